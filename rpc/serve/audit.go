@@ -2,31 +2,36 @@ package serve
 
 import "google.golang.org/protobuf/reflect/protoreflect"
 
-// AuditClass says what the audit log records of an operation. Denials are recorded in every class. Which fields of a
-// request it may show is marked in the .proto file; see holdfast.v1.AuditMark.
+// AuditClass determines whether and how the audit log records an operation. Denied requests are recorded in every
+// class. The request fields that may appear in the log are marked in the .proto file; see holdfast.v1.AuditMark.
 type AuditClass uint8
 
-// The classes.
+// The audit classes.
 const (
-	// Traffic is not recorded. It is for what applications call all the time.
+	// Traffic is for the high-volume calls of applications. They are not recorded.
 	Traffic AuditClass = iota + 1
-	// DataRead is for reads of personal data. They are recorded in the background.
+	// DataRead is for reads of personal data. They are recorded asynchronously.
 	DataRead
-	// DataChange is for changes of single items that a person may have to answer for. They are recorded in the background.
+	// DataChange is for changes to individual items for which someone may be held accountable. They are recorded
+	// asynchronously.
 	DataChange
-	// ConfigChange waits until the catalog has stored its record. So it is too slow for the calls of applications.
+	// ConfigChange is for administrative changes. The request waits until the catalog has stored its audit record,
+	// which is too slow for application traffic.
 	ConfigChange
 )
 
-// Getter reads the target of a ConfigChange before and after it, so that the audit log can show the difference.
+// Getter names the method that reads the target of a ConfigChange. The audit log calls it before and after the change
+// to record a diff.
 type Getter struct {
-	// Method is a full gRPC name. Its request gets the fields that name the target in the request of the change.
+	// Method is a full gRPC method name. The fields that identify the target are copied from the change's request into
+	// its request.
 	Method string
-	// List is the field of the response that has the target, if the method returns many.
+	// List is the repeated response field that contains the target, if the method returns a list.
 	List protoreflect.Name
 }
 
-// ComparedBy returns an operation whose target a method returns. Operations that announce a change.Plan need none.
+// ComparedBy returns a copy of o whose audit diff is computed by reading the target with the given method; see Getter.
+// Operations that announce a change.Plan do not need it.
 func (o Op) ComparedBy(method string) Op {
 	o.getter = Getter{Method: method}
 	return o
@@ -38,8 +43,9 @@ func (o Op) ComparedIn(method string, list protoreflect.Name) Op {
 	return o
 }
 
-// WithPlainNames returns an operation whose names in grants identify no person, so that the audit log may show them. It
-// is for requests without marked fields, for example in a foreign protocol.
+// WithPlainNames returns a copy of o which declares that its resource names (the names that grants match) are not
+// personal data, so the audit log may show them. It is for requests that have no marked fields, such as those of
+// third-party protocols.
 func (o Op) WithPlainNames() Op {
 	o.plainNames = true
 	return o

@@ -20,65 +20,76 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-// HeaderIdempotency is the header with the idempotency key of a request. Repeating a request with the same key within a
-// day returns the first answer and has no further effect.
+// HeaderIdempotency is the header that carries a request's idempotency key. A request that is retried with the same key
+// within 24 hours returns the original response and has no further effect.
 const HeaderIdempotency = "idempotency-key"
 
 const (
-	// keyRetain is how long the results of a request with an idempotency key are kept, in milliseconds.
-	keyRetain = fsm.MaxRetain
-	// RequestTimeout is how long the commands of a request may wait, and how long work on a request continues after its
-	// caller has left.
+	// keyRetentionMillis is how long shards keep the idempotency records of a request that has an idempotency key, in
+	// milliseconds.
+	keyRetentionMillis = fsm.MaxRetain
+	// RequestTimeout bounds how long a request's commands may wait to be executed, and how long the node keeps working
+	// on a request after the client has disconnected.
 	RequestTimeout = 10 * time.Second
-	maxKeyBytes    = 256
+	// maxKeyBytes is the maximum length of an idempotency key.
+	maxKeyBytes = 256
 )
 
-// Caller executes the calls of one request, so that each takes effect once even if the request is repeated.
+// Caller proposes the commands of one request under an identity that is the same for all attempts of the request, so
+// that each command takes effect once. Obtain it from CallerOf. The package comment explains the mechanism.
 type Caller struct {
-	// ID names the reservations of the request. It is the same when the request is repeated.
+	// ID identifies the request, for example in the reservations that it makes. It is stable across retries if Caller.Named is
+	// true, and random otherwise.
 	ID uint64
-	// Named reports whether the request may be repeated. Propose then returns the first result.
+	// Named reports whether the request has a stable identity, from a frame or an idempotency key. If it does, Propose
+	// returns the stored result of a call that an earlier attempt has executed.
 	Named bool
-	// Repeated reports whether the idempotency key was seen before. It can also be true for a first attempt during
-	// which the key's shard split.
+	// Repeated reports whether the idempotency key has been seen before. It can be a false positive if the key's shard
+	// split during the first attempt. It is always false for an operation in a frame, and in the result of Part.
 	Repeated bool
-	// Propose executes one call in a group.
-	Propose func(ctx context.Context, group uint32, p CallID, call fsm.Call) (fsm.FrameOutcome, error)
+	// Propose executes one command in a group. id must be unique among the request's calls to that group, and the same
+	// on every attempt. Use Only to extract the result.
+	Propose func(ctx context.Context, group uint32, id CallID, call fsm.Call) (fsm.FrameOutcome, error)
 
-	key   string // idempotency key
-	owner uint64
+	key   string // result of IdempotencyKey
+	owner uint64 // result of OwnerOf
 }
 
-// Part returns the Caller for item i of a batch. Items are executed independently. If the batch is repeated with its
-// idempotency key, each takes effect once.
+// Part returns the Caller for item i of a batch request whose items are executed independently. If the batch is retried
+// with the same idempotency key, each item takes effect once. If c has no idempotency key, which includes the Caller of
+// an operation in a frame, Part returns Anonymous(n).
 func (c Caller) Part(n Node, i int) Caller {
 	if c.key == "" {
 		return Anonymous(n)
 	}
 	hash := xxh3.HashString128(fmt.Sprint(c.key, "\x00", i)) // keys contain no NUL
-	return Caller{ID: hash.Lo, Named: true, Propose: named(n, c.owner, c.key, hash, 0)}
+	return Caller{ID: hash.Lo, Named: true, Propose: keyedProposer(n, c.owner, c.key, hash, 0)}
 }
 
-// CallID identifies a call among those that a request sends to one group. Number starts at 1. Choice distinguishes
-// alternatives: of calls with the same number and different choices only the first is executed, and the others fail
-// with a conflict.
+// CallID identifies a call among those that one request sends to one group.
 type CallID struct {
-	Number, Choice uint64
-	// Recall only fetches the result of an earlier execution by a named Caller. If there is none, the outcome is
-	// fsm.Expired.
+	// Number is the call's sequence number, starting at 1. A shard keeps at most fsm.MaxWindow records per request, so
+	// a request cannot use more numbers than that in one group.
+	Number uint64
+	// Choice distinguishes mutually exclusive alternatives, such as confirming and canceling a reservation. Of the calls
+	// with the same Number and different nonzero choices, only the first is executed; the others fail with fsm.Conflict.
+	Choice uint64
+	// Recall fetches the stored result of an earlier attempt without executing the call. If there is none, the outcome
+	// is fsm.Expired. Only a Caller with a stable identity honors it; one from Anonymous executes the call.
 	Recall bool
 }
 
-// deadline returns the deadline for the call's frame. Shards look for an earlier result before they check it.
-func (id CallID) deadline(usual fsm.Time) fsm.Time {
+// deadline returns the deadline for the call's frame. For Recall it is long past: a shard looks for a stored result
+// before it checks the deadline, so it either returns that result or rejects the frame.
+func (id CallID) deadline(normal fsm.Time) fsm.Time {
 	if id.Recall {
 		return 1
 	}
-	return usual
+	return normal
 }
 
-// Who identifies a request. It is the same for retries, so that secrets can be derived from it. Requests with neither a
-// frame nor a key are never repeated.
+// Who identifies a request and its principal. The identity is the same across retries, so secrets can be derived from
+// it. A request that has neither a Frame nor a Key cannot be recognized as a retry.
 type Who struct {
 	Frame *pb.PackedFrame // nil for plain calls
 	Index int             // index of the operation in its frame
@@ -88,14 +99,16 @@ type Who struct {
 	rule      *Rule
 }
 
-// WhoOf returns the Who of a plain call.
+// WhoOf returns the Who of a plain call, which is a unary gRPC or REST request.
 func WhoOf(ctx context.Context) Who {
 	rule, _ := ctx.Value(ruleKey{}).(*Rule)
 	return Who{Key: IdempotencyKey(ctx), Principal: access.From(ctx), rule: rule}
 }
 
-// IdempotencyKey returns the idempotency key of a request, or "". Each principal with a credential has keys of its own.
-// Those who may only read have none, or they could fill the records of a shard for a day.
+// IdempotencyKey returns the request's idempotency key, or "" if it has none. For a principal with a credential, the
+// key is hashed together with the principal's name, so that principals cannot collide or read each other's results. The
+// keys of read-only principals are ignored, because such clients could otherwise fill a shard with records that last 24
+// hours.
 func IdempotencyKey(ctx context.Context) string {
 	key := sentKey(ctx)
 	p := access.From(ctx)
@@ -103,23 +116,25 @@ func IdempotencyKey(ctx context.Context) string {
 	case key == "" || p.ReadOnly():
 		return ""
 	case p.HasCredential():
-		return fmt.Sprintf("%s%x", privateKey, sha256.Sum256([]byte(p.Name+"\x00"+key)))
+		return fmt.Sprintf("%s%x", privateKeyPrefix, sha256.Sum256([]byte(p.Name+"\x00"+key)))
 	}
 	return key
 }
 
-// privateKey begins the idempotency keys of principals with a credential. CheckKey lets no caller send it.
-const privateKey = "\x01"
+// privateKeyPrefix is the prefix of idempotency keys that are scoped to a principal. Clients cannot forge it, because
+// CheckKey rejects control characters.
+const privateKeyPrefix = "\x01"
 
-// PrivateClient returns the client id for the hash of an idempotency key that belongs to a credential. XXH3 can be
-// inverted, so callers can reach any result of fsm.OneShot with a frame or an anonymous key. These ids differ from all of
-// them in the last bit.
+// PrivateClient returns the client ID for the hash of a principal-scoped idempotency key. XXH3 is invertible, so a
+// malicious client can craft a frame or an unauthenticated key that maps to any result of fsm.OneShot. The lowest bit
+// of those IDs is always set. It is clear in private IDs, so a crafted hash cannot reach their records.
 func PrivateClient(hash [16]byte) [16]byte {
 	id := fsm.OneShot(hash)
-	id[len(id)-1] = id[len(id)-1]&^1 | 2 // the zero id means no client
+	id[len(id)-1] = id[len(id)-1]&^1 | 2 // bit 1 keeps the ID nonzero, because zero means no client
 	return id
 }
 
+// sentKey returns the idempotency key as the client sent it, or "".
 func sentKey(ctx context.Context) string {
 	if keys := metadata.ValueFromIncomingContext(ctx, HeaderIdempotency); len(keys) > 0 {
 		return keys[0]
@@ -127,8 +142,8 @@ func sentKey(ctx context.Context) string {
 	return ""
 }
 
-// CheckKey returns an error if gRPC metadata cannot carry the idempotency key. The REST gateway would drop such a key,
-// and a repeated request would be executed again.
+// CheckKey returns an Invalid error if an idempotency key is too long or is not printable ASCII. gRPC metadata cannot
+// carry other characters: the REST gateway would silently drop the key, and a retry would be executed again.
 func CheckKey(key string) error {
 	if len(key) > maxKeyBytes {
 		return Invalidf("the idempotency key has %d bytes, at most %d are allowed", len(key), maxKeyBytes)
@@ -142,18 +157,23 @@ func CheckKey(key string) error {
 	return nil
 }
 
-// CheckSentKey is CheckKey for the idempotency key of a request.
+// CheckSentKey applies CheckKey to the idempotency key of the request in ctx.
 func CheckSentKey(ctx context.Context) error { return CheckKey(sentKey(ctx)) }
 
 type whoKey struct{}
 
-// WithWho returns a context for executing an operation of a frame in the same way as a plain call.
+// WithWho returns a context that carries the identity of an operation in a frame. CallerOf uses it, so the function of
+// a handled operation works the same for frames and plain calls.
 func WithWho(ctx context.Context, w Who) context.Context { return context.WithValue(ctx, whoKey{}, w) }
 
-// CallerOf returns the Caller for a request. Its calls are identified by the operation's frame, if it came in one, or
-// by its idempotency key. Requests with a key first record the key in a shard, which takes an additional step, so that
-// a key that was used for a different request is refused before anything is done.
-func CallerOf(ctx context.Context, n Node, q proto.Message) (Caller, error) {
+// CallerOf returns the Caller for the request req. The identity comes from the request's frame if it arrived in one,
+// and otherwise from its idempotency key. With neither, the result is Anonymous(n).
+//
+// For a request with an idempotency key, CallerOf first records the key and a fingerprint of req in a shard, which
+// costs one more Raft commit. It returns an fsm.Conflict error if the key was used for a different request, before any
+// command is executed. req must therefore be identical on every attempt: pass it before adding generated values or
+// timestamps.
+func CallerOf(ctx context.Context, n Node, req proto.Message) (Caller, error) {
 	if w, ok := ctx.Value(whoKey{}).(Who); ok {
 		return Framed(n, w), nil
 	}
@@ -167,15 +187,11 @@ func CallerOf(ctx context.Context, n Node, q proto.Message) (Caller, error) {
 		return Caller{}, err
 	}
 
-	text, err := proto.MarshalOptions{Deterministic: true}.Marshal(q)
-	if err != nil { // some services accept text that is not UTF-8, which the protobuf library cannot encode
-		text, err = codec.Marshal(q)
-	}
+	fingerprint, err := fingerprintOf(req)
 	if err != nil {
 		return Caller{}, err
 	}
 
-	fingerprint := max(xxh3.HashSeed(text, xxh3.HashString(string(q.ProtoReflect().Descriptor().FullName()))), 1)
 	owner := OwnerOf(n, access.From(ctx))
 	out, err := recordKey(ctx, n, owner, key, fingerprint)
 	if err == nil {
@@ -189,107 +205,159 @@ func CallerOf(ctx context.Context, n Node, q proto.Message) (Caller, error) {
 	}
 
 	hash := xxh3.HashString128(key)
-	return Caller{ID: hash.Lo, Named: true, Repeated: out.Replayed, Propose: named(n, owner, key, hash, fingerprint), key: key, owner: owner}, nil
+	return Caller{
+		ID:       hash.Lo,
+		Named:    true,
+		Repeated: out.Replayed,
+		Propose:  keyedProposer(n, owner, key, hash, fingerprint),
+		key:      key,
+		owner:    owner,
+	}, nil
 }
 
-// OwnerOf returns the fsm.Frame.Owner for the frames of a principal.
+// fingerprintOf hashes the message type and content of a request. The result is never 0, which would disable the shard's check.
+func fingerprintOf(req proto.Message) (uint64, error) {
+	encoded, err := proto.MarshalOptions{Deterministic: true}.Marshal(req)
+	if err != nil { // some services accept invalid UTF-8, which the protobuf library cannot encode
+		encoded, err = codec.Marshal(req)
+	}
+	if err != nil {
+		return 0, err
+	}
+
+	seed := xxh3.HashString(string(req.ProtoReflect().Descriptor().FullName()))
+	return max(xxh3.HashSeed(encoded, seed), 1), nil
+}
+
+// OwnerOf returns the fsm.Frame.Owner for a principal's frames. It determines whose fair share of a shard's idempotency
+// records they count against. It is 0 for a nil principal, for access.LocalName and access.NodeName, and until the
+// cluster has reached fsm.SharesLevel.
 func OwnerOf(n Node, p *access.Principal) uint64 {
 	if p == nil || p.Name == access.LocalName || p.Name == access.NodeName || !AllHaveLevel(n, fsm.SharesLevel) {
 		return 0
 	}
 
+	// All public clients have one share together. Otherwise each new ticket could take half of the remaining capacity.
 	share := p.Share()
-	if p.Public { // or each new ticket would get half of what is left
+	if p.Public {
 		share = access.AnonymousName
 	}
-	hash := sha256.Sum256([]byte(share)) // a tenant must not find a name that has the share of another
+
+	// The hash is cryptographic so that a tenant cannot choose a name that collides with another tenant's share.
+	hash := sha256.Sum256([]byte(share))
 	return max(binary.LittleEndian.Uint64(hash[:]), 1)
 }
 
-// recordKey stores the fingerprint of a request in the shard of its idempotency key, under an id that is not used for
-// anything else. The calls of different requests with that key may go to different shards.
+// recordKey stores a request's fingerprint in the shard that its idempotency key hashes to. The records of the
+// request's own commands cannot detect reuse of the key, because two different requests may send their commands to
+// different shards. The fingerprint is stored by proposing a no-op, under a client ID that is used for nothing else.
 func recordKey(ctx context.Context, n Node, owner uint64, key string, fingerprint uint64) (fsm.FrameOutcome, error) {
 	home, ok := n.ShardOf(key)
 	if !ok {
 		return fsm.FrameOutcome{}, fsm.ErrNotLeader
 	}
 
-	propose := named(n, owner, key, xxh3.HashString128Seed(key, 1), fingerprint)
+	propose := keyedProposer(n, owner, key, xxh3.HashString128Seed(key, 1), fingerprint)
 	slot := routing.Slot(key)
 	for {
 		out, err := propose(ctx, home, CallID{Number: 1}, fsm.Noop())
-		if err != nil || hadSlot(n, home, slot, out.Index) {
+		if err != nil {
 			return out, err
 		}
+		if hadSlot(n, home, slot, out.Index) {
+			return out, nil
+		}
 
-		// A placeholder has no slot, so a shard accepts it even if the key has moved.
+		// A no-op has no slot, so the shard accepts it even if a split has moved the key. In that case, record the key
+		// in its new shard too.
 		next, err := ShardAfter(ctx, n, home, slot)
-		if err != nil || next == home {
+		if err != nil {
 			return out, err
+		}
+		if next == home {
+			return out, nil
 		}
 		home = next
 	}
 }
 
-// hadSlot reports whether this node's replica shows that a shard still had a slot at a log index.
+// hadSlot reports whether the local replica proves that a shard still owned a slot at the given log index.
 func hadSlot(n Node, shard uint32, slot uint16, index uint64) bool {
-	replica, here := n.Replica(shard)
-	if !here {
+	replica, ok := n.Replica(shard)
+	if !ok {
 		return false
 	}
 	at := replica.Applied()
 	return at.Index >= index && at.Half.Slots().Has(slot)
 }
 
-// named returns a function that proposes calls under a hash of an idempotency key. Results are kept for a day.
-func named(n Node, owner uint64, key string, hash xxh3.Uint128, fingerprint uint64) func(context.Context, uint32, CallID, fsm.Call) (fsm.FrameOutcome, error) {
+// proposeFunc is the type of Caller.Propose.
+type proposeFunc = func(context.Context, uint32, CallID, fsm.Call) (fsm.FrameOutcome, error)
+
+// keyedProposer returns a Caller.Propose function whose client ID is derived from hash, the hash of an idempotency key. Its
+// idempotency records are kept for keyRetentionMillis.
+func keyedProposer(n Node, owner uint64, key string, hash xxh3.Uint128, fingerprint uint64) proposeFunc {
 	client := fsm.OneShot(hash.Bytes())
-	if strings.HasPrefix(key, privateKey) {
+	if strings.HasPrefix(key, privateKeyPrefix) {
 		client = PrivateClient(client)
 	}
 
 	return func(ctx context.Context, group uint32, id CallID, call fsm.Call) (fsm.FrameOutcome, error) {
 		return n.Propose(ctx, group, &fsm.Frame{
-			Client: client, Seq: id.Number, Deadline: id.deadline(n.Now(group) + fsm.Time(RequestTimeout.Milliseconds())),
-			Retain: keyRetain, Owner: owner, Fingerprint: fingerprint + id.Choice, Calls: []fsm.Call{call},
+			Client:      client,
+			Seq:         id.Number,
+			Deadline:    id.deadline(n.Now(group) + fsm.Time(RequestTimeout.Milliseconds())),
+			Retain:      keyRetentionMillis,
+			Owner:       owner,
+			Fingerprint: fingerprint + id.Choice,
+			Calls:       []fsm.Call{call},
 		})
 	}
 }
 
-// Anonymous returns the Caller for a request that is never repeated.
+// Anonymous returns a Caller without a stable identity. It ignores CallID, and a retry of the request executes its
+// commands again. The name is unrelated to authentication.
 func Anonymous(n Node) Caller {
 	return Caller{ID: rand.Uint64(), Propose: func(ctx context.Context, group uint32, _ CallID, call fsm.Call) (fsm.FrameOutcome, error) {
 		return n.Do(ctx, group, []fsm.Call{call})
 	}}
 }
 
-// Framed returns the Caller for an operation of a frame. Its calls can go to any group. Their client id is derived from
-// the operation, so that a repeated frame does not execute them again.
+// Framed returns the Caller for an operation in a frame; w.Frame must not be nil. Its calls may go to any group. Their
+// client ID is derived from the frame's identity and the operation's position in it, so a retry of the frame does not
+// execute them again.
 func Framed(n Node, w Who) Caller {
-	q := w.Frame
-	hash := operationHash([16]byte(q.Client), q.Shard, q.Seq, w.Index)
+	frame := w.Frame
+	hash := operationHash([16]byte(frame.Client), frame.Shard, frame.Seq, w.Index)
 	client := fsm.OneShot(hash.Bytes())
+
 	return Caller{ID: hash.Lo, Named: true, Propose: func(ctx context.Context, group uint32, id CallID, call fsm.Call) (fsm.FrameOutcome, error) {
-		deadline := fsm.Time(q.DeadlineMs)
-		if id.Choice != 0 { // a request that was started in time may be completed later
+		// A call with a Choice concludes work that started in time, so it may run after the frame's deadline.
+		deadline := fsm.Time(frame.DeadlineMs)
+		if id.Choice != 0 {
 			deadline += fsm.Time(RequestTimeout.Milliseconds())
 		}
 
 		return n.Propose(ctx, group, &fsm.Frame{
-			Client: client, Seq: id.Number, Fingerprint: id.Choice, Deadline: id.deadline(deadline), Calls: []fsm.Call{call},
-			Owner: OwnerOf(n, w.Principal),
+			Client:      client,
+			Seq:         id.Number,
+			Fingerprint: id.Choice,
+			Deadline:    id.deadline(deadline),
+			Calls:       []fsm.Call{call},
+			Owner:       OwnerOf(n, w.Principal),
 		})
 	}}
 }
 
-// OperationClient returns the client id for the commands of an operation that cannot be part of its frame. These
-// commands are numbered from 1 in each group.
+// OperationClient returns the client ID under which operation op of a frame proposes the commands that cannot be part
+// of the frame itself. client, shard and seq identify the frame. The commands are numbered from 1 in each group.
 func OperationClient(client [16]byte, shard uint32, seq uint64, op int) [16]byte {
 	return fsm.OneShot(operationHash(client, shard, seq, op).Bytes())
 }
 
-// ForwardClient returns the client id under which commands of a frame are forwarded after a split. Commands with the
-// same slots share a frame with the number 1. first is the position of the first of them.
+// ForwardClient returns the client ID under which commands of a frame are forwarded after a split. Commands that touch
+// the same slots are forwarded together, in one frame with sequence number 1. first is the position of the first of
+// them in the original frame. The offset of fsm.MaxOps keeps these IDs distinct from those of the frame's operations.
 func ForwardClient(client [16]byte, shard uint32, seq uint64, first int) [16]byte {
 	return OperationClient(client, shard, seq, fsm.MaxOps+first)
 }
@@ -301,7 +369,7 @@ func operationHash(client [16]byte, shard uint32, seq uint64, op int) xxh3.Uint1
 	return xxh3.Hash128(binary.BigEndian.AppendUint32(b, uint32(op)))
 }
 
-// Only returns the result of a frame with a single call.
+// Only returns the result body of a frame that has a single call, or the error of the frame or the call.
 func Only(out fsm.FrameOutcome) ([]byte, error) {
 	if err := out.Err(); err != nil {
 		return nil, err

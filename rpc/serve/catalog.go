@@ -16,8 +16,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-// Address returns the address and port of the client, or "". Only a trusted proxy can name another client than itself, whose port
-// is then 0.
+// Address returns the client's host:port, or "" if it is unknown. Only a trusted proxy can report a client address
+// other than its own; the port is then 0.
 func Address(ctx context.Context) string {
 	if p, ok := peer.FromContext(ctx); ok {
 		return p.Addr.String()
@@ -25,7 +25,7 @@ func Address(ctx context.Context) string {
 	return ""
 }
 
-// Actor describes the caller for histories, with its name and address. A caller without a credential can choose both.
+// Actor describes the client by name and address, for change histories. An unauthenticated client can spoof both.
 func Actor(ctx context.Context) string {
 	md, _ := metadata.FromIncomingContext(ctx)
 	if p := access.From(ctx); p.HasCredential() {
@@ -49,7 +49,7 @@ func Actor(ctx context.Context) string {
 	return strings.Join(parts, " ")
 }
 
-// ChangeCatalog executes a catalog command.
+// ChangeCatalog executes a catalog command, waits until all live nodes have applied it, and decodes its result.
 func ChangeCatalog[R any](ctx context.Context, n Node, call fsm.Call) (R, error) {
 	body, err := n.Catalog(ctx, call)
 	if err != nil {
@@ -59,7 +59,7 @@ func ChangeCatalog[R any](ctx context.Context, n Node, call fsm.Call) (R, error)
 	return catalog.Decode[R](body)
 }
 
-// AskCatalog runs a catalog query.
+// AskCatalog runs a linearizable catalog query and decodes its result.
 func AskCatalog[R any](ctx context.Context, n Node, call fsm.Call) (R, error) {
 	var none R
 	results, _, err := n.Query(ctx, CatalogGroup, []fsm.Call{call})
@@ -73,57 +73,59 @@ func AskCatalog[R any](ctx context.Context, n Node, call fsm.Call) (R, error) {
 	return catalog.Decode[R](results[0].Body)
 }
 
-// InCatalog executes a command or query of a data type's state machine in the catalog's group. Unlike ChangeCatalog, it
-// does not wait for all nodes.
-func InCatalog[R any, P message.Of[R]](ctx context.Context, n Node, typeID, op uint8, q proto.Message) (P, error) {
-	if message.HasUnknown(q.ProtoReflect()) { // replicas would stop at an unknown field
+// InCatalog executes a command or query on a data type's state machine in the catalog group (Type.Catalog). Unlike
+// ChangeCatalog, it does not wait for all nodes to apply a command.
+func InCatalog[R any, P message.Of[R]](ctx context.Context, n Node, typeID, op uint8, req proto.Message) (P, error) {
+	if message.HasUnknown(req.ProtoReflect()) { // replicas would halt on an unknown field
 		return nil, Invalidf("the request has a field that this node does not know")
 	}
 
-	body, err := codec.Marshal(q)
+	body, err := codec.Marshal(req)
 	if err != nil {
 		return nil, err
 	}
 
 	var out fsm.FrameOutcome
-	if calls := []fsm.Call{{Type: typeID, Op: op, Body: body}}; op >= FirstQuery {
+	calls := []fsm.Call{{Type: typeID, Op: op, Body: body}}
+	if op >= FirstQuery {
 		out.Results, _, err = n.Query(ctx, CatalogGroup, calls)
 	} else {
 		out, err = n.Do(ctx, CatalogGroup, calls)
 	}
-
 	if err != nil {
 		return nil, err
 	}
+
 	if body, err = Only(out); err != nil {
 		return nil, err
 	}
 
-	r := P(new(R))
-	return r, r.UnmarshalVT(body)
+	resp := P(new(R))
+	return resp, resp.UnmarshalVT(body)
 }
 
-// founderMark is between the names of a key and of the tenant that has created it, in the result of Author.
-const founderMark = " of "
+// founderSeparator separates the name of an API key from the name of the tenant that created it, in the result of Author.
+const founderSeparator = " of "
 
-// Author returns the name of the caller, to store with what it sets up. It is empty until all nodes can read it there.
-// For a key that a tenant has created, it also names the tenant, which could otherwise hide things by revoking that key.
+// Author returns the principal's name, to be stored with a resource that the request creates. It returns "" until the
+// cluster has reached fsm.SharesLevel, because older nodes cannot read the stored name. For an API key that a tenant
+// created, the result also names the tenant, which could otherwise hide its resources by revoking the key.
 func Author(ctx context.Context, n Node) string {
 	p := access.From(ctx)
 	switch {
 	case p == nil || !AllHaveLevel(n, fsm.SharesLevel):
 		return ""
 	case p.Founder != "":
-		return p.Name + founderMark + p.Founder
+		return p.Name + founderSeparator + p.Founder
 	}
 	return p.Name
 }
 
-// NamesIn returns the principals in a result of Author.
+// NamesIn returns every principal name that a result of Author may refer to.
 func NamesIn(author string) []string {
 	names := []string{author}
-	for at := range author { // the name of a certificate may contain the mark, so try each one
-		if founder, ok := strings.CutPrefix(author[at:], founderMark); ok {
+	for at := range author { // a certificate's name may itself contain the separator, so try every occurrence
+		if founder, ok := strings.CutPrefix(author[at:], founderSeparator); ok {
 			names = append(names, author[:at], founder)
 		}
 	}

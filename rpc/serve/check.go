@@ -10,17 +10,18 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// MaxField is the default maximum length of a text in a request, in bytes.
+// MaxField is the default maximum length of a string field in a request, in bytes.
 const MaxField = 512
 
-// CheckText returns an error if a text is too long, not UTF-8 or contains NUL.
+// CheckText returns an Invalid error if value is longer than MaxField, is not valid UTF-8, or contains NUL. name
+// identifies the field in the error message.
 func CheckText(name, value string) error { return CheckLongText(name, value, MaxField) }
 
-// CheckLongText is like CheckText, with another maximum length in bytes.
-func CheckLongText(name, value string, most int) error {
+// CheckLongText is like CheckText, with a maximum length of maxBytes.
+func CheckLongText(name, value string, maxBytes int) error {
 	switch {
-	case len(value) > most:
-		return Invalidf("%s has %d bytes, the maximum is %d", name, len(value), most)
+	case len(value) > maxBytes:
+		return Invalidf("%s has %d bytes, the maximum is %d", name, len(value), maxBytes)
 	case !utf8.ValidString(value):
 		return Invalidf("%s is not UTF-8", name)
 	case strings.IndexByte(value, 0) >= 0:
@@ -29,10 +30,11 @@ func CheckLongText(name, value string, most int) error {
 	return nil
 }
 
-// LastMoment is the last millisecond of the year 9999, the latest time that a Timestamp can hold.
+// LastMoment is the latest time that a protobuf Timestamp can hold, the end of the year 9999, in Unix milliseconds.
 const LastMoment = 253_402_300_799_999
 
-// never means that waiting does not help, for example because a request exceeds the limit.
+// never is the duration that tells a client that waiting will not help, for example because its request exceeds the
+// limit itself.
 const never = -1
 
 // Seconds converts milliseconds to seconds. Negative values become -1.

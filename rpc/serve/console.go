@@ -7,19 +7,21 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-// ConsoleEnv is what a node provides to the web console, which identifies its callers itself.
+// ConsoleEnv is what a node provides to the web console, which authenticates its clients itself.
 type ConsoleEnv struct {
 	Env
-	// IdentifyRequest adds the principal to a request as REST does, unless it has one.
+	// IdentifyRequest authenticates a request in the same way as the REST API and attaches the principal, unless the
+	// request already has one.
 	IdentifyRequest func(*http.Request) (*http.Request, error)
-	// Trust lifts the limits for strangers from the connection of a request.
+	// Trust exempts the request's connection from the limits for unauthenticated clients.
 	Trust func(context.Context, *access.Principal)
 }
 
 // Console is the handler of the web console.
 type Console interface {
 	http.Handler
-	// IsStream reports whether the answer to a request is an event stream. It ends with Env.Draining.
+	// IsStream reports whether the response to a request is an event stream. Such streams end when Env.Draining is
+	// closed.
 	IsStream(*http.Request) bool
 	Close()
 }

@@ -16,16 +16,16 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// Kind is a row of the error table. It determines how clients see an error.
+// Kind classifies an error and determines how it is presented to clients.
 type Kind struct {
 	Code codes.Code
-	// Reason is a stable name for programs.
+	// Reason is a stable, machine-readable name.
 	Reason string
-	// Retryable is true if repeating the request is safe and may succeed later.
+	// Retryable is true if retrying the request is safe and may succeed.
 	Retryable bool
 }
 
-// The error table. docs/errors.md documents it for users and must match.
+// The error kinds. docs/errors.md documents them for users and must be kept in sync.
 var (
 	Invalid          = Kind{codes.InvalidArgument, "INVALID", false}
 	NotFound         = Kind{codes.NotFound, "NOT_FOUND", false}
@@ -47,6 +47,7 @@ var (
 	Internal         = Kind{codes.Internal, "INTERNAL", false}
 )
 
+// kinds maps the result codes of state machines to error kinds.
 var kinds = map[fsm.Code]Kind{
 	fsm.Invalid: Invalid, fsm.NotFound: NotFound, fsm.Conflict: Conflict, fsm.Exhausted: Exhausted,
 	fsm.Expired: Expired, fsm.Stale: Conflict, fsm.WindowFull: Overloaded, fsm.Skipped: Internal, fsm.Restoring: Unavailable,
@@ -57,50 +58,51 @@ var kinds = map[fsm.Code]Kind{
 type kindError struct {
 	kind    Kind
 	message string
-	holder  string
+	holder  string // see DuplicateOf
 }
 
 func (e *kindError) Error() string { return e.message }
 
-// Errorf returns an error of the given kind. Use it for errors without a code in package fsm.
+// Errorf returns an error of the given kind. Use it for kinds that have no corresponding fsm.Code.
 func Errorf(k Kind, format string, args ...any) error {
 	return &kindError{kind: k, message: fmt.Sprintf(format, args...)}
 }
 
-// DuplicateOf returns the error for a unique key that holder has taken.
+// DuplicateOf returns a Duplicate error for a unique key that is already taken. holder identifies what holds the key,
+// and is sent to the client in the error's metadata.
 func DuplicateOf(holder, message string) error { return &kindError{Duplicate, message, holder} }
 
 // HolderOf returns the holder in an error from DuplicateOf, or "".
 func HolderOf(err error) string {
-	if own, ok := errors.AsType[*kindError](err); ok {
-		return own.holder
+	if kindErr, ok := errors.AsType[*kindError](err); ok {
+		return kindErr.holder
 	}
 	return ""
 }
 
-// Invalidf returns the error for an invalid request.
+// Invalidf returns an error of kind Invalid, for a request that fails validation.
 func Invalidf(format string, args ...any) error { return fsm.Errorf(fsm.Invalid, format, args...) }
 
-// ErrNoTopology is returned while a node is starting and does not know the shards yet.
+// ErrNoTopology is returned while a node is starting and has no shard map yet.
 var ErrNoTopology = fmt.Errorf("the node does not know the cluster yet: %w", fsm.ErrClosed)
 
-// KindOf returns the kind of an error from a node or a state machine.
+// KindOf classifies an error from a node or a state machine. Unrecognized errors are Internal.
 func KindOf(err error) Kind {
-	var refusal *fsm.Error
-	var own *kindError
+	var fsmErr *fsm.Error
+	var kindErr *kindError
 	switch {
-	case errors.Is(err, fsm.ErrOutcomeUnknown): // first, because a part of the request may have been executed
+	case errors.Is(err, fsm.ErrOutcomeUnknown): // takes precedence, because part of the request may have been executed
 		return OutcomeUnknown
-	case errors.As(err, &refusal):
-		if refusal.Code == fsm.Exhausted && refusal.Message == fsm.ErrDiskFull.Error() { // refused in the log
+	case errors.As(err, &fsmErr):
+		if fsmErr.Code == fsm.Exhausted && fsmErr.Message == fsm.ErrDiskFull.Error() { // rejected by the state machine
 			return DiskFull
 		}
-		if refusal.Code == fsm.Exhausted && refusal.Message == fsm.FrameFull {
+		if fsmErr.Code == fsm.Exhausted && fsmErr.Message == fsm.FrameFull {
 			return FrameFull
 		}
-		return kinds[refusal.Code]
-	case errors.As(err, &own):
-		return own.kind
+		return kinds[fsmErr.Code]
+	case errors.As(err, &kindErr):
+		return kindErr.kind
 	case errors.Is(err, fsm.ErrOverloaded):
 		return Overloaded
 	case errors.Is(err, fsm.ErrDiskFull):
@@ -113,8 +115,8 @@ func KindOf(err error) Kind {
 	return Internal
 }
 
-// KindOfStatus returns the kind of an error that a library found before the request reached a service, such as
-// malformed JSON or an unknown path.
+// KindOfStatus classifies an error that a library raised before the request reached a service, such as malformed JSON
+// or an unknown path.
 func KindOfStatus(code codes.Code) Kind {
 	switch code {
 	case codes.InvalidArgument, codes.OutOfRange:
@@ -129,8 +131,8 @@ func KindOfStatus(code codes.Code) Kind {
 	return Internal
 }
 
-// FrameCode returns the code that SDKs get in frames. Kinds that mean that nothing was done and a retry is safe share a
-// code.
+// FrameCode returns the gRPC code that SDKs receive for an operation in a frame. The transient kinds Expired,
+// Overloaded and FrameFull are reported as Unavailable, since the operation had no effect and is safe to retry.
 func (k Kind) FrameCode() codes.Code {
 	if k == Expired || k == Overloaded || k == FrameFull {
 		return Unavailable.Code
@@ -140,9 +142,9 @@ func (k Kind) FrameCode() codes.Code {
 
 // CodeOf returns the code of an error from a state machine, or OK for any other error and for nil.
 func CodeOf(err error) fsm.Code {
-	var refusal *fsm.Error
-	if errors.As(err, &refusal) {
-		return refusal.Code
+	var fsmErr *fsm.Error
+	if errors.As(err, &fsmErr) {
+		return fsmErr.Code
 	}
 	return fsm.OK
 }
@@ -150,25 +152,28 @@ func CodeOf(err error) fsm.Code {
 // RetryAfter is how long clients should wait after an overload error.
 const RetryAfter = 100 * time.Millisecond
 
-// Failure is an error with the gRPC status that clients see.
+// Failure wraps an error with the gRPC status that is sent to the client.
 type Failure struct {
 	error
 	status *status.Status
 }
 
-// GRPCStatus returns the status. Package status calls it.
+// GRPCStatus returns the status. It lets the gRPC status package recognize the error.
 func (f *Failure) GRPCStatus() *status.Status { return f.status }
 
 func (f *Failure) Unwrap() error { return f.error }
 
-// StatusOf adds the gRPC status to an error. It returns nil for nil.
+// StatusOf wraps err in a Failure, whose status has the code, reason and retry information of the error's Kind. It
+// returns err unchanged if it is nil or already has a status.
 func StatusOf(err error) error {
 	if err == nil {
 		return nil
 	}
 
-	var own *Failure
-	if _, is := err.(interface{ GRPCStatus() *status.Status }); is || errors.As(err, &own) { //nolint:errorlint // a wrapped status is not enough
+	// A wrapped status counts only if it is a Failure. Any other one describes a different RPC, such as a call to another node.
+	var failure *Failure
+	_, hasStatus := err.(interface{ GRPCStatus() *status.Status }) //nolint:errorlint // deliberately does not unwrap
+	if hasStatus || errors.As(err, &failure) {
 		return err
 	}
 
@@ -183,18 +188,19 @@ func StatusOf(err error) error {
 	}
 
 	s := status.New(k.Code, err.Error())
-	with, detailErr := s.WithDetails(info)
+	detailed, detailErr := s.WithDetails(info)
 	if detailErr == nil && k == Overloaded {
-		with, detailErr = with.WithDetails(&errdetails.RetryInfo{RetryDelay: durationpb.New(RetryAfter)})
+		detailed, detailErr = detailed.WithDetails(&errdetails.RetryInfo{RetryDelay: durationpb.New(RetryAfter)})
 	}
 	if detailErr == nil {
-		s = with
+		s = detailed
 	}
 	return &Failure{err, s}
 }
 
-// Contain turns a panic into an error, so that a bug in one operation does not end the node. It must be deferred.
-func (t *Table) Contain(err *error) {
+// recoverPanic recovers from a panic, logs it and stores an fsm.ErrOutcomeUnknown error in *err, so that a bug in one
+// operation does not crash the node. It must be called directly by a defer statement.
+func (t *Table) recoverPanic(err *error) {
 	value := recover()
 	if value == nil {
 		return
@@ -204,5 +210,5 @@ func (t *Table) Contain(err *error) {
 	}
 
 	t.log.Error("an operation has panicked; please report this bug", "panic", fmt.Sprintf("%T", value), "stack", string(debug.Stack()))
-	*err = fmt.Errorf("%w: the node has a bug, which its log describes", fsm.ErrOutcomeUnknown)
+	*err = fmt.Errorf("%w: internal error; see the node's log for details", fsm.ErrOutcomeUnknown)
 }

@@ -36,7 +36,7 @@ func TestStatusHasTheCodeReasonAndAdviceOfTheErrorTable(t *testing.T) {
 		"no leader":       {fsm.ErrNotLeader, codes.Unavailable, "UNAVAILABLE", true},
 		"closing":         {fsm.ErrClosed, codes.Unavailable, "UNAVAILABLE", true},
 		"timeout":         {context.DeadlineExceeded, codes.Unavailable, "UNAVAILABLE", true},
-		"refused token":   {serve.Errorf(serve.TokenRejected, "expired"), codes.Unauthenticated, "TOKEN_REFUSED", false},
+		"rejected token":  {serve.Errorf(serve.TokenRejected, "expired"), codes.Unauthenticated, "TOKEN_REFUSED", false},
 		"anything else":   {errors.New("bug"), codes.Internal, "INTERNAL", false},
 		"another node's":  {status.Error(codes.DeadlineExceeded, "late"), codes.Internal, "INTERNAL", false}, // not a status of this request
 	} {

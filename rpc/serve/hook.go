@@ -9,14 +9,15 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-// Hook sees the calls of all data types, for audit and approvals. The caller is access.From(ctx).
+// Hook intercepts the requests of all data types, like a gRPC interceptor. It implements auditing and approvals. The
+// request's principal is access.From(ctx).
 type Hook interface {
-	// Watches reports whether Around must be called for an operation. It is asked when the node starts.
+	// Watches reports whether Around must be called for an operation. It is only called during startup.
 	Watches(Info) bool
-	// Around handles a call that its rule has admitted. next executes it. For HTTP operations and streams, next sends the
-	// answer itself and returns no message.
+	// Around wraps a request that has passed its operation's Rule. Calling next executes the request. For HTTP
+	// operations and streams, next writes the response itself and returns a nil message.
 	Around(ctx context.Context, c *Call, next func(context.Context) (proto.Message, error)) (proto.Message, error)
-	// Denied reports that a principal was refused any operation, watched or not. It must not block.
+	// Denied is called when a principal is denied access to any operation, watched or not. It must not block.
 	Denied(ctx context.Context, c *Call, err error)
 }
 
@@ -25,74 +26,91 @@ type Info struct {
 	Rule
 	// Name is Op.Method.
 	Name string
-	// Method is the full gRPC name, /package.Service/Method. It is empty if the operation exists only in frames or HTTP.
+	// Method is the full gRPC name, /package.Service/Method. It is empty if the operation is only available in frames
+	// or over plain HTTP.
 	Method string
-	// Type and Number identify the operation in frames. Number is 0 if it cannot be in one.
+	// Type and Number identify the operation in frames. Number is 0 if the operation is not available in frames.
 	Type, Number uint8
 	Stream, HTTP bool
 	Audit        AuditClass
 	Getter       Getter
 	// PlainNames is set by Op.WithPlainNames.
 	PlainNames bool
-	// FramedRequest returns an empty request for frames. It is nil unless the operation is planned there.
+	// FramedRequest returns an empty message of the request type used in frames. It is nil unless the operation is
+	// executed there as a planned step.
 	FramedRequest func() proto.Message
 }
 
 // Call is a request as a Hook sees it.
 type Call struct {
 	Info
-	// Names are those that On or OnAll found.
+	// Names are the resource names that the functions passed to On or OnAll extracted from the request.
 	Names []string
 	// Request is nil for streams and HTTP operations, and may be nil in a denial.
 	Request proto.Message
 	// HTTPRequest is set for HTTP operations.
 	HTTPRequest *http.Request
-	// Executed is true for planned steps in frames. They are executed with their frame, so Around cannot prevent them.
+	// Executed is true if the operation is a planned step that has already been executed with its frame, so Around
+	// cannot prevent it.
 	Executed bool
-	// Replayed is true if the operation came in a frame that was received before.
+	// Replayed is true if the operation's frame is a retry of one that the shard has already executed.
 	Replayed bool
-	// Own is true for a change that the node makes by itself, as opposed to a step of another call.
+	// Own is true for a change that the node initiates itself (see Table.ObserveOwn), as opposed to a step of another
+	// request.
 	Own bool
 }
 
 func (o *operation) info() Info {
 	return Info{
-		Rule: o.rule, Name: o.Method, Method: o.fullName, Type: o.of.id, Number: o.Number, Stream: o.stream != nil, HTTP: o.http != nil,
-		Audit: o.Audit, Getter: o.getter, PlainNames: o.plainNames, FramedRequest: o.framed,
+		Rule:          o.rule,
+		Name:          o.Method,
+		Method:        o.fullName,
+		Type:          o.dataType.id,
+		Number:        o.Number,
+		Stream:        o.stream != nil,
+		HTTP:          o.http != nil,
+		Audit:         o.Audit,
+		Getter:        o.getter,
+		PlainNames:    o.plainNames,
+		FramedRequest: o.newFrameRequest,
 	}
 }
 
-func (o *operation) describe(q any) *Call {
-	c := &Call{Info: o.info(), Names: o.namesOf(q)}
-	c.Request, _ = q.(proto.Message)
-	c.HTTPRequest, _ = q.(*http.Request)
+// describe returns the Call for req, which is a proto.Message, an *http.Request or nil.
+func (o *operation) describe(req any) *Call {
+	c := &Call{Info: o.info(), Names: o.namesOf(req)}
+	c.Request, _ = req.(proto.Message)
+	c.HTTPRequest, _ = req.(*http.Request)
 	return c
 }
 
-// report passes err to the hook if it is a denial, and returns it.
-func (o *operation) report(ctx context.Context, q any, err error) error {
-	if IsDenial(err) && o.of.table.hook != nil && access.From(ctx) != nil {
-		o.of.table.hook.Denied(ctx, o.describe(q), err)
+// reportDenial passes err to the hook if it is a denial, and returns it.
+func (o *operation) reportDenial(ctx context.Context, req any, err error) error {
+	if IsDenial(err) && o.dataType.table.hook != nil && access.From(ctx) != nil {
+		o.dataType.table.hook.Denied(ctx, o.describe(req), err)
 	}
 	return err
 }
 
-// guard executes a request with next if the rule and the hook allow it.
-func (o *operation) guard(ctx context.Context, q any, next func(context.Context) (proto.Message, error)) (r proto.Message, err error) {
-	if err = o.authorize(access.From(ctx), q); err == nil {
-		if t := o.of.table.tracer; t != nil && o.scope != Public {
+// guard authorizes a request, starts its trace span and executes it by calling next through the hook. It reports
+// denials.
+func (o *operation) guard(ctx context.Context, req any, next func(context.Context) (proto.Message, error)) (resp proto.Message, err error) {
+	if err = o.authorize(access.From(ctx), req); err == nil {
+		if t := o.dataType.table.tracer; t != nil && o.scope != Public {
 			ctx = t.Begin(ctx, o.spanName())
 		}
-		r, err = o.around(ctx, q, next)
+		resp, err = o.around(ctx, req, next)
 	}
-	return r, o.report(ctx, q, err)
+	return resp, o.reportDenial(ctx, req, err)
 }
 
-func (o *operation) around(ctx context.Context, q any, next func(context.Context) (proto.Message, error)) (_ proto.Message, err error) {
-	defer o.of.table.Contain(&err)
+// around calls next with the operation's rule in the context, through the hook if it watches the operation. It converts
+// a panic into an error.
+func (o *operation) around(ctx context.Context, req any, next func(context.Context) (proto.Message, error)) (_ proto.Message, err error) {
+	defer o.dataType.table.recoverPanic(&err)
 	ctx = WithRule(ctx, &o.rule)
 	if o.watched.Load() {
-		return o.of.table.hook.Around(ctx, o.describe(q), next)
+		return o.dataType.table.hook.Around(ctx, o.describe(req), next)
 	}
 	return next(ctx)
 }
@@ -106,31 +124,31 @@ func (t *Table) Operations() []Info {
 	return list
 }
 
-// Observe runs a command of a foreign protocol if the caller has the role of a method for a name. The Hook sees the
-// command as the request q of that method.
-func (t *Table) Observe(ctx context.Context, method, name string, q proto.Message, run func() error) error {
+// Observe authorizes and audits a command of a third-party protocol as if it were the request req to the given gRPC
+// method, which must exist. It calls run if the principal has the method's role for the resource name.
+func (t *Table) Observe(ctx context.Context, method, name string, req proto.Message, run func() error) error {
 	o := t.methods[method]
 	err := o.rule.allow(access.From(ctx), name)
 	if err == nil {
-		_, err = o.around(ctx, q, func(context.Context) (proto.Message, error) { return nil, run() })
+		_, err = o.around(ctx, req, func(context.Context) (proto.Message, error) { return nil, run() })
 	}
-	return o.report(ctx, q, err)
+	return o.reportDenial(ctx, req, err)
 }
 
-// ObserveOwn runs an administrative change that the node makes by itself. The Hook sees it as an operation with the
-// request q.
-func (t *Table) ObserveOwn(ctx context.Context, area access.Area, operation string, q proto.Message, run func() error) error {
+// ObserveOwn calls run to make an administrative change that the node initiates itself. The Hook sees the change as a
+// ConfigChange operation with the request req.
+func (t *Table) ObserveOwn(ctx context.Context, area access.Area, operation string, req proto.Message, run func() error) error {
 	if t.hook == nil {
 		return run()
 	}
 
-	c := &Call{Info: Info{Rule: Rule{Area: area, Role: Admin}, Name: operation, Audit: ConfigChange}, Request: q, Own: true}
+	c := &Call{Info: Info{Rule: Rule{Area: area, Role: Admin}, Name: operation, Audit: ConfigChange}, Request: req, Own: true}
 	ctx = access.With(ctx, access.Unrestricted(access.NodeName))
 	_, err := t.hook.Around(ctx, c, func(context.Context) (proto.Message, error) { return nil, run() })
 	return err
 }
 
-// Denied reports to the Hook that a caller was refused something that is not in the table.
+// Denied reports to the Hook that a client was denied access to something other than an operation of the table.
 func (t *Table) Denied(ctx context.Context, c *Call, err error) {
 	if t.hook != nil {
 		t.hook.Denied(ctx, c, err)

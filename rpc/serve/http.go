@@ -17,7 +17,8 @@ import (
 
 type denialKey struct{}
 
-// WithDenialStatus returns a context that records whether a REST client wants denials as HTTP status 429.
+// WithDenialStatus returns a context that records whether a REST client wants a denied rate limit check to return HTTP
+// status 429.
 func WithDenialStatus(ctx context.Context, wanted bool) context.Context {
 	return context.WithValue(ctx, denialKey{}, wanted)
 }
@@ -28,8 +29,11 @@ func WantsDenialStatus(ctx context.Context) bool {
 	return wanted
 }
 
-// ReadableJSON replaces invalid characters in the strings of a JSON value. Some of these strings come from the clients
-// that are being limited. If such a check failed, the service might allow the request.
+// ReadableJSON replaces invalid UTF-8 and unpaired surrogates in the strings of a JSON value with U+FFFD. It returns
+// malformed JSON unchanged.
+//
+// Some strings in a rate limit check come from the very clients that are being limited. If invalid characters made the
+// check fail, a service that fails open would let those clients bypass the limit.
 func ReadableJSON(text []byte) []byte {
 	if utf8.Valid(text) && !surrogate.Match(text) {
 		return text
@@ -43,14 +47,14 @@ func ReadableJSON(text []byte) []byte {
 		return text
 	}
 
-	again, err := json.Marshal(value)
+	encoded, err := json.Marshal(value)
 	if err != nil {
 		return text
 	}
-	return again
+	return encoded
 }
 
-// surrogate matches an escaped UTF-16 surrogate, which may lack its other half.
+// surrogate matches an escaped UTF-16 surrogate, which may be unpaired.
 var surrogate = regexp.MustCompile(`(?i)\\ud[89a-f]`)
 
 type trustKey struct{}
@@ -60,9 +64,9 @@ func WithTrust(ctx context.Context, f func(*access.Principal) error) context.Con
 	return context.WithValue(ctx, trustKey{}, f)
 }
 
-// Trust is for a public operation in Type.Transfers that has accepted a request. It lifts the limits for unauthenticated clients
-// from the connection, and charges the request to the account of p. It gives no rights. It returns an fsm.ErrOverloaded if the
-// account has too many connections.
+// Trust exempts the connection from the limits for unauthenticated clients and charges the request to the account of p.
+// It grants no permissions. A public operation in Type.Transfers calls it once it has accepted a request. It returns
+// fsm.ErrOverloaded if the account has too many connections.
 func Trust(ctx context.Context, p *access.Principal) error {
 	if f, ok := ctx.Value(trustKey{}).(func(*access.Principal) error); ok {
 		return f(p)
@@ -70,7 +74,7 @@ func Trust(ctx context.Context, p *access.Principal) error {
 	return nil
 }
 
-// CheckQuery refuses an HTTP request with other query parameters than the named ones, or with one of them twice.
+// CheckQuery returns an Invalid error if an HTTP request has a query parameter that is repeated or is not one of names.
 func CheckQuery(r *http.Request, names ...string) error {
 	query, err := url.ParseQuery(r.URL.RawQuery)
 	if err != nil {

@@ -10,36 +10,44 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/message"
 )
 
-// ListRequest is the request for a page of the names that begin with a prefix.
+// ListRequest is a request for one page of the names that start with a prefix.
 type ListRequest interface {
 	GetPrefix() string
 	GetPageSize() uint32
 	GetPageToken() string
 }
 
-// afterAll is greater than any text in UTF-8.
+// afterAll sorts after every valid UTF-8 string.
 const afterAll = "\xff"
 
-// List reads a page of a table whose keys are names in grants, from all shards. query has the numbers of a
-// message.Listing. patterns come from tenant.Names. List calls add for each row in the order of the keys, and returns
-// the token of the next page. Each shard answers by itself, so a page is no snapshot.
-func List[T any, P message.Of[T]](ctx context.Context, n Node, query fsm.Call, q ListRequest, patterns []string, add func(key string, row P)) (next string, _ error) {
-	size, err := PageSize(q.GetPageSize())
+// List reads one page of a table whose keys are resource names, merging the rows of all shards. It calls add for each
+// row in key order, and returns the next page token, or "" after the last page.
+//
+// query has the type and operation numbers of a message.Listing. patterns, from tenant.Names, restricts the result to
+// the names that the client may see; nil allows all names. Shards are read independently, so a page is not a consistent
+// snapshot.
+func List[T any, P message.Of[T]](ctx context.Context, n Node, query fsm.Call, req ListRequest, patterns []string,
+	add func(key string, row P),
+) (next string, _ error) {
+	size, err := PageSize(req.GetPageSize())
 	if err != nil {
 		return "", err
 	}
 
-	if err := CheckText("prefix", q.GetPrefix()); err != nil {
+	if err := CheckText("prefix", req.GetPrefix()); err != nil {
 		return "", err
 	}
 
-	from, err := base64.RawURLEncoding.DecodeString(q.GetPageToken())
-	if err != nil || len(from) > MaxField+1 {
+	from, err := base64.RawURLEncoding.DecodeString(req.GetPageToken())
+	if err != nil {
+		return "", ErrPageToken
+	}
+	if len(from) > MaxField+1 { // a token is the last key of the previous page plus a NUL
 		return "", ErrPageToken
 	}
 
 	var page message.Listed
-	for _, keys := range rangesOf(patterns, max(q.GetPrefix(), string(from)), q.GetPrefix()+afterAll) {
+	for _, keys := range rangesOf(patterns, max(req.GetPrefix(), string(from)), req.GetPrefix()+afterAll) {
 		keys.Limit = size - len(page.Rows)
 		part, err := listRange(ctx, n, query, keys)
 		if err != nil {
@@ -67,7 +75,7 @@ func List[T any, P message.Of[T]](ctx context.Context, n Node, query fsm.Call, q
 	return base64.RawURLEncoding.EncodeToString([]byte(page.Rows[len(page.Rows)-1].Key + "\x00")), nil
 }
 
-// rangesOf returns the keys from lower to upper that match a pattern, as ascending ranges that do not overlap.
+// rangesOf returns the keys in [lower, upper) that match one of the patterns, as sorted, disjoint ranges.
 func rangesOf(patterns []string, lower, upper string) (ranges []message.Range) {
 	if patterns == nil {
 		patterns = []string{"*"}
@@ -95,13 +103,16 @@ func rangesOf(patterns []string, lower, upper string) (ranges []message.Range) {
 	return ranges
 }
 
-// listRange returns the first rows of a range, over all shards. It keeps no more than a page and one answer.
+// listRange returns the first rows of a key range across all shards. It merges each shard's response as it arrives, so
+// the merge holds at most one page and one response.
 func listRange(ctx context.Context, n Node, query fsm.Call, keys message.Range) (first message.Listed, _ error) {
 	query.Body = keys.Append(nil)
-	complete := afterAll // up to this key, no shard has left out a row
-	err := EachPage(ctx, n, query, func(c fsm.Call) fsm.Call { return c }, func(_ uint32, answer []byte) (fsm.Call, bool, error) {
+
+	// No row up to this key has been omitted, by a shard or by the merge. Returning rows beyond it would leave a gap.
+	complete := afterAll
+	err := EachPage(ctx, n, query, func(c fsm.Call) fsm.Call { return c }, func(_ uint32, body []byte) (fsm.Call, bool, error) {
 		var l message.Listed
-		if err := l.Decode(answer); err != nil {
+		if err := l.Decode(body); err != nil {
 			return query, false, err
 		}
 		if l.More && len(l.Rows) > 0 {

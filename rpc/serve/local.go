@@ -12,11 +12,11 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-// Local is a connection to the operations of this process for generated gRPC clients. REST requests use it, so that
-// they are handled like gRPC requests.
+// Local is an in-process grpc.ClientConnInterface that calls the operations of a Table directly. The REST gateway uses
+// it, so REST requests take the same path as gRPC requests.
 type Local struct {
 	*Table
-	// Default is the principal of calls whose context has none. It is optional.
+	// Default is the principal for calls whose context has none. It may be nil.
 	Default *access.Principal
 }
 
@@ -27,28 +27,28 @@ func (l Local) identify(ctx context.Context) context.Context {
 	return ctx
 }
 
-// Call is like Table.Call.
-func (l Local) Call(ctx context.Context, method string, q proto.Message) (proto.Message, error) {
-	return l.Table.Call(l.identify(ctx), method, q)
+// Call is like Table.Call, but falls back to the Default principal.
+func (l Local) Call(ctx context.Context, method string, req proto.Message) (proto.Message, error) {
+	return l.Table.Call(l.identify(ctx), method, req)
 }
 
-// Stream is like Table.Stream.
+// Stream is like Table.Stream, but falls back to the Default principal.
 func (l Local) Stream(method string, st grpc.ServerStream) error {
 	return l.Table.Stream(method, StreamWith(l.identify(st.Context()), st))
 }
 
 // Invoke implements grpc.ClientConnInterface.
-func (l Local) Invoke(ctx context.Context, method string, q, r any, _ ...grpc.CallOption) error {
+func (l Local) Invoke(ctx context.Context, method string, req, reply any, _ ...grpc.CallOption) error {
 	if md, ok := metadata.FromOutgoingContext(ctx); ok { // created by the gateway from the HTTP headers
 		ctx = metadata.NewIncomingContext(ctx, md)
 	}
 
-	answer, err := l.Call(ctx, method, q.(proto.Message))
+	resp, err := l.Call(ctx, method, req.(proto.Message))
 	if err != nil {
 		return err
 	}
 
-	proto.Merge(r.(proto.Message), answer)
+	proto.Merge(reply.(proto.Message), resp)
 	return nil
 }
 
@@ -57,7 +57,8 @@ func (Local) NewStream(context.Context, *grpc.StreamDesc, string, ...grpc.CallOp
 	return nil, status.Error(codes.Unimplemented, "streams are not available over REST: use gRPC")
 }
 
-// API returns Env.API for a table.
+// API returns the value of Env.API for a table: an in-process connection whose calls run as the node, with all
+// permissions.
 func API(t *Table) grpc.ClientConnInterface {
 	return api{Local{t, access.Unrestricted(access.NodeName)}}
 }
@@ -65,25 +66,29 @@ func API(t *Table) grpc.ClientConnInterface {
 type api struct{ Local }
 
 // Invoke implements grpc.ClientConnInterface.
-func (a api) Invoke(ctx context.Context, method string, q, r any, _ ...grpc.CallOption) error {
-	// Services own their requests and may normalize them. Over a network, the caller would not see that either.
-	answer, err := a.CallAs(ctx, a.Default, method, proto.Clone(q.(proto.Message)))
+func (a api) Invoke(ctx context.Context, method string, req, reply any, _ ...grpc.CallOption) error {
+	// Services may modify their requests. Clone the request so that, as over a network, the caller does not see the
+	// changes.
+	resp, err := a.CallAs(ctx, a.Default, method, proto.Clone(req.(proto.Message)))
 	if err == nil {
-		proto.Merge(r.(proto.Message), answer)
+		proto.Merge(reply.(proto.Message), resp)
 	}
 	return err
 }
 
-// CallAs executes a method as a new request of p, without the frame and headers of ctx. Rules and the Hook apply.
-func (t *Table) CallAs(ctx context.Context, p *access.Principal, method string, q proto.Message) (proto.Message, error) {
-	t.adding.RLock()
+// CallAs executes a method as a new request from principal p. The request does not inherit the frame or the headers of
+// ctx, including the idempotency key. Authorization and the Hook apply as usual.
+func (t *Table) CallAs(ctx context.Context, p *access.Principal, method string, req proto.Message) (proto.Message, error) {
+	t.addMu.RLock()
 	o := t.methods[method]
-	t.adding.RUnlock()
+	t.addMu.RUnlock()
 
-	if o == nil || o.request == nil {
+	if o == nil || o.newRequest == nil {
 		return nil, noMethod(method)
 	}
 
 	ctx = WithResponseCopies(ctx, 0)
-	return o.call(access.With(metadata.NewIncomingContext(context.WithValue(ctx, whoKey{}, nil), nil), p), q)
+	ctx = context.WithValue(ctx, whoKey{}, nil)
+	ctx = metadata.NewIncomingContext(ctx, nil)
+	return o.call(access.With(ctx, p), req)
 }

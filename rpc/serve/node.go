@@ -1,5 +1,3 @@
-// Package serve connects the interfaces of a node (gRPC, REST and the frames of SDKs) with its data types. It defines
-// how a data type declares its operations, and executes them.
 package serve
 
 import (
@@ -16,94 +14,108 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// CatalogGroup is the number of the catalog's Raft group. Shards have the numbers from 1.
+// CatalogGroup is the ID of the catalog's Raft group. Shard IDs start at 1.
 const CatalogGroup = 0
 
-// Node is the node on which a data type runs. Do, Propose and Query return errors that wrap the errors of
-// package fsm. They forward calls whose slots have moved; see Router.
+// Node is a data type's interface to the cluster. Package node implements it.
+//
+// Do, Propose and Query send their calls to the group's leader, on whichever node it is, and forward calls whose slots
+// have moved in a split (see Router). Their errors wrap those of package fsm. A nil error does not mean that the calls
+// succeeded: check the outcome and each result, for example with Only.
 type Node interface {
 	// ShardOf returns the group for a routing key. ok is false until the topology is known.
 	ShardOf(routingKey string) (group uint32, ok bool)
-	// Do executes calls in one step of a group. It finds the group's leader.
+	// Do executes commands in a group, together and in order. Calling it again executes them again; use a Caller for
+	// commands that must be deduplicated when a client retries.
 	Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error)
-	// Now returns the current time for computing deadlines in a group.
+	// Now returns the current time for computing the deadline of a frame in a group.
 	Now(group uint32) fsm.Time
-	// Propose executes a frame. It finds the group's leader.
+	// Propose executes a frame, which the group deduplicates by its client ID and sequence number.
 	Propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.FrameOutcome, error)
-	// Query answers queries linearizably. It finds the group's leader.
+	// Query runs linearizable queries. It returns one result per call, and the log position of the state that it read.
 	Query(ctx context.Context, group uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error)
-	// Catalog executes a catalog command and waits until all live nodes have applied it.
+	// Catalog executes a catalog command and then waits, like SpreadCatalog, until all live nodes have applied it.
 	Catalog(ctx context.Context, call fsm.Call) ([]byte, error)
-	// SpreadCatalog is the second half of Catalog, for a command that was proposed in another way. index is its entry.
+	// SpreadCatalog waits until all live nodes have applied the catalog entry with the given index, or until a short
+	// timeout expires. It is the second half of Catalog, for a command that was proposed through Do or Propose.
 	SpreadCatalog(ctx context.Context, index uint64)
+	// CatalogView returns a view of this node's replica of the catalog, which may be stale. The caller must close it.
 	CatalogView() kv.View
+	// WatchCatalog calls f after this node's replica of the catalog changes, until stop is called. Calls do not
+	// overlap, and several changes may be coalesced into one call.
 	WatchCatalog(f func()) (stop func())
-	// SyncCatalog makes what CatalogView has returned so far survive a power cut.
+	// SyncCatalog makes the state that CatalogView has returned so far durable on this node.
 	SyncCatalog() error
 	// JoinSecret returns a secret that all members share. It is only valid once Topology is known. Use it to derive keys.
 	JoinSecret() string
-	// CatalogStatus reports whether this node's catalog has reached the entry with which the node joined, and whether it
-	// has a leader now.
-	CatalogStatus() (complete, led bool)
+	// CatalogStatus reports whether this node's replica of the catalog has caught up to the entry that added the node
+	// to the cluster, and whether the catalog currently has a leader.
+	CatalogStatus() (complete, hasLeader bool)
 	// Topology returns the cluster's topology as known to this node, or nil if it is not known yet.
 	Topology() *catalog.Topology
 	// PublicWritesPaused reports whether the disks are too full for new data from public clients; see CheckPublicWrite.
 	PublicWritesPaused() bool
-	// CatchUp waits until Topology shows all splits of a group that took effect before the call.
+	// CatchUp waits until Topology reflects every split of the group that took effect before the call.
 	CatchUp(ctx context.Context, group uint32) error
 	// Leader returns the node that leads a group.
 	Leader(group uint32) (nodeID string, term uint64, ok bool)
-	// Replica returns this node's replica of a group. Frames that reach the leader directly use it.
+	// Replica returns this node's replica of a group, if it has one. Frames that an SDK sends directly to the leader
+	// are executed through it.
 	Replica(group uint32) (Replica, bool)
-	// Gather sends a request to all members, including this node, and returns their answers by node id. It is for state
-	// that is not replicated. Members that fail, are slow or do not know the topic are missing from the result.
+	// Gather sends a request to all members, including this node, and returns their responses by node ID. It is for
+	// state that is not replicated. Members that fail, time out or have no handler for the topic are missing from the
+	// result.
 	Gather(ctx context.Context, topic string, request []byte) map[string][]byte
-	// Broadcast is like Gather, but leaves out members that are known to be dead. It reports whether all others answered.
+	// Broadcast is like Gather, but skips members that are known to be dead. It reports whether all others responded.
 	Broadcast(ctx context.Context, topic string, request []byte) bool
-	// AskAny is like Gather, but returns the answer of one other member. It works before the topology is known.
-	AskAny(ctx context.Context, topic string, request []byte) (answer []byte, ok bool)
-	// HandleGather sets the function that answers requests for a topic. Topics start with the name of the data type.
-	HandleGather(topic string, answer func(request []byte) ([]byte, error))
-	// AskLeader sends a request to the node that leads a group. The request is repeated after
-	// fsm.ErrNotLeader and when the leader changes, until ctx ends. longPoll means that a late answer is normal.
+	// AskAny is like Gather, but returns the response of just one other member. It works before the topology is known.
+	AskAny(ctx context.Context, topic string, request []byte) (response []byte, ok bool)
+	// HandleGather registers the handler for Gather, Broadcast and AskAny requests on a topic. Topics start with the
+	// name of the data type.
+	HandleGather(topic string, handler func(request []byte) ([]byte, error))
+	// AskLeader sends a request to the node that leads a group. It retries after fsm.ErrNotLeader and after a leader
+	// change until ctx is done, so the handler may run more than once. longPoll means that a slow response is expected.
 	AskLeader(ctx context.Context, group uint32, topic string, request []byte, longPoll bool) ([]byte, error)
-	// HandleLeader sets the function that answers AskLeader for a topic.
-	HandleLeader(topic string, answer func(ctx context.Context, group uint32, request []byte) ([]byte, error))
+	// HandleLeader registers the handler for AskLeader requests on a topic.
+	HandleLeader(topic string, handler func(ctx context.Context, group uint32, request []byte) ([]byte, error))
 }
 
 // Replica is the replica of a group on this node.
 type Replica interface {
+	// IsLeader reports whether this replica believes that it is the group's leader.
 	IsLeader() bool
 	// Applied returns the position of the replica in its log.
 	Applied() fsm.Applied
 	// Now returns the current time of the leader.
 	Now() fsm.Time
-	// Overloaded reports whether a new frame would have to wait too long and should be refused.
+	// Overloaded reports whether a new frame would queue for too long and should be rejected (load shedding).
 	Overloaded() bool
 	// LowOnSpace reports whether the group rejects bulk data because its disks are low on space.
 	LowOnSpace() bool
-	// ProposeAsync executes a frame and then calls done once, unless it returns an error. done must not block. The
-	// frame must not change until done is called. After that, the replica no longer uses it. ctx is only used for tracing.
+	// ProposeAsync proposes a frame. Unless it returns an error, it calls done exactly once with the outcome. done must
+	// not block. The caller must not modify the frame until done is called, and may reuse it afterwards. ctx is only
+	// used for tracing.
 	ProposeAsync(ctx context.Context, f *fsm.Frame, done func(fsm.FrameOutcome, error)) error
-	// Watch calls f for each entry with events that is applied from now on, in order. f must not block. Events of an
-	// entry are reported before a Query can see its effects. A call without events means that some were missed.
+	// Watch calls f, in log order, for each entry that is applied from now on and has events. f must not block. An
+	// entry's events are delivered before a Query can observe its effects. A call without events means that some events
+	// were missed.
 	Watch(f func(index uint64, at fsm.Time, events []fsm.Event)) (stop func())
-	// Query answers queries linearizably if this replica is the leader.
+	// Query runs linearizable queries. The replica must be the leader.
 	Query(ctx context.Context, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error)
-	// ReadLocal answers queries from what this replica has applied, which may be stale. It asks no other node.
+	// ReadLocal runs queries against this replica's applied state, which may be stale. It contacts no other node.
 	ReadLocal(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error)
 }
 
-// AwaitCatalog waits until this node has all changes of the catalog from before the call. A node that has just started may
-// take requests and lead shards before that.
+// AwaitCatalog waits until this node has applied all catalog changes that were committed before the call. A node that
+// has just started may accept requests and lead shards while its catalog is still behind.
 func AwaitCatalog(ctx context.Context, n Node) error {
-	own, here := n.Replica(CatalogGroup)
-	if !here {
+	local, ok := n.Replica(CatalogGroup)
+	if !ok {
 		return nil
 	}
 
 	_, leader, err := n.Query(ctx, CatalogGroup, []fsm.Call{{Op: fsm.OpHalf}})
-	for err == nil && own.Applied().Index < leader.Index {
+	for err == nil && local.Applied().Index < leader.Index {
 		err = sleep.For(ctx, 10*time.Millisecond)
 	}
 	return err
@@ -115,18 +127,22 @@ func AllHaveLevel(n Node, level int) bool {
 	return t != nil && t.Level() >= level
 }
 
-// IsPublic reports whether ctx belongs to the request of a client without a credential, or with one that anyone can obtain.
+// IsPublic reports whether ctx belongs to a request from a public client: one without a credential, or with a
+// credential that anyone can obtain.
 func IsPublic(ctx context.Context) bool {
 	if p := access.From(ctx); p != nil {
 		return p.Public
 	}
-	return budget.From(ctx).Account().Public // the node's own work has no principal either, but also no claim
+
+	// The node's background work has no principal either, but unlike a request it has no memory claim.
+	return budget.From(ctx).Account().Public
 }
 
 var errPublicWrite = fmt.Errorf("writes without an API key are paused: %w", fsm.ErrDiskFull)
 
-// CheckPublicWrite returns an fsm.ErrDiskFull if the client of ctx is public, and the remaining disk space is reserved for clients
-// with a key. Node.Do and Node.Propose apply it, so it is only needed where a command leaves the context of its request.
+// CheckPublicWrite returns fsm.ErrDiskFull if the request comes from a public client and the remaining disk space is
+// reserved for clients with an API key. Node.Do and Node.Propose already check this, so it is only needed if a command
+// is proposed with a context other than the request's.
 func CheckPublicWrite(ctx context.Context, n Node) error {
 	if n.PublicWritesPaused() && IsPublic(ctx) {
 		return errPublicWrite
@@ -134,11 +150,16 @@ func CheckPublicWrite(ctx context.Context, n Node) error {
 	return nil
 }
 
-// CheckPublicWrite is like the function of that name, for a command of this data type in a frame. Essential commands pass.
-func (f *Operations) CheckPublicWrite(ctx context.Context, c fsm.Call) error {
-	err := CheckPublicWrite(ctx, f.table.node)
+// CheckPublicWrite is like the function CheckPublicWrite, for a command of this data type in a frame. No-ops and
+// essential commands are always allowed.
+func (ops *Operations) CheckPublicWrite(ctx context.Context, c fsm.Call) error {
+	err := CheckPublicWrite(ctx, ops.table.node)
+	if err == nil {
+		return nil
+	}
+
 	isEssential := func(op fsm.Op) bool { return op.Number == c.Op && op.IsEssential() }
-	if err == nil || c.Op == 0 || slices.ContainsFunc(f.state.Ops, isEssential) {
+	if c.Op == 0 || slices.ContainsFunc(ops.state.Ops, isEssential) {
 		return nil
 	}
 	return err
@@ -149,14 +170,14 @@ func HasShard(t *catalog.Topology, group uint32) bool {
 	return slices.ContainsFunc(t.Shards, func(s catalog.Shard) bool { return s.ID == group })
 }
 
-// ShardAt returns the shard of a hash slot.
+// ShardAt returns the shard that owns a slot according to the node's topology, or ErrNoTopology.
 func ShardAt(n Groups, slot uint16) (group uint32, err error) { return shardAt(n.Topology(), slot) }
 
 func shardAt(t *catalog.Topology, slot uint16) (group uint32, err error) {
 	if t != nil {
 		for i := range t.Shards {
-			if x := &t.Shards[i]; slot >= x.First && slot <= x.Last {
-				return x.ID, nil
+			if s := &t.Shards[i]; slot >= s.First && slot <= s.Last {
+				return s.ID, nil
 			}
 		}
 	}

@@ -14,32 +14,34 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-// FirstQuery is the lowest number of a query. Commands have lower numbers.
+// FirstQuery is the lowest operation number for queries. Lower numbers are commands.
 const FirstQuery = 64
 
-// Op is an operation of a data type. Create it with Direct, Planned, Handled, Stream or HTTP. Callers need the role
-// Access for the whole area of the type, unless On, OnAll or a method of Op says otherwise.
+// Op declares an operation of a data type. Create it with Direct, Planned, Handled, Stream or HTTP.
+//
+// By default, a client needs the role Access for the type's whole area. On, OnAll and methods such as Op.Filtered
+// change that.
 type Op struct {
-	// Method is the name of the method in one of the type's gRPC services. Operations that only exist in frames have a
-	// name, too.
+	// Method is the name of the method in one of the type's gRPC services. Operations that are only available in frames
+	// need a name too. For an HTTP operation, it is the pattern.
 	Method string
-	// Number is the operation's number in the frames of SDKs. It must never change. Operations that cannot be in frames
-	// have 0.
+	// Number identifies the operation in frames, or is 0 if the operation is not available there. It is part of the
+	// wire protocol and must never change. See FirstQuery.
 	Number uint8
 	Access Access
 	Audit  AuditClass
-	// Level is the feature level that all members of the cluster must have.
+	// Level is the feature level that all members of the cluster must have before the operation is accepted.
 	Level int
-	// Repair returns a corrected encoding of a request that cannot be decoded. Almost all operations leave it nil.
+	// Repair is called with a request that cannot be decoded, and returns a corrected encoding. It is usually nil.
 	Repair func([]byte) []byte
 
-	request func() proto.Message // request in gRPC and REST
-	handle  func(context.Context, proto.Message) (proto.Message, error)
-	framed  func() proto.Message // request in frames
-	plan    func(proto.Message, Who) (Step, error)
-	stream  func(grpc.ServerStream) error
-	answer  func() proto.Message
-	http    Handler
+	newRequest      func() proto.Message // returns an empty request for gRPC and REST
+	handle          func(context.Context, proto.Message) (proto.Message, error)
+	newFrameRequest func() proto.Message // returns an empty request for frames
+	plan            func(proto.Message, Who) (Step, error)
+	stream          func(grpc.ServerStream) error
+	newResponse     func() proto.Message // returns an empty response; set by Table.Add
+	http            Handler
 
 	area  access.Area
 	scope Scope
@@ -49,82 +51,86 @@ type Op struct {
 	plainNames bool
 }
 
-// Since returns the operation with the feature level in which it was added.
+// Since returns a copy of o that requires the given feature level, the one in which the operation was added.
 func (o Op) Since(level int) Op {
 	o.Level = level
 	return o
 }
 
-// Request is a message with a routing key. The method RoutingKey is written by hand next to the generated code, for SDK
-// and server.
+// Request is a message that has a routing key, which selects its shard. The RoutingKey method is written by hand next
+// to the generated code, so that the SDK and the server share it.
 type Request[Q any] interface {
 	message.Of[Q]
 	RoutingKey() string
 }
 
-// Direct declares an operation whose request is passed to the state machine unchanged, and whose result is returned
-// unchanged. The state machine must have an operation with the same number. check validates the request and may be nil.
-func Direct[Q any, P Request[Q]](method string, number uint8, may Access, class AuditClass, check func(P) error) Op {
-	return Planned(method, number, may, class, func(q P, _ Who) (Step, error) {
+// Direct declares an operation that passes its request to the state machine and returns the result, both unchanged. The
+// state machine must have an operation with the same number. check validates the request and may be nil.
+func Direct[Q any, P Request[Q]](method string, number uint8, role Access, class AuditClass, check func(P) error) Op {
+	return Planned(method, number, role, class, func(req P, _ Who) (Step, error) {
 		if check != nil {
-			if err := check(q); err != nil {
+			if err := check(req); err != nil {
 				return Step{}, err
 			}
 		}
-		return DirectStep(number, q)
+		return DirectStep(number, req)
 	})
 }
 
-// maxDirect is the maximum size of a direct request in bytes. It is limited because the request is stored in the log of
-// all replicas. SDKs send no larger ones.
-const maxDirect = 192 << 10
+// maxDirectBytes is the maximum encoded size of a direct request, in bytes. The limit exists because a command is stored in
+// the log of every replica. SDKs do not send larger requests.
+const maxDirectBytes = 192 << 10
 
-// DirectStep returns the step of a direct operation. Planned operations can use it after completing their request.
-func DirectStep[Q any, P Request[Q]](number uint8, q P) (Step, error) {
-	if message.HasUnknown(q.ProtoReflect()) { // replicas would stop at an unknown field
+// DirectStep returns the step that sends req unchanged to the shard of its routing key, as operation number. A planned
+// operation can call it after filling in its request. It returns an Invalid error if req is too large, has unknown
+// fields or has an invalid routing key.
+func DirectStep[Q any, P Request[Q]](number uint8, req P) (Step, error) {
+	if message.HasUnknown(req.ProtoReflect()) { // replicas would halt on an unknown field
 		return Step{}, Invalidf("the request has a field that this node does not know")
 	}
 
-	key := q.RoutingKey()
+	key := req.RoutingKey()
 	if err := CheckText("the key of the request", key); err != nil { // replicas cache keys, even those of rows that do not exist
 		return Step{}, err
 	}
 
-	body, err := codec.Marshal(q)
+	body, err := codec.Marshal(req)
 	if err != nil {
 		return Step{}, err
 	}
-	if len(body) > maxDirect {
-		return Step{}, Invalidf("the request has %d bytes, the maximum is %d", len(body), maxDirect)
+	if len(body) > maxDirectBytes {
+		return Step{}, Invalidf("the request has %d bytes, the maximum is %d", len(body), maxDirectBytes)
 	}
 	return Step{Slot: routing.Slot(key), Call: fsm.Call{Op: number, Body: body}}, nil
 }
 
-// Ask runs a direct operation of a data type from within the node.
-func Ask[R any, PR messageOf[R], Q any, PQ Request[Q]](ctx context.Context, n Node, typeID, number uint8, q PQ) (PR, error) {
-	step, err := DirectStep(number, q)
+// Ask executes a direct operation on behalf of code in the node, without authorization or the Hook. Like Run, it
+// proposes a command under the identity of the request in ctx, if there is one.
+func Ask[R any, PR messageOf[R], Q any, PQ Request[Q]](ctx context.Context, n Node, typeID, number uint8, req PQ) (PR, error) {
+	step, err := DirectStep(number, req)
 	if err != nil {
 		return nil, err
 	}
 
-	r := PR(new(R))
+	resp := PR(new(R))
 	step.Finish = func(d Done) (proto.Message, error) {
 		if err := d.Err(); err != nil {
 			return nil, err
 		}
-		return r, codec.Unmarshal(d.Body, r)
+		return resp, codec.Unmarshal(d.Body, resp)
 	}
 
-	if _, err := Run(ctx, n, q, step, typeID); err != nil {
+	if _, err := Run(ctx, n, req, step, typeID); err != nil {
 		return nil, err
 	}
-	return r, nil
+	return resp, nil
 }
 
-// Planned declares an operation with a single step that must be prepared first, for example by looking something up,
-// generating a token or encrypting data.
-func Planned[Q any, P messageOf[Q]](method string, number uint8, may Access, class AuditClass, plan func(P, Who) (Step, error)) Op {
-	o := Op{Method: method, Number: number, Access: may, Audit: class}
+// Planned declares an operation that consists of a single Step, which plan builds from the request, for example by
+// looking up a setting, generating a token or encrypting data. plan runs again on every retry, but if an earlier
+// attempt was executed, the step receives that attempt's result; see Done.Replayed.
+func Planned[Q any, P messageOf[Q]](method string, number uint8, role Access, class AuditClass, plan func(P, Who) (Step, error)) Op {
+	o := Op{Method: method, Number: number, Access: role, Audit: class}
 	return planned(o, plan)
 }
 
@@ -134,48 +140,52 @@ type messageOf[T any] interface {
 }
 
 func planned[Q any, P messageOf[Q]](o Op, plan func(P, Who) (Step, error)) Op {
-	o.framed = func() proto.Message { return P(new(Q)) }
+	o.newFrameRequest = func() proto.Message { return P(new(Q)) }
 	o.plan = func(m proto.Message, w Who) (Step, error) { return plan(m.(P), w) }
-	if o.request == nil {
-		o.request = o.framed
+	if o.newRequest == nil {
+		o.newRequest = o.newFrameRequest
 	}
 	return o
 }
 
-// Handled declares an operation that a function executes, with any number of steps. The function gets its Caller from
-// CallerOf.
-func Handled[Q, R any, PQ messageOf[Q], PR messageOf[R]](method string, number uint8, may Access, class AuditClass, f func(context.Context, PQ) (PR, error)) Op {
+// Handled declares an operation that is implemented by f, which may make any number of calls to any shards. f runs
+// again on every retry. For its commands to take effect once, it must propose them through the Caller that CallerOf
+// returns.
+func Handled[Q, R any, PQ messageOf[Q], PR messageOf[R]](method string, number uint8, role Access, class AuditClass,
+	f func(context.Context, PQ) (PR, error),
+) Op {
 	return Op{
-		Method: method, Number: number, Access: may, Audit: class,
-		request: func() proto.Message { return PQ(new(Q)) },
-		handle: func(ctx context.Context, q proto.Message) (proto.Message, error) {
-			r, err := f(ctx, q.(PQ))
+		Method: method, Number: number, Access: role, Audit: class,
+		newRequest: func() proto.Message { return PQ(new(Q)) },
+		handle: func(ctx context.Context, req proto.Message) (proto.Message, error) {
+			resp, err := f(ctx, req.(PQ))
 			if err != nil {
 				return nil, err
 			}
-			return r, nil
+			return resp, nil
 		},
 	}
 }
 
-// InFrames returns a handled operation that has a different request in the frames of SDKs and is planned there.
+// InFrames returns a copy of the handled operation o that is executed as a planned step when it arrives in a frame,
+// where it has its own request type and the given number.
 func InFrames[Q any, P messageOf[Q]](o Op, number uint8, plan func(P, Who) (Step, error)) Op {
 	o.Number = number
 	return planned(o, plan)
 }
 
 // Stream declares an operation with a bidirectional stream.
-func Stream[Q, R any](method string, may Access, class AuditClass, f func(grpc.BidiStreamingServer[Q, R]) error) Op {
-	return Op{Method: method, Access: may, Audit: class, stream: func(st grpc.ServerStream) error {
+func Stream[Q, R any](method string, role Access, class AuditClass, f func(grpc.BidiStreamingServer[Q, R]) error) Op {
+	return Op{Method: method, Access: role, Audit: class, stream: func(st grpc.ServerStream) error {
 		return f(&grpc.GenericServerStream[Q, R]{ServerStream: st})
 	}}
 }
 
-// Handler answers an HTTP request. Errors that it returns are sent as problem documents.
+// Handler serves an HTTP request. A returned error is sent to the client as a problem details document (RFC 9457).
 type Handler func(http.ResponseWriter, *http.Request) error
 
-// HTTP declares an operation for requests other than REST, with a pattern of net/http. For On, its request is the
-// http.Request.
-func HTTP(pattern string, may Access, class AuditClass, h Handler) Op {
-	return Op{Method: pattern, Access: may, Audit: class, http: h}
+// HTTP declares a plain HTTP operation, outside the generated REST API. pattern has the syntax of http.ServeMux.
+// Functions passed to On receive the *http.Request.
+func HTTP(pattern string, role Access, class AuditClass, h Handler) Op {
+	return Op{Method: pattern, Access: role, Audit: class, http: h}
 }

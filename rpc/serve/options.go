@@ -13,13 +13,14 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/servertls"
 )
 
-// Options are the settings of a data type on one node.
+// Options is the per-node configuration of a data type.
 type Options interface {
-	// AddFlags adds the flags of holdfast start and dev. Each is also a YAML key and an environment variable.
+	// AddFlags registers the type's flags for holdfast start and holdfast dev. Each flag is also a YAML key and an
+	// environment variable.
 	AddFlags(*pflag.FlagSet)
-	// Check returns an error that names an invalid flag.
+	// Check validates the options. Its error names the invalid flag.
 	Check() error
-	// Listeners returns the type's ports, also those that have no address.
+	// Listeners returns the type's ports, including those that are disabled because they have no address.
 	Listeners() []Listener
 }
 
@@ -33,55 +34,59 @@ func OptionsOf[O Options](env Env, defaults func() O) O {
 	return defaults()
 }
 
-// Listener is a port of a data type. The node opens it, and adds TLS and the limits for strangers. Exactly one of Public,
-// Foreign and Signed is set.
+// Listener declares a port of a data type. The node opens the port and adds TLS and the limits for unauthenticated
+// clients. Exactly one of Public, Foreign and Signed is set.
 type Listener struct {
-	// Name is the flag that sets Addr. It is also the listener's name in --plaintext, in metrics and in the ready line.
+	// Name is the name of the flag that sets Addr. It also identifies the listener in --plaintext, in metrics and in
+	// the line that the server prints when it is ready.
 	Name string
-	// Addr is empty if the port stays closed.
+	// Addr is the listen address, or empty if the port is disabled.
 	Addr    string
 	Public  *PublicPort
 	Foreign *ForeignPort
 	Signed  *SignedPort
 }
 
-// SignedPort serves a protocol over HTTP whose requests are signed with an access key. Its callers need a credential, and have
-// limits and quotas, as on the port of --http.
+// SignedPort serves an HTTP protocol whose requests are signed with an access key. As on the --http port, clients need
+// a credential and are subject to limits and quotas.
 type SignedPort struct {
 	// Area is what the protocol gives access to.
 	Area access.Area
-	// Signature returns the signature of a request, or nil if it has none. Its Verify may call body.
+	// Signature extracts a request's signature, or returns nil if the request is unsigned. The signature's Verify
+	// function may call body.
 	Signature func(r *http.Request, body func() ([]byte, error)) (*access.Signature, error)
-	// Respond handles a request whose context has a principal.
+	// Respond handles an authenticated request. The principal is in the request's context.
 	Respond func(Local, http.ResponseWriter, *http.Request) error
-	// Reject answers a request with an error, of Answer or of the node.
+	// Reject writes the response for an error, whether it comes from Respond or from the node.
 	Reject func(http.ResponseWriter, error)
 }
 
-// PublicPort serves the Site to anyone, and nothing else. Without its own certificates, it uses the node's certificate.
+// PublicPort serves only the Site, without authentication. It uses the node's certificate unless it has its own.
 type PublicPort struct {
-	// Routes makes it serve the routes of all types instead of the Site. URL is then Web.PublicURL, unless it is empty.
+	// Routes makes the port serve the Type.Routes of all types instead of the Site. A non-empty URL then becomes
+	// Web.PublicURL.
 	Routes bool
 	URL    string
 
 	Certificates []servertls.Pair
-	// ACME is the same for all ports that use it. The node sets it, and not the data type.
+	// ACME is shared by all ports that use it. It is set by the node, not by the data type.
 	ACME servertls.ACME
 }
 
 // UsesACME reports whether the port gets certificates by ACME.
 func (p *PublicPort) UsesACME() bool { return len(p.ACME.Domains) > 0 }
 
-// CertificateFlags are the flags --NAME-cert and --NAME-key of a PublicPort. Errors name them, so each such port must have them.
+// CertificateFlags holds the flags --NAME-cert and --NAME-key. Every PublicPort must have them, because error messages
+// refer to them.
 type CertificateFlags struct {
 	listener    string
 	certs, keys []string
 }
 
-// Add adds the flags for the listener with a name.
+// Add registers the flags for the named listener.
 func (c *CertificateFlags) Add(f *pflag.FlagSet, listener string) {
 	c.listener = listener
-	f.StringSliceVar(&c.certs, listener+"-cert", nil, "certificate files for --"+listener+", selected by the name that a visitor asks for")
+	f.StringSliceVar(&c.certs, listener+"-cert", nil, "certificate files for --"+listener+", selected by the requested host name (SNI)")
 	f.StringSliceVar(&c.keys, listener+"-key", nil, "key files of --"+listener+"-cert, in the same order")
 }
 
@@ -106,16 +111,17 @@ func (p *PublicPort) HasCertificates() bool {
 	return p != nil && len(p.Certificates)+len(p.ACME.Domains) > 0
 }
 
-// ForeignPort serves a protocol that has no credentials. All its callers act as one API key. Errors name the flags
-// --NAME-key-file and --NAME-open, so the type must have them.
+// ForeignPort serves a third-party protocol that has no authentication. All its clients act as one API key. The type
+// must define the flags --NAME-key-file and --NAME-open, because error messages refer to them.
 type ForeignPort struct {
 	// Area is what the protocol gives access to.
 	Area access.Area
-	// KeyFile has the API key. It is read again when it changes.
+	// KeyFile is the path of the file that contains the API key. The file is reloaded when it changes.
 	KeyFile string
-	// Open admits callers from other machines without a client certificate.
+	// Open allows clients on other machines to connect without a client certificate.
 	Open bool
-	// Serve starts a server. stop ends it while the shards still have a quorum, and gives up when its context ends.
+	// Serve starts the server. stop is called during shutdown while the shards still have a quorum, and must return
+	// when its context is done.
 	Serve func(ForeignEnv) (stop func(context.Context))
 }
 
@@ -123,20 +129,20 @@ type ForeignPort struct {
 type ForeignEnv struct {
 	Listener net.Listener
 	Node     Node
-	// Local has the services of the node.
+	// Local calls the node's operations in-process.
 	Local Local
 	Log   *slog.Logger
-	// Connections is how many connections the server may keep open.
+	// Connections is the maximum number of connections that the server may keep open.
 	Connections int
-	// Principal returns the principal of all callers. Call it for each command, because the key may change.
+	// Principal returns the principal that all clients act as. Call it for each command, because the key may change.
 	Principal func(context.Context) (*access.Principal, error)
 }
 
-// mustAgree is the annotation of MustAgree.
+// mustAgree is the flag annotation that MustAgree sets.
 const mustAgree = "holdfast-must-agree"
 
-// MustAgree marks flags that must have the same value on all nodes. Otherwise the cluster is not healthy. Anyone who may read
-// its status sees the values.
+// MustAgree marks flags that must have the same value on all nodes; a mismatch makes the cluster unhealthy. The values
+// are visible to anyone who may read the cluster's status.
 func MustAgree(flags *pflag.FlagSet, names ...string) {
 	for _, name := range names {
 		flags.Lookup(name).Annotations = map[string][]string{mustAgree: nil}

@@ -5,19 +5,19 @@ import (
 	"time"
 )
 
-// Extender implements LongPoll for the calls of a server.
+// Extender extends a request's deadline by wait. A server provides one to implement LongPoll.
 type Extender func(ctx context.Context, wait time.Duration) (context.Context, context.CancelFunc)
 
 type extenderKey struct{}
 
-// WithExtender returns the context for a call that may become a long poll.
+// WithExtender returns a context in which LongPoll uses e.
 func WithExtender(ctx context.Context, e Extender) context.Context {
 	return context.WithValue(ctx, extenderKey{}, e)
 }
 
-// LongPoll adds wait to the time that the server allows for a call. The new context still ends when the caller leaves
-// or its credential ends. The call no longer counts as work, so the data type must limit the number of its long
-// polls, and end them with Env.Draining.
+// LongPoll extends the server's deadline for a request by wait. The returned context is still canceled when the client
+// disconnects or its credential becomes invalid. The request no longer counts as work in progress, so the data type
+// must limit the number of concurrent long polls itself, and end them when Env.Draining is closed.
 func LongPoll(ctx context.Context, wait time.Duration) (context.Context, context.CancelFunc) {
 	ctx, cancel := extend(ctx, wait)
 	ctx, stop := WhileValid(ctx)
@@ -27,7 +27,8 @@ func LongPoll(ctx context.Context, wait time.Duration) (context.Context, context
 	}
 }
 
-// UntilClosed returns a context that also ends when a channel is closed, such as Env.Draining.
+// UntilClosed returns a context that is also canceled when a channel, such as Env.Draining, is closed. The caller must
+// call the cancel function, which stops the goroutine that watches the channel.
 func UntilClosed(ctx context.Context, closed <-chan struct{}) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancel(ctx)
 	go func() {

@@ -15,16 +15,16 @@ func ReadRestore(n Node) (fsm.Restore, error) {
 	return fsm.ReadRestore(view)
 }
 
-// AwaitDeliveries waits until a data type may call other services. After a restore, an operator has to allow that, because
-// the original cluster may still be in use.
+// AwaitDeliveries blocks until the data type may call external services. After a restore, such calls are held until an
+// operator resumes them, because the original cluster may still be running.
 //
-// The caller must drop deliveries that were due before dropBefore, which is 0 unless the operator has asked for that.
+// The caller must drop deliveries that were due before dropBefore, which is 0 unless the operator requested a cutoff.
 func AwaitDeliveries(ctx context.Context, n Node, typeID uint8) (dropBefore fsm.Time, _ error) {
 	for {
 		state, err := ReadRestore(n)
 		restored, _ := state.Of(typeID)
 		if err == nil && !restored.Held && !state.Fences(typeID) {
-			// After shard time was reset, new work could otherwise fall before the cutoff.
+			// Ignore a cutoff in the future, which is possible after shard time was reset. It would drop new work.
 			if restored.DropBefore != 0 && restored.DropBefore > n.Now(CatalogGroup) {
 				return 0, nil
 			}
@@ -37,12 +37,12 @@ func AwaitDeliveries(ctx context.Context, n Node, typeID uint8) (dropBefore fsm.
 	}
 }
 
-// HeldWork is something that waits for an operator after a restore.
+// HeldWork describes work that is on hold after a restore until an operator resumes it.
 type HeldWork struct {
 	// Kind is a noun, such as "queue".
 	Kind, Name string
-	// Waiting is the number of its tasks or messages, or nil if they are not counted.
+	// Waiting is the number of pending tasks or messages, or nil if they are not counted.
 	Waiting *uint32
-	// Due is when the first of them is due, or 0 if that is unknown.
+	// Due is when the earliest of them is due, or 0 if that is unknown.
 	Due fsm.Time
 }

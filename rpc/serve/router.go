@@ -9,7 +9,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 )
 
-// Groups is the part of a Node that reaches the leaders of groups, except that calls go only to the group named.
+// Groups is the layer below Router. Its methods are like those of Node, but send calls only to the leader of the given
+// group and never forward them.
 type Groups interface {
 	Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error)
 	Propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.FrameOutcome, error)
@@ -18,25 +19,32 @@ type Groups interface {
 	CatchUp(ctx context.Context, group uint32) error
 }
 
-// Router implements Do, Propose and Query of a Node. It forwards calls whose slots have moved in a split.
+// Router implements Node.Do, Node.Propose and Node.Query on top of Groups. It forwards calls whose slots have moved in
+// a split.
 //
-// A call goes to the shard of its first slot, even if that shard lacks the others: an earlier attempt may have been
-// executed before they were separated, and only that shard's windows are sure to have the result. So a result is
-// fsm.Moved only if the call was never executed and no shard has all its slots. The topology then shows this.
+// A call is forwarded to the shard that owns its first slot, even if that shard does not own the others. An earlier
+// attempt may have been executed before a split separated the slots, and only that shard is guaranteed to have the
+// idempotency record. A final result of fsm.Moved therefore means that the call was never executed and that no single
+// shard owns all its slots. By then, the node's topology reflects the split.
 type Router struct{ Groups Groups }
 
 type noForwardKey struct{}
 
-// NoForward returns a context in which a Node does not forward calls, for callers that must know which shard answered.
+// NoForward returns a context in which a Node returns fsm.Moved instead of forwarding a call. It is for callers that
+// must know which shard produced a result.
 func NoForward(ctx context.Context) context.Context {
 	return context.WithValue(ctx, noForwardKey{}, true)
 }
 
-// Do implements Node. The index and time are from the execution of the first call.
+// Do implements Node. The outcome's index and time come from the shard that executed the first call. If forwarding
+// fails after some calls were executed, the error is fsm.ErrOutcomeUnknown.
 func (r Router) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {
 	out, err := r.Groups.Do(ctx, group, calls)
-	if err != nil || !forwards(ctx, out.Results) {
+	if err != nil {
 		return out, err
+	}
+	if !shouldForward(ctx, out.Results) {
+		return out, nil
 	}
 
 	executed := slices.ContainsFunc(out.Results, func(r fsm.Result) bool { return !isMoved(r) })
@@ -61,46 +69,55 @@ func (r Router) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.Fra
 	return out, err
 }
 
-// Propose implements Node. It forwards only frames with a single call of a one-shot client. Other clients number their
-// frames for each shard.
+// Propose implements Node. It only forwards frames that have a single call and a one-shot client ID (see fsm.OneShot).
+// Other clients number their frames per shard, so their sequence numbers are meaningless in another shard.
 func (r Router) Propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.FrameOutcome, error) {
 	out, err := r.Groups.Propose(ctx, group, f)
-	if err != nil || !f.Forwardable() || !forwards(ctx, out.Results) {
+	if err != nil {
 		return out, err
+	}
+	if !f.Forwardable() || !shouldForward(ctx, out.Results) {
+		return out, nil
 	}
 
 	shard, err := r.target(ctx, group, out.Results[0])
-	if err != nil || shard == group {
+	if err != nil {
 		return out, err
+	}
+	if shard == group {
+		return out, nil
 	}
 	return r.Propose(ctx, shard, f)
 }
 
-// Query implements Node. The position is from the shard that answered the first call.
+// Query implements Node. The log position comes from the shard that executed the first call.
 func (r Router) Query(ctx context.Context, group uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	results, applied, err := r.Groups.Query(ctx, group, calls)
-	if err != nil || !forwards(ctx, results) {
+	if err != nil {
 		return results, applied, err
+	}
+	if !shouldForward(ctx, results) {
+		return results, applied, nil
 	}
 
 	err = r.forward(ctx, group, calls, results, func(shard uint32, part []fsm.Call, first bool) ([]fsm.Result, error) {
-		answers, at, err := r.Query(ctx, shard, part)
+		partResults, at, err := r.Query(ctx, shard, part)
 		if first {
 			applied = at
 		}
-		return answers, err
+		return partResults, err
 	})
 	return results, applied, err
 }
 
 func isMoved(r fsm.Result) bool { return r.Code == fsm.Moved }
 
-func forwards(ctx context.Context, results []fsm.Result) bool {
+func shouldForward(ctx context.Context, results []fsm.Result) bool {
 	return slices.ContainsFunc(results, isMoved) && ctx.Value(noForwardKey{}) == nil
 }
 
-// forward sends the calls that have moved away from group to their shards, and replaces their results. first reports
-// whether a part begins with the first call.
+// forward groups the calls that have moved out of group by their new shard, sends each part with send, and overwrites
+// their entries in results. The argument first tells send whether the part includes calls[0].
 func (r Router) forward(ctx context.Context, group uint32, calls []fsm.Call, results []fsm.Result,
 	send func(shard uint32, part []fsm.Call, first bool) ([]fsm.Result, error),
 ) error {
@@ -123,20 +140,21 @@ func (r Router) forward(ctx context.Context, group uint32, calls []fsm.Call, res
 			part = append(part, calls[i])
 		}
 
-		answers, err := send(shard, part, positions[shard][0] == 0)
+		partResults, err := send(shard, part, positions[shard][0] == 0)
 		if err != nil {
 			return err
 		}
 
 		for k, i := range positions[shard] {
-			results[i] = answers[k]
+			results[i] = partResults[k]
 		}
 	}
 
 	return nil
 }
 
-// target returns the shard for a call that got a result from group. It returns group if the result is final.
+// target returns the shard to forward a call to, given the result that group returned for it. It returns group if the
+// result is final.
 func (r Router) target(ctx context.Context, group uint32, result fsm.Result) (uint32, error) {
 	slots, moved := fsm.MovedSlots(result.Err())
 	if !moved {
@@ -145,11 +163,18 @@ func (r Router) target(ctx context.Context, group uint32, result fsm.Result) (ui
 	return ShardAfter(ctx, r.Groups, group, slots.First)
 }
 
-// ShardAfter returns the shard to ask for a slot after asking group. It returns group only if that still has the slot.
+// ShardAfter returns the shard to try next for a slot, after group has been tried. It refreshes the topology if
+// necessary, and returns group only if that shard still owns the slot.
 func ShardAfter(ctx context.Context, n Groups, group uint32, slot uint16) (uint32, error) {
-	if shard, err := ShardAt(n, slot); err != nil || shard != group {
-		return shard, err
+	shard, err := ShardAt(n, slot)
+	if err != nil {
+		return 0, err
 	}
+	if shard != group {
+		return shard, nil
+	}
+
+	// The topology still points to the same shard, but it may predate a split.
 	if err := n.CatchUp(ctx, group); err != nil {
 		return 0, fmt.Errorf("find the other half of shard %d: %w", group, err)
 	}

@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-// Access is the role that a caller needs.
+// Access is the role that an operation requires.
 type Access = access.Role
 
 // The roles. Each includes the previous one.
@@ -19,7 +19,8 @@ const (
 	Admin = access.Admin
 )
 
-// Scope says for which names of its area a caller needs the role of an operation.
+// Scope determines for which resource names a client must have an operation's role. A grant has the form
+// role:area:pattern, and its pattern is matched against these names.
 type Scope uint8
 
 // The scopes.
@@ -32,27 +33,29 @@ const (
 	Public          // see Op.Public
 )
 
-// Rule says who may call an operation.
+// Rule is the authorization requirement of an operation.
 type Rule struct {
 	Area  access.Area
 	Role  Access
 	Scope Scope
 }
 
-// On returns an operation that needs its role only for the name in the request. The request is not validated yet. If the
-// operation has another request in frames, apply On for each of the two. In a stream, each received message is checked.
+// On returns a copy of o that requires its role only for the resource name that name extracts from the request. name is
+// called before the request is validated. If the operation has a different request type in frames, apply On once for
+// each type. In a stream, every received message is checked.
 func On[Q any](o Op, name func(*Q) string) Op {
-	return OnAll(o, func(q *Q) []string { return []string{name(q)} })
+	return OnAll(o, func(req *Q) []string { return []string{name(req)} })
 }
 
-// OnAll is like On, for several names. A request without names needs the role for the whole area.
+// OnAll is like On for a request with several names, all of which must be allowed. A request without names requires the
+// role for the whole area.
 func OnAll[Q any](o Op, names func(*Q) []string) Op {
 	others := o.names
 	o.scope = max(o.scope, Named)
 
 	o.names = func(request any) []string {
-		if q, ok := request.(*Q); ok {
-			return names(q)
+		if req, ok := request.(*Q); ok {
+			return names(req)
 		}
 		if others != nil {
 			return others(request)
@@ -62,38 +65,40 @@ func OnAll[Q any](o Op, names func(*Q) []string) Op {
 	return o
 }
 
-// Filtered returns an operation that admits callers who have its role for some name. Its function must check or filter
-// names with Allow. If it also has On or OnAll, the names that they find are checked first.
+// Filtered returns a copy of o that admits any client that has the role for at least one name. The operation itself
+// must then check or filter names with Allow. Names from On or OnAll, if any, are checked first.
 func (o Op) Filtered() Op {
 	o.scope = Filtered
 	return o
 }
 
-// InAnyArea returns an operation that admits callers who have its role anywhere. Its function must check their grants.
+// InAnyArea returns a copy of o that admits any client that has the role in some area. The operation itself must check
+// the client's grants.
 func (o Op) InAnyArea() Op {
 	o.scope = AnyArea
 	return o
 }
 
-// ForAnyCaller returns an operation that needs a principal, but no grant.
+// ForAnyCaller returns a copy of o that requires a principal but no grant.
 func (o Op) ForAnyCaller() Op {
 	o.scope = AnyCaller
 	return o
 }
 
-// Public returns an HTTP operation that needs no credential.
+// Public returns a copy of o that requires no credential. Only HTTP operations can be public.
 func (o Op) Public() Op {
 	o.scope = Public
 	return o
 }
 
-// In returns an operation that belongs to another area than its type.
+// In returns a copy of o that is authorized against the given area instead of its type's area.
 func (o Op) In(area access.Area) Op {
 	o.area = area
 	return o
 }
 
-// Admit returns an error if the rule refuses all requests of p. It can be called before the request is read.
+// Admit returns an error if the rule would deny every request from p. It does not need the request, so it can be called
+// before the body is read.
 func (r *Rule) Admit(p *access.Principal) error {
 	if r.allowsAll(p) || (r.Scope != WholeArea && p.MaySome(r.Role, r.Area)) {
 		return nil
@@ -103,19 +108,30 @@ func (r *Rule) Admit(p *access.Principal) error {
 	}
 
 	err := Deny(p, r.Role, r.Area, "*")
-	if r.Scope != WholeArea && KindOf(err) == PermissionDenied { // otherwise, operators would grant more than is needed
+	if r.Scope != WholeArea && KindOf(err) == PermissionDenied {
+		// Do not suggest the pattern "*", or operators would grant more than is needed.
 		return Errorf(PermissionDenied, `%s lacks the grant "%s:%s" for the names that it uses`, p.Name, r.Role, r.Area)
 	}
 	return err
 }
 
+// allowsAll reports whether the rule admits p whatever names its request contains.
 func (r *Rule) allowsAll(p *access.Principal) bool {
-	return p.MayAll(r.Role, r.Area, "") || r.Scope == Public || (r.Scope == AnyCaller && p != nil) ||
-		(r.Scope == AnyArea && p != nil && slices.ContainsFunc(p.Grants, func(g access.Grant) bool { return g.Role >= r.Role }))
+	switch {
+	case p.MayAll(r.Role, r.Area, ""), r.Scope == Public:
+		return true
+	case r.Scope == AnyCaller:
+		return p != nil
+	case r.Scope == AnyArea:
+		return p != nil && slices.ContainsFunc(p.Grants, func(g access.Grant) bool { return g.Role >= r.Role })
+	}
+	return false
 }
 
+// allow returns an error unless p has the rule's role for name. Outside an operation r is nil, and the strictest rule
+// applies.
 func (r *Rule) allow(p *access.Principal, name string) error {
-	if r == nil { // outside of an operation
+	if r == nil {
 		r = &Rule{Area: access.Everything, Role: Admin}
 	}
 	if p.May(r.Role, r.Area, name) {
@@ -124,13 +140,13 @@ func (r *Rule) allow(p *access.Principal, name string) error {
 	return Deny(p, r.Role, r.Area, name)
 }
 
-// authorize checks a decoded request.
-func (o *operation) authorize(p *access.Principal, q any) error {
+// authorize returns an error unless p may execute the decoded request.
+func (o *operation) authorize(p *access.Principal, req any) error {
 	if o.rule.allowsAll(p) {
 		return nil
 	}
 
-	names := o.namesOf(q)
+	names := o.namesOf(req)
 	if i := slices.IndexFunc(names, func(name string) bool { return !p.May(o.Access, o.rule.Area, name) }); i >= 0 {
 		return Deny(p, o.Access, o.rule.Area, names[i])
 	}
@@ -140,11 +156,11 @@ func (o *operation) authorize(p *access.Principal, q any) error {
 	return o.rule.Admit(p)
 }
 
-func (o *operation) namesOf(q any) []string {
+func (o *operation) namesOf(req any) []string {
 	if o.names == nil {
 		return nil
 	}
-	return o.names(q)
+	return o.names(req)
 }
 
 type ruleKey struct{}
@@ -154,7 +170,8 @@ func WithRule(ctx context.Context, r *Rule) context.Context {
 	return context.WithValue(ctx, ruleKey{}, r)
 }
 
-// Allow returns an error unless the caller has the role of the current operation for a name. The error contains the name.
+// Allow returns an error unless the client has the current operation's role for the resource name. The error message
+// can contain the name.
 func Allow(ctx context.Context, name string) error {
 	r, _ := ctx.Value(ruleKey{}).(*Rule)
 	err := r.allow(access.From(ctx), name)
@@ -169,10 +186,11 @@ func Allow(ctx context.Context, name string) error {
 // Allow is like the function Allow, for planned steps.
 func (w Who) Allow(name string) error { return w.rule.allow(w.Principal, name) }
 
-// ErrNoCredential is the error for callers without a credential.
+// ErrNoCredential is the error for a request that needs a credential and has none.
 var ErrNoCredential = Errorf(Unauthenticated, `the request needs a credential: send an API key as "Authorization: Bearer KEY"`)
 
-// Deny returns the error for a caller who lacks a grant.
+// Deny returns the error for a principal that lacks a grant: ErrNoCredential if it is unauthenticated, and otherwise a
+// PermissionDenied error that names the grant.
 func Deny(p *access.Principal, role Access, area access.Area, pattern string) error {
 	if p == nil || p.Name == access.AnonymousName {
 		return ErrNoCredential
@@ -180,7 +198,7 @@ func Deny(p *access.Principal, role Access, area access.Area, pattern string) er
 	return Errorf(PermissionDenied, "%s lacks the grant %.600q", p.Name, fmt.Sprintf("%s:%s:%s", role, area, pattern))
 }
 
-// IsDenial reports whether err refuses a caller for its credential or grants.
+// IsDenial reports whether err is an authentication or authorization failure.
 func IsDenial(err error) bool {
 	if err == nil {
 		return false
@@ -189,22 +207,24 @@ func IsDenial(err error) bool {
 	return k == PermissionDenied || k == Unauthenticated
 }
 
-// validInterval is how often the credentials of waiting callers are checked.
-const validInterval = time.Second
+// credentialCheckInterval is how often WhileValid rechecks a credential.
+const credentialCheckInterval = time.Second
 
-// errCredentialEnded invites a retry, because the client may already have the next credential.
-var errCredentialEnded = Errorf(Unavailable, "the credential has expired, or was revoked or changed: connect again")
+// errCredentialInvalid is retryable, because the client may already have a new credential.
+var errCredentialInvalid = Errorf(Unavailable, "the credential has expired, or was revoked or changed: connect again")
 
-// CheckValid returns an error if the caller's credential has ended. Call it after reading a request: a caller can send
-// its headers, and hold back the rest until its key is revoked.
+// CheckValid returns an error if the client's credential has expired or has been revoked or changed. Call it after
+// reading the request body: a malicious client can authenticate with its headers and delay the body until after its key
+// is revoked.
 func CheckValid(ctx context.Context) error {
 	if p := access.From(ctx); p != nil && p.Valid != nil && !p.Valid() {
-		return errCredentialEnded
+		return errCredentialInvalid
 	}
 	return nil
 }
 
-// WhileValid returns a context that ends when the credential of its caller does.
+// WhileValid returns a context that is canceled when the client's credential becomes invalid. It checks once per
+// second.
 func WhileValid(ctx context.Context) (context.Context, context.CancelFunc) {
 	p := access.From(ctx)
 	if p == nil || p.Valid == nil {
@@ -217,13 +237,13 @@ func WhileValid(ctx context.Context) (context.Context, context.CancelFunc) {
 		switch {
 		case ctx.Err() != nil:
 		case p.Valid():
-			time.AfterFunc(validInterval, check)
+			time.AfterFunc(credentialCheckInterval, check)
 		default:
-			cancel(errCredentialEnded)
+			cancel(errCredentialInvalid)
 		}
 	}
 
-	first := time.AfterFunc(validInterval, check)
+	first := time.AfterFunc(credentialCheckInterval, check)
 	return ctx, func() {
 		first.Stop()
 		cancel(nil)

@@ -30,19 +30,19 @@ const (
 func withRules(t *testing.T, test func(t *testing.T, c *servetest.Cluster, executed *atomic.Int32)) {
 	synctest.Test(t, func(t *testing.T) {
 		var executed atomic.Int32
-		count := func(_ context.Context, q *limitspb.CheckRequest) (*limitspb.CheckRequest, error) {
+		count := func(_ context.Context, req *limitspb.CheckRequest) (*limitspb.CheckRequest, error) {
 			executed.Add(1)
-			return q, nil
+			return req, nil
 		}
 
 		ops := []serve.Op{
 			serve.Handled("Whole", wholeOp, serve.Write, serve.Traffic, count),
-			serve.OnAll(serve.Handled("Named", namedOp, serve.Write, serve.Traffic, count), func(q *limitspb.CheckRequest) []string { return strings.Fields(q.ClientId) }),
-			serve.Handled("Filtered", filteredOp, serve.Write, serve.Traffic, func(ctx context.Context, q *limitspb.CheckRequest) (*limitspb.CheckRequest, error) {
-				if err := serve.Allow(ctx, q.ClientId); err != nil {
+			serve.OnAll(serve.Handled("Named", namedOp, serve.Write, serve.Traffic, count), func(req *limitspb.CheckRequest) []string { return strings.Fields(req.ClientId) }),
+			serve.Handled("Filtered", filteredOp, serve.Write, serve.Traffic, func(ctx context.Context, req *limitspb.CheckRequest) (*limitspb.CheckRequest, error) {
+				if err := serve.Allow(ctx, req.ClientId); err != nil {
 					return nil, err
 				}
-				return count(ctx, q)
+				return count(ctx, req)
 			}).Filtered(),
 		}
 
@@ -62,8 +62,8 @@ func withRules(t *testing.T, test func(t *testing.T, c *servetest.Cluster, execu
 }
 
 func opOn(typeID, method uint32, name string) *corepb.Op {
-	q, _ := proto.Marshal(&limitspb.CheckRequest{ClientId: name})
-	return &corepb.Op{Type: typeID, Method: method, Request: q}
+	req, _ := proto.Marshal(&limitspb.CheckRequest{ClientId: name})
+	return &corepb.Op{Type: typeID, Method: method, Request: req}
 }
 
 // wantReasons sends the first frame of a client.
@@ -87,7 +87,7 @@ func wantRemaining(t *testing.T, c servetest.Caller, want float64, header ...str
 	}
 }
 
-func TestEachOperationOfAFrameIsDeniedAlone(t *testing.T) {
+func TestEachOperationOfAFrameIsAuthorizedSeparately(t *testing.T) {
 	withRules(t, func(t *testing.T, c *servetest.Cluster, executed *atomic.Int32) {
 		const no = "PERMISSION_DENIED"
 		wantReasons(t, c, servetest.Principal(t, "shop", "write:*:shop/*", "read"), []*corepb.Op{
@@ -103,7 +103,7 @@ func TestEachOperationOfAFrameIsDeniedAlone(t *testing.T) {
 	})
 }
 
-func TestARetryWithAnotherKeyIsNeitherRepeatedNorDisowned(t *testing.T) {
+func TestFrameRetriedWithAnotherAPIKeyIsNotExecutedAgainOrReportedAsFailed(t *testing.T) {
 	withRules(t, func(t *testing.T, c *servetest.Cluster, _ *atomic.Int32) {
 		const unknown = "OUTCOME_UNKNOWN"
 		ops := []*corepb.Op{opOn(1, 1, "a"), opOn(9, namedOp, "a"), opOn(9, filteredOp, "a")}
@@ -124,11 +124,11 @@ func TestEachPrincipalHasItsOwnIdempotencyKeys(t *testing.T) {
 	})
 }
 
-func TestAContextWithoutPrincipalMayDoNothing(t *testing.T) {
+func TestRequestWithoutPrincipalIsUnauthenticated(t *testing.T) {
 	withRules(t, func(t *testing.T, c *servetest.Cluster, _ *atomic.Int32) {
 		for _, op := range c.Conn.Operations() {
-			if q, _, err := c.Conn.Request(op.Method); err == nil {
-				if _, err := c.Conn.Table.Call(t.Context(), op.Method, q); serve.KindOf(err) != serve.Unauthenticated {
+			if req, _, err := c.Conn.Request(op.Method); err == nil {
+				if _, err := c.Conn.Table.Call(t.Context(), op.Method, req); serve.KindOf(err) != serve.Unauthenticated {
 					t.Errorf("%s: got %v, want UNAUTHENTICATED", op.Method, err)
 				}
 			}
@@ -136,7 +136,7 @@ func TestAContextWithoutPrincipalMayDoNothing(t *testing.T) {
 	})
 }
 
-func TestAnOperationWithoutARuleIsRefused(t *testing.T) {
+func TestAnOperationWithoutARuleIsRejected(t *testing.T) {
 	handle := func(http.ResponseWriter, *http.Request) error { return nil }
 	for want, op := range map[string]serve.Op{
 		"has no Area":      serve.HTTP("GET /a", serve.Read, serve.Traffic, handle),

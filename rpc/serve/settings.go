@@ -15,23 +15,23 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 )
 
-// Settings are named messages of one kind that every node needs. They are stored in the catalog, and read from a copy
-// in the node's memory. A change returns when all live nodes have it.
+// Settings is a collection of named configuration messages of one kind that every node needs. The messages are stored
+// in the catalog and read from an in-memory cache on each node. A write returns once all live nodes have applied it.
+// Create a Settings with SettingKind.Open. It is safe for concurrent use.
 type Settings[T any, P messageOf[T]] struct {
-	node Node
-	kind string
-	// level is the feature level that all members need before a value is stored. valid is SettingKind.Valid.
-	level int
-	valid func(P) bool
+	node  Node
+	kind  string
+	level int          // feature level that all members need before a value is stored
+	valid func(P) bool // SettingKind.Valid
 
-	stop func()
-	list atomic.Pointer[[]Setting[P]]
+	stop func()                       // stops watching the catalog
+	list atomic.Pointer[[]Setting[P]] // the cache, sorted by name; replaced, never modified
 
-	mu       sync.Mutex // held while the copy is refreshed
-	revision uint64
+	mu       sync.Mutex // serializes refresh and guards revision
+	revision uint64     // revision of the settings in list
 }
 
-// Setting is one of the Settings. Its value is shared and must not be changed.
+// Setting is one element of Settings. Value is shared with other readers and must not be modified.
 type Setting[P any] struct {
 	Name     string
 	Value    P
@@ -45,16 +45,17 @@ type SettingKind[T any, P messageOf[T]] struct {
 	Name string
 	// Level is the feature level in which the kind was added, if that is later than the level of its data type.
 	Level int
-	// Valid checks each value that is stored or restored. It is nil if the type can use any value that can be decoded.
+	// Valid validates each value before it is stored or restored. If it is nil, every value that can be decoded is
+	// accepted.
 	Valid func(P) bool
 	// Delivers reports whether a value makes the cluster call other services; see AwaitDeliveries. It may be nil.
 	Delivers func(P) bool
-	// Renew changes a value on its way from a backup into a cluster, so that the copy does not share a secret with the
-	// original. It may be nil.
+	// Renew modifies a value as it is restored from a backup, so that the restored cluster does not share a secret with
+	// the original one. It may be nil.
 	Renew func(P)
 }
 
-// AnySettingKind is a SettingKind of any message.
+// AnySettingKind is a SettingKind with its message type erased.
 type AnySettingKind interface {
 	// Kind returns the name.
 	Kind() string
@@ -93,16 +94,16 @@ func (k SettingKind[T, P]) Renewed(value []byte) ([]byte, error) {
 	return proto.Marshal(m)
 }
 
-// AnyRevision makes Settings.Put replace whatever is stored.
+// AnyRevision, as the expected revision, makes Settings.Put unconditional.
 const AnyRevision = ^uint64(0)
 
-// maxSetting is the maximum size of a setting in bytes. In base64, it must fit into fsm.MaxFrameBytes.
-const maxSetting = 128 << 10
+// maxSettingBytes is the maximum encoded size of a setting, in bytes. Its base64 form must fit in fsm.MaxFrameBytes.
+const maxSettingBytes = 128 << 10
 
-// awaitTimeout leaves callers time to try another node.
-const awaitTimeout = 2 * time.Second
+// catchUpTimeout bounds CatchUp. It is short so that the client has time to try another node.
+const catchUpTimeout = 2 * time.Second
 
-// Open follows the settings of the kind until Close is called.
+// Open loads the settings of this kind and keeps them up to date until Close is called.
 func (k SettingKind[T, P]) Open(env Env) (*Settings[T, P], error) {
 	kind := k.Name
 	if env.Types.SettingKind(kind) == nil {
@@ -125,9 +126,10 @@ func (k SettingKind[T, P]) Open(env Env) (*Settings[T, P], error) {
 	return s, nil
 }
 
-// Close stops following the catalog.
+// Close stops watching the catalog.
 func (s *Settings[T, P]) Close() { s.stop() }
 
+// refresh reloads the cache from the local replica of the catalog if the settings have changed.
 func (s *Settings[T, P]) refresh() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -136,8 +138,11 @@ func (s *Settings[T, P]) refresh() error {
 	defer view.Close()
 
 	revision, err := catalog.SettingsRevision(catalog.View(view), s.kind)
-	if err != nil || revision == s.revision {
+	if err != nil {
 		return err
+	}
+	if revision == s.revision {
+		return nil
 	}
 
 	stored, err := catalog.Settings(catalog.View(view), s.kind)
@@ -146,9 +151,9 @@ func (s *Settings[T, P]) refresh() error {
 	}
 
 	list := make([]Setting[P], len(stored))
-	for i, one := range stored {
-		list[i] = Setting[P]{one.Name, new(T), one.Revision, one.Updated}
-		if err := proto.Unmarshal(one.Value, list[i].Value); err != nil {
+	for i, setting := range stored {
+		list[i] = Setting[P]{setting.Name, new(T), setting.Revision, setting.Updated}
+		if err := proto.Unmarshal(setting.Value, list[i].Value); err != nil {
 			return fmt.Errorf("decode a %s: %w", s.kind, err)
 		}
 	}
@@ -161,29 +166,32 @@ func (s *Settings[T, P]) refresh() error {
 // All returns the settings, ordered by name. The caller must not change the slice.
 func (s *Settings[T, P]) All() []Setting[P] { return *s.list.Load() }
 
-// CheckShare returns an error if a caller may not add a setting. owns reports whether a setting counts against its share.
-// A caller with the whole area passes nil.
+// CheckShare returns an fsm.Exhausted error if a tenant has used up its fair share and may not add a setting. That is
+// the case once it owns at least as many settings as can still be added. owns reports whether a setting belongs to the
+// tenant. Pass nil for a client with access to the whole area, which is exempt.
 func (s *Settings[T, P]) CheckShare(owns func(Setting[P]) bool) error {
 	list := s.All()
 	own := 0
-	for _, one := range list {
-		if owns != nil && owns(one) {
+	for _, setting := range list {
+		if owns != nil && owns(setting) {
 			own++
 		}
 	}
 
-	if own > 0 && own >= catalog.MaxSettings-len(list) {
-		return fsm.Errorf(fsm.Exhausted, "cannot add a %s: the names of this caller have %d, more than is left for others; delete one first", s.kind, own)
+	free := catalog.MaxSettings - len(list)
+	if own > 0 && own >= free {
+		return fsm.Errorf(fsm.Exhausted, "cannot add a %s: the client already has %d, which is its fair share of the limit; delete one first", s.kind, own)
 	}
 	return nil
 }
 
-// Cap returns the cap on the number of the settings.
-func (s *Settings[T, P]) Cap(name string, most int64) Cap {
-	return Cap{Name: name, Max: most, Used: func() int64 { return int64(len(s.All())) }}
+// Cap returns a Cap that reports the number of settings against the given limit.
+func (s *Settings[T, P]) Cap(name string, limit int64) Cap {
+	return Cap{Name: name, Max: limit, Used: func() int64 { return int64(len(s.All())) }}
 }
 
-// Get returns the setting with a name. If there is none, it returns the zero value and false.
+// Get returns the named setting from the cache, or the zero value and false. See Await before reporting a miss to a
+// client.
 func (s *Settings[T, P]) Get(name string) (Setting[P], bool) {
 	list := s.All()
 	i, found := slices.BinarySearchFunc(list, name, func(s Setting[P], name string) int { return strings.Compare(s.Name, name) })
@@ -193,8 +201,9 @@ func (s *Settings[T, P]) Get(name string) (Setting[P], bool) {
 	return list[i], true
 }
 
-// Await returns at once if this node knows a setting. Otherwise it waits until the copy is current, so that Get does not deny
-// what was stored before the call: a node that has crashed or was cut off is behind, and callers do not retry a refusal.
+// Await returns immediately if the named setting is cached, and otherwise calls CatchUp. Afterwards, Get does not miss
+// a setting that was stored before the call. This matters because the cache is stale after a crash or a network
+// partition, and clients do not retry a not-found error.
 func (s *Settings[T, P]) Await(ctx context.Context, name string) error {
 	if _, found := s.Get(name); found {
 		return nil
@@ -202,18 +211,19 @@ func (s *Settings[T, P]) Await(ctx context.Context, name string) error {
 	return s.CatchUp(ctx)
 }
 
-// CatchUp waits until the copy has all changes from before the call.
+// CatchUp waits until the cache includes all changes that were committed before the call. It returns an Unavailable
+// error if that takes too long.
 func (s *Settings[T, P]) CatchUp(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, awaitTimeout)
+	ctx, cancel := context.WithTimeout(ctx, catchUpTimeout)
 	defer cancel()
 	if err := AwaitCatalog(ctx, s.node); err != nil {
-		return Errorf(Unavailable, "this node cannot find out whether the %s exists: try again", s.kind)
+		return Errorf(Unavailable, "cannot look up the %s: the catalog is unavailable; try again", s.kind)
 	}
 	return s.refresh() // the watcher may not have run yet
 }
 
-// Put stores a setting if it has the expected revision, and returns a conflict otherwise. A setting that does not exist
-// has revision 0.
+// Put stores a setting if its current revision equals expected (compare-and-swap), and returns an fsm.Conflict error
+// otherwise. A setting that does not exist has revision 0. See also AnyRevision.
 func (s *Settings[T, P]) Put(ctx context.Context, name string, value P, expected uint64) (Setting[P], error) {
 	b, err := s.encode(value)
 	if err != nil {
@@ -232,8 +242,9 @@ func (s *Settings[T, P]) Put(ctx context.Context, name string, value P, expected
 	return Setting[P]{name, value, stored.Revision, stored.Updated}, nil
 }
 
-// Update stores what next makes of the current setting, which is nil if there is none, and returns it. After a concurrent change, it
-// calls next again. next must not change its argument.
+// Update performs an optimistic read-modify-write and returns the stored value. It passes the current value, or nil if
+// there is none, to next and stores the result. After a concurrent change it calls next again. next must not modify its
+// argument.
 func (s *Settings[T, P]) Update(ctx context.Context, name string, next func(old P) (P, error)) (P, error) {
 	ctx, cancel := context.WithTimeout(ctx, RequestTimeout)
 	defer cancel()
@@ -255,7 +266,8 @@ func (s *Settings[T, P]) Update(ctx context.Context, name string, next func(old 
 	}
 }
 
-// Pause implements Effect.Pause for a setting whose pause was added in fsm.IsolationLevel. mark gets a copy of the value.
+// Pause implements Effect.Pause for a setting that can be paused since fsm.IsolationLevel. mark receives a copy of the
+// value and must mark it as paused.
 func (s *Settings[T, P]) Pause(ctx context.Context, name string, mark func(P)) error {
 	// An older node would ignore the mark.
 	if !AllHaveLevel(s.node, fsm.IsolationLevel) {
@@ -279,7 +291,8 @@ func (s *Settings[T, P]) Delete(ctx context.Context, name string) error {
 	return err
 }
 
-// PutOnce is like Put with AnyRevision. If the caller's request is repeated, it does not undo a change that came in between.
+// PutOnce is like Put with AnyRevision, but is deduplicated through c, so a retry does not overwrite a change that was
+// made after the first attempt. It uses CallID number 1 in the catalog group.
 func (s *Settings[T, P]) PutOnce(ctx context.Context, c Caller, name string, value P) error {
 	b, err := s.encode(value)
 	if err != nil {
@@ -288,12 +301,14 @@ func (s *Settings[T, P]) PutOnce(ctx context.Context, c Caller, name string, val
 	return s.editOnce(ctx, c, catalog.SettingEdit{Name: name, Value: b})
 }
 
-// DeleteOnce is like Delete. If the caller's request is repeated, it gets the first answer and deletes nothing.
+// DeleteOnce is like Delete, but is deduplicated through c, so a retry returns the original result and deletes nothing.
+// It uses CallID number 1 in the catalog group.
 func (s *Settings[T, P]) DeleteOnce(ctx context.Context, c Caller, name string) error {
 	return s.editOnce(ctx, c, catalog.SettingEdit{Name: name, Delete: true})
 }
 
-// encode rejects a value that would make backups of the cluster impossible to restore, by this version or by its oldest member.
+// encode validates and marshals a value. It rejects values that would make a backup impossible to restore, either for
+// this version or for the cluster's oldest member.
 func (s *Settings[T, P]) encode(value P) ([]byte, error) {
 	if s.level > fsm.MinLevel && !AllHaveLevel(s.node, s.level) {
 		return nil, fmt.Errorf("%w: the %s", fsm.ErrTooNew, s.kind)
@@ -306,8 +321,8 @@ func (s *Settings[T, P]) encode(value P) ([]byte, error) {
 	if err != nil {
 		return nil, Invalidf("the %s: %v", s.kind, err)
 	}
-	if len(b) > maxSetting {
-		return nil, Invalidf("the %s has %d bytes, the maximum is %d", s.kind, len(b), maxSetting)
+	if len(b) > maxSettingBytes {
+		return nil, Invalidf("the %s has %d bytes, the maximum is %d", s.kind, len(b), maxSettingBytes)
 	}
 	return b, nil
 }
@@ -316,7 +331,9 @@ func (s *Settings[T, P]) command(ctx context.Context, edit catalog.SettingEdit) 
 	if err := CheckText("the name of the "+s.kind, edit.Name); err != nil {
 		return fsm.Call{}, err
 	}
-	edit.Kind, edit.Actor = s.kind, Actor(ctx)
+
+	edit.Kind = s.kind
+	edit.Actor = Actor(ctx)
 	return catalog.Call(catalog.OpEditSetting, edit), nil
 }
 

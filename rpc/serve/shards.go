@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// parallelShards is how many shards of one topology are called at a time.
+// parallelShards is the maximum number of shards that one fan-out calls concurrently.
 const parallelShards = 16
 
 // SlotsOf returns the slots of a shard according to the node's topology.
@@ -28,8 +28,9 @@ func SlotsOf(n Node, shard uint32) (slots fsm.Slots, ok bool) {
 	return slots, false
 }
 
-// HasSplit reports whether a shard has taken part in a split. Only such a shard checks the slots of calls itself. The
-// topology may know it before the replica of a new leader does.
+// HasSplit reports whether a shard has taken part in a split. Only such a shard verifies by itself that it owns the
+// slots of a call. HasSplit consults both the topology and the local replica, because the replica of a new leader may
+// learn of the split later than the topology.
 func HasSplit(n Node, shard uint32) bool {
 	if t := n.Topology(); t != nil {
 		for i := range t.Shards {
@@ -39,13 +40,14 @@ func HasSplit(n Node, shard uint32) bool {
 		}
 	}
 
-	replica, here := n.Replica(shard)
-	return here && replica.Applied().Half.Index != 0
+	replica, ok := n.Replica(shard)
+	return ok && replica.Applied().Half.Index != 0
 }
 
-// QueryShard sends a query for a shard as a whole, and also returns the slots that the answer covers. If the shard has
-// split, the topology shows this afterwards.
-func QueryShard(ctx context.Context, n Node, shard uint32, query fsm.Call) (answer []byte, covered fsm.Slots, err error) {
+// QueryShard runs a query on a shard as a whole. It returns the result and the slots that it covers, which are fewer
+// than the topology showed if the shard has split in the meantime. In that case, the topology reflects the split when
+// QueryShard returns.
+func QueryShard(ctx context.Context, n Node, shard uint32, query fsm.Call) (body []byte, covered fsm.Slots, err error) {
 	covered, ok := SlotsOf(n, shard)
 	if !ok {
 		return nil, covered, ErrNoTopology
@@ -64,13 +66,15 @@ func QueryShard(ctx context.Context, n Node, shard uint32, query fsm.Call) (answ
 
 	half, err := fsm.DecodeHalf(results[1].Body)
 	if err == nil && !half.Slots().Covers(covered) {
-		covered, err = half.Slots(), n.CatchUp(ctx, shard)
+		covered = half.Slots()
+		err = n.CatchUp(ctx, shard)
 	}
 	return results[0].Body, covered, err
 }
 
-// inShards calls visit concurrently for the shards that have a range of slots. The range must begin and end where
-// shards do. Such boundaries never go away, and a shard never loses its first slot.
+// inShards calls visit concurrently for each shard in a range of slots. The range must start and end on shard
+// boundaries. A range that once did so always will, because boundaries are never removed and a shard never loses its
+// first slot.
 func inShards(n Node, slots fsm.Slots, visit func(shard uint32, own fsm.Slots) error) error {
 	t := n.Topology()
 	if t == nil {
@@ -88,19 +92,25 @@ func inShards(n Node, slots fsm.Slots, visit func(shard uint32, own fsm.Slots) e
 		}
 	}
 
-	if err := visits.Wait(); err != nil || missing == 0 {
+	if err := visits.Wait(); err != nil {
 		return err
 	}
-	return fmt.Errorf("slots %d to %d: %w", slots.First, slots.Last, ErrNoTopology)
+	if missing != 0 {
+		return fmt.Errorf("slots %d to %d: %w", slots.First, slots.Last, ErrNoTopology)
+	}
+	return nil
 }
 
-// EachShard sends a query to all shards and calls add with each answer, in the order of their slots. The answers cover
-// each slot exactly once, even if shards split. If a shard fails, it returns the error and does not call add.
-func EachShard(ctx context.Context, n Node, query fsm.Call, add func(shard uint32, answer []byte) error) error {
-	shards, answers := make(map[uint16]uint32), make(map[uint16][]byte) // by first slot
-	err := EachPage(ctx, n, query, func(c fsm.Call) fsm.Call { return c }, func(shard uint32, answer []byte) (fsm.Call, bool, error) {
+// EachShard runs a query on all shards and calls add with each result, in slot order. The results cover every slot
+// exactly once, even if shards split. If any shard fails, EachShard returns the error without calling add.
+func EachShard(ctx context.Context, n Node, query fsm.Call, add func(shard uint32, body []byte) error) error {
+	// Both maps are keyed by the shard's first slot.
+	shards := make(map[uint16]uint32)
+	bodies := make(map[uint16][]byte)
+	err := EachPage(ctx, n, query, func(c fsm.Call) fsm.Call { return c }, func(shard uint32, body []byte) (fsm.Call, bool, error) {
 		slots, _ := SlotsOf(n, shard)
-		shards[slots.First], answers[slots.First] = shard, answer
+		shards[slots.First] = shard
+		bodies[slots.First] = body
 		return query, false, nil
 	})
 	if err != nil {
@@ -108,28 +118,35 @@ func EachShard(ctx context.Context, n Node, query fsm.Call, add func(shard uint3
 	}
 
 	for _, slot := range slices.Sorted(maps.Keys(shards)) {
-		if err := add(shards[slot], answers[slot]); err != nil {
+		if err := add(shards[slot], bodies[slot]); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// EachPage reads all pages of all shards, beginning at the cursor first. If a shard splits between two pages, both
-// halves continue at its cursor, so each row is read once. query may be called concurrently, but add is not.
-func EachPage[C any](ctx context.Context, n Node, first C, query func(C) fsm.Call, add func(shard uint32, answer []byte) (next C, more bool, err error)) error {
+// EachPage paginates through all shards, starting each at the cursor first. query builds the call for a cursor. add
+// consumes a page, and returns the next cursor and whether the shard has more pages. query may be called concurrently;
+// calls to add are serialized.
+//
+// If a shard splits between two pages, both halves continue from its cursor, so each row is read once. The first error
+// cancels all other reads.
+func EachPage[C any](ctx context.Context, n Node, first C, query func(C) fsm.Call,
+	add func(shard uint32, body []byte) (next C, more bool, err error),
+) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 
-	turn := make(chan struct{}, 1) // held during add, which may wait
+	addSem := make(chan struct{}, 1) // serializes calls to add, which may block
 	var failed sync.Once
 	var cause error
 
 	var read func(fsm.Slots, C) error
 	pages := func(shard uint32, own fsm.Slots, cursor C) error {
 		for more := true; more; {
-			answer, covered, err := QueryShard(ctx, n, shard, query(cursor))
+			body, covered, err := QueryShard(ctx, n, shard, query(cursor))
 			if err == nil && covered.Last < own.Last {
+				// The shard has split. Read the slots that it gave away, from the same cursor.
 				err = read(fsm.Slots{First: covered.Last + 1, Last: own.Last}, cursor)
 			}
 			if err != nil {
@@ -137,9 +154,9 @@ func EachPage[C any](ctx context.Context, n Node, first C, query func(C) fsm.Cal
 			}
 
 			own = covered
-			turn <- struct{}{}
-			cursor, more, err = add(shard, answer)
-			<-turn
+			addSem <- struct{}{}
+			cursor, more, err = add(shard, body)
+			<-addSem
 
 			if err != nil {
 				return err
@@ -165,9 +182,9 @@ func EachPage[C any](ctx context.Context, n Node, first C, query func(C) fsm.Cal
 	return read(fsm.Slots{Last: math.MaxUint16}, first)
 }
 
-// AllShards calls visit once for each shard, concurrently, and returns the first error after all calls have returned.
-// A shard that splits off before the visit of its parent has ended is visited too. Its slots may then be covered twice,
-// so visit must be idempotent.
+// AllShards calls visit concurrently, once for each shard, and returns the first error after all calls have returned. A
+// shard that splits off before its parent's visit has finished is visited too. Its slots may then be covered twice, so
+// visit must be idempotent.
 func AllShards(ctx context.Context, n Node, visit func(ctx context.Context, shard uint32) error) error {
 	var cover func(uint32, fsm.Slots) error
 	cover = func(shard uint32, own fsm.Slots) error {
@@ -186,8 +203,9 @@ func AllShards(ctx context.Context, n Node, visit func(ctx context.Context, shar
 	return inShards(n, fsm.Slots{Last: math.MaxUint16}, cover)
 }
 
-// BySlot divides items among their shards, keeping their order, and calls send for the parts concurrently. If send
-// returns fsm.Moved, its part is divided again. Parts of a request that may be repeated can differ between attempts.
+// BySlot partitions items by shard, preserving their order, and calls send concurrently for the parts. If send returns
+// fsm.Moved because of a new split, that part is partitioned again. The partitioning depends on the topology, so it can
+// differ between the attempts of a retried request.
 func BySlot[T any](ctx context.Context, n Node, items []T, slot func(T) uint16, send func(ctx context.Context, shard uint32, part []T) error) error {
 	t := n.Topology()
 	parts := make(map[uint32][]T)

@@ -7,25 +7,27 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/visitor"
 )
 
-// Site serves the visitors of a data type. It gets all paths that are not routes of the node.
+// Site serves a data type's web visitors, such as people who follow a short link. It receives every path that is not
+// one of the node's routes.
 type Site interface {
-	// Serve answers a request. public is true on the public listener, and false on the listener of the API.
+	// Serve handles a request. public is true on the public listener and false on the API listener.
 	Serve(w http.ResponseWriter, r *http.Request, public bool)
 	// HasHost reports whether a Host header names a domain of the site.
 	HasHost(host string) bool
 }
 
-// Web is what the data types of a node share to serve browsers.
+// Web is the configuration that a node's data types share for serving browsers.
 type Web struct {
-	// TrustedProxies are the networks whose X-Forwarded-For header is believed.
+	// TrustedProxies are the networks whose X-Forwarded-For header is trusted.
 	TrustedProxies []netip.Prefix
-	// Visitors finds the device and the country of a request.
+	// Visitors determines the device and country that a request comes from.
 	Visitors *visitor.Reader
-	// Addresses has each host:port at which the node serves HTTP.
+	// Addresses lists every host:port on which the node serves HTTP.
 	Addresses []string
-	// TLS is true if the listener of the API uses TLS.
+	// TLS is true if the API listener uses TLS.
 	TLS bool
-	// PublicURL is the base of links to routes, without a final slash. If it was not given, it leads to this node.
+	// PublicURL is the base URL for links to routes, without a trailing slash. PublicURLGiven reports whether it was
+	// configured; if not, it points to this node.
 	PublicURL      string
 	PublicURLGiven bool
 }

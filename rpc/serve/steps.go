@@ -12,166 +12,178 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-// Type returns the operations of the data type with the given number, or nil.
+// Type returns the operations of the data type with the given ID, or nil if there is no such type.
 func (t *Table) Type(id uint32) *Operations { return t.types[id] }
 
-// OpName returns the name of an operation for metrics. Unknown numbers share one name, so that clients cannot create
-// labels.
-func (f *Operations) OpName(number uint32) string {
-	if name, ok := f.names[number]; ok {
+// OpName returns an operation's name for use as a metric label. All unknown numbers share one name, so that clients
+// cannot inflate the label's cardinality.
+func (ops *Operations) OpName(number uint32) string {
+	if name, ok := ops.names[number]; ok {
 		return name
 	}
 	return "unknown"
 }
 
-// Authorize returns an error if p may not execute an operation of a frame. It must be called before Batch.Prepare. It
-// decodes the request only for callers who are restricted to some names.
-func (f *Operations) Authorize(p *access.Principal, number uint32, request []byte) error {
-	o := f.ops[number]
+// Authorize returns an error if p may not execute an operation in a frame. It must be called before Batch.Prepare. It
+// only decodes the request if p's grants are restricted to certain names.
+func (ops *Operations) Authorize(p *access.Principal, number uint32, request []byte) error {
+	o := ops.byNumber[number]
 	if o == nil {
-		return f.noNumber(number)
+		return ops.unknownMethod(number)
 	}
 	if o.rule.allowsAll(p) {
 		return nil
 	}
-	if err := o.rule.Admit(p); err != nil || o.names == nil {
+	if err := o.rule.Admit(p); err != nil {
 		return err
 	}
+	if o.names == nil {
+		return nil
+	}
 
-	q, err := o.readFramed(request)
+	req, err := o.decodeFrameRequest(request)
 	if err != nil {
 		return err
 	}
-	return o.authorize(p, q)
+	return o.authorize(p, req)
 }
 
 // Denied reports the denial of an operation in a frame to the Hook.
-func (f *Operations) Denied(ctx context.Context, number uint32, err error) {
-	_ = f.ops[number].report(ctx, nil, err)
+func (ops *Operations) Denied(ctx context.Context, number uint32, err error) {
+	_ = ops.byNumber[number].reportDenial(ctx, nil, err)
 }
 
-func (f *Operations) noNumber(number uint32) error {
-	return Invalidf("no method %d of data type %d", number, f.id)
+func (ops *Operations) unknownMethod(number uint32) error {
+	return Invalidf("no method %d of data type %d", number, ops.id)
 }
 
-// Begin returns a batch for this type's operations in a frame with n operations.
-func (f *Operations) Begin(n int) Batch {
-	b, _ := f.batches.Get().(*steps)
+// Begin returns a Batch for this type's operations in a frame. n is the total number of operations in the frame.
+func (ops *Operations) Begin(n int) Batch {
+	b, _ := ops.batchPool.Get().(*stepBatch)
 	if b == nil {
-		b = &steps{of: f}
+		b = &stepBatch{dataType: ops}
 	}
 
-	b.list = slices.Grow(b.list[:0], n)[:n]
-	if f.batch != nil {
-		return f.batch(n, b)
+	b.steps = slices.Grow(b.steps[:0], n)[:n]
+	if ops.customBatch != nil {
+		return ops.customBatch(n, b)
 	}
 	return b
 }
 
-// steps is the default Batch. It has one step for each operation.
-type steps struct {
-	of   *Operations
-	list []framedStep
+// stepBatch is the default Batch. It holds one step per operation, indexed by the operation's position in the frame.
+type stepBatch struct {
+	dataType *Operations
+	steps    []framedStep
 }
 
+// framedStep is the state of one operation between Prepare and Finish or Complete.
 type framedStep struct {
 	Step
-	op      *operation
-	watched proto.Message // the request, if the hook watches the operation
+	op          *operation
+	hookRequest proto.Message // the request, if the hook watches the operation
 }
 
 // Prepare implements Batch.
-func (b *steps) Prepare(i int, number uint32, request []byte, w Who) (_ fsm.Call, err error) {
-	defer b.of.table.Contain(&err)
-	o := b.of.ops[number]
+func (b *stepBatch) Prepare(i int, number uint32, request []byte, w Who) (_ fsm.Call, err error) {
+	defer b.dataType.table.recoverPanic(&err)
+
+	o := b.dataType.byNumber[number]
 	if o == nil {
-		return fsm.Noop(), b.of.noNumber(number)
+		return fsm.Noop(), b.dataType.unknownMethod(number)
 	}
-	if (number >= FirstQuery) != w.Frame.Query {
-		return fsm.Noop(), Invalidf("method %d of data type %d is in the wrong kind of frame: commands and queries need separate frames", number, b.of.id)
+	if isQuery := number >= FirstQuery; isQuery != w.Frame.Query {
+		return fsm.Noop(), Invalidf("method %d of data type %d is in the wrong kind of frame: commands and queries need separate frames",
+			number, b.dataType.id)
 	}
-	if err := o.known(); err != nil {
+	if err := o.checkAvailable(); err != nil {
 		return fsm.Noop(), err
 	}
 
-	s := &b.list[i]
+	s := &b.steps[i]
 	s.op = o
 	w.rule = &o.rule
 
 	if o.watched.Load() {
-		if s.watched, err = o.readFramed(request); err != nil {
+		if s.hookRequest, err = o.decodeFrameRequest(request); err != nil {
 			return fsm.Noop(), err
 		}
 	}
 
+	// A handled operation puts only a no-op placeholder into the frame. It runs in Complete, once the frame has been
+	// executed.
 	if o.plan == nil {
 		s.Step = Step{Complete: func(ctx context.Context, _ Done) (proto.Message, error) {
-			q, err := o.readFramed(request)
+			req, err := o.decodeFrameRequest(request)
 			if err != nil {
 				return nil, err
 			}
-			return o.handle(WithWho(ctx, w), q)
+			return o.handle(WithWho(ctx, w), req)
 		}}
 		return fsm.Noop(), nil
 	}
 
-	q, err := o.readFramed(request)
+	req, err := o.decodeFrameRequest(request)
 	if err == nil {
-		s.Step, err = o.plan(q, w)
+		s.Step, err = o.plan(req, w)
 	}
 	if err != nil {
 		return fsm.Noop(), err
 	}
 
-	call := s.call(b.of.id)
+	call := s.call(b.dataType.id)
 	if call.Op == 0 {
 		return fsm.Noop(), nil
 	}
 
-	if err := b.of.known(call); err != nil {
+	if err := b.dataType.checkCommandLevel(call); err != nil {
 		return fsm.Noop(), err
 	}
 
 	if s.Shard == 0 {
-		if s.Shard, err = ShardAt(b.of.table.node, s.Slot); err != nil {
+		if s.Shard, err = ShardAt(b.dataType.table.node, s.Slot); err != nil {
 			return fsm.Noop(), err
 		}
 	}
 
-	if s.Shard != w.Frame.Shard && !b.of.checkedBy(w.Frame.Shard, call) {
+	// The SDK and this node may have different shard maps. A mismatch is only harmless if the shard checks the slots
+	// itself.
+	if s.Shard != w.Frame.Shard && !b.dataType.shardChecksSlots(w.Frame.Shard, call) {
 		return fsm.Noop(), Invalidf("the request belongs to shard %d", s.Shard)
 	}
 	return call, nil
 }
 
 // Touched returns the slots of a call; see fsm.Type.Touched.
-func (f *Operations) Touched(c fsm.Call) (fsm.Slots, bool) { return f.state.Touched(c) }
+func (ops *Operations) Touched(c fsm.Call) (fsm.Slots, bool) { return ops.state.Touched(c) }
 
-// checkedBy reports whether a shard would find out by itself that a call belongs to another. The maps of the SDK and
-// of this node then do not matter.
-func (f *Operations) checkedBy(shard uint32, c fsm.Call) bool {
-	_, ok := f.Touched(c)
-	return ok && HasSplit(f.table.node, shard)
+// shardChecksSlots reports whether the shard verifies by itself that it owns the slots of a call, and returns fsm.Moved
+// otherwise.
+func (ops *Operations) shardChecksSlots(shard uint32, c fsm.Call) bool {
+	_, ok := ops.Touched(c)
+	return ok && HasSplit(ops.table.node, shard)
 }
 
-func (o *operation) readFramed(request []byte) (proto.Message, error) {
-	empty := o.framed
+// decodeFrameRequest decodes the request of an operation in a frame.
+func (o *operation) decodeFrameRequest(request []byte) (proto.Message, error) {
+	empty := o.newFrameRequest
 	if empty == nil {
-		empty = o.request
+		empty = o.newRequest
 	}
 
-	q := empty()
-	if err := codec.Unmarshal(request, q); err != nil {
+	req := empty()
+	if err := codec.Unmarshal(request, req); err != nil {
 		return nil, Invalidf("malformed request: %v", err)
 	}
-	return q, nil
+	return req, nil
 }
 
 // Finish implements Batch.
-func (b *steps) Finish(dst []byte, i int, d Done) (_ []byte, later bool, err error) {
-	defer b.of.table.Contain(&err)
-	s := &b.list[i]
-	if s.watched != nil || s.later(d) {
+func (b *stepBatch) Finish(dst []byte, i int, d Done) (_ []byte, later bool, err error) {
+	defer b.dataType.table.recoverPanic(&err)
+
+	s := &b.steps[i]
+	if s.hookRequest != nil || s.needsComplete(d) {
 		return dst, true, nil
 	}
 	if s.Finish == nil {
@@ -188,21 +200,22 @@ func (b *steps) Finish(dst []byte, i int, d Done) (_ []byte, later bool, err err
 }
 
 // Complete implements Batch.
-func (b *steps) Complete(ctx context.Context, i int, d Done) (_ proto.Message, err error) {
-	defer b.of.table.Contain(&err)
-	s := &b.list[i]
+func (b *stepBatch) Complete(ctx context.Context, i int, d Done) (_ proto.Message, err error) {
+	defer b.dataType.table.recoverPanic(&err)
+
+	s := &b.steps[i]
 	ctx = WithRule(ctx, &s.op.rule)
-	if s.watched == nil {
+	if s.hookRequest == nil {
 		return s.Complete(ctx, d)
 	}
 
-	c := s.op.describe(s.watched)
+	c := s.op.describe(s.hookRequest)
 	c.Executed = d.Executed()
 	c.Replayed = d.Replayed
 
-	return b.of.table.hook.Around(ctx, c, func(ctx context.Context) (proto.Message, error) {
+	return b.dataType.table.hook.Around(ctx, c, func(ctx context.Context) (proto.Message, error) {
 		switch {
-		case s.later(d):
+		case s.needsComplete(d):
 			return s.Complete(ctx, d)
 		case s.Finish != nil:
 			return s.Finish(d)
@@ -210,14 +223,15 @@ func (b *steps) Complete(ctx context.Context, i int, d Done) (_ proto.Message, e
 			return nil, d.Err()
 		}
 
-		r := new(emptypb.Empty) // keeps the encoded result as unknown fields
-		r.ProtoReflect().SetUnknown(d.Body)
-		return r, nil
+		// The result is already the encoded response. Unknown fields carry it through without decoding it.
+		resp := new(emptypb.Empty)
+		resp.ProtoReflect().SetUnknown(d.Body)
+		return resp, nil
 	})
 }
 
 // End implements Batch.
-func (b *steps) End() {
-	clear(b.list)
-	b.of.batches.Put(b)
+func (b *stepBatch) End() {
+	clear(b.steps)
+	b.dataType.batchPool.Put(b)
 }

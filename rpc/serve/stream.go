@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-// Stream serves a streaming method while the caller's credential is valid.
+// Stream serves a streaming method. The stream's context is canceled if the client's credential becomes invalid.
 func (t *Table) Stream(method string, st grpc.ServerStream) error {
 	o := t.methods[method]
 	if o == nil || o.stream == nil {
@@ -31,30 +31,30 @@ func (t *Table) Stream(method string, st grpc.ServerStream) error {
 		return nil, o.stream(guardedStream{StreamWith(ctx, st), o, access.From(ctx)})
 	})
 
-	if errors.Is(context.Cause(ctx), errCredentialEnded) {
-		err = errCredentialEnded
+	if errors.Is(context.Cause(ctx), errCredentialInvalid) {
+		err = errCredentialInvalid
 	}
-	return StatusOf(o.report(ctx, nil, err))
+	return StatusOf(o.reportDenial(ctx, nil, err))
 }
 
-// guardedStream checks each message that it receives.
+// guardedStream rechecks the credential and authorizes the request for every message that it receives.
 type guardedStream struct {
 	grpc.ServerStream
-	op     *operation
-	caller *access.Principal
+	op        *operation
+	principal *access.Principal
 }
 
 func (s guardedStream) RecvMsg(m any) error {
 	if err := s.ServerStream.RecvMsg(m); err != nil {
 		return err
 	}
-	if s.caller.Valid != nil && !s.caller.Valid() {
-		return StatusOf(errCredentialEnded)
+	if s.principal.Valid != nil && !s.principal.Valid() {
+		return StatusOf(errCredentialInvalid)
 	}
-	return StatusOf(s.op.authorize(s.caller, m))
+	return StatusOf(s.op.authorize(s.principal, m))
 }
 
-// StreamWith returns st with another context.
+// StreamWith returns st with its context replaced by ctx.
 func StreamWith(ctx context.Context, st grpc.ServerStream) grpc.ServerStream {
 	return contextStream{st, ctx}
 }

@@ -22,51 +22,62 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-// Table holds the operations of all data types on a node and executes them.
+// Table is the dispatch table for the operations of all data types on a node. Open and Add build it during startup.
+// After that, it is read-only and safe for concurrent use.
 type Table struct {
-	node    Node
-	tracer  *tracing.Tracer
-	log     *slog.Logger
-	methods map[string]*operation // by full gRPC name: /package.Service/Method
-	types   map[uint32]*Operations
-	all     []*operation
-	hook    Hook
-	opened  []*Service
-	byArea  map[access.Area]*Service // of the data types
-	adding  sync.RWMutex             // held by Add while it changes methods, which Env.API may already read
+	node     Node
+	tracer   *tracing.Tracer
+	log      *slog.Logger
+	methods  map[string]*operation // by full gRPC name: /package.Service/Method
+	types    map[uint32]*Operations
+	all      []*operation
+	hook     Hook
+	services []*Service
+	byArea   map[access.Area]*Service // data types only
+
+	// addMu guards methods during startup, when services that are already open may call Env.API while Add is running.
+	addMu sync.RWMutex
 }
 
-// operation is an Op with its data type.
+// operation is an Op that has been registered in a Table.
 type operation struct {
 	Op
-	of       *Operations
-	rule     Rule
-	fullName string      // in gRPC
-	list     bool        // see isList
-	watched  atomic.Bool // by the hook
+	dataType    *Operations
+	rule        Rule
+	fullName    string      // full gRPC method name, if any
+	returnsPage bool        // see isList
+	watched     atomic.Bool // result of Hook.Watches
 }
 
-// Operations are the operations of one data type, by their numbers in frames.
+// Operations holds the operations of one data type, indexed by their numbers in frames.
 type Operations struct {
 	// Name is the label of the data type in metrics.
 	Name string
 	Area access.Area
 
-	table   *Table
-	id      uint8
-	state   fsm.Type
-	ops     map[uint32]*operation
-	names   map[uint32]string
-	levels  [256]int // feature levels of the commands, by their number in the log
-	batch   func(int, Batch) Batch
-	redeem  func(context.Context, string) (*access.Principal, error)
-	batches sync.Pool // of *steps
+	table       *Table
+	id          uint8
+	state       fsm.Type
+	byNumber    map[uint32]*operation
+	names       map[uint32]string
+	levels      [256]int // feature levels of the commands, by their number in the log
+	customBatch func(int, Batch) Batch
+	redeem      func(context.Context, string) (*access.Principal, error)
+	batchPool   sync.Pool // of *stepBatch
 }
 
-// Open opens the services of all data types.
+// Open opens the services of the given types and returns their Table. On error, it closes the services that it has
+// opened.
 func Open(env Env, types ...Type) (*Table, error) {
-	t := &Table{node: env.Node, log: cmp.Or(env.Log, slog.New(slog.DiscardHandler)), tracer: env.Tracer, methods: make(map[string]*operation), types: make(map[uint32]*Operations)}
-	t.byArea = make(map[access.Area]*Service)
+	t := &Table{
+		node:    env.Node,
+		log:     cmp.Or(env.Log, slog.New(slog.DiscardHandler)),
+		tracer:  env.Tracer,
+		methods: make(map[string]*operation),
+		types:   make(map[uint32]*Operations),
+		byArea:  make(map[access.Area]*Service),
+	}
+
 	env.API = API(t)
 	env.Table = t
 	env.Types = types
@@ -80,8 +91,9 @@ func Open(env Env, types ...Type) (*Table, error) {
 	return t, nil
 }
 
-// Add opens the service of another data type. It returns an error if the operations do not match the methods of its
-// gRPC services.
+// Add opens the service of one more type and registers its operations. It must be called before the table serves
+// requests. It returns an error if an operation is declared incorrectly, or if a method of the type's gRPC services has
+// no operation.
 func (t *Table) Add(env Env, typ *Type) error {
 	if typ.Open == nil {
 		return nil
@@ -93,30 +105,30 @@ func (t *Table) Add(env Env, typ *Type) error {
 		return fmt.Errorf("open %s: %w", typ.name(), err)
 	}
 
-	t.adding.Lock()
-	defer t.adding.Unlock()
+	t.addMu.Lock()
+	defer t.addMu.Unlock()
 
-	t.opened = append(t.opened, s)
+	t.services = append(t.services, s)
 	if typ.isData() && typ.ID() != 0 {
 		t.byArea[typ.Area] = s
 	}
 
-	f := &Operations{
+	ops := &Operations{
 		Name: typ.State.Name, Area: typ.Area, table: t, id: typ.State.ID, state: typ.State,
-		ops: make(map[uint32]*operation), names: make(map[uint32]string), batch: s.Batch, redeem: s.Redeem,
+		byNumber: make(map[uint32]*operation), names: make(map[uint32]string), customBatch: s.Batch, redeem: s.Redeem,
 	}
 
 	for i := range typ.State.Ops {
-		f.levels[typ.State.Ops[i].Number] = typ.State.Ops[i].Level
+		ops.levels[typ.State.Ops[i].Number] = typ.State.Ops[i].Level
 	}
 
-	if f.id != 0 {
-		t.types[uint32(f.id)] = f
+	if ops.id != 0 {
+		t.types[uint32(ops.id)] = ops
 	}
 
-	rows := make(map[string]*operation, len(s.Ops))
+	byMethod := make(map[string]*operation, len(s.Ops))
 	for _, op := range s.Ops {
-		if rows[op.Method] != nil {
+		if byMethod[op.Method] != nil {
 			return fmt.Errorf("%s has two operations %s", typ.name(), op.Method)
 		}
 		if op.Access < Read || op.Access > Admin {
@@ -127,8 +139,8 @@ func (t *Table) Add(env Env, typ *Type) error {
 		}
 
 		op.Level = max(op.Level, typ.level())
-		o := &operation{Op: op, of: f, rule: Rule{cmp.Or(op.area, typ.Area), op.Access, op.scope}}
-		o.list = op.Audit == DataRead // unless its method shows otherwise
+		o := &operation{Op: op, dataType: ops, rule: Rule{cmp.Or(op.area, typ.Area), op.Access, op.scope}}
+		o.returnsPage = op.Audit == DataRead // refined below if the operation has a gRPC method
 		if o.rule.Area == "" {
 			return fmt.Errorf("%s: operation %s has no Area", typ.name(), op.Method)
 		}
@@ -137,16 +149,18 @@ func (t *Table) Add(env Env, typ *Type) error {
 		}
 
 		t.all = append(t.all, o)
-		rows[op.Method] = o
+		byMethod[op.Method] = o
 
 		if op.Number != 0 {
-			if other := f.ops[uint32(op.Number)]; other != nil {
+			if other := ops.byNumber[uint32(op.Number)]; other != nil {
 				return fmt.Errorf("%s: %s and %s have number %d", typ.name(), other.Method, op.Method, op.Number)
 			}
-			f.ops[uint32(op.Number)], f.names[uint32(op.Number)] = o, snakeCase(op.Method)
+			ops.byNumber[uint32(op.Number)] = o
+			ops.names[uint32(op.Number)] = snakeCase(op.Method)
 		}
 	}
 
+	// Bind each gRPC method to the operation of the same name.
 	for _, name := range typ.Services {
 		methods, err := Methods(name)
 		if err != nil {
@@ -155,16 +169,16 @@ func (t *Table) Add(env Env, typ *Type) error {
 
 		for i := range methods.Len() {
 			m := methods.Get(i)
-			o := rows[string(m.Name())]
+			o := byMethod[string(m.Name())]
 			if o == nil {
 				return fmt.Errorf("%s has no operation for the method %s", typ.name(), m.FullName())
 			}
 
-			if o.answer, err = newMessage(m.Output().FullName()); err != nil {
+			if o.newResponse, err = newMessage(m.Output().FullName()); err != nil {
 				return err
 			}
 
-			o.list = isList(o.Audit, m.Output())
+			o.returnsPage = isList(o.Audit, m.Output())
 			o.fullName = "/" + string(name) + "/" + string(m.Name())
 			t.methods[o.fullName] = o
 		}
@@ -174,6 +188,7 @@ func (t *Table) Add(env Env, typ *Type) error {
 		t.hook = s.Hook
 	}
 
+	// This covers the operations of all types, because the hook may be added after the types that it watches.
 	for _, o := range t.all {
 		o.watched.Store(t.hook != nil && t.hook.Watches(o.info()))
 	}
@@ -229,18 +244,18 @@ func (o *operation) spanName() string {
 	return string(o.rule.Area) + "." + o.Method
 }
 
-// SpanName returns the name in traces of an operation that Authorize has accepted.
-func (f *Operations) SpanName(number uint32) string { return f.ops[number].spanName() }
+// SpanName returns the trace span name of an operation that Authorize has accepted.
+func (ops *Operations) SpanName(number uint32) string { return ops.byNumber[number].spanName() }
 
-// Services returns the opened services, which may have metrics and functions for shutdown.
-func (t *Table) Services() []*Service { return t.opened }
+// Services returns the open services, for access to their metrics and shutdown functions.
+func (t *Table) Services() []*Service { return t.services }
 
 // ServiceOf returns the service of a data type, or nil.
 func (t *Table) ServiceOf(area access.Area) *Service { return t.byArea[area] }
 
 // Caps returns the caps of all services.
 func (t *Table) Caps() (caps []Cap) {
-	for _, s := range t.opened {
+	for _, s := range t.services {
 		caps = append(caps, s.Caps...)
 	}
 	return caps
@@ -248,20 +263,20 @@ func (t *Table) Caps() (caps []Cap) {
 
 // Close closes all services. They must no longer be in use.
 func (t *Table) Close() {
-	for _, s := range t.opened {
+	for _, s := range t.services {
 		if s.Close != nil {
 			s.Close()
 		}
 	}
 }
 
-// Request returns an empty request for a method, and a function that repairs requests that cannot be decoded, or nil.
+// Request returns an empty request message for a method, and the method's Op.Repair function, which may be nil.
 func (t *Table) Request(method string) (m proto.Message, repair func([]byte) []byte, err error) {
 	o := t.methods[method]
-	if o == nil || o.request == nil {
+	if o == nil || o.newRequest == nil {
 		return nil, nil, noMethod(method)
 	}
-	return o.request(), o.Repair, nil
+	return o.newRequest(), o.Repair, nil
 }
 
 // AreaOf returns the area of a method, or "" if there is no such method.
@@ -274,17 +289,18 @@ func (t *Table) AreaOf(method string) access.Area {
 
 func noMethod(method string) error { return fsm.Errorf(fsm.NotFound, "no method %s", method) }
 
-// Admit returns an error with a gRPC status if the caller may not use a method, whatever the request is.
+// Admit applies Rule.Admit to a method, so that a client can be rejected before its request is read. Errors have a gRPC
+// status.
 func (t *Table) Admit(ctx context.Context, method string) error {
 	o := t.methods[method]
 	if o == nil {
 		return StatusOf(noMethod(method))
 	}
-	return StatusOf(o.report(ctx, nil, o.rule.Admit(access.From(ctx))))
+	return StatusOf(o.reportDenial(ctx, nil, o.rule.Admit(access.From(ctx))))
 }
 
-// Call executes a method for gRPC or REST. Errors have a gRPC status.
-func (t *Table) Call(ctx context.Context, method string, q proto.Message) (proto.Message, error) {
+// Call authorizes and executes a unary gRPC or REST request. method is the full gRPC name. Errors have a gRPC status.
+func (t *Table) Call(ctx context.Context, method string, req proto.Message) (proto.Message, error) {
 	o := t.methods[method]
 	if o == nil {
 		return nil, StatusOf(noMethod(method))
@@ -294,31 +310,32 @@ func (t *Table) Call(ctx context.Context, method string, q proto.Message) (proto
 		return nil, StatusOf(err)
 	}
 
-	r, err := o.call(ctx, q)
+	resp, err := o.call(ctx, req)
 	if err != nil {
 		return nil, StatusOf(err)
 	}
-	return r, nil
+	return resp, nil
 }
 
-func (o *operation) call(ctx context.Context, q proto.Message) (proto.Message, error) {
-	return o.guard(ctx, q, func(ctx context.Context) (proto.Message, error) { return o.executeWithin(ctx, q) })
+func (o *operation) call(ctx context.Context, req proto.Message) (proto.Message, error) {
+	return o.guard(ctx, req, func(ctx context.Context) (proto.Message, error) { return o.executeBudgeted(ctx, req) })
 }
 
-func (o *operation) execute(ctx context.Context, q proto.Message) (proto.Message, error) {
-	if err := o.known(); err != nil {
+// execute runs a plain call that has been authorized.
+func (o *operation) execute(ctx context.Context, req proto.Message) (proto.Message, error) {
+	if err := o.checkAvailable(); err != nil {
 		return nil, err
 	}
 	if o.handle != nil {
-		return o.handle(ctx, q)
+		return o.handle(ctx, req)
 	}
 
-	step, err := o.plan(q, WhoOf(ctx))
+	step, err := o.plan(req, WhoOf(ctx))
 	if err != nil {
 		return nil, err
 	}
 
-	if err := o.of.known(step.call(o.of.id)); err != nil {
+	if err := o.dataType.checkCommandLevel(step.call(o.dataType.id)); err != nil {
 		return nil, err
 	}
 
@@ -327,18 +344,18 @@ func (o *operation) execute(ctx context.Context, q proto.Message) (proto.Message
 			if err := d.Err(); err != nil {
 				return nil, err
 			}
-			r := o.answer()
-			return r, codec.Unmarshal(d.Body, r)
+			resp := o.newResponse()
+			return resp, codec.Unmarshal(d.Body, resp)
 		}
 	}
 
-	return Run(ctx, o.of.table.node, q, step, o.of.id)
+	return Run(ctx, o.dataType.table.node, req, step, o.dataType.id)
 }
 
-// known returns an error if a member of the cluster does not know the operation yet, or if this node does not know
-// the members. Only operations on the cluster itself may run without a topology.
-func (o *operation) known() error {
-	if o.rule.Area != access.Cluster && o.of.table.node.Topology() == nil {
+// checkAvailable returns an error if this node has no topology yet, or if some member of the cluster does not support the
+// operation. Only operations on the cluster itself may run without a topology.
+func (o *operation) checkAvailable() error {
+	if o.rule.Area != access.Cluster && o.dataType.table.node.Topology() == nil {
 		return ErrNoTopology
 	}
 	return o.checkLevel()
@@ -346,16 +363,16 @@ func (o *operation) known() error {
 
 // checkLevel returns an error until all members of the cluster have the feature level of the operation.
 func (o *operation) checkLevel() error {
-	if o.Level > 0 && !AllHaveLevel(o.of.table.node, o.Level) {
+	if o.Level > 0 && !AllHaveLevel(o.dataType.table.node, o.Level) {
 		return fmt.Errorf("%w: %s", fsm.ErrTooNew, o.Method)
 	}
 	return nil
 }
 
-// known returns an error if a member of the cluster does not know the command yet. The shard would return it too, but
-// would refuse all other commands of the frame as well.
-func (f *Operations) known(c fsm.Call) error {
-	if level := f.levels[c.Op]; level > 0 && c.Type == f.id && !AllHaveLevel(f.table.node, level) {
+// checkCommandLevel returns fsm.ErrTooNew if some member of the cluster does not support a command yet. The shard checks this too,
+// but it would reject the whole frame, including the other commands.
+func (ops *Operations) checkCommandLevel(c fsm.Call) error {
+	if level := ops.levels[c.Op]; level > 0 && c.Type == ops.id && !AllHaveLevel(ops.table.node, level) {
 		return fsm.ErrTooNew
 	}
 	return nil
@@ -388,7 +405,8 @@ func (t *Table) IsPublic(pattern string) bool {
 	return slices.ContainsFunc(t.all, func(o *operation) bool { return o.scope == Public && o.Method == pattern })
 }
 
-// Redeem returns the principal of a ticket for the routes of an area.
+// Redeem verifies a ticket with the Service.Redeem function of an area and returns its principal. It returns
+// ErrNoCredential if the area does not accept tickets.
 func (t *Table) Redeem(ctx context.Context, area access.Area, ticket string) (*access.Principal, error) {
 	for _, typ := range t.types {
 		if typ.Area == area && typ.redeem != nil {
@@ -398,8 +416,10 @@ func (t *Table) Redeem(ctx context.Context, area access.Area, ticket string) (*a
 	return nil, ErrNoCredential
 }
 
-// Run executes the step of a plain call.
-func Run(ctx context.Context, n Node, q proto.Message, step Step, typeID uint8) (proto.Message, error) {
+// Run executes a step outside a frame and returns its response. A query is read linearizably. A command is proposed
+// through CallerOf(ctx, n, req) with CallID number 1, so a request must not run two commands in the same shard this
+// way: the second would be taken for a retry. step.Finish must not be nil.
+func Run(ctx context.Context, n Node, req proto.Message, step Step, typeID uint8) (proto.Message, error) {
 	group := step.Shard
 	if group == 0 {
 		var err error
@@ -422,7 +442,7 @@ func Run(ctx context.Context, n Node, q proto.Message, step Step, typeID uint8) 
 		d.Result = results[0]
 		d.At = applied.Time
 	default:
-		c, err := CallerOf(ctx, n, q)
+		c, err := CallerOf(ctx, n, req)
 		if err != nil {
 			return nil, err
 		}
@@ -440,7 +460,7 @@ func Run(ctx context.Context, n Node, q proto.Message, step Step, typeID uint8) 
 		d = Done{Result: out.Results[0], At: out.Time, Replayed: out.Replayed}
 	}
 
-	if step.later(d) {
+	if step.needsComplete(d) {
 		return step.Complete(ctx, d)
 	}
 	return step.Finish(d)

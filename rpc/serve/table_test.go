@@ -37,7 +37,7 @@ func (members) Topology() *catalog.Topology {
 	return &catalog.Topology{Nodes: []catalog.Node{{ID: "n1", State: catalog.Active, Level: fsm.Level}}}
 }
 
-func TestInvalidTableOfOperationsIsRefused(t *testing.T) {
+func TestInvalidTableOfOperationsIsRejected(t *testing.T) {
 	clusterMap := serve.Handled("ClusterMap", 1, serve.Read, serve.Traffic, frames)
 	stream := serve.Handled("Frames", 2, serve.Read, serve.Traffic, frames)
 
@@ -74,8 +74,8 @@ func TestOperationIsUnavailableUntilAllMembersKnowIt(t *testing.T) {
 	}
 }
 
-// A shard refuses frames as a whole, so a command that it would refuse must not get into a frame with others.
-func TestUnknownCommandIsRefusedWithoutItsFrame(t *testing.T) {
+// A shard rejects a frame as a whole, so an unsupported command must not be put into a frame with other commands.
+func TestUnknownCommandIsRejectedWithoutItsFrame(t *testing.T) {
 	plan := func(*pb.ClusterMapRequest, serve.Who) (serve.Step, error) {
 		return serve.Step{Shard: 1, Call: fsm.Call{Op: 1}}, nil
 	}

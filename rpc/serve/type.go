@@ -18,42 +18,43 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
 )
 
-// Type declares a data type, or a service for the cluster's administration. Package rpc/all lists all of them, and
-// everything else that the program knows about a data type follows from this declaration.
+// Type declares a data type or an administrative service. Package rpc/all lists all declarations, and everything else
+// that the server knows about a data type is derived from them.
 type Type struct {
-	// Area is the area of the grants for its operations. For a data type, it is also the name of its folders, and its name
-	// in backup restore --type, --memory-shares and the audit log.
+	// Area is the area that grants must name to allow the type's operations. For a data type, it is also the name of
+	// its folders, and identifies it in backup restore --type, in --memory-shares and in the audit log.
 	Area access.Area
-	// Title is what help texts call a data type, such as "short links".
+	// Title is the data type's name in help texts, such as "short links".
 	Title string
-	// State is the type's state machine in shards. Catalog is its state machine in the catalog's Raft group, for data that
-	// every node needs. A type may lack either.
+	// State is the type's state machine in shards. Catalog is its state machine in the catalog group, for data that
+	// every node needs. Either may be the zero value.
 	State, Catalog fsm.Type
 	// Services are the full names of its gRPC services.
 	Services []protoreflect.FullName
 	// REST registers the handlers that grpc-gateway generated for these services.
 	REST []Gateway
-	// Respond modifies responses over REST and their headers. It may be nil.
+	// Respond can modify a REST response and its headers before they are sent. It may be nil.
 	Respond func(context.Context, http.ResponseWriter, proto.Message) error
-	// JSON may be nil.
+	// JSON customizes the REST encoding of the type's messages. It may be nil.
 	JSON JSON
-	// Protocol is optional. At most one data type has it.
+	// Protocol is optional. At most one data type may set it.
 	Protocol *Protocol
-	// Routes are the HTTP routes that callers without an API key may use.
+	// Routes are the HTTP routes that clients may use without an API key.
 	Routes []Route
-	// Transfers are the patterns of the HTTP operations whose bodies or answers may have any size. Instead of a deadline, they
-	// end when the client has been silent for a minute. They must reserve the memory for their buffers.
+	// Transfers lists the patterns of HTTP operations whose request or response bodies are unlimited in size. They have
+	// an idle timeout of one minute instead of a deadline, and must reserve the memory for their buffers themselves.
 	Transfers []string
-	// Intakes are the patterns, without wildcards, of the POST operations whose clients discard their data after status 429. They
-	// get 503 instead, wherever the node refuses them.
+	// Intakes lists the patterns, without wildcards, of POST ingestion endpoints whose clients drop their data on
+	// status 429. The node responds to these with 503 instead, so that the clients retry.
 	Intakes []string
-	// Settings are the kinds of settings that it keeps in the catalog.
+	// Settings are the kinds of settings that the type stores in the catalog.
 	Settings []AnySettingKind
-	// PausedByLoad is true if State.Load pauses restored work, so that the type does not use AwaitDeliveries.
+	// PausedByLoad is true if State.Load pauses restored work, in which case the type does not need AwaitDeliveries.
 	PausedByLoad bool
-	// Metrics are needed if the names of its metrics do not begin with holdfast_AREA_, or if tenants may see some series.
+	// Metrics must be set if the type has metrics whose names do not start with holdfast_AREA_, or series that tenants
+	// may see.
 	Metrics []MetricFamily
-	// Options returns the defaults of its flags and listeners. It is nil if the type has none.
+	// Options returns the default values of the type's flags and listeners. It is nil if the type has none.
 	Options func() Options
 	// Open creates the type's service on a node. It is nil if the declaration has only Options.
 	Open func(Env) (*Service, error)
@@ -72,44 +73,47 @@ func States(types []Type) (shards, catalog []fsm.Type) {
 	return shards, catalog
 }
 
-// JSON gives messages another form in REST than protobuf's JSON. Its methods are called with the messages of all types.
+// JSON overrides the standard protobuf JSON encoding in the REST API. Its methods are called for the messages of all
+// types, not only the type that declares it.
 type JSON interface {
-	// Decoder returns a function that decodes a body into the request, or nil if the request has the usual form.
+	// Decoder returns a function that decodes a body into request, or nil if the request uses the standard encoding.
 	Decoder(request proto.Message) func(body []byte) error
-	// Rewrite returns the body for a response, given its usual form.
-	Rewrite(response proto.Message, usual []byte) ([]byte, error)
+	// Rewrite returns the body to send for a response, given its standard encoding.
+	Rewrite(response proto.Message, standard []byte) ([]byte, error)
 }
 
-// Protocol declares a read-only HTTP protocol that is answered from memory and has errors of its own. The node refuses
-// its requests only for the quota of a key, so the handler must reserve memory for large bodies itself.
-// GET requests are event streams: their
-// context ends when the node shuts down.
+// Protocol declares a read-only HTTP protocol that is served from memory and has its own error format. Its requests are
+// only subject to the API key's quota, not to admission control, so the handler must reserve memory for large bodies
+// itself. GET requests are event streams, whose context is canceled when the node shuts down.
 type Protocol struct {
-	// Name is the operation as which the Hook sees its denials.
+	// Name is the operation name under which the protocol's denials are reported to the Hook.
 	Name string
 	// PlainNames is like Op.WithPlainNames.
 	PlainNames bool
-	// Prefix is the beginning of its paths, such as "/ofrep/".
+	// Prefix is the common prefix of the protocol's paths, such as "/ofrep/".
 	Prefix string
-	// NotReady answers a request that has waited in vain for the node to start.
+	// NotReady writes the response to a request that timed out waiting for the node to start.
 	NotReady func(http.ResponseWriter, *http.Request, error)
-	// Deny answers a request with an error for which IsDenial is true.
+	// Deny writes the response for an error for which IsDenial is true.
 	Deny func(http.ResponseWriter, *http.Request, error)
 }
 
-// Route makes an operation available to browsers, mail programs and providers: on the listener of the API, and on the
-// listener --public, which serves nothing else. Its requests have at most 64 KiB, unless it is in Type.Transfers.
+// Route exposes an operation to browsers, mail clients and providers. Routes are served on the API listener, and on the
+// --public listener, which serves nothing else. Requests are limited to 64 KiB unless the pattern is in Type.Transfers.
 type Route struct {
-	// Pattern is a pattern of net/http whose path begins with /api/ or /v1/.
+	// Pattern is an http.ServeMux pattern whose path starts with /api/ or /v1/.
 	Pattern string
-	// Ticket is true for an operation of the API that also accepts a ticket, from pages of any origin; see Service.Redeem.
-	// Otherwise the operation is Public, and must check its requests itself.
+	// Ticket is true for an API operation that also accepts a ticket (a short-lived signed token, like a presigned URL)
+	// from web pages of any origin; see Service.Redeem. Otherwise the operation must be Public and verify its requests
+	// itself.
 	Ticket bool
-	// Optional is for a route with Ticket whose operation is Public. It is also called without any credential.
+	// Optional, together with Ticket, also lets requests without any credential through. The operation must be Public.
 	Optional bool
-	// OwnIdempotency passes the idempotency key on with a ticket too. It is for an operation that stores none in the records of shards.
+	// OwnIdempotency keeps the Idempotency-Key header of a request with a ticket. The header is normally removed,
+	// because shards would store a record for 24 hours. Set it only if the operation handles the key without creating
+	// such records.
 	OwnIdempotency bool
-	// AnyOrigin lets pages of any origin use a route without Ticket.
+	// AnyOrigin allows cross-origin requests from any web page to a route without Ticket.
 	AnyOrigin bool
 }
 
@@ -125,74 +129,79 @@ type Env struct {
 	Closing <-chan struct{}
 	// Draining is closed before Closing, when long polls must end.
 	Draining <-chan struct{}
-	// API connects generated gRPC clients to the public operations of the other data types. Its calls are requests of their
-	// own, without the frame or idempotency key of the caller, and may do everything.
+	// API is an in-process connection through which generated gRPC clients can call other data types. Each call is a
+	// new request with all permissions. It does not inherit the frame or idempotency key of the current request.
 	API grpc.ClientConnInterface
 	// Table has the operations of all types. It must not be used before the first request.
 	Table *Table
-	// Reserved reports whether routes of the node begin with a path segment, or may do so with other flags or in a later
-	// version. It must not be called before the first request.
+	// Reserved reports whether a first path segment is used by the node's routes, or could be with other flags or in a
+	// later version. It must not be called before the first request.
 	Reserved func(segment string) bool
 	// Types are all types of the node.
 	Types Types
-	// Options has the options that were given; see OptionsOf.
+	// Options holds the options that the node was started with; see OptionsOf.
 	Options []Options
 	// Memory is the value of --memory in bytes, or 0 in tests.
 	Memory int
 	Web    Web
-	// Dial connects to other services. It is nil except in tests.
+	// Dial overrides how connections to external services are made. It is nil except in tests.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 }
 
 // Service is the part of a data type that runs on each node. Simple types only need Ops.
 type Service struct {
-	// Ops are the type's operations, in any order: one for each method of its gRPC services, and those that only exist
-	// in frames or HTTP. gRPC, REST, frames and metrics are derived from them.
+	// Ops are the type's operations, in any order: one for each method of its gRPC services, plus those that are only
+	// available in frames or over plain HTTP.
 	Ops []Op
 
-	// Batch executes operations of a frame without allocating memory for each of them. It is optional, and can leave
-	// operations to usual, the default batch. It gets only operations that their rule has admitted, and must leave those
-	// that are filtered or that a Hook watches to usual.
-	Batch func(n int, usual Batch) Batch
-	// Hook and Authenticate are optional. At most one type has each. Errors of Authenticate must have a Kind.
+	// Batch optionally returns a specialized Batch that avoids per-operation allocations in a frame of n operations. It
+	// only receives operations that have passed their Rule. It may delegate any of them to fallback, the default batch,
+	// and must delegate those that are Filtered or watched by the Hook.
+	Batch func(n int, fallback Batch) Batch
+	// Hook and Authenticate are optional, and each may be set by at most one type. Errors from Authenticate must have a
+	// Kind.
 	Hook         Hook
 	Authenticate access.Authenticate
-	// Redeem returns the principal of a ticket, or an error with a Kind. Types with such routes need it.
+	// Redeem verifies a ticket and returns its principal, or an error with a Kind. It is required if a Route has Ticket
+	// set.
 	Redeem func(ctx context.Context, ticket string) (*access.Principal, error)
-	// Protocol serves the Protocol of the type to callers who may read some name. It must check names with Allow.
+	// Protocol serves Type.Protocol to clients that may read at least one name. It must check names with Allow.
 	Protocol http.Handler
-	// Engine is for the servers of foreign protocols in this process. It is optional.
+	// Engine optionally exposes the type's implementation to other components in this process, such as the servers of
+	// third-party protocols.
 	Engine any
-	// Site is optional. At most one data type has it.
+	// Site is optional. At most one data type may set it.
 	Site    Site
 	Metrics []prometheus.Collector
-	// Caps are the type's shared caps. Effects lists what the principals for which by is true have set up. With an error,
-	// it returns what it has found so far. Both are optional.
-	Caps    []Cap
+	// Caps optionally lists the type's shared capacity limits.
+	Caps []Cap
+	// Effects optionally lists the effects created by the principals for which by returns true. On error, it also
+	// returns the partial result.
 	Effects func(ctx context.Context, by func(principal string) bool) ([]Effect, error)
-	// HeldWork lists what would go on if the type were resumed after a restore. With an error, it returns what it has found
-	// so far. Types that call other services need it.
+	// HeldWork lists the work that would continue if the type were resumed after a restore. On error, it also returns
+	// the partial result. It is required for types that call external services.
 	HeldWork func(context.Context) ([]HeldWork, error)
 	// RotateSigningKey is ticket.Keeper.Rotate, for types that sign tickets.
 	RotateSigningKey func(ctx context.Context, revokePrevious bool) (rotated bool, _ error)
-	// HealthIssues returns what the cluster's health should mention about this node. It must not wait for other nodes, and is
-	// optional.
+	// HealthIssues optionally returns this node's contribution to the cluster's health report. It must not wait for
+	// other nodes.
 	HealthIssues func() []HealthIssue
-	// Leave is called when the node starts to shut down and still answers requests. Close is called when the service is
-	// no longer in use.
+	// Leave is called when the node begins to shut down, while it still serves requests. It may be nil.
 	Leave func(context.Context)
+	// Close is called once the service is no longer in use. It may be nil.
 	Close func()
 }
 
-// HealthIssue is a warning in the cluster's health. Equal findings of several nodes are shown once.
+// HealthIssue is a warning in the cluster's health report. Identical issues from several nodes are shown once.
 type HealthIssue struct {
 	// Kind is a stable name in snake_case, such as backup_failing.
 	Kind string
-	// Advice says what is wrong and what to do. Anyone who may read the cluster's status sees it, so it names no data.
+	// Advice says what is wrong and how to fix it. It is visible to anyone who may read the cluster's status, so it
+	// must not contain user data.
 	Advice string
 }
 
-// ThisNode in the advice of a Finding stands for the names of the nodes that have it.
+// ThisNode is a placeholder in HealthIssue.Advice. It is replaced with the names of the nodes that report the issue.
 const ThisNode = "{node}"
 
 // Gateway registers the REST handlers of a gRPC service.
@@ -205,90 +214,99 @@ func REST[C any](register func(context.Context, *runtime.ServeMux, C) error, cli
 	}
 }
 
-// Step is a command or query for one shard, with functions that turn its result into an answer.
+// Step is one command or query for one shard, together with the functions that convert its result into a response.
 type Step struct {
 	// Slot determines the shard, unless Shard is set.
 	Slot  uint16
 	Shard uint32
-	// Call is fsm.Noop if Finish or Complete answers the request without the shard. Its Type can be omitted.
+	// Call is the command or query. Its Type defaults to the operation's data type. It is fsm.Noop if Finish or
+	// Complete produces the response without calling the shard.
 	Call fsm.Call
-	// Finish returns the answer. If it is nil, the result is the answer.
+	// Finish converts the result into the response. If it is nil, the result body is the encoded response.
 	Finish func(Done) (proto.Message, error)
-	// Complete is optional. It replaces Finish in two cases: the step has no Call, because the operation takes time or
-	// needs other shards; or the command was executed earlier and the lost answer contained secrets, so a new answer is
-	// needed.
+	// Complete is optional. It may block, and is called instead of Finish in two cases. The first is that the step was
+	// not executed (see Done.Executed), usually because the operation is slow or needs other shards and so has no Call.
+	// The second is that the result was replayed, which lets an operation build a new response if the lost one
+	// contained secrets.
 	Complete func(context.Context, Done) (proto.Message, error)
-	// Unfinished is optional. If it is set, it is called first, and decides alone whether Complete replaces Finish.
-	// If Call touches several slots, it must handle fsm.Moved: a split has then separated them.
+	// Unfinished optionally overrides that rule: Complete is called if it returns true, and Finish otherwise. If Call
+	// touches several slots, it must handle fsm.Moved, which means that a split has separated them.
 	Unfinished func(Done) bool
 }
 
 // Done is the result of a step.
 type Done struct {
 	fsm.Result
+	// At is the shard time at which the step was executed.
 	At fsm.Time
-	// Replayed is true if the step was executed earlier, for the same request.
+	// Replayed is true if the result comes from the idempotency record of an earlier attempt of the same request.
 	Replayed bool
 }
 
-// Executed reports whether a shard has executed the step. If not, it never will: the step had no call, or its slots are
-// now in several shards.
+// Executed reports whether a shard executed the step. If not, none ever will: either the step had no call, or its slots
+// now belong to different shards.
 func (d Done) Executed() bool { return d.Code != fsm.Skipped && d.Code != fsm.Moved }
 
-// Err returns the result as an error. An operation is skipped if it was refused when its frame was first received and
-// would be accepted now.
+// Err returns the step's error, or nil if it succeeded.
+//
+// fsm.Skipped becomes an Unavailable error. It occurs when an operation was rejected on the first attempt of its frame,
+// and so replaced with a no-op, but passes on a retry. The shard replays the no-op's result, so the client must use a
+// new frame.
 func (d Done) Err() error {
 	if d.Code == fsm.Skipped {
-		return Errorf(Unavailable, "the request was refused before and had no effect: send it as a new one")
+		return Errorf(Unavailable, "the request was rejected on an earlier attempt and had no effect: send it as a new request")
 	}
 	return d.Result.Err()
 }
 
-// later reports whether Complete must be called. This depends on the result, not on the request: when a
-// request is repeated, the policies may have changed, but the first outcome remains valid.
-func (s *Step) later(d Done) bool {
+// needsComplete reports whether Complete must be called instead of Finish. The decision is based on the result rather than the
+// request, because a retry may be planned under different policies while the outcome of the first attempt still stands.
+func (s *Step) needsComplete(d Done) bool {
 	if s.Unfinished != nil {
 		return s.Unfinished(d)
 	}
 	return s.Complete != nil && (d.Replayed || !d.Executed())
 }
 
-// Batch executes the operations of one data type in a frame. Its methods must not be called concurrently, except for
-// Complete.
+// Batch executes one data type's operations in a frame. Package rpc/frames calls Prepare for each operation, executes
+// the frame, and then calls Finish for each operation that was prepared successfully. Only Complete may be called
+// concurrently.
 type Batch interface {
 	// Prepare decodes operation i of the frame and returns its call for the frame's shard. It returns fsm.Noop if the
-	// operation is already answered or needs other shards. If HasSplit is true for the frame's shard, the call may be
-	// for slots of another shard. It is then forwarded before Finish.
+	// response is already known or the operation needs other shards. If HasSplit is true for the frame's shard, the
+	// call may touch slots of another shard; it is then forwarded before Finish is called.
 	Prepare(i int, number uint32, request []byte, w Who) (fsm.Call, error)
-	// Finish appends the answer to dst. later is true if Complete must be called.
-	Finish(dst []byte, i int, d Done) (answer []byte, later bool, err error)
-	// Complete completes an operation that takes time or needs other shards.
+	// Finish appends the encoded response of operation i to dst. If later is true, there is no response yet and
+	// Complete must be called.
+	Finish(dst []byte, i int, d Done) (response []byte, later bool, err error)
+	// Complete returns the response of an operation that is slow or needs other shards. It may block.
 	Complete(ctx context.Context, i int, d Done) (proto.Message, error)
-	// End releases the memory of the batch for reuse. It is not called after Complete.
+	// End releases the batch's memory for reuse. It is not called if Complete was called.
 	End()
 }
 
-// Cap describes something of which there is a limited amount for all callers together. The node reports its use in
-// metrics, and docs/operations/caps.md must have a row for it.
+// Cap describes a capacity limit that all clients share. The node exports its usage as metrics. Every cap must have a
+// row in docs/operations/caps.md.
 type Cap struct {
 	// Name is the label in metrics.
 	Name string
 	Max  int64
-	// Used returns what this node knows of the use. It must not wait for other nodes.
+	// Used returns the current usage as far as this node knows it. It must not wait for other nodes.
 	Used func() int64
 }
 
-// Effect is something that a principal has set up, and that goes on without it.
+// Effect is something that a principal has created and that keeps running without it, such as a schedule.
 type Effect struct {
-	// Area and Scope are the area and the name in grants. An empty scope stands for the whole area.
+	// Area and Scope are the area and resource name that grants are matched against. An empty Scope means the whole
+	// area.
 	Area  access.Area
 	Scope string
 	// Kind is a noun, such as "schedule".
 	Kind, Name string
-	// By is the name of the principal.
+	// By is the name of the principal that created the effect.
 	By     string
 	Paused bool
-	// Pause stops the effect. It needs the role Admin.
+	// Pause stops the effect. It requires the Admin role.
 	Pause func(context.Context) error
 	// Cancels is true if the effect cannot be resumed after Pause.
 	Cancels bool

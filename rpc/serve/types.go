@@ -12,7 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-// Types is a list of declarations. Its methods derive what the rest of the program needs to know about them.
+// Types is a list of declarations. Its methods derive what the rest of the server needs to know about them.
 type Types []Type
 
 // ID returns the number under which the data of a type is stored, or 0 if it has none.
@@ -31,12 +31,12 @@ func (t *Type) isData() bool {
 	return t.Area != "" && t.Area != access.Everything && t.Area.HasNames()
 }
 
-// Data returns the data types, without the services for administration.
+// Data returns the data types, omitting administrative services.
 func (all Types) Data() Types {
 	return slices.DeleteFunc(slices.Clone(all), func(t Type) bool { return !t.isData() })
 }
 
-// AtLevel returns the types that a cluster of a feature level has.
+// AtLevel returns the types that are available at a feature level.
 func (all Types) AtLevel(level int) Types {
 	return slices.DeleteFunc(slices.Clone(all), func(t Type) bool { return t.level() > level })
 }
@@ -54,7 +54,7 @@ func (all Types) Areas() []access.Area {
 	return append(all.DataAreas(), access.Cluster, access.Keys, access.Audit)
 }
 
-// Titles lists the data types in a sentence.
+// Titles returns the titles of the data types in the form "a, b and c".
 func (all Types) Titles() string {
 	var titles []string
 	for _, t := range all.Data() {
@@ -79,7 +79,7 @@ func Enumerate[S ~string](words []S, conjunction string) string {
 	return b.String()
 }
 
-// ParseGrant is like access.ParseGrant, but also refuses an area that does not exist. Use it for what people type.
+// ParseGrant is like access.ParseGrant, but also rejects unknown areas. Use it for user input.
 func (all Types) ParseGrant(text string) (access.Grant, error) {
 	g, err := access.ParseGrant(text)
 	if areas := append(all.Areas(), access.Everything); err == nil && !slices.Contains(areas, g.Area) {
@@ -88,14 +88,14 @@ func (all Types) ParseGrant(text string) (access.Grant, error) {
 	return g, err
 }
 
-// Part is a part of a backup that can be restored by itself.
+// Part is a section of a backup that can be restored independently.
 type Part struct {
 	Name string
-	// ID is the number of its state machine. API keys use the catalog's number.
+	// ID is the type ID of the part's state machine. API keys use the catalog's ID.
 	ID uint8
 }
 
-// Parts is a list of parts, ordered by number.
+// Parts is a list of parts, sorted by ID.
 type Parts []Part
 
 // Parts returns a part for each type that stores something.
@@ -122,12 +122,12 @@ func (parts Parts) Names() (names []string) {
 	return names
 }
 
-// With returns the parts that have one of the numbers.
+// With returns the parts whose ID is in ids.
 func (parts Parts) With(ids []uint8) Parts {
 	return slices.DeleteFunc(slices.Clone(parts), func(p Part) bool { return !slices.Contains(ids, p.ID) })
 }
 
-// IDs returns the numbers of the named parts, in ascending order.
+// IDs returns the IDs of the named parts in ascending order, or an error if a name is unknown.
 func (parts Parts) IDs(names []string) (ids []uint8, _ error) {
 	for _, name := range names {
 		if !slices.Contains(parts.Names(), name) {
@@ -143,7 +143,7 @@ func (parts Parts) IDs(names []string) (ids []uint8, _ error) {
 	return ids, nil
 }
 
-// SettingOwners returns the kinds of settings, for catalog.Type.
+// SettingOwners returns the owning type of each kind of setting, for catalog.Type.
 func (all Types) SettingOwners() (owners catalog.Owners) {
 	for _, t := range all {
 		for _, kind := range t.Settings {
@@ -175,21 +175,23 @@ func (all Types) settingLevel(name string) int {
 	return 0
 }
 
-// MetricFamily describes some metrics of a data type. Callers who may read its whole area may see them.
+// MetricFamily describes a group of a data type's metrics. They are visible to clients that may read the type's whole
+// area.
 type MetricFamily struct {
-	// Prefix is the beginning of their names, such as "holdfast_queue_".
+	// Prefix is the common prefix of the metric names, such as "holdfast_queue_".
 	Prefix string
-	// Label is optional. Its values are names in grants, and tenants may see the series with their names.
+	// Label optionally names a label whose values are resource names. A tenant may see the series for the names that
+	// its grants cover.
 	Label string
 	// Shared reports whether a value of Label stands for several names, such as "other". It may be nil.
 	Shared func(value string) bool
 }
 
-// MetricFamily returns the family of a metric with its area. Metrics of no data type belong to access.Cluster.
+// MetricFamily returns a metric's family and area. Metrics that belong to no data type are in access.Cluster.
 func (all Types) MetricFamily(metric string) (MetricFamily, access.Area) {
 	for _, t := range all.Data() {
-		usual := MetricFamily{Prefix: "holdfast_" + string(t.Area) + "_"}
-		for _, family := range append(slices.Clone(t.Metrics), usual) {
+		standard := MetricFamily{Prefix: "holdfast_" + string(t.Area) + "_"}
+		for _, family := range append(slices.Clone(t.Metrics), standard) {
 			if strings.HasPrefix(metric, family.Prefix) {
 				return family, t.Area
 			}
@@ -198,8 +200,8 @@ func (all Types) MetricFamily(metric string) (MetricFamily, access.Area) {
 	return MetricFamily{}, access.Cluster
 }
 
-// Check returns an error that says what the declarations lack. A node does not start with such an error, because the
-// gap would otherwise show only in a split or a restore.
+// Check validates the declarations and returns an error that lists everything that is missing or inconsistent. A node
+// does not start if the check fails, because the problem would otherwise only surface during a split or a restore.
 func (all Types) Check() error {
 	var errs []error
 	for _, t := range all {

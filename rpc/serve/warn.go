@@ -8,14 +8,14 @@ import (
 	"sync"
 )
 
-// Warnings travel in headers, of which proxies allow only a few KiB.
+// Warnings are sent in response headers, which proxies limit to a few KiB.
 const maxWarnings, maxWarningBytes = 5, 400
 
 type warningsKey struct{}
 
 type warnings struct {
 	mu   sync.Mutex
-	list []string
+	list []string // guarded by mu
 }
 
 // WithWarnings returns a context in which Warnf collects the warnings of one request.
@@ -23,8 +23,8 @@ func WithWarnings(ctx context.Context) context.Context {
 	return context.WithValue(ctx, warningsKey{}, new(warnings))
 }
 
-// Warnf tells the caller that a write will not do what it probably expects, and what to do. The caller gets the warning only
-// if the request succeeds. Operations in frames cannot warn.
+// Warnf adds a warning to the response, to tell the client that a write may not do what it expects and how to fix that.
+// Warnings are only delivered if the request succeeds. For operations in frames, Warnf does nothing.
 func Warnf(ctx context.Context, format string, args ...any) {
 	w, ok := ctx.Value(warningsKey{}).(*warnings)
 	if !ok {

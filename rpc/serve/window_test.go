@@ -60,14 +60,14 @@ func TestAForgedFrameCannotReachTheResultOfAnIdempotencyKey(t *testing.T) {
 
 		ctx := metadata.NewIncomingContext(access.With(t.Context(), bank), metadata.Pairs(serve.HeaderIdempotency, "order-1"))
 		hash := xxh3.HashString128(serve.IdempotencyKey(ctx))
-		q := forge(hash, shard)
+		req := forge(hash, shard)
 
-		id := serve.OperationClient([16]byte(q.Client), shard, q.Seq, 0)
+		id := serve.OperationClient([16]byte(req.Client), shard, req.Seq, 0)
 		if id != fsm.OneShot(hash.Bytes()) {
 			t.Fatalf("forged the id %x for the hash %x", id, hash.Bytes())
 		}
 
-		out, err := serve.Framed(c, serve.Who{Frame: q}).Propose(t.Context(), shard, serve.CallID{Number: 1}, fsm.Noop())
+		out, err := serve.Framed(c, serve.Who{Frame: req}).Propose(t.Context(), shard, serve.CallID{Number: 1}, fsm.Noop())
 		if err != nil || out.Replayed {
 			t.Errorf("got %+v, %v, want no stored result", out, err)
 		}
@@ -86,8 +86,8 @@ func TestReadersCannotUseUpTheClientsOfAShard(t *testing.T) {
 		flood := func() (recorded int) {
 			for ; recorded < 2000; recorded++ {
 				sent++
-				q := &corepb.PackedFrame{Client: fmt.Appendf(nil, "%16d", sent), Shard: c.Of("a").ID, Seq: 1, Ops: servetest.Packed(ops...)}
-				if c.As(reader).Frames(q)[0].Error.GetReason() == corepb.FrameError_REASON_OVERLOADED {
+				req := &corepb.PackedFrame{Client: fmt.Appendf(nil, "%16d", sent), Shard: c.Of("a").ID, Seq: 1, Ops: servetest.Packed(ops...)}
+				if c.As(reader).Frames(req)[0].Error.GetReason() == corepb.FrameError_REASON_OVERLOADED {
 					break
 				}
 			}
@@ -97,7 +97,7 @@ func TestReadersCannotUseUpTheClientsOfAShard(t *testing.T) {
 		time.Sleep(time.Second)
 		const kept = 3 * fsm.MaxDeadline / 1000 // seconds
 		if rate := flood(); rate == 0 || burst+rate*kept > fsm.MaxClients/2 {
-			t.Errorf("got %d records at once and %d a second, want some, and room for writers", burst, rate)
+			t.Errorf("got %d records in a burst and %d records/s, want a nonzero rate that leaves capacity for writers", burst, rate)
 		}
 		wantReasons(t, c, servetest.Principal(t, "writer", "write"), ops, "")
 

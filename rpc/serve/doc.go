@@ -1,0 +1,76 @@
+// Package serve is the framework in which data types declare their operations, and the dispatcher that executes them. It
+// sits between the transports (gRPC and REST in package rpc, the frames of SDKs in package rpc/frames) and package node,
+// which replicates commands through Raft.
+//
+// # Declaring a data type
+//
+// A data type is a [Type]. Its Open function returns a [Service] with a list of [Op] values, from which gRPC methods, REST
+// handlers, frame operations, authorization, auditing and metrics are all derived. Use the simplest constructor that fits:
+//
+//   - [Direct]: the request goes to the state machine of one shard unchanged.
+//   - [Planned]: a function turns the request into a single [Step], which is one command or query for one shard.
+//   - [Handled]: a function executes the request and may call any number of shards.
+//   - [Stream] and [HTTP]: a gRPC stream, or a plain HTTP handler.
+//
+// docs/design/data-types.md walks through an example.
+//
+// # The path of a request
+//
+// A unary gRPC or REST request (a "plain call") enters through [Table.Call], which checks the operation's [Rule], runs the
+// [Hook], reserves memory, checks the feature level and executes the operation. The operations of a frame enter through
+// [Operations.Authorize] and a [Batch] instead: package rpc/frames has the batch prepare one call per operation, proposes
+// all calls together, and has the batch convert the results into responses.
+//
+// # How a retried write takes effect once
+//
+// Deduplication happens in the replicated state machine (package fsm), so it survives restarts and leader changes. Every
+// command travels in an fsm.Frame, which is identified by a client ID and a sequence number. When a shard executes a frame,
+// it stores the results under that identity, atomically with the frame's effects. If the same identity arrives again, the
+// shard returns this idempotency record instead of executing the frame. The job of this package is to give every attempt of
+// a request the same identity:
+//
+//   - A direct or planned operation from an SDK is part of the SDK's own frame. The SDK retries with the same client ID
+//     and sequence number, so nothing more is needed.
+//   - A handled operation from an SDK may call other shards, so it has only a no-op placeholder in the SDK's frame. Its
+//     commands are proposed as separate frames, whose client ID is a hash of the SDK's client ID, the shard, the sequence
+//     number and the operation's position in the frame ([Framed]).
+//   - For a plain call with an Idempotency-Key header, the client ID is a hash of the key, scoped to the principal. The
+//     records are kept for 24 hours. Before any command is proposed, a fingerprint of the request is stored in the shard
+//     that the key hashes to, so that reusing the key for a different request fails with a conflict ([CallerOf]).
+//   - A plain call without a key has no identity. If the client sends it again, it is executed again ([Anonymous]).
+//
+// Direct and planned operations get all of this automatically. The function of a handled operation runs again on every
+// retry, and only its commands are deduplicated. It must therefore obtain a [Caller] from [CallerOf], send its commands
+// through Caller.Propose, and give each command the same [CallID] on every attempt. Commands sent with Node.Do are not
+// deduplicated across attempts of the request.
+//
+// # Reads
+//
+// Queries bypass the log and leave no idempotency record. Node.Query runs them on the shard's leader, which confirms its
+// leadership with a quorum and waits until it has applied everything that was committed when the query arrived (package
+// node/shard). This makes a read of one shard linearizable. A read of several shards, such as [List] or [EachShard], is not a
+// consistent snapshot. [Settings] are read from a local cache, which can be stale unless Settings.CatchUp is called first.
+//
+// # Splits
+//
+// A shard can split at any time, so the node's topology may be stale. A shard that no longer owns the slots of a call returns
+// fsm.Moved without executing the call, and [Router] forwards it to the new owner. A retry finds its result even if the first
+// attempt was executed before the split: the records of hashed client IDs (see fsm.OneShot) are copied to both halves, and
+// those of an SDK's own frames stay in the original shard, where the SDK retries. The helpers in shards.go cover every slot
+// even if shards split while they run. The split itself is in packages node and fsm.
+//
+// # Concurrency
+//
+// The package has no background workers. An operation runs on the goroutine of its transport, and the helpers that fan out
+// over shards wait for the goroutines that they start. A [Table] is built during startup and is read-only afterwards.
+// [Settings] publish immutable snapshots through an atomic pointer. The mutexes of the package (Table.addMu, Settings.mu and
+// warnings.mu) are never nested.
+//
+// # Files
+//
+//   - Declarations: type.go, op.go, rule.go (authorization), audit.go, options.go (flags and ports), types.go (lists of types).
+//   - Dispatch: table.go (plain calls), steps.go (frames), stream.go, local.go (in-process calls), hook.go, memory.go.
+//   - Idempotency: caller.go.
+//   - Access to the cluster: node.go, router.go, shards.go, list.go, catalog.go, settings.go.
+//   - Errors: errors.go.
+package serve
