@@ -46,40 +46,40 @@ type Config struct {
 
 // Conn is a connection to a cluster. It is safe for concurrent use.
 type Conn struct {
-	cfg    Config
-	creds  credentials.TransportCredentials
-	id     [16]byte
-	routes atomic.Pointer[routes]
-	silent silences
-	lost   sync.Map     // addresses of nodes that a recovery of the cluster has left behind
-	polls  atomic.Int32 // calls of LongPoll in progress
+	cfg          Config
+	creds        credentials.TransportCredentials
+	id           [16]byte
+	routes       atomic.Pointer[routes]
+	unresponsive unresponsiveNodes
+	excluded     sync.Map     // addresses of nodes that a recovery of the cluster has left behind
+	polls        atomic.Int32 // calls of LongPoll in progress
 
-	received   receivedMaps
-	neighbours map[string]bool // the origins of other clusters that have run beside this one; guarded by refreshing
-	isChecking atomic.Bool     // whether suspect is checking a node
+	received       receivedMaps
+	foreignOrigins map[string]bool // the origins of other clusters that have run beside this one; guarded by refreshing
+	isChecking     atomic.Bool     // whether suspect is checking a node
 
 	transport *http.Transport // of transfers
 
-	online   chan struct{} // closed when a node has answered for the first time
-	outdated chan struct{} // signals that the cluster map should be fetched
+	online           chan struct{} // closed when a node has answered for the first time
+	refreshRequested chan struct{} // signals that the cluster map should be fetched
 
-	ctx  context.Context
-	stop context.CancelFunc
-	work sync.WaitGroup
+	ctx        context.Context
+	stop       context.CancelFunc
+	goroutines sync.WaitGroup
 
-	mu      sync.Mutex
-	conns   map[string]*grpc.ClientConn
-	streams map[string]*stream
-	lanes   map[laneKey]*lane
-	closed  bool
+	mu       sync.Mutex
+	conns    map[string]*grpc.ClientConn
+	streams  map[string]*stream
+	batchers map[batcherKey]*batcher
+	closed   bool
 
-	operations sync.Pool     // of *operation; not global, because their channels must stay in one synctest bubble
-	refreshing chan struct{} // a mutex with a context: full while a goroutine fetches the cluster map
-	fetches    int           // how often nextToAsk had to choose; guarded by refreshing
-	refreshed  time.Time     // when the cluster map was last fetched; guarded by mu
+	operations  sync.Pool     // of *operation; not global, because their channels must stay in one synctest bubble
+	refreshing  chan struct{} // a mutex with a context: full while a goroutine fetches the cluster map
+	fetches     int           // how often nextFetchTargets had to choose; guarded by refreshing
+	refreshedAt time.Time     // when the cluster map was last fetched; guarded by mu
 }
 
-type laneKey struct {
+type batcherKey struct {
 	shard uint32
 	query bool
 }
@@ -105,9 +105,9 @@ func Dial(ctx context.Context, cfg Config) (*Conn, error) {
 	}
 
 	c := &Conn{
-		cfg: cfg, conns: make(map[string]*grpc.ClientConn), streams: make(map[string]*stream), lanes: make(map[laneKey]*lane),
-		refreshing: make(chan struct{}, 1), online: make(chan struct{}), outdated: make(chan struct{}, 1),
-		neighbours: make(map[string]bool),
+		cfg: cfg, conns: make(map[string]*grpc.ClientConn), streams: make(map[string]*stream), batchers: make(map[batcherKey]*batcher),
+		refreshing: make(chan struct{}, 1), online: make(chan struct{}), refreshRequested: make(chan struct{}, 1),
+		foreignOrigins: make(map[string]bool),
 	}
 
 	var err error
@@ -128,18 +128,18 @@ func Dial(ctx context.Context, cfg Config) (*Conn, error) {
 		c.Go(c.reloadTLS)
 	}
 
-	if err := c.reach(ctx, cfg.DialTimeout); err != nil && (!cfg.AllowOffline || Denied(err)) {
+	if err := c.waitForCluster(ctx, cfg.DialTimeout); err != nil && (!cfg.AllowOffline || Denied(err)) {
 		_ = c.Close()
 		return nil, err
 	}
 
-	c.Go(c.keepMap)
+	c.Go(c.refreshLoop)
 	c.Go(c.watchNodes)
 	return c, nil
 }
 
-// reach tries to fetch the cluster map until a node answers, or refuses the client. The limit is as Config.DialTimeout.
-func (c *Conn) reach(ctx context.Context, limit time.Duration) error {
+// waitForCluster tries to fetch the cluster map until a node answers, or refuses the client. The limit is as Config.DialTimeout.
+func (c *Conn) waitForCluster(ctx context.Context, limit time.Duration) error {
 	if _, bounded := ctx.Deadline(); limit == 0 && !bounded {
 		limit = defaultDialTimeout
 	}
@@ -180,7 +180,7 @@ func (c *Conn) Close() error {
 	}
 
 	c.closed = true
-	lanes := c.lanes
+	lanes := c.batchers
 	streams := c.streams
 	conns := c.conns
 	c.mu.Unlock()
@@ -200,7 +200,7 @@ func (c *Conn) Close() error {
 	for _, conn := range conns {
 		errs = append(errs, conn.Close())
 	}
-	c.work.Wait()
+	c.goroutines.Wait()
 	return errors.Join(errs...)
 }
 
@@ -212,7 +212,7 @@ func (c *Conn) Go(f func(ctx context.Context)) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if !c.closed {
-		c.work.Go(func() { f(c.ctx) })
+		c.goroutines.Go(func() { f(c.ctx) })
 	}
 }
 
@@ -273,7 +273,7 @@ func (c *Conn) retireLocked(addr string) {
 	delete(c.conns, addr)
 	delete(c.streams, addr)
 
-	c.work.Go(func() {
+	c.goroutines.Go(func() {
 		_ = sleep.For(c.ctx, maxTimeout)
 		_ = conn.Close()
 	})

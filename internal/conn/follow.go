@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-const followPause, maxFollowPause = 50 * time.Millisecond, time.Second
+const minFollowBackoff, maxFollowBackoff = 50 * time.Millisecond, time.Second
 
 // Follow calls listen with a connection to the leader of a shard. When listen returns true, Follow waits and calls it
 // again with the current leader. Follow returns when listen returns false, ctx ends or c is closed.
@@ -19,13 +19,13 @@ func (c *Conn) Follow(ctx context.Context, shard uint32, listen func(ctx context
 	defer stop()
 	defer context.AfterFunc(c.ctx, stop)()
 
-	for pause := followPause; ; pause = min(2*pause, maxFollowPause) {
+	for pause := minFollowBackoff; ; pause = min(2*pause, maxFollowBackoff) {
 		began := time.Now()
-		if !listen(ctx, leader{c, shard}) {
+		if !listen(ctx, leaderConn{c, shard}) {
 			return
 		}
-		if time.Since(began) > maxFollowPause {
-			pause = followPause
+		if time.Since(began) > maxFollowBackoff {
+			pause = minFollowBackoff
 		}
 		if sleep.For(ctx, pause) != nil {
 			return
@@ -34,13 +34,13 @@ func (c *Conn) Follow(ctx context.Context, shard uint32, listen func(ctx context
 	}
 }
 
-// leader is a grpc.ClientConnInterface that sends calls to the current leader of a shard.
-type leader struct {
+// leaderConn is a grpc.ClientConnInterface that sends calls to the current leader of a shard.
+type leaderConn struct {
 	c     *Conn
 	shard uint32
 }
 
-func (l leader) node() (*grpc.ClientConn, error) {
+func (l leaderConn) node() (*grpc.ClientConn, error) {
 	addr := l.c.routes.Load().leaders[l.shard]
 	if addr == "" {
 		return nil, errNoLeader
@@ -49,7 +49,7 @@ func (l leader) node() (*grpc.ClientConn, error) {
 }
 
 // Invoke implements grpc.ClientConnInterface.
-func (l leader) Invoke(ctx context.Context, method string, q, r any, opts ...grpc.CallOption) error {
+func (l leaderConn) Invoke(ctx context.Context, method string, q, r any, opts ...grpc.CallOption) error {
 	conn, err := l.node()
 	if err != nil {
 		return err
@@ -58,7 +58,7 @@ func (l leader) Invoke(ctx context.Context, method string, q, r any, opts ...grp
 }
 
 // NewStream implements grpc.ClientConnInterface. It fails if there is no connection within connectTimeout.
-func (l leader) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption) (grpc.ClientStream, error) {
+func (l leaderConn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption) (grpc.ClientStream, error) {
 	conn, err := l.node()
 	if err != nil {
 		return nil, err

@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/clusterid"
 )
 
-var errNeighbour = errors.New("fetch the cluster map: only nodes of another cluster have answered")
+var errForeignCluster = errors.New("fetch the cluster map: only nodes of another cluster have answered")
 
 func originOf(m *pb.ClusterMapResponse) string { return clusterid.Parse(m.ClusterId).Origin }
 
@@ -22,13 +22,13 @@ func (c *Conn) isOwn(m *pb.ClusterMapResponse) bool {
 // confirmReplacement returns the maps to use after only other clusters have answered. Such a cluster may have replaced the
 // client's, as after a restore. It has not if both ever ran at the same time. The caller must hold c.refreshing.
 func (c *Conn) confirmReplacement(ctx context.Context, foreign []*pb.ClusterMapResponse) ([]*pb.ClusterMapResponse, error) {
-	foreign = slices.DeleteFunc(foreign, func(m *pb.ClusterMapResponse) bool { return c.neighbours[originOf(m)] })
+	foreign = slices.DeleteFunc(foreign, func(m *pb.ClusterMapResponse) bool { return c.foreignOrigins[originOf(m)] })
 	if len(foreign) == 0 {
-		return nil, errNeighbour
+		return nil, errForeignCluster
 	}
 
 	// A fetch asks only some of the members.
-	maps, err := c.askForMap(ctx, c.routes.Load().addrs)
+	maps, err := c.fetchMaps(ctx, c.routes.Load().addrs)
 	switch {
 	case slices.ContainsFunc(maps, c.isOwn):
 		return maps, nil

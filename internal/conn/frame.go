@@ -28,69 +28,69 @@ import (
 // increments turn, so that later ones are ignored. Once a node may have received the frame, a timeout means that the
 // outcome is unknown. This is the case while sent is set, and forever after maybeReceived was set.
 type frame struct {
-	l       *lane
-	seq     uint64
-	ops     []*operation
-	request *pb.FrameRequest
-	packed  time.Time
-	until   time.Time   // time of the last possible attempt: the latest deadline of the callers, or the end of Config.Timeout
-	end     *time.Timer // calls giveUp after Config.Timeout
-	tries   int
+	batcher       *batcher
+	seq           uint64
+	ops           []*operation
+	request       *pb.FrameRequest
+	packedAt      time.Time
+	retryDeadline time.Time   // time of the last possible attempt: the latest deadline of the callers, or the end of Config.Timeout
+	timeoutTimer  *time.Timer // calls giveUp after Config.Timeout
+	retries       int
 
-	mu            sync.Mutex
-	ended         bool
-	turn          int         // incremented when an attempt starts or ends, to recognize events of earlier attempts
-	lookup        *time.Timer // calls look for the current attempt
-	sent          bool        // an attempt is in progress
-	maybeReceived bool        // a leader may have received the frame in an earlier attempt
-	rerouted      bool        // an attempt did not reach the leader
-	last          error       // of the last attempt
+	mu               sync.Mutex
+	ended            bool
+	generation       int         // incremented when an attempt starts or ends, to recognize events of earlier attempts
+	leaderCheckTimer *time.Timer // calls look for the current attempt
+	sent             bool        // an attempt is in progress
+	maybeReceived    bool        // a leader may have received the frame in an earlier attempt
+	rerouted         bool        // an attempt did not reach the leader
+	lastErr          error       // of the last attempt
 }
 
-// patience is how long a frame waits for an answer before it checks whether the shard has a new leader. This is
+// leaderCheckDelay is how long a frame waits for an answer before it checks whether the shard has a new leader. This is
 // necessary because the connection stays open when a machine disappears, a process is suspended or a disk hangs.
-const patience = 500 * time.Millisecond
+const leaderCheckDelay = 500 * time.Millisecond
 
-// errSilent means that the node did not answer and is no longer the leader.
-var errSilent = errors.New("the node does not answer")
+// errUnresponsive means that the node did not answer and is no longer the leader.
+var errUnresponsive = errors.New("the node does not answer")
 
 // endAttempt ends an attempt. It returns false if the attempt had already ended.
 func (f *frame) endAttempt(turn int) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 
-	if f.turn != turn {
+	if f.generation != turn {
 		return false
 	}
 
-	f.turn++
-	if f.lookup != nil {
-		f.lookup.Stop()
+	f.generation++
+	if f.leaderCheckTimer != nil {
+		f.leaderCheckTimer.Stop()
 	}
 	return true
 }
 
-// watch calls look if the attempt has no answer after patience.
-func (f *frame) watch(addr string, turn int) {
+// scheduleLeaderCheck calls look if the attempt has no answer after patience.
+func (f *frame) scheduleLeaderCheck(addr string, turn int) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 
-	if f.turn == turn && !f.ended {
-		f.lookup = time.AfterFunc(patience, func() {
-			f.l.c.Go(func(context.Context) { f.look(addr, turn) })
+	if f.generation == turn && !f.ended {
+		f.leaderCheckTimer = time.AfterFunc(leaderCheckDelay, func() {
+			f.batcher.conn.Go(func(context.Context) { f.checkLeader(addr, turn) })
 		})
 	}
 }
 
-// look ends an attempt that has no answer, if the node at addr is no longer the leader. Otherwise it continues to wait.
-func (f *frame) look(addr string, turn int) {
-	c := f.l.c
-	c.silent.note(addr)
-	f.refresh()
+// checkLeader ends an attempt that has no answer, if the node at addr is no longer the leader. Otherwise it continues to wait.
+func (f *frame) checkLeader(addr string, turn int) {
+	c := f.batcher.conn
+	c.unresponsive.add(addr)
+	f.refreshRoutes()
 
-	leader := c.routes.Load().leaders[f.l.shard]
+	leader := c.routes.Load().leaders[f.batcher.shard]
 	if leader == addr {
-		f.watch(addr, turn)
+		f.scheduleLeaderCheck(addr, turn)
 		return
 	}
 
@@ -98,35 +98,35 @@ func (f *frame) look(addr string, turn int) {
 		return
 	}
 
-	f.unsure()
+	f.markMaybeReceived()
 	if leader == "" {
-		f.retry(errSilent, 0)
+		f.retry(errUnresponsive, 0)
 	} else {
-		f.retry(errSilent, atOnce)
+		f.retry(errUnresponsive, immediately)
 	}
 }
 
-// refresh fetches the cluster map. If that fails, the old map stays in use. refresh may continue after all callers of
+// refreshRoutes fetches the cluster map. If that fails, the old map stays in use. refresh may continue after all callers of
 // this frame have left, because later frames need the map, too.
-func (f *frame) refresh() {
-	ctx, cancel := context.WithDeadline(f.l.c.ctx, f.packed.Add(f.l.c.cfg.Timeout))
+func (f *frame) refreshRoutes() {
+	ctx, cancel := context.WithDeadline(f.batcher.conn.ctx, f.packedAt.Add(f.batcher.conn.cfg.Timeout))
 	defer cancel()
-	_ = f.l.c.refresh(ctx)
+	_ = f.batcher.conn.refresh(ctx)
 }
 
 // attempt sends the frame to the last known leader.
 func (f *frame) attempt() {
-	c := f.l.c
-	addr := c.routes.Load().leaders[f.l.shard]
+	c := f.batcher.conn
+	addr := c.routes.Load().leaders[f.batcher.shard]
 	if addr == "" {
 		f.retry(errNoLeader, 0)
 		return
 	}
 
 	f.mu.Lock()
-	f.turn++
+	f.generation++
 	ended := f.ended
-	turn := f.turn
+	turn := f.generation
 	f.sent = true
 	f.mu.Unlock()
 
@@ -142,29 +142,29 @@ func (f *frame) attempt() {
 
 	err := c.send(addr, q, func(r *pb.FrameResponse, err error) {
 		if f.endAttempt(turn) {
-			f.answered(r, err)
+			f.handleResponse(r, err)
 		}
 	})
 	if err == nil {
-		f.watch(addr, turn)
+		f.scheduleLeaderCheck(addr, turn)
 	} else if f.endAttempt(turn) {
 		f.retry(err, 0)
 	}
 }
 
-// answered handles the answer to an attempt, or the error of its stream.
-func (f *frame) answered(r *pb.FrameResponse, err error) {
-	f.l.c.sawShards(r.GetShards())
+// handleResponse handles the answer to an attempt, or the error of its stream.
+func (f *frame) handleResponse(r *pb.FrameResponse, err error) {
+	f.batcher.conn.noteShardCount(r.GetShards())
 	switch {
 	case Denied(err):
-		f.denied(err)
+		f.handleDenied(err)
 	case errors.Is(err, errNotSent):
 		f.retry(err, 0)
 	case err != nil:
-		f.unsure()
+		f.markMaybeReceived()
 		f.retry(err, 0)
 	case r.Error != nil:
-		f.refused(r)
+		f.handleRejection(r)
 	case len(r.Results) != len(f.ops):
 		f.fail(fmt.Errorf("holdfast: %d results for %d operations", len(r.Results), len(f.ops)))
 	default:
@@ -172,18 +172,18 @@ func (f *frame) answered(r *pb.FrameResponse, err error) {
 	}
 }
 
-// denied ends a frame whose stream was not accepted.
-func (f *frame) denied(err error) {
+// handleDenied ends a frame whose stream was not accepted.
+func (f *frame) handleDenied(err error) {
 	f.mu.Lock()
-	if f.maybeReceived && !f.l.query {
+	if f.maybeReceived && !f.batcher.query {
 		err = fmt.Errorf("%w: %w", ErrOutcomeUnknown, err)
 	}
 	f.mu.Unlock()
 	f.fail(err)
 }
 
-// refused handles an error for the whole frame.
-func (f *frame) refused(r *pb.FrameResponse) {
+// handleRejection handles an error for the whole frame.
+func (f *frame) handleRejection(r *pb.FrameResponse) {
 	if r.DeadlineMs != 0 {
 		f.request.DeadlineMs = r.DeadlineMs
 	}
@@ -191,14 +191,14 @@ func (f *frame) refused(r *pb.FrameResponse) {
 	err := errors.New(r.Error.Message)
 	switch r.Error.Reason {
 	case pb.FrameError_REASON_NOT_LEADER:
-		if hint := r.Error.LeaderHint; hint != "" && hint != f.l.c.routes.Load().leaders[f.l.shard] {
-			f.l.c.hint(f.l.shard, hint)
-			f.retry(err, atOnce)
+		if hint := r.Error.LeaderHint; hint != "" && hint != f.batcher.conn.routes.Load().leaders[f.batcher.shard] {
+			f.batcher.conn.setLeader(f.batcher.shard, hint)
+			f.retry(err, immediately)
 			return
 		}
 		f.retry(err, 0)
 	case pb.FrameError_REASON_UNKNOWN_OUTCOME:
-		f.unsure()
+		f.markMaybeReceived()
 		f.retry(err, 0)
 	case pb.FrameError_REASON_EXPIRED:
 		// If an earlier attempt had been executed, the shard would have returned its results from the window.
@@ -212,46 +212,46 @@ func (f *frame) refused(r *pb.FrameResponse) {
 	}
 }
 
-// unsure records that a leader may have received the frame.
-func (f *frame) unsure() {
+// markMaybeReceived records that a leader may have received the frame.
+func (f *frame) markMaybeReceived() {
 	f.mu.Lock()
 	f.maybeReceived = true
 	f.mu.Unlock()
 }
 
 const (
-	retryMin = 10 * time.Millisecond
-	retryMax = 250 * time.Millisecond
-	atOnce   = -1
+	retryMin    = 10 * time.Millisecond
+	retryMax    = 250 * time.Millisecond
+	immediately = -1
 )
 
-// retry waits for at least the given pause, fetches the cluster map and sends the frame again. If the pause is atOnce,
+// retry waits for at least the given pause, fetches the cluster map and sends the frame again. If the pause is immediately,
 // it only sends the frame again.
 func (f *frame) retry(err error, pause time.Duration) {
 	f.mu.Lock()
-	f.last = err
+	f.lastErr = err
 	f.sent = false
 	f.rerouted = f.rerouted || pause <= 0
 	f.mu.Unlock()
 
-	f.tries++
-	c := f.l.c
-	if time.Now().After(f.until) || c.ctx.Err() != nil {
-		c.work.Go(f.giveUp) // on a new goroutine, because the caller may hold the lane's lock
+	f.retries++
+	c := f.batcher.conn
+	if time.Now().After(f.retryDeadline) || c.ctx.Err() != nil {
+		c.goroutines.Go(f.giveUp) // on a new goroutine, because the caller may hold the lane's lock
 		return
 	}
 
-	c.work.Go(func() {
-		if pause != atOnce {
-			d := min(retryMin<<min(f.tries-1, 10), retryMax)
+	c.goroutines.Go(func() {
+		if pause != immediately {
+			d := min(retryMin<<min(f.retries-1, 10), retryMax)
 			if sleep.For(c.ctx, max(d/2+rand.N(d/2), pause)) != nil {
 				f.giveUp()
 				return
 			}
-			f.refresh()
+			f.refreshRoutes()
 		}
 
-		if time.Now().After(f.until) {
+		if time.Now().After(f.retryDeadline) {
 			f.giveUp()
 			return
 		}
@@ -265,7 +265,7 @@ func (f *frame) giveUp() {
 	f.mu.Lock()
 	ended := f.ended
 	maybeReceived := f.maybeReceived || f.sent
-	err := f.last
+	err := f.lastErr
 	f.ended = true // under the same lock as reading maybeReceived, so that no attempt starts in between
 	f.mu.Unlock()
 
@@ -277,16 +277,16 @@ func (f *frame) giveUp() {
 	}
 
 	switch {
-	case f.l.c.ctx.Err() != nil && !maybeReceived:
+	case f.batcher.conn.ctx.Err() != nil && !maybeReceived:
 		err = ErrClosed
-	case maybeReceived && !f.l.query:
+	case maybeReceived && !f.batcher.query:
 		err = fmt.Errorf("%w: %w", ErrOutcomeUnknown, err)
 	default:
 		err = fmt.Errorf("%w: %w", ErrUnavailable, err)
 	}
 
 	f.release()
-	f.tell(err)
+	f.failOps(err)
 }
 
 func (f *frame) succeed(r *pb.FrameResponse) {
@@ -297,10 +297,10 @@ func (f *frame) succeed(r *pb.FrameResponse) {
 	for i, o := range f.ops {
 		o.mu.Lock()
 		o.index = r.Index
-		o.at = r.ShardTimeMs
+		o.shardTimeMs = r.ShardTimeMs
 		if o.forwarded = r.Results[i].Forwarded; o.forwarded != nil {
 			o.index = o.forwarded.Index
-			o.at = o.forwarded.ShardTimeMs
+			o.shardTimeMs = o.forwarded.ShardTimeMs
 		}
 
 		o.mu.Unlock()
@@ -310,11 +310,11 @@ func (f *frame) succeed(r *pb.FrameResponse) {
 
 func (f *frame) fail(err error) {
 	if f.close() {
-		f.tell(err)
+		f.failOps(err)
 	}
 }
 
-func (f *frame) tell(err error) {
+func (f *frame) failOps(err error) {
 	for _, o := range f.ops {
 		o.finish(nil, err)
 	}
@@ -336,21 +336,21 @@ func (f *frame) close() bool {
 // release removes the frame from its lane, so that the next frame can be sent.
 func (f *frame) release() {
 	f.mu.Lock()
-	if f.lookup != nil {
-		f.lookup.Stop()
+	if f.leaderCheckTimer != nil {
+		f.leaderCheckTimer.Stop()
 	}
 
 	rerouted := f.rerouted
 	f.mu.Unlock()
 
-	l := f.l
+	l := f.batcher
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
-	f.end.Stop()
-	delete(l.open, f.seq)
+	f.timeoutTimer.Stop()
+	delete(l.inflight, f.seq)
 	if !rerouted { // the time for finding the leader says nothing about later frames
-		l.took += (time.Since(f.packed) - l.took) / 8
+		l.avgFrameLatency += (time.Since(f.packedAt) - l.avgFrameLatency) / 8
 	}
 
 	l.signal()

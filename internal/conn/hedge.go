@@ -23,8 +23,8 @@ const hedgeDelay = 2500 * time.Millisecond
 // maxHedged is how many nodes have a call at the same time. That many are reached within the default timeout.
 const maxHedged = 4
 
-// checkEvery is the pause between the health checks of a node whose answer is late, and how long each may take.
-const checkEvery = time.Second
+// healthCheckInterval is the pause between the health checks of a node whose answer is late, and how long each may take.
+const healthCheckInterval = time.Second
 
 // destination is the node that has a call. Invoke changes it when it passes over a node that cannot be reached.
 type destination struct{ addr atomic.Pointer[string] }
@@ -36,45 +36,45 @@ func (d *destination) set(addr string) { d.addr.Store(&addr) }
 
 func (d *destination) get() string { return *d.addr.Load() }
 
-// waiter waits for as long as a node may keep a call to itself. It returns an error if ctx ends first.
-type waiter func(ctx context.Context, to *destination) error
+// hedgeTrigger waits for as long as a node may keep a call to itself. It returns an error if ctx ends first.
+type hedgeTrigger func(ctx context.Context, to *destination) error
 
 // awaitDelay is the waiter for calls that are quick on a healthy node.
 func awaitDelay(ctx context.Context, _ *destination) error { return sleep.For(ctx, hedgeDelay) }
 
-// awaitIllness is the waiter for calls that can take long on a healthy node.
-func (c *Conn) awaitIllness(ctx context.Context, to *destination) error {
+// awaitUnhealthy is the waiter for calls that can take long on a healthy node.
+func (c *Conn) awaitUnhealthy(ctx context.Context, to *destination) error {
 	err := awaitDelay(ctx, to)
-	for err == nil && !c.isIll(ctx, to.get()) {
-		err = sleep.For(ctx, checkEvery)
+	for err == nil && !c.isUnhealthy(ctx, to.get()) {
+		err = sleep.For(ctx, healthCheckInterval)
 	}
 	return ctx.Err()
 }
 
-// suspect checks a node in the background, so that later calls avoid it if it is ill. Checks are checkEvery apart.
-func (c *Conn) suspect(addr string) {
+// checkInBackground checks a node in the background, so that later calls avoid it if it is ill. Checks are healthCheckInterval apart.
+func (c *Conn) checkInBackground(addr string) {
 	if c.isChecking.Swap(true) {
 		return
 	}
 
 	c.Go(func(ctx context.Context) {
 		defer c.isChecking.Store(false)
-		if c.isIll(ctx, addr) {
-			c.silent.note(addr)
+		if c.isUnhealthy(ctx, addr) {
+			c.unresponsive.add(addr)
 		}
-		_ = sleep.For(ctx, checkEvery) // fails only when the Conn is closed
+		_ = sleep.For(ctx, healthCheckInterval) // fails only when the Conn is closed
 	})
 }
 
-// isIll reports whether a node does not answer a thorough health check, or fails it.
-func (c *Conn) isIll(ctx context.Context, addr string) bool {
+// isUnhealthy reports whether a node does not answer a thorough health check, or fails it.
+func (c *Conn) isUnhealthy(ctx context.Context, addr string) bool {
 	node, err := c.node(addr)
 	if err != nil {
 		return true
 	}
 
 	// A node that is cut off from the others passes a plain check for longer than the default timeout.
-	ctx, cancel := context.WithTimeout(WithHeader(ctx, pb.HeaderThorough, "yes"), checkEvery)
+	ctx, cancel := context.WithTimeout(WithHeader(ctx, pb.HeaderThorough, "yes"), healthCheckInterval)
 	defer cancel()
 
 	health, err := grpc_health_v1.NewHealthClient(node).Check(ctx, &grpc_health_v1.HealthCheckRequest{})
@@ -85,7 +85,7 @@ func (c *Conn) isIll(ctx context.Context, addr string) bool {
 // hedge is one attempt of Call, for calls on c that may run twice at the same time. When wait returns, it also
 // calls another node, because a node that has lost its power or its peers stays silent until the deadline. The first
 // call goes on, because it may just be slow.
-func hedge[R any](ctx context.Context, c *Conn, effect Effect, wait waiter, call func(context.Context) (R, error)) (R, error) {
+func hedge[R any](ctx context.Context, c *Conn, effect Effect, wait hedgeTrigger, call func(context.Context) (R, error)) (R, error) {
 	type answer struct {
 		from *destination
 		r    R
@@ -102,7 +102,7 @@ func hedge[R any](ctx context.Context, c *Conn, effect Effect, wait waiter, call
 	var pending []*destination
 	send := func() {
 		to := new(destination)
-		to.set(c.known()[0])
+		to.set(c.usableAddrs()[0])
 		pending = append(pending, to)
 
 		calls.Go(func() {
@@ -127,9 +127,9 @@ func hedge[R any](ctx context.Context, c *Conn, effect Effect, wait waiter, call
 		case <-late:
 			stopWaiting()
 			for _, to := range pending {
-				c.silent.note(to.get())
+				c.unresponsive.add(to.get())
 			}
-			if len(pending) < max(2, min(maxHedged, len(c.known()))) { // a single address may lead to several nodes
+			if len(pending) < max(2, min(maxHedged, len(c.usableAddrs()))) { // a single address may lead to several nodes
 				send()
 			}
 		case a := <-answers:

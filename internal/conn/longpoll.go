@@ -12,9 +12,9 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// pollMapAge replaces mapAge during long polls. Only the cluster map shows the difference between a node that has
+// maxPollMapAge replaces maxMapAge during long polls. Only the cluster map shows the difference between a node that has
 // nothing to report and one that has lost its power.
-const pollMapAge = 5 * time.Second
+const maxPollMapAge = 5 * time.Second
 
 // maxPolls leaves room for other calls: a node accepts 256 streams on a connection.
 const maxPolls = 200
@@ -43,7 +43,7 @@ func (c *Conn) LongPoll(ctx context.Context, shard uint32, wait time.Duration, c
 	polling, cancel := context.WithTimeout(ctx, wait+c.cfg.Timeout)
 	var watching sync.WaitGroup
 	watching.Go(func() {
-		c.whileLeader(polling, shard, begun)
+		c.awaitRouteChange(polling, shard, begun)
 		cancel()
 	})
 
@@ -68,8 +68,8 @@ func (c *Conn) LongPoll(ctx context.Context, shard uint32, wait time.Duration, c
 	return fmt.Errorf("%w: lost the leader at %s: %s", ErrUnavailable, addr, said)
 }
 
-// whileLeader returns when a shard has another leader or other slots than in begun, or ctx ends.
-func (c *Conn) whileLeader(ctx context.Context, shard uint32, begun *routes) {
+// awaitRouteChange returns when a shard has another leader or other slots than in begun, or ctx ends.
+func (c *Conn) awaitRouteChange(ctx context.Context, shard uint32, begun *routes) {
 	_, last, _ := begun.slotsOf(shard)
 	unchanged := func(r *routes) bool {
 		_, now, _ := r.slotsOf(shard)
@@ -78,9 +78,9 @@ func (c *Conn) whileLeader(ctx context.Context, shard uint32, begun *routes) {
 
 	for unchanged(c.routes.Load()) && sleep.For(ctx, time.Second) == nil {
 		c.mu.Lock()
-		age := time.Since(c.refreshed)
+		age := time.Since(c.refreshedAt)
 		c.mu.Unlock()
-		if age >= pollMapAge {
+		if age >= maxPollMapAge {
 			_ = c.refresh(ctx) // on an error, the next round tries again
 		}
 	}

@@ -17,8 +17,8 @@ import (
 const (
 	// watchDelay is the time before the first watch of the nodes. It spares short commands the stream.
 	watchDelay = time.Second
-	// watchPause is the shortest time between two watches.
-	watchPause = 200 * time.Millisecond
+	// minWatchBackoff is the shortest time between two watches.
+	minWatchBackoff = 200 * time.Millisecond
 )
 
 // watchNodes keeps a stream to one node, until ctx ends. The client must learn of new addresses before those that it knows go away.
@@ -26,10 +26,10 @@ func (c *Conn) watchNodes(ctx context.Context) {
 	for pause := watchDelay; sleep.For(ctx, pause) == nil; {
 		begun := time.Now()
 		hasStopped := errors.Is(c.watchAnyNode(ctx), io.EOF)
-		if hasStopped || time.Since(begun) > mapAge {
-			pause = watchPause
+		if hasStopped || time.Since(begun) > maxMapAge {
+			pause = minWatchBackoff
 		} else {
-			pause = min(2*pause, mapAge) // nodes may refuse the stream, or close idle connections to make room
+			pause = min(2*pause, maxMapAge) // nodes may refuse the stream, or close idle connections to make room
 		}
 	}
 }
@@ -38,7 +38,7 @@ func (c *Conn) watchNodes(ctx context.Context) {
 func (c *Conn) watchAnyNode(ctx context.Context) (err error) {
 	addrs := c.routes.Load().addrs
 	order := rand.Perm(len(addrs))
-	for _, i := range order[:min(len(order), mostAsked)] {
+	for _, i := range order[:min(len(order), maxFanout)] {
 		var hasAnswered bool
 		if hasAnswered, err = c.watchAt(ctx, addrs[i]); hasAnswered {
 			break // addrs may be outdated by now
@@ -47,7 +47,7 @@ func (c *Conn) watchAnyNode(ctx context.Context) (err error) {
 	return err
 }
 
-// watchAt makes keepMap fetch the cluster map whenever a node announces other addresses. It returns why the stream has ended.
+// watchAt makes refreshLoop fetch the cluster map whenever a node announces other addresses. It returns why the stream has ended.
 func (c *Conn) watchAt(ctx context.Context, addr string) (hasAnswered bool, _ error) {
 	node, err := c.node(addr)
 	if err != nil {

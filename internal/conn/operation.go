@@ -54,12 +54,12 @@ func (c *Conn) ExecuteInto(ctx context.Context, shard uint32, op Op, q, r proto.
 // Result is the response of a shard to one operation.
 type Result struct {
 	// Response is the encoded message. It shares memory with the frame that contained it.
-	Response []byte
-	at       int64 // shard time in milliseconds
+	Response    []byte
+	shardTimeMs int64 // shard time in milliseconds
 }
 
 // Time returns the shard time of the answer.
-func (a Result) Time() time.Time { return time.UnixMilli(a.at) }
+func (a Result) Time() time.Time { return time.UnixMilli(a.shardTimeMs) }
 
 // Decode decodes the response into r. Afterwards r shares memory with a.Response.
 func (a Result) Decode(r proto.Message) error {

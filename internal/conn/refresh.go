@@ -14,13 +14,13 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// refreshPause is the minimum time between two fetches of the cluster map, so that clients do not overload a cluster in
+// minRefreshInterval is the minimum time between two fetches of the cluster map, so that clients do not overload a cluster in
 // trouble.
-const refreshPause = 50 * time.Millisecond
+const minRefreshInterval = 50 * time.Millisecond
 
 const (
-	// mostAsked is the maximum number of nodes that are asked for the map at the same time.
-	mostAsked  = 5
+	// maxFanout is the maximum number of nodes that are asked for the map at the same time.
+	maxFanout  = 5
 	mapTimeout = 2 * time.Second
 	// mapGrace is how long to wait for other nodes after the first answer. Later answers count in the next fetch.
 	mapGrace = 50 * time.Millisecond
@@ -37,22 +37,22 @@ func (c *Conn) refresh(ctx context.Context) error {
 
 	defer func() { <-c.refreshing }()
 	c.mu.Lock()
-	fresh := c.refreshed.After(asked)
-	since := time.Since(c.refreshed)
+	fresh := c.refreshedAt.After(asked)
+	since := time.Since(c.refreshedAt)
 	c.mu.Unlock()
 
 	if fresh {
 		return nil
 	}
 
-	if since < refreshPause {
-		if err := sleep.For(ctx, refreshPause-since); err != nil {
+	if since < minRefreshInterval {
+		if err := sleep.For(ctx, minRefreshInterval-since); err != nil {
 			return err
 		}
 	}
 
-	addrs := c.nextToAsk()
-	maps, err := c.askForMap(ctx, addrs)
+	addrs := c.nextFetchTargets()
+	maps, err := c.fetchMaps(ctx, addrs)
 	if len(maps) > 0 && !slices.ContainsFunc(maps, c.isOwn) {
 		maps, err = c.confirmReplacement(ctx, maps)
 	}
@@ -60,7 +60,7 @@ func (c *Conn) refresh(ctx context.Context) error {
 	if len(maps) == 0 {
 		if ctx.Err() == nil { // a short deadline says nothing about the nodes
 			for _, addr := range addrs {
-				c.silent.note(addr) // so that the next fetch asks others
+				c.unresponsive.add(addr) // so that the next fetch asks others
 			}
 		}
 		return err
@@ -70,50 +70,50 @@ func (c *Conn) refresh(ctx context.Context) error {
 		maps = c.withLateMaps(maps)
 	}
 
-	c.learn(maps)
+	c.updateRoutes(maps)
 	return nil
 }
 
-// nextToAsk returns the addresses for a fetch of the map: the best candidates, and one of the others in turn. The best ones may
+// nextFetchTargets returns the addresses for a fetch of the map: the best candidates, and one of the others in turn. The best ones may
 // be dead, except for a node with an old map. The caller must hold c.refreshing.
-func (c *Conn) nextToAsk() []string {
+func (c *Conn) nextFetchTargets() []string {
 	addrs := c.candidates(c.routes.Load().addrs)
-	if len(addrs) <= mostAsked {
+	if len(addrs) <= maxFanout {
 		return addrs
 	}
 
-	best := addrs[:mostAsked-1]
-	others := addrs[mostAsked-1:]
+	best := addrs[:maxFanout-1]
+	others := addrs[maxFanout-1:]
 	c.fetches++
 	return append(slices.Clip(best), others[c.fetches%len(others)])
 }
 
-// mapAge is the age at which the cluster map is fetched again. watchNodes is faster, but the node that it watches
+// maxMapAge is the age at which the cluster map is fetched again. watchNodes is faster, but the node that it watches
 // may be cut off from the others, or run an older program.
-const mapAge = 15 * time.Second
+const maxMapAge = 15 * time.Second
 
-// refreshSoon makes keepMap fetch the cluster map.
+// refreshSoon makes refreshLoop fetch the cluster map.
 func (c *Conn) refreshSoon() {
 	select {
-	case c.outdated <- struct{}{}:
+	case c.refreshRequested <- struct{}{}:
 	default:
 	}
 }
 
-// keepMap refreshes the cluster map when it is older than mapAge and after refreshSoon, until the Conn is closed.
-func (c *Conn) keepMap(ctx context.Context) {
-	for c.Offline() != nil && c.reach(ctx, -1) != nil {
-		if sleep.For(ctx, mapAge) != nil { // the credential was refused, but it may be replaced
+// refreshLoop refreshes the cluster map when it is older than maxMapAge and after refreshSoon, until the Conn is closed.
+func (c *Conn) refreshLoop(ctx context.Context) {
+	for c.Offline() != nil && c.waitForCluster(ctx, -1) != nil {
+		if sleep.For(ctx, maxMapAge) != nil { // the credential was refused, but it may be replaced
 			return
 		}
 	}
 
 	for {
 		c.mu.Lock()
-		age := time.Since(c.refreshed)
+		age := time.Since(c.refreshedAt)
 		c.mu.Unlock()
 
-		if age >= mapAge {
+		if age >= maxMapAge {
 			_ = c.refresh(ctx) // on an error, the next round tries again
 			age = 0
 		}
@@ -122,18 +122,18 @@ func (c *Conn) keepMap(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-c.outdated:
+		case <-c.refreshRequested:
 			_ = c.refresh(ctx) // on an error, the next response asks for it again
-		case <-time.After(mapAge - age + rand.N(mapAge/4)): // random, so that clients do not ask at the same time
+		case <-time.After(maxMapAge - age + rand.N(maxMapAge/4)): // random, so that clients do not ask at the same time
 		}
 	}
 }
 
-// askForMap asks several nodes for the cluster map. A single node might be cut off from the others and have an old map.
-func (c *Conn) askForMap(ctx context.Context, addrs []string) (maps []*pb.ClusterMapResponse, failed error) {
-	answers := make(chan mapAnswer, len(addrs))
+// fetchMaps asks several nodes for the cluster map. A single node might be cut off from the others and have an old map.
+func (c *Conn) fetchMaps(ctx context.Context, addrs []string) (maps []*pb.ClusterMapResponse, failed error) {
+	answers := make(chan mapResult, len(addrs))
 	for _, addr := range addrs {
-		c.Go(func(context.Context) { answers <- c.askNode(ctx, addr) })
+		c.Go(func(context.Context) { answers <- c.fetchFromNode(ctx, addr) })
 	}
 
 	awaited := slices.Clone(addrs)
@@ -173,14 +173,14 @@ func (c *Conn) askForMap(ctx context.Context, addrs []string) (maps []*pb.Cluste
 	return maps, failed
 }
 
-type mapAnswer struct {
+type mapResult struct {
 	addr string
 	m    *pb.ClusterMapResponse
 	err  error
 }
 
-// askNode asks one node for the map. It goes on after ctx has ended, because only distant nodes may know the new leader.
-func (c *Conn) askNode(ctx context.Context, addr string) mapAnswer {
+// fetchFromNode asks one node for the map. It goes on after ctx has ended, because only distant nodes may know the new leader.
+func (c *Conn) fetchFromNode(ctx context.Context, addr string) mapResult {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), mapTimeout)
 	defer cancel()
 
@@ -188,7 +188,7 @@ func (c *Conn) askNode(ctx context.Context, addr string) mapAnswer {
 	defer stop()
 
 	before := c.ClusterID()
-	m, err := c.mapOf(ctx, addr)
+	m, err := c.callClusterMap(ctx, addr)
 	switch denial := Denial(err); {
 	case denial != nil:
 		err = denial
@@ -198,10 +198,10 @@ func (c *Conn) askNode(ctx context.Context, addr string) mapAnswer {
 		c.received.put(addr, m)
 	}
 
-	return mapAnswer{addr, m, err}
+	return mapResult{addr, m, err}
 }
 
-func (c *Conn) mapOf(ctx context.Context, addr string) (*pb.ClusterMapResponse, error) {
+func (c *Conn) callClusterMap(ctx context.Context, addr string) (*pb.ClusterMapResponse, error) {
 	conn, err := c.node(addr)
 	if err != nil {
 		return nil, err
@@ -213,10 +213,10 @@ func (c *Conn) mapOf(ctx context.Context, addr string) (*pb.ClusterMapResponse, 
 	}
 
 	if err == nil && clusterid.Replaces(c.ClusterID(), m.ClusterId) {
-		c.lost.Store(addr, true)
+		c.excluded.Store(addr, true)
 		err = errors.New("the cluster was recovered without this node")
 	} else if err == nil {
-		c.lost.Delete(addr)
+		c.excluded.Delete(addr)
 	}
 	return m, err
 }
@@ -229,8 +229,8 @@ func (c *Conn) withLateMaps(fresh []*pb.ClusterMapResponse) []*pb.ClusterMapResp
 		isOutdated := time.Since(r.at) > mapTimeout || clusterid.Replaces(c.ClusterID(), r.m.ClusterId)
 		switch {
 		case !c.isOwn(r.m):
-			c.neighbours[originOf(r.m)] = true
-			c.silent.note(r.addr)
+			c.foreignOrigins[originOf(r.m)] = true
+			c.unresponsive.add(r.addr)
 		case !isOutdated && !slices.Contains(maps, r.m):
 			maps = slices.Insert(maps, 0, r.m) // within a term, the last map names the leader
 		}

@@ -61,11 +61,11 @@ func (c *Conn) ShardOf(routingKey string) uint32 {
 // ShardAt returns the shard of a slot.
 func (c *Conn) ShardAt(slot uint16) uint32 { return c.routes.Load().shardAt(slot) }
 
-// known returns the candidates without lost nodes, which would serve old data.
-func (c *Conn) known() []string {
+// usableAddrs returns the candidates without lost nodes, which would serve old data.
+func (c *Conn) usableAddrs() []string {
 	members := c.routes.Load().addrs
 	return slices.DeleteFunc(c.candidates(members), func(addr string) bool {
-		_, lost := c.lost.Load(addr)
+		_, lost := c.excluded.Load(addr)
 		return lost && len(members) > 0 && !slices.Contains(members, addr)
 	})
 }
@@ -79,13 +79,13 @@ func (c *Conn) candidates(members []string) []string {
 			addrs = append(addrs, a)
 		}
 	}
-	return c.silent.postpone(addrs)
+	return c.unresponsive.moveToEnd(addrs)
 }
 
 // Nodes yields a connection to each node. Live nodes come first, in random order, which spreads streams over them.
 func (c *Conn) Nodes() iter.Seq[grpc.ClientConnInterface] {
 	return func(yield func(grpc.ClientConnInterface) bool) {
-		addrs := c.known()
+		addrs := c.usableAddrs()
 		rand.Shuffle(min(c.routes.Load().live, len(addrs)), func(i, j int) { addrs[i], addrs[j] = addrs[j], addrs[i] })
 
 		for _, addr := range addrs {
@@ -98,10 +98,10 @@ func (c *Conn) Nodes() iter.Seq[grpc.ClientConnInterface] {
 	}
 }
 
-// learn replaces the routes. It takes the nodes from the map with the highest epoch or, if there are several, from the
+// updateRoutes replaces the routes. It takes the nodes from the map with the highest epoch or, if there are several, from the
 // one with the most live nodes. It takes the leader of a shard from the map with the highest term for that shard. It
 // never forgets a split.
-func (c *Conn) learn(maps []*pb.ClusterMapResponse) {
+func (c *Conn) updateRoutes(maps []*pb.ClusterMapResponse) {
 	m := slices.MaxFunc(maps, func(a, b *pb.ClusterMapResponse) int {
 		return cmp.Or(cmp.Compare(a.Epoch, b.Epoch), cmp.Compare(nodesUp(a), nodesUp(b)))
 	})
@@ -120,26 +120,26 @@ func (c *Conn) learn(maps []*pb.ClusterMapResponse) {
 	r.live = len(r.addrs)
 	r.addrs = append(r.addrs, down...)
 	old := c.routes.Load()
-	r.learnShards(maps, old)
+	r.setShards(maps, old)
 	c.routes.Store(r)
 
 	if clusterid.Replaces(r.cluster, old.cluster) {
 		for _, addr := range old.addrs {
-			c.lost.Store(addr, true) // known keeps the survivors, because they are in the map
+			c.excluded.Store(addr, true) // known keeps the survivors, because they are in the map
 		}
 	}
 
 	c.mu.Lock()
-	if c.refreshed.IsZero() {
+	if c.refreshedAt.IsZero() {
 		close(c.online)
 	}
 
-	c.refreshed = time.Now()
+	c.refreshedAt = time.Now()
 	c.mu.Unlock()
 }
 
-// learnShards sets the shards and their leaders.
-func (r *routes) learnShards(maps []*pb.ClusterMapResponse, old *routes) {
+// setShards sets the shards and their leaders.
+func (r *routes) setShards(maps []*pb.ClusterMapResponse, old *routes) {
 	var reported []*pb.ShardInfo
 	for _, m := range maps {
 		if m.ClusterId == r.cluster {
@@ -181,8 +181,8 @@ func nodesUp(m *pb.ClusterMapResponse) (n int) {
 	return n
 }
 
-// hint sets the leader of a shard, as reported by another node.
-func (c *Conn) hint(shard uint32, addr string) {
+// setLeader sets the leader of a shard, as reported by another node.
+func (c *Conn) setLeader(shard uint32, addr string) {
 	for {
 		old := c.routes.Load()
 		if old.leaders[shard] == addr {
@@ -206,7 +206,7 @@ func (c *Conn) hint(shard uint32, addr string) {
 // be reached. Once a call was sent, it is not sent again: if the connection is lost, the error is an ErrOutcomeUnknown.
 func (c *Conn) Invoke(ctx context.Context, method string, q, r any, opts ...grpc.CallOption) error {
 	var err error
-	for _, addr := range c.known() {
+	for _, addr := range c.usableAddrs() {
 		var conn *grpc.ClientConn
 		if conn, err = c.node(addr); err != nil {
 			return err
@@ -230,9 +230,9 @@ func (c *Conn) Invoke(ctx context.Context, method string, q, r any, opts ...grpc
 
 		late := s.Code() == codes.DeadlineExceeded && time.Since(begun) >= hedgeDelay // a short deadline says nothing about the node
 		if s.Code() == codes.Unavailable || late {
-			c.silent.note(addr) // the next call tries another node first
+			c.unresponsive.add(addr) // the next call tries another node first
 		} else if s.Code() == codes.DeadlineExceeded {
-			c.suspect(addr)
+			c.checkInBackground(addr)
 		}
 
 		switch {
@@ -249,7 +249,7 @@ func (c *Conn) Invoke(ctx context.Context, method string, q, r any, opts ...grpc
 // NewStream implements grpc.ClientConnInterface. The stream goes to the first node that can be reached.
 func (c *Conn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption) (grpc.ClientStream, error) {
 	var err error
-	for _, addr := range c.known() {
+	for _, addr := range c.usableAddrs() {
 		var conn *grpc.ClientConn
 		if conn, err = c.node(addr); err != nil {
 			return nil, err
@@ -259,7 +259,7 @@ func (c *Conn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method stri
 		if stream, err = conn.NewStream(ctx, desc, method, opts...); status.Code(err) != codes.Unavailable {
 			return stream, err
 		}
-		c.silent.note(addr)
+		c.unresponsive.add(addr)
 	}
 	return nil, err
 }

@@ -39,8 +39,8 @@ func (r *routes) slotsOf(shard uint32) (first, last uint16, ok bool) {
 	return 0, 0, false
 }
 
-// sawShards makes keepMap fetch the cluster map if a node knows more shards. Until then, nodes forward operations.
-func (c *Conn) sawShards(n uint32) {
+// noteShardCount makes refreshLoop fetch the cluster map if a node knows more shards. Until then, nodes forward operations.
+func (c *Conn) noteShardCount(n uint32) {
 	if int(n) > len(c.routes.Load().shards) {
 		c.refreshSoon()
 	}

@@ -25,7 +25,7 @@ type stream struct {
 	mu      sync.Mutex
 	queue   []*pb.FrameRequest
 	pending map[uint64]func(*pb.FrameResponse, error)
-	next    uint64
+	lastID  uint64
 	broken  error
 	wake    chan struct{}
 }
@@ -48,8 +48,8 @@ func (c *Conn) send(addr string, q *pb.FrameRequest, done func(*pb.FrameResponse
 		return s.broken
 	}
 
-	s.next++
-	q.Id = s.next
+	s.lastID++
+	q.Id = s.lastID
 	s.pending[q.Id] = done
 	s.queue = append(s.queue, q)
 
@@ -82,7 +82,7 @@ func (c *Conn) stream(addr string) (*stream, error) {
 	s := &stream{pending: make(map[uint64]func(*pb.FrameResponse, error)), wake: make(chan struct{}, 1)}
 	s.ctx, s.cancel = context.WithCancel(c.ctx)
 	c.streams[addr] = s
-	c.work.Go(func() { s.run(conn, c.explain) })
+	c.goroutines.Go(func() { s.run(conn, c.explain) })
 	return s, nil
 }
 
@@ -106,7 +106,7 @@ func (s *stream) run(conn *grpc.ClientConn, explain func(error) error) {
 	for {
 		r, err := st.Recv()
 		if err != nil {
-			err = endOf(st, err)
+			err = streamError(st, err)
 			s.cancel()
 			s.end(err)
 			break
@@ -124,10 +124,10 @@ func (s *stream) run(conn *grpc.ClientConn, explain func(error) error) {
 	writer.Wait()
 }
 
-// endOf returns the error for the unanswered frames of a stream that ended with err. A node sends headers before it
+// streamError returns the error for the unanswered frames of a stream that ended with err. A node sends headers before it
 // reads frames, so a refusal without headers means that none was executed. After a later one, the frames are retried
 // on a new stream, which has the current token.
-func endOf(st grpc.ClientStream, err error) error {
+func streamError(st grpc.ClientStream, err error) error {
 	if denial := Denial(err); denial != nil || status.Code(err) == codes.ResourceExhausted {
 		if header, _ := st.Header(); header == nil {
 			return cmp.Or(denial, fmt.Errorf("%w: %w", errNotSent, err))

@@ -50,14 +50,14 @@ func (c *Conn) checkPlaintext(addr, host string) error {
 
 // bearer adds the key or the current token to each call and stream for one node.
 type bearer struct {
-	cfg     *Config
-	exposed error // from checkPrivate; the cluster map may have addresses that Dial has not checked
+	cfg          *Config
+	plaintextErr error // from checkPrivate; the cluster map may have addresses that Dial has not checked
 }
 
 // GetRequestMetadata implements credentials.PerRPCCredentials.
 func (b bearer) GetRequestMetadata(ctx context.Context, _ ...string) (_ map[string]string, err error) {
-	if b.exposed != nil {
-		return nil, status.Error(codes.Unauthenticated, b.exposed.Error())
+	if b.plaintextErr != nil {
+		return nil, status.Error(codes.Unauthenticated, b.plaintextErr.Error())
 	}
 
 	token := b.cfg.APIKey

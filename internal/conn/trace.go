@@ -36,7 +36,7 @@ func WithTrace(ctx context.Context, t *Trace) context.Context {
 }
 
 // trace fills in the context's Trace, if there is one.
-func (l *lane) trace(ctx context.Context, o *operation) {
+func (l *batcher) trace(ctx context.Context, o *operation) {
 	t, ok := ctx.Value(traceKey{}).(*Trace)
 	if !ok {
 		return
@@ -49,13 +49,13 @@ func (l *lane) trace(ctx context.Context, o *operation) {
 		return
 	}
 
-	*t = Trace{Shard: l.shard, Client: l.c.id, Op: o.place, Query: l.query}
+	*t = Trace{Shard: l.shard, Client: l.conn.id, Op: o.position, Query: l.query}
 	if !l.query {
 		t.Seq = o.seq
 	}
 
 	if o.index != 0 {
-		t.Index, t.Time = o.index, time.UnixMilli(o.at)
+		t.Index, t.Time = o.index, time.UnixMilli(o.shardTimeMs)
 		t.MovedTo, t.MovedOp = o.forwarded.GetShard(), int(o.forwarded.GetPosition())
 	}
 }

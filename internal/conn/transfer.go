@@ -22,11 +22,11 @@ import (
 
 // How long a node may neither take nor send bytes.
 const (
-	// firstStall applies until one of several nodes was silent, as a node is that has lost its power or its peers. It is
+	// firstStallTimeout applies until one of several nodes was silent, as a node is that has lost its power or its peers. It is
 	// longer than an election.
-	firstStall = 6 * time.Second
-	// laterStall applies otherwise, because the whole cluster may be slow. It is longer than the deadline of a command.
-	laterStall = 25 * time.Second
+	firstStallTimeout = 6 * time.Second
+	// laterStallTimeout applies otherwise, because the whole cluster may be slow. It is longer than the deadline of a command.
+	laterStallTimeout = 25 * time.Second
 )
 
 var errStalled = errors.New("the node is silent")
@@ -112,20 +112,20 @@ func (c *Conn) newTransport() *http.Transport {
 // Transfer sends the HTTP requests of one upload or download. It stays with a node until that fails. It is not safe for
 // concurrent use.
 type Transfer struct {
-	c    *Conn
-	base string
+	c       *Conn
+	baseURL string
 
 	// These describe the time since the last progress.
-	failed    []string // the bases that the next attempt avoids
-	wasSilent bool
-	stalled   time.Time
+	failed       []string // the bases that the next attempt avoids
+	sawStall     bool
+	failingSince time.Time
 }
 
 // NewTransfer returns a Transfer.
 func (c *Conn) NewTransfer() *Transfer { return &Transfer{c: c} }
 
-// bases returns the URLs of the nodes that are up.
-func (c *Conn) bases() (list []string) {
+// baseURLs returns the URLs of the nodes that are up.
+func (c *Conn) baseURLs() (list []string) {
 	if len(c.cfg.HTTPURLs) > 0 {
 		return slices.Clone(c.cfg.HTTPURLs)
 	}
@@ -152,9 +152,9 @@ func (t *Transfer) Send(ctx context.Context, method, path string, header http.He
 	}
 
 	ctx, cancel := context.WithCancelCause(ctx)
-	w := &watchdog{cancel: cancel, limit: laterStall}
-	if !t.wasSilent && len(t.c.bases()) > 1 {
-		w.limit = firstStall
+	w := &watchdog{cancel: cancel, limit: laterStallTimeout}
+	if !t.sawStall && len(t.c.baseURLs()) > 1 {
+		w.limit = firstStallTimeout
 	}
 
 	w.timer = time.AfterFunc(w.limit, func() { cancel(errStalled) })
@@ -172,7 +172,7 @@ func (t *Transfer) Send(ctx context.Context, method, path string, header http.He
 	r, err := t.c.transport.RoundTrip(q)
 	if err != nil {
 		w.end()
-		return nil, fmt.Errorf("%w: %s: %w", ErrUnavailable, t.base, err)
+		return nil, fmt.Errorf("%w: %s: %w", ErrUnavailable, t.baseURL, err)
 	}
 
 	r.Body = &receivedBody{r.Body, w}
@@ -186,18 +186,18 @@ func (t *Transfer) Send(ctx context.Context, method, path string, header http.He
 }
 
 func (t *Transfer) request(ctx context.Context, method, path string, header http.Header) (*http.Request, error) {
-	if t.base == "" {
-		all := t.c.bases()
+	if t.baseURL == "" {
+		all := t.c.baseURLs()
 		if fresh := slices.DeleteFunc(slices.Clone(all), func(base string) bool { return slices.Contains(t.failed, base) }); len(fresh) > 0 {
 			all = fresh
 		}
 		if len(all) == 0 {
 			return nil, fmt.Errorf("%w: no node is known to be up", ErrUnavailable)
 		}
-		t.base = strings.TrimRight(all[rand.IntN(len(all))], "/")
+		t.baseURL = strings.TrimRight(all[rand.IntN(len(all))], "/")
 	}
 
-	q, err := http.NewRequestWithContext(ctx, method, t.base+path, nil)
+	q, err := http.NewRequestWithContext(ctx, method, t.baseURL+path, nil)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrInvalid, err)
 	}
@@ -213,7 +213,7 @@ func (t *Transfer) request(ctx context.Context, method, path string, header http
 
 	credential := bearer{cfg: &t.c.cfg}
 	if q.URL.Scheme == "http" {
-		credential.exposed = t.c.checkPlaintext(q.URL.Host, q.URL.Hostname())
+		credential.plaintextErr = t.c.checkPlaintext(q.URL.Host, q.URL.Hostname())
 	}
 
 	values, err := credential.GetRequestMetadata(ctx)
@@ -226,7 +226,7 @@ func (t *Transfer) request(ctx context.Context, method, path string, header http
 }
 
 // Progress records that bytes have moved, which gives the transfer all its time for retries again.
-func (t *Transfer) Progress() { t.stalled, t.failed, t.wasSilent = time.Time{}, nil, false }
+func (t *Transfer) Progress() { t.failingSince, t.failed, t.sawStall = time.Time{}, nil, false }
 
 // Retry returns nil if the caller should try again after err, which is then done on another node. It gives up on errors other
 // than ErrUnavailable, and after Config.Timeout without progress.
@@ -234,20 +234,20 @@ func (t *Transfer) Retry(ctx context.Context, err error) error {
 	if !errors.Is(err, ErrUnavailable) {
 		return err
 	}
-	if t.stalled.IsZero() {
-		t.stalled = time.Now()
+	if t.failingSince.IsZero() {
+		t.failingSince = time.Now()
 	}
 
 	isSilent := errors.Is(err, errStalled)
 	if isSilent { // nodes that have refused at once are a better choice than this one
 		t.failed = nil
-		t.wasSilent = true
+		t.sawStall = true
 	}
 
-	t.failed = append(t.failed, t.base)
-	t.base = ""
+	t.failed = append(t.failed, t.baseURL)
+	t.baseURL = ""
 
-	waited := time.Since(t.stalled)
+	waited := time.Since(t.failingSince)
 	if waited >= t.c.cfg.Timeout {
 		return err
 	}
@@ -255,7 +255,7 @@ func (t *Transfer) Retry(ctx context.Context, err error) error {
 	if ended := sleep.For(ctx, min(max(waited/2, 20*time.Millisecond), time.Second)); ended != nil {
 		return fmt.Errorf("%w: %w", ended, err)
 	}
-	if isSilent || len(t.failed) >= len(t.c.bases()) {
+	if isSilent || len(t.failed) >= len(t.c.baseURLs()) {
 		_ = t.c.refresh(ctx) // after an error, the known nodes are tried again
 	}
 	return nil

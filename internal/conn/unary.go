@@ -62,7 +62,7 @@ func LongCall[Q, R any](ctx context.Context, c *Conn, wait time.Duration, effect
 		case QuickRead, Keyed, Lasting:
 			r, err = hedge(ctx, c, effect, awaitDelay, send)
 		case ReadOnly, ExpensiveLasting:
-			r, err = hedge(ctx, c, effect, c.awaitIllness, send)
+			r, err = hedge(ctx, c, effect, c.awaitUnhealthy, send)
 		case NotIdempotent, Idempotent: // a late attempt could undo a later write
 			r, err = send(ctx)
 		}

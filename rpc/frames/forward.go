@@ -19,9 +19,9 @@ import (
 // topology or the plan of an attempt. All attempts therefore meet in one record, in the shard that has the first slot.
 // If that shard splits, both halves have the record.
 
-// forwardTime is how long after the execution of a frame its commands are forwarded, in milliseconds. It is longer than
+// forwardWindow is how long after the execution of a frame its commands are forwarded, in milliseconds. It is longer than
 // SDKs retry, and shorter than shards keep the records of forwarded commands.
-const forwardTime = fsm.MaxDeadline + 2*maxSkew
+const forwardWindow = fsm.MaxDeadline + 2*maxSkew
 
 // part is the moved operations of a frame that have the same slots. They stay together, which keeps the order of the
 // operations on a key.
@@ -31,10 +31,10 @@ type part struct {
 	calls []fsm.Call
 
 	// Only for commands.
-	client   [16]byte
-	owner    uint64
-	deadline fsm.Time // of the frame
-	until    fsm.Time // end of forwardTime
+	client       [16]byte
+	owner        uint64
+	deadline     fsm.Time // of the frame
+	forwardUntil fsm.Time // end of forwardWindow
 }
 
 func isMoved(r fsm.Result) bool { return r.Code == fsm.Moved }
@@ -55,7 +55,7 @@ func (w *work) parts(q *pb.PackedFrame) (parts []*part) {
 		if p == nil {
 			p = &part{
 				slots: slots, client: serve.ForwardClient([16]byte(q.Client), q.Shard, q.Seq, i),
-				deadline: fsm.Time(q.DeadlineMs), until: o.done.At + forwardTime, owner: w.frame.Owner,
+				deadline: fsm.Time(q.DeadlineMs), forwardUntil: o.done.At + forwardWindow, owner: w.frame.Owner,
 			}
 			bySlots[slots], parts = p, append(parts, p)
 		}
@@ -64,7 +64,7 @@ func (w *work) parts(q *pb.PackedFrame) (parts []*part) {
 		// of an earlier attempt or makes sure that there never is one.
 		call := fsm.Noop()
 		if o.err == nil {
-			if touched, ok := o.of.Touched(w.frame.Calls[i]); ok && touched == slots {
+			if touched, ok := o.dataType.Touched(w.frame.Calls[i]); ok && touched == slots {
 				call = w.frame.Calls[i]
 			}
 		}
@@ -79,12 +79,12 @@ func (w *work) parts(q *pb.PackedFrame) (parts []*part) {
 func (s *Server) forward(ctx context.Context, q *pb.PackedFrame, w *work) error {
 	ctx = serve.NoForward(ctx)
 	var running errgroup.Group
-	running.SetLimit(maxElsewhere)
+	running.SetLimit(maxConcurrentOps)
 
 	for _, p := range w.parts(q) {
 		var callers tracing.Callers
 		for _, o := range p.ops {
-			callers = append(callers, o.request.Callers()...)
+			callers = append(callers, o.trace.Callers()...)
 		}
 		running.Go(func() error { return s.forwardPart(callers.Context(ctx), q, p) })
 	}
@@ -146,7 +146,7 @@ func (s *Server) propose(ctx context.Context, shard uint32, p *part) (fsm.FrameO
 		return out, out.Err()
 	}
 
-	out, err := send(p.calls, min(p.deadline, p.until))
+	out, err := send(p.calls, min(p.deadline, p.forwardUntil))
 	if code := serve.CodeOf(err); code != fsm.Expired && code != fsm.Exhausted && !errors.Is(err, fsm.ErrDiskFull) {
 		return out, err
 	}
@@ -154,7 +154,7 @@ func (s *Server) propose(ctx context.Context, shard uint32, p *part) (fsm.FrameO
 	// These refusals leave no record, so another attempt may have executed the commands or may still do so.
 	// Placeholders decide it.
 	for _, o := range p.ops {
-		o.skipped = err
+		o.forwardErr = err
 	}
-	return send(slices.Repeat([]fsm.Call{fsm.Noop()}, len(p.calls)), p.until)
+	return send(slices.Repeat([]fsm.Call{fsm.Noop()}, len(p.calls)), p.forwardUntil)
 }

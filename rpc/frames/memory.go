@@ -24,8 +24,8 @@ const (
 	// addition to its content.
 	opMemory     = 1 << 10
 	resultMemory = 128
-	// answerCopies is how often the results of queries are in memory while their answer is built.
-	answerCopies = 3
+	// responseCopies is how often the results of queries are in memory while their answer is built.
+	responseCopies = 3
 	// stallTimeout is how long a client may leave an answer unread. After that its stream ends, and its memory is
 	// released.
 	stallTimeout = 15 * time.Second
@@ -42,7 +42,7 @@ func requestMemory(q *pb.PackedFrame) int64 {
 	return int64(n)
 }
 
-func answerMemory(r *pb.FrameResponse) int64 {
+func responseMemory(r *pb.FrameResponse) int64 {
 	n := resultMemory * (1 + len(r.Results))
 	for _, o := range r.Results {
 		n += len(o.Response) + len(o.Message)
@@ -65,13 +65,13 @@ func (x *stream) addMemory(n int64) {
 // reserveLists waits until there is room for the answer to a frame with lists. The caller must end the claim, which is nil
 // for other frames.
 func (x *stream) reserveLists(ctx context.Context, w *work) (*budget.Claim, error) {
-	if !slices.ContainsFunc(w.ops, func(o op) bool { return o.err == nil && o.of.IsList(o.method) }) {
+	if !slices.ContainsFunc(w.ops, func(o op) bool { return o.err == nil && o.dataType.IsList(o.method) }) {
 		return nil, nil
 	}
-	claim := x.s.budget.Begin(x.account)
+	claim := x.server.budget.Begin(x.account)
 
 	// The last list that is answered may begin just before the limit.
-	return claim, claim.Reserve(ctx, answerCopies*(fsm.MaxResultBytes+serve.MaxPageBytes))
+	return claim, claim.Reserve(ctx, responseCopies*(fsm.MaxResultBytes+serve.MaxPageBytes))
 }
 
 // listPages limits the lists of a frame that are completed at the same time, because each of them can return a whole page.
@@ -86,9 +86,9 @@ func newListPages(claim *budget.Claim) listPages {
 	return listPages{claim: claim, reserved: make(chan struct{}, 1), extra: make(chan struct{}, maxExtra)}
 }
 
-// take waits for a slot. It never waits for the budget, where frames that already hold memory would wait for each other.
-func (p listPages) take() (release func()) {
-	const pageMemory = answerCopies * serve.MaxPageBytes
+// acquire waits for a slot. It never waits for the budget, where frames that already hold memory would wait for each other.
+func (p listPages) acquire() (release func()) {
+	const pageMemory = responseCopies * serve.MaxPageBytes
 
 	select {
 	case p.reserved <- struct{}{}:
@@ -108,9 +108,9 @@ func (p listPages) take() (release func()) {
 	return func() { <-p.reserved }
 }
 
-// reserveAnswer counts the memory for encoding the results of commands and of other queries. The caller must end the claim, which is nil if
+// reserveResponse counts the memory for encoding the results of commands and of other queries. The caller must end the claim, which is nil if
 // they are small. It does not wait, because the results are in memory already.
-func (x *stream) reserveAnswer(results []fsm.Result) (*budget.Claim, error) {
+func (x *stream) reserveResponse(results []fsm.Result) (*budget.Claim, error) {
 	var size int64
 	for _, r := range results {
 		size += int64(len(r.Body))
@@ -120,12 +120,12 @@ func (x *stream) reserveAnswer(results []fsm.Result) (*budget.Claim, error) {
 		return nil, nil
 	}
 
-	claim := x.s.budget.Begin(x.account)
-	return claim, claim.Try(answerCopies * size)
+	claim := x.server.budget.Begin(x.account)
+	return claim, claim.Try(responseCopies * size)
 }
 
-// share waits until the stream uses less than its share of memory. It returns false if the stream ends first.
-func (x *stream) share() bool {
+// waitForMemory waits until the stream uses less than its share of memory. It returns false if the stream ends first.
+func (x *stream) waitForMemory() bool {
 	for x.memory.Load() >= maxStreamMemory {
 		select {
 		case <-x.freed:

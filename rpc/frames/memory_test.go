@@ -17,8 +17,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// asking returns a frame of queries for an unknown data type.
-func asking(ops int) *pb.PackedFrame {
+// queryFrame returns a frame of queries for an unknown data type.
+func queryFrame(ops int) *pb.PackedFrame {
 	q := &pb.PackedFrame{Client: clientID, Shard: 1, Query: true}
 	for range ops {
 		q.Ops = append(q.Ops, packed(&pb.Op{Type: 99, Method: serve.FirstQuery, Request: make([]byte, 1<<10)})...)
@@ -26,8 +26,8 @@ func asking(ops int) *pb.PackedFrame {
 	return q
 }
 
-// stuff sends the same frame again and again until ctx is done.
-func stuff(ctx context.Context, s *sdk, q *pb.PackedFrame) {
+// flood sends the same frame again and again until ctx is done.
+func flood(ctx context.Context, s *sdk, q *pb.PackedFrame) {
 	for {
 		select {
 		case s.frames <- q:
@@ -44,9 +44,9 @@ func TestReadingStopsWhenAStreamUsesTooMuchMemory(t *testing.T) {
 		service := newServer(t, &leader{})
 		x := newStream(local(ctx), service)
 		go x.read(s) // no writer
-		q := asking(200)
+		q := queryFrame(200)
 		q.Query, q.Seq = false, 1 // commands, which are never answered
-		go stuff(ctx, s, q)
+		go flood(ctx, s, q)
 		synctest.Wait()
 
 		if n := int64(s.got) * requestMemory(q); n < maxStreamMemory || n > maxStreamMemory+requestMemory(q) || s.got >= maxFrames {
@@ -63,7 +63,7 @@ func TestReadingStopsWhenAStreamUsesTooMuchMemory(t *testing.T) {
 // Unknown fields need memory twice: in the frame and as a copy.
 func TestUnknownFieldsCountAsMemory(t *testing.T) {
 	const size = 1 << 20
-	text, err := proto.Marshal(asking(1))
+	text, err := proto.Marshal(queryFrame(1))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -73,7 +73,7 @@ func TestUnknownFieldsCountAsMemory(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	if more := requestMemory(&q) - requestMemory(asking(1)); more < 2*size {
+	if more := requestMemory(&q) - requestMemory(queryFrame(1)); more < 2*size {
 		t.Errorf("unknown fields of %d bytes count as %d bytes, want at least twice their size", size, more)
 	}
 }
@@ -87,12 +87,12 @@ func TestFramesAreRefusedWhenTheirPrincipalUsesItsShareOfMemory(t *testing.T) {
 		others := service.budget.Begin(access.Account{Name: access.LocalName})
 		others.Add(budgetSize/2 + 1)
 		go func() { _ = service.Frames(s) }()
-		q := asking(1)
+		q := queryFrame(1)
 		q.Query = false
 		q.Seq = 1
 
 		s.frames <- q
-		if r := <-s.answers; r.Error.GetReason() != pb.FrameError_REASON_OVERLOADED || r.Error.RetryAfterMs == 0 || len(node.frames) != 0 {
+		if r := <-s.responses; r.Error.GetReason() != pb.FrameError_REASON_OVERLOADED || r.Error.RetryAfterMs == 0 || len(node.frames) != 0 {
 			t.Errorf("got answer %v and %d proposed frames, want OVERLOADED and none", r, len(node.frames))
 		}
 		synctest.Wait()
@@ -119,7 +119,7 @@ func TestStreamEndsWhenTheClientDoesNotReadAnswers(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		s := newSDK(ctx, 0)
 		service := newServer(t, &leader{})
-		go stuff(ctx, s, asking(200))
+		go flood(ctx, s, queryFrame(200))
 		begin := time.Now()
 		err := service.Frames(s)
 		if status.Code(err) != codes.ResourceExhausted || time.Since(begin) != stallTimeout {

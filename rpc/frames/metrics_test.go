@@ -23,11 +23,11 @@ func TestFramesAreCountedByDataType(t *testing.T) {
 	node := &leader{now: 1}
 	s := newServer(t, node)
 	var answered []int
-	s.metrics.answered = func(_ access.Area, ops int, _ time.Duration, _ *tracing.Request) { answered = append(answered, ops) }
+	s.metrics.onResponse = func(_ access.Area, ops int, _ time.Duration, _ *tracing.Request) { answered = append(answered, ops) }
 	var shards []uint32
 	s.metrics.Observer = func(_ access.Area, _ string, shard uint32, _ time.Duration) { shards = append(shards, shard) }
 	x := newStream(local(t.Context()), s)
-	x.frame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(
+	x.handleFrame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(
 		&pb.Op{Type: toyType, Method: toyWait}, &pb.Op{Type: toyType, Method: toyWait}, &pb.Op{Type: toyType, Method: 9}, &pb.Op{Type: 77, Method: toyWait},
 	)})
 

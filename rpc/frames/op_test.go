@@ -28,7 +28,7 @@ func TestOperationErrorsHaveTheirCode(t *testing.T) {
 	} {
 		for _, err := range []error{tt.err, serve.StatusOf(tt.err)} {
 			var r pb.OpResult
-			fail(&r, err)
+			setError(&r, err)
 			if codes.Code(r.Code) != tt.code || r.Message != tt.err.Error() || strings.Contains(r.Message, "rpc error") {
 				t.Errorf("%s: got %v %q, want %v %q", name, codes.Code(r.Code), r.Message, tt.code, tt.err)
 			}

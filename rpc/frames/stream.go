@@ -28,21 +28,21 @@ import (
 
 // Server serves the streams of a node.
 type Server struct {
-	node    serve.Node
-	types   *serve.Table
-	metrics *Metrics
-	tracer  *tracing.Tracer
-	closing <-chan struct{} // closed when streams must end
-	streams sync.WaitGroup  // readers and writers of all streams
-	budget  *budget.Budget
-	works   sync.Pool // of *work
-	replies sync.Pool // of *reply
-	readers readers
+	node      serve.Node
+	types     *serve.Table
+	metrics   *Metrics
+	tracer    *tracing.Tracer
+	closing   <-chan struct{} // closed when streams must end
+	streams   sync.WaitGroup  // readers and writers of all streams
+	budget    *budget.Budget
+	workPool  sync.Pool // of *work
+	replyPool sync.Pool // of *reply
+	readOnly  readOnlyLimiter
 }
 
 // New returns a server. After closing is closed, each stream ends when all its frames are answered.
 func New(n serve.Node, types *serve.Table, b *budget.Budget, m *Metrics, t *tracing.Tracer, closing <-chan struct{}) *Server {
-	return &Server{node: n, types: types, budget: b, metrics: m, tracer: t, closing: closing, readers: readers{full: make(map[uint32]time.Time)}}
+	return &Server{node: n, types: types, budget: b, metrics: m, tracer: t, closing: closing, readOnly: readOnlyLimiter{fullAt: make(map[uint32]time.Time)}}
 }
 
 // Wait waits until all streams have ended.
@@ -52,8 +52,8 @@ const (
 	// maxFrames is the maximum number of frames of a stream that are not answered yet. When it is reached, the server
 	// stops reading from the stream.
 	maxFrames = 512
-	// maxElsewhere is the maximum number of operations of a frame that are completed in other groups at the same time.
-	maxElsewhere = 64
+	// maxConcurrentOps is the maximum number of operations of a frame that are completed in other groups at the same time.
+	maxConcurrentOps = 64
 	// defaultFrameTimeout and maxFrameTimeout are the default and the maximum time that a frame may wait, in
 	// milliseconds.
 	defaultFrameTimeout = 10_000
@@ -64,30 +64,30 @@ const (
 
 // stream is the stream of an SDK.
 type stream struct {
-	s       *Server
-	ctx     context.Context
-	caller  *access.Principal
-	account access.Account
-	room    chan struct{} // one slot for each frame whose answer was not sent yet
-	work    sync.WaitGroup
-	mu      sync.Mutex
-	queue   []*reply
-	ended   bool
-	wake    chan struct{}
+	server    *Server
+	ctx       context.Context
+	principal *access.Principal
+	account   access.Account
+	inflight  chan struct{} // one slot for each frame whose answer was not sent yet
+	queries   sync.WaitGroup
+	mu        sync.Mutex
+	queue     []*reply
+	ended     bool
+	wake      chan struct{}
 
 	memory atomic.Int64  // memory for its frames, in bytes
 	claim  *budget.Claim // has the same memory
 	freed  chan struct{} // signals that memory has decreased
 
-	owner uint64 // of its frames; only for the reader
-	in    pb.Op  // reused by the reader for each operation
+	owner     uint64 // of its frames; only for the reader
+	scratchOp pb.Op  // reused by the reader for each operation
 }
 
 func newStream(ctx context.Context, s *Server) *stream {
 	account := access.AccountOf(ctx)
 	return &stream{
-		s: s, ctx: ctx, caller: access.From(ctx), account: account, claim: s.budget.Begin(account),
-		room: make(chan struct{}, maxFrames), wake: make(chan struct{}, 1), freed: make(chan struct{}, 1),
+		server: s, ctx: ctx, principal: access.From(ctx), account: account, claim: s.budget.Begin(account),
+		inflight: make(chan struct{}, maxFrames), wake: make(chan struct{}, 1), freed: make(chan struct{}, 1),
 	}
 }
 
@@ -107,7 +107,7 @@ func (s *Server) Frames(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameRes
 
 	s.streams.Go(func() {
 		defer func() {
-			x.work.Wait()
+			x.queries.Wait()
 			<-written
 			x.claim.End()
 		}()
@@ -135,7 +135,7 @@ func (s *Server) Frames(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameRes
 // read receives frames until the client closes the stream or sends an invalid message. Shards still finish the frames
 // that they have received.
 func (x *stream) read(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameResponse]) error {
-	for x.share() {
+	for x.waitForMemory() {
 		q := &pb.PackedFrame{}
 		if err := st.RecvMsg(q); err != nil {
 			return err
@@ -145,17 +145,17 @@ func (x *stream) read(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameRespo
 		x.addMemory(requestMemory(q))
 
 		select {
-		case x.room <- struct{}{}:
+		case x.inflight <- struct{}{}:
 		case <-x.ctx.Done():
 			x.addMemory(-requestMemory(q))
 			return nil
 		}
 
-		if err := cmp.Or(x.caller.Quota.Enter(len(q.Ops)), full); err != nil { // answer leaves the quota
-			x.refuse(q, pb.FrameError_REASON_OVERLOADED, err.Error())
+		if err := cmp.Or(x.principal.Quota.Enter(len(q.Ops)), full); err != nil { // answer leaves the quota
+			x.reject(q, pb.FrameError_REASON_OVERLOADED, err.Error())
 			continue
 		}
-		x.frame(q)
+		x.handleFrame(q)
 	}
 
 	return nil
@@ -168,8 +168,8 @@ func (x *stream) write(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameResp
 	defer late.Stop()
 
 	late.Stop()
-	closing := x.s.closing
-	for closing != nil || len(x.room) > 0 {
+	closing := x.server.closing
+	for closing != nil || len(x.inflight) > 0 {
 		select {
 		case <-x.ctx.Done():
 			return
@@ -192,17 +192,17 @@ func (x *stream) write(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameResp
 				return
 			}
 
-			x.addMemory(-answerMemory(&r.FrameResponse))
-			x.s.sent(r)
-			<-x.room
+			x.addMemory(-responseMemory(&r.FrameResponse))
+			x.server.releaseReply(r)
+			<-x.inflight
 		}
 	}
 }
 
-// answer queues the answer to a frame.
-func (x *stream) answer(q *pb.PackedFrame, r *reply) {
-	x.caller.Quota.Leave(len(q.Ops))
-	if t := x.s.node.Topology(); t != nil {
+// respond queues the answer to a frame.
+func (x *stream) respond(q *pb.PackedFrame, r *reply) {
+	x.principal.Quota.Leave(len(q.Ops))
+	if t := x.server.node.Topology(); t != nil {
 		r.Shards = uint32(len(t.Shards))
 	}
 
@@ -214,7 +214,7 @@ func (x *stream) answer(q *pb.PackedFrame, r *reply) {
 		return
 	}
 
-	x.addMemory(answerMemory(&r.FrameResponse) - requestMemory(q))
+	x.addMemory(responseMemory(&r.FrameResponse) - requestMemory(q))
 	x.queue = append(x.queue, r)
 
 	select {
@@ -234,21 +234,21 @@ func (x *stream) end() {
 
 func (x *stream) drop(answers []*reply) {
 	for _, r := range answers {
-		x.addMemory(-answerMemory(&r.FrameResponse))
+		x.addMemory(-responseMemory(&r.FrameResponse))
 	}
 }
 
-func (x *stream) refuse(q *pb.PackedFrame, reason pb.FrameError_Reason, message string) {
+func (x *stream) reject(q *pb.PackedFrame, reason pb.FrameError_Reason, message string) {
 	e := &pb.FrameError{Reason: reason, Message: message}
 	switch reason {
 	case pb.FrameError_REASON_NOT_LEADER:
-		e.LeaderHint = x.s.leaderAddr(q.Shard)
+		e.LeaderHint = x.server.leaderAddr(q.Shard)
 	case pb.FrameError_REASON_OVERLOADED:
 		e.RetryAfterMs = uint32(serve.RetryAfter.Milliseconds())
 	}
 
-	x.s.metrics.refused(reason)
-	x.answer(q, &reply{FrameResponse: pb.FrameResponse{Id: q.Id, Error: e, DeadlineMs: q.DeadlineMs}})
+	x.server.metrics.countRejection(reason)
+	x.respond(q, &reply{FrameResponse: pb.FrameResponse{Id: q.Id, Error: e, DeadlineMs: q.DeadlineMs}})
 }
 
 func (s *Server) leaderAddr(group uint32) string {
@@ -262,20 +262,20 @@ func (s *Server) leaderAddr(group uint32) string {
 	return n.GRPC
 }
 
-// frame handles a frame without waiting for its result.
-func (x *stream) frame(q *pb.PackedFrame) {
+// handleFrame handles a frame without waiting for its result.
+func (x *stream) handleFrame(q *pb.PackedFrame) {
 	begin := time.Now()
-	s := x.s
+	s := x.server
 
 	if len(q.Client) != 16 || q.Shard == 0 || len(q.Ops) == 0 || len(q.Ops) > fsm.MaxOps ||
 		(!q.Query && ([16]byte(q.Client) == [16]byte{} || q.Seq == 0 || q.AckUpTo >= q.Seq)) || q.TimeoutMs > maxFrameTimeout || tooLarge(q) {
-		x.refuse(q, pb.FrameError_REASON_INVALID, "malformed frame")
+		x.reject(q, pb.FrameError_REASON_INVALID, "malformed frame")
 		return
 	}
 
 	replica, here := s.node.Replica(q.Shard)
 	if !here || (!replica.IsLeader() && !(q.Query && inject.On(inject.FollowerReads))) {
-		x.refuse(q, pb.FrameError_REASON_NOT_LEADER, "this node does not lead the shard")
+		x.reject(q, pb.FrameError_REASON_NOT_LEADER, "this node does not lead the shard")
 		return
 	}
 
@@ -283,7 +283,7 @@ func (x *stream) frame(q *pb.PackedFrame) {
 		return
 	}
 
-	w := s.begin(len(q.Ops))
+	w := s.acquireWork(len(q.Ops))
 	f := &w.frame
 	f.Client = clientOf(q)
 	f.Seq = q.Seq
@@ -294,21 +294,21 @@ func (x *stream) frame(q *pb.PackedFrame) {
 		f.Calls[i] = x.prepare(w, i, packed, q)
 	}
 
-	x.in.Reset()      // release the frame's memory, to which it refers
-	if x.owner == 0 { // the level of the cluster may have risen
-		x.owner = serve.OwnerOf(s.node, x.caller)
+	x.scratchOp.Reset() // release the frame's memory, to which it refers
+	if x.owner == 0 {   // the level of the cluster may have risen
+		x.owner = serve.OwnerOf(s.node, x.principal)
 	}
 
 	f.Fingerprint = fingerprint(q)
 	f.Owner = x.owner
 	if q.Query {
-		x.work.Go(func() { x.query(q, w, replica, begin) })
+		x.queries.Go(func() { x.handleQueries(q, w, replica, begin) })
 		return
 	}
 
-	err := replica.ProposeAsync(w.callers.Context(x.ctx), f, func(out fsm.FrameOutcome, err error) { x.executed(q, w, out, err, begin) })
+	err := replica.ProposeAsync(w.callers.Context(x.ctx), f, func(out fsm.FrameOutcome, err error) { x.handleOutcome(q, w, out, err, begin) })
 	if err != nil {
-		x.failed(q, w, err)
+		x.rejectWithError(q, w, err)
 	}
 }
 
@@ -349,8 +349,8 @@ func (x *stream) admit(q *pb.PackedFrame, replica serve.Replica) bool {
 		q.DeadlineMs = 1
 	}
 
-	if replica.Overloaded() || (x.caller.ReadOnly() && !x.s.readers.allow(q.Shard)) {
-		x.refuse(q, pb.FrameError_REASON_OVERLOADED, fsm.ErrOverloaded.Error())
+	if replica.Overloaded() || (x.principal.ReadOnly() && !x.server.readOnly.allow(q.Shard)) {
+		x.reject(q, pb.FrameError_REASON_OVERLOADED, fsm.ErrOverloaded.Error())
 		return false
 	}
 	return true
@@ -370,7 +370,7 @@ func fingerprint(q *pb.PackedFrame) uint64 {
 	return max(sum, 1)
 }
 
-func (x *stream) failed(q *pb.PackedFrame, w *work, err error) {
+func (x *stream) rejectWithError(q *pb.PackedFrame, w *work, err error) {
 	reason := pb.FrameError_REASON_UNKNOWN_OUTCOME
 	switch {
 	case errors.Is(err, fsm.ErrNotLeader):
@@ -390,10 +390,10 @@ var frameReasons = map[fsm.Code]pb.FrameError_Reason{
 	fsm.Conflict: pb.FrameError_REASON_INVALID, fsm.Restoring: pb.FrameError_REASON_UNAVAILABLE,
 }
 
-// executed handles the result of a frame. The group calls it, so it must not block.
-func (x *stream) executed(q *pb.PackedFrame, w *work, out fsm.FrameOutcome, err error, begin time.Time) {
+// handleOutcome handles the result of a frame. The group calls it, so it must not block.
+func (x *stream) handleOutcome(q *pb.PackedFrame, w *work, out fsm.FrameOutcome, err error, begin time.Time) {
 	if err != nil {
-		x.failed(q, w, err)
+		x.rejectWithError(q, w, err)
 		return
 	}
 
@@ -411,7 +411,7 @@ func (x *stream) executed(q *pb.PackedFrame, w *work, out fsm.FrameOutcome, err 
 		return
 	}
 
-	large, err := x.reserveAnswer(out.Results)
+	large, err := x.reserveResponse(out.Results)
 	defer large.End()
 
 	if err != nil { // the shard has the results for the retry
@@ -419,7 +419,7 @@ func (x *stream) executed(q *pb.PackedFrame, w *work, out fsm.FrameOutcome, err 
 		return
 	}
 
-	r := x.s.replyOf(len(w.ops), resultBytes)
+	r := x.server.acquireReply(len(w.ops), commandResultBytes)
 	r.Id = q.Id
 	r.Index = out.Index
 	r.ShardTimeMs = int64(out.Time)
@@ -434,8 +434,8 @@ func (x *stream) executed(q *pb.PackedFrame, w *work, out fsm.FrameOutcome, err 
 			w.ops[i].done.Body = bytes.Clone(result.Body) // the shard reuses this memory
 		}
 
-		x.complete(q, w, r, begin, func(ctx context.Context) ([]int, error) {
-			if err := x.s.forward(ctx, q, w); err != nil {
+		x.completeAsync(q, w, r, begin, func(ctx context.Context) ([]int, error) {
+			if err := x.server.forward(ctx, q, w); err != nil {
 				return nil, err
 			}
 			return w.finish(ctx, r), nil
@@ -445,20 +445,20 @@ func (x *stream) executed(q *pb.PackedFrame, w *work, out fsm.FrameOutcome, err 
 
 	elsewhere := w.finish(x.ctx, r)
 	if len(elsewhere) == 0 {
-		x.s.answered(q.Shard, w, r, begin)
-		x.s.end(w)
-		x.answer(q, r)
+		x.server.recordResponse(q.Shard, w, r, begin)
+		x.server.releaseWork(w)
+		x.respond(q, r)
 		return
 	}
 
-	x.complete(q, w, r, begin, func(context.Context) ([]int, error) { return elsewhere, nil })
+	x.completeAsync(q, w, r, begin, func(context.Context) ([]int, error) { return elsewhere, nil })
 }
 
-// complete answers a frame in the background. unfinished returns the operations for carry.
+// completeAsync answers a frame in the background. unfinished returns the operations for carry.
 //
 // It continues even if the stream has ended, because operations that were started must be completed. The frame's memory
 // is not reused, because later steps may still refer to it.
-func (x *stream) complete(q *pb.PackedFrame, w *work, r *reply, begin time.Time, unfinished func(context.Context) ([]int, error)) {
+func (x *stream) completeAsync(q *pb.PackedFrame, w *work, r *reply, begin time.Time, unfinished func(context.Context) ([]int, error)) {
 	go func() {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(x.ctx), serve.RequestTimeout)
 		defer cancel()
@@ -469,18 +469,18 @@ func (x *stream) complete(q *pb.PackedFrame, w *work, r *reply, begin time.Time,
 			return
 		}
 
-		claim := x.s.budget.Begin(x.account)
+		claim := x.server.budget.Begin(x.account)
 		defer claim.End()
 
-		w.carry(budget.With(ctx, claim), elsewhere, r.Results, false)
-		x.s.answered(q.Shard, w, r, begin)
-		x.answer(q, r)
+		w.completeDeferred(budget.With(ctx, claim), elsewhere, r.Results, false)
+		x.server.recordResponse(q.Shard, w, r, begin)
+		x.respond(q, r)
 	}()
 }
 
-// query answers a frame of queries. Queries for this shard run on a single view of it; the others are sent to the
+// handleQueries answers a frame of queries. Queries for this shard run on a single view of it; the others are sent to the
 // leaders of their shards.
-func (x *stream) query(q *pb.PackedFrame, w *work, replica serve.Replica, begin time.Time) {
+func (x *stream) handleQueries(q *pb.PackedFrame, w *work, replica serve.Replica, begin time.Time) {
 	timeout := serve.RequestTimeout
 	if q.TimeoutMs != 0 {
 		timeout = min(timeout, time.Duration(q.TimeoutMs)*time.Millisecond)
@@ -493,7 +493,7 @@ func (x *stream) query(q *pb.PackedFrame, w *work, replica serve.Replica, begin 
 	defer lists.End()
 
 	if err != nil {
-		x.failed(q, w, err)
+		x.rejectWithError(q, w, err)
 		return
 	}
 
@@ -512,16 +512,16 @@ func (x *stream) query(q *pb.PackedFrame, w *work, replica serve.Replica, begin 
 			if !fsm.Safe(err) {
 				err = fsm.ErrClosed // queries have no effect, so a retry is safe
 			}
-			x.failed(q, w, err)
+			x.rejectWithError(q, w, err)
 			return
 		}
 	}
 
 	if lists == nil {
-		answer, err := x.reserveAnswer(results)
+		answer, err := x.reserveResponse(results)
 		defer answer.End()
 		if err != nil {
-			x.failed(q, w, err)
+			x.rejectWithError(q, w, err)
 			return
 		}
 	}
@@ -536,28 +536,28 @@ func (x *stream) query(q *pb.PackedFrame, w *work, replica serve.Replica, begin 
 	}
 
 	if moved {
-		if err := x.s.forward(ctx, q, w); err != nil {
+		if err := x.server.forward(ctx, q, w); err != nil {
 			x.abandon(q, w, pb.FrameError_REASON_UNAVAILABLE, err.Error())
 			return
 		}
 	}
 
-	r := x.s.replyOf(len(w.ops), answerBytes)
+	r := x.server.acquireReply(len(w.ops), queryResultBytes)
 	r.Id = q.Id
 	r.Index = applied.Index
 	r.ShardTimeMs = int64(applied.Time)
 
 	elsewhere := w.finish(x.ctx, r)
 	if len(elsewhere) > 0 {
-		carried := x.s.budget.Begin(x.account)
+		carried := x.server.budget.Begin(x.account)
 		defer carried.End()
-		w.carry(budget.With(ctx, carried), elsewhere, r.Results, true)
+		w.completeDeferred(budget.With(ctx, carried), elsewhere, r.Results, true)
 	}
 
-	x.s.answered(q.Shard, w, r, begin)
+	x.server.recordResponse(q.Shard, w, r, begin)
 	if len(elsewhere) == 0 && !moved {
-		x.s.end(w)
+		x.server.releaseWork(w)
 	}
 
-	x.answer(q, r)
+	x.respond(q, r)
 }

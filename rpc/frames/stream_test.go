@@ -22,16 +22,16 @@ import (
 // sdk is the client's end of a stream.
 type sdk struct {
 	grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameResponse]
-	ctx     context.Context
-	frames  chan *pb.PackedFrame
-	answers chan *pb.FrameResponse // if not read, the client does not read its answers
-	got     int                    // number of frames that the server has received
+	ctx       context.Context
+	frames    chan *pb.PackedFrame
+	responses chan *pb.FrameResponse // if not read, the client does not read its answers
+	got       int                    // number of frames that the server has received
 }
 
 var clientID = []byte("0123456789abcdef")
 
 func newSDK(ctx context.Context, room int) *sdk {
-	return &sdk{ctx: local(ctx), frames: make(chan *pb.PackedFrame), answers: make(chan *pb.FrameResponse, room)}
+	return &sdk{ctx: local(ctx), frames: make(chan *pb.PackedFrame), responses: make(chan *pb.FrameResponse, room)}
 }
 
 func (s *sdk) Context() context.Context { return s.ctx }
@@ -63,7 +63,7 @@ func packed(ops ...*pb.Op) (list [][]byte) {
 
 func (s *sdk) Send(r *pb.FrameResponse) error {
 	select {
-	case s.answers <- proto.Clone(r).(*pb.FrameResponse):
+	case s.responses <- proto.Clone(r).(*pb.FrameResponse):
 		return nil
 	case <-s.ctx.Done():
 		return s.ctx.Err()
@@ -95,7 +95,7 @@ func TestReadingStopsWhenAnswersAreNotRead(t *testing.T) {
 		}
 
 		for range 10 {
-			<-s.answers
+			<-s.responses
 		}
 		synctest.Wait()
 
@@ -130,7 +130,7 @@ func TestStreamEndsOnShutdownAfterTheLastAnswer(t *testing.T) {
 		default:
 		}
 
-		if r := <-s.answers; r.Id != 7 {
+		if r := <-s.responses; r.Id != 7 {
 			t.Errorf("got answer %v, want id 7", r)
 		}
 
@@ -188,7 +188,7 @@ func TestDeadlineMayComeFromAClockThatIsAhead(t *testing.T) {
 	} {
 		node := &leader{now: now}
 		x := newStream(local(t.Context()), newServer(t, node))
-		x.frame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, DeadlineMs: deadline, Ops: packed(&pb.Op{})})
+		x.handleFrame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, DeadlineMs: deadline, Ops: packed(&pb.Op{})})
 		if len(node.frames) != 1 || len(x.queue) != 0 {
 			t.Fatalf("deadline in %d ms: %d frames were proposed, answers %v", deadline-now, len(node.frames), x.queue)
 		}
@@ -203,9 +203,9 @@ func TestDeadlineMayComeFromAClockThatIsAhead(t *testing.T) {
 // Streams last for days, so they must not keep the memory of frames.
 func TestStreamDoesNotKeepTheMemoryOfFrames(t *testing.T) {
 	x := newStream(local(t.Context()), newServer(t, &leader{now: 1}))
-	x.frame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(&pb.Op{Type: toyType, Method: toyWait, Request: []byte("text")})})
-	if len(x.queue) != 0 || x.in.Request != nil {
-		t.Errorf("answers %v; the stream still refers to %v", x.queue, &x.in)
+	x.handleFrame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(&pb.Op{Type: toyType, Method: toyWait, Request: []byte("text")})})
+	if len(x.queue) != 0 || x.scratchOp.Request != nil {
+		t.Errorf("answers %v; the stream still refers to %v", x.queue, &x.scratchOp)
 	}
 }
 
@@ -216,7 +216,7 @@ func TestMalformedOperationDoesNotAffectOthers(t *testing.T) {
 	ops := append(packed(&pb.Op{Type: 77}), []byte{0xff})
 	q := &pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: ops}
 
-	x.frame(q)
+	x.handleFrame(q)
 	if len(node.frames) != 1 || len(node.frames[0].Calls) != 2 {
 		t.Fatalf("got proposed frames %v and answers %v, want one frame with 2 calls", node.frames, x.queue)
 	}
@@ -241,7 +241,7 @@ func TestFingerprintDependsOnTheOperations(t *testing.T) {
 	seen := make(map[uint64]bool)
 	for _, ops := range [][]*pb.Op{{wait}, {other}, {wait, other}, {other, wait}, {wait, wait}} {
 		for i := range 2 {
-			x.frame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(ops...), Id: uint64(i), DeadlineMs: int64(i)})
+			x.handleFrame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(ops...), Id: uint64(i), DeadlineMs: int64(i)})
 		}
 
 		first := node.frames[len(node.frames)-2].Fingerprint
@@ -257,7 +257,7 @@ func TestStoredResultsOfAnotherFrameAreNotReturned(t *testing.T) {
 	for _, results := range []int{0, 1, 3} {
 		node := &leader{now: 1}
 		x := newStream(local(t.Context()), newServer(t, node))
-		x.frame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(&pb.Op{}, &pb.Op{})})
+		x.handleFrame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(&pb.Op{}, &pb.Op{})})
 		node.done(fsm.FrameOutcome{Replayed: true, Results: make([]fsm.Result, results)}, nil)
 		if len(x.queue) != 1 || x.queue[0].Error.GetReason() != pb.FrameError_REASON_INVALID {
 			t.Errorf("%d results for 2 operations: answers %v", results, x.queue)
@@ -269,7 +269,7 @@ func TestTooLargeFrameIsRefused(t *testing.T) {
 	for size, accepted := range map[int]bool{fsm.MaxFrameBytes - 100: true, fsm.MaxFrameBytes: false} {
 		node := &leader{now: 1}
 		x := newStream(local(t.Context()), newServer(t, node))
-		x.frame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(&pb.Op{Request: make([]byte, size/2)}, &pb.Op{Request: make([]byte, size/2)})})
+		x.handleFrame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(&pb.Op{Request: make([]byte, size/2)}, &pb.Op{Request: make([]byte, size/2)})})
 		if (len(node.frames) == 1) != accepted {
 			t.Errorf("%d bytes: %d frames were proposed, answers %v", size, len(node.frames), x.queue)
 		}
@@ -281,7 +281,7 @@ func TestCommandsWithoutAClientIDAreRefused(t *testing.T) {
 	for id, accepted := range map[string]bool{string(clientID): true, string(make([]byte, 16)): false, "short": false} {
 		node := &leader{now: 1}
 		x := newStream(local(t.Context()), newServer(t, node))
-		x.frame(&pb.PackedFrame{Client: []byte(id), Shard: 1, Seq: 1, Ops: packed(&pb.Op{})})
+		x.handleFrame(&pb.PackedFrame{Client: []byte(id), Shard: 1, Seq: 1, Ops: packed(&pb.Op{})})
 		if (len(node.frames) == 1) != accepted {
 			t.Errorf("client %q: %d frames were proposed, answers %v", id, len(node.frames), x.queue)
 		}
@@ -292,7 +292,7 @@ func TestCommandsWithoutAClientIDAreRefused(t *testing.T) {
 func TestFramesForABusyShardAreRefusedEarly(t *testing.T) {
 	node := &leader{now: 1, busy: true}
 	x := newStream(local(t.Context()), newServer(t, node))
-	x.frame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(&pb.Op{})})
+	x.handleFrame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(&pb.Op{})})
 	if len(node.frames) != 0 || len(x.queue) != 1 || x.queue[0].Error.GetReason() != pb.FrameError_REASON_OVERLOADED || x.queue[0].Error.RetryAfterMs == 0 {
 		t.Errorf("%d frames were proposed, answers %v; want OVERLOADED", len(node.frames), x.queue)
 	}
@@ -304,11 +304,11 @@ func TestQueriesEndAfterTheirTimeout(t *testing.T) {
 			x := newStream(local(t.Context()), newServer(t, &leader{}))
 			begin := time.Now()
 
-			x.frame(&pb.PackedFrame{
+			x.handleFrame(&pb.PackedFrame{
 				Client: make([]byte, 16), Shard: 1, Query: true, TimeoutMs: ms,
 				Ops: packed(&pb.Op{Type: toyType, Method: toyAsk}, &pb.Op{Type: toyType, Method: toyAsk}),
 			})
-			x.work.Wait()
+			x.queries.Wait()
 
 			if took := time.Since(begin); took != want {
 				t.Errorf("timeout of %d ms: the query took %v, want %v", ms, took, want)

@@ -17,17 +17,17 @@ func (w *work) startSpan(t *tracing.Tracer, o *op, traceparent string) {
 	}
 
 	ctx, request := tracing.Accept(context.Background(), "frame", traceparent)
-	if callers := t.Callers(t.Begin(ctx, o.of.SpanName(o.method))); callers != nil {
-		o.request, w.callers = request, append(w.callers, callers...)
+	if callers := t.Callers(t.Begin(ctx, o.dataType.SpanName(o.method))); callers != nil {
+		o.trace, w.callers = request, append(w.callers, callers...)
 	}
 }
 
-// answered records the metrics and spans of a frame that has results.
-func (s *Server) answered(shard uint32, w *work, r *reply, begin time.Time) {
-	s.metrics.frame(shard, w.ops, begin, w.callers != nil)
+// recordResponse records the metrics and spans of a frame that has results.
+func (s *Server) recordResponse(shard uint32, w *work, r *reply, begin time.Time) {
+	s.metrics.observeFrame(shard, w.ops, begin, w.callers != nil)
 	if w.callers != nil {
 		for i := range w.ops {
-			w.ops[i].request.EndCall(codes.Code(r.Results[i].Code))
+			w.ops[i].trace.EndCall(codes.Code(r.Results[i].Code))
 		}
 	}
 }
@@ -36,8 +36,8 @@ func (s *Server) answered(shard uint32, w *work, r *reply, begin time.Time) {
 func (x *stream) abandon(q *pb.PackedFrame, w *work, reason pb.FrameError_Reason, message string) {
 	if w.callers != nil {
 		for i := range w.ops {
-			w.ops[i].request.End(reason.String(), true)
+			w.ops[i].trace.End(reason.String(), true)
 		}
 	}
-	x.refuse(q, reason, message)
+	x.reject(q, reason, message)
 }

@@ -30,7 +30,7 @@ func TestTheSpansOfAFrameAreLimitedAndAlwaysEnd(t *testing.T) {
 		s := newServer(t, node)
 		provider := sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(spans), sdktrace.WithSampler(sdktrace.AlwaysSample()))
 		s.tracer = tracing.New(provider, provider)
-		newStream(local(t.Context()), s).frame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(ops...)})
+		newStream(local(t.Context()), s).handleFrame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(ops...)})
 
 		node.done(end.out, end.err)
 		if started, ended := len(spans.Started()), len(spans.Ended()); started != tracing.MaxCallers || ended != started {

@@ -20,13 +20,13 @@ type work struct {
 
 // batch is the batch of one data type.
 type batch struct {
-	of *serve.Operations
+	dataType *serve.Operations
 	serve.Batch
 }
 
-// begin returns empty memory for a frame of n operations.
-func (s *Server) begin(n int) *work {
-	w, _ := s.works.Get().(*work)
+// acquireWork returns empty memory for a frame of n operations.
+func (s *Server) acquireWork(n int) *work {
+	w, _ := s.workPool.Get().(*work)
 	if w == nil {
 		w = &work{}
 	}
@@ -39,7 +39,7 @@ func (s *Server) begin(n int) *work {
 // batchOf returns the frame's batch for a data type. Almost all frames have only one.
 func (w *work) batchOf(t *serve.Operations) serve.Batch {
 	for i := range w.batches {
-		if w.batches[i].of == t {
+		if w.batches[i].dataType == t {
 			return w.batches[i].Batch
 		}
 	}
@@ -48,8 +48,8 @@ func (w *work) batchOf(t *serve.Operations) serve.Batch {
 	return w.batches[len(w.batches)-1].Batch
 }
 
-// end clears the memory of a frame and makes it available for reuse.
-func (s *Server) end(w *work) {
+// releaseWork clears the memory of a frame and makes it available for reuse.
+func (s *Server) releaseWork(w *work) {
 	for _, b := range w.batches {
 		b.End()
 	}
@@ -59,50 +59,50 @@ func (s *Server) end(w *work) {
 	w.callers = nil
 	clear(w.ops)
 	clear(w.frame.Calls)
-	s.works.Put(w)
+	s.workPool.Put(w)
 }
 
-// maxKept is the maximum size of a buffer that is reused, in bytes. Otherwise, small frames would keep the memory of
+// maxPooledBuffer is the maximum size of a buffer that is reused, in bytes. Otherwise, small frames would keep the memory of
 // large ones, which is not counted for them.
-const maxKept = 64 << 10
+const maxPooledBuffer = 64 << 10
 
 type reply struct {
 	pb.FrameResponse
-	room []pb.OpResult
-	list []*pb.OpResult // pointers to the elements of room
-	buf  []byte         // content of the results
+	results    []pb.OpResult
+	resultPtrs []*pb.OpResult // pointers to the elements of room
+	buf        []byte         // content of the results
 }
 
-// replyOf returns a reply with n empty results and room for the given number of bytes for each.
-func (s *Server) replyOf(n, bytes int) *reply {
-	r, _ := s.replies.Get().(*reply)
+// acquireReply returns a reply with n empty results and room for the given number of bytes for each.
+func (s *Server) acquireReply(n, bytes int) *reply {
+	r, _ := s.replyPool.Get().(*reply)
 	if r == nil {
 		r = &reply{}
 	}
 
-	if cap(r.room) < n {
-		r.room = make([]pb.OpResult, n)
-		r.list = make([]*pb.OpResult, n)
-		for i := range r.room {
-			r.list[i] = &r.room[i]
+	if cap(r.results) < n {
+		r.results = make([]pb.OpResult, n)
+		r.resultPtrs = make([]*pb.OpResult, n)
+		for i := range r.results {
+			r.resultPtrs[i] = &r.results[i]
 		}
 	}
 
-	r.Results = r.list[:n]
+	r.Results = r.resultPtrs[:n]
 	r.buf = slices.Grow(r.buf[:0], bytes*n)
 	return r
 }
 
-// sent makes the memory of an answer available for reuse. gRPC has already encoded it.
-func (s *Server) sent(r *reply) {
+// releaseReply makes the memory of an answer available for reuse. gRPC has already encoded it.
+func (s *Server) releaseReply(r *reply) {
 	for _, o := range r.Results {
 		o.Reset()
 	}
 
 	r.Reset()
-	if cap(r.buf) > maxKept {
+	if cap(r.buf) > maxPooledBuffer {
 		r.buf = nil
 	}
 
-	s.replies.Put(r)
+	s.replyPool.Put(r)
 }

@@ -10,7 +10,7 @@ import (
 // Memory that is reused must not contain data of earlier frames, which may belong to other clients.
 func TestReusedWorkIsEmpty(t *testing.T) {
 	s := &Server{}
-	w := s.begin(3)
+	w := s.acquireWork(3)
 	for i := range w.ops {
 		w.ops[i] = op{method: 1, err: fsm.ErrClosed}
 		w.frame.Calls[i] = fsm.Call{Type: 1, Body: []byte("somebody's")}
@@ -18,7 +18,7 @@ func TestReusedWorkIsEmpty(t *testing.T) {
 
 	ops := w.ops
 	calls := w.frame.Calls
-	s.end(w)
+	s.releaseWork(w)
 
 	for i := range ops {
 		if ops[i].err != nil || ops[i].method != 0 || calls[i].Body != nil {
@@ -27,19 +27,19 @@ func TestReusedWorkIsEmpty(t *testing.T) {
 	}
 
 	for _, n := range []int{1, 3, 200, 2} {
-		w := s.begin(n)
+		w := s.acquireWork(n)
 		if len(w.ops) != n || len(w.frame.Calls) != n || len(w.batches) != 0 {
 			t.Errorf("begin(%d) returns %d operations, %d calls, %d batches", n, len(w.ops), len(w.frame.Calls), len(w.batches))
 		}
-		s.end(w)
+		s.releaseWork(w)
 	}
 }
 
 func TestReusedReplyIsEmpty(t *testing.T) {
 	s := &Server{}
 	for _, n := range []int{2, 1, 40, 3} {
-		r := s.replyOf(n, resultBytes)
-		if len(r.Results) != n || len(r.buf) != 0 || cap(r.buf) < n*resultBytes || r.Id != 0 || r.Error != nil {
+		r := s.acquireReply(n, commandResultBytes)
+		if len(r.Results) != n || len(r.buf) != 0 || cap(r.buf) < n*commandResultBytes || r.Id != 0 || r.Error != nil {
 			t.Fatalf("for %d results: got %v", n, r)
 		}
 
@@ -54,15 +54,15 @@ func TestReusedReplyIsEmpty(t *testing.T) {
 
 		r.Id = 7
 		r.Error = &pb.FrameError{Message: "e"}
-		s.sent(r)
+		s.releaseReply(r)
 	}
 }
 
 // Small frames must not keep the memory of large ones, because it is not counted for them.
 func TestBuffersOfLargeAnswersAreNotReused(t *testing.T) {
 	s := &Server{}
-	r := s.replyOf(1, maxKept+1)
-	s.sent(r)
+	r := s.acquireReply(1, maxPooledBuffer+1)
+	s.releaseReply(r)
 	if r.buf != nil {
 		t.Errorf("a buffer of %d bytes is kept", cap(r.buf))
 	}
