@@ -1,109 +1,59 @@
 package conn
 
 import (
-	"context"
-	"errors"
 	"fmt"
 	"runtime"
 	"sync"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
-	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 )
 
-// batcher is the queue of operations for one shard. It packs them into frames. Commands and queries have separate lanes.
+const (
+	// windowSize is the number of frames per client whose results a shard keeps. It equals fsm.MaxWindow.
+	windowSize = 16
+
+	// While a frame is in flight, another may follow it if at least largeFrame operations are waiting, up to a total of
+	// maxInflightFrames. Fewer and larger frames cost the shard less, but add latency. Neither limit applies when a response
+	// is overdue.
+	maxInflightFrames = 6
+	largeFrame        = 32
+
+	// overdueDelay, multiplied by the number of unacknowledged frames, is how long the next frame waits for the response to
+	// the previous one. It bounds head-of-line blocking by an operation that has to wait for another shard.
+	overdueDelay = 250 * time.Millisecond
+
+	// maxWaitingOps is the capacity of a batcher's queue.
+	maxWaitingOps = 1 << 16
+
+	maxOps          = 512       // operations per frame
+	maxFrameBytes   = 192 << 10 // total request size per frame; keeps the resulting commands below the shard's limit of 256 KiB
+	maxRequestBytes = 240 << 10 // size of one request; a request above maxFrameBytes gets a frame of its own
+	opOverheadBytes = 16        // allowance for the encoding of an operation, apart from its request and traceparent
+)
+
+// batcher queues the operations for one shard and packs them into frames. Commands and queries have separate batchers.
+//
+// An idle batcher sends an operation immediately. Operations that arrive while a frame is in flight accumulate and share the
+// next frame, much as in Nagle's algorithm, so frames grow with the load.
 type batcher struct {
 	conn  *Conn
 	shard uint32
-	query bool
+	query bool          // whether the operations are queries rather than commands
+	wake  chan struct{} // wakes run
 
 	mu              sync.Mutex
-	waiting         []*operation
-	inflight        map[uint64]struct{} // the numbers of unanswered frames
-	seq             uint64              // the number of the newest frame
-	avgFrameLatency time.Duration       // moving average of the time from packing a frame to its answer
+	waiting         []*operation        // not yet in a frame, oldest first
+	inflight        map[uint64]struct{} // sequence numbers of the frames that have not ended
+	seq             uint64              // sequence number of the newest frame
+	avgFrameLatency time.Duration       // moving average of the time from packing a frame to its end
+	overdueTimer    *time.Timer         // calls markOverdue; restarted for each new frame
+	overdue         bool                // the response to the newest frame is overdue, so the next frame need not wait for it
+	wakePending     bool                // run has been signaled but has not yet taken mu
 	closed          bool
-	wakePending     bool // run was woken and has not started yet
-	wake            chan struct{}
-	overdueTimer    *time.Timer // calls hurry; started with the newest frame
-	overdue         bool        // the answer to the newest frame is late, so the next frame does not wait for it
 }
 
-// canSend reports whether the lane may send a frame now. While an earlier frame is unanswered, only a large frame may
-// follow. Other operations wait for the answer and then share a frame, because every frame costs the shard work.
-func (l *batcher) canSend() bool {
-	switch {
-	case len(l.waiting) == 0:
-		return false
-	case len(l.inflight) == 0:
-		return true
-	}
-
-	unacked := l.seq - l.ackUpTo()
-	large := len(l.inflight) < maxInflightFrames && len(l.waiting) >= largeFrame && unacked < windowSize/2
-	return (l.overdue && unacked < windowSize-1) || large
-}
-
-func (l *batcher) run() {
-	for {
-		select {
-		case <-l.conn.ctx.Done():
-			return
-		case <-l.wake:
-		}
-
-		runtime.Gosched()
-		l.mu.Lock()
-		l.wakePending = false
-		if !l.closed {
-			l.sendFrames()
-		}
-		l.mu.Unlock()
-	}
-}
-
-// operation is one call of the SDK.
-type operation struct {
-	op          Op
-	request     []byte
-	traceparent string        // traceparent, if the call is sampled
-	done        chan struct{} // capacity 1; receives a value when result and err are set
-	result      *pb.OpResult
-	err         error
-	startedAt   time.Time // start of the call, if the caller has a deadline
-	deadline    time.Time // the caller's deadline; zero if there is none
-
-	mu          sync.Mutex
-	abandoned   bool   // the caller no longer waits
-	sent        bool   // the operation is in a frame
-	seq         uint64 // number of the frame
-	position    int    // position in the frame
-	index       uint64 // log entry of the answer
-	shardTimeMs int64  // shard time of the answer
-
-	forwarded *pb.Forwarded // set with index, if another shard answered
-}
-
-const (
-	// maxInflightFrames is the maximum number of unanswered frames in a lane. All but the first must have at least largeFrame
-	// operations. Frames that are sent because an answer is late are not limited by these numbers. Fewer and larger
-	// frames cost the shard less, but make operations wait longer.
-	maxInflightFrames = 6
-	largeFrame        = 32
-	// overdueDelay is how long the next frame waits for the answer to the previous one, so that an operation that waits
-	// for another shard does not block all others. The time is multiplied by the number of frames in the window.
-	overdueDelay = 250 * time.Millisecond
-	// maxWaitingOps is the maximum number of waiting operations in a lane.
-	maxWaitingOps   = 1 << 16
-	maxOps          = 512
-	maxFrameBytes   = 192 << 10 // size of all requests in a frame; the commands that a shard makes of them then stay below 256 KiB
-	maxRequestBytes = 240 << 10 // size of one request; above maxFrameBytes, it has a frame to itself
-	windowSize      = 16        // number of frames whose results a shard keeps for a client; half of it is reserved for late answers
-)
-
+// batcherFor returns the batcher for a shard's commands or queries, starting it on first use.
 func (c *Conn) batcherFor(shard uint32, query bool) (*batcher, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -113,123 +63,70 @@ func (c *Conn) batcherFor(shard uint32, query bool) (*batcher, error) {
 	}
 
 	key := batcherKey{shard, query}
-	l := c.batchers[key]
-	if l == nil {
-		l = &batcher{conn: c, shard: shard, query: query, inflight: make(map[uint64]struct{}), wake: make(chan struct{}, 1)}
-		c.goroutines.Go(l.run)
-		c.batchers[key] = l
+	b := c.batchers[key]
+	if b == nil {
+		b = &batcher{conn: c, shard: shard, query: query, inflight: make(map[uint64]struct{}), wake: make(chan struct{}, 1)}
+		c.goroutines.Go(b.run)
+		c.batchers[key] = b
 	}
-	return l, nil
+	return b, nil
 }
 
-// Execute executes an operation on a given shard, exactly once, and returns the encoded response. If the error is an
-// ErrOutcomeUnknown, the operation may or may not have been executed.
-func (c *Conn) Execute(ctx context.Context, shard uint32, op Op, q proto.Message) (Result, error) {
-	if c.cfg.Tracer != nil {
-		return c.executeTraced(ctx, shard, op, q)
-	}
-	return c.execute(ctx, shard, op, q, "")
-}
+// enqueue adds an operation to the queue. It returns ErrExhausted if the queue is full.
+func (b *batcher) enqueue(o *operation) error {
+	b.mu.Lock()
+	defer b.mu.Unlock()
 
-// execute repeats a query for which there was no room in the answer to its frame. Each frame answers at least one.
-func (c *Conn) execute(ctx context.Context, shard uint32, op Op, q proto.Message, traceparent string) (Result, error) {
-	for {
-		a, err := c.executeOnce(ctx, shard, op, q, traceparent)
-		if refusal, ok := errors.AsType[*RejectedError](err); !ok || !op.query() || refusal.Reason != "FRAME_FULL" {
-			return a, err
-		}
-	}
-}
-
-func (c *Conn) executeOnce(ctx context.Context, shard uint32, op Op, q proto.Message, traceparent string) (Result, error) {
-	if shard == noShard {
-		return Result{}, errOffline
-	}
-
-	l, err := c.batcherFor(shard, op.query())
-	if err != nil {
-		return Result{}, err
-	}
-
-	o := c.operations.Get().(*operation)
-	o.op = op
-	o.result = nil
-	o.err = nil
-	o.abandoned = false
-	o.sent = false
-	o.index = 0
-	o.deadline = time.Time{}
-	o.traceparent = traceparent
-
-	if until, bounded := ctx.Deadline(); bounded {
-		o.startedAt = time.Now()
-		o.deadline = until
-	}
-
-	if o.request, err = codec.Marshal(q); err != nil {
-		return Result{}, fmt.Errorf("%w: %w", ErrInvalid, err)
-	}
-	if len(o.request) > maxRequestBytes { // nodes would refuse the whole frame
-		return Result{}, fmt.Errorf("%w: the request has %d bytes, at most %d are allowed", ErrInvalid, len(o.request), maxRequestBytes)
-	}
-	if err := l.enqueue(o); err != nil {
-		return Result{}, err
-	}
-
-	select {
-	case <-o.done:
-	case <-ctx.Done():
-		gone := o.abandon(op.query())
-		l.trace(ctx, o)
-		if gone {
-			return Result{}, fmt.Errorf("%w: %w", ErrUnavailable, ctx.Err())
-		}
-		return Result{}, fmt.Errorf("%w: %w", ErrOutcomeUnknown, ctx.Err())
-	}
-
-	l.trace(ctx, o)
-	result := o.result
-	at := o.shardTimeMs
-	err = o.err
-	c.operations.Put(o)
-
-	if err != nil {
-		return Result{}, err
-	}
-	if result.Code != 0 {
-		return Result{}, resultError(result)
-	}
-	return Result{Response: result.Response, shardTimeMs: at}, nil
-}
-
-// abandon records that the caller no longer waits. It returns true if the operation has no effect for certain.
-func (o *operation) abandon(query bool) bool {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	o.abandoned = true
-	return !o.sent || query
-}
-
-func (l *batcher) enqueue(o *operation) error {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-
-	if l.closed {
+	if b.closed {
 		return ErrClosed
 	}
-	if len(l.waiting) >= maxWaitingOps {
+	if len(b.waiting) >= maxWaitingOps {
 		return fmt.Errorf("%w: %d operations are waiting for one shard", ErrExhausted, maxWaitingOps)
 	}
 
-	l.waiting = append(l.waiting, o)
-	l.signal()
+	b.waiting = append(b.waiting, o)
+	b.signal()
 	return nil
 }
 
-// sendFrames sends frames until room returns false. Called with mu held.
-func (l *batcher) sendFrames() {
-	for l.canSend() {
-		f := l.pack()
+// signal wakes run if a frame can be sent. The caller must hold b.mu.
+func (b *batcher) signal() {
+	if b.closed || b.wakePending || !b.canSend() {
+		return
+	}
+
+	b.wakePending = true
+	select {
+	case b.wake <- struct{}{}:
+	default:
+	}
+}
+
+// run sends frames whenever it is signaled, until the Conn is closed.
+func (b *batcher) run() {
+	for {
+		select {
+		case <-b.conn.ctx.Done():
+			return
+		case <-b.wake:
+		}
+
+		// Yield, so that callers that are already runnable can add their operations to this frame.
+		runtime.Gosched()
+
+		b.mu.Lock()
+		b.wakePending = false
+		if !b.closed {
+			b.sendFrames()
+		}
+		b.mu.Unlock()
+	}
+}
+
+// sendFrames packs and sends frames for as long as canSend allows. The caller must hold b.mu.
+func (b *batcher) sendFrames() {
+	for b.canSend() {
+		f := b.pack()
 		if f == nil {
 			return
 		}
@@ -237,148 +134,171 @@ func (l *batcher) sendFrames() {
 	}
 }
 
-// ackUpTo returns the highest number up to which all frames are answered. Called with mu held.
-func (l *batcher) ackUpTo() uint64 {
-	acked := l.seq
-	for seq := range l.inflight {
+// canSend reports whether a new frame may be sent now. The caller must hold b.mu.
+func (b *batcher) canSend() bool {
+	switch {
+	case len(b.waiting) == 0:
+		return false
+	case len(b.inflight) == 0:
+		return true
+	}
+
+	// Every unacknowledged frame occupies a slot in the shard's window. Large frames may use only half of the slots, which
+	// leaves the rest for getting past an overdue response.
+	unacked := b.seq - b.ackUpTo()
+	canPipeline := len(b.inflight) < maxInflightFrames && len(b.waiting) >= largeFrame && unacked < windowSize/2
+	canOvertake := b.overdue && unacked < windowSize-1
+	return canPipeline || canOvertake
+}
+
+// ackUpTo returns the highest sequence number up to which all frames have ended. The client never resends those frames, so
+// the shard may discard their results. The caller must hold b.mu.
+func (b *batcher) ackUpTo() uint64 {
+	acked := b.seq
+	for seq := range b.inflight {
 		acked = min(acked, seq-1)
 	}
 	return acked
 }
 
-// willMissDeadline reports whether an operation will probably reach its deadline before its answer arrives. pack drops such
-// operations. Otherwise, under overload, the shard would mostly work for callers that no longer wait. The estimate is
-// the average duration of recent frames, plus a margin that grows with the time in the queue. Operations that have
-// hardly waited are never hopeless. Called with mu held.
-func (l *batcher) willMissDeadline(o *operation, now time.Time) bool {
-	if o.deadline.IsZero() {
-		return false
-	}
-	waited := now.Sub(o.startedAt)
-	return waited > l.avgFrameLatency/4 && o.deadline.Sub(now) < l.avgFrameLatency+min(waited, l.avgFrameLatency)
-}
-
-// pack moves operations from the queue into a new frame. It returns nil if no operation is left to send. Called with mu
-// held.
-func (l *batcher) pack() *frame {
-	var ops []*operation
-	size := 0
-	n := 0
+// pack moves operations from the queue into a new frame with the next sequence number. It returns nil if no operation is left
+// to send. The caller must hold b.mu.
+func (b *batcher) pack() *frame {
 	now := time.Now()
-
-	var until time.Time // the latest deadline of the callers
-	bounded := true     // all callers have a deadline
-	for ; n < len(l.waiting) && len(ops) < maxOps; n++ {
-		o := l.waiting[n]
-		if l.willMissDeadline(o, now) {
-			o.finish(nil, fmt.Errorf("%w: too many operations are waiting for the shard", ErrUnavailable))
-			continue
-		}
-
-		if size += len(o.request) + len(o.traceparent) + 16; size > maxFrameBytes && len(ops) > 0 {
-			break
-		}
-
-		o.mu.Lock()
-		gone := o.abandoned
-		o.sent = !gone
-		o.seq = l.seq + 1
-		o.position = len(ops)
-		o.mu.Unlock()
-
-		if !gone {
-			ops = append(ops, o)
-			bounded = bounded && !o.deadline.IsZero()
-			if o.deadline.After(until) {
-				until = o.deadline
-			}
-		}
-	}
-
-	left := copy(l.waiting, l.waiting[n:])
-	clear(l.waiting[left:])
-	l.waiting = l.waiting[:left]
+	ops := b.dequeue(now)
 	if len(ops) == 0 {
 		return nil
 	}
 
-	l.seq++
-	l.inflight[l.seq] = struct{}{}
-	l.overdue = false
+	b.seq++
+	b.inflight[b.seq] = struct{}{}
+	b.restartOverdueTimer()
 
-	if gap := overdueDelay * time.Duration(l.seq-l.ackUpTo()); l.overdueTimer == nil {
-		l.overdueTimer = time.AfterFunc(gap, l.markOverdue)
-	} else {
-		l.overdueTimer.Reset(gap)
-	}
+	timeout := b.conn.cfg.Timeout
+	deadline := latestDeadline(ops, now.Add(timeout))
+	req := b.newRequest(ops, deadline.Sub(now))
 
-	if last := now.Add(l.conn.cfg.Timeout); !bounded || until.After(last) {
-		until = last
-	}
-
-	q := &pb.FrameRequest{
-		Client: l.conn.id[:], Shard: l.shard, Query: l.query, TimeoutMs: uint32(max(until.Sub(now).Milliseconds(), 1)),
-		Ops: make([]*pb.Op, len(ops)),
-	}
-
-	if !l.query {
-		q.Seq, q.AckUpTo = l.seq, min(l.ackUpTo(), l.seq-1)
-	}
-
-	rows := make([]pb.Op, len(ops))
-	for i, o := range ops {
-		rows[i].Type = o.op.Type
-		rows[i].Method = o.op.Number
-		rows[i].Request = o.request
-		rows[i].Traceparent = o.traceparent
-		q.Ops[i] = &rows[i]
-	}
-
-	f := &frame{batcher: l, seq: l.seq, ops: ops, request: q, packedAt: now, retryDeadline: until}
-	f.timeoutTimer = time.AfterFunc(l.conn.cfg.Timeout, f.giveUp)
+	f := &frame{batcher: b, seq: b.seq, ops: ops, request: req, packedAt: now, retryDeadline: deadline}
+	f.timeoutTimer = time.AfterFunc(timeout, f.giveUp)
 	return f
 }
 
-// markOverdue allows the next frame to be sent, because the answer to the newest frame is late.
-func (l *batcher) markOverdue() {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.overdue = true
-	l.signal()
+// dequeue removes up to one frame's worth of operations from the queue and assigns them to frame b.seq+1. On the way it drops
+// operations that were abandoned and fails those that would miss their deadline. The caller must hold b.mu.
+func (b *batcher) dequeue(now time.Time) []*operation {
+	var ops []*operation
+	size := 0
+	taken := 0
+	for ; taken < len(b.waiting) && len(ops) < maxOps; taken++ {
+		o := b.waiting[taken]
+		if b.willMissDeadline(o, now) {
+			o.finish(nil, fmt.Errorf("%w: too many operations are waiting for the shard", ErrUnavailable))
+			continue
+		}
+
+		size += len(o.request) + len(o.traceparent) + opOverheadBytes
+		if size > maxFrameBytes && len(ops) > 0 {
+			break
+		}
+
+		if o.assign(b.seq+1, len(ops)) {
+			ops = append(ops, o)
+		}
+	}
+
+	left := copy(b.waiting, b.waiting[taken:])
+	clear(b.waiting[left:])
+	b.waiting = b.waiting[:left]
+	return ops
 }
 
-// signal wakes run if the lane may send a frame. Called with mu held.
-func (l *batcher) signal() {
-	if l.closed || l.wakePending || !l.canSend() {
-		return
+// willMissDeadline reports whether an operation will probably reach its deadline before its response arrives. Dropping such
+// operations is client-side load shedding: without it, an overloaded shard would mostly work for callers that have given up.
+// The estimate is the average frame latency plus a margin that grows with the time spent in the queue. An operation that has
+// barely waited is always sent. The caller must hold b.mu.
+func (b *batcher) willMissDeadline(o *operation, now time.Time) bool {
+	if o.deadline.IsZero() {
+		return false
 	}
 
-	l.wakePending = true
-	select {
-	case l.wake <- struct{}{}:
-	default:
+	waited := now.Sub(o.startedAt)
+	needed := b.avgFrameLatency + min(waited, b.avgFrameLatency)
+	return waited > b.avgFrameLatency/4 && o.deadline.Sub(now) < needed
+}
+
+// latestDeadline returns the time until which some caller waits for ops, capped at limit.
+func latestDeadline(ops []*operation, limit time.Time) time.Time {
+	var latest time.Time
+	for _, o := range ops {
+		if o.deadline.IsZero() || o.deadline.After(limit) {
+			return limit
+		}
+		if o.deadline.After(latest) {
+			latest = o.deadline
+		}
+	}
+	return latest
+}
+
+// newRequest builds the request for frame b.seq. The caller must hold b.mu.
+func (b *batcher) newRequest(ops []*operation, timeout time.Duration) *pb.FrameRequest {
+	req := &pb.FrameRequest{
+		Client:    b.conn.id[:],
+		Shard:     b.shard,
+		Query:     b.query,
+		TimeoutMs: uint32(max(timeout.Milliseconds(), 1)), // zero would select the server's default
+		Ops:       make([]*pb.Op, len(ops)),
+	}
+
+	// Only commands are deduplicated, so only they send their sequence number.
+	if !b.query {
+		req.Seq = b.seq
+		req.AckUpTo = min(b.ackUpTo(), b.seq-1)
+	}
+
+	backing := make([]pb.Op, len(ops)) // one allocation for all operations
+	for i, o := range ops {
+		backing[i].Type = o.op.Type
+		backing[i].Method = o.op.Number
+		backing[i].Request = o.request
+		backing[i].Traceparent = o.traceparent
+		req.Ops[i] = &backing[i]
+	}
+	return req
+}
+
+// restartOverdueTimer starts the wait for the response to the newest frame. The caller must hold b.mu.
+func (b *batcher) restartOverdueTimer() {
+	b.overdue = false
+
+	delay := overdueDelay * time.Duration(b.seq-b.ackUpTo())
+	if b.overdueTimer == nil {
+		b.overdueTimer = time.AfterFunc(delay, b.markOverdue)
+	} else {
+		b.overdueTimer.Reset(delay)
 	}
 }
 
-// close fails all waiting operations.
-func (l *batcher) close() {
-	l.mu.Lock()
-	l.closed = true
-	if l.overdueTimer != nil {
-		l.overdueTimer.Stop()
-	}
+// markOverdue allows the next frame to be sent without waiting for the response to the newest one.
+func (b *batcher) markOverdue() {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.overdue = true
+	b.signal()
+}
 
-	waiting := l.waiting
-	l.waiting = nil
-	l.mu.Unlock()
+// close fails the queued operations with ErrClosed. Frames in flight end when their streams do.
+func (b *batcher) close() {
+	b.mu.Lock()
+	b.closed = true
+	if b.overdueTimer != nil {
+		b.overdueTimer.Stop()
+	}
+	waiting := b.waiting
+	b.waiting = nil
+	b.mu.Unlock()
 
 	for _, o := range waiting {
 		o.finish(nil, ErrClosed)
 	}
-}
-
-func (o *operation) finish(r *pb.OpResult, err error) {
-	o.result = r
-	o.err = err
-	o.done <- struct{}{}
 }

@@ -30,7 +30,7 @@ func subject(shard uint32) limits.Request {
 	}
 }
 
-// waiting is a context that closes on when a call has queued its operation and starts to wait for the answer.
+// waiting is a context that closes its channel on when a call has queued its operation and starts to wait for the response.
 type waiting struct {
 	context.Context
 	once sync.Once
@@ -62,9 +62,9 @@ func start(do func() (limits.Decision, error)) *started {
 }
 
 // startCheck starts a check and returns when its operation is queued.
-func startCheck(ctx context.Context, c *client.Client, q limits.Request) *started {
+func startCheck(ctx context.Context, c *client.Client, req limits.Request) *started {
 	w := newWaiting(ctx)
-	s := start(func() (limits.Decision, error) { return c.Limits().Check(w, q) })
+	s := start(func() (limits.Decision, error) { return c.Limits().Check(w, req) })
 	<-w.on
 	return s
 }
@@ -107,7 +107,7 @@ func TestFrameNumbersAreConsecutiveAndUnique(t *testing.T) {
 	var running sync.WaitGroup
 
 	var mu sync.Mutex
-	numbers := make(map[uint32]bool) // of the answers; every caller must get a different one
+	numbers := make(map[uint32]bool) // from the responses; every caller must get a different one
 	for range callers {
 		running.Go(func() {
 			for range each {
@@ -124,22 +124,22 @@ func TestFrameNumbersAreConsecutiveAndUnique(t *testing.T) {
 	running.Wait()
 
 	if len(numbers) != callers*each || f.Effects() != callers*each {
-		t.Errorf("%d answers and %d effects for %d calls", len(numbers), f.Effects(), callers*each)
+		t.Errorf("%d responses and %d effects for %d calls", len(numbers), f.Effects(), callers*each)
 	}
 
 	frames := f.Log()
 	numbered := make(map[uint64]bool)
-	for _, q := range frames {
-		if numbered[q.Seq] || q.Seq == 0 || q.Seq > uint64(len(frames)) {
-			t.Errorf("frame number %d: not unique, or not from 1 to %d", q.Seq, len(frames))
+	for _, req := range frames {
+		if numbered[req.Seq] || req.Seq == 0 || req.Seq > uint64(len(frames)) {
+			t.Errorf("frame number %d: not unique, or not from 1 to %d", req.Seq, len(frames))
 		}
 
-		numbered[q.Seq] = true
-		if len(q.Client) != 16 || !bytes.Equal(q.Client, frames[0].Client) {
-			t.Errorf("client id %x, before %x", q.Client, frames[0].Client)
+		numbered[req.Seq] = true
+		if len(req.Client) != 16 || !bytes.Equal(req.Client, frames[0].Client) {
+			t.Errorf("client id %x, before %x", req.Client, frames[0].Client)
 		}
-		if q.AckUpTo >= q.Seq || q.Shard != 1 || q.Query || len(q.Ops) == 0 {
-			t.Errorf("malformed frame %v", q.FrameRequest)
+		if req.AckUpTo >= req.Seq || req.Shard != 1 || req.Query || len(req.Ops) == 0 {
+			t.Errorf("malformed frame %v", req.FrameRequest)
 		}
 	}
 }
@@ -159,15 +159,15 @@ func TestFramesAreNumberedPerShardExceptQueries(t *testing.T) {
 	}
 
 	next := map[uint32]uint64{1: 1, 2: 1}
-	for _, q := range f.Log() {
+	for _, req := range f.Log() {
 		want := uint64(0)
-		if !q.Query {
-			want = next[q.Shard]
-			next[q.Shard]++
+		if !req.Query {
+			want = next[req.Shard]
+			next[req.Shard]++
 		}
 
-		if q.Seq != want || q.AckUpTo != max(want, 1)-1 {
-			t.Errorf("shard %d, query %v: number %d, acknowledged %d, want %d", q.Shard, q.Query, q.Seq, q.AckUpTo, want)
+		if req.Seq != want || req.AckUpTo != max(want, 1)-1 {
+			t.Errorf("shard %d, query %v: number %d, acknowledged %d, want %d", req.Shard, req.Query, req.Seq, req.AckUpTo, want)
 		}
 	}
 
@@ -192,9 +192,9 @@ func TestClientsHaveDifferentIDs(t *testing.T) {
 // held makes node n1 wait before it executes frames, until the returned function is called.
 func held(f *fake.Cluster) (release func()) {
 	gate := make(chan struct{})
-	f.On("n1", func(q *pb.FrameRequest) fake.Reaction {
+	f.On("n1", func(req *pb.FrameRequest) fake.Reaction {
 		<-gate
-		return f.Execute(q)
+		return f.Execute(req)
 	})
 	return sync.OnceFunc(func() { close(gate) })
 }
@@ -255,7 +255,7 @@ func TestLargeFramesDoNotWaitForThePreviousFrame(t *testing.T) {
 		}
 	}
 
-	waits := startLarge(t, c) // the maximum number of frames is unanswered
+	waits := startLarge(t, c) // the maximum number of frames is in flight
 	_ = c.Close()
 
 	for _, s := range sent {
@@ -271,18 +271,18 @@ func TestLargeFramesDoNotWaitForThePreviousFrame(t *testing.T) {
 	}
 }
 
-// While one frame is unanswered, all later frames stay in the shard's window. Large frames must not fill the window,
-// because then no other frame could be sent until the answer arrives.
+// While one frame is in flight, all later frames stay in the shard's window. Large frames must not fill the window,
+// because then no other frame could be sent until the response arrives.
 func TestLargeFramesUseOnlyHalfOfTheWindow(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
 		c := connect(f, 0)
 
-		f.On("n1", func(q *pb.FrameRequest) fake.Reaction {
-			if q.Seq == 1 {
+		f.On("n1", func(req *pb.FrameRequest) fake.Reaction {
+			if req.Seq == 1 {
 				return fake.Silence
 			}
-			return f.Execute(q)
+			return f.Execute(req)
 		})
 
 		ctx, stop := context.WithCancel(t.Context())
@@ -337,26 +337,26 @@ func TestAFrameHasAtMost512Operations(t *testing.T) {
 		}
 	}
 
-	for _, q := range f.Log() {
-		if len(q.Ops) > 512 {
-			t.Errorf("a frame of %d operations", len(q.Ops))
+	for _, req := range f.Log() {
+		if len(req.Ops) > 512 {
+			t.Errorf("a frame of %d operations", len(req.Ops))
 		}
 	}
 }
 
-// A shard refuses a frame that is too large, and all operations in it would fail.
+// A shard rejects a frame that is too large, and all operations in it would fail.
 func TestLargeRequestsAreSplitIntoSeveralFrames(t *testing.T) {
 	f := fake.New(t, "n1")
 	c := connect(f, 0)
 	release := held(f)
 	defer release()
 
-	q := subject(1)
-	q.Resource = string(bytes.Repeat([]byte("r"), 10<<10))
+	req := subject(1)
+	req.Resource = string(bytes.Repeat([]byte("r"), 10<<10))
 
 	var calls []*started
 	for range 100 {
-		calls = append(calls, startCheck(t.Context(), c, q))
+		calls = append(calls, startCheck(t.Context(), c, req))
 	}
 
 	release()
@@ -366,9 +366,9 @@ func TestLargeRequestsAreSplitIntoSeveralFrames(t *testing.T) {
 		}
 	}
 
-	for _, q := range f.Log() {
-		if size := proto.Size(q.FrameRequest); size > 256<<10 {
-			t.Errorf("a frame of %d bytes with %d operations", size, len(q.Ops))
+	for _, req := range f.Log() {
+		if size := proto.Size(req.FrameRequest); size > 256<<10 {
+			t.Errorf("a frame of %d bytes with %d operations", size, len(req.Ops))
 		}
 	}
 }
@@ -394,15 +394,15 @@ func TestErrorCodesBecomeErrorsOfTheSDK(t *testing.T) {
 	}
 }
 
-func TestInvalidAnswersFailTheCall(t *testing.T) {
-	for name, answer := range map[string]*pb.FrameResponse{
+func TestInvalidResponsesFailTheCall(t *testing.T) {
+	for name, response := range map[string]*pb.FrameResponse{
 		"no results":   {},
 		"too many":     {Results: []*pb.OpResult{fake.Checked(t, 1), fake.Checked(t, 2)}},
 		"not a result": {Results: []*pb.OpResult{{Response: []byte{0xff}}}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			f := fake.New(t, "n1")
-			f.On("n1", f.First(fake.Always(fake.Reaction{Answers: []*pb.FrameResponse{answer}})))
+			f.On("n1", f.First(fake.Always(fake.Reaction{Answers: []*pb.FrameResponse{response}})))
 
 			c := connect(f, 0)
 			if d, err := c.Limits().Check(t.Context(), subject(1)); err == nil {
@@ -416,21 +416,21 @@ func TestInvalidAnswersFailTheCall(t *testing.T) {
 	}
 }
 
-func TestAnswersMayArriveInAnyOrder(t *testing.T) {
+func TestResponsesMayArriveInAnyOrder(t *testing.T) {
 	f := fake.New(t, "n1")
 	c := connect(f, 0)
 	var one, two *pb.FrameResponse
 
-	// The node answers both frames after it has received the second one. It sends an answer with an unknown id, then
-	// the second answer, then the first answer twice.
+	// The node responds to both frames after it has received the second one. It sends a response with an unknown id, then
+	// the second response, then the first response twice.
 	f.On("n1", f.First(
-		func(q *pb.FrameRequest) fake.Reaction {
-			one = &pb.FrameResponse{Id: q.Id, Results: []*pb.OpResult{fake.Checked(t, 11)}}
+		func(req *pb.FrameRequest) fake.Reaction {
+			one = &pb.FrameResponse{Id: req.Id, Results: []*pb.OpResult{fake.Checked(t, 11)}}
 			return fake.Silence
 		},
-		func(q *pb.FrameRequest) fake.Reaction {
-			two = &pb.FrameResponse{Id: q.Id}
-			for range q.Ops {
+		func(req *pb.FrameRequest) fake.Reaction {
+			two = &pb.FrameResponse{Id: req.Id}
+			for range req.Ops {
 				two.Results = append(two.Results, fake.Checked(t, 22))
 			}
 			again := proto.Clone(one).(*pb.FrameResponse)
@@ -461,13 +461,13 @@ func TestOperationsThatWouldMissTheirDeadlineAreNotSent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
 		const took, patience = 100 * time.Millisecond, 300 * time.Millisecond
-		f.On("n1", func(q *pb.FrameRequest) fake.Reaction {
+		f.On("n1", func(req *pb.FrameRequest) fake.Reaction {
 			time.Sleep(took)
-			return f.Execute(q)
+			return f.Execute(req)
 		})
 
 		c := connect(f, 0)
-		for range 30 { // so that the lane knows how long a frame takes
+		for range 30 { // so that the batcher knows how long a frame takes
 			if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
 				t.Fatal(err)
 			}

@@ -1,6 +1,3 @@
-// Package conn is the transport of the SDK. It finds the leader of each shard, packs operations into frames, and
-// retries frames until they are answered. The packages of the data types build on it. Programs use package client
-// instead.
 package conn
 
 import (
@@ -25,7 +22,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// Config configures a Conn. client.Config describes the fields.
+// Config configures a Conn. The fields are documented on client.Config.
 type Config struct {
 	Addrs        []string
 	HTTPURLs     []string
@@ -46,37 +43,40 @@ type Config struct {
 
 // Conn is a connection to a cluster. It is safe for concurrent use.
 type Conn struct {
-	cfg          Config
-	creds        credentials.TransportCredentials
-	id           [16]byte
+	// Set by Dial and constant afterwards.
+	cfg       Config
+	creds     credentials.TransportCredentials
+	id        [16]byte        // random client ID, under which shards deduplicate this client's frames
+	transport *http.Transport // for uploads and downloads
+
+	// These fields do their own synchronization.
 	routes       atomic.Pointer[routes]
 	unresponsive unresponsiveNodes
-	excluded     sync.Map     // addresses of nodes that a recovery of the cluster has left behind
-	polls        atomic.Int32 // calls of LongPoll in progress
+	received     receivedMaps
+	excluded     sync.Map     // set of the addresses of nodes that a cluster recovery has left behind
+	polls        atomic.Int32 // number of LongPoll calls in progress
+	isChecking   atomic.Bool  // whether checkInBackground is running
+	operations   sync.Pool    // of *operation; not global, because their channels must stay in one synctest bubble
 
-	received       receivedMaps
-	foreignOrigins map[string]bool // the origins of other clusters that have run beside this one; guarded by refreshing
-	isChecking     atomic.Bool     // whether suspect is checking a node
+	online           chan struct{} // closed when the first cluster map has arrived
+	refreshRequested chan struct{} // wakes refreshLoop
 
-	transport *http.Transport // of transfers
-
-	online           chan struct{} // closed when a node has answered for the first time
-	refreshRequested chan struct{} // signals that the cluster map should be fetched
-
-	ctx        context.Context
+	ctx        context.Context // canceled by Close
 	stop       context.CancelFunc
 	goroutines sync.WaitGroup
 
-	mu       sync.Mutex
-	conns    map[string]*grpc.ClientConn
-	streams  map[string]*stream
-	batchers map[batcherKey]*batcher
-	closed   bool
+	// refreshing is a mutex that can be awaited with a context. It is held (full) while a goroutine fetches the cluster map,
+	// and guards the two fields below it.
+	refreshing     chan struct{}
+	fetches        int             // round-robin position of nextFetchTargets
+	foreignOrigins map[string]bool // origin IDs of other clusters that were seen running at the same time as this one
 
-	operations  sync.Pool     // of *operation; not global, because their channels must stay in one synctest bubble
-	refreshing  chan struct{} // a mutex with a context: full while a goroutine fetches the cluster map
-	fetches     int           // how often nextFetchTargets had to choose; guarded by refreshing
-	refreshedAt time.Time     // when the cluster map was last fetched; guarded by mu
+	mu          sync.Mutex
+	conns       map[string]*grpc.ClientConn // by address
+	streams     map[string]*stream          // by address
+	batchers    map[batcherKey]*batcher
+	refreshedAt time.Time // when the cluster map was last fetched
+	closed      bool
 }
 
 type batcherKey struct {
@@ -90,36 +90,43 @@ const (
 	defaultDialTimeout = 10 * time.Second
 )
 
-// Dial connects to a cluster and waits until a node answers.
+// Dial connects to a cluster and waits until a node returns the cluster map. It returns ErrInvalid for a bad configuration,
+// ErrUnauthenticated or ErrPermission if the credential is rejected, and ErrUnavailable if no node responds in time and
+// Config.AllowOffline is not set.
 func Dial(ctx context.Context, cfg Config) (*Conn, error) {
 	if len(cfg.Addrs) == 0 {
 		return nil, fmt.Errorf("%w: no addresses", ErrInvalid)
 	}
+
 	if cfg.Timeout <= 0 {
 		cfg.Timeout = defaultTimeout
 	}
-
 	cfg.Timeout = min(cfg.Timeout, maxTimeout)
 	if cfg.AllowOffline && cfg.DialTimeout == 0 {
 		cfg.DialTimeout = time.Second
 	}
 
 	c := &Conn{
-		cfg: cfg, conns: make(map[string]*grpc.ClientConn), streams: make(map[string]*stream), batchers: make(map[batcherKey]*batcher),
-		refreshing: make(chan struct{}, 1), online: make(chan struct{}), refreshRequested: make(chan struct{}, 1),
-		foreignOrigins: make(map[string]bool),
+		cfg:              cfg,
+		online:           make(chan struct{}),
+		refreshRequested: make(chan struct{}, 1),
+		refreshing:       make(chan struct{}, 1),
+		foreignOrigins:   make(map[string]bool),
+		conns:            make(map[string]*grpc.ClientConn),
+		streams:          make(map[string]*stream),
+		batchers:         make(map[batcherKey]*batcher),
 	}
 
 	var err error
-	if c.creds, err = cfg.transport(); err == nil {
-		err = c.checkToken()
+	if c.creds, err = cfg.transport(); err != nil {
+		return nil, fmt.Errorf("%w: %w", ErrInvalid, err)
 	}
-	if err != nil {
+	if err := c.checkToken(); err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrInvalid, err)
 	}
 
 	c.operations.New = func() any { return &operation{done: make(chan struct{}, 1)} }
-	_, _ = rand.Read(c.id[:]) // never fails: crypto/rand stops the process instead
+	_, _ = rand.Read(c.id[:]) // never fails: crypto/rand crashes the process instead
 	c.ctx, c.stop = context.WithCancel(context.Background())
 	c.transport = c.newTransport()
 	c.routes.Store(offlineRoutes())
@@ -128,9 +135,12 @@ func Dial(ctx context.Context, cfg Config) (*Conn, error) {
 		c.Go(c.reloadTLS)
 	}
 
-	if err := c.waitForCluster(ctx, cfg.DialTimeout); err != nil && (!cfg.AllowOffline || Denied(err)) {
-		_ = c.Close()
-		return nil, err
+	if err := c.waitForCluster(ctx, cfg.DialTimeout); err != nil {
+		// AllowOffline tolerates an unreachable cluster, but not a rejected credential.
+		if !cfg.AllowOffline || Denied(err) {
+			_ = c.Close()
+			return nil, err
+		}
 	}
 
 	c.Go(c.refreshLoop)
@@ -138,9 +148,10 @@ func Dial(ctx context.Context, cfg Config) (*Conn, error) {
 	return c, nil
 }
 
-// waitForCluster tries to fetch the cluster map until a node answers, or refuses the client. The limit is as Config.DialTimeout.
+// waitForCluster fetches the cluster map, with exponential backoff, until a node returns it or rejects the credential.
+// A positive limit bounds the wait, and a negative one leaves that to ctx. Zero means defaultDialTimeout unless ctx has a deadline.
 func (c *Conn) waitForCluster(ctx context.Context, limit time.Duration) error {
-	if _, bounded := ctx.Deadline(); limit == 0 && !bounded {
+	if _, hasDeadline := ctx.Deadline(); limit == 0 && !hasDeadline {
 		limit = defaultDialTimeout
 	}
 
@@ -150,28 +161,34 @@ func (c *Conn) waitForCluster(ctx context.Context, limit time.Duration) error {
 		defer cancel()
 	}
 
-	begun := time.Now()
-	var reason error // from the last round that ctx did not cut short
+	start := time.Now()
+	var lastErr error // error of the last attempt that ctx did not interrupt
 	for pause := 10 * time.Millisecond; ; pause = min(2*pause, time.Second) {
 		err := c.refresh(ctx)
-		if err == nil || Denied(err) {
+		if err == nil {
+			return nil
+		}
+
+		// Waiting does not fix a rejected credential, or a TLS mismatch with the only configured node.
+		if Denied(err) {
 			return err
 		}
 		if limit >= 0 && len(c.cfg.Addrs) == 1 && errors.Is(err, ErrHandshake) {
 			return fmt.Errorf("%w: %w", ErrUnavailable, err)
 		}
-		if reason == nil || ctx.Err() == nil {
-			reason = err
+
+		if lastErr == nil || ctx.Err() == nil {
+			lastErr = err
 		}
 
 		if sleep.For(ctx, pause) != nil {
-			return fmt.Errorf("%w: no node answered within %v: %w (check that a cluster is running and that these are its gRPC addresses; "+
-				"`holdfast dev` starts one at 127.0.0.1:7400)", ErrUnavailable, time.Since(begun).Round(time.Millisecond), reason)
+			return fmt.Errorf("%w: no node responded within %v: %w (check that a cluster is running and that these are its gRPC addresses; "+
+				"`holdfast dev` starts one at 127.0.0.1:7400)", ErrUnavailable, time.Since(start).Round(time.Millisecond), lastErr)
 		}
 	}
 }
 
-// Close closes all connections. Pending operations fail.
+// Close closes all connections, fails pending operations and waits for the Conn's goroutines. Closing twice is harmless.
 func (c *Conn) Close() error {
 	c.mu.Lock()
 	if c.closed {
@@ -180,7 +197,7 @@ func (c *Conn) Close() error {
 	}
 
 	c.closed = true
-	lanes := c.batchers
+	batchers := c.batchers
 	streams := c.streams
 	conns := c.conns
 	c.mu.Unlock()
@@ -188,8 +205,8 @@ func (c *Conn) Close() error {
 	c.transport.CloseIdleConnections()
 	c.stop()
 
-	for _, l := range lanes {
-		l.close()
+	for _, b := range batchers {
+		b.close()
 	}
 
 	for _, s := range streams {
@@ -200,11 +217,12 @@ func (c *Conn) Close() error {
 	for _, conn := range conns {
 		errs = append(errs, conn.Close())
 	}
+
 	c.goroutines.Wait()
 	return errors.Join(errs...)
 }
 
-// Done returns a channel that Close closes.
+// Done returns a channel that is closed when the Conn is closed.
 func (c *Conn) Done() <-chan struct{} { return c.ctx.Done() }
 
 // Go runs f on a new goroutine. Close cancels the context of f and waits for f to return. After Close, Go does nothing.
@@ -216,7 +234,7 @@ func (c *Conn) Go(f func(ctx context.Context)) {
 	}
 }
 
-// node returns the connection to an address. It creates the connection if there is none.
+// node returns the gRPC connection to addr, creating it if necessary.
 func (c *Conn) node(addr string) (*grpc.ClientConn, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -266,8 +284,8 @@ func (c *Conn) nodeLocked(addr string) (*grpc.ClientConn, error) {
 	return conn, nil
 }
 
-// retireLocked forgets the connection to an address, and closes it when the calls in progress have had time to finish.
-// The Conn must not be closed.
+// retireLocked removes the connection to addr from the pool, and closes it once calls in progress have had time to finish.
+// The caller must hold c.mu and have checked that the Conn is not closed.
 func (c *Conn) retireLocked(addr string) {
 	conn := c.conns[addr]
 	delete(c.conns, addr)

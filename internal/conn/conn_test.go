@@ -27,7 +27,7 @@ func TestDialNeedsAnAddress(t *testing.T) {
 	}
 }
 
-func TestAnswersMayExceed4MiB(t *testing.T) {
+func TestResponsesMayExceed4MiB(t *testing.T) {
 	f := fake.New(t, "n1")
 	f.On("n1", func(*corepb.FrameRequest) fake.Reaction {
 		b, err := proto.Marshal(&limitspb.CheckResponse{Allowed: true, PolicyApplied: strings.Repeat("x", 5<<20)})
@@ -223,7 +223,7 @@ func TestCloseEndsAllGoroutinesAndFailsPendingCalls(t *testing.T) {
 
 		retried := startCheck(t.Context(), c, subject(2))
 		f.Await("a retry", func() bool { return len(f.Log()) >= base+3 })
-		waits := startCheck(t.Context(), c, subject(1)) // not sent, because the first frame is unanswered
+		waits := startCheck(t.Context(), c, subject(1)) // not sent, because the first frame is in flight
 
 		began := time.Now()
 		if err := c.Close(); err != nil {
@@ -288,17 +288,17 @@ func TestCallsAfterCloseFail(t *testing.T) {
 
 	base := len(f.Log())
 	l := c.Limits()
-	q := subject(1)
+	req := subject(1)
 	for name, do := range map[string]func() error{
-		"check":   func() error { _, err := l.Check(t.Context(), q); return err },
-		"peek":    func() error { _, err := l.Peek(t.Context(), q); return err },
-		"async":   func() error { _, err := l.Async(t.Context(), q); return err },
-		"status":  func() error { _, err := l.Status(t.Context(), q); return err },
-		"reset":   func() error { _, err := l.Reset(t.Context(), q); return err },
-		"reserve": func() error { _, err := l.Reserve(t.Context(), q, 0); return err },
+		"check":   func() error { _, err := l.Check(t.Context(), req); return err },
+		"peek":    func() error { _, err := l.Peek(t.Context(), req); return err },
+		"async":   func() error { _, err := l.Async(t.Context(), req); return err },
+		"status":  func() error { _, err := l.Status(t.Context(), req); return err },
+		"reset":   func() error { _, err := l.Reset(t.Context(), req); return err },
+		"reserve": func() error { _, err := l.Reserve(t.Context(), req, 0); return err },
 		"commit":  func() error { return r.Commit(t.Context(), 1) },
 		"refund":  func() error { return r.Refund(t.Context()) },
-		"release": func() error { return l.Release(t.Context(), q, "token") },
+		"release": func() error { return l.Release(t.Context(), req, "token") },
 		"conn": func() error {
 			_, err := limitspb.NewPoliciesClient(c.Conn()).CreatePolicy(t.Context(), &limitspb.CreatePolicyRequest{})
 			return err
@@ -330,9 +330,9 @@ func TestUnaryCallsTryTheNextNodeIfOneIsUnreachable(t *testing.T) {
 	c := connect(f, 0)
 
 	var served atomic.Int32
-	f.Nodes["n2"].Create = func(q *limitspb.CreatePolicyRequest) (*limitspb.Policy, error) {
+	f.Nodes["n2"].Create = func(req *limitspb.CreatePolicyRequest) (*limitspb.Policy, error) {
 		served.Add(1)
-		return &limitspb.Policy{Name: q.Name}, nil
+		return &limitspb.Policy{Name: req.Name}, nil
 	}
 
 	// A call that was sent just before the client noticed the broken connection has an unknown outcome. Later calls do

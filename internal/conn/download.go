@@ -8,8 +8,8 @@ import (
 	"net/http"
 )
 
-// Download returns the content at a path, which must never change. The caller must close it. ctx also applies to the reads. After a
-// failure they go on at any node, and give up only when no byte has arrived for Config.Timeout.
+// Download streams the content at an HTTP path, which must be immutable. The caller must close the reader, and ctx also applies
+// to its reads. After a failure the download resumes, on any node, and gives up only after Config.Timeout without progress.
 func (c *Conn) Download(ctx context.Context, path string) (io.ReadCloser, error) {
 	d := &download{ctx: ctx, transfer: c.NewTransfer(), path: path}
 	if err := d.connect(); err != nil {
@@ -18,6 +18,7 @@ func (c *Conn) Download(ctx context.Context, path string) (io.ReadCloser, error)
 	return d, nil
 }
 
+// download is a reader that resumes with a range request when its connection fails.
 type download struct {
 	ctx      context.Context
 	transfer *Transfer
@@ -28,7 +29,7 @@ type download struct {
 	err    error
 }
 
-// connect asks for the bytes from the offset on. Content never changes, so they fit to the earlier ones.
+// connect requests the content from d.offset on. The content is immutable, so it continues the bytes that were already read.
 func (d *download) connect() error {
 	header := make(http.Header)
 	if d.offset > 0 {
@@ -36,13 +37,13 @@ func (d *download) connect() error {
 	}
 
 	for {
-		r, err := d.transfer.Send(d.ctx, http.MethodGet, d.path, header, nil, 0)
+		resp, err := d.transfer.Send(d.ctx, http.MethodGet, d.path, header, nil, 0)
 		switch {
-		case err == nil && d.offset > 0 && r.StatusCode != http.StatusPartialContent:
-			_ = r.Body.Close()
-			return errors.New("cannot resume, because a proxy ignores the header Range")
+		case err == nil && d.offset > 0 && resp.StatusCode != http.StatusPartialContent:
+			_ = resp.Body.Close()
+			return errors.New("cannot resume the download: a proxy ignores the Range header")
 		case err == nil:
-			d.body = r.Body
+			d.body = resp.Body
 			return nil
 		}
 
@@ -56,18 +57,24 @@ func (d *download) connect() error {
 func (d *download) Read(p []byte) (int, error) {
 	for d.err == nil {
 		n, err := d.body.Read(p)
-		if d.offset += int64(n); n > 0 {
+		d.offset += int64(n)
+		if n > 0 {
 			d.transfer.Progress()
 		}
+
 		if errors.Is(err, io.EOF) {
 			return n, io.EOF
 		}
-		if err == nil || n > 0 { // the next read gets the error again
+		if err == nil {
+			return n, nil
+		}
+		if n > 0 { // deliver the bytes first; the next read gets the error again
 			return n, nil
 		}
 
 		_ = d.body.Close()
-		if d.err = d.transfer.Retry(d.ctx, fmt.Errorf("%w: %w", ErrUnavailable, err)); d.err == nil {
+		d.err = d.transfer.Retry(d.ctx, fmt.Errorf("%w: %w", ErrUnavailable, err))
+		if d.err == nil {
 			d.err = d.connect()
 		}
 	}

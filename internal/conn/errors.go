@@ -11,7 +11,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 )
 
-// The errors of the SDK. Package client describes them.
+// The SDK's sentinel errors. They are documented in package client.
 var (
 	ErrUnavailable      = errors.New("holdfast: unavailable")
 	ErrOutcomeUnknown   = errors.New("holdfast: outcome unknown, the operation may have been executed")
@@ -28,12 +28,18 @@ var (
 	ErrPermission      = errors.New("holdfast: permission denied")
 )
 
+// resultErrors maps gRPC status codes to sentinel errors.
 var resultErrors = map[codes.Code]error{
-	codes.InvalidArgument: ErrInvalid, codes.NotFound: ErrNotFound, codes.Aborted: ErrConflict,
-	codes.Unauthenticated: ErrToken, codes.ResourceExhausted: ErrExhausted, codes.Unavailable: ErrUnavailable, codes.DeadlineExceeded: ErrOutcomeUnknown,
+	codes.InvalidArgument:   ErrInvalid,
+	codes.NotFound:          ErrNotFound,
+	codes.Aborted:           ErrConflict,
+	codes.Unauthenticated:   ErrToken,
+	codes.ResourceExhausted: ErrExhausted,
+	codes.Unavailable:       ErrUnavailable,
+	codes.DeadlineExceeded:  ErrOutcomeUnknown,
 }
 
-// RejectedError is the error with which a node answered an operation. It wraps one of the errors above.
+// RejectedError is an error that a node returned for an operation. It wraps one of the sentinel errors above.
 type RejectedError struct {
 	// Reason and Holder are as in holdfast.v1.OpResult.
 	Reason, Holder string
@@ -42,15 +48,15 @@ type RejectedError struct {
 	message string
 }
 
-func (r *RejectedError) Error() string { return r.kind.Error() + ": " + r.message }
-func (r *RejectedError) Unwrap() error { return r.kind }
+func (e *RejectedError) Error() string { return e.kind.Error() + ": " + e.message }
+func (e *RejectedError) Unwrap() error { return e.kind }
 
 // Denied reports whether err is an ErrUnauthenticated or an ErrPermission.
 func Denied(err error) bool {
 	return errors.Is(err, ErrUnauthenticated) || errors.Is(err, ErrPermission)
 }
 
-// Denial converts the error of a gRPC call to an ErrUnauthenticated or an ErrPermission. It returns nil if it is neither.
+// Denial converts a gRPC error to an ErrUnauthenticated or an ErrPermission. It returns nil for any other error.
 func Denial(err error) error {
 	s := status.Convert(err)
 	reason := ""
@@ -66,20 +72,23 @@ func denial(code codes.Code, reason, message string) error {
 	switch {
 	case code == codes.PermissionDenied:
 		return &RejectedError{Reason: reason, kind: ErrPermission, message: strings.TrimPrefix(message, "permission denied: ")}
-	case code == codes.Unauthenticated && reason != "TOKEN_REFUSED": // that is about the token of a session
+	case code == codes.Unauthenticated && reason != "TOKEN_REFUSED": // TOKEN_REFUSED is about a session token, not the client's credential
 		return &RejectedError{Reason: reason, kind: ErrUnauthenticated, message: message}
 	}
 	return nil
 }
 
-func resultError(r *pb.OpResult) error {
-	if code := codes.Code(r.Code); code == codes.PermissionDenied || (code == codes.Unauthenticated && r.Reason == "UNAUTHENTICATED") {
-		return denial(code, r.Reason, r.Message)
+// resultError converts the result of a failed operation to an SDK error.
+func resultError(result *pb.OpResult) error {
+	code := codes.Code(result.Code)
+	badCredential := code == codes.Unauthenticated && result.Reason == "UNAUTHENTICATED"
+	if code == codes.PermissionDenied || badCredential {
+		return denial(code, result.Reason, result.Message)
 	}
 
-	if err := resultErrors[codes.Code(r.Code)]; err != nil {
-		message := strings.TrimPrefix(r.Message, "token not accepted: ") // ErrToken says so already
-		return &RejectedError{Reason: r.Reason, Holder: r.Holder, kind: err, message: message}
+	if err := resultErrors[code]; err != nil {
+		message := strings.TrimPrefix(result.Message, "token not accepted: ") // ErrToken says so already
+		return &RejectedError{Reason: result.Reason, Holder: result.Holder, kind: err, message: message}
 	}
-	return errors.New("holdfast: " + r.Message)
+	return errors.New("holdfast: " + result.Message)
 }

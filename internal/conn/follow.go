@@ -10,24 +10,30 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-const minFollowBackoff, maxFollowBackoff = 50 * time.Millisecond, time.Second
+const (
+	minFollowBackoff = 50 * time.Millisecond
+	maxFollowBackoff = time.Second
+)
 
-// Follow calls listen with a connection to the leader of a shard. When listen returns true, Follow waits and calls it
-// again with the current leader. Follow returns when listen returns false, ctx ends or c is closed.
+// Follow keeps a subscription to a shard's leader alive. It calls listen with a connection to the leader, and whenever listen
+// returns true, it backs off, refreshes the routes and calls listen again. Follow returns when listen returns false, ctx ends
+// or c is closed.
 func (c *Conn) Follow(ctx context.Context, shard uint32, listen func(ctx context.Context, leader grpc.ClientConnInterface) (again bool)) {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
 	defer context.AfterFunc(c.ctx, stop)()
 
-	for pause := minFollowBackoff; ; pause = min(2*pause, maxFollowBackoff) {
-		began := time.Now()
+	for backoff := minFollowBackoff; ; backoff = min(2*backoff, maxFollowBackoff) {
+		start := time.Now()
 		if !listen(ctx, leaderConn{c, shard}) {
 			return
 		}
-		if time.Since(began) > maxFollowBackoff {
-			pause = minFollowBackoff
+
+		// A subscription that lasted for a while resets the backoff.
+		if time.Since(start) > maxFollowBackoff {
+			backoff = minFollowBackoff
 		}
-		if sleep.For(ctx, pause) != nil {
+		if sleep.For(ctx, backoff) != nil {
 			return
 		}
 		_ = c.refresh(ctx) // on an error, try the previous leader again
@@ -49,12 +55,12 @@ func (l leaderConn) node() (*grpc.ClientConn, error) {
 }
 
 // Invoke implements grpc.ClientConnInterface.
-func (l leaderConn) Invoke(ctx context.Context, method string, q, r any, opts ...grpc.CallOption) error {
+func (l leaderConn) Invoke(ctx context.Context, method string, req, resp any, opts ...grpc.CallOption) error {
 	conn, err := l.node()
 	if err != nil {
 		return err
 	}
-	return conn.Invoke(ctx, method, q, r, opts...)
+	return conn.Invoke(ctx, method, req, resp, opts...)
 }
 
 // NewStream implements grpc.ClientConnInterface. It fails if there is no connection within connectTimeout.
@@ -65,12 +71,11 @@ func (l leaderConn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method
 	}
 
 	ctx, cancel := context.WithCancelCause(ctx)
-	late := time.AfterFunc(connectTimeout, func() { cancel(context.DeadlineExceeded) })
+	connectTimer := time.AfterFunc(connectTimeout, func() { cancel(context.DeadlineExceeded) })
 	st, err := conn.NewStream(ctx, desc, method, opts...)
-	if !late.Stop() && err == nil {
+	if !connectTimer.Stop() && err == nil {
 		err = context.DeadlineExceeded
 	}
-
 	if err != nil {
 		cancel(err)
 		return nil, err

@@ -9,40 +9,43 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/clusterid"
 )
 
-var errForeignCluster = errors.New("fetch the cluster map: only nodes of another cluster have answered")
+var errForeignCluster = errors.New("fetch the cluster map: only nodes of another cluster responded")
 
+// originOf returns the part of a map's cluster ID that stays the same across recoveries.
 func originOf(m *pb.ClusterMapResponse) string { return clusterid.Parse(m.ClusterId).Origin }
 
-// isOwn reports whether a map belongs to the client's cluster, before or after a recovery. A client without a cluster takes any.
+// isOwn reports whether a map belongs to the client's cluster, before or after a recovery. A client that has not yet seen a
+// cluster accepts any map.
 func (c *Conn) isOwn(m *pb.ClusterMapResponse) bool {
 	own := c.ClusterID()
 	return own == "" || clusterid.Parse(own).Origin == originOf(m)
 }
 
-// confirmReplacement returns the maps to use after only other clusters have answered. Such a cluster may have replaced the
-// client's, as after a restore. It has not if both ever ran at the same time. The caller must hold c.refreshing.
+// confirmReplacement decides which maps to use when only nodes of other clusters have responded. Another cluster may have
+// replaced the client's, for example after a restore, and then the client should follow it. A cluster that was ever seen running
+// at the same time as the client's is not a replacement. The caller must hold c.refreshing.
 func (c *Conn) confirmReplacement(ctx context.Context, foreign []*pb.ClusterMapResponse) ([]*pb.ClusterMapResponse, error) {
 	foreign = slices.DeleteFunc(foreign, func(m *pb.ClusterMapResponse) bool { return c.foreignOrigins[originOf(m)] })
 	if len(foreign) == 0 {
 		return nil, errForeignCluster
 	}
 
-	// A fetch asks only some of the members.
+	// A normal fetch asks only a few members. Ask all of them before concluding that the cluster is gone.
 	maps, err := c.fetchMaps(ctx, c.routes.Load().addrs)
 	switch {
 	case slices.ContainsFunc(maps, c.isOwn):
 		return maps, nil
-	case ctx.Err() != nil: // a member might still answer
-		c.refreshSoon() // without a caller's deadline
+	case ctx.Err() != nil: // a member might still respond
+		c.refreshSoon() // try again without the caller's deadline
 		return nil, err
 	}
 
-	c.received.take() // the old cluster's maps must not make it a neighbour of the new one
+	c.received.take() // the old cluster's maps must not mark it as foreign, or the client could never return to it
 	return foreign, nil
 }
 
-// clusterHeader names the client's cluster in each call and stream. Between two fetches of the map, the address of a member may
-// pass to a node of another cluster.
+// clusterHeader adds the client's cluster ID to each call and stream, so that nodes of other clusters reject them. A member's
+// address can be reassigned to such a node between two refreshes.
 type clusterHeader struct{ c *Conn }
 
 // GetRequestMetadata implements credentials.PerRPCCredentials.

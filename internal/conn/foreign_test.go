@@ -59,9 +59,9 @@ func slowDown(f *fake.Cluster, delay time.Duration, names ...string) {
 	}
 }
 
-func TestAClientNeverMovesToAClusterThatHasRunBesideItsOwn(t *testing.T) {
+func TestAClientNeverMovesToAClusterThatRanAtTheSameTimeAsItsOwn(t *testing.T) {
 	for _, delays := range [][2]time.Duration{{0, 0}, {time.Second, 0}, {0, time.Second}} {
-		t.Run(fmt.Sprint("answers after ", delays), func(t *testing.T) {
+		t.Run(fmt.Sprint("responds after ", delays), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := startTwoClusters(t, "n1")
 				slowDown(c.own, delays[0], "n1")
@@ -79,7 +79,7 @@ func TestAClientNeverMovesToAClusterThatHasRunBesideItsOwn(t *testing.T) {
 	}
 }
 
-func TestAClientStaysWithItsClusterWhileAnyMemberAnswers(t *testing.T) {
+func TestAClientStaysWithItsClusterWhileAnyMemberResponds(t *testing.T) {
 	members := []string{"n1", "n2", "n3", "n4", "n5", "n6", "n7", "n8", "n9"}
 	for i, survivor := range members {
 		synctest.Test(t, func(t *testing.T) {

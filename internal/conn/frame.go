@@ -12,54 +12,55 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// frame has operations for one shard. It is sent until a node answers it or it times out. Its operations and its number
-// never change, so that the shard recognizes a retry.
+// frame is a batch of operations for one shard, together with its retry state. It is resent until a node gives a final response
+// or time runs out. Its operations and sequence number never change, which is how the shard recognizes a retry.
 //
-//	       +------------------- retry: turn+1, sent = false <------------------+
-//	       v                                                                   |
-//	attempt: turn+1, sent = true --> waits --> refused, or not sent at all ----+
-//	                                 |  ^  --> no answer: unsure --------------+
-//	                      patience:  v  |                                      |
-//	                                 look  --> another leads: unsure ----------+
-//	                                 |
-//	                                 +-------> answered or timed out: ended = true
+// Each attempt ends in one of these ways:
 //
-// An attempt ends with an answer, with a lost connection, or when look finds another leader. The first of these events
-// increments turn, so that later ones are ignored. Once a node may have received the frame, a timeout means that the
-// outcome is unknown. This is the case while sent is set, and forever after maybeReceived was set.
+//	results, or a permanent rejection       the frame ends
+//	not sent, or a temporary rejection      retry
+//	stream broke, or outcome unknown        set maybeReceived and retry
+//	no response, and the leader changed     set maybeReceived and retry
+//
+// These events can race. The first one increments generation (see endAttempt), so the later ones are ignored. Independently,
+// timeoutTimer can end the frame at any point. If a leader may have received the frame by then, the outcome is unknown. That is
+// the case while sent is true, and permanently once maybeReceived is set.
 type frame struct {
+	// Set by batcher.pack and constant afterwards.
 	batcher       *batcher
 	seq           uint64
 	ops           []*operation
-	request       *pb.FrameRequest
 	packedAt      time.Time
-	retryDeadline time.Time   // time of the last possible attempt: the latest deadline of the callers, or the end of Config.Timeout
+	retryDeadline time.Time   // no attempt starts after this: the callers' latest deadline, capped by Config.Timeout
 	timeoutTimer  *time.Timer // calls giveUp after Config.Timeout
-	retries       int
+
+	// Owned by the goroutine that starts an attempt, and then by the one that wins endAttempt.
+	request *pb.FrameRequest // template for each attempt; only DeadlineMs changes
+	retries int
 
 	mu               sync.Mutex
-	ended            bool
-	generation       int         // incremented when an attempt starts or ends, to recognize events of earlier attempts
-	leaderCheckTimer *time.Timer // calls look for the current attempt
+	ended            bool        // the frame has its final outcome
+	generation       int         // incremented when an attempt starts or ends, to detect events of earlier attempts
+	leaderCheckTimer *time.Timer // calls checkLeader for the current attempt
 	sent             bool        // an attempt is in progress
 	maybeReceived    bool        // a leader may have received the frame in an earlier attempt
-	rerouted         bool        // an attempt did not reach the leader
-	lastErr          error       // of the last attempt
+	rerouted         bool        // the frame was retried, other than after a server's retry-after delay
+	lastErr          error       // why the last attempt failed
 }
 
-// leaderCheckDelay is how long a frame waits for an answer before it checks whether the shard has a new leader. This is
-// necessary because the connection stays open when a machine disappears, a process is suspended or a disk hangs.
+// leaderCheckDelay is how long an attempt waits for a response before it checks whether the shard has a new leader. Waiting for
+// a connection error is not enough: the connection stays open when a machine disappears, a process is suspended or a disk hangs.
 const leaderCheckDelay = 500 * time.Millisecond
 
-// errUnresponsive means that the node did not answer and is no longer the leader.
-var errUnresponsive = errors.New("the node does not answer")
+// errUnresponsive means that the node did not respond and is no longer the leader.
+var errUnresponsive = errors.New("the node is not responding")
 
-// endAttempt ends an attempt. It returns false if the attempt had already ended.
-func (f *frame) endAttempt(turn int) bool {
+// endAttempt ends the attempt with the given generation. It returns true to exactly one caller, which decides what happens next.
+func (f *frame) endAttempt(generation int) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 
-	if f.generation != turn {
+	if f.generation != generation {
 		return false
 	}
 
@@ -70,31 +71,32 @@ func (f *frame) endAttempt(turn int) bool {
 	return true
 }
 
-// scheduleLeaderCheck calls look if the attempt has no answer after patience.
-func (f *frame) scheduleLeaderCheck(addr string, turn int) {
+// scheduleLeaderCheck arranges for checkLeader to run if the attempt has no response after leaderCheckDelay.
+func (f *frame) scheduleLeaderCheck(addr string, generation int) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 
-	if f.generation == turn && !f.ended {
+	if f.generation == generation && !f.ended {
 		f.leaderCheckTimer = time.AfterFunc(leaderCheckDelay, func() {
-			f.batcher.conn.Go(func(context.Context) { f.checkLeader(addr, turn) })
+			f.batcher.conn.Go(func(context.Context) { f.checkLeader(addr, generation) })
 		})
 	}
 }
 
-// checkLeader ends an attempt that has no answer, if the node at addr is no longer the leader. Otherwise it continues to wait.
-func (f *frame) checkLeader(addr string, turn int) {
+// checkLeader refreshes the routes for an attempt that has no response. If the node at addr is still the leader, the attempt
+// keeps waiting. Otherwise the frame is retried.
+func (f *frame) checkLeader(addr string, generation int) {
 	c := f.batcher.conn
 	c.unresponsive.add(addr)
 	f.refreshRoutes()
 
 	leader := c.routes.Load().leaders[f.batcher.shard]
 	if leader == addr {
-		f.scheduleLeaderCheck(addr, turn)
+		f.scheduleLeaderCheck(addr, generation)
 		return
 	}
 
-	if !f.endAttempt(turn) {
+	if !f.endAttempt(generation) {
 		return
 	}
 
@@ -106,8 +108,8 @@ func (f *frame) checkLeader(addr string, turn int) {
 	}
 }
 
-// refreshRoutes fetches the cluster map. If that fails, the old map stays in use. refresh may continue after all callers of
-// this frame have left, because later frames need the map, too.
+// refreshRoutes fetches the cluster map, and keeps the old routes if that fails. It ignores the callers' deadlines, because
+// later frames need the new routes even if all callers of this one have given up.
 func (f *frame) refreshRoutes() {
 	ctx, cancel := context.WithDeadline(f.batcher.conn.ctx, f.packedAt.Add(f.batcher.conn.cfg.Timeout))
 	defer cancel()
@@ -126,7 +128,7 @@ func (f *frame) attempt() {
 	f.mu.Lock()
 	f.generation++
 	ended := f.ended
-	turn := f.generation
+	generation := f.generation
 	f.sent = true
 	f.mu.Unlock()
 
@@ -135,26 +137,29 @@ func (f *frame) attempt() {
 	}
 
 	// gRPC may still be sending the request of an earlier attempt, so each attempt needs its own copy.
-	q := &pb.FrameRequest{
+	req := &pb.FrameRequest{
 		Client: f.request.Client, Shard: f.request.Shard, Seq: f.request.Seq, AckUpTo: f.request.AckUpTo,
 		DeadlineMs: f.request.DeadlineMs, Ops: f.request.Ops, Query: f.request.Query, TimeoutMs: f.request.TimeoutMs,
 	}
 
-	err := c.send(addr, q, func(r *pb.FrameResponse, err error) {
-		if f.endAttempt(turn) {
-			f.handleResponse(r, err)
+	err := c.send(addr, req, func(resp *pb.FrameResponse, err error) {
+		if f.endAttempt(generation) {
+			f.handleResponse(resp, err)
 		}
 	})
-	if err == nil {
-		f.scheduleLeaderCheck(addr, turn)
-	} else if f.endAttempt(turn) {
-		f.retry(err, 0)
+	if err != nil {
+		if f.endAttempt(generation) {
+			f.retry(err, 0)
+		}
+		return
 	}
+
+	f.scheduleLeaderCheck(addr, generation)
 }
 
-// handleResponse handles the answer to an attempt, or the error of its stream.
-func (f *frame) handleResponse(r *pb.FrameResponse, err error) {
-	f.batcher.conn.noteShardCount(r.GetShards())
+// handleResponse acts on the result of an attempt: either a response or the error that ended its stream.
+func (f *frame) handleResponse(resp *pb.FrameResponse, err error) {
+	f.batcher.conn.noteShardCount(resp.GetShards())
 	switch {
 	case Denied(err):
 		f.handleDenied(err)
@@ -163,16 +168,17 @@ func (f *frame) handleResponse(r *pb.FrameResponse, err error) {
 	case err != nil:
 		f.markMaybeReceived()
 		f.retry(err, 0)
-	case r.Error != nil:
-		f.handleRejection(r)
-	case len(r.Results) != len(f.ops):
-		f.fail(fmt.Errorf("holdfast: %d results for %d operations", len(r.Results), len(f.ops)))
+	case resp.Error != nil:
+		f.handleRejection(resp)
+	case len(resp.Results) != len(f.ops):
+		f.fail(fmt.Errorf("holdfast: %d results for %d operations", len(resp.Results), len(f.ops)))
 	default:
-		f.succeed(r)
+		f.succeed(resp)
 	}
 }
 
-// handleDenied ends a frame whose stream was not accepted.
+// handleDenied fails a frame because the node rejected the stream's credential. That says nothing about earlier attempts, so
+// the outcome of commands is unknown if one of them may have arrived.
 func (f *frame) handleDenied(err error) {
 	f.mu.Lock()
 	if f.maybeReceived && !f.batcher.query {
@@ -182,17 +188,22 @@ func (f *frame) handleDenied(err error) {
 	f.fail(err)
 }
 
-// handleRejection handles an error for the whole frame.
-func (f *frame) handleRejection(r *pb.FrameResponse) {
-	if r.DeadlineMs != 0 {
-		f.request.DeadlineMs = r.DeadlineMs
+// handleRejection retries or fails a frame that the node has rejected as a whole.
+func (f *frame) handleRejection(resp *pb.FrameResponse) {
+	// Retries keep the deadline that the first leader assigned. If each attempt got a new one, the shard could forget the frame's
+	// results while a retry can still be executed.
+	if resp.DeadlineMs != 0 {
+		f.request.DeadlineMs = resp.DeadlineMs
 	}
 
-	err := errors.New(r.Error.Message)
-	switch r.Error.Reason {
+	err := errors.New(resp.Error.Message)
+	switch resp.Error.Reason {
 	case pb.FrameError_REASON_NOT_LEADER:
-		if hint := r.Error.LeaderHint; hint != "" && hint != f.batcher.conn.routes.Load().leaders[f.batcher.shard] {
-			f.batcher.conn.setLeader(f.batcher.shard, hint)
+		b := f.batcher
+		hint := resp.Error.LeaderHint
+		namesNewLeader := hint != "" && hint != b.conn.routes.Load().leaders[b.shard]
+		if namesNewLeader {
+			b.conn.setLeader(b.shard, hint)
 			f.retry(err, immediately)
 			return
 		}
@@ -201,14 +212,15 @@ func (f *frame) handleRejection(r *pb.FrameResponse) {
 		f.markMaybeReceived()
 		f.retry(err, 0)
 	case pb.FrameError_REASON_EXPIRED:
-		// If an earlier attempt had been executed, the shard would have returned its results from the window.
+		// The shard checks the window before the deadline, so this proves that no earlier attempt was executed.
 		f.fail(fmt.Errorf("%w: not executed in time", ErrUnavailable))
 	case pb.FrameError_REASON_INVALID:
 		f.fail(fmt.Errorf("%w: %w", ErrInvalid, err))
 	case pb.FrameError_REASON_STALE:
+		// The frame may have been executed, but its results are no longer in the window.
 		f.fail(fmt.Errorf("%w: %w", ErrOutcomeUnknown, err))
 	default: // overloaded, window full, unavailable
-		f.retry(err, time.Duration(r.Error.RetryAfterMs)*time.Millisecond)
+		f.retry(err, time.Duration(resp.Error.RetryAfterMs)*time.Millisecond)
 	}
 }
 
@@ -220,31 +232,35 @@ func (f *frame) markMaybeReceived() {
 }
 
 const (
-	retryMin    = 10 * time.Millisecond
-	retryMax    = 250 * time.Millisecond
+	// Bounds of the exponential backoff between attempts, before jitter.
+	retryMin = 10 * time.Millisecond
+	retryMax = 250 * time.Millisecond
+
+	// immediately, passed to retry, skips the backoff and the refresh because the new leader is already known.
 	immediately = -1
 )
 
-// retry waits for at least the given pause, fetches the cluster map and sends the frame again. If the pause is immediately,
-// it only sends the frame again.
-func (f *frame) retry(err error, pause time.Duration) {
+// retry resends the frame in the background after an attempt has failed with err, or gives up if time has run out. It first backs
+// off for at least minDelay and refreshes the routes, unless minDelay is the constant immediately.
+func (f *frame) retry(err error, minDelay time.Duration) {
 	f.mu.Lock()
 	f.lastErr = err
 	f.sent = false
-	f.rerouted = f.rerouted || pause <= 0
+	f.rerouted = f.rerouted || minDelay <= 0
 	f.mu.Unlock()
 
 	f.retries++
 	c := f.batcher.conn
 	if time.Now().After(f.retryDeadline) || c.ctx.Err() != nil {
-		c.goroutines.Go(f.giveUp) // on a new goroutine, because the caller may hold the lane's lock
+		c.goroutines.Go(f.giveUp) // on a new goroutine, because the caller may hold batcher.mu
 		return
 	}
 
 	c.goroutines.Go(func() {
-		if pause != immediately {
-			d := min(retryMin<<min(f.retries-1, 10), retryMax)
-			if sleep.For(c.ctx, max(d/2+rand.N(d/2), pause)) != nil {
+		if minDelay != immediately {
+			backoff := min(retryMin<<min(f.retries-1, 10), retryMax)
+			jittered := backoff/2 + rand.N(backoff/2)
+			if sleep.For(c.ctx, max(jittered, minDelay)) != nil {
 				f.giveUp()
 				return
 			}
@@ -260,7 +276,7 @@ func (f *frame) retry(err error, pause time.Duration) {
 	})
 }
 
-// giveUp ends the frame without an answer. It does nothing if the frame has ended.
+// giveUp fails the frame because time has run out or the Conn was closed. It does nothing if the frame has already ended.
 func (f *frame) giveUp() {
 	f.mu.Lock()
 	ended := f.ended
@@ -272,8 +288,9 @@ func (f *frame) giveUp() {
 	if ended {
 		return
 	}
+
 	if err == nil {
-		err = errors.New("no answer in time")
+		err = errors.New("timed out waiting for a response")
 	}
 
 	switch {
@@ -289,25 +306,28 @@ func (f *frame) giveUp() {
 	f.failOps(err)
 }
 
-func (f *frame) succeed(r *pb.FrameResponse) {
+// succeed ends the frame and delivers each operation's result.
+func (f *frame) succeed(resp *pb.FrameResponse) {
 	if !f.close() {
 		return
 	}
 
 	for i, o := range f.ops {
 		o.mu.Lock()
-		o.index = r.Index
-		o.shardTimeMs = r.ShardTimeMs
-		if o.forwarded = r.Results[i].Forwarded; o.forwarded != nil {
+		o.index = resp.Index
+		o.shardTimeMs = resp.ShardTimeMs
+		o.forwarded = resp.Results[i].Forwarded
+		if o.forwarded != nil {
 			o.index = o.forwarded.Index
 			o.shardTimeMs = o.forwarded.ShardTimeMs
 		}
-
 		o.mu.Unlock()
-		o.finish(r.Results[i], nil)
+
+		o.finish(resp.Results[i], nil)
 	}
 }
 
+// fail ends the frame and fails its operations, unless it has already ended.
 func (f *frame) fail(err error) {
 	if f.close() {
 		f.failOps(err)
@@ -320,7 +340,7 @@ func (f *frame) failOps(err error) {
 	}
 }
 
-// close ends the frame. It returns false if the frame had ended before.
+// close marks the frame as ended and releases it. It returns false if the frame had already ended.
 func (f *frame) close() bool {
 	f.mu.Lock()
 	ended := f.ended
@@ -333,25 +353,26 @@ func (f *frame) close() bool {
 	return !ended
 }
 
-// release removes the frame from its lane, so that the next frame can be sent.
+// release removes an ended frame from its batcher. Later frames may then acknowledge it, and the next one may be sent.
 func (f *frame) release() {
 	f.mu.Lock()
 	if f.leaderCheckTimer != nil {
 		f.leaderCheckTimer.Stop()
 	}
-
 	rerouted := f.rerouted
 	f.mu.Unlock()
 
-	l := f.batcher
-	l.mu.Lock()
-	defer l.mu.Unlock()
+	b := f.batcher
+	b.mu.Lock()
+	defer b.mu.Unlock()
 
 	f.timeoutTimer.Stop()
-	delete(l.inflight, f.seq)
-	if !rerouted { // the time for finding the leader says nothing about later frames
-		l.avgFrameLatency += (time.Since(f.packedAt) - l.avgFrameLatency) / 8
+	delete(b.inflight, f.seq)
+
+	// Time spent finding the leader does not predict the latency of later frames, so it stays out of the average.
+	if !rerouted {
+		b.avgFrameLatency += (time.Since(f.packedAt) - b.avgFrameLatency) / 8
 	}
 
-	l.signal()
+	b.signal()
 }

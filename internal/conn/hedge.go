@@ -17,32 +17,34 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// hedgeDelay is longer than the two seconds for which a node waits for others to confirm a change.
+// hedgeDelay is the minimum time before a call is hedged. It exceeds the two seconds for which a healthy node may wait for other
+// nodes to confirm a change.
 const hedgeDelay = 2500 * time.Millisecond
 
-// maxHedged is how many nodes have a call at the same time. That many are reached within the default timeout.
+// maxHedged is the maximum number of concurrent copies of a call. At one per hedgeDelay, all start within the default timeout.
 const maxHedged = 4
 
-// healthCheckInterval is the pause between the health checks of a node whose answer is late, and how long each may take.
+// healthCheckInterval is both the interval between health checks of a slow node and the timeout of each check.
 const healthCheckInterval = time.Second
 
-// destination is the node that has a call. Invoke changes it when it passes over a node that cannot be reached.
+// destination holds the address of the node that is handling a call. Invoke updates it when it skips an unreachable node.
 type destination struct{ addr atomic.Pointer[string] }
 
-// destinationKey is the key of a *destination in the context of a call.
+// destinationKey is the context key for a call's *destination.
 type destinationKey struct{}
 
 func (d *destination) set(addr string) { d.addr.Store(&addr) }
 
 func (d *destination) get() string { return *d.addr.Load() }
 
-// hedgeTrigger waits for as long as a node may keep a call to itself. It returns an error if ctx ends first.
+// hedgeTrigger blocks until a call should be hedged, and then returns nil. It returns an error if ctx ends first.
 type hedgeTrigger func(ctx context.Context, to *destination) error
 
-// awaitDelay is the waiter for calls that are quick on a healthy node.
+// awaitDelay is the hedgeTrigger for calls that a healthy node completes quickly. It fires after hedgeDelay.
 func awaitDelay(ctx context.Context, _ *destination) error { return sleep.For(ctx, hedgeDelay) }
 
-// awaitUnhealthy is the waiter for calls that can take long on a healthy node.
+// awaitUnhealthy is the hedgeTrigger for calls that can be slow even on a healthy node. After hedgeDelay, it fires as soon as
+// the node fails a health check.
 func (c *Conn) awaitUnhealthy(ctx context.Context, to *destination) error {
 	err := awaitDelay(ctx, to)
 	for err == nil && !c.isUnhealthy(ctx, to.get()) {
@@ -51,7 +53,8 @@ func (c *Conn) awaitUnhealthy(ctx context.Context, to *destination) error {
 	return ctx.Err()
 }
 
-// checkInBackground checks a node in the background, so that later calls avoid it if it is ill. Checks are healthCheckInterval apart.
+// checkInBackground health-checks a node, so that later calls avoid it if it is unhealthy. At most one such check starts per
+// healthCheckInterval, and further requests are dropped.
 func (c *Conn) checkInBackground(addr string) {
 	if c.isChecking.Swap(true) {
 		return
@@ -66,29 +69,29 @@ func (c *Conn) checkInBackground(addr string) {
 	})
 }
 
-// isUnhealthy reports whether a node does not answer a thorough health check, or fails it.
+// isUnhealthy reports whether a node fails a thorough health check or does not respond to it.
 func (c *Conn) isUnhealthy(ctx context.Context, addr string) bool {
 	node, err := c.node(addr)
 	if err != nil {
 		return true
 	}
 
-	// A node that is cut off from the others passes a plain check for longer than the default timeout.
+	// A plain check is not enough: a partitioned node keeps passing it for longer than the default timeout.
 	ctx, cancel := context.WithTimeout(WithHeader(ctx, pb.HeaderThorough, "yes"), healthCheckInterval)
 	defer cancel()
 
 	health, err := grpc_health_v1.NewHealthClient(node).Check(ctx, &grpc_health_v1.HealthCheckRequest{})
-	isSilent := status.Code(err) == codes.DeadlineExceeded || status.Code(err) == codes.Unavailable
-	return isSilent || health.GetStatus() == grpc_health_v1.HealthCheckResponse_NOT_SERVING
+	isUnreachable := status.Code(err) == codes.DeadlineExceeded || status.Code(err) == codes.Unavailable
+	return isUnreachable || health.GetStatus() == grpc_health_v1.HealthCheckResponse_NOT_SERVING
 }
 
-// hedge is one attempt of Call, for calls on c that may run twice at the same time. When wait returns, it also
-// calls another node, because a node that has lost its power or its peers stays silent until the deadline. The first
-// call goes on, because it may just be slow.
-func hedge[R any](ctx context.Context, c *Conn, effect Effect, wait hedgeTrigger, call func(context.Context) (R, error)) (R, error) {
-	type answer struct {
+// hedge makes one attempt of Call as a hedged request, so call must be safe to run concurrently with itself. Each time trigger
+// fires, hedge also sends the call to another node, because a node that has lost power or is partitioned would not respond before
+// the deadline. Earlier calls keep running, since they may only be slow. The first conclusive result wins and cancels the rest.
+func hedge[R any](ctx context.Context, c *Conn, effect Effect, trigger hedgeTrigger, call func(context.Context) (R, error)) (R, error) {
+	type result struct {
 		from *destination
-		r    R
+		resp R
 		err  error
 	}
 
@@ -98,7 +101,7 @@ func hedge[R any](ctx context.Context, c *Conn, effect Effect, wait hedgeTrigger
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 
-	answers := make(chan answer, maxHedged)
+	results := make(chan result, maxHedged)
 	var pending []*destination
 	send := func() {
 		to := new(destination)
@@ -106,48 +109,51 @@ func hedge[R any](ctx context.Context, c *Conn, effect Effect, wait hedgeTrigger
 		pending = append(pending, to)
 
 		calls.Go(func() {
-			r, err := call(context.WithValue(ctx, destinationKey{}, to))
-			answers <- answer{to, r, err}
+			resp, err := call(context.WithValue(ctx, destinationKey{}, to))
+			results <- result{to, resp, err}
 		})
 	}
 
 	send()
-	var lost error // of a call that may have had an effect
+	var unknownOutcomeErr error // error of a call that may have taken effect
 	for {
-		late := make(chan struct{})
+		triggered := make(chan struct{})
 		waiting, stopWaiting := context.WithCancel(ctx)
 		latest := pending[len(pending)-1]
 		calls.Go(func() {
-			if wait(waiting, latest) == nil {
-				close(late)
+			if trigger(waiting, latest) == nil {
+				close(triggered)
 			}
 		})
 
 		select {
-		case <-late:
+		case <-triggered:
 			stopWaiting()
 			for _, to := range pending {
 				c.unresponsive.add(to.get())
 			}
-			if len(pending) < max(2, min(maxHedged, len(c.usableAddrs()))) { // a single address may lead to several nodes
+
+			// Allow two calls even with a single address, which may be a load balancer.
+			limit := max(2, min(maxHedged, len(c.usableAddrs())))
+			if len(pending) < limit {
 				send()
 			}
-		case a := <-answers:
+		case res := <-results:
 			stopWaiting()
-			err, _ := unaryError(a.err)
+			err, _ := unaryError(res.err)
 
-			// That one node refuses the credential does not say what became of the write at another.
+			// If one node rejects the credential, a write may still succeed on another node.
 			isInconclusive := errors.Is(err, ErrUnavailable) || (Denied(err) && effect.writes())
 			if errors.Is(err, ErrOutcomeUnknown) {
-				lost = a.err
+				unknownOutcomeErr = res.err
 			} else if !isInconclusive {
-				return a.r, a.err
+				return res.resp, res.err
 			}
 
-			i := slices.Index(pending, a.from)
+			i := slices.Index(pending, res.from)
 			pending = slices.Delete(pending, i, i+1)
 			if len(pending) == 0 {
-				return a.r, cmp.Or(lost, a.err)
+				return res.resp, cmp.Or(unknownOutcomeErr, res.err)
 			}
 		}
 	}

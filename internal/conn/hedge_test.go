@@ -17,30 +17,30 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
 
-// The ways in which the first node that gets a call can behave. It never answers the call.
+// The ways in which the first node that gets a call can behave. It never responds to the call.
 const healthy, cutOff, silent = "healthy", "cut off", "silent"
 
-// askTwoNodes makes a call that only the second node to get it answers. It returns how many nodes have got it.
+// askTwoNodes makes a call that only the second node to get it responds to. It returns how many nodes have got it.
 func askTwoNodes(t *testing.T, condition string, call func(context.Context, *activity.Activity) error) (asked int, _ error) {
 	f := fake.New(t, "n1", "n2")
 	var mu sync.Mutex
 	var called []string
 	for _, name := range []string{"n1", "n2"} {
-		answer := func(_ any, st grpc.ServerStream) error {
+		response := func(_ any, st grpc.ServerStream) error {
 			mu.Lock()
 			called = append(called, name)
 			isFirst := len(called) == 1
 			mu.Unlock()
 
 			if !isFirst {
-				return st.SendMsg(&grpc_health_v1.HealthCheckRequest{}) // an empty message is a valid answer to any call
+				return st.SendMsg(&grpc_health_v1.HealthCheckRequest{}) // an empty message is a valid response to any call
 			}
 
 			<-st.Context().Done()
 			return st.Context().Err()
 		}
 
-		check := func(ctx context.Context, q any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+		check := func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
 			mu.Lock()
 			isIll := info.FullMethod == grpc_health_v1.Health_Check_FullMethodName && slices.Index(called, name) == 0
 			mu.Unlock()
@@ -52,11 +52,11 @@ func askTwoNodes(t *testing.T, condition string, call func(context.Context, *act
 			case isIll && condition == cutOff:
 				return &grpc_health_v1.HealthCheckResponse{Status: grpc_health_v1.HealthCheckResponse_NOT_SERVING}, nil
 			}
-			return handle(ctx, q)
+			return handle(ctx, req)
 		}
 
 		f.Nodes[name].Stop()
-		f.Add(name, grpc.UnknownServiceHandler(answer), grpc.UnaryInterceptor(check))
+		f.Add(name, grpc.UnknownServiceHandler(response), grpc.UnaryInterceptor(check))
 	}
 
 	ctx, cancel := context.WithTimeout(t.Context(), 8*time.Second)
@@ -68,7 +68,7 @@ func askTwoNodes(t *testing.T, condition string, call func(context.Context, *act
 	return len(slices.Compact(called)), err
 }
 
-func TestACostlyCallGoesToASecondNodeOnlyIfTheFirstIsIll(t *testing.T) {
+func TestAnExpensiveCallGoesToASecondNodeOnlyIfTheFirstIsUnhealthy(t *testing.T) {
 	calls := map[string]func(context.Context, *activity.Activity) error{
 		"a read": func(ctx context.Context, a *activity.Activity) error {
 			_, err := a.Query(ctx, nil)
@@ -84,7 +84,7 @@ func TestACostlyCallGoesToASecondNodeOnlyIfTheFirstIsIll(t *testing.T) {
 		for _, condition := range []string{cutOff, silent} {
 			synctest.Test(t, func(t *testing.T) {
 				if asked, err := askTwoNodes(t, condition, call); asked != 2 || err != nil {
-					t.Errorf("%s at a node that is %s: got %v from %d nodes, want the answer of the second", name, condition, err, asked)
+					t.Errorf("%s at a node that is %s: got %v from %d nodes, want the response of the second", name, condition, err, asked)
 				}
 			})
 		}
@@ -98,7 +98,7 @@ func TestACostlyCallGoesToASecondNodeOnlyIfTheFirstIsIll(t *testing.T) {
 	}
 }
 
-func TestCallsWithShortDeadlinesLeaveANodeOnlyIfItIsIll(t *testing.T) {
+func TestCallsWithShortDeadlinesLeaveANodeOnlyIfItIsUnhealthy(t *testing.T) {
 	twoCalls := func(ctx context.Context, a *activity.Activity) error {
 		short, cancel := context.WithTimeout(ctx, 100*time.Millisecond)
 		defer cancel()

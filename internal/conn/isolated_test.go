@@ -141,7 +141,7 @@ func TestClientsDiscoverNewNodes(t *testing.T) {
 	})
 }
 
-func TestTheNewLeaderIsFoundAlthoughAnIsolatedNodeAnswersMuchSooner(t *testing.T) {
+func TestTheNewLeaderIsFoundAlthoughAnIsolatedNodeRespondsMuchSooner(t *testing.T) {
 	for _, believes := range []string{"n1", ""} {
 		for _, delay := range []time.Duration{60 * time.Millisecond, 300 * time.Millisecond, 1500 * time.Millisecond} {
 			synctest.Test(t, func(t *testing.T) {
@@ -152,7 +152,7 @@ func TestTheNewLeaderIsFoundAlthoughAnIsolatedNodeAnswersMuchSooner(t *testing.T
 				c := connect(f, 0)
 				for range 3 {
 					if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
-						t.Errorf("n1 believes in %q, and the others answer after %v: %v", believes, delay, err)
+						t.Errorf("n1 believes in %q, and the others respond after %v: %v", believes, delay, err)
 					}
 					time.Sleep(time.Minute)
 				}

@@ -19,7 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 )
 
-// keysOfAttempts makes a call whose first answer is lost, and returns the idempotency keys that its attempts have had.
+// keysOfAttempts makes a call whose first response is lost, and returns the idempotency keys that its attempts have had.
 func keysOfAttempts(t *testing.T, call func(*client.Client) error) (keys []string) {
 	attempt := func(ctx context.Context) error {
 		keys = append(keys, metadata.ValueFromIncomingContext(ctx, "idempotency-key")...)
@@ -36,11 +36,11 @@ func keysOfAttempts(t *testing.T, call func(*client.Client) error) (keys []strin
 		return st.SendMsg(&emptypb.Empty{})
 	}
 
-	sessions := func(ctx context.Context, q any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+	sessions := func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
 		if info.FullMethod == sessionspb.Sessions_ClearFlag_FullMethodName {
 			return &emptypb.Empty{}, attempt(ctx)
 		}
-		return handle(ctx, q)
+		return handle(ctx, req)
 	}
 
 	f := fake.New(t, "n1")

@@ -32,7 +32,7 @@ func TestCallsToASilentNodeEndAfterTheTimeout(t *testing.T) {
 			}
 		}
 
-		// The lane continues, and acknowledges the first frame, because no caller waits for it any more.
+		// The batcher continues, and acknowledges the first frame, because no caller waits for it any more.
 		f.On("n1", f.Execute)
 		if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
 			t.Fatal(err)
@@ -45,7 +45,7 @@ func TestCallsToASilentNodeEndAfterTheTimeout(t *testing.T) {
 }
 
 // An operation can wait for another shard for seconds. It must not delay later calls.
-func TestALateAnswerDoesNotBlockLaterCalls(t *testing.T) {
+func TestALateResponseDoesNotBlockLaterCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
 		f.On("n1", f.First(fake.Always(fake.Silence)))
@@ -66,7 +66,7 @@ func TestALateAnswerDoesNotBlockLaterCalls(t *testing.T) {
 
 		select {
 		case <-late.done:
-			t.Errorf("the first call has an answer: %v", late.err)
+			t.Errorf("the first call has a response: %v", late.err)
 		default:
 		}
 	})
@@ -207,7 +207,7 @@ func TestCallersWithShortDeadlinesReachTheNewLeader(t *testing.T) {
 	})
 }
 
-// The time that a frame needs to find the leader must not count as the normal duration of a frame. Otherwise the lane
+// The time that a frame needs to find the leader must not count as the normal duration of a frame. Otherwise the batcher
 // would drop later operations.
 func TestAnElectionDoesNotCauseLaterCallsToBeDropped(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -215,20 +215,20 @@ func TestAnElectionDoesNotCauseLaterCallsToBeDropped(t *testing.T) {
 		c := connect(f, 0)
 
 		begin := time.Now()
-		f.On("n1", func(q *pb.FrameRequest) fake.Reaction {
+		f.On("n1", func(req *pb.FrameRequest) fake.Reaction {
 			if time.Since(begin) < 3*time.Second {
 				return fake.Refusal(pb.FrameError_REASON_NOT_LEADER, "")
 			}
-			return f.Execute(q)
+			return f.Execute(req)
 		})
 
 		if _, err := startCheck(t.Context(), c, subject(1)).wait(t); err != nil {
 			t.Fatal(err)
 		}
 
-		f.On("n1", f.First(func(q *pb.FrameRequest) fake.Reaction {
+		f.On("n1", f.First(func(req *pb.FrameRequest) fake.Reaction {
 			time.Sleep(400 * time.Millisecond)
-			return f.Execute(q)
+			return f.Execute(req)
 		}))
 
 		before := len(f.Log())
@@ -238,7 +238,7 @@ func TestAnElectionDoesNotCauseLaterCallsToBeDropped(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 700*time.Millisecond)
 		defer cancel()
 
-		if _, err := startCheck(ctx, c, subject(1)).wait(t); err != nil { // sent after 250 ms, because the previous answer is late
+		if _, err := startCheck(ctx, c, subject(1)).wait(t); err != nil { // sent after 250 ms, because the previous response is late
 			t.Errorf("call with 0.45 s left: %v", err)
 		}
 		if _, err := one.wait(t); err != nil {
@@ -247,7 +247,7 @@ func TestAnElectionDoesNotCauseLaterCallsToBeDropped(t *testing.T) {
 	})
 }
 
-func TestALateAnswerOfTheOldLeaderIsIgnored(t *testing.T) {
+func TestALateResponseOfTheOldLeaderIsIgnored(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1", "n2")
 		late := make(chan struct{})
@@ -256,10 +256,10 @@ func TestALateAnswerOfTheOldLeaderIsIgnored(t *testing.T) {
 			return fake.Refusal(pb.FrameError_REASON_INVALID, "")
 		})
 
-		f.On("n2", func(q *pb.FrameRequest) fake.Reaction {
+		f.On("n2", func(req *pb.FrameRequest) fake.Reaction {
 			close(late)
-			time.Sleep(50 * time.Millisecond) // so that the answer of n1 arrives first
-			return f.Execute(q)
+			time.Sleep(50 * time.Millisecond) // so that the response of n1 arrives first
+			return f.Execute(req)
 		})
 
 		c := connect(f, 0)

@@ -12,24 +12,23 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// maxPollMapAge replaces maxMapAge during long polls. Only the cluster map shows the difference between a node that has
-// nothing to report and one that has lost its power.
+// maxPollMapAge replaces maxMapAge during long polls. Only the cluster map can tell a node that has nothing to report from one
+// that has lost power.
 const maxPollMapAge = 5 * time.Second
 
-// maxPolls leaves room for other calls: a node accepts 256 streams on a connection.
+// maxPolls limits concurrent long polls. A node accepts 256 streams per connection, and other calls need some of them.
 const maxPolls = 200
 
-// LongPoll makes one read-only gRPC call to the leader of a shard, which may hold it for up to wait. If another node
-// becomes the leader or the shard splits, the call ends with ErrUnavailable. If too many calls are waiting, the
-// error is an ErrExhausted.
+// LongPoll makes one read-only gRPC call to a shard's leader, which may hold the call for up to wait. It returns ErrUnavailable
+// if the leader changes or the shard splits, and ErrExhausted if too many long polls are already waiting.
 func (c *Conn) LongPoll(ctx context.Context, shard uint32, wait time.Duration, call func(context.Context, grpc.ClientConnInterface) error) error {
 	defer c.polls.Add(-1)
 	if c.polls.Add(1) > maxPolls {
-		return fmt.Errorf("%w: %d calls of this client are waiting already", ErrExhausted, maxPolls)
+		return fmt.Errorf("%w: %d long polls of this client are already waiting", ErrExhausted, maxPolls)
 	}
 
-	begun := c.routes.Load()
-	addr := begun.leaders[shard]
+	initial := c.routes.Load()
+	addr := initial.leaders[shard]
 	if addr == "" {
 		_ = c.refresh(ctx) // for the next call
 		return fmt.Errorf("%w: %w", ErrUnavailable, errNoLeader)
@@ -43,20 +42,21 @@ func (c *Conn) LongPoll(ctx context.Context, shard uint32, wait time.Duration, c
 	polling, cancel := context.WithTimeout(ctx, wait+c.cfg.Timeout)
 	var watching sync.WaitGroup
 	watching.Go(func() {
-		c.awaitRouteChange(polling, shard, begun)
+		c.awaitRouteChange(polling, shard, initial)
 		cancel()
 	})
 
-	err, said := unaryError(call(polling, node))
-	if errors.Is(err, ErrUnauthenticated) && c.cfg.Token != nil { // the token may have been replaced while the call waited
-		err, said = unaryError(call(polling, node))
+	err, message := unaryError(call(polling, node))
+	if errors.Is(err, ErrUnauthenticated) && c.cfg.Token != nil { // the token may have been rotated while the call waited
+		err, message = unaryError(call(polling, node))
 	}
 
 	cancel()
 	watching.Wait()
 
+	lostLeader := errors.Is(err, ErrUnavailable) || errors.Is(err, ErrOutcomeUnknown)
 	switch {
-	case !errors.Is(err, ErrUnavailable) && !errors.Is(err, ErrOutcomeUnknown):
+	case !lostLeader:
 		return err
 	case c.ctx.Err() != nil:
 		return ErrClosed
@@ -65,15 +65,15 @@ func (c *Conn) LongPoll(ctx context.Context, shard uint32, wait time.Duration, c
 	}
 
 	_ = c.refresh(ctx) // for the next call
-	return fmt.Errorf("%w: lost the leader at %s: %s", ErrUnavailable, addr, said)
+	return fmt.Errorf("%w: lost the leader at %s: %s", ErrUnavailable, addr, message)
 }
 
-// awaitRouteChange returns when a shard has another leader or other slots than in begun, or ctx ends.
-func (c *Conn) awaitRouteChange(ctx context.Context, shard uint32, begun *routes) {
-	_, last, _ := begun.slotsOf(shard)
+// awaitRouteChange returns when the shard's leader or slot range differs from that in initial, or when ctx ends.
+func (c *Conn) awaitRouteChange(ctx context.Context, shard uint32, initial *routes) {
+	_, initialLast, _ := initial.slotsOf(shard)
 	unchanged := func(r *routes) bool {
-		_, now, _ := r.slotsOf(shard)
-		return now == last && r.leaders[shard] == begun.leaders[shard]
+		_, currentLast, _ := r.slotsOf(shard)
+		return currentLast == initialLast && r.leaders[shard] == initial.leaders[shard]
 	}
 
 	for unchanged(c.routes.Load()) && sleep.For(ctx, time.Second) == nil {

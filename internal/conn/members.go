@@ -15,40 +15,42 @@ import (
 )
 
 const (
-	// watchDelay is the time before the first watch of the nodes. It spares short commands the stream.
+	// watchDelay postpones the first watch, so that short-lived clients such as CLI commands never open the stream.
 	watchDelay = time.Second
-	// minWatchBackoff is the shortest time between two watches.
+	// minWatchBackoff is the minimum time between two watches.
 	minWatchBackoff = 200 * time.Millisecond
 )
 
-// watchNodes keeps a stream to one node, until ctx ends. The client must learn of new addresses before those that it knows go away.
+// watchNodes watches the cluster's membership through a stream to one node, until ctx ends. The client has to learn new addresses
+// before all those that it knows are gone.
 func (c *Conn) watchNodes(ctx context.Context) {
 	for pause := watchDelay; sleep.For(ctx, pause) == nil; {
-		begun := time.Now()
-		hasStopped := errors.Is(c.watchAnyNode(ctx), io.EOF)
-		if hasStopped || time.Since(begun) > maxMapAge {
+		start := time.Now()
+		closedCleanly := errors.Is(c.watchAnyNode(ctx), io.EOF)
+		if closedCleanly || time.Since(start) > maxMapAge {
 			pause = minWatchBackoff
 		} else {
-			pause = min(2*pause, maxMapAge) // nodes may refuse the stream, or close idle connections to make room
+			pause = min(2*pause, maxMapAge) // nodes may reject the stream or evict idle connections
 		}
 	}
 }
 
-// watchAnyNode tries random nodes until one answers. It returns why the last stream has ended.
+// watchAnyNode tries random nodes until one responds, and returns the error that ended the last stream.
 func (c *Conn) watchAnyNode(ctx context.Context) (err error) {
 	addrs := c.routes.Load().addrs
 	order := rand.Perm(len(addrs))
 	for _, i := range order[:min(len(order), maxFanout)] {
-		var hasAnswered bool
-		if hasAnswered, err = c.watchAt(ctx, addrs[i]); hasAnswered {
-			break // addrs may be outdated by now
+		var responded bool
+		if responded, err = c.watchAt(ctx, addrs[i]); responded {
+			break // addrs may be stale by now
 		}
 	}
 	return err
 }
 
-// watchAt makes refreshLoop fetch the cluster map whenever a node announces other addresses. It returns why the stream has ended.
-func (c *Conn) watchAt(ctx context.Context, addr string) (hasAnswered bool, _ error) {
+// watchAt watches the node at addr and requests a refresh whenever the node announces addresses that differ from the known ones.
+// It returns whether the node sent anything, and the error that ended the stream.
+func (c *Conn) watchAt(ctx context.Context, addr string) (responded bool, _ error) {
 	node, err := c.node(addr)
 	if err != nil {
 		return false, err
@@ -62,10 +64,10 @@ func (c *Conn) watchAt(ctx context.Context, addr string) (hasAnswered bool, _ er
 	for {
 		announced, err := st.Recv()
 		if err != nil {
-			return hasAnswered, err
+			return responded, err
 		}
 
-		hasAnswered = true
+		responded = true
 		known := slices.Sorted(slices.Values(c.routes.Load().addrs))
 		if !slices.Equal(announced.GrpcAddrs, known) {
 			c.refreshSoon()
@@ -73,7 +75,7 @@ func (c *Conn) watchAt(ctx context.Context, addr string) (hasAnswered bool, _ er
 	}
 }
 
-// retireFormerNodes ends the connections to nodes that have left or moved. gRPC would go on dialling them.
+// retireFormerNodes closes the connections to nodes that have left or changed address. gRPC would otherwise redial them forever.
 func (c *Conn) retireFormerNodes() {
 	wanted := c.candidates(c.routes.Load().addrs)
 	c.mu.Lock()
@@ -84,7 +86,7 @@ func (c *Conn) retireFormerNodes() {
 	}
 
 	for addr, conn := range c.conns {
-		// A node that is connected may be newer than the map.
+		// Keep working connections: the node may have joined after the map was fetched.
 		if !slices.Contains(wanted, addr) && conn.GetState() != connectivity.Ready {
 			c.retireLocked(addr)
 		}

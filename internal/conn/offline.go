@@ -8,14 +8,14 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 )
 
-// noShard has all slots until the cluster map is known. Its operations fail.
+// noShard is a placeholder that owns all slots until the first cluster map arrives. Operations sent to it fail with errOffline.
 const noShard = math.MaxUint32
 
-var errOffline = fmt.Errorf("%w: no node has answered since the client was created", ErrUnavailable)
+var errOffline = fmt.Errorf("%w: no node has responded since the client was created", ErrUnavailable)
 
 func offlineRoutes() *routes { return &routes{shards: []*pb.ShardInfo{{Shard: noShard}}} }
 
-// Offline returns an ErrUnavailable if no node has answered yet, which is only possible with Config.AllowOffline.
+// Offline returns an ErrUnavailable if no node has responded yet, which is only possible with Config.AllowOffline.
 func (c *Conn) Offline() error {
 	if c.routes.Load().shards[0].Shard == noShard {
 		return errOffline

@@ -16,7 +16,7 @@ import (
 // routed is a request for a data type without a package in the SDK.
 type routed struct{ *limitspb.CheckRequest }
 
-func (q routed) RoutingKey() string { return "client:" + q.ClientId }
+func (req routed) RoutingKey() string { return "client:" + req.ClientId }
 
 // dial returns a Conn without using package client.
 func dial(t *testing.T, f *fake.Cluster) *conn.Conn {
@@ -33,9 +33,9 @@ func TestDoSendsTheRequestToTheShardOfItsRoutingKey(t *testing.T) {
 	f := fake.New(t, "n1")
 	c := dial(t, f)
 	for shard := uint32(1); shard <= 2; shard++ {
-		q := routed{&limitspb.CheckRequest{ClientId: subject(shard).Client}}
+		req := routed{&limitspb.CheckRequest{ClientId: subject(shard).Client}}
 		for _, op := range []conn.Op{{Type: 9, Number: 1}, {Type: 9, Number: 63}, {Type: 9, Number: 64}} {
-			r, err := conn.Do[limitspb.CheckResponse](t.Context(), c, op, q)
+			r, err := conn.Do[limitspb.CheckResponse](t.Context(), c, op, req)
 			if err != nil || !r.Allowed {
 				t.Fatalf("%+v: %v, %v", op, r, err)
 			}
@@ -50,22 +50,22 @@ func TestDoSendsTheRequestToTheShardOfItsRoutingKey(t *testing.T) {
 			}
 
 			var sent limitspb.CheckRequest
-			if err := proto.Unmarshal(frame.Ops[0].Request, &sent); err != nil || sent.ClientId != q.ClientId {
+			if err := proto.Unmarshal(frame.Ops[0].Request, &sent); err != nil || sent.ClientId != req.ClientId {
 				t.Errorf("the request arrived as %v, %v", &sent, err)
 			}
 		}
 	}
 }
 
-func TestDoExecutesACommandOnceIfTheAnswerIsLost(t *testing.T) {
+func TestDoExecutesACommandOnceIfTheResponseIsLost(t *testing.T) {
 	f := fake.New(t, "n1")
-	f.On("n1", f.First(func(q *corepb.FrameRequest) fake.Reaction {
-		f.Execute(q)
+	f.On("n1", f.First(func(req *corepb.FrameRequest) fake.Reaction {
+		f.Execute(req)
 		return fake.Cut
 	}))
 
-	q := routed{&limitspb.CheckRequest{ClientId: subject(1).Client}}
-	r, err := conn.Do[limitspb.CheckResponse](t.Context(), dial(t, f), conn.Op{Type: 9, Number: 1}, q)
+	req := routed{&limitspb.CheckRequest{ClientId: subject(1).Client}}
+	r, err := conn.Do[limitspb.CheckResponse](t.Context(), dial(t, f), conn.Op{Type: 9, Number: 1}, req)
 	if err != nil || r.RemainingQuota != 1 || f.Effects() != 1 {
 		t.Errorf("got %v, %v after %d executions, want the result of a single one", r, err, f.Effects())
 	}

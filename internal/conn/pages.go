@@ -2,7 +2,8 @@ package conn
 
 import "iter"
 
-// Pages yields the items of all pages, beginning with the token first.
+// Pages iterates over the items of a paginated list, starting at the page token first. get fetches one page and returns the next
+// token, which is empty after the last page. An error is yielded once and ends the iteration.
 func Pages[T any](first string, get func(token string) (items []*T, next string, err error)) iter.Seq2[*T, error] {
 	return func(yield func(*T, error) bool) {
 		for token := first; ; {
@@ -18,9 +19,10 @@ func Pages[T any](first string, get func(token string) (items []*T, next string,
 				}
 			}
 
-			if token = next; token == "" {
+			if next == "" {
 				return
 			}
+			token = next
 		}
 	}
 }

@@ -14,39 +14,40 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// minRefreshInterval is the minimum time between two fetches of the cluster map, so that clients do not overload a cluster in
-// trouble.
+// minRefreshInterval is the minimum time between two fetches of the cluster map, so that retrying clients do not overload a
+// cluster that is already in trouble.
 const minRefreshInterval = 50 * time.Millisecond
 
 const (
-	// maxFanout is the maximum number of nodes that are asked for the map at the same time.
+	// maxFanout is the number of nodes that a normal fetch asks in parallel.
 	maxFanout  = 5
 	mapTimeout = 2 * time.Second
-	// mapGrace is how long to wait for other nodes after the first answer. Later answers count in the next fetch.
+	// mapGrace is how long a fetch waits for other nodes after the first response. Later responses are used by the next fetch.
 	mapGrace = 50 * time.Millisecond
 )
 
-// refresh fetches the cluster map. Concurrent callers share one fetch.
+// refresh fetches the cluster map and updates the routes. Concurrent callers share one fetch, as with singleflight.
 func (c *Conn) refresh(ctx context.Context) error {
-	asked := time.Now()
+	requestedAt := time.Now()
 	select {
 	case c.refreshing <- struct{}{}:
 	case <-ctx.Done():
 		return ctx.Err()
 	}
-
 	defer func() { <-c.refreshing }()
+
+	// A fetch that finished while this caller waited for the lock is recent enough.
 	c.mu.Lock()
-	fresh := c.refreshedAt.After(asked)
-	since := time.Since(c.refreshedAt)
+	fresh := c.refreshedAt.After(requestedAt)
+	age := time.Since(c.refreshedAt)
 	c.mu.Unlock()
 
 	if fresh {
 		return nil
 	}
 
-	if since < minRefreshInterval {
-		if err := sleep.For(ctx, minRefreshInterval-since); err != nil {
+	if age < minRefreshInterval {
+		if err := sleep.For(ctx, minRefreshInterval-age); err != nil {
 			return err
 		}
 	}
@@ -58,7 +59,7 @@ func (c *Conn) refresh(ctx context.Context) error {
 	}
 
 	if len(maps) == 0 {
-		if ctx.Err() == nil { // a short deadline says nothing about the nodes
+		if ctx.Err() == nil { // the caller's short deadline is not the nodes' fault
 			for _, addr := range addrs {
 				c.unresponsive.add(addr) // so that the next fetch asks others
 			}
@@ -74,8 +75,8 @@ func (c *Conn) refresh(ctx context.Context) error {
 	return nil
 }
 
-// nextFetchTargets returns the addresses for a fetch of the map: the best candidates, and one of the others in turn. The best ones may
-// be dead, except for a node with an old map. The caller must hold c.refreshing.
+// nextFetchTargets returns the addresses for the next fetch: the best candidates, plus one of the rest in round-robin order. The
+// rotation guarantees progress when the best candidates are all dead or have stale maps. The caller must hold c.refreshing.
 func (c *Conn) nextFetchTargets() []string {
 	addrs := c.candidates(c.routes.Load().addrs)
 	if len(addrs) <= maxFanout {
@@ -88,11 +89,11 @@ func (c *Conn) nextFetchTargets() []string {
 	return append(slices.Clip(best), others[c.fetches%len(others)])
 }
 
-// maxMapAge is the age at which the cluster map is fetched again. watchNodes is faster, but the node that it watches
-// may be cut off from the others, or run an older program.
+// maxMapAge is the interval of the periodic refresh. watchNodes reacts sooner, but the node that it watches may be partitioned
+// or run an older version.
 const maxMapAge = 15 * time.Second
 
-// refreshSoon makes refreshLoop fetch the cluster map.
+// refreshSoon asks refreshLoop to fetch the cluster map. It does not block.
 func (c *Conn) refreshSoon() {
 	select {
 	case c.refreshRequested <- struct{}{}:
@@ -100,10 +101,11 @@ func (c *Conn) refreshSoon() {
 	}
 }
 
-// refreshLoop refreshes the cluster map when it is older than maxMapAge and after refreshSoon, until the Conn is closed.
+// refreshLoop refreshes the cluster map when it is older than maxMapAge or refreshSoon was called, until the Conn is closed. If
+// the client started offline, it first waits for the cluster.
 func (c *Conn) refreshLoop(ctx context.Context) {
 	for c.Offline() != nil && c.waitForCluster(ctx, -1) != nil {
-		if sleep.For(ctx, maxMapAge) != nil { // the credential was refused, but it may be replaced
+		if sleep.For(ctx, maxMapAge) != nil { // the credential was rejected, but may be rotated
 			return
 		}
 	}
@@ -123,54 +125,55 @@ func (c *Conn) refreshLoop(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case <-c.refreshRequested:
-			_ = c.refresh(ctx) // on an error, the next response asks for it again
-		case <-time.After(maxMapAge - age + rand.N(maxMapAge/4)): // random, so that clients do not ask at the same time
+			_ = c.refresh(ctx) // on an error, the next frame response requests another refresh
+		case <-time.After(maxMapAge - age + rand.N(maxMapAge/4)): // jitter avoids a thundering herd
 		}
 	}
 }
 
-// fetchMaps asks several nodes for the cluster map. A single node might be cut off from the others and have an old map.
-func (c *Conn) fetchMaps(ctx context.Context, addrs []string) (maps []*pb.ClusterMapResponse, failed error) {
-	answers := make(chan mapResult, len(addrs))
+// fetchMaps asks several nodes for the cluster map in parallel, because any single node may be partitioned and have a stale one.
+// The error is never nil and is meaningful only if no usable map is returned. A rejected credential takes precedence in it.
+func (c *Conn) fetchMaps(ctx context.Context, addrs []string) (maps []*pb.ClusterMapResponse, fetchErr error) {
+	results := make(chan mapResult, len(addrs))
 	for _, addr := range addrs {
-		c.Go(func(context.Context) { answers <- c.fetchFromNode(ctx, addr) })
+		c.Go(func(context.Context) { results <- c.fetchFromNode(ctx, addr) })
 	}
 
 	awaited := slices.Clone(addrs)
-	failed = errors.New("fetch the cluster map")
+	fetchErr = errors.New("fetch the cluster map")
 	var grace <-chan time.Time
 	for range addrs {
 		select {
-		case a := <-answers:
-			awaited = slices.DeleteFunc(awaited, func(addr string) bool { return addr == a.addr })
-			if a.err != nil {
-				if Denied(a.err) {
-					failed = a.err
-				} else if !Denied(failed) {
-					failed = fmt.Errorf("%w; %w", failed, a.err)
+		case res := <-results:
+			awaited = slices.DeleteFunc(awaited, func(addr string) bool { return addr == res.addr })
+			if res.err != nil {
+				if Denied(res.err) {
+					fetchErr = res.err
+				} else if !Denied(fetchErr) {
+					fetchErr = fmt.Errorf("%w; %w", fetchErr, res.err)
 				}
 				continue
 			}
 
-			maps = append(maps, a.m)
-			if grace == nil && c.isOwn(a.m) {
+			maps = append(maps, res.m)
+			if grace == nil && c.isOwn(res.m) {
 				t := time.NewTimer(mapGrace)
 				defer t.Stop()
 				grace = t.C
 			}
 		case <-grace:
-			return maps, failed
+			return maps, fetchErr
 		case <-ctx.Done():
-			if !Denied(failed) {
-				failed = fmt.Errorf("%w; waiting for %v: %w", failed, awaited, ctx.Err())
+			if !Denied(fetchErr) {
+				fetchErr = fmt.Errorf("%w; waiting for %v: %w", fetchErr, awaited, ctx.Err())
 			}
-			return maps, failed
+			return maps, fetchErr
 		case <-c.Done():
 			return nil, ErrClosed
 		}
 	}
 
-	return maps, failed
+	return maps, fetchErr
 }
 
 type mapResult struct {
@@ -179,7 +182,8 @@ type mapResult struct {
 	err  error
 }
 
-// fetchFromNode asks one node for the map. It goes on after ctx has ended, because only distant nodes may know the new leader.
+// fetchFromNode asks one node for the cluster map and stores the response in c.received. It outlives ctx, because the only nodes
+// that know the new leader may be too distant to respond within the fetch.
 func (c *Conn) fetchFromNode(ctx context.Context, addr string) mapResult {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), mapTimeout)
 	defer cancel()
@@ -208,37 +212,42 @@ func (c *Conn) callClusterMap(ctx context.Context, addr string) (*pb.ClusterMapR
 	}
 
 	m, err := pb.NewDataClient(conn).ClusterMap(ctx, &pb.ClusterMapRequest{})
-	if err == nil && len(m.Shards) == 0 {
-		err = errors.New("the node has no shard map yet")
+	if err != nil {
+		return m, err
+	}
+	if len(m.Shards) == 0 {
+		return m, errors.New("the node has no shard map yet")
 	}
 
-	if err == nil && clusterid.Replaces(c.ClusterID(), m.ClusterId) {
+	// A node that still has the cluster ID from before a recovery would serve stale data.
+	if clusterid.Replaces(c.ClusterID(), m.ClusterId) {
 		c.excluded.Store(addr, true)
-		err = errors.New("the cluster was recovered without this node")
-	} else if err == nil {
-		c.excluded.Delete(addr)
+		return m, errors.New("the cluster was recovered without this node")
 	}
-	return m, err
+
+	c.excluded.Delete(addr)
+	return m, nil
 }
 
-// withLateMaps adds the maps that arrived after an earlier fetch had stopped waiting. It drops the maps of other clusters.
-// At least one fresh map must belong to the client's cluster. The caller must hold c.refreshing.
+// withLateMaps returns the fresh maps plus those that arrived after an earlier fetch had stopped waiting. It drops the maps of
+// other clusters and remembers those clusters as foreign. At least one fresh map must belong to the client's cluster. The caller
+// must hold c.refreshing.
 func (c *Conn) withLateMaps(fresh []*pb.ClusterMapResponse) []*pb.ClusterMapResponse {
 	maps := slices.DeleteFunc(fresh, func(m *pb.ClusterMapResponse) bool { return !c.isOwn(m) })
 	for _, r := range c.received.take() {
-		isOutdated := time.Since(r.at) > mapTimeout || clusterid.Replaces(c.ClusterID(), r.m.ClusterId)
+		isStale := time.Since(r.at) > mapTimeout || clusterid.Replaces(c.ClusterID(), r.m.ClusterId)
 		switch {
 		case !c.isOwn(r.m):
 			c.foreignOrigins[originOf(r.m)] = true
 			c.unresponsive.add(r.addr)
-		case !isOutdated && !slices.Contains(maps, r.m):
-			maps = slices.Insert(maps, 0, r.m) // within a term, the last map names the leader
+		case !isStale && !slices.Contains(maps, r.m):
+			maps = slices.Insert(maps, 0, r.m) // at the front, because within a term the last map decides the leader
 		}
 	}
 	return maps
 }
 
-// receivedMaps has the last map from each address, until a fetch takes it.
+// receivedMaps buffers the latest map from each address until a fetch takes it.
 type receivedMaps struct {
 	mu   sync.Mutex
 	list []receivedMap

@@ -13,10 +13,10 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
 
-func TestAFrameIsExecutedOnceIfItsAnswerIsLost(t *testing.T) {
+func TestAFrameIsExecutedOnceIfItsResponseIsLost(t *testing.T) {
 	f := fake.New(t, "n1")
-	executeAndCut := func(q *pb.FrameRequest) fake.Reaction {
-		f.Execute(q)
+	executeAndCut := func(req *pb.FrameRequest) fake.Reaction {
+		f.Execute(req)
 		return fake.Cut
 	}
 
@@ -35,8 +35,8 @@ func TestAFrameIsExecutedOnceIfItsAnswerIsLost(t *testing.T) {
 		t.Fatalf("want three attempts:\n%s", f.Describe())
 	}
 
-	for _, q := range log[1:] {
-		if err := sameFrame(log[0], q); err != nil {
+	for _, req := range log[1:] {
+		if err := sameFrame(log[0], req); err != nil {
 			t.Error(err)
 		}
 	}
@@ -45,8 +45,8 @@ func TestAFrameIsExecutedOnceIfItsAnswerIsLost(t *testing.T) {
 	if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
 		t.Fatal(err)
 	}
-	if q := f.Log()[3]; q.Seq != 2 || q.AckUpTo != 1 {
-		t.Errorf("the next frame has number %d and acknowledges %d", q.Seq, q.AckUpTo)
+	if req := f.Log()[3]; req.Seq != 2 || req.AckUpTo != 1 {
+		t.Errorf("the next frame has number %d and acknowledges %d", req.Seq, req.AckUpTo)
 	}
 }
 
@@ -62,8 +62,8 @@ func TestEveryCallerOfARetriedFrameGetsItsOwnResult(t *testing.T) {
 	}
 
 	f.Await("a frame", func() bool { return len(f.Log()) > 0 })
-	f.On("n1", f.First(func(q *pb.FrameRequest) fake.Reaction {
-		f.Execute(q)
+	f.On("n1", f.First(func(req *pb.FrameRequest) fake.Reaction {
+		f.Execute(req)
 		return fake.Cut
 	}))
 
@@ -123,8 +123,8 @@ func TestTemporaryErrorsAreRetriedWithTheSameNumber(t *testing.T) {
 				t.Fatalf("want three attempts:\n%s", f.Describe())
 			}
 
-			for _, q := range log[1:] {
-				if err := sameFrame(log[0], q); err != nil {
+			for _, req := range log[1:] {
+				if err := sameFrame(log[0], req); err != nil {
 					t.Error(err)
 				}
 			}
@@ -196,8 +196,8 @@ func TestLeaderHintsAreUsedForLaterFrames(t *testing.T) {
 	if _, err := c.Limits().Check(t.Context(), subject(2)); err != nil {
 		t.Fatal(err)
 	}
-	if q := f.Log()[4]; q.Node != "n1" || q.Shard != 2 {
-		t.Errorf("the first frame for shard %d went to %s", q.Shard, q.Node)
+	if req := f.Log()[4]; req.Node != "n1" || req.Shard != 2 {
+		t.Errorf("the first frame for shard %d went to %s", req.Shard, req.Node)
 	}
 }
 
@@ -264,8 +264,8 @@ func TestAFrameIsExecutedOnceIfTheLeaderDies(t *testing.T) {
 	f := fake.New(t, "n1", "n2")
 	c := connect(f, 0)
 
-	f.On("n1", func(q *pb.FrameRequest) fake.Reaction {
-		f.Execute(q) // replicated before the node dies, so the new leader has the result
+	f.On("n1", func(req *pb.FrameRequest) fake.Reaction {
+		f.Execute(req) // replicated before the node dies, so the new leader has the result
 		f.Lead(1, "n2")
 		return fake.Death
 	})

@@ -21,15 +21,16 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// routes contains the nodes and shards of the cluster. It is immutable; learn and hint replace it.
+// routes is the routing table: the cluster's nodes, shards and leaders. It is immutable, so readers need no lock. updateRoutes
+// and setLeader replace it as a whole.
 type routes struct {
 	cluster   string            // cluster id
 	shards    []*pb.ShardInfo   // sorted by first slot
 	addrs     []string          // addresses of all nodes, live ones first
 	live      int               // number of live nodes
-	httpAddrs []string          // of the HTTP ports of the live nodes
+	httpAddrs []string          // HTTP addresses of the live nodes
 	byNode    map[string]string // addresses by node id
-	leaders   map[uint32]string // addresses by shard
+	leaders   map[uint32]string // leaders' addresses by shard
 }
 
 // shardAt returns the shard of a slot.
@@ -61,17 +62,17 @@ func (c *Conn) ShardOf(routingKey string) uint32 {
 // ShardAt returns the shard of a slot.
 func (c *Conn) ShardAt(slot uint16) uint32 { return c.routes.Load().shardAt(slot) }
 
-// usableAddrs returns the candidates without lost nodes, which would serve old data.
+// usableAddrs returns the candidates without the nodes that a recovery has excluded, which would serve stale data.
 func (c *Conn) usableAddrs() []string {
 	members := c.routes.Load().addrs
 	return slices.DeleteFunc(c.candidates(members), func(addr string) bool {
-		_, lost := c.excluded.Load(addr)
-		return lost && len(members) > 0 && !slices.Contains(members, addr)
+		_, excluded := c.excluded.Load(addr)
+		return excluded && len(members) > 0 && !slices.Contains(members, addr)
 	})
 }
 
-// candidates returns the addresses of all nodes in the order in which to try them: those in the cluster map, then the
-// configured ones. Nodes that did not answer lately are at the end.
+// candidates returns the addresses of all nodes in the order in which to try them: the members, then the configured addresses.
+// Recently unresponsive nodes are moved to the end.
 func (c *Conn) candidates(members []string) []string {
 	addrs := slices.Clone(members)
 	for _, a := range c.cfg.Addrs {
@@ -94,13 +95,13 @@ func (c *Conn) Nodes() iter.Seq[grpc.ClientConnInterface] {
 			}
 		}
 
-		c.refreshSoon() // no node was of lasting use, so the nodes or the whole cluster may have been replaced
+		c.refreshSoon() // the caller has tried every node, so the nodes or the whole cluster may have been replaced
 	}
 }
 
-// updateRoutes replaces the routes. It takes the nodes from the map with the highest epoch or, if there are several, from the
-// one with the most live nodes. It takes the leader of a shard from the map with the highest term for that shard. It
-// never forgets a split.
+// updateRoutes builds a new routing table from several nodes' maps. The node list comes from the map with the highest epoch, with
+// ties going to the one with the most live nodes. Each shard's leader comes from the map with the highest Raft term for that
+// shard. Known splits are kept even if no map has them.
 func (c *Conn) updateRoutes(maps []*pb.ClusterMapResponse) {
 	m := slices.MaxFunc(maps, func(a, b *pb.ClusterMapResponse) int {
 		return cmp.Or(cmp.Compare(a.Epoch, b.Epoch), cmp.Compare(nodesUp(a), nodesUp(b)))
@@ -111,7 +112,8 @@ func (c *Conn) updateRoutes(maps []*pb.ClusterMapResponse) {
 	for _, n := range m.Nodes {
 		r.byNode[n.NodeId] = n.GrpcAddr
 		if n.State == stateUp {
-			r.addrs, r.httpAddrs = append(r.addrs, n.GrpcAddr), append(r.httpAddrs, n.HttpAddr)
+			r.addrs = append(r.addrs, n.GrpcAddr)
+			r.httpAddrs = append(r.httpAddrs, n.HttpAddr)
 		} else {
 			down = append(down, n.GrpcAddr)
 		}
@@ -119,13 +121,14 @@ func (c *Conn) updateRoutes(maps []*pb.ClusterMapResponse) {
 
 	r.live = len(r.addrs)
 	r.addrs = append(r.addrs, down...)
+
 	old := c.routes.Load()
 	r.setShards(maps, old)
 	c.routes.Store(r)
 
 	if clusterid.Replaces(r.cluster, old.cluster) {
 		for _, addr := range old.addrs {
-			c.excluded.Store(addr, true) // known keeps the survivors, because they are in the map
+			c.excluded.Store(addr, true) // usableAddrs still returns the survivors, because they are in the map
 		}
 	}
 
@@ -133,12 +136,11 @@ func (c *Conn) updateRoutes(maps []*pb.ClusterMapResponse) {
 	if c.refreshedAt.IsZero() {
 		close(c.online)
 	}
-
 	c.refreshedAt = time.Now()
 	c.mu.Unlock()
 }
 
-// setShards sets the shards and their leaders.
+// setShards fills in r.shards and r.leaders from the maps of r's cluster and from the previous routes.
 func (r *routes) setShards(maps []*pb.ClusterMapResponse, old *routes) {
 	var reported []*pb.ShardInfo
 	for _, m := range maps {
@@ -152,7 +154,8 @@ func (r *routes) setShards(maps []*pb.ClusterMapResponse, old *routes) {
 	for _, s := range reported {
 		listed[s.Shard] = true
 		if addr := r.byNode[s.Leader]; addr != "" && s.Term >= terms[s.Shard] {
-			r.leaders[s.Shard], terms[s.Shard] = addr, s.Term
+			r.leaders[s.Shard] = addr
+			terms[s.Shard] = s.Term
 		}
 	}
 
@@ -163,8 +166,11 @@ func (r *routes) setShards(maps []*pb.ClusterMapResponse, old *routes) {
 
 	r.shards = mergeShards(slices.Concat(old.shards, reported))
 	for _, s := range r.shards {
-		// A new shard usually elects the leader of its parent. A shard that these nodes do not know keeps its leader.
-		if before := old.shardAt(uint16(s.FirstSlot)); r.leaders[s.Shard] == "" && (before != s.Shard || !listed[s.Shard]) {
+		// Guess the leaders that no map names. A shard created by a split usually elects its parent's leader, and a shard
+		// that these nodes have not heard of keeps the leader that it had.
+		before := old.shardAt(uint16(s.FirstSlot))
+		isNew := before != s.Shard
+		if r.leaders[s.Shard] == "" && (isNew || !listed[s.Shard]) {
 			r.leaders[s.Shard] = old.leaders[before]
 		}
 	}
@@ -181,7 +187,7 @@ func nodesUp(m *pb.ClusterMapResponse) (n int) {
 	return n
 }
 
-// setLeader sets the leader of a shard, as reported by another node.
+// setLeader applies a leader hint from a node to the routing table.
 func (c *Conn) setLeader(shard uint32, addr string) {
 	for {
 		old := c.routes.Load()
@@ -202,9 +208,9 @@ func (c *Conn) setLeader(shard uint32, addr string) {
 	}
 }
 
-// Invoke implements grpc.ClientConnInterface, for calls outside of frames. It sends the call to the first node that can
-// be reached. Once a call was sent, it is not sent again: if the connection is lost, the error is an ErrOutcomeUnknown.
-func (c *Conn) Invoke(ctx context.Context, method string, q, r any, opts ...grpc.CallOption) error {
+// Invoke implements grpc.ClientConnInterface for calls that do not use frames. It sends the call to the first reachable node. A
+// call that was sent is never resent here: if the connection is then lost, the error is an ErrOutcomeUnknown.
+func (c *Conn) Invoke(ctx context.Context, method string, req, resp any, opts ...grpc.CallOption) error {
 	var err error
 	for _, addr := range c.usableAddrs() {
 		var conn *grpc.ClientConn
@@ -217,19 +223,20 @@ func (c *Conn) Invoke(ctx context.Context, method string, q, r any, opts ...grpc
 		}
 
 		var sentTo peer.Peer // set if there was a connection
-		begun := time.Now()
-		err = conn.Invoke(ctx, method, q, r, append(slices.Clip(opts), grpc.Peer(&sentTo))...)
+		start := time.Now()
+		err = conn.Invoke(ctx, method, req, resp, append(slices.Clip(opts), grpc.Peer(&sentTo))...)
 		s := status.Convert(err)
 
 		// gRPC reports a request that it cannot encode, such as text that is not UTF-8, as an internal error.
-		if m, ok := q.(proto.Message); ok && s.Code() == codes.Internal {
-			if _, malformed := codec.Marshal(m); malformed != nil {
-				return status.Errorf(codes.InvalidArgument, "malformed request: %v", malformed)
+		if m, ok := req.(proto.Message); ok && s.Code() == codes.Internal {
+			if _, encodeErr := codec.Marshal(m); encodeErr != nil {
+				return status.Errorf(codes.InvalidArgument, "malformed request: %v", encodeErr)
 			}
 		}
 
-		late := s.Code() == codes.DeadlineExceeded && time.Since(begun) >= hedgeDelay // a short deadline says nothing about the node
-		if s.Code() == codes.Unavailable || late {
+		// Missing a short deadline does not show that the node is unresponsive, so it only triggers a health check.
+		timedOut := s.Code() == codes.DeadlineExceeded && time.Since(start) >= hedgeDelay
+		if s.Code() == codes.Unavailable || timedOut {
 			c.unresponsive.add(addr) // the next call tries another node first
 		} else if s.Code() == codes.DeadlineExceeded {
 			c.checkInBackground(addr)

@@ -8,8 +8,8 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 )
 
-// mergeShards returns the shards of several maps of one cluster, sorted by slot. Nodes learn of splits in different
-// orders, but a shard never goes away and never loses its first slot, so the result has every split that any map has.
+// mergeShards combines the shards from several maps of one cluster, sorted by slot. Nodes learn of splits in different orders,
+// but a shard is never removed and always keeps its first slot. The union of the first slots therefore reflects every known split.
 func mergeShards(all []*pb.ShardInfo) (merged []*pb.ShardInfo) {
 	ids := make(map[uint32]uint32) // by first slot
 	for _, s := range all {
@@ -39,7 +39,8 @@ func (r *routes) slotsOf(shard uint32) (first, last uint16, ok bool) {
 	return 0, 0, false
 }
 
-// noteShardCount makes refreshLoop fetch the cluster map if a node knows more shards. Until then, nodes forward operations.
+// noteShardCount requests a refresh if a node reports more shards than the client knows, which means that a shard has split. Until
+// the refresh, nodes forward the operations that were sent to the wrong shard.
 func (c *Conn) noteShardCount(n uint32) {
 	if int(n) > len(c.routes.Load().shards) {
 		c.refreshSoon()

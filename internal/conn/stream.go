@@ -16,26 +16,26 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 )
 
-// stream sends frames to one node and receives the answers. When it breaks, all unanswered frames get an error, and the
-// next frame opens a new stream.
+// stream multiplexes frames for all shards over one gRPC stream to a node. Responses may arrive in any order and are matched
+// to requests by ID. When the stream breaks, all pending frames get an error, and the next frame opens a new stream.
 type stream struct {
 	ctx    context.Context
 	cancel context.CancelFunc
+	wake   chan struct{} // wakes the writer
 
 	mu      sync.Mutex
-	queue   []*pb.FrameRequest
-	pending map[uint64]func(*pb.FrameResponse, error)
-	lastID  uint64
-	broken  error
-	wake    chan struct{}
+	queue   []*pb.FrameRequest                        // not yet written
+	pending map[uint64]func(*pb.FrameResponse, error) // callbacks by request ID
+	lastID  uint64                                    // unlike a sequence number, a request ID is new for each attempt
+	broken  error                                     // why the stream ended; nil while it is open
 }
 
 // errBroken means that the stream broke. The node may have received the frame.
 var errBroken = errors.New("connection lost")
 
-// send queues a frame for a node. It calls done once, on another goroutine. If send returns an error, the frame was not
-// sent, and done is not called.
-func (c *Conn) send(addr string, q *pb.FrameRequest, done func(*pb.FrameResponse, error)) error {
+// send queues a frame for the node at addr without blocking. It calls done once, on another goroutine. If send returns an error,
+// the frame was not sent and done is not called.
+func (c *Conn) send(addr string, req *pb.FrameRequest, done func(*pb.FrameResponse, error)) error {
 	s, err := c.stream(addr)
 	if err != nil {
 		return err
@@ -49,9 +49,9 @@ func (c *Conn) send(addr string, q *pb.FrameRequest, done func(*pb.FrameResponse
 	}
 
 	s.lastID++
-	q.Id = s.lastID
-	s.pending[q.Id] = done
-	s.queue = append(s.queue, q)
+	req.Id = s.lastID
+	s.pending[req.Id] = done
+	s.queue = append(s.queue, req)
 
 	select {
 	case s.wake <- struct{}{}:
@@ -60,9 +60,10 @@ func (c *Conn) send(addr string, q *pb.FrameRequest, done func(*pb.FrameResponse
 	return nil
 }
 
-// connectTimeout is how long a frame waits for a connection before it tries another node.
+// connectTimeout is how long opening a stream may take before the attempt fails.
 const connectTimeout = 2 * time.Second
 
+// stream returns the stream to addr. If there is no live one, it starts opening one in the background.
 func (c *Conn) stream(addr string) (*stream, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -86,15 +87,15 @@ func (c *Conn) stream(addr string) (*stream, error) {
 	return s, nil
 }
 
-// run opens the stream, and receives answers until it breaks.
+// run opens the stream, starts the writer, and dispatches responses until the stream breaks.
 func (s *stream) run(conn *grpc.ClientConn, explain func(error) error) {
 	defer s.cancel()
-	late := time.AfterFunc(connectTimeout, s.cancel)
+
+	connectTimer := time.AfterFunc(connectTimeout, s.cancel)
 	st, err := pb.NewDataClient(conn).Frames(s.ctx)
-	if !late.Stop() && err == nil {
+	if !connectTimer.Stop() && err == nil {
 		err = context.DeadlineExceeded
 	}
-
 	if err != nil {
 		s.end(cmp.Or(Denial(err), fmt.Errorf("%w: %w", errNotSent, explain(err))))
 		return
@@ -104,7 +105,7 @@ func (s *stream) run(conn *grpc.ClientConn, explain func(error) error) {
 	writer.Go(func() { s.write(st) })
 
 	for {
-		r, err := st.Recv()
+		resp, err := st.Recv()
 		if err != nil {
 			err = streamError(st, err)
 			s.cancel()
@@ -113,20 +114,20 @@ func (s *stream) run(conn *grpc.ClientConn, explain func(error) error) {
 		}
 
 		s.mu.Lock()
-		done := s.pending[r.Id]
-		delete(s.pending, r.Id)
+		done := s.pending[resp.Id]
+		delete(s.pending, resp.Id)
 		s.mu.Unlock()
 
 		if done != nil {
-			done(r, nil)
+			done(resp, nil)
 		}
 	}
 	writer.Wait()
 }
 
-// streamError returns the error for the unanswered frames of a stream that ended with err. A node sends headers before it
-// reads frames, so a refusal without headers means that none was executed. After a later one, the frames are retried
-// on a new stream, which has the current token.
+// streamError returns the error for the pending frames of a stream that ended with err. A node sends its headers before it reads
+// any frame, so a rejection without headers proves that no frame was executed. A rejection after the headers counts as a broken
+// stream: the frames are retried on a new stream, which carries the current token.
 func streamError(st grpc.ClientStream, err error) error {
 	if denial := Denial(err); denial != nil || status.Code(err) == codes.ResourceExhausted {
 		if header, _ := st.Header(); header == nil {
@@ -139,6 +140,7 @@ func streamError(st grpc.ClientStream, err error) error {
 // errNotSent means that the node has not received the frame.
 var errNotSent = errors.New("no connection")
 
+// write sends queued requests until the stream ends.
 func (s *stream) write(st grpc.BidiStreamingClient[pb.FrameRequest, pb.FrameResponse]) {
 	for {
 		select {
@@ -147,21 +149,23 @@ func (s *stream) write(st grpc.BidiStreamingClient[pb.FrameRequest, pb.FrameResp
 		case <-s.wake:
 		}
 
+		// Yield, so that frames that are about to be queued go out together.
 		runtime.Gosched()
+
 		s.mu.Lock()
 		queue := s.queue
 		s.queue = nil
 		s.mu.Unlock()
 
-		for _, q := range queue {
-			if st.Send(q) != nil {
+		for _, req := range queue {
+			if st.Send(req) != nil {
 				return // the stream has ended, and run reports the reason
 			}
 		}
 	}
 }
 
-// end fails all unanswered frames.
+// end marks the stream as broken and fails all pending frames with err.
 func (s *stream) end(err error) {
 	s.mu.Lock()
 	s.broken = err

@@ -18,22 +18,22 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// TLSFiles is described by client.TLSFiles.
+// TLSFiles holds the paths of PEM files. It is documented on client.TLSFiles.
 type TLSFiles struct{ CA, Cert, Key string }
 
 // transport returns the credentials for all connections.
 func (cfg *Config) transport() (_ credentials.TransportCredentials, err error) {
 	files := cfg.TLSFiles
-	wanted := cfg.TLS != nil || files != TLSFiles{}
+	useTLS := cfg.TLS != nil || files != TLSFiles{}
 	switch {
-	case wanted && cfg.Creds != nil:
+	case useTLS && cfg.Creds != nil:
 		return nil, errors.New("set either Creds, or TLS and TLSFiles")
 	case cfg.Creds != nil:
 		return cfg.Creds, nil
-	case !wanted:
+	case !useTLS:
 		return insecure.NewCredentials(), nil
 	case (files.Cert == "") != (files.Key == ""):
-		return nil, errors.New("a client certificate needs both its file and the file of its key")
+		return nil, errors.New("a client certificate needs both a certificate file and a key file")
 	}
 
 	t := &reloadingTLS{base: &tls.Config{}}
@@ -87,7 +87,7 @@ func (t *reloadingTLS) current() *tls.Config {
 // Clone implements credentials.TransportCredentials.
 func (t *reloadingTLS) Clone() credentials.TransportCredentials { return t }
 
-// reloadTLS follows the TLSFiles until ctx ends. Invalid files are ignored: they may be half written.
+// reloadTLS polls the TLSFiles for changes until ctx ends. Invalid files are ignored, because they may be partially written.
 func (c *Conn) reloadTLS(ctx context.Context) {
 	t, ok := c.creds.(*reloadingTLS)
 	for ok && sleep.For(ctx, certs.ReloadInterval) == nil {
@@ -103,8 +103,8 @@ func (c *Conn) reloadTLS(ctx context.Context) {
 	}
 }
 
-// reconnect makes later calls use new connections, because a connection keeps the certificate with which it began.
-// Calls in progress can finish on the old ones.
+// reconnect makes later calls use new connections, because a connection keeps the certificate from its handshake. Calls in
+// progress can finish on the old connections.
 func (c *Conn) reconnect() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -121,8 +121,8 @@ func (c *Conn) reconnect() {
 // ErrHandshake means that the TLS settings of client and node do not match.
 var ErrHandshake = errors.New("TLS handshake failed")
 
-// handshakeAdvice maps parts of the messages of failed handshakes to advice. gRPC passes on only the text of these errors.
-var handshakeAdvice = []struct{ sign, advice string }{
+// handshakeAdvice maps substrings of handshake errors to advice; the first match wins. gRPC exposes only the text of these errors.
+var handshakeAdvice = []struct{ substring, advice string }{
 	{"x509: certificate signed by unknown authority", "the node's certificate is from a CA that this client does not trust: pass the cluster's ca.crt as --tls-ca or TLSFiles.CA"},
 	{"x509: certificate is valid for", wrongHost},
 	{"x509: certificate is not valid for any names", wrongHost},
@@ -139,7 +139,7 @@ var handshakeAdvice = []struct{ sign, advice string }{
 
 const wrongHost = "the node's certificate is for another host: connect to a name that it has, or issue one for this host"
 
-// explain adds advice to the error of a call that found no connection.
+// explain adds troubleshooting advice to a connection error. It returns other errors unchanged.
 func (c *Conn) explain(err error) error {
 	if status.Code(err) != codes.Unavailable {
 		return err
@@ -151,7 +151,7 @@ func (c *Conn) explain(err error) error {
 	}
 
 	for _, h := range handshakeAdvice {
-		if i := strings.Index(text, h.sign); i >= 0 {
+		if i := strings.Index(text, h.substring); i >= 0 {
 			return fmt.Errorf("%w: %s (%s)", ErrHandshake, h.advice, strings.TrimSuffix(text[i:], `"`))
 		}
 	}

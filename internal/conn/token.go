@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// checkToken returns an error if the key or token could not be sent to the configured addresses.
+// checkToken validates the credential settings, including that the key or token can be sent safely to every configured address.
 func (c *Conn) checkToken() error {
 	switch {
 	case !c.hasToken():
@@ -30,7 +30,7 @@ func (c *Conn) checkToken() error {
 
 func (c *Conn) hasToken() bool { return c.cfg.APIKey != "" || c.cfg.Token != nil }
 
-// checkPrivate returns an error if others could read a token on its way to addr.
+// checkPrivate returns an error if a token sent to addr would be exposed to eavesdroppers.
 func (c *Conn) checkPrivate(addr string) error {
 	if !c.plaintext() {
 		return nil
@@ -39,12 +39,12 @@ func (c *Conn) checkPrivate(addr string) error {
 	return c.checkPlaintext(addr, host)
 }
 
-// checkPlaintext is like checkPrivate, for a connection without TLS.
+// checkPlaintext returns an error unless a token may be sent to host without TLS.
 func (c *Conn) checkPlaintext(addr, host string) error {
 	if c.cfg.AllowPlaintextKey || host == "localhost" || net.ParseIP(host).IsLoopback() {
 		return nil
 	}
-	return fmt.Errorf("the key would go to %s in plain text: use TLS (--tls-ca or TLSFiles.CA), "+
+	return fmt.Errorf("the key would be sent to %s in plain text: use TLS (--tls-ca or TLSFiles.CA), "+
 		"or allow it in a private network (--allow-plaintext-key or AllowPlaintextKey)", addr)
 }
 
@@ -69,10 +69,10 @@ func (b bearer) GetRequestMetadata(ctx context.Context, _ ...string) (_ map[stri
 
 	token = strings.TrimSpace(token)
 	if token == "" || strings.ContainsFunc(token, func(r rune) bool { return r <= ' ' || r > '~' }) {
-		return nil, status.Error(codes.Unauthenticated, "a key or token must be one word of ASCII characters")
+		return nil, status.Error(codes.Unauthenticated, "a key or token must be non-empty printable ASCII without spaces")
 	}
 	return map[string]string{"authorization": "Bearer " + token}, nil
 }
 
-// RequireTransportSecurity implements credentials.PerRPCCredentials. checkPrivate decides instead of gRPC.
+// RequireTransportSecurity implements credentials.PerRPCCredentials. It returns false because checkPrivate enforces this instead.
 func (bearer) RequireTransportSecurity() bool { return false }

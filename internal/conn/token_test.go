@@ -30,11 +30,11 @@ func newKeyed(t *testing.T) *keyed {
 	k.presented.Store("old")
 	k.Nodes["a"].Stop()
 
-	k.Add("a", grpc.UnaryInterceptor(func(ctx context.Context, q any, _ *grpc.UnaryServerInfo, h grpc.UnaryHandler) (any, error) {
+	k.Add("a", grpc.UnaryInterceptor(func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, h grpc.UnaryHandler) (any, error) {
 		if err := k.check(ctx); err != nil {
 			return nil, err
 		}
-		return h(ctx, q)
+		return h(ctx, req)
 	}), grpc.StreamInterceptor(func(srv any, st grpc.ServerStream, _ *grpc.StreamServerInfo, h grpc.StreamHandler) error {
 		if err := k.check(st.Context()); err != nil {
 			return err
@@ -54,7 +54,7 @@ func (k *keyed) check(ctx context.Context) error {
 	return nil
 }
 
-func TestFramesWhenTheKeyEnds(t *testing.T) {
+func TestFramesWhenTheKeyStopsBeingValid(t *testing.T) {
 	for name, test := range map[string]struct {
 		executed, replaced bool
 		denied, unknown    bool
@@ -80,8 +80,8 @@ func TestFramesWhenTheKeyEnds(t *testing.T) {
 					k.accepted.Store("new")
 				}
 
-				k.On("a", k.First(func(q *pb.FrameRequest) fake.Reaction {
-					k.Execute(q)
+				k.On("a", k.First(func(req *pb.FrameRequest) fake.Reaction {
+					k.Execute(req)
 					k.accepted.Store("new")
 					if test.replaced {
 						k.presented.Store("new")
@@ -131,7 +131,7 @@ func TestTheKeyDoesNotFollowTheClusterMapInPlainText(t *testing.T) {
 
 		_, err = c.Limits().Check(t.Context(), limits.Request{Client: "alice"})
 		if err == nil || !strings.Contains(err.Error(), "plain text") || len(f.Log()) > 0 {
-			t.Errorf("got %v and %d frames, want a refusal to send the key", err, len(f.Log()))
+			t.Errorf("got %v and %d frames, want a rejection to send the key", err, len(f.Log()))
 		}
 	})
 }

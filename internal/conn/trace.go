@@ -17,11 +17,11 @@ type Trace struct {
 	Seq    uint64
 	Op     int
 	Query  bool
-	// Index is the log entry that executed the operation, and Time the shard time of that entry. They are zero without
-	// an answer.
+	// Index is the log entry that executed the operation, and Time the shard time of that entry. They are zero if no
+	// response arrived.
 	Index uint64
 	Time  time.Time
-	// MovedTo is the shard that answered if the operation was forwarded after a split, and otherwise 0. Index and Time
+	// MovedTo is the shard that executed the operation if it was forwarded after a split, and otherwise 0. Index and Time
 	// then belong to that shard, and MovedOp is the position of the operation in the forwarded frame.
 	MovedTo uint32
 	MovedOp int
@@ -29,14 +29,14 @@ type Trace struct {
 
 type traceKey struct{}
 
-// WithTrace returns a context for one operation. Before the operation returns, it fills in t.
+// WithTrace returns a context for a single operation. The operation fills in t before it returns.
 func WithTrace(ctx context.Context, t *Trace) context.Context {
 	*t = Trace{}
 	return context.WithValue(ctx, traceKey{}, t)
 }
 
 // trace fills in the context's Trace, if there is one.
-func (l *batcher) trace(ctx context.Context, o *operation) {
+func (b *batcher) trace(ctx context.Context, o *operation) {
 	t, ok := ctx.Value(traceKey{}).(*Trace)
 	if !ok {
 		return
@@ -49,13 +49,15 @@ func (l *batcher) trace(ctx context.Context, o *operation) {
 		return
 	}
 
-	*t = Trace{Shard: l.shard, Client: l.conn.id, Op: o.position, Query: l.query}
-	if !l.query {
+	*t = Trace{Shard: b.shard, Client: b.conn.id, Op: o.position, Query: b.query}
+	if !b.query {
 		t.Seq = o.seq
 	}
 
 	if o.index != 0 {
-		t.Index, t.Time = o.index, time.UnixMilli(o.shardTimeMs)
-		t.MovedTo, t.MovedOp = o.forwarded.GetShard(), int(o.forwarded.GetPosition())
+		t.Index = o.index
+		t.Time = time.UnixMilli(o.shardTimeMs)
+		t.MovedTo = o.forwarded.GetShard()
+		t.MovedOp = int(o.forwarded.GetPosition())
 	}
 }

@@ -43,7 +43,7 @@ func TestTraceOfAnUnsentOperationIsZero(t *testing.T) {
 		f.On("a", func(*pb.FrameRequest) fake.Reaction { return fake.Silence })
 
 		blocked, stop := context.WithCancel(t.Context())
-		first := startCheck(blocked, c, subject(1)) // the next call waits for its answer
+		first := startCheck(blocked, c, subject(1)) // the next call waits for its response
 		f.Await("a frame", func() bool { return len(f.Log()) == 1 })
 
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)

@@ -9,11 +9,11 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// Tracer connects a client to a library for distributed tracing. It must be safe for concurrent use.
+// Tracer connects a client to a distributed tracing library. It must be safe for concurrent use.
 type Tracer interface {
 	// Start starts the span of a call to the cluster. The client calls end once, with the error of the call.
 	Start(ctx context.Context, name string) (_ context.Context, end func(error))
-	// Traceparent returns the span of a context as a traceparent of W3C Trace Context, or "" if there is none.
+	// Traceparent returns the context's span as a W3C Trace Context traceparent, or "" if there is none.
 	Traceparent(ctx context.Context) string
 }
 
@@ -30,26 +30,26 @@ func (c *Conn) Traceparent(ctx context.Context) string {
 }
 
 // executeTraced executes an operation in a span, which is named after the request message.
-func (c *Conn) executeTraced(ctx context.Context, shard uint32, op Op, q proto.Message) (Result, error) {
-	ctx, end := c.cfg.Tracer.Start(ctx, strings.TrimSuffix(string(proto.MessageName(q)), "Request"))
+func (c *Conn) executeTraced(ctx context.Context, shard uint32, op Op, req proto.Message) (Result, error) {
+	ctx, end := c.cfg.Tracer.Start(ctx, strings.TrimSuffix(string(proto.MessageName(req)), "Request"))
 	parent := c.Traceparent(ctx)
-	if parent != "" && !strings.Contains("13579bdf", parent[traceparentBytes-1:]) { // the last bit means sampled
+	if parent != "" && !strings.Contains("13579bdf", parent[traceparentBytes-1:]) { // the lowest bit of the flags means sampled
 		parent = ""
 	}
 
-	a, err := c.execute(ctx, shard, op, q, parent)
+	result, err := c.execute(ctx, shard, op, req, parent)
 	end(err)
-	return a, err
+	return result, err
 }
 
 // invokeTraced is an interceptor that makes a gRPC call in a span.
-func (c *Conn) invokeTraced(ctx context.Context, method string, q, r any, node *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+func (c *Conn) invokeTraced(ctx context.Context, method string, req, resp any, node *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
 	ctx, end := c.cfg.Tracer.Start(ctx, strings.TrimPrefix(method, "/"))
 	if parent := c.Traceparent(ctx); parent != "" {
 		ctx = metadata.AppendToOutgoingContext(ctx, "traceparent", parent)
 	}
 
-	err := invoke(ctx, method, q, r, node, opts...)
+	err := invoke(ctx, method, req, resp, node, opts...)
 	end(err)
 	return err
 }

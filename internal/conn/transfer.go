@@ -20,29 +20,29 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// How long a node may neither take nor send bytes.
+// A request stalls, and is canceled, if the node neither accepts nor sends a byte for this long.
 const (
-	// firstStallTimeout applies until one of several nodes was silent, as a node is that has lost its power or its peers. It is
-	// longer than an election.
+	// firstStallTimeout applies if there is another node to try and none has stalled since the last progress. It detects a node
+	// that has lost power or is partitioned, and is longer than an election.
 	firstStallTimeout = 6 * time.Second
-	// laterStallTimeout applies otherwise, because the whole cluster may be slow. It is longer than the deadline of a command.
+	// laterStallTimeout applies otherwise, because the whole cluster may be slow. It is longer than a command's deadline.
 	laterStallTimeout = 25 * time.Second
 )
 
-var errStalled = errors.New("the node is silent")
+var errStalled = errors.New("the transfer stalled: the node is not responding")
 
-// StatusError is an answer over HTTP that is no success.
+// StatusError is an HTTP response with a status other than 2xx.
 type StatusError struct {
 	Status int
 	Detail string
-	// IsTemporary is true if the answer has Retry-After.
+	// IsTemporary is true if the response has a Retry-After header.
 	IsTemporary bool
 	Header      http.Header
 }
 
 func (e *StatusError) Error() string { return fmt.Sprintf("%v: %s", e.Unwrap(), e.Detail) }
 
-// Unwrap returns the error of the SDK for the status.
+// Unwrap returns the sentinel error that corresponds to the status.
 func (e *StatusError) Unwrap() error {
 	switch e.Status {
 	case http.StatusUnauthorized:
@@ -65,16 +65,16 @@ func (e *StatusError) Unwrap() error {
 	return ErrInvalid
 }
 
-func statusError(r *http.Response) error {
+func statusError(resp *http.Response) error {
 	const maxDetail = 2 << 10
-	text, _ := io.ReadAll(io.LimitReader(r.Body, maxDetail)) // the status says enough
+	text, _ := io.ReadAll(io.LimitReader(resp.Body, maxDetail)) // on an error, the status alone is reported
 	problem := struct{ Detail string }{strings.TrimSpace(string(text))}
-	_ = json.Unmarshal(text, &problem) // tus answers with plain text
+	_ = json.Unmarshal(text, &problem) // fails for tus endpoints, which respond with plain text
 
 	if problem.Detail == "" {
-		problem.Detail = r.Status
+		problem.Detail = resp.Status
 	}
-	return &StatusError{r.StatusCode, problem.Detail, r.Header.Get("Retry-After") != "", r.Header}
+	return &StatusError{resp.StatusCode, problem.Detail, resp.Header.Get("Retry-After") != "", resp.Header}
 }
 
 // newTransport returns the transport for transfers. It has the TLS settings of the gRPC connections.
@@ -102,21 +102,24 @@ func (c *Conn) newTransport() *http.Transport {
 		return tls.Client(raw, config), nil // the transport does the handshake
 	}
 
-	const idle, connections, buffer = 30 * time.Second, 64, 64 << 10
 	return &http.Transport{
-		DialContext: dial, DialTLSContext: dialTLS, DisableCompression: true,
-		IdleConnTimeout: idle, MaxIdleConnsPerHost: connections, WriteBufferSize: buffer,
+		DialContext:         dial,
+		DialTLSContext:      dialTLS,
+		DisableCompression:  true,
+		IdleConnTimeout:     30 * time.Second,
+		MaxIdleConnsPerHost: 64,
+		WriteBufferSize:     64 << 10,
 	}
 }
 
-// Transfer sends the HTTP requests of one upload or download. It stays with a node until that fails. It is not safe for
+// Transfer sends the HTTP requests of one upload or download. It sticks to one node until that node fails. It is not safe for
 // concurrent use.
 type Transfer struct {
 	c       *Conn
 	baseURL string
 
-	// These describe the time since the last progress.
-	failed       []string // the bases that the next attempt avoids
+	// Failures since the last progress.
+	failed       []string // base URLs that the next attempt avoids
 	sawStall     bool
 	failingSince time.Time
 }
@@ -124,7 +127,7 @@ type Transfer struct {
 // NewTransfer returns a Transfer.
 func (c *Conn) NewTransfer() *Transfer { return &Transfer{c: c} }
 
-// baseURLs returns the URLs of the nodes that are up.
+// baseURLs returns the configured HTTP URLs, or else those of the live nodes.
 func (c *Conn) baseURLs() (list []string) {
 	if len(c.cfg.HTTPURLs) > 0 {
 		return slices.Clone(c.cfg.HTTPURLs)
@@ -141,8 +144,9 @@ func (c *Conn) baseURLs() (list []string) {
 	return list
 }
 
-// Send sends a request for a path with its query, and returns an answer with a status of 2xx, whose body the caller must close.
-// size is the length of body, which may be nil. Errors are a *StatusError or an ErrUnavailable.
+// Send makes one HTTP request and returns a 2xx response, whose body the caller must close. path includes the query string, and
+// size is the length of body, which may be nil. Any other status is returned as a *StatusError, and a network failure or stall as
+// ErrUnavailable. Send does not retry; see Retry.
 func (t *Transfer) Send(ctx context.Context, method, path string, header http.Header, body io.Reader, size int64) (*http.Response, error) {
 	if t.c == nil {
 		return nil, fmt.Errorf("%w: a test double has no cluster; use package holdfasttest", ErrInvalid)
@@ -158,38 +162,40 @@ func (t *Transfer) Send(ctx context.Context, method, path string, header http.He
 	}
 
 	w.timer = time.AfterFunc(w.limit, func() { cancel(errStalled) })
-	q, err := t.request(ctx, method, path, header)
+	req, err := t.request(ctx, method, path, header)
 	if err != nil {
 		w.end()
 		return nil, err
 	}
 
 	if size > 0 {
-		q.Body = io.NopCloser(&sentBody{body, w})
-		q.ContentLength = size
+		req.Body = io.NopCloser(&sentBody{body, w})
+		req.ContentLength = size
 	}
 
-	r, err := t.c.transport.RoundTrip(q)
+	resp, err := t.c.transport.RoundTrip(req)
 	if err != nil {
 		w.end()
 		return nil, fmt.Errorf("%w: %s: %w", ErrUnavailable, t.baseURL, err)
 	}
 
-	r.Body = &receivedBody{r.Body, w}
-	if r.StatusCode/100 != 2 {
-		defer r.Body.Close()
-		return nil, statusError(r)
+	resp.Body = &receivedBody{resp.Body, w}
+	if resp.StatusCode/100 != 2 {
+		defer resp.Body.Close()
+		return nil, statusError(resp)
 	}
 
 	w.timer.Stop()
-	return r, nil
+	return resp, nil
 }
 
+// request builds an authenticated request. If the transfer has no node, it picks a random one, preferring those that have not failed.
 func (t *Transfer) request(ctx context.Context, method, path string, header http.Header) (*http.Request, error) {
 	if t.baseURL == "" {
 		all := t.c.baseURLs()
-		if fresh := slices.DeleteFunc(slices.Clone(all), func(base string) bool { return slices.Contains(t.failed, base) }); len(fresh) > 0 {
-			all = fresh
+		untried := slices.DeleteFunc(slices.Clone(all), func(base string) bool { return slices.Contains(t.failed, base) })
+		if len(untried) > 0 {
+			all = untried
 		}
 		if len(all) == 0 {
 			return nil, fmt.Errorf("%w: no node is known to be up", ErrUnavailable)
@@ -197,23 +203,24 @@ func (t *Transfer) request(ctx context.Context, method, path string, header http
 		t.baseURL = strings.TrimRight(all[rand.IntN(len(all))], "/")
 	}
 
-	q, err := http.NewRequestWithContext(ctx, method, t.baseURL+path, nil)
+	req, err := http.NewRequestWithContext(ctx, method, t.baseURL+path, nil)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrInvalid, err)
 	}
 
-	if q.Header = header.Clone(); q.Header == nil {
-		q.Header = make(http.Header)
+	req.Header = header.Clone()
+	if req.Header == nil {
+		req.Header = make(http.Header)
 	}
 
-	q.Header.Set(pb.HeaderCluster, t.c.ClusterID())
+	req.Header.Set(pb.HeaderCluster, t.c.ClusterID())
 	if !t.c.hasToken() {
-		return q, nil
+		return req, nil
 	}
 
 	credential := bearer{cfg: &t.c.cfg}
-	if q.URL.Scheme == "http" {
-		credential.plaintextErr = t.c.checkPlaintext(q.URL.Host, q.URL.Hostname())
+	if req.URL.Scheme == "http" {
+		credential.plaintextErr = t.c.checkPlaintext(req.URL.Host, req.URL.Hostname())
 	}
 
 	values, err := credential.GetRequestMetadata(ctx)
@@ -221,15 +228,19 @@ func (t *Transfer) request(ctx context.Context, method, path string, header http
 		return nil, fmt.Errorf("%w: %s", resultErrors[status.Code(err)], status.Convert(err).Message())
 	}
 
-	q.Header.Set("Authorization", values["authorization"])
-	return q, nil
+	req.Header.Set("Authorization", values["authorization"])
+	return req, nil
 }
 
-// Progress records that bytes have moved, which gives the transfer all its time for retries again.
-func (t *Transfer) Progress() { t.failingSince, t.failed, t.sawStall = time.Time{}, nil, false }
+// Progress records that bytes were transferred, which resets the retry timeout and forgets earlier failures.
+func (t *Transfer) Progress() {
+	t.failingSince = time.Time{}
+	t.failed = nil
+	t.sawStall = false
+}
 
-// Retry returns nil if the caller should try again after err, which is then done on another node. It gives up on errors other
-// than ErrUnavailable, and after Config.Timeout without progress.
+// Retry decides whether to try again after err. If so, it backs off and returns nil, and the next Send prefers another node. It
+// returns an error if err is not an ErrUnavailable, if ctx ends, or after Config.Timeout without progress.
 func (t *Transfer) Retry(ctx context.Context, err error) error {
 	if !errors.Is(err, ErrUnavailable) {
 		return err
@@ -238,8 +249,8 @@ func (t *Transfer) Retry(ctx context.Context, err error) error {
 		t.failingSince = time.Now()
 	}
 
-	isSilent := errors.Is(err, errStalled)
-	if isSilent { // nodes that have refused at once are a better choice than this one
+	isStall := errors.Is(err, errStalled)
+	if isStall { // nodes that failed fast are a better choice than one that stalls
 		t.failed = nil
 		t.sawStall = true
 	}
@@ -252,16 +263,16 @@ func (t *Transfer) Retry(ctx context.Context, err error) error {
 		return err
 	}
 
-	if ended := sleep.For(ctx, min(max(waited/2, 20*time.Millisecond), time.Second)); ended != nil {
-		return fmt.Errorf("%w: %w", ended, err)
+	if ctxErr := sleep.For(ctx, min(max(waited/2, 20*time.Millisecond), time.Second)); ctxErr != nil {
+		return fmt.Errorf("%w: %w", ctxErr, err)
 	}
-	if isSilent || len(t.failed) >= len(t.c.baseURLs()) {
+	if isStall || len(t.failed) >= len(t.c.baseURLs()) {
 		_ = t.c.refresh(ctx) // after an error, the known nodes are tried again
 	}
 	return nil
 }
 
-// watchdog cancels a request whose node is silent.
+// watchdog cancels a request that has stalled.
 type watchdog struct {
 	limit  time.Duration
 	timer  *time.Timer
@@ -273,6 +284,7 @@ func (w *watchdog) end() {
 	w.cancel(nil)
 }
 
+// sentBody is a request body that resets the watchdog whenever the transport reads from it.
 type sentBody struct {
 	io.Reader
 	w *watchdog
@@ -283,7 +295,7 @@ func (b *sentBody) Read(p []byte) (int, error) {
 	return b.Reader.Read(p)
 }
 
-// receivedBody watches only while it is read, because its caller may be slow.
+// receivedBody is a response body that arms the watchdog only during Read, so that a slow caller is not mistaken for a stall.
 type receivedBody struct {
 	io.ReadCloser
 	w *watchdog

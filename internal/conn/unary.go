@@ -16,63 +16,63 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// Effect says whether a call may be executed twice.
+// Effect describes the side effects of a call, which determine whether Call may retry it and whether it may hedge it, that is,
+// send it to a second node while the first has not responded.
 type Effect uint8
 
 // The effects of a call.
 const (
-	NotIdempotent Effect = iota // a second execution may do harm
-	Idempotent                  // a second execution does no harm
-	// ReadOnly is for calls that change nothing. If the answer is late and the node fails a health check, a second node is asked too.
+	NotIdempotent Effect = iota // never retried once it may have been executed
+	Idempotent                  // retried, but not hedged
+	// ReadOnly is for calls that change nothing. A slow call is hedged if its node fails a health check.
 	ReadOnly
-	// QuickRead is like ReadOnly, for calls that cost a node little. If the answer is late, a second node is asked in any case.
+	// QuickRead is for cheap calls that change nothing. A slow call is always hedged.
 	QuickRead
-	// Keyed is for writes whose repetition nodes recognize by an idempotency key. Call draws the key. If the answer is
-	// late, a second node is asked too.
+	// Keyed is for writes that nodes deduplicate by idempotency key. Call generates the key. A slow call is always hedged.
 	Keyed
-	// Lasting is for writes that nothing undoes, so that even a late repetition does no harm. If the answer is late, a second
-	// node is asked too.
+	// Lasting is for idempotent writes that no later write reverses, so that even a delayed duplicate is harmless. A slow call is
+	// always hedged.
 	Lasting
-	// ExpensiveLasting is like Lasting, but asks a second node only if the first one fails a health check.
+	// ExpensiveLasting is like Lasting, but a slow call is hedged only if its node fails a health check.
 	ExpensiveLasting
 )
 
 func (e Effect) writes() bool { return e != ReadOnly && e != QuickRead }
 
-// Call makes a gRPC call outside of frames, for operations that do not belong to a single shard. method is a method of
-// a generated client on c. Call only retries if the call had no effect or if a second execution does no harm. It gives
-// up after Config.Timeout.
-func Call[Q, R any](ctx context.Context, c *Conn, effect Effect, method func(context.Context, Q, ...grpc.CallOption) (R, error), q Q) (R, error) {
-	return LongCall(ctx, c, 0, effect, method, q)
+// Call makes a unary gRPC call, for operations that do not belong to a single shard and so cannot use frames. method must be a
+// method of a generated client that was created on c. Call retries only if the failed attempt had no effect or effect says that
+// a second execution is harmless. It gives up after Config.Timeout, with ErrOutcomeUnknown if a write may have been executed.
+func Call[Q, R any](ctx context.Context, c *Conn, effect Effect, method func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (R, error) {
+	return LongCall(ctx, c, 0, effect, method, req)
 }
 
-// LongCall is like Call, for a method that may work or wait for a time. Attempts begin only within Config.Timeout, but may take
-// that much longer.
-func LongCall[Q, R any](ctx context.Context, c *Conn, wait time.Duration, effect Effect, method func(context.Context, Q, ...grpc.CallOption) (R, error), q Q) (r R, err error) {
+// LongCall is like Call, for a method that may legitimately take up to wait. Attempts start only within Config.Timeout, but may
+// run until Config.Timeout plus wait has passed.
+func LongCall[Q, R any](ctx context.Context, c *Conn, wait time.Duration, effect Effect, method func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (resp R, err error) {
 	if c == nil {
-		return r, fmt.Errorf("%w: a test double has no cluster; use package holdfasttest", ErrUnavailable)
+		return resp, fmt.Errorf("%w: a test double has no cluster; use package holdfasttest", ErrUnavailable)
 	}
 	if effect == Keyed {
 		ctx = WithHeader(ctx, "idempotency-key", rand.Text())
 	}
 
-	send := func(ctx context.Context) (R, error) { return method(ctx, q) }
+	send := func(ctx context.Context) (R, error) { return method(ctx, req) }
 	err = c.retry(ctx, wait, effect, func(ctx context.Context) (err error) {
 		switch effect {
 		case QuickRead, Keyed, Lasting:
-			r, err = hedge(ctx, c, effect, awaitDelay, send)
+			resp, err = hedge(ctx, c, effect, awaitDelay, send)
 		case ReadOnly, ExpensiveLasting:
-			r, err = hedge(ctx, c, effect, c.awaitUnhealthy, send)
-		case NotIdempotent, Idempotent: // a late attempt could undo a later write
-			r, err = send(ctx)
+			resp, err = hedge(ctx, c, effect, c.awaitUnhealthy, send)
+		case NotIdempotent, Idempotent: // not hedged: a delayed copy could undo a later write
+			resp, err = send(ctx)
 		}
 		return err
 	})
 
-	return r, err
+	return resp, err
 }
 
-// WithHeader returns a context whose calls have a header. It replaces earlier values of the header.
+// WithHeader returns a context that adds a metadata header to outgoing calls, replacing any earlier values of that header.
 func WithHeader(ctx context.Context, name, value string) context.Context {
 	md, ok := metadata.FromOutgoingContext(ctx)
 	if !ok {
@@ -82,14 +82,14 @@ func WithHeader(ctx context.Context, name, value string) context.Context {
 	return metadata.NewOutgoingContext(ctx, md)
 }
 
-// retry repeats an attempt for as long as its effect allows.
+// retry runs call with exponential backoff until it succeeds, fails in a way that effect does not allow to retry, or times out.
 func (c *Conn) retry(ctx context.Context, wait time.Duration, effect Effect, call func(context.Context) error) error {
-	attempts, cancel := context.WithTimeout(ctx, c.cfg.Timeout+wait)
+	attemptCtx, cancel := context.WithTimeout(ctx, c.cfg.Timeout+wait)
 	defer cancel()
 
-	ctx = attempts
+	ctx = attemptCtx
 	if wait > 0 {
-		ctx, cancel = context.WithTimeout(attempts, c.cfg.Timeout)
+		ctx, cancel = context.WithTimeout(attemptCtx, c.cfg.Timeout)
 		defer cancel()
 	}
 
@@ -97,54 +97,64 @@ func (c *Conn) retry(ctx context.Context, wait time.Duration, effect Effect, cal
 		return fmt.Errorf("%w: %w", ErrUnavailable, err)
 	}
 
-	unsure := false // an earlier attempt may have had an effect
-	for pause := 10 * time.Millisecond; ; pause = min(2*pause, time.Second) {
-		err, said := unaryError(call(attempts))
-		if unsure && effect.writes() && Denied(err) {
+	maybeExecuted := false // an earlier attempt may have had an effect
+	for backoff := 10 * time.Millisecond; ; backoff = min(2*backoff, time.Second) {
+		err, message := unaryError(call(attemptCtx))
+		if maybeExecuted && effect.writes() && Denied(err) {
 			return fmt.Errorf("%w: %w", ErrOutcomeUnknown, err)
 		}
 
-		lost := errors.Is(err, ErrOutcomeUnknown)
-		if (!lost && !errors.Is(err, ErrUnavailable)) || (lost && effect == NotIdempotent) {
+		outcomeUnknown := errors.Is(err, ErrOutcomeUnknown)
+		retriable := errors.Is(err, ErrUnavailable)
+		if outcomeUnknown {
+			retriable = effect != NotIdempotent
+		}
+		if !retriable {
 			return err
 		}
 
-		unsure = unsure || lost
-		if sleep.For(ctx, pause) == nil {
+		maybeExecuted = maybeExecuted || outcomeUnknown
+		if sleep.For(ctx, backoff) == nil {
 			_ = c.refresh(ctx) // to try another node if this one is down
 			continue
 		}
 
 		kind := ErrUnavailable
-		if unsure && effect.writes() {
+		if maybeExecuted && effect.writes() {
 			kind = ErrOutcomeUnknown
 		}
-		return fmt.Errorf("%w: %w: %s", kind, ctx.Err(), said)
+		return fmt.Errorf("%w: %w: %s", kind, ctx.Err(), message)
 	}
 }
 
-// unaryError converts the error of a gRPC call to an error of the SDK. It also returns the message of the node.
-func unaryError(err error) (_ error, said string) {
+// unaryError converts a gRPC error to an SDK error. It also returns the bare status message.
+func unaryError(err error) (_ error, message string) {
 	if err == nil || errors.Is(err, ErrClosed) {
 		return err, ""
 	}
 
-	said = status.Convert(err).Message()
+	message = status.Convert(err).Message()
 	if errors.Is(err, ErrOutcomeUnknown) { // the connection was lost
-		return err, said
+		return err, message
 	}
 
 	if denial := Denial(err); denial != nil {
-		return denial, said
+		return denial, message
 	}
 
 	kind := resultErrors[status.Code(err)]
 	for _, d := range status.Convert(err).Details() {
-		if info, ok := d.(*errdetails.ErrorInfo); ok && (info.Reason == "OVERLOADED" || info.Reason == "EXPIRED") {
+		info, ok := d.(*errdetails.ErrorInfo)
+		if !ok {
+			continue
+		}
+
+		switch info.Reason {
+		case "OVERLOADED", "EXPIRED":
 			kind = ErrUnavailable
-		} else if ok && info.Reason == "APPROVAL_REQUIRED" {
+		case "APPROVAL_REQUIRED":
 			kind = ErrApprovalRequired
-		} else if ok && info.Reason == "GONE" {
+		case "GONE":
 			kind = ErrGone
 		}
 	}
@@ -153,7 +163,7 @@ func unaryError(err error) (_ error, said string) {
 	case status.Code(err) == codes.Canceled: // the call may have been executed
 		kind = ErrOutcomeUnknown
 	case kind == nil:
-		return errors.New("holdfast: " + said), said
+		return errors.New("holdfast: " + message), message
 	}
-	return fmt.Errorf("%w: %s", kind, said), said
+	return fmt.Errorf("%w: %s", kind, message), message
 }

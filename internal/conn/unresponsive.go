@@ -6,10 +6,11 @@ import (
 	"time"
 )
 
-// unresponsiveTTL is how long a silence counts after later ones of other nodes. The cluster map knows dead nodes by then.
+// unresponsiveTTL is the age after which an entry is dropped when another is added. By then the cluster map shows a dead node as down.
 const unresponsiveTTL = 30 * time.Second
 
-// unresponsiveNodes remembers the nodes that did not answer lately. There can be several, as when a zone loses its power.
+// unresponsiveNodes remembers which nodes recently failed to respond, so that they are tried last. There can be several, for
+// example when a zone loses power.
 type unresponsiveNodes struct {
 	mu     sync.Mutex
 	recent []unresponsiveNode // oldest first
@@ -20,22 +21,22 @@ type unresponsiveNode struct {
 	at   time.Time
 }
 
-// add records that a node did not answer.
-func (s *unresponsiveNodes) add(addr string) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.recent = slices.DeleteFunc(s.recent, func(old unresponsiveNode) bool { return old.addr == addr || time.Since(old.at) > unresponsiveTTL })
-	s.recent = append(s.recent, unresponsiveNode{addr, time.Now()})
+// add records that the node at addr did not respond.
+func (u *unresponsiveNodes) add(addr string) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	u.recent = slices.DeleteFunc(u.recent, func(old unresponsiveNode) bool { return old.addr == addr || time.Since(old.at) > unresponsiveTTL })
+	u.recent = append(u.recent, unresponsiveNode{addr, time.Now()})
 }
 
-// moveToEnd moves silent nodes to the end of addrs, the latest last.
-func (s *unresponsiveNodes) moveToEnd(addrs []string) []string {
-	s.mu.Lock()
-	defer s.mu.Unlock()
+// moveToEnd reorders addrs in place so that unresponsive nodes come last, with the most recent failure at the very end.
+func (u *unresponsiveNodes) moveToEnd(addrs []string) []string {
+	u.mu.Lock()
+	defer u.mu.Unlock()
 
-	for _, silent := range s.recent {
-		if i := slices.Index(addrs, silent.addr); i >= 0 {
-			addrs = append(slices.Delete(addrs, i, i+1), silent.addr)
+	for _, node := range u.recent {
+		if i := slices.Index(addrs, node.addr); i >= 0 {
+			addrs = append(slices.Delete(addrs, i, i+1), node.addr)
 		}
 	}
 	return addrs

@@ -65,7 +65,7 @@ func TestALateCallIsNotSentToASilentNodeTwice(t *testing.T) {
 
 		call := twoNodes(t, failsOnce, staySilent)
 		if err := call(conn.Keyed); err != nil {
-			t.Errorf("got %v, want the second answer of n1", err)
+			t.Errorf("got %v, want the second response of n1", err)
 		}
 	})
 }
@@ -78,7 +78,7 @@ func TestTheNextCallAvoidsANodeThatWasSilentUntilTheDeadline(t *testing.T) {
 		}
 
 		if err := call(conn.NotIdempotent); err != nil {
-			t.Errorf("got %v, want the answer of n2", err)
+			t.Errorf("got %v, want the response of n2", err)
 		}
 	})
 }
@@ -99,7 +99,7 @@ func TestALateCallGetsPastSeveralSilentNodes(t *testing.T) {
 			begin := time.Now()
 			_, err := conn.Call(t.Context(), c, conn.Keyed, flagspb.NewFlagsClient(c).Put, &flagspb.PutRequest{})
 			if took := time.Since(begin); err != nil || took > most {
-				t.Errorf("got %v after %v, want the answer of n4 within %v", err, took, most)
+				t.Errorf("got %v after %v, want the response of n4 within %v", err, took, most)
 			}
 		}
 	})
@@ -137,7 +137,7 @@ func behindDeadAddresses(t *testing.T, f *fake.Cluster, death func(context.Conte
 		_, err := flagspb.NewFlagsClient(c.Conn()).Put(ctx, &flagspb.PutRequest{})
 		cancel()
 		if status.Code(err) != codes.DeadlineExceeded {
-			t.Fatalf("got %v, want no answer", err)
+			t.Fatalf("got %v, want no response", err)
 		}
 	}
 	return c
@@ -160,7 +160,7 @@ func TestTheNewLeaderIsFoundBehindManyDeadAddresses(t *testing.T) {
 	}
 
 	for name, death := range deaths {
-		t.Run(name+", and no other node answers", func(t *testing.T) {
+		t.Run(name+", and no other node responds", func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				f := fake.New(t, "n1", "n2", "n3")
 				c := behindDeadAddresses(t, f, death, "n1", "n2", "n3")
@@ -169,13 +169,13 @@ func TestTheNewLeaderIsFoundBehindManyDeadAddresses(t *testing.T) {
 					f.Lead(2, change[1])
 					f.Nodes[change[0]].Stop()
 					if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
-						t.Errorf("got %v, want the answer of %s", err, change[1])
+						t.Errorf("got %v, want the response of %s", err, change[1])
 					}
 				}
 			})
 		})
 
-		t.Run(name+", and another node answers with an old map", func(t *testing.T) {
+		t.Run(name+", and another node responds with an old map", func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				f := fake.New(t, "n1", "n2", "n3")
 				c := behindDeadAddresses(t, f, death, "n1", "n2")
@@ -188,15 +188,15 @@ func TestTheNewLeaderIsFoundBehindManyDeadAddresses(t *testing.T) {
 				f.Lead(2, "n2")
 				f.Nodes["n1"].Stop()
 				if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
-					t.Errorf("got %v, want the answer of n2", err)
+					t.Errorf("got %v, want the response of n2", err)
 				}
 			})
 		})
 	}
 }
 
-func TestARefusedCredentialAtASecondNodeDoesNotDecideAWrite(t *testing.T) {
-	refuses := func(context.Context) error { return fake.CallError(t, codes.Unauthenticated, "UNAUTHENTICATED") }
+func TestARejectedCredentialAtASecondNodeDoesNotDecideAWrite(t *testing.T) {
+	rejects := func(context.Context) error { return fake.CallError(t, codes.Unauthenticated, "UNAUTHENTICATED") }
 	isSlow := func(context.Context) error {
 		time.Sleep(3 * time.Second)
 		return nil
@@ -205,18 +205,18 @@ func TestARefusedCredentialAtASecondNodeDoesNotDecideAWrite(t *testing.T) {
 	cases := map[string]struct {
 		first func(context.Context) error
 		want  error
-	}{"slow": {isSlow, nil}, "silent": {staySilent, client.ErrOutcomeUnknown}, "refusing": {refuses, client.ErrUnauthenticated}}
+	}{"slow": {isSlow, nil}, "silent": {staySilent, client.ErrOutcomeUnknown}, "rejecting": {rejects, client.ErrUnauthenticated}}
 
 	for name, c := range cases {
 		synctest.Test(t, func(t *testing.T) {
-			if err := twoNodes(t, c.first, refuses)(conn.Keyed); !errors.Is(err, c.want) {
+			if err := twoNodes(t, c.first, rejects)(conn.Keyed); !errors.Is(err, c.want) {
 				t.Errorf("the first node is %s: got %v, want %v", name, err, c.want)
 			}
 		})
 	}
 }
 
-func TestACostlyCallThatPassesOverADeadNodeRunsOnce(t *testing.T) {
+func TestAnExpensiveCallThatSkipsADeadNodeRunsOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1", "n2")
 		var runs atomic.Int32

@@ -63,7 +63,7 @@ type Node struct {
 	server *grpc.Server
 
 	// Guarded by Cluster.Mu.
-	Serve  func(q *corepb.FrameRequest) Reaction
+	Serve  func(req *corepb.FrameRequest) Reaction
 	NoMap  bool                             // the node does not know the cluster map
 	Stale  func(*corepb.ClusterMapResponse) // changes the cluster map that the node returns
 	Slow   time.Duration                    // delay before the node returns the cluster map
@@ -75,20 +75,20 @@ type Node struct {
 	Follow func(grpc.BidiStreamingServer[sessionspb.FollowRequest, sessionspb.FollowResponse]) error
 }
 
-// Reaction is a node's reaction to a frame.
+// Reaction describes what a node does when it receives a frame.
 type Reaction struct {
 	Answers []*corepb.FrameResponse // sent in this order
 	cut     bool                    // afterwards the stream is closed
 	dies    bool                    // afterwards the node stops
 }
 
-// Silence sends no answer.
+// Silence sends no response.
 var Silence = Reaction{}
 
-// Cut closes the stream without an answer.
+// Cut closes the stream without a response.
 var Cut = Reaction{cut: true}
 
-// Death stops the node without an answer.
+// Death stops the node without a response.
 var Death = Reaction{dies: true}
 
 // New starts a cluster with two shards: shard 1 has the lower half of the slots, shard 2 the upper half. The first node
@@ -218,14 +218,14 @@ func (n *Node) ClusterMap(ctx context.Context, _ *corepb.ClusterMapRequest) (*co
 	return m, nil
 }
 
-// WatchNodes implements the Data service. Without Node.Watch, the node answers as an older program does.
-func (n *Node) WatchNodes(q *corepb.WatchNodesRequest, st corepb.Data_WatchNodesServer) error {
+// WatchNodes implements the Data service. Without Node.Watch, the node responds Unimplemented, as older versions do.
+func (n *Node) WatchNodes(req *corepb.WatchNodesRequest, st corepb.Data_WatchNodesServer) error {
 	n.f.Mu.Lock()
 	watch := n.Watch
 	n.f.Mu.Unlock()
 
 	if watch == nil {
-		return n.UnimplementedDataServer.WatchNodes(q, st)
+		return n.UnimplementedDataServer.WatchNodes(req, st)
 	}
 	return watch(st)
 }
@@ -233,7 +233,7 @@ func (n *Node) WatchNodes(q *corepb.WatchNodesRequest, st corepb.Data_WatchNodes
 // Frames implements the Data service.
 func (n *Node) Frames(st grpc.BidiStreamingServer[corepb.FrameRequest, corepb.FrameResponse]) error {
 	for {
-		q, err := st.Recv()
+		req, err := st.Recv()
 		if err != nil {
 			if errors.Is(err, io.EOF) {
 				return nil
@@ -241,12 +241,12 @@ func (n *Node) Frames(st grpc.BidiStreamingServer[corepb.FrameRequest, corepb.Fr
 			return err
 		}
 
-		r := n.f.got(n, q)
-		for _, a := range r.Answers {
-			if a.Id == 0 {
-				a.Id = q.Id
+		r := n.f.got(n, req)
+		for _, resp := range r.Answers {
+			if resp.Id == 0 {
+				resp.Id = req.Id
 			}
-			if err := st.Send(a); err != nil {
+			if err := st.Send(resp); err != nil {
 				return err
 			}
 		}
@@ -263,11 +263,11 @@ func (n *Node) Frames(st grpc.BidiStreamingServer[corepb.FrameRequest, corepb.Fr
 }
 
 // CreatePolicy implements the Policies service.
-func (n *Node) CreatePolicy(_ context.Context, q *limitspb.CreatePolicyRequest) (*limitspb.Policy, error) {
+func (n *Node) CreatePolicy(_ context.Context, req *limitspb.CreatePolicyRequest) (*limitspb.Policy, error) {
 	n.f.Mu.Lock()
 	create := n.Create
 	n.f.Mu.Unlock()
-	return create(q)
+	return create(req)
 }
 
 // sessionsServer implements the methods of the Sessions service that the SDK calls outside of frames.
@@ -289,23 +289,23 @@ func (s sessionsServer) Follow(st grpc.BidiStreamingServer[sessionspb.FollowRequ
 }
 
 // RevokeMatching implements the Sessions service.
-func (s sessionsServer) RevokeMatching(_ context.Context, q *sessionspb.RevokeMatchingRequest) (*sessionspb.RevokeMatchingResponse, error) {
-	return s.n.Sweep(q)
+func (s sessionsServer) RevokeMatching(_ context.Context, req *sessionspb.RevokeMatchingRequest) (*sessionspb.RevokeMatchingResponse, error) {
+	return s.n.Sweep(req)
 }
 
 // PutPolicy implements the Sessions service.
-func (s sessionsServer) PutPolicy(_ context.Context, q *sessionspb.PutSessionPolicyRequest) (*sessionspb.SessionPolicy, error) {
-	return s.n.Put(q)
+func (s sessionsServer) PutPolicy(_ context.Context, req *sessionspb.PutSessionPolicyRequest) (*sessionspb.SessionPolicy, error) {
+	return s.n.Put(req)
 }
 
 // got records a frame and returns the node's reaction.
-func (f *Cluster) got(n *Node, q *corepb.FrameRequest) Reaction {
+func (f *Cluster) got(n *Node, req *corepb.FrameRequest) Reaction {
 	f.Mu.Lock()
-	f.frames = append(f.frames, Frame{n.name, proto.Clone(q).(*corepb.FrameRequest)})
+	f.frames = append(f.frames, Frame{n.name, proto.Clone(req).(*corepb.FrameRequest)})
 	serve := n.Serve
 	f.notify()
 	f.Mu.Unlock()
-	return serve(q)
+	return serve(req)
 }
 
 // notify wakes Await. Called with Mu held.
@@ -315,25 +315,25 @@ func (f *Cluster) notify() {
 }
 
 // Execute executes a frame as a shard does. The results of a frame that was executed before come from the window.
-func (f *Cluster) Execute(q *corepb.FrameRequest) Reaction {
+func (f *Cluster) Execute(req *corepb.FrameRequest) Reaction {
 	f.Mu.Lock()
 	defer f.Mu.Unlock()
 
-	key := fmt.Sprintf("%x/%d/%d", q.Client, q.Shard, q.Seq)
-	if a := f.Answers[key]; a != nil && !q.Query {
-		return Reaction{Answers: []*corepb.FrameResponse{proto.Clone(a).(*corepb.FrameResponse)}}
+	key := fmt.Sprintf("%x/%d/%d", req.Client, req.Shard, req.Seq)
+	if resp := f.Answers[key]; resp != nil && !req.Query {
+		return Reaction{Answers: []*corepb.FrameResponse{proto.Clone(resp).(*corepb.FrameResponse)}}
 	}
 
-	a := &corepb.FrameResponse{}
-	for range q.Ops {
-		if !q.Query {
+	resp := &corepb.FrameResponse{}
+	for range req.Ops {
+		if !req.Query {
 			f.executed++
 		}
-		a.Results = append(a.Results, Checked(f.T, uint32(f.executed)))
+		resp.Results = append(resp.Results, Checked(f.T, uint32(f.executed)))
 	}
 
-	f.Answers[key] = proto.Clone(a).(*corepb.FrameResponse)
-	return Reaction{Answers: []*corepb.FrameResponse{a}}
+	f.Answers[key] = proto.Clone(resp).(*corepb.FrameResponse)
+	return Reaction{Answers: []*corepb.FrameResponse{resp}}
 }
 
 // Checked returns the result of an allowed check. Its remaining quota is number, so that tests can distinguish results.
@@ -345,13 +345,13 @@ func Checked(t testing.TB, number uint32) *corepb.OpResult {
 	return &corepb.OpResult{Response: b}
 }
 
-// Refusal answers a frame with an error.
+// Refusal rejects a frame with the given reason and leader hint.
 func Refusal(reason corepb.FrameError_Reason, hint string) Reaction {
 	e := &corepb.FrameError{Reason: reason, Message: "because", LeaderHint: hint}
 	return Reaction{Answers: []*corepb.FrameResponse{{Error: e}}}
 }
 
-// CallError returns the error with which a node refuses a call outside of frames.
+// CallError returns the error with which a node rejects a unary call.
 func CallError(t testing.TB, code codes.Code, reason string) error {
 	t.Helper()
 	s, err := status.New(code, "because").WithDetails(&errdetails.ErrorInfo{Reason: reason, Domain: "holdfast"})
@@ -361,19 +361,19 @@ func CallError(t testing.TB, code codes.Code, reason string) error {
 	return s.Err()
 }
 
-// First returns a function that uses one reaction for each of the first frames, and executes all later frames.
+// First returns a function that applies the given reactions to the first frames, one each, and executes all later frames.
 func (f *Cluster) First(reactions ...func(*corepb.FrameRequest) Reaction) func(*corepb.FrameRequest) Reaction {
 	var mu sync.Mutex
-	return func(q *corepb.FrameRequest) Reaction {
+	return func(req *corepb.FrameRequest) Reaction {
 		mu.Lock()
 		react := f.Execute
 		if len(reactions) > 0 {
 			react = reactions[0]
 			reactions = reactions[1:]
 		}
-
 		mu.Unlock()
-		return react(q)
+
+		return react(req)
 	}
 }
 
@@ -382,7 +382,7 @@ func Always(r Reaction) func(*corepb.FrameRequest) Reaction {
 	return func(*corepb.FrameRequest) Reaction { return r }
 }
 
-// Refuse returns a function that answers every frame with an error.
+// Refuse returns a function that rejects every frame with the given reason and leader hint.
 func Refuse(reason corepb.FrameError_Reason, hint string) func(*corepb.FrameRequest) Reaction {
 	return func(*corepb.FrameRequest) Reaction { return Refusal(reason, hint) }
 }
@@ -401,7 +401,7 @@ func (f *Cluster) Asked() int {
 	return f.mapCalls
 }
 
-// Effects returns the number of executed commands. Retries that were answered from the window do not count.
+// Effects returns the number of executed commands. Retries that were served from the window do not count.
 func (f *Cluster) Effects() int {
 	f.Mu.Lock()
 	defer f.Mu.Unlock()
@@ -411,7 +411,7 @@ func (f *Cluster) Effects() int {
 // Await waits until ok returns true. It calls ok again after every frame and every request for the cluster map.
 func (f *Cluster) Await(what string, ok func() bool) {
 	f.T.Helper()
-	late := time.After(time.Minute)
+	timeout := time.After(time.Minute)
 	for {
 		f.Mu.Lock()
 		changed := f.changed
@@ -423,7 +423,7 @@ func (f *Cluster) Await(what string, ok func() bool) {
 
 		select {
 		case <-changed:
-		case <-late:
+		case <-timeout:
 			f.T.Fatalf("timed out waiting for: %s; frames:\n%s", what, f.Describe())
 		}
 	}
@@ -432,8 +432,8 @@ func (f *Cluster) Await(what string, ok func() bool) {
 // Describe lists all received frames, for error messages.
 func (f *Cluster) Describe() string {
 	var b strings.Builder
-	for _, q := range f.Log() {
-		fmt.Fprintf(&b, "%s: shard %d seq %d of %d operations, query %v\n", q.Node, q.Shard, q.Seq, len(q.Ops), q.Query)
+	for _, req := range f.Log() {
+		fmt.Fprintf(&b, "%s: shard %d seq %d of %d operations, query %v\n", req.Node, req.Shard, req.Seq, len(req.Ops), req.Query)
 	}
 	return b.String()
 }
@@ -450,10 +450,10 @@ func (s flagsServer) current() flagspb.FlagsServer {
 	return s.n.Flags
 }
 
-func (s flagsServer) Watch(q *flagspb.WatchRequest, st flagspb.Flags_WatchServer) error {
-	return s.current().Watch(q, st)
+func (s flagsServer) Watch(req *flagspb.WatchRequest, st flagspb.Flags_WatchServer) error {
+	return s.current().Watch(req, st)
 }
 
-func (s flagsServer) Put(ctx context.Context, q *flagspb.PutRequest) (*flagspb.Item, error) {
-	return s.current().Put(ctx, q)
+func (s flagsServer) Put(ctx context.Context, req *flagspb.PutRequest) (*flagspb.Item, error) {
+	return s.current().Put(ctx, req)
 }
