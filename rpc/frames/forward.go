@@ -14,26 +14,28 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// A frame is always retried at the shard that it names, whose window says which operations had moved and which slots
-// they touch. Everything that identifies a forwarded command follows from these stored results, and not from the
-// topology or the plan of an attempt. All attempts therefore meet in one record, in the shard that has the first slot.
-// If that shard splits, both halves have the record.
+// This file forwards operations that a split has moved to another shard, without losing the exactly-once guarantee.
+//
+// A client always retries a frame at the shard that the frame names, and that shard's window records which operations had moved
+// and which slots they touch. The client ID of a forwarded command is derived only from the frame's identity and these stored
+// results, never from the current topology or from how one attempt planned the operation. Every attempt therefore finds the same
+// idempotency record, in the shard that owns the first of the slots. If that shard splits too, both halves inherit the record.
 
-// forwardWindow is how long after the execution of a frame its commands are forwarded, in milliseconds. It is longer than
-// SDKs retry, and shorter than shards keep the records of forwarded commands.
+// forwardWindow is how long after a frame's execution its commands may still be forwarded, in milliseconds. It is longer than
+// SDKs keep retrying, and shorter than shards keep the idempotency records of forwarded commands.
 const forwardWindow = fsm.MaxDeadline + 2*maxSkew
 
-// part is the moved operations of a frame that have the same slots. They stay together, which keeps the order of the
-// operations on a key.
+// part is a group of a frame's moved operations that touch the same slots. They are forwarded together, which preserves the order
+// of the operations on a key.
 type part struct {
 	slots fsm.Slots
 	ops   []*op
 	calls []fsm.Call
 
-	// Only for commands.
-	client       [16]byte
+	// Used only for commands.
+	client       [16]byte // one-shot client ID, the same in every attempt
 	owner        uint64
-	deadline     fsm.Time // of the frame
+	deadline     fsm.Time // the original frame's deadline
 	forwardUntil fsm.Time // end of forwardWindow
 }
 
@@ -41,8 +43,8 @@ func isMoved(r fsm.Result) bool { return r.Code == fsm.Moved }
 
 func isExecuted(r fsm.Result) bool { return serve.Done{Result: r}.Executed() }
 
-// parts groups the operations whose results say that they have moved.
-func (w *work) parts(q *pb.PackedFrame) (parts []*part) {
+// parts groups the operations whose result is fsm.Moved by their slots.
+func (w *work) parts(req *pb.PackedFrame) (parts []*part) {
 	bySlots := make(map[fsm.Slots]*part)
 	for i := range w.ops {
 		o := &w.ops[i]
@@ -54,39 +56,44 @@ func (w *work) parts(q *pb.PackedFrame) (parts []*part) {
 		p := bySlots[slots]
 		if p == nil {
 			p = &part{
-				slots: slots, client: serve.ForwardClient([16]byte(q.Client), q.Shard, q.Seq, i),
-				deadline: fsm.Time(q.DeadlineMs), forwardUntil: o.done.At + forwardWindow, owner: w.frame.Owner,
+				slots:        slots,
+				client:       serve.ForwardClient([16]byte(req.Client), req.Shard, req.Seq, i),
+				deadline:     fsm.Time(req.DeadlineMs),
+				forwardUntil: o.done.At + forwardWindow,
+				owner:        w.frame.Owner,
 			}
-			bySlots[slots], parts = p, append(parts, p)
+			bySlots[slots] = p
+			parts = append(parts, p)
 		}
 
-		// If this attempt has refused the operation or planned it for other slots, a placeholder either finds the result
-		// of an earlier attempt or makes sure that there never is one.
+		// If this attempt rejected the operation or planned it for other slots, forward a no-op in its place. The no-op either gets
+		// the result of an earlier attempt or ensures that there never is one.
 		call := fsm.Noop()
 		if o.err == nil {
 			if touched, ok := o.dataType.Touched(w.frame.Calls[i]); ok && touched == slots {
 				call = w.frame.Calls[i]
 			}
 		}
-		p.ops, p.calls = append(p.ops, o), append(p.calls, call)
+		p.ops = append(p.ops, o)
+		p.calls = append(p.calls, call)
 	}
 
 	return parts
 }
 
-// forward executes moved operations in their shards, and replaces their results. After an error, the client must send
-// the frame again.
-func (s *Server) forward(ctx context.Context, q *pb.PackedFrame, w *work) error {
+// forward executes moved operations in the shards that now own them, and replaces their results. If it returns an error, the
+// client must retry the frame.
+func (srv *Server) forward(ctx context.Context, req *pb.PackedFrame, w *work) error {
 	ctx = serve.NoForward(ctx)
 	var running errgroup.Group
 	running.SetLimit(maxConcurrentOps)
 
-	for _, p := range w.parts(q) {
+	for _, p := range w.parts(req) {
 		var callers tracing.Callers
 		for _, o := range p.ops {
 			callers = append(callers, o.trace.Callers()...)
 		}
-		running.Go(func() error { return s.forwardPart(callers.Context(ctx), q, p) })
+		running.Go(func() error { return srv.forwardPart(callers.Context(ctx), req, p) })
 	}
 
 	if err := running.Wait(); err != nil {
@@ -95,12 +102,13 @@ func (s *Server) forward(ctx context.Context, q *pb.PackedFrame, w *work) error 
 	return nil
 }
 
-// forwardPart follows the first slot of a part until the shard that has it answers.
-func (s *Server) forwardPart(ctx context.Context, q *pb.PackedFrame, p *part) error {
-	shard := q.Shard
+// forwardPart sends a part to the shard that owns its first slot. That shard may have split as well, so it follows the slot from
+// shard to shard until one executes the part or the slot has not moved any further.
+func (srv *Server) forwardPart(ctx context.Context, req *pb.PackedFrame, p *part) error {
+	shard := req.Shard
 	var out fsm.FrameOutcome
 	for !slices.ContainsFunc(out.Results, isExecuted) {
-		next, err := serve.ShardAfter(ctx, s.node, shard, p.slots.First)
+		next, err := serve.ShardAfter(ctx, srv.node, shard, p.slots.First)
 		if err != nil {
 			return err
 		}
@@ -108,15 +116,15 @@ func (s *Server) forwardPart(ctx context.Context, q *pb.PackedFrame, p *part) er
 			break
 		}
 
-		if shard = next; q.Query {
+		shard = next
+		if req.Query {
 			var at fsm.Applied
-			out.Results, at, err = s.node.Query(ctx, shard, p.calls)
+			out.Results, at, err = srv.node.Query(ctx, shard, p.calls)
 			out.Index = at.Index
 			out.Time = at.Time
 		} else {
-			out, err = s.propose(ctx, shard, p)
+			out, err = srv.propose(ctx, shard, p)
 		}
-
 		if err != nil {
 			return err
 		}
@@ -127,7 +135,8 @@ func (s *Server) forwardPart(ctx context.Context, q *pb.PackedFrame, p *part) er
 
 	for i, result := range out.Results {
 		o := p.ops[i]
-		if o.done.Result = result; isExecuted(result) {
+		o.done.Result = result
+		if isExecuted(result) {
 			o.done.At = out.Time
 			o.done.Replayed = out.Replayed
 			o.forwarded = &pb.Forwarded{Shard: shard, Index: out.Index, ShardTimeMs: int64(out.Time), Position: uint32(i)}
@@ -136,10 +145,10 @@ func (s *Server) forwardPart(ctx context.Context, q *pb.PackedFrame, p *part) er
 	return nil
 }
 
-// propose sends the commands of a part to a shard.
-func (s *Server) propose(ctx context.Context, shard uint32, p *part) (fsm.FrameOutcome, error) {
+// propose proposes a part's commands to a shard, as the only frame of the part's one-shot client.
+func (srv *Server) propose(ctx context.Context, shard uint32, p *part) (fsm.FrameOutcome, error) {
 	send := func(calls []fsm.Call, deadline fsm.Time) (fsm.FrameOutcome, error) {
-		out, err := s.node.Propose(ctx, shard, &fsm.Frame{Client: p.client, Owner: p.owner, Seq: 1, Deadline: deadline, Calls: calls})
+		out, err := srv.node.Propose(ctx, shard, &fsm.Frame{Client: p.client, Owner: p.owner, Seq: 1, Deadline: deadline, Calls: calls})
 		if err != nil {
 			return out, err
 		}
@@ -147,12 +156,14 @@ func (s *Server) propose(ctx context.Context, shard uint32, p *part) (fsm.FrameO
 	}
 
 	out, err := send(p.calls, min(p.deadline, p.forwardUntil))
-	if code := serve.CodeOf(err); code != fsm.Expired && code != fsm.Exhausted && !errors.Is(err, fsm.ErrDiskFull) {
+	code := serve.CodeOf(err)
+	leftNoRecord := code == fsm.Expired || code == fsm.Exhausted || errors.Is(err, fsm.ErrDiskFull)
+	if !leftNoRecord {
 		return out, err
 	}
 
-	// These refusals leave no record, so another attempt may have executed the commands or may still do so.
-	// Placeholders decide it.
+	// These rejections are not recorded, so another attempt may have executed the commands or may still do so. Settle that
+	// by sending no-ops under the same ID: they either get that attempt's results or prevent it from ever executing.
 	for _, o := range p.ops {
 		o.forwardErr = err
 	}

@@ -14,71 +14,73 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// The memory for frames has two limits. If a stream uses more than maxStreamMemory, the server stops reading from it, and
-// gRPC's flow control slows down the client. If a principal uses its share of the node's budget, its new frames are refused
-// at once. A frame counts with the memory for its operations until it is answered, and then with its answer until that is sent.
+// Frames are subject to two memory limits. If a stream holds more than maxStreamMemory, the server stops reading from it, and
+// gRPC's flow control applies backpressure to the client. If a principal has used up its fair share of the node's budget, its new
+// frames are rejected immediately. A frame is charged for its request until the response is queued, and then for the response
+// until that is sent.
 const (
 	// maxStreamMemory is enough for all frames that an SDK sends to eight shards at the same time.
 	maxStreamMemory = 32 << 20
-	// opMemory is roughly the memory for an operation in addition to its request, and resultMemory that for a result in
-	// addition to its content.
+	// opMemory and resultMemory estimate the overhead of one operation and of one result, in bytes, on top of their contents.
 	opMemory     = 1 << 10
 	resultMemory = 128
-	// responseCopies is how often the results of queries are in memory while their answer is built.
+	// responseCopies is how many copies of the results exist in memory while a response is being built.
 	responseCopies = 3
-	// stallTimeout is how long a client may leave an answer unread. After that its stream ends, and its memory is
-	// released.
+	// stallTimeout is how long a client may leave a response unread before its stream is closed and its memory released.
 	stallTimeout = 15 * time.Second
 )
 
-var errStalled = status.Error(codes.ResourceExhausted, "the client does not read the answers of this stream")
+var errStalled = status.Error(codes.ResourceExhausted, "the client is not reading the responses on this stream")
 
-func requestMemory(q *pb.PackedFrame) int64 {
+// requestMemory estimates the bytes that a frame holds while it is being executed.
+func requestMemory(req *pb.PackedFrame) int64 {
 	// Unknown fields count twice, because they are also copied.
-	n := opMemory*(1+len(q.Ops)) + len(q.Client) + 2*len(q.ProtoReflect().GetUnknown())
-	for _, o := range q.Ops {
+	n := opMemory*(1+len(req.Ops)) + len(req.Client) + 2*len(req.ProtoReflect().GetUnknown())
+	for _, o := range req.Ops {
 		n += len(o)
 	}
 	return int64(n)
 }
 
-func responseMemory(r *pb.FrameResponse) int64 {
-	n := resultMemory * (1 + len(r.Results))
-	for _, o := range r.Results {
+// responseMemory estimates the bytes that a queued response holds.
+func responseMemory(resp *pb.FrameResponse) int64 {
+	n := resultMemory * (1 + len(resp.Results))
+	for _, o := range resp.Results {
 		n += len(o.Response) + len(o.Message)
 	}
 	return int64(n)
 }
 
 // addMemory adds n bytes, which may be negative, to the memory in use by the stream and by its principal.
-func (x *stream) addMemory(n int64) {
-	if x.memory.Add(n) < maxStreamMemory && n < 0 {
+func (s *stream) addMemory(n int64) {
+	total := s.memory.Add(n)
+	if n < 0 && total < maxStreamMemory {
 		select {
-		case x.freed <- struct{}{}:
+		case s.freed <- struct{}{}:
 		default:
 		}
 	}
 
-	x.claim.Add(n)
+	s.claim.Add(n)
 }
 
-// reserveLists waits until there is room for the answer to a frame with lists. The caller must end the claim, which is nil
-// for other frames.
-func (x *stream) reserveLists(ctx context.Context, w *work) (*budget.Claim, error) {
+// reserveLists reserves memory for the response to a frame that contains list queries, waiting if the budget is full. The caller
+// must end the claim, even after an error. The claim is nil if the frame has no list queries.
+func (s *stream) reserveLists(ctx context.Context, w *work) (*budget.Claim, error) {
 	if !slices.ContainsFunc(w.ops, func(o op) bool { return o.err == nil && o.dataType.IsList(o.method) }) {
 		return nil, nil
 	}
-	claim := x.server.budget.Begin(x.account)
+	claim := s.server.budget.Begin(s.account)
 
-	// The last list that is answered may begin just before the limit.
+	// The last list query may start just below the result limit and add a whole page to it.
 	return claim, claim.Reserve(ctx, responseCopies*(fsm.MaxResultBytes+serve.MaxPageBytes))
 }
 
-// listPages limits the lists of a frame that are completed at the same time, because each of them can return a whole page.
+// listPages is a semaphore for a frame's concurrent list queries, each of which can return a whole page.
 type listPages struct {
-	claim *budget.Claim
-	// reserved is the slot that reserveLists has paid for. The extra ones are used only while the budget has room for them.
-	reserved, extra chan struct{}
+	claim    *budget.Claim
+	reserved chan struct{} // one concurrency slot, whose memory reserveLists has reserved
+	extra    chan struct{} // more slots, usable only while the budget has memory to spare
 }
 
 func newListPages(claim *budget.Claim) listPages {
@@ -86,7 +88,7 @@ func newListPages(claim *budget.Claim) listPages {
 	return listPages{claim: claim, reserved: make(chan struct{}, 1), extra: make(chan struct{}, maxExtra)}
 }
 
-// acquire waits for a slot. It never waits for the budget, where frames that already hold memory would wait for each other.
+// acquire waits for a concurrency slot. It never waits for the budget, because frames that already hold memory could deadlock there.
 func (p listPages) acquire() (release func()) {
 	const pageMemory = responseCopies * serve.MaxPageBytes
 
@@ -103,14 +105,15 @@ func (p listPages) acquire() (release func()) {
 		}
 	}
 
+	// The budget is full, so fall back to waiting for the reserved slot.
 	p.reserved <- struct{}{}
 	<-p.extra
 	return func() { <-p.reserved }
 }
 
-// reserveResponse counts the memory for encoding the results of commands and of other queries. The caller must end the claim, which is nil if
-// they are small. It does not wait, because the results are in memory already.
-func (x *stream) reserveResponse(results []fsm.Result) (*budget.Claim, error) {
+// reserveResponse reserves memory for encoding the results of commands, or of queries other than lists. It fails instead of waiting,
+// because the results are already in memory. The caller must end the claim, which is nil if the results are small.
+func (s *stream) reserveResponse(results []fsm.Result) (*budget.Claim, error) {
 	var size int64
 	for _, r := range results {
 		size += int64(len(r.Body))
@@ -120,16 +123,16 @@ func (x *stream) reserveResponse(results []fsm.Result) (*budget.Claim, error) {
 		return nil, nil
 	}
 
-	claim := x.server.budget.Begin(x.account)
+	claim := s.server.budget.Begin(s.account)
 	return claim, claim.Try(responseCopies * size)
 }
 
-// waitForMemory waits until the stream uses less than its share of memory. It returns false if the stream ends first.
-func (x *stream) waitForMemory() bool {
-	for x.memory.Load() >= maxStreamMemory {
+// waitForMemory blocks until the stream holds less than maxStreamMemory. It returns false if the stream ends first.
+func (s *stream) waitForMemory() bool {
+	for s.memory.Load() >= maxStreamMemory {
 		select {
-		case <-x.freed:
-		case <-x.ctx.Done():
+		case <-s.freed:
+		case <-s.ctx.Done():
 			return false
 		}
 	}

@@ -19,18 +19,18 @@ import (
 
 // queryFrame returns a frame of queries for an unknown data type.
 func queryFrame(ops int) *pb.PackedFrame {
-	q := &pb.PackedFrame{Client: clientID, Shard: 1, Query: true}
+	req := &pb.PackedFrame{Client: clientID, Shard: 1, Query: true}
 	for range ops {
-		q.Ops = append(q.Ops, packed(&pb.Op{Type: 99, Method: serve.FirstQuery, Request: make([]byte, 1<<10)})...)
+		req.Ops = append(req.Ops, packed(&pb.Op{Type: 99, Method: serve.FirstQuery, Request: make([]byte, 1<<10)})...)
 	}
-	return q
+	return req
 }
 
 // flood sends the same frame again and again until ctx is done.
-func flood(ctx context.Context, s *sdk, q *pb.PackedFrame) {
+func flood(ctx context.Context, s *sdk, req *pb.PackedFrame) {
 	for {
 		select {
-		case s.frames <- q:
+		case s.frames <- req:
 		case <-ctx.Done():
 			return
 		}
@@ -44,12 +44,12 @@ func TestReadingStopsWhenAStreamUsesTooMuchMemory(t *testing.T) {
 		service := newServer(t, &leader{})
 		x := newStream(local(ctx), service)
 		go x.read(s) // no writer
-		q := queryFrame(200)
-		q.Query, q.Seq = false, 1 // commands, which are never answered
-		go flood(ctx, s, q)
+		req := queryFrame(200)
+		req.Query, req.Seq = false, 1 // commands, which never get a response
+		go flood(ctx, s, req)
 		synctest.Wait()
 
-		if n := int64(s.got) * requestMemory(q); n < maxStreamMemory || n > maxStreamMemory+requestMemory(q) || s.got >= maxFrames {
+		if n := int64(s.got) * requestMemory(req); n < maxStreamMemory || n > maxStreamMemory+requestMemory(req) || s.got >= maxFrames {
 			t.Errorf("%d frames with %d bytes were read, want about %d bytes", s.got, n, maxStreamMemory)
 		}
 		if service.budget.Usage().Used != x.memory.Load() {
@@ -68,17 +68,17 @@ func TestUnknownFieldsCountAsMemory(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	var q pb.PackedFrame
-	if err := codec.Unmarshal(protowire.AppendBytes(protowire.AppendTag(text, 1000, protowire.BytesType), make([]byte, size)), &q); err != nil {
+	var req pb.PackedFrame
+	if err := codec.Unmarshal(protowire.AppendBytes(protowire.AppendTag(text, 1000, protowire.BytesType), make([]byte, size)), &req); err != nil {
 		t.Fatal(err)
 	}
 
-	if more := requestMemory(&q) - requestMemory(queryFrame(1)); more < 2*size {
+	if more := requestMemory(&req) - requestMemory(queryFrame(1)); more < 2*size {
 		t.Errorf("unknown fields of %d bytes count as %d bytes, want at least twice their size", size, more)
 	}
 }
 
-func TestFramesAreRefusedWhenTheirPrincipalUsesItsShareOfMemory(t *testing.T) {
+func TestFramesAreRejectedWhenTheirPrincipalUsesItsShareOfMemory(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		s := newSDK(ctx, 1)
@@ -87,22 +87,22 @@ func TestFramesAreRefusedWhenTheirPrincipalUsesItsShareOfMemory(t *testing.T) {
 		others := service.budget.Begin(access.Account{Name: access.LocalName})
 		others.Add(budgetSize/2 + 1)
 		go func() { _ = service.Frames(s) }()
-		q := queryFrame(1)
-		q.Query = false
-		q.Seq = 1
+		req := queryFrame(1)
+		req.Query = false
+		req.Seq = 1
 
-		s.frames <- q
+		s.frames <- req
 		if r := <-s.responses; r.Error.GetReason() != pb.FrameError_REASON_OVERLOADED || r.Error.RetryAfterMs == 0 || len(node.frames) != 0 {
-			t.Errorf("got answer %v and %d proposed frames, want OVERLOADED and none", r, len(node.frames))
+			t.Errorf("got response %v and %d proposed frames, want OVERLOADED and none", r, len(node.frames))
 		}
 		synctest.Wait()
 
 		if n := service.budget.Usage().Used; n != budgetSize/2+1 {
-			t.Errorf("%d bytes are still in use after the answer was sent", n-budgetSize/2-1)
+			t.Errorf("%d bytes are still in use after the response was sent", n-budgetSize/2-1)
 		}
 
 		others.End()
-		s.frames <- q
+		s.frames <- req
 		synctest.Wait()
 		if len(node.frames) != 1 {
 			t.Errorf("%d frames were proposed after memory was released, want 1", len(node.frames))
@@ -113,8 +113,8 @@ func TestFramesAreRefusedWhenTheirPrincipalUsesItsShareOfMemory(t *testing.T) {
 	})
 }
 
-// Otherwise, a few clients that do not read their answers could use up the node's memory for ever.
-func TestStreamEndsWhenTheClientDoesNotReadAnswers(t *testing.T) {
+// Otherwise, a few clients that do not read their responses could use up the node's memory forever.
+func TestStreamEndsWhenTheClientDoesNotReadResponses(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		s := newSDK(ctx, 0)

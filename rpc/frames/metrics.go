@@ -11,12 +11,12 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Observer sees how long a frame or a call took. shard is 0 for a call.
+// Observer receives the latency of a frame or of a unary call. shard is 0 for a unary call.
 type Observer func(area access.Area, operation string, shard uint32, took time.Duration)
 
-// Metrics are the metrics for frames. docs/operations/monitoring.md explains them.
+// Metrics is a prometheus.Collector for the metrics of frames, which docs/operations/monitoring.md describes.
 type Metrics struct {
-	// Observer is optional. It gets the first operation of each frame.
+	// Observer, if set, is called once per frame, with the frame's first operation.
 	Observer Observer
 
 	ops        *prometheus.CounterVec
@@ -25,23 +25,23 @@ type Metrics struct {
 	onResponse func(access.Area, int, time.Duration, *tracing.Request)
 }
 
-// NewMetrics returns the metrics of a node. buckets are the histogram buckets in seconds. answered is called for each run of
-// operations of one data type in an answered frame.
-func NewMetrics(buckets []float64, answered func(area access.Area, ops int, took time.Duration, exemplar *tracing.Request)) *Metrics {
+// NewMetrics returns a node's frame metrics. buckets are the latency histogram's buckets, in seconds. When a frame has results,
+// onResponse is called for each run of consecutive operations of one data type.
+func NewMetrics(buckets []float64, onResponse func(area access.Area, ops int, took time.Duration, exemplar *tracing.Request)) *Metrics {
 	m := &Metrics{
-		onResponse: answered,
+		onResponse: onResponse,
 		ops: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "holdfast_ops_total", Help: "Operations in data frames, by data type and operation.",
 		}, []string{"type", "op"}),
 		latency: prometheus.NewHistogramVec(prometheus.HistogramOpts{
-			Name: "holdfast_frame_seconds", Help: "Time from the arrival of a frame to its answer, by the data types in it and the kind of frame.", Buckets: buckets,
+			Name: "holdfast_frame_seconds", Help: "Time from the arrival of a frame to its response, by the data types in it and the kind of frame.", Buckets: buckets,
 		}, []string{"type", "kind"}),
 		rejections: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "holdfast_frames_refused_total", Help: "Data frames refused as a whole, by reason.",
+			Name: "holdfast_frames_refused_total", Help: "Data frames rejected as a whole, by reason.",
 		}, []string{"reason"}),
 	}
 
-	m.rejections.WithLabelValues(pb.FrameError_REASON_OVERLOADED.String()) // alerts cannot see the first increase of a new series
+	m.rejections.WithLabelValues(pb.FrameError_REASON_OVERLOADED.String()) // start at 0, or alerts would miss the first increase
 	return m
 }
 
@@ -59,20 +59,20 @@ func (m *Metrics) Collect(ch chan<- prometheus.Metric) {
 	m.rejections.Collect(ch)
 }
 
-// observeFrame records an answered frame once for each data type in it.
-func (m *Metrics) observeFrame(shard uint32, ops []op, begin time.Time, traced bool) {
-	took := time.Since(begin)
+// observeFrame counts the operations of a completed frame, and records its latency once per run of operations of one data type.
+func (m *Metrics) observeFrame(shard uint32, ops []op, start time.Time, traced bool) {
+	took := time.Since(start)
 	kind := "command"
 	if len(ops) > 0 && ops[0].method >= serve.FirstQuery {
 		kind = "query"
 	}
 
-	first := 0                  // of the current run of one data type
-	for i := 0; i < len(ops); { // most frames have runs of the same method
+	runStart := 0               // start of the current run of operations of one data type
+	for i := 0; i < len(ops); { // one iteration per run of the same method
 		o := &ops[i]
-		n := i + 1
-		for n < len(ops) && ops[n].dataType == o.dataType && ops[n].method == o.method {
-			n++
+		end := i + 1
+		for end < len(ops) && ops[end].dataType == o.dataType && ops[end].method == o.method {
+			end++
 		}
 
 		typ, name := o.names()
@@ -80,26 +80,26 @@ func (m *Metrics) observeFrame(shard uint32, ops []op, begin time.Time, traced b
 			m.Observer(o.dataType.Area, name, shard, took)
 		}
 
-		if n == len(ops) || ops[n].dataType != o.dataType {
+		if end == len(ops) || ops[end].dataType != o.dataType {
 			var exemplar *tracing.Request
-			for j := first; traced && j < n && exemplar == nil; j++ {
+			for j := runStart; traced && j < end && exemplar == nil; j++ {
 				exemplar = ops[j].trace
 			}
 
 			exemplar.Observe(m.latency.WithLabelValues(typ, kind), took.Seconds())
 			if o.dataType != nil {
-				m.onResponse(o.dataType.Area, n-first, took, exemplar)
+				m.onResponse(o.dataType.Area, end-runStart, took, exemplar)
 			}
-			first = n
+			runStart = end
 		}
 
-		m.ops.WithLabelValues(typ, name).Add(float64(n - i))
-		i = n
+		m.ops.WithLabelValues(typ, name).Add(float64(end - i))
+		i = end
 	}
 }
 
-// names returns the metric labels of an operation and its data type. Unknown ones share a label, so that clients cannot
-// create labels.
+// names returns the label values for an operation's data type and method. Unknown ones share one value, so that clients cannot
+// increase the cardinality.
 func (o *op) names() (typ, method string) {
 	if o.dataType == nil {
 		return "unknown", "unknown"

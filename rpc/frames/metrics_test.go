@@ -22,8 +22,8 @@ import (
 func TestFramesAreCountedByDataType(t *testing.T) {
 	node := &leader{now: 1}
 	s := newServer(t, node)
-	var answered []int
-	s.metrics.onResponse = func(_ access.Area, ops int, _ time.Duration, _ *tracing.Request) { answered = append(answered, ops) }
+	var runs []int
+	s.metrics.onResponse = func(_ access.Area, ops int, _ time.Duration, _ *tracing.Request) { runs = append(runs, ops) }
 	var shards []uint32
 	s.metrics.Observer = func(_ access.Area, _ string, shard uint32, _ time.Duration) { shards = append(shards, shard) }
 	x := newStream(local(t.Context()), s)
@@ -32,8 +32,8 @@ func TestFramesAreCountedByDataType(t *testing.T) {
 	)})
 
 	node.done(fsm.FrameOutcome{Results: make([]fsm.Result, 4)}, nil)
-	if !slices.Equal(answered, []int{3}) {
-		t.Errorf("got runs of %v operations, want one of 3", answered)
+	if !slices.Equal(runs, []int{3}) {
+		t.Errorf("got runs of %v operations, want one of 3", runs)
 	}
 	if !slices.Equal(shards, []uint32{1}) {
 		t.Errorf("the observer saw frames for the shards %v, want one for shard 1", shards)

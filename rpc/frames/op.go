@@ -18,30 +18,31 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// op is an operation of a frame that is being executed.
+// op is the state of one operation while its frame is being executed.
 type op struct {
 	dataType *serve.Operations // nil for an unknown data type
 	method   uint32
 	batch    serve.Batch
-	err      error      // why it was refused before it was proposed
+	err      error      // why the operation was rejected before the proposal
 	done     serve.Done // result of its call
 
 	forwarded  *pb.Forwarded // set if another shard executed it
-	forwardErr error         // why that shard got a placeholder instead
+	forwardErr error         // why a no-op was forwarded in its place
 
 	trace *tracing.Request // nil unless it is traced
 }
 
-// Expected size of the result of a check and of the answer to a query. Larger ones only cost an allocation.
+// Typical sizes of one encoded result, for presizing buffers. A larger result only costs an allocation.
 const (
 	commandResultBytes = 96
 	queryResultBytes   = 224
 )
 
-// prepare returns the call for an operation. Operations that are refused or need other shards become a placeholder.
-func (x *stream) prepare(w *work, i int, packed []byte, q *pb.PackedFrame) (call fsm.Call) {
+// prepare decodes and authorizes operation i of a frame, and returns its call for the state machine. If the operation is rejected
+// or runs only in other shards, the call is a no-op that keeps its position in the frame.
+func (s *stream) prepare(w *work, i int, packed []byte, req *pb.PackedFrame) (call fsm.Call) {
 	o := &w.ops[i]
-	in := &x.scratchOp // reused; only its request is referenced after this call
+	in := &s.scratchOp // reused; only its request is referenced after this call
 	in.Reset()
 	if err := codec.Unmarshal(packed, in); err != nil {
 		o.err = serve.Invalidf("malformed operation: %v", err)
@@ -49,81 +50,84 @@ func (x *stream) prepare(w *work, i int, packed []byte, q *pb.PackedFrame) (call
 	}
 
 	o.method = in.Method
-	if o.dataType = x.server.types.Type(in.Type); o.dataType == nil {
+	o.dataType = s.server.types.Type(in.Type)
+	if o.dataType == nil {
 		o.err = serve.Invalidf("no data type %d", in.Type)
 		return fsm.Noop()
 	}
 
-	if o.err = o.dataType.Authorize(x.principal, in.Method, in.Request); o.err != nil {
+	if o.err = o.dataType.Authorize(s.principal, in.Method, in.Request); o.err != nil {
 		return fsm.Noop()
 	}
-	if x.server.tracer != nil && in.Traceparent != "" {
-		w.startSpan(x.server.tracer, o, in.Traceparent)
+	if s.server.tracer != nil && in.Traceparent != "" {
+		w.startSpan(s.server.tracer, o, in.Traceparent)
 	}
 
 	o.batch = w.batchOf(o.dataType)
-	if call, o.err = o.batch.Prepare(i, in.Method, in.Request, serve.Who{Frame: q, Index: i, Principal: x.principal}); o.err != nil {
+	who := serve.Who{Frame: req, Index: i, Principal: s.principal}
+	if call, o.err = o.batch.Prepare(i, in.Method, in.Request, who); o.err != nil {
 		return fsm.Noop()
 	}
 
-	if x.account.Public && !q.Query {
-		if o.err = o.dataType.CheckPublicWrite(x.ctx, call); o.err != nil {
+	if s.account.Public && !req.Query {
+		if o.err = o.dataType.CheckPublicWrite(s.ctx, call); o.err != nil {
 			return fsm.Noop()
 		}
 	}
 	return call
 }
 
-// finish adds the results to the reply and returns the operations that must still be completed by carry.
-func (w *work) finish(ctx context.Context, r *reply) (elsewhere []int) {
+// finish encodes the operations' results into the reply. It returns the indexes of the operations that still need completeDeferred.
+func (w *work) finish(ctx context.Context, r *reply) (deferred []int) {
 	for i := range w.ops {
 		o := &w.ops[i]
-		d := w.ops[i].done
+		done := w.ops[i].done
 		r.Results[i].Forwarded = o.forwarded
 
 		if o.err != nil {
-			o.err = o.clientError(ctx, d, o.err)
-			setError(r.Results[i], o.rejection(d))
+			o.err = o.clientError(ctx, done, o.err)
+			setError(r.Results[i], o.rejection(done))
 			continue
 		}
 
-		begin := len(r.buf)
-		buf, later, err := o.batch.Finish(r.buf, i, d)
+		offset := len(r.buf)
+		buf, isDeferred, err := o.batch.Finish(r.buf, i, done)
 		switch {
-		case later:
-			o.done.Body = bytes.Clone(d.Body) // the shard reuses this memory
-			elsewhere = append(elsewhere, i)
-		case err != nil && d.Code == fsm.Skipped && o.forwardErr != nil:
+		case isDeferred:
+			o.done.Body = bytes.Clone(done.Body) // the shard reuses this memory
+			deferred = append(deferred, i)
+		case err != nil && done.Code == fsm.Skipped && o.forwardErr != nil:
 			setError(r.Results[i], o.forwardErr)
 		case err != nil:
-			setError(r.Results[i], o.clientError(ctx, d, err))
+			setError(r.Results[i], o.clientError(ctx, done, err))
 		default:
 			r.buf = buf
-			r.Results[i].Response = buf[begin:len(buf):len(buf)]
+			r.Results[i].Response = buf[offset:len(buf):len(buf)]
 		}
 	}
 
-	return elsewhere
+	return deferred
 }
 
-// rejection returns the error of an operation that was refused before it was proposed. If the frame is a retry, the
-// operation may have been accepted and executed the first time.
-func (o *op) rejection(d serve.Done) error {
-	if d.Code != fsm.Skipped && !errors.Is(o.err, fsm.ErrOutcomeUnknown) {
-		return fmt.Errorf("%w: it was accepted at the first attempt but is refused now: %s", fsm.ErrOutcomeUnknown, o.err.Error())
+// rejection returns the error for an operation that this attempt rejected before the proposal. Its call was a no-op, so any result
+// other than fsm.Skipped comes from an earlier attempt that accepted the operation. The client must not be told that it failed.
+func (o *op) rejection(done serve.Done) error {
+	if done.Code != fsm.Skipped && !errors.Is(o.err, fsm.ErrOutcomeUnknown) {
+		return fmt.Errorf("%w: the first attempt was accepted, but the retry was rejected: %s", fsm.ErrOutcomeUnknown, o.err.Error())
 	}
 	return o.err
 }
 
-// clientError reports a denial, and returns the error for the client. The first attempt of a frame may have had more grants,
-// and its result does not show what was then executed in other shards.
-func (o *op) clientError(ctx context.Context, d serve.Done, err error) error {
+// clientError returns the error to send to the client, and reports err to the data type if it is an access denial. A denial in a
+// retry becomes an unknown outcome: the first attempt may have had more permissions, and the stored result does not show what it
+// went on to execute in other shards.
+func (o *op) clientError(ctx context.Context, done serve.Done, err error) error {
 	if !serve.IsDenial(err) {
 		return err
 	}
 
 	o.dataType.Denied(ctx, o.method, err)
-	if d.Replayed {
+	if done.Replayed {
 		return fmt.Errorf("%w: the retry was denied: %s", fsm.ErrOutcomeUnknown, err.Error())
 	}
 	return err
@@ -131,18 +135,18 @@ func (o *op) clientError(ctx context.Context, d serve.Done, err error) error {
 
 var errFrameFull = fsm.Errorf(fsm.Exhausted, "%s", fsm.FrameFull)
 
-// completeDeferred completes operations that take time or need other shards, several at a time, and adds their results. These count
-// against the claim in ctx from the moment that they are built. For a query, the caller must have called reserveLists.
+// completeDeferred concurrently completes the operations that are slow or need other shards, and fills in their results. Each
+// result is charged to the claim in ctx as soon as it is built. For queries, the caller must have called reserveLists.
 //
-// As in a shard, queries fail with errFrameFull once the results have reached fsm.MaxResultBytes, and the SDK repeats them.
-func (w *work) completeDeferred(ctx context.Context, which []int, results []*pb.OpResult, isQuery bool) {
+// As in a shard, the remaining queries fail with errFrameFull once the results reach fsm.MaxResultBytes, and the SDK resubmits them.
+func (w *work) completeDeferred(ctx context.Context, indexes []int, results []*pb.OpResult, isQuery bool) {
 	var running sync.WaitGroup
 	var size atomic.Int64
 	claim := budget.From(ctx)
 	slots := make(chan struct{}, maxConcurrentOps)
 	pages := newListPages(claim)
 
-	for _, i := range which {
+	for _, i := range indexes {
 		o := &w.ops[i]
 		isList := isQuery && o.dataType.IsList(o.method)
 
@@ -166,18 +170,23 @@ func (w *work) completeDeferred(ctx context.Context, which []int, results []*pb.
 	running.Wait()
 }
 
-func setResult(r *pb.OpResult, m proto.Message, err error) {
+// setResult stores the encoding of m in result, or an error if err is not nil or m cannot be encoded.
+func setResult(result *pb.OpResult, m proto.Message, err error) {
 	if err == nil {
-		r.Response, err = codec.Marshal(m)
+		result.Response, err = codec.Marshal(m)
 	}
 
 	if err != nil {
-		r.Response = nil
-		setError(r, err)
+		result.Response = nil
+		setError(result, err)
 	}
 }
 
-func setError(r *pb.OpResult, err error) {
-	k := serve.KindOf(err)
-	r.Code, r.Message, r.Reason, r.Holder = uint32(k.FrameCode()), err.Error(), k.Reason, serve.HolderOf(err)
+// setError stores err in result.
+func setError(result *pb.OpResult, err error) {
+	kind := serve.KindOf(err)
+	result.Code = uint32(kind.FrameCode())
+	result.Message = err.Error()
+	result.Reason = kind.Reason
+	result.Holder = serve.HolderOf(err)
 }

@@ -5,29 +5,30 @@ import (
 	"time"
 )
 
-// A shard remembers each frame of commands for about three minutes, even if all its operations are denied. At this rate,
-// callers who may only read get less than a third of fsm.MaxClients. They need frames only to report the usage of flags.
+// A shard keeps a client's window for about three minutes after a frame of commands, even if every operation in it was denied.
+// At this rate, read-only principals can fill less than a third of fsm.MaxClients. Their only legitimate commands report flag usage.
 const (
 	readOnlyInterval = 10 * time.Millisecond
 	readOnlyBurst    = 500
 )
 
-// readOnlyLimiter limits the frames of commands from callers who may only read. They share one token bucket for each shard.
+// readOnlyLimiter rate-limits frames of commands from read-only principals, which all share one token bucket per shard.
 type readOnlyLimiter struct {
 	mu     sync.Mutex
-	fullAt map[uint32]time.Time // when each bucket is full again
+	fullAt map[uint32]time.Time // by shard: when its bucket will be full again
 }
 
-func (r *readOnlyLimiter) allow(shard uint32) bool {
-	r.mu.Lock()
-	defer r.mu.Unlock()
+// allow takes a token from the shard's bucket, and reports whether there was one.
+func (l *readOnlyLimiter) allow(shard uint32) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
 
 	now := time.Now()
-	owed := max(r.fullAt[shard].Sub(now), 0) + readOnlyInterval
+	owed := max(l.fullAt[shard].Sub(now), 0) + readOnlyInterval
 	if owed > readOnlyBurst*readOnlyInterval {
 		return false
 	}
 
-	r.fullAt[shard] = now.Add(owed)
+	l.fullAt[shard] = now.Add(owed)
 	return true
 }

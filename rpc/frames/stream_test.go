@@ -24,14 +24,14 @@ type sdk struct {
 	grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameResponse]
 	ctx       context.Context
 	frames    chan *pb.PackedFrame
-	responses chan *pb.FrameResponse // if not read, the client does not read its answers
+	responses chan *pb.FrameResponse // if not read, the client does not read its responses
 	got       int                    // number of frames that the server has received
 }
 
 var clientID = []byte("0123456789abcdef")
 
-func newSDK(ctx context.Context, room int) *sdk {
-	return &sdk{ctx: local(ctx), frames: make(chan *pb.PackedFrame), responses: make(chan *pb.FrameResponse, room)}
+func newSDK(ctx context.Context, buffer int) *sdk {
+	return &sdk{ctx: local(ctx), frames: make(chan *pb.PackedFrame), responses: make(chan *pb.FrameResponse, buffer)}
 }
 
 func (s *sdk) Context() context.Context { return s.ctx }
@@ -40,9 +40,9 @@ func (*sdk) SendHeader(metadata.MD) error { return nil }
 
 func (s *sdk) RecvMsg(m any) error {
 	select {
-	case q := <-s.frames:
+	case req := <-s.frames:
 		s.got++
-		proto.Merge(m.(*pb.PackedFrame), q)
+		proto.Merge(m.(*pb.PackedFrame), req)
 		return nil
 	case <-s.ctx.Done():
 		return io.EOF
@@ -70,8 +70,8 @@ func (s *sdk) Send(r *pb.FrameResponse) error {
 	}
 }
 
-// Unread answers need as many resources as unanswered frames, so the server must stop reading.
-func TestReadingStopsWhenAnswersAreNotRead(t *testing.T) {
+// Unread responses need as many resources as frames in flight, so the server must stop reading.
+func TestReadingStopsWhenResponsesAreNotRead(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		s := newSDK(ctx, 0)
@@ -82,7 +82,7 @@ func TestReadingStopsWhenAnswersAreNotRead(t *testing.T) {
 		go func() {
 			for {
 				select {
-				case s.frames <- &pb.PackedFrame{}: // malformed, so it is answered at once
+				case s.frames <- &pb.PackedFrame{}: // malformed, so it is rejected immediately
 				case <-ctx.Done():
 					return
 				}
@@ -90,7 +90,7 @@ func TestReadingStopsWhenAnswersAreNotRead(t *testing.T) {
 		}()
 		synctest.Wait()
 
-		if s.got != maxFrames+1 { // the last one waits for room
+		if s.got != maxFrames+1 { // the last one waits for a free slot
 			t.Errorf("%d frames were read, want %d", s.got, maxFrames+1)
 		}
 
@@ -100,7 +100,7 @@ func TestReadingStopsWhenAnswersAreNotRead(t *testing.T) {
 		synctest.Wait()
 
 		if s.got != maxFrames+11 {
-			t.Errorf("%d frames were read after ten answers, want %d", s.got, maxFrames+11)
+			t.Errorf("%d frames were read after ten responses, want %d", s.got, maxFrames+11)
 		}
 
 		cancel()
@@ -108,8 +108,8 @@ func TestReadingStopsWhenAnswersAreNotRead(t *testing.T) {
 	})
 }
 
-// A node that shuts down waits for unanswered frames, but not until its SDKs close their streams.
-func TestStreamEndsOnShutdownAfterTheLastAnswer(t *testing.T) {
+// A node that shuts down waits for frames in flight, but not until its SDKs close their streams.
+func TestStreamEndsOnShutdownAfterTheLastResponse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		s := newSDK(ctx, 0)
@@ -126,12 +126,12 @@ func TestStreamEndsOnShutdownAfterTheLastAnswer(t *testing.T) {
 
 		select {
 		case <-done:
-			t.Fatal("the stream ended before the answer was sent")
+			t.Fatal("the stream ended before the response was sent")
 		default:
 		}
 
 		if r := <-s.responses; r.Id != 7 {
-			t.Errorf("got answer %v, want id 7", r)
+			t.Errorf("got response %v, want id 7", r)
 		}
 
 		<-done
@@ -146,7 +146,7 @@ type leader struct {
 	now    fsm.Time
 	busy   bool
 	frames []*fsm.Frame
-	done   func(fsm.FrameOutcome, error) // call it to answer the last frame
+	done   func(fsm.FrameOutcome, error) // call it to complete the last frame
 }
 
 func (l *leader) Replica(uint32) (serve.Replica, bool) { return leading{l}, true }
@@ -179,7 +179,7 @@ func (l leading) ProposeAsync(_ context.Context, f *fsm.Frame, done func(fsm.Fra
 	return nil
 }
 
-// If the clock of this node is behind, a frame with a deadline from another node must not be refused, because it may
+// If the clock of this node is behind, a frame with a deadline from another node must not be rejected, because it may
 // have been executed.
 func TestDeadlineMayComeFromAClockThatIsAhead(t *testing.T) {
 	const now = 1_700_000_000_000
@@ -190,10 +190,10 @@ func TestDeadlineMayComeFromAClockThatIsAhead(t *testing.T) {
 		x := newStream(local(t.Context()), newServer(t, node))
 		x.handleFrame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, DeadlineMs: deadline, Ops: packed(&pb.Op{})})
 		if len(node.frames) != 1 || len(x.queue) != 0 {
-			t.Fatalf("deadline in %d ms: %d frames were proposed, answers %v", deadline-now, len(node.frames), x.queue)
+			t.Fatalf("deadline in %d ms: %d frames were proposed, responses %v", deadline-now, len(node.frames), x.queue)
 		}
 
-		// The shard answers an expired frame from the client's window, but does not execute it.
+		// The shard serves an expired frame from the client's window, but does not execute it.
 		if got := int64(node.frames[0].Deadline); (got == deadline) != accepted || (!accepted && got >= now) {
 			t.Errorf("deadline in %d ms: the frame has a deadline in %d ms", deadline-now, got-now)
 		}
@@ -205,7 +205,7 @@ func TestStreamDoesNotKeepTheMemoryOfFrames(t *testing.T) {
 	x := newStream(local(t.Context()), newServer(t, &leader{now: 1}))
 	x.handleFrame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(&pb.Op{Type: toyType, Method: toyWait, Request: []byte("text")})})
 	if len(x.queue) != 0 || x.scratchOp.Request != nil {
-		t.Errorf("answers %v; the stream still refers to %v", x.queue, &x.scratchOp)
+		t.Errorf("responses %v; the stream still refers to %v", x.queue, &x.scratchOp)
 	}
 }
 
@@ -214,11 +214,11 @@ func TestMalformedOperationDoesNotAffectOthers(t *testing.T) {
 	node := &leader{now: 1}
 	x := newStream(local(t.Context()), newServer(t, node))
 	ops := append(packed(&pb.Op{Type: 77}), []byte{0xff})
-	q := &pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: ops}
+	req := &pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: ops}
 
-	x.handleFrame(q)
+	x.handleFrame(req)
 	if len(node.frames) != 1 || len(node.frames[0].Calls) != 2 {
-		t.Fatalf("got proposed frames %v and answers %v, want one frame with 2 calls", node.frames, x.queue)
+		t.Fatalf("got proposed frames %v and responses %v, want one frame with 2 calls", node.frames, x.queue)
 	}
 
 	skipped := fsm.Result{Code: fsm.Skipped}
@@ -260,41 +260,41 @@ func TestStoredResultsOfAnotherFrameAreNotReturned(t *testing.T) {
 		x.handleFrame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(&pb.Op{}, &pb.Op{})})
 		node.done(fsm.FrameOutcome{Replayed: true, Results: make([]fsm.Result, results)}, nil)
 		if len(x.queue) != 1 || x.queue[0].Error.GetReason() != pb.FrameError_REASON_INVALID {
-			t.Errorf("%d results for 2 operations: answers %v", results, x.queue)
+			t.Errorf("%d results for 2 operations: responses %v", results, x.queue)
 		}
 	}
 }
 
-func TestTooLargeFrameIsRefused(t *testing.T) {
+func TestTooLargeFrameIsRejected(t *testing.T) {
 	for size, accepted := range map[int]bool{fsm.MaxFrameBytes - 100: true, fsm.MaxFrameBytes: false} {
 		node := &leader{now: 1}
 		x := newStream(local(t.Context()), newServer(t, node))
 		x.handleFrame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(&pb.Op{Request: make([]byte, size/2)}, &pb.Op{Request: make([]byte, size/2)})})
 		if (len(node.frames) == 1) != accepted {
-			t.Errorf("%d bytes: %d frames were proposed, answers %v", size, len(node.frames), x.queue)
+			t.Errorf("%d bytes: %d frames were proposed, responses %v", size, len(node.frames), x.queue)
 		}
 	}
 }
 
 // A shard does not remember frames without a client id, so it would execute them again when they are retried.
-func TestCommandsWithoutAClientIDAreRefused(t *testing.T) {
+func TestCommandsWithoutAClientIDAreRejected(t *testing.T) {
 	for id, accepted := range map[string]bool{string(clientID): true, string(make([]byte, 16)): false, "short": false} {
 		node := &leader{now: 1}
 		x := newStream(local(t.Context()), newServer(t, node))
 		x.handleFrame(&pb.PackedFrame{Client: []byte(id), Shard: 1, Seq: 1, Ops: packed(&pb.Op{})})
 		if (len(node.frames) == 1) != accepted {
-			t.Errorf("client %q: %d frames were proposed, answers %v", id, len(node.frames), x.queue)
+			t.Errorf("client %q: %d frames were proposed, responses %v", id, len(node.frames), x.queue)
 		}
 	}
 }
 
-// Frames that a busy shard would refuse are refused before any work is done for them. They can be retried.
-func TestFramesForABusyShardAreRefusedEarly(t *testing.T) {
+// Frames that a busy shard would reject are rejected before any work is done for them. They can be retried.
+func TestFramesForABusyShardAreRejectedEarly(t *testing.T) {
 	node := &leader{now: 1, busy: true}
 	x := newStream(local(t.Context()), newServer(t, node))
 	x.handleFrame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(&pb.Op{})})
 	if len(node.frames) != 0 || len(x.queue) != 1 || x.queue[0].Error.GetReason() != pb.FrameError_REASON_OVERLOADED || x.queue[0].Error.RetryAfterMs == 0 {
-		t.Errorf("%d frames were proposed, answers %v; want OVERLOADED", len(node.frames), x.queue)
+		t.Errorf("%d frames were proposed, responses %v; want OVERLOADED", len(node.frames), x.queue)
 	}
 }
 

@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/tracing"
 )
 
-// startSpan starts the span of an authorized operation, unless its frame has too many.
+// startSpan starts the span of an authorized operation, unless the frame already has tracing.MaxCallers spans.
 func (w *work) startSpan(t *tracing.Tracer, o *op, traceparent string) {
 	if len(w.callers) == tracing.MaxCallers {
 		return
@@ -18,13 +18,14 @@ func (w *work) startSpan(t *tracing.Tracer, o *op, traceparent string) {
 
 	ctx, request := tracing.Accept(context.Background(), "frame", traceparent)
 	if callers := t.Callers(t.Begin(ctx, o.dataType.SpanName(o.method))); callers != nil {
-		o.trace, w.callers = request, append(w.callers, callers...)
+		o.trace = request
+		w.callers = append(w.callers, callers...)
 	}
 }
 
-// recordResponse records the metrics and spans of a frame that has results.
-func (s *Server) recordResponse(shard uint32, w *work, r *reply, begin time.Time) {
-	s.metrics.observeFrame(shard, w.ops, begin, w.callers != nil)
+// recordResponse records the metrics of a frame that has results, and ends its spans.
+func (srv *Server) recordResponse(shard uint32, w *work, r *reply, start time.Time) {
+	srv.metrics.observeFrame(shard, w.ops, start, w.callers != nil)
 	if w.callers != nil {
 		for i := range w.ops {
 			w.ops[i].trace.EndCall(codes.Code(r.Results[i].Code))
@@ -32,12 +33,12 @@ func (s *Server) recordResponse(shard uint32, w *work, r *reply, begin time.Time
 	}
 }
 
-// abandon refuses a frame whose operations were already prepared, and ends their spans.
-func (x *stream) abandon(q *pb.PackedFrame, w *work, reason pb.FrameError_Reason, message string) {
+// abandon rejects a frame whose operations have already been prepared, and ends their spans.
+func (s *stream) abandon(req *pb.PackedFrame, w *work, reason pb.FrameError_Reason, message string) {
 	if w.callers != nil {
 		for i := range w.ops {
 			w.ops[i].trace.End(reason.String(), true)
 		}
 	}
-	x.reject(q, reason, message)
+	s.reject(req, reason, message)
 }

@@ -9,8 +9,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// work is the memory for a frame that is being executed, and reply that for its answer. Both are reused for later
-// frames of any stream, because allocating them for each frame would cause half of a leader's garbage.
+// work is the state of a frame while it is being executed. Like reply, it is pooled across all streams, because allocating both
+// for every frame would dominate a leader's garbage.
 type work struct {
 	ops     []op
 	frame   fsm.Frame
@@ -18,15 +18,15 @@ type work struct {
 	callers tracing.Callers // the spans of ops
 }
 
-// batch is the batch of one data type.
+// batch pairs a data type with its serve.Batch for the current frame.
 type batch struct {
 	dataType *serve.Operations
 	serve.Batch
 }
 
-// acquireWork returns empty memory for a frame of n operations.
-func (s *Server) acquireWork(n int) *work {
-	w, _ := s.workPool.Get().(*work)
+// acquireWork returns a cleared work for a frame of n operations.
+func (srv *Server) acquireWork(n int) *work {
+	w, _ := srv.workPool.Get().(*work)
 	if w == nil {
 		w = &work{}
 	}
@@ -36,7 +36,7 @@ func (s *Server) acquireWork(n int) *work {
 	return w
 }
 
-// batchOf returns the frame's batch for a data type. Almost all frames have only one.
+// batchOf returns the frame's batch for a data type, beginning it on first use. Almost all frames have only one.
 func (w *work) batchOf(t *serve.Operations) serve.Batch {
 	for i := range w.batches {
 		if w.batches[i].dataType == t {
@@ -48,8 +48,8 @@ func (w *work) batchOf(t *serve.Operations) serve.Batch {
 	return w.batches[len(w.batches)-1].Batch
 }
 
-// releaseWork clears the memory of a frame and makes it available for reuse.
-func (s *Server) releaseWork(w *work) {
+// releaseWork clears w and returns it to the pool. Nothing may refer to w afterwards.
+func (srv *Server) releaseWork(w *work) {
 	for _, b := range w.batches {
 		b.End()
 	}
@@ -59,23 +59,24 @@ func (s *Server) releaseWork(w *work) {
 	w.callers = nil
 	clear(w.ops)
 	clear(w.frame.Calls)
-	s.workPool.Put(w)
+	srv.workPool.Put(w)
 }
 
-// maxPooledBuffer is the maximum size of a buffer that is reused, in bytes. Otherwise, small frames would keep the memory of
-// large ones, which is not counted for them.
+// maxPooledBuffer is the size of the largest buffer that is pooled, in bytes. Without a limit, small frames would hold on to the
+// buffers of large ones without being charged for them.
 const maxPooledBuffer = 64 << 10
 
+// reply is a response together with the reusable memory that backs its results.
 type reply struct {
 	pb.FrameResponse
 	results    []pb.OpResult
-	resultPtrs []*pb.OpResult // pointers to the elements of room
-	buf        []byte         // content of the results
+	resultPtrs []*pb.OpResult // pointers to the elements of results
+	buf        []byte         // backs the results' encoded responses
 }
 
-// acquireReply returns a reply with n empty results and room for the given number of bytes for each.
-func (s *Server) acquireReply(n, bytes int) *reply {
-	r, _ := s.replyPool.Get().(*reply)
+// acquireReply returns a reply with n empty results and a buffer of at least bytesPerResult for each.
+func (srv *Server) acquireReply(n, bytesPerResult int) *reply {
+	r, _ := srv.replyPool.Get().(*reply)
 	if r == nil {
 		r = &reply{}
 	}
@@ -89,12 +90,12 @@ func (s *Server) acquireReply(n, bytes int) *reply {
 	}
 
 	r.Results = r.resultPtrs[:n]
-	r.buf = slices.Grow(r.buf[:0], bytes*n)
+	r.buf = slices.Grow(r.buf[:0], bytesPerResult*n)
 	return r
 }
 
-// releaseReply makes the memory of an answer available for reuse. gRPC has already encoded it.
-func (s *Server) releaseReply(r *reply) {
+// releaseReply clears r and returns it to the pool. gRPC must have finished encoding it.
+func (srv *Server) releaseReply(r *reply) {
 	for _, o := range r.Results {
 		o.Reset()
 	}
@@ -104,5 +105,5 @@ func (s *Server) releaseReply(r *reply) {
 		r.buf = nil
 	}
 
-	s.replyPool.Put(r)
+	srv.replyPool.Put(r)
 }

@@ -29,7 +29,7 @@ func TestReusedWorkIsEmpty(t *testing.T) {
 	for _, n := range []int{1, 3, 200, 2} {
 		w := s.acquireWork(n)
 		if len(w.ops) != n || len(w.frame.Calls) != n || len(w.batches) != 0 {
-			t.Errorf("begin(%d) returns %d operations, %d calls, %d batches", n, len(w.ops), len(w.frame.Calls), len(w.batches))
+			t.Errorf("acquireWork(%d) returns %d operations, %d calls, %d batches", n, len(w.ops), len(w.frame.Calls), len(w.batches))
 		}
 		s.releaseWork(w)
 	}
@@ -59,7 +59,7 @@ func TestReusedReplyIsEmpty(t *testing.T) {
 }
 
 // Small frames must not keep the memory of large ones, because it is not counted for them.
-func TestBuffersOfLargeAnswersAreNotReused(t *testing.T) {
+func TestBuffersOfLargeResponsesAreNotReused(t *testing.T) {
 	s := &Server{}
 	r := s.acquireReply(1, maxPooledBuffer+1)
 	s.releaseReply(r)
