@@ -12,121 +12,123 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// frame has operations for one shard. It is sent until a node answers it or it times out. Its operations and its number
-// never change, so that the shard recognizes a retry.
+// frame is a batch of operations for one shard, together with its retry state. It is resent until a node gives a final response
+// or time runs out. Its operations and sequence number never change, which is how the shard recognizes a retry.
 //
-//	       +------------------- retry: turn+1, sent = false <------------------+
-//	       v                                                                   |
-//	attempt: turn+1, sent = true --> waits --> refused, or not sent at all ----+
-//	                                 |  ^  --> no answer: unsure --------------+
-//	                      patience:  v  |                                      |
-//	                                 look  --> another leads: unsure ----------+
-//	                                 |
-//	                                 +-------> answered or timed out: ended = true
+// Each attempt ends in one of these ways:
 //
-// An attempt ends with an answer, with a lost connection, or when look finds another leader. The first of these events
-// increments turn, so that later ones are ignored. Once a node may have received the frame, a timeout means that the
-// outcome is unknown. This is the case while sent is set, and forever after maybeReceived was set.
+//	results, or a permanent rejection       the frame ends
+//	not sent, or a temporary rejection      retry
+//	stream broke, or outcome unknown        set maybeReceived and retry
+//	no response, and the leader changed     set maybeReceived and retry
+//
+// These events can race. The first one increments generation (see endAttempt), so the later ones are ignored. Independently,
+// timeoutTimer can end the frame at any point. If a leader may have received the frame by then, the outcome is unknown. That is
+// the case while sent is true, and permanently once maybeReceived is set.
 type frame struct {
-	l       *lane
-	seq     uint64
-	ops     []*operation
-	request *pb.FrameRequest
-	packed  time.Time
-	until   time.Time   // time of the last possible attempt: the latest deadline of the callers, or the end of Config.Timeout
-	end     *time.Timer // calls giveUp after Config.Timeout
-	tries   int
+	// Set by batcher.pack and constant afterwards.
+	batcher       *batcher
+	seq           uint64
+	ops           []*operation
+	packedAt      time.Time
+	retryDeadline time.Time   // no attempt starts after this: the callers' latest deadline, capped by Config.Timeout
+	timeoutTimer  *time.Timer // calls giveUp after Config.Timeout
 
-	mu            sync.Mutex
-	ended         bool
-	turn          int         // incremented when an attempt starts or ends, to recognize events of earlier attempts
-	lookup        *time.Timer // calls look for the current attempt
-	sent          bool        // an attempt is in progress
-	maybeReceived bool        // a leader may have received the frame in an earlier attempt
-	rerouted      bool        // an attempt did not reach the leader
-	last          error       // of the last attempt
+	// Owned by the goroutine that starts an attempt, and then by the one that wins endAttempt.
+	request *pb.FrameRequest // template for each attempt; only DeadlineMs changes
+	retries int
+
+	mu               sync.Mutex
+	ended            bool        // the frame has its final outcome
+	generation       int         // incremented when an attempt starts or ends, to detect events of earlier attempts
+	leaderCheckTimer *time.Timer // calls checkLeader for the current attempt
+	sent             bool        // an attempt is in progress
+	maybeReceived    bool        // a leader may have received the frame in an earlier attempt
+	rerouted         bool        // the frame was retried, other than after a server's retry-after delay
+	lastErr          error       // why the last attempt failed
 }
 
-// patience is how long a frame waits for an answer before it checks whether the shard has a new leader. This is
-// necessary because the connection stays open when a machine disappears, a process is suspended or a disk hangs.
-const patience = 500 * time.Millisecond
+// leaderCheckDelay is how long an attempt waits for a response before it checks whether the shard has a new leader. Waiting for
+// a connection error is not enough: the connection stays open when a machine disappears, a process is suspended or a disk hangs.
+const leaderCheckDelay = 500 * time.Millisecond
 
-// errSilent means that the node did not answer and is no longer the leader.
-var errSilent = errors.New("the node does not answer")
+// errUnresponsive means that the node did not respond and is no longer the leader.
+var errUnresponsive = errors.New("the node is not responding")
 
-// endAttempt ends an attempt. It returns false if the attempt had already ended.
-func (f *frame) endAttempt(turn int) bool {
+// endAttempt ends the attempt with the given generation. It returns true to exactly one caller, which decides what happens next.
+func (f *frame) endAttempt(generation int) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 
-	if f.turn != turn {
+	if f.generation != generation {
 		return false
 	}
 
-	f.turn++
-	if f.lookup != nil {
-		f.lookup.Stop()
+	f.generation++
+	if f.leaderCheckTimer != nil {
+		f.leaderCheckTimer.Stop()
 	}
 	return true
 }
 
-// watch calls look if the attempt has no answer after patience.
-func (f *frame) watch(addr string, turn int) {
+// scheduleLeaderCheck arranges for checkLeader to run if the attempt has no response after leaderCheckDelay.
+func (f *frame) scheduleLeaderCheck(addr string, generation int) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 
-	if f.turn == turn && !f.ended {
-		f.lookup = time.AfterFunc(patience, func() {
-			f.l.c.Go(func(context.Context) { f.look(addr, turn) })
+	if f.generation == generation && !f.ended {
+		f.leaderCheckTimer = time.AfterFunc(leaderCheckDelay, func() {
+			f.batcher.conn.Go(func(context.Context) { f.checkLeader(addr, generation) })
 		})
 	}
 }
 
-// look ends an attempt that has no answer, if the node at addr is no longer the leader. Otherwise it continues to wait.
-func (f *frame) look(addr string, turn int) {
-	c := f.l.c
-	c.silent.note(addr)
-	f.refresh()
+// checkLeader refreshes the routes for an attempt that has no response. If the node at addr is still the leader, the attempt
+// keeps waiting. Otherwise the frame is retried.
+func (f *frame) checkLeader(addr string, generation int) {
+	c := f.batcher.conn
+	c.unresponsive.add(addr)
+	f.refreshRoutes()
 
-	leader := c.routes.Load().leaders[f.l.shard]
+	leader := c.routes.Load().leaders[f.batcher.shard]
 	if leader == addr {
-		f.watch(addr, turn)
+		f.scheduleLeaderCheck(addr, generation)
 		return
 	}
 
-	if !f.endAttempt(turn) {
+	if !f.endAttempt(generation) {
 		return
 	}
 
-	f.unsure()
+	f.markMaybeReceived()
 	if leader == "" {
-		f.retry(errSilent, 0)
+		f.retry(errUnresponsive, 0)
 	} else {
-		f.retry(errSilent, atOnce)
+		f.retry(errUnresponsive, immediately)
 	}
 }
 
-// refresh fetches the cluster map. If that fails, the old map stays in use. refresh may continue after all callers of
-// this frame have left, because later frames need the map, too.
-func (f *frame) refresh() {
-	ctx, cancel := context.WithDeadline(f.l.c.ctx, f.packed.Add(f.l.c.cfg.Timeout))
+// refreshRoutes fetches the cluster map, and keeps the old routes if that fails. It ignores the callers' deadlines, because
+// later frames need the new routes even if all callers of this one have given up.
+func (f *frame) refreshRoutes() {
+	ctx, cancel := context.WithDeadline(f.batcher.conn.ctx, f.packedAt.Add(f.batcher.conn.cfg.Timeout))
 	defer cancel()
-	_ = f.l.c.refresh(ctx)
+	_ = f.batcher.conn.refresh(ctx)
 }
 
 // attempt sends the frame to the last known leader.
 func (f *frame) attempt() {
-	c := f.l.c
-	addr := c.routes.Load().leaders[f.l.shard]
+	c := f.batcher.conn
+	addr := c.routes.Load().leaders[f.batcher.shard]
 	if addr == "" {
 		f.retry(errNoLeader, 0)
 		return
 	}
 
 	f.mu.Lock()
-	f.turn++
+	f.generation++
 	ended := f.ended
-	turn := f.turn
+	generation := f.generation
 	f.sent = true
 	f.mu.Unlock()
 
@@ -135,123 +137,137 @@ func (f *frame) attempt() {
 	}
 
 	// gRPC may still be sending the request of an earlier attempt, so each attempt needs its own copy.
-	q := &pb.FrameRequest{
+	req := &pb.FrameRequest{
 		Client: f.request.Client, Shard: f.request.Shard, Seq: f.request.Seq, AckUpTo: f.request.AckUpTo,
 		DeadlineMs: f.request.DeadlineMs, Ops: f.request.Ops, Query: f.request.Query, TimeoutMs: f.request.TimeoutMs,
 	}
 
-	err := c.send(addr, q, func(r *pb.FrameResponse, err error) {
-		if f.endAttempt(turn) {
-			f.answered(r, err)
+	err := c.send(addr, req, func(resp *pb.FrameResponse, err error) {
+		if f.endAttempt(generation) {
+			f.handleResponse(resp, err)
 		}
 	})
-	if err == nil {
-		f.watch(addr, turn)
-	} else if f.endAttempt(turn) {
-		f.retry(err, 0)
+	if err != nil {
+		if f.endAttempt(generation) {
+			f.retry(err, 0)
+		}
+		return
 	}
+
+	f.scheduleLeaderCheck(addr, generation)
 }
 
-// answered handles the answer to an attempt, or the error of its stream.
-func (f *frame) answered(r *pb.FrameResponse, err error) {
-	f.l.c.sawShards(r.GetShards())
+// handleResponse acts on the result of an attempt: either a response or the error that ended its stream.
+func (f *frame) handleResponse(resp *pb.FrameResponse, err error) {
+	f.batcher.conn.noteShardCount(resp.GetShards())
 	switch {
 	case Denied(err):
-		f.denied(err)
+		f.handleDenied(err)
 	case errors.Is(err, errNotSent):
 		f.retry(err, 0)
 	case err != nil:
-		f.unsure()
+		f.markMaybeReceived()
 		f.retry(err, 0)
-	case r.Error != nil:
-		f.refused(r)
-	case len(r.Results) != len(f.ops):
-		f.fail(fmt.Errorf("holdfast: %d results for %d operations", len(r.Results), len(f.ops)))
+	case resp.Error != nil:
+		f.handleRejection(resp)
+	case len(resp.Results) != len(f.ops):
+		f.fail(fmt.Errorf("holdfast: %d results for %d operations", len(resp.Results), len(f.ops)))
 	default:
-		f.succeed(r)
+		f.succeed(resp)
 	}
 }
 
-// denied ends a frame whose stream was not accepted.
-func (f *frame) denied(err error) {
+// handleDenied fails a frame because the node rejected the stream's credential. That says nothing about earlier attempts, so
+// the outcome of commands is unknown if one of them may have arrived.
+func (f *frame) handleDenied(err error) {
 	f.mu.Lock()
-	if f.maybeReceived && !f.l.query {
+	if f.maybeReceived && !f.batcher.query {
 		err = fmt.Errorf("%w: %w", ErrOutcomeUnknown, err)
 	}
 	f.mu.Unlock()
 	f.fail(err)
 }
 
-// refused handles an error for the whole frame.
-func (f *frame) refused(r *pb.FrameResponse) {
-	if r.DeadlineMs != 0 {
-		f.request.DeadlineMs = r.DeadlineMs
+// handleRejection retries or fails a frame that the node has rejected as a whole.
+func (f *frame) handleRejection(resp *pb.FrameResponse) {
+	// Retries keep the deadline that the first leader assigned. If each attempt got a new one, the shard could forget the frame's
+	// results while a retry can still be executed.
+	if resp.DeadlineMs != 0 {
+		f.request.DeadlineMs = resp.DeadlineMs
 	}
 
-	err := errors.New(r.Error.Message)
-	switch r.Error.Reason {
+	err := errors.New(resp.Error.Message)
+	switch resp.Error.Reason {
 	case pb.FrameError_REASON_NOT_LEADER:
-		if hint := r.Error.LeaderHint; hint != "" && hint != f.l.c.routes.Load().leaders[f.l.shard] {
-			f.l.c.hint(f.l.shard, hint)
-			f.retry(err, atOnce)
+		b := f.batcher
+		hint := resp.Error.LeaderHint
+		namesNewLeader := hint != "" && hint != b.conn.routes.Load().leaders[b.shard]
+		if namesNewLeader {
+			b.conn.setLeader(b.shard, hint)
+			f.retry(err, immediately)
 			return
 		}
 		f.retry(err, 0)
 	case pb.FrameError_REASON_UNKNOWN_OUTCOME:
-		f.unsure()
+		f.markMaybeReceived()
 		f.retry(err, 0)
 	case pb.FrameError_REASON_EXPIRED:
-		// If an earlier attempt had been executed, the shard would have returned its results from the window.
+		// The shard checks the window before the deadline, so this proves that no earlier attempt was executed.
 		f.fail(fmt.Errorf("%w: not executed in time", ErrUnavailable))
 	case pb.FrameError_REASON_INVALID:
 		f.fail(fmt.Errorf("%w: %w", ErrInvalid, err))
 	case pb.FrameError_REASON_STALE:
+		// The frame may have been executed, but its results are no longer in the window.
 		f.fail(fmt.Errorf("%w: %w", ErrOutcomeUnknown, err))
 	default: // overloaded, window full, unavailable
-		f.retry(err, time.Duration(r.Error.RetryAfterMs)*time.Millisecond)
+		f.retry(err, time.Duration(resp.Error.RetryAfterMs)*time.Millisecond)
 	}
 }
 
-// unsure records that a leader may have received the frame.
-func (f *frame) unsure() {
+// markMaybeReceived records that a leader may have received the frame.
+func (f *frame) markMaybeReceived() {
 	f.mu.Lock()
 	f.maybeReceived = true
 	f.mu.Unlock()
 }
 
 const (
+	// Bounds of the exponential backoff between attempts, before jitter.
 	retryMin = 10 * time.Millisecond
 	retryMax = 250 * time.Millisecond
-	atOnce   = -1
+
+	// immediately, passed to retry, skips the backoff and the refresh because the new leader is already known.
+	immediately = -1
 )
 
-// retry waits for at least the given pause, fetches the cluster map and sends the frame again. If the pause is atOnce,
-// it only sends the frame again.
-func (f *frame) retry(err error, pause time.Duration) {
+// retry resends the frame in the background after an attempt has failed with err, or gives up if time has run out. It first backs
+// off for at least minDelay and refreshes the routes, unless minDelay is the constant immediately.
+func (f *frame) retry(err error, minDelay time.Duration) {
 	f.mu.Lock()
-	f.last = err
+	f.lastErr = err
 	f.sent = false
-	f.rerouted = f.rerouted || pause <= 0
+	f.rerouted = f.rerouted || minDelay <= 0
 	f.mu.Unlock()
 
-	f.tries++
-	c := f.l.c
-	if time.Now().After(f.until) || c.ctx.Err() != nil {
-		c.work.Go(f.giveUp) // on a new goroutine, because the caller may hold the lane's lock
+	f.retries++
+	c := f.batcher.conn
+	if time.Now().After(f.retryDeadline) || c.ctx.Err() != nil {
+		c.goroutines.Go(f.giveUp) // on a new goroutine, because the caller may hold batcher.mu
 		return
 	}
 
-	c.work.Go(func() {
-		if pause != atOnce {
-			d := min(retryMin<<min(f.tries-1, 10), retryMax)
-			if sleep.For(c.ctx, max(d/2+rand.N(d/2), pause)) != nil {
+	c.goroutines.Go(func() {
+		if minDelay != immediately {
+			backoff := min(retryMin<<min(f.retries-1, 10), retryMax)
+			jittered := backoff/2 + rand.N(backoff/2)
+			if sleep.For(c.ctx, max(jittered, minDelay)) != nil {
 				f.giveUp()
 				return
 			}
-			f.refresh()
+			f.refreshRoutes()
 		}
 
-		if time.Now().After(f.until) {
+		if time.Now().After(f.retryDeadline) {
 			f.giveUp()
 			return
 		}
@@ -260,67 +276,71 @@ func (f *frame) retry(err error, pause time.Duration) {
 	})
 }
 
-// giveUp ends the frame without an answer. It does nothing if the frame has ended.
+// giveUp fails the frame because time has run out or the Conn was closed. It does nothing if the frame has already ended.
 func (f *frame) giveUp() {
 	f.mu.Lock()
 	ended := f.ended
 	maybeReceived := f.maybeReceived || f.sent
-	err := f.last
+	err := f.lastErr
 	f.ended = true // under the same lock as reading maybeReceived, so that no attempt starts in between
 	f.mu.Unlock()
 
 	if ended {
 		return
 	}
+
 	if err == nil {
-		err = errors.New("no answer in time")
+		err = errors.New("timed out waiting for a response")
 	}
 
 	switch {
-	case f.l.c.ctx.Err() != nil && !maybeReceived:
+	case f.batcher.conn.ctx.Err() != nil && !maybeReceived:
 		err = ErrClosed
-	case maybeReceived && !f.l.query:
+	case maybeReceived && !f.batcher.query:
 		err = fmt.Errorf("%w: %w", ErrOutcomeUnknown, err)
 	default:
 		err = fmt.Errorf("%w: %w", ErrUnavailable, err)
 	}
 
 	f.release()
-	f.tell(err)
+	f.failOps(err)
 }
 
-func (f *frame) succeed(r *pb.FrameResponse) {
+// succeed ends the frame and delivers each operation's result.
+func (f *frame) succeed(resp *pb.FrameResponse) {
 	if !f.close() {
 		return
 	}
 
 	for i, o := range f.ops {
 		o.mu.Lock()
-		o.index = r.Index
-		o.at = r.ShardTimeMs
-		if o.forwarded = r.Results[i].Forwarded; o.forwarded != nil {
+		o.index = resp.Index
+		o.shardTimeMs = resp.ShardTimeMs
+		o.forwarded = resp.Results[i].Forwarded
+		if o.forwarded != nil {
 			o.index = o.forwarded.Index
-			o.at = o.forwarded.ShardTimeMs
+			o.shardTimeMs = o.forwarded.ShardTimeMs
 		}
-
 		o.mu.Unlock()
-		o.finish(r.Results[i], nil)
+
+		o.finish(resp.Results[i], nil)
 	}
 }
 
+// fail ends the frame and fails its operations, unless it has already ended.
 func (f *frame) fail(err error) {
 	if f.close() {
-		f.tell(err)
+		f.failOps(err)
 	}
 }
 
-func (f *frame) tell(err error) {
+func (f *frame) failOps(err error) {
 	for _, o := range f.ops {
 		o.finish(nil, err)
 	}
 }
 
-// close ends the frame. It returns false if the frame had ended before.
+// close marks the frame as ended and releases it. It returns false if the frame had already ended.
 func (f *frame) close() bool {
 	f.mu.Lock()
 	ended := f.ended
@@ -333,25 +353,26 @@ func (f *frame) close() bool {
 	return !ended
 }
 
-// release removes the frame from its lane, so that the next frame can be sent.
+// release removes an ended frame from its batcher. Later frames may then acknowledge it, and the next one may be sent.
 func (f *frame) release() {
 	f.mu.Lock()
-	if f.lookup != nil {
-		f.lookup.Stop()
+	if f.leaderCheckTimer != nil {
+		f.leaderCheckTimer.Stop()
 	}
-
 	rerouted := f.rerouted
 	f.mu.Unlock()
 
-	l := f.l
-	l.mu.Lock()
-	defer l.mu.Unlock()
+	b := f.batcher
+	b.mu.Lock()
+	defer b.mu.Unlock()
 
-	f.end.Stop()
-	delete(l.open, f.seq)
-	if !rerouted { // the time for finding the leader says nothing about later frames
-		l.took += (time.Since(f.packed) - l.took) / 8
+	f.timeoutTimer.Stop()
+	delete(b.inflight, f.seq)
+
+	// Time spent finding the leader does not predict the latency of later frames, so it stays out of the average.
+	if !rerouted {
+		b.avgFrameLatency += (time.Since(f.packedAt) - b.avgFrameLatency) / 8
 	}
 
-	l.signal()
+	b.signal()
 }
