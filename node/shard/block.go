@@ -7,18 +7,18 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// blockFor is how long after a skip the commands with the same target are rejected. Without that, a client that polls would halt
-// the shard again before an operator's pause gets into the log.
+// blockFor is how long after a skip the leader rejects commands with the same target as the skipped one. Otherwise a client
+// that polls would halt the shard again before an operator's pause reaches the log.
 const blockFor = 5 * time.Minute
 
-// blocklist has the targets of the commands that were skipped lately. It is not replicated state: each replica keeps its own, and
-// only the leader's has an effect.
+// blocklist holds the targets of recently skipped commands. It is immutable and not replicated: each replica keeps its own,
+// and only the leader's has an effect.
 type blocklist struct {
 	targets []fsm.Target
 	until   time.Time
 }
 
-// block adds the command of a fault to the blocklist. Only the goroutine that applies entries calls it.
+// block adds the target of the failed command to the blocklist. Only the apply goroutine calls it.
 func (m *machine) block(f *fsm.Fault) {
 	target, ok := f.Target()
 	if !ok {
@@ -40,7 +40,7 @@ func (m *machine) blockedTargets() []fsm.Target {
 	return list.targets
 }
 
-// withoutBlocked returns the frame to propose instead of f.
+// withoutBlocked returns the frame to propose in place of f, so that blocked commands are not executed.
 func (g *Group) withoutBlocked(f *fsm.Frame) *fsm.Frame {
 	targets := g.machine.blockedTargets()
 	if len(targets) == 0 || g.cfg.Level() < fsm.IsolationLevel {

@@ -7,94 +7,90 @@ import (
 )
 
 const (
-	// A frame is bulk if it has bulkFrameBytes, and bulkCallBytes for each call. So a full frame of checks is not.
+	// A frame is bulk if it has at least bulkFrameBytes in total and bulkCallBytes per call. The second condition excludes
+	// frames that are large only because they contain many small calls, such as rate limit checks.
 	bulkFrameBytes = 16 << 10
 	bulkCallBytes  = 1 << 10
-	// courtesy is how long after the last small frame bulk entries still leave room for the next one.
-	courtesy = time.Second
-	// maxRest limits the pause after a bulk entry. An entry that takes longer mostly waits for the network, which delays no other.
-	maxRest = 20 * time.Millisecond
+	// bulkThrottleWindow is how long bulk entries stay throttled after the last small frame was proposed.
+	bulkThrottleWindow = time.Second
+	// maxBulkCooldown caps the delay after a bulk entry. A slow entry mostly waits for the network, which does not delay
+	// other entries.
+	maxBulkCooldown = 20 * time.Millisecond
 )
 
 func isBulk(f *fsm.Frame, size int) bool {
 	return size >= max(bulkFrameBytes, bulkCallBytes*len(f.Calls))
 }
 
-// bulkQueue holds the large frames of a proposer, which small frames of other clients overtake. While small frames arrive,
-// only one bulk entry is under way, and a pause twice as long as that entry follows it. So bulk callers slow down when the
-// nodes are busy, and they do so first.
+// bulkQueue is the low-priority part of a frameQueue. It holds large frames, which small frames of other clients overtake.
+//
+// While there is small traffic, bulk traffic is throttled: only one bulk entry is in flight, and it is followed by a cooldown
+// of twice its duration. Bulk clients are therefore the first to slow down when the nodes are busy.
+//
+// frameQueue.mu guards all fields.
 type bulkQueue struct {
-	waiting    []proposal
-	ops, bytes int
-	clients    map[[16]byte]int // number of waiting frames, by client
-	underWay   int              // entries that have not ended, or whose pause has not
-	lastSmall  time.Time
+	waiting   proposalList
+	clients   map[[16]byte]int // number of waiting frames per client
+	inflight  int              // entries that are in flight or in their cooldown
+	lastSmall time.Time        // when a small frame was last proposed
 }
 
-// takes reports whether a frame belongs in this queue. A small one does if it must not overtake its own client.
-func (q *bulkQueue) takes(f *fsm.Frame, size int) bool {
+// accepts reports whether f belongs in this queue. That includes a small frame whose client already has frames here, because
+// it must not overtake them.
+func (q *bulkQueue) accepts(f *fsm.Frame, size int) bool {
 	return isBulk(f, size) || q.clients[f.Client] > 0
 }
 
-func (q *bulkQueue) add(w proposal) error {
-	if q.ops > 0 && (q.ops+len(w.frame.Calls) > maxWaitingOps || q.bytes+w.size > maxWaitingBytes) {
-		return fsm.ErrOverloaded
+// push appends p, or returns fsm.ErrOverloaded if the queue is full.
+func (q *bulkQueue) push(p proposal) error {
+	if err := q.waiting.push(p); err != nil {
+		return err
 	}
 
-	q.waiting = append(q.waiting, w)
-	q.ops += len(w.frame.Calls)
-	q.bytes += w.size
-	if w.frame.Client != [16]byte{} { // frames without a client have no order
-		q.clients[w.frame.Client]++
+	if p.frame.Client != [16]byte{} { // frames without a client ID are unordered
+		q.clients[p.frame.Client]++
 	}
 	return nil
 }
 
-// courteous reports whether bulk entries must leave room for small frames.
-func (q *bulkQueue) courteous() bool { return time.Since(q.lastSmall) < courtesy }
+func (q *bulkQueue) throttled() bool { return time.Since(q.lastSmall) < bulkThrottleWindow }
 
-// next removes the frames of the next bulk entry, if one may begin. They overtake none of the small frames that wait.
+// cooldown returns the delay that follows a bulk entry of the given duration.
+func (q *bulkQueue) cooldown(took time.Duration) time.Duration {
+	if !q.throttled() {
+		return 0
+	}
+	return min(2*took, maxBulkCooldown)
+}
+
+// next removes and returns the frames of the next bulk entry, or nil if none may start now. small lists the small frames that
+// are waiting.
 func (q *bulkQueue) next(small []proposal) []proposal {
-	if len(q.waiting) == 0 || (q.underWay > 0 && q.courteous()) {
+	if q.waiting.empty() {
+		return nil
+	}
+	if q.inflight > 0 && q.throttled() {
 		return nil
 	}
 
-	n, _, _ := oneEntry(q.waiting)
-	for n > 0 && len(small) > 0 && small[0].number < q.waiting[n-1].number {
+	// A bulk frame never overtakes a small frame that arrived earlier.
+	n := q.waiting.fitInEntry()
+	for n > 0 && len(small) > 0 && small[0].arrival < q.waiting.items[n-1].arrival {
 		n--
 	}
-
 	if n == 0 {
 		return nil
 	}
 
-	taken := q.waiting[:n:n]
-	q.waiting = q.waiting[n:]
-	q.underWay++
+	proposals, _ := q.waiting.pop(n)
+	q.inflight++
 
-	for _, w := range taken {
-		q.ops -= len(w.frame.Calls)
-		q.bytes -= w.size
-		if q.clients[w.frame.Client]--; q.clients[w.frame.Client] <= 0 {
-			delete(q.clients, w.frame.Client)
+	for i := range proposals {
+		client := proposals[i].frame.Client
+		q.clients[client]--
+		if q.clients[client] <= 0 {
+			delete(q.clients, client)
 		}
 	}
-	return taken
-}
-
-// bulkEnded is called when a bulk entry has its outcome.
-func (p *proposer) bulkEnded(took time.Duration) {
-	p.mu.Lock()
-	rest := min(2*took, maxRest)
-	if !p.bulk.courteous() {
-		rest = 0
-	}
-	p.mu.Unlock()
-
-	time.AfterFunc(rest, func() {
-		p.mu.Lock()
-		defer p.mu.Unlock()
-		p.bulk.underWay--
-		p.wakeUp()
-	})
+	return proposals
 }

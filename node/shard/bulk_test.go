@@ -19,57 +19,57 @@ func frameOf(client byte, seq uint64, body int) *fsm.Frame {
 }
 
 // nextClients returns the clients of the frames of the next entry.
-func nextClients(p *proposer) (clients []byte) {
-	taken, _ := p.next()
+func nextClients(q *frameQueue) (clients []byte) {
+	taken, _ := q.next()
 	for _, w := range taken {
 		clients = append(clients, w.frame.Client[0])
 	}
 	return clients
 }
 
-func TestSmallFramesOvertakeBulkWhichThenRests(t *testing.T) {
+func TestSmallFramesOvertakeThrottledBulkFrames(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := newProposer(nil)
+		q := newFrameQueue()
 		expect := func(when string, clients ...byte) {
 			t.Helper()
-			if got := nextClients(p); !slices.Equal(got, clients) {
+			if got := nextClients(q); !slices.Equal(got, clients) {
 				t.Fatalf("%s: the entry has frames of the clients %v, want %v", when, got, clients)
 			}
 		}
 
-		err := offer(p, frameOf(9, 1, smallBody))
+		err := offer(q, frameOf(9, 1, smallBody))
 		for client := range byte(4) {
-			err = errors.Join(err, offer(p, frameOf(1+client, 1, largeBody)))
+			err = errors.Join(err, offer(q, frameOf(1+client, 1, largeBody)))
 		}
 
-		if err = errors.Join(err, offer(p, frameOf(8, 1, smallBody))); err != nil {
+		if err = errors.Join(err, offer(q, frameOf(8, 1, smallBody))); err != nil {
 			t.Fatal(err)
 		}
 
 		expect("first", 9, 8)
 		expect("after the small frames", 1)
-		expect("while a bulk entry is under way")
-		p.bulkEnded(3 * time.Millisecond)
+		expect("while a bulk entry is in flight")
+		q.bulkDone(3 * time.Millisecond)
 		time.Sleep(5 * time.Millisecond)
-		expect("during the rest")
+		expect("during the cooldown")
 		time.Sleep(2 * time.Millisecond)
-		expect("after the rest", 2)
-		time.Sleep(courtesy)
+		expect("after the cooldown", 2)
+		time.Sleep(bulkThrottleWindow)
 		expect("without small frames", 3)
 		expect("without small frames", 4)
 	})
 }
 
-func TestAFullQueueOfBulkRefusesNoSmallFrame(t *testing.T) {
+func TestAFullQueueOfBulkRejectsNoSmallFrame(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := newProposer(nil)
+		q := newFrameQueue()
 		var err error
 		for seq := uint64(1); err == nil; seq++ {
-			err = offer(p, frameOf(1, seq, largeBody))
+			err = offer(q, frameOf(1, seq, largeBody))
 		}
 
-		time.Sleep(2 * maxStanding)
-		if small := offer(p, frameOf(2, 1, smallBody)); !errors.Is(err, fsm.ErrOverloaded) || small != nil {
+		time.Sleep(2 * standingQueueAfter)
+		if small := offer(q, frameOf(2, 1, smallBody)); !errors.Is(err, fsm.ErrOverloaded) || small != nil {
 			t.Errorf("bulk ended with %v and a small frame got %v, want ErrOverloaded and no error", err, small)
 		}
 	})
@@ -77,10 +77,10 @@ func TestAFullQueueOfBulkRefusesNoSmallFrame(t *testing.T) {
 
 func TestTheFramesOfAClientKeepTheirOrderWhateverTheirSizes(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		p := newProposer(nil)
+		q := newFrameQueue()
 		var sent, proposed [4]uint64
 		take := func() {
-			taken, _ := p.next()
+			taken, _ := q.next()
 			for _, w := range taken {
 				client := w.frame.Client[0]
 				if proposed[client]++; w.frame.Seq != proposed[client] {
@@ -94,21 +94,21 @@ func TestTheFramesOfAClientKeepTheirOrderWhateverTheirSizes(t *testing.T) {
 				client := rapid.ByteRange(1, 3).Draw(t, "client")
 				sent[client]++
 				body := rapid.SampledFrom([]int{smallBody, bulkFrameBytes, largeBody}).Draw(t, "body")
-				if err := p.submit(frameOf(client, sent[client], body), nil, nil); err != nil {
+				if err := q.submit(frameOf(client, sent[client], body), nil, nil); err != nil {
 					t.Fatal(err)
 				}
 			},
 			"take":     func(*rapid.T) { take() },
-			"end bulk": func(*rapid.T) { p.bulk.underWay = 0 },
+			"end bulk": func(*rapid.T) { q.bulk.inflight = 0 },
 		})
 
-		for range p.arrived {
-			p.bulk.underWay = 0
+		for range q.arrivals {
+			q.bulk.inflight = 0
 			take()
 		}
 
-		if proposed != sent || len(p.bulk.clients) > 0 {
-			t.Fatalf("proposed %v of %v frames, and %d clients are still counted", proposed, sent, len(p.bulk.clients))
+		if proposed != sent || len(q.bulk.clients) > 0 {
+			t.Fatalf("proposed %v of %v frames, and %d clients are still counted", proposed, sent, len(q.bulk.clients))
 		}
 	})
 }

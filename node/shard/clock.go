@@ -11,41 +11,44 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// maxJump is how far a leader may move shard time forward without the agreement of another node. If its clock was wrong,
-// shard time stands still for at most that long.
+// maxJump is how far a leader may advance shard time without confirmation from another node. Shard time does not go back, so
+// if the leader's clock was ahead, shard time later stands still for at most this long.
 const maxJump = fsm.Time(time.Minute / time.Millisecond)
 
-// clock provides the time of entries. After an election it follows the monotonic clock, so setting the wall clock does
-// not affect a leader. It may be behind shard time, which does not go back with it.
+// clock provides the timestamps of entries. It reads the wall clock at an election and follows the monotonic clock from then
+// on, so changing the wall clock does not affect a leader. It may be behind shard time, which then stands still.
 type clock struct {
 	wall func() time.Time
 
-	// stamping is locked for reading from the moment an entry gets its time until Raft has the entry.
-	stamping sync.RWMutex
+	// stampMu is read-locked from the moment an entry is timestamped until Raft has accepted it. start write-locks it, so that
+	// no entry with an old timestamp is appended after the clock was reset.
+	stampMu sync.RWMutex
 
-	mu    sync.Mutex
-	base  fsm.Time  // the time at the election
-	since time.Time // the same moment on the monotonic clock; zero before the first election
-	held  bool      // base is not the wall clock, because that was too far ahead
+	mu    sync.Mutex // guards the fields below
+	base  fsm.Time   // the time at the election
+	since time.Time  // the same moment on the monotonic clock; zero before the first election
+	held  bool       // base is the trusted time, because the wall clock was too far ahead
 }
 
-// start begins with the wall clock. If that is more than maxJump ahead of the trusted time, it begins with the trusted
-// time instead. Entries that Raft gets afterwards have the new time.
+// start resets the clock to the wall clock, or to trusted if the wall clock is more than maxJump ahead of it.
 func (c *clock) start(trusted fsm.Time) {
-	c.stamping.Lock()
-	defer c.stamping.Unlock()
+	c.stampMu.Lock()
+	defer c.stampMu.Unlock()
 
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
 	c.set()
-	if c.held = c.base > trusted+maxJump; c.held {
+	c.held = c.base > trusted+maxJump
+	if c.held {
 		c.base = trusted
 	}
 }
 
+// set reads the wall clock. The caller holds mu.
 func (c *clock) set() {
-	c.base, c.since = fsm.Time(c.wall().UnixMilli()), time.Now()
+	c.base = fsm.Time(c.wall().UnixMilli())
+	c.since = time.Now()
 	if inject.On(inject.WrongClock) {
 		c.base += 5000
 	}
@@ -68,11 +71,11 @@ func (c *clock) now() fsm.Time {
 	return c.base + fsm.Time(time.Since(c.since).Milliseconds())
 }
 
-// Now returns the leader's time, which new entries get.
+// Now returns the shard time, in Unix milliseconds, at which an entry proposed now would execute.
 func (g *Group) Now() fsm.Time { return max(g.clock.now(), g.machine.Applied().Time) }
 
-// trustedTime returns the latest time that shard time has reached, or that another node agrees with. If ask is set, it may
-// wait a moment for other nodes.
+// trustedTime returns the latest time known to have been reached: shard time, or a time that another node confirms. If ask is
+// true, it may wait briefly for other nodes.
 func (g *Group) trustedTime(ask bool) fsm.Time {
 	state := g.machine.Applied().Time
 	if g.cfg.Vouched == nil {
@@ -94,11 +97,11 @@ func (g *Group) startClock() {
 	wall := fsm.Time(g.cfg.Clock().UnixMilli())
 	g.clock.start(g.trustedTime(wall > g.machine.Applied().Time+maxJump))
 	if g.clock.isHeld() {
-		g.log.Warn("no other node agrees that it is as late as this node's clock says: shard time does not jump to it; compare the clocks")
+		g.log.Warn("no other node confirms this node's clock, so shard time does not jump forward to it; compare the clocks")
 	}
 }
 
-// catchUpClock lets a clock that was held back follow when other nodes agree with a later time.
+// catchUpClock advances a clock that was held back, once another node confirms a later time.
 func (g *Group) catchUpClock() {
 	if !g.clock.isHeld() {
 		return
@@ -108,11 +111,11 @@ func (g *Group) catchUpClock() {
 	}
 }
 
-// errRewinding makes callers wait and try again.
+// errRewinding wraps fsm.ErrClosed, so that clients back off and retry.
 var errRewinding = fmt.Errorf("%w while its time is being set back", fsm.ErrClosed)
 
-// ResetTime sets shard time to this leader's wall clock, in either direction. A rewind goes on after it has returned, also
-// under another leader.
+// ResetTime sets shard time to this leader's wall clock, forward or backward. A rewind continues in the background after
+// ResetTime has returned, even if the leader changes.
 func (g *Group) ResetTime(ctx context.Context) error {
 	switch {
 	case !g.IsLeader():
@@ -128,5 +131,5 @@ func (g *Group) ResetTime(ctx context.Context) error {
 	if !in.acquire() {
 		return fsm.ErrNotLeader
 	}
-	return fromRaft(in.wait(ctx, g.append(&fsm.Entry{Kind: fsm.SetBack}, 16)))
+	return fromRaft(in.wait(ctx, g.appendEntry(&fsm.Entry{Kind: fsm.SetBack}, smallEntryBytes)))
 }

@@ -98,7 +98,7 @@ func TestALeaderIsNotBehindTheTimeOfItsLog(t *testing.T) {
 
 		l := c.leader(c.replicas...)
 		l.skew.Store(int64(time.Hour))
-		l.askRestart("for a new term, with this clock")
+		l.requestRestart("for a new term, with this clock")
 		c.eventually("a term at the wrong time", func() bool { return l.IsLeader() && l.Applied().Time > realTime()+30*60_000 })
 		l.skew.Store(0)
 		c.powerCut(1)

@@ -88,8 +88,8 @@ type link struct {
 	id  raft.ServerID
 
 	mu   sync.Mutex
-	held chan struct{} // if set, answers to appends wait for a receive from it
-	seen int           // answers that wait
+	held chan struct{} // if set, responses to appends wait for a receive from it
+	seen int           // responses that wait
 	cut  bool
 	late map[raft.ServerID]chan struct{} // by target: appends with entries wait until it is closed
 }
@@ -226,7 +226,7 @@ type cluster struct {
 	trailing uint64
 	net      *network
 	replicas []*replica
-	// confirm, if set, replaces the question to the other replicas.
+	// confirm, if set, replaces the term check with the other replicas.
 	confirm func(r *replica, ctx context.Context, check TermCheck) error
 	// fatal, if set, gets the fatal errors of replicas. Otherwise they fail the test.
 	fatal func(r *replica, err error)
@@ -308,8 +308,8 @@ func (r *replica) start() {
 		NoSpace:    func() bool { return false },
 		Ask:        func(_ context.Context, ids []string) map[string]Status { return r.c.ask(ids) },
 		Fit: func(_ context.Context, id string) bool {
-			status, answered := r.c.ask([]string{id})[id]
-			return status.Halted == nil && (answered || r.Halted() == nil) // other tests try transfers to silent replicas
+			status, responded := r.c.ask([]string{id})[id]
+			return status.Halted == nil && (responded || r.Halted() == nil) // other tests try transfers to silent replicas
 		},
 		Fetch: func(_ context.Context, id string, q StateRequest, w io.Writer) error {
 			i := slices.IndexFunc(r.c.replicas, func(other *replica) bool { return string(other.id) == id })
@@ -356,8 +356,8 @@ func (l slowLog) StoreLogs(logs []*raft.Log) error {
 
 func (l slowLog) StoreLog(entry *raft.Log) error { return l.StoreLogs([]*raft.Log{entry}) }
 
-// askTerms asks the replicas for their terms. It reaches even replicas that are cut off, because the tests check what
-// is answered and not whether there is an answer.
+// askTerms asks the replicas for their terms. It reaches even replicas that are cut off, because the tests check the
+// result of a read, not its availability.
 func (c *cluster) askTerms(check TermCheck) error {
 	same := 0
 	for _, r := range c.replicas {

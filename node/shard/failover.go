@@ -8,30 +8,38 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// When the leader's process has ended, followers need not wait for their heartbeat timeouts. The Raft library has no call
-// for that, so a follower sends its own instance two requests. A heartbeat without a sender makes it forget the leader, and
-// from then on it grants votes. After a successful pre-vote, TimeoutNow starts an ordinary election.
+// Fast failover. When the leader's process has exited, followers need not wait for their heartbeat timeouts. The Raft library
+// has no call for this, so a follower delivers two requests to its own instance. First, a heartbeat without a sender makes the
+// instance forget its leader, so that it grants votes. Then, after a successful pre-vote, TimeoutNow starts an ordinary
+// election.
 //
-// Only liveness depends on this. If the hint was wrong, the pre-vote fails as long as a majority hears the leader, no term
-// changes, and the next heartbeat restores the leader.
+// This affects only liveness. If the leader is in fact alive, the pre-vote fails as long as a majority still hears from it.
+// The term does not change, and the next heartbeat restores the leader.
 
-// turnsPerBeat is how many turns fit into a heartbeat timeout. Voters take turns, so that they do not split the vote.
-const turnsPerBeat = 12
+// staggerSteps is how many election attempts fit into one heartbeat timeout. The voters stagger their attempts to avoid split
+// votes.
+const staggerSteps = 12
 
-// LeaderGone starts an election early if the group's leader is a replica whose process seems to have ended. order has the
-// other voters, and must be the same on all of them. LeaderGone returns within a heartbeat timeout.
+// LeaderGone reports that the process of the given replica appears to have exited. If that replica is the leader, an election
+// starts early. order lists the remaining voters and must be the same on all of them. LeaderGone returns within one heartbeat
+// timeout.
 func (g *Group) LeaderGone(replicaID string, order []string) {
 	leader, term := g.Leader()
-	place := slices.Index(order, g.cfg.ReplicaID)
-	if leader != replicaID || place < 0 {
+	rank := slices.Index(order, g.cfg.ReplicaID)
+	if leader != replicaID || rank < 0 {
 		return
 	}
 
 	ctx, cancel := context.WithTimeout(g.ctx, g.cfg.Timing.Heartbeat)
 	defer cancel()
 
-	nameless := raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}
-	if g.cfg.Inject(ctx, &raft.AppendEntriesRequest{RPCHeader: nameless, Term: term}) != nil || g.unfit() {
+	anonymous := raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}
+	if err := g.cfg.Inject(ctx, &raft.AppendEntriesRequest{RPCHeader: anonymous, Term: term}); err != nil {
+		return
+	}
+
+	// This replica now grants votes. It stands for election only if it could keep the leadership.
+	if g.unfit() {
 		return
 	}
 
@@ -40,14 +48,16 @@ func (g *Group) LeaderGone(replicaID string, order []string) {
 		return leader == "" && now == term && g.raft().State() == raft.Follower
 	}
 
-	turn := g.cfg.Timing.Heartbeat / turnsPerBeat
+	// Even the first voter waits a little, so that the others have forgotten the leader too.
+	step := g.cfg.Timing.Heartbeat / staggerSteps
+	firstWait := step/4 + time.Duration(rank)*step
+	round := time.Duration(len(order)) * step
 
-	// The first voter waits a little, so that the others have noticed too.
-	for wait := turn/4 + time.Duration(place)*turn; !within(wait, ctx.Done()) && undecided(); wait = time.Duration(len(order)) * turn {
+	for wait := firstWait; !within(wait, ctx.Done()) && undecided(); wait = round {
 		if g.preVote(ctx, term+1, order) && undecided() {
-			g.log.Info("the leader's process has ended: starting an election", "leader", replicaID, "term", term+1)
-			g.early.Store(term + 1)
-			_ = g.cfg.Inject(ctx, &raft.TimeoutNowRequest{RPCHeader: nameless}) // otherwise the usual timeout starts one
+			g.log.Info("the leader's process has exited: starting an election", "leader", replicaID, "term", term+1)
+			g.earlyTerm.Store(term + 1)
+			_ = g.cfg.Inject(ctx, &raft.TimeoutNowRequest{RPCHeader: anonymous}) // otherwise the usual timeout starts one
 			return
 		}
 	}
@@ -55,7 +65,7 @@ func (g *Group) LeaderGone(replicaID string, order []string) {
 
 // unfit reports whether this replica would hand leadership over at once.
 func (g *Group) unfit() bool {
-	return g.HasHalted() || (g.cfg.ClockWrong != nil && g.cfg.ClockWrong()) || (g.cfg.DiskFull != nil && g.cfg.DiskFull())
+	return g.HasHalted() || g.clockWrong() || g.diskFull()
 }
 
 // preVote asks voters whether they would elect this replica in a term, and reports whether a majority of the group would.
@@ -70,23 +80,29 @@ func (g *Group) preVote(ctx context.Context, term uint64, voters []string) bool 
 		last.Term = applied.Term
 	}
 
-	q := &raft.RequestPreVoteRequest{
+	req := &raft.RequestPreVoteRequest{
 		RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: self, Addr: self},
 		Term:      term, LastLogIndex: last.Index, LastLogTerm: last.Term,
 	}
 
-	answers := make(chan bool, len(voters))
+	responses := make(chan bool, len(voters))
 	for _, id := range voters {
-		go func() { // ends with its request, which has a timeout
-			var a raft.RequestPreVoteResponse
-			answers <- id == g.cfg.ReplicaID || (g.cfg.Transport.RequestPreVote(raft.ServerID(id), raft.ServerAddress(id), q, &a) == nil && a.Granted)
+		go func() { // exits with its request, which has a timeout
+			if id == g.cfg.ReplicaID {
+				responses <- true
+				return
+			}
+
+			var resp raft.RequestPreVoteResponse
+			err := g.cfg.Transport.RequestPreVote(raft.ServerID(id), raft.ServerAddress(id), req, &resp)
+			responses <- err == nil && resp.Granted
 		}()
 	}
 
 	missing := len(g.voters(r))/2 + 1
 	for range voters {
 		select {
-		case granted := <-answers:
+		case granted := <-responses:
 			if granted {
 				missing--
 			}

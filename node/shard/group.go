@@ -1,10 +1,3 @@
-// Package shard runs one Raft group on this node: a shard or the catalog.
-//
-// Each file can be read on its own: machine.go applies committed entries, snapshot.go sends and receives states,
-// proposer.go packs frames into entries, reader.go answers queries linearizably, lead.go handles leadership and expiry,
-// members.go changes the group's replicas, vote.go and failover.go ask for votes, and halt.go and rebuild.go handle entries that
-// cannot be applied. Group connects them. It restarts the Raft instance
-// where the library does not recover by itself (hashicorp/raft #696 and #697).
 package shard
 
 import (
@@ -35,34 +28,34 @@ type Log interface {
 type Durability interface {
 	// Durable returns an index up to which all entries are on disk.
 	Durable() uint64
-	// When calls done as soon as an entry is on disk, or with an error if that will not happen. done must not block.
+	// When calls done once the entry at index is on disk, or with an error if it never will be. done must not block.
 	When(index uint64, done func(error))
 }
 
 // Raft is the library's Raft instance. Transports query it directly.
 type Raft = raft.Raft
 
-// TermCheck asks a majority of Voters whether a leader's term is still the newest.
+// TermCheck is a request to confirm with a majority of Voters that Term is still the newest term of Group.
 type TermCheck struct {
 	Group  uint32
 	Term   uint64
-	Self   string   // replica id
-	Voters []string // replica ids
+	Self   string   // the leader's replica ID
+	Voters []string // replica IDs
 }
 
-// Timing says how fast a group reacts. Zero values mean the defaults.
+// Timing holds a group's timeouts and intervals. A zero value selects the default.
 type Timing struct {
 	// Heartbeat is how long a follower waits for its leader before it starts an election, and how long an election may
 	// take. The default is 1 s.
 	Heartbeat time.Duration
 	// Commit is how often a leader sends the commit index to idle followers. The default is 200 ms.
 	Commit time.Duration
-	// Checksum is how often the replicas compare their states if these have changed. If it is negative, they never do.
-	// The default is 5 min.
+	// Checksum is how often the replicas compare their states, provided that the state has changed. A negative value disables
+	// the comparison. The default is 5 min.
 	Checksum time.Duration
 }
 
-// Config is what a group needs from its node.
+// Config holds a group's settings and its dependencies on the node.
 type Config struct {
 	Group     uint32
 	ReplicaID string
@@ -71,22 +64,23 @@ type Config struct {
 	// Sync makes everything that was committed to the state durable.
 	Sync func() error
 	Log  Log
-	// Durability is nil if entries are on disk when Log returns. Otherwise Transport must respect it, too.
+	// Durability may be nil if entries are on disk when Log returns. Otherwise Transport must also wait for it.
 	Durability Durability
 	Transport  Transport
-	// Inject passes a request to this replica as if it came from Transport. Only LeaderGone needs it.
+	// Inject delivers a Raft request to this replica as if it had arrived through Transport. Only LeaderGone uses it.
 	Inject func(ctx context.Context, request any) error
 	// Attach is called with each Raft instance that uses Transport.
 	Attach func(*raft.Raft)
-	// Confirm returns nil if a majority knows no newer term; see reader.go.
+	// Confirm returns nil if a majority of the voters knows no newer term. It must count only responses to requests that were
+	// sent after the call began; see reader.go.
 	Confirm func(ctx context.Context, check TermCheck) error
-	// Ask asks other replicas for their status. Replicas that do not answer are missing from the result.
+	// Ask requests the status of other replicas. Replicas that do not respond are missing from the result.
 	Ask func(ctx context.Context, replicaIDs []string) map[string]Status
-	// Fetch makes another replica call LendState with w.
-	Fetch  func(ctx context.Context, replicaID string, q StateRequest, w io.Writer) error
+	// Fetch streams another replica's state into w. The other replica serves the request with Group.LendState.
+	Fetch  func(ctx context.Context, replicaID string, req StateRequest, w io.Writer) error
 	Timing Timing
-	// TrailingEntries is how many entries the log keeps although the state already includes them. A replica that was
-	// away for a short time then needs only entries, not the whole state. The default is 4096.
+	// TrailingEntries is how many entries the log retains after a compaction, so that a replica that was briefly offline can
+	// catch up without a snapshot. The default is 4096.
 	TrailingEntries uint64
 	// Bootstrap creates a new group with this replica as its only voter, if there is no state yet.
 	Bootstrap bool
@@ -96,80 +90,85 @@ type Config struct {
 	Tracer   *tracing.Tracer // may be nil
 	// Clock is the node's wall clock; nil means time.Now.
 	Clock func() time.Time
-	// ClockWrong reports whether this node's clock is wrong according to most other nodes; nil means never. Such a
-	// replica does not lead if another one can, because shard time would jump or stand still.
+	// ClockWrong reports whether this node's clock disagrees with most other nodes; nil means never. Such a replica leads only
+	// if no other one can, because shard time would jump or stand still.
 	ClockWrong func() bool
-	// Vouched returns a time that another node agrees has been reached. ok is false if there is none. If ask is set, it
-	// may wait a moment for other nodes. If Vouched is nil, Clock is trusted.
+	// Vouched returns a time that another node confirms has been reached, or false if there is none. If ask is true, it may
+	// wait briefly for other nodes. If the function is nil, Clock is trusted.
 	Vouched func(ask bool) (_ time.Time, ok bool)
 	// CPUTime returns the CPU time of the calling thread. If it is nil, load is measured as elapsed time.
 	CPUTime func() time.Duration
 	// DiskFull reports whether the disk is nearly full; nil means never. Such a replica hands over leadership.
 	DiskFull func() bool
-	// NoSpace reports whether full disks leave the group without a majority that has space. If it is nil, no command
-	// is refused for lack of space.
+	// NoSpace reports whether so many of the group's disks are full that no majority has free space. If it is nil, no command
+	// is rejected for lack of space.
 	NoSpace func() bool
-	// LowSpace is like NoSpace, for the larger reserve that bulk data must leave. It may be nil.
+	// LowSpace is like NoSpace, but applies the larger reserve that bulk data must leave free. It may be nil.
 	LowSpace func() bool
-	// Fit reports whether another replica could lead: its node is alive, its clock is right and its log is caught up.
-	// If Fit is nil, any replica could.
+	// Fit reports whether another replica is able to lead: its node is alive, its clock is correct and its log is up to date.
+	// If the function is nil, every replica qualifies.
 	Fit func(ctx context.Context, replicaID string) bool
-	// Prefer orders replicas by how good they are as leaders, the best first. It may be nil.
+	// Prefer sorts replicas in place, the best candidate for leader first. It may be nil.
 	Prefer func(replicaIDs []string)
 	// Level returns the feature level that all members of the cluster support; nil means this build's.
 	Level func() int
-	// OnLead is called when this replica starts to serve as leader of a term, and when it stops. It is called from a
-	// goroutine of the group and must not block.
+	// OnLead is called when this replica starts or stops serving as the leader of a term. It runs on a goroutine of the group
+	// and must not block.
 	OnLead func(leading bool, term uint64)
-	// OnApplied is called after each change of the state, from the goroutine that applies entries. It must not block.
-	// It is not called for the commands of quiet types; see fsm.Type.
+	// OnApplied is called after each state change, except for the commands of quiet types (see fsm.Type). It must not block.
 	OnApplied func(fsm.Applied)
-	// OnCommit is called with entries before they are applied, and again when they are applied again after a restart.
-	// It is called from the goroutine that applies entries, and must neither block nor change them.
+	// OnCommit is called with committed entries before they are applied, including entries that are replayed after a restart.
+	// It runs on the apply goroutine, and must neither block nor modify the entries.
 	OnCommit func(entries []*raft.Log)
 	// OnFatal is called when the node must stop, for example because its disk fails. A bad entry only halts the replica.
 	OnFatal func(error)
 }
 
-// Group is one Raft group on this node. Its methods are safe for concurrent use.
+// Group is this node's replica of one Raft group. Its methods are safe for concurrent use.
 type Group struct {
-	cfg       Config
-	log       *slog.Logger
-	machine   *machine
-	snaps     *snapshotStore
-	clock     clock
-	proposer  *proposer
-	nudges    nudges
-	agreement *agreement
+	// These fields are set by Open. Components with mutable state have their own locks.
+	cfg         Config
+	log         *slog.Logger
+	machine     *machine
+	snaps       *snapshotStore
+	clock       clock
+	queue       *frameQueue
+	stats       proposalStats
+	noops       noopBatcher
+	checksummer *checksummer
 
-	current  atomic.Pointer[instance]
-	ready    atomic.Uint64             // the term in which this replica has committed an entry as leader
-	campaign atomic.Pointer[time.Time] // until when requests for votes are repeated; see askAgain
-	early    atomic.Uint64             // the term of the last election that LeaderGone has begun
+	current       atomic.Pointer[instance]  // the running Raft instance; only supervise replaces it
+	servingTerm   atomic.Uint64             // the term in which this replica serves as leader, or 0
+	campaignUntil atomic.Pointer[time.Time] // deadline for retrying pre-votes; see retryPreVote
+	earlyTerm     atomic.Uint64             // the term of the last election that LeaderGone started
 
-	ctx  context.Context // ends at Close
-	stop context.CancelFunc
-	work sync.WaitGroup
-	poke chan struct{}
-	// refused records since when this replica has been looking for another leader in a term. Only watch uses it.
-	refused struct {
+	ctx    context.Context // canceled by Close
+	cancel context.CancelFunc
+	wg     sync.WaitGroup
+
+	// Signals to the supervise goroutine.
+	wakeCh    chan struct{}     // Raft's state may have changed
+	restartCh chan string       // restart the Raft instance, for the given reason
+	installCh chan fetchedState // install a fetched state
+
+	// declined records since when this replica has been declining to lead a term. Only supervise uses it.
+	declined struct {
 		term  uint64
 		since time.Time
 	}
-	rebuilt             chan rebuilt
-	rebuilding, lending atomic.Bool // a state is being fetched, or sent; see rebuild.go
 
-	neededFrom atomic.Uint64 // see TruncateLog
+	rebuilding   atomic.Bool // this replica is fetching a state; see rebuild.go
+	sendingState atomic.Bool // this replica is sending its state to a halted one
 
-	redo chan string // requests a restart of the Raft instance, with the reason
+	neededFrom atomic.Uint64 // compaction may delete all entries before this index; see TruncateLog
 
-	members   chan struct{} // semaphore: one change of the membership or transfer of leadership at a time
-	tried     attempts
-	closeOnce sync.Once
-	closeErr  error
+	membersSem chan struct{} // allows one membership change, leadership transfer or split at a time
+	transfers  transferAttempts
+	closeOnce  sync.Once
+	closeErr   error
 }
 
-// Open starts the replica with the state and the log on disk.
+// Open starts the replica from the state and the log on disk. It does not wait for an election. The caller must call Close.
 func Open(cfg Config) (*Group, error) {
 	if cfg.Timing.Heartbeat == 0 {
 		cfg.Timing.Heartbeat = time.Second
@@ -197,18 +196,34 @@ func Open(cfg Config) (*Group, error) {
 	}
 
 	g := &Group{
-		cfg: cfg, log: cfg.Logger.With("group", cfg.Group), machine: m, clock: clock{wall: cfg.Clock},
-		poke: make(chan struct{}, 1), redo: make(chan string, 1), members: make(chan struct{}, 1), rebuilt: make(chan rebuilt),
+		cfg:        cfg,
+		log:        cfg.Logger.With("group", cfg.Group),
+		machine:    m,
+		clock:      clock{wall: cfg.Clock},
+		queue:      newFrameQueue(),
+		wakeCh:     make(chan struct{}, 1),
+		restartCh:  make(chan string, 1),
+		membersSem: make(chan struct{}, 1),
+		installCh:  make(chan fetchedState),
 	}
 
-	g.ctx, g.stop = context.WithCancel(context.Background())
-	m.restored = g.restored
+	g.ctx, g.cancel = context.WithCancel(context.Background())
+	m.onRestored = g.afterRestore
 	m.reserveChild = g.reserveChild
 	m.onHalt = g.onHalt
-	g.agreement = &agreement{g: g}
-	m.OnChecksum(g.agreement.at)
+	g.checksummer = &checksummer{g: g}
+	m.OnChecksum(g.checksummer.onChecksumEntry)
 	g.snaps = &snapshotStore{group: g}
-	g.proposer = newProposer(g)
+
+	p := &proposer{
+		queue:        g.queue,
+		appendFrames: g.appendFrames,
+		stats:        &g.stats,
+		meter:        &m.meter,
+		tracer:       cfg.Tracer,
+		groupID:      cfg.Group,
+		inflight:     make(chan batch, maxInflight-1), // complete holds one more
+	}
 
 	if err := g.checkLog(); err != nil {
 		return nil, err
@@ -220,17 +235,18 @@ func Open(cfg Config) (*Group, error) {
 		return nil, err
 	}
 
-	g.work.Go(g.watch)
-	g.work.Go(g.checksums)
-	g.work.Go(g.dropLarge)
-	g.work.Go(g.proposer.run)
-	g.work.Go(g.proposer.complete)
+	g.wg.Go(g.supervise)
+	g.wg.Go(g.checksumLoop)
+	g.wg.Go(g.truncateLoop)
+	g.wg.Go(func() { p.run(g.ctx) })
+	g.wg.Go(p.complete)
 	return g, nil
 }
 
-// bootstrap stores the first configuration, unless the replica has one. raft.BootstrapCluster stores first the term and
-// then the entry, and takes the term alone for an existing group: after a crash between the two, the group could never
-// be created.
+// bootstrap writes the initial configuration if Config.Bootstrap is set and the replica has none.
+//
+// It replaces raft.BootstrapCluster, which is not crash-safe. That function stores the term before the entry and treats a
+// stored term as an existing group, so after a crash between the two writes the group could never be created.
 func (g *Group) bootstrap() error {
 	if !g.cfg.Bootstrap {
 		return nil
@@ -241,7 +257,9 @@ func (g *Group) bootstrap() error {
 		return fmt.Errorf("bootstrap group %d: %w", g.cfg.Group, err)
 	}
 
-	if a := g.machine.Applied(); last > 0 || a.Index > 0 || a.ConfigIndex > 0 {
+	applied := g.machine.Applied()
+	exists := last > 0 || applied.Index > 0 || applied.ConfigIndex > 0
+	if exists {
 		return nil
 	}
 
@@ -269,7 +287,7 @@ func (g *Group) bootstrap() error {
 // keyCurrentTerm is the key under which the Raft library stores the term.
 const keyCurrentTerm = "CurrentTerm"
 
-// MaxAppendEntries is how many entries Raft sends in one request at most.
+// MaxAppendEntries is the maximum number of entries in one AppendEntries request.
 const MaxAppendEntries = 128
 
 func (g *Group) raftConfig() *raft.Config {
@@ -283,6 +301,7 @@ func (g *Group) raftConfig() *raft.Config {
 	c.ElectionTimeout = g.cfg.Timing.Heartbeat + jitter
 	c.LeaderLeaseTimeout = g.cfg.Timing.Heartbeat
 	c.CommitTimeout = g.cfg.Timing.Commit
+
 	c.MaxAppendEntries = MaxAppendEntries
 	c.BatchApplyCh = true
 	c.SnapshotInterval = 20 * time.Second
@@ -294,34 +313,36 @@ func (g *Group) raftConfig() *raft.Config {
 	return c
 }
 
+// wake makes supervise check Raft's state. It does not block.
 func (g *Group) wake() {
 	select {
-	case g.poke <- struct{}{}:
+	case g.wakeCh <- struct{}{}:
 	default:
 	}
 }
 
+// fatal stops the node, unless the group is already closing.
 func (g *Group) fatal(err error) {
 	if g.ctx.Err() == nil {
 		g.cfg.OnFatal(err)
 	}
 }
 
-// ID returns the group's number.
+// ID returns the group's ID: the shard number, or 0 for the catalog.
 func (g *Group) ID() uint32 { return g.cfg.Group }
 
-// ReplicaID returns this replica's id.
+// ReplicaID returns this replica's ID.
 func (g *Group) ReplicaID() string { return g.cfg.ReplicaID }
 
-// Applied returns the position of the state.
+// Applied returns the index, term and shard time of the last applied entry, with the metadata that belongs to the state.
 func (g *Group) Applied() fsm.Applied { return g.machine.Applied() }
 
-// WaitApplied waits until the state includes the entry at index.
+// WaitApplied blocks until the entry at index has been applied or ctx is done.
 func (g *Group) WaitApplied(ctx context.Context, index uint64) error {
-	return g.machine.wait(ctx, index)
+	return g.machine.waitApplied(ctx, index)
 }
 
-// Close hands over leadership if possible, and stops the replica.
+// Close hands over leadership if possible, and stops the replica. Queued frames fail with fsm.ErrClosed. Close is idempotent.
 func (g *Group) Close() error {
 	g.closeOnce.Do(func() { g.closeErr = g.close() })
 	return g.closeErr
@@ -329,19 +350,19 @@ func (g *Group) Close() error {
 
 func (g *Group) close() error {
 	g.HandOver(context.Background())
-	g.ready.Store(0)
-	g.stop()
-	g.agreement.close()
-	g.proposer.close()
+	g.servingTerm.Store(0)
+	g.cancel()
+	g.checksummer.close()
+	g.queue.close()
 
 	ended := make(chan struct{})
-	go func() { // ends with the goroutines that it waits for
-		g.work.Wait()
+	go func() { // exits with the group's goroutines
+		g.wg.Wait()
 		close(ended)
 	}()
 
-	// First wait for the group's own goroutines, while Raft can still answer them. One of them, watch, may be replacing
-	// the instance.
+	// Wait for the group's goroutines before stopping Raft: they may be waiting for Raft futures, and supervise may be
+	// replacing the instance.
 	within(stopTimeout, ended)
 	var errs []error
 	if err := g.current.Load().stop(); err != nil {

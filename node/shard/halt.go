@@ -13,22 +13,22 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// A replica that cannot apply an entry halts. It returns to the state before that entry and applies nothing more, but it
-// still stores entries and votes, so the group keeps its quorum. It goes on when it has the state of a replica that could
-// apply the entry (rebuild.go), or when the log has a Skip entry for the place.
+// A replica that cannot apply an entry halts instead of crashing the node. It rolls back to the state before that entry and
+// applies nothing more, but it still stores entries and votes, so the group keeps its quorum. It resumes when it has fetched
+// the state of a replica that did apply the entry (rebuild.go), or when a Skip entry for the failed command is committed.
 
 var errHalted = errors.New("the replica has halted")
 
-// Halted returns why the replica applies no entries, or nil if it does.
+// Halted returns the fault that halted the replica, or nil if it has not halted.
 func (g *Group) Halted() *fsm.Fault { return g.machine.halted.Load() }
 
-// HasHalted reports whether the replica applies no entries.
+// HasHalted reports whether the replica has halted.
 func (g *Group) HasHalted() bool { return g.Halted() != nil }
 
-// halt takes the machine back to the state before an entry that failed, and stores that state. The caller holds turn.
+// halt rolls the machine back to the state before the failed entry, and flushes that state. The caller holds stateMu.
 func (m *machine) halt(f *fsm.Fault) error {
 	for {
-		// Reload forgets what is only in memory, which includes half of the entry.
+		// Discard the in-memory changes, which include the partial effects of the entry, and replay the log up to that entry.
 		if err := m.Reload(); err != nil {
 			return err
 		}
@@ -38,8 +38,9 @@ func (m *machine) halt(f *fsm.Fault) error {
 			return err
 		})
 
+		// The replay can fail at an earlier entry, if a row that was cached the first time is missing or corrupt on disk.
 		earlier, again := errors.AsType[*fsm.Fault](err)
-		if again { // the first attempt had rows in memory that the store lacks or has damaged
+		if again {
 			f = earlier
 			continue
 		}
@@ -57,11 +58,11 @@ func (m *machine) halt(f *fsm.Fault) error {
 	}
 }
 
-// eachEntry calls f with the entries after the state, up to last, that Raft passes to a state machine.
+// eachEntry calls f for each command and configuration entry after the applied index, up to and including last.
 func (m *machine) eachEntry(last uint64, f func(*raft.Log) error) error {
 	for index := m.Applied().Index + 1; index <= last; index++ {
 		var l raft.Log
-		if err := m.entryStore.GetLog(index, &l); err != nil {
+		if err := m.logStore.GetLog(index, &l); err != nil {
 			return fmt.Errorf("read entry %d: %w", index, err)
 		}
 		if l.Type != raft.LogCommand && l.Type != raft.LogConfiguration {
@@ -74,17 +75,17 @@ func (m *machine) eachEntry(last uint64, f func(*raft.Log) error) error {
 	return nil
 }
 
-// whileHalted handles a committed entry in a halted machine. After a Skip entry, it applies the entries up to that one.
-// The machine may halt again on the way.
-func (m *machine) whileHalted(l *raft.Log) error {
+// applyWhileHalted ignores every entry except a Skip entry. For a Skip entry, it resumes and applies the backlog up to that
+// entry, which may halt the machine again.
+func (m *machine) applyWhileHalted(l *raft.Log) error {
 	place, ok := fsm.SkippedBy(logEntry(l))
 	if !ok {
 		return nil
 	}
 
-	m.turn.Lock()
+	m.stateMu.Lock()
 	m.Skip(place)
-	m.turn.Unlock()
+	m.stateMu.Unlock()
 
 	if fault := m.halted.Load(); fault != nil && fault.Place == place {
 		m.block(fault)
@@ -107,19 +108,19 @@ func (m *machine) whileHalted(l *raft.Log) error {
 	return err
 }
 
-// onHalt is called with the machine's turn.
+// onHalt is called with machine.stateMu held.
 func (g *Group) onHalt(f *fsm.Fault) {
 	g.log.Error("a replica cannot apply an entry and has halted: see holdfast cluster health",
 		"index", f.Index, "command", f.Command, "error", f.Reason, "stack", f.Stack())
 	g.wake()
 }
 
-// Skip makes all replicas leave out the part of an entry at which they have halted. It must be called on Raft's leader.
-// gone reports whether the node of a replica was removed for good. All others must answer, because one of them may have
-// applied the entry.
+// Skip makes all replicas skip the failed part of the entry at index, at which they have halted. It must be called on the Raft
+// leader. gone reports whether a replica's node was permanently removed. All other replicas must confirm that they halted at
+// the same command, because one that does not respond may have applied it.
 //
-// Commands with the same target that were in the log before the call are skipped too if they fail, each with the same checks.
-// Later ones are blocked; see blockFor.
+// Commands with the same target that are already in the log are skipped too if they fail, subject to the same checks. New ones
+// are blocked; see blockFor.
 func (g *Group) Skip(ctx context.Context, index uint64, gone func(replicaID string) bool) error {
 	first := g.Halted()
 	last := g.raft().LastIndex()
@@ -127,7 +128,7 @@ func (g *Group) Skip(ctx context.Context, index uint64, gone func(replicaID stri
 		return err
 	}
 
-	// The skip that was asked for has succeeded. If these do not, the cluster's health shows the next halt.
+	// The requested skip has succeeded, so the rest is best effort. If it fails, cluster health reports the next halt.
 	const patience = 3 * time.Second
 	ctx, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()
@@ -142,20 +143,23 @@ func (g *Group) Skip(ctx context.Context, index uint64, gone func(replicaID stri
 
 // skipRepetition is like skipOne, but waits for the other replicas to apply the previous skip and to halt again.
 func (g *Group) skipRepetition(ctx context.Context, index uint64, gone func(replicaID string) bool) error {
-	// Followers learn that an entry is committed with the next one, and otherwise only after seconds.
+	// Followers learn the commit index from the next append. Send one now, so that they apply the previous skip without delay.
 	in := g.current.Load()
 	if !in.acquire() {
 		return fsm.ErrNotLeader
 	}
-	if err := in.wait(ctx, g.append(&fsm.Entry{Kind: fsm.NoopEntry}, 16)); err != nil {
+	if err := in.wait(ctx, g.appendEntry(&fsm.Entry{Kind: fsm.NoopEntry}, smallEntryBytes)); err != nil {
 		return fromRaft(err)
 	}
 
 	const pause = 5 * time.Millisecond
 	for {
 		err := g.skipOne(ctx, index, gone)
-		if !errors.Is(err, errNotHalted) || sleep.For(ctx, pause) != nil {
+		if !errors.Is(err, errNotHalted) {
 			return err
+		}
+		if sleep.For(ctx, pause) != nil {
+			return err // names the replica, unlike the context's error
 		}
 	}
 }
@@ -171,6 +175,7 @@ func haveSameTarget(a, b *fsm.Fault) bool {
 
 var errNotHalted = errors.New("is not known to have halted at the same command")
 
+// skipOne commits one Skip entry, after checking that all replicas have halted at the same command.
 func (g *Group) skipOne(ctx context.Context, index uint64, gone func(replicaID string) bool) error {
 	in := g.current.Load()
 	term := in.raft.CurrentTerm()
@@ -185,7 +190,7 @@ func (g *Group) skipOne(ctx context.Context, index uint64, gone func(replicaID s
 		return fmt.Errorf("the leader has not halted at entry %d", index)
 	}
 
-	others := slices.DeleteFunc(g.others(), gone)
+	others := slices.DeleteFunc(g.otherReplicas(), gone)
 	statuses := g.cfg.Ask(ctx, others)
 	for _, id := range others {
 		if s := statuses[id]; s.Halted == nil || s.Halted.Place != fault.Place {
@@ -198,10 +203,10 @@ func (g *Group) skipOne(ctx context.Context, index uint64, gone func(replicaID s
 	}
 
 	skip := fsm.Entry{Kind: fsm.Skip, Skipping: fsm.Skipping{Place: fault.Place, Term: term}}
-	if err := in.wait(ctx, g.append(&skip, 32)); err != nil {
+	if err := in.wait(ctx, g.appendEntry(&skip, payloadEntryBytes)); err != nil {
 		return fromRaft(err)
 	}
-	if g.Halted() == fault { // the term has changed
+	if g.Halted() == fault { // the entry had no effect, because the term has changed
 		return fsm.ErrNotLeader
 	}
 
@@ -210,8 +215,8 @@ func (g *Group) skipOne(ctx context.Context, index uint64, gone func(replicaID s
 	return nil
 }
 
-// others returns the ids of the other replicas, sorted.
-func (g *Group) others() (ids []string) {
+// otherReplicas returns the sorted IDs of the other replicas, including learners.
+func (g *Group) otherReplicas() (ids []string) {
 	for _, m := range g.Members() {
 		if m.ReplicaID != g.cfg.ReplicaID {
 			ids = append(ids, m.ReplicaID)

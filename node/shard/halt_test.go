@@ -75,7 +75,7 @@ func trapped(t *testing.T, buggy []int, ops ...uint8) *cluster {
 
 	_, _, err := leader.add(trapFrame(ops...))
 	if leader.buggy.Load() != errors.Is(err, fsm.ErrOutcomeUnknown) {
-		t.Fatalf("a leader with buggy = %v answered %v", leader.buggy.Load(), err)
+		t.Fatalf("a leader with buggy = %v returned %v", leader.buggy.Load(), err)
 	}
 	return c
 }
@@ -115,7 +115,7 @@ func (c *cluster) skip(gone ...string) (err error) {
 	return leader.Skip(c.t.Context(), leader.Halted().Index, func(id string) bool { return slices.Contains(gone, id) })
 }
 
-func TestHaltedReplicasAreRebuiltFromOneThatGoesOn(t *testing.T) {
+func TestHaltedReplicasAreRebuiltFromAHealthyOne(t *testing.T) {
 	for name, buggy := range map[string][]int{"a follower": {1}, "the leader": {0}, "a majority": {0, 1}} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -142,7 +142,7 @@ func TestHaltedReplicasAreRebuiltFromOneThatGoesOn(t *testing.T) {
 	}
 }
 
-func TestASkipFailsOnlyTheGuiltyCommands(t *testing.T) {
+func TestASkipFailsOnlyTheFaultyCommands(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := trapped(t, []int{0, 1, 2}, opError, opPanic)
 		defer c.stop()
@@ -155,7 +155,7 @@ func TestASkipFailsOnlyTheGuiltyCommands(t *testing.T) {
 			}
 
 			if _, err := c.replicas[0].read(); !errors.Is(err, fsm.ErrNotLeader) {
-				t.Errorf("a halted replica answered a read with %v", err)
+				t.Errorf("a halted replica responded to a read with %v", err)
 			}
 			if err := c.skip(); err != nil {
 				t.Fatal(err)
@@ -178,7 +178,7 @@ func TestASkipFailsOnlyTheGuiltyCommands(t *testing.T) {
 	})
 }
 
-func TestASkipIsRefusedWhileASilentReplicaMayHaveAppliedTheEntry(t *testing.T) {
+func TestASkipIsRejectedWhileASilentReplicaMayHaveAppliedTheEntry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := trapped(t, []int{0, 1, 2}, opError)
 		defer c.stop()

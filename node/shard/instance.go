@@ -13,17 +13,18 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// instance is a Raft instance that counts its callers. When the library shuts down, it forgets the callers whose
-// entries are in its queues, and these would wait forever. Therefore the instance is stopped only when no caller waits
-// any more.
+// instance is a reference-counted Raft instance. When the library shuts down, it never completes the futures that are still in
+// its queues, so their callers would block forever. An instance therefore waits for its callers before it shuts down.
+//
+// A Group replaces its instance when the library cannot recover by itself (hashicorp/raft #696 and #697).
 type instance struct {
 	raft     *raft.Raft
 	observer *raft.Observer
-	// stuck is since when entries have been refused because of a leadership transfer; nil if they are accepted.
-	stuck atomic.Pointer[time.Time]
+	// stuckSince is when a leadership transfer was first suspected of blocking entries, or nil if entries are accepted.
+	stuckSince atomic.Pointer[time.Time]
 
-	mu      sync.Mutex
-	waiting int
+	mu      sync.Mutex // guards waiting and closing
+	waiting int        // callers between acquire and release
 	closing bool
 	idle    chan struct{} // closed when closing is set and no caller waits
 }
@@ -53,7 +54,7 @@ func (in *instance) release() {
 	}
 }
 
-// close refuses further callers.
+// close makes later calls to acquire fail.
 func (in *instance) close() {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -68,13 +69,13 @@ func (in *instance) close() {
 	}
 }
 
-// stopTimeout limits the wait for answers. A leader that cannot commit steps down after a heartbeat timeout and then
-// answers, so only a disk that hangs takes longer.
+// stopTimeout limits the wait for outstanding futures. A leader that cannot commit steps down after a heartbeat timeout and
+// fails its futures, so only a hung disk takes longer.
 const stopTimeout = 10 * time.Second
 
-var errAbandoned = errors.New("some callers that wait for entries will not get an answer")
+var errAbandoned = errors.New("some callers are still waiting for entries and will not get a result")
 
-// stop shuts the instance down when all callers have their answers.
+// stop waits up to stopTimeout for outstanding futures, and then shuts the instance down.
 func (in *instance) stop() error {
 	in.close()
 	within(stopTimeout, in.idle)
@@ -85,13 +86,13 @@ func (in *instance) stop() error {
 	if err := in.raft.Shutdown().Error(); err != nil {
 		return err
 	}
-	if !within(time.Second, in.idle) { // the shutdown answers most of the remaining callers
+	if !within(time.Second, in.idle) { // the shutdown fails most of the remaining futures
 		return errAbandoned
 	}
 	return nil
 }
 
-// within waits until a channel is closed and reports whether that happened in time.
+// within waits up to d for done to be closed, and reports whether it was.
 func within(d time.Duration, done <-chan struct{}) bool {
 	t := time.NewTimer(d)
 	defer t.Stop()
@@ -104,48 +105,57 @@ func within(d time.Duration, done <-chan struct{}) bool {
 	}
 }
 
-// wait waits for the future or for ctx, after the caller has called acquire. It calls release when the future is
-// complete, even if ctx ends earlier.
+// wait blocks until future completes or ctx is done. The caller must have called acquire. wait calls release when the future
+// completes, even if it has returned by then.
 func (in *instance) wait(ctx context.Context, future raft.Future) error {
-	answer := make(chan error, 1)
-	go func() { // ends before the instance
+	result := make(chan error, 1)
+	go func() { // stop waits for this goroutine
 		defer in.release()
-		answer <- future.Error()
+		result <- future.Error()
 	}()
 
 	select {
-	case err := <-answer:
+	case err := <-result:
 		return err
 	case <-ctx.Done():
 		return ctx.Err()
 	}
 }
 
-// proposed is an entry that was proposed. Its Error method must be called once, because the instance is not stopped
-// before.
-type proposed struct {
+// entryFuture is the pending result of an entry. Its Error method must be called exactly once, because it releases the
+// instance.
+type entryFuture struct {
 	raft.ApplyFuture
 	in *instance // nil if the entry was not proposed
 }
 
-// append gives an entry its time and passes it to Raft.
-func (g *Group) append(e *fsm.Entry, size int) proposed {
+// Initial buffer sizes for encoding an entry.
+const (
+	smallEntryBytes   = 16 // only the header
+	payloadEntryBytes = 32 // the header and a few numbers
+)
+
+// appendEntry stamps an entry with the leader's time and the feature level, and passes it to Raft. size is a capacity hint for
+// the encoding, in bytes.
+func (g *Group) appendEntry(e *fsm.Entry, size int) entryFuture {
 	in := g.current.Load()
 	if !in.acquire() {
-		return proposed{}
+		return entryFuture{}
 	}
 
-	g.clock.stamping.RLock()
-	defer g.clock.stamping.RUnlock()
+	g.clock.stampMu.RLock()
+	defer g.clock.stampMu.RUnlock()
 
 	e.Time = g.clock.now()
-	if e.Kind == fsm.Commands || e.Kind == fsm.Sweep || (e.Kind == fsm.TermStart && g.cfg.Level() >= fsm.RulesLevel) {
+	carriesLevel := e.Kind == fsm.Commands || e.Kind == fsm.Sweep || (e.Kind == fsm.TermStart && g.cfg.Level() >= fsm.RulesLevel)
+	if carriesLevel {
 		e.Level = min(g.cfg.Level(), fsm.Level)
 	}
-	return proposed{in.raft.Apply(e.Append(make([]byte, 0, size)), enqueueTimeout), in}
+	return entryFuture{in.raft.Apply(e.Append(make([]byte, 0, size)), enqueueTimeout), in}
 }
 
-func (p proposed) Error() error {
+// Error blocks until the entry has been applied or has failed.
+func (p entryFuture) Error() error {
 	if p.in == nil {
 		return raft.ErrNotLeader
 	}
@@ -156,39 +166,39 @@ func (p proposed) Error() error {
 	return err
 }
 
-// NewEntry proposes an entry without effect and does not wait for it. Raft then sends its followers the entries that
-// they lack.
+// NewEntry proposes a no-op entry without waiting for it. This prompts Raft to send the followers any entries that they lack,
+// along with the commit index.
 func (g *Group) NewEntry() {
 	in := g.current.Load()
 	if !in.acquire() {
 		return
 	}
 
-	go func() { // ends before the instance
+	go func() { // stop waits for this goroutine
 		defer in.release()
 		e := fsm.Entry{Kind: fsm.NoopEntry}
 		_ = in.raft.Apply(e.Append(nil), enqueueTimeout).Error() // if it fails, Raft sends the rest after its commit timeout
 	}()
 }
 
-// checkTransfer detects leadership transfers that never end.
+// checkTransfer updates stuckSince from the result of an entry; see endStuckTransfer.
 func (in *instance) checkTransfer(err error) {
 	switch {
 	case err != nil && errors.Is(err, raft.ErrLeadershipTransferInProgress):
-		in.suspect()
-	case in.stuck.Load() != nil:
-		in.stuck.Store(nil)
+		in.suspectStuck()
+	case in.stuckSince.Load() != nil:
+		in.stuckSince.Store(nil)
 	}
 }
 
-func (in *instance) suspect() {
-	if now := time.Now(); in.stuck.Load() == nil {
-		in.stuck.Store(&now)
+func (in *instance) suspectStuck() {
+	if now := time.Now(); in.stuckSince.Load() == nil {
+		in.stuckSince.Store(&now)
 	}
 }
 
-// electorate returns the voters that the current instance knows, or none before the first instance.
-func (g *Group) electorate() []string {
+// currentVoters returns the voters that the current instance knows, or nil before the first instance has started.
+func (g *Group) currentVoters() []string {
 	in := g.current.Load()
 	if in == nil {
 		return nil
@@ -197,14 +207,16 @@ func (g *Group) electorate() []string {
 }
 
 func (g *Group) startRaft() error {
-	r, err := raft.NewRaft(g.raftConfig(), g.machine, guardedLog{childLog{g.cfg.Log, g.Applied}, g}, g.cfg.Log, g.snaps, votes{g.cfg.Transport, g.electorate, g.askAgain, &g.early})
+	logs := guardedLog{childLog{g.cfg.Log, g.Applied}, g}
+	transport := voteTransport{Transport: g.cfg.Transport, voters: g.currentVoters, retry: g.retryPreVote, earlyTerm: &g.earlyTerm}
+	r, err := raft.NewRaft(g.raftConfig(), g.machine, logs, g.cfg.Log, g.snaps, transport)
 	if err != nil {
 		return fmt.Errorf("start Raft of group %d: %w", g.cfg.Group, err)
 	}
 
 	in := newInstance(r)
 
-	// The observer needs no channel: its filter runs on Raft's goroutine and only wakes watch.
+	// The observer needs no channel: its filter runs on Raft's goroutine and only wakes supervise.
 	in.observer = raft.NewObserver(nil, false, func(*raft.Observation) bool {
 		g.wake()
 		return false
@@ -219,7 +231,7 @@ func (g *Group) startRaft() error {
 
 func (g *Group) raft() *raft.Raft { return g.current.Load().raft }
 
-// restart replaces the Raft instance and thereby what it has in memory. It calls between while there is no instance.
+// restart replaces the Raft instance, which discards its in-memory state. It calls between while no instance is running.
 func (g *Group) restart(reason string, between func()) {
 	g.log.Warn("restarting the Raft instance", "reason", reason)
 	if err := g.current.Load().stop(); err != nil {
@@ -235,5 +247,19 @@ func (g *Group) restart(reason string, between func()) {
 
 	if err := g.startRaft(); err != nil {
 		g.fatal(err)
+	}
+}
+
+// fromRaft translates the error of a raft.Apply future. Only three errors guarantee that the entry was not appended. After any
+// other, such as lost leadership or a storage error, the entry may still be committed.
+func fromRaft(err error) error {
+	switch {
+	case err == nil:
+		return nil
+	case errors.Is(err, raft.ErrNotLeader), errors.Is(err, raft.ErrEnqueueTimeout),
+		errors.Is(err, raft.ErrLeadershipTransferInProgress):
+		return fmt.Errorf("%w: %w", fsm.ErrNotLeader, err)
+	default:
+		return fmt.Errorf("%w: %w", fsm.ErrOutcomeUnknown, err)
 	}
 }

@@ -10,19 +10,19 @@ import (
 )
 
 // keepBusy proposes frames, each from a new client, until stop is called. stop returns how many frames were executed,
-// were refused and had an unknown outcome. Each frame must get one answer.
-func (r *replica) keepBusy(t *testing.T) (stop func() (done, refused, unknown int)) {
-	answers := make(chan error, 10_000)
+// were rejected and had an unknown outcome. Each frame must get exactly one result.
+func (r *replica) keepBusy(t *testing.T) (stop func() (done, rejected, unknown int)) {
+	responses := make(chan error, 10_000)
 	ended := make(chan struct{})
 
 	end := make(chan struct{})
 	sent := 0
 	go func() {
 		defer close(ended)
-		for sent < cap(answers) {
+		for sent < cap(responses) {
 			f := frame(byte(sent), 1, 1)
 			f.Client[1], f.Client[2] = byte(sent>>8), 1
-			if err := r.ProposeAsync(t.Context(), f, func(_ fsm.FrameOutcome, err error) { answers <- err }); err == nil {
+			if err := r.ProposeAsync(t.Context(), f, func(_ fsm.FrameOutcome, err error) { responses <- err }); err == nil {
 				sent++
 			}
 
@@ -34,33 +34,33 @@ func (r *replica) keepBusy(t *testing.T) (stop func() (done, refused, unknown in
 		}
 	}()
 
-	return func() (done, refused, unknown int) {
+	return func() (done, rejected, unknown int) {
 		close(end)
 		<-ended
 
 		for range sent {
 			select {
-			case err := <-answers:
+			case err := <-responses:
 				switch {
 				case err == nil:
 					done++
 				case fsm.Safe(err):
-					refused++
+					rejected++
 				case errors.Is(err, fsm.ErrOutcomeUnknown):
 					unknown++
 				default:
 					t.Errorf("unexpected error: %v", err)
 				}
 			case <-time.After(time.Minute):
-				t.Fatalf("of %d frames %d were executed, %d refused, %d unknown, the others got no answer", sent, done, refused, unknown)
+				t.Fatalf("of %d frames %d were executed, %d rejected, %d unknown, the others got no response", sent, done, rejected, unknown)
 			}
 		}
 
-		return done, refused, unknown
+		return done, rejected, unknown
 	}
 }
 
-func TestClosingAnswersAllFramesUnderWay(t *testing.T) {
+func TestClosingCompletesAllFramesInFlight(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, make([]Timing, 1)...)
 		r := c.leader(c.replicas...)
@@ -75,8 +75,8 @@ func TestClosingAnswersAllFramesUnderWay(t *testing.T) {
 			t.Errorf("closing took %v", took)
 		}
 
-		if done, refused, unknown := stop(); done == 0 || unknown != 0 {
-			t.Errorf("%d frames were executed, %d refused, %d unknown: Raft should have finished what it had accepted", done, refused, unknown)
+		if done, rejected, unknown := stop(); done == 0 || unknown != 0 {
+			t.Errorf("%d frames were executed, %d rejected, %d unknown: Raft should have finished what it had accepted", done, rejected, unknown)
 		}
 	})
 }
@@ -92,7 +92,7 @@ func TestARestartOfTheInstanceKeepsProposalsGoing(t *testing.T) {
 
 		for range 5 {
 			time.Sleep(time.Second)
-			r.follow(0)
+			r.setServingTerm(0)
 			r.restart("for the test", func() {})
 			c.leader(r)
 		}

@@ -13,13 +13,13 @@ import (
 // sweepEvery is how often a leader checks for expired rows.
 const sweepEvery = 500 * time.Millisecond
 
-// sweepBehind is how many milliseconds late the deletion of expired rows may be before sweeps no longer pause for
-// commands. Rows that are deleted late only take space on disk.
+// sweepBehind is how far sweeps may fall behind, in milliseconds, before they stop yielding to commands. Until then the delay
+// is harmless: expired rows only take up disk space.
 const sweepBehind = 5000
 
-// watch follows this replica's leadership: it begins each term with a TermStart entry, deletes expired rows, and
-// restarts the Raft instance when necessary. It is the only goroutine that replaces the instance.
-func (g *Group) watch() {
+// supervise runs until the group closes. It starts each term that this replica wins, deletes expired rows, and restarts the
+// Raft instance when necessary. No other goroutine replaces the instance.
+func (g *Group) supervise() {
 	tick := time.NewTimer(sleep.UntilTick(sweepEvery))
 	defer tick.Stop()
 
@@ -27,40 +27,47 @@ func (g *Group) watch() {
 		select {
 		case <-g.ctx.Done():
 			return
-		case reason := <-g.redo:
-			g.follow(0)
+		case reason := <-g.restartCh:
+			g.setServingTerm(0)
 			g.restart(reason, func() {})
-		case state := <-g.rebuilt:
-			g.install(state)
-		case <-g.poke:
-			g.followState()
+		case state := <-g.installCh:
+			g.installFetched(state)
+		case <-g.wakeCh:
+			g.reconcileLeadership()
 		case <-tick.C:
 			tick.Reset(sleep.UntilTick(sweepEvery))
-			g.followState()
+			g.reconcileLeadership()
 			g.endStuckTransfer()
-
-			for end := time.Now().Add(sweepEvery); g.IsLeader() && time.Now().Before(end); {
-				begin := time.Now()
-				if !g.sweep() {
-					break
-				}
-				g.yield(time.Since(begin))
-			}
+			g.sweepExpired()
 		}
 	}
 }
 
-func (g *Group) askRestart(reason string) {
+// sweepExpired deletes expired rows while this replica leads, for about one sweepEvery at most.
+func (g *Group) sweepExpired() {
+	deadline := time.Now().Add(sweepEvery)
+	for g.IsLeader() && time.Now().Before(deadline) {
+		begin := time.Now()
+		if !g.sweep() {
+			return
+		}
+		g.yield(time.Since(begin))
+	}
+}
+
+// requestRestart asks supervise to restart the Raft instance. It does not block.
+func (g *Group) requestRestart(reason string) {
 	select {
-	case g.redo <- reason:
+	case g.restartCh <- reason:
 	default:
 	}
 }
 
-// followState acts on differences between Raft's state and the term that this replica serves.
-func (g *Group) followState() {
+// reconcileLeadership brings the serving term in line with Raft's state: it starts a term that this replica has won, and stops
+// serving one that it has lost.
+func (g *Group) reconcileLeadership() {
 	if fault := g.Halted(); fault != nil {
-		g.standAside(fault)
+		g.handleHalt(fault)
 		return
 	}
 
@@ -68,51 +75,61 @@ func (g *Group) followState() {
 	term := r.CurrentTerm()
 
 	if r.State() != raft.Leader {
-		g.current.Load().stuck.Store(nil) // the next term starts without it
-		g.follow(0)
+		g.current.Load().stuckSince.Store(nil) // a later term is judged afresh
+		g.setServingTerm(0)
 		return
 	}
 
-	wrong := g.cfg.ClockWrong != nil && g.cfg.ClockWrong()
-	if g.ready.Load() == term {
-		if wrong || (g.cfg.DiskFull != nil && g.cfg.DiskFull()) {
+	// If this replica already serves the term, check that it is still healthy enough to lead.
+	clockWrong := g.clockWrong()
+	if g.servingTerm.Load() == term {
+		if clockWrong || g.diskFull() {
 			g.HandOver(g.ctx)
 		}
 		g.catchUpClock()
 		return
 	}
 
-	if wrong && g.refuseToLead(term) {
+	if clockWrong && g.declineLeadership(term) {
 		return
 	}
+	g.startTerm(term)
+}
 
+func (g *Group) clockWrong() bool { return g.cfg.ClockWrong != nil && g.cfg.ClockWrong() }
+func (g *Group) diskFull() bool   { return g.cfg.DiskFull != nil && g.cfg.DiskFull() }
+
+// startTerm commits a TermStart entry and then starts serving. Once that entry is applied, the state includes everything
+// that earlier leaders committed, which reads rely on. After a failure, the next reconcileLeadership tries again.
+func (g *Group) startTerm(term uint64) {
 	g.startClock()
-	err := g.append(&fsm.Entry{Kind: fsm.TermStart}, 16).Error()
+	err := g.appendEntry(&fsm.Entry{Kind: fsm.TermStart}, smallEntryBytes).Error()
 	switch {
-	case g.HasHalted(): // at an earlier entry, so the term has not begun
+	case g.HasHalted(): // halted at an earlier entry, so TermStart was not applied
 	case err == nil:
-		g.follow(term)
+		g.setServingTerm(term)
 	case errors.Is(err, raft.ErrNotLeader), errors.Is(err, raft.ErrLeadershipLost), errors.Is(err, raft.ErrRaftShutdown):
-	case errors.Is(err, raft.ErrLeadershipTransferInProgress): // the next leader begins its term, or endStuckTransfer ends the transfer
+	case errors.Is(err, raft.ErrLeadershipTransferInProgress): // either another replica takes over, or endStuckTransfer steps in
 	default:
 		g.log.Warn("could not begin the term", "term", term, "error", err)
 	}
 }
 
-// refuseToLead hands over leadership instead of beginning the term, because this node's clock is wrong. It returns
-// false if there is no other voter, or if the search has taken so long that a leader with a wrong clock is better than
-// none.
-func (g *Group) refuseToLead(term uint64) bool {
+// declineLeadership tries to hand over leadership instead of starting the term, because this node's clock is wrong. It returns
+// false if this replica must lead anyway: there is no other voter, or the search has taken so long that a leader with a wrong
+// clock is better than none.
+func (g *Group) declineLeadership(term uint64) bool {
 	if len(g.voters(g.raft())) < 2 {
 		return false
 	}
 
-	if g.refused.term != term {
-		g.refused.term, g.refused.since = term, time.Now()
+	if g.declined.term != term {
+		g.declined.term = term
+		g.declined.since = time.Now()
 		g.log.Warn("elected, but this node's clock is wrong: looking for another leader", "term", term)
 	}
 
-	if time.Since(g.refused.since) > refuseBeats*g.cfg.Timing.Heartbeat {
+	if time.Since(g.declined.since) > declineHeartbeats*g.cfg.Timing.Heartbeat {
 		g.log.Error("leading with a wrong clock, because no other replica can lead: correct the clock", "term", term)
 		return false
 	}
@@ -121,12 +138,12 @@ func (g *Group) refuseToLead(term uint64) bool {
 	return true
 }
 
-// refuseBeats is how many heartbeat timeouts a replica looks for a leader with a better clock.
-const refuseBeats = 10
+// declineHeartbeats is how many heartbeat timeouts a replica spends looking for a leader with a correct clock.
+const declineHeartbeats = 10
 
-// follow records the term that this replica serves as leader, or 0 for none, and reports a change to the node.
-func (g *Group) follow(term uint64) {
-	old := g.ready.Swap(term)
+// setServingTerm records the term in which this replica serves as leader, or 0 for none, and reports a change to the node.
+func (g *Group) setServingTerm(term uint64) {
+	old := g.servingTerm.Swap(term)
 	if old == term {
 		return
 	}
@@ -138,41 +155,47 @@ func (g *Group) follow(term uint64) {
 	}
 }
 
-// stuckBeats is how many heartbeat timeouts a transfer may take. Raft gives up after two.
-const stuckBeats = 5
+// stuckHeartbeats is how many heartbeat timeouts a transfer may take. Raft gives up after two.
+const stuckHeartbeats = 5
 
-// endStuckTransfer replaces a Raft instance that leads but refuses all entries, because a leadership transfer never
-// ended, possibly in an earlier term (hashicorp/raft #696).
+// endStuckTransfer restarts a Raft instance that leads but rejects all entries because a leadership transfer never finished,
+// possibly in an earlier term (hashicorp/raft #696).
 func (g *Group) endStuckTransfer() {
 	in := g.current.Load()
-	if in.stuck.Load() == nil || in.raft.State() != raft.Leader {
+	if in.stuckSince.Load() == nil || in.raft.State() != raft.Leader {
 		return
 	}
-	if g.IsLeader() { // otherwise followState has just tried to append an entry
-		_ = g.append(&fsm.Entry{Kind: fsm.NoopEntry}, 16).Error()
+
+	// Probe with an entry, which clears the suspicion if it is accepted. If the term has not started, reconcileLeadership has
+	// just made such an attempt.
+	if g.IsLeader() {
+		_ = g.appendEntry(&fsm.Entry{Kind: fsm.NoopEntry}, smallEntryBytes).Error()
 	}
 
-	if since := in.stuck.Load(); since != nil && time.Since(*since) > stuckBeats*g.cfg.Timing.Heartbeat {
-		g.follow(0)
+	if since := in.stuckSince.Load(); since != nil && time.Since(*since) > stuckHeartbeats*g.cfg.Timing.Heartbeat {
+		g.setServingTerm(0)
 		g.restart("a leadership transfer did not end", func() {})
 	}
 }
 
-// sweep proposes the deletion of expired rows, and reports whether there are more. The number of rows per sweep is
-// limited, so that commands can run in between.
+// sweep proposes one Sweep entry if rows have expired, and reports whether more remain. Each entry deletes a limited number of
+// rows, so that commands can run in between.
 func (g *Group) sweep() (more bool) {
-	if !g.due() {
+	if !g.sweepDue() {
 		return false
 	}
-	err := g.append(&fsm.Entry{Kind: fsm.Sweep}, 16).Error()
-	return err == nil && g.due()
+	err := g.appendEntry(&fsm.Entry{Kind: fsm.Sweep}, smallEntryBytes).Error()
+	return err == nil && g.sweepDue()
 }
 
-// yield gives commands as much time as the last sweep took. If sweeps are more than sweepBehind late, it does not wait,
-// because they could not keep up: thousands of rows that were created at the same moment also expire at the same
-// moment.
+// yield gives commands as much time as the last sweep took, up to a limit. It returns at once during a rewind, or if sweeps
+// are more than sweepBehind late. That happens when many rows that were created together expire together.
 func (g *Group) yield(took time.Duration) {
-	if at := g.machine.NextExpiry(); g.Applied().Rewinding() || (at != 0 && g.Now()-at > sweepBehind) {
+	next := g.machine.NextExpiry()
+	if g.Applied().Rewinding() {
+		return
+	}
+	if next != 0 && g.Now()-next > sweepBehind {
 		return
 	}
 
@@ -185,18 +208,19 @@ func (g *Group) yield(took time.Duration) {
 	}
 }
 
-func (g *Group) due() bool {
+func (g *Group) sweepDue() bool {
 	at := g.machine.NextExpiry()
 	return at != 0 && at <= g.Now()
 }
 
-// IsLeader reports whether this replica serves as leader.
+// IsLeader reports whether this replica serves as leader: it has won the current term, has applied the term's first entry and
+// has not halted. A deposed leader may not know it yet, so IsLeader alone does not make a read linearizable.
 func (g *Group) IsLeader() bool {
 	_, ok := g.leading(g.raft())
 	return ok
 }
 
-// Leader returns the replica that leads, or "" if it is unknown, and the current term.
+// Leader returns the leader's replica ID, or "" if it is unknown, and the current term.
 func (g *Group) Leader() (replicaID string, term uint64) {
 	r := g.raft()
 	_, id := r.LeaderWithID()
@@ -206,33 +230,33 @@ func (g *Group) Leader() (replicaID string, term uint64) {
 // LastContact returns when this replica last heard from a leader or stopped being one, or the zero time.
 func (g *Group) LastContact() time.Time { return g.raft().LastContact() }
 
-// Status describes a replica at one moment.
+// Status describes a replica at one moment. Nodes exchange it as JSON.
 type Status struct {
 	Group     uint32
 	ReplicaID string
-	Members   []Member // of the group's Raft configuration, as this replica knows it
+	Members   []Member // the Raft configuration, as this replica knows it
 	State     string   // leader, follower, candidate or shutdown
 	Leader    string
 	Term      uint64
-	Commit    uint64
-	Applied   uint64
-	Last      uint64
-	Queued    int // operations that wait to be proposed
-	Entries   uint64
-	Frames    uint64
-	Commands  uint64
-	Time      fsm.Time
+	Commit    uint64   // commit index
+	Applied   uint64   // applied index
+	Last      uint64   // index of the last entry in the log
+	Queued    int      // operations waiting to be proposed
+	Entries   uint64   // Commands entries proposed since the replica was opened
+	Frames    uint64   // frames in those entries
+	Commands  uint64   // commands in those frames
+	Time      fsm.Time // shard time
 	// Ahead is how far the leader's time is ahead of its wall clock. It is 0 on other replicas.
 	Ahead     time.Duration `json:",omitempty"`
 	Rewinding bool          `json:",omitempty"`
 	SizeBytes uint64
-	Sum       fsm.Sum    // hash of the last state that was hashed
+	Sum       fsm.Sum    // the most recent hash of the state
 	Halted    *fsm.Fault `json:",omitempty"`
-	Diverged  uint64     // how often a replica, possibly this one, was found to differ
+	Diverged  uint64     // how often any replica of the group was found to have diverged
 
 	Caches []fsm.CacheUse `json:"-"` // not sent to other nodes
 	Busy   time.Duration  `json:"-"` // see Group.Busy
-	// First is the oldest entry of the log. For Reads and Writes, see storage.Shard.Use.
+	// First is the index of the oldest entry in the log. For Reads and Writes, see storage.Shard.Use.
 	First, Reads, Writes uint64 `json:"-"`
 }
 
@@ -246,10 +270,8 @@ func (g *Group) Status() Status {
 		g.log.Warn("could not estimate the size", "error", err)
 	}
 
-	g.proposer.mu.Lock()
-	queued := g.proposer.ops + g.proposer.bulk.ops
-	g.proposer.mu.Unlock()
-
+	queued := g.queue.queuedOps()
+	entries, frames, commands := g.stats.totals()
 	first, _ := g.cfg.Log.FirstIndex() // 0 if it is unknown
 	reads, writes := g.cfg.State.Use()
 	var ahead time.Duration
@@ -260,8 +282,8 @@ func (g *Group) Status() Status {
 	return Status{
 		Group: g.cfg.Group, ReplicaID: g.cfg.ReplicaID, Members: g.Members(), State: stateNames[r.State()], Leader: leader, Term: term,
 		Commit: r.CommitIndex(), Applied: a.Index, Last: r.LastIndex(), Queued: queued, Time: a.Time, Ahead: ahead, Rewinding: a.Rewinding(), SizeBytes: size,
-		Entries: g.proposer.entries.Load(), Frames: g.proposer.frames.Load(), Commands: g.proposer.commands.Load(),
-		Sum: g.Sum(), Diverged: g.agreement.diverged.Load(), Caches: g.machine.CacheUse(), Busy: g.Busy(), Halted: g.Halted(),
+		Entries: entries, Frames: frames, Commands: commands,
+		Sum: g.Sum(), Diverged: g.checksummer.diverged.Load(), Caches: g.machine.CacheUse(), Busy: g.Busy(), Halted: g.Halted(),
 		First: first, Reads: reads, Writes: writes,
 	}
 }

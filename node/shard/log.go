@@ -7,48 +7,46 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// The log must match the state: it contains the entry at which the state ends, or begins right after it. When a
-// received state replaces the old one, the log may no longer match. Its entries may never have been committed, so it is
-// deleted.
+// The log must match the state: it either contains the last applied entry or begins right after it. After a snapshot is
+// installed, the old log may no longer match. Its entries may never have been committed, so it is deleted.
 
-// history is the relation between the log and the state.
-type history int
+// logMatch describes how the log relates to the state.
+type logMatch int
 
 const (
-	belongs  history = iota
-	ends             // the log ends before the state
-	conflict         // the log has another entry where the state ends
+	logMatches   logMatch = iota
+	logEndsEarly          // the log ends before the last applied entry
+	logConflicts          // the log has an entry of another term at the applied index
 )
 
-func (g *Group) history() (history, error) {
+func (g *Group) matchLog() (logMatch, error) {
 	applied := g.machine.Applied()
 	last, err := g.cfg.Log.LastIndex()
 	switch {
 	case err != nil:
 		return 0, err
 	case last == 0 || applied.Index == 0:
-		return belongs, nil
+		return logMatches, nil
 	case last < applied.Index:
-		return ends, nil
+		return logEndsEarly, nil
 	}
 
 	var entry raft.Log
 	err = g.cfg.Log.GetLog(applied.Index, &entry)
 	switch {
 	case errors.Is(err, raft.ErrLogNotFound):
-		return belongs, nil
+		return logMatches, nil
 	case err != nil:
 		return 0, err
 	case entry.Term != applied.Term:
-		return conflict, nil
+		return logConflicts, nil
 	}
 
-	return belongs, nil
+	return logMatches, nil
 }
 
-// checkLog deletes a log that does not match the state, which happens if the process ended right after it had installed
-// a received state. If entries are missing between the state and the log, it returns an error, because they are lost
-// for good.
+// checkLog runs at startup. It deletes a log that does not match the state, which happens after a crash right after a snapshot
+// was installed. It returns an error if entries are missing between the state and the log, because they cannot be recovered.
 func (g *Group) checkLog() error {
 	if err := g.clearStaleLog(); err != nil {
 		return err
@@ -64,7 +62,7 @@ func (g *Group) checkLog() error {
 		return nil
 	}
 
-	err = g.cfg.Log.GetLog(next, new(raft.Log)) // this also finds a gap in the log, over which the library would panic
+	err = g.cfg.Log.GetLog(next, new(raft.Log)) // also detects a gap in the log, on which the library would panic
 	if errors.Is(err, raft.ErrLogNotFound) {
 		return fmt.Errorf("group %d: the state ends at entry %d and the log at %d, but entry %d is missing: restore the data directory, or start this node with an empty one",
 			g.cfg.Group, next-1, last, next)
@@ -76,35 +74,35 @@ func (g *Group) checkLog() error {
 	return nil
 }
 
-// restored is called after a received state was installed, while Raft waits for it. Raft truncates the log only up to
-// the state, and also keeps as many trailing entries as configured. This is not enough in two cases:
-//   - If the log ends before the state, the old entries would stay, followed by a gap, and could be sent to others later.
-//   - If the log has another entry where the state ends, Raft would compare new entries with the old log and get the same
-//     state again forever (hashicorp/raft #697). It needs a new instance without that log.
-func (g *Group) restored() error {
-	h, err := g.history()
+// afterRestore is called after a snapshot was installed, while Raft waits for Restore. Raft then compacts the log only up to
+// the snapshot, and keeps trailing entries. That is not enough in two cases:
+//   - If the log ends before the snapshot, the old entries would remain, followed by a gap, and could be replicated later.
+//   - If the log conflicts with the snapshot, Raft would compare new entries with the old log and be sent the same snapshot
+//     forever (hashicorp/raft #697). The instance must be restarted without that log.
+func (g *Group) afterRestore() error {
+	h, err := g.matchLog()
 	if err != nil {
 		return err
 	}
 
 	switch h {
-	case ends:
+	case logEndsEarly:
 		return g.clearStaleLog()
-	case conflict:
-		g.askRestart("a received state replaced conflicting entries")
+	case logConflicts:
+		g.requestRestart("a received state replaced conflicting entries")
 	}
 	return nil
 }
 
-// clearStaleLog deletes the log if it does not match the state, after making the state durable. Between the install of
-// a state and the restart of Raft, new entries may have been stored, acknowledged and applied. Then the log matches the
-// state again and is kept.
+// clearStaleLog deletes the log if it does not match the state, after making the state durable. It repeats the check because
+// new entries may have been stored, acknowledged and applied since the snapshot was installed. The log then matches again and
+// must be kept.
 func (g *Group) clearStaleLog() error {
-	h, err := g.history()
+	h, err := g.matchLog()
 	if err != nil {
 		return fmt.Errorf("read the log of group %d: %w", g.cfg.Group, err)
 	}
-	if h == belongs {
+	if h == logMatches {
 		return nil
 	}
 	if err := errors.Join(g.machine.flush(), g.cfg.Sync()); err != nil {
@@ -124,8 +122,9 @@ func (g *Group) clearStaleLog() error {
 	return nil
 }
 
-// guardedLog stops the node if a leader replaces entries that this replica has applied. That is only possible if another
-// node has lost entries that it had acknowledged. It also keeps the entries that other replicas may need.
+// guardedLog checks Raft's deletions. It stops the node if a leader tries to overwrite entries that this replica has applied,
+// which is possible only if another node has lost entries that it had acknowledged. It also limits compactions, to keep the
+// entries that other replicas may need.
 type guardedLog struct {
 	raft.LogStore
 	g *Group
@@ -137,7 +136,9 @@ func (l guardedLog) DeleteRange(lowest, highest uint64) error {
 		return err
 	}
 
-	if applied := l.g.Applied().Index; lowest > first && lowest <= applied { // a compaction begins at the first entry
+	// A compaction begins at the first entry, so a deletion that begins later comes from a leader with conflicting entries.
+	overwritesApplied := lowest > first && lowest <= l.g.Applied().Index
+	if overwritesApplied {
 		err := fmt.Errorf("group %d: %w, from entry %d on: the disk of another node was probably put back to an earlier state. "+
 			"Keep this node's data directory, which may have the only copy of these writes, and see holdfast cluster recover --help",
 			l.g.cfg.Group, ErrOverwritten, lowest)
@@ -150,7 +151,7 @@ func (l guardedLog) DeleteRange(lowest, highest uint64) error {
 		return err
 	}
 
-	if isCompaction := lowest <= first && highest < last; isCompaction { // a leader's replacement ends at the last entry
+	if isCompaction := lowest <= first && highest < last; isCompaction { // an overwrite always extends to the last entry
 		highest = min(highest, l.g.firstKept(last)-1)
 	}
 	if highest < lowest {
@@ -159,5 +160,6 @@ func (l guardedLog) DeleteRange(lowest, highest uint64) error {
 	return l.LogStore.DeleteRange(lowest, highest)
 }
 
-// ErrOverwritten is wrapped by the reason why a node stops whose applied entries a leader wants to replace.
+// ErrOverwritten is wrapped in the error passed to Config.OnFatal when a leader tries to overwrite entries that this replica
+// has applied.
 var ErrOverwritten = errors.New("the leader lacks committed entries that this node has")

@@ -66,9 +66,9 @@ func TestALogThatEndsBeforeAReceivedStateIsDeleted(t *testing.T) {
 	})
 }
 
-// After a received state has requested a restart, entries can still be stored, acknowledged and applied. The log then
+// After a snapshot has requested a restart, entries can still be stored, acknowledged and applied. The log then
 // matches the state again, so the restart must keep it, and must not lose changes that are only in memory.
-func TestARestartKeepsALogThatBelongsToTheState(t *testing.T) {
+func TestARestartKeepsALogThatMatchesTheState(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, make([]Timing, 1)...)
 		defer func() { c.stop() }()
@@ -80,7 +80,7 @@ func TestARestartKeepsALogThatBelongsToTheState(t *testing.T) {
 			}
 		}
 
-		r.askRestart("for the test")
+		r.requestRestart("for the test")
 		c.eventually("a restart", func() bool { return r.attached.Load() == 2 })
 		c.powerCut(1)
 		if n, err := c.leader(c.replicas...).read(); err != nil || n != 10 {
@@ -89,7 +89,7 @@ func TestARestartKeepsALogThatBelongsToTheState(t *testing.T) {
 	})
 }
 
-// This happens if the process ends right after it has installed a received state.
+// This happens if the process crashes right after it has installed a snapshot.
 func TestAStartRemovesALogThatEndsBeforeTheState(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, make([]Timing, 1)...)
@@ -127,7 +127,7 @@ func TestAStartRemovesALogThatEndsBeforeTheState(t *testing.T) {
 
 // If entries are missing anywhere after the state, the replica can never continue. It must return an error, because
 // hashicorp/raft would panic over a gap.
-func TestAStartRefusesALogThatMissesEntriesAfterTheState(t *testing.T) {
+func TestAStartRejectsALogThatMissesEntriesAfterTheState(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, make([]Timing, 1)...)
 		r := c.leader(c.replicas...)

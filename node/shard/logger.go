@@ -9,8 +9,8 @@ import (
 	"github.com/hashicorp/go-hclog"
 )
 
-// raftLogger writes the Raft library's log to slog at lower levels. Its information only helps developers, and most of
-// its errors only say that another node is away.
+// raftLogger forwards the Raft library's log to slog at lower levels. Its informational messages help only developers, and
+// most of its errors merely say that another node is unreachable.
 type raftLogger struct {
 	hclog.Logger
 	log *slog.Logger

@@ -20,40 +20,46 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// machine connects Raft with the state machine. Raft calls it from one goroutine.
+// machine adapts fsm.Machine to raft.BatchingFSM. Raft calls it from a single goroutine, the apply goroutine.
 type machine struct {
 	*fsm.Machine
-	state      *store
-	children   Children
-	log        Durability
-	sync       func() error
-	onApplied  func(fsm.Applied)
-	onCommit   func([]*raft.Log)
-	onFatal    func(error)
-	onHalt     func(*fsm.Fault)
-	blocked    atomic.Pointer[blocklist]
-	entryStore raft.LogStore
-	halted     atomic.Pointer[fsm.Fault] // see halt.go
-	// restored is called after a received state has replaced the old one.
-	restored func() error
-	// reserveChild is called before a split.
-	reserveChild func(*raft.Log) (release func(), err error)
-	entries      []fsm.LogEntry
-	sending      sending
-	meter        meter
-	timed        bool          // outcomes are wrapped in a timedOutcome
-	largeBytes   int           // see countLarge
-	grown        chan struct{} // wakes dropLarge
-	failed       error         // a split was not applied, so later entries must not be
 
-	turn     sync.Mutex // held during Apply, Query, Flush and Reload
-	released bool       // close was called; guarded by turn
-	replaced int        // number of received states; guarded by turn
-	watchers []*watcher // guarded by turn
+	// These fields are set by Open.
+	state        *store
+	children     Children
+	durability   Durability
+	logStore     raft.LogStore
+	sync         func() error
+	onApplied    func(fsm.Applied)
+	onCommit     func([]*raft.Log)
+	onFatal      func(error)
+	onHalt       func(*fsm.Fault)
+	onRestored   func() error                                // called after a snapshot was installed
+	reserveChild func(*raft.Log) (release func(), err error) // called before a split
+	timed        bool                                        // wrap outcomes in a timedOutcome
+	truncateCh   chan struct{}                               // wakes truncateLoop
 
+	// These fields are safe for concurrent use.
+	halted   atomic.Pointer[fsm.Fault] // see halt.go
+	blocked  atomic.Pointer[blocklist]
+	outgoing outgoingSnapshots
+	meter    meter
+
+	// Only the apply goroutine uses these fields.
+	entries    []fsm.LogEntry // reusable buffer
+	largeBytes int            // see countLarge
+	splitErr   error          // a split could not be applied, so no later entry may be
+
+	// stateMu is held during Apply, Query, Flush and Reload, and guards the fields below.
+	stateMu  sync.Mutex
+	closed   bool // close was called
+	installs int  // number of snapshots installed
+	watchers []*watcher
+
+	// mu guards the fields below.
 	mu       sync.Mutex
-	advanced chan struct{}    // closed and replaced when the position advances; nil if no caller waits
-	received *storage.Install // a complete state that Restore will install
+	advanced chan struct{}    // closed when the applied index advances; nil if nobody is waiting
+	received *storage.Install // a fully received snapshot that Restore will install
 }
 
 func openMachine(cfg Config) (*machine, error) {
@@ -64,24 +70,34 @@ func openMachine(cfg Config) (*machine, error) {
 	}
 
 	return &machine{
-		Machine: m, meter: meter{registry: cfg.Registry, cpuTime: cfg.CPUTime}, state: state, children: cfg.Children, log: cfg.Durability, entryStore: cfg.Log,
-		sync: cfg.Sync, onApplied: cfg.OnApplied, onCommit: cfg.OnCommit, onFatal: cfg.OnFatal, timed: cfg.Tracer != nil,
-		grown: make(chan struct{}, 1),
+		Machine:    m,
+		meter:      meter{registry: cfg.Registry, cpuTime: cfg.CPUTime},
+		state:      state,
+		children:   cfg.Children,
+		durability: cfg.Durability,
+		logStore:   cfg.Log,
+		sync:       cfg.Sync,
+		onApplied:  cfg.OnApplied,
+		onCommit:   cfg.OnCommit,
+		onFatal:    cfg.OnFatal,
+		timed:      cfg.Tracer != nil,
+		truncateCh: make(chan struct{}, 1),
 	}, nil
 }
 
-// timedOutcome is the outcome of an entry, with the times at which its batch was applied.
+// timedOutcome is an entry's outcome, with the times at which applying its batch began and ended. It is used for tracing.
 type timedOutcome struct {
 	outcome    *fsm.Outcome
 	begin, end time.Time
 }
 
-// ApplyBatch implements raft.BatchingFSM. It returns an *fsm.Outcome or a timedOutcome for each entry.
+// ApplyBatch implements raft.BatchingFSM. For each entry it returns an *fsm.Outcome or a timedOutcome, or nil if the entry was
+// not executed.
 func (m *machine) ApplyBatch(logs []*raft.Log) []any {
-	answers := make([]any, len(logs))
-	if err := m.durable(logs[len(logs)-1].Index); err != nil {
+	responses := make([]any, len(logs))
+	if err := m.waitDurable(logs[len(logs)-1].Index); err != nil {
 		m.onFatal(fmt.Errorf("apply: %w", err))
-		return answers
+		return responses
 	}
 
 	if m.onCommit != nil {
@@ -89,7 +105,7 @@ func (m *machine) ApplyBatch(logs []*raft.Log) []any {
 	}
 
 	for done := 0; done < len(logs); {
-		n, err := m.applySome(logs[done:], answers[done:])
+		n, err := m.applyPrefix(logs[done:], responses[done:])
 		if err != nil {
 			m.onFatal(fmt.Errorf("apply: %w", err))
 			break
@@ -98,13 +114,13 @@ func (m *machine) ApplyBatch(logs []*raft.Log) []any {
 	}
 
 	m.countLarge(logs)
-	return answers
+	return responses
 }
 
-// applySome handles the first entries, and returns how many.
-func (m *machine) applySome(logs []*raft.Log, answers []any) (n int, _ error) {
+// applyPrefix processes a prefix of logs and returns its length. The prefix ends before a split or at a halt.
+func (m *machine) applyPrefix(logs []*raft.Log, responses []any) (n int, _ error) {
 	if m.halted.Load() != nil {
-		return 1, m.whileHalted(logs[0])
+		return 1, m.applyWhileHalted(logs[0])
 	}
 
 	n = slices.IndexFunc(logs, isSplit)
@@ -113,8 +129,10 @@ func (m *machine) applySome(logs []*raft.Log, answers []any) (n int, _ error) {
 	}
 
 	n = max(n, 1) // a split is applied alone
-	err := m.apply(logs[:n], answers)
-	if fault := m.halted.Load(); fault != nil { // a later entry of the batch may be its Skip
+	err := m.apply(logs[:n], responses)
+
+	// After a halt, continue at the failed entry, because the rest of the batch may contain its Skip entry.
+	if fault := m.halted.Load(); fault != nil {
 		n = max(slices.IndexFunc(logs, func(l *raft.Log) bool { return l.Index >= fault.Index }), 0)
 	}
 	return n, err
@@ -129,17 +147,22 @@ func logEntry(l *raft.Log) fsm.LogEntry {
 
 func isSplit(l *raft.Log) bool { return l.Type == raft.LogCommand && fsm.IsSplit(l.Data) }
 
-func (m *machine) apply(logs []*raft.Log, answers []any) error {
-	if m.failed != nil {
-		return m.failed
+// apply executes logs, which are either a single split or contain no split, and stores their outcomes in responses. An entry
+// that fails halts the machine. An error is fatal to the node.
+func (m *machine) apply(logs []*raft.Log, responses []any) error {
+	if m.splitErr != nil {
+		return m.splitErr
 	}
 
 	if isSplit(logs[0]) {
-		var release func()
-		if release, m.failed = m.reserveChild(logs[0]); m.failed != nil {
-			return m.failed
+		release, err := m.reserveChild(logs[0])
+		if err != nil {
+			m.splitErr = err
+			return err
 		}
-		if m.state.reserved = release != nil; m.state.reserved {
+
+		m.state.reserved = release != nil
+		if release != nil {
 			defer release()
 		}
 	}
@@ -149,22 +172,24 @@ func (m *machine) apply(logs []*raft.Log, answers []any) error {
 		m.entries = append(m.entries, logEntry(l))
 	}
 
-	m.turn.Lock()
+	m.stateMu.Lock()
 	begin := time.Now()
 	var outcomes []fsm.Outcome
 	var err error
-	m.meter.work(func() { outcomes, err = m.Machine.Apply(m.entries) })
+	m.meter.measure(func() { outcomes, err = m.Machine.Apply(m.entries) })
 
 	if fault, ok := errors.AsType[*fsm.Fault](err); ok {
 		err = m.halt(fault)
 	}
+
+	// Notify the watchers before unlocking, so that no query sees a change before its events were delivered.
 	if err == nil && len(m.watchers) > 0 {
-		m.tell(outcomes)
+		m.notifyWatchers(outcomes)
 	}
 	if err == nil && len(outcomes) > 0 && outcomes[0].Split {
-		m.gap()
+		m.notifyGap()
 	}
-	m.turn.Unlock()
+	m.stateMu.Unlock()
 
 	if err != nil {
 		return err
@@ -172,37 +197,38 @@ func (m *machine) apply(logs []*raft.Log, answers []any) error {
 
 	quiet := true
 	for i := range outcomes {
-		answers[i], quiet = &outcomes[i], quiet && outcomes[i].Quiet
+		quiet = quiet && outcomes[i].Quiet
+		responses[i] = &outcomes[i]
 		if m.timed {
-			answers[i] = timedOutcome{&outcomes[i], begin, time.Now()}
+			responses[i] = timedOutcome{&outcomes[i], begin, time.Now()}
 		}
 	}
 
-	m.moved(quiet)
+	m.notifyApplied(quiet)
 	return nil
 }
 
-// durable waits until an entry is on this replica's disk. Raft may already have counted this replica for the quorum, so
-// a committed entry may be on too few disks.
-func (m *machine) durable(index uint64) error {
-	if m.log == nil || m.log.Durable() >= index || inject.On(inject.CountUnsynced) {
+// waitDurable blocks until the entry at index is on this replica's disk. The log syncs asynchronously, and Raft may have
+// counted this replica toward the quorum already, so a committed entry may not be on a majority of disks yet.
+func (m *machine) waitDurable(index uint64) error {
+	if m.durability == nil || m.durability.Durable() >= index || inject.On(inject.CountUnsynced) {
 		return nil
 	}
 	done := make(chan error, 1)
-	m.log.When(index, func(err error) { done <- err })
+	m.durability.When(index, func(err error) { done <- err })
 	return <-done
 }
 
 // Apply implements raft.FSM.
 func (m *machine) Apply(l *raft.Log) any { return m.ApplyBatch([]*raft.Log{l})[0] }
 
-func (m *machine) moved(quiet bool) {
+// notifyApplied wakes the callers of waitApplied and, unless quiet is set, calls Config.OnApplied.
+func (m *machine) notifyApplied(quiet bool) {
 	m.mu.Lock()
 	if m.advanced != nil {
 		close(m.advanced)
 		m.advanced = nil
 	}
-
 	m.mu.Unlock()
 
 	if m.onApplied != nil && !quiet {
@@ -210,8 +236,8 @@ func (m *machine) moved(quiet bool) {
 	}
 }
 
-// wait waits until the state includes the entry at index.
-func (m *machine) wait(ctx context.Context, index uint64) error {
+// waitApplied blocks until the entry at index has been applied or ctx is done.
+func (m *machine) waitApplied(ctx context.Context, index uint64) error {
 	for {
 		m.mu.Lock()
 		if m.Applied().Index >= index {
@@ -236,8 +262,8 @@ func (m *machine) wait(ctx context.Context, index uint64) error {
 
 // flush writes all applied changes to the state database.
 func (m *machine) flush() error {
-	m.turn.Lock()
-	defer m.turn.Unlock()
+	m.stateMu.Lock()
+	defer m.stateMu.Unlock()
 
 	if err := m.Flush(); err != nil {
 		m.onFatal(err)
@@ -246,13 +272,14 @@ func (m *machine) flush() error {
 	return nil
 }
 
-// storeFor writes the changes that queries could read to the state database, and returns the position that it covers for
-// them. A scan of one data type does not make a shard write the busy rows of another.
-func (m *machine) storeFor(calls []fsm.Call) (fsm.Applied, error) {
-	m.turn.Lock()
+// flushFor makes sure that the state database has every change that calls could read. It skips the flush if only other data
+// has changed, so that scanning one data type does not force out the hot rows of another. In that case it returns the applied
+// position for which the database is current; after a flush it returns the zero value.
+func (m *machine) flushFor(calls []fsm.Call) (fsm.Applied, error) {
+	m.stateMu.Lock()
 	at := m.Applied()
 	unstored := m.Unstored(calls)
-	m.turn.Unlock()
+	m.stateMu.Unlock()
 
 	if unstored {
 		return fsm.Applied{}, m.flushInSteps()
@@ -260,27 +287,27 @@ func (m *machine) storeFor(calls []fsm.Call) (fsm.Applied, error) {
 	return at, m.state.Written()
 }
 
-// view returns a view of the state database, unless the replica is closed: its state may then have been deleted.
+// view returns a view of the state database. It fails after close, because the state may have been deleted by then.
 func (m *machine) view() (kv.View, error) {
-	m.turn.Lock()
-	defer m.turn.Unlock()
-	if m.released {
+	m.stateMu.Lock()
+	defer m.stateMu.Unlock()
+	if m.closed {
 		return nil, fsm.ErrClosed
 	}
 	return m.state.View(), nil
 }
 
-// query answers calls from memory; see fsm.Machine.Query.
+// query executes point lookups on the state machine; see fsm.Machine.Query.
 func (m *machine) query(calls []fsm.Call) (results []fsm.Result, applied fsm.Applied, err error) {
-	m.turn.Lock()
-	defer m.turn.Unlock()
+	m.stateMu.Lock()
+	defer m.stateMu.Unlock()
 
-	if m.released {
+	if m.closed {
 		return nil, fsm.Applied{}, fsm.ErrClosed
 	}
 
 	m.meter.sample(calls)
-	m.meter.work(func() { results, applied, err = m.Query(calls) })
+	m.meter.measure(func() { results, applied, err = m.Query(calls) })
 	if err != nil {
 		return nil, fsm.Applied{}, fmt.Errorf("query: %w", err)
 	}
@@ -289,43 +316,44 @@ func (m *machine) query(calls []fsm.Call) (results []fsm.Result, applied fsm.App
 
 // close releases the state machine after Raft has stopped.
 func (m *machine) close() error {
-	m.turn.Lock()
-	defer m.turn.Unlock()
-	m.released = true
+	m.stateMu.Lock()
+	defer m.stateMu.Unlock()
+	m.closed = true
 	return errors.Join(m.Flush(), m.Close())
 }
 
-// Snapshot implements raft.FSM. There is nothing to copy, see snapshot.go. After it, Raft truncates the log.
+// Snapshot implements raft.FSM. It copies nothing, because the state is persistent (see snapshotStore). Raft compacts the log
+// afterwards, so Snapshot fails while the log is still needed.
 func (m *machine) Snapshot() (raft.FSMSnapshot, error) {
-	if m.sending.busy() {
+	if m.outgoing.needLog() {
 		return nil, errSending
 	}
-	if m.halted.Load() != nil { // Raft takes the entries for applied, and would delete them
+	if m.halted.Load() != nil { // Raft considers the entries after the halt applied, and would delete them
 		return nil, errHalted
 	}
 	if inject.On(inject.TruncateEarly) {
-		return fence{func() error { return nil }}, nil
+		return syncSnapshot{func() error { return nil }}, nil
 	}
 
 	at := m.position()
-	return fence{func() error { return m.makeDurable(at) }}, nil
+	return syncSnapshot{func() error { return m.makeDurable(at) }}, nil
 }
 
-// position is how far a machine has come, and with which state.
+// position identifies a version of the state: the applied index, and the number of snapshots installed so far.
 type position struct {
 	index    uint64
-	replaced int
+	installs int
 }
 
 func (m *machine) position() position {
-	m.turn.Lock() // a halt passes through earlier entries
-	defer m.turn.Unlock()
-	return position{m.Applied().Index, m.replaced}
+	m.stateMu.Lock() // a halt temporarily moves the applied index back
+	defer m.stateMu.Unlock()
+	return position{m.Applied().Index, m.installs}
 }
 
-var errOutdated = errors.New("the state was replaced or taken back during the snapshot")
+var errOutdated = errors.New("the state was replaced or rolled back during the snapshot")
 
-// makeDurable makes the state up to a position survive a power cut. Commands go on meanwhile.
+// makeDurable flushes and syncs the state up to at least the given position, without blocking commands.
 func (m *machine) makeDurable(at position) error {
 	if err := m.flushInSteps(); err != nil {
 		return err
@@ -334,14 +362,14 @@ func (m *machine) makeDurable(at position) error {
 		return err
 	}
 
-	// Raft would record the old position, although a received state has a later one.
-	if now := m.position(); now.index < at.index || now.replaced != at.replaced {
+	// If the state was replaced or rolled back in the meantime, Raft would record a snapshot index that does not match it.
+	if now := m.position(); now.index < at.index || now.installs != at.installs {
 		return errOutdated
 	}
 	return nil
 }
 
-// flushInSteps is like flush, but lets commands run in between.
+// flushInSteps is like flush, but releases stateMu between steps so that commands can run.
 func (m *machine) flushInSteps() error {
 	for first, more := true, true; more; first = false {
 		var err error
@@ -354,10 +382,10 @@ func (m *machine) flushInSteps() error {
 }
 
 func (m *machine) flushSome(begin bool) (more bool, err error) {
-	m.turn.Lock()
-	defer m.turn.Unlock()
+	m.stateMu.Lock()
+	defer m.stateMu.Unlock()
 
-	if m.released {
+	if m.closed {
 		return false, fsm.ErrClosed
 	}
 	if more, err = m.FlushSome(begin); err != nil {
@@ -366,10 +394,10 @@ func (m *machine) flushSome(begin bool) (more bool, err error) {
 	return more, err
 }
 
-// fence is the snapshot of a state that needs no copy. When it is synced, Raft may truncate the log.
-type fence struct{ sync func() error }
+// syncSnapshot is a raft.FSMSnapshot without data. Persisting it syncs the state, after which Raft may compact the log.
+type syncSnapshot struct{ sync func() error }
 
-func (f fence) Persist(sink raft.SnapshotSink) error {
+func (f syncSnapshot) Persist(sink raft.SnapshotSink) error {
 	if err := f.sync(); err != nil {
 		_ = sink.Cancel()
 		return err
@@ -377,9 +405,9 @@ func (f fence) Persist(sink raft.SnapshotSink) error {
 	return sink.Close()
 }
 
-func (f fence) Release() {}
+func (f syncSnapshot) Release() {}
 
-// Restore implements raft.FSM. It installs the received state.
+// Restore implements raft.FSM. It installs the snapshot that the sink has staged, and does not read from r.
 func (m *machine) Restore(r io.ReadCloser) error {
 	defer r.Close()
 	m.mu.Lock()
@@ -394,22 +422,22 @@ func (m *machine) Restore(r io.ReadCloser) error {
 		return fmt.Errorf("restore: %w", err)
 	}
 
-	if err := m.restored(); err != nil {
+	if err := m.onRestored(); err != nil {
 		m.onFatal(fmt.Errorf("restore: %w", err))
 		return err
 	}
 
-	m.moved(false)
+	m.notifyApplied(false)
 	return nil
 }
 
-// replace installs a received state in place of the old one. Nothing may be flushed in between, because the changes in
-// memory belong to the old state.
+// replace installs a received state in place of the current one. It holds stateMu throughout, because the changes in memory
+// belong to the old state and must not be flushed into the new one.
 func (m *machine) replace(in *storage.Install) error {
-	m.turn.Lock()
-	defer m.turn.Unlock()
+	m.stateMu.Lock()
+	defer m.stateMu.Unlock()
 
-	if err := m.Wait(); err != nil { // otherwise a running write of the old state could end after the install
+	if err := m.Wait(); err != nil { // otherwise a background write of the old state could land after the install
 		m.onFatal(err)
 		return err
 	}
@@ -423,14 +451,14 @@ func (m *machine) replace(in *storage.Install) error {
 		return err
 	}
 
-	m.replaced++
+	m.installs++
 	m.halted.Store(nil)
-	m.gap()
+	m.notifyGap()
 	return nil
 }
 
-// keep stores a complete received state for Restore, and discards an earlier one.
-func (m *machine) keep(in *storage.Install) error {
+// stageSnapshot keeps a fully received snapshot for Restore, and discards the previous one. in may be nil.
+func (m *machine) stageSnapshot(in *storage.Install) error {
 	m.mu.Lock()
 	old := m.received
 	m.received = in

@@ -35,20 +35,20 @@ func TestNothingIsAppliedBeforeItIsOnDiskHere(t *testing.T) {
 				defer c.stop()
 
 				c.leader(c.replicas...)
-				time.Sleep(time.Minute) // until no entry is under way
+				time.Sleep(time.Minute) // until no entry is in flight
 				var ended error
 				m := c.replicas[0].machine
-				log := m.log
+				log := m.durability
 				onFatal := m.onFatal
-				defer func() { m.log, m.onFatal = log, onFatal }()
+				defer func() { m.durability, m.onFatal = log, onFatal }()
 
 				disk := lateDisk{make(chan error)}
-				m.log = disk
+				m.durability = disk
 				m.onFatal = func(err error) { ended = err }
 				before := m.Applied().Index
-				answers := make(chan []any, 1)
+				responses := make(chan []any, 1)
 				go func() {
-					answers <- m.ApplyBatch([]*raft.Log{{Index: before + 1, Term: 1, Data: (&fsm.Entry{Kind: fsm.NoopEntry, Time: 1}).Append(nil)}})
+					responses <- m.ApplyBatch([]*raft.Log{{Index: before + 1, Term: 1, Data: (&fsm.Entry{Kind: fsm.NoopEntry, Time: 1}).Append(nil)}})
 				}()
 
 				time.Sleep(time.Second)
@@ -57,7 +57,7 @@ func TestNothingIsAppliedBeforeItIsOnDiskHere(t *testing.T) {
 				}
 
 				disk.on <- test.disk
-				<-answers
+				<-responses
 				if got := m.Applied().Index > before; got != test.applied {
 					t.Errorf("applied is %t, want %t", got, test.applied)
 				}

@@ -16,7 +16,7 @@ type Member struct {
 	Voter     bool
 }
 
-// Members returns the group's replicas, as far as this one knows them.
+// Members returns the latest configuration that this replica knows, which may not be committed yet.
 func (g *Group) Members() []Member {
 	var members []Member
 	for _, s := range g.raft().GetConfiguration().Configuration().Servers {
@@ -25,56 +25,57 @@ func (g *Group) Members() []Member {
 	return members
 }
 
-// Settled reports whether the configuration that Members returns is committed. Before that, a later leader may not know
-// it, and a replica that has left may vote again.
+// Settled reports whether the configuration that Members returns is committed and applied. Until then a later leader may not
+// have it, and a removed replica may become a voter again.
 func (g *Group) Settled() bool {
 	applied := g.machine.Applied().Configuration
 	return len(applied) > 0 &&
 		slices.Equal(raft.DecodeConfiguration(applied).Servers, g.raft().GetConfiguration().Configuration().Servers)
 }
 
-// AddLearner adds a replica that receives the log but has no vote. Every new replica starts like this, because Raft's
-// AddVoter would count it for the quorum before it has any entries.
+// AddLearner adds a replica that receives the log but does not vote. Every new replica starts as a learner, because Raft's
+// AddVoter would count it toward the quorum before it has any entries.
 func (g *Group) AddLearner(ctx context.Context, replicaID string) error {
-	return g.change(ctx, "add learner "+replicaID, func(r *raft.Raft) raft.IndexFuture {
+	return g.changeMembers(ctx, "add learner "+replicaID, func(r *raft.Raft) raft.IndexFuture {
 		return r.AddNonvoter(raft.ServerID(replicaID), raft.ServerAddress(replicaID), 0, enqueueTimeout)
 	})
 }
 
 // Promote makes a learner a voter. The caller must make sure that it is caught up.
 func (g *Group) Promote(ctx context.Context, replicaID string) error {
-	return g.change(ctx, "promote "+replicaID, func(r *raft.Raft) raft.IndexFuture {
+	return g.changeMembers(ctx, "promote "+replicaID, func(r *raft.Raft) raft.IndexFuture {
 		return r.AddVoter(raft.ServerID(replicaID), raft.ServerAddress(replicaID), 0, enqueueTimeout)
 	})
 }
 
 // Demote makes a voter a learner.
 func (g *Group) Demote(ctx context.Context, replicaID string) error {
-	return g.change(ctx, "demote "+replicaID, func(r *raft.Raft) raft.IndexFuture {
+	return g.changeMembers(ctx, "demote "+replicaID, func(r *raft.Raft) raft.IndexFuture {
 		return r.DemoteVoter(raft.ServerID(replicaID), 0, enqueueTimeout)
 	})
 }
 
 // Remove removes a replica from the group.
 func (g *Group) Remove(ctx context.Context, replicaID string) error {
-	return g.change(ctx, "remove "+replicaID, func(r *raft.Raft) raft.IndexFuture {
+	return g.changeMembers(ctx, "remove "+replicaID, func(r *raft.Raft) raft.IndexFuture {
 		return r.RemoveServer(raft.ServerID(replicaID), 0, enqueueTimeout)
 	})
 }
 
-// lockMembers waits until no other change of the membership or transfer of leadership is running.
+// lockMembers waits until no other membership change, leadership transfer or split is running, or until ctx is done.
 func (g *Group) lockMembers(ctx context.Context) error {
 	select {
-	case g.members <- struct{}{}:
+	case g.membersSem <- struct{}{}:
 		return nil
 	case <-ctx.Done():
 		return ctx.Err()
 	}
 }
 
-func (g *Group) unlockMembers() { <-g.members }
+func (g *Group) unlockMembers() { <-g.membersSem }
 
-func (g *Group) change(ctx context.Context, what string, start func(*raft.Raft) raft.IndexFuture) error {
+// changeMembers runs one membership change on the leader and waits until it is applied. what describes it in errors and logs.
+func (g *Group) changeMembers(ctx context.Context, what string, start func(*raft.Raft) raft.IndexFuture) error {
 	if err := g.lockMembers(ctx); err != nil {
 		return fmt.Errorf("%s: %w", what, err)
 	}
@@ -92,7 +93,7 @@ func (g *Group) change(ctx context.Context, what string, start func(*raft.Raft) 
 	future := start(in.raft)
 	err := in.wait(ctx, future)
 	if err == nil {
-		err = g.WaitApplied(ctx, future.Index()) // from then on Settled reports the change
+		err = g.WaitApplied(ctx, future.Index()) // so that Group.Settled reports the change
 	}
 	if err != nil {
 		return fmt.Errorf("%s: %w", what, err)

@@ -11,26 +11,26 @@ import (
 )
 
 const (
-	// sampleEvery is the average number of commands and queries for each call that is decoded to learn its slots.
+	// sampleEvery is the sampling rate: on average, one call in sampleEvery is decoded to find its slots.
 	sampleEvery = 16
 	maxSamples  = 256
 	// maxDraws limits the cost of sampling a large entry.
 	maxDraws = 8 * sampleEvery
 )
 
-// meter measures the load of a replica.
+// meter measures a replica's load, and samples which slots cause it. The node uses both to decide when and where to split.
 type meter struct {
 	registry *fsm.Registry
 	cpuTime  func() time.Duration // Config.CPUTime
 	busy     atomic.Int64         // nanoseconds
 
-	mu    sync.Mutex
-	calls []fsm.Slots
+	mu    sync.Mutex  // guards calls
+	calls []fsm.Slots // the slots of up to maxSamples sampled calls
 }
 
-// work runs f and counts its time. CPU time is expensive to read, so it is only measured for a sample. Elapsed time would
-// make a node that waits for the CPU look busy.
-func (m *meter) work(f func()) {
+// measure runs f and adds its cost to busy. It prefers CPU time, because elapsed time would make a shard look busy while it
+// only waits for a CPU. Reading CPU time is expensive, so only a sample of the calls is measured.
+func (m *meter) measure(f func()) {
 	switch {
 	case m.cpuTime == nil:
 		begin := time.Now()
@@ -59,7 +59,7 @@ func (m *meter) sampleEntry(frames []fsm.Frame) {
 	}
 }
 
-// sample sometimes records the slots of one of the calls.
+// sample records the slots of a random one of calls, with probability 1/sampleEvery.
 func (m *meter) sample(calls []fsm.Call) {
 	if len(calls) == 0 || rand.N(sampleEvery) != 0 {
 		return
@@ -80,14 +80,16 @@ func (m *meter) sample(calls []fsm.Call) {
 	}
 }
 
-// Busy estimates how long the state machine has worked on entries and on queries from memory.
+// Busy estimates the total time that the state machine has spent on entries and point queries since Open.
 func (g *Group) Busy() time.Duration { return time.Duration(g.machine.meter.busy.Load()) }
 
-// TakeSamples returns the slots of some calls that this replica has received since the previous call.
+// TakeSamples returns the slots of a random sample of recent commands and queries, and starts a new sample.
 func (g *Group) TakeSamples() (calls []fsm.Slots) {
 	m := &g.machine.meter
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	calls, m.calls = m.calls, nil
+
+	calls = m.calls
+	m.calls = nil
 	return calls
 }

@@ -11,7 +11,7 @@ func TestWaitingForTheCPUIsNoWork(t *testing.T) {
 		var cpu time.Duration
 		m := meter{cpuTime: func() time.Duration { return cpu }}
 		for range 200 * sampleEvery {
-			m.work(func() {
+			m.measure(func() {
 				cpu += time.Millisecond
 				time.Sleep(9 * time.Millisecond)
 			})

@@ -10,12 +10,12 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// maxPause is how long a Pause lasts at most. After that, the waiting frames would count as overload.
-const maxPause = maxStanding
+// maxPause limits the duration of a Pause. After a longer one, the waiting frames would count as overload.
+const maxPause = standingQueueAfter
 
 var errPauseEnded = errors.New("the pause ended before the state was pinned")
 
-// Pause keeps new frames waiting, so that several groups can be copied consistently. Reads and sweeps go on.
+// Pause holds back new frames, so that a backup can take a consistent cut across several groups. Reads and sweeps continue.
 type Pause struct {
 	g     *Group
 	term  uint64
@@ -29,37 +29,38 @@ func (g *Group) Pause() (*Pause, error) {
 		return nil, fsm.ErrNotLeader
 	}
 
-	if err := g.machine.flushInSteps(); err != nil { // or Pin would do it during the pause
+	if err := g.machine.flushInSteps(); err != nil { // flush now, so that Pin has little to flush during the pause
 		return nil, err
 	}
 
 	p := &Pause{g: g, term: term}
-	g.proposer.pause(1)
+	g.queue.pause()
 	time.AfterFunc(maxPause, p.End)
 	return p, nil
 }
 
-// End lets the frames go on. It may be called more than once.
+// End releases the waiting frames. It is idempotent.
 func (p *Pause) End() {
 	if !p.ended.Swap(true) {
-		p.g.proposer.pause(-1)
+		p.g.queue.resume()
 	}
 }
 
-// Pin ends the pause and returns a view. The view has everything that was committed before Pin was called, and no frame
-// that arrived after the pause began. It outlives the replica, but must be closed before the state database.
+// Pin ends the pause and returns a view of the state. The view includes everything that was committed before Pin was called,
+// and no frame that arrived after the pause began. It stays valid after the replica closes, but must be closed before the
+// state database.
 func (p *Pause) Pin(ctx context.Context) (kv.View, error) {
 	defer p.End()
-	if err := p.g.sync(ctx); err != nil {
+	if err := p.g.readBarrier(ctx); err != nil {
 		return nil, err
 	}
 
 	m := p.g.machine
-	m.turn.Lock()
-	defer m.turn.Unlock()
+	m.stateMu.Lock()
+	defer m.stateMu.Unlock()
 
 	switch {
-	case m.released:
+	case m.closed:
 		return nil, fsm.ErrClosed
 	case m.Applied().Term != p.term: // another leader may have accepted frames
 		return nil, fsm.ErrNotLeader
@@ -72,19 +73,4 @@ func (p *Pause) Pin(ctx context.Context) (kv.View, error) {
 		return nil, err
 	}
 	return m.state.View(), nil
-}
-
-func (p *proposer) paused() bool {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return p.pauses > 0
-}
-
-// pause changes the number of pauses.
-func (p *proposer) pause(change int) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.pauses += change
-	p.taken = time.Time{} // a pause says nothing about how long an entry takes
-	p.wakeUp()
 }

@@ -11,7 +11,7 @@ import (
 )
 
 // On an idle shard, a read needs an entry that moves shard time and was proposed after the read began. All reads that
-// arrive while such an entry is under way share the next one.
+// arrive while such an entry is in flight share the next one.
 func TestReadsOnAnIdleShardShareTheEntryThatMovesTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, make([]Timing, 1)...)
@@ -44,7 +44,7 @@ func TestReadsOnAnIdleShardShareTheEntryThatMovesTime(t *testing.T) {
 
 // A frame can be much larger than a rate-limit check, so the number of frames is not enough.
 func TestTheQueueIsBoundedByBytes(t *testing.T) {
-	p := newProposer(nil)
+	p := newFrameQueue()
 	body := make([]byte, fsm.MaxFrameBytes/2)
 	for n := 0; ; n++ {
 		f := &fsm.Frame{Calls: []fsm.Call{{Body: body}}}
@@ -59,12 +59,12 @@ func TestTheQueueIsBoundedByBytes(t *testing.T) {
 	for taken, _ := p.next(); len(taken) > 0; taken, _ = p.next() {
 	}
 
-	if p.bytes != 0 || p.ops != 0 {
-		t.Errorf("the empty queue has %d bytes, %d operations", p.bytes, p.ops)
+	if bytes, ops := p.small.bytes+p.bulk.waiting.bytes, p.queuedOps(); bytes != 0 || ops != 0 {
+		t.Errorf("the empty queue has %d bytes, %d operations", bytes, ops)
 	}
 }
 
-// A leader with a nearly full disk refuses frames with an error that means that they had no effect. It still answers
+// A leader with a nearly full disk rejects frames with an error that means that they had no effect. It still serves
 // queries.
 func TestALeaderWithAFullDiskTakesNoFrames(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -124,7 +124,7 @@ func TestTruncateLogKeepsOnlyLaterEntries(t *testing.T) {
 	})
 }
 
-func TestAClosedReplicaAnswersNoScan(t *testing.T) {
+func TestAClosedReplicaRejectsScans(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, Timing{})
 		defer c.stop()

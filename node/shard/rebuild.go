@@ -14,29 +14,30 @@ import (
 	"github.com/holdfastdb/holdfast/storage"
 )
 
-// A halted replica fetches the state of one that could apply the entry. Only the state is replaced: with another term or
-// vote, the replica could vote twice in a term. All halted replicas ask the same source, which serves one at a time.
+// A halted replica rebuilds itself by fetching the state of a replica that did apply the entry. Only the state is replaced.
+// The replica keeps its own term and vote, because otherwise it could vote twice in one term. All halted replicas choose the
+// same source, which serves one at a time.
 
-// rebuildPause is the time between attempts.
-const rebuildPause = time.Second
+// rebuildRetryInterval is the time between attempts.
+const rebuildRetryInterval = time.Second
 
-var errLending = errors.New("another replica is being rebuilt")
+var errSendingState = errors.New("another replica is being rebuilt")
 
-// StateRequest asks for a state that includes the entry at Index, and none of a term after Term.
+// StateRequest asks for a state that includes the entry at Index, and no entry of a term later than Term.
 type StateRequest struct {
 	Group       uint32
 	Index, Term uint64
 }
 
-// rebuilt is a state that was fetched because of a fault.
-type rebuilt struct {
+// fetchedState is another replica's state, fetched to recover from fault.
+type fetchedState struct {
 	fault *fsm.Fault
 	state *storage.Install
 }
 
-// standAside is what watch does for a halted replica.
-func (g *Group) standAside(fault *fsm.Fault) {
-	g.follow(0)
+// handleHalt gives up leadership and starts a rebuild attempt, unless one is running. It runs on the supervise goroutine.
+func (g *Group) handleHalt(fault *fsm.Fault) {
+	g.setServingTerm(0)
 	if g.raft().State() == raft.Leader {
 		g.HandOver(g.ctx)
 	}
@@ -44,24 +45,26 @@ func (g *Group) standAside(fault *fsm.Fault) {
 		return
 	}
 
-	g.work.Go(func() {
+	g.wg.Go(func() {
 		defer g.rebuilding.Store(false)
 		if err := g.fetchState(fault); err != nil && g.ctx.Err() == nil {
 			g.log.Info("could not rebuild a halted replica, trying again", "error", err)
 		}
-		within(rebuildPause, g.ctx.Done())
+		within(rebuildRetryInterval, g.ctx.Done())
 	})
 }
 
-// fetchState passes a state to watch, if another replica has one.
+// fetchState fetches a state that includes the failed entry and passes it to supervise. It does nothing if no replica has one.
 func (g *Group) fetchState(fault *fsm.Fault) error {
-	ctx, cancel := context.WithTimeout(g.ctx, askTimeout)
-	others := g.others()
+	ctx, cancel := context.WithTimeout(g.ctx, statusTimeout)
+	others := g.otherReplicas()
 	statuses := g.cfg.Ask(ctx, others)
 	cancel()
 
+	// Prefer a healthy source. One that halted at a later entry also helps, because a skip requires all replicas to have
+	// halted at the same entry.
 	source := slices.IndexFunc(others, func(id string) bool { return statuses[id].Halted == nil && statuses[id].Applied >= fault.Index })
-	if source < 0 { // a replica that has halted later will do, because a skip needs all at the same entry
+	if source < 0 {
 		source = slices.IndexFunc(others, func(id string) bool { return statuses[id].Applied >= fault.Index })
 	}
 	if source < 0 {
@@ -82,27 +85,28 @@ func (g *Group) fetchState(fault *fsm.Fault) error {
 	}
 
 	select {
-	case g.rebuilt <- rebuilt{fault, state}:
+	case g.installCh <- fetchedState{fault, state}:
 		return nil
 	case <-g.ctx.Done():
 		return state.Discard()
 	}
 }
 
-// LendState writes this replica's state to w, for Config.Fetch.
-func (g *Group) LendState(q StateRequest, w io.Writer) (err error) {
-	if g.lending.Swap(true) {
-		return errLending
+// LendState writes this replica's state to w; it is the serving side of Config.Fetch. It fails if another transfer of this
+// kind is running, or if the state does not satisfy req.
+func (g *Group) LendState(req StateRequest, w io.Writer) (err error) {
+	if g.sendingState.Swap(true) {
+		return errSendingState
 	}
 
-	defer g.lending.Store(false)
+	defer g.sendingState.Store(false)
 	meta, state, err := g.snaps.Open(liveID)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, state.Close()) }()
 
-	if meta.Index < q.Index || meta.Term > q.Term {
+	if meta.Index < req.Index || meta.Term > req.Term {
 		return fmt.Errorf("the state is at entry %d of term %d, which does not fit the request", meta.Index, meta.Term)
 	}
 
@@ -110,10 +114,10 @@ func (g *Group) LendState(q StateRequest, w io.Writer) (err error) {
 	return err
 }
 
-// install replaces the state. Raft is stopped meanwhile, and then continues after the new state.
-func (g *Group) install(r rebuilt) {
+// installFetched stops Raft, replaces the state, and restarts Raft from the new state.
+func (g *Group) installFetched(r fetchedState) {
 	g.restart("a halted replica gets the state of another one", func() {
-		err := errors.New("the replica has gone on meanwhile")
+		err := errors.New("the replica has resumed in the meantime")
 		if g.Halted() == r.fault {
 			err = g.machine.replace(r.state)
 		}
@@ -123,7 +127,7 @@ func (g *Group) install(r rebuilt) {
 			return
 		}
 
-		g.machine.moved(false)
+		g.machine.notifyApplied(false)
 		g.log.Warn("rebuilt a halted replica from another one", "index", g.Applied().Index)
 	})
 }

@@ -9,61 +9,60 @@ import (
 	"github.com/holdfastdb/holdfast/storage"
 )
 
-// keepEntries is how long the log is kept after a state was sent. In that time its receiver gets the entries that
-// follow.
-const keepEntries = time.Minute
+// retainLogFor is how long compaction stays disabled after a snapshot was sent, so that the receiver can catch up.
+const retainLogFor = time.Minute
 
 var errSending = errors.New("the log must be kept for a replica that is receiving the state")
 
-// sending tracks the states that are being sent to other replicas. After a state has arrived, its receiver needs the
-// entries that follow. If these were already deleted from the log, the receiver would need a newer state, and under
-// constant load this would repeat forever.
-type sending struct {
-	mu    sync.Mutex
-	count int
-	until time.Time // until when the log is kept for receivers that have their state
+// outgoingSnapshots tracks the snapshots that are being sent, in order to delay log compaction. After installing a snapshot,
+// the receiver needs the entries that follow it. If those were compacted in the meantime, it would need a newer snapshot, and
+// under constant load it would never catch up.
+type outgoingSnapshots struct {
+	mu    sync.Mutex // guards the fields below
+	count int        // snapshots being sent
+	until time.Time  // the log is retained until then for receivers that are catching up
 }
 
-func (s *sending) begin() {
+func (s *outgoingSnapshots) begin() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.count++
 }
 
-func (s *sending) end(arrived bool) {
+func (s *outgoingSnapshots) end(arrived bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.count--
 	if arrived {
-		s.until = time.Now().Add(keepEntries)
+		s.until = time.Now().Add(retainLogFor)
 	}
 }
 
-// busy reports whether the log must be kept.
-func (s *sending) busy() bool {
+// needLog reports whether the log must be kept.
+func (s *outgoingSnapshots) needLog() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.count > 0 || time.Now().Before(s.until)
 }
 
-// sentState is the stream of a state that is being sent.
-type sentState struct {
+// snapshotStream is the data of an outgoing snapshot. Closing it ends the transfer in outgoingSnapshots.
+type snapshotStream struct {
 	*storage.Export
-	sending *sending
-	whole   bool // the stream was read to its end
-	once    sync.Once
+	outgoing *outgoingSnapshots
+	complete bool // the stream was read to its end
+	once     sync.Once
 }
 
-func (s *sentState) Read(b []byte) (int, error) {
+func (s *snapshotStream) Read(b []byte) (int, error) {
 	n, err := s.Export.Read(b)
-	s.whole = s.whole || errors.Is(err, io.EOF)
+	s.complete = s.complete || errors.Is(err, io.EOF)
 	return n, err
 }
 
 // Close may be called more than once.
-func (s *sentState) Close() (err error) {
+func (s *snapshotStream) Close() (err error) {
 	s.once.Do(func() {
-		s.sending.end(s.whole)
+		s.outgoing.end(s.complete)
 		err = s.Export.Close()
 	})
 	return err

@@ -17,7 +17,7 @@ func TestTheLogIsKeptWhileAStateIsSent(t *testing.T) {
 	for name, tc := range map[string]struct {
 		read int64 // how much of the state is read before it is closed
 		kept time.Duration
-	}{"sent": {1 << 40, keepEntries}, "given up": {1, 0}} {
+	}{"sent": {1 << 40, retainLogFor}, "given up": {1, 0}} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := newClusterWithLogs(t, 128, three()...)

@@ -28,7 +28,7 @@ func TestAFrameThatTwoLeadersGetIsExecutedOnce(t *testing.T) {
 			t.Fatalf("the first frame returned %d, %v, want 5", n, err)
 		}
 
-		// The second frame is committed, but its answer is lost, because the followers' acknowledgements do not arrive.
+		// The second frame is committed, but its response is lost, because the followers' acknowledgements do not arrive.
 		held := make(chan struct{})
 		old.link.mu.Lock()
 		old.link.held = held
@@ -173,7 +173,7 @@ func TestAStaleAcknowledgementConfirmsNoRead(t *testing.T) {
 
 			n, err := old.read()
 
-			// A leader that has already stepped down never calls confirm, and Raft cannot stop while answers are held.
+			// A leader that has already stepped down never calls confirm, and Raft cannot stop while responses are held.
 			release()
 			c.confirm = nil
 			old.link.setCut(false)
@@ -199,7 +199,7 @@ func TestAStaleAcknowledgementConfirmsNoRead(t *testing.T) {
 
 			n, err := old.read()
 			if !errors.Is(err, fsm.ErrNotLeader) && !errors.Is(err, fsm.ErrOutcomeUnknown) && !errors.Is(err, context.DeadlineExceeded) {
-				t.Errorf("the old leader answered %d, %v; want that it does not lead", n, err)
+				t.Errorf("the old leader returned %d, %v; want that it does not lead", n, err)
 			}
 
 			old.link.setCut(false)
@@ -208,7 +208,7 @@ func TestAStaleAcknowledgementConfirmsNoRead(t *testing.T) {
 	})
 }
 
-// If a follower's log has another entry at the index of a received state, hashicorp/raft compares new entries with the
+// If a follower's log has another entry at the index of a snapshot, hashicorp/raft compares new entries with the
 // old log and sends the same state again forever (issue 697).
 func TestRaft697AReceivedStateReplacesAConflictingLog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -279,7 +279,7 @@ func TestRaft697AReceivedStateReplacesAConflictingLog(t *testing.T) {
 	})
 }
 
-func TestAFollowerRefusesAndNamesTheLeader(t *testing.T) {
+func TestAFollowerRejectsAndNamesTheLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, three()...)
 		defer c.stop()
@@ -290,7 +290,7 @@ func TestAFollowerRefusesAndNamesTheLeader(t *testing.T) {
 				t.Errorf("%s took a write: %v", r.id, err)
 			}
 			if _, err := r.read(); !errors.Is(err, fsm.ErrNotLeader) {
-				t.Errorf("%s answered a read: %v", r.id, err)
+				t.Errorf("%s responded to a read: %v", r.id, err)
 			}
 
 			// A majority has elected the leader, but this replica may not have learned of it yet.
@@ -302,7 +302,7 @@ func TestAFollowerRefusesAndNamesTheLeader(t *testing.T) {
 	})
 }
 
-func TestOverloadIsRefusedAtOnceAndHasNoEffect(t *testing.T) {
+func TestOverloadIsRejectedAtOnceAndHasNoEffect(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, three()...)
 		defer c.stop()
@@ -312,7 +312,7 @@ func TestOverloadIsRefusedAtOnceAndHasNoEffect(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		// No entry is acknowledged, so proposals gather.
+		// No entry is acknowledged, so proposals accumulate.
 		held := make(chan struct{})
 		l.link.mu.Lock()
 		l.link.held = held
@@ -327,7 +327,7 @@ func TestOverloadIsRefusedAtOnceAndHasNoEffect(t *testing.T) {
 		}
 
 		accepted := 0
-		refused := 0
+		rejected := 0
 		done := make(chan error, 200)
 		for i := range byte(150) {
 			err := l.ProposeAsync(t.Context(), big(i), func(_ fsm.FrameOutcome, err error) { done <- err })
@@ -335,14 +335,14 @@ func TestOverloadIsRefusedAtOnceAndHasNoEffect(t *testing.T) {
 			case err == nil:
 				accepted++
 			case errors.Is(err, fsm.ErrOverloaded):
-				refused++
+				rejected++
 			default:
 				t.Fatal(err)
 			}
 			time.Sleep(time.Microsecond)
 		}
 
-		if refused == 0 {
+		if rejected == 0 {
 			t.Fatal("the queue accepted all frames, so it has no limit")
 		}
 
@@ -364,7 +364,7 @@ func TestOverloadIsRefusedAtOnceAndHasNoEffect(t *testing.T) {
 }
 
 // After a second offer to the same replica, hashicorp/raft #696 would leave goroutines behind, on which this test would
-// fail at its end, and a leader that refuses all entries.
+// fail at its end, and a leader that rejects all entries.
 func TestLeadershipIsOfferedOnceInATerm(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, three()...)
@@ -408,7 +408,7 @@ func TestLeadershipIsOfferedOnceInATerm(t *testing.T) {
 }
 
 // A change that waits for another one stops waiting when its context ends.
-func TestChangesTakeTurns(t *testing.T) {
+func TestMembershipChangesAreSerialized(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, Timing{})
 		defer c.stop()
@@ -422,7 +422,7 @@ func TestChangesTakeTurns(t *testing.T) {
 		defer cancel()
 
 		if err := leader.AddLearner(ctx, "r2"); !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("while another change is under way: %v", err)
+			t.Errorf("while another change is in flight: %v", err)
 		}
 
 		leader.unlockMembers()

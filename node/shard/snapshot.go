@@ -17,14 +17,16 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// snapshotStore presents the state itself to Raft as the only snapshot. The state is persistent and contains its own
-// index, so there is no second copy that could differ from it after a crash. A local snapshot only makes the state
-// durable. A received snapshot is stored separately, and machine.Restore replaces the state with it in one step. Before
-// that, List returns the old position, and afterwards the new one.
+// snapshotStore presents the live state to Raft as its only snapshot. The state is persistent and records its own applied
+// index, so there is no second copy that could disagree with it after a crash.
+//
+// Taking a local snapshot only makes the state durable. Sending one exports the state. A received snapshot is staged
+// separately, until machine.Restore atomically replaces the state with it; List reports the old position before that step and
+// the new one after it.
 type snapshotStore struct {
 	group *Group
-	mu    sync.Mutex
-	count int
+	mu    sync.Mutex // guards count
+	count int        // sinks created so far, for unique IDs
 }
 
 const (
@@ -32,7 +34,7 @@ const (
 	receivedID = "received"
 )
 
-// exportWait limits how long a snapshot waits for others that are being built.
+// exportWait limits how long an export waits for other exports to finish.
 const exportWait = 10 * time.Minute
 
 // List implements raft.SnapshotStore.
@@ -41,10 +43,10 @@ func (s *snapshotStore) List() ([]*raft.SnapshotMeta, error) {
 	if a.Index == 0 {
 		return nil, nil
 	}
-	return []*raft.SnapshotMeta{meta(a)}, nil
+	return []*raft.SnapshotMeta{snapshotMeta(a)}, nil
 }
 
-func meta(a fsm.Applied) *raft.SnapshotMeta {
+func snapshotMeta(a fsm.Applied) *raft.SnapshotMeta {
 	m := &raft.SnapshotMeta{Version: raft.SnapshotVersionMax, ID: liveID, Index: a.Index, Term: a.Term, ConfigurationIndex: a.ConfigIndex}
 	if len(a.Configuration) > 0 {
 		m.Configuration = raft.DecodeConfiguration(a.Configuration)
@@ -54,6 +56,7 @@ func meta(a fsm.Applied) *raft.SnapshotMeta {
 
 // Open implements raft.SnapshotStore.
 func (s *snapshotStore) Open(id string) (_ *raft.SnapshotMeta, _ io.ReadCloser, err error) {
+	// Raft opens a received snapshot only to pass it to machine.Restore, which does not read it.
 	if strings.HasPrefix(id, receivedID) {
 		return &raft.SnapshotMeta{Version: raft.SnapshotVersionMax, ID: id}, io.NopCloser(strings.NewReader("")), nil
 	}
@@ -61,7 +64,7 @@ func (s *snapshotStore) Open(id string) (_ *raft.SnapshotMeta, _ io.ReadCloser, 
 	ctx, cancel := context.WithTimeout(s.group.ctx, exportWait)
 	defer cancel()
 
-	sending := &s.group.machine.sending
+	sending := &s.group.machine.outgoing
 	sending.begin()
 	defer func() {
 		if err != nil {
@@ -69,6 +72,7 @@ func (s *snapshotStore) Open(id string) (_ *raft.SnapshotMeta, _ io.ReadCloser, 
 		}
 	}()
 
+	// The child of the latest split must be replicated first; see awaitChild.
 	half := s.group.Applied().Half
 	if err := s.group.awaitChild(half); err != nil {
 		return nil, nil, err
@@ -80,10 +84,14 @@ func (s *snapshotStore) Open(id string) (_ *raft.SnapshotMeta, _ io.ReadCloser, 
 
 	var applied fsm.Applied
 	export, err := s.group.cfg.State.Export(ctx, func(r kv.Reader) (err error) {
-		if applied, err = fsm.ReadApplied(r); err == nil && applied.Half != half {
+		applied, err = fsm.ReadApplied(r)
+		if err != nil {
+			return err
+		}
+		if applied.Half != half { // the shard has split again since the check above
 			return errChildFirst
 		}
-		return err
+		return nil
 	})
 	if err != nil {
 		return nil, nil, fmt.Errorf("snapshot of group %d: %w", s.group.cfg.Group, err)
@@ -92,9 +100,9 @@ func (s *snapshotStore) Open(id string) (_ *raft.SnapshotMeta, _ io.ReadCloser, 
 		applied.Index++
 	}
 
-	m := meta(applied)
+	m := snapshotMeta(applied)
 	m.Size = export.Size
-	return m, &sentState{Export: export, sending: sending}, nil
+	return m, &snapshotStream{Export: export, outgoing: sending}, nil
 }
 
 // Create implements raft.SnapshotStore, for local and for received snapshots. Nothing is ever written to the sink of a
@@ -109,11 +117,12 @@ func (s *snapshotStore) Create(_ raft.SnapshotVersion, index, term uint64, _ raf
 
 // discard deletes a received state that was not installed.
 func (s *snapshotStore) discard() {
-	if err := s.group.machine.keep(nil); err != nil {
+	if err := s.group.machine.stageSnapshot(nil); err != nil {
 		s.group.log.Warn("could not remove a received snapshot", "error", err)
 	}
 }
 
+// sink stages a received snapshot on disk. For a local snapshot it does nothing.
 type sink struct {
 	group       *Group
 	id          string
@@ -149,7 +158,7 @@ func (s *sink) Close() error {
 	if err := s.install.Finish(); err != nil {
 		return errors.Join(err, s.install.Discard())
 	}
-	return s.group.machine.keep(s.install)
+	return s.group.machine.stageSnapshot(s.install)
 }
 
 func (s *sink) Cancel() error {

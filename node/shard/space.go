@@ -4,14 +4,15 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// withinSpace returns the part of a frame that the disks of the group have space for.
+// withinSpace applies admission control for disk space. It returns the frame to propose in place of f, without the commands
+// for which the group has no space, or an error if the whole frame is rejected.
 func (g *Group) withinSpace(f *fsm.Frame) (*fsm.Frame, error) {
 	switch {
 	case g.cfg.NoSpace == nil:
 	case g.cfg.NoSpace():
 		return g.cfg.Registry.OnlyEssential(f)
-	case g.cfg.DiskFull != nil && g.cfg.DiskFull() && !g.cfg.Registry.Essential(f):
-		return nil, fsm.ErrDiskFull // the caller retries with the next leader
+	case g.diskFull() && !g.cfg.Registry.Essential(f):
+		return nil, fsm.ErrDiskFull // this leader is handing over, and the client retries with the next one
 	case g.LowOnSpace():
 		return g.cfg.Registry.WithoutBulk(f)
 	}

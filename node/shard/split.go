@@ -14,26 +14,45 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
+// A split moves the upper slots of a shard, the parent, to a new shard, the child, on the same nodes. Package node records
+// the intent in the catalog and freezes the parent's membership (node/split.go). The parent's group then does the following:
+//
+//  1. Each replica flushes its state in the background (PrepareSplit), so that the split itself blocks commands only briefly.
+//  2. The leader proposes one Split entry (Split). Commands before that entry execute in the parent. For commands after it
+//     that address the upper slots, the parent returns Moved.
+//  3. Before a replica applies the entry, it asks its node to reserve the child (reserveChild), which keeps the child empty and
+//     closed. The entry is applied in a batch of its own, and creates the child's state in one atomic write (fsm/split.go,
+//     storage/split.go). Without a reservation the upper rows are discarded (store.Split).
+//  4. The node opens the child as a new Group, whose log continues after the index of the split (childLog). The node that
+//     leads the parent starts the child's first election at once (Campaign).
+//  5. Until a majority has the child's state, the parent sends no snapshots (awaitChild).
+//
+// Every replica applies the entry at the same index, so all copies of the child start out identical and no rows cross the
+// network. A replica that misses the entry opens the child empty and receives a snapshot from the child's leader.
+
 // Children is what a group needs from its node in order to split.
 type Children interface {
-	// Reserve is called before a voter applies a split. It returns nil if the node does not need the child's state.
-	// Otherwise the child must stay empty and closed until release is called, which must not block.
+	// Reserve is called before a member of the group applies a split. It returns a nil release if the node does not need the
+	// child's state. Otherwise the node must keep the child empty and closed until release is called. release must not block.
 	Reserve(child uint32) (release func(), err error)
-	// Saw is called when the state includes another split, before watchers hear of it. It must not block.
+	// Saw is called with the latest split after a split entry or a snapshot was applied, before watchers are notified. It must
+	// not block.
 	Saw(fsm.Half)
 	// Replicated reports whether a majority is known to have the child's state.
 	Replicated(fsm.Half) bool
 }
 
-// ErrSplitLater means that a split has to wait.
-var ErrSplitLater = errors.New("a backup, a restore or the previous split is still under way")
+// ErrSplitLater means that the shard cannot split right now. The caller should retry later.
+var ErrSplitLater = errors.New("a backup, a restore or the previous split is still in progress")
 
 var errChildFirst = errors.New("the new shard of the last split must be replicated first")
 
 // childPoll is how often a replica checks whether others have opened a new shard.
 const childPoll = 4 * time.Millisecond
 
-// Split commits a split. Repeating it has no effect.
+// Split proposes a Split entry and waits until this replica has applied it. It must be called on the leader, and is
+// idempotent. It returns ErrSplitBlocked during a backup's pause or a restore, and while the rows of the previous split are
+// being moved.
 func (g *Group) Split(ctx context.Context, d fsm.Division) error {
 	if err := g.lockMembers(ctx); err != nil {
 		return err
@@ -43,7 +62,7 @@ func (g *Group) Split(ctx context.Context, d fsm.Division) error {
 	if !g.IsLeader() {
 		return fsm.ErrNotLeader
 	}
-	if g.cfg.State.Moving() || g.proposer.paused() || g.machine.restoring() {
+	if g.cfg.State.Moving() || g.queue.paused() || g.machine.restoring() {
 		return ErrSplitLater
 	}
 
@@ -52,41 +71,43 @@ func (g *Group) Split(ctx context.Context, d fsm.Division) error {
 		return fsm.ErrNotLeader
 	}
 
-	if err := in.wait(ctx, g.append(&fsm.Entry{Kind: fsm.Split, Division: d}, 32)); err != nil {
+	if err := in.wait(ctx, g.appendEntry(&fsm.Entry{Kind: fsm.Split, Division: d}, payloadEntryBytes)); err != nil {
 		return fmt.Errorf("split group %d: %w", g.cfg.Group, err)
 	}
-	if g.Applied().Half.Slots().Covers(d.Whole) { // a restore has just begun
+
+	// If the shard still owns all its slots, the entry had no effect, because a restore began just before it.
+	if g.Applied().Half.Slots().Covers(d.Whole) {
 		return ErrSplitLater
 	}
 	return nil
 }
 
-// PrepareSplit writes the changes in memory to the database while commands go on. They would have to wait if the split
-// did that.
+// PrepareSplit flushes the in-memory changes to the database without blocking commands. Otherwise the Split entry would have
+// to flush them while commands wait.
 func (g *Group) PrepareSplit() {
 	_ = g.machine.flushInSteps() // the split writes what is left, and reports errors
 }
 
 func (m *machine) restoring() bool {
-	m.turn.Lock()
-	defer m.turn.Unlock()
+	m.stateMu.Lock()
+	defer m.stateMu.Unlock()
 	return m.Restoring()
 }
 
-// SetBudget changes the resources of the state machine.
+// SetBudget changes the state machine's resource limits. The node calls it when its number of shards changes.
 func (g *Group) SetBudget(b fsm.Budget) {
 	m := g.machine
-	m.turn.Lock()
-	defer m.turn.Unlock()
-	if !m.released {
+	m.stateMu.Lock()
+	defer m.stateMu.Unlock()
+	if !m.closed {
 		m.SetBudget(b)
 	}
 }
 
-// store is the state of a machine. A split discards the child's rows, unless the node has reserved the child.
+// store is the machine's storage. It discards the child's rows in a split, unless the node has reserved the child.
 type store struct {
 	*storage.Shard
-	reserved bool
+	reserved bool // set by the apply goroutine before each split
 }
 
 func (s *store) Split(split kv.Split) error {
@@ -94,33 +115,43 @@ func (s *store) Split(split kv.Split) error {
 	return s.Shard.Split(split)
 }
 
-// reserveChild is called before a Split entry is applied; see Children.Reserve.
+// reserveChild is called before a Split entry is applied. It returns a nil release if this replica will not create the child's
+// state; see Children.Reserve.
 func (g *Group) reserveChild(l *raft.Log) (release func(), _ error) {
 	e, err := fsm.DecodeEntry(l.Data)
 	if err != nil {
 		return nil, nil //nolint:nilerr // the state machine reports it as a fault
 	}
 
-	a := g.Applied()
-	if l.Index <= a.Index || !a.Half.Slots().Covers(e.Division.Whole) {
+	// An entry that is replayed after a restart, or that repeats an earlier split, has no effect.
+	applied := g.Applied()
+	if l.Index <= applied.Index || !applied.Half.Slots().Covers(e.Division.Whole) {
 		return nil, nil
 	}
 
-	// A replica that was added after the split can get the entry too, but is no member of the child.
-	if !slices.ContainsFunc(meta(a).Configuration.Servers, func(s raft.Server) bool { return string(s.ID) == g.cfg.ReplicaID }) {
+	// A replica that joined the parent after the split may also receive the entry, but it is not a member of the child.
+	isSelf := func(s raft.Server) bool { return string(s.ID) == g.cfg.ReplicaID }
+	if !slices.ContainsFunc(snapshotMeta(applied).Configuration.Servers, isSelf) {
 		return nil, nil
 	}
-	if g.ready.Load() != 0 {
-		g.NewEntry() // tells the followers that the split is committed
+
+	// Followers learn the commit index from the next append. Send one now, so that they open the child without delay.
+	if g.servingTerm.Load() != 0 {
+		g.NewEntry()
 	}
+
 	return g.cfg.Children.Reserve(e.Division.Child)
 }
 
-// awaitChild returns nil if a state may be sent to another replica. The receiver skips the split, and so loses its copy
-// of the child's rows. That could leave this replica with the only one.
+// awaitChild waits until it is safe to send a snapshot of a shard whose latest split is h. It returns errChildFirst after two
+// heartbeat timeouts, or when the group closes.
+//
+// A replica that installs the parent's snapshot skips the Split entry, and so loses its copy of the child's rows. Before a
+// majority has the child's state, that could leave this replica with the only copy.
 func (g *Group) awaitChild(h fsm.Half) error {
 	end := time.Now().Add(2 * g.cfg.Timing.Heartbeat)
-	for h.Index != 0 && !h.Upper && !g.cfg.Children.Replicated(h) {
+	isParent := h.Index != 0 && !h.Upper
+	for isParent && !g.cfg.Children.Replicated(h) {
 		if time.Now().After(end) || within(10*childPoll, g.ctx.Done()) {
 			return errChildFirst
 		}
@@ -130,9 +161,10 @@ func (g *Group) awaitChild(h fsm.Half) error {
 
 // Campaign starts an election now, unless the replica has heard from a leader or has no state.
 func (g *Group) Campaign() error {
-	g.campaign.Store(new(time.Now().Add(g.cfg.Timing.Heartbeat)))
+	g.campaignUntil.Store(new(time.Now().Add(g.cfg.Timing.Heartbeat)))
 
-	// Raft checks its last contact with a leader whenever the heartbeat timeout is lowered.
+	// The library has no call to start an election, but it rechecks its last contact with a leader whenever the heartbeat
+	// timeout is lowered. So raise the timeout by a nanosecond and lower it again.
 	r := g.raft()
 	usual := r.ReloadableConfig()
 	longer := usual
@@ -141,16 +173,23 @@ func (g *Group) Campaign() error {
 	return errors.Join(r.ReloadConfig(longer), r.ReloadConfig(usual))
 }
 
-// askAgain pauses and reports whether a failed request for a vote should be repeated. Right after a split, other
-// replicas are about to open, and Raft would wait a whole election timeout.
-func (g *Group) askAgain() bool {
-	end := g.campaign.Load()
-	return end != nil && time.Now().Before(*end) && !within(childPoll, g.ctx.Done()) && g.raft().State() == raft.Candidate
+// retryPreVote waits briefly and reports whether a failed pre-vote request should be retried. Right after a split, the other
+// replicas of the child are about to open, and Raft by itself would wait a whole election timeout before trying again.
+func (g *Group) retryPreVote() bool {
+	deadline := g.campaignUntil.Load()
+	if deadline == nil || !time.Now().Before(*deadline) {
+		return false
+	}
+
+	closing := within(childPoll, g.ctx.Done())
+	return !closing && g.raft().State() == raft.Candidate
 }
 
-// childLog adds the split to a child's log while the state ends there. Without it, a follower that has later entries
-// would refuse an append that follows the split, and would get the same snapshot for ever. The entry is never sent,
-// because the one before it is missing.
+// childLog fills in the entry at the split index, which is in the parent's log but not in the child's.
+//
+// A follower checks each append against the preceding entry. If it already has later entries and cannot find the one at the
+// split index, it rejects the append and is sent the same snapshot forever. So while the child's state ends at the split,
+// childLog returns a no-op entry for that index. The entry is never replicated, because its own predecessor is missing.
 type childLog struct {
 	raft.LogStore
 	applied func() fsm.Applied

@@ -12,24 +12,24 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// A leadership transfer that times out may leave something behind in the Raft instance. The next transfer to the same
-// replica can hang on it, and the instance then refuses all entries forever (hashicorp/raft #696). Therefore there is
-// one transfer at a time, only to a replica that is caught up, and never a second one to the same replica in a term.
+// A leadership transfer that times out can leave a goroutine behind in the Raft instance. The next transfer to the same
+// replica can then hang, after which the instance rejects all entries forever (hashicorp/raft #696). To avoid this, transfers
+// run one at a time, go only to replicas that are caught up, and are attempted at most once per replica and term.
 
-// attempts records the replicas to which a transfer was tried in a term.
-type attempts struct {
+// transferAttempts records the targets of the leadership transfers in one term. mu guards the other fields.
+type transferAttempts struct {
 	mu   sync.Mutex
 	term uint64
 	to   map[string]bool
 }
 
-func (a *attempts) has(term uint64, replicaID string) bool {
+func (a *transferAttempts) has(term uint64, replicaID string) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return a.term == term && a.to[replicaID]
 }
 
-func (a *attempts) add(term uint64, replicaID string) {
+func (a *transferAttempts) add(term uint64, replicaID string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 
@@ -41,10 +41,11 @@ func (a *attempts) add(term uint64, replicaID string) {
 	a.to[replicaID] = true
 }
 
-// ErrTried is returned, wrapped, by a transfer to a replica that did not take leadership earlier in this term.
+// ErrTried is wrapped in the error of a second leadership transfer to the same replica in one term.
 var ErrTried = errors.New("it did not take leadership earlier in this term: wait for another leader")
 
-// TransferLeadership transfers leadership to a voter. The caller must make sure that it is caught up.
+// TransferLeadership transfers leadership to a voter, which the caller must have checked to be caught up. It fails with
+// fsm.ErrNotLeader on a follower, and with ErrTried if that voter was already tried in this term.
 func (g *Group) TransferLeadership(ctx context.Context, replicaID string) error {
 	if err := g.lockMembers(ctx); err != nil {
 		return fmt.Errorf("transfer leadership: %w", err)
@@ -57,27 +58,27 @@ func (g *Group) TransferLeadership(ctx context.Context, replicaID string) error 
 	return g.transfer(ctx, replicaID)
 }
 
-// Tried reports whether a transfer to a replica was already tried in this term, so that there can be no other.
+// Tried reports whether a transfer to the replica was already attempted in this term, which rules out another attempt.
 func (g *Group) Tried(replicaID string) bool {
-	return g.tried.has(g.raft().CurrentTerm(), replicaID)
+	return g.transfers.has(g.raft().CurrentTerm(), replicaID)
 }
 
-// transfer transfers leadership. The caller has called lockMembers.
+// transfer makes one attempt to transfer leadership. The caller has called lockMembers.
 func (g *Group) transfer(ctx context.Context, replicaID string) error {
 	in := g.current.Load()
 	term := in.raft.CurrentTerm()
-	if g.tried.has(term, replicaID) {
+	if g.transfers.has(term, replicaID) {
 		return fmt.Errorf("transfer leadership to %s: %w", replicaID, ErrTried)
 	}
 
-	g.tried.add(term, replicaID)
+	g.transfers.add(term, replicaID)
 	if !in.acquire() {
 		return fmt.Errorf("transfer leadership to %s: %w", replicaID, fsm.ErrNotLeader)
 	}
 
 	future := in.raft.LeadershipTransferToServer(raft.ServerID(replicaID), raft.ServerAddress(replicaID))
 	if err := in.wait(ctx, future); err != nil {
-		in.suspect() // watch finds out whether the instance still accepts entries
+		in.suspectStuck() // endStuckTransfer checks whether the instance still accepts entries
 		return fmt.Errorf("transfer leadership to %s: %w", replicaID, err)
 	}
 	return nil
@@ -86,9 +87,9 @@ func (g *Group) transfer(ctx context.Context, replicaID string) error {
 // handOverTimeout limits how long a replica looks for another one to lead.
 const handOverTimeout = 10 * time.Second
 
-// HandOver transfers leadership to another voter that is fit to lead, and returns when that has succeeded or failed. It
-// reports whether a fit voter was skipped only because a transfer to it was already tried in this term. EndTerm then
-// gives it another chance.
+// HandOver tries the voters that are able to lead, best first, until one takes over leadership. It does nothing on a follower.
+// It reports whether a suitable voter was skipped only because it was already tried in this term; EndTerm allows another
+// attempt.
 func (g *Group) HandOver(ctx context.Context) (alreadyTried bool) {
 	ctx, cancel := context.WithTimeout(ctx, handOverTimeout)
 	defer cancel()
@@ -112,7 +113,7 @@ func (g *Group) HandOver(ctx context.Context) (alreadyTried bool) {
 			continue
 		}
 
-		if g.tried.has(r.CurrentTerm(), id) {
+		if g.transfers.has(r.CurrentTerm(), id) {
 			alreadyTried = true
 			continue
 		}
@@ -127,5 +128,6 @@ func (g *Group) HandOver(ctx context.Context) (alreadyTried bool) {
 	return alreadyTried
 }
 
-// EndTerm makes the group elect a leader again, which takes one or two heartbeat timeouts.
-func (g *Group) EndTerm(reason string) { g.askRestart(reason) }
+// EndTerm forces a new election by restarting this leader's Raft instance. It returns at once; the election takes one or two
+// heartbeat timeouts.
+func (g *Group) EndTerm(reason string) { g.requestRestart(reason) }

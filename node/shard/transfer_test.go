@@ -17,21 +17,21 @@ func (c *cluster) stopInRealTime() {
 }
 
 // This is how hashicorp/raft #696 happens: the target of a transfer is slow, the transfer times out, a second one hangs
-// on what the first one left behind, and then the leader loses its term. When it leads again, it refuses all entries,
+// on what the first one left behind, and then the leader loses its term. When it leads again, it rejects all entries,
 // unless the first transfer was cleaned up in time. Group never transfers to a replica twice in a term, so the test
 // calls the library directly. It does not run in a bubble, because the library leaves two goroutines behind.
-func TestALeaderThatRefusesAllEntriesIsReplaced(t *testing.T) {
+func TestALeaderThatRejectsAllEntriesIsReplaced(t *testing.T) {
 	for range 10 {
-		if refusingLeader(t) {
+		if rejectingLeader(t) {
 			return
 		}
 	}
-	t.Error("the leader never refused an entry, so this test no longer proves anything")
+	t.Error("the leader never rejected an entry, so this test no longer proves anything")
 }
 
-// refusingLeader tries once to produce a leader that refuses entries, and checks that it is replaced and accepts a
+// rejectingLeader tries once to produce a leader that rejects entries, and checks that it is replaced and accepts a
 // write. It returns false if the leader accepted entries in its next term, or had none.
-func refusingLeader(t *testing.T) (refused bool) {
+func rejectingLeader(t *testing.T) (rejected bool) {
 	fast := Timing{Heartbeat: 100 * time.Millisecond, Commit: 20 * time.Millisecond}
 	c := newCluster(t, fast, fast, fast)
 	defer c.stopInRealTime()
@@ -70,14 +70,14 @@ func refusingLeader(t *testing.T) (refused bool) {
 	before := old.attached.Load()
 	c.eventually("the old leader accepts an entry, possibly after its replacement, or does not lead again", func() bool {
 		l := c.leader(c.replicas...)
-		if refused = old.attached.Load() > before; l != old && !refused {
+		if rejected = old.attached.Load() > before; l != old && !rejected {
 			return l.TransferLeadership(t.Context(), string(old.id)) != nil // the old leader will not lead again
 		}
 		n, _, err := l.add(frame(1, 3, 1))
 		return err == nil && n == 3
 	})
 
-	return refused
+	return rejected
 }
 
 func TestLeadershipIsOfferedToAReplicaOnceInATerm(t *testing.T) {

@@ -8,8 +8,9 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// A log keeps Config.TrailingEntries however large they are, so the log database would write large entries to its tables,
-// and compact them again and again. They are deleted while they are still in its memtable, as soon as no replica needs them.
+// The log normally retains Config.TrailingEntries entries, whatever their size. For large entries that causes write
+// amplification, because the log database flushes them to its tables and compacts them repeatedly. So large entries are
+// deleted as soon as no replica needs them, ideally while they are still in the memtable.
 
 const (
 	// largeEntryBytes is the size from which an entry counts as large.
@@ -18,7 +19,7 @@ const (
 	dropEveryBytes = 2 << 20
 )
 
-// countLarge asks dropLarge for an attempt when enough large entries were applied.
+// countLarge wakes truncateLoop each time dropEveryBytes of large entries have been applied.
 func (m *machine) countLarge(logs []*raft.Log) {
 	for _, l := range logs {
 		if len(l.Data) >= largeEntryBytes {
@@ -32,22 +33,22 @@ func (m *machine) countLarge(logs []*raft.Log) {
 
 	m.largeBytes = 0
 	select {
-	case m.grown <- struct{}{}:
+	case m.truncateCh <- struct{}{}:
 	default:
 	}
 }
 
-// dropLarge truncates a log that grows by large entries, until the group closes.
-func (g *Group) dropLarge() {
+// truncateLoop compacts the log whenever countLarge asks for it, until the group closes.
+func (g *Group) truncateLoop() {
 	for {
 		select {
 		case <-g.ctx.Done():
 			return
-		case <-g.machine.grown:
+		case <-g.machine.truncateCh:
 		}
 
 		index, ok := g.appliedEverywhere()
-		if !ok { // a replica that returns soon should need only entries, not the whole state
+		if !ok { // keep the log, so that a replica that returns soon needs no snapshot
 			continue
 		}
 
@@ -57,12 +58,12 @@ func (g *Group) dropLarge() {
 	}
 }
 
-// appliedEverywhere returns the last entry that all replicas have applied. ok is false if one does not answer.
+// appliedEverywhere returns the last index that all replicas have applied. ok is false if any of them does not respond.
 func (g *Group) appliedEverywhere() (index uint64, ok bool) {
-	ctx, cancel := context.WithTimeout(g.ctx, askTimeout)
+	ctx, cancel := context.WithTimeout(g.ctx, statusTimeout)
 	defer cancel()
 
-	others := g.others()
+	others := g.otherReplicas()
 	statuses := g.cfg.Ask(ctx, others)
 	index = g.Applied().Index
 	for _, s := range statuses {
@@ -71,10 +72,10 @@ func (g *Group) appliedEverywhere() (index uint64, ok bool) {
 	return index, len(statuses) == len(others)
 }
 
-// TruncateLog stores the state and deletes the entries before index, regardless of Config.TrailingEntries. It does
-// nothing while another replica is receiving the state.
+// TruncateLog makes the state durable and deletes the entries before index, regardless of Config.TrailingEntries. It does
+// nothing while the replica is halted, or while the log is retained for the receiver of a snapshot.
 func (g *Group) TruncateLog(index uint64) error {
-	if g.machine.sending.busy() || g.HasHalted() {
+	if g.machine.outgoing.needLog() || g.HasHalted() {
 		return nil
 	}
 
@@ -86,8 +87,9 @@ func (g *Group) TruncateLog(index uint64) error {
 	return nil
 }
 
-// firstKept returns the oldest entry that a compaction must leave in a log that ends at last. Raft itself only counts from
-// the end of the log, which moves while a snapshot is taken. So it is told to keep one entry, and this decides.
+// firstKept returns the oldest index that a compaction must keep in a log that ends at last. Raft can only count back from the
+// end of the log, which moves while a snapshot is taken. So Raft is configured to keep one entry, and guardedLog applies this
+// limit instead.
 func (g *Group) firstKept(last uint64) uint64 {
 	return max(last-min(last, g.cfg.TrailingEntries)+1, g.neededFrom.Load())
 }

@@ -13,56 +13,61 @@ type Transport interface {
 	raft.WithClose
 }
 
-// votes asks for votes in such a way that replicas grant them to a voter that they do not know yet. hashicorp/raft
-// refuses this, which can leave a group without a leader although most voters are alive. This happens if a leader
-// promotes a third replica to a voter and is lost when only that replica has the entry. The third replica cannot be
-// elected, because the second one takes it for a learner. The second one cannot be elected either, because its log is
-// behind.
+// voteTransport rewrites vote requests so that a replica grants its vote even to a candidate that it does not yet know as a
+// voter. hashicorp/raft rejects such candidates, which can leave a group without a leader although a majority is alive.
+// Suppose that leader A promotes C, and fails when only C has received that entry. C cannot win, because B still considers it
+// a learner. B cannot win either, because its log is behind C's.
 //
-// Elections are safe without this refusal, which is not part of Raft: replicas compare the logs, and a candidate counts
-// votes by its own configuration. A replica that does not know that it was removed does not disturb the group: its log
-// is older than that of most voters, so they refuse even the pre-vote.
-type votes struct {
+// That check is not part of the Raft algorithm, and elections are safe without it: voters compare logs, and a candidate counts
+// votes according to its own configuration. A replica that is unaware of its own removal cannot disrupt the group. Its log is
+// behind the majority's, so even its pre-vote fails.
+type voteTransport struct {
 	Transport
 	// voters returns the voters in the candidate's configuration.
 	voters func() []string
-	// again reports whether to repeat a pre-vote that got no answer.
-	again func() bool
-	// early is the term of the last election that LeaderGone has begun.
-	early *atomic.Uint64
+	// retry reports whether to repeat a pre-vote request that failed.
+	retry func() bool
+	// earlyTerm is the term of the last election that LeaderGone started.
+	earlyTerm *atomic.Uint64
 }
 
-// RequestVote omits the candidate's id. The receiver then does not check whether the candidate is a voter. For
-// everything else it uses the address.
-func (v votes) RequestVote(id raft.ServerID, addr raft.ServerAddress, q *raft.RequestVoteRequest, a *raft.RequestVoteResponse) error {
-	unnamed := *q
+// RequestVote omits the candidate's ID, so that the receiver does not check whether the candidate is a voter. The receiver
+// uses the address for everything else.
+func (v voteTransport) RequestVote(id raft.ServerID, addr raft.ServerAddress, req *raft.RequestVoteRequest, resp *raft.RequestVoteResponse) error {
+	unnamed := *req
 	unnamed.ID = nil
-	if q.Term == v.early.Load() { // no leader has asked for it, so replicas that have a leader must refuse
+
+	// TimeoutNow marks an election as a leadership transfer, which overrides a voter's loyalty to its current leader. No
+	// leader asked for an election that LeaderGone started, so voters that still have a leader must be able to reject it.
+	if req.Term == v.earlyTerm.Load() {
 		unnamed.LeadershipTransfer = false
 	}
-	return v.Transport.RequestVote(id, addr, &unnamed, a)
+	return v.Transport.RequestVote(id, addr, &unnamed, resp)
 }
 
-// RequestPreVote asks again in the name of the other voters if the receiver has refused the candidate. The receiver
-// knows at least one of them. The id cannot be omitted here. This is safe: a pre-vote changes nothing at the receiver,
-// and its other reasons to refuse depend on the address and the log, not on the id.
-func (v votes) RequestPreVote(id raft.ServerID, addr raft.ServerAddress, q *raft.RequestPreVoteRequest, a *raft.RequestPreVoteResponse) error {
-	err := v.Transport.RequestPreVote(id, addr, q, a)
-	for err != nil && v.again() {
-		err = v.Transport.RequestPreVote(id, addr, q, a)
+// RequestPreVote cannot omit the ID. If the receiver rejects the candidate, the request is repeated with the ID of each other
+// voter, at least one of which the receiver knows. This is safe: a pre-vote changes no state at the receiver, and the other
+// reasons to reject it depend on the address and the log, not on the ID.
+func (v voteTransport) RequestPreVote(id raft.ServerID, addr raft.ServerAddress, req *raft.RequestPreVoteRequest, resp *raft.RequestPreVoteResponse) error {
+	err := v.Transport.RequestPreVote(id, addr, req, resp)
+	for err != nil && v.retry() {
+		err = v.Transport.RequestPreVote(id, addr, req, resp)
 	}
 
 	for _, voter := range v.voters() {
-		if err != nil || a.Granted || a.Term > q.Term {
-			break
+		if err != nil {
+			return err
 		}
-		if voter == string(q.ID) {
+		if resp.Granted || resp.Term > req.Term {
+			return nil
+		}
+		if voter == string(req.ID) {
 			continue
 		}
 
-		renamed := *q
+		renamed := *req
 		renamed.ID = []byte(voter)
-		err = v.Transport.RequestPreVote(id, addr, &renamed, a)
+		err = v.Transport.RequestPreVote(id, addr, &renamed, resp)
 	}
 
 	return err

@@ -134,7 +134,7 @@ func TestAReplicaThatDivergedStops(t *testing.T) {
 	}
 }
 
-// While one of three replicas is away, the other two cannot tell which of them is wrong. When it is back, the wrong one
+// While one of three replicas is offline, the other two cannot tell which of them is wrong. When it is back, the wrong one
 // stops.
 func TestWithoutAMajorityNoReplicaStops(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -175,7 +175,7 @@ func TestWithoutAMajorityNoReplicaStops(t *testing.T) {
 	})
 }
 
-func TestHashingTakesAShareOfTheTime(t *testing.T) {
+func TestHashingIsThrottled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := pacer{ctx: t.Context(), since: time.Now()}
 		begin := time.Now()
@@ -207,12 +207,12 @@ func (c *closable) Close() error {
 // An entry that is applied while the group closes must not start anything that outlives the group.
 func TestNoHashingBeginsWhenTheGroupCloses(t *testing.T) {
 	g := &Group{}
-	a := &agreement{g: g}
+	a := &checksummer{g: g}
 	a.close()
 
 	view := &closable{}
-	a.at(7, &fsm.Entry{}, view)
-	g.work.Wait()
+	a.onChecksumEntry(7, &fsm.Entry{}, view)
+	g.wg.Wait()
 	if own, _ := a.last(); !view.closed || own != (fsm.Sum{}) {
 		t.Errorf("view closed %v, sum %+v", view.closed, own)
 	}

@@ -1,0 +1,277 @@
+package shard
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/storage/kv"
+)
+
+// Replicas that apply the same log must reach the same state. To verify this, the leader periodically proposes a Checksum
+// entry, at which every replica hashes its state. Before the next Checksum entry the leader collects the hashes, and puts the
+// majority's hash into that entry. A replica with a different hash stops its node, even if it is the leader, because only the
+// majority can tell which replica is wrong.
+//
+// Hashing runs in the background on a view of the state and is throttled, so commands continue. An idle group stops proposing
+// Checksum entries once its last change has been compared.
+
+const (
+	// checksumEvery is how often a leader proposes a checksum if the state has changed. A checksum costs a flush of the
+	// state, and a quarter of a core while the state is hashed.
+	checksumEvery = 5 * time.Minute
+	// Hashing pauses after every hashBurst bytes, so that it runs for 1/hashShare of the time.
+	hashBurst = 256 << 10
+	hashShare = 4
+	// checksumIntervalFactor stretches the interval for a large state, to this multiple of the last hash's duration. It
+	// applies only if the result exceeds checksumEvery.
+	checksumIntervalFactor = 50
+	// statusTimeout limits how long a replica waits for the status of the others.
+	statusTimeout = 5 * time.Second
+)
+
+// DivergedError means that this replica's state differs from the majority's at the same entry. The node's memory, disk or
+// binary is faulty, so nothing that it returns can be trusted.
+type DivergedError struct {
+	Group     uint32
+	ReplicaID string
+	Index     uint64
+	Own, Most uint64 // the hashes of this replica and of the majority
+}
+
+func (e *DivergedError) Error() string {
+	return fmt.Sprintf("group %d: the state of replica %s at entry %d is not that of the other replicas (hash %016x, not %016x): move this node's data directory away and let it join again, but keep that directory, which may have the only copy of some writes",
+		e.Group, e.ReplicaID, e.Index, e.Own, e.Most)
+}
+
+// checksummer hashes this replica's state and compares the result with the majority's hash.
+type checksummer struct {
+	g *Group
+
+	mu           sync.Mutex // guards the fields below, except diverged
+	own          fsm.Sum    // this replica's most recent hash
+	unchanged    bool       // nothing changed between the last two Checksum entries
+	agreed       fsm.Sum    // the majority's hash; this replica may still be hashing that state
+	hashing      bool       // a hash is being computed
+	closed       bool
+	lastDuration time.Duration // duration of the last hash, including pauses
+
+	// diverged counts the replicas that were found to differ. The count comes from the log, because the leader that found a
+	// difference may itself have been wrong and stopped.
+	diverged atomic.Uint64
+}
+
+// onChecksumEntry starts hashing view, which is the state at a Checksum entry, and takes ownership of it. It runs on the apply
+// goroutine.
+func (c *checksummer) onChecksumEntry(index uint64, e *fsm.Entry, view kv.View) {
+	c.diverged.Add(e.Differ)
+	c.mu.Lock()
+	if e.Agreed.Index != 0 {
+		c.agreed = e.Agreed
+	}
+
+	err := c.compare()
+	startHash := !c.hashing && !c.closed // otherwise this state is not compared
+	if startHash {
+		c.hashing = true
+		c.g.wg.Go(func() { c.hash(index, view) })
+	}
+
+	c.mu.Unlock()
+
+	if !startHash {
+		_ = view.Close()
+	}
+	if err != nil {
+		c.g.fatal(err)
+	}
+}
+
+// close prevents further hashing.
+func (c *checksummer) close() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.closed = true
+}
+
+func (c *checksummer) hash(index uint64, view kv.View) {
+	begin := time.Now()
+	pacer := pacer{ctx: c.g.ctx, since: begin}
+
+	hash, err := fsm.HashState(view, pacer.pause)
+	if closeErr := view.Close(); err == nil {
+		err = closeErr
+	}
+
+	c.mu.Lock()
+	c.hashing = false
+	c.lastDuration = time.Since(begin)
+
+	if err == nil {
+		c.unchanged = c.own.Index+1 == index
+		c.own = fsm.Sum{Index: index, Hash: hash}
+		err = c.compare()
+	}
+
+	c.mu.Unlock()
+
+	if err != nil {
+		c.g.fatal(err) // does nothing when the group is closing
+	}
+}
+
+// compare returns an error if this replica's hash differs from that of the majority. The caller holds mu.
+func (c *checksummer) compare() error {
+	sameEntry := c.own.Index != 0 && c.agreed.Index == c.own.Index
+	if !sameEntry || c.agreed.Hash == c.own.Hash {
+		return nil
+	}
+	return &DivergedError{
+		Group: c.g.cfg.Group, ReplicaID: c.g.cfg.ReplicaID, Index: c.own.Index, Own: c.own.Hash, Most: c.agreed.Hash,
+	}
+}
+
+func (c *checksummer) last() (own fsm.Sum, unchanged bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.own, c.unchanged
+}
+
+// nextInterval returns how long to wait before the next checksum, given the configured interval.
+func (c *checksummer) nextInterval(interval time.Duration) time.Duration {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if long := checksumIntervalFactor * c.lastDuration; long > checksumEvery {
+		return max(interval, long)
+	}
+	return interval
+}
+
+// Sum returns the hash of this replica's state at the last Checksum entry.
+func (g *Group) Sum() fsm.Sum {
+	own, _ := g.checksummer.last()
+	return own
+}
+
+// pacer throttles hashing; see hashShare.
+type pacer struct {
+	ctx   context.Context
+	since time.Time
+	bytes int
+}
+
+func (p *pacer) pause(bytes int) error {
+	p.bytes += bytes
+	if p.bytes < hashBurst {
+		return nil
+	}
+
+	p.bytes = 0
+	t := time.NewTimer((hashShare - 1) * time.Since(p.since))
+	defer t.Stop()
+
+	select {
+	case <-t.C:
+		p.since = time.Now()
+		return nil
+	case <-p.ctx.Done():
+		return p.ctx.Err()
+	}
+}
+
+// checksumLoop proposes Checksum entries while this replica leads.
+func (g *Group) checksumLoop() {
+	if g.cfg.Timing.Checksum < 0 {
+		return
+	}
+
+	for {
+		every := g.checksummer.nextInterval(g.cfg.Timing.Checksum)
+
+		// Spread the checksums of a node's groups over time.
+		t := time.NewTimer(every - time.Duration(rand.Int64N(int64(every)/4+1)))
+		select {
+		case <-t.C:
+		case <-g.ctx.Done():
+			t.Stop()
+			return
+		}
+
+		if g.IsLeader() {
+			g.proposeChecksum()
+		}
+	}
+}
+
+// proposeChecksum proposes a Checksum entry, unless nothing has changed since the last two.
+func (g *Group) proposeChecksum() {
+	if g.cfg.Level() < fsm.ChecksumLevel { // an older member could not read the entry
+		return
+	}
+
+	own, unchanged := g.checksummer.last()
+	if unchanged && own.Index == g.machine.Applied().Index {
+		return
+	}
+
+	agreed, differ := g.majoritySum(own)
+	_ = g.machine.flushInSteps() // applying the entry flushes the rest while commands wait, and reports errors
+	err := g.appendEntry(&fsm.Entry{Kind: fsm.Checksum, Agreed: agreed, Differ: differ}, payloadEntryBytes).Error()
+	if err != nil && g.ctx.Err() == nil {
+		g.log.Info("could not propose a checksum", "error", err)
+	}
+}
+
+// majoritySum returns the hash that a majority of the voters computed at own.Index, or zero if there is none, and how many
+// replicas differ. If all voters respond and there is still no majority, which requires an even split or several faults, the
+// leader's hash wins.
+func (g *Group) majoritySum(own fsm.Sum) (agreed fsm.Sum, differ uint64) {
+	if own.Index == 0 {
+		return fsm.Sum{}, 0
+	}
+
+	var others []string
+	voters := g.voters(g.raft())
+	for _, id := range voters {
+		if id != g.cfg.ReplicaID {
+			others = append(others, id)
+		}
+	}
+
+	votes := map[uint64]int{own.Hash: 1}
+	responses := 1
+
+	if len(others) > 0 {
+		ctx, cancel := context.WithTimeout(g.ctx, statusTimeout)
+		statuses := g.cfg.Ask(ctx, others)
+		cancel()
+
+		for id, status := range statuses {
+			sum := status.Sum
+			if sum.Index != own.Index {
+				continue
+			}
+
+			votes[sum.Hash]++
+			responses++
+			if sum.Hash != own.Hash {
+				g.log.Error("the states of two replicas differ", "replica", id, "index", own.Index, "hash", sum.Hash, "here", own.Hash)
+			}
+		}
+	}
+
+	for hash, n := range votes {
+		if 2*n > len(voters) {
+			return fsm.Sum{Index: own.Index, Hash: hash}, uint64(responses - n)
+		}
+	}
+
+	if responses == len(voters) {
+		return own, uint64(responses - votes[own.Hash])
+	}
+	return fsm.Sum{}, uint64(responses - votes[own.Hash])
+}
