@@ -13,65 +13,74 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// reader is the database or a snapshot of it, from which batches and views read.
+// reader is the read interface shared by a Pebble database and its snapshots.
 type reader interface {
 	Get(key []byte) ([]byte, io.Closer, error)
 	NewIter(o *pebble.IterOptions) (*pebble.Iterator, error)
 }
 
-// batch keeps its writes in an ordered tree. A key that is written repeatedly is stored once, reads find the batch's
-// own writes without one of Pebble's indexed batches, and keys reach the memtable in order, which makes inserting them
-// cheap.
+// batch implements kv.Batch by buffering writes in a B-tree. This deduplicates repeated writes to a key, lets reads see
+// the batch's own writes without a Pebble indexed batch, and delivers keys to the memtable in sorted order, which makes
+// insertion cheap.
+//
+// Batches are pipelined: a batch is filled while its predecessor commits in the background. A batch has no lock. It
+// belongs to one goroutine, and writes is immutable from Commit on, so the commit goroutine and the next batch can both
+// read it.
 type batch struct {
-	s       *Shard
-	writes  btree.Map[string, write] // by key, with the shard's prefix
-	key     []byte                   // scratch
-	pending io.Closer                // holds the block of the value that Get returned last
-	before  *batch                   // previous batch; nil once that is committed
-	spent   bool                     // set by Next and Close
+	shard       *Shard
+	writes      btree.Map[string, write] // keys include the shard's prefix
+	keyBuf      []byte                   // scratch buffer of fullKey
+	valueCloser io.Closer                // pins the value that Get last read from Pebble
+	prev        *batch                   // the previous batch; nil once its commit is known to have succeeded
+	ended       bool                     // set by Next and Close
 
-	iterators int  // open ones that read writes
-	shared    bool // one of them was opened since the last write
+	// Copy-on-write state of writes; see put.
+	openIterators int  // number of open iterators over writes
+	treeShared    bool // an iterator has been opened since the last write
 
-	committing bool
-	committed  chan struct{} // closed when the commit has ended
-	err        error         // result of the commit
+	committing bool          // Commit has been called
+	committed  chan struct{} // closed when the commit has finished
+	err        error         // result of the commit; valid once committed is closed
 }
 
+// write is a buffered Set or Delete.
 type write struct {
 	value   []byte
 	deleted bool
 }
 
-// NewBatch returns a new batch. A shard has one chain of batches at a time: this one and those that Next returns.
+// NewBatch starts a chain of batches, which is continued with Next. A shard may have only one active chain at a time.
 func (s *Shard) NewBatch() kv.Batch { return s.batchAfter(nil) }
 
-func (s *Shard) batchAfter(before *batch) *batch {
-	return &batch{s: s, before: before, committed: make(chan struct{})}
+func (s *Shard) batchAfter(prev *batch) *batch {
+	return &batch{shard: s, prev: prev, committed: make(chan struct{})}
 }
 
-func (b *batch) full(key []byte) []byte {
-	b.key = append(append(b.key[:0], b.s.prefix...), key...)
-	return b.key
+// fullKey prepends the shard's prefix to key. The result is valid until the next call.
+func (b *batch) fullKey(key []byte) []byte {
+	b.keyBuf = append(append(b.keyBuf[:0], b.shard.prefix...), key...)
+	return b.keyBuf
 }
 
+// release unpins the value that Get returned last.
 func (b *batch) release() {
-	if b.pending != nil {
-		_ = b.pending.Close() // releases a cached block; Pebble's closer has no failure
-		b.pending = nil
+	if b.valueCloser != nil {
+		_ = b.valueCloser.Close() // only releases a cached block, and cannot fail
+		b.valueCloser = nil
 	}
 }
 
+// Get implements kv.Reader. It searches this batch, then the previous batch, then the database.
 func (b *batch) Get(key []byte) ([]byte, error) {
-	full := b.full(key)
+	full := b.fullKey(key)
 	w, ok := b.writes.Get(string(full))
 	if !ok {
-		under, err := b.under()
+		prev, err := b.uncommittedPrev()
 		if err != nil {
 			return nil, err
 		}
-		if under != nil {
-			w, ok = under.writes.Get(string(full))
+		if prev != nil {
+			w, ok = prev.writes.Get(string(full))
 		}
 	}
 
@@ -83,34 +92,37 @@ func (b *batch) Get(key []byte) ([]byte, error) {
 	}
 
 	b.release()
-	b.s.reads.Add(1)
+	b.shard.reads.Add(1)
 
-	if m := b.s.move(); m != nil {
-		snap := b.s.e.db.NewSnapshot()
+	// During a row move a lookup reads several keys, which must come from the same snapshot.
+	if m := b.shard.move(); m != nil {
+		snap := b.shard.engine.db.NewSnapshot()
 		defer snap.Close()
-		value, err := m.get(snap, b.s, key)
-		return value, b.s.e.stopIfDamaged(err)
+		value, err := m.get(snap, b.shard, key)
+		return value, b.shard.engine.exitIfCorrupt(err)
 	}
 
-	value, closer, err := get(b.s.e.db, full)
-	b.pending = closer
-	return value, b.s.e.stopIfDamaged(err)
+	value, closer, err := get(b.shard.engine.db, full)
+	b.valueCloser = closer
+	return value, b.shard.engine.exitIfCorrupt(err)
 }
 
-// under returns the previous batch if it may not be in the database yet.
-func (b *batch) under() (*batch, error) {
-	if b.before == nil {
+// uncommittedPrev returns the previous batch if its writes may not have reached the database yet, and nil otherwise. It
+// returns an error if the previous commit failed.
+func (b *batch) uncommittedPrev() (*batch, error) {
+	if b.prev == nil {
 		return nil, nil
 	}
 
 	select {
-	case <-b.before.committed:
+	case <-b.prev.committed:
 		return nil, b.Wait()
 	default:
-		return b.before, nil
+		return b.prev, nil
 	}
 }
 
+// get reads a prefixed key. The value is valid until the closer is closed. A missing key yields kv.ErrNotFound.
 func get(r reader, full []byte) ([]byte, io.Closer, error) {
 	value, closer, err := r.Get(full)
 	if errors.Is(err, pebble.ErrNotFound) {
@@ -120,7 +132,8 @@ func get(r reader, full []byte) ([]byte, io.Closer, error) {
 		return nil, nil, fmt.Errorf("read: %w", err)
 	}
 
-	if len(value) == 0 { // this is also what Pebble returns for a damaged blob, whose error only Close reports
+	// Pebble also returns an empty value when a blob file is corrupt, and reports that error only from Close.
+	if len(value) == 0 {
 		if err := closer.Close(); err != nil {
 			return nil, nil, fmt.Errorf("read: %w", err)
 		}
@@ -129,53 +142,57 @@ func get(r reader, full []byte) ([]byte, io.Closer, error) {
 	return value, closer, nil
 }
 
-// put copies value into a new slice, because Get may have returned the old one to a caller.
+// put buffers a write. It never reuses the old value's slice, because a caller of Get may still hold it.
 func (b *batch) put(key, value []byte, deleted bool) {
-	// Open iterators must not see this write. After Copy, the tree copies each node before it changes it. That makes
-	// scattered writes several times as expensive, so it waits for a write that really meets an iterator.
-	if b.shared && b.iterators > 0 {
+	// Open iterators must not see this write. Copy switches the tree to copy-on-write, which makes scattered writes
+	// much more expensive, so it is deferred until a write actually overlaps with an open iterator.
+	if b.treeShared && b.openIterators > 0 {
 		b.writes.Copy()
 	}
-	b.shared = false
-	b.writes.Set(string(b.full(key)), write{bytes.Clone(value), deleted})
+	b.treeShared = false
+
+	b.writes.Set(string(b.fullKey(key)), write{bytes.Clone(value), deleted})
 }
 
 func (b *batch) Set(key, value []byte) { b.put(key, value, false) }
 func (b *batch) Delete(key []byte)     { b.put(key, nil, true) }
 
+// Next implements kv.Batch.
 func (b *batch) Next() (kv.Batch, error) {
 	switch {
-	case b.spent:
+	case b.ended:
 		return nil, errors.New("storage: batch has already ended with Next or Close")
-	case b.before != nil && !b.before.committing:
+	case b.prev != nil && !b.prev.committing:
 		return nil, errors.New("storage: the previous batch is not committed")
 	}
 
-	b.spent = true
+	b.ended = true
 	b.release()
 	if err := b.Wait(); err != nil {
 		return nil, err
 	}
-	return b.s.batchAfter(b), nil
+	return b.shard.batchAfter(b), nil
 }
 
+// Commit implements kv.Batch.
 func (b *batch) Commit() {
 	b.committing = true
-	b.s.writing.Store(b)
+	b.shard.lastCommit.Store(b)
 
-	go func() { // Next, Wait and Close of the next batch wait for it
+	// The next batch waits for this goroutine in Next, Wait and Close.
+	go func() {
 		b.err = b.write()
 		close(b.committed)
 		if b.err == nil {
-			b.s.writing.CompareAndSwap(b, nil)
+			b.shard.lastCommit.CompareAndSwap(b, nil)
 		}
 	}()
 }
 
-// Written waits until the batches whose Commit was called are in the database. Unlike their Wait, it may be called from any
-// goroutine.
+// Written blocks until every batch whose Commit has been called is visible in the database, and returns the
+// error of a failed commit. It does not sync. Unlike kv.Batch.Wait, it may be called from any goroutine.
 func (s *Shard) Written() error {
-	b := s.writing.Load()
+	b := s.lastCommit.Load()
 	if b == nil {
 		return nil
 	}
@@ -183,36 +200,41 @@ func (s *Shard) Written() error {
 	return b.err
 }
 
+// Wait implements kv.Batch.
 func (b *batch) Wait() error {
-	if b.before == nil || !b.before.committing {
+	if b.prev == nil || !b.prev.committing {
 		return nil
 	}
 
-	<-b.before.committed
-	if err := b.before.err; err != nil {
+	<-b.prev.committed
+	if err := b.prev.err; err != nil {
 		return err
 	}
 
-	b.before = nil
+	b.prev = nil
 	return nil
 }
 
+// write commits the buffered writes to Pebble as one atomic, unsynced batch. It runs on the commit goroutine.
 func (b *batch) write() error {
-	const overhead = 12 // of a record: its kind and two lengths
+	const overhead = 12 // bytes per Pebble record: the kind and two lengths
 	size := overhead
 	for it := b.writes.Iter(); it.Next(); {
 		size += overhead + len(it.Key()) + len(it.Value().value)
 	}
 
-	p := b.s.e.db.NewBatchWithSize(size)
+	p := b.shard.engine.db.NewBatchWithSize(size)
 	defer p.Close()
 
-	if m := b.s.move(); m != nil {
-		m.turn <- struct{}{}
-		defer func() { <-m.turn }()
+	// During a row move, each key must be settled before it is overwritten. The lock is held until the commit has
+	// finished, so that no other writer settles the same keys in between.
+	if m := b.shard.move(); m != nil {
+		m.lock()
+		defer m.unlock()
+
 		for it := b.writes.Iter(); it.Next(); {
-			if err := m.beforeWrite(p, []byte(it.Key()[prefixBytes:])); err != nil {
-				return fmt.Errorf("fill batch of group %d: %w", b.s.group, err)
+			if err := m.ensureSettled(p, []byte(it.Key()[prefixBytes:])); err != nil {
+				return fmt.Errorf("fill batch of group %d: %w", b.shard.group, err)
 			}
 		}
 	}
@@ -221,154 +243,170 @@ func (b *batch) write() error {
 	for it := b.writes.Iter(); it.Next(); {
 		w := it.Value()
 		key = append(key[:0], it.Key()...)
-		var err error
 
+		var err error
 		if w.deleted {
 			err = p.Delete(key, nil)
 		} else {
 			err = p.Set(key, w.value, nil)
 		}
-
 		if err != nil {
-			return fmt.Errorf("fill batch of group %d: %w", b.s.group, err)
+			return fmt.Errorf("fill batch of group %d: %w", b.shard.group, err)
 		}
 	}
 
-	b.s.writes.Add(uint64(b.writes.Len()))
+	b.shard.writes.Add(uint64(b.writes.Len()))
 	if err := p.Commit(pebble.NoSync); err != nil {
-		return fmt.Errorf("commit batch of group %d: %w", b.s.group, err)
+		return fmt.Errorf("commit batch of group %d: %w", b.shard.group, err)
 	}
 	return nil
 }
 
+// Close implements kv.Batch.
 func (b *batch) Close() error {
-	b.spent = true
+	b.ended = true
 	b.release()
 	return b.Wait()
 }
 
+// Iter implements kv.Reader. It layers the previous batch and then this batch over the database.
 func (b *batch) Iter(lower, upper []byte) (kv.Iterator, error) {
-	under, err := b.under() // before reading the database: a commit that ends in between would be missing from both
+	// Check the previous batch before opening the database iterator. In the opposite order, a commit that finished
+	// between the two steps would be missing from both sources.
+	prev, err := b.uncommittedPrev()
 	if err != nil {
 		return nil, err
 	}
 
-	it, err := b.stored(lower, upper)
+	it, err := b.storedIter(lower, upper)
 	if err != nil {
 		return nil, err
 	}
 
-	from, to := string(append(slices.Clone(b.s.prefix), lower...)), string(b.s.upper(upper))
-	if under != nil {
-		it = under.over(it, from, to)
+	from := string(append(slices.Clone(b.shard.prefix), lower...))
+	to := string(b.shard.upperBound(upper))
+	if prev != nil {
+		it = prev.overlay(it, from, to)
 	}
-	return b.over(it, from, to), nil
+	return b.overlay(it, from, to), nil
 }
 
-func (b *batch) stored(lower, upper []byte) (kv.Iterator, error) {
-	if m := b.s.move(); m != nil {
-		snap := b.s.e.db.NewSnapshot()
-		defer snap.Close() // iterators keep what they need
-		return m.iter(snap, b.s, lower, upper)
+// storedIter returns an iterator over the shard's committed rows in [lower, upper).
+func (b *batch) storedIter(lower, upper []byte) (kv.Iterator, error) {
+	if m := b.shard.move(); m != nil {
+		snap := b.shard.engine.db.NewSnapshot()
+		defer snap.Close() // a Pebble iterator stays valid after its snapshot is closed
+		return m.iter(snap, b.shard, lower, upper)
 	}
-	return b.s.iter(b.s.e.db, lower, upper)
+	return b.shard.iter(b.shard.engine.db, lower, upper)
 }
 
-// over returns an iterator over stored with the batch's current writes to [from, to) on top.
-func (b *batch) over(stored kv.Iterator, from, to string) kv.Iterator {
+// overlay returns an iterator that merges the batch's current writes in [from, to) into stored. Both bounds include the
+// shard's prefix.
+func (b *batch) overlay(stored kv.Iterator, from, to string) kv.Iterator {
 	own := b.writes.Iter()
 	if !own.Seek(from) || own.Key() >= to {
 		return stored
 	}
 
-	merged := &mergedIter{stored: stored, own: own, more: true, to: to}
+	merged := &mergedIter{stored: stored, buffered: own, bufferedValid: true, to: to}
 	if !b.committing { // the batch may change while the iterator is in use
-		b.iterators++
-		b.shared = true
+		b.openIterators++
+		b.treeShared = true
 		merged.countedBy = b
 	}
 	return merged
 }
 
-func (s *Shard) upper(upper []byte) []byte {
+// upperBound returns the prefixed form of an exclusive upper bound. A nil bound means the end of the shard.
+func (s *Shard) upperBound(upper []byte) []byte {
 	if upper == nil {
 		return s.end
 	}
 	return append(slices.Clone(s.prefix), upper...)
 }
 
+// iter returns an iterator over the keys stored under the shard's prefix. It does not take row moves into account.
 func (s *Shard) iter(r reader, lower, upper []byte) (kv.Iterator, error) {
 	s.reads.Add(1)
-	it, err := r.NewIter(&pebble.IterOptions{LowerBound: append(slices.Clone(s.prefix), lower...), UpperBound: s.upper(upper)})
+	it, err := r.NewIter(&pebble.IterOptions{LowerBound: append(slices.Clone(s.prefix), lower...), UpperBound: s.upperBound(upper)})
 	if err != nil {
 		return nil, fmt.Errorf("iterate group %d: %w", s.group, err)
 	}
-	return &iterator{e: s.e, it: it}, nil
+	return &iterator{engine: s.engine, it: it}, nil
 }
 
 // iterator iterates over the stored keys of one shard and strips the shard's prefix.
 type iterator struct {
-	e       *Engine
+	engine  *Engine
 	it      *pebble.Iterator
 	started bool
 	value   []byte
 }
 
-// Next also reads the value. A large one is in another file, and Value could not report that it is damaged.
+// Next reads the value eagerly. A large value is stored in a blob file and reading it can fail, but Value cannot return
+// an error.
 func (i *iterator) Next() (ok bool) {
 	if i.started {
 		ok = i.it.Next()
 	} else {
-		i.started, ok = true, i.it.First()
+		i.started = true
+		ok = i.it.First()
 	}
-
 	if !ok {
 		return false
 	}
 
 	var err error
-	i.value, err = i.it.ValueAndErr() // Err returns it too
-	return i.e.stopIfDamaged(err) == nil
+	i.value, err = i.it.ValueAndErr() // Err reports the same error
+	return i.engine.exitIfCorrupt(err) == nil
 }
+
 func (i *iterator) Key() []byte   { return i.it.Key()[prefixBytes:] }
 func (i *iterator) Value() []byte { return i.value }
 func (i *iterator) Err() error    { return i.it.Error() }
 func (i *iterator) Close() error  { return i.it.Close() }
 
-// mergedIter iterates over stored with a batch's writes on top.
+// mergedIter merges a batch's buffered writes into an underlying iterator. A buffered write shadows a stored row with
+// the same key, and a buffered delete hides it.
 type mergedIter struct {
-	stored kv.Iterator
-	own    btree.MapIter[string, write] // keys have the shard's prefix
-	more   bool                         // own is at a key that Next has not returned yet
-	to     string
-	valid  bool // stored is at a key that Next has not returned yet
-	ended  bool // stored has no more keys
-	key    []byte
-	value  []byte
+	stored      kv.Iterator
+	storedValid bool // stored is positioned at a key that Next has not returned yet
+	storedDone  bool // stored is exhausted
 
-	countedBy *batch // nil if the batch no longer changes, and after Close
+	buffered      btree.MapIter[string, write] // keys include the shard's prefix
+	bufferedValid bool                         // buffered is positioned at a key that Next has not returned yet
+	to            string                       // exclusive upper bound of buffered
+
+	// The current row.
+	key   []byte
+	value []byte
+
+	countedBy *batch // the batch whose openIterators counts this iterator; nil if it was immutable, and after Close
 }
 
 func (m *mergedIter) Next() bool {
 	for {
-		if !m.valid && !m.ended {
-			m.valid = m.stored.Next()
-			m.ended = !m.valid
+		if !m.storedValid && !m.storedDone {
+			m.storedValid = m.stored.Next()
+			m.storedDone = !m.storedValid
 		}
 
-		if !m.more {
-			return m.valid && m.takeStored()
+		if !m.bufferedValid {
+			return m.storedValid && m.takeStored()
 		}
 
-		key, w := m.own.Key()[prefixBytes:], m.own.Value()
-		if m.valid {
+		// Return whichever source has the smaller key.
+		key := m.buffered.Key()[prefixBytes:]
+		w := m.buffered.Value()
+		if m.storedValid {
 			if string(m.stored.Key()) < key {
 				return m.takeStored()
 			}
-			m.valid = string(m.stored.Key()) != key // a write to the same key hides the stored value
+			m.storedValid = string(m.stored.Key()) != key // a write to the same key hides the stored value
 		}
 
-		m.more = m.own.Next() && m.own.Key() < m.to
+		m.bufferedValid = m.buffered.Next() && m.buffered.Key() < m.to
 		if !w.deleted {
 			m.key = append(m.key[:0], key...)
 			m.value = w.value
@@ -377,9 +415,11 @@ func (m *mergedIter) Next() bool {
 	}
 }
 
+// takeStored makes the stored row the current one. It always returns true.
 func (m *mergedIter) takeStored() bool {
-	m.key, m.value = append(m.key[:0], m.stored.Key()...), append([]byte(nil), m.stored.Value()...)
-	m.valid = false
+	m.key = append(m.key[:0], m.stored.Key()...)
+	m.value = append([]byte(nil), m.stored.Value()...)
+	m.storedValid = false
 	return true
 }
 
@@ -389,66 +429,68 @@ func (m *mergedIter) Err() error    { return m.stored.Err() }
 
 func (m *mergedIter) Close() error {
 	if m.countedBy != nil {
-		m.countedBy.iterators--
+		m.countedBy.openIterators--
 		m.countedBy = nil
 	}
 	return m.stored.Close()
 }
 
-// view is a read-only view of one shard at one moment. Close it soon: its reads may fail after a snapshot was installed
-// into the shard.
+// view implements kv.View with a Pebble snapshot. Views should be short-lived: reads may fail once a Raft snapshot has
+// been installed into the shard.
 type view struct {
-	s       *Shard
-	move    *move // nil unless rows were being moved
-	snap    *pebble.EventuallyFileOnlySnapshot
-	key     []byte
-	pending io.Closer
+	shard       *Shard
+	move        *move // the row move in progress when the view was created, or nil
+	snap        *pebble.EventuallyFileOnlySnapshot
+	keyBuf      []byte    // scratch buffer
+	valueCloser io.Closer // pins the value that Get returned last
 }
 
 // View returns a consistent view of the shard's current content.
 func (s *Shard) View() kv.View {
 	for {
-		splits := s.e.splits.Load()
+		splits := s.engine.splits.Load()
 		m := s.move()
 		spans := []pebble.KeyRange{s.span()}
 		if m != nil {
 			spans = m.spans()
 		}
 
-		snap := s.e.db.NewEventuallyFileOnlySnapshot(spans)
-		if s.e.splits.Load() == splits {
-			return &view{s: s, move: m, snap: snap}
+		snap := s.engine.db.NewEventuallyFileOnlySnapshot(spans)
+		if s.engine.splits.Load() == splits {
+			return &view{shard: s, move: m, snap: snap}
 		}
-		_ = snap.Close() // it may include a split that began after m was read
+
+		// A split began after m was loaded. The snapshot may include that split, so start again.
+		_ = snap.Close()
 	}
 }
 
 func (v *view) release() {
-	if v.pending != nil {
-		_ = v.pending.Close()
-		v.pending = nil
+	if v.valueCloser != nil {
+		_ = v.valueCloser.Close()
+		v.valueCloser = nil
 	}
 }
 
 func (v *view) Get(key []byte) ([]byte, error) {
-	v.s.reads.Add(1)
+	v.shard.reads.Add(1)
 	if v.move != nil {
-		value, err := v.move.get(v.snap, v.s, key)
-		return value, v.s.e.stopIfDamaged(err)
+		value, err := v.move.get(v.snap, v.shard, key)
+		return value, v.shard.engine.exitIfCorrupt(err)
 	}
 
 	v.release()
-	v.key = append(append(v.key[:0], v.s.prefix...), key...)
-	value, closer, err := get(v.snap, v.key)
-	v.pending = closer
-	return value, v.s.e.stopIfDamaged(err)
+	v.keyBuf = append(append(v.keyBuf[:0], v.shard.prefix...), key...)
+	value, closer, err := get(v.snap, v.keyBuf)
+	v.valueCloser = closer
+	return value, v.shard.engine.exitIfCorrupt(err)
 }
 
 func (v *view) Iter(lower, upper []byte) (kv.Iterator, error) {
 	if v.move != nil {
-		return v.move.iter(v.snap, v.s, lower, upper)
+		return v.move.iter(v.snap, v.shard, lower, upper)
 	}
-	return v.s.iter(v.snap, lower, upper)
+	return v.shard.iter(v.snap, lower, upper)
 }
 
 func (v *view) Close() error {

@@ -24,56 +24,62 @@ import (
 	"github.com/holdfastdb/holdfast/storage/manifest"
 )
 
-// Options says where and how the state is stored.
+// Options configures an Engine.
 type Options struct {
 	// FS is the file system; nil means the operating system's, monitored for slow writes.
 	FS  vfs.FS
 	Dir string
 	// Keys encrypts all files, including those of snapshots; nil means no encryption.
 	Keys *crypt.Keys
-	// Divide continues the splits that were under way when the database was closed.
+	// Divide is used to resume the splits that were in progress when the database was last closed. Open fails if there
+	// is such a split and Divide is nil.
 	Divide kv.Divide
 	// ReadOnly opens the database without changing anything on disk, to inspect the data of a stopped node.
 	ReadOnly bool
 	// CacheBytes and MemTableBytes default to 160 MiB and 32 MiB.
 	CacheBytes    int64
 	MemTableBytes uint64
-	// LargeValueBytes is the size from which values are stored apart from their keys. The default is 4 KiB.
+	// LargeValueBytes is the minimum size of a value that is stored in a blob file, separately from its key. The
+	// default is 4 KiB.
 	LargeValueBytes int
-	// KeepFree is the disk space, in bytes, that the temporary files of snapshots must leave.
+	// KeepFree is the disk space, in bytes, that must remain free after writing the temporary files of a snapshot.
 	KeepFree uint64
 	// OpenFiles is roughly how many tables are kept open; 0 means Pebble's default.
 	OpenFiles int
 	Logger    *slog.Logger
-	// OnDiskSlow is called when a write takes long.
+	// OnDiskSlow is called when a disk write is slow.
 	OnDiskSlow func(d time.Duration, path string)
-	// OnFatal is called with the reason when the database cannot continue. It must end the process, because any further
-	// work could lose acknowledged data. The default logs the error and exits.
+	// OnFatal is called when the database cannot continue. It must exit the process, because any further work could
+	// lose acknowledged data. The default logs the error and exits.
 	OnFatal func(error)
 }
 
 // Engine is an open state database. Its methods are safe for concurrent use.
 type Engine struct {
-	opts      Options
-	files     vfs.FS
-	paced     *pace.FS
-	db        *pebble.DB
-	seal      *manifest.Seal
-	exports   chan struct{} // semaphore: one export is built at a time
-	once      sync.Once
-	guard     *fatal.Guard
-	reclaimed atomic.Pointer[time.Time] // when Reclaim was last called
+	// These fields are immutable after Open.
+	opts  Options
+	files vfs.FS   // Options.FS plus encryption; used for files that Pebble does not manage
+	paced *pace.FS // the file system that Pebble uses
+	db    *pebble.DB
+	seal  *manifest.Seal
+	guard *fatal.Guard
 
-	flushed    chan struct{} // wakes watchBlobs
-	smallBlobs atomic.Bool
+	exportSem chan struct{} // semaphore: only one export is built at a time
 
-	moves   sync.Map       // by group: the *move in which it takes part
-	splits  atomic.Uint64  // grows after each addition to moves
-	work    sync.WaitGroup // the moves, and watchBlobs
-	closing chan struct{}
+	// Inputs of the value separation policy; see large.go.
+	lastReclaim atomic.Pointer[time.Time] // when Reclaim was last called
+	smallBlobs  atomic.Bool               // the mean blob file size is below smallBlobBytes
+	flushed     chan struct{}             // wakes watchBlobs
+
+	moves  sync.Map      // group ID -> the *move that the group takes part in
+	splits atomic.Uint64 // incremented after each addition to moves, so that View can detect a concurrent split
+
+	closeOnce  sync.Once
+	closing    chan struct{}  // closed by Close to stop the background goroutines
+	background sync.WaitGroup // the move goroutines and watchBlobs
 }
 
-// ErrCorrupt is returned, wrapped, for a stored or received stream that fails its checks.
+// ErrCorrupt is returned, wrapped, when stored data or a received snapshot fails validation.
 var ErrCorrupt = errors.New("storage: corrupt data")
 
 // Open opens or creates the database and removes the temporary files of interrupted snapshots.
@@ -99,14 +105,15 @@ func Open(opts Options) (*Engine, error) {
 		opts.LargeValueBytes = 4 << 10
 	}
 
-	e := &Engine{opts: opts, files: opts.FS, exports: make(chan struct{}, 1), flushed: make(chan struct{}, 1), closing: make(chan struct{})}
+	e := &Engine{opts: opts, files: opts.FS, exportSem: make(chan struct{}, 1), flushed: make(chan struct{}, 1), closing: make(chan struct{})}
 	if e.files == nil {
 		e.files = vfs.Default
 	}
-
 	e.files = opts.Keys.FS(e.files)
+
 	guard := fatal.New(opts.Logger, "state database", opts.OnFatal)
 	e.guard = guard
+
 	if err := manifest.Check(e.files, opts.Dir); err != nil {
 		return nil, fmt.Errorf("open state database %s: %w", opts.Dir, err)
 	}
@@ -125,7 +132,7 @@ func Open(opts Options) (*Engine, error) {
 		MemTableStopWritesThreshold: 4,
 		L0CompactionThreshold:       4,
 		L0StopWritesThreshold:       24,
-		WALBytesPerSync:             256 << 10, // or Sync would occupy the disk, and the Raft log would wait
+		WALBytesPerSync:             256 << 10, // keeps each Sync small, so that it does not stall the Raft log
 		BytesPerSync:                512 << 10,
 		MaxManifestFileSize:         manifest.MaxBytes,
 		CompactionConcurrencyRange:  func() (int, int) { return 1, compactors },
@@ -142,9 +149,10 @@ func Open(opts Options) (*Engine, error) {
 	e.paced.Listen(options.EventListener)
 	options.FS = e.paced
 	e.seal = manifest.New(options.FS, opts.Dir)
+
 	compactions := opening.NewScheduler()
 	options.Experimental.CompactionScheduler = compactions
-	options.Experimental.ValueSeparationPolicy = e.separation
+	options.Experimental.ValueSeparationPolicy = e.separationPolicy
 
 	if opts.OnDiskSlow != nil {
 		options.EventListener.DiskSlow = func(info pebble.DiskSlowInfo) { opts.OnDiskSlow(info.Duration, info.Path) }
@@ -162,12 +170,15 @@ func Open(opts Options) (*Engine, error) {
 
 	e.db = db
 	guard.Opened()
-	if err := e.checkBlobs(); err != nil { // before a compaction can replace one
+
+	// Count the blob files before compactions start to create and delete them.
+	if err := e.checkBlobs(); err != nil {
 		return nil, errors.Join(fmt.Errorf("open state database %s: %w", opts.Dir, err), e.Close())
 	}
 
 	compactions.Opened()
 	e.paced.Relax()
+
 	if err := e.resumeMoves(); err != nil {
 		return nil, errors.Join(fmt.Errorf("open state database %s: %w", opts.Dir, err), e.Close())
 	}
@@ -175,19 +186,20 @@ func Open(opts Options) (*Engine, error) {
 		return e, nil
 	}
 
-	e.work.Go(e.watchBlobs)
+	e.background.Go(e.watchBlobs)
 
-	// A crash during an export or an install leaves files that nothing refers to.
-	if err := e.files.RemoveAll(e.spool()); err != nil {
+	// A crash during an export or an install leaves orphaned temporary files.
+	if err := e.files.RemoveAll(e.spoolDir()); err != nil {
 		return nil, errors.Join(fmt.Errorf("remove old spool files: %w", err), e.Close())
 	}
-	if err := e.files.MkdirAll(e.spool(), 0o700); err != nil {
+	if err := e.files.MkdirAll(e.spoolDir(), 0o700); err != nil {
 		return nil, errors.Join(fmt.Errorf("make spool directory: %w", err), e.Close())
 	}
 	return e, nil
 }
 
-func (e *Engine) spool() string { return e.files.PathJoin(e.opts.Dir, "spool") }
+// spoolDir returns the directory that holds the temporary files of snapshots.
+func (e *Engine) spoolDir() string { return e.files.PathJoin(e.opts.Dir, "spool") }
 
 // Sync makes everything committed before the call durable, for all shards. Concurrent calls share one disk write.
 func (e *Engine) Sync() error {
@@ -198,6 +210,7 @@ func (e *Engine) Sync() error {
 	return nil
 }
 
+// afterFlush is Pebble's FlushEnd callback. Pebble calls it before it deletes the flushed write-ahead logs.
 func (e *Engine) afterFlush(info pebble.FlushInfo) {
 	if info.Err != nil {
 		return
@@ -210,20 +223,21 @@ func (e *Engine) afterFlush(info pebble.FlushInfo) {
 	}
 }
 
-// sealManifest renews the seal. If this fails, the previous seal stays valid for the part it covers.
+// sealManifest records the current length and checksum of Pebble's manifest; see package manifest. A failure is only
+// logged, because the previous seal remains valid for the prefix that it covers.
 func (e *Engine) sealManifest() {
 	if err := e.seal.Renew(); err != nil {
 		e.opts.Logger.Error("could not seal the manifest of the state database", "error", err)
 	}
 }
 
-// Close closes the database. Views, batches and exports must be closed before.
+// Close closes the database. All views, batches and exports must be closed first. Close is idempotent.
 func (e *Engine) Close() error {
 	var err error
-	e.once.Do(func() {
+	e.closeOnce.Do(func() {
 		e.paced.Hurry()
 		close(e.closing)
-		e.work.Wait()
+		e.background.Wait()
 		err = errors.Join(e.db.Close(), e.seal.Close())
 	})
 
@@ -235,12 +249,13 @@ func (e *Engine) Close() error {
 
 // Shard returns the part of the database that belongs to one Raft group.
 func (e *Engine) Shard(group uint32) *Shard {
-	return &Shard{e: e, group: group, prefix: spanStart(group), end: spanStart(group + 1)}
+	return &Shard{engine: e, group: group, prefix: spanStart(group), end: spanStart(group + 1)}
 }
 
-// prefixBytes is the length of the group number that begins every key.
+// prefixBytes is the length of the big-endian group ID at the start of every key.
 const prefixBytes = 3
 
+// spanStart returns the key prefix of a group, which is also the inclusive start of its key range.
 func spanStart(group uint32) []byte {
 	var b [4]byte
 	binary.BigEndian.PutUint32(b[:], group)
@@ -249,37 +264,38 @@ func spanStart(group uint32) []byte {
 
 // Shard gives access to the keys of one Raft group. Its methods are safe for concurrent use.
 type Shard struct {
-	e             *Engine
+	engine        *Engine
 	group         uint32
-	prefix, end   []byte
-	reads, writes atomic.Uint64
-	writing       atomic.Pointer[batch] // the last batch whose commit has begun, until it has succeeded
+	prefix, end   []byte                // the shard's key range is [prefix, end)
+	reads, writes atomic.Uint64         // see OpCounts
+	lastCommit    atomic.Pointer[batch] // the most recent batch to start its commit; cleared when that commit succeeds
 }
 
 func (s *Shard) span() pebble.KeyRange { return pebble.KeyRange{Start: s.prefix, End: s.end} }
 
-// Use returns how many reads, of a key or with an iterator, have reached the database through s, and how many written keys.
+// Use returns the number of database reads (point lookups and iterators) and of written keys. The counts cover only
+// this Shard value, not others for the same group.
 func (s *Shard) Use() (reads, writes uint64) { return s.reads.Load(), s.writes.Load() }
 
 // Size estimates how many bytes the shard takes on disk.
 func (s *Shard) Size() (uint64, error) {
-	size, err := s.e.db.EstimateDiskUsage(s.prefix, s.end)
+	size, err := s.engine.db.EstimateDiskUsage(s.prefix, s.end)
 	if err != nil {
 		return 0, fmt.Errorf("size of group %d: %w", s.group, err)
 	}
 	return size, nil
 }
 
-// Compact rewrites the shard's tables without overwritten and deleted values. Pebble does this by itself over time;
-// call Compact only to measure the size afterwards.
+// Compact rewrites the shard's tables to drop overwritten and deleted values. Pebble does this automatically over time,
+// so call Compact only to get an accurate Size.
 func (s *Shard) Compact(ctx context.Context) error {
-	s.e.paced.Hurry()
-	defer s.e.paced.Relax()
+	s.engine.paced.Hurry()
+	defer s.engine.paced.Relax()
 
-	if err := s.e.db.Flush(); err != nil {
+	if err := s.engine.db.Flush(); err != nil {
 		return fmt.Errorf("flush before compaction: %w", err)
 	}
-	if err := s.e.db.Compact(ctx, s.prefix, s.end, false); err != nil {
+	if err := s.engine.db.Compact(ctx, s.prefix, s.end, false); err != nil {
 		return fmt.Errorf("compact group %d: %w", s.group, err)
 	}
 	return nil
@@ -291,13 +307,14 @@ func (s *Shard) Destroy() error {
 		return err
 	}
 
-	s.e.paced.Hurry() // Pebble may have to write memtables first, and blocks all commits meanwhile
-	defer s.e.paced.Relax()
+	// Excise may have to flush memtables first, and blocks all commits while it does.
+	s.engine.paced.Hurry()
+	defer s.engine.paced.Relax()
 
-	if err := s.e.db.Excise(context.Background(), s.span()); err != nil {
+	if err := s.engine.db.Excise(context.Background(), s.span()); err != nil {
 		return fmt.Errorf("remove group %d: %w", s.group, err)
 	}
 
-	s.e.sealManifest()
-	return s.e.Sync()
+	s.engine.sealManifest()
+	return s.engine.Sync()
 }

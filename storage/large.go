@@ -12,19 +12,21 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// blobAge is how old a blob file must be before it is rewritten. Most payloads are deleted soon, and then their files need no
-// rewrite.
+// blobAge is the minimum age of a blob file before it is rewritten to drop garbage. Most large values are short-lived,
+// so a young file can usually be deleted whole without a rewrite.
 const blobAge = time.Minute
 
-// smallBlobBytes is the mean size below which blob files are merged. Each flush makes new ones, however few large values it has.
+// smallBlobBytes is the mean file size below which blob files are merged. Small files accumulate because a flush
+// creates a new blob file even for a few large values.
 const smallBlobBytes = 512 << 10
 
-// watchBlobs notes after each flush whether the blob files are small, until the engine closes. Pebble holds its lock while it
-// calls separation or reports a flush, so its metrics cannot be read there.
+// watchBlobs updates smallBlobs after each flush, until the engine is closed. It needs its own goroutine because Pebble
+// holds its mutex while it calls separationPolicy and afterFlush, so calling Metrics there would deadlock.
 func (e *Engine) watchBlobs() {
 	for {
 		blobs := e.db.Metrics().BlobFiles
 		e.smallBlobs.Store(blobs.LiveSize < blobs.LiveCount*smallBlobBytes)
+
 		select {
 		case <-e.flushed:
 		case <-e.closing:
@@ -33,38 +35,39 @@ func (e *Engine) watchBlobs() {
 	}
 }
 
-// separation keeps large values in blob files. Compactions then copy only references to them.
-func (e *Engine) separation() pebble.ValueSeparationPolicy {
+// separationPolicy tells Pebble to store large values in blob files, so that compactions copy only references to them.
+func (e *Engine) separationPolicy() pebble.ValueSeparationPolicy {
 	garbage := 0.25
-	if at := e.reclaimed.Load(); at != nil && time.Since(*at) < 2*blobAge { // the disk is low on space
+	if at := e.lastReclaim.Load(); at != nil && time.Since(*at) < 2*blobAge { // the disk is low on space
 		garbage = 0.01
 	}
 
-	// A compaction copies the values if its keys are spread over more files than this. Reads do not gain from that, because they
-	// take one large value at a time.
-	spread := 1000
-	if e.smallBlobs.Load() { // copying costs little, and saves open files
-		spread = 4
+	// A compaction rewrites the values if its keys reference more than this many overlapping blob files. The limit is
+	// normally high: reads fetch one large value at a time, so they would not benefit from the improved locality.
+	maxDepth := 1000
+	if e.smallBlobs.Load() { // rewriting small files is cheap and saves file descriptors
+		maxDepth = 4
 	}
 
 	return pebble.ValueSeparationPolicy{
 		Enabled: true, MinimumSize: e.opts.LargeValueBytes, TargetGarbageRatio: garbage, RewriteMinimumAge: blobAge,
-		MaxBlobReferenceDepth: spread,
+		MaxBlobReferenceDepth: maxDepth,
 	}
 }
 
-// stopIfDamaged ends the process if a read has found damage, and returns its argument. Pebble does that for tables, but not for
-// blob files.
-func (e *Engine) stopIfDamaged(err error) error {
+// exitIfCorrupt exits the process if err reports on-disk corruption, and otherwise returns err. Pebble treats
+// corruption as fatal in tables, but not in blob files.
+func (e *Engine) exitIfCorrupt(err error) error {
 	if err != nil && !errors.Is(err, kv.ErrNotFound) && pebble.IsCorruptionError(err) {
 		e.guard.Stop(fmt.Errorf("state database: %w: %w", ErrCorrupt, err))
 	}
 	return err
 }
 
-// backgroundFailed reports a failed flush or compaction. Pebble would repeat a merge of damaged blob files for ever.
+// backgroundFailed logs a failed flush or compaction. Corruption is fatal, because Pebble would otherwise retry the
+// rewrite of a corrupt blob file forever.
 func (e *Engine) backgroundFailed(err error) {
-	e.guard.Errorf("background error: %v", e.stopIfDamaged(err))
+	e.guard.Errorf("background error: %v", e.exitIfCorrupt(err))
 }
 
 // checkBlobs returns an error if blob files are missing. Pebble checks only its tables when it opens a database.

@@ -37,7 +37,7 @@ func blobBytes(t *testing.T, fs vfs.FS) (sum int64) {
 func TestCompactionsDoNotCopyLargeValues(t *testing.T) {
 	s := randomShard(t, vfs.NewMem(), 40)
 	compacted := func() uint64 {
-		total := s.e.db.Metrics().Total()
+		total := s.engine.db.Metrics().Total()
 		return total.TableBytesCompacted + total.BlobBytesCompacted
 	}
 
@@ -65,7 +65,7 @@ func trickle(t *testing.T, s *Shard, flushes, size int) {
 			set(t, s, fmt.Sprint(i, "-", flush), string(value))
 		}
 
-		if err := s.e.db.Flush(); err != nil {
+		if err := s.engine.db.Flush(); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(10 * time.Second) // for the compactions
@@ -76,7 +76,7 @@ func TestSmallBlobFilesAreMerged(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := open(t, vfs.NewMem()).Shard(1)
 		trickle(t, s, 40, 5000)
-		if files := s.e.db.Metrics().BlobFiles.LiveCount; files > 8 {
+		if files := s.engine.db.Metrics().BlobFiles.LiveCount; files > 8 {
 			t.Errorf("40 flushes have left %d blob files, want at most 8", files)
 		}
 
@@ -90,7 +90,7 @@ func TestLargeBlobFilesAreNotMerged(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := open(t, vfs.NewMem()).Shard(1)
 		trickle(t, s, 12, 250_000)
-		if m := s.e.db.Metrics(); m.Compact.Count == 0 || m.BlobFiles.LiveCount != 12 {
+		if m := s.engine.db.Metrics(); m.Compact.Count == 0 || m.BlobFiles.LiveCount != 12 {
 			t.Errorf("got %d blob files after %d compactions, want one for each of 12 flushes", m.BlobFiles.LiveCount, m.Compact.Count)
 		}
 	})
@@ -108,7 +108,7 @@ func TestDeletedLargeValuesLeaveTheDiskAlthoughTheirFilesHaveOthers(t *testing.T
 
 		before := contentOf(t, s)
 		for range 3 { // as a node does while its disk is nearly full
-			if err := s.e.Reclaim(t.Context()); err != nil {
+			if err := s.engine.Reclaim(t.Context()); err != nil {
 				t.Fatal(err)
 			}
 			time.Sleep(time.Minute)
@@ -207,7 +207,7 @@ func TestADamagedBlobFileEndsTheProcessAndIsNeverServed(t *testing.T) {
 		for read, do := range reads {
 			t.Run(damage+", "+read, func(t *testing.T) {
 				fs := vfs.NewMem()
-				if err := randomShard(t, fs, 1).e.Close(); err != nil {
+				if err := randomShard(t, fs, 1).engine.Close(); err != nil {
 					t.Fatal(err)
 				}
 

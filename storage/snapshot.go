@@ -20,34 +20,37 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// A shard is sent as a stream of sorted tables:
+// A Raft snapshot of a shard is a stream of sstables:
 //
 //	"HFS1", group (4 bytes), number of tables (4), then for each: length (8), CRC-32C (4), content
 //
-// All numbers are little-endian. The length of the stream is known before its first byte, because Raft needs it in
-// advance.
+// All numbers are little-endian. The total length is computed before the first byte is sent, because hashicorp/raft
+// needs it in advance.
 const (
 	streamMagic       = "HFS1"
 	streamHeaderBytes = 12
 	tableHeaderBytes  = 12
-	// tableBytes is roughly how large a table gets before the next one begins.
+	// tableBytes is the target size of an exported table.
 	tableBytes = 32 << 20
+	// maxTableBytes is a sanity limit on the length in a received table header.
+	maxTableBytes = 1 << 40
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 var spoolNumber atomic.Uint64 // numbers spool directories; never repeats within a process
 
+// newSpool creates a temporary directory for one export or install.
 func (e *Engine) newSpool(kind string, group uint32) (string, error) {
 	name := kind + "-" + strconv.Itoa(int(group)) + "-" + strconv.FormatUint(spoolNumber.Add(1), 10)
-	dir := e.files.PathJoin(e.spool(), name)
+	dir := e.files.PathJoin(e.spoolDir(), name)
 	if err := e.files.MkdirAll(dir, 0o700); err != nil {
 		return "", fmt.Errorf("make spool directory: %w", err)
 	}
 	return dir, nil
 }
 
-// Export is a shard's content at one moment, as a stream that can be read once. Close deletes its temporary files.
+// Export is a point-in-time snapshot of a shard, as a stream that can be read once. Close deletes its temporary files.
 type Export struct {
 	io.Reader
 	// Size is the length of the stream in bytes.
@@ -58,19 +61,22 @@ type Export struct {
 	dir     string
 }
 
-// Export returns the shard's current content as a stream, from temporary files if they fit. It also calls read with
-// exactly this content, so that the caller can read the log position that belongs to it. One export is built at a time;
-// ctx ends the wait for others.
+// Export takes a snapshot of the shard. It calls read with a view of exactly the exported content, so that the caller
+// can read the matching log position. The tables are written to temporary files if the disk has enough space, and are
+// otherwise generated while the stream is read.
+//
+// An engine builds one export at a time. Cancelling ctx aborts both the wait and the build. The caller must close the
+// result.
 func (s *Shard) Export(ctx context.Context, read func(kv.Reader) error) (_ *Export, err error) {
 	select {
-	case s.e.exports <- struct{}{}:
-		defer func() { <-s.e.exports }()
+	case s.engine.exportSem <- struct{}{}:
+		defer func() { <-s.engine.exportSem }()
 	case <-ctx.Done():
 		return nil, fmt.Errorf("wait to export group %d: %w", s.group, ctx.Err())
 	}
 
-	x := &Export{fs: s.e.files}
-	if x.dir, err = s.e.newSpool("out", s.group); err != nil {
+	x := &Export{fs: s.engine.files}
+	if x.dir, err = s.engine.newSpool("out", s.group); err != nil {
 		return nil, err
 	}
 	defer func() {
@@ -93,7 +99,7 @@ func (s *Shard) Export(ctx context.Context, read func(kv.Reader) error) (_ *Expo
 	if err != nil {
 		return nil, err
 	}
-	if !s.e.fits(2 * size) { // the size is only an estimate
+	if !s.engine.hasSpaceFor(2 * size) { // allow a margin, because the size is only an estimate
 		return x, s.exportDirect(ctx, v, x)
 	}
 
@@ -104,7 +110,8 @@ func (s *Shard) Export(ctx context.Context, read func(kv.Reader) error) (_ *Expo
 	return x, x.open(s.group, tables)
 }
 
-// settledView returns a view in which the shard's prefix has exactly its rows.
+// settledView returns a view in which all of the shard's rows, and no others, are stored under its prefix. It finishes
+// any row move first.
 func (s *Shard) settledView(ctx context.Context) (*view, error) {
 	for {
 		v := s.View().(*view)
@@ -117,7 +124,7 @@ func (s *Shard) settledView(ctx context.Context) (*view, error) {
 	}
 }
 
-// writeTables writes the view as sorted tables of bounded size.
+// writeTables writes the view to dir as sstables of about tableBytes each, and returns their paths in key order.
 func (s *Shard) writeTables(ctx context.Context, v *view, dir string) ([]string, error) {
 	it, err := v.snap.NewIter(&pebble.IterOptions{LowerBound: s.prefix, UpperBound: s.end})
 	if err != nil {
@@ -133,18 +140,18 @@ func (s *Shard) writeTables(ctx context.Context, v *view, dir string) ([]string,
 				return nil, err
 			}
 
-			path := s.e.files.PathJoin(dir, strconv.Itoa(len(tables))+".sst")
-			f, err := s.e.files.Create(path, vfs.WriteCategoryUnspecified)
+			path := s.engine.files.PathJoin(dir, strconv.Itoa(len(tables))+".sst")
+			f, err := s.engine.files.Create(path, vfs.WriteCategoryUnspecified)
 			if err != nil {
 				return nil, err
 			}
 
-			w = sstable.NewWriter(objstorageprovider.NewFileWritable(f), sstable.WriterOptions{TableFormat: s.e.db.TableFormat()})
+			w = sstable.NewWriter(objstorageprovider.NewFileWritable(f), sstable.WriterOptions{TableFormat: s.engine.db.TableFormat()})
 			tables = append(tables, path)
 		}
 
 		value, err := it.ValueAndErr()
-		if s.e.stopIfDamaged(err) == nil {
+		if s.engine.exitIfCorrupt(err) == nil {
 			err = w.Set(it.Key(), value)
 		}
 		if err != nil {
@@ -174,7 +181,7 @@ func streamHeader(group uint32, tables int) []byte {
 	return header
 }
 
-// open builds the stream from the tables.
+// open sets x.Reader and x.Size. It reads each table once to compute its checksum.
 func (x *Export) open(group uint32, tables []string) error {
 	parts := []io.Reader{bytes.NewReader(streamHeader(group, len(tables)))}
 	x.Size = streamHeaderBytes
@@ -211,81 +218,87 @@ func (x *Export) Close() error {
 	return errors.Join(append(errs, x.fs.RemoveAll(x.dir))...)
 }
 
-// Install receives a stream made by Export and replaces the shard's content with it. The old content stays in place
-// until Apply.
+// Install receives a stream produced by Export and replaces the shard's content with it. Call Write until the stream
+// ends, then Finish, then Apply; call Discard to abort. The shard is unchanged until Apply.
 type Install struct {
-	s      *Shard
-	dir    string
-	file   vfs.File
-	tables []string
-	bytes  uint64 // received so far
+	shard    *Shard
+	dir      string
+	file     vfs.File // the raw stream; nil after Finish or Discard
+	tables   []string // paths of the tables that Finish has extracted
+	received uint64   // bytes received so far
 }
 
-// NewInstall starts to receive a stream.
+// NewInstall prepares to receive a snapshot of the shard.
 func (s *Shard) NewInstall() (*Install, error) {
-	dir, err := s.e.newSpool("in", s.group)
+	dir, err := s.engine.newSpool("in", s.group)
 	if err != nil {
 		return nil, err
 	}
 
-	f, err := s.e.files.Create(s.e.files.PathJoin(dir, "stream"), vfs.WriteCategoryUnspecified)
+	f, err := s.engine.files.Create(s.engine.files.PathJoin(dir, "stream"), vfs.WriteCategoryUnspecified)
 	if err != nil {
 		return nil, fmt.Errorf("receive group %d: %w", s.group, err)
 	}
-	return &Install{s: s, dir: dir, file: f}, nil
+	return &Install{shard: s, dir: dir, file: f}, nil
 }
 
-// Write receives the next bytes of the stream. It copies them because a vfs.File may modify its argument, which an
-// io.Writer must not do.
+// Write appends b to the received stream. It returns an error that wraps ErrNoSpace if the disk is too full to finish
+// the install.
 func (in *Install) Write(b []byte) (int, error) {
 	const checkEvery = 1 << 20
-	before := in.bytes
-	in.bytes += uint64(len(b))
-	if before/checkEvery != in.bytes/checkEvery && !in.s.e.fits(in.bytes) { // Finish makes a second copy
-		return 0, fmt.Errorf("receive group %d: %w", in.s.group, ErrNoSpace)
+	before := in.received
+	in.received += uint64(len(b))
+
+	// Finish makes a second copy of the stream, so there must be space for everything received so far.
+	checkDue := before/checkEvery != in.received/checkEvery
+	if checkDue && !in.shard.engine.hasSpaceFor(in.received) {
+		return 0, fmt.Errorf("receive group %d: %w", in.shard.group, ErrNoSpace)
 	}
+
+	// A vfs.File may modify its argument, which an io.Writer must not do.
 	return in.file.Write(bytes.Clone(b))
 }
 
-// Finish checks that the stream is complete and intact. If not, the error wraps ErrCorrupt.
+// Finish extracts the tables from the received stream and verifies their checksums. If the stream is truncated or
+// corrupt, the error wraps ErrCorrupt.
 func (in *Install) Finish() error {
 	if in.file == nil {
 		return nil
 	}
 
-	fs := in.s.e.files
+	fs := in.shard.engine.files
 	err := errors.Join(in.file.Sync(), in.file.Close())
 	in.file = nil
 	if err != nil {
-		return fmt.Errorf("receive group %d: %w", in.s.group, err)
+		return fmt.Errorf("receive group %d: %w", in.shard.group, err)
 	}
 
 	path := fs.PathJoin(in.dir, "stream")
 	f, err := fs.Open(path)
 	if err != nil {
-		return fmt.Errorf("receive group %d: %w", in.s.group, err)
+		return fmt.Errorf("receive group %d: %w", in.shard.group, err)
 	}
 
-	err = in.split(f)
+	err = in.extractTables(f)
 	return errors.Join(err, f.Close(), fs.Remove(path))
 }
 
-// split writes each table of the stream to a file.
-func (in *Install) split(r io.Reader) error {
+// extractTables writes each table of the stream to its own synced file.
+func (in *Install) extractTables(r io.Reader) error {
 	group, tables, err := readStreamHeader(r)
 	if err != nil {
 		return err
 	}
-	if group != in.s.group {
-		return fmt.Errorf("%w: content of group %d sent for group %d", ErrCorrupt, group, in.s.group)
+	if group != in.shard.group {
+		return fmt.Errorf("%w: content of group %d sent for group %d", ErrCorrupt, group, in.shard.group)
 	}
 
-	fs := in.s.e.files
+	fs := in.shard.engine.files
 	for i := range tables {
 		path := fs.PathJoin(in.dir, strconv.Itoa(int(i))+".sst")
 		f, err := fs.Create(path, vfs.WriteCategoryUnspecified)
 		if err != nil {
-			return fmt.Errorf("receive group %d: %w", in.s.group, err)
+			return fmt.Errorf("receive group %d: %w", in.shard.group, err)
 		}
 
 		err = readTable(r, f)
@@ -308,7 +321,7 @@ func (in *Install) split(r io.Reader) error {
 func readStreamHeader(r io.Reader) (group, tables uint32, err error) {
 	var header [streamHeaderBytes]byte
 	if _, err := io.ReadFull(r, header[:]); err != nil {
-		return 0, 0, unread("stream header", err)
+		return 0, 0, receiveError("stream header", err)
 	}
 	if string(header[:4]) != streamMagic {
 		return 0, 0, fmt.Errorf("%w: unknown stream format %q", ErrCorrupt, header[:4])
@@ -316,30 +329,30 @@ func readStreamHeader(r io.Reader) (group, tables uint32, err error) {
 	return binary.LittleEndian.Uint32(header[4:]), binary.LittleEndian.Uint32(header[8:]), nil
 }
 
-// unread returns the error for a part of the stream that was not received. Only a stream that ends early is corrupt: an
-// error of the disk says nothing about the stream.
-func unread(part string, err error) error {
+// receiveError wraps an error that occurred while reading part of the stream. Only a premature EOF is reported as
+// ErrCorrupt, because a disk error says nothing about the stream itself.
+func receiveError(part string, err error) error {
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
 		return fmt.Errorf("%w: %s: %w", ErrCorrupt, part, err)
 	}
 	return fmt.Errorf("receive %s: %w", part, err)
 }
 
-// readTable copies the next table of the stream to w and checks it.
+// readTable copies the next table of the stream to w and verifies its checksum.
 func readTable(r io.Reader, w io.Writer) error {
 	var head [tableHeaderBytes]byte
 	if _, err := io.ReadFull(r, head[:]); err != nil {
-		return unread("table header", err)
+		return receiveError("table header", err)
 	}
 
 	length := binary.LittleEndian.Uint64(head[:])
-	if length > 1<<40 {
+	if length > maxTableBytes {
 		return fmt.Errorf("%w: table of %d bytes", ErrCorrupt, length)
 	}
 
 	sum := crc32.New(castagnoli)
 	if _, err := io.CopyN(io.MultiWriter(sum, w), r, int64(length)); err != nil {
-		return unread(fmt.Sprintf("table of %d bytes", length), err)
+		return receiveError(fmt.Sprintf("table of %d bytes", length), err)
 	}
 	if sum.Sum32() != binary.LittleEndian.Uint32(head[8:]) {
 		return fmt.Errorf("%w: table does not match its checksum", ErrCorrupt)
@@ -352,36 +365,34 @@ func (in *Install) Apply() error {
 	if in.file != nil {
 		return errors.New("storage: install is not finished")
 	}
-	if err := in.s.finishMove(context.Background()); err != nil {
+	if err := in.shard.finishMove(context.Background()); err != nil {
 		return err
 	}
 
-	in.s.e.paced.Hurry() // see Destroy
-	defer in.s.e.paced.Relax()
+	in.shard.engine.paced.Hurry() // see Destroy
+	defer in.shard.engine.paced.Relax()
 
-	db := in.s.e.db
+	db := in.shard.engine.db
 	var err error
-
 	if len(in.tables) == 0 {
-		err = db.Excise(context.Background(), in.s.span())
+		err = db.Excise(context.Background(), in.shard.span())
 	} else {
-		_, err = db.IngestAndExcise(context.Background(), slices.Clone(in.tables), nil, nil, in.s.span())
+		_, err = db.IngestAndExcise(context.Background(), slices.Clone(in.tables), nil, nil, in.shard.span())
 	}
-
 	if err != nil {
-		return fmt.Errorf("install group %d: %w", in.s.group, err)
+		return fmt.Errorf("install group %d: %w", in.shard.group, err)
 	}
 
-	in.s.e.sealManifest()
+	in.shard.engine.sealManifest()
 
 	// After a crash before this sync, the shard has either the old content or the new one, never a mixture.
-	if err := in.s.e.Sync(); err != nil {
+	if err := in.shard.engine.Sync(); err != nil {
 		return err
 	}
 
-	// The new content is in place, so this is no error of Apply. The next start deletes the files.
+	// The install has succeeded, so a failed cleanup is only logged. The next Open removes the files.
 	if err := in.Discard(); err != nil {
-		in.s.e.opts.Logger.Warn("could not remove the files of an installed state", "group", in.s.group, "error", err)
+		in.shard.engine.opts.Logger.Warn("could not remove the temporary files of an installed snapshot", "group", in.shard.group, "error", err)
 	}
 	return nil
 }
@@ -393,5 +404,5 @@ func (in *Install) Discard() error {
 		err = in.file.Close()
 		in.file = nil
 	}
-	return errors.Join(err, in.s.e.files.RemoveAll(in.dir))
+	return errors.Join(err, in.shard.engine.files.RemoveAll(in.dir))
 }

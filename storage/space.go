@@ -19,19 +19,20 @@ import (
 	"github.com/holdfastdb/holdfast/storage/internal/reclaim"
 )
 
-// ErrNoSpace is returned, wrapped, for a received stream that would fill the disk.
+// ErrNoSpace is returned, wrapped, when an incoming snapshot would fill the disk.
 var ErrNoSpace = errors.New("not enough free disk space")
 
 // Reclaim returns the space of deleted keys to the file system.
 func (e *Engine) Reclaim(ctx context.Context) error {
-	e.reclaimed.Store(new(time.Now()))
+	e.lastReclaim.Store(new(time.Now()))
 	e.paced.Hurry()
 	defer e.paced.Relax()
 	return reclaim.Deleted(ctx, e.db)
 }
 
-// fits reports whether temporary files of the given size leave Options.KeepFree, or the free space is unknown.
-func (e *Engine) fits(size uint64) bool {
+// hasSpaceFor reports whether size more bytes can be written while leaving Options.KeepFree available. It returns true
+// if the free space cannot be determined.
+func (e *Engine) hasSpaceFor(size uint64) bool {
 	u, err := e.files.GetDiskUsage(e.opts.Dir)
 	return err != nil || u.AvailBytes >= size+e.opts.KeepFree
 }
@@ -39,15 +40,15 @@ func (e *Engine) fits(size uint64) bool {
 // memoryTableBytes is roughly the size of a table that is built in memory.
 const memoryTableBytes = 8 << 20
 
-// exportDirect exports without temporary files, so that a shard can move away from a full disk. It builds all tables
-// twice, because the length of the stream must be known in advance.
+// exportDirect sets up x to stream without temporary files, so that a replica can be moved off a full disk. Every table
+// is built twice: once here to compute the stream's length, and again when the stream is read.
 func (s *Shard) exportDirect(ctx context.Context, v *view, x *Export) error {
 	it, err := v.snap.NewIter(&pebble.IterOptions{LowerBound: s.prefix, UpperBound: s.end})
 	if err != nil {
 		return err
 	}
 
-	r := &tableReader{e: s.e, it: it, format: s.e.db.TableFormat()}
+	r := &tableReader{engine: s.engine, it: it, format: s.engine.db.TableFormat()}
 	x.sources = append(x.sources, r)
 
 	x.Size = streamHeaderBytes
@@ -69,21 +70,23 @@ func (s *Shard) exportDirect(ctx context.Context, v *view, x *Export) error {
 	return it.Error()
 }
 
-// tableReader builds the tables of a stream while it is read. Its iterator stays valid after the view is closed.
+// tableReader generates the tables of a snapshot stream on demand. Its iterator stays valid after the view is closed.
 type tableReader struct {
-	e      *Engine
-	mu     sync.Mutex
-	it     *pebble.Iterator // nil after Close
+	engine *Engine
 	format sstable.TableFormat
-	table  bytes.Buffer // the unread part of the current table, with its header
+
+	mu    sync.Mutex       // guards the fields below against concurrent Read and Close
+	it    *pebble.Iterator // nil after Close
+	table bytes.Buffer     // the unread part of the current table, with its header
 }
 
+// build encodes the iterator's next rows as one table and appends it, with its header, to r.table.
 func (r *tableReader) build() error {
 	var file objstorage.MemObj
 	w := sstable.NewWriter(&file, sstable.WriterOptions{TableFormat: r.format})
 	for size := 0; r.it.Valid() && size < memoryTableBytes; r.it.Next() {
 		value, err := r.it.ValueAndErr()
-		if r.e.stopIfDamaged(err) == nil {
+		if r.engine.exitIfCorrupt(err) == nil {
 			err = w.Set(r.it.Key(), value)
 		}
 		if err != nil {

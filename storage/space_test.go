@@ -76,7 +76,7 @@ func TestReclaimFreesTheSpaceOfDeletedRows(t *testing.T) {
 		b.Delete(fmt.Append(nil, i))
 	}
 
-	if err := errors.Join(written(b), s.e.Reclaim(t.Context())); err != nil {
+	if err := errors.Join(written(b), s.engine.Reclaim(t.Context())); err != nil {
 		t.Fatal(err)
 	}
 	if size, err := s.Size(); err != nil || size > 1_100_000 || len(contentOf(t, s)) != 10 {

@@ -14,38 +14,60 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// A split copies nothing at first. The keys of both halves stay under the parent's prefix, and readers divide them as
-// they go (splitread.go). A key is settled once each half has its own version of it, or none, under its own prefix. A
-// goroutine settles all keys in order. A write to a key that it has not reached settles that key first, and marks it.
+// Splits are lazy, so that a large shard does not block while its rows are copied. Split only records that a move has
+// begun. The rows of both halves initially stay under the parent's prefix, and readers apply kv.Divide to them on the
+// fly (see splitread.go).
 //
-// Two group numbers that no shard has store the progress.
+// A key is settled once Divide has been applied to it on disk: from then on each half reads and writes the key under its
+// own prefix. Keys are settled in two ways:
+//
+//   - A background goroutine settles all keys in ascending order, and persists a cursor as it goes.
+//   - A write to a key at or after the cursor first settles that key, and stores a mark for it in the same batch. The
+//     mark prevents the new value from being divided again.
+//
+// A key is therefore settled if and only if it is below the cursor or has a mark. When the cursor reaches the end, the
+// progress record and the marks are deleted.
+
+// The state of all moves is stored under two reserved group IDs.
 const (
-	groupMoves = 1<<24 - 3 // by child: parent, slot, discard, and the key below which all are settled
-	groupMarks = 1<<24 - 2 // by child and key: nothing
+	// groupMoves holds one progress record per move, keyed by the child's prefix; see move.record.
+	groupMoves = 1<<24 - 3
+
+	// groupMarks holds the marks, keyed by the child's prefix and the marked key. The values are empty.
+	groupMarks = 1<<24 - 2
 )
 
 const (
+	// moveHeaderBytes is the length of a progress record without its cursor.
 	moveHeaderBytes = 7
-	// Writes of both halves wait for a step of the move, so steps are small.
+
+	// Writes to both halves are blocked during a step of the move, so steps are kept small.
 	stepKeys  = 1024
 	stepBytes = 1 << 20
+
+	// pauseFactor is the ratio of the pause after a background step to the duration of that step.
+	pauseFactor = 3
 )
 
-// move is a split with keys that are not settled yet. A shard takes part in at most one.
+// move is the background row move that follows a split. A shard takes part in at most one move at a time.
 type move struct {
 	parent, child *Shard
 	at            uint16
 	discard       bool
 	divide        kv.Divide
 
-	turn   chan struct{} // semaphore for writes to either half; guards the fields below
-	cursor []byte
+	sem    chan struct{} // binary semaphore that serializes writes to both halves and guards the fields below
+	cursor []byte        // all keys below the cursor are settled
 	done   bool
-	failed error // nothing is written after an error
+	err    error // sticky: once set, all writes to both halves fail
 }
 
+func (m *move) lock()   { m.sem <- struct{}{} }
+func (m *move) unlock() { <-m.sem }
+
+// newMove creates a move and registers it for the shards that take part in it.
 func (e *Engine) newMove(parent uint32, s *kv.Split) *move {
-	m := &move{parent: e.Shard(parent), child: e.Shard(s.Child), at: s.At, discard: s.Discard, divide: s.Divide, turn: make(chan struct{}, 1)}
+	m := &move{parent: e.Shard(parent), child: e.Shard(s.Child), at: s.At, discard: s.Discard, divide: s.Divide, sem: make(chan struct{}, 1)}
 	e.moves.Store(parent, m)
 	if !s.Discard {
 		e.moves.Store(s.Child, m)
@@ -55,12 +77,16 @@ func (e *Engine) newMove(parent uint32, s *kv.Split) *move {
 	return m
 }
 
-func (m *move) key() []byte { return slices.Concat(spanStart(groupMoves), m.child.prefix) }
+// recordKey returns the database key of the move's progress record.
+func (m *move) recordKey() []byte { return slices.Concat(spanStart(groupMoves), m.child.prefix) }
 
-func (m *move) mark(key []byte) []byte {
+// markKey returns the database key of the mark for key.
+func (m *move) markKey(key []byte) []byte {
 	return slices.Concat(spanStart(groupMarks), m.child.prefix, key)
 }
 
+// record encodes the progress record: the parent's group ID (4 bytes), the split slot (2), the discard flag (1) and the
+// cursor. Integers are big-endian.
 func (m *move) record() []byte {
 	b := binary.BigEndian.AppendUint16(binary.BigEndian.AppendUint32(nil, m.parent.group), m.at)
 	var discard byte
@@ -70,7 +96,7 @@ func (m *move) record() []byte {
 	return append(append(b, discard), m.cursor...)
 }
 
-// resumeMoves continues the moves that were under way when the database was closed.
+// resumeMoves restarts the moves that were in progress when the database was last closed.
 func (e *Engine) resumeMoves() error {
 	it, err := e.Shard(groupMoves).iter(e.db, nil, nil)
 	if err != nil {
@@ -82,51 +108,58 @@ func (e *Engine) resumeMoves() error {
 		key := it.Key()
 		v := it.Value()
 		if len(key) != prefixBytes || len(v) < moveHeaderBytes {
-			return fmt.Errorf("%w: record of a split", ErrCorrupt)
+			return fmt.Errorf("%w: malformed split progress record", ErrCorrupt)
 		}
 		if e.opts.Divide == nil {
 			return errors.New("storage: a split is under way, and Options.Divide is not set")
 		}
 
 		m := e.newMove(binary.BigEndian.Uint32(v), &kv.Split{
-			Child: binary.BigEndian.Uint32(append([]byte{0}, key...)), At: binary.BigEndian.Uint16(v[4:]), Discard: v[6] != 0, Divide: e.opts.Divide,
+			Child:   binary.BigEndian.Uint32(append([]byte{0}, key...)),
+			At:      binary.BigEndian.Uint16(v[4:]),
+			Discard: v[6] != 0,
+			Divide:  e.opts.Divide,
 		})
 		m.cursor = bytes.Clone(v[moveHeaderBytes:])
 		if !e.opts.ReadOnly {
-			e.work.Go(m.run)
+			e.background.Go(m.run)
 		}
 	}
 
 	return it.Err()
 }
 
+// move returns the move that the shard takes part in, or nil.
 func (s *Shard) move() *move {
-	stored, _ := s.e.moves.Load(s.group)
+	stored, _ := s.engine.moves.Load(s.group)
 	m, _ := stored.(*move)
 	return m
 }
 
-// Moving reports whether rows of the shard's last split are still being moved. Size is not accurate meanwhile. Split,
-// Export, Destroy and Install.Apply first finish the move, which takes longer the larger the shard is.
+// Moving reports whether the rows of the shard's last split are still being moved. Size is inaccurate during that time.
+// Split, Export, Destroy and Install.Apply first finish the move, which takes time proportional to the shard's size.
 func (s *Shard) Moving() bool { return s.move() != nil }
 
-// Split divides the shard atomically and durably. Its batches must have no changes that are not committed. Unless
-// split.Discard is set, the child must be empty and unused.
+// Split divides the shard atomically and durably. Both halves are usable when it returns; the rows are moved in the
+// background. All of the shard's batches must have been committed. Unless split.Discard is set, the child must be empty
+// and not in use.
 func (s *Shard) Split(split kv.Split) error {
 	if err := s.finishMove(context.Background()); err != nil {
 		return err
 	}
 
-	m := s.e.newMove(s.group, &split)
-	m.turn <- struct{}{}
-	defer func() { <-m.turn }()
+	m := s.engine.newMove(s.group, &split)
+	m.lock()
+	defer m.unlock()
 
-	p := s.e.db.NewBatch()
+	p := s.engine.db.NewBatch()
 	defer p.Close()
 
-	err := p.Set(m.key(), m.record(), nil)
+	// Write the progress record and the initial rows of both halves in one batch. Like any other write during a move,
+	// these rows need their keys settled first.
+	err := p.Set(m.recordKey(), m.record(), nil)
 	for _, row := range slices.Concat(split.Lower, split.Upper) {
-		err = errors.Join(err, m.beforeWrite(p, row.Key))
+		err = errors.Join(err, m.ensureSettled(p, row.Key))
 	}
 
 	for _, row := range split.Lower {
@@ -142,27 +175,32 @@ func (s *Shard) Split(split kv.Split) error {
 	if err == nil {
 		err = p.Commit(pebble.Sync)
 	}
-
 	if err != nil {
-		m.failed = fmt.Errorf("split group %d: %w", s.group, err)
-		return m.failed
+		m.err = fmt.Errorf("split group %d: %w", s.group, err)
+		return m.err
 	}
 
-	s.e.work.Go(m.run)
+	s.engine.background.Go(m.run)
 	return nil
 }
 
-// beforeWrite settles a key in p, unless it is settled. The caller has the turn.
-func (m *move) beforeWrite(p *pebble.Batch, key []byte) error {
-	if m.done || m.failed != nil {
-		return m.failed
+// ensureSettled adds to p the writes that settle and mark key, unless key is already settled. The caller must hold the
+// move's lock until p is committed.
+func (m *move) ensureSettled(p *pebble.Batch, key []byte) error {
+	if m.done || m.err != nil {
+		return m.err
 	}
 
-	db := m.parent.e.db
-	if settled, err := m.settled(db, m.cursor, key); settled || err != nil {
+	db := m.parent.engine.db
+	settled, err := m.isSettled(db, m.cursor, key)
+	if err != nil {
 		return err
 	}
+	if settled {
+		return nil
+	}
 
+	// A key that does not exist yet needs a mark too, or the value that is about to be written would be divided.
 	value, err := getCopy(db, slices.Concat(m.parent.prefix, key))
 	if err == nil {
 		err = m.settle(p, key, value)
@@ -170,9 +208,10 @@ func (m *move) beforeWrite(p *pebble.Batch, key []byte) error {
 	if err != nil && !errors.Is(err, kv.ErrNotFound) {
 		return err
 	}
-	return p.Set(m.mark(key), nil, nil)
+	return p.Set(m.markKey(key), nil, nil)
 }
 
+// settle adds to p the writes that apply Divide to one of the parent's rows.
 func (m *move) settle(p *pebble.Batch, key, value []byte) (err error) {
 	stays, inherited, moves := m.divide(m.at, key, value)
 	if moves && !m.discard {
@@ -184,9 +223,10 @@ func (m *move) settle(p *pebble.Batch, key, value []byte) (err error) {
 	return err
 }
 
-// run settles all keys. It pauses three quarters of the time, so that commands keep their share of the machine.
+// run settles all keys in the background, until the move is done or the engine closes. It sleeps for about three
+// quarters of the time, to leave CPU and disk bandwidth for client requests.
 func (m *move) run() {
-	e := m.parent.e
+	e := m.parent.engine
 	for pause := time.Duration(0); ; {
 		select {
 		case <-e.closing:
@@ -198,40 +238,47 @@ func (m *move) run() {
 		done, err := m.step()
 		if err != nil {
 			e.opts.OnFatal(err)
-		}
-		if done || err != nil {
 			return
 		}
-		pause = 3 * time.Since(begin)
+		if done {
+			return
+		}
+		pause = pauseFactor * time.Since(begin)
 	}
 }
 
-// finishMove settles all keys of the shard without pauses.
+// finishMove runs the shard's move, if any, to completion without pausing.
 func (s *Shard) finishMove(ctx context.Context) error {
 	for m := s.move(); m != nil && ctx.Err() == nil; {
-		if done, err := m.step(); done || err != nil {
+		done, err := m.step()
+		if err != nil {
 			return err
+		}
+		if done {
+			return nil
 		}
 	}
 	return ctx.Err()
 }
 
-// step settles the next keys and reports whether the move has ended.
+// step settles the next range of keys and reports whether the move is done.
 func (m *move) step() (bool, error) {
-	m.turn <- struct{}{}
-	defer func() { <-m.turn }()
+	m.lock()
+	defer m.unlock()
 
-	if m.done || m.failed != nil {
-		return m.done, m.failed
+	if m.done || m.err != nil {
+		return m.done, m.err
 	}
 	if err := m.advance(); err != nil {
-		m.failed = fmt.Errorf("move rows from group %d to %d: %w", m.parent.group, m.child.group, err)
+		m.err = fmt.Errorf("move rows from group %d to %d: %w", m.parent.group, m.child.group, err)
 	}
-	return m.done, m.failed
+	return m.done, m.err
 }
 
+// advance settles up to stepKeys keys or about stepBytes of values, and commits them together with the new cursor. The
+// caller must hold the move's lock.
 func (m *move) advance() error {
-	e := m.parent.e
+	e := m.parent.engine
 	it, err := m.scan(e.db, m.cursor, m.cursor, nil)
 	if err != nil {
 		return err
@@ -244,24 +291,27 @@ func (m *move) advance() error {
 	for keys, size := 0, 0; it.Next(); keys++ {
 		if keys == stepKeys || size >= stepBytes {
 			m.cursor = bytes.Clone(it.Key())
-			if err := errors.Join(it.Err(), p.Set(m.key(), m.record(), nil)); err != nil {
+			if err := errors.Join(it.Err(), p.Set(m.recordKey(), m.record(), nil)); err != nil {
 				return err
 			}
 			return p.Commit(pebble.NoSync)
 		}
 
-		if size += len(it.Value()); !it.settled {
+		size += len(it.Value())
+		if !it.settled {
 			if err := m.settle(p, it.Key(), it.Value()); err != nil {
 				return err
 			}
 		}
 	}
 
-	if err := errors.Join(it.Err(), p.Delete(m.key(), nil), p.DeleteRange(m.mark(nil), m.marksEnd(), nil)); err != nil {
+	// All keys are settled, so the progress record and the marks are no longer needed.
+	if err := errors.Join(it.Err(), p.Delete(m.recordKey(), nil), p.DeleteRange(m.markKey(nil), m.marksEnd(), nil)); err != nil {
 		return err
 	}
 
-	// Synced, because Pebble makes the removal of either half durable without its write-ahead log.
+	// This commit must be synced. Either half may be excised next, and an excise becomes durable without going through
+	// the write-ahead log, so it could otherwise survive a crash that this commit does not.
 	if err := p.Commit(pebble.Sync); err != nil {
 		return err
 	}

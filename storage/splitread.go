@@ -10,9 +10,10 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// This file reads the halves of a split while their rows are moved; see split.go. Readers take no lock. They read the
-// progress of the move from the same snapshot as the rows.
+// This file implements reads from the parent and the child while a row move is in progress; see split.go for the
+// terms. Readers take no lock. Instead they read the cursor and the marks from the same snapshot as the rows.
 
+// getCopy is like get, but returns a copy of the value that needs no closer.
 func getCopy(r reader, full []byte) ([]byte, error) {
 	value, closer, err := get(r, full)
 	if err != nil {
@@ -22,18 +23,20 @@ func getCopy(r reader, full []byte) ([]byte, error) {
 	return bytes.Clone(value), nil
 }
 
-// spans returns the ranges that readers need, in order.
+// spans returns the key ranges that a reader's snapshot must cover, in ascending order.
 func (m *move) spans() []pebble.KeyRange {
 	spans := []pebble.KeyRange{m.parent.span(), m.child.span(), {Start: spanStart(groupMoves), End: spanStart(groupMarks + 1)}}
 	slices.SortFunc(spans, func(a, b pebble.KeyRange) int { return bytes.Compare(a.Start, b.Start) })
 	return spans
 }
 
+// marksEnd returns the exclusive upper bound of the move's marks.
 func (m *move) marksEnd() []byte { return slices.Concat(spanStart(groupMarks), m.child.end) }
 
-// progress returns the key below which all are settled. moving is false before the split and after the move.
+// progress returns the cursor as of snap. moving is false if snap was taken before the split or after the move
+// finished.
 func (m *move) progress(snap reader) (cursor []byte, moving bool, err error) {
-	record, err := getCopy(snap, m.key())
+	record, err := getCopy(snap, m.recordKey())
 	if errors.Is(err, kv.ErrNotFound) {
 		return nil, false, nil
 	}
@@ -43,20 +46,22 @@ func (m *move) progress(snap reader) (cursor []byte, moving bool, err error) {
 	return record[moveHeaderBytes:], true, nil
 }
 
-func (m *move) settled(r reader, cursor, key []byte) (bool, error) {
+// isSettled reports whether key is below the cursor or has a mark.
+func (m *move) isSettled(r reader, cursor, key []byte) (bool, error) {
 	if bytes.Compare(key, cursor) < 0 {
 		return true, nil
 	}
 
-	_, err := getCopy(r, m.mark(key))
+	_, err := getCopy(r, m.markKey(key))
 	if errors.Is(err, kv.ErrNotFound) {
 		return false, nil
 	}
 	return err == nil, err
 }
 
-// share returns what one half has of a row that is not settled.
-func (m *move) share(half *Shard, key, value []byte) ([]byte, bool) {
+// divideFor applies Divide to an unsettled row. It returns the value that half sees, and whether half has the row at
+// all.
+func (m *move) divideFor(half *Shard, key, value []byte) ([]byte, bool) {
 	stays, inherited, moves := m.divide(m.at, key, value)
 	if half.group == m.parent.group {
 		return value, stays
@@ -64,39 +69,48 @@ func (m *move) share(half *Shard, key, value []byte) ([]byte, bool) {
 	return inherited, moves
 }
 
+// get returns the value of key as seen by half, which is either the parent or the child.
 func (m *move) get(snap reader, half *Shard, key []byte) ([]byte, error) {
 	cursor, moving, err := m.progress(snap)
-	settled := true
-	if moving {
-		settled, err = m.settled(snap, cursor, key)
-	}
 	if err != nil {
 		return nil, err
+	}
+
+	settled := true
+	if moving {
+		if settled, err = m.isSettled(snap, cursor, key); err != nil {
+			return nil, err
+		}
 	}
 	if settled {
 		return getCopy(snap, slices.Concat(half.prefix, key))
 	}
 
+	// An unsettled row is still stored, undivided, under the parent's prefix.
 	value, err := getCopy(snap, slices.Concat(m.parent.prefix, key))
 	if err != nil {
 		return nil, err
 	}
 
-	if value, ok := m.share(half, key, value); ok {
+	if value, ok := m.divideFor(half, key, value); ok {
 		return value, nil
 	}
 	return nil, kv.ErrNotFound
 }
 
+// iter returns an iterator over the rows in [lower, upper) as seen by half.
 func (m *move) iter(snap reader, half *Shard, lower, upper []byte) (kv.Iterator, error) {
 	cursor, moving, err := m.progress(snap)
 	if err != nil {
 		return nil, err
 	}
-	if !moving || (upper != nil && bytes.Compare(upper, cursor) <= 0) {
+
+	belowCursor := upper != nil && bytes.Compare(upper, cursor) <= 0
+	if !moving || belowCursor {
 		return half.iter(snap, lower, upper)
 	}
 
+	// Both halves have to scan the parent's prefix. The child has no rows there below the cursor, and can skip them.
 	isParent := half.group == m.parent.group
 	from := lower
 	if !isParent && bytes.Compare(from, cursor) < 0 {
@@ -108,29 +122,30 @@ func (m *move) iter(snap reader, half *Shard, lower, upper []byte) (kv.Iterator,
 		return nil, err
 	}
 
-	shared := &shareIter{scanIter: rows, half: half}
+	divided := &dividedIter{scanIter: rows, half: half}
 	if isParent {
-		return shared, nil
+		return divided, nil
 	}
 
+	// The child's settled rows are under its own prefix.
 	own, err := half.iter(snap, lower, upper)
 	if err != nil {
-		return nil, errors.Join(err, shared.Close())
+		return nil, errors.Join(err, divided.Close())
 	}
-	return &unionIter{of: [2]kv.Iterator{own, shared}}, nil
+	return &unionIter{iters: [2]kv.Iterator{own, divided}}, nil
 }
 
-// scanIter iterates over the keys under the parent's prefix, and knows which are settled.
+// scanIter iterates over the keys under the parent's prefix, and tracks whether the current key is settled.
 type scanIter struct {
 	kv.Iterator
-	m       *move
+	move    *move
 	marks   *pebble.Iterator
 	cursor  []byte
 	settled bool
 }
 
 func (m *move) scan(r reader, cursor, lower, upper []byte) (*scanIter, error) {
-	marks, err := r.NewIter(&pebble.IterOptions{LowerBound: m.mark(lower), UpperBound: m.marksEnd()})
+	marks, err := r.NewIter(&pebble.IterOptions{LowerBound: m.markKey(lower), UpperBound: m.marksEnd()})
 	if err != nil {
 		return nil, err
 	}
@@ -141,7 +156,7 @@ func (m *move) scan(r reader, cursor, lower, upper []byte) (*scanIter, error) {
 	}
 
 	marks.First()
-	return &scanIter{Iterator: rows, m: m, marks: marks, cursor: cursor}, nil
+	return &scanIter{Iterator: rows, move: m, marks: marks, cursor: cursor}, nil
 }
 
 func (s *scanIter) Next() bool {
@@ -150,61 +165,66 @@ func (s *scanIter) Next() bool {
 	}
 
 	key := s.Key()
-	if s.marks.Valid() && bytes.Compare(s.marks.Key()[2*prefixBytes:], key) < 0 {
-		s.marks.SeekGE(s.m.mark(key))
+	if s.marks.Valid() && bytes.Compare(s.markedKey(), key) < 0 {
+		s.marks.SeekGE(s.move.markKey(key))
 	}
 
-	s.settled = bytes.Compare(key, s.cursor) < 0 || (s.marks.Valid() && bytes.Equal(s.marks.Key()[2*prefixBytes:], key))
+	s.settled = bytes.Compare(key, s.cursor) < 0 || (s.marks.Valid() && bytes.Equal(s.markedKey(), key))
 	return s.marks.Error() == nil
 }
+
+// markedKey returns the key that the current mark refers to. s.marks must be valid.
+func (s *scanIter) markedKey() []byte { return s.marks.Key()[2*prefixBytes:] }
 
 func (s *scanIter) Err() error   { return errors.Join(s.Iterator.Err(), s.marks.Error()) }
 func (s *scanIter) Close() error { return errors.Join(s.Iterator.Close(), s.marks.Close()) }
 
-// shareIter iterates over the rows that one half has under the parent's prefix.
-type shareIter struct {
+// dividedIter filters the rows under the parent's prefix down to those of one half. A settled row there always belongs
+// to the parent; for an unsettled row, Divide decides.
+type dividedIter struct {
 	*scanIter
 	half  *Shard
 	value []byte
 }
 
-func (s *shareIter) Next() (ok bool) {
+func (s *dividedIter) Next() (ok bool) {
 	for !ok && s.scanIter.Next() {
 		if s.settled {
 			s.value = s.scanIter.Value()
-			ok = s.half.group == s.m.parent.group
+			ok = s.half.group == s.move.parent.group
 		} else {
-			s.value, ok = s.m.share(s.half, s.Key(), s.scanIter.Value())
+			s.value, ok = s.move.divideFor(s.half, s.Key(), s.scanIter.Value())
 		}
 	}
 	return ok
 }
 
-func (s *shareIter) Value() []byte { return s.value }
+func (s *dividedIter) Value() []byte { return s.value }
 
 // unionIter merges two iterators that have no key in common.
 type unionIter struct {
-	of      [2]kv.Iterator
+	iters   [2]kv.Iterator
 	valid   [2]bool
-	at      int // which one has the current key
+	current int // index of the iterator that is positioned at the current key
 	started bool
 }
 
 func (u *unionIter) Next() bool {
 	if !u.started {
-		u.started, u.valid = true, [2]bool{u.of[0].Next(), u.of[1].Next()}
-	} else if u.valid[u.at] {
-		u.valid[u.at] = u.of[u.at].Next()
+		u.started = true
+		u.valid = [2]bool{u.iters[0].Next(), u.iters[1].Next()}
+	} else if u.valid[u.current] {
+		u.valid[u.current] = u.iters[u.current].Next()
 	}
 
-	u.at = 0
-	if !u.valid[0] || (u.valid[1] && bytes.Compare(u.of[1].Key(), u.of[0].Key()) < 0) {
-		u.at = 1
+	u.current = 0
+	if !u.valid[0] || (u.valid[1] && bytes.Compare(u.iters[1].Key(), u.iters[0].Key()) < 0) {
+		u.current = 1
 	}
-	return u.valid[u.at] && u.Err() == nil
+	return u.valid[u.current] && u.Err() == nil
 }
 
-func (u *unionIter) Key() []byte   { return u.of[u.at].Key() }
-func (u *unionIter) Value() []byte { return u.of[u.at].Value() }
-func (u *unionIter) Err() error    { return errors.Join(u.of[0].Err(), u.of[1].Err()) }
-func (u *unionIter) Close() error  { return errors.Join(u.of[0].Close(), u.of[1].Close()) }
+func (u *unionIter) Key() []byte   { return u.iters[u.current].Key() }
+func (u *unionIter) Value() []byte { return u.iters[u.current].Value() }
+func (u *unionIter) Err() error    { return errors.Join(u.iters[0].Err(), u.iters[1].Err()) }
+func (u *unionIter) Close() error  { return errors.Join(u.iters[0].Close(), u.iters[1].Close()) }

@@ -1,4 +1,4 @@
-// Package durable makes changes of a directory survive a power cut.
+// Package durable syncs directories, so that changes to their entries survive a power loss.
 package durable
 
 import "errors"
@@ -9,8 +9,8 @@ type File interface {
 	Close() error
 }
 
-// SyncDir writes the entries of a directory to the disk. A file that was created, renamed or removed is only durable
-// after that. open is os.Open, or the method OpenDir of one of Pebble's file systems.
+// SyncDir fsyncs the directory at path. Creating, renaming or removing a file is durable only after its directory has
+// been synced. open is os.Open, or the OpenDir method of a Pebble file system.
 func SyncDir[F File](open func(path string) (F, error), path string) error {
 	dir, err := open(path)
 	if err != nil {

@@ -1,4 +1,4 @@
-// Package kv holds the interfaces through which state machines use storage. It imports neither a storage engine nor
+// Package kv defines the interfaces through which state machines use storage. It imports neither a storage engine nor
 // other packages of Holdfast, so that packages under fsm can be built and tested without them.
 package kv
 
@@ -28,51 +28,56 @@ type Iterator interface {
 	Close() error
 }
 
-// Writer collects changes. Key and value are copied.
+// Writer buffers changes. Its methods copy the key and the value.
 type Writer interface {
 	Set(key, value []byte)
 	Delete(key []byte)
 }
 
-// Batch is a set of changes that become visible and durable together. Its reads see its own writes.
+// Batch is a set of changes that are committed atomically. Reads from a Batch see its own writes.
+//
+// Batches form a pipeline, so that a state machine can execute the next entries while earlier changes are being
+// committed: fill a batch, call Next to get its successor, call Commit, and continue with the successor.
 type Batch interface {
 	Reader
 	Writer
-	// Next ends this batch and returns one for the changes that follow, which sees the changes of this batch and
-	// commits after it. An ended batch must not be read, but accepts further changes until Commit, except to keys that
-	// the next batch has changed. At most one commit runs at a time: Next waits for the commit of the previous batch,
-	// which must have begun, and returns its error. After an error the store is unusable and the process must stop.
+	// Next ends this batch and returns its successor, which sees this batch's changes and commits after it. An ended
+	// batch must not be read. It still accepts writes until Commit, except to keys that the successor has changed.
+	//
+	// At most one commit runs at a time: Next waits for the previous batch's commit, which must have been started, and
+	// returns its error. After an error the store is unusable and the process must exit.
 	Next() (Batch, error)
-	// Commit starts to commit the changes atomically in the background. Call it after Next. If the process crashes, the
-	// store keeps a prefix of all commits. A commit survives a power cut only if the store was synced after it.
+	// Commit starts an atomic commit in the background. It must be called after Next. A crash preserves a prefix of all
+	// commits. A commit is guaranteed to survive a power loss only once the store has been synced.
 	Commit()
 	// Wait waits for the commit of the previous batch, if it has begun, and returns its error.
 	Wait() error
-	// Close discards the changes of this batch, and those of the previous one unless its commit has begun. In that case
-	// Close waits for the commit. After Next, Close does nothing.
+	// Close discards this batch. If the previous batch's commit has started, Close waits for it; otherwise that batch
+	// is discarded too. After Next, Close is a no-op.
 	Close() error
 }
 
-// View is a read-only Reader of one moment. The caller must close it.
+// View is a point-in-time snapshot of a shard. The caller must close it.
 type View interface {
 	Reader
 	Close() error
 }
 
-// Divide decides what happens to a row when its shard splits at a slot: whether the parent keeps it, and whether the
-// child gets it, and with which value. It is a pure function.
+// Divide assigns a row to the halves of a shard that splits at slot at. stays reports whether the parent keeps the row
+// unchanged. moves reports whether the child gets the row, with the value inherited. Both may be true. Divide must be a
+// pure function, because it can be called for the same row any number of times.
 type Divide func(at uint16, key, value []byte) (stays bool, inherited []byte, moves bool)
 
 // Pair is a key with its value.
 type Pair struct{ Key, Value []byte }
 
-// Split divides the rows of a shard between it and a new shard.
+// Split describes how the rows of a shard (the parent) are divided between that shard and a new one (the child).
 type Split struct {
-	Child  uint32
-	At     uint16
+	Child  uint32 // group ID of the new shard
+	At     uint16 // the slot that is passed to Divide
 	Divide Divide
-	// Lower and Upper are written to the parent and to the child in the same atomic step.
+	// Lower is written to the parent and Upper to the child, atomically with the split.
 	Lower, Upper []Pair
-	// Discard deletes the child's rows instead, and leaves the shard Child as it is.
+	// Discard drops the rows that would move to the child, and leaves the shard Child untouched.
 	Discard bool
 }

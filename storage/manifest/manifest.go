@@ -1,14 +1,15 @@
-// Package manifest detects that one of Pebble's manifests has lost records.
+// Package manifest detects truncation and corruption of a Pebble manifest.
 //
-// A manifest lists the tables and write-ahead logs of a database. If it is truncated or has a damaged record, Pebble
-// assumes that a crash cut off the end, and opens the database with an older list. Data that was moved from a log to a
-// table since then is missing, because the log was deleted, but the data of later logs is there. In a state database,
-// the applied index then covers entries whose changes are missing, and no replay brings them back. In a Raft log, old
-// entries and votes replace newer ones.
+// The manifest lists the tables and write-ahead logs (WALs) of a database. If it is truncated or contains a corrupt
+// record, Pebble assumes a torn write and opens the database with an older list. Data that has since been flushed is
+// then missing, because its WAL has been deleted, while the data in newer WALs is present. In a state database, the
+// applied index then covers entries whose changes are lost, so they are never replayed. In a Raft log, stale entries
+// and votes replace newer ones.
 //
-// Therefore the manifest is sealed after each flush, before Pebble deletes the logs that are no longer needed, and
-// after changes that are in no log. The seal is a marker file beside the manifest with its length and checksum. Later
-// records of the manifest need no seal: they only rearrange tables, or their data is still in the logs.
+// To detect this, the package maintains a seal: a marker file next to the manifest that records the manifest's name,
+// length and CRC-32C. Callers renew the seal after each flush, before Pebble deletes the obsolete WALs, and after each
+// operation that bypasses the WAL, such as an ingest. Records appended after the seal need no protection: they either
+// only rearrange tables, or their data is still in a WAL.
 package manifest
 
 import (
@@ -37,19 +38,23 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 const sealMarker = "sealed"
 
+// wholeFile is the size argument that makes sealOf cover the entire manifest.
+const wholeFile = -1
+
 // Seal is the seal of one database's manifest. Its methods are safe for concurrent use.
 type Seal struct {
-	fs     vfs.FS
-	dir    string
-	mu     sync.Mutex
+	fs  vfs.FS
+	dir string
+
+	mu     sync.Mutex       // guards marker and serializes Renew
 	marker *atomicfs.Marker // nil before the first Renew
 }
 
 // New returns the seal of the database in dir. It does not access the disk.
 func New(filesystem vfs.FS, dir string) *Seal { return &Seal{fs: filesystem, dir: dir} }
 
-// Renew seals the manifest with its current content. If this fails, the previous seal stays valid for the part it
-// covers.
+// Renew syncs the manifest and seals its current content. On failure, the previous seal remains valid for the prefix
+// that it covers.
 func (s *Seal) Renew() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -67,7 +72,7 @@ func (s *Seal) Renew() error {
 		return fmt.Errorf("find the manifest: %w", err)
 	}
 
-	value, err := sealOf(s.fs, found.ManifestFilename, -1)
+	value, err := sealOf(s.fs, found.ManifestFilename, wholeFile)
 	if err == nil {
 		err = s.marker.Move(value)
 	}
@@ -91,24 +96,31 @@ func (s *Seal) Close() error {
 	return s.marker.Close()
 }
 
-// Check returns an error if the manifest has lost records since it was sealed.
+// Check returns an error that wraps ErrCorrupt if the manifest no longer matches its seal. A database without a seal
+// passes. Call Check before pebble.Open.
 func Check(filesystem vfs.FS, dir string) error {
 	value, err := atomicfs.ReadMarker(filesystem, dir, sealMarker)
-	if errors.Is(err, fs.ErrNotExist) || (err == nil && value == "") {
+	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
 	if err != nil {
 		return fmt.Errorf("read the seal of the manifest: %w", err)
 	}
+	if value == "" {
+		return nil
+	}
 
 	found, err := pebble.Peek(dir, filesystem)
-	if err != nil || !found.Exists {
+	if err != nil {
 		return err
+	}
+	if !found.Exists {
+		return nil
 	}
 
 	name, rest, _ := strings.Cut(value, ".")
 	if name != filesystem.PathBase(found.ManifestFilename) {
-		return nil // Pebble has started a new manifest since, with everything that this one had
+		return nil // Pebble has since rotated to a new manifest, which supersedes the sealed one
 	}
 
 	digits, _, _ := strings.Cut(rest, ".")
@@ -127,8 +139,8 @@ func Check(filesystem vfs.FS, dir string) error {
 	return nil
 }
 
-// sealOf returns the seal for the first size bytes of a manifest, or for the whole manifest if size is -1. In that case
-// it also syncs the manifest, so that a power cut cannot remove what is sealed.
+// sealOf returns the seal, "name.length.checksum", for the first size bytes of a manifest. With wholeFile it also syncs
+// the manifest, so that a power loss cannot remove sealed bytes.
 func sealOf(filesystem vfs.FS, path string, size int64) (string, error) {
 	f, err := filesystem.Open(path)
 	if err != nil {

@@ -1,5 +1,5 @@
-// Package wire encodes and decodes the primitives of Holdfast's own formats in the log, on disk and between nodes. It
-// imports no other package of Holdfast.
+// Package wire encodes and decodes the primitives of Holdfast's binary formats, which are used in the Raft log, on disk
+// and between nodes. It imports no other Holdfast package.
 package wire
 
 import (
@@ -8,11 +8,11 @@ import (
 	"fmt"
 )
 
-// ErrCorrupt is returned, wrapped, for bytes that are not what Holdfast wrote.
+// ErrCorrupt is returned, wrapped, for malformed input.
 var ErrCorrupt = errors.New("corrupt data")
 
-// Decoder decodes values that were encoded with the Append functions of encoding/binary and this package. After a
-// failure every read returns zero, so that callers check for errors once, with End or Bad.
+// Decoder reads values that were encoded with the Append functions of encoding/binary and of this package. Errors are
+// sticky: after a failure every read returns a zero value, so callers need to check only once, with End or Bad.
 type Decoder struct {
 	b   []byte
 	bad bool
@@ -22,7 +22,10 @@ type Decoder struct {
 func NewDecoder(b []byte) Decoder { return Decoder{b: b} }
 
 // Fail marks the input as malformed.
-func (d *Decoder) Fail() { d.bad, d.b = true, nil }
+func (d *Decoder) Fail() {
+	d.bad = true
+	d.b = nil
+}
 
 // Bad reports whether the input was malformed or too short.
 func (d *Decoder) Bad() bool { return d.bad }
@@ -30,7 +33,8 @@ func (d *Decoder) Bad() bool { return d.bad }
 // Rest returns the bytes that were not read yet.
 func (d *Decoder) Rest() []byte { return d.b }
 
-// Skip continues at rest, the part of Rest that another decoder has left.
+// Skip advances the decoder to rest, which must be a suffix of Rest. Use it after other code has parsed a prefix of
+// Rest.
 func (d *Decoder) Skip(rest []byte) { d.b = rest }
 
 // Byte reads one byte.
@@ -45,7 +49,7 @@ func (d *Decoder) Byte() byte {
 	return v
 }
 
-// Bytes reads n bytes.
+// Bytes reads n bytes. The result aliases the input.
 func (d *Decoder) Bytes(n int) []byte {
 	if n < 0 || n > len(d.b) {
 		d.Fail()
@@ -100,7 +104,7 @@ func (d *Decoder) Varint() int64 {
 	return v
 }
 
-// Text reads a length and that many bytes, and returns a copy of them as a string.
+// Text reads a string that is prefixed with its length as a uvarint. The result does not alias the input.
 func (d *Decoder) Text() string { return string(d.Bytes(d.Count(1))) }
 
 // Count reads the number of items that follow, each of at least size bytes. It fails if the input is too short for
@@ -114,7 +118,8 @@ func (d *Decoder) Count(size int) int {
 	return int(n)
 }
 
-// End returns an error that wraps ErrCorrupt if the input was malformed or has unread bytes.
+// End returns an error that wraps ErrCorrupt if the input was malformed or has unread bytes. what names the decoded
+// object in the error message.
 func (d *Decoder) End(what string) error {
 	if d.bad || len(d.b) != 0 {
 		return fmt.Errorf("%w: %s", ErrCorrupt, what)
