@@ -145,7 +145,7 @@ func Open(opts Options) (*Engine, error) {
 		options.WithFSDefaults() // Pebble calls this itself only if FS is nil
 	}
 
-	e.paced = pace.New(guard.Disk(options.FS), int64(opts.MemTableBytes))
+	e.paced = pace.New(guard.WrapFS(options.FS), int64(opts.MemTableBytes))
 	e.paced.Listen(options.EventListener)
 	options.FS = e.paced
 	e.seal = manifest.New(options.FS, opts.Dir)
@@ -177,7 +177,7 @@ func Open(opts Options) (*Engine, error) {
 	}
 
 	compactions.Opened()
-	e.paced.Relax()
+	e.paced.Resume()
 
 	if err := e.resumeMoves(); err != nil {
 		return nil, errors.Join(fmt.Errorf("open state database %s: %w", opts.Dir, err), e.Close())
@@ -235,7 +235,7 @@ func (e *Engine) sealManifest() {
 func (e *Engine) Close() error {
 	var err error
 	e.closeOnce.Do(func() {
-		e.paced.Hurry()
+		e.paced.Suspend()
 		close(e.closing)
 		e.background.Wait()
 		err = errors.Join(e.db.Close(), e.seal.Close())
@@ -289,8 +289,8 @@ func (s *Shard) Size() (uint64, error) {
 // Compact rewrites the shard's tables to drop overwritten and deleted values. Pebble does this automatically over time,
 // so call Compact only to get an accurate Size.
 func (s *Shard) Compact(ctx context.Context) error {
-	s.engine.paced.Hurry()
-	defer s.engine.paced.Relax()
+	s.engine.paced.Suspend()
+	defer s.engine.paced.Resume()
 
 	if err := s.engine.db.Flush(); err != nil {
 		return fmt.Errorf("flush before compaction: %w", err)
@@ -308,8 +308,8 @@ func (s *Shard) Destroy() error {
 	}
 
 	// Excise may have to flush memtables first, and blocks all commits while it does.
-	s.engine.paced.Hurry()
-	defer s.engine.paced.Relax()
+	s.engine.paced.Suspend()
+	defer s.engine.paced.Resume()
 
 	if err := s.engine.db.Excise(context.Background(), s.span()); err != nil {
 		return fmt.Errorf("remove group %d: %w", s.group, err)

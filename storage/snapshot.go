@@ -369,8 +369,8 @@ func (in *Install) Apply() error {
 		return err
 	}
 
-	in.shard.engine.paced.Hurry() // see Destroy
-	defer in.shard.engine.paced.Relax()
+	in.shard.engine.paced.Suspend() // see Destroy
+	defer in.shard.engine.paced.Resume()
 
 	db := in.shard.engine.db
 	var err error

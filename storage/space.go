@@ -25,8 +25,8 @@ var ErrNoSpace = errors.New("not enough free disk space")
 // Reclaim returns the space of deleted keys to the file system.
 func (e *Engine) Reclaim(ctx context.Context) error {
 	e.lastReclaim.Store(new(time.Now()))
-	e.paced.Hurry()
-	defer e.paced.Relax()
+	e.paced.Suspend()
+	defer e.paced.Resume()
 	return reclaim.Deleted(ctx, e.db)
 }
 

@@ -8,51 +8,52 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// Durability reports which entries are on disk if StoreLogs does not wait for that. Raft's guarantees hold only for
-// these entries; see Log.Defer.
+// Durability reports which entries have reached the disk when StoreLogs does not wait for the sync. Raft's guarantees
+// hold only for those entries; see Log.Defer.
 type Durability interface {
 	// Durable returns an index up to which all entries are on disk, or math.MaxUint64 if the whole log is.
 	Durable() uint64
-	// When calls done as soon as the entry that is now at index is on disk, with all entries before it, or with an
-	// error if that will not happen. It calls done at once or later from another goroutine, which done must not block.
+	// When calls done once the entry that is currently at index, and all entries before it, are durable. If they never
+	// will be, done receives an error. done is called either synchronously or from the sync goroutine, and must not
+	// block.
 	When(index uint64, done func(error))
 }
 
-// deferred tracks the entries of a group that were written but may not be on disk yet.
+// deferred implements Durability for one group, by tracking the writes that may not have been synced yet.
 type deferred struct {
-	sync *syncer
-	on   atomic.Bool
+	syncer  *syncer
+	enabled atomic.Bool // set by Log.Defer
 
-	mu      sync.Mutex
-	pending []written // in the order of writing
+	mu      sync.Mutex     // guards pending
+	pending []pendingWrite // oldest first
 }
 
-// written is one call of StoreLogs.
-type written struct {
-	first  uint64 // lowest index of its entries
-	writes uint64 // number of the write, see syncer.wrote
+// pendingWrite describes one call to StoreLogs.
+type pendingWrite struct {
+	first uint64 // lowest index of its entries
+	seq   uint64 // sequence number from syncer.finishWrite
 }
 
-// add records a call of StoreLogs.
-func (d *deferred) add(w written) {
+// add records a write whose sync StoreLogs did not wait for.
+func (d *deferred) add(w pendingWrite) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.prune()
 	d.pending = append(d.pending, w)
 }
 
-// prune removes durable writes. The caller holds mu.
+// prune forgets the writes that have become durable. The caller must hold mu.
 func (d *deferred) prune() {
-	durable := d.sync.durable()
+	durable := d.syncer.durable()
 	n := 0
-	for n < len(d.pending) && d.pending[n].writes <= durable {
+	for n < len(d.pending) && d.pending[n].seq <= durable {
 		n++
 	}
 	d.pending = append(d.pending[:0], d.pending[n:]...)
 }
 
-// Durable implements Durability. It returns the index before the lowest one that is not on disk yet, even if that entry
-// has been replaced since.
+// Durable implements Durability. It returns the index just below the lowest unsynced entry. This is conservative: an
+// unsynced entry counts even if it has since been overwritten.
 func (d *deferred) Durable() uint64 {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -65,25 +66,25 @@ func (d *deferred) Durable() uint64 {
 	return durable
 }
 
-// When implements Durability. The current entry at index is part of the newest write that starts at or before it. Later
-// writes start after it and do not contain it.
+// When implements Durability. It waits for the newest write that starts at or before index. Any later write starts
+// after index, so it cannot contain the entry.
 func (d *deferred) When(index uint64, done func(error)) {
 	d.mu.Lock()
-	writes := uint64(0)
+	var seq uint64 // 0 if the entry is already durable
 	for _, w := range d.pending {
 		if w.first <= index {
-			writes = w.writes
+			seq = w.seq
 		}
 	}
-
 	d.mu.Unlock()
-	d.sync.when(writes, done)
+
+	d.syncer.when(seq, done)
 }
 
-// mayDefer reports whether StoreLogs may return before the entries are on disk. It may for commands only: Raft itself
-// acts on other entries, such as configurations, as soon as StoreLogs returns.
+// mayDefer reports whether StoreLogs may return before logs are durable. Only commands qualify, because Raft itself
+// acts on other entries, such as configuration changes, as soon as StoreLogs returns.
 func (d *deferred) mayDefer(logs []*raft.Log) bool {
-	if !d.on.Load() {
+	if !d.enabled.Load() {
 		return false
 	}
 

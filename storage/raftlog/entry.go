@@ -9,16 +9,23 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// A stored entry begins with a version and a CRC-32C, which covers the group, the index and the rest of the entry. Then
-// follow the type, the term, the time of the append in nanoseconds (0 for none), the extensions with their length, and
-// the data.
+// A stored entry has these fields:
+//
+//	version      1 byte
+//	checksum     4 bytes, little-endian: CRC-32C of the group, the index and all following fields
+//	type         1 byte
+//	term         uvarint
+//	appended at  varint: Unix nanoseconds, or 0 if unset
+//	extensions   uvarint length, then the bytes
+//	data         the remaining bytes
 const (
 	entryVersion = 1
-	entryHeader  = 5
+	entryHeader  = 5 // bytes of version and checksum
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
+// checksum includes the group and the index, so that an entry stored under the wrong key is detected.
 func checksum(group uint32, index uint64, rest []byte) uint32 {
 	var where [12]byte
 	binary.BigEndian.PutUint32(where[:], group)
@@ -26,20 +33,22 @@ func checksum(group uint32, index uint64, rest []byte) uint32 {
 	return crc32.Update(crc32.Checksum(where[:], castagnoli), castagnoli, rest)
 }
 
+// appendEntry appends the stored form of l to dst.
 func appendEntry(dst []byte, group uint32, l *raft.Log) []byte {
 	start := len(dst)
 	dst = append(dst, entryVersion, 0, 0, 0, 0, byte(l.Type))
 	dst = binary.AppendUvarint(dst, l.Term)
-	var at int64
 
+	var at int64
 	if !l.AppendedAt.IsZero() {
 		at = l.AppendedAt.UnixNano()
 	}
-
 	dst = binary.AppendVarint(dst, at)
+
 	dst = binary.AppendUvarint(dst, uint64(len(l.Extensions)))
 	dst = append(dst, l.Extensions...)
 	dst = append(dst, l.Data...)
+
 	binary.LittleEndian.PutUint32(dst[start+1:], checksum(group, l.Index, dst[start+entryHeader:]))
 	return dst
 }
@@ -60,24 +69,25 @@ func decodeEntry(b []byte, group uint32, index uint64, out *raft.Log) error {
 
 	l := raft.Log{Index: index, Type: raft.LogType(rest[0])}
 	rest = rest[1:]
+
 	var n int
 	if l.Term, n = binary.Uvarint(rest); n <= 0 {
 		return fmt.Errorf("%w: invalid term", ErrCorrupt)
 	}
-
 	rest = rest[n:]
+
 	at, n := binary.Varint(rest)
 	if n <= 0 {
 		return fmt.Errorf("%w: invalid time", ErrCorrupt)
 	}
-
 	rest = rest[n:]
+
 	size, n := binary.Uvarint(rest)
 	if n <= 0 || size > uint64(len(rest)-n) {
 		return fmt.Errorf("%w: invalid extensions", ErrCorrupt)
 	}
-
 	rest = rest[n:]
+
 	if at != 0 {
 		l.AppendedAt = time.Unix(0, at)
 	}

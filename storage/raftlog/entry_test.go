@@ -118,7 +118,7 @@ func TestCacheIsBoundedAndFollowsTheLog(t *testing.T) {
 		t.Fatal("the cache has a gap")
 	}
 
-	c.cut(150)
+	c.truncateFrom(150)
 	if c.get(200) != nil || c.size != 0 {
 		t.Fatal("a cut entry is still cached")
 	}

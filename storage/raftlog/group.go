@@ -13,45 +13,48 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// A key is the group's number (4 bytes, big-endian), a kind, and the name of a value or the index of an entry (8 bytes,
-// big-endian).
+// Every key starts with the group ID (4 bytes, big-endian) and a kind byte.
 const (
+	// kindStable is followed by the name of a stable store value.
 	kindStable = 0
+
+	// kindEntry is followed by the index of an entry (8 bytes, big-endian).
 	kindEntry  = 1
 	groupBytes = 4
 )
 
-// group is the Log of one group.
+// group implements Log for one Raft group of a Store.
 type group struct {
-	s      *Store
-	number uint32
+	store *Store
+	id    uint32
 
-	value []byte // scratch space of StoreLogs, which Raft calls from one goroutine
+	entryBuf []byte // scratch buffer of StoreLogs, which Raft calls from a single goroutine
 
-	mu          sync.RWMutex
-	first, last uint64 // 0 when empty
+	mu          sync.RWMutex // guards first, last and cache
+	first, last uint64       // indexes of the first and last entry; 0 if the log is empty
 	cache       cache
-	left        sync.Once
 
-	// stable is held while a value is written, which can take long on a slow disk. Reading entries does not need it.
-	stable    sync.Mutex
-	votedTerm []byte // set by SetUint64, written with the candidate
+	// stableMu serializes writes to the stable store and guards stagedVoteTerm. It is held across a sync, and is separate
+	// from mu so that a slow disk does not block reads of entries. It is acquired before mu.
+	stableMu       sync.Mutex
+	stagedVoteTerm []byte // set by SetUint64, and written together with the candidate by Set
 
-	deferred deferred
+	releaseOnce sync.Once // see releaseCache
+	deferred    deferred
 }
 
 // Open implements Provider.
 func (s *Store) Open(number uint32) (Log, error) {
-	g := &group{s: s, number: number, deferred: deferred{sync: s.sync}}
+	g := &group{store: s, id: number, deferred: deferred{syncer: s.syncer}}
 	if err := g.readBounds(); err != nil {
 		return nil, fmt.Errorf("open log of group %d: %w", number, err)
 	}
-	s.groups.Add(1)
+	s.openGroups.Add(1)
 	return g, nil
 }
 
 func (g *group) prefix(kind byte) []byte {
-	return append(binary.BigEndian.AppendUint32(make([]byte, 0, groupBytes+9), g.number), kind)
+	return append(binary.BigEndian.AppendUint32(make([]byte, 0, groupBytes+9), g.id), kind)
 }
 
 func (g *group) entryKey(index uint64) []byte {
@@ -60,9 +63,9 @@ func (g *group) entryKey(index uint64) []byte {
 
 func (g *group) stableKey(name []byte) []byte { return append(g.prefix(kindStable), name...) }
 
-// readBounds finds the first and the last entry on disk.
+// readBounds sets first and last from the database. The caller must hold mu, unless the group is still being opened.
 func (g *group) readBounds() error {
-	it, err := g.s.db.NewIter(&pebble.IterOptions{LowerBound: g.entryKey(0), UpperBound: g.prefix(kindEntry + 1)})
+	it, err := g.store.db.NewIter(&pebble.IterOptions{LowerBound: g.entryKey(0), UpperBound: g.prefix(kindEntry + 1)})
 	if err != nil {
 		return err
 	}
@@ -72,7 +75,7 @@ func (g *group) readBounds() error {
 		first = binary.BigEndian.Uint64(it.Key()[groupBytes+1:])
 	}
 
-	err = it.Error() // the next call resets it
+	err = it.Error() // Last would reset the error
 	if err == nil && it.Last() {
 		last = binary.BigEndian.Uint64(it.Key()[groupBytes+1:])
 	}
@@ -100,15 +103,15 @@ func (g *group) LastIndex() (uint64, error) {
 	return g.last, nil
 }
 
-// GetLog implements raft.LogStore. For a missing entry it returns raft.ErrLogNotFound itself, because Raft does not
-// unwrap it.
+// GetLog implements raft.LogStore. For a missing entry it returns raft.ErrLogNotFound unwrapped, because Raft compares
+// the error with ==.
 func (g *group) GetLog(index uint64, out *raft.Log) error {
 	g.mu.RLock()
-	inside := index >= g.first && index <= g.last && index > 0
+	inRange := index >= g.first && index <= g.last && index > 0
 	cached := g.cache.get(index)
 	g.mu.RUnlock()
 
-	if !inside { // the cache may still have compacted entries
+	if !inRange { // the cache may still have compacted entries
 		return raft.ErrLogNotFound
 	}
 
@@ -117,17 +120,17 @@ func (g *group) GetLog(index uint64, out *raft.Log) error {
 		return nil
 	}
 
-	value, closer, err := g.s.db.Get(g.entryKey(index))
+	value, closer, err := g.store.db.Get(g.entryKey(index))
 	if errors.Is(err, pebble.ErrNotFound) {
 		return raft.ErrLogNotFound
 	}
 	if err != nil {
-		return fmt.Errorf("read entry %d of group %d: %w", index, g.number, err)
+		return fmt.Errorf("read entry %d of group %d: %w", index, g.id, err)
 	}
-
 	defer closer.Close()
-	if err := decodeEntry(bytes.Clone(value), g.number, index, out); err != nil {
-		return fmt.Errorf("read entry %d of group %d: %w", index, g.number, err)
+
+	if err := decodeEntry(bytes.Clone(value), g.id, index, out); err != nil {
+		return fmt.Errorf("read entry %d of group %d: %w", index, g.id, err)
 	}
 	return nil
 }
@@ -137,7 +140,7 @@ func (g *group) StoreLog(l *raft.Log) error { return g.StoreLogs([]*raft.Log{l})
 
 // Defer implements Log.
 func (g *group) Defer() Durability {
-	g.deferred.on.Store(true)
+	g.deferred.enabled.Store(true)
 	return &g.deferred
 }
 
@@ -148,30 +151,28 @@ func (g *group) StoreLogs(logs []*raft.Log) error {
 		return nil
 	}
 
-	b := g.s.db.NewBatch()
+	b := g.store.db.NewBatch()
 	for _, l := range logs {
-		g.value = appendEntry(g.value[:0], g.number, l)
-		if err := b.Set(g.entryKey(l.Index), g.value, nil); err != nil {
-			return errors.Join(fmt.Errorf("store entries of group %d: %w", g.number, err), b.Close())
+		g.entryBuf = appendEntry(g.entryBuf[:0], g.id, l)
+		if err := b.Set(g.entryKey(l.Index), g.entryBuf, nil); err != nil {
+			return errors.Join(fmt.Errorf("store entries of group %d: %w", g.id, err), b.Close())
 		}
 	}
 
-	writes, err := g.s.write(b)
-	if err == nil {
-		if g.deferred.mayDefer(logs) {
-			g.deferred.add(written{logs[0].Index, writes})
-		} else {
-			err = g.s.sync.wait(writes)
-		}
-	}
-
+	seq, err := g.store.write(b)
 	if err != nil {
-		return fmt.Errorf("store entries of group %d: %w", g.number, err)
+		return fmt.Errorf("store entries of group %d: %w", g.id, err)
+	}
+
+	// A deferred write is recorded before its entries become readable, so that Durability never reports them too early.
+	if g.deferred.mayDefer(logs) {
+		g.deferred.add(pendingWrite{logs[0].Index, seq})
+	} else if err := g.store.syncer.wait(seq); err != nil {
+		return fmt.Errorf("store entries of group %d: %w", g.id, err)
 	}
 
 	g.mu.Lock()
-	g.cache.limit = g.s.cacheShare()
-
+	g.cache.limit = g.store.cacheShare()
 	for _, l := range logs {
 		if g.first == 0 || l.Index < g.first {
 			g.first = l.Index
@@ -179,121 +180,127 @@ func (g *group) StoreLogs(logs []*raft.Log) error {
 		g.last = max(g.last, l.Index)
 		g.cache.add(l)
 	}
-
 	g.mu.Unlock()
+
 	return b.Close()
 }
 
-// DeleteRange implements raft.LogStore. It deletes entries at either end of the log. It does not sync: any later
-// StoreLogs comes after it in the write-ahead log, and if a crash restores the deleted entries before that, they do no
-// harm.
+// DeleteRange implements raft.LogStore. It deletes a prefix or a suffix of the log, and does not sync. The deletion
+// precedes any later append in the write-ahead log, so it is durable by the time that append is. If a crash brings the
+// deleted entries back before then, they are harmless.
 func (g *group) DeleteRange(lowest, highest uint64) error {
-	b := g.s.db.NewBatch()
+	b := g.store.db.NewBatch()
 	defer b.Close()
 
 	if err := b.DeleteRange(g.entryKey(lowest), g.entryKey(highest+1), nil); err != nil {
-		return fmt.Errorf("delete entries of group %d: %w", g.number, err)
+		return fmt.Errorf("delete entries of group %d: %w", g.id, err)
 	}
 
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
 	if err := b.Commit(pebble.NoSync); err != nil {
-		return fmt.Errorf("delete entries of group %d: %w", g.number, err)
+		return fmt.Errorf("delete entries of group %d: %w", g.id, err)
 	}
 	if highest >= g.last {
-		g.cache.cut(lowest)
+		g.cache.truncateFrom(lowest)
 	}
 
 	if lowest <= g.first && highest < g.last {
-		// Usually the log has no gap here, and no search is needed.
-		if _, closer, err := g.s.db.Get(g.entryKey(highest + 1)); err == nil {
+		// Fast path for log compaction: unless the log has a gap here, the next entry is the new first one.
+		if _, closer, err := g.store.db.Get(g.entryKey(highest + 1)); err == nil {
 			g.first = highest + 1
 			return closer.Close()
 		}
 	}
 
 	if err := g.readBounds(); err != nil {
-		return fmt.Errorf("delete entries of group %d: %w", g.number, err)
+		return fmt.Errorf("delete entries of group %d: %w", g.id, err)
 	}
 	return nil
 }
 
-// Set implements raft.StableStore.
+// Set implements raft.StableStore. It syncs the value before it returns, and skips the write if nothing would change.
+// Setting a vote's candidate also writes the staged vote term, in the same batch.
 func (g *group) Set(key, value []byte) error {
-	g.stable.Lock()
-	defer g.stable.Unlock()
+	g.stableMu.Lock()
+	defer g.stableMu.Unlock()
 
-	same, err := g.same(key, value)
+	unchanged, err := g.hasValue(key, value)
 	if err != nil {
 		return err
 	}
 
-	vote := string(key) == KeyVoteCandidate && g.votedTerm != nil
-	if same && !vote {
+	completesVote := string(key) == KeyVoteCandidate && g.stagedVoteTerm != nil
+	if unchanged && !completesVote {
 		return nil
 	}
 
-	b := g.s.db.NewBatch()
+	b := g.store.db.NewBatch()
 	defer b.Close()
 
 	err = b.Set(g.stableKey(key), value, nil)
-	if err == nil && vote {
-		err = b.Set(g.stableKey([]byte(KeyVoteTerm)), g.votedTerm, nil)
+	if err == nil && completesVote {
+		err = b.Set(g.stableKey([]byte(KeyVoteTerm)), g.stagedVoteTerm, nil)
 	}
 
 	switch {
 	case err != nil:
-	case vote && inject.On(inject.VoteUnsynced):
+	case completesVote && inject.On(inject.VoteUnsynced):
 		err = b.Commit(pebble.NoSync)
 	default:
-		err = g.s.commit(b)
+		err = g.store.commit(b)
+	}
+	if err != nil {
+		return fmt.Errorf("store %s of group %d: %w", key, g.id, err)
 	}
 
-	if err != nil {
-		return fmt.Errorf("store %s of group %d: %w", key, g.number, err)
-	}
-	if vote {
-		g.votedTerm = nil
+	if completesVote {
+		g.stagedVoteTerm = nil
 	}
 	return nil
 }
 
-func (g *group) same(key, value []byte) (bool, error) {
+// hasValue reports whether the stable store already holds value under key.
+func (g *group) hasValue(key, value []byte) (bool, error) {
 	old, err := g.read(key)
 	if errors.Is(err, ErrKeyNotFound) {
 		return false, nil
 	}
-	return err == nil && bytes.Equal(old, value), err
+	if err != nil {
+		return false, err
+	}
+	return bytes.Equal(old, value), nil
 }
 
 // Get implements raft.StableStore.
 func (g *group) Get(key []byte) ([]byte, error) { return g.read(key) }
 
 func (g *group) read(key []byte) ([]byte, error) {
-	value, closer, err := g.s.db.Get(g.stableKey(key))
+	value, closer, err := g.store.db.Get(g.stableKey(key))
 	if errors.Is(err, pebble.ErrNotFound) {
 		return nil, ErrKeyNotFound
 	}
 	if err != nil {
-		return nil, fmt.Errorf("read %s of group %d: %w", key, g.number, err)
+		return nil, fmt.Errorf("read %s of group %d: %w", key, g.id, err)
 	}
 	return bytes.Clone(value), closer.Close()
 }
 
-// SetUint64 implements raft.StableStore. The term of a vote is written later with its candidate, which Raft sets next.
+// SetUint64 implements raft.StableStore. A vote's term is only staged in memory. Raft sets the candidate next, and Set
+// then writes both atomically.
 func (g *group) SetUint64(key []byte, v uint64) error {
 	value := binary.BigEndian.AppendUint64(nil, v)
 	if string(key) == KeyVoteTerm && !inject.On(inject.VoteApart) {
-		g.stable.Lock()
-		g.votedTerm = value
-		g.stable.Unlock()
+		g.stableMu.Lock()
+		g.stagedVoteTerm = value
+		g.stableMu.Unlock()
 		return nil
 	}
 	return g.Set(key, value)
 }
 
-// GetUint64 implements raft.StableStore. It returns 0 for a key without a value.
+// GetUint64 implements raft.StableStore. It returns 0 for a missing key.
 func (g *group) GetUint64(key []byte) (uint64, error) {
 	value, err := g.read(key)
 	if errors.Is(err, ErrKeyNotFound) {
@@ -303,34 +310,34 @@ func (g *group) GetUint64(key []byte) (uint64, error) {
 		return 0, err
 	}
 	if len(value) != 8 {
-		return 0, fmt.Errorf("%w: %s of group %d", ErrCorrupt, key, g.number)
+		return 0, fmt.Errorf("%w: %s of group %d", ErrCorrupt, key, g.id)
 	}
 	return binary.BigEndian.Uint64(value), nil
 }
 
 // Destroy implements Log.
 func (g *group) Destroy() error {
-	b := g.s.db.NewBatch()
+	b := g.store.db.NewBatch()
 	defer b.Close()
 
-	g.stable.Lock()
-	defer g.stable.Unlock()
+	g.stableMu.Lock()
+	defer g.stableMu.Unlock()
 
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
 	err := b.DeleteRange(g.prefix(kindStable), g.prefix(kindEntry+1), nil)
 	if err == nil {
-		err = g.s.commit(b)
+		err = g.store.commit(b)
 	}
 	if err != nil {
-		return fmt.Errorf("remove log of group %d: %w", g.number, err)
+		return fmt.Errorf("remove log of group %d: %w", g.id, err)
 	}
 
 	g.releaseCache()
 	g.first = 0
 	g.last = 0
-	g.votedTerm = nil
+	g.stagedVoteTerm = nil
 	g.cache = cache{}
 	return nil
 }
@@ -343,5 +350,5 @@ func (g *group) Close() error {
 
 // releaseCache gives the group's share of the cache to the other groups.
 func (g *group) releaseCache() {
-	g.left.Do(func() { g.s.groups.Add(-1) })
+	g.releaseOnce.Do(func() { g.store.openGroups.Add(-1) })
 }

@@ -9,27 +9,31 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// prewriter gives Pebble write-ahead logs whose blocks were written before. A sync of a growing file is slower, because
-// the file system must also make the new size and blocks durable in its own journal. Pebble reuses old logs, which
-// avoids this too, but only once they are large: its first logs are small, and each reuse makes a file only a little
-// longer. With a spare file of full size, a log has all its blocks from the start.
+// prewriter is a file system that gives Pebble write-ahead logs (WALs) whose blocks have already been written with
+// zeros. Syncing a growing file is slower, because the file system must also journal the new size and block
+// allocations.
+//
+// Pebble recycles old WALs for the same reason, but that helps only once they have reached full size: the first WALs
+// are small, and each reuse extends a file only a little. prewriter fills a full-size spare file in the background and
+// renames it into place as the next WAL.
 type prewriter struct {
 	vfs.FS
 	spare string // path of the spare file
-	size  int64
+	size  int64  // size of a full WAL in bytes
 
-	mu     sync.Mutex
-	logs   int  // created so far
-	ready  bool // the spare is complete and durable
-	making bool
+	mu     sync.Mutex // guards the next four fields
+	logs   int        // number of calls to takeSpare
+	ready  bool       // the spare is complete and durable
+	making bool       // a goroutine is writing the spare
 	closed bool
-	stop   chan struct{} // closed by close
-	work   sync.WaitGroup
+
+	stop chan struct{} // closed by close
+	work sync.WaitGroup
 }
 
-// newPrewriter returns a prewriter that keeps a spare of size bytes in dir. An existing spare may be incomplete, so it
-// is written again when one is needed. newPrewriter itself changes nothing on disk, so that a database can be opened
-// read-only.
+// newPrewriter returns a prewriter that keeps a spare of size bytes in dir. A spare left by a previous process may be
+// incomplete, so it is ignored and later overwritten. newPrewriter does not touch the disk, so that a database can be
+// opened read-only.
 func newPrewriter(fs vfs.FS, dir string, size int64) *prewriter {
 	return &prewriter{FS: fs, spare: fs.PathJoin(dir, "spare"), size: size, stop: make(chan struct{})}
 }
@@ -39,20 +43,24 @@ func isLog(name string) bool { return strings.HasSuffix(name, ".log") }
 // Create implements vfs.FS.
 func (p *prewriter) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {
 	if isLog(name) {
-		if f, err := p.take(name, category); f != nil || err != nil {
-			return f, err
+		f, err := p.takeSpare(name, category)
+		if err != nil {
+			return nil, err
+		}
+		if f != nil {
+			return f, nil
 		}
 	}
 	return p.FS.Create(name, category)
 }
 
-// ReuseForWrite implements vfs.FS. If the old log is too short, it is replaced by the spare.
+// ReuseForWrite implements vfs.FS. If the recycled WAL is not full size and a spare is ready, the spare is used instead.
 func (p *prewriter) ReuseForWrite(from, to string, category vfs.DiskWriteCategory) (vfs.File, error) {
-	if !isLog(to) || p.full(from) {
+	if !isLog(to) || p.isFullSize(from) {
 		return p.FS.ReuseForWrite(from, to, category)
 	}
 
-	f, err := p.take(to, category)
+	f, err := p.takeSpare(to, category)
 	if err != nil {
 		return nil, err
 	}
@@ -66,14 +74,14 @@ func (p *prewriter) ReuseForWrite(from, to string, category vfs.DiskWriteCategor
 	return f, nil
 }
 
-func (p *prewriter) full(name string) bool {
+func (p *prewriter) isFullSize(name string) bool {
 	info, err := p.Stat(name)
 	return err == nil && info.Size() >= p.size
 }
 
-// take turns the spare, if there is one, into the log of the given name, and starts to write the next spare. The first
-// log does not start one, because many databases never need a second log.
-func (p *prewriter) take(name string, category vfs.DiskWriteCategory) (f vfs.File, err error) {
+// takeSpare renames the spare to name and opens it, or returns a nil file if no spare is ready. It also starts writing
+// the next spare, except on the first call, because many databases never need a second WAL.
+func (p *prewriter) takeSpare(name string, category vfs.DiskWriteCategory) (f vfs.File, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
@@ -87,14 +95,14 @@ func (p *prewriter) take(name string, category vfs.DiskWriteCategory) (f vfs.Fil
 	p.logs++
 	if !p.making && !p.closed && p.logs > 1 {
 		p.making = true
-		p.work.Go(p.make)
+		p.work.Go(p.makeSpare)
 	}
 	return f, nil
 }
 
-// make writes a spare. It ignores errors: without a spare Pebble creates its logs as usual, and a failing disk also
-// shows in the log itself.
-func (p *prewriter) make() {
+// makeSpare writes the next spare. Errors are ignored: without a spare Pebble creates its WALs as usual, and a failing
+// disk is detected on the WAL itself.
+func (p *prewriter) makeSpare() {
 	err := p.fill()
 	p.mu.Lock()
 	p.making = false
@@ -102,15 +110,19 @@ func (p *prewriter) make() {
 	p.mu.Unlock()
 }
 
-// A spare is written in small steps with pauses, because a sync of the log waits for everything else that is being
-// written to the disk. This takes about ten seconds. If a log is full earlier, the next one does without a spare.
+// The spare is written in small, paced steps, because a WAL sync has to wait for other writes to the same disk. If the
+// current WAL fills up before the spare is ready, the next WAL is created without one.
 const (
 	fillBytes = 64 << 10
 	fillPause = 15 * time.Millisecond
+
+	// minFreeFactor is the free disk space that writing a spare requires, as a multiple of the spare's size.
+	minFreeFactor = 8
 )
 
+// fill creates the spare and fills it with zeros.
 func (p *prewriter) fill() (err error) {
-	if u, err := p.GetDiskUsage(p.PathDir(p.spare)); err == nil && u.AvailBytes < 8*uint64(p.size) {
+	if u, err := p.GetDiskUsage(p.PathDir(p.spare)); err == nil && u.AvailBytes < minFreeFactor*uint64(p.size) {
 		return errors.New("no space for a spare")
 	}
 
@@ -122,7 +134,8 @@ func (p *prewriter) fill() (err error) {
 
 	zeros := make([]byte, min(fillBytes, p.size))
 	for written := int64(0); written < p.size; written += int64(len(zeros)) {
-		if written > 0 && p.stopped(fillPause) { // pause after slow steps too: a slow disk needs more time for the log
+		// Pause even after a slow step, because a slow disk needs the time for the WAL all the more.
+		if written > 0 && p.closedWithin(fillPause) {
 			return errors.New("closed")
 		}
 		if _, err := f.Write(zeros); err != nil {
@@ -136,8 +149,8 @@ func (p *prewriter) fill() (err error) {
 	return f.Sync()
 }
 
-// stopped waits and reports whether the prewriter was closed in the meantime.
-func (p *prewriter) stopped(wait time.Duration) bool {
+// closedWithin sleeps for wait, and returns true early if the prewriter is closed.
+func (p *prewriter) closedWithin(wait time.Duration) bool {
 	t := time.NewTimer(wait)
 	defer t.Stop()
 
@@ -149,7 +162,7 @@ func (p *prewriter) stopped(wait time.Duration) bool {
 	}
 }
 
-// close stops writing the spare and waits until that has ended.
+// close stops the goroutine that writes the spare and waits for it to exit.
 func (p *prewriter) close() {
 	p.mu.Lock()
 	p.closed = true

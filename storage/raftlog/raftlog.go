@@ -1,5 +1,3 @@
-// Package raftlog keeps the Raft logs and votes of all groups of a node in one Pebble database, so that the groups share
-// one write-ahead log and one sync.
 package raftlog
 
 import (
@@ -25,28 +23,32 @@ import (
 	"github.com/holdfastdb/holdfast/storage/manifest"
 )
 
-// Log is the log and the stable store of one group. It allows gaps between entries, because a received snapshot leaves
-// them. It writes both halves of a vote together, because after a crash between them the node could vote twice
-// (hashicorp/raft #661).
+// Log is the log store and stable store of one Raft group.
+//
+// An implementation must allow gaps between entries, because installing a snapshot leaves one. It must also persist the
+// term and the candidate of a vote atomically. hashicorp/raft sets them in two calls, and a crash in between could make
+// the node vote twice in one term (hashicorp/raft #661).
 type Log interface {
 	raft.LogStore
 	raft.StableStore
-	// Defer makes StoreLogs return as soon as commands are written, before they are on disk. Until the returned
-	// Durability reports them as durable, nobody may rely on them: a follower must not acknowledge them, the state
-	// machine must not apply them, and followers must not be told that they are committed. But a leader may already
-	// send them to its followers (Ongaro, "Consensus: Bridging Theory and Practice", §10.2.1). Defer returns nil if the
-	// log always waits for the disk.
+	// Defer switches the log to deferred syncs: StoreLogs then returns as soon as command entries are written, before
+	// they are durable. This lets a leader replicate entries in parallel with its own sync (Ongaro, "Consensus:
+	// Bridging Theory and Practice", §10.2.1).
+	//
+	// Until the returned Durability reports an entry as durable, a follower must not acknowledge it, the state machine
+	// must not apply it, and the leader must not announce it as committed. Defer returns nil if the implementation
+	// always syncs in StoreLogs.
 	Defer() Durability
-	// Destroy durably deletes everything of the group. The Log must not be used afterwards.
+	// Destroy durably deletes the group's entries and stable values. The Log must not be used afterwards.
 	Destroy() error
 	Close() error
 }
 
-// Provider opens logs. Store and bolt.Provider implement it.
+// Provider opens the logs of a node's Raft groups. Store and bolt.Provider implement it.
 type Provider interface {
 	Open(group uint32) (Log, error)
-	// SyncPending returns how long the oldest unfinished synced write has been running, or 0 if there is none. A disk
-	// that hangs shows here first.
+	// SyncPending returns the age of the oldest write that is not yet durable, or 0 if there is none. It is the
+	// earliest sign of a stalled disk.
 	SyncPending() time.Duration
 	Close() error
 }
@@ -57,13 +59,13 @@ const (
 	KeyVoteCandidate = "LastVoteCand"
 )
 
-// ErrKeyNotFound is returned for a key without a value. hashicorp/raft compares its text.
+// ErrKeyNotFound is returned by Get for a missing key. hashicorp/raft compares the error's text, so it must not change.
 var ErrKeyNotFound = errors.New("not found")
 
-// ErrCorrupt is returned, wrapped, for a stored entry that fails its checks.
+// ErrCorrupt is returned, wrapped, when stored data fails validation.
 var ErrCorrupt = errors.New("raftlog: corrupt entry")
 
-// Options says where and how the logs are stored.
+// Options configures a Store.
 type Options struct {
 	// FS is the file system; nil means the operating system's, monitored for slow writes.
 	FS  vfs.FS
@@ -75,43 +77,43 @@ type Options struct {
 	// OpenFiles is roughly how many tables are kept open; 0 means Pebble's default.
 	OpenFiles int
 	Logger    *slog.Logger
-	// OnSync is called after each sync with the time that it took.
+	// OnSync is called after each sync with its duration.
 	OnSync func(time.Duration)
 	// BeforeSync is called before each sync, to simulate slow disks.
 	BeforeSync func()
-	// OnDiskSlow is called when a write takes long.
+	// OnDiskSlow is called when a disk write is slow.
 	OnDiskSlow func(d time.Duration, path string)
-	// OnFatal is called with the reason when the store cannot continue. It must end the process, because it is unknown
-	// whether an entry is on disk after a failed write. The default logs the error and exits.
+	// OnFatal is called when the store cannot continue. It must exit the process, because after a failed write it is
+	// unknown which entries are on disk. The default logs the error and exits.
 	OnFatal func(error)
-	// CacheBytes limits the memory for the newest entries of all groups together. The default is 32 MiB, of which a
-	// single group gets at most 4 MiB.
+	// CacheBytes limits the total size of all groups' entry caches. The default is 32 MiB. A single group gets at most
+	// 4 MiB.
 	CacheBytes int
-	// LogBytes is the size at which a write-ahead log is closed and the entries that are still needed move to tables.
-	// The default is 32 MiB.
+	// LogBytes is the size at which Pebble rotates its write-ahead log and flushes the live entries to tables. The
+	// default is 32 MiB.
 	LogBytes int
 }
 
 // Store keeps the logs of all groups in one Pebble database. Its methods are safe for concurrent use.
 type Store struct {
-	opts      Options
-	db        *pebble.DB
-	seal      *manifest.Seal
-	prewriter *prewriter
-	paced     *pace.FS
-	sync      *syncer
-	once      sync.Once
-	groups    atomic.Int64 // number of open groups
+	opts       Options
+	db         *pebble.DB
+	seal       *manifest.Seal
+	prewriter  *prewriter
+	paced      *pace.FS
+	syncer     *syncer
+	closeOnce  sync.Once
+	openGroups atomic.Int64 // number of open groups
 }
 
-// groupCache is the largest cache of one group. It is enough for the state machine and for followers that are a little
-// behind.
-const groupCache = 4 << 20
+// maxGroupCacheBytes caps the cache of one group. It is enough for the state machine and for slightly lagging
+// followers.
+const maxGroupCacheBytes = 4 << 20
 
-// cacheShare returns how much of the cache one group may use. A group that uses more shrinks its cache when it stores
-// the next entry.
+// cacheShare returns each group's fair share of the cache, in bytes. A group that exceeds its share evicts entries on
+// its next append.
 func (s *Store) cacheShare() int {
-	return min(groupCache, s.opts.CacheBytes/max(1, int(s.groups.Load())))
+	return min(maxGroupCacheBytes, s.opts.CacheBytes/max(1, int(s.openGroups.Load())))
 }
 
 // Open opens or creates the database.
@@ -138,6 +140,7 @@ func Open(opts Options) (*Store, error) {
 	cache := pebble.NewCache(8 << 20)
 	defer cache.Unref()
 
+	// The manifest is sealed after each flush; see package manifest.
 	var seal *manifest.Seal
 	options := &pebble.Options{
 		FS:                          opts.FS,
@@ -173,19 +176,22 @@ func Open(opts Options) (*Store, error) {
 
 	compactions := opening.NewScheduler()
 	options.Experimental.CompactionScheduler = compactions
+
+	// Stack the file systems. From the bottom up: encryption, prewritten WALs, fatal errors, flush pacing.
 	if options.FS == nil {
 		options.FS = vfs.Default
 	}
-
 	options.FS = opts.Keys.FS(options.FS)
 	if opts.FS == nil {
 		options.WithFSDefaults() // Pebble calls this itself only if FS is nil
 	}
 
 	prewriter := newPrewriter(options.FS, opts.Dir, int64(opts.LogBytes))
-	paced := pace.New(guard.Disk(prewriter), int64(opts.LogBytes))
+	paced := pace.New(guard.WrapFS(prewriter), int64(opts.LogBytes))
 	options.FS = paced
-	if err := errors.Join(verify(prewriter, opts.Dir), manifest.Check(prewriter, opts.Dir)); err != nil {
+
+	// Look for the corruption that Pebble would silently treat as a torn write.
+	if err := errors.Join(verifyWAL(prewriter, opts.Dir), manifest.Check(prewriter, opts.Dir)); err != nil {
 		return nil, fmt.Errorf("open Raft log: %w", err)
 	}
 
@@ -198,17 +204,17 @@ func Open(opts Options) (*Store, error) {
 
 	guard.Opened()
 	compactions.Opened()
-	paced.Relax()
-	return &Store{opts: opts, db: db, seal: seal, prewriter: prewriter, paced: paced, sync: newSyncer(db, opts)}, nil
+	paced.Resume()
+	return &Store{opts: opts, db: db, seal: seal, prewriter: prewriter, paced: paced, syncer: newSyncer(db, opts)}, nil
 }
 
-// Close closes the database. The logs must not be in use any more.
+// Close closes the database. Its logs must no longer be in use. Close is idempotent.
 func (s *Store) Close() error {
 	var err error
-	s.once.Do(func() {
-		err = s.sync.close()
+	s.closeOnce.Do(func() {
+		err = s.syncer.close()
 		s.prewriter.close()
-		s.paced.Hurry()
+		s.paced.Suspend()
 		err = errors.Join(err, s.db.Close(), s.seal.Close())
 	})
 
@@ -220,28 +226,29 @@ func (s *Store) Close() error {
 
 // Reclaim returns the space of deleted entries to the file system.
 func (s *Store) Reclaim(ctx context.Context) error {
-	s.paced.Hurry()
-	defer s.paced.Relax()
+	s.paced.Suspend()
+	defer s.paced.Resume()
 	return reclaim.Deleted(ctx, s.db)
 }
 
 // SyncPending implements Provider.
-func (s *Store) SyncPending() time.Duration { return s.sync.pending() }
+func (s *Store) SyncPending() time.Duration { return s.syncer.pending() }
 
-// write writes a batch to the write-ahead log and returns its number for the syncer.
+// write appends a batch to the write-ahead log without syncing it, and returns the write's sequence number in the
+// syncer.
 func (s *Store) write(b *pebble.Batch) (uint64, error) {
-	id := s.sync.begin()
+	id := s.syncer.beginWrite()
 	if err := b.Commit(pebble.NoSync); err != nil {
 		return 0, err
 	}
-	return s.sync.wrote(id), nil
+	return s.syncer.finishWrite(id), nil
 }
 
 // commit writes a batch and waits until it is durable.
 func (s *Store) commit(b *pebble.Batch) error {
-	writes, err := s.write(b)
+	seq, err := s.write(b)
 	if err != nil {
 		return err
 	}
-	return s.sync.wait(writes)
+	return s.syncer.wait(seq)
 }

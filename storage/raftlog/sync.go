@@ -11,69 +11,72 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// syncer makes the writes of all groups durable. Groups write their batches to the write-ahead log without waiting. One
-// goroutine syncs the log as often as the disk allows, and notifies the groups whose writes are then durable. All
-// writes that arrive during a sync share the next one.
+// syncer implements group commit across all Raft groups of a Store. Groups append their batches to the write-ahead log
+// (WAL) without syncing, and each write gets a sequence number, starting at 1. A single goroutine syncs the WAL
+// whenever there are unsynced writes, and then notifies the waiters whose writes are durable. All writes that arrive
+// during one sync share the next.
 type syncer struct {
-	db     *pebble.DB
-	before func()
-	onSync func(time.Duration)
+	db         *pebble.DB
+	beforeSync func()
+	onSync     func(time.Duration)
 
-	mu      sync.Mutex
-	syncs   uint64    // number of syncs begun
-	written uint64    // number of writes
-	synced  uint64    // number of durable writes
-	since   time.Time // start of the oldest write that is not durable; zero if all are
+	wake    chan struct{} // signals a new write to run
+	stop    chan struct{} // closed by close
+	stopped chan struct{} // closed when run has returned
+
+	mu      sync.Mutex // guards all fields below; never held during I/O or callbacks
+	written uint64     // sequence number of the last write
+	synced  uint64     // sequence number of the last durable write
+	syncs   uint64     // number of syncs started; numbers the sync marks
 	syncing bool
-	later   time.Time            // start of the oldest write that the running sync does not cover
-	begun   uint64               // number of calls of begin
-	writing map[uint64]time.Time // start of batches that are being written to the log, which can block too
-	waiting []waiter
-	err     error // why no further writes become durable
+	waiters []waiter
+	err     error // set when run exits; unsynced writes then fail with it
 
-	wake  chan struct{}
-	stop  chan struct{}
-	ended chan struct{}
+	// These fields exist only so that pending can detect a stalled disk.
+	oldestUnsynced  time.Time            // start of the oldest write that is not durable; zero if there is none
+	oldestUncovered time.Time            // start of the oldest write that the running sync does not cover
+	appending       map[uint64]time.Time // by write ID: start of each WAL append in progress, which can block too
+	lastWriteID     uint64               // the last write ID that beginWrite returned
 }
 
-// waiter is a callback for when the given number of writes is durable.
+// waiter is a callback that is waiting for the write seq to become durable.
 type waiter struct {
-	writes uint64
-	done   func(error)
+	seq  uint64
+	done func(error)
 }
 
 var errClosed = errors.New("raftlog: closed")
 
 func newSyncer(db *pebble.DB, opts Options) *syncer {
 	s := &syncer{
-		db: db, before: opts.BeforeSync, onSync: opts.OnSync, writing: make(map[uint64]time.Time),
-		wake: make(chan struct{}, 1), stop: make(chan struct{}), ended: make(chan struct{}),
+		db: db, beforeSync: opts.BeforeSync, onSync: opts.OnSync, appending: make(map[uint64]time.Time),
+		wake: make(chan struct{}, 1), stop: make(chan struct{}), stopped: make(chan struct{}),
 	}
-	go s.run() // until close
+	go s.run() // exits in close
 	return s
 }
 
-// begin records that a batch is about to be written. It returns the id that wrote needs.
-func (s *syncer) begin() uint64 {
+// beginWrite records that a batch is about to be appended to the WAL. It returns an ID to pass to finishWrite.
+func (s *syncer) beginWrite() uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.begun++
-	s.writing[s.begun] = time.Now()
-	return s.begun
+	s.lastWriteID++
+	s.appending[s.lastWriteID] = time.Now()
+	return s.lastWriteID
 }
 
-// wrote records that a batch is in the write-ahead log. It returns the number of batches written so far.
-func (s *syncer) wrote(id uint64) uint64 {
+// finishWrite records that a batch has been appended to the WAL, requests a sync, and returns the write's sequence number.
+func (s *syncer) finishWrite(id uint64) uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	start := s.writing[id]
-	delete(s.writing, id)
+	start := s.appending[id]
+	delete(s.appending, id)
 	s.written++
-	oldest := &s.since
 
+	oldest := &s.oldestUnsynced
 	if s.syncing {
-		oldest = &s.later
+		oldest = &s.oldestUncovered
 	}
 	if oldest.IsZero() {
 		*oldest = start
@@ -86,68 +89,71 @@ func (s *syncer) wrote(id uint64) uint64 {
 	return s.written
 }
 
-// durable returns the number of durable writes.
+// durable returns the sequence number of the last durable write.
 func (s *syncer) durable() uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.synced
 }
 
-// pending returns how long the oldest unfinished write has been waiting, for the log or for a sync.
+// pending returns how long the oldest unfinished write has been waiting, either for its WAL append or for a sync.
 func (s *syncer) pending() time.Duration {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
 	var longest time.Duration
-	if !s.since.IsZero() {
-		longest = time.Since(s.since)
+	if !s.oldestUnsynced.IsZero() {
+		longest = time.Since(s.oldestUnsynced)
 	}
 
-	for _, since := range s.writing {
+	for _, since := range s.appending {
 		longest = max(longest, time.Since(since))
 	}
 	return longest
 }
 
-// when calls done as soon as the given number of writes is durable, or with an error if that will not happen. It calls
-// done at once or later from the syncer's goroutine, which done must not block.
-func (s *syncer) when(writes uint64, done func(error)) {
+// when calls done once the write seq is durable, or with an error if it never will be. done is called either
+// synchronously or from the sync goroutine, and must not block.
+func (s *syncer) when(seq uint64, done func(error)) {
 	s.mu.Lock()
-	if s.synced < writes && s.err == nil {
-		s.waiting = append(s.waiting, waiter{writes, done})
+	if s.synced < seq && s.err == nil {
+		s.waiters = append(s.waiters, waiter{seq, done})
 		s.mu.Unlock()
 		return
 	}
 
 	err := s.err
-	if s.synced >= writes {
+	if s.synced >= seq {
 		err = nil
 	}
 	s.mu.Unlock()
 	done(err)
 }
 
-// wait waits until the given number of writes is durable.
-func (s *syncer) wait(writes uint64) error {
+// wait blocks until the write seq is durable.
+func (s *syncer) wait(seq uint64) error {
 	done := make(chan error, 1)
-	s.when(writes, func(err error) { done <- err })
+	s.when(seq, func(err error) { done <- err })
 	return <-done
 }
 
+// run is the sync goroutine. It exits when the syncer is closed or a sync fails.
 func (s *syncer) run() {
+	// Fail the remaining waiters on exit. This is deferred so that it also happens if a fatal error in Pebble unwinds
+	// the goroutine.
 	failed := errClosed
-	defer func() { // also if a fatal error of Pebble has ended the goroutine
+	defer func() {
 		s.mu.Lock()
 		s.err = failed
-		waiting := s.waiting
-		s.waiting = nil
+		waiting := s.waiters
+		s.waiters = nil
 		s.mu.Unlock()
 
 		for _, w := range waiting {
 			w.done(failed)
 		}
 
-		close(s.ended)
+		close(s.stopped)
 	}()
 
 	for {
@@ -157,8 +163,11 @@ func (s *syncer) run() {
 			return
 		}
 
-		runtime.Gosched() // let groups that are about to write share this sync
-		if s.clean() {    // the previous sync has covered everything
+		// Yield, so that groups that are about to write can share this sync.
+		runtime.Gosched()
+
+		// The previous sync may already have covered the write that woke this goroutine.
+		if s.allSynced() {
 			continue
 		}
 
@@ -169,24 +178,26 @@ func (s *syncer) run() {
 	}
 }
 
-// clean reports whether all writes are durable.
-func (s *syncer) clean() bool {
+// allSynced reports whether all writes are durable.
+func (s *syncer) allSynced() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.written == s.synced
 }
 
-// sync makes all previous writes durable. Syncing one record of the write-ahead log covers all records before it.
+// sync makes all finished writes durable and notifies their waiters. It does so by writing a sync mark (see verify.go)
+// with pebble.Sync, which also syncs every earlier record in the WAL.
 func (s *syncer) sync() error {
 	s.mu.Lock()
-	writes, start := s.written, time.Now()
+	target := s.written
+	start := time.Now()
 	s.syncs++
 	s.syncing = true
 	mark := appendMark(nil, s.syncs)
 	s.mu.Unlock()
 
-	if s.before != nil {
-		s.before()
+	if s.beforeSync != nil {
+		s.beforeSync()
 	}
 
 	options := pebble.Sync
@@ -199,23 +210,23 @@ func (s *syncer) sync() error {
 	}
 
 	s.mu.Lock()
-	s.synced = writes
-	s.since = s.later
-	s.later = time.Time{}
+	s.synced = target
+	s.oldestUnsynced = s.oldestUncovered
+	s.oldestUncovered = time.Time{}
 	s.syncing = false
 
 	var ready []waiter
-	rest := s.waiting[:0]
-	for _, w := range s.waiting {
-		if w.writes <= writes {
+	rest := s.waiters[:0]
+	for _, w := range s.waiters {
+		if w.seq <= target {
 			ready = append(ready, w)
 		} else {
 			rest = append(rest, w)
 		}
 	}
 
-	clear(s.waiting[len(rest):])
-	s.waiting = rest
+	clear(s.waiters[len(rest):])
+	s.waiters = rest
 	s.mu.Unlock()
 
 	if s.onSync != nil {
@@ -228,11 +239,11 @@ func (s *syncer) sync() error {
 	return nil
 }
 
-// close ends the goroutine. There must be no further writes. If there were any, it syncs twice, which lets verify check
-// the whole log.
+// close stops the sync goroutine. There must be no further writes. If anything was written and no sync has failed,
+// close syncs twice more. The two trailing sync marks let verifyWAL detect corruption anywhere in the WAL.
 func (s *syncer) close() error {
 	close(s.stop)
-	<-s.ended
+	<-s.stopped
 	if s.written == 0 || !errors.Is(s.err, errClosed) {
 		return nil
 	}

@@ -50,9 +50,9 @@ func TestSyncPendingReturnsTheAgeOfTheOldestUnfinishedWrite(t *testing.T) {
 		time.Sleep(time.Second)
 		expect(0, "all is on disk")
 
-		id := s.sync.begin() // but the write-ahead log does not accept the write
+		id := s.syncer.beginWrite() // but the write-ahead log does not accept the write
 		time.Sleep(time.Minute)
 		expect(time.Minute, "a write hangs before any sync")
-		s.sync.wrote(id)
+		s.syncer.finishWrite(id)
 	})
 }

@@ -15,13 +15,15 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// A crash can leave an incomplete end of the newest write-ahead log, so Pebble ignores what it cannot read there.
-// Damage to synced records looks the same, and acknowledged entries would be lost silently. Therefore each sync first
-// writes a mark to the log. A mark is only written after the previous sync has ended, so if two marks follow an
-// unreadable part, that part was on disk and is damaged. After a crash, damage after the last mark but one is not
-// detected. A clean shutdown writes two marks at the end, so that all damage is detected.
+// A crash can leave a torn write at the end of the newest write-ahead log (WAL), so Pebble stops replaying that WAL at
+// the first unreadable record. Corruption of synced records looks the same, and would silently drop acknowledged entries.
+//
+// To tell the two apart, every sync first appends a numbered sync mark. A mark is written only after the previous sync has
+// completed. So if two marks follow an unreadable record, that record had been synced, and is corrupt rather than torn.
+// After a crash, corruption beyond the second-to-last mark goes undetected. A clean shutdown ends the WAL with two marks,
+// so that all corruption is detected.
 
-// markName begins a mark. The number of the sync follows.
+// markName is the prefix of a sync mark. It is followed by the sync's number (8 bytes, little-endian).
 const markName = "holdfast sync mark"
 
 func appendMark(b []byte, n uint64) []byte {
@@ -31,10 +33,10 @@ func appendMark(b []byte, n uint64) []byte {
 // batchHeader is the size of the header of a Pebble batch: a sequence number and a count.
 const batchHeader = 8 + 4
 
-// logDataKind is the kind of a batch's data that is only written to the log.
+// logDataKind is Pebble's record kind for LogData, which is written to the WAL but not to the memtable.
 const logDataKind = 3
 
-// readMark returns the number of the mark in a record, or 0 if the record is no mark.
+// readMark returns the number of the mark in a record, or 0 if the record is not a mark.
 func readMark(b []byte) uint64 {
 	const size = len(markName) + 8
 	if len(b) != batchHeader+2+size || b[batchHeader] != logDataKind || int(b[batchHeader+1]) != size {
@@ -49,8 +51,8 @@ func readMark(b []byte) uint64 {
 	return binary.LittleEndian.Uint64(number)
 }
 
-// verify looks for damage in the newest write-ahead log of dir that Pebble would take for the effect of a crash.
-func verify(fs vfs.FS, dir string) error {
+// verifyWAL checks the newest WAL in dir for corruption that Pebble would mistake for a torn write.
+func verifyWAL(fs vfs.FS, dir string) error {
 	names, err := fs.List(dir)
 	if errors.Is(err, os.ErrNotExist) {
 		return nil
@@ -81,18 +83,20 @@ func verify(fs vfs.FS, dir string) error {
 		return fmt.Errorf("read %s: %w", path, err)
 	}
 
-	if behind := marksBehind(b, uint32(newest), lastMark(newReader(record.NewReader, bytes.NewReader(b), newest))); behind > 1 {
+	lastReadable := lastMark(newReader(record.NewReader, bytes.NewReader(b), newest))
+	if countMarksAfter(b, uint32(newest), lastReadable) > 1 {
 		return fmt.Errorf("%w: %s is damaged: records that were synced cannot be read", ErrCorrupt, path)
 	}
 	return nil
 }
 
-// newReader calls record.NewReader for the log with the given number. Pebble does not export the number's type.
+// newReader calls record.NewReader for the WAL with the given number. It is generic because Pebble does not export
+// the number's type.
 func newReader[N ~uint64](reader func(io.Reader, N) *record.Reader, r io.Reader, number uint64) *record.Reader {
 	return reader(r, N(number))
 }
 
-// lastMark reads records like Pebble at a start, and returns the last mark that it reaches, or 0 if there is none.
+// lastMark reads records until the first error, as Pebble's recovery does. It returns the last mark seen, or 0.
 func lastMark(r *record.Reader) uint64 {
 	last := uint64(0)
 	for {
@@ -112,17 +116,24 @@ func lastMark(r *record.Reader) uint64 {
 	}
 }
 
-// marksBehind counts the marks after the given one. After damage it is unknown where the next record begins, so it
-// looks for marks at every byte. The file may still contain records of an older log, which have another log number.
-func marksBehind(b []byte, number uint32, last uint64) int {
+// The chunk types of Pebble's WAL format that hold a complete record.
+const (
+	recyclableFullChunk = 5
+	walSyncFullChunk    = 9 // the header also has the synced offset
+)
+
+// countMarksAfter counts the intact marks in b that are numbered higher than last. Record boundaries are unknown after
+// corruption, so it tries every byte offset. A recycled file may still contain records of an older WAL; these are
+// skipped because their log number differs from number.
+func countMarksAfter(b []byte, number uint32, last uint64) int {
 	const checksum, length, kind, log = 0, 4, 6, 7 // offsets in a record's header
 	marks := 0
 	for i := 0; i+log+4 <= len(b); i++ {
 		var header int
 		switch b[i+kind] {
-		case 5: // a complete record
+		case recyclableFullChunk:
 			header = log + 4
-		case 9: // a complete record that also says how far the log was synced
+		case walSyncFullChunk:
 			header = log + 4 + 8
 		default:
 			continue
@@ -134,7 +145,7 @@ func marksBehind(b []byte, number uint32, last uint64) int {
 		}
 
 		mark := readMark(b[i+header : end])
-		if mark > last && binary.LittleEndian.Uint32(b[i+checksum:]) == sum(b[i+kind:end]) {
+		if mark > last && binary.LittleEndian.Uint32(b[i+checksum:]) == recordChecksum(b[i+kind:end]) {
 			marks++
 		}
 	}
@@ -142,8 +153,8 @@ func marksBehind(b []byte, number uint32, last uint64) int {
 	return marks
 }
 
-// sum returns the checksum of a record, masked as in LevelDB's log format.
-func sum(b []byte) uint32 {
+// recordChecksum returns the checksum of a record, masked as in LevelDB's log format.
+func recordChecksum(b []byte) uint32 {
 	c := crc32.Checksum(b, castagnoli)
 	return (c>>15 | c<<17) + 0xa282ead8
 }

@@ -15,51 +15,52 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// Disk wraps fs for Pebble. It ends the process when an operation on a write-ahead log, an operation on a manifest or the
-// sync of a directory fails. Pebble does not return these errors: it panics, sometimes later and in another goroutine, while it
-// holds locks. When a disk is full, the only message would then be about an unlocked mutex.
+// WrapFS returns a file system for Pebble that exits the process, with a clear message, on the I/O errors that Pebble
+// does not handle safely:
 //
-// When Pebble opens a database, it writes the options file last and then lists the directory once more. If that fails,
-// Pebble closes things that its goroutines still use, and the process would end with a division by zero.
-//
-// Disk also ends the process when a table cannot be read. Pebble returns such errors to readers but misses some itself:
-// when it replaces a shard's content, it cuts the shard out of existing tables, and a table that it cannot read to the
-// end then also loses keys of other shards.
-func (g *Guard) Disk(fs vfs.FS) vfs.FS { return disk{fs, g} }
+//   - Errors on a write-ahead log or a manifest, and failed directory syncs. Pebble panics on these, sometimes later
+//     and in another goroutine, while holding locks. On a full disk, the only message would be about an unlocked mutex.
+//   - Errors while writing the options file or listing the directory, which are the last steps of pebble.Open. Pebble's
+//     cleanup then closes resources that its goroutines still use, and the process crashes with a division by zero.
+//   - Errors while reading a table. Pebble returns these to readers, but ignores some internally: when it excises a
+//     shard from a table that it cannot read to the end, it also drops the keys of other shards.
+func (g *Guard) WrapFS(fs vfs.FS) vfs.FS { return disk{fs, g} }
 
 type disk struct {
 	vfs.FS
 	g *Guard
 }
 
-// vital reports whether all operations on the file must succeed, including its creation.
-func (d disk) vital(name string) bool {
+// isCritical reports whether every operation on the file must succeed, including its creation. That is the case for
+// write-ahead logs and for the temporary file that becomes the options file.
+func (d disk) isCritical(name string) bool {
 	return strings.HasSuffix(name, ".log") || strings.HasPrefix(d.PathBase(name), "temporary.")
 }
 
 // Create implements vfs.FS.
 func (d disk) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {
 	f, err := d.FS.Create(name, category)
-	return d.created(name, f, err)
+	return d.afterCreate(name, f, err)
 }
 
 // ReuseForWrite implements vfs.FS.
 func (d disk) ReuseForWrite(from, to string, category vfs.DiskWriteCategory) (vfs.File, error) {
 	f, err := d.FS.ReuseForWrite(from, to, category)
-	return d.created(to, f, err)
+	return d.afterCreate(to, f, err)
 }
 
-func (d disk) created(name string, f vfs.File, err error) (vfs.File, error) {
-	if d.vital(name) {
+// afterCreate checks the result of creating a file, and wraps the file.
+func (d disk) afterCreate(name string, f vfs.File, err error) (vfs.File, error) {
+	if d.isCritical(name) {
 		err = d.g.check("create", name, err)
 	}
-	return d.opened(name, f, err)
+	return d.wrapFile(name, f, err)
 }
 
 // Rename implements vfs.FS.
 func (d disk) Rename(from, to string) error {
 	err := d.FS.Rename(from, to)
-	if d.vital(from) {
+	if d.isCritical(from) {
 		err = d.g.check("rename", from, err)
 	}
 	return err
@@ -67,14 +68,15 @@ func (d disk) Rename(from, to string) error {
 
 // Open implements vfs.FS.
 func (d disk) Open(name string, options ...vfs.OpenOption) (vfs.File, error) {
-	if strings.HasSuffix(name, ".blob") { // Pebble panics without the file's name if its end is missing
+	// Pebble panics on a truncated blob file without naming it, so check the footer first.
+	if strings.HasSuffix(name, ".blob") {
 		if err := d.g.check("open", name, d.checkBlob(name)); err != nil {
 			return nil, err
 		}
 	}
 
 	f, err := d.FS.Open(name, options...)
-	return d.opened(name, f, err)
+	return d.wrapFile(name, f, err)
 }
 
 // checkBlob returns an error unless a blob file has a valid footer.
@@ -91,21 +93,22 @@ func (d disk) checkBlob(name string) error {
 
 	_, err = blob.NewFileReader(context.Background(), readable, blob.FileReaderOptions{})
 	if pebble.IsCorruptionError(err) {
-		err = fmt.Errorf("%w: %w", pebble.ErrCorruption, err) // Pebble's own mark is invisible to errors.Is
+		err = fmt.Errorf("%w: %w", pebble.ErrCorruption, err) // errors.Is does not recognize Pebble's own corruption marker
 	}
 	return errors.Join(err, readable.Close())
 }
 
-func (d disk) opened(name string, f vfs.File, err error) (vfs.File, error) {
+// wrapFile adds the error checks that apply to this kind of file.
+func (d disk) wrapFile(name string, f vfs.File, err error) (vfs.File, error) {
 	switch {
 	case err != nil:
 		return nil, err
 	case strings.HasSuffix(name, ".sst"):
-		return table{f, d.g, name}, nil
-	case strings.HasSuffix(name, ".blob"): // Pebble uses a nil pointer after it has failed to finish one
-		return file{table{f, d.g, name}, d.g, name}, nil
-	case d.vital(name), strings.HasPrefix(d.PathBase(name), "MANIFEST"):
-		return file{f, d.g, name}, nil
+		return tableFile{f, d.g, name}, nil
+	case strings.HasSuffix(name, ".blob"): // Pebble dereferences a nil pointer after a failed write to a blob file
+		return criticalFile{tableFile{f, d.g, name}, d.g, name}, nil
+	case d.isCritical(name), strings.HasPrefix(d.PathBase(name), "MANIFEST"):
+		return criticalFile{f, d.g, name}, nil
 	}
 	return f, nil
 }
@@ -125,9 +128,10 @@ func (d disk) OpenDir(name string) (vfs.File, error) {
 	if err != nil {
 		return nil, err
 	}
-	return file{f, d.g, name}, nil
+	return criticalFile{f, d.g, name}, nil
 }
 
+// check exits the process if err is not nil. what names the operation, and name the file.
 func (g *Guard) check(what, name string, err error) error {
 	if err != nil {
 		g.Stop(fmt.Errorf("%s: %s %s: %w", g.name, what, name, err))
@@ -135,50 +139,50 @@ func (g *Guard) check(what, name string, err error) error {
 	return err
 }
 
-// file is a file whose write and sync errors end the process.
-type file struct {
+// criticalFile exits the process on write, sync, stat and close errors.
+type criticalFile struct {
 	vfs.File
 	g    *Guard
 	name string
 }
 
 // Write implements vfs.File.
-func (f file) Write(b []byte) (int, error) {
+func (f criticalFile) Write(b []byte) (int, error) {
 	n, err := f.File.Write(b)
 	return n, f.g.check("write", f.name, err)
 }
 
 // Sync implements vfs.File.
-func (f file) Sync() error { return f.g.check("sync", f.name, f.File.Sync()) }
+func (f criticalFile) Sync() error { return f.g.check("sync", f.name, f.File.Sync()) }
 
 // SyncData implements vfs.File.
-func (f file) SyncData() error { return f.g.check("sync", f.name, f.File.SyncData()) }
+func (f criticalFile) SyncData() error { return f.g.check("sync", f.name, f.File.SyncData()) }
 
 // SyncTo implements vfs.File.
-func (f file) SyncTo(length int64) (bool, error) {
+func (f criticalFile) SyncTo(length int64) (bool, error) {
 	all, err := f.File.SyncTo(length)
 	return all, f.g.check("sync", f.name, err)
 }
 
 // Stat implements vfs.File. Pebble calls it to get the size of a log file that it reuses.
-func (f file) Stat() (vfs.FileInfo, error) {
+func (f criticalFile) Stat() (vfs.FileInfo, error) {
 	info, err := f.File.Stat()
 	return info, f.g.check("stat", f.name, err)
 }
 
 // Close implements vfs.File.
-func (f file) Close() error { return f.g.check("close", f.name, f.File.Close()) }
+func (f criticalFile) Close() error { return f.g.check("close", f.name, f.File.Close()) }
 
-// table is a table whose read errors end the process.
-type table struct {
+// tableFile is an sstable or blob file that exits the process on read errors.
+type tableFile struct {
 	vfs.File
 	g    *Guard
 	name string
 }
 
-// Write implements vfs.File. A full disk ends the process while the database is being opened: Pebble waits for this
-// table, and would retry without a pause or a limit.
-func (t table) Write(b []byte) (int, error) {
+// Write implements vfs.File. A full disk is fatal only while the database is being opened, because pebble.Open waits
+// for this table and would retry it forever in a tight loop.
+func (t tableFile) Write(b []byte) (int, error) {
 	n, err := t.File.Write(b)
 	if errors.Is(err, syscall.ENOSPC) && !t.g.open.Load() {
 		t.g.Stop(fmt.Errorf("%s: %w: add disk space and start again; do not delete files of the data directory", t.g.name, err))
@@ -187,7 +191,7 @@ func (t table) Write(b []byte) (int, error) {
 }
 
 // Read implements vfs.File.
-func (t table) Read(b []byte) (int, error) {
+func (t tableFile) Read(b []byte) (int, error) {
 	n, err := t.File.Read(b)
 	if errors.Is(err, io.EOF) {
 		return n, err
@@ -195,8 +199,8 @@ func (t table) Read(b []byte) (int, error) {
 	return n, t.g.check("read", t.name, err)
 }
 
-// ReadAt implements vfs.File. A table that is too short is treated like one that cannot be read.
-func (t table) ReadAt(b []byte, offset int64) (int, error) {
+// ReadAt implements vfs.File. A short read means that the file is truncated, which is fatal too.
+func (t tableFile) ReadAt(b []byte, offset int64) (int, error) {
 	n, err := t.File.ReadAt(b, offset)
 	if n == len(b) {
 		return n, err

@@ -1,5 +1,9 @@
-// Package fatal ends the process after a disk error in a database. It is then unknown what is on disk, and retrying
-// makes it worse: a second sync can succeed without the data that the first one lost.
+// Package fatal exits the process when a Pebble database hits a disk error. After such an error the on-disk state is
+// unknown, and retrying is unsafe: a second fsync can succeed even though the data of the failed one was dropped
+// (Rebello et al., "Can Applications Recover from fsync Failures?", 2020).
+//
+// A Guard catches errors in two places: as Pebble's logger (fatal.go), and as a wrapper around its file system
+// (disk.go).
 package fatal
 
 import (
@@ -9,19 +13,20 @@ import (
 	"sync/atomic"
 )
 
-// Guard is Pebble's logger for one database. It logs information at debug level and ends the process when Pebble
-// reports a fatal error. Its methods are safe for concurrent use.
+// Guard is the pebble.Logger of one database. It logs Pebble's informational messages at debug level, and exits the
+// process when Pebble reports a fatal error. Its methods are safe for concurrent use.
 type Guard struct {
 	log  *slog.Logger
 	name string
-	end  func(error)
+	exit func(error)
 	once sync.Once
-	open atomic.Bool
+	open atomic.Bool // pebble.Open has returned
 }
 
-// New returns the guard of the named database. It calls end once, with the reason, to end the process.
-func New(log *slog.Logger, name string, end func(error)) *Guard {
-	return &Guard{log: log, name: name, end: end}
+// New returns a guard for the named database. On the first fatal error the guard calls exit, which must not return
+// except in tests.
+func New(log *slog.Logger, name string, exit func(error)) *Guard {
+	return &Guard{log: log, name: name, exit: exit}
 }
 
 // Opened records that pebble.Open has returned.
@@ -41,8 +46,8 @@ func (g *Guard) Errorf(format string, args ...any) {
 func (g *Guard) Fatalf(format string, args ...any) {
 	err := fmt.Errorf(format, args...)
 	g.Stop(err)
-	panic(err) // reached only if end returns, as in tests: Pebble must not continue
+	panic(err) // reached only if exit returns, as in tests: Pebble must not continue
 }
 
-// Stop ends the process. Concurrent callers wait for the first one.
-func (g *Guard) Stop(err error) { g.once.Do(func() { g.end(err) }) }
+// Stop exits the process because of err. Only the first call takes effect; concurrent callers block on it.
+func (g *Guard) Stop(err error) { g.once.Do(func() { g.exit(err) }) }

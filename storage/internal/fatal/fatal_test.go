@@ -27,7 +27,7 @@ func TestTheProcessEndsAfterErrorsThatPebbleCannotHandle(t *testing.T) {
 	} {
 		for _, kind := range []errorfs.OpKind{errorfs.OpFileWrite, errorfs.OpFileSync, errorfs.OpFileSyncData, errorfs.OpFileSyncTo} {
 			var why []error
-			disk := fatal.New(slog.New(slog.DiscardHandler), "log", func(err error) { why = append(why, err) }).Disk(failing(kind))
+			disk := fatal.New(slog.New(slog.DiscardHandler), "log", func(err error) { why = append(why, err) }).WrapFS(failing(kind))
 			f, err := disk.Create(tt.file, vfs.WriteCategoryUnspecified)
 			if err != nil {
 				t.Fatal(err)
@@ -52,7 +52,7 @@ func TestTheProcessEndsAfterErrorsThatPebbleCannotHandle(t *testing.T) {
 
 	t.Run("a directory", func(t *testing.T) {
 		var why error
-		disk := fatal.New(slog.New(slog.DiscardHandler), "log", func(err error) { why = err }).Disk(failing(errorfs.OpFileSync))
+		disk := fatal.New(slog.New(slog.DiscardHandler), "log", func(err error) { why = err }).WrapFS(failing(errorfs.OpFileSync))
 		d, err := disk.OpenDir("")
 		if err != nil {
 			t.Fatal(err)
@@ -66,7 +66,7 @@ func TestTheProcessEndsAfterErrorsThatPebbleCannotHandle(t *testing.T) {
 	t.Run("a table that cannot be read", func(t *testing.T) {
 		for _, kind := range []errorfs.OpKind{errorfs.OpFileRead, errorfs.OpFileReadAt} {
 			var why error
-			disk := fatal.New(slog.New(slog.DiscardHandler), "log", func(err error) { why = err }).Disk(failing(kind))
+			disk := fatal.New(slog.New(slog.DiscardHandler), "log", func(err error) { why = err }).WrapFS(failing(kind))
 			f, err := disk.Create("1.sst", vfs.WriteCategoryUnspecified)
 			if err == nil {
 				err = f.Close()
@@ -88,7 +88,7 @@ func TestTheProcessEndsAfterErrorsThatPebbleCannotHandle(t *testing.T) {
 
 	t.Run("a truncated table", func(t *testing.T) {
 		var why error
-		disk := fatal.New(slog.New(slog.DiscardHandler), "log", func(err error) { why = err }).Disk(vfs.NewMem())
+		disk := fatal.New(slog.New(slog.DiscardHandler), "log", func(err error) { why = err }).WrapFS(vfs.NewMem())
 		f, err := disk.Create("1.sst", vfs.WriteCategoryUnspecified)
 		if err != nil {
 			t.Fatal(err)
@@ -107,7 +107,7 @@ func TestTheProcessEndsAfterErrorsThatPebbleCannotHandle(t *testing.T) {
 
 	t.Run("a directory that cannot be listed", func(t *testing.T) {
 		var why error
-		disk := fatal.New(slog.New(slog.DiscardHandler), "log", func(err error) { why = err }).Disk(failing(errorfs.OpList))
+		disk := fatal.New(slog.New(slog.DiscardHandler), "log", func(err error) { why = err }).WrapFS(failing(errorfs.OpList))
 		if _, err := disk.List(""); !errors.Is(err, syscall.EIO) || !errors.Is(why, syscall.EIO) {
 			t.Errorf("the call returned %v, the process ended with %v", err, why)
 		}
@@ -116,7 +116,7 @@ func TestTheProcessEndsAfterErrorsThatPebbleCannotHandle(t *testing.T) {
 	t.Run("a log that cannot be created", func(t *testing.T) {
 		for _, kind := range []errorfs.OpKind{errorfs.OpCreate, errorfs.OpReuseForWrite} {
 			var why error
-			disk := fatal.New(slog.New(slog.DiscardHandler), "log", func(err error) { why = err }).Disk(failing(kind))
+			disk := fatal.New(slog.New(slog.DiscardHandler), "log", func(err error) { why = err }).WrapFS(failing(kind))
 			_, err1 := disk.Create("2.log", vfs.WriteCategoryUnspecified)
 			_, err2 := disk.ReuseForWrite("2.log", "3.log", vfs.WriteCategoryUnspecified)
 			if errors.Join(err1, err2) == nil || !errors.Is(why, syscall.EIO) {
@@ -161,7 +161,7 @@ func TestATableWithoutSpaceEndsTheProcessOnlyAtTheStart(t *testing.T) {
 			guard.Opened()
 		}
 
-		f, err := guard.Disk(errorfs.Wrap(vfs.NewMem(), full)).Create("1.sst", vfs.WriteCategoryUnspecified)
+		f, err := guard.WrapFS(errorfs.Wrap(vfs.NewMem(), full)).Create("1.sst", vfs.WriteCategoryUnspecified)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -1,5 +1,5 @@
-// Package opening delays the compactions of a Pebble database until it is open. If pebble.Open fails, it closes files that
-// a compaction may still use, and the process would crash before it could report the error.
+// Package opening holds back the compactions of a Pebble database until pebble.Open has succeeded. When Open fails, it
+// closes files that a running compaction may still use, and the process would crash before it could report the error.
 package opening
 
 import (
@@ -10,8 +10,8 @@ import (
 
 // Scheduler is the value of pebble.Options.Experimental.CompactionScheduler for one database.
 type Scheduler struct {
-	// Pebble's default scheduler, without a ticker that would wake idle nodes. It starts waiting compactions whenever
-	// one ends.
+	// This is Pebble's default scheduler without its periodic ticker, which would wake up idle nodes. It still starts a
+	// waiting compaction whenever another one finishes.
 	*pebble.ConcurrencyLimitScheduler
 	db   pebble.DBForCompaction
 	open atomic.Bool
@@ -36,8 +36,8 @@ func (s *Scheduler) TrySchedule() (bool, pebble.CompactionGrantHandle) {
 	return s.ConcurrencyLimitScheduler.TrySchedule()
 }
 
-// Opened starts compactions. Call it when pebble.Open has returned a database. Pebble does not ask again for a compaction
-// that TrySchedule refused, so Opened starts one that waits.
+// Opened enables compactions. Call it after pebble.Open has succeeded. Pebble does not retry a compaction that
+// TrySchedule has denied, so Opened starts the waiting one, if any.
 func (s *Scheduler) Opened() {
 	s.open.Store(true)
 	if waiting, _ := s.db.GetWaitingCompaction(); !waiting {

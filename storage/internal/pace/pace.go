@@ -1,10 +1,10 @@
-// Package pace slows down the writing of memtables to tables. Pebble writes a full memtable as fast as it can. The
-// replicas of a shard fill their memtables with the same entries, so all of them do this at the same moment, and
-// requests wait for processors and disks on all nodes at once. There is no need to hurry: a table only has to be
-// complete before the next memtables are full.
+// Package pace rate-limits Pebble's memtable flushes to reduce tail latency. Pebble flushes a full memtable as fast as
+// it can. The replicas of a shard fill their memtables with the same entries, so they all flush at the same moment, and
+// requests then compete for CPU and disk on every node at once. A flush only has to finish before the next memtables
+// fill up, so FS limits it to a small multiple of the recent write rate.
 //
-// Compactions are not slowed down. It is not known in advance how much they have to write, and Pebble stops accepting
-// writes if they fall behind.
+// Compactions are not paced. The amount they will write is not known in advance, and Pebble stalls writes if they fall
+// behind.
 package pace
 
 import (
@@ -20,80 +20,87 @@ import (
 const Flush vfs.DiskWriteCategory = "pebble-memtable-flush"
 
 const (
-	// ahead is roughly how many times faster a table is written than its log was filled. It is not exact because Pebble
-	// starts some logs early.
-	ahead = 4
-	// slowest is the lowest rate in bytes per second. It applies if a memtable took hours to fill.
-	slowest = 16 << 20
-	// step is the shortest pause. Pebble writes a few KiB at a time, and a timer for each write would cost more than
-	// the write itself. After a delay of up to maxCredit, the following pauses are shorter to compensate.
-	step      = 10 * time.Millisecond
-	maxCredit = 4 * step
+	// speedup is the ratio of the flush rate to the rate at which the last write-ahead log (WAL) was filled. It is
+	// approximate, because Pebble rotates some WALs before they are full.
+	speedup = 4
+	// minRate is the lowest flush rate, in bytes per second. It applies when a memtable fills slowly.
+	minRate = 16 << 20
+	// minPause is the shortest sleep. Pebble writes a few KiB at a time, and a timer for each write would cost more than
+	// the write itself.
+	minPause = 10 * time.Millisecond
+	// maxCredit bounds the burst with which a flush that has fallen behind schedule may catch up.
+	maxCredit = 4 * minPause
 )
 
-// FS is a file system for one database. Its methods are safe for concurrent use.
+// FS wraps the file system of one database and paces the writes of flushes. Its methods are safe for concurrent use.
 type FS struct {
 	vfs.FS
-	logBytes float64
+	logBytes float64 // size at which the WAL is rotated
 
-	mu      sync.Mutex
-	rate    int64         // bytes per second
-	log     time.Time     // when the newest write-ahead log was created
-	due     time.Time     // when the next bytes may be written; one table is written at a time
-	hurried int           // calls of Hurry without a matching Relax
-	hurry   chan struct{} // closed while hurried is positive
+	mu           sync.Mutex    // guards the fields below
+	rate         int64         // bytes per second
+	lastRotation time.Time     // when the newest WAL was created
+	due          time.Time     // when the next bytes may be written; Pebble runs one flush at a time
+	suspensions  int           // number of Suspend calls without a matching Resume
+	suspended    chan struct{} // closed while pacing is suspended, to wake a sleeping write
 }
 
-// New returns the file system of a database that starts a new write-ahead log after logBytes. There are no pauses until
-// the first call of Relax, because opening a database waits until the memtables left in its logs are written.
+// New wraps fs for a database that rotates its WAL every logBytes. Pacing starts out suspended, because pebble.Open
+// waits for the recovered memtables to be flushed. Call Resume once the database is open.
 func New(fs vfs.FS, logBytes int64) *FS {
-	p := &FS{FS: fs, logBytes: float64(logBytes), log: time.Now(), rate: slowest, hurry: make(chan struct{})}
-	p.Hurry()
+	p := &FS{FS: fs, logBytes: float64(logBytes), lastRotation: time.Now(), rate: minRate, suspended: make(chan struct{})}
+	p.Suspend()
 	return p
 }
 
-// Hurry ends all pauses until Relax has been called as often. Call it while something waits for a table to be written.
-func (p *FS) Hurry() {
+// Suspend turns pacing off until the matching call to Resume. Calls may be nested. Use it while something is waiting
+// for a flush.
+func (p *FS) Suspend() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.hurried++; p.hurried == 1 {
-		close(p.hurry)
+
+	p.suspensions++
+	if p.suspensions == 1 {
+		close(p.suspended)
 	}
 }
 
-// Relax undoes one call of Hurry.
-func (p *FS) Relax() {
+// Resume undoes one call to Suspend.
+func (p *FS) Resume() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.hurried--; p.hurried == 0 {
-		p.hurry = make(chan struct{})
+
+	p.suspensions--
+	if p.suspensions == 0 {
+		p.suspended = make(chan struct{})
 	}
 }
 
-// Listen ends the pauses while Pebble blocks writes because it has fallen behind.
+// Listen installs event handlers that suspend pacing during a write stall.
 func (p *FS) Listen(events *pebble.EventListener) {
-	events.WriteStallBegin = func(pebble.WriteStallBeginInfo) { p.Hurry() }
-	events.WriteStallEnd = func() { p.Relax() }
+	events.WriteStallBegin = func(pebble.WriteStallBeginInfo) { p.Suspend() }
+	events.WriteStallEnd = func() { p.Resume() }
 }
 
 // Create implements vfs.FS.
 func (p *FS) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {
-	p.begun(name)
+	p.updateRate(name)
 	f, err := p.FS.Create(name, category)
 	if err != nil || category != Flush {
 		return f, err
 	}
-	return &file{f, p}, nil
+	return &pacedFile{f, p}, nil
 }
 
 // ReuseForWrite implements vfs.FS.
 func (p *FS) ReuseForWrite(from, to string, category vfs.DiskWriteCategory) (vfs.File, error) {
-	p.begun(to)
+	p.updateRate(to)
 	return p.FS.ReuseForWrite(from, to, category)
 }
 
-// begun adapts the rate to the time that it took to fill the last log.
-func (p *FS) begun(name string) {
+// updateRate is called for every new file. If the file is a WAL, it derives the flush rate from the time it took to
+// fill the previous one.
+func (p *FS) updateRate(name string) {
 	if !strings.HasSuffix(name, ".log") {
 		return
 	}
@@ -102,47 +109,50 @@ func (p *FS) begun(name string) {
 	defer p.mu.Unlock()
 
 	now := time.Now()
-	took := max(now.Sub(p.log), time.Millisecond)
-	p.log = now
-	p.rate = max(int64(ahead*p.logBytes/took.Seconds()), slowest)
+	took := max(now.Sub(p.lastRotation), time.Millisecond)
+	p.lastRotation = now
+	p.rate = max(int64(speedup*p.logBytes/took.Seconds()), minRate)
 }
 
-type file struct {
+type pacedFile struct {
 	vfs.File
 	p *FS
 }
 
 // Write implements vfs.File.
-func (f *file) Write(b []byte) (int, error) {
-	if early, hurry := f.p.take(len(b)); early > 0 {
-		t := time.NewTimer(early)
+func (f *pacedFile) Write(b []byte) (int, error) {
+	if delay, suspended := f.p.reserve(len(b)); delay > 0 {
+		t := time.NewTimer(delay)
 		defer t.Stop()
 		select {
-		case <-hurry:
+		case <-suspended:
 		case <-t.C:
 		}
 	}
 	return f.File.Write(b)
 }
 
-// take accounts for n bytes and returns how long to wait before writing them.
-func (p *FS) take(n int) (early time.Duration, hurry <-chan struct{}) {
+// reserve accounts for n bytes and returns how long to wait before writing them. The wait should end early if suspended
+// is closed.
+func (p *FS) reserve(n int) (delay time.Duration, suspended <-chan struct{}) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
 	now := time.Now()
-	if p.hurried > 0 {
+	if p.suspensions > 0 {
 		p.due = now
 		return 0, nil
 	}
 
-	if longest := now.Add(-maxCredit); p.due.Before(longest) {
-		p.due = longest
+	if earliest := now.Add(-maxCredit); p.due.Before(earliest) {
+		p.due = earliest
 	}
-	if early = p.due.Sub(now); early < step {
-		early = 0
+
+	delay = p.due.Sub(now)
+	if delay < minPause {
+		delay = 0
 	}
 
 	p.due = p.due.Add(time.Duration(float64(n) / float64(p.rate) * float64(time.Second)))
-	return early, p.hurry
+	return delay, p.suspended
 }

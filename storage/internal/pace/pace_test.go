@@ -27,7 +27,7 @@ func (sinkFile) Write(p []byte) (int, error) { return len(p), nil }
 
 func relaxed() *FS {
 	fs := New(newSink(), logBytes)
-	fs.Relax()
+	fs.Resume()
 	return fs
 }
 
@@ -73,7 +73,7 @@ func begin(t *testing.T, fs vfs.FS, log string) {
 
 func about(t *testing.T, what string, got, want time.Duration) {
 	t.Helper()
-	if got < want-want/20-maxCredit-step || got > want+want/20+step {
+	if got < want-want/20-maxCredit-minPause || got > want+want/20+minPause {
 		t.Errorf("%s took %v, want %v", what, got, want)
 	}
 }
@@ -140,7 +140,7 @@ func TestPausesAreFewAndCompensateForShortDelays(t *testing.T) {
 			t.Helper()
 			start := time.Now()
 
-			for written := time.Duration(0); written < d; written += time.Second * 4 / (slowest >> 10) {
+			for written := time.Duration(0); written < d; written += time.Second * 4 / (minRate >> 10) {
 				before := time.Now()
 				if _, err := f.Write(make([]byte, 4<<10)); err != nil {
 					t.Fatal(err)
@@ -148,7 +148,7 @@ func TestPausesAreFewAndCompensateForShortDelays(t *testing.T) {
 
 				if p := time.Since(before); p > 0 {
 					pauses++
-					if p < step {
+					if p < minPause {
 						t.Errorf("a pause of %v", p)
 					}
 				}
@@ -158,12 +158,12 @@ func TestPausesAreFewAndCompensateForShortDelays(t *testing.T) {
 		}
 
 		for _, test := range []struct{ late, write, least, most time.Duration }{
-			{0, time.Second, time.Second - maxCredit - 2*step, time.Second},
-			{maxCredit / 2, time.Second, time.Second - maxCredit/2 - 2*step, time.Second - maxCredit/2 + step},
-			{time.Second, time.Second, time.Second - maxCredit - 2*step, time.Second - maxCredit + step},
+			{0, time.Second, time.Second - maxCredit - 2*minPause, time.Second},
+			{maxCredit / 2, time.Second, time.Second - maxCredit/2 - 2*minPause, time.Second - maxCredit/2 + minPause},
+			{time.Second, time.Second, time.Second - maxCredit - 2*minPause, time.Second - maxCredit + minPause},
 		} {
 			time.Sleep(test.late)
-			if took, pauses := write(test.write); took < test.least || took > test.most || pauses > int(test.write/step) {
+			if took, pauses := write(test.write); took < test.least || took > test.most || pauses > int(test.write/minPause) {
 				t.Errorf("%v late, what fits in %v took %v with %d pauses, want %v to %v", test.late, test.write, took, pauses, test.least, test.most)
 			}
 		}
@@ -177,13 +177,13 @@ func TestHurryEndsPausesUntilRelax(t *testing.T) {
 			t.Errorf("before the first Relax a table took %v", took)
 		}
 
-		fs.Relax()
+		fs.Resume()
 		var events pebble.EventListener
 		fs.Listen(&events)
 
 		go func() {
 			time.Sleep(time.Second)
-			fs.Hurry()
+			fs.Suspend()
 			events.WriteStallBegin(pebble.WriteStallBeginInfo{})
 			events.WriteStallEnd()
 		}()
@@ -193,7 +193,7 @@ func TestHurryEndsPausesUntilRelax(t *testing.T) {
 			t.Errorf("still hurried, the next table took %v", took)
 		}
 
-		fs.Relax()
+		fs.Resume()
 		about(t, "a table, after all hurry,", write(t, fs, Flush, logBytes), 2*time.Second)
 
 		// Data that was written without pauses does not delay later writes.
@@ -203,10 +203,10 @@ func TestHurryEndsPausesUntilRelax(t *testing.T) {
 		}
 		defer f.Close()
 
-		fs.Hurry()
+		fs.Suspend()
 		for _, relaxed := range []bool{false, true} {
 			if relaxed {
-				fs.Relax()
+				fs.Resume()
 			}
 			start := time.Now()
 			if _, err := f.Write(make([]byte, logBytes)); err != nil || time.Since(start) > 0 {

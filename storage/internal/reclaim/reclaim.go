@@ -1,5 +1,5 @@
-// Package reclaim makes Pebble return the space of deleted keys to the file system. By itself, Pebble does most of that
-// work when new data is written, and a nearly full disk gets none.
+// Package reclaim forces Pebble to free the disk space of deleted keys. Pebble's compactions are driven mostly by new
+// writes, and a node with a nearly full disk accepts few of those.
 package reclaim
 
 import (
@@ -10,14 +10,15 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 )
 
-// maxSteps ends a call even if keys are deleted all the time.
+// maxSteps bounds the number of compactions per call, so that Deleted returns even if keys are deleted continuously.
 const maxSteps = 256
 
-// minBytes is the size of tables and blob files below which a flush, with its new write-ahead log, takes more space than it frees.
+// minBytes is the total size of tables and blob files below which reclaiming is not worthwhile: the flush starts a new
+// write-ahead log, which takes more space than would be freed.
 const minBytes = 1 << 20
 
-// Deleted compacts tables that contain deletions. It takes one at a time, because a compaction needs free space for its
-// whole output before it deletes its input.
+// Deleted flushes db and then compacts the tables that contain tombstones. It compacts one table at a time, because a
+// compaction needs free space for all of its output before it deletes its input.
 func Deleted(ctx context.Context, db *pebble.DB) error {
 	if m := db.Metrics(); uint64(m.Total().TablesSize)+m.BlobFiles.LiveSize < minBytes {
 		return nil
@@ -30,7 +31,7 @@ func Deleted(ctx context.Context, db *pebble.DB) error {
 
 	select {
 	case <-flushed:
-	case <-ctx.Done(): // without space, Pebble retries forever
+	case <-ctx.Done(): // on a full disk, Pebble retries the flush forever
 		return ctx.Err()
 	}
 
@@ -40,7 +41,8 @@ func Deleted(ctx context.Context, db *pebble.DB) error {
 			return fmt.Errorf("list tables: %w", err)
 		}
 
-		key := mostDeletions(levels[:len(levels)-1]) // there is nothing to delete below the last level
+		// Skip the bottom level: its tombstones have no older data beneath them.
+		key := mostDeletions(levels[:len(levels)-1])
 		if key == nil || ctx.Err() != nil {
 			return ctx.Err()
 		}

@@ -1,6 +1,11 @@
-// Package bolt stores the Raft log of each group in its own BoltDB file, with hashicorp/raft-boltdb. The catalog uses it,
-// so that its small log does not depend on the logs of the shards. Shards use it if the operator chooses
-// --raft-log=boltdb.
+// Package bolt implements raftlog.Provider with one BoltDB file per Raft group, using hashicorp/raft-boltdb. The
+// catalog uses it, so that its small log is independent of the shards' logs. Shards use it with --raft-log=boltdb.
+//
+// The package adds what raft-boltdb lacks: atomic votes (bolt.go), checksums (checksum.go), encryption of entries
+// (encrypt.go), and validation of the file before BoltDB maps it (check.go).
+//
+// Every write is synced before it returns, and the package starts no goroutines. A log's mutex serializes writes to its
+// stable store, and is acquired before the Provider's mutex.
 package bolt
 
 import (
@@ -23,30 +28,30 @@ import (
 	"github.com/holdfastdb/holdfast/storage/raftlog"
 )
 
-// Options says where and how the logs are stored.
+// Options configures a Provider.
 type Options struct {
 	Dir string
 	// Keys encrypts the data of entries; nil means no encryption.
 	Keys *crypt.Keys
 	// ReadOnly opens the logs without changing anything on disk, to inspect the data of a stopped node.
 	ReadOnly bool
-	// OnSync is called after each synced write with the time that it took.
+	// OnSync is called after each synced write with its duration.
 	OnSync func(time.Duration)
-	// OnFatal is called when a write has failed, because it is then unknown what is on disk. If it is nil, only the
-	// writer gets the error.
+	// OnFatal is called when a write fails, because the on-disk state is then unknown. If it is nil, the error is only
+	// returned to the writer.
 	OnFatal func(error)
 }
 
-// Provider opens the files of groups. Its methods are safe for concurrent use.
+// Provider opens the log file of each group. Its methods are safe for concurrent use.
 type Provider struct {
 	opts Options
 
-	mu      sync.Mutex
-	pending map[uint64]time.Time
-	next    uint64
+	mu          sync.Mutex           // guards pending and nextWriteID
+	pending     map[uint64]time.Time // start time of each write in progress, by write ID
+	nextWriteID uint64
 }
 
-// Open creates the directory if it does not exist.
+// Open returns a Provider for opts.Dir. Unless opts.ReadOnly is set, it creates the directory if necessary.
 func Open(opts Options) (*Provider, error) {
 	if !opts.ReadOnly {
 		if err := os.MkdirAll(opts.Dir, 0o700); err != nil {
@@ -78,16 +83,17 @@ func (p *Provider) SyncPending() time.Duration {
 // Close implements raftlog.Provider. Each file is closed with its log.
 func (p *Provider) Close() error { return nil }
 
-// timed runs a synced write, measures it and reports its failure.
-func (p *Provider) timed(write func() error) error {
+// trackWrite runs a synced write, makes it visible to SyncPending while it runs, and calls OnSync and OnFatal.
+func (p *Provider) trackWrite(write func() error) error {
 	start := time.Now()
 	p.mu.Lock()
-	id := p.next
-	p.next++
+	id := p.nextWriteID
+	p.nextWriteID++
 	p.pending[id] = start
 	p.mu.Unlock()
 
 	err := write()
+
 	p.mu.Lock()
 	delete(p.pending, id)
 	p.mu.Unlock()
@@ -101,28 +107,28 @@ func (p *Provider) timed(write func() error) error {
 	return err
 }
 
-// log extends raft-boltdb: entries and values have checksums, the halves of a vote are written together, and writing an
-// unchanged value costs nothing.
+// log implements raftlog.Log on top of raft-boltdb. It checksums entries and values, writes a vote's term and candidate
+// atomically, and skips writes of unchanged values.
 type log struct {
 	*raftboltdb.BoltStore
-	p     *Provider
-	path  string
-	group uint32
-	// newest is the entry that was stored last, or nil. A leader reads it for every append, even in an idle group.
+	provider *Provider
+	path     string
+	group    uint32
+	// newest caches the last stored entry, or is nil. A leader reads that entry for every AppendEntries, even when idle.
 	newest atomic.Pointer[raft.Log]
 
-	mu        sync.Mutex
-	votedTerm uint64 // of a vote that will be written with its candidate
-	staged    bool
+	mu             sync.Mutex // serializes stable store writes and guards the fields below
+	stagedVoteTerm uint64     // set by SetUint64, and written together with the candidate by Set
+	staged         bool       // stagedVoteTerm is valid
 }
 
 // lockTimeout is how long Open waits for another process to close the file.
 const lockTimeout = 5 * time.Second
 
-// keyVote is the key of a whole vote: the term, eight bytes big-endian, and the candidate.
+// keyVote is the key under which a vote is stored as one value: the term (8 bytes, big-endian), then the candidate.
 const keyVote = "Vote"
 
-// fileName is the format of the name of a group's file.
+// fileName is the format string for the name of a group's file.
 const fileName = "group-%d.db"
 
 // Open implements raftlog.Provider.
@@ -134,11 +140,11 @@ func (p *Provider) Open(group uint32) (raftlog.Log, error) {
 	return l, nil
 }
 
-// openFile opens a log and returns the indexes of its entries.
+// openFile validates and opens a log file. It also returns the indexes of all entries.
 func (p *Provider) openFile(group uint32, path string) (_ *log, entries []uint64, err error) {
-	l := &log{p: p, path: path, group: group}
-	err = l.caught(func() (err error) {
-		if entries, err = l.check(); err != nil {
+	l := &log{provider: p, path: path, group: group}
+	err = l.recoverCorruption(func() (err error) {
+		if entries, err = l.checkFile(); err != nil {
 			return err
 		}
 
@@ -153,7 +159,7 @@ func (p *Provider) openFile(group uint32, path string) (_ *log, entries []uint64
 			return err
 		}
 
-		return l.verify(entries)
+		return l.verifyEntries(entries)
 	})
 	if err == nil {
 		err = durable.SyncDir(os.Open, filepath.Dir(path))
@@ -174,18 +180,19 @@ func (l *log) StoreLog(entry *raft.Log) error { return l.StoreLogs([]*raft.Log{e
 
 // StoreLogs implements raft.LogStore.
 func (l *log) StoreLogs(entries []*raft.Log) error {
-	sealed := make([]raft.Log, len(entries))
+	stored := make([]raft.Log, len(entries))
 	refs := make([]*raft.Log, len(entries))
 	for i, e := range entries {
 		encrypted, err := l.encrypt(*e)
 		if err != nil {
 			return err
 		}
-		sealed[i], refs[i] = l.seal(&encrypted), &sealed[i]
+		stored[i] = l.addChecksum(&encrypted)
+		refs[i] = &stored[i]
 	}
 
-	l.newest.Store(nil) // the write may replace it, even if it fails
-	if err := l.p.timed(func() error { return l.BoltStore.StoreLogs(refs) }); err != nil {
+	l.newest.Store(nil) // even a failed write may have overwritten the cached entry
+	if err := l.provider.trackWrite(func() error { return l.BoltStore.StoreLogs(refs) }); err != nil {
 		return err
 	}
 
@@ -205,7 +212,7 @@ func (l *log) GetLog(index uint64, out *raft.Log) error {
 
 	switch err := l.BoltStore.GetLog(index, out); {
 	case err == nil:
-		if err := l.open(index, out); err != nil {
+		if err := l.stripChecksum(index, out); err != nil {
 			return err
 		}
 		return l.decrypt(out)
@@ -221,11 +228,11 @@ func (l *log) DeleteRange(lowest, highest uint64) error {
 	if newest := l.newest.Load(); newest != nil && newest.Index <= highest {
 		l.newest.Store(nil)
 	}
-	return l.p.timed(func() error { return l.BoltStore.DeleteRange(lowest, highest) })
+	return l.provider.trackWrite(func() error { return l.BoltStore.DeleteRange(lowest, highest) })
 }
 
-// IsMonotonic returns false, unlike raft-boltdb's method. With true, Raft would delete the whole log after it received
-// a snapshot, including entries after the snapshot.
+// IsMonotonic overrides raft-boltdb's method to return false. Otherwise Raft would delete the whole log after
+// installing a snapshot, including the entries that follow the snapshot.
 func (l *log) IsMonotonic() bool { return false }
 
 // Get implements raft.StableStore.
@@ -252,35 +259,37 @@ func (l *log) get(key []byte) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	return l.openValue(key, value)
+	return l.stripValueChecksum(key, value)
 }
 
-// Set implements raft.StableStore.
+// Set implements raft.StableStore. Setting a vote's candidate also writes the staged vote term, in the same value.
 func (l *log) Set(key, value []byte) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
-	if string(key) == raftlog.KeyVoteCandidate {
-		term := l.votedTerm
-		if !l.staged {
-			var err error
-			if term, err = l.voteTerm(); err != nil {
-				return err
-			}
-		}
-
-		value = append(binary.BigEndian.AppendUint64(nil, term), value...)
-		if err := l.set([]byte(keyVote), value); err != nil {
-			return err
-		}
-
-		l.staged = false
-		return nil
+	if string(key) != raftlog.KeyVoteCandidate {
+		return l.set(key, value)
 	}
 
-	return l.set(key, value)
+	// If no term is staged, the stored one is kept.
+	term := l.stagedVoteTerm
+	if !l.staged {
+		var err error
+		if term, err = l.voteTerm(); err != nil {
+			return err
+		}
+	}
+
+	vote := append(binary.BigEndian.AppendUint64(nil, term), value...)
+	if err := l.set([]byte(keyVote), vote); err != nil {
+		return err
+	}
+
+	l.staged = false
+	return nil
 }
 
+// set writes a value with its checksum, unless the same value is already stored.
 func (l *log) set(key, value []byte) error {
 	old, err := l.get(key)
 	if err == nil && string(old) == string(value) {
@@ -289,23 +298,24 @@ func (l *log) set(key, value []byte) error {
 	if err != nil && !errors.Is(err, raftlog.ErrKeyNotFound) {
 		return err
 	}
-	return l.p.timed(func() error { return l.BoltStore.Set(key, l.sealValue(key, value)) })
+	return l.provider.trackWrite(func() error { return l.BoltStore.Set(key, l.addValueChecksum(key, value)) })
 }
 
-// SetUint64 implements raft.StableStore. The term of a vote is written later with its candidate, which Raft sets next.
+// SetUint64 implements raft.StableStore. A vote's term is only staged in memory. Raft sets the candidate next, and Set
+// then writes both atomically.
 func (l *log) SetUint64(key []byte, v uint64) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
 	if string(key) == raftlog.KeyVoteTerm {
-		l.votedTerm = v
+		l.stagedVoteTerm = v
 		l.staged = true
 		return nil
 	}
 	return l.set(key, binary.BigEndian.AppendUint64(nil, v))
 }
 
-// GetUint64 implements raft.StableStore. It returns 0 for a key without a value.
+// GetUint64 implements raft.StableStore. It returns 0 for a missing key.
 func (l *log) GetUint64(key []byte) (uint64, error) {
 	if string(key) == raftlog.KeyVoteTerm {
 		return l.voteTerm()
@@ -325,6 +335,7 @@ func (l *log) GetUint64(key []byte) (uint64, error) {
 	return binary.BigEndian.Uint64(value), nil
 }
 
+// voteTerm returns the term of the stored vote, or 0 if there is none.
 func (l *log) voteTerm() (uint64, error) {
 	vote, err := l.get([]byte(keyVote))
 	if errors.Is(err, raftlog.ErrKeyNotFound) {

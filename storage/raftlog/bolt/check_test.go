@@ -107,7 +107,7 @@ func TestCheckAcceptsWhateverBoltDBWrites(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if _, err := l.(*log).check(); err != nil { // as if the process had been killed now
+			if _, err := l.(*log).checkFile(); err != nil { // as if the process had been killed now
 				t.Fatal(err)
 			}
 		}
@@ -267,8 +267,8 @@ func TestAWrongTreeOfPagesIsFound(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		l := &log{p: &Provider{}, path: whole, group: 1}
-		if _, err := l.check(); !errors.Is(err, raftlog.ErrCorrupt) {
+		l := &log{provider: &Provider{}, path: whole, group: 1}
+		if _, err := l.checkFile(); !errors.Is(err, raftlog.ErrCorrupt) {
 			t.Errorf("%s: %v", test.name, err)
 		}
 	}
@@ -460,7 +460,7 @@ func FuzzCheck(f *testing.F) {
 			t.Fatal(err)
 		}
 
-		if _, err := (&log{p: &Provider{}, path: path, group: 1}).check(); err != nil && !errors.Is(err, raftlog.ErrCorrupt) {
+		if _, err := (&log{provider: &Provider{}, path: path, group: 1}).checkFile(); err != nil && !errors.Is(err, raftlog.ErrCorrupt) {
 			t.Error(err)
 		}
 	})

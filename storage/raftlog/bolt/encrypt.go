@@ -12,26 +12,27 @@ import (
 	"github.com/holdfastdb/holdfast/storage/raftlog"
 )
 
-// BoltDB maps its file into memory, so the file cannot be encrypted as a whole. The data of each entry is encrypted
-// instead. Indexes, terms, times and votes are not.
+// BoltDB memory-maps its file, so it cannot use the encrypting file system of package crypt. The data of each entry is
+// encrypted individually instead. Indexes, terms, timestamps and votes remain in plaintext.
 
-// place returns the associated data of an entry, so that its data is valid in no other entry.
-func (l *log) place(e *raft.Log) []byte {
+// associatedData returns the AEAD associated data for an entry, which binds the ciphertext to the entry's group, index,
+// term and type.
+func (l *log) associatedData(e *raft.Log) []byte {
 	b := binary.BigEndian.AppendUint32(make([]byte, 0, 24), l.group)
 	b = binary.BigEndian.AppendUint64(b, e.Index)
 	return append(binary.BigEndian.AppendUint64(b, e.Term), byte(e.Type))
 }
 
 func (l *log) encrypt(e raft.Log) (_ raft.Log, err error) {
-	if keys := l.p.opts.Keys; keys != nil {
-		e.Data, err = keys.Encrypt(e.Data, l.place(&e))
+	if keys := l.provider.opts.Keys; keys != nil {
+		e.Data, err = keys.Encrypt(e.Data, l.associatedData(&e))
 	}
 	return e, err
 }
 
 func (l *log) decrypt(e *raft.Log) (err error) {
-	if keys := l.p.opts.Keys; keys != nil {
-		if e.Data, err = keys.Decrypt(e.Data, l.place(e)); err != nil {
+	if keys := l.provider.opts.Keys; keys != nil {
+		if e.Data, err = keys.Decrypt(e.Data, l.associatedData(e)); err != nil {
 			return l.corrupt("entry %d: %v", e.Index, err)
 		}
 	}
@@ -48,8 +49,8 @@ func GroupOf(path string) (group uint32, ok bool) {
 // copyBytes is roughly how much EncryptCopy stores in one commit.
 const copyBytes = 4 << 20
 
-// EncryptCopy writes an encrypted copy of a group's plain log. Encrypting it in place would leave plain entries in free
-// pages.
+// EncryptCopy writes an encrypted copy of a group's plaintext log. Encrypting in place would leave plaintext in
+// BoltDB's free pages.
 func EncryptCopy(keys *crypt.Keys, group uint32, from, to string) (err error) {
 	source, entries, err := newProvider(Options{}).openFile(group, from)
 	if err != nil {
