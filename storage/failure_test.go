@@ -33,12 +33,12 @@ type life struct {
 	shards [3]*storagetest.History
 }
 
-func lives(t *testing.T) func(*testing.T) storagetest.Life {
+func lives(t *testing.T) func(*testing.T) storagetest.Workload {
 	source := open(t, vfs.NewMem()).Shard(1)
 	set(t, source, "a", "new", "b", "new")
 
 	stream := exported(t, source)
-	return func(t *testing.T) storagetest.Life {
+	return func(t *testing.T) storagetest.Workload {
 		l := &life{t: t, stream: stream}
 		for i := range l.shards {
 			l.shards[i] = storagetest.NewHistory()

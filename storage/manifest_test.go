@@ -43,7 +43,7 @@ func flushedState(t *testing.T, disk vfs.FS) (rows int) {
 func TestADamagedManifestIsRefusedOrLosesNothing(t *testing.T) {
 	disk := vfs.NewMem()
 	rows := flushedState(t, disk)
-	storagetest.SpoilManifests(t, disk, "state", 1, func(fs vfs.FS) (refused, lost error) {
+	storagetest.CorruptManifests(t, disk, "state", 1, func(fs vfs.FS) (refused, lost error) {
 		e, err := Open(Options{FS: fs, Dir: "state"})
 		if err != nil {
 			return err, nil

@@ -39,7 +39,7 @@ type row struct{ key, value string }
 
 func sample(first, end int) (rows []row) {
 	for i := first; i < end; i++ {
-		rows = append(rows, row{fmt.Sprintf("\x06%08d", i), strings.Repeat(sum(fmt.Append(nil, i)), 16)})
+		rows = append(rows, row{fmt.Sprintf("\x06%08d", i), strings.Repeat(sha256Hex(fmt.Append(nil, i)), 16)})
 	}
 	return append(rows, row{"\x07without a value", ""})
 }
@@ -165,7 +165,7 @@ func TestAnEncryptedBackupCannotBeReadOrForgedWithoutItsKey(t *testing.T) {
 	name := m.Shards[1].Types[0].Chunks[0]
 
 	stored, err := os.ReadFile(chunkPath(dir, name))
-	if key := []byte(sample(0, 0)[0].key); err != nil || bytes.Contains(stored, key) || name == sum(AppendRow(nil, key, nil)) {
+	if key := []byte(sample(0, 0)[0].key); err != nil || bytes.Contains(stored, key) || name == sha256Hex(AppendRow(nil, key, nil)) {
 		t.Errorf("chunk %s reveals its row: %q, %v", name, stored, err)
 	}
 
@@ -319,10 +319,10 @@ func FuzzDecode(f *testing.F) {
 	rows := AppendRow(nil, []byte("key"), []byte("value"))
 	f.Add(rows)
 	f.Add(c.encoder.EncodeAll(rows, nil))
-	f.Add([]byte(`{"shards":[{},{"id":1,"lastSlot":65535,"types":[{"chunks":["` + sum(rows) + `","../x"]}]}]}`))
+	f.Add([]byte(`{"shards":[{},{"id":1,"lastSlot":65535,"types":[{"chunks":["` + sha256Hex(rows) + `","../x"]}]}]}`))
 
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if got, err := c.decode(sum(rows), b); err == nil && !bytes.Equal(got, rows) {
+		if got, err := c.decode(sha256Hex(rows), b); err == nil && !bytes.Equal(got, rows) {
 			t.Errorf("the chunk was accepted with other rows: %q", got)
 		}
 
@@ -332,7 +332,7 @@ func FuzzDecode(f *testing.F) {
 			t.Errorf("%d bytes of rows from %d bytes", size, len(b))
 		}
 
-		text, _ := json.Marshal(envelope{Format: format, SHA256: sum(b), Manifest: b})
+		text, _ := json.Marshal(envelope{Format: format, SHA256: sha256Hex(b), Manifest: b})
 		m, _, err := decodeManifest(text)
 		if err != nil {
 			want(t, "manifest", err, ErrCorrupt)

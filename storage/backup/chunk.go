@@ -17,13 +17,19 @@ import (
 
 // A chunk is a sequence of rows, compressed with Zstandard and, if there is a secret, encrypted with AES-256-GCM.
 const (
-	minChunk, usualChunk, fullChunk = 32 << 10, 256 << 10, 2 << 20
-	maxRow                          = 32 << 20
+	// These sizes, in uncompressed bytes, control where chunks end; see isBoundary.
+	minChunk    = 32 << 10
+	targetChunk = 256 << 10
+	fullChunk   = 2 << 20
+
+	// maxRow limits the combined size of a key and its value.
+	maxRow = 32 << 20
 	// maxChunk limits a chunk before and after compression.
-	maxChunk    = maxRow + 2*fullChunk
+	maxChunk = maxRow + 2*fullChunk
+
 	secretBytes = 32
-	// secretUse is the associated data of an encrypted secret.
-	secretUse = "holdfast backup"
+	// secretAssociatedData is the associated data of an encrypted secret.
+	secretAssociatedData = "holdfast backup"
 )
 
 // Ring is a set of keys for authenticated encryption. The primary key encrypts, and all keys decrypt.
@@ -33,13 +39,14 @@ type Ring interface {
 	Primary() uint32
 }
 
-// AppendRow appends a key and a value, each after its length.
+// AppendRow appends a key and a value, each prefixed with its length as a uvarint.
 func AppendRow(dst, key, value []byte) []byte {
 	dst = append(binary.AppendUvarint(dst, uint64(len(key))), key...)
 	return append(binary.AppendUvarint(dst, uint64(len(value))), value...)
 }
 
-// EachRow calls f for the rows that AppendRow encoded, until f returns an error. No key is empty.
+// EachRow calls f for the rows that AppendRow encoded, until f returns an error. An empty key is reported as
+// ErrCorrupt, so f never sees one.
 func EachRow(rows []byte, f func(key, value []byte) error) error {
 	for d := wire.NewDecoder(rows); len(d.Rest()) > 0; {
 		key := d.Bytes(d.Count(1))
@@ -58,13 +65,13 @@ func EachRow(rows []byte, f func(key, value []byte) error) error {
 // codec names, compresses and encrypts chunks. It is safe for concurrent use.
 type codec struct {
 	secret  []byte // nil without encryption
-	seed    uint64
+	seed    uint64 // for chunk boundaries; derived from secret, so that chunk sizes do not reveal known keys
 	encoder *zstd.Encoder
 	decoder *zstd.Decoder
 }
 
-// newCodec returns the codec of a backup. A ring never opens a plain backup: otherwise an attacker could replace an
-// encrypted backup with one of their own.
+// newCodec returns the codec for a backup. It rejects an unencrypted backup if a ring is given, to prevent a downgrade
+// attack in which an encrypted backup is replaced with a forged plaintext one.
 func newCodec(e *Encryption, ring Ring) (c *codec, err error) {
 	c = new(codec)
 	switch {
@@ -73,7 +80,7 @@ func newCodec(e *Encryption, ring Ring) (c *codec, err error) {
 	case e != nil && ring == nil:
 		return nil, fmt.Errorf("%w: it is encrypted, and needs a key ring with key %d", ErrKey, e.Key)
 	case e != nil:
-		if c.secret, err = ring.Decrypt(e.Secret, []byte(secretUse)); err != nil || len(c.secret) != secretBytes {
+		if c.secret, err = ring.Decrypt(e.Secret, []byte(secretAssociatedData)); err != nil || len(c.secret) != secretBytes {
 			return nil, fmt.Errorf("%w: it needs key %d", ErrKey, e.Key)
 		}
 		c.seed = binary.BigEndian.Uint64(c.derive("boundary", nil))
@@ -88,6 +95,7 @@ func newCodec(e *Encryption, ring Ring) (c *codec, err error) {
 	return c, err
 }
 
+// derive returns an HMAC-SHA256 of data under the backup's secret. purpose provides domain separation.
 func (c *codec) derive(purpose string, data []byte) []byte {
 	h := hmac.New(sha256.New, c.secret)
 	h.Write([]byte(purpose + "\x00"))
@@ -95,6 +103,7 @@ func (c *codec) derive(purpose string, data []byte) []byte {
 	return h.Sum(nil)
 }
 
+// sign returns the MAC of a manifest, or "" for an unencrypted backup.
 func (c *codec) sign(manifest []byte) string {
 	if c.secret == nil {
 		return ""
@@ -102,21 +111,24 @@ func (c *codec) sign(manifest []byte) string {
 	return hex.EncodeToString(c.derive("manifest", manifest))
 }
 
-// name is a keyed hash in an encrypted backup, so that it cannot confirm a guess of the content.
+// name returns the content address of a chunk. An encrypted backup uses a keyed hash, so that an attacker cannot use
+// the name to confirm a guess about the content.
 func (c *codec) name(rows []byte) string {
 	if c.secret == nil {
-		return sum(rows)
+		return sha256Hex(rows)
 	}
 	return hex.EncodeToString(c.derive("name", rows))
 }
 
-// ends reports whether a chunk of the given size ends with a row. That depends on the row rather than on its position,
-// so an inserted or deleted row changes only the chunks around it.
-func (c *codec) ends(size int, key, value []byte) bool {
-	return size >= fullChunk || (size >= minChunk && xxh3.HashSeed(key, c.seed)%usualChunk < uint64(len(key)+len(value)))
+// isBoundary reports whether a chunk that has grown to size bytes should end after this row. This is content-defined
+// chunking: the decision depends on a hash of the key rather than on the row's position, so inserting or deleting a row
+// changes only the neighboring chunks. Beyond minChunk, a boundary occurs every targetChunk bytes on average.
+func (c *codec) isBoundary(size int, key, value []byte) bool {
+	return size >= fullChunk || (size >= minChunk && xxh3.HashSeed(key, c.seed)%targetChunk < uint64(len(key)+len(value)))
 }
 
-// aead returns the cipher of one chunk. Each has its own key, so there is no limit on the number of random nonces.
+// aead returns the cipher for one chunk. Each chunk has its own key, so GCM's limit on random nonces per key is never
+// reached.
 func (c *codec) aead(name string) (cipher.AEAD, error) {
 	block, err := aes.NewCipher(c.derive("chunk", []byte(name)))
 	if err != nil {

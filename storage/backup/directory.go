@@ -13,8 +13,12 @@ import (
 )
 
 const (
-	manifestsDir, chunksDir, tmpDir = "manifests", "chunks", "tmp"
-	maxManifest                     = 1 << 30
+	manifestsDir = "manifests"
+	chunksDir    = "chunks"
+	tmpDir       = "tmp"
+
+	// maxManifest limits the size of a manifest file, in bytes.
+	maxManifest = 1 << 30
 	// lockRetry is how often readers and writers check whether Prune has finished.
 	lockRetry = 50 * time.Millisecond
 )
@@ -49,7 +53,7 @@ func IDs(dir string) ([]string, error) {
 }
 
 // List returns the backups of a directory, oldest first. If some manifests cannot be read, it returns the others and
-// an error. It does not authenticate them.
+// an error. The manifests are not authenticated.
 func List(dir string) ([]*Manifest, error) {
 	ids, failed := IDs(dir)
 	var list []*Manifest
@@ -91,6 +95,7 @@ func readChunk(dir, name string, c *codec) ([]byte, error) {
 	return c.decode(name, stored)
 }
 
+// readFile reads a regular file of at most limit bytes.
 func readFile(path string, limit int64) ([]byte, error) {
 	if info, err := os.Stat(path); err == nil && (info.Size() > limit || !info.Mode().IsRegular()) {
 		return nil, fmt.Errorf("%w: %s is too large, or not a file", ErrCorrupt, path)
@@ -98,7 +103,7 @@ func readFile(path string, limit int64) ([]byte, error) {
 	return os.ReadFile(path)
 }
 
-// writeFile creates or replaces a file atomically. It is durable when its directory has been synced.
+// writeFile creates or replaces a file atomically. The file is durable only once the caller has synced its directory.
 func writeFile(dir, path string, content []byte) error {
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return err

@@ -10,20 +10,21 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// maxCached is how many bytes of chunks a reader keeps.
+// maxCached is the size in bytes above which a lookup clears its chunk cache.
 const maxCached = 256 << 20
 
-// lookup finds the rows of a type by key, without keeping all of them in memory.
+// lookup implements kv.Reader over the chunks of one type, loading them on demand.
 type lookup struct {
-	backup *Backup
-	chunks []string
-	lasts  [][]byte // the last key of each chunk
+	backup   *Backup
+	chunks   []string
+	lastKeys [][]byte // the last key of each chunk
 
-	cached map[int][]kv.Pair
-	bytes  int
+	cached      map[int][]kv.Pair // decoded chunks, by position in chunks
+	cachedBytes int
 }
 
-// Reader returns the rows of a type in one shard. Rows must have accepted them before.
+// Reader provides random access to the rows of one type in one shard. It assumes that the rows are sorted, so the
+// caller must have validated them with Rows first.
 func (b *Backup) Reader(ctx context.Context, t *Type) (kv.Reader, error) {
 	l := &lookup{backup: b, chunks: t.Chunks, cached: make(map[int][]kv.Pair)}
 	for i := range t.Chunks {
@@ -34,11 +35,12 @@ func (b *Backup) Reader(ctx context.Context, t *Type) (kv.Reader, error) {
 		if len(rows) == 0 {
 			return nil, fmt.Errorf("%w: chunk %s is empty", ErrCorrupt, t.Chunks[i])
 		}
-		l.lasts = append(l.lasts, bytes.Clone(rows[len(rows)-1].Key))
+		l.lastKeys = append(l.lastKeys, bytes.Clone(rows[len(rows)-1].Key))
 	}
 	return l, nil
 }
 
+// chunk returns the rows of the i-th chunk.
 func (l *lookup) chunk(i int) (rows []kv.Pair, _ error) {
 	if rows, ok := l.cached[i]; ok {
 		return rows, nil
@@ -54,13 +56,13 @@ func (l *lookup) chunk(i int) (rows []kv.Pair, _ error) {
 		return nil
 	})
 
-	if l.bytes > maxCached {
+	if l.cachedBytes > maxCached {
 		clear(l.cached)
-		l.bytes = 0
+		l.cachedBytes = 0
 	}
 
 	l.cached[i] = rows
-	l.bytes += len(content)
+	l.cachedBytes += len(content)
 	return rows, err
 }
 
@@ -75,15 +77,16 @@ func (l *lookup) Get(key []byte) ([]byte, error) {
 func (l *lookup) Iter(lower, upper []byte) (kv.Iterator, error) { return l.seek(lower, upper), nil }
 
 func (l *lookup) seek(lower, upper []byte) *cursor {
-	first, _ := slices.BinarySearchFunc(l.lasts, lower, bytes.Compare)
+	first, _ := slices.BinarySearchFunc(l.lastKeys, lower, bytes.Compare)
 	return &cursor{lookup: l, lower: bytes.Clone(lower), upper: bytes.Clone(upper), next: first}
 }
 
+// cursor implements kv.Iterator for a lookup.
 type cursor struct {
 	lookup       *lookup
 	lower, upper []byte
-	next         int       // chunk
-	rest         []kv.Pair // of the current chunk
+	next         int       // position of the next chunk to load
+	rest         []kv.Pair // unread rows of the current chunk
 	row          kv.Pair
 	err          error
 }
@@ -99,7 +102,7 @@ func (c *cursor) Next() bool {
 
 		c.next++
 
-		// The last key of the chunk is not below lower, so a row remains.
+		// Skip the rows below lower. At least one remains, because seek chose a chunk whose last key is not below lower.
 		before, _ := slices.BinarySearchFunc(c.rest, c.lower, func(row kv.Pair, key []byte) int { return bytes.Compare(row.Key, key) })
 		c.rest = c.rest[before:]
 	}

@@ -1,12 +1,20 @@
-// Package backup reads and writes backups. A directory holds the backups of one cluster:
+// Package backup reads and writes backups. A backup directory is a content-addressed store for the backups of one
+// cluster:
 //
-//	manifests/ID.json   what one backup consists of; written last, atomically
-//	chunks/ab/abcd…     compressed rows, named by the hash of their content, and shared by backups
-//	tmp/                files that are not complete yet
-//	lock                shared by readers and writers, exclusive for Prune
+//	manifests/ID.json   lists the chunks of one backup; written last, atomically
+//	chunks/ab/abcd…     compressed rows, named by the hash of their content and shared between backups
+//	tmp/                partially written files
+//	lock                file lock: shared for readers and writers, exclusive for Prune
 //
-// Each backup is complete by itself, but stores only the chunks that the directory lacks. Manifests are never encrypted,
-// so List and Prune need no keys. In an encrypted backup, they are authenticated.
+// Every backup is logically a full backup, but is deduplicated: only chunks that the directory does not have yet are
+// written. Chunks are durable before the manifest that refers to them, and Prune deletes manifests before their chunks,
+// so a crash never leaves a manifest with missing chunks.
+//
+// Manifests are never encrypted, so List and Prune need no keys. The manifest of an encrypted backup is authenticated
+// with an HMAC.
+//
+// writer.go creates backups, reader.go and lookup.go read them, and prune.go applies retention. chunk.go and
+// manifest.go define the formats.
 package backup
 
 import (
@@ -23,7 +31,7 @@ import (
 	"unicode"
 )
 
-// Errors are returned wrapped.
+// These errors may be wrapped; test for them with errors.Is.
 var (
 	ErrNotFound = errors.New("no backup found")
 	ErrCorrupt  = errors.New("the backup is damaged")
@@ -36,8 +44,8 @@ var (
 // format is the version of manifests and chunks.
 const format = 1
 
-// maxIndex is half of what a restore accepts. A restored cluster counts on from the index, and its own backups must be
-// accepted too.
+// maxIndex is the highest log index that a manifest may contain. It is half of what a restore accepts, which leaves
+// headroom for the restored cluster, whose log continues from this index.
 const maxIndex = 1 << 52
 
 // Manifest describes a backup.
@@ -51,18 +59,18 @@ type Manifest struct {
 	Level   int    `json:"level"`
 	// Bucket is the cluster's --bucket. It is empty if there was none, and in backups of nodes below feature level 14.
 	Bucket string `json:"bucket,omitempty"`
-	// Encryption is nil for a plain backup.
+	// Encryption is nil for an unencrypted backup.
 	Encryption *Encryption `json:"encryption,omitempty"`
 	Shards     []Shard     `json:"shards"`
 }
 
-// Encryption has the secret of a backup, encrypted with a key of the ring.
+// Encryption holds the secret from which a backup's keys are derived. Secret is encrypted with the ring key whose ID is Key.
 type Encryption struct {
 	Key    uint32 `json:"key"`
 	Secret []byte `json:"secret"`
 }
 
-// Shard is the state of a Raft group after one log entry. ID 0 is the catalog, which has no slots.
+// Shard describes the state of a Raft group as of the log entry at Index. ID 0 is the catalog, which has no slots.
 type Shard struct {
 	ID    uint32 `json:"id"`
 	First uint16 `json:"firstSlot"`
@@ -74,7 +82,7 @@ type Shard struct {
 	Types []Type `json:"types"`
 }
 
-// Type has the rows of a shard whose keys start with the byte ID. Type 0 is mostly the expiry index of all types.
+// Type describes the rows of a shard whose keys start with the byte ID. Type 0 is mostly the expiry index of all types.
 type Type struct {
 	ID   uint8  `json:"id"`
 	Name string `json:"name"`
@@ -93,6 +101,7 @@ func (m *Manifest) Size() (rows, bytes int64) {
 	return rows, bytes
 }
 
+// types iterates over the types of all shards.
 func (m *Manifest) types(yield func(*Type) bool) {
 	for _, s := range m.Shards {
 		for i := range s.Types {
@@ -111,12 +120,12 @@ type envelope struct {
 	Manifest json.RawMessage `json:"manifest"`
 }
 
-func sum(b []byte) string {
+func sha256Hex(b []byte) string {
 	s := sha256.Sum256(b)
 	return hex.EncodeToString(s[:])
 }
 
-func isSum(s string) bool {
+func isSHA256Hex(s string) bool {
 	return len(s) == 2*sha256.Size && strings.Trim(s, "0123456789abcdef") == ""
 }
 
@@ -125,16 +134,16 @@ func encodeManifest(m *Manifest, c *codec) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	return json.Marshal(envelope{Format: format, SHA256: sum(body), MAC: c.sign(body), Manifest: body})
+	return json.Marshal(envelope{Format: format, SHA256: sha256Hex(body), MAC: c.sign(body), Manifest: body})
 }
 
-// decodeManifest checks everything that it can without keys.
+// decodeManifest parses a manifest file and validates everything except the MAC, which needs the keys.
 func decodeManifest(text []byte) (*Manifest, *envelope, error) {
 	var e envelope
 	switch err := json.Unmarshal(text, &e); {
 	case e.Format > format:
 		return nil, nil, ErrTooNew
-	case err != nil || e.Format != format || e.SHA256 != sum(e.Manifest):
+	case err != nil || e.Format != format || e.SHA256 != sha256Hex(e.Manifest):
 		return nil, nil, fmt.Errorf("%w: the manifest does not match its checksum", ErrCorrupt)
 	}
 
@@ -143,19 +152,19 @@ func decodeManifest(text []byte) (*Manifest, *envelope, error) {
 		return nil, nil, fmt.Errorf("%w: %w", ErrCorrupt, err)
 	}
 
-	if err := m.check(); err != nil {
+	if err := m.validate(); err != nil {
 		return nil, nil, fmt.Errorf("%w: %w", ErrCorrupt, err)
 	}
 	return &m, &e, nil
 }
 
-// check returns an error unless a cluster could have made the manifest.
-func (m *Manifest) check() error {
+// validate checks the manifest's structure. A manifest is untrusted input.
+func (m *Manifest) validate() error {
 	if !printable(m.ID + m.ClusterID + m.Version + m.Bucket) {
 		return errors.New("invalid id, version or bucket")
 	}
-	if !m.complete() {
-		return errors.New("it does not have the catalog and each slot exactly once")
+	if !m.coversAllSlots() {
+		return errors.New("the shards do not cover the catalog and each slot exactly once")
 	}
 
 	for _, s := range m.Shards {
@@ -164,13 +173,14 @@ func (m *Manifest) check() error {
 		}
 
 		for i, t := range s.Types {
-			if (i > 0 && t.ID <= s.Types[i-1].ID) || !printable(t.Name) {
+			unsorted := i > 0 && t.ID <= s.Types[i-1].ID
+			if unsorted || !printable(t.Name) {
 				return fmt.Errorf("shard %d has an invalid list of data types", s.ID)
 			}
 
 			for _, name := range t.Chunks {
-				if !isSum(name) { // it becomes part of a path
-					return errors.New("invalid name of a chunk")
+				if !isSHA256Hex(name) { // prevents path traversal
+					return errors.New("invalid chunk name")
 				}
 			}
 		}
@@ -179,8 +189,8 @@ func (m *Manifest) check() error {
 	return nil
 }
 
-// complete reports whether the catalog comes first, and each slot is in exactly one of the other shards.
-func (m *Manifest) complete() bool {
+// coversAllSlots reports whether the catalog comes first, and each slot is in exactly one of the other shards.
+func (m *Manifest) coversAllSlots() bool {
 	if len(m.Shards) == 0 || m.Shards[0].ID != 0 {
 		return false
 	}
@@ -195,5 +205,5 @@ func (m *Manifest) complete() bool {
 	return next == math.MaxUint16+1
 }
 
-// printable reports whether a text is safe to show in a terminal.
+// printable reports whether s is free of control characters, and so safe to print to a terminal.
 func printable(s string) bool { return !strings.ContainsFunc(s, unicode.IsControl) }

@@ -12,11 +12,11 @@ import (
 	"github.com/holdfastdb/holdfast/storage/durable"
 )
 
-// Retention says which backups to keep. A backup is kept if any rule wants it. The newest is always kept.
+// Retention is a retention policy. A backup is kept if any rule matches it. The newest backup is always kept.
 type Retention struct {
 	// Last keeps this many of the newest backups.
 	Last int
-	// Daily keeps the last backup of this many days (UTC). Days without a backup do not count.
+	// Daily keeps the last backup of each of this many most recent days (UTC). Days without a backup do not count.
 	Daily int
 }
 
@@ -28,8 +28,8 @@ type Pruned struct {
 	FreedBytes int64 `json:"freedBytes"`
 }
 
-// Prune deletes the backups that keep does not want, and then all chunks that no backup needs. It deletes nothing if
-// dryRun is set, if the directory is in use (ErrBusy), or if a manifest cannot be read.
+// Prune deletes the backups that the policy does not retain, and then garbage-collects unreferenced chunks and partial
+// files. It deletes nothing if dryRun is set, if the directory is in use (ErrBusy), or if a manifest cannot be read.
 func Prune(ctx context.Context, dir string, keep Retention, dryRun bool) (Pruned, error) {
 	if _, err := os.Stat(filepath.Join(dir, manifestsDir)); err != nil {
 		return Pruned{}, fmt.Errorf("%w: %w", ErrNotFound, err)
@@ -38,9 +38,11 @@ func Prune(ctx context.Context, dir string, keep Retention, dryRun bool) (Pruned
 	lock := newLock(dir, os.O_RDWR|os.O_CREATE)
 	defer lock.Close()
 
-	if ok, err := lock.TryLock(); err != nil {
+	locked, err := lock.TryLock()
+	if err != nil {
 		return Pruned{}, fmt.Errorf("lock %s: %w", dir, err)
-	} else if !ok {
+	}
+	if !locked {
 		return Pruned{}, ErrBusy
 	}
 
@@ -60,7 +62,7 @@ func Prune(ctx context.Context, dir string, keep Retention, dryRun bool) (Pruned
 		}
 	}
 
-	// After a power cut, no manifest may come back without its chunks.
+	// Make the removals durable first, so that a power loss cannot bring back a manifest whose chunks are gone.
 	if err := durable.SyncDir(os.Open, filepath.Join(dir, manifestsDir)); err != nil {
 		return Pruned{}, err
 	}
@@ -68,7 +70,10 @@ func Prune(ctx context.Context, dir string, keep Retention, dryRun bool) (Pruned
 	chunks, _ := fs.Glob(os.DirFS(dir), chunksDir+"/??/*") // fails only for an invalid pattern
 	partial, _ := fs.Glob(os.DirFS(dir), tmpDir+"/*.partial")
 	for i, path := range append(chunks, partial...) {
-		if name := filepath.Base(path); i < len(chunks) && (needed[name] || !isSum(name)) {
+		// Keep referenced chunks, and any files in the chunk directories that this package did not create.
+		name := filepath.Base(path)
+		inChunksDir := i < len(chunks)
+		if inChunksDir && (needed[name] || !isSHA256Hex(name)) {
 			continue
 		}
 		if err := ctx.Err(); err != nil {
@@ -88,7 +93,7 @@ func Prune(ctx context.Context, dir string, keep Retention, dryRun bool) (Pruned
 	return p, nil
 }
 
-// plan sorts the backups into kept and removed ones, newest first, and returns the chunks of the kept ones.
+// plan partitions the backups into kept and removed, newest first. It also returns the set of chunks that are still needed.
 func (r Retention) plan(dir string) (Pruned, map[string]bool, error) {
 	ids, err := IDs(dir)
 	if err != nil && !errors.Is(err, ErrNotFound) {
@@ -105,9 +110,10 @@ func (r Retention) plan(dir string) (Pruned, map[string]bool, error) {
 		}
 
 		day := m.Created.Format(time.DateOnly)
-		daily := !days[day] && len(days) < r.Daily
+		keepAsRecent := age < max(r.Last, 1)
+		keepAsDaily := !days[day] && len(days) < r.Daily
 		days[day] = true
-		if age >= max(r.Last, 1) && !daily {
+		if !keepAsRecent && !keepAsDaily {
 			p.Removed = append(p.Removed, m.ID)
 			continue
 		}

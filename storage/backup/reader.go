@@ -20,11 +20,11 @@ type Backup struct {
 	lock  *flock.Flock
 }
 
-// Open opens a backup, or the newest one if id is empty. It writes nothing. ring must be nil for a plain backup.
+// Open opens a backup, or the newest one if id is empty. It writes nothing. ring must be nil for an unencrypted backup.
 func Open(ctx context.Context, dir, id string, ring Ring) (*Backup, error) {
 	b := &Backup{dir: dir, lock: newLock(dir, os.O_RDONLY)}
 
-	// A copy may lack the lock, or be on a medium without locks. It must be readable all the same.
+	// Locking is best effort: a copied directory may lack the lock file, or be on a file system without locks.
 	if _, err := b.lock.TryRLockContext(ctx, lockRetry); err != nil && ctx.Err() != nil {
 		return nil, ctx.Err()
 	}
@@ -60,7 +60,7 @@ func (b *Backup) load(id string, ring Ring) error {
 	return nil
 }
 
-// Rows calls f for the rows of a type in key order, until f returns an error. Each chunk is checked before f sees its
+// Rows calls f for the rows of a type in key order, until f returns an error. Each chunk is verified before f sees its
 // rows. f may keep key and value, but must not change them.
 func (b *Backup) Rows(ctx context.Context, t *Type, f func(key, value []byte) error) error {
 	var last []byte
@@ -121,5 +121,5 @@ func (b *Backup) Verify(ctx context.Context, progress func(bytes int)) error {
 	return errors.Join(errs...)
 }
 
-// Close releases the directory.
+// Close releases the directory's lock.
 func (b *Backup) Close() error { return b.lock.Close() }

@@ -17,8 +17,9 @@ import (
 	"github.com/holdfastdb/holdfast/storage/durable"
 )
 
-// MaxSkew is how much older than the newest backup of a directory a new one may be. Backups from the future would hide
-// the current ones, and Prune would prefer them.
+// MaxSkew is the tolerated clock skew: a new backup may be at most this much older than the newest one in its
+// directory. A backup dated in the future would otherwise shadow the current ones, and Prune would keep it in
+// preference to them.
 const MaxSkew = 10 * time.Minute
 
 // Writer writes one backup. It is not safe for concurrent use, but several Writers may use one directory.
@@ -28,22 +29,24 @@ type Writer struct {
 	codec    *codec
 	lock     *flock.Flock
 
-	shard   int             // index of the shard that is being written
-	last    []byte          // its last key
-	rows    []byte          // the chunk that is being filled
-	folders map[string]bool // to be synced before the manifest is written
-	written int64
-	failed  error // a row is missing, so Commit must fail
+	shard      int             // index of the shard that is being written
+	lastKey    []byte          // the last key added to that shard
+	rows       []byte          // the chunk that is being filled
+	dirsToSync map[string]bool // directories to sync before the manifest is written
+	written    int64           // bytes of new chunks
+	err        error           // sticky: set once a row is lost or the Writer is finished
 }
 
-// Create starts a backup, and makes the directory if necessary. It sets ID, Encryption and Types in its copy of m. The
-// backup is plain if ring is nil. The caller must close the Writer.
+// Create starts a backup, creating the directory if necessary. The Writer fills in ID, Encryption and Types in its copy
+// of m. The backup is unencrypted if ring is nil. The caller must close the Writer.
 func Create(ctx context.Context, dir string, m Manifest, ring Ring) (*Writer, error) {
 	w := &Writer{dir: dir, manifest: m, lock: newLock(dir, os.O_RDWR|os.O_CREATE)}
-	w.folders = map[string]bool{dir: true, filepath.Join(dir, chunksDir): true}
+
+	// Commit must also sync the parent of every directory that is about to be created.
+	w.dirsToSync = map[string]bool{dir: true, filepath.Join(dir, chunksDir): true}
 	for path := filepath.Clean(dir); path != filepath.Dir(path); path = filepath.Dir(path) {
 		if _, err := os.Stat(path); errors.Is(err, fs.ErrNotExist) {
-			w.folders[filepath.Dir(path)] = true
+			w.dirsToSync[filepath.Dir(path)] = true
 		}
 	}
 
@@ -57,7 +60,8 @@ func Create(ctx context.Context, dir string, m Manifest, ring Ring) (*Writer, er
 		return nil, fmt.Errorf("lock %s: %w", dir, err)
 	}
 
-	w.manifest.Created, w.manifest.Shards = m.Created.UTC(), slices.Clone(m.Shards)
+	w.manifest.Created = m.Created.UTC()
+	w.manifest.Shards = slices.Clone(m.Shards)
 	w.manifest.ID = w.manifest.Created.Format("20060102T150405.000Z-") + rand.Text()[:6]
 	if err := w.prepare(ring); err != nil {
 		return nil, errors.Join(err, w.Close())
@@ -65,12 +69,13 @@ func Create(ctx context.Context, dir string, m Manifest, ring Ring) (*Writer, er
 	return w, nil
 }
 
-// prepare checks that the backup fits the previous one, and uses the same secret until the ring is rotated.
+// prepare checks that the new backup is compatible with the previous one, and sets up the codec. The previous secret is
+// reused until the ring's primary key changes, because chunks can be deduplicated only under the same secret.
 func (w *Writer) prepare(ring Ring) (err error) {
 	m := &w.manifest
 	switch previous := Newest(w.dir); {
 	case previous == nil:
-	case previous.ClusterID != m.ClusterID: // after a disaster, backups of an empty cluster must not push out the real ones
+	case previous.ClusterID != m.ClusterID: // after a disaster, backups of an empty cluster must not displace the real ones
 		return fmt.Errorf("%w: %s has backups of cluster %s; choose another directory", ErrMixed, w.dir, previous.ClusterID)
 	case previous.Created.Sub(m.Created) > MaxSkew:
 		return fmt.Errorf("%w: %s is from the future; correct the clock or remove that file", ErrMixed, manifestPath(w.dir, previous.ID))
@@ -86,7 +91,7 @@ func (w *Writer) prepare(ring Ring) (err error) {
 		secret := make([]byte, secretBytes)
 		_, _ = rand.Read(secret) // never fails
 		m.Encryption = &Encryption{Key: ring.Primary()}
-		if m.Encryption.Secret, err = ring.Encrypt(secret, []byte(secretUse)); err != nil {
+		if m.Encryption.Secret, err = ring.Encrypt(secret, []byte(secretAssociatedData)); err != nil {
 			return err
 		}
 	}
@@ -95,7 +100,7 @@ func (w *Writer) prepare(ring Ring) (err error) {
 	return err
 }
 
-// Newest returns the newest manifest that can be read, or nil. It does not authenticate it.
+// Newest returns the newest manifest that can be read, or nil. The manifest is not authenticated.
 func Newest(dir string) *Manifest {
 	ids, _ := IDs(dir)
 	for _, id := range slices.Backward(ids) {
@@ -108,10 +113,10 @@ func Newest(dir string) *Manifest {
 
 // Add adds a row. Shards must come in the order of the manifest, and the keys of each in ascending order.
 func (w *Writer) Add(shard uint32, key, value []byte) error {
-	if w.failed == nil {
-		w.failed = w.add(shard, key, value)
+	if w.err == nil {
+		w.err = w.add(shard, key, value)
 	}
-	return w.failed
+	return w.err
 }
 
 func (w *Writer) add(shard uint32, key, value []byte) error {
@@ -121,16 +126,17 @@ func (w *Writer) add(shard uint32, key, value []byte) error {
 			return err
 		}
 		w.shard++
-		w.last = nil
+		w.lastKey = nil
 	}
 
 	size := len(key) + len(value)
-	if w.shard == len(shards) || bytes.Compare(key, w.last) <= 0 || size > maxRow {
+	if w.shard == len(shards) || bytes.Compare(key, w.lastKey) <= 0 || size > maxRow {
 		return fmt.Errorf("a row of shard %d is out of order or too large", shard)
 	}
 
 	s := &shards[w.shard]
-	if len(w.last) == 0 || w.last[0] != key[0] {
+	startsNewType := len(w.lastKey) == 0 || w.lastKey[0] != key[0]
+	if startsNewType {
 		if err := w.flush(); err != nil {
 			return err
 		}
@@ -141,14 +147,16 @@ func (w *Writer) add(shard uint32, key, value []byte) error {
 	t.Rows++
 	t.Bytes += int64(size)
 
-	w.last, w.rows = append(w.last[:0], key...), AppendRow(w.rows, key, value)
-	if w.codec.ends(len(w.rows), key, value) {
+	w.lastKey = append(w.lastKey[:0], key...)
+	w.rows = AppendRow(w.rows, key, value)
+	if w.codec.isBoundary(len(w.rows), key, value) {
 		return w.flush()
 	}
 	return nil
 }
 
-// flush ends a chunk. An existing copy is read before it is reused, so that a new backup never inherits damage.
+// flush ends the current chunk and stores it, unless the directory already has it. An existing chunk is verified before
+// it is reused, so that a new backup never inherits corruption.
 func (w *Writer) flush() error {
 	if len(w.rows) == 0 {
 		return nil
@@ -169,7 +177,9 @@ func (w *Writer) flush() error {
 		w.written += int64(len(stored))
 	}
 
-	w.folders[filepath.Dir(path)] = true // also for an existing chunk: its writer may have been interrupted
+	// Sync the directory even for an existing chunk, because its writer may have crashed before doing so.
+	w.dirsToSync[filepath.Dir(path)] = true
+
 	types := w.manifest.Shards[w.shard].Types
 	t := &types[len(types)-1]
 	t.Chunks = append(t.Chunks, name)
@@ -180,18 +190,18 @@ func (w *Writer) flush() error {
 // Written returns the size of the chunks that were added to the directory.
 func (w *Writer) Written() int64 { return w.written }
 
-// Commit completes the backup and makes it durable. names has the names of the data types by id.
+// Commit completes the backup and makes it durable. names maps data type IDs to their names.
 func (w *Writer) Commit(names map[uint8]string) (*Manifest, error) {
-	if w.failed != nil {
-		return nil, w.failed
+	if w.err != nil {
+		return nil, w.err
 	}
 
-	w.failed = fs.ErrClosed
+	w.err = fs.ErrClosed
 	if err := w.flush(); err != nil {
 		return nil, err
 	}
 
-	for path := range w.folders {
+	for path := range w.dirsToSync {
 		if err := durable.SyncDir(os.Open, path); err != nil {
 			return nil, err
 		}
@@ -202,7 +212,7 @@ func (w *Writer) Commit(names map[uint8]string) (*Manifest, error) {
 		t.Name = names[t.ID]
 	}
 
-	if err := m.check(); err != nil {
+	if err := m.validate(); err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrCorrupt, err)
 	}
 
@@ -220,8 +230,9 @@ func (w *Writer) Commit(names map[uint8]string) (*Manifest, error) {
 	return m, durable.SyncDir(os.Open, filepath.Join(w.dir, manifestsDir))
 }
 
-// Close releases the directory. Without Commit, the chunks stay for the next backup to use, or for Prune to delete.
+// Close releases the directory's lock. If Commit was not called, the chunks remain until a later backup reuses them or
+// Prune deletes them.
 func (w *Writer) Close() error {
-	w.failed = fs.ErrClosed
+	w.err = fs.ErrClosed
 	return w.lock.Close()
 }

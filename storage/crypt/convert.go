@@ -15,12 +15,12 @@ import (
 	"github.com/holdfastdb/holdfast/storage/durable"
 )
 
-// stage says how far the conversion of a plain directory is. The stage and the name of a file say whether the file is
-// encrypted, and each stage can be repeated after a crash.
+// stage records the progress of encrypting a plaintext directory. Together, the stage and a file's name determine
+// whether that file is encrypted. Each stage is idempotent, so it can be repeated after a crash.
 type stage string
 
 const (
-	copying  stage = "copying"  // each plain file is replaced by an encrypted copy with copySuffix
+	copying  stage = "copying"  // each plaintext file is replaced by an encrypted copy with copySuffix
 	renaming stage = "renaming" // all files are encrypted, and the copies get the original names
 	complete stage = "complete"
 )
@@ -32,14 +32,15 @@ type Options struct {
 	FS   vfs.FS
 	Dir  string
 	Ring Ring
-	// Names are the files and directories in Dir that are encrypted, in this order. They need not exist.
+	// Names lists the files and subdirectories of Dir to encrypt, in order. They need not exist.
 	Names []string
-	// Copy writes a synced, encrypted copy of a plain file. The default is Keys.Copy.
+	// Copy writes a synced, encrypted copy of a plaintext file. The default is Keys.Copy.
 	Copy func(k *Keys, from, to string) error
 }
 
-// Open returns the keys of a directory, after it has changed to the primary key of the ring. If the directory is plain,
-// Open encrypts it first, which needs free space for its largest file. The caller must have locked the directory.
+// Open returns the keys of a directory, after rotating it to the ring's primary key. A plaintext directory is encrypted
+// first, which needs enough free space for a copy of its largest file. An interrupted conversion is resumed. The caller
+// must hold the directory's lock.
 func Open(ctx context.Context, o Options) (*Keys, error) {
 	k, err := read(o.FS, o.Dir, o.Ring)
 	if err != nil {
@@ -47,21 +48,30 @@ func Open(ctx context.Context, o Options) (*Keys, error) {
 	}
 
 	if k == nil {
-		k = &Keys{disk: o.FS, dir: o.Dir}
-		if err = o.walk(ctx, func(path string) error { return CheckPlain(o.FS, path) }); err == nil {
-			err = k.save(o.Ring, copying, random(keyBytes))
+		// Make sure that KeysFile has not merely been lost, or the files would be encrypted a second time.
+		if err := o.walk(ctx, func(path string) error { return CheckPlain(o.FS, path) }); err != nil {
+			return nil, err
 		}
-	} else if err = durable.SyncDir(o.FS.OpenDir, o.Dir); err == nil { // the previous process may have ended before KeysFile was durable
-		err = k.Use(o.Ring)
+
+		k = &Keys{disk: o.FS, dir: o.Dir}
+		if err := k.save(o.Ring, copying, random(keyBytes)); err != nil {
+			return nil, err
+		}
+	} else {
+		// The previous process may have crashed before KeysFile was durable.
+		if err := durable.SyncDir(o.FS.OpenDir, o.Dir); err != nil {
+			return nil, err
+		}
+		if err := k.Use(o.Ring); err != nil {
+			return nil, err
+		}
 	}
 
-	if err != nil {
-		return nil, err
-	}
 	if o.Copy == nil {
 		o.Copy = (*Keys).Copy
 	}
 
+	// Run the stages of the conversion that are not complete yet.
 	for _, step := range []struct {
 		from, to stage
 		visit    func(path string) error
@@ -69,11 +79,11 @@ func Open(ctx context.Context, o Options) (*Keys, error) {
 		{copying, renaming, func(path string) error { return o.replace(k, path) }},
 		{renaming, complete, o.rename},
 	} {
-		if now := k.current.Load(); now.Stage == step.from {
+		if current := k.current.Load(); current.Stage == step.from {
 			if err := o.walk(ctx, step.visit); err != nil {
 				return nil, fmt.Errorf("encrypt %s: %w", o.Dir, err)
 			}
-			if err := k.save(o.Ring, step.to, now.keys); err != nil {
+			if err := k.save(o.Ring, step.to, current.keys); err != nil {
 				return nil, err
 			}
 		}
@@ -82,7 +92,8 @@ func Open(ctx context.Context, o Options) (*Keys, error) {
 	return k, nil
 }
 
-// CheckPlain returns an error if a file of a directory without KeysFile is encrypted. The file need not exist.
+// CheckPlain returns an error if the file at path has an encryption header. It is meant for directories without a
+// KeysFile, where such a file means that KeysFile was lost. A missing file is not an error.
 func CheckPlain(disk vfs.FS, path string) error {
 	start, err := readStart(disk, path, int64(len(magic)))
 	switch {
@@ -94,17 +105,21 @@ func CheckPlain(disk vfs.FS, path string) error {
 	return err
 }
 
-// replace replaces a plain file by its encrypted copy.
+// replace replaces a plaintext file by its encrypted copy.
 func (o Options) replace(k *Keys, path string) error {
 	if strings.HasSuffix(path, copySuffix) {
 		return nil
 	}
-	if err := o.FS.Remove(path + copySuffix); err != nil && !errors.Is(err, fs.ErrNotExist) { // it may be incomplete
+
+	// A copy left by an earlier attempt may be incomplete.
+	if err := o.FS.Remove(path + copySuffix); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
 	if err := o.Copy(k, path, path+copySuffix); err != nil {
 		return err
 	}
+
+	// The copy must be durable before the original is removed.
 	if err := durable.SyncDir(o.FS.OpenDir, o.FS.PathDir(path)); err != nil {
 		return err
 	}
@@ -118,8 +133,8 @@ func (o Options) rename(path string) error {
 	return nil
 }
 
-// walk visits the files under Names and their copies, and syncs the directories. It skips empty files: they are the
-// same when encrypted, and opening a lock file would release the lock.
+// walk visits the files under Names and their copies, and syncs each directory afterwards. It skips empty files: they
+// need no encryption, and opening and closing a lock file would release its lock.
 func (o Options) walk(ctx context.Context, visit func(path string) error) error {
 	var names []string
 	for _, name := range o.Names {
@@ -154,7 +169,7 @@ func (o Options) walkDir(ctx context.Context, dir string, names []string, visit 
 	return durable.SyncDir(o.FS.OpenDir, dir)
 }
 
-// Copy writes a synced copy of a plain file in the format of FS.
+// Copy writes an encrypted, synced copy of a plaintext file, which can be read through FS.
 func (k *Keys) Copy(from, to string) error {
 	f, err := k.disk.Open(from)
 	if err != nil {

@@ -23,15 +23,17 @@ const (
 
 const checkBytes = 16
 
-// newLabel returns the label of a key that was never used.
+// newLabel returns a fresh label: the number of the newest data key and a random salt.
 func (k *Keys) newLabel() []byte {
 	newest := len(k.current.Load().keys)/keyBytes - 1
 	return append(binary.BigEndian.AppendUint32(nil, uint32(newest)), random(saltBytes)...)
 }
 
-// derive returns the cipher for a label, and a public value that differs if the label or the data key differs.
+// derive derives a key with HKDF-Expand (RFC 5869) and returns its AES-256 cipher. It also returns a key check value,
+// which may be stored in plaintext and reveals a wrong label or data key.
 func (k *Keys) derive(purpose string, label []byte) (block cipher.Block, check []byte, err error) {
-	keys, number := k.current.Load().keys, binary.BigEndian.Uint32(label)
+	keys := k.current.Load().keys
+	number := binary.BigEndian.Uint32(label)
 	if number >= uint32(len(keys)/keyBytes) {
 		return nil, nil, fmt.Errorf("%w: data key %d is not in %s", ErrCorrupt, number, KeysFile)
 	}
@@ -53,8 +55,8 @@ func (k *Keys) valueCipher(label []byte) (cipher.AEAD, error) {
 	return cipher.NewGCMWithRandomNonce(block)
 }
 
-// Encrypt encrypts a value with AES-256-GCM, for files that cannot use FS because they are changed in place. Decrypt
-// needs the same associated data.
+// Encrypt encrypts a single value with AES-256-GCM, and returns the label followed by the ciphertext. It is meant for
+// files that are modified in place and therefore cannot use FS. Decrypt must be given the same associated data.
 func (k *Keys) Encrypt(value, associated []byte) ([]byte, error) {
 	label := k.newLabel()
 	gcm, err := k.valueCipher(label)
@@ -64,7 +66,7 @@ func (k *Keys) Encrypt(value, associated []byte) ([]byte, error) {
 	return gcm.Seal(label, nil, value, associated), nil
 }
 
-// Decrypt decrypts a result of Encrypt.
+// Decrypt reverses Encrypt. If authentication fails, the error wraps ErrCorrupt.
 func (k *Keys) Decrypt(encrypted, associated []byte) ([]byte, error) {
 	if len(encrypted) < labelBytes {
 		return nil, fmt.Errorf("%w: encrypted value of %d bytes", ErrCorrupt, len(encrypted))

@@ -13,25 +13,26 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// A file is a header followed by the content in AES-256-CTR, with a counter that starts at 0. With a stream cipher an
-// append never rewrites synced bytes, and damage stays where it is, so the checksums of the content work as before.
+// An encrypted file is a header followed by the content in AES-256-CTR, with the counter starting at 0. With a stream
+// cipher, an append never rewrites synced bytes and corruption does not spread, so Pebble's own checksums and torn-write
+// handling work unchanged. The content is not authenticated.
 //
-// The header is magic, label and check value, padded to a page so that no write of content touches it. It is synced
-// before any content is written. So a crash can only tear the header of a file without content, and an invalid header
-// in a longer file is damage.
+// The header consists of the magic string, the label and the key check value. It is padded to a full page, so that
+// content writes never touch it, and is synced before any content is written. A crash can therefore tear only the header
+// of an empty file, and an invalid header in a non-empty file means corruption.
 const (
 	magic       = "HFCRYPT1"
 	headerUsed  = len(magic) + labelBytes + checkBytes
 	headerBytes = 4096
 )
 
-// maxWrite bounds the buffer of a file that is being written.
+// maxWrite bounds the size of a file's encryption buffer. Larger writes are split.
 const maxWrite = 256 << 10
 
 var errOverwrite = fmt.Errorf("overwriting an encrypted file would reuse its keystream: %w", errors.ErrUnsupported)
 
-// FS returns a file system that stores its files encrypted in disk. Files are written once, from start to end, and may
-// be renamed and linked. If k is nil, FS returns disk.
+// FS returns a file system that transparently encrypts the files that it stores on disk. Files must be written
+// sequentially and cannot be overwritten, but may be renamed and linked. If k is nil, FS returns disk itself.
 func (k *Keys) FS(disk vfs.FS) vfs.FS {
 	if k == nil {
 		return disk
@@ -47,7 +48,7 @@ type filesystem struct {
 // Unwrap implements vfs.FS.
 func (e *filesystem) Unwrap() vfs.FS { return e.FS }
 
-// newFile returns a file with a new key. The caller opens it.
+// newFile returns a file with a fresh key. The caller must set its underlying File.
 func (e *filesystem) newFile() (*file, error) {
 	label := e.keys.newLabel()
 	block, check, err := e.keys.derive(forFile, label)
@@ -72,8 +73,9 @@ func (e *filesystem) Create(name string, category vfs.DiskWriteCategory) (vfs.Fi
 	return f, nil
 }
 
-// ReuseForWrite implements vfs.FS. The file gets a new key, which turns its old content into noise. The header is
-// replaced under the old name, which is never read again, so a crash cannot leave a torn header under the new one.
+// ReuseForWrite implements vfs.FS. The file gets a fresh key, so its old content decrypts to garbage. The header is
+// replaced before the rename, while the file still has its old name and will never be read again, so a crash cannot
+// leave a torn header under the new name.
 func (e *filesystem) ReuseForWrite(from, to string, category vfs.DiskWriteCategory) (vfs.File, error) {
 	f, err := e.newFile()
 	if err != nil {
@@ -89,7 +91,7 @@ func (e *filesystem) ReuseForWrite(from, to string, category vfs.DiskWriteCatego
 		return nil, err
 	}
 
-	// A vfs.File cannot seek. The first Write gets past the header by writing the same bytes again.
+	// A vfs.File cannot seek, so the first Write skips the header by rewriting the same bytes.
 	if f.File, err = e.FS.ReuseForWrite(from, to, category); err != nil {
 		return nil, err
 	}
@@ -119,14 +121,17 @@ func (e *filesystem) Open(name string, options ...vfs.OpenOption) (vfs.File, err
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("open %s: %w", name, err), f.Close())
 	}
-	return &file{File: f, block: block, failed: errOverwrite}, nil
+	return &file{File: f, block: block, writeErr: errOverwrite}, nil
 }
 
 // readHeader returns the cipher of a file, or nil if the file has no content.
 func (e *filesystem) readHeader(f vfs.File) (cipher.Block, error) {
 	info, err := f.Stat()
-	if err != nil || info.IsDir() || info.Size() <= headerBytes {
+	if err != nil {
 		return nil, err
+	}
+	if info.IsDir() || info.Size() <= headerBytes {
+		return nil, nil
 	}
 
 	header := make([]byte, headerUsed)
@@ -151,18 +156,22 @@ func (e *filesystem) readHeader(f vfs.File) (cipher.Block, error) {
 func (e *filesystem) Stat(name string) (vfs.FileInfo, error) { return withoutHeader(e.FS.Stat(name)) }
 
 func withoutHeader(info vfs.FileInfo, err error) (vfs.FileInfo, error) {
-	if err != nil || info.IsDir() {
+	if err != nil {
 		return info, err
+	}
+	if info.IsDir() {
+		return info, nil
 	}
 	return contentInfo{info}, nil
 }
 
+// contentInfo reports the size of a file without its header.
 type contentInfo struct{ vfs.FileInfo }
 
 // Size implements vfs.FileInfo.
 func (i contentInfo) Size() int64 { return max(0, i.FileInfo.Size()-headerBytes) }
 
-// streamAt returns the keystream from an offset of the content.
+// streamAt returns the keystream, positioned at the given content offset.
 func streamAt(block cipher.Block, offset int64) cipher.Stream {
 	var counter, skipped [aes.BlockSize]byte
 	binary.BigEndian.PutUint64(counter[8:], uint64(offset/aes.BlockSize))
@@ -171,33 +180,33 @@ func streamAt(block cipher.Block, offset int64) cipher.Stream {
 	return stream
 }
 
-// file is an open file. The offsets of its methods do not count the header.
+// file is an open encrypted file. The offsets that its methods take exclude the header.
 type file struct {
 	vfs.File
 	block  cipher.Block // nil if the file was opened for reading and had no content
-	offset int64        // of the next Read
+	offset int64        // position of the next Read
 
-	header []byte        // nil once it is written
-	stream cipher.Stream // at the offset of the next Write
-	buffer []byte
-	failed error // why no more can be written; after a failed write the stream is ahead of the file
+	header   []byte        // nil once it is written
+	stream   cipher.Stream // positioned at the next Write
+	buffer   []byte
+	writeErr error // sticky, because a failed write leaves the keystream ahead of the file
 }
 
 // Write implements vfs.File.
 func (f *file) Write(b []byte) (written int, _ error) {
 	if f.header != nil {
-		f.failed = writeHeader(f.File, f.header)
+		f.writeErr = writeHeader(f.File, f.header)
 		f.header = nil
 	}
 
-	for written < len(b) && f.failed == nil {
+	for written < len(b) && f.writeErr == nil {
 		n := min(len(b)-written, maxWrite)
 		f.buffer = slices.Grow(f.buffer[:0], n)[:n]
 		f.stream.XORKeyStream(f.buffer, b[written:][:n])
-		n, f.failed = f.File.Write(f.buffer)
+		n, f.writeErr = f.File.Write(f.buffer)
 		written += n
 	}
-	return written, f.failed
+	return written, f.writeErr
 }
 
 // WriteAt implements vfs.File. It always fails.

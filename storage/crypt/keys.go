@@ -1,12 +1,16 @@
-// Package crypt encrypts the files of a directory. There are three levels of keys:
+// Package crypt implements encryption at rest for a directory. It uses envelope encryption with three levels of keys:
 //
-//   - The operator's key ring is never stored here. Its primary key encrypts KeysFile and nothing else, so a rotation
-//     replaces one small file.
-//   - KeysFile contains the data keys of the directory. Each rotation adds one, and new files use the newest.
-//   - Each file, and each sealed value, has its own key, derived from a data key and a random salt.
+//   - The operator's key ring is never stored in the directory. Its primary key encrypts only KeysFile, so a key
+//     rotation rewrites one small file.
+//   - KeysFile holds the directory's data keys. Each rotation adds one, and new files use the newest.
+//   - Each file, and each individually encrypted value, has its own key, derived from a data key and a random salt.
 //
-// A directory is encrypted completely or not at all, so the content of a file never decides whether it is decrypted.
-// Otherwise a log with a damaged header could pass for a plain log without entries.
+// A directory is either fully encrypted or not at all, so whether a file is decrypted never depends on its content.
+// Otherwise a write-ahead log with a corrupt header could be mistaken for an empty plaintext log.
+//
+// keys.go manages KeysFile, derive.go derives keys and encrypts single values, fs.go is the encrypting file system, and
+// convert.go encrypts an existing directory in place. The package has no goroutines or locks: a rotation publishes the
+// new key set with an atomic pointer swap.
 package crypt
 
 import (
@@ -31,15 +35,15 @@ const KeysFile = "encryption.json"
 const (
 	version  = 1
 	keyBytes = 32
-	// maxDataKeys bounds KeysFile. Further rotations change only the key of the ring.
+	// maxDataKeys bounds the size of KeysFile. Further rotations re-encrypt the data keys without adding one.
 	maxDataKeys = 4096
 	maxKeysFile = 1 << 20
 )
 
-// ErrCorrupt is returned, wrapped, for a header, a value or a KeysFile that fails its checks.
+// ErrCorrupt is returned, wrapped, for a header, a value or a KeysFile that fails validation.
 var ErrCorrupt = errors.New("crypt: corrupt data")
 
-// ErrMissingKey is returned, wrapped, if a directory is encrypted with a key that was not given.
+// ErrMissingKey is returned, wrapped, if a directory is encrypted with a key that is not in the key ring.
 var ErrMissingKey = errors.New("encryption key is missing")
 
 // Ring is an immutable set of keys for authenticated encryption. The primary key encrypts, and all keys decrypt.
@@ -50,20 +54,21 @@ type Ring interface {
 	Has(id uint32) bool
 }
 
-// stored is the content of KeysFile.
-type stored struct {
+// keysFileContent is the JSON content of KeysFile.
+type keysFileContent struct {
 	Version  int    `json:"version"`
 	RingKey  uint32 `json:"ring_key"`
 	Stage    stage  `json:"stage"`
-	DataKeys []byte `json:"data_keys"` // encrypted
+	DataKeys []byte `json:"data_keys"` // concatenated, and encrypted with RingKey
 }
 
-func (s *stored) associated() []byte {
+// associatedData binds the encrypted data keys to the other fields, so that those cannot be tampered with.
+func (s *keysFileContent) associatedData() []byte {
 	return fmt.Appendf(nil, "holdfast data keys %d %d %s", s.Version, s.RingKey, s.Stage)
 }
 
-// decrypt returns the data keys. dir is for errors.
-func (s *stored) decrypt(ring Ring, dir string) ([]byte, error) {
+// decrypt returns the data keys. dir is used only in error messages.
+func (s *keysFileContent) decrypt(ring Ring, dir string) ([]byte, error) {
 	switch {
 	case ring == nil:
 		return nil, fmt.Errorf("%w: %s is encrypted with key %d: pass the key ring with --encryption-keys", ErrMissingKey, dir, s.RingKey)
@@ -71,16 +76,17 @@ func (s *stored) decrypt(ring Ring, dir string) ([]byte, error) {
 		return nil, fmt.Errorf("%w: %s is encrypted with key %d, which is not in the key ring: use a ring that still has this key", ErrMissingKey, dir, s.RingKey)
 	}
 
-	keys, err := ring.Decrypt(s.DataKeys, s.associated())
+	keys, err := ring.Decrypt(s.DataKeys, s.associatedData())
 	if err != nil || len(keys) == 0 || len(keys)%keyBytes != 0 {
-		// Not ErrCorrupt: the advice for that is to delete the directory, but the ring may be the damaged one.
+		// This is deliberately not ErrCorrupt. Operators are advised to delete a corrupt directory, but here the fault may
+		// lie with the key ring.
 		return nil, fmt.Errorf("key %d does not decrypt %s in %s: the key ring or this file is damaged: try a copy of the ring", s.RingKey, KeysFile, dir)
 	}
 	return keys, nil
 }
 
 // load reads KeysFile. It returns nil if there is none.
-func load(disk vfs.FS, dir string) (*stored, error) {
+func load(disk vfs.FS, dir string) (*keysFileContent, error) {
 	path := disk.PathJoin(dir, KeysFile)
 	text, err := readStart(disk, path, maxKeysFile)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -90,21 +96,21 @@ func load(disk vfs.FS, dir string) (*stored, error) {
 		return nil, err
 	}
 
-	s := new(stored)
+	s := new(keysFileContent)
 	if err := json.Unmarshal(text, s); err != nil {
 		return nil, fmt.Errorf("%w: %s: %w", ErrCorrupt, path, err)
 	}
 	if s.Version != version {
-		return nil, fmt.Errorf("%s has format %d, but this program reads format %d: use the version that wrote it", path, s.Version, version)
+		return nil, fmt.Errorf("%s has format %d, but this binary reads format %d: use the version that wrote it", path, s.Version, version)
 	}
 	return s, nil
 }
 
 // Status describes the encryption of a directory.
 type Status struct {
-	// Encrypted reports whether the directory needs a key. Complete reports that no plain files are left.
+	// Encrypted reports whether the directory needs a key. Complete reports that no plaintext files remain.
 	Encrypted, Complete bool
-	// RingKey is the only key of the ring that the directory needs.
+	// RingKey is the ID of the one ring key that is needed to open the directory.
 	RingKey uint32
 }
 
@@ -117,18 +123,18 @@ func ReadStatus(disk vfs.FS, dir string) (Status, error) {
 	return Status{Encrypted: true, Complete: s.Stage == complete, RingKey: s.RingKey}, nil
 }
 
-// Keys are the data keys of a directory. Its methods are safe for concurrent use, but calls of Use must not overlap.
+// Keys holds the data keys of a directory. Its methods are safe for concurrent use, but calls to Rotate must not overlap.
 type Keys struct {
-	disk    vfs.FS
-	dir     string
-	current atomic.Pointer[keySet]
-	unsure  bool // the last save failed, so KeysFile may have the old or the new content
+	disk       vfs.FS
+	dir        string
+	current    atomic.Pointer[keySet]
+	saveFailed bool // the last save failed, so KeysFile may have the old or the new content
 }
 
-// keySet is a KeysFile that is durable.
+// keySet is an immutable, decrypted copy of a KeysFile that is known to be durable.
 type keySet struct {
-	stored
-	keys []byte // the data keys, oldest first
+	keysFileContent
+	keys []byte // the concatenated data keys, oldest first
 }
 
 // Read returns the keys of a directory, or nil if it is not encrypted. It changes nothing on disk. ring may be nil.
@@ -156,30 +162,32 @@ func read(disk vfs.FS, dir string, ring Ring) (*Keys, error) {
 	return k, nil
 }
 
-// RingKey returns the only key of the ring that the directory needs.
+// RingKey returns the ID of the one ring key that is needed to open the directory.
 func (k *Keys) RingKey() uint32 { return k.current.Load().RingKey }
 
-// Use changes to the primary key of ring. It refuses a ring that cannot decrypt the directory.
+// Use adds a data key and re-encrypts KeysFile with the primary key of ring. It is a no-op if the directory already
+// uses that key. It returns an error if ring cannot decrypt the current KeysFile.
 func (k *Keys) Use(ring Ring) error {
-	now := k.current.Load()
-	if _, err := now.decrypt(ring, k.dir); err != nil {
+	current := k.current.Load()
+	if _, err := current.decrypt(ring, k.dir); err != nil {
 		return err
 	}
-	if ring.Primary() == now.RingKey && !k.unsure {
+	if ring.Primary() == current.RingKey && !k.saveFailed {
 		return nil
 	}
 
-	keys := now.keys
-	if len(keys) < maxDataKeys*keyBytes { // the old key and an old copy of KeysFile must not decrypt future files
+	// Add a data key, so that the old ring key and an old copy of KeysFile cannot decrypt future files.
+	keys := current.keys
+	if len(keys) < maxDataKeys*keyBytes {
 		keys = slices.Concat(keys, random(keyBytes))
 	}
-	return k.save(ring, now.Stage, keys)
+	return k.save(ring, current.Stage, keys)
 }
 
-// save replaces KeysFile atomically. The keys are used only once they are durable.
+// save replaces KeysFile atomically. The new keys take effect only once they are durable.
 func (k *Keys) save(ring Ring, at stage, keys []byte) (err error) {
-	s := stored{Version: version, RingKey: ring.Primary(), Stage: at}
-	if s.DataKeys, err = ring.Encrypt(keys, s.associated()); err != nil {
+	s := keysFileContent{Version: version, RingKey: ring.Primary(), Stage: at}
+	if s.DataKeys, err = ring.Encrypt(keys, s.associatedData()); err != nil {
 		return fmt.Errorf("encrypt the data keys: %w", err)
 	}
 
@@ -196,7 +204,9 @@ func (k *Keys) save(ring Ring, at stage, keys []byte) (err error) {
 	if err == nil {
 		err = durable.SyncDir(k.disk.OpenDir, k.dir)
 	}
-	if k.unsure = err != nil; k.unsure {
+
+	k.saveFailed = err != nil
+	if err != nil {
 		return fmt.Errorf("write %s: %w", path, err)
 	}
 

@@ -96,8 +96,8 @@ type life struct {
 	groups []*storagetest.History
 }
 
-func lives(terms uint64) func(*testing.T) storagetest.Life {
-	return func(t *testing.T) storagetest.Life {
+func lives(terms uint64) func(*testing.T) storagetest.Workload {
+	return func(t *testing.T) storagetest.Workload {
 		return &life{t, terms, []*storagetest.History{storagetest.NewHistory(), storagetest.NewHistory(), storagetest.NewHistory()}}
 	}
 }

@@ -51,7 +51,7 @@ func TestADamagedManifestOfTheLogIsRefusedOrLosesNothing(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	storagetest.SpoilManifests(t, disk, "log", 5, func(fs vfs.FS) (refused, lost error) {
+	storagetest.CorruptManifests(t, disk, "log", 5, func(fs vfs.FS) (refused, lost error) {
 		s, l, err := open(fs)
 		if err != nil {
 			return err, nil

@@ -10,36 +10,36 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
 )
 
-// Disk is a disk in memory on which one operation fails. As on a real disk, data whose sync failed is never stored: the
-// operating system marks its pages as clean, so that the next sync succeeds without writing them (Rebello et al., "Can
-// Applications Recover from fsync Failures?", 2020).
+// Disk is an in-memory file system that injects a failure into one operation. As on a real disk, data whose sync failed
+// is never stored: the operating system marks the pages as clean, so the next sync succeeds without writing them
+// (Rebello et al., "Can Applications Recover from fsync Failures?", 2020).
 type Disk struct {
 	*errorfs.FS
-	mem    *vfs.MemFS
-	kinds  []errorfs.OpKind
-	broken func() // called when the operation fails, before it returns
+	mem       *vfs.MemFS
+	kinds     []errorfs.OpKind
+	onFailure func() // called when the operation fails, before it returns
 
 	mu     sync.Mutex
 	nth    int // how many operations of these kinds remain until one fails
 	failed *errorfs.Op
 	lost   map[string]bool // files whose sync has failed
-	ends   []error         // errors passed to End
-	gone   chan struct{}   // closed when the process has ended
+	exits  []error         // errors passed to Exit
+	exited chan struct{}   // closed when the simulated process has exited
 }
 
 // NewDisk returns an empty disk on which the nth operation of the given kinds fails, counted from 1.
 func NewDisk(nth int, kinds ...errorfs.OpKind) *Disk {
 	d := &Disk{
-		mem: vfs.NewCrashableMem(), kinds: kinds, broken: func() {}, nth: nth,
-		lost: make(map[string]bool), gone: make(chan struct{}),
+		mem: vfs.NewCrashableMem(), kinds: kinds, onFailure: func() {}, nth: nth,
+		lost: make(map[string]bool), exited: make(chan struct{}),
 	}
-	d.FS = errorfs.Wrap(pages{d.mem, d}, errorfs.InjectorFunc(d.fail))
+	d.FS = errorfs.Wrap(pageCacheFS{d.mem, d}, errorfs.InjectorFunc(d.inject))
 	return d
 }
 
-// fail returns the result of an operation.
-func (d *Disk) fail(op errorfs.Op) error {
-	d.alive()
+// inject is the errorfs injector. It returns EIO for the nth matching operation.
+func (d *Disk) inject(op errorfs.Op) error {
+	d.blockIfExited()
 	if !slices.Contains(d.kinds, op.Kind) {
 		return nil
 	}
@@ -47,7 +47,8 @@ func (d *Disk) fail(op errorfs.Op) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
-	if d.nth--; d.nth != 0 {
+	d.nth--
+	if d.nth != 0 {
 		return nil
 	}
 
@@ -56,31 +57,32 @@ func (d *Disk) fail(op errorfs.Op) error {
 		d.lost[op.Path] = true
 	}
 
-	d.broken()
+	d.onFailure()
 	return syscall.EIO
 }
 
-// End is an OnFatal that simulates the end of the process: it does not return, and every other goroutine stops at its
+// Exit is an OnFatal callback that simulates a process exit: it never returns, and every other goroutine blocks at its
 // next disk operation.
-func (d *Disk) End(err error) {
+func (d *Disk) Exit(err error) {
 	d.mu.Lock()
-	if d.ends = append(d.ends, err); len(d.ends) == 1 {
-		close(d.gone)
+	d.exits = append(d.exits, err)
+	if len(d.exits) == 1 {
+		close(d.exited)
 	}
 	d.mu.Unlock()
-	d.alive()
+	d.blockIfExited()
 }
 
-// alive returns if the process is alive. Otherwise it blocks forever.
-func (d *Disk) alive() {
+// blockIfExited blocks forever if the simulated process has exited.
+func (d *Disk) blockIfExited() {
 	select {
-	case <-d.gone:
+	case <-d.exited:
 		select {}
 	default:
 	}
 }
 
-// Crash returns the disk as the next process finds it after a power cut, with or without the unsynced data.
+// Crash returns a copy of the disk as it would be after a power loss, with or without the unsynced data.
 func (d *Disk) Crash(unsynced bool) vfs.FS {
 	cfg := vfs.CrashCloneCfg{}
 	if unsynced {
@@ -89,7 +91,7 @@ func (d *Disk) Crash(unsynced bool) vfs.FS {
 	return d.mem.CrashClone(cfg)
 }
 
-// ReuseForWrite implements vfs.FS. It makes operations on the returned file fail, which errorfs does not do.
+// ReuseForWrite implements vfs.FS. Unlike errorfs, it also injects failures into the returned file.
 func (d *Disk) ReuseForWrite(old, name string, category vfs.DiskWriteCategory) (vfs.File, error) {
 	f, err := d.FS.ReuseForWrite(old, name, category)
 	if err != nil {
@@ -98,54 +100,54 @@ func (d *Disk) ReuseForWrite(old, name string, category vfs.DiskWriteCategory) (
 
 	return errorfs.WrapFile(f, errorfs.InjectorFunc(func(op errorfs.Op) error {
 		op.Path = name
-		return d.fail(op)
+		return d.inject(op)
 	})), nil
 }
 
-// pages is the file system below the operations that fail. It drops the data of failed syncs.
-type pages struct {
+// pageCacheFS is the layer below the failure injection. It drops the data of files whose sync has failed.
+type pageCacheFS struct {
 	vfs.FS
 	d *Disk
 }
 
-func (p pages) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {
+func (p pageCacheFS) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {
 	return p.fresh(name)(p.FS.Create(name, category))
 }
 
-func (p pages) ReuseForWrite(old, name string, category vfs.DiskWriteCategory) (vfs.File, error) {
+func (p pageCacheFS) ReuseForWrite(old, name string, category vfs.DiskWriteCategory) (vfs.File, error) {
 	return p.fresh(name)(p.FS.ReuseForWrite(old, name, category))
 }
 
-func (p pages) Open(name string, options ...vfs.OpenOption) (vfs.File, error) {
+func (p pageCacheFS) Open(name string, options ...vfs.OpenOption) (vfs.File, error) {
 	return p.file(name)(p.FS.Open(name, options...))
 }
 
-func (p pages) OpenDir(name string) (vfs.File, error) { return p.file(name)(p.FS.OpenDir(name)) }
+func (p pageCacheFS) OpenDir(name string) (vfs.File, error) { return p.file(name)(p.FS.OpenDir(name)) }
 
-func (p pages) fresh(name string) func(vfs.File, error) (vfs.File, error) {
+func (p pageCacheFS) fresh(name string) func(vfs.File, error) (vfs.File, error) {
 	p.d.mu.Lock()
 	delete(p.d.lost, name)
 	p.d.mu.Unlock()
 	return p.file(name)
 }
 
-func (p pages) file(name string) func(vfs.File, error) (vfs.File, error) {
+func (p pageCacheFS) file(name string) func(vfs.File, error) (vfs.File, error) {
 	return func(f vfs.File, err error) (vfs.File, error) {
 		if err != nil {
 			return nil, err
 		}
-		return page{f, p.d, name}, nil
+		return pageCacheFile{f, p.d, name}, nil
 	}
 }
 
-type page struct {
+type pageCacheFile struct {
 	vfs.File
 	d    *Disk
 	name string
 }
 
 // Sync implements vfs.File.
-func (p page) Sync() error {
+func (p pageCacheFile) Sync() error {
 	p.d.mu.Lock()
 	lost := p.d.lost[p.name]
 	p.d.mu.Unlock()
@@ -157,10 +159,10 @@ func (p page) Sync() error {
 }
 
 // SyncData implements vfs.File.
-func (p page) SyncData() error { return p.Sync() }
+func (p pageCacheFile) SyncData() error { return p.Sync() }
 
-// Close implements vfs.File. It never fails, but blocks if the process has ended.
-func (p page) Close() error {
-	p.d.alive()
+// Close implements vfs.File. It never fails, but blocks if the simulated process has exited.
+func (p pageCacheFile) Close() error {
+	p.d.blockIfExited()
 	return p.File.Close()
 }

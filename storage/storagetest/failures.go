@@ -10,7 +10,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
 )
 
-// Writes are the operations that change a disk, by the names of subtests.
+// Writes are the operations that change a disk, keyed by subtest name.
 var Writes = map[string][]errorfs.OpKind{
 	"write":  {errorfs.OpFileWrite, errorfs.OpFileWriteAt},
 	"sync":   {errorfs.OpFileSync, errorfs.OpFileSyncData, errorfs.OpFileSyncTo},
@@ -25,24 +25,24 @@ var Reads = map[string][]errorfs.OpKind{
 	"read": {errorfs.OpFileRead, errorfs.OpFileReadAt},
 }
 
-// Life is what one process, or several in succession, do with a store.
-type Life interface {
+// Workload is a sequence of operations on a store, which may include restarts.
+type Workload interface {
 	// Run uses the store with fatal as its OnFatal. It returns the error of the first call that failed.
 	Run(disk vfs.FS, fatal func(error)) error
-	// Acknowledged returns a check for the disk that remains after a power cut. The check fails if a change that is
-	// acknowledged now is missing, or if there is anything that was never written.
+	// Acknowledged returns a function that checks the disk after a power loss. The check fails if a change that has
+	// been acknowledged by now is missing, or if the disk contains anything that was never written.
 	Acknowledged() func(left vfs.FS) error
 }
 
-// TestFailures runs a life many times, each time with another disk operation that fails. A failed write or sync must be
-// reported, either to the caller or, once, to OnFatal. If the power is cut at the failure or at the end, everything
-// acknowledged must still be there.
-func TestFailures(t *testing.T, operations map[string][]errorfs.OpKind, life func(*testing.T) Life) {
+// TestFailures runs a workload repeatedly, failing a different disk operation each time. A failed write or sync must be
+// reported, either to the caller or exactly once to OnFatal. Every acknowledged change must survive a power loss,
+// whether that occurs at the moment of the failure or at the end of the run.
+func TestFailures(t *testing.T, operations map[string][]errorfs.OpKind, workload func(*testing.T) Workload) {
 	for name, kinds := range operations {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			for nth := 1; !t.Failed(); nth++ {
-				if d := NewDisk(nth, kinds...); !d.fails(t, life(t)) {
+				if d := NewDisk(nth, kinds...); !d.runWorkload(t, workload(t)) {
 					return // every operation has failed once
 				}
 			}
@@ -50,35 +50,35 @@ func TestFailures(t *testing.T, operations map[string][]errorfs.OpKind, life fun
 	}
 }
 
-// fails runs a life and reports whether a disk operation failed in it.
-func (d *Disk) fails(t *testing.T, life Life) bool {
+// runWorkload runs and checks a workload, and reports whether it reached the injected failure.
+func (d *Disk) runWorkload(t *testing.T, workload Workload) bool {
 	t.Helper()
 	var checks []func()
-	cut := func(when string, kept ...bool) {
-		check := life.Acknowledged() // what is acknowledged before the power cut
+	powerLoss := func(when string, kept ...bool) {
+		check := workload.Acknowledged() // what is acknowledged before the power loss
 		for _, unsynced := range kept {
 			left := d.Crash(unsynced)
 			checks = append(checks, func() {
 				if err := check(left); err != nil {
-					t.Errorf("power cut %s, unsynced data survives: %t: %v", when, unsynced, err)
+					t.Errorf("power loss %s, unsynced data survives: %t: %v", when, unsynced, err)
 				}
 			})
 		}
 	}
 
-	d.broken = func() { cut("at the failure", false) }
-	told := make(chan error, 1)
-	go func() { told <- life.Run(d, d.End) }()
+	d.onFailure = func() { powerLoss("at the failure", false) }
+	result := make(chan error, 1)
+	go func() { result <- workload.Run(d, d.Exit) }()
 
-	var answer error
+	var runErr error
 	select {
-	case answer = <-told:
-	case <-d.gone:
+	case runErr = <-result:
+	case <-d.exited:
 	case <-time.After(time.Minute):
-		t.Error("after a minute the run has not returned, and the process has not ended")
+		t.Error("after a minute the run has not returned, and the process has not exited")
 	}
 
-	cut("at the end", false, true)
+	powerLoss("at the end", false, true)
 	for _, check := range checks {
 		check()
 	}
@@ -87,11 +87,11 @@ func (d *Disk) fails(t *testing.T, life Life) bool {
 	defer d.mu.Unlock()
 
 	switch {
-	case d.failed == nil && (answer != nil || len(d.ends) > 0):
-		t.Errorf("no disk operation failed, but a call returned %v, and the process ended with %v", answer, d.ends)
-	case len(d.ends) > 1:
-		t.Errorf("the process ended more than once: %v", d.ends)
-	case answer == nil && len(d.ends) == 0 && d.failed != nil && matters(*d.failed):
+	case d.failed == nil && (runErr != nil || len(d.exits) > 0):
+		t.Errorf("no disk operation failed, but a call returned %v, and the process exited with %v", runErr, d.exits)
+	case len(d.exits) > 1:
+		t.Errorf("the process exited more than once: %v", d.exits)
+	case runErr == nil && len(d.exits) == 0 && d.failed != nil && mustBeReported(*d.failed):
 		t.Error("the failure was not reported")
 	}
 
@@ -104,9 +104,9 @@ func (d *Disk) fails(t *testing.T, life Life) bool {
 	return true
 }
 
-// matters reports whether the failure of an operation must be reported. Tables and spare files that cannot be written
-// are written again, and files that cannot be removed do no harm.
-func matters(op errorfs.Op) bool {
+// mustBeReported reports whether the failure of op has to surface. Tables and spare files are rewritten after a
+// failure, and a file that cannot be removed is harmless.
+func mustBeReported(op errorfs.Op) bool {
 	written := slices.Contains(Writes["write"], op.Kind) || slices.Contains(Writes["sync"], op.Kind)
 	return written && !strings.HasSuffix(op.Path, ".sst") && !strings.HasSuffix(op.Path, "spare")
 }

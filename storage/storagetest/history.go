@@ -6,8 +6,8 @@ import (
 	"sync"
 )
 
-// History records the changes to one part of a store, as text by name. A store keeps the changes to a part in order, so
-// a crash leaves a prefix of them. Its methods are safe for concurrent use.
+// History is a model of one part of a store, whose content is a map of strings. A store persists changes in order, so
+// after a crash the content must match some prefix of the recorded changes. Its methods are safe for concurrent use.
 type History struct {
 	mu           sync.Mutex
 	after        []map[string]string // content after 0, 1, 2 … changes

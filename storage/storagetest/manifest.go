@@ -9,11 +9,12 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// SpoilManifests tries copies of the database in dir whose manifest is truncated or damaged at one byte. It does so for
-// one byte in every, counted from the end. try opens a copy. It returns in refused why the copy cannot be opened, or in
-// lost what is missing from it. No copy may lose anything, and half of them must be refused, which shows that the
-// manifest is sealed.
-func SpoilManifests(t *testing.T, disk vfs.FS, dir string, every int, try func(vfs.FS) (refused, lost error)) {
+// CorruptManifests tests copies of the database in dir whose manifest is truncated at, or has a bit flipped in, one
+// byte. It tries every stride-th byte, counting from the end.
+//
+// try opens a copy. It returns the error from opening it as rejected, or a description of missing data as lost. No copy
+// may lose data, and at least half must be rejected, which shows that the manifest is sealed.
+func CorruptManifests(t *testing.T, disk vfs.FS, dir string, stride int, try func(vfs.FS) (rejected, lost error)) {
 	t.Helper()
 	found, err := pebble.Peek(dir, disk)
 	if err != nil || !found.Exists {
@@ -31,7 +32,7 @@ func SpoilManifests(t *testing.T, disk vfs.FS, dir string, every int, try func(v
 		t.Fatal(err)
 	}
 
-	with := func(text []byte) (refused, lost error) {
+	with := func(text []byte) (rejected, lost error) {
 		own := vfs.NewMem()
 		if _, err := vfs.Clone(disk, own, dir, dir); err != nil {
 			t.Fatal(err)
@@ -50,29 +51,29 @@ func SpoilManifests(t *testing.T, disk vfs.FS, dir string, every int, try func(v
 		}
 		return try(own)
 	}
-	if refused, lost := with(whole); refused != nil || lost != nil {
-		t.Fatalf("with the intact manifest: refused %v, lost %v", refused, lost)
+	if rejected, lost := with(whole); rejected != nil || lost != nil {
+		t.Fatalf("with the intact manifest: rejected %v, lost %v", rejected, lost)
 	}
 
 	count := 0
 	tried := 0
-	for at := len(whole) - 1; at >= 0; at -= every {
+	for at := len(whole) - 1; at >= 0; at -= stride {
 		flipped := bytes.Clone(whole)
 		flipped[at] ^= 0x40
 
 		for what, text := range map[string][]byte{"cut": whole[:at], "damaged": flipped} {
-			refused, lost := with(text)
+			rejected, lost := with(text)
 			tried++
 			if lost != nil {
 				t.Errorf("%s at %d of %d: %v", what, at, len(whole), lost)
 			}
-			if refused != nil {
+			if rejected != nil {
 				count++
 			}
 		}
 	}
 
 	if count < tried/2 {
-		t.Errorf("of %d manifests only %d were refused", tried, count)
+		t.Errorf("of %d manifests only %d were rejected", tried, count)
 	}
 }

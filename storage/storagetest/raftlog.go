@@ -1,4 +1,4 @@
-// Package storagetest has tests that every implementation of a storage interface must pass, and disks that fail.
+// Package storagetest provides conformance tests for the storage interfaces, and file systems that inject faults.
 package storagetest
 
 import (
@@ -22,7 +22,7 @@ func entry(index, term uint64) *raft.Log {
 	}
 }
 
-// TestLog runs the tests. open opens logs on empty storage, and reopen opens the same storage again after Close.
+// TestLog runs the conformance tests of raftlog.Log. open opens logs on empty storage, and reopen opens the same storage again after Close.
 func TestLog(t *testing.T, open func(t *testing.T) (p raftlog.Provider, reopen func() raftlog.Provider)) {
 	group := func(t *testing.T, p raftlog.Provider, n uint32) raftlog.Log {
 		t.Helper()

@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/internal/pace"
 )
 
-// Tables is a file system that counts the memtables that are being written to tables.
+// Tables is a file system that counts the tables that memtable flushes are currently writing.
 type Tables struct {
 	vfs.FS
 	Writing atomic.Int64

@@ -1,4 +1,4 @@
-// Package save writes the stream of a backup to a directory.
+// Package save writes a backup, streamed from a node, to a backup directory.
 package save
 
 import (
@@ -9,14 +9,14 @@ import (
 	"github.com/holdfastdb/holdfast/storage/backup"
 )
 
-// Source calls receive for each part of a backup. It returns nil only if it has delivered all of them.
-type Source func(ctx context.Context, q *pb.BackupRequest, receive func(*pb.BackupPart) error) error
+// Source streams a backup by calling receive for each part. It returns nil only if all parts were delivered.
+type Source func(ctx context.Context, req *pb.BackupRequest, receive func(*pb.BackupPart) error) error
 
 // Options are the settings of one backup. All are optional.
 type Options struct {
 	// Ring encrypts the backup.
 	Ring backup.Ring
-	// Plain allows a backup without Ring although the cluster is encrypted at rest.
+	// Plain allows an unencrypted backup of a cluster that is encrypted at rest.
 	Plain bool
 	// Rate limits the bytes per second, before compression. The default is 64 MiB.
 	Rate int64
@@ -33,20 +33,23 @@ type Result struct {
 
 var errHeader = errors.New("the node did not send exactly one header before the rows")
 
-// To adds a backup to a directory.
+// To streams a backup from source into dir and commits it.
 func To(ctx context.Context, dir string, source Source, o Options) (Result, error) {
 	var header *pb.BackupHeader
 	var w *backup.Writer
 	var shard int
 	var bytes int64
 
-	q := &pb.BackupRequest{BytesPerSecond: o.Rate, EncryptionDecided: o.Ring != nil || o.Plain}
-	err := source(ctx, q, func(p *pb.BackupPart) (err error) {
-		if (p.Header == nil) == (header == nil) {
+	req := &pb.BackupRequest{BytesPerSecond: o.Rate, EncryptionDecided: o.Ring != nil || o.Plain}
+	err := source(ctx, req, func(p *pb.BackupPart) (err error) {
+		// The first part must have a header, and no other part may.
+		isFirst := header == nil
+		hasHeader := p.Header != nil
+		if isFirst != hasHeader {
 			return errHeader
 		}
 
-		if header == nil {
+		if isFirst {
 			header = p.Header
 			w, err = backup.Create(ctx, dir, manifest(header), o.Ring)
 			return err
