@@ -13,20 +13,20 @@ import (
 	"github.com/holdfastdb/holdfast/storage/storagetest"
 )
 
-// After a disk error, either the process ends or the failed call returns the error and has changed nothing. Synced data
+// After a disk error, either the process exits or the failed call returns the error and has changed nothing. Synced data
 // is still there, and a shard is never partly installed.
-func TestAFailingDiskEndsTheProcessBeforeAnythingIsLost(t *testing.T) {
+func TestAFailingDiskExitsTheProcessBeforeAnythingIsLost(t *testing.T) {
 	storagetest.TestFailures(t, storagetest.Writes, lives(t))
 }
 
-func TestWhatCannotBeReadIsReportedAsAnError(t *testing.T) {
+func TestReadErrorsAreReported(t *testing.T) {
 	storagetest.TestFailures(t, storagetest.Reads, lives(t))
 }
 
-// life is a run of a node with three shards. The first shard is written, compacted and exported, the second gets the
+// workload simulates a node with three shards. The first shard is written, compacted and exported, the second gets the
 // content that a leader sends, and the third is deleted. Then the node restarts. Like a real node, it continues after
-// an error unless the process has ended.
-type life struct {
+// an error unless the process has exited.
+type workload struct {
 	t      *testing.T
 	stream []byte // the new content of the second shard
 	ended  bool   // a commit has failed, which stops a replica
@@ -39,7 +39,7 @@ func lives(t *testing.T) func(*testing.T) storagetest.Workload {
 
 	stream := exported(t, source)
 	return func(t *testing.T) storagetest.Workload {
-		l := &life{t: t, stream: stream}
+		l := &workload{t: t, stream: stream}
 		for i := range l.shards {
 			l.shards[i] = storagetest.NewHistory()
 		}
@@ -51,14 +51,14 @@ func openOn(disk vfs.FS, fatal func(error)) (*Engine, error) {
 	return Open(Options{FS: disk, Dir: "state", MemTableBytes: 64 << 10, CacheBytes: 1 << 20, OnFatal: fatal})
 }
 
-func (l *life) Run(disk vfs.FS, fatal func(error)) error {
+func (l *workload) Run(disk vfs.FS, fatal func(error)) error {
 	e, err := openOn(disk, fatal)
 	if err != nil {
 		return err
 	}
 
 	err = errors.Join(l.fill(e), e.Shard(0).Compact(context.Background()), l.commit(e, 2), l.install(e.Shard(1)),
-		l.export(e.Shard(0)), l.commit(e, 3), l.destroy(e.Shard(2)), l.look(e))
+		l.export(e.Shard(0)), l.commit(e, 3), l.destroy(e.Shard(2)), l.checkContent(e))
 	if err := errors.Join(err, e.Close()); err != nil {
 		return err
 	}
@@ -66,11 +66,11 @@ func (l *life) Run(disk vfs.FS, fatal func(error)) error {
 	if e, err = openOn(disk, fatal); err != nil {
 		return err
 	}
-	return errors.Join(l.look(e), l.commit(e, 4), l.look(e), e.Close())
+	return errors.Join(l.checkContent(e), l.commit(e, 4), l.checkContent(e), e.Close())
 }
 
 // fill writes the initial content of all shards.
-func (l *life) fill(e *Engine) error {
+func (l *workload) fill(e *Engine) error {
 	var acknowledge []func()
 	for i := range uint32(2) {
 		acknowledge = append(acknowledge, l.shards[1+i].Change(func(c map[string]string) { c["a"], c["c"] = "old", "old" }))
@@ -93,7 +93,7 @@ func (l *life) fill(e *Engine) error {
 }
 
 // commit writes rows to the first shard and syncs them. Like a state machine, it reads before each write.
-func (l *life) commit(e *Engine, n int) (err error) {
+func (l *workload) commit(e *Engine, n int) (err error) {
 	if l.ended {
 		return nil
 	}
@@ -129,7 +129,7 @@ func (l *life) commit(e *Engine, n int) (err error) {
 	return nil
 }
 
-func (l *life) install(s *Shard) error {
+func (l *workload) install(s *Shard) error {
 	acknowledge := l.shards[1].Change(func(c map[string]string) {
 		clear(c)
 		c["a"], c["b"] = "new", "new"
@@ -144,7 +144,7 @@ func (l *life) install(s *Shard) error {
 		err = in.Finish()
 	}
 	if errors.Is(err, ErrCorrupt) {
-		l.t.Errorf("an intact stream was refused as corrupt: %v", err)
+		l.t.Errorf("an intact stream was rejected as corrupt: %v", err)
 	}
 	if err == nil {
 		err = in.Apply()
@@ -157,7 +157,7 @@ func (l *life) install(s *Shard) error {
 }
 
 // export reads the shard's stream and installs it on a healthy disk, as a follower would.
-func (l *life) export(s *Shard) error {
+func (l *workload) export(s *Shard) error {
 	x, err := s.Export(context.Background(), func(kv.Reader) error { return nil })
 	if err != nil {
 		return err
@@ -179,14 +179,14 @@ func (l *life) export(s *Shard) error {
 		return nil
 	}
 
-	held, err := held(to.Shard(0))
+	held, err := shardContent(to.Shard(0))
 	if err := errors.Join(err, l.shards[0].Check(held, l.shards[0].Acknowledged())); err != nil {
 		l.t.Errorf("content of the stream: %v", err)
 	}
 	return nil
 }
 
-func (l *life) destroy(s *Shard) error {
+func (l *workload) destroy(s *Shard) error {
 	acknowledge := l.shards[2].Change(func(c map[string]string) { clear(c) })
 	if err := s.Destroy(); err != nil {
 		return err
@@ -195,10 +195,10 @@ func (l *life) destroy(s *Shard) error {
 	return nil
 }
 
-// look checks the content of all shards while the process runs.
-func (l *life) look(e *Engine) error {
+// checkContent checks the content of all shards while the process runs.
+func (l *workload) checkContent(e *Engine) error {
 	for i, h := range l.shards {
-		held, err := held(e.Shard(uint32(i)))
+		held, err := shardContent(e.Shard(uint32(i)))
 		if err != nil {
 			return err
 		}
@@ -209,7 +209,7 @@ func (l *life) look(e *Engine) error {
 	return nil
 }
 
-func (l *life) Acknowledged() func(left vfs.FS) error {
+func (l *workload) Acknowledged() func(left vfs.FS) error {
 	var acknowledged []int
 	for _, h := range l.shards {
 		acknowledged = append(acknowledged, h.Acknowledged())
@@ -223,7 +223,7 @@ func (l *life) Acknowledged() func(left vfs.FS) error {
 		defer func() { err = errors.Join(err, e.Close()) }()
 
 		for i, h := range l.shards {
-			held, err := held(e.Shard(uint32(i)))
+			held, err := shardContent(e.Shard(uint32(i)))
 			if err == nil {
 				err = h.Check(held, acknowledged[i])
 			}
@@ -236,8 +236,8 @@ func (l *life) Acknowledged() func(left vfs.FS) error {
 	}
 }
 
-// held returns the content of a shard.
-func held(s *Shard) (map[string]string, error) {
+// shardContent returns the content of a shard.
+func shardContent(s *Shard) (map[string]string, error) {
 	v := s.View()
 	defer v.Close()
 

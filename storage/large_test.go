@@ -96,7 +96,7 @@ func TestLargeBlobFilesAreNotMerged(t *testing.T) {
 	})
 }
 
-func TestDeletedLargeValuesLeaveTheDiskAlthoughTheirFilesHaveOthers(t *testing.T) {
+func TestDeletedLargeValuesAreReclaimedFromPartlyLiveBlobFiles(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		fs := vfs.NewMem()
 		s := randomShard(t, fs, 40)
@@ -182,7 +182,7 @@ func reinstall(t *testing.T, s *Shard) error {
 	return errors.Join(err, x.Close(), install(t, s, stream))
 }
 
-func TestADamagedBlobFileEndsTheProcessAndIsNeverServed(t *testing.T) {
+func TestADamagedBlobFileExitsTheProcessAndIsNeverServed(t *testing.T) {
 	testenv.Slow(t)
 	damages := map[string]func([]byte) []byte{
 		"changed":   func(b []byte) []byte { b[len(b)/2] ^= 1; return b },
@@ -193,7 +193,7 @@ func TestADamagedBlobFileEndsTheProcessAndIsNeverServed(t *testing.T) {
 	reads := map[string]func(*Shard){
 		"batch":  func(s *Shard) { _, _ = s.NewBatch().Get([]byte("0")) },
 		"view":   func(s *Shard) { _, _ = s.View().Get([]byte("0")) },
-		"scan":   func(s *Shard) { _, _ = held(s) },
+		"scan":   func(s *Shard) { _, _ = shardContent(s) },
 		"export": func(s *Shard) { _, _ = s.Export(t.Context(), func(kv.Reader) error { return nil }) },
 		"merge": func(s *Shard) {
 			for i := range 8 {
@@ -215,7 +215,7 @@ func TestADamagedBlobFileEndsTheProcessAndIsNeverServed(t *testing.T) {
 				ended := make(chan error, 1)
 				end := func(err error) {
 					ended <- err
-					select {} // like the end of the process
+					select {} // simulates a process exit
 				}
 
 				go func() {

@@ -38,12 +38,12 @@ func flushedState(t *testing.T, disk vfs.FS) (rows int) {
 	return rows
 }
 
-// Without the seal, Pebble takes a truncated or damaged manifest for one that a crash cut off. It opens a state in
+// Without the seal, Pebble mistakes a truncated or damaged manifest for a torn write. It opens a state in
 // which rows are missing in the middle although the applied index covers them.
-func TestADamagedManifestIsRefusedOrLosesNothing(t *testing.T) {
+func TestADamagedManifestIsRejectedOrLosesNothing(t *testing.T) {
 	disk := vfs.NewMem()
 	rows := flushedState(t, disk)
-	storagetest.CorruptManifests(t, disk, "state", 1, func(fs vfs.FS) (refused, lost error) {
+	storagetest.CorruptManifests(t, disk, "state", 1, func(fs vfs.FS) (rejected, lost error) {
 		e, err := Open(Options{FS: fs, Dir: "state"})
 		if err != nil {
 			return err, nil

@@ -21,7 +21,7 @@ var incompressible = func() string {
 	return string(b)
 }()
 
-// fill writes to a shard, at less than 2 MiB a second, until a memtable is full, and returns while that is being
+// fill writes to a shard, at less than 2 MiB/s, until a memtable is full, and returns while that is being
 // written to a table.
 func fill(t *testing.T, e *Engine, disk *storagetest.Tables) {
 	t.Helper()
@@ -39,7 +39,7 @@ func fill(t *testing.T, e *Engine, disk *storagetest.Tables) {
 	}
 }
 
-// Opening, closing and compacting do not wait for the pauses.
+// Opening, closing and compacting are not slowed down by flush pacing.
 func TestMemtablesAreWrittenSlowlyWhileTheEngineIsOpen(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		disk := &storagetest.Tables{FS: vfs.NewMem()}

@@ -24,7 +24,7 @@ func divideByHash(at uint16, key, value []byte) (bool, []byte, bool) {
 	return n != 0, fmt.Appendf(nil, "%s/%d", value, n), n != 1
 }
 
-// family runs random steps on shards and on maps, which split at once.
+// family runs random operations on real shards and on a model of maps, in which splits complete immediately.
 type family struct {
 	*testing.T
 	*rand.Rand

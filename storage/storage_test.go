@@ -270,7 +270,7 @@ func TestEachOpenIteratorKeepsItsOwnContent(t *testing.T) {
 
 		iterators = append(iterators, it)
 
-		// Closing another iterator must not end the protection of this one.
+		// Closing another iterator must not disable copy-on-write for this one.
 		other, err := b.Iter(nil, nil)
 		if err != nil || other.Close() != nil {
 			t.Fatal("cannot open and close an iterator:", err)
@@ -516,7 +516,7 @@ func TestInstallReplacesTheWholeShardAndNothingElse(t *testing.T) {
 	}
 }
 
-func TestADamagedStreamIsRefusedAndChangesNothing(t *testing.T) {
+func TestADamagedStreamIsRejectedAndChangesNothing(t *testing.T) {
 	from := open(t, vfs.NewMem())
 	to := open(t, vfs.NewMem())
 

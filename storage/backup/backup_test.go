@@ -214,13 +214,13 @@ func TestBackupsAfterARotationNeedOnlyTheNewKey(t *testing.T) {
 	hasRows(t, dir, old.ID, storagetest.Ring{2, 1}, sample(0, 3))
 }
 
-func TestADirectoryRefusesBackupsThatWouldHideItsOwn(t *testing.T) {
+func TestADirectoryRejectsBackupsThatWouldShadowItsOwn(t *testing.T) {
 	dir := t.TempDir()
-	stranger := at(6)
+	otherCluster := at(6)
 	write(t, dir, 5, nil, nil)
-	stranger.ClusterID = "other"
+	otherCluster.ClusterID = "other"
 
-	for name, m := range map[string]Manifest{"another cluster": stranger, "an earlier time": at(4)} {
+	for name, m := range map[string]Manifest{"another cluster": otherCluster, "an earlier time": at(4)} {
 		_, err := Create(t.Context(), dir, m, nil)
 		want(t, name, err, ErrMixed)
 	}

@@ -65,7 +65,7 @@ func EachRow(rows []byte, f func(key, value []byte) error) error {
 // codec names, compresses and encrypts chunks. It is safe for concurrent use.
 type codec struct {
 	secret  []byte // nil without encryption
-	seed    uint64 // for chunk boundaries; derived from secret, so that chunk sizes do not reveal known keys
+	seed    uint64 // seeds the hash that chooses chunk boundaries; derived from secret, or 0
 	encoder *zstd.Encoder
 	decoder *zstd.Decoder
 }

@@ -25,7 +25,7 @@ import (
 
 type ring = storagetest.Ring
 
-const planted = "planted-Zk3vQ8sLw2"
+const canary = "planted-Zk3vQ8sLw2"
 
 func must[T any](v T, err error) T {
 	check(err)
@@ -55,12 +55,12 @@ func read(disk vfs.FS, path string) string {
 	return string(must(io.ReadAll(f)))
 }
 
-// leaks returns the files under dir that contain the planted value.
+// leaks returns the files under dir that contain the canary.
 func leaks(disk vfs.FS, dir string) (found []string) {
 	for _, name := range must(disk.List(dir)) {
 		if path := disk.PathJoin(dir, name); must(disk.Stat(path)).IsDir() {
 			found = append(found, leaks(disk, path)...)
-		} else if strings.Contains(read(disk, path), planted) {
+		} else if strings.Contains(read(disk, path), canary) {
 			found = append(found, path)
 		}
 	}
@@ -72,7 +72,7 @@ func TestConversionAndRotationSurviveAPowerCutAtEveryStep(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 2))
 	check(mem.MkdirAll("/db/spool", 0o700))
 
-	files := map[string]string{"/secret": planted, "/db/1.log": strings.Repeat(planted, 700), "/db/marker": "", "/db/spool/a": planted}
+	files := map[string]string{"/secret": canary, "/db/1.log": strings.Repeat(canary, 700), "/db/marker": "", "/db/spool/a": canary}
 	for path, content := range files {
 		write(mem, path, content)
 	}
@@ -128,7 +128,7 @@ func TestAfterARotationOnlyTheNewKeyIsNeeded(t *testing.T) {
 	}
 }
 
-func TestAFailedRotationCanBeTakenBack(t *testing.T) {
+func TestAFailedRotationCanBeRolledBack(t *testing.T) {
 	mem := vfs.NewMem()
 	breaks := &errorfs.Toggle{Injector: errorfs.InjectorFunc(func(op errorfs.Op) error {
 		if op.Kind == errorfs.OpOpenDir { // after the rename
@@ -152,7 +152,7 @@ func TestAFailedRotationCanBeTakenBack(t *testing.T) {
 
 func TestADirectoryIsNeverEncryptedTwice(t *testing.T) {
 	disk := vfs.NewMem()
-	write(must(open(t, disk, ring{1})).FS(disk), "/secret", planted)
+	write(must(open(t, disk, ring{1})).FS(disk), "/secret", canary)
 
 	for _, damaged := range []string{"", strings.Replace(read(disk, crypt.KeysFile), "complete", "copying", 1)} {
 		write(disk, "/"+crypt.KeysFile, damaged)
@@ -170,8 +170,8 @@ func TestADirectoryIsNeverEncryptedTwice(t *testing.T) {
 func TestStoredKeysAndValuesStayReadable(t *testing.T) {
 	keys := must(crypt.Read(vfs.Default, "testdata", ring{2}))
 	value := must(os.ReadFile("testdata/value.golden"))
-	if got, err := keys.Decrypt(value, []byte("here")); err != nil || string(got) != planted {
-		t.Errorf("got %q, %v; want %q", got, err, planted)
+	if got, err := keys.Decrypt(value, []byte("here")); err != nil || string(got) != canary {
+		t.Errorf("got %q, %v; want %q", got, err, canary)
 	}
 
 	if _, err := keys.Decrypt(value, []byte("there")); !errors.Is(err, crypt.ErrCorrupt) {
@@ -184,10 +184,10 @@ func openLog(disk vfs.FS, keys *crypt.Keys) (*raftlog.Store, error) {
 }
 
 func entry(index uint64) *raft.Log {
-	return &raft.Log{Index: index, Term: 1, Data: bytes.Repeat([]byte(planted), 250+int(index))}
+	return &raft.Log{Index: index, Term: 1, Data: bytes.Repeat([]byte(canary), 250+int(index))}
 }
 
-// reuseLocked keeps power cuts out of ReuseForWrite, where they can deadlock a vfs.MemFS.
+// reuseLocked prevents simulated power cuts during ReuseForWrite, where they can deadlock a vfs.MemFS.
 type reuseLocked struct {
 	vfs.FS
 	mu     sync.Mutex
@@ -252,7 +252,7 @@ func TestAcknowledgedEntriesSurvivePowerCuts(t *testing.T) {
 	}
 }
 
-func TestADamagedWriteAheadLogIsRefused(t *testing.T) {
+func TestADamagedWriteAheadLogIsRejected(t *testing.T) {
 	for name, offset := range map[string]int{"header": 0, "content": 4096} {
 		disk := vfs.NewMem()
 		keys := must(open(t, disk, ring{1}))
@@ -288,7 +288,7 @@ func TestSnapshotsAreEncryptedOnDisk(t *testing.T) {
 		shard := engine.Shard(1)
 		if stream == nil {
 			b := shard.NewBatch()
-			b.Set([]byte("k"), []byte(planted))
+			b.Set([]byte("k"), []byte(canary))
 			next := must(b.Next())
 			b.Commit()
 			check(next.Wait(), next.Close())

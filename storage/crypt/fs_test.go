@@ -96,7 +96,7 @@ func TestNoKeystreamIsUsedTwice(t *testing.T) {
 			t.Errorf("after file %d: got %d different blocks of keystream, want %d", i, len(seen), want)
 		}
 		if _, err := f.WriteAt([]byte{1}, 0); !errors.Is(err, errors.ErrUnsupported) {
-			t.Errorf("WriteAt: got %v, want it refused", err)
+			t.Errorf("WriteAt: got %v, want it rejected", err)
 		}
 
 		breaks.On()
@@ -123,7 +123,7 @@ func goldenFile(t testing.TB) (header, content []byte) {
 	return b[:headerUsed], b[headerUsed:]
 }
 
-// With its own header, the golden file has its content. With any other it is corrupt, never empty or different.
+// The golden file decrypts with its own header. Any other header must yield a corruption error, never empty or wrong content.
 func FuzzHeader(f *testing.F) {
 	const want = "an entry that was acknowledged and must not be lost"
 	intact, content := goldenFile(f)

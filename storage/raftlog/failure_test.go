@@ -15,12 +15,12 @@ import (
 	"github.com/holdfastdb/holdfast/storage/storagetest"
 )
 
-// After a disk error it is unknown what is on disk. The process ends, and everything acknowledged is still there.
-func TestAFailingDiskEndsTheProcessBeforeAnythingIsLost(t *testing.T) {
+// After a disk error it is unknown what is on disk. The process exits, and everything acknowledged is still there.
+func TestAFailingDiskExitsTheProcessBeforeAnythingIsLost(t *testing.T) {
 	storagetest.TestFailures(t, storagetest.Writes, lives(2))
 }
 
-func TestWhatCannotBeReadIsReportedAsAnError(t *testing.T) {
+func TestReadErrorsAreReported(t *testing.T) {
 	storagetest.TestFailures(t, storagetest.Reads, lives(1))
 }
 
@@ -88,9 +88,9 @@ func TestALogWhoseFilesCannotBeListedIsNotOpened(t *testing.T) {
 	}
 }
 
-// life is a run of a node with three groups, of which the first is deferred. The groups share syncs, write-ahead logs
+// workload simulates a node with three groups, of which the first is deferred. The groups share syncs, write-ahead logs
 // are flushed and use spare and old files, and then the node restarts.
-type life struct {
+type workload struct {
 	t      *testing.T
 	terms  uint64 // before the restart
 	groups []*storagetest.History
@@ -98,18 +98,18 @@ type life struct {
 
 func lives(terms uint64) func(*testing.T) storagetest.Workload {
 	return func(t *testing.T) storagetest.Workload {
-		return &life{t, terms, []*storagetest.History{storagetest.NewHistory(), storagetest.NewHistory(), storagetest.NewHistory()}}
+		return &workload{t, terms, []*storagetest.History{storagetest.NewHistory(), storagetest.NewHistory(), storagetest.NewHistory()}}
 	}
 }
 
-func (l *life) Run(disk vfs.FS, fatal func(error)) error {
+func (l *workload) Run(disk vfs.FS, fatal func(error)) error {
 	if err := l.run(disk, fatal, 1, l.terms); err != nil {
 		return err
 	}
 	return l.run(disk, fatal, l.terms+1, l.terms+1)
 }
 
-func (l *life) run(disk vfs.FS, fatal func(error), from, to uint64) error {
+func (l *workload) run(disk vfs.FS, fatal func(error), from, to uint64) error {
 	s, err := raftlog.Open(raftlog.Options{FS: disk, Dir: "log", LogBytes: 16 << 10, OnFatal: fatal})
 	if err != nil {
 		return err
@@ -125,7 +125,7 @@ func (l *life) run(disk vfs.FS, fatal func(error), from, to uint64) error {
 }
 
 // member runs a group through several terms, until the first error.
-func (l *life) member(s *raftlog.Store, group uint32, h *storagetest.History, from, to uint64) error {
+func (l *workload) member(s *raftlog.Store, group uint32, h *storagetest.History, from, to uint64) error {
 	log, err := s.Open(group)
 	if err != nil {
 		return err
@@ -225,7 +225,7 @@ func store(l raftlog.Log, durable raftlog.Durability, h *storagetest.History, te
 	return nil
 }
 
-func (l *life) Acknowledged() func(left vfs.FS) error {
+func (l *workload) Acknowledged() func(left vfs.FS) error {
 	var acknowledged []int
 	for _, h := range l.groups {
 		acknowledged = append(acknowledged, h.Acknowledged())

@@ -12,9 +12,9 @@ import (
 	"github.com/holdfastdb/holdfast/storage/storagetest"
 )
 
-// Without the seal, Pebble takes a truncated or damaged manifest for one that a crash cut off. Entries would be
+// Without the seal, Pebble mistakes a truncated or damaged manifest for a torn write. Entries would be
 // missing, and the node could return to an older term and vote in it again.
-func TestADamagedManifestOfTheLogIsRefusedOrLosesNothing(t *testing.T) {
+func TestADamagedManifestOfTheLogIsRejectedOrLosesNothing(t *testing.T) {
 	const entries, inTerm = 160, 20
 	open := func(fs vfs.FS) (*raftlog.Store, raftlog.Log, error) {
 		s, err := raftlog.Open(raftlog.Options{FS: fs, Dir: "log", LogBytes: 64 << 10, OnFatal: func(err error) { panic(fmt.Sprint(err)) }})
@@ -51,7 +51,7 @@ func TestADamagedManifestOfTheLogIsRefusedOrLosesNothing(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	storagetest.CorruptManifests(t, disk, "log", 5, func(fs vfs.FS) (refused, lost error) {
+	storagetest.CorruptManifests(t, disk, "log", 5, func(fs vfs.FS) (rejected, lost error) {
 		s, l, err := open(fs)
 		if err != nil {
 			return err, nil

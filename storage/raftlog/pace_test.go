@@ -12,7 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/storagetest"
 )
 
-// Opening and closing the log do not wait for the pauses.
+// Opening and closing the log are not slowed down by flush pacing.
 func TestTablesAreWrittenSlowlyWhileTheLogIsOpen(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		disk := &storagetest.Tables{FS: vfs.NewMem()}

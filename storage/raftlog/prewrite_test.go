@@ -46,7 +46,7 @@ func TestOpeningTheLogReadOnlyChangesNothing(t *testing.T) {
 
 // Write-ahead logs made of spare and old files keep all entries, even if the power is cut while a spare is being
 // written.
-func TestLogsOfPreparedFilesSurvivePowerCuts(t *testing.T) {
+func TestPrewrittenWALsSurvivePowerCuts(t *testing.T) {
 	const logBytes = 512 << 10
 	body := bytes.Repeat([]byte("entry "), 300)
 	for seed := range uint64(2) {

@@ -103,7 +103,7 @@ type Store struct {
 	paced      *pace.FS
 	syncer     *syncer
 	closeOnce  sync.Once
-	openGroups atomic.Int64 // number of open groups
+	openGroups atomic.Int64
 }
 
 // maxGroupCacheBytes caps the cache of one group. It is enough for the state machine and for slightly lagging

@@ -8,7 +8,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// The log's own syncs must find the disk free most of the time. Closing the log stops the writing.
+// Writing the spare must leave the disk mostly idle for WAL syncs, and must stop when the log is closed.
 func TestASpareIsWrittenSlowly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const steps = 100

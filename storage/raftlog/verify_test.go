@@ -62,9 +62,9 @@ func newestLog(t *testing.T, fs vfs.FS, dir string) string {
 	return slices.Max(names)
 }
 
-// After damage to any byte of the newest log, either all acknowledged entries are there or the log is refused. After a
+// After damage to any byte of the newest log, either all acknowledged entries are there or the log is rejected. After a
 // crash, the last syncs are an exception: damage there looks like the effect of the crash.
-func TestDamageOfTheNewestLogIsNotTakenForACrash(t *testing.T) {
+func TestWALCorruptionIsNotMistakenForATornWrite(t *testing.T) {
 	for _, test := range []struct {
 		name   string
 		lives  int // the first log of a new database has another format
@@ -110,7 +110,7 @@ func TestDamageOfTheNewestLogIsNotTakenForACrash(t *testing.T) {
 			size := 0
 			copyDir(t, disk, "log", name, func(b []byte) { size = len(b) })
 
-			refused := 0
+			rejected := 0
 			intact := 0
 			for range 100 {
 				at := rng.IntN(size)
@@ -122,7 +122,7 @@ func TestDamageOfTheNewestLogIsNotTakenForACrash(t *testing.T) {
 					if !errors.Is(err, raftlog.ErrCorrupt) && !strings.Contains(err.Error(), "corrupt") {
 						t.Errorf("byte %d of %d: %v", at, size, err)
 					}
-					refused++
+					rejected++
 				case last+test.except < stored:
 					t.Errorf("byte %d of %d: %d of %d entries, and no error", at, size, last, stored)
 				default:
@@ -130,9 +130,9 @@ func TestDamageOfTheNewestLogIsNotTakenForACrash(t *testing.T) {
 				}
 			}
 
-			t.Logf("refused %d, intact %d", refused, intact)
-			if refused == 0 {
-				t.Error("nothing was ever refused")
+			t.Logf("rejected %d, intact %d", rejected, intact)
+			if rejected == 0 {
+				t.Error("nothing was ever rejected")
 			}
 		})
 	}
@@ -155,7 +155,7 @@ func reopened(fs vfs.FS) (uint64, error) {
 }
 
 // A crash can leave any part of the unsynced data, in any order of the disk's blocks.
-func TestACrashIsNotTakenForDamage(t *testing.T) {
+func TestATornWriteIsNotMistakenForCorruption(t *testing.T) {
 	for seed := range uint64(100) {
 		rng := rand.New(rand.NewPCG(seed, 3))
 		fs := vfs.NewCrashableMem()

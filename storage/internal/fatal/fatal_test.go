@@ -17,7 +17,7 @@ import (
 
 // After a failed write or sync, the content of these files is unknown. Tables are an exception: Pebble writes a new one
 // instead. But a finished table must be readable.
-func TestTheProcessEndsAfterErrorsThatPebbleCannotHandle(t *testing.T) {
+func TestTheProcessExitsAfterErrorsThatPebbleCannotHandle(t *testing.T) {
 	for _, tt := range []struct {
 		file string
 		ends bool
@@ -135,8 +135,8 @@ func failing(kind errorfs.OpKind) vfs.FS {
 	}))
 }
 
-// Pebble must not continue after a fatal error, even if the process does not end.
-func TestAFatalErrorOfPebbleEndsTheProcess(t *testing.T) {
+// Pebble must not continue after a fatal error, even if the process does not exit.
+func TestAFatalPebbleErrorExitsTheProcess(t *testing.T) {
 	var why error
 	defer func() {
 		if got := fmt.Sprint(recover()); got != "no log 7" || fmt.Sprint(why) != got {
@@ -146,7 +146,7 @@ func TestAFatalErrorOfPebbleEndsTheProcess(t *testing.T) {
 	fatal.New(slog.New(slog.DiscardHandler), "log", func(err error) { why = err }).Fatalf("no log %d", 7)
 }
 
-func TestATableWithoutSpaceEndsTheProcessOnlyAtTheStart(t *testing.T) {
+func TestAFullDiskIsFatalForTablesOnlyDuringOpen(t *testing.T) {
 	full := errorfs.InjectorFunc(func(op errorfs.Op) error {
 		if op.Kind == errorfs.OpFileWrite {
 			return syscall.ENOSPC

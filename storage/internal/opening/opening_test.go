@@ -12,7 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/internal/opening"
 )
 
-// busy is a database that waits for a compaction.
+// busy is a fake database that has a compaction waiting.
 type busy struct{ started int }
 
 func (*busy) GetAllowedWithoutPermission() int { return 1 }
@@ -82,7 +82,7 @@ func TestPebbleCompacts(t *testing.T) {
 }
 
 // Pebble may ask for a compaction before the database is open, and does not ask again.
-func TestACompactionRefusedDuringOpenRunsAfterwards(t *testing.T) {
+func TestACompactionDeniedDuringOpenRunsAfterwards(t *testing.T) {
 	fs := vfs.NewMem()
 	options := &pebble.Options{FS: fs, L0CompactionThreshold: 2, DisableAutomaticCompactions: true}
 	db, err := pebble.Open("db", options)

@@ -109,11 +109,11 @@ func TestAFasterLogSpeedsUpATableThatIsBeingWritten(t *testing.T) {
 		fs := relaxed()
 		begin(t, fs, "1.log")
 		time.Sleep(8 * time.Second)
-		begin(t, fs, "2.log") // 16 MiB a second
+		begin(t, fs, "2.log") // 16 MiB/s
 
 		go func() {
 			time.Sleep(time.Second)
-			f, err := fs.ReuseForWrite("1.log", "3.log", "pebble-wal") // 128 MiB a second
+			f, err := fs.ReuseForWrite("1.log", "3.log", "pebble-wal") // 128 MiB/s
 			if err != nil {
 				t.Error(err)
 				return
@@ -170,11 +170,11 @@ func TestPausesAreFewAndCompensateForShortDelays(t *testing.T) {
 	})
 }
 
-func TestHurryEndsPausesUntilRelax(t *testing.T) {
+func TestSuspendDisablesPacingUntilResume(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		fs := New(newSink(), logBytes)
 		if took := write(t, fs, Flush, logBytes); took != 0 {
-			t.Errorf("before the first Relax a table took %v", took)
+			t.Errorf("before the first Resume a table took %v", took)
 		}
 
 		fs.Resume()

@@ -103,12 +103,12 @@ func TestTheStoredChecksumIsPinned(t *testing.T) {
 	l := &log{group: 7}
 	e := raft.Log{Index: 301, Term: 5, Type: raft.LogCommand, Data: []byte("data"), Extensions: []byte("ext")}
 
-	sealed := l.addChecksum(&e)
-	if got := hex.EncodeToString(sealed.Extensions); got != "65787498a9762a" {
+	stored := l.addChecksum(&e)
+	if got := hex.EncodeToString(stored.Extensions); got != "65787498a9762a" {
 		t.Errorf("the extensions are stored as %s", got)
 	}
 
-	if err := l.stripChecksum(301, &sealed); err != nil || string(sealed.Extensions) != "ext" {
-		t.Errorf("they are read as %q, %v", sealed.Extensions, err)
+	if err := l.stripChecksum(301, &stored); err != nil || string(stored.Extensions) != "ext" {
+		t.Errorf("they are read as %q, %v", stored.Extensions, err)
 	}
 }

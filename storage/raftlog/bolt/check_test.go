@@ -21,11 +21,11 @@ import (
 
 // Damage either prevents the log from opening or does not affect what is read. It never crashes the process, and
 // damaged data is never returned.
-func TestADamagedFileIsRefusedWithoutACrash(t *testing.T) {
+func TestADamagedFileIsRejectedWithoutACrash(t *testing.T) {
 	whole := filepath.Join(t.TempDir(), "group-1.db")
 	good, entries := written(t, whole)
 	if !read(t, whole, "no damage", good, entries) {
-		t.Fatal("the file is refused without damage")
+		t.Fatal("the file is rejected without damage")
 	}
 
 	page := os.Getpagesize()
@@ -122,7 +122,7 @@ func TestAFlippedBitIsFound(t *testing.T) {
 	whole := filepath.Join(t.TempDir(), "group-1.db")
 	good, entries := written(t, whole)
 	if !read(t, whole, "no damage", good, entries) {
-		t.Fatal("the file is refused without damage")
+		t.Fatal("the file is rejected without damage")
 	}
 
 	for _, stored := range [][]byte{entries[3].Data, []byte("vote of node"), binary.BigEndian.AppendUint64(nil, currentTerm), []byte("Vote"), []byte(keyTerm)} {
@@ -150,7 +150,7 @@ func TestAFlippedBitInAPageIsFoundOrDoesNotMatter(t *testing.T) {
 	page := os.Getpagesize()
 
 	flipped := 0
-	refused := 0
+	rejected := 0
 	for at := 2 * page; at < len(good); at += page {
 		if kind := binary.NativeEndian.Uint16(good[at+8:]); (kind != kindBranch && kind != kindLeaf) || binary.NativeEndian.Uint64(good[at:]) != uint64(at/page) {
 			continue
@@ -166,19 +166,19 @@ func TestAFlippedBitInAPageIsFoundOrDoesNotMatter(t *testing.T) {
 			b[at+bit/8] ^= 1 << (bit % 8)
 			flipped++
 			if !read(t, whole, fmt.Sprintf("bit %d of page %d", bit, at/page), b, entries) {
-				refused++
+				rejected++
 			}
 		}
 	}
 
-	if refused == 0 {
+	if rejected == 0 {
 		t.Errorf("none of %d flipped bits was found", flipped)
 	}
 
-	t.Logf("%d of %d flipped bits were refused", refused, flipped)
+	t.Logf("%d of %d flipped bits were rejected", rejected, flipped)
 }
 
-// BoltDB would find these errors in its own goroutine and end the process.
+// BoltDB would find these errors in its own goroutine and crash the process.
 func TestAWrongTreeOfPagesIsFound(t *testing.T) {
 	whole := filepath.Join(t.TempDir(), "group-1.db")
 	good, _ := written(t, whole)
@@ -309,7 +309,7 @@ func TestANewFileCannotBeOpenedReadOnly(t *testing.T) {
 	}
 }
 
-func TestABucketAmongEntriesIsRefused(t *testing.T) {
+func TestABucketAmongEntriesIsRejected(t *testing.T) {
 	whole := filepath.Join(t.TempDir(), "group-1.db")
 	written(t, whole)
 	db, err := bbolt.Open(whole, 0o600, nil)
