@@ -37,7 +37,7 @@ func blobBytes(t *testing.T, fs vfs.FS) (sum int64) {
 func TestCompactionsDoNotCopyLargeValues(t *testing.T) {
 	s := randomShard(t, vfs.NewMem(), 40)
 	compacted := func() uint64 {
-		total := s.e.db.Metrics().Total()
+		total := s.engine.db.Metrics().Total()
 		return total.TableBytesCompacted + total.BlobBytesCompacted
 	}
 
@@ -65,7 +65,7 @@ func trickle(t *testing.T, s *Shard, flushes, size int) {
 			set(t, s, fmt.Sprint(i, "-", flush), string(value))
 		}
 
-		if err := s.e.db.Flush(); err != nil {
+		if err := s.engine.db.Flush(); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(10 * time.Second) // for the compactions
@@ -76,7 +76,7 @@ func TestSmallBlobFilesAreMerged(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := open(t, vfs.NewMem()).Shard(1)
 		trickle(t, s, 40, 5000)
-		if files := s.e.db.Metrics().BlobFiles.LiveCount; files > 8 {
+		if files := s.engine.db.Metrics().BlobFiles.LiveCount; files > 8 {
 			t.Errorf("40 flushes have left %d blob files, want at most 8", files)
 		}
 
@@ -90,13 +90,13 @@ func TestLargeBlobFilesAreNotMerged(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := open(t, vfs.NewMem()).Shard(1)
 		trickle(t, s, 12, 250_000)
-		if m := s.e.db.Metrics(); m.Compact.Count == 0 || m.BlobFiles.LiveCount != 12 {
+		if m := s.engine.db.Metrics(); m.Compact.Count == 0 || m.BlobFiles.LiveCount != 12 {
 			t.Errorf("got %d blob files after %d compactions, want one for each of 12 flushes", m.BlobFiles.LiveCount, m.Compact.Count)
 		}
 	})
 }
 
-func TestDeletedLargeValuesLeaveTheDiskAlthoughTheirFilesHaveOthers(t *testing.T) {
+func TestDeletedLargeValuesAreReclaimedFromPartlyLiveBlobFiles(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		fs := vfs.NewMem()
 		s := randomShard(t, fs, 40)
@@ -108,7 +108,7 @@ func TestDeletedLargeValuesLeaveTheDiskAlthoughTheirFilesHaveOthers(t *testing.T
 
 		before := contentOf(t, s)
 		for range 3 { // as a node does while its disk is nearly full
-			if err := s.e.Reclaim(t.Context()); err != nil {
+			if err := s.engine.Reclaim(t.Context()); err != nil {
 				t.Fatal(err)
 			}
 			time.Sleep(time.Minute)
@@ -182,7 +182,7 @@ func reinstall(t *testing.T, s *Shard) error {
 	return errors.Join(err, x.Close(), install(t, s, stream))
 }
 
-func TestADamagedBlobFileEndsTheProcessAndIsNeverServed(t *testing.T) {
+func TestADamagedBlobFileExitsTheProcessAndIsNeverServed(t *testing.T) {
 	testenv.Slow(t)
 	damages := map[string]func([]byte) []byte{
 		"changed":   func(b []byte) []byte { b[len(b)/2] ^= 1; return b },
@@ -193,7 +193,7 @@ func TestADamagedBlobFileEndsTheProcessAndIsNeverServed(t *testing.T) {
 	reads := map[string]func(*Shard){
 		"batch":  func(s *Shard) { _, _ = s.NewBatch().Get([]byte("0")) },
 		"view":   func(s *Shard) { _, _ = s.View().Get([]byte("0")) },
-		"scan":   func(s *Shard) { _, _ = held(s) },
+		"scan":   func(s *Shard) { _, _ = shardContent(s) },
 		"export": func(s *Shard) { _, _ = s.Export(t.Context(), func(kv.Reader) error { return nil }) },
 		"merge": func(s *Shard) {
 			for i := range 8 {
@@ -207,7 +207,7 @@ func TestADamagedBlobFileEndsTheProcessAndIsNeverServed(t *testing.T) {
 		for read, do := range reads {
 			t.Run(damage+", "+read, func(t *testing.T) {
 				fs := vfs.NewMem()
-				if err := randomShard(t, fs, 1).e.Close(); err != nil {
+				if err := randomShard(t, fs, 1).engine.Close(); err != nil {
 					t.Fatal(err)
 				}
 
@@ -215,7 +215,7 @@ func TestADamagedBlobFileEndsTheProcessAndIsNeverServed(t *testing.T) {
 				ended := make(chan error, 1)
 				end := func(err error) {
 					ended <- err
-					select {} // like the end of the process
+					select {} // simulates a process exit
 				}
 
 				go func() {

@@ -270,7 +270,7 @@ func TestEachOpenIteratorKeepsItsOwnContent(t *testing.T) {
 
 		iterators = append(iterators, it)
 
-		// Closing another iterator must not end the protection of this one.
+		// Closing another iterator must not disable copy-on-write for this one.
 		other, err := b.Iter(nil, nil)
 		if err != nil || other.Close() != nil {
 			t.Fatal("cannot open and close an iterator:", err)
@@ -510,13 +510,13 @@ func TestInstallReplacesTheWholeShardAndNothingElse(t *testing.T) {
 		t.Errorf("empty content: %v", err)
 	}
 	want(t, to.Shard(2), map[string]string{})
-	left, err := to.files.List(to.spool())
+	left, err := to.files.List(to.spoolDir())
 	if err != nil || len(left) != 0 {
 		t.Errorf("left in the spool: %v, %v", left, err)
 	}
 }
 
-func TestADamagedStreamIsRefusedAndChangesNothing(t *testing.T) {
+func TestADamagedStreamIsRejectedAndChangesNothing(t *testing.T) {
 	from := open(t, vfs.NewMem())
 	to := open(t, vfs.NewMem())
 
