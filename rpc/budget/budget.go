@@ -1,11 +1,14 @@
-// Package budget shares out a node's memory for requests in progress among the principals that send them.
+// Package budget divides a node's memory for in-flight requests fairly among the accounts that send them. Each request or
+// stream holds a Claim, and reserves memory on it before allocating.
 //
-// A principal may use as much as it leaves free. So one principal gets half of the budget, two get a third each, and
-// there is always room for another. This is the dynamic threshold of Choudhury and Hahne, "Dynamic Queue Length
-// Thresholds for Shared-Memory Packet Switches".
+// An account's usage may not exceed the memory that remains free. A single account can therefore use half of the budget, two
+// accounts a third each, and some memory is always left for a newcomer. This is the dynamic threshold of Choudhury and
+// Hahne, "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches".
 //
-// All public accounts together are one such principal, which gets at most a third of the budget. They divide that pool by the
-// same rule. When it is full, requests that only wait for their clients are evicted; see evict.go.
+// All public accounts together count as one account, limited to a third of the budget, and divide that pool by the same
+// rule. When the pool is full, requests that are only waiting for their clients are evicted; see evict.go.
+//
+// One mutex per Budget guards the budget and all its claims.
 package budget
 
 import (
@@ -21,28 +24,29 @@ import (
 )
 
 const (
-	// Small is the size up to which a reservation is small, in bytes. Large ones may use only three quarters of the
-	// budget, so that the lists and imports of a principal cannot stop its own checks.
+	// Small is the maximum size of a small reservation, in bytes. Larger reservations may use only three quarters of the
+	// budget, so that an account's bulk requests cannot starve its own small ones, such as rate limit checks.
 	Small = 128 << 10
-	// floor is what each principal gets for small reservations even if the budget is used up, in bytes.
+	// floor is the number of bytes that each non-public account may use for small reservations even if the budget is
+	// exhausted.
 	floor = 1 << 20
-	// maxWait is how long a reservation waits for room, and maxWaiting how many of one principal may do so.
+	// maxWait is how long a reservation waits for memory, and maxWaiting is how many reservations per account may wait.
 	maxWait    = 2 * time.Second
 	maxWaiting = 256
 )
 
-// ErrFull is returned if there is no room for a request now. The request can be repeated.
-var ErrFull = fmt.Errorf("%w: the requests in progress use this caller's share of the node's memory", fsm.ErrOverloaded)
+// ErrFull means that the memory for a request is not available right now. The request can be retried.
+var ErrFull = fmt.Errorf("%w: the requests in progress use this client's share of the node's memory", fsm.ErrOverloaded)
 
-// Budget is the memory for requests in progress. It is safe for concurrent use.
+// Budget tracks the memory of in-flight requests. It is safe for concurrent use.
 type Budget struct {
-	mu      sync.Mutex
-	all     pool
-	public  pool                      // the part of all that public accounts use
-	shares  map[access.Account]*share // of the accounts with claims
-	waiting []*waiter                 // oldest claim first
-	claims  uint64                    // so far
-	refused uint64
+	mu          sync.Mutex
+	all         pool
+	public      pool                      // the part of all that public accounts use
+	shares      map[access.Account]*share // only accounts that have claims
+	waiting     []*waiter                 // oldest claim first
+	lastClaimID uint64
+	rejected    uint64
 
 	evictable map[*Claim]struct{}
 	evicted   uint64
@@ -51,24 +55,25 @@ type Budget struct {
 // use is an amount of memory in bytes.
 type use struct {
 	used    int64
-	lasting int64 // the part of used that TryLasting has counted
+	lasting int64 // the part of used that streams have reserved with TryLasting
 }
 
-// forRequests returns the use without that of idle streams, which have a threshold of their own. Otherwise the streams of
-// others could leave a principal with streams no room for requests.
+// forRequests returns the usage without the streams' long-lived reservations, which have their own threshold. Otherwise
+// other accounts' streams could leave an account that has streams with no memory for requests.
 func (u *use) forRequests() int64 { return u.used - u.lasting }
 
 // pool is memory that several parties share by the dynamic threshold.
 type pool struct {
 	use
 	size int64
-	// floor is what each party gets for small reservations even if the pool is used up.
+	// floor is what each party may use for small reservations even if the pool is exhausted.
 	floor int64
 }
 
+// forLarge returns the part of the pool that large reservations may use.
 func (p *pool) forLarge() int64 { return p.size / 4 * 3 }
 
-// fits reports whether the requests of a party would still use no more than it leaves free.
+// fits reports whether a party's requests, after growing by n bytes, would use no more than remains free in the pool.
 func (p *pool) fits(own *use, n int64) bool {
 	if n > Small {
 		return own.forRequests()+n <= p.forLarge()-(p.used+n)
@@ -81,20 +86,20 @@ func (p *pool) fitsLasting(own *use, n int64) bool {
 	return own.lasting+n <= max(p.floor, p.size/3*2-(p.lasting+n))
 }
 
-// share is the use of one account.
+// share is the usage of one account.
 type share struct {
 	use
-	account access.Account
-	claims  int
-	waiting int
-	idle    int64 // the part of used that belongs to waiting claims
+	account       access.Account
+	claims        int
+	waiting       int
+	heldByWaiters int64 // the part of used that belongs to claims with a waiting reservation
 }
 
-// waiter is a reservation that waits for room.
+// waiter is a reservation that is waiting for memory.
 type waiter struct {
 	claim *Claim
 	bytes int64
-	idle  int64 // its part of share.idle
+	held  int64 // its contribution to share.heldByWaiters
 	// done is closed when the wait is over. err is set before that.
 	done chan struct{}
 	err  error
@@ -104,26 +109,26 @@ type waiter struct {
 func New(size int64) *Budget {
 	return &Budget{
 		all:       pool{size: size, floor: floor},
-		public:    pool{size: size / 3}, // a floor for each of any number of accounts would be no bound
+		public:    pool{size: size / 3}, // no floor: public accounts are unlimited in number, so their floors would be too
 		shares:    make(map[access.Account]*share),
 		evictable: make(map[*Claim]struct{}),
 	}
 }
 
-// Usage describes a budget at one moment. Sizes are in bytes.
+// Usage is a snapshot of a budget. Sizes are in bytes.
 type Usage struct {
 	Size, Used int64
-	// Largest is the use of the account that uses most.
+	// Largest is the highest usage of any one account.
 	Largest int64
 	// PublicSize and PublicUsed are the parts of Size and Used for all public accounts together.
 	PublicSize, PublicUsed int64
-	// Rejected is the number of reservations that were refused so far.
+	// Rejected is the total number of rejected reservations.
 	Rejected uint64
-	// Evicted is the number of public requests that were ended to make room so far.
+	// Evicted is the total number of public requests that were evicted to free memory.
 	Evicted uint64
 }
 
-// Usage returns the current use.
+// Usage returns the current usage.
 func (b *Budget) Usage() Usage {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -131,7 +136,7 @@ func (b *Budget) Usage() Usage {
 	u := Usage{
 		Size: b.all.size, Used: b.all.used,
 		PublicSize: b.public.size, PublicUsed: b.public.used,
-		Rejected: b.refused, Evicted: b.evicted,
+		Rejected: b.rejected, Evicted: b.evicted,
 	}
 	for _, s := range b.shares {
 		u.Largest = max(u.Largest, s.used)
@@ -139,27 +144,27 @@ func (b *Budget) Usage() Usage {
 	return u
 }
 
-// Claim is the memory of one request or stream. It is safe for concurrent use. A nil Claim, and one that has ended,
-// grant everything and count nothing.
+// Claim is the memory reserved by one request or stream. It is safe for concurrent use. On a nil or ended Claim, every
+// reservation succeeds and nothing is counted.
 type Claim struct {
 	budget  *Budget
 	share   *share
-	number  uint64
+	id      uint64
 	held    int64
 	lasting int64 // its part of share.lasting
 	ended   bool
 
 	client *client // nil unless the request can be evicted
-	// evicted claims count nothing and grant nothing.
+	// evicted is set once the request has been evicted. The claim then holds nothing, and every reservation fails.
 	evicted bool
 }
 
-// Begin returns an empty claim of an account. The caller must call End.
+// Begin returns an empty claim for an account. The caller must call End.
 func (b *Budget) Begin(account access.Account) *Claim {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.claims++
-	return &Claim{budget: b, share: b.join(account), number: b.claims}
+	b.lastClaimID++
+	return &Claim{budget: b, share: b.join(account), id: b.lastClaimID}
 }
 
 // Account returns the account that the claim counts against. It is the zero value for a nil claim.
@@ -180,7 +185,7 @@ func (c *Claim) Sibling() *Claim {
 	return c.budget.Begin(c.Account())
 }
 
-// join returns the share for another claim of an account.
+// join adds a claim to an account's share, creating the share if necessary. The caller must hold b.mu.
 func (b *Budget) join(account access.Account) *share {
 	s := b.shares[account]
 	if s == nil {
@@ -192,7 +197,7 @@ func (b *Budget) join(account access.Account) *share {
 	return s
 }
 
-// leave releases the memory of the claim, and takes it from its share.
+// leave releases the claim's memory and removes the claim from its share. The caller must hold the budget's mutex.
 func (c *Claim) leave() {
 	c.add(-c.held)
 	c.addLasting(-c.lasting)
@@ -202,8 +207,8 @@ func (c *Claim) leave() {
 	}
 }
 
-// MoveTo makes the claim count against another account, after the request has been authenticated. The claim must not
-// be waiting.
+// MoveTo transfers the claim to another account, once its request has been authenticated. The claim must not have a waiting
+// reservation.
 func (c *Claim) MoveTo(account access.Account) {
 	if !c.lock() {
 		return
@@ -231,7 +236,7 @@ func (c *Claim) End() {
 	b.grant()
 }
 
-// Add counts n bytes that are in use already, even if there is no room for them. A negative n releases memory.
+// Add records n bytes that are already allocated, even if that exceeds the account's share. A negative n releases memory.
 func (c *Claim) Add(n int64) {
 	if n == 0 || !c.lock() {
 		return
@@ -244,7 +249,7 @@ func (c *Claim) Add(n int64) {
 	}
 }
 
-// Try counts n more bytes if there is room for them now, and returns ErrFull otherwise.
+// Try reserves n more bytes without waiting. It returns ErrFull if they are not available.
 func (c *Claim) Try(n int64) error {
 	if !c.lock() {
 		return nil
@@ -253,8 +258,8 @@ func (c *Claim) Try(n int64) error {
 	b := c.budget
 	defer b.mu.Unlock()
 
-	if !b.makeRoom(c, n) {
-		b.refused++
+	if !b.fitOrEvict(c, n) {
+		b.rejected++
 		return ErrFull
 	}
 
@@ -262,7 +267,7 @@ func (c *Claim) Try(n int64) error {
 	return nil
 }
 
-// TrySpare is like Try, for memory that the request can do without. It never evicts, and a failure does not count as a rejection.
+// TrySpare is like Try, for optional memory. It never evicts, and a failure does not count as a rejection.
 func (c *Claim) TrySpare(n int64) error {
 	if !c.lock() {
 		return nil
@@ -276,8 +281,8 @@ func (c *Claim) TrySpare(n int64) error {
 	return nil
 }
 
-// TryLasting is like Try, for memory that a stream holds until the claim ends. All streams share two thirds of the
-// budget by the usual rule, so that idle ones cannot stop requests.
+// TryLasting is like Try, for memory that a stream holds until its claim ends. Such reservations share two thirds of the
+// budget by the dynamic threshold, so that idle streams cannot starve requests.
 func (c *Claim) TryLasting(n int64) error {
 	if !c.lock() {
 		return nil
@@ -287,8 +292,8 @@ func (c *Claim) TryLasting(n int64) error {
 	s := c.share
 	defer b.mu.Unlock()
 
-	if !b.fitsLasting(s, n) || !b.makeRoom(c, n) {
-		b.refused++
+	if !b.fitsLasting(s, n) || !b.fitOrEvict(c, n) {
+		b.rejected++
 		return ErrFull
 	}
 
@@ -297,8 +302,8 @@ func (c *Claim) TryLasting(n int64) error {
 	return nil
 }
 
-// Reserve is like Try, but waits briefly for room. If the claim would become so large that there can never be room, it
-// returns an error with the code fsm.Invalid.
+// Reserve is like Try, but waits up to two seconds for memory, or until ctx is done. If the claim would exceed the maximum
+// for a single request, Reserve returns an error with the code fsm.Invalid.
 func (c *Claim) Reserve(ctx context.Context, n int64) error {
 	w, err := c.enqueue(n)
 	if w == nil {
@@ -312,28 +317,29 @@ func (c *Claim) Reserve(ctx context.Context, n int64) error {
 		case <-w.done:
 			return w.err
 		case <-ctx.Done():
-			return c.budget.giveUp(w)
+			return c.budget.cancelWait(w)
 		case <-time.After(stallTime): // other requests may have stalled meanwhile
-			c.budget.makeRoomFor(w)
+			c.budget.retryEviction(w)
 		}
 	}
 }
 
-// giveUp ends a wait, and returns its result.
-func (b *Budget) giveUp(w *waiter) error {
+// cancelWait removes a waiter from the queue and returns the result of its reservation.
+func (b *Budget) cancelWait(w *waiter) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 
 	i := slices.Index(b.waiting, w)
-	if i < 0 { // it has ended meanwhile
+	if i < 0 { // granted or evicted in the meantime
 		return w.err
 	}
-	b.remove(i)
-	b.refused++
+	b.removeWaiter(i)
+	b.rejected++
 	return ErrFull
 }
 
-// enqueue returns a waiter, unless it can grant or refuse the reservation at once.
+// enqueue queues a reservation and returns its waiter. If the reservation can be granted or rejected immediately, it returns
+// a nil waiter and the result.
 func (c *Claim) enqueue(n int64) (*waiter, error) {
 	if !c.lock() {
 		return nil, nil
@@ -344,27 +350,27 @@ func (c *Claim) enqueue(n int64) (*waiter, error) {
 
 	switch most := b.maxClaim(s); {
 	case c.held+n > most:
-		b.refused++
+		b.rejected++
 		return nil, fsm.Errorf(fsm.Invalid, "the request needs more than the %d MiB of memory that this node gives to one request: "+
 			"split it, or raise --memory", most>>20)
-	case b.makeRoom(c, n):
+	case b.fitOrEvict(c, n):
 		c.add(n)
 		return nil, nil
 	case c.evicted, s.waiting >= maxWaiting:
-		b.refused++
+		b.rejected++
 		return nil, ErrFull
 	}
 
-	w := &waiter{claim: c, bytes: n, idle: c.held, done: make(chan struct{})}
-	at, _ := slices.BinarySearchFunc(b.waiting, c.number, func(w *waiter, number uint64) int { return cmp.Compare(w.claim.number, number) })
+	w := &waiter{claim: c, bytes: n, held: c.held, done: make(chan struct{})}
+	at, _ := slices.BinarySearchFunc(b.waiting, c.id, func(w *waiter, id uint64) int { return cmp.Compare(w.claim.id, id) })
 	b.waiting = slices.Insert(b.waiting, at, w)
 	s.waiting++
-	s.idle += w.idle
+	s.heldByWaiters += w.held
 	b.grant()
 	return w, nil
 }
 
-// lock locks the budget, unless the claim is nil or has ended.
+// lock acquires the budget's mutex and returns true. If the claim is nil or has ended, it returns false without the mutex.
 func (c *Claim) lock() (locked bool) {
 	if c == nil {
 		return false
@@ -391,7 +397,7 @@ func (c *Claim) add(n int64) {
 	}
 }
 
-// addLasting marks n of the bytes that the claim holds as those of a stream.
+// addLasting marks n of the claim's bytes as a stream's long-lived reservation.
 func (c *Claim) addLasting(n int64) {
 	c.lasting += n
 	c.share.lasting += n
@@ -401,7 +407,7 @@ func (c *Claim) addLasting(n int64) {
 	}
 }
 
-// maxClaim returns the most that one request of an account can reserve.
+// maxClaim returns the maximum that a single request of an account can reserve.
 func (b *Budget) maxClaim(s *share) int64 {
 	if s.account.Public {
 		return b.public.forLarge()
@@ -425,17 +431,17 @@ func (b *Budget) fitsLasting(s *share, n int64) bool {
 	return b.all.fitsLasting(&s.use, n)
 }
 
-// mayExceed reports whether a waiter may exceed the share of its account. If waiting claims hold the whole share, none of them
-// would ever release memory otherwise.
+// mayExceed reports whether a waiter may exceed its account's share. This prevents a deadlock in which waiting claims hold
+// the whole share, and none of them can finish and release memory.
 func (b *Budget) mayExceed(w *waiter) bool {
 	s := w.claim.share
 	if s.account.Public && b.public.used+w.bytes > b.public.forLarge() {
 		return false
 	}
-	return s.forRequests()-s.idle <= floor && b.all.used+w.bytes <= b.all.size
+	return s.forRequests()-s.heldByWaiters <= floor && b.all.used+w.bytes <= b.all.size
 }
 
-// grant wakes the waiters for which there is room.
+// grant wakes the waiters whose reservations now fit, oldest claim first.
 func (b *Budget) grant() {
 	for i := 0; i < len(b.waiting); {
 		w := b.waiting[i]
@@ -448,26 +454,26 @@ func (b *Budget) grant() {
 			continue
 		}
 
-		b.remove(i)
+		b.removeWaiter(i)
 		close(w.done)
 	}
 }
 
-func (b *Budget) remove(i int) {
+func (b *Budget) removeWaiter(i int) {
 	w := b.waiting[i]
 	w.claim.share.waiting--
-	w.claim.share.idle -= w.idle
+	w.claim.share.heldByWaiters -= w.held
 	b.waiting = slices.Delete(b.waiting, i, i+1)
 }
 
 type claimKey struct{}
 
-// With returns a context for the request of a claim.
+// With returns a context that carries a claim.
 func With(ctx context.Context, c *Claim) context.Context {
 	return context.WithValue(ctx, claimKey{}, c)
 }
 
-// From returns the claim of a request, or nil.
+// From returns the claim in ctx, or nil.
 func From(ctx context.Context) *Claim {
 	c, _ := ctx.Value(claimKey{}).(*Claim)
 	return c

@@ -17,7 +17,7 @@ const (
 	size = 240 * mib
 )
 
-// fill reserves in steps for a principal until it is refused, and returns its claim with the total.
+// fill reserves in steps for a principal until it is rejected, and returns its claim with the total.
 func fill(b *Budget, principal string, step int64) (c *Claim, total int64) {
 	c = b.Begin(access.Account{Name: principal})
 	for c.Try(step) == nil {
@@ -88,12 +88,12 @@ func TestOnlyFewReservationsWaitAndOnlyBriefly(t *testing.T) {
 		}
 
 		if got := <-waited; got != 0 {
-			t.Errorf("the first refusal came after %v, want at once", got)
+			t.Errorf("the first rejection came after %v, want at once", got)
 		}
 
 		for range maxWaiting {
 			if got := <-waited; got != maxWait {
-				t.Fatalf("refused after %v, want %v", got, maxWait)
+				t.Fatalf("rejected after %v, want %v", got, maxWait)
 			}
 		}
 
@@ -103,7 +103,7 @@ func TestOnlyFewReservationsWaitAndOnlyBriefly(t *testing.T) {
 	})
 }
 
-func TestClaimsThatAllNeedMoreTakeTurns(t *testing.T) {
+func TestClaimsThatAllNeedMoreDoNotDeadlock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(size)
 		claims := make([]*Claim, 20)
@@ -138,7 +138,7 @@ func TestClaimsThatAllNeedMoreTakeTurns(t *testing.T) {
 
 func TestARequestThatCanNeverFitIsInvalid(t *testing.T) {
 	err := New(size).Begin(access.Account{Name: "shop"}).Reserve(t.Context(), size/2)
-	if refusal, ok := errors.AsType[*fsm.Error](err); !ok || refusal.Code != fsm.Invalid {
+	if rejection, ok := errors.AsType[*fsm.Error](err); !ok || rejection.Code != fsm.Invalid {
 		t.Errorf("got %v, want an error that does not invite a retry", err)
 	}
 }

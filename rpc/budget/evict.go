@@ -8,28 +8,30 @@ import (
 	"time"
 )
 
-// A bound on the public pool protects clients with keys, but a few idle sockets could still hold that pool for minutes. So a
-// public request that finds no room evicts others that only wait for their clients, as a switch drops from its longest queue.
+// Limiting the public pool protects clients with API keys, but a few idle sockets could still occupy the whole pool for
+// minutes. So when the pool is full, a public request may evict others that are only waiting for their clients, much as a
+// network switch drops packets from its longest queue.
 
 const (
 	// A request body is stalled if fewer than minProgress bytes of it have arrived within stallTime.
 	stallTime   = 500 * time.Millisecond
 	minProgress = 4 << 10
 
-	// slowTime is how long a body that makes progress is safe from smaller accounts. The parts of an upload take less.
+	// slowTime is how long a body that is making progress is protected from eviction by smaller accounts. One part of an
+	// upload normally takes less.
 	slowTime = 6 * time.Second
 )
 
 // client is the state of an evictable request. The budget's mutex guards it.
 type client struct {
 	interrupt context.CancelFunc
-	// blocked is the number of writes and long polls in progress.
+	// blocked is the number of response writes and Claim.Idle calls in progress.
 	blocked int
 	// busy is the number of calls of Claim.Busy that have not been resumed.
 	busy int
 	// receiving is true from the first read of the body to the last.
 	receiving bool
-	// receivingSince is when the request last began to wait for its client instead of the node.
+	// receivingSince is when the request last started waiting for its client, as opposed to the node.
 	receivingSince time.Time
 	// progressAt is when the body last made progress, and received is the number of bytes since then.
 	progressAt time.Time
@@ -40,19 +42,20 @@ func (cl *client) isStalled(now time.Time) bool {
 	return cl.receiving && cl.busy == 0 && now.Sub(cl.progressAt) >= stallTime
 }
 
-// isSlow reports whether a body has stalled, or has kept its memory for long by sending just enough.
+// isSlow reports whether a body has stalled, or has held its memory for slowTime by trickling in.
 func (cl *client) isSlow(now time.Time) bool {
 	return cl.isStalled(now) || (cl.receiving && cl.busy == 0 && now.Sub(cl.receivingSince) >= slowTime)
 }
 
-// restartClocks gives the client of a body its full time from now on.
+// restartClocks resets the stall and slowness timers.
 func (cl *client) restartClocks() {
 	cl.receivingSince = time.Now()
 	cl.progressAt = cl.receivingSince
 }
 
-// makeRoom reports whether a claim may grow by n bytes. For a public claim, it evicts others if that is needed and allowed.
-func (b *Budget) makeRoom(c *Claim, n int64) bool {
+// fitOrEvict reports whether a claim may grow by n bytes. For a public claim, it evicts other requests if that is necessary
+// and allowed. The caller must hold b.mu.
+func (b *Budget) fitOrEvict(c *Claim, n int64) bool {
 	if c.evicted {
 		return false
 	}
@@ -67,17 +70,18 @@ func (b *Budget) makeRoom(c *Claim, n int64) bool {
 	return true
 }
 
-// makeRoomFor repeats makeRoom for a reservation that still waits.
-func (b *Budget) makeRoomFor(w *waiter) {
+// retryEviction repeats fitOrEvict for a reservation that is still waiting.
+func (b *Budget) retryEviction(w *waiter) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 
-	if slices.Contains(b.waiting, w) && b.makeRoom(w.claim, w.bytes) {
+	if slices.Contains(b.waiting, w) && b.fitOrEvict(w.claim, w.bytes) {
 		b.grant()
 	}
 }
 
-// victimFor returns the oldest claim that c may evict in the account that uses most, or nil.
+// victimFor returns the claim that c should evict to get n bytes, or nil. Among those it may evict, it picks the oldest
+// claim of the account with the highest usage.
 func (b *Budget) victimFor(c *Claim, n int64) *Claim {
 	if !c.share.account.Public {
 		return nil
@@ -100,28 +104,29 @@ func (c *Claim) isEvictedBefore(other *Claim) bool {
 	if c.share.used != other.share.used {
 		return c.share.used > other.share.used
 	}
-	return c.number < other.number
+	return c.id < other.id
 }
 
-// mayEvict reports whether a claim that needs n more bytes may take them from another.
+// mayEvict reports whether c, which needs n more bytes, may evict other.
 func (c *Claim) mayEvict(other *Claim, n int64, now time.Time) bool {
 	switch {
 	case other == c, !other.share.account.Public:
 		return false
 	case !other.client.receiving && other.client.blocked == 0:
-		return false // it is being executed, so its memory would not be free at once
+		return false // it is executing, so eviction would not free its memory promptly
 	case other.share == c.share:
 		return other.client.isStalled(now)
 	case other.share.used >= c.share.used+n:
-		// A body that arrives quickly will free its memory by itself, and its client would only have to send it again.
+		// A body that is arriving quickly will soon free its memory anyway, and evicting it would only make the client
+		// resend it.
 		return other.client.blocked > 0 || other.client.isSlow(now)
 	}
 
-	// An account that uses much itself must not displace smaller ones.
+	// The other account is not clearly larger, so only an account with very low usage may evict its stalled requests.
 	return other.client.isStalled(now) && c.share.used <= floor
 }
 
-// evict interrupts a request. Its memory counts as free at once, because its handler only has to return.
+// evict interrupts a request. Its memory counts as free immediately, because its handler has nothing left to do but return.
 func (b *Budget) evict(c *Claim) {
 	c.add(-c.held)
 	c.addLasting(-c.lasting)
@@ -130,21 +135,22 @@ func (b *Budget) evict(c *Claim) {
 	b.evicted++
 	c.client.interrupt()
 
-	// A reservation of the claim may be waiting. Others stay in line, so that the room goes to the request that has made it.
+	// Fail the claim's own waiting reservations. Other waiters are not woken, so that the freed memory goes to the request
+	// that caused the eviction.
 	for i, w := range slices.Backward(b.waiting) {
 		if w.claim == c {
-			b.remove(i)
+			b.removeWaiter(i)
 			w.err = ErrFull
 			close(w.done)
 		}
 	}
 }
 
-// Attach connects a claim with its HTTP request, and returns the writer and the request for the handler. The context of the
-// request has the claim. The caller must call detach before it returns to the HTTP server.
+// Attach ties a claim to its HTTP request, and returns the writer and request to pass to the handler. The request's context
+// carries the claim. The caller must call detach before returning to the HTTP server.
 //
-// While the claim is public, the request can be evicted whenever it waits for its client. Its context is then cancelled, and its
-// reads and writes fail with ErrFull.
+// While the claim is public, the request can be evicted whenever it is waiting for its client. Its context is then canceled,
+// and its reads and writes fail with ErrFull.
 func (c *Claim) Attach(w http.ResponseWriter, r *http.Request) (_ http.ResponseWriter, _ *http.Request, detach func()) {
 	ctx := With(r.Context(), c)
 	if !c.Account().Public {
@@ -199,7 +205,7 @@ func (c *Claim) update(f func(*client)) error {
 
 // Idle marks a long poll or a stream as waiting for its client until resume is called. A public request can be evicted meanwhile.
 func (c *Claim) Idle() (resume func()) {
-	// An evicted request learns of that through its context.
+	// An evicted request finds out through its context.
 	_ = c.update(func(cl *client) { cl.blocked++ })
 	return func() { _ = c.update(func(cl *client) { cl.blocked-- }) }
 }
@@ -207,7 +213,7 @@ func (c *Claim) Idle() (resume func()) {
 // Busy marks a request as waiting for the node in the middle of its body, until resume is called. The body does not count as
 // stalled meanwhile, because its client cannot send what the handler does not read.
 func (c *Claim) Busy() (resume func()) {
-	// An evicted request learns of that from its next read.
+	// An evicted request finds out on its next read.
 	_ = c.update(func(cl *client) { cl.busy++ })
 	return func() {
 		_ = c.update(func(cl *client) {

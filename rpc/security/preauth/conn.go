@@ -9,70 +9,75 @@ import (
 )
 
 const (
-	// maxBytes is how much is read from a stranger until all its requests are answered. It includes the TLS handshake.
+	// maxBytes is how much an unauthenticated connection may send, including the TLS handshake. The allowance is renewed
+	// whenever its last outstanding request completes.
 	maxBytes = 64 << 10
 	// trustWait is how long a connection that has sent maxBytes may wait for its credential to be checked.
 	trustWait = 5 * time.Second
-	// maxInactive is how long a stranger may stay without all its requests being answered.
+	// maxInactive is how long an unauthenticated connection stays open after it was accepted, or after its last outstanding
+	// request completed.
 	maxInactive = 2 * time.Minute
 )
 
-// Conn is a connection of a Listener.
+// Conn is a connection accepted by a Listener.
 type Conn struct {
 	net.Conn
-	l       *Listener
-	trusted atomic.Bool
-	unread  atomic.Int64  // what is left of maxBytes
-	settled chan struct{} // closed when a stranger is trusted or closed
-	allowed chan struct{} // wakes Read after Allow
+	l             *Listener
+	trusted       atomic.Bool
+	readAllowance atomic.Int64  // bytes that may still be read while unauthenticated
+	dequeued      chan struct{} // closed when the connection stops being unauthenticated: it is trusted or closed
+	allowed       chan struct{} // wakes Read after Allow
 
 	// Guarded by l.mu.
-	from     *address      // nil if the address has no limits, or the connection is closed
-	place    *list.Element // nil unless this is an open connection of a stranger
-	active   time.Time     // when it was accepted, or its last request ended
-	idle     *time.Timer
-	requests int // in progress
-	served   bool
+	from       *address      // nil if the address has no limits, or the connection is closed
+	elem       *list.Element // position in l.unauthenticated; nil once the connection is trusted or closed
+	lastActive time.Time     // when it was accepted, or its last request ended
+	idleTimer  *time.Timer
+	requests   int // in progress
+	served     bool
 }
 
-// Trusted reports whether the limits for strangers no longer apply.
+// Trusted reports whether the limits for unauthenticated clients have been lifted.
 func (c *Conn) Trusted() bool { return c.trusted.Load() }
 
-// Trust ends the limits for strangers. The address gets back what the connection and its current requests have cost.
+// Trust lifts the limits for unauthenticated clients. The cost of the connection and of its in-flight requests is refunded
+// to the address's rate limit.
 func (c *Conn) Trust() {
 	c.l.mu.Lock()
 	defer c.l.mu.Unlock()
 
-	if c.place != nil {
+	if c.elem != nil {
 		c.trusted.Store(true)
 		c.l.charge(c.from, -connectionCost-c.requests)
-		c.settle()
+		c.dequeue()
 	}
 }
 
-// Allow lets a stranger send more bytes until its requests are answered. The caller must account for their memory.
+// Allow lets an unauthenticated client send that many more bytes, until its outstanding requests complete. The caller must
+// account for their memory.
 func (c *Conn) Allow(bytes int64) {
-	c.unread.Add(bytes)
+	c.readAllowance.Add(bytes)
 	select {
 	case c.allowed <- struct{}{}:
 	default:
 	}
 }
 
-// Begin reports whether a request may start. A stranger may have the given number at a time. If so, End must follow.
+// Begin reports whether a request may start. An unauthenticated connection is subject to its address's rate limit, and may
+// have at most concurrent requests in flight. If Begin returns true, the caller must call End.
 func (c *Conn) Begin(concurrent int) bool {
 	c.l.mu.Lock()
 	defer c.l.mu.Unlock()
 
 	switch {
 	case c.Trusted():
-	case c.place == nil:
+	case c.elem == nil:
 		return false
 	case c.requests >= concurrent:
-		c.l.refused("streams")
+		c.l.onReject("streams")
 		return false
 	case !c.l.charge(c.from, 1):
-		c.l.refused("rate")
+		c.l.onReject("rate")
 		return false
 	}
 
@@ -81,27 +86,28 @@ func (c *Conn) Begin(concurrent int) bool {
 	return true
 }
 
-// End is called when a request is answered.
+// End records that a request has completed.
 func (c *Conn) End() {
 	c.l.mu.Lock()
 	defer c.l.mu.Unlock()
 
-	if c.requests--; c.requests == 0 && c.place != nil {
-		c.active = time.Now()
-		c.l.strangers.MoveToBack(c.place)
-		c.unread.Store(maxBytes)
-		c.idle.Reset(maxInactive)
+	c.requests--
+	if c.requests == 0 && c.elem != nil {
+		c.lastActive = time.Now()
+		c.l.unauthenticated.MoveToBack(c.elem)
+		c.readAllowance.Store(maxBytes)
+		c.idleTimer.Reset(maxInactive)
 	}
 }
 
 // Read implements net.Conn. After maxBytes it waits for Trust or Allow, because a client with a valid credential may send a
 // large request before the server has looked at its headers.
 func (c *Conn) Read(b []byte) (int, error) {
-	for !c.Trusted() && c.unread.Load() <= 0 {
+	for !c.Trusted() && c.readAllowance.Load() <= 0 {
 		select {
 		case <-c.allowed:
 			continue
-		case <-c.settled:
+		case <-c.dequeued:
 		case <-time.After(trustWait):
 			c.timeOut("bytes")
 		}
@@ -115,8 +121,8 @@ func (c *Conn) Read(b []byte) (int, error) {
 		return c.Conn.Read(b)
 	}
 
-	n, err := c.Conn.Read(b[:min(len(b), int(c.unread.Load()))])
-	c.unread.Add(-int64(n))
+	n, err := c.Conn.Read(b[:min(len(b), int(c.readAllowance.Load()))])
+	c.readAllowance.Add(-int64(n))
 	return n, err
 }
 
@@ -127,28 +133,30 @@ func (c *Conn) Close() error {
 	return c.close()
 }
 
+// timeOut closes the connection if it is still unauthenticated.
 func (c *Conn) timeOut(reason string) {
 	c.l.mu.Lock()
 	defer c.l.mu.Unlock()
-	if c.place != nil {
-		c.expel(reason)
+	if c.elem != nil {
+		c.evict(reason)
 	}
 }
 
-// The callers of the following methods hold l.mu.
+// The methods below require l.mu to be held.
 
-func (c *Conn) expel(reason string) {
-	c.l.refused(reason)
+func (c *Conn) evict(reason string) {
+	c.l.onReject(reason)
 	_ = c.close()
 }
 
 func (c *Conn) close() error {
-	if c.place != nil {
-		c.settle()
+	if c.elem != nil {
+		c.dequeue()
 	}
 
 	if a := c.from; a != nil {
-		if a.open--; a.open == 0 {
+		a.open--
+		if a.open == 0 {
 			delete(c.l.addresses, a.key)
 		}
 		c.from = nil
@@ -156,14 +164,14 @@ func (c *Conn) close() error {
 	return c.Conn.Close()
 }
 
-// settle gives up the place among the strangers.
-func (c *Conn) settle() {
-	c.l.strangers.Remove(c.place)
-	c.place = nil
-	c.idle.Stop()
-	close(c.settled)
+// dequeue removes the connection from the lists of unauthenticated connections.
+func (c *Conn) dequeue() {
+	c.l.unauthenticated.Remove(c.elem)
+	c.elem = nil
+	c.idleTimer.Stop()
+	close(c.dequeued)
 
 	if c.from != nil {
-		c.from.strangers = slices.DeleteFunc(c.from.strangers, func(x *Conn) bool { return x == c })
+		c.from.unauthenticated = slices.DeleteFunc(c.from.unauthenticated, func(x *Conn) bool { return x == c })
 	}
 }

@@ -1,7 +1,8 @@
-// Package preauth limits what callers can take from a port before they have shown a credential.
+// Package preauth limits the resources that clients can consume on a port before they have authenticated.
 //
-// A connection belongs to a stranger until its server calls Trust. Strangers have a fixed number of places and only
-// displace each other. Each address has a limit on its connections, and a rate for what it does as a stranger.
+// A connection is unauthenticated until the server calls Conn.Trust. A listener holds a fixed number of unauthenticated
+// connections, and a new connection can evict only one of those. In addition, each client address has a connection limit,
+// and a rate limit on its unauthenticated connections and requests.
 package preauth
 
 import (
@@ -24,54 +25,63 @@ const (
 const (
 	// connectionCost is how many requests a new connection counts as, because of its handshake.
 	connectionCost = 10
-	// burst is how far an address may be ahead of its rate.
+	// burst is the rate limiter's burst size, expressed as time at the configured rate.
 	burst = 4 * time.Second
-	// buckets is the size of the table of rates. Addresses with the same hash share a rate.
+	// buckets is the size of the rate limiter's hash table. Addresses that collide share a rate limit.
 	buckets = 1 << 14
-	// minStay is how long a stranger is safe from being displaced, and ownStay how long from its own address.
-	minStay, ownStay = 50 * time.Millisecond, time.Second
+	// minAge is how long an unauthenticated connection is protected from eviction after its last activity.
+	minAge = 50 * time.Millisecond
+	// minAgeSameAddress is the same protection when the connection's own address is at its limit.
+	minAgeSameAddress = time.Second
 )
 
 // Limits apply to each IPv4 address and each IPv6 /64 network. Zero selects the default.
 type Limits struct {
-	// Connections limits open connections. A quarter of them may be those of strangers.
+	// Connections limits open connections. At most a quarter of them may be unauthenticated.
 	Connections int
-	// Rate limits the requests of strangers per second.
+	// Rate limits unauthenticated requests per second.
 	Rate int
-	// Proxies connect for many clients, so the limits apply to those clients instead; see Request. Loopback has no limits.
+	// Proxies lists the trusted proxies. They are exempt, and the limits apply to the clients behind them instead; see
+	// Request. Loopback addresses are also exempt.
 	Proxies []netip.Prefix
 }
 
 // Listener accepts connections of type *Conn.
 type Listener struct {
 	net.Listener
-	limits  Limits
-	places  int
-	refused func(reason string)
-	seed    maphash.Seed
-	began   time.Time
+	limits             Limits
+	maxUnauthenticated int
+	onReject           func(reason string)
+	seed               maphash.Seed
+	epoch              time.Time
 
-	mu        sync.Mutex
-	closed    bool
-	strangers list.List               // of *Conn; the first has been inactive for longest
-	addresses map[netip.Addr]*address // only those with open connections
-	proxied   map[netip.Addr]int      // unauthenticated requests in progress, by the client that a proxy names
-	paidUntil [buckets]time.Duration  // since began; the state of the generic cell rate algorithm
+	mu              sync.Mutex
+	closed          bool
+	unauthenticated list.List               // of *Conn, least recently active first
+	addresses       map[netip.Addr]*address // only those with open connections
+	proxied         map[netip.Addr]int      // unauthenticated requests in progress, per client behind a proxy
+	paidUntil       [buckets]time.Duration  // theoretical arrival times of the generic cell rate algorithm (GCRA), relative to epoch
 }
 
+// address is the state of one client address. Listener.mu guards it.
 type address struct {
-	key       netip.Addr
-	open      int
-	strangers []*Conn
+	key             netip.Addr
+	open            int
+	unauthenticated []*Conn
 }
 
-// Listen returns a listener with the given number of places for strangers. With 0 places, all connections are trusted
-// from the start, and only their number and rate are limited. refused is called whenever a limit takes effect.
-func Listen(l net.Listener, places int, limits Limits, refused func(reason string)) *Listener {
-	limits.Connections, limits.Rate = cmp.Or(limits.Connections, DefaultConnections), cmp.Or(limits.Rate, DefaultRate)
+// Listen wraps l in a listener that holds at most maxUnauthenticated unauthenticated connections. If that is 0, every
+// connection is trusted from the start, and only the number and rate of connections per address are limited.
+//
+// onReject is called whenever a limit takes effect, possibly with the listener's mutex held. The reason is "connections",
+// "rate", "streams", "bytes", "inactive" or "displaced".
+func Listen(l net.Listener, maxUnauthenticated int, limits Limits, onReject func(reason string)) *Listener {
+	limits.Connections = cmp.Or(limits.Connections, DefaultConnections)
+	limits.Rate = cmp.Or(limits.Rate, DefaultRate)
+
 	return &Listener{
-		Listener: l, limits: limits, places: places, refused: refused,
-		seed: maphash.MakeSeed(), began: time.Now(), addresses: make(map[netip.Addr]*address), proxied: make(map[netip.Addr]int),
+		Listener: l, limits: limits, maxUnauthenticated: maxUnauthenticated, onReject: onReject,
+		seed: maphash.MakeSeed(), epoch: time.Now(), addresses: make(map[netip.Addr]*address), proxied: make(map[netip.Addr]int),
 	}
 }
 
@@ -83,21 +93,22 @@ func (l *Listener) Accept() (net.Conn, error) {
 			return nil, err
 		}
 
-		c := &Conn{Conn: raw, l: l, settled: make(chan struct{}), allowed: make(chan struct{}, 1)}
-		if reason := l.count(c); reason != "" {
-			l.refused(reason)
+		c := &Conn{Conn: raw, l: l, dequeued: make(chan struct{}), allowed: make(chan struct{}, 1)}
+		if reason := l.admitAddress(c); reason != "" {
+			l.onReject(reason)
 			_ = raw.Close()
 			continue
 		}
 
-		for wait := l.seat(c); wait > 0; wait = l.seat(c) {
+		for wait := l.enqueue(c); wait > 0; wait = l.enqueue(c) {
 			time.Sleep(wait)
 		}
 		return c, nil
 	}
 }
 
-// keyOf returns false if the address has no limits.
+// keyOf returns the key that an address is limited under: the address itself for IPv4, and its /64 for IPv6. It returns
+// false if the address is exempt.
 func (l *Listener) keyOf(ip netip.Addr) (netip.Addr, bool) {
 	ip = ip.Unmap().WithZone("")
 	if !ip.IsValid() || ip.IsLoopback() || slices.ContainsFunc(l.limits.Proxies, func(p netip.Prefix) bool { return p.Contains(ip) }) {
@@ -108,12 +119,13 @@ func (l *Listener) keyOf(ip netip.Addr) (netip.Addr, bool) {
 
 // maxPerAddress returns how many unauthenticated connections one address may have.
 func (l *Listener) maxPerAddress() int {
-	return max(min(l.limits.Connections, l.places)/4, 1)
+	return max(min(l.limits.Connections, l.maxUnauthenticated)/4, 1)
 }
 
-// count adds a connection to its address, or returns the limit that forbids it.
-func (l *Listener) count(c *Conn) (reason string) {
-	remote, _ := netip.ParseAddrPort(c.RemoteAddr().String()) // other networks than TCP have no address
+// admitAddress counts a connection against its address's limits. It returns the name of the exceeded limit, or "" on
+// success.
+func (l *Listener) admitAddress(c *Conn) (reason string) {
+	remote, _ := netip.ParseAddrPort(c.RemoteAddr().String()) // only TCP clients have an address
 	key, limited := l.keyOf(remote.Addr())
 	if !limited {
 		return ""
@@ -123,13 +135,14 @@ func (l *Listener) count(c *Conn) (reason string) {
 	defer l.mu.Unlock()
 
 	a := cmp.Or(l.addresses[key], &address{key: key})
-	var oldest *Conn
 
-	if a.open >= l.limits.Connections || len(a.strangers) >= l.maxPerAddress() {
-		if len(a.strangers) > 0 {
-			oldest = slices.MinFunc(a.strangers, func(x, y *Conn) int { return x.active.Compare(y.active) })
+	// At its limit, an address may replace its own least recently active unauthenticated connection.
+	var oldest *Conn
+	if a.open >= l.limits.Connections || len(a.unauthenticated) >= l.maxPerAddress() {
+		if len(a.unauthenticated) > 0 {
+			oldest = slices.MinFunc(a.unauthenticated, func(x, y *Conn) int { return x.lastActive.Compare(y.lastActive) })
 		}
-		if oldest == nil || time.Since(oldest.active) < ownStay {
+		if oldest == nil || time.Since(oldest.lastActive) < minAgeSameAddress {
 			return "connections"
 		}
 	}
@@ -138,7 +151,7 @@ func (l *Listener) count(c *Conn) (reason string) {
 		return "rate"
 	}
 	if oldest != nil {
-		oldest.expel("displaced")
+		oldest.evict("displaced")
 	}
 
 	a.open++
@@ -147,13 +160,15 @@ func (l *Listener) count(c *Conn) (reason string) {
 	return ""
 }
 
-// charge reports whether an address may make n more requests. A negative n is a refund. The caller holds mu.
+// charge takes n requests from an address's rate limit, and reports whether the limit allowed that. A negative n is a
+// refund. The caller must hold l.mu.
 func (l *Listener) charge(a *address, n int) bool {
 	if a == nil {
 		return true
 	}
 
-	paid, now := &l.paidUntil[maphash.Comparable(l.seed, a.key)%buckets], time.Since(l.began)
+	paid := &l.paidUntil[maphash.Comparable(l.seed, a.key)%buckets]
+	now := time.Since(l.epoch)
 	until := max(*paid, now) + time.Duration(n)*time.Second/time.Duration(l.limits.Rate)
 	if until > now+burst {
 		return false
@@ -163,8 +178,9 @@ func (l *Listener) charge(a *address, n int) bool {
 	return true
 }
 
-// seat gives a connection a place among the strangers, or returns how long to wait for one.
-func (l *Listener) seat(c *Conn) (wait time.Duration) {
+// enqueue adds c to the unauthenticated connections, evicting the least recently active one if the list is full. If that one
+// is still protected by minAge, enqueue returns how long to wait before retrying.
+func (l *Listener) enqueue(c *Conn) (wait time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
@@ -172,37 +188,38 @@ func (l *Listener) seat(c *Conn) (wait time.Duration) {
 	case l.closed:
 		_ = c.close()
 		return 0
-	case l.places == 0:
+	case l.maxUnauthenticated == 0:
 		c.trusted.Store(true)
 		return 0
-	case l.strangers.Len() >= l.places:
-		oldest, _ := l.strangers.Front().Value.(*Conn)
-		if wait := minStay - time.Since(oldest.active); wait > 0 {
+	case l.unauthenticated.Len() >= l.maxUnauthenticated:
+		oldest, _ := l.unauthenticated.Front().Value.(*Conn)
+		if wait := minAge - time.Since(oldest.lastActive); wait > 0 {
 			return wait
 		}
-		oldest.expel("displaced")
+		oldest.evict("displaced")
 	}
 
-	c.place = l.strangers.PushBack(c)
-	c.active = time.Now()
-	c.unread.Store(maxBytes)
-	c.idle = time.AfterFunc(maxInactive, func() { c.timeOut("inactive") })
+	c.elem = l.unauthenticated.PushBack(c)
+	c.lastActive = time.Now()
+	c.readAllowance.Store(maxBytes)
+	c.idleTimer = time.AfterFunc(maxInactive, func() { c.timeOut("inactive") })
 
 	if c.from != nil {
-		c.from.strangers = append(c.from.strangers, c)
+		c.from.unauthenticated = append(c.from.unauthenticated, c)
 	}
 	return 0
 }
 
-// Close implements net.Listener. It also closes the connections of strangers that never made a request, for which a
-// server that shuts down would wait.
+// Close implements net.Listener. It also closes unauthenticated connections that have never carried a request, because a
+// graceful shutdown would otherwise wait for them.
 func (l *Listener) Close() error {
 	l.mu.Lock()
 	l.closed = true
 
-	for e := l.strangers.Front(); e != nil; {
+	for e := l.unauthenticated.Front(); e != nil; {
 		c, _ := e.Value.(*Conn)
-		if e = e.Next(); !c.served {
+		e = e.Next() // before close removes the element
+		if !c.served {
 			_ = c.close()
 		}
 	}

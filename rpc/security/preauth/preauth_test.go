@@ -39,7 +39,7 @@ type from struct {
 
 func (f from) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.ParseIP(f.ip), Port: 1} }
 
-// connect returns both ends of a connection. That of the server is nil if it was refused.
+// connect returns both ends of a connection. That of the server is nil if it was rejected.
 func (p *port) connect(ip string) (*Conn, net.Conn) {
 	here, there := net.Pipe()
 	p.next = from{there, ip}
@@ -54,13 +54,13 @@ func isOpen(c net.Conn) bool {
 	return errors.Is(err, os.ErrDeadlineExceeded)
 }
 
-func count(l *Listener) (strangers, addresses int) {
+func count(l *Listener) (unauthenticated, addresses int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.strangers.Len(), len(l.addresses)
+	return l.unauthenticated.Len(), len(l.addresses)
 }
 
-func TestStrangersOnlyDisplaceStrangers(t *testing.T) {
+func TestOnlyUnauthenticatedConnectionsAreEvicted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := open(8, Limits{})
 		known, client := p.connect("10.0.0.1")
@@ -72,7 +72,7 @@ func TestStrangersOnlyDisplaceStrangers(t *testing.T) {
 		}
 
 		if n, _ := count(p.l); !isOpen(client) || isOpen(first) || n != 8 {
-			t.Errorf("got trusted open %v, stranger open %v, %d strangers; want true, false, 8", isOpen(client), isOpen(first), n)
+			t.Errorf("got trusted open %v, unauthenticated open %v, %d unauthenticated; want true, false, 8", isOpen(client), isOpen(first), n)
 		}
 
 		time.Sleep(maxInactive + time.Second)
@@ -82,7 +82,7 @@ func TestStrangersOnlyDisplaceStrangers(t *testing.T) {
 
 		_ = known.Close()
 		if n, addresses := count(p.l); n+addresses != 0 {
-			t.Errorf("got %d strangers and %d addresses in the end, want none", n, addresses)
+			t.Errorf("got %d unauthenticated and %d addresses in the end, want none", n, addresses)
 		}
 	})
 }
@@ -94,7 +94,7 @@ func TestConnectionsOfAnAddress(t *testing.T) {
 		trust bool
 		want  int
 	}{
-		{"strangers", func(int) string { return "10.0.0.1" }, false, 4},
+		{"unauthenticated", func(int) string { return "10.0.0.1" }, false, 4},
 		{"trusted", func(int) string { return "10.0.0.1" }, true, 16},
 		{"IPv6 network", func(i int) string { return fmt.Sprintf("2001:db8::%d", i) }, false, 4},
 		{"proxy", func(int) string { return "192.168.0.1" }, false, 40},
@@ -115,21 +115,21 @@ func TestConnectionsOfAnAddress(t *testing.T) {
 				t.Errorf("%s: got %d connections, another address accepted %v; want %d, true", test.name, got, other != nil, test.want)
 			}
 
-			time.Sleep(ownStay)
+			time.Sleep(minAgeSameAddress)
 			if c, _ := p.connect(test.ip(0)); (c == nil) != test.trust {
-				t.Errorf("%s: got a later connection refused %v, want %v", test.name, c == nil, test.trust)
+				t.Errorf("%s: got a later connection rejected %v, want %v", test.name, c == nil, test.trust)
 			}
 		})
 	}
 }
 
-func TestOnlyStrangersHaveARate(t *testing.T) {
+func TestOnlyUnauthenticatedClientsAreRateLimited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := open(100, Limits{Rate: 10})
 		for i := range 100 {
 			c, _ := p.connect("10.0.0.1")
 			if c == nil || !c.Begin(1) {
-				t.Fatalf("connection %d with a credential was refused", i)
+				t.Fatalf("connection %d with a credential was rejected", i)
 			}
 			c.Trust()
 			_ = c.Close()
@@ -169,7 +169,7 @@ func TestLargeRequestsWaitForTrust(t *testing.T) {
 	}
 }
 
-func TestAStrangerMaySendWhatItWasAllowed(t *testing.T) {
+func TestAllowRaisesTheReadLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, client := open(1, Limits{}).connect("10.0.0.1")
 		go func() { _, _ = client.Write(make([]byte, 1<<20)); _ = client.Close() }()

@@ -2,10 +2,10 @@ package preauth
 
 import "net/netip"
 
-// Request is a request that counts against the limits of its client's address until its own credential is accepted. It is for
-// connections whose earlier requests prove nothing about the next one: those of a proxy, and those of public clients.
+// Request is a request that counts against the limits of its client's address until its own credential is accepted. It is
+// for connections on which earlier requests prove nothing about the next one: those of proxies and public clients.
 //
-// All methods may be called on nil, which stands for a request that has no such limits.
+// A nil *Request is valid, and represents a request that is exempt from these limits.
 type Request struct {
 	listener *Listener
 	client   netip.Addr // as returned by keyOf
@@ -15,10 +15,11 @@ type Request struct {
 	refunded  bool
 }
 
-// BeginRequest charges a request that arrived on c to the rate of a client. If needsSlot is true, the request occupies a
-// connection of a proxy, and also counts as an unauthenticated connection of the client until Release or Trust is called.
+// BeginRequest charges a request that arrived on c to the client's rate limit. If needsSlot is true, the request occupies a
+// proxy's connection, and also counts as one of the client's unauthenticated connections until Release or Trust is called.
 //
-// If the client is over a limit, BeginRequest calls isExempt without holding a lock, and returns false unless that returns true.
+// If the client is over a limit, BeginRequest calls isExempt without holding a lock, and returns false unless the request is
+// exempt.
 func (c *Conn) BeginRequest(client netip.Addr, needsSlot bool, isExempt func() bool) (*Request, bool) {
 	key, limited := c.l.keyOf(client)
 	if !limited {
@@ -34,11 +35,11 @@ func (c *Conn) BeginRequest(client netip.Addr, needsSlot bool, isExempt func() b
 		return nil, true
 	}
 
-	c.l.refused(exceeded)
+	c.l.onReject(exceeded)
 	return nil, false
 }
 
-// charge counts the request, or returns the name of the limit that forbids it.
+// charge counts the request. It returns the name of the exceeded limit, or "" on success.
 func (r *Request) charge() (exceeded string) {
 	l := r.listener
 	l.mu.Lock()
