@@ -19,31 +19,40 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// MaxHeaderBytes limits the headers of a request, over HTTP and gRPC.
+// MaxHeaderBytes is the maximum total size of a request's headers, for both HTTP and gRPC.
 const MaxHeaderBytes = 32 << 10
 
-// maxHeaderNames limits the different headers of an HTTP request. Tiny ones need much more memory than their text.
+// maxHeaderNames limits the number of distinct headers in an HTTP request, because a tiny header takes far more memory than
+// its size on the wire.
 const maxHeaderNames = 128
 
-// maxStreams limits the streams of a connection. Strangers can keep only health checks open, and at most healthStreams.
-const maxStreams, healthStreams = 256, 8
+const (
+	// maxStreams limits the concurrent gRPC streams on one connection.
+	maxStreams = 256
+	// maxHealthStreams is the lower limit for health checks on an unauthenticated connection. They are the only streams that a
+	// client can keep open without a credential.
+	maxHealthStreams = 8
+)
 
-// callerInterval is how often the last credential of a connection is checked. It is longer than a long poll, because
-// other callers may share the connection through a proxy.
-const callerInterval = 90 * time.Second
+// credentialCheckInterval is how often a connection's most recent credential is revalidated. It is longer than a long poll,
+// because other clients may share the connection through a proxy.
+const credentialCheckInterval = 90 * time.Second
 
 var errPublicConnections = fmt.Errorf("%w: this ticket or address has too many connections: close some of them", fsm.ErrOverloaded)
 
-var errStranger = fmt.Errorf("%w: too many requests without a credential from this address", fsm.ErrOverloaded)
+var errUnauthenticatedLimit = fmt.Errorf("%w: too many requests without a credential from this address", fsm.ErrOverloaded)
 
-// strangerOf returns the connection of an HTTP request or a gRPC call if no credential was accepted on it yet, or nil.
-func strangerOf(ctx context.Context) *connection {
-	if c := connectionOf(ctx); c != nil && c.uncounted.Load() {
+// unauthenticatedConnOf returns the connection of an HTTP request or gRPC call if it is still unauthenticated, and nil
+// otherwise.
+func unauthenticatedConnOf(ctx context.Context) *connection {
+	if c := connectionOf(ctx); c != nil && c.unauthenticated.Load() {
 		return c
 	}
 	return nil
 }
 
+// connectionOf returns the connection of an HTTP request or gRPC call, or nil if it was not accepted by a Connections
+// listener.
 func connectionOf(ctx context.Context) *connection {
 	addr, ok := ctx.Value(remoteKey{}).(net.Addr)
 	if !ok {
@@ -58,34 +67,39 @@ func connectionOf(ctx context.Context) *connection {
 
 type chargeKey struct{}
 
-// chargeAddress applies the limits per address to a single request; see preauth.Conn.BeginRequest. The returned context
-// carries the charge for chargeOf.
+// chargeAddress applies the per-address limits to a single request; see preauth.Conn.BeginRequest. Use chargeOf to get the
+// charge from the returned context.
 func chargeAddress(ctx context.Context, client netip.Addr, needsSlot bool, isExempt func() bool) (context.Context, error) {
 	c := connectionOf(ctx)
-	if c == nil || c.stranger == nil {
+	if c == nil || c.preauthConn == nil {
 		return ctx, nil
 	}
 
-	charge, ok := c.stranger.BeginRequest(client, needsSlot, isExempt)
+	charge, ok := c.preauthConn.BeginRequest(client, needsSlot, isExempt)
 	if !ok {
-		return ctx, errStranger
+		return ctx, errUnauthenticatedLimit
 	}
 	return context.WithValue(ctx, chargeKey{}, charge), nil
 }
 
-// chargeOf returns what chargeAddress has charged for a request, or nil.
+// chargeOf returns the charge that chargeAddress recorded for a request, or nil.
 func chargeOf(ctx context.Context) *preauth.Request {
 	charge, _ := ctx.Value(chargeKey{}).(*preauth.Request)
 	return charge
 }
 
-// trust records that the credential of a request was accepted. Clients without grants still count as unauthenticated, and so do
-// anonymous ones who may only look at the cluster. Other anonymous readers do once half of the limit is in use. It returns the
-// error of connection.trust.
+// trust records that a request's credential was accepted, and promotes its connection to authenticated if the principal
+// qualifies. It returns the error from connection.trust.
 func (s *Server) trust(ctx context.Context, p *access.Principal) error {
 	c := connectionOf(ctx)
+	if c == nil {
+		return nil
+	}
+
+	// A principal without grants stays unauthenticated. So does an anonymous client that can only view the cluster.
 	isAnonymous := p.Name == access.AnonymousName
-	if c == nil || !slices.ContainsFunc(p.Grants, func(g access.Grant) bool { return !isAnonymous || g.Area != access.Cluster }) {
+	qualifies := func(g access.Grant) bool { return !isAnonymous || g.Area != access.Cluster }
+	if !slices.ContainsFunc(p.Grants, qualifies) {
 		return nil
 	}
 
@@ -94,68 +108,80 @@ func (s *Server) trust(ctx context.Context, p *access.Principal) error {
 		return c.trust(p, p.Account())
 	}
 
-	if c.uncounted.Load() && p.ReadOnly() && c.all.isHalfFull() {
+	// Anonymous read-only clients are promoted only while less than half of the connection limit is in use.
+	if c.unauthenticated.Load() && p.ReadOnly() && c.listener.isHalfFull() {
 		return nil
 	}
 	return c.trust(p, access.AccountOf(ctx))
 }
 
-// trust makes a connection, which may be nil, count towards the limit of its Connections, where unauthenticated clients cannot evict it.
+// trust moves the connection from the preauth limits to those of its Connections listener, where unauthenticated clients
+// cannot evict it. c may be nil.
 //
-// A public account may be at its limit. The connection then still counts as unauthenticated. If it no longer does, or if the
-// listener has none, trust returns errPublicConnections.
+// If account is public and at its connection limit, an unauthenticated connection stays unauthenticated. Any other
+// connection has no such fallback, so trust returns errPublicConnections.
 func (c *connection) trust(p *access.Principal, account access.Account) error {
 	if c == nil {
 		return nil
 	}
-	c.caller.Store(p)
-	if !account.Public && !c.uncounted.Load() && !c.isPublic.Load() {
+	c.principal.Store(p)
+
+	// Fast path without the lock: the connection is already authenticated, and no public account is involved.
+	if !account.Public && !c.unauthenticated.Load() && !c.isPublic.Load() {
 		return nil
 	}
 
-	l := c.all
+	l := c.listener
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	switch {
-	case c.gone:
-		return nil
-	case !account.Public:
-		c.leavePublic()
-	case c.joinPublic(account.Name):
-	case c.uncounted.Load():
-		return nil
-	default:
-		return errPublicConnections
-	}
-	if !c.uncounted.Load() {
+
+	if c.closed {
 		return nil
 	}
 
-	c.stranger.Trust()
-	c.uncounted.Store(false)
-	if old := l.nextToClose(); old != nil && l.full() {
+	if !account.Public {
+		c.leavePublic()
+	} else if !c.joinPublic(account.Name) {
+		if c.unauthenticated.Load() {
+			return nil
+		}
+		return errPublicConnections
+	}
+
+	if !c.unauthenticated.Load() {
+		return nil
+	}
+
+	// Promote the connection. It now counts against this listener's limit, so an idle connection may have to go.
+	c.preauthConn.Trust()
+	c.unauthenticated.Store(false)
+	if old := l.nextToClose(); old != nil && l.isFull() {
 		old.evict()
 	}
+
 	c.served = true
-	c.rest()
-	c.watchCaller(nil)
+	c.markIdle()
+	c.watchCredential(nil)
 	return nil
 }
 
-// joinPublic counts the connection against a public account, and reports whether there was room. The caller holds the
-// listener's mutex.
+// joinPublic counts the connection against a public account, evicting another public connection if necessary. It returns
+// false if the limit does not allow that. The caller must hold the listener's mutex.
 func (c *connection) joinPublic(account string) bool {
-	l := c.all
+	l := c.listener
 	if c.isPublic.Load() && c.account == account {
 		return true
 	}
 
-	// An account may have twice as many connections as it leaves free, and must not displace a client with a key.
-	free := l.maxPublic - l.public
+	// An account may have twice as many connections as remain free for public accounts. It must never cause the eviction of
+	// a client with an API key.
+	free := l.maxPublic - l.publicConns
 	if c.isPublic.Load() {
 		free++
 	}
-	if l.byAccount[account] >= 2*free || (c.uncounted.Load() && l.full()) {
+
+	overFairShare := l.byAccount[account] >= 2*free
+	if overFairShare || (c.unauthenticated.Load() && l.isFull()) {
 		victim := l.publicVictim(c, account)
 		if victim == nil {
 			return false
@@ -166,7 +192,7 @@ func (c *connection) joinPublic(account string) bool {
 	c.leavePublic()
 	c.account = account
 	c.isPublic.Store(true)
-	l.public++
+	l.publicConns++
 	l.byAccount[account]++
 	return true
 }
@@ -177,15 +203,16 @@ func (c *connection) leavePublic() {
 		return
 	}
 
-	l := c.all
-	l.public--
+	l := c.listener
+	l.publicConns--
 	l.byAccount[c.account]--
 	if l.byAccount[c.account] == 0 {
 		delete(l.byAccount, c.account)
 	}
 }
 
-// publicVictim returns the idle public connection that c may replace on behalf of an account, or nil. The caller holds the mutex.
+// publicVictim returns an idle public connection to evict so that c can join the given account, or nil if there is none. The
+// caller must hold l.mu.
 func (l *Connections) publicVictim(c *connection, account string) *connection {
 	var victim *connection
 	own := l.byAccount[account]
@@ -203,7 +230,7 @@ func (l *Connections) publicVictim(c *connection, account string) *connection {
 			return other
 		}
 
-		// Otherwise the oldest stream or download of the largest account ends.
+		// Otherwise, evict the oldest stream or download of the account with the most connections.
 		if n := l.byAccount[other.account]; n > most {
 			victim = other
 			most = n
@@ -212,37 +239,40 @@ func (l *Connections) publicVictim(c *connection, account string) *connection {
 	return victim
 }
 
-// watchCaller closes the connection when two checks in a row find that its last credential has ended. The holder of a
-// revoked key could otherwise keep its places for ever. ended is the result of the previous check. The caller holds the
-// listener's mutex.
-func (c *connection) watchCaller(ended *access.Principal) {
-	c.watch = time.AfterFunc(callerInterval, func() {
-		p := c.caller.Load()
+// watchCredential periodically revalidates the connection's most recent credential, and closes the connection if the same
+// principal fails two checks in a row. Without this, the holder of a revoked key could keep its connections forever.
+//
+// lastInvalid is the principal that failed the previous check, or nil. The caller must hold the listener's mutex.
+func (c *connection) watchCredential(lastInvalid *access.Principal) {
+	c.credentialTimer = time.AfterFunc(credentialCheckInterval, func() {
+		p := c.principal.Load()
 		valid := p.Valid == nil || p.Valid()
 
-		c.all.mu.Lock()
-		defer c.all.mu.Unlock()
+		c.listener.mu.Lock()
+		defer c.listener.mu.Unlock()
 
 		switch {
-		case c.gone:
+		case c.closed:
 		case valid:
-			c.watchCaller(nil)
-		case p == ended:
+			c.watchCredential(nil)
+		case p == lastInvalid:
 			c.evict()
 		default:
-			c.watchCaller(p)
+			c.watchCredential(p)
 		}
 	})
 }
 
-// admitCall applies the limits for unauthenticated clients to a gRPC call before it gets a goroutine.
+// admitCall applies the limits for unauthenticated clients to a gRPC call. It is a tap handle: gRPC runs it on the
+// connection's reader, before the call gets its own goroutine.
 func (s *Server) admitCall(ctx context.Context, info *tap.Info) (context.Context, error) {
-	ctx = withMarker(withHeaders(ctx, info.Header))
+	ctx = withSentinel(withHeaders(ctx, info.Header))
 
 	isHealthCheck := strings.Contains(info.FullMethodName, "grpc.health.v1.Health/")
 
-	if client, ok := s.forwardedCaller(ctx, info.Header.Get("x-forwarded-for")); ok {
-		// This function must not block, so it cannot check a credential. All calls except health checks fail if theirs is invalid.
+	if client, ok := s.forwardedGRPCClient(ctx, info.Header.Get("x-forwarded-for")); ok {
+		// A tap handle must not block, so it can only check that a credential is present. That is enough, because every call
+		// except a health check fails later if its credential is invalid.
 		hasCredential := func() bool {
 			token, _ := tokenOf(info.Header.Get("authorization"), info.Header.Get("x-api-key"))
 			return token != "" && !isHealthCheck
@@ -255,24 +285,26 @@ func (s *Server) admitCall(ctx context.Context, info *tap.Info) (context.Context
 		}
 	}
 
-	c := strangerOf(ctx)
+	c := unauthenticatedConnOf(ctx)
 	if c == nil {
 		return ctx, nil
 	}
+
 	concurrent := maxStreams
 	if isHealthCheck {
-		concurrent = healthStreams
+		concurrent = maxHealthStreams
 	}
-	if !c.stranger.Begin(concurrent) {
-		return ctx, serve.StatusOf(errStranger)
+	if !c.preauthConn.Begin(concurrent) {
+		return ctx, serve.StatusOf(errUnauthenticatedLimit)
 	}
-	context.AfterFunc(ctx, c.stranger.End)
+
+	context.AfterFunc(ctx, c.preauthConn.End)
 	return ctx, nil
 }
 
-// admitted applies the limits for unauthenticated clients to HTTP requests. It is the first handler of every listener, so it also
-// replaces the address of a trusted proxy by that of its client.
-func (s *Server) admitted(next http.Handler) http.Handler {
+// withAdmission applies the limits for unauthenticated clients to HTTP requests. It runs before the other checks on every
+// listener, so it also replaces the address of a trusted proxy with that of the client behind it.
+func (s *Server) withAdmission(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		client, isProxied := s.forwardedClient(r)
 		if isProxied {
@@ -291,7 +323,8 @@ func (s *Server) admitted(next http.Handler) http.Handler {
 			return
 		}
 
-		// On these connections, the credential of an earlier request says nothing about this one.
+		// On a proxy's or a public client's connection, an earlier request's credential proves nothing about this request,
+		// so each one is charged separately.
 		if isProxied || (c != nil && c.isPublic.Load()) {
 			ctx, err := chargeAddress(r.Context(), clientOf(r).Addr(), isProxied, func() bool { return s.hasValidKey(r) })
 			if err != nil {
@@ -302,21 +335,22 @@ func (s *Server) admitted(next http.Handler) http.Handler {
 			r = r.WithContext(ctx)
 		}
 
-		if c != nil && c.uncounted.Load() {
-			if !c.stranger.Begin(1) {
-				s.rejectAtEdge(w, r, errStranger)
+		if c != nil && c.unauthenticated.Load() {
+			if !c.preauthConn.Begin(1) {
+				s.rejectAtEdge(w, r, errUnauthenticatedLimit)
 				return
 			}
-			defer c.stranger.End()
+			defer c.preauthConn.End()
 		}
 		next.ServeHTTP(w, r)
 	})
 }
 
-// hasValidKey reports whether a request has an API key or a JWT with grants. Such a client must not be locked out by
-// unauthenticated ones that share its address.
+// hasValidKey reports whether a request carries a valid API key or JWT that has grants. Such a request is exempt from the
+// per-address limits, so that unauthenticated clients at the same address cannot lock it out.
 func (s *Server) hasValidKey(r *http.Request) bool {
-	// A signature covers the body, so it cannot be checked yet. Such a port serves nothing before it has checked it.
+	// A signature covers the body, so it cannot be verified yet. That is safe because a signed port serves nothing until it
+	// has verified the signature.
 	if r.Context().Value(signedPortKey{}) != nil {
 		return r.Header.Get("Authorization") != ""
 	}

@@ -27,11 +27,11 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-func withStrangers(l net.Listener) net.Listener {
+func withPreauth(l net.Listener) net.Listener {
 	return Bound(preauth.Listen(l, 4, preauth.Limits{}, func(string) {}), 4)
 }
 
-func TestStrangersCannotEvictAuthenticatedConnections(t *testing.T) {
+func TestUnauthenticatedClientsCannotEvictAuthenticatedConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		public := []access.Grant{{Role: access.Read, Area: access.Cluster, Pattern: "*"}, {Role: access.Read, Area: access.Flags, Pattern: "*"}}
 		s := New(Options{Metrics: NewMetrics(), Log: slog.New(slog.DiscardHandler), Auth: Auth{HTTP: true, Anonymous: public}})
@@ -44,7 +44,7 @@ func TestStrangersCannotEvictAuthenticatedConnections(t *testing.T) {
 
 		p := make(pipes)
 		server := &http.Server{Handler: s.HTTP, ConnContext: WithConnection}
-		go func() { _ = server.Serve(withStrangers(p)) }()
+		go func() { _ = server.Serve(withPreauth(p)) }()
 		defer server.Close()
 
 		get := func(header string) net.Conn {
@@ -62,7 +62,7 @@ func TestStrangersCannotEvictAuthenticatedConnections(t *testing.T) {
 
 		known := get("X-API-Key: a\r\n")
 		reader := get("")
-		stranger := get("")
+		unauthenticated := get("")
 
 		for range 20 {
 			get("")
@@ -71,8 +71,8 @@ func TestStrangersCannotEvictAuthenticatedConnections(t *testing.T) {
 		if closed(reader) {
 			t.Error("an anonymous reader was displaced although it came while there was room")
 		}
-		if closed(known) || !closed(stranger) {
-			t.Errorf("got closed %v with a key and %v without, want false and true", closed(known), closed(stranger))
+		if closed(known) || !closed(unauthenticated) {
+			t.Errorf("got closed %v with a key and %v without, want false and true", closed(known), closed(unauthenticated))
 		}
 
 		for range 4 + healthReserve {
@@ -85,11 +85,11 @@ func TestStrangersCannotEvictAuthenticatedConnections(t *testing.T) {
 	})
 }
 
-func TestAStrangerHasFewHealthStreams(t *testing.T) {
+func TestUnauthenticatedHealthStreamsAreLimited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := New(Options{Metrics: NewMetrics(), Log: slog.New(slog.DiscardHandler), Auth: Auth{GRPC: true}})
 		l := memnet.Listen(1 << 16)
-		go func() { _ = s.GRPC.Serve(withStrangers(l)) }()
+		go func() { _ = s.GRPC.Serve(withPreauth(l)) }()
 		defer s.GRPC.Stop()
 
 		conn, err := grpc.NewClient("passthrough:node", grpc.WithTransportCredentials(insecure.NewCredentials()),
@@ -100,30 +100,30 @@ func TestAStrangerHasFewHealthStreams(t *testing.T) {
 		defer conn.Close()
 
 		health := grpc_health_v1.NewHealthClient(conn)
-		for i := range 3000 { // together more than a stranger may send at a time
+		for i := range 3000 { // together more than an unauthenticated client may send at a time
 			if _, err := health.Check(t.Context(), &grpc_health_v1.HealthCheckRequest{}); err != nil {
 				t.Fatalf("check %d: %v", i, err)
 			}
 			synctest.Wait()
 		}
 
-		for i := range healthStreams + 1 {
+		for i := range maxHealthStreams + 1 {
 			st, err := health.Watch(t.Context(), &grpc_health_v1.HealthCheckRequest{})
 			if err == nil {
 				_, err = st.Recv()
 			}
-			if refused := status.Code(err) == codes.ResourceExhausted; refused != (i == healthStreams) {
-				t.Errorf("stream %d: got %v, want only stream %d refused", i, err, healthStreams)
+			if rejected := status.Code(err) == codes.ResourceExhausted; rejected != (i == maxHealthStreams) {
+				t.Errorf("stream %d: got %v, want only stream %d rejected", i, err, maxHealthStreams)
 			}
 		}
 	})
 }
 
-func TestAConnectionEndsAfterItsLastCredential(t *testing.T) {
+func TestConnectionClosesOnceItsCredentialIsInvalid(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := new(Server)
 		p := make(pipes, 1)
-		l := withStrangers(p)
+		l := withPreauth(p)
 		defer l.Close()
 
 		client := p.connect(t)
@@ -132,26 +132,26 @@ func TestAConnectionEndsAfterItsLastCredential(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		for range 3 { // each credential has ended for a while when the next one is shown
+		for range 3 { // each credential has been invalid for a while when the next one is presented
 			caller := access.Unrestricted("key:a")
 			end := time.Now().Add(time.Hour)
 			caller.Valid = func() bool { return time.Now().Before(end) }
 			if err := s.trust(WithConnection(t.Context(), c), caller); err != nil {
 				t.Fatal(err)
 			}
-			time.Sleep(time.Hour + callerInterval - time.Second)
+			time.Sleep(time.Hour + credentialCheckInterval - time.Second)
 		}
 
-		if _, err := begin(c.RemoteAddr()); err != nil || closed(client) {
+		if _, err := beginRequest(c.RemoteAddr()); err != nil || closed(client) {
 			t.Fatalf("the connection was closed although its credential was renewed: %v", err)
 		}
-		if time.Sleep(callerInterval + time.Second); !closed(client) {
+		if time.Sleep(credentialCheckInterval + time.Second); !closed(client) {
 			t.Error("a busy connection outlives its credential")
 		}
 	})
 }
 
-func TestMetricsShowCallersWithoutACredential(t *testing.T) {
+func TestMetricsCountAnonymousClients(t *testing.T) {
 	m := NewMetrics()
 	s := New(Options{Metrics: m, Log: slog.New(slog.DiscardHandler), Auth: Auth{GRPC: true, Anonymous: access.Unrestricted("").Grants}})
 

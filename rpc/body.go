@@ -26,20 +26,23 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// body is the body of a request. It reserves the memory for decoding what is read from it.
+// body wraps an HTTP request body. As the body is read, it reserves the memory that decoding will need. It also carries the
+// URL's fields to the decoder, which receives nothing but the reader. Only the handler's goroutine uses it.
 type body struct {
 	io.ReadCloser
-	ctx      context.Context // has the claim
-	census   jsonCensus
-	reserved int64
-	refusal  error             // why reading has stopped
-	path     map[string]string // fields from the path of the URL
-	query    map[string]string // fields from the query of the URL
-	patch    bool              // fields that are missing stay as they are
+	ctx       context.Context // carries the request's budget.Claim
+	estimator jsonSizeEstimator
+	reserved  int64 // bytes reserved so far
+	rejection error // set when a reservation fails; every later Read returns it
+
+	path  map[string]string // fields from the URL path
+	query map[string]string // scope fields from the URL query
+	patch bool              // the request is a PATCH, which leaves omitted fields unchanged
 }
 
-// agrees sets the fields from the query. It returns an error if a field has one value in the body and another in the URL.
-func (b *body) agrees(m protoreflect.Message) error {
+// mergeURLFields copies the query's scope fields into m. It returns an error if the body and the URL give a field different
+// values.
+func (b *body) mergeURLFields(m protoreflect.Message) error {
 	for name, value := range b.query {
 		f := m.Descriptor().Fields().ByName(protoreflect.Name(name))
 		if m.Has(f) && m.Get(f).String() != value {
@@ -57,31 +60,38 @@ func (b *body) agrees(m protoreflect.Message) error {
 	return nil
 }
 
+// Read implements io.Reader.
 func (b *body) Read(p []byte) (int, error) {
-	if b.refusal != nil {
-		return 0, b.refusal
+	if b.rejection != nil {
+		return 0, b.rejection
 	}
 
 	n, err := b.ReadCloser.Read(p)
-	b.census.count(p[:n])
-	if b.refusal = b.reserve(); b.refusal != nil {
-		_, _ = io.Copy(io.Discard, b.ReadCloser) // many clients see no answer until they have sent everything
-		return 0, b.refusal
+	b.estimator.scan(p[:n])
+
+	b.rejection = b.reserve()
+	if b.rejection != nil {
+		_, _ = io.Copy(io.Discard, b.ReadCloser) // many clients read the response only after sending the whole body
+		return 0, b.rejection
 	}
 	return n, err
 }
 
+// reserve grows the request's claim to cover the current size estimate.
 func (b *body) reserve() error {
-	if b.census.items > codec.MaxItems {
+	if b.estimator.items > codec.MaxItems {
 		return serve.Invalidf("the body is too large: %v", codec.ErrItems)
 	}
 
-	needed := b.census.memory()
+	needed := b.estimator.memory()
 	more := needed - b.reserved
 	if more <= 0 {
 		return nil
 	}
-	if needed > budget.Small { // or a large body could use the room for small requests, piece by piece
+
+	// Make every further reservation a large one. Otherwise a large body could take, piece by piece, the memory that is
+	// set aside for small requests.
+	if needed > budget.Small {
 		more = max(more, 2*budget.Small)
 	}
 
@@ -89,8 +99,9 @@ func (b *body) reserve() error {
 	return budget.From(b.ctx).Reserve(b.ctx, more)
 }
 
-// clearNulls adds the fields of a PATCH that are null, or an empty list or map, to the request's field "clear". If the request has
-// no such field, null is an error. Decoding drops these values, so the fields would silently stay as they are.
+// clearNulls handles the fields that a PATCH sets to null, an empty list or an empty map. Decoding drops such values, which
+// would silently leave the fields unchanged, so clearNulls adds their names to the request's "clear" field. If the request
+// has no "clear" field, null is an error.
 func (b *body) clearNulls(value []byte, m protoreflect.Message) error {
 	if !b.patch {
 		return nil
@@ -102,23 +113,32 @@ func (b *body) clearNulls(value []byte, m protoreflect.Message) error {
 	}
 
 	fields := m.Descriptor().Fields()
-	cleared := fields.ByName("clear")
+	clearField := fields.ByName("clear")
 	for _, name := range slices.Sorted(maps.Keys(values)) {
+		isNull := values[name] == nil
+		if clearField == nil {
+			if isNull {
+				return fmt.Errorf("%s is null, which changes nothing: leave it out", name)
+			}
+			continue
+		}
+
 		f := cmp.Or(fields.ByTextName(name), fields.ByJSONName(name))
-		null := values[name] == nil
-		switch {
-		case null && cleared == nil:
-			return fmt.Errorf("%s is null, which changes nothing: leave it out", name)
-		case cleared != nil && f != nil && f != cleared && (null || ((f.IsList() || f.IsMap()) && !m.Has(f))):
-			m.Mutable(cleared).List().Append(protoreflect.ValueOfString(f.TextName()))
+		if f == nil || f == clearField {
+			continue
+		}
+
+		isEmptyCollection := (f.IsList() || f.IsMap()) && !m.Has(f)
+		if isNull || isEmptyCollection {
+			m.Mutable(clearField).List().Append(protoreflect.ValueOfString(f.TextName()))
 		}
 	}
 
 	return nil
 }
 
-// explained adds to an error of a JSON library how to correct the request.
-func explained(err error) error {
+// withJSONHint adds advice on how to fix the request to an error from a JSON library.
+func withJSONHint(err error) error {
 	switch {
 	case errors.As(err, new(*json.SyntaxError)):
 		return fmt.Errorf("the body is not JSON: %w", err)
@@ -128,24 +148,24 @@ func explained(err error) error {
 	return err
 }
 
-// jsonBody decodes bodies. It returns an error if a body is not exactly one JSON value, if it contradicts the path, or
-// if it has an integer that a float64 cannot hold. No field of the REST API needs such integers.
+// jsonBody is a strict decoder for JSON request bodies. It rejects a body that is not exactly one JSON value, that
+// contradicts the URL, or that has an integer which would be rounded when stored in a float64.
 type jsonBody struct{ *runtime.JSONPb }
 
 // NewDecoder implements runtime.Marshaler.
 func (j jsonBody) NewDecoder(r io.Reader) runtime.Decoder {
-	text := json.NewDecoder(r)
+	decoder := json.NewDecoder(r)
 	return runtime.DecoderFunc(func(to any) error {
-		m, is := to.(proto.Message)
-		if !is {
+		m, ok := to.(proto.Message)
+		if !ok {
 			return fmt.Errorf("cannot decode a body into a %T", to)
 		}
 
 		var value json.RawMessage
-		if err := text.Decode(&value); errors.Is(err, io.EOF) {
+		if err := decoder.Decode(&value); errors.Is(err, io.EOF) {
 			value = json.RawMessage("{}")
 		} else if err != nil {
-			return explained(err)
+			return withJSONHint(err)
 		}
 
 		switch m.(type) {
@@ -154,16 +174,17 @@ func (j jsonBody) NewDecoder(r io.Reader) runtime.Decoder {
 		}
 
 		if err := j.UnmarshalOptions.Unmarshal(value, m); err != nil {
-			return jsonerror.Explain(explained(err), value, m)
+			return jsonerror.Explain(withJSONHint(err), value, m)
 		}
 		if err := exact.CheckJSON(value); err != nil && mayRound(m.ProtoReflect()) {
 			return err
 		}
 
-		switch _, err := text.Token(); {
+		// The body must end after the first value.
+		switch _, err := decoder.Token(); {
 		case errors.Is(err, io.EOF):
-			if whole, counted := r.(*body); counted {
-				return cmp.Or(whole.clearNulls(value, m.ProtoReflect()), whole.agrees(m.ProtoReflect()))
+			if b, ok := r.(*body); ok {
+				return cmp.Or(b.clearNulls(value, m.ProtoReflect()), b.mergeURLFields(m.ProtoReflect()))
 			}
 			return nil
 		case err != nil && !errors.As(err, new(*json.SyntaxError)):
@@ -174,15 +195,15 @@ func (j jsonBody) NewDecoder(r io.Reader) runtime.Decoder {
 	})
 }
 
-// withForms adds the forms that data types define with serve.JSON to a marshaler.
+// withForms extends jsonBody with the custom JSON representations that data types define through serve.JSON.
 type withForms struct {
 	types []serve.Type
 	jsonBody
-	large turnstile
+	largeBodies pacer
 }
 
-// largeForm is the size from which decoding a body takes longer than a small request.
-const largeForm = 32 << 10
+// largeBodyBytes is the size at which decoding a body takes long enough to delay small requests, and is therefore paced.
+const largeBodyBytes = 32 << 10
 
 // NewDecoder implements runtime.Marshaler.
 func (w withForms) NewDecoder(r io.Reader) runtime.Decoder {
@@ -199,38 +220,41 @@ func (w withForms) NewDecoder(r io.Reader) runtime.Decoder {
 	})
 }
 
+// decodeForm reads the whole body and decodes it into m with a data type's custom decoder.
 func (w withForms) decodeForm(r io.Reader, m proto.Message, decode func([]byte) error) error {
 	text, err := io.ReadAll(r)
 	if err != nil {
 		return err
 	}
-	if len(text) >= largeForm {
-		defer w.large.enter()()
+
+	if len(text) >= largeBodyBytes {
+		release := w.largeBodies.acquire()
+		defer release()
 	}
 	if err := decode(text); err != nil {
 		return err
 	}
-	if whole, counted := r.(*body); counted {
-		return whole.agrees(m.ProtoReflect())
-	}
 
+	if b, ok := r.(*body); ok {
+		return b.mergeURLFields(m.ProtoReflect())
+	}
 	return nil
 }
 
 // Marshal implements runtime.Marshaler.
 func (w withForms) Marshal(v any) ([]byte, error) {
 	text, err := w.jsonBody.Marshal(v)
-	m, is := v.(proto.Message)
+	m, isMessage := v.(proto.Message)
 	for i := range w.types {
-		if form := w.types[i].JSON; form != nil && is && err == nil {
+		if form := w.types[i].JSON; form != nil && isMessage && err == nil {
 			text, err = form.Rewrite(m, text)
 		}
 	}
 	return text, err
 }
 
-// mayRound reports whether a decoded request has a floating-point number that is so large that it may be a rounded
-// integer. Fields for 64-bit integers lose nothing.
+// mayRound reports whether a decoded request contains a float64 large enough to be a rounded integer. It ignores 64-bit
+// integer fields, which are exact.
 func mayRound(m protoreflect.Message) (found bool) {
 	const exactUpTo = 1 << 53
 	_ = protorange.Range(m, func(at protopath.Values) error { // fails only if this function does

@@ -25,49 +25,51 @@ import (
 // HandshakeTimeout is the maximum time between connecting and the first request of a client.
 const HandshakeTimeout = 10 * time.Second
 
-// healthReserve is the number of additional connections for health checks, so that they are answered even if all others
-// are busy.
+// healthReserve is the number of connections allowed beyond the busy limit, so that health checks succeed even when all
+// other connections are busy.
 const healthReserve = 4
 
-// minIdle is the minimum time that an idle connection stays open, so that clients can send their first request while
-// many others connect.
+// minIdle is how long an idle connection is protected from eviction by Accept. It gives a new client time to send its first
+// request during a connection storm.
 const minIdle = 50 * time.Millisecond
 
 var errConnections = fmt.Errorf("%w: the maximum number of connections is busy", fsm.ErrOverloaded)
 
-// Connections is a listener that limits the number of open connections, so that enough file descriptors remain for
-// storage and for other nodes. A new connection beyond the limit replaces the one that has been idle for longest. A
-// connection is busy while it has requests. The interceptors and handlers of this package count them.
+// Connections is a listener that limits the number of open connections, so that enough file descriptors remain for storage
+// and for other nodes. At the limit, a new connection evicts the one that has been idle longest. A connection is busy while
+// it has requests in progress, as counted by this package's interceptors and middleware.
 //
-// The connections of strangers on a preauth.Listener are limited there, and only count here after trust.
-// Those of public accounts have a lower limit together, and are closed before those of clients with a key.
+// If the wrapped listener is a preauth.Listener, it limits the unauthenticated connections, and a connection counts here
+// only once it is authenticated. Public accounts share a lower limit, and their connections are evicted before those of
+// clients with an API key.
 type Connections struct {
 	net.Listener
-	// working is the maximum number of busy connections.
-	working int
-	// maxPublic is the maximum number of connections, busy or idle, of all public accounts together.
+	// maxBusy is the maximum number of busy connections.
+	maxBusy int
+	// maxPublic is the maximum number of connections, busy or idle, for all public accounts combined.
 	maxPublic int
 	closed    chan struct{}
-	close     func() error
+	closeOnce func() error
 
-	mu        sync.Mutex
-	idle      list.List // of *connection; the first has been idle for longest
-	busy      int
-	public    int
-	byAccount map[string]int // the connections of each public account
+	// mu guards the fields below, and the bookkeeping fields of every connection.
+	mu          sync.Mutex
+	idle        list.List // of *connection, longest idle first
+	busy        int
+	publicConns int
+	byAccount   map[string]int // number of connections per public account
 }
 
-// Bound returns a listener with at most the given number of busy connections. Public clients may use three quarters of them.
-func Bound(l net.Listener, working int) *Connections {
-	c := BoundPublic(l, working)
-	c.maxPublic = max(working*3/4, 1)
+// Bound wraps l in a listener that allows at most maxBusy busy connections. Public clients may use three quarters of them.
+func Bound(l net.Listener, maxBusy int) *Connections {
+	c := BoundPublic(l, maxBusy)
+	c.maxPublic = max(maxBusy*3/4, 1)
 	return c
 }
 
 // BoundPublic is like Bound, for a listener that serves only public clients. They may use all its connections.
-func BoundPublic(l net.Listener, working int) *Connections {
-	c := &Connections{Listener: l, working: working, maxPublic: working, closed: make(chan struct{}), byAccount: make(map[string]int)}
-	c.close = sync.OnceValue(c.shut)
+func BoundPublic(l net.Listener, maxBusy int) *Connections {
+	c := &Connections{Listener: l, maxBusy: maxBusy, maxPublic: maxBusy, closed: make(chan struct{}), byAccount: make(map[string]int)}
+	c.closeOnce = sync.OnceValue(c.shutdown)
 	return c
 }
 
@@ -79,21 +81,23 @@ func (l *Connections) Accept() (net.Conn, error) {
 			return nil, err
 		}
 
-		c := &connection{Conn: raw, all: l}
+		// An unauthenticated connection stays under the preauth limits until connection.trust promotes it.
+		c := &connection{Conn: raw, listener: l}
 		if s, ok := raw.(*preauth.Conn); ok && !s.Trusted() {
-			c.stranger = s
-			c.uncounted.Store(true)
+			c.preauthConn = s
+			c.unauthenticated.Store(true)
 			return c, nil
 		}
 
 		wait, ok := l.admit(c)
-		for ; wait > 0; wait, ok = l.admit(c) {
+		for wait > 0 {
 			select {
 			case <-time.After(wait):
 			case <-l.closed:
 				_ = raw.Close()
 				return nil, net.ErrClosed
 			}
+			wait, ok = l.admit(c)
 		}
 
 		if ok {
@@ -103,38 +107,40 @@ func (l *Connections) Accept() (net.Conn, error) {
 	}
 }
 
-// admit adds a connection and closes an idle one if there are too many. It returns false if there is no room. If wait
-// is not 0, the caller must try again after that time, because a connection became idle only recently.
+// admit starts tracking c, evicting an idle connection if the listener is full. If it cannot, ok is false. A positive wait
+// then means that the eviction candidate is still protected by minIdle, and the caller should retry after that long.
 func (l *Connections) admit(c *connection) (wait time.Duration, ok bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
-	if l.full() {
+	if l.isFull() {
 		old := l.nextToClose()
 		if old == nil {
 			return 0, false
 		}
 
-		if age := time.Since(old.since); age < minIdle {
+		if age := time.Since(old.idleSince); age < minIdle {
 			return minIdle - age, false
 		}
 		old.evict()
 	}
 
-	c.rest()
+	c.markIdle()
 	return 0, true
 }
 
-func (l *Connections) full() bool { return l.busy+l.idle.Len() >= l.working+healthReserve }
+// isFull reports whether another connection would exceed the limit. The caller must hold l.mu.
+func (l *Connections) isFull() bool { return l.busy+l.idle.Len() >= l.maxBusy+healthReserve }
 
+// isHalfFull reports whether the tracked connections amount to half of maxBusy. Unlike isFull, it takes l.mu itself.
 func (l *Connections) isHalfFull() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.busy+l.idle.Len() >= l.working/2
+	return l.busy+l.idle.Len() >= l.maxBusy/2
 }
 
-// nextToClose returns the connection that has been idle for longest, or nil if all are busy. It spares clients with a key while
-// public clients have idle connections. The caller holds the mutex.
+// nextToClose returns the next connection to evict, or nil if all are busy. That is the longest idle one, except that an
+// idle public connection goes before one that has presented a credential. The caller must hold l.mu.
 func (l *Connections) nextToClose() *connection {
 	first := l.idle.Front()
 	if first == nil {
@@ -142,7 +148,7 @@ func (l *Connections) nextToClose() *connection {
 	}
 
 	oldest, _ := first.Value.(*connection)
-	if oldest.caller.Load() == nil || l.public == 0 {
+	if oldest.principal.Load() == nil || l.publicConns == 0 {
 		return oldest
 	}
 	for e := first; e != nil; e = e.Next() {
@@ -153,11 +159,11 @@ func (l *Connections) nextToClose() *connection {
 	return oldest
 }
 
-// Close implements net.Listener. It also closes connections that never had a request. Otherwise, a server that shuts
-// down would wait for their first one.
-func (l *Connections) Close() error { return l.close() }
+// Close implements net.Listener. It also closes connections that have never carried a request, because a graceful shutdown
+// would otherwise wait for their first one.
+func (l *Connections) Close() error { return l.closeOnce() }
 
-func (l *Connections) shut() error {
+func (l *Connections) shutdown() error {
 	close(l.closed)
 	err := l.Listener.Close()
 
@@ -172,170 +178,179 @@ func (l *Connections) shut() error {
 	return err
 }
 
-// connection is a connection of a listener.
+// connection is a connection accepted by a Connections listener. It is unauthenticated, idle, busy or closed.
 type connection struct {
 	net.Conn
-	all      *Connections
-	place    *list.Element // in all.idle; nil while the connection is busy
-	since    time.Time     // when it became idle
-	requests int           // in progress
-	served   bool          // it has had a request
-	gone     bool          // it is closed and no longer counted
+	listener    *Connections
+	preauthConn *preauth.Conn // nil unless the connection was unauthenticated when it was accepted
 
-	stranger  *preauth.Conn
-	uncounted atomic.Bool // it still belongs to a stranger; changed with the listener's mutex
+	// Guarded by listener.mu.
+	idleElem        *list.Element // position in listener.idle; nil unless the connection is idle
+	idleSince       time.Time
+	requests        int         // requests that keep the connection busy
+	served          bool        // has carried at least one request
+	closed          bool        // closed and no longer counted
+	account         string      // name of the public account, if isPublic is set
+	credentialTimer *time.Timer // see watchCredential
 
-	isPublic atomic.Bool  // its last request had a public account; changed with the listener's mutex
-	account  string       // the name of that account
-	handlers atomic.Int32 // HTTP requests in progress, including those that leave the connection idle
+	// Written under listener.mu, but may be read without it.
+	unauthenticated atomic.Bool // still limited by preauth, and not counted by listener
+	isPublic        atomic.Bool // the most recent request belonged to a public account
 
-	intake atomic.Pointer[intake]           // nil for HTTP
-	caller atomic.Pointer[access.Principal] // of the last credential that was accepted
-	watch  *time.Timer                      // see watchCaller
+	handlers    atomic.Int32                     // HTTP requests in progress, including those that leave the connection idle
+	recvTracker atomic.Pointer[recvTracker]      // nil for HTTP
+	principal   atomic.Pointer[access.Principal] // from the most recently accepted credential
 }
 
-// isGone reports whether the connection is closed. c may be nil.
-func (c *connection) isGone() bool {
+// isClosed reports whether the connection is closed. c may be nil.
+func (c *connection) isClosed() bool {
 	if c == nil {
 		return false
 	}
-	c.all.mu.Lock()
-	defer c.all.mu.Unlock()
-	return c.gone
+	c.listener.mu.Lock()
+	defer c.listener.mu.Unlock()
+	return c.closed
 }
 
 // evict closes the connection. The caller holds the listener's mutex.
 func (c *connection) evict() {
-	c.leave()
+	c.untrack()
 	_ = c.Conn.Close()
 }
 
-// rest adds the connection to the end of the idle list. The caller holds the listener's mutex.
-func (c *connection) rest() {
-	c.place = c.all.idle.PushBack(c)
-	c.since = time.Now()
+// markIdle adds the connection to the end of the idle list. The caller holds the listener's mutex.
+func (c *connection) markIdle() {
+	c.idleElem = c.listener.idle.PushBack(c)
+	c.idleSince = time.Now()
 }
 
-// leave stops counting the connection. The caller holds the listener's mutex.
-func (c *connection) leave() {
+// untrack stops counting the connection. The caller holds the listener's mutex.
+func (c *connection) untrack() {
 	switch {
-	case c.gone, c.uncounted.Load():
-	case c.place != nil:
-		c.all.idle.Remove(c.place)
+	case c.closed, c.unauthenticated.Load():
+	case c.idleElem != nil:
+		c.listener.idle.Remove(c.idleElem)
 	default:
-		c.all.busy--
+		c.listener.busy--
 	}
 
-	if c.watch != nil {
-		c.watch.Stop()
+	if c.credentialTimer != nil {
+		c.credentialTimer.Stop()
 	}
 
 	c.leavePublic()
-	c.place = nil
-	c.gone = true
+	c.idleElem = nil
+	c.closed = true
 }
 
 // Close implements net.Conn.
 func (c *connection) Close() error {
-	c.all.mu.Lock()
-	c.leave()
-	c.all.mu.Unlock()
+	c.listener.mu.Lock()
+	c.untrack()
+	c.listener.mu.Unlock()
 	return c.Conn.Close()
 }
 
-// RemoteAddr implements net.Conn. The address refers to the connection, so that begin can find the connection of a
-// request, even through TLS.
+// RemoteAddr implements net.Conn. The returned address points back to c, which lets a handler find its connection even when
+// TLS or gRPC has wrapped it.
 func (c *connection) RemoteAddr() net.Addr { return remoteAddr{c.Conn.RemoteAddr(), c} }
 
+// remoteAddr is a client's address together with its connection.
 type remoteAddr struct {
 	net.Addr
 	connection *connection
 }
 
-// begin counts a request on the connection with the remote address addr. The caller must call end when the request is
-// answered. It returns an error if too many connections are busy.
-func begin(addr net.Addr) (*connection, error) {
+// beginRequest marks the connection behind addr as busy with one more request. The caller must call endRequest on the
+// result, which is nil if the connection is not tracked. It returns an error if too many connections are busy.
+func beginRequest(addr net.Addr) (*connection, error) {
 	remote, ok := addr.(remoteAddr)
-	if !ok || remote.connection.uncounted.Load() {
-		return nil, nil // no Connections listener counts it
+	if !ok || remote.connection.unauthenticated.Load() {
+		return nil, nil // not tracked by a Connections listener
 	}
 
 	c := remote.connection
-	c.all.mu.Lock()
-	defer c.all.mu.Unlock()
+	c.listener.mu.Lock()
+	defer c.listener.mu.Unlock()
 
-	if c.gone || (c.requests == 0 && c.all.busy >= c.all.working) {
+	overLimit := c.requests == 0 && c.listener.busy >= c.listener.maxBusy
+	if c.closed || overLimit {
 		return nil, serve.StatusOf(errConnections)
 	}
 
 	c.served = true
-	c.work()
+	c.addRequest()
 	return c, nil
 }
 
-// work counts another request. The caller holds the listener's mutex.
-func (c *connection) work() {
-	if c.requests == 0 && !c.gone {
-		c.all.idle.Remove(c.place)
-		c.place = nil
-		c.all.busy++
+// addRequest counts a request, and moves the connection from idle to busy if it is the first. The caller must hold the
+// listener's mutex.
+func (c *connection) addRequest() {
+	if c.requests == 0 && !c.closed {
+		c.listener.idle.Remove(c.idleElem)
+		c.idleElem = nil
+		c.listener.busy++
 	}
 	c.requests++
 }
 
-// end is called when a request is answered. c may be nil.
-func (c *connection) end() {
+// endRequest stops counting a request that has finished or is waiting for the client. c may be nil.
+func (c *connection) endRequest() {
 	if c == nil {
 		return
 	}
 
-	c.all.mu.Lock()
-	defer c.all.mu.Unlock()
+	c.listener.mu.Lock()
+	defer c.listener.mu.Unlock()
 
-	if c.requests--; c.requests == 0 && !c.gone {
-		c.all.busy--
-		c.rest()
+	c.requests--
+	if c.requests == 0 && !c.closed {
+		c.listener.busy--
+		c.markIdle()
 	}
 }
 
-// resume counts a request again after end. c may be nil.
-func (c *connection) resume() {
+// resumeRequest counts a request again after endRequest. It ignores the busy limit, because the request was already
+// admitted. c may be nil.
+func (c *connection) resumeRequest() {
 	if c == nil {
 		return
 	}
-	c.all.mu.Lock()
-	defer c.all.mu.Unlock()
-	c.work()
+	c.listener.mu.Lock()
+	defer c.listener.mu.Unlock()
+	c.addRequest()
 }
 
+// beginCall is beginRequest for a gRPC call. Health checks and WatchNodes streams do not make a connection busy.
 func beginCall(ctx context.Context, method string) (*connection, error) {
 	p, ok := peer.FromContext(ctx)
 	if !ok || method == grpc_health_v1.Health_Check_FullMethodName {
 		return nil, nil
 	}
 	if method == pb.Data_WatchNodes_FullMethodName {
-		return nil, nil // even an idle SDK has this stream, and can do without it
+		return nil, nil // even an idle SDK keeps this stream open, and tolerates losing it
 	}
-	return begin(p.Addr)
+	return beginRequest(p.Addr)
 }
 
-func busyUnary(ctx context.Context, q any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+// busyUnary is an interceptor that keeps the connection busy for the duration of a unary call.
+func busyUnary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
 	c, err := beginCall(ctx, info.FullMethod)
 	if err != nil {
 		return nil, err
 	}
-	defer c.end()
-	return handle(ctx, q)
+	defer c.endRequest()
+	return handle(ctx, req)
 }
 
-// BusyStream is an interceptor for gRPC servers with a listener from Bound. Their connections are busy while they have
-// streams.
+// BusyStream is an interceptor that keeps the connection busy for the duration of a stream. It is for gRPC servers whose
+// listener comes from Bound.
 func BusyStream(srv any, st grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
 	c, err := beginCall(st.Context(), info.FullMethod)
 	if err != nil {
 		return err
 	}
-	defer c.end()
+	defer c.endRequest()
 	return handle(srv, st)
 }
 
@@ -346,20 +361,21 @@ func WithConnection(ctx context.Context, c net.Conn) context.Context {
 	return context.WithValue(ctx, remoteKey{}, c.RemoteAddr())
 }
 
+// busyHTTP keeps the connection busy while next runs, except when next is waiting for the client.
 func busyHTTP(next http.HandlerFunc) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		addr, _ := r.Context().Value(remoteKey{}).(net.Addr)
-		c, err := begin(addr)
+		c, err := beginRequest(addr)
 		if err != nil {
 			writeProblem(r.Context(), nil, nil, w, r, err)
 			return
 		}
-		defer c.end()
+		defer c.endRequest()
 
-		if c != nil && r.Body != nil && r.Body != http.NoBody {
-			r.Body = &trackedBody{r.Body, c}
-		}
 		if c != nil {
+			if r.Body != nil && r.Body != http.NoBody {
+				r.Body = &trackedBody{r.Body, c}
+			}
 			w = trackedWriter{w, c}
 		}
 
@@ -367,8 +383,8 @@ func busyHTTP(next http.HandlerFunc) http.Handler {
 	})
 }
 
-// trackedWriter writes a response. The connection is idle while it waits for the client to read. Otherwise, clients that never
-// do would block others.
+// trackedWriter marks the connection idle during each write, so that clients that never read their responses can be evicted
+// and cannot lock out others.
 type trackedWriter struct {
 	http.ResponseWriter
 	c *connection
@@ -376,23 +392,23 @@ type trackedWriter struct {
 
 // Write implements http.ResponseWriter.
 func (w trackedWriter) Write(p []byte) (int, error) {
-	w.c.end()
-	defer w.c.resume()
+	w.c.endRequest()
+	defer w.c.resumeRequest()
 	return w.ResponseWriter.Write(p)
 }
 
 // Unwrap is for http.ResponseController.
 func (w trackedWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
 
-// trackedBody is the body of a request. The connection is idle while it waits for the client to send the body.
-// Otherwise, clients that never send it would block others.
+// trackedBody marks the connection idle during each read, so that clients that never send their bodies can be evicted and
+// cannot lock out others.
 type trackedBody struct {
 	io.ReadCloser
 	c *connection
 }
 
 func (b *trackedBody) Read(p []byte) (int, error) {
-	b.c.end()
-	defer b.c.resume()
+	b.c.endRequest()
+	defer b.c.resumeRequest()
 	return b.ReadCloser.Read(p)
 }

@@ -74,7 +74,7 @@ func TestNewConnectionReplacesLongestIdleOne(t *testing.T) {
 			clients = append(clients, p.connect(t))
 		}
 
-		first, err := begin((<-accepted).RemoteAddr())
+		first, err := beginRequest((<-accepted).RemoteAddr())
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -89,7 +89,7 @@ func TestNewConnectionReplacesLongestIdleOne(t *testing.T) {
 			}
 		}
 
-		first.end()
+		first.endRequest()
 		for range healthReserve + 1 { // closes all idle connections except the newest, which is connection 0
 			p.connect(t)
 		}
@@ -101,7 +101,7 @@ func TestNewConnectionReplacesLongestIdleOne(t *testing.T) {
 	})
 }
 
-func TestAConnectionThatOnlyWatchesTheNodesLeavesRoomForOthers(t *testing.T) {
+func TestWatchNodesDoesNotKeepAConnectionBusy(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, p, accepted := bound(t, 1)
 		for _, method := range []string{pb.Data_WatchNodes_FullMethodName, pb.Data_Frames_FullMethodName} {

@@ -11,7 +11,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// openConsole must be called after all other routes are known.
+// openConsole creates the web console, if one is configured. It must be called after all other routes are registered, so
+// that it can detect a conflicting path.
 func (s *Server) openConsole(env serve.Env, open *services) (err error) {
 	path := s.options.ConsolePath
 	if path == "" {
@@ -30,7 +31,8 @@ func (s *Server) openConsole(env serve.Env, open *services) (err error) {
 	return err
 }
 
-// identifyViewer is like identifyRequest. From then on, the request uses the viewer's share of memory, which strangers cannot fill.
+// identifyViewer is identifyRequest for the console. It also moves the request's memory claim to the viewer's account, whose
+// share unauthenticated clients cannot exhaust.
 func (s *Server) identifyViewer(r *http.Request) (*http.Request, error) {
 	r, err := s.identifyRequest(r)
 	if err == nil {
@@ -39,13 +41,13 @@ func (s *Server) identifyViewer(r *http.Request) (*http.Request, error) {
 	return r, err
 }
 
-// trustViewer is like identifyViewer, for a viewer who is known by a cookie.
+// trustViewer is like identifyViewer, for a viewer that the console has authenticated by cookie.
 func (s *Server) trustViewer(ctx context.Context, p *access.Principal) {
 	budget.From(ctx).MoveTo(p.Account())
 	_ = s.trust(ctx, p) // fails only for public principals, which cannot log in
 }
 
-// withConsole serves the requests of the console, and sends all others to next.
+// withConsole routes requests under the console's path to the console, and all others to next.
 func (s *Server) withConsole(next http.Handler) http.Handler {
 	if s.options.ConsolePath == "" {
 		return next
@@ -62,11 +64,13 @@ func (s *Server) withConsole(next http.Handler) http.Handler {
 		case open == nil:
 			w.Header().Set("Refresh", "2")
 			http.Error(w, "The node is starting. This page reloads by itself.", http.StatusServiceUnavailable)
-		case open.console.IsStream(r): // its connection counts as idle, or viewers could lock out all other clients
+		case open.console.IsStream(r):
+			// The connection stays idle, because long-lived streams could otherwise lock out all other clients.
 			open.console.ServeHTTP(w, r)
 		default:
-			// A page or an export can read many answers, one after the other, so they must not add up.
-			busyHTTP(boundedHTTP(s.budgeted(0, open.console)).ServeHTTP).ServeHTTP(w, r)
+			// A page or an export can make many calls in sequence. Passing 0 keeps their responses from accumulating in the
+			// claim.
+			busyHTTP(timeoutHTTP(s.budgeted(0, open.console)).ServeHTTP).ServeHTTP(w, r)
 		}
 	})
 }

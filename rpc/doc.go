@@ -1,6 +1,41 @@
-// Package rpc implements the interfaces of a node for clients: gRPC, REST and the streams of SDKs, for all data types.
+// Package rpc implements a node's client-facing servers: gRPC, REST and the SDKs' frame streams, for all data types. It owns
+// what every request has in common: admission control, authentication, memory accounting, timeouts, metrics and error
+// encoding. The operations themselves are declared in rpc/types and dispatched by rpc/serve.
 //
-// Requests are validated here, because state machines trust the commands in the log.
+// State machines trust the commands in the log, so all validation and authorization happens in this package and its
+// subpackages. None of them is a public API; use package client.
 //
-// This package and its subfolders are not an API: they change without notice. Use package client.
+// # Life of a request
+//
+// A request passes through these stages. The files that implement each one are in parentheses.
+//
+//  1. Connection limits. A new connection is limited by rpc/security/preauth until a credential is accepted on it, and
+//     by [Connections] afterwards, so unauthenticated clients can evict only each other (admission.go, connections.go).
+//  2. Authentication turns an API key, JWT, certificate, ticket or signature into an access.Principal (auth.go,
+//     public.go, signed.go). HTTP requests are first checked for DNS rebinding and cross-site use (hosts.go).
+//  3. Memory accounting. The request gets a claim on the node's budget (rpc/budget), which grows before the request is
+//     decoded and ends once the response has been sent (memory.go, streams.go, body.go, recvtracker.go, unsent.go).
+//  4. Dispatch. gRPC calls (grpc.go) and REST requests (handler.go, rest.go, routes.go) end up in the same serve.Table,
+//     with a deadline (timeout.go). Uploads and downloads have an idle timeout instead (transfer.go).
+//
+// Start with server.go, where [New] assembles the interceptors and middleware.
+//
+// # Retries, reads and splits
+//
+// This package stores no data and deduplicates nothing. An SDK numbers its frames (internal/conn), rpc/frames receives them,
+// and the state machine (fsm) returns the stored result for a frame that it has already executed. REST and plain gRPC
+// clients get the same protection by sending an idempotency key, which this package passes on to rpc/serve. Linearizable
+// reads are implemented in node/shard, and routing to the right shard, including after a split, in node.
+//
+// This package guarantees that a request that fails admission has not been executed, and is safe to retry.
+//
+// # Concurrency
+//
+// Handlers run on goroutines owned by net/http and gRPC. The package adds timers, one goroutine per transfer, which its
+// handler waits for, and a short-lived one for the health service's leader probe. A [Server] has no mutex: [Server.Open]
+// publishes the node's services through an atomic pointer, and they do not change afterwards.
+//
+// Connections.mu guards the connection accounting of one listener, and is acquired before the preauth.Listener's mutex.
+// unsentClaim.mu is acquired before Connections.mu. Both unsentClaim.mu and recvTracker.mu are acquired before the budget's
+// mutex.
 package rpc

@@ -29,7 +29,7 @@ func (s *Server) notReady() error {
 	return serve.Errorf(serve.Unavailable, "the node is not ready yet: %s", *s.starting.Load())
 }
 
-// ready returns an error if another node could serve requests better.
+// ready returns an error if clients should use another node.
 func (s *Server) ready() error {
 	if open := s.open.Load(); open != nil {
 		return open.node.Serving()
@@ -37,31 +37,31 @@ func (s *Server) ready() error {
 	return s.notReady()
 }
 
-// probeEvery is how long a probe may take, and how long its success counts.
-const probeEvery = time.Second
+// probeInterval is both the timeout of a leader probe and the time for which a success is cached.
+const probeInterval = time.Second
 
-// leaderProbe finds out whether this node reaches the leader of the catalog. Callers share probes and their success, because
-// they need no credential.
+// leaderProbe checks whether this node can reach the catalog's leader. Health checks need no credential, so probes are
+// deduplicated with singleflight and successes are cached, which limits the load that clients can put on the leader.
 type leaderProbe struct {
-	probing   singleflight.Group
-	succeeded atomic.Pointer[time.Time] // when the last successful probe began
+	probing     singleflight.Group
+	lastSuccess atomic.Pointer[time.Time] // when the last successful probe began
 }
 
-// reaches reports whether a request has lately got to the leader and back. It takes at most probeEvery.
-func (p *leaderProbe) reaches(ctx context.Context, node serve.Node) bool {
-	if at := p.succeeded.Load(); at != nil && time.Since(*at) < probeEvery {
+// reachesLeader reports whether a recent round trip to the leader succeeded. It blocks for at most probeInterval.
+func (p *leaderProbe) reachesLeader(ctx context.Context, node serve.Node) bool {
+	if at := p.lastSuccess.Load(); at != nil && time.Since(*at) < probeInterval {
 		return true
 	}
 
 	result := p.probing.DoChan("", func() (any, error) {
-		// The probe goes on if its first caller leaves, because others may wait for it.
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), probeEvery)
+		// Other callers may be waiting for this probe, so it must outlive the one that started it.
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), probeInterval)
 		defer cancel()
 
 		begun := time.Now()
 		_, _, err := node.Query(ctx, serve.CatalogGroup, nil)
 		if err == nil {
-			p.succeeded.Store(&begun)
+			p.lastSuccess.Store(&begun)
 		}
 		return nil, err
 	})
@@ -69,7 +69,7 @@ func (p *leaderProbe) reaches(ctx context.Context, node serve.Node) bool {
 	select {
 	case r := <-result:
 		return r.Err == nil
-	case <-ctx.Done(): // the caller's place among healthStreams is free again
+	case <-ctx.Done(): // a canceled call no longer counts against maxHealthStreams, so it must not linger
 		return false
 	}
 }
@@ -81,17 +81,19 @@ type healthService struct {
 	leader *leaderProbe
 }
 
-// healthShare is the share of the budget for health checks, which have no principal.
-const healthShare = "health"
+// healthAccount is the budget account for health checks, which have no principal.
+const healthAccount = "health"
 
+// registerHealth registers the gRPC health service, with its unary methods wrapped in memory accounting.
 func (s *Server) registerHealth() {
 	d := grpc_health_v1.Health_ServiceDesc
 	d.Methods = slices.Clone(d.Methods)
 	for i := range d.Methods {
 		handle := d.Methods[i].Handler
 		d.Methods[i].Handler = func(srv any, ctx context.Context, decode func(any) error, next grpc.UnaryServerInterceptor) (any, error) {
-			// A small check needs no room, so that no caller can make the node look unhealthy.
-			claim := s.budget.Begin(access.Account{Name: healthShare})
+			// The claim starts empty, so a small check succeeds even if the budget is exhausted. No client can make the node
+			// look unhealthy by using up memory.
+			claim := s.budget.Begin(access.Account{Name: healthAccount})
 			defer claim.End()
 			return handle(srv, ctx, func(m any) error { return receive(budget.With(ctx, claim), decode, codec.Target{Message: m}) }, next)
 		}
@@ -107,21 +109,22 @@ func (h healthService) state() *grpc_health_v1.HealthCheckResponse {
 	return &grpc_health_v1.HealthCheckResponse{Status: grpc_health_v1.HealthCheckResponse_SERVING}
 }
 
-// Check implements the service.
-func (h healthService) Check(ctx context.Context, q *grpc_health_v1.HealthCheckRequest) (*grpc_health_v1.HealthCheckResponse, error) {
-	if q.Service != "" && !slices.Contains(h.server.serviceNames(), protoreflect.FullName(q.Service)) {
-		return nil, status.Errorf(codes.NotFound, "no service %.200q", q.Service)
+// Check implements grpc_health_v1.HealthServer. With the pb.HeaderThorough header, it also requires that the catalog's
+// leader is reachable.
+func (h healthService) Check(ctx context.Context, req *grpc_health_v1.HealthCheckRequest) (*grpc_health_v1.HealthCheckResponse, error) {
+	if req.Service != "" && !slices.Contains(h.server.serviceNames(), protoreflect.FullName(req.Service)) {
+		return nil, status.Errorf(codes.NotFound, "no service %.200q", req.Service)
 	}
 
 	state := h.state()
 	isThorough := len(metadata.ValueFromIncomingContext(ctx, pb.HeaderThorough)) > 0
-	if isThorough && state.Status == grpc_health_v1.HealthCheckResponse_SERVING && !h.leader.reaches(ctx, h.server.open.Load().node) {
+	if isThorough && state.Status == grpc_health_v1.HealthCheckResponse_SERVING && !h.leader.reachesLeader(ctx, h.server.open.Load().node) {
 		state.Status = grpc_health_v1.HealthCheckResponse_NOT_SERVING
 	}
 	return state, nil
 }
 
-// Watch implements the service.
+// Watch implements grpc_health_v1.HealthServer. It polls the status once a second and sends each change.
 func (h healthService) Watch(_ *grpc_health_v1.HealthCheckRequest, st grpc.ServerStreamingServer[grpc_health_v1.HealthCheckResponse]) error {
 	every := time.NewTicker(time.Second)
 	defer every.Stop()

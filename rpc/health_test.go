@@ -49,7 +49,7 @@ func TestOnlyAThoroughCheckFailsAsSoonAsTheNodeIsCutOff(t *testing.T) {
 		h := healthOf(node)
 		for _, isCutOff := range []bool{false, true, false} {
 			node.isCutOff.Store(isCutOff)
-			time.Sleep(probeEvery)
+			time.Sleep(probeInterval)
 			if got := passes(t.Context(), h, pb.HeaderThorough, "yes"); got == isCutOff {
 				t.Errorf("cut off is %t, and the thorough check passes: %t", isCutOff, got)
 			}
@@ -87,7 +87,7 @@ func TestManyThoroughChecksCauseOneQueryEachSecond(t *testing.T) {
 	}
 }
 
-func TestAThoroughCheckEndsWhenItsCallerLeaves(t *testing.T) {
+func TestAThoroughCheckReturnsWhenCanceled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		node := &probed{}
 		node.isCutOff.Store(true)
@@ -100,6 +100,6 @@ func TestAThoroughCheckEndsWhenItsCallerLeaves(t *testing.T) {
 			t.Errorf("the check took %v, want the millisecond of its caller", took)
 		}
 
-		time.Sleep(2 * probeEvery) // until the probe has ended
+		time.Sleep(2 * probeInterval) // until the probe has ended
 	})
 }

@@ -16,7 +16,8 @@ import (
 // But the requests then have the site's name in their Host header.
 type hosts map[string]bool
 
-// maxHost fits the longest name in DNS with a port. Some answers repeat the host many times.
+// maxHost is the maximum length of a Host header, enough for the longest DNS name and a port. It is limited because some
+// responses repeat the host many times.
 const maxHost = 260
 
 func newHosts(names []string) hosts {
@@ -35,9 +36,9 @@ func hostName(host string) string {
 	return strings.ToLower(strings.TrimSuffix(strings.Trim(host, "[]"), "."))
 }
 
-// known reports whether a request with this Host header is accepted. IP addresses are safe because DNS rebinding needs
+// allows reports whether a request with this Host header is accepted. IP addresses are safe because DNS rebinding needs
 // a name. An empty Host is safe because browsers always send one; health checks with HTTP/1.0 do not.
-func (h hosts) known(host string) bool {
+func (h hosts) allows(host string) bool {
 	if len(host) > maxHost {
 		return false
 	}
@@ -46,37 +47,38 @@ func (h hosts) known(host string) bool {
 	return err == nil || host == "" || h[name]
 }
 
-// only refuses requests with an unknown Host.
-func (h hosts) only(next http.Handler) http.Handler {
+// requireKnownHost rejects requests whose Host header is not allowed.
+func (h hosts) requireKnownHost(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if !h.known(r.Host) {
-			writeRefusal(w, r, http.StatusMisdirectedRequest, "host %q is not a name of this node: to accept it, start the node with --host %[1]s", hostName(r.Host))
+		if !h.allows(r.Host) {
+			writeRejection(w, r, http.StatusMisdirectedRequest, "host %q is not a name of this node: to accept it, start the node with --host %[1]s", hostName(r.Host))
 			return
 		}
 		next.ServeHTTP(w, r)
 	})
 }
 
-const foreignPage = "web pages of other origins than %s cannot send this request; a reverse proxy must pass on the Host header of the browser"
+const crossOriginMessage = "web pages of other origins than %s cannot send this request; a reverse proxy must pass on the Host header of the browser"
 
-// sameOrigin refuses requests from web pages of other origins, except reads: browsers do not show the page their
-// answers. Requests that do not come from a browser are accepted.
+// sameOrigin protects against cross-site request forgery by rejecting cross-origin browser requests. Reads are allowed,
+// because the browser hides the response from the page, and so are requests that do not come from a browser.
 func sameOrigin(next http.Handler) http.Handler {
 	protection := http.NewCrossOriginProtection()
 	protection.SetDenyHandler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		writeRefusal(w, r, http.StatusForbidden, foreignPage, r.Host)
+		writeRejection(w, r, http.StatusForbidden, crossOriginMessage, r.Host)
 	}))
 	return protection.Handler(next)
 }
 
-// ownPagesOnly refuses all requests from web pages of other origins, including reads. It is for expensive requests.
-func ownPagesOnly(next http.HandlerFunc) http.HandlerFunc {
+// strictSameOrigin is like sameOrigin, but also rejects cross-origin reads. It is for expensive requests.
+func strictSameOrigin(next http.HandlerFunc) http.HandlerFunc {
 	protection := http.NewCrossOriginProtection()
 	return func(w http.ResponseWriter, r *http.Request) {
-		change := *r
-		change.Method = http.MethodPost
-		if protection.Check(&change) != nil {
-			writeRefusal(w, r, http.StatusForbidden, foreignPage, r.Host)
+		// CrossOriginProtection allows every GET, so check the request as if it were a POST.
+		asPost := *r
+		asPost.Method = http.MethodPost
+		if protection.Check(&asPost) != nil {
+			writeRejection(w, r, http.StatusForbidden, crossOriginMessage, r.Host)
 			return
 		}
 
@@ -84,7 +86,8 @@ func ownPagesOnly(next http.HandlerFunc) http.HandlerFunc {
 	}
 }
 
-// writeRefusal answers with a problem document and an HTTP status that has no gRPC code.
-func writeRefusal(w http.ResponseWriter, r *http.Request, code int, format string, args ...any) {
+// writeRejection responds with a problem document and an explicit HTTP status, for statuses that are not derived from a gRPC
+// code.
+func writeRejection(w http.ResponseWriter, r *http.Request, code int, format string, args ...any) {
 	writeProblem(r.Context(), nil, nil, w, r, &runtime.HTTPStatusError{HTTPStatus: code, Err: serve.StatusOf(serve.Invalidf(format, args...))})
 }

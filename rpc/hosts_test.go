@@ -24,7 +24,7 @@ func guarded() http.Handler {
 	return s.HTTP
 }
 
-func TestRequestsForUnknownHostsAreRefused(t *testing.T) {
+func TestRequestsForUnknownHostsAreRejected(t *testing.T) {
 	h := guarded()
 	for _, path := range []string{"/healthz", "/readyz", "/metrics", "/debug/pprof/", "/openapi.json", "/api/v1/cluster", "/json"} {
 		for host, ours := range map[string]bool{
@@ -37,7 +37,7 @@ func TestRequestsForUnknownHostsAreRefused(t *testing.T) {
 			q.Host = host
 			w := httptest.NewRecorder()
 			h.ServeHTTP(w, q)
-			if refused := w.Code == http.StatusMisdirectedRequest; refused == ours || (refused && (w.Header().Get("Content-Type") != "application/problem+json" || !strings.Contains(w.Body.String(), `"INVALID"`))) {
+			if rejected := w.Code == http.StatusMisdirectedRequest; rejected == ours || (rejected && (w.Header().Get("Content-Type") != "application/problem+json" || !strings.Contains(w.Body.String(), `"INVALID"`))) {
 				t.Errorf("%s with host %q: got %d %s, want accepted %v", path, host, w.Code, w.Body, ours)
 			}
 		}
@@ -90,7 +90,7 @@ func TestPagesOfOtherOriginsCannotStartProfiles(t *testing.T) {
 			q.Header.Set("Sec-Fetch-Site", site)
 			w := httptest.NewRecorder()
 
-			New(Options{Metrics: NewMetrics()}).identified(rest).ServeHTTP(w, q)
+			New(Options{Metrics: NewMetrics()}).requirePrincipal(rest).ServeHTTP(w, q)
 			if w.Code != code {
 				t.Errorf("%s with Sec-Fetch-Site %q: got %d, want %d", path, site, w.Code, code)
 			}

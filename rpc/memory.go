@@ -19,18 +19,19 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// This file counts the memory of gRPC calls and HTTP requests while they are received, decoded and sent.
-// docs/design/memory.md has the whole picture.
+// This file accounts for the memory of gRPC calls and HTTP requests while they are received, decoded and sent. See
+// docs/design/memory.md for the overall design.
 
 const (
-	// defaultMemory is for servers without Options.Memory.
+	// defaultMemory is used if Options.Memory is zero.
 	defaultMemory = 1 << 30
 	// baseBudget lets even the smallest node serve the largest batches.
 	baseBudget = 128 << 20
-	// requestMemory is for the goroutine, the headers and the small buffers of a request, in bytes.
+	// requestMemory is the fixed charge, in bytes, for a request's goroutine, headers and small buffers.
 	requestMemory = 16 << 10
-	// How often the bytes of an answer are in memory while it is encoded.
-	protobufCopies, jsonCopies = 3, 8
+	// protobufCopies and jsonCopies are the memory needed to encode a response, as a multiple of its size.
+	protobufCopies = 3
+	jsonCopies     = 8
 )
 
 // newBudget returns the budget for the requests of a node with the given value of --memory.
@@ -38,9 +39,9 @@ func newBudget(memory int) *budget.Budget {
 	return budget.New(int64(cmp.Or(memory, defaultMemory))/2 + baseBudget)
 }
 
-// enter admits a request within the quota of its principal and the share of memory of its account. Unless there is an error, the
+// admitRequest admits a request if both its principal's quota and its account's share of memory allow it. On success, the
 // caller must call leave and end the claim.
-func (s *Server) enter(ctx context.Context) (_ *budget.Claim, leave func(), _ error) {
+func (s *Server) admitRequest(ctx context.Context) (_ *budget.Claim, leave func(), _ error) {
 	p := cmp.Or(access.From(ctx), new(access.Principal))
 	claim := s.budget.Begin(access.AccountOf(ctx))
 	leave = func() { p.Quota.Leave(1) }
@@ -55,9 +56,15 @@ func (s *Server) enter(ctx context.Context) (_ *budget.Claim, leave func(), _ er
 
 type headersKey struct{}
 
-// withHeaders notes the memory for the headers of a request, unless requestMemory covers it.
+// withHeaders records the estimated memory of a request's headers in its context, unless they are small enough for
+// requestMemory to cover them.
 func withHeaders(ctx context.Context, headers map[string][]string) context.Context {
-	const perValue, copies, usual = 64, 2, 4 << 10
+	const (
+		perValue = 64 // overhead in bytes
+		copies   = 2
+		usual    = 4 << 10 // covered by requestMemory
+	)
+
 	size := 0
 	for name, values := range headers {
 		for _, value := range values {
@@ -71,6 +78,7 @@ func withHeaders(ctx context.Context, headers map[string][]string) context.Conte
 	return context.WithValue(ctx, headersKey{}, int64(size))
 }
 
+// headerMemory returns the size recorded by withHeaders, or 0.
 func headerMemory(ctx context.Context) int64 {
 	size, _ := ctx.Value(headersKey{}).(int64)
 	return size
@@ -82,10 +90,11 @@ func isCompressed(ctx context.Context) bool {
 	return ok && st.RecvCompress() != "" && st.RecvCompress() != encoding.Identity
 }
 
-// budgeted gives each HTTP request a claim, and counts its body. copies is for serve.WithResponseCopies.
+// budgeted gives each HTTP request a claim on the budget, and charges its body to that claim. copies is passed to
+// serve.WithResponseCopies.
 func (s *Server) budgeted(copies int64, next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		claim, leave, err := s.enter(withHeaders(r.Context(), r.Header))
+		claim, leave, err := s.admitRequest(withHeaders(r.Context(), r.Header))
 		if err != nil {
 			writeProblem(r.Context(), nil, nil, w, r, err)
 			return
@@ -102,81 +111,85 @@ func (s *Server) budgeted(copies int64, next http.Handler) http.Handler {
 	})
 }
 
-// slowReceipt is how long a request may take to arrive before it is counted.
-const slowReceipt = 50 * time.Millisecond
+// slowRecvThreshold is how long a gRPC request may take to arrive before it is assumed to be large and is charged.
+const slowRecvThreshold = 50 * time.Millisecond
 
-// countIncomplete counts a request that is still arriving, until release is called. gRPC does not reveal its size.
+// countIncomplete charges for a request that is still arriving, until release is called. gRPC does not reveal the size, so
+// the maximum is assumed unless the connection has received little.
 func countIncomplete(ctx context.Context) (release func(), _ error) {
 	claim := budget.From(ctx)
-	if in := intakeOf(ctx); in != nil && in.bytes.Load() < intakeStep { // probably a small one whose packet is late
-		return in.watch(claim), nil
+	if tracker := recvTrackerOf(ctx); tracker != nil && tracker.pendingBytes.Load() < recvStep { // probably a small request with a delayed packet
+		return tracker.track(claim), nil
 	}
 	return func() { claim.Add(-maxRequest) }, claim.Try(maxRequest)
 }
 
-// receive decodes the only request of a call, if there is room for it.
-func receive(ctx context.Context, decode func(any) error, q codec.Target) error {
+// receive reads and decodes the single request of a call, reserving memory for it first.
+func receive(ctx context.Context, decode func(any) error, target codec.Target) error {
 	if isCompressed(ctx) {
-		return inflate(ctx, decode, q)
+		return receiveCompressed(ctx, decode, target)
 	}
 
+	// If the request is slow to arrive, charge for it in the meantime, and abort the call if the budget is exhausted.
 	claim := budget.From(ctx)
-	refusal := make(chan error, 1)
+	chargeErr := make(chan error, 1)
 	var release func()
-	slow := time.AfterFunc(slowReceipt, func() {
+	slow := time.AfterFunc(slowRecvThreshold, func() {
 		var err error
 		if release, err = countIncomplete(ctx); err != nil {
 			abort(ctx, err)
 		}
-		refusal <- err
+		chargeErr <- err
 	})
 
-	// The request may arrive while it is being refused. It must not be executed then.
+	// The request can arrive just as the timer rejects it. The client is then told that nothing was executed, so wait for
+	// the timer's verdict before going on.
 	arrived := sync.OnceValue(func() error {
 		if slow.Stop() {
 			return nil
 		}
 
-		err := <-refusal
+		err := <-chargeErr
 		if err == nil {
 			release()
 		}
 		return serve.StatusOf(err)
 	})
 
-	q.Admit = func(encoded, decoded int64) error {
+	target.Admit = func(encoded, decoded int64) error {
 		if err := arrived(); err != nil {
 			return err
 		}
-		claim.Add(encoded) // while it waits
+		claim.Add(encoded) // the encoded bytes are already in memory while Reserve waits
 		return claim.Reserve(ctx, decoded-encoded)
 	}
 
-	err := decodeRequest(decode, q)
+	err := decodeRequest(decode, target)
 	return cmp.Or(arrived(), err)
 }
 
-// inflate is like receive, for a compressed request. gRPC expands it before anything can see its size.
-func inflate(ctx context.Context, decode func(any) error, q codec.Target) error {
+// receiveCompressed is like receive, for a compressed request. gRPC decompresses it before its size can be checked, so the
+// worst case is reserved up front.
+func receiveCompressed(ctx context.Context, decode func(any) error, target codec.Target) error {
 	claim := budget.From(ctx)
-	reserved := int64(2 * maxRequest) // as it arrives, and expanded
+	reserved := int64(2 * maxRequest) // the compressed and the decompressed copy
 	if err := claim.Reserve(ctx, reserved); err != nil {
 		return serve.StatusOf(err)
 	}
 
-	q.Admit = func(encoded, decoded int64) error {
+	target.Admit = func(encoded, decoded int64) error {
 		claim.Add(encoded - reserved)
 		reserved = 0
 		return claim.Reserve(ctx, decoded-encoded)
 	}
 
-	err := decodeRequest(decode, q)
+	err := decodeRequest(decode, target)
 	claim.Add(-reserved)
 	return err
 }
 
-// abort ends a call whose handler is still waiting for the request. If the context ended instead, the client would not
-// learn that nothing was executed.
+// abort fails a call whose handler is still waiting for the request. It writes a status instead of canceling the context, so
+// that the client learns that nothing was executed.
 func abort(ctx context.Context, err error) {
 	if st, ok := grpc.ServerTransportStreamFromContext(ctx).(interface{ WriteStatus(*status.Status) error }); ok {
 		_ = st.WriteStatus(status.Convert(serve.StatusOf(err))) // fails only if the connection is gone
@@ -201,10 +214,10 @@ func budgetMetrics(b *budget.Budget) []prometheus.Collector {
 		gauge("holdfast_public_request_memory_bytes", "Estimated memory of the requests of public clients.",
 			func(u budget.Usage) int64 { return u.PublicUsed }),
 		prometheus.NewCounterFunc(prometheus.CounterOpts{
-			Name: "holdfast_public_requests_evicted_total", Help: "Requests of slow public clients that were ended to make room for others.",
+			Name: "holdfast_public_requests_evicted_total", Help: "Requests of slow public clients that were evicted to free memory.",
 		}, func() float64 { return float64(b.Usage().Evicted) }),
 		prometheus.NewCounterFunc(prometheus.CounterOpts{
-			Name: "holdfast_request_memory_refused_total", Help: "Requests and frames that were refused for lack of memory.",
+			Name: "holdfast_request_memory_refused_total", Help: "Requests and frames that were rejected for lack of memory.",
 		}, func() float64 { return float64(b.Usage().Rejected) }),
 	}
 }

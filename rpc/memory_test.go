@@ -24,12 +24,12 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-func TestTheCensusOfJSONIgnoresStrings(t *testing.T) {
+func TestJSONSizeEstimatorIgnoresStringContents(t *testing.T) {
 	const text = `{"a": [{}, {"b": {"c": "[{\"},{\\"}}], "d": 1}`
 	for _, step := range []int{1, len(text)} {
-		var c jsonCensus
+		var c jsonSizeEstimator
 		for i := 0; i < len(text); i += step {
-			c.count([]byte(text[i : i+step]))
+			c.scan([]byte(text[i : i+step]))
 		}
 		if c.containers != 5 || c.items != 2 || c.values != 2 {
 			t.Errorf("in parts of %d bytes: got %+v, want 5 containers, 2 items and 2 commas", step, c)
@@ -41,7 +41,7 @@ func TestTheCensusOfJSONIgnoresStrings(t *testing.T) {
 func post(ctx context.Context, s *Server, principal, text string, meanwhile func()) *httptest.ResponseRecorder {
 	w := httptest.NewRecorder()
 	r := httptest.NewRequestWithContext(access.With(ctx, access.Unrestricted(principal)), http.MethodPost, "/", strings.NewReader(text))
-	s.budgeted(jsonCopies, problems(func(_ http.ResponseWriter, r *http.Request) error {
+	s.budgeted(jsonCopies, withProblemErrors(func(_ http.ResponseWriter, r *http.Request) error {
 		_, err := io.ReadAll(r.Body)
 		if err == nil && meanwhile != nil {
 			meanwhile()
@@ -51,7 +51,7 @@ func post(ctx context.Context, s *Server, principal, text string, meanwhile func
 	return w
 }
 
-func TestABodyCountsWithWhatItBecomes(t *testing.T) {
+func TestABodyIsChargedForItsDecodedSize(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &Server{budget: newBudget(128 << 20)}
 		heavy := "[" + strings.Repeat("{},", codec.MaxItems-1) + "{}]"
@@ -70,7 +70,7 @@ func TestABodyCountsWithWhatItBecomes(t *testing.T) {
 		})
 
 		if got := s.budget.Usage(); got.Used != 0 || got.Rejected != 1 {
-			t.Errorf("afterwards: got %+v, want nothing in use and one refusal", got)
+			t.Errorf("afterwards: got %+v, want nothing in use and one rejection", got)
 		}
 	})
 }
@@ -121,7 +121,7 @@ func beginEcho(t *testing.T, conn *grpc.ClientConn) grpc.ClientStream {
 	return st
 }
 
-func TestAnAnswerCountsUntilTheClientHasReadIt(t *testing.T) {
+func TestAResponseIsChargedUntilTheClientHasReadIt(t *testing.T) {
 	withEcho(t, func(t *testing.T, b *budget.Budget, conn *grpc.ClientConn) {
 		const size = 1 << 20
 		st := beginEcho(t, conn)
@@ -131,7 +131,7 @@ func TestAnAnswerCountsUntilTheClientHasReadIt(t *testing.T) {
 
 		time.Sleep(time.Second)
 		if got := b.Usage().Used; got < size {
-			t.Errorf("before the answer is read: %d bytes are in use, want at least %d", got, size)
+			t.Errorf("before the response is read: %d bytes are in use, want at least %d", got, size)
 		}
 
 		if err := st.RecvMsg(new(wrapperspb.BytesValue)); err != nil {
@@ -145,7 +145,7 @@ func TestAnAnswerCountsUntilTheClientHasReadIt(t *testing.T) {
 	})
 }
 
-func TestASlowRequestCountsAsALargeOneAndIsRefusedWithoutRoom(t *testing.T) {
+func TestASlowRequestIsChargedAsLargeAndRejectedIfTheBudgetIsFull(t *testing.T) {
 	withEcho(t, func(t *testing.T, b *budget.Budget, conn *grpc.ClientConn) {
 		beginEcho(t, conn)
 		time.Sleep(time.Second)
@@ -160,29 +160,29 @@ func TestASlowRequestCountsAsALargeOneAndIsRefusedWithoutRoom(t *testing.T) {
 	})
 }
 
-func TestSmallAndEmptyAnswersEndTheirClaimsAtOnce(t *testing.T) {
+func TestSmallAndEmptyResponsesEndTheirClaimsAtOnce(t *testing.T) {
 	withEcho(t, func(t *testing.T, b *budget.Budget, conn *grpc.ClientConn) {
 		b.Begin(access.Account{Name: "key:other"}).Add(1)
 		for _, size := range []int{0, 1, 1021, 1022, 5000} {
 			q := wrapperspb.Bytes(make([]byte, size))
-			answer := new(wrapperspb.BytesValue)
-			if err := conn.Invoke(t.Context(), "/test/Echo", q, answer); err != nil || len(answer.Value) != size {
-				t.Fatalf("%d bytes came back as %d, %v", size, len(answer.Value), err)
+			resp := new(wrapperspb.BytesValue)
+			if err := conn.Invoke(t.Context(), "/test/Echo", q, resp); err != nil || len(resp.Value) != size {
+				t.Fatalf("%d bytes came back as %d, %v", size, len(resp.Value), err)
 			}
 			synctest.Wait()
 
 			if got := b.Usage().Used; got != 1 {
-				t.Errorf("after an answer of %d bytes, %d are in use, want only the other principal's byte", size, got)
+				t.Errorf("after a response of %d bytes, %d are in use, want only the other principal's byte", size, got)
 			}
 		}
 	})
 }
 
-func TestAnAnswerThatWasDroppedSilentlyEndsItsClaim(t *testing.T) {
+func TestASilentlyDroppedResponseEndsItsClaim(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := newBudget(0)
 		call := func() context.Context {
-			ctx := withMarker(t.Context())
+			ctx := withSentinel(t.Context())
 			claim := b.Begin(access.Account{Name: "key:shop"})
 			claim.Add(1)
 			endWhenGone(ctx, claim)
@@ -194,8 +194,8 @@ func TestAnAnswerThatWasDroppedSilentlyEndsItsClaim(t *testing.T) {
 
 		for range 3 {
 			runtime.GC()
-			time.Sleep(unsentCheck)
-			synctest.Wait() // a check during a collection would keep the marker alive
+			time.Sleep(unsentCheckInterval)
+			synctest.Wait() // a check during a collection would keep the sentinel alive
 		}
 
 		if got := b.Usage().Used; got != 1 {

@@ -42,7 +42,7 @@ func NewMetrics() *Metrics {
 	requests := newRequestMetrics()
 	m := &Metrics{
 		registry: prometheus.NewRegistry(),
-		frames:   frames.NewMetrics(latencyBuckets, requests.answered),
+		frames:   frames.NewMetrics(latencyBuckets, requests.observeBatch),
 		requests: requests,
 		calls: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Name: "holdfast_grpc_seconds", Help: "Duration of unary gRPC calls, by method and status code.", Buckets: latencyBuckets,
@@ -72,31 +72,35 @@ func (m *Metrics) ObserveSync(d time.Duration) { m.sync.Observe(d.Seconds()) }
 // Register adds metrics.
 func (m *Metrics) Register(c prometheus.Collector) { m.registry.MustRegister(c) }
 
-// SetObserver passes the duration of each frame and call to o. It must be called before New.
-func (m *Metrics) SetObserver(o frames.Observer) { m.requests.observer, m.frames.Observer = o, o }
+// SetObserver reports the duration of each frame and call to o. It must be called before New.
+func (m *Metrics) SetObserver(o frames.Observer) {
+	m.requests.observer = o
+	m.frames.Observer = o
+}
 
 // Gatherer returns the source of all metrics.
 func (m *Metrics) Gatherer() prometheus.Gatherer { return m.registry }
 
-// Handler returns the handler for GET /metrics. It offers OpenMetrics if there can be exemplars.
+// Handler returns the handler for GET /metrics. If tracing is enabled, it also offers OpenMetrics, which can carry
+// exemplars.
 func (m *Metrics) Handler() http.Handler {
 	return promhttp.HandlerFor(m.registry, promhttp.HandlerOpts{EnableOpenMetrics: m.requests.tracer != nil})
 }
 
-// unary measures gRPC calls.
-func (m *Metrics) unary(ctx context.Context, q any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+// unary is an interceptor that records the duration and status of unary gRPC calls.
+func (m *Metrics) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
 	begin := time.Now()
-	r, err := handle(ctx, q)
-	m.called(info.FullMethod, begin, err, m.requests.tracer.Request(ctx))
-	return r, err
+	resp, err := handle(ctx, req)
+	m.observeCall(info.FullMethod, begin, err, m.requests.tracer.Request(ctx))
+	return resp, err
 }
 
-func (m *Metrics) called(method string, begin time.Time, err error, exemplar *tracing.Request) {
+func (m *Metrics) observeCall(method string, begin time.Time, err error, exemplar *tracing.Request) {
 	exemplar.Observe(m.calls.WithLabelValues(methodLabel(method), status.Code(err).String()), time.Since(begin).Seconds())
 }
 
-// methodLabel is the name of a method in the metrics. Data types with a package of their own share names such as Create, so that theirs
-// have the service before them: Links/Create.
+// methodLabel returns the label value for a full gRPC method name. Data types with their own protobuf package share method
+// names such as Create, so their labels include the service: Links/Create.
 func methodLabel(method string) string {
 	if strings.HasPrefix(method, "/holdfast.") && !strings.HasPrefix(method, "/holdfast.v1.") {
 		return method[strings.LastIndexByte(method, '.')+1:]
@@ -104,36 +108,37 @@ func methodLabel(method string) string {
 	return path.Base(method)
 }
 
-// counted measures HTTP requests.
-func (m *Metrics) counted(h http.Handler) http.Handler {
+// instrumentHTTP records the duration and status of HTTP requests.
+func (m *Metrics) instrumentHTTP(h http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		begin := time.Now()
-		cw := &codeWriter{ResponseWriter: w, code: http.StatusOK}
+		cw := &statusRecorder{ResponseWriter: w, code: http.StatusOK}
 		h.ServeHTTP(cw, r)
 
 		method := r.Method
 		switch method {
 		case http.MethodGet, http.MethodHead, http.MethodPost, http.MethodPut, http.MethodPatch, http.MethodDelete:
 		default:
-			method = "other" // callers must not be able to create new label values
+			method = "other" // clients must not be able to increase the label's cardinality
 		}
 
 		m.requests.tracer.Request(r.Context()).Observe(m.http.WithLabelValues(method, strconv.Itoa(cw.code)), time.Since(begin).Seconds())
 	})
 }
 
-type codeWriter struct {
+// statusRecorder captures the status code of a response.
+type statusRecorder struct {
 	http.ResponseWriter
 	code int
 }
 
-func (w *codeWriter) WriteHeader(code int) {
+func (w *statusRecorder) WriteHeader(code int) {
 	w.code = code
 	w.ResponseWriter.WriteHeader(code)
 }
 
 // Unwrap lets http.ResponseController reach the real writer.
-func (w *codeWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
+func (w *statusRecorder) Unwrap() http.ResponseWriter { return w.ResponseWriter }
 
 // shardCollector collects metrics of the replicas on this node.
 type shardCollector struct {
@@ -153,14 +158,14 @@ func newShardCollector(n cluster.Node) *shardCollector {
 		term:    desc("term", "Raft term of the replica."),
 		applied: desc("applied_index", "Last log entry that the replica has applied."),
 		commit:  desc("commit_index", "Last log entry that the replica knows to be committed."),
-		queued:  desc("queue_ops", "Operations that wait to be proposed."),
+		queued:  desc("queue_ops", "Operations waiting to be proposed."),
 		entries: desc("entries_total", "Log entries proposed by this node. Commands divided by entries is the average batch size."),
 		cmds:    desc("commands_total", "Commands proposed by this node."),
 		size:    desc("size_bytes", "Estimated size of the replica's state on disk."),
-		busy:    desc("busy_seconds_total", "Time that the replica's state machine has worked. It can use one core."),
+		busy:    desc("busy_seconds_total", "Time that the replica's state machine has been busy. It can use one core."),
 
 		checksum: desc("checksum_index", "Log entry at which the replica's state was last compared with the others."),
-		diverged: desc("diverged_total", "Replicas whose state differed from the others. Every replica counts the same event. Any other value than 0 is an emergency."),
+		diverged: desc("diverged_total", "Replicas whose state differed from the others. Every replica counts the same event. Any value other than 0 is an emergency."),
 
 		halted: desc("halted", "1 if the replica cannot apply an entry."),
 		cached: prometheus.NewDesc("holdfast_row_cache_bytes", "Estimated memory of the cached rows of a data type.", []string{"type"}, nil),
@@ -220,7 +225,7 @@ func (c *shardCollector) Collect(ch chan<- prometheus.Metric) {
 	}
 }
 
-// capMetrics returns the metrics of the caps of the services, and of those on the records of shards.
+// capMetrics returns usage and limit gauges for each cap: those of the services, and those on each shard's records.
 func capMetrics(n cluster.Node, table *serve.Table) (list []prometheus.Collector) {
 	for _, c := range append(recordCaps(n), table.Caps()...) {
 		gauge := func(name, help string, value func() int64) prometheus.Collector {
@@ -228,13 +233,14 @@ func capMetrics(n cluster.Node, table *serve.Table) (list []prometheus.Collector
 			return prometheus.NewGaugeFunc(options, func() float64 { return float64(value()) })
 		}
 		list = append(list,
-			gauge("holdfast_cap_used", "Use of a cap that callers share, as far as this node knows.", c.Used),
-			gauge("holdfast_cap_max", "Size of a cap that callers share. One tenant can use about half of it.", func() int64 { return c.Max }))
+			gauge("holdfast_cap_used", "Usage of a cap that clients share, as far as this node knows.", c.Used),
+			gauge("holdfast_cap_max", "Size of a cap that clients share. One tenant can use about half of it.", func() int64 { return c.Max }))
 	}
 	return list
 }
 
-// recordCaps returns the caps of each shard, with the use of the fullest replica on this node.
+// recordCaps returns the per-shard caps on idempotency records and SDK clients. Each reports the usage of the fullest
+// replica on this node.
 func recordCaps(n cluster.Node) []serve.Cap {
 	fullest := func(count func(fsm.Applied) uint64) (most int64) {
 		t := n.Topology()

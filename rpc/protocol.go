@@ -13,10 +13,12 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// startWait is how long a request of the serve.Protocol waits for the node to open.
+// This file serves the serve.Protocol, a read-only HTTP protocol that a data type serves from memory, such as OFREP for flags.
+
+// startWait is how long a serve.Protocol request waits for the node to open.
 const startWait = 5 * time.Second
 
-// withProtocol serves the requests of the serve.Protocol, and sends all others to next.
+// withProtocol routes requests under the serve.Protocol's prefix to that protocol, and all others to next.
 func (s *Server) withProtocol(next http.Handler) http.Handler {
 	i := slices.IndexFunc(s.options.Types, func(t serve.Type) bool { return t.Protocol != nil })
 	if i < 0 {
@@ -34,7 +36,8 @@ func (s *Server) withProtocol(next http.Handler) http.Handler {
 	}
 
 	protocol := allowOrigins(s.options.Origins, func(w http.ResponseWriter, r *http.Request) {
-		switch r, err := s.admitProtocol(rule, r); {
+		r, err := s.admitProtocol(rule, r)
+		switch {
 		case serve.IsDenial(err):
 			denied(r.Context(), err)
 			challenge(w, r)
@@ -45,7 +48,7 @@ func (s *Server) withProtocol(next http.Handler) http.Handler {
 			ctx := serve.OnDenial(r.Context(), denied)
 			if r.Method != http.MethodGet { // not an event stream
 				ctx = s.options.Tracer.Begin(ctx, p.Name)
-				defer s.options.Metrics.requests.called(ctx, rule.Area, p.Name, r, time.Now())
+				defer s.options.Metrics.requests.observeCall(ctx, rule.Area, p.Name, r, time.Now())
 			}
 			s.serveProtocol(p, w, r.WithContext(ctx))
 		}
@@ -60,7 +63,8 @@ func (s *Server) withProtocol(next http.Handler) http.Handler {
 	})
 }
 
-// admitProtocol adds the principal and the rule to a request.
+// admitProtocol authenticates a request, checks it against rule, and adds the principal and the rule to its context. If the
+// node is still starting, it waits for up to startWait.
 func (s *Server) admitProtocol(rule *serve.Rule, r *http.Request) (*http.Request, error) {
 	r, err := s.identifyRequest(r)
 	if errors.Is(err, errStarting) && s.waitOpen(r.Context()) != nil {
@@ -72,43 +76,34 @@ func (s *Server) admitProtocol(rule *serve.Rule, r *http.Request) (*http.Request
 	return r.WithContext(serve.WithRule(r.Context(), rule)), rule.Admit(access.From(r.Context()))
 }
 
-// serveProtocol answers even if the maximum number of connections is busy. The connection then counts as idle, so a new
-// one can replace it. Connections of event streams always count as idle: they would otherwise lock out all other clients.
+// serveProtocol serves an authorized request. Unlike other requests, it is served even if the limit on busy connections has
+// been reached. Its connection then stays idle, so a new connection may evict it.
 func (s *Server) serveProtocol(p *serve.Protocol, w http.ResponseWriter, r *http.Request) {
 	open := s.waitOpen(r.Context())
 	if open == nil {
 		p.NotReady(w, r, s.notReady())
 		return
 	}
-	addr, _ := r.Context().Value(remoteKey{}).(net.Addr)
-	c, _ := begin(addr)
-	if r.Method == http.MethodGet {
-		c.end()
-		claim := s.budget.Begin(access.AccountOf(r.Context()))
-		defer claim.End()
-		if err := claim.TryLasting(streamMemory + headerMemory(withHeaders(r.Context(), r.Header))); err != nil {
-			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
-			return
-		}
-		w, r, detach := claim.Attach(w, r)
-		defer detach()
-		defer claim.Idle()()
 
-		ctx, cancel := context.WithCancel(r.Context())
-		defer cancel()
-		defer context.AfterFunc(s.httpStreams, cancel)()
-		ctx, stop := serve.WhileValid(ctx)
-		defer stop()
-		open.protocol.ServeHTTP(w, r.WithContext(ctx))
+	addr, _ := r.Context().Value(remoteKey{}).(net.Addr)
+	c, _ := beginRequest(addr)
+
+	// A GET request is an event stream. Its connection stays idle, because long-lived streams could otherwise lock out
+	// all other clients.
+	if r.Method == http.MethodGet {
+		c.endRequest()
+		s.serveEventStream(open.protocol, w, r)
 		return
 	}
+
 	if c != nil {
-		defer c.end()
+		defer c.endRequest()
 		r.Body = &trackedBody{r.Body, c}
 	}
-	caller := access.From(r.Context())
-	defer caller.Quota.Leave(1)
-	if err := caller.Quota.Enter(1); err != nil {
+
+	principal := access.From(r.Context())
+	defer principal.Quota.Leave(1) // needed even if Enter fails
+	if err := principal.Quota.Enter(1); err != nil {
 		writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
 		return
 	}
@@ -117,10 +112,37 @@ func (s *Server) serveProtocol(p *serve.Protocol, w http.ResponseWriter, r *http
 	defer claim.End()
 	w, r, detach := claim.Attach(w, r)
 	defer detach()
+
 	open.protocol.ServeHTTP(w, r)
 }
 
-// waitOpen returns nil if the node does not open in time.
+// serveEventStream runs the handler of a long-lived event stream, charged to the budget like a gRPC stream.
+func (s *Server) serveEventStream(handler http.Handler, w http.ResponseWriter, r *http.Request) {
+	claim := s.budget.Begin(access.AccountOf(r.Context()))
+	defer claim.End()
+	if err := claim.TryLasting(streamMemory + headerMemory(withHeaders(r.Context(), r.Header))); err != nil {
+		writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
+		return
+	}
+
+	// The stream counts as waiting for its client throughout, so a public one can be evicted at any time.
+	w, r, detach := claim.Attach(w, r)
+	defer detach()
+	resume := claim.Idle()
+	defer resume()
+
+	// Close the stream when the node shuts down or the credential is no longer valid.
+	ctx, cancel := context.WithCancel(r.Context())
+	defer cancel()
+	stopOnShutdown := context.AfterFunc(s.httpStreams, cancel)
+	defer stopOnShutdown()
+	ctx, stop := serve.WhileValid(ctx)
+	defer stop()
+
+	handler.ServeHTTP(w, r.WithContext(ctx))
+}
+
+// waitOpen waits up to startWait for the node to open, and returns its services. It returns nil on timeout or cancellation.
 func (s *Server) waitOpen(ctx context.Context) *services {
 	if s.open.Load() == nil {
 		select {
@@ -132,13 +154,14 @@ func (s *Server) waitOpen(ctx context.Context) *services {
 	return s.open.Load()
 }
 
-// allowOrigins implements CORS for web pages of the given origins, and refuses pages of other foreign origins.
+// allowOrigins implements CORS for the given origins, and rejects all other cross-origin requests.
 func allowOrigins(origins []string, next http.HandlerFunc) http.Handler {
-	others := ownPagesOnly(next)
-	all := slices.Contains(origins, "*")
+	others := strictSameOrigin(next)
+	allowAll := slices.Contains(origins, "*")
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		origin := r.Header.Get("Origin")
-		if origin == "" || (!all && !slices.Contains(origins, origin)) {
+		isListed := origin != "" && (allowAll || slices.Contains(origins, origin))
+		if !isListed {
 			others(w, r)
 			return
 		}

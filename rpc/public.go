@@ -13,13 +13,13 @@ import (
 // maxPublicRequest is the maximum size of a request for a serve.Route, in bytes.
 const maxPublicRequest = 64 << 10
 
-// publicRoute is a serve.Route with the area of its type.
+// publicRoute is a serve.Route together with the access area of its data type.
 type publicRoute struct {
 	serve.Route
 	area access.Area
 }
 
-// publicRoutes finds the serve.Route of a request.
+// publicRoutes is the set of routes that clients may use without an API key. It is immutable.
 type publicRoutes struct {
 	mux       *http.ServeMux
 	byPattern map[string]publicRoute
@@ -36,23 +36,24 @@ func newPublicRoutes(types []serve.Type) publicRoutes {
 	return all
 }
 
-// find returns the route of a request, also for a CORS preflight that announces it.
+// find returns the public route of a request. For a CORS preflight, it returns the route of the announced request, provided
+// that the route allows cross-origin use.
 func (all publicRoutes) find(r *http.Request) (publicRoute, bool) {
 	if !mayBeRoute(r) {
 		return publicRoute{}, false
 	}
 
-	meant := *r
+	target := *r
 	if isPreflight(r) {
-		meant.Method = r.Header.Get("Access-Control-Request-Method")
+		target.Method = r.Header.Get("Access-Control-Request-Method")
 	}
 
-	_, pattern := all.mux.Handler(&meant)
+	_, pattern := all.mux.Handler(&target)
 	route, ok := all.byPattern[pattern]
 	return route, ok && (route.allowsOrigins() || !isPreflight(r))
 }
 
-// mayBeRoute spares the redirects of short links the search for a route.
+// mayBeRoute is a cheap prefix check that lets short link redirects skip the route lookup.
 func mayBeRoute(r *http.Request) bool {
 	return strings.HasPrefix(r.URL.Path, "/api/") || strings.HasPrefix(r.URL.Path, "/v1/")
 }
@@ -70,7 +71,7 @@ func isPreflight(r *http.Request) bool {
 	return r.Method == http.MethodOptions && r.Header.Get("Access-Control-Request-Method") != ""
 }
 
-// ticketOf returns the ticket in the query or in the header Authorization, or "".
+// ticketOf returns the ticket from the query or the Authorization header, or "" if there is none.
 func ticketOf(r *http.Request) string {
 	token, _ := tokenOf(r.Header["Authorization"], nil)
 	if !strings.HasPrefix(token, ticket.Prefix) {
@@ -79,15 +80,18 @@ func ticketOf(r *http.Request) string {
 	return cmp.Or(r.URL.Query().Get("ticket"), token)
 }
 
-// isAnonymousPage reports whether a page of another origin asks for what anyone may get.
+// isAnonymousPage reports whether a web page is calling, without a credential, a route on which a ticket is optional.
 func isAnonymousPage(route publicRoute, r *http.Request) bool {
 	return route.Optional && r.Header.Get("Origin") != "" && r.Header.Get("Authorization")+r.Header.Get("X-Api-Key") == ""
 }
 
-// withRoutes serves the public routes, and sends other requests to next. If isAPI is true, next also gets those that need a
-// ticket and have none. Routes never act with the rights of a connection or a cookie, so any Host and Origin may use them.
+// withRoutes serves the public routes, and passes all other requests to next. isAPI is true on the main HTTP listener.
+// There, a request without a ticket for a route that takes one also goes to next, where it can use an API key instead.
+//
+// Public routes never use ambient authority, such as a cookie or the rights of a connection, so they skip the Host and
+// Origin checks.
 func (s *Server) withRoutes(isAPI bool, next http.Handler) http.Handler {
-	served := s.traced(s.options.Metrics.counted(notStored(s.limitBody(exactPaths(busyHTTP(func(w http.ResponseWriter, r *http.Request) {
+	served := busyHTTP(func(w http.ResponseWriter, r *http.Request) {
 		route, _ := s.routes.find(r)
 		r = r.WithContext(withPeer(r))
 		if isAPI && !route.Ticket {
@@ -97,7 +101,9 @@ func (s *Server) withRoutes(isAPI bool, next http.Handler) http.Handler {
 		if err := s.serveRoute(route, w, r); err != nil {
 			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
 		}
-	})), maxPublicRequest))))
+	})
+	served = s.limitBody(exactPaths(served), maxPublicRequest)
+	served = s.traced(s.options.Metrics.instrumentHTTP(noStore(served)))
 
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		route, found := s.routes.find(r)
@@ -111,8 +117,8 @@ func (s *Server) withRoutes(isAPI bool, next http.Handler) http.Handler {
 	})
 }
 
-// chargeToKey charges a request to the account of its API key, JWT or certificate, if it has a valid one although its route needs
-// none. Otherwise the uploads of SDKs, which go to secret URLs, would compete with public clients.
+// chargeToKey charges a request to the account of its API key, JWT or certificate, if it has a valid one, even though the
+// route requires none. Otherwise SDK uploads, which go to secret URLs, would compete with public clients for resources.
 func (s *Server) chargeToKey(r *http.Request) *http.Request {
 	token, _ := tokenOf(r.Header["Authorization"], r.Header["X-Api-Key"])
 	credential := credentialOf(token, r.TLS, clientOf(r))
@@ -121,17 +127,25 @@ func (s *Server) chargeToKey(r *http.Request) *http.Request {
 	}
 
 	p, err := s.Identify(r.Context(), credential, true)
-	if err != nil || len(p.Grants) == 0 || s.trust(r.Context(), p) != nil {
+	if err != nil {
+		return r
+	}
+	if len(p.Grants) == 0 {
+		return r
+	}
+
+	if err := s.trust(r.Context(), p); err != nil {
 		return r
 	}
 	return r.WithContext(access.WithAccount(r.Context(), p.Account()))
 }
 
+// serveRoute responds to a CORS preflight, or redeems the request's ticket and passes the request to the REST handler.
 func (s *Server) serveRoute(route publicRoute, w http.ResponseWriter, r *http.Request) error {
 	route.setCORSHeaders(w)
 	if isPreflight(r) {
 		w.Header().Set("Access-Control-Allow-Methods", "GET, HEAD, POST, PATCH, DELETE")
-		w.Header().Set("Access-Control-Allow-Headers", "Authorization, *") // the wildcard does not include that one
+		w.Header().Set("Access-Control-Allow-Headers", "Authorization, *") // the wildcard does not cover Authorization
 		w.Header().Set("Access-Control-Max-Age", "7200")
 		w.WriteHeader(http.StatusNoContent)
 		return nil
@@ -152,6 +166,7 @@ func (s *Server) serveRoute(route publicRoute, w http.ResponseWriter, r *http.Re
 			return err
 		}
 
+		// The REST handler would reject the ticket as an unknown query parameter.
 		r = r.Clone(access.With(r.Context(), p))
 		query := r.URL.Query()
 		query.Del("ticket")
@@ -159,7 +174,7 @@ func (s *Server) serveRoute(route publicRoute, w http.ResponseWriter, r *http.Re
 
 		if !s.isTransfer(r) {
 			kept := []string{"Accept", "Content-Type", "Last-Event-Id"}
-			if route.OwnIdempotency { // otherwise it would be stored for a day
+			if route.OwnIdempotency { // on other routes, the key would create an idempotency record that is kept for a day
 				kept = append(kept, "Idempotency-Key")
 			}
 			r.Header = onlyHeaders(r.Header, kept...)
@@ -170,7 +185,7 @@ func (s *Server) serveRoute(route publicRoute, w http.ResponseWriter, r *http.Re
 	return nil
 }
 
-// onlyHeaders returns a copy with some headers, whose names are in canonical form.
+// onlyHeaders returns a copy of all that contains only the named headers. The names must be in canonical form.
 func onlyHeaders(all http.Header, names ...string) http.Header {
 	kept := make(http.Header)
 	for _, name := range names {
@@ -181,7 +196,7 @@ func onlyHeaders(all http.Header, names ...string) http.Header {
 	return kept
 }
 
-// noRoute answers the requests of the listener --public that are not for a route.
+// noRoute responds to requests on the --public listener that match no public route.
 func noRoute(w http.ResponseWriter, r *http.Request) {
 	writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(serve.Errorf(serve.NotFound, "this port serves only public routes: send other requests to the port of --http")))
 }

@@ -109,7 +109,7 @@ func TestAClientIsKnownByTheAddressThatATrustedProxyNames(t *testing.T) {
 		r := httptest.NewRequest(http.MethodGet, "/", nil)
 		r.RemoteAddr = test.from
 		r.Header.Set("X-Forwarded-For", test.header)
-		s.admitted(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { overHTTP = access.AccountOf(withPeer(r)) })).ServeHTTP(httptest.NewRecorder(), r)
+		s.withAdmission(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { overHTTP = access.AccountOf(withPeer(r)) })).ServeHTTP(httptest.NewRecorder(), r)
 
 		call := peer.NewContext(t.Context(), &peer.Peer{Addr: net.TCPAddrFromAddrPort(netip.MustParseAddrPort(test.from))})
 		call, err := s.identifyCall(metadata.NewIncomingContext(call, metadata.Pairs("x-forwarded-for", test.header)))
@@ -138,7 +138,7 @@ func TestUnfinishedBodiesWithWrongSignaturesDoNotBlockAValidRequest(t *testing.T
 		}}
 
 		p := make(pipes)
-		server := &http.Server{ConnContext: WithConnection, Handler: problems(func(w http.ResponseWriter, r *http.Request) error {
+		server := &http.Server{ConnContext: WithConnection, Handler: withProblemErrors(func(w http.ResponseWriter, r *http.Request) error {
 			_, err := s.identifySigned(port, true, w, r)
 			return err
 		})}

@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// requestMetrics measure the requests of clients by area, whatever protocol they came by.
+// requestMetrics measures client requests by access area, regardless of protocol.
 type requestMetrics struct {
 	total    *prometheus.CounterVec
 	seconds  *prometheus.HistogramVec
@@ -24,48 +24,49 @@ type requestMetrics struct {
 func newRequestMetrics() requestMetrics {
 	return requestMetrics{
 		total: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "holdfast_requests_total", Help: "Operations of SDKs, and gRPC, REST and OFREP calls, that this node answered.",
+			Name: "holdfast_requests_total", Help: "SDK operations and gRPC, REST and OFREP calls that this node served.",
 		}, []string{"area"}),
 		seconds: prometheus.NewHistogramVec(prometheus.HistogramOpts{
-			Name: "holdfast_request_seconds", Help: "Time to answer a frame or a call, except long polls.", Buckets: latencyBuckets,
+			Name: "holdfast_request_seconds", Help: "Time to respond to a frame or a call, except long polls.", Buckets: latencyBuckets,
 		}, []string{"area"}),
 	}
 }
 
-// expect creates the series of an area, so that rates include its first requests.
-func (m requestMetrics) expect(area access.Area) {
+// initArea creates an area's series at zero, so that rate() includes its first requests.
+func (m requestMetrics) initArea(area access.Area) {
 	m.total.WithLabelValues(string(area))
 	m.seconds.WithLabelValues(string(area))
 }
 
-// answered records requests that were answered together.
-func (m requestMetrics) answered(area access.Area, requests int, took time.Duration, exemplar *tracing.Request) {
+// observeBatch records several requests that completed together, such as the operations of one frame.
+func (m requestMetrics) observeBatch(area access.Area, requests int, took time.Duration, exemplar *tracing.Request) {
 	m.total.WithLabelValues(string(area)).Add(float64(requests))
 	exemplar.Observe(m.seconds.WithLabelValues(string(area)), took.Seconds())
 }
 
-// called records a call. A long poll is only counted: its duration says nothing about the speed of the node.
-func (m requestMetrics) called(ctx context.Context, area access.Area, method string, request any, begin time.Time) {
+// observeCall records a single call. A long poll is counted but not timed, because its duration says nothing about the
+// node's latency.
+func (m requestMetrics) observeCall(ctx context.Context, area access.Area, method string, request any, begin time.Time) {
 	if poll, ok := request.(interface{ GetWaitSeconds() float64 }); ok && poll.GetWaitSeconds() > 0 {
 		m.total.WithLabelValues(string(area)).Inc()
 		return
 	}
 
 	took := time.Since(begin)
-	m.answered(area, 1, took, m.tracer.Request(ctx))
+	m.observeBatch(area, 1, took, m.tracer.Request(ctx))
 	if m.observer != nil {
 		m.observer(area, methodLabel(method), 0, took)
 	}
 }
 
-// measuredConn records the calls of the REST gateway.
+// measuredConn records metrics for the calls that the REST gateway makes.
 type measuredConn struct {
 	serve.Local
 	metrics requestMetrics
 }
 
 // Invoke implements grpc.ClientConnInterface.
-func (c measuredConn) Invoke(ctx context.Context, method string, q, r any, options ...grpc.CallOption) error {
-	defer c.metrics.called(ctx, c.AreaOf(method), method, q, time.Now())
-	return c.Local.Invoke(ctx, method, q, r, options...)
+func (c measuredConn) Invoke(ctx context.Context, method string, req, resp any, options ...grpc.CallOption) error {
+	defer c.metrics.observeCall(ctx, c.AreaOf(method), method, req, time.Now())
+	return c.Local.Invoke(ctx, method, req, resp, options...)
 }

@@ -35,15 +35,15 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 		s.segments.add(pattern)
 	}
 
+	strictJSON := jsonBody{&runtime.JSONPb{MarshalOptions: protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}}}
+	marshaler := withWarnings{withFiles{withForms{s.options.Types, strictJSON, newPacer()}}}
 	options := []runtime.ServeMuxOption{
 		runtime.WithUnescapingMode(runtime.UnescapingModeAllCharacters),
-		runtime.WithMarshalerOption(runtime.MIMEWildcard, withWarnings{withFiles{withForms{s.options.Types, jsonBody{&runtime.JSONPb{
-			MarshalOptions: protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true},
-		}}, newTurnstile()}}}),
+		runtime.WithMarshalerOption(runtime.MIMEWildcard, marshaler),
 		runtime.WithForwardResponseRewriter(addWarnings),
 		runtime.WithErrorHandler(writeProblem),
 		runtime.WithRoutingErrorHandler(known.notFound),
-		runtime.WithMiddlewares(known.admit(table), known.exact),
+		runtime.WithMiddlewares(known.admit(table), known.validateRequest),
 		runtime.WithDisablePathLengthFallback(), // otherwise, a POST of a form would be treated as a GET
 		runtime.WithMetadata(func(_ context.Context, r *http.Request) metadata.MD {
 			if r.TLS == nil {
@@ -69,7 +69,7 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 	}
 
 	gateway := runtime.NewServeMux(options...)
-	ctx := context.Background() // the generated functions do not use it later
+	ctx := context.Background() // the generated functions do not retain it
 	for _, mount := range gateways {
 		if err := mount(ctx, gateway, measuredConn{serve.Local{Table: table}, s.options.Metrics.requests}); err != nil {
 			return nil, fmt.Errorf("build the REST interface: %w", err)
@@ -77,12 +77,13 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 	}
 
 	mux := http.NewServeMux()
-	mux.Handle("/", boundedHTTP(s.budgeted(jsonCopies, forGateway(gateway))))
+	mux.Handle("/", timeoutHTTP(s.budgeted(jsonCopies, forGateway(gateway))))
 
+	// Some operations have hand-written HTTP handlers, which bypass the gateway.
 	for pattern, handle := range table.Handlers() {
-		h := boundedHTTP(s.budgeted(jsonCopies, problems(handle)))
+		h := timeoutHTTP(s.budgeted(jsonCopies, withProblemErrors(handle)))
 		if slices.ContainsFunc(s.options.Types, func(t serve.Type) bool { return slices.Contains(t.Transfers, pattern) }) {
-			h = s.transfer(problems(handle))
+			h = s.transfer(withProblemErrors(handle))
 		}
 		s.segments.handle(mux, pattern, h.ServeHTTP)
 	}
@@ -99,54 +100,55 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 	} {
 		s.segments.add(pattern) // other nodes may serve profiles even if this one does not
 		if s.options.Profiles {
-			mux.Handle(pattern, needs(access.Admin, ownPagesOnly(handle)))
+			mux.Handle(pattern, requireRole(access.Admin, strictSameOrigin(handle)))
 		}
 	}
 
 	return mux, nil
 }
 
-// file is a response that REST sends as it is instead of as JSON.
-type file interface {
+// fileResponse is a response that REST sends as raw bytes instead of JSON.
+type fileResponse interface {
 	GetContentType() string
 	GetData() []byte
 }
 
-// withFiles adds files to a marshaler.
+// withFiles extends a marshaler with support for fileResponse.
 type withFiles struct{ runtime.Marshaler }
 
 func (m withFiles) ContentType(v any) string {
-	if f, ok := v.(file); ok {
+	if f, ok := v.(fileResponse); ok {
 		return f.GetContentType()
 	}
 	return m.Marshaler.ContentType(v)
 }
 
 func (m withFiles) Marshal(v any) ([]byte, error) {
-	if f, ok := v.(file); ok {
+	if f, ok := v.(fileResponse); ok {
 		return f.GetData(), nil
 	}
 	return m.Marshaler.Marshal(v)
 }
 
-// warned is a response with warnings.
-type warned struct {
+// responseWithWarnings carries a response and its warnings from addWarnings to the withWarnings marshaler.
+type responseWithWarnings struct {
 	response proto.Message
 	warnings []string
 }
 
+// addWarnings is a gateway response rewriter that attaches the request's warnings, if it has any.
 func addWarnings(ctx context.Context, response proto.Message) (any, error) {
 	if warnings := serve.Warnings(ctx); len(warnings) > 0 {
-		return warned{response, warnings}, nil
+		return responseWithWarnings{response, warnings}, nil
 	}
 	return response, nil
 }
 
-// withWarnings adds the member "warnings" to the JSON of responses that have some.
+// withWarnings extends a marshaler to add a "warnings" member to the JSON of a response that has warnings.
 type withWarnings struct{ runtime.Marshaler }
 
 func (m withWarnings) Marshal(v any) ([]byte, error) {
-	w, ok := v.(warned)
+	w, ok := v.(responseWithWarnings)
 	if !ok {
 		return m.Marshaler.Marshal(v)
 	}
@@ -156,6 +158,7 @@ func (m withWarnings) Marshal(v any) ([]byte, error) {
 		return nil, err
 	}
 
+	// Splice the warnings in as the object's first member.
 	list, err := json.Marshal(w.warnings)
 	members := bytes.TrimSpace(bytes.TrimPrefix(object, []byte("{")))
 	if members[0] != '}' {
@@ -164,8 +167,8 @@ func (m withWarnings) Marshal(v any) ([]byte, error) {
 	return slices.Concat([]byte(`{"warnings":`), list, members), err
 }
 
-// problems returns a handler that answers errors of handle with a problem document.
-func problems(handle func(http.ResponseWriter, *http.Request) error) http.Handler {
+// withProblemErrors adapts a handler that returns an error. The error is sent as a problem document.
+func withProblemErrors(handle func(http.ResponseWriter, *http.Request) error) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if err := handle(w, r); err != nil {
 			if !errors.As(err, new(*runtime.HTTPStatusError)) {
@@ -184,17 +187,20 @@ type problem struct {
 	Detail    string `json:"detail"`
 	Retryable bool   `json:"retryable"`
 	Reason    string `json:"reason"`
-	Holder    string `json:"task_id,omitempty"`
+	TaskID    string `json:"task_id,omitempty"`
 }
 
-// writeProblem answers with an error.
+// writeProblem sends err, a gRPC status or a runtime.HTTPStatusError, as a problem document. On a signed port, it uses that
+// port's error format instead. Its signature is that of runtime.ErrorHandlerFunc, so other callers pass nil for the mux and
+// the marshaler.
 func writeProblem(_ context.Context, _ *runtime.ServeMux, _ runtime.Marshaler, w http.ResponseWriter, r *http.Request, err error) {
-	if b, ok := r.Body.(*body); ok && b.refusal != nil { // the gateway only keeps the text of a read error
-		err = serve.StatusOf(b.refusal)
+	// The gateway keeps only the text of a read error, so recover the original.
+	if b, ok := r.Body.(*body); ok && b.rejection != nil {
+		err = serve.StatusOf(b.rejection)
 	}
 
-	httpErr, ok := err.(*runtime.HTTPStatusError) //nolint:errorlint // the library passes it unwrapped
-	if ok {
+	httpErr, hasHTTPStatus := err.(*runtime.HTTPStatusError) //nolint:errorlint // the library passes it unwrapped
+	if hasHTTPStatus {
 		err = httpErr.Err
 	}
 
@@ -212,13 +218,14 @@ func writeProblem(_ context.Context, _ *runtime.ServeMux, _ runtime.Marshaler, w
 		case *errdetails.ErrorInfo:
 			p.Reason = d.Reason
 			p.Retryable = d.Metadata["retryable"] == "true"
-			p.Holder = d.Metadata["holder"]
+			p.TaskID = d.Metadata["holder"]
 		case *errdetails.RetryInfo:
 			w.Header().Set("Retry-After", limitheader.RetryAfter(d.RetryDelay.AsDuration()))
 		}
 	}
 
-	if ok {
+	// Some HTTP statuses have no gRPC code of their own.
+	if hasHTTPStatus {
 		p.Status = httpErr.HTTPStatus
 	} else if strings.Contains(s.Message(), "request body too large") {
 		p.Status = http.StatusRequestEntityTooLarge
@@ -230,15 +237,18 @@ func writeProblem(_ context.Context, _ *runtime.ServeMux, _ runtime.Marshaler, w
 	if s.Code() == codes.Unimplemented { // the path exists, but not with this method
 		p.Status = http.StatusMethodNotAllowed
 	}
-	if strings.Contains(s.Message(), errPublicConnections.Error()) { // or the rejected connection would keep its place
+
+	// Close a connection that exceeds the public limit, or it would still count against that limit.
+	if strings.Contains(s.Message(), errPublicConnections.Error()) {
 		w.Header().Set("Connection", "close")
 	}
+
+	// Do not wait for the body of a request with a bad credential. An invalid signature in the URL results in 403.
 	if p.Reason == serve.Unauthenticated.Reason {
 		challenge(w, r)
 	}
-
-	if p.Status == http.StatusForbidden && strangerOf(r.Context()) != nil { // a wrong signature in the URL
-		answerBeforeBody(w, r)
+	if p.Status == http.StatusForbidden && unauthenticatedConnOf(r.Context()) != nil {
+		closeIfBodyPending(w, r)
 	}
 
 	p.Type = "urn:holdfast:error:" + strings.ToLower(strings.ReplaceAll(p.Reason, "_", "-"))

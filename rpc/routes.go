@@ -23,21 +23,21 @@ import (
 
 // route describes a REST call.
 type route struct {
-	method string   // full gRPC name
-	query  []string // names of the parameters
-	status bool     // whether http_status is allowed, which asks for status 429 for denied requests
+	method            string   // full gRPC name
+	query             []string // names of the allowed query parameters
+	allowsStatusParam bool     // accepts http_status, which requests status 429 when a rate limit check is denied
 }
 
-// routeTable has the routes by method and path, in the form of the gateway's patterns.
+// routeTable maps "METHOD pattern" to a route, with the pattern in the gateway's syntax.
 type routeTable map[string]route
 
 const queryStatus = "http_status"
 
-// scopes are fields that complete the name in a path. They are accepted in the query even if the request has a body, so
-// that all methods use the same URL.
-var scopes = []string{"database", "domain", "env"}
+// scopeFields are the fields that qualify the resource name in a path. They are accepted in the query even if the request
+// has a body, so that a resource has the same URL for every method.
+var scopeFields = []string{"database", "domain", "env"}
 
-// routes builds the table from the descriptors of the services.
+// routes builds the route table from the google.api.http annotations of the services.
 func routes(services []protoreflect.FullName) routeTable {
 	all := make(routeTable)
 	for _, name := range services {
@@ -60,6 +60,7 @@ func (t routeTable) add(m protoreflect.MethodDescriptor) {
 	}
 }
 
+// bind adds the route for one HTTP binding of a method.
 func (t routeTable) bind(m protoreflect.MethodDescriptor, rule *annotations.HttpRule) {
 	var method string
 	switch rule.GetPattern().(type) {
@@ -81,13 +82,15 @@ func (t routeTable) bind(m protoreflect.MethodDescriptor, rule *annotations.Http
 
 	// In the gateway's patterns, {key} is {key=*}. {key=**} also matches slashes.
 	pattern := strings.ReplaceAll(strings.ReplaceAll(path, "}", "=*}"), "=**=*}", "=**}")
-	r := route{status: m.Output() == (&limitspb.CheckResponse{}).ProtoReflect().Descriptor()}
+	r := route{allowsStatusParam: m.Output() == (&limitspb.CheckResponse{}).ProtoReflect().Descriptor()}
 	r.method = "/" + string(m.Parent().FullName()) + "/" + string(m.Name())
 
+	// A field that is not in the path may be a query parameter if the route has no body, or if it is a scope field.
 	for i := range m.Input().Fields().Len() {
 		f := m.Input().Fields().Get(i)
-		scope := slices.Contains(scopes, f.TextName()) && f.Kind() == protoreflect.StringKind && !f.IsList()
-		if (rule.Body == "" || scope) && !strings.Contains(pattern, "{"+string(f.Name())+"=") {
+		isScope := slices.Contains(scopeFields, f.TextName()) && f.Kind() == protoreflect.StringKind && !f.IsList()
+		inPath := strings.Contains(pattern, "{"+string(f.Name())+"=")
+		if !inPath && (rule.Body == "" || isScope) {
 			r.query = append(r.query, string(f.Name()), f.JSONName())
 		}
 	}
@@ -95,7 +98,7 @@ func (t routeTable) bind(m protoreflect.MethodDescriptor, rule *annotations.Http
 	t[method+" "+pattern] = r
 }
 
-// notFound answers requests without a route. For status 405, HTTP requires a list of the allowed methods.
+// notFound responds to requests that match no route. With status 405, it adds the Allow header that HTTP requires.
 func (t routeTable) notFound(ctx context.Context, mux *runtime.ServeMux, m runtime.Marshaler, w http.ResponseWriter, r *http.Request, code int) {
 	if code == http.StatusMethodNotAllowed {
 		w.Header().Set("Allow", strings.Join(t.methods(cmp.Or(r.URL.RawPath, r.URL.Path)), ", "))
@@ -103,28 +106,28 @@ func (t routeTable) notFound(ctx context.Context, mux *runtime.ServeMux, m runti
 	runtime.DefaultRoutingErrorHandler(ctx, mux, m, w, r, code)
 }
 
-// field matches a field in a pattern, after regexp.QuoteMeta.
-var field = regexp.MustCompile(`\\\{[^}]*\}`)
+// patternField matches a {field} in a pattern that has been through regexp.QuoteMeta.
+var patternField = regexp.MustCompile(`\\\{[^}]*\}`)
 
-// matches reports whether a path has the form of a pattern.
-func matches(pattern, path string) bool {
-	expression := field.ReplaceAllStringFunc(regexp.QuoteMeta(pattern), func(f string) string {
+// matchesPattern reports whether a path matches a gateway pattern.
+func matchesPattern(pattern, path string) bool {
+	expression := patternField.ReplaceAllStringFunc(regexp.QuoteMeta(pattern), func(f string) string {
 		if strings.Contains(f, `\*\*`) {
 			return ".+"
 		}
 		return "[^/]*"
 	})
 
-	is, _ := regexp.MatchString("^"+expression+"$", path) // the expression is valid
-	return is
+	matched, _ := regexp.MatchString("^"+expression+"$", path) // the expression is always valid
+	return matched
 }
 
 // methods returns the methods for which a path has a route.
-func (t routeTable) methods(at string) []string {
+func (t routeTable) methods(path string) []string {
 	var found []string
 	for name := range t {
 		method, pattern, _ := strings.Cut(name, " ")
-		if matches(pattern, at) {
+		if matchesPattern(pattern, path) {
 			found = append(found, method)
 			if method == http.MethodGet {
 				found = append(found, http.MethodHead)
@@ -136,8 +139,8 @@ func (t routeTable) methods(at string) []string {
 	return slices.Compact(found)
 }
 
-// slashMark replaces an escaped / in an id, because the gateway would treat it as a separator of the path. The byte
-// does not occur in UTF-8.
+// slashMark stands in for an escaped slash in an ID while the request is routed, because the gateway would treat the slash
+// as a path separator. This byte never occurs in valid UTF-8.
 const slashMark = "\xfe"
 
 var slashEscapes = strings.NewReplacer("%2F", "%FE", "%2f", "%FE")
@@ -152,17 +155,17 @@ func forGateway(next http.Handler) http.Handler {
 
 		marked := *r.WithContext(serve.WithWarnings(r.Context()))
 		if r.Method == http.MethodHead {
-			marked.Method = http.MethodGet // package http leaves out the body
+			marked.Method = http.MethodGet // net/http omits the response body
 		}
 
-		at := *r.URL
-		at.RawPath = slashEscapes.Replace(at.RawPath)
-		marked.URL = &at
+		markedURL := *r.URL
+		markedURL.RawPath = slashEscapes.Replace(markedURL.RawPath)
+		marked.URL = &markedURL
 		next.ServeHTTP(w, &marked)
 	})
 }
 
-// admit refuses callers without the role of an operation before their body is read.
+// admit returns middleware that rejects clients without the operation's role, before their body is read.
 func (t routeTable) admit(table *serve.Table) runtime.Middleware {
 	return func(next runtime.HandlerFunc) runtime.HandlerFunc {
 		return func(w http.ResponseWriter, r *http.Request, path map[string]string) {
@@ -176,15 +179,16 @@ func (t routeTable) admit(table *serve.Table) runtime.Middleware {
 	}
 }
 
-// exact refuses requests with parts that would be ignored: unknown query parameters, fields in the body that contradict
-// the path, and headers that gRPC cannot carry. Otherwise, a misspelled policy_id would return the limits of
-// all policies, for example.
-func (t routeTable) exact(next runtime.HandlerFunc) runtime.HandlerFunc {
+// validateRequest rejects requests with parts that the gateway would silently ignore: unknown query parameters, body fields
+// that contradict the path, and headers that gRPC cannot carry. Otherwise a misspelled policy_id, for example, would return
+// the limits of all policies. It also restores the slashes that forGateway replaced.
+func (t routeTable) validateRequest(next runtime.HandlerFunc) runtime.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request, path map[string]string) {
 		for name, value := range path {
 			path[name] = strings.ReplaceAll(value, slashMark, "/")
 		}
 
+		// The decoder compares the body with the URL; see body.mergeURLFields.
 		if b, ok := r.Body.(*body); ok {
 			b.path = path
 			b.patch = r.Method == http.MethodPatch
@@ -197,7 +201,7 @@ func (t routeTable) exact(next runtime.HandlerFunc) runtime.HandlerFunc {
 
 		if r.URL.RawQuery != "" {
 			pattern, _ := runtime.HTTPPattern(r.Context())
-			denied, err := t[r.Method+" "+pattern.String()].check(r.URL.RawQuery)
+			wantsStatus, err := t[r.Method+" "+pattern.String()].check(r.URL.RawQuery)
 			if err != nil {
 				writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
 				return
@@ -206,17 +210,17 @@ func (t routeTable) exact(next runtime.HandlerFunc) runtime.HandlerFunc {
 			if b, ok := r.Body.(*body); ok {
 				b.query = scopesOf(r.URL.Query())
 			}
-			r = r.WithContext(serve.WithDenialStatus(r.Context(), denied))
+			r = r.WithContext(serve.WithDenialStatus(r.Context(), wantsStatus))
 		}
 
 		next(w, r, path)
 	}
 }
 
-// headerScope names the database in requests for metrics.
+// headerScope is the header that selects the database in requests to the metrics data type.
 const headerScope = "x-scope-orgid"
 
-// checkScope refuses a name that the gateway would drop, so that the request would be for the default.
+// checkScope rejects a headerScope value that the gateway would drop, which would send the request to the default database.
 func checkScope(r *http.Request) error {
 	if strings.ContainsFunc(strings.Join(r.Header.Values(headerScope), ""), func(r rune) bool { return r < ' ' || r > '~' }) {
 		return serve.Invalidf("X-Scope-OrgID must be printable ASCII")
@@ -224,37 +228,40 @@ func checkScope(r *http.Request) error {
 	return nil
 }
 
-// checkNoBody refuses a DELETE with fields in its body. The gateway would ignore them, even if they are meant as a condition.
+// checkNoBody rejects a DELETE with fields in its body. The gateway would ignore them, even if they were meant as a
+// condition.
 func checkNoBody(r *http.Request) error {
 	if r.Method != http.MethodDelete || r.ContentLength == 0 {
 		return nil
 	}
 
-	const enough = 64
-	start, _ := io.ReadAll(io.LimitReader(r.Body, enough)) // a part that cannot be read has no fields
+	const peekBytes = 64
+	start, _ := io.ReadAll(io.LimitReader(r.Body, peekBytes)) // after an error, check what was read
 	if strings.Trim(string(start), "{} \t\r\n") != "" {
 		return serve.Invalidf("DELETE takes no body: put its parameters into the query")
 	}
 	return nil
 }
 
-// checkNoEmptyCondition refuses a DELETE with an empty parameter. Without its condition, it would delete more than is meant.
+// checkNoEmptyCondition rejects a DELETE with an empty query parameter. An empty condition is the same as none, so the
+// request would delete more than intended.
 func checkNoEmptyCondition(r *http.Request) error {
 	if r.Method != http.MethodDelete {
 		return nil
 	}
 
 	for name, values := range r.URL.Query() {
-		if slices.Contains(values, "") && !slices.Contains(scopes, name) {
+		if slices.Contains(values, "") && !slices.Contains(scopeFields, name) {
 			return serve.Invalidf("the parameter %.64q is empty: give it a value, or leave it out", name)
 		}
 	}
 	return nil
 }
 
+// scopesOf returns the scope fields that are present in a query.
 func scopesOf(query url.Values) map[string]string {
 	found := make(map[string]string)
-	for _, name := range scopes {
+	for _, name := range scopeFields {
 		if query.Has(name) {
 			found[name] = query.Get(name)
 		}
@@ -262,34 +269,34 @@ func scopesOf(query url.Values) map[string]string {
 	return found
 }
 
-// parameters lists the query parameters, without their aliases in camel case.
+// parameters lists the route's query parameters for an error message, without their camel-case aliases.
 func (r route) parameters() string {
 	names := slices.DeleteFunc(slices.Clone(r.query), func(name string) bool { return name != strings.ToLower(name) })
-	if r.status {
+	if r.allowsStatusParam {
 		names = append(names, queryStatus)
 	}
 	return cmp.Or(strings.Join(slices.Compact(names), ", "), "none")
 }
 
-// check validates a query string. denied reports whether the caller wants status 429 for denied requests.
-func (r route) check(text string) (denied bool, err error) {
-	query, err := url.ParseQuery(text)
+// check validates a query string. wantsStatus reports whether the client asked for status 429 on a denied rate limit check.
+func (r route) check(rawQuery string) (wantsStatus bool, err error) {
+	query, err := url.ParseQuery(rawQuery)
 	if err != nil {
 		return false, serve.Invalidf("the query of the URL: %v", err)
 	}
 
 	for name, values := range query {
 		switch {
-		case r.status && name == queryStatus:
-			if denied, err = strconv.ParseBool(values[0]); err != nil {
+		case r.allowsStatusParam && name == queryStatus:
+			if wantsStatus, err = strconv.ParseBool(values[0]); err != nil {
 				return false, serve.Invalidf("%s %q: use true or false", queryStatus, values[0])
 			}
-		case len(values) > 1 && slices.Contains(scopes, name):
+		case len(values) > 1 && slices.Contains(scopeFields, name):
 			return false, serve.Invalidf("the query has the parameter %s more than once", name)
 		case !slices.Contains(r.query, name):
 			return false, serve.Invalidf("unknown query parameter %q: this call takes %s", name, r.parameters())
 		}
 	}
 
-	return denied, nil
+	return wantsStatus, nil
 }

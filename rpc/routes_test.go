@@ -17,7 +17,7 @@ func TestRoutesHaveTheirQueryParameters(t *testing.T) {
 		"POST /api/v1/policies:importEnvoy":          nil,
 		"PATCH /api/v1/policies/{policy_id=*}":       nil,
 	} {
-		if r, ok := table[route]; !ok || !slices.Equal(r.query, query) || r.status {
+		if r, ok := table[route]; !ok || !slices.Equal(r.query, query) || r.allowsStatusParam {
 			t.Errorf("%s: got %v, found %t; want parameters %v", route, r, ok, query)
 		}
 	}

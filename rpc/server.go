@@ -36,7 +36,7 @@ type Options struct {
 	Metrics *Metrics
 	Tracer  *tracing.Tracer // may be nil
 	Auth    Auth
-	// Creds secures gRPC; nil means plain text.
+	// Creds secures gRPC connections; nil means plaintext.
 	Creds credentials.TransportCredentials
 	// Keys encrypts session data. If it is nil, session data is stored unencrypted.
 	Keys fieldcrypt.AEAD
@@ -52,42 +52,45 @@ type Options struct {
 	Memory      int
 	Web         serve.Web
 	Dial        func(ctx context.Context, network, address string) (net.Conn, error)
-	// Console creates the handler for all paths below ConsolePath, unless that is empty.
+	// Console creates the handler for all paths below ConsolePath. An empty ConsolePath disables the console.
 	Console     func(serve.ConsoleEnv) (serve.Console, error)
 	ConsolePath string
 }
 
-// Server serves gRPC and REST for a node. It can be used before Open is called. Until then, health checks and metrics
-// work, and all other requests fail with UNAVAILABLE.
+// Server serves gRPC and REST for a node. It can accept requests before Open is called: until then, health checks and
+// metrics work, and all other requests fail with UNAVAILABLE.
 type Server struct {
-	// GRPC is ready to Serve.
+	// GRPC has all services registered. The caller calls its Serve method.
 	GRPC *grpc.Server
-	// HTTP handles REST, health, metrics and the serve.Site.
+	// HTTP handles REST, health checks, metrics, the console and the serve.Site.
 	HTTP http.Handler
 	// Public handles only the serve.Site.
 	Public http.Handler
-	// Routes handles only the serve.Route of the types.
+	// Routes handles only the data types' public routes; see serve.Route.
 	Routes http.Handler
-	routes publicRoutes
-	// transfers has the patterns in serve.Type.Transfers.
-	transfers *http.ServeMux
-	segments  segments
+	// EndHTTPStreams closes event streams and long polls, which would otherwise delay an HTTP server's shutdown.
+	EndHTTPStreams func()
+
+	// Set by New, and not reassigned afterwards.
 	options   Options
 	budget    *budget.Budget
-	starting  atomic.Pointer[string] // why the node is not open yet
-	open      atomic.Pointer[services]
-	opened    chan struct{} // closed when open is set
-	// EndHTTPStreams ends event streams and long polls. An HTTP server that shuts down would wait for them.
-	EndHTTPStreams func()
-	httpStreams    context.Context
-	closing        chan struct{} // closed when streams must end
-
-	local, anonymous *access.Principal
-	// forwardedFor returns the address of a client behind the trusted proxies. It is nil if there are none.
+	routes    publicRoutes
+	transfers *http.ServeMux    // matches the patterns in serve.Type.Transfers
+	segments  segments          // New and Open add to it
+	local     *access.Principal // for clients of a listener that requires no credential
+	anonymous *access.Principal // for clients without a credential on a listener that requires one
+	// forwardedFor returns the address of the client behind the trusted proxies. It is nil if none are configured.
 	forwardedFor func(*http.Request) string
+
+	// Lifecycle.
+	starting    atomic.Pointer[string]   // why the node is not open yet
+	open        atomic.Pointer[services] // nil until Open succeeds
+	opened      chan struct{}            // closed once open is set
+	httpStreams context.Context          // canceled by EndHTTPStreams
+	closing     chan struct{}            // closed by Close to stop all streams
 }
 
-// services has the services of an open node.
+// services is the part of a Server that exists only once the node is open. It is immutable after Open has published it.
 type services struct {
 	node     cluster.Node
 	rest     http.Handler
@@ -103,8 +106,8 @@ type services struct {
 // maxRequest is the maximum size of a request in bytes, over HTTP and gRPC.
 const maxRequest = 4 << 20
 
-// idleTime is how long a gRPC connection without calls stays open. Clients reconnect when they need to.
-const idleTime = 5 * time.Minute
+// maxConnectionIdle is how long a gRPC connection without calls stays open. Clients reconnect when they need to.
+const maxConnectionIdle = 5 * time.Minute
 
 // New returns a server for a node that is not open yet. Close must be called to stop it.
 func New(o Options) *Server {
@@ -124,9 +127,9 @@ func New(o Options) *Server {
 		grpc.MaxConcurrentStreams(maxStreams), grpc.MaxHeaderListSize(MaxHeaderBytes), grpc.InTapHandle(s.admitCall),
 		grpc.StaticStreamWindowSize(streamWindow), grpc.InitialConnWindowSize(4 << 20),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 5 * time.Second, PermitWithoutStream: true}),
-		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 30 * time.Second, Timeout: 10 * time.Second, MaxConnectionIdle: idleTime}),
+		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 30 * time.Second, Timeout: 10 * time.Second, MaxConnectionIdle: maxConnectionIdle}),
 		grpc.ConnectionTimeout(HandshakeTimeout),
-		grpc.ChainUnaryInterceptor(o.Metrics.unary, busyUnary, bounded),
+		grpc.ChainUnaryInterceptor(o.Metrics.unary, busyUnary, timeoutUnary),
 		grpc.ChainStreamInterceptor(s.identifyStream, BusyStream, s.budgetedStream),
 		grpc.WaitForHandlers(true), // so that the state is not closed while handlers still read it
 	}
@@ -148,11 +151,13 @@ func New(o Options) *Server {
 	}
 
 	s.registerHealth()
-	s.routes, s.transfers = newPublicRoutes(o.Types), newTransfers(o.Types)
 	reflection.Register(s.GRPC)
-	s.HTTP = retriedIntakes(o.Types, s.admitted(s.forThisCluster(s.withRoutes(true, s.front()))))
-	s.Public = s.admitted(s.visit(true))
-	s.Routes = s.admitted(s.withRoutes(false, http.HandlerFunc(noRoute)))
+
+	s.routes = newPublicRoutes(o.Types)
+	s.transfers = newTransfers(o.Types)
+	s.HTTP = withRetryableStatus(o.Types, s.withAdmission(s.requireSameCluster(s.withRoutes(true, s.apiHandler()))))
+	s.Public = s.withAdmission(s.siteHandler(true))
+	s.Routes = s.withAdmission(s.withRoutes(false, http.HandlerFunc(noRoute)))
 	return s
 }
 
@@ -165,7 +170,7 @@ func (s *Server) serviceNames() []protoreflect.FullName {
 	return names
 }
 
-// Open starts to serve requests for a node. It must be called only once.
+// Open opens the services of all data types on node n, and starts serving their requests. It must be called only once.
 func (s *Server) Open(n cluster.Node) error {
 	o := s.options
 	o.Web.Visitors = cmp.Or(o.Web.Visitors, new(visitor.Reader))
@@ -195,7 +200,7 @@ func (s *Server) Open(n cluster.Node) error {
 
 	for i := range o.Types {
 		if area := o.Types[i].Area; area != "" {
-			o.Metrics.requests.expect(area)
+			o.Metrics.requests.initArea(area)
 		}
 	}
 
@@ -217,21 +222,22 @@ func (s *Server) Open(n cluster.Node) error {
 		return err
 	}
 
+	// Publish the services only now that they are complete. Handlers read them without a lock.
 	s.open.Store(open)
 	close(s.opened)
 	return nil
 }
 
-// withoutReadDeadline removes the deadline for reading the request. Otherwise, net/http would end handlers that take
-// longer.
+// withoutReadDeadline clears the connection's read deadline. Otherwise net/http would cancel a handler that runs past it.
 func withoutReadDeadline(h http.HandlerFunc) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		_ = http.NewResponseController(w).SetReadDeadline(time.Time{}) // an error means that there is no deadline
+		_ = http.NewResponseController(w).SetReadDeadline(time.Time{}) // fails only if deadlines are unsupported
 		h(w, r)
 	}
 }
 
-// Close stops the server. Calls in progress can finish until ctx is done.
+// Close shuts down the gRPC server and the services. Calls in progress may finish until ctx is done, and are then canceled.
+// The caller is responsible for shutting down its HTTP servers.
 func (s *Server) Close(ctx context.Context) {
 	open := s.open.Load()
 	if open != nil {
@@ -242,6 +248,7 @@ func (s *Server) Close(ctx context.Context) {
 		}
 	}
 
+	// Close the streams first, because a graceful stop would wait for them indefinitely.
 	s.EndHTTPStreams()
 	close(s.closing)
 

@@ -14,7 +14,7 @@ import (
 func TestCallsHaveTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		begin := time.Now()
-		_, err := bounded(t.Context(), nil, nil, func(ctx context.Context, _ any) (any, error) {
+		_, err := timeoutUnary(t.Context(), nil, nil, func(ctx context.Context, _ any) (any, error) {
 			<-ctx.Done()
 			return nil, ctx.Err()
 		})
@@ -23,7 +23,7 @@ func TestCallsHaveTimeout(t *testing.T) {
 		}
 
 		begin = time.Now()
-		h := boundedHTTP(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() }))
+		h := timeoutHTTP(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() }))
 		h.ServeHTTP(httptest.NewRecorder(), httptest.NewRequest(http.MethodGet, "/", nil))
 		if time.Since(begin) != callTimeout {
 			t.Errorf("HTTP request took %v, want %v", time.Since(begin), callTimeout)

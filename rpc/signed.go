@@ -12,12 +12,14 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// signedPortKey has the port of a request in its context, so that refusals get the form of its protocol.
+// signedPortKey is the context key for a request's *serve.SignedPort, which writeProblem uses to encode errors in that
+// port's protocol.
 type signedPortKey struct{}
 
-// Signed returns the handler for a port. required says whether its callers need credentials.
+// Signed returns the handler for a port whose clients sign their requests with an access key. required says whether the port
+// requires a credential.
 func (s *Server) Signed(port *serve.SignedPort, required bool) http.Handler {
-	answer := boundedHTTP(s.budgeted(jsonCopies, problems(func(w http.ResponseWriter, r *http.Request) error {
+	respond := timeoutHTTP(s.budgeted(jsonCopies, withProblemErrors(func(w http.ResponseWriter, r *http.Request) error {
 		local, err := s.Local()
 		if err != nil {
 			return err
@@ -26,33 +28,34 @@ func (s *Server) Signed(port *serve.SignedPort, required bool) http.Handler {
 		return port.Respond(local, w, r)
 	})))
 
-	identified := problems(func(w http.ResponseWriter, r *http.Request) error {
+	identified := withProblemErrors(func(w http.ResponseWriter, r *http.Request) error {
 		r, err := s.identifySigned(port, required, w, r)
 		if err != nil {
-			answerBeforeBody(w, r)
+			closeIfBodyPending(w, r)
 			return err
 		}
 
-		busyHTTP(answer.ServeHTTP).ServeHTTP(w, r)
+		busyHTTP(respond.ServeHTTP).ServeHTTP(w, r)
 		return nil
 	})
 
-	guarded := s.admitted(s.traced(s.options.Metrics.counted(http.MaxBytesHandler(newHosts(s.options.Hosts).only(identified), maxRequest))))
+	limited := http.MaxBytesHandler(newHosts(s.options.Hosts).requireKnownHost(identified), maxRequest)
+	guarded := s.withAdmission(s.traced(s.options.Metrics.instrumentHTTP(limited)))
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		guarded.ServeHTTP(w, r.WithContext(context.WithValue(r.Context(), signedPortKey{}, port)))
 	})
 }
 
-// identifySigned is like identifyRequest. A signature covers the body, so that is read before the caller is known, but only for
-// an access key that exists.
+// identifySigned is identifyRequest for a signed request. The signature covers the body, so the body has to be read before
+// the client is authenticated. That happens lazily, and only if the access key exists.
 func (s *Server) identifySigned(port *serve.SignedPort, required bool, w http.ResponseWriter, r *http.Request) (*http.Request, error) {
 	r = r.WithContext(withPeer(r))
 	claim := s.budget.Begin(unverifiedAccount(r))
 	defer claim.End()
 
 	signature, err := port.Signature(r, sync.OnceValues(func() ([]byte, error) {
-		if c := connectionOf(r.Context()); c != nil && c.stranger != nil {
-			c.stranger.Allow(maxRequest)
+		if c := connectionOf(r.Context()); c != nil && c.preauthConn != nil {
+			c.preauthConn.Allow(maxRequest)
 		}
 
 		_, unverified, detach := claim.Attach(w, r)
@@ -64,10 +67,13 @@ func (s *Server) identifySigned(port *serve.SignedPort, required bool, w http.Re
 	if err != nil {
 		return r, err
 	}
-	// As with API keys, a port that needs no credential still applies the grants of a real one. Clients sign in any case.
+
+	// As with API keys, a port that requires no credential still applies the grants of a real access key. Other signatures
+	// are ignored, because clients sign their requests even with a placeholder key.
 	if signature != nil && !required && !strings.HasPrefix(signature.AccessKeyID, access.AccessKeyPrefix) {
 		signature = nil
 	}
+
 	p, err := s.Identify(r.Context(), access.Credential{Signature: signature, Addr: clientOf(r).Addr()}, required || signature != nil)
 	if err != nil {
 		return r, err
@@ -75,17 +81,17 @@ func (s *Server) identifySigned(port *serve.SignedPort, required bool, w http.Re
 	return r.WithContext(access.With(r.Context(), p)), s.trust(r.Context(), p)
 }
 
-// unverifiedAccount returns the account that is charged for a body until its signature is checked: that of the previous request
-// on the connection, or else that of the client's address.
+// unverifiedAccount returns the account to charge for a body whose signature has not been verified yet: the account of the
+// connection's previous request if possible, and otherwise that of the client's address.
 func unverifiedAccount(r *http.Request) access.Account {
 	c := connectionOf(r.Context())
-	if c == nil || c.caller.Load() == nil || c.caller.Load().Public {
+	if c == nil || c.principal.Load() == nil || c.principal.Load().Public {
 		return access.AccountOf(r.Context())
 	}
 
-	// The connection of a proxy carries the requests of many clients.
+	// A proxy's connection carries requests from many clients, so the previous request says nothing about this one.
 	if r.RemoteAddr != c.RemoteAddr().String() {
 		return access.AccountOf(r.Context())
 	}
-	return c.caller.Load().Account()
+	return c.principal.Load().Account()
 }

@@ -8,10 +8,11 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// futureSegments are kept free for routes of later versions.
+// futureSegments are reserved for routes in later versions.
 var futureSegments = []string{"console", "ofrep"}
 
-// segments is the set of the first path segments of the node's routes. It does not change once the node is open.
+// segments is the set of first path segments that the node's own routes use. All other paths belong to the serve.Site. The
+// set does not change once the node is open.
 type segments map[string]bool
 
 // add records a route with a pattern such as "GET /a/b".
@@ -26,6 +27,7 @@ func (s segments) handle(mux *http.ServeMux, pattern string, h http.HandlerFunc)
 	mux.Handle(pattern, h)
 }
 
+// reserved reports whether a first path segment is unavailable to the site.
 func (s segments) reserved(segment string) bool {
 	return s[segment] || slices.Contains(futureSegments, segment)
 }
@@ -43,20 +45,24 @@ func (s *Server) site() serve.Site {
 	return nil
 }
 
-// withSite sends requests for paths without a route to the site, and all others to api.
+// withSite sends requests whose path is not one of the node's own to the site, and all others to api.
 func (s *Server) withSite(names hosts, api http.Handler) http.Handler {
-	visit := s.visit(false)
+	siteHandler := s.siteHandler(false)
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if site := s.site(); site != nil && !s.segments[firstSegment(r.URL.Path)] && (site.HasHost(r.Host) || names.known(r.Host)) {
-			visit.ServeHTTP(w, r)
+		// The nil check must come first: Open may still be adding to s.segments until the site is published.
+		site := s.site()
+		isSitePath := site != nil && !s.segments[firstSegment(r.URL.Path)]
+		if isSitePath && (site.HasHost(r.Host) || names.allows(r.Host)) {
+			siteHandler.ServeHTTP(w, r)
 			return
 		}
+
 		api.ServeHTTP(w, r)
 	})
 }
 
-// visit returns a handler that serves only the site.
-func (s *Server) visit(public bool) http.Handler {
+// siteHandler returns a handler that serves only the site.
+func (s *Server) siteHandler(public bool) http.Handler {
 	return busyHTTP(func(w http.ResponseWriter, r *http.Request) {
 		if site := s.site(); site != nil {
 			site.Serve(w, r, public)

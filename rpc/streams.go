@@ -11,36 +11,36 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/holdfastdb/holdfast/internal/sleep"
-
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 const (
-	// streamMemory is for the goroutines and small buffers of a stream, in bytes.
+	// streamMemory is the fixed charge, in bytes, for a stream's goroutines and small buffers.
 	streamMemory = 32 << 10
-	// streamWindow is how many bytes gRPC buffers for a stream from which nothing reads. It grants more for a large
-	// message that is being read.
+	// streamWindow is the flow control window: how many bytes gRPC buffers for a stream that is not being read. gRPC extends
+	// it while a large message is being read.
 	streamWindow = 64 << 10
-	// largeMessage is the size in bytes from which a message of a stream is counted until it has left the node.
+	// largeMessage is the size, in bytes, at which an outgoing message is charged separately until it has been sent.
 	largeMessage = 16 << 10
-	// maxUnsent is how many counted messages gRPC may hold for a stream. Small ones fit into streamMemory.
+	// maxUnsent limits the tracked messages that gRPC may hold for one stream. Small ones are covered by streamMemory.
 	maxUnsent = 8
-	// messageWait is how long a large message waits for room, and messagePause the time between its attempts.
-	messageWait, messagePause = time.Minute, 100 * time.Millisecond
+	// messageWait is how long a large outgoing message waits for memory, retrying every messageRetryInterval.
+	messageWait          = time.Minute
+	messageRetryInterval = 100 * time.Millisecond
 )
 
-// budgetedStream is an interceptor that counts the memory of all streams, also if a library serves them. Streams of
-// frames count their requests and unsent answers themselves.
+// budgetedStream is an interceptor that charges every stream to the budget, including streams that a library serves. Frame
+// streams do further accounting of their requests and pending responses in rpc/frames.
 func (s *Server) budgetedStream(service any, st grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
 	ctx := st.Context()
 	if isCompressed(ctx) {
-		if info.IsClientStream { // an idle stream would have to keep room for the largest message
+		if info.IsClientStream { // an idle stream would have to reserve memory for the largest possible message
 			return serve.StatusOf(serve.Invalidf("the messages of this stream must not be compressed"))
 		}
 		sendUncompressed(ctx) // before the handler can send the headers
@@ -58,7 +58,8 @@ func (s *Server) budgetedStream(service any, st grpc.ServerStream, info *grpc.St
 	}
 
 	if info.IsClientStream {
-		defer intakeOf(ctx).watch(claim)()
+		untrack := recvTrackerOf(ctx).track(claim)
+		defer untrack()
 	}
 
 	counted := &countedStream{ServerStream: st, claim: claim, info: info, unsent: make(chan struct{}, maxUnsent)}
@@ -66,27 +67,31 @@ func (s *Server) budgetedStream(service any, st grpc.ServerStream, info *grpc.St
 	return handle(service, counted)
 }
 
+// countedStream charges a stream's messages to the budget, in both directions.
 type countedStream struct {
 	grpc.ServerStream
 	claim *budget.Claim
 	info  *grpc.StreamServerInfo
-	held  int64 // for the last message that was received
+	held  int64 // bytes charged for the last received message; used only by RecvMsg
 
-	unsent    chan struct{} // one slot for each counted message that gRPC holds
-	untracked atomic.Bool   // gRPC does not report when the last message is gone
-	endClaim  atomic.Value  // a func(), when the handler has returned
+	unsent    chan struct{} // semaphore with one slot for each tracked message that gRPC holds
+	untracked atomic.Bool   // the last message was sent untracked, so gRPC will not report its release
+	endClaim  atomic.Value  // a func() that ends the claim; set once the handler has returned
 }
 
-// end ends the claim when the client can no longer keep the stream by not reading its last messages.
+// end is called when the handler returns. A client can keep the stream in memory by not reading its last messages, so the
+// claim ends only once they are sent or the call is gone.
 func (s *countedStream) end() {
 	if s.Context().Err() != nil {
 		s.claim.End()
 		return
 	}
+
 	s.endClaim.Store(endWhenGone(s.Context(), s.claim))
 	s.endIfSent()
 }
 
+// endIfSent ends the claim if the handler has returned and all messages are known to have been sent.
 func (s *countedStream) endIfSent() {
 	if end, ok := s.endClaim.Load().(func()); ok && len(s.unsent) == 0 && !s.untracked.Load() {
 		end()
@@ -95,23 +100,24 @@ func (s *countedStream) endIfSent() {
 
 func (s *countedStream) isFrames() bool { return s.info.FullMethod == pb.Data_Frames_FullMethodName }
 
-// RecvMsg implements grpc.ServerStream. A message counts until the next one is asked for.
+// RecvMsg implements grpc.ServerStream. A message stays charged until the next call of RecvMsg.
 func (s *countedStream) RecvMsg(m any) error {
-	q := codec.Target{Message: m}
+	target := codec.Target{Message: m}
 	if !s.info.IsClientStream {
-		return receive(budget.With(s.Context(), s.claim), s.ServerStream.RecvMsg, q)
+		return receive(budget.With(s.Context(), s.claim), s.ServerStream.RecvMsg, target)
 	}
 
 	s.claim.Add(-s.held)
 	s.held = 0
-	if s.isFrames() { // valid frames need not be read twice
-		q.Unseen = 2 * fsm.MaxFrameBytes
+	if s.isFrames() { // skip the size estimate for valid frames, which would mean parsing them twice
+		target.Unseen = 2 * fsm.MaxFrameBytes
 	}
 
-	q.Admit = s.admit
-	return decodeRequest(s.ServerStream.RecvMsg, q)
+	target.Admit = s.admit
+	return decodeRequest(s.ServerStream.RecvMsg, target)
 }
 
+// admit charges for an incoming message before it is decoded.
 func (s *countedStream) admit(_, decoded int64) error {
 	err := s.claim.Try(decoded)
 	if err == nil {
@@ -120,7 +126,7 @@ func (s *countedStream) admit(_, decoded int64) error {
 	return err
 }
 
-// SendMsg implements grpc.ServerStream. A message counts until it has left the node.
+// SendMsg implements grpc.ServerStream. A message stays charged until it has been sent.
 func (s *countedStream) SendMsg(m any) error {
 	message, ok := m.(proto.Message)
 	var size int64
@@ -134,6 +140,7 @@ func (s *countedStream) SendMsg(m any) error {
 		return s.ServerStream.SendMsg(m)
 	}
 
+	// Apply backpressure if the client is not reading.
 	select {
 	case s.unsent <- struct{}{}:
 	case <-s.Context().Done():
@@ -156,27 +163,37 @@ func (s *countedStream) SendMsg(m any) error {
 	return err
 }
 
-// count counts a message of the given size until uncount is called, or until the stream is gone.
+// count charges for an outgoing message until uncount is called or the stream is gone. The caller must call uncount even if
+// there is an error.
 func (s *countedStream) count(size int64) (uncount func(), _ error) {
 	if size < largeMessage {
 		return func() {}, nil
 	}
 
 	claim := s.claim.Sibling()
-	if s.isFrames() { // the answer is counted until now, and later frames are refused if there is no room
+	if s.isFrames() {
+		// The response was already charged until now, so it need not wait. Later frames are rejected if memory runs out.
 		claim.Add(size)
-	} else if err := waitForRoom(s.Context(), claim, 2*size); err != nil {
+	} else if err := reserveWithRetry(s.Context(), claim, 2*size); err != nil {
 		return claim.End, serve.StatusOf(err)
 	}
 	return endWhenGone(s.Context(), claim), nil
 }
 
-// waitForRoom is like Reserve, but waits longer. One change of a flag can have a large message for thousands of streams,
-// which must take turns. They share its content, so they hold little meanwhile.
-func waitForRoom(ctx context.Context, claim *budget.Claim, n int64) error {
-	for begun := time.Now(); ; {
+// reserveWithRetry is like Claim.Reserve, but keeps trying for messageWait. A single flag change can produce a large message
+// for thousands of streams, which cannot all be encoded at once. Waiting is cheap, because the streams share the message.
+func reserveWithRetry(ctx context.Context, claim *budget.Claim, n int64) error {
+	start := time.Now()
+	for {
 		err := claim.Reserve(ctx, n)
-		if !errors.Is(err, budget.ErrFull) || time.Since(begun) > messageWait || sleep.For(ctx, messagePause) != nil {
+		if !errors.Is(err, budget.ErrFull) {
+			return err
+		}
+
+		if time.Since(start) > messageWait {
+			return err
+		}
+		if sleep.For(ctx, messageRetryInterval) != nil {
 			return err
 		}
 	}

@@ -19,7 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/budget"
 )
 
-// openCounted opens a stream to a server that counts memory like a node, sends messages of a size, and ends the stream.
+// openCounted opens a stream to a server that counts memory like a node, sends messages of the given size, and closes it.
 func openCounted(t *testing.T, method string, messages, size int, options ...grpc.CallOption) (*budget.Budget, grpc.ClientStream) {
 	s := &Server{budget: newBudget(0)}
 	send := func(_ any, st grpc.ServerStream) error {

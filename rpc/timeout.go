@@ -14,25 +14,27 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// callTimeout is the maximum duration of a call, because a call to a group without a majority would never end. It is
-// slightly longer than the deadline of commands, so that their outcome is known by then.
+// callTimeout is the maximum duration of a call. Without it, a call to a group that has lost its quorum would never return.
+// It is slightly longer than the command deadline, so that a command's outcome is known by then.
 const callTimeout = serve.RequestTimeout + 2*time.Second
 
-func bounded(caller context.Context, q any, _ *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
-	ctx, cancel := context.WithTimeout(caller, callTimeout)
+// timeoutUnary is an interceptor that applies callTimeout. An operation can extend the deadline for a long poll; see
+// serve.WithExtender.
+func timeoutUnary(parent context.Context, req any, _ *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+	ctx, cancel := context.WithTimeout(parent, callTimeout)
 	defer cancel()
 
 	return handle(serve.WithExtender(ctx, func(ctx context.Context, wait time.Duration) (context.Context, context.CancelFunc) {
 		var addr net.Addr
-		if p, ok := peer.FromContext(caller); ok {
+		if p, ok := peer.FromContext(parent); ok {
 			addr = p.Addr
 		}
-		return longPoll(ctx, caller, addr, wait)
-	}), q)
+		return longPoll(ctx, parent, addr, wait)
+	}), req)
 }
 
-// boundedHTTP is like bounded, for HTTP.
-func boundedHTTP(h http.Handler) http.Handler {
+// timeoutHTTP is like timeoutUnary, for HTTP.
+func timeoutHTTP(h http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		ctx, cancel := context.WithTimeout(r.Context(), callTimeout)
 		defer cancel()
@@ -40,7 +42,9 @@ func boundedHTTP(h http.Handler) http.Handler {
 		ctx = serve.WithExtender(ctx, func(ctx context.Context, wait time.Duration) (context.Context, context.CancelFunc) {
 			control := http.NewResponseController(w)
 			end := time.Now().Add(wait + time.Minute)
-			_, _ = control.SetReadDeadline(end), control.SetWriteDeadline(end) // an error means that there is no deadline
+			_ = control.SetReadDeadline(end) // fails only if deadlines are unsupported
+			_ = control.SetWriteDeadline(end)
+
 			addr, _ := ctx.Value(remoteKey{}).(net.Addr)
 			return longPoll(ctx, r.Context(), addr, wait)
 		})
@@ -49,19 +53,21 @@ func boundedHTTP(h http.Handler) http.Handler {
 	})
 }
 
-// longPoll returns a context with the values of ctx that ends with caller, or callTimeout after wait. Until it is
-// cancelled, the request does not keep the connection from addr busy.
-func longPoll(ctx, caller context.Context, addr net.Addr, wait time.Duration) (context.Context, context.CancelFunc) {
+// longPoll returns a context for a long poll. It has the values of ctx, and is done when parent is done or after wait plus
+// callTimeout. Until the returned function is called, the request counts as idle, both for its connection and for the
+// budget.
+func longPoll(ctx, parent context.Context, addr net.Addr, wait time.Duration) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), wait+callTimeout)
-	stop := context.AfterFunc(caller, cancel)
+	stop := context.AfterFunc(parent, cancel)
+
 	remote, _ := addr.(remoteAddr)
-	remote.connection.end()
+	remote.connection.endRequest()
 
 	resume := budget.From(ctx).Idle()
 	return ctx, sync.OnceFunc(func() {
 		stop()
 		cancel()
 		resume()
-		remote.connection.resume()
+		remote.connection.resumeRequest()
 	})
 }

@@ -14,19 +14,19 @@ import (
 )
 
 // tracedUnary is an interceptor that traces gRPC calls.
-func tracedUnary(ctx context.Context, q any, _ *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+func tracedUnary(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
 	var parent string
 	if values := metadata.ValueFromIncomingContext(ctx, tracing.Header); len(values) > 0 {
 		parent = values[0]
 	}
 
 	ctx, request := tracing.Accept(ctx, "grpc", parent)
-	r, err := handle(ctx, q)
+	resp, err := handle(ctx, req)
 	request.EndCall(status.Code(err))
-	return r, err
+	return resp, err
 }
 
-// traced traces HTTP requests, except for the console, whose pages refresh all the time.
+// traced traces HTTP requests. It skips the console, whose pages refresh constantly.
 func (s *Server) traced(next http.Handler) http.Handler {
 	if s.options.Tracer == nil {
 		return next
@@ -39,7 +39,7 @@ func (s *Server) traced(next http.Handler) http.Handler {
 		}
 
 		ctx, request := tracing.Accept(r.Context(), "http", r.Header.Get(tracing.Header))
-		cw := &codeWriter{ResponseWriter: w, code: http.StatusOK}
+		cw := &statusRecorder{ResponseWriter: w, code: http.StatusOK}
 		next.ServeHTTP(cw, r.WithContext(ctx))
 		request.End(strconv.Itoa(cw.code), cw.code >= http.StatusInternalServerError)
 	})

@@ -11,16 +11,18 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// This file serves the operations in serve.Type.Transfers.
+// This file serves transfers: the uploads and downloads in serve.Type.Transfers, which have no size limit and no overall
+// deadline.
 
 const (
-	// transferSilence is how long a client may neither send nor read.
-	transferSilence = time.Minute
-	// transferGrace is how long transfers go on when the node shuts down. Clients resume the others on another node.
+	// transferIdleTimeout is how long a single read or write may wait for the client.
+	transferIdleTimeout = time.Minute
+	// transferGrace is how long a transfer may continue after shutdown begins. A client resumes an interrupted one on
+	// another node.
 	transferGrace = time.Second
 )
 
-var errTransferEnded = serve.Errorf(serve.Unavailable, "the node is shutting down, or the credential has ended: resume with another request")
+var errTransferEnded = serve.Errorf(serve.Unavailable, "the node is shutting down, or the credential is no longer valid: resume with another request")
 
 func newTransfers(types []serve.Type) *http.ServeMux {
 	mux := http.NewServeMux()
@@ -40,9 +42,9 @@ func (s *Server) isTransfer(r *http.Request) bool {
 	return pattern != ""
 }
 
-// limitBody limits the size of the bodies of all requests but transfers.
-func (s *Server) limitBody(next http.Handler, most int64) http.Handler {
-	limited := http.MaxBytesHandler(next, most)
+// limitBody limits request bodies to maxBytes, except those of transfers.
+func (s *Server) limitBody(next http.Handler, maxBytes int64) http.Handler {
+	limited := http.MaxBytesHandler(next, maxBytes)
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.ContentLength != 0 && s.isTransfer(r) {
 			next.ServeHTTP(w, r)
@@ -52,10 +54,10 @@ func (s *Server) limitBody(next http.Handler, most int64) http.Handler {
 	})
 }
 
-// transfer takes the place of boundedHTTP and budgeted.
+// transfer is the middleware for transfers. It replaces timeoutHTTP and budgeted.
 func (s *Server) transfer(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		claim, leave, err := s.enter(withHeaders(r.Context(), r.Header))
+		claim, leave, err := s.admitRequest(withHeaders(r.Context(), r.Header))
 		if err != nil {
 			writeProblem(r.Context(), nil, nil, w, r, err)
 			return
@@ -67,15 +69,19 @@ func (s *Server) transfer(next http.Handler) http.Handler {
 		defer detach()
 
 		t := &transfer{ResponseWriter: w, body: cmp.Or[io.ReadCloser](r.Body, http.NoBody), control: http.NewResponseController(w)}
-		// The end of the request's own context must not stop reading: the bytes before a broken connection count.
+
+		// Interrupt the transfer if its credential becomes invalid or the node shuts down, but not when the request's own
+		// context is canceled: the handler must still get the bytes that arrived before a connection broke.
 		ctx, end := serve.WhileValid(context.WithoutCancel(r.Context()))
 		defer end()
-		defer t.interruptAfter(ctx, s.httpStreams)()
+		stop := t.interruptAfter(ctx, s.httpStreams)
+		defer stop()
 
+		// The handler may authenticate the request itself. A public request then moves to its principal's account.
 		request := r.Context()
 		isTrusted := false
 		ctx = serve.WithTrust(request, func(p *access.Principal) error {
-			if !claim.Account().Public { // see chargeToKey
+			if !claim.Account().Public { // already charged to a key; see chargeToKey
 				return nil
 			}
 
@@ -84,11 +90,12 @@ func (s *Server) transfer(next http.Handler) http.Handler {
 			chargeOf(request).Release()
 			return connectionOf(request).trust(p, p.Account())
 		})
+
 		r = r.WithContext(ctx)
 		r.Body = t
-		t.setReadDeadline(time.Time{}) // net/http would end the context at the deadline, even after the body
+		t.setReadDeadline(time.Time{}) // net/http would cancel the context at the deadline, even after the body is read
 		next.ServeHTTP(t, r)
-		t.setReadDeadline(time.Now().Add(transferGrace)) // net/http reads what is left of the body
+		t.setReadDeadline(time.Now().Add(transferGrace)) // net/http drains the rest of the body
 
 		// A write key can be in the body, so only the response shows whether the request had a valid credential.
 		if isTrusted && t.status != http.StatusBadRequest && t.status != http.StatusUnauthorized {
@@ -97,17 +104,19 @@ func (s *Server) transfer(next http.Handler) http.Handler {
 	})
 }
 
-// transfer is the body and the answer of a request. Each read and each write extends its deadline.
+// transfer wraps both the request body and the response writer of a transfer. Each read or write extends its deadline by
+// transferIdleTimeout.
 type transfer struct {
 	http.ResponseWriter
 	body    io.ReadCloser
 	control *http.ResponseController
 	status  int // of the response, or 0 for an implicit 200
-	// interrupted is closed before the deadlines are set to the past.
+	// interrupted is closed before an interruption shortens the deadlines.
 	interrupted chan struct{}
 }
 
-// interruptAfter makes reads and writes fail when the credential ends, or a little after the shutdown begins, until stop is called.
+// interruptAfter makes reads and writes fail as soon as credential is done, or transferGrace after shutdown is done. The
+// caller must call stop, which waits for the watching goroutine to exit.
 func (t *transfer) interruptAfter(credential, shutdown context.Context) (stop func()) {
 	t.interrupted = make(chan struct{})
 	done := make(chan struct{})
@@ -128,7 +137,7 @@ func (t *transfer) interruptAfter(credential, shutdown context.Context) (stop fu
 
 		close(t.interrupted)
 		t.setReadDeadline(time.Now())
-		_ = t.control.SetWriteDeadline(time.Now().Add(transferGrace)) // an upload can still get its answer
+		_ = t.control.SetWriteDeadline(time.Now().Add(transferGrace)) // leave time to respond to an upload
 	}()
 
 	return func() {
@@ -147,12 +156,12 @@ func (t *transfer) isInterrupted() bool {
 }
 
 func (t *transfer) setReadDeadline(at time.Time) {
-	_ = t.control.SetReadDeadline(at) // an error means that there is no deadline
+	_ = t.control.SetReadDeadline(at) // fails only if deadlines are unsupported
 }
 
 // Read implements io.Reader.
 func (t *transfer) Read(p []byte) (int, error) {
-	t.setReadDeadline(time.Now().Add(transferSilence)) // first, so that it cannot undo an interruption
+	t.setReadDeadline(time.Now().Add(transferIdleTimeout)) // before the check, so that it cannot undo an interruption
 	if t.isInterrupted() {
 		return 0, errTransferEnded
 	}
@@ -169,14 +178,14 @@ func (*transfer) Close() error { return nil }
 
 // WriteHeader implements http.ResponseWriter.
 func (t *transfer) WriteHeader(status int) {
-	_ = t.control.SetWriteDeadline(time.Now().Add(transferSilence)) // an error means that there is no deadline
+	_ = t.control.SetWriteDeadline(time.Now().Add(transferIdleTimeout)) // fails only if deadlines are unsupported
 	t.status = status
 	t.ResponseWriter.WriteHeader(status)
 }
 
 // Write implements http.ResponseWriter.
 func (t *transfer) Write(p []byte) (int, error) {
-	_ = t.control.SetWriteDeadline(time.Now().Add(transferSilence)) // an error means that there is no deadline
+	_ = t.control.SetWriteDeadline(time.Now().Add(transferIdleTimeout)) // fails only if deadlines are unsupported
 	if t.isInterrupted() {
 		return 0, errTransferEnded
 	}

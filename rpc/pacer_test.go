@@ -7,17 +7,17 @@ import (
 	"time"
 )
 
-func TestATurnstileSpreadsABurstButHoldsNoFloodBack(t *testing.T) {
+func TestPacerSpreadsABurstButDoesNotBlockAFlood(t *testing.T) {
 	const work = time.Millisecond
-	for callers, want := range map[int]time.Duration{8: 7*(1+restFactor)*work + work, 1000: maxTurnWait + work} {
+	for callers, want := range map[int]time.Duration{8: 7*(1+cooldownFactor)*work + work, 1000: maxSlotWait + work} {
 		synctest.Test(t, func(t *testing.T) {
-			gate := make(turnstile, 1)
+			slots := make(pacer, 1)
 			begin := time.Now()
 
 			var running sync.WaitGroup
 			for range callers {
 				running.Go(func() {
-					defer gate.enter()()
+					defer slots.acquire()()
 					time.Sleep(work)
 				})
 			}

@@ -7,8 +7,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// retriedIntakes changes the status 429 to 503 for the operations in serve.Type.Intakes.
-func retriedIntakes(types []serve.Type, next http.Handler) http.Handler {
+// withRetryableStatus turns status 429 into 503 for the ingestion endpoints in serve.Type.Intakes. Their clients drop the
+// data after a 429, but retry after a 503.
+func withRetryableStatus(types []serve.Type, next http.Handler) http.Handler {
 	var patterns []string
 	for i := range types {
 		patterns = append(patterns, types[i].Intakes...)
@@ -16,16 +17,17 @@ func retriedIntakes(types []serve.Type, next http.Handler) http.Handler {
 
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Method == http.MethodPost && slices.Contains(patterns, "POST "+r.URL.Path) {
-			w = retriedAnswer{w}
+			w = retryableStatusWriter{w}
 		}
 		next.ServeHTTP(w, r)
 	})
 }
 
-type retriedAnswer struct{ http.ResponseWriter }
+// retryableStatusWriter rewrites status 429 to 503, and makes sure that a 503 has a Retry-After header.
+type retryableStatusWriter struct{ http.ResponseWriter }
 
 // WriteHeader implements http.ResponseWriter.
-func (w retriedAnswer) WriteHeader(status int) {
+func (w retryableStatusWriter) WriteHeader(status int) {
 	if status == http.StatusTooManyRequests {
 		status = http.StatusServiceUnavailable
 	}
@@ -37,4 +39,4 @@ func (w retriedAnswer) WriteHeader(status int) {
 }
 
 // Unwrap is for http.ResponseController.
-func (w retriedAnswer) Unwrap() http.ResponseWriter { return w.ResponseWriter }
+func (w retryableStatusWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }

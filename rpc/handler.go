@@ -9,14 +9,15 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// front returns the handler for all HTTP requests. Health checks and metrics always work, and the rest once the node is
-// open.
-func (s *Server) front() http.Handler {
+// apiHandler returns the handler for the main HTTP listener, apart from the public routes. Health checks and metrics are
+// always available; everything else requires an open node.
+func (s *Server) apiHandler() http.Handler {
 	mux := http.NewServeMux()
 	s.segments.handle(mux, "GET /healthz", func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte("ok\n")) })
 
 	s.segments.handle(mux, "GET /readyz", func(w http.ResponseWriter, r *http.Request) {
 		if err := s.ready(); err != nil {
+			// Only clients that may view the cluster are told why the node is not ready.
 			if r, _ := s.identifyRequest(r); !access.From(r.Context()).MayAll(access.Read, access.Cluster, "") {
 				err = errStarting
 			}
@@ -27,8 +28,8 @@ func (s *Server) front() http.Handler {
 		_, _ = w.Write([]byte("ok\n"))
 	})
 
-	s.segments.handle(mux, "GET /metrics", s.identified(needs(access.Read, s.options.Metrics.Handler())))
-	mux.Handle("/", s.identified(busyHTTP(func(w http.ResponseWriter, r *http.Request) {
+	s.segments.handle(mux, "GET /metrics", s.requirePrincipal(requireRole(access.Read, s.options.Metrics.Handler())))
+	mux.Handle("/", s.requirePrincipal(busyHTTP(func(w http.ResponseWriter, r *http.Request) {
 		open := s.open.Load()
 		if open == nil {
 			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(s.notReady()))
@@ -38,21 +39,21 @@ func (s *Server) front() http.Handler {
 	})))
 
 	names := newHosts(s.options.Hosts)
-	guarded := names.only(s.withProtocol(sameOrigin(s.withConsole(exactPaths(mux)))))
-	return s.withSite(names, s.traced(s.options.Metrics.counted(notStored(s.limitBody(guarded, maxRequest)))))
+	guarded := names.requireKnownHost(s.withProtocol(sameOrigin(s.withConsole(exactPaths(mux)))))
+	return s.withSite(names, s.traced(s.options.Metrics.instrumentHTTP(noStore(s.limitBody(guarded, maxRequest)))))
 }
 
-// notStored keeps answers out of caches. Some have tokens, and without a header a cache may keep even a 404 or 410, which the next change
-// can make wrong.
-func notStored(next http.Handler) http.Handler {
+// noStore forbids caching of responses. Some contain tokens, and without this header a cache may store even a 404 or 410,
+// which the next write can make stale.
+func noStore(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("Cache-Control", "no-store")
 		next.ServeHTTP(w, r)
 	})
 }
 
-// exactPaths refuses paths of the API that http.ServeMux would redirect to a shorter one. Clients follow such a redirect
-// with their method and body, and would change something other than what they named.
+// exactPaths rejects API paths that http.ServeMux would redirect to their cleaned form. Clients follow such a redirect with
+// the same method and body, and would modify a different resource from the one they named.
 func exactPaths(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		sent := r.URL.EscapedPath()

@@ -43,7 +43,7 @@ func TestIncompleteMessagesAreCountedExactly(t *testing.T) {
 			}
 		}
 
-		c := incomplete{skip: prefaceBytes, messages: make(map[uint32]*partial)}
+		c := frameScanner{skipLeft: prefaceBytes, messages: make(map[uint32]*partialMessage)}
 		for wire.Len() > 0 {
 			c.scan(wire.Next(rapid.IntRange(1, 300).Draw(t, "read")))
 		}
@@ -62,7 +62,7 @@ func TestIncompleteMessagesAreCountedExactly(t *testing.T) {
 func FuzzIncomplete(f *testing.F) {
 	f.Add([]byte{0, 0, 8, 0, 8, 0, 0, 0, 1, 1, 0, 0, 0, 0, 9, 1, 0})
 	f.Fuzz(func(t *testing.T, wire []byte) {
-		c := incomplete{messages: make(map[uint32]*partial)}
+		c := frameScanner{messages: make(map[uint32]*partialMessage)}
 		c.scan(wire)
 		if c.bytes < 0 || c.bytes > int64(len(wire)) {
 			t.Errorf("counted %d of %d bytes", c.bytes, len(wire))

@@ -20,27 +20,29 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Auth says which callers need a credential.
+// Auth configures which listeners require authentication.
 type Auth struct {
-	// GRPC and HTTP are true if the listener needs credentials. Otherwise, callers without an API key may do everything.
+	// GRPC and HTTP are true if that listener requires a credential. If it does not, clients without an API key have full
+	// access.
 	GRPC, HTTP bool
-	// Anonymous are the grants of callers without a credential on listeners that need one.
+	// Anonymous lists the grants for clients that send no credential to a listener that requires one.
 	Anonymous []access.Grant
 }
 
 // maxToken is the maximum size of an API key or JWT in bytes.
 const maxToken = 16 << 10
 
-// errStarting does not say what the node is waiting for, because the caller is not known.
+// errStarting is the "not ready" error for unauthenticated clients. Unlike Server.notReady, it does not reveal the reason.
 var errStarting = serve.Errorf(serve.Unavailable, "the node is not ready yet")
 
-// tokenOf returns the token in the values of the headers Authorization and X-API-Key, or "". It ignores other schemes than
-// Bearer, which are meant for a proxy.
+// tokenOf returns the token from the values of the Authorization and X-API-Key headers, or "" if there is none. X-API-Key
+// takes precedence. Authorization schemes other than Bearer are ignored, because they are meant for a proxy.
 func tokenOf(authorization, apiKey []string) (string, error) {
-	var token string
 	if len(authorization) > 1 || len(apiKey) > 1 {
 		return "", serve.Errorf(serve.Unauthenticated, "the request has several credentials: send one")
 	}
+
+	var token string
 	if len(apiKey) == 1 {
 		token = strings.TrimSpace(apiKey[0])
 	}
@@ -57,6 +59,7 @@ func tokenOf(authorization, apiKey []string) (string, error) {
 	return token, nil
 }
 
+// credentialOf combines a token, the verified client certificate, if any, and the client's address. state may be nil.
 func credentialOf(token string, state *tls.ConnectionState, from netip.AddrPort) access.Credential {
 	c := access.Credential{Token: token, Addr: from.Addr().Unmap()}
 	if state != nil && len(state.VerifiedChains) > 0 {
@@ -65,7 +68,11 @@ func credentialOf(token string, state *tls.ConnectionState, from netip.AddrPort)
 	return c
 }
 
-// Identify returns the principal of a caller. required says whether its listener needs credentials.
+// Identify authenticates a credential and returns its principal. required says whether the listener requires a credential.
+// If it does not, an API key is still verified and limited to its grants, and any other client gets full access.
+//
+// The error has the kind serve.Unauthenticated for a missing or invalid credential, and serve.Unavailable if the node is not
+// open yet.
 func (s *Server) Identify(ctx context.Context, c access.Credential, required bool) (*access.Principal, error) {
 	if strings.HasPrefix(c.Token, access.WriteKeyPrefix) {
 		return nil, serve.Errorf(serve.Unauthenticated, "a write key can only send events: use an API key")
@@ -92,12 +99,14 @@ func (s *Server) Identify(ctx context.Context, c access.Credential, required boo
 	return open.authenticate(ctx, c)
 }
 
-// identifyCall adds the principal to the context of a gRPC call.
+// identifyCall authenticates a gRPC call and adds the principal to its context.
 func (s *Server) identifyCall(ctx context.Context) (context.Context, error) {
-	// This comes first, because the SDK does not try another node after a refusal of its credential.
+	// Check the cluster first. A node of another cluster would reject the credential, and the SDK does not try another node
+	// after an authentication error.
 	if err := s.checkClusterOfCall(ctx); err != nil {
 		return nil, serve.StatusOf(err)
 	}
+
 	token, err := tokenOf(metadata.ValueFromIncomingContext(ctx, "authorization"), metadata.ValueFromIncomingContext(ctx, "x-api-key"))
 	if err != nil {
 		return nil, serve.StatusOf(err)
@@ -106,12 +115,13 @@ func (s *Server) identifyCall(ctx context.Context) (context.Context, error) {
 	ctx = s.withForwardedPeer(ctx)
 	var state *tls.ConnectionState
 	var from netip.AddrPort
-	if caller, ok := peer.FromContext(ctx); ok {
-		from, _ = netip.ParseAddrPort(caller.Addr.String()) // other networks than TCP have no address
-		if info, ok := caller.AuthInfo.(credentials.TLSInfo); ok {
+	if client, ok := peer.FromContext(ctx); ok {
+		from, _ = netip.ParseAddrPort(client.Addr.String()) // only TCP clients have an address
+		if info, ok := client.AuthInfo.(credentials.TLSInfo); ok {
 			state = &info.State
 		}
 	}
+
 	p, err := s.Identify(ctx, credentialOf(token, state, from), s.options.Auth.GRPC)
 	if err == nil {
 		err = s.trust(ctx, p)
@@ -119,7 +129,7 @@ func (s *Server) identifyCall(ctx context.Context) (context.Context, error) {
 	return access.With(ctx, p), serve.StatusOf(err)
 }
 
-// identifyStream is an interceptor that needs a principal for all streams except health checks.
+// identifyStream is an interceptor that authenticates every stream except health checks.
 func (s *Server) identifyStream(service any, st grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
 	if info.FullMethod == grpc_health_v1.Health_Watch_FullMethodName {
 		return handle(service, st)
@@ -137,8 +147,8 @@ func (s *Server) identifyStream(service any, st grpc.ServerStream, info *grpc.St
 	return handle(service, serve.StreamWith(ctx, st))
 }
 
-// identifyRequest adds the principal and its address to the context of an HTTP request. Requests from within the process
-// may already have a principal.
+// identifyRequest authenticates an HTTP request, and adds the principal and the client's address to its context. An
+// in-process request may already have a principal, which is kept. The returned request is usable even if there is an error.
 func (s *Server) identifyRequest(r *http.Request) (*http.Request, error) {
 	ctx := withPeer(r)
 	r = r.WithContext(ctx)
@@ -158,8 +168,8 @@ func (s *Server) identifyRequest(r *http.Request) (*http.Request, error) {
 	return r.WithContext(access.With(ctx, p)), s.trust(ctx, p)
 }
 
-// forwardedClient returns the client that a trusted proxy names in a request. Its port is unknown, and so 0. It returns false if
-// the request did not come through such a proxy.
+// forwardedClient returns the client address that a trusted proxy reports in X-Forwarded-For, with port 0. It returns false
+// if the request did not come through a trusted proxy.
 func (s *Server) forwardedClient(r *http.Request) (netip.AddrPort, bool) {
 	if s.forwardedFor == nil || len(r.Header["X-Forwarded-For"]) == 0 {
 		return netip.AddrPort{}, false
@@ -170,8 +180,8 @@ func (s *Server) forwardedClient(r *http.Request) (netip.AddrPort, bool) {
 	return netip.AddrPortFrom(client, 0), ok && client != direct
 }
 
-// forwardedCaller is like forwardedClient, for a gRPC call with the given values of x-forwarded-for.
-func (s *Server) forwardedCaller(ctx context.Context, forwardedFor []string) (netip.AddrPort, bool) {
+// forwardedGRPCClient is like forwardedClient, for a gRPC call with the given values of x-forwarded-for.
+func (s *Server) forwardedGRPCClient(ctx context.Context, forwardedFor []string) (netip.AddrPort, bool) {
 	direct, ok := peer.FromContext(ctx)
 	if !ok || s.forwardedFor == nil {
 		return netip.AddrPort{}, false
@@ -179,9 +189,9 @@ func (s *Server) forwardedCaller(ctx context.Context, forwardedFor []string) (ne
 	return s.forwardedClient(&http.Request{RemoteAddr: direct.Addr.String(), Header: http.Header{"X-Forwarded-For": forwardedFor}})
 }
 
-// withForwardedPeer makes the client behind a trusted proxy the peer of a gRPC call. Server.admitted does the same for HTTP.
+// withForwardedPeer makes the client behind a trusted proxy the peer of a gRPC call. Server.withAdmission does the same for HTTP.
 func (s *Server) withForwardedPeer(ctx context.Context) context.Context {
-	client, ok := s.forwardedCaller(ctx, metadata.ValueFromIncomingContext(ctx, "x-forwarded-for"))
+	client, ok := s.forwardedGRPCClient(ctx, metadata.ValueFromIncomingContext(ctx, "x-forwarded-for"))
 	if !ok {
 		return ctx
 	}
@@ -195,19 +205,20 @@ func (s *Server) withForwardedPeer(ctx context.Context) context.Context {
 	return peer.NewContext(ctx, &behind)
 }
 
-// clientOf returns the address of the client of a request. It is the zero value on other networks than TCP.
+// clientOf returns the client address of a request, or the zero value if the network is not TCP.
 func clientOf(r *http.Request) netip.AddrPort {
 	from, _ := netip.ParseAddrPort(r.RemoteAddr)
 	return netip.AddrPortFrom(from.Addr().Unmap(), from.Port())
 }
 
-// withPeer returns the context of an HTTP request, with the client's address in the place where gRPC calls have it.
+// withPeer returns the request's context with the client's address stored as a gRPC peer, so that operations find it in the
+// same way for both protocols.
 func withPeer(r *http.Request) context.Context {
 	return peer.NewContext(r.Context(), &peer.Peer{Addr: net.TCPAddrFromAddrPort(clientOf(r))})
 }
 
-// identified refuses requests without a principal, except those for public operations.
-func (s *Server) identified(next http.Handler) http.HandlerFunc {
+// requirePrincipal rejects requests that fail authentication, unless they are for a public operation.
+func (s *Server) requirePrincipal(next http.Handler) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		r, err := s.identifyRequest(r)
 		if err != nil && !s.isPublic(r, err) {
@@ -218,19 +229,19 @@ func (s *Server) identified(next http.Handler) http.HandlerFunc {
 	}
 }
 
-// isPublic reports whether a request may go on although its caller was not identified.
-func (s *Server) isPublic(r *http.Request, refusal error) bool {
+// isPublic reports whether a request may proceed even though authentication failed with authErr.
+func (s *Server) isPublic(r *http.Request, authErr error) bool {
 	if route, _ := s.routes.find(r); route.Optional {
-		return errors.Is(refusal, serve.ErrNoCredential)
+		return errors.Is(authErr, serve.ErrNoCredential)
 	}
 	open := s.open.Load()
 	return open != nil && open.table.IsPublic(r.Method+" "+r.URL.EscapedPath())
 }
 
-// needs refuses callers without a role for the cluster.
-func needs(role access.Role, next http.Handler) http.Handler {
+// requireRole rejects clients that lack the given role in the cluster area.
+func requireRole(role access.Role, next http.Handler) http.Handler {
 	rule := &serve.Rule{Area: access.Cluster, Role: role}
-	return problems(func(w http.ResponseWriter, r *http.Request) error {
+	return withProblemErrors(func(w http.ResponseWriter, r *http.Request) error {
 		err := rule.Admit(access.From(r.Context()))
 		if err == nil {
 			next.ServeHTTP(w, r)
@@ -239,14 +250,15 @@ func needs(role access.Role, next http.Handler) http.Handler {
 	})
 }
 
-// challenge prepares the answer to a request that lacks a valid credential.
+// challenge sets the response headers for a request that lacks a valid credential.
 func challenge(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("WWW-Authenticate", `Bearer realm="holdfast"`)
-	answerBeforeBody(w, r)
+	closeIfBodyPending(w, r)
 }
 
-// answerBeforeBody ends the connection after the answer. Otherwise, net/http waits for the body before it answers.
-func answerBeforeBody(w http.ResponseWriter, r *http.Request) {
+// closeIfBodyPending makes net/http close an HTTP/1 connection after the response, if the request has a body. Otherwise
+// net/http would wait for the body before it sends the response.
+func closeIfBodyPending(w http.ResponseWriter, r *http.Request) {
 	if r.ContentLength != 0 && r.ProtoMajor == 1 {
 		w.Header().Set("Connection", "close")
 	}

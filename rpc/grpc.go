@@ -10,14 +10,14 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
-	"github.com/holdfastdb/holdfast/internal/protocol/warning"
-
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
+	"github.com/holdfastdb/holdfast/internal/protocol/warning"
 	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// register registers a gRPC service. Its methods are handled by the table of operations once the node is open.
+// register registers a gRPC service from its protobuf descriptor. Its methods dispatch to the serve.Table, which exists only
+// once the node is open.
 func (s *Server) register(name protoreflect.FullName) {
 	methods, err := serve.Methods(name)
 	if err != nil {
@@ -49,7 +49,7 @@ func (s *Server) register(name protoreflect.FullName) {
 	s.GRPC.RegisterService(d, nil)
 }
 
-// table returns the operations of an open node.
+// table returns the node's operation table, or an UNAVAILABLE status if the node is not open yet.
 func (s *Server) table() (*serve.Table, error) {
 	if open := s.open.Load(); open != nil {
 		return open.table, nil
@@ -57,83 +57,91 @@ func (s *Server) table() (*serve.Table, error) {
 	return nil, serve.StatusOf(s.notReady())
 }
 
-// Local returns a connection to the services of an open node, for callers in this process.
+// Local returns an in-process connection to the node's services. It fails with UNAVAILABLE if the node is not open yet.
 func (s *Server) Local() (serve.Local, error) {
 	t, err := s.table()
 	return serve.Local{Table: t}, err
 }
 
-// decodeRequest decodes a request. If that fails, it returns an error for an invalid request. gRPC would report an
-// internal error of the server.
-func decodeRequest(decode func(any) error, q codec.Target) error {
-	if err := decode(&q); err != nil {
+// decodeRequest decodes a request, and reports a malformed one as an invalid argument. gRPC itself would report it as an
+// internal server error.
+func decodeRequest(decode func(any) error, target codec.Target) error {
+	if err := decode(&target); err != nil {
 		return err
 	}
-	if q.Err != nil && serve.KindOf(q.Err) == serve.Internal { // only the errors of Admit have a kind
-		return serve.StatusOf(serve.Invalidf("malformed request: %v", q.Err))
+	if target.Err != nil && serve.KindOf(target.Err) == serve.Internal { // only the errors of Admit have a kind
+		return serve.StatusOf(serve.Invalidf("malformed request: %v", target.Err))
 	}
-	return serve.StatusOf(q.Err)
+	return serve.StatusOf(target.Err)
 }
 
-// unary handles a unary call.
+// unary admits and executes a unary call. Admission comes before decoding, so a rejected request is never decoded.
 func (s *Server) unary(ctx context.Context, method string, decode func(any) error, next grpc.UnaryServerInterceptor) (any, error) {
 	begin := time.Now()
-	var t *serve.Table
-	ctx, err := s.identifyCall(ctx)
-	if err == nil {
-		t, err = s.table()
-	}
-	if err == nil {
-		err = t.Admit(ctx, method)
-	}
 
-	var claim *budget.Claim
-	var leave func()
-	if err == nil {
-		claim, leave, err = s.enter(ctx)
-	}
-
-	if err != nil {
-		s.options.Metrics.called(method, begin, err, nil)
+	// A rejected call never reaches the interceptors, so its metrics are recorded here.
+	reject := func(err error) (any, error) {
+		s.options.Metrics.observeCall(method, begin, err, nil)
 		return nil, err
 	}
 
+	ctx, err := s.identifyCall(ctx)
+	if err != nil {
+		return reject(err)
+	}
+
+	t, err := s.table()
+	if err != nil {
+		return reject(err)
+	}
+	if err := t.Admit(ctx, method); err != nil {
+		return reject(err)
+	}
+
+	claim, leave, err := s.admitRequest(ctx)
+	if err != nil {
+		return reject(err)
+	}
 	defer leave()
+
 	ctx = serve.WithResponseCopies(budget.With(ctx, claim), protobufCopies)
-	answer, err := s.call(ctx, t, method, begin, decode, next)
+	resp, err := s.call(ctx, t, method, begin, decode, next)
 	if err != nil {
 		claim.End()
 		return nil, err
 	}
-	return endAfterSending(ctx, claim, answer), nil
+
+	// The response stays in memory until the client has read it, so the claim outlives this function.
+	return endAfterSending(ctx, claim, resp), nil
 }
 
-// call decodes and executes a unary call that was admitted.
+// call decodes an admitted unary call and executes it through the interceptor chain.
 func (s *Server) call(ctx context.Context, t *serve.Table, method string, begin time.Time, decode func(any) error, next grpc.UnaryServerInterceptor) (any, error) {
-	q, repair, err := t.Request(method)
+	req, repair, err := t.Request(method)
 	if err != nil {
 		return nil, serve.StatusOf(err)
 	}
 
-	if err := receive(ctx, decode, codec.Target{Message: q, Repair: repair}); err != nil {
+	if err := receive(ctx, decode, codec.Target{Message: req, Repair: repair}); err != nil {
 		return nil, err
 	}
 
-	return next(ctx, q, &grpc.UnaryServerInfo{FullMethod: method}, func(ctx context.Context, q any) (any, error) {
-		defer s.options.Metrics.requests.called(ctx, t.AreaOf(method), method, q, begin)
+	return next(ctx, req, &grpc.UnaryServerInfo{FullMethod: method}, func(ctx context.Context, req any) (any, error) {
+		defer s.options.Metrics.requests.observeCall(ctx, t.AreaOf(method), method, req, begin)
 		ctx = serve.WithWarnings(ctx)
-		answer, err := t.Call(ctx, method, q.(proto.Message))
+		resp, err := t.Call(ctx, method, req.(proto.Message))
 		if err != nil {
 			return nil, err
 		}
 
 		for _, text := range serve.Warnings(ctx) {
-			_ = grpc.SetTrailer(ctx, metadata.Pairs(warning.Trailer, warning.Encode(text))) // fails only if the caller has gone
+			_ = grpc.SetTrailer(ctx, metadata.Pairs(warning.Trailer, warning.Encode(text))) // fails only if the client has gone
 		}
-		return answer, nil
+		return resp, nil
 	})
 }
 
+// stream dispatches a streaming call. The interceptors have already authenticated and admitted it.
 func (s *Server) stream(method string, st grpc.ServerStream) error {
 	t, err := s.table()
 	if err != nil {

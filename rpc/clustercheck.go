@@ -12,7 +12,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// checkCluster returns an error if the values of pb.HeaderCluster name another cluster.
+// checkCluster returns an error if the client expects a different cluster. ids are the values of the pb.HeaderCluster
+// header.
 func (s *Server) checkCluster(ids []string) error {
 	open := s.open.Load()
 	if len(ids) == 0 || ids[0] == "" || open == nil { // a node that is not open serves no data
@@ -29,13 +30,13 @@ func (s *Server) checkCluster(ids []string) error {
 // checkClusterOfCall returns an error if a gRPC call is meant for another cluster.
 func (s *Server) checkClusterOfCall(ctx context.Context) error {
 	if method, _ := grpc.Method(ctx); method == pb.Data_ClusterMap_FullMethodName {
-		return nil // from the map, a client learns that its cluster was replaced
+		return nil // a client needs the map to learn that its cluster was replaced
 	}
 	return s.checkCluster(metadata.ValueFromIncomingContext(ctx, pb.HeaderCluster))
 }
 
-// forThisCluster refuses HTTP requests that are meant for another cluster.
-func (s *Server) forThisCluster(next http.Handler) http.Handler {
+// requireSameCluster rejects HTTP requests that are meant for another cluster.
+func (s *Server) requireSameCluster(next http.Handler) http.Handler {
 	header := http.CanonicalHeaderKey(pb.HeaderCluster)
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if err := s.checkCluster(r.Header[header]); err != nil {
