@@ -14,8 +14,8 @@ const (
 	Week   Calendar = 4 // starts on Monday, as in ISO 8601
 	Month  Calendar = 5
 	Year   Calendar = 6
-	// Zoned is a calendar window in a time zone. State machines know no time zones, so Params contains the times of the
-	// window. It has no name, because users set a calendar and a time zone instead.
+	// Zoned is a calendar window in a time zone. State machines have no time zone database, so Params carries the window's
+	// start and length. Zoned has no name in the API, where users set a calendar and a time zone instead.
 	Zoned Calendar = 7
 )
 

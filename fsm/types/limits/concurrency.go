@@ -7,8 +7,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// concurrency counts the slots in use. Each take adds a hold, which ends when it is released or expires, so slots of
-// crashed callers become free again.
+// concurrency is a semaphore that counts the slots in use. Each take adds a hold, which ends when it is released or
+// expires, so a client that crashes does not leak its slots.
 type concurrency struct {
 	inUse int64
 }

@@ -2,19 +2,20 @@ package limits
 
 import "github.com/holdfastdb/holdfast/fsm"
 
-// debtState is implemented by the states of the three window algorithms. A window forgets what it has counted, so tokens
-// that are charged beyond the rate wait in a debt, and later windows take them over. Buckets just go below empty.
+// debtState is implemented by the three window algorithms. A window forgets its count when it ends, so tokens charged
+// beyond the rate are kept as a debt, which is paid off from the quota of later windows. Buckets need no separate debt,
+// because their level can go beyond empty.
 type debtState interface {
-	// charge takes n tokens now. What the window has no room for becomes debt.
+	// charge takes n tokens now. Tokens beyond the window's quota become debt.
 	charge(p *Params, now fsm.Time, n int64)
 	// debts returns the debt, which row.Append stores after the state.
 	debts() *debt
 }
 
-// debt is the tokens that no window has taken over yet. They count as used.
+// debt is the number of charged tokens that have not been counted in any window yet. They count as used.
 type debt struct {
 	owed int64
-	due  fsm.Time // when the sliding log takes over the next part; 0 for other algorithms, and without a debt
+	due  fsm.Time // when the sliding log pays the next installment; 0 for other algorithms, or if nothing is owed
 }
 
 func (d *debt) debts() *debt { return d }
@@ -27,23 +28,24 @@ func (d *debt) owe(n int64) { d.owed = min(d.owed+n, maxDebt) }
 // pay reduces the debt by up to n tokens, and returns by how many.
 func (d *debt) pay(n int64) int64 {
 	paid := min(max(n, 0), d.owed)
-	if d.owed -= paid; d.owed == 0 {
+	d.owed -= paid
+	if d.owed == 0 {
 		d.due = 0
 	}
 	return paid
 }
 
-// skip pays what a number of whole windows have taken over.
+// skip pays off the quota of the given number of whole windows.
 func (d *debt) skip(p *Params, windows int64) { d.pay(mulDiv(max(windows, 0), int64(p.Rate), 1)) }
 
-// windowsUntil returns how many windows must take over tokens until at most left are owed.
+// windowsUntil returns how many windows it takes to reduce the debt to at most left tokens.
 func (d *debt) windowsUntil(p *Params, left int64) int64 {
 	return divUp(max(d.owed-left, 0), int64(p.Rate))
 }
 
 // windowsAfter returns the time n windows after t, at most maxExpiry.
 func windowsAfter(t fsm.Time, n int64, window fsm.Millis) fsm.Time {
-	return min(later(t, mulDiv(n, window, 1)), maxExpiry)
+	return min(addSaturating(t, mulDiv(n, window, 1)), maxExpiry)
 }
 
 // charge takes n tokens now, even beyond the limit.
@@ -55,9 +57,9 @@ func (r *row) charge(p *Params, now fsm.Time, n int64) {
 	}
 }
 
-// forgetPaid drops a debt that was paid off under the rules of the last command. New rules would count the time since then
-// differently, and bring it back.
-func (r *row) forgetPaid(now fsm.Time) {
+// dropPaidDebt drops a debt that has been paid off under the rules of the last command. Otherwise, new rules would be
+// applied retroactively to the time since then, and could revive the debt.
+func (r *row) dropPaidDebt(now fsm.Time) {
 	if r.debt() != nil && now >= r.expires && len(r.holds) == 0 {
 		r.restart(0) // not r.alg: a state that has never advanced cannot pass its tokens on to another algorithm
 	}

@@ -129,7 +129,7 @@ func TestTheAlgorithmCanChangeAfterADebtWasPaid(t *testing.T) {
 	}
 }
 
-func TestARefusedReservationLeavesAPaidDebtAsItIsStored(t *testing.T) {
+func TestARejectedReservationLeavesAPaidDebtAsItIsStored(t *testing.T) {
 	s := newShard(t)
 	paid := tenASecond(SlidingWindow)
 	full := limit(2, params(FixedWindow, MaxRate, 1000))
@@ -147,7 +147,7 @@ func TestARefusedReservationLeavesAPaidDebtAsItIsStored(t *testing.T) {
 
 	s.now += 20_000
 	if r := s.do(OpReserve, &ReserveRequest{TTL: 1, TakeRequest: TakeRequest{1, []Limit{paid, full}}}); r.Code != fsm.Exhausted {
-		t.Fatalf("got %v, want a refusal", r.Code)
+		t.Fatalf("got %v, want a rejection", r.Code)
 	}
 
 	// This stores both counters, and the shard compares them with a machine that has just been opened.

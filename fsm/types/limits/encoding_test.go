@@ -102,7 +102,7 @@ func sampleRows() map[string]encoder {
 	states := map[Algorithm]state{
 		TokenBucket:   &tokenBucket{window: 60_000, rate: 100, level: -42, at: epoch},
 		SlidingWindow: &slidingWindow{window: 60_000, start: epoch - epoch%60_000, prev: 300, cur: 4},
-		SlidingLog:    &slidingLog{window: 1000, entries: []logged{{epoch - 900, 3}, {epoch, 300}}, sum: 303},
+		SlidingLog:    &slidingLog{window: 1000, entries: []logEntry{{epoch - 900, 3}, {epoch, 300}}, sum: 303},
 		FixedWindow:   &fixedWindow{start: epoch - 123, count: 5},
 		LeakyBucket:   &leakyBucket{window: 60_000, rate: 100, ahead: 1 << 40, at: epoch},
 		Concurrency:   &concurrency{inUse: 3},
@@ -127,7 +127,7 @@ func sampleRows() map[string]encoder {
 	rows["with_overdue"] = &row{alg: Concurrency, st: &concurrency{}, expires: epoch + lateCharge, stored: true, holds: []hold{{overdue, 9, 0, epoch, epoch + lateCharge}}}
 
 	rows["with_debt_and_rules"] = &row{
-		alg: SlidingLog, st: &slidingLog{window: 1000, entries: []logged{{epoch, 3}}, sum: 3, debt: debt{300, epoch + 1000}},
+		alg: SlidingLog, st: &slidingLog{window: 1000, entries: []logEntry{{epoch, 3}}, sum: 3, debt: debt{300, epoch + 1000}},
 		expires: epoch + 60_000, stored: true, holds: holds, rules: &Params{Algorithm: SlidingLog, Rate: 3, Window: 1000},
 	}
 	return rows

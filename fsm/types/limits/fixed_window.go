@@ -21,13 +21,16 @@ func (w *fixedWindow) advance(p *Params, now fsm.Time, _ int64) {
 	} else {
 		w.advanceUTC(p, now)
 	}
+
+	// Debt uses up the quota of the current window first.
 	w.count += w.pay(int64(p.Rate) - w.count)
 }
 
 func (w *fixedWindow) advanceUTC(p *Params, now fsm.Time) {
 	start, end := p.Calendar.window(now, p.Window)
 
-	// After a change of the rules, the count is kept if the old window began within the new one.
+	// A new window starts from zero, and the windows that passed in between pay off debt. After a change of the rules, the
+	// count is kept if the old window began within the new one.
 	if w.start < start {
 		w.count = 0
 		if length := fsm.Millis(end - start); w.owed > 0 {
@@ -39,20 +42,21 @@ func (w *fixedWindow) advanceUTC(p *Params, now fsm.Time) {
 	w.end = end
 }
 
-// zonesDiffer is the largest difference between the times at which two nodes expect the same window to start. Nodes can
-// have different versions of the time zone database.
-const zonesDiffer = 3 * hour
+// maxZoneSkew is how far two nodes may disagree about the start of a window, because they can have different versions of
+// the time zone database.
+const maxZoneSkew = 3 * hour
 
-// advanceZoned is advance for windows in a time zone. Two windows that start within zonesDiffer of each other are the same
-// window.
+// advanceZoned advances a window that follows the calendar of a time zone. Windows that start within maxZoneSkew of each
+// other are treated as the same window.
 func (w *fixedWindow) advanceZoned(p *Params, now fsm.Time) {
 	start, end := p.zoned(now)
 	switch {
-	case start > w.start+zonesDiffer: // a new window
+	case start > w.start+maxZoneSkew: // a new window
 		w.count = 0
 		w.skip(p, int64(start-w.start-(end-start)/2)/int64(end-start)) // rounded, because lengths vary
-	case w.start > end-zonesDiffer: // another node has already started the next window: stay in it
-		start, end = w.start, w.start+end-start
+	case w.start > end-maxZoneSkew: // another node has already started the next window: stay in it
+		end = w.start + end - start
+		start = w.start
 	}
 
 	w.start = start

@@ -7,8 +7,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// leakyBucket is the leaky bucket as a meter, also called the generic cell rate algorithm (ITU-T I.371). Each request
-// is scheduled one emission interval (window / rate) after the previous one, and may arrive at most burst intervals
+// leakyBucket is the leaky bucket as a meter, also called the generic cell rate algorithm (GCRA, ITU-T I.371). Each
+// request is scheduled one emission interval (window / rate) after the previous one, and may arrive at most burst intervals
 // early. ahead is how far the schedule is in the future, that is, the theoretical arrival time minus now. Its units are
 // chosen so that rate units pass in each millisecond, and an interval is exactly window units.
 type leakyBucket struct {
@@ -19,27 +19,32 @@ type leakyBucket struct {
 	at     fsm.Time
 }
 
-func (b *leakyBucket) advance(p *Params, now fsm.Time, out int64) {
-	if b.window != 0 && (b.window != p.Window || b.rate != int64(p.Rate) || b.burst != int64(p.Burst)) {
-		b.change(p, now, out)
+func (b *leakyBucket) advance(p *Params, now fsm.Time, outstanding int64) {
+	rulesDiffer := b.window != p.Window || b.rate != int64(p.Rate) || b.burst != int64(p.Burst)
+	if b.window != 0 && rulesDiffer {
+		b.change(p, now, outstanding)
 	}
-	b.follow(p, now)
-	b.elapse(now, min(out, b.burst)) // out can exceed a burst that was lowered; this must not become debt
+	b.adoptRules(p, now)
+
+	// After the burst was lowered, more tokens than that may be outstanding. The excess must not become debt.
+	b.elapse(now, min(outstanding, b.burst))
 }
 
 // change converts the schedule to new rules. Used tokens stay used.
-func (b *leakyBucket) change(p *Params, now fsm.Time, out int64) {
-	b.burst = b.known(p, b.window)
-	b.elapse(now, min(out, b.burst))
+func (b *leakyBucket) change(p *Params, now fsm.Time, outstanding int64) {
+	b.burst = b.lastBurst(p, b.window)
+	b.elapse(now, min(outstanding, b.burst))
 	if b.window != p.Window {
-		b.ahead, b.forgiven = min(mulDivUp(b.ahead, p.Window, b.window), maxTokenTime), rescale(b.forgiven, p.Window, b.window)
+		b.ahead = min(mulDivUp(b.ahead, p.Window, b.window), maxTokenTime)
+		b.forgiven = rescale(b.forgiven, p.Window, b.window)
 		b.window = p.Window
 	}
 
 	b.ahead = min(b.resize(b.ahead, p), maxTokenTime)
 }
 
-func (b *leakyBucket) follow(p *Params, now fsm.Time) {
+// adoptRules adopts the rules p. A new bucket starts empty, with its full burst available.
+func (b *leakyBucket) adoptRules(p *Params, now fsm.Time) {
 	switch b.window {
 	case p.Window:
 	case 0:
@@ -53,12 +58,13 @@ func (b *leakyBucket) follow(p *Params, now fsm.Time) {
 	b.burst = int64(p.Burst)
 }
 
-// elapse drains the bucket. Tokens that are out stay in the schedule, because they may still be used or given back.
-func (b *leakyBucket) elapse(now fsm.Time, out int64) {
+// elapse drains the bucket for the time since the last advance. Leased and reserved tokens do not drain, because they may
+// still be used or refunded.
+func (b *leakyBucket) elapse(now fsm.Time, outstanding int64) {
 	elapsed := max(int64(now-b.at), 0)
 	b.at = now
 	b.forgiven = drained(b.forgiven, 0, elapsed, b.rate)
-	b.ahead = drained(b.ahead, tokenTime(out, b.window), elapsed, b.rate)
+	b.ahead = drained(b.ahead, tokenTime(outstanding, b.window), elapsed, b.rate)
 }
 
 func (b *leakyBucket) free(p *Params) int64 {
@@ -92,7 +98,7 @@ func (b *leakyBucket) unusedAt(p *Params, now fsm.Time) fsm.Time {
 }
 
 func (b *leakyBucket) charged(expires fsm.Time, n int64) fsm.Time {
-	return later(expires, divUp(tokenTime(n, b.window), b.rate))
+	return addSaturating(expires, divUp(tokenTime(n, b.window), b.rate))
 }
 
 func (b *leakyBucket) lease(_ *Params, _, until fsm.Time) (fsm.Time, fsm.Time, bool) {

@@ -8,8 +8,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// LeaseRequest takes many tokens at once for a holder that then decides on requests by itself until the lease ends. The
-// tokens are deducted at once. The holder may return what it did not use.
+// LeaseRequest leases up to Want tokens to a holder, which then decides on requests locally until the lease ends. The
+// tokens are deducted immediately, and the holder may return the ones that it did not use.
 type LeaseRequest struct {
 	Want uint32
 	// TTL is the requested duration of the lease, 1 to MaxLease milliseconds. The lease may be shorter if a window ends
@@ -34,21 +34,21 @@ const (
 )
 
 // Append appends the encoding.
-func (q *LeaseRequest) Append(dst []byte) []byte {
-	dst = binary.AppendUvarint(dst, uint64(q.Want))
-	dst = binary.AppendUvarint(dst, uint64(q.TTL))
-	dst = binary.AppendUvarint(dst, uint64(len(q.Returns)))
-	for _, r := range q.Returns {
+func (req *LeaseRequest) Append(dst []byte) []byte {
+	dst = binary.AppendUvarint(dst, uint64(req.Want))
+	dst = binary.AppendUvarint(dst, uint64(req.TTL))
+	dst = binary.AppendUvarint(dst, uint64(len(req.Returns)))
+	for _, r := range req.Returns {
 		dst = binary.LittleEndian.AppendUint64(dst, r.ID)
 		dst = binary.AppendUvarint(dst, uint64(r.Unused))
 	}
-	return appendLimits(dst, q.Limits)
+	return appendLimits(dst, req.Limits)
 }
 
 // Decode decodes what Append encoded.
-func (q *LeaseRequest) Decode(b []byte) error {
+func (req *LeaseRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	q.Want = d.Uint32()
+	req.Want = d.Uint32()
 
 	ttl := d.Uvarint()
 	n := d.Count(minReturnSize)
@@ -57,13 +57,13 @@ func (q *LeaseRequest) Decode(b []byte) error {
 		n = 0
 	}
 
-	q.TTL = fsm.Millis(ttl)
-	q.Returns = make([]LeaseReturn, n)
-	for i := range q.Returns {
-		q.Returns[i] = LeaseReturn{ID: d.Uint64(), Unused: d.Uint32()}
+	req.TTL = fsm.Millis(ttl)
+	req.Returns = make([]LeaseReturn, n)
+	for i := range req.Returns {
+		req.Returns[i] = LeaseReturn{ID: d.Uint64(), Unused: d.Uint32()}
 	}
 
-	q.Limits = decodeLimits(&d, nil)
+	req.Limits = decodeLimits(&d, nil)
 	return d.End("lease")
 }
 
@@ -73,8 +73,8 @@ type LeaseResult struct {
 	Leasable bool
 	ID       uint64
 	Granted  uint32
-	// TTL is the duration of the lease from the time of the decision. The holder counts it from when it sent the
-	// request, which is earlier, so it stops in time.
+	// TTL is the duration of the lease in milliseconds, from the time of the decision. The holder measures it from the
+	// earlier time at which it sent the request, so it stops using the lease before the shard expires it.
 	TTL   fsm.Millis
 	State TakeResult
 }
@@ -101,25 +101,26 @@ func DecodeLeaseResult(b []byte) (LeaseResult, error) {
 	return g, d.End("lease result")
 }
 
-// grantLease ends the returned leases and grants a new one. It grants at most half of the free tokens, so that one
-// holder does not leave nothing for the others.
-func grantLease(tx *fsm.Tx, q *LeaseRequest) (*LeaseResult, error) {
+// grantLease ends the returned leases and grants a new one. It grants at most half of the free tokens, rounded up, so that
+// one holder cannot starve the others.
+func grantLease(tx *fsm.Tx, req *LeaseRequest) (*LeaseResult, error) {
 	var d decision
-	if err := d.load(tx, q.Limits); err != nil {
+	if err := d.load(tx, req.Limits); err != nil {
 		return nil, err
 	}
 
-	if err := d.room(1); err != nil {
+	if err := d.checkHoldLimit(1); err != nil {
 		return nil, err
 	}
 
-	d.weigh(0)
-	d.takeBack(q.Returns)
+	d.evaluate(0)
+	d.returnLeases(req.Returns)
 
 	g := &LeaseResult{}
-	end, leasable := d.leaseEnd(d.now + fsm.Time(q.TTL))
-	if g.Leasable = leasable; leasable && end > d.now {
-		g.Granted = d.share(q.Want)
+	end, leasable := d.leaseEnd(d.now + fsm.Time(req.TTL))
+	g.Leasable = leasable
+	if leasable && end > d.now {
+		g.Granted = d.grantable(req.Want)
 	}
 
 	if g.Granted > 0 {
@@ -133,17 +134,18 @@ func grantLease(tx *fsm.Tx, q *LeaseRequest) (*LeaseResult, error) {
 	return g, nil
 }
 
-func (d *decision) takeBack(returns []LeaseReturn) {
+// returnLeases ends the returned leases and refunds their unused tokens. Unknown and expired leases are ignored.
+func (d *decision) returnLeases(returns []LeaseReturn) {
 	for i := range d.limits {
 		r := d.rows[i]
-		for _, back := range returns {
-			if at := r.find(back.ID, true); at >= 0 {
+		for _, returned := range returns {
+			if at := r.find(returned.ID, true); at >= 0 {
 				h := r.holds[at]
 				r.drop(at)
-				r.st.give(h.at, int64(min(back.Unused, h.n)))
+				r.st.give(h.at, int64(min(returned.Unused, h.n)))
 			}
 		}
-		r.st.advance(&d.limits[i].Params, d.now, r.out())
+		r.st.advance(&d.limits[i].Params, d.now, r.outstanding())
 	}
 }
 
@@ -160,20 +162,22 @@ func (d *decision) leaseEnd(end fsm.Time) (fsm.Time, bool) {
 	return end, true
 }
 
-// share returns how many tokens can be granted, and marks the limits that have none.
-func (d *decision) share(want uint32) uint32 {
+// grantable returns how many tokens can be granted, and marks the limits that have none.
+func (d *decision) grantable(want uint32) uint32 {
 	granted := int64(want)
 	for i := range d.limits {
 		l := &d.limits[i]
 		r := d.rows[i]
 		free := r.st.free(&l.Params)
-		if d.short[i] = free < 1; !l.Shadow {
+		d.short[i] = free < 1
+		if !l.Shadow {
 			granted = min(granted, (free+1)/2)
 		}
 	}
 	return clamp(granted)
 }
 
+// lease deducts the granted tokens and adds a hold for them to each counter.
 func (d *decision) lease(g *LeaseResult, end fsm.Time) {
 	for i := range d.limits {
 		l := &d.limits[i]

@@ -11,8 +11,9 @@ import (
 // KeyBytes is the length of a Key.
 const KeyBytes = 12
 
-// Key identifies a counter. It is the first 96 bits of the SHA-256 of the policy, the scope and the value by which the
-// limit counts. This is short, and clients still cannot find a value that maps to another client's counter.
+// Key identifies a counter. It is the first 96 bits of the SHA-256 hash of the policy, the scope and the value that the
+// limit counts by. That keeps rows small, and it is still infeasible to find a value that collides with another client's
+// counter.
 type Key [KeyBytes]byte
 
 // Algorithm is the algorithm of a limit. The values are stored and must not change.
@@ -83,11 +84,12 @@ type Params struct {
 	// Zoned.
 	Begin  fsm.Time
 	Before fsm.Millis
-	// oldRules is set for commands before fsm.RulesLevel: windows have no debts, and SlidingWindow rounds up.
+	// oldRules selects the behaviour from before fsm.RulesLevel: window algorithms keep no debt, and SlidingWindow rounds
+	// the previous window's share up.
 	oldRules bool
 }
 
-// Limits for Params.
+// Upper bounds for Params. MaxWindow is in milliseconds.
 const (
 	MaxRate      = 1_000_000_000
 	MaxWindow    = 366 * 24 * 3600 * 1000
@@ -96,7 +98,8 @@ const (
 	maxTokenTime = 1<<62 - 1 // tokens times milliseconds; the sum of two values must not overflow
 )
 
-// Validate returns an error for users if the rules are invalid. Commands may only contain valid rules.
+// Validate returns a user-facing error if the rules are invalid. Call it before proposing a command: a command with
+// invalid rules fails to decode.
 func (p *Params) Validate() error {
 	largest := max(p.Rate, p.Burst)
 	switch {
@@ -123,14 +126,14 @@ func (p *Params) Validate() error {
 	return nil
 }
 
-// Limit identifies a counter and has the rules for it.
+// Limit is a counter's key together with the rules to apply to it.
 type Limit struct {
 	Key Key
-	// Home is set for all limits of a command or for none.
+	// Home is the counter's hash slot. It must be set for all limits of a command or for none.
 	Home Home
 	// Owner is set for a counter that OpResetOwner must find. It needs a Home and fsm.RulesLevel.
 	Owner Owner
-	// Policy is the number of the policy from which the rules come. It is returned with the result.
+	// Policy is the number of the policy that the rules come from. It is echoed in the result.
 	Policy uint32
 	// Shadow limits count and report, but never deny.
 	Shadow bool
@@ -143,6 +146,7 @@ type Limit struct {
 // MaxLimits is the maximum number of limits in a command.
 const MaxLimits = 16
 
+// The flags byte of an encoded Limit, and the minimum size of the encoding.
 const (
 	limitAlgorithm     = 0x07
 	limitShadow        = 0x08
@@ -166,7 +170,7 @@ func (l *Limit) append(dst []byte) []byte {
 	return l.appendNumbers(binary.AppendUvarint(dst, uint64(l.Policy)))
 }
 
-// appendNumbers appends all but the algorithm and the calendar.
+// appendNumbers appends every parameter except the algorithm and the calendar.
 func (p *Params) appendNumbers(dst []byte) []byte {
 	dst = binary.AppendUvarint(dst, uint64(p.Rate))
 	dst = binary.AppendUvarint(dst, uint64(p.Window))
@@ -184,7 +188,8 @@ func (p *Params) decodeNumbers(d *wire.Decoder) {
 	p.Window = fsm.Millis(min(d.Uvarint(), MaxWindow+1)) // Validate rejects larger windows
 	p.Burst = d.Uint32()
 	if p.Calendar == Zoned {
-		p.Begin, p.Before = fsm.Time(min(d.Uvarint(), maxBegin+1)), fsm.Millis(min(d.Uvarint(), MaxWindow+1))
+		p.Begin = fsm.Time(min(d.Uvarint(), maxBegin+1))
+		p.Before = fsm.Millis(min(d.Uvarint(), MaxWindow+1))
 	}
 	if p.Validate() != nil {
 		d.Fail()
@@ -204,26 +209,29 @@ func decodeLimit(d *wire.Decoder) Limit {
 	return l
 }
 
+// appendLimits appends a count and the limits. A count is never 0, so leading zero bytes announce optional fields: one if
+// every limit is followed by its Home, and two if it is also followed by its Owner.
 func appendLimits(dst []byte, limits []Limit) []byte {
-	homes := len(limits) > 0 && limits[0].Home.Known
-	owners := false
+	hasHomes := len(limits) > 0 && limits[0].Home.Known
+	hasOwners := false
 	for i := range limits {
-		owners = owners || (homes && limits[i].Owner != 0)
+		hasOwners = hasOwners || (hasHomes && limits[i].Owner != 0)
 	}
 
-	if homes {
-		dst = append(dst, 0) // not a valid number of limits
+	if hasHomes {
+		dst = append(dst, 0)
 	}
-	if owners {
+	if hasOwners {
 		dst = append(dst, 0)
 	}
 
 	dst = binary.AppendUvarint(dst, uint64(len(limits)))
 	for i := range limits {
-		if dst = limits[i].append(dst); homes {
+		dst = limits[i].append(dst)
+		if hasHomes {
 			dst = binary.BigEndian.AppendUint16(dst, limits[i].Home.Slot)
 		}
-		if owners {
+		if hasOwners {
 			dst = binary.LittleEndian.AppendUint64(dst, uint64(limits[i].Owner))
 		}
 	}
@@ -231,16 +239,16 @@ func appendLimits(dst []byte, limits []Limit) []byte {
 	return dst
 }
 
-// decodeLimits decodes limits into room if they fit. Otherwise it allocates memory.
-func decodeLimits(d *wire.Decoder, room []Limit) []Limit {
+// decodeLimits decodes what appendLimits encoded. It uses buf if the limits fit, and allocates otherwise.
+func decodeLimits(d *wire.Decoder, buf []Limit) []Limit {
 	n := d.Count(limitMinBytes)
-	homes := n == 0
-	if homes {
+	hasHomes := n == 0
+	if hasHomes {
 		n = d.Count(limitMinBytes)
 	}
 
-	owners := n == 0
-	if owners {
+	hasOwners := n == 0
+	if hasOwners {
 		n = d.Count(limitMinBytes)
 	}
 
@@ -249,16 +257,17 @@ func decodeLimits(d *wire.Decoder, room []Limit) []Limit {
 		return nil
 	}
 
-	limits := room[:min(n, len(room))]
-	if n > len(room) {
+	limits := buf[:min(n, len(buf))]
+	if n > len(buf) {
 		limits = make([]Limit, n)
 	}
 
 	for i := range limits {
-		if limits[i] = decodeLimit(d); homes {
+		limits[i] = decodeLimit(d)
+		if hasHomes {
 			limits[i].Home = decodeHome(d)
 		}
-		if owners {
+		if hasOwners {
 			limits[i].Owner = Owner(d.Uint64())
 		}
 	}

@@ -8,8 +8,9 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// Home is the hash slot of a counter, which its Key does not reveal. An inherited counter (docs/operations/upgrade.md)
-// learns it at its next use. Until then, both halves of a split keep a copy, and the unused one expires.
+// Home is the hash slot of a counter, which cannot be derived from its Key. An inherited counter
+// (docs/operations/upgrade.md) gets its Home when it is next used. Until then, a split copies it to both halves, and the
+// unused copy expires.
 type Home struct {
 	Slot  uint16
 	Known bool

@@ -104,7 +104,7 @@ func (s *shard) do(op uint8, q encoder) fsm.Result {
 func decoded[T any](s *shard, r fsm.Result, decode func([]byte) (T, error)) T {
 	s.t.Helper()
 	if r.Code != fsm.OK {
-		s.t.Fatalf("refused: %v %s", r.Code, r.Body)
+		s.t.Fatalf("rejected: %v %s", r.Code, r.Body)
 	}
 
 	v, err := decode(r.Body)

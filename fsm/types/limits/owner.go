@@ -8,9 +8,10 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// Owner is a hash of the client to which a counter belongs, or 0. A client can have any number of counters, such as one for
-// each resource, and their keys do not reveal it. So each has a listing: an empty row under its home, its owner and its key.
-// The counter's entry in the expiry index has the owner, too, so that the sweep deletes both.
+// Owner is a hash of the client that a counter belongs to, or 0. It supports resetting all counters of a client, who can
+// have any number of them, such as one per resource. Keys do not reveal the client, so each such counter has a listing in
+// a secondary index: an empty row under its home, owner and key. The counter's entry in the expiry index also includes the
+// owner, so that the sweep deletes the listing with the counter.
 type Owner uint64
 
 const (
@@ -91,7 +92,7 @@ func resetOwner(tx *fsm.Tx, q *ResetOwnerRequest) (*ResetOwnerResult, error) {
 	return r, err
 }
 
-// ownedKeys returns the keys for one command, and the first of the next.
+// ownedKeys returns the batch of keys for one command, and the key at which the next command continues.
 func ownedKeys(tx *fsm.Tx, q *ResetOwnerRequest) (keys []Key, _ error) {
 	end := append(q.Owner.prefix(q.Home), bytes.Repeat([]byte{0xff}, KeyBytes+1)...)
 	it, err := tx.Iter(append(q.Owner.prefix(q.Home), q.From[:]...), end)

@@ -38,7 +38,7 @@ func record(tx *fsm.Tx, q *RecordRequest) (*TakeResult, error) {
 		return nil, err
 	}
 
-	d.weigh(0)
+	d.evaluate(0)
 	for i := range d.limits {
 		p := &d.limits[i].Params
 		r := d.rows[i]
@@ -49,11 +49,11 @@ func record(tx *fsm.Tx, q *RecordRequest) (*TakeResult, error) {
 			r.charge(p, d.now, q.Tokens)
 		default:
 			r.st.credit(d.now, -q.Tokens)
-			r.st.advance(p, d.now, r.out()) // a bucket cannot be more than full
+			r.st.advance(p, d.now, r.outstanding()) // a bucket cannot be more than full
 		}
 	}
 
-	t := &TakeResult{Allowed: d.reweigh(0)}
+	t := &TakeResult{Allowed: d.reevaluate(0)}
 	t.Limits = d.results(0, nil)
 	clear(d.short[:])
 	d.store(tx, q.Tokens > 0)

@@ -42,7 +42,8 @@ func DecodeResetResult(b []byte) (ResetResult, error) {
 	return s, d.End("reset result")
 }
 
-// reset leaves it to the sweep to delete the rows, because each row has exactly one entry in the expiry index.
+// reset clears the counters but does not delete their rows. The sweep does that, which preserves the invariant that each
+// row has exactly one entry in the expiry index.
 func reset(tx *fsm.Tx, q *ResetRequest) (*ResetResult, error) {
 	if err := requireHomes(tx.Slots(), q.Homes != nil); err != nil {
 		return nil, err

@@ -18,8 +18,8 @@ type row struct {
 	expires fsm.Time  // when the row can be deleted, because it is equivalent to an unused counter
 	stored  bool      // the row is in the store and in the expiry index
 	home    Home
-	// rules are those of the last command, if the counter had holds then. Settlements do not carry any. It is nil before
-	// fsm.RulesLevel.
+	// rules are the rules of the last command, saved if the counter had holds then, because a settle command carries no
+	// rules. It is always nil before fsm.RulesLevel.
 	rules *Params
 }
 
@@ -42,14 +42,15 @@ const (
 
 // hold is a reservation, a lease or a slot in use, for n tokens.
 type hold struct {
-	kind      holdKind
-	id        uint64
-	n         uint32
-	at, until fsm.Time // when the tokens count as taken; when the hold expires
+	kind  holdKind
+	id    uint64
+	n     uint32
+	at    fsm.Time // when the tokens count as taken
+	until fsm.Time // when the hold expires
 }
 
-// out returns how many tokens are leased or reserved.
-func (r *row) out() int64 {
+// outstanding returns how many tokens are leased or reserved.
+func (r *row) outstanding() int64 {
 	var n int64
 	for i := range r.holds {
 		if r.holds[i].kind != slot {
@@ -59,6 +60,8 @@ func (r *row) out() int64 {
 	return n
 }
 
+// find returns the index of the hold with the given id, or -1. It searches leases if lease is true, and all other holds
+// otherwise.
 func (r *row) find(id uint64, lease bool) int {
 	for i := range r.holds {
 		if r.holds[i].id == id && (r.holds[i].kind == leased) == lease {
@@ -68,6 +71,7 @@ func (r *row) find(id uint64, lease bool) int {
 	return -1
 }
 
+// add inserts h, keeping the holds sorted by expiry.
 func (r *row) add(h hold) {
 	i := len(r.holds)
 	for i > 0 && r.holds[i-1].until > h.until {
@@ -81,27 +85,28 @@ func (r *row) add(h hold) {
 
 func (r *row) drop(i int) { r.holds = append(r.holds[:i], r.holds[i+1:]...) }
 
-// advance moves the counter to now under the rules p. Holds expire one after the other, each at its own time, because a
-// bucket refills only up to burst minus the tokens that are out: leased tokens may be used until the lease ends, and
-// reserved tokens may be given back, so a bucket that was full already would have them twice.
+// advance moves the counter forward to now, under the rules p.
 func (r *row) advance(p *Params, now fsm.Time) {
+	// When the algorithm changes, usage and holds are carried over to a new state.
 	var carried int64
 	if r.alg != p.Algorithm {
 		if p.Algorithm != Concurrency { // slots are not tokens
 			carried = r.carried(now)
 		}
 		r.restart(p.Algorithm)
-		r.bringHolds(p, now)
+		r.migrateHolds(p, now)
 	}
 
-	out := r.out()
+	// Expire the holds in order, advancing the state to each expiry. A bucket refills only up to burst minus the
+	// outstanding tokens, so how much it has refilled depends on when each hold ended.
+	outstanding := r.outstanding()
 	ended := 0
 	var late []hold
 	for ended < len(r.holds) && r.holds[ended].until <= now {
 		h := &r.holds[ended]
-		r.st.advance(p, h.until, out)
+		r.st.advance(p, h.until, outstanding)
 		if h.kind != slot {
-			out -= int64(h.n)
+			outstanding -= int64(h.n)
 		}
 		if h.kind != leased {
 			r.st.give(h.at, int64(h.n))
@@ -116,14 +121,15 @@ func (r *row) advance(p *Params, now fsm.Time) {
 		r.holds = append(r.holds[:0], r.holds[ended:]...)
 	}
 
-	r.remember(late, now)
-	r.st.advance(p, now, out)
-	if carried > 0 { // at most what is free, so that a change of the algorithm causes no debt
+	r.keepOverdue(late, now)
+	r.st.advance(p, now, outstanding)
+	if carried > 0 { // capped at the free tokens, so that changing the algorithm causes no debt
 		r.st.take(now, min(carried, max(r.st.free(p), 0)))
 	}
 }
 
-// carried returns how many used tokens the next algorithm must take over. Tokens of holds are not included.
+// carried returns how many used tokens must be carried over to a new algorithm, excluding those of holds. A counter in
+// debt returns MaxRate, so that it starts with no free tokens.
 func (r *row) carried(now fsm.Time) int64 {
 	switch {
 	case r.alg == 0, r.debt() != nil && now >= r.expires:
@@ -131,12 +137,12 @@ func (r *row) carried(now fsm.Time) int64 {
 	case r.debt() != nil:
 		return MaxRate
 	}
-	return max(r.st.carried(now, r.expires)-r.out(), 0)
+	return max(r.st.carried(now, r.expires)-r.outstanding(), 0)
 }
 
-// remember keeps expired reservations as overdue holds, so that their actual cost can still be charged. ended is sorted
+// keepOverdue keeps expired reservations as overdue holds, so that their actual cost can still be charged. ended is sorted
 // by expiry.
-func (r *row) remember(ended []hold, now fsm.Time) {
+func (r *row) keepOverdue(ended []hold, now fsm.Time) {
 	if len(ended) == 0 {
 		return
 	}
@@ -151,6 +157,7 @@ func (r *row) remember(ended []hold, now fsm.Time) {
 		}
 	}
 
+	// Keep at most maxOverdue of them.
 	surplus := -maxOverdue
 	for i := range r.holds {
 		if r.holds[i].kind == overdue {
@@ -168,9 +175,9 @@ func (r *row) remember(ended []hold, now fsm.Time) {
 	}
 }
 
-// open returns the index of the hold with this id if a settlement of this mode can still end it, and otherwise -1.
-// Expired reservations can only be charged.
-func (r *row) open(id uint64, mode SettleMode, now fsm.Time) int {
+// findSettleable returns the index of the hold with the given id if it can still be settled in the given mode, and -1 otherwise. An
+// expired reservation can only be charged.
+func (r *row) findSettleable(id uint64, mode SettleMode, now fsm.Time) int {
 	at := r.find(id, false)
 	if at < 0 {
 		return -1
@@ -195,8 +202,8 @@ func (r *row) ready(p *Params, now fsm.Time, n int64) fsm.Time {
 		return at
 	}
 
-	// with returns when the request succeeds if the tokens of holds[:i+1] are given back.
-	with := func(i int) fsm.Time {
+	// readyAfter returns when the request can succeed if the tokens of holds[:i+1] are refunded.
+	readyAfter := func(i int) fsm.Time {
 		left := n
 		for _, h := range r.holds[:i+1] {
 			if h.kind != slot {
@@ -206,14 +213,14 @@ func (r *row) ready(p *Params, now fsm.Time, n int64) fsm.Time {
 		return r.st.ready(p, now, left, r.holds)
 	}
 
-	// The more holds end, the fewer other tokens are needed, but the later the last of these holds ends. A binary
-	// search finds the best number of holds.
-	i := sort.Search(len(r.holds), func(i int) bool { return r.holds[i].until >= with(i) })
+	// Waiting for more holds to end means that fewer other tokens are needed, but also that the last of those holds ends
+	// later. Binary search for the point where the two times cross.
+	i := sort.Search(len(r.holds), func(i int) bool { return r.holds[i].until >= readyAfter(i) })
 	if i < len(r.holds) {
 		at = min(at, r.holds[i].until)
 	}
 	if i > 0 {
-		at = min(at, with(i-1))
+		at = min(at, readyAfter(i-1))
 	}
 	return at
 }
@@ -228,7 +235,10 @@ func (r *row) restart(a Algorithm) {
 		}
 	}
 
-	r.alg, r.st, r.holds, r.rules = a, newState(a), kept, nil
+	r.alg = a
+	r.st = newState(a)
+	r.holds = kept
+	r.rules = nil
 }
 
 // keepsReservations reports whether reservations survive a change to algorithm a. A reset, for which a is 0, ends them.
@@ -236,9 +246,9 @@ func (r *row) keepsReservations(a Algorithm) bool {
 	return r.alg == a || (a != 0 && a != Concurrency && r.alg != Concurrency)
 }
 
-// bringHolds deducts the tokens of all holds from a new state. If the new algorithm cannot be leased, it drops the
+// migrateHolds deducts the tokens of all holds from a new state. If the new algorithm cannot be leased, it drops the
 // holds instead.
-func (r *row) bringHolds(p *Params, now fsm.Time) {
+func (r *row) migrateHolds(p *Params, now fsm.Time) {
 	if len(r.holds) == 0 {
 		return
 	}
@@ -274,24 +284,24 @@ func (r *row) unusedAt(p *Params, now fsm.Time) fsm.Time {
 		return max(end, w.end)
 	}
 
-	var lent int64
+	var leasedTokens int64
 	var last fsm.Time
 	for i := range r.holds {
 		if h := &r.holds[i]; h.kind == leased {
-			lent += int64(h.n)
+			leasedTokens += int64(h.n)
 			last = h.until
 		}
 	}
 
-	if lent > 0 {
-		end = max(end, r.st.charged(last, lent))
+	if leasedTokens > 0 {
+		end = max(end, r.st.charged(last, leasedTokens))
 	}
 	return end
 }
 
-// settleDue gives back the tokens of reservations and slots that expired before now. It does not need the rules of the
+// expireHolds gives back the tokens of reservations and slots that expired before now. It does not need the rules of the
 // limit. Leases are left for the next advance.
-func (r *row) settleDue(now fsm.Time) {
+func (r *row) expireHolds(now fsm.Time) {
 	var late []hold
 	kept := r.holds[:0]
 	for _, h := range r.holds {
@@ -307,7 +317,7 @@ func (r *row) settleDue(now fsm.Time) {
 	}
 
 	r.holds = kept
-	r.remember(late, now)
+	r.keepOverdue(late, now)
 }
 
 // lastHold returns when the last hold expires, or 0 if there is none.
@@ -318,12 +328,13 @@ func (r *row) lastHold() fsm.Time {
 	return 0
 }
 
-// living returns the number of holds that have not expired.
-func (r *row) living(now fsm.Time) int {
+// activeHolds returns the number of holds that have not expired.
+func (r *row) activeHolds(now fsm.Time) int {
 	ended := sort.Search(len(r.holds), func(i int) bool { return r.holds[i].until > now })
 	return len(r.holds) - ended
 }
 
+// The first byte of an encoded row holds the algorithm and a flag for each optional section.
 const (
 	rowHasHolds  = 0x80
 	rowHasSize   = 0x40
@@ -404,7 +415,8 @@ func decodeRow(b []byte) (fsm.Row, error) {
 		r.holds = make([]hold, d.Count(holdMinBytes))
 		for i := range r.holds {
 			h := hold{kind: holdKind(d.Byte()), id: d.Uint64(), n: d.Uint32()}
-			h.at, h.until = r.expires-fsm.Time(d.Varint()), r.expires-fsm.Time(d.Varint())
+			h.at = r.expires - fsm.Time(d.Varint())
+			h.until = r.expires - fsm.Time(d.Varint())
 			if h.kind < reserved || h.kind > overdue || (i > 0 && h.until < r.holds[i-1].until) {
 				d.Fail()
 			}
@@ -463,8 +475,8 @@ func load(tx *fsm.Tx, key *Key) (*row, error) {
 	return r, nil
 }
 
-// minLife is the minimum time in milliseconds before a counter is swept. If it were short, a million counters with short
-// windows would be deleted and created again all the time.
+// minLife is the minimum time in milliseconds before a counter is swept. It prevents churn: counters with short windows
+// would otherwise be deleted and recreated constantly.
 const minLife = 300_000
 
 // maxExpiry is the latest time that the expiry index can store.
@@ -493,7 +505,7 @@ func (r *row) schedule(tx *fsm.Tx, key []byte, owner Owner) {
 	tx.ExpireAt(entry, r.expiry(tx))
 }
 
-// sweep deletes a counter that is equivalent to an unused one.
+// sweep handles an entry of the expiry index. It deletes the counter if it has expired, and reschedules it otherwise.
 func sweep(tx *fsm.Tx, key []byte) error {
 	var owner Owner
 	if len(key) == KeyBytes+homeBytes+ownerBytes {

@@ -13,8 +13,8 @@ import (
 // ReserveRequest takes an estimated number of tokens, which is settled later. If it is not settled within TTL, the
 // tokens are given back.
 type ReserveRequest struct {
-	// ID is the reservation's id. Callers set it if the reservation spans shards, so that repeating the request has no
-	// further effect. If it is 0, the shard generates one.
+	// ID is the reservation's id. A coordinator sets it for a reservation that spans shards, which makes the request
+	// idempotent. If it is 0, the shard generates an id.
 	ID  uint64
 	TTL fsm.Millis
 	TakeRequest
@@ -24,62 +24,66 @@ type ReserveRequest struct {
 const MaxReserve = 3600 * 1000
 
 // Append appends the encoding.
-func (q *ReserveRequest) Append(dst []byte) []byte {
-	dst = binary.LittleEndian.AppendUint64(dst, q.ID)
-	dst = binary.AppendUvarint(dst, uint64(q.TTL))
-	return q.TakeRequest.Append(dst)
+func (req *ReserveRequest) Append(dst []byte) []byte {
+	dst = binary.LittleEndian.AppendUint64(dst, req.ID)
+	dst = binary.AppendUvarint(dst, uint64(req.TTL))
+	return req.TakeRequest.Append(dst)
 }
 
 // Decode decodes what Append encoded.
-func (q *ReserveRequest) Decode(b []byte) error {
+func (req *ReserveRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	q.ID = d.Uint64()
+	req.ID = d.Uint64()
 
 	ttl := d.Uvarint()
 	if ttl < 1 || ttl > MaxReserve {
 		d.Fail()
 	}
 
-	q.TTL = fsm.Millis(ttl)
+	req.TTL = fsm.Millis(ttl)
 	if d.Bad() {
 		return d.End("reserve")
 	}
-	return q.TakeRequest.Decode(d.Rest())
+	return req.TakeRequest.Decode(d.Rest())
 }
 
 // reserve takes tokens like take, and adds a hold for them to each counter.
-func reserve(tx *fsm.Tx, q *ReserveRequest) (*TakeResult, error) {
+func reserve(tx *fsm.Tx, req *ReserveRequest) (*TakeResult, error) {
 	var d decision
-	if err := d.load(tx, q.Limits); err != nil {
+	if err := d.load(tx, req.Limits); err != nil {
 		return nil, err
 	}
 
-	id := q.ID
+	id := req.ID
 	if id == 0 {
 		id = holdID(tx)
 	}
 
-	weight := int64(q.Weight)
-	again := false
+	weight := int64(req.Weight)
+
+	// If the hold already exists, this is a retry whose first response was lost, and nothing more is taken. A hold
+	// does not count if it has expired or if a change of the algorithm is about to end it.
+	isRetry := false
 	for i := range d.limits {
 		l := &d.limits[i]
 		r := d.rows[i]
 
-		// This ignores holds that have expired or that the change of the rules ends.
-		again = again || (r.open(id, Confirm, d.now) >= 0 && r.keepsReservations(l.Algorithm))
+		if r.findSettleable(id, Confirm, d.now) >= 0 && r.keepsReservations(l.Algorithm) {
+			isRetry = true
+		}
 	}
 
-	if again { // a retry whose first answer was lost
-		d.weigh(0)
+	if isRetry {
+		d.evaluate(0)
 		d.store(tx, false)
 		return &TakeResult{Allowed: true, Hold: id, Limits: d.results(0, nil)}, nil
 	}
 
-	if err := d.room(weight); err != nil {
+	if err := d.checkHoldLimit(weight); err != nil {
 		return nil, err
 	}
 
-	t := &TakeResult{Allowed: d.weigh(weight)}
+	t := &TakeResult{Allowed: d.evaluate(weight)}
 	if t.Allowed {
 		t.Hold = id
 		for i := range d.limits {
@@ -91,7 +95,7 @@ func reserve(tx *fsm.Tx, q *ReserveRequest) (*TakeResult, error) {
 			r := d.rows[i]
 			r.st.take(d.now, weight)
 
-			h := hold{kind: reserved, id: id, n: q.Weight, at: d.now, until: d.now + fsm.Time(q.TTL)}
+			h := hold{kind: reserved, id: id, n: req.Weight, at: d.now, until: d.now + fsm.Time(req.TTL)}
 			if l.Algorithm == Concurrency {
 				h.kind = slot
 				h.until = d.now + fsm.Time(l.Window)
@@ -129,28 +133,31 @@ type SettleRequest struct {
 	Mode   SettleMode
 	Actual uint32
 	Keys   []Key
-	// Homes has the hash slot of each key. They come from a caller's token, so counters must not store them.
+	// Homes has the hash slot of each key. The slots come from a client's token and are untrusted, so they must not be
+	// stored in the counters.
 	Homes []uint16
 }
 
 // Append appends the encoding.
-func (q *SettleRequest) Append(dst []byte) []byte {
-	dst = binary.LittleEndian.AppendUint64(dst, q.ID)
-	dst = append(dst, byte(q.Mode))
-	dst = binary.AppendUvarint(dst, uint64(q.Actual))
-	return appendHomes(appendKeys(dst, q.Keys), q.Homes)
+func (req *SettleRequest) Append(dst []byte) []byte {
+	dst = binary.LittleEndian.AppendUint64(dst, req.ID)
+	dst = append(dst, byte(req.Mode))
+	dst = binary.AppendUvarint(dst, uint64(req.Actual))
+	return appendHomes(appendKeys(dst, req.Keys), req.Homes)
 }
 
 // Decode decodes what Append encoded.
-func (q *SettleRequest) Decode(b []byte) error {
+func (req *SettleRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	q.ID, q.Mode, q.Actual = d.Uint64(), SettleMode(d.Byte()), d.Uint32()
-	if q.Mode != Confirm && q.Mode != Charge {
+	req.ID = d.Uint64()
+	req.Mode = SettleMode(d.Byte())
+	req.Actual = d.Uint32()
+	if req.Mode != Confirm && req.Mode != Charge {
 		d.Fail()
 	}
 
-	q.Keys = decodeKeys(&d)
-	q.Homes = decodeHomes(&d, len(q.Keys))
+	req.Keys = decodeKeys(&d)
+	req.Homes = decodeHomes(&d, len(req.Keys))
 	return d.End("settle")
 }
 
@@ -194,16 +201,17 @@ func DecodeSettleResult(b []byte) (SettleResult, error) {
 }
 
 // settle settles a reservation or releases slots.
-func settle(tx *fsm.Tx, q *SettleRequest) (*SettleResult, error) {
+func settle(tx *fsm.Tx, req *SettleRequest) (*SettleResult, error) {
+	// Look for the hold before modifying any row, because a command must not fail after that.
 	var rows [MaxLimits]*row
 	found := false
-	for i := range q.Keys {
-		r, err := load(tx, &q.Keys[i])
+	for i := range req.Keys {
+		r, err := load(tx, &req.Keys[i])
 		if err != nil {
 			return nil, err
 		}
 		rows[i] = r
-		found = found || r.open(q.ID, q.Mode, tx.Now()) >= 0
+		found = found || r.findSettleable(req.ID, req.Mode, tx.Now()) >= 0
 	}
 
 	if !found {
@@ -211,7 +219,7 @@ func settle(tx *fsm.Tx, q *SettleRequest) (*SettleResult, error) {
 	}
 
 	s := &SettleResult{}
-	for i := range q.Keys {
+	for i := range req.Keys {
 		r := rows[i]
 		if !r.stored || r.alg == 0 {
 			continue
@@ -220,21 +228,22 @@ func settle(tx *fsm.Tx, q *SettleRequest) (*SettleResult, error) {
 		if r.rules != nil {
 			r.advance(r.rules, tx.Now())
 		} else {
-			r.settleDue(tx.Now())
+			r.expireHolds(tx.Now())
 		}
 
-		if at := r.open(q.ID, q.Mode, tx.Now()); at >= 0 {
-			r.settle(at, q, tx.Now(), s)
+		if at := r.findSettleable(req.ID, req.Mode, tx.Now()); at >= 0 {
+			r.settle(at, req, tx.Now(), s)
 		}
-		r.put(tx, &q.Keys[i])
+		r.put(tx, &req.Keys[i])
 	}
 
 	return s, nil
 }
 
-func (r *row) settle(at int, q *SettleRequest, now fsm.Time, s *SettleResult) {
+// settle applies req to the hold at index at, and records the refund or the extra charge in s.
+func (r *row) settle(at int, req *SettleRequest, now fsm.Time, s *SettleResult) {
 	h := r.holds[at]
-	if q.Mode == Confirm {
+	if req.Mode == Confirm {
 		if h.kind == reserved {
 			r.drop(at)
 		}
@@ -242,7 +251,7 @@ func (r *row) settle(at int, q *SettleRequest, now fsm.Time, s *SettleResult) {
 	}
 
 	r.drop(at)
-	actual := q.Actual
+	actual := req.Actual
 	if h.kind == slot {
 		actual = 0
 	}
@@ -259,8 +268,8 @@ func (r *row) settle(at int, q *SettleRequest, now fsm.Time, s *SettleResult) {
 	}
 }
 
-// chargeExcess takes the tokens that work has cost beyond its reservation. They count from now: the time of the
-// reservation may be in a window that has ended.
+// chargeExcess takes the n tokens by which the actual cost exceeds the reservation. They count from now, because the
+// window in which the reservation was made may have ended.
 func (r *row) chargeExcess(h *hold, n int64, now fsm.Time) {
 	if r.rules == nil {
 		r.st.take(h.at, n)
@@ -272,7 +281,7 @@ func (r *row) chargeExcess(h *hold, n int64, now fsm.Time) {
 	r.expires = max(r.expires, r.unusedAt(r.rules, now))
 }
 
-// view returns a counter for a query.
+// view returns a private copy of a counter, which a query may modify.
 func view(v *fsm.View, key *Key) (*row, error) {
 	value, err := v.Get(key[:])
 	if errors.Is(err, kv.ErrNotFound) {

@@ -145,7 +145,7 @@ func TestSettleRefundsExpiredReservations(t *testing.T) {
 	})
 }
 
-// A retry whose first answer was lost gets the same answer, and no tokens are taken again.
+// A retry whose first response was lost gets the same response, and no tokens are taken again.
 func TestRepeatedReserveTakesTokensOnce(t *testing.T) {
 	eachAlgorithm(t, everyAlgorithm, func(t *testing.T, a Algorithm) {
 		s := newShard(t)

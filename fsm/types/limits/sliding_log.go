@@ -12,46 +12,49 @@ import (
 // contains more than rate tokens. Tokens used in the same millisecond share an entry.
 type slidingLog struct {
 	window  fsm.Millis
-	entries []logged // sorted by time; entries of leases can be in the future
+	entries []logEntry // sorted by time; entries of leases can be in the future
 	sum     int64
 	debt
 }
 
-type logged struct {
+type logEntry struct {
 	at fsm.Time
 	n  int64
 }
 
 func (l *slidingLog) advance(p *Params, now fsm.Time, _ int64) {
 	l.window = p.Window
+
+	// Debt is paid off in installments of rate tokens, one per window. Only the latest instalment is still in the log.
 	if l.owed > 0 && l.due <= now {
-		whole := int64(now-l.due) / l.window
-		at := l.due + fsm.Time(whole*l.window)
+		wholeWindows := int64(now-l.due) / l.window
+		at := l.due + fsm.Time(wholeWindows*l.window)
 		l.due = at + fsm.Time(l.window)
-		l.skip(p, whole)
+		l.skip(p, wholeWindows)
 		l.take(at, l.pay(int64(p.Rate)))
 	}
 
-	gone := 0
-	for gone < len(l.entries) && l.entries[gone].at+fsm.Time(p.Window) <= now {
-		l.sum -= l.entries[gone].n
-		gone++
+	// Drop the entries that have left the window.
+	expired := 0
+	for expired < len(l.entries) && l.entries[expired].at+fsm.Time(p.Window) <= now {
+		l.sum -= l.entries[expired].n
+		expired++
 	}
 
-	if gone > 0 {
-		l.entries = append(l.entries[:0], l.entries[gone:]...)
+	if expired > 0 {
+		l.entries = append(l.entries[:0], l.entries[expired:]...)
 	}
 }
 
 func (l *slidingLog) free(p *Params) int64 { return int64(p.Rate) - l.used(p) }
 
 func (l *slidingLog) charge(p *Params, now fsm.Time, n int64) {
-	room := min(max(l.free(p), 0), n)
-	l.take(now, room)
-	if n > room && l.owed == 0 {
+	fits := min(max(l.free(p), 0), n)
+	l.take(now, fits)
+	if n > fits && l.owed == 0 {
 		l.due = now + fsm.Time(l.window)
 	}
-	l.owe(n - room)
+	l.owe(n - fits)
 }
 
 // find returns the index of the entry for at, or the index where it would be inserted.
@@ -70,9 +73,9 @@ func (l *slidingLog) take(at fsm.Time, n int64) {
 
 	i, found := l.find(at)
 	if !found {
-		l.entries = append(l.entries, logged{})
+		l.entries = append(l.entries, logEntry{})
 		copy(l.entries[i+1:], l.entries[i:])
-		l.entries[i] = logged{at: at}
+		l.entries[i] = logEntry{at: at}
 	}
 
 	l.entries[i].n += n
@@ -87,7 +90,8 @@ func (l *slidingLog) give(at fsm.Time, n int64) {
 
 	n = min(n, l.entries[i].n)
 	l.sum -= n
-	if l.entries[i].n -= n; l.entries[i].n == 0 {
+	l.entries[i].n -= n
+	if l.entries[i].n == 0 {
 		l.entries = append(l.entries[:i], l.entries[i+1:]...)
 	}
 }
@@ -95,9 +99,9 @@ func (l *slidingLog) give(at fsm.Time, n int64) {
 func (l *slidingLog) credit(_ fsm.Time, n int64) {
 	n -= l.pay(n)
 	for i := len(l.entries) - 1; i >= 0 && n > 0; i-- {
-		of := min(n, l.entries[i].n)
-		n -= of
-		l.give(l.entries[i].at, of)
+		refund := min(n, l.entries[i].n)
+		n -= refund
+		l.give(l.entries[i].at, refund)
 	}
 }
 
@@ -113,7 +117,8 @@ func (l *slidingLog) ready(p *Params, now fsm.Time, n int64, _ []hold) fsm.Time 
 		return Never
 	}
 
-	// The missing tokens come from the oldest entries, from the debt, or from both.
+	// Tokens become free as the oldest entries leave the window and as debt is paid off. Try each number of expired
+	// entries, and return the earliest time at which enough tokens are free.
 	missing := n - l.free(p)
 	first := Never
 	for i := 0; ; i++ {
@@ -166,7 +171,7 @@ func (l *slidingLog) append(dst []byte, base fsm.Time) []byte {
 func (l *slidingLog) decode(d *wire.Decoder, base fsm.Time) {
 	l.window = decodeWindow(d)
 	n := d.Count(2)
-	l.entries = make([]logged, n)
+	l.entries = make([]logEntry, n)
 	for i := range l.entries {
 		at := base + fsm.Time(d.Varint())
 		count := d.Uvarint()
@@ -175,7 +180,7 @@ func (l *slidingLog) decode(d *wire.Decoder, base fsm.Time) {
 			return
 		}
 
-		l.entries[i] = logged{at: at, n: int64(count)}
+		l.entries[i] = logEntry{at: at, n: int64(count)}
 		l.sum += int64(count)
 		base = at
 	}

@@ -7,9 +7,9 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// slidingWindow estimates the usage of the last window length. It adds the count of the current window and a share of
-// the previous window's count, as if the previous window had been used evenly. So it stores only two counts, whatever
-// the rate.
+// slidingWindow is the sliding window counter. It estimates the usage of the trailing window as the count of the current
+// fixed window plus a proportional share of the previous one, assuming that the previous window was used evenly. It stores
+// two counts, whatever the rate.
 type slidingWindow struct {
 	window fsm.Millis
 	start  fsm.Time // start of the current window, aligned to the epoch
@@ -23,12 +23,13 @@ func (w *slidingWindow) advance(p *Params, now fsm.Time, _ int64) {
 	start, _ := aligned(now, p.Window, 0)
 	switch {
 	case w.window != p.Window: // new state, or the window changed: recent usage counts for the current window
-		w.prev, w.cur = 0, w.prev+w.cur
-	case start == w.start:
-	case start == w.start+fsm.Time(w.window):
+		w.cur += w.prev
+		w.prev = 0
+	case start == w.start: // still the same window
+	case start == w.start+fsm.Time(w.window): // the next window
 		w.prev = w.cur
 		w.cur = 0
-	case start > w.start:
+	case start > w.start: // whole windows have passed, in which only debt was paid off
 		w.skip(p, int64(start-w.start)/w.window-2)
 		w.prev = w.pay(int64(p.Rate))
 		w.cur = 0
@@ -37,6 +38,8 @@ func (w *slidingWindow) advance(p *Params, now fsm.Time, _ int64) {
 	w.window = p.Window
 	w.start = start
 	w.now = now
+
+	// Debt uses up the quota of the current window first.
 	w.cur += w.pay(int64(p.Rate) - w.cur)
 }
 
@@ -77,9 +80,9 @@ func (w *slidingWindow) give(at fsm.Time, n int64) {
 
 func (w *slidingWindow) credit(_ fsm.Time, n int64) {
 	n -= w.pay(n)
-	of := min(n, w.cur)
-	w.cur -= of
-	w.prev = max(w.prev-(n-of), 0)
+	fromCur := min(n, w.cur)
+	w.cur -= fromCur
+	w.prev = max(w.prev-(n-fromCur), 0)
 }
 
 func (w *slidingWindow) used(p *Params) int64 { return w.weighted(p) + w.cur + w.owed }
@@ -98,29 +101,31 @@ func (w *slidingWindow) ready(p *Params, now fsm.Time, n int64, _ []hold) fsm.Ti
 		return now
 	}
 
-	// Find the first window that has room beside its own count and the debt, and what it has as prev.
+	// Find the first window in which n tokens fit on top of its own count and the debt. prev is the count of the window
+	// before it, and headroom is how much the weighted prev may contribute.
 	start := w.start
 	prev := w.prev
 
-	room := rate - n - w.cur - w.owed
-	if room < 0 {
+	headroom := rate - n - w.cur - w.owed
+	if headroom < 0 {
 		full := w.windowsUntil(p, rate-n)
 		start = windowsAfter(w.start, full+1, w.window)
 		prev = w.cur
-		room = rate - n - max(w.owed-full*rate, 0)
+		headroom = rate - n - max(w.owed-full*rate, 0)
 		if full > 0 {
 			prev = min(w.owed-(full-1)*rate, rate)
 		}
 	}
 
-	if prev <= room {
+	if prev <= headroom {
 		return start
 	}
 
-	// left is the longest rest of that window with which the weighted prev fits the room.
-	left := mulDivUp(room+1, w.window, prev) - 1
+	// The weight of prev falls as the window passes. left is how much of the window remains when it first fits the
+	// headroom.
+	left := mulDivUp(headroom+1, w.window, prev) - 1
 	if p.oldRules {
-		left = mulDiv(room, w.window, prev)
+		left = mulDiv(headroom, w.window, prev)
 	}
 	return start + fsm.Time(w.window-left)
 }

@@ -12,11 +12,11 @@ func touches(_ uint8, request any) (fsm.Slots, bool) {
 	return request.(interface{ slots() (fsm.Slots, bool) }).slots()
 }
 
-func (q *TakeRequest) slots() (fsm.Slots, bool)   { return slotsOfLimits(q.Limits) }
-func (q *LeaseRequest) slots() (fsm.Slots, bool)  { return slotsOfLimits(q.Limits) }
-func (q *RecordRequest) slots() (fsm.Slots, bool) { return slotsOfLimits(q.Limits) }
-func (q *SettleRequest) slots() (fsm.Slots, bool) { return slotsOfHomes(q.Homes) }
-func (q *ResetRequest) slots() (fsm.Slots, bool)  { return slotsOfHomes(q.Homes) }
+func (req *TakeRequest) slots() (fsm.Slots, bool)   { return slotsOfLimits(req.Limits) }
+func (req *LeaseRequest) slots() (fsm.Slots, bool)  { return slotsOfLimits(req.Limits) }
+func (req *RecordRequest) slots() (fsm.Slots, bool) { return slotsOfLimits(req.Limits) }
+func (req *SettleRequest) slots() (fsm.Slots, bool) { return slotsOfHomes(req.Homes) }
+func (req *ResetRequest) slots() (fsm.Slots, bool)  { return slotsOfHomes(req.Homes) }
 
 func slotsOfLimits(limits []Limit) (fsm.Slots, bool) {
 	s := fsm.OneSlot(limits[0].Home.Slot)
@@ -38,7 +38,8 @@ func slotsOfHomes(homes []uint16) (fsm.Slots, bool) {
 	return s, true
 }
 
-// requireHomes refuses a call without homes in a shard that has split, because its counters may be in the other half.
+// requireHomes returns fsm.Moved if the shard does not cover all slots and the call does not name its slots. Such a call's
+// counters may be in the other half of a split.
 func requireHomes(shard fsm.Slots, known bool) error {
 	if known || shard == (fsm.Half{}).Slots() {
 		return nil

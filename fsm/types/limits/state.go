@@ -7,7 +7,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// Never means that a request can never succeed, because it needs more than the limit allows.
+// Never is the retry time of a request that cannot succeed, because it needs more tokens than the limit ever allows at
+// once.
 const Never fsm.Time = 1<<63 - 1
 
 // state is what an algorithm stores for one counter. To add an algorithm, implement this interface in a new file, and
@@ -16,32 +17,33 @@ const Never fsm.Time = 1<<63 - 1
 // Each command calls advance before any other method. The result must be the same whether advance is called once or in
 // steps.
 type state interface {
-	// advance moves the state to now. out is the number of leased and reserved tokens. They may still be used or given
-	// back.
-	advance(p *Params, now fsm.Time, out int64)
+	// advance moves the state forward to now, under the rules p. outstanding is the number of leased and reserved tokens,
+	// which may still be used or refunded.
+	advance(p *Params, now fsm.Time, outstanding int64)
 	// free returns how many tokens are free. It is negative after a charge beyond the limit.
 	free(p *Params) int64
-	// take takes n tokens, even if fewer are free. at is when they count as used. That is usually now, but for leases
-	// of some algorithms the end of the lease, and for a charge before fsm.RulesLevel the time of the reservation.
+	// take takes n tokens, even if fewer are free. at is the time at which they count as used. It is usually now, but some
+	// algorithms count leased tokens at the end of the lease, and before fsm.RulesLevel a charge counts at the time of its
+	// reservation.
 	take(at fsm.Time, n int64)
-	// give reverts take(at, n), as far as it still has an effect.
+	// give undoes take(at, n), to the extent that those tokens still count against the limit.
 	give(at fsm.Time, n int64)
-	// credit reduces the usage by n tokens, the latest first.
+	// credit reduces the usage by n tokens, starting with the most recently used.
 	credit(now fsm.Time, n int64)
 	// used returns how many tokens are in use.
 	used(p *Params) int64
-	// carried returns how many tokens are in use at now, under the rules of the last advance. It is called when the
-	// algorithm of the counter changes. end is when the counter expires.
+	// carried returns how many tokens are in use at now, under the rules of the last advance. When the counter switches to
+	// another algorithm, these tokens are carried over. end is the counter's expiry.
 	carried(now, end fsm.Time) int64
 	// ready returns when n tokens will be free if no others are taken, or Never. holds are the counter's holds.
 	ready(p *Params, now fsm.Time, n int64, holds []hold) fsm.Time
 	// unusedAt returns when the state will be equivalent to a new one.
 	unusedAt(p *Params, now fsm.Time) fsm.Time
-	// charged returns the new expiry of a counter from which n more tokens were taken. expires is its expiry before
-	// that. Only the rules of the last advance are known.
+	// charged returns the counter's expiry after n more tokens were taken, given its previous expiry. It uses the rules of
+	// the last advance.
 	charged(expires fsm.Time, n int64) fsm.Time
-	// lease returns when a lease must end, at most until, and at what time its tokens count as used. ok is false if the
-	// algorithm cannot be leased.
+	// lease returns the latest possible end of a lease, at most until, and the time at which its tokens count as used. ok
+	// is false if the algorithm does not support leases.
 	lease(p *Params, now, until fsm.Time) (end, at fsm.Time, ok bool)
 	// append appends the encoding of the state. Times are encoded relative to base, which should be near them.
 	append(dst []byte, base fsm.Time) []byte
@@ -69,7 +71,8 @@ func newState(a Algorithm) state {
 	return nil
 }
 
-// mulDiv returns a·b/c rounded down. The product may exceed 64 bits. No argument may be negative.
+// mulDiv returns a·b/c rounded down, saturating at the largest int64.
+// The product may exceed 64 bits. No argument may be negative.
 func mulDiv(a, b, c int64) int64 {
 	hi, lo := bits.Mul64(uint64(a), uint64(b))
 	if hi >= uint64(c) {
@@ -96,8 +99,8 @@ func mulDivUp(a, b, c int64) int64 {
 // divUp returns a/b rounded up. a must not be negative, and b must be positive.
 func divUp(a, b int64) int64 { return (a + b - 1) / b }
 
-// tokenTime returns n tokens in token·milliseconds of the window, at most maxTokenTime. Valid rules never reach this
-// limit, but a charge or a change of the rules can.
+// tokenTime converts n tokens to bucket units (token·milliseconds), saturating at maxTokenTime. Valid rules stay within
+// that bound, but a charge or a change of the rules can exceed it.
 func tokenTime(n int64, window fsm.Millis) int64 { return min(mulDiv(n, window, 1), maxTokenTime) }
 
 // rescale converts a value from the units of the old window to those of the new one.

@@ -9,46 +9,50 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// TakeRequest asks for Weight tokens of each limit. It takes them from all limits or from none. All keys must differ.
+// TakeRequest takes Weight tokens from every limit, or from none if a limit denies the request. The keys must be distinct.
 type TakeRequest struct {
 	Weight uint32
 	Limits []Limit
 }
 
 // Append appends the encoding.
-func (q *TakeRequest) Append(dst []byte) []byte {
-	return appendLimits(binary.AppendUvarint(dst, uint64(q.Weight)), q.Limits)
+func (req *TakeRequest) Append(dst []byte) []byte {
+	return appendLimits(binary.AppendUvarint(dst, uint64(req.Weight)), req.Limits)
 }
 
 // Decode decodes what Append encoded.
-func (q *TakeRequest) Decode(b []byte) error {
+func (req *TakeRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	q.Weight, q.Limits = d.Uint32(), decodeLimits(&d, nil)
+	req.Weight = d.Uint32()
+	req.Limits = decodeLimits(&d, nil)
 	return d.End("take")
 }
 
 // LimitResult is the result for one limit.
 type LimitResult struct {
 	Policy    uint32
-	Denied    bool // not enough tokens were free; shadow limits allow the request nevertheless
+	Denied    bool // too few tokens were free; a shadow limit reports this but allows the request
 	Shadow    bool
 	Remaining uint32     // tokens free after the decision
 	Used      uint32     // tokens in use after the decision
-	ResetIn   fsm.Millis // time until the limit is unused again
+	ResetIn   fsm.Millis // time until the full quota is available again
 	RetryIn   fsm.Millis // if Denied, time until the same request may succeed, or -1 if it never can
 }
 
 // TakeResult is the decision on a request.
 type TakeResult struct {
 	Allowed bool
-	// Hold is the id of the reservation or of the slots, or 0 if nothing is held.
+	// Hold is the id of the reservation or of the concurrency slots that were taken, or 0 if there are none.
 	Hold   uint64
 	Limits []LimitResult
 }
 
+// Flags of an encoded LimitResult, and its minimum size.
 const (
 	resultDenied = 1
 	resultShadow = 2
+
+	resultMinBytes = 5
 )
 
 // Append appends the encoding.
@@ -78,24 +82,24 @@ func (t *TakeResult) Append(dst []byte) []byte {
 		dst = binary.AppendUvarint(dst, uint64(l.ResetIn))
 
 		if l.Denied {
-			dst = binary.AppendUvarint(dst, uint64(l.RetryIn+1))
+			dst = binary.AppendUvarint(dst, uint64(l.RetryIn+1)) // shifted, because -1 means never
 		}
 	}
 
 	return dst
 }
 
-func decodeTake(d *wire.Decoder, room []LimitResult) TakeResult {
+func decodeTake(d *wire.Decoder, buf []LimitResult) TakeResult {
 	var t TakeResult
 	t.Allowed = d.Byte() == 1
 	t.Hold = d.Uvarint()
 
-	n := d.Count(5)
+	n := d.Count(resultMinBytes)
 	switch {
-	case n > len(room):
+	case n > len(buf):
 		t.Limits = make([]LimitResult, n)
 	case n > 0:
-		t.Limits = room[:n]
+		t.Limits = buf[:n]
 	}
 
 	for i := range t.Limits {
@@ -104,7 +108,9 @@ func decodeTake(d *wire.Decoder, room []LimitResult) TakeResult {
 		flags := d.Byte()
 		l.Denied = flags&resultDenied != 0
 		l.Shadow = flags&resultShadow != 0
-		l.Policy, l.Remaining, l.Used = d.Uint32(), d.Uint32(), d.Uint32()
+		l.Policy = d.Uint32()
+		l.Remaining = d.Uint32()
+		l.Used = d.Uint32()
 		l.ResetIn = fsm.Millis(d.Uvarint())
 
 		if l.Denied {
@@ -118,15 +124,15 @@ func decodeTake(d *wire.Decoder, room []LimitResult) TakeResult {
 // DecodeTakeResult decodes the result of take, reserve and peek.
 func DecodeTakeResult(b []byte) (TakeResult, error) { return DecodeTakeResultInto(b, nil) }
 
-// DecodeTakeResultInto is like DecodeTakeResult, but stores the results of the limits in room if they fit. It
-// overwrites room.
-func DecodeTakeResultInto(b []byte, room []LimitResult) (TakeResult, error) {
+// DecodeTakeResultInto is like DecodeTakeResult, but avoids an allocation by decoding the per-limit results into buf if
+// they fit.
+func DecodeTakeResultInto(b []byte, buf []LimitResult) (TakeResult, error) {
 	d := wire.NewDecoder(b)
-	t := decodeTake(&d, room)
+	t := decodeTake(&d, buf)
 	return t, d.End("take result")
 }
 
-// decision is a decision on a set of counters at a certain time.
+// decision is the working state of one command or query. rows and short are parallel to limits.
 type decision struct {
 	now    fsm.Time
 	limits []Limit
@@ -134,32 +140,37 @@ type decision struct {
 	short  [MaxLimits]bool // fewer tokens were free than requested
 }
 
-// weigh advances the counters and marks those with fewer than weight free tokens. ok is true if none of them denies the
-// request. Shadow limits never do. It changes the rows in memory, so a command must not fail after it.
-func (d *decision) weigh(weight int64) (ok bool) {
+// evaluate advances the counters to d.now and marks those with fewer than weight free tokens as short. It reports whether the
+// request is allowed, which is the case unless an enforced (non-shadow) limit is short.
+//
+// It modifies the cached rows, so a command must not fail after calling it.
+func (d *decision) evaluate(weight int64) (ok bool) {
 	for i := range d.limits {
-		d.rows[i].forgetPaid(d.now)
+		d.rows[i].dropPaidDebt(d.now)
 	}
-	return d.reweigh(weight)
+	return d.reevaluate(weight)
 }
 
-// reweigh is weigh for counters that may have a new debt, which their expiry does not include yet.
-func (d *decision) reweigh(weight int64) (ok bool) {
+// reevaluate is like evaluate, but keeps debts that look paid off. Use it after a charge, when the expiry of a counter does
+// not yet reflect its new debt.
+func (d *decision) reevaluate(weight int64) (ok bool) {
 	ok = true
 	for i := range d.limits {
 		l := &d.limits[i]
 		r := d.rows[i]
 		r.advance(&l.Params, d.now)
 		d.short[i] = r.st.free(&l.Params) < weight && !inject.On(inject.AllowShort)
-		ok = ok && (!d.short[i] || l.Shadow)
+		if d.short[i] && !l.Shadow {
+			ok = false
+		}
 	}
 	return ok
 }
 
-// results returns the state of all limits after a decision on weight tokens. It uses room if that is large enough.
-func (d *decision) results(weight int64, room []LimitResult) []LimitResult {
-	results := room[:0]
-	if len(d.limits) > len(room) {
+// results returns the state of every limit after a decision on weight tokens. It uses buf if buf is large enough.
+func (d *decision) results(weight int64, buf []LimitResult) []LimitResult {
+	results := buf[:0]
+	if len(d.limits) > len(buf) {
 		results = make([]LimitResult, 0, len(d.limits))
 	}
 
@@ -193,6 +204,7 @@ func (r *row) slotEnd() fsm.Time {
 	return 0
 }
 
+// clamp converts n to the nearest uint32.
 func clamp(n int64) uint32 { return uint32(min(max(n, 0), 1<<32-1)) }
 
 // load reads the counters of the limits.
@@ -208,30 +220,37 @@ func (d *decision) load(tx *fsm.Tx, limits []Limit) error {
 		if err != nil {
 			return err
 		}
-		d.rows[i], limits[i].oldRules = r, tx.Level() < fsm.RulesLevel
+
+		d.rows[i] = r
+		limits[i].oldRules = tx.Level() < fsm.RulesLevel
 	}
 	return nil
 }
 
-// store writes the counters. Existing ones are written even if nothing was taken, because advance has changed them, and
-// rows in memory must never differ from stored ones.
+// store writes the counters back. An existing counter is written even if nothing was taken, because advancing it has
+// modified the cached row, which must never differ from the stored one. A new counter is created only if it was charged.
 func (d *decision) store(tx *fsm.Tx, taken bool) {
 	for i := range d.limits {
+		l := &d.limits[i]
 		r := d.rows[i]
-		if r.stored || (taken && !d.short[i]) || d.countsDenied(i) {
-			r.expires = r.unusedAt(&d.limits[i].Params, d.now)
-			r.home = cmp.Or(d.limits[i].Home, r.home)
-			r.keepRules(&d.limits[i].Params)
-			if !r.stored && d.limits[i].Owner != 0 {
-				r.list(tx, &d.limits[i])
-			}
-			r.put(tx, &d.limits[i].Key)
+		charged := (taken && !d.short[i]) || d.countsDenied(i)
+		if !r.stored && !charged {
+			continue
 		}
+
+		r.expires = r.unusedAt(&l.Params, d.now)
+		r.home = cmp.Or(l.Home, r.home)
+		r.saveRules(&l.Params)
+
+		if !r.stored && l.Owner != 0 {
+			r.list(tx, l)
+		}
+		r.put(tx, &l.Key)
 	}
 }
 
-// keepRules sets r.rules.
-func (r *row) keepRules(p *Params) {
+// saveRules saves p in the row while the counter has holds, because the command that settles a hold carries no rules.
+func (r *row) saveRules(p *Params) {
 	switch {
 	case len(r.holds) == 0 || p.Algorithm == Concurrency || p.oldRules:
 		r.rules = nil
@@ -240,7 +259,7 @@ func (r *row) keepRules(p *Params) {
 	}
 }
 
-// countsDenied reports whether limit i counts the tokens that it denied.
+// countsDenied reports whether limit i denied the request and charges denied requests; see Limit.CountDenied.
 func (d *decision) countsDenied(i int) bool { return d.short[i] && d.limits[i].CountDenied }
 
 // chargeDenied takes the tokens of denied requests from limits that count them.
@@ -252,60 +271,62 @@ func (d *decision) chargeDenied(weight int64) {
 	}
 }
 
-// room returns an error if a counter has no room for another hold. Concurrency limits with no free slot deny the
-// request instead.
-func (d *decision) room(n int64) error {
+// checkHoldLimit returns fsm.Exhausted if a counter already has the maximum number of holds. Concurrency limits are exempt
+// when the request takes slots (n > 0), because they deny the request when they are full.
+func (d *decision) checkHoldLimit(n int64) error {
 	for i := range d.limits {
 		r := d.rows[i]
 		if n > 0 && d.limits[i].Algorithm == Concurrency {
 			continue
 		}
-		if r.living(d.now) >= MaxListed {
+		if r.activeHolds(d.now) >= MaxListed {
 			return fsm.Errorf(fsm.Exhausted, "a counter has %d reservations, leases or slots already", MaxListed)
 		}
 	}
 	return nil
 }
 
-// takeCall is a TakeRequest with memory for one limit and its result. So the usual case needs no allocation.
+// takeCall is a TakeRequest with inline storage for one limit and its result, so that the common case does not allocate.
 type takeCall struct {
 	TakeRequest
 	limit  [1]Limit
-	answer TakeResult
+	resp   TakeResult
 	result [1]LimitResult
 }
 
 // Empty resets the request for reuse. It implements an optional interface of fsm.Command.
-func (q *takeCall) Empty() { *q = takeCall{} }
+func (req *takeCall) Empty() { *req = takeCall{} }
 
 // Decode decodes what TakeRequest.Append encoded.
-func (q *takeCall) Decode(b []byte) error {
+func (req *takeCall) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	q.Weight, q.Limits = d.Uint32(), decodeLimits(&d, q.limit[:])
+	req.Weight = d.Uint32()
+	req.Limits = decodeLimits(&d, req.limit[:])
 	return d.End("take")
 }
 
 // take decides on a request and takes the tokens if it is allowed.
-func take(tx *fsm.Tx, q *takeCall) (*TakeResult, error) {
+func take(tx *fsm.Tx, req *takeCall) (*TakeResult, error) {
 	var d decision
-	if err := d.load(tx, q.Limits); err != nil {
+	if err := d.load(tx, req.Limits); err != nil {
 		return nil, err
 	}
 
-	d.take(&q.answer, int64(q.Weight), holdID(tx), q.result[:])
-	d.store(tx, q.answer.Allowed)
-	return &q.answer, nil
+	d.take(&req.resp, int64(req.Weight), holdID(tx), req.result[:])
+	d.store(tx, req.resp.Allowed)
+	return &req.resp, nil
 }
 
-// holdID returns an id that is unique in the shard.
+// holdID returns an id that is unique in the shard and the same on every replica: the command's position in the log.
 func holdID(tx *fsm.Tx) uint64 { return tx.Index()*fsm.MaxOps + uint64(tx.Op()) }
 
-// take decides on a request for weight tokens and takes them. It stores the result in t, which must be empty.
-func (d *decision) take(t *TakeResult, weight int64, id uint64, room []LimitResult) {
-	t.Allowed = d.weigh(weight)
+// take decides on a request for weight tokens and, if it is allowed, takes them. Concurrency slots are held under id. The
+// outcome is written to t, which must be empty.
+func (d *decision) take(t *TakeResult, weight int64, id uint64, buf []LimitResult) {
+	t.Allowed = d.evaluate(weight)
 	if t.Allowed {
 		for i := range d.limits {
-			if d.short[i] {
+			if d.short[i] { // a shadow limit: it is not charged for a request that it would deny
 				continue
 			}
 
@@ -320,25 +341,25 @@ func (d *decision) take(t *TakeResult, weight int64, id uint64, room []LimitResu
 	}
 
 	d.chargeDenied(weight)
-	t.Limits = d.results(weight, room)
+	t.Limits = d.results(weight, buf)
 }
 
 // peek returns what take would return, without taking tokens.
-func peek(v *fsm.View, q *TakeRequest) (*TakeResult, error) {
-	if err := requireHomes(v.Slots(), q.Limits[0].Home.Known); err != nil {
+func peek(v *fsm.View, req *TakeRequest) (*TakeResult, error) {
+	if err := requireHomes(v.Slots(), req.Limits[0].Home.Known); err != nil {
 		return nil, err
 	}
 
-	d := decision{now: v.Now(), limits: q.Limits}
-	for i := range q.Limits {
-		r, err := view(v, &q.Limits[i].Key)
+	d := decision{now: v.Now(), limits: req.Limits}
+	for i := range req.Limits {
+		r, err := view(v, &req.Limits[i].Key)
 		if err != nil {
 			return nil, err
 		}
 		d.rows[i] = r
 	}
 
-	t := &TakeResult{Allowed: d.weigh(int64(q.Weight))}
-	t.Limits = d.results(int64(q.Weight), nil)
+	t := &TakeResult{Allowed: d.evaluate(int64(req.Weight))}
+	t.Limits = d.results(int64(req.Weight), nil)
 	return t, nil
 }

@@ -7,12 +7,12 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// tokenBucket refills at rate tokens per window, up to burst. Requests take tokens out of it. One token is window
-// units, so that exactly rate units are added in each millisecond.
+// tokenBucket refills at rate tokens per window, up to burst, and requests take tokens out of it. To stay in integers, a
+// token is divided into as many units as the window has milliseconds, so each millisecond adds exactly rate units.
 //
-// Leased and reserved tokens are not in the bucket, but the bucket refills only up to burst minus these tokens. The
-// holder may use them until the lease ends, or give them back, and the bucket and the holder together must never have
-// more than burst.
+// Leased and reserved tokens are outstanding: they have left the bucket, but their holder may still use or return them.
+// The bucket therefore refills only up to burst minus the outstanding tokens, so that the bucket and the holders together
+// never have more than burst.
 type tokenBucket struct {
 	size
 	window fsm.Millis // window that the units depend on; 0 in a new bucket
@@ -21,20 +21,24 @@ type tokenBucket struct {
 	at     fsm.Time   // time of the last advance
 }
 
-func (b *tokenBucket) advance(p *Params, now fsm.Time, out int64) {
-	if b.window != 0 && (b.window != p.Window || b.rate != int64(p.Rate) || b.burst != int64(p.Burst)) {
-		b.change(p, now, out)
+func (b *tokenBucket) advance(p *Params, now fsm.Time, outstanding int64) {
+	rulesDiffer := b.window != p.Window || b.rate != int64(p.Rate) || b.burst != int64(p.Burst)
+	if b.window != 0 && rulesDiffer {
+		b.change(p, now, outstanding)
 	}
-	b.follow(p, now)
-	b.elapse(now, min(out, b.burst)) // out can exceed a burst that was lowered; this must not become debt
+	b.adoptRules(p, now)
+
+	// After the burst was lowered, more tokens than that may be outstanding. The excess must not become debt.
+	b.elapse(now, min(outstanding, b.burst))
 }
 
 // change converts the bucket to new rules. Used tokens stay used.
-func (b *tokenBucket) change(p *Params, now fsm.Time, out int64) {
-	b.burst = b.known(p, b.window)
-	b.elapse(now, min(out, b.burst))
+func (b *tokenBucket) change(p *Params, now fsm.Time, outstanding int64) {
+	b.burst = b.lastBurst(p, b.window)
+	b.elapse(now, min(outstanding, b.burst))
 	if b.window != p.Window {
-		b.level, b.forgiven = rescale(b.level, p.Window, b.window), rescale(b.forgiven, p.Window, b.window)
+		b.level = rescale(b.level, p.Window, b.window)
+		b.forgiven = rescale(b.forgiven, p.Window, b.window)
 		b.window = p.Window
 	}
 
@@ -42,7 +46,8 @@ func (b *tokenBucket) change(p *Params, now fsm.Time, out int64) {
 	b.level = max(tokenTime(b.burst, b.window)-used, -maxTokenTime)
 }
 
-func (b *tokenBucket) follow(p *Params, now fsm.Time) {
+// adoptRules adopts the rules p. A new bucket starts full.
+func (b *tokenBucket) adoptRules(p *Params, now fsm.Time) {
 	switch b.window {
 	case p.Window:
 	case 0:
@@ -57,12 +62,14 @@ func (b *tokenBucket) follow(p *Params, now fsm.Time) {
 	b.burst = int64(p.Burst)
 }
 
-func (b *tokenBucket) elapse(now fsm.Time, out int64) {
-	capacity := b.burst*b.window - tokenTime(out, b.window)
+// elapse refills the bucket for the time since the last advance.
+func (b *tokenBucket) elapse(now fsm.Time, outstanding int64) {
+	capacity := b.burst*b.window - tokenTime(outstanding, b.window)
 	elapsed := max(int64(now-b.at), 0)
 	b.at = now
 	b.forgiven = drained(b.forgiven, 0, elapsed, b.rate)
 
+	// Compare by division, because elapsed·rate can overflow after a long idle period.
 	if b.level >= capacity {
 		b.level = capacity
 	} else if missing := uint64(capacity) - uint64(b.level); uint64(elapsed) > missing/uint64(b.rate) {
@@ -103,7 +110,7 @@ func (b *tokenBucket) unusedAt(p *Params, now fsm.Time) fsm.Time {
 }
 
 func (b *tokenBucket) charged(expires fsm.Time, n int64) fsm.Time {
-	return later(expires, divUp(tokenTime(n, b.window), b.rate))
+	return addSaturating(expires, divUp(tokenTime(n, b.window), b.rate))
 }
 
 func (b *tokenBucket) lease(_ *Params, _, until fsm.Time) (fsm.Time, fsm.Time, bool) {
@@ -156,8 +163,8 @@ func decodeRate(d *wire.Decoder) int64 {
 	return int64(rate)
 }
 
-// later returns t + span, or Never if that would overflow.
-func later(t fsm.Time, span fsm.Millis) fsm.Time {
+// addSaturating returns t + span, or Never if that would overflow.
+func addSaturating(t fsm.Time, span fsm.Millis) fsm.Time {
 	if t > Never-fsm.Time(span) {
 		return Never
 	}
