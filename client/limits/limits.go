@@ -1,4 +1,12 @@
-// Package limits checks rate limits. To use it, call client.Client.Limits.
+// Package limits is the SDK for rate limits. Get a Limits from client.Client.Limits.
+//
+// Check decides on a request with one round trip to the cluster. Async avoids most round trips by leasing tokens in
+// advance. For work whose cost is known only afterwards, use Record, or Reserve followed by Commit. A denied request is
+// not an error: look at Decision.Allowed. Packages httplimit and grpclimit provide middleware.
+//
+// Each call is routed to a shard by the first of Client, APIKey, IP, Region and Resource that is set. The transport
+// (internal/conn) batches concurrent calls into numbered frames and retries them across leader changes and splits. A shard
+// executes each frame once, so a retry never takes tokens twice. The server side is in rpc/types/limits.
 package limits
 
 import (
@@ -23,10 +31,10 @@ type Limits struct {
 	leases *lease.Table[leaseKey]
 }
 
-// New is for package client. Programs call client.Client.Limits.
+// New is used by package client. Applications call client.Client.Limits instead.
 func New(c *conn.Conn) *Limits {
 	l := &Limits{c: c}
-	l.leases = lease.New(l.askLease, leaseKey.hash)
+	l.leases = lease.New(l.requestLease, leaseKey.hash)
 	return l
 }
 
@@ -36,7 +44,7 @@ func (l *Limits) Close(ctx context.Context) { l.leases.Close(ctx) }
 // Request describes a request to check. The policies in the cluster decide which limits apply to it.
 type Request struct {
 	// At least one of these fields is required. A value that is longer than 512 bytes or not valid UTF-8 is replaced by
-	// its beginning and a hash, so that it cannot be used to bypass a limit.
+	// a prefix and a hash, so that it cannot be used to bypass a limit.
 	Client, APIKey, Resource, IP, Region string
 	// Weight is the number of tokens to take. 0 means 1. To check without taking tokens, use Peek.
 	Weight uint32
@@ -96,99 +104,105 @@ const (
 	methodStatus  = 65
 )
 
-// fit normalizes the values of the request. Call it before key, because the same client must always have the same
-// routing key.
-func (q *Request) fit() error {
-	q.Client, q.APIKey, q.Region, q.Resource = subject.Client(q.Client), subject.Fit(q.APIKey), subject.Fit(q.Region), subject.Fit(q.Resource)
-	if q.IP == "" {
+// normalize normalizes the values of the request. Call it before key, so that a client always gets the same routing key.
+func (req *Request) normalize() error {
+	req.Client = subject.Client(req.Client)
+	req.APIKey = subject.Fit(req.APIKey)
+	req.Region = subject.Fit(req.Region)
+	req.Resource = subject.Fit(req.Resource)
+
+	if req.IP == "" {
 		return nil
 	}
 
-	ip, err := subject.Address(q.IP)
+	ip, err := subject.Address(req.IP)
 	if err != nil {
 		return fmt.Errorf("%w: ip: %w", conn.ErrInvalid, err)
 	}
 
-	q.IP = ip
+	req.IP = ip
 	return nil
 }
 
-func (q *Request) message() *pb.CheckRequest {
-	m := &pb.CheckRequest{ClientId: q.Client, ApiKey: q.APIKey, Resource: q.Resource, Ip: q.IP, Region: q.Region, Policies: q.Policies}
-	if q.Weight > 1 {
-		m.Weight = &q.Weight
+func (req *Request) message() *pb.CheckRequest {
+	m := &pb.CheckRequest{ClientId: req.Client, ApiKey: req.APIKey, Resource: req.Resource, Ip: req.IP, Region: req.Region, Policies: req.Policies}
+	if req.Weight > 1 {
+		m.Weight = &req.Weight
 	}
 	return m
 }
 
 // key returns the routing key of the request. All limits of a client are on one shard.
-func (q *Request) key() string {
+func (req *Request) key() string {
 	switch {
-	case q.Client != "":
-		return "client:" + q.Client
-	case q.APIKey != "":
-		return "api_key:" + q.APIKey
-	case q.IP != "":
-		return "ip:" + q.IP
-	case q.Region != "":
-		return "region:" + q.Region
+	case req.Client != "":
+		return "client:" + req.Client
+	case req.APIKey != "":
+		return "api_key:" + req.APIKey
+	case req.IP != "":
+		return "ip:" + req.IP
+	case req.Region != "":
+		return "region:" + req.Region
 	}
-	return "resource:" + q.Resource
+	return "resource:" + req.Resource
 }
 
 // call executes an operation on the shard of a routing key.
-func (l *Limits) call(ctx context.Context, key string, method uint32, q, r proto.Message) error {
-	return l.c.ExecuteInto(ctx, l.c.ShardOf(key), conn.Op{Type: typeID, Number: method}, q, r)
+func (l *Limits) call(ctx context.Context, key string, method uint32, req, resp proto.Message) error {
+	return l.c.ExecuteInto(ctx, l.c.ShardOf(key), conn.Op{Type: typeID, Number: method}, req, resp)
 }
 
 // Check takes tokens from all limits that apply to the request. If one of them denies the request, it takes none. Check
 // returns when the decision is on disk on a majority of the shard's nodes. Retries never take tokens twice.
-func (l *Limits) Check(ctx context.Context, q Request) (Decision, error) {
-	return l.decide(ctx, &q, methodCheck)
+func (l *Limits) Check(ctx context.Context, req Request) (Decision, error) {
+	return l.decide(ctx, &req, methodCheck)
 }
 
 // Peek returns what Check would return, but takes no tokens.
-func (l *Limits) Peek(ctx context.Context, q Request) (Decision, error) {
-	return l.decide(ctx, &q, methodPeek)
+func (l *Limits) Peek(ctx context.Context, req Request) (Decision, error) {
+	return l.decide(ctx, &req, methodPeek)
 }
 
-func (l *Limits) decide(ctx context.Context, q *Request, method uint32) (Decision, error) {
-	if err := q.fit(); err != nil {
+func (l *Limits) decide(ctx context.Context, req *Request, method uint32) (Decision, error) {
+	if err := req.normalize(); err != nil {
 		return Decision{}, err
 	}
 
-	r := pb.CheckResponseFromVTPool() // the decision keeps only strings from it, whose memory belongs to the frame
-	defer r.ReturnToVTPool()
+	// The response can go back to the pool: the Decision retains only its strings, whose memory belongs to the frame.
+	resp := pb.CheckResponseFromVTPool()
+	defer resp.ReturnToVTPool()
 
-	if err := l.call(ctx, q.key(), method, q.message(), r); err != nil {
+	if err := l.call(ctx, req.key(), method, req.message(), resp); err != nil {
 		return Decision{}, err
 	}
-	return decision(r), nil
+	return decision(resp), nil
 }
 
-// Async is a faster Check for busy clients. The SDK leases tokens in advance and decides locally, without a round trip.
-// It fetches new tokens in the background. Only the first call for a client, and calls when no tokens are left, wait
-// for the cluster. All programs that lease tokens never exceed the limit together. Limits that cannot be leased are
-// checked as by Check.
+// Async is a faster Check for clients with a high request rate. The SDK leases tokens in advance, decides locally without
+// a round trip, and renews the lease in the background. A call waits for the cluster only if it is the first for its
+// client or no leased tokens are left. All processes together never exceed the limit. For limits that cannot be leased,
+// Async behaves like Check.
 //
 // If the cluster is unreachable, the policy's on_unavailable setting decides and Decision.Fallback is set.
-func (l *Limits) Async(ctx context.Context, q Request) (Decision, error) {
-	if len(q.Policies) > 0 {
-		return l.Check(ctx, q)
+func (l *Limits) Async(ctx context.Context, req Request) (Decision, error) {
+	if len(req.Policies) > 0 {
+		return l.Check(ctx, req)
 	}
-	if err := q.fit(); err != nil {
+	if err := req.normalize(); err != nil {
 		return Decision{}, err
 	}
 
-	key := leaseKey{q.Client, q.APIKey, q.Resource, q.IP, q.Region}
-	d, err := l.leases.Take(ctx, key, max(q.Weight, 1))
+	key := leaseKey{req.Client, req.APIKey, req.Resource, req.IP, req.Region}
+	d, err := l.leases.Take(ctx, key, max(req.Weight, 1))
 	if err == lease.ErrNotLeasable { //nolint:errorlint // never wrapped, and this path is hot
-		decision, err := l.Check(ctx, q)
-		known := false
+		decision, err := l.Check(ctx, req)
+
+		// During an outage, use the fallback from the last lease response, if there was one.
+		hasFallback := false
 		if ctx.Err() == nil && cannotDecide(err) {
-			d, known = l.leases.Unreachable(key, max(q.Weight, 1))
+			d, hasFallback = l.leases.Unreachable(key, max(req.Weight, 1))
 		}
-		if !known {
+		if !hasFallback {
 			return decision, err
 		}
 	} else if err != nil {
@@ -198,7 +212,7 @@ func (l *Limits) Async(ctx context.Context, q Request) (Decision, error) {
 	return Decision{Allowed: d.Allowed, Remaining: d.Left, RetryAfter: d.Retry, Fallback: d.Fallback}, nil
 }
 
-// leaseError converts the error of a wait for a lease. The caller got no tokens.
+// leaseError converts an error from waiting for a lease to an SDK error. No tokens were taken for the request.
 func leaseError(ctx context.Context, err error) error {
 	switch {
 	case ctx.Err() != nil:
@@ -210,73 +224,73 @@ func leaseError(ctx context.Context, err error) error {
 }
 
 // policy returns the only element of Policies, or "" if there is none.
-func (q *Request) policy() (string, error) {
-	switch len(q.Policies) {
+func (req *Request) policy() (string, error) {
+	switch len(req.Policies) {
 	case 0:
 		return "", nil
 	case 1:
-		return q.Policies[0], nil
+		return req.Policies[0], nil
 	}
 	return "", fmt.Errorf("%w: at most one policy is allowed here", conn.ErrInvalid)
 }
 
 // Status returns the state of the limits that apply to the request. If the request names a policy, only that policy
 // applies.
-func (l *Limits) Status(ctx context.Context, q Request) ([]State, error) {
-	if err := q.fit(); err != nil {
+func (l *Limits) Status(ctx context.Context, req Request) ([]State, error) {
+	if err := req.normalize(); err != nil {
 		return nil, err
 	}
 
-	policy, err := q.policy()
+	policy, err := req.policy()
 	if err != nil {
 		return nil, err
 	}
 
-	m := &pb.LimitStatusRequest{ClientId: q.Client, ApiKey: q.APIKey, Resource: q.Resource, Ip: q.IP, Region: q.Region, PolicyId: policy}
-	var r pb.LimitStatusResponse
-	if err := l.call(ctx, q.key(), methodStatus, m, &r); err != nil {
+	m := &pb.LimitStatusRequest{ClientId: req.Client, ApiKey: req.APIKey, Resource: req.Resource, Ip: req.IP, Region: req.Region, PolicyId: policy}
+	var resp pb.LimitStatusResponse
+	if err := l.call(ctx, req.key(), methodStatus, m, &resp); err != nil {
 		return nil, err
 	}
-	return states(r.Policies), nil
+	return states(resp.Policies), nil
 }
 
 // Reset restores the full quota of the limits that apply to the request, or of the policy that it names. A request with
 // only a Client resets all counters of that client. Reset returns the number of limits that were reset.
-func (l *Limits) Reset(ctx context.Context, q Request) (int, error) {
-	if err := q.fit(); err != nil {
+func (l *Limits) Reset(ctx context.Context, req Request) (int, error) {
+	if err := req.normalize(); err != nil {
 		return 0, err
 	}
 
-	policy, err := q.policy()
+	policy, err := req.policy()
 	if err != nil {
 		return 0, err
 	}
 
-	m := &pb.LimitResetRequest{ClientId: q.Client, ApiKey: q.APIKey, Resource: q.Resource, Ip: q.IP, Region: q.Region, PolicyId: policy}
-	var r pb.LimitResetResponse
-	if err := l.call(ctx, q.key(), methodReset, m, &r); err != nil {
+	m := &pb.LimitResetRequest{ClientId: req.Client, ApiKey: req.APIKey, Resource: req.Resource, Ip: req.IP, Region: req.Region, PolicyId: policy}
+	var resp pb.LimitResetResponse
+	if err := l.call(ctx, req.key(), methodReset, m, &resp); err != nil {
 		return 0, err
 	}
-	return int(r.Reset_), nil
+	return int(resp.Reset_), nil
 }
 
 // Record charges tokens that were used without a check, for work whose cost is known only afterwards. It never denies:
-// tokens beyond the limit are taken too, and later checks pay them off. A negative number returns tokens. q.Weight is
+// tokens beyond the limit are taken too, and later checks pay them off. A negative number returns tokens. req.Weight is
 // ignored. Record returns the state of the limits that apply. Retries never charge twice.
-func (l *Limits) Record(ctx context.Context, q Request, tokens int32) ([]State, error) {
-	if err := q.fit(); err != nil {
+func (l *Limits) Record(ctx context.Context, req Request, tokens int32) ([]State, error) {
+	if err := req.normalize(); err != nil {
 		return nil, err
 	}
 
 	m := &pb.RecordRequest{
-		ClientId: q.Client, ApiKey: q.APIKey, Resource: q.Resource, Ip: q.IP, Region: q.Region, Policies: q.Policies, Tokens: tokens,
+		ClientId: req.Client, ApiKey: req.APIKey, Resource: req.Resource, Ip: req.IP, Region: req.Region, Policies: req.Policies, Tokens: tokens,
 	}
 
-	var r pb.RecordResponse
-	if err := l.call(ctx, q.key(), methodRecord, m, &r); err != nil {
+	var resp pb.RecordResponse
+	if err := l.call(ctx, req.key(), methodRecord, m, &resp); err != nil {
 		return nil, err
 	}
-	return states(r.Limits), nil
+	return states(resp.Limits), nil
 }
 
 // Reservation is a number of tokens that were taken in advance, for work whose cost is not known yet.
@@ -289,20 +303,20 @@ type Reservation struct {
 	key       string
 }
 
-// Reserve takes q.Weight tokens as an estimate, for work whose cost is not known yet. Call Commit when you know the
+// Reserve takes req.Weight tokens as an estimate, for work whose cost is not known yet. Call Commit when you know the
 // cost, or Refund if the work was not done. Otherwise the tokens are refunded after ttl. The default ttl is one minute,
 // the maximum one hour.
-func (l *Limits) Reserve(ctx context.Context, q Request, ttl time.Duration) (*Reservation, error) {
-	if err := q.fit(); err != nil {
+func (l *Limits) Reserve(ctx context.Context, req Request, ttl time.Duration) (*Reservation, error) {
+	if err := req.normalize(); err != nil {
 		return nil, err
 	}
 
-	m := &pb.ReserveRequest{Check: q.message(), TtlSeconds: uint32((ttl + time.Second - 1) / time.Second)}
-	var r pb.ReserveResponse
-	if err := l.call(ctx, q.key(), methodReserve, m, &r); err != nil {
+	m := &pb.ReserveRequest{Check: req.message(), TtlSeconds: uint32((ttl + time.Second - 1) / time.Second)}
+	var resp pb.ReserveResponse
+	if err := l.call(ctx, req.key(), methodReserve, m, &resp); err != nil {
 		return nil, err
 	}
-	return &Reservation{Decision: decision(r.Check), ID: r.ReservationId, ExpiresAt: moment(r.ExpiresAt), l: l, key: q.key()}, nil
+	return &Reservation{Decision: decision(resp.Check), ID: resp.ReservationId, ExpiresAt: timeOf(resp.ExpiresAt), l: l, key: req.key()}, nil
 }
 
 // Commit replaces the estimate by the actual cost. It returns unused tokens to the limit. If the cost was higher than the
@@ -311,8 +325,8 @@ func (r *Reservation) Commit(ctx context.Context, actual uint32) error {
 	if r.holdsNothing() {
 		return nil
 	}
-	var answer pb.CommitResponse
-	return r.l.call(ctx, r.key, methodCommit, &pb.CommitRequest{ReservationId: r.ID, Actual: &actual}, &answer)
+	var resp pb.CommitResponse
+	return r.l.call(ctx, r.key, methodCommit, &pb.CommitRequest{ReservationId: r.ID, Actual: &actual}, &resp)
 }
 
 // Refund returns all tokens of the reservation.
@@ -320,28 +334,29 @@ func (r *Reservation) Refund(ctx context.Context) error {
 	if r.holdsNothing() {
 		return nil
 	}
-	var answer pb.RefundResponse
-	return r.l.call(ctx, r.key, methodRefund, &pb.RefundRequest{ReservationId: r.ID}, &answer)
+	var resp pb.RefundResponse
+	return r.l.call(ctx, r.key, methodRefund, &pb.RefundRequest{ReservationId: r.ID}, &resp)
 }
 
 // holdsNothing reports whether there is nothing to settle, because no limit applied.
 func (r *Reservation) holdsNothing() bool { return r.Allowed && r.ID == "" }
 
-// Release frees the slots of concurrency limits that a check has taken. q is the request of that check, and token its
+// Release frees the slots of concurrency limits that a check has taken. req is the request of that check, and token its
 // Decision.ReleaseToken.
-func (l *Limits) Release(ctx context.Context, q Request, token string) error {
-	if err := q.fit(); err != nil {
+func (l *Limits) Release(ctx context.Context, req Request, token string) error {
+	if err := req.normalize(); err != nil {
 		return err
 	}
-	var answer pb.ReleaseResponse
-	return l.call(ctx, q.key(), methodRelease, &pb.ReleaseRequest{ReleaseToken: token}, &answer)
+	var resp pb.ReleaseResponse
+	return l.call(ctx, req.key(), methodRelease, &pb.ReleaseRequest{ReleaseToken: token}, &resp)
 }
 
-// IsOutage reports whether an error of a check means that the cluster cannot decide at the moment. Other errors, such as a
-// missing grant, last until a person acts. A service that lets requests pass after those has no limits any more.
+// IsOutage reports whether an error from a check means that the cluster is temporarily unable to decide. Other errors,
+// such as a missing grant, persist until someone fixes the configuration. Fail open only on outages: failing open on a
+// persistent error would disable rate limiting indefinitely.
 func IsOutage(err error) bool {
-	for _, lasting := range [...]error{conn.ErrInvalid, conn.ErrNotFound, conn.ErrConflict, conn.ErrUnauthenticated, conn.ErrPermission, conn.ErrHandshake} {
-		if errors.Is(err, lasting) {
+	for _, permanent := range [...]error{conn.ErrInvalid, conn.ErrNotFound, conn.ErrConflict, conn.ErrUnauthenticated, conn.ErrPermission, conn.ErrHandshake} {
+		if errors.Is(err, permanent) {
 			return false
 		}
 	}
@@ -350,13 +365,13 @@ func IsOutage(err error) bool {
 
 func decision(r *pb.CheckResponse) Decision {
 	return Decision{
-		Allowed: r.Allowed, Remaining: r.RemainingQuota, ResetAt: moment(r.ResetTime), RetryAfter: duration(r.RetryAfter),
+		Allowed: r.Allowed, Remaining: r.RemainingQuota, ResetAt: timeOf(r.ResetTime), RetryAfter: duration(r.RetryAfter),
 		Policy: r.PolicyApplied, Limits: states(r.Limits), ReleaseToken: r.ReleaseToken,
 	}
 }
 
-// moment converts a timestamp. nil becomes the zero time.
-func moment(t *timestamppb.Timestamp) time.Time {
+// timeOf converts a timestamp. nil becomes the zero time.
+func timeOf(t *timestamppb.Timestamp) time.Time {
 	if t == nil {
 		return time.Time{}
 	}
@@ -374,7 +389,7 @@ func states(rows []*pb.LimitState) []State {
 	for i, r := range rows {
 		list[i] = State{
 			PolicyID: r.PolicyId, PolicyName: r.PolicyName, Scope: r.Scope, Limit: r.Limit, Remaining: r.RemainingQuota,
-			Used: r.CurrentUsage, Window: duration(r.Window), ResetAt: moment(r.ResetTime),
+			Used: r.CurrentUsage, Window: duration(r.Window), ResetAt: timeOf(r.ResetTime),
 			RetryAfter: duration(r.RetryAfter), Denied: r.Denied, Shadow: r.Shadow,
 			Calendar: r.Calendar, Concurrency: r.Concurrency,
 		}
@@ -400,25 +415,25 @@ var fallbackModes = map[pb.OnUnavailable]lease.Mode{
 	pb.OnUnavailable_ON_UNAVAILABLE_LOCAL: lease.Local,
 }
 
-// askLease requests a lease, and returns unused tokens of earlier leases with the same call.
-func (l *Limits) askLease(ctx context.Context, k leaseKey, q lease.Request) (lease.Grant, error) {
-	request := Request{Client: k.client, APIKey: k.apiKey, Resource: k.resource, IP: k.ip, Region: k.region}
-	m := &pb.LeaseRequest{Check: request.message(), Want: q.Want, TtlMs: uint32(q.TTL.Milliseconds())}
-	for _, r := range q.Returns {
+// requestLease requests a lease, and returns unused tokens of earlier leases with the same call.
+func (l *Limits) requestLease(ctx context.Context, k leaseKey, req lease.Request) (lease.Grant, error) {
+	check := Request{Client: k.client, APIKey: k.apiKey, Resource: k.resource, IP: k.ip, Region: k.region}
+	m := &pb.LeaseRequest{Check: check.message(), Want: req.Want, TtlMs: uint32(req.TTL.Milliseconds())}
+	for _, r := range req.Returns {
 		m.Returns = append(m.Returns, &pb.LeaseReturn{LeaseId: r.ID, Unused: r.Unused})
 	}
 
-	var r pb.LeaseResponse
-	if err := l.call(ctx, request.key(), methodLease, m, &r); err != nil {
+	var resp pb.LeaseResponse
+	if err := l.call(ctx, check.key(), methodLease, m, &resp); err != nil {
 		return lease.Grant{}, err
 	}
 
 	g := lease.Grant{
-		ID: r.LeaseId, Granted: r.Granted, Valid: time.Duration(r.ValidMs) * time.Millisecond, Leasable: r.Leasable,
-		Fallback: lease.Fallback{Mode: fallbackModes[r.OnUnavailable]},
+		ID: resp.LeaseId, Granted: resp.Granted, Valid: time.Duration(resp.ValidMs) * time.Millisecond, Leasable: resp.Leasable,
+		Fallback: lease.Fallback{Mode: fallbackModes[resp.OnUnavailable]},
 	}
 
-	for _, s := range r.State.GetLimits() {
+	for _, s := range resp.State.GetLimits() {
 		if s.Shadow {
 			continue
 		}
@@ -428,14 +443,16 @@ func (l *Limits) askLease(ctx context.Context, k leaseKey, q lease.Request) (lea
 
 		// While the cluster is unreachable, only the strictest limit applies.
 		if g.Fallback.Rate == 0 || float64(s.Limit)/s.Window < float64(g.Fallback.Rate)/g.Fallback.Window.Seconds() {
-			g.Fallback.Rate, g.Fallback.Window, g.Fallback.Burst = s.Limit, duration(s.Window), s.Limit
+			g.Fallback.Rate = s.Limit
+			g.Fallback.Window = duration(s.Window)
+			g.Fallback.Burst = s.Limit
 		}
 	}
 
 	return g, nil
 }
 
-// cannotDecide reports whether the failure mode of a policy applies after err.
+// cannotDecide reports whether err is a failure to which a policy's on_unavailable setting applies.
 func cannotDecide(err error) bool {
 	if r, ok := errors.AsType[*conn.RejectedError](err); ok && r.Reason == "DISK_FULL" {
 		return true

@@ -13,12 +13,12 @@ type (
 	NewPolicy = pb.CreatePolicyRequest
 )
 
-// CreatePolicy adds a policy. If its name is taken, the error is a client.ErrConflict. It needs the role admin.
+// CreatePolicy adds a policy. If its name is taken, the error is a client.ErrConflict. It requires the admin role.
 func (l *Limits) CreatePolicy(ctx context.Context, p *NewPolicy) (*Policy, error) {
 	return conn.Call(ctx, l.c, conn.NotIdempotent, pb.NewPoliciesClient(l.c).CreatePolicy, p)
 }
 
-// Assign applies a policy to some clients, or to all for "*". It needs the role admin.
+// Assign applies a policy to some clients, or to all for "*". It requires the admin role.
 func (l *Limits) Assign(ctx context.Context, policy string, clients ...string) error {
 	_, err := conn.Call(ctx, l.c, conn.Idempotent, pb.NewPoliciesClient(l.c).AssignClients, &pb.AssignClientsRequest{PolicyId: policy, ClientIds: clients})
 	return err

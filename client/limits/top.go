@@ -33,7 +33,7 @@ type TopPage struct {
 	MaxError uint64
 	// Since is the start of the first minute that is included.
 	Since time.Time
-	// MissingNodes has the names of the nodes that did not answer. Their denials are not included.
+	// MissingNodes has the names of the nodes that did not respond. Their denials are not included.
 	MissingNodes []string
 }
 
@@ -59,7 +59,7 @@ func (l *Limits) Top(ctx context.Context, q TopQuery) (TopPage, error) {
 
 	page := TopPage{
 		NextPageToken: r.NextPageToken, TotalDenied: uint64(r.TotalDenied), TotalShadowDenied: uint64(r.TotalShadowDenied),
-		MaxError: uint64(r.MaxError), Since: moment(r.Since), MissingNodes: r.MissingNodes,
+		MaxError: uint64(r.MaxError), Since: timeOf(r.Since), MissingNodes: r.MissingNodes,
 	}
 
 	for _, c := range r.Clients {

@@ -53,7 +53,7 @@ func Example() {
 	// ResourceExhausted
 }
 
-// Limit only some methods, and refuse calls while the cluster is unavailable.
+// Limit only some methods, and reject calls while the cluster is unavailable.
 func ExampleLimiter() {
 	c, err := client.Dial(context.Background(), client.Config{Addrs: []string{"127.0.0.1:7400"}})
 	if err != nil {

@@ -49,10 +49,10 @@ type Limiter struct {
 	Key    Key
 	// Leased uses leased tokens, which saves most round trips; see limits.Limits.Async.
 	Leased bool
-	// FailClosed refuses calls while the cluster is unavailable. By default they are allowed. Errors that are no outage
-	// always refuse the call; see limits.IsOutage.
+	// FailClosed rejects calls while the cluster is unavailable. By default they are allowed (fail open). Errors other
+	// than an outage always reject the call; see limits.IsOutage.
 	FailClosed bool
-	// Logger logs calls that could not be checked. If it is nil, slog.Default() does.
+	// Logger logs calls that could not be checked. The default is slog.Default().
 	Logger *slog.Logger
 }
 

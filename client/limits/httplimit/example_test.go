@@ -45,7 +45,7 @@ func Example() {
 	// 429 Too Many Requests - has Retry-After: true
 }
 
-// Refuse requests while the cluster is unavailable. By default they are allowed.
+// Reject requests while the cluster is unavailable. By default they are allowed.
 func ExampleLimiter() {
 	c, err := client.Dial(context.Background(), client.Config{Addrs: []string{"127.0.0.1:7400"}})
 	if err != nil {

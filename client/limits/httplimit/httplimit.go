@@ -23,8 +23,8 @@ import (
 // Key returns the request to check for an HTTP request. If it returns false, the HTTP request is not limited.
 type Key func(r *http.Request) (limits.Request, bool)
 
-// ByNetwork returns a Key that identifies IPv4 clients by their address, and IPv6 clients by the first 64 bits of it,
-// because a client can use all addresses that begin with these. ip returns the client's address: clientip.Connection, or
+// ByNetwork returns a Key that identifies IPv4 clients by their address, and IPv6 clients by their /64 prefix,
+// because a client usually controls the whole prefix. ip returns the client's address: clientip.Connection, or
 // behind proxies clientip.XForwardedFor or clientip.Forwarded. Requests for which it returns "" are not limited.
 //
 // For IPv6 networks of another size, write a Key that calls clientip.Network.
@@ -57,9 +57,9 @@ type Limiter struct {
 	// Leased uses leased tokens, which saves most round trips; see limits.Limits.Async. While the cluster is
 	// unavailable, the on_unavailable setting of a policy then decides.
 	Leased bool
-	// OnError handles a request whose limit cannot be checked, because the cluster is unavailable. If it is nil, such
-	// requests are allowed, so that the service does not depend on the limiter. Requests with invalid values get status
-	// 400 instead, and other errors that are no outage get 500; see limits.IsOutage.
+	// OnError handles a request that cannot be checked because the cluster is unavailable. If it is nil, such requests are
+	// allowed (fail open), so that the service does not depend on the limiter. It is not called for other errors: requests
+	// with invalid values get status 400, and the rest get 500; see limits.IsOutage.
 	OnError func(w http.ResponseWriter, r *http.Request, err error, next http.Handler)
 	// Logger logs requests that could not be checked. The default is slog.Default().
 	Logger *slog.Logger

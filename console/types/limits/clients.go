@@ -35,13 +35,13 @@ var (
 	}
 	requestFields = subjectFields.Only("client_id", "resource", "ip", "region", "api_key", "weight")
 	resetFields   = subjectFields.Only("client_id", "resource", "ip", "region", "api_key", "policy_id")
-	// clientFields go into a URL, where an API key must not be.
+	// clientFields appear in URLs, so they must not include the API key.
 	clientFields = subjectFields.Only("client_id", "resource", "ip", "region", "policy_id")
 )
 
 func loadTop(r *page.Request, q *pb.LimitTopRequest, into **pb.LimitTopResponse) func(context.Context) error {
 	return func(ctx context.Context) error {
-		ctx, cancel := context.WithTimeout(ctx, page.Patience*4/5) // the service then returns the answers that it has
+		ctx, cancel := context.WithTimeout(ctx, page.Patience*4/5) // the service then returns partial results
 		defer cancel()
 		m, err := pb.NewLimitsClient(r.Conn).Top(ctx, q)
 		r.Silent(m.GetMissingNodes()...)
@@ -63,7 +63,7 @@ func denied(r *page.Request) (any, error) {
 	return d, r.Wait()
 }
 
-// subject leads from a denied client, which has the values of its policy's scope, to its limits.
+// subject links a denied client, given as the values of its policy's scope, to the page of its limits.
 func subject(r *page.Request) (any, error) {
 	var d policyData
 	if err := d.load(r); err != nil {

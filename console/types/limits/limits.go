@@ -168,7 +168,7 @@ func list(r *page.Request) (any, error) {
 }
 
 func search(r *page.Request, text string) (hits []page.Hit, _ error) {
-	if r.Principal.May(access.Read, access.Limits, text) { // a refusal would go into the audit log
+	if r.Principal.May(access.Read, access.Limits, text) { // a denied call would be written to the audit log
 		hits = exactHits(r, text)
 	}
 

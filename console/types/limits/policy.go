@@ -90,7 +90,7 @@ func policy(r *page.Request) (any, error) {
 	r.Go("the denied clients", loadTop(r, &pb.LimitTopRequest{Policy: name, PageSize: 5}, &d.Top))
 
 	r.Go("the clients", func(ctx context.Context) error {
-		// The token is before all ids. Without one, the service would count the clients.
+		// This token sorts before all ids. Without a token, the service would count the clients.
 		m, err := pb.NewPoliciesClient(r.Conn).ListClients(ctx, &pb.ListClientsRequest{PolicyId: name, PageSize: 1, PageToken: "\x00"})
 		d.Unassigned = err == nil && len(m.Clients) == 0
 		return err

@@ -38,7 +38,7 @@ type replayed struct {
 }
 
 func (p *replayer) replay(r *page.Request) (page.Done, error) {
-	// No service takes part in a replay. This call refuses viewers without a role for limits.
+	// A replay calls no service, so this call is only made to reject users without a role for limits.
 	if _, err := pb.NewPoliciesClient(r.Conn).ListPolicies(r.Context(), &pb.ListPoliciesRequest{PageSize: 1}); err != nil {
 		return page.Done{}, err
 	}

@@ -106,7 +106,7 @@ func (d *description) add(call fsm.Call) error {
 	})
 }
 
-// pinUpdate makes a change of rank depend on the assignments that the view has.
+// pinUpdate makes an update that changes a policy's rank conditional on the assignments in the view.
 func (d *description) pinUpdate(q catalog.PolicyEdit) error {
 	old, err := catalog.FindPolicy(d.view, q.Policy.ID())
 	if err == nil && old.Revision == q.Expected && old.Rank() == q.Policy.Rank() {

@@ -23,9 +23,9 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// applyFor is the time after which ApplyPolicies starts no more changes and returns an incomplete response. Many changes
-// can take longer than a request may, because each of them waits until all live nodes have it.
-const applyFor = serve.RequestTimeout / 2
+// applyTimeBudget is how long ApplyPolicies keeps starting changes before it returns an incomplete response. Each change waits
+// until all live nodes have it, so a large file can take longer than the request timeout.
+const applyTimeBudget = serve.RequestTimeout / 2
 
 // step is a change of the catalog that ApplyPolicies makes.
 type step struct {
@@ -50,7 +50,7 @@ func (s *policies) ApplyPolicies(ctx context.Context, q *pb.ApplyPoliciesRequest
 	begin := time.Now()
 	for _, step := range steps {
 		if !q.DryRun {
-			if r.Incomplete = time.Since(begin) > applyFor; r.Incomplete {
+			if r.Incomplete = time.Since(begin) > applyTimeBudget; r.Incomplete {
 				break
 			}
 			if _, err := s.node.Catalog(ctx, step.call); err != nil {
@@ -262,7 +262,7 @@ func (a *applier) assignment(client string, number uint32) (found catalog.Assign
 	return found, ok, nil
 }
 
-// some lists the first clients, and says how many others there are.
+// some lists the first few clients, followed by the number of the rest.
 func some(clients []string) string {
 	const most = 5
 	if len(clients) <= most {

@@ -101,16 +101,16 @@ func TestPoliciesCanBeAppliedOverREST(t *testing.T) {
 
 	const body = `{"policies":[{"name":"api","rate_limit":10,"time_window":1,"clients":[{"client_id":"*"}]}]}`
 	for _, want := range []int{2, 0} {
-		code, answer := c.REST(http.MethodPost, "/api/v1/policies:apply", body)
-		if list, _ := answer["changes"].([]any); code != http.StatusOK || len(list) != want {
-			t.Errorf("status %d, %v; want %d changes", code, answer, want)
+		code, resp := c.REST(http.MethodPost, "/api/v1/policies:apply", body)
+		if list, _ := resp["changes"].([]any); code != http.StatusOK || len(list) != want {
+			t.Errorf("status %d, %v; want %d changes", code, resp, want)
 		}
 	}
 }
 
 // Clients with the same settings are assigned by one command.
 func TestApplyAssignsManyClientsAtOnce(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) { // in real time, a slow machine would reach applyFor
+	synctest.Test(t, func(t *testing.T) { // in real time, a slow machine would reach applyTimeBudget
 		s, n := newPolicies(t)
 		commands := 0
 		n.before = func() { commands++ }

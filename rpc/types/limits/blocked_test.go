@@ -31,25 +31,25 @@ func TestABlockedClientIsDeniedAndTakesNoTokens(t *testing.T) {
 	api := pb.NewLimitsClient(c.Conn)
 	q := &pb.CheckRequest{ClientId: "a"}
 
-	answers := make(map[string]*pb.CheckResponse)
+	responses := make(map[string]*pb.CheckResponse)
 	var err error
-	if answers["check"], err = api.Check(t.Context(), q); err != nil {
+	if responses["check"], err = api.Check(t.Context(), q); err != nil {
 		t.Fatal(err)
 	}
-	if answers["peek"], err = api.Peek(t.Context(), q); err != nil {
+	if responses["peek"], err = api.Peek(t.Context(), q); err != nil {
 		t.Fatal(err)
 	}
-	if answers["async"], err = api.Check(t.Context(), &pb.CheckRequest{ClientId: "a", Async: true}); err != nil {
+	if responses["async"], err = api.Check(t.Context(), &pb.CheckRequest{ClientId: "a", Async: true}); err != nil {
 		t.Fatal(err)
 	}
-	if answers["by name"], err = api.Check(t.Context(), &pb.CheckRequest{ClientId: "a", Policies: ids}); err != nil {
+	if responses["by name"], err = api.Check(t.Context(), &pb.CheckRequest{ClientId: "a", Policies: ids}); err != nil {
 		t.Fatal(err)
 	}
 	reserved, err := api.Reserve(t.Context(), &pb.ReserveRequest{Check: q})
 	if err != nil || reserved.ReservationId != "" {
 		t.Fatalf("reservation %v, %v", reserved, err)
 	}
-	answers["reserve"] = reserved.Check
+	responses["reserve"] = reserved.Check
 	frame := func(method uint32, q, r proto.Message) {
 		t.Helper()
 		body, err := proto.Marshal(q)
@@ -69,15 +69,15 @@ func TestABlockedClientIsDeniedAndTakesNoTokens(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	answers["frame"] = new(pb.CheckResponse)
-	frame(methodCheck, q, answers["frame"])
+	responses["frame"] = new(pb.CheckResponse)
+	frame(methodCheck, q, responses["frame"])
 	var lease pb.LeaseResponse
 	frame(methodLease, &pb.LeaseRequest{Check: q, Want: 5, TtlMs: 1000}, &lease)
 	if lease.Granted != 0 || lease.Leasable || lease.OnUnavailable != pb.OnUnavailable_ON_UNAVAILABLE_DENY {
 		t.Errorf("lease: %v", &lease)
 	}
 
-	for name, r := range answers {
+	for name, r := range responses {
 		if r.Allowed || r.RetryAfter != -1 || r.PolicyApplied != ids[1] || r.RemainingQuota != 0 || len(r.Limits) != 1 || r.Limits[0].Limit != 0 {
 			t.Errorf("%s: %v", name, r)
 		}
@@ -162,7 +162,7 @@ func TestAClientCanHaveItsOwnBurst(t *testing.T) {
 	}
 }
 
-// The check is allowed, and its answer reports that the policy would have denied it.
+// The check is allowed, and its response reports that the policy would have denied it.
 func TestAShadowPolicyDoesNotBlockClients(t *testing.T) {
 	c := servetest.New(t, nil, Type)
 	defer c.Close()

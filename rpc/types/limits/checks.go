@@ -15,44 +15,45 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// checks executes the checks of a frame, and passes other operations to the embedded Batch. Its memory is reused for
-// later frames, because allocating it for each frame would cause half of a leader's garbage.
-type checks struct {
+// checkBatch is a serve.Batch that executes the checks of a frame and delegates other operations to the embedded Batch. It is
+// pooled, because checks are the hot path and allocating this state for every frame would put pressure on the garbage
+// collector.
+type checkBatch struct {
 	serve.Batch
 	limits  *service
-	of      []check
+	ops     []check
 	plans   []plan
-	bodies  []byte // of the calls
+	bodies  []byte // backing storage for the bodies of the calls
 	request pb.CheckRequest
-	room    answerRoom
+	respBuf responseBuf
 }
 
-// check is an operation of the frame. plan is nil if it is not a check.
+// check is the state of one operation of the frame. plan is nil if the operation is not a check.
 type check struct {
 	plan *plan
 	who  serve.Who
-	// refused is the error of a check that is not executed. If the check was executed in an earlier attempt, its result
-	// is returned nevertheless: the policy may have been deleted since then.
-	refused error
+	// rejected is the error of a check that could not be planned. It is not returned if an earlier attempt executed the
+	// check: the stored result stays valid even if, for example, the policy has since been deleted.
+	rejected error
 }
 
 const (
 	// callBytes is the expected size of a check in the log. Larger ones only cost an allocation.
 	callBytes = 48
-	// maxKept is the maximum size of a buffer that is reused, in bytes. Otherwise, small frames would keep the memory
-	// of large ones, which is not counted for them.
-	maxKept = 64 << 10
+	// maxPooledBytes is the size in bytes of the largest buffer that is reused. Without it, small frames would pin the memory of
+	// large ones, which their memory budget does not account for.
+	maxPooledBytes = 64 << 10
 )
 
 // batch implements serve.Service.
-func (l *service) batch(n int, usual serve.Batch) serve.Batch {
-	b, _ := l.batches.Get().(*checks)
+func (l *service) batch(n int, next serve.Batch) serve.Batch {
+	b, _ := l.batches.Get().(*checkBatch)
 	if b == nil {
-		b = &checks{limits: l}
+		b = &checkBatch{limits: l}
 	}
 
-	b.Batch = usual
-	b.of = slices.Grow(b.of[:0], n)[:n]
+	b.Batch = next
+	b.ops = slices.Grow(b.ops[:0], n)[:n]
 	b.bodies = slices.Grow(b.bodies[:0], callBytes*n)
 
 	b.plans = b.plans[:0]
@@ -63,22 +64,22 @@ func (l *service) batch(n int, usual serve.Batch) serve.Batch {
 }
 
 // plan returns an empty plan.
-func (b *checks) plan() *plan {
+func (b *checkBatch) plan() *plan {
 	if b.plans == nil {
-		b.plans = make([]plan, 0, len(b.of)) // with this capacity, plans are never moved
+		b.plans = make([]plan, 0, len(b.ops)) // with this capacity, plans are never moved
 	}
 	b.plans = b.plans[:len(b.plans)+1]
 	return &b.plans[len(b.plans)-1]
 }
 
 // End implements serve.Batch.
-func (b *checks) End() {
+func (b *checkBatch) End() {
 	b.Batch.End()
 	b.Batch = nil
-	clear(b.of)
+	clear(b.ops)
 	clear(b.plans)
 
-	if cap(b.bodies) > maxKept {
+	if cap(b.bodies) > maxPooledBytes {
 		b.bodies = nil
 	}
 
@@ -86,7 +87,7 @@ func (b *checks) End() {
 }
 
 // Prepare implements serve.Batch.
-func (b *checks) Prepare(i int, number uint32, request []byte, w serve.Who) (fsm.Call, error) {
+func (b *checkBatch) Prepare(i int, number uint32, request []byte, w serve.Who) (fsm.Call, error) {
 	if number != methodCheck || w.Frame.Query {
 		return b.Batch.Prepare(i, number, request, w)
 	}
@@ -97,12 +98,12 @@ func (b *checks) Prepare(i int, number uint32, request []byte, w serve.Who) (fsm
 	}
 
 	p := b.plan()
-	err := b.limits.planWithin(tenant.Of(w.Principal, access.Write, access.Limits), p, &b.request, b.limits.planCheckIn)
+	err := b.limits.planWithin(tenant.Of(w.Principal, access.Write, access.Limits), p, &b.request, b.limits.planCheck)
 	if err != nil {
 		*p = plan{}
 	}
 
-	b.of[i] = check{p, w, err}
+	b.ops[i] = check{p, w, err}
 	if w.Frame.Seq%32 == 0 && inject.On(inject.FailOpen) {
 		p.parts = nil
 	}
@@ -113,13 +114,14 @@ func (b *checks) Prepare(i int, number uint32, request []byte, w serve.Who) (fsm
 		return call, nil
 	}
 
-	// Either some limits are in other shards, no limit applies, or the check is refused. The frame then has a
-	// placeholder for the operation. Complete executes checks that need other shards.
+	// The check has limits in other shards, has no limits, or was rejected. A no-op keeps its position in the frame.
+	// Finish handles the last two cases, and Complete the first.
 	return fsm.Noop(), nil
 }
 
-// fitsFrame reports whether the only part of a plan can be in a frame for a shard. If the shard has split, the call is
-// forwarded to the subject's new shard, in the order of the frame.
+// fitsFrame reports whether the single part of a plan can be executed in a frame addressed to shard. That is also the case
+// if the shard has split and the part is in the subject's new shard, because the call is then forwarded there in frame
+// order.
 func (l *service) fitsFrame(p *plan, shard uint32) bool {
 	group := p.parts[0].group
 	if group == shard {
@@ -130,51 +132,51 @@ func (l *service) fitsFrame(p *plan, shard uint32) bool {
 }
 
 // Finish implements serve.Batch.
-func (b *checks) Finish(dst []byte, i int, d serve.Done) ([]byte, bool, error) {
-	c := &b.of[i]
+func (b *checkBatch) Finish(dst []byte, i int, d serve.Done) ([]byte, bool, error) {
+	c := &b.ops[i]
 	skipped := !d.Executed()
 	switch {
 	case c.plan == nil:
 		return b.Batch.Finish(dst, i, d)
-	case skipped && c.refused != nil:
-		return dst, false, c.refused
+	case skipped && c.rejected != nil:
+		return dst, false, c.rejected
 	case skipped && len(c.plan.parts) > 0:
 		return dst, true, nil
 	}
 
-	found := c.plan.unasked()
+	outcome := c.plan.localDecision()
 	if !skipped {
 		if err := d.Err(); err != nil {
 			return dst, false, err
 		}
 		var err error
-		if found, err = decided(c.plan, c.who.Frame.Shard, d.Body, d.At); err != nil {
+		if outcome, err = decodeDecision(c.plan, c.who.Frame.Shard, d.Body, d.At); err != nil {
 			return dst, false, err
 		}
 	}
 
-	dst, err := codec.Append(dst, b.limits.checked(&b.room, c.plan, found))
+	dst, err := codec.Append(dst, b.limits.finishCheck(&b.respBuf, c.plan, outcome))
 	return dst, false, err
 }
 
-// Complete implements serve.Batch. It executes a check that needs other shards than the frame's.
-func (b *checks) Complete(ctx context.Context, i int, d serve.Done) (proto.Message, error) {
-	c := &b.of[i]
+// Complete implements serve.Batch. It executes a check that involves shards other than the frame's.
+func (b *checkBatch) Complete(ctx context.Context, i int, d serve.Done) (proto.Message, error) {
+	c := &b.ops[i]
 	if c.plan == nil {
 		return b.Batch.Complete(ctx, i, d)
 	}
 
-	found, err := decide(ctx, c.plan, serve.Framed(b.limits.node, c.who))
+	outcome, err := decide(ctx, c.plan, serve.Framed(b.limits.node, c.who))
 	if err != nil {
 		return nil, err
 	}
-	return b.limits.checked(new(answerRoom), c.plan, found), nil
+	return b.limits.finishCheck(new(responseBuf), c.plan, outcome), nil
 }
 
-// checked returns the response to a check, and counts its decisions.
-func (l *service) checked(room *answerRoom, p *plan, d decision) *pb.CheckResponse {
-	m := l.answerIn(room, p, d.allowed, d.results, d.now)
-	l.countAnswer(p, m)
-	m.ReleaseToken = p.token(slots, d.holds)
-	return m
+// finishCheck builds the response to a check, including its release token, and records its decisions in the metrics.
+func (l *service) finishCheck(buf *responseBuf, p *plan, d decision) *pb.CheckResponse {
+	resp := l.responseInto(buf, p, d.allowed, d.results, d.now)
+	l.countResponse(p, resp)
+	resp.ReleaseToken = p.token(slots, d.holds)
+	return resp
 }

@@ -22,20 +22,20 @@ func (usual) End() {}
 func TestReusedChecksAreEmpty(t *testing.T) {
 	l := &service{}
 	for _, n := range []int{3, 1, 200, 2} {
-		b := l.batch(n, usual{}).(*checks)
-		if len(b.of) != n || len(b.plans) != 0 || len(b.bodies) != 0 {
-			t.Errorf("batch for %d operations: got %d operations, %d plans and %d bytes; want %d, 0 and 0", n, len(b.of), len(b.plans), len(b.bodies), n)
+		b := l.batch(n, usual{}).(*checkBatch)
+		if len(b.ops) != n || len(b.plans) != 0 || len(b.bodies) != 0 {
+			t.Errorf("batch for %d operations: got %d operations, %d plans and %d bytes; want %d, 0 and 0", n, len(b.ops), len(b.plans), len(b.bodies), n)
 		}
 
-		for i := range b.of {
-			if b.of[i].plan != nil {
+		for i := range b.ops {
+			if b.ops[i].plan != nil {
 				t.Errorf("operation %d of %d already has a plan", i, n)
 			}
-			b.of[i].plan = b.plan()
-			b.of[i].plan.weight = uint32(i + 1)
+			b.ops[i].plan = b.plan()
+			b.ops[i].plan.weight = uint32(i + 1)
 		}
 
-		of := b.of
+		of := b.ops
 		plans := b.plans
 
 		for i := range of {
@@ -55,8 +55,8 @@ func TestReusedChecksAreEmpty(t *testing.T) {
 
 // Otherwise, small frames would keep the memory of large ones, which is not counted for them.
 func TestLargeBuffersAreNotReused(t *testing.T) {
-	b := (&service{}).batch(1, usual{}).(*checks)
-	b.bodies = make([]byte, maxKept+1)
+	b := (&service{}).batch(1, usual{}).(*checkBatch)
+	b.bodies = make([]byte, maxPooledBytes+1)
 	b.End()
 	if b.bodies != nil {
 		t.Errorf("a buffer of %d bytes is kept", cap(b.bodies))

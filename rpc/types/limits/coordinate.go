@@ -14,49 +14,55 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/limits/policy"
 )
 
-// This file coordinates checks whose limits are in several groups, so that a check takes from all limits or from none.
-// It has two steps. First, every group reserves tokens. If all could, every group keeps its reservation. Otherwise, all
-// reservations are refunded. The caller gets the answer when all groups have confirmed. A reservation without a second
-// step expires.
+// This file coordinates checks whose limits span several groups, so that a check takes from all limits or from none. The
+// protocol resembles two-phase commit, with expiring reservations instead of locks:
 //
-// A request with a frame or an idempotency key can be executed again, even by two nodes at the same time. The first
-// step then finds the existing reservations. Groups record the second step: keep and refund have the same number there,
-// so the one that arrives first is executed, and the other one fails with a conflict. One group that can deny
-// decides: it gets the second step before the others, which follow its decision. If a request finds that its
-// reservations were refunded by an earlier attempt, it starts another round with new numbers.
+//  1. Reserve tokens in every group.
+//  2. If every group reserved, keep the reservations. Otherwise refund them all.
 //
-// The results of the two steps:
+// The client gets an "allowed" response only after all groups have confirmed. If the coordinating node crashes between
+// the steps, the reservations expire.
 //
-//	first step               second step                          answer
+// A request that came in a frame or has an idempotency key can be retried, even through two nodes at once. The first
+// step of a retry finds the existing reservations. For the second step, keep and refund use the same call number, so a
+// group executes whichever arrives first and fails the other with a conflict. To make all groups agree, one group with
+// an enforced limit, the decider, gets the second step first, and the others follow its outcome. An attempt that finds
+// its reservations refunded by an earlier attempt starts a new round with new call numbers.
+//
+// The possible outcomes:
+//
+//	first step               second step                          response
 //	all groups reserved      keep: all groups recorded it         allowed
 //	                         keep: one group has refunded before  that of the next round
-//	                         keep: one group does not answer      OUTCOME_UNKNOWN
+//	                         keep: one group does not respond     OUTCOME_UNKNOWN
 //	one group denied         refund                               denied
 //	the only group failed    none                                 its error; a retry finds the reservation
 //	one of several failed    refund, and no group has kept *      its error **
 //	                         refund, but a group may have kept    OUTCOME_UNKNOWN
 //
-// * This is certain in three cases: a group that can deny has recorded the refund; the request has no frame or key, so
-// there was no earlier attempt; or the error says that the group did not execute the first step of this attempt.
+// * This is certain in three cases: a group with an enforced limit has recorded the refund; the request has no frame or
+// key, so there was no earlier attempt; or the error shows that the group did not execute the first step.
 //
-// ** For a check that only takes tokens, OUTCOME_UNKNOWN becomes UNAVAILABLE: if its reservation is still executed, it
-// soon expires.
+// ** For a check that only takes tokens, OUTCOME_UNKNOWN becomes UNAVAILABLE, because a reservation that is still executed
+// expires soon.
 //
-// The policies may have changed since an earlier attempt. What a group recorded then stays valid. If it was the only
-// group and so made the whole decision, its result is the answer. The same holds if that group has split since; see
-// parts.go.
+// Policies may change between attempts, but what a group has recorded stays valid. If an earlier attempt involved only
+// that group, the group made the whole decision, and its stored result is the response. This holds even if the group has
+// since split; see parts.go.
 
 const (
 	// reserveTTL is how long reservations wait for the second step. It is longer than the longest deadline of a frame,
 	// so that no reservation expires before its confirmation arrives.
 	reserveTTL = fsm.MaxDeadline*time.Millisecond + 15*time.Second
-	// maxRounds is the maximum number of rounds. Their steps must fit into the window of a client.
+	// maxRounds bounds the rounds of one request. Each round has two steps, and all steps must fit into the window of
+	// results that a shard stores for a client.
 	maxRounds = fsm.MaxWindow / 2
 )
 
-// crossHold is set in the ids of reservations that are made here. The ids that shards generate are smaller.
+// crossHold is the bit that marks the ids of reservations made by a coordinator. Ids that shards generate never have it.
 const crossHold = 1 << 63
 
+// The alternatives for the second step, used as serve.CallID.Choice.
 const (
 	choiceKeep   = 1
 	choiceRefund = 2
@@ -68,7 +74,7 @@ type decision struct {
 	results []limits.LimitResult
 	holds   []hold
 	now     fsm.Time
-	// reserved is true if only the first step was executed.
+	// reserved is set if the result is only that of a first step, which must still be confirmed.
 	reserved bool
 }
 
@@ -89,31 +95,36 @@ func coordinate(ctx context.Context, p *plan, ttl time.Duration, c serve.Caller)
 	return decision{}, fsm.Errorf(fsm.Conflict, "this request failed too often: send it as a new request")
 }
 
-// round is an attempt to take from all parts.
+// round is one run of both steps over all parts.
 type round struct {
 	*plan
 	serve.Caller
-	ttl    time.Duration
-	number uint64      // of the first step
-	again  atomic.Bool // a first step was already executed in an earlier attempt
+	ttl      time.Duration
+	number   uint64      // call number of the first step; the second step has the next
+	replayed atomic.Bool // a first step was already executed in an earlier attempt
 }
 
+// run executes both steps. It returns errRefunded if the caller must start a new round.
 func (r *round) run(ctx context.Context) (decision, error) {
-	err := r.each(func(x *part) error { return r.take(ctx, x) })
-	for _, x := range r.parts {
-		if t := &x.result; t.Allowed && t.Hold != r.ID { // not a reservation: in an earlier attempt, the group was the only one and decided
+	err := r.each(func(pt *part) error { return r.reserve(ctx, pt) })
+
+	// An allowed result without our reservation id comes from an earlier attempt in which that group was the only one.
+	// Its decision stands, and whatever this attempt has reserved is refunded.
+	for _, pt := range r.parts {
+		if t := &pt.result; t.Allowed && t.Hold != r.ID {
 			r.refund(ctx, false)
-			return taken(r.plan, x.group, t, x.time), nil
+			return decisionFromTake(r.plan, pt.group, t, pt.time), nil
 		}
 	}
 
 	d := r.merge()
 	if err != nil {
-		return decision{}, r.failed(ctx, err)
+		return decision{}, r.abort(ctx, err)
 	}
 
 	if !d.allowed {
-		r.refund(ctx, false) // a group has recorded its denial, so no attempt can keep a reservation
+		// A group has recorded its denial, so no attempt can keep a reservation and the refunds need no ordering.
+		r.refund(ctx, false)
 		for i := range r.parts {
 			if r.parts[i].result.Allowed {
 				r.applyRefund(d.results, i)
@@ -126,47 +137,56 @@ func (r *round) run(ctx context.Context) (decision, error) {
 		return decision{}, err
 	}
 
-	for _, x := range r.parts {
-		if keys := x.reservedKeys(r.ttl == 0); len(keys) > 0 {
-			d.holds = append(d.holds, hold{group: x.group, id: r.ID, keys: keys})
+	// Report the holds that remain: all of them for a reservation, and only the concurrency slots for a check.
+	for _, pt := range r.parts {
+		if keys := pt.reservedKeys(r.ttl == 0); len(keys) > 0 {
+			d.holds = append(d.holds, hold{group: pt.group, id: r.ID, keys: keys})
 		}
 	}
 	return d, nil
 }
 
-// take executes the first step of a part.
-func (r *round) take(ctx context.Context, x *part) error {
-	wait := r.ttl
-	if wait == 0 {
-		wait = reserveTTL
+// reserve executes the first step for one part: it reserves the tokens and stores the result in the part.
+func (r *round) reserve(ctx context.Context, pt *part) error {
+	ttl := r.ttl
+	if ttl == 0 {
+		ttl = reserveTTL
 	}
 
-	x.result = limits.TakeResult{}
-	q := limits.ReserveRequest{
-		ID: r.ID, TTL: wait.Milliseconds(), TakeRequest: limits.TakeRequest{Weight: x.weight, Limits: x.limits},
+	pt.result = limits.TakeResult{}
+	req := limits.ReserveRequest{
+		ID: r.ID, TTL: ttl.Milliseconds(), TakeRequest: limits.TakeRequest{Weight: pt.weight, Limits: pt.limits},
 	}
-	body, out, err := r.propose(ctx, r.Caller, x, serve.CallID{Number: r.number}, fsm.Call{Type: limits.TypeID, Op: limits.OpReserve, Body: q.Append(nil)})
+	call := fsm.Call{Type: limits.TypeID, Op: limits.OpReserve, Body: req.Append(nil)}
+
+	body, out, err := r.propose(ctx, r.Caller, pt, serve.CallID{Number: r.number}, call)
 	if err != nil {
 		return err
 	}
 	if out.Replayed {
-		r.again.Store(true)
+		r.replayed.Store(true)
 	}
 
-	x.time = out.Time
-	x.result, err = limits.DecodeTakeResult(body)
+	pt.time = out.Time
+	pt.result, err = limits.DecodeTakeResult(body)
 	return err
 }
 
-// reservedKeys returns the keys of the limits from which a part has reserved. Shadow limits with too few tokens are not
-// among them. If slots is true, it only returns concurrency limits, whose slots stay in use after a check.
-func (p *part) reservedKeys(slots bool) []limits.Key {
+// reservedKeys returns the keys of the counters on which the part holds a reservation, which excludes shadow limits that
+// had too few tokens. If onlySlots is true, it returns only concurrency limits, whose slots stay held after a check.
+func (p *part) reservedKeys(onlySlots bool) []limits.Key {
 	all := p.limits
 	results := p.result.Limits
+
+	// If the lengths differ, the results come from an earlier attempt under other policies.
+	resultsMatch := len(results) == len(all)
+
 	var keys []limits.Key
 	for j := range all {
-		if (slots && all[j].Algorithm != limits.Concurrency) ||
-			(len(results) == len(all) && results[j].Denied) { // otherwise, the results are those of other policies in an earlier attempt
+		if onlySlots && all[j].Algorithm != limits.Concurrency {
+			continue
+		}
+		if resultsMatch && results[j].Denied {
 			continue
 		}
 		keys = append(keys, all[j].Key)
@@ -174,19 +194,19 @@ func (p *part) reservedKeys(slots bool) []limits.Key {
 	return keys
 }
 
-// ordered runs f for all parts. If contested is true, because other nodes may execute the same request, it first runs f
-// for the part that decides.
-func (r *round) ordered(contested bool, f func(*part) error) error {
+// deciderFirst runs f for all parts. contested means that another node may be executing the same request. In that case f runs
+// for the decider first, and for the other parts only if that succeeds.
+func (r *round) deciderFirst(contested bool, f func(*part) error) error {
 	first := r.decider()
 	if !contested || first < 0 {
 		return r.each(f)
 	}
 
-	x := &r.parts[first]
-	err := f(x)
-	if parts := r.follow(x, err); parts != nil {
+	pt := &r.parts[first]
+	err := f(pt)
+	if parts := r.partsAfterSplit(pt, err); parts != nil {
 		r.parts = slices.Replace(r.parts, first, first+1, parts...)
-		return r.ordered(contested, f)
+		return r.deciderFirst(contested, f)
 	}
 
 	if err != nil {
@@ -194,45 +214,48 @@ func (r *round) ordered(contested bool, f func(*part) error) error {
 	}
 
 	return r.each(func(other *part) error {
-		if other == x {
+		if other == pt {
 			return nil
 		}
 		return f(other)
 	})
 }
 
-// decider returns the index of the part that decides, or -1 if no limit can deny. Attempts with different topologies
-// must agree, so it is the part with the first such limit, preferably in the subject's slot.
+// decider returns the index of the part whose second step determines the outcome, or -1 if all limits are shadow limits.
+// Attempts that see different topologies must choose the same counter, so the choice is by limit, not by shard: the first
+// enforced limit in the subject's slot, or else the first enforced limit.
 func (r *round) decider() int {
 	subject := r.subjectSlot()
 	at := slices.IndexFunc(r.matches, func(m policy.Match) bool { return !m.Limit.Shadow && m.Limit.Home.Slot == subject })
 	if at < 0 {
 		at = slices.IndexFunc(r.matches, func(m policy.Match) bool { return !m.Limit.Shadow })
 	}
-	return slices.IndexFunc(r.parts, func(p part) bool { return slices.Contains(p.at, at) })
+	return slices.IndexFunc(r.parts, func(p part) bool { return slices.Contains(p.matchIndexes, at) })
 }
 
-// keep executes the second step if all groups have reserved. A check confirms its reservations. A reservation stays
-// unchanged, but the step prevents another attempt from refunding it.
+// keep executes the second step after all groups have reserved. For a check, it confirms the reservations. For a Reserve
+// call, the holds stay as they are, and recording the step only prevents another attempt from refunding them.
 func (r *round) keep(ctx context.Context) error {
-	// Only attempts with several parts refund. An earlier attempt may have had more, and so may one after a split.
-	if r.ttl != 0 && (!r.Named || (len(r.parts) == 1 && !r.again.Load() && !r.parts[0].divisible())) {
+	// A Reserve call can skip the step if no other attempt could refund. Only attempts with several parts refund, but an
+	// earlier attempt may have had several, and so may a later one after a split.
+	alwaysOnePart := len(r.parts) == 1 && !r.replayed.Load() && !r.parts[0].divisible()
+	if r.ttl != 0 && (!r.Named || alwaysOnePart) {
 		return nil
 	}
 
-	err := r.ordered(r.Named, func(x *part) error {
-		if len(x.reservedKeys(false)) == 0 {
+	err := r.deciderFirst(r.Named, func(pt *part) error {
+		if len(pt.reservedKeys(false)) == 0 {
 			return nil
 		}
 
 		call := fsm.Noop()
 		if r.ttl == 0 {
-			call = x.hold(r.ID).settle(limits.Confirm, 0)
-		} else if x.limits[0].Home.Known {
-			call = x.hold(0).settle(limits.Confirm, 0) // finds no hold, but unlike a Noop it follows the counters
+			call = pt.hold(r.ID).settle(limits.Confirm, 0)
+		} else if pt.limits[0].Home.Known {
+			call = pt.hold(0).settle(limits.Confirm, 0) // matches no hold, but unlike a no-op it detects moved counters
 		}
 
-		err := r.second(ctx, x, choiceKeep, call)
+		err := r.proposeSecondStep(ctx, pt, choiceKeep, call)
 		switch code := serve.CodeOf(err); {
 		case code == fsm.Skipped, code == fsm.NotFound && r.ttl != 0:
 			return nil
@@ -252,66 +275,75 @@ func (r *round) keep(ctx context.Context) error {
 	return nil
 }
 
-// second proposes a second step. It does so even if the caller has left, because its reservations would block other
-// requests.
-func (r *round) second(ctx context.Context, x *part, choice uint64, call fsm.Call) error {
+// proposeSecondStep proposes a second step. It ignores the cancellation of ctx, because abandoned reservations would hold tokens that
+// other requests need.
+func (r *round) proposeSecondStep(ctx context.Context, pt *part, choice uint64, call fsm.Call) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), serve.RequestTimeout)
 	defer cancel()
-	_, _, err := r.propose(ctx, r.Caller, x, serve.CallID{Number: r.number + 1, Choice: choice}, call)
+	_, _, err := r.propose(ctx, r.Caller, pt, serve.CallID{Number: r.number + 1, Choice: choice}, call)
 	return err
 }
 
 // nothingTaken is the error message if the first step failed and had no effect.
 const nothingTaken = "not all shards could reserve in time; nothing was taken"
 
-// failed refunds the reservations after the first step failed, and returns the error for the caller.
-func (r *round) failed(ctx context.Context, err error) error {
+// abort refunds the reservations after the first step has failed, and returns the error for the client.
+func (r *round) abort(ctx context.Context, err error) error {
 	err = fmt.Errorf("reserve: %w", err)
 	if len(r.parts) == 1 { // a retry finds the reservation, if there is one
 		return err
 	}
 
-	// With these codes, the group has not executed the first step of any attempt: it checks its record of earlier
-	// attempts before the deadline. Even then, the refund must begin with the group that decides, because an attempt
+	// Expired and Conflict prove that the group has not executed the first step of any attempt, because a group looks for
+	// a stored result before it checks the deadline. Even then the refund must start at the decider, because an attempt
 	// with a later deadline may be in progress.
 	code := serve.CodeOf(err)
-	never := code == fsm.Expired || code == fsm.Conflict
-	if decided := r.refund(ctx, r.Named); r.Named && !never && (!decided || r.mayHaveTaken()) {
+	neverExecuted := code == fsm.Expired || code == fsm.Conflict
+	refundIsFinal := r.refund(ctx, r.Named)
+
+	// Another attempt of the same request may have taken the tokens.
+	if r.Named && !neverExecuted && (!refundIsFinal || r.mayHaveTaken()) {
 		return fmt.Errorf("%w: %w", fsm.ErrOutcomeUnknown, err)
 	}
-	if errors.Is(err, fsm.ErrOutcomeUnknown) && !r.lasts() {
-		return serve.Errorf(serve.Unavailable, "%s: %s", nothingTaken, err.Error()) // not wrapped, because this outcome is known
+
+	// A first step that is executed late only makes a reservation that soon expires, so the outcome is known. The cause is
+	// not wrapped, or the error would still match ErrOutcomeUnknown.
+	if errors.Is(err, fsm.ErrOutcomeUnknown) && !r.leavesLongHold() {
+		return serve.Errorf(serve.Unavailable, "%s: %s", nothingTaken, err.Error())
 	}
 	return err
 }
 
 // mayHaveTaken reports whether an earlier attempt may have taken the tokens in one step, before a split separated the
-// parts. Any part that answers would return that result.
+// parts. Any part that had responded would have returned that result.
 func (r *round) mayHaveTaken() bool {
 	return r.ttl == 0 && r.matches[0].Limit.Home.Known && !slices.ContainsFunc(r.parts, func(p part) bool { return p.time != 0 })
 }
 
-// lasts reports whether a reservation would last for long if its first step was executed after the refund.
-func (r *round) lasts() bool {
+// leavesLongHold reports whether a first step that is executed after the refund would leave a long-lived hold: a reservation with
+// the client's TTL, or a concurrency slot.
+func (r *round) leavesLongHold() bool {
 	return r.ttl != 0 || slices.ContainsFunc(r.parts, func(p part) bool { return len(p.slots(r.ID)) > 0 })
 }
 
-// refund executes the second step if not all groups have reserved. decided reports whether a group that can deny has
-// recorded it, so that no attempt can keep its reservations. Reservations that cannot be refunded now expire.
+// refund executes the second step when not all groups have reserved. decided reports whether a group with an enforced
+// limit has recorded a refund or a denial, after which no attempt can keep its reservations. Errors are ignored, because a
+// reservation that cannot be refunded expires.
 func (r *round) refund(ctx context.Context, contested bool) (decided bool) {
 	var recorded atomic.Bool
-	_ = r.ordered(contested, func(x *part) error {
-		if t := &x.result; len(t.Limits) > 0 && (!t.Allowed || len(x.reservedKeys(false)) == 0) {
+	_ = r.deciderFirst(contested, func(pt *part) error {
+		// A group that has responded without reserving has nothing to refund.
+		if t := &pt.result; len(t.Limits) > 0 && (!t.Allowed || len(pt.reservedKeys(false)) == 0) {
 			recorded.CompareAndSwap(false, !t.Allowed)
 			return nil
 		}
 
-		err := r.second(ctx, x, choiceRefund, x.hold(r.ID).settle(limits.Charge, 0))
+		err := r.proposeSecondStep(ctx, pt, choiceRefund, pt.hold(r.ID).settle(limits.Charge, 0))
 		if serve.CodeOf(err) == fsm.NotFound {
 			err = nil // there was nothing to refund
 		}
 
-		recorded.CompareAndSwap(false, err == nil && x.denies())
+		recorded.CompareAndSwap(false, err == nil && pt.canDeny())
 		return err
 	})
 
@@ -320,7 +352,7 @@ func (r *round) refund(ctx context.Context, contested bool) (decided bool) {
 
 // applyRefund updates the results of a part whose reservation was refunded.
 func (p *plan) applyRefund(results []limits.LimitResult, i int) {
-	for _, at := range p.parts[i].at {
+	for _, at := range p.parts[i].matchIndexes {
 		if r := &results[at]; !r.Denied {
 			r.Remaining += p.parts[i].weight
 			r.Used -= min(p.parts[i].weight, r.Used)
@@ -328,8 +360,8 @@ func (p *plan) applyRefund(results []limits.LimitResult, i int) {
 	}
 }
 
-// denies reports whether the part can deny. Shadow limits cannot.
-func (p *part) denies() bool {
+// canDeny reports whether the part has an enforced (non-shadow) limit.
+func (p *part) canDeny() bool {
 	return slices.ContainsFunc(p.limits, func(l limits.Limit) bool { return !l.Shadow })
 }
 

@@ -36,10 +36,10 @@ type groups struct {
 type fault int
 
 const (
-	fine     fault = iota
-	refused        // not executed; the caller gets ErrOverloaded
-	lost           // not executed; the caller gets ErrOutcomeUnknown
-	answered       // executed; the caller gets ErrOutcomeUnknown
+	fine         fault = iota
+	rejected           // not executed; the caller gets ErrOverloaded
+	lost               // not executed; the caller gets ErrOutcomeUnknown
+	responseLost       // executed; the caller gets ErrOutcomeUnknown
 )
 
 func newGroups(t *testing.T, ids ...uint32) *groups {
@@ -89,7 +89,7 @@ func (g *groups) Propose(_ context.Context, group uint32, f *fsm.Frame) (fsm.Fra
 	g.calls++
 
 	switch what {
-	case refused:
+	case rejected:
 		return fsm.FrameOutcome{}, fmt.Errorf("shard %d: %w", group, fsm.ErrOverloaded)
 	case lost:
 		return fsm.FrameOutcome{}, fmt.Errorf("shard %d: %w", group, fsm.ErrOutcomeUnknown)
@@ -103,7 +103,7 @@ func (g *groups) Propose(_ context.Context, group uint32, f *fsm.Frame) (fsm.Fra
 		return fsm.FrameOutcome{}, fsm.ErrClosed
 	}
 
-	if what == answered {
+	if what == responseLost {
 		return fsm.FrameOutcome{}, fmt.Errorf("shard %d: %w", group, fsm.ErrOutcomeUnknown)
 	}
 	return out[0].Frames[0], nil
@@ -152,7 +152,7 @@ func planOf(weight uint32, all ...limits.Limit) *plan {
 	p := &plan{weight: weight}
 	for i, l := range all {
 		p.matches = append(p.matches, policy.Match{Limit: l})
-		p.parts = append(p.parts, part{group: l.Policy, weight: weight, limits: []limits.Limit{l}, at: []int{i}})
+		p.parts = append(p.parts, part{group: l.Policy, weight: weight, limits: []limits.Limit{l}, matchIndexes: []int{i}})
 	}
 	return p
 }
@@ -167,14 +167,14 @@ const (
 	most   = 6 // maximum number of calls in a round: two steps and a refund, in two groups
 )
 
-// Each combination of two faults is tested. The request is repeated until it has an answer.
+// Each combination of two faults is tested. The request is repeated until it has a response.
 func TestRetriedRequestTakesExactlyOnceDespiteFaults(t *testing.T) {
 	for _, ttl := range []time.Duration{0, time.Minute} {
 		for _, slots := range []bool{false, true} {
 			for first := range most {
 				for second := range most {
-					for _, one := range []fault{refused, lost, answered} {
-						for _, two := range []fault{fine, refused, lost, answered} {
+					for _, one := range []fault{rejected, lost, responseLost} {
+						for _, two := range []fault{fine, rejected, lost, responseLost} {
 							repeated(t, ttl, slots, map[int]fault{first: one, second: two})
 						}
 					}
@@ -239,8 +239,8 @@ func repeated(t *testing.T, ttl time.Duration, slots bool, faults map[int]fault)
 func TestRetriedDeniedRequestTakesNothingDespiteFaults(t *testing.T) {
 	for first := range most {
 		for second := range most {
-			for _, one := range []fault{refused, lost, answered} {
-				for _, two := range []fault{fine, refused, lost, answered} {
+			for _, one := range []fault{rejected, lost, responseLost} {
+				for _, two := range []fault{fine, rejected, lost, responseLost} {
 					g := newGroups(t, 1, 2)
 					faults := map[int]fault{first: one, second: two}
 					g.fault = func(n int, _ uint32) fault { return faults[n] }
@@ -285,7 +285,7 @@ func (g *groups) settled(h *hold, actual uint32) ([]byte, error) {
 
 // The error says that nothing was taken. That must be true as soon as the remaining reservations have expired.
 func TestRequestWithoutEffectHasRetryableError(t *testing.T) {
-	for _, what := range []fault{refused, lost, answered} {
+	for _, what := range []fault{rejected, lost, responseLost} {
 		g := newGroups(t, 1, 2)
 		g.fault = func(_ int, group uint32) fault {
 			if group == 2 {
@@ -455,7 +455,7 @@ func TestUnknownOutcomeIsReportedAsSuch(t *testing.T) {
 	}
 
 	g := newGroups(t, 1, 2)
-	g.fault = func(n int, group uint32) fault { return map[bool]fault{true: refused}[n >= 2 && group == 2] }
+	g.fault = func(n int, group uint32) fault { return map[bool]fault{true: rejected}[n >= 2 && group == 2] }
 	_, err := coordinate(t.Context(), planOf(weight, limitIn(1), limitIn(2)), 0, serve.Anonymous(g))
 	if serve.KindOf(err) != serve.OutcomeUnknown {
 		t.Errorf("only one of two groups confirmed: got error %v of kind %v, want outcome unknown", err, serve.KindOf(err))
@@ -471,8 +471,8 @@ func TestDifferentWeightsAreTakenAtomically(t *testing.T) {
 	ask := func(a, b uint32) bool {
 		p := &plan{matches: []policy.Match{{Limit: limitIn(1)}, {Limit: other}}}
 		p.parts = []part{
-			{group: 1, weight: a, limits: []limits.Limit{limitIn(1)}, at: []int{0}},
-			{group: 1, weight: b, limits: []limits.Limit{other}, at: []int{1}},
+			{group: 1, weight: a, limits: []limits.Limit{limitIn(1)}, matchIndexes: []int{0}},
+			{group: 1, weight: b, limits: []limits.Limit{other}, matchIndexes: []int{1}},
 		}
 
 		d, err := decide(t.Context(), p, serve.Anonymous(g))

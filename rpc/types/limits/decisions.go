@@ -23,10 +23,10 @@ type decisions struct {
 type outcomes struct{ allowed, denied, shadowDenied prometheus.Counter }
 
 const (
-	// maxCounted is the maximum number of policies with counters of their own. The others are counted together, because
-	// every label value costs memory here and in Prometheus.
+	// maxCounted caps the cardinality of the policy label, because every label value costs memory here and in Prometheus.
+	// Further policies are counted together.
 	maxCounted = 1000
-	// others is their label. No policy can have this name.
+	// others is the label for policies beyond maxCounted. It is not a valid policy name.
 	others = "(others)"
 )
 
@@ -90,8 +90,8 @@ func (d *decisions) add(policy string) *outcomes {
 	return c
 }
 
-// countAnswer counts the decision of each policy that applied to a check.
-func (l *service) countAnswer(p *plan, r *pb.CheckResponse) {
+// countResponse counts the decision of each policy that applied to a check.
+func (l *service) countResponse(p *plan, r *pb.CheckResponse) {
 	for _, s := range r.Limits {
 		if s.PolicyName != "" { // otherwise, the policy was deleted in the meantime
 			l.count(p, s.PolicyName, s.Scope, s.Denied, s.Shadow)

@@ -49,8 +49,8 @@ func TestDecisionsOfAllProtocolsAreCountedByPolicy(t *testing.T) {
 	if _, err := api.Check(t.Context(), q); err != nil {
 		t.Fatal(err)
 	}
-	if status, answer := c.REST(http.MethodPost, "/api/v1/ratelimit/check", `{"client_id":"a"}`); status != http.StatusOK {
-		t.Fatal(status, answer)
+	if status, resp := c.REST(http.MethodPost, "/api/v1/ratelimit/check", `{"client_id":"a"}`); status != http.StatusOK {
+		t.Fatal(status, resp)
 	}
 	if _, err := api.Reserve(t.Context(), &pb.ReserveRequest{Check: q}); err != nil {
 		t.Fatal(err)
@@ -136,7 +136,7 @@ descriptors:
 
 func TestTheNumberOfCountedPoliciesIsBounded(t *testing.T) {
 	d := newDecisions()
-	d.count("\xff", false, false) // an invalid name, which Prometheus would refuse
+	d.count("\xff", false, false) // an invalid name, which Prometheus would reject
 
 	for i := range 3 * maxCounted {
 		d.count(fmt.Sprint("p", i), false, false)

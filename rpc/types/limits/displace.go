@@ -13,8 +13,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// rival is a policy as a request leaves it. Its stored assignments count even if the request replaces them, because
-// a request can stop midway.
+// rival is a policy as it will be after a request. Its stored assignments count even if the request replaces them, because
+// a request can fail partway.
 type rival struct {
 	catalog.Policy
 	added      []catalog.Assignment
@@ -47,7 +47,8 @@ func (d *description) displaced(ctx context.Context, protected func(string) bool
 	return names, s.err
 }
 
-// crowds reports whether a changed policy is one of so many for every client that p may not decide a check; see deciding.
+// crowds reports whether, with the changed policy, so many policies apply to every client that p could be dropped from a
+// check; see selectEnforced.
 func (d *description) crowds(s *assignmentSearch, stored []catalog.Policy, p *catalog.Policy) bool {
 	everyone, err := catalog.AssignmentsOf(d.view, catalog.Everyone)
 	s.err = cmp.Or(s.err, err)
@@ -106,7 +107,7 @@ func (s *assignmentSearch) outranks(ctx context.Context, r *rival, p *catalog.Po
 		return slices.ContainsFunc(r.added, wins) || s.contains(ctx, &r.Policy, wins)
 	}
 
-	// A client whose assignment ends gets that of everyone.
+	// A client whose assignment ends falls back to the assignment to every client.
 	return slices.ContainsFunc(append(s.of(&r.Policy, catalog.Everyone), r.added...), wins)
 }
 
@@ -133,7 +134,7 @@ func (s *assignmentSearch) contains(ctx context.Context, p *catalog.Policy, f fu
 	}
 }
 
-// checkCrowdingOfUpdate does what checkCrowding does for a policy of every client that is switched on or gets another rank.
+// checkCrowdingOfUpdate is like checkCrowding, for an update that activates or re-ranks a policy assigned to every client.
 func (s *policies) checkCrowdingOfUpdate(old, p *catalog.Policy) error {
 	if old.Active && old.Rank() == p.Rank() {
 		return nil
@@ -152,8 +153,8 @@ func (s *policies) checkCrowdingOfUpdate(old, p *catalog.Policy) error {
 	return search.err
 }
 
-// checkCrowding refuses an assignment after which more limits would apply to a check than can decide it. It cannot try
-// all clients and resources; see deciding.
+// checkCrowding rejects an assignment after which more than limits.MaxLimits limits would apply to a check. It is best
+// effort, because it cannot try every client and resource; selectEnforced handles the cases that it misses.
 func (s *policies) checkCrowding(p *catalog.Policy, a *catalog.Assign) error {
 	if a.Unlimited || !p.Active {
 		return nil

@@ -29,7 +29,7 @@ func (s *policies) ImportEnvoy(ctx context.Context, q *pb.ImportEnvoyRequest) (*
 		return nil, err
 	}
 
-	// One at a time, so that each import sees how much room the previous one has left.
+	// Imports are serialized, so that each one sees how much capacity the previous one has left.
 	select {
 	case s.importing <- struct{}{}:
 		defer func() { <-s.importing }()
@@ -37,7 +37,7 @@ func (s *policies) ImportEnvoy(ctx context.Context, q *pb.ImportEnvoyRequest) (*
 		return nil, ctx.Err()
 	}
 
-	if err := s.checkRoom(namesOf(ctx, access.Admin), d); err != nil {
+	if err := s.checkCapacity(namesOf(ctx, access.Admin), d); err != nil {
 		return nil, err
 	}
 
@@ -49,12 +49,12 @@ func (s *policies) ImportEnvoy(ctx context.Context, q *pb.ImportEnvoyRequest) (*
 	return &pb.ImportEnvoyResponse{Domain: d.Name, Rules: uint32(d.Rules)}, nil
 }
 
-// The caps of all domains together, because every node keeps them in memory. Imports through different nodes at the same
-// time can exceed them slightly.
+// Limits on all domains together, because every node keeps them in memory. Concurrent imports through different nodes can
+// exceed the limits slightly.
 const maxDomains, maxDomainMemory = 1000, 64 << 20
 
-// checkRoom returns an error if a domain does not fit beside the others.
-func (s *policies) checkRoom(names tenant.Names, d *envoyrls.Domain) error {
+// checkCapacity returns an error if importing a domain would exceed the limits on all domains.
+func (s *policies) checkCapacity(names tenant.Names, d *envoyrls.Domain) error {
 	count := tenant.Use{More: 1}
 	memory := tenant.Use{More: d.Memory}
 	for name, other := range s.envoy.Domains() {

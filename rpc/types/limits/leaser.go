@@ -19,14 +19,14 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/limits/policy"
 )
 
-// leaser manages the leases of this node, for checks with async.
+// leaser holds this node's own leases, from which it decides REST and gRPC checks that set async.
 type leaser struct {
 	limits *service
-	node   *access.Principal // takes the leases; each check that uses one is authorized by itself
+	node   *access.Principal // requests the leases; each check that uses one is authorized separately
 	table  *lease.Table[leaseKey]
 }
 
-// leaseKey has the values of a check by which limits count.
+// leaseKey identifies a lease by the values that limits count by.
 type leaseKey struct{ client, apiKey, resource, ip, region string }
 
 func (k leaseKey) hash() uint64 {
@@ -37,51 +37,53 @@ func (k leaseKey) hash() uint64 {
 	return h*31 + xxh3.HashString(k.region)
 }
 
-// leaseKeyOf returns the key of a request. It copies the strings, because the table keeps them and they would keep the
-// whole request in memory.
-func leaseKeyOf(q *policy.Request) leaseKey {
+// leaseKeyOf returns the lease key of a request. It copies the strings, because the table retains the key, which would
+// otherwise pin the whole request in memory.
+func leaseKeyOf(req *policy.Request) leaseKey {
 	return leaseKey{
-		strings.Clone(q.Client), strings.Clone(q.APIKey), strings.Clone(q.Resource), strings.Clone(q.IP), strings.Clone(q.Region),
+		strings.Clone(req.Client), strings.Clone(req.APIKey), strings.Clone(req.Resource), strings.Clone(req.IP), strings.Clone(req.Region),
 	}
 }
 
 func newLeaser(l *service) *leaser {
-	x := &leaser{limits: l, node: access.Unrestricted(access.NodeName)}
-	x.table = lease.New(x.ask, leaseKey.hash)
-	return x
+	ls := &leaser{limits: l, node: access.Unrestricted(access.NodeName)}
+	ls.table = lease.New(ls.requestLease, leaseKey.hash)
+	return ls
 }
 
-func (x *leaser) close(ctx context.Context) { x.table.Close(ctx) }
+func (ls *leaser) close(ctx context.Context) { ls.table.Close(ctx) }
 
-// check answers from a lease. If there is none, it requests one for later checks and returns nil.
-func (x *leaser) check(p *plan) *pb.CheckResponse {
+// check tries to decide from a lease, without blocking. If it cannot, it returns nil and the caller must go to the shard.
+// A missing lease is requested in the background for later checks.
+func (ls *leaser) check(p *plan) *pb.CheckResponse {
 	if len(p.parts) != 1 || len(p.request.Policies) > 0 {
 		return nil
 	}
 
-	d, ok := x.table.Now(leaseKeyOf(&p.request), p.weight)
+	d, ok := ls.table.Now(leaseKeyOf(&p.request), p.weight)
 	if !ok || d.Fallback {
 		return nil
 	}
 
-	r := &pb.CheckResponse{Allowed: d.Allowed, RemainingQuota: d.Left, PolicyApplied: p.matches[0].Policy.ID()}
+	resp := &pb.CheckResponse{Allowed: d.Allowed, RemainingQuota: d.Left, PolicyApplied: p.matches[0].Policy.ID()}
 	if !d.Allowed {
-		r.RetryAfter = d.Retry.Seconds()
+		resp.RetryAfter = d.Retry.Seconds()
 	}
-	return r
+	return resp
 }
 
-func (x *leaser) ask(ctx context.Context, key leaseKey, q lease.Request) (lease.Grant, error) {
+// requestLease requests a lease from the shard for the lease table. An empty Grant means that the limits cannot be leased.
+func (ls *leaser) requestLease(ctx context.Context, key leaseKey, req lease.Request) (lease.Grant, error) {
 	request := &pb.LeaseRequest{
 		Check: &pb.CheckRequest{ClientId: key.client, ApiKey: key.apiKey, Resource: key.resource, Ip: key.ip, Region: key.region},
-		Want:  q.Want, TtlMs: uint32(q.TTL.Milliseconds()),
+		Want:  req.Want, TtlMs: uint32(req.TTL.Milliseconds()),
 	}
 
-	for _, r := range q.Returns {
-		request.Returns = append(request.Returns, &pb.LeaseReturn{LeaseId: r.ID, Unused: r.Unused})
+	for _, ret := range req.Returns {
+		request.Returns = append(request.Returns, &pb.LeaseReturn{LeaseId: ret.ID, Unused: ret.Unused})
 	}
 
-	p, call, err := x.limits.planLease(x.node, request)
+	p, call, err := ls.limits.planLease(ls.node, request)
 	if err != nil {
 		return lease.Grant{}, err
 	}
@@ -89,7 +91,7 @@ func (x *leaser) ask(ctx context.Context, key leaseKey, q lease.Request) (lease.
 		return lease.Grant{}, nil
 	}
 
-	out, err := x.limits.node.Do(ctx, p.parts[0].group, []fsm.Call{call})
+	out, err := ls.limits.node.Do(ctx, p.parts[0].group, []fsm.Call{call})
 	if err != nil {
 		return lease.Grant{}, err
 	}
@@ -117,8 +119,8 @@ func (x *leaser) ask(ctx context.Context, key leaseKey, q lease.Request) (lease.
 }
 
 // lease plans a lease for an SDK.
-func (l *service) lease(q *pb.LeaseRequest, w serve.Who) (serve.Step, error) {
-	p, call, err := l.planLease(w.Principal, q)
+func (l *service) lease(req *pb.LeaseRequest, w serve.Who) (serve.Step, error) {
+	p, call, err := l.planLease(w.Principal, req)
 	if err != nil {
 		return serve.Step{}, err
 	}
@@ -130,7 +132,7 @@ func (l *service) lease(q *pb.LeaseRequest, w serve.Who) (serve.Step, error) {
 		if err := d.Err(); err != nil {
 			return nil, err
 		}
-		return l.leaseAnswer(p, d.Body, d.At)
+		return l.leaseResponse(p, d.Body, d.At)
 	}}
 
 	if call.Type == 0 {
@@ -146,24 +148,24 @@ func (l *service) lease(q *pb.LeaseRequest, w serve.Who) (serve.Step, error) {
 
 // planLease finds the limits of a lease. The call is empty if they cannot be leased, because no limit applies or they
 // are in several groups.
-func (l *service) planLease(caller *access.Principal, q *pb.LeaseRequest) (*plan, fsm.Call, error) {
-	p, err := l.planFor(tenant.Of(caller, access.Write, access.Limits), q.Check, l.planCheckIn)
+func (l *service) planLease(caller *access.Principal, req *pb.LeaseRequest) (*plan, fsm.Call, error) {
+	p, err := l.planFor(tenant.Of(caller, access.Write, access.Limits), req.Check, l.planCheck)
 	if err != nil {
 		return nil, fsm.Call{}, err
 	}
-	if q.TtlMs < 1 || q.TtlMs > limits.MaxLease {
+	if req.TtlMs < 1 || req.TtlMs > limits.MaxLease {
 		return nil, fsm.Call{}, serve.Invalidf("ttl_ms must be 1 to %d", limits.MaxLease)
 	}
-	if len(q.Returns) > limits.MaxReturns {
+	if len(req.Returns) > limits.MaxReturns {
 		return nil, fsm.Call{}, serve.Invalidf("at most %d leases can be returned at once", limits.MaxReturns)
 	}
 	if len(p.parts) != 1 {
 		return p, fsm.Call{}, nil
 	}
 
-	request := limits.LeaseRequest{Want: q.Want, TTL: fsm.Millis(q.TtlMs), Limits: p.parts[0].limits}
-	for _, r := range q.Returns {
-		request.Returns = append(request.Returns, limits.LeaseReturn{ID: r.LeaseId, Unused: r.Unused})
+	request := limits.LeaseRequest{Want: req.Want, TTL: fsm.Millis(req.TtlMs), Limits: p.parts[0].limits}
+	for _, ret := range req.Returns {
+		request.Returns = append(request.Returns, limits.LeaseReturn{ID: ret.LeaseId, Unused: ret.Unused})
 	}
 	return p, fsm.Call{Type: limits.TypeID, Op: limits.OpLease, Body: request.Append(nil)}, nil
 }
@@ -173,33 +175,33 @@ var onUnavailable = map[string]pb.OnUnavailable{
 	"local": pb.OnUnavailable_ON_UNAVAILABLE_LOCAL,
 }
 
-// noLease returns the response for limits that cannot be leased. It has the rates of the limits, which the SDK applies
-// if the cluster cannot be reached.
+// noLease returns the response for limits that cannot be leased. It includes their rates, which the SDK enforces locally
+// if the cluster is unreachable.
 func (l *service) noLease(p *plan) *pb.LeaseResponse {
 	rates := make([]limits.LimitResult, len(p.matches))
 	for i := range rates {
 		rates[i] = limits.LimitResult{Policy: p.matches[i].Limit.Policy, Shadow: p.matches[i].Limit.Shadow}
 	}
-	return &pb.LeaseResponse{State: l.answer(p, true, rates, 0), OnUnavailable: strictest(p)}
+	return &pb.LeaseResponse{State: l.response(p, true, rates, 0), OnUnavailable: strictestFallback(p)}
 }
 
-// leaseAnswer returns the response to a lease request.
-func (l *service) leaseAnswer(p *plan, body []byte, now fsm.Time) (*pb.LeaseResponse, error) {
+// leaseResponse returns the response to a lease request.
+func (l *service) leaseResponse(p *plan, body []byte, now fsm.Time) (*pb.LeaseResponse, error) {
 	g, err := limits.DecodeLeaseResult(body)
 	if err != nil {
 		return nil, err
 	}
 
-	r := &pb.LeaseResponse{
+	resp := &pb.LeaseResponse{
 		Granted: g.Granted, ValidMs: uint32(g.TTL), Leasable: g.Leasable, LeaseId: g.ID,
-		State: l.answer(p, g.State.Allowed, g.State.Limits, now), OnUnavailable: strictest(p),
+		State: l.response(p, g.State.Allowed, g.State.Limits, now), OnUnavailable: strictestFallback(p),
 	}
-	return r, nil
+	return resp, nil
 }
 
-// strictest returns what to do if the cluster cannot be reached. If several policies apply, deny comes before local,
-// and local before allow.
-func strictest(p *plan) pb.OnUnavailable {
+// strictestFallback returns the strictest on_unavailable mode of the plan's policies: deny, then local, then allow. A block counts
+// as deny.
+func strictestFallback(p *plan) pb.OnUnavailable {
 	mode := pb.OnUnavailable_ON_UNAVAILABLE_ALLOW
 	for i := range p.matches {
 		if blocks(&p.matches[i]) {

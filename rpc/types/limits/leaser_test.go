@@ -27,7 +27,7 @@ func TestLeaseKeysAreShort(t *testing.T) {
 	l := &service{node: n, resolver: resolver}
 	long := strings.Repeat("x", 1<<20)
 	p := &plan{}
-	err = l.planIn(p, &pb.CheckRequest{ClientId: long, ApiKey: long, Resource: long, Region: long, Ip: "fe80::1%" + long})
+	err = l.resolveLimits(p, &pb.CheckRequest{ClientId: long, ApiKey: long, Resource: long, Region: long, Ip: "fe80::1%" + long})
 	if err != nil {
 		t.Fatal(err)
 	}

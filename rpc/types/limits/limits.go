@@ -1,5 +1,3 @@
-// Package limits implements the service for rate limits. It finds the policies that apply to a request and takes tokens
-// from their counters.
 package limits
 
 import (
@@ -41,7 +39,7 @@ var Type = serve.Type{
 	Open: open,
 }
 
-// Numbers of operations in frames. They are part of the protocol: see Op in data.proto.
+// Operation numbers in frames. They are part of the wire protocol; see Op in data.proto.
 const (
 	methodCheck  = 1
 	methodLease  = 7
@@ -125,21 +123,22 @@ func open(env serve.Env) (*serve.Service, error) {
 func (l *service) now() fsm.Time { return l.node.Now(0) }
 
 // Check implements the service.
-func (l *service) Check(ctx context.Context, q *pb.CheckRequest) (*pb.CheckResponse, error) {
-	p, err := l.planFor(namesOf(ctx, access.Write), q, l.planCheckIn)
+func (l *service) Check(ctx context.Context, req *pb.CheckRequest) (*pb.CheckResponse, error) {
+	p, err := l.planFor(namesOf(ctx, access.Write), req, l.planCheck)
 	if err != nil {
 		return nil, err
 	}
 
-	if q.Async && serve.IdempotencyKey(ctx) == "" { // leases do not remember answers
-		if r := l.leases.check(p); r != nil {
+	// A decision from a lease leaves no idempotency record, so a request with an idempotency key must go to the shard.
+	if req.Async && serve.IdempotencyKey(ctx) == "" {
+		if resp := l.leases.check(p); resp != nil {
 			first := p.matches[0].Policy
-			l.count(p, first.Name, first.Scope, !r.Allowed, false)
-			return r, nil
+			l.count(p, first.Name, first.Scope, !resp.Allowed, false)
+			return resp, nil
 		}
 	}
 
-	c, err := serve.CallerOf(ctx, l.node, q)
+	c, err := serve.CallerOf(ctx, l.node, req)
 	if err != nil {
 		return nil, err
 	}
@@ -148,17 +147,19 @@ func (l *service) Check(ctx context.Context, q *pb.CheckRequest) (*pb.CheckRespo
 	if err != nil {
 		return nil, err
 	}
-	return l.checked(new(answerRoom), p, d), nil
+	return l.finishCheck(new(responseBuf), p, d), nil
 }
 
-// decide executes a check.
+// decide executes a check: locally if the plan has no parts, with a single command if it has one, and with the two-step
+// protocol of coordinate otherwise.
 func decide(ctx context.Context, p *plan, c serve.Caller) (decision, error) {
 	switch len(p.parts) {
 	case 0:
-		return p.unasked(), nil
+		return p.localDecision(), nil
 	case 1:
 		body, out, err := p.propose(ctx, c, &p.parts[0], serve.CallID{Number: 1}, p.take())
-		if parts := p.follow(&p.parts[0], err); parts != nil {
+		// If the shard has split, start over with the new parts.
+		if parts := p.partsAfterSplit(&p.parts[0], err); parts != nil {
 			p.parts = parts
 			return decide(ctx, p, c)
 		}
@@ -167,32 +168,39 @@ func decide(ctx context.Context, p *plan, c serve.Caller) (decision, error) {
 			return decision{}, err
 		}
 
-		d, err := decided(p, p.parts[0].group, body, out.Time)
-		if !d.reserved {
-			return d, err
+		d, err := decodeDecision(p, p.parts[0].group, body, out.Time)
+		if err != nil {
+			return decision{}, err
 		}
-		// An earlier attempt had more parts and made a reservation, which must still be confirmed.
+		if !d.reserved {
+			return d, nil
+		}
+
+		// The shard returned the stored result of an earlier attempt that had several parts. That attempt made a
+		// reservation, which must still be confirmed.
 	}
 
 	return coordinate(ctx, p, 0, c)
 }
 
-// decided decodes the result of a take in a group.
-func decided(p *plan, group uint32, body []byte, now fsm.Time) (decision, error) {
-	t, err := limits.DecodeTakeResultInto(body, p.room.results[:])
+// decodeDecision decodes the result of a take that the given group executed.
+func decodeDecision(p *plan, group uint32, body []byte, now fsm.Time) (decision, error) {
+	t, err := limits.DecodeTakeResultInto(body, p.inline.results[:])
 	if err != nil {
 		return decision{}, err
 	}
-	return taken(p, group, &t, now), nil
+	return decisionFromTake(p, group, &t, now), nil
 }
 
-func taken(p *plan, group uint32, t *limits.TakeResult, now fsm.Time) decision {
+// decisionFromTake converts the result of a take to a decision, including the concurrency slots that it holds.
+func decisionFromTake(p *plan, group uint32, t *limits.TakeResult, now fsm.Time) decision {
 	d := decision{allowed: t.Allowed, results: t.Limits, now: now, reserved: t.Hold >= crossHold}
 	inResult := func(l limits.Limit) bool { return indexOfPolicy(t.Limits, l.Policy) >= 0 }
 	for i := range p.parts {
-		// A split may have moved limits of the result to other groups.
-		if x := &p.parts[i]; t.Hold != 0 && (x.group == group || slices.ContainsFunc(x.limits, inResult)) {
-			d.holds = append(d.holds, x.slots(t.Hold)...)
+		// Since the take, a split may have moved some of its limits to other groups.
+		pt := &p.parts[i]
+		if t.Hold != 0 && (pt.group == group || slices.ContainsFunc(pt.limits, inResult)) {
+			d.holds = append(d.holds, pt.slots(t.Hold)...)
 		}
 	}
 	return d
@@ -204,7 +212,7 @@ type envoyCounters struct{ *service }
 // Take implements envoyrls.Counters.
 func (l envoyCounters) Take(ctx context.Context, weights []uint32, matches []policy.Match) ([]limits.LimitResult, error) {
 	p := &plan{matches: matches, weights: weights}
-	if err := l.assign(p); err != nil {
+	if err := l.groupByShard(p); err != nil {
 		return nil, err
 	}
 
@@ -218,60 +226,61 @@ func (l envoyCounters) Take(ctx context.Context, weights []uint32, matches []pol
 // Credit implements envoyrls.Counters.
 func (l envoyCounters) Credit(ctx context.Context, weights []uint32, matches []policy.Match) ([]limits.LimitResult, error) {
 	p := &plan{matches: matches, weights: weights}
-	if err := l.assign(p); err != nil {
+	if err := l.groupByShard(p); err != nil {
 		return nil, err
 	}
 	d, err := record(ctx, p, -1, serve.Anonymous(l.node))
 	return d.results, err
 }
 
-// peek plans a query for what a check would answer.
-func (l *service) peek(q *pb.CheckRequest, w serve.Who) (serve.Step, error) {
-	p, err := l.planFor(tenant.Of(w.Principal, access.Read, access.Limits), q, l.planDecisionIn)
-	return l.question(p, w, func(d decision) proto.Message { return l.answer(p, d.allowed, d.results, d.now) }), err
+// peek plans a query that returns the response to a check without taking tokens.
+func (l *service) peek(req *pb.CheckRequest, w serve.Who) (serve.Step, error) {
+	p, err := l.planFor(tenant.Of(w.Principal, access.Read, access.Limits), req, l.planDecision)
+	return l.queryStep(p, w, func(d decision) proto.Message { return l.response(p, d.allowed, d.results, d.now) }), err
 }
 
 // status plans a query for the state of each limit that applies.
-func (l *service) status(q *pb.LimitStatusRequest, w serve.Who) (serve.Step, error) {
-	p, err := l.planFor(tenant.Of(w.Principal, access.Read, access.Limits), checkOf(q.ClientId, q.ApiKey, q.Resource, q.Ip, q.Region, q.PolicyId), l.planIn)
-	return l.question(p, w, func(d decision) proto.Message {
-		return &pb.LimitStatusResponse{Policies: l.answer(p, true, d.results, d.now).Limits}
+func (l *service) status(req *pb.LimitStatusRequest, w serve.Who) (serve.Step, error) {
+	p, err := l.planFor(tenant.Of(w.Principal, access.Read, access.Limits), checkOf(req.ClientId, req.ApiKey, req.Resource, req.Ip, req.Region, req.PolicyId), l.resolveLimits)
+	return l.queryStep(p, w, func(d decision) proto.Message {
+		return &pb.LimitStatusResponse{Policies: l.response(p, true, d.results, d.now).Limits}
 	}), err
 }
 
-// question returns the step for a query. If all limits are in one shard, the query can be part of a frame for this
-// shard. Otherwise, or if a split separates them, Complete asks all shards.
-func (l *service) question(p *plan, w serve.Who, answer func(decision) proto.Message) serve.Step {
+// queryStep returns the step for Peek or Status. If all limits are in one shard, the query can travel in a frame for that
+// shard. Otherwise, or if a split separates them, Complete queries each shard.
+func (l *service) queryStep(p *plan, w serve.Who, respond func(decision) proto.Message) serve.Step {
 	step := serve.Step{Complete: func(ctx context.Context, _ serve.Done) (proto.Message, error) {
-		d, err := l.ask(ctx, p)
-		return answer(d), err
+		d, err := l.queryParts(ctx, p)
+		return respond(d), err
 	}}
 
 	if len(p.parts) == 1 && (w.Frame == nil || l.fitsFrame(p, w.Frame.Shard)) {
 		take := limits.TakeRequest{Weight: p.weight, Limits: p.parts[0].limits}
-		step.Shard, step.Call = p.parts[0].group, fsm.Call{Op: limits.OpPeek, Body: take.Append(nil)}
+		step.Shard = p.parts[0].group
+		step.Call = fsm.Call{Op: limits.OpPeek, Body: take.Append(nil)}
 
 		step.Finish = func(d serve.Done) (proto.Message, error) {
 			if err := d.Err(); err != nil {
 				return nil, err
 			}
-			found, err := decided(p, p.parts[0].group, d.Body, d.At)
-			return answer(found), err
+			found, err := decodeDecision(p, p.parts[0].group, d.Body, d.At)
+			return respond(found), err
 		}
 	}
 
 	return step
 }
 
-// ask queries the limits of all parts of a plan.
-func (l *service) ask(ctx context.Context, p *plan) (decision, error) {
+// queryParts queries all parts of a plan concurrently and merges the results.
+func (l *service) queryParts(ctx context.Context, p *plan) (decision, error) {
 	if len(p.parts) == 0 {
-		return p.unasked(), nil
+		return p.localDecision(), nil
 	}
 
-	err := p.each(func(x *part) error {
-		q := limits.TakeRequest{Weight: x.weight, Limits: x.limits}
-		results, applied, err := l.node.Query(ctx, x.group, []fsm.Call{{Type: limits.TypeID, Op: limits.OpPeek, Body: q.Append(nil)}})
+	err := p.each(func(pt *part) error {
+		req := limits.TakeRequest{Weight: pt.weight, Limits: pt.limits}
+		results, applied, err := l.node.Query(ctx, pt.group, []fsm.Call{{Type: limits.TypeID, Op: limits.OpPeek, Body: req.Append(nil)}})
 		if err != nil {
 			return err
 		}
@@ -280,30 +289,32 @@ func (l *service) ask(ctx context.Context, p *plan) (decision, error) {
 			return err
 		}
 
-		x.time = applied.Time
-		x.result, err = limits.DecodeTakeResult(results[0].Body)
+		pt.time = applied.Time
+		pt.result, err = limits.DecodeTakeResult(results[0].Body)
 		return err
 	})
 
 	return p.merge(), err
 }
 
+// checkOf returns a check of weight 0 for the given values. policyID is optional.
 func checkOf(client, apiKey, resource, ip, region, policyID string) *pb.CheckRequest {
 	none := uint32(0)
-	q := &pb.CheckRequest{ClientId: client, ApiKey: apiKey, Resource: resource, Ip: ip, Region: region, Weight: &none}
+	req := &pb.CheckRequest{ClientId: client, ApiKey: apiKey, Resource: resource, Ip: ip, Region: region, Weight: &none}
 	if policyID != "" {
-		q.Policies = []string{policyID}
+		req.Policies = []string{policyID}
 	}
-	return q
+	return req
 }
 
+// The default and maximum TTL of a reservation, in seconds.
 const (
 	defaultReserve = 60
 	maxReserve     = limits.MaxReserve / 1000
 )
 
-// lasting validates the duration of a reservation.
-func lasting(ttlSeconds uint32) (time.Duration, error) {
+// reservationTTL validates the TTL of a reservation, and applies the default if it is 0.
+func reservationTTL(ttlSeconds uint32) (time.Duration, error) {
 	if ttlSeconds == 0 {
 		ttlSeconds = defaultReserve
 	}
@@ -314,21 +325,21 @@ func lasting(ttlSeconds uint32) (time.Duration, error) {
 }
 
 // Reserve implements the service.
-func (l *service) Reserve(ctx context.Context, q *pb.ReserveRequest) (*pb.ReserveResponse, error) {
-	p, err := l.planFor(namesOf(ctx, access.Write), q.Check, l.planCheckIn)
+func (l *service) Reserve(ctx context.Context, req *pb.ReserveRequest) (*pb.ReserveResponse, error) {
+	p, err := l.planFor(namesOf(ctx, access.Write), req.Check, l.planCheck)
 	if err != nil {
 		return nil, err
 	}
 
-	ttl, err := lasting(q.TtlSeconds)
+	ttl, err := reservationTTL(req.TtlSeconds)
 	if err != nil {
 		return nil, err
 	}
 	if len(p.parts) == 0 {
-		return &pb.ReserveResponse{Check: l.checked(new(answerRoom), p, p.unasked())}, nil
+		return &pb.ReserveResponse{Check: l.finishCheck(new(responseBuf), p, p.localDecision())}, nil
 	}
 
-	c, err := serve.CallerOf(ctx, l.node, q)
+	c, err := serve.CallerOf(ctx, l.node, req)
 	if err != nil {
 		return nil, err
 	}
@@ -338,20 +349,21 @@ func (l *service) Reserve(ctx context.Context, q *pb.ReserveRequest) (*pb.Reserv
 		return nil, err
 	}
 
-	r := &pb.ReserveResponse{Check: l.answer(p, d.allowed, d.results, d.now), ReservationId: p.token(reservation, d.holds)}
-	l.countAnswer(p, r.Check)
+	resp := &pb.ReserveResponse{Check: l.response(p, d.allowed, d.results, d.now), ReservationId: p.token(reservation, d.holds)}
+	l.countResponse(p, resp.Check)
 	if len(d.holds) > 0 {
-		r.ExpiresAt = serve.Timestamp(d.now + fsm.Time(p.holdsFor(ttl)))
+		resp.ExpiresAt = serve.Timestamp(d.now + fsm.Time(p.earliestExpiry(ttl)))
 	}
-	return r, nil
+	return resp, nil
 }
 
-// holdsFor returns how long all parts of a reservation are valid, in milliseconds. Slots of concurrency limits expire
-// after the window of their policy.
-func (p *plan) holdsFor(ttl time.Duration) fsm.Millis {
+// earliestExpiry returns the time in milliseconds until the first hold of a reservation expires. Concurrency slots expire after
+// the window of their policy instead of after ttl.
+func (p *plan) earliestExpiry(ttl time.Duration) fsm.Millis {
 	first := fsm.Millis(limits.MaxWindow)
 	for i := range p.matches {
-		l, lasts := &p.matches[i].Limit, ttl.Milliseconds()
+		l := &p.matches[i].Limit
+		lasts := ttl.Milliseconds()
 		if l.Algorithm == limits.Concurrency {
 			lasts = l.Window
 		}
@@ -361,15 +373,15 @@ func (p *plan) holdsFor(ttl time.Duration) fsm.Millis {
 }
 
 // Commit implements the service.
-func (l *service) Commit(ctx context.Context, q *pb.CommitRequest) (*pb.CommitResponse, error) {
+func (l *service) Commit(ctx context.Context, req *pb.CommitRequest) (*pb.CommitResponse, error) {
 	switch {
-	case q.Actual == nil:
+	case req.Actual == nil:
 		return nil, serve.Invalidf("actual is missing: set it to the cost of the work, or use refund to return all tokens")
-	case *q.Actual > limits.MaxRate:
+	case *req.Actual > limits.MaxRate:
 		return nil, serve.Invalidf("actual must be at most %d", limits.MaxRate)
 	}
 
-	r, err := l.settle(ctx, q, reservation, q.ReservationId, *q.Actual)
+	r, err := l.settle(ctx, req, reservation, req.ReservationId, *req.Actual)
 	if err != nil {
 		return nil, err
 	}
@@ -377,8 +389,8 @@ func (l *service) Commit(ctx context.Context, q *pb.CommitRequest) (*pb.CommitRe
 }
 
 // Refund implements the service.
-func (l *service) Refund(ctx context.Context, q *pb.RefundRequest) (*pb.RefundResponse, error) {
-	r, err := l.settle(ctx, q, reservation, q.ReservationId, 0)
+func (l *service) Refund(ctx context.Context, req *pb.RefundRequest) (*pb.RefundResponse, error) {
+	r, err := l.settle(ctx, req, reservation, req.ReservationId, 0)
 	if err != nil {
 		return nil, err
 	}
@@ -386,8 +398,8 @@ func (l *service) Refund(ctx context.Context, q *pb.RefundRequest) (*pb.RefundRe
 }
 
 // Release implements the service.
-func (l *service) Release(ctx context.Context, q *pb.ReleaseRequest) (*pb.ReleaseResponse, error) {
-	if _, err := l.settle(ctx, q, slots, q.ReleaseToken, 0); err != nil {
+func (l *service) Release(ctx context.Context, req *pb.ReleaseRequest) (*pb.ReleaseResponse, error) {
+	if _, err := l.settle(ctx, req, slots, req.ReleaseToken, 0); err != nil {
 		return nil, err
 	}
 	return &pb.ReleaseResponse{Released: true}, nil

@@ -15,8 +15,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-// An attempt to reserve can stall before its first step, and go on after its retry was answered. It finds the
-// reservation, and sends a mark that the retry did not need. So a request adds a command to the log after its answer.
+// An attempt to reserve can stall before its first step, and go on after its retry got its response. It finds the
+// reservation, and sends a mark that the retry did not need. So a request adds a command to the log after its response.
 // The checker of the cluster tests accepts that (models.Marker) because of this test.
 func TestLateMarkChangesNoCounterAndNoAnswer(t *testing.T) {
 	const ttl = time.Minute
@@ -69,7 +69,7 @@ func TestLateMarkChangesNoCounterAndNoAnswer(t *testing.T) {
 					return []string{events[after](g, &d.holds[0]), events["other request"](g, nil), fmt.Sprint(g.used(1, limit))}
 				}
 				if got, want := run(true), run(false); !slices.Equal(got, want) {
-					t.Errorf("later answers: got %q, want %q as without the mark", got, want)
+					t.Errorf("later responses: got %q, want %q as without the mark", got, want)
 				}
 			})
 		}

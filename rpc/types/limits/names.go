@@ -15,7 +15,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/limits/top"
 )
 
-// The name of a counter in grants is its client. If its scope has no client, it is the name of its policy.
+// For access control, a counter is named after its client, or after its policy if its scope has no client.
 
 func namesOf(ctx context.Context, role access.Role) tenant.Names {
 	return tenant.From(ctx, role, access.Limits)
@@ -29,8 +29,8 @@ func (l *service) planFor(own tenant.Names, q *pb.CheckRequest, fill func(*plan,
 	return p, l.planWithin(own, p, q, fill)
 }
 
-// planWithin plans a request with fill, and denies it unless the caller has its client, its policies and all its counters.
-// Leaving out the counters of others would switch off limits without notice.
+// planWithin plans a request with fill. It denies the request unless own covers its client, its policies and all its
+// counters. Skipping the counters that own does not cover would silently disable limits.
 func (l *service) planWithin(own tenant.Names, p *plan, q *pb.CheckRequest, fill func(*plan, *pb.CheckRequest) error) error {
 	if own.All() {
 		return fill(p, q)
@@ -67,8 +67,8 @@ func (l *service) hasPolicy(own tenant.Names, number uint32) bool {
 	return p != nil && own.Has(p.Name)
 }
 
-// token returns the token for the holds of a plan. Anybody can compute keys and guess ids, so the token of a tenant goes
-// on with the names of its counters, each after a dot. They prove to whom the keys belong.
+// token returns the token for the holds of a plan. Anyone can compute keys and guess ids, so a tenant's token also lists
+// the names of its counters, each after a dot. The names prove whom the keys belong to.
 func (p *plan) token(kind tokenKind, holds []hold) string {
 	p.addHomes(holds)
 	token := encodeToken(kind, holds)
@@ -86,7 +86,7 @@ func (p *plan) token(kind tokenKind, holds []hold) string {
 	return string(b)
 }
 
-// holdsOf decodes a token, and denies it unless the caller has all its counters.
+// holdsOf decodes a token. It denies the request unless the client's grants cover all the token's counters.
 func (l *service) holdsOf(own tenant.Names, kind tokenKind, token string) ([]hold, error) {
 	parts := strings.SplitN(token, ".", 1+limits.MaxLimits)
 	holds, err := decodeToken(kind, parts[0])
@@ -112,7 +112,7 @@ func (l *service) holdsOf(own tenant.Names, kind tokenKind, token string) ([]hol
 	return holds, nil
 }
 
-// ownDenials reduces a report to the counters of the caller.
+// ownDenials filters a report down to the counters that the client may see.
 func (l *service) ownDenials(own tenant.Names, all top.Report) top.Report {
 	if own.All() {
 		return all

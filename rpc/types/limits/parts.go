@@ -15,25 +15,31 @@ import (
 
 // This file sends the parts of a request to their shards, which may split at any time.
 //
-// A step has the same number in all shards, and its call names all counters that the request has in the shard. So a
-// shard that has recorded the number has executed the step for all these counters, and both halves of a split inherit
-// this record. A retry may therefore get the result of a larger part (see narrow). With an outdated topology, it may also
-// get the result of a smaller one (see propose).
+// A step has the same call number in every shard, and its call names all the counters that the request has in that shard.
+// A shard that has recorded the number has therefore executed the step for all those counters, and both halves of a split
+// inherit the record. As a consequence, a retry may get the stored result of a larger part (see narrow) or, if its
+// topology is outdated, of a smaller one (see propose).
 
-// part has the limits of a request that are in one group.
+// part is the subset of a request's limits that is sent to one group in one command.
 type part struct {
-	group  uint32
-	weight uint32 // for all limits of the part
-	limits []limits.Limit
-	at     []int // indexes of the limits in plan.matches
+	group        uint32
+	weight       uint32 // for all limits of the part
+	limits       []limits.Limit
+	matchIndexes []int // indexes of the limits in plan.matches
 
-	result limits.TakeResult // of the first step; it has no limits until the group has answered
-	time   fsm.Time
+	result limits.TakeResult // result of the first step; Limits is empty until the group has responded
+	time   fsm.Time          // shard time of result
+}
+
+// accepts reports whether a limit with the given group and weight can be added to the part.
+func (p *part) accepts(group, weight uint32) bool {
+	return p.group == group && p.weight == weight && len(p.limits) < limits.MaxLimits
 }
 
 var errMoved = fsm.Errorf(fsm.Moved, "the counters are no longer all in this shard")
 
-// shardAt is like serve.ShardAt. All parts of a request must come from one topology, or they could overlap.
+// shardAt is like serve.ShardAt, but for a given topology. All parts of a request must be computed from the same topology,
+// or they could overlap.
 func shardAt(t *catalog.Topology, slot uint16) (uint32, error) {
 	for i := range t.Shards {
 		if s := &t.Shards[i]; s.First <= slot && slot <= s.Last {
@@ -49,25 +55,29 @@ func (p *plan) each(f func(*part) error) (err error) {
 	return err
 }
 
-// visit is like each, for some of the parts. It returns them as they are divided afterwards.
+// visit implements each for a subset of the parts. It returns the parts that remain after any divisions.
 func (p *plan) visit(parts []part, f func(*part) error) ([]part, error) {
 	divided := make([][]part, len(parts))
 	errs := make([]error, len(parts))
-	var running sync.WaitGroup
+	var wg sync.WaitGroup
 	for i := range parts {
-		running.Go(func() {
-			divided[i], errs[i] = parts[i:i+1], f(&parts[i])
-			if next := p.follow(&parts[i], errs[i]); next != nil {
+		wg.Go(func() {
+			divided[i] = parts[i : i+1]
+			errs[i] = f(&parts[i])
+
+			if next := p.partsAfterSplit(&parts[i], errs[i]); next != nil {
 				divided[i], errs[i] = p.visit(next, f)
 			}
 		})
 	}
-	running.Wait()
+
+	wg.Wait()
 	return slices.Concat(divided...), errors.Join(errs...)
 }
 
-// follow returns the parts that replace a part whose call failed with err. It returns nil if err is final.
-func (p *plan) follow(old *part, err error) []part {
+// partsAfterSplit returns the parts that replace old if err says that its counters have moved and the current topology shows where.
+// Otherwise it returns nil, and err is final.
+func (p *plan) partsAfterSplit(old *part, err error) []part {
 	if serve.CodeOf(err) != fsm.Moved {
 		return nil
 	}
@@ -88,19 +98,20 @@ func (p *part) divide(t *catalog.Topology) ([]part, error) {
 			return nil, err
 		}
 
-		at := slices.IndexFunc(parts, func(x part) bool { return x.group == group })
+		at := slices.IndexFunc(parts, func(pt part) bool { return pt.group == group })
 		if at < 0 {
 			at = len(parts)
 			result := limits.TakeResult{Allowed: p.result.Allowed, Hold: p.result.Hold}
 			parts = append(parts, part{group: group, weight: p.weight, result: result, time: p.time})
 		}
 
-		x := &parts[at]
+		pt := &parts[at]
 		l.Home.Known = true
 
-		x.limits, x.at = append(x.limits, l), append(x.at, p.at[i])
+		pt.limits = append(pt.limits, l)
+		pt.matchIndexes = append(pt.matchIndexes, p.matchIndexes[i])
 		if len(p.result.Limits) == len(p.limits) {
-			x.result.Limits = append(x.result.Limits, p.result.Limits[i])
+			pt.result.Limits = append(pt.result.Limits, p.result.Limits[i])
 		}
 	}
 
@@ -112,18 +123,20 @@ func (p *part) divisible() bool {
 	return slices.ContainsFunc(p.limits, func(l limits.Limit) bool { return l.Home.Known && l.Home != p.limits[0].Home })
 }
 
-// propose executes a step of a part. A shard answers from its records without looking at the call, so such an answer is
-// only accepted if the shard still has the whole part. Otherwise the error is fsm.Moved.
-func (p *plan) propose(ctx context.Context, c serve.Caller, x *part, id serve.CallID, call fsm.Call) (body []byte, out fsm.FrameOutcome, err error) {
-	if out, err = c.Propose(ctx, x.group, id, call); err != nil {
+// propose executes one step of a part. A shard returns a stored result by call id without looking at the call, so after a
+// split that result may cover only some of the part's counters. It is therefore accepted only if the shard still has the
+// whole part. Otherwise the error is fsm.Moved.
+func (p *plan) propose(ctx context.Context, c serve.Caller, pt *part, id serve.CallID, call fsm.Call) (body []byte, out fsm.FrameOutcome, err error) {
+	if out, err = c.Propose(ctx, pt.group, id, call); err != nil {
 		return nil, out, err
 	}
 
-	if c.Named && (out.Replayed || out.Code == fsm.Conflict) && x.divisible() {
-		if err := p.node.CatchUp(ctx, x.group); err != nil {
+	fromRecord := out.Replayed || out.Code == fsm.Conflict
+	if c.Named && fromRecord && pt.divisible() {
+		if err := p.node.CatchUp(ctx, pt.group); err != nil {
 			return nil, out, fmt.Errorf("%w: look for splits: %s", fsm.ErrOutcomeUnknown, err.Error())
 		}
-		if p.follow(x, errMoved) != nil {
+		if p.partsAfterSplit(pt, errMoved) != nil {
 			return nil, out, errMoved
 		}
 	}
@@ -132,7 +145,8 @@ func (p *plan) propose(ctx context.Context, c serve.Caller, x *part, id serve.Ca
 	return body, out, err
 }
 
-// narrow removes the results of other limits, if an earlier attempt had them in the same part.
+// narrow drops the results of limits that are not in the part. A stored result has them if an earlier attempt sent a
+// larger part.
 func (p *part) narrow() {
 	if len(p.result.Limits) <= len(p.limits) {
 		return
@@ -159,18 +173,18 @@ func indexOfPolicy(results []limits.LimitResult, policy uint32) int {
 func (p *plan) merge() decision {
 	d := decision{allowed: true, results: make([]limits.LimitResult, len(p.matches))}
 	for i := range p.parts {
-		x := &p.parts[i]
-		x.narrow()
-		d.allowed = d.allowed && x.result.Allowed
-		d.now = max(d.now, x.time)
+		pt := &p.parts[i]
+		pt.narrow()
+		d.allowed = d.allowed && pt.result.Allowed
+		d.now = max(d.now, pt.time)
 
-		if len(x.result.Limits) != len(x.at) {
-			d.results = append(d.results, x.result.Limits...)
+		if len(pt.result.Limits) != len(pt.matchIndexes) {
+			d.results = append(d.results, pt.result.Limits...)
 			continue
 		}
 
-		for j, at := range x.at {
-			d.results[at] = x.result.Limits[j]
+		for j, at := range pt.matchIndexes {
+			d.results[at] = pt.result.Limits[j]
 		}
 	}
 
@@ -182,7 +196,8 @@ func (p *part) hold(id uint64) *hold {
 	h := &hold{group: p.group, id: id}
 	for i := range p.limits {
 		l := &p.limits[i]
-		if h.keys = append(h.keys, l.Key); l.Home.Known {
+		h.keys = append(h.keys, l.Key)
+		if l.Home.Known {
 			h.homes = append(h.homes, l.Home.Slot)
 		}
 	}
@@ -192,13 +207,16 @@ func (p *part) hold(id uint64) *hold {
 // bySlot returns a part for each slot. No split can divide these parts.
 func (p *plan) bySlot() []part {
 	var parts []part
-	for _, x := range p.parts {
-		for i, l := range x.limits {
+	for _, pt := range p.parts {
+		for i, l := range pt.limits {
 			at := slices.IndexFunc(parts, func(y part) bool { return y.limits[0].Home == l.Home })
 			if at < 0 {
-				at, parts = len(parts), append(parts, part{group: x.group, weight: x.weight})
+				at = len(parts)
+				parts = append(parts, part{group: pt.group, weight: pt.weight})
 			}
-			parts[at].limits, parts[at].at = append(parts[at].limits, l), append(parts[at].at, x.at[i])
+
+			parts[at].limits = append(parts[at].limits, l)
+			parts[at].matchIndexes = append(parts[at].matchIndexes, pt.matchIndexes[i])
 		}
 	}
 	return parts

@@ -16,21 +16,22 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/limits/policy"
 )
 
-// plan is a check with the limits that apply and their shards.
+// plan is a validated check together with the limits that apply to it, grouped by shard. It belongs to one request.
 type plan struct {
 	node serve.Node
-	// request has the normalized values by which limits count.
+	// request has the normalized values that limits count by.
 	request policy.Request
 	weight  uint32
 	matches []policy.Match
-	weights []uint32 // weights of the matches, or nil if all are the same
-	// parts has a part for each group, that of the subject first. A plan with one part is decided in one step.
+	weights []uint32 // one weight per match, or nil if all use weight
+	// parts are the commands to send, usually one per group. The first is for the group of the request's subject (see
+	// subjectSlot), if that group has any of the limits. A plan with one part is decided in one step.
 	parts []part
-	// ofTenant is set if the caller has only some names.
+	// ofTenant is set if the client's grants cover only some names.
 	ofTenant bool
 
-	// Memory for a check with one limit, the usual case.
-	room struct {
+	// inline is storage that avoids allocations for a check with one limit, the common case.
+	inline struct {
 		matches [1]policy.Match
 		parts   [1]part
 		limits  [1]limits.Limit
@@ -39,28 +40,29 @@ type plan struct {
 	}
 }
 
-// planCheckIn plans a request that takes tokens. It refuses a weight of 0, because this is usually a mistake and would
+// planCheck fills p for a request that takes tokens. It rejects a weight of 0, which is usually a mistake and would
 // always be allowed.
-func (l *service) planCheckIn(p *plan, q *pb.CheckRequest) error {
-	if q != nil && q.Weight != nil && *q.Weight == 0 {
+func (l *service) planCheck(p *plan, req *pb.CheckRequest) error {
+	if req != nil && req.Weight != nil && *req.Weight == 0 {
 		return serve.Invalidf("weight must be 1 to %d; use peek to take no tokens", limits.MaxRate)
 	}
-	return l.planDecisionIn(p, q)
+	return l.planDecision(p, req)
 }
 
-// planDecisionIn is like planIn, for a request that blocks deny.
-func (l *service) planDecisionIn(p *plan, q *pb.CheckRequest) (err error) {
-	if err := l.planIn(p, q); err != nil {
+// planDecision is like resolveLimits, but also enforces blocks.
+func (l *service) planDecision(p *plan, req *pb.CheckRequest) (err error) {
+	if err := l.resolveLimits(p, req); err != nil {
 		return err
 	}
+
 	p.matches, err = l.resolver.AppendBlocks(p.matches, p.request, l.now)
-	p.block()
+	p.dropPartsIfBlocked()
 	return err
 }
 
-// block removes all parts if a policy blocks the client, because the check then takes no tokens. unasked returns the
-// decision.
-func (p *plan) block() {
+// dropPartsIfBlocked removes all parts if a policy blocks the client, because a blocked check takes no tokens. The decision then comes
+// from localDecision.
+func (p *plan) dropPartsIfBlocked() {
 	for i := range p.matches {
 		if blocks(&p.matches[i]) {
 			p.parts = nil
@@ -71,9 +73,8 @@ func (p *plan) block() {
 // blocks reports whether a limit denies every request of the client. Shadow limits never deny.
 func blocks(m *policy.Match) bool { return m.Blocked && !m.Limit.Shadow }
 
-// unasked returns the decision for a plan without parts, which needs no shard: denied if a policy blocks the client, and
-// allowed if no limit applies.
-func (p *plan) unasked() decision {
+// localDecision returns the decision for a plan without parts: denied if a policy blocks the client, and allowed otherwise.
+func (p *plan) localDecision() decision {
 	d := decision{allowed: true}
 	for i := range p.matches {
 		if blocks(&p.matches[i]) {
@@ -84,34 +85,36 @@ func (p *plan) unasked() decision {
 	return d
 }
 
-// planIn validates a request and finds its limits. If no limit applies, the plan has no parts.
-func (l *service) planIn(p *plan, q *pb.CheckRequest) error {
-	if q == nil {
+// resolveLimits validates a request and fills p with its limits. If no limit applies, the plan has no parts.
+func (l *service) resolveLimits(p *plan, req *pb.CheckRequest) error {
+	if req == nil {
 		return serve.Invalidf("the check is missing")
 	}
 
 	p.weight = 1
-	if q.Weight != nil {
-		p.weight = q.GetWeight()
+	if req.Weight != nil {
+		p.weight = req.GetWeight()
 	}
 
-	ip, err := address(q.Ip)
+	ip, err := address(req.Ip)
 	if err != nil {
 		return err
 	}
 
 	p.request = policy.Request{
-		Client: subject.Client(q.ClientId), APIKey: subject.Fit(q.ApiKey), IP: ip, Region: subject.Fit(q.Region),
-		Resource: subject.Fit(q.Resource), Policies: q.Policies,
+		Client: subject.Client(req.ClientId), APIKey: subject.Fit(req.ApiKey), IP: ip, Region: subject.Fit(req.Region),
+		Resource: subject.Fit(req.Resource), Policies: req.Policies,
 	}
 
-	if q.ClientId == "" && q.ApiKey == "" && q.Resource == "" && q.Ip == "" && q.Region == "" {
+	if req.ClientId == "" && req.ApiKey == "" && req.Resource == "" && req.Ip == "" && req.Region == "" {
 		return serve.Invalidf("give at least one of client_id, api_key, ip, region and resource")
 	}
 	if p.weight > limits.MaxRate {
 		return serve.Invalidf("weight must be at most %d", limits.MaxRate)
 	}
-	if p.matches, err = l.resolver.Resolve(p.room.matches[:0], &p.request, l.now); err != nil {
+
+	p.matches, err = l.resolver.Resolve(p.inline.matches[:0], &p.request, l.now)
+	if err != nil {
 		return err
 	}
 	if len(p.matches) == 0 {
@@ -119,15 +122,17 @@ func (l *service) planIn(p *plan, q *pb.CheckRequest) error {
 	}
 
 	if len(p.matches) > limits.MaxLimits {
-		p.matches = deciding(p.matches)
+		p.matches = selectEnforced(p.matches)
 	}
-	return l.assign(p)
+	return l.groupByShard(p)
 }
 
-// deciding returns the limits that decide if too many apply. A check that failed instead would switch all of them off.
-// Blocks come first, then limits for every client, and shadow limits last. Among equals the oldest policies stay. So neither
-// a tenant's own policies nor new ones can displace an operator's.
-func deciding(matches []policy.Match) []policy.Match {
+// selectEnforced selects the limits.MaxLimits limits to enforce when more than that apply. Failing the check instead would
+// disable all of them.
+//
+// Blocks come first, then limits for every client, then the client's own, and shadow limits last. Ties go to the oldest
+// policy. Neither a tenant's own policies nor newer ones can therefore displace an operator's.
+func selectEnforced(matches []policy.Match) []policy.Match {
 	rank := func(m *policy.Match) int {
 		switch {
 		case blocks(m):
@@ -146,7 +151,7 @@ func deciding(matches []policy.Match) []policy.Match {
 	return matches[:limits.MaxLimits]
 }
 
-// address returns the standard form of an IP address, so that all spellings are counted together.
+// address returns the canonical form of an IP address, so that all spellings share a counter.
 func address(given string) (string, error) {
 	if given == "" {
 		return "", nil
@@ -159,9 +164,9 @@ func address(given string) (string, error) {
 	return ip, nil
 }
 
-// assign adds each limit to the part of its group. It validates all limits, because a command that a state machine
-// cannot decode would stop all replicas.
-func (l *service) assign(p *plan) error {
+// groupByShard groups the matches of p into parts by shard. It validates every limit, because a command that the state machine
+// cannot decode would halt all replicas.
+func (l *service) groupByShard(p *plan) error {
 	t := l.node.Topology()
 	if t == nil {
 		return fsm.ErrNotLeader
@@ -173,7 +178,7 @@ func (l *service) assign(p *plan) error {
 	}
 
 	p.node = l.node
-	p.parts = append(p.room.parts[:0], part{group: first, weight: p.weight, limits: p.room.limits[:0], at: p.room.at[:0]})
+	p.parts = append(p.inline.parts[:0], part{group: first, weight: p.weight, limits: p.inline.limits[:0], matchIndexes: p.inline.at[:0]})
 	for i := range p.matches {
 		m := &p.matches[i]
 		if err := m.Limit.Validate(); err != nil {
@@ -184,6 +189,8 @@ func (l *service) assign(p *plan) error {
 		if p.weights != nil {
 			weight = p.weights[i]
 		}
+
+		// Older nodes cannot decode an owner.
 		if m.Limit.Owner != 0 && !serve.AllHaveLevel(l.node, fsm.RulesLevel) {
 			m.Limit.Owner = 0
 		}
@@ -194,17 +201,17 @@ func (l *service) assign(p *plan) error {
 			return err
 		}
 
+		// Add the limit to the first part that accepts it, or start a new one.
 		at := 0
-		for at < len(p.parts) && (p.parts[at].group != group || p.parts[at].weight != weight || len(p.parts[at].limits) == limits.MaxLimits) {
+		for at < len(p.parts) && !p.parts[at].accepts(group, weight) {
 			at++
 		}
-
 		if at == len(p.parts) {
 			p.parts = append(p.parts, part{group: group, weight: weight})
 		}
 
 		p.parts[at].limits = append(p.parts[at].limits, m.Limit)
-		p.parts[at].at = append(p.parts[at].at, i)
+		p.parts[at].matchIndexes = append(p.parts[at].matchIndexes, i)
 	}
 
 	if len(p.parts[0].limits) == 0 { // no limit is in the subject's group
@@ -213,7 +220,8 @@ func (l *service) assign(p *plan) error {
 	return nil
 }
 
-// subjectSlot returns the slot to which SDKs send the request.
+// subjectSlot returns the slot of the request's subject: the first of client, API key, IP address, region and resource
+// that is set. SDKs send the request to that slot's shard.
 func (p *plan) subjectSlot() uint16 { return routing.Slot(p.request.SubjectKey()) }
 
 // take returns the call for a check with one part.
@@ -224,83 +232,96 @@ func (p *plan) take() fsm.Call {
 
 // appendTake is like take, but appends the body of the call to buf.
 func (p *plan) appendTake(buf []byte) (fsm.Call, []byte) {
-	q := limits.TakeRequest{Weight: p.parts[0].weight, Limits: p.parts[0].limits}
+	req := limits.TakeRequest{Weight: p.parts[0].weight, Limits: p.parts[0].limits}
 	begin := len(buf)
-	buf = q.Append(buf)
+	buf = req.Append(buf)
 	return fsm.Call{Type: limits.TypeID, Op: limits.OpTake, Body: buf[begin:len(buf):len(buf)]}, buf
 }
 
 // unlimited is the remaining quota if no policy applies.
 const unlimited = 1<<32 - 1
 
-// answerRoom is the memory for an answer with one limit, the usual case.
-type answerRoom struct {
+// responseBuf is inline storage for a response with one limit, the common case.
+type responseBuf struct {
 	response pb.CheckResponse
 	states   [1]pb.LimitState
 	resets   [1]timestamppb.Timestamp
 	rows     [1]*pb.LimitState
 }
 
-// answer returns the response. results are those of all parts, and now is the shard time of the decision.
-func (l *service) answer(p *plan, allowed bool, results []limits.LimitResult, now fsm.Time) *pb.CheckResponse {
-	return l.answerIn(new(answerRoom), p, allowed, results, now)
+// response builds the response to a check. results are those of all parts, and now is the shard time of the decision.
+func (l *service) response(p *plan, allowed bool, results []limits.LimitResult, now fsm.Time) *pb.CheckResponse {
+	return l.responseInto(new(responseBuf), p, allowed, results, now)
 }
 
-// answerIn is like answer, but uses the given memory. The caller can reuse it when the response is no longer needed.
-func (l *service) answerIn(room *answerRoom, p *plan, allowed bool, results []limits.LimitResult, now fsm.Time) *pb.CheckResponse {
-	room.response.Reset()
-	room.states[0].Reset()
-	r := &room.response
-	r.Allowed = allowed
-	r.RemainingQuota = unlimited
+// responseInto is like response, but builds the response in buf. The caller can reuse buf once the response is no longer
+// needed.
+func (l *service) responseInto(buf *responseBuf, p *plan, allowed bool, results []limits.LimitResult, now fsm.Time) *pb.CheckResponse {
+	buf.response.Reset()
+	buf.states[0].Reset()
+
+	resp := &buf.response
+	resp.Allowed = allowed
+	resp.RemainingQuota = unlimited
 
 	if len(results) == 0 {
-		return r
+		return resp
 	}
 
-	states := room.states[:]
-	resets := room.resets[:]
-	r.Limits = room.rows[:]
+	states := buf.states[:]
+	resets := buf.resets[:]
+	resp.Limits = buf.rows[:]
 
 	if n := len(results); n > 1 {
 		states = make([]pb.LimitState, n)
 		resets = make([]timestamppb.Timestamp, n)
-		r.Limits = make([]*pb.LimitState, n)
+		resp.Limits = make([]*pb.LimitState, n)
 	}
 
-	var decided *pb.LimitState
+	// The top-level fields of the response come from the strictest limit that is enforced.
+	var strictest *pb.LimitState
 	for i := range results {
 		s := &states[i]
 		l.fill(s, &resets[i], p, &results[i], now)
-		r.Limits[i] = s
+		resp.Limits[i] = s
 		if s.Shadow {
 			continue
 		}
 
-		r.RemainingQuota = min(r.RemainingQuota, s.RemainingQuota)
-		if decided == nil || (s.Denied && (!decided.Denied || longer(s.RetryAfter, decided.RetryAfter))) ||
-			(!s.Denied && !decided.Denied && s.RemainingQuota < decided.RemainingQuota) {
-			decided = s
+		resp.RemainingQuota = min(resp.RemainingQuota, s.RemainingQuota)
+		if strictest == nil || stricter(s, strictest) {
+			strictest = s
 		}
 	}
 
-	if decided == nil { // only shadow limits
-		return r
+	if strictest == nil { // only shadow limits
+		return resp
 	}
 
-	r.ResetTime = decided.ResetTime
-	r.PolicyApplied = decided.PolicyId
+	resp.ResetTime = strictest.ResetTime
+	resp.PolicyApplied = strictest.PolicyId
 	if !allowed {
-		r.RetryAfter = decided.RetryAfter
+		resp.RetryAfter = strictest.RetryAfter
 	}
-	return r
+	return resp
+}
+
+// stricter reports whether a constrains the client more than b. A denied limit is stricter than one that allowed the
+// request. Otherwise the longer wait, or the smaller remaining quota, is stricter.
+func stricter(a, b *pb.LimitState) bool {
+	if a.Denied != b.Denied {
+		return a.Denied
+	}
+	if a.Denied {
+		return longer(a.RetryAfter, b.RetryAfter)
+	}
+	return a.RemainingQuota < b.RemainingQuota
 }
 
 // longer reports whether a is a longer wait than b. A negative wait never ends.
 func longer(a, b float64) bool { return b >= 0 && (a < 0 || a > b) }
 
-// fill sets the fields of a LimitState. The policy may have been changed or deleted since a repeated request was
-// decided.
+// fill sets the fields of s from the result of one limit. reset is the storage for s.ResetTime.
 func (l *service) fill(s *pb.LimitState, reset *timestamppb.Timestamp, p *plan, r *limits.LimitResult, now fsm.Time) {
 	at := min(int64(now+fsm.Time(r.ResetIn)), serve.LastMoment)
 	*reset = timestamppb.Timestamp{Seconds: at / 1000, Nanos: int32(at%1000) * 1e6}
@@ -319,19 +340,27 @@ func (l *service) fill(s *pb.LimitState, reset *timestamppb.Timestamp, p *plan, 
 	for i := range p.matches {
 		if m := &p.matches[i]; m.Limit.Policy == r.Policy {
 			found = m.Policy
-			s.Limit, s.Window = m.Limit.Rate, serve.Seconds(m.Limit.Window)
+			s.Limit = m.Limit.Rate
+			s.Window = serve.Seconds(m.Limit.Window)
 			s.Concurrency = m.Limit.Algorithm == limits.Concurrency
 			if m.Blocked {
-				s.Limit, s.RemainingQuota, s.Denied, s.RetryAfter, s.ResetTime = 0, 0, true, serve.Seconds(-1), nil
+				s.Limit = 0
+				s.RemainingQuota = 0
+				s.Denied = true
+				s.RetryAfter = serve.Seconds(-1)
+				s.ResetTime = nil
 			}
 		}
 	}
 
+	// A retry returns a stored result, whose policy may have been changed or deleted since and then is not among the
+	// matches.
 	if found == nil {
 		if found = l.resolver.Policy(r.Policy); found == nil {
 			return
 		}
-		s.Limit, s.Window = found.Rate, serve.Seconds(found.WindowMS)
+		s.Limit = found.Rate
+		s.Window = serve.Seconds(found.WindowMS)
 		s.Concurrency = found.Algorithm == limits.Concurrency.String()
 	}
 

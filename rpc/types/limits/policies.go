@@ -232,9 +232,9 @@ func (s *policies) ListPolicies(ctx context.Context, q *pb.ListPoliciesRequest) 
 	return r, nil
 }
 
-// UpdatePolicy implements the service. The state machine refuses the change if the policy has got a new revision since
-// it was read. Then UpdatePolicy tries again with the new revision, so that concurrent changes of different fields are
-// all kept. If the caller gave the revision, it gets the error instead.
+// UpdatePolicy implements the service, with optimistic concurrency control. The state machine rejects the change if the
+// policy's revision has changed since it was read. UpdatePolicy then retries on the new revision, so that concurrent
+// changes to different fields are all kept. If the client set expected_revision, it gets the error instead.
 func (s *policies) UpdatePolicy(ctx context.Context, q *pb.UpdatePolicyRequest) (*pb.Policy, error) {
 	p, err := s.get(ctx, q.PolicyId)
 	for err == nil {

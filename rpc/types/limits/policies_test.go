@@ -225,7 +225,7 @@ func TestDescriptionIsStoredWhole(t *testing.T) {
 	}
 }
 
-func TestInvalidTimestampsAreRefused(t *testing.T) {
+func TestInvalidTimestampsAreRejected(t *testing.T) {
 	s, _ := newPolicies(t)
 	create(t, s, "api")
 
@@ -243,7 +243,7 @@ func TestInvalidTimestampsAreRefused(t *testing.T) {
 // A slow limit with much debt may recover only after thousands of years, which a Timestamp cannot represent.
 func TestResetTimeIsAtMostYear9999(t *testing.T) {
 	p := &plan{matches: []policy.Match{{Policy: &catalog.Policy{}, Limit: limits.Limit{}}}}
-	r := (&service{}).answer(p, false, []limits.LimitResult{{ResetIn: 1 << 60}}, 1_700_000_000_000)
+	r := (&service{}).response(p, false, []limits.LimitResult{{ResetIn: 1 << 60}}, 1_700_000_000_000)
 	if err := r.ResetTime.CheckValid(); err != nil || r.ResetTime.AsTime().Year() != 9999 {
 		t.Errorf("got reset time %v, error %v; want the year 9999", r.ResetTime, err)
 	}

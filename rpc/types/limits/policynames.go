@@ -22,8 +22,8 @@ type policyRequest[Q any] interface {
 	GetPolicyId() string
 }
 
-// onPolicy returns an operation that needs its role for the policy, clients and new name in the request. The operation
-// must check a policy that is given by its id, with get or exclusive.
+// onPolicy returns an operation that requires its role on the policy, the clients and the new name in the request. If the
+// policy is given by id, the operation must authorize it itself, with get or exclusive.
 func onPolicy[Q any, P policyRequest[Q]](o serve.Op) serve.Op {
 	return serve.OnAll(o, func(q *Q) (names []string) {
 		if _, isID := catalog.ParsePolicyID(P(q).GetPolicyId()); !isID {
@@ -65,7 +65,7 @@ func (s *policies) exclusive(ctx context.Context, role access.Role, idOrName str
 	return p.Name, s.allowExclusive(own, &p)
 }
 
-// allowExclusive returns a denial unless own has a policy and all its clients.
+// allowExclusive returns a permission error unless own covers the policy and all its clients.
 func (s *policies) allowExclusive(own tenant.Names, p *catalog.Policy) error {
 	if err := own.Allow(p.Name); err != nil || own.All() {
 		return err
@@ -115,7 +115,7 @@ func (s *policies) page(ctx context.Context, at catalog.Page) (page catalog.Poli
 	return catalog.Policies{List: list[:min(len(list), at.Size)], More: len(list) > at.Size}, total, err
 }
 
-// hidden reports whether an entry in the history of a policy shows an earlier name or client that own lacks.
+// hidden reports whether an entry of a policy's history would reveal a former name or a client that own does not cover.
 func hidden(own tenant.Names, a *catalog.Audit) bool {
 	if a.Policy != nil {
 		return !own.Has(a.Policy.Name)

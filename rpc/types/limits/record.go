@@ -25,7 +25,7 @@ func (l *service) Record(ctx context.Context, q *pb.RecordRequest) (*pb.RecordRe
 
 	p, err := l.planFor(namesOf(ctx, access.Write), &pb.CheckRequest{
 		ClientId: q.ClientId, ApiKey: q.ApiKey, Resource: q.Resource, Ip: q.Ip, Region: q.Region, Policies: q.Policies, Weight: &weight,
-	}, l.planIn)
+	}, l.resolveLimits)
 	if err != nil {
 		return nil, err
 	}
@@ -39,10 +39,11 @@ func (l *service) Record(ctx context.Context, q *pb.RecordRequest) (*pb.RecordRe
 	if err != nil {
 		return nil, err
 	}
-	return &pb.RecordResponse{Limits: l.answer(p, true, d.results, d.now).Limits}, nil
+	return &pb.RecordResponse{Limits: l.response(p, true, d.results, d.now).Limits}, nil
 }
 
-// record charges the weights of a plan, or returns them if sign is -1. After an error, some groups may have done so.
+// record charges the weights of a plan, or credits them if sign is -1. It is not atomic: after an error, some groups may
+// have applied it.
 func record(ctx context.Context, p *plan, sign int64, c serve.Caller) (decision, error) {
 	err := p.each(func(x *part) error {
 		q := limits.RecordRequest{Tokens: sign * int64(x.weight), Limits: x.limits}

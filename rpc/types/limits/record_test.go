@@ -52,8 +52,8 @@ func TestRepeatedRecordsAreChargedOnce(t *testing.T) {
 
 	yearly(t, c, 5)
 	for range 2 {
-		if status, answer := c.REST(http.MethodPost, "/api/v1/ratelimit/record", `{"client_id":"a","tokens":3}`, "Idempotency-Key", "k"); status != http.StatusOK {
-			t.Fatal(status, answer)
+		if status, resp := c.REST(http.MethodPost, "/api/v1/ratelimit/record", `{"client_id":"a","tokens":3}`, "Idempotency-Key", "k"); status != http.StatusOK {
+			t.Fatal(status, resp)
 		}
 	}
 
@@ -81,7 +81,7 @@ func TestRepeatedRecordsAreChargedOnce(t *testing.T) {
 	}
 }
 
-func TestInvalidRecordsAreRefused(t *testing.T) {
+func TestInvalidRecordsAreRejected(t *testing.T) {
 	c := servetest.New(t, nil, Type)
 	defer c.Close()
 
@@ -89,12 +89,12 @@ func TestInvalidRecordsAreRefused(t *testing.T) {
 		`{"client_id":"a"}`, `{"tokens":1}`, `{"client_id":"a","tokens":1000000001}`, `{"client_id":"a","tokens":-1000000001}`,
 		`{"client_id":"a","tokens":-2147483648}`, `{"client_id":"a","tokens":1,"ip":"x"}`,
 	} {
-		if status, answer := c.REST(http.MethodPost, "/api/v1/ratelimit/record", body); status != http.StatusBadRequest {
-			t.Errorf("%s: got %d %v, want status 400", body, status, answer)
+		if status, resp := c.REST(http.MethodPost, "/api/v1/ratelimit/record", body); status != http.StatusBadRequest {
+			t.Errorf("%s: got %d %v, want status 400", body, status, resp)
 		}
 	}
 
-	if status, answer := c.REST(http.MethodPost, "/api/v1/ratelimit/record", `{"client_id":"a","tokens":1}`); status != http.StatusOK {
-		t.Errorf("no limit applies: got %d %v, want status 200", status, answer)
+	if status, resp := c.REST(http.MethodPost, "/api/v1/ratelimit/record", `{"client_id":"a","tokens":1}`); status != http.StatusOK {
+		t.Errorf("no limit applies: got %d %v, want status 200", status, resp)
 	}
 }

@@ -28,7 +28,7 @@ func TestRetryUnderOtherPoliciesTakesNothingMore(t *testing.T) {
 	}{
 		"additional limit":                    {[]uint32{1}, []uint32{1, 2}, fine, [2]uint32{weight, 0}},
 		"removed limit":                       {[]uint32{1, 2}, []uint32{1}, fine, [2]uint32{weight, weight}},
-		"removed limit after a refusal":       {[]uint32{1, 2}, []uint32{1}, refused, [2]uint32{weight, 0}},
+		"removed limit after a refusal":       {[]uint32{1, 2}, []uint32{1}, rejected, [2]uint32{weight, 0}},
 		"removed limit after unknown outcome": {[]uint32{1, 2}, []uint32{1}, lost, [2]uint32{weight, 0}},
 	}
 
@@ -111,16 +111,16 @@ func TestRetriedFrameUnderOtherPoliciesTakesNothingMore(t *testing.T) {
 	send := func(seq uint64, tries ...[]limits.Limit) (rows []int) {
 		for _, all := range tries {
 			w := serve.Who{Principal: access.Unrestricted(access.LocalName), Frame: &corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: 1, Seq: seq, DeadlineMs: int64(g.now) + 10_000}}
-			b := service.batch(1, usual{}).(*checks)
-			b.of[0] = check{plan: planOf(weight, all...), who: w}
+			b := service.batch(1, usual{}).(*checkBatch)
+			b.ops[0] = check{plan: planOf(weight, all...), who: w}
 			call := fsm.Noop()
 
-			for i := range b.of[0].plan.matches {
-				b.of[0].plan.matches[i].Policy = &catalog.Policy{}
+			for i := range b.ops[0].plan.matches {
+				b.ops[0].plan.matches[i].Policy = &catalog.Policy{}
 			}
 
 			if len(all) == 1 {
-				call = b.of[0].plan.take()
+				call = b.ops[0].plan.take()
 			}
 
 			out, err := g.Propose(servetest.Context(t), 1, &fsm.Frame{Client: [16]byte(w.Frame.Client), Seq: seq, Deadline: fsm.Time(w.Frame.DeadlineMs), Calls: []fsm.Call{call}})
@@ -129,21 +129,21 @@ func TestRetriedFrameUnderOtherPoliciesTakesNothingMore(t *testing.T) {
 			}
 
 			d := serve.Done{Result: out.Results[0], At: out.Time, Replayed: out.Replayed}
-			answer := &pb.CheckResponse{}
+			resp := &pb.CheckResponse{}
 			body, later, err := b.Finish(nil, 0, d)
 			if err == nil && later {
 				var m proto.Message
 				if m, err = b.Complete(servetest.Context(t), 0, d); err == nil {
-					answer = m.(*pb.CheckResponse)
+					resp = m.(*pb.CheckResponse)
 				}
 			} else if err == nil {
-				err = proto.Unmarshal(body, answer)
+				err = proto.Unmarshal(body, resp)
 			}
 
-			if err != nil || !answer.Allowed {
-				t.Fatalf("frame %d: got %v, error %v; want allowed", seq, answer, err)
+			if err != nil || !resp.Allowed {
+				t.Fatalf("frame %d: got %v, error %v; want allowed", seq, resp, err)
 			}
-			rows = append(rows, len(answer.Limits))
+			rows = append(rows, len(resp.Limits))
 		}
 
 		return rows

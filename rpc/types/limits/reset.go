@@ -15,7 +15,7 @@ import (
 
 // Reset implements the service.
 func (l *service) Reset(ctx context.Context, q *pb.LimitResetRequest) (*pb.LimitResetResponse, error) {
-	p, err := l.planFor(namesOf(ctx, access.Write), checkOf(q.ClientId, q.ApiKey, q.Resource, q.Ip, q.Region, q.PolicyId), l.planIn)
+	p, err := l.planFor(namesOf(ctx, access.Write), checkOf(q.ClientId, q.ApiKey, q.Resource, q.Ip, q.Region, q.PolicyId), l.resolveLimits)
 	if err != nil {
 		return nil, err
 	}
@@ -42,7 +42,8 @@ func (l *service) Reset(ctx context.Context, q *pb.LimitResetRequest) (*pb.Limit
 
 // resetMatches resets the counters of a plan.
 func resetMatches(ctx context.Context, p *plan, c serve.Caller) (uint32, error) {
-	// Each slot gets a command of its own. After a split, both halves would repeat the count of a shared one.
+	// Send one command per slot. If slots shared a command, both halves of a split would return its stored count, doubling
+	// it.
 	perSlot := len(p.parts) > 0 && p.matches[0].Limit.Home.Known
 	if perSlot {
 		p.parts = p.bySlot()
@@ -52,7 +53,7 @@ func resetMatches(ctx context.Context, p *plan, c serve.Caller) (uint32, error) 
 	err := p.each(func(x *part) error {
 		id, h := serve.CallID{Number: 1}, x.hold(0)
 		if perSlot {
-			id.Number += uint64(x.at[0])
+			id.Number += uint64(x.matchIndexes[0])
 		}
 
 		reset := limits.ResetRequest{Keys: h.keys, Homes: h.homes}
@@ -73,7 +74,7 @@ func resetMatches(ctx context.Context, p *plan, c serve.Caller) (uint32, error) 
 func (l *service) resetClient(ctx context.Context, p *plan, c serve.Caller) (count uint32, _ error) {
 	home := p.subjectSlot()
 	var id serve.CallID
-	do := func(op uint8, request []byte) (answer []byte, err error) {
+	do := func(op uint8, request []byte) (body []byte, err error) {
 		id.Number++
 		whole, err := l.planHold(&hold{keys: make([]limits.Key, 1), homes: []uint16{home}})
 		if err != nil {
@@ -81,19 +82,19 @@ func (l *service) resetClient(ctx context.Context, p *plan, c serve.Caller) (cou
 		}
 
 		err = whole.each(func(x *part) (err error) {
-			answer, _, err = whole.propose(ctx, c, x, id, fsm.Call{Type: limits.TypeID, Op: op, Body: request})
+			body, _, err = whole.propose(ctx, c, x, id, fsm.Call{Type: limits.TypeID, Op: op, Body: request})
 			return err
 		})
-		return answer, err
+		return body, err
 	}
 
 	for keys := range slices.Chunk(l.resolver.ClientKeys(p.request.Client), limits.MaxLimits) {
-		answer, err := do(limits.OpReset, (&limits.ResetRequest{Keys: keys, Homes: slices.Repeat([]uint16{home}, len(keys))}).Append(nil))
+		body, err := do(limits.OpReset, (&limits.ResetRequest{Keys: keys, Homes: slices.Repeat([]uint16{home}, len(keys))}).Append(nil))
 		if err != nil {
 			return 0, err
 		}
 
-		r, err := limits.DecodeResetResult(answer)
+		r, err := limits.DecodeResetResult(body)
 		if err != nil {
 			return 0, err
 		}
@@ -101,13 +102,13 @@ func (l *service) resetClient(ctx context.Context, p *plan, c serve.Caller) (cou
 	}
 
 	for q := (limits.ResetOwnerRequest{Home: home, Owner: policy.Owner(p.request.Client)}); ; {
-		answer, err := do(limits.OpResetOwner, q.Append(nil))
+		body, err := do(limits.OpResetOwner, q.Append(nil))
 		if err != nil {
 			return 0, err
 		}
 
 		var r limits.ResetOwnerResult
-		if err := r.Decode(answer); err != nil {
+		if err := r.Decode(body); err != nil {
 			return 0, err
 		}
 

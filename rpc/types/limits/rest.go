@@ -66,18 +66,18 @@ func envoyJSON(table *serve.Table) serve.Handler {
 			return serve.Invalidf("malformed request: %v", err)
 		}
 
-		answer, err := table.Call(r.Context(), rls.RateLimitService_ShouldRateLimit_FullMethodName, &q)
+		resp, err := table.Call(r.Context(), rls.RateLimitService_ShouldRateLimit_FullMethodName, &q)
 		if err != nil {
 			return err
 		}
 
-		text, err := protojson.Marshal(answer)
+		text, err := protojson.Marshal(resp)
 		if err != nil {
 			return err
 		}
 
 		w.Header().Set("Content-Type", "application/json")
-		if answer.(*rls.RateLimitResponse).OverallCode == rls.RateLimitResponse_OVER_LIMIT {
+		if resp.(*rls.RateLimitResponse).OverallCode == rls.RateLimitResponse_OVER_LIMIT {
 			w.WriteHeader(http.StatusTooManyRequests)
 		}
 

@@ -9,8 +9,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/limits/subject"
 )
 
-// Maximum numbers of labels with values from requests. Clients choose these values, so they have bounds of their own and
-// cannot displace the labels of rules.
+// Cardinality limits for labels that contain values from requests. Clients choose those values, so they have separate
+// limits and cannot displace the labels of rules.
 const (
 	maxDetailsPerRule = 500
 	maxDetails        = 5000

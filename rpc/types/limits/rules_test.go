@@ -73,7 +73,7 @@ func TestTheFileChoosesTheValuesInTheLabelOfARule(t *testing.T) {
 func TestLabelsOfRulesAreBounded(t *testing.T) {
 	d := newRuleDecisions()
 	for i := range maxDetailsPerRule {
-		d.of("edge", "user", fmt.Sprint("user_\xff", i)) // Prometheus would refuse this label
+		d.of("edge", "user", fmt.Sprint("user_\xff", i)) // Prometheus would reject this label
 	}
 
 	if d.of("edge", "user", "user_late") != d.of("edge", "user", "") {

@@ -13,9 +13,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// settle ends the reservation or frees the slots that a token names, in all groups. It continues after an error, so
-// that repeating the request settles the remaining groups.
-func (l *service) settle(ctx context.Context, q proto.Message, kind tokenKind, token string, actual uint32) (all limits.SettleResult, err error) {
+// settle ends the reservation or frees the slots that a token names, in every group. An error in one group does not stop
+// the others, and a retry settles the groups that remain.
+func (l *service) settle(ctx context.Context, req proto.Message, kind tokenKind, token string, actual uint32) (all limits.SettleResult, err error) {
 	holds, err := l.holdsOf(namesOf(ctx, access.Write), kind, token)
 	if err != nil {
 		return all, err
@@ -28,30 +28,32 @@ func (l *service) settle(ctx context.Context, q proto.Message, kind tokenKind, t
 		}
 	}
 
-	c, err := serve.CallerOf(ctx, l.node, q)
+	c, err := serve.CallerOf(ctx, l.node, req)
 	if err != nil {
 		return all, err
 	}
 
 	var s settlement
 	for i, p := range plans {
-		send := func(x *part) error {
-			body, _, err := p.propose(ctx, c, x, serve.CallID{Number: uint64(i + 1)}, x.hold(holds[i].id).settle(limits.Charge, actual))
+		send := func(pt *part) error {
+			body, _, err := p.propose(ctx, c, pt, serve.CallID{Number: uint64(i + 1)}, pt.hold(holds[i].id).settle(limits.Charge, actual))
 			return s.add(body, err)
 		}
 		err = errors.Join(err, p.each(send))
 	}
 
 	switch {
-	case err != nil || s.found:
+	case err != nil:
 		return s.result, err
+	case s.found:
+		return s.result, nil
 	case kind == slots:
 		return all, errReleased
 	}
 	return all, s.missing
 }
 
-// planHold divides a hold of a token among the shards that have its counters now.
+// planHold divides a hold from a token among the shards that currently own its counters.
 func (l *service) planHold(h *hold) (*plan, error) {
 	t := l.node.Topology()
 	if t == nil {
@@ -60,7 +62,8 @@ func (l *service) planHold(h *hold) (*plan, error) {
 
 	whole := part{group: h.group}
 	for i, key := range h.keys {
-		whole.limits, whole.at = append(whole.limits, limits.Limit{Key: key}), append(whole.at, i)
+		whole.limits = append(whole.limits, limits.Limit{Key: key})
+		whole.matchIndexes = append(whole.matchIndexes, i)
 	}
 
 	for i, home := range h.homes {
@@ -71,12 +74,12 @@ func (l *service) planHold(h *hold) (*plan, error) {
 	return &plan{node: l.node, parts: parts}, err
 }
 
-// settlement combines the answers of shards. Adding an answer twice changes nothing.
+// settlement merges the results of the shards. Adding a result is idempotent.
 type settlement struct {
-	mu      sync.Mutex
+	mu      sync.Mutex // guards the fields below
 	result  limits.SettleResult
 	found   bool
-	missing error // from a state machine, whose text is about reservations
+	missing error // a shard's NotFound error; its message fits only reservations
 }
 
 func (s *settlement) add(body []byte, err error) error {

@@ -24,7 +24,7 @@ func TestSettleContinuesAfterFailedGroup(t *testing.T) {
 
 	p.addHomes(d.holds)
 	token := encodeToken(reservation, d.holds)
-	g.fault = func(_ int, group uint32) fault { return map[bool]fault{true: refused}[group == 2] }
+	g.fault = func(_ int, group uint32) fault { return map[bool]fault{true: rejected}[group == 2] }
 	if _, err := l.Commit(servetest.Context(t), &pb.CommitRequest{ReservationId: token, Actual: proto.Uint32(1)}); serve.KindOf(err) != serve.Overloaded {
 		t.Errorf("with a failed group: got error %v, want OVERLOADED", err)
 	}
@@ -65,7 +65,7 @@ func TestReservationExpiresWithItsFirstPart(t *testing.T) {
 			}
 		}
 
-		if got := p.holdsFor(time.Minute); got != tt.want.Milliseconds() {
+		if got := p.earliestExpiry(time.Minute); got != tt.want.Milliseconds() {
 			t.Errorf("%s: got %d ms, want %v", name, got, tt.want)
 		}
 	}

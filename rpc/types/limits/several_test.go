@@ -126,7 +126,7 @@ func TestALeaseTakesFromAllPoliciesOfAScope(t *testing.T) {
 	}
 }
 
-func TestTooManyLimitsAreRefusedOrLeaveTheOldestToDecide(t *testing.T) {
+func TestTooManyLimitsAreRejectedOrLeaveTheOldestToDecide(t *testing.T) {
 	c := servetest.New(t, nil, Type)
 	defer c.Close()
 	policies := pb.NewPoliciesClient(c.Conn)
@@ -150,7 +150,7 @@ func TestTooManyLimitsAreRefusedOrLeaveTheOldestToDecide(t *testing.T) {
 		t.Errorf("one limit too many by another priority: got %v, want a conflict", err)
 	}
 
-	// Such a change is not refused for a policy of single clients. That one then yields to the policies for all.
+	// Such a change is not rejected for a policy of single clients. That one then yields to the policies for all.
 	_, err3 := policies.CreatePolicy(t.Context(), &pb.CreatePolicyRequest{Name: "own", RateLimit: 5, TimeWindow: 60, Scope: "ip", Active: new(false)})
 	_, err4 := policies.AssignClients(t.Context(), &pb.AssignClientsRequest{PolicyId: "own", ClientIds: []string{"a"}})
 	_, err5 := policies.UpdatePolicy(t.Context(), &pb.UpdatePolicyRequest{PolicyId: "own", Active: new(true)})

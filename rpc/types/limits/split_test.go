@@ -131,7 +131,7 @@ type splitOp struct {
 	method          string
 	number          uint32
 	request, answer proto.Message
-	right           func() bool // reports whether the answer is right
+	right           func() bool // reports whether the response is right
 	verify          func()      // checks the counters at the end
 }
 
@@ -276,7 +276,7 @@ func TestFailedRetryAfterASplitDoesNotClaimThatNothingWasTaken(t *testing.T) {
 		c := serve.Framed(r, serve.Who{Frame: &corepb.PackedFrame{Client: make([]byte, 16), DeadlineMs: int64(servetest.Now()) + 1000}})
 		check := func(ctx context.Context) (decision, error) {
 			p := &plan{weight: 1, matches: r.twoMatches()}
-			r.must(nil, (&service{node: r}).assign(p))
+			r.must(nil, (&service{node: r}).groupByShard(p))
 			return decide(ctx, p, c)
 		}
 

@@ -21,7 +21,7 @@ type hold struct {
 // tokenKind is the first byte of a token. It distinguishes reservations from slots.
 type tokenKind byte
 
-// A token is the reservation_id or release_token that callers get. It is the URL-safe base64 encoding of its kind and
+// A token is the reservation_id or release_token that clients get. It is the URL-safe base64 encoding of its kind and
 // of the group, id and keys of each hold. The hash slots of all keys follow, so that the token
 // stays valid when its counters move to other shards.
 const (

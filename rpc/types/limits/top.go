@@ -111,7 +111,7 @@ func (l *service) topQuery(q *pb.LimitTopRequest) (query top.Query, after *top.R
 	return query, at.After, nil
 }
 
-// gatherTop returns the sum of the reports of all nodes, and the names of the nodes that did not answer.
+// gatherTop returns the sum of the reports of all nodes, and the names of the nodes that did not respond.
 func (l *service) gatherTop(ctx context.Context, q top.Query) (all top.Report, missing []string, err error) {
 	t := l.node.Topology()
 	if t == nil {
@@ -123,12 +123,12 @@ func (l *service) gatherTop(ctx context.Context, q top.Query) (all top.Report, m
 		return all, nil, err
 	}
 
-	answers := l.node.Gather(ctx, topicTop, request)
+	responses := l.node.Gather(ctx, topicTop, request)
 	var reports []top.Report
 	for i := range t.Nodes {
 		n := &t.Nodes[i]
 		var r top.Report
-		if json.Unmarshal(answers[n.ID], &r) == nil {
+		if json.Unmarshal(responses[n.ID], &r) == nil {
 			reports = append(reports, r)
 		} else if n.State != catalog.Removed {
 			missing = append(missing, cmp.Or(n.Name, n.ID))
@@ -139,7 +139,7 @@ func (l *service) gatherTop(ctx context.Context, q top.Query) (all top.Report, m
 	return top.Merge(reports), missing, nil
 }
 
-// localTop answers gatherTop with the denials of this node.
+// localTop handles the request of gatherTop, and returns the denials of this node.
 func (l *service) localTop(request []byte) ([]byte, error) {
 	var q top.Query
 	if err := json.Unmarshal(request, &q); err != nil {

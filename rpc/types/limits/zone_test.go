@@ -33,7 +33,7 @@ func TestAPolicyCanHaveATimeZone(t *testing.T) {
 	}
 }
 
-func TestInvalidTimeZonesAreRefused(t *testing.T) {
+func TestInvalidTimeZonesAreRejected(t *testing.T) {
 	s, _ := newPolicies(t)
 	q := &pb.CreatePolicyRequest{Name: "a", Algorithm: "fixed_window", RateLimit: 1}
 	for _, tt := range []struct{ calendar, zone string }{{"day", "Europe/Zuerich"}, {"day", "Local"}, {"day", "localtime"}, {"day", "posix/Europe/Zurich"}, {"day", "../zoneinfo"}, {"hour", "Europe/Zurich"}, {"", "Europe/Zurich"}} {

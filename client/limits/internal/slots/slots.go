@@ -1,4 +1,4 @@
-// Package slots has what the middlewares for rate limits share.
+// Package slots releases concurrency slots for the HTTP and gRPC middlewares.
 package slots
 
 import (

@@ -11,7 +11,7 @@ import (
 )
 
 // admissions are all tokens that one counter granted under one set of rules. They are checked only against the promise
-// of these rules, which must hold in every interval, however the answers came about.
+// of these rules, which must hold in every interval, however the responses came about.
 type admissions struct {
 	rules limits.Params
 	all   []admission

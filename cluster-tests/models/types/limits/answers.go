@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
-// CheckAnswer implements models.AnswerChecker: if limits apply to a request, the answer must list them.
+// CheckAnswer implements models.AnswerChecker: if limits apply to a request, the response must list them.
 func (l *model) CheckAnswer(op *history.Op) error {
 	in := op.Input.(Op)
 	if !in.Limited || op.Outcome != history.Definite {
@@ -44,9 +44,9 @@ func (l *model) IsLocal(op *history.Op) bool {
 	return in.Kind == KindLease || d.Fallback || !in.Limited
 }
 
-// EndsWithOptionalMark implements models.Marker. The attempt that reserves from a single limit answers at once. Any other
+// EndsWithOptionalMark implements models.Marker. The attempt that reserves from a single limit responds at once. Any other
 // attempt finds the reservation and confirms hold 0, which never exists, so that no attempt can refund the reservation.
-// If that attempt had stalled, its mark follows the answer. TestLateMarkChangesNoCounterAndNoAnswer in rpc/types/limits
+// If that attempt had stalled, its mark follows the response. TestLateMarkChangesNoCounterAndNoAnswer in rpc/types/limits
 // shows these entries, and that they do no harm.
 func (*model) EndsWithOptionalMark(done []models.Execution) bool {
 	if len(done) != 2 || done[0].Call.Op != limits.OpReserve || done[1].Call.Op != limits.OpSettle {
@@ -104,7 +104,7 @@ func compareDecision(o *sdklimits.Decision, done []models.Execution) error {
 			continue
 		}
 		if x.Result.Code != fsm.OK {
-			return fmt.Errorf("the command has an answer, but the model refuses it: %s", x.Result.Code)
+			return fmt.Errorf("the command has a response, but the model rejects it: %s", x.Result.Code)
 		}
 
 		var err error
@@ -127,7 +127,7 @@ func compareDecision(o *sdklimits.Decision, done []models.Execution) error {
 
 func compareRows(rows []sdklimits.State, results []limits.LimitResult, now fsm.Time) error {
 	if len(rows) != len(results) {
-		return fmt.Errorf("%d limits in the answer, the model has %d", len(rows), len(results))
+		return fmt.Errorf("%d limits in the response, the model has %d", len(rows), len(results))
 	}
 
 	for i, r := range results {
@@ -146,7 +146,7 @@ func compareRows(rows []sdklimits.State, results []limits.LimitResult, now fsm.T
 		got := rows[i]
 		if got.PolicyID != want.PolicyID || got.Remaining != want.Remaining || got.Used != want.Used || got.Denied != want.Denied ||
 			got.Shadow != want.Shadow || !got.ResetAt.Equal(want.ResetAt) || (got.RetryAfter-want.RetryAfter).Abs() > time.Microsecond {
-			return fmt.Errorf("limit %s: the answer is %+v, the model says %+v", want.PolicyID, got, want)
+			return fmt.Errorf("limit %s: the response is %+v, the model says %+v", want.PolicyID, got, want)
 		}
 	}
 

@@ -211,7 +211,7 @@ func (l *chaosLoad) Unclear(ops []history.Op, unclear []*history.Op) (n int) {
 }
 
 // early counts the reads of counters before the first known check. The model does not know the limits then, so these
-// answers are only compared with what clients did.
+// responses are only compared with what clients did.
 func early(ops []history.Op) (n int) {
 	first := make(map[string]uint64) // position in the log of the first known check, by client
 	for _, o := range ops {

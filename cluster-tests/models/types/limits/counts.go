@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
 
-// checkCounters checks every answer about a counter against what clients did, without trusting any number from the
+// checkCounters checks every response about a counter against what clients did, without trusting any number from the
 // cluster. A count must include all writes that were acknowledged before the request, and none that began after the
 // answer. It never decreases, and no two writes get the same count.
 func checkCounters(ops []history.Op) (j models.Judged) {
@@ -79,7 +79,7 @@ func checkCounter(key string, ops []history.Op) (violations []models.Violation) 
 	told := slices.Clone(answers)
 	slices.SortFunc(told, func(a, b answer) int { return cmp.Compare(a.told, b.told) })
 
-	var seen uint64 // largest count in an answer before this request
+	var seen uint64 // largest count in a response before this request
 	for _, a := range answers {
 		for len(told) > 0 && told[0].told < a.asked {
 			seen = max(seen, told[0].count)

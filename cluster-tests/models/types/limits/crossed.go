@@ -38,7 +38,7 @@ func (l *chaosLoad) Finish(ctx context.Context, by *models.Process) (j models.Ju
 	return j
 }
 
-// countCrossed compares the counters by address with the answers to clients. Tokens that a dead node had only reserved
+// countCrossed compares the counters by address with the responses to clients. Tokens that a dead node had only reserved
 // come back when the reservation expires.
 func (l *chaosLoad) countCrossed(ctx context.Context, by *models.Process) (j models.Judged) {
 	want := crossedChecks(by.History.Ops())

@@ -19,8 +19,8 @@ func Type() models.Type {
 	return models.Type{Name: limitsName, ID: limits.TypeID, Model: newModel, Sim: newSimLoad, Chaos: newChaosLoad}
 }
 
-// model is the reference model of rate limits. Each meter keeps what happened recently, and every answer is computed
-// from that. Times in answers are found by searching for the first moment at which a condition is true.
+// model is the reference model of rate limits. Each meter keeps what happened recently, and every response is computed
+// from that. Times in responses are found by searching for the first moment at which a condition is true.
 type model struct {
 	meters   map[limits.Key]*meter
 	learned  map[string][]limits.Limit // limits that apply to a request, by subject
@@ -524,7 +524,7 @@ func (l *model) Query(now fsm.Time, op *history.Op) (fsm.Result, bool) {
 	return fsm.Result{Body: t.Append(nil)}, true
 }
 
-// sameLimits reports whether the limits in an answer are still those that the model has learned.
+// sameLimits reports whether the limits in a response are still those that the model has learned.
 func sameLimits(rows []sdklimits.State, all []limits.Limit) bool {
 	return slices.EqualFunc(rows, all, func(r sdklimits.State, l limits.Limit) bool {
 		return r.PolicyID == catalog.PolicyID(l.Policy) && r.Limit == l.Rate && r.Window == time.Duration(l.Window)*time.Millisecond

@@ -186,7 +186,7 @@ func (b *both) run(changes bool) {
 	b.Check()
 }
 
-// The model and the state machine are written independently and must give the same answers: for every algorithm, with
+// The model and the state machine are written independently and must give the same responses: for every algorithm, with
 // repeated and late frames, reservations, leases, resets, sweeps and changing policies.
 func TestTheModelAnswersAsTheStateMachineDoes(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) { drawn(t).run(true) })
@@ -262,7 +262,7 @@ func TestTheModelAgreesForEveryAlgorithm(t *testing.T) {
 					case 0:
 						b.entry(fsm.Entry{Kind: fsm.Sweep})
 					case 1, 2:
-						take.Weight = max(weight, 1) // services refuse to reserve 0 tokens
+						take.Weight = max(weight, 1) // services reject to reserve 0 tokens
 						b.do(limits.OpReserve, &limits.ReserveRequest{TTL: ttl, TakeRequest: take})
 					case 3, 4:
 						mode := limits.SettleMode(rapid.IntRange(1, 2).Draw(t, "mode"))

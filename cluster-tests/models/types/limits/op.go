@@ -16,7 +16,7 @@ type Op struct {
 	Kind    string         `json:"kind"`
 	Request limits.Request `json:"request"`
 	Actual  uint32         `json:"actual,omitempty"` // of a commit or a record
-	// Limited is set if a limit applies to the request. Then an answer without limits is wrong.
+	// Limited is set if a limit applies to the request. Then a response without limits is wrong.
 	Limited bool `json:"limited,omitempty"`
 }
 
@@ -43,7 +43,7 @@ const (
 	KindLease = "lease"
 )
 
-// rowsOf returns the limits in an answer.
+// rowsOf returns the limits in a response.
 func rowsOf(output any) []limits.State {
 	switch o := output.(type) {
 	case limits.Decision:

@@ -16,7 +16,7 @@ import (
 // Sequence models one counter under one limit that does not change. It is for checks that use only what clients saw:
 // inputs are *history.Op, and those of unknown outcome may take effect at any time.
 //
-// Decisions depend on time, which is part of the answers. If the outcome of an operation is unknown, so is its time.
+// Decisions depend on time, which is part of the responses. If the outcome of an operation is unknown, so is its time.
 // Therefore counters with such operations can only be checked if their window outlasts the test; see CanJudge.
 func Sequence(rules limits.Params) porcupine.Model {
 	return porcupine.Model{
@@ -70,8 +70,8 @@ func CanJudge(rules limits.Params, ops []*history.Op) bool {
 // sequence is the state of a counter after some operations.
 type sequence struct {
 	m   *meter
-	now fsm.Time // 0 before the first answer with a time
-	// early is how many tokens were taken before that. They count in the window of the first answer.
+	now fsm.Time // 0 before the first response with a time
+	// early is how many tokens were taken before that. They count in the window of the first response.
 	early int64
 }
 
@@ -99,7 +99,7 @@ func (s sequence) step(rules limits.Params, op *history.Op) (bool, sequence) {
 		now = fsm.Time(op.Trace.Time.UnixMilli())
 		switch {
 		case in.Kind == KindReset:
-			now = max(now, s.now) // the time in the answer may be earlier
+			now = max(now, s.now) // the time in the response may be earlier
 		case now < s.now || len(rowsOf(op.Output)) != 1:
 			return false, s
 		}

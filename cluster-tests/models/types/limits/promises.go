@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
-// judgePromises compares the answers to callers with the rules of the limits, without log and model: no interval may
+// judgePromises compares the responses to clients with the rules of the limits, without log and model: no interval may
 // have more admissions than the rules promise. Each resource has one limit, which counts by client and does not change.
 //
 // Checks took their tokens at the shard time in their answers, so all of them are counted. Leased tokens count only in
@@ -78,7 +78,7 @@ func betweenResets(ops []*history.Op) (parts [][]*history.Op) {
 	return parts
 }
 
-// observe adds what callers were allowed and returns the number of answers.
+// observe adds what callers were allowed and returns the number of responses.
 func (a *admissions) observe(ops []*history.Op, at models.ShardTimes) (judged int) {
 	for i, op := range ops {
 		in := op.Input.(Op)

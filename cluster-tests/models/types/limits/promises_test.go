@@ -21,7 +21,7 @@ func told(resource, kind string, at fsm.Time, allowed bool) history.Op {
 	}
 }
 
-// The answers to callers are enough to find over-admission; no log is needed.
+// The responses to clients are enough to find over-admission; no log is needed.
 func TestOverAdmissionIsFoundInTheAnswers(t *testing.T) {
 	rules := map[string]limits.Params{
 		"bucket": {Algorithm: limits.TokenBucket, Rate: 1, Window: 1000, Burst: 2},

@@ -220,7 +220,7 @@ func (l *simLoad) MayFail(op *history.Op) bool {
 }
 
 // Finish implements models.Finisher: it compares the counters whose windows never end, and the policy that changes,
-// with the answers to callers. All reservations must have been settled or have expired.
+// with the responses to clients. All reservations must have been settled or have expired.
 func (l *simLoad) Finish(ctx context.Context, by *models.Process) (j models.Judged) {
 	ops := by.History.Ops()
 	want := simSums(ops)

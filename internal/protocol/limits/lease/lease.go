@@ -1,9 +1,13 @@
-// Package lease decides on requests from leased tokens, so that no round trip to the shard is needed for each request.
-// The SDK uses it, and so do nodes for callers without the SDK.
+// Package lease decides on requests locally from leased tokens, which avoids a round trip to the shard per request. The
+// SDK uses it, and so do nodes on behalf of REST and gRPC clients.
 //
-// The shard deducts the tokens of a lease when it grants the lease. So all holders together never exceed the limit. A
-// holder counts the duration of a lease from when it sent the request, which is before the shard starts counting. So
-// the holder stops first.
+// The shard deducts the tokens of a lease when it grants the lease, so all holders together never exceed the limit. A
+// holder measures the lease from when it sent the request, which is before the shard starts measuring, so the holder
+// always stops first.
+//
+// A Table is striped by key, and each stripe has a mutex that guards its buckets. No code holds two of these mutexes, or
+// holds one during a network call. The table owns one goroutine that returns idle leases, and at most one in-flight lease
+// request per key (singleflight), on which all callers for that key wait. Close stops them all.
 package lease
 
 import (
@@ -15,7 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// Request requests a lease.
+// Request asks for a lease of Want tokens that lasts TTL, and ends the leases in Returns.
 type Request struct {
 	Want    uint32
 	TTL     time.Duration
@@ -81,24 +85,24 @@ type Decision struct {
 const (
 	// DefaultTTL is the duration of leases. It is short, so that others can soon use the tokens of an idle holder.
 	DefaultTTL = time.Second
-	// margin is how much earlier than Valid a holder stops, because clocks have different speeds.
+	// margin is how long before the end of a lease the holder stops using it, to allow for clock drift.
 	margin = 10 * time.Millisecond
 	// minWant and maxWant are the minimum and maximum number of tokens to request. The first request is for minWant.
 	minWant = 16
 	maxWant = 1 << 20
-	// maxDenied is the maximum time for which requests are denied without asking the shard again, because other holders
-	// may return tokens.
+	// maxDenied caps how long a denial is cached. The shard is then asked again, because other holders may have returned
+	// tokens.
 	maxDenied = 100 * time.Millisecond
 	// notLeasableFor is how long no lease is requested for a key that cannot be leased.
 	notLeasableFor = 30 * time.Second
-	// retryUnreachable is the pause after a failed request.
+	// retryUnreachable is the backoff after a failed request.
 	retryUnreachable = 250 * time.Millisecond
-	askTimeout       = 2 * time.Second
+	requestTimeout   = 2 * time.Second
 	// rememberFor is how long the table remembers an unused key: its fallback, and whether it can be leased. If there
 	// are more than maxKeys, unused keys are forgotten at once.
 	rememberFor = 10 * time.Minute
 	maxKeys     = 1 << 14 // limited because each tick visits all keys
-	shards      = 64
+	numStripes  = 64
 )
 
 // Table holds the leases of many keys. Its methods are safe for concurrent use.
@@ -107,35 +111,35 @@ type Table[K comparable] struct {
 	hash func(K) uint64
 	ttl  time.Duration
 
-	shards [shards]shard[K]
-	inUse  chan struct{} // signals that a key was added
-	ctx    context.Context
-	stop   context.CancelFunc
-	work   sync.WaitGroup
+	stripes [numStripes]stripe[K]
+	inUse   chan struct{} // signals that a key was added
+	ctx     context.Context
+	stop    context.CancelFunc
+	work    sync.WaitGroup
 }
 
-type shard[K comparable] struct {
+type stripe[K comparable] struct {
 	mu      sync.Mutex
 	buckets map[K]*bucket
 }
 
-// bucket has the leases of a key. The shard's mutex protects it.
+// bucket holds the leases of one key. It is guarded by the mutex of its stripe.
 type bucket struct {
-	grants           []grant // in ascending order of until
-	deniedUntil      time.Time
+	grants           []grant   // in ascending order of until
+	deniedUntil      time.Time // until then, requests that the leases cannot cover are denied locally
 	retryAt          time.Time // when tokens may be available again, according to the shard
 	notLeasableUntil time.Time // set if the key cannot be leased
-	failedUntil      time.Time // set if the cluster did not answer
+	failedUntil      time.Time // set if the last request failed
 	fallback         Fallback
 	local            localBucket
-	err              error
+	err              error // error of the last failed request
 
-	used   time.Time     // last call of take
-	asking chan struct{} // closed when the current request is answered; nil without a request
-	idle   bool          // no call of take since the last tick
-	taken  uint64        // tokens taken since the last request
-	since  time.Time     // time of the last request
-	want   uint32        // size of the last request
+	lastUsed time.Time     // last call of take
+	inFlight chan struct{} // closed when the in-flight request completes; nil if there is none
+	idle     bool          // no call of take since the last tick
+	taken    uint64        // tokens taken since the last request
+	since    time.Time     // time of the last request
+	want     uint32        // size of the last request
 }
 
 type grant struct {
@@ -144,11 +148,11 @@ type grant struct {
 	until time.Time
 }
 
-// New returns a table. hash distributes the keys over its shards. Close must be called to stop it.
+// New returns a table. hash distributes the keys over the lock stripes. Close must be called to stop it.
 func New[K comparable](ask Asker[K], hash func(K) uint64) *Table[K] {
 	t := &Table[K]{ask: ask, hash: hash, ttl: DefaultTTL, inUse: make(chan struct{}, 1)}
-	for i := range t.shards {
-		t.shards[i].buckets = make(map[K]*bucket)
+	for i := range t.stripes {
+		t.stripes[i].buckets = make(map[K]*bucket)
 	}
 
 	t.ctx, t.stop = context.WithCancel(context.Background())
@@ -158,28 +162,29 @@ func New[K comparable](ask Asker[K], hash func(K) uint64) *Table[K] {
 
 // Take decides on a request for weight tokens of a key. If the leases have too few tokens, it requests a new one first.
 func (t *Table[K]) Take(ctx context.Context, key K, weight uint32) (Decision, error) {
-	s := &t.shards[t.hash(key)%shards]
+	s := &t.stripes[t.hash(key)%numStripes]
 	for {
 		now := time.Now()
 		s.mu.Lock()
 		b := t.bucket(s, key, now)
 		d, err, done := b.take(now, weight)
-		if b.asking == nil && b.needs(now, weight, done && err == nil && d.Allowed) {
+		served := done && err == nil && d.Allowed
+		if b.inFlight == nil && b.needsRefill(now, weight, served) {
 			t.refill(s, b, key, weight, now)
 		}
 
-		asking := b.asking
+		inFlight := b.inFlight
 		s.mu.Unlock()
 
 		if done {
 			return d, err
 		}
-		if asking == nil {
+		if inFlight == nil {
 			return Decision{}, ErrNotLeasable
 		}
 
 		select {
-		case <-asking:
+		case <-inFlight:
 		case <-ctx.Done():
 			return Decision{}, ctx.Err()
 		case <-t.ctx.Done():
@@ -190,7 +195,7 @@ func (t *Table[K]) Take(ctx context.Context, key K, weight uint32) (Decision, er
 
 // Now is like Take, but never waits. ok is false if it cannot decide immediately.
 func (t *Table[K]) Now(key K, weight uint32) (d Decision, ok bool) {
-	s := &t.shards[t.hash(key)%shards]
+	s := &t.stripes[t.hash(key)%numStripes]
 	now := time.Now()
 
 	s.mu.Lock()
@@ -198,7 +203,8 @@ func (t *Table[K]) Now(key K, weight uint32) (d Decision, ok bool) {
 
 	b := t.bucket(s, key, now)
 	d, err, done := b.take(now, weight)
-	if b.asking == nil && b.needs(now, weight, done && err == nil && d.Allowed) {
+	served := done && err == nil && d.Allowed
+	if b.inFlight == nil && b.needsRefill(now, weight, served) {
 		t.refill(s, b, key, weight, now)
 	}
 	return d, done && err == nil
@@ -207,7 +213,7 @@ func (t *Table[K]) Now(key K, weight uint32) (d Decision, ok bool) {
 // Unreachable decides on a request while the cluster cannot be reached, for keys that cannot be leased. It uses the
 // last known fallback of the key, and returns false if there is none.
 func (t *Table[K]) Unreachable(key K, weight uint32) (Decision, bool) {
-	s := &t.shards[t.hash(key)%shards]
+	s := &t.stripes[t.hash(key)%numStripes]
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
@@ -220,8 +226,8 @@ func (t *Table[K]) Unreachable(key K, weight uint32) (Decision, bool) {
 	return d, true
 }
 
-// bucket returns the bucket of a key, and creates it if needed. The caller holds the shard's mutex.
-func (t *Table[K]) bucket(s *shard[K], key K, now time.Time) *bucket {
+// bucket returns the bucket of a key, and creates it if needed. The caller holds s.mu.
+func (t *Table[K]) bucket(s *stripe[K], key K, now time.Time) *bucket {
 	b := s.buckets[key]
 	if b == nil {
 		b = &bucket{since: now, want: minWant}
@@ -234,10 +240,11 @@ func (t *Table[K]) bucket(s *shard[K], key K, now time.Time) *bucket {
 	return b
 }
 
-// take decides from the leases or the last answer. done is false if the shard must be asked first.
+// take decides from the leased tokens or from the cached outcome of the last request. done is false if a new lease must be
+// requested first.
 func (b *bucket) take(now time.Time, weight uint32) (d Decision, err error, done bool) {
 	b.idle = false
-	b.used = now
+	b.lastUsed = now
 
 	left := b.left(now)
 	if left >= weight {
@@ -277,8 +284,8 @@ func (b *bucket) left(now time.Time) uint32 {
 	return left
 }
 
-// use takes tokens from the leases that end first. Empty leases stay in the list until they end, because they are not
-// over for the shard.
+// use takes n tokens, starting with the leases that end first. Exhausted leases stay in the list until they end, because
+// the shard still tracks them.
 func (b *bucket) use(n uint32) {
 	if inject.On(inject.OverSpend) {
 		return
@@ -288,28 +295,29 @@ func (b *bucket) use(n uint32) {
 		g := &b.grants[i]
 		part := min(n, g.left)
 		g.left -= part
-		if n -= part; n == 0 {
+		n -= part
+		if n == 0 {
 			return
 		}
 	}
 }
 
-// needs reports whether to request another lease: if the current request could not be served, or if less than half of a
-// lease is left. So the next lease arrives before this one is used up.
-func (b *bucket) needs(now time.Time, weight uint32, served bool) bool {
+// needsRefill reports whether to request another lease: if the current request was not served, or if less than half of a lease
+// is left, so that the next lease arrives before this one runs out.
+func (b *bucket) needsRefill(now time.Time, weight uint32, served bool) bool {
 	if now.Before(b.notLeasableUntil) || now.Before(b.deniedUntil) || now.Before(b.failedUntil) {
 		return false
 	}
 	return !served || b.left(now) < b.want/2
 }
 
-// refill requests a lease in the background. The caller holds the shard's mutex.
-func (t *Table[K]) refill(s *shard[K], b *bucket, key K, weight uint32, now time.Time) {
+// refill requests a lease in the background. The caller holds s.mu.
+func (t *Table[K]) refill(s *stripe[K], b *bucket, key K, weight uint32, now time.Time) {
 	if t.ctx.Err() != nil {
 		return
 	}
 
-	b.asking = make(chan struct{})
+	b.inFlight = make(chan struct{})
 
 	// Request 1.5 times as many tokens as were recently used in the duration of a lease.
 	if passed := now.Sub(b.since); passed > 0 {
@@ -322,7 +330,7 @@ func (t *Table[K]) refill(s *shard[K], b *bucket, key K, weight uint32, now time
 
 	want := max(b.want, weight)
 	t.work.Go(func() {
-		ctx, cancel := context.WithTimeout(t.ctx, askTimeout)
+		ctx, cancel := context.WithTimeout(t.ctx, requestTimeout)
 		defer cancel()
 
 		sent := time.Now()
@@ -331,16 +339,18 @@ func (t *Table[K]) refill(s *shard[K], b *bucket, key K, weight uint32, now time
 		s.mu.Lock()
 		defer s.mu.Unlock()
 
-		b.answered(g, err, sent, weight)
-		close(b.asking)
-		b.asking = nil
+		b.handleResponse(g, err, sent, weight)
+		close(b.inFlight)
+		b.inFlight = nil
 	})
 }
 
-func (b *bucket) answered(g Grant, err error, sent time.Time, weight uint32) {
+// handleResponse records the outcome of a lease request that was sent at the given time for a check of weight tokens.
+func (b *bucket) handleResponse(g Grant, err error, sent time.Time, weight uint32) {
 	now := time.Now()
 	if err != nil {
-		b.err, b.failedUntil = err, now.Add(retryUnreachable)
+		b.err = err
+		b.failedUntil = now.Add(retryUnreachable)
 		return
 	}
 
@@ -388,7 +398,7 @@ func (b *bucket) unreachable(now time.Time, weight uint32) (Decision, error) {
 	return Decision{}, b.err
 }
 
-// tick regularly returns the leases of idle keys and forgets unused keys. It waits while there are no keys.
+// tick periodically returns the leases of idle keys and evicts unused keys. It sleeps while the table is empty.
 func (t *Table[K]) tick() {
 	for {
 		select {
@@ -421,8 +431,8 @@ func (t *Table[K]) sweep(ctx context.Context, all bool) (keys int) {
 
 	var list []back
 	now := time.Now()
-	for i := range t.shards {
-		s := &t.shards[i]
+	for i := range t.stripes {
+		s := &t.stripes[i]
 		s.mu.Lock()
 		for key, b := range s.buckets {
 			if !all && !b.idle {
@@ -430,13 +440,13 @@ func (t *Table[K]) sweep(ctx context.Context, all bool) (keys int) {
 				continue
 			}
 
-			if b.asking != nil {
+			if b.inFlight != nil {
 				continue
 			}
 
 			if b.left(now) > 0 {
 				list = append(list, back{key, b.returnGrants()})
-			} else if len(b.grants) == 0 && (now.Sub(b.used) > rememberFor || len(s.buckets) > maxKeys/shards) {
+			} else if len(b.grants) == 0 && (now.Sub(b.lastUsed) > rememberFor || len(s.buckets) > maxKeys/numStripes) {
 				delete(s.buckets, key)
 			}
 		}

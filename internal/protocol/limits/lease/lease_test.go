@@ -12,13 +12,13 @@ import (
 	"github.com/zeebo/xxh3"
 )
 
-// window simulates a shard with one fixed-window limit for each key, and a slow network that loses answers. As in the
+// window simulates a shard with one fixed-window limit for each key, and a slow network that loses responses. As in the
 // real shard, granted tokens are deducted, and a lease ends with the window at the latest.
 type window struct {
 	limit    uint32
 	length   time.Duration
-	up, down func() time.Duration // delays of requests and answers
-	lose     func() bool          // whether the next answer is lost
+	up, down func() time.Duration // delays of requests and responses
+	lose     func() bool          // whether the next response is lost
 
 	mu       sync.Mutex
 	fail     error // if set, all requests fail with it
@@ -55,8 +55,8 @@ func (w *window) used() uint32 {
 // remembered returns the number of keys in a table.
 func remembered(table *Table[string]) int {
 	n := 0
-	for i := range table.shards {
-		s := &table.shards[i]
+	for i := range table.stripes {
+		s := &table.stripes[i]
 		s.mu.Lock()
 		n += len(s.buckets)
 		s.mu.Unlock()
@@ -151,7 +151,7 @@ func TestHoldersTogetherNeverExceedLimit(t *testing.T) {
 						for time.Now().Before(end) {
 							weight := uint32(1 + own.IntN(3))
 							d, err := table.Take(t.Context(), "k", weight)
-							if err == nil && d.Allowed { // an error means that an answer was lost before the fallback was known
+							if err == nil && d.Allowed { // an error means that a response was lost before the fallback was known
 								count.Lock()
 								passed[w.number()] += int(weight)
 								count.Unlock()
@@ -208,7 +208,7 @@ func TestLeaseEndsBeforeShardEndsIt(t *testing.T) {
 		take(t, table)
 
 		shardEnd := sent.Add(100*time.Millisecond + DefaultTTL)
-		b := table.shards[xxh3.HashString("k")%shards].buckets["k"]
+		b := table.stripes[xxh3.HashString("k")%numStripes].buckets["k"]
 		if until := b.grants[0].until; !until.Before(shardEnd) || until != sent.Add(DefaultTTL-margin) {
 			t.Errorf("the lease ends %v after the request, want %v; it ends in the shard after %v", until.Sub(sent), DefaultTTL-margin, shardEnd.Sub(sent))
 		}

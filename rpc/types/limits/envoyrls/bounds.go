@@ -7,11 +7,13 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
-// Limits of a file. Every node parses it, also at each start, and aliases can make a short text very large.
+// Size limits of a file. Every node parses the file, on import and on each start, and YAML aliases can expand a short text
+// enormously.
 const (
 	maxYAML  = 1 << 20
 	maxDepth = 16
-	// maxMarks limits the characters with which a node of YAML can begin. The parser builds all nodes before they can be counted.
+	// maxMarks limits the number of characters that can start a YAML node, because the parser builds all nodes before they
+	// can be counted.
 	maxMarks = 1 << 17
 	// maxNodes and maxExpanded limit the nodes and the bytes of their text, with each alias replaced by its target.
 	maxNodes, maxExpanded = 2 * maxMarks, 2 * maxYAML
@@ -84,7 +86,7 @@ func (e *expansion) add(n *yaml.Node, depth int) error {
 	return nil
 }
 
-// checkKeys refuses a mapping that has a key twice. The decoder would keep an error for each pair of equal keys.
+// checkKeys rejects a mapping with a duplicate key. The decoder would keep an error for each pair of equal keys.
 func checkKeys(n *yaml.Node) error {
 	if n.Kind != yaml.MappingNode {
 		return nil

@@ -15,7 +15,7 @@ func lines(format string, n int) string {
 	return b.String()
 }
 
-func TestFilesThatWouldBecomeLargeAreRefused(t *testing.T) {
+func TestFilesThatWouldBecomeLargeAreRejected(t *testing.T) {
 	const head = "domain: edge\ndescriptors:\n"
 	long := strings.Repeat("x", maxScalar)
 

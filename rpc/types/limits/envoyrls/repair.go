@@ -10,8 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/limits/subject"
 )
 
-// Repair replaces strings in an encoded request that are not UTF-8. Envoy copies them from the headers of clients.
-// Without the repair, the request could not be decoded, and Envoy would allow it.
+// Repair replaces invalid UTF-8 in the strings of an encoded request. Envoy copies those strings from client headers.
+// Without the repair, decoding would fail and Envoy would fail open, allowing the request.
 func Repair(encoded []byte) []byte {
 	return repair(encoded, (*rls.RateLimitRequest)(nil).ProtoReflect().Descriptor())
 }

@@ -133,7 +133,7 @@ func (s *Service) loadChanged(reader kv.Reader, changes []catalog.Change) error 
 	return nil
 }
 
-// load compiles a stored domain. That can fail if an earlier version has accepted it.
+// load compiles a stored domain. Compiling can fail if the domain was accepted by an earlier version.
 func (s *Service) load(domains map[string]*Domain, d catalog.Domain) {
 	parsed, err := Parse(d.YAML)
 	if err != nil {
@@ -155,8 +155,8 @@ type found struct {
 	credit bool // return the weight instead of taking it
 }
 
-// maxDescriptors is the maximum number of descriptors. Requests with more are denied. After an error, Envoy would allow
-// them.
+// maxDescriptors is the maximum number of descriptors in a request. A request with more is denied instead of failed,
+// because Envoy fails open on errors.
 const maxDescriptors = 256
 
 // ShouldRateLimit implements the service.
@@ -176,7 +176,7 @@ func (s *Service) ShouldRateLimit(ctx context.Context, q *rls.RateLimitRequest) 
 		return nil, err
 	}
 
-	r := s.answer(rules, results)
+	r := s.response(rules, results)
 	for i := range rules {
 		if f := &rules[i]; f.rule != nil && !f.credit {
 			shadow := f.rule.shadow || (f.rule.quota && r.OverallCode == rls.RateLimitResponse_OK)
@@ -355,8 +355,8 @@ var units = map[string]rls.RateLimitResponse_RateLimit_Unit{
 
 const unlimited = 1<<32 - 1
 
-// answer returns the response. The request is over the limit if any normal rule is, or if all rules in quota mode are.
-func (s *Service) answer(rules []found, results []limits.LimitResult) *rls.RateLimitResponse {
+// response returns the response. The request is over the limit if any normal rule is, or if all rules in quota mode are.
+func (s *Service) response(rules []found, results []limits.LimitResult) *rls.RateLimitResponse {
 	r := &rls.RateLimitResponse{OverallCode: rls.RateLimitResponse_OK}
 	quotas := 0
 	quotasOver := 0

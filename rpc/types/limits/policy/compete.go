@@ -22,8 +22,8 @@ func includes(resource, other string) bool {
 	return resource == "" || resource == other || (wild && strings.HasPrefix(other, prefix))
 }
 
-// Outranks reports whether p, under the assignment a, may at some time keep a competing policy q from applying under b.
-// It must agree with offer and choose.
+// Outranks reports whether policy p under assignment a can, at some time, prevent the competing policy q from applying
+// under assignment b. It must stay consistent with offer and choose.
 func Outranks(p *catalog.Policy, a *catalog.Assignment, q *catalog.Policy, b *catalog.Assignment) bool {
 	return cmp.Or(
 		cmp.Compare(a.EffectivePriority(p), b.EffectivePriority(q)),

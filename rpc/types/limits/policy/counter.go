@@ -48,7 +48,8 @@ func ParseCounter(name []byte) (key limits.Key, policy uint32, client string) {
 // CountsClients reports whether each counter of a policy belongs to one client.
 func CountsClients(p *catalog.Policy) bool { return strings.HasPrefix(p.Scope, dimNames[0]) }
 
-// Owner returns what lists the counters of a client in policies that count by the client and by something else.
+// Owner returns the owner under which a client's counters are indexed, for policies whose scope has the client and other
+// fields.
 func Owner(client string) limits.Owner {
 	sum := sha256.Sum256([]byte(client))
 	return limits.Owner(max(binary.BigEndian.Uint64(sum[:]), 1))

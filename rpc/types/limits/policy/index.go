@@ -201,7 +201,7 @@ func (r *rule) paramsUnder(a *catalog.Assignment) limits.Params {
 //
 // The first field of the scope determines the shard of the counter. So all counters of a client are in one shard, and a
 // counter is in the same shard whatever other fields a request has.
-func (r *rule) match(q *Request, w *workspace, subject int, a *catalog.Assignment, at *moment) Match {
+func (r *rule) match(q *Request, w *workspace, subject int, a *catalog.Assignment, at *lazyClock) Match {
 	m := Match{Policy: r.policy, Blocked: a != nil && a.Blocked, Limit: limits.Limit{
 		Policy: r.policy.Number, Shadow: r.policy.Shadow, Params: r.paramsUnder(a), Key: r.key(q, w),
 	}}

@@ -1,6 +1,12 @@
-// Package policy finds the rate limits that apply to a request, in this node's copy of the catalog. This must be fast,
-// because every check does it. So policies are compiled into an immutable index, which is replaced when the catalog
-// changes. There may be millions of assignments, so they are only read when needed, and kept in a bounded cache.
+// Package policy resolves the rate limits that apply to a request, using this node's copy of the catalog.
+//
+// Every check goes through Resolver.Resolve, so it must be fast. Policies and their assignments to "*" are compiled into
+// an immutable index (index.go), which is swapped atomically when they change. Assignments to individual clients can
+// number in the millions, so they are read on demand and kept in a bounded cache. values.go handles assignments to other
+// values, such as networks; counter.go derives the keys of counters; zone.go computes calendar windows in time zones.
+//
+// The package starts no goroutines. The catalog's watcher calls refresh, which holds Resolver.refreshMu throughout and
+// takes Resolver.mu inside it to invalidate the cache. Requests never take refreshMu.
 package policy
 
 import (
@@ -44,25 +50,27 @@ type Resolver struct {
 	stop   func()
 	index  atomic.Pointer[index]
 
-	refreshing sync.Mutex
+	refreshMu sync.Mutex // serializes refresh; taken before mu
 
-	// assigned is true if any client has an assignment of its own. Otherwise, they need not be looked up.
+	// assigned is true if any individual client has an assignment. If none has, Resolve skips the lookup.
 	assigned atomic.Bool
-	// valueFields has the fields of a request, other than the client, that assignments may name; see values.go.
+	// valueFields is the set of request fields, other than the client, that assignments may name; see values.go.
 	valueFields atomic.Int32
 	networks    networks
-	// restoring is true while limits are being restored. A missing policy then does not mean that no limit applies.
+	// restoring is true while limits are being restored from a backup. Resolve then fails, because a missing policy would
+	// otherwise look like no limit.
 	restoring atomic.Bool
 
+	// mu guards revision and clients. Only refresh writes revision, so refresh may read it without mu.
 	mu       sync.RWMutex
-	revision uint64
-	clients  map[string][]catalog.Assignment
+	revision uint64                          // catalog revision that the cache reflects
+	clients  map[string][]catalog.Assignment // cached assignments by client
 
 	workspaces sync.Pool
 }
 
-// clientsKept is the maximum number of clients whose assignments are cached.
-const clientsKept = 100_000
+// maxCachedClients is the maximum number of clients whose assignments are cached.
+const maxCachedClients = 100_000
 
 // New returns a resolver. It follows changes of the catalog until Close is called.
 func New(source Source) (*Resolver, error) {
@@ -88,8 +96,8 @@ func (r *Resolver) Close() { r.stop() }
 
 // refresh updates the index and the cache to the newest revision.
 func (r *Resolver) refresh() error {
-	r.refreshing.Lock()
-	defer r.refreshing.Unlock()
+	r.refreshMu.Lock()
+	defer r.refreshMu.Unlock()
 
 	view := r.source.CatalogView()
 	defer view.Close()
@@ -102,14 +110,15 @@ func (r *Resolver) refresh() error {
 	if restore.Fences(limits.TypeID) {
 		r.restoring.Store(true)
 	} else {
-		defer r.restoring.Store(false) // when the index has the restored policies
+		defer r.restoring.Store(false) // deferred until the index has the restored policies
 	}
 
 	reader := catalog.View(view)
 	changes, revision, err := catalog.Changes(reader, r.revision)
 
-	all := catalog.IsBehind(err)
-	if err != nil && !all {
+	// If the catalog no longer has all changes since our revision, everything must be reloaded.
+	reloadAll := catalog.IsBehind(err)
+	if err != nil && !reloadAll {
 		return err
 	}
 
@@ -119,10 +128,13 @@ func (r *Resolver) refresh() error {
 	}
 
 	r.assigned.Store(assigned)
-	rebuild := all
+
+	// Invalidate the cached assignments that changed. The index needs rebuilding only if a policy or an assignment to
+	// every client changed.
+	rebuild := reloadAll
 
 	r.mu.Lock()
-	if all {
+	if reloadAll {
 		clear(r.clients)
 	}
 
@@ -140,10 +152,10 @@ func (r *Resolver) refresh() error {
 		}
 	}
 
-	if !all && len(changes) == 0 {
+	if !reloadAll && len(changes) == 0 {
 		return nil
 	}
-	return r.followValues(reader, changes, all)
+	return r.followValues(reader, changes, reloadAll)
 }
 
 // rebuild replaces the index.
@@ -184,11 +196,12 @@ func (r *Resolver) assignments(client string) ([]catalog.Assignment, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	if r.revision == revision { // otherwise, the result may be out of date
-		if len(r.clients) >= clientsKept {
-			clear(r.clients) // rare, and cheap to read again
+	// If a refresh ran in the meantime, the list may be stale and must not be cached.
+	if r.revision == revision {
+		if len(r.clients) >= maxCachedClients {
+			clear(r.clients) // evict everything: this is rare, and entries are cheap to reload
 		}
-		r.clients[strings.Clone(client)] = list // a part of the request would keep all of it in memory
+		r.clients[strings.Clone(client)] = list // cloned, so that the key does not pin the whole request
 	}
 	return list, nil
 }
@@ -222,10 +235,11 @@ func offer(list []candidate, c candidate) []candidate {
 	return append(list, c)
 }
 
-// choose selects from the candidates of each class, which all have the same rank. If the client has policies that are not
-// assigned to every client, only the client's own policies apply. Otherwise, all candidates apply. The result has the
-// same order on every node, because shards are asked in that order.
-func choose(list []candidate, at *moment) []candidate {
+// choose selects the policies to apply from the candidates, which within a class all have the same rank. If the client is
+// assigned to a policy that is not also assigned to every client, only its own assignments apply in that class. Otherwise
+// all candidates do. The order of the result is the same on every node, because it determines the order in which shards
+// are contacted.
+func choose(list []candidate, at *lazyClock) []candidate {
 	if len(list) < 2 {
 		return list
 	}
@@ -256,7 +270,7 @@ func choose(list []candidate, at *moment) []candidate {
 }
 
 // forEveryone reports whether the policy is assigned to every client now.
-func (r *rule) forEveryone(at *moment) bool { return r.everyone != nil && effective(r.everyone, at) }
+func (r *rule) forEveryone(at *lazyClock) bool { return r.everyone != nil && effective(r.everyone, at) }
 
 // compareBool orders false before true.
 func compareBool(a, b bool) int {
@@ -269,95 +283,101 @@ func compareBool(a, b bool) int {
 	return -1
 }
 
-// moment is the time at which a request is resolved. It is the same for all policies, and is only read if a policy or an
-// assignment depends on it, because reading the clock takes time.
-type moment struct {
-	ask   func() fsm.Time
-	asked bool
+// lazyClock is the time at which a request is resolved, the same for all policies. The clock is read lazily, because most
+// policies and assignments do not depend on it.
+type lazyClock struct {
+	read  func() fsm.Time
+	valid bool
 	time  fsm.Time
 }
 
-func (m *moment) now() fsm.Time {
-	if !m.asked {
-		m.asked, m.time = true, m.ask()
+func (m *lazyClock) now() fsm.Time {
+	if !m.valid {
+		m.time = m.read()
+		m.valid = true
 	}
 	return m.time
 }
 
-// Resolve appends the limits that apply to a request now.
-func (r *Resolver) Resolve(matches []Match, q *Request, now func() fsm.Time) ([]Match, error) {
+// Resolve appends the limits that currently apply to req to matches, and returns the extended slice. It calls now at most
+// once. It fails with fsm.Restoring during a restore, and with fsm.NotFound or fsm.Invalid if req names a policy that does
+// not exist or cannot apply.
+func (r *Resolver) Resolve(matches []Match, req *Request, now func() fsm.Time) ([]Match, error) {
 	if r.restoring.Load() {
 		return nil, fsm.Errorf(fsm.Restoring, "rate limits are being restored from a backup: try again when the restore has finished")
 	}
 
-	x := r.index.Load()
-	at := &moment{ask: now}
-	own, err := r.own(x, q, at)
+	idx := r.index.Load()
+	at := &lazyClock{read: now}
+	own, err := r.own(idx, req, at)
 	if err != nil {
 		return nil, err
 	}
 
-	given := q.dims()
+	given := req.dims()
 	w := r.workspaces.Get().(*workspace)
 	defer r.workspaces.Put(w)
 
-	if len(q.Policies) > 0 {
-		return x.named(matches, q, w, own, given, at)
+	if len(req.Policies) > 0 {
+		return idx.named(matches, req, w, own, given, at)
 	}
-	if len(own) == 0 && len(x.all) == 0 && len(x.exact) == 0 && len(x.prefixes) == 0 {
+	if len(own) == 0 && len(idx.all) == 0 && len(idx.exact) == 0 && len(idx.prefixes) == 0 {
 		return matches, nil
 	}
 
+	// Collect the highest-ranking candidates: first the client's own assignments, then the policies for every client.
 	list := w.candidates[:0]
 	for i := range own {
 		a := &own[i]
-		rule := x.byNumber[a.Policy]
-		if rule != nil && rule.applies(q, given) && rule.ownOf(own, at) == a {
+		rule := idx.byNumber[a.Policy]
+		if rule != nil && rule.applies(req, given) && rule.ownOf(own, at) == a {
 			list = offer(list, candidate{rule, a, a.EffectivePriority(rule.policy), true})
 		}
 	}
 
-	list = offerFirst(list, x.all, q, own, given, at)
-	if q.Resource != "" {
-		list = offerFirst(list, x.exact[q.Resource], q, own, given, at)
-		for _, n := range x.lengths {
-			if n <= len(q.Resource) {
-				list = offerFirst(list, x.prefixes[q.Resource[:n]], q, own, given, at)
+	list = offerFirst(list, idx.all, req, own, given, at)
+	if req.Resource != "" {
+		list = offerFirst(list, idx.exact[req.Resource], req, own, given, at)
+		for _, n := range idx.lengths {
+			if n <= len(req.Resource) {
+				list = offerFirst(list, idx.prefixes[req.Resource[:n]], req, own, given, at)
 			}
 		}
 	}
 
 	w.candidates = list
-	subject := q.subject()
+	subject := req.subject()
 	for _, c := range choose(list, at) {
 		if !c.assignment.Unlimited {
-			matches = append(matches, c.rule.match(q, w, subject, c.assignment, at))
+			matches = append(matches, c.rule.match(req, w, subject, c.assignment, at))
 		}
 	}
 
-	for i := range own { // a block is not ranked, or another policy of its scope would lift it
+	// The client's own blocks apply regardless of rank. Otherwise another policy of the same scope could lift them.
+	for i := range own {
 		a := &own[i]
-		rule := x.byNumber[a.Policy]
-		if !a.Blocked || rule == nil || !rule.applies(q, given) || rule.ownOf(own, at) != a {
+		rule := idx.byNumber[a.Policy]
+		if !a.Blocked || rule == nil || !rule.applies(req, given) || rule.ownOf(own, at) != a {
 			continue
 		}
 		if !slices.ContainsFunc(matches, func(m Match) bool { return m.Policy == rule.policy }) {
-			matches = append(matches, rule.match(q, w, subject, a, at))
+			matches = append(matches, rule.match(req, w, subject, a, at))
 		}
 	}
 
-	clear(w.candidates) // they would keep an old index in memory
+	clear(w.candidates) // so that the pooled workspace does not pin an old index
 	return matches, nil
 }
 
-// AppendBlocks appends the blocks that apply to a request whatever policies it names: those for its own values.
-func (r *Resolver) AppendBlocks(matches []Match, q Request, now func() fsm.Time) ([]Match, error) {
-	if len(q.Policies) == 0 || !r.assigned.Load() {
+// AppendBlocks appends the blocks that are assigned to the request's own values, so that a client cannot evade a block by
+// naming other policies. It does nothing if the request names no policies, because Resolve then includes the blocks.
+func (r *Resolver) AppendBlocks(matches []Match, req Request, now func() fsm.Time) ([]Match, error) {
+	if len(req.Policies) == 0 || !r.assigned.Load() {
 		return matches, nil
 	}
 
-	q.Policies = nil
-	others, err := r.Resolve(nil, &q, now)
+	req.Policies = nil
+	others, err := r.Resolve(nil, &req, now)
 	for _, m := range others {
 		named := slices.ContainsFunc(matches, func(n Match) bool { return n.Policy.Number == m.Policy.Number })
 		if m.Blocked && m.Own && !m.Limit.Shadow && !named {
@@ -367,17 +387,20 @@ func (r *Resolver) AppendBlocks(matches []Match, q Request, now func() fsm.Time)
 	return matches, err
 }
 
-// offerFirst offers the first matching entry of each class, and the entries after it that have the same priority. It
-// offers at most limits.MaxLimits+1 of them, the oldest ones, because no more can decide a check. It skips policies for
-// which the client has an assignment of its own, because that one replaces the assignment to every client.
-func offerFirst(found []candidate, list []entry, q *Request, own []catalog.Assignment, given int, at *moment) []candidate {
+// offerFirst offers the first matching entry of each class, and the following entries with the same priority. It stops
+// after the oldest limits.MaxLimits+1 per class, because no more can take part in a check. It skips policies to which the
+// client has its own assignment, which replaces the assignment to every client.
+func offerFirst(found []candidate, list []entry, req *Request, own []catalog.Assignment, given int, at *lazyClock) []candidate {
 	class := -1
 	priority := int32(0)
 	n := 0
 	for i := range list {
 		e := &list[i]
-		if (e.class == class && (e.priority < priority || n > limits.MaxLimits)) || !e.applies(q, given) || !effective(&e.assignment, at) ||
-			e.ownOf(own, at) != nil {
+		classDone := e.class == class && (e.priority < priority || n > limits.MaxLimits)
+		if classDone {
+			continue
+		}
+		if !e.applies(req, given) || !effective(&e.assignment, at) || e.ownOf(own, at) != nil {
 			continue
 		}
 
@@ -395,16 +418,16 @@ func offerFirst(found []candidate, list []entry, q *Request, own []catalog.Assig
 }
 
 // named appends the limits of the policies that the request names.
-func (x *index) named(matches []Match, q *Request, w *workspace, own []catalog.Assignment, given int, at *moment) ([]Match, error) {
-	if len(q.Policies) > limits.MaxLimits {
+func (idx *index) named(matches []Match, req *Request, w *workspace, own []catalog.Assignment, given int, at *lazyClock) ([]Match, error) {
+	if len(req.Policies) > limits.MaxLimits {
 		return nil, fsm.Errorf(fsm.Invalid, "the request names more than %d policies", limits.MaxLimits)
 	}
 
 	seen := make(map[uint32]bool)
-	for _, name := range q.Policies {
-		rule := x.byName[name]
-		if n, ok := catalog.ParsePolicyID(name); ok && x.byNumber[n] != nil {
-			rule = x.byNumber[n]
+	for _, name := range req.Policies {
+		rule := idx.byName[name]
+		if n, ok := catalog.ParsePolicyID(name); ok && idx.byNumber[n] != nil {
+			rule = idx.byNumber[n]
 		}
 		if rule == nil {
 			return nil, fsm.Errorf(fsm.NotFound, "no policy %q", name)
@@ -418,7 +441,7 @@ func (x *index) named(matches []Match, q *Request, w *workspace, own []catalog.A
 
 		seen[rule.policy.Number] = true
 		if a := rule.assignmentOf(own, at); a == nil || !a.Unlimited {
-			matches = append(matches, rule.match(q, w, q.subject(), a, at))
+			matches = append(matches, rule.match(req, w, req.subject(), a, at))
 		}
 	}
 
@@ -426,7 +449,7 @@ func (x *index) named(matches []Match, q *Request, w *workspace, own []catalog.A
 }
 
 // ownOf returns the client's own assignment to the policy, or nil. own has all assignments of the client.
-func (r *rule) ownOf(own []catalog.Assignment, at *moment) *catalog.Assignment {
+func (r *rule) ownOf(own []catalog.Assignment, at *lazyClock) *catalog.Assignment {
 	for i := range own {
 		if a := &own[i]; a.Policy == r.policy.Number && effective(a, at) {
 			return a
@@ -437,7 +460,7 @@ func (r *rule) ownOf(own []catalog.Assignment, at *moment) *catalog.Assignment {
 
 // assignmentOf returns the assignment by which the policy applies to a client, or nil. own has all assignments of the
 // client.
-func (r *rule) assignmentOf(own []catalog.Assignment, at *moment) *catalog.Assignment {
+func (r *rule) assignmentOf(own []catalog.Assignment, at *lazyClock) *catalog.Assignment {
 	if a := r.ownOf(own, at); a != nil {
 		return a
 	}
@@ -448,7 +471,7 @@ func (r *rule) assignmentOf(own []catalog.Assignment, at *moment) *catalog.Assig
 }
 
 // effective reports whether an assignment is in its period of validity.
-func effective(a *catalog.Assignment, at *moment) bool {
+func effective(a *catalog.Assignment, at *lazyClock) bool {
 	if a.From == 0 && a.To == 0 {
 		return true
 	}

@@ -329,7 +329,7 @@ func TestRequestIsResolvedAtOneTime(t *testing.T) {
 	}
 }
 
-func TestInvalidPolicyNamesAreRefused(t *testing.T) {
+func TestInvalidPolicyNamesAreRejected(t *testing.T) {
 	s := newSource(t)
 	s.put("by-ip", func(p *catalog.Policy) { p.Scope = "ip" })
 

@@ -34,7 +34,7 @@ func Network(name string) (netip.Prefix, bool) {
 	return n.Masked(), err == nil
 }
 
-// Spelling returns the one name under which a policy stores an address or a network. Other names stay as they are.
+// Spelling returns the canonical name under which a policy stores an address or a network. Other names are unchanged.
 func Spelling(p *catalog.Policy, name string) string {
 	switch network, ok := Network(name); {
 	case !ok || !CountsAddresses(p):
@@ -120,7 +120,7 @@ func (r *rule) valueFields() int {
 	return r.scope
 }
 
-// followValues updates what finds the assignments for values other than clients.
+// followValues updates the lookup structures for assignments to values other than clients.
 func (r *Resolver) followValues(reader kv.Reader, changes []catalog.Change, all bool) error {
 	if all {
 		clear(r.networks.scanned)
@@ -158,9 +158,9 @@ func (r *Resolver) followValues(reader kv.Reader, changes []catalog.Change, all 
 	return nil
 }
 
-// own returns the assignments that name a value of the request. For each policy, the first effective one decides: a block,
-// or else that of the first field of the request.
-func (r *Resolver) own(x *index, q *Request, at *moment) (own []catalog.Assignment, err error) {
+// own returns the assignments that name a value of the request. For each policy, the first effective one wins: a block, or
+// else the assignment for the request's first field.
+func (r *Resolver) own(x *index, q *Request, at *lazyClock) (own []catalog.Assignment, err error) {
 	if !r.assigned.Load() {
 		return nil, nil
 	}
@@ -199,7 +199,7 @@ func (r *Resolver) own(x *index, q *Request, at *moment) (own []catalog.Assignme
 }
 
 // firstOf returns for each policy the first effective assignment of one of the names for a field.
-func (r *Resolver) firstOf(x *index, names []string, field int, at *moment) (found []catalog.Assignment, _ error) {
+func (r *Resolver) firstOf(x *index, names []string, field int, at *lazyClock) (found []catalog.Assignment, _ error) {
 	for _, name := range names {
 		list, err := r.assignments(name)
 		if err != nil {

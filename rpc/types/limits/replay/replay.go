@@ -23,7 +23,7 @@ type Request struct {
 }
 
 // Read returns the requests of a log and the number of unreadable lines. It sorts them by time, because servers write
-// lines after they have answered. progress gets the size of each request's line, and stops Read with an error.
+// lines after they have responded. progress gets the size of each request's line, and stops Read with an error.
 func Read(log io.Reader, key string, progress func(bytes int) error) (list []Request, skipped int, err error) {
 	skipped, err = readLog(log, func(l *accesslog.Line, bytes int) error {
 		list = append(list, Request{fsm.Time(l.Time.UnixMilli()), strings.Clone(keyOf(l, key))}) // not the whole line

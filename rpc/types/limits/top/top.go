@@ -64,7 +64,7 @@ func (q *Query) selects(l Limit) bool {
 	return (q.Policy == "" || q.Policy == l.Policy) && (q.Domain == "" || q.Domain == l.Domain)
 }
 
-// Report is the answer to a query.
+// Report is the result of a query.
 type Report struct {
 	Rows []Row // in the order of Compare
 	// Total has the exact counts of the selected limits, for all clients.

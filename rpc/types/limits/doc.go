@@ -1,0 +1,46 @@
+// Package limits implements the rate limit services: Limits, Policies and Envoy's RateLimitService. It resolves the
+// policies that apply to a request and sends commands to the shards that hold their counters. The decision itself is
+// made by the state machine in fsm/types/limits.
+//
+// # The path of a check
+//
+//  1. The request is validated and normalized, and policy.Resolver finds the matching limits in this node's copy of the
+//     catalog (plan.go).
+//  2. The limits are grouped by shard. The result is a plan with one part per shard.
+//  3. A plan with no parts is decided locally: either no limit applies, or the client is blocked. A plan with one part,
+//     the common case, is a single take command. A plan with several parts reserves tokens in every shard and then
+//     confirms or refunds them (coordinate.go), so that the check takes from all limits or from none.
+//  4. The per-limit results are merged into one response and counted in the metrics (plan.go, decisions.go).
+//
+// Checks from the SDK arrive in frames and enter through checks.go, which turns a single-shard check into a command of
+// the same frame. REST and plain gRPC checks enter through service.Check in limits.go.
+//
+// # Retries, reads and splits
+//
+// A command in an SDK frame takes effect once because the shard stores the frame's results (package fsm). Other commands
+// are proposed through a serve.Caller. If the request came in a frame or has an idempotency key, every attempt uses the
+// same call ids, so a shard returns its stored result instead of executing a step twice.
+//
+// Peek and Status are linearizable queries of each shard (package node/shard). If the limits span shards, the results
+// are not one atomic snapshot.
+//
+// A shard can split at any time. A command whose counters are no longer all in the shard fails with fsm.Moved, and its
+// part is then divided among the new shards and sent again (parts.go).
+//
+// # Reservations and leases
+//
+// The node keeps no state for a reservation or a concurrency slot. The token that the client receives lists the holds
+// (token.go), so any node can settle them (settle.go). leaser.go grants leases to SDKs, and holds the node's own leases
+// for checks with "async".
+//
+// # Concurrency
+//
+// A plan belongs to one request. plan.each runs one goroutine per part and waits for all of them; each goroutine
+// modifies only its own part. The state that requests share (the resolver, the lease table, the metrics and the list of
+// top denials) does its own locking.
+//
+// # Other files
+//
+// policies.go, apply.go and domains.go implement the Policies service. names.go and policynames.go restrict tenants to
+// their own names. announce.go and displace.go describe changes for approvals and the audit log.
+package limits
