@@ -10,7 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
 )
 
-// Context describes for whom a flag is evaluated. Percentage splits use the attribute "targetingKey". It may be nil.
+// Context is the evaluation context: the attributes of the user or request that a flag is evaluated for. Percentage splits
+// hash the attribute "targetingKey". A Context may be nil.
 type Context = map[string]any
 
 // Details is the result of an evaluation.
@@ -20,7 +21,7 @@ type Details[T any] struct {
 	Variant string
 	// Reason is one of OpenFeature's, such as STATIC, TARGETING_MATCH, DEFAULT, DISABLED or ERROR.
 	Reason string
-	// Split is set if the variant was chosen at random, by fractional or a rollout. Only such callers belong in an experiment.
+	// Split reports whether a percentage split or a rollout chose the variant. Only such evaluations belong in an experiment.
 	Split bool
 	// ErrorCode is empty unless the reason is ERROR.
 	ErrorCode    string
@@ -42,7 +43,7 @@ const (
 )
 
 // Bool returns the value of a boolean flag. It returns fallback if the flag is disabled, does not exist, has another
-// type or cannot be evaluated. ctx only limits the wait for the first rules, see StartWait.
+// type or cannot be evaluated. Evaluation is local; ctx only limits the wait for the first rules (see StartWait).
 func (f *Flags) Bool(ctx context.Context, key string, fallback bool, who Context) bool {
 	return evaluate(ctx, f, key, fallback, who, as[bool]).Value
 }
@@ -126,14 +127,18 @@ func detailsOf[T any](r *rules, result *eval.Result, fallback T, convert convert
 
 	switch {
 	case !r.Ready:
-		d.Reason, d.ErrorCode, d.ErrorDetails = eval.ReasonError, CodeNotReady, r.Err.Error()
+		d.Reason = eval.ReasonError
+		d.ErrorCode = CodeNotReady
+		d.ErrorDetails = r.Err.Error()
 	case result.Variant != "":
 		if value, ok := convert(result.Value, result.JSON); ok {
 			d.Value = value
 			d.Variant = result.Variant
 			d.Split = result.Split
 		} else {
-			d.Reason, d.ErrorCode, d.ErrorDetails = eval.ReasonError, CodeTypeMismatch, fmt.Sprintf("variant %q is not of type %T", result.Variant, value)
+			d.Reason = eval.ReasonError
+			d.ErrorCode = CodeTypeMismatch
+			d.ErrorDetails = fmt.Sprintf("variant %q is not of type %T", result.Variant, value)
 		}
 	}
 

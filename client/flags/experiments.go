@@ -16,15 +16,15 @@ type (
 	ExperimentResults      = pb.ExperimentResults
 )
 
-// Expose records that a unit, such as a user, saw a variant of a flag. It reports whether that counted, which only the
-// first exposure of a unit does, so it is safe to repeat. Unlike an evaluation, it calls the cluster. If the flag has
-// no experiment, the error is an ErrNotFound. In a test double, it does nothing.
+// Expose records that a unit, such as a user, saw a variant of a flag, and reports whether the exposure was counted. Only a
+// unit's first exposure counts, so the call is idempotent. Unlike an evaluation, Expose calls the cluster. It returns
+// ErrNotFound if the flag has no experiment. In a test double, it does nothing.
 func (f *Flags) Expose(ctx context.Context, key, unit, variant string) (counted bool, err error) {
 	return f.record(ctx, opExpose, &pb.ExposeRequest{Project: f.project, Env: f.env, Key: key, Unit: unit, Variant: variant})
 }
 
-// Convert is like Expose, but records that a unit reached a goal. That counts once for each metric, for the first
-// variant that the unit saw, and not at all before an exposure.
+// Convert is like Expose, but records that a unit reached a goal. A conversion counts once per unit and metric, for the first
+// variant that the unit saw. It does not count before the unit's exposure.
 func (f *Flags) Convert(ctx context.Context, key, unit, metric string) (counted bool, err error) {
 	return f.record(ctx, opConvert, &pb.ConvertRequest{Project: f.project, Env: f.env, Key: key, Unit: unit, Metric: metric})
 }

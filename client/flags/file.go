@@ -15,7 +15,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// fallBack ends the wait for the first rules. If none have arrived, it reads them from a file, if there is one.
+// fallBack ends the wait for the first rules. If none have arrived, it loads them from the cache file or else from the
+// bootstrap file, if either is configured. why becomes the error in Status.
 func (f *Flags) fallBack(o Option, why error) {
 	f.publishing.Lock()
 	defer f.publishing.Unlock()
@@ -52,7 +53,7 @@ func namesOf(items []*eval.Item) []eval.Name {
 
 func (f *Flags) setName() string { return f.project + "/" + cmp.Or(f.env, "default") }
 
-// readDocument reads a file, unless it is the cache of another set than the one with this name.
+// readDocument loads a set from a file. It fails if the file is the cache file of a set with a different name.
 func readDocument(path, name string) (*eval.Set, error) {
 	text, err := os.ReadFile(path)
 	if err != nil {
@@ -78,12 +79,14 @@ func readDocument(path, name string) (*eval.Set, error) {
 // savePause is the minimum time between two writes of the cache file.
 const savePause = time.Second
 
-// keepFile writes the cache file after changes, and for a last time when ctx ends.
+// keepFile rewrites the cache file after each change, and a last time when ctx is canceled.
 func (f *Flags) keepFile(ctx context.Context, path string) {
 	var saved *eval.Set
 	var failing bool
 	for {
-		last, next := ctx.Err() != nil, f.next()
+		last := ctx.Err() != nil
+		next := f.next()
+
 		if r := f.latest(); r.Revision > 0 && r.set != saved {
 			err := writeCache(path, r.set.DocumentOf(f.setName()))
 			if err == nil {

@@ -3,8 +3,12 @@
 //	f := c.Flags("shop", flags.Env("production"))
 //	if f.Bool(ctx, "new-checkout", false, flags.Context{"targetingKey": userID}) { … }
 //
-// Flags are evaluated in the caller's process. The first evaluation starts a watch, which fetches the rules and keeps
-// them current until the client is closed. While the cluster cannot be reached, the last rules stay in use.
+// Flags are evaluated in the caller's process, without a network call. The first evaluation starts a watch, which fetches the
+// rules and keeps them current until the client is closed. If a node fails, the watch resumes on another one. While the
+// cluster is unreachable, the last rules stay in use; File and CacheFile provide rules for a process that starts at such a time.
+//
+// Updates are atomic, and the revision in use never decreases. A write returns before other processes have received it. For
+// read-your-writes consistency, pass the revision of the write to Flags.WaitFor.
 package flags
 
 import (
@@ -37,11 +41,11 @@ func Env(name string) Option { return Option{env: name} }
 func File(path string) Option { return Option{file: path} }
 
 // CacheFile names a file in which the client keeps the current rules, including kills. If it exists at the next start,
-// it takes the place of File. Each flag set needs a file of its own. Missing directories are created.
+// it takes precedence over File. Each flag set needs its own file. Missing directories are created.
 func CacheFile(path string) Option { return Option{cache: path} }
 
-// StartWait sets how long after the start of the watch evaluations wait for the cluster's rules. The default is two
-// seconds.
+// StartWait sets how long evaluations may block waiting for the first rules, counted from the start of the watch. The default
+// is two seconds.
 func StartWait(d time.Duration) Option { return Option{wait: max(d, time.Nanosecond)} }
 
 const defaultStartWait = 2 * time.Second
@@ -56,7 +60,7 @@ type Sets struct {
 	sets sync.Map // of *Flags, by project and environment
 }
 
-// NewSets is for package client. Programs call client.Client.Flags.
+// NewSets is for use by package client. Applications call client.Client.Flags.
 func NewSets(c *conn.Conn) *Sets { return &Sets{c: c} }
 
 // Get implements client.Client.Flags.
@@ -83,24 +87,27 @@ func (s *Sets) Get(project string, options ...Option) *Flags {
 
 // Flags is a flag set: the flags and segments of one environment of a project. It is safe for concurrent use.
 type Flags struct {
+	// The watch (watch.go) receives updates and publishes each as a new immutable rules value (rules.go), so evaluations
+	// read the rules with one atomic load. The background goroutines belong to c. Lock order: publishing, then mu.
+
 	c            *conn.Conn // nil if the set is detached
 	closed       <-chan struct{}
 	project, env string
-	served       *tally.Counter
+	served       *tally.Counter // evaluations that have not been reported yet
 
 	rules   atomic.Pointer[rules] // nil while evaluations wait for the first rules
 	started sync.Once
-	overdue atomic.Int32 // calls of WaitFor that have waited for longer than patience
+	overdue atomic.Int32 // number of WaitFor calls that have waited for longer than patience
 
-	// standby is the newest snapshot from a node without a leader. It may lack a kill, so the first evaluations use it only
-	// if no other node answers.
+	// standby is the newest snapshot from a node that knows no leader. It may lack a recent kill, so it is used as the first
+	// rules only if no other node provides any.
 	standby atomic.Pointer[pb.Update]
 
 	publishing sync.Mutex // held while the rules are replaced and observers are called
 
-	mu        sync.Mutex
+	mu        sync.Mutex // guards the fields below
 	options   Option
-	changed   chan struct{}   // closed and replaced when the rules are
+	changed   chan struct{}   // closed and replaced whenever the rules are replaced
 	observers []*func(Update) // copied on write
 }
 
@@ -112,7 +119,7 @@ func Detached() (*Flags, func(*pb.Update) error) {
 	return f, f.apply
 }
 
-// start starts the watch, unless it has been started.
+// start starts the watch and the other background goroutines. Only the first call has an effect.
 func (f *Flags) start() {
 	f.started.Do(func() {
 		f.mu.Lock()
@@ -151,7 +158,7 @@ func (f *Flags) next() <-chan struct{} {
 	return f.changed
 }
 
-// current returns the rules for an evaluation. At the start, it waits for them.
+// current returns the rules for an evaluation. Until the first rules arrive or StartWait has passed, it blocks.
 func (f *Flags) current(ctx context.Context) *rules {
 	if r := f.rules.Load(); r != nil {
 		return r
@@ -182,7 +189,7 @@ type Status struct {
 	Ready bool
 	// Revision is 0 for rules from a file, and for a set that does not exist.
 	Revision uint32
-	// Err is why the rules may be out of date. It is nil while the watch works.
+	// Err explains why the rules may be stale. It is nil while the watch is healthy.
 	Err error
 }
 
@@ -204,7 +211,7 @@ const patience = time.Second
 // is an ErrUnavailable.
 func (f *Flags) WaitFor(ctx context.Context, revision uint32) error {
 	f.start()
-	late := time.After(patience)
+	timedOut := time.After(patience)
 	for {
 		next := f.next()
 		r := f.latest()
@@ -217,7 +224,8 @@ func (f *Flags) WaitFor(ctx context.Context, revision uint32) error {
 
 		select {
 		case <-next:
-		case <-late:
+		case <-timedOut:
+			// This node may be lagging. While overdue is positive, the watch switches nodes at the next heartbeat.
 			f.overdue.Add(1)
 			defer f.overdue.Add(-1)
 		case <-f.closed:
@@ -233,7 +241,7 @@ type Update struct {
 	Status
 	// Previous is the status before the update. An update may contain several revisions.
 	Previous Status
-	// Flags are the sorted keys of the flags that were written or deleted, and of those that depend on what was written.
+	// Flags lists, sorted, the keys of the flags that were written or deleted, or that depend on a changed item.
 	Flags []string
 }
 

@@ -43,17 +43,17 @@ func WithActor(ctx context.Context, name string) context.Context {
 }
 
 // Put creates or replaces a flag. Like all writes, it takes effect exactly once and returns a revision for WaitFor.
-// If q.Revision is set and the flag has another one, the error is an ErrConflict.
+// If q.Revision is set and differs from the flag's revision, Put returns ErrConflict.
 func (f *Flags) Put(ctx context.Context, q *PutRequest) (*Item, error) {
 	return conn.Call(ctx, f.c, conn.Keyed, f.api().Put, addressed(f, q))
 }
 
-// Delete deletes a flag that no other flag needs. A killed one needs q.Lift.
+// Delete deletes a flag that is not a prerequisite of another flag. Deleting a killed flag requires q.Lift.
 func (f *Flags) Delete(ctx context.Context, q *DeleteRequest) (*WriteResponse, error) {
 	return conn.Call(ctx, f.c, conn.Keyed, f.api().Delete, addressed(f, q))
 }
 
-// Kill makes a flag serve its off variant to all callers, or lifts such a kill.
+// Kill is the kill switch: it makes a flag serve its off variant to all clients. With q.Lift, it lifts the kill.
 func (f *Flags) Kill(ctx context.Context, q *KillRequest) (*Item, error) {
 	return conn.Call(ctx, f.c, conn.Keyed, f.api().Kill, addressed(f, q))
 }
@@ -93,7 +93,7 @@ func (f *Flags) Promote(ctx context.Context, q *PromoteRequest) (*WriteResponse,
 	return conn.Call(ctx, f.c, conn.Keyed, f.api().Promote, addressed(f, q))
 }
 
-// Apply writes the flags and segments of a document in flagd's format, all or none.
+// Apply atomically writes the flags and segments of a document in flagd's format.
 func (f *Flags) Apply(ctx context.Context, q *ApplyRequest) (*WriteResponse, error) {
 	return conn.Call(ctx, f.c, conn.Keyed, f.api().Apply, addressed(f, q))
 }

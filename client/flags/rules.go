@@ -18,19 +18,20 @@ var errNoRules = fmt.Errorf("%w: no node has sent the flags yet", conn.ErrUnavai
 type rules struct {
 	Status
 	set     *eval.Set
-	timed   bool // whether the set depends on the time
-	watched bool // whether the set came from a cluster
-	cluster string
+	timed   bool   // the set has rules that depend on the time
+	watched bool   // the set came from a cluster, not from a file
+	cluster string // ID of that cluster
 
 	shardTime time.Time // of the last message
 	received  time.Time // local time of the last message
 	floor     time.Time // shard time that evaluations may have seen before that message
 }
 
-// maxDelay is how old the time in a message can be. An older one means that a node's clock was ahead before.
+// maxDelay is the largest step back in shard time that is attributed to a delayed message. A larger step means that a node's
+// clock was ahead, so the client accepts it as a correction.
 const maxDelay = time.Minute
 
-// now returns the shard time. It does not go back after a delayed message, which would undo a step of a rollout.
+// now estimates the current shard time. A delayed message does not move it backwards, which could undo a step of a rollout.
 func (r *rules) now() time.Time {
 	if !r.watched {
 		return time.Now()
@@ -41,7 +42,7 @@ func (r *rules) now() time.Time {
 	return r.floor
 }
 
-// apply applies a complete update. It refuses one that skips changes or goes back.
+// apply applies a complete update. It rejects an update that would skip changes or go back to an older revision.
 func (f *Flags) apply(u *pb.Update) error {
 	received := time.Now()
 	f.publishing.Lock()
@@ -52,12 +53,16 @@ func (f *Flags) apply(u *pb.Update) error {
 		return fmt.Errorf("the node belongs to cluster %s, which was recovered without it", u.ClusterId)
 	}
 
+	// Revisions are comparable only within one cluster.
 	continues := old.watched && old.cluster == u.ClusterId
 	var have uint32
 	if continues {
 		have = old.Revision
 	}
-	if u.Revision < have || (!u.Snapshot && u.FromRevision != have) {
+
+	goesBack := u.Revision < have
+	leavesGap := !u.Snapshot && u.FromRevision != have
+	if goesBack || leavesGap {
 		return fmt.Errorf("the node sent revisions %d to %d, but the client has %d", u.FromRevision, u.Revision, have)
 	}
 
@@ -67,7 +72,7 @@ func (f *Flags) apply(u *pb.Update) error {
 	}
 
 	if u.Isolated {
-		r.Err = old.Err // such a node is no proof that the rules are current
+		r.Err = old.Err // a node without a leader may itself have stale rules
 	}
 
 	var changed []eval.Name
@@ -77,7 +82,7 @@ func (f *Flags) apply(u *pb.Update) error {
 	}
 
 	switch before := old.now(); {
-	case continues && u.Isolated: // such a node may have no others to check its clock against
+	case continues && u.Isolated: // an isolated node may have no peers to check its clock against
 		r.shardTime = old.shardTime
 		r.received = old.received
 		r.floor = old.floor
@@ -90,7 +95,7 @@ func (f *Flags) apply(u *pb.Update) error {
 	return nil
 }
 
-// patch returns the set after an update, and the names of the items that differ.
+// patch returns the set after an update, and the names of the changed items. With replace, items that the update lacks are removed.
 func patch(set *eval.Set, u *pb.Update, replace bool) (*eval.Set, []eval.Name) {
 	sent := make(map[eval.Name]*pb.Item, len(u.Items))
 	for _, m := range u.Items {
@@ -112,7 +117,7 @@ func patch(set *eval.Set, u *pb.Update, replace bool) (*eval.Set, []eval.Name) {
 
 		item, err := eval.Parse(name, []byte(m.Definition))
 		if err != nil {
-			// A definition from a newer version must not hold back other changes, nor a kill of its own flag.
+			// A definition that only a newer SDK can parse must block neither the other changes nor a kill of its own flag.
 			slog.Warn("holdfast: cannot read a flag definition, keeping the previous one; upgrade the SDK", "revision", m.Revision)
 			if old == nil {
 				continue
@@ -122,7 +127,8 @@ func patch(set *eval.Set, u *pb.Update, replace bool) (*eval.Set, []eval.Name) {
 
 		item.Revision = m.Revision
 		item.Killed = m.KilledVariant
-		put, changed = append(put, item), append(changed, name)
+		put = append(put, item)
+		changed = append(changed, name)
 	}
 
 	if replace {
@@ -152,7 +158,8 @@ func (f *Flags) publish(r *rules, changed []eval.Name) {
 	observers := f.observers
 	f.mu.Unlock()
 
-	if len(observers) == 0 || (r.set == old.set && (r.Err == nil) == (old.Err == nil)) {
+	unchanged := r.set == old.set && (r.Err == nil) == (old.Err == nil)
+	if len(observers) == 0 || unchanged {
 		return
 	}
 

@@ -47,7 +47,7 @@ func (s *Sets) Close(ctx context.Context) {
 	reports.Wait()
 }
 
-// report sends the counts of evaluations. It drops those with an unknown outcome, so that none is counted twice.
+// report sends the evaluation counts, at most once: counts whose report has an unknown outcome are dropped.
 func (f *Flags) report(ctx context.Context) {
 	f.served.Flush(func(q *pb.UsageReport) (keep bool) {
 		_, err := conn.Do[pb.Acknowledged](ctx, f.c, opReport, q)

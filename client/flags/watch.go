@@ -22,7 +22,8 @@ const (
 	firstTimeout   = 4 * time.Second // for the first message
 	silenceTimeout = 8 * time.Second // nodes send a message at least every five seconds
 
-	// minPause is the average pause before the next node is tried. Pauses between rounds of all nodes grow to maxPause.
+	// minPause is the average delay before the next node is tried. Between rounds over all nodes, the delay backs off
+	// exponentially up to maxPause.
 	minPause, maxPause = 20 * time.Millisecond, time.Second
 )
 
@@ -32,12 +33,12 @@ var (
 	errBehind   = errors.New("the node does not have the awaited revision")
 )
 
-// watch keeps the rules current until ctx ends. It stays with a node for as long as that works.
+// watch keeps the rules current until ctx is canceled. It stays with one node until that fails, and then tries the next.
 func (f *Flags) watch(ctx context.Context, o Option) {
 	for pause := minPause; ; pause = min(2*pause, maxPause) {
 		err := errSilent
 		anyWorked := false
-		var denial error // watching goes on, because the credential or its grants may change
+		var denial error // not fatal, because the credential or its grants may change
 		for node := range f.c.Nodes() {
 			began := time.Now()
 			var worked bool
@@ -68,7 +69,8 @@ func (f *Flags) watch(ctx context.Context, o Option) {
 	}
 }
 
-// follow applies the updates of one node. It reports whether the node ever had current rules, and why it was left.
+// follow applies the updates from one node until the stream fails or another node should be tried. It returns the reason,
+// and whether the node delivered any update while it knew a leader.
 func (f *Flags) follow(ctx context.Context, node grpc.ClientConnInterface) (worked bool, _ error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -89,12 +91,16 @@ func (f *Flags) follow(ctx context.Context, node grpc.ClientConnInterface) (work
 			return worked, cmp.Or(context.Cause(ctx), err)
 		}
 
-		silent.Stop() // compiling and observers may take long
+		silent.Stop() // the time for compiling rules and calling observers must not count as silence
+
+		// Reassemble an update that spans several messages.
 		if partial != nil {
 			if u.Revision != partial.Revision {
 				return worked, fmt.Errorf("the node did not complete revision %d", partial.Revision)
 			}
-			u.FromRevision, u.Snapshot, u.Items = partial.FromRevision, partial.Snapshot, append(partial.Items, u.Items...)
+			u.FromRevision = partial.FromRevision
+			u.Snapshot = partial.Snapshot
+			u.Items = append(partial.Items, u.Items...)
 		}
 
 		if u.More {
@@ -103,6 +109,8 @@ func (f *Flags) follow(ctx context.Context, node grpc.ClientConnInterface) (work
 		}
 
 		partial = nil
+
+		// Do not start with the rules of a node that knows no leader before the other nodes have been tried.
 		if u.Isolated && f.rules.Load() == nil {
 			if u.Revision >= f.standby.Load().GetRevision() {
 				f.standby.Store(u)
@@ -118,12 +126,16 @@ func (f *Flags) follow(ctx context.Context, node grpc.ClientConnInterface) (work
 		}
 
 		worked = true
-		if !u.Snapshot && u.FromRevision == u.Revision && f.overdue.Load() > 0 {
+
+		// If the node has nothing new while WaitFor is overdue, another node may have the revision.
+		isHeartbeat := !u.Snapshot && u.FromRevision == u.Revision
+		if isHeartbeat && f.overdue.Load() > 0 {
 			return worked, errBehind
 		}
 	}
 }
 
+// useStandby applies the snapshot from a node without a leader, if there is one.
 func (f *Flags) useStandby() {
 	if u := f.standby.Load(); u != nil {
 		_ = f.apply(u) // an error means that newer rules have arrived
@@ -146,5 +158,5 @@ func (f *Flags) fail(o Option, err error) {
 	}
 }
 
-// jitter varies a pause, so that the clients of a failed node do not all move at the same time.
+// jitter randomizes a delay, so that the clients of a failed node do not all reconnect at once.
 func jitter(d time.Duration) time.Duration { return d/2 + rand.N(d) }

@@ -13,8 +13,8 @@ type (
 	PutWebhookRequest = pb.PutWebhookRequest
 )
 
-// PutWebhook creates or replaces a webhook, which is told about changes in the project. If it generates a secret, it
-// returns it.
+// PutWebhook creates or replaces a webhook that is notified of changes in the project. If the server generates a signing
+// secret, PutWebhook returns it.
 func (f *Flags) PutWebhook(ctx context.Context, q *PutWebhookRequest) (secret string, err error) {
 	r, err := conn.Call(ctx, f.c, conn.NotIdempotent, pb.NewFlagWebhooksClient(f.c).PutWebhook, addressed(f, q))
 	return r.GetSecret(), err

@@ -7,15 +7,16 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// pending is a commit with the rows that it has read.
+// pending is a commit that is being applied, together with the rows that it has read.
 type pending struct {
 	*pb.Commit
 	tx     *fsm.Tx
 	all    *pb.CatalogRow
 	set    *pb.SetRow
-	before []*pb.Version // for each edit; nil for a new item
+	before []*pb.Version // the current version of each edited item; nil for a new item
 }
 
+// commit implements OpCommit. A conflict is not an error: the result has Stale set, and the node validates the write again.
 func commit(tx *fsm.Tx, q *pb.Commit) (*pb.Receipt, error) {
 	p := &pending{Commit: q, tx: tx}
 	if err := p.read(); err != nil {
@@ -39,6 +40,7 @@ func commit(tx *fsm.Tx, q *pb.Commit) (*pb.Receipt, error) {
 	return receipt, nil
 }
 
+// read loads the rows that the commit depends on, and its staged edits.
 func (p *pending) read() (err error) {
 	if p.all, err = Totals(p.tx); err != nil {
 		return err
@@ -58,6 +60,8 @@ func (p *pending) read() (err error) {
 		if p.before[i], err = VersionAt(p.tx, p.Set, e.Item, Latest); err != nil {
 			return err
 		}
+
+		// A kill carries no definition. Its version repeats the current one.
 		if p.Isolation == pb.Isolation_ISOLATION_KILL {
 			e.Definition = p.before[i].GetDefinition()
 		}
@@ -90,10 +94,17 @@ func (p *pending) assemble() error {
 	return nil
 }
 
+// execute applies the commit, unless it is a duplicate or conflicts with another write.
 func (p *pending) execute() (*pb.Receipt, error) {
-	if first, err := receipts.Get(p.tx, keyIn(p.Set, p.Request)); err != nil || first != nil {
+	// A retry returns the result of the original request.
+	original, err := receipts.Get(p.tx, keyIn(p.Set, p.Request))
+	if err != nil {
 		p.endTurn()
-		return first, err
+		return original, err
+	}
+	if original != nil {
+		p.endTurn()
+		return original, nil
 	}
 
 	parent, err := Set(p.tx, p.Parent)
@@ -103,13 +114,16 @@ func (p *pending) execute() (*pb.Receipt, error) {
 
 	now := int64(p.tx.Now())
 	receipt := &pb.Receipt{Revision: p.Base, Edits: uint32(len(p.Edits)), Refusal: p.Refusal}
+	reservedByOther := p.set.WriterUntil > now && p.set.Writer != p.Writer
 
 	switch {
 	case len(p.Edits) == 0:
-	case p.set.WriterUntil > now && p.set.Writer != p.Writer && p.Isolation != pb.Isolation_ISOLATION_KILL:
+	// The commit only stores an idempotency record or releases a reservation.
+	case reservedByOther && p.Isolation != pb.Isolation_ISOLATION_KILL:
 		return &pb.Receipt{Stale: true}, nil
 	case p.stale() || parent.Revision != p.ParentRevision:
-		if p.Writer != 0 { // without turns, a slow writer would lose against fast ones for ever
+		// Reserve the set for this writer's next attempt. Otherwise faster writers could starve a slow one.
+		if p.Writer != 0 {
 			p.set.Writer = p.Writer
 			p.set.WriterUntil = now + turnTime
 		}
@@ -133,6 +147,7 @@ func (p *pending) execute() (*pb.Receipt, error) {
 	return receipt, nil
 }
 
+// endTurn releases the reservation of the set, if this writer holds it.
 func (p *pending) endTurn() {
 	if p.set.Writer == p.Writer {
 		p.set.Writer = 0
@@ -140,7 +155,8 @@ func (p *pending) endTurn() {
 	}
 }
 
-// stale reports whether something that the node's validation depends on has changed since.
+// stale reports whether anything that the node's validation depended on has changed after the base revision. That is always
+// the edited items. With ISOLATION_ITEMS it is also any commit with ISOLATION_SET, and with ISOLATION_SET any commit at all.
 func (p *pending) stale() bool {
 	newest := p.set.Forgotten
 	switch p.Isolation {
@@ -156,7 +172,8 @@ func (p *pending) stale() bool {
 	return newest > p.Base
 }
 
-// reserve adds the commit to the totals. Only growth is refused, so kills and deletions work in a full cluster.
+// reserve checks the commit against the caps and adds it to the totals. Only growth is rejected, so kills and deletions
+// still work when the cluster is full.
 func (p *pending) reserve() error {
 	var count, bytes int64
 	for i, e := range p.Edits {
@@ -167,19 +184,19 @@ func (p *pending) reserve() error {
 	}
 
 	used := p.all.Used
-	most := p.Capacity
+	limit := p.Capacity
 	isNew := p.set.Revision == 0 || p.set.Retired
 	switch {
 	case p.set.Revision == Latest-1:
 		return fsm.Errorf(fsm.Exhausted, "the flag set has used all its revisions: move its flags to another environment")
-	case isNew && used.Sets >= most.GetSets():
+	case isNew && used.Sets >= limit.GetSets():
 		return fsm.Errorf(fsm.Exhausted, "the cluster has %d flag sets, which is the maximum: use an existing project and environment", used.Sets)
-	case count > 0 && used.Items+count > most.GetItems():
-		return fsm.Errorf(fsm.Exhausted, "the cluster would have more than %d flags and segments: delete some", most.GetItems())
-	case bytes > 0 && used.Bytes+bytes > most.GetBytes():
-		return fsm.Errorf(fsm.Exhausted, "the flags and segments of the cluster would have more than %d bytes: delete some", most.GetBytes())
-	case used.HistoryBytes > most.GetHistoryBytes() && p.grows():
-		return fsm.Errorf(fsm.Exhausted, "the history of flags and segments has more than %d bytes: delete some, which are then forgotten after a day", most.GetHistoryBytes())
+	case count > 0 && used.Items+count > limit.GetItems():
+		return fsm.Errorf(fsm.Exhausted, "the cluster would have more than %d flags and segments: delete some", limit.GetItems())
+	case bytes > 0 && used.Bytes+bytes > limit.GetBytes():
+		return fsm.Errorf(fsm.Exhausted, "the flags and segments of the cluster would have more than %d bytes: delete some", limit.GetBytes())
+	case used.HistoryBytes > limit.GetHistoryBytes() && p.grows():
+		return fsm.Errorf(fsm.Exhausted, "the history of flags and segments has more than %d bytes: delete some, which are then forgotten after a day", limit.GetHistoryBytes())
 	}
 
 	if isNew {
@@ -202,22 +219,24 @@ func (p *pending) grows() bool {
 	return false
 }
 
+// write stores the edits as the next revision of the set.
 func (p *pending) write() error {
+	// Move the set to the end of the sequence index, where ChangedSets finds it.
 	p.tx.Delete(sequenceKey(p.set.Sequence))
 	p.all.Sequence++
 	p.set.Sequence = p.all.Sequence
 	p.tx.Set(sequenceKey(p.set.Sequence), []byte(p.Set))
-	p.set.Revision++
 
+	p.set.Revision++
 	if p.Isolation == pb.Isolation_ISOLATION_SET {
 		p.set.Barrier = p.set.Revision
 	}
 
+	// Once the history has reached half of its cap, keep fewer versions, so that it shrinks long before writes are rejected.
 	keep := maxVersions
 	deletedFor := int64(keepDeleted)
-
 	if p.all.Used.HistoryBytes > p.Capacity.GetHistoryBytes()/2 {
-		keep = minVersions // old versions give way long before writes are refused
+		keep = minVersions
 		if p.tx.Level() >= fsm.SharesLevel {
 			deletedFor = keepDeletedBriefly
 		}
@@ -242,7 +261,11 @@ func (p *pending) write() error {
 		}
 
 		size := len(key) + v.SizeVT()
-		row.Revisions, row.Sizes, row.Until = append(row.Revisions, v.Revision), append(row.Sizes, uint32(size)), 0
+		row.Revisions = append(row.Revisions, v.Revision)
+		row.Sizes = append(row.Sizes, uint32(size))
+
+		// A version without a definition is a tombstone. The item expires unless it is written again.
+		row.Until = 0
 		if e.Definition == "" {
 			row.Until = now + deletedFor
 			p.tx.ExpireAt(fullKey(items.Prefix, key), fsm.Time(row.Until))

@@ -1,9 +1,20 @@
 // Package flags is the state machine for the definitions of feature flags. It runs in the catalog's Raft group, so every
 // node has all definitions.
 //
-// It stores sets of named items and does not interpret them: nodes validate definitions, and a commit only checks that
-// what the node has seen is still current. Each write stores a version under its set, revision and item. The versions
-// are both the history of the items and the log from which copies of a set are brought up to date.
+// It stores sets of named items without interpreting them, so replicas need not agree on the rule language. Nodes validate
+// definitions (rpc/types/flags/store), and a commit only checks that what the node has read is still current: this is
+// optimistic concurrency control. A writer whose commit is stale can reserve the set for its next attempt.
+//
+// Each commit stores a version of every edited item, keyed by set, revision and item. The versions are both the history of
+// the items and the change log from which nodes and watchers catch up. A deletion stores a tombstone. When that expires, the
+// item's history is removed, and SetRow.Forgotten tells readers with an older revision that they need a snapshot.
+//
+// A commit with a request ID stores its result as an idempotency record (pb.Receipt) in the same transaction, and a retry
+// gets that record back. OpHead returns the sequence number of the last commit, which a node waits for to make a read from
+// its own copy linearizable. The catalog is never split, and the package has no goroutines or locks.
+//
+// commit.go applies commits, read.go has the accessors that nodes use, and load.go loads backups and checks consistency.
+// This file has the key layout, the staging of large commits, and expiry.
 package flags
 
 import (
@@ -26,15 +37,15 @@ const (
 	OpHead   = 64
 )
 
-// Changing any of these needs a new feature level. Times are in milliseconds.
+// Changing any of these requires a new feature level. Durations are in milliseconds.
 const (
-	maxVersions        = 100 // of an item
-	minVersions        = 2   // of an item that is written while the history is full
-	keepDeleted        = 90 * 24 * 3600 * 1000
-	keepDeletedBriefly = 24 * 3600 * 1000 // while the history is full
-	keepChunk          = 60_000
-	maxStaged          = 64 << 20
-	turnTime           = 3000
+	maxVersions        = 100                   // versions kept per item
+	minVersions        = 2                     // versions kept of an item that is written while the history is over half of its cap
+	keepDeleted        = 90 * 24 * 3600 * 1000 // TTL of a tombstone
+	keepDeletedBriefly = 24 * 3600 * 1000      // TTL of a tombstone while the history is over half of its cap
+	keepChunk          = 60_000                // TTL of a staged chunk
+	maxStaged          = 64 << 20              // total bytes of staged chunks
+	turnTime           = 3000                  // TTL of a writer's reservation of a set
 )
 
 // Names of sets and items contain no NUL, which separates the parts of keys.
@@ -47,7 +58,7 @@ var (
 	receipts = message.Table[pb.Receipt, *pb.Receipt]{Prefix: 'r', Until: func(r *pb.Receipt) fsm.Time { return fsm.Time(r.Until) }}
 )
 
-// prefixSequence begins the keys of an index that has the name of each set under the sequence number of its last commit.
+// prefixSequence is the key prefix of an index that maps the sequence number of each set's last commit to the set's name.
 const prefixSequence = 'q'
 
 func sequenceKey(n uint64) []byte { return binary.BigEndian.AppendUint64([]byte{prefixSequence}, n) }
@@ -73,6 +84,7 @@ func Definitions() fsm.Type {
 	}}
 }
 
+// head implements OpHead. It returns the last sequence number, and the idempotency record of the given request if there is one.
 func head(v *fsm.View, q *pb.HeadQuery) (*pb.Head, error) {
 	all, err := Totals(v)
 	if err != nil {
@@ -82,6 +94,7 @@ func head(v *fsm.View, q *pb.HeadQuery) (*pb.Head, error) {
 	return &pb.Head{Sequence: all.Sequence, Receipt: receipt}, err
 }
 
+// stage implements OpStage. It stores one chunk of a commit that is too large for a frame. Unused chunks expire.
 func stage(tx *fsm.Tx, c *pb.Chunk) (*pb.Receipt, error) {
 	all, err := Totals(tx)
 	if err != nil {
@@ -95,11 +108,11 @@ func stage(tx *fsm.Tx, c *pb.Chunk) (*pb.Receipt, error) {
 	}
 
 	all.StagedBytes += int64(len(c.Data) - len(old.GetData()))
-	greedy, err := exceedsShare(tx, c, all.StagedBytes)
+	overShare, err := exceedsShare(tx, c, all.StagedBytes)
 	if err != nil {
 		return nil, err
 	}
-	if greedy || all.StagedBytes > maxStaged {
+	if overShare || all.StagedBytes > maxStaged {
 		return nil, fsm.Errorf(fsm.Exhausted, "too many large changes of flags are under way: try again in a minute")
 	}
 
@@ -132,8 +145,11 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 
 func sweepChunk(tx *fsm.Tx, key string) error {
 	c, err := chunks.Borrow(tx, key)
-	if err != nil || c == nil || fsm.Time(c.Until) > tx.Now() {
+	if err != nil {
 		return err
+	}
+	if c == nil || fsm.Time(c.Until) > tx.Now() {
+		return nil
 	}
 
 	all, err := Totals(tx)
@@ -147,11 +163,15 @@ func sweepChunk(tx *fsm.Tx, key string) error {
 	return nil
 }
 
-// forget removes a deleted item with its history. Each deletion has its own entry in the expiry index.
+// forget removes an item and its history when its tombstone has expired. Each deletion has its own entry in the expiry index,
+// so the item may have been written or deleted again since.
 func forget(tx *fsm.Tx, key string) error {
 	row, err := items.Get(tx, key)
-	if err != nil || row.GetUntil() == 0 || fsm.Time(row.Until) > tx.Now() {
+	if err != nil {
 		return err
+	}
+	if row.GetUntil() == 0 || fsm.Time(row.Until) > tx.Now() {
+		return nil
 	}
 
 	name, item, _ := strings.Cut(key, "\x00")
@@ -167,7 +187,10 @@ func forget(tx *fsm.Tx, key string) error {
 
 	set.Forgotten = max(set.Forgotten, row.Revisions[len(row.Revisions)-1])
 	addHistory(tx, all, set, -trim(tx, name, item, row, 0))
-	if tx.Level() >= fsm.SharesLevel && set.HistoryBytes == 0 && set.Forgotten == set.Revision && !set.Retired {
+
+	// A set with nothing left no longer counts against the cap on sets. Its row stays, so that its revisions are not reused.
+	empty := set.HistoryBytes == 0 && set.Forgotten == set.Revision
+	if tx.Level() >= fsm.SharesLevel && empty && !set.Retired {
 		set.Retired = true
 		all.Used.Sets--
 	}
@@ -194,7 +217,7 @@ func EachSet(v *fsm.View, f func(name string, row *pb.SetRow)) error {
 	})
 }
 
-// exceedsShare reports whether the owner of a chunk would have staged more than it leaves free.
+// exceedsShare reports whether the chunk's owner would exceed its fair share: an owner may not stage more bytes than remain free.
 func exceedsShare(tx *fsm.Tx, c *pb.Chunk, staged int64) (bool, error) {
 	if c.Owner == 0 || staged <= maxStaged/2 {
 		return false, nil

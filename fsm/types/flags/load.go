@@ -40,11 +40,11 @@ func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) (err error) {
 	return nil
 }
 
-// check implements fsm.Type.Check: each item must have its set and all its versions, and there must be no others.
+// check implements fsm.Type.Check. Every version that an item lists must be stored, and every stored version must be listed.
 func check(r kv.Reader, now fsm.Time) error {
 	v := fsm.ViewOf(r, TypeID, now)
 	var broken error
-	missing := 0
+	orphans := 0 // stored versions minus listed versions
 	err := items.Each(v, "", func(key string, row *pb.ItemRow) bool {
 		name, item, _ := strings.Cut(key, "\x00")
 		set, err := Set(v, name)
@@ -55,7 +55,7 @@ func check(r kv.Reader, now fsm.Time) error {
 				err = fmt.Errorf("%w: item %+q has revision %d, which is not stored", fsm.ErrCorrupt, key, revision)
 			}
 			broken = cmp.Or(broken, err)
-			missing--
+			orphans--
 		}
 		return broken == nil
 	})
@@ -64,11 +64,11 @@ func check(r kv.Reader, now fsm.Time) error {
 	}
 
 	err = versions.Each(v, "", func(string, *pb.Version) bool {
-		missing++
+		orphans++
 		return true
 	})
-	if err == nil && missing > 0 {
-		err = fmt.Errorf("%w: %d versions belong to no item", fsm.ErrCorrupt, missing)
+	if err == nil && orphans > 0 {
+		err = fmt.Errorf("%w: %d versions belong to no item", fsm.ErrCorrupt, orphans)
 	}
 	return err
 }

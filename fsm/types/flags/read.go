@@ -51,8 +51,8 @@ func VersionAt(r message.Reader, set, item string, revision uint32) (*pb.Version
 	return nil, err
 }
 
-// Log calls f for the stored versions of a set after a revision, by revision and item, until f returns false. It names
-// every item that was written since, unless after is less than SetRow.Forgotten.
+// Log calls f for each stored version of a set after a revision, ordered by revision and item, until f returns false. Every
+// item that was written since then occurs at least once, unless after is less than SetRow.Forgotten.
 func Log(r message.Reader, set string, after uint32, f func(revision uint32, item string) bool) error {
 	return scan(r, set, after, func(revision uint32, item string, _ []byte) bool { return f(revision, item) })
 }

@@ -1,4 +1,5 @@
-// Package flags is the service for feature flags.
+// Package flags declares the feature flag data type and wires its subpackages into one service. Start reading at package
+// store, which implements the reads, writes and watches of definitions.
 package flags
 
 import (

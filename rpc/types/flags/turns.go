@@ -8,24 +8,25 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Limits on the expensive calls that a node executes at a time.
-const maxTurns, maxTurnsOfCaller = 8, 4
+// Limits on the expensive requests that a node executes concurrently, in total and per client.
+const maxConcurrent, maxConcurrentPerClient = 8, 4
 
-// turns limits the calls whose time and memory grow with the size of a set. One caller cannot take all turns.
+// turns limits the concurrency of requests whose time and memory grow with the size of a set. One client cannot take all
+// concurrency slots.
 type turns struct {
 	all     chan struct{}
 	callers [64]chan struct{} // by the hash of a principal's name
 }
 
 func newTurns() *turns {
-	t := &turns{all: make(chan struct{}, maxTurns)}
+	t := &turns{all: make(chan struct{}, maxConcurrent)}
 	for i := range t.callers {
-		t.callers[i] = make(chan struct{}, maxTurnsOfCaller)
+		t.callers[i] = make(chan struct{}, maxConcurrentPerClient)
 	}
 	return t
 }
 
-// inTurn returns a function that waits for a turn and then calls f.
+// inTurn wraps f so that each call first acquires a concurrency slot. A call that waits too long fails as overloaded.
 func inTurn[Q, R any](t *turns, f func(context.Context, Q) (*R, error)) func(context.Context, Q) (*R, error) {
 	return func(ctx context.Context, q Q) (*R, error) {
 		waiting, cancel := context.WithTimeout(ctx, serve.RequestTimeout/2)

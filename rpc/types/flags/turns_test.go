@@ -20,7 +20,7 @@ func TestOneCallerCannotTakeAllTurns(t *testing.T) {
 		}
 
 		flood := func(name string) {
-			for range maxTurns {
+			for range maxConcurrent {
 				go func() { _ = try(name, time.Minute) }()
 			}
 			synctest.Wait()

@@ -15,7 +15,7 @@ import (
 const (
 	ReasonStatic         = "STATIC"          // the flag has no rules, or is killed
 	ReasonTargetingMatch = "TARGETING_MATCH" // targeting, a rollout or an unmet prerequisite decided
-	ReasonDefault        = "DEFAULT"         // nothing decided
+	ReasonDefault        = "DEFAULT"         // no rule matched
 	ReasonDisabled       = "DISABLED"
 	ReasonError          = "ERROR"
 )
@@ -28,12 +28,12 @@ const (
 	CodeGeneral        = "GENERAL"
 )
 
-// Result is the outcome of an evaluation. Without a Variant, callers use their own default. Value and Metadata are
-// shared and must not be changed.
+// Result is the outcome of an evaluation. If Variant is empty, the application uses its own default. Value and Metadata are
+// shared and must not be modified.
 type Result struct {
 	Variant      string
 	Value        any    // bool, string, map[string]any, or the first of int64, uint64 and float64 that fits
-	JSON         string // of Value
+	JSON         string // Value as JSON
 	Reason       string
 	Split        bool // the variant was chosen at random, by fractional or by a rollout below 100%
 	ErrorCode    string
@@ -41,7 +41,11 @@ type Result struct {
 	Metadata     map[string]any // the set's metadata, overridden by the flag's
 }
 
-// Evaluate returns the variant of a flag for a context at a time. Values in the context count as their JSON would.
+// Evaluate evaluates a flag for an evaluation context at a given time. Go values in the context are treated like their JSON
+// encoding. Errors are reported in Result.ErrorCode. now matters only if the set DependsOnTime.
+//
+// The first of these that applies decides the result: a kill, the disabled state, an unmet prerequisite, the targeting rule,
+// the rollout, the default variant.
 func (s *Set) Evaluate(key string, context map[string]any, now time.Time) Result {
 	return s.evaluate(key, context, now, nil, nil)
 }
@@ -49,8 +53,8 @@ func (s *Set) Evaluate(key string, context map[string]any, now time.Time) Result
 // The budget of EvaluateAll starts at bulkSteps and grows with each flag, so expensive flags cannot make cheap ones fail.
 const bulkSteps, bulkStepsPerFlag = 25_000_000, 500
 
-// EvaluateAll yields the results of all flags, by key. The flags share a budget of steps. One that needs more than is left
-// fails.
+// EvaluateAll yields the results of all flags in key order. The flags share a budget of evaluation steps, and a flag that needs
+// more than the remaining budget fails with CodeGeneral.
 func (s *Set) EvaluateAll(context map[string]any, now time.Time) iter.Seq2[string, Result] {
 	return func(yield func(string, Result) bool) {
 		budget := bulkSteps
@@ -63,7 +67,7 @@ func (s *Set) EvaluateAll(context map[string]any, now time.Time) iter.Seq2[strin
 	}
 }
 
-// Explain is like Evaluate, and also returns the steps that led to the result, for people to read.
+// Explain is like Evaluate, and also returns a human-readable list of the steps that led to the result.
 func (s *Set) Explain(key string, context map[string]any, now time.Time) (Result, []string) {
 	r, trace := s.Trace(key, context, now)
 	return r, trace.Lines
@@ -88,6 +92,7 @@ func (s *Set) Trace(key string, context map[string]any, now time.Time) (Result, 
 
 var evaluations = sync.Pool{New: func() any { return new(evaluation) }}
 
+// evaluate implements all entry points. trace and budget may be nil.
 func (s *Set) evaluate(key string, context map[string]any, now time.Time, trace *logic.Trace, budget *int) Result {
 	item := s.Get(Name{Flag, key})
 	if item == nil {
@@ -95,15 +100,23 @@ func (s *Set) evaluate(key string, context map[string]any, now time.Time, trace 
 	}
 
 	metadata := s.metadataOf(item)
-	d, ok := item.fixed(trace)
+	d, isFixed := item.fixed(trace)
 	split := false
 
-	if !ok {
+	// Only a flag with rules needs the interpreter, whose state is pooled to avoid an allocation.
+	if !isFixed {
 		e, _ := evaluations.Get().(*evaluation)
-		e.set, e.Library, e.Context, e.Now, e.OldSplit, e.Trace = s, e, context, now.Unix(), s.oldSplit(), trace
+		e.set = s
+		e.Library = e
+		e.Context = context
+		e.Now = now.Unix()
+		e.OldSplit = s.oldSplit()
+		e.Trace = trace
+
 		d = e.decideWithin(item.flag, budget)
 		split = e.split
 		err := e.Err()
+
 		*e = evaluation{}
 		evaluations.Put(e)
 
@@ -177,9 +190,10 @@ func (s *Set) metadataOf(item *Item) map[string]any {
 	return values
 }
 
+// decision is the variant that a flag chose, if any, and the reason for it.
 type decision struct{ variant, reason string }
 
-// fixed returns the decision of a flag, if it is the same for all contexts and times.
+// fixed returns the decision of a flag that is killed, is disabled or has no rules. ok is false if rules must be evaluated.
 func (it *Item) fixed(trace *logic.Trace) (d decision, ok bool) {
 	var why string
 	cause := "default"
@@ -214,9 +228,9 @@ func (it *Item) fixed(trace *logic.Trace) (d decision, ok bool) {
 type evaluation struct {
 	logic.Machine
 	set    *Set
-	served map[string]string // the variants of prerequisites, so that each is evaluated once
-	depth  int
-	split  bool // see Result.Split
+	served map[string]string // memoizes the variants of prerequisites, by flag key
+	depth  int               // nesting of prerequisites; 0 for the requested flag
+	split  bool              // see Result.Split
 }
 
 // Rule implements logic.Library.
@@ -227,7 +241,7 @@ func (e *evaluation) Rule(name string) *logic.Rule {
 	return nil
 }
 
-// decideWithin is like decide, but takes its steps from a budget, unless that is nil.
+// decideWithin is like decide, but charges its steps to budget, unless budget is nil.
 func (e *evaluation) decideWithin(f *flag, budget *int) decision {
 	if budget == nil {
 		return e.decide(f)
@@ -240,6 +254,7 @@ func (e *evaluation) decideWithin(f *flag, budget *int) decision {
 	return d
 }
 
+// decide evaluates the prerequisites, the targeting rule and the rollout of an enabled flag, in that order.
 func (e *evaluation) decide(f *flag) decision {
 	for i, p := range f.prerequisites {
 		if !e.meets(p) {
@@ -279,6 +294,7 @@ func (e *evaluation) decide(f *flag) decision {
 
 func (e *evaluation) tracing() bool { return e.Trace != nil && e.Err() == nil }
 
+// meets reports whether a prerequisite flag serves the required variant.
 func (e *evaluation) meets(p prerequisite) bool {
 	if !e.tracing() {
 		return e.variantOf(p.flag) == p.variant
@@ -303,7 +319,7 @@ func (e *evaluation) meets(p prerequisite) bool {
 	return got == p.variant
 }
 
-// variantOf evaluates a prerequisite. It does not rely on Check, because a set may come from a file.
+// variantOf evaluates a prerequisite flag. It handles missing flags and cycles itself, because the set may not have passed Check.
 func (e *evaluation) variantOf(key string) string {
 	if e.depth == maxChain {
 		e.Fail(logic.ErrLimit)

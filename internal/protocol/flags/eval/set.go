@@ -16,9 +16,9 @@ type Set struct {
 	timed    int // items that depend on the time
 	memory   int64
 
-	copying                   sync.Mutex // copying a tree writes to a field that readers do not use
+	copying                   sync.Mutex // serializes With: copying a B-tree writes to a field that readers do not use
 	flags, segments, settings btree.Map[string, *Item]
-	users                     btree.Map[string, Name] // by the indexKey of an item, then that of its user
+	users                     btree.Map[string, Name] // reverse index of references, keyed by the indexKeys of the referenced and the referring item
 }
 
 func (n Name) indexKey() string { return string(n.Kind) + "/" + n.Key + "\x00" }
@@ -37,13 +37,15 @@ func (s *Set) tree(kind Kind) *btree.Map[string, *Item] {
 	return nil
 }
 
-// With returns the set that results from removing some items and then putting others. The two sets share what did not
-// change.
+// With returns a new set in which the items in remove are deleted and then those in put are stored. s is unchanged, and the two
+// sets share their unchanged parts (copy-on-write).
 func (s *Set) With(revision uint32, put []*Item, remove []Name) *Set {
 	next := &Set{revision: revision}
 	if s != nil {
 		s.copying.Lock()
-		next.flags, next.segments, next.settings = *s.flags.Copy(), *s.segments.Copy(), *s.settings.Copy()
+		next.flags = *s.flags.Copy()
+		next.segments = *s.segments.Copy()
+		next.settings = *s.settings.Copy()
 		next.users = *s.users.Copy()
 		next.timed = s.timed
 		next.memory = s.memory
@@ -146,7 +148,7 @@ func (s *Set) oldSplit() bool {
 	return settings != nil && settings.oldSplit
 }
 
-// Needed returns the names in a list, and all items that they use, directly or not.
+// Needed returns those of the named items that exist, together with their transitive dependencies.
 func (s *Set) Needed(names ...Name) map[Name]bool {
 	needed := make(map[Name]bool)
 	for queue := slices.Clone(names); len(queue) > 0; queue = queue[1:] {
@@ -158,8 +160,8 @@ func (s *Set) Needed(names ...Name) map[Name]bool {
 	return needed
 }
 
-// Prunable returns the flags and segments that a document with only the named items deletes, and the killed flags that
-// stay nevertheless. Deleting one would end its kill. What those use stays, too.
+// Prunable returns the flags and segments to delete when a document with only the named items is applied with prune. Killed
+// flags and their dependencies are kept, because deleting a flag would end its kill. killed lists the flags that are kept for that reason.
 func (s *Set) Prunable(named func(Name) bool) (gone []*Item, killed []Name) {
 	for item := range s.All(Flag, "") {
 		if item.Killed != "" && !named(item.Name) {

@@ -41,8 +41,8 @@ func (d *draft) describe() (*change.Plan, error) {
 	return p, nil
 }
 
-// switchesOff reports whether serving a variant to everyone is a real kill. With another variant, the kill switch could
-// release a feature.
+// switchesOff reports whether killing a flag with the given variant turns the feature off. A kill that serves any other
+// variant could release the feature, so it is not exempt from approval.
 func switchesOff(flag *eval.Item, variant string) bool {
 	return variant != "" && (variant == flag.OffVariant() || (flag.OffVariant() == "" && flag.Killed == ""))
 }
@@ -67,7 +67,8 @@ func (d *draft) affected() (flags []string) {
 	return flags
 }
 
-// basis lists the revisions of the items that the new definitions use. These items may not be protected yet.
+// basis lists the revisions of the items that the new definitions depend on. These items may not be protected by an
+// approval policy yet, so they could change while an approval is pending.
 func (d *draft) basis() string {
 	var used []eval.Name
 	for _, item := range d.written {
@@ -87,11 +88,13 @@ func (d *draft) basis() string {
 	return b.String()
 }
 
-// reachable returns the names in queue and all that next leads to, each once.
+// reachable does a breadth-first search from the names in queue, following next. It returns each name once.
 func reachable(queue []eval.Name, next func(eval.Name) []eval.Name) (found []eval.Name) {
 	for seen := make(map[eval.Name]bool); len(queue) > 0; queue = queue[1:] {
 		if name := queue[0]; !seen[name] {
-			seen[name], found, queue = true, append(found, name), append(queue, next(name)...)
+			seen[name] = true
+			found = append(found, name)
+			queue = append(queue, next(name)...)
 		}
 	}
 	return found

@@ -12,10 +12,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Limits for all sets together. Every node keeps the definitions in memory, and their history on disk.
+// Limits on the total over all sets. Every node keeps all definitions in memory and their history on disk.
 const (
 	maxSets = 10_000
-	// maxSetsEver includes empty sets, until their deleted items are forgotten.
+	// maxSetsEver also counts empty sets, until the tombstones of their items expire.
 	maxSetsEver     = 100_000
 	maxItems        = 250_000
 	maxBytes        = 128 << 20
@@ -31,12 +31,12 @@ func memoryCap(nodeMemory int) int64 {
 	return min(int64(nodeMemory)/2, maxMemory)
 }
 
-// setCap is a cap on the sum of a measure over all sets.
+// setCap limits the sum of some measure, such as the number of items, over all sets.
 type setCap struct {
 	tenant.Cap
-	// atMost is no less than the sum, and cheap to know.
-	atMost int64
-	of     func(*eval.Set) int64
+	// upperBound is a cheap overestimate of the sum after the write.
+	upperBound int64
+	measure    func(*eval.Set) int64
 }
 
 func itemsOf(set *eval.Set) int64 { return int64(set.Len(eval.Flag) + set.Len(eval.Segment)) }
@@ -50,8 +50,8 @@ func bytesOf(set *eval.Set) (n int64) {
 	return n
 }
 
-// checkCaps refuses a change from base to next that would take too much of a cap. It uses the node's copy, so concurrent
-// writes can exceed a share by their own size. written is the size of the new definitions.
+// checkCaps rejects a change from base to next that would exceed a cap or the tenant's fair share of it. written is the
+// size of the new definitions in bytes. The check uses the node's copy, so concurrent writes can exceed a share by their own size.
 func (s *Store) checkCaps(ctx context.Context, base, next *eval.Set, written int64) error {
 	if err := s.checkStoredCaps(ctx, base, next, written); err != nil {
 		return err
@@ -72,17 +72,18 @@ func (s *Store) checkCaps(ctx context.Context, base, next *eval.Set, written int
 		{tenant.Cap{Max: maxBytes, Unit: "bytes of flags and segments", Advice: deleteSome}, used.GetBytes() + written, bytesOf},
 		{tenant.Cap{Max: s.memoryCap, Unit: "bytes of memory for flags", Advice: deleteSome + ", or raise --memory"}, s.memory + next.Memory(), (*eval.Set).Memory},
 	} {
-		if c.atMost <= c.Max/2 { // up to here, everybody leaves enough free
+		// While at most half of a cap is in use, no tenant can be over its share.
+		if c.upperBound <= c.Max/2 {
 			continue
 		}
 
-		use := tenant.Use{More: c.of(next) - c.of(base)}
+		use := tenant.Use{More: c.measure(next) - c.measure(base)}
 		if use.More <= 0 {
 			continue
 		}
 
 		for id, r := range s.sets {
-			use.Add(c.of(r.set), caller.Owns(id.String()))
+			use.Add(c.measure(r.set), caller.Owns(id.String()))
 		}
 
 		if err := c.Check(caller, use); err != nil {
@@ -93,7 +94,7 @@ func (s *Store) checkCaps(ctx context.Context, base, next *eval.Set, written int
 	return nil
 }
 
-// checkStoredCaps is like checkCaps, for what only the catalog knows about a set.
+// checkStoredCaps checks the caps that need the catalog's rows: the number of sets with a history, and the history's size.
 func (s *Store) checkStoredCaps(ctx context.Context, base, next *eval.Set, written int64) error {
 	totals, _ := s.position()
 	if used := totals.GetUsed(); used.GetSets() < maxSetsEver/2 && used.GetHistoryBytes()+written <= maxHistoryBytes/2 {
@@ -104,7 +105,7 @@ func (s *Store) checkStoredCaps(ctx context.Context, base, next *eval.Set, writt
 	if itemsOf(base) == 0 && itemsOf(next) > 0 {
 		sets.More = 1
 	}
-	if bytesOf(next) > bytesOf(base) { // kills and deletions need no room
+	if bytesOf(next) > bytesOf(base) { // kills and deletions are always allowed
 		history.More = written
 	}
 	if sets.More+history.More == 0 {

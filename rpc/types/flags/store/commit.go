@@ -30,11 +30,11 @@ import (
 const (
 	// chunkBytes leaves room in a frame for the other fields of a command.
 	chunkBytes = 192 << 10
-	// parallelChunks is small, so that other commands do not wait behind a whole upload.
+	// parallelChunks limits the chunks in flight. It is small so that other commands do not queue behind a whole upload.
 	parallelChunks = 3
 	// killKeyWait is how long a kill waits for the shard of its idempotency key.
 	killKeyWait = 500 * time.Millisecond
-	// retryPause is the longest pause of a writer that waits for its turn.
+	// retryPause is the maximum random delay between two attempts of a write that conflicts with other writes.
 	retryPause = 10 * time.Millisecond
 )
 
@@ -46,11 +46,11 @@ type write struct {
 		proto.Message
 		GetReason() string
 	}
-	// plan fills a draft. It is called again if another write came in between.
+	// plan adds the request's edits to a draft. It is called once per attempt, each time with a new draft.
 	plan func(*draft) error
 }
 
-// Current returns a set with all writes that were acknowledged before the call.
+// Current is a linearizable read of a set: the result includes every write that was acknowledged before the call.
 func (s *Store) Current(ctx context.Context, id ID) (*eval.Set, error) {
 	if _, err := s.catchUp(ctx, &pb.HeadQuery{}); err != nil {
 		return nil, err
@@ -58,7 +58,8 @@ func (s *Store) Current(ctx context.Context, id ID) (*eval.Set, error) {
 	return s.replica(id).set, nil
 }
 
-// catchUp waits until the copy is current. It returns the receipt of the query's request, or nil.
+// catchUp reads the catalog's sequence number with a linearizable query, and waits until the node's copy has reached it.
+// If the query names a request that has already been executed, catchUp returns its idempotency record, and otherwise nil.
 func (s *Store) catchUp(ctx context.Context, q *pb.HeadQuery) (*pb.Receipt, error) {
 	if s.node.Topology() == nil {
 		return nil, serve.ErrNoTopology
@@ -85,9 +86,9 @@ func (s *Store) catchUp(ctx context.Context, q *pb.HeadQuery) (*pb.Receipt, erro
 	return head.Receipt, s.await(ctx, head.Sequence)
 }
 
-// execute commits a write and waits until all live nodes serve it. The answer is made from the stored rows, so that it
-// is the same for a repeated request.
-func execute[R any](ctx context.Context, s *Store, w write, answer func(*fsm.View, write, *pb.Receipt) (*R, error)) (*R, error) {
+// execute commits a write and waits, for up to catchUpTime, until the other nodes serve it. respond builds the response
+// from the stored rows, so a retried request gets the same response as the original.
+func execute[R any](ctx context.Context, s *Store, w write, respond func(*fsm.View, write, *pb.Receipt) (*R, error)) (*R, error) {
 	if err := serve.CheckText("reason", w.request.GetReason()); err != nil {
 		return nil, err
 	}
@@ -111,17 +112,19 @@ func execute[R any](ctx context.Context, s *Store, w write, answer func(*fsm.Vie
 		return nil, fsm.Result{Code: fsm.Code(r.Code), Body: r.Message}.Err()
 	}
 
-	var spreading sync.WaitGroup
-	defer spreading.Wait()
+	// Wait for the other nodes, so that a client that evaluates the flag on any of them sees this write. A node that does
+	// not confirm in time does not fail the write, which is already committed.
+	var propagation sync.WaitGroup
+	defer propagation.Wait()
 
 	if receipt.Edits > 0 {
 		ctx, cancel := context.WithTimeout(ctx, catchUpTime)
 		if len(s.node.Topology().Nodes) > 1 {
-			// Followers learn of a commit with the next entry, or else after Raft's commit timeout.
-			spreading.Go(func() { _, _ = s.node.Do(ctx, serve.CatalogGroup, []fsm.Call{fsm.Noop()}) })
+			// Followers learn the commit index with the next entry, or only after Raft's commit timeout. A no-op entry avoids that delay.
+			propagation.Go(func() { _, _ = s.node.Do(ctx, serve.CatalogGroup, []fsm.Call{fsm.Noop()}) })
 		}
 
-		spreading.Go(func() {
+		propagation.Go(func() {
 			defer cancel()
 			if !s.node.Broadcast(ctx, topicAwait, binary.AppendUvarint(nil, receipt.Sequence)) {
 				s.log.Warn("a node has not confirmed a change of feature flags")
@@ -135,11 +138,11 @@ func execute[R any](ctx context.Context, s *Store, w write, answer func(*fsm.Vie
 
 	rows, done := s.view()
 	defer done()
-	return answer(rows, w, receipt)
+	return respond(rows, w, receipt)
 }
 
-// callerOf is like serve.CallerOf, but a kill goes on if the shard of its idempotency key is unavailable. The shard only
-// detects a key that is reused for another request; the receipt in the catalog still makes the kill take effect once.
+// callerOf is like serve.CallerOf, except that a kill proceeds if the shard of its idempotency key is unavailable. That shard
+// only detects the reuse of a key for a different request. The catalog's idempotency record still deduplicates the kill.
 func (s *Store) callerOf(ctx context.Context, request proto.Message) (serve.Caller, error) {
 	if q, ok := request.(*pb.KillRequest); !ok || q.Lift {
 		return serve.CallerOf(ctx, s.node, request)
@@ -155,29 +158,36 @@ func (s *Store) callerOf(ctx context.Context, request proto.Message) (serve.Call
 	return caller, err
 }
 
-// attempts repeats a write until it is not stale.
+// attempts is the state of one write across its attempts. Only the goroutine that handles the request uses it.
 type attempts struct {
 	*Store
 	write
-	requestID string // empty if the request is never repeated
-	writer    uint64 // not 0 once the write asks for a turn
-	kill      bool
-	hasTurn   bool // the set may be reserved for this write
+	requestID          string // key of the idempotency record; empty if the request has no idempotency key
+	writer             uint64 // random ID under which the write asks to reserve the set; 0 until it asks
+	kill               bool   // the write kills a flag or lifts a kill
+	mayHoldReservation bool   // the set may be reserved for this write
 }
 
+// run repeats the write until the state machine no longer reports it as stale.
 func (a *attempts) run(ctx context.Context) (*pb.Receipt, error) {
 	defer func() {
-		if a.hasTurn { // if this fails, the turn expires
+		// A commit without edits releases the reservation. If that fails, the reservation expires.
+		if a.mayHoldReservation {
 			_, _ = a.command(ctx, flags.OpCommit, &pb.Commit{Set: a.id.String(), Writer: a.writer})
 		}
 	}()
 
 	receipt, err := a.try(ctx)
-	if err != nil || !receipt.Stale {
+	if err != nil {
 		return receipt, err
 	}
+	if !receipt.Stale {
+		return receipt, nil
+	}
 
-	if !a.kill && !a.hasTurn {
+	// The write lost a race. Queue behind this node's other retrying writers, so that they do not keep invalidating each
+	// other. A kill is too urgent to queue, and a write that holds the reservation would block the writers ahead of it.
+	if !a.kill && !a.mayHoldReservation {
 		lock := a.retrying[xxh3.HashString(a.id.String())%uint64(len(a.retrying))]
 		select {
 		case lock <- struct{}{}:
@@ -190,21 +200,32 @@ func (a *attempts) run(ctx context.Context) (*pb.Receipt, error) {
 	a.askForTurn()
 	for {
 		a.metrics.retries.Inc()
-		if receipt, err = a.try(ctx); err != nil || !receipt.Stale {
+		receipt, err = a.try(ctx)
+		if err != nil {
 			return receipt, err
 		}
+		if !receipt.Stale {
+			return receipt, nil
+		}
+
 		if err := sleep.For(ctx, rand.N(retryPause)); err != nil {
 			return nil, fmt.Errorf("wait for other writes to %s: %w", a.id, err)
 		}
 	}
 }
 
+// askForTurn makes later commits ask the state machine to reserve the set for this write if they turn out to be stale.
 func (a *attempts) askForTurn() { a.writer = cmp.Or(a.writer, rand.Uint64()|1) }
 
+// try makes one attempt: it brings the node's copy up to date, validates the write against it, and proposes the commit.
 func (a *attempts) try(ctx context.Context) (*pb.Receipt, error) {
 	head := &pb.HeadQuery{Set: a.id.String(), Request: a.requestID}
-	if first, err := a.catchUp(ctx, head); err != nil || first != nil {
-		return first, err
+	original, err := a.catchUp(ctx, head)
+	if err != nil {
+		return original, err
+	}
+	if original != nil { // the request is a retry, and has already been executed
+		return original, nil
 	}
 
 	d, err := a.prepare(ctx, a.write)
@@ -216,17 +237,19 @@ func (a *attempts) try(ctx context.Context) (*pb.Receipt, error) {
 		return nil, err
 	}
 
+	// A write that changes nothing needs a log entry only to store its idempotency record.
 	c := d.commit
 	if len(c.Edits) == 0 && a.requestID == "" {
 		return &pb.Receipt{Revision: c.Base}, nil
 	}
 
 	a.kill = c.Isolation == pb.Isolation_ISOLATION_KILL
-	c.Actor, c.Reason = strings.ToValidUTF8(serve.Actor(ctx), "?"), a.request.GetReason()
+	c.Actor = strings.ToValidUTF8(serve.Actor(ctx), "?")
+	c.Reason = a.request.GetReason()
 	c.Capacity = &pb.Capacity{Sets: maxSetsEver, Items: maxItems, Bytes: maxBytes, HistoryBytes: maxHistoryBytes}
 
 	if c.SizeVT() > chunkBytes {
-		a.askForTurn() // at once, because each attempt is expensive
+		a.askForTurn() // already on the first attempt, because each one uploads the edits again
 		if err := a.stage(ctx, c); err != nil {
 			return nil, err
 		}
@@ -236,30 +259,33 @@ func (a *attempts) try(ctx context.Context) (*pb.Receipt, error) {
 	c.Writer = a.writer
 	receipt, err := a.command(ctx, flags.OpCommit, c)
 	if err == nil {
-		a.hasTurn = receipt.Stale && a.writer != 0
+		a.mayHoldReservation = receipt.Stale && a.writer != 0
 	}
 	return receipt, err
 }
 
-// refuse stores why a request that may be repeated was refused, so that a delayed attempt of it cannot take effect later.
-// If another attempt came first, it returns the receipt of that one.
+// refuse stores a permanent error in the request's idempotency record, so that a delayed duplicate of the request cannot take
+// effect after the client has seen the error. If a duplicate was executed first, its record is returned instead.
 func (a *attempts) refuse(ctx context.Context, cause error) (*pb.Receipt, error) {
 	code := serve.CodeOf(cause)
 	if a.requestID == "" || code == fsm.OK || serve.KindOf(cause).Retryable {
 		return nil, cause
 	}
+
 	refusal := &pb.Refusal{Code: uint32(code), Message: fmt.Appendf(nil, "%.4096s", cause)}
 	return a.command(ctx, flags.OpCommit, &pb.Commit{Set: a.id.String(), Request: a.requestID, Refusal: refusal})
 }
 
-// stage moves the edits of a commit into chunks.
+// stage uploads the edits of a commit that is too large for one frame as chunks, and makes c refer to the chunks instead.
 func (s *Store) stage(ctx context.Context, c *pb.Commit) error {
 	data, err := (&pb.Commit{Edits: c.Edits}).MarshalVT()
 	if err != nil {
 		return err
 	}
 
-	c.Edits, c.Upload = nil, rand.Uint64()
+	c.Edits = nil
+	c.Upload = rand.Uint64()
+
 	sending, ctx := errgroup.WithContext(ctx)
 	sending.SetLimit(parallelChunks)
 
@@ -267,20 +293,23 @@ func (s *Store) stage(ctx context.Context, c *pb.Commit) error {
 		chunk := &pb.Chunk{Upload: c.Upload, Index: c.Chunks, Data: part, Owner: serve.OwnerOf(s.node, access.From(ctx))}
 		c.Chunks++
 
-		sending.Go(func() (err error) {
-			if err = ctx.Err(); err == nil {
-				_, err = s.command(ctx, flags.OpStage, chunk)
+		sending.Go(func() error {
+			if err := ctx.Err(); err != nil {
+				return err
 			}
+			_, err := s.command(ctx, flags.OpStage, chunk)
 			return err
 		})
 	}
 
+	// Chunks have no effect without a commit, so the outcome of the write is known even if that of a chunk is not.
 	if err = sending.Wait(); errors.Is(err, fsm.ErrOutcomeUnknown) {
 		return serve.Errorf(serve.Unavailable, "the change could not be sent to the catalog and had no effect: try again")
 	}
 	return err
 }
 
+// command proposes one command to the catalog's Raft group and returns its result.
 func (s *Store) command(ctx context.Context, op uint8, q proto.Message) (*pb.Receipt, error) {
 	body, err := codec.Marshal(q)
 	if err != nil {

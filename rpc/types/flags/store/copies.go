@@ -24,16 +24,16 @@ const (
 	topicCopy    = "flags/copy"
 	copyPatience = 400 * time.Millisecond
 
-	// A node lists this many watches of a set.
+	// The maximum numbers of open and of closed watches that a node lists for a set.
 	listedOpen, listedEnded = 20, 10
-	// It remembers ended watches, because an SDK that cannot connect again keeps its last rules.
+	// A node remembers recently closed watches, because an SDK that cannot reconnect keeps evaluating its last rules.
 	keptEnded = 1024
 	endedAge  = 24 * time.Hour
 )
 
-// watches are the streams of all sets on a node.
+// watches tracks the open and recently closed streams of all sets on a node.
 type watches struct {
-	mu    sync.Mutex
+	mu    sync.Mutex // guards the fields below and watch.ended
 	open  map[*watch]bool
 	ended []*watch // oldest first
 }
@@ -45,7 +45,8 @@ type watch struct {
 	revision                  atomic.Uint32
 }
 
-// Track makes ListCopies list a stream. The caller calls sent with each revision that it has sent, and at last end.
+// Track registers a stream so that ListCopies reports it. The caller must call sent with each revision that it has sent, and
+// end when the stream closes.
 func (s *Store) Track(ctx context.Context, id ID, protocol string) (sent func(revision uint32), end func()) {
 	w := &watch{id: id, protocol: protocol, started: timestamppb.Now()}
 	all := &s.watches
@@ -92,6 +93,7 @@ func (all *watches) of(id ID) (open, ended []*pb.Watcher) {
 	return open, ended
 }
 
+// describeCopy handles topicCopy. It lists the watchers with the oldest revisions first.
 func (s *Store) describeCopy(set []byte) ([]byte, error) {
 	id := idOf(string(set))
 	open, ended := s.watches.of(id)
@@ -120,12 +122,12 @@ func (s *Store) ListCopies(ctx context.Context, q *pb.ListCopiesRequest) (*pb.Li
 	ctx, cancel := context.WithTimeout(ctx, copyPatience)
 	defer cancel()
 
-	answers := s.node.Gather(ctx, topicCopy, []byte(id.String()))
+	responses := s.node.Gather(ctx, topicCopy, []byte(id.String()))
 	r := &pb.ListCopiesResponse{}
 	for i := range t.Nodes {
 		n := &t.Nodes[i]
 		c := &pb.NodeCopy{}
-		if answer, ok := answers[n.ID]; ok && proto.Unmarshal(answer, c) == nil {
+		if body, ok := responses[n.ID]; ok && proto.Unmarshal(body, c) == nil {
 			c.Node = n.Name
 			r.Nodes = append(r.Nodes, c)
 			r.Revision = max(r.Revision, c.Revision)
@@ -133,7 +135,8 @@ func (s *Store) ListCopies(ctx context.Context, q *pb.ListCopiesRequest) (*pb.Li
 			r.Silent = append(r.Silent, n.Name)
 		}
 
-		if !tenant.From(ctx, access.Write, access.Flags).Has(id.String()) { // keys that only read are often shipped in apps
+		// Read-only keys are often shipped in apps, so only clients with write access see who is watching.
+		if !tenant.From(ctx, access.Write, access.Flags).Has(id.String()) {
 			for _, w := range c.Watchers {
 				w.Client = ""
 				w.Address = ""

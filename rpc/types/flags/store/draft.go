@@ -17,7 +17,7 @@ import (
 // draft collects the edits of a write against one revision of a set. Each item may be edited once.
 type draft struct {
 	base *eval.Set
-	// settings belong to the set; a new set gets them from its project. They may be nil.
+	// settings is the set's settings item, or nil. A new set inherits it from its project's template.
 	settings *eval.Item
 	commit   *pb.Commit
 	written  []*eval.Item
@@ -32,18 +32,26 @@ func (s *Store) prepare(ctx context.Context, w write) (*draft, error) {
 	c := &pb.Commit{Set: w.id.String(), Base: base.Revision()}
 	d := &draft{base: base, settings: base.Get(settings), commit: c}
 
+	// A new set inherits the settings of its project. The commit is stale if those change in the meantime.
 	if c.Base == 0 {
 		template := s.replica(w.id.template()).set
-		d.settings, c.Parent, c.ParentRevision = template.Get(settings), w.id.template().String(), template.Revision()
+		d.settings = template.Get(settings)
+		c.Parent = w.id.template().String()
+		c.ParentRevision = template.Revision()
 	}
 
 	if err := w.plan(d); err != nil {
 		return nil, err
 	}
+
+	// A kill changes no definition, so it needs no validation and is not subject to caps.
 	if c.Isolation == pb.Isolation_ISOLATION_KILL {
 		return d, nil
 	}
-	if d.settings != nil && len(c.Edits) > 0 && !slices.ContainsFunc(d.written, func(i *eval.Item) bool { return i.Name == settings }) {
+
+	// Store inherited settings with the first write. For an existing set they are unchanged, and put does nothing.
+	writesSettings := slices.ContainsFunc(d.written, func(i *eval.Item) bool { return i.Name == settings })
+	if d.settings != nil && len(c.Edits) > 0 && !writesSettings {
 		d.put(d.settings, "", "")
 	}
 
@@ -53,6 +61,7 @@ func (s *Store) prepare(ctx context.Context, w write) (*draft, error) {
 		changed[i] = nameOf(e.Item)
 	}
 
+	// Validate the set as it would be after the write.
 	next := base.With(c.Base+1, d.written, d.removed)
 	if !serve.AllHaveLevel(s.node, fsm.RulesLevel) && splitOf(next) == eval.OlderSplitEverywhere {
 		return nil, fmt.Errorf("%w: the split %s", fsm.ErrTooNew, eval.OlderSplitEverywhere)
@@ -83,7 +92,7 @@ func (s *Store) prepare(ctx context.Context, w write) (*draft, error) {
 	return d, nil
 }
 
-// checkWritten refuses a definition that cannot work, or that would get around a kill.
+// checkWritten rejects a definition that cannot work, or that would bypass a kill by changing the value that the kill serves.
 func (d *draft) checkWritten(item *eval.Item) error {
 	if old := d.base.Get(item.Name); old != nil && old.ValueOf(old.Killed) != item.ValueOf(old.Killed) {
 		return &eval.Error{Name: item.Name, Pointer: "/variants", Message: fmt.Sprintf("is killed, so the value of %.64q cannot change: lift the kill first", old.Killed)}
@@ -91,7 +100,7 @@ func (d *draft) checkWritten(item *eval.Item) error {
 	return item.Lint()
 }
 
-// locate gives an error its line, if it is in the text of the request.
+// locate adds a line number to a validation error, if the invalid text is part of the request.
 func (w write) locate(e *eval.Error) {
 	switch q := w.request.(type) {
 	case *pb.ApplyRequest:
@@ -103,7 +112,7 @@ func (w write) locate(e *eval.Error) {
 	}
 }
 
-// invalid turns an error of package eval into one of the API.
+// invalid converts an error from package eval to an invalid-argument error. It returns nil for nil.
 func invalid(err error) error {
 	if err == nil {
 		return nil
@@ -111,7 +120,7 @@ func invalid(err error) error {
 	return serve.Invalidf("%v", err)
 }
 
-// expect checks the condition of a compare-and-set, if there is one.
+// expect checks the expected revision of a compare-and-set. A nil want always matches, and 0 means that the item must not exist.
 func (d *draft) expect(name eval.Name, want *uint32) error {
 	item := d.base.Get(name)
 	switch {
@@ -132,8 +141,8 @@ func (d *draft) existing(name eval.Name, want *uint32) (*eval.Item, error) {
 	return item, d.expect(name, want)
 }
 
-// put writes a definition, unless the item has it already. The default action is create or update. An existing item
-// keeps its kill: the argument killed only applies to a new one.
+// put adds an edit that writes a definition, unless the definition is unchanged. action is recorded in the history and
+// defaults to "create" or "update". killed applies only to a new item; an existing item keeps its kill state.
 func (d *draft) put(definition *eval.Item, action, killed string) {
 	if old := d.base.Get(definition.Name); old != nil {
 		if old.JSON == definition.JSON {
@@ -160,7 +169,8 @@ func (d *draft) remove(item *eval.Item) {
 	d.commit.Edits = append(d.commit.Edits, &pb.Edit{Item: storedName(item.Name), Action: "delete"})
 }
 
-// touch makes the commit depend on the whole set if an item has references or is referred to.
+// touch raises the commit's isolation to the whole set if the item refers to other items or is referred to. The validation
+// of references reads items that the commit does not edit.
 func (d *draft) touch(item *eval.Item) {
 	if d.commit.Isolation != pb.Isolation_ISOLATION_SET && (len(item.Uses()) > 0 || len(d.base.Users(item.Name)) > 0) {
 		d.commit.Isolation = pb.Isolation_ISOLATION_SET

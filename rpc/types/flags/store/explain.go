@@ -16,7 +16,7 @@ import (
 // maxExplained limits the work for a page of ExplainAll to the steps that a bulk evaluation may take.
 const maxExplained = 100
 
-// trial is a set with a context and a time.
+// trial holds the inputs of an explained evaluation: a set, an evaluation context and a time.
 type trial struct {
 	set        *eval.Set
 	attributes map[string]any
@@ -28,7 +28,8 @@ func (s *Store) newTrial(ctx context.Context, id ID, attributes string, at *time
 		return t, serve.Invalidf("context: %v", err)
 	}
 
-	if t.at = s.Now(); at != nil {
+	t.at = s.Now()
+	if at != nil {
 		if !at.IsValid() {
 			return t, serve.Invalidf("at is not a time between the years 1 and 9999")
 		}
@@ -68,7 +69,6 @@ func (s *Store) Explain(ctx context.Context, q *pb.ExplainRequest) (*pb.ExplainR
 func (s *Store) ExplainAll(ctx context.Context, q *pb.ExplainAllRequest) (*pb.ExplainAllResponse, error) {
 	id, idErr := ParseID(q.Project, q.Env)
 	size, after, pageErr := parsePage(q.PageSize, q.PageToken)
-
 	matches, filterErr := filter(&pb.ListRequest{Text: q.Text}, eval.Flag)
 	if err := cmp.Or(idErr, pageErr, filterErr); err != nil {
 		return nil, err
@@ -96,7 +96,8 @@ func (s *Store) ExplainAll(ctx context.Context, q *pb.ExplainAllRequest) (*pb.Ex
 
 		result := t.explain(flag.Key)
 		result.Steps = nil
-		r.Results, bytes = append(r.Results, result), bytes+proto.Size(result)
+		r.Results = append(r.Results, result)
+		bytes += proto.Size(result)
 	}
 
 	return r, nil

@@ -41,8 +41,11 @@ func (s *Store) History(ctx context.Context, q *pb.HistoryRequest, kind eval.Kin
 	defer done()
 
 	v, err := flags.VersionAt(rows, id.String(), storedName(name), cmp.Or(uint32(from), set.Revision()))
-	if err != nil || (v == nil && from == 0) {
-		return nil, cmp.Or(err, notFound(id, name))
+	if err != nil {
+		return nil, err
+	}
+	if v == nil && from == 0 {
+		return nil, notFound(id, name)
 	}
 
 	var list changeList
@@ -62,7 +65,7 @@ func (s *Store) History(ctx context.Context, q *pb.HistoryRequest, kind eval.Kin
 	return r, nil
 }
 
-// logEntry names a version. Entries are ordered by revision and item.
+// logEntry identifies a version in the history of a set. Entries are ordered by revision, then by item.
 type logEntry struct {
 	revision uint32
 	item     string
@@ -124,8 +127,8 @@ func (s *Store) SetHistory(ctx context.Context, q *pb.SetHistoryRequest) (*pb.Hi
 	return r, nil
 }
 
-// entriesBefore returns the last n entries before end, oldest first. The log can only be read forwards and has gaps, so it
-// starts ever further back until it finds enough.
+// entriesBefore returns the last n entries before end, oldest first. The log has gaps and can only be read forwards, so the
+// scan starts exponentially further back until it finds enough entries.
 func entriesBefore(rows *fsm.View, id ID, end logEntry, n int) (entries []logEntry, _ error) {
 	for span := uint64(n); ; span *= 8 {
 		after := end.revision - uint32(min(span, uint64(end.revision)))
@@ -143,8 +146,8 @@ func entriesBefore(rows *fsm.View, id ID, end logEntry, n int) (entries []logEnt
 	}
 }
 
-// Changes returns the changes of a set after a revision, oldest first, as far as the history has them. It stops at the
-// end of the revision in which it reaches limit changes.
+// Changes returns the changes of a set after a revision that are still in the history, oldest first. It never returns part
+// of a revision, so the result can have more than limit changes.
 func (s *Store) Changes(id ID, after uint32, limit int) (changes []*pb.Change, err error) {
 	last := s.replica(id).set.Revision()
 	if after >= last {
@@ -164,8 +167,8 @@ func (s *Store) Changes(id ID, after uint32, limit int) (changes []*pb.Change, e
 	return changes, err
 }
 
-// LastRevisionBefore returns the highest revision among the items that were written before a time, or 0. It reads few
-// rows, because times grow with revisions.
+// LastRevisionBefore returns the highest revision among those items that were written before t, or 0 if there is none. It
+// uses binary search, because write times increase with revisions.
 func (s *Store) LastRevisionBefore(id ID, items []*eval.Item, t time.Time) (revision uint32, _ error) {
 	items = slices.SortedFunc(slices.Values(items), func(a, b *eval.Item) int { return cmp.Compare(a.Revision, b.Revision) })
 	rows, done := s.view()
@@ -227,7 +230,7 @@ type changeList struct {
 	bytes   int
 }
 
-// add appends a change and reports whether there is room for more.
+// add appends a change and reports whether the response can take more.
 func (l *changeList) add(c *pb.Change) bool {
 	const most = 1000
 	l.changes = append(l.changes, c)

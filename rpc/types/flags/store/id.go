@@ -47,7 +47,7 @@ func (id ID) compare(other ID) int {
 	return cmp.Or(strings.Compare(id.Project, other.Project), strings.Compare(id.Env, other.Env))
 }
 
-// template returns the hidden set that has the settings for new environments of the project.
+// template returns the ID of the hidden set that holds the settings for new environments of the project.
 func (id ID) template() ID { return ID{Project: id.Project} }
 
 // storedName returns the name under which an item is stored.
@@ -65,6 +65,7 @@ type itemRequest interface {
 	GetKey() string
 }
 
+// address validates and returns the set and the item that a request names.
 func address(q itemRequest, kind eval.Kind) (ID, eval.Name, error) {
 	id, err := ParseID(q.GetProject(), q.GetEnv())
 	if err == nil && q.GetKey() == "" {

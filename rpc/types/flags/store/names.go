@@ -17,7 +17,7 @@ type setRequest[Q any] interface {
 	GetEnv() string
 }
 
-// On returns an operation that needs its role only for the set of the request.
+// On returns an operation that requires its role only on the set that the request names.
 func On[Q any, P setRequest[Q]](o serve.Op) serve.Op {
 	return serve.On(o, func(q *Q) string { return NameOf(P(q).GetProject(), P(q).GetEnv()) })
 }
@@ -25,7 +25,7 @@ func On[Q any, P setRequest[Q]](o serve.Op) serve.Op {
 // NameOf returns the name of a set in grants. It does not validate its arguments.
 func NameOf(project, env string) string { return ID{project, cmp.Or(env, "default")}.String() }
 
-// SelectorOf returns the given selector. If that is empty and the caller may read exactly one set, it selects that set.
+// SelectorOf returns the given selector. If that is empty and the client may read exactly one set, it returns that set's selector.
 func SelectorOf(ctx context.Context, given string) string {
 	if given != "" {
 		return given

@@ -36,7 +36,8 @@ func withTimes(rows *fsm.View, id ID, item *eval.Item) (*pb.Item, error) {
 	}
 
 	r := withoutTimes(item)
-	r.CreatedAt, r.UpdatedAt = serve.Timestamp(fsm.Time(v.GetCreated())), serve.Timestamp(fsm.Time(v.GetUpdated()))
+	r.CreatedAt = serve.Timestamp(fsm.Time(v.GetCreated()))
+	r.UpdatedAt = serve.Timestamp(fsm.Time(v.GetUpdated()))
 	r.UpdatedBy = v.GetActor()
 	return r, nil
 }
@@ -59,8 +60,11 @@ func (s *Store) Get(ctx context.Context, q *pb.GetRequest, kind eval.Kind) (*pb.
 	defer done()
 
 	v, err := flags.VersionAt(rows, id.String(), storedName(name), q.AtRevision)
-	if err != nil || v.GetDefinition() == "" {
-		return nil, cmp.Or(err, notInHistory(name, q.AtRevision))
+	if err != nil {
+		return nil, err
+	}
+	if v.GetDefinition() == "" {
+		return nil, notInHistory(name, q.AtRevision)
 	}
 	return itemOf(name, v), nil
 }
@@ -91,7 +95,6 @@ func parsePage(asked uint32, token string) (size int, position string, err error
 func (s *Store) List(ctx context.Context, q *pb.ListRequest, kind eval.Kind) (*pb.ListResponse, error) {
 	id, idErr := ParseID(q.Project, q.Env)
 	size, after, pageErr := parsePage(q.PageSize, q.PageToken)
-
 	matches, filterErr := filter(q, kind)
 	if err := cmp.Or(idErr, pageErr, filterErr); err != nil {
 		return nil, err
@@ -116,7 +119,9 @@ func (s *Store) List(ctx context.Context, q *pb.ListRequest, kind eval.Kind) (*p
 			continue
 		}
 
-		if bytes += len(item.JSON); len(r.Items) == size || (bytes > serve.MaxPageBytes && len(r.Items) > 0) {
+		bytes += len(item.JSON)
+		pageFull := len(r.Items) == size || (bytes > serve.MaxPageBytes && len(r.Items) > 0)
+		if pageFull {
 			r.NextPageToken = pageToken(r.Items[len(r.Items)-1].Key)
 			break
 		}
@@ -131,6 +136,7 @@ func (s *Store) List(ctx context.Context, q *pb.ListRequest, kind eval.Kind) (*p
 	return r, nil
 }
 
+// filter returns a predicate for the items that match all filters of a list request.
 func filter(q *pb.ListRequest, kind eval.Kind) (func(*eval.Item) bool, error) {
 	text := strings.ToLower(q.Text)
 	state := strings.ToLower(q.State)
@@ -139,9 +145,15 @@ func filter(q *pb.ListRequest, kind eval.Kind) (func(*eval.Item) bool, error) {
 	}
 
 	return func(i *eval.Item) bool {
-		return (state == "" || state == stateOf(i)) && (q.Owner == "" || slices.Contains(i.Owners(), q.Owner)) &&
-			(q.Segment == "" || slices.Contains(i.Uses(), eval.Name{Kind: eval.Segment, Key: q.Segment})) &&
-			(strings.Contains(strings.ToLower(i.Key), text) || strings.Contains(strings.ToLower(i.Description()), text))
+		switch {
+		case state != "" && state != stateOf(i):
+			return false
+		case q.Owner != "" && !slices.Contains(i.Owners(), q.Owner):
+			return false
+		case q.Segment != "" && !slices.Contains(i.Uses(), eval.Name{Kind: eval.Segment, Key: q.Segment}):
+			return false
+		}
+		return strings.Contains(strings.ToLower(i.Key), text) || strings.Contains(strings.ToLower(i.Description()), text)
 	}, cmp.Or(serve.CheckText("text", q.Text), serve.CheckText("owner", q.Owner))
 }
 
@@ -171,7 +183,7 @@ func (s *Store) ListSets(ctx context.Context, q *pb.ListSetsRequest) (*pb.ListSe
 	return s.listSets(ctx, q.Project, strings.ToLower(q.Text), idOf(after), size), nil
 }
 
-// mentions reports whether the name of a set, or one of its keys, contains a text in lower case.
+// mentions reports whether the name of a set or one of its keys contains text, ignoring case. text must be in lower case.
 func (s *Store) mentions(id ID, text string) bool {
 	if strings.Contains(strings.ToLower(id.String()), text) {
 		return true
@@ -194,8 +206,10 @@ func (s *Store) listSets(ctx context.Context, project, text string, after ID, si
 	})
 
 	r := &pb.ListSetsResponse{Total: uint32(len(ids))}
-	if ids = slices.DeleteFunc(ids, func(id ID) bool { return id.compare(after) <= 0 }); len(ids) > size {
-		ids, r.NextPageToken = ids[:size], pageToken(ids[size-1].String())
+	ids = slices.DeleteFunc(ids, func(id ID) bool { return id.compare(after) <= 0 })
+	if len(ids) > size {
+		ids = ids[:size]
+		r.NextPageToken = pageToken(ids[size-1].String())
 	}
 
 	for _, id := range ids {

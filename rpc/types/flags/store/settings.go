@@ -27,8 +27,8 @@ func settingsOf(item *eval.Item) (s settings) {
 	return s
 }
 
-// configure changes the settings that next has. Even prune keeps the split, because a change of it moves most users to
-// another variant.
+// configure updates the settings with the fields that are set in next. With prune, metadata that next lacks is removed. The
+// split is kept even then, because changing it reassigns users to other variants.
 func (d *draft) configure(next settings, prune bool) error {
 	old := settingsOf(d.settings)
 	next.Split = cmp.Or(next.Split, old.Split)
@@ -51,7 +51,8 @@ func (d *draft) configure(next settings, prune bool) error {
 	return invalid(err)
 }
 
-// SetSplit chooses the split of a project. Its environments change one by one, so a call that fails has to be repeated.
+// SetSplit sets the hashing scheme for the percentage splits of a project. It updates the environments one at a time, so a
+// call that fails must be retried.
 func (s *Store) SetSplit(ctx context.Context, q *pb.SetSplitRequest) (*pb.ListSetsResponse, error) {
 	if err := checkName("project", q.Project); err != nil {
 		return nil, err
@@ -65,16 +66,18 @@ func (s *Store) SetSplit(ctx context.Context, q *pb.SetSplitRequest) (*pb.ListSe
 
 	ctx = change.WithReview(ctx, nil)
 
-	// The template comes first. From then on, no environment is created with the previous split.
+	// Update the template first, so that no new environment is created with the previous split.
 	template := ID{Project: q.Project}
 	w := write{id: template, request: q, plan: func(d *draft) error { return d.configure(settings{Split: q.Split}, false) }}
 	if _, err := execute(ctx, s, w, changesAnswer); err != nil {
 		return nil, err
 	}
 
-	w.plan = func(d *draft) error { // follows the template, so that concurrent calls agree
+	// Copy the split from the template instead of the request, so that concurrent calls converge on the same value.
+	w.plan = func(d *draft) error {
 		set := s.replica(template).set
-		d.commit.Parent, d.commit.ParentRevision = template.String(), set.Revision()
+		d.commit.Parent = template.String()
+		d.commit.ParentRevision = set.Revision()
 		return d.configure(settings{Split: splitOf(set)}, false)
 	}
 

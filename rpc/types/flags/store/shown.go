@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/api/pb/options"
 )
 
-// plainFields are the fields of definitions whose texts cannot identify a user.
+// plainFields are the fields of a definition whose values cannot identify a user, so the audit log may show them.
 var plainFields = strings.Fields("$ref defaultVariant killed_variant offVariant split state var variant")
 
 // definitions is the change.Schema of flags and segments.
@@ -20,7 +20,7 @@ func (d definitions) Mark(path []string, value any) options.AuditMark {
 	if number, ok := value.(json.Number); ok {
 		f, _ := number.Float64()
 		isVariant := len(path) == 2 && path[0] == "variants"
-		shown = isVariant || (f >= 0 && f <= 100) // a number that is no percentage may be the id of a user
+		shown = isVariant || (f >= 0 && f <= 100) // a number that is not a percentage may be a user ID
 	}
 
 	if shown {

@@ -1,6 +1,38 @@
-// Package store keeps a node's compiled copy of all flag sets, and reads and writes them.
+// Package store reads and writes flag sets, and keeps a compiled copy of all of them in the memory of each node.
 //
-// Methods with a context are linearizable and need the catalog's leader. The others only use the node's copy.
+// A flag set holds the items (flags, segments and settings) of one environment of a project. The sets are stored in the
+// catalog, which every node replicates. Each commit increments the revision of its set, and also a sequence number that
+// orders the commits of all sets.
+//
+// # Writes
+//
+// Writes use optimistic concurrency control. The node that receives a request brings its copy up to date, builds a draft of
+// the edits (write.go), validates it (draft.go, caps.go), and proposes a commit that names the revision it has read
+// (commit.go). The state machine, fsm/types/flags, does not interpret definitions. It only reports a commit as stale if a
+// conflicting one came first, and the node then starts again. A writer that loses repeatedly reserves the set for a short
+// time, so that faster writers cannot starve it.
+//
+// A request with an idempotency key takes effect once. The state machine stores an idempotency record (pb.Receipt)
+// atomically with the commit, and returns that record to any retry.
+//
+// # Reads
+//
+// Current, and the RPC methods that read definitions or history, are linearizable: they query the catalog's leader for its
+// sequence number and wait until the node's copy has reached it. Methods without a context, as well as Watch and ListCopies,
+// use only local copies. They work without a leader, but may be stale. Shard splits affect none of this, because the
+// catalog is never split.
+//
+// # From a commit to the SDK
+//
+// One goroutine, started by Open and stopped by Close, follows the node's catalog. It compiles the changed items, syncs the
+// catalog to disk, and publishes a new immutable revision of each changed set (store.go). That wakes the watchers, each of
+// which sends its client a delta or a snapshot (watch.go). Package client/flags applies these updates, and evaluates flags
+// with internal/protocol/flags/eval.
+//
+// # Locking
+//
+// Store.mu guards the published revisions, and watches.mu guards the list of streams. They are never held together, nor
+// while waiting for Raft or a client. A published revision can be read without a lock.
 package store
 
 import (
@@ -22,17 +54,17 @@ import (
 )
 
 const (
-	// topicAwait asks a node to answer when its copy has a sequence number.
+	// topicAwait asks a node to respond once its copy has reached a sequence number.
 	topicAwait = "flags/await"
 	// catchUpTime is how long writers and watchers wait for a node that is behind.
 	catchUpTime = 2 * time.Second
 	// joinPoll is how often a joining node checks whether it has the whole catalog.
 	joinPoll = 20 * time.Millisecond
-	// maxJitter is the largest step back of the node's time, in milliseconds, that is not taken for a correction.
+	// maxJitter is the largest backward step of the node's time, in milliseconds, that Now hides. A larger one is a clock correction.
 	maxJitter = 1000
 )
 
-// Store has the flag sets of a node. It is safe for concurrent use.
+// Store holds a node's copy of all flag sets. It is safe for concurrent use.
 type Store struct {
 	node      serve.Node
 	log       *slog.Logger
@@ -41,24 +73,24 @@ type Store struct {
 	metrics   metrics
 	memoryCap int64
 	watches   watches
-	now       atomic.Int64
+	now       atomic.Int64 // the last result of Now, in Unix milliseconds
 	ready     atomic.Bool
-	// retrying has locks, by the hash of a set, with which writers that lost a race queue up.
+	// retrying holds striped locks, indexed by the hash of a set's name, on which writers queue after a conflict.
 	retrying [64]chan struct{}
 
-	mu       sync.RWMutex
+	mu       sync.RWMutex // guards the fields below
 	sets     map[ID]*replica
-	missing  *replica // stands for all sets that do not exist
-	memory   int64    // of all sets
+	missing  *replica // placeholder for every set that does not exist
+	memory   int64    // estimated size of all sets, in bytes
 	totals   *pb.CatalogRow
 	advanced chan struct{} // closed when totals is replaced
 }
 
-// replica is one revision of a set. It is immutable.
+// replica is one published revision of a set. It is immutable.
 type replica struct {
 	set     *eval.Set
 	changed chan struct{} // closed when the replica is replaced
-	// delta has the changes since revision from, for all watchers that are up to date. from is 0 if there is no delta.
+	// delta holds the changes since the revision from. All up-to-date watchers share it. from is 0 if there is no delta.
 	delta []*pb.Item
 	from  uint32
 }
@@ -74,6 +106,7 @@ func Open(env serve.Env) (*Store, error) {
 		s.retrying[i] = make(chan struct{}, 1)
 	}
 
+	// Subscribe before the first load, so that no change is missed. Notifications are coalesced.
 	news := make(chan struct{}, 1)
 	unwatch := s.node.WatchCatalog(func() {
 		select {
@@ -115,14 +148,14 @@ func Open(env serve.Env) (*Store, error) {
 // Close stops following the catalog.
 func (s *Store) Close() { s.stop() }
 
-// Set returns the node's copy of a set, and a channel that is closed at its next change. A set that does not exist is
-// nil, which is empty. Its channel is closed when any set is created.
+// Set returns the node's copy of a set, and a channel that is closed when the set next changes. If the set does not exist, the
+// result is nil, which is a valid empty set, and the channel is closed when any set is created.
 func (s *Store) Set(id ID) (set *eval.Set, changed <-chan struct{}) {
 	r := s.replica(id)
 	return r.set, r.changed
 }
 
-// Lookup checks the names of a set and returns the node's copy. It fails while the store is not Ready.
+// Lookup validates a project and environment name and returns the node's copy of that set. It fails unless the store is Ready.
 func (s *Store) Lookup(project, env string) (ID, *eval.Set, error) {
 	id, err := ParseID(project, env)
 	if err == nil && !s.Ready() {
@@ -144,11 +177,11 @@ func (s *Store) replica(id ID) *replica {
 // false while flags are being restored.
 func (s *Store) Ready() bool { return s.ready.Load() }
 
-// Now returns the catalog's shard time. Between entries, it runs on with the time that most nodes agree on. It goes back
-// only when the node learns that its clock was ahead, and never to before the last entry.
+// Now returns the catalog's shard time. Between log entries, it advances with the time that a majority of nodes agrees on. It
+// goes backwards only when the node learns that its clock was ahead, and never to before the last entry.
 func (s *Store) Now() time.Time {
 	for {
-		last := s.now.Load() // first, so that a delayed caller cannot store an old time
+		last := s.now.Load() // before reading the clock, so that a delayed caller cannot store an old time
 		now := int64(s.node.Now(serve.CatalogGroup))
 		if now <= last && last-now <= maxJitter {
 			return time.UnixMilli(last)
@@ -168,8 +201,8 @@ func (s *Store) IDs() []ID {
 			ids = append(ids, id)
 		}
 	}
-
 	s.mu.RUnlock()
+
 	slices.SortFunc(ids, ID.compare)
 	return ids
 }
@@ -187,7 +220,7 @@ func (s *Store) position() (*pb.CatalogRow, <-chan struct{}) {
 	return s.totals, s.advanced
 }
 
-// await waits until the copy has a sequence number.
+// await waits until the node's copy has reached a sequence number.
 func (s *Store) await(ctx context.Context, sequence uint64) error {
 	for {
 		totals, advanced := s.position()
@@ -209,6 +242,8 @@ func (s *Store) view() (rows *fsm.View, done func()) {
 	return fsm.NewView(v, flags.TypeID), func() { _ = v.Close() }
 }
 
+// follow refreshes the copy whenever the catalog changes, until ctx is canceled. It also polls after an error, and until
+// the store is ready.
 func (s *Store) follow(ctx context.Context, news <-chan struct{}) {
 	var err error
 	for {
@@ -234,7 +269,7 @@ func (s *Store) follow(ctx context.Context, news <-chan struct{}) {
 
 // refresh brings the copy up to date with the node's catalog.
 func (s *Store) refresh() error {
-	complete, _ := s.node.CatalogStatus() // before the view, so that it is true of the view
+	complete, _ := s.node.CatalogStatus() // before taking the view, so that the view is at least this complete
 	view := s.node.CatalogView()
 	defer view.Close()
 
@@ -267,7 +302,8 @@ func (s *Store) refresh() error {
 			}
 		}
 
-		// What the node has served must survive a crash: without a leader, it cannot apply its log again.
+		// Sync before publishing. After a crash the node cannot reapply its log without a leader, so it would otherwise
+		// serve an older revision than it did before.
 		if err := s.node.SyncCatalog(); err != nil {
 			return err
 		}
@@ -280,13 +316,14 @@ func (s *Store) refresh() error {
 	return nil
 }
 
-// load compiles the items of a set that have changed.
+// load builds the next revision of a set. It compiles only the items that have changed since the published revision.
 func (s *Store) load(rows *fsm.View, id ID) (*replica, error) {
 	row, err := flags.Set(rows, id.String())
 	if err != nil {
 		return nil, err
 	}
 
+	// If a tombstone newer than the published revision has expired, the log lacks that deletion. Load the set from scratch.
 	old := s.replica(id).set
 	if old.Revision() < row.Forgotten {
 		old = nil
@@ -303,7 +340,8 @@ func (s *Store) load(rows *fsm.View, id ID) (*replica, error) {
 		}
 
 		item, err := eval.Parse(name, []byte(v.Definition))
-		if err != nil { // one item must not stop the changes of all others, nor its own kill
+		if err != nil {
+			// Keep the previous definition, so that one bad item blocks neither the other changes nor its own kill.
 			s.log.Error("cannot compile a stored flag or segment; upgrade this node", "revision", v.Revision)
 			previous := s.replica(id).set.Get(name)
 			if previous == nil {
@@ -327,6 +365,7 @@ func (s *Store) load(rows *fsm.View, id ID) (*replica, error) {
 	return r, nil
 }
 
+// publish atomically installs the loaded revisions, and wakes the watchers and writers that wait for them.
 func (s *Store) publish(loaded map[ID]*replica, totals *pb.CatalogRow) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

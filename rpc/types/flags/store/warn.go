@@ -14,7 +14,8 @@ func (d *draft) warnf(format string, args ...any) {
 	d.warnings = append(d.warnings, fmt.Sprintf(format, args...))
 }
 
-// warnOfEffects warns about callers that will not get what the draft writes. next is the set after it.
+// warnOfEffects warns about surprising effects of the draft, such as clients that will not get the new definitions. next is
+// the set after the write.
 func (d *draft) warnOfEffects(next *eval.Set) {
 	var killed, leftOut []eval.Name
 	for _, item := range d.written {
@@ -54,7 +55,7 @@ func (d *draft) warnOfEffects(next *eval.Set) {
 	d.warnf("flagd's in-process providers would compute other results, so they do not get these; %s: %s", advice, enumerate(leftOut))
 }
 
-// warnOfDifferences warns if a flag of another set will have another effect in the set of the draft.
+// warnOfDifferences warns if a flag that is promoted from source will behave differently in the draft's set.
 func (d *draft) warnOfDifferences(source *eval.Set, from ID, flag *eval.Item) {
 	if itemsOf(d.base) == 0 {
 		d.warnf("this creates the environment %s; if its name is a mistake, delete that set", d.commit.Set)

@@ -16,18 +16,21 @@ import (
 )
 
 const (
-	heartbeat = 4 * time.Second // the API promises five
-	// stallTime is how long a watcher may take to accept a message. Until then it keeps an old revision in memory.
+	// heartbeat is the interval of empty updates on an idle watch. The API promises a message every five seconds.
+	heartbeat = 4 * time.Second
+	// stallTime is how long a watcher may take to accept a message. A blocked watcher pins an old revision in memory.
 	stallTime = 30 * time.Second
 	// updateBytes is the size at which an update continues in another message.
 	updateBytes = 128 << 10
-	// maxResumed is the number of missed items from which a watcher gets a snapshot, which needs no memory.
+	// maxResumed is the number of missed items at which a watcher gets a snapshot instead of a delta. A snapshot is streamed
+	// from the shared set, whereas a delta is built for each watcher.
 	maxResumed = 4096
 )
 
 var errClosing = serve.Errorf(serve.Unavailable, "the node is shutting down: watch another node")
 
-// watcher is an open watch. It has no queue: a slow watcher gets all that it has missed in one update.
+// watcher is an open watch. It has no queue: the changes that a slow watcher misses are coalesced into one update. Only the
+// goroutine that called Watch uses its fields, except that deliver runs in a goroutine of its own.
 type watcher struct {
 	*Store
 	id       ID
@@ -36,8 +39,10 @@ type watcher struct {
 	deliver  func(*pb.Update) error
 }
 
-// Watch sends a set and then its changes from the node's copy, until ctx ends or the node closes. send must not change
-// the items. A blocked call of send must end after Watch has returned, as that of a gRPC stream does.
+// Watch streams a set from the node's copy: first a snapshot, or the changes since the requested revision, and then each
+// later change. It returns when ctx is canceled, the node shuts down or sending fails.
+//
+// send must not modify the items. A blocked call of send must return once Watch has returned, as Send on a gRPC stream does.
 func (s *Store) Watch(ctx context.Context, q *pb.WatchRequest, send func(*pb.Update) error) error {
 	id, err := ParseID(q.Project, q.Env)
 	if err != nil {
@@ -50,11 +55,13 @@ func (s *Store) Watch(ctx context.Context, q *pb.WatchRequest, send func(*pb.Upd
 	s.metrics.watchers.Inc()
 	defer s.metrics.watchers.Dec()
 
+	// The client's revision is meaningless if it comes from a different cluster.
 	w := &watcher{Store: s, id: id, cluster: s.node.Topology().Cluster.ID, deliver: send}
 	if q.ClusterId == "" || q.ClusterId == w.cluster {
 		w.revision = q.Revision
 	}
 
+	// The client may come from a node that is ahead of this one. Its revision must never go backwards.
 	r, err := w.next(ctx, w.revision, catchUpTime)
 	if err == nil && r.set.Revision() < w.revision {
 		return serve.Errorf(serve.Unavailable, "this node has revision %d of %s, not yet %d: watch another node", r.set.Revision(), id, w.revision)
@@ -73,9 +80,9 @@ func (s *Store) Watch(ctx context.Context, q *pb.WatchRequest, send func(*pb.Upd
 	return err
 }
 
-// next returns the set as soon as it has a revision, or as it is after the timeout.
+// next waits until the set has reached a revision and returns it. After the timeout, it returns the current revision instead.
 func (w *watcher) next(ctx context.Context, revision uint32, timeout time.Duration) (*replica, error) {
-	late := time.After(timeout)
+	timedOut := time.After(timeout)
 	for {
 		r := w.replica(w.id)
 		if r.set.Revision() >= revision {
@@ -84,7 +91,7 @@ func (w *watcher) next(ctx context.Context, revision uint32, timeout time.Durati
 
 		select {
 		case <-r.changed:
-		case <-late:
+		case <-timedOut:
 			return r, nil
 		case <-w.closing:
 			return nil, errClosing
@@ -94,7 +101,7 @@ func (w *watcher) next(ctx context.Context, revision uint32, timeout time.Durati
 	}
 }
 
-// update brings the watcher to the revision of r.
+// update sends the messages that bring the client to the revision of r. If nothing has changed, it sends a heartbeat.
 func (w *watcher) update(r *replica, first bool) error {
 	missed, ok, err := w.missed(r)
 	if err != nil {
@@ -111,15 +118,18 @@ func (w *watcher) update(r *replica, first bool) error {
 		w.metrics.snapshots.Inc()
 	}
 
+	// Split a large update into several messages. The client applies it only after the last one.
 	w.revision = r.set.Revision()
 	var part []*pb.Item
 	size := 0
 	for item := range items {
-		if size += proto.Size(item); size > updateBytes && len(part) > 0 {
+		size += proto.Size(item)
+		if size > updateBytes && len(part) > 0 {
 			if err := w.send(&pb.Update{FromRevision: from, Snapshot: snapshot, Items: part, More: true}); err != nil {
 				return err
 			}
-			part, size = nil, proto.Size(item)
+			part = nil
+			size = proto.Size(item)
 		}
 		part = append(part, item)
 	}
@@ -142,21 +152,28 @@ func (w *watcher) missed(r *replica) (items []*pb.Item, ok bool, err error) {
 	defer done()
 
 	row, err := flags.Set(rows, w.id.String())
-	if err != nil || w.revision < row.Forgotten {
+	if err != nil {
 		return nil, false, err
 	}
+	if w.revision < row.Forgotten { // the tombstone of a deletion that the watcher missed has expired
+		return nil, false, nil
+	}
 
-	// This includes writes after r, because they may have pushed earlier versions of their items out of the log.
+	// The scan includes writes after r, because they may have trimmed earlier versions of their items from the log.
 	var names []eval.Name
 	seen := make(map[string]bool)
 	err = flags.Log(rows, w.id.String(), w.revision, func(_ uint32, item string) bool {
 		if !seen[item] {
-			seen[item], names = true, append(names, nameOf(item))
+			seen[item] = true
+			names = append(names, nameOf(item))
 		}
 		return len(names) < maxResumed
 	})
-	if err != nil || len(names) == maxResumed {
+	if err != nil {
 		return nil, false, err
+	}
+	if len(names) == maxResumed {
+		return nil, false, nil
 	}
 
 	if inject.On(inject.ResumeShort) && len(names) > 0 {
@@ -165,9 +182,14 @@ func (w *watcher) missed(r *replica) (items []*pb.Item, ok bool, err error) {
 	return delta(r.set, w.revision, names), true, nil
 }
 
+// send adds the watcher's revision and the node's status to an update, and delivers it within stallTime.
 func (w *watcher) send(u *pb.Update) error {
-	_, led := w.node.CatalogStatus()
-	u.Revision, u.ClusterId, u.TimeMs, u.Isolated = w.revision, w.cluster, w.Now().UnixMilli(), !led
+	_, hasLeader := w.node.CatalogStatus()
+	u.Revision = w.revision
+	u.ClusterId = w.cluster
+	u.TimeMs = w.Now().UnixMilli()
+	u.Isolated = !hasLeader
+
 	sent := make(chan error, 1)
 	go func() { sent <- w.deliver(u) }() // only returning from the handler interrupts a blocked stream
 
@@ -181,7 +203,7 @@ func (w *watcher) send(u *pb.Update) error {
 	}
 }
 
-// delta returns the named items that are newer than a revision, or that the set does not have.
+// delta returns those of the named items that are newer than the revision from. A deleted item has no definition.
 func delta(set *eval.Set, from uint32, names []eval.Name) []*pb.Item {
 	items := make([]*pb.Item, 0, len(names))
 	for _, name := range names {

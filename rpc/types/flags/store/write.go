@@ -57,7 +57,7 @@ func (s *Store) Delete(ctx context.Context, q *pb.DeleteRequest, kind eval.Kind)
 	}}, changesAnswer)
 }
 
-// checkNotKilled refuses to delete a killed flag, unless the request lifts the kill.
+// checkNotKilled rejects the deletion of a killed flag, unless the request also lifts the kill.
 func checkNotKilled(item *eval.Item, lift bool) error {
 	if item.Killed == "" || lift {
 		return nil
@@ -93,7 +93,8 @@ func (s *Store) DeleteSet(ctx context.Context, q *pb.DeleteSetRequest) (*pb.Writ
 	}})
 }
 
-// Switch changes the default variant of a flag to one with a value. It refuses flags that would then not serve that value.
+// Switch enables a boolean flag and makes a variant with the given value its default. It returns a Conflict error if the flag
+// has no such variant, or if targeting, a rollout or a kill would override the default.
 func (s *Store) Switch(ctx context.Context, q *pb.SwitchRequest, value bool) (*pb.Item, error) {
 	id, name, err := address(q, eval.Flag)
 	if err != nil {
@@ -113,7 +114,8 @@ func (s *Store) Switch(ctx context.Context, q *pb.SwitchRequest, value bool) (*p
 
 		hasValue := func(variant string) bool { return item.ValueOf(variant) == strconv.FormatBool(value) }
 		variant := slices.IndexFunc(item.Variants(), hasValue)
-		for i, name := range item.Variants() { // other flags may require the variant that it serves now
+		// Prefer the current default variant, because other flags may have it as a prerequisite.
+		for i, name := range item.Variants() {
 			if hasValue(name) && string(fields["defaultVariant"]) == jsonvalue.Format(name) {
 				variant = i
 			}
@@ -132,7 +134,8 @@ func (s *Store) Switch(ctx context.Context, q *pb.SwitchRequest, value bool) (*p
 			return fsm.Errorf(fsm.Conflict, "%s has no variant that is %t; change it with put", name, value)
 		}
 
-		fields["state"], fields["defaultVariant"] = []byte(`"ENABLED"`), []byte(jsonvalue.Format(item.Variants()[variant]))
+		fields["state"] = []byte(`"ENABLED"`)
+		fields["defaultVariant"] = []byte(jsonvalue.Format(item.Variants()[variant]))
 		text, err := json.Marshal(fields)
 		if err != nil {
 			return err
@@ -145,7 +148,7 @@ func (s *Store) Switch(ctx context.Context, q *pb.SwitchRequest, value bool) (*p
 	}}, itemAnswer)
 }
 
-// enumerate lists some names for an error message.
+// enumerate formats names for a message, truncating a long list.
 func enumerate(names []eval.Name) string {
 	const most = 20
 	var parts []string
@@ -177,7 +180,9 @@ func (s *Store) Kill(ctx context.Context, q *pb.KillRequest, action string) (*pb
 
 		edit := &pb.Edit{Item: storedName(name), Action: cmp.Or(action, "lift")}
 		if !q.Lift {
-			edit.KilledVariant, edit.Action = cmp.Or(q.Variant, item.OffVariant(), item.Killed), cmp.Or(action, "kill")
+			edit.KilledVariant = cmp.Or(q.Variant, item.OffVariant(), item.Killed)
+			edit.Action = cmp.Or(action, "kill")
+
 			variants := strings.Join(item.Variants(), ", ")
 			if edit.KilledVariant == "" {
 				return serve.Invalidf("flag %q has no off variant: name the variant to serve, one of %.500s", name.Key, variants)
@@ -220,8 +225,8 @@ func (s *Store) Revert(ctx context.Context, q *pb.RevertRequest, kind eval.Kind,
 	}}, itemAnswer)
 }
 
-// earlier returns the definition that an item had at a revision or, for 0, its previous definition. killed is the last
-// kill state of the item, with which a deleted flag comes back.
+// earlier returns the definition that an item had at the revision to, or its previous definition if to is 0. For a deleted
+// flag, killed is its last kill state, which is restored with it.
 func (s *Store) earlier(id ID, set *eval.Set, name eval.Name, to uint32) (definition, killed string, err error) {
 	if to > set.Revision() {
 		return "", "", fsm.Errorf(fsm.NotFound, "%s has no revision %d: its newest is %d", id, to, set.Revision())
@@ -235,10 +240,14 @@ func (s *Store) earlier(id ID, set *eval.Set, name eval.Name, to uint32) (defini
 	}
 
 	current, err := at(set.Revision())
-	if err != nil || current == nil {
-		return "", "", cmp.Or(err, notFound(id, name))
+	if err != nil {
+		return "", "", err
+	}
+	if current == nil {
+		return "", "", notFound(id, name)
 	}
 
+	// Walk back to the last different definition, skipping tombstones and versions that changed only the kill state.
 	v := current
 	for v != nil && (v.Definition == "" || v.Definition == current.Definition) {
 		if v, err = at(v.Revision - 1); err != nil {
@@ -292,12 +301,13 @@ func (s *Store) Promote(ctx context.Context, q *pb.PromoteRequest) (*pb.WriteRes
 	}})
 }
 
-// lacking returns what has to be copied from source to target before an item can be.
+// lacking returns the direct and indirect dependencies of an item that must first be copied from source to target.
 func lacking(target, source *eval.Set, item *eval.Item) (missing []eval.Name) {
 	seen := make(map[eval.Name]bool)
 	for queue := slices.Clone(item.Uses()); len(queue) > 0; queue = queue[1:] {
 		if name := queue[0]; !seen[name] && target.Get(name) == nil {
-			seen[name], missing = true, append(missing, name)
+			seen[name] = true
+			missing = append(missing, name)
 			if used := source.Get(name); used != nil {
 				queue = append(queue, used.Uses()...)
 			}
@@ -306,7 +316,7 @@ func lacking(target, source *eval.Set, item *eval.Item) (missing []eval.Name) {
 	return missing
 }
 
-// Apply writes the items of a document, all or none.
+// Apply atomically writes the items of a document.
 func (s *Store) Apply(ctx context.Context, q *pb.ApplyRequest) (*pb.WriteResponse, error) {
 	id, err := ParseID(q.Project, q.Env)
 	if err != nil {
@@ -352,7 +362,7 @@ func (s *Store) Apply(ctx context.Context, q *pb.ApplyRequest) (*pb.WriteRespons
 	}})
 }
 
-// change executes a write, or only lists its changes.
+// change executes a write. In a dry run, it only validates the write and lists the changes that it would make.
 func (s *Store) change(ctx context.Context, dryRun bool, w write) (*pb.WriteResponse, error) {
 	if !dryRun {
 		return execute(ctx, s, w, changesAnswer)
@@ -383,15 +393,17 @@ func (s *Store) change(ctx context.Context, dryRun bool, w write) (*pb.WriteResp
 	return &pb.WriteResponse{Revision: d.commit.Base, Changes: list.changes, Total: uint32(len(d.commit.Edits))}, nil
 }
 
+// itemAnswer builds the response to a write that returns the written item.
 func itemAnswer(rows *fsm.View, w write, r *pb.Receipt) (*pb.Item, error) {
 	v, err := flags.VersionAt(rows, w.id.String(), storedName(w.name), r.Revision)
 	if err != nil {
 		return nil, err
 	}
-	v = cmp.Or(v, &pb.Version{Revision: r.Revision}) // the version may have left the history before a repetition
+	v = cmp.Or(v, &pb.Version{Revision: r.Revision}) // by the time of a retry, the version may have been trimmed from the history
 	return itemOf(w.name, v), nil
 }
 
+// changesAnswer builds the response to a write that returns a list of changes.
 func changesAnswer(rows *fsm.View, w write, r *pb.Receipt) (*pb.WriteResponse, error) {
 	var list changeList
 	if r.Edits > 0 {
