@@ -29,17 +29,17 @@ func (f *Flags) Convert(ctx context.Context, key, unit, metric string) (counted 
 	return f.record(ctx, opConvert, &pb.ConvertRequest{Project: f.project, Env: f.env, Key: key, Unit: unit, Metric: metric})
 }
 
-func (f *Flags) record(ctx context.Context, op conn.Op, q conn.Routed) (bool, error) {
+func (f *Flags) record(ctx context.Context, op conn.Op, req conn.Routed) (bool, error) {
 	if f.c == nil {
 		return false, nil
 	}
-	r, err := conn.Do[pb.Recorded](ctx, f.c, op, q)
-	return r.GetCounted(), err
+	resp, err := conn.Do[pb.Recorded](ctx, f.c, op, req)
+	return resp.GetCounted(), err
 }
 
 // StartExperiment starts an experiment on a flag, or resumes a stopped one.
-func (f *Flags) StartExperiment(ctx context.Context, q *StartExperimentRequest) (*Experiment, error) {
-	return conn.Call(ctx, f.c, conn.NotIdempotent, pb.NewExperimentsClient(f.c).StartExperiment, addressed(f, q))
+func (f *Flags) StartExperiment(ctx context.Context, req *StartExperimentRequest) (*Experiment, error) {
+	return conn.Call(ctx, f.c, conn.NotIdempotent, pb.NewExperimentsClient(f.c).StartExperiment, addressed(f, req))
 }
 
 // StopExperiment stops counting and keeps the results.
@@ -54,14 +54,14 @@ func (f *Flags) DeleteExperiment(ctx context.Context, key string) error {
 }
 
 // Results compares each variant of an experiment with the control.
-func (f *Flags) Results(ctx context.Context, q *ResultsRequest) (*ExperimentResults, error) {
-	return conn.Call(ctx, f.c, conn.ReadOnly, pb.NewExperimentsClient(f.c).GetResults, addressed(f, q))
+func (f *Flags) Results(ctx context.Context, req *ResultsRequest) (*ExperimentResults, error) {
+	return conn.Call(ctx, f.c, conn.ReadOnly, pb.NewExperimentsClient(f.c).GetResults, addressed(f, req))
 }
 
 // Experiments yields the experiments, by key. It ends after the first error.
 func (f *Flags) Experiments(ctx context.Context) iter.Seq2[*Experiment, error] {
 	return conn.Pages("", func(token string) ([]*Experiment, string, error) {
-		r, err := conn.Call(ctx, f.c, conn.ReadOnly, pb.NewExperimentsClient(f.c).ListExperiments, addressed(f, &pb.ListExperimentsRequest{PageToken: token}))
-		return r.GetExperiments(), r.GetNextPageToken(), err
+		resp, err := conn.Call(ctx, f.c, conn.ReadOnly, pb.NewExperimentsClient(f.c).ListExperiments, addressed(f, &pb.ListExperimentsRequest{PageToken: token}))
+		return resp.GetExperiments(), resp.GetNextPageToken(), err
 	})
 }

@@ -79,8 +79,8 @@ func readDocument(path, name string) (*eval.Set, error) {
 // savePause is the minimum time between two writes of the cache file.
 const savePause = time.Second
 
-// keepFile rewrites the cache file after each change, and a last time when ctx is canceled.
-func (f *Flags) keepFile(ctx context.Context, path string) {
+// maintainCacheFile rewrites the cache file after each change, and a last time when ctx is canceled.
+func (f *Flags) maintainCacheFile(ctx context.Context, path string) {
 	var saved *eval.Set
 	var failing bool
 	for {

@@ -97,7 +97,7 @@ type Flags struct {
 
 	rules   atomic.Pointer[rules] // nil while evaluations wait for the first rules
 	started sync.Once
-	overdue atomic.Int32 // number of WaitFor calls that have waited for longer than patience
+	overdue atomic.Int32 // number of WaitFor calls that have waited for longer than failoverDelay
 
 	// standby is the newest snapshot from a node that knows no leader. It may lack a recent kill, so it is used as the first
 	// rules only if no other node provides any.
@@ -146,7 +146,7 @@ func (f *Flags) start() {
 		})
 
 		if o.cache != "" {
-			f.c.Go(func(ctx context.Context) { f.keepFile(ctx, o.cache) })
+			f.c.Go(func(ctx context.Context) { f.maintainCacheFile(ctx, o.cache) })
 		}
 	})
 }
@@ -203,15 +203,15 @@ func (f *Flags) Revision() uint32 {
 	return f.latest().Revision
 }
 
-// patience is how long WaitFor waits before the watch tries other nodes.
-const patience = time.Second
+// failoverDelay is how long WaitFor waits before the watch tries other nodes.
+const failoverDelay = time.Second
 
 // WaitFor waits until evaluations use the given revision or a later one. With the revision of a write, this gives
 // read-your-writes in any process. With 0, it waits for the first rules from the cluster. If ctx ends first, the error
 // is an ErrUnavailable.
 func (f *Flags) WaitFor(ctx context.Context, revision uint32) error {
 	f.start()
-	timedOut := time.After(patience)
+	timedOut := time.After(failoverDelay)
 	for {
 		next := f.next()
 		r := f.latest()

@@ -43,79 +43,79 @@ func WithActor(ctx context.Context, name string) context.Context {
 }
 
 // Put creates or replaces a flag. Like all writes, it takes effect exactly once and returns a revision for WaitFor.
-// If q.Revision is set and differs from the flag's revision, Put returns ErrConflict.
-func (f *Flags) Put(ctx context.Context, q *PutRequest) (*Item, error) {
-	return conn.Call(ctx, f.c, conn.Keyed, f.api().Put, addressed(f, q))
+// If req.Revision is set and differs from the flag's revision, Put returns ErrConflict.
+func (f *Flags) Put(ctx context.Context, req *PutRequest) (*Item, error) {
+	return conn.Call(ctx, f.c, conn.Keyed, f.api().Put, addressed(f, req))
 }
 
-// Delete deletes a flag that is not a prerequisite of another flag. Deleting a killed flag requires q.Lift.
-func (f *Flags) Delete(ctx context.Context, q *DeleteRequest) (*WriteResponse, error) {
-	return conn.Call(ctx, f.c, conn.Keyed, f.api().Delete, addressed(f, q))
+// Delete deletes a flag that is not a prerequisite of another flag. Deleting a killed flag requires req.Lift.
+func (f *Flags) Delete(ctx context.Context, req *DeleteRequest) (*WriteResponse, error) {
+	return conn.Call(ctx, f.c, conn.Keyed, f.api().Delete, addressed(f, req))
 }
 
-// Kill is the kill switch: it makes a flag serve its off variant to all clients. With q.Lift, it lifts the kill.
-func (f *Flags) Kill(ctx context.Context, q *KillRequest) (*Item, error) {
-	return conn.Call(ctx, f.c, conn.Keyed, f.api().Kill, addressed(f, q))
+// Kill is the kill switch: it makes a flag serve its off variant to all clients. With req.Lift, it lifts the kill.
+func (f *Flags) Kill(ctx context.Context, req *KillRequest) (*Item, error) {
+	return conn.Call(ctx, f.c, conn.Keyed, f.api().Kill, addressed(f, req))
 }
 
 // On makes a boolean flag without targeting serve true.
-func (f *Flags) On(ctx context.Context, q *SwitchRequest) (*Item, error) {
-	return conn.Call(ctx, f.c, conn.Keyed, f.api().On, addressed(f, q))
+func (f *Flags) On(ctx context.Context, req *SwitchRequest) (*Item, error) {
+	return conn.Call(ctx, f.c, conn.Keyed, f.api().On, addressed(f, req))
 }
 
 // Off makes a boolean flag without targeting serve false. For other flags, use Kill.
-func (f *Flags) Off(ctx context.Context, q *SwitchRequest) (*Item, error) {
-	return conn.Call(ctx, f.c, conn.Keyed, f.api().Off, addressed(f, q))
+func (f *Flags) Off(ctx context.Context, req *SwitchRequest) (*Item, error) {
+	return conn.Call(ctx, f.c, conn.Keyed, f.api().Off, addressed(f, req))
 }
 
 // DeleteSet deletes all flags and segments of the set.
-func (f *Flags) DeleteSet(ctx context.Context, q *DeleteSetRequest) (*WriteResponse, error) {
-	q = addressed(f, q)
-	q.Env = cmp.Or(q.Env, "default")
-	return conn.Call(ctx, f.c, conn.Keyed, f.api().DeleteSet, q)
+func (f *Flags) DeleteSet(ctx context.Context, req *DeleteSetRequest) (*WriteResponse, error) {
+	req = addressed(f, req)
+	req.Env = cmp.Or(req.Env, "default")
+	return conn.Call(ctx, f.c, conn.Keyed, f.api().DeleteSet, req)
 }
 
 // SetHistory yields the changes of all flags and segments of the set, newest first. It ends after the first error.
 func (f *Flags) SetHistory(ctx context.Context) iter.Seq2[*Change, error] {
 	return conn.Pages("", func(token string) ([]*Change, string, error) {
-		r, err := conn.Call(ctx, f.c, conn.QuickRead, f.api().SetHistory, addressed(f, &pb.SetHistoryRequest{PageToken: token}))
-		return r.GetChanges(), r.GetNextPageToken(), err
+		resp, err := conn.Call(ctx, f.c, conn.QuickRead, f.api().SetHistory, addressed(f, &pb.SetHistoryRequest{PageToken: token}))
+		return resp.GetChanges(), resp.GetNextPageToken(), err
 	})
 }
 
 // Revert writes an earlier definition of a flag again.
-func (f *Flags) Revert(ctx context.Context, q *RevertRequest) (*Item, error) {
-	return conn.Call(ctx, f.c, conn.Keyed, f.api().Revert, addressed(f, q))
+func (f *Flags) Revert(ctx context.Context, req *RevertRequest) (*Item, error) {
+	return conn.Call(ctx, f.c, conn.Keyed, f.api().Revert, addressed(f, req))
 }
 
 // Promote copies a flag to another environment. The result has a revision of that environment.
-func (f *Flags) Promote(ctx context.Context, q *PromoteRequest) (*WriteResponse, error) {
-	return conn.Call(ctx, f.c, conn.Keyed, f.api().Promote, addressed(f, q))
+func (f *Flags) Promote(ctx context.Context, req *PromoteRequest) (*WriteResponse, error) {
+	return conn.Call(ctx, f.c, conn.Keyed, f.api().Promote, addressed(f, req))
 }
 
 // Apply atomically writes the flags and segments of a document in flagd's format.
-func (f *Flags) Apply(ctx context.Context, q *ApplyRequest) (*WriteResponse, error) {
-	return conn.Call(ctx, f.c, conn.Keyed, f.api().Apply, addressed(f, q))
+func (f *Flags) Apply(ctx context.Context, req *ApplyRequest) (*WriteResponse, error) {
+	return conn.Call(ctx, f.c, conn.Keyed, f.api().Apply, addressed(f, req))
 }
 
 // SetSplit chooses the percentage split of all environments of the project.
-func (f *Flags) SetSplit(ctx context.Context, q *SetSplitRequest) (*ListSetsResponse, error) {
-	return conn.Call(ctx, f.c, conn.Keyed, f.api().SetSplit, addressed(f, q))
+func (f *Flags) SetSplit(ctx context.Context, req *SetSplitRequest) (*ListSetsResponse, error) {
+	return conn.Call(ctx, f.c, conn.Keyed, f.api().SetSplit, addressed(f, req))
 }
 
 // PutSegment creates or replaces a segment.
-func (f *Flags) PutSegment(ctx context.Context, q *PutRequest) (*Item, error) {
-	return conn.Call(ctx, f.c, conn.Keyed, f.api().PutSegment, addressed(f, q))
+func (f *Flags) PutSegment(ctx context.Context, req *PutRequest) (*Item, error) {
+	return conn.Call(ctx, f.c, conn.Keyed, f.api().PutSegment, addressed(f, req))
 }
 
 // DeleteSegment deletes a segment that is not in use.
-func (f *Flags) DeleteSegment(ctx context.Context, q *DeleteRequest) (*WriteResponse, error) {
-	return conn.Call(ctx, f.c, conn.Keyed, f.api().DeleteSegment, addressed(f, q))
+func (f *Flags) DeleteSegment(ctx context.Context, req *DeleteRequest) (*WriteResponse, error) {
+	return conn.Call(ctx, f.c, conn.Keyed, f.api().DeleteSegment, addressed(f, req))
 }
 
 // RevertSegment writes an earlier definition of a segment again.
-func (f *Flags) RevertSegment(ctx context.Context, q *RevertRequest) (*Item, error) {
-	return conn.Call(ctx, f.c, conn.Keyed, f.api().RevertSegment, addressed(f, q))
+func (f *Flags) RevertSegment(ctx context.Context, req *RevertRequest) (*Item, error) {
+	return conn.Call(ctx, f.c, conn.Keyed, f.api().RevertSegment, addressed(f, req))
 }
 
 // Copies reports which revision of the set each node has, and has sent to its watchers.
@@ -124,8 +124,8 @@ func (f *Flags) Copies(ctx context.Context) (*Copies, error) {
 }
 
 // Export returns the set as a document for Apply or File.
-func (f *Flags) Export(ctx context.Context, q *ExportRequest) (*ExportResponse, error) {
-	return conn.Call(ctx, f.c, conn.QuickRead, f.api().Export, addressed(f, q))
+func (f *Flags) Export(ctx context.Context, req *ExportRequest) (*ExportResponse, error) {
+	return conn.Call(ctx, f.c, conn.QuickRead, f.api().Export, addressed(f, req))
 }
 
 // Get asks the cluster for a flag. If there is none, the error is an ErrNotFound.
@@ -133,9 +133,9 @@ func (f *Flags) Get(ctx context.Context, key string) (*Item, error) {
 	return conn.Call(ctx, f.c, conn.QuickRead, f.api().Get, addressed(f, &pb.GetRequest{Key: key}))
 }
 
-// List yields the flags that match q, by key. It ends after the first error.
-func (f *Flags) List(ctx context.Context, q *ListRequest) iter.Seq2[*Item, error] {
-	return f.list(ctx, f.api().List, q)
+// List yields the flags that match req, by key. It ends after the first error.
+func (f *Flags) List(ctx context.Context, req *ListRequest) iter.Seq2[*Item, error] {
+	return f.list(ctx, f.api().List, req)
 }
 
 // History yields the changes of a flag, newest first. It ends after the first error.
@@ -148,9 +148,9 @@ func (f *Flags) GetSegment(ctx context.Context, key string) (*Item, error) {
 	return conn.Call(ctx, f.c, conn.QuickRead, f.api().GetSegment, addressed(f, &pb.GetRequest{Key: key}))
 }
 
-// ListSegments yields the segments that match q, by key. It ends after the first error.
-func (f *Flags) ListSegments(ctx context.Context, q *ListRequest) iter.Seq2[*Item, error] {
-	return f.list(ctx, f.api().ListSegments, q)
+// ListSegments yields the segments that match req, by key. It ends after the first error.
+func (f *Flags) ListSegments(ctx context.Context, req *ListRequest) iter.Seq2[*Item, error] {
+	return f.list(ctx, f.api().ListSegments, req)
 }
 
 // SegmentHistory yields the changes of a segment, newest first. It ends after the first error.
@@ -161,24 +161,24 @@ func (f *Flags) SegmentHistory(ctx context.Context, key string) iter.Seq2[*Chang
 // Environments yields the flag sets of the project. It ends after the first error.
 func (f *Flags) Environments(ctx context.Context) iter.Seq2[*FlagSet, error] {
 	return conn.Pages("", func(token string) ([]*FlagSet, string, error) {
-		r, err := conn.Call(ctx, f.c, conn.QuickRead, f.api().ListSets, addressed(f, &pb.ListSetsRequest{PageToken: token}))
-		return r.GetSets(), r.GetNextPageToken(), err
+		resp, err := conn.Call(ctx, f.c, conn.QuickRead, f.api().ListSets, addressed(f, &pb.ListSetsRequest{PageToken: token}))
+		return resp.GetSets(), resp.GetNextPageToken(), err
 	})
 }
 
-func (f *Flags) list(ctx context.Context, m method[*ListRequest, *pb.ListResponse], q *ListRequest) iter.Seq2[*Item, error] {
-	return conn.Pages(q.GetPageToken(), func(token string) ([]*Item, string, error) {
-		page := addressed(f, q)
+func (f *Flags) list(ctx context.Context, m method[*ListRequest, *pb.ListResponse], req *ListRequest) iter.Seq2[*Item, error] {
+	return conn.Pages(req.GetPageToken(), func(token string) ([]*Item, string, error) {
+		page := addressed(f, req)
 		page.PageToken = token
-		r, err := conn.Call(ctx, f.c, conn.QuickRead, m, page)
-		return r.GetItems(), r.GetNextPageToken(), err
+		resp, err := conn.Call(ctx, f.c, conn.QuickRead, m, page)
+		return resp.GetItems(), resp.GetNextPageToken(), err
 	})
 }
 
 func (f *Flags) history(ctx context.Context, m method[*pb.HistoryRequest, *pb.HistoryResponse], key string) iter.Seq2[*Change, error] {
 	return conn.Pages("", func(token string) ([]*Change, string, error) {
-		r, err := conn.Call(ctx, f.c, conn.QuickRead, m, addressed(f, &pb.HistoryRequest{Key: key, PageToken: token}))
-		return r.GetChanges(), r.GetNextPageToken(), err
+		resp, err := conn.Call(ctx, f.c, conn.QuickRead, m, addressed(f, &pb.HistoryRequest{Key: key, PageToken: token}))
+		return resp.GetChanges(), resp.GetNextPageToken(), err
 	})
 }
 
@@ -188,9 +188,9 @@ type method[Q, R any] = func(context.Context, Q, ...grpc.CallOption) (R, error)
 func (f *Flags) api() pb.FlagsClient { return pb.NewFlagsClient(f.c) }
 
 // addressed returns a copy of a request, which may be nil, with the project and environment of f.
-func addressed[Q proto.Message](f *Flags, q Q) Q {
-	m := q.ProtoReflect().New()
-	proto.Merge(m.Interface(), q)
+func addressed[Q proto.Message](f *Flags, req Q) Q {
+	m := req.ProtoReflect().New()
+	proto.Merge(m.Interface(), req)
 
 	for name, value := range map[protoreflect.Name]string{"project": f.project, "env": f.env} {
 		if field := m.Descriptor().Fields().ByName(name); field != nil {

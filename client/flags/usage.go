@@ -33,8 +33,8 @@ func (f *Flags) Usage(ctx context.Context, key string, days uint32) (*Usage, err
 // the first error.
 func (f *Flags) Stale(ctx context.Context, days uint32) iter.Seq2[*StaleFlag, error] {
 	return conn.Pages("", func(token string) ([]*StaleFlag, string, error) {
-		r, err := conn.Call(ctx, f.c, conn.ReadOnly, pb.NewFlagUsageClient(f.c).ListStale, addressed(f, &pb.ListStaleRequest{Days: days, PageToken: token}))
-		return r.GetFlags(), r.GetNextPageToken(), err
+		resp, err := conn.Call(ctx, f.c, conn.ReadOnly, pb.NewFlagUsageClient(f.c).ListStale, addressed(f, &pb.ListStaleRequest{Days: days, PageToken: token}))
+		return resp.GetFlags(), resp.GetNextPageToken(), err
 	})
 }
 
@@ -49,8 +49,8 @@ func (s *Sets) Close(ctx context.Context) {
 
 // report sends the evaluation counts, at most once: counts whose report has an unknown outcome are dropped.
 func (f *Flags) report(ctx context.Context) {
-	f.served.Flush(func(q *pb.UsageReport) (keep bool) {
-		_, err := conn.Do[pb.Acknowledged](ctx, f.c, opReport, q)
+	f.served.Flush(func(req *pb.UsageReport) (keep bool) {
+		_, err := conn.Do[pb.Acknowledged](ctx, f.c, opReport, req)
 		return err != nil && !errors.Is(err, conn.ErrOutcomeUnknown) && !errors.Is(err, conn.ErrInvalid)
 	})
 }

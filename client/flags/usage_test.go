@@ -9,7 +9,7 @@ import (
 )
 
 func TestUsageIsReportedAgainOnlyIfItWasNotCounted(t *testing.T) {
-	for outcome, want := range map[string]int{"counted": 0, "unknown": 0, "refused": 1} {
+	for outcome, want := range map[string]int{"counted": 0, "unknown": 0, "rejected": 1} {
 		t.Run(outcome, func(t *testing.T) {
 			inCluster(t, func(t *testing.T, c *cluster) {
 				f, _ := c.watching()
@@ -17,7 +17,7 @@ func TestUsageIsReportedAgainOnlyIfItWasNotCounted(t *testing.T) {
 					switch outcome {
 					case "unknown":
 						c.On(name, fake.Always(fake.Silence))
-					case "refused":
+					case "rejected":
 						c.On(name, fake.Refuse(corepb.FrameError_REASON_NOT_LEADER, ""))
 					}
 				}

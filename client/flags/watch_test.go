@@ -234,7 +234,7 @@ func TestARolloutFollowsShardTimeAlsoWhileTheClusterIsAway(t *testing.T) {
 	})
 }
 
-func TestAnOfflineClientUsesFilesUntilANodeAnswers(t *testing.T) {
+func TestAnOfflineClientUsesFilesUntilANodeResponds(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *cluster) {
 		ctx := t.Context()
 		cache := filepath.Join(t.TempDir(), "missing", "cache")

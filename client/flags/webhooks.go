@@ -15,15 +15,15 @@ type (
 
 // PutWebhook creates or replaces a webhook that is notified of changes in the project. If the server generates a signing
 // secret, PutWebhook returns it.
-func (f *Flags) PutWebhook(ctx context.Context, q *PutWebhookRequest) (secret string, err error) {
-	r, err := conn.Call(ctx, f.c, conn.NotIdempotent, pb.NewFlagWebhooksClient(f.c).PutWebhook, addressed(f, q))
-	return r.GetSecret(), err
+func (f *Flags) PutWebhook(ctx context.Context, req *PutWebhookRequest) (secret string, err error) {
+	resp, err := conn.Call(ctx, f.c, conn.NotIdempotent, pb.NewFlagWebhooksClient(f.c).PutWebhook, addressed(f, req))
+	return resp.GetSecret(), err
 }
 
 // Webhooks returns the webhooks of the project.
 func (f *Flags) Webhooks(ctx context.Context) ([]*Webhook, error) {
-	r, err := conn.Call(ctx, f.c, conn.ReadOnly, pb.NewFlagWebhooksClient(f.c).ListWebhooks, addressed(f, &pb.ListWebhooksRequest{}))
-	return r.GetWebhooks(), err
+	resp, err := conn.Call(ctx, f.c, conn.ReadOnly, pb.NewFlagWebhooksClient(f.c).ListWebhooks, addressed(f, &pb.ListWebhooksRequest{}))
+	return resp.GetWebhooks(), err
 }
 
 // DeleteWebhook deletes a webhook of the project.

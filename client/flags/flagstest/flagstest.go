@@ -31,9 +31,9 @@ type Double struct {
 	apply func(*pb.Update) error
 
 	mu        sync.Mutex
-	offset    time.Duration // of the shard time from the local time
+	offset    time.Duration // shard time minus local time
 	loaded    map[eval.Name]*eval.Item
-	overrides map[string]map[string]any // values by flag and targeting key; "" stands for all other callers
+	overrides map[string]map[string]any // values by flag and targeting key; "" stands for all other targeting keys
 }
 
 // New returns an empty set, in which evaluations return their defaults.
@@ -66,8 +66,8 @@ func (d *Double) Set(key string, value any) {
 	d.SetFor(key, "", value)
 }
 
-// SetFor overrides a flag for one targeting key. Other callers get the value of Set, or else their default: an override
-// replaces a loaded flag as a whole.
+// SetFor overrides a flag for one targeting key. An override replaces a loaded flag entirely, so other targeting keys get
+// the value from Set, or else the application's default.
 func (d *Double) SetFor(key, targetingKey string, value any) {
 	d.t.Helper()
 	d.change(func() {

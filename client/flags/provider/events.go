@@ -10,8 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/client/flags"
 )
 
-// emit sends events for the changes since the given status, until stop is called. Changes are merged while the reader
-// is busy, so the watch never waits for it.
+// emit sends events for the changes since the given status, until stop is called. Changes are coalesced while the reader
+// of events is busy, so a slow reader never blocks the watch.
 func emit(f *flags.Flags, told flags.Status, events chan<- openfeature.Event) (stop func()) {
 	pending := make(chan []string, 1)
 	pending <- nil // the status may have changed already

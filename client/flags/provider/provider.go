@@ -25,7 +25,7 @@ type Provider struct {
 	events chan openfeature.Event
 
 	mu   sync.Mutex
-	stop func() // ends the events; nil unless the provider is initialized
+	stop func() // stops emitting events; nil unless the provider is initialized
 }
 
 // New returns a provider for a flag set.
@@ -40,7 +40,7 @@ func (p *Provider) Hooks() []openfeature.Hook { return nil }
 // EventChannel implements openfeature.EventHandler.
 func (p *Provider) EventChannel() <-chan openfeature.Event { return p.events }
 
-// Init waits for rules, see flags.StartWait. If it fails, the provider becomes ready when they arrive.
+// Init waits for the first rules (see flags.StartWait). If Init fails, the provider still becomes ready when they arrive.
 func (p *Provider) Init(openfeature.EvaluationContext) error {
 	status := p.flags.Status(context.Background())
 	p.mu.Lock()
@@ -55,7 +55,7 @@ func (p *Provider) Init(openfeature.EvaluationContext) error {
 	return nil
 }
 
-// Shutdown ends the events. It does not close the client.
+// Shutdown stops emitting events. It does not close the client.
 func (p *Provider) Shutdown() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -90,9 +90,9 @@ func (p *Provider) ObjectEvaluation(ctx context.Context, key string, fallback an
 	return resolution(flags.ObjectDetails(ctx, p.flags, key, fallback, who))
 }
 
-// Track implements openfeature.Tracker. It records an event for the targeting key in the experiment that the detail
-// "flag" names. The event "exposure" needs the detail "variant"; any other event is a conversion for the metric of its
-// name. Events without an experiment are ignored.
+// Track implements openfeature.Tracker. It records an event for the targeting key in the experiment of the flag named by the
+// attribute "flag" of details. The event "exposure" also requires the attribute "variant". Any other event is a conversion
+// for the metric of the same name. Events for a flag without an experiment are ignored.
 //
 // Track waits for the cluster, so that a conversion cannot overtake its exposure. It logs errors. To handle them, use
 // Expose and Convert of flags.Flags.

@@ -8,12 +8,12 @@ import (
 	"github.com/holdfastdb/holdfast/console/ui/page"
 )
 
-// kill has no plan and no revision: in an incident it must work at once, whatever was changed meanwhile.
+// kill has no confirmation step and no revision check: in an incident it must work immediately, despite concurrent changes.
 func kill(r *page.Request, p place) (page.Done, error) {
-	q := &pb.KillRequest{Project: p.Project, Env: p.Env, Key: p.Key, Variant: r.Text("variant"), Reason: r.Get("reason")}
-	it, err := pb.NewFlagsClient(r.Conn).Kill(r.Context(), q)
+	req := &pb.KillRequest{Project: p.Project, Env: p.Env, Key: p.Key, Variant: r.Text("variant"), Reason: r.Get("reason")}
+	it, err := pb.NewFlagsClient(r.Conn).Kill(r.Context(), req)
 	return page.Done{
-		Message: fmt.Sprintf("Killed %s in %s.", p.Key, p.Set()), Command: p.Command("kill", "variant", q.Variant, "reason", q.Reason),
+		Message: fmt.Sprintf("Killed %s in %s.", p.Key, p.Set()), Command: p.Command("kill", "variant", req.Variant, "reason", req.Reason),
 		Undo: &page.Form{Path: "flag-lift", Values: p.Fields("revision", it.GetRevision())},
 	}, err
 }

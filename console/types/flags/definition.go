@@ -38,7 +38,7 @@ type item struct {
 
 func decode(it *pb.Item) *item { return &item{it, parse(it.Definition)} }
 
-// JSON returns the definition for people to read.
+// JSON returns the definition, formatted for display.
 func (it *item) JSON() string { return pretty(it.Definition) }
 
 // Compiled returns the item as nodes evaluate it.
@@ -49,7 +49,7 @@ func (it *item) Compiled() (*eval.Item, error) {
 // Default returns the default variant, if any.
 func (it *item) Default() string { return as[string](it.Def["defaultVariant"]) }
 
-// Disabled reports whether callers use their own default, unless the flag is killed.
+// Disabled reports whether the flag's state is DISABLED. Clients then use their own default, unless the flag is killed.
 func (it *item) Disabled() bool { return it.Def["state"] == "DISABLED" }
 
 // Variants returns the values as JSON, by name.
@@ -89,7 +89,7 @@ func (it *item) Summary() string {
 	case it.KilledVariant != "":
 		return it.KilledVariant
 	case it.Disabled():
-		return callersDefault
+		return clientDefault
 	}
 
 	count(len(as[[]any](it.Def["prerequisites"])), "prerequisite")
@@ -97,7 +97,7 @@ func (it *item) Summary() string {
 		parts = append(parts, "a rollout")
 	}
 	if len(parts) == 0 {
-		return cmp.Or(it.Default(), callersDefault)
+		return cmp.Or(it.Default(), clientDefault)
 	}
 	return "by " + strings.Join(parts, ", ")
 }
@@ -176,7 +176,7 @@ func (it *item) Rules() (rules []rule) {
 	if rollout := as[object](it.Def["rollout"]); rollout != nil {
 		rules = append(rules, rule{Kind: "rollout", When: schedule(rollout), Serve: as[string](rollout["variant"]) + ", else the default"})
 	}
-	return append(rules, rule{Kind: "default", When: rest(), Serve: cmp.Or(it.Default(), callersDefault)})
+	return append(rules, rule{Kind: "default", When: rest(), Serve: cmp.Or(it.Default(), clientDefault)})
 }
 
 // pretty indents a definition, but keeps short values on one line, so that a rule is read and compared as a whole.

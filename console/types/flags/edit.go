@@ -54,7 +54,7 @@ func showEditor(r *page.Request, p place) (any, error) {
 
 var errorLine = regexp.MustCompile(`": line (\d+), column \d+: `)
 
-// quoteLine adds to an error the line of the definition that it names.
+// quoteLine appends to an error the text of the line of the definition that the error refers to.
 func quoteLine(err error, definition string) error {
 	if m := errorLine.FindStringSubmatch(page.Message(err)); m != nil {
 		n, _ := strconv.Atoi(m[1])
@@ -70,8 +70,8 @@ func quoteLine(err error, definition string) error {
 // A rewrite makes a definition from a form and the previous definition, which is empty for a new item.
 type rewrite func(r *page.Request, before string) (string, error)
 
-// draft is a change that is not saved yet. It starts from the revision that the user saw, so a form that is sent twice
-// makes the same call.
+// draft is an unsaved change. It is based on the revision that the user saw, so submitting a form twice makes the same
+// request twice.
 type draft struct {
 	revision        uint32
 	before          *pb.Item
@@ -107,7 +107,7 @@ func (d draft) command(r *page.Request, p place) string {
 	return p.commandWith("put", []string{definition}, "revision", fmt.Sprint(d.revision), "reason", r.Get("reason"))
 }
 
-// saving returns an action that shows the difference that a rewrite makes, and then saves it.
+// saving returns an action that previews the diff of a rewrite and, once that is confirmed, saves it.
 func saving(path string, change rewrite) page.Action {
 	plan := func(r *page.Request, p place) (page.Plan, error) {
 		d, err := newDraft(r, p, change)

@@ -74,7 +74,7 @@ func placed[T any](f func(*page.Request, place) (T, error)) func(*page.Request) 
 	}
 }
 
-// choose returns the alternative for the kind of item at a place.
+// choose returns flag or segment, depending on the kind of item that p names.
 func choose[T any](p place, flag, segment T) T {
 	if p.Segment {
 		return segment
@@ -130,11 +130,11 @@ func (p place) get(ctx context.Context, r *page.Request, revision uint32) (*pb.I
 	return choose(p, c.Get, c.GetSegment)(ctx, &pb.GetRequest{Project: p.Project, Env: p.Env, Key: p.Key, AtRevision: revision})
 }
 
-func (p place) list(ctx context.Context, r *page.Request, q *pb.ListRequest) (*pb.ListResponse, error) {
+func (p place) list(ctx context.Context, r *page.Request, req *pb.ListRequest) (*pb.ListResponse, error) {
 	c := pb.NewFlagsClient(r.Conn)
-	q.Project = p.Project
-	q.Env = p.Env
-	return choose(p, c.List, c.ListSegments)(ctx, q)
+	req.Project = p.Project
+	req.Env = p.Env
+	return choose(p, c.List, c.ListSegments)(ctx, req)
 }
 
 func number(r *page.Request, name string) (uint32, error) {

@@ -19,8 +19,8 @@ type header struct {
 	place
 	Envs     []string
 	MoreEnvs bool
-	// Pending has the requests for approval that name the place. Nearby has the set's other requests. These may affect
-	// the place too, because a request names only one of its protected flags.
+	// Pending has the approval requests that name this set or flag. Nearby has the set's other requests, which may affect
+	// the item too, because a request names only one of the protected flags that it changes.
 	Pending, Nearby []*approvalspb.Approval
 }
 
@@ -91,12 +91,12 @@ func (h *header) Tabs(current string) (tabs []tab) {
 	return tabs
 }
 
-// delivery says who lacks the newest revision of a set.
+// delivery describes which nodes and SDKs lack the newest revision of a set.
 type delivery struct {
 	*pb.ListCopiesResponse
 	Watching uint32
 	Problems []string
-	// Left is the number of listed watchers that left with an older revision, and do not seem to have come back.
+	// Left is the number of listed watchers that disconnected with an older revision and do not seem to have reconnected.
 	Left int
 }
 
@@ -135,7 +135,7 @@ func loadDelivery(ctx context.Context, r *page.Request, p place) (*delivery, err
 	return d, nil
 }
 
-// LeftBehind reports whether a watch ended with an old revision, and its client has begun no later one from its host.
+// LeftBehind reports whether a watch closed with an old revision, and its client has not reconnected from the same host.
 func (d *delivery) LeftBehind(w *pb.Watcher) bool {
 	host := func(w *pb.Watcher) string { return w.Address[:strings.LastIndex(w.Address, ":")+1] }
 	successor := func(x *pb.Watcher) bool {

@@ -116,7 +116,7 @@ func showItem(r *page.Request, p place) (any, error) {
 
 	err := r.Wait()
 	if d.Here.Delivery != nil && len(d.Here.Delivery.Problems) > 0 {
-		r.Live = page.Numbers // catching up is not a change of the catalog
+		r.Live = page.Numbers // refresh periodically, because the catalog does not change when a node or SDK catches up
 	}
 	return d, err
 }

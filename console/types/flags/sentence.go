@@ -11,9 +11,9 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval/logic"
 )
 
-// The functions in this file put JsonLogic into words. What they have no exact words for stays JSON.
+// The functions in this file render JsonLogic as English. Anything that they cannot express exactly is shown as JSON.
 
-const callersDefault = "the client's default"
+const clientDefault = "the client's default"
 
 type comparison struct{ Op, Words string }
 

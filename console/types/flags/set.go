@@ -23,7 +23,7 @@ func listSets(r *page.Request, _ place) (any, error) {
 		return err
 	})
 
-	if r.Get("q") == "" { // a filter reads all keys, which is too much for every second
+	if r.Get("q") == "" { // no live refresh with a filter, which scans all keys
 		r.Live = page.Numbers
 		d.Charts = graph.Draw(r,
 			graph.Chart{Title: "Evaluations per second", Query: &graph.Query{Metric: "holdfast_flag_evaluations_total", By: "source"}},
@@ -62,14 +62,14 @@ func listItems(r *page.Request, p place) (any, error) {
 		})
 
 		list := &itemList{ListResponse: found, Stale: map[string]*pb.StaleFlag{}}
-		q := &pb.ListStaleRequest{Project: p.Project, Env: p.Env, PageSize: pageSize}
+		req := &pb.ListStaleRequest{Project: p.Project, Env: p.Env, PageSize: pageSize}
 		for _, it := range found.GetItems() {
-			list.Rows, q.Keys = append(list.Rows, decode(it)), append(q.Keys, it.Key)
+			list.Rows, req.Keys = append(list.Rows, decode(it)), append(req.Keys, it.Key)
 		}
 
-		if len(q.Keys) > 0 && !p.Segment {
+		if len(req.Keys) > 0 && !p.Segment {
 			r.Go("which flags are stale", func(ctx context.Context) error {
-				stale, err := pb.NewFlagUsageClient(r.Conn).ListStale(ctx, q)
+				stale, err := pb.NewFlagUsageClient(r.Conn).ListStale(ctx, req)
 				for _, f := range stale.GetFlags() {
 					list.Stale[f.Key] = f
 				}
@@ -88,8 +88,8 @@ func listStale(r *page.Request, p place) (any, error) {
 	}
 
 	return loadListing(r, p, func(ctx context.Context) (*pb.ListStaleResponse, error) {
-		q := &pb.ListStaleRequest{Project: p.Project, Env: p.Env, Days: days, PageSize: pageSize, PageToken: r.Get("cursor")}
-		return pb.NewFlagUsageClient(r.Conn).ListStale(ctx, q)
+		req := &pb.ListStaleRequest{Project: p.Project, Env: p.Env, Days: days, PageSize: pageSize, PageToken: r.Get("cursor")}
+		return pb.NewFlagUsageClient(r.Conn).ListStale(ctx, req)
 	})
 }
 

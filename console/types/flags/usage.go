@@ -57,7 +57,7 @@ func (d *usagePage) Chart(now time.Time) chart.Lines {
 			counts[day.Date] = day.Count
 		}
 
-		series := chart.Series{Name: cmp.Or(v.Variant, callersDefault)}
+		series := chart.Series{Name: cmp.Or(v.Variant, clientDefault)}
 		for i := range usageDays {
 			day := now.UTC().Truncate(24*time.Hour).AddDate(0, 0, i+1-usageDays)
 			series.Points = append(series.Points, chart.Point{At: day, Value: counts[day.Format(time.DateOnly)]})
@@ -73,21 +73,22 @@ func (*usagePage) Points(difference float64) string { return fmt.Sprintf("%+.2f"
 
 func listExperiments(r *page.Request, p place) (any, error) {
 	return loadListing(r, p, func(ctx context.Context) (*pb.ListExperimentsResponse, error) {
-		q := &pb.ListExperimentsRequest{Project: p.Project, Env: p.Env, PageSize: pageSize, PageToken: r.Get("cursor")}
-		return pb.NewExperimentsClient(r.Conn).ListExperiments(ctx, q)
+		req := &pb.ListExperimentsRequest{Project: p.Project, Env: p.Env, PageSize: pageSize, PageToken: r.Get("cursor")}
+		return pb.NewExperimentsClient(r.Conn).ListExperiments(ctx, req)
 	})
 }
 
-// startExperiment takes the typed list "metrics", or one field "metric" for each goal of an experiment that it resumes.
+// startExperiment reads the goals from the comma-separated field "metrics" or, when it resumes an experiment, from the
+// repeated field "metric".
 func startExperiment(r *page.Request, p place) (page.Done, error) {
-	q := &pb.StartExperimentRequest{Project: p.Project, Env: p.Env, Key: p.Key, Control: r.Text("control")}
-	q.Metrics = append(commaSeparated(r.Get("metrics")), r.Values["metric"]...)
-	options := []string{"control", q.Control}
-	for _, metric := range q.Metrics {
+	req := &pb.StartExperimentRequest{Project: p.Project, Env: p.Env, Key: p.Key, Control: r.Text("control")}
+	req.Metrics = append(commaSeparated(r.Get("metrics")), r.Values["metric"]...)
+	options := []string{"control", req.Control}
+	for _, metric := range req.Metrics {
 		options = append(options, "metric", metric)
 	}
 
-	_, err := pb.NewExperimentsClient(r.Conn).StartExperiment(r.Context(), q)
+	_, err := pb.NewExperimentsClient(r.Conn).StartExperiment(r.Context(), req)
 	return page.Done{Message: "The experiment is running.", Command: p.Command("experiment start", options...)}, err
 }
 

@@ -17,8 +17,8 @@ type pending struct {
 }
 
 // commit implements OpCommit. A conflict is not an error: the result has Stale set, and the node validates the write again.
-func commit(tx *fsm.Tx, q *pb.Commit) (*pb.Receipt, error) {
-	p := &pending{Commit: q, tx: tx}
+func commit(tx *fsm.Tx, req *pb.Commit) (*pb.Receipt, error) {
+	p := &pending{Commit: req, tx: tx}
 	if err := p.read(); err != nil {
 		return nil, err
 	}
@@ -28,12 +28,12 @@ func commit(tx *fsm.Tx, q *pb.Commit) (*pb.Receipt, error) {
 		return nil, err
 	}
 
-	for i := range q.Chunks {
-		chunks.Delete(tx, chunkKey(q.Upload, i))
+	for i := range req.Chunks {
+		chunks.Delete(tx, chunkKey(req.Upload, i))
 	}
 
 	if p.set.Revision > 0 {
-		sets.Keep(tx, q.Set, p.set)
+		sets.Keep(tx, req.Set, p.set)
 	}
 
 	totals.Keep(tx, "", p.all)
@@ -99,11 +99,11 @@ func (p *pending) execute() (*pb.Receipt, error) {
 	// A retry returns the result of the original request.
 	original, err := receipts.Get(p.tx, keyIn(p.Set, p.Request))
 	if err != nil {
-		p.endTurn()
+		p.releaseReservation()
 		return original, err
 	}
 	if original != nil {
-		p.endTurn()
+		p.releaseReservation()
 		return original, nil
 	}
 
@@ -125,11 +125,11 @@ func (p *pending) execute() (*pb.Receipt, error) {
 		// Reserve the set for this writer's next attempt. Otherwise faster writers could starve a slow one.
 		if p.Writer != 0 {
 			p.set.Writer = p.Writer
-			p.set.WriterUntil = now + turnTime
+			p.set.WriterUntil = now + reservationTTL
 		}
 		return &pb.Receipt{Stale: true}, nil
 	default:
-		if err := p.reserve(); err != nil {
+		if err := p.chargeCapacity(); err != nil {
 			return nil, err
 		}
 		if err := p.write(); err != nil {
@@ -138,7 +138,7 @@ func (p *pending) execute() (*pb.Receipt, error) {
 		receipt.Revision = p.set.Revision
 	}
 
-	p.endTurn()
+	p.releaseReservation()
 	receipt.Sequence = p.all.Sequence
 	if p.Request != "" {
 		receipt.Until = now + fsm.MaxRetain
@@ -147,8 +147,8 @@ func (p *pending) execute() (*pb.Receipt, error) {
 	return receipt, nil
 }
 
-// endTurn releases the reservation of the set, if this writer holds it.
-func (p *pending) endTurn() {
+// releaseReservation releases the reservation of the set, if this writer holds it.
+func (p *pending) releaseReservation() {
 	if p.set.Writer == p.Writer {
 		p.set.Writer = 0
 		p.set.WriterUntil = 0
@@ -172,9 +172,9 @@ func (p *pending) stale() bool {
 	return newest > p.Base
 }
 
-// reserve checks the commit against the caps and adds it to the totals. Only growth is rejected, so kills and deletions
+// chargeCapacity checks the commit against the caps and adds it to the totals. Only growth is rejected, so kills and deletions
 // still work when the cluster is full.
-func (p *pending) reserve() error {
+func (p *pending) chargeCapacity() error {
 	var count, bytes int64
 	for i, e := range p.Edits {
 		before := len(p.before[i].GetDefinition())
@@ -234,11 +234,11 @@ func (p *pending) write() error {
 
 	// Once the history has reached half of its cap, keep fewer versions, so that it shrinks long before writes are rejected.
 	keep := maxVersions
-	deletedFor := int64(keepDeleted)
+	deletedFor := int64(tombstoneTTL)
 	if p.all.Used.HistoryBytes > p.Capacity.GetHistoryBytes()/2 {
 		keep = minVersions
 		if p.tx.Level() >= fsm.SharesLevel {
-			deletedFor = keepDeletedBriefly
+			deletedFor = shortTombstoneTTL
 		}
 	}
 

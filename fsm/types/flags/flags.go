@@ -39,13 +39,13 @@ const (
 
 // Changing any of these requires a new feature level. Durations are in milliseconds.
 const (
-	maxVersions        = 100                   // versions kept per item
-	minVersions        = 2                     // versions kept of an item that is written while the history is over half of its cap
-	keepDeleted        = 90 * 24 * 3600 * 1000 // TTL of a tombstone
-	keepDeletedBriefly = 24 * 3600 * 1000      // TTL of a tombstone while the history is over half of its cap
-	keepChunk          = 60_000                // TTL of a staged chunk
-	maxStaged          = 64 << 20              // total bytes of staged chunks
-	turnTime           = 3000                  // TTL of a writer's reservation of a set
+	maxVersions       = 100                   // versions kept per item
+	minVersions       = 2                     // versions kept of an item that is written while the history is over half of its cap
+	tombstoneTTL      = 90 * 24 * 3600 * 1000 // TTL of a tombstone
+	shortTombstoneTTL = 24 * 3600 * 1000      // TTL of a tombstone while the history is over half of its cap
+	chunkTTL          = 60_000                // TTL of a staged chunk
+	maxStaged         = 64 << 20              // total bytes of staged chunks
+	reservationTTL    = 3000                  // TTL of a writer's reservation of a set
 )
 
 // Names of sets and items contain no NUL, which separates the parts of keys.
@@ -85,12 +85,12 @@ func Definitions() fsm.Type {
 }
 
 // head implements OpHead. It returns the last sequence number, and the idempotency record of the given request if there is one.
-func head(v *fsm.View, q *pb.HeadQuery) (*pb.Head, error) {
+func head(v *fsm.View, req *pb.HeadQuery) (*pb.Head, error) {
 	all, err := Totals(v)
 	if err != nil {
 		return nil, err
 	}
-	receipt, err := receipts.Get(v, keyIn(q.Set, q.Request))
+	receipt, err := receipts.Get(v, keyIn(req.Set, req.Request))
 	return &pb.Head{Sequence: all.Sequence, Receipt: receipt}, err
 }
 
@@ -116,7 +116,7 @@ func stage(tx *fsm.Tx, c *pb.Chunk) (*pb.Receipt, error) {
 		return nil, fsm.Errorf(fsm.Exhausted, "too many large changes of flags are under way: try again in a minute")
 	}
 
-	c.Until = int64(tx.Now()) + keepChunk
+	c.Until = int64(tx.Now()) + chunkTTL
 	chunks.Keep(tx, key, c)
 	tx.ExpireAt(fullKey(chunks.Prefix, key), fsm.Time(c.Until))
 	totals.Keep(tx, "", all)
@@ -128,7 +128,7 @@ func sweep(tx *fsm.Tx, key []byte) error {
 	case chunks.Prefix:
 		return sweepChunk(tx, string(key[1:]))
 	case items.Prefix:
-		return forget(tx, string(key[1:]))
+		return expireItem(tx, string(key[1:]))
 	}
 	return receipts.Sweep(tx, key)
 }
@@ -163,9 +163,9 @@ func sweepChunk(tx *fsm.Tx, key string) error {
 	return nil
 }
 
-// forget removes an item and its history when its tombstone has expired. Each deletion has its own entry in the expiry index,
+// expireItem removes an item and its history when its tombstone has expired. Each deletion has its own entry in the expiry index,
 // so the item may have been written or deleted again since.
-func forget(tx *fsm.Tx, key string) error {
+func expireItem(tx *fsm.Tx, key string) error {
 	row, err := items.Get(tx, key)
 	if err != nil {
 		return err

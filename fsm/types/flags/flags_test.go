@@ -148,11 +148,11 @@ func TestCommitsAgreeWithAModel(t *testing.T) {
 			}
 
 			g.want(want, c)
-			g.wait(rapid.SampledFrom([]fsm.Time{0, 1, keepDeleted / 2}).Draw(t, "pause"))
+			g.wait(rapid.SampledFrom([]fsm.Time{0, 1, tombstoneTTL / 2}).Draw(t, "pause"))
 
 			maps.DeleteFunc(m.history, func(_ string, h []*pb.Version) bool {
 				last := h[len(h)-1]
-				if last.Definition != "" || last.Updated+keepDeleted > int64(g.Now) {
+				if last.Definition != "" || last.Updated+tombstoneTTL > int64(g.Now) {
 					return false
 				}
 				m.barrier = max(m.barrier, last.Revision)
@@ -164,7 +164,7 @@ func TestCommitsAgreeWithAModel(t *testing.T) {
 	})
 }
 
-func TestAWriterThatLostGetsATurnButKillsDoNotWait(t *testing.T) {
+func TestAWriterThatLostGetsAReservationButKillsDoNotWait(t *testing.T) {
 	g := newGroup(t)
 	g.want(1, &pb.Commit{Edits: edit("a", "x")})
 	g.want(2, &pb.Commit{Base: 1, Edits: edit("b", "x"), Isolation: wholeSet})
@@ -175,7 +175,7 @@ func TestAWriterThatLostGetsATurnButKillsDoNotWait(t *testing.T) {
 	g.want(5, &pb.Commit{Base: 2, Edits: edit("c", "x")})
 
 	g.want("stale", &pb.Commit{Writer: 9, Edits: edit("b", "z")}) // and never comes back
-	g.wait(turnTime)
+	g.wait(reservationTTL)
 	g.want(6, &pb.Commit{Base: 5, Edits: edit("c", "y")})
 }
 
@@ -187,7 +187,7 @@ func TestACommitIsStaleIfItsParentHasChanged(t *testing.T) {
 	g.want(1, &pb.Commit{Set: "2", Parent: "s", ParentRevision: 1, Edits: edit("a", "x")})
 }
 
-func TestAFullClusterOnlyRefusesGrowth(t *testing.T) {
+func TestAFullClusterOnlyRejectsGrowth(t *testing.T) {
 	g := newGroup(t)
 	g.capacity.Items = 1
 	g.capacity.Bytes = 3
@@ -213,7 +213,7 @@ func TestTheHistoryOfAnItemIsBounded(t *testing.T) {
 	}
 }
 
-func TestChunksAndReceiptsExpire(t *testing.T) {
+func TestChunksAndIdempotencyRecordsExpire(t *testing.T) {
 	g := newGroup(t)
 	g.want(1, &pb.Commit{Request: "r", Edits: edit("a", "x")})
 	g.want(1, &pb.Commit{Request: "r", Base: 1, Edits: edit("a", "y")})
@@ -237,7 +237,7 @@ func TestASetStopsCountingWhenItsItemsAreForgotten(t *testing.T) {
 	g := newGroup(t)
 	g.want(1, &pb.Commit{Edits: edit("a", "x")})
 	g.want(2, &pb.Commit{Base: 1, Edits: edit("a", "")})
-	g.Now += keepDeleted
+	g.Now += tombstoneTTL
 
 	g.Sweep()
 	if used := must(Totals(g.rows())).Used; used.Sets != 0 || used.HistoryBytes != 0 {

@@ -88,16 +88,16 @@ func open(env serve.Env) (*serve.Service, error) {
 
 // definitionOps returns the operations of the gRPC service Flags.
 func definitionOps(s *store.Store) []serve.Op {
-	expensive := newTurns()
-	revert := func(ctx context.Context, q *pb.RevertRequest, kind eval.Kind) (*pb.Item, error) {
-		return s.Revert(ctx, q, kind, "")
+	expensive := newLimiter()
+	revert := func(ctx context.Context, req *pb.RevertRequest, kind eval.Kind) (*pb.Item, error) {
+		return s.Revert(ctx, req, kind, "")
 	}
 
-	promote := func(ctx context.Context, q *pb.PromoteRequest) (*pb.WriteResponse, error) {
-		if err := tenant.From(ctx, access.Read, access.Flags).Allow(store.NameOf(q.Project, q.Env)); err != nil {
+	promote := func(ctx context.Context, req *pb.PromoteRequest) (*pb.WriteResponse, error) {
+		if err := tenant.From(ctx, access.Read, access.Flags).Allow(store.NameOf(req.Project, req.Env)); err != nil {
 			return nil, err
 		}
-		return s.Promote(ctx, q)
+		return s.Promote(ctx, req)
 	}
 
 	return []serve.Op{
@@ -108,40 +108,40 @@ func definitionOps(s *store.Store) []serve.Op {
 		store.On[pb.KillRequest](serve.Handled("Kill", 0, serve.Write, serve.ConfigChange, with(s.Kill, ""))),
 		store.On[pb.SwitchRequest](serve.Handled("On", 0, serve.Write, serve.ConfigChange, with(s.Switch, true))),
 		store.On[pb.SwitchRequest](serve.Handled("Off", 0, serve.Write, serve.ConfigChange, with(s.Switch, false))),
-		store.On[pb.HistoryRequest](serve.Handled("History", 0, serve.Read, serve.Traffic, inTurn(expensive, with(s.History, eval.Flag)))),
+		store.On[pb.HistoryRequest](serve.Handled("History", 0, serve.Read, serve.Traffic, limited(expensive, with(s.History, eval.Flag)))),
 		store.On[pb.RevertRequest](serve.Handled("Revert", 0, serve.Write, serve.ConfigChange, with(revert, eval.Flag))),
-		serve.On(serve.Handled("Promote", 0, serve.Write, serve.ConfigChange, inTurn(expensive, promote)), promoteTarget),
-		store.On[pb.ExplainRequest](serve.Handled("Explain", 0, serve.Read, serve.Traffic, inTurn(expensive, s.Explain))),
+		serve.On(serve.Handled("Promote", 0, serve.Write, serve.ConfigChange, limited(expensive, promote)), promoteTarget),
+		store.On[pb.ExplainRequest](serve.Handled("Explain", 0, serve.Read, serve.Traffic, limited(expensive, s.Explain))),
 		store.On[pb.PutRequest](serve.Handled("PutSegment", 0, serve.Write, serve.ConfigChange, with(s.Put, eval.Segment))),
 		store.On[pb.GetRequest](serve.Handled("GetSegment", 0, serve.Read, serve.Traffic, with(s.Get, eval.Segment))),
 		store.On[pb.DeleteRequest](serve.Handled("DeleteSegment", 0, serve.Write, serve.ConfigChange, with(s.Delete, eval.Segment))),
 		store.On[pb.ListRequest](serve.Handled("ListSegments", 0, serve.Read, serve.Traffic, with(s.List, eval.Segment))),
-		store.On[pb.HistoryRequest](serve.Handled("SegmentHistory", 0, serve.Read, serve.Traffic, inTurn(expensive, with(s.History, eval.Segment)))),
+		store.On[pb.HistoryRequest](serve.Handled("SegmentHistory", 0, serve.Read, serve.Traffic, limited(expensive, with(s.History, eval.Segment)))),
 		store.On[pb.RevertRequest](serve.Handled("RevertSegment", 0, serve.Write, serve.ConfigChange, with(revert, eval.Segment))),
-		store.On[pb.ApplyRequest](serve.Handled("Apply", 0, serve.Write, serve.ConfigChange, inTurn(expensive, s.Apply))),
-		store.On[pb.ExportRequest](serve.Handled("Export", 0, serve.Read, serve.DataRead, inTurn(expensive, s.Export))),
-		store.On[pb.ExplainAllRequest](serve.Handled("ExplainAll", 0, serve.Read, serve.Traffic, inTurn(expensive, s.ExplainAll))),
+		store.On[pb.ApplyRequest](serve.Handled("Apply", 0, serve.Write, serve.ConfigChange, limited(expensive, s.Apply))),
+		store.On[pb.ExportRequest](serve.Handled("Export", 0, serve.Read, serve.DataRead, limited(expensive, s.Export))),
+		store.On[pb.ExplainAllRequest](serve.Handled("ExplainAll", 0, serve.Read, serve.Traffic, limited(expensive, s.ExplainAll))),
 		store.On[pb.ListCopiesRequest](serve.Handled("ListCopies", 0, serve.Read, serve.Traffic, s.ListCopies)),
-		store.On[pb.SetHistoryRequest](serve.Handled("SetHistory", 0, serve.Read, serve.Traffic, inTurn(expensive, s.SetHistory))),
-		store.On[pb.DeleteSetRequest](serve.Handled("DeleteSet", 0, serve.Write, serve.ConfigChange, inTurn(expensive, s.DeleteSet))),
+		store.On[pb.SetHistoryRequest](serve.Handled("SetHistory", 0, serve.Read, serve.Traffic, limited(expensive, s.SetHistory))),
+		store.On[pb.DeleteSetRequest](serve.Handled("DeleteSet", 0, serve.Write, serve.ConfigChange, limited(expensive, s.DeleteSet))),
 		serve.Handled("ListSets", 0, serve.Read, serve.Traffic, s.ListSets).Filtered(),
 		serve.On(serve.Handled("SetSplit", 0, serve.Admin, serve.ConfigChange, s.SetSplit), wholeProject),
 		store.On[pb.WatchRequest](serve.Stream("Watch", serve.Read, serve.Traffic, func(stream grpc.BidiStreamingServer[pb.WatchRequest, pb.Update]) error {
-			q, err := stream.Recv()
+			req, err := stream.Recv()
 			if err != nil {
 				return err
 			}
-			return s.Watch(stream.Context(), q, stream.Send)
+			return s.Watch(stream.Context(), req, stream.Send)
 		})),
 	}
 }
 
 // with binds the last argument of f.
 func with[Q, A, R any](f func(context.Context, Q, A) (R, error), last A) func(context.Context, Q) (R, error) {
-	return func(ctx context.Context, q Q) (R, error) { return f(ctx, q, last) }
+	return func(ctx context.Context, req Q) (R, error) { return f(ctx, req, last) }
 }
 
-func promoteTarget(q *pb.PromoteRequest) string { return store.NameOf(q.Project, q.ToEnv) }
+func promoteTarget(req *pb.PromoteRequest) string { return store.NameOf(req.Project, req.ToEnv) }
 
 // wholeProject returns a name that only patterns for all environments of the project match.
-func wholeProject(q *pb.SetSplitRequest) string { return store.NameOf(q.Project, "*") }
+func wholeProject(req *pb.SetSplitRequest) string { return store.NameOf(req.Project, "*") }

@@ -169,7 +169,7 @@ func TestTheSplitHoldsForAllEnvironments(t *testing.T) {
 	}
 }
 
-func TestARepeatedRequestGetsItsFirstAnswer(t *testing.T) {
+func TestARepeatedRequestGetsItsFirstResponse(t *testing.T) {
 	a := newRESTAPI(t)
 	requests := [][2]string{
 		{"PUT flags/shop/f", switchFlag("on", `"revision":0`)}, {"PUT flags/shop/f", switchFlag("on")}, {"PUT flags/shop/f", switchFlag("off")},
@@ -188,7 +188,7 @@ func TestARepeatedRequestGetsItsFirstAnswer(t *testing.T) {
 	a.want(200, "GET flags/shop", "", `"revision":5`, `"total":0`)
 }
 
-func TestARefusedRequestCannotTakeEffectLater(t *testing.T) {
+func TestARejectedRequestCannotTakeEffectLater(t *testing.T) {
 	a := newRESTAPI(t)
 	a.idempotencyKey = "delete"
 	a.want(404, "DELETE flags/shop/f", "")

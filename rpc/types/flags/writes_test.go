@@ -21,22 +21,22 @@ func newWriter(t *testing.T) writer {
 	return writer{c, t}
 }
 
-// do sends a request such as "GET flag-sets", and checks its status and that its answer has some texts.
+// do sends a request such as "GET flag-sets", and checks its status and that its resp has some texts.
 func (w writer) do(status int, request, body string, texts ...string) map[string]any {
 	w.t.Helper()
 	method, path, _ := strings.Cut(request, " ")
 
-	got, answer := w.REST(method, "/api/v1/"+path, body)
+	got, resp := w.REST(method, "/api/v1/"+path, body)
 	if got != status {
-		w.t.Fatalf("%s: got %d %v, want %d", request, got, answer, status)
+		w.t.Fatalf("%s: got %d %v, want %d", request, got, resp, status)
 	}
 
 	for _, text := range texts {
-		if !strings.Contains(fmt.Sprint(answer), text) {
-			w.t.Errorf("%s: got %v, want %q", request, answer, text)
+		if !strings.Contains(fmt.Sprint(resp), text) {
+			w.t.Errorf("%s: got %v, want %q", request, resp, text)
 		}
 	}
-	return answer
+	return resp
 }
 
 func booleanWith(fields string) string {
@@ -77,7 +77,7 @@ func TestPromoteSaysWhatDiffersInTheTarget(t *testing.T) {
 	w.do(409, "POST flags/p/f/promote", `{"to_env":"live"}`, "is killed in p/default")
 }
 
-func TestWritesRefuseRulesThatCannotWorkAndWarnOfFlagsThatAreLeftOut(t *testing.T) {
+func TestWritesRejectRulesThatCannotWorkAndWarnOfFlagsThatAreLeftOut(t *testing.T) {
 	w := newWriter(t)
 	w.do(400, "PUT flags/p/f", booleanWith(`,"targeting":{"if":[{"var":"a"},true]}`), "line 1", "not the name of a variant")
 	split := booleanWith(`,"targeting":{"fractional":[["on",50],["off",50]]}`)

@@ -1,5 +1,5 @@
-// Package flags checks feature flags. Their definitions are in the catalog, whose log is not replayed. Instead, the
-// revisions of the acknowledged writes give their order, and all that SDKs and nodes serve is compared with it.
+// Package flags is the test model for feature flags. Definitions are stored in the catalog, whose log the checker does not
+// replay. Instead, it orders the acknowledged writes by revision, and compares everything that SDKs and nodes served with them.
 package flags
 
 import (

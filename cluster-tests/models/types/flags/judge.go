@@ -11,7 +11,7 @@ import (
 // revision is what is known about one revision of the set.
 type revision struct {
 	writes []write // acknowledged with this revision; there must not be two
-	// switches are acknowledged kills and lifts that must be in effect. One that changes nothing makes no revision.
+	// switches are acknowledged kills and lifts that must be in effect. A switch that changes nothing creates no revision.
 	switches []write
 	views    []view
 }
@@ -55,7 +55,7 @@ func judge(ops []history.Op, views []view) models.Judged {
 	}}
 }
 
-// addOps adds the writes, and compares the revisions in all answers with real time.
+// addOps adds the writes, and checks that the revisions in all responses are consistent with real-time order.
 func (l *ledger) addOps(ops []history.Op) (writes, waits int) {
 	var called []history.Op
 	for _, op := range ops {
@@ -76,7 +76,8 @@ func (l *ledger) addOps(ops []history.Op) (writes, waits int) {
 		got := op.Output.(uint32)
 		switch in := op.Input.(type) {
 		case wait:
-			if waits++; got < in.Revision {
+			waits++
+			if got < in.Revision {
 				l.violate("%s waited for revision %d and then evaluated revision %d", op.Process, in.Revision, got)
 			}
 		case write:

@@ -30,7 +30,7 @@ const (
 	minNodes = 3
 )
 
-// load is what test clients do. All of them change and watch one small flag set.
+// load is the workload of the test clients. All of them change and watch one small flag set.
 type load struct {
 	ids          atomic.Int64
 	acknowledged atomic.Uint32 // the revision of a recent write
@@ -54,7 +54,7 @@ func (l *load) record(v view) uint32 {
 	return v.revision
 }
 
-// sdk returns the flags of a caller's SDK. From the first call on, all their updates are recorded.
+// sdk returns the flag set of a test client's SDK. From the first call on, every update of that set is recorded.
 func (l *load) sdk(by *models.Process) *flags.Flags {
 	f := by.Client.Flags(project)
 	who := "the SDK of " + by.Name
@@ -88,7 +88,7 @@ func (l *load) change(by *models.Process) error {
 	}
 
 	return by.Do(w, func(ctx context.Context) (any, error) {
-		r, err := w.send(ctx, l.sdk(by))
+		resp, err := w.send(ctx, l.sdk(by))
 		if errors.Is(err, client.ErrNotFound) {
 			return models.Refusal{Code: fsm.NotFound}, nil
 		}
@@ -96,9 +96,9 @@ func (l *load) change(by *models.Process) error {
 			return models.Refusal{Code: fsm.Invalid}, nil
 		}
 		if err == nil {
-			l.acknowledged.Store(r.GetRevision())
+			l.acknowledged.Store(resp.GetRevision())
 		}
-		return r.GetRevision(), err
+		return resp.GetRevision(), err
 	})
 }
 
@@ -207,17 +207,18 @@ func (l *load) converged(ctx context.Context, by *models.Process) error {
 		}
 	}
 
-	answered := 0
+	responded := 0
 	for node := range nodes(by.Client) {
 		if got, err := l.ask(ctx, node); err == nil {
-			if answered++; got != want {
+			responded++
+			if got != want {
 				return fmt.Errorf("a node has revision %d, want %d", got, want)
 			}
 		}
 	}
 
-	if answered < minNodes {
-		return fmt.Errorf("only %d nodes answer", answered)
+	if responded < minNodes {
+		return fmt.Errorf("only %d nodes respond", responded)
 	}
 	return nil
 }

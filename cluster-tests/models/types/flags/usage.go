@@ -11,8 +11,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// Usage returns the part of the data type that is in shards. It has no load: SDKs that evaluate flags report by
-// themselves.
+// Usage returns the model of the part of the data type that is stored in shards. It has no workload of its own, because
+// SDKs that evaluate flags report their usage automatically.
 func Usage() models.Type { return models.Type{Name: "flag usage", ID: usage.TypeID, Model: newReports} }
 
 // reports models only that each reported flag has a row. No history is long enough for one to expire.
@@ -27,9 +27,9 @@ func newReports() models.Model {
 	return r
 }
 
-func (r *reports) report(_ *models.Moment, q *pb.UsageReport) (*pb.Acknowledged, error) {
-	for _, s := range q.Served {
-		r.flags[[2]string{q.RoutingKey(), s.Key}] = true
+func (r *reports) report(_ *models.Moment, req *pb.UsageReport) (*pb.Acknowledged, error) {
+	for _, s := range req.Served {
+		r.flags[[2]string{req.RoutingKey(), s.Key}] = true
 	}
 	return &pb.Acknowledged{}, nil
 }
@@ -46,9 +46,9 @@ func (r *reports) Divide(at uint16) (models.Model, func(string) bool) {
 
 // CommandSlots implements models.Divider.
 func (*reports) CommandSlots(call fsm.Call) []uint16 {
-	var q pb.UsageReport
-	_ = proto.Unmarshal(call.Body, &q) // Apply reports unreadable commands
-	return []uint16{routing.Slot(q.RoutingKey())}
+	var req pb.UsageReport
+	_ = proto.Unmarshal(call.Body, &req) // Apply reports unreadable commands
+	return []uint16{routing.Slot(req.RoutingKey())}
 }
 
 // QuerySlots implements models.Divider. Histories have no queries of usage.

@@ -12,7 +12,7 @@ import (
 )
 
 const (
-	// MaxMetrics is the maximum number of metrics of an experiment: the bits of UnitRow.Converted.
+	// MaxMetrics is the maximum number of metrics in an experiment. Each takes one bit of UnitRow.Converted.
 	MaxMetrics = 32
 	// sweepUnits is how many units of a dropped run one sweep deletes.
 	sweepUnits = 256
@@ -25,33 +25,33 @@ var (
 
 func runKey(run uint64) string { return string(binary.BigEndian.AppendUint64(nil, run)) }
 
-func unitKey(q *pb.UnitEvent) string { return runKey(q.Run) + string(q.Unit) }
+func unitKey(req *pb.UnitEvent) string { return runKey(req.Run) + string(req.Unit) }
 
 // borrow returns the rows of an event. unit is nil if the unit was not exposed.
-func borrow(tx *fsm.Tx, q *pb.UnitEvent) (run *pb.RunRow, unit *pb.UnitRow, err error) {
-	if q.Slot == nil && tx.Slots() != (fsm.Half{}).Slots() { // the unit may be in the other half
+func borrow(tx *fsm.Tx, req *pb.UnitEvent) (run *pb.RunRow, unit *pb.UnitRow, err error) {
+	if req.Slot == nil && tx.Slots() != (fsm.Half{}).Slots() { // the unit may be in the other half
 		return nil, nil, fsm.Errorf(fsm.Moved, "the shard has split, and the call does not name its slot")
 	}
 
-	run, runErr := runs.Borrow(tx, runKey(q.Run))
+	run, runErr := runs.Borrow(tx, runKey(req.Run))
 	if run == nil {
 		run = &pb.RunRow{}
 	}
 
-	unit, err = units.Borrow(tx, unitKey(q))
+	unit, err = units.Borrow(tx, unitKey(req))
 	return run, unit, cmp.Or(runErr, err)
 }
 
 // keep stores the rows of an event.
-func keep(tx *fsm.Tx, q *pb.UnitEvent, run *pb.RunRow, unit *pb.UnitRow) {
-	if q.Slot != nil {
+func keep(tx *fsm.Tx, req *pb.UnitEvent, run *pb.RunRow, unit *pb.UnitRow) {
+	if req.Slot != nil {
 		unit.Variant = new(variantOf(run, unit))
-		unit.Slot = q.Slot
+		unit.Slot = req.Slot
 		unit.Arm = 0
 	}
 
-	runs.Keep(tx, runKey(q.Run), run)
-	units.Keep(tx, unitKey(q), unit)
+	runs.Keep(tx, runKey(req.Run), run)
+	units.Keep(tx, unitKey(req), unit)
 }
 
 func variantOf(run *pb.RunRow, unit *pb.UnitRow) string {
@@ -65,7 +65,7 @@ func armIndex(run *pb.RunRow, variant string) int {
 	return slices.IndexFunc(run.Arms, func(a *pb.Arm) bool { return a.Variant == variant })
 }
 
-// ensureArm returns the arm of a variant, and adds it first if necessary.
+// ensureArm returns the arm (the totals) of a variant, and creates it if necessary.
 func ensureArm(run *pb.RunRow, variant string) *pb.Arm {
 	if i := armIndex(run, variant); i >= 0 {
 		return run.Arms[i]
@@ -81,8 +81,8 @@ func addConversions(arm *pb.Arm, metric int, n uint32) {
 	arm.Conversions[metric] += n
 }
 
-func expose(tx *fsm.Tx, q *pb.UnitEvent) (*pb.Recorded, error) {
-	run, unit, err := borrow(tx, q)
+func expose(tx *fsm.Tx, req *pb.UnitEvent) (*pb.Recorded, error) {
+	run, unit, err := borrow(tx, req)
 	if err != nil || run.DroppedMs != 0 {
 		return &pb.Recorded{}, err
 	}
@@ -90,45 +90,47 @@ func expose(tx *fsm.Tx, q *pb.UnitEvent) (*pb.Recorded, error) {
 	first := unit == nil
 	switch {
 	case first:
-		if len(run.Arms) >= MaxVariants && armIndex(run, q.Variant) < 0 {
+		if len(run.Arms) >= MaxVariants && armIndex(run, req.Variant) < 0 {
 			return nil, fsm.Errorf(fsm.Conflict, "the experiment has the maximum of %d variants: restart it with fewer", MaxVariants)
 		}
-		ensureArm(run, q.Variant).Exposures++
-		unit = &pb.UnitRow{Arm: uint32(armIndex(run, q.Variant))}
-	case variantOf(run, unit) != q.Variant && !unit.Crossed:
+		ensureArm(run, req.Variant).Exposures++
+		unit = &pb.UnitRow{Arm: uint32(armIndex(run, req.Variant))}
+	case variantOf(run, unit) != req.Variant && !unit.Crossed:
 		unit.Crossed = true
 		run.Crossovers++
 	default:
 		return &pb.Recorded{}, nil
 	}
 
-	keep(tx, q, run, unit)
+	keep(tx, req, run, unit)
 	return &pb.Recorded{Counted: first}, nil
 }
 
-func convert(tx *fsm.Tx, q *pb.UnitEvent) (*pb.Recorded, error) {
-	run, unit, err := borrow(tx, q)
-	if err != nil || run.DroppedMs != 0 || unit == nil || unit.Converted&(1<<q.Metric) != 0 {
+func convert(tx *fsm.Tx, req *pb.UnitEvent) (*pb.Recorded, error) {
+	run, unit, err := borrow(tx, req)
+	if err != nil || run.DroppedMs != 0 || unit == nil || unit.Converted&(1<<req.Metric) != 0 {
 		return &pb.Recorded{}, err
 	}
 
-	unit.Converted |= 1 << q.Metric
-	addConversions(ensureArm(run, variantOf(run, unit)), int(q.Metric), 1)
-	keep(tx, q, run, unit)
+	unit.Converted |= 1 << req.Metric
+	addConversions(ensureArm(run, variantOf(run, unit)), int(req.Metric), 1)
+	keep(tx, req, run, unit)
 	return &pb.Recorded{Counted: true}, nil
 }
 
-func totals(v *fsm.View, q *pb.ExperimentRun) (*pb.RunRow, error) { return runs.Get(v, runKey(q.Run)) }
+func totals(v *fsm.View, req *pb.ExperimentRun) (*pb.RunRow, error) {
+	return runs.Get(v, runKey(req.Run))
+}
 
-// drop ends a run, and leaves the deletion of its units to sweeps.
-func drop(tx *fsm.Tx, q *pb.ExperimentRun) (*pb.Acknowledged, error) {
-	key := runKey(q.Run)
+// drop replaces a run with a tombstone. Its units are deleted in the background, by sweepRun.
+func drop(tx *fsm.Tx, req *pb.ExperimentRun) (*pb.Acknowledged, error) {
+	key := runKey(req.Run)
 	runs.Keep(tx, key, &pb.RunRow{DroppedMs: int64(tx.Now())})
 	tx.ExpireAt(append([]byte{runs.Prefix}, key...), tx.Now())
 	return &pb.Acknowledged{}, nil
 }
 
-// sweepRun deletes some units of a dropped run. The run's own row stays for a day, so that late exposures are ignored.
+// sweepRun deletes a batch of the units of a dropped run. The run's tombstone stays for a day, so that late exposures are ignored.
 func sweepRun(tx *fsm.Tx, key []byte) error {
 	id := string(key[1:])
 	run, err := runs.Get(tx, id)

@@ -103,7 +103,7 @@ func loadUnit(tx *fsm.Tx, key string, value []byte) error {
 		unit.Arm = 0
 	}
 
-	if unit.Slot == nil { // it may be an unused copy from an earlier restore, so it replaces no other
+	if unit.Slot == nil { // a row without a slot may be a leftover from an earlier restore, so it never overwrites another
 		if other, err := units.Borrow(tx, key); err != nil || other != nil {
 			return err
 		}

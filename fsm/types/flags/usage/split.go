@@ -8,11 +8,11 @@ import (
 
 // touches implements fsm.Type.Touches.
 func touches(_ uint8, request any) (fsm.Slots, bool) {
-	switch q := request.(type) {
+	switch req := request.(type) {
 	case *pb.UnitEvent:
-		return fsm.OneSlot(uint16(q.GetSlot())), q.Slot != nil
+		return fsm.OneSlot(uint16(req.GetSlot())), req.Slot != nil
 	case interface{ RoutingKey() string }:
-		return fsm.OneSlot(routing.Slot(q.RoutingKey())), true
+		return fsm.OneSlot(routing.Slot(req.RoutingKey())), true
 	}
 	return fsm.Slots{}, false
 }
@@ -26,7 +26,7 @@ func inherit(key, value []byte) ([]byte, bool) {
 
 	run, err := runs.Decode(value)
 	if err != nil {
-		return value, true // the next read reports the damage
+		return value, true // the next read reports the corruption
 	}
 
 	run.Crossovers = 0

@@ -1,5 +1,9 @@
-// Package usage is the state of feature flags in shards: how often each variant was served, and the units and totals of
-// experiments.
+// Package usage is the state machine for the feature flag data that is stored in shards: how often each variant was served,
+// and the data of experiments.
+//
+// An experiment's data belongs to a run, and restarting the experiment begins a new run. A shard has one row for each of its
+// units (such as users), which deduplicates exposures and conversions, and one row per run with the totals that the shard has
+// counted. In a split, units move with their slots and the totals stay with the parent, so the sum over all shards is unchanged.
 package usage
 
 import (
@@ -60,9 +64,9 @@ var served = message.Table[pb.UsageRow, *pb.UsageRow]{Prefix: 's', Until: func(r
 	return fsm.Time(row.Variants[len(row.Variants)-1].LastMs + RetentionDays*Day)
 }}
 
-func report(tx *fsm.Tx, q *pb.UsageReport) (*pb.Acknowledged, error) {
-	for _, s := range q.Served {
-		key := q.RoutingKey() + "/" + s.Key
+func report(tx *fsm.Tx, req *pb.UsageReport) (*pb.Acknowledged, error) {
+	for _, s := range req.Served {
+		key := req.RoutingKey() + "/" + s.Key
 		row, err := served.Borrow(tx, key)
 		if err != nil {
 			return nil, err
@@ -97,7 +101,8 @@ func add(row *pb.UsageRow, s *pb.Served, now int64) {
 
 	today := uint32(now / Day)
 	if len(v.Days) == 0 || v.Days[len(v.Days)-1] != today {
-		v.Days, v.Counts = append(v.Days, today), append(v.Counts, 0)
+		v.Days = append(v.Days, today)
+		v.Counts = append(v.Counts, 0)
 	}
 
 	for v.Days[0]+RetentionDays <= today {
@@ -109,7 +114,7 @@ func add(row *pb.UsageRow, s *pb.Served, now int64) {
 	*count += min(s.Count, math.MaxUint64-*count)
 }
 
-// rewind implements fsm.Type.Rewind. Usage from later days counts for today.
+// rewind implements fsm.Type.Rewind. Counts from days after the new time are added to that time's day.
 func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	today := uint32(r.To / Day)
 	moveUsage := func(row *pb.UsageRow) {
@@ -132,24 +137,24 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	return cmp.Or(served.Rewind(tx, key, moveUsage), runs.Rewind(tx, key, func(run *pb.RunRow) { fsm.Move(r.Past, &run.DroppedMs) }))
 }
 
-func read(v *fsm.View, q *pb.UsageQuery) (*pb.UsageRows, error) {
-	r := &pb.UsageRows{NowMs: int64(v.Now())}
-	for _, key := range q.Keys {
-		row, err := served.Get(v, q.RoutingKey()+"/"+key)
+func read(v *fsm.View, req *pb.UsageQuery) (*pb.UsageRows, error) {
+	resp := &pb.UsageRows{NowMs: int64(v.Now())}
+	for _, key := range req.Keys {
+		row, err := served.Get(v, req.RoutingKey()+"/"+key)
 		if err != nil {
 			return nil, err
 		}
 
 		variants := row.GetVariants()
-		if q.Brief {
+		if req.Brief {
 			variants = variants[max(0, len(variants)-2):]
 			for _, variant := range variants {
 				variant.Days = nil
 				variant.Counts = nil
 			}
 		}
-		r.Rows = append(r.Rows, &pb.UsageRow{Variants: variants})
+		resp.Rows = append(resp.Rows, &pb.UsageRow{Variants: variants})
 	}
 
-	return r, nil
+	return resp, nil
 }

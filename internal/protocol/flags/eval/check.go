@@ -9,8 +9,9 @@ import (
 // maxChain is the largest number of items in a chain of prerequisites and segments.
 const maxChain = 64
 
-// Check reports whether the set is consistent after a write that put or removed the changed items. Its errors are of
-// type *Error, and have a pointer but no line; see Error.Locate.
+// Check validates the references in a set after a write that put or removed the changed items. It detects missing items and
+// variants, cycles, and chains that are too long. Its errors are of type *Error, and have a JSON pointer but no line number;
+// see Error.Locate.
 func (s *Set) Check(changed []Name) error {
 	c := checker{set: s, heights: map[Name]int{}, affected: map[Name]bool{}}
 	for _, name := range changed {
@@ -53,7 +54,7 @@ func (c *checker) checkChanged(name Name) error {
 	return nil
 }
 
-// checkUsers visits the items that depend on an item: they may have lost a variant or got too long a chain.
+// checkUsers checks the items that depend on an item. They may now require a missing variant or have too long a chain.
 func (c *checker) checkUsers(name Name) error {
 	if c.affected[name] {
 		return nil

@@ -37,12 +37,12 @@ func ParseDocument(text []byte) ([]*Item, error) {
 	return items, nil
 }
 
-// Locate gives an error from Check its line in the definition of the item that it names.
+// Locate adds the line and column to an error from Check, given the definition of the item that the error names.
 func (e *Error) Locate(definition []byte) {
 	e.Line, e.Column = jsonvalue.Locate(definition, e.Pointer)
 }
 
-// LocateInDocument gives an error from Check its line in a document, if that has the item that the error names.
+// LocateInDocument is like Locate for a whole document. It does nothing if the document lacks the item that the error names.
 func (e *Error) LocateInDocument(document []byte) {
 	entries, _ := readDocument(document) // an invalid document has no entries
 	for _, entry := range entries {
@@ -153,7 +153,7 @@ func (p *parser) flagEntries(f field) (entries []entry) {
 // Document returns the set as compact JSON that ParseDocument reads. It has everything but the revisions.
 func (s *Set) Document() []byte { return s.document(schemaURL) }
 
-// ownerMark is followed by the name of a set. As a fragment of the schema's URL, it does not disturb any reader.
+// ownerMark precedes the name of the set in a cache file. It is a fragment of the schema URL, so other readers ignore it.
 const ownerMark = schemaURL + "#set="
 
 // DocumentOf is like Document, and also records the name of the set.

@@ -185,7 +185,7 @@ func TestSegmentsMatchKeysOrTheirRule(t *testing.T) {
 }
 
 // open-feature/flagd#1875
-func TestNestedSegmentsGiveTheSameAnswerOnEveryLoad(t *testing.T) {
+func TestNestedSegmentsGiveTheSameResultOnEveryLoad(t *testing.T) {
 	const document = `{"flags":{"f":{OFF,"targeting":{"if":[{"$ref":"outer"},"on","off"]}}},
 		"$evaluators":{"inner":{"ends_with":[{"var":"email"},"@x.example"]},"outer":{"and":[{"$ref":"inner"},{"var":"paid"}]}}}`
 	for i := range 30 {

@@ -13,7 +13,7 @@ import (
 // The bytes that may be inlined into one flag, and into all flags of a document.
 const maxInlinedPerFlag, maxInlined = 2 << 20, 16 << 20
 
-// An inlined operation and an element of a list count as more bytes than they have, because they are slow to build.
+// Inlined operations and list elements are charged these sizes, which exceed their real sizes because they are slow to build.
 const operationBytes, elementBytes = 32, 4
 
 // Flagd returns the set as a document without extensions, from which flagd computes the same results. Segments,
@@ -41,7 +41,7 @@ func (s *Set) Flagd() (document []byte, leftOut []string) {
 	return []byte(top.object()), leftOut
 }
 
-// LeftOut returns the keys among some flags that Flagd leaves out, without regard to the size of all others.
+// LeftOut returns those of the given flags that Flagd omits. It ignores how much of the inlining budget other flags use.
 func (s *Set) LeftOut(keys []string) (leftOut []string) {
 	budget := maxInlined
 	segments := map[*Item]any{}
@@ -77,7 +77,8 @@ func nameOrNull(name string) any {
 	return name
 }
 
-// cached translates a flag that depends on nothing else only once, because every change needs a whole new document.
+// cached returns the translation of the flag. Every change needs a whole new document, so the translation of a flag without
+// dependencies is cached.
 func (t *translator) cached() string {
 	item := t.root
 	if len(item.uses) > 0 || item.Killed != "" || t.set.oldSplit() {
@@ -106,7 +107,7 @@ func (t *translator) translate() string {
 	}
 	if item.Killed != "" {
 		plain["state"] = "ENABLED"
-		t.failIf(item.flag.variant(item.Killed) == nil) // flagd would refuse the whole document
+		t.failIf(item.flag.variant(item.Killed) == nil) // flagd would reject the whole document
 	}
 
 	if item.metadata != nil {
@@ -131,7 +132,7 @@ func (t *translator) translate() string {
 
 func (t *translator) failIf(condition bool) { t.failed = t.failed || condition }
 
-// checkNumbers fails on integers that flagd cannot tell from their neighbours.
+// checkNumbers fails the translation on integers that flagd would round, because it represents numbers as floats.
 func (t *translator) checkNumbers(v any) {
 	switch v := v.(type) {
 	case int64:
@@ -149,7 +150,7 @@ func (t *translator) checkNumbers(v any) {
 	}
 }
 
-// inline returns the rule that convert makes of another item, if the limits allow it.
+// inline converts a referenced item to a rule with convert, or fails the translation if that would exceed the limits.
 func (t *translator) inline(name Name, convert func(*Item) any) any {
 	item := t.set.Get(name)
 	if t.failIf(item == nil || t.depth == maxChain || t.inlined+len(item.JSON) > t.limit); t.failed {
@@ -164,7 +165,7 @@ func (t *translator) inline(name Name, convert func(*Item) any) any {
 	return convert(item)
 }
 
-// spend counts a part of an inlined rule. A translation can be many times as large as its definition.
+// spend charges a part of an inlined rule to the budget. A translation can be many times as large as its definition.
 func (t *translator) spend(part any) {
 	if t.depth == 0 || t.failed {
 		return
@@ -186,7 +187,7 @@ func (t *translator) spend(part any) {
 	t.failIf(t.inlined > t.limit)
 }
 
-// guard returns a rule that gives met or unmet, depending on the prerequisites of a flag.
+// guard returns a rule that evaluates to met if the prerequisites of a flag are met, and to unmet otherwise.
 func (t *translator) guard(item *Item, met, unmet any) any {
 	var conditions []any
 	for _, p := range item.flag.prerequisites {
@@ -244,7 +245,7 @@ func (t *translator) choice(item *Item, fields map[string]any) any {
 		return rollout
 	}
 
-	// JsonLogic cannot name a result, so the targeting appears twice, and counts twice towards the limits.
+	// JsonLogic has no variables, so the targeting appears twice, and counts twice towards the limits.
 	return call("if", call("===", targeting, nil), rollout, t.rule(item, fields["targeting"]))
 }
 

@@ -1,5 +1,13 @@
-// Package eval validates, compiles and evaluates feature flags. The SDK and the server share it, so both give the same
-// answers. docs/types/flag-rules.md describes the definitions.
+// Package eval validates, compiles and evaluates feature flags. The SDK and the server share it, so both compute the same
+// results. docs/types/flag-rules.md describes the format of definitions.
+//
+// Parse (parse.go) and ParseDocument (document.go) compile JSON into Items: flags, segments and settings. Set.With (set.go)
+// combines items into a Set, and Set.Check (check.go) validates the references between them. Set.Evaluate (evaluate.go)
+// evaluates a flag, and runs its JsonLogic rules in package logic. Set.Flagd (flagd.go) translates a set for flagd's providers.
+//
+// An evaluation depends only on the set, the context and the time that the caller passes, and is limited to a budget of steps.
+// Sets and their items are immutable, apart from caches that are updated atomically, so any number of goroutines can
+// evaluate flags without a lock.
 package eval
 
 import (
@@ -36,9 +44,9 @@ func (n Name) String() string {
 	return fmt.Sprintf("%s %.*q", n.Kind, maxKeyBytes, n.Key)
 }
 
-// Error is a mistake in a definition, a document or a context.
+// Error is a validation error in a definition, a document or an evaluation context.
 type Error struct {
-	Name         Name   // zero if the mistake is not in one item
+	Name         Name   // zero if the error is not in a single item
 	Line, Column int    // from 1; 0 if the text is not known
 	Pointer      string // JSON pointer into the text that was parsed; from Check, into the item's definition
 	Message      string
@@ -52,7 +60,7 @@ func (e *Error) Error() string {
 	return strings.Join(slices.DeleteFunc(parts, func(s string) bool { return s == "" }), ": ")
 }
 
-// located converts a mistake in text to an *Error with a line.
+// located converts an error in text to an *Error with a line number.
 func located(name Name, text []byte, err error) error {
 	e := &Error{Name: name, Message: err.Error()}
 	if at, ok := errors.AsType[*jsonvalue.Error](err); ok {
@@ -82,7 +90,7 @@ type Item struct {
 
 	flag *flag       // of a flag
 	rule *logic.Rule // of a segment
-	// Of the settings: whether they have the older split, and whether in-process providers use that one too.
+	// For the settings: whether splits hash as in flagd 0.15, and whether the project's in-process providers do so too.
 	oldSplit, oldProviders bool
 	timed                  bool // whether it reads the time
 }

@@ -19,7 +19,7 @@ func memoryStats() (stats runtime.MemStats) {
 	return stats
 }
 
-func TestHarmfulDefinitionsAreRefusedCheaply(t *testing.T) {
+func TestHarmfulDefinitionsAreRejectedCheaply(t *testing.T) {
 	long := strings.Repeat("x", 20_000)
 	for document, want := range map[string]string{
 		`{"flags":{"f":{ON,"targeting":{"` + long + `":` + listOf("0", 10_000) + `}}}}`: "unknown operator",

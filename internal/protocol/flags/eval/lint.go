@@ -14,8 +14,8 @@ var (
 	comparisons = append([]string{"==", "!="}, orderings...)
 )
 
-// Lint returns an *Error if a part of a rule can never work, because of the types of its constants. Only writes call it:
-// Parse must go on accepting what is stored already.
+// Lint returns an *Error if the types of its constants mean that part of a rule can never work. It is separate from Parse
+// and runs only on writes, because Parse must keep accepting definitions that are already stored.
 func (it *Item) Lint() error {
 	if !strings.Contains(it.JSON, `"targeting":`) && !strings.Contains(it.JSON, `"rule":`) { // most flags have no rules
 		return nil
@@ -71,7 +71,7 @@ func (it *Item) lintOperands(rule any, pointer string) error {
 		pointer = jsonvalue.Member(pointer, op)
 		args, _ := argument.([]any)
 		for i, arg := range args {
-			if why := misfit(op, args, i); why != "" {
+			if why := operandMismatch(op, args, i); why != "" {
 				return errorf(it.Name, jsonvalue.Element(pointer, i), "%s %s", logic.Describe(arg), why)
 			}
 		}
@@ -80,7 +80,7 @@ func (it *Item) lintOperands(rule any, pointer string) error {
 
 	list, _ := rule.([]any)
 	for i, element := range list {
-		if _, isText := element.(string); isText { // a list can have thousands, each of which would get a pointer
+		if _, isText := element.(string); isText { // skip building a pointer for each of possibly thousands of strings
 			continue
 		}
 		if err := it.lintOperands(element, jsonvalue.Element(pointer, i)); err != nil {
@@ -91,8 +91,8 @@ func (it *Item) lintOperands(rule any, pointer string) error {
 	return nil
 }
 
-// misfit says why argument i of an operator is a constant with which the result is always the same, or returns "".
-func misfit(op string, args []any, i int) string {
+// operandMismatch explains why argument i of an operator is a constant of the wrong type, or returns "" if it is not.
+func operandMismatch(op string, args []any, i int) string {
 	if _, _, computed := logic.Operation(args[i]); computed {
 		return ""
 	}

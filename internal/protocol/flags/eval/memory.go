@@ -5,7 +5,7 @@ import "github.com/holdfastdb/holdfast/internal/protocol/flags/eval/logic"
 // The approximate bytes of a small Go map, and of a member, an element or a node of a rule.
 const objectMemory, elementMemory = 320, 64
 
-// Memory estimates the bytes that the items occupy. The size of their JSON says little about that: five bytes make a map.
+// Memory estimates the memory that the items use, in bytes. The size of their JSON is a poor proxy: a few bytes can become a map.
 func (s *Set) Memory() int64 {
 	if s == nil {
 		return 0

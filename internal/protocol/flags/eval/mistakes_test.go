@@ -32,7 +32,7 @@ const (
 
 var in2030 = time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC)
 
-func TestABucketingValueOfAnotherTypeIsHashedOrRefused(t *testing.T) {
+func TestABucketingValueOfAnotherTypeIsHashedOrRejected(t *testing.T) {
 	for _, c := range [][2]string{
 		{CurrentSplit, halves}, {CurrentSplit, halvesRollout}, {OlderSplit, halves},
 		{OlderSplit, `"targeting":{"fractional":[{"var":"targetingKey"},["on",50],["off",50]]}`},
@@ -64,7 +64,7 @@ func TestOnlyARandomChoiceIsASplit(t *testing.T) {
 	}
 }
 
-func TestOneInstantGetsOneAnswer(t *testing.T) {
+func TestOneInstantGetsOneResult(t *testing.T) {
 	at := time.Date(2026, 3, 1, 4, 0, 0, 0, time.UTC)
 	for rule, want := range map[string]string{
 		`{">=":[{"var":"t"},"2026-03-01T00:00:00Z"]}`:                    "on",

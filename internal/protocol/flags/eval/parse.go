@@ -103,14 +103,14 @@ func compile(name Name, definition any) (*Item, error) {
 	return p.item, p.err
 }
 
-// parser reads a definition into an item. It keeps the first error and goes on with zero values.
+// parser reads a definition into an item. It records the first error and continues with zero values.
 type parser struct {
 	item *Item
 	used map[Name]bool
 	err  error
 }
 
-// field is a value and its place. The value is nil if the field is absent.
+// field is a value and its JSON pointer. The value is nil if the field is absent.
 type field struct {
 	value   any
 	pointer string
@@ -195,7 +195,7 @@ func (p *parser) required(f field) string {
 	return s
 }
 
-// either reports whether a field is yes rather than no or absent.
+// either reports whether a field has the value yes, as opposed to the value no or being absent.
 func (p *parser) either(f field, yes, no string) bool {
 	if f.value != nil && f.value != yes && f.value != no {
 		p.failf(f.pointer, "must be %q or %q, not %s", yes, no, logic.Describe(f.value))

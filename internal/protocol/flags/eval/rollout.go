@@ -16,7 +16,7 @@ const (
 	firstYear, lastYear = 1970, 3999
 )
 
-// rollout serves a variant to the lowest buckets, so a context keeps the variant for as long as the share grows.
+// rollout serves a variant to the lowest buckets, so a context keeps the variant as long as the percentage does not decrease.
 type rollout struct {
 	variant string
 	by      *logic.Rule // nil for the targeting key

@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-func TestCheckRefusesWritesThatBreakOtherItems(t *testing.T) {
+func TestCheckRejectsWritesThatBreakOtherItems(t *testing.T) {
 	base := load(t, `{"$evaluators":{"staff":true},"flags":{"a":{ON,"targeting":{"$ref":"staff"}},"b":{ON,`+needs("a")+`}}}`)
 	for _, test := range []struct {
 		put    string

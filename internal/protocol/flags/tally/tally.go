@@ -21,7 +21,7 @@ type Counter struct {
 	next    atomic.Uint32
 }
 
-// stripe has a part of the counts.
+// stripe holds a part of the counts. Striping reduces lock contention.
 type stripe struct {
 	mu    sync.Mutex
 	flags map[string]*count // by key alone, which is faster to hash than all four names
@@ -108,7 +108,7 @@ func (c *Counter) Flush(send func(*pb.UsageReport) (keep bool)) {
 	}
 }
 
-// drain passes the counts to take and resets them. It forgets those that were zero.
+// drain passes the counts to take and resets them. It evicts those that were already zero.
 func (s *stripe) drain(take func(key string, c *count)) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

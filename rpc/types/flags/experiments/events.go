@@ -16,18 +16,18 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-func (s *Service) expose(q *pb.ExposeRequest, _ serve.Who) (serve.Step, error) {
-	e, set, err := s.find(q.Project, q.Env, q.Key)
+func (s *Service) expose(req *pb.ExposeRequest, _ serve.Who) (serve.Step, error) {
+	e, set, err := s.find(req.Project, req.Env, req.Key)
 	if err != nil {
 		return serve.Step{}, err
 	}
 
-	if err := checkVariant(set, q.Key, "variant", q.Variant); err != nil {
+	if err := checkVariant(set, req.Key, "variant", req.Variant); err != nil {
 		return serve.Step{}, err
 	}
 
-	step, err := s.record(e.Value, state.OpExpose, q.Unit, &pb.UnitEvent{Variant: q.Variant})
-	if flag := set.Get(eval.Name{Kind: eval.Flag, Key: q.Key}); flag.Killed != "" || !flag.Enabled() { // no variant is random now
+	step, err := s.record(e.Value, state.OpExpose, req.Unit, &pb.UnitEvent{Variant: req.Variant})
+	if flag := set.Get(eval.Name{Kind: eval.Flag, Key: req.Key}); flag.Killed != "" || !flag.Enabled() { // the variant was not assigned at random
 		step = uncounted(step.Slot)
 	}
 	return step, err
@@ -38,18 +38,18 @@ func uncounted(slot uint16) serve.Step {
 	return serve.Step{Slot: slot, Call: fsm.Noop(), Finish: func(serve.Done) (proto.Message, error) { return &pb.Recorded{}, nil }}
 }
 
-func (s *Service) convert(q *pb.ConvertRequest, _ serve.Who) (serve.Step, error) {
-	e, _, err := s.find(q.Project, q.Env, q.Key)
+func (s *Service) convert(req *pb.ConvertRequest, _ serve.Who) (serve.Step, error) {
+	e, _, err := s.find(req.Project, req.Env, req.Key)
 	if err != nil {
 		return serve.Step{}, err
 	}
 
 	metrics := e.Value.Experiment.Metrics
-	i := slices.Index(metrics, q.Metric)
+	i := slices.Index(metrics, req.Metric)
 	if i < 0 {
-		return serve.Step{}, serve.Invalidf("metric %.64q: use one of %s", q.Metric, strings.Join(metrics, ", "))
+		return serve.Step{}, serve.Invalidf("metric %.64q: use one of %s", req.Metric, strings.Join(metrics, ", "))
 	}
-	return s.record(e.Value, state.OpConvert, q.Unit, &pb.UnitEvent{Metric: uint32(i)})
+	return s.record(e.Value, state.OpConvert, req.Unit, &pb.UnitEvent{Metric: uint32(i)})
 }
 
 // record completes an event and returns its step.

@@ -1,5 +1,6 @@
-// Package experiments counts exposures and conversions, and compares the variants of a flag. The catalog has the list
-// of experiments. Each shard has some of their units, and the totals of these units.
+// Package experiments implements A/B tests: it counts exposures and conversions, and compares the variants of a flag. The
+// experiments are listed in the catalog. Their units are spread over all shards (fsm/types/flags/usage), and results are
+// the sum of the shards' totals.
 package experiments
 
 import (
@@ -107,27 +108,27 @@ func checkMetrics(metrics []string) error {
 	return nil
 }
 
-func (s *Service) start(ctx context.Context, q *pb.StartExperimentRequest) (*pb.Experiment, error) {
-	id, set, err := s.flags.Lookup(q.Project, q.Env)
+func (s *Service) start(ctx context.Context, req *pb.StartExperimentRequest) (*pb.Experiment, error) {
+	id, set, err := s.flags.Lookup(req.Project, req.Env)
 	if err != nil {
 		return nil, err
 	}
 
-	if err := cmp.Or(checkVariant(set, q.Key, "control", q.Control), checkMetrics(q.Metrics)); err != nil {
+	if err := cmp.Or(checkVariant(set, req.Key, "control", req.Control), checkMetrics(req.Metrics)); err != nil {
 		return nil, err
 	}
 
-	e := &pb.Experiment{Key: q.Key, Control: q.Control, Metrics: slices.Compact(slices.Sorted(slices.Values(q.Metrics))), StartedAt: timestamppb.New(s.flags.Now())}
+	e := &pb.Experiment{Key: req.Key, Control: req.Control, Metrics: slices.Compact(slices.Sorted(slices.Values(req.Metrics))), StartedAt: timestamppb.New(s.flags.Now())}
 	run := rand.Uint64()
-	weights := weightList(set.Get(eval.Name{Kind: eval.Flag, Key: q.Key}), e)
+	weights := weightList(set.Get(eval.Name{Kind: eval.Flag, Key: req.Key}), e)
 
-	old, found := s.settings.Get(nameOf(id, q.Key))
+	old, found := s.settings.Get(nameOf(id, req.Key))
 	switch {
 	case !found:
 		if err := s.settings.CheckShare(ownedBy(tenant.From(ctx, access.Write, access.Flags))); err != nil {
 			return nil, err
 		}
-	case q.Restart || old.Value.Discarded:
+	case req.Restart || old.Value.Discarded:
 		if old, err = s.discard(ctx, old); err != nil {
 			return nil, err
 		}
@@ -139,7 +140,7 @@ func (s *Service) start(ctx context.Context, q *pb.StartExperimentRequest) (*pb.
 		weights = old.Value.FirstWeights
 	}
 
-	_, err = s.settings.Put(ctx, nameOf(id, q.Key), &pb.StoredExperiment{Experiment: e, Run: run, FirstWeights: weights}, old.Revision)
+	_, err = s.settings.Put(ctx, nameOf(id, req.Key), &pb.StoredExperiment{Experiment: e, Run: run, FirstWeights: weights}, old.Revision)
 	return e, err
 }
 
@@ -150,23 +151,23 @@ func (s *Service) stopped(e setting) *pb.StoredExperiment {
 	return next
 }
 
-func (s *Service) stop(ctx context.Context, q *pb.ExperimentRequest) (*pb.Experiment, error) {
-	e, set, err := s.find(q.Project, q.Env, q.Key)
+func (s *Service) stop(ctx context.Context, req *pb.ExperimentRequest) (*pb.Experiment, error) {
+	e, set, err := s.find(req.Project, req.Env, req.Key)
 	if err != nil {
 		return nil, err
 	}
 
 	next := s.stopped(e)
 	if e.Value.Experiment.StoppedAt == nil {
-		next.LastWeights = weightList(set.Get(eval.Name{Kind: eval.Flag, Key: q.Key}), next.Experiment)
+		next.LastWeights = weightList(set.Get(eval.Name{Kind: eval.Flag, Key: req.Key}), next.Experiment)
 	}
 
 	e, err = s.settings.Put(ctx, e.Name, next, e.Revision)
 	return e.Value.GetExperiment(), err
 }
 
-func (s *Service) delete(ctx context.Context, q *pb.ExperimentRequest) (*pb.Acknowledged, error) {
-	e, _, err := s.find(q.Project, q.Env, q.Key)
+func (s *Service) delete(ctx context.Context, req *pb.ExperimentRequest) (*pb.Acknowledged, error) {
+	e, _, err := s.find(req.Project, req.Env, req.Key)
 	if err != nil {
 		return nil, err
 	}
@@ -209,14 +210,14 @@ func (s *Service) discard(ctx context.Context, e setting) (setting, error) {
 	return e, nil
 }
 
-func call(op uint8, q proto.Message) (fsm.Call, error) {
-	body, err := proto.Marshal(q)
+func call(op uint8, req proto.Message) (fsm.Call, error) {
+	body, err := proto.Marshal(req)
 	return fsm.Call{Type: state.TypeID, Op: op, Body: body}, err
 }
 
-func (s *Service) list(_ context.Context, q *pb.ListExperimentsRequest) (*pb.ListExperimentsResponse, error) {
-	size, badSize := serve.PageSize(q.PageSize)
-	id, _, err := s.flags.Lookup(q.Project, q.Env)
+func (s *Service) list(_ context.Context, req *pb.ListExperimentsRequest) (*pb.ListExperimentsResponse, error) {
+	size, badSize := serve.PageSize(req.PageSize)
+	id, _, err := s.flags.Lookup(req.Project, req.Env)
 	if err := cmp.Or(badSize, err); err != nil {
 		return nil, err
 	}
@@ -231,7 +232,7 @@ func (s *Service) list(_ context.Context, q *pb.ListExperimentsRequest) (*pb.Lis
 		r.Total++
 		if len(r.Experiments) == size {
 			r.NextPageToken = r.Experiments[size-1].Key
-		} else if key > q.PageToken {
+		} else if key > req.PageToken {
 			r.Experiments = append(r.Experiments, e.Value.Experiment)
 		}
 	}
@@ -239,7 +240,7 @@ func (s *Service) list(_ context.Context, q *pb.ListExperimentsRequest) (*pb.Lis
 	return r, nil
 }
 
-// ownedBy returns the function for Settings.CheckShare.
+// ownedBy returns the predicate with which Settings.CheckShare finds a tenant's experiments.
 func ownedBy(caller tenant.Names) func(setting) bool {
 	if caller.All() {
 		return nil

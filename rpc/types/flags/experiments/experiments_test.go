@@ -106,7 +106,7 @@ func TestAnInterruptedDeletionShowsNoPartialResults(t *testing.T) {
 	c.want(404, "GET", "/f", "")
 }
 
-func TestInvalidRequestsAreRefused(t *testing.T) {
+func TestInvalidRequestsAreRejected(t *testing.T) {
 	c := start(t)
 	c.want(404, "PUT", "/g", definition)
 	c.want(400, "PUT", "/f", `{"control":"blue","metrics":["paid"]}`)

@@ -13,9 +13,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/abtest"
 )
 
-// checkSampleRatio compares the exposures with the weights that the flag had at the start and at the end, and uses the better
-// fit. So it does not matter whether the split was set up before or after the start. flag may be nil.
-func checkSampleRatio(r *pb.ExperimentResults, e *pb.StoredExperiment, flag *eval.Item, arms map[string]*arm) {
+// checkSampleRatio tests for a sample ratio mismatch. It compares the exposures with the flag's weights at the start and at the
+// end of the experiment and uses the better fit, so the split may be set up before or after the start. flag may be nil.
+func checkSampleRatio(resp *pb.ExperimentResults, e *pb.StoredExperiment, flag *eval.Item, arms map[string]*arm) {
 	last := e.LastWeights
 	if e.Experiment.StoppedAt == nil {
 		last = weightList(flag, e.Experiment)
@@ -28,9 +28,9 @@ func checkSampleRatio(r *pb.ExperimentResults, e *pb.StoredExperiment, flag *eva
 			weights = append(weights, w.Weight)
 		}
 
-		if p, valid := abtest.RatioTest(units, weights); valid && p >= r.GetSampleRatioPValue() {
-			r.SampleRatioPValue = &p
-			r.SampleRatioMismatch = p < abtest.MismatchBelow
+		if p, valid := abtest.RatioTest(units, weights); valid && p >= resp.GetSampleRatioPValue() {
+			resp.SampleRatioPValue = &p
+			resp.SampleRatioMismatch = p < abtest.MismatchBelow
 		}
 	}
 }

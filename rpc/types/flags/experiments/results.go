@@ -25,13 +25,13 @@ func (a *arm) sample(metric int) abtest.Sample {
 	return abtest.Sample{Units: float64(a.exposures), Converted: float64(a.conversions[metric])}
 }
 
-func (s *Service) results(ctx context.Context, q *pb.ResultsRequest) (*pb.ExperimentResults, error) {
-	confidence := cmp.Or(q.Confidence, 0.95)
+func (s *Service) results(ctx context.Context, req *pb.ResultsRequest) (*pb.ExperimentResults, error) {
+	confidence := cmp.Or(req.Confidence, 0.95)
 	if math.IsNaN(confidence) || confidence < 0.5 || confidence > 0.9999 {
 		return nil, serve.Invalidf("confidence is %v: use 0.5 to 0.9999", confidence)
 	}
 
-	e, set, err := s.find(q.Project, q.Env, q.Key)
+	e, set, err := s.find(req.Project, req.Env, req.Key)
 	if err != nil {
 		return nil, err
 	}
@@ -41,26 +41,26 @@ func (s *Service) results(ctx context.Context, q *pb.ResultsRequest) (*pb.Experi
 		return nil, err
 	}
 
-	r := &pb.ExperimentResults{Experiment: e.Value.Experiment, Confidence: confidence, Crossovers: crossovers}
-	checkSampleRatio(r, e.Value, set.Get(eval.Name{Kind: eval.Flag, Key: q.Key}), arms)
+	resp := &pb.ExperimentResults{Experiment: e.Value.Experiment, Confidence: confidence, Crossovers: crossovers}
+	checkSampleRatio(resp, e.Value, set.Get(eval.Name{Kind: eval.Flag, Key: req.Key}), arms)
 
-	control := arms[r.Experiment.Control]
-	for i, metric := range r.Experiment.Metrics {
+	control := arms[resp.Experiment.Control]
+	for i, metric := range resp.Experiment.Metrics {
 		for _, variant := range slices.Sorted(maps.Keys(arms)) {
 			a := arms[variant]
 			v := &pb.VariantResult{Metric: metric, Variant: variant, Exposures: a.exposures, Conversions: a.conversions[i], Rate: estimate(abtest.Rate(a.sample(i), confidence))}
 
 			if control != nil && a != control {
 				v.Comparison = compare(a.sample(i), control.sample(i), confidence)
-				if r.SampleRatioMismatch {
+				if resp.SampleRatioMismatch {
 					v.Comparison.Verdict = abtest.Mismatch
 				}
 			}
-			r.Results = append(r.Results, v)
+			resp.Results = append(resp.Results, v)
 		}
 	}
 
-	return r, nil
+	return resp, nil
 }
 
 // totals adds up the totals of all shards.
@@ -71,9 +71,9 @@ func (s *Service) totals(ctx context.Context, e *pb.StoredExperiment) (arms map[
 	}
 
 	arms = make(map[string]*arm)
-	err = serve.EachShard(ctx, s.node, query, func(_ uint32, answer []byte) error {
+	err = serve.EachShard(ctx, s.node, query, func(_ uint32, body []byte) error {
 		var row pb.RunRow
-		if err := row.UnmarshalVT(answer); err != nil {
+		if err := row.UnmarshalVT(body); err != nil {
 			return err
 		}
 		if e.Discarded || row.DroppedMs != 0 {

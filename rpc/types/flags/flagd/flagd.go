@@ -1,8 +1,8 @@
 // Package flagd serves the gRPC protocols of flagd from the node's copy of the flags: flagd.evaluation.v2 for providers
 // that ask for each value, and flagd.sync.v1 for providers that evaluate in their own process.
 //
-// The messages come from the module that flagd's provider for Go uses. With a copy of our own, a program that links both
-// would panic at its start, because protobuf names are global.
+// The generated messages come from the same module that flagd's Go provider uses. Protobuf names are global, so with a second
+// copy, a binary that links both would panic at startup.
 package flagd
 
 import (
@@ -59,7 +59,7 @@ func selectorOf(ctx context.Context) string {
 	return ""
 }
 
-// selected returns the set that a selector names, or an error if the node cannot serve it to the caller.
+// selected returns the set that a selector names, or an error if the node cannot serve it to the client.
 func (s *service) selected(ctx context.Context, selector string) (store.ID, error) {
 	id, err := store.ParseSelector(store.SelectorOf(ctx, selector))
 	if err == nil {

@@ -24,8 +24,8 @@ const (
 
 var errBehind = serve.Errorf(serve.Unavailable, "the stream has missed changes because it was read too slowly: connect again")
 
-// journal has the recent changes of all sets as events, which all streams share. Its readers bring it up to date, so it
-// costs nothing on a node without streams. For the first reader, all flags are new.
+// journal holds the recent changes of all sets as events, which all streams share. It is updated lazily by its readers, so it
+// costs nothing on a node without streams. The first reader sees all flags as new.
 type journal struct {
 	sets *store.Store
 
@@ -44,8 +44,8 @@ type entry struct {
 	event *event
 }
 
-// read returns the entries from number *next on, and advances it. Numbers start at 1; 0 means the oldest entry that is
-// kept. changed is closed when there may be more.
+// read returns the entries from the cursor *next on, and advances the cursor. Entries are numbered from 1, and a cursor of 0
+// means the oldest retained entry. changed is closed when there may be more.
 func (j *journal) read(next *uint64) (entries []entry, changed <-chan struct{}, err error) {
 	j.mu.Lock()
 	defer j.mu.Unlock()

@@ -26,7 +26,7 @@ type resolveRequest interface {
 	GetContext() *structpb.Struct
 }
 
-// resolution has the fields of all responses. Without value and variant, the caller uses its own default.
+// resolution has the fields common to all responses. Without value and variant, the client uses its own default.
 type resolution[T any] struct {
 	value    *T
 	variant  *string
@@ -35,26 +35,26 @@ type resolution[T any] struct {
 }
 
 // resolve evaluates a flag whose value must be a T. Errors have the status codes that flagd uses.
-func resolve[T any](ctx context.Context, s *service, q resolveRequest, typeName string) (r resolution[T], err error) {
+func resolve[T any](ctx context.Context, s *service, req resolveRequest, typeName string) (r resolution[T], err error) {
 	id, err := s.selected(ctx, selectorOf(ctx))
 	if err != nil {
 		return r, err
 	}
 
-	if size := proto.Size(q); size > maxRequest {
+	if size := proto.Size(req); size > maxRequest {
 		return r, serve.Invalidf("the request has %d bytes, the maximum is %d", size, maxRequest)
 	}
 
 	set, _ := s.sets.Set(id)
-	result := set.Evaluate(q.GetFlagKey(), q.GetContext().AsMap(), s.sets.Now())
+	result := set.Evaluate(req.GetFlagKey(), req.GetContext().AsMap(), s.sets.Now())
 	if result.ErrorCode != eval.CodeFlagNotFound {
-		s.count(id, q.GetFlagKey(), result.Variant)
+		s.count(id, req.GetFlagKey(), result.Variant)
 	}
 
 	switch result.ErrorCode {
 	case "":
 	case eval.CodeFlagNotFound:
-		return r, serve.Errorf(serve.NotFound, "no flag %.200q in %s; the selector chooses the flag set", q.GetFlagKey(), id)
+		return r, serve.Errorf(serve.NotFound, "no flag %.200q in %s; the selector chooses the flag set", req.GetFlagKey(), id)
 	case eval.CodeParseError:
 		return r, status.Error(codes.DataLoss, result.ErrorDetails)
 	default:
@@ -72,7 +72,7 @@ func resolve[T any](ctx context.Context, s *service, q resolveRequest, typeName 
 	r.value = new(T)
 	r.variant = &result.Variant
 	if json.Unmarshal([]byte(result.JSON), r.value) != nil {
-		return r, serve.Invalidf("the value of flag %q is not %s", q.GetFlagKey(), typeName)
+		return r, serve.Invalidf("the value of flag %q is not %s", req.GetFlagKey(), typeName)
 	}
 	return r, nil
 }
@@ -94,27 +94,27 @@ func (i *integer) UnmarshalJSON(text []byte) error {
 	return nil
 }
 
-func (s *service) resolveBoolean(ctx context.Context, q *evaluationpb.ResolveBooleanRequest) (*evaluationpb.ResolveBooleanResponse, error) {
-	r, err := resolve[bool](ctx, s, q, "a boolean")
+func (s *service) resolveBoolean(ctx context.Context, req *evaluationpb.ResolveBooleanRequest) (*evaluationpb.ResolveBooleanResponse, error) {
+	r, err := resolve[bool](ctx, s, req, "a boolean")
 	return &evaluationpb.ResolveBooleanResponse{Value: r.value, Variant: r.variant, Reason: r.reason, Metadata: r.metadata}, err
 }
 
-func (s *service) resolveString(ctx context.Context, q *evaluationpb.ResolveStringRequest) (*evaluationpb.ResolveStringResponse, error) {
-	r, err := resolve[string](ctx, s, q, "a string")
+func (s *service) resolveString(ctx context.Context, req *evaluationpb.ResolveStringRequest) (*evaluationpb.ResolveStringResponse, error) {
+	r, err := resolve[string](ctx, s, req, "a string")
 	return &evaluationpb.ResolveStringResponse{Value: r.value, Variant: r.variant, Reason: r.reason, Metadata: r.metadata}, err
 }
 
-func (s *service) resolveInt(ctx context.Context, q *evaluationpb.ResolveIntRequest) (*evaluationpb.ResolveIntResponse, error) {
-	r, err := resolve[integer](ctx, s, q, "an integer")
+func (s *service) resolveInt(ctx context.Context, req *evaluationpb.ResolveIntRequest) (*evaluationpb.ResolveIntResponse, error) {
+	r, err := resolve[integer](ctx, s, req, "an integer")
 	return &evaluationpb.ResolveIntResponse{Value: (*int64)(r.value), Variant: r.variant, Reason: r.reason, Metadata: r.metadata}, err
 }
 
-func (s *service) resolveFloat(ctx context.Context, q *evaluationpb.ResolveFloatRequest) (*evaluationpb.ResolveFloatResponse, error) {
-	r, err := resolve[float64](ctx, s, q, "a number")
+func (s *service) resolveFloat(ctx context.Context, req *evaluationpb.ResolveFloatRequest) (*evaluationpb.ResolveFloatResponse, error) {
+	r, err := resolve[float64](ctx, s, req, "a number")
 	return &evaluationpb.ResolveFloatResponse{Value: r.value, Variant: r.variant, Reason: r.reason, Metadata: r.metadata}, err
 }
 
-func (s *service) resolveObject(ctx context.Context, q *evaluationpb.ResolveObjectRequest) (*evaluationpb.ResolveObjectResponse, error) {
-	r, err := resolve[structpb.Struct](ctx, s, q, "an object")
+func (s *service) resolveObject(ctx context.Context, req *evaluationpb.ResolveObjectRequest) (*evaluationpb.ResolveObjectResponse, error) {
+	r, err := resolve[structpb.Struct](ctx, s, req, "an object")
 	return &evaluationpb.ResolveObjectResponse{Value: r.value, Variant: r.variant, Reason: r.reason, Metadata: r.metadata}, err
 }

@@ -19,18 +19,18 @@ import (
 )
 
 // syncSelector returns the selector of a call. Older providers send it in the request instead of a header.
-func syncSelector(ctx context.Context, q interface{ GetSelector() string }) string {
-	return cmp.Or(selectorOf(ctx), q.GetSelector())
+func syncSelector(ctx context.Context, req interface{ GetSelector() string }) string {
+	return cmp.Or(selectorOf(ctx), req.GetSelector())
 }
 
-// syncFlags sends the whole set at once and after each change. A slow client skips revisions.
+// syncFlags sends the whole set immediately and after each change. A slow client skips revisions.
 func (s *service) syncFlags(st grpc.BidiStreamingServer[syncpb.SyncFlagsRequest, syncpb.SyncFlagsResponse]) error {
-	q, err := st.Recv()
+	req, err := st.Recv()
 	if err != nil {
 		return err
 	}
 
-	id, err := s.selected(st.Context(), syncSelector(st.Context(), q))
+	id, err := s.selected(st.Context(), syncSelector(st.Context(), req))
 	if err != nil {
 		return err
 	}
@@ -38,7 +38,7 @@ func (s *service) syncFlags(st grpc.BidiStreamingServer[syncpb.SyncFlagsRequest,
 	reached, end := s.sets.Track(st.Context(), id, "flagd")
 	defer end()
 
-	var sent xxh3.Uint128 // not the text, which would stay in memory
+	var sent xxh3.Uint128 // a hash of the last document, so that the stream does not retain its text
 	for {
 		set, changed := s.sets.Set(id)
 		if text := s.documents.of(id, set); xxh3.HashString128(text) != sent {
@@ -59,8 +59,8 @@ func (s *service) syncFlags(st grpc.BidiStreamingServer[syncpb.SyncFlagsRequest,
 	}
 }
 
-func (s *service) fetchAllFlags(ctx context.Context, q *syncpb.FetchAllFlagsRequest) (*syncpb.FetchAllFlagsResponse, error) {
-	id, err := s.selected(ctx, syncSelector(ctx, q))
+func (s *service) fetchAllFlags(ctx context.Context, req *syncpb.FetchAllFlagsRequest) (*syncpb.FetchAllFlagsResponse, error) {
+	id, err := s.selected(ctx, syncSelector(ctx, req))
 	if err != nil {
 		return nil, err
 	}
@@ -75,7 +75,7 @@ func getMetadata(context.Context, *syncpb.GetMetadataRequest) (*syncpb.GetMetada
 	return &syncpb.GetMetadataResponse{Metadata: &structpb.Struct{}}, nil
 }
 
-// documents keeps the newest document of each set that was asked for, so that all its streams share one.
+// documents caches the newest flagd document of each requested set, so that all streams of a set share one.
 type documents struct {
 	log       *slog.Logger
 	newest    sync.Map     // of *document, by store.ID
@@ -83,7 +83,7 @@ type documents struct {
 	rendering sync.Mutex   // held while a large document is built
 }
 
-// maxDocuments is the size in bytes at which the kept documents are dropped.
+// maxDocuments is the total size in bytes at which the cache is cleared.
 const maxDocuments = 32 << 20
 
 type document struct {
@@ -106,7 +106,8 @@ func (d *documents) of(id store.ID, set *eval.Set) string {
 
 	if doc.revision < set.Revision() {
 		before := len(doc.text)
-		doc.revision, doc.text = set.Revision(), d.render(set)
+		doc.revision = set.Revision()
+		doc.text = d.render(set)
 		if d.bytes.Add(int64(len(doc.text)-before)) > maxDocuments {
 			d.newest.Clear()
 			d.bytes.Store(0)
@@ -118,7 +119,7 @@ func (d *documents) of(id store.ID, set *eval.Set) string {
 // render returns a set in flagd's format. The member $leftOut, which providers ignore, names the flags that are missing.
 // It is not in the metadata, because providers copy that into every result.
 func (d *documents) render(set *eval.Set) string {
-	if set.Len(eval.Segment) > 0 { // they are copied into the flags, so the document can be far larger than the set
+	if set.Len(eval.Segment) > 0 { // segments are inlined, so the document can be far larger than the set
 		d.rendering.Lock()
 		defer d.rendering.Unlock()
 	}

@@ -31,7 +31,7 @@ func parseAlert(body []byte) alert {
 	a := alert{firing: len(m.Alerts) == 0, name: m.Title}
 	for _, one := range m.Alerts {
 		// Grafana sends alerts with these names when its queries fail, and when a contact point is tested.
-		if calm(one.Status) || slices.Contains([]string{"DatasourceNoData", "DatasourceError", "TestAlert"}, one.Labels.Alertname) {
+		if notFiring(one.Status) || slices.Contains([]string{"DatasourceNoData", "DatasourceError", "TestAlert"}, one.Labels.Alertname) {
 			continue
 		}
 
@@ -42,11 +42,11 @@ func parseAlert(body []byte) alert {
 		}
 	}
 
-	a.firing = a.firing && !calm(m.Status) && !calm(m.State)
+	a.firing = a.firing && !notFiring(m.Status) && !notFiring(m.State)
 	return a
 }
 
-func calm(status string) bool {
+func notFiring(status string) bool {
 	return slices.Contains([]string{"resolved", "ok", "pending", "paused", "no_data"}, strings.ToLower(status))
 }
 

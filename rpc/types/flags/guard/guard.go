@@ -1,5 +1,6 @@
-// Package guard rolls a flag back when a monitoring system posts an alert. It has no state: the flag's history shows
-// whether an alert has been handled.
+// Package guard rolls a flag back when a monitoring system posts an alert. It is stateless: the flag's history shows
+// whether an alert has been handled. A "release" is the last change to what the flag serves. The guard reverts the release if
+// it can prove that this enables the feature for no additional client (reach.go), and otherwise kills the flag.
 package guard
 
 import (
@@ -49,7 +50,7 @@ type outcome struct {
 	Revision uint32 `json:"revision"`
 }
 
-// Serve answers a request for Pattern. The server limits the size of the body.
+// Serve handles a request for Pattern. The server limits the size of the body.
 func (g Guard) Serve(w http.ResponseWriter, r *http.Request) error {
 	query, err := url.ParseQuery(r.URL.RawQuery)
 	if err != nil {
@@ -81,9 +82,9 @@ func (g Guard) Serve(w http.ResponseWriter, r *http.Request) error {
 	ctx, cancel := context.WithTimeout(metadata.NewIncomingContext(r.Context(), actor), serve.RequestTimeout)
 	defer cancel()
 
-	q, a := &pb.GetRequest{Project: r.PathValue("project"), Env: query.Get("env"), Key: r.PathValue("key")}, parseAlert(body)
+	req, a := &pb.GetRequest{Project: r.PathValue("project"), Env: query.Get("env"), Key: r.PathValue("key")}, parseAlert(body)
 	for {
-		o, err := g.handle(ctx, q, a, wanted == "kill")
+		o, err := g.handle(ctx, req, a, wanted == "kill")
 		if err == nil {
 			w.Header().Set("Content-Type", "application/json")
 			_ = json.NewEncoder(w).Encode(o)
@@ -95,14 +96,14 @@ func (g Guard) Serve(w http.ResponseWriter, r *http.Request) error {
 	}
 }
 
-// handle acts on an alert. It returns a conflict if the flag changes meanwhile, so concurrent alerts act once.
-func (g Guard) handle(ctx context.Context, q *pb.GetRequest, a alert, kill bool) (outcome, error) {
-	flag, err := g.flags.Get(ctx, q, eval.Flag)
+// handle acts on an alert. It returns a Conflict error if the flag changes concurrently, so simultaneous alerts act only once.
+func (g Guard) handle(ctx context.Context, req *pb.GetRequest, a alert, kill bool) (outcome, error) {
+	flag, err := g.flags.Get(ctx, req, eval.Flag)
 	if err != nil {
 		return outcome{}, err
 	}
 
-	history, err := g.history(ctx, q, a.since)
+	history, err := g.history(ctx, req, a.since)
 	if err != nil {
 		return outcome{}, err
 	}
@@ -123,7 +124,7 @@ func (g Guard) handle(ctx context.Context, q *pb.GetRequest, a alert, kill bool)
 	}
 
 	if !kill && release != nil {
-		v, err := g.compare(ctx, q, flag, release)
+		v, err := g.compare(ctx, req, flag, release)
 		switch duringAlert := !a.since.IsZero() && release.At.AsTime().After(a.since); {
 		case err != nil:
 			return outcome{}, err
@@ -135,7 +136,7 @@ func (g Guard) handle(ctx context.Context, q *pb.GetRequest, a alert, kill bool)
 		case duringAlert && v.narrowed:
 			return none("the flag was changed after the alert began")
 		case !duringAlert && v.widened:
-			back := &pb.RevertRequest{Project: q.Project, Env: q.Env, Key: q.Key, Revision: &flag.Revision, ToRevision: release.Revision - 1, Reason: a.reason()}
+			back := &pb.RevertRequest{Project: req.Project, Env: req.Env, Key: req.Key, Revision: &flag.Revision, ToRevision: release.Revision - 1, Reason: a.reason()}
 			item, err := g.flags.Revert(ctx, back, eval.Flag, action)
 
 			// The previous definition may have left the history, need a segment that is gone, or no longer fit.
@@ -145,20 +146,20 @@ func (g Guard) handle(ctx context.Context, q *pb.GetRequest, a alert, kill bool)
 		}
 	}
 
-	item, err := g.flags.Kill(ctx, &pb.KillRequest{Project: q.Project, Env: q.Env, Key: q.Key, Revision: &flag.Revision, Reason: a.reason()}, action)
+	item, err := g.flags.Kill(ctx, &pb.KillRequest{Project: req.Project, Env: req.Env, Key: req.Key, Revision: &flag.Revision, Reason: a.reason()}, action)
 	if serve.CodeOf(err) == fsm.Invalid {
 		err = serve.Invalidf("the guard can only kill a flag that has an offVariant: %v", err)
 	}
 	return outcome{"kill", a.reason(), item.GetRevision()}, err
 }
 
-// comparison is what is certain about a flag and its definition before a release. If the guard is unsure, it kills.
+// comparison holds what can be proved about a flag compared with its definition before a release. Without proof, the guard kills.
 type comparison struct {
 	offForAll bool
-	// widened means that the release has switched the feature off for no caller, so undoing it switches it on for none.
-	// narrowed is the reverse. A flag without an off variant has both.
+	// widened means that the release disabled the feature for no client, so reverting it enables the feature for none.
+	// narrowed means that the release enabled the feature for no client. Both are set for a flag without an off variant.
 	widened, narrowed bool
-	// idle means that the release has changed nothing for any caller.
+	// idle means that the release changed nothing for any client.
 	idle bool
 	// usesChanged means that a segment or a prerequisite has changed since the release.
 	usesChanged bool
@@ -166,14 +167,14 @@ type comparison struct {
 	restored bool
 }
 
-// releasedAnyway reports whether the feature has reached more callers by a rollback, or may have done so since.
+// releasedAnyway reports whether a rollback enabled the feature for more clients, or a dependency may have done so since.
 func (v comparison) releasedAnyway(rollback *pb.Change) bool {
 	return v.usesChanged || (rollback.Action != action && v.widened && !v.narrowed)
 }
 
-func (g Guard) compare(ctx context.Context, q *pb.GetRequest, flag *pb.Item, release *pb.Change) (v comparison, _ error) {
-	name := eval.Name{Kind: eval.Flag, Key: q.Key}
-	_, set, err := g.flags.Lookup(q.Project, q.Env)
+func (g Guard) compare(ctx context.Context, req *pb.GetRequest, flag *pb.Item, release *pb.Change) (v comparison, _ error) {
+	name := eval.Name{Kind: eval.Flag, Key: req.Key}
+	_, set, err := g.flags.Lookup(req.Project, req.Env)
 	if err != nil {
 		return v, err
 	}
@@ -192,7 +193,7 @@ func (g Guard) compare(ctx context.Context, q *pb.GetRequest, flag *pb.Item, rel
 		return v, nil
 	}
 
-	before, err := g.flags.Get(ctx, &pb.GetRequest{Project: q.Project, Env: q.Env, Key: q.Key, AtRevision: release.Revision - 1}, eval.Flag)
+	before, err := g.flags.Get(ctx, &pb.GetRequest{Project: req.Project, Env: req.Env, Key: req.Key, AtRevision: release.Revision - 1}, eval.Flag)
 	if serve.CodeOf(err) == fsm.NotFound {
 		return v, nil
 	} else if err != nil {
@@ -205,7 +206,7 @@ func (g Guard) compare(ctx context.Context, q *pb.GetRequest, flag *pb.Item, rel
 	}
 
 	if off == "" {
-		restored, err := g.restores(ctx, q, flag, before)
+		restored, err := g.restores(ctx, req, flag, before)
 		return comparison{widened: true, narrowed: true, restored: restored}, err
 	}
 
@@ -223,19 +224,19 @@ func (g Guard) compare(ctx context.Context, q *pb.GetRequest, flag *pb.Item, rel
 }
 
 // restores reports whether a flag has the definition that it had before an earlier one.
-func (g Guard) restores(ctx context.Context, q *pb.GetRequest, flag, earlier *pb.Item) (bool, error) {
+func (g Guard) restores(ctx context.Context, req *pb.GetRequest, flag, earlier *pb.Item) (bool, error) {
 	if earlier.Revision == 1 {
 		return false, nil
 	}
 
-	older, err := g.flags.Get(ctx, &pb.GetRequest{Project: q.Project, Env: q.Env, Key: q.Key, AtRevision: earlier.Revision - 1}, eval.Flag)
+	older, err := g.flags.Get(ctx, &pb.GetRequest{Project: req.Project, Env: req.Env, Key: req.Key, AtRevision: earlier.Revision - 1}, eval.Flag)
 	if serve.CodeOf(err) == fsm.NotFound {
 		return false, nil
 	}
 	return older.GetDefinition() == flag.Definition, err
 }
 
-// features returns the values other than off that some definitions have.
+// features returns the set of variant values in the definitions, except for off.
 func features(off string, definitions ...*eval.Item) map[string]bool {
 	values := make(map[string]bool)
 	for _, d := range definitions {
@@ -250,8 +251,8 @@ func features(off string, definitions ...*eval.Item) map[string]bool {
 
 // history returns the newest changes, back to the last release and to since, if that is set.
 // It reads no further, because comparing all versions of a large flag can take longer than a request may.
-func (g Guard) history(ctx context.Context, q *pb.GetRequest, since time.Time) (changes []*pb.Change, _ error) {
-	next := &pb.HistoryRequest{Project: q.Project, Env: q.Env, Key: q.Key, PageSize: 1}
+func (g Guard) history(ctx context.Context, req *pb.GetRequest, since time.Time) (changes []*pb.Change, _ error) {
+	next := &pb.HistoryRequest{Project: req.Project, Env: req.Env, Key: req.Key, PageSize: 1}
 	for {
 		page, err := g.flags.History(ctx, next, eval.Flag)
 		if err != nil {
@@ -268,7 +269,7 @@ func (g Guard) history(ctx context.Context, q *pb.GetRequest, since time.Time) (
 
 func isRollback(a string) bool { return a == action || a == "revert" }
 
-// lastRelease returns the newest change of what the definition serves, or nil if the history shows none.
+// lastRelease returns the newest change that affects what the definition serves, or nil if the history has none.
 func lastRelease(history []*pb.Change) *pb.Change {
 	serves := func(d *pb.Difference) bool {
 		field, _, _ := strings.Cut(strings.TrimPrefix(d.Path, "/"), "/")

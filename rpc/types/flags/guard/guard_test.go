@@ -152,7 +152,7 @@ func (c cluster) boolean(fields ...string) {
 	}
 }
 
-func TestARollbackNeverGivesTheFeatureToMoreCallers(t *testing.T) {
+func TestARollbackNeverGivesTheFeatureToMoreClients(t *testing.T) {
 	growth := []string{off, staff, tenth, half, growing, on}
 	for i, before := range growth {
 		for j, after := range growth {

@@ -11,14 +11,14 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval/logic"
 )
 
-// reach describes the callers that get a feature, which is any value other than that of the off variant. It is a decision
-// tree whose conditions are only known by their text.
+// reach describes which clients get a feature, meaning any value other than that of the off variant. It is a decision
+// tree whose conditions are opaque: two conditions are equal only if their text is.
 type reach struct {
 	// condition decides between then and otherwise. It is empty in a leaf.
 	condition string
 	then      *reach
-	// hashed names what a split hashes. certain and possible are the parts of the hash's range from 0 to 1 that get the
-	// feature now, and that may get it now or later. Callers without that value get otherwise.
+	// hashed identifies the bucketing value of a split. Within the hash's range from 0 to 1, certain are the spans that are sure
+	// to get the feature now, and possible those that may get it now or later. For clients without that value, otherwise applies.
 	hashed            string
 	certain, possible []span
 	otherwise         *reach
@@ -29,7 +29,7 @@ type span struct{ from, to float64 }
 // The leaves.
 var offForAll, onForAll = &reach{}, &reach{}
 
-// opaque returns a reach that is only known to be the same as another one with the same text.
+// opaque returns a reach about which nothing is known, except that it equals any other with the same text.
 func opaque(text string) *reach { return &reach{condition: text, then: onForAll, otherwise: offForAll} }
 
 // reachOf returns the reach of a flag. off is the JSON of the value that means "no feature".
@@ -158,7 +158,7 @@ type rollout struct {
 	}
 }
 
-// reach returns the reach of a rollout that moves callers from one variant to another.
+// reach returns the reach of a rollout that moves clients from one variant to another.
 func (ro *rollout) reach(to, from *reach, now time.Time) *reach {
 	if to == from {
 		return to
@@ -191,7 +191,7 @@ func (ro *rollout) reach(to, from *reach, now time.Time) *reach {
 		r.hashed = textOf(ro.BucketBy)
 	}
 
-	switch { // all callers get a rollout at 100%, even without a value to hash
+	switch { // at 100%, a rollout includes even clients without a bucketing value
 	case least == 1:
 		r.otherwise = onForAll
 	case most == 1:
@@ -200,7 +200,7 @@ func (ro *rollout) reach(to, from *reach, now time.Time) *reach {
 	return r
 }
 
-// within reports whether it is certain that b gives the feature to all callers to whom a gives it.
+// within reports whether a is provably a subset of b: every client that gets the feature under a also gets it under b.
 func within(a, b *reach) bool {
 	steps := 100_000 // comparing different conditions can take exponential time
 	var is func(a, b *reach) bool
@@ -226,7 +226,7 @@ func within(a, b *reach) bool {
 	return is(a, b)
 }
 
-// covers reports whether some spans, which are in ascending order, include all of some others.
+// covers reports whether spans, which must be in ascending order, fully include each of others.
 func covers(spans, others []span) bool {
 	return !slices.ContainsFunc(others, func(rest span) bool {
 		for _, s := range spans {

@@ -24,15 +24,15 @@ const (
 	// poll is how often a node checks whether it has something to deliver.
 	poll       = time.Second
 	maxBackoff = 5 * time.Minute
-	// batch is about how many changes are delivered before the position is stored.
+	// batch is the approximate number of changes that are delivered before the position is checkpointed.
 	batch = 64
-	// eventBytes is the encoded size from which an event gets no more changes.
+	// eventBytes is the encoded size at which an event is full.
 	eventBytes = 32 << 10
 )
 
 var errDeleted = errors.New("the webhook was deleted")
 
-// supervise is the duty of the catalog's leader: it runs a goroutine for each webhook.
+// supervise is the leader job of the catalog's leader. It runs one goroutine per webhook.
 func (s *Service) supervise(ctx context.Context, _ uint32, _ serve.Replica) {
 	workers := make(map[uint64]context.CancelFunc)
 	for sleep.For(ctx, sleep.UntilTick(poll)) == nil {
@@ -72,7 +72,7 @@ func (s *Service) work(ctx context.Context, name string, id uint64) {
 			return
 		}
 
-		// Replacing a webhook clears its error, and so ends the wait.
+		// Replacing a webhook clears its error, which ends the backoff.
 		due := stored.Value.Webhook.Error == "" || !time.Now().Before(retryAt)
 		if due && !stored.Value.Webhook.Paused {
 			if s.round(ctx, name, stored.Value, dropBefore) {
@@ -89,7 +89,7 @@ func (s *Service) work(ctx context.Context, name string, id uint64) {
 	}
 }
 
-// round delivers a batch of each environment, stores the outcome, and reports whether all of that succeeded.
+// round delivers one batch for each environment, stores the new positions and the error, and reports whether it all succeeded.
 func (s *Service) round(ctx context.Context, name string, w *pb.StoredWebhook, dropBefore fsm.Time) bool {
 	var moved []backlog
 	var failure string
@@ -106,7 +106,9 @@ func (s *Service) round(ctx context.Context, name string, w *pb.StoredWebhook, d
 		}
 	}
 
-	if ctx.Err() != nil || (len(moved) == 0 && (failure == "") == (w.Webhook.Error == "")) { // a dead receiver causes one write
+	// Write to the catalog only after progress or a change of state, so that a dead receiver causes a single write.
+	unchanged := len(moved) == 0 && (failure == "") == (w.Webhook.Error == "")
+	if ctx.Err() != nil || unchanged {
 		return failure == ""
 	}
 	if failure != "" {

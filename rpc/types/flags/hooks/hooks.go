@@ -1,5 +1,5 @@
-// Package hooks tells other services about changes of flags. The catalog's leader reads the changes from the history,
-// and stores in each webhook's record how far it has come.
+// Package hooks delivers changes of flags to webhooks, at least once and in order. The catalog's leader reads the changes from
+// the history, and checkpoints the last delivered revision of each environment in the webhook's record.
 package hooks
 
 import (
@@ -77,7 +77,7 @@ func (s *Service) Ops() []serve.Op {
 	}
 }
 
-// secretPlace is the place of a webhook's secret for package fieldcrypt. It must not change.
+// secretPlace returns the context to which package fieldcrypt binds a webhook's encrypted secret. It must not change.
 func secretPlace(w *pb.StoredWebhook) []byte {
 	return []byte("flag webhook " + w.Project + "/" + w.Webhook.Name)
 }
@@ -91,34 +91,34 @@ func (s *Service) change(ctx context.Context, name string, edit func(*pb.StoredW
 	return err
 }
 
-func (s *Service) check(q *pb.PutWebhookRequest) error {
-	if !validName.MatchString(q.Name) {
-		return serve.Invalidf("name %.64q: use 1 to 64 letters, digits, _ and -", q.Name)
+func (s *Service) check(req *pb.PutWebhookRequest) error {
+	if !validName.MatchString(req.Name) {
+		return serve.Invalidf("name %.64q: use 1 to 64 letters, digits, _ and -", req.Name)
 	}
-	if len(q.Envs) > maxEnvs || slices.Contains(q.Envs, "") {
+	if len(req.Envs) > maxEnvs || slices.Contains(req.Envs, "") {
 		return serve.Invalidf("envs: name up to %d environments, or none for all", maxEnvs)
 	}
-	if err := webhook.CheckURL(q.Url); err != nil {
+	if err := webhook.CheckURL(req.Url); err != nil {
 		return serve.Invalidf("%v", err)
 	}
 
-	for _, env := range append([]string{""}, q.Envs...) {
-		if _, _, err := s.flags.Lookup(q.Project, env); err != nil {
+	for _, env := range append([]string{""}, req.Envs...) {
+		if _, _, err := s.flags.Lookup(req.Project, env); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (s *Service) put(ctx context.Context, q *pb.PutWebhookRequest) (*pb.PutWebhookResponse, error) {
-	if err := s.check(q); err != nil {
+func (s *Service) put(ctx context.Context, req *pb.PutWebhookRequest) (*pb.PutWebhookResponse, error) {
+	if err := s.check(req); err != nil {
 		return nil, err
 	}
 
-	r := &pb.PutWebhookResponse{Name: q.Name}
-	return r, s.change(ctx, q.Project+"/"+q.Name, func(w *pb.StoredWebhook) error {
+	resp := &pb.PutWebhookResponse{Name: req.Name}
+	return resp, s.change(ctx, req.Project+"/"+req.Name, func(w *pb.StoredWebhook) error {
 		old := w.Webhook
-		w.Project, w.Webhook, r.Secret = q.Project, &pb.Webhook{Name: q.Name, Url: q.Url, Envs: q.Envs, Author: serve.Author(ctx, s.env.Node)}, ""
+		w.Project, w.Webhook, resp.Secret = req.Project, &pb.Webhook{Name: req.Name, Url: req.Url, Envs: req.Envs, Author: serve.Author(ctx, s.env.Node)}, ""
 
 		if old == nil {
 			if len(s.settings.All()) >= maxWebhooks {
@@ -133,14 +133,14 @@ func (s *Service) put(ctx context.Context, q *pb.PutWebhookRequest) (*pb.PutWebh
 			}
 		}
 
-		if q.Secret == "" {
+		if req.Secret == "" {
 			if old != nil {
 				return nil
 			}
-			r.Secret = webhook.NewSecret()
+			resp.Secret = webhook.NewSecret()
 		}
 
-		key, err := webhook.ParseSecret(cmp.Or(q.Secret, r.Secret))
+		key, err := webhook.ParseSecret(cmp.Or(req.Secret, resp.Secret))
 		if err != nil {
 			return serve.Invalidf("%v", err)
 		}
@@ -150,14 +150,14 @@ func (s *Service) put(ctx context.Context, q *pb.PutWebhookRequest) (*pb.PutWebh
 	})
 }
 
-func (s *Service) list(_ context.Context, q *pb.ListWebhooksRequest) (*pb.ListWebhooksResponse, error) {
-	if _, _, err := s.flags.Lookup(q.Project, ""); err != nil {
+func (s *Service) list(_ context.Context, req *pb.ListWebhooksRequest) (*pb.ListWebhooksResponse, error) {
+	if _, _, err := s.flags.Lookup(req.Project, ""); err != nil {
 		return nil, err
 	}
 
-	r := &pb.ListWebhooksResponse{}
+	resp := &pb.ListWebhooksResponse{}
 	for _, stored := range s.settings.All() {
-		if stored.Value.Project != q.Project {
+		if stored.Value.Project != req.Project {
 			continue
 		}
 
@@ -165,14 +165,14 @@ func (s *Service) list(_ context.Context, q *pb.ListWebhooksRequest) (*pb.ListWe
 		for _, b := range s.backlogs(stored.Value) {
 			w.Backlog += b.latest - b.delivered
 		}
-		r.Webhooks = append(r.Webhooks, w)
+		resp.Webhooks = append(resp.Webhooks, w)
 	}
 
-	return r, nil
+	return resp, nil
 }
 
-func (s *Service) delete(ctx context.Context, q *pb.DeleteWebhookRequest) (*pb.Acknowledged, error) {
-	return &pb.Acknowledged{}, s.settings.Delete(ctx, q.Project+"/"+q.Name)
+func (s *Service) delete(ctx context.Context, req *pb.DeleteWebhookRequest) (*pb.Acknowledged, error) {
+	return &pb.Acknowledged{}, s.settings.Delete(ctx, req.Project+"/"+req.Name)
 }
 
 func follows(w *pb.Webhook, env string) bool { return len(w.Envs) == 0 || slices.Contains(w.Envs, env) }

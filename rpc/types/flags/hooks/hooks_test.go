@@ -71,7 +71,7 @@ type scene struct {
 	*Service
 	t     *testing.T
 	nodes [2]member
-	down  atomic.Bool // the receiver "flaky" does not answer
+	down  atomic.Bool // the receiver "flaky" does not respond
 
 	mu     sync.Mutex
 	events map[string][]*pb.ChangedFlags

@@ -17,7 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/flags/store"
 )
 
-// evaluation is the result for one flag, or an error. Without a value, the caller uses its own default.
+// evaluation is the result for one flag, or an error. Without a value, the client uses its own default.
 type evaluation struct {
 	Key          string          `json:"key,omitempty"`
 	Value        json.RawMessage `json:"value,omitempty"`
@@ -38,7 +38,7 @@ func evaluationOf(key string, r eval.Result) evaluation {
 func write(w http.ResponseWriter, status int, e evaluation) {
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(status)
-	_ = json.NewEncoder(w).Encode(e) // an error means that the client has left
+	_ = json.NewEncoder(w).Encode(e) // an error means that the client has disconnected
 }
 
 func fail(w http.ResponseWriter, status int, key, code, details string) {
@@ -56,32 +56,32 @@ func parseBody(body []byte) (map[string]any, error) {
 	return eval.ParseContext(fields.Context)
 }
 
-// answer answers a request from the node's own copy.
-func (h *Handler) answer(ctx context.Context, w http.ResponseWriter, q *request) {
-	id, err := store.ParseSelector(q.Selector)
+// respond evaluates a request against the node's own copy and writes the response.
+func (h *Handler) respond(ctx context.Context, w http.ResponseWriter, req *request) {
+	id, err := store.ParseSelector(req.Selector)
 	if err != nil {
-		fail(w, http.StatusBadRequest, q.Key, eval.CodeGeneral, err.Error())
+		fail(w, http.StatusBadRequest, req.Key, eval.CodeGeneral, err.Error())
 		return
 	}
 
-	attributes, err := parseBody(q.Body)
+	attributes, err := parseBody(req.Body)
 	if err != nil {
-		fail(w, http.StatusBadRequest, q.Key, eval.CodeInvalidContext, err.Error())
+		fail(w, http.StatusBadRequest, req.Key, eval.CodeInvalidContext, err.Error())
 		return
 	}
 
-	set := h.setAt(ctx, id, q.Revision)
-	if q.Key == "" {
-		h.answerBulk(ctx, w, id, set, attributes, q.IfNoneMatch)
+	set := h.setAt(ctx, id, req.Revision)
+	if req.Key == "" {
+		h.respondBulk(ctx, w, id, set, attributes, req.IfNoneMatch)
 		return
 	}
 
-	result := set.Evaluate(q.Key, attributes, h.sets.Now())
+	result := set.Evaluate(req.Key, attributes, h.sets.Now())
 	if result.ErrorCode != eval.CodeFlagNotFound {
-		h.count(id, q.Key, result.Variant)
+		h.count(id, req.Key, result.Variant)
 	}
 
-	switch e := evaluationOf(q.Key, result); e.ErrorCode {
+	switch e := evaluationOf(req.Key, result); e.ErrorCode {
 	case "":
 		write(w, http.StatusOK, e)
 	case eval.CodeFlagNotFound:
@@ -92,8 +92,8 @@ func (h *Handler) answer(ctx context.Context, w http.ResponseWriter, q *request)
 	}
 }
 
-// answerBulk writes each result as it is computed, so that a slow client of a large set holds no memory.
-func (h *Handler) answerBulk(ctx context.Context, w http.ResponseWriter, id store.ID, set *eval.Set, attributes map[string]any, ifNoneMatch string) {
+// respondBulk streams each result as it is computed, so that the response for a large set is never buffered.
+func (h *Handler) respondBulk(ctx context.Context, w http.ResponseWriter, id store.ID, set *eval.Set, attributes map[string]any, ifNoneMatch string) {
 	now := h.sets.Now()
 	results := func(yield func(string, eval.Result) bool) {
 		for key, r := range set.EvaluateAll(attributes, now) {
@@ -105,7 +105,7 @@ func (h *Handler) answerBulk(ctx context.Context, w http.ResponseWriter, id stor
 
 	tag := h.etag(id, set, attributes, results)
 	w.Header().Set("ETag", `"`+tag+`"`)
-	if strings.Contains(ifNoneMatch, tag) { // also in a list, or as changed by a proxy that compresses
+	if strings.Contains(ifNoneMatch, tag) { // also matches a list of tags, or a tag that a compressing proxy has altered
 		w.WriteHeader(http.StatusNotModified)
 		return
 	}

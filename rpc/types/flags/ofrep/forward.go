@@ -13,10 +13,10 @@ import (
 
 const (
 	forwardTopic = "flags/ofrep"
-	// forwardTimeout is how long a node without a copy tries to get an answer, and forwardRetry the pause between attempts.
+	// forwardTimeout is how long a node without a copy tries to get a response. forwardRetry is the delay between attempts.
 	forwardTimeout = 5 * time.Second
 	forwardRetry   = 100 * time.Millisecond
-	// maxForwarded is the maximum size of a forwarded answer in bytes. In base64, it must fit into a message between nodes.
+	// maxForwarded is the maximum size of a forwarded response in bytes. In base64, it must fit into a message between nodes.
 	maxForwarded = 16 << 20
 )
 
@@ -25,7 +25,7 @@ var (
 	errTooLarge = errors.New("the node has no copy of the flags yet, and the response is too large to get from another node: try again")
 )
 
-// response is an http.ResponseWriter that records an answer for another node.
+// response is an http.ResponseWriter that records the response for another node.
 type response struct {
 	Status  int
 	Headers http.Header
@@ -43,15 +43,15 @@ func (r *response) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// forward passes a request on until another node answers it, or this node has a copy.
-func (h *Handler) forward(ctx context.Context, w http.ResponseWriter, q *request) {
+// forward retries a request on other nodes until one of them responds, this node has a copy, or forwardTimeout has passed.
+func (h *Handler) forward(ctx context.Context, w http.ResponseWriter, req *request) {
 	attempts, cancel := context.WithTimeout(ctx, forwardTimeout)
 	defer cancel()
 
-	encoded, _ := json.Marshal(q) // cannot fail for this type
+	encoded, _ := json.Marshal(req) // cannot fail for this type
 	for !h.sets.Ready() {
 		var r response
-		if answer, ok := h.node.AskAny(attempts, forwardTopic, encoded); ok && json.Unmarshal(answer, &r) == nil {
+		if body, ok := h.node.AskAny(attempts, forwardTopic, encoded); ok && json.Unmarshal(body, &r) == nil {
 			maps.Copy(w.Header(), r.Headers)
 			w.WriteHeader(r.Status)
 			_, _ = w.Write(r.Body)
@@ -61,22 +61,22 @@ func (h *Handler) forward(ctx context.Context, w http.ResponseWriter, q *request
 		select {
 		case <-time.After(forwardRetry):
 		case <-attempts.Done():
-			fail(w, http.StatusBadRequest, q.Key, eval.CodeGeneral, errNoCopy.Error()+", and reaches no node that has one: try again")
+			fail(w, http.StatusBadRequest, req.Key, eval.CodeGeneral, errNoCopy.Error()+", and reaches no node that has one: try again")
 			return
 		}
 	}
 
-	h.answer(ctx, w, q)
+	h.respond(ctx, w, req)
 }
 
-// serveForwarded answers the request of another node. It does not pass it on again.
+// serveForwarded handles a request that another node has forwarded. It never forwards the request again.
 func (h *Handler) serveForwarded(encoded []byte) ([]byte, error) {
 	if !h.sets.Ready() {
 		return nil, errNoCopy
 	}
 
-	var q request
-	if err := json.Unmarshal(encoded, &q); err != nil {
+	var req request
+	if err := json.Unmarshal(encoded, &req); err != nil {
 		return nil, err
 	}
 
@@ -84,14 +84,14 @@ func (h *Handler) serveForwarded(encoded []byte) ([]byte, error) {
 	defer cancel()
 
 	r := &response{Status: http.StatusOK, Headers: make(http.Header)}
-	h.answer(ctx, r, &q)
+	h.respond(ctx, r, &req)
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
 
 	if len(r.Body) > maxForwarded {
 		r = &response{Headers: make(http.Header)}
-		fail(r, http.StatusBadRequest, q.Key, eval.CodeGeneral, errTooLarge.Error())
+		fail(r, http.StatusBadRequest, req.Key, eval.CodeGeneral, errTooLarge.Error())
 	}
 	return json.Marshal(r)
 }

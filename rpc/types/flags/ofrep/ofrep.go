@@ -1,7 +1,7 @@
 // Package ofrep serves the OpenFeature Remote Evaluation Protocol from the node's copy of the flags.
 //
-// It never answers with status 429 or 5xx. After a single 429, some providers return the defaults of all flags for a
-// while.
+// It avoids the statuses 429 and 5xx, because after a single 429, some providers return the defaults of all flags for a
+// while. The exception is a large request body for which the memory budget is exhausted.
 package ofrep
 
 import (
@@ -26,9 +26,9 @@ const (
 	flagsPath  = "/ofrep/v1/evaluate/flags"
 	eventsPath = "/ofrep/v1/sse"
 
-	// maxBody is the maximum size of a request in bytes. It is so small that every connection can have one in memory.
+	// maxBody is the maximum size of a request in bytes. It is small enough for every connection to buffer one.
 	maxBody = 64 << 10
-	// A body beyond usualBody needs room in the budget: up to contextCopies times its size when it is parsed.
+	// A body larger than usualBody must reserve memory from the budget: parsed, it takes up to contextCopies times its size.
 	usualBody, contextCopies = 2 << 10, 40
 	// revisionWait is how long a refetch waits for a revision that another node has announced.
 	revisionWait = time.Second
@@ -58,7 +58,7 @@ func deny(w http.ResponseWriter, r *http.Request, err error) {
 	fail(w, status, key, eval.CodeGeneral, err.Error())
 }
 
-// admit returns the set of a selector. If the caller may not read it, admit answers the request and returns false.
+// admit returns the set that a selector names. If the selector is invalid or access is denied, it writes an error and returns false.
 func admit(w http.ResponseWriter, r *http.Request, selector string) (store.ID, bool) {
 	id, err := store.ParseSelector(store.SelectorOf(r.Context(), selector))
 	if err != nil {
@@ -80,8 +80,8 @@ type Sets interface {
 // Node is the part of serve.Node that OFREP uses.
 type Node interface {
 	Topology() *catalog.Topology
-	AskAny(ctx context.Context, topic string, request []byte) (answer []byte, ok bool)
-	HandleGather(topic string, answer func(request []byte) ([]byte, error))
+	AskAny(ctx context.Context, topic string, request []byte) (resp []byte, ok bool)
+	HandleGather(topic string, handler func(request []byte) ([]byte, error))
 }
 
 // Handler serves the paths of Protocol.
@@ -91,7 +91,7 @@ type Handler struct {
 	count func(id store.ID, key, variant string)
 }
 
-// New returns a handler. It also answers the requests that other nodes pass on.
+// New returns a handler, and registers it for the requests that other nodes forward.
 // The handler calls count for each variant that it serves.
 func New(node Node, sets Sets, count func(id store.ID, key, variant string)) *Handler {
 	h := &Handler{node: node, sets: sets, count: count}
@@ -99,7 +99,7 @@ func New(node Node, sets Sets, count func(id store.ID, key, variant string)) *Ha
 	return h
 }
 
-// request is a request for an evaluation. Nodes pass it on as JSON.
+// request is an evaluation request. Nodes forward it as JSON.
 type request struct {
 	Selector string
 	// Key is empty for all flags.
@@ -167,25 +167,25 @@ func (h *Handler) serveEvaluation(w http.ResponseWriter, r *http.Request, key st
 		}
 	}
 
-	q := &request{
+	req := &request{
 		Selector: id.Selector(), Key: key, Body: body,
 		IfNoneMatch: strings.Join(r.Header.Values("If-None-Match"), ","),
 	}
 
 	if revision, err := strconv.ParseUint(r.URL.Query().Get("flagConfigEtag"), 10, 32); err == nil {
-		q.Revision = uint32(revision)
+		req.Revision = uint32(revision)
 	}
 
 	if h.sets.Ready() {
-		h.answer(r.Context(), w, q)
+		h.respond(r.Context(), w, req)
 		return
 	}
 
-	h.forward(r.Context(), w, q)
+	h.forward(r.Context(), w, req)
 }
 
-// setAt returns a set once it has a revision, or as it is after revisionWait. Behind a balancer, an event and the
-// refetch can involve different nodes.
+// setAt waits up to revisionWait for a set to reach a revision, and returns the set. Behind a load balancer, a refetch can
+// reach a different node than the one that sent the event.
 func (h *Handler) setAt(ctx context.Context, id store.ID, revision uint32) *eval.Set {
 	set, changed := h.sets.Set(id)
 	if set.Revision() >= revision {

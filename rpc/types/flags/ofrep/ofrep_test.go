@@ -84,8 +84,8 @@ func (*fakeNode) Topology() *catalog.Topology { return nil }
 func (n *fakeNode) HandleGather(_ string, f func([]byte) ([]byte, error)) { n.forwarded = f }
 
 func (n *fakeNode) AskAny(_ context.Context, _ string, q []byte) ([]byte, bool) {
-	answer, err := n.other.forwarded(q)
-	return answer, err == nil
+	resp, err := n.other.forwarded(q)
+	return resp, err == nil
 }
 
 func (n *fakeNode) post(path, body string, header ...string) *httptest.ResponseRecorder {
@@ -116,7 +116,7 @@ func expect(t *testing.T, w *httptest.ResponseRecorder, status int, parts ...str
 }
 
 // From open-feature/java-sdk-contrib#1850.
-func TestDisabledFlagIsAnAnswerWithoutValue(t *testing.T) {
+func TestDisabledFlagIsAResultWithoutValue(t *testing.T) {
 	expect(t, newNode(t, document).post("/off", `{"context":{}}`), 200, `{"key":"off","reason":"DISABLED"}`)
 }
 
@@ -195,7 +195,7 @@ func TestNodeWithoutCopyPassesTheCallOn(t *testing.T) {
 	})
 }
 
-func TestBulkEvaluationIsBoundedAndStillAnswersCheapFlags(t *testing.T) {
+func TestBulkEvaluationIsBoundedAndStillEvaluatesCheapFlags(t *testing.T) {
 	var expensive strings.Builder
 	for i := range 300 {
 		fmt.Fprintf(&expensive, `"f%03d": {"state": "ENABLED", %s, "targeting": {"if": [{"$ref": "long"}, "on", "off"]}},`, i, onOff)

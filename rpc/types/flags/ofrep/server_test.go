@@ -74,7 +74,7 @@ func TestRequestsWaitForAStartingNode(t *testing.T) {
 	})
 }
 
-func TestEvaluationsAreAnsweredBeyondTheConnectionLimit(t *testing.T) {
+func TestEvaluationsAreServedBeyondTheConnectionLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, send := listen(t, newNode(t, document), 0)
 		if rest, ofrep := send("GET", "/openapi.json").StatusCode, send("POST", flagsPath).StatusCode; rest != 429 || ofrep != 200 {

@@ -16,21 +16,21 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 )
 
-// Codec gives REST real JSON where the messages have JSON in strings. It copies that JSON as text, so that integers
-// stay exact and errors have the lines of the body.
+// Codec lets REST use JSON values for the protobuf fields that hold JSON in a string. It copies that JSON verbatim, so that
+// integers stay exact and errors have the line numbers of the request body.
 type Codec struct{}
 
 // Decoder implements serve.JSON.
 func (Codec) Decoder(m proto.Message) func([]byte) error {
-	switch q := m.(type) {
+	switch req := m.(type) {
 	case *pb.PutRequest:
-		return envelope{q, "definition", &q.Definition, true, []string{"kind", "killed_variant", "created_at", "updated_at", "updated_by"}}.decode
+		return envelope{req, "definition", &req.Definition, true, []string{"kind", "killed_variant", "created_at", "updated_at", "updated_by"}}.decode
 	case *pb.ApplyRequest:
-		return envelope{q, "document", &q.Document, true, []string{"left_out"}}.decode
+		return envelope{req, "document", &req.Document, true, []string{"left_out"}}.decode
 	case *pb.ExplainAllRequest:
-		return envelope{q, "context", &q.Context, false, nil}.decode
+		return envelope{req, "context", &req.Context, false, nil}.decode
 	case *pb.ExplainRequest:
-		return envelope{q, "context", &q.Context, false, nil}.decode
+		return envelope{req, "context", &req.Context, false, nil}.decode
 	}
 	return nil
 }
@@ -40,8 +40,8 @@ type envelope struct {
 	request proto.Message
 	field   string
 	content *string
-	bare    bool     // the members of the content may stand beside the request's own fields
-	ignored []string // fields of a response that is sent back
+	bare    bool     // the content's members may appear at the top level, next to the request's own fields
+	ignored []string // response-only fields, so that a client can send a response back as a request
 }
 
 func (e envelope) decode(body []byte) error {
@@ -184,7 +184,7 @@ func rewriteList(d protoreflect.MessageDescriptor, text []byte) ([]byte, error) 
 	return fmt.Appendf(nil, "[%s]", bytes.Join(parts, []byte(","))), err
 }
 
-// rewriteField returns the members that stand for a field. Empty JSON is left out, because null is a value.
+// rewriteField returns the JSON members that represent a field. Empty JSON is omitted, because null would be a value.
 func rewriteField(f protoreflect.FieldDescriptor, m member) (_ []member, err error) {
 	switch f.Parent().Name() + "." + f.Name() {
 	case "Item.definition", "ExportResponse.document", "ExplainResponse.value", "Difference.before", "Difference.after":

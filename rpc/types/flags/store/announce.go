@@ -108,8 +108,8 @@ func appendFlags(names []string, id string, set *eval.Set) []string {
 }
 
 // describeSplit returns one plan for all the commits of SetSplit.
-func (s *Store) describeSplit(ctx context.Context, q *pb.SetSplitRequest) (*change.Plan, error) {
-	template := ID{Project: q.Project}
+func (s *Store) describeSplit(ctx context.Context, req *pb.SetSplitRequest) (*change.Plan, error) {
+	template := ID{Project: req.Project}
 	if _, err := s.Current(ctx, template); err != nil {
 		return nil, err
 	}
@@ -117,11 +117,11 @@ func (s *Store) describeSplit(ctx context.Context, q *pb.SetSplitRequest) (*chan
 	var flags []string
 	p := &change.Plan{Kind: change.Flag, Affects: func() []string { return flags }}
 	for _, id := range append([]ID{template}, s.IDs()...) {
-		if set := s.replica(id).set; id.Project == q.Project && splitOf(set) != q.Split {
+		if set := s.replica(id).set; id.Project == req.Project && splitOf(set) != req.Split {
 			flags = appendFlags(flags, id.String(), set)
 			p.Edits = append(p.Edits, change.Edit{
 				Noun: string(eval.Settings), Name: id.String(),
-				Before: change.JSON(settings{Split: splitOf(set)}), After: change.JSON(settings{Split: q.Split}), Schema: definitions{},
+				Before: change.JSON(settings{Split: splitOf(set)}), After: change.JSON(settings{Split: req.Split}), Schema: definitions{},
 			})
 		}
 	}

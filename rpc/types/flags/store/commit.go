@@ -60,12 +60,12 @@ func (s *Store) Current(ctx context.Context, id ID) (*eval.Set, error) {
 
 // catchUp reads the catalog's sequence number with a linearizable query, and waits until the node's copy has reached it.
 // If the query names a request that has already been executed, catchUp returns its idempotency record, and otherwise nil.
-func (s *Store) catchUp(ctx context.Context, q *pb.HeadQuery) (*pb.Receipt, error) {
+func (s *Store) catchUp(ctx context.Context, req *pb.HeadQuery) (*pb.Receipt, error) {
 	if s.node.Topology() == nil {
 		return nil, serve.ErrNoTopology
 	}
 
-	body, err := q.MarshalVT()
+	body, err := req.MarshalVT()
 	if err != nil {
 		return nil, err
 	}
@@ -86,7 +86,7 @@ func (s *Store) catchUp(ctx context.Context, q *pb.HeadQuery) (*pb.Receipt, erro
 	return head.Receipt, s.await(ctx, head.Sequence)
 }
 
-// execute commits a write and waits, for up to catchUpTime, until the other nodes serve it. respond builds the response
+// execute commits a write and waits, for up to catchUpTimeout, until the other nodes serve it. respond builds the response
 // from the stored rows, so a retried request gets the same response as the original.
 func execute[R any](ctx context.Context, s *Store, w write, respond func(*fsm.View, write, *pb.Receipt) (*R, error)) (*R, error) {
 	if err := serve.CheckText("reason", w.request.GetReason()); err != nil {
@@ -118,7 +118,7 @@ func execute[R any](ctx context.Context, s *Store, w write, respond func(*fsm.Vi
 	defer propagation.Wait()
 
 	if receipt.Edits > 0 {
-		ctx, cancel := context.WithTimeout(ctx, catchUpTime)
+		ctx, cancel := context.WithTimeout(ctx, catchUpTimeout)
 		if len(s.node.Topology().Nodes) > 1 {
 			// Followers learn the commit index with the next entry, or only after Raft's commit timeout. A no-op entry avoids that delay.
 			propagation.Go(func() { _, _ = s.node.Do(ctx, serve.CatalogGroup, []fsm.Call{fsm.Noop()}) })
@@ -144,7 +144,7 @@ func execute[R any](ctx context.Context, s *Store, w write, respond func(*fsm.Vi
 // callerOf is like serve.CallerOf, except that a kill proceeds if the shard of its idempotency key is unavailable. That shard
 // only detects the reuse of a key for a different request. The catalog's idempotency record still deduplicates the kill.
 func (s *Store) callerOf(ctx context.Context, request proto.Message) (serve.Caller, error) {
-	if q, ok := request.(*pb.KillRequest); !ok || q.Lift {
+	if req, ok := request.(*pb.KillRequest); !ok || req.Lift {
 		return serve.CallerOf(ctx, s.node, request)
 	}
 
@@ -188,7 +188,7 @@ func (a *attempts) run(ctx context.Context) (*pb.Receipt, error) {
 	// The write lost a race. Queue behind this node's other retrying writers, so that they do not keep invalidating each
 	// other. A kill is too urgent to queue, and a write that holds the reservation would block the writers ahead of it.
 	if !a.kill && !a.mayHoldReservation {
-		lock := a.retrying[xxh3.HashString(a.id.String())%uint64(len(a.retrying))]
+		lock := a.retryLocks[xxh3.HashString(a.id.String())%uint64(len(a.retryLocks))]
 		select {
 		case lock <- struct{}{}:
 			defer func() { <-lock }()
@@ -197,7 +197,7 @@ func (a *attempts) run(ctx context.Context) (*pb.Receipt, error) {
 		}
 	}
 
-	a.askForTurn()
+	a.requestReservation()
 	for {
 		a.metrics.retries.Inc()
 		receipt, err = a.try(ctx)
@@ -214,8 +214,8 @@ func (a *attempts) run(ctx context.Context) (*pb.Receipt, error) {
 	}
 }
 
-// askForTurn makes later commits ask the state machine to reserve the set for this write if they turn out to be stale.
-func (a *attempts) askForTurn() { a.writer = cmp.Or(a.writer, rand.Uint64()|1) }
+// requestReservation makes later commits ask the state machine to reserve the set for this write if they turn out to be stale.
+func (a *attempts) requestReservation() { a.writer = cmp.Or(a.writer, rand.Uint64()|1) }
 
 // try makes one attempt: it brings the node's copy up to date, validates the write against it, and proposes the commit.
 func (a *attempts) try(ctx context.Context) (*pb.Receipt, error) {
@@ -230,7 +230,7 @@ func (a *attempts) try(ctx context.Context) (*pb.Receipt, error) {
 
 	d, err := a.prepare(ctx, a.write)
 	if err != nil {
-		return a.refuse(ctx, err)
+		return a.reject(ctx, err)
 	}
 
 	if err := change.Announce(ctx, d.describe); err != nil {
@@ -249,7 +249,7 @@ func (a *attempts) try(ctx context.Context) (*pb.Receipt, error) {
 	c.Capacity = &pb.Capacity{Sets: maxSetsEver, Items: maxItems, Bytes: maxBytes, HistoryBytes: maxHistoryBytes}
 
 	if c.SizeVT() > chunkBytes {
-		a.askForTurn() // already on the first attempt, because each one uploads the edits again
+		a.requestReservation() // already on the first attempt, because each one uploads the edits again
 		if err := a.stage(ctx, c); err != nil {
 			return nil, err
 		}
@@ -264,9 +264,9 @@ func (a *attempts) try(ctx context.Context) (*pb.Receipt, error) {
 	return receipt, err
 }
 
-// refuse stores a permanent error in the request's idempotency record, so that a delayed duplicate of the request cannot take
+// reject stores a permanent error in the request's idempotency record, so that a delayed duplicate of the request cannot take
 // effect after the client has seen the error. If a duplicate was executed first, its record is returned instead.
-func (a *attempts) refuse(ctx context.Context, cause error) (*pb.Receipt, error) {
+func (a *attempts) reject(ctx context.Context, cause error) (*pb.Receipt, error) {
 	code := serve.CodeOf(cause)
 	if a.requestID == "" || code == fsm.OK || serve.KindOf(cause).Retryable {
 		return nil, cause
@@ -310,8 +310,8 @@ func (s *Store) stage(ctx context.Context, c *pb.Commit) error {
 }
 
 // command proposes one command to the catalog's Raft group and returns its result.
-func (s *Store) command(ctx context.Context, op uint8, q proto.Message) (*pb.Receipt, error) {
-	body, err := codec.Marshal(q)
+func (s *Store) command(ctx context.Context, op uint8, req proto.Message) (*pb.Receipt, error) {
+	body, err := codec.Marshal(req)
 	if err != nil {
 		return nil, err
 	}

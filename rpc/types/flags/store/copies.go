@@ -21,8 +21,8 @@ import (
 
 const (
 	// topicCopy asks a node for the NodeCopy of a set.
-	topicCopy    = "flags/copy"
-	copyPatience = 400 * time.Millisecond
+	topicCopy   = "flags/copy"
+	copyTimeout = 400 * time.Millisecond
 
 	// The maximum numbers of open and of closed watches that a node lists for a set.
 	listedOpen, listedEnded = 20, 10
@@ -108,8 +108,8 @@ func (s *Store) describeCopy(set []byte) ([]byte, error) {
 }
 
 // ListCopies asks all nodes for their revision of a set and for its watchers. It needs no leader.
-func (s *Store) ListCopies(ctx context.Context, q *pb.ListCopiesRequest) (*pb.ListCopiesResponse, error) {
-	id, err := ParseID(q.Project, q.Env)
+func (s *Store) ListCopies(ctx context.Context, req *pb.ListCopiesRequest) (*pb.ListCopiesResponse, error) {
+	id, err := ParseID(req.Project, req.Env)
 	if err != nil {
 		return nil, err
 	}
@@ -119,20 +119,20 @@ func (s *Store) ListCopies(ctx context.Context, q *pb.ListCopiesRequest) (*pb.Li
 		return nil, serve.ErrNoTopology
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, copyPatience)
+	ctx, cancel := context.WithTimeout(ctx, copyTimeout)
 	defer cancel()
 
 	responses := s.node.Gather(ctx, topicCopy, []byte(id.String()))
-	r := &pb.ListCopiesResponse{}
+	resp := &pb.ListCopiesResponse{}
 	for i := range t.Nodes {
 		n := &t.Nodes[i]
 		c := &pb.NodeCopy{}
 		if body, ok := responses[n.ID]; ok && proto.Unmarshal(body, c) == nil {
 			c.Node = n.Name
-			r.Nodes = append(r.Nodes, c)
-			r.Revision = max(r.Revision, c.Revision)
+			resp.Nodes = append(resp.Nodes, c)
+			resp.Revision = max(resp.Revision, c.Revision)
 		} else if n.State != catalog.Removed {
-			r.Silent = append(r.Silent, n.Name)
+			resp.Silent = append(resp.Silent, n.Name)
 		}
 
 		// Read-only keys are often shipped in apps, so only clients with write access see who is watching.
@@ -144,7 +144,7 @@ func (s *Store) ListCopies(ctx context.Context, q *pb.ListCopiesRequest) (*pb.Li
 		}
 	}
 
-	slices.SortFunc(r.Nodes, func(a, b *pb.NodeCopy) int { return cmp.Compare(a.Node, b.Node) })
-	slices.Sort(r.Silent)
-	return r, nil
+	slices.SortFunc(resp.Nodes, func(a, b *pb.NodeCopy) int { return cmp.Compare(a.Node, b.Node) })
+	slices.Sort(resp.Silent)
+	return resp, nil
 }

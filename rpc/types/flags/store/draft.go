@@ -102,12 +102,12 @@ func (d *draft) checkWritten(item *eval.Item) error {
 
 // locate adds a line number to a validation error, if the invalid text is part of the request.
 func (w write) locate(e *eval.Error) {
-	switch q := w.request.(type) {
+	switch req := w.request.(type) {
 	case *pb.ApplyRequest:
-		e.LocateInDocument([]byte(q.Document))
+		e.LocateInDocument([]byte(req.Document))
 	case *pb.PutRequest:
 		if e.Name == w.name {
-			e.Locate([]byte(q.Definition))
+			e.Locate([]byte(req.Definition))
 		}
 	}
 }

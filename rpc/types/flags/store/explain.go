@@ -49,13 +49,13 @@ func (t trial) explain(key string) *pb.ExplainResponse {
 }
 
 // Explain evaluates a flag and lists the steps that led to the result.
-func (s *Store) Explain(ctx context.Context, q *pb.ExplainRequest) (*pb.ExplainResponse, error) {
-	id, name, err := address(q, eval.Flag)
+func (s *Store) Explain(ctx context.Context, req *pb.ExplainRequest) (*pb.ExplainResponse, error) {
+	id, name, err := address(req, eval.Flag)
 	if err != nil {
 		return nil, err
 	}
 
-	t, err := s.newTrial(ctx, id, q.Context, q.At)
+	t, err := s.newTrial(ctx, id, req.Context, req.At)
 	if err != nil {
 		return nil, err
 	}
@@ -66,20 +66,20 @@ func (s *Store) Explain(ctx context.Context, q *pb.ExplainRequest) (*pb.ExplainR
 }
 
 // ExplainAll evaluates a page of flags.
-func (s *Store) ExplainAll(ctx context.Context, q *pb.ExplainAllRequest) (*pb.ExplainAllResponse, error) {
-	id, idErr := ParseID(q.Project, q.Env)
-	size, after, pageErr := parsePage(q.PageSize, q.PageToken)
-	matches, filterErr := filter(&pb.ListRequest{Text: q.Text}, eval.Flag)
+func (s *Store) ExplainAll(ctx context.Context, req *pb.ExplainAllRequest) (*pb.ExplainAllResponse, error) {
+	id, idErr := ParseID(req.Project, req.Env)
+	size, after, pageErr := parsePage(req.PageSize, req.PageToken)
+	matches, filterErr := filter(&pb.ListRequest{Text: req.Text}, eval.Flag)
 	if err := cmp.Or(idErr, pageErr, filterErr); err != nil {
 		return nil, err
 	}
 
-	t, err := s.newTrial(ctx, id, q.Context, q.At)
+	t, err := s.newTrial(ctx, id, req.Context, req.At)
 	if err != nil {
 		return nil, err
 	}
 
-	r := &pb.ExplainAllResponse{}
+	resp := &pb.ExplainAllResponse{}
 	bytes := 0
 	for flag := range t.set.All(eval.Flag, after) {
 		if !matches(flag) {
@@ -89,16 +89,16 @@ func (s *Store) ExplainAll(ctx context.Context, q *pb.ExplainAllRequest) (*pb.Ex
 			return nil, err
 		}
 
-		if n := len(r.Results); n == min(size, maxExplained) || bytes > serve.MaxPageBytes {
-			r.NextPageToken = pageToken(r.Results[n-1].Key)
+		if n := len(resp.Results); n == min(size, maxExplained) || bytes > serve.MaxPageBytes {
+			resp.NextPageToken = pageToken(resp.Results[n-1].Key)
 			break
 		}
 
 		result := t.explain(flag.Key)
 		result.Steps = nil
-		r.Results = append(r.Results, result)
+		resp.Results = append(resp.Results, result)
 		bytes += proto.Size(result)
 	}
 
-	return r, nil
+	return resp, nil
 }

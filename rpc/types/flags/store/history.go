@@ -20,9 +20,9 @@ import (
 )
 
 // History lists the changes of a flag or segment, newest first.
-func (s *Store) History(ctx context.Context, q *pb.HistoryRequest, kind eval.Kind) (*pb.HistoryResponse, error) {
-	id, name, err := address(q, kind)
-	size, position, pageErr := parsePage(q.PageSize, q.PageToken)
+func (s *Store) History(ctx context.Context, req *pb.HistoryRequest, kind eval.Kind) (*pb.HistoryResponse, error) {
+	id, name, err := address(req, kind)
+	size, position, pageErr := parsePage(req.PageSize, req.PageToken)
 	if err := cmp.Or(err, pageErr); err != nil {
 		return nil, err
 	}
@@ -58,11 +58,11 @@ func (s *Store) History(ctx context.Context, q *pb.HistoryRequest, kind eval.Kin
 		v = before
 	}
 
-	r := &pb.HistoryResponse{Changes: list.changes}
+	resp := &pb.HistoryResponse{Changes: list.changes}
 	if v != nil {
-		r.NextPageToken = pageToken(strconv.FormatUint(uint64(v.Revision), 10))
+		resp.NextPageToken = pageToken(strconv.FormatUint(uint64(v.Revision), 10))
 	}
-	return r, nil
+	return resp, nil
 }
 
 // logEntry identifies a version in the history of a set. Entries are ordered by revision, then by item.
@@ -72,9 +72,9 @@ type logEntry struct {
 }
 
 // SetHistory lists the changes of all items of a set, newest first.
-func (s *Store) SetHistory(ctx context.Context, q *pb.SetHistoryRequest) (*pb.HistoryResponse, error) {
-	id, err := ParseID(q.Project, q.Env)
-	size, position, pageErr := parsePage(q.PageSize, q.PageToken)
+func (s *Store) SetHistory(ctx context.Context, req *pb.SetHistoryRequest) (*pb.HistoryResponse, error) {
+	id, err := ParseID(req.Project, req.Env)
+	size, position, pageErr := parsePage(req.PageSize, req.PageToken)
 	if err := cmp.Or(err, pageErr); err != nil {
 		return nil, err
 	}
@@ -105,11 +105,11 @@ func (s *Store) SetHistory(ctx context.Context, q *pb.SetHistoryRequest) (*pb.Hi
 	}
 
 	var list changeList
-	r := &pb.HistoryResponse{}
+	resp := &pb.HistoryResponse{}
 	room := true
 	for _, e := range slices.Backward(entries) {
 		if !room || len(list.changes) == size {
-			r.NextPageToken = pageToken(fmt.Sprint(end.revision, " ", end.item))
+			resp.NextPageToken = pageToken(fmt.Sprint(end.revision, " ", end.item))
 			break
 		}
 
@@ -123,8 +123,8 @@ func (s *Store) SetHistory(ctx context.Context, q *pb.SetHistoryRequest) (*pb.Hi
 		end = e
 	}
 
-	r.Changes = list.changes
-	return r, nil
+	resp.Changes = list.changes
+	return resp, nil
 }
 
 // entriesBefore returns the last n entries before end, oldest first. The log has gaps and can only be read forwards, so the

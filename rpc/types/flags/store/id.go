@@ -66,12 +66,12 @@ type itemRequest interface {
 }
 
 // address validates and returns the set and the item that a request names.
-func address(q itemRequest, kind eval.Kind) (ID, eval.Name, error) {
-	id, err := ParseID(q.GetProject(), q.GetEnv())
-	if err == nil && q.GetKey() == "" {
+func address(req itemRequest, kind eval.Kind) (ID, eval.Name, error) {
+	id, err := ParseID(req.GetProject(), req.GetEnv())
+	if err == nil && req.GetKey() == "" {
 		err = serve.Invalidf("the key of the %s is missing", kind)
 	}
-	return id, eval.Name{Kind: kind, Key: q.GetKey()}, cmp.Or(err, serve.CheckText("key", q.GetKey()))
+	return id, eval.Name{Kind: kind, Key: req.GetKey()}, cmp.Or(err, serve.CheckText("key", req.GetKey()))
 }
 
 func notFound(id ID, name eval.Name) error {

@@ -91,7 +91,7 @@ func TestEmptyingASetMakesRoomForAnother(t *testing.T) {
 	})
 }
 
-func TestAtTheMemoryLimitOnlyGrowthIsRefused(t *testing.T) {
+func TestAtTheMemoryLimitOnlyGrowthIsRejected(t *testing.T) {
 	withStores(t, func(t *testing.T, s, _ testStore) {
 		large := putRequest("large", 1, "")
 		large.Definition = `{"state": "ENABLED", "variants": {"a": "` + strings.Repeat("x", 30_000) + `"}, "defaultVariant": "a"}`

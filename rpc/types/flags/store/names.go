@@ -19,7 +19,7 @@ type setRequest[Q any] interface {
 
 // On returns an operation that requires its role only on the set that the request names.
 func On[Q any, P setRequest[Q]](o serve.Op) serve.Op {
-	return serve.On(o, func(q *Q) string { return NameOf(P(q).GetProject(), P(q).GetEnv()) })
+	return serve.On(o, func(req *Q) string { return NameOf(P(req).GetProject(), P(req).GetEnv()) })
 }
 
 // NameOf returns the name of a set in grants. It does not validate its arguments.

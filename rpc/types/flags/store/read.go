@@ -26,16 +26,16 @@ func (s *Store) Item(id ID, name eval.Name) (*pb.Item, error) {
 
 	rows, done := s.view()
 	defer done()
-	return withTimes(rows, id, item)
+	return itemWithTimes(rows, id, item)
 }
 
-func withTimes(rows *fsm.View, id ID, item *eval.Item) (*pb.Item, error) {
+func itemWithTimes(rows *fsm.View, id ID, item *eval.Item) (*pb.Item, error) {
 	v, err := flags.VersionAt(rows, id.String(), storedName(item.Name), item.Revision)
 	if err != nil {
 		return nil, err
 	}
 
-	r := withoutTimes(item)
+	r := itemWithoutTimes(item)
 	r.CreatedAt = serve.Timestamp(fsm.Time(v.GetCreated()))
 	r.UpdatedAt = serve.Timestamp(fsm.Time(v.GetUpdated()))
 	r.UpdatedBy = v.GetActor()
@@ -43,8 +43,8 @@ func withTimes(rows *fsm.View, id ID, item *eval.Item) (*pb.Item, error) {
 }
 
 // Get returns a flag or segment.
-func (s *Store) Get(ctx context.Context, q *pb.GetRequest, kind eval.Kind) (*pb.Item, error) {
-	id, name, err := address(q, kind)
+func (s *Store) Get(ctx context.Context, req *pb.GetRequest, kind eval.Kind) (*pb.Item, error) {
+	id, name, err := address(req, kind)
 	if err != nil {
 		return nil, err
 	}
@@ -52,19 +52,19 @@ func (s *Store) Get(ctx context.Context, q *pb.GetRequest, kind eval.Kind) (*pb.
 	if _, err := s.Current(ctx, id); err != nil {
 		return nil, err
 	}
-	if q.AtRevision == 0 {
+	if req.AtRevision == 0 {
 		return s.Item(id, name)
 	}
 
 	rows, done := s.view()
 	defer done()
 
-	v, err := flags.VersionAt(rows, id.String(), storedName(name), q.AtRevision)
+	v, err := flags.VersionAt(rows, id.String(), storedName(name), req.AtRevision)
 	if err != nil {
 		return nil, err
 	}
 	if v.GetDefinition() == "" {
-		return nil, notInHistory(name, q.AtRevision)
+		return nil, notInHistory(name, req.AtRevision)
 	}
 	return itemOf(name, v), nil
 }
@@ -92,10 +92,10 @@ func parsePage(asked uint32, token string) (size int, position string, err error
 }
 
 // List lists flags or segments by key.
-func (s *Store) List(ctx context.Context, q *pb.ListRequest, kind eval.Kind) (*pb.ListResponse, error) {
-	id, idErr := ParseID(q.Project, q.Env)
-	size, after, pageErr := parsePage(q.PageSize, q.PageToken)
-	matches, filterErr := filter(q, kind)
+func (s *Store) List(ctx context.Context, req *pb.ListRequest, kind eval.Kind) (*pb.ListResponse, error) {
+	id, idErr := ParseID(req.Project, req.Env)
+	size, after, pageErr := parsePage(req.PageSize, req.PageToken)
+	matches, filterErr := filter(req, kind)
 	if err := cmp.Or(idErr, pageErr, filterErr); err != nil {
 		return nil, err
 	}
@@ -105,9 +105,9 @@ func (s *Store) List(ctx context.Context, q *pb.ListRequest, kind eval.Kind) (*p
 		return nil, err
 	}
 
-	r := &pb.ListResponse{Revision: set.Revision()}
-	if q.Text == "" && q.Owner == "" && q.State == "" && q.Segment == "" {
-		r.Total = new(uint32(set.Len(kind)))
+	resp := &pb.ListResponse{Revision: set.Revision()}
+	if req.Text == "" && req.Owner == "" && req.State == "" && req.Segment == "" {
+		resp.Total = new(uint32(set.Len(kind)))
 	}
 
 	rows, done := s.view()
@@ -120,41 +120,41 @@ func (s *Store) List(ctx context.Context, q *pb.ListRequest, kind eval.Kind) (*p
 		}
 
 		bytes += len(item.JSON)
-		pageFull := len(r.Items) == size || (bytes > serve.MaxPageBytes && len(r.Items) > 0)
+		pageFull := len(resp.Items) == size || (bytes > serve.MaxPageBytes && len(resp.Items) > 0)
 		if pageFull {
-			r.NextPageToken = pageToken(r.Items[len(r.Items)-1].Key)
+			resp.NextPageToken = pageToken(resp.Items[len(resp.Items)-1].Key)
 			break
 		}
 
-		shown, err := withTimes(rows, id, item)
+		shown, err := itemWithTimes(rows, id, item)
 		if err != nil {
 			return nil, err
 		}
-		r.Items = append(r.Items, shown)
+		resp.Items = append(resp.Items, shown)
 	}
 
-	return r, nil
+	return resp, nil
 }
 
 // filter returns a predicate for the items that match all filters of a list request.
-func filter(q *pb.ListRequest, kind eval.Kind) (func(*eval.Item) bool, error) {
-	text := strings.ToLower(q.Text)
-	state := strings.ToLower(q.State)
+func filter(req *pb.ListRequest, kind eval.Kind) (func(*eval.Item) bool, error) {
+	text := strings.ToLower(req.Text)
+	state := strings.ToLower(req.State)
 	if state != "" && (kind != eval.Flag || !slices.Contains([]string{"enabled", "disabled", "killed"}, state)) {
-		return nil, serve.Invalidf("state %.40q: flags are enabled, disabled or killed, and segments have no state", q.State)
+		return nil, serve.Invalidf("state %.40q: flags are enabled, disabled or killed, and segments have no state", req.State)
 	}
 
 	return func(i *eval.Item) bool {
 		switch {
 		case state != "" && state != stateOf(i):
 			return false
-		case q.Owner != "" && !slices.Contains(i.Owners(), q.Owner):
+		case req.Owner != "" && !slices.Contains(i.Owners(), req.Owner):
 			return false
-		case q.Segment != "" && !slices.Contains(i.Uses(), eval.Name{Kind: eval.Segment, Key: q.Segment}):
+		case req.Segment != "" && !slices.Contains(i.Uses(), eval.Name{Kind: eval.Segment, Key: req.Segment}):
 			return false
 		}
 		return strings.Contains(strings.ToLower(i.Key), text) || strings.Contains(strings.ToLower(i.Description()), text)
-	}, cmp.Or(serve.CheckText("text", q.Text), serve.CheckText("owner", q.Owner))
+	}, cmp.Or(serve.CheckText("text", req.Text), serve.CheckText("owner", req.Owner))
 }
 
 func stateOf(flag *eval.Item) string {
@@ -168,19 +168,19 @@ func stateOf(flag *eval.Item) string {
 }
 
 // ListSets lists sets by project and environment.
-func (s *Store) ListSets(ctx context.Context, q *pb.ListSetsRequest) (*pb.ListSetsResponse, error) {
-	size, after, err := parsePage(q.PageSize, q.PageToken)
-	if err == nil && q.Project != "" {
-		err = checkName("project", q.Project)
+func (s *Store) ListSets(ctx context.Context, req *pb.ListSetsRequest) (*pb.ListSetsResponse, error) {
+	size, after, err := parsePage(req.PageSize, req.PageToken)
+	if err == nil && req.Project != "" {
+		err = checkName("project", req.Project)
 	}
 
-	if err := cmp.Or(err, serve.CheckText("text", q.Text)); err != nil {
+	if err := cmp.Or(err, serve.CheckText("text", req.Text)); err != nil {
 		return nil, err
 	}
 	if _, err := s.catchUp(ctx, &pb.HeadQuery{}); err != nil {
 		return nil, err
 	}
-	return s.listSets(ctx, q.Project, strings.ToLower(q.Text), idOf(after), size), nil
+	return s.listSets(ctx, req.Project, strings.ToLower(req.Text), idOf(after), size), nil
 }
 
 // mentions reports whether the name of a set or one of its keys contains text, ignoring case. text must be in lower case.
@@ -205,26 +205,26 @@ func (s *Store) listSets(ctx context.Context, project, text string, after ID, si
 		return (project != "" && id.Project != project) || !own.Has(id.String()) || itemsOf(s.replica(id).set) == 0 || !s.mentions(id, text)
 	})
 
-	r := &pb.ListSetsResponse{Total: uint32(len(ids))}
+	resp := &pb.ListSetsResponse{Total: uint32(len(ids))}
 	ids = slices.DeleteFunc(ids, func(id ID) bool { return id.compare(after) <= 0 })
 	if len(ids) > size {
 		ids = ids[:size]
-		r.NextPageToken = pageToken(ids[size-1].String())
+		resp.NextPageToken = pageToken(ids[size-1].String())
 	}
 
 	for _, id := range ids {
 		set := s.replica(id).set
-		r.Sets = append(r.Sets, &pb.FlagSet{
+		resp.Sets = append(resp.Sets, &pb.FlagSet{
 			Project: id.Project, Env: id.Env, Revision: set.Revision(), Split: splitOf(set),
 			Flags: uint32(set.Len(eval.Flag)), Segments: uint32(set.Len(eval.Segment)),
 		})
 	}
-	return r
+	return resp
 }
 
 // Export returns a set as a document.
-func (s *Store) Export(ctx context.Context, q *pb.ExportRequest) (*pb.ExportResponse, error) {
-	id, err := ParseID(q.Project, q.Env)
+func (s *Store) Export(ctx context.Context, req *pb.ExportRequest) (*pb.ExportResponse, error) {
+	id, err := ParseID(req.Project, req.Env)
 	if err != nil {
 		return nil, err
 	}
@@ -237,7 +237,7 @@ func (s *Store) Export(ctx context.Context, q *pb.ExportRequest) (*pb.ExportResp
 	if err := budget.From(ctx).Reserve(ctx, bytesOf(set)); err != nil {
 		return nil, err
 	}
-	if !q.Flagd {
+	if !req.Flagd {
 		return &pb.ExportResponse{Document: string(set.Document()), Revision: set.Revision()}, nil
 	}
 

@@ -53,23 +53,23 @@ func (d *draft) configure(next settings, prune bool) error {
 
 // SetSplit sets the hashing scheme for the percentage splits of a project. It updates the environments one at a time, so a
 // call that fails must be retried.
-func (s *Store) SetSplit(ctx context.Context, q *pb.SetSplitRequest) (*pb.ListSetsResponse, error) {
-	if err := checkName("project", q.Project); err != nil {
+func (s *Store) SetSplit(ctx context.Context, req *pb.SetSplitRequest) (*pb.ListSetsResponse, error) {
+	if err := checkName("project", req.Project); err != nil {
 		return nil, err
 	}
-	if splits := []string{eval.CurrentSplit, eval.OlderSplit, eval.OlderSplitEverywhere}; !slices.Contains(splits, q.Split) {
-		return nil, serve.Invalidf("split %.40q: use one of %s", q.Split, strings.Join(splits, ", "))
+	if splits := []string{eval.CurrentSplit, eval.OlderSplit, eval.OlderSplitEverywhere}; !slices.Contains(splits, req.Split) {
+		return nil, serve.Invalidf("split %.40q: use one of %s", req.Split, strings.Join(splits, ", "))
 	}
-	if err := change.Announce(ctx, func() (*change.Plan, error) { return s.describeSplit(ctx, q) }); err != nil {
+	if err := change.Announce(ctx, func() (*change.Plan, error) { return s.describeSplit(ctx, req) }); err != nil {
 		return nil, err
 	}
 
 	ctx = change.WithReview(ctx, nil)
 
 	// Update the template first, so that no new environment is created with the previous split.
-	template := ID{Project: q.Project}
-	w := write{id: template, request: q, plan: func(d *draft) error { return d.configure(settings{Split: q.Split}, false) }}
-	if _, err := execute(ctx, s, w, changesAnswer); err != nil {
+	template := ID{Project: req.Project}
+	w := write{id: template, request: req, plan: func(d *draft) error { return d.configure(settings{Split: req.Split}, false) }}
+	if _, err := execute(ctx, s, w, changesResponse); err != nil {
 		return nil, err
 	}
 
@@ -82,14 +82,14 @@ func (s *Store) SetSplit(ctx context.Context, q *pb.SetSplitRequest) (*pb.ListSe
 	}
 
 	for _, w.id = range s.IDs() {
-		if w.id.Project != q.Project {
+		if w.id.Project != req.Project {
 			continue
 		}
-		if _, err := execute(ctx, s, w, changesAnswer); err != nil {
+		if _, err := execute(ctx, s, w, changesResponse); err != nil {
 			return nil, serve.Errorf(serve.OutcomeUnknown, "the split of %s may be unchanged: repeat the request: %v", w.id, err)
 		}
 	}
-	return s.listSets(ctx, q.Project, "", ID{}, maxSets), nil
+	return s.listSets(ctx, req.Project, "", ID{}, maxSets), nil
 }
 
 func splitOf(set *eval.Set) string {

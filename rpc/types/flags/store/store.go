@@ -56,8 +56,8 @@ import (
 const (
 	// topicAwait asks a node to respond once its copy has reached a sequence number.
 	topicAwait = "flags/await"
-	// catchUpTime is how long writers and watchers wait for a node that is behind.
-	catchUpTime = 2 * time.Second
+	// catchUpTimeout is how long writers and watchers wait for a node that is behind.
+	catchUpTimeout = 2 * time.Second
 	// joinPoll is how often a joining node checks whether it has the whole catalog.
 	joinPoll = 20 * time.Millisecond
 	// maxJitter is the largest backward step of the node's time, in milliseconds, that Now hides. A larger one is a clock correction.
@@ -75,8 +75,8 @@ type Store struct {
 	watches   watches
 	now       atomic.Int64 // the last result of Now, in Unix milliseconds
 	ready     atomic.Bool
-	// retrying holds striped locks, indexed by the hash of a set's name, on which writers queue after a conflict.
-	retrying [64]chan struct{}
+	// retryLocks holds striped locks, indexed by the hash of a set's name, on which writers queue after a conflict.
+	retryLocks [64]chan struct{}
 
 	mu       sync.RWMutex // guards the fields below
 	sets     map[ID]*replica
@@ -102,8 +102,8 @@ func Open(env serve.Env) (*Store, error) {
 		missing: &replica{changed: make(chan struct{})}, advanced: make(chan struct{}), watches: watches{open: make(map[*watch]bool)},
 	}
 
-	for i := range s.retrying {
-		s.retrying[i] = make(chan struct{}, 1)
+	for i := range s.retryLocks {
+		s.retryLocks[i] = make(chan struct{}, 1)
 	}
 
 	// Subscribe before the first load, so that no change is missed. Notifications are coalesced.
@@ -137,7 +137,7 @@ func Open(env serve.Env) (*Store, error) {
 			return nil, errors.New("malformed sequence number")
 		}
 
-		ctx, cancel := context.WithTimeout(ctx, catchUpTime)
+		ctx, cancel := context.WithTimeout(ctx, catchUpTimeout)
 		defer cancel()
 		return nil, s.await(ctx, sequence)
 	})

@@ -210,7 +210,7 @@ func TestTheLoserOfARaceIsValidatedAgain(t *testing.T) {
 	}
 }
 
-func TestANodeThatIsBehindCatchesUpBeforeItAnswers(t *testing.T) {
+func TestANodeThatIsBehindCatchesUpBeforeItResponds(t *testing.T) {
 	withStores(t, func(t *testing.T, fast, slow testStore) {
 		fast.put("a", 1)
 		slow.ok(slow.Get(t.Context(), &pb.GetRequest{Project: "shop", Key: "a"}, eval.Flag))
@@ -255,8 +255,8 @@ func TestAWatcherThatDoesNotReadIsDropped(t *testing.T) {
 
 		close(s.leave)
 		want("UNAVAILABLE")
-		if got := time.Since(start); got != stallTime {
-			t.Errorf("got %v, want %v for the first watch and no time for the one on a closing node", got, stallTime)
+		if got := time.Since(start); got != stallTimeout {
+			t.Errorf("got %v, want %v for the first watch and no time for the one on a closing node", got, stallTimeout)
 		}
 	})
 }

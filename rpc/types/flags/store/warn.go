@@ -22,8 +22,8 @@ func (d *draft) warnOfEffects(next *eval.Set) {
 		if item.Killed != "" {
 			killed = append(killed, item.Name)
 		}
-		for _, doubt := range item.Doubts() {
-			d.warnf("%s: %s", item.Name, doubt)
+		for _, warning := range item.Warnings() {
+			d.warnf("%s: %s", item.Name, warning)
 		}
 	}
 

@@ -18,8 +18,8 @@ import (
 const (
 	// heartbeat is the interval of empty updates on an idle watch. The API promises a message every five seconds.
 	heartbeat = 4 * time.Second
-	// stallTime is how long a watcher may take to accept a message. A blocked watcher pins an old revision in memory.
-	stallTime = 30 * time.Second
+	// stallTimeout is how long a watcher may take to accept a message. A blocked watcher pins an old revision in memory.
+	stallTimeout = 30 * time.Second
 	// updateBytes is the size at which an update continues in another message.
 	updateBytes = 128 << 10
 	// maxResumed is the number of missed items at which a watcher gets a snapshot instead of a delta. A snapshot is streamed
@@ -43,8 +43,8 @@ type watcher struct {
 // later change. It returns when ctx is canceled, the node shuts down or sending fails.
 //
 // send must not modify the items. A blocked call of send must return once Watch has returned, as Send on a gRPC stream does.
-func (s *Store) Watch(ctx context.Context, q *pb.WatchRequest, send func(*pb.Update) error) error {
-	id, err := ParseID(q.Project, q.Env)
+func (s *Store) Watch(ctx context.Context, req *pb.WatchRequest, send func(*pb.Update) error) error {
+	id, err := ParseID(req.Project, req.Env)
 	if err != nil {
 		return err
 	}
@@ -57,12 +57,12 @@ func (s *Store) Watch(ctx context.Context, q *pb.WatchRequest, send func(*pb.Upd
 
 	// The client's revision is meaningless if it comes from a different cluster.
 	w := &watcher{Store: s, id: id, cluster: s.node.Topology().Cluster.ID, deliver: send}
-	if q.ClusterId == "" || q.ClusterId == w.cluster {
-		w.revision = q.Revision
+	if req.ClusterId == "" || req.ClusterId == w.cluster {
+		w.revision = req.Revision
 	}
 
 	// The client may come from a node that is ahead of this one. Its revision must never go backwards.
-	r, err := w.next(ctx, w.revision, catchUpTime)
+	r, err := w.next(ctx, w.revision, catchUpTimeout)
 	if err == nil && r.set.Revision() < w.revision {
 		return serve.Errorf(serve.Unavailable, "this node has revision %d of %s, not yet %d: watch another node", r.set.Revision(), id, w.revision)
 	}
@@ -182,7 +182,7 @@ func (w *watcher) missed(r *replica) (items []*pb.Item, ok bool, err error) {
 	return delta(r.set, w.revision, names), true, nil
 }
 
-// send adds the watcher's revision and the node's status to an update, and delivers it within stallTime.
+// send adds the watcher's revision and the node's status to an update, and delivers it within stallTimeout.
 func (w *watcher) send(u *pb.Update) error {
 	_, hasLeader := w.node.CatalogStatus()
 	u.Revision = w.revision
@@ -198,8 +198,8 @@ func (w *watcher) send(u *pb.Update) error {
 		return err
 	case <-w.closing:
 		return errClosing
-	case <-time.After(stallTime):
-		return serve.Errorf(serve.Unavailable, "the watcher has not read for %v: watch again", stallTime)
+	case <-time.After(stallTimeout):
+		return serve.Errorf(serve.Unavailable, "the watcher has not read for %v: watch again", stallTimeout)
 	}
 }
 
@@ -210,7 +210,7 @@ func delta(set *eval.Set, from uint32, names []eval.Name) []*pb.Item {
 		if item := set.Get(name); item == nil {
 			items = append(items, &pb.Item{Kind: string(name.Kind), Key: name.Key, Revision: set.Revision()})
 		} else if item.Revision > from {
-			items = append(items, withoutTimes(item))
+			items = append(items, itemWithoutTimes(item))
 		}
 	}
 	return items
@@ -220,7 +220,7 @@ func allItems(set *eval.Set) iter.Seq[*pb.Item] {
 	return func(yield func(*pb.Item) bool) {
 		for _, kind := range []eval.Kind{eval.Settings, eval.Segment, eval.Flag} {
 			for item := range set.All(kind, "") {
-				if !yield(withoutTimes(item)) {
+				if !yield(itemWithoutTimes(item)) {
 					return
 				}
 			}
@@ -228,6 +228,6 @@ func allItems(set *eval.Set) iter.Seq[*pb.Item] {
 	}
 }
 
-func withoutTimes(i *eval.Item) *pb.Item {
+func itemWithoutTimes(i *eval.Item) *pb.Item {
 	return &pb.Item{Kind: string(i.Kind), Key: i.Key, Definition: i.JSON, Revision: i.Revision, KilledVariant: i.Killed}
 }

@@ -18,32 +18,32 @@ import (
 )
 
 // Put creates or replaces a flag or segment.
-func (s *Store) Put(ctx context.Context, q *pb.PutRequest, kind eval.Kind) (*pb.Item, error) {
-	id, name, err := address(q, kind)
+func (s *Store) Put(ctx context.Context, req *pb.PutRequest, kind eval.Kind) (*pb.Item, error) {
+	id, name, err := address(req, kind)
 	if err != nil {
 		return nil, err
 	}
 
-	item, err := eval.Parse(name, []byte(q.Definition))
+	item, err := eval.Parse(name, []byte(req.Definition))
 	if err != nil {
 		return nil, invalid(err)
 	}
 
-	return execute(ctx, s, write{id, name, q, func(d *draft) error {
+	return execute(ctx, s, write{id, name, req, func(d *draft) error {
 		d.put(item, "", "")
-		return d.expect(name, q.Revision)
-	}}, itemAnswer)
+		return d.expect(name, req.Revision)
+	}}, itemResponse)
 }
 
 // Delete deletes a flag or segment that is not in use.
-func (s *Store) Delete(ctx context.Context, q *pb.DeleteRequest, kind eval.Kind) (*pb.WriteResponse, error) {
-	id, name, err := address(q, kind)
+func (s *Store) Delete(ctx context.Context, req *pb.DeleteRequest, kind eval.Kind) (*pb.WriteResponse, error) {
+	id, name, err := address(req, kind)
 	if err != nil {
 		return nil, err
 	}
 
-	return execute(ctx, s, write{id, name, q, func(d *draft) error {
-		item, err := d.existing(name, q.Revision)
+	return execute(ctx, s, write{id, name, req, func(d *draft) error {
+		item, err := d.existing(name, req.Revision)
 		if err != nil {
 			return err
 		}
@@ -53,8 +53,8 @@ func (s *Store) Delete(ctx context.Context, q *pb.DeleteRequest, kind eval.Kind)
 		}
 
 		d.remove(item)
-		return checkNotKilled(item, q.Lift)
-	}}, changesAnswer)
+		return checkNotKilled(item, req.Lift)
+	}}, changesResponse)
 }
 
 // checkNotKilled rejects the deletion of a killed flag, unless the request also lifts the kill.
@@ -66,16 +66,16 @@ func checkNotKilled(item *eval.Item, lift bool) error {
 }
 
 // DeleteSet deletes all flags and segments of a set.
-func (s *Store) DeleteSet(ctx context.Context, q *pb.DeleteSetRequest) (*pb.WriteResponse, error) {
-	id, err := ParseID(q.Project, q.Env)
-	if err == nil && q.Env == "" {
+func (s *Store) DeleteSet(ctx context.Context, req *pb.DeleteSetRequest) (*pb.WriteResponse, error) {
+	id, err := ParseID(req.Project, req.Env)
+	if err == nil && req.Env == "" {
 		err = serve.Invalidf("env is missing: name the environment to delete, even if it is default")
 	}
 	if err != nil {
 		return nil, err
 	}
 
-	return s.change(ctx, q.DryRun, write{id: id, request: q, plan: func(d *draft) error {
+	return s.change(ctx, req.DryRun, write{id: id, request: req, plan: func(d *draft) error {
 		if itemsOf(d.base) == 0 {
 			return fsm.Errorf(fsm.NotFound, "there is no flag set %s", id)
 		}
@@ -83,7 +83,7 @@ func (s *Store) DeleteSet(ctx context.Context, q *pb.DeleteSetRequest) (*pb.Writ
 		d.commit.Isolation = pb.Isolation_ISOLATION_SET
 		for _, kind := range []eval.Kind{eval.Flag, eval.Segment} {
 			for item := range d.base.All(kind, "") {
-				if err := checkNotKilled(item, q.Lift); err != nil {
+				if err := checkNotKilled(item, req.Lift); err != nil {
 					return err
 				}
 				d.remove(item)
@@ -95,14 +95,14 @@ func (s *Store) DeleteSet(ctx context.Context, q *pb.DeleteSetRequest) (*pb.Writ
 
 // Switch enables a boolean flag and makes a variant with the given value its default. It returns a Conflict error if the flag
 // has no such variant, or if targeting, a rollout or a kill would override the default.
-func (s *Store) Switch(ctx context.Context, q *pb.SwitchRequest, value bool) (*pb.Item, error) {
-	id, name, err := address(q, eval.Flag)
+func (s *Store) Switch(ctx context.Context, req *pb.SwitchRequest, value bool) (*pb.Item, error) {
+	id, name, err := address(req, eval.Flag)
 	if err != nil {
 		return nil, err
 	}
 
-	return execute(ctx, s, write{id, name, q, func(d *draft) error {
-		item, err := d.existing(name, q.Revision)
+	return execute(ctx, s, write{id, name, req, func(d *draft) error {
+		item, err := d.existing(name, req.Revision)
 		if err != nil {
 			return err
 		}
@@ -145,7 +145,7 @@ func (s *Store) Switch(ctx context.Context, q *pb.SwitchRequest, value bool) (*p
 			d.put(item, "", "")
 		}
 		return invalid(err)
-	}}, itemAnswer)
+	}}, itemResponse)
 }
 
 // enumerate formats names for a message, truncating a long list.
@@ -163,24 +163,24 @@ func enumerate(names []eval.Name) string {
 }
 
 // Kill kills a flag or lifts its kill. action is recorded in the history; the default is kill or lift.
-func (s *Store) Kill(ctx context.Context, q *pb.KillRequest, action string) (*pb.Item, error) {
-	id, name, err := address(q, eval.Flag)
+func (s *Store) Kill(ctx context.Context, req *pb.KillRequest, action string) (*pb.Item, error) {
+	id, name, err := address(req, eval.Flag)
 	if err != nil {
 		return nil, err
 	}
-	if q.Lift && q.Variant != "" {
+	if req.Lift && req.Variant != "" {
 		return nil, serve.Invalidf("lift and variant exclude each other: remove one of them")
 	}
 
-	return execute(ctx, s, write{id, name, q, func(d *draft) error {
-		item, err := d.existing(name, q.Revision)
+	return execute(ctx, s, write{id, name, req, func(d *draft) error {
+		item, err := d.existing(name, req.Revision)
 		if err != nil {
 			return err
 		}
 
 		edit := &pb.Edit{Item: storedName(name), Action: cmp.Or(action, "lift")}
-		if !q.Lift {
-			edit.KilledVariant = cmp.Or(q.Variant, item.OffVariant(), item.Killed)
+		if !req.Lift {
+			edit.KilledVariant = cmp.Or(req.Variant, item.OffVariant(), item.Killed)
 			edit.Action = cmp.Or(action, "kill")
 
 			variants := strings.Join(item.Variants(), ", ")
@@ -188,7 +188,7 @@ func (s *Store) Kill(ctx context.Context, q *pb.KillRequest, action string) (*pb
 				return serve.Invalidf("flag %q has no off variant: name the variant to serve, one of %.500s", name.Key, variants)
 			}
 			if !slices.Contains(item.Variants(), edit.KilledVariant) {
-				return serve.Invalidf("flag %q has no variant %.100q: use one of %.500s", name.Key, q.Variant, variants)
+				return serve.Invalidf("flag %q has no variant %.100q: use one of %.500s", name.Key, req.Variant, variants)
 			}
 		}
 
@@ -197,22 +197,22 @@ func (s *Store) Kill(ctx context.Context, q *pb.KillRequest, action string) (*pb
 			d.commit.Edits = []*pb.Edit{edit}
 		}
 		return nil
-	}}, itemAnswer)
+	}}, itemResponse)
 }
 
 // Revert writes an earlier definition again. action is recorded in the history; the default is revert.
-func (s *Store) Revert(ctx context.Context, q *pb.RevertRequest, kind eval.Kind, action string) (*pb.Item, error) {
-	id, name, err := address(q, kind)
+func (s *Store) Revert(ctx context.Context, req *pb.RevertRequest, kind eval.Kind, action string) (*pb.Item, error) {
+	id, name, err := address(req, kind)
 	if err != nil {
 		return nil, err
 	}
 
-	return execute(ctx, s, write{id, name, q, func(d *draft) error {
-		if err := d.expect(name, q.Revision); err != nil {
+	return execute(ctx, s, write{id, name, req, func(d *draft) error {
+		if err := d.expect(name, req.Revision); err != nil {
 			return err
 		}
 
-		definition, killed, err := s.earlier(id, d.base, name, q.ToRevision)
+		definition, killed, err := s.earlier(id, d.base, name, req.ToRevision)
 		if err != nil {
 			return err
 		}
@@ -222,7 +222,7 @@ func (s *Store) Revert(ctx context.Context, q *pb.RevertRequest, kind eval.Kind,
 			d.put(item, cmp.Or(action, "revert"), killed)
 		}
 		return invalid(err)
-	}}, itemAnswer)
+	}}, itemResponse)
 }
 
 // earlier returns the definition that an item had at the revision to, or its previous definition if to is 0. For a deleted
@@ -270,25 +270,25 @@ func (s *Store) earlier(id ID, set *eval.Set, name eval.Name, to uint32) (defini
 }
 
 // Promote copies the definition of a flag to another environment.
-func (s *Store) Promote(ctx context.Context, q *pb.PromoteRequest) (*pb.WriteResponse, error) {
-	from, name, err := address(q, eval.Flag)
-	if err := cmp.Or(err, checkName("to_env", q.ToEnv)); err != nil {
+func (s *Store) Promote(ctx context.Context, req *pb.PromoteRequest) (*pb.WriteResponse, error) {
+	from, name, err := address(req, eval.Flag)
+	if err := cmp.Or(err, checkName("to_env", req.ToEnv)); err != nil {
 		return nil, err
 	}
 
-	to := ID{from.Project, q.ToEnv}
+	to := ID{from.Project, req.ToEnv}
 	if to == from {
 		return nil, serve.Invalidf("env and to_env are both %q: name another environment", to.Env)
 	}
 
-	return s.change(ctx, q.DryRun, write{to, name, q, func(d *draft) error {
+	return s.change(ctx, req.DryRun, write{to, name, req, func(d *draft) error {
 		source := s.replica(from).set
 		item := source.Get(name)
 		if item == nil {
 			return notFound(from, name)
 		}
 
-		if missing := lacking(d.base, source, item); len(missing) > 0 {
+		if missing := missingDependencies(d.base, source, item); len(missing) > 0 {
 			return serve.Invalidf("%s lacks %s, which flag %q needs: first put the segments there, and promote the flags", to, enumerate(missing), name.Key)
 		}
 		if target := d.base.Get(name); item.Killed != "" && (target == nil || target.Killed == "") {
@@ -297,12 +297,12 @@ func (s *Store) Promote(ctx context.Context, q *pb.PromoteRequest) (*pb.WriteRes
 
 		d.warnOfDifferences(source, from, item)
 		d.put(item, "promote", "")
-		return d.expect(name, q.Revision)
+		return d.expect(name, req.Revision)
 	}})
 }
 
-// lacking returns the direct and indirect dependencies of an item that must first be copied from source to target.
-func lacking(target, source *eval.Set, item *eval.Item) (missing []eval.Name) {
+// missingDependencies returns the direct and indirect dependencies of an item that must first be copied from source to target.
+func missingDependencies(target, source *eval.Set, item *eval.Item) (missing []eval.Name) {
 	seen := make(map[eval.Name]bool)
 	for queue := slices.Clone(item.Uses()); len(queue) > 0; queue = queue[1:] {
 		if name := queue[0]; !seen[name] && target.Get(name) == nil {
@@ -317,13 +317,13 @@ func lacking(target, source *eval.Set, item *eval.Item) (missing []eval.Name) {
 }
 
 // Apply atomically writes the items of a document.
-func (s *Store) Apply(ctx context.Context, q *pb.ApplyRequest) (*pb.WriteResponse, error) {
-	id, err := ParseID(q.Project, q.Env)
+func (s *Store) Apply(ctx context.Context, req *pb.ApplyRequest) (*pb.WriteResponse, error) {
+	id, err := ParseID(req.Project, req.Env)
 	if err != nil {
 		return nil, err
 	}
 
-	items, err := eval.ParseDocument([]byte(q.Document))
+	items, err := eval.ParseDocument([]byte(req.Document))
 	if err != nil {
 		return nil, invalid(err)
 	}
@@ -333,9 +333,9 @@ func (s *Store) Apply(ctx context.Context, q *pb.ApplyRequest) (*pb.WriteRespons
 		named[item.Name] = item
 	}
 
-	return s.change(ctx, q.DryRun, write{id: id, request: q, plan: func(d *draft) error {
-		if q.Revision != nil && *q.Revision != d.base.Revision() {
-			return fsm.Errorf(fsm.Conflict, "%s has revision %d, not %d: read it again", id, d.base.Revision(), *q.Revision)
+	return s.change(ctx, req.DryRun, write{id: id, request: req, plan: func(d *draft) error {
+		if req.Revision != nil && *req.Revision != d.base.Revision() {
+			return fsm.Errorf(fsm.Conflict, "%s has revision %d, not %d: read it again", id, d.base.Revision(), *req.Revision)
 		}
 
 		d.commit.Isolation = pb.Isolation_ISOLATION_SET // the result also depends on the items that need no edit
@@ -348,7 +348,7 @@ func (s *Store) Apply(ctx context.Context, q *pb.ApplyRequest) (*pb.WriteRespons
 			}
 		}
 
-		if q.Prune {
+		if req.Prune {
 			gone, killed := d.base.Prunable(func(name eval.Name) bool { return named[name] != nil })
 			for _, item := range gone {
 				d.remove(item)
@@ -358,14 +358,14 @@ func (s *Store) Apply(ctx context.Context, q *pb.ApplyRequest) (*pb.WriteRespons
 			}
 		}
 
-		return d.configure(settingsOf(named[eval.Name{Kind: eval.Settings}]), q.Prune)
+		return d.configure(settingsOf(named[eval.Name{Kind: eval.Settings}]), req.Prune)
 	}})
 }
 
 // change executes a write. In a dry run, it only validates the write and lists the changes that it would make.
 func (s *Store) change(ctx context.Context, dryRun bool, w write) (*pb.WriteResponse, error) {
 	if !dryRun {
-		return execute(ctx, s, w, changesAnswer)
+		return execute(ctx, s, w, changesResponse)
 	}
 	if _, err := s.Current(ctx, w.id); err != nil {
 		return nil, err
@@ -393,8 +393,8 @@ func (s *Store) change(ctx context.Context, dryRun bool, w write) (*pb.WriteResp
 	return &pb.WriteResponse{Revision: d.commit.Base, Changes: list.changes, Total: uint32(len(d.commit.Edits))}, nil
 }
 
-// itemAnswer builds the response to a write that returns the written item.
-func itemAnswer(rows *fsm.View, w write, r *pb.Receipt) (*pb.Item, error) {
+// itemResponse builds the response to a write that returns the written item.
+func itemResponse(rows *fsm.View, w write, r *pb.Receipt) (*pb.Item, error) {
 	v, err := flags.VersionAt(rows, w.id.String(), storedName(w.name), r.Revision)
 	if err != nil {
 		return nil, err
@@ -403,8 +403,8 @@ func itemAnswer(rows *fsm.View, w write, r *pb.Receipt) (*pb.Item, error) {
 	return itemOf(w.name, v), nil
 }
 
-// changesAnswer builds the response to a write that returns a list of changes.
-func changesAnswer(rows *fsm.View, w write, r *pb.Receipt) (*pb.WriteResponse, error) {
+// changesResponse builds the response to a write that returns a list of changes.
+func changesResponse(rows *fsm.View, w write, r *pb.Receipt) (*pb.WriteResponse, error) {
 	var list changeList
 	if r.Edits > 0 {
 		if err := eachChange(rows, w.id, r.Revision-1, r.Revision, list.add); err != nil {

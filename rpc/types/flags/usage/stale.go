@@ -22,25 +22,25 @@ const (
 	keysPerQuery = 256
 )
 
-func (s *Service) listStale(ctx context.Context, q *pb.ListStaleRequest) (*pb.ListStaleResponse, error) {
-	days, badDays := checkDays(q.Days)
-	size, badSize := serve.PageSize(q.PageSize)
+func (s *Service) listStale(ctx context.Context, req *pb.ListStaleRequest) (*pb.ListStaleResponse, error) {
+	days, badDays := checkDays(req.Days)
+	size, badSize := serve.PageSize(req.PageSize)
 
-	id, set, err := s.flags.Lookup(q.Project, q.Env)
+	id, set, err := s.flags.Lookup(req.Project, req.Env)
 	if err := cmp.Or(badDays, badSize, err); err != nil {
 		return nil, err
 	}
-	if len(q.Keys) > keysPerQuery {
-		return nil, serve.Invalidf("the request has %d keys, the maximum is %d: split it", len(q.Keys), keysPerQuery)
+	if len(req.Keys) > keysPerQuery {
+		return nil, serve.Invalidf("the request has %d keys, the maximum is %d: split it", len(req.Keys), keysPerQuery)
 	}
 
 	since := s.flags.Now().Add(-time.Duration(days) * 24 * time.Hour)
-	keys, next, err := s.settled(id, set, candidates(set, q), since)
+	keys, next, err := s.settled(id, set, candidates(set, req), since)
 	if err != nil {
 		return nil, err
 	}
 
-	r := &pb.ListStaleResponse{NextPageToken: next}
+	resp := &pb.ListStaleResponse{NextPageToken: next}
 	for part := range slices.Chunk(keys, keysPerQuery) {
 		rows, err := serve.Ask[pb.UsageRows](ctx, s.node, state.TypeID, state.OpUsage, &pb.UsageQuery{Project: id.Project, Env: id.Env, Keys: part, Brief: true})
 		if err != nil {
@@ -53,36 +53,36 @@ func (s *Service) listStale(ctx context.Context, q *pb.ListStaleRequest) (*pb.Li
 				continue
 			}
 
-			if len(r.Flags) == size {
-				r.NextPageToken = r.Flags[size-1].Key
-				return r, nil
+			if len(resp.Flags) == size {
+				resp.NextPageToken = resp.Flags[size-1].Key
+				return resp, nil
 			}
 
 			f.Key, f.Owners = part[i], set.Get(eval.Name{Kind: eval.Flag, Key: part[i]}).Owners()
-			r.Flags = append(r.Flags, f)
+			resp.Flags = append(resp.Flags, f)
 		}
 	}
 
-	return r, nil
+	return resp, nil
 }
 
 // candidates returns the flags that a request examines, by key.
-func candidates(set *eval.Set, q *pb.ListStaleRequest) iter.Seq[*eval.Item] {
-	if len(q.Keys) == 0 {
-		return set.All(eval.Flag, q.PageToken)
+func candidates(set *eval.Set, req *pb.ListStaleRequest) iter.Seq[*eval.Item] {
+	if len(req.Keys) == 0 {
+		return set.All(eval.Flag, req.PageToken)
 	}
 
 	var flags []*eval.Item
-	for _, key := range slices.Compact(slices.Sorted(slices.Values(q.Keys))) {
-		if flag := set.Get(eval.Name{Kind: eval.Flag, Key: key}); flag != nil && key > q.PageToken {
+	for _, key := range slices.Compact(slices.Sorted(slices.Values(req.Keys))) {
+		if flag := set.Get(eval.Name{Kind: eval.Flag, Key: key}); flag != nil && key > req.PageToken {
 			flags = append(flags, flag)
 		}
 	}
 	return slices.Values(flags)
 }
 
-// settled returns the flags that no other flag needs, and that neither a write nor a rollout has changed
-// since a time. next is the last key that it examined, or empty at the end of the set.
+// settled returns the flags that are not prerequisites and that neither a write nor a rollout has changed since the given
+// time. next is the last key that it examined, or empty at the end of the set.
 func (s *Service) settled(id store.ID, set *eval.Set, flags iter.Seq[*eval.Item], since time.Time) (keys []string, next string, err error) {
 	var examined []*eval.Item
 	for flag := range flags {

@@ -86,38 +86,38 @@ func (s *Service) flush(ctx context.Context, timeout time.Duration) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 
-	s.counter.Flush(func(q *pb.UsageReport) (keep bool) {
+	s.counter.Flush(func(req *pb.UsageReport) (keep bool) {
 		if ctx.Err() != nil {
 			return true
 		}
-		_, err := serve.Ask[pb.Acknowledged](ctx, s.node, state.TypeID, state.OpReport, q)
+		_, err := serve.Ask[pb.Acknowledged](ctx, s.node, state.TypeID, state.OpReport, req)
 		return err != nil && fsm.Safe(err)
 	})
 }
 
-// prepare checks a report, and removes the flags and variants that do not exist. Callers need only the role read, so they
-// must not be able to create rows or to displace the counts of real variants.
-func (s *Service) prepare(q *pb.UsageReport) error {
-	_, set, err := s.flags.Lookup(q.Project, q.Env)
+// prepare validates a report and removes the flags and variants that do not exist. Reporting requires only the read role, so
+// a client must not be able to create arbitrary rows or to evict the counts of real variants.
+func (s *Service) prepare(req *pb.UsageReport) error {
+	_, set, err := s.flags.Lookup(req.Project, req.Env)
 	if err != nil {
 		return err
 	}
-	if len(q.Served) > pb.MaxServed {
-		return serve.Invalidf("the report has %d counts, the maximum is %d: split it", len(q.Served), pb.MaxServed)
+	if len(req.Served) > pb.MaxServed {
+		return serve.Invalidf("the report has %d counts, the maximum is %d: split it", len(req.Served), pb.MaxServed)
 	}
 
-	for _, c := range q.Served {
+	for _, c := range req.Served {
 		if err := serve.CheckText("variant", c.GetVariant()); err != nil {
 			return err
 		}
 	}
 
-	q.Served = slices.DeleteFunc(q.Served, func(c *pb.Served) bool {
+	req.Served = slices.DeleteFunc(req.Served, func(c *pb.Served) bool {
 		flag := set.Get(eval.Name{Kind: eval.Flag, Key: c.GetKey()})
 		return c.GetCount() == 0 || flag == nil || (c.Variant != "" && !slices.Contains(flag.Variants(), c.Variant))
 	})
 
-	for _, c := range q.Served {
+	for _, c := range req.Served {
 		s.bySDK.Add(float64(c.Count))
 	}
 	return nil
@@ -130,22 +130,22 @@ func checkDays(asked uint32) (int64, error) {
 	return int64(cmp.Or(asked, defaultDays)), nil
 }
 
-func (s *Service) getUsage(ctx context.Context, q *pb.UsageRequest) (*pb.Usage, error) {
-	days, err := checkDays(q.Days)
+func (s *Service) getUsage(ctx context.Context, req *pb.UsageRequest) (*pb.Usage, error) {
+	days, err := checkDays(req.Days)
 	if err != nil {
 		return nil, err
 	}
 
-	id, _, err := s.flags.Lookup(q.Project, q.Env)
+	id, _, err := s.flags.Lookup(req.Project, req.Env)
 	if err != nil {
 		return nil, err
 	}
 
-	if _, err := s.flags.Item(id, eval.Name{Kind: eval.Flag, Key: q.Key}); err != nil {
+	if _, err := s.flags.Item(id, eval.Name{Kind: eval.Flag, Key: req.Key}); err != nil {
 		return nil, err
 	}
 
-	rows, err := serve.Ask[pb.UsageRows](ctx, s.node, state.TypeID, state.OpUsage, &pb.UsageQuery{Project: id.Project, Env: id.Env, Keys: []string{q.Key}})
+	rows, err := serve.Ask[pb.UsageRows](ctx, s.node, state.TypeID, state.OpUsage, &pb.UsageQuery{Project: id.Project, Env: id.Env, Keys: []string{req.Key}})
 	if err != nil {
 		return nil, err
 	}

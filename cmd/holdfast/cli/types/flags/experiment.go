@@ -42,42 +42,42 @@ func (s *scope) experiment() *cobra.Command {
 		},
 	)
 
-	q := &pb.ResultsRequest{}
+	req := &pb.ResultsRequest{}
 	results := s.command("results KEY", "Compare each variant with the control", example+"results new-checkout --confidence 0.99", func(ctx context.Context, c call) error {
-		q.Key = c.args[0]
-		r, err := c.flags.Results(ctx, q)
+		req.Key = c.args[0]
+		resp, err := c.flags.Results(ctx, req)
 		if err != nil {
 			return err
 		}
-		return s.Print(r, resultsTable(r))
+		return s.Print(resp, resultsTable(resp))
 	})
 
-	results.Flags().Float64Var(&q.Confidence, "confidence", 0.95, "confidence level of intervals and verdicts")
+	results.Flags().Float64Var(&req.Confidence, "confidence", 0.95, "confidence level of intervals and verdicts")
 	cmd.AddCommand(results)
 	return cmd
 }
 
-func resultsTable(r *pb.ExperimentResults) *cli.Table {
+func resultsTable(resp *pb.ExperimentResults) *cli.Table {
 	percent := func(format string, e *pb.Estimate) string {
 		return fmt.Sprintf(format, 100*e.Value, 100*e.Low, 100*e.High)
 	}
 
 	t := &cli.Table{Header: []string{"metric", "variant", "exposures", "conversions", "rate", "difference", "p", "verdict"}}
-	for _, v := range r.Results {
+	for _, v := range resp.Results {
 		var difference, p, verdict string
 		if c := v.Comparison; c != nil {
 			difference, p, verdict = percent("%+.2f points (%+.2f to %+.2f)", c.Difference), fmt.Sprintf("%.2g", c.PValue), c.Verdict
-		} else if v.Variant == r.Experiment.Control {
+		} else if v.Variant == resp.Experiment.Control {
 			verdict = "control"
 		}
 		t.Add(v.Metric, v.Variant, fmt.Sprint(v.Exposures), fmt.Sprint(v.Conversions), percent("%.2f%% (%.2f to %.2f)", v.Rate), difference, p, verdict)
 	}
 
-	if r.Crossovers > 0 {
-		t.Add(fmt.Sprintf("crossovers: %d", r.Crossovers))
+	if resp.Crossovers > 0 {
+		t.Add(fmt.Sprintf("crossovers: %d", resp.Crossovers))
 	}
-	if r.SampleRatioMismatch {
-		t.Add(fmt.Sprintf("the exposures do not fit the flag's weights (p = %.2g): find the cause, then use start --restart", r.GetSampleRatioPValue()))
+	if resp.SampleRatioMismatch {
+		t.Add(fmt.Sprintf("the exposures do not fit the flag's weights (p = %.2g): find the cause, then use start --restart", resp.GetSampleRatioPValue()))
 	}
 	return t
 }

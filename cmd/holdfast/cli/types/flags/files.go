@@ -43,19 +43,19 @@ func (s *scope) apply() *cobra.Command {
 		&pb.ApplyRequest{}, asWritten)
 }
 
-func (s *scope) writeCommand(use, short, example string, q *pb.ApplyRequest, read source) *cobra.Command {
+func (s *scope) writeCommand(use, short, example string, req *pb.ApplyRequest, read source) *cobra.Command {
 	cmd := s.command(use, short, example, func(ctx context.Context, c call) error {
-		_, err := s.applyFile(ctx, c, q, read)
+		_, err := s.applyFile(ctx, c, req, read)
 		return err
 	})
 	cmd.Long = short + fileHelp
-	return bind(cmd, q, help{"reason": reasonHelp, "revision": "write only if the set has this revision", "prune": pruneHelp, "dry_run": dryRunHelp})
+	return bind(cmd, req, help{"reason": reasonHelp, "revision": "write only if the set has this revision", "prune": pruneHelp, "dry_run": dryRunHelp})
 }
 
 func (s *scope) diff() *cobra.Command {
-	q := &pb.ApplyRequest{DryRun: true}
+	req := &pb.ApplyRequest{DryRun: true}
 	cmd := s.command("diff FILE", "Show what apply would change", "  holdfast flag diff flags.yaml --project shop --prune", func(ctx context.Context, c call) error {
-		changes, err := s.applyFile(ctx, c, q, asWritten)
+		changes, err := s.applyFile(ctx, c, req, asWritten)
 		if err == nil && changes > 0 {
 			return cli.ErrDenied
 		}
@@ -63,42 +63,42 @@ func (s *scope) diff() *cobra.Command {
 	})
 
 	cmd.Long = cmd.Short + fileHelp
-	return bind(cmd, q, help{"prune": "also show the flags and segments that the file does not have"})
+	return bind(cmd, req, help{"prune": "also show the flags and segments that the file does not have"})
 }
 
 // applyFile applies the file that the command names, prints the changes and returns their number.
-func (s *scope) applyFile(ctx context.Context, c call, q *pb.ApplyRequest, read source) (changes uint32, err error) {
-	if q.Document, err = read(ctx, c); err != nil {
+func (s *scope) applyFile(ctx context.Context, c call, req *pb.ApplyRequest, read source) (changes uint32, err error) {
+	if req.Document, err = read(ctx, c); err != nil {
 		return 0, err
 	}
 
-	var r *pb.WriteResponse
-	if len(q.Document) <= maxDocument {
-		r, err = c.flags.Apply(ctx, q)
+	var resp *pb.WriteResponse
+	if len(req.Document) <= maxDocument {
+		resp, err = c.flags.Apply(ctx, req)
 	} else {
-		r, err = s.applyInParts(ctx, c.flags, q)
+		resp, err = s.applyInParts(ctx, c.flags, req)
 	}
 
 	if err != nil {
 		return 0, inFile(c.args[0], err)
 	}
-	return r.Total, s.printChanges(r, q.DryRun)
+	return resp.Total, s.printChanges(resp, req.DryRun)
 }
 
 func (s *scope) export() *cobra.Command {
-	q := &pb.ExportRequest{}
+	req := &pb.ExportRequest{}
 	return bind(s.command("export [FILE]", "Write the flags and segments to a file or standard output, as JSON or YAML",
 		"  holdfast flag export flags.yaml --project shop\n  holdfast flag export --project shop --flagd",
 		func(ctx context.Context, c call) error {
-			r, err := c.flags.Export(ctx, q)
+			resp, err := c.flags.Export(ctx, req)
 			if err != nil {
 				return err
 			}
-			if r.Revision == 0 { // an empty file would let apply --prune delete everything
+			if resp.Revision == 0 { // an empty file would let apply --prune delete everything
 				return &cli.ExitError{Code: cli.ExitRefused, Err: fmt.Errorf("there is no flag set %s/%s: see holdfast flag sets", s.project, s.env)}
 			}
 
-			for _, flag := range r.LeftOut {
+			for _, flag := range resp.LeftOut {
 				fmt.Fprintln(s.Stderr, "left out:", flag)
 			}
 
@@ -106,9 +106,9 @@ func (s *scope) export() *cobra.Command {
 			var text []byte
 
 			if s.Format == "yaml" || isYAML(path) {
-				text, err = yamljson.ToYAML([]byte(r.Document))
+				text, err = yamljson.ToYAML([]byte(resp.Document))
 			} else {
-				text, err = indented(r.Document)
+				text, err = indented(resp.Document)
 			}
 
 			if err != nil {
@@ -120,7 +120,7 @@ func (s *scope) export() *cobra.Command {
 
 			_, err = s.Stdout.Write(text)
 			return err
-		}), q, help{"flagd": "inline kills, prerequisites, rollouts and segments, so that flagd can read the file"})
+		}), req, help{"flagd": "inline kills, prerequisites, rollouts and segments, so that flagd can read the file"})
 }
 
 func isYAML(path string) bool {
@@ -128,7 +128,7 @@ func isYAML(path string) bool {
 	return ext == ".yaml" || ext == ".yml"
 }
 
-// readFile returns a JSON or YAML file as JSON with the same lines.
+// readFile returns a JSON or YAML file as JSON, preserving line numbers.
 func readFile(path string) (string, error) { return readWith(path, yamljson.ToJSON) }
 
 // readWith is readFile with a function that converts YAML.
@@ -158,7 +158,7 @@ func readWith(path string, toJSON func([]byte) ([]byte, error)) (_ string, err e
 // position matches the position in the errors of nodes, of package eval and of the YAML parser.
 var position = regexp.MustCompile(`\bline (\d+)(, column \d+)?: `)
 
-// inFile converts an error that is about the content of a file with fileError, and returns others unchanged.
+// inFile applies fileError to an error about the content of a file, and returns other errors unchanged.
 func inFile(path string, err error) error {
 	if _, local := errors.AsType[*eval.Error](err); local || (errors.Is(err, client.ErrInvalid) && position.MatchString(err.Error())) {
 		return fileError(path, err)

@@ -18,7 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-// scope is the environment of the commands: the CLI, and the flag set that --project and --env name.
+// scope is the state that the commands share: the CLI, and the flag set that --project and --env name.
 type scope struct {
 	*cli.CLI
 	project, env string
@@ -48,7 +48,7 @@ func New(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-// call is what a command works with.
+// call holds the arguments and connections of one invocation of a command.
 type call struct {
 	args   []string
 	client *client.Client
@@ -56,8 +56,8 @@ type call struct {
 	api    pb.FlagsClient // for reads that the SDK does not have in this form
 }
 
-// command returns a command that connects to the cluster and calls run. It takes the arguments that use names; one in
-// brackets is optional. Commands without a file have a deadline. The others may make any number of calls.
+// command returns a command that connects to the cluster and calls run. use declares the arguments; one in brackets is
+// optional. A command that takes a file has no overall deadline, because it may make any number of calls.
 func (s *scope) command(use, short, example string, run func(context.Context, call) error) *cobra.Command {
 	n := strings.Count(use, " ")
 	hasFile := strings.Contains(use, "FILE")

@@ -16,18 +16,18 @@ import (
 
 func (s *scope) importFile() *cobra.Command {
 	var o flagdfile.Options
-	q := &pb.ApplyRequest{}
+	req := &pb.ApplyRequest{}
 	cmd := s.writeCommand("import FILE", "Import a flagd file: like apply, but what flagd ignores is only a warning",
 		`  holdfast flag import flags.json --project shop --env production
   holdfast flag import flags.json --project payments --flag-set payments
   holdfast flag import flags.json --skip-invalid --dry-run`,
-		q, func(ctx context.Context, c call) (string, error) { return s.readFlagd(ctx, c, o) })
+		req, func(ctx context.Context, c call) (string, error) { return s.readFlagd(ctx, c, o) })
 
 	cmd.Flags().StringVar(&o.FlagSet, "flag-set", "", "only the flags with this flagSetId in their own or the file's metadata")
 	cmd.Flags().BoolVar(&o.SkipInvalid, "skip-invalid", false, "name the invalid flags, and import the others")
 
 	cmd.PreRunE = func(*cobra.Command, []string) error {
-		if q.Prune && o.SkipInvalid {
+		if req.Prune && o.SkipInvalid {
 			return cli.UsageErrorf("--prune would delete the flags that --skip-invalid skips; use only one of them")
 		}
 		return nil

@@ -3,7 +3,7 @@ package flags
 import "testing"
 
 // Anchors in unknown fields: thomaspoignant/go-feature-flag#5026.
-func TestImportWarnsOfWhatApplyRefuses(t *testing.T) {
+func TestImportWarnsOfWhatApplyRejects(t *testing.T) {
 	p := newProject(t)
 	p.file("f.yaml", `x-base: &base
   state: ENABLED

@@ -56,23 +56,23 @@ func (s *scope) itemCommands(k kind) []*cobra.Command {
 }
 
 func (s *scope) put(k kind) *cobra.Command {
-	q := &pb.PutRequest{}
+	req := &pb.PutRequest{}
 	return bind(s.command("put KEY JSON|FILE", "Create or replace a "+k.name+"; a file has JSON or YAML, and - is standard input",
 		k.examples("put KEY '"+k.definition+"'", "put KEY KEY.yaml --revision 7 --reason launch"),
 		func(ctx context.Context, c call) (err error) {
-			q.Key = c.args[0]
-			q.Definition = c.args[1]
-			if strings.HasPrefix(strings.TrimSpace(q.Definition), "{") {
-				return s.printItem(k.put(c.flags, ctx, q))
+			req.Key = c.args[0]
+			req.Definition = c.args[1]
+			if strings.HasPrefix(strings.TrimSpace(req.Definition), "{") {
+				return s.printItem(k.put(c.flags, ctx, req))
 			}
 
-			if q.Definition, err = readFile(c.args[1]); err != nil {
+			if req.Definition, err = readFile(c.args[1]); err != nil {
 				return err
 			}
 
-			item, err := k.put(c.flags, ctx, q)
+			item, err := k.put(c.flags, ctx, req)
 			return s.printItem(item, inFile(c.args[1], err))
-		}), q, writeHelp)
+		}), req, writeHelp)
 }
 
 func (s *scope) get(k kind) *cobra.Command {
@@ -91,60 +91,60 @@ func (s *scope) get(k kind) *cobra.Command {
 }
 
 func (s *scope) list(k kind) *cobra.Command {
-	q := &pb.ListRequest{}
+	req := &pb.ListRequest{}
 	return bind(s.command("list", "List "+k.name+"s by key", k.examples("list", "list --project shop --text KEY"), func(ctx context.Context, c call) error {
-		q.Project = s.project
-		q.Env = s.env
-		r, err := k.list(c.api, ctx, q)
+		req.Project = s.project
+		req.Env = s.env
+		resp, err := k.list(c.api, ctx, req)
 		if err != nil {
 			return err
 		}
-		return s.Print(r, paged(itemTable(k.name, r.Items...), r.NextPageToken))
-	}), q, k.filters, pageHelp)
+		return s.Print(resp, paged(itemTable(k.name, resp.Items...), resp.NextPageToken))
+	}), req, k.filters, pageHelp)
 }
 
 func (s *scope) delete(k kind) *cobra.Command {
-	q := &pb.DeleteRequest{}
+	req := &pb.DeleteRequest{}
 	return bind(s.command("delete KEY", "Delete a "+k.name+"; revert brings it back", k.examples("delete KEY"), func(ctx context.Context, c call) error {
-		q.Key = c.args[0]
-		r, err := k.delete(c.flags, ctx, q)
+		req.Key = c.args[0]
+		resp, err := k.delete(c.flags, ctx, req)
 		if err != nil {
 			return err
 		}
-		return s.printChanges(r, false)
-	}), q, writeHelp, k.deletion)
+		return s.printChanges(resp, false)
+	}), req, writeHelp, k.deletion)
 }
 
 var liftHelp = help{"lift": "also delete a killed flag; clients then use their own default"}
 
 func (s *scope) deleteSet() (cmd *cobra.Command) {
-	q := &pb.DeleteSetRequest{}
+	req := &pb.DeleteSetRequest{}
 	return bind(s.command("delete-set", "Delete all flags and segments of an environment", "  holdfast flag delete-set --project shop --env pr-1042 --dry-run",
 		func(ctx context.Context, c call) error {
 			if !cmd.Flags().Changed("project") || !cmd.Flags().Changed("env") {
 				return cli.UsageErrorf("name the set with both --project and --env")
 			}
 
-			r, err := c.flags.DeleteSet(ctx, q)
+			resp, err := c.flags.DeleteSet(ctx, req)
 			if err != nil {
 				return err
 			}
-			return s.printChanges(r, q.DryRun)
-		}), q, liftHelp, help{"reason": reasonHelp, "dry_run": dryRunHelp})
+			return s.printChanges(resp, req.DryRun)
+		}), req, liftHelp, help{"reason": reasonHelp, "dry_run": dryRunHelp})
 }
 
 func (s *scope) history(k kind) *cobra.Command {
-	q := &pb.HistoryRequest{}
+	req := &pb.HistoryRequest{}
 	short := "Show who changed a " + k.name + ", when, why and how; without KEY, for the whole set"
 	return bind(s.command("history [KEY]", short, k.examples("history KEY", "history"), func(ctx context.Context, c call) (err error) {
-		var r *pb.HistoryResponse
+		var resp *pb.HistoryResponse
 		if len(c.args) == 0 {
-			r, err = c.api.SetHistory(ctx, &pb.SetHistoryRequest{Project: s.project, Env: s.env, PageSize: q.PageSize, PageToken: q.PageToken})
+			resp, err = c.api.SetHistory(ctx, &pb.SetHistoryRequest{Project: s.project, Env: s.env, PageSize: req.PageSize, PageToken: req.PageToken})
 		} else {
-			q.Project = s.project
-			q.Env = s.env
-			q.Key = c.args[0]
-			r, err = k.history(c.api, ctx, q)
+			req.Project = s.project
+			req.Env = s.env
+			req.Key = c.args[0]
+			resp, err = k.history(c.api, ctx, req)
 		}
 
 		if err != nil {
@@ -152,97 +152,97 @@ func (s *scope) history(k kind) *cobra.Command {
 		}
 
 		t := &cli.Table{Header: []string{"revision", "at", "key", "action", "actor", "reason", "difference"}}
-		for _, change := range r.Changes {
+		for _, change := range resp.Changes {
 			addChange(t, change, fmt.Sprint(change.Revision), cli.TimeText(change.At), change.Key, change.Action, change.Actor, change.Reason)
 		}
-		return s.Print(r, paged(t, r.NextPageToken))
-	}), q, pageHelp)
+		return s.Print(resp, paged(t, resp.NextPageToken))
+	}), req, pageHelp)
 }
 
 func (s *scope) revert(k kind) *cobra.Command {
-	q := &pb.RevertRequest{}
+	req := &pb.RevertRequest{}
 	return bind(s.command("revert KEY", "Write an earlier definition of a "+k.name+" again", k.examples("revert KEY", "revert KEY --to-revision 3"),
 		func(ctx context.Context, c call) error {
-			q.Key = c.args[0]
-			return s.printItem(k.revert(c.flags, ctx, q))
-		}), q, writeHelp, help{"to_revision": "revision to go back to (default: the previous definition)"})
+			req.Key = c.args[0]
+			return s.printItem(k.revert(c.flags, ctx, req))
+		}), req, writeHelp, help{"to_revision": "revision to go back to (default: the previous definition)"})
 }
 
 func (s *scope) promote() *cobra.Command {
-	q := &pb.PromoteRequest{}
+	req := &pb.PromoteRequest{}
 	cmd := bind(s.command("promote KEY", "Copy a flag to another environment", "  holdfast flag promote banner --env staging --to-env production --dry-run",
 		func(ctx context.Context, c call) error {
-			q.Key = c.args[0]
-			r, err := c.flags.Promote(ctx, q)
+			req.Key = c.args[0]
+			resp, err := c.flags.Promote(ctx, req)
 			if err != nil {
 				return err
 			}
-			return s.printChanges(r, q.DryRun)
-		}), q, writeHelp, help{"to_env": "environment to copy to", "dry_run": dryRunHelp})
+			return s.printChanges(resp, req.DryRun)
+		}), req, writeHelp, help{"to_env": "environment to copy to", "dry_run": dryRunHelp})
 
 	_ = cmd.MarkFlagRequired("to-env") // fails only for an unknown name
 	return cmd
 }
 
 func (s *scope) explain() *cobra.Command {
-	q := &pb.ExplainRequest{}
+	req := &pb.ExplainRequest{}
 	return bind(s.command("explain KEY", "Evaluate a flag and show the steps; the exit code is 1 if the evaluation fails",
 		`  holdfast flag explain banner --context '{"targetingKey":"ann","plan":"pro"}'
   holdfast flag explain banner --context '{"targetingKey":"ann"}' --at 48h`,
 		func(ctx context.Context, c call) error {
-			q.Project = s.project
-			q.Env = s.env
-			q.Key = c.args[0]
-			r, err := c.api.Explain(ctx, q)
+			req.Project = s.project
+			req.Env = s.env
+			req.Key = c.args[0]
+			resp, err := c.api.Explain(ctx, req)
 			if err != nil {
 				return err
 			}
 
 			t := &cli.Table{Header: []string{"variant", "value", "reason", "revision"}}
-			t.Add(r.Variant, r.Value, strings.TrimSpace(r.Reason+" "+r.ErrorCode), fmt.Sprint(r.Revision))
+			t.Add(resp.Variant, resp.Value, strings.TrimSpace(resp.Reason+" "+resp.ErrorCode), fmt.Sprint(resp.Revision))
 			t.Add()
 
-			for _, step := range r.Steps {
+			for _, step := range resp.Steps {
 				t.Add(step)
 			}
 
-			if err := s.Print(r, t); err != nil || r.ErrorCode == "" {
+			if err := s.Print(resp, t); err != nil || resp.ErrorCode == "" {
 				return err
 			}
 			return cli.ErrDenied
-		}), q, explainHelp)
+		}), req, explainHelp)
 }
 
 var explainHelp = help{"context": "attributes, as a JSON object", "at": "evaluate at another time: a duration from now, or RFC 3339"}
 
 func (s *scope) explainAll() *cobra.Command {
-	q := &pb.ExplainAllRequest{}
+	req := &pb.ExplainAllRequest{}
 	return bind(s.command("explain-all", "Evaluate all flags and show what decided each", `  holdfast flag explain-all --context '{"targetingKey":"ann"}'`,
 		func(ctx context.Context, c call) error {
-			q.Project = s.project
-			q.Env = s.env
-			r, err := c.api.ExplainAll(ctx, q)
+			req.Project = s.project
+			req.Env = s.env
+			resp, err := c.api.ExplainAll(ctx, req)
 			if err != nil {
 				return err
 			}
 
 			t := &cli.Table{Header: []string{"flag", "variant", "value", "reason", "decided by"}}
-			for _, x := range r.Results {
+			for _, x := range resp.Results {
 				t.Add(x.Key, x.Variant, x.Value, strings.TrimSpace(x.Reason+" "+x.ErrorCode), strings.TrimSuffix(fmt.Sprint(x.DecidedBy, " ", x.Position), " 0"))
 			}
-			return s.Print(r, paged(t, r.NextPageToken))
-		}), q, explainHelp, pageHelp, help{"text": flagKind().filters["text"]})
+			return s.Print(resp, paged(t, resp.NextPageToken))
+		}), req, explainHelp, pageHelp, help{"text": flagKind().filters["text"]})
 }
 
 func (s *scope) copies() *cobra.Command {
 	return s.command("copies", "Show which revision each node has, and has sent to SDKs", "  holdfast flag copies --project shop", func(ctx context.Context, c call) error {
-		r, err := c.flags.Copies(ctx)
+		resp, err := c.flags.Copies(ctx)
 		if err != nil {
 			return err
 		}
 
 		t := &cli.Table{Header: []string{"node", "watcher", "revision", "note"}}
-		for _, n := range r.Nodes {
+		for _, n := range resp.Nodes {
 			note := fmt.Sprint(n.Watching, " watching")
 			if n.Isolated {
 				note += ", no leader"
@@ -257,36 +257,36 @@ func (s *scope) copies() *cobra.Command {
 			}
 		}
 
-		for _, name := range r.Silent {
+		for _, name := range resp.Silent {
 			t.Add(name, "", "", "no response")
 		}
-		return s.Print(r, t)
+		return s.Print(resp, t)
 	})
 }
 
 func (s *scope) sets() (cmd *cobra.Command) {
-	q := &pb.ListSetsRequest{}
+	req := &pb.ListSetsRequest{}
 	return bind(s.command("sets", "List the environments of all projects, or of --project", "  holdfast flag sets", func(ctx context.Context, c call) error {
 		if cmd.Flags().Changed("project") {
-			q.Project = s.project
+			req.Project = s.project
 		}
-		return s.printSets(c.api.ListSets(ctx, q))
-	}), q, pageHelp)
+		return s.printSets(c.api.ListSets(ctx, req))
+	}), req, pageHelp)
 }
 
 func (s *scope) split() *cobra.Command {
-	q := &pb.SetSplitRequest{}
+	req := &pb.SetSplitRequest{}
 	return bind(s.command("split flagd-0.19|flagd-0.15|flagd-0.15-in-process", "Choose the percentage split of a project; a change moves people between variants",
 		"  holdfast flag split flagd-0.15 --project shop",
 		func(ctx context.Context, c call) error {
-			q.Split = c.args[0]
-			r, err := c.flags.SetSplit(ctx, q)
-			if err != nil || len(r.Sets) > 0 {
-				return s.printSets(r, err)
+			req.Split = c.args[0]
+			resp, err := c.flags.SetSplit(ctx, req)
+			if err != nil || len(resp.Sets) > 0 {
+				return s.printSets(resp, err)
 			}
 
 			t := &cli.Table{}
-			t.Add(fmt.Sprintf("project %s has no flags yet; they will use %s", s.project, q.Split))
-			return s.Print(r, t)
-		}), q, help{"reason": reasonHelp})
+			t.Add(fmt.Sprintf("project %s has no flags yet; they will use %s", s.project, req.Split))
+			return s.Print(resp, t)
+		}), req, help{"reason": reasonHelp})
 }

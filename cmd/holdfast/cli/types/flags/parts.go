@@ -14,9 +14,9 @@ import (
 )
 
 const (
-	// maxDocument leaves room for the other fields in a request, of which nodes accept 4 MiB.
+	// maxDocument is the largest document that is sent in one request. It leaves room for other fields within the 4 MiB limit.
 	maxDocument = 4<<20 - 16<<10
-	// partBytes is the size at which a part ends. Small parts do not hold up other writers.
+	// partBytes is the target size of a part. Parts are small so that they do not block other writers.
 	partBytes = 512 << 10
 	maxListed = 100
 )
@@ -30,16 +30,16 @@ type plan struct {
 }
 
 // applyInParts does what Apply does for a document that does not fit into a request.
-func (s *scope) applyInParts(ctx context.Context, f *flags.Flags, q *pb.ApplyRequest) (*pb.WriteResponse, error) {
+func (s *scope) applyInParts(ctx context.Context, f *flags.Flags, req *pb.ApplyRequest) (*pb.WriteResponse, error) {
 	base, err := fetch(ctx, f)
 	if err != nil {
 		return nil, err
 	}
-	if q.Revision != nil && *q.Revision != base.Revision() {
-		return nil, fmt.Errorf("%w: the set has revision %d, not %d", client.ErrConflict, base.Revision(), *q.Revision)
+	if req.Revision != nil && *req.Revision != base.Revision() {
+		return nil, fmt.Errorf("%w: the set has revision %d, not %d", client.ErrConflict, base.Revision(), *req.Revision)
 	}
 
-	p, err := newPlan(base, []byte(q.Document), q.Prune)
+	p, err := newPlan(base, []byte(req.Document), req.Prune)
 	if err != nil {
 		return nil, err
 	}
@@ -48,14 +48,14 @@ func (s *scope) applyInParts(ctx context.Context, f *flags.Flags, q *pb.ApplyReq
 		s.Warnf("prune keeps %s until its kill is lifted", name)
 	}
 
-	w := &partWriter{f, q, &pb.WriteResponse{Revision: base.Revision()}}
+	w := &partWriter{f, req, &pb.WriteResponse{Revision: base.Revision()}}
 	if p.settings != nil { // the node merges settings, so only it knows whether they differ
 		if err := w.put(ctx, p.settings); err != nil {
 			return nil, err
 		}
 	}
 
-	if q.DryRun {
+	if req.DryRun {
 		w.add(p.changes())
 		return w.sum, nil
 	}
@@ -64,7 +64,7 @@ func (s *scope) applyInParts(ctx context.Context, f *flags.Flags, q *pb.ApplyReq
 	defer progress.Done()
 
 	switch err := w.write(ctx, p, progress.Add); {
-	case errors.Is(err, client.ErrInvalid): // not wrapped, because its line is not one of the file
+	case errors.Is(err, client.ErrInvalid): // not wrapped, because its line number refers to the part, not the file
 		return nil, fmt.Errorf("a part was rejected after %d changes: %s", w.sum.Total, position.ReplaceAllString(err.Error(), ""))
 	case err != nil:
 		return nil, fmt.Errorf("%w (%d changes were written; run the command again for the others)", err, w.sum.Total)
@@ -74,7 +74,7 @@ func (s *scope) applyInParts(ctx context.Context, f *flags.Flags, q *pb.ApplyReq
 
 // fetch returns the cluster's current set.
 func fetch(ctx context.Context, f *flags.Flags) (*eval.Set, error) {
-	r, err := f.Export(ctx, nil)
+	resp, err := f.Export(ctx, nil)
 	if errors.Is(err, client.ErrNotFound) {
 		return setOf(0, nil), nil
 	}
@@ -82,11 +82,11 @@ func fetch(ctx context.Context, f *flags.Flags) (*eval.Set, error) {
 		return nil, err
 	}
 
-	items, err := eval.ParseDocument([]byte(r.Document))
+	items, err := eval.ParseDocument([]byte(resp.Document))
 	if err != nil { // not wrapped, because it is not about the user's file
 		return nil, errors.New("cannot read the cluster's flags; use the version of its nodes: " + err.Error())
 	}
-	return setOf(r.Revision, items), nil
+	return setOf(resp.Revision, items), nil
 }
 
 func setOf(revision uint32, items []*eval.Item) *eval.Set {
@@ -143,7 +143,7 @@ func newPlan(base *eval.Set, document []byte, prune bool) (*plan, error) {
 	return p, nil
 }
 
-// usedFirst returns the named items so that each comes after those that it uses.
+// usedFirst sorts the named items topologically: each comes after its dependencies.
 func usedFirst(set *eval.Set, names []eval.Name) (sorted []*eval.Item) {
 	wanted := make(map[eval.Name]bool)
 	seen := make(map[eval.Name]bool)
@@ -171,7 +171,7 @@ func usedFirst(set *eval.Set, names []eval.Name) (sorted []*eval.Item) {
 
 // changes returns the result of a dry run.
 func (p *plan) changes() *pb.WriteResponse {
-	r := &pb.WriteResponse{Revision: p.base.Revision(), Total: uint32(len(p.put) + len(p.remove))}
+	resp := &pb.WriteResponse{Revision: p.base.Revision(), Total: uint32(len(p.put) + len(p.remove))}
 	for i, item := range slices.Concat(p.remove, p.put) {
 		action := "update"
 		if i < len(p.remove) {
@@ -179,15 +179,15 @@ func (p *plan) changes() *pb.WriteResponse {
 		} else if p.base.Get(item.Name) == nil {
 			action = "create"
 		}
-		r.Changes = append(r.Changes, &pb.Change{Kind: string(item.Kind), Key: item.Key, Action: action})
+		resp.Changes = append(resp.Changes, &pb.Change{Kind: string(item.Kind), Key: item.Key, Action: action})
 	}
-	return r
+	return resp
 }
 
 // partWriter makes the writes for one request, and adds up their results.
 type partWriter struct {
 	flags *flags.Flags
-	q     *pb.ApplyRequest
+	req   *pb.ApplyRequest
 	sum   *pb.WriteResponse
 }
 
@@ -212,7 +212,7 @@ func (w *partWriter) write(ctx context.Context, p *plan, done func(int64)) error
 			remove = w.flags.DeleteSegment
 		}
 
-		r, err := remove(ctx, &pb.DeleteRequest{Key: item.Key, Reason: w.q.Reason})
+		r, err := remove(ctx, &pb.DeleteRequest{Key: item.Key, Reason: w.req.Reason})
 		if err != nil {
 			return err
 		}
@@ -225,20 +225,20 @@ func (w *partWriter) write(ctx context.Context, p *plan, done func(int64)) error
 }
 
 func (w *partWriter) put(ctx context.Context, items ...*eval.Item) error {
-	q := &pb.ApplyRequest{Document: string(setOf(0, items).Document()), Reason: w.q.Reason, DryRun: w.q.DryRun}
-	if w.q.Revision != nil {
-		q.Revision = &w.sum.Revision
+	req := &pb.ApplyRequest{Document: string(setOf(0, items).Document()), Reason: w.req.Reason, DryRun: w.req.DryRun}
+	if w.req.Revision != nil {
+		req.Revision = &w.sum.Revision
 	}
 
-	r, err := w.flags.Apply(ctx, q)
+	resp, err := w.flags.Apply(ctx, req)
 	if err == nil {
-		w.add(r)
+		w.add(resp)
 	}
 	return err
 }
 
-func (w *partWriter) add(r *pb.WriteResponse) {
-	w.sum.Revision = r.Revision
-	w.sum.Total += r.Total
-	w.sum.Changes = append(w.sum.Changes, r.Changes[:min(len(r.Changes), maxListed-len(w.sum.Changes))]...)
+func (w *partWriter) add(resp *pb.WriteResponse) {
+	w.sum.Revision = resp.Revision
+	w.sum.Total += resp.Total
+	w.sum.Changes = append(w.sum.Changes, resp.Changes[:min(len(resp.Changes), maxListed-len(w.sum.Changes))]...)
 }

@@ -75,34 +75,34 @@ func itemTable(kind string, items ...*pb.Item) *cli.Table {
 }
 
 // printSets prints the result of a call, or returns its error.
-func (s *scope) printSets(r *pb.ListSetsResponse, err error) error {
+func (s *scope) printSets(resp *pb.ListSetsResponse, err error) error {
 	if err != nil {
 		return err
 	}
 
 	t := &cli.Table{Header: []string{"project", "env", "flags", "segments", "revision", "split"}}
-	for _, set := range r.Sets {
+	for _, set := range resp.Sets {
 		t.Add(set.Project, set.Env, fmt.Sprint(set.Flags), fmt.Sprint(set.Segments), fmt.Sprint(set.Revision), set.Split)
 	}
-	return s.Print(r, paged(t, r.NextPageToken))
+	return s.Print(resp, paged(t, resp.NextPageToken))
 }
 
-func (s *scope) printChanges(r *pb.WriteResponse, dryRun bool) error {
+func (s *scope) printChanges(resp *pb.WriteResponse, dryRun bool) error {
 	t := &cli.Table{}
-	for _, change := range r.Changes {
+	for _, change := range resp.Changes {
 		addChange(t, change, change.Action, change.Kind, change.Key)
 	}
 
-	if more := int(r.Total) - len(r.Changes); more > 0 {
+	if more := int(resp.Total) - len(resp.Changes); more > 0 {
 		t.Add(fmt.Sprintf("and %d more", more))
 	}
 
 	if dryRun {
-		t.Add(fmt.Sprintf("%d to change; nothing was written", r.Total))
+		t.Add(fmt.Sprintf("%d to change; nothing was written", resp.Total))
 	} else {
-		t.Add(fmt.Sprintf("%d changed; revision %d", r.Total, r.Revision))
+		t.Add(fmt.Sprintf("%d changed; revision %d", resp.Total, resp.Revision))
 	}
-	return s.Print(r, t)
+	return s.Print(resp, t)
 }
 
 // addChange adds a row for each difference of a change. The first row starts with the given cells.

@@ -15,7 +15,7 @@ import (
 )
 
 func (s *scope) create() *cobra.Command {
-	q := &pb.PutRequest{Revision: new(uint32)}
+	req := &pb.PutRequest{Revision: new(uint32)}
 	var on bool
 
 	var description string
@@ -34,9 +34,9 @@ func (s *scope) create() *cobra.Command {
 				d["owners"] = owners
 			}
 
-			err := s.write(ctx, c, q, d)
+			err := s.write(ctx, c, req, d)
 			if errors.Is(err, client.ErrConflict) {
-				return fmt.Errorf("flag %q exists already; change it with on, off or put", q.Key)
+				return fmt.Errorf("flag %q exists already; change it with on, off or put", req.Key)
 			}
 			return err
 		})
@@ -44,18 +44,18 @@ func (s *scope) create() *cobra.Command {
 	cmd.Flags().BoolVar(&on, "on", false, "switch the flag on at once")
 	cmd.Flags().StringVar(&description, "description", "", "what the flag is for")
 	cmd.Flags().StringSliceVar(&owners, "owner", nil, "people or teams that own the flag")
-	return bind(cmd, q, help{"reason": reasonHelp})
+	return bind(cmd, req, help{"reason": reasonHelp})
 }
 
-func (s *scope) write(ctx context.Context, c call, q *pb.PutRequest, definition map[string]any) error {
+func (s *scope) write(ctx context.Context, c call, req *pb.PutRequest, definition map[string]any) error {
 	text, err := json.Marshal(definition)
 	if err != nil {
 		return err
 	}
 
-	q.Key = c.args[0]
-	q.Definition = string(text)
-	return s.printItem(c.flags.Put(ctx, q))
+	req.Key = c.args[0]
+	req.Definition = string(text)
+	return s.printItem(c.flags.Put(ctx, req))
 }
 
 func (s *scope) switchCommands() []*cobra.Command {
@@ -67,9 +67,9 @@ func (s *scope) switchCommands() []*cobra.Command {
 	}
 }
 
-// stateCommand returns a command that reads a flag, changes its state, and writes it unless it has been written in between.
+// stateCommand returns a command that changes the state of a flag with a read followed by a compare-and-set.
 func (s *scope) stateCommand(name, short, state string) *cobra.Command {
-	q := &pb.PutRequest{}
+	req := &pb.PutRequest{}
 	return bind(s.command(name+" KEY", short, "  holdfast flag "+name+" new-checkout", func(ctx context.Context, c call) error {
 		item, err := c.flags.Get(ctx, c.args[0])
 		if err != nil {
@@ -84,27 +84,27 @@ func (s *scope) stateCommand(name, short, state string) *cobra.Command {
 		}
 
 		definition["state"] = state
-		if q.Revision == nil {
-			q.Revision = &item.Revision
+		if req.Revision == nil {
+			req.Revision = &item.Revision
 		}
-		return s.write(ctx, c, q, definition)
-	}), q, writeHelp)
+		return s.write(ctx, c, req, definition)
+	}), req, writeHelp)
 }
 
 func (s *scope) switchCommand(name, short string, do func(*flags.Flags, context.Context, *pb.SwitchRequest) (*pb.Item, error)) *cobra.Command {
-	q := &pb.SwitchRequest{}
+	req := &pb.SwitchRequest{}
 	return bind(s.command(name+" KEY", short, "  holdfast flag "+name+" new-checkout", func(ctx context.Context, c call) error {
-		q.Key = c.args[0]
-		return s.printItem(do(c.flags, ctx, q))
-	}), q, writeHelp)
+		req.Key = c.args[0]
+		return s.printItem(do(c.flags, ctx, req))
+	}), req, writeHelp)
 }
 
 func (s *scope) kill() *cobra.Command {
-	q := &pb.KillRequest{}
+	req := &pb.KillRequest{}
 	return bind(s.command("kill KEY", "Serve the off variant to all clients, whatever the definition says",
 		"  holdfast flag kill new-checkout --reason outage\n  holdfast flag kill new-checkout --lift",
 		func(ctx context.Context, c call) error {
-			q.Key = c.args[0]
-			return s.printItem(c.flags.Kill(ctx, q))
-		}), q, writeHelp, help{"variant": "variant to serve (default: the off variant)", "lift": "end the kill"})
+			req.Key = c.args[0]
+			return s.printItem(c.flags.Kill(ctx, req))
+		}), req, writeHelp, help{"variant": "variant to serve (default: the off variant)", "lift": "end the kill"})
 }

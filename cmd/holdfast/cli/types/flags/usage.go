@@ -13,38 +13,38 @@ import (
 )
 
 func (s *scope) usage() *cobra.Command {
-	q := &pb.UsageRequest{}
+	req := &pb.UsageRequest{}
 	return bind(s.command("usage KEY", "Show how often each variant of a flag was served", "  holdfast flag usage new-checkout --days 7", func(ctx context.Context, c call) error {
-		r, err := c.flags.Usage(ctx, c.args[0], q.Days)
+		resp, err := c.flags.Usage(ctx, c.args[0], req.Days)
 		if err != nil {
 			return err
 		}
 
 		t := &cli.Table{Header: []string{"variant", "date", "count"}}
-		for _, v := range r.Variants {
+		for _, v := range resp.Variants {
 			for _, d := range v.Days {
 				t.Add(cmp.Or(v.Variant, "(client's default)"), d.Date, fmt.Sprintf("%.0f", d.Count))
 			}
 		}
-		return s.Print(r, t)
-	}), q, help{"days": "days to show, up to 90 (default 30)"})
+		return s.Print(resp, t)
+	}), req, help{"days": "days to show, up to 90 (default 30)"})
 }
 
 func (s *scope) stale() *cobra.Command {
-	q := &pb.ListStaleRequest{}
+	req := &pb.ListStaleRequest{}
 	cmd := s.command("stale", "List flags that can be deleted: unused, or always the same variant", "  holdfast flag stale --days 60", func(ctx context.Context, c call) error {
-		r := &pb.ListStaleResponse{}
+		resp := &pb.ListStaleResponse{}
 		t := &cli.Table{Header: []string{"key", "reason", "variant", "last reported", "owners"}}
-		for f, err := range c.flags.Stale(ctx, q.Days) {
+		for f, err := range c.flags.Stale(ctx, req.Days) {
 			if err != nil {
 				return err
 			}
-			r.Flags = append(r.Flags, f)
+			resp.Flags = append(resp.Flags, f)
 			t.Add(f.Key, f.Reason, f.Variant, cli.TimeText(f.LastReportedAt), strings.Join(f.Owners, ", "))
 		}
-		return s.Print(r, t)
+		return s.Print(resp, t)
 	})
 
 	cmd.Long = cmd.Short + ".\n\nClients of flagd.sync report no usage: flags that only they evaluate are listed as unused."
-	return bind(cmd, q, help{"days": "how long a flag must have been stale, up to 90 (default 30)"})
+	return bind(cmd, req, help{"days": "how long a flag must have been stale, up to 90 (default 30)"})
 }

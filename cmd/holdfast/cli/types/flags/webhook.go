@@ -9,7 +9,7 @@ import (
 func (s *scope) webhook() *cobra.Command {
 	const service, example = "holdfast.flags.v1.FlagWebhooks/", "  holdfast flag webhook "
 	project := map[string]*string{"project": &s.project}
-	cmd := s.Parent("webhook", "Services that are told about changes in a project",
+	cmd := s.Parent("webhook", "Webhooks that are notified of changes in a project",
 		cli.Verb{
 			Use: "put NAME URL", Short: "Create or replace a webhook; a generated secret is shown only once",
 			Example: example + "put audit https://audit.example.com/in --project shop --env production",

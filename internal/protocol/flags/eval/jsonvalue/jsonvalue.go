@@ -1,5 +1,5 @@
-// Package jsonvalue reads JSON that people write. Unlike encoding/json, it keeps 64-bit integers exact, refuses
-// duplicate keys, and finds the line of a value.
+// Package jsonvalue parses hand-written JSON. Unlike encoding/json, it keeps 64-bit integers exact, rejects
+// duplicate keys, and can find the line number of a value.
 //
 // A value is nil, a bool, a string, a number, a []any or a map[string]any. A number is the first of int64, uint64 and
 // float64 that can hold it.
@@ -17,7 +17,7 @@ import (
 	"unicode/utf8"
 )
 
-// Error is a mistake at a place in a JSON text.
+// Error is an error at a position in a JSON text.
 type Error struct {
 	Pointer      string // RFC 6901
 	Line, Column int    // from 1; 0 if only the pointer is known
@@ -166,7 +166,7 @@ func unquote(token []byte) string {
 	return string(token[1 : len(token)-1])
 }
 
-// enter moves to the child of the next value that a pointer of one part names, and returns where the child starts.
+// enter moves to the child of the next value that a single-segment pointer names, and returns the child's offset.
 func (r *reader) enter(pointer string) (start int, ok bool) {
 	c := r.token()[0]
 	for i := 0; opens(c) && !closes(r.peek()); i++ {

@@ -77,7 +77,7 @@ func bothStrings(a, b any) (x, y string, ok bool) {
 	return x, y, ok
 }
 
-// equal is ==. Lists and objects are not equal to anything.
+// equal implements ==. Lists and objects are not equal to anything.
 func (m *Machine) equal(a, b any) bool {
 	if order, ok := compareTimes(a, b); ok {
 		return order == 0
@@ -85,7 +85,7 @@ func (m *Machine) equal(a, b any) bool {
 	return m.same(a, b)
 }
 
-// same is equal without its rule for times.
+// same is like equal, but does not compare times as instants.
 func (m *Machine) same(a, b any) bool {
 	if x, y, ok := bothStrings(a, b); ok {
 		return x == y
@@ -115,7 +115,7 @@ func equality(same func(m *Machine, a, b any) bool, want bool) func(*Machine, *n
 	}
 }
 
-// ordering with three arguments tests whether the second is between the others.
+// ordering returns the implementation of <, <=, > or >=. With three arguments, it tests whether the second is between the others.
 func ordering(before func(m *Machine, a, b any) bool) func(*Machine, *node, []any) any {
 	return func(m *Machine, _ *node, args []any) any {
 		return len(args) >= 2 && before(m, args[0], args[1]) && (len(args) != 3 || before(m, args[1], args[2]))

@@ -30,12 +30,13 @@ type node struct {
 	bare  bool // the only argument was written without brackets
 }
 
-// operator has either lazy, which evaluates the arguments that it needs, or eager, which gets their values.
+// operator is a JsonLogic operator. Exactly one of lazy and eager is set: lazy evaluates only the arguments that it needs,
+// and eager receives the values of all arguments.
 type operator struct {
 	name  string
 	lazy  func(*Machine, *node) any
 	eager func(*Machine, *node, []any) any
-	min   int  // number of arguments
+	min   int  // minimum number of arguments
 	list  bool // an argument without brackets is ignored unless it is a list
 	test  bool // explanations show the outcome
 }

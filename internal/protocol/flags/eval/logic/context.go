@@ -24,7 +24,7 @@ const (
 // ErrContext means that a rule read a value that JSON cannot hold.
 var ErrContext = errors.New("the context has a value that cannot be converted to JSON")
 
-// top stands for the context together with $flagd, so that the context need not be copied.
+// top is a sentinel for the context together with $flagd. It avoids copying the context to add $flagd.
 type top struct{}
 
 func (m *Machine) atTop() bool {
@@ -42,7 +42,8 @@ func ReadsBuiltins(argument any) bool {
 	return computed || strings.Contains(path, builtinsKey)
 }
 
-// variable prefers the data around a loop to the loop's element, unless the path is empty or starts with a dot.
+// variable implements var. Inside a loop, the enclosing data takes precedence over the loop's element, unless the path is
+// empty or starts with a dot.
 func (m *Machine) variable(n *node) (v any) {
 	if len(m.outer) == 0 {
 		return m.resolve(n)
@@ -132,8 +133,9 @@ func (m *Machine) child(parent any, name string) any {
 // The steps that it takes to build an object, and each of its members.
 const objectCost, memberCost = 20, 4
 
-// read converts the top level of a Go value to a value, or leaves it an int. Every member and element must be read
-// before use; this way a rule pays only for the part of a context that it looks at, and cycles do no harm.
+// read converts the top level of a Go value to a JSON value, but leaves an int as it is. Conversion is lazy: every member and
+// element must be passed to read before use. A rule therefore pays only for the part of the context that it reads, and
+// cyclic values are harmless.
 func (m *Machine) read(v any) any {
 	if !m.Spend(cost(v)) {
 		return nil

@@ -10,11 +10,11 @@ import (
 
 const maxTotalWeight = math.MaxInt32
 
-// ErrBucket means that the value by which a split or a rollout divides contexts has a type that cannot be hashed.
+// ErrBucket means that the bucketing value of a split or rollout has a type that cannot be hashed.
 var ErrBucket = errors.New("the targetingKey or bucketing value must be a string or a number")
 
-// Bucket returns the bucket, below total, in which fractional puts the value of by, or the targeting key if by is nil.
-// It reports false if there is nothing to hash.
+// Bucket hashes the value of the rule by, or the targeting key if by is nil, to a bucket in [0, total), as fractional does.
+// ok is false if there is nothing to hash.
 func (m *Machine) Bucket(by *Rule, flagKey any, total int64) (bucket int64, ok bool) {
 	m.start(flagKey)
 	var hash uint32
@@ -110,7 +110,7 @@ func (m *Machine) share(v any) (variant any, weight int64, ok bool) {
 	return variant, int64(max(n.f, 0)), scalar(variant)
 }
 
-// checkShares refuses constant arguments with which fractional can never choose.
+// checkShares rejects constant arguments with which fractional can never choose a variant.
 func checkShares(args []node, pointer string) error {
 	var m Machine
 	var total int64

@@ -67,7 +67,7 @@ func (m *Machine) inKeys(n *node) any {
 	return found
 }
 
-// contains is contains_all, contains_any and contains_none.
+// contains implements contains_all, contains_any and contains_none.
 func (m *Machine) contains(n *node, args []any) any {
 	all := n.op.name == "contains_all"
 	none := n.op.name == "contains_none"
@@ -131,7 +131,7 @@ func (m *Machine) accepts(loop *node, element any) bool {
 	return truthy(v)
 }
 
-// collect is map and filter.
+// collect implements map and filter.
 func (m *Machine) collect(n *node) any {
 	results := []any{}
 	if len(n.args) < 2 {
@@ -148,7 +148,7 @@ func (m *Machine) collect(n *node) any {
 	return results
 }
 
-// quantify is all, some and none. In JsonLogic, all is false for an empty list.
+// quantify implements all, some and none. In JsonLogic, all is false for an empty list.
 func (m *Machine) quantify(n *node) any {
 	var list []any
 	v := m.eval(&n.args[0])

@@ -21,7 +21,8 @@ type Library interface {
 	Rule(name string) *Rule
 }
 
-// Machine runs the rules of one evaluation, which share a budget of steps. After an error, results have no meaning.
+// Machine is the interpreter for the rules of one evaluation, which share a budget of steps. Once Err is set, results are
+// meaningless. A Machine is not safe for concurrent use.
 type Machine struct {
 	Context  any
 	Now      int64 // Unix seconds
@@ -38,7 +39,7 @@ type Machine struct {
 	steps, depth int
 	err          error
 
-	// Room for the usual sizes, so that a Machine that is used again does not allocate.
+	// Preallocated buffers, so that a reused Machine does not allocate for typical rules.
 	stackRoom          [16]any
 	textRoom, hashRoom [256]byte
 }
@@ -46,7 +47,7 @@ type Machine struct {
 // Err returns the first error.
 func (m *Machine) Err() error { return m.err }
 
-// Run returns the result of a rule. The flag's key is a string, which the caller converts once to save an allocation.
+// Run evaluates a rule. flagKey is a string that the caller has already converted to an interface, to avoid an allocation.
 func (m *Machine) Run(rule *Rule, flagKey any) any {
 	m.start(flagKey)
 	return m.eval(&rule.root)
@@ -67,7 +68,7 @@ func (m *Machine) Fail(err error) {
 	}
 }
 
-// Spend counts steps and reports whether the evaluation may go on.
+// Spend charges steps to the budget and reports whether the evaluation may continue.
 func (m *Machine) Spend(steps int) bool {
 	if m.steps += steps; m.steps > maxSteps || m.depth > maxDepth {
 		m.Fail(ErrLimit)

@@ -141,7 +141,7 @@ func (n number) integer() *big.Int {
 	return i
 }
 
-// calculate is exact if the operands and the result are 64-bit integers, except for division.
+// calculate applies an arithmetic operator. Except for division, it is exact if the operands and the result are 64-bit integers.
 func (m *Machine) calculate(op string, a, b number) number {
 	var f float64
 	var exact func(z, x, y *big.Int) *big.Int

@@ -128,7 +128,7 @@ func (*Machine) semVer(_ *node, args []any) any {
 	return a.relate(args[1], b)
 }
 
-// checkSemVer refuses constant arguments with which sem_ver can never match.
+// checkSemVer rejects constant arguments with which sem_ver can never match.
 func checkSemVer(args []node, pointer string) error {
 	if len(args) != 3 {
 		return jsonvalue.Errorf(pointer, "sem_ver needs a version, a comparison and a version")

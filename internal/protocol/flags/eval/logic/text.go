@@ -42,7 +42,7 @@ func (m *Machine) appendText(b []byte, v any) []byte {
 	return b
 }
 
-// join is cat. Like flagd, it trims the result of several arguments. The result is valid until the next call.
+// join implements cat. Like flagd, it trims the result of several arguments. The result is valid until the next call.
 func (m *Machine) join(args []any) []byte {
 	b := m.textRoom[:0]
 	for i := 0; i < len(args) && m.err == nil; i++ {

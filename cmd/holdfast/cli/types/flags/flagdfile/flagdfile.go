@@ -1,5 +1,5 @@
-// Package flagdfile adapts a file that flagd loads to the stricter checks of Holdfast. It removes what has no effect
-// on the variants that flagd serves. All else stays on its line, so that later errors have the lines of the file.
+// Package flagdfile adapts a file written for flagd to Holdfast's stricter validation. It removes the parts that do not affect
+// which variants flagd serves. Everything else stays on its line, so that later errors have the original line numbers.
 package flagdfile
 
 import (
@@ -118,7 +118,7 @@ func (a *adapter) fields(n *node, known func(string) bool) {
 	})
 }
 
-// nullRule gives null. Unlike the constant, it is also valid as the whole targeting of a flag.
+// nullRule evaluates to null. Unlike the constant null, it is also valid as the whole targeting of a flag.
 const nullRule = `{"if":[]}`
 
 // rule replaces comparisons that always give null, and removes the branches of if that depend on them. It reports

@@ -10,35 +10,35 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval/logic"
 )
 
-// Doubts describes the parts of a definition that are valid, but will hardly do what their author means.
-func (it *Item) Doubts() (doubts []string) {
+// Warnings returns warnings about the parts of a definition that are valid but probably mistakes.
+func (it *Item) Warnings() (warnings []string) {
 	if !slices.ContainsFunc([]string{`"targeting":`, `"rule":`, `"rollout":`}, func(name string) bool { return strings.Contains(it.JSON, name) }) {
 		return nil
 	}
 
 	fields := it.definition()
 	if it.Kind == Segment {
-		return doubtsOf(fields["rule"], true)
+		return ruleWarnings(fields["rule"], true)
 	}
 	if it.flag == nil {
 		return nil
 	}
 
-	doubts = doubtsOf(fields["targeting"], false)
+	warnings = ruleWarnings(fields["targeting"], false)
 	results := outcomes(fields["targeting"])
 	if slices.ContainsFunc(results, isTest) && it.flag.variant("true") == nil && it.flag.variant("false") == nil {
-		doubts = append(doubts, `the targeting gives true or false, which are not names of variants; write {"if": [CONDITION, "VARIANT"]}`)
+		warnings = append(warnings, `the targeting gives true or false, which are not names of variants; write {"if": [CONDITION, "VARIANT"]}`)
 	}
 
 	if rollout, has := fields["rollout"].(map[string]any); has {
 		if rollout["variant"] == fields["defaultVariant"] {
-			doubts = append(doubts, "the rollout changes nothing, because its variant is the default variant")
+			warnings = append(warnings, "the rollout changes nothing, because its variant is the default variant")
 		}
 		if !slices.ContainsFunc(results, func(rule any) bool { _, isName := logic.Name(rule); return !isName || rule == "" }) {
-			doubts = append(doubts, "the rollout reaches no client, because the targeting decides for all; remove its last branch")
+			warnings = append(warnings, "the rollout reaches no client, because the targeting decides for all; remove its last branch")
 		}
 	}
-	return doubts
+	return warnings
 }
 
 // operationOf returns the operator of a rule and its arguments, or "".
@@ -50,7 +50,7 @@ func operationOf(rule any) (op string, args []any) {
 	return op, []any{argument}
 }
 
-// outcomes returns the branches of a rule. nil stands for a missing last branch.
+// outcomes returns the possible results of a rule, flattening nested ifs. nil stands for a missing else branch.
 func outcomes(rule any) (branches []any) {
 	op, args := operationOf(rule)
 	if op != "if" && op != "?:" {
@@ -67,7 +67,7 @@ func outcomes(rule any) (branches []any) {
 	return append(branches, outcomes(args[len(args)-1])...)
 }
 
-// isTest reports whether a rule only gives true or false.
+// isTest reports whether a rule always evaluates to true or false.
 func isTest(rule any) bool {
 	op, args := operationOf(rule)
 	if op == "and" || op == "or" {
@@ -76,20 +76,20 @@ func isTest(rule any) bool {
 	return op == "$ref" || logic.IsTest(op)
 }
 
-// doubtsOf examines a rule. condition means that its result counts as true or false.
-func doubtsOf(rule any, condition bool) (doubts []string) {
+// ruleWarnings returns the warnings for a rule. condition is true if the rule's result is used as a boolean.
+func ruleWarnings(rule any, condition bool) (warnings []string) {
 	op, args := operationOf(rule)
 	switch {
 	case op == "":
 		return nil
 	case op == "fractional":
-		doubts = doubtsOfSplit(args, condition)
+		warnings = splitWarnings(args, condition)
 	case op == "var" && len(args) > 0:
 		if path, _ := args[0].(string); strings.HasPrefix(path, "$flagd.") && path != logic.Timestamp && path != "$flagd.flagKey" {
-			doubts = append(doubts, fmt.Sprintf("%.64s does not exist: use %s or $flagd.flagKey", path, logic.Timestamp))
+			warnings = append(warnings, fmt.Sprintf("%.64s does not exist: use %s or $flagd.flagKey", path, logic.Timestamp))
 		}
 	case slices.Contains(orderings, op) && slices.ContainsFunc(args, isTimestamp) && slices.ContainsFunc(args, isMilliseconds):
-		doubts = append(doubts, logic.Timestamp+" is in seconds, but is compared with milliseconds")
+		warnings = append(warnings, logic.Timestamp+" is in seconds, but is compared with milliseconds")
 	}
 
 	for i, arg := range args {
@@ -97,9 +97,9 @@ func doubtsOf(rule any, condition bool) (doubts []string) {
 		if op == "if" || op == "?:" {
 			tested = condition || (i%2 == 0 && i < len(args)-1)
 		}
-		doubts = append(doubts, doubtsOf(arg, tested)...)
+		warnings = append(warnings, ruleWarnings(arg, tested)...)
 	}
-	return doubts
+	return warnings
 }
 
 func isMilliseconds(v any) bool {
@@ -111,13 +111,13 @@ func isMilliseconds(v any) bool {
 	return n > secondsUntilYear5000
 }
 
-func doubtsOfSplit(args []any, condition bool) (doubts []string) {
+func splitWarnings(args []any, condition bool) (warnings []string) {
 	alwaysTrue := true
 	noWeight := true
 	for i, arg := range args {
 		share, isShare := arg.([]any)
 		if text, isText := arg.(string); isText && i == 0 {
-			doubts = append(doubts, fmt.Sprintf(`fractional hashes the constant %.64q, so all clients get one variant; write {"var": NAME}`, text))
+			warnings = append(warnings, fmt.Sprintf(`fractional hashes the constant %.64q, so all clients get one variant; write {"var": NAME}`, text))
 		}
 
 		if isShare && len(share) > 0 {
@@ -128,10 +128,10 @@ func doubtsOfSplit(args []any, condition bool) (doubts []string) {
 	}
 
 	if condition && alwaysTrue {
-		doubts = append(doubts, `fractional gives a name, which as a condition is true for all clients; compare it with "=="`)
+		warnings = append(warnings, `fractional gives a name, which as a condition is true for all clients; compare it with "=="`)
 	}
 	if noWeight {
-		doubts = append(doubts, "all weights of a fractional are 0")
+		warnings = append(warnings, "all weights of a fractional are 0")
 	}
-	return doubts
+	return warnings
 }

@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestRulesThatHardlyDoWhatIsMeantAreDoubted(t *testing.T) {
+func TestLikelyMistakesInRulesGetWarnings(t *testing.T) {
 	const split, rollout = `{"fractional":[["on",1],["off",99]]}`, `"rollout":{"variant":"on","steps":[{"at":"2030-01-01T00:00:00Z","percent":5}]}`
 	for fields, want := range map[string]string{
 		`"targeting":` + split: "",
@@ -25,7 +25,7 @@ func TestRulesThatHardlyDoWhatIsMeantAreDoubted(t *testing.T) {
 		if err != nil {
 			t.Fatalf("%s: %v", fields, err)
 		}
-		if got := strings.Join(item.Doubts(), "; "); !strings.Contains(got, want) || (want == "" && got != "") {
+		if got := strings.Join(item.Warnings(), "; "); !strings.Contains(got, want) || (want == "" && got != "") {
 			t.Errorf("%s: got %q, want %q", fields, got, want)
 		}
 	}

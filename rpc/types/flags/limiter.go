@@ -11,28 +11,28 @@ import (
 // Limits on the expensive requests that a node executes concurrently, in total and per client.
 const maxConcurrent, maxConcurrentPerClient = 8, 4
 
-// turns limits the concurrency of requests whose time and memory grow with the size of a set. One client cannot take all
+// limiter bounds the concurrency of requests whose time and memory grow with the size of a set. One client cannot take all
 // concurrency slots.
-type turns struct {
+type limiter struct {
 	all     chan struct{}
-	callers [64]chan struct{} // by the hash of a principal's name
+	clients [64]chan struct{} // by the hash of a principal's name
 }
 
-func newTurns() *turns {
-	t := &turns{all: make(chan struct{}, maxConcurrent)}
-	for i := range t.callers {
-		t.callers[i] = make(chan struct{}, maxConcurrentPerClient)
+func newLimiter() *limiter {
+	t := &limiter{all: make(chan struct{}, maxConcurrent)}
+	for i := range t.clients {
+		t.clients[i] = make(chan struct{}, maxConcurrentPerClient)
 	}
 	return t
 }
 
-// inTurn wraps f so that each call first acquires a concurrency slot. A call that waits too long fails as overloaded.
-func inTurn[Q, R any](t *turns, f func(context.Context, Q) (*R, error)) func(context.Context, Q) (*R, error) {
-	return func(ctx context.Context, q Q) (*R, error) {
+// limited wraps f so that each call first acquires a concurrency slot. A call that waits too long fails as overloaded.
+func limited[Q, R any](t *limiter, f func(context.Context, Q) (*R, error)) func(context.Context, Q) (*R, error) {
+	return func(ctx context.Context, req Q) (*R, error) {
 		waiting, cancel := context.WithTimeout(ctx, serve.RequestTimeout/2)
 		defer cancel()
 
-		own := t.callers[int(routing.Slot(access.From(ctx).Share()))%len(t.callers)]
+		own := t.clients[int(routing.Slot(access.From(ctx).Share()))%len(t.clients)]
 		for _, taken := range [...]chan struct{}{own, t.all} {
 			select {
 			case taken <- struct{}{}:
@@ -41,6 +41,6 @@ func inTurn[Q, R any](t *turns, f func(context.Context, Q) (*R, error)) func(con
 				return nil, serve.Errorf(serve.Overloaded, "too many expensive requests for flags are in progress: try again")
 			}
 		}
-		return f(ctx, q)
+		return f(ctx, req)
 	}
 }

@@ -11,9 +11,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-func TestOneCallerCannotTakeAllTurns(t *testing.T) {
+func TestOneClientCannotTakeAllConcurrencySlots(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := inTurn(newTurns(), func(ctx context.Context, d time.Duration) (*int, error) { return nil, sleep.For(ctx, d) })
+		f := limited(newLimiter(), func(ctx context.Context, d time.Duration) (*int, error) { return nil, sleep.For(ctx, d) })
 		try := func(name string, d time.Duration) error {
 			_, err := f(access.With(t.Context(), access.Unrestricted(name)), d)
 			return err
@@ -28,17 +28,17 @@ func TestOneCallerCannotTakeAllTurns(t *testing.T) {
 
 		flood("bank")
 		if err := try("shop", 0); err != nil {
-			t.Errorf("got %v while one caller is busy, want a turn", err)
+			t.Errorf("got %v while one client is busy, want a concurrency slot", err)
 		}
 
 		flood("mail")
 		if err := try("shop", 0); err == nil || serve.KindOf(err) != serve.Overloaded {
-			t.Errorf("got %v while all turns are taken, want OVERLOADED", err)
+			t.Errorf("got %v while all concurrency slots are taken, want OVERLOADED", err)
 		}
 
 		time.Sleep(time.Minute)
 		if err := try("bank", 0); err != nil {
-			t.Errorf("got %v afterwards, want a turn", err)
+			t.Errorf("got %v afterwards, want a concurrency slot", err)
 		}
 	})
 }
