@@ -16,30 +16,30 @@ type (
 	ExperimentResults      = pb.ExperimentResults
 )
 
-// Expose records that a unit, such as a user, saw a variant of a flag. It reports whether that counted, which only the
-// first exposure of a unit does, so it is safe to repeat. Unlike an evaluation, it calls the cluster. If the flag has
-// no experiment, the error is an ErrNotFound. In a test double, it does nothing.
+// Expose records that a unit, such as a user, saw a variant of a flag, and reports whether the exposure was counted. Only a
+// unit's first exposure counts, so the call is idempotent. Unlike an evaluation, Expose calls the cluster. It returns
+// ErrNotFound if the flag has no experiment. In a test double, it does nothing.
 func (f *Flags) Expose(ctx context.Context, key, unit, variant string) (counted bool, err error) {
 	return f.record(ctx, opExpose, &pb.ExposeRequest{Project: f.project, Env: f.env, Key: key, Unit: unit, Variant: variant})
 }
 
-// Convert is like Expose, but records that a unit reached a goal. That counts once for each metric, for the first
-// variant that the unit saw, and not at all before an exposure.
+// Convert is like Expose, but records that a unit reached a goal. A conversion counts once per unit and metric, for the first
+// variant that the unit saw. It does not count before the unit's exposure.
 func (f *Flags) Convert(ctx context.Context, key, unit, metric string) (counted bool, err error) {
 	return f.record(ctx, opConvert, &pb.ConvertRequest{Project: f.project, Env: f.env, Key: key, Unit: unit, Metric: metric})
 }
 
-func (f *Flags) record(ctx context.Context, op conn.Op, q conn.Routed) (bool, error) {
+func (f *Flags) record(ctx context.Context, op conn.Op, req conn.Routed) (bool, error) {
 	if f.c == nil {
 		return false, nil
 	}
-	r, err := conn.Do[pb.Recorded](ctx, f.c, op, q)
-	return r.GetCounted(), err
+	resp, err := conn.Do[pb.Recorded](ctx, f.c, op, req)
+	return resp.GetCounted(), err
 }
 
 // StartExperiment starts an experiment on a flag, or resumes a stopped one.
-func (f *Flags) StartExperiment(ctx context.Context, q *StartExperimentRequest) (*Experiment, error) {
-	return conn.Call(ctx, f.c, conn.NotIdempotent, pb.NewExperimentsClient(f.c).StartExperiment, addressed(f, q))
+func (f *Flags) StartExperiment(ctx context.Context, req *StartExperimentRequest) (*Experiment, error) {
+	return conn.Call(ctx, f.c, conn.NotIdempotent, pb.NewExperimentsClient(f.c).StartExperiment, addressed(f, req))
 }
 
 // StopExperiment stops counting and keeps the results.
@@ -54,14 +54,14 @@ func (f *Flags) DeleteExperiment(ctx context.Context, key string) error {
 }
 
 // Results compares each variant of an experiment with the control.
-func (f *Flags) Results(ctx context.Context, q *ResultsRequest) (*ExperimentResults, error) {
-	return conn.Call(ctx, f.c, conn.ReadOnly, pb.NewExperimentsClient(f.c).GetResults, addressed(f, q))
+func (f *Flags) Results(ctx context.Context, req *ResultsRequest) (*ExperimentResults, error) {
+	return conn.Call(ctx, f.c, conn.ReadOnly, pb.NewExperimentsClient(f.c).GetResults, addressed(f, req))
 }
 
 // Experiments yields the experiments, by key. It ends after the first error.
 func (f *Flags) Experiments(ctx context.Context) iter.Seq2[*Experiment, error] {
 	return conn.Pages("", func(token string) ([]*Experiment, string, error) {
-		r, err := conn.Call(ctx, f.c, conn.ReadOnly, pb.NewExperimentsClient(f.c).ListExperiments, addressed(f, &pb.ListExperimentsRequest{PageToken: token}))
-		return r.GetExperiments(), r.GetNextPageToken(), err
+		resp, err := conn.Call(ctx, f.c, conn.ReadOnly, pb.NewExperimentsClient(f.c).ListExperiments, addressed(f, &pb.ListExperimentsRequest{PageToken: token}))
+		return resp.GetExperiments(), resp.GetNextPageToken(), err
 	})
 }

@@ -47,7 +47,7 @@ func (id ID) compare(other ID) int {
 	return cmp.Or(strings.Compare(id.Project, other.Project), strings.Compare(id.Env, other.Env))
 }
 
-// template returns the hidden set that has the settings for new environments of the project.
+// template returns the ID of the hidden set that holds the settings for new environments of the project.
 func (id ID) template() ID { return ID{Project: id.Project} }
 
 // storedName returns the name under which an item is stored.
@@ -65,12 +65,13 @@ type itemRequest interface {
 	GetKey() string
 }
 
-func address(q itemRequest, kind eval.Kind) (ID, eval.Name, error) {
-	id, err := ParseID(q.GetProject(), q.GetEnv())
-	if err == nil && q.GetKey() == "" {
+// address validates and returns the set and the item that a request names.
+func address(req itemRequest, kind eval.Kind) (ID, eval.Name, error) {
+	id, err := ParseID(req.GetProject(), req.GetEnv())
+	if err == nil && req.GetKey() == "" {
 		err = serve.Invalidf("the key of the %s is missing", kind)
 	}
-	return id, eval.Name{Kind: kind, Key: q.GetKey()}, cmp.Or(err, serve.CheckText("key", q.GetKey()))
+	return id, eval.Name{Kind: kind, Key: req.GetKey()}, cmp.Or(err, serve.CheckText("key", req.GetKey()))
 }
 
 func notFound(id ID, name eval.Name) error {
