@@ -20,12 +20,12 @@ type Domains struct {
 	api pb.DomainsClient
 }
 
-// Domains returns the API of domains.
+// Domains returns the client for managing domains.
 func (l *Links) Domains() *Domains { return &Domains{l.c, pb.NewDomainsClient(l.c)} }
 
-// Add adds a domain that can be used at once.
-func (d *Domains) Add(ctx context.Context, q *DomainRequest) (*Domain, error) {
-	return conn.Call(ctx, d.c, conn.NotIdempotent, d.api.AddDomain, q)
+// Add adds a domain that is usable immediately.
+func (d *Domains) Add(ctx context.Context, req *DomainRequest) (*Domain, error) {
+	return conn.Call(ctx, d.c, conn.NotIdempotent, d.api.AddDomain, req)
 }
 
 // Claim adds a domain that can be used after Verify. The result has the TXT record to publish.
@@ -38,9 +38,9 @@ func (d *Domains) Verify(ctx context.Context, name string) (*Domain, error) {
 	return conn.Call(ctx, d.c, conn.Idempotent, d.api.VerifyDomain, &pb.DomainName{Name: name})
 }
 
-// Update changes the fields of a domain that are set in q.
-func (d *Domains) Update(ctx context.Context, q *DomainRequest) (*Domain, error) {
-	return conn.Call(ctx, d.c, conn.NotIdempotent, d.api.UpdateDomain, q)
+// Update changes the fields of a domain that are set in req.
+func (d *Domains) Update(ctx context.Context, req *DomainRequest) (*Domain, error) {
+	return conn.Call(ctx, d.c, conn.NotIdempotent, d.api.UpdateDomain, req)
 }
 
 // Get returns a domain. If there is none, the error is an ErrNotFound.
@@ -48,11 +48,11 @@ func (d *Domains) Get(ctx context.Context, name string) (*Domain, error) {
 	return conn.Call(ctx, d.c, conn.ReadOnly, d.api.GetDomain, &pb.DomainName{Name: name})
 }
 
-// List yields all domains by name. It ends after the first error.
+// List iterates over all domains, sorted by name. It stops after the first error.
 func (d *Domains) List(ctx context.Context) iter.Seq2[*Domain, error] {
 	return conn.Pages("", func(token string) ([]*Domain, string, error) {
-		r, err := conn.Call(ctx, d.c, conn.ReadOnly, d.api.ListDomains, &pb.ListDomainsRequest{PageToken: token})
-		return r.GetDomains(), r.GetNextPageToken(), err
+		resp, err := conn.Call(ctx, d.c, conn.ReadOnly, d.api.ListDomains, &pb.ListDomainsRequest{PageToken: token})
+		return resp.GetDomains(), resp.GetNextPageToken(), err
 	})
 }
 

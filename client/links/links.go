@@ -25,7 +25,7 @@ type (
 	Imported        = pb.Imported
 )
 
-// The numbers of the operations in frames, as in package rpc/types/links.
+// Operation numbers in frames. They must match rpc/types/links.
 var (
 	opCreate   = conn.Op{Type: 6, Number: 1}
 	opUpdate   = conn.Op{Type: 6, Number: 2}
@@ -37,50 +37,50 @@ var (
 // Links manages the short links of a cluster. It is safe for concurrent use.
 type Links struct{ c *conn.Conn }
 
-// New is for package client. Programs call client.Client.Links.
+// New is used by package client. Applications call client.Client.Links instead.
 func New(c *conn.Conn) *Links { return &Links{c} }
 
-// Create creates a link. If q.Alias is empty, the short code is random. If the alias is taken, the error is an
+// Create creates a link. If req.Alias is empty, the short code is random. If the alias is taken, the error is an
 // ErrConflict.
-func (l *Links) Create(ctx context.Context, q *CreateRequest) (*Link, error) {
-	if q.Alias != "" {
-		return conn.Do[Link](ctx, l.c, opCreate, q)
+func (l *Links) Create(ctx context.Context, req *CreateRequest) (*Link, error) {
+	if req.Alias != "" {
+		return conn.Do[Link](ctx, l.c, opCreate, req)
 	}
 
-	made := new(Link)
+	link := new(Link)
 
 	// The node draws a code that belongs to the shard. A random slot spreads links evenly.
-	if err := l.c.ExecuteInto(ctx, l.c.ShardAt(uint16(rand.Uint32())), opCreate, q, made); err != nil {
+	if err := l.c.ExecuteInto(ctx, l.c.ShardAt(uint16(rand.Uint32())), opCreate, req, link); err != nil {
 		return nil, err
 	}
-	return made, nil
+	return link, nil
 }
 
-// Resolve returns the link with a short code, also for 30 days after it has expired. If there is none, the error is an
-// ErrNotFound.
-func (l *Links) Resolve(ctx context.Context, q *ResolveRequest) (*Link, error) {
-	return conn.Do[Link](ctx, l.c, opResolve, q)
+// Resolve returns the link with a short code. An expired link remains readable for 30 days. If there is no such link, the
+// error is an ErrNotFound.
+func (l *Links) Resolve(ctx context.Context, req *ResolveRequest) (*Link, error) {
+	return conn.Do[Link](ctx, l.c, opResolve, req)
 }
 
-// Update changes the fields of a link that are set in q, and returns the link.
-func (l *Links) Update(ctx context.Context, q *UpdateRequest) (*Link, error) {
-	return conn.Do[Link](ctx, l.c, opUpdate, q)
+// Update changes the fields of a link that are set in req, and returns the link.
+func (l *Links) Update(ctx context.Context, req *UpdateRequest) (*Link, error) {
+	return conn.Do[Link](ctx, l.c, opUpdate, req)
 }
 
 // Delete deletes a link.
-func (l *Links) Delete(ctx context.Context, q *DeleteRequest) (*DeleteResponse, error) {
-	return conn.Do[DeleteResponse](ctx, l.c, opDelete, q)
+func (l *Links) Delete(ctx context.Context, req *DeleteRequest) (*DeleteResponse, error) {
+	return conn.Do[DeleteResponse](ctx, l.c, opDelete, req)
 }
 
-// TakeDown stops a link in a way that Update cannot undo, or ends such a takedown. It returns when no live node redirects
-// to the link any more.
-func (l *Links) TakeDown(ctx context.Context, q *TakeDownRequest) (*Link, error) {
-	return conn.Do[Link](ctx, l.c, opTakeDown, q)
+// TakeDown disables a link in a way that Update cannot undo, or lifts such a takedown. It returns once the change has
+// taken effect on all live nodes.
+func (l *Links) TakeDown(ctx context.Context, req *TakeDownRequest) (*Link, error) {
+	return conn.Do[Link](ctx, l.c, opTakeDown, req)
 }
 
 // QRCode returns the short URL of a link as a QR code.
-func (l *Links) QRCode(ctx context.Context, q *QRCodeRequest) (*Image, error) {
-	return conn.Call(ctx, l.c, conn.ReadOnly, l.api().QRCode, q)
+func (l *Links) QRCode(ctx context.Context, req *QRCodeRequest) (*Image, error) {
+	return conn.Call(ctx, l.c, conn.ReadOnly, l.api().QRCode, req)
 }
 
 func (l *Links) api() pb.LinksClient { return pb.NewLinksClient(l.c) }

@@ -24,28 +24,29 @@ type (
 	VisitedLink         = pb.VisitedLink
 )
 
-// CreateBatch creates up to 10,000 links of at most 4 MiB together. Each succeeds or fails by itself, so check the
-// results. After an ErrOutcomeUnknown, some links may exist; those with an alias or Reuse are safe to send again.
-func (l *Links) CreateBatch(ctx context.Context, q *CreateBatchRequest) (*CreateBatchResponse, error) {
-	return conn.Call(ctx, l.c, conn.NotIdempotent, l.api().CreateBatch, q)
+// CreateBatch creates up to 10,000 links, with a total size of at most 4 MiB. Each link succeeds or fails independently,
+// so check the results. After an ErrOutcomeUnknown, some links may exist; those with an alias or Reuse are safe to retry.
+func (l *Links) CreateBatch(ctx context.Context, req *CreateBatchRequest) (*CreateBatchResponse, error) {
+	return conn.Call(ctx, l.c, conn.NotIdempotent, l.api().CreateBatch, req)
 }
 
 // CheckBatch returns the errors that CreateBatch would return, and creates nothing.
-func (l *Links) CheckBatch(ctx context.Context, q *CreateBatchRequest) (*CreateBatchResponse, error) {
-	return conn.Call(ctx, l.c, conn.ReadOnly, l.api().CheckBatch, q)
+func (l *Links) CheckBatch(ctx context.Context, req *CreateBatchRequest) (*CreateBatchResponse, error) {
+	return conn.Call(ctx, l.c, conn.ReadOnly, l.api().CheckBatch, req)
 }
 
-// Summarize returns the most visited of the links that Search yields, and their clicks by tag and domain. q may be nil.
-// q.PageSize is the number of the most visited links: at most 100, by default 10. The nodes read every link that matches.
-func (l *Links) Summarize(ctx context.Context, q *SearchRequest) (*Summary, error) {
+// Summarize returns the most visited links among those that Search yields, and click totals by tag and domain. req may be
+// nil. req.PageSize is the number of most visited links to return: at most 100, by default 10. The server reads every
+// matching link.
+func (l *Links) Summarize(ctx context.Context, req *SearchRequest) (*Summary, error) {
 	all := new(Summary)
-	for token := q.GetPageToken(); ; {
-		page, err := conn.Call(ctx, l.c, conn.ReadOnly, l.api().Summarize, atPage(q, token))
+	for token := req.GetPageToken(); ; {
+		page, err := conn.Call(ctx, l.c, conn.ReadOnly, l.api().Summarize, atPage(req, token))
 		if err != nil {
 			return nil, err
 		}
 
-		all.Add(page, int(cmp.Or(q.GetPageSize(), pb.DefaultMostVisited)))
+		all.Add(page, int(cmp.Or(req.GetPageSize(), pb.DefaultMostVisited)))
 		if token = page.NextPageToken; token == "" {
 			return all, nil
 		}
@@ -53,40 +54,40 @@ func (l *Links) Summarize(ctx context.Context, q *SearchRequest) (*Summary, erro
 }
 
 // SearchPage returns one page of the links that Search yields.
-func (l *Links) SearchPage(ctx context.Context, q *SearchRequest) (*SearchResponse, error) {
-	return conn.Call(ctx, l.c, conn.ReadOnly, l.api().Search, q)
+func (l *Links) SearchPage(ctx context.Context, req *SearchRequest) (*SearchResponse, error) {
+	return conn.Call(ctx, l.c, conn.ReadOnly, l.api().Search, req)
 }
 
-// Search yields all links that meet the conditions of q, newest first. q may be nil. It ends after the first error.
-func (l *Links) Search(ctx context.Context, q *SearchRequest) iter.Seq2[*Link, error] {
-	return conn.Pages(q.GetPageToken(), func(token string) ([]*Link, string, error) {
-		r, err := l.SearchPage(ctx, atPage(q, token))
-		return r.GetLinks(), r.GetNextPageToken(), err
+// Search iterates over all links that match req, newest first, and stops after the first error. req may be nil.
+func (l *Links) Search(ctx context.Context, req *SearchRequest) iter.Seq2[*Link, error] {
+	return conn.Pages(req.GetPageToken(), func(token string) ([]*Link, string, error) {
+		resp, err := l.SearchPage(ctx, atPage(req, token))
+		return resp.GetLinks(), resp.GetNextPageToken(), err
 	})
 }
 
-// Export is like Search, but yields requests that create the same links again. They contain the hashes of passwords.
-func (l *Links) Export(ctx context.Context, q *SearchRequest) iter.Seq2[*CreateRequest, error] {
-	return conn.Pages(q.GetPageToken(), func(token string) ([]*CreateRequest, string, error) {
-		r, err := conn.Call(ctx, l.c, conn.ReadOnly, l.api().Export, atPage(q, token))
-		return r.GetLinks(), r.GetNextPageToken(), err
+// Export is like Search, but yields requests that recreate the links. The requests contain password hashes.
+func (l *Links) Export(ctx context.Context, req *SearchRequest) iter.Seq2[*CreateRequest, error] {
+	return conn.Pages(req.GetPageToken(), func(token string) ([]*CreateRequest, string, error) {
+		resp, err := conn.Call(ctx, l.c, conn.ReadOnly, l.api().Export, atPage(req, token))
+		return resp.GetLinks(), resp.GetNextPageToken(), err
 	})
 }
 
-// EraseUser deletes all links of a user and their statistics. The count can be too low if a response was lost. After an
-// error, call it again.
+// EraseUser deletes all links of a user and their statistics. The count can be too low if a response was lost. It is
+// idempotent, so call it again after an error.
 func (l *Links) EraseUser(ctx context.Context, userID string) (deleted int, err error) {
 	for {
-		r, err := conn.Call(ctx, l.c, conn.Idempotent, l.api().EraseUser, &pb.EraseUserRequest{UserId: userID})
-		deleted += int(r.GetDeleted())
-		if err != nil || !r.More {
+		resp, err := conn.Call(ctx, l.c, conn.Idempotent, l.api().EraseUser, &pb.EraseUserRequest{UserId: userID})
+		deleted += int(resp.GetDeleted())
+		if err != nil || !resp.More {
 			return deleted, err
 		}
 	}
 }
 
-func atPage(q *SearchRequest, token string) *SearchRequest {
-	q = proto.CloneOf(cmp.Or(q, new(SearchRequest)))
-	q.PageToken = token
-	return q
+func atPage(req *SearchRequest, token string) *SearchRequest {
+	req = proto.CloneOf(cmp.Or(req, new(SearchRequest)))
+	req.PageToken = token
+	return req
 }

@@ -17,18 +17,18 @@ type (
 	DeleteStatsResponse = pb.DeleteStatsResponse
 )
 
-// Stats returns the clicks of a link, by default for all time. The last second may be missing.
-func (l *Links) Stats(ctx context.Context, q *StatsRequest) (*StatsResponse, error) {
-	return conn.Call(ctx, l.c, conn.ReadOnly, pb.NewStatisticsClient(l.c).Stats, q)
+// Stats returns the click statistics of a link, by default for all time. Clicks from the last second may be missing.
+func (l *Links) Stats(ctx context.Context, req *StatsRequest) (*StatsResponse, error) {
+	return conn.Call(ctx, l.c, conn.ReadOnly, pb.NewStatisticsClient(l.c).Stats, req)
 }
 
 // StatsCSV is like Stats, but returns a CSV file.
-func (l *Links) StatsCSV(ctx context.Context, q *StatsRequest) ([]byte, error) {
-	file, err := conn.Call(ctx, l.c, conn.ReadOnly, pb.NewStatisticsClient(l.c).StatsCSV, q)
+func (l *Links) StatsCSV(ctx context.Context, req *StatsRequest) ([]byte, error) {
+	file, err := conn.Call(ctx, l.c, conn.ReadOnly, pb.NewStatisticsClient(l.c).StatsCSV, req)
 	return file.GetData(), err
 }
 
 // DeleteStats deletes the statistics of a link. It also resets Link.Clicks, unless the link has a click limit.
-func (l *Links) DeleteStats(ctx context.Context, q *DeleteStatsRequest) (*DeleteStatsResponse, error) {
-	return conn.Call(ctx, l.c, conn.Keyed, pb.NewStatisticsClient(l.c).DeleteStats, q)
+func (l *Links) DeleteStats(ctx context.Context, req *DeleteStatsRequest) (*DeleteStatsResponse, error) {
+	return conn.Call(ctx, l.c, conn.Keyed, pb.NewStatisticsClient(l.c).DeleteStats, req)
 }

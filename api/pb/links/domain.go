@@ -2,7 +2,7 @@ package links
 
 import "strings"
 
-// Folder returns the path of the base URL with a slash only at its end, such as "go/", or "" if it has none.
+// Folder returns the path of the base URL with a trailing but no leading slash, such as "go/", or "" if there is no path.
 func (d *Domain) Folder() string {
 	_, rest, _ := strings.Cut(d.GetBaseUrl(), "://")
 	if _, folder, _ := strings.Cut(rest, "/"); folder != "" {

@@ -1,19 +1,19 @@
 package links
 
 // RoutingKey returns the key that determines the shard of the request.
-func (q *CreateRequest) RoutingKey() string { return q.GetAlias() }
+func (req *CreateRequest) RoutingKey() string { return req.GetAlias() }
 
 // RoutingKey returns the key that determines the shard of the request.
-func (q *ResolveRequest) RoutingKey() string { return q.GetShortCode() }
+func (req *ResolveRequest) RoutingKey() string { return req.GetShortCode() }
 
 // RoutingKey returns the key that determines the shard of the request.
-func (q *UpdateRequest) RoutingKey() string { return q.GetShortCode() }
+func (req *UpdateRequest) RoutingKey() string { return req.GetShortCode() }
 
 // RoutingKey returns the key that determines the shard of the request.
-func (q *DeleteRequest) RoutingKey() string { return q.GetShortCode() }
+func (req *DeleteRequest) RoutingKey() string { return req.GetShortCode() }
 
 // RoutingKey returns the key that determines the shard of the request.
-func (q *TakeDownRequest) RoutingKey() string { return q.GetShortCode() }
+func (req *TakeDownRequest) RoutingKey() string { return req.GetShortCode() }
 
 // RoutingKey returns the key that determines the shard of the request.
 func (a *Address) RoutingKey() string {

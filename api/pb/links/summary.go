@@ -5,7 +5,7 @@ import (
 	"slices"
 )
 
-// Add adds a summary of other links to s, and keeps at most a number of the most visited links.
+// Add merges the summary of other links into s, keeping at most mostVisited entries in s.MostVisited.
 func (s *Summary) Add(other *Summary, mostVisited int) {
 	s.Links += other.Links
 	s.Clicks += other.Clicks

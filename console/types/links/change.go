@@ -34,7 +34,7 @@ var (
 		{Name: "utm.content", Label: "UTM content"},
 		{Name: "rules", Flag: "rule", Label: "Rules", Help: "One on each line, such as device=ios,country=CH,language=de,long_url=https://example.com/ios. The first match applies.", Long: true},
 	}, tags)
-	// clearable has the fields that an update removes by name.
+	// clearable lists the fields that an update removes through UpdateRequest.Clear.
 	clearable = []string{"title", "user_id", "expires_at", "max_clicks", "tags", "rules"}
 )
 
@@ -50,50 +50,51 @@ func command(r *page.Request, verb string, flags ...string) string {
 }
 
 func create(r *page.Request) (page.Done, error) {
-	q := &pb.CreateRequest{LongUrl: r.Get("url"), Password: r.Text("password")}
-	if err := creatable.Read(r, q); err != nil {
+	req := &pb.CreateRequest{LongUrl: r.Get("url"), Password: r.Text("password")}
+	if err := creatable.Read(r, req); err != nil {
 		return page.Done{}, err
 	}
 
-	flags := creatable.Flags(q)
-	if q.Password != "" {
+	flags := creatable.Flags(req)
+	if req.Password != "" {
 		flags = append(flags, passwordFlag)
 	}
 
-	l, err := pb.NewLinksClient(r.Conn).Create(r.Context(), q)
+	l, err := pb.NewLinksClient(r.Conn).Create(r.Context(), req)
 	return page.Done{Message: "Created " + l.GetShortUrl(), Command: form.Command("link create", flags, l.GetLongUrl()), To: urlOf("link", l)}, err
 }
 
 func showSettings(r *page.Request) (any, error) { return new(linkView).load(r) }
 
-// edited returns the request with the user's changes of a link.
+// edited returns an update request with the changes that the user made in the form.
 func edited(r *page.Request, l *pb.Link) (*pb.UpdateRequest, error) {
-	q := &pb.UpdateRequest{ShortCode: l.ShortCode, Domain: l.Domain, Utm: proto.CloneOf(l.Utm)} // Utm is replaced as a whole
-	emptied, err := editable.Edit(r, l, q)
+	req := &pb.UpdateRequest{ShortCode: l.ShortCode, Domain: l.Domain, Utm: proto.CloneOf(l.Utm)} // Utm is replaced as a whole
+	emptied, err := editable.Edit(r, l, req)
 	for _, name := range emptied {
-		if m := q.ProtoReflect(); slices.Contains(clearable, name) {
+		if m := req.ProtoReflect(); slices.Contains(clearable, name) {
 			m.Clear(m.Descriptor().Fields().ByTextName(name))
-			q.Clear = append(q.Clear, name)
+			req.Clear = append(req.Clear, name)
 		}
 	}
 
-	if proto.Equal(q.Utm, l.Utm) {
-		q.Utm = nil
-	} else if proto.Size(q.Utm) == 0 {
-		q.Utm, q.Clear = nil, append(q.Clear, "utm")
+	if proto.Equal(req.Utm, l.Utm) {
+		req.Utm = nil
+	} else if proto.Size(req.Utm) == 0 {
+		req.Utm = nil
+		req.Clear = append(req.Clear, "utm")
 	}
 
 	if alias := r.Get("alias"); alias != "" && alias != r.Get("code") {
-		q.Alias = &alias
+		req.Alias = &alias
 	}
 	if password := r.Text("password"); password != "" {
-		q.Password = &password
+		req.Password = &password
 	}
 	if r.Get("no_password") != "" {
-		q.Clear = append(q.Clear, "password")
+		req.Clear = append(req.Clear, "password")
 	}
 
-	return q, err
+	return req, err
 }
 
 func update(r *page.Request) (page.Done, error) {
@@ -102,20 +103,20 @@ func update(r *page.Request) (page.Done, error) {
 		return page.Done{}, err
 	}
 
-	q, err := edited(r, l)
+	req, err := edited(r, l)
 	if err != nil {
 		return page.Done{}, err
 	}
 
-	flags := append(editable.Flags(q), form.Fields{{Name: "alias"}, {Name: "clear"}}.Flags(q)...)
-	if q.Password != nil {
+	flags := append(editable.Flags(req), form.Fields{{Name: "alias"}, {Name: "clear"}}.Flags(req)...)
+	if req.Password != nil {
 		flags = append(flags, passwordFlag)
 	}
 	if len(flags) == 0 {
 		return page.Done{}, page.Invalidf("the form has no changes")
 	}
 
-	l, err = pb.NewLinksClient(r.Conn).Update(r.Context(), q)
+	l, err = pb.NewLinksClient(r.Conn).Update(r.Context(), req)
 	return page.Done{Message: "Saved " + l.GetShortCode(), Command: command(r, "update", flags...), To: urlOf("link", l)}, err
 }
 
@@ -126,11 +127,11 @@ func setActive(r *page.Request) (page.Done, error) {
 		message = "Switched on "
 	}
 
-	q := &pb.UpdateRequest{ShortCode: r.Text("code"), Domain: r.Get("domain"), Active: &active}
-	_, err := pb.NewLinksClient(r.Conn).Update(r.Context(), q)
+	req := &pb.UpdateRequest{ShortCode: r.Text("code"), Domain: r.Get("domain"), Active: &active}
+	_, err := pb.NewLinksClient(r.Conn).Update(r.Context(), req)
 	return page.Done{
-		Message: message + q.ShortCode, Command: command(r, "update", "--active="+strconv.FormatBool(active)),
-		Undo: &page.Form{Path: "link-switch", Values: url.Values{"code": {q.ShortCode}, "domain": {q.Domain}, "active": {strconv.FormatBool(!active)}}},
+		Message: message + req.ShortCode, Command: command(r, "update", "--active="+strconv.FormatBool(active)),
+		Undo: &page.Form{Path: "link-switch", Values: url.Values{"code": {req.ShortCode}, "domain": {req.Domain}, "active": {strconv.FormatBool(!active)}}},
 	}, err
 }
 
@@ -149,14 +150,14 @@ func planTakeDown(r *page.Request) (page.Plan, error) {
 }
 
 func takeDown(r *page.Request) (page.Done, error) {
-	q := &pb.TakeDownRequest{ShortCode: r.Text("code"), Domain: r.Get("domain"), Reason: r.Get("reason"), Lift: r.Get("lift") != ""}
+	req := &pb.TakeDownRequest{ShortCode: r.Text("code"), Domain: r.Get("domain"), Reason: r.Get("reason"), Lift: r.Get("lift") != ""}
 	message := "Took down "
-	if q.Lift {
+	if req.Lift {
 		message = "Lifted the takedown of "
 	}
 
-	_, err := pb.NewLinksClient(r.Conn).TakeDown(r.Context(), q)
-	return page.Done{Message: message + q.ShortCode}, err
+	_, err := pb.NewLinksClient(r.Conn).TakeDown(r.Context(), req)
+	return page.Done{Message: message + req.ShortCode}, err
 }
 
 func planRemove(r *page.Request) (page.Plan, error) {

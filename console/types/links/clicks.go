@@ -127,15 +127,15 @@ func clicksFile(r *page.Request) (any, error) {
 
 // qrCode returns the image for the page, or a download if the request has a format.
 func qrCode(r *page.Request) (any, error) {
-	q := &pb.QRCodeRequest{ShortCode: r.Text("code"), Domain: r.Get("domain"), Format: "svg"}
+	req := &pb.QRCodeRequest{ShortCode: r.Text("code"), Domain: r.Get("domain"), Format: "svg"}
 	name := ""
 
 	if format := r.Get("format"); format != "" {
-		q.Format = format
-		q.Size = qrDownload
-		name = "qr-" + q.ShortCode + "." + format
+		req.Format = format
+		req.Size = qrDownload
+		name = "qr-" + req.ShortCode + "." + format
 	}
 
-	image, err := pb.NewLinksClient(r.Conn).QRCode(r.Context(), q)
+	image, err := pb.NewLinksClient(r.Conn).QRCode(r.Context(), req)
 	return page.File{Name: name, Type: image.GetContentType(), Data: image.GetData()}, err
 }

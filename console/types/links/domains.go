@@ -56,9 +56,9 @@ func addDomain(r *page.Request) (page.Done, error) {
 		return domainDone("Claimed ", "claim", d), err
 	}
 
-	q := &pb.DomainRequest{Name: r.Get("name"), Default: r.Get("use") == "default"}
-	d, err := pb.NewDomainsClient(r.Conn).AddDomain(r.Context(), q)
-	return domainDone("Added ", "add", d, form.Fields{{Name: "default"}}.Flags(q)...), err
+	req := &pb.DomainRequest{Name: r.Get("name"), Default: r.Get("use") == "default"}
+	d, err := pb.NewDomainsClient(r.Conn).AddDomain(r.Context(), req)
+	return domainDone("Added ", "add", d, form.Fields{{Name: "default"}}.Flags(req)...), err
 }
 
 func verifyDomain(r *page.Request) (page.Done, error) {
@@ -73,13 +73,13 @@ func updateDomain(r *page.Request) (page.Done, error) {
 		return page.Done{}, err
 	}
 
-	q := &pb.DomainRequest{Name: d.Name}
-	if _, err := domainSettings.Edit(r, d, q); err != nil {
+	req := &pb.DomainRequest{Name: d.Name}
+	if _, err := domainSettings.Edit(r, d, req); err != nil {
 		return page.Done{}, err
 	}
 
-	_, err = client.UpdateDomain(r.Context(), q)
-	return domainDone("Saved ", "update", d, domainSettings.Flags(q)...), err
+	_, err = client.UpdateDomain(r.Context(), req)
+	return domainDone("Saved ", "update", d, domainSettings.Flags(req)...), err
 }
 
 func planRemoveDomain(r *page.Request) (page.Plan, error) {

@@ -95,22 +95,22 @@ type linkList struct {
 }
 
 func list(r *page.Request) (any, error) {
-	q := &pb.SearchRequest{Text: r.Get("q"), PageSize: pageSize, PageToken: r.Get("cursor")}
-	if err := filter.Read(r, q); err != nil {
+	req := &pb.SearchRequest{Text: r.Get("q"), PageSize: pageSize, PageToken: r.Get("cursor")}
+	if err := filter.Read(r, req); err != nil {
 		return nil, err
 	}
 
-	d := &linkList{Filtered: q.Text != "" || q.PageToken != "" || len(filter.Flags(q)) > 0}
+	d := &linkList{Filtered: req.Text != "" || req.PageToken != "" || len(filter.Flags(req)) > 0}
 	r.Go("the links", func(ctx context.Context) (err error) { // so that a bad filter can be corrected
-		d.SearchResponse, err = pb.NewLinksClient(r.Conn).Search(ctx, q)
-		r.Costly = q.Text != "" || (len(d.GetLinks()) < pageSize && d.GetNextPageToken() != "") // a scan
+		d.SearchResponse, err = pb.NewLinksClient(r.Conn).Search(ctx, req)
+		r.Costly = req.Text != "" || (len(d.GetLinks()) < pageSize && d.GetNextPageToken() != "") // a scan
 		return err
 	})
 
 	var pasted *pb.Link
-	if q.PageToken == "" && len(filter.Flags(q)) == 0 {
+	if req.PageToken == "" && len(filter.Flags(req)) == 0 {
 		r.Go("the link with this short URL", func(ctx context.Context) (err error) {
-			pasted, err = byShortURL(ctx, r, q.Text)
+			pasted, err = byShortURL(ctx, r, req.Text)
 			return err
 		})
 	}

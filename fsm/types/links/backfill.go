@@ -5,13 +5,14 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// maxBackfill is the number of rows that one backfill examines.
+// maxBackfill is the number of rows that one backfill command examines.
 const maxBackfill = 1000
 
-// backfill counts the next links of a term. Without a term, it adds the next inherited links to the index; see editable.
-func backfill(tx *fsm.Tx, q *pb.Backfill) (*pb.Head, error) {
-	if len(q.Term) > 0 {
-		return &pb.Head{}, repairCount(tx, string(q.Term), maxCountedInBackfill)
+// backfill continues to recount the links of a term. Without a term, it indexes the next batch of inherited links; see
+// editable.
+func backfill(tx *fsm.Tx, req *pb.Backfill) (*pb.Head, error) {
+	if len(req.Term) > 0 {
+		return &pb.Head{}, repairCount(tx, string(req.Term), maxCountedInBackfill)
 	}
 
 	head, err := readHead(tx)

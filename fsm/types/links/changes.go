@@ -8,39 +8,44 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/message"
 )
 
-// ChangesKept is the number of changes that a shard remembers for nodes that have its links in memory.
+// ChangesKept is the size of the ring buffer of changes, which nodes poll to validate their caches (rpc/types/links/cache).
 const ChangesKept = 1024
 
 var changes = message.Table[pb.Address, *pb.Address]{Prefix: prefixChange}
 
 func changeKey(revision uint64) string { return strconv.FormatUint(revision%ChangesKept, 36) }
 
-// changed records that copies of a link are out of date.
-func changed(tx *fsm.Tx, l *pb.Link) error {
+// recordChange advances the shard's revision and records that cached copies of l are stale.
+func recordChange(tx *fsm.Tx, l *pb.Link) error {
 	head, err := changeHead(tx, func(h *pb.Head) { h.Revision++ })
-	if err == nil {
-		changes.Put(tx, changeKey(head.Revision), &pb.Address{Domain: l.Domain, Code: l.ShortCode})
+	if err != nil {
+		return err
 	}
-	return err
+
+	changes.Put(tx, changeKey(head.Revision), &pb.Address{Domain: l.Domain, Code: l.ShortCode})
+	return nil
 }
 
-func changesSince(v *fsm.View, q *pb.ChangesQuery) (*pb.Changes, error) {
+// changesSince lists the codes whose links have changed after a revision. It sets Lost if the ring does not cover that
+// revision.
+func changesSince(v *fsm.View, req *pb.ChangesQuery) (*pb.Changes, error) {
 	head, err := heads.Get(v, "")
 	if err != nil {
 		return nil, err
 	}
 
-	r := &pb.Changes{Revision: head.GetRevision()}
-	if r.Lost = q.Since > r.Revision || r.Revision-q.Since > ChangesKept; r.Lost {
-		return r, nil
+	resp := &pb.Changes{Revision: head.GetRevision()}
+	resp.Lost = req.Since > resp.Revision || resp.Revision-req.Since > ChangesKept
+	if resp.Lost {
+		return resp, nil
 	}
 
-	for revision := q.Since + 1; revision <= r.Revision; revision++ {
+	for revision := req.Since + 1; revision <= resp.Revision; revision++ {
 		a, err := changes.Get(v, changeKey(revision))
 		if err != nil {
 			return nil, err
 		}
-		r.Changed = append(r.Changed, a)
+		resp.Changed = append(resp.Changed, a)
 	}
-	return r, nil
+	return resp, nil
 }

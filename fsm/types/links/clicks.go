@@ -11,13 +11,13 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/message"
 )
 
-// A click changes the row of its link anyway, so its description is appended to that row. When these recent visits grow
-// large or old, they are folded into periods: a row for each hour, one for each day, and one for all time. So most
-// clicks read and write a single row.
+// A click updates the counter in its link's row anyway, so its details are appended to the same row. When these recent
+// visits grow large or old, they are rolled up into periods: one row per hour, one per day, and one for all time. Most
+// clicks therefore read and write a single row.
 const (
 	maxRecentBytes = 512
-	hourlyDays     = 92 // how long hours are kept at most
-	maxPurge       = 64 // periods that one sweep deletes for a link
+	hourlyDays     = 92 // maximum retention of hourly periods
+	maxPurge       = 64 // maximum number of a link's periods that one sweep deletes
 
 	hourMillis = 60 * 60 * 1000
 )
@@ -31,7 +31,7 @@ const (
 
 var periods = message.Table[pb.Period, *pb.Period]{Prefix: prefixPeriod}
 
-// periodKey returns the key of the period of a length that contains an hour.
+// periodKey returns the key of the period that contains hour. length is allTime, oneDay or oneHour.
 func periodKey(statsID uint64, length, hour uint32) string {
 	key := binary.BigEndian.AppendUint64(make([]byte, 0, 13), statsID)
 	return string(binary.BigEndian.AppendUint32(append(key, byte(length)), firstHour(length, hour)))
@@ -46,7 +46,7 @@ func firstHour(length, hour uint32) uint32 {
 
 func prefixed(prefix byte, key string) []byte { return append([]byte{prefix}, key...) }
 
-// keptHours returns how long periods of a length are kept after their day has ended.
+// keptHours returns how many hours a period of the given length is retained after the end of its day.
 func keptHours(h *pb.Head, length uint32) int64 {
 	days := h.GetRetentionDays()
 	if length == oneHour {
@@ -55,12 +55,12 @@ func keptHours(h *pb.Head, length uint32) int64 {
 	return int64(days) * oneDay
 }
 
-// expiryOf returns when the period of a length that contains an hour is deleted.
+// expiryOf returns the expiry time of the period of the given length that contains hour.
 func expiryOf(h *pb.Head, length, hour uint32) fsm.Time {
 	return fsm.Time((int64(firstHour(oneDay, hour)) + oneDay + keptHours(h, length)) * hourMillis)
 }
 
-// keptFrom returns the first hour whose period of a length has not expired.
+// keptFrom returns the first hour for which periods of the given length are still retained.
 func keptFrom(h *pb.Head, length uint32, now fsm.Time) uint32 {
 	if h.GetRetentionDays() == 0 { // unknown until the next click
 		h = &pb.Head{RetentionDays: math.MaxUint32}
@@ -68,18 +68,20 @@ func keptFrom(h *pb.Head, length uint32, now fsm.Time) uint32 {
 	return firstHour(oneDay, uint32(max(0, int64(now)/hourMillis-keptHours(h, length))))
 }
 
-func record(tx *fsm.Tx, q *pb.RecordClicks) (*pb.Outcome, error) {
-	head, err := changeHead(tx, func(h *pb.Head) { h.RetentionDays = q.RetentionDays })
+// record appends a batch of clicks to their links. It skips links that no longer exist.
+func record(tx *fsm.Tx, req *pb.RecordClicks) (*pb.Outcome, error) {
+	head, err := changeHead(tx, func(h *pb.Head) { h.RetentionDays = req.RetentionDays })
 	if err != nil {
 		return nil, err
 	}
 
-	for _, c := range q.Links {
+	for _, c := range req.Links {
 		err := changeByRef(tx, c.Ref, func(l *pb.Link) error {
 			l.Clicks = Sum(l.Clicks, c.Uncounted)
 			p := l.Private
-			if p.RecentVisits = append(p.RecentVisits, c.Visits...); len(p.RecentVisits) > maxRecentBytes {
-				return fold(tx, head, l)
+			p.RecentVisits = append(p.RecentVisits, c.Visits...)
+			if len(p.RecentVisits) > maxRecentBytes {
+				return rollUp(tx, head, l)
 			}
 
 			if !p.FoldScheduled {
@@ -96,7 +98,8 @@ func record(tx *fsm.Tx, q *pb.RecordClicks) (*pb.Outcome, error) {
 	return &pb.Outcome{}, nil
 }
 
-// changeByRef changes the clicks of a link in place, if it exists. The link that change gets has a private part.
+// changeByRef lets change update a link's clicks in place, and does nothing if the link does not exist. The link passed
+// to change always has a private part.
 func changeByRef(tx *fsm.Tx, ref *pb.Ref, change func(*pb.Link) error) error {
 	key := codeKey(ref.Domain, ref.FirstCode)
 	l, err := rows.Borrow(tx, key)
@@ -128,12 +131,15 @@ func recentVisits(p *pb.Private) ([]*pb.Visit, error) {
 	return recent.Visits, nil
 }
 
-// fold moves the recent visits of a link into its periods.
-func fold(tx *fsm.Tx, head *pb.Head, l *pb.Link) error {
+// rollUp rolls up the recent visits of a link into its periods.
+func rollUp(tx *fsm.Tx, head *pb.Head, l *pb.Link) error {
 	p := l.Private
 	visits, err := recentVisits(p)
-	if err != nil || len(visits) == 0 {
+	if err != nil {
 		return err
+	}
+	if len(visits) == 0 {
+		return nil
 	}
 
 	p.RecentVisits = nil
@@ -209,14 +215,14 @@ func deleteStats(tx *fsm.Tx, a *pb.Address) (*pb.Outcome, error) {
 	})
 }
 
-// dropPeriods makes the next sweeps delete the periods of a link.
+// dropPeriods schedules the deletion of a link's periods, which sweeps carry out in the background.
 func dropPeriods(tx *fsm.Tx, l *pb.Link) {
 	if id := l.Private.GetStatsId(); id != 0 {
 		tx.ExpireAt(prefixed(prefixPurge, periodKey(id, allTime, 0)), tx.Now())
 	}
 }
 
-// purge deletes some periods of a link, beginning at a key, and schedules the deletion of the rest.
+// purge deletes up to maxPurge periods of a link, starting at the key from, and schedules the deletion of the rest.
 func purge(tx *fsm.Tx, from string) error {
 	end := periodKey(binary.BigEndian.Uint64([]byte(from))+1, allTime, 0)
 	it, err := tx.Iter(prefixed(prefixPeriod, from), prefixed(prefixPeriod, end))
@@ -242,7 +248,7 @@ func purge(tx *fsm.Tx, from string) error {
 	return err
 }
 
-// sweepPeriod deletes a period, unless the retention has become longer.
+// sweepPeriod deletes an expired period, or reschedules it if the retention has been extended.
 func sweepPeriod(tx *fsm.Tx, key string) error {
 	head, headErr := heads.Get(tx, "")
 	p, err := periods.Borrow(tx, key)
@@ -263,7 +269,7 @@ func sweepPeriod(tx *fsm.Tx, key string) error {
 	return nil
 }
 
-// sweepRecent folds the recent visits of a link, so that they do not outlast the retention.
+// sweepRecent rolls up the recent visits of a link, so that they do not outlive the retention.
 func sweepRecent(tx *fsm.Tx, key string) error {
 	head, headErr := heads.Get(tx, "")
 	ref, err := parseRefKey(key)
@@ -273,6 +279,6 @@ func sweepRecent(tx *fsm.Tx, key string) error {
 
 	return changeByRef(tx, ref, func(l *pb.Link) error {
 		l.Private.FoldScheduled = false
-		return fold(tx, head, l)
+		return rollUp(tx, head, l)
 	})
 }

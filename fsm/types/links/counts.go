@@ -9,8 +9,9 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/message"
 )
 
-// counts has the number of links of each term. After a split, both halves have the count of the whole, which is an upper
-// bound. A term is counted again when a search needs its total: by the scan if it has few links, otherwise by backfills.
+// counts stores the number of links for each term. After a split, both halves have the parent's count, which is only an
+// upper bound. A term is recounted when a search needs its total: by the scan itself if it has few links, otherwise by
+// backfill commands.
 var counts = message.Table[pb.Count, *pb.Count]{Prefix: prefixCount}
 
 // The number of index entries that one operation counts.
@@ -22,7 +23,7 @@ const (
 // foreignSlots returns the number of slots outside of s. It is 0 for a shard that has never split.
 func foreignSlots(s fsm.Slots) uint32 { return math.MaxUint16 - uint32(s.Last-s.First) }
 
-// exact reports whether a count, which may be nil, is right for a shard with the given slots.
+// exact reports whether a count, which may be nil, is accurate for a shard with the given slots.
 func exact(c *pb.Count, s fsm.Slots) bool {
 	return c == nil || (c.ForeignSlots == foreignSlots(s) && len(c.CountedTo) == 0)
 }
@@ -42,7 +43,7 @@ func count(tx *fsm.Tx, term string, position []byte, delta int32) error {
 	}
 
 	c.Links += uint32(delta)
-	if bytes.Compare(position, c.CountedTo) <= 0 {
+	if bytes.Compare(position, c.CountedTo) <= 0 { // a recount in progress has already passed this position
 		c.Counted += uint32(delta)
 	}
 
@@ -58,12 +59,13 @@ func storeCount(tx *fsm.Tx, term string, c *pb.Count) {
 	}
 }
 
-// recount counts up to limit further links of a term in c, unless c is exact.
+// recount advances the recount of a term by up to limit links, and keeps its progress in c. It does nothing if c is exact.
 func recount(r message.Reader, s fsm.Slots, term string, c *pb.Count, limit int) error {
 	if exact(c, s) {
 		return nil
 	}
 
+	// Start over if the shard has split since the count began.
 	if c.ForeignSlots != foreignSlots(s) {
 		c.ForeignSlots = foreignSlots(s)
 		c.Counted = 0
@@ -78,7 +80,8 @@ func recount(r message.Reader, s fsm.Slots, term string, c *pb.Count, limit int)
 
 	for it.Next() {
 		c.Counted++
-		if limit--; limit == 0 {
+		limit--
+		if limit == 0 {
 			c.CountedTo = bytes.Clone(positionIn(it.Key(), term))
 			return nil
 		}
@@ -90,7 +93,7 @@ func recount(r message.Reader, s fsm.Slots, term string, c *pb.Count, limit int)
 	return it.Err()
 }
 
-// repairCount continues to count the links of a term, and stores the progress.
+// repairCount advances the recount of a term and stores the progress.
 func repairCount(tx *fsm.Tx, term string, limit int) error {
 	c, err := counts.Get(tx, term)
 	if err != nil || c == nil {

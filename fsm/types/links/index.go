@@ -14,8 +14,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// The index lists the links of the shard by term, newest first. A term is something that links have in common. Its first
-// byte is its kind.
+// The index is an inverted index: for each term, it lists the shard's links, newest first. A term is an owner, a tag, a
+// domain, a hash for reuse, or allTerm. Its first byte gives its kind.
 const (
 	allTerm   = "a"
 	reuseKind = "r"
@@ -27,8 +27,8 @@ func userTerm(id string) string     { return "u" + id }
 func tagTerm(tag string) string     { return "t" + tag }
 func domainTerm(name string) string { return "d" + name }
 
-// ReuseTerm returns a text that is equal for links of one owner that visitors cannot tell apart. It returns "" for
-// links that are never reused.
+// ReuseTerm returns a hash that is equal for links that have the same owner and behave the same for visitors. It returns
+// "" for a link that is never reused.
 func ReuseTerm(l *pb.Link) string {
 	if Off(l) || l.MaxClicks != nil || l.Private.GetPasswordHash() != "" {
 		return ""
@@ -54,7 +54,7 @@ func Interchangeable(a, b *pb.Link) bool {
 	return term != "" && term == ReuseTerm(b)
 }
 
-// terms returns the terms of a row, which may be nil. Pointers and links without a private part have none.
+// terms returns the index terms of a row, which may be nil. Pointers and links without a private part have none.
 func terms(l *pb.Link) []string {
 	if l.GetPrivate() == nil || pointerOf(l) != nil {
 		return nil
@@ -78,8 +78,8 @@ func terms(l *pb.Link) []string {
 // timeBytes is the size of the time in a position. It is enough until the year 10,000.
 const timeBytes = 6
 
-// Position returns the key by which links are listed: newest first, in the same order in all shards. It never changes
-// for a link.
+// Position returns the sort key of a link in listings: newest first, and comparable across shards. Edits and renames do
+// not change it.
 func Position(l *pb.Link) []byte {
 	return append(timePosition(timeOf(l.CreatedAt)), refKey(RefOf(l))...)
 }
@@ -90,7 +90,7 @@ func IsPosition(b []byte) bool {
 	return err == nil
 }
 
-// Rewind returns the position before all links that were created at the time of a position. It names no link.
+// Rewind returns the position just before all links created at the same time as position. The result reveals no link's code.
 func Rewind(position []byte) []byte {
 	return append(position[:timeBytes:timeBytes], refKey(&pb.Ref{})...)
 }
@@ -103,7 +103,7 @@ func indexKey(term string, position []byte) []byte {
 	return slices.Concat([]byte{prefixIndex}, []byte(term), []byte{0}, position)
 }
 
-// reindex updates the index when old becomes l. One of them may be nil.
+// reindex updates the index and its counts when the link old is replaced by l. Either may be nil, but not both.
 func reindex(tx *fsm.Tx, old, l *pb.Link) error {
 	before := terms(old)
 	after := terms(l)
@@ -138,7 +138,8 @@ func entriesAfter(r message.Reader, term string, after []byte) (kv.Iterator, err
 // positionIn returns the position in an indexKey of a term.
 func positionIn(key []byte, term string) []byte { return key[1+len(term)+1:] }
 
-// eachLink calls f for the links of a term after a position, until f returns false. It includes links that are gone.
+// eachLink calls f for the links of a term after a position, until f returns false. It includes links that are waiting to
+// be swept.
 func eachLink(r message.Reader, term string, after []byte, f func(*pb.Link) bool) error {
 	it, err := entriesAfter(r, term, after)
 	if err != nil {
@@ -167,9 +168,9 @@ func eachLink(r message.Reader, term string, after []byte, f func(*pb.Link) bool
 	return it.Err()
 }
 
-// findReusables is findReusable for many terms. It leaves out those without a link.
-func findReusables(v *fsm.View, q *pb.Terms) (*pb.Terms, error) {
-	terms, err := indexed(v, q.Terms)
+// findReusables is findReusable for many terms. It omits terms that have no link.
+func findReusables(v *fsm.View, req *pb.Terms) (*pb.Terms, error) {
+	terms, err := indexed(v, req.Terms)
 	if err != nil {
 		return nil, err
 	}
@@ -194,7 +195,7 @@ func findReusables(v *fsm.View, q *pb.Terms) (*pb.Terms, error) {
 // maxSkipped is the number of index keys after which a new iterator is cheaper than further steps.
 const maxSkipped = 32
 
-// indexed returns the given terms for reuse that the index has.
+// indexed returns those of the sorted reuse terms that occur in the index. It is a merge join that seeks over large gaps.
 func indexed(v *fsm.View, sorted [][]byte) (found [][]byte, err error) {
 	for rest := sorted; len(rest) > 0; {
 		it, err := v.Iter(indexKey(string(rest[0]), nil), []byte{prefixIndex, reuseKind[0] + 1})

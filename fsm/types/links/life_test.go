@@ -43,9 +43,9 @@ func inherit(s *messagetest.Shard, code string) *pb.Link {
 }
 
 func codeOf(err error) fsm.Code {
-	var refusal *fsm.Error
-	if errors.As(err, &refusal) {
-		return refusal.Code
+	var rejection *fsm.Error
+	if errors.As(err, &rejection) {
+		return rejection.Code
 	}
 	return fsm.OK
 }
@@ -97,8 +97,8 @@ func TestExpiredLinkIsMarkedAndLaterDeleted(t *testing.T) {
 	}{
 		{end - 1, false, fsm.OK, 1},
 		{end, true, fsm.OK, 1},
-		{end + kept - 1, true, fsm.OK, 1}, // its code cannot be reused yet
-		{end + kept, false, fsm.NotFound, 0},
+		{end + expiredRetention - 1, true, fsm.OK, 1}, // its code cannot be reused yet
+		{end + expiredRetention, false, fsm.NotFound, 0},
 	} {
 		s.Now = tt.at
 		s.Sweep()
@@ -114,7 +114,7 @@ func TestALinkWithAnOldExpiryIsKeptFor30Days(t *testing.T) {
 	s := messagetest.New(t, Type())
 	mustInsert(t, s, &pb.Link{ShortCode: "made", LongUrl: target, ExpiresAt: &timestamppb.Timestamp{Seconds: -1}})
 	mustInsert(t, s, &pb.Link{ShortCode: "changed", LongUrl: target})
-	if _, err := updateLink(s, &pb.UpdateRequest{ShortCode: "changed", ExpiresAt: &timestamppb.Timestamp{Seconds: -kept / 1000}}); err != nil {
+	if _, err := updateLink(s, &pb.UpdateRequest{ShortCode: "changed", ExpiresAt: &timestamppb.Timestamp{Seconds: -expiredRetention / 1000}}); err != nil {
 		t.Fatal(err)
 	}
 
@@ -123,7 +123,7 @@ func TestALinkWithAnOldExpiryIsKeptFor30Days(t *testing.T) {
 		at   fsm.Time
 		code fsm.Code
 		rows int
-	}{{begin, fsm.OK, 2}, {begin + kept - 1, fsm.OK, 2}, {begin + kept, fsm.NotFound, 0}} {
+	}{{begin, fsm.OK, 2}, {begin + expiredRetention - 1, fsm.OK, 2}, {begin + expiredRetention, fsm.NotFound, 0}} {
 		s.Now = tt.at
 		s.Sweep()
 
@@ -153,7 +153,7 @@ func TestMovingExpiryLeavesNoIndexEntries(t *testing.T) {
 		}
 	}
 
-	for i, at := range []fsm.Time{begin + 8999 + kept, begin + 9000 + kept} {
+	for i, at := range []fsm.Time{begin + 8999 + expiredRetention, begin + 9000 + expiredRetention} {
 		s.Now = at
 		s.Sweep()
 		if linkRows(s) != 1-i {
@@ -188,7 +188,7 @@ func TestUpdateChangesOnlyTheGivenFields(t *testing.T) {
 		}
 	}
 
-	s.Now += 2 * kept
+	s.Now += 2 * expiredRetention
 	s.Sweep()
 	if linkRows(s) != 1 {
 		t.Error("a link without an expiry was deleted")

@@ -1,7 +1,25 @@
-// Package links is the data type of short links. A link has a short code and the long URL to which it redirects.
+// Package links is the replicated state machine for short links. A link maps a short code to a target URL.
 //
-// A link stays for its whole life in the shard of the code with which it was created, together with its index entries
-// and its clicks. So one command changes all of them. Renaming is described in rename.go.
+// A link stays for its whole life in the shard of the code with which it was created, together with its index entries and
+// its statistics, so one command updates all of them atomically. A rename stores only a pointer under the new code;
+// rename.go describes the protocol.
+//
+// # Invariants
+//
+//   - A code in a domain belongs to at most one link or pointer.
+//   - The index describes exactly the stored links that have a private part; check verifies this.
+//   - Every edit and deletion of a link advances the shard's revision, by which nodes validate their caches. Clicks and
+//     new links do not.
+//
+// Commands are deterministic: the node supplies random codes and password hashes (rpc/types/links). Package fsm applies
+// commands one at a time and deduplicates retries, so this package has no locks or goroutines. Rows that belong to a link
+// follow its slot in a split; split.go covers the other rows.
+//
+// # Files
+//
+// links.go has the main commands, and rows.go the key layout. index.go, counts.go, backfill.go and search.go implement
+// search. clicks.go, periods.go and tally.go implement statistics. changes.go has the change log for caches, and load.go
+// loads rows that come from another shard.
 package links
 
 import (
@@ -65,12 +83,12 @@ func Type() fsm.Type {
 // Off reports whether a stored link is switched off or taken down.
 func Off(l *pb.Link) bool { return (l.Active != nil && !*l.Active) || l.TakedownReason != "" }
 
-// Expired reports whether a link has reached its expiry time or its limit of clicks.
+// Expired reports whether a link has reached its expiry time or its click limit.
 func Expired(l *pb.Link, now fsm.Time) bool {
 	return (l.ExpiresAt != nil && timeOf(l.ExpiresAt) <= now) || (l.MaxClicks != nil && l.Clicks >= *l.MaxClicks)
 }
 
-// outcome returns a link as the result of an operation. The link must not be stored afterwards.
+// outcome wraps a link as the result of an operation. It modifies the link, which must not be stored afterwards.
 func outcome(l *pb.Link, now fsm.Time) *pb.Outcome {
 	l.Expired = Expired(l, now)
 	if l.Private != nil {
@@ -79,19 +97,22 @@ func outcome(l *pb.Link, now fsm.Time) *pb.Outcome {
 	return &pb.Outcome{Link: l}
 }
 
-// ErrTaken returns the error for a code that another link has.
+// ErrTaken returns the Conflict error for a code that belongs to another link.
 func ErrTaken(code string) error { return fsm.Errorf(fsm.Conflict, "the code %+q is taken", code) }
 
 func errTakenDown(l *pb.Link) error {
 	return fsm.Errorf(fsm.Conflict, "the link %+q is taken down: only an admin of all links can delete it or set its expiry", l.ShortCode)
 }
 
-func insert(tx *fsm.Tx, q *pb.Insert) (*pb.Outcome, error) {
-	if q.Found != nil {
-		return &pb.Outcome{Link: q.Found}, nil
+// insert creates a link under its alias, or under the first free one of the drawn codes. The outcome has a pointer if one
+// occupies the alias, and is empty if all drawn codes are taken.
+func insert(tx *fsm.Tx, req *pb.Insert) (*pb.Outcome, error) {
+	// The node has found a link to reuse. The command only records that result for retries.
+	if req.Found != nil {
+		return &pb.Outcome{Link: req.Found}, nil
 	}
 
-	l := q.Link
+	l := req.Link
 	if l.ShortCode != "" {
 		switch old, err := links.Get(tx, codeKey(l.Domain, l.ShortCode)); {
 		case err != nil:
@@ -100,19 +121,20 @@ func insert(tx *fsm.Tx, q *pb.Insert) (*pb.Outcome, error) {
 			return add(tx, l)
 		case pointerOf(old) != nil:
 			return &pb.Outcome{Pointer: pointerOf(old)}, nil
-		case q.Reuse && Interchangeable(old, l):
+		case req.Reuse && Interchangeable(old, l):
 			return outcome(old, tx.Now()), nil
 		}
 		return nil, ErrTaken(l.ShortCode)
 	}
 
-	if q.Reuse {
+	// A concurrent request may have created a reusable link since the node searched.
+	if req.Reuse {
 		if out, err := reusable(tx, l); err != nil || out.Link != nil {
 			return out, err
 		}
 	}
 
-	for _, code := range q.Drawn {
+	for _, code := range req.Drawn {
 		old, err := links.Borrow(tx, codeKey(l.Domain, code))
 		if err != nil {
 			return nil, err
@@ -127,6 +149,7 @@ func insert(tx *fsm.Tx, q *pb.Insert) (*pb.Outcome, error) {
 	return &pb.Outcome{}, nil
 }
 
+// lookup returns a link together with the shard's revision, from which a cache can poll for changes.
 func lookup(v *fsm.View, a *pb.Address) (*pb.Outcome, error) {
 	return withLink(v, a, func(l *pb.Link) (*pb.Outcome, error) {
 		head, err := heads.Get(v, "")
@@ -136,66 +159,68 @@ func lookup(v *fsm.View, a *pb.Address) (*pb.Outcome, error) {
 	})
 }
 
-func edit(tx *fsm.Tx, q *pb.Edit) (*pb.Outcome, error) {
-	return withLink(tx, q.Address, func(old *pb.Link) (*pb.Outcome, error) {
-		if q.Address.KeepTakenDown && old.TakedownReason != "" && q.Update.GetExpiresAt() != nil {
+// edit updates, renames or takes down a link.
+func edit(tx *fsm.Tx, req *pb.Edit) (*pb.Outcome, error) {
+	return withLink(tx, req.Address, func(old *pb.Link) (*pb.Outcome, error) {
+		// An expiry would eventually free the code, so it is restricted like a deletion.
+		if req.Address.KeepTakenDown && old.TakedownReason != "" && req.Update.GetExpiresAt() != nil {
 			return nil, errTakenDown(old)
 		}
 
 		l := editable(old)
-		if q.Update != nil {
-			if err := rename(l, q); err != nil {
+		if req.Update != nil {
+			if err := rename(l, req); err != nil {
 				return nil, err
 			}
-			update(l, q.Update)
+			update(l, req.Update)
 		}
 
-		set(&l.Private.PasswordHash, q.PasswordHash)
-		set(&l.TakedownReason, q.TakedownReason)
+		set(&l.Private.PasswordHash, req.PasswordHash)
+		set(&l.TakedownReason, req.TakedownReason)
 		return replace(tx, old, l)
 	})
 }
 
-// update changes the fields of l that q sets or clears, except for the code and a new password.
-func update(l *pb.Link, q *pb.UpdateRequest) {
-	cleared := func(field string) bool { return slices.Contains(q.Clear, field) }
-	if q.LongUrl != nil {
-		l.LongUrl = *q.LongUrl
+// update applies the fields that req sets or clears to l. The caller handles a new code and a new password.
+func update(l *pb.Link, req *pb.UpdateRequest) {
+	cleared := func(field string) bool { return slices.Contains(req.Clear, field) }
+	if req.LongUrl != nil {
+		l.LongUrl = *req.LongUrl
 		l.Private.RawUrl = false
 	}
 
-	if q.ExpiresAt != nil || q.Permanent || cleared("expires_at") {
-		l.ExpiresAt = q.ExpiresAt
+	if req.ExpiresAt != nil || req.Permanent || cleared("expires_at") {
+		l.ExpiresAt = req.ExpiresAt
 	}
-	if q.MaxClicks != nil || cleared("max_clicks") {
-		l.MaxClicks = q.MaxClicks
+	if req.MaxClicks != nil || cleared("max_clicks") {
+		l.MaxClicks = req.MaxClicks
 	}
-	if q.UserId != nil || cleared("user_id") {
-		l.UserId = q.GetUserId()
+	if req.UserId != nil || cleared("user_id") {
+		l.UserId = req.GetUserId()
 	}
-	if q.Title != nil || cleared("title") {
-		l.Title = q.GetTitle()
+	if req.Title != nil || cleared("title") {
+		l.Title = req.GetTitle()
 	}
 
-	if len(q.Tags) > 0 || cleared("tags") {
-		l.Tags = q.Tags
+	if len(req.Tags) > 0 || cleared("tags") {
+		l.Tags = req.Tags
 	}
-	if len(q.Rules) > 0 || cleared("rules") {
-		l.Rules = q.Rules
+	if len(req.Rules) > 0 || cleared("rules") {
+		l.Rules = req.Rules
 	}
-	if q.Utm != nil || cleared("utm") {
-		l.Utm = q.Utm
+	if req.Utm != nil || cleared("utm") {
+		l.Utm = req.Utm
 	}
 	if cleared("password") {
 		l.Private.PasswordHash = ""
 	}
 
-	if q.Active != nil {
-		l.Active = q.Active
+	if req.Active != nil {
+		l.Active = req.Active
 	}
 
-	set(&l.RedirectStatus, q.RedirectStatus)
-	set(&l.ForwardQuery, q.ForwardQuery)
+	set(&l.RedirectStatus, req.RedirectStatus)
+	set(&l.ForwardQuery, req.ForwardQuery)
 }
 
 // set changes a field if value is not nil.
@@ -214,26 +239,29 @@ func remove(tx *fsm.Tx, a *pb.Address) (*pb.Outcome, error) {
 	})
 }
 
-func admit(tx *fsm.Tx, q *pb.Admit) (*pb.Outcome, error) {
-	return withLink(tx, q.Address, func(l *pb.Link) (*pb.Outcome, error) {
-		open := !Off(l) && !Expired(l, tx.Now()) && l.Private.GetPasswordHash() == q.PasswordHash
-		if open {
+// admit counts one click if the link is active, has not expired, and still has the password that the node verified.
+// Checking and counting in one command makes click limits exact.
+func admit(tx *fsm.Tx, req *pb.Admit) (*pb.Outcome, error) {
+	return withLink(tx, req.Address, func(l *pb.Link) (*pb.Outcome, error) {
+		allowed := !Off(l) && !Expired(l, tx.Now()) && l.Private.GetPasswordHash() == req.PasswordHash
+		if allowed {
 			l.Clicks = Sum(l.Clicks, 1)
 			links.Put(tx, rowKey(l), l)
 		}
 
 		out := outcome(l, tx.Now())
-		out.Counted = open
+		out.Counted = allowed
 		return out, nil
 	})
 }
 
-// maxErase is the number of links that one command erases. Other commands wait for it.
+// maxErase is the number of links that one command erases. It bounds the delay for other commands.
 const maxErase = 200
 
-func erase(tx *fsm.Tx, q *pb.Erase) (*pb.Erased, error) {
+// erase deletes up to maxErase links of a user. It returns the renamed ones, so that the node can delete their pointers.
+func erase(tx *fsm.Tx, req *pb.Erase) (*pb.Erased, error) {
 	var found []*pb.Link
-	err := eachLink(tx, userTerm(q.UserId), nil, func(l *pb.Link) bool {
+	err := eachLink(tx, userTerm(req.UserId), nil, func(l *pb.Link) bool {
 		found = append(found, l)
 		return len(found) < maxErase
 	})
@@ -241,9 +269,9 @@ func erase(tx *fsm.Tx, q *pb.Erase) (*pb.Erased, error) {
 		return nil, err
 	}
 
-	r := &pb.Erased{Deleted: uint32(len(found)), More: len(found) == maxErase}
+	resp := &pb.Erased{Deleted: uint32(len(found)), More: len(found) == maxErase}
 	for _, l := range found {
-		if q.KeepTakenDown && l.TakedownReason != "" {
+		if req.KeepTakenDown && l.TakedownReason != "" {
 			if err := anonymize(tx, l); err != nil {
 				return nil, err
 			}
@@ -251,20 +279,21 @@ func erase(tx *fsm.Tx, q *pb.Erase) (*pb.Erased, error) {
 		}
 
 		if Renamed(l) {
-			r.Renamed = append(r.Renamed, &pb.Address{Domain: l.Domain, Code: l.ShortCode, Ref: RefOf(l)})
+			resp.Renamed = append(resp.Renamed, &pb.Address{Domain: l.Domain, Code: l.ShortCode, Ref: RefOf(l)})
 		}
 		if err := drop(tx, l); err != nil {
 			return nil, err
 		}
 	}
 
-	if !r.More && foreignSlots(tx.Slots()) > 0 { // a count from before the split would keep the user's id
-		counts.Delete(tx, userTerm(q.UserId))
+	// A count from before a split may never reach 0, and its key would retain the user's id.
+	if !resp.More && foreignSlots(tx.Slots()) > 0 {
+		counts.Delete(tx, userTerm(req.UserId))
 	}
-	return r, nil
+	return resp, nil
 }
 
-// anonymize reduces a link to what its takedown needs.
+// anonymize removes the owner, settings and statistics of a link, and keeps only what its takedown needs.
 func anonymize(tx *fsm.Tx, l *pb.Link) error {
 	dropPeriods(tx, l)
 	_, err := replace(tx, l, &pb.Link{

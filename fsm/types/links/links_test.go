@@ -83,7 +83,7 @@ func TestLinksThatAreGoneLeaveTheIndex(t *testing.T) {
 		mustInsert(t, s, &pb.Link{ShortCode: code, UserId: "ann", ExpiresAt: timestamp(s.Now)})
 	}
 
-	s.Now += kept
+	s.Now += expiredRetention
 	mustInsert(t, s, &pb.Link{ShortCode: "replaced"})
 	s.Sweep()
 

@@ -14,8 +14,9 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// A stats id consists of a set bit, the slot of its link, and a number. Inherited ids (docs/operations/upgrade.md) are
-// only a number, which other shards use too. They are converted when they are loaded.
+// A stats id consists of a flag bit, the slot of its link, and a sequence number. Inherited ids
+// (docs/operations/upgrade.md) are only a number, which is not unique across shards, so they are converted when they are
+// loaded.
 const (
 	statsHasSlot    = 1 << 63
 	statsNumberBits = 47
@@ -29,8 +30,8 @@ func statsIDIn(slot uint16, number uint64) uint64 {
 // homeOf returns the slot in which a link is stored.
 func homeOf(l *pb.Link) uint16 { return routing.Slot(RefOf(l).FirstCode) }
 
-// movedKey returns the key of a temporary row that has the new stats id for an old one. Links are loaded before periods,
-// so a period without such a row belongs to another shard, or to a deleted link.
+// movedKey returns the key of a temporary row that maps an inherited stats id to its new one. Links are loaded before
+// periods, so a period without such a row belongs to another shard or to a deleted link.
 func movedKey(from fsm.Origin, old uint64) []byte {
 	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint16([]byte{prefixMoved}, from.First), old)
 }
@@ -75,7 +76,7 @@ func rowSlot(key, _ []byte) (uint16, bool) {
 	return 0, false
 }
 
-// loadRow implements fsm.Type.Load. The index and its counts are built again from the links.
+// loadRow implements fsm.Type.Load. The index and its counts are rebuilt from the links.
 func loadRow(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	if len(key) == 0 {
 		return message.ErrKey
@@ -125,7 +126,7 @@ func loadLink(tx *fsm.Tx, from fsm.Origin, key string, value []byte) error {
 	if old := l.Private.StatsId; old != 0 && old&statsHasSlot == 0 {
 		l.Private.StatsId = statsIDIn(homeOf(l), old)
 		tx.Set(movedKey(from, old), binary.BigEndian.AppendUint64(nil, l.Private.StatsId))
-		tx.ExpireAt(movedKey(from, old), tx.Now()+kept)
+		tx.ExpireAt(movedKey(from, old), tx.Now()+expiredRetention)
 	}
 
 	rows.Keep(tx, key, l)
@@ -157,7 +158,8 @@ func loadPeriod(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	}
 
 	k := periodKey(binary.BigEndian.Uint64(moved), p.Hours, p.FirstHour)
-	if periods.Keep(tx, k, p); p.Hours != allTime {
+	periods.Keep(tx, k, p)
+	if p.Hours != allTime {
 		tx.ExpireAt(prefixed(prefixPeriod, k), expiryOf(head, p.Hours, p.FirstHour))
 	}
 	return nil

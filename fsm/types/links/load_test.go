@@ -51,7 +51,7 @@ func TestMovedLinksKeepTheirClicksAndIndex(t *testing.T) {
 						Address: &pb.Address{Code: l.ShortCode, Ref: RefOf(l)}, Epoch: l.Private.Epoch, Update: &pb.UpdateRequest{Alias: new(l.ShortCode + "x")},
 					}).Link
 				default:
-					clickHours(t, s, RefOf(l), 3, make([]uint32, maxRecentBytes/2)...) // large enough to be folded
+					clickHours(t, s, RefOf(l), 3, make([]uint32, maxRecentBytes/2)...) // large enough to be rolled up
 					l.Clicks += 3
 				}
 			}

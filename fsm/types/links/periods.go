@@ -10,9 +10,9 @@ import (
 )
 
 // listPeriods returns a page of the periods of a link, including its recent visits.
-func listPeriods(v *fsm.View, q *pb.PeriodsQuery) (*pb.Periods, error) {
+func listPeriods(v *fsm.View, req *pb.PeriodsQuery) (*pb.Periods, error) {
 	head, headErr := heads.Get(v, "")
-	l, err := byRef(v, q.Ref)
+	l, err := byRef(v, req.Ref)
 	id := l.GetPrivate().GetStatsId()
 
 	clicked := head.GetRetentionDays() != 0 || id != 0 || len(l.GetPrivate().GetRecentVisits()) > 0
@@ -25,30 +25,32 @@ func listPeriods(v *fsm.View, q *pb.PeriodsQuery) (*pb.Periods, error) {
 		return nil, err
 	}
 
-	r := &pb.Periods{LinkClicks: l.GetClicks(), KeptFrom: keptFrom(head, oneDay, v.Now())}
-	if q.AllTime {
-		if r.AllTime, err = periods.Get(v, periodKey(id, allTime, 0)); err != nil {
+	resp := &pb.Periods{LinkClicks: l.GetClicks(), KeptFrom: keptFrom(head, oneDay, v.Now())}
+	if req.AllTime {
+		if resp.AllTime, err = periods.Get(v, periodKey(id, allTime, 0)); err != nil {
 			return nil, err
 		}
-		r.AllTime = cmp.Or(r.AllTime, new(pb.Period))
+		resp.AllTime = cmp.Or(resp.AllTime, new(pb.Period))
 		for _, visit := range visits {
-			addVisit(r.AllTime, visit)
+			addVisit(resp.AllTime, visit)
 		}
 	}
 
-	from, split := max(q.FromHour, r.KeptFrom), q.ToHour // days before split, hours from then on
-	if q.Hourly {
+	// Return days before split, and hours from split on.
+	from := max(req.FromHour, resp.KeptFrom)
+	split := req.ToHour
+	if req.Hourly {
 		split = min(split, keptFrom(head, oneHour, v.Now()))
 	}
 
-	if err := appendPeriods(v, r, id, visits, oneDay, from, split); err != nil || r.NextHour != 0 {
-		return r, err
+	if err := appendPeriods(v, resp, id, visits, oneDay, from, split); err != nil || resp.NextHour != 0 {
+		return resp, err
 	}
-	return r, appendPeriods(v, r, id, visits, oneHour, max(from, split), q.ToHour)
+	return resp, appendPeriods(v, resp, id, visits, oneHour, max(from, split), req.ToHour)
 }
 
 // appendPeriods appends the periods of one length that overlap the hours [from, to), until the page is full.
-func appendPeriods(v *fsm.View, r *pb.Periods, statsID uint64, visits []*pb.Visit, length, from, to uint32) error {
+func appendPeriods(v *fsm.View, resp *pb.Periods, statsID uint64, visits []*pb.Visit, length, from, to uint32) error {
 	if from >= to {
 		return nil
 	}
@@ -66,24 +68,25 @@ func appendPeriods(v *fsm.View, r *pb.Periods, statsID uint64, visits []*pb.Visi
 		}
 
 		if size >= maxScanned {
-			r.NextHour = p.FirstHour
+			resp.NextHour = p.FirstHour
 			to = p.FirstHour
 			break
 		}
-		r.Periods = append(r.Periods, p)
+		resp.Periods = append(resp.Periods, p)
 	}
 
+	// Add the recent visits, which have not been rolled up yet.
 	for _, visit := range visits {
 		first := firstHour(length, visit.Hour)
 		if first+length <= from || first >= to {
 			continue
 		}
 
-		i, found := slices.BinarySearchFunc(r.Periods, first, func(p *pb.Period, hour uint32) int { return cmp.Compare(p.FirstHour, hour) })
+		i, found := slices.BinarySearchFunc(resp.Periods, first, func(p *pb.Period, hour uint32) int { return cmp.Compare(p.FirstHour, hour) })
 		if !found {
-			r.Periods = slices.Insert(r.Periods, i, &pb.Period{FirstHour: first, Hours: length})
+			resp.Periods = slices.Insert(resp.Periods, i, &pb.Period{FirstHour: first, Hours: length})
 		}
-		addVisit(r.Periods[i], visit)
+		addVisit(resp.Periods[i], visit)
 	}
 
 	return it.Err()

@@ -29,23 +29,23 @@ const (
 
 var (
 	links = message.Table[pb.Link, *pb.Link]{Prefix: prefixLink, Until: keptUntil}
-	// rows is the same table, including links that wait to be swept. These are still in the index.
+	// rows is the same table, but includes links that are waiting to be swept. Those are still in the index.
 	rows  = message.Table[pb.Link, *pb.Link]{Prefix: prefixLink}
 	heads = message.Table[pb.Head, *pb.Head]{Prefix: prefixHead}
 )
 
-// kept is how long the row of an expired link is kept, in milliseconds, counted from its expiry or from its last change if
-// that was later. Until then its code cannot be reused.
-const kept = 30 * 24 * 60 * 60 * 1000
+// expiredRetention is how long an expired link is retained, in milliseconds, counted from its expiry or its last change, whichever is
+// later. Its code stays taken during that time.
+const expiredRetention = 30 * 24 * 60 * 60 * 1000
 
 func keptUntil(l *pb.Link) fsm.Time {
 	if l.ExpiresAt == nil {
 		return 0
 	}
-	return max(timeOf(l.ExpiresAt), timeOf(l.UpdatedAt)) + kept
+	return max(timeOf(l.ExpiresAt), timeOf(l.UpdatedAt)) + expiredRetention
 }
 
-// gone reports whether a link only waits to be swept.
+// gone reports whether an expired link is past its retention and only waiting to be swept.
 func gone(l *pb.Link, now fsm.Time) bool { return l.ExpiresAt != nil && keptUntil(l) <= now }
 
 func timeOf(t *timestamppb.Timestamp) fsm.Time {
@@ -81,7 +81,7 @@ func parseRefKey(key string) (r *pb.Ref, err error) {
 	return r, err
 }
 
-// rowKey returns the key of a link. A renamed link has left the key of its first code, so that the code is free.
+// rowKey returns the key of a link's row. A renamed link is stored under its refKey, which frees its first code.
 func rowKey(l *pb.Link) string {
 	if Renamed(l) {
 		return refKey(RefOf(l))
@@ -89,12 +89,17 @@ func rowKey(l *pb.Link) string {
 	return codeKey(l.Domain, l.ShortCode)
 }
 
-// byRef returns the link with an identity, even if it is gone, or nil.
+// byRef returns the link that ref identifies, even if it is waiting to be swept. It returns nil if there is none.
 func byRef(r message.Reader, ref *pb.Ref) (*pb.Link, error) {
 	l, err := rows.Get(r, codeKey(ref.Domain, ref.FirstCode))
-	if err != nil || (l != nil && pointerOf(l) == nil && l.Private.GetId() == ref.Id) {
+	if err != nil {
 		return l, err
 	}
+	if l != nil && pointerOf(l) == nil && l.Private.GetId() == ref.Id {
+		return l, nil
+	}
+
+	// The link has been renamed or deleted.
 	return rows.Get(r, refKey(ref))
 }
 
@@ -105,13 +110,17 @@ func find(r message.Reader, a *pb.Address) (*pb.Link, error) {
 	}
 
 	l, err := byRef(r, a.Ref)
-	if err != nil || l == nil || l.ShortCode != a.Code || gone(l, r.Now()) {
+	if err != nil {
 		return nil, err
+	}
+	if l == nil || l.ShortCode != a.Code || gone(l, r.Now()) {
+		return nil, nil
 	}
 	return l, nil
 }
 
-// withLink calls f with the link at an address. If the address has a pointer, it returns the pointer instead.
+// withLink calls f with the link at an address. If the address holds a pointer, it returns the pointer instead. A link
+// whose owner does not match a.Owners is reported as not found.
 func withLink(r message.Reader, a *pb.Address, f func(*pb.Link) (*pb.Outcome, error)) (*pb.Outcome, error) {
 	switch l, err := find(r, a); {
 	case err != nil:
@@ -125,8 +134,8 @@ func withLink(r message.Reader, a *pb.Address, f func(*pb.Link) (*pb.Outcome, er
 	}
 }
 
-// editable returns a copy of a link that has a private part. Inherited links (docs/operations/upgrade.md) may lack
-// it, and are then missing in the index.
+// editable returns a copy of a link, with a private part. An inherited link (docs/operations/upgrade.md) may lack that
+// part, in which case it is not in the index yet.
 func editable(l *pb.Link) *pb.Link {
 	l = proto.CloneOf(l)
 	if l.Private == nil {
@@ -135,7 +144,7 @@ func editable(l *pb.Link) *pb.Link {
 	return l
 }
 
-// changeHead changes the shard's head, and creates it first if necessary.
+// changeHead updates the shard's head row, creating it if necessary.
 func changeHead(tx *fsm.Tx, change func(*pb.Head)) (*pb.Head, error) {
 	head, err := readHead(tx)
 	if err != nil {
@@ -147,7 +156,8 @@ func changeHead(tx *fsm.Tx, change func(*pb.Head)) (*pb.Head, error) {
 	return head, nil
 }
 
-// readHead returns the shard's head. The links of a shard without a stored head may be missing in the index.
+// readHead returns the shard's head row. If none is stored, it returns a new one, with Backfill set if the shard has rows
+// that may be missing from the index.
 func readHead(r message.Reader) (*pb.Head, error) {
 	head, err := heads.Get(r, "")
 	if err != nil || head != nil {
@@ -174,7 +184,7 @@ func vacate(tx *fsm.Tx, key string) error {
 	return drop(tx, old)
 }
 
-// add stores a new link. Its code must be free, or belong to a link that is gone.
+// add stores a new link. Its code must be free, or belong to a link that is waiting to be swept.
 func add(tx *fsm.Tx, l *pb.Link) (*pb.Outcome, error) {
 	head, err := changeHead(tx, func(h *pb.Head) { h.LastId++ })
 	if err != nil {
@@ -186,15 +196,17 @@ func add(tx *fsm.Tx, l *pb.Link) (*pb.Outcome, error) {
 	}
 
 	l.Private = cmp.Or(l.Private, new(pb.Private))
-	l.Private.Id, l.UpdatedAt = head.LastId, timestamp(tx.Now())
+	l.Private.Id = head.LastId
+	l.UpdatedAt = timestamp(tx.Now())
 	l.CreatedAt = cmp.Or(l.CreatedAt, l.UpdatedAt)
+
 	links.Put(tx, rowKey(l), l)
 	return outcome(l, tx.Now()), reindex(tx, nil, l)
 }
 
-// replace stores a changed link.
+// replace stores l as the new version of old, and updates the change log and the index.
 func replace(tx *fsm.Tx, old, l *pb.Link) (*pb.Outcome, error) {
-	if err := changed(tx, old); err != nil {
+	if err := recordChange(tx, old); err != nil {
 		return nil, err
 	}
 	if rowKey(old) != rowKey(l) {
@@ -206,9 +218,9 @@ func replace(tx *fsm.Tx, old, l *pb.Link) (*pb.Outcome, error) {
 	return outcome(l, tx.Now()), reindex(tx, old, l)
 }
 
-// drop deletes a link with everything that belongs to it.
+// drop deletes a link and its index entries, and schedules the deletion of its statistics.
 func drop(tx *fsm.Tx, l *pb.Link) error {
-	if err := changed(tx, l); err != nil {
+	if err := recordChange(tx, l); err != nil {
 		return err
 	}
 	links.Delete(tx, rowKey(l))
@@ -229,15 +241,16 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 
 	l := proto.CloneOf(old)
 	l.ExpiresAt = message.Moved(func(t fsm.Time) fsm.Time { return r.Due(t, timeOf(old.CreatedAt)) }, l.ExpiresAt)
-	l.CreatedAt, l.UpdatedAt = message.Moved(r.Past, l.CreatedAt), message.Moved(r.Past, l.UpdatedAt)
+	l.CreatedAt = message.Moved(r.Past, l.CreatedAt)
+	l.UpdatedAt = message.Moved(r.Past, l.UpdatedAt)
 	if proto.Equal(old, l) {
 		return nil
 	}
 
 	links.Put(tx, rowKey(l), l)
 
-	// The position in the index depends on the time of the creation.
-	return cmp.Or(changed(tx, old), reindex(tx, old, nil), reindex(tx, nil, l))
+	// The link's position in the index depends on its creation time.
+	return cmp.Or(recordChange(tx, old), reindex(tx, old, nil), reindex(tx, nil, l))
 }
 
 // sweep implements fsm.Type.Sweep.

@@ -12,16 +12,18 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/security/pattern"
 )
 
-// maxScanned is the total size of the links that one scan examines, in bytes. It bounds the work and the answer.
+// maxScanned is the total size of the links that one scan examines, in bytes. It bounds both the work and the response.
 const maxScanned = 512 << 10
 
-func scan(v *fsm.View, q *pb.Scan) (*pb.Scanned, error) {
+// scan returns one page of matching links. It walks the index of the most selective term and filters by the other
+// conditions. If the index or a count is incomplete, it asks the node to send Backfill first.
+func scan(v *fsm.View, req *pb.Scan) (*pb.Scanned, error) {
 	head, err := readHead(v)
 	if err != nil || head.Backfill {
 		return &pb.Scanned{Backfill: true}, err
 	}
 
-	terms := conditions(q)
+	terms := conditions(req)
 	term, c, err := rarestTerm(v, terms)
 	if err != nil {
 		return nil, err
@@ -33,14 +35,14 @@ func scan(v *fsm.View, q *pb.Scan) (*pb.Scanned, error) {
 		}
 	}
 
-	r := &pb.Scanned{Total: c.GetLinks()}
-	if q.ToMs != nil && *q.ToMs <= 0 {
-		return r, nil
+	resp := &pb.Scanned{Total: c.GetLinks()}
+	if req.ToMs != nil && *req.ToMs <= 0 {
+		return resp, nil
 	}
 
-	after := q.After
-	if q.ToMs != nil {
-		if first := timePosition(fsm.Time(*q.ToMs - 1)); bytes.Compare(first, after) > 0 {
+	after := req.After
+	if req.ToMs != nil {
+		if first := timePosition(fsm.Time(*req.ToMs - 1)); bytes.Compare(first, after) > 0 {
 			after = first
 		}
 	}
@@ -48,36 +50,36 @@ func scan(v *fsm.View, q *pb.Scan) (*pb.Scanned, error) {
 	size := 0
 	var last *pb.Link
 	err = eachLink(v, term, after, func(l *pb.Link) bool {
-		if timeOf(l.CreatedAt) < fsm.Time(q.FromMs) {
+		if timeOf(l.CreatedAt) < fsm.Time(req.FromMs) {
 			return false
 		}
 
-		if last != nil && (size >= maxScanned || len(r.Links) >= int(q.Limit)) {
-			r.StoppedAt = Position(last)
+		if last != nil && (size >= maxScanned || len(resp.Links) >= int(req.Limit)) {
+			resp.StoppedAt = Position(last)
 			return false
 		}
 
 		size += l.SizeVT()
 		last = l
-		if !gone(l, v.Now()) && matches(l, q) {
-			r.Links = append(r.Links, outcome(l, v.Now()).Link)
+		if !gone(l, v.Now()) && matches(l, req) {
+			resp.Links = append(resp.Links, outcome(l, v.Now()).Link)
 		}
 		return true
 	})
 
-	return r, err
+	return resp, err
 }
 
 // conditions returns the terms that a scan asks for. There is at least one.
-func conditions(q *pb.Scan) (list []string) {
-	if q.UserId != "" {
-		list = append(list, userTerm(q.UserId))
+func conditions(req *pb.Scan) (list []string) {
+	if req.UserId != "" {
+		list = append(list, userTerm(req.UserId))
 	}
-	if q.Domain != nil {
-		list = append(list, domainTerm(*q.Domain))
+	if req.Domain != nil {
+		list = append(list, domainTerm(*req.Domain))
 	}
 
-	for _, tag := range q.Tags {
+	for _, tag := range req.Tags {
 		list = append(list, tagTerm(tag))
 	}
 
@@ -103,27 +105,27 @@ func rarestTerm(v *fsm.View, terms []string) (rarest string, lowest *pb.Count, e
 	return rarest, lowest, nil
 }
 
-func matches(l *pb.Link, q *pb.Scan) bool {
-	if (q.UserId != "" && l.UserId != q.UserId) || (q.Domain != nil && l.Domain != *q.Domain) || !pattern.Allows(q.Owners, l.UserId) {
+func matches(l *pb.Link, req *pb.Scan) bool {
+	if (req.UserId != "" && l.UserId != req.UserId) || (req.Domain != nil && l.Domain != *req.Domain) || !pattern.Allows(req.Owners, l.UserId) {
 		return false
 	}
 
-	for _, tag := range q.Tags {
+	for _, tag := range req.Tags {
 		if !slices.Contains(l.Tags, tag) {
 			return false
 		}
 	}
-	return (len(q.Text) == 0 && q.Target == "" && q.ShortUrl == nil) || matchesText(l, q)
+	return (len(req.Text) == 0 && req.Target == "" && req.ShortUrl == nil) || matchesText(l, req)
 }
 
-func matchesText(l *pb.Link, q *pb.Scan) bool {
-	if a := q.ShortUrl; a != nil && a.Domain == l.Domain && (a.Code == "" || a.Code == l.ShortCode) {
+func matchesText(l *pb.Link, req *pb.Scan) bool {
+	if a := req.ShortUrl; a != nil && a.Domain == l.Domain && (a.Code == "" || a.Code == l.ShortCode) {
 		return true
 	}
 
-	has := func(text string) bool { return len(q.Text) > 0 && contains(text, q.Text) }
+	has := func(text string) bool { return len(req.Text) > 0 && contains(text, req.Text) }
 	inTarget := func(url string) bool {
-		return (q.Target != "" && strings.Contains(url, q.Target)) || has(url) || (strings.Contains(url, "%") && has(unescape(url)))
+		return (req.Target != "" && strings.Contains(url, req.Target)) || has(url) || (strings.Contains(url, "%") && has(unescape(url)))
 	}
 
 	return has(l.ShortCode) || has(l.Title) || slices.ContainsFunc(l.Tags, has) || inTarget(l.LongUrl) ||
@@ -144,7 +146,7 @@ func unescape(url string) string {
 	return string(text)
 }
 
-// contains reports whether text has a sequence with one character from each element of pattern.
+// contains is a case-insensitive substring search. Each element of pattern lists the accepted spellings of one character.
 func contains(text string, pattern []string) bool {
 	for start := range text {
 		matched := 0
@@ -152,7 +154,8 @@ func contains(text string, pattern []string) bool {
 			if !strings.ContainsRune(pattern[matched], r) {
 				break
 			}
-			if matched++; matched == len(pattern) {
+			matched++
+			if matched == len(pattern) {
 				return true
 			}
 		}

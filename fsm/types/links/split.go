@@ -6,35 +6,35 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// The child of a split gets a copy of all rows without a slot. With the head and the ring of changes, it continues the
-// parent's ids and revisions. Counts are repaired later; see counts. Periods with an inherited id do not name
-// their link, so both halves keep them.
+// In a split, the child gets a copy of every row that has no slot. That includes the head row and the ring of changes, so
+// the child continues the parent's ids and revisions. Counts are repaired lazily; see counts. Periods with an inherited
+// stats id do not identify their link, so both halves keep them.
 
 // touches implements fsm.Type.Touches.
 func touches(op uint8, request any) (fsm.Slots, bool) {
-	switch q := request.(type) {
+	switch req := request.(type) {
 	case interface{ RoutingKey() string }:
-		return slotsOf(q.RoutingKey())
+		return slotsOf(req.RoutingKey())
 	case interface{ GetAddress() *pb.Address }:
-		return slotsOf(q.GetAddress().RoutingKey())
+		return slotsOf(req.GetAddress().RoutingKey())
 	case *pb.PeriodsQuery:
-		return slotsOf(q.Ref.GetFirstCode())
+		return slotsOf(req.Ref.GetFirstCode())
 	case *pb.Claim:
 		if op == OpFence {
-			return slotsOf(q.Pointer.GetRef().GetFirstCode())
+			return slotsOf(req.Pointer.GetRef().GetFirstCode())
 		}
-		return slotsOf(q.Code)
+		return slotsOf(req.Code)
 	case *pb.Insert:
-		if alias := q.Link.GetShortCode(); alias != "" {
+		if alias := req.Link.GetShortCode(); alias != "" {
 			return slotsOf(alias)
 		}
-		if q.Slots != nil {
-			return fsm.Slots{First: uint16(q.Slots.First), Last: uint16(q.Slots.Last)}, true
+		if req.Slots != nil {
+			return fsm.Slots{First: uint16(req.Slots.First), Last: uint16(req.Slots.Last)}, true
 		}
-		return slotsOf(q.Drawn...)
+		return slotsOf(req.Drawn...)
 	case *pb.RecordClicks:
-		codes := make([]string, len(q.Links))
-		for i, c := range q.Links {
+		codes := make([]string, len(req.Links))
+		for i, c := range req.Links {
 			codes[i] = c.Ref.GetFirstCode()
 		}
 		return slotsOf(codes...)

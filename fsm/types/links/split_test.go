@@ -80,16 +80,16 @@ func TestTotalsStayExactWhileTheyAreCountedAgain(t *testing.T) {
 
 func TestPeriodsWithoutSlotSurviveSplits(t *testing.T) {
 	c := messagetest.NewCluster(t, Type(), 1)
-	folded := make([]uint32, maxRecentBytes)
+	rolledUp := make([]uint32, maxRecentBytes)
 	var all []*pb.Link
 	for i := range 8 {
 		all = append(all, mustInsert(t, c[0], &pb.Link{ShortCode: fmt.Sprint(i), Private: &pb.Private{StatsId: uint64(i + 1)}}))
-		clickHours(t, c[0], RefOf(all[i]), 2, folded...)
+		clickHours(t, c[0], RefOf(all[i]), 2, rolledUp...)
 	}
 
 	c = c.Split().Split()
 	for _, l := range all {
-		clickHours(t, c.At(homeOf(l)), RefOf(l), 1, folded...)
+		clickHours(t, c.At(homeOf(l)), RefOf(l), 1, rolledUp...)
 	}
 
 	for _, cluster := range []messagetest.Cluster{c, c.Restore(1)} {

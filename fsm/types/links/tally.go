@@ -19,10 +19,10 @@ const (
 	Dimensions // the number of positions
 )
 
-// maxValues is the number of different values in a stored breakdown.
+// maxValues caps the cardinality of a stored breakdown. Further values are counted in Other.
 const maxValues = 500
 
-// Sum returns a + b, or the largest count if that overflows.
+// Sum returns a + b, saturating at math.MaxUint32.
 func Sum(a, b uint32) uint32 { return a + min(b, math.MaxUint32-a) }
 
 func addVisit(p *pb.Period, v *pb.Visit) {
@@ -53,24 +53,25 @@ func addValue(b *pb.Breakdown, value string, clicks uint32) {
 	case found:
 		b.Clicks[i] = Sum(b.Clicks[i], clicks)
 	case len(b.Values) < maxValues:
-		b.Values, b.Clicks = slices.Insert(b.Values, i, value), slices.Insert(b.Clicks, i, clicks)
+		b.Values = slices.Insert(b.Values, i, value)
+		b.Clicks = slices.Insert(b.Clicks, i, clicks)
 	default:
 		b.Other = Sum(b.Other, clicks)
 	}
 }
 
-// Visitors are counted with HyperLogLog. A library would need the whole hash of a visitor in the log, and would not
-// promise equal bytes on all replicas.
+// Unique visitors are estimated with HyperLogLog. It is implemented here because a library would need a visitor's whole
+// hash in the log, and would not guarantee identical bytes on all replicas.
 const (
 	// MaxRank is the highest value of a register.
 	MaxRank = 1<<rankBits - 1
 
 	rankBits  = 4
 	registers = 1 << 14
-	maxMarks  = registers / 4 // larger sketches store all registers
+	maxMarks  = registers / 4 // above this size, a sketch switches from the sparse to the dense encoding
 )
 
-// Mark returns the part of a visitor's hash that a sketch needs: a register and a value for it.
+// Mark reduces a visitor's hash to the 18 bits that a sketch needs: a register index and a rank.
 func Mark(hash uint64) uint32 {
 	return uint32(hash%registers)<<rankBits | uint32(min(bits.LeadingZeros64(hash)+1, MaxRank))
 }
@@ -105,7 +106,8 @@ func addMark(s *pb.Sketch, mark uint32) {
 		return
 	}
 
-	if s.Marks = slices.Insert(s.Marks, i, mark); len(s.Marks) > maxMarks {
+	s.Marks = slices.Insert(s.Marks, i, mark)
+	if len(s.Marks) > maxMarks {
 		r := new(Registers)
 		r.Merge(s)
 		s.Marks = nil

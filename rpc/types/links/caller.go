@@ -12,13 +12,13 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// callerOf is serve.CallerOf for requests that may have passwords. Shards store a fast hash of a request with an
-// idempotency key, against which passwords could be guessed without the cost of bcrypt. So they are first mixed with the
-// key, which is not stored.
-func (s *service) callerOf(ctx context.Context, q proto.Message) (serve.Caller, error) {
+// callerOf is serve.CallerOf for requests that may contain passwords. An idempotency record includes a fast hash of its
+// request, which would let an attacker guess passwords without paying for bcrypt. Each password is therefore replaced by
+// its HMAC under the idempotency key, which is not stored.
+func (s *service) callerOf(ctx context.Context, req proto.Message) (serve.Caller, error) {
 	key := serve.IdempotencyKey(ctx)
 	if key == "" {
-		return serve.CallerOf(ctx, s.node, q)
+		return serve.CallerOf(ctx, s.node, req)
 	}
 
 	hide := func(password *string) {
@@ -29,17 +29,17 @@ func (s *service) callerOf(ctx context.Context, q proto.Message) (serve.Caller, 
 		}
 	}
 
-	q = proto.Clone(q)
-	switch q := q.(type) {
+	req = proto.Clone(req)
+	switch req := req.(type) {
 	case *pb.CreateRequest:
-		hide(&q.Password)
+		hide(&req.Password)
 	case *pb.UpdateRequest:
-		hide(q.Password)
+		hide(req.Password)
 	case *pb.CreateBatchRequest:
-		for _, one := range q.Links {
+		for _, one := range req.Links {
 			hide(&one.Password)
 		}
 	}
 
-	return serve.CallerOf(ctx, s.node, q)
+	return serve.CallerOf(ctx, s.node, req)
 }

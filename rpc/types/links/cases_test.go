@@ -60,11 +60,11 @@ func newShortener(t *testing.T, blocked ...string) shortener {
 
 func (s shortener) api(want int, method, path, body string) map[string]any {
 	s.Helper()
-	status, answer := s.c.REST(method, "/api/v1/"+path, body)
+	status, respBody := s.c.REST(method, "/api/v1/"+path, body)
 	if status != want {
-		s.Errorf("%s %s %s: got %d %v, want %d", method, path, body, status, answer, want)
+		s.Errorf("%s %s %s: got %d %v, want %d", method, path, body, status, respBody, want)
 	}
-	return answer
+	return respBody
 }
 
 // create returns the code of the link. fields are further members of the JSON request.
@@ -135,7 +135,7 @@ func TestATargetIsReadAsABrowserReadsIt(t *testing.T) {
 	}
 }
 
-func TestATargetWithAHiddenOrMissingHostIsRefused(t *testing.T) {
+func TestATargetWithAHiddenOrMissingHostIsRejected(t *testing.T) {
 	s := newShortener(t, "bad.example")
 	for _, target := range []string{
 		"http://store.example@bad.example/", "http://me@bad.example:80@store.example/", "http://me:secret@store.example/",
@@ -146,7 +146,7 @@ func TestATargetWithAHiddenOrMissingHostIsRefused(t *testing.T) {
 	}
 }
 
-func TestABlockedAddressIsRefusedInEverySpelling(t *testing.T) {
+func TestABlockedAddressIsRejectedInEverySpelling(t *testing.T) {
 	open := newShortener(t)
 	guarded := newShortener(t, "127.0.0.1", "169.254.169.254")
 	for _, host := range []string{
@@ -166,14 +166,14 @@ func TestForwardedParametersKeepTheirBytes(t *testing.T) {
 	s.leads(get(code), store+"?id=4")
 }
 
-func TestAnUnreachableAliasIsRefusedWithTheReason(t *testing.T) {
+func TestAnUnreachableAliasIsRejectedWithTheReason(t *testing.T) {
 	s := newShortener(t)
 	for alias, reason := range map[string]string{
 		"sale?id=4": "'?'", "x#y": "'#'", "x%20y": "'%'", "..": "'.'", "xy+": "'+'", "api": "api", "healthz": "healthz",
 	} {
-		answer := s.api(400, "POST", "links", fmt.Sprintf(`{"alias": %q, "long_url": %q}`, alias, store))
-		if !strings.Contains(fmt.Sprint(answer["detail"]), reason) {
-			t.Errorf("alias %q: got %v, want an error that names %s", alias, answer, reason)
+		respBody := s.api(400, "POST", "links", fmt.Sprintf(`{"alias": %q, "long_url": %q}`, alias, store))
+		if !strings.Contains(fmt.Sprint(respBody["detail"]), reason) {
+			t.Errorf("alias %q: got %v, want an error that names %s", alias, respBody, reason)
 		}
 	}
 
@@ -305,11 +305,11 @@ func TestNoLinkLeadsBackToTheService(t *testing.T) {
 	s.api(400, "PATCH", "links/loop", `{"long_url": "https://to.example/other"}`)
 	s.leads(get("loop"), store)
 
-	answer := s.api(200, "POST", "links:batch", `{"links": [
+	respBody := s.api(200, "POST", "links:batch", `{"links": [
 		{"alias": "ring", "long_url": "https://to.example/ring", "imported": {}},
 		{"alias": "fine", "long_url": "`+store+`", "imported": {}}]}`)
-	if answer["failed"] != 1.0 || !strings.Contains(fmt.Sprint(answer["results"]), "leads back") {
-		t.Errorf("import: got %v, want one link refused because it leads back", answer)
+	if respBody["failed"] != 1.0 || !strings.Contains(fmt.Sprint(respBody["results"]), "leads back") {
+		t.Errorf("import: got %v, want one link rejected because it leads back", respBody)
 	}
 
 	s.api(404, "GET", "links/ring", "")

@@ -16,122 +16,133 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/links/shards"
 )
 
-// beginAt starts the commands of a request for one link.
-func (s *service) beginAt(ctx context.Context, q proto.Message, domain, code string) (*shards.Request, *pb.Address, error) {
+// beginAt starts a request that changes one link. The returned address carries the client's permissions, which the shard
+// checks against the link's owner.
+func (s *service) beginAt(ctx context.Context, req proto.Message, domain, code string) (*shards.Request, *pb.Address, error) {
 	a, err := s.domains.AddressFor(access.From(ctx), access.Write, domain, code)
 	if err != nil {
 		return nil, nil, err
 	}
 
 	a.KeepTakenDown = shards.KeepTakenDown(access.From(ctx))
-	r, err := s.begin(ctx, q)
+	r, err := s.begin(ctx, req)
 	return r, a, err
 }
 
-// change executes a command on the link at an address, and returns when the change applies on all live nodes.
-func (s *service) change(ctx context.Context, r *shards.Request, a *pb.Address, op uint8, c shards.Message) (*pb.Link, error) {
-	out, err := r.At(ctx, a, op, c)
-	if err != nil {
-		return nil, err
-	}
-	s.site.Spread(ctx, fsm.OneSlot(shards.Home(out.Link)))
-	return s.show(out.Link, originOf(ctx)), nil
-}
-
-func (s *service) planUpdate(q *pb.UpdateRequest, w serve.Who) (serve.Step, error) {
-	return handled(w, q, s.update), nil
-}
-
-func (s *service) update(ctx context.Context, q *pb.UpdateRequest) (*pb.Link, error) {
-	if err := s.checkUpdate(q, originOf(ctx)); err != nil {
-		return nil, err
-	}
-
-	r, a, err := s.beginAt(ctx, q, q.Domain, q.ShortCode)
+// change executes a command on the link at an address. It returns once no live node serves a stale copy of the link.
+func (s *service) change(ctx context.Context, r *shards.Request, a *pb.Address, op uint8, cmd shards.Message) (*pb.Link, error) {
+	out, err := r.At(ctx, a, op, cmd)
 	if err != nil {
 		return nil, err
 	}
 
-	warnOfExpiry(ctx, q.ExpiresAt)
-	c := &pb.Edit{Address: a, Update: proto.CloneOf(q)}
-	c.Update.ShortCode = ""
-	c.Update.Domain = ""
+	s.site.Invalidate(ctx, fsm.OneSlot(shards.Home(out.Link)))
+	return s.toResponse(out.Link, originOf(ctx)), nil
+}
 
-	c.Update.Password = nil
-	if q.Password != nil {
-		hash, err := s.passwords.Hash(ctx, *q.Password)
+func (s *service) planUpdate(req *pb.UpdateRequest, w serve.Who) (serve.Step, error) {
+	return handled(w, req, s.update), nil
+}
+
+// update applies the fields that the request sets or clears. A new alias makes it a rename.
+func (s *service) update(ctx context.Context, req *pb.UpdateRequest) (*pb.Link, error) {
+	if err := s.checkUpdate(req, originOf(ctx)); err != nil {
+		return nil, err
+	}
+
+	r, a, err := s.beginAt(ctx, req, req.Domain, req.ShortCode)
+	if err != nil {
+		return nil, err
+	}
+
+	warnOfExpiry(ctx, req.ExpiresAt)
+
+	// The command goes into the Raft log, so it carries a hash in place of the password.
+	edit := &pb.Edit{Address: a, Update: proto.CloneOf(req)}
+	edit.Update.ShortCode = ""
+	edit.Update.Domain = ""
+	edit.Update.Password = nil
+	if req.Password != nil {
+		hash, err := s.passwords.Hash(ctx, *req.Password)
 		if err != nil {
 			return nil, err
 		}
-		c.PasswordHash = &hash
+		edit.PasswordHash = &hash
 	}
 
-	if q.Alias != nil && *q.Alias != q.ShortCode {
-		return s.rename(ctx, r, c)
+	if req.Alias != nil && *req.Alias != req.ShortCode {
+		return s.rename(ctx, r, edit)
 	}
 
-	c.Update.Alias = nil
-	return s.change(ctx, r, a, links.OpEdit, c)
+	edit.Update.Alias = nil
+	return s.change(ctx, r, a, links.OpEdit, edit)
 }
 
-// rename executes an edit with a new code. Package fsm/types/links describes the steps.
-func (s *service) rename(ctx context.Context, r *shards.Request, c *pb.Edit) (*pb.Link, error) {
-	a := c.Address
+// rename executes an edit that changes the link's code. fsm/types/links/rename.go describes the protocol.
+func (s *service) rename(ctx context.Context, r *shards.Request, edit *pb.Edit) (*pb.Link, error) {
+	// Read the link's identity and epoch.
+	a := edit.Address
 	before, err := r.At(ctx, a, links.OpLocate, a)
 	if err != nil {
 		return nil, err
 	}
 
-	a.Ref, c.Epoch = links.RefOf(before.Link), before.Link.Private.GetEpoch()
-	claim := &pb.Claim{Code: *c.Update.Alias, Pointer: &pb.Pointer{Ref: a.Ref, Epoch: c.Epoch}}
+	a.Ref = links.RefOf(before.Link)
+	edit.Epoch = before.Link.Private.GetEpoch()
+
+	// Reserve the new code with a pointer, which has no effect yet.
+	claim := &pb.Claim{Code: *edit.Update.Alias, Pointer: &pb.Pointer{Ref: a.Ref, Epoch: edit.Epoch}}
 	if _, _, err := r.Take(ctx, claim.Code, links.OpClaim, claim); err != nil {
 		return nil, err
 	}
 
-	l, err := s.change(ctx, r, a, links.OpEdit, c)
+	// Commit. If the link had been renamed before, the pointer under its previous code is now stale.
+	l, err := s.change(ctx, r, a, links.OpEdit, edit)
 	if err == nil && links.Renamed(before.Link) {
-		s.tidy(ctx, a)
+		s.deleteStalePointer(ctx, a)
 	}
 	return l, err
 }
 
-// tidyTime is how long a request that has succeeded may take to delete a pointer.
-const tidyTime = time.Second
+// pointerCleanupTimeout limits how long a request that has already succeeded spends on deleting a stale pointer.
+const pointerCleanupTimeout = time.Second
 
-// tidy deletes the pointer under a code that a link has left. If that fails, the pointer stays without effect until a
-// request needs the code.
-func (s *service) tidy(ctx context.Context, left *pb.Address) {
-	ctx, cancel := context.WithTimeout(ctx, tidyTime)
+// deleteStalePointer deletes the pointer under a code that a link no longer has. It is best effort: a stale pointer has no effect, and
+// the next request that needs the code deletes it.
+func (s *service) deleteStalePointer(ctx context.Context, former *pb.Address) {
+	ctx, cancel := context.WithTimeout(ctx, pointerCleanupTimeout)
 	defer cancel()
-	out, err := shards.Once(s.node).By(ctx, left.Code, links.OpLookup, &pb.Address{Domain: left.Domain, Code: left.Code})
-	if err == nil && proto.Equal(out.Pointer.GetRef(), left.Ref) {
-		_, _ = shards.Reclaim(ctx, s.node, &pb.Claim{Code: left.Code, Pointer: out.Pointer})
+
+	out, err := shards.Once(s.node).By(ctx, former.Code, links.OpLookup, &pb.Address{Domain: former.Domain, Code: former.Code})
+	if err == nil && proto.Equal(out.Pointer.GetRef(), former.Ref) {
+		_, _ = shards.Reclaim(ctx, s.node, &pb.Claim{Code: former.Code, Pointer: out.Pointer})
 	}
 }
 
-func (s *service) takeDown(ctx context.Context, q *pb.TakeDownRequest) (*pb.Link, error) {
-	if err := serve.CheckText("reason", q.Reason); err != nil {
+// takeDown sets or lifts a takedown. A link is taken down while its reason is not empty.
+func (s *service) takeDown(ctx context.Context, req *pb.TakeDownRequest) (*pb.Link, error) {
+	if err := serve.CheckText("reason", req.Reason); err != nil {
 		return nil, err
 	}
 
-	r, a, err := s.beginAt(ctx, q, q.Domain, q.ShortCode)
+	r, a, err := s.beginAt(ctx, req, req.Domain, req.ShortCode)
 	if err != nil {
 		return nil, err
 	}
 
-	reason := cmp.Or(q.Reason, "no reason given")
-	if q.Lift {
+	reason := cmp.Or(req.Reason, "no reason given")
+	if req.Lift {
 		reason = ""
 	}
 	return s.change(ctx, r, a, links.OpEdit, &pb.Edit{Address: a, TakedownReason: &reason})
 }
 
-func (s *service) planDelete(q *pb.DeleteRequest, w serve.Who) (serve.Step, error) {
-	return handled(w, q, s.remove), nil
+func (s *service) planDelete(req *pb.DeleteRequest, w serve.Who) (serve.Step, error) {
+	return handled(w, req, s.remove), nil
 }
 
-func (s *service) remove(ctx context.Context, q *pb.DeleteRequest) (*pb.DeleteResponse, error) {
-	r, a, err := s.beginAt(ctx, q, q.Domain, q.ShortCode)
+func (s *service) remove(ctx context.Context, req *pb.DeleteRequest) (*pb.DeleteResponse, error) {
+	r, a, err := s.beginAt(ctx, req, req.Domain, req.ShortCode)
 	if err != nil {
 		return nil, err
 	}
@@ -139,41 +150,45 @@ func (s *service) remove(ctx context.Context, q *pb.DeleteRequest) (*pb.DeleteRe
 	if _, err := s.change(ctx, r, a, links.OpRemove, a); err != nil {
 		return nil, err
 	}
-	if a.Ref != nil {
-		s.tidy(ctx, a)
+	if a.Ref != nil { // the link was reached through a pointer
+		s.deleteStalePointer(ctx, a)
 	}
 	return &pb.DeleteResponse{}, nil
 }
 
-// eraseTime is how long one call of EraseUser begins further commands.
+// eraseTime is the time after which one EraseUser call starts no further commands.
 const eraseTime = 3 * time.Second
 
-func (s *service) eraseUser(ctx context.Context, q *pb.EraseUserRequest) (*pb.EraseUserResponse, error) {
-	if err := checkUser(q.UserId); err != nil {
+// eraseUser deletes a user's links in all shards. If time runs out, the response sets More and the client calls again.
+func (s *service) eraseUser(ctx context.Context, req *pb.EraseUserRequest) (*pb.EraseUserResponse, error) {
+	if err := checkUser(req.UserId); err != nil {
 		return nil, err
 	}
 
 	var (
-		mu sync.Mutex
-		r  pb.EraseUserResponse
+		mu   sync.Mutex // guards resp
+		resp pb.EraseUserResponse
 	)
 
 	begun := time.Now()
 	err := serve.AllShards(ctx, s.node, func(ctx context.Context, shard uint32) error {
-		deleted, more, err := s.eraseIn(ctx, shard, q.UserId, begun)
+		deleted, more, err := s.eraseIn(ctx, shard, req.UserId, begun)
+
 		mu.Lock()
 		defer mu.Unlock()
-		r.Deleted += deleted
-		r.More = r.More || more
+		resp.Deleted += deleted
+		resp.More = resp.More || more
 		return err
 	})
 
-	return &r, err
+	return &resp, err
 }
 
+// eraseIn deletes a user's links in one shard, a batch at a time, until none is left or eraseTime has passed since begun.
 func (s *service) eraseIn(ctx context.Context, shard uint32, user string, begun time.Time) (deleted uint32, more bool, err error) {
-	slots, _ := serve.SlotsOf(s.node, shard) // before the commands, because a split takes some away
-	defer s.site.Spread(ctx, slots)
+	// Read the slots before the commands run, because a concurrent split would narrow them.
+	slots, _ := serve.SlotsOf(s.node, shard)
+	defer s.site.Invalidate(ctx, slots)
 
 	c := &pb.Erase{UserId: user, KeepTakenDown: shards.KeepTakenDown(access.From(ctx))}
 	for again := true; again; again = more && time.Since(begun) < eraseTime {
@@ -184,7 +199,7 @@ func (s *service) eraseIn(ctx context.Context, shard uint32, user string, begun 
 
 		var tidied sync.WaitGroup
 		for _, a := range step.Renamed {
-			tidied.Go(func() { s.tidy(ctx, a) })
+			tidied.Go(func() { s.deleteStalePointer(ctx, a) })
 		}
 		tidied.Wait()
 

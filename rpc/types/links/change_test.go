@@ -86,8 +86,8 @@ func TestNullAndEmptyListsClearFields(t *testing.T) {
 				"rules": [{"device": "ios", "long_url": "https://a.example"}], "expires_at": "2100-01-01T00:00:00Z"}`,
 			`{"tags": [], "maxClicks": null, "title": null, "password": null, "utm": null, "user_id": null, "rules": null, "expires_at": null}`,
 		} {
-			if code, answer := c.REST("PATCH", "/api/v1/links/docs?domain=go.example", body); code != http.StatusOK {
-				t.Fatalf("got %d %v", code, answer)
+			if code, respBody := c.REST("PATCH", "/api/v1/links/docs?domain=go.example", body); code != http.StatusOK {
+				t.Fatalf("got %d %v", code, respBody)
 			}
 			l, err := client.Resolve(t.Context(), &pb.ResolveRequest{ShortCode: "docs", Domain: "Go.Example"})
 			if proto.Equal(l, plain) != (step == 1) {

@@ -20,7 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/links/target"
 )
 
-// The functions of this file check requests, and make their fields canonical in place.
+// The functions in this file validate requests and normalize their fields in place.
 
 const (
 	maxTags       = 20
@@ -30,7 +30,7 @@ const (
 	maxUTMBytes   = 200
 )
 
-// settings are the fields that requests to create and to update a link have in common.
+// settings is the set of fields that CreateRequest and UpdateRequest have in common.
 type settings interface {
 	proto.Message
 	GetExpiresAt() *timestamppb.Timestamp
@@ -42,17 +42,17 @@ type settings interface {
 	GetUtm() *pb.UTM
 }
 
-func (s *service) checkSettings(q settings, tags *[]string, maxClicks *uint32, o origin) error {
+func (s *service) checkSettings(req settings, tags *[]string, maxClicks *uint32, o origin) error {
 	switch {
-	case message.HasUnknown(q.ProtoReflect()): // replicas would stop at an unknown field
+	case message.HasUnknown(req.ProtoReflect()): // an unknown field would halt the replicas
 		return serve.Invalidf("the request has a field that this node does not know")
-	case !slices.Contains([]uint32{0, 301, 302, 307, 308}, q.GetRedirectStatus()):
-		return serve.Invalidf("redirect_status %d: use 301, 302, 307 or 308", q.GetRedirectStatus())
+	case !slices.Contains([]uint32{0, 301, 302, 307, 308}, req.GetRedirectStatus()):
+		return serve.Invalidf("redirect_status %d: use 301, 302, 307 or 308", req.GetRedirectStatus())
 	case maxClicks != nil && *maxClicks == 0:
 		return serve.Invalidf("max_clicks must be at least 1: for no limit, leave it out or clear it")
 	}
 
-	u := q.GetUtm()
+	u := req.GetUtm()
 	for _, value := range []string{u.GetSource(), u.GetMedium(), u.GetCampaign(), u.GetTerm(), u.GetContent()} {
 		if err := serve.CheckLongText("a field of utm", value, maxUTMBytes); err != nil {
 			return err
@@ -60,92 +60,95 @@ func (s *service) checkSettings(q settings, tags *[]string, maxClicks *uint32, o
 	}
 
 	return cmp.Or(
-		checkTime("expires_at", q.GetExpiresAt()),
-		serve.CheckText("user_id", q.GetUserId()),
-		serve.CheckText("title", q.GetTitle()),
-		serve.CheckLongText("password", q.GetPassword(), password.MaxBytes),
+		checkTime("expires_at", req.GetExpiresAt()),
+		serve.CheckText("user_id", req.GetUserId()),
+		serve.CheckText("title", req.GetTitle()),
+		serve.CheckLongText("password", req.GetPassword(), password.MaxBytes),
 		checkTags(tags),
-		s.checkRules(q.GetRules(), o),
+		s.checkRules(req.GetRules(), o),
 	)
 }
 
-// checkCreate returns the domain of the new link.
-func (s *service) checkCreate(q *pb.CreateRequest, o origin) (*pb.Domain, error) {
-	if q.Unreadable != "" {
-		return nil, serve.Invalidf("%.500s", strings.ToValidUTF8(q.Unreadable, ""))
+// checkCreate validates a create request and returns the domain of the new link.
+func (s *service) checkCreate(req *pb.CreateRequest, o origin) (*pb.Domain, error) {
+	if req.Unreadable != "" {
+		return nil, serve.Invalidf("%.500s", strings.ToValidUTF8(req.Unreadable, ""))
 	}
 
-	d, err := s.domains.Named(q.Domain)
+	d, err := s.domains.Named(req.Domain)
 	switch {
 	case err != nil:
 	case !d.Verified:
 		err = serve.Invalidf("%s is not a verified domain of this service: add it, or claim and verify it", d.Name)
-	case q.CodeLength != 0 && (q.CodeLength < domains.MinCode || q.CodeLength > domains.MaxCode):
-		err = serve.Invalidf("code_length %d: use %d to %d", q.CodeLength, domains.MinCode, domains.MaxCode)
-	case q.Alias != "" && q.Imported != nil:
-		err = s.checkReachable(q.Alias)
-	case q.Alias != "":
-		err = s.checkAlias(q.Alias, d)
+	case req.CodeLength != 0 && (req.CodeLength < domains.MinCode || req.CodeLength > domains.MaxCode):
+		err = serve.Invalidf("code_length %d: use %d to %d", req.CodeLength, domains.MinCode, domains.MaxCode)
+	case req.Alias != "" && req.Imported != nil:
+		err = s.checkReachable(req.Alias)
+	case req.Alias != "":
+		err = s.checkAlias(req.Alias, d)
 	}
 
-	return d, cmp.Or(err, s.checkTarget("long_url", &q.LongUrl, o), s.checkSettings(q, &q.Tags, q.MaxClicks, o), checkImported(q))
+	return d, cmp.Or(err, s.checkTarget("long_url", &req.LongUrl, o), s.checkSettings(req, &req.Tags, req.MaxClicks, o), checkImported(req))
 }
 
-func checkImported(q *pb.CreateRequest) error {
-	past := q.Imported
-	if past.GetPasswordHash() != "" {
-		if q.Password != "" {
+func checkImported(req *pb.CreateRequest) error {
+	imported := req.Imported
+	if imported.GetPasswordHash() != "" {
+		if req.Password != "" {
 			return serve.Invalidf("use either password or password_hash")
 		}
-		if err := password.CheckHash(past.PasswordHash); err != nil {
+		if err := password.CheckHash(imported.PasswordHash); err != nil {
 			return err
 		}
 	}
 
-	if past.GetCreatedAt().GetSeconds() < 0 {
+	if imported.GetCreatedAt().GetSeconds() < 0 {
 		return serve.Invalidf("created_at is before 1970: leave it out")
 	}
 
-	// Links are listed newest first, so this one would stay at the top. A day allows for exports without a time zone.
-	if past.GetCreatedAt().GetSeconds() > time.Now().Add(24*time.Hour).Unix() {
+	// Links are listed newest first, so a link from the future would stay at the top. The day of slack is for exports without
+	// a time zone.
+	if imported.GetCreatedAt().GetSeconds() > time.Now().Add(24*time.Hour).Unix() {
 		return serve.Invalidf("created_at is in the future: correct it, or leave it out")
 	}
-	return cmp.Or(checkTime("created_at", past.GetCreatedAt()), serve.CheckText("takedown_reason", past.GetTakedownReason()))
+	return cmp.Or(checkTime("created_at", imported.GetCreatedAt()), serve.CheckText("takedown_reason", imported.GetTakedownReason()))
 }
 
+// clearable lists the fields that UpdateRequest.Clear may name.
 var clearable = []string{"expires_at", "max_clicks", "password", "rules", "tags", "title", "user_id", "utm"}
 
-func (s *service) checkUpdate(q *pb.UpdateRequest, o origin) error {
-	d, err := s.domains.Named(q.Domain)
+func (s *service) checkUpdate(req *pb.UpdateRequest, o origin) error {
+	d, err := s.domains.Named(req.Domain)
 	switch {
 	case err != nil:
 		return err
-	case proto.Equal(q, &pb.UpdateRequest{ShortCode: q.ShortCode, Domain: q.Domain}):
+	case proto.Equal(req, &pb.UpdateRequest{ShortCode: req.ShortCode, Domain: req.Domain}):
 		return serve.Invalidf("nothing to change: set a field such as long_url, or clear one")
-	case q.ExpiresAt != nil && q.Permanent:
+	case req.ExpiresAt != nil && req.Permanent:
 		return serve.Invalidf("permanent removes the expiry, and expires_at sets one: use one of them")
 	}
 
-	slices.Sort(q.Clear)
-	q.Clear = slices.Compact(q.Clear)
-	for _, name := range q.Clear {
+	slices.Sort(req.Clear)
+	req.Clear = slices.Compact(req.Clear)
+	for _, name := range req.Clear {
 		if !slices.Contains(clearable, name) {
 			return serve.Invalidf("%.64q cannot be cleared or null: that is possible for %s", name, strings.Join(clearable, ", "))
 		}
-		if m := q.ProtoReflect(); m.Has(m.Descriptor().Fields().ByName(protoreflect.Name(name))) {
+		if m := req.ProtoReflect(); m.Has(m.Descriptor().Fields().ByName(protoreflect.Name(name))) {
 			return serve.Invalidf("%s is both set and cleared: use one of them", name)
 		}
 	}
 
-	if q.LongUrl != nil {
-		err = s.checkTarget("long_url", q.LongUrl, o)
+	if req.LongUrl != nil {
+		err = s.checkTarget("long_url", req.LongUrl, o)
 	}
-	if q.Alias != nil && *q.Alias != q.ShortCode {
-		err = cmp.Or(err, s.checkAlias(*q.Alias, d))
+	if req.Alias != nil && *req.Alias != req.ShortCode {
+		err = cmp.Or(err, s.checkAlias(*req.Alias, d))
 	}
-	return cmp.Or(err, s.checkSettings(q, &q.Tags, q.MaxClicks, o))
+	return cmp.Or(err, s.checkSettings(req, &req.Tags, req.MaxClicks, o))
 }
 
+// checkTarget validates the URL in the named field and replaces it with its canonical form.
 func (s *service) checkTarget(name string, text *string, o origin) error {
 	if *text == "" {
 		return serve.Invalidf("%s is missing", name)
@@ -171,7 +174,7 @@ func checkTime(name string, at *timestamppb.Timestamp) error {
 	return nil
 }
 
-// checkTags also removes repeated tags, which the index would count twice.
+// checkTags validates and trims tags. It also removes duplicates, which the index would count twice.
 func checkTags(tags *[]string) error {
 	if len(*tags) > maxTags {
 		return serve.Invalidf("%d tags: the maximum is %d", len(*tags), maxTags)
@@ -208,7 +211,9 @@ func (s *service) checkRules(rules []*pb.Rule, o origin) error {
 	size := 0
 	for i, r := range rules {
 		name := fmt.Sprint("rule ", i+1)
-		r.Device, r.Country = strings.ToLower(r.Device), strings.ToUpper(r.Country)
+		r.Device = strings.ToLower(r.Device)
+		r.Country = strings.ToUpper(r.Country)
+
 		switch {
 		case r.Device == "" && r.Country == "" && r.Language == "":
 			return serve.Invalidf("%s has no condition: set device, country or language", name)
@@ -223,7 +228,8 @@ func (s *service) checkRules(rules []*pb.Rule, o origin) error {
 		if err := s.checkTarget(name+": long_url", &r.LongUrl, o); err != nil {
 			return err
 		}
-		if size += r.SizeVT(); size > maxRulesBytes {
+		size += r.SizeVT()
+		if size > maxRulesBytes {
 			return serve.Invalidf("the rules have more than %d bytes together", maxRulesBytes)
 		}
 	}

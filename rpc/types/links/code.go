@@ -13,20 +13,21 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/links/domains"
 )
 
-// letters are the characters of random codes. Characters that look alike are left out.
+// letters is the alphabet of random codes. It omits characters that look alike.
 const letters = "23456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
 
-// maxDraws bounds the search for codes of a shard. If codes are very short, a small shard may have none.
+// maxDraws bounds the search for codes that hash to a given shard. If codes are very short, a small shard may have none.
 const maxDraws = 1 << 16
 
-// drawFor gives a command up to n random codes for the shard with the given slots. If that shard has split, the command
-// is refused instead of following its codes to a half where a repeated request would not look for its result.
-func (s *service) drawFor(c *pb.Insert, slots fsm.Slots, length uint32, n int) {
-	c.Drawn = s.draw(slots, length, n)
-	c.Slots = &pb.SlotRange{First: uint32(slots.First), Last: uint32(slots.Last)}
+// drawFor gives a command up to n random codes that hash to the given slots, and ties the command to that whole range. If
+// the shard has split, it rejects the command. Otherwise the command would follow its codes to one half, while a retry
+// with other codes could go to the other half and create a second link.
+func (s *service) drawFor(cmd *pb.Insert, slots fsm.Slots, length uint32, n int) {
+	cmd.Drawn = s.draw(slots, length, n)
+	cmd.Slots = &pb.SlotRange{First: uint32(slots.First), Last: uint32(slots.Last)}
 }
 
-// draw returns up to n random codes in a range of slots. They cannot be predicted.
+// draw returns up to n unpredictable codes that hash to the given slots. It uses rejection sampling.
 func (s *service) draw(slots fsm.Slots, length uint32, n int) []string {
 	var seed [32]byte
 	_, _ = rand.Read(seed[:]) // never fails: crypto/rand stops the process instead
@@ -40,7 +41,8 @@ func (s *service) draw(slots fsm.Slots, length uint32, n int) []string {
 		}
 
 		if slots.Has(routing.Slot(string(b))) && !s.reserved(string(b)) {
-			if codes = append(codes, string(b)); len(codes) == n {
+			codes = append(codes, string(b))
+			if len(codes) == n {
 				break
 			}
 		}
@@ -63,7 +65,7 @@ func (s *service) checkAlias(alias string, d *pb.Domain) error {
 	return s.checkReachable(alias)
 }
 
-// checkReachable returns an error if visitors could not reach a link with an alias.
+// checkReachable returns an error if an alias cannot serve as the path of a short URL.
 func (s *service) checkReachable(alias string) error {
 	if err := serve.CheckLongText("alias", alias, domains.MaxAlias); err != nil {
 		return err

@@ -22,117 +22,122 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/links/shards"
 )
 
-// linkOf returns the link that a checked request asks for, without the hash of a new password.
-func linkOf(q *pb.CreateRequest, d *pb.Domain) *pb.Link {
-	past := q.Imported
+// linkOf builds the link that a validated request describes. The caller adds the hash of a new password.
+func linkOf(req *pb.CreateRequest, d *pb.Domain) *pb.Link {
+	imported := req.Imported
 	return &pb.Link{
-		ShortCode: q.Alias, Domain: domains.Stored(d), LongUrl: q.LongUrl, ExpiresAt: q.ExpiresAt, UserId: q.UserId,
-		Title: q.Title, Tags: q.Tags, RedirectStatus: q.RedirectStatus, MaxClicks: q.MaxClicks, Active: q.Active,
-		Rules: q.Rules, ForwardQuery: q.ForwardQuery, Utm: q.Utm,
-		CreatedAt: past.GetCreatedAt(), Clicks: past.GetClicks(), TakedownReason: past.GetTakedownReason(),
-		Private: &pb.Private{PasswordHash: past.GetPasswordHash()},
+		ShortCode: req.Alias, Domain: domains.Stored(d), LongUrl: req.LongUrl, ExpiresAt: req.ExpiresAt, UserId: req.UserId,
+		Title: req.Title, Tags: req.Tags, RedirectStatus: req.RedirectStatus, MaxClicks: req.MaxClicks, Active: req.Active,
+		Rules: req.Rules, ForwardQuery: req.ForwardQuery, Utm: req.Utm,
+		CreatedAt: imported.GetCreatedAt(), Clicks: imported.GetClicks(), TakedownReason: imported.GetTakedownReason(),
+		Private: &pb.Private{PasswordHash: imported.GetPasswordHash()},
 	}
 }
 
-// planCreate creates the usual link within the SDK's frame. It draws only codes that belong to the frame's shard.
-func (s *service) planCreate(q *pb.CreateRequest, w serve.Who) (serve.Step, error) {
-	slow := handled(w, q, s.create)
-	if q.Password != "" || q.Reuse || allowImported(w.Principal, q) != nil {
-		return slow, nil //nolint:nilerr // the slow path checks again, and reports the refusal
+// planCreate plans a create request that arrived in an SDK frame. The common case is a single command inside that frame,
+// so a random code must hash to the frame's shard. Passwords and reuse take the slow path, create.
+func (s *service) planCreate(req *pb.CreateRequest, w serve.Who) (serve.Step, error) {
+	slow := handled(w, req, s.create)
+	if req.Password != "" || req.Reuse || allowImported(w.Principal, req) != nil {
+		return slow, nil //nolint:nilerr // the slow path checks again and returns the error
 	}
 
-	d, err := s.checkCreate(q, origin{})
+	d, err := s.checkCreate(req, origin{})
 	if err != nil {
 		return serve.Step{}, err
 	}
 
-	c, slot := &pb.Insert{Link: linkOf(q, d)}, routing.Slot(q.Alias)
-	if q.Alias == "" {
+	cmd := &pb.Insert{Link: linkOf(req, d)}
+	slot := routing.Slot(req.Alias)
+	if req.Alias == "" {
 		slots, ok := serve.SlotsOf(s.node, w.Frame.Shard)
 		if !ok {
 			return serve.Step{}, serve.ErrNoTopology
 		}
 		slot = slots.First
-		s.drawFor(c, slots, cmp.Or(q.CodeLength, d.CodeLength), 1)
+		s.drawFor(cmd, slots, cmp.Or(req.CodeLength, d.CodeLength), 1)
 	}
 
-	// The command is sent even without a code, because an earlier attempt may have found one.
-	return s.shortcut(slot, shards.Call(links.OpInsert, c), slow), nil
+	// Send the command even if no code could be drawn: an earlier attempt may have succeeded, and the shard has its result.
+	return s.withFastPath(slot, shards.Call(links.OpInsert, cmd), slow), nil
 }
 
-func (s *service) create(ctx context.Context, q *pb.CreateRequest) (*pb.Link, error) {
-	d, err := s.checkCreate(q, originOf(ctx))
-	if err := cmp.Or(allowImported(access.From(ctx), q), err); err != nil {
+// create serves REST and gRPC requests, and is the slow path of planCreate.
+func (s *service) create(ctx context.Context, req *pb.CreateRequest) (*pb.Link, error) {
+	d, err := s.checkCreate(req, originOf(ctx))
+	if err := cmp.Or(allowImported(access.From(ctx), req), err); err != nil {
 		return nil, err
 	}
 
-	r, err := s.begin(ctx, q)
+	r, err := s.begin(ctx, req)
 	if err != nil {
 		return nil, err
 	}
 
-	l, err := s.insert(ctx, r, q, d, s.singleFinder())
+	l, err := s.insert(ctx, r, req, d, s.singleFinder())
 	if err != nil {
 		return nil, err
 	}
 
-	warnOfExpiry(ctx, q.ExpiresAt)
-	return s.show(l, originOf(ctx)), nil
+	warnOfExpiry(ctx, req.ExpiresAt)
+	return s.toResponse(l, originOf(ctx)), nil
 }
 
-// warnOfExpiry warns if a request makes a link expire in the past.
+// warnOfExpiry adds a warning to the response if the expiry time is in the past.
 func warnOfExpiry(ctx context.Context, at *timestamppb.Timestamp) {
 	if at != nil && at.AsTime().Before(time.Now()) {
 		serve.Warnf(ctx, "expires_at has passed, so the link rejects its visitors")
 	}
 }
 
-// insert executes a checked request, and returns the stored link.
-func (s *service) insert(ctx context.Context, r *shards.Request, q *pb.CreateRequest, d *pb.Domain, f finder) (*pb.Link, error) {
-	l := linkOf(q, d)
-	hash, err := s.passwords.Hash(ctx, q.Password)
+// insert executes a validated create request and returns the stored link.
+func (s *service) insert(ctx context.Context, r *shards.Request, req *pb.CreateRequest, d *pb.Domain, f finder) (*pb.Link, error) {
+	l := linkOf(req, d)
+	hash, err := s.passwords.Hash(ctx, req.Password)
 	if err != nil {
 		return nil, err
 	}
 
 	l.Private.PasswordHash = cmp.Or(hash, l.Private.PasswordHash)
-	c := &pb.Insert{Link: l, Reuse: q.Reuse && links.ReuseTerm(l) != ""}
+	cmd := &pb.Insert{Link: l, Reuse: req.Reuse && links.ReuseTerm(l) != ""}
 
-	if q.Alias != "" {
-		out, holder, err := r.Take(ctx, q.Alias, links.OpInsert, c)
-		if holder != nil && c.Reuse && links.Interchangeable(holder, l) {
+	if req.Alias != "" {
+		out, holder, err := r.Take(ctx, req.Alias, links.OpInsert, cmd)
+		// The shard of the alias cannot check a renamed link for reuse, because it stores only a pointer.
+		if holder != nil && cmd.Reuse && links.Interchangeable(holder, l) {
 			return holder, nil
 		}
 		return out.GetLink(), err
 	}
-	return s.insertDrawn(ctx, r, c, cmp.Or(q.CodeLength, d.CodeLength), f)
+
+	return s.insertDrawn(ctx, r, cmd, cmp.Or(req.CodeLength, d.CodeLength), f)
 }
 
-// finder looks for links to reuse.
+// finder searches all shards for links to reuse.
 type finder struct {
-	// before is the topology from before any shard was asked.
-	before *catalog.Topology
+	// topology is the topology from before the search began. It lets insertDrawn detect a concurrent split.
+	topology *catalog.Topology
 	// find returns the newest link of any shard that can be used in place of l, or nil.
 	find func(ctx context.Context, l *pb.Link) (*pb.Link, error)
 }
 
-// singleFinder returns a finder that asks all shards for each link.
+// singleFinder returns a finder that queries all shards for each link.
 func (s *service) singleFinder() finder { return finder{s.node.Topology(), s.findReusable} }
 
 // termsPerQuery bounds the work of one query in a shard.
 const termsPerQuery = 2048
 
-// batchFinder returns a finder for links with the given terms. It looks them up in advance, because asking all shards
-// for each link would take too long. The links that it finds have an address, but no settings.
+// batchFinder returns a finder for links with the given reuse terms. It looks up all terms in advance, because querying
+// every shard for every link would be too slow. The links that it finds have an address but no settings.
 func (s *service) batchFinder(ctx context.Context, terms [][]byte) (finder, error) {
 	slices.SortFunc(terms, bytes.Compare)
 	before := s.node.Topology()
 
 	newest := make(map[string]*pb.Link)
 	for some := range slices.Chunk(slices.CompactFunc(terms, bytes.Equal), termsPerQuery) {
-		err := serve.EachShard(ctx, s.node, shards.Call(links.OpReusables, &pb.Terms{Terms: some}), func(_ uint32, answer []byte) error {
+		err := serve.EachShard(ctx, s.node, shards.Call(links.OpReusables, &pb.Terms{Terms: some}), func(_ uint32, body []byte) error {
 			var found pb.Terms
-			err := found.UnmarshalVT(answer)
+			err := found.UnmarshalVT(body)
 
 			for i, l := range found.Links {
 				term := string(found.Terms[i])
@@ -152,10 +157,11 @@ func (s *service) batchFinder(ctx context.Context, terms [][]byte) (finder, erro
 	}}, nil
 }
 
+// findReusable returns the newest link in any shard that can be used in place of l, or nil.
 func (s *service) findReusable(ctx context.Context, l *pb.Link) (found *pb.Link, err error) {
-	err = serve.EachShard(ctx, s.node, shards.Call(links.OpReusable, l), func(_ uint32, answer []byte) error {
+	err = serve.EachShard(ctx, s.node, shards.Call(links.OpReusable, l), func(_ uint32, body []byte) error {
 		var out pb.Outcome
-		err := out.UnmarshalVT(answer)
+		err := out.UnmarshalVT(body)
 		if out.Link != nil && (found == nil || bytes.Compare(links.Position(out.Link), links.Position(found)) < 0) {
 			found = out.Link
 		}
@@ -165,64 +171,74 @@ func (s *service) findReusable(ctx context.Context, l *pb.Link) (found *pb.Link,
 }
 
 const (
-	// maxAttempts is the number of commands with which a request looks for a free code.
+	// maxAttempts is the number of commands that a request may spend on finding a free code. All their results must fit into
+	// the client's deduplication window.
 	maxAttempts = fsm.MaxWindow - 1
 	// manyCodes is the number of codes in each attempt after the first.
 	manyCodes = 128
 )
 
-// insertDrawn creates a link with a random code. It tries the shard of a slot twice, and then other shards. A repeated
-// request draws other codes, but asks the shards of the same slots, which return their first results.
+// insertDrawn creates a link with a random code. It tries the shard of one slot twice, and then moves on to other shards.
+// A retried request draws different codes but visits the same slots, whose shards return the original results.
 //
-// Concurrent requests to reuse the same link meet in one shard, which looks again before it creates one. If that shard
-// has split since the search began, the link may be in the other half, so the search is repeated.
-func (s *service) insertDrawn(ctx context.Context, r *shards.Request, c *pb.Insert, length uint32, f finder) (*pb.Link, error) {
+// With reuse, the first slot is a hash of the reuse term. Concurrent requests for the same link therefore meet in one
+// shard, which checks again before it creates the link. If that shard has split since the search began, the link may be
+// in the other half, so the search is repeated.
+func (s *service) insertDrawn(ctx context.Context, r *shards.Request, cmd *pb.Insert, length uint32, f finder) (*pb.Link, error) {
 	slot := uint16(r.ID)
-	search := c.Reuse
-	if c.Reuse {
-		slot = uint16(xxh3.HashString(links.ReuseTerm(c.Link)))
+	search := cmd.Reuse
+	if cmd.Reuse {
+		slot = uint16(xxh3.HashString(links.ReuseTerm(cmd.Link)))
 	}
 
-	for attempt, n := 0, 1; attempt < maxAttempts; {
-		shard, err := shards.Owner(f.before, slot)
+	for attempt, numCodes := 0, 1; attempt < maxAttempts; {
+		shard, err := shards.Owner(f.topology, slot)
 		if err != nil {
 			return nil, err
 		}
 
 		if search {
-			if c.Found, err = f.find(ctx, c.Link); err != nil {
+			if cmd.Found, err = f.find(ctx, cmd.Link); err != nil {
 				return nil, err
 			}
 
-			// A request that may be repeated needs a command even so. Otherwise the next attempt could find another link,
-			// and the command of an earlier attempt could still create one.
-			if c.Found != nil && !r.Named {
-				return c.Found, nil
+			// A request that may be retried needs a command even if a link was found, to record the result. Otherwise a retry could
+			// find a different link, or the command of an earlier attempt could still create one.
+			if cmd.Found != nil && !r.Named {
+				return cmd.Found, nil
 			}
 		}
 
-		s.drawFor(c, shard.Slots(), length, n)
+		s.drawFor(cmd, shard.Slots(), length, numCodes)
 		var out pb.Outcome
-		switch err := r.Do(ctx, shard.ID, links.OpInsert, c, &out); {
-		case serve.CodeOf(err) == fsm.Moved && len(s.node.Topology().Shards) > len(f.before.Shards):
+		err = r.Do(ctx, shard.ID, links.OpInsert, cmd, &out)
+		switch {
+		case serve.CodeOf(err) == fsm.Moved && len(s.node.Topology().Shards) > len(f.topology.Shards):
+			// The shard has split. Repeat this attempt with the new topology.
 			f = s.singleFinder()
-			search = c.Reuse
+			search = cmd.Reuse
 			continue
-		case err != nil || out.Link != nil:
+		case err != nil:
 			return out.Link, err
-		case attempt > 0:
-			slot = nextSlot(f.before, slot)
+		case out.Link != nil:
+			return out.Link, nil
+		}
+
+		// All drawn codes were taken.
+		if attempt > 0 {
+			slot = nextSlot(f.topology, slot)
 		}
 
 		attempt++
-		n = manyCodes
+		numCodes = manyCodes
 		search = false
 	}
 
 	return nil, fsm.Errorf(fsm.Conflict, "almost all codes of %d characters are taken: use a greater code_length", length)
 }
 
-// nextSlot returns a slot in the next of the shards with which the cluster began. It does not depend on splits.
+// nextSlot returns a slot in the range of the next of the cluster's initial shards. Splits do not affect the result, so a
+// retried request visits the same slots.
 func nextSlot(t *catalog.Topology, slot uint16) uint16 {
 	next := shards.Original(t, shards.Original(t, slot).Last+1)
 	return next.First + uint16(xxh3.HashSeed(nil, uint64(slot))%(uint64(next.Last-next.First)+1))

@@ -190,8 +190,8 @@ func TestOnlyAnExportHasTheHashOfAPassword(t *testing.T) {
 		}
 
 		for path, want := range map[string]bool{"links/docs": false, "links": false, "users/ann/links": false, "links:export": true} {
-			code, answer := c.REST("GET", "/api/v1/"+path, "")
-			if text := fmt.Sprint(answer); code != http.StatusOK || strings.Contains(text, "$2a$") != want || strings.Contains(text, "secret") {
+			code, respBody := c.REST("GET", "/api/v1/"+path, "")
+			if text := fmt.Sprint(respBody); code != http.StatusOK || strings.Contains(text, "$2a$") != want || strings.Contains(text, "secret") {
 				t.Errorf("%s: got %d %s, want a hash: %v", path, code, text, want)
 			}
 		}

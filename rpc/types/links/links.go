@@ -1,4 +1,33 @@
-// Package links implements the service for short links.
+// Package links implements the API for short links. It validates requests and turns them into commands and queries for
+// the state machine in fsm/types/links.
+//
+// # Writes and retries
+//
+// Creating a link usually takes one command, which runs inside the SDK's frame and is deduplicated with it. Other
+// requests need several commands, possibly in different shards: a rename, a search for a free code, or a link to reuse.
+// They go through a shards.Request, which numbers the commands so that a retry gets the original results and takes the
+// same path. The node does everything that is expensive or not deterministic, such as hashing passwords and drawing
+// random codes.
+//
+// An update, takedown or delete returns only after redirect.Site.Invalidate has invalidated the caches of all live nodes.
+// Creating a link needs no invalidation, because unknown codes are not cached.
+//
+// # Reads and splits
+//
+// API reads bypass the cache and are linearizable shard queries (see node/shard). A search merges one query per shard, so
+// it is not a snapshot. In a split, a command follows its code to the right half. The exception is an insert with random
+// codes, which is rejected and sent again with new ones; see drawFor.
+//
+// # Concurrency
+//
+// The service is immutable after open, and a request waits for every goroutine that it starts. Shared state and
+// background work belong to the subpackages: redirect and cache serve visitors, clicks records statistics, and domains
+// watches the catalog.
+//
+// # Files
+//
+// Start with create.go and change.go. check.go and code.go validate requests, names.go maps them to the names in grants,
+// and batch.go, search.go and summary.go handle many links at once.
 package links
 
 import (
@@ -8,8 +37,6 @@ import (
 	"net/url"
 	"slices"
 	"strings"
-
-	"github.com/holdfastdb/holdfast/rpc/types/links/target"
 
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
@@ -28,6 +55,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/links/redirect"
 	"github.com/holdfastdb/holdfast/rpc/types/links/shards"
 	"github.com/holdfastdb/holdfast/rpc/types/links/stats"
+	"github.com/holdfastdb/holdfast/rpc/types/links/target"
 )
 
 // Type is the data type of short links.
@@ -48,7 +76,7 @@ var Type = serve.Type{
 	Open:     open,
 }
 
-// Numbers of the operations in the frames of SDKs.
+// Operation numbers in SDK frames. They must match client/links.
 const (
 	frameCreate   = 1
 	frameUpdate   = 2
@@ -57,14 +85,15 @@ const (
 	frameResolve  = 64
 )
 
+// service implements the Links API. Its fields do not change after open.
 type service struct {
-	tls       bool // of the HTTP listener
+	tls       bool // whether the HTTP listener uses TLS
 	node      serve.Node
 	domains   *domains.Domains
 	passwords *password.Hasher
 	clicks    *clicks.Recorder
 	site      *redirect.Site
-	reserved  func(segment string) bool
+	reserved  func(segment string) bool // reports whether the server uses a first path segment itself
 }
 
 func (s *service) openParts(env serve.Env) (err error) {
@@ -124,56 +153,58 @@ func open(env serve.Env) (*serve.Service, error) {
 	}, nil
 }
 
-// begin starts the commands of a request.
-func (s *service) begin(ctx context.Context, q proto.Message) (*shards.Request, error) {
-	c, err := s.callerOf(ctx, q)
+// begin returns the shards.Request through which req sends its commands.
+func (s *service) begin(ctx context.Context, req proto.Message) (*shards.Request, error) {
+	c, err := s.callerOf(ctx, req)
 	return shards.Begin(s.node, c), err
 }
 
-// handled returns a step in which f does all the work.
-func handled[Q any, R proto.Message](w serve.Who, q Q, f func(context.Context, Q) (R, error)) serve.Step {
+// handled returns a step that adds no call to the frame and leaves all the work to f.
+func handled[Q any, R proto.Message](w serve.Who, req Q, f func(context.Context, Q) (R, error)) serve.Step {
 	return serve.Step{Complete: func(ctx context.Context, _ serve.Done) (proto.Message, error) {
 		if w.Frame != nil {
 			ctx = serve.WithWho(ctx, w)
 		}
-		return f(ctx, q)
+		return f(ctx, req)
 	}}
 }
 
-// shortcut returns a step that first tries a single call within the frame. slow takes over if the call finds no link,
-// or if a split has divided its slots.
-func (s *service) shortcut(slot uint16, call fsm.Call, slow serve.Step) serve.Step {
+// withFastPath returns a step whose fast path is a single call inside the frame. It falls back to slow if the call succeeds
+// without returning a link (it met a pointer, or the drawn code was taken), or if a split has divided the call's slots.
+func (s *service) withFastPath(slot uint16, call fsm.Call, slow serve.Step) serve.Step {
 	out := new(pb.Outcome)
-	var failed error
+	var callErr error
 	slow.Slot = slot
 	slow.Call = call
 
 	slow.Unfinished = func(d serve.Done) bool {
-		if failed = d.Err(); failed == nil {
-			failed = out.UnmarshalVT(d.Body)
+		callErr = d.Err()
+		if callErr == nil {
+			callErr = out.UnmarshalVT(d.Body)
 		}
-		return d.Code == fsm.Moved || (failed == nil && out.Link == nil)
+		noLink := callErr == nil && out.Link == nil
+		return d.Code == fsm.Moved || noLink
 	}
 
 	slow.Finish = func(serve.Done) (proto.Message, error) {
-		if failed != nil {
-			return nil, failed
+		if callErr != nil {
+			return nil, callErr
 		}
-		return s.show(out.Link, origin{}), nil
+		return s.toResponse(out.Link, origin{}), nil
 	}
 	return slow
 }
 
-func (s *service) planResolve(q *pb.ResolveRequest, w serve.Who) (serve.Step, error) {
-	a, err := s.domains.AddressFor(w.Principal, access.Read, q.Domain, q.ShortCode)
+func (s *service) planResolve(req *pb.ResolveRequest, w serve.Who) (serve.Step, error) {
+	a, err := s.domains.AddressFor(w.Principal, access.Read, req.Domain, req.ShortCode)
 	if err != nil {
 		return serve.Step{}, err
 	}
-	return s.shortcut(routing.Slot(a.Code), shards.Call(links.OpLookup, a), handled(w, q, s.resolve)), nil
+	return s.withFastPath(routing.Slot(a.Code), shards.Call(links.OpLookup, a), handled(w, req, s.resolve)), nil
 }
 
-func (s *service) resolve(ctx context.Context, q *pb.ResolveRequest) (*pb.Link, error) {
-	a, err := s.domains.AddressFor(access.From(ctx), access.Read, q.Domain, q.ShortCode)
+func (s *service) resolve(ctx context.Context, req *pb.ResolveRequest) (*pb.Link, error) {
+	a, err := s.domains.AddressFor(access.From(ctx), access.Read, req.Domain, req.ShortCode)
 	if err != nil {
 		return nil, err
 	}
@@ -182,11 +213,12 @@ func (s *service) resolve(ctx context.Context, q *pb.ResolveRequest) (*pb.Link, 
 	if err != nil {
 		return nil, err
 	}
-	return s.show(out.Link, originOf(ctx)), nil
+	return s.toResponse(out.Link, originOf(ctx)), nil
 }
 
-// show turns a stored link into a response.
-func (s *service) show(l *pb.Link, o origin) *pb.Link {
+// toResponse converts a stored link into a response, in place: it removes the private part and fills in defaults and derived
+// fields.
+func (s *service) toResponse(l *pb.Link, o origin) *pb.Link {
 	l.HasPassword = l.Private.GetPasswordHash() != ""
 	l.Private = nil
 	l.RedirectStatus = cmp.Or(l.RedirectStatus, http.StatusFound)
@@ -202,12 +234,12 @@ func (s *service) show(l *pb.Link, o origin) *pb.Link {
 	return l
 }
 
-// shortURL returns the address of a link, or "" while the node knows no members.
+// shortURL returns the short URL of a link. It returns "" if the domain has no base URL and no host is known yet.
 func (s *service) shortURL(domain, code string, o origin) string {
 	d, _ := s.domains.Named(domain) // stored names are valid
 	base := d.GetBaseUrl()
 	if base == "" {
-		if o.host == "" || s.isOneOfSeveral(o.host) {
+		if o.host == "" || s.isClusterNode(o.host) {
 			o = s.memberOrigin()
 		}
 		if o.host == "" {
@@ -218,9 +250,9 @@ func (s *service) shortURL(domain, code string, o origin) string {
 	return base + (&url.URL{Path: "/" + code}).EscapedPath()
 }
 
-// isOneOfSeveral reports whether a Host header names one node of a larger cluster, and not a proxy. A node has many names,
-// so only the port is compared.
-func (s *service) isOneOfSeveral(host string) bool {
+// isClusterNode reports whether a Host header names a node of a multi-node cluster, as opposed to a proxy. A node can
+// have many host names, so only the port is compared.
+func (s *service) isClusterNode(host string) bool {
 	t := s.node.Topology()
 	_, port := target.SplitHost(host)
 	return t != nil && len(t.Nodes) > 1 && slices.ContainsFunc(t.Nodes, func(n catalog.Node) bool {
@@ -229,7 +261,7 @@ func (s *service) isOneOfSeveral(host string) bool {
 	})
 }
 
-// origin is the address to which a REST request was sent. Other requests have no host.
+// origin is the scheme and host to which a REST request was sent. For other requests, host is empty.
 type origin struct{ scheme, host string }
 
 // memberOrigin returns the HTTP address of the first active member, so that all nodes show the same short URL.
@@ -260,7 +292,8 @@ func originOf(ctx context.Context) origin {
 	return o
 }
 
-// forwarded returns the value that the proxy nearest to the caller gave a header. Each proxy may append its own.
+// forwarded returns the first value of a header to which each proxy may append: the value from the proxy nearest to the
+// client.
 func forwarded(ctx context.Context, header string) string {
 	value, _, _ := strings.Cut(strings.Join(metadata.ValueFromIncomingContext(ctx, header), ","), ",")
 	return strings.TrimSpace(value)

@@ -84,9 +84,9 @@ func TestRESTHasTheSameOperations(t *testing.T) {
 		{"DELETE", "/api/v1/links/docs", "", 200, "", nil},
 		{"GET", "/api/v1/links/docs", "", 404, "reason", "NOT_FOUND"},
 	} {
-		code, answer := c.REST(tt.method, tt.path, tt.body)
-		if code != tt.status || answer[tt.field] != tt.want {
-			t.Errorf("%s %s %s: got %d %v, want %d with %s %v", tt.method, tt.path, tt.body, code, answer, tt.status, tt.field, tt.want)
+		code, respBody := c.REST(tt.method, tt.path, tt.body)
+		if code != tt.status || respBody[tt.field] != tt.want {
+			t.Errorf("%s %s %s: got %d %v, want %d with %s %v", tt.method, tt.path, tt.body, code, respBody, tt.status, tt.field, tt.want)
 		}
 	}
 }
@@ -105,9 +105,9 @@ func TestShortURLHasForwardedScheme(t *testing.T) {
 		{"http, https", "go.example:8080", "http://go.example:8080/docs"},
 		{"javascript", "", "http://example.com/docs"},
 	} {
-		_, answer := c.REST("GET", "/api/v1/links/docs", "", "X-Forwarded-Proto", tt.proto, "X-Forwarded-Host", tt.host)
-		if answer["short_url"] != tt.want {
-			t.Errorf("behind a proxy that says %q and %q: %v, want %s", tt.proto, tt.host, answer["short_url"], tt.want)
+		_, respBody := c.REST("GET", "/api/v1/links/docs", "", "X-Forwarded-Proto", tt.proto, "X-Forwarded-Host", tt.host)
+		if respBody["short_url"] != tt.want {
+			t.Errorf("behind a proxy that says %q and %q: %v, want %s", tt.proto, tt.host, respBody["short_url"], tt.want)
 		}
 	}
 }
@@ -164,7 +164,7 @@ func TestAnIdempotencyKeyIsFreeAgainAfterADay(t *testing.T) {
 	})
 }
 
-func TestInvalidRequestsAreRefused(t *testing.T) {
+func TestInvalidRequestsAreRejected(t *testing.T) {
 	c, client := start(t)
 	defer c.Close()
 
@@ -235,7 +235,7 @@ func TestInvalidCodesReachNoShard(t *testing.T) {
 }
 
 // A cache may keep a 404 or 410 that says nothing about it, and would give it out after the link was made or prolonged.
-func TestCachesKeepNoAnswer(t *testing.T) {
+func TestCachesKeepNoResponse(t *testing.T) {
 	c, client := start(t)
 	defer c.Close()
 
@@ -266,13 +266,13 @@ func TestABodyThatIsNotUnderstoodIsExplained(t *testing.T) {
 		{"POST", "/api/v1/links", `{"long_url": "https://example.org/", "expires_at": "2100-01-01T00:00:00"}`, "time with its zone"},
 		{"POST", "/api/v1/links", `long_url=https://example.org`, "not JSON"},
 	} {
-		if code, answer := c.REST(tt.method, tt.path, tt.body); code != http.StatusBadRequest || !strings.Contains(answer["detail"].(string), tt.says) {
-			t.Errorf("%s %s: %d %v, want %q", tt.method, tt.body, code, answer, tt.says)
+		if code, respBody := c.REST(tt.method, tt.path, tt.body); code != http.StatusBadRequest || !strings.Contains(respBody["detail"].(string), tt.says) {
+			t.Errorf("%s %s: %d %v, want %q", tt.method, tt.body, code, respBody, tt.says)
 		}
 	}
 
 	if _, l := c.REST("GET", "/api/v1/links/docs", ""); l["long_url"] != "https://example.net/" || l["expires_at"] != "2099-12-31T22:00:00Z" {
-		t.Errorf("a request that was refused has changed the link: %v", l)
+		t.Errorf("a request that was rejected has changed the link: %v", l)
 	}
 }
 

@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/links/redirect"
 )
 
-// A change may have to wait for --link-staleness, so the maximum is well below the timeout of requests.
+// Bounds of --link-staleness. A change may have to wait that long, so the maximum is well below the request timeout.
 const minStaleness, maxStaleness = 10 * time.Millisecond, 5 * time.Second
 
 const minCache = 1 << 20

@@ -14,23 +14,23 @@ import (
 // Sizes of QR codes, in pixels.
 const minQRSize, defaultQRSize, maxQRSize = 50, 300, 2048
 
-func (s *service) qrCode(ctx context.Context, q *pb.QRCodeRequest) (*pb.Image, error) {
-	size := int(cmp.Or(q.Size, defaultQRSize))
+func (s *service) qrCode(ctx context.Context, req *pb.QRCodeRequest) (*pb.Image, error) {
+	size := int(cmp.Or(req.Size, defaultQRSize))
 	if size < minQRSize || size > maxQRSize {
 		return nil, serve.Invalidf("size %d: use %d to %d pixels", size, minQRSize, maxQRSize)
 	}
 
-	l, err := s.resolve(ctx, &pb.ResolveRequest{ShortCode: q.ShortCode, Domain: q.Domain})
+	l, err := s.resolve(ctx, &pb.ResolveRequest{ShortCode: req.ShortCode, Domain: req.Domain})
 	if err != nil {
 		return nil, err
 	}
 
-	code, err := qr.Encode(l.ShortUrl, cmp.Or(q.ErrorCorrection, "M"))
+	code, err := qr.Encode(l.ShortUrl, cmp.Or(req.ErrorCorrection, "M"))
 	if err != nil {
 		return nil, serve.Invalidf("%v", err)
 	}
 
-	switch strings.ToLower(q.Format) {
+	switch strings.ToLower(req.Format) {
 	case "", "png":
 		const compressor = 1 << 20
 		if err := budget.From(ctx).Reserve(ctx, int64(size*size)+compressor); err != nil {
@@ -48,5 +48,5 @@ func (s *service) qrCode(ctx context.Context, q *pb.QRCodeRequest) (*pb.Image, e
 		return &pb.Image{ContentType: "text/plain; charset=utf-8", Data: code.Text()}, nil
 	}
 
-	return nil, serve.Invalidf("format %.64q: use png, svg or text", q.Format)
+	return nil, serve.Invalidf("format %.64q: use png, svg or text", req.Format)
 }

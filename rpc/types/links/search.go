@@ -21,38 +21,38 @@ import (
 )
 
 const (
-	// maxTextBytes bounds the comparison that ignores case, whose cost grows with the length of the text.
+	// maxTextBytes bounds the cost of the case-insensitive comparison, which grows with the length of the text.
 	maxTextBytes  = 128
 	maxTokenBytes = 1024
 	// searchTime is how long a call looks for more matches before it returns a short page.
 	searchTime = 2 * time.Second
 )
 
-func (s *service) listUser(ctx context.Context, q *pb.SearchRequest) (*pb.SearchResponse, error) {
-	if err := checkUser(q.UserId); err != nil {
+func (s *service) listUser(ctx context.Context, req *pb.SearchRequest) (*pb.SearchResponse, error) {
+	if err := checkUser(req.UserId); err != nil {
 		return nil, err
 	}
-	return s.search(ctx, q)
+	return s.search(ctx, req)
 }
 
-func (s *service) search(ctx context.Context, q *pb.SearchRequest) (*pb.SearchResponse, error) {
-	page, err := s.find(ctx, access.Read, q)
+func (s *service) search(ctx context.Context, req *pb.SearchRequest) (*pb.SearchResponse, error) {
+	page, err := s.find(ctx, access.Read, req)
 	o := originOf(ctx)
 	for _, l := range page.GetLinks() {
-		s.show(l, o)
+		s.toResponse(l, o)
 	}
 	return page, err
 }
 
-func (s *service) export(ctx context.Context, q *pb.SearchRequest) (*pb.ExportResponse, error) {
-	page, err := s.find(ctx, access.Admin, q)
+func (s *service) export(ctx context.Context, req *pb.SearchRequest) (*pb.ExportResponse, error) {
+	page, err := s.find(ctx, access.Admin, req)
 	if err != nil {
 		return nil, err
 	}
 
-	r := &pb.ExportResponse{NextPageToken: page.NextPageToken, Total: page.Total}
+	resp := &pb.ExportResponse{NextPageToken: page.NextPageToken, Total: page.Total}
 	for _, l := range page.Links {
-		r.Links = append(r.Links, &pb.CreateRequest{
+		resp.Links = append(resp.Links, &pb.CreateRequest{
 			Alias: l.ShortCode, Domain: l.Domain, LongUrl: l.LongUrl, ExpiresAt: l.ExpiresAt, UserId: l.UserId,
 			Title: l.Title, Tags: l.Tags, RedirectStatus: l.RedirectStatus, MaxClicks: l.MaxClicks, Active: l.Active,
 			Rules: l.Rules, ForwardQuery: l.ForwardQuery, Utm: l.Utm,
@@ -62,17 +62,17 @@ func (s *service) export(ctx context.Context, q *pb.SearchRequest) (*pb.ExportRe
 		})
 	}
 
-	return r, nil
+	return resp, nil
 }
 
-// find returns a page of the stored links for which the caller has a role.
-func (s *service) find(ctx context.Context, role access.Role, q *pb.SearchRequest) (*pb.SearchResponse, error) {
-	most, err := serve.PageSize(q.PageSize)
+// find returns one page of the stored links that match the request and for which the client has the role.
+func (s *service) find(ctx context.Context, role access.Role, req *pb.SearchRequest) (*pb.SearchResponse, error) {
+	pageSize, err := serve.PageSize(req.PageSize)
 	if err != nil {
 		return nil, err
 	}
 
-	scan, err := s.scanOf(q)
+	scan, err := s.scanOf(req)
 	if err != nil {
 		return nil, err
 	}
@@ -80,19 +80,19 @@ func (s *service) find(ctx context.Context, role access.Role, q *pb.SearchReques
 	scan.Owners = shards.Owners(access.From(ctx), role)
 	start := scan.After
 
-	// Links are spread evenly, so twice the share of a shard almost always fills the page in one round.
-	scan.Limit = uint32(min(most, 2*most/len(s.node.Topology().Shards)+8))
-	r := new(pb.SearchResponse)
+	// Links are spread evenly, so twice a shard's share of the page almost always fills the page in one round.
+	scan.Limit = uint32(min(pageSize, 2*pageSize/len(s.node.Topology().Shards)+8))
+	resp := new(pb.SearchResponse)
 
 	size := 0
-	full := func() bool { return len(r.Links) == most || size >= serve.MaxPageBytes }
+	full := func() bool { return len(resp.Links) == pageSize || size >= serve.MaxPageBytes }
 	for begun := time.Now(); ; {
 		pages, total, err := shards.ScanAll(ctx, s.node, scan)
 		if err != nil {
 			return nil, err
 		}
-		if counted(q) && (scan.Owners == nil || q.UserId != "") {
-			r.Total = &total
+		if hasExactTotal(req) && (scan.Owners == nil || req.UserId != "") {
+			resp.Total = &total
 		}
 
 		var found []*pb.Link
@@ -102,19 +102,21 @@ func (s *service) find(ctx context.Context, role access.Role, q *pb.SearchReques
 				scan.After = links.Position(found[i-1])
 				break
 			}
-			r.Links, size = append(r.Links, l), size+l.SizeVT()
+			resp.Links = append(resp.Links, l)
+			size += l.SizeVT()
 		}
 
-		next := resumeAt(scan, r.Links)
+		// Return a short page when time is up, but only if the cursor has advanced.
+		next := resumeAt(scan, resp.Links)
 		if next == nil || full() || (time.Since(begun) > searchTime && bytes.Compare(next, start) > 0) {
-			r.NextPageToken = base64.RawURLEncoding.EncodeToString(next)
-			return r, nil
+			resp.NextPageToken = base64.RawURLEncoding.EncodeToString(next)
+			return resp, nil
 		}
 	}
 }
 
-// resumeAt returns the position for the next page. A position contains the code of a link, so a tenant gets that of its
-// own last link, or only a time.
+// resumeAt returns the cursor for the next page. A position contains a link's code, which must not leak to other tenants.
+// A tenant therefore gets the position of its own last link, or a position with only a time.
 func resumeAt(scan *pb.Scan, page []*pb.Link) []byte {
 	if scan.Owners == nil || scan.After == nil {
 		return scan.After
@@ -129,8 +131,8 @@ func resumeAt(scan *pb.Scan, page []*pb.Link) []byte {
 	return at
 }
 
-// merge returns the links that shards have found, in order, up to the position that all of them have reached. That
-// position is nil if all have reached their end.
+// merge merges the results of all shards in order, up to the position that every shard has reached. It also returns that
+// position, which is nil if all shards have finished.
 func merge(pages []*pb.Scanned) (found []*pb.Link, reached []byte) {
 	for _, p := range pages {
 		if len(p.StoppedAt) > 0 && (reached == nil || bytes.Compare(p.StoppedAt, reached) < 0) {
@@ -152,43 +154,44 @@ func merge(pages []*pb.Scanned) (found []*pb.Link, reached []byte) {
 	return found, reached
 }
 
-// counted reports whether shards keep a count of the links that a request finds.
-func counted(q *pb.SearchRequest) bool {
-	terms := len(q.Tag) + min(len(q.UserId), 1) + min(len(q.Domain), 1)
-	return terms <= 1 && q.Text == "" && q.CreatedAfter == nil && q.CreatedBefore == nil
+// hasExactTotal reports whether shards maintain a count of the links that match the request.
+func hasExactTotal(req *pb.SearchRequest) bool {
+	terms := len(req.Tag) + min(len(req.UserId), 1) + min(len(req.Domain), 1)
+	return terms <= 1 && req.Text == "" && req.CreatedAfter == nil && req.CreatedBefore == nil
 }
 
-func (s *service) scanOf(q *pb.SearchRequest) (*pb.Scan, error) {
-	d, err := s.domains.Named(q.Domain)
+// scanOf validates a search request and converts it into a shard query.
+func (s *service) scanOf(req *pb.SearchRequest) (*pb.Scan, error) {
+	d, err := s.domains.Named(req.Domain)
 	err = cmp.Or(err,
-		serve.CheckText("user_id", q.UserId), serve.CheckLongText("text", q.Text, target.MaxBytes), checkTags(&q.Tag),
-		checkTime("created_after", q.CreatedAfter), checkTime("created_before", q.CreatedBefore),
+		serve.CheckText("user_id", req.UserId), serve.CheckLongText("text", req.Text, target.MaxBytes), checkTags(&req.Tag),
+		checkTime("created_after", req.CreatedAfter), checkTime("created_before", req.CreatedBefore),
 	)
 	if err != nil {
 		return nil, err
 	}
 
-	scan := &pb.Scan{UserId: q.UserId, Tags: q.Tag, FromMs: q.CreatedAfter.AsTime().UnixMilli()}
-	scan.After, err = base64.RawURLEncoding.Strict().DecodeString(q.PageToken)
-	if err != nil || len(scan.After) > maxTokenBytes || (q.PageToken != "" && !links.IsPosition(scan.After)) {
+	scan := &pb.Scan{UserId: req.UserId, Tags: req.Tag, FromMs: req.CreatedAfter.AsTime().UnixMilli()}
+	scan.After, err = base64.RawURLEncoding.Strict().DecodeString(req.PageToken)
+	if err != nil || len(scan.After) > maxTokenBytes || (req.PageToken != "" && !links.IsPosition(scan.After)) {
 		return nil, serve.ErrPageToken
 	}
-	if q.Domain != "" {
+	if req.Domain != "" {
 		scan.Domain = new(domains.Stored(d))
 	}
-	if q.CreatedBefore != nil {
-		scan.ToMs = new(q.CreatedBefore.AsTime().UnixMilli())
+	if req.CreatedBefore != nil {
+		scan.ToMs = new(req.CreatedBefore.AsTime().UnixMilli())
 	}
 
-	scan.Target, scan.ShortUrl = s.readAsURL(q.Text)
-	if len(q.Text) > maxTextBytes {
+	scan.Target, scan.ShortUrl = s.readAsURL(req.Text)
+	if len(req.Text) > maxTextBytes {
 		if scan.Target == "" {
-			return nil, serve.Invalidf("text has %d bytes: use at most %d, or an http or https URL", len(q.Text), maxTextBytes)
+			return nil, serve.Invalidf("text has %d bytes: use at most %d, or an http or https URL", len(req.Text), maxTextBytes)
 		}
 		return scan, nil
 	}
 
-	for _, r := range q.Text { // state machines have no Unicode tables
+	for _, r := range req.Text { // state machines have no Unicode tables
 		spellings := []rune{r}
 		for other := unicode.SimpleFold(r); other != r; other = unicode.SimpleFold(other) {
 			spellings = append(spellings, other)
@@ -198,8 +201,8 @@ func (s *service) scanOf(q *pb.SearchRequest) (*pb.Scan, error) {
 	return scan, nil
 }
 
-// readAsURL reads the text of a search as a URL, which may lack its scheme. It returns the text as stored targets spell
-// it, and the link or domain of this service that it names. Either may be missing.
+// readAsURL interprets search text as a URL with an optional scheme. It returns the text in the canonical form of stored
+// targets, and the link or domain of this service that the text names. Either result may be empty.
 func (s *service) readAsURL(text string) (stored string, own *pb.Address) {
 	scheme := ""
 	if !strings.Contains(text, "://") {

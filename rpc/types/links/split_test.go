@@ -38,7 +38,7 @@ func atEachStep(t *testing.T, test func(*testing.T, *splitting)) {
 	}
 }
 
-// during returns the answer to a request that meets the split.
+// during returns the response to a request that meets the split.
 func during[R any](t *testing.T, s *splitting, request func(context.Context) (R, error)) R {
 	t.Helper()
 	fired := s.SplitBefore(s.step)
@@ -52,7 +52,7 @@ func during[R any](t *testing.T, s *splitting, request func(context.Context) (R,
 	return r
 }
 
-// repeated is like during. After another split, the request must get the same answer with the first and the last topology.
+// repeated is like during. After another split, the request must get the same response with the first and the last topology.
 func repeated[R proto.Message](t *testing.T, s *splitting, request func(context.Context) (R, error)) {
 	t.Helper()
 	want := during(t, s, request)

@@ -72,7 +72,7 @@ func TestSeriesFollowTheCalendarOfTheTimeZone(t *testing.T) {
 	})
 }
 
-func TestStatsRefuseBadRequests(t *testing.T) {
+func TestStatsRejectBadRequests(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *servetest.Cluster, _ pb.LinksClient) {
 		for query, want := range map[string]int{
 			"": 404, "interval=week": 400, "time_zone=Mars": 400, "time_zone=Local": 400, "time_zone=./localtime": 400,

@@ -22,61 +22,62 @@ const (
 	walkedLinks = 1000
 )
 
-// walk passes the links of a search to visit, page by page, while visit returns true and searchTime lasts. It returns the
-// token for the rest.
-func (s *service) walk(ctx context.Context, q *pb.SearchRequest, visit func([]*pb.Link) bool) (next string, err error) {
-	q = proto.CloneOf(q)
-	q.PageSize = walkedLinks
+// walk passes the results of a search to visit, page by page, until visit returns false or searchTime has passed. It
+// returns the page token for the remaining results.
+func (s *service) walk(ctx context.Context, req *pb.SearchRequest, visit func([]*pb.Link) bool) (next string, err error) {
+	req = proto.CloneOf(req)
+	req.PageSize = walkedLinks
 
 	for begun := time.Now(); ; {
-		page, err := s.find(ctx, access.Read, q)
+		page, err := s.find(ctx, access.Read, req)
 		if err != nil {
 			return "", err
 		}
 
-		q.PageToken = page.NextPageToken
-		if !visit(page.Links) || q.PageToken == "" || time.Since(begun) > searchTime {
-			return q.PageToken, nil
+		req.PageToken = page.NextPageToken
+		if !visit(page.Links) || req.PageToken == "" || time.Since(begun) > searchTime {
+			return req.PageToken, nil
 		}
 	}
 }
 
-func (s *service) summarize(ctx context.Context, q *pb.SearchRequest) (r *pb.Summary, err error) {
-	most := int(cmp.Or(q.PageSize, pb.DefaultMostVisited))
+func (s *service) summarize(ctx context.Context, req *pb.SearchRequest) (resp *pb.Summary, err error) {
+	most := int(cmp.Or(req.PageSize, pb.DefaultMostVisited))
 	if most > maxMostVisited {
 		return nil, serve.Invalidf("page_size %d: a summary has 1 to %d of the most visited links", most, maxMostVisited)
 	}
 
-	r = new(pb.Summary)
-	r.NextPageToken, err = s.walk(ctx, q, func(found []*pb.Link) bool {
-		r.Add(s.summaryOf(found), most)
-		return len(r.Tags)+len(r.Domains) < maxSums
+	resp = new(pb.Summary)
+	resp.NextPageToken, err = s.walk(ctx, req, func(found []*pb.Link) bool {
+		resp.Add(s.summaryOf(found), most)
+		return len(resp.Tags)+len(resp.Domains) < maxSums
 	})
 
-	for _, l := range r.MostVisited {
+	for _, l := range resp.MostVisited {
 		l.ShortUrl = s.shortURL(l.Domain, l.ShortCode, originOf(ctx))
 	}
-	return r, err
+	return resp, err
 }
 
 // summaryOf returns a summary with an entry for each link, for Summary.Add.
 func (s *service) summaryOf(found []*pb.Link) *pb.Summary {
-	r := &pb.Summary{Links: uint32(len(found))}
+	resp := &pb.Summary{Links: uint32(len(found))}
 	for _, l := range found {
 		clicks := uint64(l.Clicks)
 		domain := cmp.Or(l.Domain, s.domains.Default().Name)
-		r.Clicks += clicks
-		r.MostVisited = append(r.MostVisited, &pb.VisitedLink{ShortCode: l.ShortCode, Domain: domain, LongUrl: l.LongUrl, Clicks: l.Clicks})
-		r.Domains = append(r.Domains, &pb.Sum{Name: domain, Links: 1, Clicks: clicks})
+		resp.Clicks += clicks
+		resp.MostVisited = append(resp.MostVisited, &pb.VisitedLink{ShortCode: l.ShortCode, Domain: domain, LongUrl: l.LongUrl, Clicks: l.Clicks})
+		resp.Domains = append(resp.Domains, &pb.Sum{Name: domain, Links: 1, Clicks: clicks})
 
 		for _, tag := range l.Tags {
-			r.Tags = append(r.Tags, &pb.Sum{Name: tag, Links: 1, Clicks: clicks})
+			resp.Tags = append(resp.Tags, &pb.Sum{Name: tag, Links: 1, Clicks: clicks})
 		}
 	}
-	return r
+	return resp
 }
 
-// warnOfBlocked warns of the caller's links that stop working because they lead to a domain of the service.
+// warnOfBlocked warns the client about its links that stop working because their target is in d, which the service now
+// serves.
 func (s *service) warnOfBlocked(ctx context.Context, d *pb.Domain) {
 	text := "://" + d.Name
 	count := 0

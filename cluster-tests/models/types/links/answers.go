@@ -21,8 +21,8 @@ func outcomeOf(x models.Execution) *pb.Outcome {
 	return out
 }
 
-// Decisive implements models.Stepper. A command decides if it is refused, or if it does what the caller asked for. A
-// request for a code also ends, with a conflict, if a pointer is in its way twice.
+// Decisive implements models.Stepper. A command decides the outcome if it is rejected, or if it does what the client
+// asked for. A request for a code also ends, with a conflict, if it meets a pointer twice.
 func (*model) Decisive(op *history.Op, steps []models.Execution) (decisive []models.Execution) {
 	var blocked []models.Execution
 	for _, x := range steps {
@@ -41,8 +41,8 @@ func (*model) Decisive(op *history.Op, steps []models.Execution) (decisive []mod
 	return decisive
 }
 
-// Compare implements models.Model. Answers that a node has read from another shard have no position in a log. For those,
-// see load.Judge.
+// Compare implements models.Model. A response that a node has read from another shard has no position in a log, and is
+// checked by load.Judge instead.
 func (*model) Compare(op *history.Op, done []models.Execution) error {
 	got, _ := op.Output.(*pb.Link)
 	if q, _ := requestOf(op).(*pb.CreateRequest); q.GetReuse() && got != nil && len(done) == 0 {
@@ -58,7 +58,7 @@ func (*model) Compare(op *history.Op, done []models.Execution) error {
 	}
 
 	if refusal, _ := op.Output.(models.Refusal); refusal.Code != done[0].Result.Code {
-		return fmt.Errorf("the answer is %s, the model says %s", refusal.Code, done[0].Result.Code)
+		return fmt.Errorf("the response is %s, the model says %s", refusal.Code, done[0].Result.Code)
 	}
 	if got == nil {
 		return nil
@@ -73,12 +73,12 @@ func (*model) Compare(op *history.Op, done []models.Execution) error {
 	want.Private = nil
 	want.Active, want.RedirectStatus = cmp.Or(want.Active, new(true)), cmp.Or(want.RedirectStatus, 302)
 	if !proto.Equal(got, want) {
-		return fmt.Errorf("the answer is {%v}, the model says {%v}", got, want)
+		return fmt.Errorf("the response is {%v}, the model says {%v}", got, want)
 	}
 	return nil
 }
 
-// CheckAnswer implements models.AnswerChecker. The model sees only commands, so this checks that the node has put the
+// CheckAnswer implements models.AnswerChecker. The model sees only commands, so this checks that the node has copied the
 // whole request into them.
 func (*model) CheckAnswer(op *history.Op) error {
 	got, ok := op.Output.(*pb.Link)
@@ -104,7 +104,7 @@ func (*model) CheckAnswer(op *history.Op) error {
 	}
 
 	if !proto.Equal(got, want) {
-		return fmt.Errorf("the answer is {%v}, the request asks for {%v}", got, want)
+		return fmt.Errorf("the response is {%v}, the request asks for {%v}", got, want)
 	}
 	return nil
 }

@@ -1,7 +1,7 @@
-// Package links has the reference model and the load of short links.
+// Package links contains the reference model and the test workload for short links.
 //
-// The model executes the commands of one shard. It leaves out statistics and searches. Promises that
-// span shards are checked from the history, in promises.go.
+// The model executes the commands of one shard, and omits statistics and searches. Guarantees that span shards are
+// checked against the history, in promises.go.
 package links
 
 import (
@@ -89,7 +89,7 @@ func reusable(l *pb.Link) bool {
 	return active(l) && l.MaxClicks == nil && l.Private.GetPasswordHash() == ""
 }
 
-// alike reports whether one link may be returned in place of the other.
+// alike reports whether one link may be reused in place of the other.
 func alike(a, b *pb.Link) bool {
 	return a.LongUrl == b.LongUrl && a.Domain == b.Domain && a.UserId == b.UserId && reusable(a) && reusable(b) &&
 		a.ForwardQuery == b.ForwardQuery && cmp.Or(a.RedirectStatus, 302) == cmp.Or(b.RedirectStatus, 302) &&
@@ -119,7 +119,7 @@ func (m *model) byRef(ref *pb.Ref) *pb.Link {
 	return nil
 }
 
-// find returns the link at an address. If there is none, it returns the answer to the operation.
+// find returns the link at an address. If there is none, it returns the operation's result instead.
 func (m *model) find(at *models.Moment, a *pb.Address) (*pb.Link, *pb.Outcome, error) {
 	l := m.original[address{a.Domain, a.Code}]
 	if a.Ref != nil {
@@ -325,8 +325,8 @@ func (m *model) release(_ *models.Moment, q *pb.Claim) (*pb.Outcome, error) {
 	return &pb.Outcome{}, nil
 }
 
-// backfill is what a search sends to count a long list again after a split, or to complete the index of a shard whose
-// first row was a pointer. It changes no link.
+// backfill models the command that a search sends to recount a long list after a split, or to complete the index of a
+// shard whose first row was a pointer. It changes no link.
 func (m *model) backfill(_ *models.Moment, q *pb.Backfill) (*pb.Head, error) {
 	if len(q.Term) > 0 {
 		return &pb.Head{}, nil

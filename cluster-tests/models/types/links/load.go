@@ -12,11 +12,11 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/links"
 )
 
-// load is what test clients do. Each link has a title of its own that never changes, by which the checks recognize it.
-// Links with drawn codes are never changed.
+// load is the workload of the test clients. Each link has a unique title that never changes, by which the checks identify
+// it. Links with random codes are never changed.
 type load struct{ drawn, reused atomic.Int64 }
 
-// pool is a set of aliases. It is small, so that callers get in each other's way.
+// pool is a set of aliases. It is small, so that clients contend for them.
 type pool string
 
 const (

@@ -12,7 +12,8 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
 
-// Judge implements models.Judge. No answer may show a link older than an answer that was given before the call.
+// Judge implements models.Judge. No response may show an older version of a link than a response that was returned before
+// the call began.
 func (*load) Judge(ops []history.Op, _ models.ShardTimes) (j models.Judged) {
 	earlier := make(map[string][]*history.Op) // by title
 	for i := range ops {
@@ -25,7 +26,7 @@ func (*load) Judge(ops []history.Op, _ models.ShardTimes) (j models.Judged) {
 		if slices.ContainsFunc(earlier[l.Title], func(before *history.Op) bool {
 			return before.Return < op.Call && millis(before.Output.(*pb.Link).UpdatedAt) > millis(l.UpdatedAt)
 		}) {
-			j.Violations = append(j.Violations, models.Violation{Kind: models.BrokenLink, Op: op, Detail: "an earlier answer had a newer version of the link"})
+			j.Violations = append(j.Violations, models.Violation{Kind: models.BrokenLink, Op: op, Detail: "an earlier response had a newer version of the link"})
 		}
 		earlier[l.Title] = append(earlier[l.Title], op)
 	}
@@ -42,7 +43,7 @@ func (*load) Finish(ctx context.Context, by *models.Process) models.Judged {
 	return judgeEnd(by.History.Ops(), listed, reached)
 }
 
-// readAll returns the links that a search lists, and the title that each alias leads to. That is empty for a free alias.
+// readAll returns the links that a search lists, and the title that each alias resolves to, which is empty for a free alias.
 func readAll(ctx context.Context, cl *client.Client) (listed []*pb.Link, reached map[string]string, err error) {
 	for q := (&pb.SearchRequest{PageSize: 1000}); ; {
 		page, err := pb.NewLinksClient(cl.Conn()).Search(ctx, q)

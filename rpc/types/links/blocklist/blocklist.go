@@ -1,4 +1,4 @@
-// Package blocklist reads a file with the hosts to which no short link may lead, and reloads it when it changes.
+// Package blocklist reads a file of hosts that short links must not redirect to, and reloads it when it changes.
 package blocklist
 
 import (
@@ -32,7 +32,7 @@ type List struct {
 	work    sync.WaitGroup
 }
 
-// Open reads a file and follows it until Close is called. If path is empty, the list blocks nothing.
+// Open reads a block list and watches the file for changes until Close is called. If path is empty, the list blocks nothing.
 func Open(path string, log *slog.Logger) (*List, error) {
 	l := &List{path: path, stop: make(chan struct{})}
 	if path == "" {
@@ -47,7 +47,7 @@ func Open(path string, log *slog.Logger) (*List, error) {
 	return l, nil
 }
 
-// Close stops following the file.
+// Close stops watching the file.
 func (l *List) Close() {
 	close(l.stop)
 	l.work.Wait()
@@ -150,7 +150,7 @@ func parse(r io.Reader) (*entries, error) {
 	return e, lines.Err()
 }
 
-// add reports whether text is a valid entry.
+// add adds an entry, and reports whether text was valid.
 func (e *entries) add(text string) bool {
 	if name, err := target.HostName(strings.TrimPrefix(text, "*.")); err == nil {
 		if _, ok := target.IP(name); !ok {

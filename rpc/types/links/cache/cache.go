@@ -1,11 +1,25 @@
-// Package cache keeps visited links in the memory of a node.
+// Package cache keeps recently visited links in a node's memory, with bounded staleness.
 //
-// While the links of a shard have visitors, the node asks the shard which links have changed, and drops them. An answer
-// confirms all other links for a limited time, counted from when the query was sent. Links that are not confirmed are
-// read from their shard. Unknown codes are not cached, so a new link works at once.
+// # Validation
 //
-// An answer only confirms the slots that the shard still has, so a split drops the copies of its links. Both halves
-// continue the parent's revisions, so a link that was read before a split can be confirmed by either.
+// Cached links are validated per shard, not per link. While the links of a shard have visitors, the node polls the shard
+// for the links that have changed since the last known revision, and drops those. The query is a linearizable read, so
+// its result confirms all other links as of the time when it was sent. This works like a lease: the confirmation expires
+// one staleness interval after that time. Without a confirmation, Get misses and the caller reads the link from its shard
+// with Load. Unknown codes are not cached, so a new link works immediately.
+//
+// # Splits
+//
+// A result confirms only the slots that the shard still owns, so a split drops all links cached from that shard. Both
+// halves continue the parent's revisions, so either can confirm a link that was read before the split.
+//
+// # Concurrency
+//
+// The lock order is Cache.mu, shard.mu, stripe.mu, and no lock is held during a query. A hit takes only a stripe's read
+// lock and otherwise uses atomics, unless it starts a refresh. At most one refresh goroutine runs per shard, and Close
+// waits for all of them.
+//
+// cache.go has the validation protocol, table.go the map and its eviction, and link.go the cached form of a link.
 package cache
 
 import (
@@ -31,34 +45,34 @@ const queryTimeout = 4 * time.Second
 // Key is the address of a link. Domain is empty for the default domain.
 type Key struct{ Domain, Code string }
 
-// Cache has copies of links. It is safe for concurrent use.
+// Cache is a read-through cache of links. It is safe for concurrent use.
 type Cache struct {
 	node      serve.Node
 	staleness time.Duration
 	start     time.Time // times are durations since start, on the monotonic clock
 	table     *table
-	flights   singleflight.Group
-	lookups   atomic.Uint64
+	flights   singleflight.Group // merges concurrent lookups of one key
+	lookups   atomic.Uint64      // counts and numbers the lookups
 
-	ctx  context.Context // ends with Close
+	ctx  context.Context // canceled by Close
 	stop context.CancelFunc
 	work sync.WaitGroup
 
-	mu     sync.Mutex
+	mu     sync.Mutex // guards shards, and keeps refreshes from starting after Close
 	shards map[uint32]*shard
 }
 
-// shard describes the copies of the links that one shard stores.
+// shard is the validation state of the cached links from one shard.
 type shard struct {
 	id         uint32
 	refreshing atomic.Bool
 
-	mu            sync.Mutex    // held to change the fields below, and to add a link
-	slots         fsm.Slots     // include all copies of this generation
-	revision      uint64        // links that changed up to this revision were dropped
-	invalidations uint64        // calls of Invalidate
-	until         atomic.Int64  // the time until which the copies are confirmed
-	generation    atomic.Uint32 // grows to drop all copies
+	mu             sync.Mutex    // held to change the fields below, and to add a link; Get reads the atomics without it
+	slots          fsm.Slots     // covers all cached links of the current generation
+	revision       uint64        // links that changed up to this revision have been dropped
+	invalidations  uint64        // counts Invalidate calls, so that a refresh notices a concurrent one
+	confirmedUntil atomic.Int64  // when the confirmation expires, as a duration since Cache.start
+	generation     atomic.Uint32 // incremented to drop all cached links at once
 }
 
 // New returns a cache whose links are at most staleness out of date. Close must be called to stop it.
@@ -68,7 +82,7 @@ func New(n serve.Node, staleness time.Duration, maxBytes int) *Cache {
 	return c
 }
 
-// Close ends all queries.
+// Close cancels all queries and waits for the refresh goroutines.
 func (c *Cache) Close() {
 	c.mu.Lock()
 	c.stop()
@@ -79,34 +93,36 @@ func (c *Cache) Close() {
 // Bytes returns the estimated size of the cache.
 func (c *Cache) Bytes() int { return c.table.size() }
 
-// Lookups returns the number of times that a shard was asked for a link.
+// Lookups returns the number of times that a link was read from its shard.
 func (c *Cache) Lookups() uint64 { return c.lookups.Load() }
 
-// Get returns the confirmed copy of a link, or nil. It never waits for a shard.
+// Get returns a cached link, or nil if the link is not cached or not confirmed. It never waits for a shard.
 func (c *Cache) Get(k Key, now time.Time) *Link {
 	l := c.table.get(k)
 	if l == nil {
 		return nil
 	}
 
+	// Refresh ahead of the expiry, so that popular links never miss.
 	at := now.Sub(c.start)
-	left := time.Duration(l.shard.until.Load()) - at
-	if left < c.staleness/2 {
+	remaining := time.Duration(l.shard.confirmedUntil.Load()) - at
+	if remaining < c.staleness/2 {
 		c.startRefresh(l.shard)
 	}
 
-	// A refresh drops links before it confirms the rest, so dropped and generation must be read after until.
-	if left <= 0 || l.dropped.Load() || l.generation != l.shard.generation.Load() {
+	// A refresh drops links before it confirms the rest, so dropped and generation must be read after confirmedUntil.
+	if remaining <= 0 || l.dropped.Load() || l.generation != l.shard.generation.Load() {
 		return nil
 	}
 	return l
 }
 
-// Load reads a link from its shard and keeps a copy. Concurrent calls share a query, but not one that was sent before the
-// call: it could miss a change that was already acknowledged.
+// Load reads a link from its shard and caches it. Concurrent calls share a query (singleflight). However, a call does not
+// accept a link or a NotFound error from a query that began before the call, because that query could have missed an
+// acknowledged change.
 func (c *Cache) Load(ctx context.Context, k Key) (*Link, error) {
 	type flight struct {
-		number uint64
+		number uint64 // value of Cache.lookups when the query began
 		link   *Link
 	}
 
@@ -116,7 +132,10 @@ func (c *Cache) Load(ctx context.Context, k Key) (*Link, error) {
 			l, err := c.lookup(k)
 			return flight{number, l}, err
 		})
-		if f, _ := v.(flight); f.number > before || (err != nil && serve.CodeOf(err) != fsm.NotFound) {
+		f, _ := v.(flight)
+		fresh := f.number > before
+		failed := err != nil && serve.CodeOf(err) != fsm.NotFound
+		if fresh || failed {
 			return f.link, err
 		}
 	}
@@ -124,6 +143,8 @@ func (c *Cache) Load(ctx context.Context, k Key) (*Link, error) {
 	return nil, ctx.Err()
 }
 
+// lookup reads a link from its shard and caches it if that is safe. Several visitors may wait for the result, so the
+// query uses the cache's context instead of a request's.
 func (c *Cache) lookup(k Key) (*Link, error) {
 	ctx, cancel := context.WithTimeout(c.ctx, queryTimeout)
 	defer cancel()
@@ -145,14 +166,17 @@ func (c *Cache) lookup(k Key) (*Link, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	if out.Revision >= s.revision && s.slots.Has(slot) { // otherwise, a refresh may already have passed a change of this link
-		l.shard, l.generation = s, s.generation.Load()
-		c.table.put(Key{k.Domain, strings.Clone(k.Code)}, l) // the code is part of a request line
+	// If a refresh has advanced past the revision of this read, it may have consumed a change of this link, and no later
+	// refresh would drop the link.
+	if out.Revision >= s.revision && s.slots.Has(slot) {
+		l.shard = s
+		l.generation = s.generation.Load()
+		c.table.put(Key{k.Domain, strings.Clone(k.Code)}, l) // the clone avoids retaining the whole request line
 	}
 	return l, nil
 }
 
-// shard returns the state of a shard. A new state begins at the given revision, and is not confirmed.
+// shard returns the validation state of a shard. If there is none, it creates an unconfirmed one at the given revision.
 func (c *Cache) shard(of *catalog.Shard, revision uint64) *shard {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -162,10 +186,11 @@ func (c *Cache) shard(of *catalog.Shard, revision uint64) *shard {
 	return c.shards[of.ID]
 }
 
-// Forget drops the copy of a link.
+// Forget drops a link from the cache.
 func (c *Cache) Forget(k Key) { c.table.remove(k) }
 
-// Invalidate stops using the copies from shards with any of the slots, until a later query confirms them.
+// Invalidate revokes the confirmation of every shard that overlaps slots. Get misses for their links until a refresh that
+// starts after this call has finished.
 func (c *Cache) Invalidate(slots fsm.Slots) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -174,13 +199,15 @@ func (c *Cache) Invalidate(slots fsm.Slots) {
 		s.mu.Lock()
 		if shards.Overlap(s.slots, slots) {
 			s.invalidations++
-			s.until.Store(0)
+			s.confirmedUntil.Store(0)
 		}
 		s.mu.Unlock()
 	}
 }
 
+// startRefresh starts a refresh in the background, unless one is running or the cache is closed.
 func (c *Cache) startRefresh(s *shard) {
+	// The Load keeps the many visitors who find a refresh running from writing to a shared cache line.
 	if s.refreshing.Load() || s.refreshing.Swap(true) {
 		return
 	}
@@ -208,14 +235,18 @@ func (c *Cache) refresh(s *shard) {
 
 	sent := time.Since(c.start)
 	var changes pb.Changes
-	answer, covered, err := serve.QueryShard(ctx, c.node, s.id, shards.Call(links.OpChanges, &pb.ChangesQuery{Since: since}))
-	if err != nil || changes.UnmarshalVT(answer) != nil {
+	body, covered, err := serve.QueryShard(ctx, c.node, s.id, shards.Call(links.OpChanges, &pb.ChangesQuery{Since: since}))
+	if err != nil {
+		return
+	}
+	if err := changes.UnmarshalVT(body); err != nil {
 		return
 	}
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
+	// Drop everything if the shard no longer remembers all changes, or if it has split.
 	if changes.Lost || covered != s.slots {
 		s.generation.Add(1)
 	}
@@ -226,7 +257,9 @@ func (c *Cache) refresh(s *shard) {
 
 	s.revision = changes.Revision
 	s.slots = covered
+
+	// If Invalidate was called in the meantime, the result may predate the change that it announced.
 	if s.invalidations == invalidations {
-		s.until.Store(int64(sent + c.staleness))
+		s.confirmedUntil.Store(int64(sent + c.staleness))
 	}
 }

@@ -30,7 +30,7 @@ type node struct {
 	*servetest.Cluster
 	t      *testing.T
 	cache  *cache.Cache
-	delays sync.Map // of answers, by operation
+	delays sync.Map // of responses, by operation
 }
 
 func (n *node) Query(ctx context.Context, shard uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
@@ -76,7 +76,7 @@ func (n *node) load(k cache.Key) string {
 	return l.Location[0]
 }
 
-// hit reports whether docs is answered from memory, and lets a refresh run.
+// hit reports whether docs is served from memory, and lets a refresh run.
 func (n *node) hit() bool {
 	defer synctest.Wait()
 	return n.cache.Get(docs, time.Now()) != nil
@@ -122,7 +122,7 @@ func TestAgeCountsFromWhenTheQueryWasSent(t *testing.T) {
 		n.delays.Store(links.OpChanges, staleness/2)
 		n.hit()
 		if time.Sleep(staleness); n.hit() {
-			t.Error("a late answer extended the life of the copy")
+			t.Error("a late response extended the life of the copy")
 		}
 	})
 }

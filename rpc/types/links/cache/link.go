@@ -11,33 +11,34 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/links/target"
 )
 
-// Link has what a redirect needs of a stored link. It is shared and must not be changed.
+// Link is the part of a stored link that a redirect needs. It is shared between requests and must not be modified.
 type Link struct {
 	Ref pb.Ref
-	// Location is the target with its UTM parameters. It is an array so that it can be a header without an allocation.
+	// Location is the target with its UTM parameters. It is an array so that it can be used as a header value without
+	// allocating.
 	Location [1]string
 	// Conditions is nil if all visitors get the same redirect at all times.
 	Conditions   *Conditions
 	Status       uint16
 	ForwardQuery bool
-	// Gone is true if the link leads nowhere until it is changed.
+	// Gone is true if the link is switched off, taken down or expired, or has an invalid target.
 	Gone bool
 
-	dropped    atomic.Bool // no longer in the cache
-	visited    atomic.Bool // since the last attempt to evict it
-	generation uint32      // of the shard's copy
+	dropped    atomic.Bool // removed from the table
+	visited    atomic.Bool // used since the last attempt to evict it
+	generation uint32      // shard.generation when the link was cached
 	shard      *shard
 }
 
 // Conditions decide whether a visitor is redirected, and where to.
 type Conditions struct {
 	ExpiresAt    time.Time // zero for never
-	Limited      bool      // by a number of clicks
+	Limited      bool      // the link has max_clicks
 	PasswordHash string
-	Rules        []*pb.Rule // their targets have the UTM parameters
+	Rules        []*pb.Rule // their targets include the UTM parameters
 }
 
-// Compact converts a stored link, which must not be used afterwards.
+// Compact converts a stored link into its cached form. It takes ownership of stored.
 func Compact(stored *pb.Link) *Link {
 	ref := links.RefOf(stored)
 	l := &Link{
@@ -46,6 +47,7 @@ func Compact(stored *pb.Link) *Link {
 		Gone: links.Off(stored) || stored.Expired,
 	}
 
+	// The target of an inherited link may not be canonical.
 	if stored.Private == nil || stored.Private.RawUrl {
 		var err error
 		if stored.LongUrl, err = target.Canonical(stored.LongUrl); err != nil {
@@ -60,7 +62,9 @@ func Compact(stored *pb.Link) *Link {
 		r.LongUrl = target.WithQuery(r.LongUrl, utm)
 	}
 
-	if hash := stored.Private.GetPasswordHash(); hash != "" || stored.MaxClicks != nil || stored.ExpiresAt != nil || len(stored.Rules) > 0 {
+	hash := stored.Private.GetPasswordHash()
+	conditional := hash != "" || stored.MaxClicks != nil || stored.ExpiresAt != nil || len(stored.Rules) > 0
+	if conditional {
 		l.Conditions = &Conditions{Limited: stored.MaxClicks != nil, PasswordHash: hash, Rules: stored.Rules}
 		if stored.ExpiresAt != nil {
 			l.Conditions.ExpiresAt = stored.ExpiresAt.AsTime()
@@ -74,10 +78,10 @@ func (l *Link) Open(now time.Time) bool {
 	return !l.Gone && (l.Conditions == nil || l.Conditions.ExpiresAt.IsZero() || now.Before(l.Conditions.ExpiresAt))
 }
 
-// Limited reports whether the link has a limit of clicks.
+// Limited reports whether the link has a click limit.
 func (l *Link) Limited() bool { return l.Conditions != nil && l.Conditions.Limited }
 
-// PasswordHash returns "" if the link has no password.
+// PasswordHash returns the bcrypt hash of the link's password, or "" if it has none.
 func (l *Link) PasswordHash() string {
 	if l.Conditions == nil {
 		return ""
@@ -85,7 +89,7 @@ func (l *Link) PasswordHash() string {
 	return l.Conditions.PasswordHash
 }
 
-// Estimated sizes in memory without strings, in bytes. That of a link includes its slot in a map.
+// Estimated sizes in bytes, excluding strings. linkBytes includes the map entry.
 const linkBytes, conditionsBytes, ruleBytes = 240, 80, 128
 
 func (l *Link) size(k Key) int {

@@ -5,17 +5,17 @@ import (
 	"sync"
 )
 
-// stripes is the number of parts of a table. Each has its own lock.
+// stripes is the number of independently locked partitions of a table.
 const stripes = 16
 
-// table is a map of links with a limit on its memory.
+// table is a concurrent map of links with a memory limit.
 type table struct {
 	seed    maphash.Seed
 	stripes [stripes]stripe
 }
 
 type stripe struct {
-	mu              sync.RWMutex
+	mu              sync.RWMutex // guards links and bytes
 	links           map[Key]*Link
 	bytes, maxBytes int
 }
@@ -42,7 +42,8 @@ func (t *table) get(k Key) *Link {
 	return l
 }
 
-// put adds a link. To make room, it evicts links in random order, and spares those once that were visited again.
+// put adds a link. While the stripe is over its limit, put evicts links in random order, but gives a second chance to
+// those that were visited since the last attempt.
 func (t *table) put(k Key, l *Link) {
 	s := t.stripe(k)
 	s.mu.Lock()

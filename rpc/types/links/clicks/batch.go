@@ -14,25 +14,25 @@ import (
 )
 
 const (
-	// maxBatchBytes bounds the size of a command, and the time for which other commands wait for it.
+	// maxBatchBytes bounds the size of a command, and thus how long it delays other commands.
 	maxBatchBytes = 96 << 10
 	// Upper bounds for the encoding of a group without its link and referrer, and for that of a mark.
 	groupBytes, markBytes = 80, 3
 )
 
-// batch has the clicks of one command, or of several if their shard splits.
+// batch holds the clicks for one command, or for several if their shard splits.
 type batch struct {
 	index  map[traits]*group
 	groups []*group
 	clicks int
 	bytes  int
-	sealed bool // the sender has taken it
+	sealed bool // the sender has taken the batch, so no more clicks may be added
 
 	done chan struct{}
 	err  error // valid when done is closed
 }
 
-// traits are what the clicks of a group have in common. A batch is for one shard, where code and id identify a link.
+// traits is the key by which clicks are grouped. A batch is for one shard, within which code and id identify a link.
 type traits struct {
 	code   string
 	id     uint64
@@ -50,7 +50,7 @@ type group struct {
 
 func newBatch() *batch { return &batch{index: make(map[traits]*group), done: make(chan struct{})} }
 
-func (b *batch) hasRoom() bool { return !b.sealed && b.bytes < maxBatchBytes }
+func (b *batch) canAdd() bool { return !b.sealed && b.bytes < maxBatchBytes }
 
 func (b *batch) add(c *Click, visitors *visitor.Reader, key []byte) {
 	agent := visitors.Agent(c.UserAgent)
@@ -69,7 +69,8 @@ func (b *batch) add(c *Click, visitors *visitor.Reader, key []byte) {
 			t.values[i] = strings.Clone(t.values[i]) // releases the header, which may be large
 		}
 		g = &group{traits: t, link: c.Link}
-		b.index[t], b.groups = g, append(b.groups, g)
+		b.index[t] = g
+		b.groups = append(b.groups, g)
 		b.bytes += groupBytes + c.Link.SizeVT() + len(t.values[links.Referrer])
 	}
 
@@ -88,8 +89,8 @@ func (b *batch) add(c *Click, visitors *visitor.Reader, key []byte) {
 	}
 }
 
-// mark returns all that is stored about the identity of a visitor. It depends on the link, so that visitors cannot be
-// followed from one link to another.
+// mark returns the truncated keyed hash that is all that is stored about a visitor's identity. The hash includes the
+// link, so that visitors cannot be tracked across links.
 func mark(c *Click, key []byte) uint32 {
 	addr := c.Addr.As16()
 	b := append(append(make([]byte, 0, 64), key...), addr[:]...)
@@ -101,11 +102,11 @@ func mark(c *Click, key []byte) uint32 {
 func (g *group) slot() uint16 { return routing.Slot(g.code) }
 
 func command(groups []*group, retentionDays uint32) *pb.RecordClicks {
-	q := &pb.RecordClicks{RetentionDays: retentionDays, Links: make([]*pb.LinkClicks, len(groups))}
+	req := &pb.RecordClicks{RetentionDays: retentionDays, Links: make([]*pb.LinkClicks, len(groups))}
 	for i, g := range groups {
 		visit := &pb.Visit{Hour: g.hour, Clicks: g.clicks, Bot: g.bot, Values: g.values[:], Marks: g.marks}
 		visits, _ := (&pb.Visits{Visits: []*pb.Visit{visit}}).MarshalVT() // never fails
-		q.Links[i] = &pb.LinkClicks{Ref: g.link, Uncounted: g.uncounted, Visits: visits}
+		req.Links[i] = &pb.LinkClicks{Ref: g.link, Uncounted: g.uncounted, Visits: visits}
 	}
-	return q
+	return req
 }

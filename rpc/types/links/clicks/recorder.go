@@ -1,7 +1,8 @@
-// Package clicks collects the clicks that a node has answered and sends them to the shards of their links.
+// Package clicks buffers the clicks that a node has served and sends them to the shards of their links, at most once.
 //
-// Record only queues a click. Several times a second, the queue is aggregated into batches for each shard. Each shard
-// has its own sender, so a slow shard delays no other. Goroutines run only while there are clicks.
+// Record only enqueues a click. Several times per second, the queue is aggregated into per-shard batches. Each shard has
+// its own backlog of batches and its own sender, so a slow shard does not delay the others. Goroutines run only while
+// there are clicks.
 package clicks
 
 import (
@@ -35,13 +36,13 @@ const (
 
 	interval      = 200 * time.Millisecond // how long clicks stay in the queue
 	maxQueueBytes = 32 << 20
-	clickBytes    = 112 // size of a Click without its texts
-	maxBatches    = 64  // for each shard
-	keyTime       = time.Second
-	stopTime      = 2 * time.Second
+	clickBytes    = 112             // size of a Click, excluding its strings
+	maxBatches    = 64              // per shard
+	keyTime       = time.Second     // timeout for creating the visitor key
+	stopTime      = 2 * time.Second // timeout for the final flush
 )
 
-// Settings has the key with which visitors are hashed.
+// Settings is the catalog setting that holds the key for hashing visitors.
 var Settings = serve.SettingKind[pb.VisitorKey, *pb.VisitorKey]{Name: "link visitor key"}
 
 // Click is a request that was redirected.
@@ -74,8 +75,8 @@ type Recorder struct {
 	scheduled  bool // a goroutine will aggregate the queue
 	closed     bool
 
-	mu    sync.Mutex             // locked before queueMu
-	lanes map[fsm.Slots][]*batch // by the slots that the shard had; a sender works on the first batch of each lane
+	mu       sync.Mutex             // guards backlogs; acquired before queueMu
+	backlogs map[fsm.Slots][]*batch // unfinished batches, by their shard's slots at the time; a sender works on the first of each
 }
 
 // Open returns a Recorder. The retention is rounded up to whole days; 0 means DefaultRetention.
@@ -86,7 +87,7 @@ func Open(env serve.Env, visitors *visitor.Reader, retention time.Duration) (*Re
 	}
 
 	r := &Recorder{
-		node: env.Node, visitors: visitors, keys: keys, lanes: make(map[fsm.Slots][]*batch),
+		node: env.Node, visitors: visitors, keys: keys, backlogs: make(map[fsm.Slots][]*batch),
 		retentionDays: uint32((cmp.Or(retention, DefaultRetention)-1)/day + 1),
 		recorded: prometheus.NewCounter(prometheus.CounterOpts{
 			Name: "holdfast_link_clicks_recorded_total", Help: "Clicks that this node has committed to their shards.",
@@ -120,8 +121,8 @@ func (r *Recorder) waiting() int {
 	n := len(r.queue)
 	r.queueMu.Unlock()
 
-	for _, lane := range r.lanes {
-		for _, b := range lane {
+	for _, backlog := range r.backlogs {
+		for _, b := range backlog {
 			n += b.clicks
 		}
 	}
@@ -169,8 +170,8 @@ func (r *Recorder) run() {
 	}
 }
 
-// aggregate moves the queued clicks to the lanes of their shards. It returns a copy of the lanes, taken before a sender
-// can finish one of the new batches.
+// aggregate moves the queued clicks into the backlogs of their shards. It returns a copy of the backlogs, taken before a
+// sender can finish any of the new batches.
 func (r *Recorder) aggregate(ctx context.Context) map[fsm.Slots][]*batch {
 	r.queueMu.Lock()
 	n := len(r.queue)
@@ -179,7 +180,7 @@ func (r *Recorder) aggregate(ctx context.Context) map[fsm.Slots][]*batch {
 	if n == 0 {
 		r.mu.Lock()
 		defer r.mu.Unlock()
-		return r.copyLanes()
+		return r.copyBacklogs()
 	}
 
 	key := r.visitorKey(ctx)
@@ -203,16 +204,16 @@ func (r *Recorder) aggregate(ctx context.Context) map[fsm.Slots][]*batch {
 		}
 	}
 
-	return r.copyLanes()
+	return r.copyBacklogs()
 }
 
-// copyLanes returns the unfinished batches. The caller holds mu.
-func (r *Recorder) copyLanes() map[fsm.Slots][]*batch {
-	lanes := make(map[fsm.Slots][]*batch)
-	for slots, lane := range r.lanes {
-		lanes[slots] = slices.Clone(lane)
+// copyBacklogs returns the unfinished batches. The caller holds mu.
+func (r *Recorder) copyBacklogs() map[fsm.Slots][]*batch {
+	backlogs := make(map[fsm.Slots][]*batch)
+	for slots, backlog := range r.backlogs {
+		backlogs[slots] = slices.Clone(backlog)
 	}
-	return lanes
+	return backlogs
 }
 
 // visitorKey returns the cluster's key for hashing visitors, and creates it first if necessary. It returns nil if that
@@ -231,42 +232,42 @@ func (r *Recorder) visitorKey(ctx context.Context) []byte {
 	return s.Value.GetKey()
 }
 
-// openBatch returns a batch with room for a click, or nil if the lane is full. The caller holds mu.
+// openBatch returns a batch that can take another click, or nil if the backlog is full. The caller must hold mu.
 func (r *Recorder) openBatch(slots fsm.Slots) *batch {
-	lane := r.lanes[slots]
-	switch n := len(lane); {
+	backlog := r.backlogs[slots]
+	switch n := len(backlog); {
 	case n == 0:
 		r.work.Go(func() { r.send(slots) })
-	case lane[n-1].hasRoom():
-		return lane[n-1]
+	case backlog[n-1].canAdd():
+		return backlog[n-1]
 	case n == maxBatches:
 		return nil
 	}
 
 	b := newBatch()
-	r.lanes[slots] = append(lane, b)
+	r.backlogs[slots] = append(backlog, b)
 	return b
 }
 
-// send commits the batches of a lane until it is empty.
+// send commits the batches of one backlog until it is empty.
 func (r *Recorder) send(slots fsm.Slots) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	for len(r.lanes[slots]) > 0 {
-		b := r.lanes[slots][0]
+	for len(r.backlogs[slots]) > 0 {
+		b := r.backlogs[slots][0]
 		b.sealed = true
 		r.mu.Unlock()
 		b.err = r.deliver(b)
 		r.mu.Lock()
 		close(b.done)
-		r.lanes[slots] = slices.Delete(r.lanes[slots], 0, 1)
+		r.backlogs[slots] = slices.Delete(r.backlogs[slots], 0, 1)
 	}
 
-	delete(r.lanes, slots)
+	delete(r.backlogs, slots)
 }
 
-// deliver commits a batch in the shards that now have its links, and counts its clicks as recorded or dropped.
+// deliver commits a batch in the shards that currently own its links, and counts its clicks as recorded or dropped.
 func (r *Recorder) deliver(b *batch) error {
 	var recorded atomic.Uint32
 	err := serve.BySlot(r.ctx, r.node, b.groups, (*group).slot, func(ctx context.Context, shard uint32, part []*group) error {
@@ -285,10 +286,10 @@ func (r *Recorder) deliver(b *batch) error {
 	return err
 }
 
-// commit executes a command. It sends the command again only if it is certain that it had no effect.
-func (r *Recorder) commit(ctx context.Context, shard uint32, q *pb.RecordClicks) error {
+// commit executes a command. It retries only after errors that guarantee that the command had no effect.
+func (r *Recorder) commit(ctx context.Context, shard uint32, req *pb.RecordClicks) error {
 	for ctx.Err() == nil {
-		err := shards.Once(r.node).Do(ctx, shard, links.OpRecord, q, new(pb.Outcome))
+		err := shards.Once(r.node).Do(ctx, shard, links.OpRecord, req, new(pb.Outcome))
 		if err == nil || serve.CodeOf(err) == fsm.Moved || !serve.KindOf(err).Retryable || sleep.For(ctx, interval) != nil {
 			return err
 		}
@@ -296,11 +297,11 @@ func (r *Recorder) commit(ctx context.Context, shard uint32, q *pb.RecordClicks)
 	return ctx.Err()
 }
 
-// Flush returns when the clicks in a range of slots that are waiting now have been committed.
+// Flush waits until all currently pending clicks in a range of slots have been committed.
 func (r *Recorder) Flush(ctx context.Context, slots fsm.Slots) (err error) {
-	for of, lane := range r.aggregate(ctx) {
-		if shards.Overlap(of, slots) {
-			err = cmp.Or(err, await(ctx, lane))
+	for backlogSlots, backlog := range r.aggregate(ctx) {
+		if shards.Overlap(backlogSlots, slots) {
+			err = cmp.Or(err, await(ctx, backlog))
 		}
 	}
 	return err

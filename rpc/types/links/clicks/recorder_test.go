@@ -97,7 +97,7 @@ func TestClicksAreSentTogetherAndThenNothingRuns(t *testing.T) {
 	})
 }
 
-func TestOnlyRefusedClicksAreSentAgain(t *testing.T) {
+func TestOnlyRejectedClicksAreSentAgain(t *testing.T) {
 	for fault, want := range map[servetest.Fault]struct {
 		clicks  uint32
 		dropped float64
@@ -116,7 +116,7 @@ func TestOnlyRefusedClicksAreSentAgain(t *testing.T) {
 	}
 }
 
-func TestASilentShardDelaysNoOtherAndHasABoundedLane(t *testing.T) {
+func TestASilentShardDelaysNoOtherAndHasABoundedBacklog(t *testing.T) {
 	withRecorder(t, func(f fixture) {
 		code := "b"
 		for f.cluster.Of(code) == f.cluster.Of("a") {
@@ -141,7 +141,7 @@ func TestASilentShardDelaysNoOtherAndHasABoundedLane(t *testing.T) {
 		f.mu.Lock()
 
 		slots, _ := serve.SlotsOf(f.node, f.cluster.Of(code).ID)
-		for _, b := range f.lanes[slots] {
+		for _, b := range f.backlogs[slots] {
 			waiting += b.clicks
 			if size := command(b.groups, 1).SizeVT(); size > fsm.MaxFrameBytes/2 {
 				f.Errorf("a command has %d bytes, want at most half a frame", size)

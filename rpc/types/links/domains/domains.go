@@ -1,7 +1,7 @@
 // Package domains manages the domains of short links.
 //
-// Links that were created without a domain belong to the default domain. They are stored with an empty domain, so the
-// default domain can get a name later, or another one.
+// Links that were created without a domain belong to the default domain. They are stored with an empty domain name, so
+// the default domain can be named or renamed later.
 package domains
 
 import (
@@ -28,7 +28,7 @@ const (
 // Settings are the domains in the catalog.
 var Settings = serve.SettingKind[pb.Domain, *pb.Domain]{Name: "link domain"}
 
-// Domains has the domains of a cluster. The domains that it returns are shared and must not be changed.
+// Domains is a node's view of the cluster's domains. The domains that it returns are shared and must not be modified.
 type Domains struct {
 	// LookupTXT returns the TXT records of a name.
 	LookupTXT func(ctx context.Context, name string) ([]string, error)
@@ -40,13 +40,13 @@ type Domains struct {
 	found    atomic.Pointer[foundDefault]
 }
 
-// foundDefault remembers the default domain of a version of the settings.
+// foundDefault caches the default domain for one version of the settings.
 type foundDefault struct {
 	version *serve.Setting[*pb.Domain] // the first element of the list; each change makes a new list
 	domain  *pb.Domain
 }
 
-// Open follows the domains until Close is called.
+// Open watches the domains in the catalog until Close is called.
 func Open(env serve.Env) (*Domains, error) {
 	settings, err := Settings.Open(env)
 	if err != nil {
@@ -58,7 +58,7 @@ func Open(env serve.Env) (*Domains, error) {
 	return &Domains{LookupTXT: net.DefaultResolver.LookupTXT, node: env.Node, settings: settings, unnamed: unnamed}, nil
 }
 
-// Close stops following the domains.
+// Close stops watching the domains.
 func (ds *Domains) Close() { ds.settings.Close() }
 
 func setDefaults(d *pb.Domain) {
@@ -92,7 +92,7 @@ func (ds *Domains) Default() *pb.Domain {
 	return f.domain
 }
 
-// Own returns the verified domain with a name in the form of target.SplitHost, or nil.
+// Own returns the verified domain with the given name, or nil. host must be normalized by target.SplitHost.
 func (ds *Domains) Own(host string) *pb.Domain {
 	if s, _ := ds.settings.Get(host); s.Value.GetVerified() {
 		return s.Value
@@ -100,8 +100,8 @@ func (ds *Domains) Own(host string) *pb.Domain {
 	return nil
 }
 
-// Named returns the domain that a request or a stored link names. A domain that is unknown or only claimed is returned
-// with default settings, and is not Verified.
+// Named looks up a domain by the name in a request or a stored link. For a domain that is unknown or only claimed, it
+// returns one with default settings and Verified set to false.
 func (ds *Domains) Named(name string) (*pb.Domain, error) {
 	if name == "" {
 		return ds.Default(), nil
@@ -158,7 +158,7 @@ func Serves(d *pb.Domain, canonical string) bool {
 	return strings.HasPrefix(folderOf(canonical), folderOf(d.BaseUrl))
 }
 
-// folderOf returns the path of a URL as a lenient proxy may read it, with a slash at its end. It is "/" if the URL is empty.
+// folderOf returns the path of a URL as a lenient proxy may normalize it, with a trailing slash. It is "/" for an empty URL.
 func folderOf(address string) string {
 	_, rest, _ := strings.Cut(address, "://")
 	_, rest, _ = strings.Cut(rest, "/")

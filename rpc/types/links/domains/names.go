@@ -7,7 +7,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/links/shards"
 )
 
-// AddressFor is like Address, but the address finds only links for whose owners p has a role.
+// AddressFor is like Address, but the address matches only links on whose owners p has the role.
 func (ds *Domains) AddressFor(p *access.Principal, role access.Role, domain, code string) (*pb.Address, error) {
 	a, err := ds.Address(domain, code)
 	if err != nil {
@@ -17,7 +17,7 @@ func (ds *Domains) AddressFor(p *access.Principal, role access.Role, domain, cod
 	return a, nil
 }
 
-// GrantName returns the name of a domain in grants, or "" for the default domain, which all callers share.
+// GrantName returns the name by which grants refer to a domain, or "" for the default domain, which all clients share.
 func (ds *Domains) GrantName(domain string) string {
 	d, err := ds.Named(domain)
 	if err != nil {
@@ -26,4 +26,4 @@ func (ds *Domains) GrantName(domain string) string {
 	return Stored(d)
 }
 
-func (ds *Domains) names(q *pb.DomainName) []string { return tenant.Given(ds.GrantName(q.Name)) }
+func (ds *Domains) names(req *pb.DomainName) []string { return tenant.Given(ds.GrantName(req.Name)) }

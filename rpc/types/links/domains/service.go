@@ -21,7 +21,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/links/target"
 )
 
-// Ops returns the operations of the gRPC service Domains. They call serves when a domain begins to serve addresses.
+// Ops returns the operations of the Domains gRPC service. They call serves when a verified domain gets a new base URL.
 func (ds *Domains) Ops(serves func(context.Context, *pb.Domain)) []serve.Op {
 	ds.serves = serves
 	const get = pb.Domains_GetDomain_FullMethodName
@@ -69,8 +69,8 @@ func (ds *Domains) put(ctx context.Context, d *pb.Domain, revision uint64) (*pb.
 	return s.Value, err
 }
 
-func (ds *Domains) add(ctx context.Context, q *pb.DomainRequest) (*pb.Domain, error) {
-	name, err := hostName(q.Name)
+func (ds *Domains) add(ctx context.Context, req *pb.DomainRequest) (*pb.Domain, error) {
+	name, err := hostName(req.Name)
 	if err != nil {
 		return nil, err
 	}
@@ -80,26 +80,26 @@ func (ds *Domains) add(ctx context.Context, q *pb.DomainRequest) (*pb.Domain, er
 		return nil, fsm.Errorf(fsm.Conflict, "the domain %s already exists: update it instead", name)
 	}
 
-	if other := ds.Default().Name; q.Default && other != "" {
+	if other := ds.Default().Name; req.Default && other != "" {
 		return nil, fsm.Errorf(fsm.Conflict, "the default domain is %s: delete that name first; its links are kept", other)
 	}
 
-	d := &pb.Domain{Name: name, Default: q.Default, Verified: true}
-	if err := ds.configure(d, q); err != nil {
+	d := &pb.Domain{Name: name, Default: req.Default, Verified: true}
+	if err := ds.configure(d, req); err != nil {
 		return nil, err
 	}
 	return ds.put(ctx, d, old.Revision)
 }
 
-func (ds *Domains) update(ctx context.Context, q *pb.DomainRequest) (*pb.Domain, error) {
-	d, revision, err := ds.find(ctx, q.Name)
+func (ds *Domains) update(ctx context.Context, req *pb.DomainRequest) (*pb.Domain, error) {
+	d, revision, err := ds.find(ctx, req.Name)
 	if err != nil {
 		return nil, err
 	}
-	if q.Default && !d.Default {
+	if req.Default && !d.Default {
 		return nil, serve.Invalidf("%s has its own codes and cannot become the default domain: delete it and add it again", d.Name)
 	}
-	if err := ds.configure(d, q); err != nil {
+	if err := ds.configure(d, req); err != nil {
 		return nil, err
 	}
 	return ds.put(ctx, d, revision)
@@ -108,19 +108,19 @@ func (ds *Domains) update(ctx context.Context, q *pb.DomainRequest) (*pb.Domain,
 const maxPageBytes = 32 << 10
 
 // configure checks the settings of a request and copies them to d.
-func (ds *Domains) configure(d *pb.Domain, q *pb.DomainRequest) error {
+func (ds *Domains) configure(d *pb.Domain, req *pb.DomainRequest) error {
 	err := cmp.Or(
-		ds.setURL(d, "base_url", &d.BaseUrl, q.BaseUrl),
-		ds.setURL(d, "root_url", &d.RootUrl, q.RootUrl),
-		ds.setURL(d, "not_found_url", &d.NotFoundUrl, q.NotFoundUrl),
-		serve.CheckLongText("not_found_page", q.GetNotFoundPage(), maxPageBytes),
+		ds.setURL(d, "base_url", &d.BaseUrl, req.BaseUrl),
+		ds.setURL(d, "root_url", &d.RootUrl, req.RootUrl),
+		ds.setURL(d, "not_found_url", &d.NotFoundUrl, req.NotFoundUrl),
+		serve.CheckLongText("not_found_page", req.GetNotFoundPage(), maxPageBytes),
 	)
 
 	d.BaseUrl = strings.TrimRight(d.BaseUrl, "/")
-	d.NotFoundPage = *cmp.Or(q.NotFoundPage, &d.NotFoundPage)
-	d.CodeLength = *cmp.Or(q.CodeLength, &d.CodeLength)
-	d.MinAliasLength = *cmp.Or(q.MinAliasLength, &d.MinAliasLength)
-	d.MaxAliasLength = *cmp.Or(q.MaxAliasLength, &d.MaxAliasLength)
+	d.NotFoundPage = *cmp.Or(req.NotFoundPage, &d.NotFoundPage)
+	d.CodeLength = *cmp.Or(req.CodeLength, &d.CodeLength)
+	d.MinAliasLength = *cmp.Or(req.MinAliasLength, &d.MinAliasLength)
+	d.MaxAliasLength = *cmp.Or(req.MaxAliasLength, &d.MaxAliasLength)
 	setDefaults(d)
 
 	switch {
@@ -134,7 +134,8 @@ func (ds *Domains) configure(d *pb.Domain, q *pb.DomainRequest) error {
 	return nil
 }
 
-// setURL sets a field of d if value is not nil. Only the base URL may lead to the service, and it must.
+// setURL sets a URL field of d if value is not nil. The base URL must point to the domain itself, and the other URLs must
+// not point to this service.
 func (ds *Domains) setURL(d *pb.Domain, name string, field, value *string) error {
 	if value == nil || *value == "" {
 		*field = *cmp.Or(value, field)
@@ -158,8 +159,8 @@ func (ds *Domains) setURL(d *pb.Domain, name string, field, value *string) error
 	return nil
 }
 
-func (ds *Domains) claim(ctx context.Context, q *pb.DomainName) (*pb.Domain, error) {
-	name, err := hostName(q.Name)
+func (ds *Domains) claim(ctx context.Context, req *pb.DomainName) (*pb.Domain, error) {
+	name, err := hostName(req.Name)
 	if err != nil {
 		return nil, err
 	}
@@ -180,8 +181,8 @@ func (ds *Domains) claim(ctx context.Context, q *pb.DomainName) (*pb.Domain, err
 	return ds.put(ctx, d, 0)
 }
 
-func (ds *Domains) verify(ctx context.Context, q *pb.DomainName) (*pb.Domain, error) {
-	d, revision, err := ds.find(ctx, q.Name)
+func (ds *Domains) verify(ctx context.Context, req *pb.DomainName) (*pb.Domain, error) {
+	d, revision, err := ds.find(ctx, req.Name)
 	if err != nil || d.Verified {
 		return d, err
 	}
@@ -200,41 +201,43 @@ func (ds *Domains) verify(ctx context.Context, q *pb.DomainName) (*pb.Domain, er
 	return ds.put(ctx, d, revision)
 }
 
-func (ds *Domains) get(ctx context.Context, q *pb.DomainName) (*pb.Domain, error) {
-	d, _, err := ds.find(ctx, q.Name)
+func (ds *Domains) get(ctx context.Context, req *pb.DomainName) (*pb.Domain, error) {
+	d, _, err := ds.find(ctx, req.Name)
 	return d, err
 }
 
-func (ds *Domains) list(ctx context.Context, q *pb.ListDomainsRequest) (*pb.ListDomainsResponse, error) {
-	most, err := serve.PageSize(q.PageSize)
+func (ds *Domains) list(ctx context.Context, req *pb.ListDomainsRequest) (*pb.ListDomainsResponse, error) {
+	pageSize, err := serve.PageSize(req.PageSize)
 	if err != nil {
 		return nil, err
 	}
 
-	r := new(pb.ListDomainsResponse)
+	resp := new(pb.ListDomainsResponse)
 	size := 0
 
-	text := strings.ToLower(q.Text)
+	text := strings.ToLower(req.Text)
 	own := tenant.From(ctx, access.Read, access.Links)
 	for _, s := range ds.settings.All() {
 		if !strings.Contains(s.Name, text) || (!s.Value.Default && !own.Has(s.Name)) {
 			continue
 		}
 
-		switch r.Total++; {
-		case s.Name <= q.PageToken:
-		case len(r.Domains) < most && size < serve.MaxPageBytes:
-			r.Domains, size = append(r.Domains, s.Value), size+proto.Size(s.Value)
+		resp.Total++
+		switch {
+		case s.Name <= req.PageToken:
+		case len(resp.Domains) < pageSize && size < serve.MaxPageBytes:
+			resp.Domains = append(resp.Domains, s.Value)
+			size += proto.Size(s.Value)
 		default:
-			r.NextPageToken = r.Domains[len(r.Domains)-1].Name
+			resp.NextPageToken = resp.Domains[len(resp.Domains)-1].Name
 		}
 	}
 
-	return r, nil
+	return resp, nil
 }
 
-func (ds *Domains) remove(ctx context.Context, q *pb.DomainName) (*pb.DeleteDomainResponse, error) {
-	d, _, err := ds.find(ctx, q.Name)
+func (ds *Domains) remove(ctx context.Context, req *pb.DomainName) (*pb.DeleteDomainResponse, error) {
+	d, _, err := ds.find(ctx, req.Name)
 	if err != nil {
 		return nil, err
 	}

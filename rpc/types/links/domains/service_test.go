@@ -86,8 +86,8 @@ func TestDomainsHaveTheirOwnCodesAndSettings(t *testing.T) {
 		{"DELETE", "link-domains/s.example", "", 200, "", nil},
 		{"GET", "links/docs", "", 200, "domain", ""},
 	} {
-		if status, answer := c.REST(tt.method, "/api/v1/"+tt.path, tt.body); status != tt.status || answer[tt.field] != tt.want {
-			t.Errorf("%s %s %s: got %d %v, want %d with %s %v", tt.method, tt.path, tt.body, status, answer, tt.status, tt.field, tt.want)
+		if status, respBody := c.REST(tt.method, "/api/v1/"+tt.path, tt.body); status != tt.status || respBody[tt.field] != tt.want {
+			t.Errorf("%s %s %s: got %d %v, want %d with %s %v", tt.method, tt.path, tt.body, status, respBody, tt.status, tt.field, tt.want)
 		}
 	}
 }

@@ -20,7 +20,8 @@ const (
 	hashBytes = 60
 )
 
-// Hasher uses at most a quarter of the processors, so that passwords do not slow down other requests.
+// Hasher limits concurrent bcrypt work to a quarter of the processors (at least one), so that it does not slow down other
+// requests.
 type Hasher struct{ busy chan struct{} }
 
 // New returns a Hasher.
@@ -49,7 +50,8 @@ func (h *Hasher) Hash(ctx context.Context, password string) (string, error) {
 	return string(hash), err
 }
 
-// Verify reports whether a password has a hash. It returns an error only if ctx ends while it waits for a processor.
+// Verify reports whether a password matches a hash. It returns an error only if ctx ends while it waits for a concurrency
+// slot.
 func (h *Hasher) Verify(ctx context.Context, hash, password string) (bool, error) {
 	if err := h.acquire(ctx); err != nil {
 		return false, err

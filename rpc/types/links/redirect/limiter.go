@@ -13,29 +13,30 @@ import (
 
 const (
 	maxBuckets = 1 << 16
-	// evictionSample is the number of buckets among which the fullest is dropped to make room.
+	// evictionSample is the number of buckets that an eviction samples. The fullest of them is evicted.
 	evictionSample = 8
 )
 
-// limiter has a token bucket for each client. It is local to the node, so that an attack causes no writes in shards.
+// limiter keeps a token bucket for each client. As in GCRA, a bucket is stored as the time at which it is full again. The
+// limiter is local to the node, so that an attack causes no writes in shards.
 type limiter struct {
-	interval  time.Duration // adds one token
-	tolerance time.Duration // fills a bucket that has one token
-	start     time.Time     // times are durations since start
-	seed      maphash.Seed
-	calm      atomic.Int64 // the time from which no bucket is empty
+	interval       time.Duration // time to refill one token
+	tolerance      time.Duration // time to refill all tokens but one
+	start          time.Time     // times are durations since start
+	seed           maphash.Seed
+	throttledUntil atomic.Int64 // from this time on no bucket is empty, and wait can skip the lock
 
-	mu      sync.RWMutex
+	mu      sync.RWMutex // guards buckets
 	buckets map[client]bucket
 }
 
 // client identifies a bucket.
 type client struct {
 	network netip.Addr
-	secret  string // the hash of the password that the client tries, if any
+	secret  string // for password attempts, the link's password hash
 }
 
-// clientOf treats an IPv6 network of 64 bits as one client, because a host can use any address in it.
+// clientOf treats an IPv6 /64 network as one client, because a host can use any address in it.
 func clientOf(addr netip.Addr, secret string) client {
 	if addr.Is6() {
 		addr = netip.PrefixFrom(addr, 64).Masked().Addr()
@@ -44,7 +45,7 @@ func clientOf(addr netip.Addr, secret string) client {
 }
 
 type bucket struct {
-	full   time.Duration // the time at which it is full again
+	fullAt time.Duration // the time at which it is full again
 	recent [8]uint32     // hashes of the last codes that were charged
 }
 
@@ -55,25 +56,25 @@ func newLimiter(burst int, interval time.Duration) *limiter {
 	}
 }
 
-// wait returns the time until a client has a token.
+// wait returns how long a client must wait for a token, or 0 if one is available. It takes no token.
 func (l *limiter) wait(c client, now time.Time) time.Duration {
 	at := now.Sub(l.start)
-	if int64(at) >= l.calm.Load() {
+	if int64(at) >= l.throttledUntil.Load() {
 		return 0
 	}
 
 	l.mu.RLock()
 	defer l.mu.RUnlock()
-	return max(0, l.buckets[c].full-l.tolerance-at)
+	return max(0, l.buckets[c].fullAt-l.tolerance-at)
 }
 
-// take takes a token and returns 0, or returns the time until there is one.
+// take takes a token and returns 0. If none is available, it returns the time until the next one.
 func (l *limiter) take(c client, now time.Time) time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
 	b := l.buckets[c]
-	if wait := b.full - l.tolerance - now.Sub(l.start); wait > 0 {
+	if wait := b.fullAt - l.tolerance - now.Sub(l.start); wait > 0 {
 		return wait
 	}
 
@@ -86,13 +87,13 @@ func (l *limiter) refund(c client) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if b, ok := l.buckets[c]; ok {
-		b.full -= l.interval
+		b.fullAt -= l.interval
 		l.buckets[c] = b
 	}
 }
 
-// charge takes a token for a code, unless it is one of the client's last codes. The bucket can go into debt, so parallel
-// requests gain nothing.
+// charge takes a token for an unknown code, unless the client requested the same code recently. The bucket can go into
+// debt, so sending requests in parallel does not evade the limit.
 func (l *limiter) charge(c client, code cache.Key, now time.Time) {
 	hash := uint32(maphash.Comparable(l.seed, code))
 	l.mu.Lock()
@@ -105,11 +106,11 @@ func (l *limiter) charge(c client, code cache.Key, now time.Time) {
 	}
 }
 
-// deduct stores a bucket with one token less. The caller holds the mutex.
+// deduct removes one token from b and stores it, evicting a bucket if there are too many. The caller must hold mu.
 func (l *limiter) deduct(c client, b bucket, now time.Time) {
-	b.full = max(b.full, now.Sub(l.start)) + l.interval
+	b.fullAt = max(b.fullAt, now.Sub(l.start)) + l.interval
 	l.buckets[c] = b
-	l.calm.Store(max(l.calm.Load(), int64(b.full-l.tolerance)))
+	l.throttledUntil.Store(max(l.throttledUntil.Load(), int64(b.fullAt-l.tolerance)))
 	if len(l.buckets) <= maxBuckets {
 		return
 	}
@@ -117,10 +118,11 @@ func (l *limiter) deduct(c client, b bucket, now time.Time) {
 	var fullest client
 	seen := 0
 	for other, b := range l.buckets {
-		if seen == 0 || b.full < l.buckets[fullest].full {
+		if seen == 0 || b.fullAt < l.buckets[fullest].fullAt {
 			fullest = other
 		}
-		if seen++; seen == evictionSample {
+		seen++
+		if seen == evictionSample {
 			break
 		}
 	}

@@ -12,17 +12,17 @@ import (
 	"time"
 )
 
-// Values of Cache-Control and Referrer-Policy. All responses share them.
+// Header values that all responses share, to avoid allocations.
 var (
-	noStore    = []string{"no-store"}
-	briefly    = []string{"private, max-age=30"}
-	originOnly = []string{"strict-origin-when-cross-origin"}
-	noReferrer = []string{"no-referrer"}
-	noBody     = []string{"0"}
+	noStore      = []string{"no-store"}
+	cacheBriefly = []string{"private, max-age=30"}
+	originOnly   = []string{"strict-origin-when-cross-origin"}
+	noReferrer   = []string{"no-referrer"}
+	noBody       = []string{"0"}
 )
 
-// Values of Content-Security-Policy. No scripts run, because pages can have the same origin as the API. form-action is
-// missing because browsers also apply it to the redirect after the form.
+// Values of Content-Security-Policy. Scripts are forbidden because these pages can have the same origin as the API.
+// form-action is omitted because browsers also apply it to the redirect that follows the form.
 const (
 	ownPolicy    = "default-src 'none'; style-src 'unsafe-inline'; base-uri 'none'; frame-ancestors 'none'"
 	customPolicy = "sandbox allow-popups allow-popups-to-escape-sandbox; script-src 'none'"
@@ -52,9 +52,10 @@ const form = `
 <button>Continue</button>
 </form>`
 
+// page is an HTML response for a visitor who is not redirected.
 type page struct {
 	status      int
-	result      string // label in the metrics
+	result      string // label of holdfast_link_visits_total
 	title, body string // HTML
 }
 
@@ -77,7 +78,8 @@ func (v *visit) show(p page) { v.write(p, ownPolicy, fmt.Sprintf(layout, p.title
 func (v *visit) write(p page, policy, document string) {
 	v.visits.WithLabelValues(p.result).Inc()
 	h := v.w.Header()
-	h["Cache-Control"], h["Referrer-Policy"] = noStore, noReferrer
+	h["Cache-Control"] = noStore
+	h["Referrer-Policy"] = noReferrer
 	h.Set("Content-Type", "text/html; charset=utf-8")
 	h.Set("Content-Length", strconv.Itoa(len(document)))
 	h.Set("Content-Security-Policy", policy)
@@ -92,7 +94,9 @@ func (v *visit) write(p page, policy, document string) {
 
 func (v *visit) redirect(status int, to, caching, referrer []string) {
 	h := v.w.Header()
-	h["Location"], h["Cache-Control"], h["Referrer-Policy"] = to, caching, referrer
+	h["Location"] = to
+	h["Cache-Control"] = caching
+	h["Referrer-Policy"] = referrer
 	if v.r.Method == http.MethodHead {
 		h["Content-Length"] = noBody // net/http adds it for other methods
 	}
@@ -104,8 +108,9 @@ func (v *visit) retryAfter(wait time.Duration, p page) {
 	v.show(p)
 }
 
-// leave redirects to a URL from the settings of the domain. It returns false if the URL is empty or not allowed.
-func (v *visit) leave(to, result string) bool {
+// redirectToFallback redirects to the domain's root_url or not_found_url. If to is empty or not allowed, it writes nothing and returns
+// false.
+func (v *visit) redirectToFallback(to, result string) bool {
 	if to == "" || v.checkTarget(to, v.host) != nil {
 		return false
 	}
@@ -116,7 +121,7 @@ func (v *visit) leave(to, result string) bool {
 
 func (v *visit) notFound() {
 	switch {
-	case v.leave(v.domain.NotFoundUrl, pageNotFound.result):
+	case v.redirectToFallback(v.domain.NotFoundUrl, pageNotFound.result):
 	case v.domain.NotFoundPage != "":
 		v.write(pageNotFound, customPolicy, v.domain.NotFoundPage)
 	default:
@@ -124,7 +129,7 @@ func (v *visit) notFound() {
 	}
 }
 
-// showPreview shows where a link leads. to is empty if that is a secret.
+// showPreview responds with a page that shows the target. An empty to means that the target must stay hidden.
 func (v *visit) showPreview(to string) {
 	body := "This link has a password or a limited number of clicks, so its target is not shown."
 	if to != "" {

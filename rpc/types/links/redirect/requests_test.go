@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-func TestAPrefetchIsRefusedAndUsesNoClick(t *testing.T) {
+func TestAPrefetchIsRejectedAndUsesNoClick(t *testing.T) {
 	run(t, settings{}, func(_ *testing.T, s *site) {
 		s.create("once", `"max_clicks": 1`)
 		for _, header := range []string{"Sec-Purpose", "Purpose", "X-Moz"} {
@@ -67,8 +67,8 @@ func TestAnExpiryInThePastGetsAWarning(t *testing.T) {
 			expiry := `"expires_at": "` + year + `-01-01T00:00:00Z"`
 			created := s.api("POST", "links", `{"long_url": "https://example.org/", "alias": "in-`+year+`", `+expiry+`}`, 200)
 			changed := s.api("PATCH", "links/in-"+year, `{`+expiry+`}`, 200)
-			for _, answer := range []map[string]any{created, changed} {
-				if got := fmt.Sprint(answer["warnings"]); strings.Contains(got, "has passed") != want {
+			for _, respBody := range []map[string]any{created, changed} {
+				if got := fmt.Sprint(respBody["warnings"]); strings.Contains(got, "has passed") != want {
 					t.Errorf("%s: got the warnings %s, want one: %t", year, got, want)
 				}
 			}

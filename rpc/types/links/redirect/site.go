@@ -1,4 +1,27 @@
 // Package redirect serves the visitors of short links: redirects, previews, the password form and error pages.
+//
+// # A redirect
+//
+// Site.Serve applies the rate limit on unknown codes, picks the domain by the Host header, and finds the link in package
+// cache. It then checks the link's state, password and rules, redirects, and queues the click with package clicks. On a
+// cache hit, none of this waits for another node. The exception is a link with a click limit: its shard must count the
+// click before the visitor is redirected, which makes the limit exact.
+//
+// # Consistency
+//
+// Redirects have bounded staleness (Options.Staleness). In addition, the API calls Site.Invalidate before it acknowledges a
+// change, which invalidates the caches of all live nodes. Only a node that is considered dead can still serve the old
+// link after that, until the staleness bound expires. Invalidations name slots instead of shards, so they work during a
+// split.
+//
+// # Concurrency
+//
+// A Site is immutable after Open, and a visit belongs to the goroutine of its request. Each limiter has its own mutex,
+// under which no other lock is taken. The only background goroutines are those of the cache and the block list; Close
+// stops them.
+//
+// Start with visit.go. targets.go chooses and checks the target, pages.go writes responses, limiter.go has the rate
+// limiter, and site.go has the setup and the invalidation.
 package redirect
 
 import (
@@ -24,7 +47,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/links/target"
 )
 
-// Parts are what a Site shares with the rest of the service. The caller closes them after the Site.
+// Parts holds the components that a Site shares with the rest of the service. The caller closes them after the Site.
 type Parts struct {
 	Domains   *domains.Domains
 	Passwords *password.Hasher
@@ -32,19 +55,19 @@ type Parts struct {
 	Clicks    *clicks.Recorder
 }
 
-// Site implements serve.Site.
+// Site is the HTTP handler for visitors. It implements serve.Site and is safe for concurrent use.
 type Site struct {
 	parts     Parts
 	node      serve.Node
 	staleness time.Duration
 	cache     *cache.Cache
 	blocked   *blocklist.List
-	listeners []endpoint
-	forwarded func(*http.Request) string // nil without trusted proxies
-	misses    *limiter                   // nil without a limit
-	guesses   *limiter
+	listeners []endpoint                 // the node's own addresses, to detect redirect loops
+	forwarded func(*http.Request) string // returns the client's address; nil without trusted proxies
+	misses    *limiter                   // limits requests for unknown codes; nil if unlimited
+	guesses   *limiter                   // limits wrong passwords
 	visits    *prometheus.CounterVec
-	redirects prometheus.Counter // the most frequent label of visits
+	redirects prometheus.Counter // visits with result="redirect", resolved once for the hot path
 }
 
 // Defaults of Options.
@@ -56,13 +79,13 @@ const (
 
 // Options configure a Site.
 type Options struct {
-	// Staleness is how long a node redirects from memory without an answer from the link's shard.
+	// Staleness is how long a node may redirect from its cache without a confirmation from the link's shard.
 	Staleness time.Duration
-	// CacheBytes limits the memory for copies of links. 0 means half of the node's memory, up to 512 MiB.
+	// CacheBytes limits the size of the cache. 0 means half of the node's memory, up to 512 MiB.
 	CacheBytes int
-	// Misses is the number of unknown codes that a client may ask for in a minute. 0 means no limit.
+	// Misses is the number of unknown codes that a client may request per minute. 0 means no limit.
 	Misses int
-	// BlockList is a file with the hosts to which no link may lead.
+	// BlockList is the path of a file that lists forbidden target hosts, or empty.
 	BlockList string
 }
 
@@ -94,11 +117,11 @@ func Open(env serve.Env, o Options, parts Parts) (*Site, error) {
 		s.listeners = append(s.listeners, endpointOf(addr))
 	}
 
-	env.Node.HandleGather(topicChanged, s.changed)
+	env.Node.HandleGather(topicChanged, s.handleInvalidate)
 	return s, nil
 }
 
-// Close stops the work in the background.
+// Close stops the background goroutines.
 func (s *Site) Close() {
 	s.cache.Close()
 	s.blocked.Close()
@@ -132,17 +155,17 @@ func (s *Site) Metrics() []prometheus.Collector {
 }
 
 const (
-	// topicChanged announces a change. The request is the number of the shard, and the first and the last slot of
-	// the change. Only the slots are read, because nodes learn of a split at different times.
+	// topicChanged is the broadcast that announces a change. Its payload is big-endian: the shard id (4 bytes), and the first
+	// and last affected slot (2 bytes each). Receivers use only the slots, because nodes learn of a split at different times.
 	topicChanged = "links/changed"
 	// confirmTimeout is how long a node may take to confirm a change.
 	confirmTimeout = time.Second
 )
 
-// Spread must be called after a change in some slots of a shard. It returns when no live node uses an older copy of a link.
-// If a node does not confirm that, Spread waits until the node's copies have expired. It does so even if ctx ends, because
-// the caller is about to report success.
-func (s *Site) Spread(ctx context.Context, slots fsm.Slots) {
+// Invalidate invalidates cached links in the given slots on all live nodes, and must be called after every change. If a node
+// does not acknowledge the broadcast, Invalidate waits until that node's cached links have expired. It waits even if ctx is
+// canceled, because the caller is about to report success.
+func (s *Site) Invalidate(ctx context.Context, slots fsm.Slots) {
 	expired := time.Now().Add(s.staleness)
 	ctx = context.WithoutCancel(ctx)
 	confirm, cancel := context.WithTimeout(ctx, confirmTimeout)
@@ -150,21 +173,25 @@ func (s *Site) Spread(ctx context.Context, slots fsm.Slots) {
 
 	shard, err := serve.ShardAt(s.node, slots.First)
 	request := binary.BigEndian.AppendUint32(nil, shard)
+	request = binary.BigEndian.AppendUint16(request, slots.First)
+	request = binary.BigEndian.AppendUint16(request, slots.Last)
 
-	request = binary.BigEndian.AppendUint16(binary.BigEndian.AppendUint16(request, slots.First), slots.Last)
-	if err != nil || !s.node.Broadcast(confirm, topicChanged, request) {
+	confirmed := err == nil && s.node.Broadcast(confirm, topicChanged, request)
+	if !confirmed {
 		_ = sleep.For(ctx, time.Until(expired)) // ctx never ends
 	}
 }
 
-// changed answers Spread. It commits pending clicks, because they count towards a limit that the change may have set.
-func (s *Site) changed(request []byte) ([]byte, error) {
+// handleInvalidate handles the broadcast from Invalidate. Besides invalidating the cache, it commits pending clicks, because they
+// count towards a click limit that the change may have set.
+func (s *Site) handleInvalidate(request []byte) ([]byte, error) {
 	if len(request) != 8 {
 		return nil, errors.New("the request does not name a shard and slots")
 	}
 
 	slots := fsm.Slots{First: binary.BigEndian.Uint16(request[4:]), Last: binary.BigEndian.Uint16(request[6:])}
 	s.cache.Invalidate(slots)
+
 	ctx, cancel := context.WithTimeout(context.Background(), confirmTimeout)
 	defer cancel()
 	return nil, s.parts.Clicks.Flush(ctx, slots)

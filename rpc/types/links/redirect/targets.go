@@ -8,15 +8,14 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/holdfastdb/holdfast/rpc/types/links/domains"
-
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/rpc/types/links/cache"
+	"github.com/holdfastdb/holdfast/rpc/types/links/domains"
 	"github.com/holdfastdb/holdfast/rpc/types/links/target"
 )
 
-// endpoint is a host in the form of target.SplitHost with a port. The port is empty for 80 and 443: servers usually
-// redirect from one to the other.
+// endpoint is a host, normalized by target.SplitHost, and a port. Ports 80 and 443 are both stored as "", because servers
+// usually redirect from one to the other.
 type endpoint struct{ host, port string }
 
 func endpointOf(authority string) endpoint { return newEndpoint(target.SplitHost(authority)) }
@@ -37,8 +36,8 @@ func (e endpoint) local() bool {
 	return (ok && (ip.IsLoopback() || ip.IsUnspecified())) || e.host == "localhost" || strings.HasSuffix(e.host, ".localhost")
 }
 
-// CheckTarget returns an error if no link may lead to a canonical URL. requestHost is the Host header of the request, if
-// there is one. The text of the error continues the name of a field.
+// CheckTarget returns an error if a canonical URL is on the block list or leads back to this service. requestHost is the
+// request's Host header, or empty. The error text is worded to follow a field name, as in "long_url leads to ...".
 func (s *Site) CheckTarget(canonical, requestHost string) error {
 	return s.checkTarget(canonical, endpointOf(requestHost))
 }
@@ -53,6 +52,7 @@ func (s *Site) checkTarget(canonical string, requested endpoint) error {
 	return nil
 }
 
+// leadsBack reports whether a redirect to a URL would reach this service again, which could cause a loop.
 func (s *Site) leadsBack(canonical string, to, requested endpoint) bool {
 	if slices.ContainsFunc(s.listeners, to.same) {
 		return true
@@ -63,7 +63,8 @@ func (s *Site) leadsBack(canonical string, to, requested endpoint) bool {
 	return to.same(requested)
 }
 
-// location returns the Location header for this visitor. If there is none, it answers the request and returns nil.
+// location returns the Location header for this visitor. If the redirect is not allowed, it writes an error page and
+// returns nil.
 func (v *visit) location(l *cache.Link) []string {
 	to := l.Location[:]
 	if c := l.Conditions; c != nil && len(c.Rules) > 0 {
@@ -87,8 +88,8 @@ func (v *visit) location(l *cache.Link) []string {
 	return to
 }
 
-// firstMatch returns the first rule whose conditions the visitor meets, or nil. A rule with a language is passed over if
-// another one matches with a language that the visitor prefers.
+// firstMatch returns the first rule whose conditions the visitor meets, or nil. A rule with a language is skipped if
+// another rule matches with a language that the visitor prefers.
 func (v *visit) firstMatch(rules []*pb.Rule) *pb.Rule {
 	country := v.parts.Visitors.Country(v.addr)
 	languages := acceptedLanguages(v.r.Header)
@@ -125,7 +126,7 @@ func acceptedLanguages(h http.Header) (accepted []language) {
 		tag, parameter, _ := strings.Cut(item, ";")
 		l := language{strings.TrimSpace(tag), 1}
 		if _, weight, weighted := strings.Cut(parameter, "="); weighted {
-			l.weight, _ = strconv.ParseFloat(strings.TrimSpace(weight), 64) // 0 if it is no number
+			l.weight, _ = strconv.ParseFloat(strings.TrimSpace(weight), 64) // 0 if it is not a number
 		}
 		if l.weight > 0 {
 			accepted = append(accepted, l)
@@ -139,7 +140,7 @@ func acceptedLanguages(h http.Header) (accepted []language) {
 	return accepted
 }
 
-// covers reports whether a tag is a language or a variant of it.
+// covers reports whether tag is language or one of its variants. For example, es covers es-AR.
 func covers(language, tag string) bool {
 	n := len(language)
 	return n > 0 && (len(tag) == n || (len(tag) > n && tag[n] == '-')) && strings.EqualFold(tag[:n], language)

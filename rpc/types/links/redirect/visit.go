@@ -8,8 +8,6 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"github.com/holdfastdb/holdfast/rpc/types/links/target"
-
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/links"
@@ -19,79 +17,84 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/links/clicks"
 	"github.com/holdfastdb/holdfast/rpc/types/links/domains"
 	"github.com/holdfastdb/holdfast/rpc/types/links/shards"
+	"github.com/holdfastdb/holdfast/rpc/types/links/target"
 )
 
 const (
-	// A client may enter maxGuesses wrong passwords for a link, and then one in each guessInterval.
+	// A client may enter maxGuesses wrong passwords for a link, and then one per guessInterval.
 	maxGuesses    = 10
 	guessInterval = time.Minute
 	maxFormBytes  = 4 << 10
 )
 
-// visit is one request.
+// visit is the state of one request. Only that request's goroutine uses it.
 type visit struct {
 	*Site
-	w        http.ResponseWriter
-	r        *http.Request
-	now      time.Time
-	addr     netip.Addr
-	host     endpoint
-	domain   *pb.Domain
-	key      cache.Key
-	password string // from a submitted form
-	unlocked string // the hash that the password has matched
-	preview  bool
-	metered  bool // the limit on misses applies
+	w            http.ResponseWriter
+	r            *http.Request
+	now          time.Time
+	addr         netip.Addr
+	host         endpoint
+	domain       *pb.Domain
+	key          cache.Key
+	password     string // from a submitted form
+	verifiedHash string // the hash against which password has been verified
+	preview      bool   // the path ends with +
+	metered      bool   // the limit on unknown codes applies to this client
 }
 
 // Serve implements serve.Site.
 func (s *Site) Serve(w http.ResponseWriter, r *http.Request, public bool) {
 	v := visit{Site: s, w: w, r: r, addr: s.clientAddr(r), host: endpointOf(r.Host)}
 	if r.Method == http.MethodOptions || r.Method == http.MethodTrace || r.Method == http.MethodConnect {
-		v.refuseMethod()
+		v.rejectMethod()
 		return
 	}
 
-	if v.isPrefetch() { // the browser asks again when the person follows the link
+	if v.isPrefetch() { // the browser repeats the request when the user follows the link
 		v.show(pagePrefetch)
 		return
 	}
 
-	if r.Method == http.MethodPost { // before the link is read, so that a slow body cannot outlast a takedown
+	// Read the form before the link, so that a client cannot hold on to a link past its takedown by sending the body slowly.
+	if r.Method == http.MethodPost {
 		r.Body = http.MaxBytesReader(w, r.Body, maxFormBytes)
 		v.password = r.PostFormValue("password")
 	}
 
 	v.now = time.Now()
 
-	// Local callers of the API can list all links anyway. Other clients over the limit are refused existing links too,
-	// or they could still tell which codes exist.
-	if v.metered = s.misses != nil && (public || !v.addr.IsLoopback()); v.metered {
+	// Loopback clients of the API listener are exempt, because they can list all links anyway. A client over the limit is
+	// rejected for existing links too; otherwise it could still tell which codes exist.
+	v.metered = s.misses != nil && (public || !v.addr.IsLoopback())
+	if v.metered {
 		if wait := s.misses.wait(clientOf(v.addr, ""), v.now); wait > 0 {
 			v.retryAfter(wait, pageMisses)
 			return
 		}
 	}
 
-	if v.domain = s.parts.Domains.Own(v.host.host); v.domain == nil {
+	v.domain = s.parts.Domains.Own(v.host.host)
+	if v.domain == nil {
 		v.domain = s.parts.Domains.Default()
 	}
 
 	v.key.Domain = domains.Stored(v.domain)
 	path := strings.TrimPrefix(r.URL.Path, "/")
-	if (path == "" || path == "/") && v.leave(v.domain.RootUrl, "root") {
+	if (path == "" || path == "/") && v.redirectToFallback(v.domain.RootUrl, "root") {
 		return
 	}
 
-	v.answer(v.findNear(path))
+	v.respond(v.findLenient(path))
 }
 
-// maxClinging is the number of characters that findNear drops from the end of a path.
-const maxClinging = 4
+// maxTrailingPunct is the maximum number of punctuation characters that findLenient strips from the end of a path.
+const maxTrailingPunct = 4
 
-// findNear returns the link of a path. If there is none, it drops the path of the base URL, which a proxy may have left there,
-// and then one character after the other that may cling to the code.
-func (v *visit) findNear(path string) (*cache.Link, error) {
+// findLenient returns the link for a path, tolerating two kinds of noise. If there is no exact match, it strips the path
+// prefix of the base URL, which a proxy may have left in place. Then it strips trailing punctuation, one character at a
+// time.
+func (v *visit) findLenient(path string) (*cache.Link, error) {
 	l, err := v.findAt(path)
 	missing := func() bool { return err != nil && serve.KindOf(err) == serve.NotFound }
 	if !missing() {
@@ -103,7 +106,7 @@ func (v *visit) findNear(path string) (*cache.Link, error) {
 		l, err = v.findAt(path)
 	}
 
-	for n := 0; n < maxClinging && missing() && target.EndsClinging(path); n++ {
+	for n := 0; n < maxTrailingPunct && missing() && target.HasTrailingPunct(path); n++ {
 		_, size := utf8.DecodeLastRuneInString(path)
 		path = path[:len(path)-size]
 		l, err = v.findAt(path)
@@ -111,13 +114,13 @@ func (v *visit) findNear(path string) (*cache.Link, error) {
 	return l, err
 }
 
-// findAt returns the link that a path names.
+// findAt returns the link with exactly this path, and sets v.key.Code and v.preview.
 func (v *visit) findAt(path string) (*cache.Link, error) {
 	v.key.Code, v.preview = strings.CutSuffix(strings.TrimSuffix(path, "/"), "+") // some programs add a slash
 	return v.find()
 }
 
-// isPrefetch reports whether a browser says that it loads the link in advance.
+// isPrefetch reports whether the browser has marked the request as a prefetch.
 func (v *visit) isPrefetch() bool {
 	for _, name := range [...]string{"Sec-Purpose", "Purpose", "X-Purpose", "X-Moz"} {
 		if purpose := v.header(name); strings.HasPrefix(purpose, "prefetch") || purpose == "preview" {
@@ -127,7 +130,8 @@ func (v *visit) isPrefetch() bool {
 	return false
 }
 
-// takesMethod reports whether a link can redirect the request. Only 307 and 308 pass on every method.
+// takesMethod reports whether the link can redirect the request's method. Methods other than GET, HEAD and POST need
+// status 307 or 308, which preserve the method.
 func (v *visit) takesMethod(l *cache.Link) bool {
 	if m := v.r.Method; m == http.MethodGet || m == http.MethodHead || m == http.MethodPost {
 		return true
@@ -135,13 +139,13 @@ func (v *visit) takesMethod(l *cache.Link) bool {
 	return (l.Status == http.StatusTemporaryRedirect || l.Status == http.StatusPermanentRedirect) && l.PasswordHash() == "" && !v.preview
 }
 
-func (v *visit) refuseMethod() {
+func (v *visit) rejectMethod() {
 	v.w.Header().Set("Allow", "GET, HEAD, POST")
 	v.show(pageMethod)
 }
 
-// answer follows the link that find has returned.
-func (v *visit) answer(l *cache.Link, err error) {
+// respond writes the response for the result of find.
+func (v *visit) respond(l *cache.Link, err error) {
 	if err != nil {
 		v.fail(err)
 	} else {
@@ -166,23 +170,29 @@ func (v *visit) header(name string) string {
 	return ""
 }
 
-// looksOnly reports whether the request is no click.
-func (v *visit) looksOnly() bool { return v.preview || v.r.Method == http.MethodHead }
+// isPreviewOrHead reports whether the request is a preview or a HEAD request, neither of which counts as a click.
+func (v *visit) isPreviewOrHead() bool { return v.preview || v.r.Method == http.MethodHead }
 
 var errNoLink = fsm.Errorf(fsm.NotFound, "no link can have this address")
 
+// find returns the link for v.key, from the cache if possible.
 func (v *visit) find() (*cache.Link, error) {
-	// A copy does not know whether clicks are left. That does not matter if admit is the next step.
-	if l := v.cache.Get(v.key, v.now); l != nil && (!l.Limited() || (!v.looksOnly() && l.PasswordHash() == v.unlocked)) {
-		return l, nil
+	// A cached link does not know how many clicks are left. With a click limit, it is therefore usable only if the next step
+	// is admit, which asks the shard.
+	if l := v.cache.Get(v.key, v.now); l != nil {
+		admitIsNext := !v.isPreviewOrHead() && l.PasswordHash() == v.verifiedHash
+		if !l.Limited() || admitIsNext {
+			return l, nil
+		}
 	}
+
 	if v.key.Code == "" || serve.CheckLongText("code", v.key.Code, domains.MaxAlias) != nil {
 		return nil, errNoLink
 	}
 	return v.cache.Load(v.r.Context(), v.key)
 }
 
-// fail answers a request whose link is unknown or cannot be read.
+// fail responds to a request whose link is unknown or cannot be read.
 func (v *visit) fail(err error) {
 	if serve.KindOf(err) != serve.NotFound {
 		v.retryAfter(time.Second, pageUnavailable)
@@ -196,41 +206,43 @@ func (v *visit) fail(err error) {
 	v.notFound()
 }
 
-// follow checks switch, time, click limit, password and rules, in this order.
+// follow responds to a request for an existing link. It checks the link's state, the method and the password, then
+// chooses the target, and finally enforces the click limit.
 func (v *visit) follow(l *cache.Link) {
 	switch {
 	case !l.Open(v.now):
 		v.show(pageGone)
 		return
 	case !v.takesMethod(l):
-		v.refuseMethod()
+		v.rejectMethod()
 		return
 	case v.preview && (l.Limited() || l.PasswordHash() != ""):
 		v.showPreview("")
 		return
-	case l.PasswordHash() != "" && l.PasswordHash() != v.unlocked:
-		if v.unlock(l.PasswordHash()) { // this can take seconds, in which the link may expire or be taken down
-			v.unlocked = l.PasswordHash()
+	case l.PasswordHash() != "" && l.PasswordHash() != v.verifiedHash:
+		// Verifying can take seconds, during which the link may expire or be taken down, so it is read again.
+		if v.unlock(l.PasswordHash()) {
+			v.verifiedHash = l.PasswordHash()
 			v.now = time.Now()
-			v.answer(v.find())
+			v.respond(v.find())
 		}
 		return
 	}
 
 	switch to := v.location(l); {
-	case to == nil:
+	case to == nil: // location has already responded
 	case v.preview:
 		v.showPreview(to[0])
 	case !l.Limited():
-		v.pass(l, to, false)
-	case v.looksOnly():
+		v.redirectAndRecord(l, to, false)
+	case v.isPreviewOrHead():
 		v.showPreview("")
 	default:
 		v.admit(l.PasswordHash())
 	}
 }
 
-// unlock reports whether the visitor has sent the right password. If not, it answers the request.
+// unlock reports whether the visitor has sent the correct password. If not, it writes the response.
 func (v *visit) unlock(hash string) bool {
 	if v.r.Method != http.MethodPost {
 		v.show(pagePassword)
@@ -247,20 +259,22 @@ func (v *visit) unlock(hash string) bool {
 	ctx, cancel := context.WithTimeout(v.r.Context(), serve.RequestTimeout)
 	defer cancel()
 
-	right, err := v.parts.Passwords.Verify(ctx, hash, v.password)
-	if err == nil && !right {
+	correct, err := v.parts.Passwords.Verify(ctx, hash, v.password)
+	if err == nil && !correct {
 		v.show(pageWrongPassword)
 		return false
 	}
 
+	// Only a wrong password costs a token.
 	v.guesses.refund(c)
 	if err != nil {
 		v.fail(err)
 	}
-	return right
+	return correct
 }
 
-// admit redirects only if the shard confirms that it has counted the click. It uses the link that the shard returns.
+// admit handles a click on a link with a click limit. It redirects only after the shard has counted the click, and uses
+// the link that the shard returns instead of the cached one.
 func (v *visit) admit(hash string) {
 	ctx, cancel := context.WithTimeout(v.r.Context(), serve.RequestTimeout)
 	defer cancel()
@@ -274,13 +288,13 @@ func (v *visit) admit(hash string) {
 
 	l := cache.Compact(out.Link)
 	if l.Gone || !out.Counted {
-		v.cache.Forget(v.key) // the next copy refuses visitors without a write in the shard
+		v.cache.Forget(v.key) // once reloaded, the link rejects visitors without a write in the shard
 	}
 
 	switch {
 	case out.Counted:
 		if to := v.location(l); to != nil {
-			v.pass(l, to, true)
+			v.redirectAndRecord(l, to, true)
 		}
 	case l.Gone:
 		v.show(pageGone)
@@ -289,23 +303,23 @@ func (v *visit) admit(hash string) {
 	}
 }
 
-// pass redirects the visitor and records the click.
-func (v *visit) pass(l *cache.Link, to []string, admitted bool) {
+// redirectAndRecord redirects the visitor and records the click. admitted means that the shard has already counted it.
+func (v *visit) redirectAndRecord(l *cache.Link, to []string, admitted bool) {
 	status := int(l.Status)
 	caching := noStore
 	referrer := originOnly
 
 	switch {
 	case l.PasswordHash() != "" || (v.password != "" && len(v.r.PostForm) == 1):
-		// After 307 or 308, the browser would send the password to the target, even one that the link no longer has.
-		// A form with other fields is not ours, and is meant for the target.
+		// After a 307 or 308, the browser would post the password to the target, even if the link no longer has one. A form with
+		// other fields is not the password form, and is meant for the target.
 		status = http.StatusSeeOther
 		referrer = noReferrer
 	case l.Conditions == nil && (status == http.StatusMovedPermanently || status == http.StatusPermanentRedirect):
-		caching = briefly
+		caching = cacheBriefly
 	}
 
-	if !v.looksOnly() {
+	if !v.isPreviewOrHead() {
 		v.parts.Clicks.Record(clicks.Click{
 			Link: &l.Ref, At: v.now, Addr: v.addr, Admitted: admitted,
 			UserAgent: v.header("User-Agent"), Referrer: v.header("Referer"), AcceptLanguage: v.header("Accept-Language"),

@@ -89,11 +89,11 @@ func run(t *testing.T, given settings, f func(*testing.T, *site)) {
 
 func (s *site) api(method, path, body string, want int) map[string]any {
 	s.t.Helper()
-	got, answer := s.REST(method, "/api/v1/"+path, body)
+	got, respBody := s.REST(method, "/api/v1/"+path, body)
 	if got != want {
-		s.t.Fatalf("%s %s %s: got %d %v, want %d", method, path, body, got, answer, want)
+		s.t.Fatalf("%s %s %s: got %d %v, want %d", method, path, body, got, respBody, want)
 	}
-	return answer
+	return respBody
 }
 
 // create creates a link to shop with further fields in JSON.
@@ -203,7 +203,7 @@ func TestNodeThatIsCutOffStopsRedirecting(t *testing.T) {
 	})
 }
 
-func TestLimitCountsEarlierClicksAndThoseWithLostAnswers(t *testing.T) {
+func TestLimitCountsEarlierClicksAndThoseWithLostResponses(t *testing.T) {
 	run(t, settings{}, func(t *testing.T, s *site) {
 		s.create("docs")
 		s.warm("docs")
@@ -217,7 +217,7 @@ func TestLimitCountsEarlierClicksAndThoseWithLostAnswers(t *testing.T) {
 		s.expect("GET /docs", 410, "")
 		s.expect("HEAD /docs", 410, "")
 		if n := s.Of("docs").Entries - entries; n != 0 {
-			t.Errorf("refused visitors caused %d writes", n)
+			t.Errorf("rejected visitors caused %d writes", n)
 		}
 	})
 }
@@ -247,7 +247,7 @@ func TestWrongPasswordsAreLimitedForEachClient(t *testing.T) {
 		s.expect("GET /docs?password=x", 200, "")
 
 		for range 10 {
-			s.expect("POST /docs password=%00", 403, "") // refused without the cost of bcrypt
+			s.expect("POST /docs password=%00", 403, "") // rejected without the cost of bcrypt
 		}
 
 		s.expect("POST /docs password=x", 429, "")

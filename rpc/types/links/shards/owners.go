@@ -5,12 +5,13 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 )
 
-// Owners returns the patterns of the owners for whose links p has a role, for an Address or a Scan.
+// Owners returns the patterns that match the owners on whose links p has a role. They go into an Address or a Scan.
 func Owners(p *access.Principal, role access.Role) []string {
 	return tenant.Of(p, role, access.Links).Patterns()
 }
 
-// KeepTakenDown reports whether the commands of p must not free the codes of links that are taken down.
+// KeepTakenDown reports whether p is forbidden to free the code of a link that is taken down. Only an admin of all links
+// may.
 func KeepTakenDown(p *access.Principal) bool {
 	return !p.MayAll(access.Admin, access.Links, "")
 }

@@ -17,7 +17,7 @@ func Home(l *pb.Link) uint16 { return routing.Slot(links.RefOf(l).FirstCode) }
 // Overlap reports whether two ranges share a slot.
 func Overlap(a, b fsm.Slots) bool { return a.First <= b.Last && b.First <= a.Last }
 
-// Owner returns the shard that has a slot in a topology, which may be nil.
+// Owner returns the shard that owns a slot. It returns serve.ErrNoTopology if t is nil or has no such shard.
 func Owner(t *catalog.Topology, slot uint16) (*catalog.Shard, error) {
 	for i := 0; t != nil && i < len(t.Shards); i++ {
 		if t.Shards[i].Slots().Has(slot) {
@@ -27,7 +27,7 @@ func Owner(t *catalog.Topology, slot uint16) (*catalog.Shard, error) {
 	return nil, serve.ErrNoTopology
 }
 
-// root returns the ancestor of a shard with which the cluster began.
+// root returns the initial shard of the cluster from which a shard descends through splits.
 func root(t *catalog.Topology, shard uint32) uint32 {
 	for t != nil {
 		i := slices.IndexFunc(t.Shards, func(s catalog.Shard) bool { return s.ID == shard })
@@ -39,7 +39,7 @@ func root(t *catalog.Topology, shard uint32) uint32 {
 	return shard
 }
 
-// Original returns the slots that shared a shard with a slot when the cluster began. Splits do not change them.
+// Original returns the slot range of the initial shard that contained slot. Splits do not change the result.
 func Original(t *catalog.Topology, slot uint16) fsm.Slots {
 	all := fsm.OneSlot(slot)
 	if owner, err := Owner(t, slot); err == nil {

@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// calendar is the range of a request and its division into intervals.
+// calendar is the time range of a request and its division into intervals.
 type calendar struct {
 	from, to time.Time // to is exclusive
 	allTime  bool
@@ -19,20 +19,20 @@ type calendar struct {
 	zone     *time.Location
 }
 
-func calendarOf(q *pb.StatsRequest) (c calendar, err error) {
-	c = calendar{from: timeOf(0), to: time.UnixMilli(serve.LastMoment + 1), allTime: q.From+q.To == "", interval: cmp.Or(q.Interval, "day")}
+func calendarOf(req *pb.StatsRequest) (c calendar, err error) {
+	c = calendar{from: timeOf(0), to: time.UnixMilli(serve.LastMoment + 1), allTime: req.From+req.To == "", interval: cmp.Or(req.Interval, "day")}
 	if !slices.Contains([]string{"hour", "day", "month"}, c.interval) {
-		return c, serve.Invalidf("interval %.64q: use hour, day or month", q.Interval)
+		return c, serve.Invalidf("interval %.64q: use hour, day or month", req.Interval)
 	}
 
-	name := cmp.Or(q.TimeZone, "UTC")
+	name := cmp.Or(req.TimeZone, "UTC")
 
 	// Local and localtime are the zone of the machine, which can differ between nodes.
 	if c.zone, err = time.LoadLocation(name); err != nil || c.zone == time.Local || name[0] < 'A' || name[0] > 'Z' {
 		return c, serve.Invalidf("time_zone %.64q: use a name such as Europe/Zurich", name)
 	}
 
-	err = cmp.Or(c.parse(&c.from, "from", q.From, 0), c.parse(&c.to, "to", q.To, 1))
+	err = cmp.Or(c.parse(&c.from, "from", req.From, 0), c.parse(&c.to, "to", req.To, 1))
 	if err == nil && !c.from.Before(c.to) {
 		err = serve.Invalidf("the range is empty: from must be before to")
 	}
@@ -81,8 +81,8 @@ func (c calendar) start(t time.Time) time.Time {
 	return c.startOfDay(year, month, day)
 }
 
-// place returns the start of the interval in which a period is counted, and whether all of the period is in that
-// interval and in the range.
+// place returns the start of the interval in which a period is counted, and whether the period lies entirely within both
+// that interval and the range.
 func (c calendar) place(p *pb.Period) (start time.Time, exact bool) {
 	first := timeOf(p.FirstHour)
 	last := timeOf(p.FirstHour + p.Hours).Add(-1)
@@ -101,9 +101,9 @@ func (c calendar) place(p *pb.Period) (start time.Time, exact bool) {
 }
 
 func (c calendar) query(link *pb.Ref) *pb.PeriodsQuery {
-	q := &pb.PeriodsQuery{Ref: link, FromHour: hourOf(c.from), ToHour: hourOf(c.to.Add(time.Hour - 1)), AllTime: c.allTime}
-	q.Hourly = c.interval == "hour" || c.zone != time.UTC || q.FromHour%24 != 0 || q.ToHour%24 != 0
-	return q
+	req := &pb.PeriodsQuery{Ref: link, FromHour: hourOf(c.from), ToHour: hourOf(c.to.Add(time.Hour - 1)), AllTime: c.allTime}
+	req.Hourly = c.interval == "hour" || c.zone != time.UTC || req.FromHour%24 != 0 || req.ToHour%24 != 0
+	return req
 }
 
 func (c calendar) format(t time.Time) string { return t.In(c.zone).Format(time.RFC3339) }

@@ -6,8 +6,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/links"
 )
 
-// estimate returns the number of visitors who made some clicks. It is algorithm 6 in Ertl, "New cardinality estimation
-// algorithms for HyperLogLog sketches" (2017), which needs no correction for small or large numbers.
+// estimate returns the number of unique visitors in a sketch, capped at the number of clicks. It is algorithm 6 in Ertl,
+// "New cardinality estimation algorithms for HyperLogLog sketches" (2017), which needs no bias correction.
 func estimate(r *links.Registers, clicks uint32) uint32 {
 	var counts [links.MaxRank + 1]int
 	for _, rank := range r {

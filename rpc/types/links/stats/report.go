@@ -19,20 +19,20 @@ const (
 	otherValue   = "other"
 )
 
-// report adds up periods, oldest first.
+// report aggregates periods, which must be added oldest first.
 type report struct {
 	calendar
 	excludeBots bool
 
-	answer        *pb.StatsResponse
+	resp          *pb.StatsResponse
 	breakdowns    [links.Dimensions]map[string]uint32
 	visitors      links.Registers
-	point         *pb.StatsPoint // the end of the series, not yet in answer
+	point         *pb.StatsPoint // the last point of the series, not yet in resp
 	pointVisitors links.Registers
 }
 
 func newReport(c calendar, excludeBots bool) *report {
-	r := &report{calendar: c, excludeBots: excludeBots, answer: &pb.StatsResponse{Interval: c.interval, TimeZone: c.zone.String()}}
+	r := &report{calendar: c, excludeBots: excludeBots, resp: &pb.StatsResponse{Interval: c.interval, TimeZone: c.zone.String()}}
 	for i := range r.breakdowns {
 		r.breakdowns[i] = make(map[string]uint32)
 	}
@@ -62,9 +62,9 @@ func (r *report) tallies(p *pb.Period) (list []*pb.Tally) {
 
 func (r *report) addTotals(p *pb.Period) {
 	for _, t := range r.tallies(p) {
-		r.answer.Clicks = links.Sum(r.answer.Clicks, t.Clicks)
+		r.resp.Clicks = links.Sum(r.resp.Clicks, t.Clicks)
 		if t == p.Bots {
-			r.answer.BotClicks = links.Sum(r.answer.BotClicks, t.Clicks)
+			r.resp.BotClicks = links.Sum(r.resp.BotClicks, t.Clicks)
 		}
 
 		r.visitors.Merge(t.Visitors)
@@ -95,25 +95,29 @@ func (r *report) addToSeries(p *pb.Period) {
 		}
 		r.point.Clicks = links.Sum(r.point.Clicks, t.Clicks)
 		r.pointVisitors.Merge(t.Visitors)
-		r.answer.Approximate = r.answer.Approximate || !exact
+		r.resp.Approximate = r.resp.Approximate || !exact
 	}
 }
 
 func (r *report) endPoint() {
 	if r.point != nil {
 		r.point.UniqueVisitors = estimate(&r.pointVisitors, r.point.Clicks)
-		r.answer.Series = append(r.answer.Series, r.point)
+		r.resp.Series = append(r.resp.Series, r.point)
 		clear(r.pointVisitors[:])
 	}
 }
 
 func (r *report) finish() *pb.StatsResponse {
 	r.endPoint()
-	a := r.answer
-	a.UniqueVisitors = estimate(&r.visitors, a.Clicks)
-	a.Countries, a.Devices, a.Browsers = r.ranked(links.Country), r.ranked(links.Device), r.ranked(links.Browser)
-	a.Systems, a.Referrers, a.Languages = r.ranked(links.System), r.ranked(links.Referrer), r.ranked(links.Language)
-	return a
+	resp := r.resp
+	resp.UniqueVisitors = estimate(&r.visitors, resp.Clicks)
+	resp.Countries = r.ranked(links.Country)
+	resp.Devices = r.ranked(links.Device)
+	resp.Browsers = r.ranked(links.Browser)
+	resp.Systems = r.ranked(links.System)
+	resp.Referrers = r.ranked(links.Referrer)
+	resp.Languages = r.ranked(links.Language)
+	return resp
 }
 
 func (r *report) ranked(dimension int) (list []*pb.StatsValue) {

@@ -1,5 +1,5 @@
-// Package stats implements the service that reports the clicks of short links. Shards store hours and days of UTC. This
-// package adds them up for the range and the time zone of a request.
+// Package stats implements the service that reports click statistics. Shards store hourly and daily totals in UTC, and
+// this package aggregates them for the range and time zone of a request.
 package stats
 
 import (
@@ -35,7 +35,7 @@ func Ops(n serve.Node, ds *domains.Domains, r *clicks.Recorder) []serve.Op {
 	}
 }
 
-// find returns a link and its shard, after the clicks that wait on this node have reached the shard.
+// find returns a link and its shard. It also flushes this node's pending clicks to that shard, on a best-effort basis.
 func (s *service) find(ctx context.Context, role access.Role, domain, code string) (*pb.Link, uint32, error) {
 	a, err := s.domains.AddressFor(access.From(ctx), role, domain, code)
 	if err != nil {
@@ -55,18 +55,18 @@ func (s *service) find(ctx context.Context, role access.Role, domain, code strin
 	return out.Link, shard, err
 }
 
-func (s *service) stats(ctx context.Context, q *pb.StatsRequest) (*pb.StatsResponse, error) {
-	c, err := calendarOf(q)
+func (s *service) stats(ctx context.Context, req *pb.StatsRequest) (*pb.StatsResponse, error) {
+	c, err := calendarOf(req)
 	if err != nil {
 		return nil, err
 	}
 
-	l, shard, err := s.find(ctx, access.Read, q.Domain, q.ShortCode)
+	l, shard, err := s.find(ctx, access.Read, req.Domain, req.ShortCode)
 	if err != nil {
 		return nil, err
 	}
 
-	r := newReport(c, q.ExcludeBots)
+	r := newReport(c, req.ExcludeBots)
 	for query := c.query(links.RefOf(l)); ; {
 		page := new(pb.Periods)
 		if err := shards.Once(s.node).Do(ctx, shard, links.OpPeriods, query, page); err != nil {
@@ -74,34 +74,36 @@ func (s *service) stats(ctx context.Context, q *pb.StatsRequest) (*pb.StatsRespo
 		}
 
 		r.addPage(page)
-		if query.FromHour, query.AllTime = page.NextHour, false; page.NextHour != 0 {
+		query.FromHour = page.NextHour
+		query.AllTime = false
+		if page.NextHour != 0 {
 			continue
 		}
 
-		answer := r.finish()
-		answer.LinkClicks = page.LinkClicks
+		resp := r.finish()
+		resp.LinkClicks = page.LinkClicks
 		if kept := timeOf(page.KeptFrom); kept.After(l.CreatedAt.AsTime()) {
-			answer.KeptFrom = c.format(kept)
+			resp.KeptFrom = c.format(kept)
 		}
-		return answer, nil
+		return resp, nil
 	}
 }
 
-func (s *service) statsCSV(ctx context.Context, q *pb.StatsRequest) (*pb.StatsFile, error) {
-	r, err := s.stats(ctx, q)
+func (s *service) statsCSV(ctx context.Context, req *pb.StatsRequest) (*pb.StatsFile, error) {
+	r, err := s.stats(ctx, req)
 	if err != nil {
 		return nil, err
 	}
 	return &pb.StatsFile{ContentType: "text/csv; charset=utf-8", Data: csvOf(r)}, nil
 }
 
-func (s *service) deleteStats(ctx context.Context, q *pb.DeleteStatsRequest) (*pb.DeleteStatsResponse, error) {
-	l, _, err := s.find(ctx, access.Write, q.Domain, q.ShortCode)
+func (s *service) deleteStats(ctx context.Context, req *pb.DeleteStatsRequest) (*pb.DeleteStatsResponse, error) {
+	l, _, err := s.find(ctx, access.Write, req.Domain, req.ShortCode)
 	if err != nil {
 		return nil, err
 	}
 
-	caller, err := serve.CallerOf(ctx, s.node, q)
+	caller, err := serve.CallerOf(ctx, s.node, req)
 	if err != nil {
 		return nil, err
 	}

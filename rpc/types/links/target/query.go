@@ -7,8 +7,8 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
 )
 
-// WithQuery adds the parameters of a query to a canonical URL. They replace parameters of the same name. All bytes stay as they
-// are, except for a # in the query, which would begin a fragment.
+// WithQuery adds the parameters of a query string to a canonical URL, replacing parameters of the same name. Nothing is
+// re-encoded, except for a # in the query, which would begin a fragment.
 func WithQuery(canonical, query string) string {
 	if query == "" {
 		return canonical

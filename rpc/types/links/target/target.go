@@ -1,5 +1,5 @@
-// Package target reads the URLs to which short links lead. It reads them as browsers do, by the WHATWG URL Standard, so
-// that the host that was checked is the host that visitors reach.
+// Package target parses and normalizes the target URLs of short links. It follows the WHATWG URL Standard, as browsers
+// do, so that the host that was checked is the host that visitors reach.
 package target
 
 import (
@@ -16,19 +16,19 @@ import (
 	"golang.org/x/net/idna"
 )
 
-// MaxBytes is the maximum length of a URL. Many proxies refuse longer headers.
+// MaxBytes is the maximum length of a URL. Many proxies reject longer headers.
 const MaxBytes = 8192
 
 var errURL = errors.New("use an http or https URL with a valid host and port, such as https://example.com/page")
 
-var parser = url.NewParser(url.WithPreParseHostFunc(refuseMisread))
+var parser = url.NewParser(url.WithPreParseHostFunc(rejectMisread))
 
 // misread matches hosts that the library, unlike browsers, turns into other hosts: those with repeated brackets, and
 // those that look like IPv4 addresses but have signs. It would read -1 as 255.255.255.255.
 var misread = regexp.MustCompile(`\[\[|\]\]|(^|\.)(0?[+-]\d+|0x[+-][\da-f]+)(\.(\d+|0x[\da-f]*))*\.?$`)
 
-// refuseMisread replaces a host that the library would misread by one that it refuses.
-func refuseMisread(_ *url.Url, host string) string {
+// rejectMisread replaces a host that the library would misparse with one that it rejects.
+func rejectMisread(_ *url.Url, host string) string {
 	name, _ := neturl.PathUnescape(host) // the library reports the errors of both steps
 	name, _ = idna.Lookup.ToUnicode(name)
 	if strings.ContainsAny(name, "[+-") && misread.MatchString(name) {
@@ -77,8 +77,8 @@ func Host(canonical string) (host, port string) {
 	return SplitHost(authority)
 }
 
-// SplitHost splits a Host header. The host has one spelling: lower case, without brackets and final dots, and IPv4 for an
-// IPv4-mapped address.
+// SplitHost splits a Host header into host and port. The host is normalized: lower case, without brackets or trailing
+// dots, and with an IPv4-mapped address converted to IPv4.
 func SplitHost(authority string) (host, port string) {
 	host = authority
 	if i := strings.LastIndexByte(host, ':'); i > strings.LastIndexByte(host, ']') {
@@ -96,7 +96,7 @@ func SplitHost(authority string) (host, port string) {
 // maxName is the maximum length of a name in the DNS.
 const maxName = 253
 
-// HostName returns a host name that a person wrote in the form of SplitHost.
+// HostName validates a host name from user input and normalizes it as SplitHost does.
 func HostName(text string) (string, error) {
 	canonical, err := Canonical("http://" + text)
 	host, _ := Host(canonical)
@@ -106,7 +106,7 @@ func HostName(text string) (string, error) {
 	return host, nil
 }
 
-// IP returns the address if a host in the form of SplitHost is one.
+// IP parses a host, normalized by SplitHost, as an IP address, and reports whether it is one.
 func IP(host string) (netip.Addr, bool) {
 	if strings.TrimRight(host, "0123456789") == host && !strings.Contains(host, ":") {
 		return netip.Addr{}, false // ParseAddr would allocate an error
@@ -115,8 +115,9 @@ func IP(host string) (netip.Addr, bool) {
 	return ip, err == nil
 }
 
-// EndsClinging reports whether the last character of a path may belong to the text around a pasted link.
-func EndsClinging(path string) bool {
+// HasTrailingPunct reports whether a path ends in punctuation, white space or an invisible character, which may belong to the
+// text around a pasted link.
+func HasTrailingPunct(path string) bool {
 	r, _ := utf8.DecodeLastRuneInString(path)
 	return r != '_' && r != '-' && (unicode.In(r, unicode.Punct, unicode.White_Space, unicode.Cf) || r == '>' || r == '`')
 }

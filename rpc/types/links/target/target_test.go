@@ -42,7 +42,7 @@ func TestURLsAreReadAsTheStandardSays(t *testing.T) {
 		}
 
 		if strings.HasSuffix(v.Hostname, "xn--pokxncvks") || v.Hostname == "xn--" {
-			want = "" // the standard accepts these invalid Punycode labels, and the library refuses them
+			want = "" // the standard accepts these invalid Punycode labels, and the library rejects them
 		}
 
 		got, err := Canonical(v.Input)

@@ -17,7 +17,7 @@ func newDomain(c *cli.CLI) *cobra.Command {
 	}
 
 	settings := flags{
-		"base_url":         "what short URLs begin with (default: https://NAME)",
+		"base_url":         "prefix of short URLs (default: https://NAME)",
 		"root_url":         "where visitors of / are sent",
 		"not_found_url":    "where visitors of unknown codes are sent",
 		"not_found_page":   "HTML for unknown codes, at most 32 KiB",
@@ -45,7 +45,7 @@ func newDomain(c *cli.CLI) *cobra.Command {
 			Method: service + "GetDomain", Args: name, Columns: details, Vertical: true,
 		},
 		cli.Verb{
-			Use: "update NAME", Short: "Change a domain; an empty text or 0 restores a default",
+			Use: "update NAME", Short: "Change a domain; an empty string or 0 restores a default",
 			Example: `  holdfast link domain update go.example.com --not-found-page "$(cat 404.html)"`,
 			Method:  service + "UpdateDomain", Args: name, Columns: details, Vertical: true, Flags: settings,
 		},

@@ -15,7 +15,7 @@ import (
 )
 
 func newExport(c *cli.CLI) *cobra.Command {
-	q := &links.SearchRequest{PageSize: 1000}
+	req := &links.SearchRequest{PageSize: 1000}
 	var format string
 	cmd := &cobra.Command{
 		Use: "export [FILE]", Short: "Write links as CSV or JSON, with all settings and the hashes of passwords",
@@ -39,7 +39,7 @@ func newExport(c *cli.CLI) *cobra.Command {
 			}
 			defer cl.Close()
 
-			all := cl.Links().Export(cmd.Context(), q)
+			all := cl.Links().Export(cmd.Context(), req)
 			if file == "" {
 				return cli.WithExitCode(write(c.Stdout, all))
 			}
@@ -64,11 +64,11 @@ func newExport(c *cli.CLI) *cobra.Command {
 	}
 
 	cmd.Flags().StringVar(&format, "format", "", "csv or json (default: the extension of FILE, or csv)")
-	cli.AddFlags(cmd, q, filterFlags)
+	cli.AddFlags(cmd, req, filterFlags)
 	return cmd
 }
 
-// replaceFile writes a file that only its owner can read. If write fails, an existing file stays as it is.
+// replaceFile atomically writes a file that only its owner can read. If write fails, an existing file is left unchanged.
 func replaceFile(name string, write func(io.Writer) error) error {
 	if info, err := os.Lstat(name); err == nil && !info.Mode().IsRegular() {
 		return cli.UsageErrorf("%s is not a regular file: leave it out to write to standard output", name)

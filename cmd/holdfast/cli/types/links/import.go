@@ -28,12 +28,12 @@ import (
 const (
 	maxFileBytes = 1 << 30
 	batchLinks   = 1000
-	// A batch is sent when it reaches batchBytes, and no link is larger. So it stays below the 4 MiB of a request.
+	// A batch is sent once it reaches batchBytes, and no single link may be larger, so it stays below the 4 MiB request limit.
 	batchBytes = 1 << 20
 	// maxStalls is the number of attempts without progress after which an import stops.
 	maxStalls       = 5
 	parallelLookups = 64
-	maxIgnored      = 1000 // in JSON, each link can have other names
+	maxIgnored      = 1000 // bounds the list of ignored columns: in JSON, each link can have different field names
 )
 
 func newImport(c *cli.CLI) *cobra.Command {
@@ -103,7 +103,7 @@ type importer struct {
 	links   *links.Links
 	domain  *string
 	user    string
-	folders map[string]string                  // of base URLs, by domain
+	folders map[string]string                  // path prefixes of base URLs, by domain
 	planned map[[2]string]*links.CreateRequest // what a dry run would have created, by domain and code
 
 	DryRun         bool       `json:"dry_run"`
@@ -122,7 +122,7 @@ type lineNote struct {
 	Detail string `json:"detail"`
 }
 
-// item is a record and what became of it.
+// item is a record together with the outcome of importing it.
 type item struct {
 	linkfile.Record
 	created, taken bool
@@ -159,7 +159,8 @@ func (im *importer) run(ctx context.Context, data []byte, progress *cli.Progress
 			}
 		}
 
-		batch, size = append(batch, &item{Record: r}), size+r.Link.SizeVT()
+		batch = append(batch, &item{Record: r})
+		size += r.Link.SizeVT()
 		if len(batch) == batchLinks || size >= batchBytes {
 			if err := im.flush(ctx, batch); err != nil {
 				return err
@@ -173,13 +174,16 @@ func (im *importer) run(ctx context.Context, data []byte, progress *cli.Progress
 	return im.flush(ctx, batch)
 }
 
-// prepare applies the flags to a link, and makes sure that sending it twice creates it once.
+// prepare applies the flags to a link, and ensures that importing it is idempotent.
 func (im *importer) prepare(l *links.CreateRequest) error {
 	if im.domain != nil {
 		l.Domain = *im.domain
 	}
 
-	l.UserId, l.Reuse, l.Imported = cmp.Or(l.UserId, im.user), l.Alias == "", cmp.Or(l.Imported, new(links.Imported))
+	l.UserId = cmp.Or(l.UserId, im.user)
+	l.Reuse = l.Alias == ""
+	l.Imported = cmp.Or(l.Imported, new(links.Imported))
+
 	off := (l.Active != nil && !*l.Active) || l.Imported.TakedownReason != ""
 	switch {
 	case l.SizeVT() > batchBytes:
@@ -264,7 +268,7 @@ func (im *importer) plan(batch []*item) {
 
 var errTaken = errors.New("the code is taken by a link with another target, owner or password")
 
-// create sends links until each is created or has an error.
+// create sends the links of a batch, and retries until each is created or has a permanent error.
 func (im *importer) create(ctx context.Context, batch []*item) error {
 	send := im.links.CreateBatch
 	if im.DryRun {
@@ -272,29 +276,30 @@ func (im *importer) create(ctx context.Context, batch []*item) error {
 	}
 
 	for stalls := 0; ; {
-		var open []*item
-		q := new(links.CreateBatchRequest)
+		var pending []*item
+		req := new(links.CreateBatchRequest)
 		for _, it := range batch {
 			if it.Err == nil && it.Link != nil && !it.created {
-				open, q.Links = append(open, it), append(q.Links, it.Link)
+				pending = append(pending, it)
+				req.Links = append(req.Links, it.Link)
 			}
 		}
 
-		if len(open) == 0 {
+		if len(pending) == 0 {
 			return nil
 		}
 		if err := sleep.For(ctx, time.Duration(stalls)*time.Second); err != nil {
 			return err
 		}
 
-		r, err := send(ctx, q)
+		resp, err := send(ctx, req)
 		if err != nil && !errors.Is(err, client.ErrOutcomeUnknown) {
 			return err
 		}
 
 		stalls++
-		for i, result := range r.GetResults() {
-			switch it, p := open[i], result.Error; {
+		for i, result := range resp.GetResults() {
+			switch it, p := pending[i], result.Error; {
 			case p == nil:
 				it.created = true
 				stalls = 0
@@ -342,23 +347,23 @@ func sameTarget(stored, written string) bool {
 	return stored == canonical
 }
 
-// differences names the settings in which visitors would notice a difference between a link and a request.
-func differences(old *links.Link, q *links.CreateRequest) (fields []string) {
+// differences lists the settings that differ between a link and a request in a way that affects visitors.
+func differences(old *links.Link, req *links.CreateRequest) (fields []string) {
 	sameRule := func(a, b *links.Rule) bool {
 		return sameTarget(a.LongUrl, b.LongUrl) && strings.EqualFold(a.Device, b.Device) &&
 			strings.EqualFold(a.Country, b.Country) && strings.EqualFold(a.Language, b.Language)
 	}
 
 	for name, same := range map[string]bool{
-		"active":          old.GetActive() == (q.Active == nil || *q.Active),
-		"expires_at":      old.ExpiresAt.AsTime().UnixMilli() == q.ExpiresAt.AsTime().UnixMilli(),
-		"max_clicks":      old.GetMaxClicks() == q.GetMaxClicks(),
-		"clicks":          q.MaxClicks == nil || old.Clicks >= q.Imported.Clicks,
-		"takedown_reason": (old.TakedownReason == "") == (q.Imported.TakedownReason == ""),
-		"redirect_status": old.RedirectStatus == cmp.Or(q.RedirectStatus, http.StatusFound),
-		"forward_query":   old.ForwardQuery == q.ForwardQuery,
-		"utm":             proto.Equal(cmp.Or(old.Utm, new(links.UTM)), cmp.Or(q.Utm, new(links.UTM))),
-		"rules":           slices.EqualFunc(old.Rules, q.Rules, sameRule),
+		"active":          old.GetActive() == (req.Active == nil || *req.Active),
+		"expires_at":      old.ExpiresAt.AsTime().UnixMilli() == req.ExpiresAt.AsTime().UnixMilli(),
+		"max_clicks":      old.GetMaxClicks() == req.GetMaxClicks(),
+		"clicks":          req.MaxClicks == nil || old.Clicks >= req.Imported.Clicks,
+		"takedown_reason": (old.TakedownReason == "") == (req.Imported.TakedownReason == ""),
+		"redirect_status": old.RedirectStatus == cmp.Or(req.RedirectStatus, http.StatusFound),
+		"forward_query":   old.ForwardQuery == req.ForwardQuery,
+		"utm":             proto.Equal(cmp.Or(old.Utm, new(links.UTM)), cmp.Or(req.Utm, new(links.UTM))),
+		"rules":           slices.EqualFunc(old.Rules, req.Rules, sameRule),
 	} {
 		if !same {
 			fields = append(fields, name)

@@ -119,7 +119,7 @@ func TestAnImportReportsBadLinesAndCanBeRepeated(t *testing.T) {
 
 func TestAnImportCanBeLargerThanARequest(t *testing.T) {
 	var text strings.Builder
-	for i := range 10 { // nodes refuse each of these, but must get to see them
+	for i := range 10 { // nodes reject each of these, but must get to see them
 		fmt.Fprintf(&text, "https://example.com/%s,large%d\n", strings.Repeat("x", 500<<10), i)
 	}
 

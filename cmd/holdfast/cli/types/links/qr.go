@@ -16,17 +16,18 @@ import (
 )
 
 func newQR(c *cli.CLI) *cobra.Command {
-	q := new(pb.QRCodeRequest)
+	req := new(pb.QRCodeRequest)
 	cmd := &cobra.Command{
 		Use: "qr CODE [FILE]", Short: "Draw the QR code of a link in the terminal, or save it as PNG or SVG",
 		Example: "  holdfast link qr home\n  holdfast link qr home home.png --size 1000 --error-correction H\n  holdfast link qr home --format svg",
 		Args:    cobra.RangeArgs(1, 2),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			file := fileOf(args[1:])
-			q.ShortCode, q.Format = args[0], cmp.Or(q.Format, extension(file), "text")
+			req.ShortCode = args[0]
+			req.Format = cmp.Or(req.Format, extension(file), "text")
 
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				image, err := pb.NewLinksClient(cl.Conn()).QRCode(ctx, q)
+				image, err := pb.NewLinksClient(cl.Conn()).QRCode(ctx, req)
 				if err != nil {
 					return err
 				}
@@ -41,7 +42,7 @@ func newQR(c *cli.CLI) *cobra.Command {
 		},
 	}
 
-	cli.AddFlags(cmd, q, flags{
+	cli.AddFlags(cmd, req, flags{
 		"domain":           domainHelp,
 		"format":           "png, svg or text (default: the extension of FILE, or text)",
 		"size":             "width and height in pixels, 50 to 2048 (default 300)",

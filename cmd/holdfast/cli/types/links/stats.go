@@ -16,7 +16,7 @@ import (
 const shownValues = 10
 
 func newStats(c *cli.CLI) *cobra.Command {
-	q := new(pb.StatsRequest)
+	req := new(pb.StatsRequest)
 	var asCSV bool
 	cmd := &cobra.Command{
 		Use: "stats CODE", Short: "Show the clicks of a short link", Args: cobra.ExactArgs(1),
@@ -24,33 +24,33 @@ func newStats(c *cli.CLI) *cobra.Command {
   holdfast link stats home --from 2026-03-01 --to 2026-03-31 --time-zone Europe/Zurich --exclude-bots
   holdfast link stats home --interval hour --csv > clicks.csv`,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			for _, bound := range []*string{&q.From, &q.To} {
+			for _, bound := range []*string{&req.From, &req.To} {
 				if age, err := cli.ParseDuration(*bound); err == nil {
 					*bound = time.Now().Add(-age).Format(time.RFC3339)
 				}
 			}
 
-			q.ShortCode = args[0]
+			req.ShortCode = args[0]
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				api := pb.NewStatisticsClient(cl.Conn())
 				if asCSV {
-					file, err := api.StatsCSV(ctx, q)
+					file, err := api.StatsCSV(ctx, req)
 					if err == nil {
 						_, err = c.Stdout.Write(file.Data)
 					}
 					return err
 				}
 
-				r, err := api.Stats(ctx, q)
+				resp, err := api.Stats(ctx, req)
 				if err != nil {
 					return err
 				}
-				return c.Print(r, statsTable(r))
+				return c.Print(resp, statsTable(resp))
 			})
 		},
 	}
 
-	cli.AddFlags(cmd, q, map[string]string{
+	cli.AddFlags(cmd, req, map[string]string{
 		"domain":       "domain of the link",
 		"from":         "first day, such as 2026-03-01, a time such as 2026-03-01T12:00:00Z, or an age such as 7d (default: all time)",
 		"to":           "last day, or the time at which the range ends",
@@ -63,24 +63,24 @@ func newStats(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-func statsTable(r *pb.StatsResponse) *cli.Table {
+func statsTable(resp *pb.StatsResponse) *cli.Table {
 	t := &cli.Table{Header: []string{"GROUP", "VALUE", "CLICKS", "VISITORS"}}
 	note := ""
-	if r.Approximate {
+	if resp.Approximate {
 		note = "(boundaries are approximate)"
 	}
 
-	t.Add("total", note, fmt.Sprint(r.Clicks), fmt.Sprint(r.UniqueVisitors))
-	t.Add("bots", "", fmt.Sprint(r.BotClicks), "")
-	if r.LinkClicks != r.Clicks {
-		t.Add("counter", "(all time, with imports)", fmt.Sprint(r.LinkClicks), "")
+	t.Add("total", note, fmt.Sprint(resp.Clicks), fmt.Sprint(resp.UniqueVisitors))
+	t.Add("bots", "", fmt.Sprint(resp.BotClicks), "")
+	if resp.LinkClicks != resp.Clicks {
+		t.Add("counter", "(all time, with imports)", fmt.Sprint(resp.LinkClicks), "")
 	}
 
-	for _, p := range r.Series {
-		t.Add(r.Interval, p.Start, fmt.Sprint(p.Clicks), fmt.Sprint(p.UniqueVisitors))
+	for _, p := range resp.Series {
+		t.Add(resp.Interval, p.Start, fmt.Sprint(p.Clicks), fmt.Sprint(p.UniqueVisitors))
 	}
 
-	for name, values := range r.Breakdowns {
+	for name, values := range resp.Breakdowns {
 		var rest uint64
 		for i, v := range values {
 			if i < shownValues {

@@ -11,7 +11,7 @@ import (
 )
 
 func newTop(c *cli.CLI) *cobra.Command {
-	q := new(links.SearchRequest)
+	req := new(links.SearchRequest)
 	cmd := &cobra.Command{
 		Use: "top", Short: "Show the most visited links, and the clicks by tag and domain", Args: cobra.NoArgs,
 		Example: "  holdfast link top\n  holdfast link top --tag spring --limit 50",
@@ -23,24 +23,24 @@ func newTop(c *cli.CLI) *cobra.Command {
 			defer cl.Close()
 
 			progress := c.Progress("adding up", 0)
-			r, err := cl.Links().Summarize(cmd.Context(), q)
+			summary, err := cl.Links().Summarize(cmd.Context(), req)
 			progress.Done()
 			if err != nil {
 				return cli.WithExitCode(err)
 			}
-			return c.Print(r, summaryTable(r, int(cmp.Or(q.PageSize, shownValues))))
+			return c.Print(summary, summaryTable(summary, int(cmp.Or(req.PageSize, shownValues))))
 		},
 	}
 
-	cli.AddFlags(cmd, q, joined(filterFlags, flags{"page_size as limit": "links, tags and domains to show, 1 to 100 (default 10)"}))
+	cli.AddFlags(cmd, req, joined(filterFlags, flags{"page_size as limit": "links, tags and domains to show, 1 to 100 (default 10)"}))
 	return cmd
 }
 
-func summaryTable(r *links.Summary, rows int) *cli.Table {
+func summaryTable(summary *links.Summary, rows int) *cli.Table {
 	t := &cli.Table{Header: []string{"GROUP", "VALUE", "CLICKS", "LINKS"}}
-	t.Add("total", "", fmt.Sprint(r.Clicks), fmt.Sprint(r.Links))
+	t.Add("total", "", fmt.Sprint(summary.Clicks), fmt.Sprint(summary.Links))
 
-	for _, l := range r.MostVisited {
+	for _, l := range summary.MostVisited {
 		t.Add("link", l.ShortUrl, fmt.Sprint(l.Clicks), "")
 	}
 
@@ -53,7 +53,7 @@ func summaryTable(r *links.Summary, rows int) *cli.Table {
 		}
 	}
 
-	add("tag", r.Tags)
-	add("domain", r.Domains)
+	add("tag", summary.Tags)
+	add("domain", summary.Domains)
 	return t
 }

@@ -150,7 +150,7 @@ func readCSV(data []byte, found emit) {
 
 	buffer := bufio.NewReader(nil)
 	for next := l.start; ; {
-		// Each record has its own reader, so that a quote that is not closed costs only its own line.
+		// Each record has its own reader, so that an unclosed quote fails only its own line.
 		at := skip(data, next, "\r\n")
 		buffer.Reset(bytes.NewReader(data[at:]))
 		r := csv.NewReader(buffer)
@@ -164,7 +164,8 @@ func readCSV(data []byte, found emit) {
 			return
 		case err != nil:
 			line, _, _ := bytes.Cut(data[at:], []byte("\n"))
-			next, record.Err = at+len(line), cmp.Or(errors.Unwrap(err), err)
+			next = at + len(line)
+			record.Err = cmp.Or(errors.Unwrap(err), err)
 		case strings.TrimSpace(strings.Join(cells, "")) == "":
 			continue
 		default:

@@ -9,10 +9,11 @@ import (
 	"github.com/holdfastdb/holdfast/client/links"
 )
 
-// What nodes accept, see links.proto.
+// The server's limits; see links.proto.
 const maxTitleBytes, maxTags, maxTagBytes = 512, 20, 64
 
-// fit shortens or drops the fields that nodes would refuse and that do not affect the redirect. It returns what was lost.
+// fit truncates or drops fields that the server would reject and that do not affect the redirect. It returns a warning
+// for each.
 func fit(l *links.CreateRequest) (lost []string) {
 	if title := shortened(l.Title, maxTitleBytes); title != l.Title {
 		l.Title = title
@@ -39,7 +40,7 @@ func fit(l *links.CreateRequest) (lost []string) {
 	return lost
 }
 
-// shortened returns the beginning of a text as valid UTF-8 without NUL characters.
+// shortened truncates text to maxBytes of valid UTF-8 without NUL characters.
 func shortened(text string, maxBytes int) string {
 	text = strings.ReplaceAll(strings.ToValidUTF8(text, "\ufffd"), "\x00", "")
 	return strings.ToValidUTF8(text[:min(len(text), maxBytes)], "")

@@ -16,7 +16,7 @@ import (
 type Record struct {
 	Line, Offset int                  // where the record begins
 	Link         *links.CreateRequest // incomplete or nil if Err is set
-	Warning      string               // a setting that the link has lost; without Link and Err, a warning about the file
+	Warning      string               // describes a lost setting; without Link and Err, a warning about the whole file
 	CodeIsPath   bool                 // the code is the whole path of a short URL
 	Ignored      []string             // the names of the columns that were not understood
 	Err          error
@@ -30,7 +30,7 @@ func (r *Record) Warn(texts ...string) {
 	r.Warning = strings.Join(texts, "; ")
 }
 
-// emit takes the record at an offset, and reports whether to continue. Offsets must not decrease.
+// emit receives the record at an offset, and reports whether to continue. Offsets must not decrease.
 type emit func(offset int, r Record) bool
 
 var sqlStart = regexp.MustCompile(`^(?i)(--|/\*|#\s|(INSERT|REPLACE)\s+(IGNORE|INTO)|(CREATE|DROP|LOCK)\s+(TABLE|DATABASE)|(SET|USE)\s)`)

@@ -155,7 +155,7 @@ func FuzzTextsSurviveAndAreNotFormulas(f *testing.F) {
 			Rules: []*links.Rule{{LongUrl: text}}, Imported: &links.Imported{TakedownReason: text},
 		}
 
-		// No export has a tag or a title that nodes refuse, and an import shortens these.
+		// No export has a tag or a title that nodes reject, and an import shortens these.
 		hasNUL := strings.Contains(text, "\x00")
 		if hasNUL || strings.TrimSpace(text) == "" || len(text) > maxTagBytes {
 			want.Tags = nil

@@ -18,7 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/links"
 )
 
-// synonyms has the names that other services give our columns, in the form of columnOf.
+// synonyms maps the column names of other services to ours. Both are normalized as in columnOf.
 var synonyms = map[string]string{
 	"alias": "shortcode", "keyword": "shortcode", "customslug": "shortcode", "url": "longurl", "target": "longurl",
 	"datecreated": "createdat", "timestamp": "createdat", "validuntil": "expiresat", "maxvisits": "maxclicks",
@@ -38,7 +38,7 @@ func columnOf(name string) string {
 	return cmp.Or(synonyms[name], name)
 }
 
-// row has the cells of a record by column. Its methods remember the first error.
+// row holds the cells of a record by column. Its methods record the first error in err.
 type row struct {
 	cells map[string]string
 	read  map[string]bool // the columns that were asked for
@@ -62,7 +62,7 @@ func recordOf(names, cells []string) Record {
 		record.Warn("the code begins or ends with a space, which is kept")
 	}
 
-	r.readPast(&record)
+	r.readHistory(&record)
 	r.readRestrictions(&record)
 
 	for i, name := range names {
@@ -107,8 +107,9 @@ func (r *row) link() *links.CreateRequest {
 	return l
 }
 
-// readPast reads the time of creation and the clicks. Mistakes in them only warn, unless the clicks count towards a limit.
-func (r *row) readPast(record *Record) {
+// readHistory reads the creation time and the click count. An invalid value is only a warning, unless the clicks count
+// towards a limit.
+func (r *row) readHistory(record *Record) {
 	past := record.Link.Imported
 	optional := func(read func()) {
 		before := r.err
@@ -130,7 +131,7 @@ func (r *row) readPast(record *Record) {
 
 var bcryptHash = regexp.MustCompile(`^\$2[aby]\$\d\d\$[./A-Za-z0-9]{53}$`)
 
-// readRestrictions reads what other services have to keep visitors out.
+// readRestrictions reads the access restrictions of other services, such as passwords, bans and start times.
 func (r *row) readRestrictions(record *Record) {
 	l := record.Link
 	switch says := strings.ToLower(l.Password); { // some services only say whether there is one
@@ -139,7 +140,8 @@ func (r *row) readRestrictions(record *Record) {
 	case says == "false":
 		l.Password = ""
 	case bcryptHash.MatchString(l.Password) && l.Imported.PasswordHash == "":
-		l.Password, l.Imported.PasswordHash = "", l.Password
+		l.Imported.PasswordHash = l.Password
+		l.Password = ""
 	}
 
 	if orZero(r.boolean("banned")) {
