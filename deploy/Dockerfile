@@ -7,7 +7,7 @@ RUN mkdir -m 700 /data && chown 65532:65532 /data
 COPY linux_${TARGETARCH}/holdfast /usr/local/bin/holdfast
 COPY linux_${TARGETARCH}/NOTICES.txt /usr/share/doc/holdfast/NOTICES.txt
 USER 65532:65532
-# A subdirectory, because the root of a volume may belong to another user.
+# Use a subdirectory, because the root of a volume may belong to another user.
 ENV HOLDFAST_DATA=/data/node
 EXPOSE 7400 7401 7402 7402/udp 7480
 ENTRYPOINT ["/usr/local/bin/holdfast"]

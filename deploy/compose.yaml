@@ -3,7 +3,7 @@ name: holdfast
 
 x-node: &node
   image: ${HOLDFAST_IMAGE:-holdfast:dev}
-  # The owner of the mounted files, because other users cannot read the keys.
+  # Run as the owner of the mounted files, because other users cannot read the keys.
   user: ${HOLDFAST_USER:?set it to UID:GID of the owner of certs and data}
   restart: unless-stopped
   stop_grace_period: 30s

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# package.sh DIR packages each program DIR/OS_ARCH/holdfast, and writes DIR/SHA256SUMS. make release calls it.
+# package.sh DIR packages each binary DIR/OS_ARCH/holdfast, and writes DIR/SHA256SUMS. make release calls it.
 set -euo pipefail
 umask 022
 out=$(cd "${1:?usage: package.sh DIR}" && pwd)

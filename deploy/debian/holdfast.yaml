@@ -4,7 +4,7 @@
 # Each node needs its own name.
 #name: n1
 
-# The same on all nodes: the gossip address of each, and the node that founds the cluster when all of them respond.
+# The same on all nodes: the gossip address of each, and the node that bootstraps the cluster when all of them respond.
 # A single node needs bootstrap: true instead. Remove that before you add another node.
 #join: [10.0.0.1:7402, 10.0.0.2:7402, 10.0.0.3:7402]
 #founder: n1

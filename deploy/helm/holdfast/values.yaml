@@ -17,14 +17,14 @@ tls:
   # If set, cert-manager fills that Secret. For example: {kind: ClusterIssuer, name: internal-ca}
   issuerRef: {}
 
-# More flags of holdfast start. For example: [--shards=16, --encryption-keys=/secrets/keys.json]
+# Extra flags for holdfast start. For example: [--shards=16, --encryption-keys=/secrets/keys.json]
 extraArgs: []
 
-# More environment variables of the nodes, in the form of a container's env and envFrom. For example, a Secret with
+# Extra environment variables for the nodes, in the form of a container's env and envFrom. For example, a Secret with
 # AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY for --bucket: envFrom: [{secretRef: {name: bucket}}]
 env: []
 envFrom: []
-# An existing ServiceAccount of the nodes, for example one with a role for the bucket.
+# An existing ServiceAccount for the nodes, for example one with a role for the bucket.
 serviceAccountName: ""
 
 # Keeps the previous feature level after a rolling update, until holdfast cluster finalize: see docs/operations/upgrade.md.
@@ -33,16 +33,16 @@ holdUpgrade: false
 # The listener for browsers: uploads, share links, inboxes, activity events and autocomplete. It gets the Service RELEASE-public.
 public:
   enabled: false
-  # Where the internet reaches it. Links in mails and share links begin with this.
+  # The listener's external URL. Share links and links in emails begin with it.
   url: ""
   serviceType: ClusterIP
 
-# Pods that run holdfast file worker, for scans, thumbnails and the other steps of files.
+# Pods that run holdfast file worker, for scans, thumbnails and other file processing steps.
 fileWorker:
   replicas: 0
   # Existing Secret whose file api.key has a key with the grants admin:files and write:queues:files. Default: RELEASE-file-worker.
   secretName: ""
-  # An image that also has ffmpeg and pdftotext, for the steps video and text. Default: the image of the nodes.
+  # An image that also has ffmpeg and pdftotext, for the video and text steps. Default: the image of the nodes.
   image: ""
   # For example: [--clamd=clamav:3310]
   extraArgs: []

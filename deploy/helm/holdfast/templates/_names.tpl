@@ -2,7 +2,7 @@
 {app.kubernetes.io/name: holdfast, app.kubernetes.io/instance: {{ quote .Release.Name }}}
 {{- end }}
 
-{{/* The domain in which each pod has its name. */}}
+{{/* The DNS domain of the pods' host names. */}}
 {{- define "holdfast.domain" -}}
 {{ .Release.Name }}-nodes.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
@@ -15,7 +15,7 @@
 {{ required "set image.repository to where you pushed the image" .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
 {{- end }}
 
-{{/* These differ from the nodes' labels, so that no Service selects a worker. */}}
+{{/* The worker's labels differ from the nodes' labels, so that no Service selects a worker. */}}
 {{- define "holdfast.workerLabels" -}}
 {app.kubernetes.io/name: holdfast-file-worker, app.kubernetes.io/instance: {{ quote .Release.Name }}}
 {{- end }}

@@ -5,7 +5,7 @@ metadata:
   namespace: {{ quote .Release.Namespace }}
   labels: {{ include "holdfast.labels" . }}
 spec:
-  # Also with more than three nodes: any two may be the majority of a shard.
+  # Evict one pod at a time even with more than three nodes, because any two may form a shard's quorum.
   maxUnavailable: 1
   selector:
     matchLabels: {{ include "holdfast.labels" . }}

@@ -34,7 +34,7 @@ metadata:
 spec:
   type: {{ .Values.public.serviceType }}
   {{- if ne .Values.public.serviceType "ClusterIP" }}
-  # Nodes divide their limits by client address, which other policies would hide.
+  # Preserve the client's source address, because nodes apply their limits per address.
   externalTrafficPolicy: Local
   {{- end }}
   selector: {{ include "holdfast.labels" . }}

@@ -26,7 +26,7 @@ spec:
       {{- with .Values.serviceAccountName }}
       serviceAccountName: {{ quote . }}
       {{- end }}
-      # Their variables could begin with HOLDFAST_, like the node's settings.
+      # Service link variables could begin with HOLDFAST_ and be mistaken for the node's settings.
       enableServiceLinks: false
       terminationGracePeriodSeconds: 60
       imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
@@ -106,7 +106,7 @@ spec:
             periodSeconds: 3
             timeoutSeconds: 3
             failureThreshold: 4
-          # The node serves while the Service drops it. On SIGTERM it then finishes requests and hands leadership over.
+          # Keep serving while the Service removes the endpoint. On SIGTERM, the node drains requests and transfers leadership.
           lifecycle:
             preStop:
               sleep: {seconds: 5}
