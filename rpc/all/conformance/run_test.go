@@ -1,7 +1,10 @@
 package conformance
 
 import (
+	"context"
+	"errors"
 	"maps"
+	"net"
 	"slices"
 	"sync/atomic"
 	"testing"
@@ -37,9 +40,24 @@ type run struct {
 	frames atomic.Int64
 }
 
+// withoutNetwork returns the types with a dialer that always fails. The webhooks of the samples would otherwise be looked up in
+// DNS, and Go's resolver crashes when a second synctest bubble uses it.
+func withoutNetwork(types []serve.Type) []serve.Type {
+	offline := slices.Clone(types)
+	for i, typ := range types {
+		offline[i].Open = func(env serve.Env) (*serve.Service, error) {
+			env.Dial = func(context.Context, string, string) (net.Conn, error) {
+				return nil, errors.New("the conformance suite has no network")
+			}
+			return typ.Open(env)
+		}
+	}
+	return offline
+}
+
 func (sub subject) start(t *testing.T, shards uint32) *run {
 	r := &run{subject: sub, t: t, root: servetest.Principal(t, "root", "admin"), vars: make(variables)}
-	r.Cluster = servetest.WithShards(t, shards, nil, all.Types...)
+	r.Cluster = servetest.WithShards(t, shards, nil, withoutNetwork(all.Types)...)
 	r.ops = slices.DeleteFunc(r.Conn.Operations(), func(op serve.Info) bool { return op.Area != sub.typ.Area })
 	synctest.Wait()
 	return r
