@@ -22,7 +22,7 @@ import (
 type (
 	// Usage has the stored bytes of a database, and its quota.
 	Usage = pb.MetricUsage
-	// Answer has the series that a query has found, and its warnings.
+	// Answer holds the series that a query returned, and its warnings.
 	Answer = pb.MetricAnswer
 	// Series has labels, and values with their times in milliseconds since 1970.
 	Series = pb.MetricSeries
@@ -48,7 +48,7 @@ const (
 	Webhook      = pb.Webhook
 )
 
-// longestWork is how long a node may let a query wait and run.
+// maxQueryTime is how long a node may queue and run a query.
 const longestWork = 90 * time.Second
 
 // Metrics is the API for one database. It is safe for concurrent use.
@@ -64,8 +64,8 @@ func New(c *conn.Conn) *Metrics { return &Metrics{c: c, api: pb.NewMetricsClient
 // In returns the API for another database.
 func (m *Metrics) In(database string) *Metrics { return &Metrics{m.c, m.api, database} }
 
-// Push stores up to 3 MiB of lines in Prometheus' text format, and returns the number of their samples. Lines without a time get
-// the time of the call. After an ErrInvalid, the lines that it does not name are stored.
+// Push stores up to 3 MiB of lines in the Prometheus text format and returns the number of samples. Lines without a timestamp get
+// the time of the call. If it returns ErrInvalid, the valid lines have still been stored.
 func (m *Metrics) Push(ctx context.Context, text string) (int, error) {
 	return m.PushAt(ctx, text, time.Now())
 }
@@ -83,9 +83,9 @@ func (m *Metrics) Query(ctx context.Context, expr string, at time.Time) (*Answer
 	return m.QueryRange(ctx, expr, Range{End: at})
 }
 
-// Range says where an expression is evaluated.
+// Range specifies the times at which an expression is evaluated.
 type Range struct {
-	// Without Start, it is evaluated only at End. The default of End is now.
+	// If Start is zero, the query is an instant query at End. End defaults to now.
 	Start, End time.Time
 	// Step has a default that gives about 250 steps.
 	Step time.Duration
@@ -114,8 +114,8 @@ func (m *Metrics) ask(ctx context.Context, q *pb.MetricQuery) (*Answer, error) {
 	return conn.LongCall(ctx, m.c, longestWork, conn.ReadOnly, m.api.Query, q)
 }
 
-// Export yields the samples that a selector matches after start and up to end, in consecutive parts of that range. It ends after
-// an error. With the resolution 0 they are raw, and a note says if some have expired. Otherwise they are from roll-ups.
+// Export yields the samples that match selector in (start, end], split into consecutive time ranges. It stops after an error. If
+// resolution is 0, it yields raw samples, with a note if some have expired. Otherwise it yields rollups.
 func (m *Metrics) Export(ctx context.Context, selector string, start, end time.Time, resolution time.Duration) iter.Seq2[*Answer, error] {
 	const shortest, shortestWithPages, longest, smallAnswer = 1000, 60 * 1000, 24 * 3600 * 1000, 1 << 20 // milliseconds and bytes
 	return func(yield func(*Answer, error) bool) {
@@ -167,7 +167,7 @@ func (m *Metrics) Delete(ctx context.Context, metric string) error {
 	return err
 }
 
-// Fold does now what leaders do by themselves: it compresses and rolls up the samples of a metric, and applies its retention.
+// Fold compacts and downsamples a metric and applies its retention immediately. Shard leaders also do this in the background.
 func (m *Metrics) Fold(ctx context.Context, metric string) (*Sizes, error) {
 	return conn.LongCall(ctx, m.c, longestWork, conn.ExpensiveLasting, m.api.Fold, &pb.MetricRequest{Database: m.database, Metric: metric})
 }

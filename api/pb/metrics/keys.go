@@ -6,7 +6,7 @@ const TypeID = 14
 // HeaderDatabase names the database of a request over HTTP.
 const HeaderDatabase = "X-Scope-OrgID"
 
-// DefaultDatabase is for requests that name no database, unless the caller may use only another one.
+// DefaultDatabase is used when a request names no database, unless the client has access to exactly one other database.
 const DefaultDatabase = "default"
 
 // The priorities of a class.

@@ -57,7 +57,7 @@ func search(r *page.Request, text string) (hits []page.Hit, _ error) {
 	return hits, page.UnlessAbsent(err)
 }
 
-// choice has the databases that the caller may read, and the chosen one. That is empty if there is none.
+// choice holds the databases that the user may read and the selected one, which is empty if there are none.
 type choice struct {
 	Databases []string
 	Database  string
@@ -85,7 +85,7 @@ type queryView struct {
 	// Metrics is listed while there is no query.
 	Metrics *pb.MetricList
 	Usage   *pb.MetricUsage
-	// Problem says why the query has no answer. The page keeps its form, so that the user can correct it.
+	// Problem is the query's error. The page keeps the form so that the user can correct the query.
 	Problem string
 	Notes   []string
 	Chart   *chart.Lines
@@ -137,7 +137,7 @@ func (v *queryView) ask(r *page.Request) error {
 	q := &pb.MetricQuery{
 		Database: v.Database, Query: r.Get("expr"), Start: timestamppb.New(start), End: timestamppb.New(end), StepSeconds: step.Seconds(), PageSize: pageSize,
 	}
-	answer, err := api(r).Query(r.Context(), q) // it may take longer than the patience of page.Load
+	answer, err := api(r).Query(r.Context(), q) // a query may exceed the timeout of page.Load
 	if err != nil {
 		return err
 	}

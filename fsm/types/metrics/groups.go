@@ -5,7 +5,7 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
 )
 
-// tick stores an evaluation. Of two leaders that have evaluated the same tick, only one succeeds and sends messages.
+// tick stores a rule evaluation. If two leaders evaluate the same tick, only one succeeds and sends notifications.
 func tick(tx *fsm.Tx, q *state.Tick) (*state.Empty, error) {
 	old, err := groups.Get(tx, string(q.Partition))
 	if err != nil {
@@ -18,7 +18,7 @@ func tick(tx *fsm.Tx, q *state.Tick) (*state.Empty, error) {
 	if old == nil {
 		groups.Put(tx, string(q.Partition), q.Group)
 	} else {
-		groups.Keep(tx, string(q.Partition), q.Group) // the sweep at the earlier time finds the later one
+		groups.Keep(tx, string(q.Partition), q.Group) // the existing expiry entry picks up the later deadline
 	}
 	return &state.Empty{}, nil
 }

@@ -6,9 +6,9 @@ const (
 	Hour   = 60 * Minute
 	Day    = 24 * Hour
 
-	// Lookback is the distance between two samples from which a series has a gap.
+	// Lookback is the longest interval between two samples that does not count as a gap.
 	Lookback = 5 * Minute
-	// MaxLate and MaxAhead say how far the time of a sample may be from the clock of the node that takes it.
+	// MaxLate and MaxAhead bound the difference between a sample's timestamp and the clock of the receiving node.
 	MaxLate, MaxAhead = Day, 10 * Minute
 	// ClosedAfter is the age from which samples are rolled up. It leaves room for a node whose clock is behind.
 	ClosedAfter = MaxLate + Hour
@@ -20,7 +20,7 @@ const Levels = 5
 // Step returns the length of an interval of a level's roll-ups in milliseconds, or 0 for raw samples.
 func Step(level int) int64 { return [Levels]int64{0, Minute, 5 * Minute, Hour, Day}[level] }
 
-// Block returns the time that a level's roll-ups cover at once, in milliseconds. Each is a multiple of the one before it.
+// Block returns the time span, in milliseconds, that is downsampled at once for a level. Each is a multiple of the previous one.
 func Block(level int) int64 { return [Levels]int64{1, 2 * Hour, 12 * Hour, 5 * Day, 120 * Day}[level] }
 
 // Floor rounds a time down to a multiple of a length.

@@ -8,7 +8,7 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
 )
 
-// maxScanned is the size in bytes of the rows after which a query ends, whether it has chosen them or not.
+// maxScanned limits the bytes that a query scans, including rows that do not match.
 const maxScanned = 1 << 20
 
 func readMetric(v *fsm.View, q *state.Ref) (*state.Listed, error) {

@@ -1,8 +1,8 @@
 // Package metrics is the state machine of time series.
 //
-// A metric has series, open pages with samples, and segments, into which its leader folds and rolls up the pages. The state
-// machine looks into neither labels nor samples. All rows and blobs of a metric are in one slot. docs/design/metrics.md explains
-// the decisions.
+// A metric consists of series, open pages of new samples, and segments, which the leader writes by compacting and downsampling the
+// pages. Labels and samples are opaque to the state machine. All rows and blobs of a metric are in one slot. See
+// docs/design/metrics.md for the design.
 package metrics
 
 import (
@@ -35,7 +35,7 @@ const (
 // Level is the feature level in which metrics were added.
 const Level = 11
 
-// The open weights of a metric, in bytes, from which it is folded, and from which it takes no more pages.
+// A metric is compacted when its open pages weigh CompactWeight bytes, and rejects new pages at MaxWeight.
 const FoldWeight, MaxWeight = 16 << 20, 128 << 20
 
 // Weight returns what folding a page costs, in bytes. Even a tiny page is a row that must be read.
@@ -44,7 +44,7 @@ func Weight(page []byte) int64 { return int64(len(page)) + 64 }
 // DatabaseSize is the size of the id of a database in bytes.
 const DatabaseSize = 16
 
-// EventPrefix and the partition of a metric are the event that says that it may have work for the leader.
+// EventPrefix, followed by a metric's partition, forms the event that wakes the leader job for that metric.
 const EventPrefix = "m"
 
 // Each key begins with the partition, except in entries. See seriesKey and segmentKey.

@@ -84,7 +84,8 @@ func check(r kv.Reader, _ fsm.Time) error {
 	return errors.Join(err, problem, blobs.Check(v, owned), checkMetrics(v), checkStoredBytes(v))
 }
 
-// checkMetrics makes sure that each metric can be found, that no open page was trimmed, and that the leader will fold them.
+// checkMetrics verifies that each metric has an index entry, that no open page was trimmed, and that open pages are due for
+// compaction.
 func checkMetrics(v *fsm.View) (problem error) {
 	err := metrics.Each(v, "", func(partition string, m *state.Metric) bool {
 		head, headErr := pages.Head(v, []byte(partition))

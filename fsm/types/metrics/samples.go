@@ -41,8 +41,8 @@ func appendPage(tx *fsm.Tx, q *state.Append) (*state.Empty, error) {
 	return &state.Empty{}, nil
 }
 
-// change is the only command that adds segments. Its version makes sure that the sender has seen all earlier changes, so a deposed
-// leader can neither fold pages twice nor bring back what was deleted.
+// change is the only command that adds segments. The version check ensures that the sender has seen all earlier changes, so a
+// deposed leader can neither compact pages twice nor resurrect deleted data.
 func change(tx *fsm.Tx, q *state.Change) (*state.Changed, error) {
 	m, err := metrics.Borrow(tx, string(q.Partition))
 	if err != nil {
@@ -125,7 +125,7 @@ func replaceSegments(tx *fsm.Tx, m *state.Metric, q *state.Change) error {
 	return nil
 }
 
-// expire notes that a level lacks the times of a segment. If they are not rolled up yet, the coarser levels never get them.
+// expire records that a level has lost the time range of s. If the range was not downsampled yet, the coarser levels lose it too.
 func expire(m *state.Metric, s *state.Segment) {
 	end := int(s.Level) + 1
 	if end < Levels && s.MaxTime >= m.Rolled[end] {
@@ -137,7 +137,7 @@ func expire(m *state.Metric, s *state.Segment) {
 	}
 }
 
-// fold moves the position of the first open page.
+// markCompacted advances the number of the first open page.
 func fold(tx *fsm.Tx, m *state.Metric, q *state.Change) error {
 	head, err := pages.Head(tx, q.Partition)
 	if err != nil || q.Folded <= m.Folded {

@@ -15,7 +15,7 @@ const activeHours = 3
 // newEpoch returns a number that no earlier incarnation of a metric has had.
 func newEpoch(tx *fsm.Tx, m *state.Metric) uint64 { return max(m.GetEpoch()+1, uint64(tx.Now())) }
 
-// epochOf returns what nodes must name. It also changes with a recovery, which may have lost series.
+// epochOf returns the epoch that appends must carry. It also changes with a recovery, which may have lost series.
 func epochOf(tx *fsm.Tx, m *state.Metric) uint64 { return m.Epoch + tx.Recoveries()<<48 }
 
 func create(tx *fsm.Tx, q *state.Declare) *state.Metric {
@@ -99,7 +99,7 @@ func describe(tx *fsm.Tx, key string, wanted *state.Entry) error {
 	return nil
 }
 
-// age moves the counts of active series on to an hour.
+// rotateActive advances the hourly counts of active series to hour.
 func age(m *state.Metric, hour int32) {
 	for range min(hour-m.ActiveHour, activeHours) {
 		copy(m.Active[1:], m.Active)
@@ -118,7 +118,7 @@ func ActiveSeries(m *state.Metric, hour int32) (n uint32) {
 	return n
 }
 
-// weightOf returns how often a series counts: once for each KiB of its labels that is begun.
+// weightOf returns how much a series counts against the cardinality limit: its label size in KiB, rounded up.
 func weightOf(s *state.Series) uint32 { return uint32(max(len(s.Labels)+1023, 1024) / 1024) }
 
 func isActive(m *state.Metric, s *state.Series) bool {
@@ -155,7 +155,7 @@ func renew(m *state.Metric, old, wanted *state.Series) *state.Series {
 	return s
 }
 
-// pruneStep is the number of series that one command looks at, so that other commands of the shard wait little.
+// pruneStep limits the series that one command scans, so that it does not stall the shard.
 const pruneStep = 1024
 
 func prune(tx *fsm.Tx, q *state.Prune) (*state.Pruned, error) {

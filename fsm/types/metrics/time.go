@@ -11,10 +11,10 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
 )
 
-// foldedPagesFor is how long folded pages stay for queries that have begun, in milliseconds.
+// compactedPageTTL is how long compacted pages stay readable for running queries, in milliseconds.
 const foldedPagesFor = 5 * Minute
 
-// trimPrefix begins keys that are only in the expiry index: partition, number of the first page that stays.
+// trimPrefix starts keys that exist only in the expiry index. The partition and the first page number to keep follow it.
 const trimPrefix = 'x'
 
 func trimLater(tx *fsm.Tx, partition []byte, m *state.Metric) {
@@ -64,7 +64,7 @@ func trim(tx *fsm.Tx, key []byte) error {
 	return removeIfEmpty(tx, partition, m)
 }
 
-// deleteStep is the number of rows of each table that one sweep deletes, so that other commands of the shard wait little.
+// deleteStep limits the rows per table that one sweep deletes, so that it does not stall the shard.
 const deleteStep = 256
 
 // sweepDeleted deletes some rows of the earliest generation that is left.
@@ -111,8 +111,8 @@ func sweepDeleted(tx *fsm.Tx, partition []byte) error {
 	return nil
 }
 
-// rewind leaves the times of samples as they are. It opens a metric again for the samples of the new time; its leader then replaces
-// the roll-ups that it has made too early.
+// rewind handles a reset of shard time. Sample timestamps are unchanged. The metric is reopened for samples at the new time, and
+// the leader later replaces the rollups that it computed too early.
 func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	if blobs.Owns(key) {
 		return blobs.Rewind(tx, key, r)

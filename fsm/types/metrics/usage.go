@@ -25,7 +25,7 @@ func newCount(tx *fsm.Tx) *int64 {
 	return new(int64(0))
 }
 
-// countBytes adds to the stored bytes of a metric, unless that is older than the count.
+// countBytes adds to a metric's stored bytes, unless the metric predates that counter.
 func countBytes(m *state.Metric, bytes int64) {
 	if m.StoredBytes != nil {
 		m.StoredBytes = new(*m.StoredBytes + bytes)

@@ -1,4 +1,4 @@
-// Package metrics has what the server, the command line and the console share about the answers to queries of time series.
+// Package metrics has helpers for time series query results that the server, the CLI and the console share.
 package metrics
 
 import (
@@ -52,7 +52,7 @@ func Name(labels map[string]string) string {
 	return metric + "{" + strings.Join(parts, ",") + "}"
 }
 
-// Notes returns what a person should know about an answer.
+// Notes returns the warnings to show with a query result.
 func Notes(answer *pb.MetricAnswer) []string {
 	if slices.ContainsFunc(answer.GetSeries(), func(s *pb.MetricSeries) bool { return s.Histograms > 0 }) {
 		return append(slices.Clip(answer.Notes), "native histograms are left out: functions such as histogram_quantile turn them into values")

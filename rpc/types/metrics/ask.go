@@ -19,10 +19,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/query"
 )
 
-// maxAnswer is less than gRPC clients accept, in bytes.
+// maxResponseBytes stays below the default message size limit of gRPC clients.
 const maxAnswer = 3 << 20
 
-// maxToken is more than the quoted labels of a stored series, in bytes.
+// maxToken is the size limit of a page token in bytes. It exceeds the quoted labels of any stored series.
 const maxToken = 128 << 10
 
 func requestOf(q *pb.MetricQuery) (query.Request, error) {

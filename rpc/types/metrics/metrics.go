@@ -1,5 +1,5 @@
-// Package metrics is the service for time series. Package receive decodes samples, package ingest stores them, package leader
-// compresses and rolls them up, and packages query and promapi answer questions. Package rules has recording rules and alerts.
+// Package metrics implements the time series service. Package receive decodes samples, ingest stores them, leader compacts and
+// downsamples them, query and promapi serve queries, and rules evaluates recording and alerting rules.
 package metrics
 
 import (
@@ -43,7 +43,7 @@ var Type = serve.Type{
 	Open:      open,
 }
 
-// queriesAtOnce is how many queries of callers a node runs at a time.
+// maxConcurrentQueries is the number of client queries that a node runs concurrently.
 const queriesAtOnce = 4
 
 type service struct {
@@ -183,7 +183,7 @@ type response[R any] interface {
 	proto.Message
 }
 
-// inDatabase declares an operation whose function gets a request that names a database for which the caller has the role.
+// inDatabase declares an operation on one database. Before f runs, the request's database is resolved and authorized.
 func inDatabase[Q, R any, PQ request[Q], PR response[R]](method string, role serve.Access, class serve.AuditClass, f func(context.Context, PQ) (PR, error)) serve.Op {
 	return forDatabase(method, role, class, choosing(f))
 }
@@ -194,7 +194,7 @@ func forDatabase[Q, R any, PQ request[Q], PR response[R]](method string, role se
 	return serve.OnAll(serve.Handled(method, 0, role, class, f), named).Filtered()
 }
 
-// withoutDefault refuses a request that names no database, which is what an unset variable in a script leads to.
+// withoutDefault rejects a request without a database, so that an unset variable in a script cannot select the default one.
 func withoutDefault[Q, R any, PQ request[Q]](f func(context.Context, PQ) (R, error)) func(context.Context, PQ) (R, error) {
 	return func(ctx context.Context, q PQ) (none R, _ error) {
 		if q.GetDatabase() == "" {

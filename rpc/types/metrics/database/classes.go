@@ -34,7 +34,7 @@ type Class struct {
 	Name      string
 	IsLow     bool
 	MaxSeries uint32
-	// Keep has the retention of each level in milliseconds. Queries do not use a level with 0.
+	// Keep is the retention of each level in milliseconds. Queries skip levels whose retention is 0.
 	Keep [machine.Levels]int64
 }
 
@@ -93,7 +93,7 @@ func checkClass(q *pb.MetricClass) error {
 	return c.Err
 }
 
-// classIndex finds the classes of one list of settings.
+// classIndex is a lookup table built from one snapshot of the class settings.
 type classIndex struct {
 	of       []serve.Setting[*pb.MetricClass]
 	fallback *Class

@@ -39,7 +39,7 @@ var Settings = serve.SettingKind[pb.StoredMetricDatabase, *pb.StoredMetricDataba
 	Valid: func(s *pb.StoredMetricDatabase) bool { return len(s.Id) == machine.DatabaseSize },
 }
 
-// Database is a database. A later one of the same name has another ID.
+// Database identifies a database. A database that is deleted and recreated gets a new ID.
 type Database struct {
 	Name string
 	ID   []byte
@@ -99,8 +99,8 @@ func CheckName(name string) error {
 // CheckSettingName returns an error unless a class, a rule file or a receiver can have a name.
 func CheckSettingName(name string) error { return check.Name("name", name, maxName) }
 
-// Choose returns the name of the database for a request, if the caller has the role of the operation for it. given has the names
-// that the request states outside of gRPC's metadata.
+// Choose resolves the database of a request and checks that the client has the operation's role for it. given holds the names that
+// the request specifies outside of gRPC metadata.
 func Choose(ctx context.Context, given ...string) (string, error) {
 	names := slices.Concat(given, metadata.ValueFromIncomingContext(ctx, pb.HeaderDatabase))
 	names = slices.Compact(slices.DeleteFunc(names, func(name string) bool { return name == "" }))
@@ -160,7 +160,7 @@ func (s *Set) Caps() []serve.Cap {
 	return []serve.Cap{s.databases.Cap("metric_databases", catalog.MaxSettings), s.classes.Cap("metric_classes", catalog.MaxSettings)}
 }
 
-// Known returns a database as far as this node knows.
+// Known returns a database from this node's copy of the catalog, which may be stale.
 func (s *Set) Known(name string) (_ Database, exists bool) {
 	stored, exists := s.databases.Get(name)
 	return Database{name, stored.Value.GetId()}, exists
@@ -250,7 +250,7 @@ func (s *Set) FindExisting(ctx context.Context, name string) (Database, error) {
 	return d, err
 }
 
-// Confirm returns an error if a database has been deleted. isConfirmed is false if this node cannot find that out soon.
+// Confirm returns an error if d has been deleted. isConfirmed is false if the node cannot catch up with the catalog in time.
 func (s *Set) Confirm(ctx context.Context, d Database) (isConfirmed bool, _ error) {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
@@ -284,7 +284,7 @@ func (s *Set) Delete(ctx context.Context, name string) error {
 
 	classes := Of(s.classes.All(), name)
 
-	// The database goes first, or its metrics would get the default retention meanwhile.
+	// Delete the database before its classes. Otherwise its metrics would briefly get the default retention.
 	err := s.databases.Delete(ctx, name)
 	if isRepeated := serve.CodeOf(err) == fsm.NotFound && len(classes) > 0; err != nil && !isRepeated {
 		return err

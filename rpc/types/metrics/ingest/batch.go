@@ -32,7 +32,7 @@ const (
 	MaxHelp, MaxUnit = 1024, 64
 )
 
-// ErrTooLarge means that a request must be divided.
+// ErrTooLarge means that a request must be split.
 var ErrTooLarge = errors.New("the request has more than 500,000 samples, or too many bytes: send smaller ones")
 
 // Label is a label of a series. A Batch does not keep its bytes.
@@ -58,7 +58,7 @@ type Batch struct {
 	Now int64
 	// Stored is set by Writer.Write.
 	Stored Counts
-	// Refused is the number of samples that will never be stored.
+	// Rejected is the number of permanently rejected samples.
 	Refused int
 
 	reasons []string
@@ -73,7 +73,7 @@ type Batch struct {
 	unmetered int
 	err       error
 
-	// The series that Add adds to. problem says why it is refused, and name is for that message.
+	// The current series. problem is the reason for rejecting it, if any, and name is its metric name.
 	current *metric
 	problem string
 	name    []byte
@@ -87,7 +87,7 @@ type metric struct {
 	samples  []sample.Sample
 }
 
-// series has some samples of a series. A batch can have the same series again.
+// series is a run of samples of one series. The same series can appear in a batch more than once.
 type series struct {
 	labels []byte
 	// from and to are indexes in metric.samples.
@@ -102,7 +102,7 @@ func NewBatch(meter store.Meter) *Batch {
 // Err returns why the whole batch is refused. Decoders should stop once it is not nil.
 func (b *Batch) Err() error { return b.err }
 
-// grow counts memory in bytes.
+// grow charges size bytes to the memory meter.
 func (b *Batch) grow(size int) {
 	const step, copies = 32 << 10, 3 // lists grow by doubling, and are copied into commands
 	if b.unmetered += size; b.unmetered >= step && b.err == nil {
@@ -111,7 +111,7 @@ func (b *Batch) grow(size int) {
 	}
 }
 
-// Refuse counts samples that will never be stored, and notes the first few reasons.
+// Reject counts permanently rejected samples and records the first few reasons.
 func (b *Batch) Refuse(samples int, metric, reason string) {
 	const maxReasons = 5
 	if b.Refused += samples; b.Refused > MaxSamples {
@@ -133,7 +133,7 @@ func (b *Batch) Refusal() error {
 	return serve.Invalidf("%d samples were rejected, and %d stored: %s", b.Refused, b.Stored.Sum(), strings.Join(b.reasons, "; "))
 }
 
-// CheckName returns why no metric can have a name, or "".
+// CheckName returns the reason why a metric name is invalid, or "".
 func CheckName(name []byte) string {
 	switch {
 	case len(name) == 0:
@@ -157,7 +157,7 @@ func (b *Batch) metric(name []byte) *metric {
 	return m
 }
 
-// Series begins the series that Add adds to. It sorts all, and leaves out labels with an empty value.
+// Series starts a new series for subsequent calls to Add. It sorts all in place and drops labels with an empty value.
 func (b *Batch) Series(all []Label) {
 	if b.seriesCount++; b.seriesCount > MaxSamples {
 		b.err = ErrTooLarge
@@ -185,7 +185,7 @@ func (b *Batch) SeriesOf(all labels.Labels) {
 	b.Series(list)
 }
 
-// encode appends the stored form of labels and sets b.name. It returns why no series can have them, or "".
+// encode appends the encoded labels to b.labels and sets b.name. It returns the reason why they are invalid, or "".
 func (b *Batch) encode(all []Label) (problem string) {
 	size := 0
 	for _, l := range all {

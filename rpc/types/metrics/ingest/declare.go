@@ -19,7 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
 )
 
-// A command takes no more series from fullCommand bytes on, and a frame no more commands from fullFrame on.
+// A command is full at fullCommand bytes, and a frame at fullFrame bytes or commandsPerFrame commands.
 const fullCommand, fullFrame, commandsPerFrame = 48 << 10, 64 << 10, 128
 
 // declaration is a command for a part.
@@ -64,7 +64,7 @@ func (a *attempt) declare(ctx context.Context) error {
 		return nil
 	}
 
-	// A node that lags could otherwise fill a deleted database, whose metrics are all gone or empty.
+	// Without this check, a lagging node could write to a deleted database. All metrics of such a database are gone or empty.
 	isConfirmed, err := a.databases.Confirm(ctx, a.database)
 	if err != nil {
 		return err
@@ -128,13 +128,13 @@ func (a *attempt) learn(d declaration, result fsm.Result) error {
 		d.refused[id] = "other labels have the same hash"
 	}
 
-	// The samples rely on all declarations of their series, so they name the earliest epoch.
+	// The samples depend on every declaration of their series, so they carry the earliest epoch.
 	d.epoch = min(cmp.Or(d.epoch, answer.Epoch), answer.Epoch)
 	a.declared.grow(d.known.add(d.command, answer.Epoch, d.refused))
 	return nil
 }
 
-// Override stores metadata that senders cannot change. Empty metadata ends that.
+// Override stores metadata that senders cannot change. Empty metadata removes the override.
 func (w *Writer) Override(ctx context.Context, d database.Database, name string, metadata *state.Metadata) error {
 	hasRoom, err := w.names.admit(ctx, d, name, false)
 	if err != nil || !hasRoom {
@@ -146,7 +146,7 @@ func (w *Writer) Override(ctx context.Context, d database.Database, name string,
 	return err
 }
 
-// declared has what this node has declared in the current hour. It is safe for concurrent use.
+// declared caches the series that this node has declared in the current hour. It is safe for concurrent use.
 type declared struct {
 	memory int
 
@@ -158,7 +158,7 @@ type declared struct {
 
 func newDeclared(memory int) *declared { return &declared{memory: memory} }
 
-// metric returns what is known of a metric. Everything is forgotten in a new hour, and when it takes too much memory.
+// metric returns the cache entry of a metric. The whole cache is cleared every hour, and when it exceeds its memory limit.
 func (d *declared) metric(partition []byte, hour int32) *knownMetric {
 	const metricCost = 300
 	d.mu.Lock()
@@ -198,7 +198,7 @@ type knownMetric struct {
 	mu     sync.Mutex
 	epoch  uint64 // 0 before the first answer
 	series map[uint64]knownSeries
-	// metadata is what this node has declared last, and described how often it has done so in a minute.
+	// metadata is the last metadata that this node declared, and described counts its declarations in the current minute.
 	metadata  *state.Metadata
 	described int
 	minute    int64
@@ -206,7 +206,7 @@ type knownMetric struct {
 
 type knownSeries struct {
 	firstHour, lastHour int32
-	// kept is the time of its last sample that was kept in a burst.
+	// kept is the timestamp of the last sample that was kept during load shedding.
 	kept int64
 }
 
@@ -239,7 +239,8 @@ func (m *knownMetric) missing(p *part, minute int64) (wanted []*state.Series, _ 
 		wanted = append(wanted, byID[id])
 	}
 
-	// Other nodes may have changed the metadata, so it is repeated each minute. Senders that disagree get only a few commands in that time.
+	// Other nodes may have changed the metadata, so it is declared again every minute. The limit keeps senders with conflicting
+	// metadata from flooding the log.
 	const mostEachMinute = 4
 	if m.minute != minute {
 		m.metadata = nil
@@ -253,7 +254,7 @@ func (m *knownMetric) missing(p *part, minute int64) (wanted []*state.Series, _ 
 	return wanted, p.metadata
 }
 
-// add notes a command that was executed in an epoch, and returns the memory for that in bytes.
+// add records a command that was executed in epoch, and returns the added memory in bytes.
 func (m *knownMetric) add(q *state.Declare, epoch uint64, refused map[uint64]string) (size int) {
 	const seriesCost = 56
 	m.mu.Lock()
@@ -290,7 +291,8 @@ func (m *knownMetric) add(q *state.Declare, epoch uint64, refused map[uint64]str
 	return size
 }
 
-// isFirstInMinute reports whether the last sample of a series that was kept is from another minute, or is the same one again.
+// isFirstInMinute reports whether load shedding should keep a sample: either the last kept sample is from a different minute, or
+// this is a retry of it.
 func (m *knownMetric) isFirstInMinute(id uint64, t int64) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -11,15 +11,15 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
 )
 
-// maxMetrics is for one database. Nodes that add metrics at the same time can exceed it.
+// maxMetrics limits the metrics per database. Nodes that add metrics concurrently can exceed it.
 const maxMetrics = 20_000
 
 const errTooManyMetrics = "the database has 20,000 metrics already: delete some, or use another database"
 
-// namesFor is how long a node counts with the names that it has read.
+// namesTTL is how long a node caches the metric names of a database.
 const namesFor = 10 * time.Second
 
-// names counts the metrics of the databases that have recently been asked about. It is safe for concurrent use.
+// names caches the metric names of recently used databases to enforce maxMetrics. It is safe for concurrent use.
 type names struct {
 	store *store.Store
 
@@ -28,7 +28,7 @@ type names struct {
 }
 
 type nameSet struct {
-	// turn is full while a request uses hashes.
+	// lock guards hashes. It is a channel so that waiting can be canceled.
 	turn   chan struct{}
 	since  time.Time
 	hashes map[uint64]bool // nil until they are read
@@ -55,7 +55,7 @@ func (n *names) setOf(d database.Database) *nameSet {
 	return set
 }
 
-// admit reports whether a database has a metric, or room for it. Names with only metadata leave half of the room for samples.
+// admit reports whether the metric exists or may be created. Metrics with only metadata are admitted up to half of the limit.
 func (n *names) admit(ctx context.Context, d database.Database, name string, isOnlyMetadata bool) (bool, error) {
 	set := n.setOf(d)
 	select {

@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-// maxQueued is the number of samples that may wait for their shards on a node. A principal may have as many as it leaves free.
+// maxQueued limits the samples in flight on a node. A principal's fair share is half of the capacity that others leave free.
 const maxQueued = 800_000
 
 var errFull = fmt.Errorf("%w: too many samples of this client wait for their shards", fsm.ErrOverloaded)
@@ -30,7 +30,8 @@ func (q *queue) used() int64 {
 	return int64(q.all)
 }
 
-// enter counts samples until leave is called. isBurst reports whether the caller's part of the queue was more than half full.
+// enter counts samples as in flight until leave is called. isBurst reports whether the client already used more than half of its
+// fair share.
 func (q *queue) enter(ctx context.Context, samples int) (isBurst bool, leave func(), _ error) {
 	share := cmp.Or(access.From(ctx), new(access.Principal)).Share()
 	q.mu.Lock()

@@ -71,8 +71,8 @@ func (w *Writer) Cap() serve.Cap {
 	return serve.Cap{Name: "metric_samples_waiting", Max: maxQueued, Used: w.queue.used}
 }
 
-// Write returns when a majority has all samples of a batch that were not refused; see Batch.Refusal. After an error, any of them
-// may be stored, and it is safe to send them again. It returns a quota.ExceededError if the database is full.
+// Write returns once a quorum has stored all accepted samples of b; see Batch.RejectionError for the others. After an error, any
+// subset may be stored, and a retry is safe. It returns a quota.ExceededError if the database is full.
 func (w *Writer) Write(ctx context.Context, d database.Database, b *Batch) error {
 	if b.err != nil {
 		return b.err
@@ -145,7 +145,7 @@ type part struct {
 	epoch     uint64
 	// ids has the id for each of metric.series.
 	ids []uint64
-	// problem says why the whole metric is refused, and refused why some series are.
+	// problem is the reason for rejecting the whole metric, and rejected holds the reasons for individual series.
 	problem string
 	refused map[uint64]string
 }
@@ -177,7 +177,7 @@ func (a *attempt) write(ctx context.Context, b *Batch) error {
 	return a.collector.Append(ctx, items)
 }
 
-// fullRun is the size from which a run takes no more samples. One more always fits into pages.MaxItem.
+// fullRun is the size at which a run is full. It leaves space for one more sample within pages.MaxItem.
 const fullRun = pages.MaxItem / 3
 
 func (a *attempt) appendRuns(items []pages.Item[*run], p *part) []pages.Item[*run] {
@@ -231,7 +231,7 @@ func encode(partition string, runs []*run) fsm.Call {
 	q := &state.Append{Partition: []byte(partition), Epoch: runs[0].epoch, MinTime: runs[0].MinTime}
 	list := make([]*sample.Run, len(runs))
 	for i, r := range runs {
-		// Unless all have the latest epoch, the shard refuses the page.
+		// Use the oldest epoch, so that the shard rejects the page if any run is stale.
 		list[i], q.Epoch, q.MinTime = &r.Run, min(q.Epoch, r.epoch), min(q.MinTime, r.MinTime)
 	}
 

@@ -34,9 +34,9 @@ type job struct {
 	staged []*state.Segment
 }
 
-// Fold folds and tidies a metric now, and returns the sizes of its segments.
+// Compact compacts, downsamples and expires a metric immediately, and returns the sizes of its segments.
 func (l *Leader) Fold(ctx context.Context, d database.Database, name string) (*pb.FoldedMetric, error) {
-	// An outdated class could delete what is now kept for longer.
+	// Catch up with the catalog first: a stale class could delete samples whose retention has been extended.
 	if _, err := l.databases.ByID(ctx, d.ID); err != nil {
 		return nil, err
 	}
@@ -87,7 +87,7 @@ func (j *job) sizes(ctx context.Context) (*pb.FoldedMetric, error) {
 	return r, nil
 }
 
-// own returns an answer about the metric, unless another node has changed that during the job.
+// checkVersion passes listed through, or returns errConcurrentChange if another node has changed the metric during the job.
 func (j *job) own(listed *state.Listed, err error) (*state.Listed, error) {
 	if err != nil {
 		return nil, err
@@ -100,7 +100,7 @@ func (j *job) own(listed *state.Listed, err error) (*state.Listed, error) {
 	return listed, nil
 }
 
-// withMemory calls f when the node has room for some bytes of input. Even small jobs take a share, so that few run at a time.
+// withMemory calls f once memory for its input is available. Small jobs reserve a minimum, which limits concurrency.
 func (j *job) withMemory(ctx context.Context, bytes int64, f func() error) error {
 	const atOnce = 4
 	bytes = min(max(bytes, machine.FoldWeight/atOnce), machine.FoldWeight)
@@ -188,7 +188,7 @@ func (j *job) stage(ctx context.Context, b *sample.Builder, level int) error {
 	return nil
 }
 
-// change executes a change that adds the staged segments. If preparing it has failed, it discards them and returns that failure.
+// change commits q with the staged segments. If failure is not nil, it discards the segments and returns failure.
 func (j *job) change(ctx context.Context, q *state.Change, failure error) error {
 	q.Partition = j.partition
 	q.Version = j.metric.Version

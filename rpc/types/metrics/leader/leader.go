@@ -1,6 +1,6 @@
-// Package leader does the work of a shard's leader for metrics: it folds open pages into segments, makes roll-ups, applies the
-// retention and moves old segments into the bucket. Each change names the version that it has read, so a deposed leader can do no
-// harm, and any node may do the same work on request.
+// Package leader runs the leader job for metrics: it compacts open pages into segments, downsamples them, applies retention and
+// moves old segments to the bucket. Each change is a compare-and-set on the metric's version, so a deposed leader can do no harm,
+// and any node may do the same work on request.
 package leader
 
 import (
@@ -27,13 +27,13 @@ import (
 )
 
 const (
-	// leadershipCheck is how often the node looks which shards it leads.
+	// leadershipCheck is how often the node checks which shards it leads.
 	leadershipCheck = time.Second
 	// foldAfter is how long a page may stay open.
 	foldAfter = 30 * time.Minute
-	// tidyEvery is the length of a block of the finest roll-ups.
+	// maintenanceInterval equals the block length of the finest rollups.
 	tidyEvery = 2 * time.Hour
-	// After failures, the pause doubles from minRetry to maxRetry.
+	// Retries use exponential backoff from minRetry to maxRetry.
 	minRetry, maxRetry = 500 * time.Millisecond, time.Minute
 )
 
@@ -43,7 +43,7 @@ type Leader struct {
 	log       *slog.Logger
 	databases *database.Set
 	store     *store.Store
-	// memory has the bytes of pages and segments that the node's jobs may hold together.
+	// memory limits the bytes of pages and segments that all jobs on the node hold.
 	memory *semaphore.Weighted
 
 	written *prometheus.CounterVec
@@ -88,10 +88,10 @@ type term struct {
 	*Leader
 	replica serve.Replica
 	queue   *leaderjob.Queue // of partitions
-	retries sync.Map         // by partition: the pause after its last failure
+	retries sync.Map         // by partition: the current backoff
 }
 
-// findAll is the key in term.queue that is no partition.
+// findAll is a special key in term.queue that triggers a scan for all metrics.
 const findAll = ""
 
 func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
@@ -137,7 +137,7 @@ func (t *term) scan(ctx context.Context) error {
 	}
 }
 
-// visit does what a metric needs now, and returns when to look again.
+// visit runs the work that is due for a metric, and returns the delay until the next visit.
 func (t *term) visit(ctx context.Context, partition string) time.Duration {
 	wait, err := t.tend(ctx, []byte(partition))
 	stored, _ := t.retries.LoadAndDelete(partition)
@@ -172,7 +172,7 @@ func (t *term) tend(ctx context.Context, partition []byte) (time.Duration, error
 	m := listed.Metric
 	untilTidy := t.until(m.TidiedAt, tidyEvery)
 
-	// Tidying waits for the next fold, because a fold of its own would make short chunks.
+	// Maintenance waits for the next compaction, because an extra compaction would produce short chunks.
 	wait := untilTidy
 	if m.OpenedAt != 0 {
 		wait = t.until(m.OpenedAt, foldAfter)
@@ -188,7 +188,7 @@ func (t *term) tend(ctx context.Context, partition []byte) (time.Duration, error
 
 	d, err := t.databases.ByID(ctx, m.Database)
 	switch {
-	case err != nil: // a node can lead a shard while it does not hear the catalog's leader, and writes must go on
+	case err != nil: // the catalog may be unreachable; compact anyway so that writes can continue
 		return 0, cmp.Or(j.foldAll(ctx), err)
 	case d.ID == nil: // its database was deleted
 		_, err = store.Do[state.Empty](ctx, t.store, machine.OpDelete, &state.Ref{Partition: partition})
@@ -197,8 +197,7 @@ func (t *term) tend(ctx context.Context, partition []byte) (time.Duration, error
 	return 0, j.tidy(ctx, t.databases.ClassOf(d.Name, listed.Entry.GetName()))
 }
 
-// until returns how long it is until a duration after a shard time has passed. It is never more than that duration, which limits the
-// harm of a clock that jumps.
+// until returns the time remaining until d after the shard time since. It is capped at d, in case the clock jumps back.
 func (t *term) until(since int64, d time.Duration) time.Duration {
 	return d - time.Duration(max(int64(t.replica.Now())-since, 0))*time.Millisecond
 }

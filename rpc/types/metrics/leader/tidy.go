@@ -19,13 +19,13 @@ import (
 const (
 	// segmentsPerChange keeps a command small and short.
 	segmentsPerChange = 256
-	// inClusterFor is how long segments stay out of the bucket, and names without samples are kept, in milliseconds.
+	// inClusterFor is the age in milliseconds at which segments move to the bucket and metrics without samples are deleted.
 	inClusterFor = 2 * machine.Day
 )
 
-// tidy folds all pages, and brings roll-ups, retention and the bucket up to date.
+// maintain compacts all open pages, downsamples, applies retention and moves old segments to the bucket.
 func (j *job) tidy(ctx context.Context, class *database.Class) error {
-	// Once it is closed, no page can arrive for the times that are rolled up.
+	// Close the time range first, so that no page can arrive for it after it is downsampled.
 	closed := machine.Floor(j.now-machine.ClosedAfter, machine.Block(1))
 	if closed > max(j.metric.Closed, int64(j.metric.FirstHour)*machine.Hour) {
 		if err := j.change(ctx, &state.Change{Closed: closed}, nil); err != nil {
@@ -33,7 +33,7 @@ func (j *job) tidy(ctx context.Context, class *database.Class) error {
 		}
 	}
 
-	// A full disk, a damaged segment or a bucket that fails must not keep the retention from making room.
+	// Retention must free space even if a full disk, a corrupt segment or a failing bucket stops the other steps.
 	failure := j.foldAll(ctx)
 	for level := 1; level < machine.Levels && failure == nil; level++ {
 		failure = j.rollUp(ctx, level)
@@ -92,7 +92,7 @@ func (j *job) rollUp(ctx context.Context, level int) error {
 	return err
 }
 
-// rollUpNext makes the next block before a time that has samples.
+// rollUpNext downsamples the next non-empty block before final.
 func (j *job) rollUpNext(ctx context.Context, level int, final int64) error {
 	rolled, block := j.metric.Rolled[level], machine.Block(level)
 	sources, err := j.segments(ctx, level-1, rolled-machine.Lookback, final-1)

@@ -94,7 +94,8 @@ func (it *Iterator) between(t int64) sample.Sample {
 	return interpolate(it.samples[it.next-1], it.samples[it.next], t)
 }
 
-// interpolate adds a part of the difference. A weighted mean could round a constant value down, which would be a reset.
+// interpolate returns the linear interpolation at t. It adds a fraction of the difference, because a weighted mean could round a
+// constant value down, which would look like a counter reset.
 func interpolate(a, b sample.Sample, t int64) sample.Sample {
 	if t == b.T {
 		return b

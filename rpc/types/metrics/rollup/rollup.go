@@ -1,4 +1,4 @@
-// Package rollup reduces the samples of a series to a few for each interval, and lets a query read between them.
+// Package rollup downsamples a series to a few samples per interval, and interpolates between them for queries.
 //
 // Each column is made from the same column of the next finer level. A sample of a roll-up has the time of the last raw sample that
 // it covers. In the column Last, a stale marker stands for each gap, so a series has no gap between any other two samples.

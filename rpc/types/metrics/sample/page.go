@@ -7,8 +7,8 @@ import (
 	"github.com/prometheus/prometheus/prompb"
 )
 
-// A page is its format, and then runs. A run is a number of samples, and then for each: the id of its series; twice the distance
-// to the previous time, plus 1 for a histogram; and the bits of its value, or the length and the bytes of a prompb.Histogram.
+// A page is a format byte followed by runs. A run is a sample count followed, for each sample, by the series ID; twice the delta
+// to the previous timestamp, plus 1 for a histogram; and either the bits of the value or a length-prefixed prompb.Histogram.
 const pageFormat = 1
 
 // Run has samples of one request for one metric. Its zero value is empty.
@@ -42,7 +42,7 @@ func (r *Run) Add(id uint64, s Sample) {
 	r.records = append(binary.AppendUvarint(binary.AppendVarint(r.records, distance+1), uint64(len(encoded))), encoded...)
 }
 
-// Grow makes room for some more values.
+// Grow preallocates space for the given number of float samples.
 func (r *Run) Grow(values int) {
 	const usualSize, firstTime = 18, 8
 	r.records = append(make([]byte, 0, len(r.records)+values*usualSize+firstTime), r.records...)

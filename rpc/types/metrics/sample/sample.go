@@ -20,7 +20,7 @@ var ErrDamaged = errors.New("the stored samples are damaged")
 type Sample struct {
 	// T is in milliseconds since 1970.
 	T int64
-	// F counts only if H is nil. Its bits matter, because one NaN marks the end of a series.
+	// F is used only if H is nil. Its exact bits must be preserved, because the stale marker is a specific NaN.
 	F float64
 	// H must not be changed, except by HintResets.
 	H *histogram.FloatHistogram
@@ -51,7 +51,7 @@ func repairZeroThreshold(h *histogram.FloatHistogram) {
 	}
 }
 
-// IsStale reports whether s is such a marker.
+// IsStale reports whether s is a stale marker.
 func (s Sample) IsStale() bool { return s.H == nil && value.IsStaleNaN(s.F) }
 
 // Merge sorts samples by time, in place. Of several with the same time, it keeps the first.

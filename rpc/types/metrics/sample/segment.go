@@ -28,9 +28,9 @@ const (
 const headerSize = 8 + 1 + 1
 
 const (
-	// segmentSize is the size from which a segment takes no more chunks, so that it usually is one block of a blob.
+	// segmentSize is the size at which a segment is full. It is chosen so that a segment usually fits in one blob block.
 	segmentSize = 120 << 10
-	// maxChunkSamples is more than a fold usually has.
+	// maxChunkSamples exceeds the usual number of samples per series in one compaction.
 	maxChunkSamples = 240
 	// maxChunkBuckets limits the memory of a chunk with histograms. Each of them gets the buckets of all others.
 	maxChunkBuckets = 256 << 10
@@ -191,7 +191,8 @@ func (c Chunk) AppendTo(samples []Sample) (_ []Sample, size int, _ error) {
 	return samples, size, nil
 }
 
-// ForgetResetHint makes readers look for a reset themselves. A late sample may come between a histogram and the one that its hint is about.
+// ForgetResetHint clears the counter reset hint, so that readers detect resets themselves. A late sample can land between a
+// histogram and its predecessor, which would invalidate the hint.
 func ForgetResetHint(h *histogram.FloatHistogram) {
 	if h.CounterResetHint != histogram.GaugeType {
 		h.CounterResetHint = histogram.UnknownCounterReset

@@ -5,7 +5,7 @@ import (
 	"sync"
 )
 
-// cache keeps values that never change. When it is full, the ones that were used least recently leave. It is safe for concurrent use.
+// cache is a size-bounded LRU cache of immutable values. It is safe for concurrent use.
 type cache struct {
 	mu    sync.Mutex
 	room  int // bytes
@@ -21,7 +21,7 @@ type cached struct {
 
 func newCache(bytes int) *cache { return &cache{room: bytes, byKey: make(map[string]*list.Element)} }
 
-// get returns nil for a key that it does not have.
+// get returns nil on a cache miss.
 func (c *cache) get(key string) any {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -70,7 +70,7 @@ func (s *Store) Read(ctx context.Context, q *state.List, listed *state.Listed, i
 	})
 }
 
-// ReadFolded is like Read, for all series with an id in a range. It leaves out open pages, and the cache.
+// ReadCompacted is like Read for all series with an ID in [minID, maxID]. It skips open pages and bypasses the cache.
 func (s *Store) ReadFolded(ctx context.Context, q *state.List, listed *state.Listed, minID, maxID uint64) (*Reading, error) {
 	r := newReading(q, listed, Unmetered)
 	hasAny := func(segment *state.Segment) bool { return segment.MaxId >= minID && segment.MinId <= maxID }
@@ -137,7 +137,8 @@ func (r *Reading) addSegments(ctx context.Context, isWanted func(*state.Segment)
 
 type added struct{ chunks, bytes int }
 
-// addChunks shares the memory of a segment only if much of it is wanted. A query for a few series can then read any number of segments.
+// addChunks adds the wanted chunks to their series. It copies them unless they make up most of the segment, so that a query for a
+// few series does not keep every segment in memory.
 func addChunks(segment []byte, level uint32, partsOf func(uint64) *parts) (size added, _ error) {
 	var wanted []sample.Chunk
 	for chunk, err := range sample.Chunks(segment) {
@@ -204,7 +205,7 @@ func (r *Reading) column(p *parts, level int, column sample.Column) ([]sample.Sa
 	return rollup.Reduce(stored, column, finer, machine.Step(level), IsCounter(r.listed.Entry)), err
 }
 
-// decode returns the samples of a column's chunks, with room for some more.
+// decode returns the samples of a column's chunks, with spare capacity for more.
 func (r *Reading) decode(chunks []sample.Chunk, column sample.Column, room int) ([]sample.Sample, error) {
 	const usualSamples, copies = 120, 3
 	samples := make([]sample.Sample, 0, room+usualSamples*min(len(chunks), 8))

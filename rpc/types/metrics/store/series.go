@@ -61,7 +61,7 @@ func byLabels(a, b Series) int { return labels.Compare(a.Labels, b.Labels) }
 func (s *Store) Series(ctx context.Context, partition []byte, listed *state.Listed, wanted Selector, meter Meter) (found []Series, _ error) {
 	m := listed.Metric
 
-	// With the hours of the metric as bounds, more queries share a list.
+	// Clamping the range to the metric's hours lets more queries share a cache entry.
 	q := &state.List{Partition: partition, From: int64(max(machine.HourOf(wanted.From), m.FirstHour)), To: int64(min(machine.HourOf(wanted.To), m.LastHour))}
 	if q.From > q.To {
 		return nil, nil
@@ -76,7 +76,7 @@ func (s *Store) Series(ctx context.Context, partition []byte, listed *state.List
 	all := &seriesList{epoch: m.Epoch, version: m.SeriesVersion}
 	size := 0
 	borrowed := 0
-	defer func() { _ = meter(-borrowed) }() // an error is about other memory, whose owner gets it too
+	defer func() { _ = meter(-borrowed) }() // an error here concerns other allocations, whose owners also see it
 
 	for more := true; more; more = len(q.After) > 0 {
 		page, err := s.nextSeries(ctx, q, listed)

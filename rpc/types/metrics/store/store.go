@@ -91,7 +91,7 @@ func Do[R any, P message.Of[R]](ctx context.Context, s *Store, op uint8, q reque
 	return calls.At[R, P](ctx, s.node, pages.SlotOf(q.GetPartition()), Call(op, q))
 }
 
-// Meter counts memory in bytes against a piece of work, and returns an error if that has too much. It is safe for concurrent use.
+// Meter charges bytes of memory to an operation, and returns an error if it exceeds its limit. It is safe for concurrent use.
 type Meter func(bytes int) error
 
 // Unmetered is for work whose size is limited otherwise.
@@ -117,7 +117,7 @@ func (s *Store) Names(ctx context.Context, d database.Database, meter Meter) (al
 		return page.GetNext(), len(page.GetNext()) > 0, err
 	})
 
-	// A metric that was deleted, and has had neither samples nor metadata since, only waits for its sweeps.
+	// Hide deleted metrics that have received neither samples nor metadata since. They are only waiting to be swept.
 	all = slices.DeleteFunc(all, func(n *state.Named) bool { return n.LastHour == 0 && n.Entry.GetMetadata().SizeVT() == 0 })
 	slices.SortFunc(all, func(a, b *state.Named) int { return strings.Compare(a.Entry.GetName(), b.Entry.GetName()) })
 	return all, err
@@ -145,8 +145,8 @@ func (s *Store) Metric(ctx context.Context, partition []byte) (*state.Listed, er
 	return Do[state.Listed](ctx, s, machine.OpMetric, &state.Ref{Partition: partition})
 }
 
-// Segments returns the row of a metric with some of its segments at one moment. Those and its open pages stay readable for five
-// minutes.
+// Segments returns a consistent snapshot of a metric's row and the requested segments. The segments and the open pages stay
+// readable for five minutes.
 func (s *Store) Segments(ctx context.Context, q *state.List) (*state.Listed, error) {
 	q = proto.CloneOf(q)
 	var all *state.Listed

@@ -42,7 +42,7 @@ func (c *commands) newPush() *cobra.Command {
 	}
 }
 
-// nextLines returns whole lines of about a mebibyte. With the last ones, the error is io.EOF.
+// nextLines returns about 1 MiB of whole lines. It returns io.EOF together with the last lines.
 func nextLines(r *bufio.Reader) ([]byte, error) {
 	text, err := io.ReadAll(io.LimitReader(r, 1<<20))
 	if err != nil {
@@ -56,7 +56,7 @@ func (c *commands) push(ctx context.Context, api *metrics.Metrics, r *bufio.Read
 	progress := c.Progress("storing samples", 0)
 	defer progress.Done()
 
-	// Without samples, only the database can be wrong.
+	// An empty push validates the database, so that later ErrInvalid errors are about lines.
 	if _, err := api.Push(ctx, ""); err != nil {
 		return err
 	}
@@ -155,7 +155,7 @@ func (c *commands) export(parts iter.Seq2[*metrics.Answer, error]) error {
 	return out.Flush()
 }
 
-// writeSeries leaves an error in out.
+// writeSeries writes one series. Write errors are reported by out.Flush.
 func (c *commands) writeSeries(out *bufio.Writer, s *metrics.Series) {
 	if c.Format == "json" {
 		line, _ := protojson.MarshalOptions{UseProtoNames: true}.Marshal(s) // it was decoded, so it can be encoded

@@ -53,7 +53,7 @@ func New(root *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-// requireClear makes describe end an override only on request. Without flags, it looks like a command that only reads.
+// requireClear makes describe require --clear to remove an override, because without flags it looks like a read-only command.
 func requireClear(parent *cobra.Command) {
 	describe, _, _ := parent.Find([]string{"describe"}) // New has added it
 	flags := describe.Flags()

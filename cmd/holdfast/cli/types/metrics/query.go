@@ -73,7 +73,7 @@ func (c *commands) newQuery() *cobra.Command {
 	return cmd
 }
 
-// warn prints the notes of an answer that are not in said yet.
+// warn prints the notes of a result that are not in printed yet.
 func (c *commands) warn(answer *metrics.Answer, said map[string]bool) {
 	for _, note := range protocol.Notes(answer) {
 		if !said[note] {
@@ -83,7 +83,7 @@ func (c *commands) warn(answer *metrics.Answer, said map[string]bool) {
 	}
 }
 
-// numberText rounds away the errors of sums, but no digit of a whole number.
+// numberText formats a value, rounding away floating-point noise but keeping every digit of an integer.
 func numberText(value float64) string {
 	if value == math.Trunc(value) && math.Abs(value) < 1e19 {
 		return strconv.FormatFloat(value, 'f', 0, 64)
