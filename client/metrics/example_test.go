@@ -21,10 +21,10 @@ func Example() {
 		log.Print(err)
 		return
 	}
-	answer, err := c.Metrics().Query(ctx, "sum(backup_bytes)", time.Time{})
+	result, err := c.Metrics().Query(ctx, "sum(backup_bytes)", time.Time{})
 	if err != nil {
 		log.Print(err)
 		return
 	}
-	fmt.Println("all backups have", answer.Series[0].Values[0], "bytes")
+	fmt.Println("all backups have", result.Series[0].Values[0], "bytes")
 }

@@ -1,6 +1,6 @@
 // Package metrics queries time series, and manages their rules, classes and receivers. To use it, call client.Client.Metrics.
 //
-// Programs usually send their samples with Prometheus' remote write or with OpenTelemetry's exporter for OTLP over HTTP.
+// Applications usually send their samples with Prometheus' remote write or with OpenTelemetry's exporter for OTLP over HTTP.
 package metrics
 
 import (
@@ -20,7 +20,7 @@ import (
 
 // The messages of the API. api/proto/holdfast/metrics describes their fields.
 type (
-	// Usage has the stored bytes of a database, and its quota.
+	// Usage holds the stored bytes of a database, and its quota.
 	Usage = pb.MetricUsage
 	// Answer holds the series that a query returned, and its warnings.
 	Answer = pb.MetricAnswer
@@ -28,9 +28,9 @@ type (
 	Series = pb.MetricSeries
 	// Summary describes a metric.
 	Summary = pb.MetricSummary
-	// Class has the limits and the retention of some metrics.
+	// Class holds the limits and the retention of some metrics.
 	Class = pb.MetricClass
-	// Retention has the days for which each resolution is kept.
+	// Retention holds the days for which each resolution is kept.
 	Retention = pb.MetricRetention
 	// RuleFile is a rule file of Prometheus.
 	RuleFile = pb.MetricRuleFile
@@ -38,7 +38,7 @@ type (
 	RuleState = pb.MetricRuleState
 	// Receiver is an Alertmanager or a webhook.
 	Receiver = pb.MetricReceiver
-	// Sizes has the sizes of a metric's segments.
+	// Sizes holds the sizes of a metric's segments.
 	Sizes = pb.FoldedMetric
 )
 
@@ -49,7 +49,7 @@ const (
 )
 
 // maxQueryTime is how long a node may queue and run a query.
-const longestWork = 90 * time.Second
+const maxQueryTime = 90 * time.Second
 
 // Metrics is the API for one database. It is safe for concurrent use.
 type Metrics struct {
@@ -58,7 +58,7 @@ type Metrics struct {
 	database string
 }
 
-// New is for package client. Programs call client.Client.Metrics.
+// New is for package client. Applications call client.Client.Metrics.
 func New(c *conn.Conn) *Metrics { return &Metrics{c: c, api: pb.NewMetricsClient(c)} }
 
 // In returns the API for another database.
@@ -72,9 +72,9 @@ func (m *Metrics) Push(ctx context.Context, text string) (int, error) {
 
 // PushAt is like Push, with another time for the lines that have none.
 func (m *Metrics) PushAt(ctx context.Context, text string, at time.Time) (int, error) {
-	q := &pb.PushMetricsRequest{Database: m.database, Text: text, Time: timestamppb.New(at)}
-	r, err := conn.Call(ctx, m.c, conn.ExpensiveLasting, m.api.Push, q)
-	return int(r.GetSamples()), err
+	req := &pb.PushMetricsRequest{Database: m.database, Text: text, Time: timestamppb.New(at)}
+	resp, err := conn.Call(ctx, m.c, conn.ExpensiveLasting, m.api.Push, req)
+	return int(resp.GetSamples()), err
 }
 
 // Query evaluates an expression in PromQL at a time. The zero time means now. It may take 90 seconds longer than
@@ -87,11 +87,11 @@ func (m *Metrics) Query(ctx context.Context, expr string, at time.Time) (*Answer
 type Range struct {
 	// If Start is zero, the query is an instant query at End. End defaults to now.
 	Start, End time.Time
-	// Step has a default that gives about 250 steps.
+	// Step holds a default that gives about 250 steps.
 	Step time.Duration
-	// Resolution chooses the coarsest roll-ups up to it. With 0, the finest resolution that is still kept is read.
+	// Resolution chooses the coarsest rollups up to it. With 0, the finest resolution that is still kept is read.
 	Resolution time.Duration
-	// MaxSeries keeps only the first series, in the order of their labels. With 0, an answer of more than 3 MiB is an error.
+	// MaxSeries keeps only the first series, in the order of their labels. With 0, a response of more than 3 MiB is an error.
 	MaxSeries uint32
 }
 
@@ -104,34 +104,34 @@ func timestamp(t time.Time) *timestamppb.Timestamp {
 
 // QueryRange is like Query, for each step of a range.
 func (m *Metrics) QueryRange(ctx context.Context, expr string, r Range) (*Answer, error) {
-	return m.ask(ctx, &pb.MetricQuery{
+	return m.query(ctx, &pb.MetricQuery{
 		Database: m.database, Query: expr, Start: timestamp(r.Start), End: timestamp(r.End),
 		StepSeconds: r.Step.Seconds(), MaxSourceResolutionSeconds: r.Resolution.Seconds(), PageSize: r.MaxSeries,
 	})
 }
 
-func (m *Metrics) ask(ctx context.Context, q *pb.MetricQuery) (*Answer, error) {
-	return conn.LongCall(ctx, m.c, longestWork, conn.ReadOnly, m.api.Query, q)
+func (m *Metrics) query(ctx context.Context, req *pb.MetricQuery) (*Answer, error) {
+	return conn.LongCall(ctx, m.c, maxQueryTime, conn.ReadOnly, m.api.Query, req)
 }
 
 // Export yields the samples that match selector in (start, end], split into consecutive time ranges. It stops after an error. If
 // resolution is 0, it yields raw samples, with a note if some have expired. Otherwise it yields rollups.
 func (m *Metrics) Export(ctx context.Context, selector string, start, end time.Time, resolution time.Duration) iter.Seq2[*Answer, error] {
-	const shortest, shortestWithPages, longest, smallAnswer = 1000, 60 * 1000, 24 * 3600 * 1000, 1 << 20 // milliseconds and bytes
+	const shortest, shortestWithPages, longest, smallResponse = 1000, 60 * 1000, 24 * 3600 * 1000, 1 << 20 // milliseconds and bytes
 	return func(yield func(*Answer, error) bool) {
 		length := int64(longest / 32)
 		token := ""
 		for after, last := start.UnixMilli(), end.UnixMilli(); after < last; {
 			length = min(length, last-after)
-			part, err := m.ask(ctx, &pb.MetricQuery{
+			part, err := m.query(ctx, &pb.MetricQuery{
 				Database: m.database, Query: fmt.Sprintf("%s\n[%dms]", selector, length), End: timestamppb.New(time.UnixMilli(after + length)),
 				OnlyRaw: resolution == 0, MaxSourceResolutionSeconds: resolution.Seconds(), PageSize: math.MaxUint32, PageToken: token,
 			})
 
 			mayBeTooLarge := errors.Is(err, conn.ErrInvalid) && length > shortest
-			hasCostlyPages := part.GetNextPageToken() != "" && length > shortestWithPages
+			hasExpensivePages := part.GetNextPageToken() != "" && length > shortestWithPages
 
-			isTooLong := mayBeTooLarge || hasCostlyPages
+			isTooLong := mayBeTooLarge || hasExpensivePages
 			if isTooLong && token == "" {
 				length /= 2
 				continue
@@ -141,7 +141,7 @@ func (m *Metrics) Export(ctx context.Context, selector string, start, end time.T
 				return
 			}
 
-			isSmall := token == "" && proto.Size(part) < smallAnswer
+			isSmall := token == "" && proto.Size(part) < smallResponse
 			if token = part.NextPageToken; token != "" {
 				continue
 			}
@@ -156,8 +156,8 @@ func (m *Metrics) Export(ctx context.Context, selector string, start, end time.T
 // List yields the metrics whose names begin with a prefix, by name.
 func (m *Metrics) List(ctx context.Context, prefix string) iter.Seq2[*Summary, error] {
 	return conn.Pages("", func(token string) ([]*Summary, string, error) {
-		r, err := conn.Call(ctx, m.c, conn.ReadOnly, m.api.ListMetrics, &pb.ListMetricsRequest{Database: m.database, Prefix: prefix, PageToken: token})
-		return r.GetMetrics(), r.GetNextPageToken(), err
+		resp, err := conn.Call(ctx, m.c, conn.ReadOnly, m.api.ListMetrics, &pb.ListMetricsRequest{Database: m.database, Prefix: prefix, PageToken: token})
+		return resp.GetMetrics(), resp.GetNextPageToken(), err
 	})
 }
 
@@ -169,7 +169,7 @@ func (m *Metrics) Delete(ctx context.Context, metric string) error {
 
 // Fold compacts and downsamples a metric and applies its retention immediately. Shard leaders also do this in the background.
 func (m *Metrics) Fold(ctx context.Context, metric string) (*Sizes, error) {
-	return conn.LongCall(ctx, m.c, longestWork, conn.ExpensiveLasting, m.api.Fold, &pb.MetricRequest{Database: m.database, Metric: metric})
+	return conn.LongCall(ctx, m.c, maxQueryTime, conn.ExpensiveLasting, m.api.Fold, &pb.MetricRequest{Database: m.database, Metric: metric})
 }
 
 // SetQuota limits the bytes that the database stores; 0 means no limit. It creates the database if that does not exist. A full
@@ -194,15 +194,15 @@ func (m *Metrics) setting(name string) *pb.MetricSettingRequest {
 
 // PutClass creates or replaces a class, and returns it with its defaults.
 func (m *Metrics) PutClass(ctx context.Context, class *Class) (*Class, error) {
-	q := &Class{Database: m.database}
-	proto.Merge(q, class)
-	return conn.Call(ctx, m.c, conn.Idempotent, m.api.PutClass, q)
+	req := &Class{Database: m.database}
+	proto.Merge(req, class)
+	return conn.Call(ctx, m.c, conn.Idempotent, m.api.PutClass, req)
 }
 
 // Classes returns all classes, by name.
 func (m *Metrics) Classes(ctx context.Context) ([]*Class, error) {
-	r, err := conn.Call(ctx, m.c, conn.QuickRead, m.api.ListClasses, m.all())
-	return r.GetClasses(), err
+	resp, err := conn.Call(ctx, m.c, conn.QuickRead, m.api.ListClasses, m.all())
+	return resp.GetClasses(), err
 }
 
 // DeleteClass deletes a class.
@@ -223,8 +223,8 @@ func (m *Metrics) GetRules(ctx context.Context, name string) (*RuleFile, error) 
 
 // Rules returns the rules of all files, with their alerts.
 func (m *Metrics) Rules(ctx context.Context) ([]*RuleState, error) {
-	r, err := conn.Call(ctx, m.c, conn.ReadOnly, m.api.ListAlerts, m.all())
-	return r.GetRules(), err
+	resp, err := conn.Call(ctx, m.c, conn.ReadOnly, m.api.ListAlerts, m.all())
+	return resp.GetRules(), err
 }
 
 // DeleteRules deletes a rule file.
@@ -235,9 +235,9 @@ func (m *Metrics) DeleteRules(ctx context.Context, name string) error {
 
 // PutReceiver creates or replaces a receiver for the alerts of the database. It needs the role admin for all databases.
 func (m *Metrics) PutReceiver(ctx context.Context, receiver *Receiver) (*Receiver, error) {
-	q := &Receiver{Database: m.database}
-	proto.Merge(q, receiver)
-	return conn.Call(ctx, m.c, conn.Idempotent, m.api.PutReceiver, q)
+	req := &Receiver{Database: m.database}
+	proto.Merge(req, receiver)
+	return conn.Call(ctx, m.c, conn.Idempotent, m.api.PutReceiver, req)
 }
 
 // DeleteReceiver deletes a receiver of any database.

@@ -124,7 +124,7 @@ func (a *appender) Append(_ storage.SeriesRef, all labels.Labels, _, t int64, v 
 func (*appender) Rollback() error { return nil }
 
 func (a *appender) Commit() error {
-	err := errors.Join(a.writer.Write(a.ctx, a.database, a.batch), a.batch.Refusal())
+	err := errors.Join(a.writer.Write(a.ctx, a.database, a.batch), a.batch.RejectionError())
 	for name := range a.names {
 		if a.folds && err == nil {
 			_, err = a.api.Fold(a.ctx, &pb.MetricRequest{Database: a.database.Name, Metric: name})

@@ -89,7 +89,7 @@ type queryView struct {
 	Problem string
 	Notes   []string
 	Chart   *chart.Lines
-	// Rows has the first series, and Count is the number of all.
+	// Rows holds the first series, and Count is the number of all.
 	Rows  []row
 	Count int
 }
@@ -118,13 +118,13 @@ func showQuery(r *page.Request) (_ any, err error) {
 	if !slices.Contains(v.Ranges, v.Range) {
 		return nil, page.Invalidf("range must be one of %v", v.Ranges)
 	}
-	if err := v.ask(r); err != nil {
+	if err := v.runQuery(r); err != nil {
 		v.Problem = page.Message(err)
 	}
 	return v, nil
 }
 
-func (v *queryView) ask(r *page.Request) error {
+func (v *queryView) runQuery(r *page.Request) error {
 	length, err := page.ParseDuration(v.Range)
 	if err != nil {
 		return err
@@ -134,16 +134,16 @@ func (v *queryView) ask(r *page.Request) error {
 	end := r.Now.Truncate(time.Millisecond)
 	step := protocol.Step(r.Now.Add(-length), r.Now, 0)
 	start := end.Add(-length.Truncate(step))
-	q := &pb.MetricQuery{
+	req := &pb.MetricQuery{
 		Database: v.Database, Query: r.Get("expr"), Start: timestamppb.New(start), End: timestamppb.New(end), StepSeconds: step.Seconds(), PageSize: pageSize,
 	}
-	answer, err := api(r).Query(r.Context(), q) // a query may exceed the timeout of page.Load
+	result, err := api(r).Query(r.Context(), req) // a query may exceed the timeout of page.Load
 	if err != nil {
 		return err
 	}
 
-	v.Count, v.Notes, v.Chart = int(answer.SeriesCount), protocol.Notes(answer), &chart.Lines{Title: "The last " + v.Range}
-	for _, s := range answer.Series {
+	v.Count, v.Notes, v.Chart = int(result.SeriesCount), protocol.Notes(result), &chart.Lines{Title: "The last " + v.Range}
+	for _, s := range result.Series {
 		last := len(s.Values) - 1
 		if last < 0 {
 			continue
@@ -196,7 +196,7 @@ func showAlerts(r *page.Request) (_ any, err error) {
 func traffic(r *page.Request) (any, error) {
 	charts := graph.Draw(r,
 		graph.Chart{Title: "Samples per second", Query: &graph.Query{Metric: "holdfast_metrics_samples_total", By: "outcome"}},
-		graph.Chart{Title: "Evaluations of rules per second", Query: &graph.Query{Metric: "holdfast_metrics_rule_evaluations_total", By: "outcome"}},
+		graph.Chart{Title: "Rule evaluations per second", Query: &graph.Query{Metric: "holdfast_metrics_rule_evaluations_total", By: "outcome"}},
 		graph.Chart{Title: "Bytes of new segments per second", Query: &graph.Query{Metric: "holdfast_metrics_written_bytes_total", By: "cause"}},
 	)
 	return charts, r.Wait()

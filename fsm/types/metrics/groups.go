@@ -6,26 +6,26 @@ import (
 )
 
 // tick stores a rule evaluation. If two leaders evaluate the same tick, only one succeeds and sends notifications.
-func tick(tx *fsm.Tx, q *state.Tick) (*state.Empty, error) {
-	old, err := groups.Get(tx, string(q.Partition))
+func tick(tx *fsm.Tx, req *state.Tick) (*state.Empty, error) {
+	old, err := groups.Get(tx, string(req.Partition))
 	if err != nil {
 		return nil, err
 	}
-	if old.GetTick() != q.Previous || q.Group == nil {
+	if old.GetTick() != req.Previous || req.Group == nil {
 		return nil, fsm.Errorf(fsm.Conflict, "another leader has evaluated the group")
 	}
 
 	if old == nil {
-		groups.Put(tx, string(q.Partition), q.Group)
+		groups.Put(tx, string(req.Partition), req.Group)
 	} else {
-		groups.Keep(tx, string(q.Partition), q.Group) // the existing expiry entry picks up the later deadline
+		groups.Keep(tx, string(req.Partition), req.Group) // the existing expiry entry picks up the later deadline
 	}
 	return &state.Empty{}, nil
 }
 
 // readGroup returns an empty row for a group that has none.
-func readGroup(v *fsm.View, q *state.Ref) (*state.Group, error) {
-	g, err := groups.Get(v, string(q.Partition))
+func readGroup(v *fsm.View, req *state.Ref) (*state.Group, error) {
+	g, err := groups.Get(v, string(req.Partition))
 	if g == nil {
 		g = &state.Group{}
 	}

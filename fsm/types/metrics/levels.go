@@ -10,14 +10,14 @@ const (
 	Lookback = 5 * Minute
 	// MaxLate and MaxAhead bound the difference between a sample's timestamp and the clock of the receiving node.
 	MaxLate, MaxAhead = Day, 10 * Minute
-	// ClosedAfter is the age from which samples are rolled up. It leaves room for a node whose clock is behind.
+	// ClosedAfter is the age from which samples are downsampled. The extra hour allows for clock skew.
 	ClosedAfter = MaxLate + Hour
 )
 
 // Levels is the number of resolutions. Level 0 has the raw samples, and each further level is made from the one before it.
 const Levels = 5
 
-// Step returns the length of an interval of a level's roll-ups in milliseconds, or 0 for raw samples.
+// Step returns the length of an interval of a level's rollups in milliseconds, or 0 for raw samples.
 func Step(level int) int64 { return [Levels]int64{0, Minute, 5 * Minute, Hour, Day}[level] }
 
 // Block returns the time span, in milliseconds, that is downsampled at once for a level. Each is a multiple of the previous one.

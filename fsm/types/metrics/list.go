@@ -11,63 +11,63 @@ import (
 // maxScanned limits the bytes that a query scans, including rows that do not match.
 const maxScanned = 1 << 20
 
-func readMetric(v *fsm.View, q *state.Ref) (*state.Listed, error) {
-	m, err := metrics.Borrow(v, string(q.Partition))
+func readMetric(v *fsm.View, req *state.Ref) (*state.Listed, error) {
+	m, err := metrics.Borrow(v, string(req.Partition))
 	if err != nil || m == nil {
 		return &state.Listed{}, err
 	}
 
-	e, entryErr := entries.Borrow(v, entryKey(m, q.Partition))
-	head, headErr := pages.Head(v, q.Partition)
+	e, entryErr := entries.Borrow(v, entryKey(m, req.Partition))
+	head, headErr := pages.Head(v, req.Partition)
 	return &state.Listed{Metric: m, Entry: e, End: head.GetNext(), Era: head.GetEra()}, cmp.Or(entryErr, headErr)
 }
 
-func listSegments(v *fsm.View, q *state.List) (*state.Listed, error) {
-	found, err := readMetric(v, &state.Ref{Partition: q.Partition})
-	if err != nil || found.Metric == nil || q.Level >= Levels {
+func listSegments(v *fsm.View, req *state.List) (*state.Listed, error) {
+	found, err := readMetric(v, &state.Ref{Partition: req.Partition})
+	if err != nil || found.Metric == nil || req.Level >= Levels {
 		return found, err
 	}
 
 	m := found.Metric
-	top := int(q.Level)
+	top := int(req.Level)
 	scanned := 0
-	scope := scopeOf(q.Partition, m.Generation)
+	scope := scopeOf(req.Partition, m.Generation)
 	level := top
 
-	if q.WithSources {
+	if req.WithSources {
 		level = 0
 	}
 
 	for ; level <= top && found.Next == nil && err == nil; level++ {
-		from, longest := q.From, max(Block(level), m.Longest)
-		if level < top { // gaps at the beginning of a roll-up depend on the samples before it
+		from, longest := req.From, max(Block(level), m.Longest)
+		if level < top { // gaps at the beginning of a rollup depend on the samples before it
 			from = max(from, m.Rolled[level+1]) - Lookback
 		}
 
 		first := segmentKey(scope, &state.Segment{Level: uint32(level), MaxTime: max(from, 0)})
-		err = eachIn(v, segments, first[:len(scope)+levelSize], max(first, string(q.After)), func(key string, s *state.Segment) bool {
-			if s.MinTime <= q.To {
+		err = eachIn(v, segments, first[:len(scope)+levelSize], max(first, string(req.After)), func(key string, s *state.Segment) bool {
+			if s.MinTime <= req.To {
 				found.Segments = append(found.Segments, s)
 			}
 			if scanned += s.SizeVT(); scanned >= maxScanned {
 				found.Next = []byte(key)
 			}
-			return found.Next == nil && s.MaxTime-longest <= q.To
+			return found.Next == nil && s.MaxTime-longest <= req.To
 		})
 	}
 
 	return found, err
 }
 
-func listSeries(v *fsm.View, q *state.List) (*state.Listed, error) {
-	found, err := readMetric(v, &state.Ref{Partition: q.Partition})
+func listSeries(v *fsm.View, req *state.List) (*state.Listed, error) {
+	found, err := readMetric(v, &state.Ref{Partition: req.Partition})
 	if err != nil || found.Metric == nil {
 		return found, err
 	}
 
 	scanned := 0
-	err = eachIn(v, series, scopeOf(q.Partition, found.Metric.Generation), string(q.After), func(key string, s *state.Series) bool {
-		if int64(s.LastHour) >= q.From && int64(s.FirstHour) <= q.To {
+	err = eachIn(v, series, scopeOf(req.Partition, found.Metric.Generation), string(req.After), func(key string, s *state.Series) bool {
+		if int64(s.LastHour) >= req.From && int64(s.FirstHour) <= req.To {
 			found.Series = append(found.Series, s)
 		}
 		if scanned += s.SizeVT(); scanned >= maxScanned {
@@ -79,11 +79,11 @@ func listSeries(v *fsm.View, q *state.List) (*state.Listed, error) {
 	return found, err
 }
 
-func listNames(v *fsm.View, q *state.ListNames) (*state.Names, error) {
+func listNames(v *fsm.View, req *state.ListNames) (*state.Names, error) {
 	found := &state.Names{}
 	scanned := 0
 	var problem error
-	err := eachIn(v, entries, string(q.Database), string(q.After), func(key string, e *state.Entry) bool {
+	err := eachIn(v, entries, string(req.Database), string(req.After), func(key string, e *state.Entry) bool {
 		var m *state.Metric
 		if m, problem = metrics.Borrow(v, key[DatabaseSize:]); m == nil {
 			return problem == nil
@@ -94,7 +94,7 @@ func listNames(v *fsm.View, q *state.ListNames) (*state.Names, error) {
 			ActiveSeries: ActiveSeries(m, HourOf(int64(v.Now()))),
 		}
 
-		if q.WithBytes {
+		if req.WithBytes {
 			var more int
 			if named.Bytes, more, problem = usedBytes(v, named.Partition, m); problem != nil {
 				return false

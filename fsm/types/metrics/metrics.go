@@ -36,12 +36,12 @@ const (
 const Level = 11
 
 // A metric is compacted when its open pages weigh CompactWeight bytes, and rejects new pages at MaxWeight.
-const FoldWeight, MaxWeight = 16 << 20, 128 << 20
+const CompactWeight, MaxWeight = 16 << 20, 128 << 20
 
-// Weight returns what folding a page costs, in bytes. Even a tiny page is a row that must be read.
+// Weight returns what compacting a page costs, in bytes. Even a tiny page is a row that must be read.
 func Weight(page []byte) int64 { return int64(len(page)) + 64 }
 
-// DatabaseSize is the size of the id of a database in bytes.
+// DatabaseSize is the size of the ID of a database in bytes.
 const DatabaseSize = 16
 
 // EventPrefix, followed by a metric's partition, forms the event that wakes the leader job for that metric.

@@ -78,8 +78,8 @@ func (w *world) pages() int {
 	return len(do[pagestate.Pages](w, pages.OpRead, &pagestate.Read{Partition: w.id, MaxBytes: 1 << 20}).Pages)
 }
 
-// fold stages a segment, and folds the pages of a list.
-func (w *world) fold(listed *state.Listed) (accepted bool) {
+// compact stages a segment, and compacts the pages of a list.
+func (w *world) compact(listed *state.Listed) (accepted bool) {
 	w.blobs++
 	blob := append(w.id[:2:2], hashOf("blob", w.blobs)[2:]...)
 	do[blobstate.Nothing](w, blobs.OpWrite, &blobstate.Write{Blob: blob, Record: &blobstate.Record{Size: 1, Checksums: []uint32{7}}, Data: []byte{1}})
@@ -91,18 +91,18 @@ func (w *world) fold(listed *state.Listed) (accepted bool) {
 	return do[state.Changed](w, OpChange, q).Metric != nil
 }
 
-func TestOfTwoLeadersOnlyOneFoldsAndTheOtherLeavesNoBlob(t *testing.T) {
+func TestOfTwoLeadersOnlyOneCompactsAndTheOtherLeavesNoBlob(t *testing.T) {
 	w := newWorld(t)
 	w.write(1)
 	listed := w.list(OpSegments)
 
 	w.write(1)
-	if first, second := w.fold(listed), w.fold(listed); !first || second {
+	if first, second := w.compact(listed), w.compact(listed); !first || second {
 		t.Errorf("the two were accepted: %v and %v, want only the first", first, second)
 	}
 
-	if w.Pass(foldedPagesFor - 1); w.pages() != 2 {
-		t.Errorf("got %d pages, want the folded one to stay for queries", w.pages())
+	if w.Pass(compactedPageTTL - 1); w.pages() != 2 {
+		t.Errorf("got %d pages, want the compacted one to stay for queries", w.pages())
 	}
 	if rows := w.Pass(1); rows != 8 || w.pages() != 1 {
 		t.Errorf("got these rows, want the metric, its entry, series and head, one page, and one segment with its record and block:\n%s", w.shard().Dump())
@@ -199,7 +199,7 @@ func TestAMetricSurvivesSplitsAndRestores(t *testing.T) {
 			do[state.Empty](w, OpTick, &state.Tick{Partition: w.id, Previous: int64(rounds), Group: &state.Group{Tick: int64(rounds + 1), Until: w.now() + Day}})
 			rounds++
 			w.write(uint64(rounds))
-			w.fold(w.list(OpSegments))
+			w.compact(w.list(OpSegments))
 
 			names := do[state.Names](w, OpNames, &state.ListNames{Database: hashOf("database")})
 			got := [...]int{w.pages(), len(w.list(OpSegments).Segments), len(w.list(OpSeries).Series), int(names.Metrics[0].ActiveSeries)}
@@ -210,7 +210,7 @@ func TestAMetricSurvivesSplitsAndRestores(t *testing.T) {
 	})
 }
 
-func TestALargeMetricIsDeletedInStepsAndALateFoldBringsNothingBack(t *testing.T) {
+func TestALargeMetricIsDeletedInStepsAndALateCompactionBringsNothingBack(t *testing.T) {
 	w := newWorld(t)
 	var many []uint64
 	for id := range uint64(2*deleteStep + 1) {
@@ -219,12 +219,12 @@ func TestALargeMetricIsDeletedInStepsAndALateFoldBringsNothingBack(t *testing.T)
 
 	w.declare(math.MaxUint32, many...)
 	w.write(1)
-	w.fold(w.list(OpSegments))
+	w.compact(w.list(OpSegments))
 	w.write(1)
 
 	listed := w.list(OpSegments)
 	do[state.Empty](w, OpDelete, &state.Ref{Partition: w.id})
-	if w.fold(listed) || len(w.list(OpSeries).Series)+len(w.list(OpSegments).Segments) > 0 {
+	if w.compact(listed) || len(w.list(OpSeries).Series)+len(w.list(OpSegments).Segments) > 0 {
 		t.Error("the deleted metric has series or segments")
 	}
 
@@ -240,7 +240,7 @@ func TestStoredFormatsStayTheSame(t *testing.T) {
 		w := newWorld(t)
 		w.shard().Level = level
 		w.write(1)
-		w.fold(w.list(OpSegments))
+		w.compact(w.list(OpSegments))
 		do[state.Empty](w, OpTick, &state.Tick{Partition: w.id, Group: &state.Group{Tick: 1, State: []byte("alerts"), Until: w.now() + Day}})
 		fsmtest.GoldenFile(t, file, w.shard().Dump())
 	}

@@ -14,8 +14,8 @@ import (
 )
 
 func touches(_ uint8, request any) (fsm.Slots, bool) {
-	if q, ok := request.(interface{ GetPartition() []byte }); ok {
-		return fsm.OneSlot(pages.SlotOf(q.GetPartition())), true
+	if req, ok := request.(interface{ GetPartition() []byte }); ok {
+		return fsm.OneSlot(pages.SlotOf(req.GetPartition())), true
 	}
 	return blobs.Touches(request)
 }

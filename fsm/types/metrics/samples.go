@@ -8,49 +8,49 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-func appendPage(tx *fsm.Tx, q *state.Append) (*state.Empty, error) {
-	m, err := metrics.Borrow(tx, string(q.Partition))
+func appendPage(tx *fsm.Tx, req *state.Append) (*state.Empty, error) {
+	m, err := metrics.Borrow(tx, string(req.Partition))
 	switch {
 	case err != nil:
 		return nil, err
-	case m == nil || q.Epoch != epochOf(tx, m):
+	case m == nil || req.Epoch != epochOf(tx, m):
 		return nil, fsm.Errorf(fsm.Stale, "the series must be declared again")
-	case q.MinTime < m.Closed:
+	case req.MinTime < m.Closed:
 		return nil, fsm.Errorf(fsm.Conflict, "the samples are older than the rollups: compare the clocks of the nodes")
 	case m.OpenWeight >= MaxWeight:
 		return nil, fsm.Errorf(fsm.Exhausted, "too many samples of a metric are waiting for compaction")
 	}
 
-	if err := pages.Append(tx, q.Partition, q.Page); err != nil {
+	if err := pages.Append(tx, req.Partition, req.Page); err != nil {
 		return nil, err
 	}
 
 	before := m.OpenWeight
-	m.OpenWeight += Weight(q.Page)
+	m.OpenWeight += Weight(req.Page)
 	isFirst := m.OpenedAt == 0
-	fillsUp := before < FoldWeight && m.OpenWeight >= FoldWeight
+	fillsUp := before < CompactWeight && m.OpenWeight >= CompactWeight
 
 	if isFirst {
 		m.OpenedAt = int64(tx.Now())
 	}
 	if isFirst || fillsUp {
-		wakeLeader(tx, q.Partition)
+		wakeLeader(tx, req.Partition)
 	}
 
-	metrics.Keep(tx, string(q.Partition), m)
+	metrics.Keep(tx, string(req.Partition), m)
 	return &state.Empty{}, nil
 }
 
 // change is the only command that adds segments. The version check ensures that the sender has seen all earlier changes, so a
 // deposed leader can neither compact pages twice nor resurrect deleted data.
-func change(tx *fsm.Tx, q *state.Change) (*state.Changed, error) {
-	m, err := metrics.Borrow(tx, string(q.Partition))
+func change(tx *fsm.Tx, req *state.Change) (*state.Changed, error) {
+	m, err := metrics.Borrow(tx, string(req.Partition))
 	if err != nil {
 		return nil, err
 	}
 
-	accepted := m != nil && m.Version == q.Version && m.Epoch == q.Epoch && !q.Abandons
-	for _, s := range q.Add {
+	accepted := m != nil && m.Version == req.Version && m.Epoch == req.Epoch && !req.Abandons
+	for _, s := range req.Add {
 		isStaged, err := blobs.CanKeep(tx, s.Blob, int64(s.Bytes))
 		if err != nil {
 			return nil, err
@@ -59,27 +59,27 @@ func change(tx *fsm.Tx, q *state.Change) (*state.Changed, error) {
 	}
 
 	if !accepted {
-		return &state.Changed{}, discard(tx, q.Add)
+		return &state.Changed{}, discard(tx, req.Add)
 	}
-	if err := replaceSegments(tx, m, q); err != nil {
+	if err := replaceSegments(tx, m, req); err != nil {
 		return nil, err
 	}
-	if err := fold(tx, m, q); err != nil {
+	if err := markCompacted(tx, m, req); err != nil {
 		return nil, err
 	}
 
 	m.Version++
-	m.Closed = max(m.Closed, q.Closed)
+	m.Closed = max(m.Closed, req.Closed)
 
-	for level := range min(len(q.Rolled), Levels) {
-		m.Rolled[level] = max(m.Rolled[level], q.Rolled[level])
+	for level := range min(len(req.Rolled), Levels) {
+		m.Rolled[level] = max(m.Rolled[level], req.Rolled[level])
 	}
 
-	if q.Tidied {
+	if req.Tidied {
 		m.TidiedAt = int64(tx.Now())
 	}
 
-	metrics.Keep(tx, string(q.Partition), m)
+	metrics.Keep(tx, string(req.Partition), m)
 	return &state.Changed{Metric: m}, nil
 }
 
@@ -92,9 +92,9 @@ func discard(tx *fsm.Tx, list []*state.Segment) error {
 	return nil
 }
 
-func replaceSegments(tx *fsm.Tx, m *state.Metric, q *state.Change) error {
-	scope := scopeOf(q.Partition, m.Generation)
-	for _, s := range q.Add {
+func replaceSegments(tx *fsm.Tx, m *state.Metric, req *state.Change) error {
+	scope := scopeOf(req.Partition, m.Generation)
+	for _, s := range req.Add {
 		if _, err := blobs.Keep(tx, s.Blob, int64(s.Bytes)); err != nil {
 			return err
 		}
@@ -106,7 +106,7 @@ func replaceSegments(tx *fsm.Tx, m *state.Metric, q *state.Change) error {
 		}
 	}
 
-	for _, s := range q.Drop {
+	for _, s := range req.Drop {
 		stored, err := segments.Borrow(tx, segmentKey(scope, s))
 		if err != nil {
 			return err
@@ -117,7 +117,7 @@ func replaceSegments(tx *fsm.Tx, m *state.Metric, q *state.Change) error {
 		if err := blobs.Drop(tx, s.Blob); err != nil {
 			return err
 		}
-		if q.Expires {
+		if req.Expires {
 			expire(m, s)
 		}
 	}
@@ -138,30 +138,30 @@ func expire(m *state.Metric, s *state.Segment) {
 }
 
 // markCompacted advances the number of the first open page.
-func fold(tx *fsm.Tx, m *state.Metric, q *state.Change) error {
-	head, err := pages.Head(tx, q.Partition)
-	if err != nil || q.Folded <= m.Folded {
+func markCompacted(tx *fsm.Tx, m *state.Metric, req *state.Change) error {
+	head, err := pages.Head(tx, req.Partition)
+	if err != nil || req.Folded <= m.Folded {
 		return err
 	}
 
-	m.Folded = min(q.Folded, head.GetNext())
+	m.Folded = min(req.Folded, head.GetNext())
 	if inject.On(inject.FoldUnread) {
 		m.Folded = min(m.Folded+1, head.GetNext())
 	}
 
-	m.OpenWeight, m.OpenedAt = max(m.OpenWeight-q.FoldedWeight, 0), int64(tx.Now())
+	m.OpenWeight, m.OpenedAt = max(m.OpenWeight-req.FoldedWeight, 0), int64(tx.Now())
 	if m.Folded >= head.GetNext() {
 		m.OpenWeight = 0
 		m.OpenedAt = 0
 	}
 
-	trimLater(tx, q.Partition, m)
+	trimLater(tx, req.Partition, m)
 	return nil
 }
 
 // deleteMetric begins a new generation. Sweeps then delete the rows of the earlier one.
-func deleteMetric(tx *fsm.Tx, q *state.Ref) (*state.Empty, error) {
-	m, err := metrics.Borrow(tx, string(q.Partition))
+func deleteMetric(tx *fsm.Tx, req *state.Ref) (*state.Empty, error) {
+	m, err := metrics.Borrow(tx, string(req.Partition))
 	if err != nil {
 		return nil, err
 	}
@@ -169,24 +169,24 @@ func deleteMetric(tx *fsm.Tx, q *state.Ref) (*state.Empty, error) {
 		return nil, fsm.Errorf(fsm.NotFound, "the database has no such metric")
 	}
 
-	head, err := pages.Head(tx, q.Partition)
+	head, err := pages.Head(tx, req.Partition)
 	if err != nil {
 		return nil, err
 	}
 
-	e, err := entries.Borrow(tx, entryKey(m, q.Partition))
+	e, err := entries.Borrow(tx, entryKey(m, req.Partition))
 	if err != nil {
 		return nil, err
 	}
 
-	entries.Keep(tx, entryKey(m, q.Partition), &state.Entry{Name: e.GetName()})
+	entries.Keep(tx, entryKey(m, req.Partition), &state.Entry{Name: e.GetName()})
 	m = &state.Metric{
 		Database: m.Database, Epoch: newEpoch(tx, m), Generation: m.Generation + 1, Swept: m.Swept, Folded: head.GetNext(), TidiedAt: int64(tx.Now()),
 		Active: make([]uint32, activeHours), Rolled: make([]int64, Levels), Expired: make([]int64, Levels), StoredBytes: newCount(tx),
 	}
 
-	metrics.Keep(tx, string(q.Partition), m)
-	trimLater(tx, q.Partition, m)
-	tx.ExpireAt(metricKey(q.Partition), tx.Now())
+	metrics.Keep(tx, string(req.Partition), m)
+	trimLater(tx, req.Partition, m)
+	tx.ExpireAt(metricKey(req.Partition), tx.Now())
 	return &state.Empty{}, nil
 }

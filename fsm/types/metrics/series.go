@@ -18,57 +18,57 @@ func newEpoch(tx *fsm.Tx, m *state.Metric) uint64 { return max(m.GetEpoch()+1, u
 // epochOf returns the epoch that appends must carry. It also changes with a recovery, which may have lost series.
 func epochOf(tx *fsm.Tx, m *state.Metric) uint64 { return m.Epoch + tx.Recoveries()<<48 }
 
-func create(tx *fsm.Tx, q *state.Declare) *state.Metric {
+func create(tx *fsm.Tx, req *state.Declare) *state.Metric {
 	m := &state.Metric{
-		Database: q.Database, Epoch: newEpoch(tx, nil), TidiedAt: int64(tx.Now()), StoredBytes: newCount(tx),
+		Database: req.Database, Epoch: newEpoch(tx, nil), TidiedAt: int64(tx.Now()), StoredBytes: newCount(tx),
 		Active: make([]uint32, activeHours), Rolled: make([]int64, Levels), Expired: make([]int64, Levels),
 	}
 
-	entries.Keep(tx, entryKey(m, q.Partition), &state.Entry{Name: q.Entry.GetName()})
-	wakeLeader(tx, q.Partition)
+	entries.Keep(tx, entryKey(m, req.Partition), &state.Entry{Name: req.Entry.GetName()})
+	wakeLeader(tx, req.Partition)
 	return m
 }
 
-func declare(tx *fsm.Tx, q *state.Declare) (*state.Declared, error) {
-	m, err := metrics.Borrow(tx, string(q.Partition))
+func declare(tx *fsm.Tx, req *state.Declare) (*state.Declared, error) {
+	m, err := metrics.Borrow(tx, string(req.Partition))
 	if err != nil {
 		return nil, err
 	}
-	if q.OnlyIfUsed && m.GetLastHour() == 0 {
+	if req.OnlyIfUsed && m.GetLastHour() == 0 {
 		return nil, fsm.Errorf(fsm.NotFound, "the metric has no series")
 	}
 	if m == nil {
-		m = create(tx, q)
+		m = create(tx, req)
 	}
-	if !bytes.Equal(m.Database, q.Database) {
+	if !bytes.Equal(m.Database, req.Database) {
 		return nil, fsm.Errorf(fsm.Invalid, "another metric has the same hash: choose another name")
 	}
 
-	if err := describe(tx, entryKey(m, q.Partition), q.Entry); err != nil {
+	if err := describe(tx, entryKey(m, req.Partition), req.Entry); err != nil {
 		return nil, err
 	}
 
-	age(m, HourOf(int64(tx.Now())))
-	r, scope := &state.Declared{Epoch: epochOf(tx, m)}, scopeOf(q.Partition, m.Generation)
-	for _, wanted := range q.Series {
+	rotateActive(m, HourOf(int64(tx.Now())))
+	resp, scope := &state.Declared{Epoch: epochOf(tx, m)}, scopeOf(req.Partition, m.Generation)
+	for _, wanted := range req.Series {
 		old, err := series.Borrow(tx, seriesKey(scope, wanted.Id))
 		switch {
 		case err != nil:
 			return nil, err
 		case old != nil && !bytes.Equal(old.Labels, wanted.Labels):
-			r.Taken = append(r.Taken, wanted.Id)
-		case !isActive(m, old) && ActiveSeries(m, m.ActiveHour)+weightOf(wanted) > q.MaxSeries:
-			r.Refused = append(r.Refused, wanted.Id)
+			resp.Taken = append(resp.Taken, wanted.Id)
+		case !isActive(m, old) && ActiveSeries(m, m.ActiveHour)+weightOf(wanted) > req.MaxSeries:
+			resp.Refused = append(resp.Refused, wanted.Id)
 		default:
 			series.Keep(tx, seriesKey(scope, wanted.Id), renew(m, old, wanted))
 		}
 	}
 
-	metrics.Keep(tx, string(q.Partition), m)
-	return r, nil
+	metrics.Keep(tx, string(req.Partition), m)
+	return resp, nil
 }
 
-// describe stores metadata. Senders cannot replace an override, and an empty override ends the previous one.
+// describe stores metadata. Senders cannot replace an override, and an empty override removes the previous one.
 func describe(tx *fsm.Tx, key string, wanted *state.Entry) error {
 	if wanted.GetMetadata() == nil {
 		return nil
@@ -100,7 +100,7 @@ func describe(tx *fsm.Tx, key string, wanted *state.Entry) error {
 }
 
 // rotateActive advances the hourly counts of active series to hour.
-func age(m *state.Metric, hour int32) {
+func rotateActive(m *state.Metric, hour int32) {
 	for range min(hour-m.ActiveHour, activeHours) {
 		copy(m.Active[1:], m.Active)
 		m.Active[0] = 0
@@ -158,26 +158,26 @@ func renew(m *state.Metric, old, wanted *state.Series) *state.Series {
 // pruneStep limits the series that one command scans, so that it does not stall the shard.
 const pruneStep = 1024
 
-func prune(tx *fsm.Tx, q *state.Prune) (*state.Pruned, error) {
-	r := &state.Pruned{}
-	m, err := metrics.Borrow(tx, string(q.Partition))
+func prune(tx *fsm.Tx, req *state.Prune) (*state.Pruned, error) {
+	resp := &state.Pruned{}
+	m, err := metrics.Borrow(tx, string(req.Partition))
 	if err != nil || m == nil {
-		return r, err
+		return resp, err
 	}
 
 	var old []string
 	var freed int64
 	seen := 0
-	err = eachIn(tx, series, scopeOf(q.Partition, m.Generation), string(q.After), func(key string, s *state.Series) bool {
-		if s.LastHour < q.BeforeHour {
+	err = eachIn(tx, series, scopeOf(req.Partition, m.Generation), string(req.After), func(key string, s *state.Series) bool {
+		if s.LastHour < req.BeforeHour {
 			old = append(old, key)
 			freed += seriesBytes(s)
 		}
 
 		if seen++; seen == pruneStep {
-			r.Next = []byte(key)
+			resp.Next = []byte(key)
 		}
-		return r.Next == nil
+		return resp.Next == nil
 	})
 	if err != nil {
 		return nil, err
@@ -189,15 +189,15 @@ func prune(tx *fsm.Tx, q *state.Prune) (*state.Pruned, error) {
 
 	countBytes(m, -freed)
 	m.SeriesVersion += uint64(len(old))
-	if r.Next == nil {
-		m.FirstHour = min(max(m.FirstHour, q.BeforeHour), m.LastHour)
+	if resp.Next == nil {
+		m.FirstHour = min(max(m.FirstHour, req.BeforeHour), m.LastHour)
 	}
 
-	metrics.Keep(tx, string(q.Partition), m)
-	if r.Next != nil || max(m.LastHour, m.ActiveHour) >= q.BeforeHour {
-		return r, nil
+	metrics.Keep(tx, string(req.Partition), m)
+	if resp.Next != nil || max(m.LastHour, m.ActiveHour) >= req.BeforeHour {
+		return resp, nil
 	}
-	return r, removeIfEmpty(tx, q.Partition, m)
+	return resp, removeIfEmpty(tx, req.Partition, m)
 }
 
 // removeIfEmpty deletes a metric that has no series, segments or pages, and no override.

@@ -12,13 +12,13 @@ import (
 )
 
 // compactedPageTTL is how long compacted pages stay readable for running queries, in milliseconds.
-const foldedPagesFor = 5 * Minute
+const compactedPageTTL = 5 * Minute
 
 // trimPrefix starts keys that exist only in the expiry index. The partition and the first page number to keep follow it.
 const trimPrefix = 'x'
 
 func trimLater(tx *fsm.Tx, partition []byte, m *state.Metric) {
-	tx.ExpireAt(binary.BigEndian.AppendUint64(append([]byte{trimPrefix}, partition...), m.Folded), tx.Now()+foldedPagesFor)
+	tx.ExpireAt(binary.BigEndian.AppendUint64(append([]byte{trimPrefix}, partition...), m.Folded), tx.Now()+compactedPageTTL)
 }
 
 func metricKey(partition []byte) []byte { return append([]byte{metrics.Prefix}, partition...) }

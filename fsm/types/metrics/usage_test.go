@@ -13,7 +13,7 @@ func TestAMetricFromBeforeTheCountIsMeasuredByItsSegments(t *testing.T) {
 	w.write(1)
 
 	w.shard().Level = fsm.IsolationLevel
-	w.fold(w.list(OpSegments))
+	w.compact(w.list(OpSegments))
 	listed := w.list(OpSegments)
 	if listed.Metric.StoredBytes != nil {
 		t.Errorf("the metric counts %d bytes, want no count that lacks its earlier rows", *listed.Metric.StoredBytes)

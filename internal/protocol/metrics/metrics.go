@@ -53,9 +53,9 @@ func Name(labels map[string]string) string {
 }
 
 // Notes returns the warnings to show with a query result.
-func Notes(answer *pb.MetricAnswer) []string {
-	if slices.ContainsFunc(answer.GetSeries(), func(s *pb.MetricSeries) bool { return s.Histograms > 0 }) {
-		return append(slices.Clip(answer.Notes), "native histograms are left out: functions such as histogram_quantile turn them into values")
+func Notes(result *pb.MetricAnswer) []string {
+	if slices.ContainsFunc(result.GetSeries(), func(s *pb.MetricSeries) bool { return s.Histograms > 0 }) {
+		return append(slices.Clip(result.Notes), "native histograms are left out: functions such as histogram_quantile turn them into values")
 	}
-	return answer.GetNotes()
+	return result.GetNotes()
 }

@@ -67,8 +67,8 @@ func FuzzQueriesOverOddSamplesStayWithinTheirLimits(f *testing.F) {
 				got.is(http.StatusNoContent)
 			}
 
-			n.openAndFolded(func() {
-				var got answer
+			n.beforeAndAfterCompaction(func() {
+				var got httpResponse
 				allocated := allocatedBy(func() {
 					got = n.form("/query_range", "query", expr, "start", n.time(0), "end", n.time(time.Minute), "step", "10s")
 				})

@@ -43,7 +43,7 @@ type node struct {
 	// as is the caller, or nil for one who may do everything.
 	as      *access.Principal
 	objects *s3mem.Backend
-	// outside answers the requests to other hosts than the bucket.
+	// outside serves the requests to hosts other than the bucket.
 	outside atomic.Pointer[http.HandlerFunc]
 	// isBehind keeps the node from finding out whether its copy of the catalog is current.
 	isBehind atomic.Bool
@@ -164,15 +164,15 @@ func (n *node) rows() (count int) {
 	return count
 }
 
-// answer is the answer to an HTTP request.
-type answer struct {
+// httpResponse is the response to an HTTP request.
+type httpResponse struct {
 	*httptest.ResponseRecorder
 	t    *testing.T
 	what string
 }
 
 // call sends a request for a path below /api/v1. header has names and values in turn.
-func (n *node) call(method, path, body string, header ...string) answer {
+func (n *node) call(method, path, body string, header ...string) httpResponse {
 	ctx := n.t.Context()
 	if n.as != nil {
 		ctx = access.With(ctx, n.as)
@@ -185,7 +185,7 @@ func (n *node) call(method, path, body string, header ...string) answer {
 
 	w := httptest.NewRecorder()
 	n.Server.HTTP.ServeHTTP(w, q)
-	return answer{w, n.t, fmt.Sprintf("%s %.200s %.200q", method, path, body)}
+	return httpResponse{w, n.t, fmt.Sprintf("%s %.200s %.200q", method, path, body)}
 }
 
 // series returns a series in the notation of Prometheus' tests, such as `a{x="1"} 1 _ 3+1x5 stale`, with a value every 15 seconds.
@@ -207,7 +207,7 @@ func (n *node) series(description string) (s prompb.TimeSeries) {
 }
 
 // post sends a message of remote write.
-func (n *node) post(message interface{ Marshal() ([]byte, error) }, header ...string) answer {
+func (n *node) post(message interface{ Marshal() ([]byte, error) }, header ...string) httpResponse {
 	n.t.Helper()
 	body, err := message.Marshal()
 	n.must(err)
@@ -215,7 +215,7 @@ func (n *node) post(message interface{ Marshal() ([]byte, error) }, header ...st
 	return n.call("POST", "/write", string(snappy.Encode(nil, body)), header...)
 }
 
-func (n *node) send(series ...prompb.TimeSeries) answer {
+func (n *node) send(series ...prompb.TimeSeries) httpResponse {
 	return n.post(&prompb.WriteRequest{Timeseries: series})
 }
 
@@ -229,21 +229,21 @@ func (n *node) write(descriptions ...string) {
 	n.send(all...).is(http.StatusNoContent)
 }
 
-func (n *node) push(text string) answer { return n.call("POST", "/import/prometheus", text) }
+func (n *node) push(text string) httpResponse { return n.call("POST", "/import/prometheus", text) }
 
-func (n *node) fold(metrics ...string) {
+func (n *node) compact(metrics ...string) {
 	n.t.Helper()
 	for _, name := range metrics {
 		n.call("POST", "/metrics/"+name+"/fold", "{}").is(http.StatusOK)
 	}
 }
 
-// openAndFolded checks the same before and after folding all metrics.
-func (n *node) openAndFolded(check func()) {
+// beforeAndAfterCompaction checks the same before and after compacting all metrics.
+func (n *node) beforeAndAfterCompaction(check func()) {
 	n.t.Helper()
 	check()
 	for _, name := range gjson.Parse(n.call("GET", "/label/__name__/values", "").get("data")).Array() {
-		n.fold(name.Str)
+		n.compact(name.Str)
 	}
 	check()
 }
@@ -252,11 +252,11 @@ func (n *node) openAndFolded(check func()) {
 func (n *node) time(d time.Duration) string { return n.zero.Add(d).UTC().Format(time.RFC3339Nano) }
 
 // ask evaluates an expression some time after zero. more has further parameters and their values in turn.
-func (n *node) ask(expr string, d time.Duration, more ...string) answer {
+func (n *node) ask(expr string, d time.Duration, more ...string) httpResponse {
 	return n.form("/query", append(more, "query", expr, "time", n.time(d))...)
 }
 
-func (n *node) form(path string, pairs ...string) answer {
+func (n *node) form(path string, pairs ...string) httpResponse {
 	values := make(url.Values)
 	for pair := range slices.Chunk(pairs, 2) {
 		values.Add(pair[0], pair[1])
@@ -265,7 +265,7 @@ func (n *node) form(path string, pairs ...string) answer {
 }
 
 // expect checks the values of an instant query, which are rounded to six places and joined by spaces.
-func (n *node) expect(expr string, d time.Duration, want string, more ...string) answer {
+func (n *node) expect(expr string, d time.Duration, want string, more ...string) httpResponse {
 	n.t.Helper()
 	a := n.ask(expr, d, more...)
 	if got := rounded(a.get("data.result.#.value.1")); got != want {
@@ -288,7 +288,7 @@ func quoted(text string) string {
 }
 
 // is checks the status, and pairs of a header and its value.
-func (a answer) is(status int, header ...string) answer {
+func (a httpResponse) is(status int, header ...string) httpResponse {
 	a.t.Helper()
 	if a.Code != status {
 		a.t.Fatalf("%s: got status %d, want %d: %.300s", a.what, a.Code, status, a.Body)
@@ -302,8 +302,8 @@ func (a answer) is(status int, header ...string) answer {
 	return a
 }
 
-// get returns a value of a successful answer, by a path of package gjson. Lists and objects have no spaces.
-func (a answer) get(path string) string {
+// get returns a value of a successful response, by a path of package gjson. Lists and objects have no spaces.
+func (a httpResponse) get(path string) string {
 	a.t.Helper()
 	value := gjson.GetBytes(a.is(http.StatusOK).Body.Bytes(), path)
 	if value.Type == gjson.JSON {
@@ -313,7 +313,7 @@ func (a answer) get(path string) string {
 }
 
 // has checks pairs of a path and its value.
-func (a answer) has(pairs ...string) answer {
+func (a httpResponse) has(pairs ...string) httpResponse {
 	a.t.Helper()
 	for pair := range slices.Chunk(pairs, 2) {
 		if got := a.get(pair[0]); got != pair[1] {
@@ -324,7 +324,7 @@ func (a answer) has(pairs ...string) answer {
 }
 
 // says checks the status, and a part of the body.
-func (a answer) says(status int, part string) answer {
+func (a httpResponse) says(status int, part string) httpResponse {
 	a.t.Helper()
 	if !strings.Contains(a.is(status).Body.String(), part) {
 		a.t.Errorf("%s: got %.400s, want %q in it", a.what, a.Body, part)

@@ -32,24 +32,24 @@ func checkMetric(name string) error {
 }
 
 // databaseOf returns the database of a request, which must exist.
-func (s *service) databaseOf(ctx context.Context, q *pb.MetricRequest) (database.Database, error) {
-	d, err := s.Databases.FindExisting(ctx, q.Database)
-	return d, cmp.Or(checkMetric(q.Metric), err)
+func (s *service) databaseOf(ctx context.Context, req *pb.MetricRequest) (database.Database, error) {
+	d, err := s.Databases.FindExisting(ctx, req.Database)
+	return d, cmp.Or(checkMetric(req.Metric), err)
 }
 
-func (s *service) deleteMetric(ctx context.Context, q *pb.MetricRequest) (*pb.DeletedMetricItem, error) {
-	d, err := s.databaseOf(ctx, q)
+func (s *service) deleteMetric(ctx context.Context, req *pb.MetricRequest) (*pb.DeletedMetricItem, error) {
+	d, err := s.databaseOf(ctx, req)
 	if err != nil {
 		return nil, err
 	}
 
 	// A retry must not delete the samples that have arrived since.
-	caller, err := serve.CallerOf(ctx, s.node, q)
+	caller, err := serve.CallerOf(ctx, s.node, req)
 	if err != nil {
 		return nil, err
 	}
 
-	ref := &state.Ref{Partition: d.Partition(q.Metric)}
+	ref := &state.Ref{Partition: d.Partition(req.Metric)}
 	shard, err := serve.ShardAt(s.node, pages.SlotOf(ref.Partition))
 	if err != nil {
 		return nil, err
@@ -62,8 +62,8 @@ func (s *service) deleteMetric(ctx context.Context, q *pb.MetricRequest) (*pb.De
 	return &pb.DeletedMetricItem{}, err
 }
 
-func (s *service) usage(ctx context.Context, q *pb.MetricDatabaseRequest) (*pb.MetricUsage, error) {
-	d, err := s.Databases.FindExisting(ctx, q.Database)
+func (s *service) usage(ctx context.Context, req *pb.MetricDatabaseRequest) (*pb.MetricUsage, error) {
+	d, err := s.Databases.FindExisting(ctx, req.Database)
 	if err != nil {
 		return nil, err
 	}
@@ -72,24 +72,24 @@ func (s *service) usage(ctx context.Context, q *pb.MetricDatabaseRequest) (*pb.M
 	return &pb.MetricUsage{UsedBytes: used, QuotaBytes: s.Databases.QuotaOf(d.Name)}, err
 }
 
-func (s *service) deleteDatabase(ctx context.Context, q *pb.MetricDatabaseRequest) (*pb.DeletedMetricItem, error) {
-	d, err := s.Databases.Find(ctx, q.Database)
+func (s *service) deleteDatabase(ctx context.Context, req *pb.MetricDatabaseRequest) (*pb.DeletedMetricItem, error) {
+	d, err := s.Databases.Find(ctx, req.Database)
 	if err != nil {
 		return nil, err
 	}
 
-	if err := s.Files.DeleteAll(ctx, q.Database); err != nil {
+	if err := s.Files.DeleteAll(ctx, req.Database); err != nil {
 		return nil, err
 	}
-	if err := s.Databases.Delete(ctx, q.Database); err != nil {
+	if err := s.Databases.Delete(ctx, req.Database); err != nil {
 		return nil, err
 	}
 
 	// After an error, the leaders delete the remaining metrics within hours.
-	const atOnce = 32
+	const concurrency = 32
 	all, _ := s.Store.Names(ctx, d, store.Unmetered)
 	var deletions errgroup.Group
-	deletions.SetLimit(atOnce)
+	deletions.SetLimit(concurrency)
 
 	for _, named := range all {
 		deletions.Go(func() error {
@@ -99,56 +99,56 @@ func (s *service) deleteDatabase(ctx context.Context, q *pb.MetricDatabaseReques
 	}
 
 	if err := deletions.Wait(); err != nil && serve.CodeOf(err) != fsm.NotFound {
-		serve.Warnf(ctx, "no request finds its samples any more, but some stay on the disks for a few hours")
+		serve.Warnf(ctx, "the database is deleted, but some of its samples will stay on disk for a few hours")
 	}
 	return &pb.DeletedMetricItem{}, nil
 }
 
-func (s *service) fold(ctx context.Context, q *pb.MetricRequest) (*pb.FoldedMetric, error) {
-	d, err := s.databaseOf(ctx, q)
+func (s *service) compact(ctx context.Context, req *pb.MetricRequest) (*pb.FoldedMetric, error) {
+	d, err := s.databaseOf(ctx, req)
 	if err != nil {
 		return nil, err
 	}
 
-	var r *pb.FoldedMetric
+	var resp *pb.FoldedMetric
 	err = s.engine.WithSlot(ctx, d, 0, func(ctx context.Context, _ *query.Source) (err error) {
-		r, err = s.leader.Fold(ctx, d, q.Metric)
+		resp, err = s.leader.Compact(ctx, d, req.Metric)
 		return err
 	})
 	if err != nil {
 		return nil, err
 	}
-	return r, nil
+	return resp, nil
 }
 
-func (s *service) putMetadata(ctx context.Context, q *pb.MetricMetadata) (*pb.MetricMetadata, error) {
+func (s *service) putMetadata(ctx context.Context, req *pb.MetricMetadata) (*pb.MetricMetadata, error) {
 	var c check.Fields
-	c.Add(checkMetric(q.Metric))
-	c.Add(serve.CheckLongText("help", q.Help, ingest.MaxHelp))
-	c.Add(serve.CheckLongText("unit", q.Unit, ingest.MaxUnit))
+	c.Add(checkMetric(req.Metric))
+	c.Add(serve.CheckLongText("help", req.Help, ingest.MaxHelp))
+	c.Add(serve.CheckLongText("unit", req.Unit, ingest.MaxUnit))
 
 	types := []string{"counter", "gauge", "histogram", "gaugehistogram", "summary", "info", "stateset", "unknown"}
-	if q.Type == "" && q.Help+q.Unit != "" {
-		q.Type = "unknown"
+	if req.Type == "" && req.Help+req.Unit != "" {
+		req.Type = "unknown"
 	}
-	if q.Type != "" && !slices.Contains(types, q.Type) {
-		c.Failf("type %.64q: use one of %s", q.Type, strings.Join(types, ", "))
+	if req.Type != "" && !slices.Contains(types, req.Type) {
+		c.Failf("type %.64q: use one of %s", req.Type, strings.Join(types, ", "))
 	}
 	if c.Err != nil {
 		return nil, c.Err
 	}
 
-	d, err := s.Databases.Create(ctx, q.Database)
+	d, err := s.Databases.Create(ctx, req.Database)
 	if err != nil {
 		return nil, err
 	}
-	return q, s.Writer.Override(ctx, d, q.Metric, &state.Metadata{Type: q.Type, Help: q.Help, Unit: q.Unit})
+	return req, s.Writer.Override(ctx, d, req.Metric, &state.Metadata{Type: req.Type, Help: req.Help, Unit: req.Unit})
 }
 
-func (s *service) putRules(ctx context.Context, q *pb.MetricRuleFile) (*pb.MetricRuleFile, error) {
-	file, err := s.Files.Put(ctx, q)
+func (s *service) putRules(ctx context.Context, req *pb.MetricRuleFile) (*pb.MetricRuleFile, error) {
+	file, err := s.Files.Put(ctx, req)
 	if err == nil {
-		s.Receivers.WarnIfUnheard(ctx, file)
+		s.Receivers.WarnIfNoReceiver(ctx, file)
 	}
 	return file, err
 }
@@ -160,29 +160,29 @@ func hourOf(hour int32) *timestamppb.Timestamp {
 	return timestamppb.New(time.UnixMilli(int64(hour) * machine.Hour))
 }
 
-func (s *service) listMetrics(ctx context.Context, q *pb.ListMetricsRequest) (*pb.MetricList, error) {
-	size, err := serve.PageSize(q.PageSize)
-	if err := cmp.Or(err, serve.CheckText("prefix", q.Prefix), serve.CheckText("page_token", q.PageToken)); err != nil {
+func (s *service) listMetrics(ctx context.Context, req *pb.ListMetricsRequest) (*pb.MetricList, error) {
+	size, err := serve.PageSize(req.PageSize)
+	if err := cmp.Or(err, serve.CheckText("prefix", req.Prefix), serve.CheckText("page_token", req.PageToken)); err != nil {
 		return nil, err
 	}
 
-	d, err := s.Databases.Find(ctx, q.Database)
+	d, err := s.Databases.Find(ctx, req.Database)
 	if err != nil {
 		return nil, err
 	}
 
 	all, err := s.engine.Source(ctx, d).Names()
-	r := &pb.MetricList{}
+	resp := &pb.MetricList{}
 	bytes := 0
 	for _, named := range all {
 		name := named.Entry.GetName()
 		m := named.Entry.GetMetadata()
-		if name <= q.PageToken || !strings.HasPrefix(name, q.Prefix) {
+		if name <= req.PageToken || !strings.HasPrefix(name, req.Prefix) {
 			continue
 		}
 
-		if len(r.Metrics) == size || bytes >= serve.MaxPageBytes {
-			r.NextPageToken = r.Metrics[len(r.Metrics)-1].Name
+		if len(resp.Metrics) == size || bytes >= serve.MaxPageBytes {
+			resp.NextPageToken = resp.Metrics[len(resp.Metrics)-1].Name
 			break
 		}
 
@@ -190,8 +190,8 @@ func (s *service) listMetrics(ctx context.Context, q *pb.ListMetricsRequest) (*p
 			Name: name, Type: m.GetType(), Help: m.GetHelp(), Unit: m.GetUnit(), ActiveSeries: named.ActiveSeries,
 			Class: s.Databases.ClassOf(d.Name, name).Name, FirstHour: hourOf(named.FirstHour), LastHour: hourOf(named.LastHour),
 		}
-		r.Metrics, bytes = append(r.Metrics, one), bytes+proto.Size(one)
+		resp.Metrics, bytes = append(resp.Metrics, one), bytes+proto.Size(one)
 	}
 
-	return r, err
+	return resp, err
 }

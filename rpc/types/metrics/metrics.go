@@ -25,10 +25,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
 )
 
-// Area is the area of the grants for metrics. They name databases.
+// Area is the area of the grants for metrics. Grants apply to databases.
 const Area = database.Area
 
-var intakes = []string{receive.WriteRoute, receive.OTLPRoute, receive.TextRoute}
+var ingestRoutes = []string{receive.WriteRoute, receive.OTLPRoute, receive.TextRoute}
 
 // Type declares the data type.
 var Type = serve.Type{
@@ -37,14 +37,14 @@ var Type = serve.Type{
 	State:     machine.Type(),
 	Services:  []protoreflect.FullName{"holdfast.metrics.v1.Metrics"},
 	REST:      []serve.Gateway{serve.REST(pb.RegisterMetricsHandlerClient, pb.NewMetricsClient)},
-	Transfers: slices.Concat(intakes, promapi.Patterns()),
-	Intakes:   intakes,
+	Transfers: slices.Concat(ingestRoutes, promapi.Patterns()),
+	Intakes:   ingestRoutes,
 	Settings:  []serve.AnySettingKind{database.Settings, database.Classes, rules.FileSettings, rules.ReceiverSettings},
 	Open:      open,
 }
 
 // maxConcurrentQueries is the number of client queries that a node runs concurrently.
-const queriesAtOnce = 4
+const maxConcurrentQueries = 4
 
 type service struct {
 	rules.Parts
@@ -64,7 +64,7 @@ func open(env serve.Env) (*serve.Service, error) {
 		return nil, err
 	}
 
-	s.engine, s.receiver = query.New(env, s.Databases, s.Store, "PromQL queries", queriesAtOnce), receive.New(s.Databases, s.Writer)
+	s.engine, s.receiver = query.New(env, s.Databases, s.Store, "PromQL queries", maxConcurrentQueries), receive.New(s.Databases, s.Writer)
 	s.leader, s.runner = leader.Start(env, s.Databases, s.Store), rules.Start(env, s.Parts)
 	s.closers = append(s.closers, s.leader.Close, s.runner.Close)
 
@@ -74,7 +74,7 @@ func open(env serve.Env) (*serve.Service, error) {
 		Caps:         append(s.Databases.Caps(), s.Files.Cap(), s.Receivers.Cap(), s.Writer.Cap(), s.engine.Limiter.Cap("metric_queries")),
 		Effects:      s.effects,
 		HeldWork:     s.Receivers.HeldWork,
-		HealthIssues: s.findings,
+		HealthIssues: s.healthIssues,
 		Close:        s.close,
 	}, nil
 }
@@ -110,7 +110,7 @@ func (s *service) close() {
 	}
 }
 
-func (s *service) findings() []serve.HealthIssue {
+func (s *service) healthIssues() []serve.HealthIssue {
 	return slices.Concat(s.Store.Blobs.HealthIssues(), s.engine.Limiter.HealthIssues(), s.runner.HealthIssues())
 }
 
@@ -129,10 +129,10 @@ func (s *service) ops() []serve.Op {
 		inDatabase("PutDatabase", serve.Admin, serve.ConfigChange, s.Databases.Put).ComparedBy(pb.Metrics_GetDatabase_FullMethodName).Since(fsm.IsolationLevel),
 		inDatabase("GetDatabase", serve.Read, serve.Traffic, s.Databases.Get).Since(fsm.IsolationLevel),
 		inDatabase("GetUsage", serve.Read, serve.Traffic, s.usage).Since(fsm.IsolationLevel),
-		forDatabase("DeleteDatabase", serve.Admin, serve.ConfigChange, withoutDefault(choosing(s.deleteDatabase))),
+		forDatabase("DeleteDatabase", serve.Admin, serve.ConfigChange, withoutDefault(withDatabase(s.deleteDatabase))),
 		inDatabase("ListMetrics", serve.Read, serve.Traffic, s.listMetrics),
 		inDatabase("DeleteMetric", serve.Admin, serve.DataChange, s.deleteMetric),
-		inDatabase("Fold", serve.Write, serve.Traffic, s.fold),
+		inDatabase("Fold", serve.Write, serve.Traffic, s.compact),
 		inDatabase("PutMetadata", serve.Write, serve.DataChange, s.putMetadata),
 
 		inDatabase("PutClass", serve.Admin, serve.ConfigChange, s.Databases.PutClass).ComparedBy(getClass),
@@ -145,7 +145,7 @@ func (s *service) ops() []serve.Op {
 		inDatabase("DeleteRules", serve.Admin, serve.ConfigChange, s.Files.Delete).ComparedBy(getRules),
 		inDatabase("ListRules", serve.Read, serve.Traffic, s.Files.List),
 
-		serve.Handled("PutReceiver", 0, serve.Admin, serve.ConfigChange, choosing(s.Receivers.Put)).ComparedBy(getReceiver),
+		serve.Handled("PutReceiver", 0, serve.Admin, serve.ConfigChange, withDatabase(s.Receivers.Put)).ComparedBy(getReceiver),
 		serve.Handled("GetReceiver", 0, serve.Admin, serve.Traffic, s.Receivers.Get),
 		serve.Handled("DeleteReceiver", 0, serve.Admin, serve.ConfigChange, s.Receivers.Delete).ComparedBy(getReceiver),
 		serve.Handled("ListReceivers", 0, serve.Admin, serve.Traffic, s.Receivers.List),
@@ -185,35 +185,35 @@ type response[R any] interface {
 
 // inDatabase declares an operation on one database. Before f runs, the request's database is resolved and authorized.
 func inDatabase[Q, R any, PQ request[Q], PR response[R]](method string, role serve.Access, class serve.AuditClass, f func(context.Context, PQ) (PR, error)) serve.Op {
-	return forDatabase(method, role, class, choosing(f))
+	return forDatabase(method, role, class, withDatabase(f))
 }
 
 // forDatabase is like inDatabase, for a function that chooses the database itself.
 func forDatabase[Q, R any, PQ request[Q], PR response[R]](method string, role serve.Access, class serve.AuditClass, f func(context.Context, PQ) (PR, error)) serve.Op {
-	named := func(q *Q) []string { return tenant.Given(PQ(q).GetDatabase()) }
+	named := func(req *Q) []string { return tenant.Given(PQ(req).GetDatabase()) }
 	return serve.OnAll(serve.Handled(method, 0, role, class, f), named).Filtered()
 }
 
 // withoutDefault rejects a request without a database, so that an unset variable in a script cannot select the default one.
 func withoutDefault[Q, R any, PQ request[Q]](f func(context.Context, PQ) (R, error)) func(context.Context, PQ) (R, error) {
-	return func(ctx context.Context, q PQ) (none R, _ error) {
-		if q.GetDatabase() == "" {
+	return func(ctx context.Context, req PQ) (none R, _ error) {
+		if req.GetDatabase() == "" {
 			return none, serve.Invalidf("database is required")
 		}
-		return f(ctx, q)
+		return f(ctx, req)
 	}
 }
 
-// choosing fills in the field database before it calls f.
-func choosing[Q, R any, PQ request[Q]](f func(context.Context, PQ) (R, error)) func(context.Context, PQ) (R, error) {
-	return func(ctx context.Context, q PQ) (none R, _ error) {
-		name, err := database.Choose(ctx, q.GetDatabase())
+// withDatabase fills in the field database before it calls f.
+func withDatabase[Q, R any, PQ request[Q]](f func(context.Context, PQ) (R, error)) func(context.Context, PQ) (R, error) {
+	return func(ctx context.Context, req PQ) (none R, _ error) {
+		name, err := database.Choose(ctx, req.GetDatabase())
 		if err != nil {
 			return none, err
 		}
 
-		m := q.ProtoReflect()
+		m := req.ProtoReflect()
 		m.Set(m.Descriptor().Fields().ByName("database"), protoreflect.ValueOfString(name))
-		return f(ctx, q)
+		return f(ctx, req)
 	}
 }

@@ -16,7 +16,7 @@ import (
 func TestAStaleMarkerEndsASeries(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.write("g 1 2 stale")
-		n.openAndFolded(func() {
+		n.beforeAndAfterCompaction(func() {
 			n.expect("g", 29*time.Second, "2")
 			n.expect("g", 30*time.Second, "")
 			n.expect("count_over_time(g[1m])", 30*time.Second, "2")
@@ -27,7 +27,7 @@ func TestAStaleMarkerEndsASeries(t *testing.T) {
 func TestNaNIsAValue(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.write("g 1 NaN 3")
-		n.openAndFolded(func() {
+		n.beforeAndAfterCompaction(func() {
 			n.expect("g != g", 15*time.Second, "NaN")
 			n.expect("max_over_time(g[1m])", 15*time.Second, "1")
 		})
@@ -37,7 +37,7 @@ func TestNaNIsAValue(t *testing.T) {
 func TestACounterCanBeReset(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.write("c 100 110 5 15")
-		n.openAndFolded(func() {
+		n.beforeAndAfterCompaction(func() {
 			n.expect("increase(c[1m])", 45*time.Second, "33.333333")
 			n.expect("resets(c[1m])", 45*time.Second, "1")
 		})
@@ -47,7 +47,7 @@ func TestACounterCanBeReset(t *testing.T) {
 func TestASeriesCanMixValuesAndHistograms(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.write("mix 1 {{schema:0 sum:5 count:4 buckets:[1 2 1]}} 3")
-		n.openAndFolded(func() {
+		n.beforeAndAfterCompaction(func() {
 			n.expect("rate(mix[2m])", 30*time.Second, "").says(http.StatusOK, "mix of histograms and floats")
 			n.expect("mix", 30*time.Second, "3")
 			n.ask("mix", 15*time.Second).has("data.result.0.histogram.1.count", "4", "data.result.0.histogram.1.buckets.1", `[0,"1","2","2"]`)
@@ -55,7 +55,7 @@ func TestASeriesCanMixValuesAndHistograms(t *testing.T) {
 	})
 }
 
-func TestAnswersHaveTheShapesOfPrometheus(t *testing.T) {
+func TestResponsesHaveTheShapesOfPrometheus(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.write(`a{x="1"} 1 2.5`, `a{x="2",y="3"} 1e-7 +Inf`, `b{z="4"} 1`)
 		at := n.zero.Unix()
@@ -77,7 +77,7 @@ func TestAnswersHaveTheShapesOfPrometheus(t *testing.T) {
 	})
 }
 
-func TestAQueryIsRefusedWithTheStatusOfPrometheus(t *testing.T) {
+func TestAQueryIsRejectedWithTheStatusOfPrometheus(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.write(`a{x="1"} 1`, `a{x="2"} 1`)
 		n.ask("a +", 0).says(http.StatusBadRequest, `"errorType":"bad_data"`)
@@ -113,7 +113,7 @@ func TestAShortQueryCannotTakeTheMemoryOfTheNode(t *testing.T) {
 }
 
 // The engine cannot be interrupted within a series or a match.
-func TestAShortQueryCannotKeepItsTurnForMinutes(t *testing.T) {
+func TestAShortQueryCannotHoldItsSlotForMinutes(t *testing.T) {
 	withNode(t, func(n *node) {
 		var lines strings.Builder
 		for i := range 30_000 {
@@ -150,7 +150,7 @@ func TestCallsThatMakeLabelsMultiplyOnlyIfOneReadsTheOther(t *testing.T) {
 	})
 }
 
-func TestAnAnswerInPagesHasEachSeriesOnce(t *testing.T) {
+func TestAPaginatedResponseHasEachSeriesOnce(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.write(`a{x="3"} 3`, `a{x="1"} 1`, `a{x="2"} 2`)
 		q := &pb.MetricQuery{Query: `label_replace(sort_desc(a), "y", "\xff", "", "")`, End: timestamppb.New(n.zero), PageSize: 2}

@@ -20,7 +20,7 @@ func TestADatabaseRejectsSamplesBeyondItsQuota(t *testing.T) {
 		n.call("PUT", path, `{}`).has("quota_bytes", "15000")
 
 		// The labels of the series count, also after their samples are compacted.
-		n.openAndFolded(func() {
+		n.beforeAndAfterCompaction(func() {
 			n.pass(time.Minute)
 			n.push(manySeries(2, 10, 1, 1000)).says(http.StatusServiceUnavailable, "quota_bytes")
 		})

@@ -17,7 +17,7 @@ import (
 )
 
 // keep makes a class for all metrics that has only the given resolutions.
-func (n *node) keep(raw, m1, m5, h1, d1 int) answer {
+func (n *node) keep(raw, m1, m5, h1, d1 int) httpResponse {
 	n.t.Helper()
 	class := fmt.Sprintf(`{"match":["*"],"keep_days":{"raw":%d,"m1":%d,"m5":%d,"h1":%d,"d1":%d}}`, raw, m1, m5, h1, d1)
 	return n.call("PUT", "/metric-classes/all", class).is(http.StatusOK)
@@ -27,7 +27,7 @@ func (n *node) keep(raw, m1, m5, h1, d1 int) answer {
 func (n *node) age(days int, metrics ...string) {
 	n.t.Helper()
 	n.pass(time.Duration(days) * oneDay)
-	n.fold(metrics...)
+	n.compact(metrics...)
 	n.pass(10 * time.Minute)
 }
 
@@ -36,7 +36,7 @@ func (n *node) expectNoRawSegments(metric string) {
 	n.call("POST", "/metrics/"+metric+"/fold", "{}").has("raw_bytes", "0")
 }
 
-func TestRatesAreRightOnRollUps(t *testing.T) {
+func TestRatesAreRightOnRollups(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.keep(1, 0, 90, 0, 0)
 		n.zero = time.Now().Add(-3 * time.Hour)
@@ -54,7 +54,7 @@ func TestRatesAreRightOnRollUps(t *testing.T) {
 	})
 }
 
-func TestRollUpsKeepSpikesResetsAndGaps(t *testing.T) {
+func TestRollupsKeepSpikesResetsAndGaps(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.keep(1, 0, 0, 90, 0)
 		n.zero = time.Now().Add(-6 * time.Hour)
@@ -119,7 +119,7 @@ func TestEachResolutionHasTheTotalsOfTheRawSamples(t *testing.T) {
 	}
 }
 
-func TestTheLeaderFoldsRollsUpAndExpiresUntilNoRowIsLeft(t *testing.T) {
+func TestTheLeaderCompactsRollsUpAndExpiresUntilNoRowIsLeft(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.keep(1, 2, 3, 0, 0)
 		n.write("g 1x240")
@@ -168,7 +168,7 @@ func TestAShorterRetentionWarnsAndALongerOneReadsWhatIsLeft(t *testing.T) {
 	})
 }
 
-func TestALongerRetentionDoesNotReadRollUpsThatWereNeverMade(t *testing.T) {
+func TestALongerRetentionDoesNotReadRollupsThatWereNeverMade(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.keep(15, 0, 0, 0, 0)
 		n.write("g 1x240")
@@ -210,7 +210,7 @@ func TestSamplesExpireOnFullDisks(t *testing.T) {
 	})
 }
 
-func TestANodeThatLacksTheLatestClassesFoldsButExpiresNothing(t *testing.T) {
+func TestANodeThatLacksTheLatestClassesCompactsButExpiresNothing(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.keep(1, 0, 0, 0, 0)
 		n.write("g 1")
@@ -265,11 +265,11 @@ func TestOldSegmentsMoveIntoTheBucketAndLeaveItWithTheirMetric(t *testing.T) {
 	})
 }
 
-func TestNoSampleIsLostOrDoubledWhereverAFoldIsInterrupted(t *testing.T) {
+func TestNoSampleIsLostOrDoubledWhereverACompactionIsInterrupted(t *testing.T) {
 	faults := map[string]func(*node, uint32){
-		"a lost command": func(n *node, shard uint32) { n.Shard(shard).FailNext(servetest.Lost) },
-		"a lost answer":  func(n *node, shard uint32) { n.Shard(shard).FailNext(servetest.Answered) },
-		"a split":        func(n *node, shard uint32) { n.Split(shard) },
+		"a lost command":  func(n *node, shard uint32) { n.Shard(shard).FailNext(servetest.Lost) },
+		"a lost response": func(n *node, shard uint32) { n.Shard(shard).FailNext(servetest.Answered) },
+		"a split":         func(n *node, shard uint32) { n.Split(shard) },
 	}
 
 	for name, fault := range faults {
@@ -289,7 +289,7 @@ func TestNoSampleIsLostOrDoubledWhereverAFoldIsInterrupted(t *testing.T) {
 				n.write(`g{x="1"} _x9 1 1`)
 				n.pass(time.Hour)
 
-				n.openAndFolded(func() {
+				n.beforeAndAfterCompaction(func() {
 					if got := gjson.Parse(n.ask("g[1h]", time.Hour/2).get("data.result.#.values.#")).Raw; got != "[11,10]" {
 						t.Errorf("%s before step %d: got %s samples, want [11,10]", name, step, got)
 					}

@@ -18,11 +18,11 @@ import (
 )
 
 // putRules stores a file with one group of rules, each in the flow style of YAML.
-func (n *node) putRules(rules ...string) answer {
+func (n *node) putRules(rules ...string) httpResponse {
 	return n.putYAML("groups:\n- name: g\n  interval: 15s\n  rules: [" + strings.Join(rules, ", ") + "]")
 }
 
-func (n *node) putYAML(text string) answer {
+func (n *node) putYAML(text string) httpResponse {
 	return n.call("PUT", "/metric-rules/file", `{"yaml":`+quoted(text)+`}`)
 }
 
@@ -49,7 +49,7 @@ func (n *node) failOver(d time.Duration) {
 	n.pass(5 * time.Second)
 }
 
-// inbox has the bodies that a receiver has accepted.
+// inbox holds the bodies that a receiver has accepted.
 type inbox struct {
 	fails  atomic.Bool
 	mu     sync.Mutex
@@ -91,7 +91,7 @@ func (in *inbox) take(path string) (values []string) {
 	return values
 }
 
-func (n *node) expectAlerts(states string) answer {
+func (n *node) expectAlerts(states string) httpResponse {
 	n.t.Helper()
 	return n.call("GET", "/alerts", "").has("data.alerts.#.state", states)
 }
@@ -198,7 +198,7 @@ func TestAlertsFireOnFullDisksAndWithoutTheCatalog(t *testing.T) {
 	})
 }
 
-func TestABrokenRuleFileIsRefused(t *testing.T) {
+func TestABrokenRuleFileIsRejected(t *testing.T) {
 	withNode(t, func(n *node) {
 		withText := func(text string) string { return `{alert: A, expr: a, annotations: {x: '` + text + `'}}` }
 		for rule, reason := range map[string]string{
@@ -258,10 +258,10 @@ func (in *inbox) expect(t *testing.T, after, want string) {
 }
 
 func TestWhateverRemovesAGroupResolvesItsAlertsAndEndsItsSeries(t *testing.T) {
-	for name, remove := range map[string]func(*node) answer{
-		"removing the group":    func(n *node) answer { return n.putYAML("groups: [{name: other}]") },
-		"deleting the file":     func(n *node) answer { return n.call("DELETE", "/metric-rules/file", "") },
-		"deleting the database": func(n *node) answer { return n.call("DELETE", "/metric-databases/default", "") },
+	for name, remove := range map[string]func(*node) httpResponse{
+		"removing the group":    func(n *node) httpResponse { return n.putYAML("groups: [{name: other}]") },
+		"deleting the file":     func(n *node) httpResponse { return n.call("DELETE", "/metric-rules/file", "") },
+		"deleting the database": func(n *node) httpResponse { return n.call("DELETE", "/metric-databases/default", "") },
 	} {
 		withNode(t, func(n *node) {
 			in := n.receiver("webhook", "/")
@@ -347,7 +347,7 @@ func manySeries(seed uint64, count, value, labelSize int) string {
 	return lines.String()
 }
 
-func TestAReceiverThatHangsCostsAnotherOneNothing(t *testing.T) {
+func TestAReceiverThatHangsDoesNotDelayOthers(t *testing.T) {
 	withNode(t, func(n *node) {
 		in := n.receiver("webhook", "/")
 		n.call("PUT", "/metric-receivers/dead", `{"kind":"webhook","url":"http://pager.example/hangs"}`).is(http.StatusOK)
@@ -382,7 +382,7 @@ func TestTheLabelsOfAReceiverTellDatabasesApart(t *testing.T) {
 	})
 }
 
-func TestAPausedFileRestsUntilItIsPutAgain(t *testing.T) {
+func TestAPausedFileIsNotEvaluatedUntilItIsPutAgain(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.as = servetest.Principal(t, "shop", "admin:metrics:shop")
 		n.putRules(`{record: r, expr: vector(1)}`).is(http.StatusOK)

@@ -31,9 +31,9 @@ func TestOfTwoSamplesWithTheSameTimeTheFirstStays(t *testing.T) {
 		n.write("b 1")
 		n.write("a 1", "b 2")
 		check := func() { n.expect(`{__name__=~"a|b"}`, 0, "1 1") }
-		n.openAndFolded(check)
+		n.beforeAndAfterCompaction(check)
 		n.write("b 3")
-		n.openAndFolded(check)
+		n.beforeAndAfterCompaction(check)
 	})
 }
 
@@ -42,9 +42,9 @@ func TestARepeatedRequestAndLateSamplesCountOnce(t *testing.T) {
 		n.write("a _ 1 2")
 		n.write("a _ _ _ 3")
 		n.write("a _ 1 2")
-		n.openAndFolded(func() { n.expect("count_over_time(a[2m])", time.Minute, "3") })
+		n.beforeAndAfterCompaction(func() { n.expect("count_over_time(a[2m])", time.Minute, "3") })
 		n.write("a 0 1 2")
-		n.openAndFolded(func() { n.expect("count_over_time(a[2m])", time.Minute, "4") })
+		n.beforeAndAfterCompaction(func() { n.expect("count_over_time(a[2m])", time.Minute, "4") })
 	})
 }
 
@@ -55,7 +55,7 @@ func labelsOf(pairs ...string) (all []prompb.Label) {
 	return all
 }
 
-func TestABadSeriesCostsTheOthersOfItsRequestNothing(t *testing.T) {
+func TestABadSeriesDoesNotAffectTheRestOfItsRequest(t *testing.T) {
 	var many []string
 	for i := range 129 {
 		many = append(many, fmt.Sprint("l", i), "v")
@@ -119,7 +119,7 @@ func TestTheOrderOfLabelsAndEmptyOnesMakeNoOtherSeries(t *testing.T) {
 func TestAtItsLimitAMetricKeepsItsSeriesAndTakesNewOnesWhenOldOnesHaveEnded(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.call("PUT", "/metric-classes/few", `{"match":["m*"],"max_series":1000}`).is(http.StatusOK)
-		sendFrom := func(first, count int) answer {
+		sendFrom := func(first, count int) httpResponse {
 			var all []prompb.TimeSeries
 			for i := range count {
 				all = append(all, n.series(fmt.Sprintf(`many{i="%d"} 1`, first+i)))
@@ -161,7 +161,7 @@ func TestVersion2HasMetadataAndReportsWhatIsWritten(t *testing.T) {
 		}}
 		const written = "X-Prometheus-Remote-Write-"
 		n.post(q, "Content-Type", version2).is(http.StatusNoContent, written+"Samples-Written", "1", written+"Histograms-Written", "1", written+"Exemplars-Written", "0")
-		n.openAndFolded(func() { n.expect("jobs_total + histogram_sum(took)", 0, "13") })
+		n.beforeAndAfterCompaction(func() { n.expect("jobs_total + histogram_sum(took)", 0, "13") })
 		n.call("GET", "/metadata", "").has("data", `{"jobs_total":[{"help":"Jobs.","type":"counter","unit":""}]}`)
 
 		q.Timeseries[1].LabelsRefs[1] = 99
@@ -171,7 +171,7 @@ func TestVersion2HasMetadataAndReportsWhatIsWritten(t *testing.T) {
 	})
 }
 
-func TestBadInputIsNeverAnErrorOfTheServer(t *testing.T) {
+func TestBadInputIsNeverAServerError(t *testing.T) {
 	withNode(t, func(n *node) {
 		q := &prompb.WriteRequest{Timeseries: []prompb.TimeSeries{n.series("a 1")}}
 		n.post(q, "Content-Type", "application/json").is(http.StatusUnsupportedMediaType)
@@ -201,7 +201,7 @@ func gzipped(text string) string {
 	return packed.String()
 }
 
-func TestSendersAreToldToRepeatWhatTheClusterCannotTakeNow(t *testing.T) {
+func TestSendersAreToldToRetryWhatTheClusterCannotTakeNow(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.write("a 1")
 		n.Full.Store(true)
@@ -220,7 +220,7 @@ func TestSendersAreToldToRepeatWhatTheClusterCannotTakeNow(t *testing.T) {
 	})
 }
 
-func TestInABurstOnlyLowPrioritiesAreThinnedBeforeAnythingIsRefused(t *testing.T) {
+func TestInABurstOnlyLowPrioritiesAreShedBeforeAnythingIsRejected(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.call("PUT", "/metric-classes/debug", `{"match":["debug"],"priority":"low"}`).is(http.StatusOK)
 		n.write("debug 1x7", "vital 1x7")
@@ -299,7 +299,7 @@ func TestAnOverrideOfMetadataOutlastsWhatSendersSay(t *testing.T) {
 	})
 }
 
-func TestOTLPRefusesDeltasAndTranslatesTheRest(t *testing.T) {
+func TestOTLPRejectsDeltasAndTranslatesTheRest(t *testing.T) {
 	const request = `{"resourceMetrics":[{"resource":{"attributes":[{"key":"service.name","value":{"stringValue":"shop"}},
 		{"key":"service.instance.id","value":{"stringValue":"i1"}},{"key":"host.arch","value":{"stringValue":"arm"}}]},"scopeMetrics":[{"metrics":[
 		{"name":"orders","sum":{"aggregationTemporality":1,"isMonotonic":true,"dataPoints":[{AT,"asInt":"1"}]}},
@@ -342,12 +342,12 @@ func TestAKeyUsesItsOnlyDatabaseAndNoOther(t *testing.T) {
 func TestADeletionLeavesNoRowAndLaterSamplesStartAfresh(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.write(`a{x="1"} 1`, `b 1`)
-		n.fold("a", "b")
+		n.compact("a", "b")
 		n.write(`a{x="1"} _ 2`)
 		n.call("DELETE", "/metrics/a", "").is(http.StatusOK)
 		n.call("GET", "/label/__name__/values", "").has("data", `["b"]`)
 		n.write(`a{x="1"} 5`)
-		n.openAndFolded(func() { n.expect("sum_over_time(a[1m])", scrapeEvery, "5") })
+		n.beforeAndAfterCompaction(func() { n.expect("sum_over_time(a[1m])", scrapeEvery, "5") })
 		n.call("DELETE", "/metric-databases/default", "").is(http.StatusOK)
 		n.expect("a or b", 0, "")
 
@@ -379,7 +379,7 @@ func TestANodeThatMayHaveMissedTheDeletionOfADatabaseWritesOnlyIntoMetricsThatAr
 		n.write(`used{x="new"} 1`)
 
 		for _, name := range []string{"deleted", "new"} {
-			n.push(name+" 1").says(http.StatusServiceUnavailable, "whether the database exists")
+			n.push(name+" 1").says(http.StatusServiceUnavailable, "the catalog is unavailable")
 		}
 
 		n.isBehind.Store(false)
@@ -396,7 +396,7 @@ func TestWideSeriesCountSeveralTimesAndHideNoOther(t *testing.T) {
 	})
 }
 
-func TestLinesThatAreNoTextAreRefusedAndCountAgainstTheSizeOfARequest(t *testing.T) {
+func TestLinesThatAreNoTextAreRejectedAndCountAgainstTheSizeOfARequest(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.push("\x00a 1").says(http.StatusBadRequest, "line 1")
 		n.push(strings.Repeat("#\n", 1_000_001)).is(http.StatusRequestEntityTooLarge)
@@ -411,7 +411,7 @@ func TestOTLPInProtobufSurvivesABadTextAndGetsItsErrorsInProtobuf(t *testing.T) 
 
 		body, err := proto.Marshal(&q)
 		n.must(err)
-		post := func(body string) answer {
+		post := func(body string) httpResponse {
 			return n.call("POST", "/otlp/v1/metrics", body, "Content-Type", "application/x-protobuf")
 		}
 

@@ -1,5 +1,5 @@
-// Package metrics checks time series in whole clusters. A judge compares each query with what callers were promised before it
-// began. It does not replay the logs of the shards.
+// Package metrics checks time series in whole clusters. It compares each query result with the writes that were acknowledged
+// before the query began. It does not replay the shard logs.
 package metrics
 
 import (
@@ -29,8 +29,8 @@ const (
 
 const looked = "samples found once"
 
-// Bounds that keep the answers short, and the segments few.
-const metricCount, seriesCount, maxSamples, maxFolds = 3, 4, 3000, 60
+// Bounds that keep the responses short, and the segments few.
+const metricCount, seriesCount, maxSamples, maxCompactions = 3, 4, 3000, 60
 
 // Type returns the data type.
 func Type() models.Type {
@@ -46,7 +46,7 @@ type key struct {
 	time           int64
 }
 
-// value is what the first writer of a sample sends. Later ones send 0, but only once that was acknowledged.
+// value is what the first writer of a sample sends. Later writers send 0, but only after the first write was acknowledged.
 func (k key) value() float64 { return float64(k.time%1000 + 1) }
 
 func metricName(i int) string { return fmt.Sprint("load", i) }
@@ -56,10 +56,10 @@ type load struct {
 
 	mu sync.Mutex
 	// first is the time of the first sample, and each further one is a millisecond later.
-	first        int64
-	sent, folds  int
-	acknowledged []key
-	judged       models.Judged
+	first             int64
+	sent, compactions int
+	acknowledged      []key
+	judged            models.Judged
 }
 
 // call is the Input of an operation.
@@ -100,12 +100,12 @@ func (l *load) step(by *models.Process) error {
 	case 0:
 		return by.Do(call{"query", metric}, func(ctx context.Context) (any, error) { return l.query(ctx, by, metric) })
 	case 1:
-		return l.foldWhileSending(by, metric)
+		return l.compactWhileSending(by, metric)
 	}
 	return l.send(by, metric)
 }
 
-// send sends a new sample, and another value for a sample of any metric that is stored already.
+// send writes a new sample, and a conflicting value for an already stored sample of any metric.
 func (l *load) send(by *models.Process, metric int) error {
 	var fresh []key
 	var text string
@@ -132,14 +132,14 @@ func (l *load) send(by *models.Process, metric int) error {
 	return err
 }
 
-// foldWhileSending makes a node fold while pages arrive.
-func (l *load) foldWhileSending(by *models.Process, metric int) error {
+// compactWhileSending makes a node compact while pages arrive.
+func (l *load) compactWhileSending(by *models.Process, metric int) error {
 	folds := false
-	l.change(func() { l.folds, folds = l.folds+1, l.folds < maxFolds })
+	l.change(func() { l.compactions, folds = l.compactions+1, l.compactions < maxCompactions })
 
 	return by.Together(2, func(by *models.Process, i int) (err error) {
 		if i == 0 && folds {
-			return by.Do(call{"fold", metric}, func(ctx context.Context) (any, error) { return nil, fold(ctx, by, metric) })
+			return by.Do(call{"fold", metric}, func(ctx context.Context) (any, error) { return nil, compact(ctx, by, metric) })
 		}
 
 		for n := 0; n < 6 && err == nil; n++ {
@@ -149,7 +149,7 @@ func (l *load) foldWhileSending(by *models.Process, metric int) error {
 	})
 }
 
-func fold(ctx context.Context, by *models.Process, metric int) error {
+func compact(ctx context.Context, by *models.Process, metric int) error {
 	_, err := api(by).Fold(ctx, metricName(metric))
 	if errors.Is(err, client.ErrNotFound) { // it has had no sample yet
 		return nil
@@ -157,38 +157,38 @@ func fold(ctx context.Context, by *models.Process, metric int) error {
 	return err
 }
 
-// query judges all samples of a metric, and returns their number.
+// query checks all samples of a metric and returns their number.
 func (l *load) query(ctx context.Context, by *models.Process, metric int) (int, error) {
 	var promised []key
 	l.change(func() { promised = slices.Clone(l.acknowledged) })
-	answer, err := api(by).Query(ctx, metricName(metric)+"[1m]", time.UnixMilli(l.first+maxSamples))
+	result, err := api(by).Query(ctx, metricName(metric)+"[1m]", time.UnixMilli(l.first+maxSamples))
 	if err != nil {
 		return 0, err
 	}
 
-	j := judge(metric, promised, answer.Series)
+	j := judge(metric, promised, result.Series)
 	l.change(func() { l.judged.Add(j) })
 	return j.Looked[looked], nil
 }
 
-// Finish implements models.Finisher. It asks before and after everything is folded.
+// Finish implements models.Finisher. It queries each metric before and after a full compaction.
 func (l *load) Finish(ctx context.Context, by *models.Process) models.Judged {
 	for metric := range metricCount {
 		_, before := l.query(ctx, by, metric)
-		folded := fold(ctx, by, metric)
+		folded := compact(ctx, by, metric)
 		_, after := l.query(ctx, by, metric)
 		if err := errors.Join(before, folded, after); err != nil {
-			l.judged.Violations = append(l.judged.Violations, models.Violationf(Lost, "read and fold %s: %v", metricName(metric), err))
+			l.judged.Violations = append(l.judged.Violations, models.Violationf(Lost, "read and compact %s: %v", metricName(metric), err))
 		}
 	}
 	return l.judged
 }
 
-// judge gets the answer to a query for one metric, and the samples of all metrics that were acknowledged before.
-func judge(metric int, promised []key, answer []*sdk.Series) models.Judged {
+// judge checks the query result for one metric against the previously acknowledged samples of all metrics.
+func judge(metric int, promised []key, result []*sdk.Series) models.Judged {
 	found := make(map[key]bool)
 	problems := make(map[string]key)
-	for _, s := range answer {
+	for _, s := range result {
 		for i, at := range s.Times {
 			k := key{metric, int(s.Labels["s"][0] - '0'), at}
 			if found[k] {

@@ -47,47 +47,47 @@ func daysOf(r *pb.MetricRetention) [machine.Levels]**uint32 {
 }
 
 // withDefaults returns a copy in which no field is absent.
-func withDefaults(q *pb.MetricClass) *pb.MetricClass {
+func withDefaults(req *pb.MetricClass) *pb.MetricClass {
 	c := &pb.MetricClass{
 		Priority: pb.Normal, MaxSeries: defaultSeries,
 		KeepDays: &pb.MetricRetention{Raw: new(uint32(15)), M1: new(uint32(15)), M5: new(uint32(90)), H1: new(uint32(730)), D1: new(uint32(2557))},
 	}
-	proto.Merge(c, q)
+	proto.Merge(c, req)
 	return c
 }
 
-func newClass(q *pb.MetricClass) *Class {
-	q = withDefaults(q)
-	c := &Class{Name: q.Name, IsLow: q.Priority == pb.Low, MaxSeries: q.MaxSeries}
-	for level, days := range daysOf(q.KeepDays) {
+func newClass(req *pb.MetricClass) *Class {
+	req = withDefaults(req)
+	c := &Class{Name: req.Name, IsLow: req.Priority == pb.Low, MaxSeries: req.MaxSeries}
+	for level, days := range daysOf(req.KeepDays) {
 		c.Keep[level] = int64(**days) * machine.Day
 	}
 	return c
 }
 
-func checkClass(q *pb.MetricClass) error {
-	q = withDefaults(q)
+func checkClass(req *pb.MetricClass) error {
+	req = withDefaults(req)
 	var c check.Fields
-	c.Add(CheckSettingName(q.Name))
-	c.Between("the number of entries in match", float64(len(q.Match)), 1, maxMatches)
+	c.Add(CheckSettingName(req.Name))
+	c.Between("the number of entries in match", float64(len(req.Match)), 1, maxMatches)
 
-	for _, pattern := range q.Match {
+	for _, pattern := range req.Match {
 		c.Add(check.Name("an entry of match", pattern, MaxMetricName))
 		if strings.Contains(strings.TrimSuffix(pattern, "*"), "*") {
 			c.Failf("match %.64q: * can only be at the end", pattern)
 		}
 	}
 
-	if q.Priority != pb.Normal && q.Priority != pb.Low {
-		c.Failf("priority %.64q: use normal or low", q.Priority)
+	if req.Priority != pb.Normal && req.Priority != pb.Low {
+		c.Failf("priority %.64q: use normal or low", req.Priority)
 	}
 
-	c.Between("max_series", float64(q.MaxSeries), 1, maxSeries)
-	for _, days := range daysOf(q.KeepDays) {
+	c.Between("max_series", float64(req.MaxSeries), 1, maxSeries)
+	for _, days := range daysOf(req.KeepDays) {
 		c.Between("an entry of keep_days", float64(**days), 0, maxDays)
 	}
 
-	if newClass(q).KeptFrom(0) == 0 {
+	if newClass(req).KeptFrom(0) == 0 {
 		c.Failf("keep_days keeps nothing: give at least one resolution a day")
 	}
 	return c.Err
@@ -97,7 +97,7 @@ func checkClass(q *pb.MetricClass) error {
 type classIndex struct {
 	of       []serve.Setting[*pb.MetricClass]
 	fallback *Class
-	// byDatabase has the classes by the entries of their match.
+	// byDatabase holds the classes by the entries of their match.
 	byDatabase map[string]map[string]*Class
 }
 
@@ -145,39 +145,39 @@ func (s *Set) ClassOf(database, metric string) *Class {
 	return index.fallback
 }
 
-// PutClass implements the method of the service for a request that names its database.
-func (s *Set) PutClass(ctx context.Context, q *pb.MetricClass) (*pb.MetricClass, error) {
-	if err := checkClass(q); err != nil {
+// PutClass implements the RPC for a request whose database is already resolved.
+func (s *Set) PutClass(ctx context.Context, req *pb.MetricClass) (*pb.MetricClass, error) {
+	if err := checkClass(req); err != nil {
 		return nil, err
 	}
 	if err := s.classes.CatchUp(ctx); err != nil {
 		return nil, err
 	}
-	if err := s.checkOthers(ctx, q); err != nil {
+	if err := s.checkOthers(ctx, req); err != nil {
 		return nil, err
 	}
 
-	d, err := s.Create(ctx, q.Database)
+	d, err := s.Create(ctx, req.Database)
 	if err != nil {
 		return nil, err
 	}
 
-	s.warnOfLoss(ctx, d, q)
-	q = withDefaults(q)
-	_, err = s.classes.Put(ctx, Key(q.Database, q.Name), q, serve.AnyRevision)
-	return q, err
+	s.warnOfLoss(ctx, d, req)
+	req = withDefaults(req)
+	_, err = s.classes.Put(ctx, Key(req.Database, req.Name), req, serve.AnyRevision)
+	return req, err
 }
 
-func (s *Set) checkOthers(ctx context.Context, q *pb.MetricClass) error {
-	others := Of(s.classes.All(), q.Database)
+func (s *Set) checkOthers(ctx context.Context, req *pb.MetricClass) error {
+	others := Of(s.classes.All(), req.Database)
 	for _, other := range others {
-		i := slices.IndexFunc(q.Match, func(pattern string) bool { return slices.Contains(other.Value.Match, pattern) })
-		if i >= 0 && other.Value.Name != q.Name {
-			return serve.Errorf(serve.Conflict, "the class %q matches %q already: change that one first", other.Value.Name, q.Match[i])
+		i := slices.IndexFunc(req.Match, func(pattern string) bool { return slices.Contains(other.Value.Match, pattern) })
+		if i >= 0 && other.Value.Name != req.Name {
+			return serve.Errorf(serve.Conflict, "the class %q matches %q already: change that one first", other.Value.Name, req.Match[i])
 		}
 	}
 
-	if _, exists := s.classes.Get(Key(q.Database, q.Name)); exists {
+	if _, exists := s.classes.Get(Key(req.Database, req.Name)); exists {
 		return nil
 	}
 	if len(others) >= maxClasses {
@@ -187,9 +187,9 @@ func (s *Set) checkOthers(ctx context.Context, q *pb.MetricClass) error {
 }
 
 // warnOfLoss warns if a class will keep some resolution for less time than its metrics have now.
-func (s *Set) warnOfLoss(ctx context.Context, d Database, q *pb.MetricClass) {
-	next := newClass(q)
-	for _, pattern := range q.Match {
+func (s *Set) warnOfLoss(ctx context.Context, d Database, req *pb.MetricClass) {
+	next := newClass(req)
+	for _, pattern := range req.Match {
 		if lost := lostLevels(s.ClassOf(d.Name, strings.TrimSuffix(pattern, "*")), next); lost != "" {
 			serve.Warnf(ctx, "the retention of %q becomes shorter: older samples are hidden now, and deleted within hours (%s)", pattern, lost)
 			return
@@ -207,43 +207,43 @@ func lostLevels(old, next *Class) string {
 	return strings.Join(lost, ", ")
 }
 
-// GetClass implements the method of the service for a request that names its database.
-func (s *Set) GetClass(ctx context.Context, q *pb.MetricSettingRequest) (*pb.MetricClass, error) {
-	if err := CheckSettingName(q.Name); err != nil {
+// GetClass implements the RPC for a request whose database is already resolved.
+func (s *Set) GetClass(ctx context.Context, req *pb.MetricSettingRequest) (*pb.MetricClass, error) {
+	if err := CheckSettingName(req.Name); err != nil {
 		return nil, err
 	}
-	if err := s.classes.Await(ctx, Key(q.Database, q.Name)); err != nil {
+	if err := s.classes.Await(ctx, Key(req.Database, req.Name)); err != nil {
 		return nil, err
 	}
 
-	stored, exists := s.classes.Get(Key(q.Database, q.Name))
+	stored, exists := s.classes.Get(Key(req.Database, req.Name))
 	if !exists {
-		return nil, serve.Errorf(serve.NotFound, "the database %q has no class %q", q.Database, q.Name)
+		return nil, serve.Errorf(serve.NotFound, "the database %q has no class %q", req.Database, req.Name)
 	}
 	return proto.CloneOf(stored.Value), nil
 }
 
-// DeleteClass implements the method of the service for a request that names its database.
-func (s *Set) DeleteClass(ctx context.Context, q *pb.MetricSettingRequest) (*pb.DeletedMetricItem, error) {
-	old, err := s.GetClass(ctx, q)
+// DeleteClass implements the RPC for a request whose database is already resolved.
+func (s *Set) DeleteClass(ctx context.Context, req *pb.MetricSettingRequest) (*pb.DeletedMetricItem, error) {
+	old, err := s.GetClass(ctx, req)
 	if err != nil {
 		return nil, err
 	}
 
-	if err := s.classes.Delete(ctx, Key(q.Database, q.Name)); err != nil {
+	if err := s.classes.Delete(ctx, Key(req.Database, req.Name)); err != nil {
 		return nil, err
 	}
-	if lost := lostLevels(newClass(old), s.ClassOf(q.Database, strings.TrimSuffix(old.Match[0], "*"))); lost != "" {
+	if lost := lostLevels(newClass(old), s.ClassOf(req.Database, strings.TrimSuffix(old.Match[0], "*"))); lost != "" {
 		serve.Warnf(ctx, "the retention of its metrics becomes shorter: older samples are deleted within hours (%s)", lost)
 	}
 	return &pb.DeletedMetricItem{}, nil
 }
 
-// ListClasses implements the method of the service for a request that names its database.
-func (s *Set) ListClasses(_ context.Context, q *pb.MetricDatabaseRequest) (*pb.MetricClasses, error) {
-	r := &pb.MetricClasses{}
-	for _, stored := range Of(s.classes.All(), q.Database) {
-		r.Classes = append(r.Classes, proto.CloneOf(stored.Value))
+// ListClasses implements the RPC for a request whose database is already resolved.
+func (s *Set) ListClasses(_ context.Context, req *pb.MetricDatabaseRequest) (*pb.MetricClasses, error) {
+	resp := &pb.MetricClasses{}
+	for _, stored := range Of(s.classes.All(), req.Database) {
+		resp.Classes = append(resp.Classes, proto.CloneOf(stored.Value))
 	}
-	return r, nil
+	return resp, nil
 }

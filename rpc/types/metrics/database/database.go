@@ -27,7 +27,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 )
 
-// Area is the area of the grants for metrics. They name databases.
+// Area is the area of the grants for metrics. Grants apply to databases.
 const Area = "metrics"
 
 // The longest names in bytes.
@@ -58,7 +58,7 @@ func (d Database) partition(kind byte, name string) []byte {
 	return pages.Partition(sum[:pages.OwnerSize], 0, 1)
 }
 
-// SeriesID returns the id for the stored form of labels.
+// SeriesID returns the ID for the stored form of labels.
 func (d Database) SeriesID(labels []byte) uint64 {
 	return xxh3.HashSeed(labels, binary.LittleEndian.Uint64(d.ID))
 }
@@ -110,7 +110,7 @@ func Choose(ctx context.Context, given ...string) (string, error) {
 
 	name := pb.DefaultDatabase
 
-	// All operations of a caller have the same default, whatever role they need.
+	// All operations of a client have the same default, whatever role they need.
 	switch usable := slices.Compact(tenant.From(ctx, serve.Read, Area).Patterns()); {
 	case len(names) == 1:
 		name = names[0]
@@ -124,7 +124,7 @@ func Choose(ctx context.Context, given ...string) (string, error) {
 	return name, CheckName(name)
 }
 
-// Set has all databases and classes. It is safe for concurrent use.
+// Set holds all databases and classes. It is safe for concurrent use.
 type Set struct {
 	node      serve.Node
 	hasBucket bool
@@ -135,7 +135,7 @@ type Set struct {
 	index *classIndex
 }
 
-// Open follows the settings until Close is called.
+// Open watches the settings until Close is called.
 func Open(env serve.Env, hasBucket bool) (_ *Set, err error) {
 	s := &Set{node: env.Node, hasBucket: hasBucket, index: &classIndex{}}
 	if s.databases, err = Settings.Open(env); err != nil {
@@ -149,7 +149,7 @@ func Open(env serve.Env, hasBucket bool) (_ *Set, err error) {
 	return s, nil
 }
 
-// Close stops following the settings.
+// Close stops watching the settings.
 func (s *Set) Close() {
 	s.databases.Close()
 	s.classes.Close()
@@ -215,30 +215,30 @@ func (s *Set) QuotaOf(name string) int64 {
 }
 
 // Put implements PutDatabase.
-func (s *Set) Put(ctx context.Context, q *pb.MetricDatabase) (*pb.MetricDatabase, error) {
-	if err := quota.Check(s.node, q.QuotaBytes); err != nil {
+func (s *Set) Put(ctx context.Context, req *pb.MetricDatabase) (*pb.MetricDatabase, error) {
+	if err := quota.Check(s.node, req.QuotaBytes); err != nil {
 		return nil, err
 	}
 
-	stored, err := s.databases.Update(ctx, q.Database, func(old *pb.StoredMetricDatabase) (next *pb.StoredMetricDatabase, err error) {
+	stored, err := s.databases.Update(ctx, req.Database, func(old *pb.StoredMetricDatabase) (next *pb.StoredMetricDatabase, err error) {
 		if old != nil {
 			next = proto.CloneOf(old)
 		} else if next, err = s.newDatabase(ctx); err != nil {
 			return nil, err
 		}
 
-		next.QuotaBytes = cmp.Or(q.QuotaBytes, next.QuotaBytes)
+		next.QuotaBytes = cmp.Or(req.QuotaBytes, next.QuotaBytes)
 		return next, nil
 	})
-	return &pb.MetricDatabase{Database: q.Database, QuotaBytes: new(stored.GetQuotaBytes())}, err
+	return &pb.MetricDatabase{Database: req.Database, QuotaBytes: new(stored.GetQuotaBytes())}, err
 }
 
 // Get implements GetDatabase.
-func (s *Set) Get(ctx context.Context, q *pb.MetricDatabaseRequest) (*pb.MetricDatabase, error) {
-	if _, err := s.FindExisting(ctx, q.Database); err != nil {
+func (s *Set) Get(ctx context.Context, req *pb.MetricDatabaseRequest) (*pb.MetricDatabase, error) {
+	if _, err := s.FindExisting(ctx, req.Database); err != nil {
 		return nil, err
 	}
-	return &pb.MetricDatabase{Database: q.Database, QuotaBytes: new(s.QuotaOf(q.Database))}, nil
+	return &pb.MetricDatabase{Database: req.Database, QuotaBytes: new(s.QuotaOf(req.Database))}, nil
 }
 
 // FindExisting is like Find, but returns a NotFound error if the database does not exist.
@@ -299,24 +299,24 @@ func (s *Set) Delete(ctx context.Context, name string) error {
 }
 
 // List implements ListDatabases.
-func (s *Set) List(ctx context.Context, q *pb.ListMetricDatabasesRequest) (*pb.MetricDatabases, error) {
-	size, err := serve.PageSize(q.PageSize)
-	if err := cmp.Or(err, serve.CheckText("page_token", q.PageToken)); err != nil {
+func (s *Set) List(ctx context.Context, req *pb.ListMetricDatabasesRequest) (*pb.MetricDatabases, error) {
+	size, err := serve.PageSize(req.PageSize)
+	if err := cmp.Or(err, serve.CheckText("page_token", req.PageToken)); err != nil {
 		return nil, err
 	}
 
-	r, readable := &pb.MetricDatabases{}, tenant.From(ctx, serve.Read, Area)
+	resp, readable := &pb.MetricDatabases{}, tenant.From(ctx, serve.Read, Area)
 	for _, stored := range s.databases.All() {
-		if stored.Name <= q.PageToken || !readable.Has(stored.Name) {
+		if stored.Name <= req.PageToken || !readable.Has(stored.Name) {
 			continue
 		}
 
-		if len(r.Databases) == size {
-			r.NextPageToken = r.Databases[size-1]
+		if len(resp.Databases) == size {
+			resp.NextPageToken = resp.Databases[size-1]
 			break
 		}
-		r.Databases = append(r.Databases, stored.Name)
+		resp.Databases = append(resp.Databases, stored.Name)
 	}
 
-	return r, nil
+	return resp, nil
 }

@@ -59,11 +59,11 @@ type Batch struct {
 	// Stored is set by Writer.Write.
 	Stored Counts
 	// Rejected is the number of permanently rejected samples.
-	Refused int
+	Rejected int
 
 	reasons []string
 	metrics map[string]*metric
-	// count and seriesCount include what was refused.
+	// count and seriesCount include what was rejected.
 	count, seriesCount int
 	// accepted is the number of samples in metrics.
 	accepted int
@@ -79,7 +79,7 @@ type Batch struct {
 	name    []byte
 }
 
-// metric has the part of a batch for one metric.
+// metric holds the part of a batch for one metric.
 type metric struct {
 	name     string
 	metadata *state.Metadata
@@ -99,7 +99,7 @@ func NewBatch(meter store.Meter) *Batch {
 	return &Batch{Now: time.Now().UnixMilli(), metrics: make(map[string]*metric), meter: meter}
 }
 
-// Err returns why the whole batch is refused. Decoders should stop once it is not nil.
+// Err returns why the whole batch is rejected. Decoders should stop once it is not nil.
 func (b *Batch) Err() error { return b.err }
 
 // grow charges size bytes to the memory meter.
@@ -112,9 +112,9 @@ func (b *Batch) grow(size int) {
 }
 
 // Reject counts permanently rejected samples and records the first few reasons.
-func (b *Batch) Refuse(samples int, metric, reason string) {
+func (b *Batch) Reject(samples int, metric, reason string) {
 	const maxReasons = 5
-	if b.Refused += samples; b.Refused > MaxSamples {
+	if b.Rejected += samples; b.Rejected > MaxSamples {
 		b.err = ErrTooLarge
 	}
 	if len(b.reasons) == maxReasons {
@@ -125,12 +125,12 @@ func (b *Batch) Refuse(samples int, metric, reason string) {
 	}
 }
 
-// Refusal returns an error that says why samples were refused, or nil.
-func (b *Batch) Refusal() error {
+// RejectionError returns an error that says why samples were rejected, or nil.
+func (b *Batch) RejectionError() error {
 	if len(b.reasons) == 0 {
 		return nil
 	}
-	return serve.Invalidf("%d samples were rejected, and %d stored: %s", b.Refused, b.Stored.Sum(), strings.Join(b.reasons, "; "))
+	return serve.Invalidf("%d samples were rejected, and %d stored: %s", b.Rejected, b.Stored.Sum(), strings.Join(b.reasons, "; "))
 }
 
 // CheckName returns the reason why a metric name is invalid, or "".
@@ -213,7 +213,7 @@ func (b *Batch) encode(all []Label) (problem string) {
 	return CheckName(b.name)
 }
 
-// Add adds a sample to the current series, or refuses it. It may change the histogram.
+// Add adds a sample to the current series, or rejects it. It may change the histogram.
 func (b *Batch) Add(s sample.Sample) {
 	if b.count++; b.count > MaxSamples {
 		b.err = ErrTooLarge
@@ -237,7 +237,7 @@ func (b *Batch) Add(s sample.Sample) {
 	}
 
 	if problem != "" {
-		b.Refuse(1, string(b.name), problem)
+		b.Reject(1, string(b.name), problem)
 		return
 	}
 

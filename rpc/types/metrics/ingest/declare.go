@@ -36,26 +36,26 @@ func (a *attempt) declare(ctx context.Context) error {
 		wanted, metadata := p.known.missing(p, a.now/machine.Minute)
 
 		if p.epoch == 0 {
-			hasRoom, err := a.names.admit(ctx, a.database, p.name, len(p.series) == 0)
+			admitted, err := a.names.admit(ctx, a.database, p.name, len(p.series) == 0)
 			if err != nil {
 				return err
 			}
 
-			if !hasRoom {
+			if !admitted {
 				p.problem = errTooManyMetrics
 				continue
 			}
 		}
 
 		for len(wanted) > 0 || metadata != nil {
-			q := &state.Declare{
+			req := &state.Declare{
 				Partition: p.partition, Database: a.database.ID, Entry: &state.Entry{Name: p.name, Metadata: metadata}, MaxSeries: p.class.MaxSeries,
 			}
 			for size := 0; len(wanted) > 0 && size < fullCommand; wanted = wanted[1:] {
-				q.Series, size = append(q.Series, wanted[0]), size+wanted[0].SizeVT()
+				req.Series, size = append(req.Series, wanted[0]), size+wanted[0].SizeVT()
 			}
 
-			all = append(all, declaration{p, q})
+			all = append(all, declaration{p, req})
 			metadata = nil
 		}
 	}
@@ -92,7 +92,7 @@ func (a *attempt) send(ctx context.Context, shard uint32, list []declaration) er
 		}
 
 		for i, result := range out.Results {
-			if err := a.learn(list[i], result); err != nil {
+			if err := a.applyResult(list[i], result); err != nil {
 				return err
 			}
 		}
@@ -102,47 +102,47 @@ func (a *attempt) send(ctx context.Context, shard uint32, list []declaration) er
 	return nil
 }
 
-func (a *attempt) learn(d declaration, result fsm.Result) error {
-	answer, err := calls.Decode[state.Declared](result.Body, result.Err())
+func (a *attempt) applyResult(d declaration, result fsm.Result) error {
+	resp, err := calls.Decode[state.Declared](result.Body, result.Err())
 	if result.Code == fsm.Invalid {
 		d.problem = err.Error()
 		return nil
 	}
 
 	if result.Code == fsm.NotFound {
-		return serve.Errorf(serve.Unavailable, "this node cannot find out whether the database exists, which a new metric needs: try again")
+		return serve.Errorf(serve.Unavailable, "cannot create the metric because the catalog is unavailable: try again")
 	}
 	if err != nil {
 		return err
 	}
-	if d.refused == nil {
-		d.refused = make(map[uint64]string)
+	if d.rejected == nil {
+		d.rejected = make(map[uint64]string)
 	}
 
 	full := fmt.Sprintf("the metric has %d active series already: drop a label, or raise max_series of its class", d.class.MaxSeries)
-	for _, id := range answer.Refused {
-		d.refused[id] = full
+	for _, id := range resp.Refused {
+		d.rejected[id] = full
 	}
 
-	for _, id := range answer.Taken {
-		d.refused[id] = "other labels have the same hash"
+	for _, id := range resp.Taken {
+		d.rejected[id] = "other labels have the same hash"
 	}
 
 	// The samples depend on every declaration of their series, so they carry the earliest epoch.
-	d.epoch = min(cmp.Or(d.epoch, answer.Epoch), answer.Epoch)
-	a.declared.grow(d.known.add(d.command, answer.Epoch, d.refused))
+	d.epoch = min(cmp.Or(d.epoch, resp.Epoch), resp.Epoch)
+	a.declared.grow(d.known.add(d.command, resp.Epoch, d.rejected))
 	return nil
 }
 
 // Override stores metadata that senders cannot change. Empty metadata removes the override.
 func (w *Writer) Override(ctx context.Context, d database.Database, name string, metadata *state.Metadata) error {
-	hasRoom, err := w.names.admit(ctx, d, name, false)
-	if err != nil || !hasRoom {
+	admitted, err := w.names.admit(ctx, d, name, false)
+	if err != nil || !admitted {
 		return cmp.Or(err, serve.Invalidf(errTooManyMetrics))
 	}
 
-	q := &state.Declare{Partition: d.Partition(name), Database: d.ID, Entry: &state.Entry{Name: name, Metadata: metadata, Overridden: true}}
-	_, err = calls.At[state.Declared](ctx, w.node, pages.SlotOf(q.Partition), store.Call(machine.OpDeclare, q))
+	req := &state.Declare{Partition: d.Partition(name), Database: d.ID, Entry: &state.Entry{Name: name, Metadata: metadata, Overridden: true}}
+	_, err = calls.At[state.Declared](ctx, w.node, pages.SlotOf(req.Partition), store.Call(machine.OpDeclare, req))
 	return err
 }
 
@@ -193,10 +193,10 @@ func (d *declared) forget(parts []*part) {
 	}
 }
 
-// knownMetric has what was declared of a metric in one epoch. It is safe for concurrent use.
+// knownMetric caches the declarations of a metric in one epoch. It is safe for concurrent use.
 type knownMetric struct {
 	mu     sync.Mutex
-	epoch  uint64 // 0 before the first answer
+	epoch  uint64 // 0 before the first response
 	series map[uint64]knownSeries
 	// metadata is the last metadata that this node declared, and described counts its declarations in the current minute.
 	metadata  *state.Metadata
@@ -241,21 +241,21 @@ func (m *knownMetric) missing(p *part, minute int64) (wanted []*state.Series, _ 
 
 	// Other nodes may have changed the metadata, so it is declared again every minute. The limit keeps senders with conflicting
 	// metadata from flooding the log.
-	const mostEachMinute = 4
+	const maxPerMinute = 4
 	if m.minute != minute {
 		m.metadata = nil
 		m.described = 0
 		m.minute = minute
 	}
 
-	if m.described >= mostEachMinute || proto.Equal(m.metadata, p.metadata) {
+	if m.described >= maxPerMinute || proto.Equal(m.metadata, p.metadata) {
 		return wanted, nil
 	}
 	return wanted, p.metadata
 }
 
 // add records a command that was executed in epoch, and returns the added memory in bytes.
-func (m *knownMetric) add(q *state.Declare, epoch uint64, refused map[uint64]string) (size int) {
+func (m *knownMetric) add(req *state.Declare, epoch uint64, rejected map[uint64]string) (size int) {
 	const seriesCost = 56
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -266,14 +266,14 @@ func (m *knownMetric) add(q *state.Declare, epoch uint64, refused map[uint64]str
 		m.metadata = nil
 	}
 
-	if metadata := q.Entry.Metadata; metadata != nil {
+	if metadata := req.Entry.Metadata; metadata != nil {
 		size = metadata.SizeVT() - m.metadata.SizeVT()
 		m.metadata = metadata
 		m.described++
 	}
 
-	for _, s := range q.Series {
-		if refused[s.Id] != "" {
+	for _, s := range req.Series {
+		if rejected[s.Id] != "" {
 			continue
 		}
 

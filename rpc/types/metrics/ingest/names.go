@@ -17,7 +17,7 @@ const maxMetrics = 20_000
 const errTooManyMetrics = "the database has 20,000 metrics already: delete some, or use another database"
 
 // namesTTL is how long a node caches the metric names of a database.
-const namesFor = 10 * time.Second
+const namesTTL = 10 * time.Second
 
 // names caches the metric names of recently used databases to enforce maxMetrics. It is safe for concurrent use.
 type names struct {
@@ -29,7 +29,7 @@ type names struct {
 
 type nameSet struct {
 	// lock guards hashes. It is a channel so that waiting can be canceled.
-	turn   chan struct{}
+	lock   chan struct{}
 	since  time.Time
 	hashes map[uint64]bool // nil until they are read
 }
@@ -40,17 +40,17 @@ func (n *names) setOf(d database.Database) *nameSet {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 
-	if set := n.byID[string(d.ID)]; set != nil && time.Since(set.since) < namesFor {
+	if set := n.byID[string(d.ID)]; set != nil && time.Since(set.since) < namesTTL {
 		return set
 	}
 
 	for id, set := range n.byID {
-		if time.Since(set.since) >= namesFor {
+		if time.Since(set.since) >= namesTTL {
 			delete(n.byID, id)
 		}
 	}
 
-	set := &nameSet{turn: make(chan struct{}, 1), since: time.Now()}
+	set := &nameSet{lock: make(chan struct{}, 1), since: time.Now()}
 	n.byID[string(d.ID)] = set
 	return set
 }
@@ -59,8 +59,8 @@ func (n *names) setOf(d database.Database) *nameSet {
 func (n *names) admit(ctx context.Context, d database.Database, name string, isOnlyMetadata bool) (bool, error) {
 	set := n.setOf(d)
 	select {
-	case set.turn <- struct{}{}:
-		defer func() { <-set.turn }()
+	case set.lock <- struct{}{}:
+		defer func() { <-set.lock }()
 	case <-ctx.Done():
 		return false, ctx.Err()
 	}

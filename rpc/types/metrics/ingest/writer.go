@@ -42,7 +42,7 @@ type run struct {
 }
 
 // The values of the label outcome.
-const outcomeStored, outcomeRefused, outcomeThinned = "stored", "refused", "thinned"
+const outcomeStored, outcomeRejected, outcomeShed = "stored", "refused", "thinned"
 
 // New returns a Writer. The caller must call Close.
 func New(env serve.Env, databases *database.Set, s *store.Store) *Writer {
@@ -54,7 +54,7 @@ func New(env serve.Env, databases *database.Set, s *store.Store) *Writer {
 	w.samples = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_metrics_samples_total", Help: "Samples that this node has stored, has rejected permanently, or has shed under load because of their low priority.",
 	}, []string{"outcome"})
-	for _, outcome := range []string{outcomeStored, outcomeRefused, outcomeThinned} {
+	for _, outcome := range []string{outcomeStored, outcomeRejected, outcomeShed} {
 		w.samples.WithLabelValues(outcome)
 	}
 	return w
@@ -132,8 +132,8 @@ type attempt struct {
 	isBurst  bool
 	parts    []*part
 
-	stored  Counts
-	thinned int
+	stored Counts
+	shed   int
 }
 
 // part is the part of an attempt for one metric.
@@ -143,11 +143,11 @@ type part struct {
 	partition []byte
 	known     *knownMetric
 	epoch     uint64
-	// ids has the id for each of metric.series.
+	// ids holds the ID for each of metric.series.
 	ids []uint64
 	// problem is the reason for rejecting the whole metric, and rejected holds the reasons for individual series.
-	problem string
-	refused map[uint64]string
+	problem  string
+	rejected map[uint64]string
 }
 
 func (a *attempt) write(ctx context.Context, b *Batch) error {
@@ -183,15 +183,15 @@ const fullRun = pages.MaxItem / 3
 func (a *attempt) appendRuns(items []pages.Item[*run], p *part) []pages.Item[*run] {
 	const commandSize = 48 // without its page
 	first := len(items)
-	thins := a.isBurst && p.class.IsLow
+	shouldShed := a.isBurst && p.class.IsLow
 	for i, one := range p.series {
-		if p.refused[p.ids[i]] != "" {
+		if p.rejected[p.ids[i]] != "" {
 			continue
 		}
 
 		for at, s := range p.samples[one.from:one.to] {
-			if thins && !s.IsStale() && !p.known.isFirstInMinute(p.ids[i], s.T) {
-				a.thinned++
+			if shouldShed && !s.IsStale() && !p.known.isFirstInMinute(p.ids[i], s.T) {
+				a.shed++
 				continue
 			}
 
@@ -215,26 +215,26 @@ func (a *attempt) appendRuns(items []pages.Item[*run], p *part) []pages.Item[*ru
 func (a *attempt) report(b *Batch) {
 	for _, p := range a.parts {
 		for i, s := range p.series {
-			if reason := cmp.Or(p.problem, p.refused[p.ids[i]]); reason != "" {
-				b.Refuse(s.to-s.from, p.name, reason)
+			if reason := cmp.Or(p.problem, p.rejected[p.ids[i]]); reason != "" {
+				b.Reject(s.to-s.from, p.name, reason)
 			}
 		}
 	}
 
 	b.Stored = a.stored
 	a.samples.WithLabelValues(outcomeStored).Add(float64(a.stored.Sum()))
-	a.samples.WithLabelValues(outcomeRefused).Add(float64(b.Refused))
-	a.samples.WithLabelValues(outcomeThinned).Add(float64(a.thinned))
+	a.samples.WithLabelValues(outcomeRejected).Add(float64(b.Rejected))
+	a.samples.WithLabelValues(outcomeShed).Add(float64(a.shed))
 }
 
 func encode(partition string, runs []*run) fsm.Call {
-	q := &state.Append{Partition: []byte(partition), Epoch: runs[0].epoch, MinTime: runs[0].MinTime}
+	req := &state.Append{Partition: []byte(partition), Epoch: runs[0].epoch, MinTime: runs[0].MinTime}
 	list := make([]*sample.Run, len(runs))
 	for i, r := range runs {
 		// Use the oldest epoch, so that the shard rejects the page if any run is stale.
-		list[i], q.Epoch, q.MinTime = &r.Run, min(q.Epoch, r.epoch), min(q.MinTime, r.MinTime)
+		list[i], req.Epoch, req.MinTime = &r.Run, min(req.Epoch, r.epoch), min(req.MinTime, r.MinTime)
 	}
 
-	q.Page = sample.Page(list)
-	return store.Call(machine.OpAppend, q)
+	req.Page = sample.Page(list)
+	return store.Call(machine.OpAppend, req)
 }

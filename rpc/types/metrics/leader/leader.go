@@ -29,10 +29,10 @@ import (
 const (
 	// leadershipCheck is how often the node checks which shards it leads.
 	leadershipCheck = time.Second
-	// foldAfter is how long a page may stay open.
-	foldAfter = 30 * time.Minute
+	// compactAfter is how long a page may stay open.
+	compactAfter = 30 * time.Minute
 	// maintenanceInterval equals the block length of the finest rollups.
-	tidyEvery = 2 * time.Hour
+	maintenanceInterval = 2 * time.Hour
 	// Retries use exponential backoff from minRetry to maxRetry.
 	minRetry, maxRetry = 500 * time.Millisecond, time.Minute
 )
@@ -55,7 +55,7 @@ type Leader struct {
 
 // Start returns a Leader. The caller must call Close.
 func Start(env serve.Env, databases *database.Set, s *store.Store) *Leader {
-	l := &Leader{node: env.Node, log: env.Log, databases: databases, store: s, memory: semaphore.NewWeighted(machine.FoldWeight)}
+	l := &Leader{node: env.Node, log: env.Log, databases: databases, store: s, memory: semaphore.NewWeighted(machine.CompactWeight)}
 	l.written = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_metrics_written_bytes_total", Help: "Bytes of the segments that this node has made, by compaction or downsampling.",
 	}, []string{"cause"})
@@ -76,7 +76,7 @@ func Start(env serve.Env, databases *database.Set, s *store.Store) *Leader {
 // Metrics returns the leader's metrics.
 func (l *Leader) Metrics() []prometheus.Collector { return []prometheus.Collector{l.written, l.failed} }
 
-// Close ends all work.
+// Close stops all background work and waits for it.
 func (l *Leader) Close() {
 	l.stopWatch()
 	l.stop()
@@ -96,11 +96,11 @@ const findAll = ""
 
 func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 	t := &term{Leader: l, replica: r}
-	t.queue = leaderjob.NewQueue(ctx, func(brief context.Context, partition string) (time.Duration, error) {
+	t.queue = leaderjob.NewQueue(ctx, func(reqCtx context.Context, partition string) (time.Duration, error) {
 		if partition == findAll {
-			return leaderjob.Done, t.scan(brief)
+			return leaderjob.Done, t.scan(reqCtx)
 		}
-		return t.visit(ctx, partition), nil // a roll-up takes longer than a request
+		return t.visit(ctx, partition), nil // a rollup takes longer than a request
 	})
 
 	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
@@ -121,8 +121,8 @@ func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 }
 
 func (t *term) scan(ctx context.Context) error {
-	for q := new(state.ListNames); ; {
-		page, err := calls.Ask[state.Names](ctx, t.replica, store.Call(machine.OpNames, q))
+	for req := new(state.ListNames); ; {
+		page, err := calls.Ask[state.Names](ctx, t.replica, store.Call(machine.OpNames, req))
 		if err != nil {
 			return err
 		}
@@ -131,7 +131,7 @@ func (t *term) scan(ctx context.Context) error {
 			t.queue.Add(string(named.Partition))
 		}
 
-		if q.After = page.Next; len(q.After) == 0 {
+		if req.After = page.Next; len(req.After) == 0 {
 			return nil
 		}
 	}
@@ -139,7 +139,7 @@ func (t *term) scan(ctx context.Context) error {
 
 // visit runs the work that is due for a metric, and returns the delay until the next visit.
 func (t *term) visit(ctx context.Context, partition string) time.Duration {
-	wait, err := t.tend(ctx, []byte(partition))
+	wait, err := t.runDueWork(ctx, []byte(partition))
 	stored, _ := t.retries.LoadAndDelete(partition)
 
 	retry, _ := stored.(time.Duration)
@@ -148,7 +148,7 @@ func (t *term) visit(ctx context.Context, partition string) time.Duration {
 		return leaderjob.Done
 	case err == nil:
 		return wait
-	case errors.Is(err, errOvertaken):
+	case errors.Is(err, errConcurrentChange):
 		return minRetry
 	case retry == minRetry: // a single failure is normal when leaders change
 		t.log.Warn("cannot compact or downsample a metric; will retry", "error", err)
@@ -160,41 +160,41 @@ func (t *term) visit(ctx context.Context, partition string) time.Duration {
 	return retry
 }
 
-func (t *term) tend(ctx context.Context, partition []byte) (time.Duration, error) {
-	brief, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
+func (t *term) runDueWork(ctx context.Context, partition []byte) (time.Duration, error) {
+	reqCtx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
 
-	listed, err := calls.Ask[state.Listed](brief, t.replica, store.Call(machine.OpMetric, &state.Ref{Partition: partition}))
+	listed, err := calls.Ask[state.Listed](reqCtx, t.replica, store.Call(machine.OpMetric, &state.Ref{Partition: partition}))
 	if err != nil || listed.Metric == nil {
 		return leaderjob.Done, err
 	}
 
 	m := listed.Metric
-	untilTidy := t.until(m.TidiedAt, tidyEvery)
+	untilMaintenance := t.until(m.TidiedAt, maintenanceInterval)
 
 	// Maintenance waits for the next compaction, because an extra compaction would produce short chunks.
-	wait := untilTidy
+	wait := untilMaintenance
 	if m.OpenedAt != 0 {
-		wait = t.until(m.OpenedAt, foldAfter)
+		wait = t.until(m.OpenedAt, compactAfter)
 	}
-	if wait > 0 && m.OpenWeight < machine.FoldWeight {
+	if wait > 0 && m.OpenWeight < machine.CompactWeight {
 		return wait, nil
 	}
 
 	j := &job{Leader: t.Leader, partition: partition, metric: m, now: int64(t.replica.Now())}
-	if untilTidy > 0 {
-		return 0, j.foldOnce(ctx)
+	if untilMaintenance > 0 {
+		return 0, j.compactOnce(ctx)
 	}
 
 	d, err := t.databases.ByID(ctx, m.Database)
 	switch {
 	case err != nil: // the catalog may be unreachable; compact anyway so that writes can continue
-		return 0, cmp.Or(j.foldAll(ctx), err)
+		return 0, cmp.Or(j.compactAll(ctx), err)
 	case d.ID == nil: // its database was deleted
 		_, err = store.Do[state.Empty](ctx, t.store, machine.OpDelete, &state.Ref{Partition: partition})
 		return 0, err
 	}
-	return 0, j.tidy(ctx, t.databases.ClassOf(d.Name, listed.Entry.GetName()))
+	return 0, j.maintain(ctx, t.databases.ClassOf(d.Name, listed.Entry.GetName()))
 }
 
 // until returns the time remaining until d after the shard time since. It is capped at d, in case the clock jumps back.

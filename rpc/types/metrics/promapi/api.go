@@ -34,7 +34,7 @@ type API struct {
 	Rules     *rules.Runner
 }
 
-// endpoint returns the member data of an answer. It must read all its parameters before it checks c.Err.
+// endpoint returns the "data" field of a response. It must read all its parameters before it checks c.Err.
 type endpoint func(*API, *call) (data any, _ error)
 
 func endpoints() map[string]endpoint {
@@ -75,12 +75,12 @@ func (a *API) Handler(pattern string) serve.Handler {
 	}
 }
 
-// call is a request. Its methods note the first bad parameter in Err.
+// call is one API request. Its methods record the first invalid parameter in Err.
 type call struct {
 	*http.Request
 	check.Fields
 	database database.Database
-	// unread has the parameters that the endpoint has not asked for.
+	// unread holds the parameters that the endpoint has not asked for.
 	unread          url.Values
 	warnings, infos []string
 }
@@ -157,7 +157,7 @@ func (c *call) time(name string, absent time.Time) time.Time {
 	return t
 }
 
-// bound is like time, in milliseconds. It also takes the times with which Prometheus' clients mean no bound.
+// bound is like time, but returns milliseconds. It also accepts the extreme values that Prometheus clients use for "unbounded".
 func (c *call) bound(name string, absent int64) int64 {
 	const farthest = "292"
 	given := append(c.unread[name], "")[0]
@@ -201,7 +201,7 @@ func (c *call) limit(name string) int {
 	return n
 }
 
-// cut applies the parameter limit to a list. It never returns nil, which would be null in JSON.
+// cut truncates a list to the limit parameter. It never returns nil, which would be null in JSON.
 func cut[S ~[]E, E any](c *call, list S, limit int) S {
 	if len(list) > limit {
 		c.warnings = append(c.warnings, "results truncated due to limit") // clients look for these words
@@ -213,7 +213,7 @@ func cut[S ~[]E, E any](c *call, list S, limit int) S {
 }
 
 func (c *call) write(w http.ResponseWriter, data any) {
-	// Proxies and clients of other stores add parameters, so these are no error.
+	// Proxies and clients of other backends add their own parameters, so unknown ones are not an error.
 	if len(c.unread) > 0 {
 		c.infos = append(c.infos, fmt.Sprintf("these parameters have no effect: %.200q", fmt.Sprint(slices.Sorted(maps.Keys(c.unread)))))
 	}
@@ -221,7 +221,7 @@ func (c *call) write(w http.ResponseWriter, data any) {
 	w.Header().Set("Content-Type", "application/json")
 	out := bufio.NewWriterSize(w, 32<<10)
 
-	// An error of out means that the client has left.
+	// A write error means that the client has disconnected.
 	_, _ = out.WriteString(`{"status":"success","data":`)
 	if r, isResult := data.(query.Result); isResult {
 		writeResult(out, r.Value)
@@ -266,5 +266,5 @@ func writeError(w http.ResponseWriter, err error) {
 
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(status)
-	_ = json.NewEncoder(w).Encode(map[string]string{"status": "error", "errorType": errorType, "error": err.Error()}) // the client may have left
+	_ = json.NewEncoder(w).Encode(map[string]string{"status": "error", "errorType": errorType, "error": err.Error()}) // the client may have disconnected
 }

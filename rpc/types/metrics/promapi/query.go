@@ -19,27 +19,27 @@ func (a *API) instant(c *call) (any, error) {
 }
 
 func (a *API) ranged(c *call) (any, error) {
-	q := query.Request{Start: c.time("start", time.Time{}), End: c.time("end", time.Time{}), Step: c.duration("step")}
-	if q.Start.IsZero() || q.End.IsZero() {
+	req := query.Request{Start: c.time("start", time.Time{}), End: c.time("end", time.Time{}), Step: c.duration("step")}
+	if req.Start.IsZero() || req.End.IsZero() {
 		c.Failf("start and end are required")
 	}
-	return a.run(c, q)
+	return a.run(c, req)
 }
 
-func (a *API) run(c *call, q query.Request) (any, error) {
+func (a *API) run(c *call, req query.Request) (any, error) {
 	const resolution, intervalsPerStep = "max_source_resolution", 5
 	if c.unread.Get(resolution) == "auto" {
-		c.unread.Set(resolution, strconv.Itoa(int(q.Step.Seconds()/intervalsPerStep)))
+		c.unread.Set(resolution, strconv.Itoa(int(req.Step.Seconds()/intervalsPerStep)))
 	}
 
-	q.Database, q.Expr = c.database, c.text("query")
-	q.Resolution, q.Lookback, q.Timeout = c.duration(resolution), c.duration("lookback_delta"), c.duration("timeout")
+	req.Database, req.Expr = c.database, c.text("query")
+	req.Resolution, req.Lookback, req.Timeout = c.duration(resolution), c.duration("lookback_delta"), c.duration("timeout")
 	limit := c.limit("limit")
 	if c.Err != nil {
 		return nil, c.Err
 	}
 
-	r, err := a.Engine.Run(c.Context(), q)
+	r, err := a.Engine.Run(c.Context(), req)
 	c.warnings = r.Warnings
 	c.infos = r.Infos
 
@@ -52,7 +52,7 @@ func (a *API) run(c *call, q query.Request) (any, error) {
 	return r, err
 }
 
-// The functions below ignore errors of out, which mean that the client has left.
+// The functions below ignore write errors, which mean that the client has disconnected.
 
 func writeJSON(out *bufio.Writer, v any) {
 	text, _ := json.Marshal(v) // cannot fail with the types of this package

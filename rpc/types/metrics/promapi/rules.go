@@ -54,7 +54,7 @@ func (a *API) alerts(c *call) (any, error) {
 	return object{"alerts": all}, nil
 }
 
-// ruleFilter has the parameters of the endpoint for rules. Empty ones allow everything.
+// ruleFilter holds the parameters of the endpoint for rules. Empty ones allow everything.
 type ruleFilter struct {
 	kind                 string
 	files, groups, names []string

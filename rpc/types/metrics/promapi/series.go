@@ -17,7 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
 )
 
-// search has the parameters that the endpoints for series and labels share.
+// search holds the parameters that the endpoints for series and labels share.
 type search struct {
 	selectors []string
 	from, to  int64
@@ -35,8 +35,8 @@ func searchOf(c *call) search {
 	return s
 }
 
-// find calls add for the labels of each series that a selector matches, or of all series if there is none. add returns how many
-// bytes it adds to the answer. After an error, add may still be running.
+// find calls add with the labels of each series that matches a selector, or of all series if there are no selectors. add returns
+// the number of bytes that it adds to the response. After an error, add may still be running.
 func (a *API) find(c *call, s search, add func(labels.Labels) int) error {
 	if c.Err != nil {
 		return c.Err
@@ -100,7 +100,7 @@ func (a *API) series(c *call) (any, error) {
 // textSet collects distinct texts.
 type textSet map[string]bool
 
-// add returns the size of a text that is new.
+// add inserts text and returns its size if it is new.
 func (s textSet) add(text string) int {
 	if s[text] || text == "" {
 		return 0
@@ -197,7 +197,7 @@ func (a *API) largest(c *call) (any, error) {
 	return map[string]any{"headStats": map[string]uint64{"numSeries": sum}, "seriesCountByMetricName": counts[:min(len(counts), limit)]}, err
 }
 
-// buildInfo names the version of Prometheus whose engine this is. Grafana chooses its requests by it.
+// buildInfo reports the Prometheus version of the embedded engine. Grafana uses it to decide which requests to send.
 func (*API) buildInfo(*call) (any, error) {
 	return map[string]string{"application": "Holdfast", "version": "3.16.0", "goVersion": runtime.Version()}, nil
 }

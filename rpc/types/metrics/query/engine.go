@@ -1,4 +1,4 @@
-// Package query runs PromQL, with the engine of Prometheus, on the node that was asked.
+// Package query evaluates PromQL with the Prometheus engine, on the node that received the request.
 package query
 
 import (
@@ -19,17 +19,17 @@ import (
 
 // The limits of one query.
 const (
-	// MaxTime is shorter than folded pages stay.
+	// MaxTime must be shorter than the time for which compacted pages stay readable.
 	MaxTime  = time.Minute
 	maxSteps = 11_000
 	// MaxLength is in bytes.
 	MaxLength = 16 << 10
 )
 
-// bytesPerSample is how much of the memory of a query allows the engine to hold one sample.
+// bytesPerSample converts a query's memory limit into the engine's sample limit.
 const bytesPerSample = 64
 
-// subqueryStep is for subqueries that name none.
+// subqueryStep is the default step of a subquery.
 const subqueryStep = time.Minute
 
 // ErrTimeout means that a query has taken too long.
@@ -39,7 +39,7 @@ var ErrTimeout = serve.Errorf(serve.Unavailable, "the query has taken too long: 
 // serve.Invalid.
 type ExecutionError struct{ error }
 
-// Unwrap is for package errors.
+// Unwrap returns the underlying error.
 func (e ExecutionError) Unwrap() error { return e.error }
 
 func executionf(format string, args ...any) error {
@@ -48,7 +48,7 @@ func executionf(format string, args ...any) error {
 
 // Engine is safe for concurrent use.
 type Engine struct {
-	// Limiter limits its queries.
+	// Limiter limits the number of concurrent queries.
 	Limiter *querylimit.Limiter
 
 	engine    *promql.Engine
@@ -58,12 +58,12 @@ type Engine struct {
 	memory int
 }
 
-// New returns an Engine that runs some queries at a time. work names them in the cluster's health.
-func New(env serve.Env, databases *database.Set, s *store.Store, work string, atOnce int) *Engine {
-	const maxWaiting, leastMemory = 512, 256 << 20
-	memory := max(store.MemoryOf(env), leastMemory) / 4
+// New returns an Engine that runs up to concurrency queries at a time. work describes the queries in health issues.
+func New(env serve.Env, databases *database.Set, s *store.Store, work string, concurrency int) *Engine {
+	const maxWaiting, minMemory = 512, 256 << 20
+	memory := max(store.MemoryOf(env), minMemory) / 4
 	return &Engine{
-		Limiter:   querylimit.New(querylimit.Config{Work: work, Slots: atOnce, MaxPending: maxWaiting, Draining: env.Draining}),
+		Limiter:   querylimit.New(querylimit.Config{Work: work, Slots: concurrency, MaxPending: maxWaiting, Draining: env.Draining}),
 		engine:    newEngine(memory / bytesPerSample),
 		databases: databases,
 		store:     s,
@@ -86,9 +86,9 @@ type Request struct {
 	// Start and Step are 0 for an instant query at End.
 	Start, End time.Time
 	Step       time.Duration
-	// Resolution is the coarsest that the caller wants. Lookback and Timeout have defaults.
+	// Resolution is the coarsest resolution that the client accepts. Lookback and Timeout have defaults.
 	Resolution, Lookback, Timeout time.Duration
-	// OnlyRaw leaves out the samples that are only in roll-ups.
+	// OnlyRaw omits the samples that are only in rollups.
 	OnlyRaw bool
 }
 
@@ -107,17 +107,17 @@ func (e *Engine) WithSlot(ctx context.Context, d database.Database, timeout time
 }
 
 // Run runs a query. It sees every sample that was acknowledged before.
-func (e *Engine) Run(ctx context.Context, q Request) (Result, error) {
-	if err := q.check(); err != nil {
+func (e *Engine) Run(ctx context.Context, req Request) (Result, error) {
+	if err := req.check(); err != nil {
 		return Result{}, err
 	}
 
 	var r Result
-	err := e.WithSlot(ctx, q.Database, q.Timeout, func(ctx context.Context, source *Source) error {
-		source.resolution = q.Resolution.Milliseconds()
-		source.onlyRaw = q.OnlyRaw
-		source.lookback = cmp.Or(q.Lookback.Milliseconds(), machine.Lookback)
-		query, err := e.prepare(ctx, source, q)
+	err := e.WithSlot(ctx, req.Database, req.Timeout, func(ctx context.Context, source *Source) error {
+		source.resolution = req.Resolution.Milliseconds()
+		source.onlyRaw = req.OnlyRaw
+		source.lookback = cmp.Or(req.Lookback.Milliseconds(), machine.Lookback)
+		query, err := e.prepare(ctx, source, req)
 		if err != nil {
 			return err
 		}
@@ -130,7 +130,7 @@ func (e *Engine) Run(ctx context.Context, q Request) (Result, error) {
 		}
 		const maxNotes = 10
 		r.Value = done.Value
-		r.Warnings, r.Infos = done.Warnings.AsStrings(q.Expr, maxNotes, maxNotes)
+		r.Warnings, r.Infos = done.Warnings.AsStrings(req.Expr, maxNotes, maxNotes)
 		return source.Meter(sizeOf(r.Value))
 	})
 	if err != nil {
@@ -139,31 +139,31 @@ func (e *Engine) Run(ctx context.Context, q Request) (Result, error) {
 	return r, nil
 }
 
-func (q *Request) check() error {
+func (req *Request) check() error {
 	switch {
-	case len(q.Expr) > MaxLength:
+	case len(req.Expr) > MaxLength:
 		return serve.Invalidf("the query has more than 16 KiB")
-	case q.Start.IsZero():
+	case req.Start.IsZero():
 		return nil
-	case q.End.Before(q.Start):
+	case req.End.Before(req.Start):
 		return serve.Invalidf("end must not be before start")
-	case q.Step < time.Millisecond:
+	case req.Step < time.Millisecond:
 		return serve.Invalidf("step must be at least a millisecond")
-	case (q.End.UnixMilli()-q.Start.UnixMilli())/q.Step.Milliseconds() > maxSteps:
+	case (req.End.UnixMilli()-req.Start.UnixMilli())/req.Step.Milliseconds() > maxSteps:
 		return serve.Invalidf("the range has more than 11,000 steps: use a longer step")
 	}
 	return nil
 }
 
-func (e *Engine) prepare(ctx context.Context, source *Source, q Request) (promql.Query, error) {
+func (e *Engine) prepare(ctx context.Context, source *Source, req Request) (promql.Query, error) {
 	const longestNumber, seriesCost = 320, 2 << 10 // bytes
-	query, err := q.prepareIn(ctx, e.engine, source)
+	query, err := req.prepareIn(ctx, e.engine, source)
 	if err != nil {
 		return nil, err
 	}
 
 	statement := query.Statement().(*parser.EvalStmt)
-	ownLabels := len(q.Expr) + longestNumber
+	ownLabels := len(req.Expr) + longestNumber
 	if source.cost, err = inspect(statement, ownLabels); err != nil {
 		return nil, err
 	}
@@ -180,15 +180,15 @@ func (e *Engine) prepare(ctx context.Context, source *Source, q Request) (promql
 	}
 
 	// The limit is an option of the engine, not of a query.
-	return q.prepareIn(ctx, newEngine(int(maxSamples)), source)
+	return req.prepareIn(ctx, newEngine(int(maxSamples)), source)
 }
 
-func (q *Request) prepareIn(ctx context.Context, engine *promql.Engine, source *Source) (query promql.Query, err error) {
-	options := promql.NewPrometheusQueryOpts(false, q.Lookback, nil)
-	if q.Start.IsZero() {
-		query, err = engine.NewInstantQuery(ctx, source, options, q.Expr, q.End)
+func (req *Request) prepareIn(ctx context.Context, engine *promql.Engine, source *Source) (query promql.Query, err error) {
+	options := promql.NewPrometheusQueryOpts(false, req.Lookback, nil)
+	if req.Start.IsZero() {
+		query, err = engine.NewInstantQuery(ctx, source, options, req.Expr, req.End)
 	} else {
-		query, err = engine.NewRangeQuery(ctx, source, options, q.Expr, q.Start, q.End, q.Step)
+		query, err = engine.NewRangeQuery(ctx, source, options, req.Expr, req.Start, req.End, req.Step)
 	}
 
 	if err != nil {
@@ -204,7 +204,7 @@ func explain(err error) error {
 	return executionf("%.1000v", err)
 }
 
-// sizeOf returns about how much memory a result has, in bytes.
+// sizeOf estimates the memory of a result in bytes.
 func sizeOf(v parser.Value) (size int) {
 	const pointSize, seriesSize = 16, 64
 	switch v := v.(type) {

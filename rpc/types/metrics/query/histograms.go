@@ -60,7 +60,7 @@ func haveSameBuckets(h, other *histogram.FloatHistogram) bool {
 		slices.Equal(h.PositiveSpans, other.PositiveSpans) && slices.Equal(h.NegativeSpans, other.NegativeSpans)
 }
 
-// addBuckets adds the buckets of one side of a histogram. next has the index 0.
+// addBuckets records the positive or negative buckets of a histogram. next must have index 0.
 func (s *Source) addBuckets(next bucket, spans []histogram.Span) {
 	for _, span := range spans {
 		next.index += span.Offset

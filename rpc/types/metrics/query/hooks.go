@@ -43,8 +43,8 @@ func withHook(call promql.FunctionCall) promql.FunctionCall {
 	}
 }
 
-// attach stores a hook in the spare capacity of the arguments. The engine would evaluate a further argument, and rejects types of
-// nodes that it does not know.
+// attach hides a hook in the spare capacity of the argument slice. It cannot be a regular argument, because the engine would
+// evaluate it and rejects unknown node types.
 func attach(call *parser.Call, run func([]promql.Vector) error) {
 	count := len(call.Args)
 	call.Args = append(call.Args, &hook{run: run})[:count]
@@ -70,7 +70,7 @@ func observed(operand parser.Expr, observe func(promql.Vector) error) parser.Exp
 	return call
 }
 
-// instrument makes every function of a query end with its context, and lets joins and count_values count their memory.
+// instrument adds hooks so that every function checks for cancellation, and joins and count_values account for their memory.
 func (s *Source) instrument(node parser.Node) {
 	for child := range parser.ChildrenIter(node) {
 		s.instrument(child)

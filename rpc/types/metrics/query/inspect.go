@@ -12,17 +12,17 @@ import (
 // make it hold or do. Amounts are floats, which do not overflow.
 
 const (
-	// maxCopies is how often the labels that a query makes for a series may contain its own, and maxMade is for their other bytes.
+	// maxCopies and maxMade limit the labels that a query generates per series: copies of the series' own labels, and other bytes.
 	maxCopies, maxMade = 1024, 256 << 10
 	maxSubquerySteps   = 1_000_000
 	// maxVisits is how many points a function may read for one series, in all its ranges together.
 	maxVisits = 5e8
-	// maxMatching is for the bytes that label_replace reads, times the instructions of its regular expressions. It cannot be
-	// interrupted.
+	// maxMatching limits the bytes that label_replace reads, multiplied by the instructions of its regular expressions. Matching
+	// cannot be interrupted.
 	maxMatching = 3e8
 )
 
-// extent is a size that depends on a series: some copies of its labels, and some bytes.
+// extent is a size expressed as a linear function of a series' label size: copies*labelBytes + bytes.
 type extent struct{ copies, bytes float64 }
 
 func (e extent) plus(other extent) extent {
@@ -33,22 +33,22 @@ func (e extent) times(n int) extent { return extent{e.copies * float64(n), e.byt
 
 func (e extent) of(labelBytes int) float64 { return e.copies*float64(labelBytes) + e.bytes }
 
-// cost says what a query does for each series that it selects.
+// cost is the estimated cost of a query per selected series.
 type cost struct {
-	// made is for the labels that it makes.
+	// made is the size of the labels that the query generates.
 	made extent
-	// matching is for maxMatching. Its copies are of the longest value among the labels in read.
+	// matching is the work that counts against maxMatching. Its copies refer to the longest value among the labels in read.
 	matching extent
-	// read has the names of the labels that label_replace and label_join read.
+	// read holds the names of the labels that label_replace and label_join read.
 	read map[string]bool
-	// countedSteps is the number of steps at which count_values can make a new series of it.
+	// countedSteps is the number of steps at which count_values can derive a new series from the selected one.
 	countedSteps float64
 
 	patterns patternBudget
 	problem  error
 }
 
-// grid has the times at which a part of a query is evaluated, in seconds. step is 0 for a single time.
+// grid holds the times at which a part of a query is evaluated, in seconds. step is 0 for a single time.
 type grid struct{ span, step float64 }
 
 func (g grid) steps() float64 {
@@ -58,7 +58,7 @@ func (g grid) steps() float64 {
 	return g.span/g.step + 1
 }
 
-// checkVisits returns an error if the ranges of a length contain some points too often.
+// checkVisits returns an error if overlapping ranges of the given length would read more than maxVisits points.
 func (g grid) checkVisits(points, length float64) error {
 	if points*min(g.steps(), grid{length, g.step}.steps()) > maxVisits {
 		return executionf("the ranges of a function overlap too much: use a longer step, a shorter range or a recording rule")
@@ -93,7 +93,7 @@ func checkMatching(work float64) error {
 	return nil
 }
 
-// values has the longest value that an expression can give to each label that it makes.
+// values maps each label that an expression generates to the maximum size of its value.
 type values map[string]extent
 
 func (v values) of(name parser.Expr) extent { return cmp.Or(v[textOf(name)], extent{copies: 1}) }

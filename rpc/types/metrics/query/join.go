@@ -27,7 +27,7 @@ type join struct {
 	// names are the sorted labels of on or ignoring.
 	names []string
 
-	// known has the group of each series, by the hash of its labels. groups are by the hash of the matching labels.
+	// known holds the group of each series, by the hash of its labels. groups are by the hash of the matching labels.
 	known  [2]map[uint64]*matchGroup
 	groups map[uint64]*matchGroup
 	buffer []byte
@@ -44,7 +44,7 @@ type matchGroup struct {
 	largestHistogram float64
 }
 
-// demand is what the pairs of a join need.
+// demand is the memory that the pairs of a join need.
 type demand struct {
 	pairs float64
 	// resultSize is for the labels of the results, and otherSize for everything else, in bytes.
@@ -73,7 +73,7 @@ func (s *Source) meterJoin(e *parser.BinaryExpr) {
 		groups:   make(map[uint64]*matchGroup),
 	}
 	if !j.matching.On {
-		j.names = append(j.names, model.MetricTypeLabel, model.MetricUnitLabel) // the hash leaves out the name by itself
+		j.names = append(j.names, model.MetricTypeLabel, model.MetricUnitLabel) // the hash omits the name by itself
 	}
 	slices.Sort(j.names)
 

@@ -16,7 +16,7 @@ import (
 // Parser returns the parser for all expressions.
 func Parser() parser.Parser { return limitedParser{parser.NewParser(parser.Options{})} }
 
-// limitedParser looks at the regular expressions of matchers first, because parsing compiles them.
+// limitedParser checks the cost of regular expressions before parsing, because the parser compiles them.
 type limitedParser struct{ parser.Parser }
 
 // ParseExpr implements parser.Parser.
@@ -75,9 +75,9 @@ func checkPatterns(patterns ...string) error {
 }
 
 const (
-	// maxClassWork is for classWork. Parsing cannot be interrupted.
+	// maxClassWork limits the total classWork of a query, because parsing cannot be interrupted.
 	maxClassWork = 500_000
-	// maxGrowth is how many more instructions regular expressions may have than twice their bytes.
+	// maxGrowth limits how far the instruction count of a query's regular expressions may exceed twice their length.
 	maxGrowth = 1000
 )
 

@@ -21,23 +21,24 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
 )
 
-// selection has what a selector has found in one metric.
+// selection holds the series that a selector matched in one metric.
 type selection struct {
 	source    *Source
 	series    []store.Series
 	reading   *store.Reading
 	level     int
 	isCounter bool
-	// function gets the ranges of the selector, which have a length in milliseconds. Both are zero for an instant selector.
+	// function is the PromQL function applied to the range selector, and length is the range in milliseconds. Both are zero for an
+	// instant selector.
 	function string
 	length   int64
-	// at has the ends of those ranges.
+	// at holds the ends of those ranges.
 	at grid
-	// lacksSamples is set if the caller wants only raw samples, and some have expired.
+	// lacksSamples is set if the client wants only raw samples, and some have expired.
 	lacksSamples bool
 }
 
-// levelFor returns the level that a query from a time on reads, and from when that level is kept. m may be nil.
+// levelFor picks the level to read for a query that starts at from, and returns the oldest time retained in it. m may be nil.
 func (s *Source) levelFor(class *database.Class, m *state.Metric, from int64) (chosen int, keptFrom int64) {
 	from = max(from, int64(m.GetFirstHour())*machine.Hour)
 	chosen = -1
@@ -82,21 +83,21 @@ func (s *Source) list(ctx context.Context, name string, from, to int64) (*state.
 	var listed *state.Listed
 	for previous := (*state.List)(nil); ; {
 		level, keptFrom := s.levelFor(class, listed.GetMetric(), from)
-		q := &state.List{Partition: partition, Level: uint32(level), WithSources: true, From: max(from, keptFrom), To: to}
+		req := &state.List{Partition: partition, Level: uint32(level), WithSources: true, From: max(from, keptFrom), To: to}
 		if step := machine.Step(level); level > 0 { // points near the ends lie between samples outside of the range
 			margin := step + machine.Lookback
-			q.From, q.To = machine.Floor(max(from-margin, keptFrom), step), machine.Floor(to+margin, step)+step-1
+			req.From, req.To = machine.Floor(max(from-margin, keptFrom), step), machine.Floor(to+margin, step)+step-1
 		}
 
-		if previous != nil && previous.Level == q.Level && previous.From <= q.From {
-			return q, listed, nil
+		if previous != nil && previous.Level == req.Level && previous.From <= req.From {
+			return req, listed, nil
 		}
 
 		var err error
-		if listed, err = s.engine.store.Segments(ctx, q); err != nil || listed.Metric == nil {
+		if listed, err = s.engine.store.Segments(ctx, req); err != nil || listed.Metric == nil {
 			return nil, nil, err
 		}
-		previous = q
+		previous = req
 	}
 }
 
@@ -105,20 +106,20 @@ func (s *Source) selectIn(ctx context.Context, name string, hints *storage.Selec
 	from := min(max(hints.Start, 0), serve.LastMoment)
 	to := min(max(hints.End, -1), serve.LastMoment)
 
-	q, listed, err := s.list(ctx, name, from, to)
+	req, listed, err := s.list(ctx, name, from, to)
 	if listed == nil {
 		return nil, err
 	}
 
-	found := &selection{source: s, level: int(q.Level), isCounter: store.IsCounter(listed.Entry)}
+	found := &selection{source: s, level: int(req.Level), isCounter: store.IsCounter(listed.Entry)}
 	if hints.Range > 0 { // otherwise the function gets a subquery, or an instant vector
 		found.function = hints.Func
 		found.length = hints.Range
 	}
 
 	found.at = grid{float64(hints.End-hints.Start-hints.Range) / 1000, float64(hints.Step) / 1000}
-	found.lacksSamples = s.onlyRaw && q.From > max(from, int64(listed.Metric.FirstHour)*machine.Hour)
-	found.series, err = s.engine.store.Series(ctx, q.Partition, listed, store.Selector{Matchers: matchers, From: max(from, q.From), To: to}, s.Meter)
+	found.lacksSamples = s.onlyRaw && req.From > max(from, int64(listed.Metric.FirstHour)*machine.Hour)
+	found.series, err = s.engine.store.Series(ctx, req.Partition, listed, store.Selector{Matchers: matchers, From: max(from, req.From), To: to}, s.Meter)
 	switch err := cmp.Or(err, s.count(found.series)); {
 	case err != nil:
 		return nil, err
@@ -133,11 +134,11 @@ func (s *Source) selectIn(ctx context.Context, name string, hints *storage.Selec
 		ids[i] = one.ID
 	}
 
-	found.reading, err = s.engine.store.Read(ctx, q, listed, ids, s.Meter)
+	found.reading, err = s.engine.store.Read(ctx, req, listed, ids, s.Meter)
 	return found, err
 }
 
-// column returns what the function needs of a roll-up. An average also needs the counts.
+// column returns what the function needs of a rollup. An average also needs the counts.
 func (s *selection) column() sample.Column {
 	switch s.function {
 	case "min_over_time":
@@ -172,10 +173,10 @@ func (s *selection) notes() []error {
 }
 
 func (s *selection) fill() rollup.Fill {
-	// Beside a reset, the engine does not extrapolate, so a rate lacks up to one distance between points.
+	// The engine does not extrapolate next to a counter reset, so a rate can miss up to one interval between points.
 	const pointsPerRange = 32
 
-	// Each range needs a point, and so does each look back from a time.
+	// Every range and every lookback window must contain a point.
 	seen := cmp.Or(s.length, s.source.lookback, machine.Lookback)
 	comparesValues := []string{"rate", "irate", "increase", "delta", "idelta", "deriv", "predict_linear"}
 	if !s.isCounter && !slices.Contains(comparesValues, s.function) {

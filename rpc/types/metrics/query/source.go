@@ -23,14 +23,14 @@ import (
 // maxSeries is the number of series that the selectors of one query may find together.
 const maxSeries = 500_000
 
-// Source has the series of a database for one query. It implements storage.Queryable, and is safe for concurrent use.
+// Source holds the series of a database for one query. It implements storage.Queryable, and is safe for concurrent use.
 type Source struct {
 	// These are as in Request, in milliseconds.
 	resolution, lookback int64
 	onlyRaw              bool
 
 	engine   *Engine
-	ctx      context.Context // has the claim of the request
+	ctx      context.Context // carries the request's memory reservation
 	database database.Database
 	now      int64
 	cost     cost
@@ -45,7 +45,7 @@ type Source struct {
 	failed                 error
 }
 
-// Source returns the series of a database, without waiting for a turn.
+// Source returns the series of a database without acquiring a concurrency slot.
 func (e *Engine) Source(ctx context.Context, d database.Database) *Source {
 	s := &Source{engine: e, ctx: ctx, database: d, now: time.Now().UnixMilli(), buckets: make(map[bucket]bool)}
 	s.Names = sync.OnceValues(func() ([]*state.Named, error) { return e.store.Names(ctx, d, s.Meter) })
@@ -125,7 +125,7 @@ func (s *Source) charge(size, matching float64) error {
 	return s.Meter(int(min(size, float64(s.engine.memory+1))))
 }
 
-// fail keeps the first error, whose kind the engine may hide, and returns err.
+// fail records the first error, because the engine may hide its kind, and returns err.
 func (s *Source) fail(err error) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -167,7 +167,7 @@ func Overlaps(named *state.Named, from, to int64) bool {
 
 // eachMetric calls f for the metrics in which a selector may find samples, several at a time, and returns the results by name.
 func eachMetric[R any](ctx context.Context, s *Source, matchers []*labels.Matcher, from, to int64, f func(ctx context.Context, name string) (R, error)) ([]R, error) {
-	const atOnce = 8
+	const concurrency = 8
 	names, err := s.namesFor(matchers, from, to)
 	if err != nil {
 		return nil, err
@@ -175,7 +175,7 @@ func eachMetric[R any](ctx context.Context, s *Source, matchers []*labels.Matche
 
 	results := make([]R, len(names))
 	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(atOnce)
+	group.SetLimit(concurrency)
 
 	for i, name := range names {
 		group.Go(func() (err error) {
@@ -191,7 +191,7 @@ func eachMetric[R any](ctx context.Context, s *Source, matchers []*labels.Matche
 // EachSeries calls f, for one metric at a time, with the series that match a selector and had samples in the hours of a range. Only
 // the metrics that are being read count against the memory.
 func (s *Source) EachSeries(ctx context.Context, matchers []*labels.Matcher, from, to int64, f func([]store.Series) error) error {
-	var turn sync.Mutex
+	var mu sync.Mutex
 	_, err := eachMetric(ctx, s, matchers, from, to, func(ctx context.Context, name string) (none struct{}, _ error) {
 		partition := s.database.Partition(name)
 		used := 0
@@ -199,7 +199,7 @@ func (s *Source) EachSeries(ctx context.Context, matchers []*labels.Matcher, fro
 		if err != nil || listed.Metric == nil {
 			return none, err
 		}
-		defer func() { _ = s.Meter(-used) }() // an error is for other memory, whose owner gets it too
+		defer func() { _ = s.Meter(-used) }() // an error here concerns other allocations, whose owners also see it
 
 		kept := s.now - s.engine.databases.ClassOf(s.database.Name, name).KeptFrom(0)
 		found, err := s.engine.store.Series(ctx, partition, listed, store.Selector{Matchers: matchers, From: max(from, kept), To: to}, func(bytes int) error {
@@ -210,8 +210,8 @@ func (s *Source) EachSeries(ctx context.Context, matchers []*labels.Matcher, fro
 			return none, err
 		}
 
-		turn.Lock()
-		defer turn.Unlock()
+		mu.Lock()
+		defer mu.Unlock()
 		return none, f(found)
 	})
 

@@ -36,8 +36,8 @@ func (c *Receiver) OTLP(w http.ResponseWriter, r *http.Request) error {
 
 	response := &collector.ExportMetricsServiceResponse{}
 	marshal := proto.Marshal
-	if refusal := b.Refusal(); refusal != nil {
-		response.PartialSuccess = &collector.ExportMetricsPartialSuccess{RejectedDataPoints: int64(b.Refused), ErrorMessage: refusal.Error()}
+	if refusal := b.RejectionError(); refusal != nil {
+		response.PartialSuccess = &collector.ExportMetricsPartialSuccess{RejectedDataPoints: int64(b.Rejected), ErrorMessage: refusal.Error()}
 	}
 	if kind == typeJSON {
 		marshal = protojson.Marshal
@@ -49,11 +49,12 @@ func (c *Receiver) OTLP(w http.ResponseWriter, r *http.Request) error {
 	}
 
 	w.Header().Set("Content-Type", kind)
-	_, _ = w.Write(body) // an error means that the client has left
+	_, _ = w.Write(body) // an error means that the client has disconnected
 	return nil
 }
 
-// writeStatus answers with an error as exporters expect it in protobuf. It returns the errors that it leaves to the server.
+// writeStatus writes an error in the protobuf format that OTLP exporters expect. It returns the errors that the server should
+// write instead.
 func writeStatus(w http.ResponseWriter, err error) error {
 	failure, isOwn := errors.AsType[*runtime.HTTPStatusError](err)
 	if !isOwn {
@@ -70,14 +71,14 @@ func writeStatus(w http.ResponseWriter, err error) error {
 
 	w.Header().Set("Content-Type", typeProtobuf)
 	w.WriteHeader(failure.HTTPStatus)
-	_, _ = w.Write(body) // an error means that the client has left
+	_, _ = w.Write(body) // an error means that the client has disconnected
 	return nil
 }
 
 func otlpDecoder(ctx context.Context, kind string) decoder {
 	return func(body []byte, b *ingest.Batch) error {
-		q, err := decodeOTLP(ctx, kind, body)
-		for _, resource := range q.GetResourceMetrics() {
+		req, err := decodeOTLP(ctx, kind, body)
+		for _, resource := range req.GetResourceMetrics() {
 			translate(resource, b)
 		}
 		return err
@@ -86,16 +87,16 @@ func otlpDecoder(ctx context.Context, kind string) decoder {
 
 func decodeOTLP(ctx context.Context, kind string, body []byte) (*collector.ExportMetricsServiceRequest, error) {
 	const maxDepth, objectCost, valueCost = 32, 200, 16
-	q := &collector.ExportMetricsServiceRequest{}
+	req := &collector.ExportMetricsServiceRequest{}
 	unmarshal := proto.UnmarshalOptions{DiscardUnknown: true, RecursionLimit: maxDepth}.Unmarshal
 	var size int
 
 	if kind == typeJSON {
-		// OTLP writes the ids of exemplars in hexadecimal. Those are valid base64 too, and not used.
+		// OTLP writes the IDs of exemplars in hexadecimal. Those are valid base64 too, and not used.
 		unmarshal = protojson.UnmarshalOptions{DiscardUnknown: true, RecursionLimit: maxDepth}.Unmarshal
 		size = len(body) + objectCost*bytes.Count(body, []byte("{")) + valueCost*bytes.Count(body, []byte(","))
 	} else {
-		counted, err := codec.MemoryOf(body, q)
+		counted, err := codec.MemoryOf(body, req)
 		if size = int(counted); err != nil {
 			return nil, malformed("the body is not a request of OTLP for metrics: %.200v", err)
 		}
@@ -105,12 +106,12 @@ func decodeOTLP(ctx context.Context, kind string, body []byte) (*collector.Expor
 		return nil, err
 	}
 
-	err := unmarshal(body, q)
-	if err != nil && kind == typeProtobuf && repairTexts(body, q.ProtoReflect().Descriptor(), maxDepth) {
-		err = unmarshal(body, q)
+	err := unmarshal(body, req)
+	if err != nil && kind == typeProtobuf && repairTexts(body, req.ProtoReflect().Descriptor(), maxDepth) {
+		err = unmarshal(body, req)
 	}
 	if err != nil {
 		return nil, malformed("the body is not a request of OTLP for metrics: %.200v", err)
 	}
-	return q, nil
+	return req, nil
 }

@@ -1,7 +1,7 @@
-// Package receive takes samples over HTTP: Prometheus' remote write and text format, and OTLP.
+// Package receive accepts samples over HTTP: Prometheus remote write, the Prometheus text format and OTLP.
 //
-// Senders discard their samples after 4xx, and repeat them for ever after 5xx. So only bad input gets the former, and it never gets
-// the latter.
+// Senders drop their samples after a 4xx and retry forever after a 5xx. So invalid input must always get a 4xx, and nothing else
+// may.
 package receive
 
 import (
@@ -31,7 +31,7 @@ const (
 	TextRoute  = "POST /api/v1/import/prometheus"
 )
 
-// maxBody is in bytes, before and after unpacking.
+// maxBody limits the size of a body in bytes, before and after decompression.
 const maxBody = 32 << 20
 
 // Receiver is safe for concurrent use.
@@ -43,7 +43,7 @@ type Receiver struct {
 // New returns a Receiver.
 func New(databases *database.Set, w *ingest.Writer) *Receiver { return &Receiver{databases, w} }
 
-// badInput is an error that no retry can mend.
+// badInput is a permanent error: retrying the request cannot succeed.
 type badInput struct {
 	status int
 	text   string
@@ -59,7 +59,7 @@ func unsupported(format string, args ...any) error {
 	return badInput{http.StatusUnsupportedMediaType, fmt.Sprintf(format, args...)}
 }
 
-// withStatus gives an error the status that makes senders do the right thing. It returns nil for nil.
+// withStatus attaches the HTTP status that tells senders whether to retry. It returns nil for nil.
 func withStatus(err error) error {
 	bad, isBad := errors.AsType[badInput](err)
 	status := bad.status
@@ -89,16 +89,16 @@ func withStatus(err error) error {
 // reserve counts memory against a request.
 func reserve(ctx context.Context, size int) error {
 	err := budget.From(ctx).Reserve(ctx, int64(size))
-	if serve.KindOf(err) == serve.Invalid { // there can never be room
+	if serve.KindOf(err) == serve.Invalid { // the request can never fit
 		return ingest.ErrTooLarge
 	}
 	return err
 }
 
-// decoder adds the samples of an unpacked body to a batch.
+// decoder adds the samples of a decompressed body to a batch.
 type decoder func(body []byte, b *ingest.Batch) error
 
-// receive stores the samples of a request. encoding says how its body is packed.
+// receive stores the samples of a request. encoding names the compression of its body.
 func (c *Receiver) receive(r *http.Request, encoding string, decode decoder) (*ingest.Batch, error) {
 	ctx := r.Context()
 	name, err := database.Choose(ctx, r.Header.Values(pb.HeaderDatabase)...)
@@ -112,7 +112,7 @@ func (c *Receiver) receive(r *http.Request, encoding string, decode decoder) (*i
 
 	body, err := budget.ReadAll(ctx, r.Body, maxBody, 1)
 	if err == nil {
-		body, err = unpack(ctx, body, encoding)
+		body, err = decompress(ctx, body, encoding)
 	}
 	if err != nil {
 		return nil, err
@@ -133,14 +133,14 @@ func (c *Receiver) store(ctx context.Context, name string, body []byte, decode d
 	return b, c.writer.Write(ctx, d, b)
 }
 
-func unpack(ctx context.Context, body []byte, encoding string) ([]byte, error) {
+func decompress(ctx context.Context, body []byte, encoding string) ([]byte, error) {
 	switch strings.ToLower(encoding) {
 	case "", "identity":
 		return body, nil
 	case "gzip":
 		return gunzip(ctx, body)
 	case "snappy":
-		return unsnap(ctx, body)
+		return decodeSnappy(ctx, body)
 	}
 	return nil, unsupported("Content-Encoding %.64q: use gzip or snappy, or none", encoding)
 }
@@ -156,7 +156,7 @@ func gunzip(ctx context.Context, body []byte) ([]byte, error) {
 	return body, err
 }
 
-func unsnap(ctx context.Context, body []byte) ([]byte, error) {
+func decodeSnappy(ctx context.Context, body []byte) ([]byte, error) {
 	errFormat := malformed("the body is not in Snappy's block format")
 	size, err := snappy.DecodedLen(body)
 	switch {
@@ -175,10 +175,10 @@ func unsnap(ctx context.Context, body []byte) ([]byte, error) {
 	return body, nil
 }
 
-// answer sends 204 if all samples of a batch are stored.
-func answer(w http.ResponseWriter, b *ingest.Batch, err error) error {
+// respond sends 204 if all samples of a batch were stored.
+func respond(w http.ResponseWriter, b *ingest.Batch, err error) error {
 	if err == nil {
-		err = b.Refusal()
+		err = b.RejectionError()
 	}
 	if err == nil {
 		w.WriteHeader(http.StatusNoContent)

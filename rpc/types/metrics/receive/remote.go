@@ -18,7 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/sample"
 )
 
-// Requests are read field by field. Decoded as a whole, two bytes of a body could take hundreds in memory.
+// Requests are decoded field by field. With a full unmarshal, two bytes of a body could expand to hundreds in memory.
 
 // The values of the parameter proto in Content-Type.
 const version1, version2 = "prometheus.WriteRequest", "io.prometheus.write.v2.Request"
@@ -39,7 +39,7 @@ func (c *Receiver) Write(w http.ResponseWriter, r *http.Request) error {
 	w.Header().Set("X-Prometheus-Remote-Write-Samples-Written", strconv.Itoa(stored.Values))
 	w.Header().Set("X-Prometheus-Remote-Write-Histograms-Written", strconv.Itoa(stored.Histograms))
 	w.Header().Set("X-Prometheus-Remote-Write-Exemplars-Written", "0")
-	return answer(w, b, err)
+	return respond(w, b, err)
 }
 
 func remoteDecoder(r *http.Request) (decoder, error) {
@@ -116,7 +116,7 @@ func (r *reader) err() error {
 	return nil
 }
 
-// addLabel keeps one more label than a series may have, so that the batch refuses it.
+// addLabel keeps one more label than a series may have, so that the batch rejects it.
 func (r *reader) addLabel(l ingest.Label) {
 	if len(r.labels) <= ingest.MaxLabels {
 		r.labels = append(r.labels, l)
@@ -153,7 +153,7 @@ func (r *reader) addHistogram(message []byte) {
 	const maxBytes = 32 * ingest.MaxBuckets
 	var h prompb.Histogram
 	if len(message) > maxBytes || h.Unmarshal(message) != nil {
-		r.batch.Refuse(1, string(r.name()), "a histogram is damaged, or has more than 2,048 buckets")
+		r.batch.Reject(1, string(r.name()), "a histogram is damaged, or has more than 2,048 buckets")
 		return
 	}
 
@@ -170,7 +170,7 @@ func (r *reader) name() []byte {
 	return nil
 }
 
-// typeOf returns the type with a number, which is the same in both versions.
+// typeOf converts a metric type number, which is the same in both protocol versions.
 func typeOf(number uint64) model.MetricType {
 	types := [...]model.MetricType{
 		model.MetricTypeUnknown, model.MetricTypeCounter, model.MetricTypeGauge, model.MetricTypeHistogram,
@@ -289,7 +289,7 @@ func (r *reader) addSeries2(series []byte, symbols [][]byte) {
 		r.addLabel(ingest.Label{Name: symbols[refs[0]], Value: symbols[refs[1]]})
 	}
 
-	if len(refs) > 0 { // the batch refuses a label without a name
+	if len(refs) > 0 { // the batch rejects a label without a name
 		r.addLabel(ingest.Label{})
 	}
 

@@ -6,8 +6,8 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// repairTexts replaces each byte that is not UTF-8 in the strings of an encoded message by a question mark, and reports whether there
-// was one. The Collector passes such strings on, and they would keep all other points of a request from being decoded.
+// repairTexts replaces invalid UTF-8 bytes in the strings of an encoded message with '?', and reports whether it found any. The
+// OpenTelemetry Collector forwards such strings, and one of them would make the whole request undecodable.
 func repairTexts(message []byte, of protoreflect.MessageDescriptor, depth int) (isChanged bool) {
 	for len(message) > 0 && depth > 0 {
 		f, length := consumeField(message)

@@ -21,27 +21,27 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/sample"
 )
 
-// Text serves TextRoute. It ignores Content-Type, because curl calls any body a form.
+// Text serves TextRoute. It ignores Content-Type, because curl labels every body as a form by default.
 func (c *Receiver) Text(w http.ResponseWriter, r *http.Request) error {
 	b, err := c.receive(r, r.Header.Get("Content-Encoding"), func(body []byte, b *ingest.Batch) error { return decodeText(body, b, b.Now) })
-	return answer(w, b, err)
+	return respond(w, b, err)
 }
 
-// Push implements the method of the service for a request that names its database.
-func (c *Receiver) Push(ctx context.Context, q *pb.PushMetricsRequest) (*pb.PushedMetrics, error) {
+// Push implements the RPC for a request whose database is already resolved.
+func (c *Receiver) Push(ctx context.Context, req *pb.PushMetricsRequest) (*pb.PushedMetrics, error) {
 	var fields check.Fields
 	at := time.Now().UnixMilli()
-	if q.Time != nil {
-		at = fields.Time("time", q.Time)
+	if req.Time != nil {
+		at = fields.Time("time", req.Time)
 	}
 	if fields.Err != nil {
 		return nil, fields.Err
 	}
 
-	b, err := c.store(ctx, q.Database, []byte(q.Text), func(body []byte, b *ingest.Batch) error { return decodeText(body, b, at) })
+	b, err := c.store(ctx, req.Database, []byte(req.Text), func(body []byte, b *ingest.Batch) error { return decodeText(body, b, at) })
 	switch kind := serve.KindOf(err); {
 	case err == nil:
-		return &pb.PushedMetrics{Samples: uint32(b.Stored.Sum())}, b.Refusal()
+		return &pb.PushedMetrics{Samples: uint32(b.Stored.Sum())}, b.RejectionError()
 	case errors.Is(err, ingest.ErrTooLarge):
 		return nil, serve.Invalidf("%v", ingest.ErrTooLarge)
 	case errors.As(err, new(quota.ExceededError)):
@@ -58,7 +58,7 @@ const maxLine = 64 << 10
 
 var errUnreadable = errors.New("it has more than 64 KiB, or is not text in UTF-8")
 
-// decodeText parses each line by itself, because the parser cannot go on after an error. now is for lines without a time.
+// decodeText parses each line separately, because the parser cannot continue after an error. now is the default timestamp.
 func decodeText(body []byte, b *ingest.Batch, now int64) error {
 	if bytes.Count(body, []byte("\n")) > 2*ingest.MaxSamples { // comments cost as much as samples
 		return ingest.ErrTooLarge
@@ -80,7 +80,7 @@ func decodeText(body []byte, b *ingest.Batch, now int64) error {
 		}
 
 		if err != nil {
-			b.Refuse(1, fmt.Sprint("line ", number), fmt.Sprintf("%.200v", err))
+			b.Reject(1, fmt.Sprint("line ", number), fmt.Sprintf("%.200v", err))
 		}
 	}
 

@@ -25,7 +25,7 @@ type translator struct {
 	batch *ingest.Batch
 	// identity has job and instance.
 	identity []ingest.Label
-	// first and last are the times of the points that were not refused. last is 0 if there is none.
+	// first and last are the times of the points that were not rejected. last is 0 if there is none.
 	first, last int64
 }
 
@@ -67,7 +67,7 @@ func translate(resource *otlp.ResourceMetrics, b *ingest.Batch) {
 // addTargetInfo adds enough samples that a join finds one for each point.
 func (t *translator) addTargetInfo(attributes []*common.KeyValue) {
 	t.batch.Describe([]byte(otlptranslator.TargetInfoMetricName), model.MetricTypeGauge, []byte("The attributes of a resource."), nil)
-	refused := t.batch.Refused
+	rejected := t.batch.Rejected
 	t.batch.Series(append(t.labelsOf(attributes), label(model.MetricNameLabel, otlptranslator.TargetInfoMetricName)))
 
 	for at := t.first; at < t.last; at += machine.Lookback / 2 {
@@ -75,7 +75,7 @@ func (t *translator) addTargetInfo(attributes []*common.KeyValue) {
 	}
 
 	t.batch.Add(sample.Sample{T: t.last, F: 1})
-	t.batch.Refused = refused // it is no point of the request
+	t.batch.Rejected = rejected // target_info is not a data point of the request
 }
 
 func label(name, value string) ingest.Label {
@@ -84,13 +84,13 @@ func label(name, value string) ingest.Label {
 
 // labelsOf returns the labels for attributes. It joins the values of attributes that get the same name.
 func (t *translator) labelsOf(attributes []*common.KeyValue) []ingest.Label {
-	attributes = attributes[:min(len(attributes), 2*ingest.MaxLabels)] // the batch refuses such a series anyway
+	attributes = attributes[:min(len(attributes), 2*ingest.MaxLabels)] // the batch rejects such a series anyway
 	slices.SortStableFunc(attributes, func(a, b *common.KeyValue) int { return cmp.Compare(a.Key, b.Key) })
 
 	namer := otlptranslator.LabelNamer{PreserveMultipleUnderscores: true}
 	byName := make(map[string][]byte)
 	for _, attribute := range attributes {
-		name, _ := namer.Build(attribute.Key) // after an error, the batch refuses the empty name
+		name, _ := namer.Build(attribute.Key) // after an error, the batch rejects the empty name
 		if len(byName[name]) > 0 {
 			byName[name] = append(byName[name], ';')
 		}
@@ -159,7 +159,7 @@ func numberText(f float64) string { return strconv.FormatFloat(f, 'f', -1, 64) }
 type family struct {
 	*translator
 	name string
-	// problem says why all its points are refused.
+	// problem says why all its points are rejected.
 	problem string
 }
 
@@ -217,32 +217,32 @@ type point struct {
 	isStale bool
 }
 
-// addPoints calls add for each point. add returns why the point is refused, or "".
+// addPoints calls add for each point. add returns why the point is rejected, or "".
 func addPoints[P dataPoint](f family, points []P, add func(*point, P) string) {
 	for _, p := range points {
 		if f.batch.Err() != nil {
 			return
 		}
 
-		problem, refused, at := f.problem, f.batch.Refused, int64(p.GetTimeUnixNano()/1e6)
+		problem, rejected, at := f.problem, f.batch.Rejected, int64(p.GetTimeUnixNano()/1e6)
 		if problem == "" {
 			isStale := p.GetFlags()&uint32(otlp.DataPointFlags_DATA_POINT_FLAGS_NO_RECORDED_VALUE_MASK) != 0
 			problem = add(&point{f, f.labelsOf(p.GetAttributes()), at, isStale}, p)
 		}
 
 		if problem != "" {
-			f.batch.Refuse(1, f.name, problem)
+			f.batch.Reject(1, f.name, problem)
 		}
 
-		if f.batch.Refused == refused {
+		if f.batch.Rejected == rejected {
 			f.first = min(f.first, at)
 			f.last = max(f.last, at)
 		}
-		f.batch.Refused = min(f.batch.Refused, refused+1) // OTLP counts points, not samples
+		f.batch.Rejected = min(f.batch.Rejected, rejected+1) // OTLP counts points, not samples
 	}
 }
 
-// add adds a sample to the series whose name has an ending, and which may have a further label.
+// add adds a sample to the series with the given name suffix and extra labels.
 func (p *point) add(ending string, s sample.Sample, more ...ingest.Label) {
 	if p.batch.Err() != nil {
 		return
@@ -281,8 +281,8 @@ func addSummary(p *point, from *otlp.SummaryDataPoint) (problem string) {
 	p.add("_sum", sample.Sample{F: from.Sum})
 	p.add("_count", sample.Sample{F: float64(from.Count)})
 
-	for _, q := range from.QuantileValues {
-		p.add("", sample.Sample{F: q.Value}, label(model.QuantileLabel, numberText(q.Quantile)))
+	for _, req := range from.QuantileValues {
+		p.add("", sample.Sample{F: req.Value}, label(model.QuantileLabel, numberText(req.Quantile)))
 	}
 	return ""
 }
@@ -327,7 +327,8 @@ func addExponential(p *point, from *otlp.ExponentialHistogramDataPoint) (problem
 	return ""
 }
 
-// nativeBuckets halves the resolution of buckets some times. OTLP numbers a bucket by its lower bound, and Prometheus by its upper one.
+// nativeBuckets converts OTLP buckets, halving their resolution the given number of times. OTLP indexes a bucket by its lower
+// bound, and Prometheus by its upper bound.
 func nativeBuckets(from *otlp.ExponentialHistogramDataPoint_Buckets, halvings int32) (_ []histogram.Span, counts []float64) {
 	if len(from.GetBucketCounts()) == 0 {
 		return nil, nil

@@ -1,6 +1,6 @@
 // Package rollup downsamples a series to a few samples per interval, and interpolates between them for queries.
 //
-// Each column is made from the same column of the next finer level. A sample of a roll-up has the time of the last raw sample that
+// Each column is made from the same column of the next finer level. A sample of a rollup has the time of the last raw sample that
 // it covers. In the column Last, a stale marker stands for each gap, so a series has no gap between any other two samples.
 package rollup
 

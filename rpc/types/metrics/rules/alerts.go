@@ -10,16 +10,16 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
 )
 
-// State is what the row of a group has, in JSON with zstd. Times are milliseconds since 1970.
+// State is the content of a rule group's row, stored as zstd-compressed JSON. Times are milliseconds since 1970.
 type State struct {
 	// Tick is the time of the last evaluation, or 0.
 	Tick int64 `json:"-"`
 	// Outcomes are by Rule.Key.
 	Outcomes map[string]Outcome `json:"outcomes,omitempty"`
 	Alerts   []Alert            `json:"alerts,omitempty"`
-	// Delivered has, for each receiver, the tick up to which it has got the changes.
+	// Delivered is each receiver's high-water mark: the tick up to which it has received all changes.
 	Delivered map[string]int64 `json:"delivered,omitempty"`
-	// IsUnheard means that a receiver fails.
+	// IsUnheard is set while delivery to a receiver is failing.
 	IsUnheard bool `json:"unheard,omitempty"`
 }
 
@@ -73,7 +73,7 @@ func (s *State) Of(r *Rule) string {
 	return pb.Inactive
 }
 
-// explain gives the rules of a group the errors that are not from their evaluations.
+// explain adds errors that do not come from evaluating a rule, such as a failing receiver, to the rules of a group.
 func (s *State) explain(g *Group, now int64) {
 	const patience = time.Minute
 	isLate := time.Duration(now-max(s.Tick, g.since))*time.Millisecond > g.Interval+patience
@@ -97,7 +97,7 @@ func (s *State) explain(g *Group, now int64) {
 	}
 }
 
-// adopt returns a state in which each rule with a new expression has the alerts of its predecessor.
+// adopt returns a state in which each rule whose expression was edited inherits the alerts of its previous version.
 func (s *State) adopt(rules []*Rule) *State {
 	isCurrent := make(map[string]bool)
 	heirs := make(map[string]string)
@@ -118,7 +118,8 @@ func (s *State) adopt(rules []*Rule) *State {
 	return &adopted
 }
 
-// withUnseen is for a rule that has more results than were looked at. Its active alerts stay, and new ones only fill the room beside them.
+// withUnseen handles a rule whose results were truncated. Its active alerts are kept, and new ones only fill the remaining
+// capacity.
 func withUnseen(active, found []Alert) []Alert {
 	all := slices.Clone(active)
 	index := make(map[string]int)
@@ -136,8 +137,8 @@ func withUnseen(active, found []Alert) []Alert {
 	return all
 }
 
-// advance returns the alerts of a rule after a tick, given its active ones and what its expression has found. The result includes
-// the ones that the tick resolves.
+// advance returns a rule's alerts after a tick, given its active alerts and the results of its expression. It includes the alerts
+// that the tick resolves.
 func advance(r *Rule, active, found []Alert, tick int64) (next []Alert) {
 	before := make(map[string]Alert, len(active))
 	for _, a := range active {

@@ -24,11 +24,11 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
 )
 
-// alertsMetric has a series for each alert that is pending or firing, as in Prometheus.
+// alertsMetric holds a series for each alert that is pending or firing, as in Prometheus.
 const alertsMetric, stateLabel = "ALERTS", "alertstate"
 
-// retryFor is how long after its time a tick is repeated when a shard does not answer. Afterwards, the rule fails, so that the
-// other rules of its group go on.
+// retryFor is how long a tick is retried while a shard is unavailable. After that, the rule fails so that the other rules of its
+// group can continue.
 const retryFor = 30 * time.Second
 
 // evaluation is the evaluation of a group at one tick.
@@ -38,8 +38,9 @@ type evaluation struct {
 	database database.Database
 	tick     int64
 	before   *State
-	lane     *lane
-	// written has the series that each rule wrote last, by Rule.Key. A new leader does not know them, so they end without a marker.
+	pool     *workerPool
+	// written holds the series that each rule last wrote, by Rule.Key. A new leader does not know them, so it cannot write their
+	// stale markers.
 	written map[string][]labels.Labels
 
 	alertBytes int
@@ -121,7 +122,7 @@ func (e *evaluation) instant(ctx context.Context, expr string) (promql.Vector, e
 	return nil, err
 }
 
-// evaluate returns the alerts of a rule. If the query fails, they stay as they are.
+// evaluate returns the alerts of a rule. If the query fails, the alerts are unchanged.
 func (e *evaluation) evaluate(ctx context.Context, r *Rule) ([]Alert, error) {
 	active := e.before.Active(r)
 	results, err := e.instant(ctx, r.Expr)
@@ -194,8 +195,8 @@ func (e *evaluation) alertsFor(ctx context.Context, r *Rule, results promql.Vect
 // alertFor returns an incomplete alert if ctx ends.
 func (e *evaluation) alertFor(ctx context.Context, r *Rule, s promql.Sample) Alert {
 	select {
-	case e.lane.expanding <- struct{}{}:
-		defer func() { <-e.lane.expanding }()
+	case e.pool.expanding <- struct{}{}:
+		defer func() { <-e.pool.expanding }()
 	case <-ctx.Done():
 		return Alert{}
 	}
@@ -233,7 +234,7 @@ func (e *evaluation) record(ctx context.Context, r *Rule, results promql.Vector)
 	return e.write(ctx, r.Key, results)
 }
 
-// write stores the results of a rule, and a stale marker for each series of its previous results that they lack.
+// write stores the results of a rule, and a stale marker for each series that has disappeared since the previous evaluation.
 func (e *evaluation) write(ctx context.Context, key string, results promql.Vector) error {
 	if len(results)+len(e.written[key]) == 0 {
 		return nil
@@ -265,5 +266,5 @@ func (e *evaluation) write(ctx context.Context, key string, results promql.Vecto
 	}
 
 	e.written[key] = written
-	return b.Refusal()
+	return b.RejectionError()
 }

@@ -30,7 +30,8 @@ import (
 )
 
 const (
-	// maxYAML is in bytes. Once its aliases are resolved, a file may be maxGrowth times as large, with ruleCost for each rule.
+	// maxYAML is the size limit of a file in bytes. Expanding YAML aliases may grow it by a factor of maxGrowth, counting ruleCost
+	// bytes per rule.
 	maxYAML, maxGrowth, ruleCost = 120 << 10, 16, 200
 	// maxFiles is for each database, maxGroups for each file, and maxRules for each group.
 	maxFiles, maxGroups, maxRules = 100, 100, 200
@@ -49,7 +50,7 @@ var FileSettings = serve.SettingKind[pb.StoredMetricRuleFile, *pb.StoredMetricRu
 	},
 }
 
-// Group is a group of rules. It never changes.
+// Group is a rule group. It is immutable.
 type Group struct {
 	File, Name       string
 	Interval, Offset time.Duration
@@ -63,10 +64,10 @@ type Group struct {
 
 func (g *Group) isPaused() bool { return g.stored.Paused }
 
-// share returns the name under which the group uses what all groups share.
+// share returns the name of the fair share that the group is charged to.
 func (g *Group) share() string { return g.stored.Share }
 
-// withoutRules returns what replaces a group that is removed at a time.
+// withoutRules returns the empty group that replaces a removed one until its alerts are resolved.
 func (g *Group) withoutRules(now int64) *Group {
 	const interval = 15 * time.Second
 	stored := &pb.StoredMetricRuleFile{Share: g.share()}
@@ -76,7 +77,7 @@ func (g *Group) withoutRules(now int64) *Group {
 // Rule is a rule, with the labels of its group.
 type Rule struct {
 	rulefmt.Rule
-	// Key tells it from the other rules of its group. It begins with its identity.
+	// Key is unique within the group. It starts with the rule's identity; see identityOf.
 	Key string
 }
 
@@ -89,7 +90,7 @@ func identityOf(key string) string {
 // Name returns the name of its metric or its alert.
 func (r *Rule) Name() string { return cmp.Or(r.Record, r.Alert) }
 
-// checkSize refuses a file whose aliases make it large, before its expressions are parsed.
+// checkSize rejects a file whose aliases make it large, before its expressions are parsed.
 func checkSize(text string) error {
 	if len(text) > maxYAML {
 		return errors.New("it has more than 120 KiB: divide it")
@@ -123,7 +124,7 @@ func sizeOf(texts map[string]string) (size int) {
 	return size
 }
 
-// parse returns groups that lack their file.
+// parse parses a rule file. The caller must set the file-related fields of the returned groups.
 func parse(text string) (groups []*Group, _ error) {
 	if err := checkSize(text); err != nil {
 		return nil, err
@@ -202,7 +203,7 @@ func checkRule(r *Rule) error {
 	return nil
 }
 
-// Files has the rule files of all databases. It is safe for concurrent use.
+// Files holds the rule files of all databases. It is safe for concurrent use.
 type Files struct {
 	node      serve.Node
 	settings  *serve.Settings[pb.StoredMetricRuleFile, *pb.StoredMetricRuleFile]
@@ -217,13 +218,13 @@ type parsedFile struct {
 	groups   []*Group
 }
 
-// OpenFiles follows the files until Close is called.
+// OpenFiles watches the files until Close is called.
 func OpenFiles(env serve.Env, databases *database.Set) (*Files, error) {
 	settings, err := FileSettings.Open(env)
 	return &Files{node: env.Node, settings: settings, databases: databases, parsed: make(map[string]parsedFile)}, err
 }
 
-// Close stops following the files.
+// Close stops watching the files.
 func (f *Files) Close() { f.settings.Close() }
 
 // Cap returns the cap on the number of files.
@@ -241,7 +242,7 @@ func (f *Files) groupsIn(settings []serve.Setting[*pb.StoredMetricRuleFile]) (al
 
 	for _, s := range settings {
 		if f.parsed[s.Name].revision != s.Revision {
-			groups, _ := parse(s.Value.File.Yaml) // it was checked before it was stored
+			groups, _ := parse(s.Value.File.Yaml) // validated before it was stored
 			for _, g := range groups {
 				g.File = s.Value.File.Name
 				g.stored = s.Value
@@ -255,18 +256,18 @@ func (f *Files) groupsIn(settings []serve.Setting[*pb.StoredMetricRuleFile]) (al
 	return all
 }
 
-// Put implements PutRules for a request that names its database.
-func (f *Files) Put(ctx context.Context, q *pb.MetricRuleFile) (*pb.MetricRuleFile, error) {
-	if err := cmp.Or(database.CheckSettingName(q.Name), f.settings.CatchUp(ctx)); err != nil {
+// Put implements PutRules for a request whose database is already resolved.
+func (f *Files) Put(ctx context.Context, req *pb.MetricRuleFile) (*pb.MetricRuleFile, error) {
+	if err := cmp.Or(database.CheckSettingName(req.Name), f.settings.CatchUp(ctx)); err != nil {
 		return nil, err
 	}
 
-	groups, err := parse(q.Yaml)
+	groups, err := parse(req.Yaml)
 	if err != nil {
 		return nil, serve.Invalidf("the rule file: %.1000v", err)
 	}
 
-	file := &pb.MetricRuleFile{Database: q.Database, Name: q.Name, Yaml: q.Yaml}
+	file := &pb.MetricRuleFile{Database: req.Database, Name: req.Name, Yaml: req.Yaml}
 	for _, g := range groups {
 		if err := serve.CheckLongText("the name of a group", g.Name, database.MaxMetricName); err != nil {
 			return nil, err
@@ -274,12 +275,12 @@ func (f *Files) Put(ctx context.Context, q *pb.MetricRuleFile) (*pb.MetricRuleFi
 		file.Groups = append(file.Groups, g.Name)
 	}
 
-	key := database.Key(q.Database, q.Name)
+	key := database.Key(req.Database, req.Name)
 	old, exists := f.settings.Get(key)
 	stored := &pb.StoredMetricRuleFile{File: file, Id: old.Value.GetId(), By: serve.Author(ctx, f.node), Share: access.From(ctx).Share()}
 
 	if !exists {
-		if len(database.Of(f.settings.All(), q.Database)) >= maxFiles {
+		if len(database.Of(f.settings.All(), req.Database)) >= maxFiles {
 			return nil, serve.Invalidf("a database has at most %d rule files: delete one first", maxFiles)
 		}
 		if err := f.settings.CheckShare(database.OwnedBy[*pb.StoredMetricRuleFile](ctx)); err != nil {
@@ -288,7 +289,7 @@ func (f *Files) Put(ctx context.Context, q *pb.MetricRuleFile) (*pb.MetricRuleFi
 		stored.Id = []byte(rand.Text())
 	}
 
-	if _, err := f.databases.Create(ctx, q.Database); err != nil {
+	if _, err := f.databases.Create(ctx, req.Database); err != nil {
 		return nil, err
 	}
 
@@ -296,16 +297,16 @@ func (f *Files) Put(ctx context.Context, q *pb.MetricRuleFile) (*pb.MetricRuleFi
 	return file, err
 }
 
-// Get implements GetRules for a request that names its database.
-func (f *Files) Get(ctx context.Context, q *pb.MetricSettingRequest) (*pb.MetricRuleFile, error) {
-	key := database.Key(q.Database, q.Name)
-	if err := cmp.Or(database.CheckSettingName(q.Name), f.settings.Await(ctx, key)); err != nil {
+// Get implements GetRules for a request whose database is already resolved.
+func (f *Files) Get(ctx context.Context, req *pb.MetricSettingRequest) (*pb.MetricRuleFile, error) {
+	key := database.Key(req.Database, req.Name)
+	if err := cmp.Or(database.CheckSettingName(req.Name), f.settings.Await(ctx, key)); err != nil {
 		return nil, err
 	}
 
 	stored, exists := f.settings.Get(key)
 	if !exists {
-		return nil, serve.Errorf(serve.NotFound, "the database %q has no rule file %q", q.Database, q.Name)
+		return nil, serve.Errorf(serve.NotFound, "the database %q has no rule file %q", req.Database, req.Name)
 	}
 
 	file := withoutYAML(stored.Value.File)
@@ -317,12 +318,12 @@ func withoutYAML(f *pb.MetricRuleFile) *pb.MetricRuleFile {
 	return &pb.MetricRuleFile{Database: f.Database, Name: f.Name, Groups: f.Groups}
 }
 
-// Delete implements DeleteRules for a request that names its database.
-func (f *Files) Delete(ctx context.Context, q *pb.MetricSettingRequest) (*pb.DeletedMetricItem, error) {
-	if _, err := f.Get(ctx, q); err != nil {
+// Delete implements DeleteRules for a request whose database is already resolved.
+func (f *Files) Delete(ctx context.Context, req *pb.MetricSettingRequest) (*pb.DeletedMetricItem, error) {
+	if _, err := f.Get(ctx, req); err != nil {
 		return nil, err
 	}
-	return &pb.DeletedMetricItem{}, f.settings.Delete(ctx, database.Key(q.Database, q.Name))
+	return &pb.DeletedMetricItem{}, f.settings.Delete(ctx, database.Key(req.Database, req.Name))
 }
 
 // DeleteAll deletes the files of a database.
@@ -336,16 +337,16 @@ func (f *Files) DeleteAll(ctx context.Context, name string) error {
 	return err
 }
 
-// List implements ListRules for a request that names its database.
-func (f *Files) List(_ context.Context, q *pb.MetricDatabaseRequest) (*pb.MetricRuleFiles, error) {
-	r := &pb.MetricRuleFiles{}
-	for _, stored := range database.Of(f.settings.All(), q.Database) {
-		r.Files = append(r.Files, withoutYAML(stored.Value.File))
+// List implements ListRules for a request whose database is already resolved.
+func (f *Files) List(_ context.Context, req *pb.MetricDatabaseRequest) (*pb.MetricRuleFiles, error) {
+	resp := &pb.MetricRuleFiles{}
+	for _, stored := range database.Of(f.settings.All(), req.Database) {
+		resp.Files = append(resp.Files, withoutYAML(stored.Value.File))
 	}
-	return r, nil
+	return resp, nil
 }
 
-// Effects returns the files of some authors.
+// Effects returns the rule files whose author matches by.
 func (f *Files) Effects(by func(author string) bool) (effects []serve.Effect) {
 	for _, stored := range f.settings.All() {
 		if s := stored.Value; by(s.By) {

@@ -47,19 +47,19 @@ func checkReceiver(r *pb.MetricReceiver) error {
 	return c.Err
 }
 
-// Receivers has the receivers of all databases. It is safe for concurrent use.
+// Receivers holds the receivers of all databases. It is safe for concurrent use.
 type Receivers struct {
 	node     serve.Node
 	settings *serve.Settings[pb.MetricReceiver, *pb.MetricReceiver]
 }
 
-// OpenReceivers follows the receivers until Close is called.
+// OpenReceivers watches the receivers until Close is called.
 func OpenReceivers(env serve.Env) (*Receivers, error) {
 	settings, err := ReceiverSettings.Open(env)
 	return &Receivers{env.Node, settings}, err
 }
 
-// Close stops following the receivers.
+// Close stops watching the receivers.
 func (r *Receivers) Close() { r.settings.Close() }
 
 // Cap returns the cap on the number of receivers.
@@ -75,9 +75,9 @@ func (r *Receivers) of(database string) (found []*pb.MetricReceiver) {
 	return found
 }
 
-// WarnIfUnheard warns if a rule file has alerts that no receiver gets.
-func (r *Receivers) WarnIfUnheard(ctx context.Context, file *pb.MetricRuleFile) {
-	groups, _ := parse(file.Yaml) // it was checked before it was stored
+// WarnIfNoReceiver warns if a rule file has alerting rules but its database has no receiver.
+func (r *Receivers) WarnIfNoReceiver(ctx context.Context, file *pb.MetricRuleFile) {
+	groups, _ := parse(file.Yaml) // validated before it was stored
 	for _, g := range groups {
 		for _, rule := range g.Rules {
 			if rule.Alert != "" && len(r.of(file.Database)) == 0 {
@@ -88,32 +88,32 @@ func (r *Receivers) WarnIfUnheard(ctx context.Context, file *pb.MetricRuleFile) 
 	}
 }
 
-// Put implements PutReceiver for a request that names its database.
-func (r *Receivers) Put(ctx context.Context, q *pb.MetricReceiver) (*pb.MetricReceiver, error) {
-	if err := cmp.Or(checkReceiver(q), r.settings.CatchUp(ctx)); err != nil {
+// Put implements PutReceiver for a request whose database is already resolved.
+func (r *Receivers) Put(ctx context.Context, req *pb.MetricReceiver) (*pb.MetricReceiver, error) {
+	if err := cmp.Or(checkReceiver(req), r.settings.CatchUp(ctx)); err != nil {
 		return nil, err
 	}
 
-	old, exists := r.settings.Get(q.Name)
+	old, exists := r.settings.Get(req.Name)
 	isFull := !exists && len(r.settings.All()) >= maxReceivers
-	if isFull || (old.Value.GetDatabase() != q.Database && len(r.of(q.Database)) >= maxReceiversEach) {
+	if isFull || (old.Value.GetDatabase() != req.Database && len(r.of(req.Database)) >= maxReceiversEach) {
 		return nil, serve.Invalidf("a database has at most %d receivers, and a cluster %d: delete one first", maxReceiversEach, maxReceivers)
 	}
 
 	isAmbiguous := func(other serve.Setting[*pb.MetricReceiver]) bool {
-		return other.Name != q.Name && other.Value.Database != q.Database && other.Value.Url == q.Url && maps.Equal(other.Value.Labels, q.Labels)
+		return other.Name != req.Name && other.Value.Database != req.Database && other.Value.Url == req.Url && maps.Equal(other.Value.Labels, req.Labels)
 	}
 	if slices.ContainsFunc(r.settings.All(), isAmbiguous) {
 		serve.Warnf(ctx, "another database sends to the same URL, so equal alerts of the two can resolve each other: give the receivers different labels")
 	}
 
-	q.Author = serve.Author(ctx, r.node)
-	q.Paused = false
-	_, err := r.settings.Put(ctx, q.Name, q, serve.AnyRevision)
-	return q, err
+	req.Author = serve.Author(ctx, r.node)
+	req.Paused = false
+	_, err := r.settings.Put(ctx, req.Name, req, serve.AnyRevision)
+	return req, err
 }
 
-// Effects returns the receivers of some authors.
+// Effects returns the receivers whose author matches by.
 func (r *Receivers) Effects(by func(author string) bool) (effects []serve.Effect) {
 	for _, stored := range r.settings.All() {
 		if by(stored.Value.Author) {
@@ -139,24 +139,24 @@ func (r *Receivers) HeldWork(context.Context) (held []serve.HeldWork, _ error) {
 }
 
 // Get implements GetReceiver.
-func (r *Receivers) Get(ctx context.Context, q *pb.MetricReceiverRequest) (*pb.MetricReceiver, error) {
-	if err := cmp.Or(database.CheckSettingName(q.Name), r.settings.Await(ctx, q.Name)); err != nil {
+func (r *Receivers) Get(ctx context.Context, req *pb.MetricReceiverRequest) (*pb.MetricReceiver, error) {
+	if err := cmp.Or(database.CheckSettingName(req.Name), r.settings.Await(ctx, req.Name)); err != nil {
 		return nil, err
 	}
 
-	stored, exists := r.settings.Get(q.Name)
+	stored, exists := r.settings.Get(req.Name)
 	if !exists {
-		return nil, serve.Errorf(serve.NotFound, "there is no receiver %q", q.Name)
+		return nil, serve.Errorf(serve.NotFound, "there is no receiver %q", req.Name)
 	}
 	return proto.CloneOf(stored.Value), nil
 }
 
 // Delete implements DeleteReceiver.
-func (r *Receivers) Delete(ctx context.Context, q *pb.MetricReceiverRequest) (*pb.DeletedMetricItem, error) {
-	if _, err := r.Get(ctx, q); err != nil {
+func (r *Receivers) Delete(ctx context.Context, req *pb.MetricReceiverRequest) (*pb.DeletedMetricItem, error) {
+	if _, err := r.Get(ctx, req); err != nil {
 		return nil, err
 	}
-	return &pb.DeletedMetricItem{}, r.settings.Delete(ctx, q.Name)
+	return &pb.DeletedMetricItem{}, r.settings.Delete(ctx, req.Name)
 }
 
 // List implements ListReceivers.

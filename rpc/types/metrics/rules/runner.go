@@ -24,7 +24,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
 )
 
-// Parts are what a Runner works with.
+// Parts holds the dependencies of a Runner.
 type Parts struct {
 	Databases *database.Set
 	Files     *Files
@@ -38,7 +38,7 @@ type Runner struct {
 	Parts
 	node serve.Node
 	log  *slog.Logger
-	// engine has turns of its own, so that dashboards cannot delay alerts.
+	// engine has its own concurrency slots, so that dashboards cannot delay alerts.
 	engine *query.Engine
 	client *webhook.Client
 	base   *url.URL
@@ -52,9 +52,9 @@ type Runner struct {
 
 // Start returns a Runner. The caller must call Close.
 func Start(env serve.Env, parts Parts) *Runner {
-	const atOnce = 2
+	const concurrency = 2
 	r := &Runner{Parts: parts, node: env.Node, log: env.Log, client: webhook.NewClient(env.Dial)}
-	r.engine = query.New(env, parts.Databases, parts.Store, "the queries of metric rules", atOnce)
+	r.engine = query.New(env, parts.Databases, parts.Store, "the queries of metric rules", concurrency)
 	base, _ := url.Parse(env.Web.PublicURL) // the flag was checked
 	r.base = cmp.Or(base, new(url.URL))
 
@@ -87,7 +87,7 @@ func (r *Runner) Metrics() []prometheus.Collector {
 // HealthIssues implements serve.Service.HealthIssues.
 func (r *Runner) HealthIssues() []serve.HealthIssue { return r.engine.Limiter.HealthIssues() }
 
-// Close ends all work.
+// Close stops all background work and waits for it.
 func (r *Runner) Close() {
 	r.stopWatch()
 	r.stop()
@@ -115,11 +115,11 @@ func (r *Runner) States(ctx context.Context, d database.Database, meter store.Me
 		return nil, nil, nil
 	}
 
-	const atOnce, copies = 8, 4
+	const concurrency, copies = 8, 4
 	groups := r.Files.groupsIn(database.Of(r.Files.settings.All(), d.Name))
 	states := make([]*State, len(groups))
 	reads, ctx := errgroup.WithContext(ctx)
-	reads.SetLimit(atOnce)
+	reads.SetLimit(concurrency)
 
 	for i, g := range groups {
 		reads.Go(func() (err error) {

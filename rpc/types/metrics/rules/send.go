@@ -20,38 +20,38 @@ import (
 )
 
 const (
-	// resendEvery is how often Alertmanager hears of an alert that fires. It ends the alert after validFor without that.
+	// resendEvery is how often a firing alert is resent to Alertmanager, which resolves it after validFor without an update.
 	resendEvery, validFor = time.Minute, 4 * time.Minute
-	// After failures, the pause doubles from minRetry to resendEvery.
+	// Retries use exponential backoff from minRetry to resendEvery.
 	minRetry = time.Second
 )
 
-// outlet is what a receiver has got of a group.
-type outlet struct {
-	// delivered is the tick up to which it has all changes.
+// delivery tracks which changes of a group one receiver has received.
+type delivery struct {
+	// delivered is the tick up to which the receiver has all changes.
 	delivered int64
 	// tried is the tick of the last attempt.
 	tried  int64
 	sentAt time.Time
-	// retry is 0 unless the last attempt has failed, at sentAt.
+	// retry is the current backoff, counted from sentAt. It is 0 unless the last attempt failed.
 	retry time.Duration
 }
 
-// outlet returns the outlet for a receiver. The caller must hold the mutex of the term.
-func (r *running) outlet(receiver string) *outlet {
-	if r.outlets[receiver] == nil {
-		r.outlets[receiver] = &outlet{}
+// delivery returns the delivery state of a receiver. The caller must hold term.mu.
+func (r *activeGroup) delivery(receiver string) *delivery {
+	if r.deliveries[receiver] == nil {
+		r.deliveries[receiver] = &delivery{}
 	}
 
-	o := r.outlets[receiver]
+	o := r.deliveries[receiver]
 	if r.state != nil {
 		o.delivered = min(max(o.delivered, r.state.Delivered[receiver]), r.state.Tick)
 	}
 	return o
 }
 
-// due returns the alerts that a receiver needs, and how long they must wait.
-func (o *outlet) due(kind string, s *State) (alerts []Alert, wait time.Duration) {
+// due returns the alerts to send to a receiver, and how long to wait before sending them.
+func (o *delivery) due(kind string, s *State) (alerts []Alert, wait time.Duration) {
 	lastChange := int64(0)
 	for _, a := range s.Alerts {
 		isChanged := max(a.FiredAt, a.ResolvedAt) > o.delivered
@@ -61,10 +61,11 @@ func (o *outlet) due(kind string, s *State) (alerts []Alert, wait time.Duration)
 		}
 	}
 
-	// An alert that fires again has the labels of its predecessor, which must not end it.
+	// Send older alerts first. An alert that fires again has the same labels as its resolved predecessor, which must not overwrite
+	// it.
 	slices.SortStableFunc(alerts, func(a, b Alert) int { return cmp.Compare(a.FiredAt, b.FiredAt) })
 	switch {
-	case o.retry > 0 && lastChange > o.tried: // a receiver that refuses one alert may take others
+	case o.retry > 0 && lastChange > o.tried: // a receiver that rejects one alert may take others
 		wait = minRetry
 	case o.retry > 0:
 		wait = o.retry
@@ -75,7 +76,8 @@ func (o *outlet) due(kind string, s *State) (alerts []Alert, wait time.Duration)
 	return alerts, wait - min(time.Since(o.sentAt), wait)
 }
 
-// send sends what a receiver needs of a group now, and returns when to look again. key is the partition and the receiver's name.
+// send delivers a group's due alerts to a receiver, and returns the delay until the next check. key is the partition followed by
+// the receiver's name.
 func (t *term) send(ctx context.Context, key string) time.Duration {
 	receiver, exists := t.Receivers.settings.Get(key[pages.IDSize:])
 	t.mu.Lock()
@@ -86,7 +88,7 @@ func (t *term) send(ctx context.Context, key string) time.Duration {
 		return leaderjob.Done
 	}
 
-	o := run.outlet(receiver.Name)
+	o := run.delivery(receiver.Name)
 	tick := run.state.Tick
 	alerts, wait := o.due(receiver.Value.Kind, run.state)
 	t.mu.Unlock()
@@ -100,7 +102,7 @@ func (t *term) send(ctx context.Context, key string) time.Duration {
 	return wait
 }
 
-// withLabels changes a list. A receiver's labels replace the ones of an alert, so that a tenant cannot pass for another one.
+// withLabels adds labels to alerts in place. They override the alerts' own labels, so that one tenant cannot impersonate another.
 func withLabels(alerts []Alert, added map[string]string) []Alert {
 	for i, a := range alerts {
 		all := labels.NewBuilder(a.Labels)
@@ -112,7 +114,7 @@ func withLabels(alerts []Alert, added map[string]string) []Alert {
 	return alerts
 }
 
-func (t *term) deliver(ctx context.Context, receiver *pb.MetricReceiver, alerts []Alert, o *outlet, tick int64) {
+func (t *term) deliver(ctx context.Context, receiver *pb.MetricReceiver, alerts []Alert, o *delivery, tick int64) {
 	if _, err := serve.AwaitDeliveries(ctx, t.node, pb.TypeID); err != nil {
 		return
 	}
@@ -149,7 +151,7 @@ func (t *term) deliver(ctx context.Context, receiver *pb.MetricReceiver, alerts 
 
 func alertmanagerURL(given string) string {
 	const path = "/api/v2/alerts"
-	u, _ := url.Parse(given) // it was checked before it was stored
+	u, _ := url.Parse(given) // validated before it was stored
 	u.Path = strings.TrimSuffix(strings.TrimSuffix(u.Path, "/"), path) + path
 	return u.String()
 }
@@ -186,7 +188,7 @@ func alertmanagerBody(alerts []Alert) (body []message) {
 	return body
 }
 
-// webhookBody returns what Alertmanager would send, in its version 4.
+// webhookBody returns Alertmanager's version 4 webhook payload.
 func webhookBody(receiver, externalURL string, alerts []Alert) map[string]any {
 	const resolved = "resolved"
 	status := resolved

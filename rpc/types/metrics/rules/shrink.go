@@ -13,7 +13,7 @@ import (
 // maxStored keeps the row of a group within a command, in bytes.
 const maxStored = 120 << 10
 
-// encode returns the stored form. While that is too large, it gives up what is missed least.
+// encode returns the stored form of s. If that is too large, it drops the least important data until it fits.
 func (s *State) encode(codec *store.Store) []byte {
 	for {
 		text, _ := json.Marshal(s) // cannot fail with these types
@@ -50,7 +50,7 @@ func (s *State) dropAnnotations() bool {
 	return s.blame(rule, "the annotations of this rule are left out")
 }
 
-// dropNewest drops some chosen alerts of the rule that has most. It reports whether there were any.
+// dropNewest drops the newest matching alerts of the rule whose matching alerts are largest. It reports whether there were any.
 func (s *State) dropNewest(isChosen func(Alert) bool) bool {
 	rule := s.largestRule(func(a Alert) int {
 		if !isChosen(a) {
@@ -95,7 +95,7 @@ func (s *State) largestRule(size func(Alert) int) (largest string) {
 	return largest
 }
 
-// blame gives a rule an error, unless its key is "". It reports whether it has one.
+// blame records on a rule that some of its data was dropped. It reports whether rule is non-empty.
 func (s *State) blame(rule, loss string) bool {
 	if _, exists := s.Outcomes[rule]; exists {
 		s.Outcomes[rule] = Outcome{Error: "the alerts of the group need more than 120 KiB, so " + loss + ": aggregate them, or divide the group"}

@@ -19,13 +19,14 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/query"
 )
 
-// Templates come from tenants. Go's templates can loop for ever, double a text in each step, and cannot be interrupted. So each value
-// of a template passes through a function that charges it to the alert, and each list before it is ranged over.
+// Templates are untrusted input. A Go template can loop forever or double a string at each step, and cannot be interrupted. So
+// templates are rewritten to pass every value, and every list before it is ranged over, through a function that charges it to the
+// alert's budget.
 
 const (
-	// maxText is the size of a template and of the text that it makes, and maxValue of any value on the way, in bytes.
+	// maxText limits a template and its output, and maxValue any intermediate value, in bytes.
 	maxText, maxValue = 8 << 10, 32 << 10
-	// maxWork is for all templates of an alert: the bytes of their values and loops, and callCost for each call.
+	// maxWork is the budget for all templates of an alert: the bytes of their values and loops, plus callCost per call.
 	maxWork, callCost = 1 << 20, 64
 	// maxResults is how many results of a query a template sees, and maxQueries how many queries it may run for one alert.
 	maxResults, maxQueries = 100, 4
@@ -34,8 +35,8 @@ const (
 )
 
 var (
-	errLongText = errors.New("the template makes a text of more than 8 KiB")
-	errMuchWork = errors.New("the templates of the alert do too much")
+	errLongText       = errors.New("the template makes a text of more than 8 KiB")
+	errBudgetExceeded = errors.New("the templates of the alert do too much")
 )
 
 // instrument returns a template that calls charge and chargeLoop, and has the variables of Prometheus.
@@ -127,13 +128,13 @@ type expander struct {
 	queries, work int
 }
 
-// expand returns the error in place of a text that cannot be made, so that the alert still fires.
+// expand expands a template. On failure it returns the error text instead, so that the alert still fires.
 func (e *expander) expand(text string) string {
 	if !strings.Contains(text, "{{") {
 		return text
 	}
 
-	text, _ = instrument(text) // it was checked before it was stored
+	text, _ = instrument(text) // validated before it was stored
 	t := prometheus.NewTemplateExpander(e.ctx, text, "alert", e.data, model.TimeFromUnixNano(e.at.UnixNano()), e.query, e.base, nil)
 	t.Funcs(template.FuncMap{
 		"charge": e.charge, "chargeLoop": e.chargeLoop,
@@ -155,7 +156,7 @@ func (e *expander) expand(text string) string {
 
 func (e *expander) spend(work int) error {
 	if e.work += callCost + work; e.work > maxWork {
-		return errMuchWork
+		return errBudgetExceeded
 	}
 	return e.ctx.Err()
 }
@@ -236,7 +237,7 @@ func sizeOfAll(args []any) (size int) {
 	return size
 }
 
-// numbered is the function args.
+// numbered implements the template function args.
 func numbered(args ...any) map[string]any {
 	byName := make(map[string]any)
 	for i, arg := range args {
@@ -245,7 +246,7 @@ func numbered(args ...any) map[string]any {
 	return byName
 }
 
-// wide matches the verbs that make a short value long, or that use a value again.
+// wide matches format verbs that can amplify their input through padding or argument reuse.
 var wide = regexp.MustCompile(`%[^a-zA-Z%]*(\*|\[|\d{3})`)
 
 func printf(format string, args ...any) (string, error) {

@@ -30,8 +30,8 @@ const (
 	rowLifetime = machine.Day
 )
 
-// If a new leader finds a tick later than outage, it gives senders the time resend for the samples that they have held back.
-const outage, resend = 15 * time.Second, 30 * time.Second
+// If a new leader finds a tick overdue by more than outageThreshold, it waits resendGrace for senders to resend buffered samples.
+const outageThreshold, resendGrace = 15 * time.Second, 30 * time.Second
 
 // term is the work for one shard while this node leads it.
 type term struct {
@@ -42,37 +42,38 @@ type term struct {
 	began   time.Time
 
 	mu     sync.Mutex
-	groups map[string]*running // by partition
-	lanes  map[string]*lane    // by Group.share
+	groups map[string]*activeGroup // by partition
+	pools  map[string]*workerPool  // by Group.share
 }
 
-// lane has the workers for the groups of one tenant, which therefore cannot keep others waiting.
-type lane struct {
+// workerPool holds the workers for one tenant's groups, so that a tenant cannot delay others.
+type workerPool struct {
 	// The keys of ticks are partitions. The keys of sends also have the name of a receiver.
 	ticks, sends *leaderjob.Queue
-	// expanding is full while a rule expands its templates.
+	// expanding is a semaphore that is held while a rule expands its templates.
 	expanding chan struct{}
 }
 
-// running is a group during a term. Its fields are guarded by the mutex of the term, except written.
-type running struct {
+// activeGroup is the in-memory state of a group during a term. All fields except written are guarded by term.mu.
+type activeGroup struct {
 	group    *Group
 	database database.Database
-	// lane stays the same, so that the group is never evaluated twice at a time.
-	lane *lane
-	// isGone means that its file lacks the group. It goes on without rules until its alerts and series have ended.
+	// pool never changes, so that the group is never evaluated concurrently.
+	pool *workerPool
+	// isGone means that the group was removed from its file. It keeps running without rules until its alerts and series have
+	// ended.
 	isGone bool
 	// state is nil until the row is read, and is replaced as a whole.
 	state *State
-	// outlets are by the name of the receiver.
-	outlets map[string]*outlet
-	written map[string][]labels.Labels
+	// deliveries are by the name of the receiver.
+	deliveries map[string]*delivery
+	written    map[string][]labels.Labels
 }
 
 func (r *Runner) lead(ctx context.Context, shard uint32, replica serve.Replica) {
-	t := &term{Runner: r, ctx: ctx, shard: shard, replica: replica, began: time.Now(), groups: make(map[string]*running), lanes: make(map[string]*lane)}
-	finds := leaderjob.NewQueue(ctx, func(brief context.Context, _ string) (time.Duration, error) {
-		return leaderjob.Done, t.findGroups(brief)
+	t := &term{Runner: r, ctx: ctx, shard: shard, replica: replica, began: time.Now(), groups: make(map[string]*activeGroup), pools: make(map[string]*workerPool)}
+	finds := leaderjob.NewQueue(ctx, func(reqCtx context.Context, _ string) (time.Duration, error) {
+		return leaderjob.Done, t.findGroups(reqCtx)
 	})
 
 	stop := r.node.WatchCatalog(func() { finds.Add("") }) // also after a split
@@ -81,27 +82,27 @@ func (r *Runner) lead(ctx context.Context, shard uint32, replica serve.Replica) 
 	finds.Add("")
 	finds.Wait()
 
-	for _, l := range t.lanes { // only finds adds to them
+	for _, l := range t.pools { // only finds adds to them
 		l.ticks.Wait()
 		l.sends.Wait()
 	}
 }
 
-// laneOf needs the mutex.
-func (t *term) laneOf(g *Group) *lane {
-	if t.lanes[g.share()] == nil {
+// poolOf returns the worker pool of a group's tenant. The caller must hold t.mu.
+func (t *term) poolOf(g *Group) *workerPool {
+	if t.pools[g.share()] == nil {
 		// Their work may take longer than a request.
-		t.lanes[g.share()] = &lane{
+		t.pools[g.share()] = &workerPool{
 			ticks:     leaderjob.NewQueue(t.ctx, func(_ context.Context, partition string) (time.Duration, error) { return t.visit(t.ctx, partition) }),
 			sends:     leaderjob.NewQueue(t.ctx, func(_ context.Context, key string) (time.Duration, error) { return t.send(t.ctx, key), nil }),
 			expanding: make(chan struct{}, 1),
 		}
 	}
-	return t.lanes[g.share()]
+	return t.pools[g.share()]
 }
 
-// findGroups also starts the groups if it cannot get the latest files, because alerts matter most during a failure. It then returns
-// an error, so that it is repeated.
+// findGroups updates the set of groups that this shard evaluates. If it cannot catch up with the catalog, it uses the stale files,
+// because alerts matter most during a failure, and returns an error so that it is retried.
 func (t *term) findGroups(ctx context.Context) error {
 	behind := t.Files.settings.CatchUp(ctx)
 	if behind == nil {
@@ -113,19 +114,19 @@ func (t *term) findGroups(ctx context.Context) error {
 		return serve.ErrNoTopology
 	}
 
-	found := make(map[string]*running)
+	found := make(map[string]*activeGroup)
 	for _, g := range t.Files.groupsIn(t.Files.settings.All()) {
 		d, err := t.Databases.Find(ctx, g.stored.File.Database)
 		behind = cmp.Or(behind, err)
 		if partition := d.GroupPartition(g.stored.Id, g.Name); d.ID != nil && slots.Has(pages.SlotOf(partition)) {
-			found[string(partition)] = &running{group: g, database: d, outlets: make(map[string]*outlet), written: make(map[string][]labels.Labels)}
+			found[string(partition)] = &activeGroup{group: g, database: d, deliveries: make(map[string]*delivery), written: make(map[string][]labels.Labels)}
 		}
 	}
 
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	maps.DeleteFunc(t.groups, func(partition string, _ *running) bool { return !slots.Has(pages.SlotOf([]byte(partition))) })
+	maps.DeleteFunc(t.groups, func(partition string, _ *activeGroup) bool { return !slots.Has(pages.SlotOf([]byte(partition))) })
 	for partition, old := range t.groups {
 		if found[partition] == nil && !old.isGone {
 			old.group = old.group.withoutRules(int64(t.replica.Now()))
@@ -138,12 +139,12 @@ func (t *term) findGroups(ctx context.Context) error {
 			old.group = fresh.group
 			old.isGone = false
 		} else {
-			t.groups[partition], fresh.lane = fresh, t.laneOf(fresh.group)
+			t.groups[partition], fresh.pool = fresh, t.poolOf(fresh.group)
 		}
 	}
 
 	for partition, run := range t.groups {
-		run.lane.ticks.Add(partition)
+		run.pool.ticks.Add(partition)
 		t.wakeSends(partition, run)
 	}
 	return behind
@@ -161,11 +162,11 @@ func nextTick(partition string, g *Group, previous, now int64) (tick, skipped in
 	return max(tick, earliest), max(earliest-tick, 0) / step
 }
 
-// visit evaluates the next tick of a group if that is due, and returns when to look again.
+// visit evaluates the next tick of a group if it is due, and returns the delay until the next visit.
 func (t *term) visit(ctx context.Context, partition string) (_ time.Duration, err error) {
 	t.mu.Lock()
 	run := t.groups[partition]
-	seen := *cmp.Or(run, new(running))
+	seen := *cmp.Or(run, new(activeGroup))
 	t.mu.Unlock()
 
 	if run == nil || seen.group.isPaused() {
@@ -186,17 +187,17 @@ func (t *term) visit(ctx context.Context, partition string) (_ time.Duration, er
 
 	now := int64(t.replica.Now())
 	tick, skipped := nextTick(partition, seen.group, seen.state.Tick, now)
-	switch wait, untilResent := time.Duration(tick-now)*time.Millisecond, resend-time.Since(t.began); {
+	switch wait, untilResent := time.Duration(tick-now)*time.Millisecond, resendGrace-time.Since(t.began); {
 	case wait > 2*seen.group.Interval: // shard time was set back
 		t.publish(partition, run, nil)
 		return seen.group.Interval, nil
 	case wait > 0:
 		return wait, nil
-	case -wait > outage && untilResent > 0:
+	case -wait > outageThreshold && untilResent > 0:
 		return untilResent, nil
 	}
 
-	e := &evaluation{Runner: t.Runner, group: seen.group, database: seen.database, tick: tick, before: seen.state, written: seen.written, lane: seen.lane}
+	e := &evaluation{Runner: t.Runner, group: seen.group, database: seen.database, tick: tick, before: seen.state, written: seen.written, pool: seen.pool}
 	next, err := e.run(access.With(ctx, &access.Principal{Name: seen.group.share()}))
 	if err != nil {
 		return time.Second, nil //nolint:nilerr // the rule fails visibly if this goes on
@@ -221,26 +222,26 @@ func (t *term) forget(partition string) {
 	}
 }
 
-func (t *term) publish(partition string, run *running, s *State) {
+func (t *term) publish(partition string, run *activeGroup, s *State) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	run.state = s
 	t.wakeSends(partition, run)
 }
 
-// wakeSends needs the mutex.
-func (t *term) wakeSends(partition string, run *running) {
+// wakeSends schedules a delivery to each receiver of the group. The caller must hold t.mu.
+func (t *term) wakeSends(partition string, run *activeGroup) {
 	for _, receiver := range t.Receivers.of(run.database.Name) {
-		run.lane.sends.Add(partition + receiver.Name)
+		run.pool.sends.Add(partition + receiver.Name)
 	}
 }
 
 // commit stores the state after a tick, with what the receivers have got so far.
-func (t *term) commit(ctx context.Context, partition string, run *running, previous int64, next *State) error {
+func (t *term) commit(ctx context.Context, partition string, run *activeGroup, previous int64, next *State) error {
 	t.mu.Lock()
 	next.Delivered = make(map[string]int64)
 	for _, receiver := range t.Receivers.of(run.database.Name) {
-		o := run.outlet(receiver.Name)
+		o := run.delivery(receiver.Name)
 		next.Delivered[receiver.Name], next.IsUnheard = o.delivered, next.IsUnheard || o.retry > minRetry
 	}
 

@@ -11,7 +11,7 @@ import (
 // to the previous timestamp, plus 1 for a histogram; and either the bits of the value or a length-prefixed prompb.Histogram.
 const pageFormat = 1
 
-// Run has samples of one request for one metric. Its zero value is empty.
+// Run holds samples of one request for one metric. Its zero value is empty.
 type Run struct {
 	// MinTime is the earliest time of its samples.
 	MinTime int64

@@ -23,7 +23,7 @@ const (
 	Columns // their number
 )
 
-// A segment is a list of chunks, sorted by series. Each has the id of its series, its column, its encoding, its length and the bytes
+// A segment is a list of chunks, sorted by series. Each has the ID of its series, its column, its encoding, its length and the bytes
 // of package chunkenc.
 const headerSize = 8 + 1 + 1
 
@@ -45,12 +45,12 @@ type Segment struct {
 
 // Builder makes segments. Its zero value is ready to use.
 type Builder struct {
-	// Full has the segments that take no more chunks. The caller may remove them.
+	// Full holds the segments that take no more chunks. The caller may remove them.
 	Full []*Segment
 	open *Segment
 }
 
-// Add adds the sorted samples of a series. Series must be added in the order of their ids.
+// Add adds the sorted samples of a series. Series must be added in the order of their IDs.
 func (b *Builder) Add(id uint64, column Column, samples []Sample) error {
 	for len(samples) > 0 {
 		chunk, n, err := encodeChunk(samples)

@@ -8,7 +8,7 @@ import (
 // cache is a size-bounded LRU cache of immutable values. It is safe for concurrent use.
 type cache struct {
 	mu    sync.Mutex
-	room  int // bytes
+	free  int // bytes
 	byKey map[string]*list.Element
 	order list.List // of *cached, most recent first
 }
@@ -19,7 +19,7 @@ type cached struct {
 	size  int
 }
 
-func newCache(bytes int) *cache { return &cache{room: bytes, byKey: make(map[string]*list.Element)} }
+func newCache(bytes int) *cache { return &cache{free: bytes, byKey: make(map[string]*list.Element)} }
 
 // get returns nil on a cache miss.
 func (c *cache) get(key string) any {
@@ -46,8 +46,8 @@ func (c *cache) put(key string, value any, size int) {
 	}
 
 	c.byKey[key] = c.order.PushFront(&cached{key, value, size + overhead})
-	c.room -= size + overhead
-	for c.room < 0 {
+	c.free -= size + overhead
+	for c.free < 0 {
 		c.remove(c.order.Back())
 	}
 }
@@ -55,5 +55,5 @@ func (c *cache) put(key string, value any, size int) {
 func (c *cache) remove(e *list.Element) {
 	old := c.order.Remove(e).(*cached)
 	delete(c.byKey, old.key)
-	c.room += old.size
+	c.free += old.size
 }

@@ -16,13 +16,13 @@ var errChanged = serve.Errorf(serve.Unavailable, "the metric has changed while i
 // EachOpenPage calls f for the open pages of a listed metric, in order, while f returns true.
 func (s *Store) EachOpenPage(ctx context.Context, partition []byte, listed *state.Listed, f func(*pagestate.Page) (bool, error)) error {
 	const bytesPerQuery = 512 << 10
-	q := &pagestate.Read{Partition: partition, From: listed.Metric.Folded, MaxBytes: bytesPerQuery}
-	for q.From < listed.End {
-		found, err := s.readPages(ctx, q, listed)
+	req := &pagestate.Read{Partition: partition, From: listed.Metric.Folded, MaxBytes: bytesPerQuery}
+	for req.From < listed.End {
+		found, err := s.readPages(ctx, req, listed)
 		if err != nil {
 			return err
 		}
-		if len(found.Pages) == 0 || found.Head.First > q.From || found.Head.Era != listed.Era {
+		if len(found.Pages) == 0 || found.Head.First > req.From || found.Head.Era != listed.Era {
 			return errChanged
 		}
 
@@ -33,7 +33,7 @@ func (s *Store) EachOpenPage(ctx context.Context, partition []byte, listed *stat
 			if more, err := f(page); !more || err != nil {
 				return err
 			}
-			q.From = page.Number + 1
+			req.From = page.Number + 1
 		}
 	}
 
@@ -41,19 +41,19 @@ func (s *Store) EachOpenPage(ctx context.Context, partition []byte, listed *stat
 }
 
 // readPages prefers this node's replica. Pages never change, so any replica that has the last listed one will do.
-func (s *Store) readPages(ctx context.Context, q *pagestate.Read, listed *state.Listed) (*pagestate.Pages, error) {
-	shard, err := serve.ShardAt(s.node, pages.SlotOf(q.Partition))
+func (s *Store) readPages(ctx context.Context, req *pagestate.Read, listed *state.Listed) (*pagestate.Pages, error) {
+	shard, err := serve.ShardAt(s.node, pages.SlotOf(req.Partition))
 	if err != nil {
 		return nil, err
 	}
 
 	if replica, here := s.node.Replica(shard); here {
-		if results, _, err := replica.ReadLocal([]fsm.Call{Call(pages.OpRead, q)}); err == nil {
+		if results, _, err := replica.ReadLocal([]fsm.Call{Call(pages.OpRead, req)}); err == nil {
 			found, err := calls.Decode[pagestate.Pages](results[0].Body, results[0].Err())
 			if err == nil && found.Head.GetEra() == listed.Era && found.Head.GetNext() >= listed.End {
 				return found, ctx.Err()
 			}
 		}
 	}
-	return Do[pagestate.Pages](ctx, s, pages.OpRead, q)
+	return Do[pagestate.Pages](ctx, s, pages.OpRead, req)
 }

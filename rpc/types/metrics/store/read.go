@@ -16,7 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/sample"
 )
 
-// Reading has the chunks and the open samples of some series of a metric. It decodes one series at a time, and is not safe for
+// Reading holds the chunks and the open samples of some series of a metric. It decodes one series at a time, and is not safe for
 // concurrent use.
 type Reading struct {
 	listed *state.Listed
@@ -32,18 +32,18 @@ type parts struct {
 	open   []sample.Sample
 }
 
-func newReading(q *state.List, listed *state.Listed, meter Meter) *Reading {
-	return &Reading{listed: listed, list: q, meter: meter, series: make(map[uint64]*parts)}
+func newReading(req *state.List, listed *state.Listed, meter Meter) *Reading {
+	return &Reading{listed: listed, list: req, meter: meter, series: make(map[uint64]*parts)}
 }
 
-// Read returns a Reading of some series. listed is the answer of Segments to q, which has WithSources.
-func (s *Store) Read(ctx context.Context, q *state.List, listed *state.Listed, ids []uint64, meter Meter) (*Reading, error) {
+// Read returns a Reading of the given series. listed is the result of Segments for req, which must set WithSources.
+func (s *Store) Read(ctx context.Context, req *state.List, listed *state.Listed, ids []uint64, meter Meter) (*Reading, error) {
 	const seriesCost = 256
 	if err := meter(seriesCost * len(ids)); err != nil {
 		return nil, err
 	}
 
-	r := newReading(q, listed, meter)
+	r := newReading(req, listed, meter)
 	for _, id := range ids {
 		r.series[id] = &parts{}
 	}
@@ -64,15 +64,15 @@ func (s *Store) Read(ctx context.Context, q *state.List, listed *state.Listed, i
 		return nil
 	}
 
-	return r, s.EachOpenPage(ctx, q.Partition, listed, func(page *pagestate.Page) (bool, error) {
+	return r, s.EachOpenPage(ctx, req.Partition, listed, func(page *pagestate.Page) (bool, error) {
 		size, err := sample.ReadPage(page.Data, listOf)
 		return true, cmp.Or(err, meter(2*size)) // lists grow by doubling
 	})
 }
 
 // ReadCompacted is like Read for all series with an ID in [minID, maxID]. It skips open pages and bypasses the cache.
-func (s *Store) ReadFolded(ctx context.Context, q *state.List, listed *state.Listed, minID, maxID uint64) (*Reading, error) {
-	r := newReading(q, listed, Unmetered)
+func (s *Store) ReadCompacted(ctx context.Context, req *state.List, listed *state.Listed, minID, maxID uint64) (*Reading, error) {
+	r := newReading(req, listed, Unmetered)
 	hasAny := func(segment *state.Segment) bool { return segment.MaxId >= minID && segment.MinId <= maxID }
 	return r, r.addSegments(ctx, hasAny, s.segment, func(id uint64) *parts {
 		if r.series[id] == nil && id >= minID && id <= maxID {
@@ -109,8 +109,8 @@ func (r *Reading) addSegments(ctx context.Context, isWanted func(*state.Segment)
 		return cmp.Or(cmp.Compare(a.FirstPage, b.FirstPage), cmp.Compare(a.MinTime, b.MinTime))
 	})
 
-	const atOnce, chunkCost = 8, 80
-	for some := range slices.Chunk(rows, atOnce) {
+	const concurrency, chunkCost = 8, 80
+	for some := range slices.Chunk(rows, concurrency) {
 		contents := make([][]byte, len(some))
 		fetches, fetching := errgroup.WithContext(ctx)
 		for i, row := range some {
@@ -165,10 +165,10 @@ func addChunks(segment []byte, level uint32, partsOf func(uint64) *parts) (size 
 	return size, nil
 }
 
-// IDs returns the ids of its series in order.
+// IDs returns the IDs of its series in order.
 func (r *Reading) IDs() []uint64 { return slices.Sorted(maps.Keys(r.series)) }
 
-// Column returns a column of a series in the listed level and range. Roll-ups that are not stored yet are made from finer levels.
+// Column returns a column of a series in the listed level and range. Rollups that are not stored yet are made from finer levels.
 func (r *Reading) Column(id uint64, column sample.Column) ([]sample.Sample, error) {
 	r.current = 0
 	samples, err := r.column(r.series[id], int(r.list.Level), column)
@@ -189,7 +189,7 @@ func (r *Reading) column(p *parts, level int, column sample.Column) ([]sample.Sa
 		return nil, err
 	}
 
-	// Segments beyond this time are from a roll-up that was not finished.
+	// Segments beyond this time are from a rollup that was not finished.
 	rolled := r.listed.Metric.Rolled[level]
 	stored = sample.Between(sample.Merge(stored), math.MinInt64, rolled-1)
 	if rolled > r.list.To {

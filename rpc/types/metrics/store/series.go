@@ -18,7 +18,7 @@ type Series struct {
 	Labels labels.Labels
 }
 
-// seriesList has the series of a version of a metric.
+// seriesList holds the series of a version of a metric.
 type seriesList struct {
 	epoch, version uint64
 	series         []Series
@@ -62,12 +62,12 @@ func (s *Store) Series(ctx context.Context, partition []byte, listed *state.List
 	m := listed.Metric
 
 	// Clamping the range to the metric's hours lets more queries share a cache entry.
-	q := &state.List{Partition: partition, From: int64(max(machine.HourOf(wanted.From), m.FirstHour)), To: int64(min(machine.HourOf(wanted.To), m.LastHour))}
-	if q.From > q.To {
+	req := &state.List{Partition: partition, From: int64(max(machine.HourOf(wanted.From), m.FirstHour)), To: int64(min(machine.HourOf(wanted.To), m.LastHour))}
+	if req.From > req.To {
 		return nil, nil
 	}
 
-	key := fmt.Sprint(string(partition), " ", q.From, q.To)
+	key := fmt.Sprint(string(partition), " ", req.From, req.To)
 	if known, ok := s.cache.get(key).(*seriesList); ok && known.epoch == m.Epoch && known.version == m.SeriesVersion {
 		return wanted.appendMatching(ctx, nil, known.series)
 	}
@@ -78,8 +78,8 @@ func (s *Store) Series(ctx context.Context, partition []byte, listed *state.List
 	borrowed := 0
 	defer func() { _ = meter(-borrowed) }() // an error here concerns other allocations, whose owners also see it
 
-	for more := true; more; more = len(q.After) > 0 {
-		page, err := s.nextSeries(ctx, q, listed)
+	for more := true; more; more = len(req.After) > 0 {
+		page, err := s.nextSeries(ctx, req, listed)
 		if page == nil {
 			return nil, err
 		}
@@ -111,8 +111,8 @@ func (s *Store) Series(ctx context.Context, partition []byte, listed *state.List
 }
 
 // nextSeries returns the next page of a list, and moves the request on. It returns nil after an error, and if the metric was deleted.
-func (s *Store) nextSeries(ctx context.Context, q *state.List, listed *state.Listed) ([]Series, error) {
-	page, err := Do[state.Listed](ctx, s, machine.OpSeries, q)
+func (s *Store) nextSeries(ctx context.Context, req *state.List, listed *state.Listed) ([]Series, error) {
+	page, err := Do[state.Listed](ctx, s, machine.OpSeries, req)
 	if err != nil || page.Metric.GetEpoch() != listed.Metric.Epoch {
 		return nil, err
 	}
@@ -127,6 +127,6 @@ func (s *Store) nextSeries(ctx context.Context, q *state.List, listed *state.Lis
 		list[i] = Series{row.Id, all}
 	}
 
-	q.After = page.Next
+	req.After = page.Next
 	return list, nil
 }

@@ -26,7 +26,7 @@ import (
 
 // Store is safe for concurrent use.
 type Store struct {
-	// Blobs has the bytes of the segments.
+	// Blobs holds the bytes of the segments.
 	Blobs *blobs.Store
 
 	node    serve.Node
@@ -45,14 +45,14 @@ func MemoryOf(env serve.Env) int {
 
 // Open returns a store. The caller must call Close.
 func Open(env serve.Env) (_ *Store, err error) {
-	const atOnce, window = 2, 256 << 10 // each has its own tables
+	const concurrency, window = 2, 256 << 10 // each has its own tables
 	s := &Store{node: env.Node, cache: newCache(MemoryOf(env) / 16), maxList: MemoryOf(env) / 32}
-	s.encoder, err = zstd.NewWriter(nil, zstd.WithEncoderConcurrency(atOnce), zstd.WithWindowSize(window), zstd.WithEncoderCRC(false))
+	s.encoder, err = zstd.NewWriter(nil, zstd.WithEncoderConcurrency(concurrency), zstd.WithWindowSize(window), zstd.WithEncoderCRC(false))
 	if err != nil {
 		return nil, err
 	}
 
-	if s.decoder, err = zstd.NewReader(nil, zstd.WithDecoderConcurrency(atOnce), zstd.WithDecoderMaxMemory(blobsfsm.MaxSize)); err != nil {
+	if s.decoder, err = zstd.NewReader(nil, zstd.WithDecoderConcurrency(concurrency), zstd.WithDecoderMaxMemory(blobsfsm.MaxSize)); err != nil {
 		return nil, err
 	}
 
@@ -76,7 +76,7 @@ func (s *Store) Decompress(stored []byte) ([]byte, error) {
 }
 
 // Call returns an operation of the state machine with its request.
-func Call(op uint8, q proto.Message) fsm.Call { return calls.New(pb.TypeID, op, q) }
+func Call(op uint8, req proto.Message) fsm.Call { return calls.New(pb.TypeID, op, req) }
 
 // request is for one partition.
 type request interface {
@@ -85,10 +85,10 @@ type request interface {
 }
 
 // Do executes a query, or a command that is safe to repeat, within serve.RequestTimeout.
-func Do[R any, P message.Of[R]](ctx context.Context, s *Store, op uint8, q request) (P, error) {
+func Do[R any, P message.Of[R]](ctx context.Context, s *Store, op uint8, req request) (P, error) {
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
-	return calls.At[R, P](ctx, s.node, pages.SlotOf(q.GetPartition()), Call(op, q))
+	return calls.At[R, P](ctx, s.node, pages.SlotOf(req.GetPartition()), Call(op, req))
 }
 
 // Meter charges bytes of memory to an operation, and returns an error if it exceeds its limit. It is safe for concurrent use.
@@ -110,9 +110,9 @@ func (s *Store) Names(ctx context.Context, d database.Database, meter Meter) (al
 		return Call(machine.OpNames, &state.ListNames{Database: d.ID, After: after})
 	}
 
-	err := serve.EachPage(ctx, s.node, nil, query, func(_ uint32, answer []byte) ([]byte, bool, error) {
+	err := serve.EachPage(ctx, s.node, nil, query, func(_ uint32, resp []byte) ([]byte, bool, error) {
 		const copies = 4
-		page, err := calls.Decode[state.Names](answer, meter(copies*len(answer)))
+		page, err := calls.Decode[state.Names](resp, meter(copies*len(resp)))
 		all = append(all, page.GetMetrics()...)
 		return page.GetNext(), len(page.GetNext()) > 0, err
 	})
@@ -130,8 +130,8 @@ func (s *Store) UsedBytes(ctx context.Context, d database.Database) (int64, erro
 	}
 
 	var used int64
-	err := serve.EachPage(ctx, s.node, nil, query, func(_ uint32, answer []byte) ([]byte, bool, error) {
-		page, err := calls.Decode[state.Names](answer, nil)
+	err := serve.EachPage(ctx, s.node, nil, query, func(_ uint32, resp []byte) ([]byte, bool, error) {
+		page, err := calls.Decode[state.Names](resp, nil)
 		for _, named := range page.GetMetrics() {
 			used += named.Bytes
 		}
@@ -147,11 +147,11 @@ func (s *Store) Metric(ctx context.Context, partition []byte) (*state.Listed, er
 
 // Segments returns a consistent snapshot of a metric's row and the requested segments. The segments and the open pages stay
 // readable for five minutes.
-func (s *Store) Segments(ctx context.Context, q *state.List) (*state.Listed, error) {
-	q = proto.CloneOf(q)
+func (s *Store) Segments(ctx context.Context, req *state.List) (*state.Listed, error) {
+	req = proto.CloneOf(req)
 	var all *state.Listed
 	for {
-		page, err := Do[state.Listed](ctx, s, machine.OpSegments, q)
+		page, err := Do[state.Listed](ctx, s, machine.OpSegments, req)
 		switch {
 		case err != nil:
 			return nil, err
@@ -159,13 +159,13 @@ func (s *Store) Segments(ctx context.Context, q *state.List) (*state.Listed, err
 			all = page
 		case page.Metric.GetVersion() != all.Metric.Version || page.Metric.GetEpoch() != all.Metric.Epoch:
 			all = nil
-			q.After = nil
+			req.After = nil
 			continue
 		default:
 			all.Segments = append(all.Segments, page.Segments...)
 		}
 
-		if q.After = page.Next; len(q.After) == 0 {
+		if req.After = page.Next; len(req.After) == 0 {
 			return all, nil
 		}
 	}

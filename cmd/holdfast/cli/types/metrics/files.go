@@ -64,7 +64,7 @@ func (c *commands) push(ctx context.Context, api *metrics.Metrics, r *bufio.Read
 	stored := 0
 	linesBefore := 0
 
-	isRefused := false
+	isRejected := false
 	began := time.Now()
 	for isLast := false; !isLast; {
 		text, err := nextLines(r)
@@ -72,7 +72,7 @@ func (c *commands) push(ctx context.Context, api *metrics.Metrics, r *bufio.Read
 			return err
 		}
 
-		// gRPC carries only UTF-8, and the node refuses a line with NUL.
+		// gRPC carries only UTF-8, and the node rejects a line with NUL.
 		count, err := api.PushAt(ctx, strings.ToValidUTF8(string(text), "\x00"), began)
 		switch {
 		case errors.Is(err, client.ErrInvalid) && linesBefore > 0:
@@ -83,13 +83,13 @@ func (c *commands) push(ctx context.Context, api *metrics.Metrics, r *bufio.Read
 			return fmt.Errorf("only the first %d lines are surely stored: %w", linesBefore, err)
 		}
 
-		stored, linesBefore, isRefused = stored+count, linesBefore+bytes.Count(text, []byte("\n")), isRefused || err != nil
+		stored, linesBefore, isRejected = stored+count, linesBefore+bytes.Count(text, []byte("\n")), isRejected || err != nil
 		progress.Add(int64(count))
 	}
 
 	progress.Done()
 	err := c.Print(&pb.PushedMetrics{Samples: uint32(stored)}, &cli.Table{Header: []string{"samples"}, Rows: [][]string{{fmt.Sprint(stored)}}})
-	if err == nil && isRefused {
+	if err == nil && isRejected {
 		return &cli.ExitError{Code: cli.ExitRefused, Err: fmt.Errorf("some lines were rejected, and %d samples are stored", stored)}
 	}
 	return err
@@ -114,22 +114,22 @@ func (c *commands) newExport() *cobra.Command {
 				return cli.UsageErrorf("--start must be before --end")
 			}
 			if c.Format == "yaml" {
-				return cli.UsageErrorf("an export has no form in YAML: use -o table or -o json")
+				return cli.UsageErrorf("export does not support YAML: use -o table or -o json")
 			}
 
 			return c.export(api.Export(ctx, args[0], start.Add(-time.Millisecond), end, resolution))
 		}),
 	}
 
-	cmd.Flags().Var(moment{&start}, "start", "a time, a date, or so long ago, such as 6h (default 14 days before the end)")
-	cmd.Flags().Var(moment{&end}, "end", "a time, a date, or so long ago (default: after the newest sample)")
+	cmd.Flags().Var(timeFlag{&start}, "start", "a time, a date, or a duration before now, such as 6h (default 14 days before the end)")
+	cmd.Flags().Var(timeFlag{&end}, "end", "a time, a date, or a duration before now (default: after the newest sample)")
 	cmd.Flags().Var((*cli.Duration)(&resolution), "resolution", "print the coarsest rollups up to this, such as 1h, instead of raw samples")
 	return cmd
 }
 
 func (c *commands) export(parts iter.Seq2[*metrics.Answer, error]) error {
 	out := bufio.NewWriter(c.Stdout)
-	said := make(map[string]bool)
+	printed := make(map[string]bool)
 	progress := c.Progress("exporting samples", 0)
 	defer progress.Done()
 
@@ -138,7 +138,7 @@ func (c *commands) export(parts iter.Seq2[*metrics.Answer, error]) error {
 			return errors.Join(err, out.Flush())
 		}
 
-		c.warn(part, said)
+		c.warn(part, printed)
 		for _, s := range part.Series {
 			c.writeSeries(out, s)
 			progress.Add(int64(len(s.Values)))

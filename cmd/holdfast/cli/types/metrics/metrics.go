@@ -20,7 +20,7 @@ type help = map[string]string
 
 const service = "holdfast.metrics.v1.Metrics/"
 
-// commands has what all commands share.
+// commands holds the state shared by all subcommands.
 type commands struct {
 	*cli.CLI
 	database string
@@ -57,7 +57,7 @@ func New(root *cli.CLI) *cobra.Command {
 func requireClear(parent *cobra.Command) {
 	describe, _, _ := parent.Find([]string{"describe"}) // New has added it
 	flags := describe.Flags()
-	clears := flags.Bool("clear", false, "end the override")
+	clears := flags.Bool("clear", false, "remove the override")
 	describe.PreRunE = func(*cobra.Command, []string) error {
 		if overrides := slices.ContainsFunc([]string{"type", "unit", "description"}, flags.Changed); overrides == *clears {
 			return cli.UsageErrorf("give --type, --unit or --description, or else --clear; holdfast metric list shows the metrics")
@@ -94,19 +94,19 @@ func (c *commands) newDatabase() *cobra.Command {
 		cli.Verb{
 			Use: "list", Short: "List databases", Example: "  holdfast metric database list", Method: service + "ListDatabases",
 			Flags: help{"page_size": "databases per page (default 100)", "page_token": "continue an earlier list"},
-			Table: func(r proto.Message) *cli.Table {
+			Table: func(resp proto.Message) *cli.Table {
 				t := &cli.Table{Header: []string{"database"}}
-				for _, name := range r.(*pb.MetricDatabases).Databases {
+				for _, name := range resp.(*pb.MetricDatabases).Databases {
 					t.Add(name)
 				}
-				t.AddMore(r.(*pb.MetricDatabases).NextPageToken)
+				t.AddMore(resp.(*pb.MetricDatabases).NextPageToken)
 				return t
 			},
 		},
 		cli.Verb{
 			Use: "put NAME", Short: "Set the quota of a database", Example: "  holdfast metric database put staging --quota-bytes 5000000000",
 			Method: service + "PutDatabase", Args: []string{"database"}, Columns: []string{"database", "quota_bytes"},
-			Flags: help{"quota_bytes": "the most bytes that it may store; 0 for no limit (default 20 GiB, or 1 TiB with a bucket)"},
+			Flags: help{"quota_bytes": "storage quota in bytes; 0 for no limit (default 20 GiB, or 1 TiB with a bucket)"},
 		},
 		cli.Verb{
 			Use: "usage NAME", Short: "Show how much of its quota a database uses", Example: "  holdfast metric database usage staging",
@@ -133,21 +133,21 @@ func classTable(classes ...*pb.MetricClass) *cli.Table {
 
 func (c *commands) newClass() *cobra.Command {
 	name := []string{"name"}
-	return c.parent("class", "Set the retention, the limit of series and the priority of some metrics",
+	return c.parent("class", "Set the retention, cardinality limit and priority of metrics",
 		cli.Verb{
 			Use: "put NAME", Short: "Create or replace a class", Method: "PutClass", Args: name,
 			Example: "  holdfast metric class put debug --match 'go_*' --priority low --keep-raw 2 --keep-1m 0",
-			Table:   func(r proto.Message) *cli.Table { return classTable(r.(*pb.MetricClass)) },
+			Table:   func(resp proto.Message) *cli.Table { return classTable(resp.(*pb.MetricClass)) },
 			Flags: help{
-				"match": "a name, or a prefix with * at its end; repeatable", "priority": "normal, or low to keep one sample a minute in a burst (default normal)",
-				"max_series": "active series of each metric (default 100000)", "keep_days.raw as keep-raw": "days for raw samples (default 15)",
-				"keep_days.m1 as keep-1m": "days for rollups of a minute (default 15)", "keep_days.m5 as keep-5m": "days for rollups of five minutes (default 90)",
-				"keep_days.h1 as keep-1h": "days for rollups of an hour (default 730)", "keep_days.d1 as keep-1d": "days for rollups of a day (default 2557)",
+				"match": "a name, or a prefix with * at its end; repeatable", "priority": "normal, or low to keep one sample per minute under load (default normal)",
+				"max_series": "maximum active series per metric (default 100000)", "keep_days.raw as keep-raw": "retention in days for raw samples (default 15)",
+				"keep_days.m1 as keep-1m": "retention in days for rollups of a minute (default 15)", "keep_days.m5 as keep-5m": "retention in days for rollups of five minutes (default 90)",
+				"keep_days.h1 as keep-1h": "retention in days for rollups of an hour (default 730)", "keep_days.d1 as keep-1d": "retention in days for rollups of a day (default 2557)",
 			},
 		},
 		cli.Verb{
 			Use: "list", Short: "List classes", Example: "  holdfast metric class list", Method: "ListClasses",
-			Table: func(r proto.Message) *cli.Table { return classTable(r.(*pb.MetricClasses).Classes...) },
+			Table: func(resp proto.Message) *cli.Table { return classTable(resp.(*pb.MetricClasses).Classes...) },
 		},
 		cli.Verb{Use: "delete NAME", Short: "Delete a class", Example: "  holdfast metric class delete debug", Method: "DeleteClass", Args: name},
 	)
@@ -156,7 +156,7 @@ func (c *commands) newClass() *cobra.Command {
 func (c *commands) newReceiver() *cobra.Command {
 	name := []string{"name"}
 	columns := []string{"name", "database", "kind", "url", "paused"}
-	return c.parent("receiver", "Say where the alerts of a database go",
+	return c.parent("receiver", "Manage the receivers of alerts",
 		cli.Verb{
 			Use: "put NAME KIND URL", Short: "Create or replace a receiver; KIND is alertmanager or webhook", Method: "PutReceiver",
 			Example: "  holdfast metric receiver put pager alertmanager http://alertmanager:9093", Args: []string{"name", "kind", "url"}, Columns: columns,
@@ -220,6 +220,6 @@ func (c *commands) newApply() *cobra.Command {
 		}),
 	}
 
-	cmd.Flags().StringVar(&name, "name", "", "its name in the database (default: the name of FILE without its ending)")
+	cmd.Flags().StringVar(&name, "name", "", "its name in the database (default: the name of FILE without its extension)")
 	return cmd
 }

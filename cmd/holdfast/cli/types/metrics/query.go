@@ -16,19 +16,19 @@ import (
 	protocol "github.com/holdfastdb/holdfast/internal/protocol/metrics"
 )
 
-// moment is a flag for a time: RFC 3339, a date, or a duration before now.
-type moment struct{ *time.Time }
+// timeFlag is a flag for a time: RFC 3339, a date, or a duration before now.
+type timeFlag struct{ *time.Time }
 
 // Set implements pflag.Value.
-func (m moment) Set(text string) (err error) {
+func (m timeFlag) Set(text string) (err error) {
 	*m.Time, err = cli.ParseTime(text, true)
 	return err
 }
 
-func (moment) String() string { return "" }
+func (timeFlag) String() string { return "" }
 
 // Type implements pflag.Value.
-func (moment) Type() string { return "time" }
+func (timeFlag) Type() string { return "time" }
 
 // maxRows is the number of series below a chart.
 const maxRows = 100
@@ -46,38 +46,38 @@ func (c *commands) newQuery() *cobra.Command {
 				r.MaxSeries = maxRows
 			}
 
-			answer, err := api.QueryRange(ctx, args[0], r)
+			result, err := api.QueryRange(ctx, args[0], r)
 			if err != nil {
 				return err
 			}
 
-			c.warn(answer, make(map[string]bool))
+			c.warn(result, make(map[string]bool))
 			switch {
 			case c.Format != "table":
-				return c.Print(answer, nil)
+				return c.Print(result, nil)
 			case r.Start.IsZero():
-				return c.PrintTable(samplesTable(answer.Series))
+				return c.PrintTable(samplesTable(result.Series))
 			}
 
-			if answer.NextPageToken != "" {
-				c.Warnf("only the first %d of %d series are shown: aggregate them, or add matchers", len(answer.Series), answer.SeriesCount)
+			if result.NextPageToken != "" {
+				c.Warnf("only the first %d of %d series are shown: aggregate them, or add matchers", len(result.Series), result.SeriesCount)
 			}
-			return c.draw(answer.Series, r)
+			return c.draw(result.Series, r)
 		}),
 	}
 
-	cmd.Flags().Var(moment{&r.Start}, "start", "beginning of a range: a time, a date, or so long ago, such as 6h")
-	cmd.Flags().Var(moment{&r.End}, "end", "end of the range, or the only time (default now)")
+	cmd.Flags().Var(timeFlag{&r.Start}, "start", "beginning of a range: a time, a date, or a duration before now, such as 6h")
+	cmd.Flags().Var(timeFlag{&r.End}, "end", "end of the range, or the only time (default now)")
 	cmd.Flags().Var((*cli.Duration)(&r.Step), "step", "distance between the points of a range (default: about 250 points)")
 	cmd.Flags().Var((*cli.Duration)(&r.Resolution), "resolution", "read the coarsest rollups up to this, such as 1h")
 	return cmd
 }
 
 // warn prints the notes of a result that are not in printed yet.
-func (c *commands) warn(answer *metrics.Answer, said map[string]bool) {
-	for _, note := range protocol.Notes(answer) {
-		if !said[note] {
-			said[note] = true
+func (c *commands) warn(result *metrics.Answer, printed map[string]bool) {
+	for _, note := range protocol.Notes(result) {
+		if !printed[note] {
+			printed[note] = true
 			c.Warnf("%s", note)
 		}
 	}
@@ -104,7 +104,7 @@ func samplesTable(series []*metrics.Series) *cli.Table {
 // The size of a chart in characters, which fits into 80 columns with its axis.
 const chartWidth, chartHeight = 64, 12
 
-// lines has the characters for the series that a chart can tell apart.
+// lines holds the characters for the series that a chart can tell apart.
 var lines = []string{"─", "*", "o", "+", "x", "#"}
 
 func (c *commands) draw(series []*metrics.Series, r metrics.Range) error {

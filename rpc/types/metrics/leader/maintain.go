@@ -24,7 +24,7 @@ const (
 )
 
 // maintain compacts all open pages, downsamples, applies retention and moves old segments to the bucket.
-func (j *job) tidy(ctx context.Context, class *database.Class) error {
+func (j *job) maintain(ctx context.Context, class *database.Class) error {
 	// Close the time range first, so that no page can arrive for it after it is downsampled.
 	closed := machine.Floor(j.now-machine.ClosedAfter, machine.Block(1))
 	if closed > max(j.metric.Closed, int64(j.metric.FirstHour)*machine.Hour) {
@@ -34,7 +34,7 @@ func (j *job) tidy(ctx context.Context, class *database.Class) error {
 	}
 
 	// Retention must free space even if a full disk, a corrupt segment or a failing bucket stops the other steps.
-	failure := j.foldAll(ctx)
+	failure := j.compactAll(ctx)
 	for level := 1; level < machine.Levels && failure == nil; level++ {
 		failure = j.rollUp(ctx, level)
 	}
@@ -50,7 +50,7 @@ func (j *job) tidy(ctx context.Context, class *database.Class) error {
 }
 
 func (j *job) segments(ctx context.Context, level int, from, to int64) ([]*state.Segment, error) {
-	listed, err := j.own(j.store.Segments(ctx, &state.List{Partition: j.partition, Level: uint32(level), From: from, To: to}))
+	listed, err := j.checkVersion(j.store.Segments(ctx, &state.List{Partition: j.partition, Level: uint32(level), From: from, To: to}))
 	return listed.GetSegments(), err
 }
 
@@ -64,9 +64,9 @@ func (j *job) drop(ctx context.Context, list []*state.Segment, expires bool) err
 }
 
 func rolledUntil(level int, until int64) *state.Change {
-	q := &state.Change{Rolled: make([]int64, machine.Levels)}
-	q.Rolled[level] = until
-	return q
+	req := &state.Change{Rolled: make([]int64, machine.Levels)}
+	req.Rolled[level] = until
+	return req
 }
 
 // rollUp makes the blocks of a level whose samples can no longer change.
@@ -102,8 +102,8 @@ func (j *job) rollUpNext(ctx context.Context, level int, final int64) error {
 
 	first := slices.MinFunc(sources, func(a, b *state.Segment) int { return cmp.Compare(a.MinTime, b.MinTime) })
 	from := max(machine.Floor(first.MinTime, block), rolled)
-	q := &state.List{Partition: j.partition, Level: uint32(level), WithSources: true, From: from, To: from + block - 1}
-	listed, err := j.own(j.store.Segments(ctx, q))
+	req := &state.List{Partition: j.partition, Level: uint32(level), WithSources: true, From: from, To: from + block - 1}
+	listed, err := j.checkVersion(j.store.Segments(ctx, req))
 	if err != nil {
 		return err
 	}
@@ -113,20 +113,20 @@ func (j *job) rollUpNext(ctx context.Context, level int, final int64) error {
 		size += int64(s.RawBytes)
 	}
 
-	// Each pass takes the series of a range of ids, so that it needs only a part of the segments.
-	passes := uint64(size/machine.FoldWeight + 1)
+	// Each pass takes the series of a range of IDs, so that it needs only a part of the segments.
+	passes := uint64(size/machine.CompactWeight + 1)
 	for pass, width := uint64(0), math.MaxUint64/passes; pass < passes && err == nil; pass++ {
 		maxID := (pass+1)*width - 1
 		if pass == passes-1 {
 			maxID = math.MaxUint64
 		}
-		err = j.withMemory(ctx, size, func() error { return j.stageRollups(ctx, q, listed, pass*width, maxID) })
+		err = j.withMemory(ctx, size, func() error { return j.stageRollups(ctx, req, listed, pass*width, maxID) })
 	}
 	return j.change(ctx, rolledUntil(level, from+block), err)
 }
 
-func (j *job) stageRollups(ctx context.Context, q *state.List, listed *state.Listed, minID, maxID uint64) error {
-	reading, err := j.store.ReadFolded(ctx, q, listed, minID, maxID)
+func (j *job) stageRollups(ctx context.Context, req *state.List, listed *state.Listed, minID, maxID uint64) error {
+	reading, err := j.store.ReadCompacted(ctx, req, listed, minID, maxID)
 	if err != nil {
 		return err
 	}
@@ -140,7 +140,7 @@ func (j *job) stageRollups(ctx context.Context, q *state.List, listed *state.Lis
 			}
 		}
 
-		if err := j.stage(ctx, &b, int(q.Level)); err != nil {
+		if err := j.stage(ctx, &b, int(req.Level)); err != nil {
 			return err
 		}
 		if len(j.staged) < segmentsPerChange {
@@ -154,7 +154,7 @@ func (j *job) stageRollups(ctx context.Context, q *state.List, listed *state.Lis
 	}
 
 	b.Finish()
-	return j.stage(ctx, &b, int(q.Level))
+	return j.stage(ctx, &b, int(req.Level))
 }
 
 // expireAndMove drops the segments of a level that are no longer needed, and moves other old ones into the bucket.
@@ -217,13 +217,13 @@ func (j *job) prune(ctx context.Context, class *database.Class) error {
 		kept = inClusterFor
 	}
 
-	q := &state.Prune{Partition: j.partition, BeforeHour: machine.HourOf(machine.Floor(j.now-kept, machine.Day))}
-	for more := j.metric.FirstHour < q.BeforeHour; more; more = len(q.After) > 0 {
-		done, err := store.Do[state.Pruned](ctx, j.store, machine.OpPrune, q)
+	req := &state.Prune{Partition: j.partition, BeforeHour: machine.HourOf(machine.Floor(j.now-kept, machine.Day))}
+	for more := j.metric.FirstHour < req.BeforeHour; more; more = len(req.After) > 0 {
+		done, err := store.Do[state.Pruned](ctx, j.store, machine.OpPrune, req)
 		if err != nil {
 			return err
 		}
-		q.After = done.Next
+		req.After = done.Next
 	}
 	return nil
 }

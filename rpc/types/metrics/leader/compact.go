@@ -21,7 +21,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
 )
 
-var errOvertaken = errors.New("another node has changed the segments of the metric")
+var errConcurrentChange = errors.New("another node has changed the segments of the metric")
 
 // job is a series of changes to one metric, each of which builds on the version of the previous one.
 type job struct {
@@ -30,12 +30,12 @@ type job struct {
 	// metric is the row after the last change.
 	metric *state.Metric
 	now    int64
-	// staged has the segments that the next change adds.
+	// staged holds the segments that the next change adds.
 	staged []*state.Segment
 }
 
 // Compact compacts, downsamples and expires a metric immediately, and returns the sizes of its segments.
-func (l *Leader) Fold(ctx context.Context, d database.Database, name string) (*pb.FoldedMetric, error) {
+func (l *Leader) Compact(ctx context.Context, d database.Database, name string) (*pb.FoldedMetric, error) {
 	// Catch up with the catalog first: a stale class could delete samples whose retention has been extended.
 	if _, err := l.databases.ByID(ctx, d.ID); err != nil {
 		return nil, err
@@ -54,10 +54,10 @@ func (l *Leader) Fold(ctx context.Context, d database.Database, name string) (*p
 		}
 
 		j := &job{Leader: l, partition: partition, metric: listed.Metric, now: int64(l.node.Now(shard))}
-		if err = j.tidy(ctx, l.databases.ClassOf(d.Name, name)); err == nil {
+		if err = j.maintain(ctx, l.databases.ClassOf(d.Name, name)); err == nil {
 			return j.sizes(ctx)
 		}
-		if !errors.Is(err, errOvertaken) {
+		if !errors.Is(err, errConcurrentChange) {
 			return nil, err
 		}
 		if err := sleep.For(ctx, 50*time.Millisecond); err != nil {
@@ -67,16 +67,16 @@ func (l *Leader) Fold(ctx context.Context, d database.Database, name string) (*p
 }
 
 func (j *job) sizes(ctx context.Context) (*pb.FoldedMetric, error) {
-	r := &pb.FoldedMetric{}
+	resp := &pb.FoldedMetric{}
 	for level := range uint32(machine.Levels) {
 		listed, err := j.store.Segments(ctx, &state.List{Partition: j.partition, Level: level, To: math.MaxInt64})
 		if err != nil {
 			return nil, err
 		}
 
-		sum := &r.RollupBytes
+		sum := &resp.RollupBytes
 		if level == 0 {
-			sum = &r.RawBytes
+			sum = &resp.RawBytes
 		}
 
 		for _, s := range listed.Segments {
@@ -84,16 +84,16 @@ func (j *job) sizes(ctx context.Context) (*pb.FoldedMetric, error) {
 		}
 	}
 
-	return r, nil
+	return resp, nil
 }
 
 // checkVersion passes listed through, or returns errConcurrentChange if another node has changed the metric during the job.
-func (j *job) own(listed *state.Listed, err error) (*state.Listed, error) {
+func (j *job) checkVersion(listed *state.Listed, err error) (*state.Listed, error) {
 	if err != nil {
 		return nil, err
 	}
 	if listed.Metric.GetVersion() != j.metric.Version || listed.Metric.GetEpoch() != j.metric.Epoch {
-		return nil, errOvertaken
+		return nil, errConcurrentChange
 	}
 
 	j.metric = listed.Metric
@@ -102,8 +102,8 @@ func (j *job) own(listed *state.Listed, err error) (*state.Listed, error) {
 
 // withMemory calls f once memory for its input is available. Small jobs reserve a minimum, which limits concurrency.
 func (j *job) withMemory(ctx context.Context, bytes int64, f func() error) error {
-	const atOnce = 4
-	bytes = min(max(bytes, machine.FoldWeight/atOnce), machine.FoldWeight)
+	const concurrency = 4
+	bytes = min(max(bytes, machine.CompactWeight/concurrency), machine.CompactWeight)
 	if err := j.memory.Acquire(ctx, bytes); err != nil {
 		return err
 	}
@@ -111,24 +111,24 @@ func (j *job) withMemory(ctx context.Context, bytes int64, f func() error) error
 	return f()
 }
 
-// foldAll folds the pages that are open now.
-func (j *job) foldAll(ctx context.Context) error {
-	listed, err := j.own(j.store.Metric(ctx, j.partition))
+// compactAll compacts the pages that are open now.
+func (j *job) compactAll(ctx context.Context) error {
+	listed, err := j.checkVersion(j.store.Metric(ctx, j.partition))
 	for err == nil && j.metric.Folded < listed.End {
-		err = j.foldOnce(ctx)
+		err = j.compactOnce(ctx)
 	}
 	return err
 }
 
-// foldOnce folds the first open pages, if there are any.
-func (j *job) foldOnce(ctx context.Context) error {
+// compactOnce compacts the first open pages, if there are any.
+func (j *job) compactOnce(ctx context.Context) error {
 	return j.withMemory(ctx, j.metric.OpenWeight, func() error {
-		listed, err := j.own(j.store.Metric(ctx, j.partition))
+		listed, err := j.checkVersion(j.store.Metric(ctx, j.partition))
 		if err != nil || listed.Metric.Folded >= listed.End {
 			return err
 		}
 
-		q := &state.Change{}
+		req := &state.Change{}
 		lists := make(map[uint64]*[]sample.Sample)
 		listOf := func(id uint64) *[]sample.Sample {
 			list := lists[id]
@@ -141,13 +141,13 @@ func (j *job) foldOnce(ctx context.Context) error {
 
 		err = j.store.EachOpenPage(ctx, j.partition, listed, func(page *pagestate.Page) (bool, error) {
 			_, err := sample.ReadPage(page.Data, listOf)
-			q.Folded, q.FoldedWeight = page.Number+1, q.FoldedWeight+machine.Weight(page.Data)
-			return q.FoldedWeight < machine.FoldWeight, err
+			req.Folded, req.FoldedWeight = page.Number+1, req.FoldedWeight+machine.Weight(page.Data)
+			return req.FoldedWeight < machine.CompactWeight, err
 		})
 		if err != nil {
 			return err
 		}
-		return j.change(ctx, q, j.stageRaw(ctx, lists))
+		return j.change(ctx, req, j.stageRaw(ctx, lists))
 	})
 }
 
@@ -188,25 +188,25 @@ func (j *job) stage(ctx context.Context, b *sample.Builder, level int) error {
 	return nil
 }
 
-// change commits q with the staged segments. If failure is not nil, it discards the segments and returns failure.
-func (j *job) change(ctx context.Context, q *state.Change, failure error) error {
-	q.Partition = j.partition
-	q.Version = j.metric.Version
-	q.Epoch = j.metric.Epoch
-	q.Abandons = failure != nil
-	q.Add = j.staged
+// change commits req with the staged segments. If failure is not nil, it discards the segments and returns failure.
+func (j *job) change(ctx context.Context, req *state.Change, failure error) error {
+	req.Partition = j.partition
+	req.Version = j.metric.Version
+	req.Epoch = j.metric.Epoch
+	req.Abandons = failure != nil
+	req.Add = j.staged
 	j.staged = nil
 
-	if failure != nil && len(q.Add) == 0 {
+	if failure != nil && len(req.Add) == 0 {
 		return failure
 	}
 
-	done, err := store.Do[state.Changed](ctx, j.store, machine.OpChange, q)
+	done, err := store.Do[state.Changed](ctx, j.store, machine.OpChange, req)
 	if err := cmp.Or(failure, err); err != nil {
 		return err
 	}
 	if done.Metric == nil {
-		return errOvertaken
+		return errConcurrentChange
 	}
 
 	j.metric = done.Metric

@@ -20,48 +20,48 @@ import (
 )
 
 // maxResponseBytes stays below the default message size limit of gRPC clients.
-const maxAnswer = 3 << 20
+const maxResponseBytes = 3 << 20
 
 // maxToken is the size limit of a page token in bytes. It exceeds the quoted labels of any stored series.
 const maxToken = 128 << 10
 
-func requestOf(q *pb.MetricQuery) (query.Request, error) {
+func parseQuery(req *pb.MetricQuery) (query.Request, error) {
 	const longest = 100 * 365 * 24 * 3600 // seconds
 	var c check.Fields
-	r := query.Request{Expr: q.Query, End: time.Now(), OnlyRaw: q.OnlyRaw}
-	r.Step = time.Duration(c.Millis("step_seconds", q.StepSeconds, 0, longest)) * time.Millisecond
-	r.Resolution = time.Duration(c.Millis("max_source_resolution_seconds", q.MaxSourceResolutionSeconds, 0, longest)) * time.Millisecond
+	r := query.Request{Expr: req.Query, End: time.Now(), OnlyRaw: req.OnlyRaw}
+	r.Step = time.Duration(c.Millis("step_seconds", req.StepSeconds, 0, longest)) * time.Millisecond
+	r.Resolution = time.Duration(c.Millis("max_source_resolution_seconds", req.MaxSourceResolutionSeconds, 0, longest)) * time.Millisecond
 
-	if q.End != nil {
-		r.End = time.UnixMilli(c.Time("end", q.End))
+	if req.End != nil {
+		r.End = time.UnixMilli(c.Time("end", req.End))
 	}
 
 	switch {
-	case q.Start != nil:
-		r.Start = time.UnixMilli(c.Time("start", q.Start))
+	case req.Start != nil:
+		r.Start = time.UnixMilli(c.Time("start", req.Start))
 		r.Step = protocol.Step(r.Start, r.End, r.Step)
 	case r.Step != 0:
 		c.Failf("step_seconds needs start")
 	}
 
-	if q.OnlyRaw && r.Resolution != 0 {
+	if req.OnlyRaw && r.Resolution != 0 {
 		c.Failf("only_raw and max_source_resolution_seconds exclude each other")
 	}
-	if q.PageSize == 0 && q.PageToken != "" {
+	if req.PageSize == 0 && req.PageToken != "" {
 		c.Failf("page_token needs page_size")
 	}
 
-	c.AtMost("page_token", len(q.PageToken), maxToken, "bytes")
+	c.AtMost("page_token", len(req.PageToken), maxToken, "bytes")
 	return r, c.Err
 }
 
-func (s *service) query(ctx context.Context, q *pb.MetricQuery) (*pb.MetricAnswer, error) {
-	request, err := requestOf(q)
+func (s *service) query(ctx context.Context, req *pb.MetricQuery) (*pb.MetricAnswer, error) {
+	request, err := parseQuery(req)
 	if err != nil {
 		return nil, err
 	}
 
-	if request.Database, err = s.Databases.Find(ctx, q.Database); err != nil {
+	if request.Database, err = s.Databases.Find(ctx, req.Database); err != nil {
 		return nil, err
 	}
 
@@ -84,7 +84,7 @@ func (s *service) query(ctx context.Context, q *pb.MetricQuery) (*pb.MetricAnswe
 		return nil, serve.Invalidf("the result is a text, not a number")
 	}
 
-	return answerOf(q, matrix, slices.Concat(result.Warnings, result.Infos))
+	return buildResponse(req, matrix, slices.Concat(result.Warnings, result.Infos))
 }
 
 func seriesOf(s promql.Sample) promql.Series {
@@ -112,27 +112,27 @@ func seriesAfter(matrix promql.Matrix, token string) (rest promql.Matrix) {
 // validText replaces the bytes that are not UTF-8, which an expression can put into a label.
 func validText(text string) string { return strings.ToValidUTF8(text, "\uFFFD") }
 
-func answerOf(q *pb.MetricQuery, matrix promql.Matrix, notes []string) (*pb.MetricAnswer, error) {
+func buildResponse(req *pb.MetricQuery, matrix promql.Matrix, notes []string) (*pb.MetricAnswer, error) {
 	const pointSize, labelCost = 15, 3 // labels get tags and lengths
-	r := &pb.MetricAnswer{SeriesCount: uint32(len(matrix))}
+	resp := &pb.MetricAnswer{SeriesCount: uint32(len(matrix))}
 	size := 0
 
 	for _, note := range notes {
-		r.Notes = append(r.Notes, validText(note))
+		resp.Notes = append(resp.Notes, validText(note))
 	}
 
-	if q.PageSize > 0 {
-		matrix = seriesAfter(matrix, q.PageToken)
+	if req.PageSize > 0 {
+		matrix = seriesAfter(matrix, req.PageToken)
 	}
 
 	for i, from := range matrix {
 		size += 16 + int(from.Metric.ByteSize()) + labelCost*2*from.Metric.Len() + pointSize*len(from.Floats)
-		if isFull := size > maxAnswer || i == int(q.PageSize); isFull && i > 0 && q.PageSize > 0 {
-			r.NextPageToken = validText(matrix[i-1].Metric.String())
+		if isFull := size > maxResponseBytes || i == int(req.PageSize); isFull && i > 0 && req.PageSize > 0 {
+			resp.NextPageToken = validText(matrix[i-1].Metric.String())
 			break
 		}
 
-		if size > maxAnswer {
+		if size > maxResponseBytes {
 			return nil, serve.Invalidf("the result has more than 3 MiB: ask for fewer series or steps, or use the HTTP API")
 		}
 
@@ -142,15 +142,15 @@ func answerOf(q *pb.MetricQuery, matrix promql.Matrix, notes []string) (*pb.Metr
 		for _, p := range from.Floats {
 			one.Times, one.Values = append(one.Times, p.T), append(one.Values, p.F)
 		}
-		r.Series = append(r.Series, one)
+		resp.Series = append(resp.Series, one)
 	}
 
-	return r, nil
+	return resp, nil
 }
 
-func (s *service) listAlerts(ctx context.Context, q *pb.MetricDatabaseRequest) (*pb.MetricRuleStates, error) {
+func (s *service) listAlerts(ctx context.Context, req *pb.MetricDatabaseRequest) (*pb.MetricRuleStates, error) {
 	const maxShown = 100
-	d, err := s.Databases.Find(ctx, q.Database)
+	d, err := s.Databases.Find(ctx, req.Database)
 	if err != nil {
 		return nil, err
 	}
@@ -160,7 +160,7 @@ func (s *service) listAlerts(ctx context.Context, q *pb.MetricDatabaseRequest) (
 		return nil, err
 	}
 
-	r := &pb.MetricRuleStates{}
+	resp := &pb.MetricRuleStates{}
 	size := 0
 	for i, g := range groups {
 		for _, rule := range g.Rules {
@@ -173,16 +173,16 @@ func (s *service) listAlerts(ctx context.Context, q *pb.MetricDatabaseRequest) (
 			size += proto.Size(one)
 			for _, a := range active[:min(len(active), maxShown)] {
 				shown := &pb.MetricAlert{Labels: a.Labels.Map(), Annotations: a.Annotations, State: a.State(), ActiveAt: serve.Timestamp(fsm.Time(a.ActiveAt)), Value: a.Value}
-				if size < maxAnswer/2 { // the other half is for rules
+				if size < maxResponseBytes/2 { // the other half is for rules
 					one.Alerts, size = append(one.Alerts, shown), size+proto.Size(shown)
 				}
 			}
-			r.Rules = append(r.Rules, one)
+			resp.Rules = append(resp.Rules, one)
 		}
 	}
 
-	if size > maxAnswer {
+	if size > maxResponseBytes {
 		return nil, serve.Invalidf("the result has more than 3 MiB: use GET /api/v1/rules")
 	}
-	return r, nil
+	return resp, nil
 }
