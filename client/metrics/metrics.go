@@ -87,7 +87,7 @@ func (m *Metrics) Query(ctx context.Context, expr string, at time.Time) (*Answer
 type Range struct {
 	// If Start is zero, the query is an instant query at End. End defaults to now.
 	Start, End time.Time
-	// Step holds a default that gives about 250 steps.
+	// Step defaults to a value that gives about 250 steps.
 	Step time.Duration
 	// Resolution chooses the coarsest rollups up to it. With 0, the finest resolution that is still kept is read.
 	Resolution time.Duration

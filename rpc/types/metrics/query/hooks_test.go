@@ -24,7 +24,7 @@ func (c *countdown) Err() error {
 }
 
 func TestARangeFunctionEndsAtTheStepInWhichItsQueryIsCancelled(t *testing.T) {
-	// Each holds a constant subquery, for which vector is called once, and 1,001 steps of a range function.
+	// Each has a constant subquery, for which vector is called once, and 1,001 steps of a range function.
 	for _, expr := range []string{
 		"quantile_over_time(0.5, vector(1)[1h:1s])",
 		"1 + sum(stddev_over_time(vector(1)[1h:1s]))",

@@ -24,7 +24,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
 )
 
-// alertsMetric holds a series for each alert that is pending or firing, as in Prometheus.
+// alertsMetric has a series for each alert that is pending or firing, as in Prometheus.
 const alertsMetric, stateLabel = "ALERTS", "alertstate"
 
 // retryFor is how long a tick is retried while a shard is unavailable. After that, the rule fails so that the other rules of its
