@@ -19,7 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
 )
 
-// A command takes no more series from fullCommand bytes on, and a frame no more commands from fullFrame on.
+// A command is full at fullCommand bytes, and a frame at fullFrame bytes or commandsPerFrame commands.
 const fullCommand, fullFrame, commandsPerFrame = 48 << 10, 64 << 10, 128
 
 // declaration is a command for a part.
@@ -36,26 +36,26 @@ func (a *attempt) declare(ctx context.Context) error {
 		wanted, metadata := p.known.missing(p, a.now/machine.Minute)
 
 		if p.epoch == 0 {
-			hasRoom, err := a.names.admit(ctx, a.database, p.name, len(p.series) == 0)
+			admitted, err := a.names.admit(ctx, a.database, p.name, len(p.series) == 0)
 			if err != nil {
 				return err
 			}
 
-			if !hasRoom {
+			if !admitted {
 				p.problem = errTooManyMetrics
 				continue
 			}
 		}
 
 		for len(wanted) > 0 || metadata != nil {
-			q := &state.Declare{
+			req := &state.Declare{
 				Partition: p.partition, Database: a.database.ID, Entry: &state.Entry{Name: p.name, Metadata: metadata}, MaxSeries: p.class.MaxSeries,
 			}
 			for size := 0; len(wanted) > 0 && size < fullCommand; wanted = wanted[1:] {
-				q.Series, size = append(q.Series, wanted[0]), size+wanted[0].SizeVT()
+				req.Series, size = append(req.Series, wanted[0]), size+wanted[0].SizeVT()
 			}
 
-			all = append(all, declaration{p, q})
+			all = append(all, declaration{p, req})
 			metadata = nil
 		}
 	}
@@ -64,7 +64,7 @@ func (a *attempt) declare(ctx context.Context) error {
 		return nil
 	}
 
-	// A node that lags could otherwise fill a deleted database, whose metrics are all gone or empty.
+	// Without this check, a lagging node could write to a deleted database. All metrics of such a database are gone or empty.
 	isConfirmed, err := a.databases.Confirm(ctx, a.database)
 	if err != nil {
 		return err
@@ -92,7 +92,7 @@ func (a *attempt) send(ctx context.Context, shard uint32, list []declaration) er
 		}
 
 		for i, result := range out.Results {
-			if err := a.learn(list[i], result); err != nil {
+			if err := a.applyResult(list[i], result); err != nil {
 				return err
 			}
 		}
@@ -102,51 +102,51 @@ func (a *attempt) send(ctx context.Context, shard uint32, list []declaration) er
 	return nil
 }
 
-func (a *attempt) learn(d declaration, result fsm.Result) error {
-	answer, err := calls.Decode[state.Declared](result.Body, result.Err())
+func (a *attempt) applyResult(d declaration, result fsm.Result) error {
+	resp, err := calls.Decode[state.Declared](result.Body, result.Err())
 	if result.Code == fsm.Invalid {
 		d.problem = err.Error()
 		return nil
 	}
 
 	if result.Code == fsm.NotFound {
-		return serve.Errorf(serve.Unavailable, "this node cannot find out whether the database exists, which a new metric needs: try again")
+		return serve.Errorf(serve.Unavailable, "cannot create the metric because the catalog is unavailable: try again")
 	}
 	if err != nil {
 		return err
 	}
-	if d.refused == nil {
-		d.refused = make(map[uint64]string)
+	if d.rejected == nil {
+		d.rejected = make(map[uint64]string)
 	}
 
 	full := fmt.Sprintf("the metric has %d active series already: drop a label, or raise max_series of its class", d.class.MaxSeries)
-	for _, id := range answer.Refused {
-		d.refused[id] = full
+	for _, id := range resp.Refused {
+		d.rejected[id] = full
 	}
 
-	for _, id := range answer.Taken {
-		d.refused[id] = "other labels have the same hash"
+	for _, id := range resp.Taken {
+		d.rejected[id] = "other labels have the same hash"
 	}
 
-	// The samples rely on all declarations of their series, so they name the earliest epoch.
-	d.epoch = min(cmp.Or(d.epoch, answer.Epoch), answer.Epoch)
-	a.declared.grow(d.known.add(d.command, answer.Epoch, d.refused))
+	// The samples depend on every declaration of their series, so they carry the earliest epoch.
+	d.epoch = min(cmp.Or(d.epoch, resp.Epoch), resp.Epoch)
+	a.declared.grow(d.known.add(d.command, resp.Epoch, d.rejected))
 	return nil
 }
 
-// Override stores metadata that senders cannot change. Empty metadata ends that.
+// Override stores metadata that senders cannot change. Empty metadata removes the override.
 func (w *Writer) Override(ctx context.Context, d database.Database, name string, metadata *state.Metadata) error {
-	hasRoom, err := w.names.admit(ctx, d, name, false)
-	if err != nil || !hasRoom {
+	admitted, err := w.names.admit(ctx, d, name, false)
+	if err != nil || !admitted {
 		return cmp.Or(err, serve.Invalidf(errTooManyMetrics))
 	}
 
-	q := &state.Declare{Partition: d.Partition(name), Database: d.ID, Entry: &state.Entry{Name: name, Metadata: metadata, Overridden: true}}
-	_, err = calls.At[state.Declared](ctx, w.node, pages.SlotOf(q.Partition), store.Call(machine.OpDeclare, q))
+	req := &state.Declare{Partition: d.Partition(name), Database: d.ID, Entry: &state.Entry{Name: name, Metadata: metadata, Overridden: true}}
+	_, err = calls.At[state.Declared](ctx, w.node, pages.SlotOf(req.Partition), store.Call(machine.OpDeclare, req))
 	return err
 }
 
-// declared has what this node has declared in the current hour. It is safe for concurrent use.
+// declared caches the series that this node has declared in the current hour. It is safe for concurrent use.
 type declared struct {
 	memory int
 
@@ -158,7 +158,7 @@ type declared struct {
 
 func newDeclared(memory int) *declared { return &declared{memory: memory} }
 
-// metric returns what is known of a metric. Everything is forgotten in a new hour, and when it takes too much memory.
+// metric returns the cache entry of a metric. The whole cache is cleared every hour, and when it exceeds its memory limit.
 func (d *declared) metric(partition []byte, hour int32) *knownMetric {
 	const metricCost = 300
 	d.mu.Lock()
@@ -193,12 +193,12 @@ func (d *declared) forget(parts []*part) {
 	}
 }
 
-// knownMetric has what was declared of a metric in one epoch. It is safe for concurrent use.
+// knownMetric caches the declarations of a metric in one epoch. It is safe for concurrent use.
 type knownMetric struct {
 	mu     sync.Mutex
-	epoch  uint64 // 0 before the first answer
+	epoch  uint64 // 0 before the first response
 	series map[uint64]knownSeries
-	// metadata is what this node has declared last, and described how often it has done so in a minute.
+	// metadata is the last metadata that this node declared, and described counts its declarations in the current minute.
 	metadata  *state.Metadata
 	described int
 	minute    int64
@@ -206,7 +206,7 @@ type knownMetric struct {
 
 type knownSeries struct {
 	firstHour, lastHour int32
-	// kept is the time of its last sample that was kept in a burst.
+	// kept is the timestamp of the last sample that was kept during load shedding.
 	kept int64
 }
 
@@ -239,22 +239,23 @@ func (m *knownMetric) missing(p *part, minute int64) (wanted []*state.Series, _ 
 		wanted = append(wanted, byID[id])
 	}
 
-	// Other nodes may have changed the metadata, so it is repeated each minute. Senders that disagree get only a few commands in that time.
-	const mostEachMinute = 4
+	// Other nodes may have changed the metadata, so it is declared again every minute. The limit keeps senders with conflicting
+	// metadata from flooding the log.
+	const maxPerMinute = 4
 	if m.minute != minute {
 		m.metadata = nil
 		m.described = 0
 		m.minute = minute
 	}
 
-	if m.described >= mostEachMinute || proto.Equal(m.metadata, p.metadata) {
+	if m.described >= maxPerMinute || proto.Equal(m.metadata, p.metadata) {
 		return wanted, nil
 	}
 	return wanted, p.metadata
 }
 
-// add notes a command that was executed in an epoch, and returns the memory for that in bytes.
-func (m *knownMetric) add(q *state.Declare, epoch uint64, refused map[uint64]string) (size int) {
+// add records a command that was executed in epoch, and returns the added memory in bytes.
+func (m *knownMetric) add(req *state.Declare, epoch uint64, rejected map[uint64]string) (size int) {
 	const seriesCost = 56
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -265,14 +266,14 @@ func (m *knownMetric) add(q *state.Declare, epoch uint64, refused map[uint64]str
 		m.metadata = nil
 	}
 
-	if metadata := q.Entry.Metadata; metadata != nil {
+	if metadata := req.Entry.Metadata; metadata != nil {
 		size = metadata.SizeVT() - m.metadata.SizeVT()
 		m.metadata = metadata
 		m.described++
 	}
 
-	for _, s := range q.Series {
-		if refused[s.Id] != "" {
+	for _, s := range req.Series {
+		if rejected[s.Id] != "" {
 			continue
 		}
 
@@ -290,7 +291,8 @@ func (m *knownMetric) add(q *state.Declare, epoch uint64, refused map[uint64]str
 	return size
 }
 
-// isFirstInMinute reports whether the last sample of a series that was kept is from another minute, or is the same one again.
+// isFirstInMinute reports whether load shedding should keep a sample: either the last kept sample is from a different minute, or
+// this is a retry of it.
 func (m *knownMetric) isFirstInMinute(id uint64, t int64) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -11,15 +11,15 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
 )
 
-// maxMetrics is for one database. Nodes that add metrics at the same time can exceed it.
+// maxMetrics limits the metrics per database. Nodes that add metrics concurrently can exceed it.
 const maxMetrics = 20_000
 
 const errTooManyMetrics = "the database has 20,000 metrics already: delete some, or use another database"
 
-// namesFor is how long a node counts with the names that it has read.
-const namesFor = 10 * time.Second
+// namesTTL is how long a node caches the metric names of a database.
+const namesTTL = 10 * time.Second
 
-// names counts the metrics of the databases that have recently been asked about. It is safe for concurrent use.
+// names caches the metric names of recently used databases to enforce maxMetrics. It is safe for concurrent use.
 type names struct {
 	store *store.Store
 
@@ -28,8 +28,8 @@ type names struct {
 }
 
 type nameSet struct {
-	// turn is full while a request uses hashes.
-	turn   chan struct{}
+	// lock guards hashes. It is a channel so that waiting can be canceled.
+	lock   chan struct{}
 	since  time.Time
 	hashes map[uint64]bool // nil until they are read
 }
@@ -40,27 +40,27 @@ func (n *names) setOf(d database.Database) *nameSet {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 
-	if set := n.byID[string(d.ID)]; set != nil && time.Since(set.since) < namesFor {
+	if set := n.byID[string(d.ID)]; set != nil && time.Since(set.since) < namesTTL {
 		return set
 	}
 
 	for id, set := range n.byID {
-		if time.Since(set.since) >= namesFor {
+		if time.Since(set.since) >= namesTTL {
 			delete(n.byID, id)
 		}
 	}
 
-	set := &nameSet{turn: make(chan struct{}, 1), since: time.Now()}
+	set := &nameSet{lock: make(chan struct{}, 1), since: time.Now()}
 	n.byID[string(d.ID)] = set
 	return set
 }
 
-// admit reports whether a database has a metric, or room for it. Names with only metadata leave half of the room for samples.
+// admit reports whether the metric exists or may be created. Metrics with only metadata are admitted up to half of the limit.
 func (n *names) admit(ctx context.Context, d database.Database, name string, isOnlyMetadata bool) (bool, error) {
 	set := n.setOf(d)
 	select {
-	case set.turn <- struct{}{}:
-		defer func() { <-set.turn }()
+	case set.lock <- struct{}{}:
+		defer func() { <-set.lock }()
 	case <-ctx.Done():
 		return false, ctx.Err()
 	}
