@@ -3,6 +3,7 @@ package node
 import (
 	"bytes"
 	"context"
+	"log/slog"
 	"runtime"
 	"time"
 
@@ -10,28 +11,46 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/node/growth"
+	"github.com/holdfastdb/holdfast/storage"
+	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
 const (
+	// growthEvery is the interval between measurements of a shard.
 	growthEvery = 10 * time.Second
-	// weighBytes is how much of a shard is read between two pauses.
+	// weighBytes is how many bytes of a shard are scanned between two pauses.
 	weighBytes = 1 << 20
 )
 
-// watched is a shard that this node leads.
-type watched struct {
-	growth.History
-	at   time.Time     // of the last measurement
-	busy time.Duration // total until then
+// autoSplitter measures the shards that this node leads and splits them when package growth says so. It runs in one goroutine.
+type autoSplitter struct {
+	ctx            context.Context // the node's lifetime
+	log            *slog.Logger
+	state          func(group uint32) *storage.Shard
+	types          *fsm.Registry
+	replicas       func() map[uint32]*localReplica
+	recorded       topologyFunc
+	awaitTopology  func(ctx context.Context, done func() bool) error
+	catalogView    func() kv.View
+	commandAndWait func(context.Context, ...fsm.Call) error
+	diskOf         func(nodeID string) (alive, full bool)
+	nodeStatus     statusFunc
 }
 
-// growthLoop measures the shards that this node leads, and splits them as package growth decides.
-func (n *Node) growthLoop() {
-	var before map[*member]watched
-	for sleep.Jittered(n.ctx, growthEvery) == nil {
-		led := make(map[*member]watched)
-		for id, m := range n.members() {
-			t := n.recorded.Load()
+// shardLoad is the load history of a shard that this node leads.
+type shardLoad struct {
+	growth.History
+	measuredAt time.Time
+	busy       time.Duration // the shard's total busy time at measuredAt
+}
+
+// run measures and splits shards until the node stops.
+func (a *autoSplitter) run() {
+	var before map[*localReplica]shardLoad
+	for sleep.Jittered(a.ctx, growthEvery) == nil {
+		led := make(map[*localReplica]shardLoad)
+		for id, m := range a.replicas() {
+			t := a.recorded()
 			if t == nil || !m.IsLeader() {
 				continue
 			}
@@ -41,110 +60,126 @@ func (n *Node) growthLoop() {
 				continue
 			}
 
-			w, now, busy := before[m], time.Now(), m.Busy()
-			w.Observe(&s, now.Sub(w.at), busy-w.busy, m.TakeSamples())
-			w.at = now
-			w.busy = busy
+			load := before[m]
+			now := time.Now()
+			busy := m.Busy()
+			load.Observe(&s, now.Sub(load.measuredAt), busy-load.busy, m.TakeSamples())
+			load.measuredAt = now
+			load.busy = busy
 
-			if err := n.grow(t, &s, &w.History); err != nil && n.ctx.Err() == nil {
-				n.log.Info("an automatic split failed and will be tried again", "shard", id, "error", err)
-				w = watched{}
+			if err := a.splitIfNeeded(t, &s, &load.History); err != nil && a.ctx.Err() == nil {
+				a.log.Info("an automatic split failed and will be tried again", "shard", id, "error", err)
+				load = shardLoad{}
 			}
-			led[m] = w
+			led[m] = load
 		}
 		before = led
 	}
 }
 
-// grow begins a split if the shard needs one.
-func (n *Node) grow(t *catalog.Topology, s *catalog.Shard, h *growth.History) error {
-	size, err := n.state.Shard(s.ID).Size()
+// splitIfNeeded begins a split if the shard needs one.
+func (a *autoSplitter) splitIfNeeded(t *catalog.Topology, s *catalog.Shard, h *growth.History) error {
+	size, err := a.state(s.ID).Size()
 	if err != nil {
 		return err
 	}
 
 	overloaded := h.Overloaded(t, runtime.GOMAXPROCS(0))
-	if (!overloaded && !h.ShouldWeigh(t, size)) || !n.mayGrow(s, size) {
+	candidate := overloaded || h.ShouldWeigh(t, size)
+	if !candidate || !a.maySplit(s, size) {
 		return nil
 	}
 
 	reason := "its load is high in both halves"
 	if !overloaded {
-		w, err := n.weight(s)
+		w, err := a.weigh(s)
 		if err != nil {
 			return err
 		}
 
-		if !w.Oversized(n.recorded.Load()) {
-			n.log.Info("a large shard stays whole: its rows are below the size limit, or mostly in one half",
+		if !w.Oversized(a.recorded()) {
+			a.log.Info("a large shard stays whole: its rows are below the size limit, or mostly in one half",
 				"shard", s.ID, "disk_bytes", size, "lower_bytes", w.Lower, "upper_bytes", w.Upper)
 			h.Postpone(t, size)
 			return nil
 		}
 
-		if !n.mayGrow(s, size) { // weighing can take minutes
+		if !a.maySplit(s, size) { // weighing can take minutes
 			return nil
 		}
 		reason = "it has reached the size limit"
 	}
 
-	ctx, cancel := context.WithTimeout(n.ctx, changeTimeout)
+	ctx, cancel := context.WithTimeout(a.ctx, changeTimeout)
 	defer cancel()
 
-	if err := n.commandAndWait(ctx, catalog.Call(catalog.OpBeginSplit, catalog.BeginSplit{Shard: s.ID, Epoch: s.Epoch, Reason: reason})); err != nil {
+	begin := catalog.Call(catalog.OpBeginSplit, catalog.BeginSplit{Shard: s.ID, Epoch: s.Epoch, Reason: reason})
+	if err := a.commandAndWait(ctx, begin); err != nil {
 		return err
 	}
 
-	n.log.Info("began to split a shard", "shard", s.ID, "reason", reason)
-	return n.awaitTopology(ctx, func() bool { // the next decision must know of this split
-		now, _ := shardOf(n.recorded.Load(), s.ID)
+	a.log.Info("began to split a shard", "shard", s.ID, "reason", reason)
+	return a.awaitTopology(ctx, func() bool { // the next decision must know of this split
+		now, _ := shardOf(a.recorded(), s.ID)
 		return now.Epoch > s.Epoch
 	})
 }
 
-func (n *Node) mayGrow(s *catalog.Shard, size uint64) bool {
-	if n.state.Shard(s.ID).Moving() {
+// maySplit reports whether the cluster is in a state to split a shard of size bytes now.
+func (a *autoSplitter) maySplit(s *catalog.Shard, size uint64) bool {
+	if a.state(s.ID).Moving() {
 		return false
 	}
 
-	view := n.CatalogView()
+	view := a.catalogView()
 	defer view.Close()
 
 	restore, err := fsm.ReadRestore(view)
-	return err == nil && restore.Phase == fsm.Idle && growth.Allowed(n.recorded.Load(), s, func(node string) bool {
-		alive, full := n.diskOf(node)
+	if err != nil {
+		return false
+	}
+	if restore.Phase != fsm.Idle {
+		return false
+	}
+
+	healthy := func(node string) bool {
+		alive, full := a.diskOf(node)
 		return alive && !full
-	}) && n.haveRoom(s, size)
+	}
+	return growth.Allowed(a.recorded(), s, healthy) && a.replicasHaveSpace(s, size)
 }
 
-// haveRoom reports whether all nodes of a shard answer and can store size more bytes.
-func (n *Node) haveRoom(s *catalog.Shard, size uint64) bool {
-	ctx, cancel := context.WithTimeout(n.ctx, changeTimeout)
+// replicasHaveSpace reports whether all nodes of a shard respond and can store size more bytes.
+func (a *autoSplitter) replicasHaveSpace(s *catalog.Shard, size uint64) bool {
+	ctx, cancel := context.WithTimeout(a.ctx, changeTimeout)
 	defer cancel()
 
 	for _, r := range s.Replicas {
-		status, err := n.nodeStatus(ctx, r.Node, s.ID)
-		if err != nil || (status.DiskSpare != nil && *status.DiskSpare < size) {
+		status, err := a.nodeStatus(ctx, r.Node, s.ID)
+		if err != nil {
+			return false
+		}
+		if status.DiskSpare != nil && *status.DiskSpare < size {
 			return false
 		}
 	}
 	return true
 }
 
-// weight adds up a shard's rows until they justify a split. It pauses most of the time.
-func (n *Node) weight(s *catalog.Shard) (w growth.Weight, err error) {
-	for from := []byte{}; from != nil && err == nil && !w.Oversized(n.recorded.Load()); {
+// weigh adds up the sizes of a shard's rows until they justify a split. To limit its load, it sleeps three times as long as it scans.
+func (a *autoSplitter) weigh(s *catalog.Shard) (w growth.Weight, err error) {
+	for from := []byte{}; from != nil && err == nil && !w.Oversized(a.recorded()); {
 		begin := time.Now()
-		if from, err = n.weigh(s, from, &w); err == nil {
-			err = sleep.Jittered(n.ctx, max(3*time.Since(begin), time.Millisecond))
+		if from, err = a.weighBatch(s, from, &w); err == nil {
+			err = sleep.Jittered(a.ctx, max(3*time.Since(begin), time.Millisecond))
 		}
 	}
 	return w, err
 }
 
-// weigh adds some rows to w. It returns the next key, or nil at the end.
-func (n *Node) weigh(s *catalog.Shard, from []byte, w *growth.Weight) (next []byte, err error) {
-	view := n.state.Shard(s.ID).View()
+// weighBatch adds about weighBytes of rows to w, starting at from. It returns the next key, or nil at the end of the shard.
+func (a *autoSplitter) weighBatch(s *catalog.Shard, from []byte, w *growth.Weight) (next []byte, err error) {
+	view := a.state(s.ID).View()
 	defer view.Close()
 
 	var read uint64
@@ -157,7 +192,7 @@ func (n *Node) weigh(s *catalog.Shard, from []byte, w *growth.Weight) (next []by
 		size := uint64(len(key) + len(value))
 		read += size
 
-		switch stays, _, moves := n.shardReg.Divide(s.Middle(), key, value); {
+		switch stays, _, moves := a.types.Divide(s.Middle(), key, value); {
 		case !moves:
 			w.Lower += size
 		case !stays:

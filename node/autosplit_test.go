@@ -27,19 +27,19 @@ func TestALargeShardSplitsByItselfOnce(t *testing.T) {
 			view, err := g.View()
 			c.must(err)
 			c.must(view.Close())
-			c.must(m.state.Shard(1).Compact(ctx))
+			c.must(m.stores.state.Shard(1).Compact(ctx))
 		}
 		time.Sleep(10 * time.Minute)
 		c.awaitShards(2)
 
 		var h growth.History
-		after := n.recorded.Load()
+		after := n.topology.recorded()
 		for range 2 {
 			h.Observe(&after.Shards[0], time.Hour, 0, nil)
 		}
 		time.Sleep(time.Second) // for the rows to move
-		c.must(n.grow(after, &after.Shards[0], &h))
-		if got := n.recorded.Load().Shards[0]; got.Epoch != after.Shards[0].Epoch || h.ShouldWeigh(after, counterKeys*rowBytes) {
+		c.must(newAutoSplitter(n.Node).splitIfNeeded(after, &after.Shards[0], &h))
+		if got := n.topology.recorded().Shards[0]; got.Epoch != after.Shards[0].Epoch || h.ShouldWeigh(after, counterKeys*rowBytes) {
 			t.Errorf("got %+v, %+v, want a half that was weighed and stays whole", got, h)
 		}
 	})
@@ -65,7 +65,7 @@ func TestAnAutomaticSplitNeedsRoomOnEveryNode(t *testing.T) {
 				m.disk.TestingSetDiskUsage(vfs.DiskUsage{TotalBytes: 1 << 40, AvailBytes: diskReserve + spare})
 				time.Sleep(10 * time.Second)
 				leader, _ := c.roles()
-				if got, want := leader.mayGrow(&leader.recorded.Load().Shards[0], size), spare == size; got != want {
+				if got, want := newAutoSplitter(leader.Node).maySplit(&leader.topology.recorded().Shards[0], size), spare == size; got != want {
 					t.Errorf("%s has %d spare bytes: got %t, want %t", m.ip, spare, got, want)
 				}
 			}

@@ -2,77 +2,139 @@ package node
 
 import (
 	"context"
-	"encoding/binary"
-	"errors"
+	"log/slog"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 )
 
-// Shard time comes from the clocks of leaders, so a node whose clock is wrong should not become a leader. Nodes compare
-// their wall clocks with each other; there is no external time source.
+// Shard time comes from the leaders' clocks, so a node whose clock is wrong should not lead. There is no external time source: nodes
+// compare their wall clocks with each other, and the majority is taken to be correct.
+//
+// Clocks are compared by their origin: the time that a clock would have shown when this process started, which is a reading minus the
+// monotonic time elapsed since the start. An origin stays constant until the clock is stepped, so readings of any age are comparable.
 
 const (
 	// maxClockOffset is how far a leader's clock may differ from the others'.
 	maxClockOffset = 500 * time.Millisecond
 	clockEvery     = 5 * time.Second
-	// clockSoon replaces clockEvery while a node has too few others to compare with, for example after its start. It
-	// should know whether its clock is right before it is elected.
+	// clockSoon replaces clockEvery while too few peers respond, for example right after the start. A node should know
+	// whether its clock is correct before it is elected.
 	clockSoon = 500 * time.Millisecond
-	// clockSample is how many other nodes are asked as long as they all agree with this one.
+	// clockSample is how many peers are asked, as long as they all agree with this node.
 	clockSample = 8
 )
 
-// clockLoop regularly compares this node's clock with those of the other nodes and decides whether it is right.
-func (n *Node) clockLoop() {
+// localClock is this node's wall clock together with its known error. It is safe for concurrent use.
+type localClock struct {
+	wall    func() time.Time
+	started time.Time // for its monotonic reading
+
+	// The result of the last conclusive comparison with the peers, in nanoseconds.
+	lastCorrection atomic.Int64
+	lastOrigin     atomic.Int64
+}
+
+func newLocalClock(wall func() time.Time) *localClock {
+	c := &localClock{wall: wall, started: time.Now()}
+	c.lastOrigin.Store(c.origin())
+	return c
+}
+
+// origin returns the clock's origin in Unix nanoseconds.
+func (c *localClock) origin() int64 { return c.wall().UnixNano() - int64(time.Since(c.started)) }
+
+// correction returns what must be added to the wall clock to get the correct time, or 0 if the error is within maxClockOffset. It
+// adjusts the result of the last comparison by how far the clock has been stepped since.
+func (c *localClock) correction() time.Duration {
+	stepped := c.origin() - c.lastOrigin.Load()
+	ahead := time.Duration(c.lastCorrection.Load() - stepped)
+	if ahead.Abs() <= maxClockOffset {
+		return 0
+	}
+	return ahead
+}
+
+// wrong reports whether the clock is off by more than maxClockOffset, as far as this node can tell.
+func (c *localClock) wrong() bool { return c.correction() != 0 }
+
+// now returns the corrected time.
+func (c *localClock) now() time.Time { return c.wall().Add(c.correction()) }
+
+// clockMonitor compares the local clock with the peers' clocks and updates its correction. It is safe for concurrent use.
+type clockMonitor struct {
+	ctx      context.Context // the node's lifetime
+	log      *slog.Logger
+	self     string // node ID
+	clock    *localClock
+	topology topologyFunc
+	alive    func(nodeID string) bool
+	// ping makes a round trip to a peer, after which peerTime returns an estimate of the peer's current time.
+	ping     func(ctx context.Context, nodeID string) error
+	peerTime func(nodeID string) (time.Time, bool)
+	// load and store persist the correction.
+	load  func() (time.Duration, error)
+	store func(time.Duration) error
+
+	compared wakeup // wakes persistLoop
+	// medianOffset is how far the local clock was ahead of the peers' median at the last comparison; nil before the first.
+	medianOffset atomic.Pointer[time.Duration]
+	// confirmedOrigin is the latest origin that both the local clock and a peer's have reached; nil if there is none yet.
+	confirmedOrigin atomic.Pointer[int64]
+	// disputed is set while clocks differ and no majority agrees on the time.
+	disputed atomic.Bool
+}
+
+// run compares clocks periodically until the node stops.
+func (m *clockMonitor) run() {
 	ticks := time.NewTimer(0)
 	defer ticks.Stop()
 
-	said := false
+	wasWrong := false
 	for {
 		select {
-		case <-n.ctx.Done():
+		case <-m.ctx.Done():
 			return
 		case <-ticks.C:
 		}
 
-		others := n.readClocks()
-		drift := n.clockDrift()
+		others := m.samplePeers()
+		origin := m.clock.origin()
 		offsets := make([]time.Duration, len(others))
 		for i, at := range others {
-			offsets[i] = aheadOf(at, drift)
+			offsets[i] = aheadOf(at, origin)
 		}
 
 		if len(offsets) > 0 {
 			slices.Sort(offsets)
-			n.clockOffset.Store(new(-offsets[len(offsets)/2]))
+			m.medianOffset.Store(new(-offsets[len(offsets)/2]))
 		}
 
-		n.vouch(others)
+		m.confirm(others)
 		ahead, known := clockError(offsets)
-		n.clockDisputed.Store(!known && len(offsets) > 0)
+		m.disputed.Store(!known && len(offsets) > 0)
 
-		t := n.topology.Load()
-		if known || (t != nil && len(t.Nodes) == 1) { // otherwise the previous result stays valid
-			n.clockBase.Store(drift)
-			n.clockAhead.Store(int64(ahead))
-			select {
-			case n.clockNews <- struct{}{}:
-			default:
-			}
+		t := m.topology()
+		alone := t != nil && len(t.Nodes) == 1
+		if known || alone { // otherwise the previous result stays valid
+			m.clock.lastOrigin.Store(origin)
+			m.clock.lastCorrection.Store(int64(ahead))
+			m.compared.signal()
 		}
 
-		switch wrong := n.clockWrong(); {
-		case !said && wrong:
-			n.log.Error("this node's clock differs from that of most others: it hands over leadership until the clock is corrected", "offset", -n.rightTimeAhead())
-		case said && !wrong:
-			n.log.Info("this node's clock is right again")
+		switch wrong := m.clock.wrong(); {
+		case !wasWrong && wrong:
+			m.log.Error("this node's clock differs from that of most others: it hands over leadership until the clock is corrected",
+				"offset", -m.clock.correction())
+		case wasWrong && !wrong:
+			m.log.Info("this node's clock is right again")
 		}
 
-		said = n.clockWrong()
+		wasWrong = m.clock.wrong()
 		if t == nil || len(offsets) < min(2, len(t.Nodes)-1) {
 			ticks.Reset(clockSoon)
 		} else {
@@ -81,116 +143,103 @@ func (n *Node) clockLoop() {
 	}
 }
 
-// vouch records the latest time that this node and another one agree has been reached. clocks are results of clockOf.
-func (n *Node) vouch(clocks []time.Time) {
+// confirm records the latest time that both this node and a peer have reached, given the peers' origins. A node without peers confirms
+// its own clock.
+func (m *clockMonitor) confirm(origins []time.Time) {
 	switch {
-	case len(clocks) > 0:
-		n.vouched.Store(new(min(n.clockDrift(), slices.MaxFunc(clocks, time.Time.Compare).UnixNano())))
-	case n.topology.Load() != nil && len(n.otherMembers()) == 0:
-		n.vouched.Store(new(n.clockDrift()))
+	case len(origins) > 0:
+		m.confirmedOrigin.Store(new(min(m.clock.origin(), slices.MaxFunc(origins, time.Time.Compare).UnixNano())))
+	case m.topology() != nil && len(otherMembers(m.topology(), m.self)) == 0:
+		m.confirmedOrigin.Store(new(m.clock.origin()))
 	}
 }
 
-// otherMembers returns the ids of the other nodes that have joined and were not removed.
-func (n *Node) otherMembers() (ids []string) {
-	if t := n.topology.Load(); t != nil {
-		for _, node := range t.Nodes {
-			if node.ID != n.ID() && (node.State == catalog.Active || node.State == catalog.Draining) {
-				ids = append(ids, node.ID)
-			}
-		}
-	}
-	return ids
-}
-
-// vouchedTime implements shard.Config.Vouched. The time goes on with the monotonic clock while other nodes are away.
-func (n *Node) vouchedTime(ask bool) (time.Time, bool) {
-	began := n.vouched.Load()
-	if ask && (began == nil || aheadOf(time.Unix(0, *began), n.clockDrift()).Abs() > maxClockOffset) {
-		n.vouch(n.askClocks(n.otherMembers())) // gossip may not have found them yet
-		began = n.vouched.Load()
+// confirmedTime implements shard.Config.Vouched. While the peers are down, the confirmed time advances with the monotonic clock.
+func (m *clockMonitor) confirmedTime(ask bool) (time.Time, bool) {
+	origin := m.confirmedOrigin.Load()
+	if ask && (origin == nil || aheadOf(time.Unix(0, *origin), m.clock.origin()).Abs() > maxClockOffset) {
+		m.confirm(m.readOrigins(otherMembers(m.topology(), m.self))) // gossip may not have found them yet
+		origin = m.confirmedOrigin.Load()
 	}
 
-	if began == nil {
+	if origin == nil {
 		return time.Time{}, false
 	}
-	return time.Unix(0, *began).Add(time.Since(n.started)), true
+	return time.Unix(0, *origin).Add(time.Since(m.clock.started)), true
 }
 
-// readClocks asks live nodes for their clocks. It returns what each clock showed when this process started, see
-// clockOf: on a slow network a reading may be old, and this node's clock may have been set since.
-func (n *Node) readClocks() []time.Time {
-	t := n.topology.Load()
+// samplePeers returns the origins of the clocks of live peers.
+func (m *clockMonitor) samplePeers() []time.Time {
+	t := m.topology()
 	if t == nil {
 		return nil
 	}
 
-	// Each node begins with its successors by id, so that all are asked equally often, on the same connections.
-	self := slices.IndexFunc(t.Nodes, func(node catalog.Node) bool { return node.ID == n.ID() })
+	// Each node starts with its successors in ID order. That spreads the load evenly and reuses the same connections.
+	self := slices.IndexFunc(t.Nodes, func(node catalog.Node) bool { return node.ID == m.self })
 	var others []string
 	for i := range t.Nodes {
-		if id := t.Nodes[(self+1+i)%len(t.Nodes)].ID; id != n.ID() && n.alive(id) {
+		if id := t.Nodes[(self+1+i)%len(t.Nodes)].ID; id != m.self && m.alive(id) {
 			others = append(others, id)
 		}
 	}
-	return sampleClocks(others, n.clockDrift(), n.askClocks)
+	return sampleClocks(others, m.clock.origin(), m.readOrigins)
 }
 
-// sampleClocks reads the clocks of the first clockSample nodes. It reads the rest too if one of them differs from a
-// clock with the given drift, or if at most half of them answer. So a sample never decides that a clock is wrong.
-func sampleClocks(nodes []string, drift int64, ask func(nodes []string) []time.Time) []time.Time {
+// sampleClocks reads the clocks of the first clockSample nodes. It also reads the rest if one of those differs from the local origin, or
+// if at most half of them respond, so a sample alone never declares a clock wrong.
+func sampleClocks(nodes []string, origin int64, ask func(nodes []string) []time.Time) []time.Time {
 	if len(nodes) <= clockSample {
 		return ask(nodes)
 	}
 
 	clocks := ask(nodes[:clockSample])
-	differs := func(at time.Time) bool { return aheadOf(at, drift).Abs() > maxClockOffset }
+	differs := func(at time.Time) bool { return aheadOf(at, origin).Abs() > maxClockOffset }
 	if len(clocks) <= clockSample/2 || slices.ContainsFunc(clocks, differs) {
 		clocks = append(clocks, ask(nodes[clockSample:])...)
 	}
 	return clocks
 }
 
-// askClocks returns the clocks of the nodes that answer.
-func (n *Node) askClocks(nodes []string) []time.Time {
-	ctx, cancel := context.WithTimeout(n.ctx, time.Second)
+// readOrigins pings nodes concurrently and returns the origins of those that respond.
+func (m *clockMonitor) readOrigins(nodes []string) []time.Time {
+	ctx, cancel := context.WithTimeout(m.ctx, time.Second)
 	defer cancel()
 
 	var mu sync.Mutex
-	var asked sync.WaitGroup
-	var clocks []time.Time
+	var pings sync.WaitGroup
+	var origins []time.Time
 	for _, id := range nodes {
-		asked.Go(func() {
-			if _, err := n.net.ConfirmTerms(ctx, id, nil); err != nil {
+		pings.Go(func() {
+			if err := m.ping(ctx, id); err != nil {
 				return
 			}
 
-			if at, ok := n.clockOf(id); ok {
+			if at, ok := m.originOf(id); ok {
 				mu.Lock()
-				clocks = append(clocks, at)
+				origins = append(origins, at)
 				mu.Unlock()
 			}
 		})
 	}
-	asked.Wait()
-	return clocks
+	pings.Wait()
+	return origins
 }
 
-// clockOf returns what another node's clock showed when this process started, computed from its last reading.
-func (n *Node) clockOf(nodeID string) (time.Time, bool) {
-	at, ok := n.net.Clock(nodeID)
-	return at.Add(-time.Since(n.started)), ok
+// originOf returns the origin of a peer's clock, based on its last reading.
+func (m *clockMonitor) originOf(nodeID string) (time.Time, bool) {
+	at, ok := m.peerTime(nodeID)
+	return at.Add(-time.Since(m.clock.started)), ok
 }
 
-// aheadOf returns how far a clock, as returned by clockOf, is ahead of a clock with the given clockDrift.
-func aheadOf(began time.Time, drift int64) time.Duration {
-	return time.Duration(began.UnixNano() - drift)
+// aheadOf returns how far the clock with origin peer is ahead of the clock with origin local.
+func aheadOf(peer time.Time, local int64) time.Duration {
+	return time.Duration(peer.UnixNano() - local)
 }
 
-// clockError decides whether this node's clock is right, given how far the others are ahead of it. The clock is wrong
-// if a majority of all nodes agree with each other but not with it. Then ahead is how far the right time is ahead of
-// it, otherwise 0. If no majority agrees, known is false and the previous result stays valid. The node with the median
-// clock never finds it wrong, because every majority that agrees lies around the median.
+// clockError decides whether the local clock is correct, given how far each peer's clock is ahead of it. The clock is wrong if a
+// majority of all nodes agree with each other but not with it; ahead is then the correction, and otherwise 0. known is false if no
+// majority agrees. The node with the median clock never finds its clock wrong, because every majority includes the median.
 func clockError(others []time.Duration) (ahead time.Duration, known bool) {
 	most := 0
 	for _, a := range others {
@@ -218,128 +267,84 @@ func clockError(others []time.Duration) (ahead time.Duration, known bool) {
 	return ahead, true
 }
 
-// WallClock returns the time of this node's clock.
+// peerClockOK reports whether a peer responds and its clock is correct, as far as this node can tell.
+func (m *clockMonitor) peerClockOK(ctx context.Context, nodeID string) bool {
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+
+	if err := m.ping(ctx, nodeID); err != nil {
+		return false
+	}
+
+	origin, ok := m.originOf(nodeID)
+	return !ok || (aheadOf(origin, m.clock.origin())-m.clock.correction()).Abs() <= maxClockOffset
+}
+
+// The correction is persisted so that it survives a restart. After a power failure of all nodes, the first two that come back may form
+// a quorum of a shard, but cannot tell which of their clocks is correct. The node whose clock was wrong before must not lead until a
+// third node is up. If its clock has been fixed in the meantime, it finds out as soon as it agrees with a peer.
+
+// persistTolerance is how far the correction may differ from the stored one before it is stored again. It is a small fraction of
+// maxClockOffset, because the correction also decides which peers are fit to lead.
+const persistTolerance = maxClockOffset / 10
+
+// persistLoop stores the correction whenever it differs from the stored one; a node whose clock was never wrong stores nothing. It has
+// its own goroutine because the disk may stall. A failed write is only logged, since the next comparison retries it.
+func (m *clockMonitor) persistLoop(stored time.Duration) {
+	failing := false
+	for {
+		select {
+		case <-m.ctx.Done():
+			return
+		case <-m.compared:
+		}
+
+		ahead := m.clock.correction()
+		sameVerdict := (ahead == 0) == (stored == 0)
+		if sameVerdict && (ahead-stored).Abs() <= persistTolerance {
+			continue
+		}
+
+		err := m.store(ahead)
+		if err == nil {
+			stored = ahead
+		} else if !failing {
+			m.log.Warn("could not store the verdict about this node's clock", "error", err)
+		}
+		failing = err != nil
+	}
+}
+
+// restore loads the correction that an earlier run of this node stored, applies it, and returns it for persistLoop.
+func (m *clockMonitor) restore() (stored time.Duration) {
+	ahead, err := m.load()
+	if err != nil { // continue like a node that has never compared clocks
+		m.log.Warn("could not read the stored verdict about this node's clock", "error", err)
+		return -1 // not a valid correction, so persistLoop overwrites the file
+	}
+
+	m.clock.lastCorrection.Store(int64(ahead))
+	return ahead
+}
+
+// WallClock returns the uncorrected time of this node's clock.
 func (n *Node) WallClock() time.Time { return n.cfg.Clock() }
 
 // ClockOffset returns how far this node's clock is ahead of the median of the others. It returns false before the first
 // comparison.
 func (n *Node) ClockOffset() (time.Duration, bool) {
-	if offset := n.clockOffset.Load(); offset != nil {
+	if offset := n.clockMonitor.medianOffset.Load(); offset != nil {
 		return *offset, true
 	}
 	return 0, false
 }
 
-// clockWrong reports whether the clock was wrong at the last comparison or has been set wrong since, as far as this
-// node can tell.
-func (n *Node) clockWrong() bool { return n.rightTimeAhead() != 0 }
-
-// rightTimeAhead returns how far the right time is ahead of this node's clock, or 0 if the clock is right. It corrects
-// the result of the last comparison by how much the clock was set since.
-func (n *Node) rightTimeAhead() time.Duration {
-	set := n.clockDrift() - n.clockBase.Load()
-	ahead := time.Duration(n.clockAhead.Load() - set)
-	if ahead.Abs() <= maxClockOffset {
-		return 0
-	}
-	return ahead
-}
-
-// clockDrift returns what the wall clock would have shown when this process started, in nanoseconds since 1970. It
-// changes only when the clock is set.
-func (n *Node) clockDrift() int64 { return n.cfg.Clock().UnixNano() - int64(time.Since(n.started)) }
-
-// clockFits reports whether another node's clock is right, as far as this node can tell.
-func (n *Node) clockFits(ctx context.Context, nodeID string) bool {
-	ctx, cancel := context.WithTimeout(ctx, time.Second)
-	defer cancel()
-
-	if _, err := n.net.ConfirmTerms(ctx, nodeID, nil); err != nil {
-		return false
-	}
-
-	began, ok := n.clockOf(nodeID)
-	return !ok || (aheadOf(began, n.clockDrift())-n.rightTimeAhead()).Abs() <= maxClockOffset
-}
-
-// Now returns the time from which deadlines in a group are computed: this node's clock, corrected if it is wrong, or
-// the latest known time of the group if that is later. With a clock that is behind, deadlines could otherwise have
-// passed in the group before they are set.
+// Now returns the time from which deadlines in a group are computed: the later of this node's corrected clock and the group's latest
+// known shard time. Otherwise a node whose clock is behind could set deadlines that have already passed in the group.
 func (n *Node) Now(group uint32) fsm.Time {
-	now := fsm.Time(n.cfg.Clock().Add(n.rightTimeAhead()).UnixMilli())
+	now := fsm.Time(n.clock.now().UnixMilli())
 	if g, ok := n.Group(group); ok {
 		return max(now, g.Applied().Time)
 	}
 	return max(now, n.router.timeOf(group))
-}
-
-// A node stores the verdict about its clock, so that it survives a restart. After all nodes lost power, the first two
-// that are back may be a majority of a shard. If their clocks differ, they cannot tell which one is right. The node
-// whose clock was wrong before must not lead until a third node is there. If its clock was corrected in the meantime,
-// the node finds out as soon as it agrees with another one.
-
-// clockKeeps is how much a verdict may differ from the stored one before it is stored again. It is a small part of
-// maxClockOffset, because the node uses the verdict to decide which other nodes are fit to lead.
-const clockKeeps = maxClockOffset / 10
-
-// clockKeeper stores each verdict that differs from the stored one. A node whose clock was never wrong stores none. It
-// runs in its own goroutine, because the disk may hang. If a write fails, it is only logged, because the next
-// comparison leads to another attempt.
-func (n *Node) clockKeeper(kept time.Duration) {
-	said := false
-	for {
-		select {
-		case <-n.ctx.Done():
-			return
-		case <-n.clockNews:
-		}
-
-		ahead := n.rightTimeAhead()
-		if (ahead-kept).Abs() <= clockKeeps && (ahead == 0) == (kept == 0) {
-			continue
-		}
-
-		err := n.dir.KeepClock(ahead)
-		if err == nil {
-			kept = ahead
-		} else if !said {
-			n.log.Warn("could not store the verdict about this node's clock", "error", err)
-		}
-		said = err != nil
-	}
-}
-
-// recallClock restores the verdict that an earlier process of this node stored, and returns it.
-func (n *Node) recallClock() (kept time.Duration) {
-	ahead, err := n.dir.KeptClock()
-	if err != nil { // continue like a node that has never compared clocks
-		n.log.Warn("could not read the stored verdict about this node's clock", "error", err)
-		return -1 // not a possible verdict, so that the next one replaces it
-	}
-
-	n.clockAhead.Store(int64(ahead))
-	return ahead
-}
-
-// callResetTime asks the leader of a group to set the group's time to its clock.
-const callResetTime = "reset-time"
-
-// ResetTime sets the time of a group to the clock of its leader, which is the id of a node.
-func (n *Node) ResetTime(ctx context.Context, leader string, group uint32) error {
-	_, err := n.net.Call(ctx, leader, callResetTime, binary.AppendUvarint(nil, uint64(group)))
-	return err
-}
-
-func (n *Node) serveResetTime(ctx context.Context, _ string, request []byte) ([]byte, error) {
-	group, _ := binary.Uvarint(request)
-	g, ok := n.Group(uint32(group))
-	switch {
-	case !ok:
-		return nil, errNoLeader
-	case n.clockWrong():
-		return nil, errors.New("the leader's clock is wrong")
-	}
-
-	n.log.Warn("an operator sets shard time to this node's clock", "group", group, "ahead", g.Status().Ahead)
-	return nil, g.ResetTime(ctx)
 }

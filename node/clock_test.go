@@ -64,22 +64,22 @@ func TestTheMedianClockIsNeverFoundWrong(t *testing.T) {
 // only one other node is alive. Correcting the clock takes effect at once.
 func TestAWrongClockStaysWrongUntilItIsSetOrCompared(t *testing.T) {
 	var skew atomic.Int64
-	n := &Node{cfg: Config{Clock: func() time.Time { return time.Now().Add(time.Duration(skew.Load())) }}, started: time.Now()}
+	clock := newLocalClock(func() time.Time { return time.Now().Add(time.Duration(skew.Load())) })
 	skew.Store(int64(-time.Hour))
-	n.clockBase.Store(n.clockDrift())
+	clock.lastOrigin.Store(clock.origin())
 
-	n.clockAhead.Store(int64(time.Hour))
-	if ahead := n.rightTimeAhead().Round(time.Second); ahead != time.Hour {
+	clock.lastCorrection.Store(int64(time.Hour))
+	if ahead := clock.correction().Round(time.Second); ahead != time.Hour {
 		t.Errorf("without a new comparison the right time is %v ahead, want 1h", ahead)
 	}
 
 	skew.Store(int64(-time.Minute))
-	if ahead := n.rightTimeAhead().Round(time.Second); ahead != time.Minute {
+	if ahead := clock.correction().Round(time.Second); ahead != time.Minute {
 		t.Errorf("with the clock set forward by 59 minutes the right time is %v ahead, want 1m", ahead)
 	}
 
 	skew.Store(0)
-	if n.clockWrong() {
+	if clock.wrong() {
 		t.Error("the clock is found wrong after it was corrected")
 	}
 }
@@ -99,8 +99,8 @@ func TestAClockThatIsSetMayBeWrong(t *testing.T) {
 
 	for set, wrong := range map[time.Duration]bool{0: false, 400 * time.Millisecond: false, time.Hour: true, -time.Hour: true} {
 		skew.Store(int64(set))
-		drift := time.Duration(n.clockDrift() - n.clockBase.Load())
-		if n.clockWrong() != wrong && (drift-set).Abs() < time.Second { // otherwise clocks were compared in between
+		drift := time.Duration(n.clock.origin() - n.clock.lastOrigin.Load())
+		if n.clock.wrong() != wrong && (drift-set).Abs() < time.Second { // otherwise clocks were compared in between
 			t.Errorf("clock set by %v: clockWrong returned %v", set, !wrong)
 		}
 		skew.Store(0)
@@ -144,13 +144,13 @@ func TestAWrongClockIsWrongAfterARestart(t *testing.T) {
 		stop(nodes...)
 
 		wrong := start(2) // alone
-		if !wrong.clockWrong() {
+		if !wrong.clock.wrong() {
 			t.Error("after the restart the node trusts its clock")
 		}
 		join = wrong.gossip.Addr() // the addresses have changed
 		other := start(0)
 		skew.Store(0)
-		eventually(t, "the clock is found right after it was corrected", func() bool { return !wrong.clockWrong() })
+		eventually(t, "the clock is found right after it was corrected", func() bool { return !wrong.clock.wrong() })
 		eventually(t, "and that is stored", func() bool { return kept() == 0 })
 		stop(wrong, other)
 	})
@@ -169,7 +169,7 @@ func TestAVerdictThatCannotBeReadIsReplaced(t *testing.T) {
 		}
 	}()
 
-	if n.clockWrong() {
+	if n.clock.wrong() {
 		t.Error("an unreadable verdict makes the clock wrong")
 	}
 

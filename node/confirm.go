@@ -11,22 +11,22 @@ import (
 	"github.com/holdfastdb/holdfast/node/shard"
 )
 
-// confirmer asks the other nodes whether they know a newer term, for the reads of all groups. It sends each node one
-// request at a time. Questions that arrive during a request share the next one.
+// confirmer checks with the other voters that a leader's term is still current, for the linearizable reads of all groups. It keeps at
+// most one request in flight per peer; term queries that arrive in the meantime are batched into the next request.
 type confirmer struct {
 	self string
 	ask  func(ctx context.Context, nodeID string, queries []raftnet.TermQuery) ([]uint64, error)
 
 	ctx  context.Context
 	stop context.CancelFunc
-	work sync.WaitGroup // busy lanes
+	work sync.WaitGroup // one goroutine per busy batcher
 
-	mu    sync.Mutex
-	lanes map[string]*confirmLane // by node
+	mu       sync.Mutex              // guards batchers and their contents
+	batchers map[string]*termBatcher // by node
 }
 
 func newConfirmer(self string, ask func(ctx context.Context, nodeID string, queries []raftnet.TermQuery) ([]uint64, error)) *confirmer {
-	c := &confirmer{self: self, ask: ask, lanes: make(map[string]*confirmLane)}
+	c := &confirmer{self: self, ask: ask, batchers: make(map[string]*termBatcher)}
 	c.ctx, c.stop = context.WithCancel(context.Background())
 	return c
 }
@@ -35,75 +35,76 @@ func newConfirmer(self string, ask func(ctx context.Context, nodeID string, quer
 func (c *confirmer) close() {
 	c.mu.Lock()
 	c.stop()
-	c.mu.Unlock() // no lane starts after this
+	c.mu.Unlock() // no goroutine starts after this
 	c.work.Wait()
 }
 
-// confirmLane holds the waiting questions for one node. Reads with the same question share it, so that the next request
-// to a silent node does not grow with the number of reads.
-type confirmLane struct {
-	busy    bool
-	queries []raftnet.TermQuery
-	places  map[raftnet.TermQuery]int // indexes of queries and askers
-	askers  [][]chan<- termAnswer
+// termBatcher holds the term queries that wait for one peer. Identical queries are merged, so that the next request to an unresponsive
+// peer does not grow with the number of reads.
+type termBatcher struct {
+	busy      bool
+	queries   []raftnet.TermQuery
+	positions map[raftnet.TermQuery]int // position in queries and waiters
+	waiters   [][]chan<- termResult
 }
 
-func (l *confirmLane) add(q raftnet.TermQuery, answer chan<- termAnswer) {
-	place, asked := l.places[q]
-	if !asked {
-		if l.places == nil {
-			l.places = make(map[raftnet.TermQuery]int)
+func (l *termBatcher) add(q raftnet.TermQuery, result chan<- termResult) {
+	i, queued := l.positions[q]
+	if !queued {
+		if l.positions == nil {
+			l.positions = make(map[raftnet.TermQuery]int)
 		}
-		place = len(l.queries)
-		l.places[q] = place
-		l.queries, l.askers = append(l.queries, q), append(l.askers, nil)
+		i = len(l.queries)
+		l.positions[q] = i
+		l.queries = append(l.queries, q)
+		l.waiters = append(l.waiters, nil)
 	}
 
-	l.askers[place] = append(l.askers[place], answer)
+	l.waiters[i] = append(l.waiters[i], result)
 }
 
-// next removes and returns all waiting questions.
-func (l *confirmLane) next() (queries []raftnet.TermQuery, askers [][]chan<- termAnswer) {
+// next removes and returns all waiting queries.
+func (l *termBatcher) next() (queries []raftnet.TermQuery, waiters [][]chan<- termResult) {
 	queries = l.queries
-	askers = l.askers
+	waiters = l.waiters
 	l.queries = nil
-	l.places = nil
-	l.askers = nil
-	return queries, askers
+	l.positions = nil
+	l.waiters = nil
+	return queries, waiters
 }
 
-type termAnswer struct {
+type termResult struct {
 	term uint64
 	err  error
 }
 
-// confirmTimeout limits the wait for one answer.
+// confirmTimeout limits one request to a peer.
 const confirmTimeout = 2 * time.Second
 
-// confirm returns nil if a majority of the voters, including this replica, know no newer term. It only accepts answers
-// to questions that were sent after it was called.
+// confirm returns nil if a majority of the voters, including this replica, are in the given term. It counts only responses to queries
+// that were sent after it was called; an earlier response could predate a new leader's election.
 func (c *confirmer) confirm(ctx context.Context, check shard.TermCheck) error {
-	answers := make(chan termAnswer, len(check.Voters))
-	asked := 0
+	results := make(chan termResult, len(check.Voters))
+	pending := 0
 	needed := len(check.Voters)/2 + 1
 	for _, voter := range check.Voters {
 		if voter == check.Self {
 			needed--
 			continue
 		}
-		asked++
-		c.enqueue(nodeOf(voter), raftnet.TermQuery{Group: check.Group, Replica: voter}, answers)
+		pending++
+		c.enqueue(nodeOf(voter), raftnet.TermQuery{Group: check.Group, Replica: voter}, results)
 	}
 
 	var failure error
 	for needed > 0 {
-		if asked < needed {
+		if pending < needed {
 			return fmt.Errorf("no majority confirms term %d of group %d: %w", check.Term, check.Group, failure)
 		}
 
 		select {
-		case a := <-answers:
-			asked--
+		case a := <-results:
+			pending--
 			switch {
 			case a.err != nil:
 				failure = a.err
@@ -120,32 +121,33 @@ func (c *confirmer) confirm(ctx context.Context, check shard.TermCheck) error {
 	return nil
 }
 
-func (c *confirmer) enqueue(node string, q raftnet.TermQuery, answer chan<- termAnswer) {
+func (c *confirmer) enqueue(node string, q raftnet.TermQuery, result chan<- termResult) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
 	if c.ctx.Err() != nil {
-		answer <- termAnswer{err: fsm.ErrClosed} // the channel has room for every voter's answer
+		result <- termResult{err: fsm.ErrClosed} // the channel has room for every voter's result
 		return
 	}
 
-	l := c.lanes[node]
+	l := c.batchers[node]
 	if l == nil {
-		l = &confirmLane{}
-		c.lanes[node] = l
+		l = &termBatcher{}
+		c.batchers[node] = l
 	}
 
-	l.add(q, answer)
+	l.add(q, result)
 	if !l.busy {
 		l.busy = true
-		c.work.Go(func() { c.run(node, l) }) // ends when no question waits; each call has a deadline
+		c.work.Go(func() { c.run(node, l) }) // ends when no query waits; each call has a deadline
 	}
 }
 
-func (c *confirmer) run(node string, l *confirmLane) {
+// run sends batches to one peer until no query is waiting.
+func (c *confirmer) run(node string, l *termBatcher) {
 	for {
 		c.mu.Lock()
-		queries, askers := l.next()
+		queries, waiters := l.next()
 		l.busy = len(queries) > 0
 		c.mu.Unlock()
 
@@ -158,12 +160,12 @@ func (c *confirmer) run(node string, l *confirmLane) {
 		cancel()
 
 		for i := range queries {
-			a := termAnswer{err: err}
+			result := termResult{err: err}
 			if err == nil {
-				a.term = terms[i]
+				result.term = terms[i]
 			}
-			for _, asker := range askers[i] {
-				asker <- a
+			for _, waiter := range waiters[i] {
+				waiter <- result
 			}
 		}
 	}

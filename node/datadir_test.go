@@ -113,7 +113,7 @@ func TestADamagedDataDirectoryIsRefusedWithAdvice(t *testing.T) {
 			n := startTestNode(t, "n1", dir, "")
 
 			eventually(t, "ready", func() bool { return n.Ready() == nil })
-			if err := n.state.Shard(catalogGroup).Compact(t.Context()); err != nil {
+			if err := n.stores.state.Shard(catalogGroup).Compact(t.Context()); err != nil {
 				t.Fatal(err)
 			}
 
@@ -184,9 +184,9 @@ func TestTheLevelOfAClusterIsStoredAndDoesNotFall(t *testing.T) {
 		t.Errorf("the identity is %s (%v), want level %d", id, err, fsm.Level)
 	}
 
-	for _, older := range []catalog.Node{n.record(), {ID: "new", Name: "new", Peer: "127.0.0.1:1"}} {
+	for _, older := range []catalog.Node{newJoiner(n).record(), {ID: "new", Name: "new", Peer: "127.0.0.1:1"}} {
 		older.Level = fsm.Level - 1
-		_, err := n.command(t.Context(), catalog.Call(catalog.OpPutNode, older))
+		_, err := n.catalog.command(t.Context(), catalog.Call(catalog.OpPutNode, older))
 		if err == nil || !strings.Contains(err.Error(), "install the version") {
 			t.Errorf("node %s: got error %v, want a refusal with advice", older.Name, err)
 		}

@@ -10,20 +10,21 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// ErrDiskHangs means that the node must stop, because a write to the Raft log takes too long.
+// ErrDiskHangs is passed to Config.OnFatal when a write to a Raft log has been stalled for too long.
 var ErrDiskHangs = errors.New("the disk of the Raft log has not finished a write")
 
 const (
 	// diskStall is how long a synced write to a Raft log may take before this node gives up leadership: its leaders
 	// send nothing (see raftnet.Config.DiskStalled) and hand over if they can.
 	diskStall = 2 * time.Second
-	// diskGone is how long it may take before the process ends. After a restart the disk may work again, and until then
-	// no other node waits for this one.
-	diskGone  = 20 * time.Second
+	// diskGone is how long such a write may take before the process exits. The disk may work again after a restart, and
+	// in the meantime no peer waits for this node.
+	diskGone = 20 * time.Second
+	// diskEvery is the interval between checks of the disk.
 	diskEvery = time.Second
 )
 
-// diskWatch reacts to a disk that hangs. The Raft library does not (hashicorp/raft #503).
+// diskWatch reacts to a stalled disk, which the Raft library does not do (hashicorp/raft #503).
 type diskWatch struct {
 	pending  func() time.Duration // age of the oldest unfinished write
 	handOver func()               // must not block
@@ -32,7 +33,7 @@ type diskWatch struct {
 }
 
 func (w diskWatch) run(ctx context.Context) {
-	// stalled counts ticks, so it leaves out the time for which the process was paused in the middle of a write.
+	// stalled counts ticks, so it excludes time during which the process was suspended in the middle of a write.
 	var stalled time.Duration
 	for sleep.For(ctx, sleep.UntilTick(diskEvery)) == nil {
 		pending := w.pending()
@@ -55,30 +56,12 @@ func (w diskWatch) run(ctx context.Context) {
 	}
 }
 
-// diskPending returns how long the oldest unfinished write to a Raft log has been running.
-func (n *Node) diskPending() time.Duration { return max(n.logs.SyncPending(), n.catLogs.SyncPending()) }
-
-func (n *Node) watchDisk() {
-	diskWatch{pending: n.diskPending, fatal: n.cfg.OnFatal, log: n.log, handOver: n.beginHandOver}.run(n.ctx)
-}
-
-func (n *Node) beginHandOver() { n.work.Go(func() { n.HandOver(n.ctx) }) }
-
-// synced is called after each synced write to a Raft log.
-func (n *Node) synced(took time.Duration) {
-	n.syncs.Observe(took)
-	n.lineage.Written()
-	if n.cfg.OnSync != nil {
-		n.cfg.OnSync(took)
-	}
-}
-
-// watchPresence stops the node if its data directory is deleted. It is separate from diskWatch, because it may hang with
-// the disk.
-func (n *Node) watchPresence() {
-	for sleep.For(n.ctx, sleep.UntilTick(diskEvery)) == nil {
-		if err := n.dir.CheckPresent(); err != nil {
-			n.cfg.OnFatal(err)
+// watchDataDir stops the node if its data directory is deleted. It is separate from diskWatch because checkPresent can block on a
+// stalled disk.
+func watchDataDir(ctx context.Context, checkPresent func() error, fatal func(error)) {
+	for sleep.For(ctx, sleep.UntilTick(diskEvery)) == nil {
+		if err := checkPresent(); err != nil {
+			fatal(err)
 			return
 		}
 	}

@@ -106,7 +106,7 @@ func TestANearlyFullDiskCostsLeadership(t *testing.T) {
 					usage:    func() (vfs.DiskUsage, error) { return vfs.DiskUsage{AvailBytes: free.Load(), TotalBytes: total}, nil },
 					full:     &full,
 					handOver: func() { handedOver++ },
-					tell:     func() { told++ },
+					announce: func() { told++ },
 					log:      slog.New(slog.DiscardHandler),
 				}.run(ctx)
 
@@ -184,9 +184,9 @@ func TestANodeWithAFullDiskGetsNoReplicas(t *testing.T) {
 // real process would be gone.
 func TestADiskThatFailsEndsTheNode(t *testing.T) {
 	for part, write := range map[string]func(n *Node) error{
-		"state":   func(n *Node) error { return n.state.Sync() },
-		"raft":    func(n *Node) error { return storeEntry(n.logs) },
-		"catalog": func(n *Node) error { return storeEntry(n.catLogs) },
+		"state":   func(n *Node) error { return n.stores.state.Sync() },
+		"raft":    func(n *Node) error { return storeEntry(n.stores.shardLogs) },
+		"catalog": func(n *Node) error { return storeEntry(n.stores.catalogLog) },
 	} {
 		t.Run(part, func(t *testing.T) {
 			breaks := &errorfs.Toggle{Injector: errorfs.InjectorFunc(func(op errorfs.Op) error {

@@ -1,5 +1,60 @@
-// Package node is one Holdfast process. It opens the storage, the transport and the Raft groups that the catalog
-// assigns to it, and forwards requests to the nodes that lead their groups.
+// Package node runs one Holdfast server. It opens the storage, the peer transport and the Raft groups that the catalog
+// assigns to it, and forwards each request to the node that leads the request's group.
 //
 // This package and its subfolders are not an API: they change without notice. Use package client.
+//
+// # Structure
+//
+// Node only owns the parts below, connects them (wire.go) and exposes their functions. A part has its own state and receives the
+// functions that it needs from other parts; no part refers to the Node.
+//
+//	stores          stores.go      the state database and the Raft logs
+//	identity        identity.go    cluster ID and join secret; stops a node that runs on the wrong data directory
+//	topologyCache   topology.go    the local copy of the cluster's nodes and shards
+//	replicaSet      replicas.go    opens and deletes this node's replicas
+//	gateway         gateway.go     batches commands into frames under this node's client ID
+//	router          router.go      sends frames and queries to the leader, with retries (also leader.go, relay.go)
+//	confirmer       confirm.go     confirms leadership with a quorum, for linearizable reads
+//	messenger       messenger.go   other calls to peers
+//	catalogClient   catalog.go     reads and changes the catalog
+//	membership      membership.go  which members are alive, and which groups have a quorum
+//	joiner          join.go        joins or creates a cluster; admission (admit.go) is the member's side
+//	reconciler      reconcile.go   brings replicas and Raft configurations in line with the catalog
+//	leaderBalancer  leadership.go  chooses leaders and transfers leadership
+//	splitter        split.go       splits on request; autoSplitter (autosplit.go) splits by size and load
+//	clockMonitor    clock.go       detects clock skew
+//	spaceMonitor    space.go       tracks free disk space; diskWatch (disk.go) detects a stalled disk
+//	readiness       readiness.go   the readiness checks
+//
+// # Why a retried write takes effect once
+//
+// A frame carries a client ID and a sequence number. SDKs set their own (internal/conn, rpc/frames); the gateway sets them for all
+// other protocols. The router resends the same frame until it has a result, and after an unknown outcome only if the frame has a
+// client ID. The leader's replica (node/shard) appends the frame to the log, and package fsm returns the recorded result for a
+// sequence number that it has already executed.
+//
+// # Why a read is linearizable
+//
+// The router sends queries only to the leader. Before the leader responds, node/shard has the confirmer check that a quorum of
+// the voters is still in the leader's term. Only term checks sent after the query arrived count, so a deposed leader cannot
+// serve stale data. This is the read index method of section 6.4 of Ongaro's Raft dissertation.
+//
+// # What happens in a split
+//
+//  1. The splitter or the autoSplitter records the split in the catalog, which assigns the child's ID.
+//  2. The reconciler on the parent's leader proposes a split entry to the parent's log.
+//  3. Each replica applies the entry (fsm, storage), which moves the upper half of the slots into a child on the same node. The
+//     replicaSet opens the child, and the topologyCache routes requests to it before the catalog lists it.
+//  4. The reconciler on the child's leader records in the catalog that the split has finished.
+//
+// # Goroutines and locks
+//
+// Open starts the background goroutines, and Close cancels Node.ctx and waits for them. Those in Node.loop (reconciler,
+// autoSplitter, catalog watchers) use replicas, so Close waits for them before it closes any replica. Those in Node.work end before
+// the storage closes. The gateway and the confirmer own their goroutines. The goroutine that opens the child of a split holds the
+// child's group lock, for which Close also waits.
+//
+// Each part's mutex guards only that part's fields. A group lock is taken before replicaSet.mu and topologyCache.mu, and
+// topologyCache.refreshing before those two mutexes as well. The gateway reads shard time while it holds its mutex, so gateway.mu comes
+// before replicaSet.mu and router.mu.
 package node

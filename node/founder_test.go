@@ -29,7 +29,7 @@ func gossiper(t *testing.T, clusterID string) *gossip.Gossip {
 
 func TestAFounderNeedsAllNodesToBeNew(t *testing.T) {
 	t.Parallel()
-	n := &Node{gossip: gossiper(t, "")}
+	n := &joiner{cfg: &Config{}, gossip: gossiper(t, "")}
 	second := gossiper(t, "").Addr()
 	with := func(third string) bool {
 		n.cfg.Join = []string{n.gossip.Addr(), second, third}

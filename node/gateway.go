@@ -2,6 +2,7 @@ package node
 
 import (
 	"context"
+	"crypto/rand"
 	"fmt"
 	"sync"
 	"time"
@@ -10,33 +11,34 @@ import (
 	"github.com/holdfastdb/holdfast/internal/tracing"
 )
 
-// gateway sends the commands of callers without a client id of their own (REST, plain gRPC, other protocols) under this
-// node's client id. Like an SDK, it packs commands that wait for the same group into frames. So they are batched, and
-// they take effect exactly once as long as the node runs.
+// gateway sends commands from clients that have no client ID of their own (REST, plain gRPC, other protocols) under this node's client
+// ID. Like an SDK, it batches the commands that wait for the same group into numbered frames, so that the state machine can
+// deduplicate retries for as long as the node runs.
 type gateway struct {
 	client [16]byte // random for each start of the node
 	send   func(ctx context.Context, group uint32, f *fsm.Frame) (fsm.FrameOutcome, error)
 	now    func(group uint32) fsm.Time
 	tracer *tracing.Tracer
 
-	mu     sync.Mutex
-	lanes  map[uint32]*lane
-	closed bool
-	ctx    context.Context
-	stop   context.CancelFunc
-	work   sync.WaitGroup
+	mu       sync.Mutex // guards batchers, their contents, and closed
+	batchers map[uint32]*frameBatcher
+	closed   bool
+
+	ctx  context.Context
+	stop context.CancelFunc
+	work sync.WaitGroup // one goroutine per frame in flight
 }
 
-// lane is the queue of one group, guarded by gateway.mu.
-type lane struct {
-	group   uint32
-	seq     uint64
-	open    map[uint64]bool // frames that were sent but not answered
-	waiting []*parcel
+// frameBatcher queues the requests for one group. It is guarded by gateway.mu.
+type frameBatcher struct {
+	group    uint32
+	seq      uint64          // of the last frame
+	inFlight map[uint64]bool // sequence numbers of the frames in flight
+	waiting  []*pendingRequest
 }
 
-// parcel holds the commands of one caller. They are sent in one frame.
-type parcel struct {
+// pendingRequest holds the commands of one call to do, which always share a frame. out and err are valid once done is closed.
+type pendingRequest struct {
 	calls   []fsm.Call
 	callers tracing.Callers
 	done    chan struct{}
@@ -45,27 +47,35 @@ type parcel struct {
 }
 
 const (
-	// gatewayFrames is how many frames of a lane may be under way. More would only make the frames smaller.
+	// gatewayFrames is how many frames per group may be in flight. More would only make the frames smaller.
 	gatewayFrames = 3
-	// gatewayQueue is how many parcels may wait in a lane.
+	// gatewayQueue is how many requests may wait per group.
 	gatewayQueue = 4096
 	// gatewayDeadline is how long a frame is retried.
 	gatewayDeadline = 10 * time.Second
+	// callOverhead estimates the encoded size of a call without its body, in bytes.
+	callOverhead = 8
 )
 
-func newGateway(client [16]byte, tracer *tracing.Tracer, now func(group uint32) fsm.Time, send func(context.Context, uint32, *fsm.Frame) (fsm.FrameOutcome, error)) *gateway {
-	ctx, stop := context.WithCancel(context.Background())
-	return &gateway{client: client, send: send, now: now, tracer: tracer, lanes: make(map[uint32]*lane), ctx: ctx, stop: stop}
+func randomID() (id [16]byte) {
+	_, _ = rand.Read(id[:]) // never fails: crypto/rand stops the process instead
+	return id
 }
 
-// do executes calls as one atomic step of the group and returns their results. If ctx ends first, the calls may still
-// be executed.
+func newGateway(client [16]byte, tracer *tracing.Tracer, now func(group uint32) fsm.Time,
+	send func(context.Context, uint32, *fsm.Frame) (fsm.FrameOutcome, error),
+) *gateway {
+	ctx, stop := context.WithCancel(context.Background())
+	return &gateway{client: client, send: send, now: now, tracer: tracer, batchers: make(map[uint32]*frameBatcher), ctx: ctx, stop: stop}
+}
+
+// do executes calls atomically in the group and returns their results. If ctx ends first, the calls may still be executed.
 func (g *gateway) do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {
 	if len(calls) > fsm.MaxOps {
 		return fsm.FrameOutcome{}, fmt.Errorf("%d operations in one request, but at most %d are allowed", len(calls), fsm.MaxOps)
 	}
 
-	p := &parcel{calls: calls, callers: g.tracer.Callers(ctx), done: make(chan struct{})}
+	p := &pendingRequest{calls: calls, callers: g.tracer.Callers(ctx), done: make(chan struct{})}
 	if err := g.enqueue(group, p); err != nil {
 		return fsm.FrameOutcome{}, err
 	}
@@ -78,7 +88,7 @@ func (g *gateway) do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.F
 	}
 }
 
-func (g *gateway) enqueue(group uint32, p *parcel) error {
+func (g *gateway) enqueue(group uint32, p *pendingRequest) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
@@ -86,10 +96,10 @@ func (g *gateway) enqueue(group uint32, p *parcel) error {
 		return fsm.ErrClosed
 	}
 
-	l := g.lanes[group]
+	l := g.batchers[group]
 	if l == nil {
-		l = &lane{group: group, open: make(map[uint64]bool)}
-		g.lanes[group] = l
+		l = &frameBatcher{group: group, inFlight: make(map[uint64]bool)}
+		g.batchers[group] = l
 	}
 
 	if len(l.waiting) >= gatewayQueue {
@@ -101,27 +111,28 @@ func (g *gateway) enqueue(group uint32, p *parcel) error {
 	return nil
 }
 
-// launch sends frames while parcels wait and further frames may be under way. The caller holds mu.
-func (g *gateway) launch(l *lane) {
-	for len(l.waiting) > 0 && len(l.open) < gatewayFrames && l.seq-l.acked() < fsm.MaxWindow-1 {
+// launch sends frames while requests are waiting and the window allows it. The caller must hold mu.
+func (g *gateway) launch(l *frameBatcher) {
+	for len(l.waiting) > 0 && len(l.inFlight) < gatewayFrames && l.seq-l.acked() < fsm.MaxWindow-1 {
 		l.seq++
-		f, parcels := l.pack(g.client, g.now(l.group)+fsm.Time(gatewayDeadline.Milliseconds()))
-		l.open[f.Seq] = true
+		f, requests := l.pack(g.client, g.now(l.group)+fsm.Time(gatewayDeadline.Milliseconds()))
+		l.inFlight[f.Seq] = true
 		g.work.Add(1)
-		go g.carry(l, f, parcels)
+		go g.sendFrame(l, f, requests)
 	}
 }
 
-// acked returns the number up to which all frames are answered.
-func (l *lane) acked() uint64 {
+// acked returns the highest sequence number up to which all frames have completed.
+func (l *frameBatcher) acked() uint64 {
 	acked := l.seq
-	for seq := range l.open {
+	for seq := range l.inFlight {
 		acked = min(acked, seq-1)
 	}
 	return acked
 }
 
-func (l *lane) pack(client [16]byte, deadline fsm.Time) (*fsm.Frame, []*parcel) {
+// pack moves as many waiting requests as fit, and at least one, into the frame with sequence number seq.
+func (l *frameBatcher) pack(client [16]byte, deadline fsm.Time) (*fsm.Frame, []*pendingRequest) {
 	f := &fsm.Frame{Client: client, Seq: l.seq, Deadline: deadline}
 	f.AckUpTo = min(l.acked(), l.seq-1)
 
@@ -129,7 +140,7 @@ func (l *lane) pack(client [16]byte, deadline fsm.Time) (*fsm.Frame, []*parcel) 
 	size := 0
 	for _, p := range l.waiting {
 		for _, c := range p.calls {
-			size += len(c.Body) + 8
+			size += len(c.Body) + callOverhead
 		}
 
 		if n > 0 && (len(f.Calls)+len(p.calls) > fsm.MaxOps || size > fsm.MaxFrameBytes) {
@@ -140,16 +151,16 @@ func (l *lane) pack(client [16]byte, deadline fsm.Time) (*fsm.Frame, []*parcel) 
 		n++
 	}
 
-	parcels := l.waiting[:n:n]
+	requests := l.waiting[:n:n]
 	l.waiting = l.waiting[n:]
-	return f, parcels
+	return f, requests
 }
 
-// carry sends one frame, which is retried until its deadline, and gives each caller its results.
-func (g *gateway) carry(l *lane, f *fsm.Frame, parcels []*parcel) {
+// sendFrame sends one frame, which is retried until its deadline, and hands each request its results.
+func (g *gateway) sendFrame(l *frameBatcher, f *fsm.Frame, requests []*pendingRequest) {
 	defer g.work.Done()
 	var callers tracing.Callers
-	for _, p := range parcels {
+	for _, p := range requests {
 		callers = append(callers, p.callers...)
 	}
 
@@ -161,7 +172,7 @@ func (g *gateway) carry(l *lane, f *fsm.Frame, parcels []*parcel) {
 	}
 
 	at := 0
-	for _, p := range parcels {
+	for _, p := range requests {
 		p.err = err
 		if err == nil {
 			p.out = out
@@ -174,18 +185,18 @@ func (g *gateway) carry(l *lane, f *fsm.Frame, parcels []*parcel) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
-	delete(l.open, f.Seq)
+	delete(l.inFlight, f.Seq)
 	if !g.closed {
 		g.launch(l)
 	}
 }
 
-// close cancels all frames and waits for their goroutines. Callers that still wait get an error.
+// close cancels all frames and waits for their goroutines. Requests that are still waiting fail.
 func (g *gateway) close() {
 	g.mu.Lock()
 	g.closed = true
 
-	for _, l := range g.lanes {
+	for _, l := range g.batchers {
 		for _, p := range l.waiting {
 			p.err = fsm.ErrClosed
 			close(p.done)

@@ -2,55 +2,70 @@ package node
 
 import (
 	"context"
+	"encoding/binary"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"slices"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/node/shard"
 )
 
-// callSkip asks the leader of a halted group to skip an entry.
-const callSkip = "skip"
-
+// skipRequest is the body of callSkip.
 type skipRequest struct {
 	Group uint32
 	Index uint64
-	Gone  []string // ids of nodes
+	Gone  []string // node IDs
 }
 
-// Skip makes a group go on without the command at which all its replicas have halted. leader is the node that Raft has
-// elected. It needs no other group, so it also works for the catalog. gone has the ids of nodes that need not answer.
+// Skip resumes a group whose replicas have all halted at the entry with the given index, without executing that entry's command. leader
+// is the node that Raft has elected, and gone lists the nodes whose response is not required. Skip depends on no other group, so it
+// also works for the catalog.
 func (n *Node) Skip(ctx context.Context, leader string, group uint32, index uint64, gone []string) error {
 	request, err := json.Marshal(skipRequest{group, index, gone})
 	if err != nil {
 		return fmt.Errorf("skip: %w", err)
 	}
 
-	answer, err := n.net.Call(ctx, leader, callSkip, request)
+	rejection, err := n.net.Call(ctx, leader, callSkip, request)
 	if err != nil {
 		return fmt.Errorf("skip: %w: %v", fsm.ErrOutcomeUnknown, err) //nolint:errorlint // callers must not match the network error
 	}
-	if len(answer) > 0 {
-		return fsm.Errorf(fsm.Conflict, "%s: see holdfast cluster health", answer)
+	if len(rejection) > 0 {
+		return fsm.Errorf(fsm.Conflict, "%s: see holdfast cluster health", rejection)
 	}
 	return nil
 }
 
-// serveSkip answers with the reason for a refusal, or with nothing.
-func (n *Node) serveSkip(ctx context.Context, _ string, request []byte) ([]byte, error) {
-	var q skipRequest
-	if err := json.Unmarshal(request, &q); err != nil {
+// ResetTime sets a group's shard time to the clock of its leader, which is given as a node ID.
+func (n *Node) ResetTime(ctx context.Context, leader string, group uint32) error {
+	_, err := n.net.Call(ctx, leader, callResetTime, binary.AppendUvarint(nil, uint64(group)))
+	return err
+}
+
+// repairHandler serves the leader's side of Node.Skip and Node.ResetTime.
+type repairHandler struct {
+	log        *slog.Logger
+	group      groupFunc
+	topology   topologyFunc
+	clockWrong func() bool
+}
+
+// serveSkip handles callSkip. The response is empty on success, and otherwise the reason for the rejection.
+func (h *repairHandler) serveSkip(ctx context.Context, request []byte) ([]byte, error) {
+	var req skipRequest
+	if err := json.Unmarshal(request, &req); err != nil {
 		return nil, fmt.Errorf("skip: %w", err)
 	}
 
 	err := errNoLeader
-	if g, ok := n.Group(q.Group); ok {
-		err = g.Skip(ctx, q.Index, func(replicaID string) bool {
-			return n.isRemoved(replicaID) || slices.Contains(q.Gone, nodeOf(replicaID))
+	if g, ok := h.group(req.Group); ok {
+		err = g.Skip(ctx, req.Index, func(replicaID string) bool {
+			node := nodeOf(replicaID)
+			return isRemoved(h.topology(), node) || slices.Contains(req.Gone, node)
 		})
 	}
 
@@ -60,48 +75,31 @@ func (n *Node) serveSkip(ctx context.Context, _ string, request []byte) ([]byte,
 	return []byte(err.Error()), nil
 }
 
-// isRemoved reports whether the node of a replica was removed from the cluster.
-func (n *Node) isRemoved(replicaID string) bool {
-	t := n.topology.Load()
-	if t == nil {
-		return false
+// serveResetTime handles callResetTime.
+func (h *repairHandler) serveResetTime(ctx context.Context, request []byte) ([]byte, error) {
+	group, _ := binary.Uvarint(request)
+	g, ok := h.group(uint32(group))
+	switch {
+	case !ok:
+		return nil, errNoLeader
+	case h.clockWrong():
+		return nil, errors.New("the leader's clock is wrong")
 	}
-	node, ok := t.Node(nodeOf(replicaID))
-	return ok && node.State == catalog.Removed
+
+	h.log.Warn("an operator sets shard time to this node's clock", "group", group, "ahead", g.Status().Ahead)
+	return nil, g.ResetTime(ctx)
 }
 
-// fetchState implements shard.Config.Fetch.
-func (n *Node) fetchState(ctx context.Context, replicaID string, q shard.StateRequest, w io.Writer) error {
-	request, err := json.Marshal(q)
-	if err != nil {
-		return fmt.Errorf("fetch a state: %w", err)
-	}
-	return n.net.Fetch(ctx, nodeOf(replicaID), request, w)
-}
-
-// lendState answers fetchState.
-func (n *Node) lendState(request []byte, w io.Writer) error {
-	var q shard.StateRequest
-	if err := json.Unmarshal(request, &q); err != nil {
+// lendState serves a peer's messenger.fetchState.
+func (r *replicaSet) lendState(request []byte, w io.Writer) error {
+	var req shard.StateRequest
+	if err := json.Unmarshal(request, &req); err != nil {
 		return fmt.Errorf("lend a state: %w", err)
 	}
 
-	g, ok := n.Group(q.Group)
+	g, ok := r.group(req.Group)
 	if !ok {
-		return fmt.Errorf("this node has no replica of shard %d", q.Group)
+		return fmt.Errorf("this node has no replica of shard %d", req.Group)
 	}
-	return g.LendState(q, w)
-}
-
-// haltOf returns where this node's replica of a group has halted, and what to do. It returns "" if it has not halted.
-func (n *Node) haltOf(group uint32) string {
-	g, ok := n.Group(group)
-	if !ok {
-		return ""
-	}
-
-	if fault := g.Halted(); fault != nil {
-		return fmt.Sprintf("has halted at entry %d: see holdfast cluster health", fault.Index)
-	}
-	return ""
+	return g.LendState(req, w)
 }

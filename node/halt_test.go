@@ -14,7 +14,7 @@ func (c *virtual) damage(m *machine) {
 	c.must(err)
 	c.must(view.Close())
 
-	batch := m.state.Shard(1).NewBatch()
+	batch := m.stores.state.Shard(1).NewBatch()
 	batch.Set([]byte{counterType, 0}, []byte("not a number"))
 	next, err := batch.Next()
 	c.must(err)
@@ -31,7 +31,7 @@ func TestAReplicaWithADamagedRowIsRebuiltOverTheNetwork(t *testing.T) {
 
 		for range 200 {
 			time.Sleep(100 * time.Millisecond)
-			if !slices.ContainsFunc(c.running(), func(m *machine) bool { return m.haltOf(1) != "" }) {
+			if !slices.ContainsFunc(c.running(), func(m *machine) bool { return m.members.haltOf(1) != "" }) {
 				return
 			}
 		}

@@ -182,7 +182,7 @@ func TestTheNumberOfJoiningNodesIsLimited(t *testing.T) {
 		for i := range maxJoining {
 			id := datadir.NewID()
 			record := catalog.Node{ID: id, Name: id, Peer: fmt.Sprint("127.0.0.1:", i+100), Key: id, Level: fsm.Level}
-			if _, err := nodes[0].command(t.Context(), catalog.Call(catalog.OpPutNode, record)); err != nil {
+			if _, err := nodes[0].catalog.command(t.Context(), catalog.Call(catalog.OpPutNode, record)); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -201,9 +201,11 @@ func TestOtherMachinesNeedTheJoinSecret(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	n, member := &Node{secret: datadir.NewSecret(), dir: dir}, dir.PublicKey()
+	secret := datadir.NewSecret()
+	member := dir.PublicKey()
+	n := &admission{publicKey: member, secret: func() string { return secret }}
 	local, remote := &net.TCPAddr{IP: net.IPv4(127, 0, 0, 2)}, &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1)}
-	right := joinProof(n.secret, proofOfJoiner, "joiner", member)
+	right := joinProof(secret, proofOfRequest, "joiner", member)
 	for _, tt := range []struct {
 		name  string
 		addr  net.Addr
@@ -214,19 +216,19 @@ func TestOtherMachinesNeedTheJoinSecret(t *testing.T) {
 		{"loopback, wrong", local, []byte("x"), false},
 		{"remote without", remote, nil, false},
 		{"remote, right", remote, right, true},
-		{"of another node", remote, joinProof(n.secret, proofOfJoiner, "other", member), false},
-		{"for another member", remote, joinProof(n.secret, proofOfJoiner, "joiner", "other"), false},
-		{"an answer's", remote, joinProof(n.secret, proofOfMember, "joiner", member), false},
-		{"another secret", remote, joinProof("x", proofOfJoiner, "joiner", member), false},
+		{"of another node", remote, joinProof(secret, proofOfRequest, "other", member), false},
+		{"for another member", remote, joinProof(secret, proofOfRequest, "joiner", "other"), false},
+		{"an answer's", remote, joinProof(secret, proofOfResponse, "joiner", member), false},
+		{"another secret", remote, joinProof("x", proofOfRequest, "joiner", member), false},
 		{"an address that is none", nil, nil, false},
 	} {
-		if err := n.mayJoin(raftnet.Caller{Key: "joiner", Addr: tt.addr}, tt.proof); (err == nil) != tt.ok {
+		if err := n.authorize(raftnet.Caller{Key: "joiner", Addr: tt.addr}, tt.proof); (err == nil) != tt.ok {
 			t.Errorf("%s: %v", tt.name, err)
 		}
 	}
 
-	old := &Node{dir: dir} // a member of a cluster without a secret
-	if old.mayJoin(raftnet.Caller{Key: "joiner", Addr: remote}, joinProof("", proofOfJoiner, "joiner", member)) == nil {
+	old := &admission{publicKey: member, secret: func() string { return "" }} // a member of a cluster without a secret
+	if old.authorize(raftnet.Caller{Key: "joiner", Addr: remote}, joinProof("", proofOfRequest, "joiner", member)) == nil {
 		t.Error("a proof without a secret was accepted")
 	}
 }

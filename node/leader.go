@@ -5,39 +5,41 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"math/rand/v2"
+	"slices"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// callLeader is the prefix of the calls for the topics of AskLeader.
+// callLeader prefixes the method names of AskLeader's topics.
 const callLeader = "leader/"
 
-// HandleLeader sets the function that answers AskLeader for a topic.
-func (n *Node) HandleLeader(topic string, answer func(ctx context.Context, group uint32, request []byte) ([]byte, error)) {
+// HandleLeader sets the handler for a topic of AskLeader. The handler is called only while this node leads the group.
+func (n *Node) HandleLeader(topic string, handler func(ctx context.Context, group uint32, request []byte) ([]byte, error)) {
 	n.net.Handle(callLeader+topic, func(ctx context.Context, _ string, request []byte) ([]byte, error) {
-		_, f, err := n.router.target(request)
+		_, f, err := n.router.decodeForLeader(request)
 		if err == nil && len(f.Calls) != 1 {
 			err = errMalformed
 		}
 		if err != nil {
-			return writeAnswer(nil, err), nil
+			return encodeResponse(nil, err), nil
 		}
 
 		group, _ := binary.Uvarint(request)
-		body, err := answer(ctx, uint32(group), f.Calls[0].Body)
-		return writeAnswer(&fsm.FrameOutcome{Results: []fsm.Result{{Body: body}}}, err), nil
+		body, err := handler(ctx, uint32(group), f.Calls[0].Body)
+		return encodeResponse(&fsm.FrameOutcome{Results: []fsm.Result{{Body: body}}}, err), nil
 	})
 }
 
-// AskLeader sends a request for a topic to the node that leads a group. It repeats the request while there is no leader
-// and when the leader changes, until ctx ends.
+// AskLeader sends a request for a topic to the node that leads a group. It retries while there is no leader or the leader changes,
+// until ctx ends, so the request must be idempotent. Set longPoll if the handler may block for a long time.
 func (n *Node) AskLeader(ctx context.Context, group uint32, topic string, request []byte, longPoll bool) ([]byte, error) {
 	f := fsm.Frame{Calls: []fsm.Call{{Body: request}}}
 	request = f.Append(binary.AppendUvarint(nil, uint64(group)))
 
-	// Silence is normal for a long poll, so it goes through another node only if there are other signs of a cut.
-	relay := !longPoll || n.router.relays(n.router.leads(group))
+	// A slow response is normal for a long poll, so it is relayed only if there are other signs of a partition.
+	relay := !longPoll || n.router.relays(n.router.presumedLeader(group))
 	for pause := retryMin; ; pause = min(2*pause, retryMax) {
 		out, err := n.router.askTopic(ctx, group, callLeader+topic, request, relay)
 		switch {
@@ -49,27 +51,77 @@ func (n *Node) AskLeader(ctx context.Context, group uint32, topic string, reques
 			return nil, fmt.Errorf("shard %d: %w", group, err)
 		}
 
-		relay = !longPoll || errors.Is(err, errNoAnswer)
+		relay = !longPoll || errors.Is(err, errNoResponse)
 		if stop := sleep.Jittered(ctx, pause); stop != nil {
-			return nil, n.withCause(group, fmt.Errorf("shard %d: %w", group, errors.Join(err, stop)))
+			return nil, n.members.withCause(group, fmt.Errorf("shard %d: %w", group, errors.Join(err, stop)))
 		}
 	}
 }
 
+// askTopic makes one attempt of AskLeader. A local leader is called through the transport too, where the handlers are registered.
 func (r *router) askTopic(ctx context.Context, group uint32, method string, request []byte, relay bool) (fsm.FrameOutcome, error) {
 	if g, here := r.local(group); !here || !g.IsLeader() {
-		return r.askLeader(ctx, group, method, request, relay, errNoAnswer)
+		return r.askLeader(ctx, group, method, request, relay, errNoResponse)
 	}
 
-	answer, err := r.call(ctx, r.nodeID, method, request)
+	resp, err := r.call(ctx, r.nodeID, method, request)
 	if err != nil {
-		return fsm.FrameOutcome{}, errors.Join(errNoAnswer, err)
+		return fsm.FrameOutcome{}, errors.Join(errNoResponse, err)
 	}
 
-	if answer, err = readAnswer(answer); err != nil {
+	if resp, err = decodeResponse(resp); err != nil {
 		return fsm.FrameOutcome{}, err
 	}
 
-	out, _, err := fsm.DecodeFrameOutcome(answer)
+	out, _, err := fsm.DecodeFrameOutcome(resp)
 	return out, err
+}
+
+// detour names the node to try next after the presumed leader of a group failed to serve a request. Without it, a node that has no
+// replica of the group would wait for gossip, which can take seconds to report a new leader.
+type detour struct {
+	presumed string // the presumed leader at the time; the detour ends when that changes
+	next     string
+}
+
+// redirectError is returned by a node that does not lead a group but knows which node does.
+type redirectError struct{ leader string }
+
+func (e *redirectError) Error() string {
+	return fmt.Sprintf("%v: node %s does", fsm.ErrNotLeader, e.leader)
+}
+
+func (e *redirectError) Unwrap() error { return fsm.ErrNotLeader }
+
+// nextTarget returns the node to ask for a group. It is never this node, whose replicas are called directly.
+func (r *router) nextTarget(group uint32) (string, bool) {
+	node := r.presumedLeader(group)
+	r.mu.Lock()
+	if d, ok := r.detours[group]; ok && d.presumed == node {
+		node = d.next
+	}
+	r.mu.Unlock()
+	return node, node != "" && node != r.nodeID
+}
+
+// setDetour sets a detour after the node asked failed to serve a request. The detour leads to named, if asked has named the leader, and
+// otherwise to a random other node with a replica of the group.
+func (r *router) setDetour(group uint32, asked, named string) {
+	if named == "" || named == asked || named == r.nodeID {
+		others := slices.DeleteFunc(r.holders(group), func(node string) bool { return node == asked || node == r.nodeID })
+		if len(others) == 0 {
+			return
+		}
+		named = others[rand.IntN(len(others))]
+	}
+
+	d := detour{presumed: r.presumedLeader(group), next: named}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	if r.detours == nil {
+		r.detours = make(map[uint32]detour)
+	}
+
+	r.detours[group] = d
 }

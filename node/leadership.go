@@ -6,12 +6,14 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"log/slog"
 	"maps"
 	"slices"
 	"strings"
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/node/latency"
 	"github.com/holdfastdb/holdfast/node/placement"
@@ -19,18 +21,41 @@ import (
 	"github.com/holdfastdb/holdfast/node/shard"
 )
 
-// Any voter can win an election. Afterwards, the leader hands over to a node that operators or the balance prefer, unless
-// that node is sick.
-
-// steadyBeats is how long a node must have answered without a gap before it gets leadership back, in heartbeat timeouts.
+// steadyBeats is how many heartbeat timeouts a node must have responded without interruption before it gets leadership back.
 const steadyBeats = 30
 
-func (n *Node) heartbeat() time.Duration { return cmp.Or(n.cfg.Timing.Heartbeat, time.Second) }
+// leaderBalancer decides which replica should lead a group. Any voter can win an election; afterwards the leader hands over to the node
+// that operators or the load balance prefer, unless that node is unhealthy. It has no mutable state.
+type leaderBalancer struct {
+	ctx       context.Context // the node's lifetime
+	log       *slog.Logger
+	heartbeat time.Duration
+	spawn     func(func()) // starts a goroutine that ends before the storage closes
 
-func (n *Node) wasAway(nodeID string) bool { return n.net.WasAway(nodeID, steadyBeats*n.heartbeat()) }
+	topology topologyFunc
+	group    groupFunc
+	replicas func() map[uint32]*localReplica
+	leader   leaderFunc
+	voters   func(group uint32, t *catalog.Topology) (nodeIDs []string)
+	call     callFunc
 
-// balanceLeadership hands a group that this node leads to a better leader, if there is one.
-func (n *Node) balanceLeadership(g *shard.Group, leadership *placement.Leadership) {
+	// The health of peers, and of this node's disk.
+	alive      func(nodeID string) bool
+	awayWithin func(nodeID string, period time.Duration) bool
+	nodeStatus statusFunc
+	caughtUp   func(ctx context.Context, g *shard.Group, replicaID string) bool
+	clockFits  func(ctx context.Context, nodeID string) bool
+	syncTime   func() time.Duration
+}
+
+// wasAway reports whether a node has been unreachable within the last steadyBeats.
+func (b *leaderBalancer) wasAway(nodeID string) bool {
+	return b.awayWithin(nodeID, steadyBeats*b.heartbeat)
+}
+
+// nextLeader returns the replica to which this node should transfer a group that it leads, if any: a healthy voter that has a clearly
+// faster disk, or that is preferred and whose disk is not clearly slower.
+func (b *leaderBalancer) nextLeader(g *shard.Group, leadership *placement.Leadership, slow slowPeers) (string, bool) {
 	replicas := make(map[string]string) // of the voters, by node
 	for _, m := range g.Members() {
 		if m.Voter {
@@ -39,47 +64,57 @@ func (n *Node) balanceLeadership(g *shard.Group, leadership *placement.Leadershi
 	}
 
 	voters := slices.Sorted(maps.Keys(replicas))
-	own := n.syncs.Usual()
+	own := b.syncTime()
 	preferred := leadership.Successors(g.ID(), voters, false)
 	for _, to := range leadership.Successors(g.ID(), voters, latency.Slower(own, 0)) {
 		better := func() bool {
-			theirs, err := n.checkFit(n.ctx, g, replicas[to])
-			return err == nil && (latency.Slower(own, theirs) || (slices.Contains(preferred, to) && !latency.Slower(theirs, own)))
+			theirs, err := b.checkFit(b.ctx, g, replicas[to])
+			if err != nil {
+				return false
+			}
+			return latency.Slower(own, theirs) || (slices.Contains(preferred, to) && !latency.Slower(theirs, own))
 		}
-		if replicas[to] == "" || n.wasAway(to) || g.Tried(replicas[to]) || !n.ask(to, better) {
+		eligible := replicas[to] != "" && !b.wasAway(to) && !g.Tried(replicas[to])
+		if !eligible || !slow.check(to, better) {
 			continue
 		}
-		if !slices.Contains(preferred, to) {
-			n.log.Warn("this node's disk is slow: handing leadership to a node with a faster one", "group", g.ID(), "sync", own)
-		}
 
-		n.change("hand leadership to the preferred node", func(ctx context.Context) error {
-			err := g.TransferLeadership(ctx, replicas[to])
-			if err == nil && g.ID() != catalogGroup {
-				leadership.HandedOver(to)
-			}
-			return err
-		})
-		return
+		if !slices.Contains(preferred, to) {
+			b.log.Warn("this node's disk is slow: handing leadership to a node with a faster one", "group", g.ID(), "sync", own)
+		}
+		return replicas[to], true
 	}
+
+	return "", false
 }
 
-// checkFit returns an error if the replica of another node could not lead the group now. Otherwise it returns the usual
-// duration of that node's syncs.
-func (n *Node) checkFit(ctx context.Context, g *shard.Group, replicaID string) (time.Duration, error) {
+// canLead implements shard.Config.Fit.
+func (b *leaderBalancer) canLead(ctx context.Context, group uint32, replicaID string) bool {
+	g, ok := b.group(group)
+	if !ok {
+		return false
+	}
+
+	_, err := b.checkFit(ctx, g, replicaID)
+	return err == nil
+}
+
+// checkFit returns an error that says why a peer's replica cannot lead the group now. If it can, checkFit returns the typical duration
+// of that peer's log syncs.
+func (b *leaderBalancer) checkFit(ctx context.Context, g *shard.Group, replicaID string) (time.Duration, error) {
 	nodeID := nodeOf(replicaID)
-	if !n.alive(nodeID) {
+	if !b.alive(nodeID) {
 		return 0, errors.New("it is down")
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
 
-	if !n.caughtUp(ctx, g, replicaID) {
+	if !b.caughtUp(ctx, g, replicaID) {
 		return 0, errors.New("it is behind: try again later")
 	}
 
-	status, err := n.nodeStatus(ctx, nodeID, catalogGroup)
+	status, err := b.nodeStatus(ctx, nodeID, catalogGroup)
 	switch {
 	case err != nil:
 		return 0, errors.New("it does not answer: try again later")
@@ -87,17 +122,17 @@ func (n *Node) checkFit(ctx context.Context, g *shard.Group, replicaID string) (
 		return 0, errors.New("its disk is nearly full: make room first")
 	case status.DiskHangs:
 		return 0, errors.New("its disk hangs: repair it first")
-	case !n.clockFits(ctx, nodeID):
+	case !b.clockFits(ctx, nodeID):
 		return 0, errors.New("its clock is wrong: set it right first")
 	}
 
 	return status.SyncTime, nil
 }
 
-// byRank orders the replicas of a group by how much operators want them to lead. All nodes compute the same order. It
-// differs between groups, so that the shards of one node spread over the others.
-func (n *Node) byRank(group uint32, replicaIDs []string) {
-	t := n.topology.Load()
+// sortByRank sorts the replicas of a group by the operators' leader preference. All nodes compute the same order. Ties are rotated by
+// group ID, so that the shards of a failed node spread over the others.
+func (b *leaderBalancer) sortByRank(group uint32, replicaIDs []string) {
+	t := b.topology()
 	if t == nil || len(replicaIDs) == 0 {
 		return
 	}
@@ -110,12 +145,12 @@ func (n *Node) byRank(group uint32, replicaIDs []string) {
 	})
 }
 
-// preferLeaders implements shard.Config.Prefer. Nodes that were away a moment ago come last.
-func (n *Node) preferLeaders(group uint32, replicaIDs []string) {
-	n.byRank(group, replicaIDs)
+// preferLeaders implements shard.Config.Prefer. Nodes that were recently unreachable come last.
+func (b *leaderBalancer) preferLeaders(group uint32, replicaIDs []string) {
+	b.sortByRank(group, replicaIDs)
 	var steady, away []string
 	for _, id := range replicaIDs {
-		if n.wasAway(nodeOf(id)) {
+		if b.wasAway(nodeOf(id)) {
 			away = append(away, id)
 		} else {
 			steady = append(steady, id)
@@ -125,9 +160,9 @@ func (n *Node) preferLeaders(group uint32, replicaIDs []string) {
 	copy(replicaIDs, append(steady, away...))
 }
 
-// peerGone starts elections in the groups that a node led, because its process seems to have ended.
-func (n *Node) peerGone(nodeID string) {
-	for group, m := range n.members() {
+// peerGone starts elections early in the groups that a peer led, because the peer's process appears to have exited.
+func (b *leaderBalancer) peerGone(nodeID string) {
+	for group, m := range b.replicas() {
 		leader, _ := m.Leader()
 		if nodeOf(leader) != nodeID {
 			continue
@@ -140,8 +175,8 @@ func (n *Node) peerGone(nodeID string) {
 			}
 		}
 
-		n.byRank(group, others)
-		n.work.Go(func() { m.LeaderGone(leader, others) })
+		b.sortByRank(group, others)
+		b.spawn(func() { m.LeaderGone(leader, others) })
 	}
 }
 
@@ -151,27 +186,36 @@ type transferRequest struct {
 	NodeID string
 }
 
-// Transfer moves the leadership of a group to a node. If the leader hands over by itself meanwhile, it asks the next one.
+// Transfer moves the leadership of a group to a node. If the leader changes in the meantime, it retries with the new leader.
 func (n *Node) Transfer(ctx context.Context, group uint32, nodeID string) error {
+	return n.balancer.transfer(ctx, group, nodeID)
+}
+
+// transfer implements Node.Transfer.
+func (b *leaderBalancer) transfer(ctx context.Context, group uint32, nodeID string) error {
 	const attempts = 3
 	for attempt := 1; ; attempt++ {
-		err := n.askForTransfer(ctx, group, nodeID)
-		if !errors.Is(err, fsm.ErrNotLeader) || attempt == attempts || sleep.For(ctx, n.heartbeat()/2) != nil {
+		err := b.requestTransfer(ctx, group, nodeID)
+		retry := errors.Is(err, fsm.ErrNotLeader) && attempt < attempts
+		if !retry {
+			return err
+		}
+		if sleep.For(ctx, b.heartbeat/2) != nil {
 			return err
 		}
 	}
 }
 
-func (n *Node) askForTransfer(ctx context.Context, group uint32, nodeID string) error {
-	leader, _, ok := n.Leader(group)
+func (b *leaderBalancer) requestTransfer(ctx context.Context, group uint32, nodeID string) error {
+	leader, _, ok := b.leader(group)
 	if !ok {
 		return fmt.Errorf("transfer: %w", errNoLeader)
 	}
 	if leader == nodeID {
 		return nil
 	}
-	if t := n.topology.Load(); t != nil && !slices.Contains(n.voters(group, t), nodeID) {
-		return fmt.Errorf("node %s has no vote in shard %d: see holdfast cluster shards", n.nameOf(nodeID), group)
+	if t := b.topology(); t != nil && !slices.Contains(b.voters(group, t), nodeID) {
+		return fmt.Errorf("node %s has no vote in shard %d: see holdfast cluster shards", nameOf(b.topology(), nodeID), group)
 	}
 
 	request, err := json.Marshal(transferRequest{group, nodeID})
@@ -179,8 +223,9 @@ func (n *Node) askForTransfer(ctx context.Context, group uint32, nodeID string) 
 		return fmt.Errorf("transfer: %w", err)
 	}
 
-	if _, err = n.net.Call(ctx, leader, callTransfer, request); errors.Is(err, raftnet.ErrUnreachable) || errors.Is(err, raftnet.ErrNoAddress) {
-		return fmt.Errorf("transfer: %w: %v", errNoAnswer, err) //nolint:errorlint // callers must not match the network error
+	_, err = b.call(ctx, leader, callTransfer, request)
+	if errors.Is(err, raftnet.ErrUnreachable) || errors.Is(err, raftnet.ErrNoAddress) {
+		return fmt.Errorf("transfer: %w: %v", errNoResponse, err) //nolint:errorlint // callers must not match the network error
 	}
 	if err != nil && strings.Contains(err.Error(), fsm.ErrNotLeader.Error()) { // errors of other nodes arrive as text
 		return fmt.Errorf("transfer: %w", fsm.ErrNotLeader)
@@ -188,29 +233,30 @@ func (n *Node) askForTransfer(ctx context.Context, group uint32, nodeID string) 
 	return err
 }
 
-func (n *Node) serveTransfer(ctx context.Context, _ string, request []byte) ([]byte, error) {
-	var q transferRequest
-	if err := json.Unmarshal(request, &q); err != nil {
+// serveTransfer handles callTransfer on the group's leader.
+func (b *leaderBalancer) serveTransfer(ctx context.Context, request []byte) ([]byte, error) {
+	var req transferRequest
+	if err := json.Unmarshal(request, &req); err != nil {
 		return nil, fmt.Errorf("transfer: %w", err)
 	}
 
-	g, ok := n.Group(q.Group)
+	g, ok := b.group(req.Group)
 	if !ok {
 		return nil, errNoLeader
 	}
 
 	for _, m := range g.Members() {
-		if nodeOf(m.ReplicaID) == q.NodeID && m.Voter {
-			theirs, err := n.checkFit(ctx, g, m.ReplicaID)
-			if err == nil && latency.Slower(theirs, n.syncs.Usual()) {
+		if nodeOf(m.ReplicaID) == req.NodeID && m.Voter {
+			theirs, err := b.checkFit(ctx, g, m.ReplicaID)
+			if err == nil && latency.Slower(theirs, b.syncTime()) {
 				err = fmt.Errorf("its disk takes %v for a write: repair it first", theirs.Round(time.Millisecond))
 			}
 			if err != nil {
-				return nil, fmt.Errorf("node %s cannot lead, because %w", n.nameOf(q.NodeID), err)
+				return nil, fmt.Errorf("node %s cannot lead, because %w", nameOf(b.topology(), req.NodeID), err)
 			}
 			return nil, g.TransferLeadership(ctx, m.ReplicaID)
 		}
 	}
 
-	return nil, fmt.Errorf("node %s has no vote in shard %d", n.nameOf(q.NodeID), q.Group)
+	return nil, fmt.Errorf("node %s has no vote in shard %d", nameOf(b.topology(), req.NodeID), req.Group)
 }

@@ -10,11 +10,11 @@ import (
 	"github.com/holdfastdb/holdfast/node/placement"
 )
 
-// The methods in this file serve operators. They only record what is wanted in the catalog; reconcile.go carries it
-// out.
+// The methods in this file serve operators. Those that change something only record the desired state in the catalog; the reconciler
+// carries it out.
 
-// SetNode changes the state of a member. A node that still has replicas can only be removed with force, and not at all
-// if a shard would lose its majority.
+// SetNode changes the state of a member. Removing a node that still has replicas requires force, and fails even then if a shard would
+// lose its quorum.
 func (n *Node) SetNode(ctx context.Context, nodeID string, state catalog.NodeState, force bool, reason string) error {
 	if state == catalog.Removed {
 		if err := n.MayRemove(nodeID, force); err != nil {
@@ -22,18 +22,18 @@ func (n *Node) SetNode(ctx context.Context, nodeID string, state catalog.NodeSta
 		}
 	}
 
-	_, err := n.command(ctx, catalog.Call(catalog.OpSetNode, catalog.SetNode{Node: nodeID, State: state, Reason: reason}))
+	_, err := n.catalog.command(ctx, catalog.Call(catalog.OpSetNode, catalog.SetNode{Node: nodeID, State: state, Reason: reason}))
 	return err
 }
 
-// MayRemove returns nil if SetNode would remove the node.
+// MayRemove returns the error with which SetNode would reject the removal of a node, or nil.
 func (n *Node) MayRemove(nodeID string, force bool) error {
-	t := n.topology.Load()
+	t := n.topology.current()
 	if t == nil {
 		return fmt.Errorf("%w: the node does not know its cluster yet", fsm.ErrClosed)
 	}
 
-	if err := placement.MayRemove(t, n.view(), nodeID, force); err != nil {
+	if err := placement.MayRemove(t, n.members.view(), nodeID, force); err != nil {
 		return fsm.Errorf(fsm.Conflict, "%v", err)
 	}
 	return nil
@@ -41,27 +41,27 @@ func (n *Node) MayRemove(nodeID string, force bool) error {
 
 // Configure changes settings of the cluster.
 func (n *Node) Configure(ctx context.Context, settings catalog.SetCluster) error {
-	_, err := n.command(ctx, catalog.Call(catalog.OpSetCluster, settings))
+	_, err := n.catalog.command(ctx, catalog.Call(catalog.OpSetCluster, settings))
 	return err
 }
 
-// Forecast returns the steps that the placement would take after change, which is applied to a copy of the topology. If
-// change is nil, these are the steps that remain to be taken.
+// Forecast returns the placement steps that would follow from change, which is applied to a copy of the topology. If change is nil, it
+// returns the steps that are currently outstanding.
 func (n *Node) Forecast(change func(*catalog.Topology)) []placement.Step {
-	t := n.topology.Load()
+	t := n.topology.current()
 	if t == nil {
 		return nil
 	}
-	return placement.Forecast(t, n.view(), change)
+	return placement.Forecast(t, n.members.view(), change)
 }
 
-// Outlook describes what will happen to nodes that are away.
+// Outlook describes how the cluster will react to members that are down.
 type Outlook struct {
-	// Away is how long members have been away. It does not contain live members.
+	// Away maps the IDs of absent members to how long they have been down.
 	Away map[string]time.Duration
-	// RepairAfter is how long a node may be away before its replicas are replaced; 0 means forever.
+	// RepairAfter is how long a node may be down before its replicas are replaced; 0 means forever.
 	RepairAfter time.Duration
-	// Partitioned reports that so many nodes are away that none is replaced.
+	// Partitioned reports that so many nodes are down that none is replaced.
 	Partitioned bool
 	// CatalogVoters is how many voters the catalog's group should have.
 	CatalogVoters int
@@ -71,12 +71,12 @@ type Outlook struct {
 
 // Outlook returns the outlook from this node's point of view.
 func (n *Node) Outlook() Outlook {
-	t := n.topology.Load()
+	t := n.topology.current()
 	if t == nil {
 		return Outlook{}
 	}
 
-	v := n.view()
+	v := n.members.view()
 	return Outlook{
 		Away: v.Away, RepairAfter: placement.RepairAfter(&t.Cluster), Partitioned: placement.Partitioned(t, v),
 		CatalogVoters: placement.VotersNeeded(t, v), ZonesSuffice: placement.ZonesSuffice(t, v),

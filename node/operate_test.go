@@ -13,7 +13,7 @@ import (
 func TestAnUnknownCommandIsRefusedBeforeItReachesTheLog(t *testing.T) {
 	n := startTestNode(t, "n1", t.TempDir(), "")
 	defer n.Close()
-	if _, err := n.command(t.Context(), fsm.Call{Type: catalog.TypeID, Op: 63}); !errors.Is(err, fsm.ErrTooNew) {
+	if _, err := n.catalog.command(t.Context(), fsm.Call{Type: catalog.TypeID, Op: 63}); !errors.Is(err, fsm.ErrTooNew) {
 		t.Errorf("got error %v, want fsm.ErrTooNew", err)
 	}
 }
@@ -70,11 +70,11 @@ func TestADrainedNodeIsEmptyAndCanBeRemoved(t *testing.T) {
 		}
 
 		eventually(t, "the replicas elsewhere", func() bool { return whole(leaver.ID()) })
-		eventually(t, "no replica on the drained node", func() bool { return len(leaver.members()) == 1 })
+		eventually(t, "no replica on the drained node", func() bool { return len(leaver.replicas.all()) == 1 })
 
 		eventually(t, "no data on the drained node", func() bool {
 			for _, s := range first.Topology().Shards {
-				view := leaver.state.Shard(s.ID).View()
+				view := leaver.stores.state.Shard(s.ID).View()
 				applied, err := fsm.ReadApplied(view)
 				_ = view.Close()
 				if err != nil || applied.Index != 0 {

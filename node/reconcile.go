@@ -4,8 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
@@ -15,177 +15,161 @@ import (
 	"github.com/holdfastdb/holdfast/node/shard"
 )
 
-// The catalog describes how the cluster should be. Each node does its part in a loop: it opens the replicas that are
-// assigned to it, and it changes the Raft configuration of the groups that it leads, one change at a time, until it
-// matches the catalog. The catalog's leader also plans which node gets which replica. Every step can be repeated after
-// a crash of any node.
-
 const (
 	reconcileEvery = time.Second
-	// restPerShard is the pause after a round, for each shard of the cluster. A round looks at all shards, and every
-	// change of the catalog asks for one. With the pause, the share of time spent on rounds does not grow with the cluster.
+	// restPerShard is the pause after a round, per shard of the cluster. Every catalog change triggers a round, and a round
+	// visits all shards; the pause keeps the fraction of time spent in rounds independent of the cluster's size.
 	restPerShard = 250 * time.Microsecond
-	// changeTimeout limits one change of a group.
+	// changeTimeout limits one change to a group.
 	changeTimeout = 10 * time.Second
 	// promoteLag is how many entries a learner may be behind when it becomes a voter.
 	promoteLag = 256
-	// slowAnswer is the response time from which on a node is not asked again in the same round.
-	slowAnswer = 500 * time.Millisecond
+	// slowResponse is the response time at which a peer is skipped for the rest of the round.
+	slowResponse = 500 * time.Millisecond
 	// settleBeats is how long a new leader waits before it hands over to the preferred node, in heartbeat timeouts.
 	settleBeats = 5
 )
 
-// ErrRemoved is the reason why a removed node stops. If its own copy of the catalog is out of date, other nodes tell
-// it.
+// ErrRemoved is passed to Config.OnFatal when the node has been removed from its cluster. The node learns that from its own copy of the
+// catalog or, if the copy is stale, from a peer.
 var ErrRemoved = errors.New("this node was removed from its cluster: to use the machine again, start with an empty data directory and --join")
 
 var errNoSuccessor = errors.New("no other voter is ready to lead")
 
-func (n *Node) wake() {
-	select {
-	case n.poke <- struct{}{}:
-	default:
+// reconciler does this node's part in moving the cluster towards the desired state in the catalog. In each round it opens and deletes
+// local replicas, and makes at most one change to the Raft configuration of each group that the node leads. On the catalog's leader
+// it also plans which node gets which replica. Every step is idempotent, so any node can crash at any time.
+//
+// The reconciler runs in one goroutine, which owns slow and planned.
+type reconciler struct {
+	ctx       context.Context // the node's lifetime
+	log       *slog.Logger
+	self      string // node ID
+	heartbeat time.Duration
+	wakeups   wakeup
+
+	members interface {
+		alive(nodeID string) bool
+		update(*catalog.Topology)
+		view() placement.View
 	}
+	replicas interface {
+		all() map[uint32]*localReplica
+		converge(*catalog.Topology)
+		handOver(context.Context)
+	}
+	refreshTopology func() (changed bool)
+	recorded        topologyFunc
+	notifyWatchers  func(context.Context) error
+	leads           func(group uint32) (nodeID string)
+	nextLeader      func(*shard.Group, *placement.Leadership, slowPeers) (replicaID string, ok bool)
+	caughtUp        func(ctx context.Context, g *shard.Group, replicaID string) bool
+	commandAndWait  func(context.Context, ...fsm.Call) error
+	fatal           func(error)
+
+	slow    slowPeers
+	planned []fsm.Call // catalog commands to send at the end of the round
 }
 
-func (n *Node) reconcileLoop() {
+// run performs a round every reconcileEvery and after each wakeup, until the node stops.
+func (r *reconciler) run() {
 	tick := time.NewTimer(sleep.UntilTick(reconcileEvery))
 	defer tick.Stop()
 
-	var rested time.Time              // when the pause after the last round ends
-	led := make(map[uint32]time.Time) // since when this node leads each group
+	var restUntil time.Time                // when the pause after the last round ends
+	ledSince := make(map[uint32]time.Time) // when this node became the leader of each group
 	for {
 		select {
-		case <-n.ctx.Done():
+		case <-r.ctx.Done():
 			return
-		case <-n.poke:
+		case <-r.wakeups:
 		case <-tick.C:
 			tick.Reset(sleep.UntilTick(reconcileEvery))
 		}
 
-		if sleep.For(n.ctx, time.Until(rested)) != nil {
+		if sleep.For(r.ctx, time.Until(restUntil)) != nil {
 			return
 		}
-		if n.readTopology() {
-			_ = n.watchers.NotifyAndWait(n.ctx) // fails only if the node closes
+		if r.refreshTopology() {
+			_ = r.notifyWatchers(r.ctx) // fails only if the node closes
 		}
 
-		t := n.recorded.Load()
+		t := r.recorded()
 		if t == nil {
 			continue
 		}
 
-		if self, ok := t.Node(n.ID()); ok && self.State == catalog.Removed {
-			n.HandOver(n.ctx)
-			n.cfg.OnFatal(ErrRemoved)
+		if self, ok := t.Node(r.self); ok && self.State == catalog.Removed {
+			r.replicas.handOver(r.ctx)
+			r.fatal(ErrRemoved)
 			return
 		}
 
-		n.gossip.SetKnown(gossipAddrs(t, n.ID()))
-		n.absences.look(t, n.alive)
-		n.removeUnassigned(t)
-		n.openAssigned(t)
-		n.prepareReplicas(t)
-		n.reconcileGroups(t, led)
-		rested = time.Now().Add(time.Duration(len(t.Shards)) * restPerShard)
+		r.members.update(t)
+		r.replicas.converge(t)
+		r.reconcileGroups(t, ledSince)
+		restUntil = time.Now().Add(time.Duration(len(t.Shards)) * restPerShard)
 	}
 }
 
 // reconcileGroups takes the next step for each group that this node leads, and updates led.
-func (n *Node) reconcileGroups(t *catalog.Topology, led map[uint32]time.Time) {
-	defer n.recordAll()
-	leadership := placement.NewLeadership(t, n.ID(), n.router.leads)
-	clear(n.slow)
+func (r *reconciler) reconcileGroups(t *catalog.Topology, ledSince map[uint32]time.Time) {
+	defer r.flushPlanned()
+	leadership := placement.NewLeadership(t, r.self, r.leads)
+	clear(r.slow)
 
-	for group, m := range n.members() {
+	for group, m := range r.replicas.all() {
 		if !m.IsLeader() {
-			delete(led, group)
+			delete(ledSince, group)
 			continue
 		}
 
-		if led[group].IsZero() {
-			led[group] = time.Now()
+		if ledSince[group].IsZero() {
+			ledSince[group] = time.Now()
 		}
-		if !m.Settled() { // otherwise the catalog could forget a replica that still has a vote
+
+		// Acting on an unsettled configuration could make the catalog forget a replica that still has a vote.
+		if !m.Settled() {
 			continue
 		}
 
-		settled := time.Since(led[group]) > settleBeats*n.heartbeat()
+		mayHandOver := time.Since(ledSince[group]) > settleBeats*r.heartbeat
 		if group == catalogGroup {
-			if n.reconcileCatalog(m.Group, t); settled {
-				n.balanceLeadership(m.Group, leadership)
+			r.reconcileCatalog(m.Group, t)
+			if mayHandOver {
+				r.balanceLeadership(m.Group, leadership)
 			}
 		} else if s, ok := shardOf(t, group); ok {
-			n.reconcileShard(m.Group, &s, leadership, settled)
+			r.reconcileShard(m.Group, &s, leadership, mayHandOver)
 		} else {
-			n.finishSplit(t, group)
+			r.finishSplit(t, group)
 		}
 	}
 }
 
-func gossipAddrs(t *catalog.Topology, self string) []string {
-	var addrs []string
-	for _, node := range t.Nodes {
-		if node.ID != self && node.Gossip != "" && node.State != catalog.Removed {
-			addrs = append(addrs, node.Gossip)
-		}
-	}
-	return addrs
-}
-
-func shardOf(t *catalog.Topology, id uint32) (catalog.Shard, bool) {
-	i := slices.IndexFunc(t.Shards, func(s catalog.Shard) bool { return s.ID == id })
-	if i < 0 {
-		return catalog.Shard{}, false
-	}
-	return t.Shards[i], true
-}
-
-// alive reports whether a node is alive according to gossip.
-func (n *Node) alive(id string) bool {
-	if id == n.ID() {
-		return true
-	}
-	m, ok := n.gossip.Member(id)
-	return ok && m.Alive
-}
-
-// asGroup describes a Raft group that this node leads for the placement.
-func (n *Node) asGroup(g *shard.Group) placement.Group {
+// asGroup describes a Raft group that this node leads to package placement.
+func (r *reconciler) asGroup(g *shard.Group) placement.Group {
 	members := make(map[string]bool)
 	for _, m := range g.Members() {
 		members[m.ReplicaID] = m.Voter
 	}
 
 	return placement.Group{
-		Self: g.ReplicaID(), Members: members, Alive: n.alive,
+		Self: g.ReplicaID(), Members: members, Alive: r.members.alive,
 		CaughtUp: func(replica string) bool {
-			return n.alive(nodeOf(replica)) && n.ask(nodeOf(replica), func() bool { return n.caughtUp(n.ctx, g, replica) })
+			node := nodeOf(replica)
+			return r.members.alive(node) && r.slow.check(node, func() bool { return r.caughtUp(r.ctx, g, replica) })
 		},
 	}
 }
 
-// ask returns the result of question, which sends a request to the given node. If that node was slow to answer in this
-// round, ask returns false instead, because the loop could otherwise wait for the same node in each of hundreds of
-// groups.
-func (n *Node) ask(nodeID string, question func() bool) bool {
-	if n.slow[nodeID] {
-		return false
-	}
-
-	begin := time.Now()
-	yes := question()
-	n.slow[nodeID] = time.Since(begin) >= slowAnswer
-	return yes
-}
-
-// reconcileCatalog takes the next step for the catalog's own group, activates nodes that have joined, and records the
-// steps that the placement plans.
-func (n *Node) reconcileCatalog(g *shard.Group, t *catalog.Topology) {
-	v := n.view()
-	group := n.asGroup(g)
+// reconcileCatalog takes the next step for the catalog's own group, activates nodes that have caught up, and queues the replica moves
+// that package placement plans.
+func (r *reconciler) reconcileCatalog(g *shard.Group, t *catalog.Topology) {
+	v := r.members.view()
+	group := r.asGroup(g)
 	if change, ok := placement.Catalog(t, v, group); ok {
-		n.carryOut(g, nil, change)
+		r.apply(g, nil, change)
 	}
 
 	for _, node := range t.Nodes {
@@ -195,48 +179,94 @@ func (n *Node) reconcileCatalog(g *shard.Group, t *catalog.Topology) {
 
 		switch {
 		case placement.Abandoned(v, node.ID):
-			plan(n, catalog.OpSetNode, catalog.SetNode{Node: node.ID, State: catalog.Removed, Reason: "it went away before it had joined"})
+			r.plan(catalog.OpSetNode, catalog.SetNode{Node: node.ID, State: catalog.Removed, Reason: "it went away before it had joined"})
 		case group.CaughtUp(catalog.ReplicaID(node.ID, 1)):
-			plan(n, catalog.OpSetNode, catalog.SetNode{Node: node.ID, State: catalog.Active, Reason: "it has the catalog"})
+			r.plan(catalog.OpSetNode, catalog.SetNode{Node: node.ID, State: catalog.Active, Reason: "it has the catalog"})
 		}
 	}
 
 	for _, step := range placement.Plan(t, v) {
 		if step.Leaves {
-			plan(n, catalog.OpSetReplica, catalog.SetReplica{Shard: step.Shard, Epoch: step.Epoch, Node: step.Node, Role: catalog.Leaving, Reason: step.Reason})
+			r.plan(catalog.OpSetReplica, catalog.SetReplica{
+				Shard: step.Shard, Epoch: step.Epoch, Node: step.Node, Role: catalog.Leaving, Reason: step.Reason,
+			})
 		} else {
-			plan(n, catalog.OpAddReplica, catalog.AddReplica{Shard: step.Shard, Epoch: step.Epoch, Node: step.Node, Instead: step.Instead, Reason: step.Reason})
+			r.plan(catalog.OpAddReplica, catalog.AddReplica{
+				Shard: step.Shard, Epoch: step.Epoch, Node: step.Node, Instead: step.Instead, Reason: step.Reason,
+			})
 		}
 	}
 }
 
 // reconcileShard takes the next step for a shard that this node leads.
-func (n *Node) reconcileShard(g *shard.Group, s *catalog.Shard, leadership *placement.Leadership, settled bool) {
-	if change, ok := placement.Next(s, n.asGroup(g)); ok {
-		n.carryOut(g, s, change)
+func (r *reconciler) reconcileShard(g *shard.Group, s *catalog.Shard, leadership *placement.Leadership, mayHandOver bool) {
+	if change, ok := placement.Next(s, r.asGroup(g)); ok {
+		r.apply(g, s, change)
 		return
 	}
 
 	if s.Split != nil {
-		n.reconcileSplit(g, s)
+		r.reconcileSplit(g, s)
 		return
 	}
 
-	if settled { // the replicas are as planned, so leadership can move
-		n.balanceLeadership(g, leadership)
+	if mayHandOver { // the replicas are as planned, so leadership can move
+		r.balanceLeadership(g, leadership)
 	}
 }
 
-// carryOut makes one change to a group. s is nil for the catalog.
-func (n *Node) carryOut(g *shard.Group, s *catalog.Shard, c placement.Change) {
+// reconcileSplit proposes the split entry to a parent that this node leads, unless the parent has already applied it. The progress of
+// a split is stored only in the shard's state, so any later leader can continue.
+func (r *reconciler) reconcileSplit(g *shard.Group, s *catalog.Shard) {
+	d := fsm.Division{Child: s.Split.Child, Whole: s.Slots(), At: s.Split.At}
+	if !g.Applied().Half.Slots().Covers(d.Whole) {
+		return
+	}
+
+	ctx, cancel := context.WithTimeout(r.ctx, changeTimeout)
+	defer cancel()
+
+	if err := g.Split(ctx, d); err != nil && !errors.Is(err, shard.ErrSplitLater) {
+		r.log.Info("a split failed and will be tried again", "shard", s.ID, "error", err)
+	}
+}
+
+// finishSplit records in the catalog a child that this node leads. A leader has committed an entry, so a quorum has the child's state.
+func (r *reconciler) finishSplit(t *catalog.Topology, child uint32) {
+	for i := range t.Shards {
+		if s := &t.Shards[i]; s.Split != nil && s.Split.Child == child {
+			r.plan(catalog.OpFinishSplit, catalog.FinishSplit{Shard: s.ID, Child: child})
+		}
+	}
+}
+
+// balanceLeadership transfers a group that this node leads to a better leader, if there is one.
+func (r *reconciler) balanceLeadership(g *shard.Group, leadership *placement.Leadership) {
+	successor, ok := r.nextLeader(g, leadership, r.slow)
+	if !ok {
+		return
+	}
+
+	r.change("hand leadership to the preferred node", func(ctx context.Context) error {
+		err := g.TransferLeadership(ctx, successor)
+		if err == nil && g.ID() != catalogGroup {
+			leadership.HandedOver(nodeOf(successor))
+		}
+		return err
+	})
+}
+
+// apply makes one change to a group. s is nil for the catalog.
+func (r *reconciler) apply(g *shard.Group, s *catalog.Shard, c placement.Change) {
 	if c.Action == placement.Record {
-		plan(n, catalog.OpSetReplica, catalog.SetReplica{Shard: s.ID, Epoch: s.Epoch, Node: c.Node, Role: c.Role})
+		r.plan(catalog.OpSetReplica, catalog.SetReplica{Shard: s.ID, Epoch: s.Epoch, Node: c.Node, Role: c.Role})
 		return
 	}
-	n.change(string(c.Action), func(ctx context.Context) error { return n.execute(ctx, g, c) })
+	r.change(string(c.Action), func(ctx context.Context) error { return applyChange(ctx, g, c) })
 }
 
-func (n *Node) execute(ctx context.Context, g *shard.Group, c placement.Change) error {
+// applyChange changes the Raft configuration or the leader of a group.
+func applyChange(ctx context.Context, g *shard.Group, c placement.Change) error {
 	switch c.Action {
 	case placement.AddLearner:
 		return g.AddLearner(ctx, c.Replica)
@@ -261,76 +291,43 @@ func (n *Node) execute(ctx context.Context, g *shard.Group, c placement.Change) 
 	return fmt.Errorf("unknown action %q", c.Action)
 }
 
-// plan queues a command for the catalog until the end of the round.
-func plan[T any](n *Node, op uint8, v T) { n.planned = append(n.planned, catalog.Call(op, v)) }
+// plan queues a catalog command until the end of the round.
+func (r *reconciler) plan(op uint8, args any) { r.planned = append(r.planned, catalog.Call(op, args)) }
 
-// recordAll executes the commands of a round. It sends them together, so that they share log entries, which every node
-// has to store and apply.
-func (n *Node) recordAll() {
-	for calls := range slices.Chunk(n.planned, fsm.MaxOps) {
-		n.change("record a plan", func(ctx context.Context) error { return n.commandAndWait(ctx, calls...) })
+// flushPlanned executes the catalog commands of a round. It batches them, because every node must store and apply each catalog entry.
+func (r *reconciler) flushPlanned() {
+	for calls := range slices.Chunk(r.planned, fsm.MaxOps) {
+		r.change("record a plan", func(ctx context.Context) error { return r.commandAndWait(ctx, calls...) })
 	}
-	n.planned = nil
+	r.planned = nil
 }
 
-// commandAndWait executes catalog commands and waits until this node's copy includes the results, because the next plan
-// depends on them. A refused command does not affect the others.
-func (n *Node) commandAndWait(ctx context.Context, calls ...fsm.Call) error {
-	out, err := n.gateway.do(ctx, catalogGroup, calls)
-	if err != nil {
-		return err
-	}
-
-	var refused []error
-	for _, r := range out.Results {
-		if err := r.Err(); err != nil {
-			refused = append(refused, err)
-		}
-	}
-
-	if len(refused) == len(calls) {
-		return errors.Join(refused...)
-	}
-
-	g, ok := n.Group(catalogGroup)
-	if !ok {
-		return fsm.ErrClosed
-	}
-	return errors.Join(append(refused, g.WaitApplied(ctx, out.Index))...)
-}
-
-func (n *Node) change(what string, do func(ctx context.Context) error) {
-	ctx, cancel := context.WithTimeout(n.ctx, changeTimeout)
+// change runs one step with a timeout. Failures are only logged, because a later round retries the step.
+func (r *reconciler) change(what string, do func(ctx context.Context) error) {
+	ctx, cancel := context.WithTimeout(r.ctx, changeTimeout)
 	defer cancel()
 
 	err := do(ctx)
 	switch {
 	case err == nil:
-		n.wake() // there may be another step
-	case n.ctx.Err() == nil:
-		n.log.Info("a change failed and will be tried again", "change", what, "error", err)
+		r.wakeups.signal() // there may be another step
+	case r.ctx.Err() == nil:
+		r.log.Info("a change failed and will be tried again", "change", what, "error", err)
 	}
 }
 
-func nodeOf(replicaID string) string {
-	node, _, _ := strings.Cut(replicaID, "/")
-	return node
-}
+// slowPeers is the set of nodes that responded slowly in the current round.
+type slowPeers map[string]bool
 
-// caughtUp reports whether a replica is at most promoteLag entries behind this node's replica.
-func (n *Node) caughtUp(ctx context.Context, g *shard.Group, replicaID string) bool {
-	ctx, cancel := context.WithTimeout(ctx, time.Second)
-	defer cancel()
-
-	status, err := n.nodeStatus(ctx, nodeOf(replicaID), g.ID())
-	if err != nil {
+// check returns the result of probe, which calls the given node. If that node has already been slow in this round, check returns false
+// without probing: otherwise the round could wait for the same node once for each of hundreds of groups.
+func (s slowPeers) check(nodeID string, probe func() bool) bool {
+	if s[nodeID] {
 		return false
 	}
 
-	for _, s := range status.Groups {
-		if s.ReplicaID == replicaID && s.Group == g.ID() {
-			return s.Halted == nil && s.Applied > 0 && s.Applied+promoteLag >= g.Applied().Index
-		}
-	}
-	return false
+	begin := time.Now()
+	ok := probe()
+	s[nodeID] = time.Since(begin) >= slowResponse
+	return ok
 }

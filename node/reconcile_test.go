@@ -24,8 +24,8 @@ func TestOnlyTheFirstReplicaCreatesAGroup(t *testing.T) {
 		"the second is gone": {catalog.Shard{ID: 1, Epoch: 3, Replicas: []catalog.Replica{first}}, false},
 	} {
 		t.Run(name, func(t *testing.T) {
-			if got := makesGroup(&tt.s); got != tt.makes {
-				t.Errorf("makesGroup returned %t, want %t", got, tt.makes)
+			if got := mayBootstrap(&tt.s); got != tt.makes {
+				t.Errorf("mayBootstrap returned %t, want %t", got, tt.makes)
 			}
 		})
 	}
@@ -36,7 +36,7 @@ func TestHandingOverWithoutASuccessorIsAnError(t *testing.T) {
 	n := startTestNode(t, "n1", t.TempDir(), "")
 	defer n.Close()
 	g, _ := n.Group(catalogGroup)
-	if err := n.execute(t.Context(), g, placement.Change{Action: placement.HandOver}); !errors.Is(err, errNoSuccessor) {
+	if err := applyChange(t.Context(), g, placement.Change{Action: placement.HandOver}); !errors.Is(err, errNoSuccessor) {
 		t.Errorf("handing over as the only member: error %v, want errNoSuccessor", err)
 	}
 }
@@ -44,15 +44,15 @@ func TestHandingOverWithoutASuccessorIsAnError(t *testing.T) {
 // Gossip may see a node that answers no requests. Hundreds of groups must not wait for it one after the other.
 func TestASlowNodeIsAskedOnceInARound(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		n := &Node{slow: make(map[string]bool)}
+		slow := make(slowPeers)
 		asked := make(map[string]int)
-		question := func(node string, takes time.Duration) func() bool {
+		probe := func(node string, takes time.Duration) func() bool {
 			return func() bool { asked[node]++; time.Sleep(takes); return true }
 		}
 
 		for range 100 {
-			n.ask("slow", question("slow", time.Second))
-			n.ask("fast", question("fast", time.Millisecond))
+			slow.check("slow", probe("slow", time.Second))
+			slow.check("fast", probe("fast", time.Millisecond))
 		}
 
 		if asked["slow"] != 1 || asked["fast"] != 100 {

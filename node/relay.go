@@ -9,26 +9,28 @@ import (
 	"math"
 	"math/rand/v2"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
 const (
-	// callRelay asks a node to pass on a call. The request is the id of the receiver, 0, the method, 0, and its request.
+	// callRelay asks a node to forward a call. The request is the target's node ID, the method and the inner request, separated
+	// by zero bytes.
 	callRelay = "relay"
 	// relayAfter is how long a leader may be silent before a request is also sent through another node.
 	relayAfter = time.Second
-	// relayFor is how long requests to a leader are relayed at once after a relayed one was answered first.
-	// A direct answer ends that time.
+	// relayFor is how long requests to a leader are relayed without delay after a relayed request has won.
+	// A direct response ends that period.
 	relayFor = 5 * time.Second
 )
 
-// errOneOfTwo accompanies a refusal that does not promise that the request has no effect.
-var errOneOfTwo = errors.New("one copy of the request was refused, and the other has no answer")
+// errHedgeRejected marks the rejection of a hedged request. The other copy may still take effect, so the outcome is unknown.
+var errHedgeRejected = errors.New("one copy of the request was rejected, and the other got no response")
 
-// callOrRelay calls the leader of a group. If that fails or takes long, it also calls through another node of the group:
-// two nodes may be cut off from each other while both reach the rest. The leader may get the request twice.
+// callOrRelay calls the leader of a group. If the call fails or is slow, it hedges the request through another node of the group,
+// because two nodes can be partitioned from each other while both reach the rest. The leader may receive the request twice.
 func (r *router) callOrRelay(ctx context.Context, group uint32, leader, method string, request []byte) ([]byte, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -38,6 +40,7 @@ func (r *router) callOrRelay(ctx context.Context, group uint32, leader, method s
 		sent    bool
 	)
 
+	// relay sets relayed and sent, which may be read once done is closed.
 	done := make(chan struct{})
 	relay := func() {
 		defer close(done)
@@ -47,10 +50,10 @@ func (r *router) callOrRelay(ctx context.Context, group uint32, leader, method s
 		}
 
 		sent = true
-		answer, err := r.call(ctx, others[rand.IntN(len(others))], callRelay, append([]byte(leader+"\x00"+method+"\x00"), request...))
+		resp, err := r.call(ctx, others[rand.IntN(len(others))], callRelay, append([]byte(leader+"\x00"+method+"\x00"), request...))
 		if err == nil {
-			relayed = answer
-			if !bytes.HasPrefix(answer, []byte{answerOverloaded}) { // a busy leader may still be working on the direct copy
+			relayed = resp
+			if !bytes.HasPrefix(resp, []byte{statusOverloaded}) { // a busy leader may still be working on the direct copy
 				cancel()
 			}
 		}
@@ -61,8 +64,8 @@ func (r *router) callOrRelay(ctx context.Context, group uint32, leader, method s
 		delay = 0
 	}
 
-	start := time.AfterFunc(delay, relay)
-	answer, err := r.call(ctx, leader, method, request)
+	hedge := time.AfterFunc(delay, relay)
+	resp, err := r.call(ctx, leader, method, request)
 	if err == nil {
 		cancel()
 		if delay == 0 {
@@ -72,36 +75,36 @@ func (r *router) callOrRelay(ctx context.Context, group uint32, leader, method s
 		defer time.AfterFunc(relayAfter, cancel).Stop() // the other node may be silent too
 	}
 
-	if start.Stop() {
+	if hedge.Stop() {
 		relay()
 	}
 
 	<-done
 	if err != nil && relayed != nil {
 		r.relaying.Store(leader, time.Now().Add(relayFor))
-		answer = relayed
+		resp = relayed
 		err = nil
 	}
 
 	if err == nil && sent {
-		if _, refusal := readAnswer(answer); refusal != nil {
-			return nil, fmt.Errorf("%w: %w", errOneOfTwo, refusal)
+		if _, rejection := decodeResponse(resp); rejection != nil {
+			return nil, fmt.Errorf("%w: %w", errHedgeRejected, rejection)
 		}
 	}
-	return answer, err
+	return resp, err
 }
 
-// relays reports whether requests to a node are relayed at once.
+// relays reports whether requests to a node are currently relayed without delay.
 func (r *router) relays(nodeID string) bool {
 	until, ok := r.relaying.Load(nodeID)
 	return ok && time.Now().Before(until.(time.Time))
 }
 
-// serveRelay passes on a request to a leader, unless another node has become the leader. A caller without a replica may have
-// missed the gossip about that, and would go on waiting for a silent node.
+// serveRelay handles callRelay. It forwards the request unless another node has become the leader: a sender without a replica may have
+// missed that in gossip, and would keep waiting for an unresponsive node.
 func (r *router) serveRelay(ctx context.Context, request []byte) ([]byte, error) {
 	parts := bytes.SplitN(request, []byte{0}, 3)
-	if len(parts) != 3 || (string(parts[1]) != callPropose && string(parts[1]) != callQuery && !bytes.HasPrefix(parts[1], []byte(callLeader))) {
+	if len(parts) != 3 || !relayable(string(parts[1])) {
 		return nil, errMalformed
 	}
 
@@ -115,21 +118,26 @@ func (r *router) serveRelay(ctx context.Context, request []byte) ([]byte, error)
 	}
 
 	successor := func() string {
-		if node := r.follows(uint32(group)); node != leader {
+		if node := r.replicaLeader(uint32(group)); node != leader {
 			return node
 		}
 		return ""
 	}
 	if node := successor(); node != "" {
-		return writeAnswer(nil, &elsewhereError{leader: node}), nil
+		return encodeResponse(nil, &redirectError{leader: node}), nil
 	}
 
 	ctx, cancel := waitWhile(ctx, func() bool { return successor() == "" })
 	defer cancel()
 
-	answer, err := r.call(r.tracer.Send(r.tracer.Receive(ctx)), leader, method, request)
-	if err != nil && successor() != "" { // only an answer makes the caller try again
-		return writeAnswer(nil, fmt.Errorf("%w: the leader has changed", fsm.ErrOutcomeUnknown)), nil
+	resp, err := r.call(r.tracer.Send(r.tracer.Receive(ctx)), leader, method, request)
+	if err != nil && successor() != "" { // only a response makes the sender retry
+		return encodeResponse(nil, fmt.Errorf("%w: the leader has changed", fsm.ErrOutcomeUnknown)), nil
 	}
-	return answer, err
+	return resp, err
+}
+
+// relayable reports whether a method is addressed to a group's leader.
+func relayable(method string) bool {
+	return method == callPropose || method == callQuery || strings.HasPrefix(method, callLeader)
 }

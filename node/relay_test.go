@@ -17,7 +17,7 @@ func cutOffRouter(refusal error) *router {
 		if to != "b" || method != callPropose {
 			return nil, errMalformed
 		}
-		return writeAnswer(&fsm.FrameOutcome{Index: 7}, refusal), nil
+		return encodeResponse(&fsm.FrameOutcome{Index: 7}, refusal), nil
 	}}
 
 	c.local = func(uint32) (replica, bool) { return &fakeReplica{leader: "b/1"}, true }
@@ -120,7 +120,7 @@ func answerDirectly(r *router, delay time.Duration, refusal error) *atomic.Int32
 
 		select {
 		case <-time.After(delay):
-			return writeAnswer(&fsm.FrameOutcome{Index: 7}, refusal), nil
+			return encodeResponse(&fsm.FrameOutcome{Index: 7}, refusal), nil
 		case <-ctx.Done():
 			return nil, ctx.Err()
 		}

@@ -4,241 +4,260 @@ import (
 	"context"
 	"errors"
 	"fmt"
-
-	"github.com/hashicorp/raft"
+	"log/slog"
+	"maps"
+	"sync"
+	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
-	"github.com/holdfastdb/holdfast/node/datadir"
 	"github.com/holdfastdb/holdfast/node/shard"
-	"github.com/holdfastdb/holdfast/storage"
+	"github.com/holdfastdb/holdfast/storage/kv"
 	"github.com/holdfastdb/holdfast/storage/raftlog"
 )
 
-// A node opens the replicas that the catalog assigns to it, and deletes those that are no longer assigned. A replica
-// leaves its Raft group before it leaves the catalog, so a deleted replica has no vote any more.
+// replicaSet owns this node's replicas. It opens those that the catalog assigns to the node and deletes those that are no longer
+// assigned. A replica leaves its Raft group before it leaves the catalog, so a deleted replica no longer has a vote.
+type replicaSet struct {
+	ctx       context.Context // the node's lifetime
+	log       *slog.Logger
+	self      string // node ID
+	stores    *stores
+	boltLog   bool // Config.BoltLog
+	heartbeat time.Duration
 
-// keyReplica is the key of a group's log for the id of the replica that the log belongs to.
-const keyReplica = "Replica"
+	start        func(replicaSpec) (*shard.Group, error)
+	budget       func(shardCount int) fsm.Budget
+	recorded     topologyFunc
+	shardCount   func() int
+	observeSplit func(fsm.Half)
+	spawn        func(func()) // starts a goroutine that ends before the storage closes
+	wake         func()       // wakes the reconciler
+	fatal        func(error)
+
+	// locks must be held to open a shard's replica, to decide to delete it, or to create it in a split.
+	locks groupLocks
+
+	mu          sync.RWMutex // guards groups and withoutData
+	groups      map[uint32]*localReplica
+	withoutData map[uint32]bool // shards known to have no replica here; true while the data is still being deleted
+
+	// awaitedSince records, for each child, when the node began to wait for its parent to split. Only the reconciler uses it.
+	awaitedSince map[uint32]time.Time
+}
+
+// localReplica is an open replica on this node.
+type localReplica struct {
+	*shard.Group
+	log raftlog.Log
+
+	// Only the reconciler uses these fields.
+	shardCount    int    // the number of shards for which the memory budget was computed
+	preparedChild uint32 // the child of the last split for which the replica was prepared
+}
+
+// replicaSpec describes a replica whose Raft group is about to start.
+type replicaSpec struct {
+	group      uint32
+	id         string
+	log        raftlog.Log
+	bootstrap  bool // create the Raft group if it does not exist
+	shardCount int
+	children   shard.Children
+}
+
+// group returns the open replica of a group.
+func (r *replicaSet) group(group uint32) (*shard.Group, bool) {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+
+	m, ok := r.groups[group]
+	if !ok {
+		return nil, false
+	}
+	return m.Group, true
+}
+
+// all returns a snapshot of the open replicas by group.
+func (r *replicaSet) all() map[uint32]*localReplica {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	return maps.Clone(r.groups)
+}
+
+// appliedCatalog returns a view of the catalog replica, or false if that is closed or has not applied any entry.
+func (r *replicaSet) appliedCatalog() (kv.View, bool) {
+	g, ok := r.group(catalogGroup)
+	if !ok || g.Applied().Index == 0 {
+		return nil, false
+	}
+
+	view, err := g.View() // fails only while the node is stopping
+	return view, err == nil
+}
+
+// converge deletes, opens and prepares replicas so that they match t. Only the reconciler calls it.
+func (r *replicaSet) converge(t *catalog.Topology) {
+	r.removeUnassigned(t)
+	r.openAssigned(t)
+	r.prepareReplicas(t)
+}
 
 // openAssigned opens the replicas that the catalog assigns to this node.
-func (n *Node) openAssigned(t *catalog.Topology) {
+func (r *replicaSet) openAssigned(t *catalog.Topology) {
 	for i := range t.Shards {
 		s := &t.Shards[i]
-		err := n.openShard(s)
+		err := r.openShard(s)
 		if err == nil && s.Split != nil {
 			_, child := s.Halves(*s.Split)
-			err = n.openShard(&child)
+			err = r.openShard(&child)
 		}
 
 		if err != nil {
-			n.cfg.OnFatal(err) // its files cannot be read
+			r.fatal(err) // the replica's files are unreadable
 			return
 		}
 	}
 }
 
-func (n *Node) openShard(s *catalog.Shard) error {
-	for _, r := range s.Replicas {
-		if r.Node == n.ID() && !n.awaitsParent(s, r.ID()) {
-			return n.replicaLocks.ifFree(s.ID, func() error { return n.openGroup(s.ID, r.Gen, makesGroup(s)) })
+func (r *replicaSet) openShard(s *catalog.Shard) error {
+	for _, assigned := range s.Replicas {
+		if assigned.Node == r.self && !r.awaitsParent(s, assigned.ID()) {
+			return r.locks.ifFree(s.ID, func() error { return r.open(s.ID, assigned.Gen, mayBootstrap(s)) })
 		}
 	}
 	return nil
 }
 
-// openGroup starts a replica on this node. For a shard, the caller has the group's lock.
-func (n *Node) openGroup(group uint32, gen uint32, bootstrap bool) error {
-	n.mu.RLock()
-	_, open := n.groups[group]
-	leaving := n.withoutData[group]
-	n.mu.RUnlock()
+// open starts a replica of generation gen, unless the group is already open or being deleted. For a shard, the caller must hold the
+// group's lock.
+func (r *replicaSet) open(group uint32, gen uint32, bootstrap bool) error {
+	r.mu.RLock()
+	_, open := r.groups[group]
+	deleting := r.withoutData[group]
+	r.mu.RUnlock()
 
-	if open || leaving || n.ctx.Err() != nil {
+	if open || deleting || r.ctx.Err() != nil {
 		return nil //nolint:nilerr // a stopping node needs no replica
 	}
 
-	shards := n.shards()
-	provider, registry := n.logs, n.shardReg.WithBudget(n.budget(shards))
-	noSpace := func() bool { return n.noSpace(group) }
-	var onApplied func(fsm.Applied)
-
-	if group == catalogGroup {
-		provider = n.catLogs
-		registry = n.catReg
-		onApplied = n.catalogApplied
-		noSpace = nil // repairs, kills and audit records need the catalog
-	}
-
-	log, err := provider.Open(group)
+	shardCount := r.shardCount()
+	log, err := r.stores.openLog(group)
 	if err != nil {
 		return err
 	}
 
-	id := catalog.ReplicaID(n.ID(), gen)
+	id := catalog.ReplicaID(r.self, gen)
 	if group != catalogGroup {
-		if log, err = n.claim(group, id, log); err != nil {
+		if log, err = r.claim(group, id, log); err != nil {
 			return err
 		}
 	}
 
-	if err := checkLog(group, log, n.state.Shard(group)); err != nil {
+	if err := checkLog(group, log, r.stores.state.Shard(group)); err != nil {
 		return errors.Join(err, log.Close())
 	}
 
-	var onCommit func([]*raft.Log)
-	if n.cfg.OnCommit != nil {
-		onCommit = func(entries []*raft.Log) { n.cfg.OnCommit(group, entries) }
-	}
-
-	durability := log.Defer()
-	transport := n.net.Group(group, id, durability)
-	transport.NewEntry = func() {
-		if g, ok := n.Group(group); ok {
-			g.NewEntry()
-		}
-	}
-
-	timing := n.cfg.Timing
-	if timing.Commit == 0 && group != catalogGroup {
-		timing.Commit = shardCommit
-	}
-
-	g, err := shard.Open(shard.Config{
-		Group: group, ReplicaID: id, Registry: registry, State: n.state.Shard(group), Sync: n.state.Sync, Log: log, Durability: durability,
-		Transport: transport, Inject: transport.Inject, Attach: func(r *shard.Raft) { transport.Attach(r) }, Confirm: n.confirmer.confirm,
-		Ask: func(ctx context.Context, replicaIDs []string) map[string]shard.Status {
-			return n.askReplicas(ctx, group, replicaIDs)
-		},
-		Fetch:  n.fetchState,
-		Timing: timing, TrailingEntries: n.cfg.TrailingEntries, Bootstrap: bootstrap, Logger: n.log, OnApplied: onApplied, OnFatal: n.cfg.OnFatal,
-		OnCommit: onCommit, Clock: n.cfg.Clock, ClockWrong: n.clockWrong, DiskFull: n.full.Load, NoSpace: noSpace,
-		LowSpace: func() bool { return n.lowSpace(group) },
-		Tracer:   n.cfg.Tracer, Vouched: n.vouchedTime, CPUTime: n.cfg.CPUTime,
-		Children: children{n, group, gen},
-		Level:    func() int { return int(n.level.Load()) },
-		Fit: func(ctx context.Context, replicaID string) bool {
-			g, ok := n.Group(group)
-			if !ok {
-				return false
-			}
-			_, err := n.checkFit(ctx, g, replicaID)
-			return err == nil
-		},
-		Prefer: func(replicaIDs []string) { n.preferLeaders(group, replicaIDs) },
-		OnLead: func(leading bool, term uint64) {
-			if leading {
-				n.gossip.Announce(group, term)
-			}
-			n.wake()
-		},
+	g, err := r.start(replicaSpec{
+		group: group, id: id, log: log, bootstrap: bootstrap, shardCount: shardCount, children: children{r, group, gen},
 	})
 	if err != nil {
 		return errors.Join(err, log.Close())
 	}
 
-	n.mu.Lock()
-	n.groups[group] = &member{Group: g, log: log, shards: shards}
-	delete(n.withoutData, group)
-	n.mu.Unlock()
-	n.sawSplit(g.Applied().Half)
+	r.mu.Lock()
+	r.groups[group] = &localReplica{Group: g, log: log, shardCount: shardCount}
+	delete(r.withoutData, group)
+	r.mu.Unlock()
+
+	r.observeSplit(g.Applied().Half)
 	return nil
 }
 
-// makesGroup reports whether this node's replica creates the Raft group if there is none. That is the shard's first
-// replica, as long as no other was ever added: the node that plans opens its own replica, and so creates the group,
-// before it adds others. A later replica without data has lost it, and must not create the group again beside the
-// existing one. A child gets its group from its parent.
-func makesGroup(s *catalog.Shard) bool { return s.Parent == 0 && s.Epoch == 1 && len(s.Replicas) == 1 }
+// mayBootstrap reports whether this node's replica may bootstrap the shard's Raft group. Only the shard's first replica may, and only
+// while no other replica was ever added: the planning node opens its own replica, which creates the group, before it adds others.
+// A later replica without data has lost its data, and must not create a second group next to the existing one. A child inherits
+// its group from its parent.
+func mayBootstrap(s *catalog.Shard) bool {
+	return s.Parent == 0 && s.Epoch == 1 && len(s.Replicas) == 1
+}
 
-// mine returns the id of the replica that the catalog assigns to this node, or "".
-func (n *Node) mine(s *catalog.Shard) string {
+// assignedReplica returns the ID of the replica of s that the catalog assigns to a node, or "".
+func assignedReplica(nodeID string, s *catalog.Shard) string {
 	for _, r := range s.Replicas {
-		if r.Node == n.ID() {
+		if r.Node == nodeID {
 			return r.ID()
 		}
 	}
 	return ""
 }
 
-// removeUnassigned deletes replicas that are not assigned to this node, including those that were moved away while it
-// was down.
-func (n *Node) removeUnassigned(t *catalog.Topology) {
+// removeUnassigned deletes the replicas that are not assigned to this node, including those that moved while the node was down.
+func (r *replicaSet) removeUnassigned(t *catalog.Topology) {
 	for i := range t.Shards {
 		s := &t.Shards[i]
-		if err := n.replicaLocks.ifFree(s.ID, func() error { return n.removeIfUnassigned(s) }); err != nil {
-			n.cfg.OnFatal(err)
+		if err := r.locks.ifFree(s.ID, func() error { return r.removeIfUnassigned(s) }); err != nil {
+			r.fatal(err)
 			return
 		}
 	}
 }
 
-func (n *Node) removeIfUnassigned(s *catalog.Shard) error {
-	id := n.mine(s)
-	n.mu.Lock()
-	m := n.groups[s.ID]
+// removeIfUnassigned is removeUnassigned for one shard. The caller must hold the group's lock.
+func (r *replicaSet) removeIfUnassigned(s *catalog.Shard) error {
+	id := assignedReplica(r.self, s)
+
+	r.mu.Lock()
+	m := r.groups[s.ID]
 	retire := m != nil && m.ReplicaID() != id
-	_, known := n.withoutData[s.ID]
-	look := m == nil && id == "" && !known
-
+	_, checked := r.withoutData[s.ID]
+	mayHaveLeftovers := m == nil && id == "" && !checked
 	if retire {
-		delete(n.groups, s.ID)
-		n.withoutData[s.ID] = true
+		delete(r.groups, s.ID)
+		r.withoutData[s.ID] = true
 	}
-
-	n.mu.Unlock()
+	r.mu.Unlock()
 
 	switch {
 	case retire:
-		n.work.Go(func() { n.retire(s.ID, m) })
-	case look:
-		if err := n.removeRest(s.ID); err != nil {
+		r.spawn(func() { r.retire(s.ID, m) })
+	case mayHaveLeftovers:
+		if err := r.removeLeftovers(s.ID); err != nil {
 			return err
 		}
-		n.markEmpty(s.ID)
+		r.markEmpty(s.ID)
 	}
 
 	return nil
 }
 
 // retire closes a replica and deletes its data.
-func (n *Node) retire(group uint32, m *member) {
+func (r *replicaSet) retire(group uint32, m *localReplica) {
 	err := m.Group.Close()
 	if err != nil {
-		n.log.Warn("could not close a replica cleanly", "shard", group, "error", err)
+		r.log.Warn("could not close a replica cleanly", "shard", group, "error", err)
 	}
 
-	if err := n.destroy(group, m.log); err != nil {
-		n.cfg.OnFatal(err)
+	if err := r.stores.destroy(group, m.log); err != nil {
+		r.fatal(err)
 		return
 	}
 
-	n.log.Info("removed a replica that moved to another node", "shard", group, "replica", m.ReplicaID())
-	n.markEmpty(group)
-	n.wake()
+	r.log.Info("removed a replica that moved to another node", "shard", group, "replica", m.ReplicaID())
+	r.markEmpty(group)
+	r.wake()
 }
 
 // markEmpty records that this node has no data of a shard.
-func (n *Node) markEmpty(group uint32) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	n.withoutData[group] = false
+func (r *replicaSet) markEmpty(group uint32) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.withoutData[group] = false
 }
 
-// destroy deletes a replica's data. The log goes last, because it names the replica if the process ends in between.
-func (n *Node) destroy(group uint32, log raftlog.Log) error {
-	if err := n.state.Shard(group).Destroy(); err != nil {
-		return fmt.Errorf("remove the state of shard %d: %w", group, err)
-	}
-	if err := log.Destroy(); err != nil {
-		return fmt.Errorf("remove the log of shard %d: %w", group, err)
-	}
-	return nil
-}
-
-// removeRest deletes what is left of a replica that is no longer assigned to this node.
-func (n *Node) removeRest(group uint32) error {
-	log, err := n.logs.Open(group)
+// removeLeftovers deletes whatever remains on disk of a replica that is neither open nor assigned to this node.
+func (r *replicaSet) removeLeftovers(group uint32) error {
+	log, err := r.stores.shardLogs.Open(group)
 	if err != nil {
 		return err
 	}
@@ -248,29 +267,31 @@ func (n *Node) removeRest(group uint32) error {
 		return errors.Join(err, log.Close())
 	}
 
-	term, err := log.GetUint64([]byte("CurrentTerm"))
+	term, err := log.GetUint64([]byte(keyCurrentTerm))
 	if err != nil {
 		return errors.Join(err, log.Close())
 	}
 
-	view := n.state.Shard(group).View()
+	view := r.stores.state.Shard(group).View()
 	applied, err := fsm.ReadApplied(view)
 	_ = view.Close()
 	if err != nil {
 		return errors.Join(err, log.Close())
 	}
-	if last == 0 && term == 0 && applied.Index == 0 && !n.cfg.BoltLog { // with BoltDB, Open has created a file
+
+	empty := last == 0 && term == 0 && applied.Index == 0
+	if empty && !r.boltLog { // with BoltDB, Open has created a file
 		return log.Close()
 	}
 
-	return n.destroy(group, log)
+	return r.stores.destroy(group, log)
 }
 
-// claim makes sure that a log belongs to a replica. If it belongs to an earlier replica of this node, the log and the
-// state are deleted: the new replica has not voted or acknowledged anything yet, and gets its data from the others.
-func (n *Node) claim(group uint32, id string, log raftlog.Log) (raftlog.Log, error) {
+// claim records that log belongs to replica id, and returns the log to use. If an earlier replica on this node owns the log, claim
+// deletes that replica's log and state first. This is safe because the new replica has not voted or acknowledged anything yet.
+func (r *replicaSet) claim(group uint32, id string, log raftlog.Log) (raftlog.Log, error) {
 	owner, err := log.Get([]byte(keyReplica))
-	if err != nil && err.Error() != raftlog.ErrKeyNotFound.Error() { // the library defines only the text
+	if err != nil && !isKeyNotFound(err) {
 		return log, fmt.Errorf("read the owner of the log of shard %d: %w", group, err)
 	}
 	if string(owner) == id {
@@ -278,11 +299,11 @@ func (n *Node) claim(group uint32, id string, log raftlog.Log) (raftlog.Log, err
 	}
 
 	if len(owner) > 0 {
-		n.log.Info("deleting the data of an earlier replica", "shard", group, "replica", string(owner))
-		if err := n.destroy(group, log); err != nil {
+		r.log.Info("deleting the data of an earlier replica", "shard", group, "replica", string(owner))
+		if err := r.stores.destroy(group, log); err != nil {
 			return log, err
 		}
-		if log, err = n.logs.Open(group); err != nil {
+		if log, err = r.stores.shardLogs.Open(group); err != nil {
 			return nil, err
 		}
 	}
@@ -293,26 +314,71 @@ func (n *Node) claim(group uint32, id string, log raftlog.Log) (raftlog.Log, err
 	return log, nil
 }
 
-// checkLog returns an error if the log of a group is empty although the group has a state. A log that was ever written
-// contains at least a term. The exception is a child that has only the state of its split: it gets the term of that entry.
-func checkLog(group uint32, log raftlog.Log, state *storage.Shard) error {
-	view := state.View()
-	applied, err := fsm.ReadApplied(view)
-	_ = view.Close()
-	if err != nil {
-		return fmt.Errorf("group %d: %w", group, err)
+// handOver transfers the leadership of all groups concurrently.
+func (r *replicaSet) handOver(ctx context.Context) {
+	var moving sync.WaitGroup
+	for _, m := range r.all() {
+		moving.Go(func() { m.HandOver(ctx) })
 	}
+	moving.Wait()
+}
 
-	term, err := log.GetUint64([]byte("CurrentTerm")) // the key of the Raft library
-	if err != nil {
-		return fmt.Errorf("read the term of group %d: %w", group, err)
+// closeGroups stops all Raft groups concurrently. Their logs stay open until closeLogs.
+func (r *replicaSet) closeGroups() (errs []error) {
+	var mu sync.Mutex
+	var closing sync.WaitGroup
+	for _, m := range r.all() {
+		closing.Go(func() {
+			err := m.Group.Close()
+			mu.Lock()
+			errs = append(errs, err)
+			mu.Unlock()
+		})
 	}
-	if applied.Half.Upper && applied.Index == applied.Half.Index && term < applied.Term {
-		return log.SetUint64([]byte("CurrentTerm"), applied.Term)
-	}
-	if term == 0 && applied.Index > 0 {
-		return fmt.Errorf("the Raft log of group %d is empty, but its state is at entry %d: %s", group, applied.Index, datadir.AdviceLost)
-	}
+	closing.Wait()
+	return errs
+}
 
-	return nil
+// closeLogs closes the Raft logs of all replicas.
+func (r *replicaSet) closeLogs() (errs []error) {
+	r.locks.wait()
+	for _, m := range r.all() {
+		errs = append(errs, m.log.Close())
+	}
+	return errs
+}
+
+// groupLocks has one lock per group. The locks are channels, because they are held across blocking operations.
+type groupLocks struct{ byGroup sync.Map }
+
+func (l *groupLocks) of(group uint32) chan struct{} {
+	c, ok := l.byGroup.Load(group)
+	if !ok {
+		c, _ = l.byGroup.LoadOrStore(group, make(chan struct{}, 1))
+	}
+	return c.(chan struct{})
+}
+
+func (l *groupLocks) lock(group uint32) (unlock func()) {
+	c := l.of(group)
+	c <- struct{}{}
+	return func() { <-c }
+}
+
+// ifFree calls f with the group's lock held. If the lock is taken, it does nothing and returns nil.
+func (l *groupLocks) ifFree(group uint32, f func() error) error {
+	select {
+	case l.of(group) <- struct{}{}:
+		defer func() { <-l.of(group) }()
+		return f()
+	default:
+		return nil
+	}
+}
+
+// wait blocks until every lock that is currently held has been released.
+func (l *groupLocks) wait() {
+	for group := range l.byGroup.Range {
+		l.lock(group.(uint32))()
+	}
 }

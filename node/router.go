@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"math"
 	"strings"
 	"sync"
 	"time"
@@ -19,14 +20,14 @@ import (
 type replica interface {
 	// Propose executes the frame. fsm.Safe reports whether an error means that it had no effect.
 	Propose(ctx context.Context, f *fsm.Frame) (fsm.FrameOutcome, error)
-	// Query answers calls linearizably from the group's current state.
+	// Query executes read-only calls linearizably from the group's current state.
 	Query(ctx context.Context, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error)
 	// Leader returns the replica that leads, or "" if it is unknown.
 	Leader() (replicaID string, term uint64)
 	IsLeader() bool
 }
 
-// router sends requests to the node that leads their group.
+// router sends each request to the node that leads the request's group, and retries while the leader is unknown or changing.
 type router struct {
 	nodeID string
 	local  func(group uint32) (replica, bool)
@@ -34,47 +35,44 @@ type router struct {
 	hint func(group uint32) (nodeID string, ok bool)
 	// holders returns the nodes that have a replica of a group.
 	holders func(group uint32) []string
-	// noSpace reports whether any other leader of a group would also refuse new data. It may be nil.
+	// noSpace reports whether any other leader of a group would also reject new data. It may be nil.
 	noSpace func(group uint32) bool
-	// call sends a request to another node, which answers it with servePropose or serveQuery.
+	// call sends a request to another node, which handles it with servePropose or serveQuery.
 	call   func(ctx context.Context, nodeID, method string, request []byte) ([]byte, error)
 	log    *slog.Logger
 	tracer *tracing.Tracer
 
-	relaying sync.Map // by node id: the time until which requests to it are relayed at once
+	relaying sync.Map // node ID -> time until which requests to that node are relayed without delay
 
-	mu    sync.Mutex
-	times map[uint32]fsm.Applied // latest position of each group in an answer of another node
-	// detours are for groups that are not led by the node that was believed to lead them.
+	mu    sync.Mutex             // guards times and detours
+	times map[uint32]fsm.Applied // latest position of each group seen in a peer's response
+	// detours holds the node to try next for groups whose presumed leader failed to serve a request.
 	detours map[uint32]detour
 }
 
-// Names of the calls between nodes.
-const (
-	callPropose = "propose"
-	callQuery   = "query"
-)
-
 // After these errors the request had no effect; see fsm.Safe.
 var (
-	errNoLeader  = fmt.Errorf("%w: no leader is known at the moment", fsm.ErrNotLeader)
-	errNoAnswer  = fmt.Errorf("%w: the leader does not answer", fsm.ErrNotLeader) // only for requests that may be repeated: queries and transfers of leadership
-	errMalformed = fmt.Errorf("%w: malformed request between nodes", fsm.ErrNotLeader)
+	errNoLeader = fmt.Errorf("%w: no leader is known at the moment", fsm.ErrNotLeader)
+	// errNoResponse is only for requests that are safe to repeat: queries and leadership transfers.
+	errNoResponse = fmt.Errorf("%w: the leader does not answer", fsm.ErrNotLeader)
+	errMalformed  = fmt.Errorf("%w: malformed request between nodes", fsm.ErrNotLeader)
 )
 
 const (
+	// retryMin and retryMax bound the exponential backoff. A leadership transfer takes about retryMax, and requests should not
+	// wait longer than that.
 	retryMin = 10 * time.Millisecond
-	retryMax = 100 * time.Millisecond // a transfer of leadership takes about as long, and its callers should not wait longer
+	retryMax = 100 * time.Millisecond
 	// handOverTime is how long a leader with a full disk may take to hand over to a node with free space.
 	handOverTime = 2 * time.Second
 	// leaderCheck is how often a waiting call checks whether the leader has changed.
 	leaderCheck = 500 * time.Millisecond
-	// detourPatience is how long a call waits for the node of a detour. It leaves time for a relay.
-	detourPatience = relayAfter + leaderCheck
+	// detourTimeout is how long a call waits for the node of a detour. It leaves time for a relay.
+	detourTimeout = relayAfter + leaderCheck
 )
 
-// propose executes the frame on the group's leader. It retries until ctx ends: after a refusal always, and after an
-// unknown outcome only if the frame has a client id, which prevents a second execution.
+// propose executes the frame on the group's leader, retrying until ctx ends. After an unknown outcome it retries only if the frame has
+// a client ID, which lets the state machine deduplicate it.
 func (r *router) propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.FrameOutcome, error) {
 	request := f.Append(binary.AppendUvarint(nil, uint64(group)))
 	unknown := false
@@ -93,9 +91,13 @@ func (r *router) propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.F
 			unknown = true
 		}
 
-		var stop error
+		// Backpressure must reach the client at once, or queues would grow on every node. A full disk is worth a retry only while
+		// the leader may still hand over to a node with space.
 		full := errors.Is(err, fsm.ErrDiskFull) && (time.Since(begun) > handOverTime || (r.noSpace != nil && r.noSpace(group)))
-		if !full && !errors.Is(err, fsm.ErrOverloaded) && !errors.Is(err, fsm.ErrTooNew) { // report these at once, or queues would grow everywhere
+		final := full || errors.Is(err, fsm.ErrOverloaded) || errors.Is(err, fsm.ErrTooNew)
+
+		var stop error
+		if !final {
 			if stop = sleep.Jittered(ctx, pause); stop == nil {
 				continue
 			}
@@ -116,12 +118,13 @@ func (r *router) proposeOnce(ctx context.Context, group uint32, f *fsm.Frame, re
 
 	out, err := r.askLeader(ctx, group, callPropose, request, f.Client != [16]byte{}, fsm.ErrOutcomeUnknown)
 	if err == nil {
-		r.heard(group, fsm.Applied{Index: out.Index, Time: out.Time})
+		r.notePosition(group, fsm.Applied{Index: out.Index, Time: out.Time})
 	}
 	return out, err
 }
 
-func (r *router) heard(group uint32, at fsm.Applied) {
+// notePosition records a group's position from a peer's response, for timeOf.
+func (r *router) notePosition(group uint32, at fsm.Applied) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
@@ -133,14 +136,14 @@ func (r *router) heard(group uint32, at fsm.Applied) {
 	}
 }
 
-// timeOf returns the latest time of a group in an answer of another node, or 0.
+// timeOf returns the latest shard time of a group seen in a peer's response, or 0.
 func (r *router) timeOf(group uint32) fsm.Time {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.times[group].Time
 }
 
-// query answers read-only calls on the group's leader. It retries until ctx ends.
+// query executes read-only calls on the group's leader, retrying until ctx ends.
 func (r *router) query(ctx context.Context, group uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	for pause := retryMin; ; pause = min(2*pause, retryMax) {
 		results, applied, err := r.queryOnce(ctx, group, calls)
@@ -160,42 +163,42 @@ func (r *router) queryOnce(ctx context.Context, group uint32, calls []fsm.Call) 
 	}
 
 	f := fsm.Frame{Calls: calls}
-	out, err := r.askLeader(ctx, group, callQuery, f.Append(binary.AppendUvarint(nil, uint64(group))), true, errNoAnswer)
+	out, err := r.askLeader(ctx, group, callQuery, f.Append(binary.AppendUvarint(nil, uint64(group))), true, errNoResponse)
 	return out.Results, fsm.Applied{Index: out.Index, Time: out.Time}, err
 }
 
-// askLeader sends a request to the node that is believed to lead the group. If that fails, the next attempt asks
-// another node. noAnswer is the error to wrap if no answer came. A repeatable request may arrive twice.
-func (r *router) askLeader(ctx context.Context, group uint32, method string, request []byte, repeatable bool, noAnswer error) (_ fsm.FrameOutcome, err error) {
-	leader, ok := r.leader(group)
+// askLeader sends a request to the presumed leader of the group. If that fails, it picks another node for the next attempt. noResponse
+// is the error to wrap if no response arrives. A repeatable request may be hedged, and so may arrive twice.
+func (r *router) askLeader(ctx context.Context, group uint32, method string, request []byte, repeatable bool, noResponse error) (_ fsm.FrameOutcome, err error) {
+	leader, ok := r.nextTarget(group)
 	if !ok {
-		r.search(group, leader, "")
+		r.setDetour(group, leader, "")
 		return fsm.FrameOutcome{}, errNoLeader
 	}
 
 	step := r.tracer.Step(ctx, "forward", group)
 	defer func() { step.End(err) }()
 
-	answer, err := r.ask(r.tracer.Send(step.Context(ctx)), group, leader, method, request, repeatable)
+	resp, err := r.ask(r.tracer.Send(step.Context(ctx)), group, leader, method, request, repeatable)
+
 	var body []byte
-
 	if err == nil {
-		body, err = readAnswer(answer)
-	} else if !errors.Is(err, errOneOfTwo) {
-		if ctx.Err() == nil || !strings.HasPrefix(method, callLeader) { // the callers of long polls often leave first
-			r.search(group, leader, "")
+		body, err = decodeResponse(resp)
+	} else if !errors.Is(err, errHedgeRejected) {
+		if ctx.Err() == nil || !strings.HasPrefix(method, callLeader) { // a cancelled long poll says nothing about the leader
+			r.setDetour(group, leader, "")
 		}
-		return fsm.FrameOutcome{}, fmt.Errorf("%w: node %s: %v", noAnswer, leader, err) //nolint:errorlint // callers must not match the network error
+		return fsm.FrameOutcome{}, fmt.Errorf("%w: node %s: %v", noResponse, leader, err) //nolint:errorlint // callers must not match the network error
 	}
 
-	if other := (*elsewhereError)(nil); errors.As(err, &other) {
-		r.search(group, leader, other.leader)
+	if other := (*redirectError)(nil); errors.As(err, &other) {
+		r.setDetour(group, leader, other.leader)
 	} else if errors.Is(err, fsm.ErrNotLeader) {
-		r.search(group, leader, "")
+		r.setDetour(group, leader, "")
 	}
 
-	if errors.Is(err, errOneOfTwo) {
-		err = fmt.Errorf("%w: node %s: %w", noAnswer, leader, err)
+	if errors.Is(err, errHedgeRejected) {
+		err = fmt.Errorf("%w: node %s: %w", noResponse, leader, err)
 	}
 	if err != nil {
 		return fsm.FrameOutcome{}, err
@@ -205,29 +208,29 @@ func (r *router) askLeader(ctx context.Context, group uint32, method string, req
 	return out, err
 }
 
-// ask calls the leader, and gives up when another node leads: a frozen leader keeps its connections but never answers.
-// The node of a detour may be frozen too, which causes no election. So ask only waits for it for detourPatience.
+// ask calls the leader, and gives up once another node leads, because a frozen leader keeps its connections but never responds. The
+// target of a detour may be frozen too, which causes no election, so ask waits for such a node only for detourTimeout.
 func (r *router) ask(ctx context.Context, group uint32, leader, method string, request []byte, repeatable bool) ([]byte, error) {
-	believed := r.leads(group)
+	presumed := r.presumedLeader(group)
 	begun := time.Now()
 	ctx, cancel := waitWhile(ctx, func() bool {
-		switch r.leads(group) {
+		switch r.presumedLeader(group) {
 		case leader, "":
 			return true
-		case believed:
-			return time.Since(begun) < detourPatience
+		case presumed:
+			return time.Since(begun) < detourTimeout
 		}
 		return false
 	})
-
 	defer cancel()
+
 	if repeatable {
 		return r.callOrRelay(ctx, group, leader, method, request)
 	}
 	return r.call(ctx, leader, method, request)
 }
 
-// waitWhile returns a context that ends when worthWaiting returns false. It calls that function every leaderCheck.
+// waitWhile returns a context that is cancelled when worthWaiting returns false. It polls that function every leaderCheck.
 func waitWhile(ctx context.Context, worthWaiting func() bool) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancel(ctx)
 	go func() {
@@ -248,18 +251,18 @@ func waitWhile(ctx context.Context, worthWaiting func() bool) (context.Context, 
 	return ctx, cancel
 }
 
-// leads returns the node that leads a group as far as this node knows, or "".
-func (r *router) leads(group uint32) string {
-	if node := r.follows(group); node != "" {
+// presumedLeader returns the node that leads a group as far as this node knows, or "".
+func (r *router) presumedLeader(group uint32) string {
+	if node := r.replicaLeader(group); node != "" {
 		return node
 	}
 	node, _ := r.hint(group)
 	return node
 }
 
-// follows returns the node that leads a group according to this node's replica, or "". Unlike gossip, a replica forgets a
+// replicaLeader returns the node that leads a group according to this node's replica, or "". Unlike gossip, a replica forgets a
 // leader that has become silent.
-func (r *router) follows(group uint32) string {
+func (r *router) replicaLeader(group uint32) string {
 	if g, here := r.local(group); here {
 		if id, _ := g.Leader(); id != "" {
 			return nodeOf(id)
@@ -268,83 +271,86 @@ func (r *router) follows(group uint32) string {
 	return ""
 }
 
-// The first byte of an answer to a call between nodes.
+// The status code in the first byte of a response to a forwarded request.
 const (
-	answerOutcome    byte = 0 // a frame outcome follows
-	answerRefused    byte = 1 // no effect; the message follows
-	answerOverloaded byte = 2 // no effect; the message follows
-	answerUnknown    byte = 3 // the message follows; unknown codes have this meaning, too
-	answerDiskFull   byte = 4 // no effect; nothing follows
-	answerTooNew     byte = 5 // no effect; nothing follows
-	answerElsewhere  byte = 6 // no effect; the id of the node that leads follows
+	statusOutcome    byte = 0 // a frame outcome follows
+	statusRejected   byte = 1 // no effect; the message follows
+	statusOverloaded byte = 2 // no effect; the message follows
+	statusUnknown    byte = 3 // the message follows; unknown codes have this meaning, too
+	statusDiskFull   byte = 4 // no effect; nothing follows
+	statusTooNew     byte = 5 // no effect; nothing follows
+	statusRedirect   byte = 6 // no effect; the id of the node that leads follows
 )
 
-func readAnswer(b []byte) ([]byte, error) {
+// decodeResponse returns the body of a response, or the error that its status code stands for.
+func decodeResponse(b []byte) ([]byte, error) {
 	if len(b) == 0 {
 		return nil, fmt.Errorf("%w: empty answer", fsm.ErrOutcomeUnknown)
 	}
 
 	switch message := string(b[1:]); b[0] {
-	case answerOutcome:
+	case statusOutcome:
 		return b[1:], nil
-	case answerRefused:
+	case statusRejected:
 		return nil, fmt.Errorf("%w: %s", fsm.ErrNotLeader, message)
-	case answerDiskFull:
+	case statusDiskFull:
 		return nil, fsm.ErrDiskFull
-	case answerTooNew:
+	case statusTooNew:
 		return nil, fsm.ErrTooNew
-	case answerElsewhere:
-		return nil, &elsewhereError{leader: message}
-	case answerOverloaded:
+	case statusRedirect:
+		return nil, &redirectError{leader: message}
+	case statusOverloaded:
 		return nil, fmt.Errorf("%w: %s", fsm.ErrOverloaded, message)
 	default:
 		return nil, fmt.Errorf("%w: %s", fsm.ErrOutcomeUnknown, message)
 	}
 }
 
-func writeAnswer(out *fsm.FrameOutcome, err error) []byte {
-	var other *elsewhereError
+// encodeResponse encodes an outcome or an error as a response.
+func encodeResponse(out *fsm.FrameOutcome, err error) []byte {
+	var other *redirectError
 	switch {
 	case err == nil:
-		return fsm.AppendFrameOutcome([]byte{answerOutcome}, out)
+		return fsm.AppendFrameOutcome([]byte{statusOutcome}, out)
 	case fsm.Safe(err) && errors.Is(err, fsm.ErrOverloaded):
-		return append([]byte{answerOverloaded}, err.Error()...)
+		return append([]byte{statusOverloaded}, err.Error()...)
 	case fsm.Safe(err) && errors.Is(err, fsm.ErrDiskFull):
-		return []byte{answerDiskFull}
+		return []byte{statusDiskFull}
 	case fsm.Safe(err) && errors.Is(err, fsm.ErrTooNew):
-		return []byte{answerTooNew}
+		return []byte{statusTooNew}
 	case fsm.Safe(err) && errors.As(err, &other):
-		return append([]byte{answerElsewhere}, other.leader...)
+		return append([]byte{statusRedirect}, other.leader...)
 	case fsm.Safe(err):
-		return append([]byte{answerRefused}, err.Error()...)
+		return append([]byte{statusRejected}, err.Error()...)
 	default:
-		return append([]byte{answerUnknown}, err.Error()...)
+		return append([]byte{statusUnknown}, err.Error()...)
 	}
 }
 
-// servePropose answers another node's propose. It does not forward the request, because the other node searches for the
-// leader.
+// servePropose handles callPropose. It never forwards the request again, because the sender does the search for the leader.
 func (r *router) servePropose(ctx context.Context, request []byte) ([]byte, error) {
-	g, f, err := r.target(request)
+	g, f, err := r.decodeForLeader(request)
 	if err != nil {
-		return writeAnswer(nil, err), nil
+		return encodeResponse(nil, err), nil
 	}
 	out, err := g.Propose(r.tracer.Receive(ctx), f)
-	return writeAnswer(&out, err), nil
+	return encodeResponse(&out, err), nil
 }
 
+// serveQuery handles callQuery.
 func (r *router) serveQuery(ctx context.Context, request []byte) ([]byte, error) {
-	g, f, err := r.target(request)
+	g, f, err := r.decodeForLeader(request)
 	if err != nil {
-		return writeAnswer(nil, err), nil
+		return encodeResponse(nil, err), nil
 	}
 	results, applied, err := g.Query(r.tracer.Receive(ctx), f.Calls)
-	return writeAnswer(&fsm.FrameOutcome{Index: applied.Index, Time: applied.Time, Results: results}, err), nil
+	return encodeResponse(&fsm.FrameOutcome{Index: applied.Index, Time: applied.Time, Results: results}, err), nil
 }
 
-func (r *router) target(request []byte) (replica, *fsm.Frame, error) {
+// decodeForLeader decodes a forwarded request and returns the local replica of its group, if that replica is the leader.
+func (r *router) decodeForLeader(request []byte) (replica, *fsm.Frame, error) {
 	group, n := binary.Uvarint(request)
-	if n <= 0 || group > 1<<32-1 {
+	if n <= 0 || group > math.MaxUint32 {
 		return nil, nil, errMalformed
 	}
 
@@ -358,8 +364,8 @@ func (r *router) target(request []byte) (replica, *fsm.Frame, error) {
 		return g, &f, nil
 	}
 
-	if leader := r.leads(uint32(group)); leader != "" && leader != r.nodeID {
-		return nil, nil, &elsewhereError{leader: leader}
+	if leader := r.presumedLeader(uint32(group)); leader != "" && leader != r.nodeID {
+		return nil, nil, &redirectError{leader: leader}
 	}
 	return nil, nil, errNoLeader
 }

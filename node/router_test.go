@@ -348,7 +348,7 @@ func TestAnUnknownOutcomeStaysUnknown(t *testing.T) {
 		t.Error("an error that is both an unknown outcome and a refusal is safe")
 	}
 
-	if _, err := readAnswer(writeAnswer(nil, fmt.Errorf("%w: %w", fsm.ErrOutcomeUnknown, fsm.ErrOverloaded))); !errors.Is(err, fsm.ErrOutcomeUnknown) {
+	if _, err := decodeResponse(encodeResponse(nil, fmt.Errorf("%w: %w", fsm.ErrOutcomeUnknown, fsm.ErrOverloaded))); !errors.Is(err, fsm.ErrOutcomeUnknown) {
 		t.Errorf("after encoding between nodes it is %v, want fsm.ErrOutcomeUnknown", err)
 	}
 }
@@ -358,8 +358,8 @@ func TestAnswersBetweenNodesArePinned(t *testing.T) {
 	out := fsm.FrameOutcome{Index: 300, Time: 5, Results: []fsm.Result{{Code: fsm.OK, Body: []byte("x")}}}
 	text := ""
 	for _, b := range [][]byte{
-		writeAnswer(&out, nil), writeAnswer(nil, fsm.ErrNotLeader), writeAnswer(nil, fsm.ErrOverloaded), writeAnswer(nil, fsm.ErrOutcomeUnknown),
-		writeAnswer(nil, fsm.ErrDiskFull), writeAnswer(nil, fsm.ErrTooNew), writeAnswer(nil, &elsewhereError{leader: "n"}),
+		encodeResponse(&out, nil), encodeResponse(nil, fsm.ErrNotLeader), encodeResponse(nil, fsm.ErrOverloaded), encodeResponse(nil, fsm.ErrOutcomeUnknown),
+		encodeResponse(nil, fsm.ErrDiskFull), encodeResponse(nil, fsm.ErrTooNew), encodeResponse(nil, &redirectError{leader: "n"}),
 	} {
 		text += hex.EncodeToString(b) + "\n"
 	}
@@ -371,7 +371,7 @@ func FuzzTarget(f *testing.F) {
 	f.Add((&fsm.Frame{Calls: []fsm.Call{{Type: 1, Op: 1}}}).Append([]byte{1}))
 	r := &router{local: func(uint32) (replica, bool) { return &fakeReplica{leading: true}, true }}
 	f.Fuzz(func(t *testing.T, b []byte) {
-		g, frame, err := r.target(b)
+		g, frame, err := r.decodeForLeader(b)
 		if (err == nil) != (g != nil && frame != nil) {
 			t.Errorf("%v %v %v", g, frame, err)
 		}

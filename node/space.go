@@ -13,220 +13,188 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/internal/sleep"
-	"github.com/holdfastdb/holdfast/storage/raftlog"
+	"github.com/holdfastdb/holdfast/node/gossip"
 )
 
 const (
 	// diskReserve is the free space that is kept for essential commands, compactions and the entries of other leaders.
-	// With less, the disk is nearly full until there is a quarter more.
+	// Below it the disk counts as nearly full, until the free space is back at 1.25 times the reserve.
 	diskReserve = 512 << 20
 	// tightEvery replaces diskEvery near the reserve, which a second of writes could use up.
 	tightEvery = 100 * time.Millisecond
-	// reclaimEvery is the shortest pause between attempts to free space. The logs keep the entries of one pause.
+	// reclaimEvery is the minimum interval between attempts to free space. The logs keep the entries of the last interval.
 	reclaimEvery = 3 * time.Second
 )
 
-// diskSize is the size of the file system in bytes. Small ones get a smaller reserve and smaller buffers.
+// diskSize is the size of the file system in bytes. Small file systems get a smaller reserve and smaller buffers.
 type diskSize uint64
 
 func (d diskSize) reserve() uint64 { return min(diskReserve, uint64(d)/4) }
 
-// logBytes limits a write-ahead log. Each of the three databases keeps several.
+// logBytes is the size limit of one write-ahead log file. Each of the three databases keeps several.
 func (d diskSize) logBytes() int { return int(min(max(d/256, 256<<10), 32<<20)) }
 
-// unstored limits the changes that all shards together have yet to write, because the reserve must have room for them.
+// unstored limits the bytes of unflushed changes in all shards together, which must fit into the reserve.
 func (d diskSize) unstored() int { return int(d.reserve() / 4) }
 
-func (n *Node) measureDisk() diskSize {
-	u, err := n.dir.Usage()
+// publicReserve returns the free space in bytes below which writes of public clients are rejected. Anyone can send those, so they stop
+// while clients with an API key still have a margin for bulk data: a twentieth of the disk, but between 1 and 16 reserves.
+func (d diskSize) publicReserve() uint64 {
+	margin := min(max(uint64(d)/20, d.reserve()), 16*d.reserve())
+	return 2*d.reserve() + margin
+}
+
+// measureDisk returns the size of the file system, or 1 TiB if that is unknown.
+func measureDisk(usage func() (vfs.DiskUsage, error)) diskSize {
+	u, err := usage()
 	if err != nil || u.TotalBytes == 0 {
 		return 1 << 40
 	}
 	return diskSize(u.TotalBytes)
 }
 
-// measureSpace returns the usage of the disk. It stores the spare space, so that a status never waits for the disk.
-func (n *Node) measureSpace() (vfs.DiskUsage, error) {
-	u, err := n.dir.Usage()
+// spaceMonitor tracks the free space of this node's disk and, through gossip, of its peers' disks, and decides which writes a shard
+// must reject. As a disk fills it becomes tight, then low, then full; each threshold has hysteresis. Only the spaceWatch goroutine
+// writes the atomic fields.
+type spaceMonitor struct {
+	log      *slog.Logger
+	self     string // node ID
+	usage    func() (vfs.DiskUsage, error)
+	topology topologyFunc
+	level    func() int // the cluster's feature level
+	gossip   interface {
+		Member(nodeID string) (gossip.Member, bool)
+		AnyFull() bool
+	}
+	publish  func() error // updates this node's gossip metadata
+	handOver func()       // must not block
+
+	tight        atomic.Bool            // no space for the writes of public clients
+	low          atomic.Bool            // no space for bulk data
+	full         atomic.Bool            // space only for essential commands
+	publicPaused atomic.Bool            // the quorum of some shard depends on a tight disk
+	spare        atomic.Pointer[uint64] // see Status.DiskSpare
+}
+
+// watch returns the loop that keeps the monitor up to date.
+func (sm *spaceMonitor) watch() spaceWatch {
+	onUsage := func(u vfs.DiskUsage) {
+		sm.updateLow(u)
+		sm.updateTight(u)
+	}
+	return spaceWatch{usage: sm.measure, onUsage: onUsage, full: &sm.full, log: sm.log, handOver: sm.handOver, announce: sm.announce}
+}
+
+// measure returns the disk usage. It caches the spare space, so that a status request never waits for the disk.
+func (sm *spaceMonitor) measure() (vfs.DiskUsage, error) {
+	u, err := sm.usage()
 	if err == nil && u.TotalBytes > 0 {
-		n.spare.Store(new(u.AvailBytes - min(u.AvailBytes, diskSize(u.TotalBytes).reserve())))
+		sm.spare.Store(new(u.AvailBytes - min(u.AvailBytes, diskSize(u.TotalBytes).reserve())))
 	}
 	return u, err
 }
 
-// spaceWatch reacts before the disk is full. It is separate from diskWatch, because asking for the free space may hang
-// with the disk.
-type spaceWatch struct {
-	usage func() (vfs.DiskUsage, error) // returns an error if the file system does not know
-	full  *atomic.Bool
-	// onUsage is called with each measurement. It may be nil.
-	onUsage  func(vfs.DiskUsage)
-	handOver func() // must not block
-	tell     func() // announces a change to the other nodes
-	log      *slog.Logger
-}
-
-func (w spaceWatch) run(ctx context.Context) {
-	for period := w.look(); sleep.For(ctx, sleep.UntilTick(period)) == nil; {
-		period = w.look()
+func (sm *spaceMonitor) announce() {
+	if err := sm.publish(); err != nil {
+		sm.log.Info("could not announce whether this disk has free space, other nodes may learn it late", "error", err)
 	}
 }
 
-// look checks the free space and returns the period of the following checks.
-func (w spaceWatch) look() time.Duration {
-	u, err := w.usage()
-	if err != nil {
-		return diskEvery
-	}
-	if w.onUsage != nil {
-		w.onUsage(u)
-	}
-
-	reserve := diskSize(u.TotalBytes).reserve()
-	switch full := w.full.Load(); {
-	case !full && u.AvailBytes < reserve:
-		w.log.Error("the disk is nearly full: new data may be refused; delete data or add disk space", "free_bytes", u.AvailBytes, "needed_bytes", reserve+reserve/4)
-		w.full.Store(true)
-		w.handOver()
-		w.tell()
-	case full && u.AvailBytes >= reserve+reserve/4:
-		w.log.Info("the disk has enough free space again", "free_bytes", u.AvailBytes)
-		w.full.Store(false)
-		w.tell()
-	}
-
-	if u.AvailBytes < 4*reserve {
-		return tightEvery
-	}
-	return diskEvery
-}
-
-func (n *Node) spaceWatch() spaceWatch {
-	onUsage := func(u vfs.DiskUsage) {
-		n.noteLowSpace(u)
-		n.notePublicSpace(u)
-	}
-	return spaceWatch{usage: n.measureSpace, onUsage: onUsage, full: &n.full, log: n.log, handOver: n.beginHandOver, tell: n.announceSpace}
-}
-
-func (n *Node) announceSpace() {
-	if err := n.gossip.SetMeta(n.meta()); err != nil {
-		n.log.Info("could not announce whether this disk has free space, other nodes may learn it late", "error", err)
-	}
-}
-
-// noteLowSpace decides whether the disk has space for bulk data, which must leave twice the reserve.
-func (n *Node) noteLowSpace(u vfs.DiskUsage) {
+// updateLow decides whether the disk has space for bulk data, which must leave twice the reserve free.
+func (sm *spaceMonitor) updateLow(u vfs.DiskUsage) {
 	reserve := diskSize(u.TotalBytes).reserve()
 	needed := 2 * reserve
-	if n.low.Load() {
+	if sm.low.Load() {
 		needed += reserve / 4
 	}
 
-	low := u.AvailBytes < needed && n.level.Load() >= fsm.SharesLevel
-	if n.low.Swap(low) == low {
+	low := u.AvailBytes < needed && sm.level() >= fsm.SharesLevel
+	if sm.low.Swap(low) == low {
 		return
 	}
 	if low {
-		n.log.Warn("the disk is low on space: tasks, links and other bulk data may be refused", "free_bytes", u.AvailBytes)
+		sm.log.Warn("the disk is low on space: tasks, links and other bulk data may be refused", "free_bytes", u.AvailBytes)
 	}
 
-	n.announceSpace()
+	sm.announce()
 }
 
-// publicReserve returns the free space in bytes that writes of public clients must leave. Anyone can send those, so they stop
-// while clients with a key still have a margin for bulk data: a twentieth of the disk, but between 1 and 16 reserves.
-func (d diskSize) publicReserve() uint64 {
-	margin := min(max(uint64(d)/20, d.reserve()), 16*d.reserve())
-	return 2*d.reserve() + margin
-}
-
-// notePublicSpace decides whether this disk, and with it the cluster, has space for the writes of public clients.
-func (n *Node) notePublicSpace(u vfs.DiskUsage) {
+// updateTight decides whether this disk, and with it the cluster, has space for the writes of public clients.
+func (sm *spaceMonitor) updateTight(u vfs.DiskUsage) {
 	size := diskSize(u.TotalBytes)
 	needed := size.publicReserve()
-	if n.tight.Load() {
+	if sm.tight.Load() {
 		needed += size.reserve() / 8
 	}
 
 	// Older nodes would reject the signature of an announcement with this flag.
-	tight := u.AvailBytes < needed && n.level.Load() >= fsm.IsolationLevel
-	if n.tight.Swap(tight) != tight {
+	tight := u.AvailBytes < needed && sm.level() >= fsm.IsolationLevel
+	if sm.tight.Swap(tight) != tight {
 		if tight {
-			n.log.Warn("the disk is filling up: writes without an API key may be rejected; delete data or add disk space",
+			sm.log.Warn("the disk is filling up: writes without an API key may be rejected; delete data or add disk space",
 				"free_bytes", u.AvailBytes, "needed_bytes", needed)
 		}
-		n.announceSpace()
+		sm.announce()
 	}
 
-	n.publicPaused.Store(n.anyShardIsTight())
+	sm.publicPaused.Store(sm.anyShardIsTight())
 }
 
-// anyShardIsTight reports whether the majority of any shard depends on a disk without space for public writes.
-func (n *Node) anyShardIsTight() bool {
-	t := n.Topology()
+// anyShardIsTight reports whether the quorum of any shard depends on a disk without space for public writes.
+func (sm *spaceMonitor) anyShardIsTight() bool {
+	t := sm.topology()
 	if t == nil {
 		return false
 	}
 
 	diskOf := func(nodeID string) (alive, tight bool) {
-		if nodeID == n.ID() {
-			return true, n.tight.Load()
+		if nodeID == sm.self {
+			return true, sm.tight.Load()
 		}
-		m, _ := n.gossip.Member(nodeID)
+		m, _ := sm.gossip.Member(nodeID)
 		return m.Alive, m.Meta.Tight
 	}
 	return slices.ContainsFunc(t.Shards, func(s catalog.Shard) bool { return lacksSpace(s.Replicas, diskOf) })
 }
 
-// PublicWritesPaused reports whether the disks have too little space for new data from public clients. It applies to all shards,
-// because one request with events or samples is spread over them.
-func (n *Node) PublicWritesPaused() bool { return n.publicPaused.Load() }
-
-// Essential reports whether all calls are accepted while disks are nearly full; see fsm.Op.Essential.
-func (n *Node) Essential(calls []fsm.Call) bool {
-	return n.shardReg.Essential(&fsm.Frame{Calls: calls})
-}
-
 // noSpace reports whether a shard accepts only essential commands, as far as this node knows.
-func (n *Node) noSpace(group uint32) bool {
-	return (n.full.Load() || n.gossip.AnyFull()) && lacksSpace(n.replicasOf(group), n.diskOf)
+func (sm *spaceMonitor) noSpace(group uint32) bool {
+	return (sm.full.Load() || sm.gossip.AnyFull()) && lacksSpace(replicasOf(sm.topology(), group), sm.diskOf)
 }
 
-// lowSpace reports whether a shard refuses bulk data, as far as this node knows.
-func (n *Node) lowSpace(group uint32) bool {
-	if !n.low.Load() && !n.gossip.AnyFull() {
+// lowSpace reports whether a shard rejects bulk data, as far as this node knows.
+func (sm *spaceMonitor) lowSpace(group uint32) bool {
+	if !sm.low.Load() && !sm.gossip.AnyFull() {
 		return false
 	}
 
-	return lacksSpace(n.replicasOf(group), func(nodeID string) (alive, low bool) {
-		if nodeID == n.ID() {
-			return true, n.low.Load()
+	return lacksSpace(replicasOf(sm.topology(), group), func(nodeID string) (alive, low bool) {
+		if nodeID == sm.self {
+			return true, sm.low.Load()
 		}
-		m, _ := n.gossip.Member(nodeID)
+		m, _ := sm.gossip.Member(nodeID)
 		return m.Alive, m.Meta.Low
 	})
 }
 
-func (n *Node) replicasOf(group uint32) []catalog.Replica {
-	t := n.Topology()
-	if t == nil {
-		return nil
+// diskOf reports whether a node is alive and whether its disk is nearly full.
+func (sm *spaceMonitor) diskOf(nodeID string) (alive, full bool) {
+	if nodeID == sm.self {
+		return true, sm.full.Load()
 	}
-	s, _ := shardOf(t, group)
-	return s.Replicas
-}
-
-func (n *Node) diskOf(nodeID string) (alive, full bool) {
-	if nodeID == n.ID() {
-		return true, n.full.Load()
-	}
-	m, _ := n.gossip.Member(nodeID)
+	m, _ := sm.gossip.Member(nodeID)
 	return m.Alive, m.Meta.Full
 }
 
-// lacksSpace reports whether the majority of a shard depends on a nearly full disk. A full minority stops no writes,
-// like any other failure of a minority.
+// needsReclaim reports whether this node's disk, of the given size, is short of space.
+func (sm *spaceMonitor) needsReclaim(size diskSize) bool {
+	u, err := sm.usage()
+	nearReserve := err == nil && u.AvailBytes < 2*size.reserve()
+	return sm.full.Load() || sm.low.Load() || sm.tight.Load() || nearReserve
+}
+
+// lacksSpace reports whether a shard cannot form a quorum without a full disk. Like any other failure of a minority, a minority of full
+// disks does not stop writes.
 func lacksSpace(replicas []catalog.Replica, diskOf func(nodeID string) (alive, full bool)) bool {
 	voters := 0
 	withSpace := 0
@@ -248,38 +216,99 @@ func lacksSpace(replicas []catalog.Replica, diskOf func(nodeID string) (alive, f
 	return anyFull && withSpace <= voters/2
 }
 
-// reclaimLoop frees the space of deleted rows and old log entries while the disk is low on space. It must run whenever
-// writes are rejected, because Pebble by itself compacts only when it gets new data.
-func (n *Node) reclaimLoop() {
+// PublicWritesPaused reports whether the disks have too little space for new data from public clients. It applies to all shards at
+// once, because the events or samples of one request are spread over them.
+func (n *Node) PublicWritesPaused() bool { return n.space.publicPaused.Load() }
+
+// Essential reports whether all calls are accepted while disks are nearly full; see fsm.Op.Essential.
+func (n *Node) Essential(calls []fsm.Call) bool {
+	return n.stores.shardTypes.Essential(&fsm.Frame{Calls: calls})
+}
+
+// spaceWatch polls the free space and reacts before the disk is full. It is separate from diskWatch because the poll can block on a
+// stalled disk.
+type spaceWatch struct {
+	usage func() (vfs.DiskUsage, error) // returns an error if the file system does not know
+	full  *atomic.Bool
+	// onUsage is called with each measurement. It may be nil.
+	onUsage  func(vfs.DiskUsage)
+	handOver func() // must not block
+	announce func() // tells the peers about a change
+	log      *slog.Logger
+}
+
+func (w spaceWatch) run(ctx context.Context) {
+	for period := w.check(); sleep.For(ctx, sleep.UntilTick(period)) == nil; {
+		period = w.check()
+	}
+}
+
+// check measures the free space once and returns the interval until the next check.
+func (w spaceWatch) check() time.Duration {
+	u, err := w.usage()
+	if err != nil {
+		return diskEvery
+	}
+	if w.onUsage != nil {
+		w.onUsage(u)
+	}
+
+	reserve := diskSize(u.TotalBytes).reserve()
+	switch full := w.full.Load(); {
+	case !full && u.AvailBytes < reserve:
+		w.log.Error("the disk is nearly full: new data may be refused; delete data or add disk space",
+			"free_bytes", u.AvailBytes, "needed_bytes", reserve+reserve/4)
+		w.full.Store(true)
+		w.handOver()
+		w.announce()
+	case full && u.AvailBytes >= reserve+reserve/4:
+		w.log.Info("the disk has enough free space again", "free_bytes", u.AvailBytes)
+		w.full.Store(false)
+		w.announce()
+	}
+
+	if u.AvailBytes < 4*reserve {
+		return tightEvery
+	}
+	return diskEvery
+}
+
+// reclaimer frees the space of deleted rows and old log entries while the disk is short of space. It must run whenever writes are
+// rejected, because Pebble compacts on its own only when it receives new data.
+type reclaimer struct {
+	ctx      context.Context // the node's lifetime
+	log      *slog.Logger
+	needed   func() bool
+	replicas func() map[uint32]*localReplica
+	compact  func(context.Context) error
+}
+
+// run reclaims space periodically until the node stops.
+func (r *reclaimer) run() {
 	var before map[uint32]uint64 // applied indexes one pause ago; followers may still need later entries
-	for pause := reclaimEvery; sleep.Jittered(n.ctx, pause) == nil; {
+	for pause := reclaimEvery; sleep.Jittered(r.ctx, pause) == nil; {
 		begin := time.Now()
-		if free, ok := n.DiskFree(); n.full.Load() || n.low.Load() || n.tight.Load() || (ok && free < 2*n.disk.reserve()) {
-			if err := n.reclaim(before); err != nil && n.ctx.Err() == nil {
-				n.log.Warn("could not free disk space", "error", err)
+		if r.needed() {
+			if err := r.reclaim(before); err != nil && r.ctx.Err() == nil {
+				r.log.Warn("could not free disk space", "error", err)
 			}
 		}
 
 		pause = min(max(reclaimEvery, time.Since(begin)), time.Minute)
 		before = make(map[uint32]uint64)
-		for _, m := range n.members() {
+		for _, m := range r.replicas() {
 			before[m.ID()] = m.Applied().Index
 		}
 	}
 }
 
-func (n *Node) reclaim(before map[uint32]uint64) error {
+// reclaim truncates each Raft log up to the index in before, and compacts the databases.
+func (r *reclaimer) reclaim(before map[uint32]uint64) error {
 	var errs []error
-	for _, m := range n.members() {
+	for _, m := range r.replicas() {
 		errs = append(errs, m.TruncateLog(before[m.ID()]))
 	}
 
-	for _, logs := range []raftlog.Provider{n.logs, n.catLogs} {
-		if store, ok := logs.(*raftlog.Store); ok { // BoltDB reuses its pages, but never shrinks
-			errs = append(errs, store.Reclaim(n.ctx))
-		}
-	}
-
-	errs = append(errs, n.state.Reclaim(n.ctx))
+	errs = append(errs, r.compact(r.ctx))
 	return errors.Join(errs...)
 }

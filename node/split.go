@@ -1,7 +1,6 @@
 package node
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -9,18 +8,30 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
-	"github.com/holdfastdb/holdfast/node/shard"
 )
 
-// Split halves a shard and returns the number of the new one, once the catalog has recorded both. If it returns a number
-// and an error, the split has begun and will finish later.
+// Split divides a shard in two and returns the ID of the new shard once the catalog has recorded both. If it returns both an ID and
+// an error, the split has begun and will finish later.
 func (n *Node) Split(ctx context.Context, id uint32, reason string) (child uint32, err error) {
 	return n.SplitSlots(ctx, id, fsm.Slots{}, reason)
 }
 
-// SplitSlots is like Split, but refuses a shard that no longer has the given slots, unless they are zero.
+// SplitSlots is like Split, but fails with fsm.Conflict if the shard no longer has the given slots. Zero slots skip that check.
 func (n *Node) SplitSlots(ctx context.Context, id uint32, slots fsm.Slots, reason string) (child uint32, err error) {
-	results, _, err := n.Query(ctx, catalogGroup, []fsm.Call{catalog.Call(catalog.OpTopology, catalog.Nothing{})})
+	return n.splitter.split(ctx, id, slots, reason)
+}
+
+// splitter begins the splits that operators request. The package comment describes the steps that follow.
+type splitter struct {
+	query         func(ctx context.Context, group uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error)
+	execute       func(context.Context, fsm.Call) ([]byte, error) // a catalog command
+	recorded      topologyFunc
+	awaitTopology func(ctx context.Context, done func() bool) error
+}
+
+// split implements Node.SplitSlots.
+func (sp *splitter) split(ctx context.Context, id uint32, slots fsm.Slots, reason string) (child uint32, err error) {
+	results, _, err := sp.query(ctx, catalogGroup, []fsm.Call{catalog.Call(catalog.OpTopology, catalog.Nothing{})})
 	if err != nil {
 		return 0, err
 	}
@@ -30,23 +41,23 @@ func (n *Node) SplitSlots(ctx context.Context, id uint32, slots fsm.Slots, reaso
 		return 0, err
 	}
 
-	s, _ := shardOf(&t, id) // the catalog refuses an unknown shard
+	s, _ := shardOf(&t, id) // the catalog rejects an unknown shard
 	if slots != (fsm.Slots{}) && slots != s.Slots() {
 		return 0, fsm.Errorf(fsm.Conflict, "shard %d has just been split: see holdfast cluster shards", id)
 	}
 
-	answer, err := n.Catalog(ctx, catalog.Call(catalog.OpBeginSplit, catalog.BeginSplit{Shard: id, Epoch: s.Epoch, Reason: reason}))
+	resp, err := sp.execute(ctx, catalog.Call(catalog.OpBeginSplit, catalog.BeginSplit{Shard: id, Epoch: s.Epoch, Reason: reason}))
 	if err != nil {
 		return 0, err
 	}
 
-	if s, err = catalog.Decode[catalog.Shard](answer); err != nil {
+	if s, err = catalog.Decode[catalog.Shard](resp); err != nil {
 		return 0, err
 	}
 
 	child = s.Split.Child
-	err = n.awaitTopology(ctx, func() bool {
-		t := n.recorded.Load()
+	err = sp.awaitTopology(ctx, func() bool {
+		t := sp.recorded()
 		return t != nil && hasShard(t, child)
 	})
 	if err != nil {
@@ -55,142 +66,127 @@ func (n *Node) SplitSlots(ctx context.Context, id uint32, slots fsm.Slots, reaso
 	return child, nil
 }
 
-// reconcileSplit takes the next step of the split of a shard that this node leads. Only the shard's state says how far
-// the split is, so any later leader can continue.
-func (n *Node) reconcileSplit(g *shard.Group, s *catalog.Shard) {
-	d := fsm.Division{Child: s.Split.Child, Whole: s.Slots(), At: s.Split.At}
-	if !g.Applied().Half.Slots().Covers(d.Whole) {
-		return
-	}
-
-	ctx, cancel := context.WithTimeout(n.ctx, changeTimeout)
-	defer cancel()
-
-	if err := g.Split(ctx, d); err != nil && !errors.Is(err, shard.ErrSplitLater) {
-		n.log.Info("a split failed and will be tried again", "shard", s.ID, "error", err)
-	}
-}
-
-// finishSplit records a child that this node leads. A leader has committed an entry, so a majority has the child's state.
-func (n *Node) finishSplit(t *catalog.Topology, child uint32) {
-	for i := range t.Shards {
-		if s := &t.Shards[i]; s.Split != nil && s.Split.Child == child {
-			plan(n, catalog.OpFinishSplit, catalog.FinishSplit{Shard: s.ID, Child: child})
-		}
-	}
-}
-
-// prepareReplicas divides the node's memory among the shards, and prepares the replicas that are about to split.
-func (n *Node) prepareReplicas(t *catalog.Topology) {
-	members := n.members()
-	shards := n.shards()
+// prepareReplicas updates the replicas' memory budgets if the number of shards has changed, and prepares those about to split.
+func (r *replicaSet) prepareReplicas(t *catalog.Topology) {
+	open := r.all()
+	shards := r.shardCount()
 	for i := range t.Shards {
 		s := &t.Shards[i]
-		m := members[s.ID]
+		m := open[s.ID]
 		if m == nil {
 			continue
 		}
 
-		if m.shards != shards {
-			m.shards = shards
-			m.SetBudget(n.budget(shards))
+		if m.shardCount != shards {
+			m.shardCount = shards
+			m.SetBudget(r.budget(shards))
 		}
 
-		if s.Split != nil && m.prepared != s.Split.Child {
-			m.prepared = s.Split.Child
+		if s.Split != nil && m.preparedChild != s.Split.Child {
+			m.preparedChild = s.Split.Child
 			m.PrepareSplit()
 		}
 	}
 }
 
-// childBeats is how many heartbeat timeouts a node waits for its own replica of a parent to apply a split. Then it opens
-// the child empty, so that it can vote and receive a snapshot.
+// childBeats is how many heartbeat timeouts a node waits for its own replica of a parent to apply a split. After that it opens the
+// child empty, so that the child can vote and receive a snapshot.
 const childBeats = 3
 
-// awaitsParent reports whether a replica should stay closed, because this node may soon have its state without a copy.
-func (n *Node) awaitsParent(s *catalog.Shard, replicaID string) bool {
-	parent, ok := n.Group(s.Parent)
-	if s.Parent == 0 || !ok || parent.ReplicaID() != replicaID || !parent.Applied().Half.Slots().Has(s.First) {
-		delete(n.awaited, s.ID)
+// awaitsParent reports whether the replica of a child should stay closed for now, because the local parent is about to apply the
+// split and will provide the child's state without a snapshot transfer.
+func (r *replicaSet) awaitsParent(s *catalog.Shard, replicaID string) bool {
+	parent, ok := r.group(s.Parent)
+	hasLocalParent := s.Parent != 0 && ok && parent.ReplicaID() == replicaID
+	if !hasLocalParent || !parent.Applied().Half.Slots().Has(s.First) {
+		delete(r.awaitedSince, s.ID)
 		return false
 	}
 
-	if n.awaited[s.ID].IsZero() {
-		n.awaited[s.ID] = time.Now()
+	if r.awaitedSince[s.ID].IsZero() {
+		r.awaitedSince[s.ID] = time.Now()
 	}
-	return time.Since(n.awaited[s.ID]) < childBeats*cmp.Or(n.cfg.Timing.Heartbeat, time.Second)
+	return time.Since(r.awaitedSince[s.ID]) < childBeats*r.heartbeat
 }
 
-// children implements shard.Children for a replica. Its children have the same replica id.
-type children struct {
-	n           *Node
-	parent, gen uint32
-}
-
-func (c children) Saw(h fsm.Half) { c.n.sawSplit(h) }
-
-func (c children) Replicated(h fsm.Half) bool {
-	g, ok := c.n.Group(h.Child)
-	return (ok && g.Applied().Index > h.Index) || hasShard(c.n.recorded.Load(), h.Child)
-}
-
-func (c children) Reserve(child uint32) (release func(), _ error) {
-	n := c.n
-	unlock := n.replicaLocks.lock(child)
-
-	s, recorded := shardOf(n.recorded.Load(), child)
-	if recorded && n.mine(&s) != catalog.ReplicaID(n.ID(), c.gen) {
-		unlock()
-		return nil, nil
-	}
-
-	if empty, err := n.closeIfEmpty(child); !empty || err != nil {
-		unlock()
-		n.wake()
-		return nil, err
-	}
-
-	return func() {
-		go func() { // Close waits for the lock
-			defer unlock()
-			if err := c.open(child); err != nil {
-				n.cfg.OnFatal(err)
-			}
-		}()
-	}, nil
-}
-
-func (c children) open(child uint32) error {
-	if err := c.n.openGroup(child, c.gen, false); err != nil {
-		return err
-	}
-
-	g, open := c.n.Group(child)
-	if parent, ok := c.n.Group(c.parent); open && ok && parent.IsLeader() {
-		return g.Campaign()
-	}
-	return nil
-}
-
-// closeIfEmpty reports whether this node has no state of a group, and closes such a replica. Its term and vote remain.
-// The caller has the group's lock.
-func (n *Node) closeIfEmpty(group uint32) (bool, error) {
-	if m := n.members()[group]; m != nil {
+// closeIfEmpty reports whether this node has no state for a group, and closes the replica if it is open but empty. The replica's term
+// and vote are kept. The caller must hold the group's lock.
+func (r *replicaSet) closeIfEmpty(group uint32) (bool, error) {
+	if m := r.all()[group]; m != nil {
 		if m.Applied().Index > 0 {
 			return false, nil
 		}
 
-		n.mu.Lock()
-		delete(n.groups, group)
-		n.mu.Unlock()
+		r.mu.Lock()
+		delete(r.groups, group)
+		r.mu.Unlock()
 
 		if err := errors.Join(m.Close(), m.log.Close()); err != nil {
 			return false, err
 		}
 	}
 
-	view := n.state.Shard(group).View() // a snapshot may have arrived just now
+	view := r.stores.state.Shard(group).View() // a snapshot may have arrived just now
 	defer view.Close()
 	applied, err := fsm.ReadApplied(view)
 	return applied.Index == 0, err
+}
+
+// children implements shard.Children for one replica. A child has the same replica ID as its parent.
+type children struct {
+	set         *replicaSet
+	parent, gen uint32
+}
+
+func (c children) Saw(h fsm.Half) { c.set.observeSplit(h) }
+
+func (c children) Replicated(h fsm.Half) bool {
+	g, ok := c.set.group(h.Child)
+	return (ok && g.Applied().Index > h.Index) || hasShard(c.set.recorded(), h.Child)
+}
+
+// Reserve takes the child's lock so that the parent can write the child's state. It returns a nil release if the parent must not:
+// the child is no longer assigned to this replica, or already has state. Calling release opens the child.
+func (c children) Reserve(child uint32) (release func(), _ error) {
+	unlock := c.set.locks.lock(child)
+
+	s, recorded := shardOf(c.set.recorded(), child)
+	if recorded && assignedReplica(c.set.self, &s) != catalog.ReplicaID(c.set.self, c.gen) {
+		unlock()
+		return nil, nil
+	}
+
+	empty, err := c.set.closeIfEmpty(child)
+	if err != nil {
+		unlock()
+		c.set.wake()
+		return nil, err
+	}
+	if !empty {
+		unlock()
+		c.set.wake()
+		return nil, nil
+	}
+
+	return func() {
+		go func() { // Close waits for the lock
+			defer unlock()
+			if err := c.open(child); err != nil {
+				c.set.fatal(err)
+			}
+		}()
+	}, nil
+}
+
+// open starts the child. On the parent's leader, the child campaigns at once instead of waiting for an election timeout.
+func (c children) open(child uint32) error {
+	if err := c.set.open(child, c.gen, false); err != nil {
+		return err
+	}
+
+	g, open := c.set.group(child)
+	if parent, ok := c.set.group(c.parent); open && ok && parent.IsLeader() {
+		return g.Campaign()
+	}
+	return nil
 }

@@ -36,7 +36,7 @@ func (c *virtual) beginSplit(via *machine) {
 func (c *virtual) awaitShards(want int) {
 	c.t.Helper()
 	for _, m := range c.running() {
-		eventually(c.t, fmt.Sprint(want, " shards"), func() bool { return len(m.recorded.Load().Shards) == want })
+		eventually(c.t, fmt.Sprint(want, " shards"), func() bool { return len(m.topology.recorded().Shards) == want })
 	}
 }
 
@@ -110,7 +110,7 @@ func TestWritesGoOnDuringASplit(t *testing.T) {
 		}))
 
 		c.beginSplit(leader)
-		for len(others[0].recorded.Load().Shards) < 2 {
+		for len(others[0].topology.recorded().Shards) < 2 {
 			begin := time.Now()
 			if c.increment(others[0], counterKeys-1); time.Since(begin) > 250*time.Millisecond {
 				t.Errorf("a write took %v", time.Since(begin))
@@ -161,7 +161,7 @@ func TestTheOnlyCopyOfAChildIsSentBeforeItsParent(t *testing.T) {
 		c.crashAt(leader, atSplitEntry, others[1])
 		c.start(late)
 
-		unlock := late.replicaLocks.lock(2) // keeps the child closed
+		unlock := late.replicas.locks.lock(2) // keeps the child closed
 		time.Sleep(30 * time.Second)
 		g, _ := late.Group(1)
 
@@ -210,7 +210,7 @@ func TestANodeWithAStaleCatalogServesChildren(t *testing.T) {
 		c.split(1)
 		time.Sleep(3 * time.Second)
 		c.increment(stale, counterKeys-1)
-		if g, ok := stale.Group(2); !ok || g.Applied().Index == 0 || hasShard(stale.recorded.Load(), 2) {
+		if g, ok := stale.Group(2); !ok || g.Applied().Index == 0 || hasShard(stale.topology.recorded(), 2) {
 			t.Error("want a replica of a child that the node's catalog does not have")
 		}
 	})
@@ -223,7 +223,7 @@ func TestNewReplicasReplayOldSplits(t *testing.T) {
 		c.add()
 		old := c.machines[0]
 		c.must(old.SetNode(c.ctx, old.ID(), catalog.Draining, false, "test"))
-		eventually(t, "the drain", func() bool { return len(old.members()) == 1 })
+		eventually(t, "the drain", func() bool { return len(old.replicas.all()) == 1 })
 	})
 }
 
@@ -288,7 +288,7 @@ func TestRecoveryCompletesSplitsThatOnlyTheCatalogKnows(t *testing.T) {
 		c.settle()
 		c.must(g.Close())
 
-		keepClosed := []func(){late.replicaLocks.lock(2), late.replicaLocks.lock(3)}
+		keepClosed := []func(){late.replicas.locks.lock(2), late.replicas.locks.lock(3)}
 		for _, id := range []uint32{1, 2} {
 			_, err := leader.Split(c.ctx, id, "test")
 			c.must(err)

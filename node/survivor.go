@@ -17,11 +17,16 @@ import (
 	"github.com/holdfastdb/holdfast/storage/raftlog/bolt"
 )
 
-// survivor is a stopped node, of which only the storage is open.
-type survivor struct{ *Node }
+// survivor is a stopped node during a disaster recovery. Only its storage is open.
+type survivor struct {
+	stores
+	cfg Config
+	log *slog.Logger
+	dir *datadir.Dir
+}
 
-// Report describes the data directory of a stopped node for a recovery, and changes no data. Of cfg, it uses Dir, FS and
-// Encryption.
+// Report describes the data directory of a stopped node for a recovery, without changing any data. It uses only Dir, FS and Encryption
+// from cfg.
 func Report(ctx context.Context, cfg Config) (r recovery.Report, err error) {
 	err = withSurvivor(ctx, cfg, true, func(s survivor) (err error) {
 		r, err = s.report(ctx)
@@ -30,8 +35,8 @@ func Report(ctx context.Context, cfg Config) (r recovery.Report, err error) {
 	return r, err
 }
 
-// Recover applies a plan to the data directory of a stopped node. If it is interrupted, the node does not start until it
-// was repeated. Of cfg, it uses the data types and what Report uses.
+// Recover applies a recovery plan to the data directory of a stopped node. If Recover is interrupted, the node does not start until
+// Recover has been run again. It uses the data types from cfg, and the fields that Report uses.
 func Recover(ctx context.Context, cfg Config, p *recovery.Plan) error {
 	return withSurvivor(ctx, cfg, false, func(s survivor) error {
 		if s.dir.ClusterID() == p.Cluster {
@@ -54,29 +59,30 @@ func Recover(ctx context.Context, cfg Config, p *recovery.Plan) error {
 	})
 }
 
+// withSurvivor opens the storage of a stopped node, calls f, and closes the storage.
 func withSurvivor(ctx context.Context, cfg Config, readOnly bool, f func(survivor) error) (err error) {
-	s := survivor{&Node{cfg: cfg, log: slog.New(slog.DiscardHandler), stop: func() {}}}
-	defer func() { err = errors.Join(err, s.Close()) }()
+	s := survivor{cfg: cfg, log: slog.New(slog.DiscardHandler)}
+	defer func() { err = errors.Join(err, s.close()) }()
 
 	if s.dir, err = datadir.OpenStopped(ctx, cfg.dirOptions()); err != nil {
 		return err
 	}
-	if s.shardReg, err = fsm.New(cfg.Types...); err != nil {
+	if s.shardTypes, err = fsm.New(cfg.Types...); err != nil {
 		return err
 	}
 
 	s.state, err = storage.Open(storage.Options{
-		Divide: s.shardReg.Divide,
+		Divide: s.shardTypes.Divide,
 		FS:     cfg.FS, Dir: s.dir.State().Path, Keys: s.dir.Keys(), ReadOnly: readOnly, Logger: s.log, OnFatal: datadir.ExitUnreadable,
 	})
 	if err != nil {
 		return err
 	}
 
-	if s.logs, err = s.openLogs(s.dir.ShardLogs(), readOnly); err != nil {
+	if s.shardLogs, err = s.openLogs(s.dir.ShardLogs(), readOnly); err != nil {
 		return err
 	}
-	if s.catLogs, err = s.openLogs(s.dir.CatalogLog(), readOnly); err != nil {
+	if s.catalogLog, err = s.openLogs(s.dir.CatalogLog(), readOnly); err != nil {
 		return err
 	}
 	return f(s)
@@ -97,6 +103,7 @@ func (s survivor) openLogs(where datadir.Part, readOnly bool) (logs raftlog.Prov
 	return logs, nil
 }
 
+// report describes the directory. During an interrupted recovery, it returns the report that the plan was made from.
 func (s survivor) report(ctx context.Context) (r recovery.Report, _ error) {
 	if s.dir.Recovering() != "" {
 		err := s.dir.ReadReport(&r)
@@ -112,7 +119,7 @@ func (s survivor) report(ctx context.Context) (r recovery.Report, _ error) {
 	}
 
 	r = recovery.Report{
-		Level: fsm.Level, ClusterLevel: t.Level(), Cluster: s.dir.ClusterID(), Node: s.ID(), Epoch: t.Cluster.Epoch,
+		Level: fsm.Level, ClusterLevel: t.Level(), Cluster: s.dir.ClusterID(), Node: s.dir.NodeID(), Epoch: t.Cluster.Epoch,
 		Members: make(map[string]string), Replicas: make(map[uint32]recovery.Replica),
 	}
 
@@ -122,13 +129,13 @@ func (s survivor) report(ctx context.Context) (r recovery.Report, _ error) {
 		}
 	}
 
-	for _, shard := range t.Shards {
-		r.Shards = append(r.Shards, shard.ID)
+	for _, listed := range t.Shards {
+		r.Shards = append(r.Shards, listed.ID)
 	}
 
 	r.Splits = recovery.Splits(&t)
 
-	// The catalog can lack shards after a split, and after an earlier recovery.
+	// Try every possible ID, because the local catalog can be missing shards after a split or an earlier recovery.
 	for group := range uint32(catalog.MaxShards + 1) {
 		replica, err := s.describe(ctx, group)
 		if err != nil {
@@ -142,13 +149,7 @@ func (s survivor) report(ctx context.Context) (r recovery.Report, _ error) {
 	return r, nil
 }
 
-func (s survivor) openLog(group uint32) (raftlog.Log, error) {
-	if group == catalogGroup {
-		return s.catLogs.Open(group)
-	}
-	return s.logs.Open(group)
-}
-
+// describe returns the position and generation of the local replica of a group.
 func (s survivor) describe(ctx context.Context, group uint32) (r recovery.Replica, err error) {
 	if group != catalogGroup && s.dir.LacksLog(group) {
 		return r, nil
@@ -167,14 +168,14 @@ func (s survivor) describe(ctx context.Context, group uint32) (r recovery.Replic
 
 	owner, err := log.Get([]byte(keyReplica))
 	if err == nil {
-		_, err = fmt.Sscanf(string(owner), s.ID()+"/%d", &r.Gen)
-	} else if err.Error() == raftlog.ErrKeyNotFound.Error() { // the library defines only the text
+		_, err = fmt.Sscanf(string(owner), s.dir.NodeID()+"/%d", &r.Gen)
+	} else if isKeyNotFound(err) {
 		err = nil
 	}
 	return r, err
 }
 
-// begin checks that a plan was made for the directory as it is, and marks the directory.
+// begin checks that the plan was made from the directory's current state, and marks the directory as being recovered.
 func (s survivor) begin(ctx context.Context, p *recovery.Plan) error {
 	if s.dir.Recovering() == p.Code {
 		return nil
@@ -194,8 +195,9 @@ func (s survivor) begin(ctx context.Context, p *recovery.Plan) error {
 	return s.dir.BeginRecovery(p.Code, now)
 }
 
+// recoverGroup rewrites a group on the node that the plan chose for it. The other survivors discard their copy of the catalog.
 func (s survivor) recoverGroup(ctx context.Context, p *recovery.Plan, g *recovery.Group) (err error) {
-	chosen := g.Node == s.ID()
+	chosen := g.Node == s.dir.NodeID()
 	if !chosen && g.ID != catalogGroup {
 		return nil // the node deletes its copy when it has received the new catalog
 	}
@@ -232,9 +234,9 @@ func (s survivor) recoverGroup(ctx context.Context, p *recovery.Plan, g *recover
 	return errors.Join(resetLog(log, term), log.Set([]byte(keyReplica), []byte(g.ReplicaID())))
 }
 
-// removeCancelled deletes the empty children of cancelled splits, because their numbers will be used again.
+// removeCancelled deletes the empty children of cancelled splits, because their IDs will be reused.
 func (s survivor) removeCancelled(p *recovery.Plan) error {
-	own, _ := p.Report(s.ID())
+	own, _ := p.Report(s.dir.NodeID())
 	for group := range own.Replicas {
 		if slices.ContainsFunc(p.Groups, func(g recovery.Group) bool { return g.ID == group }) {
 			continue
@@ -257,12 +259,12 @@ func resetLog(log raftlog.Log, term uint64) error {
 	first, firstErr := log.FirstIndex()
 	last, lastErr := log.LastIndex()
 
-	current, err := log.GetUint64([]byte("CurrentTerm"))
+	current, err := log.GetUint64([]byte(keyCurrentTerm))
 	if err = errors.Join(firstErr, lastErr, err); err == nil && last > 0 {
 		err = log.DeleteRange(first, last)
 	}
 	if err != nil {
 		return err
 	}
-	return log.SetUint64([]byte("CurrentTerm"), max(term, current+1))
+	return log.SetUint64([]byte(keyCurrentTerm), max(term, current+1))
 }

@@ -6,122 +6,183 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// A node has two topologies. The recorded one is its copy of the catalog, and decides which replicas it keeps. Requests
-// use another one, which also has the splits that the node has seen before the catalog recorded them.
+// topologyCache holds two versions of the cluster's topology. The recorded one is this node's copy of the catalog, and decides which
+// replicas the node keeps. The current one routes requests: it adds the splits that shards have applied but the catalog has not
+// recorded yet. Both are immutable snapshots that are read without a lock.
+type topologyCache struct {
+	ctx context.Context // the node's lifetime
+	// catalogView returns a view of the local catalog replica, or false if that replica is closed or empty.
+	catalogView func() (kv.View, bool)
+	storeLevel  func(level int) error
+	syncState   func() error
+	changed     func() // must not block
+	fatal       func(error)
 
-// Topology returns the cluster as far as this node knows it, or nil if it has no copy of the catalog yet. A split can
-// show before the epoch changes. Until then, Shard.Split is set in both halves.
-func (n *Node) Topology() *catalog.Topology { return n.topology.Load() }
+	refreshing   chan struct{} // semaphore held by refresh
+	featureLevel atomic.Int64
 
-// readTopology reads the topology from the local replica of the catalog and reports whether it has changed.
-func (n *Node) readTopology() bool {
-	n.reading <- struct{}{}
-	defer func() { <-n.reading }()
+	mu               sync.Mutex     // guards unrecorded, and serializes stores to the two pointers
+	unrecorded       []fsm.Division // splits that are missing from recordedTopology, ordered by child
+	recordedTopology atomic.Pointer[catalog.Topology]
+	currentTopology  atomic.Pointer[catalog.Topology]
+}
 
-	g, ok := n.Group(catalogGroup)
-	if !ok || g.Applied().Index == 0 || n.ctx.Err() != nil {
+// current returns the topology for routing, or nil if the node has no copy of the catalog yet.
+func (c *topologyCache) current() *catalog.Topology { return c.currentTopology.Load() }
+
+// recorded returns the topology in the local catalog, or nil if the node has no copy yet.
+func (c *topologyCache) recorded() *catalog.Topology { return c.recordedTopology.Load() }
+
+// level returns the feature level that all members support. It is fsm.MinLevel until the topology is known.
+func (c *topologyCache) level() int { return int(c.featureLevel.Load()) }
+
+// shardCount returns the number of shards in the cluster, and at least 1.
+func (c *topologyCache) shardCount() int {
+	if t := c.current(); t != nil {
+		return max(len(t.Shards), 1)
+	}
+	return 1
+}
+
+// keyOf returns a node's public key according to the local catalog. complete is false if there is no local catalog yet.
+func (c *topologyCache) keyOf(id string) (key string, complete bool) {
+	t := c.current()
+	if t == nil {
+		return "", false
+	}
+	node, _ := t.Node(id)
+	return node.Key, true
+}
+
+// refresh reads the topology from the local catalog replica and reports whether it has changed.
+func (c *topologyCache) refresh() bool {
+	c.refreshing <- struct{}{}
+	defer func() { <-c.refreshing }()
+
+	if c.ctx.Err() != nil {
 		return false
 	}
 
-	view, err := g.View()
-	if err != nil {
-		return false // the node is stopping
+	view, ok := c.catalogView()
+	if !ok {
+		return false
 	}
 	defer view.Close()
 
-	old := n.recorded.Load()
+	old := c.recorded()
 	t, found, err := catalog.ReadTopology(catalog.View(view), old)
 	if err != nil {
-		n.cfg.OnFatal(fmt.Errorf("read the catalog: %w", err))
+		c.fatal(fmt.Errorf("read the catalog: %w", err))
 		return false
 	}
 
-	if !found || (old != nil && old.Cluster == t.Cluster) {
+	unchanged := old != nil && old.Cluster == t.Cluster
+	if !found || unchanged {
 		return false
 	}
 
 	if t.Level() < fsm.MinLevel {
-		n.cfg.OnFatal(fmt.Errorf("the cluster has feature level %d, but this program needs level %d or higher: %s", t.Level(), fsm.MinLevel, fsm.AdviceTooOld))
+		c.fatal(fmt.Errorf("the cluster has feature level %d, but this program needs level %d or higher: %s",
+			t.Level(), fsm.MinLevel, fsm.AdviceTooOld))
 		return false
 	}
 
-	if err := n.dir.KeepLevel(t.Level()); err != nil {
-		n.cfg.OnFatal(err)
+	if err := c.storeLevel(t.Level()); err != nil {
+		c.fatal(err)
 		return false
 	}
 
-	// After a crash, the node uses the stored topology to find the others. Only then can a leader tell it how much of
-	// its log is committed.
-	if err := n.state.Sync(); err != nil {
-		n.cfg.OnFatal(fmt.Errorf("store the topology: %w", err))
+	// The topology must be durable. After a crash the node needs it to find its peers, and only a leader among them can tell
+	// it how much of its log is committed.
+	if err := c.syncState(); err != nil {
+		c.fatal(fmt.Errorf("store the topology: %w", err))
 	}
 
-	n.level.Store(int64(t.Level()))
-	n.splits.Lock()
-	defer n.splits.Unlock()
+	c.featureLevel.Store(int64(t.Level()))
 
-	n.recorded.Store(&t)
-	n.splits.seen = slices.DeleteFunc(n.splits.seen, func(d fsm.Division) bool { return hasShard(&t, d.Child) })
-	n.topology.Store(withSplits(&t, n.splits.seen))
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	c.recordedTopology.Store(&t)
+	c.unrecorded = slices.DeleteFunc(c.unrecorded, func(d fsm.Division) bool { return hasShard(&t, d.Child) })
+	c.currentTopology.Store(withSplits(&t, c.unrecorded))
 	return true
 }
 
-func hasShard(t *catalog.Topology, id uint32) bool {
-	_, ok := shardOf(t, id)
-	return ok
+// waitForRefresh waits for a refresh that is in progress.
+func (c *topologyCache) waitForRefresh() {
+	if c.refreshing != nil { // nil if Open failed early
+		c.refreshing <- struct{}{}
+		<-c.refreshing
+	}
 }
 
-// sawSplit makes Topology show a split that a shard has applied. If this node has missed earlier splits of these
-// slots, that takes until its catalog has them.
-func (n *Node) sawSplit(h fsm.Half) {
+// observeSplit adds a split that a shard has applied to the current topology. If this node has missed earlier splits of the same
+// slots, the split shows only once the local catalog has those.
+func (c *topologyCache) observeSplit(h fsm.Half) {
 	if h.Index == 0 {
 		return
 	}
 
-	n.splits.Lock()
-	defer n.splits.Unlock()
+	c.mu.Lock()
+	defer c.mu.Unlock()
 
-	t := n.recorded.Load()
-	if t == nil || hasShard(t, h.Child) || slices.Contains(n.splits.seen, h.Division) {
+	t := c.recorded()
+	if t == nil || hasShard(t, h.Child) || slices.Contains(c.unrecorded, h.Division) {
 		return
 	}
 
-	n.splits.seen = append(n.splits.seen, h.Division)
-	slices.SortFunc(n.splits.seen, func(a, b fsm.Division) int { return cmp.Compare(a.Child, b.Child) })
-	n.topology.Store(withSplits(t, n.splits.seen))
-	n.catalogApplied(fsm.Applied{})
+	c.unrecorded = append(c.unrecorded, h.Division)
+	slices.SortFunc(c.unrecorded, func(a, b fsm.Division) int { return cmp.Compare(a.Child, b.Child) })
+	c.currentTopology.Store(withSplits(t, c.unrecorded))
+	c.changed()
 }
 
-// withSplits returns t after the splits, which are ordered by child.
-func withSplits(t *catalog.Topology, splits []fsm.Division) *catalog.Topology {
-	if len(splits) == 0 {
-		return t
-	}
-
-	next := *t
-	next.Shards = slices.Clone(t.Shards)
-	for _, d := range splits {
-		i := slices.IndexFunc(next.Shards, func(s catalog.Shard) bool { return s.Slots() == d.Whole })
-		if i < 0 {
-			continue
+// await refreshes the topology until done returns true. It does not rely on the reconciler, which can be busy for seconds.
+func (c *topologyCache) await(ctx context.Context, done func() bool) error {
+	for pause := retryMin; !done(); pause = min(2*pause, retryMax) {
+		if c.ctx.Err() != nil {
+			return fsm.ErrClosed
 		}
 
-		split := catalog.Split{Child: d.Child, At: d.At}
-		parent, child := next.Shards[i].Halves(split)
-		parent.Split, child.Split = &split, &split
-		next.Shards[i] = parent
-		next.Shards = append(next.Shards, child)
-		next.Cluster.Shards++
+		if c.refresh() {
+			c.changed()
+		} else if err := sleep.Jittered(ctx, pause); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// Topology returns the cluster as this node knows it, or nil if the node has no copy of the catalog yet. The result must not be
+// modified. A split can appear before the epoch changes; until then, Shard.Split is set in both halves.
+func (n *Node) Topology() *catalog.Topology { return n.topology.current() }
+
+// ShardOf returns the shard of a routing key. It returns false if the topology is not known yet.
+func (n *Node) ShardOf(routingKey string) (uint32, bool) {
+	t := n.topology.current()
+	if t == nil {
+		return 0, false
 	}
 
-	slices.SortFunc(next.Shards, func(a, b catalog.Shard) int { return cmp.Compare(a.ID, b.ID) })
-	return &next
+	slot := routing.Slot(routingKey)
+	for i := range t.Shards {
+		if s := &t.Shards[i]; slot >= s.First && slot <= s.Last {
+			return s.ID, true
+		}
+	}
+	return 0, false
 }
 
 // CatchUp waits until Topology shows every split that a shard had applied before the call.
@@ -140,29 +201,121 @@ func (n *Node) CatchUp(ctx context.Context, shard uint32) error {
 		return err
 	}
 
-	n.sawSplit(half)
+	n.topology.observeSplit(half)
 	current := func() bool {
-		t := n.topology.Load()
+		t := n.topology.current()
 		return half.Index == 0 || (t != nil && hasShard(t, half.Child))
 	}
-	if err := n.awaitTopology(ctx, current); err != nil {
+	if err := n.topology.await(ctx, current); err != nil {
 		return fmt.Errorf("shard %d has split, and this node's catalog is behind: %w", shard, errors.Join(fsm.ErrNotLeader, err))
 	}
 	return nil
 }
 
-// awaitTopology reads the catalog until done returns true. The reconcile loop can be busy for seconds.
-func (n *Node) awaitTopology(ctx context.Context, done func() bool) error {
-	for pause := retryMin; !done(); pause = min(2*pause, retryMax) {
-		if n.ctx.Err() != nil {
-			return fsm.ErrClosed
+// withSplits returns t with the splits applied. They must be ordered by child.
+func withSplits(t *catalog.Topology, splits []fsm.Division) *catalog.Topology {
+	if len(splits) == 0 {
+		return t
+	}
+
+	next := *t
+	next.Shards = slices.Clone(t.Shards)
+	for _, d := range splits {
+		i := slices.IndexFunc(next.Shards, func(s catalog.Shard) bool { return s.Slots() == d.Whole })
+		if i < 0 {
+			continue
 		}
 
-		if n.readTopology() {
-			n.catalogApplied(fsm.Applied{})
-		} else if err := sleep.Jittered(ctx, pause); err != nil {
-			return err
+		split := catalog.Split{Child: d.Child, At: d.At}
+		parent, child := next.Shards[i].Halves(split)
+		parent.Split = &split
+		child.Split = &split
+		next.Shards[i] = parent
+		next.Shards = append(next.Shards, child)
+		next.Cluster.Shards++
+	}
+
+	slices.SortFunc(next.Shards, func(a, b catalog.Shard) int { return cmp.Compare(a.ID, b.ID) })
+	return &next
+}
+
+func shardOf(t *catalog.Topology, id uint32) (catalog.Shard, bool) {
+	i := slices.IndexFunc(t.Shards, func(s catalog.Shard) bool { return s.ID == id })
+	if i < 0 {
+		return catalog.Shard{}, false
+	}
+	return t.Shards[i], true
+}
+
+func hasShard(t *catalog.Topology, id uint32) bool {
+	_, ok := shardOf(t, id)
+	return ok
+}
+
+// nodeOf returns the ID of the node that hosts a replica.
+func nodeOf(replicaID string) string {
+	node, _, _ := strings.Cut(replicaID, "/")
+	return node
+}
+
+// nameOf returns the name of a member, or its ID if the name is unknown. t may be nil.
+func nameOf(t *catalog.Topology, id string) string {
+	if t != nil {
+		if node, ok := t.Node(id); ok {
+			return node.Name
 		}
 	}
-	return nil
+	return id
+}
+
+// isRemoved reports whether a node was removed from the cluster. t may be nil.
+func isRemoved(t *catalog.Topology, id string) bool {
+	if t == nil {
+		return false
+	}
+
+	node, ok := t.Node(id)
+	return ok && node.State == catalog.Removed
+}
+
+// otherMembers returns the IDs of the nodes other than self that have finished joining and were not removed. t may be nil.
+func otherMembers(t *catalog.Topology, self string) (ids []string) {
+	if t != nil {
+		for _, node := range t.Nodes {
+			if node.ID != self && (node.State == catalog.Active || node.State == catalog.Draining) {
+				ids = append(ids, node.ID)
+			}
+		}
+	}
+	return ids
+}
+
+// replicasOf returns the replicas of a shard. t may be nil.
+func replicasOf(t *catalog.Topology, group uint32) []catalog.Replica {
+	if t == nil {
+		return nil
+	}
+	s, _ := shardOf(t, group)
+	return s.Replicas
+}
+
+// replicaNodes returns the IDs of the nodes that have a replica of a group. t may be nil.
+func replicaNodes(t *catalog.Topology, group uint32) (nodes []string) {
+	if t == nil {
+		return nil
+	}
+
+	if s, ok := shardOf(t, group); ok {
+		for _, r := range s.Replicas {
+			nodes = append(nodes, r.Node)
+		}
+		return nodes
+	}
+
+	for _, node := range t.Nodes { // all members have a replica of the catalog
+		if node.State != catalog.Removed {
+			nodes = append(nodes, node.ID)
+		}
+	}
+	return nodes
 }

@@ -260,7 +260,7 @@ func (c *virtual) checkShard(m *machine, s *catalog.Shard) error {
 
 	g, open := m.Group(s.ID)
 	if !open {
-		view := m.state.Shard(s.ID).View()
+		view := m.stores.state.Shard(s.ID).View()
 		defer view.Close()
 		a, err := fsm.ReadApplied(view)
 		if a.Index != 0 {
@@ -269,7 +269,7 @@ func (c *virtual) checkShard(m *machine, s *catalog.Shard) error {
 		return err
 	}
 
-	if g.ReplicaID() != m.mine(s) {
+	if g.ReplicaID() != assignedReplica(m.ID(), s) {
 		return errors.New("a replica is left")
 	}
 

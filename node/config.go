@@ -1,0 +1,189 @@
+package node
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"log/slog"
+	"net"
+	"os"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+	"github.com/hashicorp/memberlist"
+	"github.com/hashicorp/raft"
+	"google.golang.org/grpc"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/tracing"
+	"github.com/holdfastdb/holdfast/node/datadir"
+	"github.com/holdfastdb/holdfast/node/shard"
+	"github.com/holdfastdb/holdfast/storage/raftlog"
+)
+
+// Config configures a node.
+type Config struct {
+	Name, Zone string
+	// Unnamed reports that Name is a default value. Such a node never replaces a dead member of the same name when it joins.
+	Unnamed bool
+	// Dir is the data directory.
+	Dir string
+	// FS is the file system; nil means the operating system's.
+	FS vfs.FS
+	// Encryption encrypts the data directory.
+	Encryption datadir.Encryption
+	// GRPC and HTTP are the addresses at which clients reach this node.
+	GRPC, HTTP string
+	// Peer accepts connections from other nodes. They dial PeerAddr, which defaults to the listener's address.
+	Peer     net.Listener
+	PeerAddr string
+	// Dial connects to other nodes; nil means TCP.
+	Dial func(ctx context.Context, addr string) (net.Conn, error)
+	// Tamper is for simulations; see raftnet.Config.
+	Tamper func(to string, send func())
+	// PeerOptions are additional options of the gRPC server for other nodes.
+	PeerOptions []grpc.ServerOption
+	// Advertise is the host at which other nodes reach this node's gossip port, if it differs from the one in Gossip.
+	Advertise string
+	// Gossip is the address for gossip. GossipTransport replaces the network in tests.
+	Gossip          string
+	GossipTransport memberlist.Transport
+	// JoinSecret is the secret of the cluster to join or to create; see admit.go. Members do not need it, because they
+	// have stored it.
+	JoinSecret string
+	// DistrustLoopback requires the join secret even from nodes that connect over loopback.
+	DistrustLoopback bool
+	// Bootstrap creates a new cluster, unless the data directory already belongs to one.
+	Bootstrap bool
+	// Founder lets this node create the cluster if all nodes in Join respond and none belongs to a cluster. Join must
+	// list all nodes, including this one, and only one of them may be the founder.
+	Founder bool
+	// HoldUpgrade makes the node publish the cluster's feature level instead of its own, so that the level rises only when
+	// an operator finalizes the upgrade.
+	HoldUpgrade bool
+	// Join lists gossip addresses of the cluster to join.
+	Join []string
+	// Shards and Replicas are the number of shards of a new cluster, and of replicas of each shard.
+	Shards   uint32
+	Replicas int
+	// BoltLog stores the shards' Raft logs in BoltDB files, like the catalog's log, instead of one shared Pebble
+	// database.
+	BoltLog bool
+	// Types are the data types of the shards.
+	Types []fsm.Type
+	// CatalogTypes are the data types that the catalog's group has in addition to the catalog.
+	CatalogTypes []fsm.Type
+	// SettingOwners are the kinds of settings that the data types keep in the catalog.
+	SettingOwners catalog.Owners
+	Timing        shard.Timing
+	// LogBytes is raftlog.Options.LogBytes.
+	LogBytes int
+	// LargeValueBytes is storage.Options.LargeValueBytes; 0 means the default.
+	LargeValueBytes int
+	// TrailingEntries is how many applied entries each Raft log keeps; 0 means shard's default.
+	TrailingEntries uint64
+	// SnapshotRate limits how many bytes of snapshots this node sends per second; 0 means unlimited. Replicas need a
+	// snapshot if they are new or have been offline for a long time.
+	SnapshotRate int
+	Logger       *slog.Logger
+	// Tracer records the spans of requests. It may be nil.
+	Tracer *tracing.Tracer
+	// Clock is the node's wall clock; nil means time.Now. Tests use it to simulate clock skew.
+	Clock func() time.Time
+	// OnSync is called with the duration of each synced write to a Raft log. It must not block.
+	OnSync func(time.Duration)
+	// CPUTime is shard.Config.CPUTime.
+	CPUTime func() time.Duration
+	// Settings must be the same on all nodes. The node reports them in its status.
+	Settings []Setting
+	// Version is the version of the binary, which the node reports in its status.
+	Version string
+	// CertificateExpiry returns when the first certificate for clients expires, or the zero time. It may be nil.
+	CertificateExpiry func() time.Time
+	// CertificateExpired reports whether the node's own certificate has expired, so that clients cannot connect. It may be nil.
+	CertificateExpired func() bool
+	// OnWaiting is called repeatedly, with the reason, while Open waits for other nodes. It must not block.
+	OnWaiting func(reason error)
+	// Memory is roughly how many bytes all caches of the node use together; 0 means 1 GiB. It excludes in-flight
+	// requests and uncollected garbage.
+	Memory int
+	// MemoryWeights is fsm.Budget.Weights for the shards.
+	MemoryWeights map[string]int
+	// OpenFiles is roughly how many files each database of the node keeps open; 0 means their default.
+	OpenFiles int
+	// OnFatal is called with the reason when the node must stop. The default logs the error and exits.
+	OnFatal func(error)
+	// The remaining fields are for simulations. WrapLog can wrap the Raft logs. BeforeSync is called before each sync
+	// of a Raft log. OnCommit is called with entries of a group before they are applied, and again when they are
+	// applied again after a restart.
+	WrapLog    func(raftlog.Provider) raftlog.Provider
+	BeforeSync func()
+	OnCommit   func(group uint32, entries []*raft.Log)
+}
+
+// setDefaults fills in the optional fields.
+func (c *Config) setDefaults() {
+	if c.Logger == nil {
+		c.Logger = slog.New(slog.DiscardHandler)
+	}
+	if c.Memory == 0 {
+		c.Memory = defaultMemory
+	}
+	if c.Clock == nil {
+		c.Clock = time.Now
+	}
+	if c.OnFatal == nil {
+		c.OnFatal = exitOnFatal(c.Logger)
+	}
+	if c.PeerAddr == "" {
+		c.PeerAddr = c.Peer.Addr().String()
+	}
+}
+
+func exitOnFatal(log *slog.Logger) func(error) {
+	return func(err error) {
+		// An operator asked for the removal, so a supervisor need not restart the process.
+		if errors.Is(err, ErrRemoved) {
+			log.Info("stopping the process", "reason", err)
+			os.Exit(0)
+		}
+
+		log.Error("the node failed, stopping the process", "error", err)
+		os.Exit(1)
+	}
+}
+
+// heartbeat returns Raft's heartbeat timeout, the unit of the constants whose names end in Beats.
+func (c *Config) heartbeat() time.Duration { return cmp.Or(c.Timing.Heartbeat, time.Second) }
+
+func (c *Config) certificateExpired() bool {
+	return c.CertificateExpired != nil && c.CertificateExpired()
+}
+
+func (c *Config) dirOptions() datadir.Options {
+	return datadir.Options{
+		Path: c.Dir, FS: c.FS, Encryption: c.Encryption, BoltLog: c.BoltLog, Logger: c.Logger,
+		MayBeNew: c.Bootstrap || len(c.Join) > 0,
+	}
+}
+
+// defaultMemory is the default of Config.Memory.
+const defaultMemory = 1 << 30
+
+// memory is the division of Config.Memory among the caches, in bytes.
+type memory struct {
+	machines int    // state machines of all shards
+	blocks   int64  // blocks of the state database, with its memtables
+	memtable uint64 // of the state database
+	entries  int    // recent entries of the Raft logs
+}
+
+func divideMemory(bytes int) memory {
+	return memory{
+		machines: bytes / 8 * 5,
+		blocks:   int64(bytes / 4),
+		memtable: uint64(min(bytes/32, 32<<20)),
+		entries:  min(bytes/16, 32<<20),
+	}
+}

@@ -1,0 +1,182 @@
+package node
+
+import (
+	"context"
+	"encoding/binary"
+	"encoding/json"
+	"fmt"
+	"io"
+	"sync"
+	"time"
+
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/node/shard"
+)
+
+const (
+	// callGather prefixes the method names of topics, to keep them apart from the node's own methods.
+	callGather = "gather/"
+	// gatherTimeout is how long a call to all members waits for the slowest one.
+	gatherTimeout = 2 * time.Second
+)
+
+// HandleGather sets the handler for a topic of Gather, Ask, AskAny and Broadcast.
+func (n *Node) HandleGather(topic string, handler func(request []byte) ([]byte, error)) {
+	n.net.Handle(callGather+topic, func(_ context.Context, _ string, request []byte) ([]byte, error) { return handler(request) })
+}
+
+// Gather sends a request to all members, including this node, and returns their responses by node ID. Members that fail or do not
+// respond within gatherTimeout are missing from the result.
+func (n *Node) Gather(ctx context.Context, topic string, request []byte) map[string][]byte {
+	return n.messenger.callAll(ctx, callGather+topic, request)
+}
+
+// Ask sends a request for a topic to one member.
+func (n *Node) Ask(ctx context.Context, nodeID, topic string, request []byte) ([]byte, error) {
+	return n.net.Call(ctx, nodeID, callGather+topic, request)
+}
+
+// Broadcast is like Gather, but skips members that are known to be down. It reports whether all the others responded.
+func (n *Node) Broadcast(ctx context.Context, topic string, request []byte) bool {
+	return n.messenger.broadcast(ctx, callGather+topic, request)
+}
+
+// AskAny tries the other live members one at a time and returns the first response. It works without a copy of the catalog.
+func (n *Node) AskAny(ctx context.Context, topic string, request []byte) (resp []byte, ok bool) {
+	for _, m := range n.gossip.Members() {
+		if !m.Alive || m.NodeID == n.ID() || m.Meta.ClusterID != n.ClusterID() {
+			continue
+		}
+
+		attempt, cancel := context.WithTimeout(ctx, gatherTimeout)
+		resp, err := n.net.Call(attempt, m.NodeID, callGather+topic, request)
+		cancel()
+		if err == nil {
+			return resp, true
+		}
+	}
+	return nil, false
+}
+
+// messenger makes the calls to peers that are not routed to a group's leader. It has no mutable state.
+type messenger struct {
+	call     callFunc
+	fetch    func(ctx context.Context, nodeID string, request []byte, w io.Writer) error // raftnet.Net.Fetch
+	topology topologyFunc
+	alive    func(nodeID string) bool
+}
+
+// callAll calls all members concurrently and returns the successful responses by node ID.
+func (m *messenger) callAll(ctx context.Context, method string, request []byte) map[string][]byte {
+	return m.callSome(ctx, method, request, func(string) bool { return true })
+}
+
+// callSome is like callAll, for the members that include accepts. It calls include sequentially.
+func (m *messenger) callSome(ctx context.Context, method string, request []byte, include func(id string) bool) map[string][]byte {
+	t := m.topology()
+	if t == nil {
+		return nil
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, gatherTimeout)
+	defer cancel()
+
+	var mu sync.Mutex
+	var calls sync.WaitGroup
+	all := make(map[string][]byte)
+	for _, node := range t.Nodes {
+		if node.State == catalog.Removed || !include(node.ID) {
+			continue
+		}
+
+		calls.Go(func() {
+			if resp, err := m.call(ctx, node.ID, method, request); err == nil {
+				mu.Lock()
+				all[node.ID] = resp
+				mu.Unlock()
+			}
+		})
+	}
+	calls.Wait()
+	return all
+}
+
+// broadcast calls all live members and reports whether all of them responded.
+func (m *messenger) broadcast(ctx context.Context, method string, request []byte) bool {
+	live := 0
+	responses := m.callSome(ctx, method, request, func(id string) bool {
+		alive := m.alive(id)
+		if alive {
+			live++
+		}
+		return alive
+	})
+	return live > 0 && len(responses) == live
+}
+
+// nodeStatus fetches a node's status, including its replica of one group.
+func (m *messenger) nodeStatus(ctx context.Context, nodeID string, group uint32) (Status, error) {
+	resp, err := m.call(ctx, nodeID, callStatus, binary.AppendUvarint(nil, uint64(group)))
+	if err != nil {
+		return Status{}, err
+	}
+
+	var s Status
+	if err := json.Unmarshal(resp, &s); err != nil {
+		return Status{}, fmt.Errorf("status of node %s: %w", nodeID, err)
+	}
+	return s, nil
+}
+
+// replicaStatuses implements shard.Config.Ask.
+func (m *messenger) replicaStatuses(ctx context.Context, group uint32, replicaIDs []string) map[string]shard.Status {
+	var mu sync.Mutex
+	var calls sync.WaitGroup
+	statuses := make(map[string]shard.Status)
+	for _, id := range replicaIDs {
+		node := nodeOf(id)
+		calls.Go(func() {
+			status, err := m.nodeStatus(ctx, node, group)
+			if err != nil {
+				return
+			}
+
+			for _, s := range status.Groups {
+				if s.Group == group && s.ReplicaID == id {
+					mu.Lock()
+					statuses[id] = s
+					mu.Unlock()
+				}
+			}
+		})
+	}
+	calls.Wait()
+	return statuses
+}
+
+// caughtUp reports whether a replica is at most promoteLag entries behind this node's replica.
+func (m *messenger) caughtUp(ctx context.Context, g *shard.Group, replicaID string) bool {
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+
+	status, err := m.nodeStatus(ctx, nodeOf(replicaID), g.ID())
+	if err != nil {
+		return false
+	}
+
+	for _, s := range status.Groups {
+		if s.ReplicaID == replicaID && s.Group == g.ID() {
+			return s.Halted == nil && s.Applied > 0 && s.Applied+promoteLag >= g.Applied().Index
+		}
+	}
+	return false
+}
+
+// fetchState implements shard.Config.Fetch.
+func (m *messenger) fetchState(ctx context.Context, replicaID string, req shard.StateRequest, w io.Writer) error {
+	request, err := json.Marshal(req)
+	if err != nil {
+		return fmt.Errorf("fetch a state: %w", err)
+	}
+	return m.fetch(ctx, nodeOf(replicaID), request, w)
+}
