@@ -138,7 +138,7 @@ func (a *autoSplitter) maySplit(s *catalog.Shard, size uint64) bool {
 	if err != nil {
 		return false
 	}
-	if restore.Phase != fsm.Idle {
+	if restore.Phase != fsm.Idle { // a backup is being restored
 		return false
 	}
 

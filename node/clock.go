@@ -21,7 +21,8 @@ import (
 const (
 	// maxClockOffset is how far a leader's clock may differ from the others'.
 	maxClockOffset = 500 * time.Millisecond
-	clockEvery     = 5 * time.Second
+	// clockEvery is the interval between comparisons.
+	clockEvery = 5 * time.Second
 	// clockSoon replaces clockEvery while too few peers respond, for example right after the start. A node should know
 	// whether its clock is correct before it is elected.
 	clockSoon = 500 * time.Millisecond
@@ -131,7 +132,7 @@ func (m *clockMonitor) run() {
 			m.log.Error("this node's clock differs from that of most others: it hands over leadership until the clock is corrected",
 				"offset", -m.clock.correction())
 		case wasWrong && !wrong:
-			m.log.Info("this node's clock is right again")
+			m.log.Info("this node's clock is correct again")
 		}
 
 		wasWrong = m.clock.wrong()
@@ -309,7 +310,7 @@ func (m *clockMonitor) persistLoop(stored time.Duration) {
 		if err == nil {
 			stored = ahead
 		} else if !failing {
-			m.log.Warn("could not store the verdict about this node's clock", "error", err)
+			m.log.Warn("could not store this node's clock correction", "error", err)
 		}
 		failing = err != nil
 	}
@@ -319,7 +320,7 @@ func (m *clockMonitor) persistLoop(stored time.Duration) {
 func (m *clockMonitor) restore() (stored time.Duration) {
 	ahead, err := m.load()
 	if err != nil { // continue like a node that has never compared clocks
-		m.log.Warn("could not read the stored verdict about this node's clock", "error", err)
+		m.log.Warn("could not read this node's stored clock correction", "error", err)
 		return -1 // not a valid correction, so persistLoop overwrites the file
 	}
 

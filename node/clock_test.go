@@ -107,7 +107,7 @@ func TestAClockThatIsSetMayBeWrong(t *testing.T) {
 	}
 }
 
-// The verdict about a clock is stored. If it were lost, a node with a wrong clock could lead after a restart when there
+// The clock correction is stored. If it were lost, a node with a wrong clock could lead after a restart when there
 // is only one other node to compare with. As soon as the node agrees with another one, the stored verdict is dropped.
 func TestAWrongClockIsWrongAfterARestart(t *testing.T) {
 	onLAN(t, func(t *testing.T, l *lan) {
@@ -140,7 +140,7 @@ func TestAWrongClockIsWrongAfterARestart(t *testing.T) {
 			}
 			return ahead
 		}
-		eventually(t, "the verdict is stored", func() bool { return (kept() + time.Hour).Abs() < time.Second })
+		eventually(t, "the correction is stored", func() bool { return (kept() + time.Hour).Abs() < time.Second })
 		stop(nodes...)
 
 		wrong := start(2) // alone

@@ -126,7 +126,7 @@ func (c *confirmer) enqueue(node string, q raftnet.TermQuery, result chan<- term
 	defer c.mu.Unlock()
 
 	if c.ctx.Err() != nil {
-		result <- termResult{err: fsm.ErrClosed} // the channel has room for every voter's result
+		result <- termResult{err: fsm.ErrClosed} // the channel has capacity for every voter's result
 		return
 	}
 

@@ -14,13 +14,13 @@ import (
 	"github.com/holdfastdb/holdfast/node/shard"
 )
 
-// peers answers questions with the term of each replica in terms, and with an error for other replicas.
+// peers responds to term queries with the term of each replica in terms, and with an error for other replicas.
 type peers struct {
 	delay time.Duration
 	terms map[string]uint64
 
 	mu    sync.Mutex
-	calls map[string][]int // by node: number of questions in each request
+	calls map[string][]int // by node: number of queries in each request
 }
 
 var errUnreachable = errors.New("unreachable")
@@ -65,7 +65,7 @@ func TestATermIsConfirmedByAMajority(t *testing.T) {
 		"one of two others":           {check("a/1", "b/1", "c/1"), map[string]uint64{"b/1": 5}, ""},
 		"the other of two":            {check("a/1", "b/1", "c/1"), map[string]uint64{"b/1": 6, "c/1": 5}, ""},
 		"both know a newer term":      {check("a/1", "b/1", "c/1"), map[string]uint64{"b/1": 6, "c/1": 6}, "a replica is in term 6"},
-		"nobody answers":              {check("a/1", "b/1", "c/1"), nil, "unreachable"},
+		"nobody responds":             {check("a/1", "b/1", "c/1"), nil, "unreachable"},
 		"a replica that is not there": {check("a/1", "b/1", "c/1"), map[string]uint64{"b/1": 0, "c/1": 0}, "term 0"},
 		"two of five are not enough":  {check("a/1", "b/1", "c/1", "d/1", "e/1"), map[string]uint64{"b/1": 5}, "unreachable"},
 		"three of five are":           {check("a/1", "b/1", "c/1", "d/1", "e/1"), map[string]uint64{"b/1": 5, "e/1": 5}, ""},
@@ -86,7 +86,7 @@ func TestATermIsConfirmedByAMajority(t *testing.T) {
 	}
 }
 
-// A read that begins during a request must not use its answer, because another leader may have been elected in between.
+// A read that begins during a request must not use its response, because another leader may have been elected in between.
 // All reads that begin during a request share the next one.
 func TestReadsShareTheRequestAfterTheRunningOne(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -120,19 +120,19 @@ func TestReadsShareTheRequestAfterTheRunningOne(t *testing.T) {
 
 		for _, node := range []string{"b", "c"} {
 			if calls := p.calls[node]; len(calls) != 2 || calls[0] != 1 || calls[1] != 1 {
-				t.Errorf("node %s got requests with %v questions, want two with one question each", node, calls)
+				t.Errorf("node %s got requests with %v queries, want two with one query each", node, calls)
 			}
 		}
 	})
 }
 
 // The other node learns of a new term between the two reads.
-func TestAReadIsNotConfirmedByAnEarlierAnswer(t *testing.T) {
+func TestAReadIsNotConfirmedByAnEarlierResponse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := &peers{terms: map[string]uint64{"b/1": 5}, delay: 10 * time.Millisecond}
 		c := newConfirmer("a", func(ctx context.Context, node string, q []raftnet.TermQuery) ([]uint64, error) {
 			terms, err := p.ask(ctx, node, q)
-			p.terms = map[string]uint64{"b/1": 6} // a new leader is elected right after the first answer
+			p.terms = map[string]uint64{"b/1": 6} // a new leader is elected right after the first response
 			return terms, err
 		})
 
@@ -140,7 +140,7 @@ func TestAReadIsNotConfirmedByAnEarlierAnswer(t *testing.T) {
 		go func() { first <- c.confirm(t.Context(), check("a/1", "b/1")) }()
 		synctest.Wait()
 		if err := c.confirm(t.Context(), check("a/1", "b/1")); err == nil {
-			t.Error("the second read was confirmed by the answer to the first one")
+			t.Error("the second read was confirmed by the response to the first one")
 		}
 
 		if err := <-first; err != nil {
@@ -167,7 +167,7 @@ func TestAReadDoesNotWaitLongForASilentNode(t *testing.T) {
 
 		begin = time.Now()
 		if err := c.confirm(t.Context(), check("a/1", "b/1")); err == nil {
-			t.Error("confirmed without an answer")
+			t.Error("confirmed without a response")
 		}
 
 		if took := time.Since(begin); took > 2*confirmTimeout {
@@ -176,7 +176,7 @@ func TestAReadDoesNotWaitLongForASilentNode(t *testing.T) {
 	})
 }
 
-func TestQuestionsOfAllGroupsShareARequest(t *testing.T) {
+func TestTermQueriesOfAllGroupsShareARequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := &peers{terms: map[string]uint64{"b/1": 5}, delay: 10 * time.Millisecond}
 		c := newConfirmer("a", p.ask)
@@ -195,7 +195,7 @@ func TestQuestionsOfAllGroupsShareARequest(t *testing.T) {
 		running.Wait()
 
 		if calls := p.calls["b"]; len(calls) != 2 || calls[1] != 10 {
-			t.Errorf("got requests with %v questions, want two, the second with 10", calls)
+			t.Errorf("got requests with %v queries, want two, the second with 10", calls)
 		}
 	})
 }
@@ -212,7 +212,7 @@ func TestClosingAConfirmerEndsItsGoroutines(t *testing.T) {
 		begin := time.Now()
 		c.close()
 		if err := <-waiting; err == nil {
-			t.Error("confirmed without an answer")
+			t.Error("confirmed without a response")
 		}
 
 		if err := c.confirm(t.Context(), check("a/1", "b/1")); !errors.Is(err, fsm.ErrClosed) {

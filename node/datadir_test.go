@@ -15,8 +15,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
-// refused starts a node that must not start, and returns the error.
-func refused(t *testing.T, dir string, change func(*Config)) string {
+// mustNotStart starts a node that must not start, and returns the error.
+func mustNotStart(t *testing.T, dir string, change func(*Config)) string {
 	t.Helper()
 	lis, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -40,7 +40,7 @@ func refused(t *testing.T, dir string, change func(*Config)) string {
 }
 
 // If a missing part were created again, the node would have forgotten its votes and could vote twice.
-func TestADataDirectoryWithAMissingPartIsRefused(t *testing.T) {
+func TestADataDirectoryWithAMissingPartIsRejected(t *testing.T) {
 	for _, tt := range []struct {
 		missing string
 		bolt    bool
@@ -72,16 +72,16 @@ func TestADataDirectoryWithAMissingPartIsRefused(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			if why := refused(t, dir, kind); !strings.Contains(why, tt.says) || !strings.Contains(why, "--join") {
-				t.Errorf("refused with %q, want %q and advice", why, tt.says)
+			if why := mustNotStart(t, dir, kind); !strings.Contains(why, tt.says) || !strings.Contains(why, "--join") {
+				t.Errorf("rejected with %q, want %q and advice", why, tt.says)
 			}
 
 			again := func(cfg *Config) { cfg.BoltLog, cfg.Bootstrap = tt.bolt, false } // like a restart
-			if why := refused(t, dir, again); !strings.Contains(why, tt.says) || !strings.Contains(why, "--join") {
-				t.Errorf("without --bootstrap refused with %q, want %q and advice", why, tt.says)
+			if why := mustNotStart(t, dir, again); !strings.Contains(why, tt.says) || !strings.Contains(why, "--join") {
+				t.Errorf("without --bootstrap rejected with %q, want %q and advice", why, tt.says)
 			}
 			if tt.says == "log of group 2 is empty" {
-				return // the refused start has created the file again, as for a new shard
+				return // the rejected start has created the file again, as for a new shard
 			}
 			if err := os.Rename(aside, gone[0]); err != nil {
 				t.Fatal(err)
@@ -94,7 +94,7 @@ func TestADataDirectoryWithAMissingPartIsRefused(t *testing.T) {
 }
 
 // The operator needs the cause and the advice on one line.
-func TestADamagedDataDirectoryIsRefusedWithAdvice(t *testing.T) {
+func TestADamagedDataDirectoryIsRejectedWithAdvice(t *testing.T) {
 	noise := func(b []byte) []byte {
 		random := rand.New(rand.NewPCG(1, 1))
 		for i := range b {
@@ -136,16 +136,16 @@ func TestADamagedDataDirectoryIsRefusedWithAdvice(t *testing.T) {
 				}
 			}
 
-			why := refused(t, dir, func(*Config) {})
+			why := mustNotStart(t, dir, func(*Config) {})
 			if !strings.Contains(why, dir+" is damaged") || !strings.Contains(why, "--join") || strings.Contains(why, "\n") {
-				t.Errorf("refused with %q, want the damage and advice on one line", why)
+				t.Errorf("rejected with %q, want the damage and advice on one line", why)
 			}
 		})
 	}
 }
 
 // With another log format the node would not find its log, its term and its votes, and could vote twice.
-func TestAnotherLogFormatIsRefused(t *testing.T) {
+func TestAnotherLogFormatIsRejected(t *testing.T) {
 	dir := t.TempDir()
 	n := startTestNode(t, "n1", dir, "")
 	if err := n.Close(); err != nil {
@@ -188,7 +188,7 @@ func TestTheLevelOfAClusterIsStoredAndDoesNotFall(t *testing.T) {
 		older.Level = fsm.Level - 1
 		_, err := n.catalog.command(t.Context(), catalog.Call(catalog.OpPutNode, older))
 		if err == nil || !strings.Contains(err.Error(), "install the version") {
-			t.Errorf("node %s: got error %v, want a refusal with advice", older.Name, err)
+			t.Errorf("node %s: got error %v, want a rejection with advice", older.Name, err)
 		}
 	}
 }

@@ -42,10 +42,10 @@ func (w diskWatch) run(ctx context.Context) {
 			w.fatal(fmt.Errorf("%w for %v", ErrDiskHangs, pending))
 			return
 		case pending > diskStall && stalled == 0:
-			w.log.Error("the disk hangs: this node gives up leadership until the disk answers", "pending", pending)
+			w.log.Error("the disk has stalled: this node gives up leadership until the disk responds", "pending", pending)
 			w.handOver()
 		case pending <= diskStall && stalled > 0:
-			w.log.Info("the disk answers again")
+			w.log.Info("the disk responds again")
 		}
 
 		if pending > diskStall {

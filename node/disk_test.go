@@ -20,7 +20,7 @@ import (
 )
 
 // A write hangs from the tenth second on. A short hang has no effect, a longer one costs the leadership, and an endless
-// one ends the process.
+// one makes the process exit.
 func TestAHangingDiskCostsLeadershipAndThenTheProcess(t *testing.T) {
 	for name, tt := range map[string]struct {
 		lasts    time.Duration
@@ -85,7 +85,7 @@ func TestAProcessThatWasPausedDuringAWriteGoesOn(t *testing.T) {
 	})
 }
 
-// When a disk fills up, the node first hands over leadership and refuses commands, long before it would fail. Small
+// When a disk fills up, the node first hands over leadership and rejects commands, long before it would fail. Small
 // changes of the free space do not switch this on and off.
 func TestANearlyFullDiskCostsLeadership(t *testing.T) {
 	const reserve = diskReserve

@@ -12,7 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// echoServer answers each call with its body and records the frames it got.
+// echoServer responds to each call with its body and records the frames it got.
 type echoServer struct {
 	mu     sync.Mutex
 	frames []fsm.Frame
@@ -104,7 +104,7 @@ func TestGatewayNeverHasMoreFramesUnderWayThanTheWindow(t *testing.T) {
 		}
 
 		if highest >= 1+fsm.MaxWindow {
-			t.Errorf("frame %d was sent while frame 1 was unanswered", highest)
+			t.Errorf("frame %d was sent while frame 1 was in flight", highest)
 		}
 
 		close(slow)
@@ -113,7 +113,7 @@ func TestGatewayNeverHasMoreFramesUnderWayThanTheWindow(t *testing.T) {
 	})
 }
 
-func TestGatewayRefusesAfterCloseAndWhenFull(t *testing.T) {
+func TestGatewayRejectsAfterCloseAndWhenFull(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &echoServer{gate: make(chan struct{})}
 		g := newGateway([16]byte{1}, nil, groupTime, s.send)

@@ -339,7 +339,7 @@ func (j *joiner) rejectOtherCluster(other string) error {
 
 // askToJoin asks each live member in turn. If none admits this node, it prefers an error that gives a reason over a network error.
 func (j *joiner) askToJoin(ctx context.Context) (string, error) {
-	err := errors.New("no member of a cluster answers at these addresses")
+	err := errors.New("no member of a cluster responds at these addresses")
 	haveReason := false
 	for _, m := range j.gossip.Members() {
 		if m.Meta.ClusterID == "" || m.NodeID == j.self || !m.Alive {

@@ -68,7 +68,7 @@ func (b *logBuffer) String() string {
 	return b.text.String()
 }
 
-// asking starts a node that may be refused. The returned functions report whether it has joined and what it has logged.
+// asking starts a node that may be rejected. The returned functions report whether it has joined and what it has logged.
 func (l *lan) asking(name, join string, change ...func(*Config)) (joined func() bool, said func() string) {
 	t := l.t
 	t.Helper()
@@ -105,8 +105,8 @@ func (l *lan) asking(name, join string, change ...func(*Config)) (joined func() 
 	return func() bool { return opened.Load() != nil }, log.String
 }
 
-// stranger returns a network client that claims to be the node id but has a new key, and that key.
-func (l *lan) stranger(id string, to *Node) (*raftnet.Net, string) {
+// impostor returns a network client that claims to be the node id but has a new key, and that key.
+func (l *lan) impostor(id string, to *Node) (*raftnet.Net, string) {
 	t := l.t
 	t.Helper()
 	public, private, err := ed25519.GenerateKey(nil)
@@ -146,7 +146,7 @@ func TestForgedRequestsToJoinChangeNothing(t *testing.T) {
 		forged.GRPC = "evil:1"
 		forged.Peer = "evil:2"
 
-		s, key := l.stranger(victim.ID(), n)
+		s, key := l.impostor(victim.ID(), n)
 		for name, key := range map[string]string{"with its key": before.Key, "with another key": key, "without a key": ""} {
 			forged.Key = key
 			if err := askAs(t, s, joinRequest{Node: forged}, n); err == nil {
@@ -157,7 +157,7 @@ func TestForgedRequestsToJoinChangeNothing(t *testing.T) {
 		goroutines := runtime.NumGoroutine()
 		for i := range 60 {
 			id := datadir.NewID()
-			s, key := l.stranger(id, n)
+			s, key := l.impostor(id, n)
 			if err := askAs(t, s, joinRequest{Node: catalog.Node{ID: id, Name: id, Peer: "evil:3", Key: key, Level: fsm.Level}}, n); err == nil {
 				t.Fatalf("request %d was accepted", i)
 			}
@@ -188,7 +188,7 @@ func TestTheNumberOfJoiningNodesIsLimited(t *testing.T) {
 		}
 
 		joined, said := l.asking("late", nodes[0].gossip.Addr())
-		eventually(t, "a refusal", func() bool { return strings.Contains(said(), "16 nodes are joining") })
+		eventually(t, "a rejection", func() bool { return strings.Contains(said(), "16 nodes are joining") })
 		if joined() {
 			t.Error("the node joined")
 		}
@@ -218,7 +218,7 @@ func TestOtherMachinesNeedTheJoinSecret(t *testing.T) {
 		{"remote, right", remote, right, true},
 		{"of another node", remote, joinProof(secret, proofOfRequest, "other", member), false},
 		{"for another member", remote, joinProof(secret, proofOfRequest, "joiner", "other"), false},
-		{"an answer's", remote, joinProof(secret, proofOfResponse, "joiner", member), false},
+		{"a response's", remote, joinProof(secret, proofOfResponse, "joiner", member), false},
 		{"another secret", remote, joinProof("x", proofOfRequest, "joiner", member), false},
 		{"an address that is none", nil, nil, false},
 	} {
@@ -234,7 +234,7 @@ func TestOtherMachinesNeedTheJoinSecret(t *testing.T) {
 }
 
 // Every node that joins stores the secret, whether it was started with it or not. A node with another secret is
-// refused, and does not learn why.
+// rejected, and does not learn why.
 func TestTheJoinSecretIsCheckedAndStored(t *testing.T) {
 	onLAN(t, func(t *testing.T, l *lan) {
 		nodes, dirs := l.startCluster(1)
@@ -260,12 +260,12 @@ func TestTheJoinSecretIsCheckedAndStored(t *testing.T) {
 		}
 
 		joined, said := l.asking("wrong", nodes[0].gossip.Addr(), func(cfg *Config) { cfg.JoinSecret = datadir.NewSecret() })
-		eventually(t, "a refusal", func() bool { return strings.Contains(said(), "refused") })
+		eventually(t, "a rejection", func() bool { return strings.Contains(said(), "refused") })
 		if joined() || strings.Contains(said(), "another join secret") {
 			t.Errorf("with a wrong secret: %s", said())
 		}
 
-		if err := askAs(t, first(l.stranger(datadir.NewID(), nodes[0])), joinRequest{Proof: []byte("wrong")}, nodes[0]); !errors.Is(err, raftnet.ErrRejected) {
+		if err := askAs(t, first(l.impostor(datadir.NewID(), nodes[0])), joinRequest{Proof: []byte("wrong")}, nodes[0]); !errors.Is(err, raftnet.ErrRejected) {
 			t.Errorf("a wrong proof: %v", err)
 		}
 	})
@@ -309,7 +309,7 @@ func TestANodeWithADefaultNameReplacesNobody(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		eventually(t, "a refusal that says how to replace it", func() bool { return joined() || strings.Contains(said(), "--name n3 to replace") })
+		eventually(t, "a rejection that says how to replace it", func() bool { return joined() || strings.Contains(said(), "--name n3 to replace") })
 		if member, _ := nodes[0].Topology().Node(nodes[2].ID()); joined() || member.State != catalog.Active {
 			t.Errorf("joined: %v; the member that is down is %s", joined(), member.State)
 		}
@@ -324,18 +324,18 @@ func TestAMemberDoesNotStartInAnotherCluster(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		why := refused(t, dirs[0], func(cfg *Config) {
+		why := mustNotStart(t, dirs[0], func(cfg *Config) {
 			l.attach(cfg)
 			cfg.Bootstrap, cfg.Join = false, []string{other[0].gossip.Addr()}
 		})
 
 		for _, id := range []string{one[0].ClusterID(), other[0].ClusterID(), "--join"} {
 			if !strings.Contains(why, id) {
-				t.Errorf("the refusal does not name %s: %s", id, why)
+				t.Errorf("the rejection does not name %s: %s", id, why)
 			}
 		}
 
-		if err := l.start("n1", dirs[0], "127.0.0.1:1").Close(); err != nil { // no node answers there
+		if err := l.start("n1", dirs[0], "127.0.0.1:1").Close(); err != nil { // no node responds there
 			t.Error(err)
 		}
 	})

@@ -24,6 +24,9 @@ import (
 // steadyBeats is how many heartbeat timeouts a node must have responded without interruption before it gets leadership back.
 const steadyBeats = 30
 
+// fitTimeout limits the health check of a candidate for leadership.
+const fitTimeout = 2 * time.Second
+
 // leaderBalancer decides which replica should lead a group. Any voter can win an election; afterwards the leader hands over to the node
 // that operators or the load balance prefer, unless that node is unhealthy. It has no mutable state.
 type leaderBalancer struct {
@@ -56,7 +59,7 @@ func (b *leaderBalancer) wasAway(nodeID string) bool {
 // nextLeader returns the replica to which this node should transfer a group that it leads, if any: a healthy voter that has a clearly
 // faster disk, or that is preferred and whose disk is not clearly slower.
 func (b *leaderBalancer) nextLeader(g *shard.Group, leadership *placement.Leadership, slow slowPeers) (string, bool) {
-	replicas := make(map[string]string) // of the voters, by node
+	replicas := make(map[string]string) // the voters' replica IDs, by node ID
 	for _, m := range g.Members() {
 		if m.Voter {
 			replicas[nodeOf(m.ReplicaID)] = m.ReplicaID
@@ -107,7 +110,7 @@ func (b *leaderBalancer) checkFit(ctx context.Context, g *shard.Group, replicaID
 		return 0, errors.New("it is down")
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
+	ctx, cancel := context.WithTimeout(ctx, fitTimeout)
 	defer cancel()
 
 	if !b.caughtUp(ctx, g, replicaID) {
@@ -117,13 +120,13 @@ func (b *leaderBalancer) checkFit(ctx context.Context, g *shard.Group, replicaID
 	status, err := b.nodeStatus(ctx, nodeID, catalogGroup)
 	switch {
 	case err != nil:
-		return 0, errors.New("it does not answer: try again later")
+		return 0, errors.New("it does not respond: try again later")
 	case status.DiskFull:
-		return 0, errors.New("its disk is nearly full: make room first")
+		return 0, errors.New("its disk is nearly full: free some space first")
 	case status.DiskHangs:
 		return 0, errors.New("its disk hangs: repair it first")
 	case !b.clockFits(ctx, nodeID):
-		return 0, errors.New("its clock is wrong: set it right first")
+		return 0, errors.New("its clock is wrong: correct it first")
 	}
 
 	return status.SyncTime, nil

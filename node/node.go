@@ -100,9 +100,10 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 		return nil, datadir.Explain(cfg.Dir, err)
 	}
 
-	// A replica must not win an election before the node knows whether its clock was wrong when it last ran.
 	wireTopology(n)
 	wireClockMonitor(n)
+
+	// A replica must not win an election before the node knows whether its clock was wrong when it last ran.
 	storedCorrection := n.clockMonitor.restore()
 
 	if err := n.openNetwork(); err != nil {
@@ -153,7 +154,7 @@ func (n *Node) openStorage(ctx context.Context) (err error) {
 	}
 
 	slow := func(d time.Duration, path string) {
-		n.log.Warn("a write to the disk takes long", "duration", d, "path", path)
+		n.log.Warn("a disk write is slow", "duration", d, "path", path)
 	}
 
 	n.disk = measureDisk(n.dir.Usage)

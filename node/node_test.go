@@ -219,7 +219,7 @@ func TestThreeNodesServeWhileAnyOneOfThemRestarts(t *testing.T) {
 		stop()
 		writers.Wait()
 		for group, want := range acked {
-			// A take whose node stops before it answers may be executed but not acknowledged: at most one for each stop.
+			// A take whose node stops before it responds may be executed but not acknowledged: at most one for each stop.
 			if got := used(t, nodes[0], group, 'k'); got < want || got > want+3 {
 				t.Errorf("shard %d: %d tokens used, %d acknowledged", group, got, want)
 			}

@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/node/placement"
 )
 
-func TestAnUnknownCommandIsRefusedBeforeItReachesTheLog(t *testing.T) {
+func TestAnUnknownCommandIsRejectedBeforeItReachesTheLog(t *testing.T) {
 	n := startTestNode(t, "n1", t.TempDir(), "")
 	defer n.Close()
 	if _, err := n.catalog.command(t.Context(), fsm.Call{Type: catalog.TypeID, Op: 63}); !errors.Is(err, fsm.ErrTooNew) {

@@ -41,7 +41,7 @@ func TestHandingOverWithoutASuccessorIsAnError(t *testing.T) {
 	}
 }
 
-// Gossip may see a node that answers no requests. Hundreds of groups must not wait for it one after the other.
+// Gossip may see a node that responds to no requests. Hundreds of groups must not wait for it one after the other.
 func TestASlowNodeIsAskedOnceInARound(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		slow := make(slowPeers)

@@ -11,13 +11,13 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// cutOffRouter returns the router of node a, whose calls to the leader b get no answer. Node c reaches b.
-func cutOffRouter(refusal error) *router {
+// cutOffRouter returns the router of node a, whose calls to the leader b get no response. Node c reaches b.
+func cutOffRouter(rejection error) *router {
 	c := &router{call: func(_ context.Context, to, method string, _ []byte) ([]byte, error) {
 		if to != "b" || method != callPropose {
 			return nil, errMalformed
 		}
-		return encodeResponse(&fsm.FrameOutcome{Index: 7}, refusal), nil
+		return encodeResponse(&fsm.FrameOutcome{Index: 7}, rejection), nil
 	}}
 
 	c.local = func(uint32) (replica, bool) { return &fakeReplica{leader: "b/1"}, true }
@@ -91,24 +91,24 @@ func TestANodeThatMissedTheGossipLeavesASilentLeaderForTheNextOne(t *testing.T) 
 
 func TestARelayNeverHidesOrDoublesAnExecution(t *testing.T) {
 	for name, tt := range map[string]struct {
-		frame   fsm.Frame
-		refusal error
+		frame     fsm.Frame
+		rejection error
 	}{
 		"a frame without a client is not relayed": {},
-		"only the relayed copy is refused":        {fsm.Frame{Client: [16]byte{1}, Seq: 1}, fsm.ErrOverloaded},
+		"only the relayed copy is rejected":       {fsm.Frame{Client: [16]byte{1}, Seq: 1}, fsm.ErrOverloaded},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 			defer cancel()
-			if _, err := cutOffRouter(tt.refusal).propose(ctx, 1, &tt.frame); !errors.Is(err, fsm.ErrOutcomeUnknown) {
+			if _, err := cutOffRouter(tt.rejection).propose(ctx, 1, &tt.frame); !errors.Is(err, fsm.ErrOutcomeUnknown) {
 				t.Errorf("%s: got error %v, want an unknown outcome", name, err)
 			}
 		})
 	}
 }
 
-// answerDirectly lets the leader of a cutOffRouter answer direct calls after a delay. It counts the relayed calls.
-func answerDirectly(r *router, delay time.Duration, refusal error) *atomic.Int32 {
+// respondDirectly lets the leader of a cutOffRouter respond to direct calls after a delay. It counts the relayed calls.
+func respondDirectly(r *router, delay time.Duration, rejection error) *atomic.Int32 {
 	relay := r.call
 	relayed := new(atomic.Int32)
 	r.call = func(ctx context.Context, to, method string, request []byte) ([]byte, error) {
@@ -120,7 +120,7 @@ func answerDirectly(r *router, delay time.Duration, refusal error) *atomic.Int32
 
 		select {
 		case <-time.After(delay):
-			return encodeResponse(&fsm.FrameOutcome{Index: 7}, refusal), nil
+			return encodeResponse(&fsm.FrameOutcome{Index: 7}, rejection), nil
 		case <-ctx.Done():
 			return nil, ctx.Err()
 		}
@@ -131,13 +131,13 @@ func answerDirectly(r *router, delay time.Duration, refusal error) *atomic.Int32
 
 func TestAnOverloadedLeaderGetsAtMostTwoCopies(t *testing.T) {
 	for name, tt := range map[string]struct{ direct, want error }{
-		"the direct copy succeeds":   {},
-		"the direct copy is refused": {fsm.ErrOverloaded, fsm.ErrOutcomeUnknown},
+		"the direct copy succeeds":    {},
+		"the direct copy is rejected": {fsm.ErrOverloaded, fsm.ErrOutcomeUnknown},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				r := cutOffRouter(fsm.ErrOverloaded)
-				relayed := answerDirectly(r, 2*relayAfter, tt.direct)
+				relayed := respondDirectly(r, 2*relayAfter, tt.direct)
 				ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 				defer cancel()
 
@@ -150,7 +150,7 @@ func TestAnOverloadedLeaderGetsAtMostTwoCopies(t *testing.T) {
 	}
 }
 
-func TestADirectAnswerEndsRelaying(t *testing.T) {
+func TestADirectResponseEndsRelaying(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := cutOffRouter(nil)
 		propose := func(seq uint64) {
@@ -160,7 +160,7 @@ func TestADirectAnswerEndsRelaying(t *testing.T) {
 		}
 
 		propose(1)
-		relayed := answerDirectly(r, time.Millisecond, nil)
+		relayed := respondDirectly(r, time.Millisecond, nil)
 		propose(2)
 
 		propose(3)

@@ -54,7 +54,7 @@ type router struct {
 var (
 	errNoLeader = fmt.Errorf("%w: no leader is known at the moment", fsm.ErrNotLeader)
 	// errNoResponse is only for requests that are safe to repeat: queries and leadership transfers.
-	errNoResponse = fmt.Errorf("%w: the leader does not answer", fsm.ErrNotLeader)
+	errNoResponse = fmt.Errorf("%w: the leader does not respond", fsm.ErrNotLeader)
 	errMalformed  = fmt.Errorf("%w: malformed request between nodes", fsm.ErrNotLeader)
 )
 
@@ -169,7 +169,9 @@ func (r *router) queryOnce(ctx context.Context, group uint32, calls []fsm.Call) 
 
 // askLeader sends a request to the presumed leader of the group. If that fails, it picks another node for the next attempt. noResponse
 // is the error to wrap if no response arrives. A repeatable request may be hedged, and so may arrive twice.
-func (r *router) askLeader(ctx context.Context, group uint32, method string, request []byte, repeatable bool, noResponse error) (_ fsm.FrameOutcome, err error) {
+func (r *router) askLeader(
+	ctx context.Context, group uint32, method string, request []byte, repeatable bool, noResponse error,
+) (_ fsm.FrameOutcome, err error) {
 	leader, ok := r.nextTarget(group)
 	if !ok {
 		r.setDetour(group, leader, "")
@@ -285,7 +287,7 @@ const (
 // decodeResponse returns the body of a response, or the error that its status code stands for.
 func decodeResponse(b []byte) ([]byte, error) {
 	if len(b) == 0 {
-		return nil, fmt.Errorf("%w: empty answer", fsm.ErrOutcomeUnknown)
+		return nil, fmt.Errorf("%w: empty response", fsm.ErrOutcomeUnknown)
 	}
 
 	switch message := string(b[1:]); b[0] {

@@ -40,7 +40,7 @@ type fakeNodes struct {
 	routers     map[string]*router
 	failBefore  int
 	failAfter   int
-	frozen      string // a node that accepts calls but does not answer
+	frozen      string // a node that accepts calls but does not respond
 	callsServed int
 }
 
@@ -79,12 +79,12 @@ func (n *fakeNodes) add(id string, g *fakeReplica, hint string) *router {
 			serve = n.routers[nodeID].serveQuery
 		}
 
-		answer, err := serve(ctx, request)
+		response, err := serve(ctx, request)
 		if n.failAfter > 0 {
 			n.failAfter--
 			return nil, errors.New("connection reset")
 		}
-		return answer, err
+		return response, err
 	}
 
 	n.routers[id] = r
@@ -102,16 +102,16 @@ func TestRouterAsksTheLeaderAndRetriesWhatIsSafe(t *testing.T) {
 	tests := map[string]struct {
 		frame                 fsm.Frame
 		failBefore, failAfter int
-		refusals              int
+		rejections            int
 		executed              int
 		unknown               bool
 	}{
 		"at once":                         {frame: named, executed: 1},
 		"the connection fails before":     {frame: named, failBefore: 2, executed: 1},
-		"the answer is lost":              {frame: named, failAfter: 1, executed: 2},
-		"refusals":                        {frame: named, refusals: 3, executed: 4},
-		"anonymous, refusals":             {frame: anonymous, refusals: 3, executed: 4},
-		"anonymous, the answer is lost":   {frame: anonymous, failAfter: 1, executed: 1, unknown: true},
+		"the response is lost":            {frame: named, failAfter: 1, executed: 2},
+		"rejections":                      {frame: named, rejections: 3, executed: 4},
+		"anonymous, rejections":           {frame: anonymous, rejections: 3, executed: 4},
+		"anonymous, the response is lost": {frame: anonymous, failAfter: 1, executed: 1, unknown: true},
 		"anonymous, the connection fails": {frame: anonymous, failBefore: 1, executed: 0, unknown: true},
 	}
 
@@ -122,7 +122,7 @@ func TestRouterAsksTheLeaderAndRetriesWhatIsSafe(t *testing.T) {
 				nodes := &fakeNodes{routers: map[string]*router{}, failBefore: tt.failBefore, failAfter: tt.failAfter}
 				nodes.add("b", &fakeReplica{leading: true, propose: func(f *fsm.Frame) (fsm.FrameOutcome, error) {
 					executed++
-					if executed <= tt.refusals {
+					if executed <= tt.rejections {
 						return fsm.FrameOutcome{}, errNoLeader
 					}
 					return echoOutcome(f)
@@ -212,7 +212,7 @@ func TestRouterWaitsForALeaderWithRoom(t *testing.T) {
 	}
 }
 
-// A frozen leader keeps its connections but does not answer. When the others have elected a new leader, requests must
+// A frozen leader keeps its connections but does not respond. When the others have elected a new leader, requests must
 // go there instead of waiting until their own deadline.
 func TestRouterLeavesAFrozenLeaderForTheNextOne(t *testing.T) {
 	const elected = 2 * time.Second
@@ -337,7 +337,7 @@ func TestAnUnknownOutcomeStaysUnknown(t *testing.T) {
 
 				_, err := a.propose(ctx, 1, &fsm.Frame{Client: [16]byte{1}, Seq: 1, Calls: []fsm.Call{{Type: 1, Op: 1, Body: []byte("x")}}})
 				if !errors.Is(err, fsm.ErrOutcomeUnknown) || fsm.Safe(err) || errors.Is(err, later) {
-					t.Errorf("after an execution whose answer was lost: %v (safe: %v)", err, fsm.Safe(err))
+					t.Errorf("after an execution whose response was lost: %v (safe: %v)", err, fsm.Safe(err))
 				}
 			})
 		})
@@ -345,7 +345,7 @@ func TestAnUnknownOutcomeStaysUnknown(t *testing.T) {
 
 	both := fmt.Errorf("%w: %w", fsm.ErrOutcomeUnknown, fsm.ErrNotLeader)
 	if fsm.Safe(both) {
-		t.Error("an error that is both an unknown outcome and a refusal is safe")
+		t.Error("an error that is both an unknown outcome and a rejection is safe")
 	}
 
 	if _, err := decodeResponse(encodeResponse(nil, fmt.Errorf("%w: %w", fsm.ErrOutcomeUnknown, fsm.ErrOverloaded))); !errors.Is(err, fsm.ErrOutcomeUnknown) {
@@ -353,8 +353,8 @@ func TestAnUnknownOutcomeStaysUnknown(t *testing.T) {
 	}
 }
 
-// Nodes of different versions must understand each other's answers.
-func TestAnswersBetweenNodesArePinned(t *testing.T) {
+// Nodes of different versions must understand each other's responses.
+func TestResponsesBetweenNodesArePinned(t *testing.T) {
 	out := fsm.FrameOutcome{Index: 300, Time: 5, Results: []fsm.Result{{Code: fsm.OK, Body: []byte("x")}}}
 	text := ""
 	for _, b := range [][]byte{

@@ -113,7 +113,7 @@ func (sm *spaceMonitor) updateLow(u vfs.DiskUsage) {
 		return
 	}
 	if low {
-		sm.log.Warn("the disk is low on space: tasks, links and other bulk data may be refused", "free_bytes", u.AvailBytes)
+		sm.log.Warn("the disk is low on space: tasks, links and other bulk data may be rejected", "free_bytes", u.AvailBytes)
 	}
 
 	sm.announce()
@@ -256,7 +256,7 @@ func (w spaceWatch) check() time.Duration {
 	reserve := diskSize(u.TotalBytes).reserve()
 	switch full := w.full.Load(); {
 	case !full && u.AvailBytes < reserve:
-		w.log.Error("the disk is nearly full: new data may be refused; delete data or add disk space",
+		w.log.Error("the disk is nearly full: new data may be rejected; delete data or add disk space",
 			"free_bytes", u.AvailBytes, "needed_bytes", reserve+reserve/4)
 		w.full.Store(true)
 		w.handOver()

@@ -55,7 +55,7 @@ func TestAnInterruptedFirstStartCanBeRepeated(t *testing.T) {
 
 // A failed first start leaves a data directory behind. Without a cluster to join or to create, the next start would
 // wait forever.
-func TestAStartWithoutAClusterIsRefused(t *testing.T) {
+func TestAStartWithoutAClusterIsRejected(t *testing.T) {
 	dir := t.TempDir()
 	for _, tt := range []struct {
 		join []string

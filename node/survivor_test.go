@@ -41,7 +41,7 @@ func TestARecoveryCanBeRepeatedAfterAPowerCutAtAnySync(t *testing.T) {
 		plan, err := recovery.NewPlan([]recovery.Report{before})
 		must(err)
 		if err := Recover(t.Context(), config(later), plan); err == nil || !strings.Contains(err.Error(), "no current report") {
-			t.Errorf("a directory that changed after its report: got %v, want a refusal", err)
+			t.Errorf("a directory that changed after its report: got %v, want a rejection", err)
 		}
 
 		var mu sync.Mutex

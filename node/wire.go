@@ -252,14 +252,20 @@ func (n *Node) startGroup(spec replicaSpec) (*shard.Group, error) {
 	return shard.Open(cfg)
 }
 
-// Types of the functions that several parts depend on. The comments name the implementations.
+// Types of the functions that several parts depend on.
 type (
-	topologyFunc func() *catalog.Topology                                                            // topologyCache.current or recorded; nil until the node has a copy of the catalog
-	groupFunc    func(group uint32) (*shard.Group, bool)                                             // replicaSet.group
-	leaderFunc   func(group uint32) (nodeID string, term uint64, ok bool)                            // membership.leader
-	callFunc     func(ctx context.Context, nodeID, method string, request []byte) ([]byte, error)    // raftnet.Net.Call
-	doFunc       func(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error) // gateway.do
-	statusFunc   func(ctx context.Context, nodeID string, group uint32) (Status, error)              // messenger.nodeStatus
+	// topologyFunc is topologyCache.current or topologyCache.recorded. It returns nil until the node has a copy of the catalog.
+	topologyFunc func() *catalog.Topology
+	// groupFunc is replicaSet.group.
+	groupFunc func(group uint32) (*shard.Group, bool)
+	// leaderFunc is membership.leader.
+	leaderFunc func(group uint32) (nodeID string, term uint64, ok bool)
+	// callFunc is raftnet.Net.Call.
+	callFunc func(ctx context.Context, nodeID, method string, request []byte) ([]byte, error)
+	// doFunc is gateway.do.
+	doFunc func(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error)
+	// statusFunc is messenger.nodeStatus.
+	statusFunc func(ctx context.Context, nodeID string, group uint32) (Status, error)
 )
 
 // wakeup wakes a loop that receives from it. Signals that arrive while the loop is busy are coalesced into one.
