@@ -78,7 +78,7 @@ func (ad *admission) serveJoin(ctx context.Context, from raftnet.Caller, request
 		return nil, fmt.Errorf("%w: %w", raftnet.ErrRejected, err)
 	}
 	if req.Node.ID != from.NodeID || req.Node.Key != from.Key {
-		return nil, fmt.Errorf("node %s asks to add node %req, but a node can only add itself", from.NodeID, req.Node.ID)
+		return nil, fmt.Errorf("node %s asks to add node %q, but a node can only add itself", from.NodeID, req.Node.ID)
 	}
 	if m, ok := ad.gossipMember(from.NodeID); !ok || !m.Alive || m.Meta.Key != from.Key {
 		return nil, errors.New("gossip does not know the node yet, or knows another one with its id")
