@@ -20,7 +20,7 @@ import (
 )
 
 // A write hangs from the tenth second on. A short hang has no effect, a longer one costs the leadership, and an endless
-// one ends the process.
+// one makes the process exit.
 func TestAHangingDiskCostsLeadershipAndThenTheProcess(t *testing.T) {
 	for name, tt := range map[string]struct {
 		lasts    time.Duration
@@ -85,7 +85,7 @@ func TestAProcessThatWasPausedDuringAWriteGoesOn(t *testing.T) {
 	})
 }
 
-// When a disk fills up, the node first hands over leadership and refuses commands, long before it would fail. Small
+// When a disk fills up, the node first hands over leadership and rejects commands, long before it would fail. Small
 // changes of the free space do not switch this on and off.
 func TestANearlyFullDiskCostsLeadership(t *testing.T) {
 	const reserve = diskReserve
@@ -106,7 +106,7 @@ func TestANearlyFullDiskCostsLeadership(t *testing.T) {
 					usage:    func() (vfs.DiskUsage, error) { return vfs.DiskUsage{AvailBytes: free.Load(), TotalBytes: total}, nil },
 					full:     &full,
 					handOver: func() { handedOver++ },
-					tell:     func() { told++ },
+					announce: func() { told++ },
 					log:      slog.New(slog.DiscardHandler),
 				}.run(ctx)
 
@@ -184,9 +184,9 @@ func TestANodeWithAFullDiskGetsNoReplicas(t *testing.T) {
 // real process would be gone.
 func TestADiskThatFailsEndsTheNode(t *testing.T) {
 	for part, write := range map[string]func(n *Node) error{
-		"state":   func(n *Node) error { return n.state.Sync() },
-		"raft":    func(n *Node) error { return storeEntry(n.logs) },
-		"catalog": func(n *Node) error { return storeEntry(n.catLogs) },
+		"state":   func(n *Node) error { return n.stores.state.Sync() },
+		"raft":    func(n *Node) error { return storeEntry(n.stores.shardLogs) },
+		"catalog": func(n *Node) error { return storeEntry(n.stores.catalogLog) },
 	} {
 		t.Run(part, func(t *testing.T) {
 			breaks := &errorfs.Toggle{Injector: errorfs.InjectorFunc(func(op errorfs.Op) error {
