@@ -31,7 +31,7 @@ const (
 	Webhook = pb.Webhook
 )
 
-// These are the messages of the API, whose fields package api/pb/notifications documents.
+// Aliases of the API messages. Package api/pb/notifications documents their fields.
 type (
 	Template     = pb.Template
 	Content      = pb.Content
@@ -55,13 +55,13 @@ type (
 	Ticket       = pb.InboxTicket
 )
 
-// Message says what to send, and when.
+// Message describes what to send, and when.
 type Message struct {
 	// Template is the id of a template.
 	Template string
 	// Variables is a map or a struct, which is encoded as a JSON object of up to 32 KiB. It may be nil.
 	Variables any
-	// Priority and Channels replace the template's, unless they are zero.
+	// Priority and Channels override the template's values, unless they are zero.
 	Priority uint32
 	Channels []string
 	// At most one of At, LocalTime and Cron may be set. Without them, the message is sent at once. LocalTime is a time such as
@@ -69,9 +69,9 @@ type Message struct {
 	At              time.Time
 	LocalTime, Cron string
 	Zone            string
-	// ExpiresIn is the time after which the message is no longer sent. The default is a day.
+	// ExpiresIn is the message's TTL: after this time, it is no longer sent. The default is a day.
 	ExpiresIn time.Duration
-	// Key is optional. A later call with the same credential, key and arguments returns the same job, for 30 days.
+	// Key is an optional idempotency key. For 30 days, a call with the same credential, key and arguments returns the same job.
 	Key string
 }
 
@@ -81,7 +81,7 @@ type Notifications struct {
 	api pb.NotificationsClient
 }
 
-// New is for package client. Programs call client.Client.Notifications.
+// New is used by package client. Applications call client.Client.Notifications instead.
 func New(c *conn.Conn) *Notifications { return &Notifications{c, pb.NewNotificationsClient(c)} }
 
 func structOf(variables any) (*structpb.Struct, error) {
@@ -108,42 +108,44 @@ func timestampOf(t time.Time) *timestamppb.Timestamp {
 }
 
 // start makes a call that creates a job, with the caller's idempotency key or with a random one.
-func start[Q, R any](ctx context.Context, c *conn.Conn, key string, method func(context.Context, Q, ...grpc.CallOption) (R, error), q Q) (R, error) {
+func start[Q, R any](ctx context.Context, c *conn.Conn, key string, method func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (R, error) {
 	if key == "" {
-		return conn.Call(ctx, c, conn.Keyed, method, q)
+		return conn.Call(ctx, c, conn.Keyed, method, req)
 	}
-	return conn.Call(conn.WithHeader(ctx, "idempotency-key", key), c, conn.Lasting, method, q)
+	return conn.Call(conn.WithHeader(ctx, "idempotency-key", key), c, conn.Lasting, method, req)
 }
 
-// Send starts a job for up to 100,000 users. Ids that are not valid are left out, and listed in the Job.
+// Send starts a job for up to 100,000 users. Invalid ids are skipped and listed in Job.Rejected.
 func (n *Notifications) Send(ctx context.Context, m Message, users ...string) (*Job, error) {
 	variables, err := structOf(m.Variables)
 	if err != nil {
 		return nil, err
 	}
 
-	q := &pb.SendRequest{
+	req := &pb.SendRequest{
 		TemplateId: m.Template, UserIds: users, Variables: variables, Priority: m.Priority, Channels: m.Channels,
 		ScheduledAt: timestampOf(m.At), LocalTime: m.LocalTime, Cron: m.Cron, Zone: m.Zone, ExpiresIn: m.ExpiresIn.Seconds(),
 	}
 
 	if len(users) != 1 || m.Key != "" {
-		return start(ctx, n.c, m.Key, n.api.Send, q)
+		return start(ctx, n.c, m.Key, n.api.Send, req)
 	}
 
 	job := &Job{}
-	if err := n.c.ExecuteInto(ctx, n.c.ShardOf(users[0]), conn.Op{Type: pb.TypeID, Number: pb.FrameSend}, q, job); err != nil {
+	if err := n.c.ExecuteInto(ctx, n.c.ShardOf(users[0]), conn.Op{Type: pb.TypeID, Number: pb.FrameSend}, req, job); err != nil {
 		return nil, err
 	}
 	return job, nil
 }
 
-// SendToAll starts a job for all of the caller's users who have a profile, a device or more than opt-outs.
+// SendToAll starts a job for every user that the client has access to and who has a profile, a device or a preference other than
+// an opt-out.
 func (n *Notifications) SendToAll(ctx context.Context, m Message) (*BulkJob, error) {
 	return n.bulk(ctx, m, &pb.UserSegment{FilterType: "all_users"})
 }
 
-// SendWhere is like SendToAll, for the users who have one of the values in each of the named attributes.
+// SendWhere is like SendToAll, but only for users whose attributes match: each attribute named in criteria must have one of the
+// listed values.
 func (n *Notifications) SendWhere(ctx context.Context, m Message, criteria map[string][]string) (*BulkJob, error) {
 	segment := &pb.UserSegment{FilterType: "criteria", Criteria: make(map[string]*structpb.ListValue)}
 	for name, values := range criteria {
@@ -168,14 +170,14 @@ func (n *Notifications) bulk(ctx context.Context, m Message, segment *pb.UserSeg
 	})
 }
 
-// Preview returns what a user would get from a send at a time, which is now if it is zero. It sends nothing.
+// Preview returns what a user would receive from a send at the given time, or now if at is zero. It sends nothing.
 func (n *Notifications) Preview(ctx context.Context, template, user string, variables any, at time.Time) (*Preview, error) {
 	s, err := structOf(variables)
 	if err != nil {
 		return nil, err
 	}
-	q := &pb.NotificationPreviewRequest{TemplateId: template, UserId: user, Variables: s, At: timestampOf(at)}
-	return conn.Call(ctx, n.c, conn.ReadOnly, n.api.Preview, q)
+	req := &pb.NotificationPreviewRequest{TemplateId: template, UserId: user, Variables: s, At: timestampOf(at)}
+	return conn.Call(ctx, n.c, conn.ReadOnly, n.api.Preview, req)
 }
 
 // Status returns the progress of a job. After 30 days, the error is an ErrNotFound.
@@ -183,20 +185,22 @@ func (n *Notifications) Status(ctx context.Context, job string) (*Status, error)
 	return conn.Call(ctx, n.c, conn.QuickRead, n.api.Status, &pb.NotificationJobRequest{JobId: job})
 }
 
-// Cancel stops a job. After it has returned, none of the job's deliveries begins.
+// Cancel cancels a job. Once it has returned, none of the job's deliveries starts.
 func (n *Notifications) Cancel(ctx context.Context, job string) (*Status, error) {
 	return conn.Call(ctx, n.c, conn.Lasting, n.api.CancelNotifications, &pb.NotificationJobRequest{JobId: job})
 }
 
-// OpenJobs yields the jobs that recur, or that have not reached all of their several users yet. It ends after an error.
+// OpenJobs yields recurring jobs, and multi-user jobs that have not yet created all their notifications. Iteration stops after
+// an error.
 func (n *Notifications) OpenJobs(ctx context.Context) iter.Seq2[*Status, error] {
 	return conn.Pages("", func(token string) ([]*Status, string, error) {
-		r, err := conn.Call(ctx, n.c, conn.ReadOnly, n.api.ListOpenJobs, &pb.ListOpenJobsRequest{PageToken: token})
-		return r.GetJobs(), r.GetNextPageToken(), err
+		resp, err := conn.Call(ctx, n.c, conn.ReadOnly, n.api.ListOpenJobs, &pb.ListOpenJobsRequest{PageToken: token})
+		return resp.GetJobs(), resp.GetNextPageToken(), err
 	})
 }
 
-// Record records what became of a delivery. After the type "acknowledged", no further channel of the notification begins.
+// Record records a delivery event, such as a read or a bounce. After an "acknowledged" event, the notification is not sent on
+// any further channel.
 func (n *Notifications) Record(ctx context.Context, e *Event) error {
 	return errorOf(conn.Call(ctx, n.c, conn.Lasting, n.api.RecordEvent, e))
 }
@@ -213,16 +217,16 @@ func (n *Notifications) Template(ctx context.Context, id string) (*Template, err
 	return conn.Call(ctx, n.c, conn.ReadOnly, n.api.GetTemplate, &pb.TemplateRequest{TemplateId: id})
 }
 
-// DeleteTemplate prevents new jobs with a template. Existing jobs go on.
+// DeleteTemplate deletes a template, so that new jobs cannot use it. Existing jobs are not affected.
 func (n *Notifications) DeleteTemplate(ctx context.Context, id string) error {
 	return errorOf(conn.Call(ctx, n.c, conn.Keyed, n.api.DeleteTemplate, &pb.TemplateRequest{TemplateId: id}))
 }
 
-// Templates yields the templates of a category, or all for "", ordered by id. It ends after an error.
+// Templates yields the templates in a category, ordered by id. An empty category selects all. Iteration stops after an error.
 func (n *Notifications) Templates(ctx context.Context, category string) iter.Seq2[*Template, error] {
 	return conn.Pages("", func(token string) ([]*Template, string, error) {
-		r, err := conn.Call(ctx, n.c, conn.ReadOnly, n.api.ListTemplates, &pb.ListTemplatesRequest{Category: category, PageToken: token})
-		return r.GetTemplates(), r.GetNextPageToken(), err
+		resp, err := conn.Call(ctx, n.c, conn.ReadOnly, n.api.ListTemplates, &pb.ListTemplatesRequest{Category: category, PageToken: token})
+		return resp.GetTemplates(), resp.GetNextPageToken(), err
 	})
 }
 
@@ -233,13 +237,13 @@ func (n *Notifications) Stats(ctx context.Context, template string, days uint32)
 
 // PutProvider stores a provider. The result has the secret only if one was generated for a webhook.
 func (n *Notifications) PutProvider(ctx context.Context, p *Provider) (*Provider, error) {
-	return conn.Call(ctx, n.c, conn.NotIdempotent, n.api.PutProvider, p) // a repetition would hide a generated secret
+	return conn.Call(ctx, n.c, conn.NotIdempotent, n.api.PutProvider, p) // a retry would lose a generated secret
 }
 
 // Providers returns all providers, without their secrets.
 func (n *Notifications) Providers(ctx context.Context) ([]*Provider, error) {
-	r, err := conn.Call(ctx, n.c, conn.ReadOnly, n.api.ListProviders, &pb.ListProvidersRequest{})
-	return r.GetProviders(), err
+	resp, err := conn.Call(ctx, n.c, conn.ReadOnly, n.api.ListProviders, &pb.ListProvidersRequest{})
+	return resp.GetProviders(), err
 }
 
 // DeleteProvider deletes a provider.

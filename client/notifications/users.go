@@ -10,7 +10,7 @@ import (
 
 // PutProfile replaces the addresses, time zone, language and attributes of a user.
 func (n *Notifications) PutProfile(ctx context.Context, p *Profile) error {
-	// An idempotency key would be stored for a day, which an import of many users would fill.
+	// No idempotency key is used: keys are stored for a day, and importing many users would fill that storage.
 	return errorOf(conn.Call(ctx, n.c, conn.Idempotent, n.api.PutProfile, p))
 }
 
@@ -19,7 +19,7 @@ func (n *Notifications) Profile(ctx context.Context, user string) (*Profile, err
 	return conn.Call(ctx, n.c, conn.QuickRead, n.api.GetProfile, &pb.RecipientRequest{UserId: user})
 }
 
-// PutDevice registers a device for push messages. If another user has its token, that user loses it.
+// PutDevice registers a device for push messages. If its token is registered to another user, it is removed from that user.
 func (n *Notifications) PutDevice(ctx context.Context, d *Device) error {
 	return errorOf(conn.Call(ctx, n.c, conn.Idempotent, n.api.PutDevice, d))
 }
@@ -29,10 +29,10 @@ func (n *Notifications) DeleteDevice(ctx context.Context, user, device string) e
 	return errorOf(conn.Call(ctx, n.c, conn.Keyed, n.api.DeleteDevice, &pb.PushDeviceRequest{UserId: user, DeviceId: device}))
 }
 
-// PutPreferences replaces the preferences with the given categories and channels, and keeps all others. After it has
-// returned, no delivery that it forbids begins.
+// PutPreferences replaces the preferences with the given categories and channels, and keeps all others. Once it has returned, no
+// delivery that the new preferences forbid starts.
 func (n *Notifications) PutPreferences(ctx context.Context, user string, preferences ...*Preference) error {
-	// With a key, a late attempt cannot undo a later opt-out.
+	// The idempotency key keeps a delayed retry from undoing a later opt-out.
 	return errorOf(conn.Call(ctx, n.c, conn.Keyed, n.api.PutPreferences, &pb.PutPreferencesRequest{UserId: user, Preferences: preferences}))
 }
 
@@ -41,15 +41,15 @@ func (n *Notifications) Preferences(ctx context.Context, user string) (*Preferen
 	return conn.Call(ctx, n.c, conn.QuickRead, n.api.GetPreferences, &pb.RecipientRequest{UserId: user})
 }
 
-// Log yields the notifications of a user from the last 30 days, newest first. It ends after an error.
+// Log yields a user's notifications from the last 30 days, newest first. Iteration stops after an error.
 func (n *Notifications) Log(ctx context.Context, user string) iter.Seq2[*Logged, error] {
 	return conn.Pages("", func(token string) ([]*Logged, string, error) {
-		r, err := conn.Call(ctx, n.c, conn.QuickRead, n.api.Log, &pb.RecipientPageRequest{UserId: user, PageToken: token})
-		return r.GetNotifications(), r.GetNextPageToken(), err
+		resp, err := conn.Call(ctx, n.c, conn.QuickRead, n.api.Log, &pb.RecipientPageRequest{UserId: user, PageToken: token})
+		return resp.GetNotifications(), resp.GetNextPageToken(), err
 	})
 }
 
-// Erase deletes a user's profile, devices, preferences, notifications and inbox.
+// Erase deletes a user's profile, devices, preferences, notifications and inbox (GDPR's right to erasure).
 func (n *Notifications) Erase(ctx context.Context, user string) error {
 	return errorOf(conn.Call(ctx, n.c, conn.Keyed, n.api.Erase, &pb.RecipientRequest{UserId: user}))
 }
@@ -61,8 +61,8 @@ func (n *Notifications) Inbox(ctx context.Context, user, pageToken string) (*Inb
 
 // MarkRead marks 1 to 1000 items as read, and returns the number of unread ones.
 func (n *Notifications) MarkRead(ctx context.Context, user string, ids ...string) (unread uint32, _ error) {
-	r, err := conn.Call(ctx, n.c, conn.Idempotent, n.api.MarkRead, &pb.MarkReadRequest{UserId: user, Ids: ids})
-	return r.GetUnread(), err
+	resp, err := conn.Call(ctx, n.c, conn.Idempotent, n.api.MarkRead, &pb.MarkReadRequest{UserId: user, Ids: ids})
+	return resp.GetUnread(), err
 }
 
 // MarkAllRead marks all items of a user's inbox as read.
@@ -70,7 +70,7 @@ func (n *Notifications) MarkAllRead(ctx context.Context, user string) error {
 	return errorOf(conn.Call(ctx, n.c, conn.Keyed, n.api.MarkRead, &pb.MarkReadRequest{UserId: user, All: true}))
 }
 
-// Ticket returns a credential with which a user's browser can use the inbox and record events, for an hour.
+// Ticket returns a signed token that lets a user's browser access the inbox and record events for an hour.
 func (n *Notifications) Ticket(ctx context.Context, user string) (*Ticket, error) {
 	return conn.Call(ctx, n.c, conn.Idempotent, n.api.IssueTicket, &pb.RecipientRequest{UserId: user})
 }

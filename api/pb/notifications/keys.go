@@ -3,7 +3,7 @@ package notifications
 // TypeID is the number of the data type, in frames and on disk.
 const TypeID = 11
 
-// FrameSend is the number of Send in frames. Any shard accepts it.
+// FrameSend is the operation number of Send in frames. Any shard accepts it.
 const FrameSend = 1
 
 // The channels.
@@ -19,7 +19,7 @@ const (
 // Channels returns all channels.
 func Channels() []string { return []string{Push, Email, SMS, Voice, InApp, Webhook} }
 
-// Any stands for all categories or all channels in a Preference.
+// Any is the wildcard for the category or the channel of a Preference.
 const Any = "*"
 
 // Critical is the highest priority. It ignores quiet hours, and escalates until it is acknowledged.

@@ -18,19 +18,20 @@ func check(r kv.Reader, _ fsm.Time) error {
 	return errors.Join(checkLanes(v), checkInboxes(v))
 }
 
-// checkLanes checks that the lanes have exactly the open jobs and deliveries, and the logs exactly the notifications.
+// checkLanes checks both indexes: the lanes must contain exactly the open jobs and deliveries, and the users' logs exactly the
+// stored notifications.
 func checkLanes(v *fsm.View) error {
 	var problem error
 	wantEntries := 0
 	wantLogged := 0
 
-	expect := func(e entry) {
+	expect := func(e laneEntry) {
 		if e.lane == "" {
 			return
 		}
 
 		wantEntries++
-		if row, err := entries.Borrow(v, e.key()); row == nil {
+		if row, err := laneEntries.Borrow(v, e.key()); row == nil {
 			problem = errors.Join(err, errEntry)
 		}
 	}
@@ -68,7 +69,7 @@ func checkLanes(v *fsm.View) error {
 		return err
 	}
 
-	return errors.Join(checkCount(v, entries.Prefix, wantEntries), checkCount(v, logEntries.Prefix, wantLogged))
+	return errors.Join(checkCount(v, laneEntries.Prefix, wantEntries), checkCount(v, logEntries.Prefix, wantLogged))
 }
 
 func checkCount(v *fsm.View, table byte, want int) error {
@@ -83,7 +84,7 @@ func checkCount(v *fsm.View, table byte, want int) error {
 	return err
 }
 
-// checkInboxes checks that each inbox has all its items, and knows how many are unread.
+// checkInboxes checks that each inbox has all its items and a correct unread count.
 func checkInboxes(v *fsm.View) error {
 	var problem error
 	err := inboxes.Each(v, "", func(key string, head *state.InboxHead) bool {

@@ -8,20 +8,21 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
 )
 
-// An address has one owner, whose row is in another slot than the user's. A registration stages the device, removes it
-// from the former owner, claims the address and activates the device. A rival removes the staged device before it claims
-// the address, so at most one user has it active, wherever a registration is interrupted.
+// A device address has a single owner, recorded in a row that is in a different slot from the user's row. Registration therefore
+// takes several commands: stage the device, remove it from the previous owner, claim the address, and activate the device. A
+// competing registration removes the staged device before it claims the address, so the address is active for at most one user,
+// no matter where a registration is interrupted.
 
-// MaxDevices is the number of devices of a user. A further one replaces the one that was registered longest ago.
+// MaxDevices is the maximum number of devices per user. Registering another evicts the least recently registered one.
 const MaxDevices = 20
 
-func stageDevice(tx *fsm.Tx, q *state.StageDevice) (*state.Staged, error) {
-	u, err := userOf(tx, q.User)
+func stageDevice(tx *fsm.Tx, req *state.StageDevice) (*state.Staged, error) {
+	u, err := userOf(tx, req.User)
 	if err != nil {
 		return nil, err
 	}
 
-	d := q.Device
+	d := req.Device
 	d.RegisteredAt = int64(tx.Now())
 
 	result := &state.Staged{}
@@ -40,21 +41,21 @@ func stageDevice(tx *fsm.Tx, q *state.StageDevice) (*state.Staged, error) {
 	}
 
 	u.Devices = append(u.Devices, d)
-	u.Profile = cmp.Or(u.Profile, &state.Contact{}) // the user stays known without the device
+	u.Profile = cmp.Or(u.Profile, &state.Contact{}) // the user remains known if the device is removed
 	storeUser(tx, u)
 	result.Active = d.Active
 	return result, nil
 }
 
-func activateDevice(tx *fsm.Tx, q *state.DeviceRef) (*state.Empty, error) {
-	u, err := userOf(tx, q.User)
+func activateDevice(tx *fsm.Tx, req *state.DeviceRef) (*state.Empty, error) {
+	u, err := userOf(tx, req.User)
 	if err != nil {
 		return nil, err
 	}
 
-	// A device that is missing was replaced by a later registration, so this one is complete as well.
+	// If the device is missing, a later registration has replaced it. That counts as success.
 	for _, d := range u.Devices {
-		if d.Claim == q.Claim {
+		if d.Claim == req.Claim {
 			d.Active = true
 			storeUser(tx, u)
 		}
@@ -62,17 +63,17 @@ func activateDevice(tx *fsm.Tx, q *state.DeviceRef) (*state.Empty, error) {
 	return &state.Empty{}, nil
 }
 
-func dropDevice(tx *fsm.Tx, q *state.DeviceRef) (*state.Dropped, error) {
-	u, err := userOf(tx, q.User)
+func dropDevice(tx *fsm.Tx, req *state.DeviceRef) (*state.Dropped, error) {
+	u, err := userOf(tx, req.User)
 	if err != nil {
 		return nil, err
 	}
 
 	dropped := removeDevices(tx, u, func(d *state.Device) bool {
-		if q.Claim != 0 {
-			return d.Claim == q.Claim
+		if req.Claim != 0 {
+			return d.Claim == req.Claim
 		}
-		return d.Id == q.Id
+		return d.Id == req.Id
 	})
 	return &state.Dropped{Devices: dropped}, nil
 }
@@ -92,18 +93,18 @@ func removeDevices(tx *fsm.Tx, u *state.User, matches func(*state.Device) bool) 
 	return removed
 }
 
-func claim(tx *fsm.Tx, q *state.Claim) (*state.Owner, error) {
-	key := userKey(q.Address)
+func claim(tx *fsm.Tx, req *state.Claim) (*state.Owner, error) {
+	key := userKey(req.Address)
 	owner, err := owners.Borrow(tx, key)
 	switch {
 	case err != nil:
 		return nil, err
-	case owner != nil && owner.Claim != q.Expected:
+	case owner != nil && owner.Claim != req.Expected:
 		return owner, nil
-	case q.Owner != nil:
-		owners.Keep(tx, key, q.Owner)
+	case req.Owner != nil:
+		owners.Keep(tx, key, req.Owner)
 	case owner != nil:
 		owners.Delete(tx, key)
 	}
-	return q.Owner, nil
+	return req.Owner, nil
 }

@@ -11,13 +11,13 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
 )
 
-// The members of a digest remain notifications of their own, which are due at the same time and begin in one step. So
-// each has its own expiry, cancellation and outcome.
+// The members of a digest remain separate notifications, which are due at the same time and start in one step. Each member
+// therefore has its own expiry, cancellation and outcome.
 
-// The size of a digest: its members, and the bytes of their variables.
+// The limits of a digest: the number of members, and the total size of their variables.
 const maxDigestItems, maxDigestBytes = 100, 128 << 10
 
-// joinDigest adds a notification that would be due at a time to a digest, and returns when that closes.
+// joinDigest adds n, which would otherwise be sent at due, to a digest. It returns the time at which the digest closes.
 func joinDigest(tx *fsm.Tx, n *state.Notification, due int64) (closesAt int64, _ error) {
 	user := userKey(n.User)
 	openKey := user + digestGroup(n)
@@ -50,7 +50,7 @@ func joinDigest(tx *fsm.Tx, n *state.Notification, due int64) (closesAt int64, _
 	return open.ClosesAt, nil
 }
 
-// digestGroup returns a hash that is equal for notifications that can be sent as one.
+// digestGroup returns a hash that is equal for notifications that can share a digest.
 func digestGroup(n *state.Notification) string {
 	text := fmt.Sprintf("%s\x00%s\x00%d", n.Plan.Template, n.Plan.Version, n.Plan.Priority)
 	for _, d := range n.Deliveries {
@@ -60,8 +60,8 @@ func digestGroup(n *state.Notification) string {
 	return string(hash[:])
 }
 
-// companions returns n and those members of its digest whose delivery on a channel matches, in the order of their arrival.
-func companions(r message.Reader, n *state.Notification, channel string, matches func(*state.Delivery) bool) ([]*state.Notification, error) {
+// digestMembers returns n and the other members of its digest whose delivery on channel matches, in arrival order.
+func digestMembers(r message.Reader, n *state.Notification, channel string, matches func(*state.Delivery) bool) ([]*state.Notification, error) {
 	if len(n.Digest) == 0 {
 		return []*state.Notification{n}, nil
 	}
@@ -89,7 +89,7 @@ func companions(r message.Reader, n *state.Notification, channel string, matches
 		}
 	}
 
-	if !slices.Contains(members, n) { // an erasure is under way
+	if !slices.Contains(members, n) { // the user is being erased
 		members = append(members, n)
 	}
 	return members, nil

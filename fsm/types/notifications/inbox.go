@@ -9,13 +9,13 @@ import (
 const (
 	// idsPerMillisecond keeps the ids of a new inbox above the ids of an expired or erased one.
 	idsPerMillisecond = 1000
-	// maxMarked and maxExpired are the numbers of items that one command looks at.
+	// maxMarked and maxExpired limit how many items one command marks as read or expires.
 	maxMarked, maxExpired = 500, 100
 )
 
 func itemKey(user string, id uint64) string { return user + numberKey(id) }
 
-// addItem gives an item its id and stores it.
+// addItem assigns the next id to item and appends it to the user's inbox.
 func addItem(tx *fsm.Tx, user string, item *state.InboxEntry) error {
 	key := userKey(user)
 	now := int64(tx.Now())
@@ -40,7 +40,7 @@ func addItem(tx *fsm.Tx, user string, item *state.InboxEntry) error {
 	return nil
 }
 
-// sweepInbox deletes the expired items of an inbox, and its head with the last one.
+// sweepInbox deletes the expired items of an inbox. It also deletes the head row once the inbox is empty.
 func sweepInbox(tx *fsm.Tx, key string) error {
 	head, err := inboxes.Borrow(tx, key)
 	now := int64(tx.Now())
@@ -79,15 +79,15 @@ func sweepInbox(tx *fsm.Tx, key string) error {
 	return nil
 }
 
-func markRead(tx *fsm.Tx, q *state.MarkRead) (*state.InboxHead, error) {
-	key := userKey(q.User)
+func markRead(tx *fsm.Tx, req *state.MarkRead) (*state.InboxHead, error) {
+	key := userKey(req.User)
 	head, err := inboxes.Borrow(tx, key)
 	if err != nil || head == nil {
 		return &state.InboxHead{}, err
 	}
 
-	ids := q.Ids
-	for head.ReadTo < min(q.UpTo, head.Last) && len(ids) < maxMarked {
+	ids := req.Ids
+	for head.ReadTo < min(req.UpTo, head.Last) && len(ids) < maxMarked {
 		head.ReadTo++
 		ids = append(ids, head.ReadTo)
 	}
@@ -104,7 +104,7 @@ func markRead(tx *fsm.Tx, q *state.MarkRead) (*state.InboxHead, error) {
 		item.Read = true
 		items.Keep(tx, itemKey(key, id), item)
 		head.Unread--
-		target := &state.Target{User: q.User, Notifications: item.Notifications, Channel: pb.InApp}
+		target := &state.Target{User: req.User, Notifications: item.Notifications, Channel: pb.InApp}
 		m, err := membersOf(tx, target, func(d *state.Delivery) bool { return d.InboxId == id })
 		if err != nil {
 			return nil, err
@@ -122,23 +122,23 @@ func markRead(tx *fsm.Tx, q *state.MarkRead) (*state.InboxHead, error) {
 	return head, nil
 }
 
-func readInbox(v *fsm.View, q *state.ReadInbox) (*state.InboxPage, error) {
-	key := userKey(q.User)
+func readInbox(v *fsm.View, req *state.ReadInbox) (*state.InboxPage, error) {
+	key := userKey(req.User)
 	head, err := inboxes.Borrow(v, key)
 	if err != nil || head == nil {
 		return &state.InboxPage{}, err
 	}
 
 	id := head.Last
-	if q.Newer {
-		id = max(q.Id+1, head.First)
-	} else if q.Id != 0 {
-		id = min(q.Id-1, head.Last)
+	if req.Newer {
+		id = max(req.Id+1, head.First)
+	} else if req.Id != 0 {
+		id = min(req.Id-1, head.Last)
 	}
 
 	page := &state.InboxPage{Head: head}
 	for size := 0; head.First <= id && id <= head.Last; {
-		if len(page.Items) == int(q.Limit) || size >= maxAnswer {
+		if len(page.Items) == int(req.Limit) || size >= maxResultBytes {
 			page.More = true
 			break
 		}
@@ -151,7 +151,7 @@ func readInbox(v *fsm.View, q *state.ReadInbox) (*state.InboxPage, error) {
 		page.Items = append(page.Items, item)
 		size += item.SizeVT()
 
-		if q.Newer {
+		if req.Newer {
 			id++
 		} else {
 			id--

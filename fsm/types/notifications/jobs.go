@@ -7,8 +7,8 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
 )
 
-// markersKept is how long a cancellation is remembered, in milliseconds. No notification waits that long.
-const markersKept = 2 * Retention
+// tombstoneTTL is the TTL of a cancellation tombstone, in milliseconds. It is longer than any notification can wait.
+const tombstoneTTL = 2 * Retention
 
 // jobOf returns the stored job, or nil.
 func jobOf(r message.Reader, id []byte) (*state.Job, error) {
@@ -18,7 +18,7 @@ func jobOf(r message.Reader, id []byte) (*state.Job, error) {
 	return openJobs.Borrow(r, string(id))
 }
 
-// summary returns a job without its large parts.
+// summary returns a copy of a job without its large fields, such as the variables and the audience.
 func summary(j *state.Job) *state.Job {
 	return &state.Job{
 		Id: j.Id, Fingerprint: j.Fingerprint, User: j.User, Cron: j.Cron, Author: j.Author, CreatedAt: j.CreatedAt,
@@ -31,21 +31,21 @@ func pageKey(job []byte, fingerprint uint64, number uint32) string {
 	return string(job) + numberKey(fingerprint) + numberKey(uint64(number))
 }
 
-// storePages stores pages for a day, within which their job must be created.
-func storePages(tx *fsm.Tx, q *state.StorePages) (*state.Empty, error) {
-	if j, err := jobOf(tx, q.Job); err != nil || j != nil {
+// storePages stores pages of a user list. They expire after a day unless their job has been created by then.
+func storePages(tx *fsm.Tx, req *state.StorePages) (*state.Empty, error) {
+	if j, err := jobOf(tx, req.Job); err != nil || j != nil {
 		return &state.Empty{}, err
 	}
 
-	for i, page := range q.Pages {
-		key := pageKey(q.Job, q.Fingerprint, q.First+uint32(i))
+	for i, page := range req.Pages {
+		key := pageKey(req.Job, req.Fingerprint, req.First+uint32(i))
 		pages.Keep(tx, key, page)
 		expireAt(tx, pages.Prefix, key, int64(tx.Now())+Day)
 	}
 	return &state.Empty{}, nil
 }
 
-// sweepPage deletes a page unless its job needs it.
+// sweepPage deletes a page unless its job is still open.
 func sweepPage(tx *fsm.Tx, key string) error {
 	j, err := openJobs.Borrow(tx, key[:min(JobIDSize, len(key))])
 	if err != nil {
@@ -63,8 +63,8 @@ func sweepPage(tx *fsm.Tx, key string) error {
 	return err
 }
 
-func createJob(tx *fsm.Tx, q *state.CreateJob) (*state.Job, error) {
-	j, now := q.Job, int64(tx.Now())
+func createJob(tx *fsm.Tx, req *state.CreateJob) (*state.Job, error) {
+	j, now := req.Job, int64(tx.Now())
 	old, err := jobOf(tx, j.Id)
 	switch {
 	case err != nil:
@@ -95,18 +95,18 @@ func createJob(tx *fsm.Tx, q *state.CreateJob) (*state.Job, error) {
 	}
 
 	openJobs.Keep(tx, string(j.Id), j)
-	moveEntry(tx, entry{}, jobEntry(j))
+	moveEntry(tx, laneEntry{}, jobEntry(j))
 	return summary(j), nil
 }
 
-// endJob keeps only what the status of a job needs.
+// endJob moves a job to endedJobs, keeping only the fields needed to report its status.
 func endJob(tx *fsm.Tx, j *state.Job) {
 	for number := range j.Audience.GetPages() {
 		pages.Delete(tx, pageKey(j.Id, j.Fingerprint, number))
 	}
 
 	if j.Due != 0 {
-		moveEntry(tx, jobEntry(j), entry{})
+		moveEntry(tx, jobEntry(j), laneEntry{})
 		openJobs.Delete(tx, string(j.Id))
 	}
 
@@ -120,41 +120,41 @@ func endJob(tx *fsm.Tx, j *state.Job) {
 	expireAt(tx, endedJobs.Prefix, string(j.Id), ended.KeepUntil)
 }
 
-func fanOut(tx *fsm.Tx, q *state.FanOut) (*state.Empty, error) {
-	if marker, err := markers.Borrow(tx, string(q.Job)); err != nil || marker != nil {
+func fanOut(tx *fsm.Tx, req *state.FanOut) (*state.Empty, error) {
+	if tombstone, err := tombstones.Borrow(tx, string(req.Job)); err != nil || tombstone != nil {
 		return &state.Empty{}, err
 	}
 
-	id := notificationID(q.Job, q.Run)
-	for _, user := range q.Users {
-		if err := addNotification(tx, user, id, q.Plan, false); err != nil {
+	id := notificationID(req.Job, req.Run)
+	for _, user := range req.Users {
+		if err := addNotification(tx, user, id, req.Plan, false); err != nil {
 			return nil, err
 		}
 	}
 	return &state.Empty{}, nil
 }
 
-func advance(tx *fsm.Tx, q *state.Advance) (*state.Empty, error) {
-	j, err := openJobs.Borrow(tx, string(q.Job))
-	if err != nil || j == nil || j.Steps != q.Steps {
+func advance(tx *fsm.Tx, req *state.Advance) (*state.Empty, error) {
+	j, err := openJobs.Borrow(tx, string(req.Job))
+	if err != nil || j == nil || j.Steps != req.Steps {
 		return &state.Empty{}, err
 	}
 
 	j.Steps++
-	if q.Cursor == nil && q.Start == 0 {
+	if req.Cursor == nil && req.Start == 0 {
 		endJob(tx, j)
 		return &state.Empty{}, nil
 	}
 
 	before := jobEntry(j)
-	j.Cursor, j.Due = q.Cursor, int64(tx.Now()) // behind the other jobs of its lane, so that they take turns
-	if q.Start != 0 {
-		j.Plan.Start = q.Start
+	j.Cursor, j.Due = req.Cursor, int64(tx.Now()) // move to the back of the lane, so that jobs run round-robin
+	if req.Start != 0 {
+		j.Plan.Start = req.Start
 	}
 
-	if q.Cursor == nil {
+	if req.Cursor == nil {
 		j.Run++
-		j.Due = max(j.Due, q.Start)
+		j.Due = max(j.Due, req.Start)
 	}
 
 	openJobs.Keep(tx, string(j.Id), j)
@@ -175,9 +175,9 @@ func jobWork(v *fsm.View, id string) (*state.Work, error) {
 	return &state.Work{Job: j, Page: page}, err
 }
 
-// cancelJob cancels a job. One with several users needs markCancelled in all shards first.
-func cancelJob(tx *fsm.Tx, q *state.JobRef) (*state.Empty, error) {
-	j, err := jobOf(tx, q.Job)
+// cancelJob cancels a job. For a multi-user job, markCancelled must have been applied in all shards first.
+func cancelJob(tx *fsm.Tx, req *state.JobRef) (*state.Empty, error) {
+	j, err := jobOf(tx, req.Job)
 	if err != nil || j == nil || j.Cancelled {
 		return &state.Empty{}, err
 	}
@@ -200,7 +200,7 @@ func cancelJob(tx *fsm.Tx, q *state.JobRef) (*state.Empty, error) {
 	})
 }
 
-// onlyNotification returns the notification of a job with one user, or nil.
+// onlyNotification returns the notification of a single-user job, or nil.
 func onlyNotification(r message.Reader, j *state.Job) (*state.Notification, error) {
 	if j.User == "" {
 		return nil, nil
@@ -208,16 +208,16 @@ func onlyNotification(r message.Reader, j *state.Job) (*state.Notification, erro
 	return notifications.Borrow(r, userKey(j.User)+string(notificationID(j.Id, 0)))
 }
 
-func markCancelled(tx *fsm.Tx, q *state.JobRef) (*state.Empty, error) {
-	marker, err := markers.Borrow(tx, string(q.Job))
-	if err == nil && marker == nil {
-		markers.Put(tx, string(q.Job), &state.Marker{KeepUntil: int64(tx.Now()) + markersKept})
+func markCancelled(tx *fsm.Tx, req *state.JobRef) (*state.Empty, error) {
+	tombstone, err := tombstones.Borrow(tx, string(req.Job))
+	if err == nil && tombstone == nil {
+		tombstones.Put(tx, string(req.Job), &state.Marker{KeepUntil: int64(tx.Now()) + tombstoneTTL})
 	}
 	return &state.Empty{}, err
 }
 
-func readJob(v *fsm.View, q *state.JobRef) (*state.JobState, error) {
-	j, err := jobOf(v, q.Job)
+func readJob(v *fsm.View, req *state.JobRef) (*state.JobState, error) {
+	j, err := jobOf(v, req.Job)
 	if err != nil || j == nil {
 		return &state.JobState{}, err
 	}
@@ -233,17 +233,17 @@ func readJob(v *fsm.View, q *state.JobRef) (*state.JobState, error) {
 	return result, err
 }
 
-// maxJobsSeen is the number of open jobs that one query looks at.
-const maxJobsSeen = 10_000
+// maxJobsScanned is the maximum number of open jobs that one query scans.
+const maxJobsScanned = 10_000
 
-func listJobs(v *fsm.View, q *state.ListJobs) (*state.Jobs, error) {
+func listJobs(v *fsm.View, req *state.ListJobs) (*state.Jobs, error) {
 	found := &state.Jobs{}
 	seen := 0
-	err := openJobs.Each(v, string(q.After), func(_ string, j *state.Job) bool {
-		if pattern.Allows(q.Owners, j.Plan.GetTemplate()) {
+	err := openJobs.Each(v, string(req.After), func(_ string, j *state.Job) bool {
+		if pattern.Allows(req.Owners, j.Plan.GetTemplate()) {
 			found.Jobs = append(found.Jobs, summary(j))
 		}
-		if seen++; seen == maxJobsSeen || len(found.Jobs) == int(q.Limit) {
+		if seen++; seen == maxJobsScanned || len(found.Jobs) == int(req.Limit) {
 			found.Last = j.Id
 		}
 		return found.Last == nil

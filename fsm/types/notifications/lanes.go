@@ -9,82 +9,82 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
 )
 
-// A lane lists work in the order of time. Each priority has a lane for jobs, and one for each channel. Deliveries that wait
-// for a busy provider move to a lane for that provider, so that they hold up no others.
+// A lane is a persistent queue ordered by due time. Each priority has one lane for jobs and one for each channel. Deliveries
+// that wait for a busy provider are parked in a lane for that provider, which avoids head-of-line blocking.
 
-// SendingLane has the deliveries that have begun, by the time at which a leader checks that they are still under way.
+// SendingLane holds the deliveries that are in flight, ordered by when the leader should check that they are still running.
 const SendingLane = "sending"
 
 const jobLanePrefix = "jobs"
 
-// IsJobLane reports whether a lane has jobs instead of deliveries.
+// IsJobLane reports whether a lane holds jobs rather than deliveries.
 func IsJobLane(lane string) bool { return strings.HasPrefix(lane, jobLanePrefix) }
 
-// entry is a place in a lane. The zero value means none.
-type entry struct {
+// laneEntry is an element of a lane. The zero value means no entry.
+type laneEntry struct {
 	lane string
 	due  int64
-	// subject begins with a slot. It is the id of a job, or the key of a notification and the index of a delivery.
+	// subject is either a job id, or a notification key followed by the index of a delivery. Both begin with a slot.
 	subject string
 }
 
 // key returns the lane, a NUL and the position.
-func (e entry) key() string { return e.lane + "\x00" + string(PositionAt(e.due)) + e.subject }
+func (e laneEntry) key() string { return e.lane + "\x00" + string(PositionAt(e.due)) + e.subject }
 
-// PositionAt returns the first position in a lane for a time.
+// PositionAt returns the lowest lane position with the given due time.
 func PositionAt(due int64) []byte { return binary.BigEndian.AppendUint64(nil, uint64(due)) }
 
 const timeSize = 8
 
 // parseEntry is the inverse of entry.key.
-func parseEntry(key string) (e entry, ok bool) {
+func parseEntry(key string) (e laneEntry, ok bool) {
 	lane, position, _ := strings.Cut(key, "\x00")
 	if lane == "" || len(position) < timeSize+JobIDSize {
 		return e, false
 	}
-	return entry{lane, int64(binary.BigEndian.Uint64([]byte(position[:timeSize]))), position[timeSize:]}, true
+	return laneEntry{lane, int64(binary.BigEndian.Uint64([]byte(position[:timeSize]))), position[timeSize:]}, true
 }
 
-func jobEntry(j *state.Job) entry {
+func jobEntry(j *state.Job) laneEntry {
 	if j.GetDue() == 0 {
-		return entry{}
+		return laneEntry{}
 	}
-	return entry{jobLanePrefix + strconv.Itoa(int(j.Plan.GetPriority())), j.Due, string(j.Id)}
+	return laneEntry{jobLanePrefix + strconv.Itoa(int(j.Plan.GetPriority())), j.Due, string(j.Id)}
 }
 
 // deliveryEntry returns the entry of delivery i. key is the key of its notification.
-func deliveryEntry(key string, n *state.Notification, i int) entry {
+func deliveryEntry(key string, n *state.Notification, i int) laneEntry {
 	switch d := n.Deliveries[i]; d.State {
 	case state.State_WAITING:
-		return entry{strconv.Itoa(int(n.Plan.Priority)) + d.Channel + "/" + d.Parked, d.Due, key + string([]byte{byte(i)})}
+		return laneEntry{strconv.Itoa(int(n.Plan.Priority)) + d.Channel + "/" + d.Parked, d.Due, key + string([]byte{byte(i)})}
 	case state.State_SENDING:
-		return entry{SendingLane, d.Due, key + string([]byte{byte(i)})}
+		return laneEntry{SendingLane, d.Due, key + string([]byte{byte(i)})}
 	}
-	return entry{}
+	return laneEntry{}
 }
 
-// moveEntry replaces an entry, and tells the leader about the new one.
-func moveEntry(tx *fsm.Tx, from, to entry) {
+// moveEntry replaces one lane entry with another, and emits an event to wake the leader. Either entry may be zero.
+func moveEntry(tx *fsm.Tx, from, to laneEntry) {
 	if from == to {
 		return
 	}
 	if from.lane != "" {
-		entries.Delete(tx, from.key())
+		laneEntries.Delete(tx, from.key())
 	}
 
 	if to.lane != "" {
-		entries.Keep(tx, to.key(), &state.Empty{})
+		laneEntries.Keep(tx, to.key(), &state.Empty{})
 		tx.Emit(append(append([]byte{laneEvent}, PositionAt(to.due)...), to.lane...))
 	}
 }
 
-// The first bytes of events.
+// The first byte of an event identifies its type.
 const (
 	laneEvent  = 'd' // time, lane
 	inboxEvent = 'i' // user
 )
 
-// LaneEvent decodes an event that says that a lane has a new entry.
+// LaneEvent decodes the event that is emitted when a lane gets a new entry.
 func LaneEvent(body []byte) (lane string, due int64, ok bool) {
 	if len(body) <= 1+timeSize || body[0] != laneEvent {
 		return "", 0, false
@@ -92,7 +92,7 @@ func LaneEvent(body []byte) (lane string, due int64, ok bool) {
 	return string(body[1+timeSize:]), int64(binary.BigEndian.Uint64(body[1:])), true
 }
 
-// InboxEvent decodes an event that says that an inbox has a new item.
+// InboxEvent decodes the event that is emitted when an inbox gets a new item.
 func InboxEvent(body []byte) (user string, ok bool) {
 	if len(body) == 0 || body[0] != inboxEvent {
 		return "", false
@@ -104,7 +104,7 @@ func InboxEvent(body []byte) (user string, ok bool) {
 func listLanes(v *fsm.View, _ *state.Empty) (*state.Lanes, error) {
 	found := &state.Lanes{}
 	for from := ""; ; {
-		keys, err := keysOf(v, entries.Prefix, "", from, 1)
+		keys, err := keysOf(v, laneEntries.Prefix, "", from, 1)
 		if err != nil || len(keys) == 0 {
 			return found, err
 		}
@@ -114,11 +114,11 @@ func listLanes(v *fsm.View, _ *state.Empty) (*state.Lanes, error) {
 	}
 }
 
-// maxAnswer is the size from which an answer gets no more items.
-const maxAnswer = 512 << 10
+// maxResultBytes is a soft limit on the size of a query result, in bytes. No more items are added once it is reached.
+const maxResultBytes = 512 << 10
 
-func findWork(v *fsm.View, q *state.FindWork) (*state.FoundWork, error) {
-	positions, err := keysOf(v, entries.Prefix, q.Lane+"\x00", string(q.From), int(q.Limit)+1)
+func findWork(v *fsm.View, req *state.FindWork) (*state.FoundWork, error) {
+	positions, err := keysOf(v, laneEntries.Prefix, req.Lane+"\x00", string(req.From), int(req.Limit)+1)
 	if err != nil {
 		return nil, err
 	}
@@ -127,12 +127,12 @@ func findWork(v *fsm.View, q *state.FindWork) (*state.FoundWork, error) {
 	size := 0
 	inDigests := make(map[string]bool) // the subjects that an earlier Work includes
 	for i, position := range positions {
-		e, ok := parseEntry(q.Lane + "\x00" + position)
+		e, ok := parseEntry(req.Lane + "\x00" + position)
 		if !ok {
 			return nil, errEntry
 		}
 
-		if e.due > q.Until || i == int(q.Limit) || size >= maxAnswer {
+		if e.due > req.Until || i == int(req.Limit) || size >= maxResultBytes {
 			found.Next = []byte(position)
 			found.NextDue = e.due
 			break
@@ -142,7 +142,7 @@ func findWork(v *fsm.View, q *state.FindWork) (*state.FoundWork, error) {
 			continue
 		}
 
-		w, err := workOf(v, e, q.Until)
+		w, err := workOf(v, e, req.Until)
 		if err != nil {
 			return nil, err
 		}
@@ -159,7 +159,7 @@ func findWork(v *fsm.View, q *state.FindWork) (*state.FoundWork, error) {
 	return found, nil
 }
 
-func workOf(v *fsm.View, e entry, now int64) (*state.Work, error) {
+func workOf(v *fsm.View, e laneEntry, now int64) (*state.Work, error) {
 	if IsJobLane(e.lane) {
 		return jobWork(v, e.subject)
 	}
@@ -178,13 +178,13 @@ func workOf(v *fsm.View, e entry, now int64) (*state.Work, error) {
 	w := &state.Work{Channel: d.Channel, Notifications: []*state.Notification{n}}
 
 	if d.State == state.State_SENDING {
-		w.Notifications, err = companions(v, n, d.Channel, func(other *state.Delivery) bool {
+		w.Notifications, err = digestMembers(v, n, d.Channel, func(other *state.Delivery) bool {
 			return other.State == state.State_SENDING && other.Attempt == d.Attempt
 		})
 		return w, err
 	}
 
-	w.Notifications, err = companions(v, n, d.Channel, func(other *state.Delivery) bool { return isDue(other, now) })
+	w.Notifications, err = digestMembers(v, n, d.Channel, func(other *state.Delivery) bool { return isDue(other, now) })
 	if err != nil {
 		return nil, err
 	}
@@ -194,7 +194,7 @@ func workOf(v *fsm.View, e entry, now int64) (*state.Work, error) {
 	}
 
 	for _, member := range w.Notifications {
-		reason, err := forbids(v, w.User, member, d.Channel, now)
+		reason, err := forbiddenReason(v, w.User, member, d.Channel, now)
 		if err != nil {
 			return nil, err
 		}
@@ -205,13 +205,13 @@ func workOf(v *fsm.View, e entry, now int64) (*state.Work, error) {
 	return w, err
 }
 
-// waitingPage is the number of entries that one query for waiting deliveries reads.
+// waitingPage is the number of lane entries that one findWaiting query reads.
 const waitingPage = 2000
 
 // findWaiting counts the unfinished deliveries of each job. It reads the lanes, because a job is no longer open once it has
 // added all its notifications.
-func findWaiting(v *fsm.View, q *state.FindWaiting) (*state.Waiting, error) {
-	keys, err := keysOf(v, entries.Prefix, "", string(q.From), waitingPage+1)
+func findWaiting(v *fsm.View, req *state.FindWaiting) (*state.Waiting, error) {
+	keys, err := keysOf(v, laneEntries.Prefix, "", string(req.From), waitingPage+1)
 	if err != nil {
 		return nil, err
 	}

@@ -11,34 +11,34 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// SlotsOf returns the slots of a request, or false if it is for a shard as a whole.
+// SlotsOf returns the slots that a request touches. It returns false if the request applies to a whole shard.
 func SlotsOf(request any) (fsm.Slots, bool) {
 	ofName := func(name string) (fsm.Slots, bool) { return fsm.OneSlot(routing.Slot(name)), true }
-	switch q := request.(type) {
+	switch req := request.(type) {
 	case interface{ GetUser() string }:
-		return ofName(q.GetUser())
+		return ofName(req.GetUser())
 	case interface{ GetTarget() *state.Target }:
-		return ofName(q.GetTarget().GetUser())
+		return ofName(req.GetTarget().GetUser())
 	case *state.PutTemplate:
-		return ofName(q.Template.GetTemplateId())
+		return ofName(req.Template.GetTemplateId())
 	case *state.TemplateRef:
-		return ofName(q.Id)
+		return ofName(req.Id)
 	case *state.Claim:
-		return ofName(q.Address)
+		return ofName(req.Address)
 	case *state.CreateJob:
-		return fsm.OneSlot(JobSlot(q.Job.GetId())), true
+		return fsm.OneSlot(JobSlot(req.Job.GetId())), true
 	case *state.FanOut:
-		if len(q.Users) == 0 {
+		if len(req.Users) == 0 {
 			return fsm.Slots{}, false
 		}
 
-		slots, _ := ofName(q.Users[0])
-		for _, user := range q.Users[1:] {
+		slots, _ := ofName(req.Users[0])
+		for _, user := range req.Users[1:] {
 			slots = slots.With(routing.Slot(user))
 		}
 		return slots, true
 	case interface{ GetJob() []byte }:
-		return fsm.OneSlot(JobSlot(q.GetJob())), true
+		return fsm.OneSlot(JobSlot(req.GetJob())), true
 	}
 
 	return fsm.Slots{}, false
@@ -52,11 +52,11 @@ func rowSlot(key, value []byte) (slot uint16, ok bool) {
 	}
 
 	switch key[0] {
-	case jobTotals.Prefix, dayTotals.Prefix, markers.Prefix:
+	case jobTotals.Prefix, dayTotals.Prefix, tombstones.Prefix:
 		return 0, false
 	case templates.Prefix:
 		return templates.Slot(key, value)
-	case entries.Prefix:
+	case laneEntries.Prefix:
 		e, ok := parseEntry(string(key[1:]))
 		return JobSlot([]byte(e.subject)), ok
 	}
@@ -67,9 +67,9 @@ func rowSlot(key, value []byte) (slot uint16, ok bool) {
 	return binary.BigEndian.Uint16(key[1:]), true
 }
 
-// inherit gives the child of a split the markers. The parent keeps the totals.
+// inherit copies the cancellation tombstones to the child shard of a split. The totals stay with the parent.
 func inherit(key, value []byte) ([]byte, bool) {
-	return value, len(key) > 0 && key[0] == markers.Prefix
+	return value, len(key) > 0 && key[0] == tombstones.Prefix
 }
 
 func load(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
@@ -87,9 +87,9 @@ func load(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 		return loadIf(tx, openJobs, key, value, func(j *state.Job) bool { return isValidJob(j, k) && j.Due != 0 && len(j.Plan.Channels) > 0 })
 	case endedJobs.Prefix:
 		return loadIf(tx, endedJobs, key, value, func(j *state.Job) bool { return isValidJob(j, k) && j.Due == 0 })
-	case entries.Prefix:
+	case laneEntries.Prefix:
 		_, ok := parseEntry(k)
-		return loadIf(tx, entries, key, value, func(*state.Empty) bool { return ok })
+		return loadIf(tx, laneEntries, key, value, func(*state.Empty) bool { return ok })
 	case jobTotals.Prefix:
 		return loadTotals(tx, jobTotals, from, k, value)
 	case dayTotals.Prefix:
@@ -112,8 +112,8 @@ func load(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 		return digests.Load(tx, key, value)
 	case openDigests.Prefix:
 		return openDigests.Load(tx, key, value)
-	case markers.Prefix:
-		return markers.Load(tx, key, value)
+	case tombstones.Prefix:
+		return tombstones.Load(tx, key, value)
 	}
 
 	return message.ErrKey
@@ -145,14 +145,14 @@ func isValid(n *state.Notification) bool {
 	return n.Plan != nil && len(n.Id) == notificationIDSize && len(n.Deliveries) > 0
 }
 
-// MaxPages is the number of pages in the list of a job.
+// MaxPages is the maximum number of pages in a job's user list.
 const MaxPages = 10_000
 
 func isValidJob(j *state.Job, key string) bool {
 	return j.Plan != nil && len(j.Id) == JobIDSize && key == string(j.Id) && j.Audience.GetPages() <= MaxPages
 }
 
-// loadTotals adds the totals of a source to the shard that is its heir.
+// loadTotals adds a source shard's totals to this shard's. Only the source's heir does so, so they are counted once.
 func loadTotals(tx *fsm.Tx, table message.Table[state.Totals, *state.Totals], from fsm.Origin, key string, value []byte) error {
 	part, err := table.Decode(value)
 	if err != nil || !from.Heir {

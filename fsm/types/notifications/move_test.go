@@ -14,10 +14,10 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-func mustDo[R any, P message.Of[R], Q any, PQ message.Of[Q]](t *testing.T, c messagetest.Cluster, op uint8, q PQ) P {
+func mustDo[R any, P message.Of[R], Q any, PQ message.Of[Q]](t *testing.T, c messagetest.Cluster, op uint8, req PQ) P {
 	t.Helper()
-	slots, _ := SlotsOf(q)
-	r, err := messagetest.Do[R, P](c.At(slots.First), op, q)
+	slots, _ := SlotsOf(req)
+	r, err := messagetest.Do[R, P](c.At(slots.First), op, req)
 	if err != nil {
 		t.Fatalf("operation %d: %v", op, err)
 	}

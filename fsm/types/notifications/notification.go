@@ -10,7 +10,7 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
 )
 
-// The reasons why a delivery waits or was not sent. They are stored, and are a part of the API.
+// The reasons why a delivery is waiting or was not sent. These values are stored, and are part of the API.
 const (
 	ReasonScheduled      = "scheduled"
 	ReasonDigest         = "digest"
@@ -41,10 +41,10 @@ const (
 	ReasonNoAnswer = "no_answer"
 )
 
-// EarliestZone is how far the clocks of a zone can be ahead of UTC, in milliseconds.
+// EarliestZone is the largest UTC offset of any time zone, in milliseconds.
 const EarliestZone = 14 * 3600 * 1000
 
-// VariantOf returns the variant of a plan for a user, or nil.
+// VariantOf deterministically assigns a user to one of the plan's variants, by weight. It returns nil if there are none.
 func VariantOf(plan *state.Plan, user string) *state.Variant {
 	var total uint64
 	for _, v := range plan.Variants {
@@ -89,7 +89,7 @@ func addNotification(tx *fsm.Tx, user string, id []byte, plan *state.Plan, singl
 	return change(tx, n, func() error {
 		for i, channel := range plan.Channels {
 			d := &state.Delivery{Channel: channel, UpdatedAt: now}
-			if i == 0 || !inTurns(plan) {
+			if i == 0 || !isSequential(plan) {
 				d.State = state.State_WAITING
 				d.Reason = ReasonScheduled
 				d.Due = start
@@ -102,16 +102,16 @@ func addNotification(tx *fsm.Tx, user string, id []byte, plan *state.Plan, singl
 		}
 
 		if plan.Local || (plan.Digest != 0 && start > now) {
-			return nil // the leader calls schedule when the time has come
+			return nil // the leader schedules it with a Step when it comes due
 		}
 		return schedule(tx, n, start)
 	})
 }
 
-// inTurns reports whether the channels of a plan are used one after the other.
-func inTurns(plan *state.Plan) bool { return plan.First || plan.Priority == pb.Critical }
+// isSequential reports whether a plan uses its channels one after another rather than all at once.
+func isSequential(plan *state.Plan) bool { return plan.First || plan.Priority == pb.Critical }
 
-// schedule sets the expiry of a notification, and the time of its first deliveries. Call it within change.
+// schedule sets a notification's expiry and the due time of its first deliveries. It must be called inside change.
 func schedule(tx *fsm.Tx, n *state.Notification, start int64) (err error) {
 	now := int64(tx.Now())
 	n.ExpiresAt = start + n.Plan.Lifetime
@@ -135,10 +135,11 @@ func schedule(tx *fsm.Tx, n *state.Notification, start int64) (err error) {
 	return err
 }
 
-// change calls edit, which may change the deliveries of n. It then routes and stores n, and updates lanes and totals.
+// change calls edit, which may modify the deliveries of n. It then routes and stores n, and updates the lanes and totals to
+// match.
 func change(tx *fsm.Tx, n *state.Notification, edit func() error) error {
 	type snapshot struct {
-		entry entry
+		entry laneEntry
 		tally tally
 	}
 
@@ -215,13 +216,13 @@ func isOpen(d *state.Delivery) bool { return d.State < state.State_SENT }
 
 func isDue(d *state.Delivery, now int64) bool { return d.State == state.State_WAITING && d.Due <= now }
 
-func isSpare(d *state.Delivery) bool {
+func isNotNeeded(d *state.Delivery) bool {
 	return d.State == state.State_SKIPPED && d.Reason == ReasonNotNeeded
 }
 
-func mayBeSent(d *state.Delivery) bool { return isOpen(d) || isSpare(d) }
+func mayBeSent(d *state.Delivery) bool { return isOpen(d) || isNotNeeded(d) }
 
-// wait makes a delivery due at a time, or at its expiry if that is earlier.
+// wait puts a delivery in the waiting state until due, or until the notification expires if that is earlier.
 func wait(n *state.Notification, d *state.Delivery, due int64, reason string) {
 	if n.ExpiresAt != 0 {
 		due = min(due, n.ExpiresAt)
@@ -233,7 +234,7 @@ func wait(n *state.Notification, d *state.Delivery, due int64, reason string) {
 	d.Parked = ""
 }
 
-// finish gives a delivery its outcome. An earlier attempt that has succeeded, or may have, takes precedence over a failure.
+// finish sets a delivery's final state. An earlier attempt that succeeded, or may have, takes precedence over a failure.
 func finish(d *state.Delivery, outcome state.State, reason string) {
 	switch {
 	case d.PartlySent:
@@ -260,13 +261,13 @@ func giveUp(d *state.Delivery, reason string) {
 	}
 }
 
-// maxLogPage is the number of notifications in one answer.
+// maxLogPage is the maximum number of notifications in one page of the log.
 const maxLogPage = 1000
 
-func readLog(v *fsm.View, q *state.ReadLog) (*state.Log, error) {
-	user := userKey(q.User)
-	limit := int(min(q.Limit, maxLogPage))
-	keys, err := keysOf(v, logEntries.Prefix, user, string(q.From), limit+1)
+func readLog(v *fsm.View, req *state.ReadLog) (*state.Log, error) {
+	user := userKey(req.User)
+	limit := int(min(req.Limit, maxLogPage))
+	keys, err := keysOf(v, logEntries.Prefix, user, string(req.From), limit+1)
 	if err != nil {
 		return nil, err
 	}
@@ -274,7 +275,7 @@ func readLog(v *fsm.View, q *state.ReadLog) (*state.Log, error) {
 	log := &state.Log{}
 	size := 0
 	for i, key := range keys {
-		if i == limit || size >= maxAnswer {
+		if i == limit || size >= maxResultBytes {
 			log.Next = []byte(key)
 			break
 		}

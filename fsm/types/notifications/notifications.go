@@ -1,8 +1,8 @@
-// Package notifications is the state machine of notifications.
+// Package notifications is the state machine of the notifications data type.
 //
-// All rows of a user are in the user's slot. So one command can check preferences, caps and cancellations, and begin a
-// delivery. Leaders find their work in lanes, which order it by time, and do everything that needs a time zone, a template or the
-// network. docs/design/notifications.md explains the decisions.
+// All of a user's rows are in the user's slot, so one command can atomically check preferences, frequency caps and
+// cancellations, and start a delivery. Shard leaders read their work from lanes, which are queues ordered by due time, and do
+// everything that needs a time zone, a template or the network. docs/design/notifications.md explains the design.
 package notifications
 
 import (

@@ -35,10 +35,10 @@ const testCap = 3
 
 func pick[T any](t *rapid.T, of ...T) T { return rapid.SampledFrom(of).Draw(t, "choice") }
 
-func do[R any, P message.Of[R], Q any, PQ message.Of[Q]](t *rapid.T, s *messagetest.Shard, op uint8, q PQ) P {
-	r, err := messagetest.Do[R, P](s, op, q)
+func do[R any, P message.Of[R], Q any, PQ message.Of[Q]](t *rapid.T, s *messagetest.Shard, op uint8, req PQ) P {
+	r, err := messagetest.Do[R, P](s, op, req)
 	if err != nil {
-		t.Fatalf("operation %d with {%v}: %v", op, q, err)
+		t.Fatalf("operation %d with {%v}: %v", op, req, err)
 	}
 	return r
 }
@@ -78,9 +78,9 @@ func (w *world) cancel(t *rapid.T) {
 
 func (w *world) receipt(t *rapid.T) {
 	kind := pick(t, state.Receipt_ACKNOWLEDGED, state.Receipt_CLICKED, state.Receipt_UNDELIVERED, state.Receipt_ACCEPTED)
-	q := &state.Receipt{User: anyUser(t), Id: pick(t, w.jobs...), Channel: pick(t, pb.Webhook, pb.InApp), Type: kind}
-	if _, err := messagetest.Do[state.Empty](w.s, OpReceipt, q); err == nil && kind == state.Receipt_ACKNOWLEDGED {
-		w.stopped[q.User+string(q.Id)] = true
+	req := &state.Receipt{User: anyUser(t), Id: pick(t, w.jobs...), Channel: pick(t, pb.Webhook, pb.InApp), Type: kind}
+	if _, err := messagetest.Do[state.Empty](w.s, OpReceipt, req); err == nil && kind == state.Receipt_ACKNOWLEDGED {
+		w.stopped[req.User+string(req.Id)] = true
 	}
 }
 
@@ -123,18 +123,18 @@ func (w *world) act(t *rapid.T, work *state.Work) {
 	}
 
 	attempt := uint64(len(w.attempts) + 1)
-	q := &state.Step{Target: target, Revision: work.User.Revision, Action: &state.Step_Begin{Begin: &state.Begin{Attempt: attempt}}}
+	req := &state.Step{Target: target, Revision: work.User.Revision, Action: &state.Step_Begin{Begin: &state.Begin{Attempt: attempt}}}
 
 	switch {
 	case n.ExpiresAt == 0:
-		q.Action = &state.Step_Schedule{Schedule: n.Plan.Start}
+		req.Action = &state.Step_Schedule{Schedule: n.Plan.Start}
 	case work.Channel == pb.InApp:
-		q.Action = &state.Step_Item{Item: &state.InboxEntry{Body: "x"}}
+		req.Action = &state.Step_Item{Item: &state.InboxEntry{Body: "x"}}
 	case pick(t, false, false, false, true):
-		q.Action = &state.Step_Postpone{Postpone: &state.Postpone{Parked: "p", Reason: pick(t, ReasonProviderBusy, ReasonProviderDown)}}
+		req.Action = &state.Step_Postpone{Postpone: &state.Postpone{Parked: "p", Reason: pick(t, ReasonProviderBusy, ReasonProviderDown)}}
 	}
 
-	if do[state.Stepped](t, w.s, OpStep, q).Done && (q.GetBegin() != nil || q.GetItem() != nil) {
+	if do[state.Stepped](t, w.s, OpStep, req).Done && (req.GetBegin() != nil || req.GetItem() != nil) {
 		w.began(t, work)
 		w.attempts = append(w.attempts, &state.Report{Target: target, Attempt: attempt})
 	}
@@ -224,7 +224,7 @@ func TestNothingForbiddenBeginsAndEveryDeliveryEnds(t *testing.T) {
 		}
 
 		const userRows = 2
-		if rows := (messagetest.Cluster{w.s}).Pass(2 * daysKept); rows != userRows || w.s.Expiries() != 0 {
+		if rows := (messagetest.Cluster{w.s}).Pass(2 * dayTotalsTTL); rows != userRows || w.s.Expiries() != 0 {
 			rt.Fatalf("got %d entries in the expiry index, and these rows:\n%s", w.s.Expiries(), w.s.Dump())
 		}
 	})

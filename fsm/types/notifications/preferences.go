@@ -9,19 +9,19 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
 )
 
-// MaxPreferences is the number of preferences of a user. An opt-out is stored in any case.
+// MaxPreferences is the maximum number of preferences per user. Opt-outs through an unsubscribe link are exempt.
 const MaxPreferences = 200
 
-func putPreferences(tx *fsm.Tx, q *state.PutPreferences) (*state.User, error) {
-	u, err := userOf(tx, q.User)
+func putPreferences(tx *fsm.Tx, req *state.PutPreferences) (*state.User, error) {
+	u, err := userOf(tx, req.User)
 	if err != nil {
 		return nil, err
 	}
 
 	list := slices.Clone(u.Preferences)
-	for _, p := range q.Preferences {
+	for _, p := range req.Preferences {
 		same := func(old *pb.Preference) bool { return old.Category == p.Category && old.Channel == p.Channel }
-		if i := slices.IndexFunc(list, same); i >= 0 && q.OptOut {
+		if i := slices.IndexFunc(list, same); i >= 0 && req.OptOut {
 			p.Settings = list[i].Settings
 		}
 
@@ -31,7 +31,7 @@ func putPreferences(tx *fsm.Tx, q *state.PutPreferences) (*state.User, error) {
 		}
 	}
 
-	if len(list) > max(MaxPreferences, len(u.Preferences)) && !q.OptOut {
+	if len(list) > max(MaxPreferences, len(u.Preferences)) && !req.OptOut {
 		return nil, fsm.Errorf(fsm.Conflict, "the user would have %d preferences, the maximum is %d: remove some, or use *", len(list), MaxPreferences)
 	}
 
@@ -40,7 +40,7 @@ func putPreferences(tx *fsm.Tx, q *state.PutPreferences) (*state.User, error) {
 	return u, nil
 }
 
-// preferenceFor returns the most specific preference that has a setting, or nil.
+// preferenceFor returns the most specific matching preference for which has returns true, or nil.
 func preferenceFor(u *state.User, category, channel string, has func(*pb.Preference) bool) *pb.Preference {
 	for _, want := range [][2]string{{category, channel}, {category, pb.Any}, {pb.Any, channel}, {pb.Any, pb.Any}} {
 		for _, p := range u.Preferences {
@@ -58,7 +58,7 @@ func Enabled(u *state.User, category, channel string) bool {
 	return p == nil || *p.Enabled
 }
 
-// QuietHours returns the quiet hours that apply to a plan on a channel, or empty texts.
+// QuietHours returns the quiet hours that apply to a plan on a channel, or empty strings if there are none.
 func QuietHours(u *state.User, plan *state.Plan, channel string) (start, end string) {
 	if plan.Mandatory || plan.Priority == pb.Critical {
 		return "", ""
@@ -71,7 +71,8 @@ func capFor(u *state.User, category, channel string) *pb.Preference {
 	return preferenceFor(u, category, channel, func(p *pb.Preference) bool { return p.Settings.GetFrequencyCap() != 0 })
 }
 
-// isCapped reports whether a delivery would exceed its cap. All messages to which the same preference applies share it.
+// isCapped reports whether a delivery would exceed its frequency cap. All messages that fall under the same preference share the
+// cap.
 func isCapped(r message.Reader, u *state.User, n *state.Notification, d *state.Delivery, now int64) (bool, error) {
 	rule := capFor(u, n.Plan.Category, d.Channel)
 	if rule == nil || n.Plan.Mandatory || d.CountedAt != 0 {
@@ -88,20 +89,20 @@ func isCapped(r message.Reader, u *state.User, n *state.Notification, d *state.D
 	return used >= rule.Settings.FrequencyCap, err
 }
 
-// recent returns the ascending times that are in the 24 hours before now.
+// recent returns the suffix of times that lies within 24 hours of now. times must be sorted in ascending order.
 func recent(times []int64, now int64) []int64 {
 	first, _ := slices.BinarySearch(times, now-Day+1)
 	return times[first:]
 }
 
-// The size of a History. Without a cap, a series has only its newest times, for a cap that is set later.
+// The size limits of a History. A series without a cap keeps its newest uncappedTimes entries, in case a cap is set later.
 const (
 	uncappedTimes = 100
 	maxSeries     = 200
 	maxTimes      = 10_000
 )
 
-// countForCaps records that a message begins now.
+// countForCaps records a message that starts now in the user's history.
 func countForCaps(tx *fsm.Tx, u *state.User, category, channel string) error {
 	key := userKey(u.Id)
 	now := int64(tx.Now())
@@ -128,8 +129,8 @@ func countForCaps(tx *fsm.Tx, u *state.User, category, channel string) error {
 		}
 	}
 
-	most := max(uncappedTimes, int(capFor(u, category, channel).GetSettings().GetFrequencyCap()))
-	own.Times = append(own.Times[max(0, len(own.Times)+1-most):], now)
+	limit := max(uncappedTimes, int(capFor(u, category, channel).GetSettings().GetFrequencyCap()))
+	own.Times = append(own.Times[max(0, len(own.Times)+1-limit):], now)
 	for len(kept) >= maxSeries || total > maxTimes {
 		total -= len(kept[0].Times)
 		kept = kept[1:]
@@ -141,7 +142,7 @@ func countForCaps(tx *fsm.Tx, u *state.User, category, channel string) error {
 	return nil
 }
 
-// refund takes back countForCaps for a message that has certainly not arrived.
+// refund undoes countForCaps for a message that definitely did not arrive.
 func refund(tx *fsm.Tx, user, category, channel string, countedAt int64) error {
 	h, err := histories.Borrow(tx, userKey(user))
 	for _, s := range h.GetSeries() {

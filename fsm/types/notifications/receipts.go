@@ -5,64 +5,65 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
 )
 
-func receipt(tx *fsm.Tx, q *state.Receipt) (*state.Empty, error) {
-	n, err := findNotification(tx, q.User, q.Id)
+func receipt(tx *fsm.Tx, req *state.Receipt) (*state.Empty, error) {
+	n, err := findNotification(tx, req.User, req.Id)
 	if err != nil {
 		return nil, err
 	}
 
-	d := DeliveryOf(n, q.Channel)
+	d := DeliveryOf(n, req.Channel)
 	switch {
 	case n == nil:
 		return nil, fsm.Errorf(fsm.NotFound, "the user has no notification of this job")
-	case d == nil && q.Channel != "":
-		return nil, fsm.Errorf(fsm.NotFound, "the notification has no delivery on the channel %s", q.Channel)
-	case q.Type == state.Receipt_ACKNOWLEDGED:
+	case d == nil && req.Channel != "":
+		return nil, fsm.Errorf(fsm.NotFound, "the notification has no delivery on the channel %s", req.Channel)
+	case req.Type == state.Receipt_ACKNOWLEDGED:
 		return &state.Empty{}, change(tx, n, func() error {
 			n.Acknowledged = true
 			return nil
 		})
 	case d == nil || !mayHaveArrived(d):
-		return nil, fsm.Errorf(fsm.Conflict, "the notification has not been sent on the channel %s", q.Channel)
-	case q.Attempt != 0 && q.Attempt != d.Attempt:
+		return nil, fsm.Errorf(fsm.Conflict, "the notification has not been sent on the channel %s", req.Channel)
+	case req.Attempt != 0 && req.Attempt != d.Attempt:
 		return &state.Empty{}, nil
 	}
 
-	if d.InboxId != 0 && engagementOf(q.Type) >= state.Engagement_READ {
-		if _, err := markRead(tx, &state.MarkRead{User: q.User, Ids: []uint64{d.InboxId}}); err != nil {
+	if d.InboxId != 0 && engagementOf(req.Type) >= state.Engagement_READ {
+		if _, err := markRead(tx, &state.MarkRead{User: req.User, Ids: []uint64{d.InboxId}}); err != nil {
 			return nil, err
 		}
 	}
 
-	list, err := companions(tx, n, d.Channel, func(other *state.Delivery) bool {
+	list, err := digestMembers(tx, n, d.Channel, func(other *state.Delivery) bool {
 		return mayHaveArrived(other) && other.Attempt == d.Attempt && other.InboxId == d.InboxId
 	})
 	if err != nil {
 		return nil, err
 	}
 
-	err = members{tx, d.Channel, list}.change(func(_ *state.Notification, d *state.Delivery) { applyReceipt(d, q) })
+	err = members{tx, d.Channel, list}.change(func(_ *state.Notification, d *state.Delivery) { applyReceipt(d, req) })
 	if err != nil {
 		return nil, err
 	}
 
-	switch q.Type {
+	switch req.Type {
 	case state.Receipt_BOUNCED, state.Receipt_COMPLAINED:
-		err = suppress(tx, q.User, d.Channel, d.Address)
+		err = suppress(tx, req.User, d.Channel, d.Address)
 	case state.Receipt_GONE:
-		_, err = removeGone(tx, q.User, d.Channel, &state.Gone{Address: d.Address})
+		_, err = removeGone(tx, req.User, d.Channel, &state.Gone{Address: d.Address})
 	}
 	return &state.Empty{}, err
 }
 
-// findNotification returns a notification by its id, or the newest one of a job. It returns nil if there is none.
+// findNotification returns a notification by its id or, given a job id, the job's newest notification. It returns nil if there
+// is none.
 func findNotification(tx *fsm.Tx, user string, id []byte) (*state.Notification, error) {
 	key := userKey(user) + string(id)
 	if len(id) == notificationIDSize {
 		return notifications.Borrow(tx, key)
 	}
 
-	// Iterating writes all changed rows, so try the most common case first.
+	// Opening an iterator flushes all modified rows, so try a point lookup for the common case first.
 	if n, err := notifications.Borrow(tx, userKey(user)+string(notificationID(id, 0))); err != nil || n.GetSingle() {
 		return n, err
 	}
@@ -74,7 +75,7 @@ func findNotification(tx *fsm.Tx, user string, id []byte) (*state.Notification, 
 	return notifications.Borrow(tx, key+runs[0])
 }
 
-// mayHaveArrived reports whether a message has left, or may have.
+// mayHaveArrived reports whether a message was sent, or may have been.
 func mayHaveArrived(d *state.Delivery) bool {
 	failedLater := d.State == state.State_FAILED && d.Reason == ReasonBounced
 	return d.State == state.State_SENDING || d.State == state.State_SENT || d.Doubts > 0 || d.PartlySent || failedLater
@@ -92,10 +93,11 @@ func engagementOf(t state.Receipt_Type) state.Engagement {
 	return state.Engagement_NONE
 }
 
-// applyReceipt gives the same result for any order of receipts: proof of arrival beats a bounce, which beats acceptance.
-func applyReceipt(d *state.Delivery, q *state.Receipt) {
-	failure := q.Type == state.Receipt_BOUNCED || q.Type == state.Receipt_UNDELIVERED || q.Type == state.Receipt_GONE
-	d.Engagement = max(d.Engagement, engagementOf(q.Type))
+// applyReceipt updates a delivery from a delivery receipt. The result does not depend on the order of receipts: proof of arrival
+// overrides a bounce, and a bounce overrides acceptance.
+func applyReceipt(d *state.Delivery, req *state.Receipt) {
+	failure := req.Type == state.Receipt_BOUNCED || req.Type == state.Receipt_UNDELIVERED || req.Type == state.Receipt_GONE
+	d.Engagement = max(d.Engagement, engagementOf(req.Type))
 	switch {
 	case d.Engagement != state.Engagement_NONE:
 		finish(d, state.State_SENT, "")
@@ -103,7 +105,7 @@ func applyReceipt(d *state.Delivery, q *state.Receipt) {
 	case failure:
 		d.Doubts = 0
 		d.PartlySent = false
-		d.Detail = q.Detail
+		d.Detail = req.Detail
 		finish(d, state.State_FAILED, ReasonBounced)
 	case d.State != state.State_FAILED:
 		finish(d, state.State_SENT, "")

@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// route decides which deliveries have their turn. It runs after every change of a notification.
+// route decides which of a notification's deliveries may proceed. It runs after every change to the notification.
 func route(n *state.Notification, now int64) {
 	switch {
 	case n.Cancelled:
@@ -30,7 +30,8 @@ func skipWaiting(n *state.Notification, reason string) {
 	}
 }
 
-// escalate gives each channel its turn a while after the previous one, or at once if that one has no chance.
+// escalate schedules each channel one escalation interval after the previous channel, or immediately if the previous channel
+// failed or was skipped.
 func escalate(n *state.Notification, now int64) {
 	for i := 1; i < len(n.Deliveries); i++ {
 		previous := n.Deliveries[i-1]
@@ -39,17 +40,18 @@ func escalate(n *state.Notification, now int64) {
 			wait(n, d, now+n.Plan.Escalate, ReasonEscalation)
 		}
 
-		hopeless := previous.State == state.State_FAILED || previous.State == state.State_SKIPPED
-		if hopeless && d.State == state.State_WAITING && d.Reason == ReasonEscalation {
+		previousFailed := previous.State == state.State_FAILED || previous.State == state.State_SKIPPED
+		if previousFailed && d.State == state.State_WAITING && d.Reason == ReasonEscalation {
 			wait(n, d, min(now, d.Due), "")
 		}
 	}
 }
 
-// patience is the number of attempts after which the next channel is tried too.
-const patience = 3
+// attemptsBeforeFallback is the number of attempts on one channel after which the next channel is tried as well.
+const attemptsBeforeFallback = 3
 
-// fallBack uses the channels in their order until one succeeds. A bounce can undo a success, so the spare channels may return.
+// fallBack tries the channels in order until one succeeds. A bounce can undo a success, in which case the channels that were
+// skipped as not needed are revived.
 func fallBack(n *state.Notification, now int64) {
 	if slices.ContainsFunc(n.Deliveries, func(d *state.Delivery) bool { return d.State == state.State_SENT }) {
 		skipWaiting(n, ReasonNotNeeded)
@@ -57,27 +59,27 @@ func fallBack(n *state.Notification, now int64) {
 	}
 
 	for _, d := range n.Deliveries {
-		if isSpare(d) && now < n.ExpiresAt {
+		if isNotNeeded(d) && now < n.ExpiresAt {
 			d.State = state.State_STANDBY
 			d.Reason = ""
 		}
 	}
 
-	turn := now
+	nextDue := now
 	reason := ""
 	for _, d := range n.Deliveries {
 		waiting := d.State == state.State_WAITING && !d.PartlySent
 		switch {
 		case d.State == state.State_STANDBY:
-			wait(n, d, turn, reason)
+			wait(n, d, nextDue, reason)
 			return
 		case waiting && d.Reason == ReasonEarlierChannel:
-			wait(n, d, min(turn, d.Due), reason)
+			wait(n, d, min(nextDue, d.Due), reason)
 			return
 		case !isOpen(d), waiting && isStruggling(n, d):
 		case waiting && (d.Reason == ReasonRetry || d.Reason == ReasonProviderBusy):
-			// It gets half of the time that is left, so that the next channel has a chance too.
-			turn = now + (n.ExpiresAt-now)/2
+			// Give this channel half of the remaining TTL, so that the next channel has a chance too.
+			nextDue = now + (n.ExpiresAt-now)/2
 			reason = ReasonEarlierChannel
 		default:
 			return
@@ -85,8 +87,8 @@ func fallBack(n *state.Notification, now int64) {
 	}
 }
 
-// isStruggling reports whether the next channel should not wait for a delivery that is waiting.
+// isStruggling reports whether a waiting delivery is so unlikely to succeed that the next channel should not wait for it.
 func isStruggling(n *state.Notification, d *state.Delivery) bool {
 	willExpire := n.ExpiresAt != 0 && d.Due >= n.ExpiresAt
-	return willExpire || d.Attempts >= patience || d.Reason == ReasonProviderDown
+	return willExpire || d.Attempts >= attemptsBeforeFallback || d.Reason == ReasonProviderDown
 }

@@ -30,17 +30,17 @@ var (
 	}
 )
 
-// The slots of these tables follow from their keys in other ways.
+// The slot of a row in these tables is derived from its key in other ways; see rowSlot.
 var (
-	templates = message.Table[pb.Template, *pb.Template]{Prefix: 't'} // id
-	entries   = message.Table[state.Empty, *state.Empty]{Prefix: 'd'} // see entry
+	templates   = message.Table[pb.Template, *pb.Template]{Prefix: 't'} // id
+	laneEntries = message.Table[state.Empty, *state.Empty]{Prefix: 'd'} // see laneEntry
 )
 
 // These tables have no slot.
 var (
-	jobTotals = message.Table[state.Totals, *state.Totals]{Prefix: 'y', Until: keptUntil[*state.Totals]} // job
-	dayTotals = message.Table[state.Totals, *state.Totals]{Prefix: 's', Until: keptUntil[*state.Totals]} // template, NUL, day
-	markers   = message.Table[state.Marker, *state.Marker]{Prefix: 'x', Until: keptUntil[*state.Marker]} // job
+	jobTotals  = message.Table[state.Totals, *state.Totals]{Prefix: 'y', Until: keptUntil[*state.Totals]} // job
+	dayTotals  = message.Table[state.Totals, *state.Totals]{Prefix: 's', Until: keptUntil[*state.Totals]} // template, NUL, day
+	tombstones = message.Table[state.Marker, *state.Marker]{Prefix: 'x', Until: keptUntil[*state.Marker]} // job
 )
 
 func keptUntil[P interface{ GetKeepUntil() int64 }](row P) fsm.Time {
@@ -53,7 +53,7 @@ const (
 	notificationIDSize = JobIDSize + 8
 )
 
-// userKey returns the slot of a name, the name and a NUL. So users are stored in the order of their slots.
+// userKey returns the name's slot, the name and a NUL, so that users are stored in slot order.
 func userKey(name string) string { return slotKey(routing.Slot(name)) + name + "\x00" }
 
 func slotKey(slot uint16) string { return string([]byte{byte(slot >> 8), byte(slot)}) }
@@ -82,13 +82,13 @@ func logKey(n *state.Notification) string {
 	return userKey(n.User) + numberKey(^n.Position) + string(n.Id)
 }
 
-// expireAt schedules a call of sweep for a row.
+// expireAt schedules a call to sweep for a row.
 func expireAt(tx *fsm.Tx, prefix byte, key string, at int64) {
 	tx.ExpireAt(append([]byte{prefix}, key...), fsm.Time(at))
 }
 
-// eachRow calls f for the rows of a table whose keys begin with prefix and are not less than prefix+from, until f returns
-// false. f gets the rest of the key. It must not change rows.
+// eachRow calls f for each row of a table whose key has the given prefix and is at least prefix+from, until f returns false. f
+// receives the key without the prefix, and must not modify rows.
 func eachRow(r message.Reader, table byte, prefix, from string, f func(rest string, value []byte) bool) error {
 	common := append([]byte{table}, prefix...)
 	it, err := r.Iter(append([]byte(string(common)), from...), successor(common))
@@ -102,7 +102,7 @@ func eachRow(r message.Reader, table byte, prefix, from string, f func(rest stri
 	return it.Err()
 }
 
-// keysOf returns the rest of the first keys that eachRow finds.
+// keysOf returns up to limit keys that eachRow finds, without the prefix.
 func keysOf(r message.Reader, table byte, prefix, from string, limit int) (keys []string, err error) {
 	err = eachRow(r, table, prefix, from, func(rest string, _ []byte) bool {
 		keys = append(keys, rest)
@@ -111,7 +111,7 @@ func keysOf(r message.Reader, table byte, prefix, from string, limit int) (keys 
 	return keys, err
 }
 
-// successor returns the least key above all that begin with prefix. The first byte of prefix is below 255.
+// successor returns the smallest key greater than all keys with the given prefix. The first byte of prefix must be below 255.
 func successor(prefix []byte) []byte {
 	next := append([]byte(nil), prefix...)
 	for next[len(next)-1] == 0xff {

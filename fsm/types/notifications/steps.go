@@ -10,14 +10,14 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// ReportWithin is the time after which a leader takes an attempt that it does not know for lost, in milliseconds. A former
-// leader that is still running can report an HTTP request before then.
+// ReportWithin is the time, in milliseconds, after which a leader considers an attempt lost unless it is running the attempt
+// itself. It is long enough for a deposed leader to report the outcome of an HTTP request.
 const ReportWithin = 20_000
 
-// rivalDelay is how long a delivery with the route "first" waits while another channel is being tried, in milliseconds.
-const rivalDelay = 1000
+// otherChannelDelay is how long a delivery with the route "first" is postponed while another channel is in flight, in milliseconds.
+const otherChannelDelay = 1000
 
-// Obstacle returns why a plan cannot reach a user on a channel, or "".
+// Obstacle returns the reason why a plan cannot reach a user on a channel, or "" if it can.
 func Obstacle(u *state.User, plan *state.Plan, channel string) string {
 	hasAddress := AddressOf(u.Profile, channel) != ""
 	switch channel {
@@ -38,16 +38,16 @@ func Obstacle(u *state.User, plan *state.Plan, channel string) string {
 	return ""
 }
 
-// forbids returns why a delivery must not begin, or "". It does not check the cap.
-func forbids(r message.Reader, u *state.User, n *state.Notification, channel string, now int64) (reason string, _ error) {
+// forbiddenReason returns the reason why a delivery must not start, or "" if it may. It does not check the frequency cap.
+func forbiddenReason(r message.Reader, u *state.User, n *state.Notification, channel string, now int64) (reason string, _ error) {
 	if !n.Single && !inject.On(inject.IgnoreMarker) {
-		if marker, err := markers.Borrow(r, string(JobOf(n.Id))); err != nil || marker != nil {
+		if tombstone, err := tombstones.Borrow(r, string(JobOf(n.Id))); err != nil || tombstone != nil {
 			return ReasonCancelled, err
 		}
 	}
 
 	switch {
-	case n.ExpiresAt == 0: // its time has not come, and the user may still change
+	case n.ExpiresAt == 0: // not scheduled yet, and the user's settings may still change
 		return "", nil
 	case now >= n.ExpiresAt:
 		return ReasonExpired, nil
@@ -62,7 +62,7 @@ type members struct {
 	list    []*state.Notification
 }
 
-// membersOf returns those notifications of a target that exist, and whose delivery matches.
+// membersOf returns the target's notifications that exist and whose delivery matches.
 func membersOf(tx *fsm.Tx, t *state.Target, matches func(*state.Delivery) bool) (members, error) {
 	m := members{tx: tx, channel: t.Channel}
 	for _, id := range t.Notifications {
@@ -96,14 +96,14 @@ func (m members) first() (*state.Notification, *state.Delivery) {
 	return m.list[0], DeliveryOf(m.list[0], m.channel)
 }
 
-func step(tx *fsm.Tx, q *state.Step) (*state.Stepped, error) {
+func step(tx *fsm.Tx, req *state.Step) (*state.Stepped, error) {
 	now := int64(tx.Now())
-	m, err := membersOf(tx, q.Target, func(d *state.Delivery) bool { return isDue(d, now) })
-	if err != nil || len(m.list) == 0 || len(m.list) < len(q.Target.Notifications) {
+	m, err := membersOf(tx, req.Target, func(d *state.Delivery) bool { return isDue(d, now) })
+	if err != nil || len(m.list) == 0 || len(m.list) < len(req.Target.Notifications) {
 		return &state.Stepped{}, err
 	}
 
-	u, err := userOf(tx, q.Target.User)
+	u, err := userOf(tx, req.Target.User)
 	if err != nil {
 		return nil, err
 	}
@@ -111,12 +111,12 @@ func step(tx *fsm.Tx, q *state.Step) (*state.Stepped, error) {
 	if reason, err := skipForbidden(m, u); err != nil || reason != "" {
 		return &state.Stepped{Reason: reason}, err
 	}
-	if u.Revision != q.Revision {
+	if u.Revision != req.Revision {
 		return &state.Stepped{}, nil
 	}
 
 	n, d := m.first()
-	switch action := q.Action.(type) {
+	switch action := req.Action.(type) {
 	case *state.Step_Schedule:
 		if n.ExpiresAt == 0 {
 			err = change(tx, n, func() error { return schedule(tx, n, action.Schedule) })
@@ -137,19 +137,19 @@ func step(tx *fsm.Tx, q *state.Step) (*state.Stepped, error) {
 		return nil, err
 	case capped && !inject.On(inject.IgnoreCap):
 		return &state.Stepped{Reason: ReasonCapped}, m.change(func(_ *state.Notification, d *state.Delivery) { giveUp(d, ReasonCapped) })
-	case q.Action == nil:
+	case req.Action == nil:
 		return &state.Stepped{}, nil
-	case hasRival(n):
-		return &state.Stepped{}, m.postpone(&state.Postpone{Until: now + rivalDelay, Reason: ReasonRetry})
+	case hasOtherChannelInFlight(n):
+		return &state.Stepped{}, m.postpone(&state.Postpone{Until: now + otherChannelDelay, Reason: ReasonRetry})
 	}
 
-	return &state.Stepped{Done: true}, m.begin(u, q)
+	return &state.Stepped{Done: true}, m.begin(u, req)
 }
 
-// skipForbidden ends the deliveries that must not begin, and returns the last reason.
+// skipForbidden ends the deliveries that must not start, and returns the reason for the last of them.
 func skipForbidden(m members, u *state.User) (last string, _ error) {
 	for _, n := range m.list {
-		reason, err := forbids(m.tx, u, n, m.channel, int64(m.tx.Now()))
+		reason, err := forbiddenReason(m.tx, u, n, m.channel, int64(m.tx.Now()))
 		if err != nil {
 			return "", err
 		}
@@ -171,8 +171,8 @@ func skipForbidden(m members, u *state.User) (last string, _ error) {
 	return last, nil
 }
 
-// hasRival reports whether a notification that needs only one channel is being sent on one.
-func hasRival(n *state.Notification) bool {
+// hasOtherChannelInFlight reports whether a notification with the route "first" already has a delivery in flight.
+func hasOtherChannelInFlight(n *state.Notification) bool {
 	sending := slices.ContainsFunc(n.Deliveries, func(d *state.Delivery) bool { return d.State == state.State_SENDING })
 	return sending && n.Plan.First && n.Plan.Priority != pb.Critical
 }
@@ -186,7 +186,7 @@ func (m members) postpone(p *state.Postpone) error {
 }
 
 // begin starts an attempt, or delivers to the inbox.
-func (m members) begin(u *state.User, q *state.Step) error {
+func (m members) begin(u *state.User, req *state.Step) error {
 	now := int64(m.tx.Now())
 	n, d := m.first()
 	countedAt := d.CountedAt
@@ -197,9 +197,9 @@ func (m members) begin(u *state.User, q *state.Step) error {
 		}
 	}
 
-	item := q.GetItem()
+	item := req.GetItem()
 	if item != nil {
-		item.Notifications = q.Target.Notifications
+		item.Notifications = req.Target.Notifications
 		if err := addItem(m.tx, u.Id, item); err != nil {
 			return err
 		}
@@ -221,24 +221,24 @@ func (m members) begin(u *state.User, q *state.Step) error {
 		d.Due = now + ReportWithin
 		d.Reason = ""
 		d.Parked = ""
-		d.Attempt, d.Provider, d.Address = q.GetBegin().GetAttempt(), q.GetBegin().GetProvider(), AddressOf(u.Profile, m.channel)
+		d.Attempt, d.Provider, d.Address = req.GetBegin().GetAttempt(), req.GetBegin().GetProvider(), AddressOf(u.Profile, m.channel)
 	})
 }
 
-// report stores the outcome of an attempt. It is safe to repeat.
-func report(tx *fsm.Tx, q *state.Report) (*state.Dropped, error) {
-	outcome := q.End.GetState()
-	m, err := membersOf(tx, q.Target, func(d *state.Delivery) bool {
-		// A former leader may still learn the outcome of an attempt that was taken for lost.
+// report stores the outcome of an attempt. It is idempotent.
+func report(tx *fsm.Tx, req *state.Report) (*state.Dropped, error) {
+	outcome := req.End.GetState()
+	m, err := membersOf(tx, req.Target, func(d *state.Delivery) bool {
+		// A deposed leader may still report the outcome of an attempt that was considered lost.
 		inDoubt := d.State == state.State_UNKNOWN || (d.State == state.State_WAITING && d.Doubts > 0)
-		return d.Attempt == q.Attempt && (d.State == state.State_SENDING || (inDoubt && outcome == state.State_SENT))
+		return d.Attempt == req.Attempt && (d.State == state.State_SENDING || (inDoubt && outcome == state.State_SENT))
 	})
 	if err != nil || len(m.list) == 0 {
 		return &state.Dropped{}, err
 	}
 
 	n, d := m.first()
-	notArrived := outcome == state.State_FAILED && d.Doubts == 0 && !d.PartlySent && !q.PartlySent
+	notArrived := outcome == state.State_FAILED && d.Doubts == 0 && !d.PartlySent && !req.PartlySent
 	if notArrived {
 		if err := refund(tx, n.User, n.Plan.Category, m.channel, d.CountedAt); err != nil {
 			return nil, err
@@ -253,20 +253,20 @@ func report(tx *fsm.Tx, q *state.Report) (*state.Dropped, error) {
 			d.Doubts++
 		}
 
-		d.Detail = q.End.GetDetail()
-		d.PartlySent = d.PartlySent || q.PartlySent
-		if q.RetryAfter == 0 {
-			finish(d, outcome, q.End.GetReason())
+		d.Detail = req.End.GetDetail()
+		d.PartlySent = d.PartlySent || req.PartlySent
+		if req.RetryAfter == 0 {
+			finish(d, outcome, req.End.GetReason())
 			return
 		}
 
-		wait(n, d, int64(tx.Now())+q.RetryAfter, ReasonRetry)
-		d.Tried = q.Tried
-		d.Done = q.Done
+		wait(n, d, int64(tx.Now())+req.RetryAfter, ReasonRetry)
+		d.Tried = req.Tried
+		d.Done = req.Done
 	})
-	if err != nil || q.Gone == nil {
+	if err != nil || req.Gone == nil {
 		return &state.Dropped{}, err
 	}
 
-	return removeGone(tx, n.User, m.channel, q.Gone)
+	return removeGone(tx, n.User, m.channel, req.Gone)
 }

@@ -6,43 +6,43 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
 )
 
-// putTemplate stores a version and makes it the current one. Versions are never deleted, because a job can recur for ever.
-func putTemplate(tx *fsm.Tx, q *state.PutTemplate) (*pb.Template, error) {
-	t := q.Template
+// putTemplate stores a template version and makes it current. Versions are never deleted, because a job can recur forever.
+func putTemplate(tx *fsm.Tx, req *state.PutTemplate) (*pb.Template, error) {
+	t := req.Template
 	templates.Put(tx, t.TemplateId, t)
 	versions.Put(tx, userKey(t.TemplateId)+t.Version, t)
 	return t, nil
 }
 
-func deleteTemplate(tx *fsm.Tx, q *state.TemplateRef) (*state.Empty, error) {
-	t, err := templates.Borrow(tx, q.Id)
+func deleteTemplate(tx *fsm.Tx, req *state.TemplateRef) (*state.Empty, error) {
+	t, err := templates.Borrow(tx, req.Id)
 	if err != nil {
 		return nil, err
 	}
 	if t == nil {
-		return nil, noTemplate(q.Id)
+		return nil, noTemplate(req.Id)
 	}
 
-	templates.Delete(tx, q.Id)
+	templates.Delete(tx, req.Id)
 	return &state.Empty{}, nil
 }
 
-func readTemplate(v *fsm.View, q *state.TemplateRef) (t *pb.Template, err error) {
-	if q.Version == "" {
-		t, err = templates.Borrow(v, q.Id)
+func readTemplate(v *fsm.View, req *state.TemplateRef) (t *pb.Template, err error) {
+	if req.Version == "" {
+		t, err = templates.Borrow(v, req.Id)
 	} else {
-		t, err = versions.Borrow(v, userKey(q.Id)+q.Version)
+		t, err = versions.Borrow(v, userKey(req.Id)+req.Version)
 	}
 
 	if err == nil && t == nil {
-		return nil, noTemplate(q.Id)
+		return nil, noTemplate(req.Id)
 	}
 	return t, err
 }
 
-func readVersion(v *fsm.View, q *state.TemplateRef) (*state.TemplateRef, error) {
-	t, err := readTemplate(v, q)
-	return &state.TemplateRef{Id: q.Id, Version: t.GetVersion()}, err
+func readVersion(v *fsm.View, req *state.TemplateRef) (*state.TemplateRef, error) {
+	t, err := readTemplate(v, req)
+	return &state.TemplateRef{Id: req.Id, Version: t.GetVersion()}, err
 }
 
 func noTemplate(id string) error {

@@ -29,8 +29,8 @@ func sweeperOf(key []byte) func(*fsm.Tx, []byte) error {
 		return openDigests.Sweep
 	case jobTotals.Prefix, dayTotals.Prefix:
 		return jobTotals.Sweep
-	case markers.Prefix:
-		return markers.Sweep
+	case tombstones.Prefix:
+		return tombstones.Sweep
 	}
 
 	return nil
@@ -58,7 +58,7 @@ func sweepNotification(tx *fsm.Tx, key string) error {
 	return dropNotification(tx, n, ReasonExpired)
 }
 
-// rewind moves the times of a row. The entries of lanes move with their jobs and deliveries.
+// rewind adjusts a row's timestamps when shard time is set back. Lane entries move with their jobs and deliveries.
 func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	switch key[0] {
 	case notifications.Prefix:
@@ -97,15 +97,15 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 		return jobTotals.Rewind(tx, key, func(t *state.Totals) { fsm.Move(r.Deadline, &t.KeepUntil) })
 	case dayTotals.Prefix:
 		return dayTotals.Rewind(tx, key, func(t *state.Totals) { fsm.Move(r.Deadline, &t.KeepUntil) })
-	case markers.Prefix:
-		return markers.Rewind(tx, key, func(m *state.Marker) { fsm.Move(r.Deadline, &m.KeepUntil) })
+	case tombstones.Prefix:
+		return tombstones.Rewind(tx, key, func(m *state.Marker) { fsm.Move(r.Deadline, &m.KeepUntil) })
 	}
 
 	return nil
 }
 
 func rewindNotification(tx *fsm.Tx, n *state.Notification, r fsm.Rewind) {
-	// A start that a caller has chosen is a date, and so are the times that follow from it.
+	// A start time that the client chose is a calendar date, and so are the times derived from it.
 	method := r.Deadline
 	if n.Plan.Start > int64(r.From) {
 		method = r.Date

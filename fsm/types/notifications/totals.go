@@ -8,10 +8,10 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
 )
 
-// daysKept is how long daily totals are kept, in milliseconds.
-const daysKept = 367 * Day
+// dayTotalsTTL is how long daily totals are kept, in milliseconds.
+const dayTotalsTTL = 367 * Day
 
-// tally is what deliveries add to totals.
+// tally is the contribution of deliveries to the totals.
 type tally struct{ pending, sent, failed, skipped, unknown, delivered, read, clicked int64 }
 
 func tallyOf(d *state.Delivery) tally {
@@ -66,13 +66,14 @@ func Merge(sum, part *state.Totals) {
 
 func dayKey(template string, day uint32) string { return template + "\x00" + numberKey(uint64(day)) }
 
-// addToTotals records a change of a delivery. A job with one user needs no row: its totals follow from its notification.
+// addToTotals applies a delivery's change to the daily totals and the job totals. A single-user job has no totals row, because
+// its counts are derived from its notification.
 func addToTotals(tx *fsm.Tx, n *state.Notification, channel string, delta tally, newRecipient bool) error {
 	if delta == (tally{}) {
 		return nil
 	}
 
-	day, err := openTotals(tx, dayTotals, dayKey(n.Plan.Template, n.Day), n.KeepUntil-Retention+daysKept)
+	day, err := openTotals(tx, dayTotals, dayKey(n.Plan.Template, n.Day), n.KeepUntil-Retention+dayTotalsTTL)
 	if err != nil {
 		return err
 	}
@@ -95,7 +96,7 @@ func addToTotals(tx *fsm.Tx, n *state.Notification, channel string, delta tally,
 	return nil
 }
 
-// openTotals returns a row that the command may change, and keeps it at least until a time.
+// openTotals returns a totals row that the command may modify in place, and extends its retention to at least until.
 func openTotals(tx *fsm.Tx, table message.Table[state.Totals, *state.Totals], key string, until int64) (*state.Totals, error) {
 	t, err := table.Borrow(tx, key)
 	if err != nil {
@@ -112,13 +113,13 @@ func openTotals(tx *fsm.Tx, table message.Table[state.Totals, *state.Totals], ke
 	return t, nil
 }
 
-func readJobTotals(v *fsm.View, q *state.JobRef) (*state.Totals, error) {
-	return jobTotals.Borrow(v, string(q.Job))
+func readJobTotals(v *fsm.View, req *state.JobRef) (*state.Totals, error) {
+	return jobTotals.Borrow(v, string(req.Job))
 }
 
-func readDays(v *fsm.View, q *state.ReadDays) (*state.Days, error) {
-	prefix := q.Template + "\x00"
-	keys, err := keysOf(v, dayTotals.Prefix, prefix, numberKey(uint64(q.FirstDay)), daysKept/Day+1)
+func readDays(v *fsm.View, req *state.ReadDays) (*state.Days, error) {
+	prefix := req.Template + "\x00"
+	keys, err := keysOf(v, dayTotals.Prefix, prefix, numberKey(uint64(req.FirstDay)), dayTotalsTTL/Day+1)
 	if err != nil {
 		return nil, err
 	}
@@ -131,7 +132,7 @@ func readDays(v *fsm.View, q *state.ReadDays) (*state.Days, error) {
 			return nil, err
 		}
 
-		if size >= maxAnswer {
+		if size >= maxResultBytes {
 			days.NextDay = day.Day
 			break
 		}

@@ -24,20 +24,21 @@ func userOf(r message.Reader, id string) (*state.User, error) {
 }
 
 func storeUser(tx *fsm.Tx, u *state.User) {
-	// The place in the log is never repeated, also after an erasure. After a restore, the row may be ahead of it.
+	// Derive the revision from the Raft log position, which never repeats, even after an erasure. After a restore, the stored
+	// revision may be ahead of the log.
 	u.Revision = max(u.Revision+1, tx.Index()*fsm.MaxOps+uint64(tx.Op()))
 	users.Keep(tx, userKey(u.Id), u)
 }
 
-func readUser(v *fsm.View, q *state.UserRef) (*state.User, error) { return userOf(v, q.User) }
+func readUser(v *fsm.View, req *state.UserRef) (*state.User, error) { return userOf(v, req.User) }
 
-func putProfile(tx *fsm.Tx, q *state.PutProfile) (*state.User, error) {
-	u, err := userOf(tx, q.User)
+func putProfile(tx *fsm.Tx, req *state.PutProfile) (*state.User, error) {
+	u, err := userOf(tx, req.User)
 	if err != nil {
 		return nil, err
 	}
 
-	setProfile(u, q.Profile)
+	setProfile(u, req.Profile)
 	storeUser(tx, u)
 	return u, nil
 }
@@ -79,7 +80,7 @@ func removeGone(tx *fsm.Tx, user, channel string, gone *state.Gone) (*state.Drop
 		switch {
 		case channel == pb.Email:
 			profile.Email = ""
-		case channel == pb.SMS: // a number that takes no texts may still take calls
+		case channel == pb.SMS: // a number that cannot receive SMS may still receive calls
 			profile.Phone, profile.VoicePhone = "", AddressOf(profile, pb.Voice)
 		case profile.Phone == gone.Address:
 			profile.Phone = ""
@@ -95,7 +96,7 @@ func removeGone(tx *fsm.Tx, user, channel string, gone *state.Gone) (*state.Drop
 	return &state.Dropped{}, nil
 }
 
-// suppress stops the use of a channel, if it still has the address.
+// suppress disables a channel for a user, if the profile still has the given address.
 func suppress(tx *fsm.Tx, user, channel, address string) error {
 	u, err := userOf(tx, user)
 	if err != nil || address == "" || address != AddressOf(u.Profile, channel) || slices.Contains(u.Suppressed, channel) {
@@ -107,28 +108,28 @@ func suppress(tx *fsm.Tx, user, channel, address string) error {
 	return nil
 }
 
-func findUsers(v *fsm.View, q *state.FindUsers) (*state.FoundUsers, error) {
+func findUsers(v *fsm.View, req *state.FindUsers) (*state.FoundUsers, error) {
 	found := &state.FoundUsers{}
-	from := slotKey(uint16(q.Cursor.GetSlot())) + q.Cursor.GetUser() + "\x01"
+	from := slotKey(uint16(req.Cursor.GetSlot())) + req.Cursor.GetUser() + "\x01"
 
 	var seen uint32
-	var damaged error
+	var decodeErr error
 	err := eachRow(v, users.Prefix, "", from, func(_ string, value []byte) bool {
 		var u *state.User
-		if u, damaged = users.Decode(value); damaged != nil {
+		if u, decodeErr = users.Decode(value); decodeErr != nil {
 			return false
 		}
-		if inAudience(u, q.Audience) {
+		if inAudience(u, req.Audience) {
 			found.Users = append(found.Users, u.Id)
 		}
-		if seen++; seen == q.Limit {
+		if seen++; seen == req.Limit {
 			found.Next = &state.Cursor{Slot: uint32(routing.Slot(u.Id)), User: u.Id}
 		}
 		return found.Next == nil
 	})
 
-	if damaged != nil {
-		return nil, damaged
+	if decodeErr != nil {
+		return nil, decodeErr
 	}
 	return found, err
 }
@@ -143,7 +144,8 @@ func inAudience(u *state.User, a *state.Audience) bool {
 	return IsKnown(u) && pattern.Allows(a.GetOwners(), u.Id)
 }
 
-// IsKnown reports whether a row has more than opt-outs. An old link for unsubscribing must not bring back an erased user.
+// IsKnown reports whether a user row contains anything besides opt-outs. This keeps an old unsubscribe link from resurrecting an
+// erased user.
 func IsKnown(u *state.User) bool {
 	isChoice := func(p *pb.Preference) bool { return p.GetEnabled() || p.Settings != nil }
 	return u.Profile != nil || slices.ContainsFunc(u.Preferences, isChoice)
@@ -159,18 +161,18 @@ func AttributeOf(u *state.User, name string) (value string, ok bool) {
 	return "", false
 }
 
-// maxErased is the number of rows of each table that one command erases.
+// maxErased is the maximum number of rows per table that one erase command deletes.
 const maxErased = 500
 
-// erase deletes rows of a user. Deliveries that have not ended count as skipped, or as unknown if they have begun.
-func erase(tx *fsm.Tx, q *state.UserRef) (*state.Dropped, error) {
-	u, err := userOf(tx, q.User)
+// erase deletes a batch of a user's rows. Unfinished deliveries are counted as skipped, or as unknown if they are in flight.
+func erase(tx *fsm.Tx, req *state.UserRef) (*state.Dropped, error) {
+	u, err := userOf(tx, req.User)
 	if err != nil {
 		return nil, err
 	}
 
 	result := &state.Dropped{Devices: u.Devices}
-	key := userKey(q.User)
+	key := userKey(req.User)
 	ids, err := keysOf(tx, notifications.Prefix, key, "", maxErased)
 	if err != nil {
 		return nil, err
@@ -183,7 +185,8 @@ func erase(tx *fsm.Tx, q *state.UserRef) (*state.Dropped, error) {
 	}
 
 	if result.More = len(ids) == maxErased; result.More {
-		// The user stays until the last step. Otherwise the remaining notifications would be sent without preferences.
+		// Keep the user row until the last batch. Otherwise the remaining notifications would be sent without the user's
+		// preferences.
 		return &state.Dropped{More: true}, nil
 	}
 
@@ -202,7 +205,8 @@ func erase(tx *fsm.Tx, q *state.UserRef) (*state.Dropped, error) {
 	return result, nil
 }
 
-// eraseNotification deletes a notification. Its job stays without the user, so that a repeated send is still detected.
+// eraseNotification deletes a notification. A single-user job is kept with its user id cleared, so that a retried send is still
+// deduplicated.
 func eraseNotification(tx *fsm.Tx, key string) error {
 	n, err := notifications.Borrow(tx, key)
 	if err != nil {

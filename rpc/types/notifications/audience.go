@@ -24,15 +24,15 @@ import (
 const (
 	maxListed   = 100_000
 	maxRejected = 100
-	// maxCriteria is the size of the criteria of a segment and of the caller's grants, in bytes.
+	// maxCriteria limits the combined size of a segment's criteria and the client's grant patterns, in bytes.
 	maxCriteria = 32 << 10
-	// maxPagesBytes is the size from which a command gets no further page of users.
+	// maxPagesBytes is a soft limit on the size of a StorePages command.
 	maxPagesBytes = 64 << 10
 	// sampleSize is the number of users in each shard from which the size of a segment is estimated.
 	sampleSize = 2000
 )
 
-// audience is the recipients of a request: a list of users, or else a segment.
+// audience holds the recipients of a request: either a list of users or a segment.
 type audience struct {
 	users    []string // in the order of their slots
 	rejected []*pb.RejectedUser
@@ -76,7 +76,7 @@ func segmentAudience(ctx context.Context, segment *pb.UserSegment) (*audience, e
 	case filter != "all_users" && filter != "user_list" && filter != "criteria":
 		return nil, serve.Invalidf("user_segment.filter_type %.64q: use all_users, user_list or criteria", filter)
 	case hasList != (filter == "user_list"), hasCriteria != (filter == "criteria"):
-		// A forgotten field must not send to all users.
+		// Forgetting a field must not result in a send to all users.
 		return nil, serve.Invalidf("user_segment with the filter_type user_list or criteria needs that field, and must have no other")
 	case hasList:
 		return listedAudience("user_segment.user_list", segment.UserList)
@@ -89,7 +89,7 @@ func segmentAudience(ctx context.Context, segment *pb.UserSegment) (*audience, e
 		criterion := &state.Criterion{Attribute: name}
 		for _, value := range segment.Criteria[name].GetValues() {
 			if _, isText := value.GetKind().(*structpb.Value_StringValue); !isText {
-				c.Failf("the values of the criterion %.64q must be texts, because attributes are texts", name)
+				c.Failf("the values of the criterion %.64q must be strings, because attributes are strings", name)
 			}
 			criterion.Values = append(criterion.Values, c.Text("the value of a criterion", value.GetStringValue()))
 		}
@@ -104,7 +104,7 @@ func segmentAudience(ctx context.Context, segment *pb.UserSegment) (*audience, e
 	return &audience{segment: selection}, c.Err
 }
 
-// storeAudience stores the list of a job, and sets its audience and its estimate.
+// storeAudience stores a job's user list, and sets the job's audience and estimated user count.
 func (s *service) storeAudience(ctx context.Context, j *state.Job, a *audience) (err error) {
 	if a.segment != nil {
 		j.Audience = a.segment
@@ -127,7 +127,7 @@ func (s *service) storeAudience(ctx context.Context, j *state.Job, a *audience) 
 		}
 
 		if _, err := shards.Do[state.Empty](ctx, s.node, machine.OpStorePages, command); err != nil {
-			// Pages without a job have no effect, so their outcome does not matter to the caller.
+			// Pages without a job have no effect, so the client can safely retry whether or not they were stored.
 			if serve.KindOf(err) == serve.OutcomeUnknown {
 				return serve.Errorf(serve.Unavailable, "cannot store the list of users: %v", err)
 			}
@@ -141,13 +141,13 @@ func (s *service) storeAudience(ctx context.Context, j *state.Job, a *audience) 
 	return nil
 }
 
-// estimate counts the users of a segment in the first slots of each shard.
+// estimate extrapolates the size of a segment from a sample of the first users in each shard.
 func (s *service) estimate(ctx context.Context, segment *state.Audience) (uint32, error) {
 	total := 0.0
 	query := shards.Call(machine.OpFindUsers, &state.FindUsers{Audience: segment, Limit: sampleSize})
-	err := serve.EachPage(ctx, s.node, query, func(c fsm.Call) fsm.Call { return c }, func(shard uint32, answer []byte) (fsm.Call, bool, error) {
+	err := serve.EachPage(ctx, s.node, query, func(c fsm.Call) fsm.Call { return c }, func(shard uint32, body []byte) (fsm.Call, bool, error) {
 		var found state.FoundUsers
-		err := found.UnmarshalVT(answer)
+		err := found.UnmarshalVT(body)
 		count := float64(len(found.Users))
 		if slots, _ := serve.SlotsOf(s.node, shard); found.Next != nil {
 			count *= (float64(slots.Last-slots.First) + 1) / (float64(found.Next.Slot) - float64(slots.First) + 1)

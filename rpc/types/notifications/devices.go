@@ -20,12 +20,12 @@ import (
 
 const (
 	maxDeviceAddress = 2048
-	// maxClaims is how often a registration tries to take an address from its owner. Each try has two commands.
+	// maxClaims is how many times a registration tries to take over an address. Each try uses two commands.
 	maxClaims = 5
 )
 
-func (s *service) putDevice(ctx context.Context, q *pb.PushDevice) (*pb.Accepted, error) {
-	device, err := deviceOf(q)
+func (s *service) putDevice(ctx context.Context, req *pb.PushDevice) (*pb.Accepted, error) {
+	device, err := deviceOf(req)
 	if err == nil {
 		err = s.checkProviderOf(ctx, device)
 	}
@@ -33,19 +33,19 @@ func (s *service) putDevice(ctx context.Context, q *pb.PushDevice) (*pb.Accepted
 		return nil, err
 	}
 
-	request, err := shards.Begin(ctx, s.node, q)
+	request, err := shards.Begin(ctx, s.node, req)
 	if err != nil {
 		return nil, err
 	}
 
 	device.Claim = request.Caller.ID | 1 // 0 means none
-	staged, err := shards.Next[state.Staged](ctx, request, machine.OpStageDevice, &state.StageDevice{User: q.UserId, Device: device})
+	staged, err := shards.Next[state.Staged](ctx, request, machine.OpStageDevice, &state.StageDevice{User: req.UserId, Device: device})
 	if err != nil {
 		return nil, err
 	}
 
 	if !staged.Active {
-		if err := takeAddress(ctx, request, q.UserId, device); err != nil {
+		if err := takeAddress(ctx, request, req.UserId, device); err != nil {
 			return nil, err
 		}
 	}
@@ -76,28 +76,28 @@ func takeAddress(ctx context.Context, request *shards.Request, user string, devi
 	return fsm.Errorf(fsm.Conflict, "other requests are registering the same token: send a new request")
 }
 
-func deviceOf(q *pb.PushDevice) (*state.Device, error) {
+func deviceOf(req *pb.PushDevice) (*state.Device, error) {
 	var c check.Fields
-	c.Add(checkName("user_id", q.UserId))
-	c.Add(check.Name("device_id", q.DeviceId, maxName))
-	c.Add(serve.CheckLongText("provider", q.Provider, maxLabel))
+	c.Add(checkName("user_id", req.UserId))
+	c.Add(check.Name("device_id", req.DeviceId, maxName))
+	c.Add(serve.CheckLongText("provider", req.Provider, maxLabel))
 
-	d := &state.Device{Id: q.DeviceId, Platform: q.Platform, Provider: q.Provider, Address: q.Token}
+	d := &state.Device{Id: req.DeviceId, Platform: req.Platform, Provider: req.Provider, Address: req.Token}
 	switch {
-	case q.Platform != "ios" && q.Platform != "android" && q.Platform != "web":
-		c.Failf("platform %.64q: use ios, android or web", q.Platform)
-	case (q.Token == "") == (q.Subscription == nil):
+	case req.Platform != "ios" && req.Platform != "android" && req.Platform != "web":
+		c.Failf("platform %.64q: use ios, android or web", req.Platform)
+	case (req.Token == "") == (req.Subscription == nil):
 		c.Failf("a device needs either a token or a subscription")
-	case q.Subscription == nil:
-		c.Add(check.Name("token", q.Token, maxDeviceAddress))
-		if _, err := hex.DecodeString(q.Token); err == nil && q.Platform == "ios" {
-			d.Address = strings.ToLower(q.Token) // otherwise two users could own one phone
+	case req.Subscription == nil:
+		c.Add(check.Name("token", req.Token, maxDeviceAddress))
+		if _, err := hex.DecodeString(req.Token); err == nil && req.Platform == "ios" {
+			d.Address = strings.ToLower(req.Token) // otherwise two users could own one phone
 		}
 	default:
-		d.Address = q.Subscription.Endpoint
+		d.Address = req.Subscription.Endpoint
 		c.Add(check.Name("subscription.endpoint", d.Address, maxDeviceAddress))
-		c.Between("subscription.expiration_time", q.Subscription.GetExpirationTime(), 0, serve.LastMoment)
-		d.PublicKey, d.Auth = checkPushKeys(&c, q.Subscription.Keys)
+		c.Between("subscription.expiration_time", req.Subscription.GetExpirationTime(), 0, serve.LastMoment)
+		d.PublicKey, d.Auth = checkPushKeys(&c, req.Subscription.Keys)
 	}
 
 	return d, c.Err
@@ -118,7 +118,8 @@ func checkPushKeys(c *check.Fields, keys *pb.PushKeys) (publicKey, auth []byte) 
 	return publicKey, auth
 }
 
-// checkProviderOf refuses a device that its provider cannot serve. The provider may also be added later.
+// checkProviderOf rejects a device that its provider cannot serve. A missing provider only causes a warning, because it may be
+// added later.
 func (s *service) checkProviderOf(ctx context.Context, d *state.Device) error {
 	kind := provider.KindFor(d)
 	ofKind := s.providers.OfKind(kind)
@@ -139,17 +140,17 @@ func (s *service) checkProviderOf(ctx context.Context, d *state.Device) error {
 	return nil
 }
 
-func (s *service) deleteDevice(ctx context.Context, q *pb.PushDeviceRequest) (*pb.Accepted, error) {
-	if err := cmp.Or(checkName("user_id", q.UserId), check.Name("device_id", q.DeviceId, maxName)); err != nil {
+func (s *service) deleteDevice(ctx context.Context, req *pb.PushDeviceRequest) (*pb.Accepted, error) {
+	if err := cmp.Or(checkName("user_id", req.UserId), check.Name("device_id", req.DeviceId, maxName)); err != nil {
 		return nil, err
 	}
 
-	request, err := shards.Begin(ctx, s.node, q)
+	request, err := shards.Begin(ctx, s.node, req)
 	if err != nil {
 		return nil, err
 	}
 
-	dropped, err := shards.Next[state.Dropped](ctx, request, machine.OpDropDevice, &state.DeviceRef{User: q.UserId, Id: q.DeviceId})
+	dropped, err := shards.Next[state.Dropped](ctx, request, machine.OpDropDevice, &state.DeviceRef{User: req.UserId, Id: req.DeviceId})
 	if err != nil {
 		return nil, err
 	}

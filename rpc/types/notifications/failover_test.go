@@ -47,19 +47,19 @@ func TestANotificationExpiresInsteadOfArrivingLate(t *testing.T) {
 }
 
 func TestAFailingProviderIsPausedAndTheNextOneIsUsed(t *testing.T) {
-	for answer, tries := range map[reply]int{{status: 500}: 5, {status: 401}: 1, {status: 429, retryAfter: "60"}: 1} {
+	for resp, tries := range map[reply]int{{status: 500}: 5, {status: 401}: 1, {status: 429, retryAfter: "60"}: 1} {
 		withHook(t, func(n *node) {
 			first := n.webhook("a", "")
 			second := n.webhook("b", "")
 			n.settle()
-			first.always.Store(&answer)
+			first.always.Store(&resp)
 
 			for range 10 {
 				n.send("hook", "ann", "x")
 				n.pass(100 * time.Millisecond)
 			}
 
-			n.want(fmt.Sprint("requests after status ", answer.status), []int{first.count(), second.count()}, []int{tries, 10})
+			n.want(fmt.Sprint("requests after status ", resp.status), []int{first.count(), second.count()}, []int{tries, 10})
 			first.always.Store(nil)
 			n.pass(time.Minute)
 			n.send("hook", "ann", "x")
@@ -85,7 +85,7 @@ func TestReplacingAProviderLosesNothing(t *testing.T) {
 
 func TestARateHoldsAndUrgentMessagesGetTheNextToken(t *testing.T) {
 	withHook(t, func(n *node) {
-		n.refuses(400, "rate_policy", "PUT", "/notification-providers/a", `{"kind": "webhook", "url": "http://a/", "rate_policy": "slow"}`)
+		n.rejects(400, "rate_policy", "PUT", "/notification-providers/a", `{"kind": "webhook", "url": "http://a/", "rate_policy": "slow"}`)
 		n.call("POST", "/policies", `{"name": "slow", "rate_limit": 10, "time_window": 1, "burst_capacity": 10}`)
 		hook := n.webhook("a", "slow")
 		job := n.sendMany("hook", 1000, "")
@@ -133,7 +133,7 @@ func TestAMessageThatFailedDoesNotWaitForAProviderWithoutTokens(t *testing.T) {
 	})
 }
 
-func TestAnAttemptWhoseBeginningWasNotAnsweredIsMadeOnce(t *testing.T) {
+func TestAnAttemptWhoseBeginningGotNoResponseIsMadeOnce(t *testing.T) {
 	withPhone(t, func(n *node, twilio *httpServer) {
 		n.template("sms", `"channels": ["sms"]`)
 		n.send("sms", "ann", "x", `"scheduled_at": "2000-01-01T00:00:10Z"`)
@@ -149,9 +149,9 @@ func TestAProvidersSecretIsKeptAndNeverShown(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.smtp("a")
 		n.provider("a", &pb.Provider{Kind: "smtp", Url: "smtp://shop@a:25?tls=off", From: "other@example.com"})
-		n.refuses(400, "need each other", "PUT", "/notification-providers/a", `{"kind": "smtp", "url": "smtp://shop@evil:25", "from": "a@example.com"}`)
+		n.rejects(400, "or neither", "PUT", "/notification-providers/a", `{"kind": "smtp", "url": "smtp://shop@evil:25", "from": "a@example.com"}`)
 
-		n.refuses(400, "put it into secret", "PUT", "/notification-providers/b", `{"kind": "smtp", "url": "smtp://u:p@b", "from": "a@example.com"}`)
+		n.rejects(400, "put it into secret", "PUT", "/notification-providers/b", `{"kind": "smtp", "url": "smtp://u:p@b", "from": "a@example.com"}`)
 		if list := fmt.Sprint(n.call("GET", "/notification-providers", "")); strings.Contains(list, "password") || !strings.Contains(list, "other@") {
 			n.t.Errorf("got the providers %s, want the new sender and no password", list)
 		}
@@ -192,7 +192,7 @@ func TestStoringAProviderAgainEndsItsPause(t *testing.T) {
 	})
 }
 
-func TestAReceiverThatRefusesOneUserStillGetsTheOthers(t *testing.T) {
+func TestAReceiverThatRejectsOneUserStillGetsTheOthers(t *testing.T) {
 	withHook(t, func(n *node) {
 		n.webhook("a", "").replies.add(reply{status: 403})
 		for _, user := range []string{"ann", "bob"} {
@@ -250,7 +250,7 @@ func TestALateRequestDoesNotMakeAMessageLate(t *testing.T) {
 	withHook(t, func(n *node) {
 		n.webhook("a", "").always.Store(&reply{status: 503})
 		n.pass(time.Minute)
-		n.refuses(400, "already expired", "POST", "/notifications/send",
+		n.rejects(400, "already expired", "POST", "/notifications/send",
 			`{"template_id": "hook", "user_ids": ["ann"], "variables": {"text": "x"}, "scheduled_at": "2000-01-01T00:00:00Z", "expires_in": 30}`)
 		n.send("hook", "ann", "x", `"scheduled_at": "2000-01-01T00:00:00Z", "expires_in": 90`)
 		n.pass(31 * time.Second)
@@ -258,16 +258,16 @@ func TestALateRequestDoesNotMakeAMessageLate(t *testing.T) {
 	})
 }
 
-func TestHealthNamesAProviderThatRefusesItsCredentials(t *testing.T) {
+func TestHealthNamesAProviderThatRejectsItsCredentials(t *testing.T) {
 	withHook(t, func(n *node) {
 		n.webhook("a", "").replies.add(reply{status: 401})
 		n.send("hook", "ann", "x")
 		n.settle()
 		if found := fmt.Sprint(n.service.HealthIssues()); !strings.Contains(found, `"a" rejects its credentials`) {
-			n.t.Errorf("got the findings %s, want one about the credentials", found)
+			n.t.Errorf("got the health issues %s, want one about the credentials", found)
 		}
 
 		n.pass(time.Minute)
-		n.want("the findings after a success", n.service.HealthIssues(), "[]")
+		n.want("the health issues after a success", n.service.HealthIssues(), "[]")
 	})
 }

@@ -99,19 +99,19 @@ type object = map[string]any
 // call makes a REST call below /api/v1, which must succeed. body is a format for fmt.
 func (n *node) call(method, path, body string, args ...any) object {
 	n.t.Helper()
-	status, answer := n.REST(method, "/api/v1"+path, fmt.Sprintf(body, args...))
+	status, resp := n.REST(method, "/api/v1"+path, fmt.Sprintf(body, args...))
 	if status != http.StatusOK {
-		n.t.Fatalf("%s %s: got status %d: %v", method, path, status, answer)
+		n.t.Fatalf("%s %s: got status %d: %v", method, path, status, resp)
 	}
-	return answer
+	return resp
 }
 
-// refuses checks that a REST call gets a status, and an error with a text.
-func (n *node) refuses(status int, text, method, path, body string) {
+// rejects checks that a REST call gets a status, and an error with a text.
+func (n *node) rejects(status int, text, method, path, body string) {
 	n.t.Helper()
-	got, answer := n.REST(method, "/api/v1"+path, body)
-	if got != status || !strings.Contains(fmt.Sprint(answer["detail"]), text) {
-		n.t.Errorf("%s %s %.200s: got status %d and %v, want %d and %q", method, path, body, got, answer["detail"], status, text)
+	got, resp := n.REST(method, "/api/v1"+path, body)
+	if got != status || !strings.Contains(fmt.Sprint(resp["detail"]), text) {
+		n.t.Errorf("%s %s %.200s: got status %d and %v, want %d and %q", method, path, body, got, resp["detail"], status, text)
 	}
 }
 

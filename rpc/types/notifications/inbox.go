@@ -20,51 +20,51 @@ import (
 
 const maxMarked = 1000
 
-func planGetInbox(q *pb.RecipientPageRequest, _ serve.Who) (serve.Step, error) {
+func planGetInbox(req *pb.RecipientPageRequest, _ serve.Who) (serve.Step, error) {
 	var c check.Fields
-	c.Add(checkName("user_id", q.UserId))
-	size, err := serve.PageSize(q.PageSize)
+	c.Add(checkName("user_id", req.UserId))
+	size, err := serve.PageSize(req.PageSize)
 	c.Add(err)
 
-	before, err := parseItemID(cmp.Or(q.PageToken, "0"))
+	before, err := parseItemID(cmp.Or(req.PageToken, "0"))
 	if err != nil {
 		c.Add(serve.ErrPageToken)
 	}
-	return shards.Step(machine.OpInbox, &state.ReadInbox{User: q.UserId, Id: before, Limit: uint32(size)}, showInbox), c.Err
+	return shards.Step(machine.OpInbox, &state.ReadInbox{User: req.UserId, Id: before, Limit: uint32(size)}, showInbox), c.Err
 }
 
 func parseItemID(text string) (uint64, error) { return strconv.ParseUint(text, 10, 63) }
 
 func showInbox(page *state.InboxPage) proto.Message {
-	r := &pb.Inbox{Unread: page.Head.GetUnread()}
+	resp := &pb.Inbox{Unread: page.Head.GetUnread()}
 	for _, item := range page.Items {
-		r.Items = append(r.Items, showItem(item))
+		resp.Items = append(resp.Items, showItem(item))
 	}
 
 	if page.More {
-		r.NextPageToken = r.Items[len(r.Items)-1].Id
+		resp.NextPageToken = resp.Items[len(resp.Items)-1].Id
 	}
-	return r
+	return resp
 }
 
 func showItem(item *state.InboxEntry) *pb.InboxItem {
-	r := &pb.InboxItem{Id: strconv.FormatUint(item.Id, 10), Title: item.Title, Body: item.Body, Read: item.Read, CreatedAt: timestamp(item.CreatedAt)}
+	resp := &pb.InboxItem{Id: strconv.FormatUint(item.Id, 10), Title: item.Title, Body: item.Body, Read: item.Read, CreatedAt: timestamp(item.CreatedAt)}
 	if len(item.Notifications) > 0 {
-		r.JobId = hex.EncodeToString(machine.JobOf(item.Notifications[0]))
+		resp.JobId = hex.EncodeToString(machine.JobOf(item.Notifications[0]))
 	}
-	return r
+	return resp
 }
 
-func (s *service) markRead(ctx context.Context, q *pb.MarkReadRequest) (*pb.MarkReadResponse, error) {
+func (s *service) markRead(ctx context.Context, req *pb.MarkReadRequest) (*pb.MarkReadResponse, error) {
 	var c check.Fields
-	c.Add(checkName("user_id", q.UserId))
-	c.AtMost("ids", len(q.Ids), maxMarked, "entries")
-	if q.All == (len(q.Ids) > 0) {
+	c.Add(checkName("user_id", req.UserId))
+	c.AtMost("ids", len(req.Ids), maxMarked, "entries")
+	if req.All == (len(req.Ids) > 0) {
 		c.Failf("give either ids or all")
 	}
 
-	command := &state.MarkRead{User: q.UserId}
-	for _, text := range q.Ids {
+	command := &state.MarkRead{User: req.UserId}
+	for _, text := range req.Ids {
 		id, err := parseItemID(text)
 		if err != nil {
 			c.Failf("ids has %.64q, which is not the id of an item", text)
@@ -76,31 +76,31 @@ func (s *service) markRead(ctx context.Context, q *pb.MarkReadRequest) (*pb.Mark
 		return nil, c.Err
 	}
 
-	request, err := shards.Begin(ctx, s.node, q)
+	request, err := shards.Begin(ctx, s.node, req)
 	if err != nil {
 		return nil, err
 	}
-	if q.All {
+	if req.All {
 		command.UpTo = math.MaxUint64
 	}
 
 	head, err := shards.Next[state.InboxHead](ctx, request, machine.OpMarkRead, command)
 
 	// A large inbox takes several commands. Items that arrive meanwhile stay unread.
-	for command.UpTo = head.GetLast(); err == nil && q.All && head.ReadTo < min(command.UpTo, head.Last); {
+	for command.UpTo = head.GetLast(); err == nil && req.All && head.ReadTo < min(command.UpTo, head.Last); {
 		head, err = shards.Do[state.InboxHead](ctx, s.node, machine.OpMarkRead, command)
 	}
 	return &pb.MarkReadResponse{Unread: head.GetUnread()}, err
 }
 
-func (s *service) issueTicket(ctx context.Context, q *pb.RecipientRequest) (*pb.InboxTicket, error) {
-	if err := checkName("user_id", q.UserId); err != nil {
+func (s *service) issueTicket(ctx context.Context, req *pb.RecipientRequest) (*pb.InboxTicket, error) {
+	if err := checkName("user_id", req.UserId); err != nil {
 		return nil, err
 	}
 	if err := s.tickets.EnsureKey(ctx); err != nil {
 		return nil, err
 	}
 
-	text, expires := s.tickets.ForInbox(q.UserId)
+	text, expires := s.tickets.ForInbox(req.UserId)
 	return &pb.InboxTicket{Ticket: text, ExpiresAt: timestamppb.New(expires)}, nil
 }

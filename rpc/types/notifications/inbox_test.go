@@ -28,8 +28,8 @@ func TestTwoDevicesReadTheSameItemsAtOnce(t *testing.T) {
 		var reading sync.WaitGroup
 		for range 2 {
 			reading.Go(func() {
-				_, answer := n.REST("POST", "/api/v1/users/ann/inbox/read", `{"ids": `+jsonOf(ids)+`}`)
-				n.want("unread", answer["unread"], 0)
+				_, resp := n.REST("POST", "/api/v1/users/ann/inbox/read", `{"ids": `+jsonOf(ids)+`}`)
+				n.want("unread", resp["unread"], 0)
 			})
 		}
 		reading.Wait()
@@ -82,7 +82,7 @@ func TestATicketAllowsOnlyItsUsersInboxAndEventsForAnHour(t *testing.T) {
 		n.want("without a ticket", n.visit("GET", "/api/v1/users/ann/inbox", "").Code, 401)
 		n.call("GET", "/users/ann/inbox?ticket="+ticket, "")
 		n.pass(time.Hour)
-		n.refuses(401, "expired", "GET", "/users/ann/inbox?ticket="+ticket, "")
+		n.rejects(401, "expired", "GET", "/users/ann/inbox?ticket="+ticket, "")
 	})
 }
 
@@ -94,9 +94,9 @@ func TestAStreamHasEachNewItemAndResumes(t *testing.T) {
 
 		ticket := n.call("POST", "/users/ann/inbox/ticket", "{}")["ticket"].(string)
 		follow := func(lastID string) (bodies, ids *recorded[string], ended *atomic.Bool) {
-			q, _ := http.NewRequestWithContext(n.t.Context(), http.MethodGet, "http://public/api/v1/users/ann/inbox/stream?ticket="+ticket, nil)
-			q.Header.Set("Last-Event-ID", lastID)
-			r, err := (&http.Transport{DialContext: n.dial, DisableKeepAlives: true}).RoundTrip(q) //nolint:bodyclose // the goroutine closes it
+			req, _ := http.NewRequestWithContext(n.t.Context(), http.MethodGet, "http://public/api/v1/users/ann/inbox/stream?ticket="+ticket, nil)
+			req.Header.Set("Last-Event-ID", lastID)
+			r, err := (&http.Transport{DialContext: n.dial, DisableKeepAlives: true}).RoundTrip(req) //nolint:bodyclose // the goroutine closes it
 			if err != nil {
 				n.t.Fatal(err)
 			}
@@ -146,7 +146,7 @@ func TestAnEventSourceIsNotTurnedAwayForGoodDuringAnOutage(t *testing.T) {
 		link := "/api/v1/users/ann/inbox/stream?ticket=" + n.call("POST", "/users/ann/inbox/ticket", "{}")["ticket"].(string)
 		n.Of("ann").Unreadable.Store(true)
 		w := n.visit("GET", link, "", "Accept", "text/event-stream")
-		n.want("the answer to an EventSource", []any{w.Code, strings.TrimSpace(w.Body.String())}, "[200 retry: 2000]")
+		n.want("the response to an EventSource", []any{w.Code, strings.TrimSpace(w.Body.String())}, "[200 retry: 2000]")
 		n.want("the status for other callers", n.visit("GET", link, "").Code, http.StatusServiceUnavailable)
 	})
 }

@@ -43,7 +43,7 @@ func parseJobID(text string) ([]byte, error) {
 
 var errNoJob = fsm.Errorf(fsm.NotFound, "no such job: jobs are kept for 30 days")
 
-// readJob returns a job with its totals, if the caller has a role for its template.
+// readJob returns a job with its totals, if the client has the given role for the job's template.
 func (s *service) readJob(ctx context.Context, role access.Role, jobID string) (*state.JobState, error) {
 	id, err := parseJobID(jobID)
 	if err != nil {
@@ -56,7 +56,7 @@ func (s *service) readJob(ctx context.Context, role access.Role, jobID string) (
 		return nil, err
 	}
 
-	// The denial would name the template.
+	// Report "not found", because a permission error would reveal the template's name.
 	if found.Job == nil || !tenant.From(ctx, serve.Read, Area).Has(found.Job.Plan.Template) {
 		return nil, errNoJob
 	}
@@ -64,17 +64,17 @@ func (s *service) readJob(ctx context.Context, role access.Role, jobID string) (
 		return found, err
 	}
 
-	// The job is read first. If it has ended, the totals include all its notifications.
-	return found, serve.EachShard(ctx, s.node, shards.Call(machine.OpJobTotals, ref), func(_ uint32, answer []byte) error {
+	// The job was read before the totals, so if it has ended, the totals include all its notifications.
+	return found, serve.EachShard(ctx, s.node, shards.Call(machine.OpJobTotals, ref), func(_ uint32, body []byte) error {
 		var part state.Totals
-		err := part.UnmarshalVT(answer)
+		err := part.UnmarshalVT(body)
 		machine.Merge(found.Totals, &part)
 		return err
 	})
 }
 
-func (s *service) status(ctx context.Context, q *pb.NotificationJobRequest) (*pb.JobStatus, error) {
-	found, err := s.readJob(ctx, serve.Read, q.JobId)
+func (s *service) status(ctx context.Context, req *pb.NotificationJobRequest) (*pb.JobStatus, error) {
+	found, err := s.readJob(ctx, serve.Read, req.JobId)
 	if err != nil {
 		return nil, err
 	}
@@ -83,7 +83,7 @@ func (s *service) status(ctx context.Context, q *pb.NotificationJobRequest) (*pb
 
 // showJob returns the status of a job. totals may be nil.
 func showJob(j *state.Job, totals *state.Totals) *pb.JobStatus {
-	r := &pb.JobStatus{
+	resp := &pb.JobStatus{
 		JobId: hex.EncodeToString(j.Id), TemplateId: j.Plan.Template, CreatedAt: timestamp(j.CreatedAt), Cron: j.Cron, NextRunAt: timestamp(j.Due),
 		TotalRecipients: count(totals.GetRecipients()), Status: statusProcessing,
 	}
@@ -91,69 +91,69 @@ func showJob(j *state.Job, totals *state.Totals) *pb.JobStatus {
 	var pending, ended uint32
 	for _, name := range j.Plan.Channels {
 		c := showCounts(totals.GetCounts(), name)
-		r.Deliveries = append(r.Deliveries, c)
+		resp.Deliveries = append(resp.Deliveries, c)
 		pending += c.Pending
 		ended += c.Sent + c.Failed + c.Skipped + c.Unknown
 	}
 
 	switch now := time.Now().UnixMilli(); {
 	case j.Cancelled:
-		r.Status = statusCancelled
+		resp.Status = statusCancelled
 	case j.Due == 0 && pending == 0:
-		r.Status = statusCompleted
+		resp.Status = statusCompleted
 	case j.Due > now && pending == 0, j.EstimatedStart > now && ended == 0:
-		r.Status = statusPending
+		resp.Status = statusPending
 	}
-	return r
+	return resp
 }
 
-// count converts a sum of totals. It can be negative for a moment while the parts of two shards expire.
+// count clamps a sum of totals to a uint32. The sum can briefly be negative while the partial counts of two shards expire.
 func count(sum int64) uint32 { return uint32(min(max(sum, 0), math.MaxUint32)) }
 
 // showCounts adds up the counts of a channel.
 func showCounts(all []*state.Tally, channel string) *pb.ChannelCounts {
-	r := &pb.ChannelCounts{Channel: channel}
+	resp := &pb.ChannelCounts{Channel: channel}
 	for _, c := range all {
 		if c.Channel != channel {
 			continue
 		}
 
-		r.Pending += count(c.Pending)
-		r.Sent += count(c.Sent)
-		r.Failed += count(c.Failed)
-		r.Skipped += count(c.Skipped)
-		r.Unknown += count(c.Unknown)
-		r.Delivered += count(c.Delivered)
-		r.Read += count(c.Read)
-		r.Clicked += count(c.Clicked)
+		resp.Pending += count(c.Pending)
+		resp.Sent += count(c.Sent)
+		resp.Failed += count(c.Failed)
+		resp.Skipped += count(c.Skipped)
+		resp.Unknown += count(c.Unknown)
+		resp.Delivered += count(c.Delivered)
+		resp.Read += count(c.Read)
+		resp.Clicked += count(c.Clicked)
 	}
 
-	return r
+	return resp
 }
 
-func (s *service) cancel(ctx context.Context, q *pb.NotificationJobRequest) (*pb.JobStatus, error) {
-	found, err := s.readJob(ctx, serve.Write, q.JobId)
+func (s *service) cancel(ctx context.Context, req *pb.NotificationJobRequest) (*pb.JobStatus, error) {
+	found, err := s.readJob(ctx, serve.Write, req.JobId)
 	if err != nil {
 		return nil, err
 	}
 	if !s.mayCancel(ctx, found.Job) {
-		return nil, serve.Errorf(serve.PermissionDenied, "this job may have users of others: cancel it as its sender, or as an admin of its template")
+		return nil, serve.Errorf(serve.PermissionDenied, "this job may include other tenants' users: cancel it as its sender, or as an admin of its template")
 	}
 
-	if r := showJob(found.Job, found.Totals); r.Status == statusCompleted {
+	if resp := showJob(found.Job, found.Totals); resp.Status == statusCompleted {
 		serve.Warnf(ctx, "the job had already completed, so there was nothing to cancel")
-		return r, nil
+		return resp, nil
 	}
 
 	if err := s.cancelJob(ctx, found.Job); err != nil {
 		return nil, err
 	}
-	return s.status(ctx, q)
+	return s.status(ctx, req)
 }
 
-// cancelJob ends a job and its waiting deliveries. It is safe to repeat.
+// cancelJob ends a job and its waiting deliveries. It is idempotent.
 func (s *service) cancelJob(ctx context.Context, j *state.Job) error {
-	// The markers come first, so that a job never looks cancelled while a shard still sends.
+	// Write the tombstones first, so that a job is never reported as cancelled while a shard is still sending.
 	ref := &state.JobRef{Job: j.Id}
 	if j.User == "" {
 		err := serve.AllShards(ctx, s.node, func(ctx context.Context, shard uint32) error {
@@ -161,7 +161,7 @@ func (s *service) cancelJob(ctx context.Context, j *state.Job) error {
 			return err
 		})
 		if err != nil {
-			return fmt.Errorf("the job may be cancelled in part; cancel it again: %w", err)
+			return fmt.Errorf("the job may be only partly cancelled; cancel it again: %w", err)
 		}
 	}
 
@@ -169,7 +169,8 @@ func (s *service) cancelJob(ctx context.Context, j *state.Job) error {
 	return err
 }
 
-// mayCancel reports whether a caller who may send a job's template may also cancel the job. Tenants can share a template.
+// mayCancel reports whether a client with write access to a job's template may also cancel the job. Write access alone is not
+// enough, because tenants can share a template.
 func (s *service) mayCancel(ctx context.Context, j *state.Job) bool {
 	users := tenant.From(ctx, serve.Write, Area)
 	switch {
@@ -181,26 +182,26 @@ func (s *service) mayCancel(ctx context.Context, j *state.Job) bool {
 	return j.Author != "" && j.Author == serve.Author(ctx, s.node)
 }
 
-// openJobs returns the first open jobs after an id whose templates match, and the id at which to go on, if there may be more.
-func (s *service) openJobs(ctx context.Context, q *state.ListJobs) (jobs []*state.Job, last []byte, _ error) {
-	// Ids begin with their slot, so the shards are asked one after the other.
-	for slot := machine.JobSlot(q.After); ; {
+// openJobs returns a page of open jobs whose templates match. If there may be more, last is the cursor for the next page.
+func (s *service) openJobs(ctx context.Context, req *state.ListJobs) (jobs []*state.Job, last []byte, _ error) {
+	// Job ids begin with their slot, so querying the shards in slot order returns the jobs in id order.
+	for slot := machine.JobSlot(req.After); ; {
 		shard, err := serve.ShardAt(s.node, slot)
 		if err != nil {
 			return nil, nil, err
 		}
 
-		rest := &state.ListJobs{After: q.After, Owners: q.Owners, Limit: q.Limit - uint32(len(jobs))}
-		answer, covered, err := serve.QueryShard(ctx, s.node, shard, shards.Call(machine.OpJobs, rest))
+		rest := &state.ListJobs{After: req.After, Owners: req.Owners, Limit: req.Limit - uint32(len(jobs))}
+		body, covered, err := serve.QueryShard(ctx, s.node, shard, shards.Call(machine.OpJobs, rest))
 		if err != nil {
 			return nil, nil, err
 		}
-		if !covered.Has(slot) { // it has split, which the topology shows now
+		if !covered.Has(slot) { // the shard has split; retry with the updated topology
 			continue
 		}
 
 		var found state.Jobs
-		if err := found.UnmarshalVT(answer); err != nil {
+		if err := found.UnmarshalVT(body); err != nil {
 			return nil, nil, err
 		}
 
@@ -211,21 +212,21 @@ func (s *service) openJobs(ctx context.Context, q *state.ListJobs) (jobs []*stat
 	}
 }
 
-func (s *service) listOpenJobs(ctx context.Context, q *pb.ListOpenJobsRequest) (*pb.ListOpenJobsResponse, error) {
-	size, sizeErr := serve.PageSize(q.PageSize)
-	after, err := decodePageToken(q.PageToken)
+func (s *service) listOpenJobs(ctx context.Context, req *pb.ListOpenJobsRequest) (*pb.ListOpenJobsResponse, error) {
+	size, sizeErr := serve.PageSize(req.PageSize)
+	after, err := decodePageToken(req.PageToken)
 	if err := cmp.Or(sizeErr, err); err != nil {
 		return nil, err
 	}
 
 	jobs, last, err := s.openJobs(ctx, &state.ListJobs{After: after, Owners: tenant.From(ctx, serve.Read, Area).Patterns(), Limit: uint32(size)})
-	r := &pb.ListOpenJobsResponse{NextPageToken: base64.RawURLEncoding.EncodeToString(last)}
+	resp := &pb.ListOpenJobsResponse{NextPageToken: base64.RawURLEncoding.EncodeToString(last)}
 	for _, j := range jobs {
 		shown := showJob(j, nil)
 		shown.Deliveries = nil
-		r.Jobs = append(r.Jobs, shown)
+		resp.Jobs = append(resp.Jobs, shown)
 	}
-	return r, err
+	return resp, err
 }
 
 var receiptTypes = map[string]state.Receipt_Type{
@@ -233,27 +234,27 @@ var receiptTypes = map[string]state.Receipt_Type{
 	"acknowledged": state.Receipt_ACKNOWLEDGED, "bounced": state.Receipt_BOUNCED, "complained": state.Receipt_COMPLAINED,
 }
 
-func planEvent(q *pb.ReceiptRequest, who serve.Who) (serve.Step, error) {
+func planEvent(req *pb.ReceiptRequest, who serve.Who) (serve.Step, error) {
 	var c check.Fields
-	c.Add(checkName("user_id", q.UserId))
+	c.Add(checkName("user_id", req.UserId))
 
-	kind, known := receiptTypes[q.Type]
+	kind, known := receiptTypes[req.Type]
 	if !known {
-		c.Failf("type %.64q: use delivered, read, clicked, acknowledged, bounced or complained", q.Type)
+		c.Failf("type %.64q: use delivered, read, clicked, acknowledged, bounced or complained", req.Type)
 	}
-	if q.Channel != "" || kind != state.Receipt_ACKNOWLEDGED {
-		c.Add(checkChannel("channel", q.Channel))
+	if req.Channel != "" || kind != state.Receipt_ACKNOWLEDGED {
+		c.Add(checkChannel("channel", req.Channel))
 	}
 
 	suppresses := kind == state.Receipt_BOUNCED || kind == state.Receipt_COMPLAINED
-	if suppresses && tickets.IsHolder(who.Principal) { // it would also stop mandatory messages, such as warnings of a break-in
-		return serve.Step{}, serve.Errorf(serve.PermissionDenied, "a ticket cannot report %s: report it from your service", q.Type)
+	if suppresses && tickets.IsHolder(who.Principal) { // suppression also blocks mandatory messages, such as security alerts
+		return serve.Step{}, serve.Errorf(serve.PermissionDenied, "a ticket cannot report %s: report it from your service", req.Type)
 	}
-	if suppresses && q.Channel != pb.Email && q.Channel != pb.SMS && q.Channel != pb.Voice {
-		c.Failf("%.64s suppresses an address, so it is only for email, sms and voice: use a preference or delete the device", q.Type)
+	if suppresses && req.Channel != pb.Email && req.Channel != pb.SMS && req.Channel != pb.Voice {
+		c.Failf("%.64s suppresses an address, so it is only for email, sms and voice: use a preference or delete the device", req.Type)
 	}
 
-	id, err := parseJobID(q.JobId)
+	id, err := parseJobID(req.JobId)
 	c.Add(err)
-	return shards.Step(machine.OpReceipt, &state.Receipt{User: q.UserId, Id: id, Channel: q.Channel, Type: kind}, accepted[*state.Empty]), c.Err
+	return shards.Step(machine.OpReceipt, &state.Receipt{User: req.UserId, Id: id, Channel: req.Channel, Type: kind}, accepted[*state.Empty]), c.Err
 }

@@ -18,7 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/tickets"
 )
 
-// unsubscribePage asks before it acts, because virus scanners open the links in mails.
+// unsubscribePage asks for confirmation, because virus scanners follow the links in mails.
 var unsubscribePage = template.Must(template.New("").Parse(`<!doctype html>
 <html lang="en">
 <meta charset="utf-8">
@@ -51,7 +51,7 @@ func (s *service) showUnsubscribe(w http.ResponseWriter, r *http.Request) error 
 	return writeUnsubscribePage(w, o, false)
 }
 
-// unsubscribe serves the form of the page, and the one-click requests of RFC 8058.
+// unsubscribe handles both the confirmation form and RFC 8058 one-click requests.
 func (s *service) unsubscribe(w http.ResponseWriter, r *http.Request) error {
 	o, err := s.tickets.OptOutOf(r)
 	if err != nil {
@@ -66,7 +66,7 @@ func (s *service) unsubscribe(w http.ResponseWriter, r *http.Request) error {
 	return writeUnsubscribePage(w, o, true)
 }
 
-// clickTimeout is how long a visitor waits for a click to be counted.
+// clickTimeout limits how long the redirect is delayed while the click is recorded.
 const clickTimeout = time.Second
 
 func (s *service) click(w http.ResponseWriter, r *http.Request) error {
@@ -80,7 +80,7 @@ func (s *service) click(w http.ResponseWriter, r *http.Request) error {
 		defer cancel()
 		receipt := &state.Receipt{User: d.User, Id: d.Notification, Channel: d.Channel, Type: state.Receipt_CLICKED}
 
-		// The link must work during an outage, and when its notification is gone.
+		// Ignore errors: the link must work during an outage, and after its notification has been deleted.
 		_, _ = shards.Do[state.Empty](ctx, s.node, machine.OpReceipt, receipt)
 	}
 
@@ -89,7 +89,8 @@ func (s *service) click(w http.ResponseWriter, r *http.Request) error {
 	return nil
 }
 
-// twilioReceipts has the meanings of the statuses of messages and calls. Any other status means that Twilio has accepted it.
+// twilioReceipts maps Twilio's message and call statuses to receipt types. Any other status means that Twilio has accepted the
+// request.
 var twilioReceipts = map[string]state.Receipt_Type{
 	"delivered": state.Receipt_DELIVERED, "completed": state.Receipt_DELIVERED, "read": state.Receipt_READ,
 	"undelivered": state.Receipt_UNDELIVERED, "failed": state.Receipt_UNDELIVERED, "canceled": state.Receipt_UNDELIVERED,
@@ -125,7 +126,7 @@ func (s *service) callback(w http.ResponseWriter, r *http.Request) error {
 	}
 
 	_, err = shards.Do[state.Empty](r.Context(), s.node, machine.OpReceipt, receipt)
-	if kind := serve.KindOf(err); err != nil && kind != serve.NotFound && kind != serve.Conflict { // a repetition would not help those
+	if kind := serve.KindOf(err); err != nil && kind != serve.NotFound && kind != serve.Conflict { // a retry would not fix these errors
 		return err
 	}
 

@@ -15,15 +15,15 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
 )
 
-func planLog(q *pb.RecipientPageRequest, _ serve.Who) (serve.Step, error) {
-	size, sizeErr := serve.PageSize(q.PageSize)
-	from, tokenErr := decodePageToken(q.PageToken)
-	step := shards.Step(machine.OpLog, &state.ReadLog{User: q.UserId, From: from, Limit: uint32(size)}, showLog)
-	return step, cmp.Or(checkName("user_id", q.UserId), sizeErr, tokenErr)
+func planLog(req *pb.RecipientPageRequest, _ serve.Who) (serve.Step, error) {
+	size, sizeErr := serve.PageSize(req.PageSize)
+	from, tokenErr := decodePageToken(req.PageToken)
+	step := shards.Step(machine.OpLog, &state.ReadLog{User: req.UserId, From: from, Limit: uint32(size)}, showLog)
+	return step, cmp.Or(checkName("user_id", req.UserId), sizeErr, tokenErr)
 }
 
 func showLog(log *state.Log) proto.Message {
-	r := &pb.NotificationLog{NextPageToken: base64.RawURLEncoding.EncodeToString(log.Next)}
+	resp := &pb.NotificationLog{NextPageToken: base64.RawURLEncoding.EncodeToString(log.Next)}
 	for _, n := range log.Notifications {
 		shown := &pb.LoggedNotification{
 			JobId: hex.EncodeToString(machine.JobOf(n.Id)), TemplateId: n.Plan.Template, Variant: n.Variant.GetName(), Priority: n.Plan.Priority,
@@ -33,26 +33,26 @@ func showLog(log *state.Log) proto.Message {
 		for _, d := range n.Deliveries {
 			shown.Deliveries = append(shown.Deliveries, showDelivery(d))
 		}
-		r.Notifications = append(r.Notifications, shown)
+		resp.Notifications = append(resp.Notifications, shown)
 	}
-	return r
+	return resp
 }
 
 func showDelivery(d *state.Delivery) *pb.LoggedDelivery {
-	r := &pb.LoggedDelivery{
+	resp := &pb.LoggedDelivery{
 		Channel: d.Channel, State: strings.ToLower(d.State.String()), Reason: d.Reason, Detail: d.Detail, Provider: d.Provider,
 		Attempts: d.Attempts, UpdatedAt: timestamp(d.UpdatedAt),
 	}
 
 	switch {
 	case d.State == state.State_STANDBY:
-		r.State = "pending"
-		r.Reason = machine.ReasonEarlierChannel
+		resp.State = "pending"
+		resp.Reason = machine.ReasonEarlierChannel
 	case d.State == state.State_WAITING:
-		r.State, r.DueAt = "pending", timestamp(d.Due)
+		resp.State, resp.DueAt = "pending", timestamp(d.Due)
 	case d.Engagement != state.Engagement_NONE:
-		r.State = strings.ToLower(d.Engagement.String())
+		resp.State = strings.ToLower(d.Engagement.String())
 	}
 
-	return r
+	return resp
 }

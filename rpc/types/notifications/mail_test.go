@@ -30,7 +30,7 @@ func TestAMailArrivesAndHasAStatus(t *testing.T) {
 	})
 }
 
-func TestAMailWithoutAnAnswerIsRepeatedWithItsID(t *testing.T) {
+func TestAMailWithoutAResponseIsRepeatedWithItsID(t *testing.T) {
 	withMail(t, func(n *node, relay *mailServer) {
 		second := n.smtp("b")
 		relay.onData.add(net.Conn.Close)
@@ -46,7 +46,7 @@ func TestAMailWithoutAnAnswerIsRepeatedWithItsID(t *testing.T) {
 	})
 }
 
-func TestAMailThatNeverGetsAnAnswerEndsAsUnknown(t *testing.T) {
+func TestAMailThatNeverGetsAResponseEndsAsUnknown(t *testing.T) {
 	withMail(t, func(n *node, relay *mailServer) {
 		for range 20 {
 			relay.onData.add(net.Conn.Close)
@@ -59,7 +59,7 @@ func TestAMailThatNeverGetsAnAnswerEndsAsUnknown(t *testing.T) {
 	})
 }
 
-func TestADisconnectAfterTheAnswerRepeatsNothing(t *testing.T) {
+func TestADisconnectAfterTheResponseRepeatsNothing(t *testing.T) {
 	withMail(t, func(n *node, relay *mailServer) {
 		relay.closesAfterEachMail.Store(true)
 		n.send("mail", "ann", "1")
@@ -117,7 +117,7 @@ func TestVariablesAreEscapedOnlyInHTMLAndCannotAddHeaders(t *testing.T) {
 			n.want("the subject", partsOf(relay.mails.take())[0], title)
 		}
 
-		n.refuses(400, "line break", "POST", "/notifications/send", `{"template_id": "mail", "user_ids": ["ann"], "variables": {"text": "a\r\nBcc: x@y"}}`)
+		n.rejects(400, "line break", "POST", "/notifications/send", `{"template_id": "mail", "user_ids": ["ann"], "variables": {"text": "a\r\nBcc: x@y"}}`)
 	})
 }
 
@@ -128,13 +128,13 @@ func TestRepliesOfARelayHaveTheirMeanings(t *testing.T) {
 		state, address string
 		bySecond       int
 	}{
-		"no such user":   {nil, smtpError(550, smtp.EnhancedCode{5, 1, 1}, "unknown"), "email failed gone", "", 0},
-		"null MX":        {nil, smtpError(556, smtp.EnhancedCode{5, 1, 10}, "no mail"), "email failed gone", "", 0},
-		"mailbox full":   {nil, smtpError(552, smtp.EnhancedCode{5, 2, 2}, "full"), "email failed refused", kept, 0},
-		"greylisted":     {nil, smtpError(450, smtp.EnhancedCode{4, 2, 0}, "later"), "email sent", kept, 1},
-		"unknown sender": {nil, smtpError(550, smtp.EnhancedCode{5, 1, 1}, "Sender address rejected"), "email sent", kept, 1},
-		"no relaying":    {nil, smtpError(554, smtp.EnhancedCode{5, 7, 1}, "Relay access denied"), "email sent", kept, 1},
-		"sender refused": {smtpError(553, smtp.EnhancedCode{5, 1, 8}, "not yours"), nil, "email sent", kept, 1},
+		"no such user":    {nil, smtpError(550, smtp.EnhancedCode{5, 1, 1}, "unknown"), "email failed gone", "", 0},
+		"null MX":         {nil, smtpError(556, smtp.EnhancedCode{5, 1, 10}, "no mail"), "email failed gone", "", 0},
+		"mailbox full":    {nil, smtpError(552, smtp.EnhancedCode{5, 2, 2}, "full"), "email failed refused", kept, 0},
+		"greylisted":      {nil, smtpError(450, smtp.EnhancedCode{4, 2, 0}, "later"), "email sent", kept, 1},
+		"unknown sender":  {nil, smtpError(550, smtp.EnhancedCode{5, 1, 1}, "Sender address rejected"), "email sent", kept, 1},
+		"no relaying":     {nil, smtpError(554, smtp.EnhancedCode{5, 7, 1}, "Relay access denied"), "email sent", kept, 1},
+		"sender rejected": {smtpError(553, smtp.EnhancedCode{5, 1, 8}, "not yours"), nil, "email sent", kept, 1},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withMail(t, func(n *node, relay *mailServer) {
@@ -165,7 +165,7 @@ func TestAHangingRelayHoldsUpOnlyTheMailsThatItHas(t *testing.T) {
 		n.pass(10 * time.Second)
 		n.want("mails by each relay", []int{len(relay.mails.all()), len(second.mails.all())}, "[20 30]")
 		n.pass(9 * time.Minute)
-		n.want("mails by the second relay while the first may still answer", len(second.mails.all()), 30)
+		n.want("mails by the second relay while the first may still respond", len(second.mails.all()), 30)
 		n.pass(2 * time.Minute)
 		n.want("mails by the second relay in the end", len(second.mails.all()), 50)
 	})
@@ -195,7 +195,7 @@ func TestNotificationsWithinADigestBecomeOneMail(t *testing.T) {
 		n.send("likes", "ann", "b")
 
 		_, again := n.REST("POST", "/api/v1/notifications/send", repeated, "Idempotency-Key", "like-1")
-		n.want("the answer to a repetition", again, first)
+		n.want("the response to a repetition", again, first)
 		n.pass(59 * time.Second)
 		n.want("mails before the digest closes", len(relay.mails.all()), 0)
 		n.pass(2 * time.Second)

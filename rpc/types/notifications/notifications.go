@@ -1,5 +1,5 @@
-// Package notifications is the service for notifications. It checks requests and turns them into commands. Package sender does
-// the sending.
+// Package notifications implements the notifications service. It validates requests and turns them into commands. Package sender
+// delivers the messages.
 package notifications
 
 import (
@@ -24,7 +24,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/walltime"
 )
 
-// Area is the area of the grants for notifications. They name user ids and template ids.
+// Area is the grant area for notifications. Its grants apply to user ids and template ids.
 const Area = tickets.Area
 
 // The patterns of the routes that are not generated from the service.
@@ -142,10 +142,10 @@ func (s *service) ops() []serve.Op {
 	}
 }
 
-// maxName is the length of the ids of users, templates and devices in bytes. maxLabel is for categories and variants.
+// maxName is the maximum length of user, template and device ids, in bytes. maxLabel is the limit for categories and variants.
 const maxName, maxLabel = 256, 64
 
-// checkName checks the id of a user or of a template. A ticket has a grant for the name, which must not be a pattern.
+// checkName validates a user or template id. It rejects "*" because a ticket uses the user id as its grant pattern.
 func checkName(what, name string) error {
 	if strings.Contains(name, "*") {
 		return serve.Invalidf("%s must not contain *", what)
@@ -173,9 +173,9 @@ func accepted[R any](R) proto.Message { return &pb.Accepted{} }
 
 // decodePageToken returns the position in a page_token.
 func decodePageToken(token string) ([]byte, error) {
-	const most = 64
+	const limit = 64
 	position, err := base64.RawURLEncoding.DecodeString(token)
-	if err != nil || len(position) > most {
+	if err != nil || len(position) > limit {
 		return nil, serve.ErrPageToken
 	}
 	return position, nil

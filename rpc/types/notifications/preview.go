@@ -16,17 +16,17 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
 )
 
-func previewNames(q *pb.NotificationPreviewRequest) []string {
-	return append([]string{q.TemplateId}, tenant.Given(q.UserId)...)
+func previewNames(req *pb.NotificationPreviewRequest) []string {
+	return append([]string{req.TemplateId}, tenant.Given(req.UserId)...)
 }
 
-// preview renders without tickets: a caller who may only read must not get links that change something.
-func (s *service) preview(ctx context.Context, q *pb.NotificationPreviewRequest) (*pb.NotificationPreview, error) {
+// preview renders without signed links, because a read-only client must not obtain links that can change state.
+func (s *service) preview(ctx context.Context, req *pb.NotificationPreviewRequest) (*pb.NotificationPreview, error) {
 	var c check.Fields
-	c.Add(checkName("template_id", q.TemplateId))
-	variables := encodeVariables(&c, q.Variables)
+	c.Add(checkName("template_id", req.TemplateId))
+	variables := encodeVariables(&c, req.Variables)
 
-	at := cmp.Or(c.Time("at", q.At), time.Now().UnixMilli())
+	at := cmp.Or(c.Time("at", req.At), time.Now().UnixMilli())
 	if at > serve.LastMoment-machine.Retention {
 		c.Failf("at is too far in the future")
 	}
@@ -34,17 +34,17 @@ func (s *service) preview(ctx context.Context, q *pb.NotificationPreviewRequest)
 		return nil, c.Err
 	}
 
-	template, err := s.templates.Current(ctx, q.TemplateId)
+	template, err := s.templates.Current(ctx, req.TemplateId)
 	user := &state.User{}
-	if err == nil && q.UserId != "" {
-		user, err = s.user(ctx, q.UserId)
+	if err == nil && req.UserId != "" {
+		user, err = s.user(ctx, req.UserId)
 	}
 	if err != nil {
 		return nil, err
 	}
 
 	plan := planOf(template.Source)
-	variant := machine.VariantOf(plan, q.UserId)
+	variant := machine.VariantOf(plan, req.UserId)
 	out, err := template.Render(ctx, render.Input{
 		Variant: variant.GetName(), Language: user.Profile.GetLanguage(), Variables: [][]byte{variables}, WithHTML: slices.Contains(plan.Channels, pb.Email),
 		Attribute: func(name string) (string, bool) { return machine.AttributeOf(user, name) },
@@ -53,7 +53,7 @@ func (s *service) preview(ctx context.Context, q *pb.NotificationPreviewRequest)
 		return nil, shards.RenderError(ctx, err)
 	}
 
-	r := &pb.NotificationPreview{Variant: variant.GetName(), Language: out.Language}
+	resp := &pb.NotificationPreview{Variant: variant.GetName(), Language: out.Language}
 	due := at + variant.GetDelay() + plan.Digest
 	for _, name := range plan.Channels {
 		d := &pb.PreviewDelivery{
@@ -70,8 +70,8 @@ func (s *service) preview(ctx context.Context, q *pb.NotificationPreviewRequest)
 		if plan.Priority == pb.Critical && d.Skipped == "" {
 			due += plan.Escalate
 		}
-		r.Deliveries = append(r.Deliveries, d)
+		resp.Deliveries = append(resp.Deliveries, d)
 	}
 
-	return r, nil
+	return resp, nil
 }

@@ -45,7 +45,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
 )
 
-// The servers in this file stand in for providers. They check every field of a request, and answer as a test tells them.
+// The servers in this file stand in for providers. They check every field of a request, and respond as the test configures.
 
 // request is a request that a server has received.
 type request struct {
@@ -54,12 +54,12 @@ type request struct {
 	at   time.Time
 }
 
-// reply is an answer of a server. The zero value is a success.
+// reply is a server's response. The zero value is a success.
 type reply struct {
 	status     int
 	body       string
 	retryAfter string
-	// hang leaves the request without an answer.
+	// hang leaves the request without a response.
 	hang bool
 }
 
@@ -78,16 +78,16 @@ func (n *node) serve(address string, inspect func(request)) *httpServer {
 		inspect(got)
 		s.requests.add(got)
 
-		answer := cmp.Or(s.replies.take(), *cmp.Or(s.always.Load(), &reply{}))
-		if answer.hang {
+		resp := cmp.Or(s.replies.take(), *cmp.Or(s.always.Load(), &reply{}))
+		if resp.hang {
 			<-r.Context().Done()
 			return
 		}
 
 		w.Header().Set("Content-Type", "application/json")
-		w.Header().Set("Retry-After", answer.retryAfter)
-		w.WriteHeader(cmp.Or(answer.status, http.StatusOK))
-		io.WriteString(w, answer.body)
+		w.Header().Set("Retry-After", resp.retryAfter)
+		w.WriteHeader(cmp.Or(resp.status, http.StatusOK))
+		io.WriteString(w, resp.body)
 	})}
 
 	server.Protocols.SetHTTP1(true)
@@ -149,7 +149,7 @@ func (n *node) twilio() *httpServer {
 	})
 }
 
-// callback reports a status for a request to Twilio, and returns the HTTP status of the answer.
+// callback reports a status for a request to Twilio, and returns the HTTP status of the response.
 func (n *node) callback(r request, token string, form url.Values) int {
 	link := r.form().Get("StatusCallback")
 	mac := hmac.New(sha1.New, []byte(token))

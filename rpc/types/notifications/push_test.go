@@ -150,7 +150,7 @@ func TestWebPushGoesOnlyToAllowedHostsAndOneEndpointPausesNoOther(t *testing.T) 
 		}
 
 		for _, endpoint := range []string{"http://169.254.169.254/", "https://localhost.evil.example/", "https://localhost@evil.example/", "file:///etc/passwd"} {
-			n.refuses(400, "hosts", "PUT", "/users/ann/devices/d", subscription(endpoint))
+			n.rejects(400, "hosts", "PUT", "/users/ann/devices/d", subscription(endpoint))
 		}
 
 		n.template("push", `"channels": ["push"]`)
@@ -199,11 +199,11 @@ func TestCallbacksCountOnceInAnyOrderAndNeedTheirSignature(t *testing.T) {
 	})
 }
 
-func TestATextMessageWithoutAnAnswerStaysUnknownUntilACallback(t *testing.T) {
-	for _, answer := range []reply{{hang: true}, {status: 500}} {
+func TestATextMessageWithoutAResponseStaysUnknownUntilACallback(t *testing.T) {
+	for _, resp := range []reply{{hang: true}, {status: 500}} {
 		withPhone(t, func(n *node, twilio *httpServer) {
 			n.template("sms", `"channels": ["sms"]`)
-			twilio.replies.add(answer)
+			twilio.replies.add(resp)
 			n.send("sms", "ann", "x")
 			n.pass(time.Hour)
 			n.wantStates("ann", "sms unknown no_answer")

@@ -34,43 +34,44 @@ func checkPhone(c *check.Fields, what, number string) {
 	}
 }
 
-func (s *service) planPutProfile(q *pb.Recipient, _ serve.Who) (serve.Step, error) {
+func (s *service) planPutProfile(req *pb.Recipient, _ serve.Who) (serve.Step, error) {
 	var c check.Fields
-	c.Add(checkName("user_id", q.UserId))
+	c.Add(checkName("user_id", req.UserId))
 
-	if c.Text("email", q.Email) != "" && c.Err == nil {
-		if _, err := channel.MailAddress(q.Email); err != nil {
+	if c.Text("email", req.Email) != "" && c.Err == nil {
+		if _, err := channel.MailAddress(req.Email); err != nil {
 			c.Failf("email is not valid: %v", err)
 		}
 	}
 
-	checkPhone(&c, "phone", q.Phone)
-	checkPhone(&c, "voice_phone", q.VoicePhone)
-	c.Add(s.checkZone("timezone", q.Timezone))
-	if _, err := language.Parse(c.Text("language", q.Language)); err != nil && q.Language != "" {
-		c.Failf("language %.64q is not a language tag such as de or pt-BR", q.Language)
+	checkPhone(&c, "phone", req.Phone)
+	checkPhone(&c, "voice_phone", req.VoicePhone)
+	c.Add(s.checkZone("timezone", req.Timezone))
+	if _, err := language.Parse(c.Text("language", req.Language)); err != nil && req.Language != "" {
+		c.Failf("language %.64q is not a language tag such as de or pt-BR", req.Language)
 	}
 
-	// Callers may send back the fields that the server sets. Anything else must not look as if it was stored.
-	checkChannels(&c, q.Suppressed)
-	c.AtMost("devices", len(q.Devices), machine.MaxDevices, "entries")
+	// Clients may echo back the output-only fields, which are ignored. Reject any other content in them, so that it does not
+	// appear to have been stored.
+	checkChannels(&c, req.Suppressed)
+	c.AtMost("devices", len(req.Devices), machine.MaxDevices, "entries")
 
-	if slices.ContainsFunc(q.Devices, func(d *pb.PushDevice) bool {
+	if slices.ContainsFunc(req.Devices, func(d *pb.PushDevice) bool {
 		return d.Token != "" || d.Subscription != nil || proto.Size(d) > 4*maxName
 	}) {
 		c.Failf("a profile cannot register devices: put each device by itself")
 	}
 
-	c.AtMost("attributes", len(q.Attributes), maxAttributes, "entries")
-	profile := &state.Contact{Email: q.Email, Phone: q.Phone, VoicePhone: q.VoicePhone, Timezone: q.Timezone, Language: q.Language}
-	for _, name := range slices.Sorted(maps.Keys(q.Attributes)) {
+	c.AtMost("attributes", len(req.Attributes), maxAttributes, "entries")
+	profile := &state.Contact{Email: req.Email, Phone: req.Phone, VoicePhone: req.VoicePhone, Timezone: req.Timezone, Language: req.Language}
+	for _, name := range slices.Sorted(maps.Keys(req.Attributes)) {
 		c.Add(check.Name("the name of an attribute", name, maxLabel))
-		c.Add(serve.CheckLongText("the value of an attribute", q.Attributes[name], maxAttributeValue))
-		profile.Attributes = append(profile.Attributes, &state.Attribute{Name: name, Value: q.Attributes[name]})
+		c.Add(serve.CheckLongText("the value of an attribute", req.Attributes[name], maxAttributeValue))
+		profile.Attributes = append(profile.Attributes, &state.Attribute{Name: name, Value: req.Attributes[name]})
 	}
 
 	show := func(u *state.User) proto.Message { return showProfile(u) }
-	return shards.Step(machine.OpPutProfile, &state.PutProfile{User: q.UserId, Profile: profile}, show), c.Err
+	return shards.Step(machine.OpPutProfile, &state.PutProfile{User: req.UserId, Profile: profile}, show), c.Err
 }
 
 func (s *service) checkZone(what, name string) error {
@@ -85,21 +86,21 @@ func (s *service) checkZone(what, name string) error {
 
 func showProfile(u *state.User) *pb.Recipient {
 	p := u.Profile
-	r := &pb.Recipient{
+	resp := &pb.Recipient{
 		UserId: u.Id, Email: p.GetEmail(), Phone: p.GetPhone(), VoicePhone: p.GetVoicePhone(), Timezone: p.GetTimezone(), Language: p.GetLanguage(),
 		Attributes: make(map[string]string), Suppressed: u.Suppressed,
 	}
 
 	for _, a := range p.GetAttributes() {
-		r.Attributes[a.Name] = a.Value
+		resp.Attributes[a.Name] = a.Value
 	}
 
 	for _, d := range u.Devices {
 		if d.Active {
-			r.Devices = append(r.Devices, &pb.PushDevice{UserId: u.Id, DeviceId: d.Id, Platform: d.Platform, Provider: d.Provider})
+			resp.Devices = append(resp.Devices, &pb.PushDevice{UserId: u.Id, DeviceId: d.Id, Platform: d.Platform, Provider: d.Provider})
 		}
 	}
-	return r
+	return resp
 }
 
 func (s *service) user(ctx context.Context, id string) (*state.User, error) {
@@ -109,8 +110,8 @@ func (s *service) user(ctx context.Context, id string) (*state.User, error) {
 	return shards.Do[state.User](ctx, s.node, machine.OpUser, &state.UserRef{User: id})
 }
 
-func (s *service) getProfile(ctx context.Context, q *pb.RecipientRequest) (*pb.Recipient, error) {
-	u, err := s.user(ctx, q.UserId)
+func (s *service) getProfile(ctx context.Context, req *pb.RecipientRequest) (*pb.Recipient, error) {
+	u, err := s.user(ctx, req.UserId)
 	if err != nil {
 		return nil, err
 	}
@@ -120,17 +121,17 @@ func (s *service) getProfile(ctx context.Context, q *pb.RecipientRequest) (*pb.R
 	return showProfile(u), nil
 }
 
-func (s *service) erase(ctx context.Context, q *pb.RecipientRequest) (*pb.Accepted, error) {
-	if err := checkName("user_id", q.UserId); err != nil {
+func (s *service) erase(ctx context.Context, req *pb.RecipientRequest) (*pb.Accepted, error) {
+	if err := checkName("user_id", req.UserId); err != nil {
 		return nil, err
 	}
 
-	request, err := shards.Begin(ctx, s.node, q)
+	request, err := shards.Begin(ctx, s.node, req)
 	if err != nil {
 		return nil, err
 	}
 
-	ref := &state.UserRef{User: q.UserId}
+	ref := &state.UserRef{User: req.UserId}
 	erased, err := shards.Next[state.Dropped](ctx, request, machine.OpErase, ref)
 	for err == nil {
 		if err = shards.Release(ctx, s.node, erased.Devices); err != nil || !erased.More {
@@ -143,17 +144,17 @@ func (s *service) erase(ctx context.Context, q *pb.RecipientRequest) (*pb.Accept
 
 const maxCap = 1000
 
-func planPutPreferences(q *pb.PutPreferencesRequest, _ serve.Who) (serve.Step, error) {
+func planPutPreferences(req *pb.PutPreferencesRequest, _ serve.Who) (serve.Step, error) {
 	var c check.Fields
-	c.Add(checkName("user_id", q.UserId))
-	c.AtMost("preferences", len(q.Preferences), machine.MaxPreferences, "entries")
-	if len(q.Preferences) == 0 {
+	c.Add(checkName("user_id", req.UserId))
+	c.AtMost("preferences", len(req.Preferences), machine.MaxPreferences, "entries")
+	if len(req.Preferences) == 0 {
 		c.Failf("preferences is empty, which would change nothing: to remove a preference, send only its category and channel")
 	}
 
-	command := &state.PutPreferences{User: q.UserId}
-	for i := 0; i < len(q.Preferences) && c.Err == nil; i++ {
-		p := checkPreference(&c, fmt.Sprintf("preferences[%d]", i), q.Preferences[i])
+	command := &state.PutPreferences{User: req.UserId}
+	for i := 0; i < len(req.Preferences) && c.Err == nil; i++ {
+		p := checkPreference(&c, fmt.Sprintf("preferences[%d]", i), req.Preferences[i])
 		if slices.ContainsFunc(command.Preferences, func(other *pb.Preference) bool { return other.Category == p.Category && other.Channel == p.Channel }) {
 			c.Failf("preferences[%d] has the category and channel of an earlier one", i)
 		}
@@ -162,13 +163,13 @@ func planPutPreferences(q *pb.PutPreferencesRequest, _ serve.Who) (serve.Step, e
 	return shards.Step(machine.OpPutPreferences, command, showPreferences), c.Err
 }
 
-// checkPreference returns a preference as it is stored.
-func checkPreference(c *check.Fields, place string, given *pb.Preference) *pb.Preference {
+// checkPreference validates a preference and returns it in its stored form.
+func checkPreference(c *check.Fields, path string, given *pb.Preference) *pb.Preference {
 	if given.Category != pb.Any {
-		c.Add(checkLabel(place+".category", given.Category))
+		c.Add(checkLabel(path+".category", given.Category))
 	}
 	if given.Channel != pb.Any {
-		c.Add(checkChannel(place+".channel", given.Channel))
+		c.Add(checkChannel(path+".channel", given.Channel))
 	}
 
 	from := given.Settings.GetQuietHoursStart()
@@ -177,21 +178,21 @@ func checkPreference(c *check.Fields, place string, given *pb.Preference) *pb.Pr
 		_, fromErr := walltime.ParseClock(from)
 		_, untilErr := walltime.ParseClock(until)
 		if fromErr != nil || untilErr != nil {
-			c.Failf(`%s needs quiet_hours_start and quiet_hours_end as times such as "22:00"`, place)
+			c.Failf(`%s needs quiet_hours_start and quiet_hours_end as times such as "22:00"`, path)
 		}
 	}
 
-	most := given.Settings.GetFrequencyCap()
-	c.Between(place+".settings.frequency_cap", float64(most), 0, maxCap)
+	limit := given.Settings.GetFrequencyCap()
+	c.Between(path+".settings.frequency_cap", float64(limit), 0, maxCap)
 	p := &pb.Preference{Category: given.Category, Channel: given.Channel, Enabled: given.Enabled}
-	if from != "" || most != 0 {
-		p.Settings = &pb.PreferenceSettings{QuietHoursStart: from, QuietHoursEnd: until, FrequencyCap: most}
+	if from != "" || limit != 0 {
+		p.Settings = &pb.PreferenceSettings{QuietHoursStart: from, QuietHoursEnd: until, FrequencyCap: limit}
 	}
 	return p
 }
 
-func planGetPreferences(q *pb.RecipientRequest, _ serve.Who) (serve.Step, error) {
-	return shards.Step(machine.OpUser, &state.UserRef{User: q.UserId}, showPreferences), checkName("user_id", q.UserId)
+func planGetPreferences(req *pb.RecipientRequest, _ serve.Who) (serve.Step, error) {
+	return shards.Step(machine.OpUser, &state.UserRef{User: req.UserId}, showPreferences), checkName("user_id", req.UserId)
 }
 
 func showPreferences(u *state.User) proto.Message {
@@ -199,17 +200,17 @@ func showPreferences(u *state.User) proto.Message {
 		return cmp.Or(strings.Compare(a.Category, b.Category), strings.Compare(a.Channel, b.Channel))
 	})
 
-	r := &pb.Preferences{}
+	resp := &pb.Preferences{}
 	var group *pb.CategoryPreferences
 	for _, p := range u.Preferences {
 		if group.GetCategory() != p.Category {
 			group = &pb.CategoryPreferences{Category: p.Category}
-			r.Preferences = append(r.Preferences, group)
+			resp.Preferences = append(resp.Preferences, group)
 		}
 		group.Channels = append(group.Channels, &pb.ChannelPreference{
 			Channel: p.Channel, Enabled: machine.Enabled(u, p.Category, p.Channel), Settings: cmp.Or(p.Settings, &pb.PreferenceSettings{}),
 		})
 	}
 
-	return r
+	return resp
 }

@@ -33,16 +33,16 @@ import (
 
 const (
 	maxVariables = 32 << 10 // bytes of JSON
-	// maxLifetime is the longest expires_in, in seconds. It leaves time for receipts before a notification is deleted.
+	// maxLifetime is the maximum expires_in, in seconds. It leaves time for delivery receipts before a notification is deleted.
 	maxLifetime = 21 * 24 * 3600
-	// maxAhead is how far a job can be scheduled.
+	// maxAhead is how far in the future a job can be scheduled.
 	maxAhead = 5 * 365 * 24 * time.Hour
-	// latestZone is how far the clocks of a zone can be behind UTC.
+	// latestZone is the furthest that a time zone can be behind UTC.
 	latestZone = 12 * time.Hour
 )
 
-// order is what SendRequest and BulkRequest have in common.
-type order interface {
+// jobRequest is what SendRequest and BulkRequest have in common.
+type jobRequest interface {
 	proto.Message
 	GetTemplateId() string
 	GetVariables() *structpb.Struct
@@ -55,11 +55,13 @@ type order interface {
 	GetExpiresIn() float64
 }
 
-func sendNames(q *pb.SendRequest) []string { return namesOf(q.TemplateId, q.UserIds) }
+func sendNames(req *pb.SendRequest) []string { return namesOf(req.TemplateId, req.UserIds) }
 
-func bulkNames(q *pb.BulkRequest) []string { return namesOf(q.TemplateId, q.UserSegment.GetUserList()) }
+func bulkNames(req *pb.BulkRequest) []string {
+	return namesOf(req.TemplateId, req.UserSegment.GetUserList())
+}
 
-// namesOf leaves out the user ids that will be rejected.
+// namesOf returns the names to authorize: the template and the valid user ids. Invalid ids are skipped later.
 func namesOf(template string, users []string) []string {
 	names := []string{template}
 	for _, id := range users {
@@ -70,45 +72,45 @@ func namesOf(template string, users []string) []string {
 	return names
 }
 
-func (s *service) send(ctx context.Context, q *pb.SendRequest) (*pb.SendResponse, error) {
-	a, err := listedAudience("user_ids", q.UserIds)
+func (s *service) send(ctx context.Context, req *pb.SendRequest) (*pb.SendResponse, error) {
+	a, err := listedAudience("user_ids", req.UserIds)
 	if err != nil {
 		return nil, err
 	}
 
-	j, err := s.createJob(ctx, q, a)
+	j, err := s.createJob(ctx, req, a)
 	if err != nil {
 		return nil, err
 	}
 	return &pb.SendResponse{JobId: hex.EncodeToString(j.Id), Status: statusPending, EstimatedDelivery: timestamp(j.EstimatedStart), Rejected: a.rejected}, nil
 }
 
-func (s *service) bulk(ctx context.Context, q *pb.BulkRequest) (*pb.BulkResponse, error) {
-	a, err := segmentAudience(ctx, q.UserSegment)
+func (s *service) bulk(ctx context.Context, req *pb.BulkRequest) (*pb.BulkResponse, error) {
+	a, err := segmentAudience(ctx, req.UserSegment)
 	if err != nil {
 		return nil, err
 	}
 
-	j, err := s.createJob(ctx, q, a)
+	j, err := s.createJob(ctx, req, a)
 	if err != nil {
 		return nil, err
 	}
 	return &pb.BulkResponse{JobId: hex.EncodeToString(j.Id), Status: statusPending, EstimatedUsers: j.EstimatedUsers, Rejected: a.rejected}, nil
 }
 
-// createJob stores a job, or returns the one that an earlier attempt of the request has stored.
-func (s *service) createJob(ctx context.Context, q order, a *audience) (*state.Job, error) {
-	j := &state.Job{Cron: q.GetCron(), Author: serve.Author(ctx, s.node)}
+// createJob stores a new job. For a retried request, it returns the job that the earlier attempt stored.
+func (s *service) createJob(ctx context.Context, req jobRequest, a *audience) (*state.Job, error) {
+	j := &state.Job{Cron: req.GetCron(), Author: serve.Author(ctx, s.node)}
 	if len(a.users) == 1 && j.Cron == "" {
 		j.User = a.users[0]
 	}
 
-	request, err := s.identify(ctx, q, j)
+	request, err := s.identify(ctx, req, j)
 	if err != nil {
 		return nil, err
 	}
 
-	if err := s.planJob(ctx, q, j); err != nil {
+	if err := s.planJob(ctx, req, j); err != nil {
 		return s.earlierJob(ctx, j, err)
 	}
 	if err := s.tickets.EnsureKey(ctx); err != nil { // in case the call that stored the template was interrupted
@@ -121,15 +123,15 @@ func (s *service) createJob(ctx context.Context, q order, a *audience) (*state.J
 	return shards.Next[state.Job](ctx, request, machine.OpCreateJob, &state.CreateJob{Job: j})
 }
 
-// identify gives a job an id that is the same when its request is repeated. The job's row then detects a repetition, so
-// that an idempotency key needs no record of its own.
-func (s *service) identify(ctx context.Context, q order, j *state.Job) (request *shards.Request, err error) {
+// identify derives a job id that is stable across retries of the request. The job row then serves as the idempotency record, so
+// no separate record is needed.
+func (s *service) identify(ctx context.Context, req jobRequest, j *state.Job) (request *shards.Request, err error) {
 	key := serve.IdempotencyKey(ctx)
 	if key != "" {
 		request = &shards.Request{Node: s.node, Caller: serve.Anonymous(s.node)}
 		err = serve.CheckSentKey(ctx)
 	} else {
-		request, err = shards.Begin(ctx, s.node, q)
+		request, err = shards.Begin(ctx, s.node, req)
 	}
 
 	if err != nil {
@@ -137,15 +139,15 @@ func (s *service) identify(ctx context.Context, q order, j *state.Job) (request 
 	}
 
 	if key != "" || request.Caller.Named {
-		text, err := proto.MarshalOptions{Deterministic: true}.Marshal(q)
+		text, err := proto.MarshalOptions{Deterministic: true}.Marshal(req)
 		if err != nil {
 			return nil, serve.Invalidf("the request cannot be encoded: %v", err)
 		}
-		j.Fingerprint = xxh3.HashSeed(text, xxh3.HashString(string(proto.MessageName(q)))) | 1 // 0 means that it is never repeated
+		j.Fingerprint = xxh3.HashSeed(text, xxh3.HashString(string(proto.MessageName(req)))) | 1 // 0 means that the request is never retried
 	}
 
-	if key == "" { // no key has a NUL
-		key = fmt.Sprint("\x00", request.Caller.ID, "\x00", q.GetTemplateId(), "\x00", j.Fingerprint)
+	if key == "" { // idempotency keys cannot contain NUL, so these ids cannot collide
+		key = fmt.Sprint("\x00", request.Caller.ID, "\x00", req.GetTemplateId(), "\x00", j.Fingerprint)
 	}
 
 	hash := sha256.Sum256([]byte(key))
@@ -156,10 +158,11 @@ func (s *service) identify(ctx context.Context, q order, j *state.Job) (request 
 	return request, nil
 }
 
-// earlierJob returns the job of an earlier attempt of a request, or else the refusal. The template may have changed since.
-func (s *service) earlierJob(ctx context.Context, j *state.Job, refusal error) (*state.Job, error) {
-	if kind := serve.KindOf(refusal); j.Fingerprint == 0 || (kind != serve.Invalid && kind != serve.NotFound) {
-		return nil, refusal
+// earlierJob handles a request that failed validation. If an earlier attempt of the same request created a job, it returns that
+// job, because the template may have changed since. Otherwise it returns the validation error.
+func (s *service) earlierJob(ctx context.Context, j *state.Job, validationErr error) (*state.Job, error) {
+	if kind := serve.KindOf(validationErr); j.Fingerprint == 0 || (kind != serve.Invalid && kind != serve.NotFound) {
+		return nil, validationErr
 	}
 
 	found, err := shards.Do[state.JobState](ctx, s.node, machine.OpJob, &state.JobRef{Job: j.Id})
@@ -167,40 +170,40 @@ func (s *service) earlierJob(ctx context.Context, j *state.Job, refusal error) (
 		return nil, err
 	}
 	if found.Job.GetFingerprint() != j.Fingerprint {
-		return nil, refusal
+		return nil, validationErr
 	}
 	return found.Job, nil
 }
 
 // planJob checks a request against its template, and sets the plan of the job.
-func (s *service) planJob(ctx context.Context, q order, j *state.Job) error {
+func (s *service) planJob(ctx context.Context, req jobRequest, j *state.Job) error {
 	var c check.Fields
-	c.Add(checkName("template_id", q.GetTemplateId()))
-	checkChannels(&c, q.GetChannels())
-	c.Between("priority", float64(q.GetPriority()), 0, pb.Critical)
+	c.Add(checkName("template_id", req.GetTemplateId()))
+	checkChannels(&c, req.GetChannels())
+	c.Between("priority", float64(req.GetPriority()), 0, pb.Critical)
 
-	lifetime := c.Millis("expires_in", q.GetExpiresIn(), 0, maxLifetime)
-	variables := encodeVariables(&c, q.GetVariables())
+	lifetime := c.Millis("expires_in", req.GetExpiresIn(), 0, maxLifetime)
+	variables := encodeVariables(&c, req.GetVariables())
 	if c.Err != nil {
 		return c.Err
 	}
 
-	template, err := s.templates.Current(ctx, q.GetTemplateId())
+	template, err := s.templates.Current(ctx, req.GetTemplateId())
 	if err != nil {
 		return err
 	}
 
 	plan := planOf(template.Source)
 	plan.Variables = variables
-	if len(q.GetChannels()) > 0 {
-		plan.Channels = q.GetChannels()
+	if len(req.GetChannels()) > 0 {
+		plan.Channels = req.GetChannels()
 	}
 
-	if plan.Priority = cmp.Or(q.GetPriority(), plan.Priority); plan.Priority == pb.Critical {
+	if plan.Priority = cmp.Or(req.GetPriority(), plan.Priority); plan.Priority == pb.Critical {
 		plan.Digest = 0
 	}
 
-	held := plan.Digest // how long a notification may be held back on purpose
+	held := plan.Digest // the longest intentional delay of a notification
 	for _, v := range plan.Variants {
 		held = max(held, plan.Digest+v.Delay)
 	}
@@ -213,7 +216,7 @@ func (s *service) planJob(ctx context.Context, q order, j *state.Job) error {
 	}
 
 	j.Plan = plan
-	return s.planStart(ctx, q, j)
+	return s.planStart(ctx, req, j)
 }
 
 func planOf(t *pb.Template) *state.Plan {
@@ -240,29 +243,29 @@ func encodeVariables(c *check.Fields, variables *structpb.Struct) []byte {
 	text, err := protojson.Marshal(variables)
 	var compact bytes.Buffer
 	if err != nil || json.Compact(&compact, text) != nil {
-		c.Failf("variables has a value that JSON cannot express")
+		c.Failf("variables has a value that cannot be encoded as JSON")
 	}
 
 	c.AtMost("variables", compact.Len(), maxVariables, "bytes")
 	return compact.Bytes()
 }
 
-// planStart sets when a job begins.
-func (s *service) planStart(ctx context.Context, q order, j *state.Job) error {
-	if len(tenant.Given(q.GetLocalTime(), q.GetCron())) > 1 || (q.GetScheduledAt() != nil && q.GetLocalTime()+q.GetCron() != "") {
+// planStart validates the scheduling fields and sets the job's start time.
+func (s *service) planStart(ctx context.Context, req jobRequest, j *state.Job) error {
+	if len(tenant.Given(req.GetLocalTime(), req.GetCron())) > 1 || (req.GetScheduledAt() != nil && req.GetLocalTime()+req.GetCron() != "") {
 		return serve.Invalidf("give only one of scheduled_at, local_time and cron")
 	}
-	if q.GetZone() != "" && q.GetLocalTime()+q.GetCron() == "" {
+	if req.GetZone() != "" && req.GetLocalTime()+req.GetCron() == "" {
 		return serve.Invalidf("zone is only for cron and local_time")
 	}
 
 	var c check.Fields
-	c.Add(s.checkZone("zone", q.GetZone()))
+	c.Add(s.checkZone("zone", req.GetZone()))
 	plan, now := j.Plan, time.Now()
-	plan.Zone, plan.Start = q.GetZone(), c.TimeUp("scheduled_at", q.GetScheduledAt())
+	plan.Zone, plan.Start = req.GetZone(), c.TimeUp("scheduled_at", req.GetScheduledAt())
 
-	if c.Text("cron", q.GetCron()) != "" && c.Err == nil {
-		schedule, err := cron.Parse(q.GetCron(), q.GetZone())
+	if c.Text("cron", req.GetCron()) != "" && c.Err == nil {
+		schedule, err := cron.Parse(req.GetCron(), req.GetZone())
 		if err != nil {
 			return serve.Invalidf("cron: %v", err)
 		}
@@ -270,13 +273,13 @@ func (s *service) planStart(ctx context.Context, q order, j *state.Job) error {
 	}
 
 	j.EstimatedStart = plan.Start
-	if q.GetLocalTime() != "" {
-		reading, err := time.Parse("2006-01-02T15:04", q.GetLocalTime())
+	if req.GetLocalTime() != "" {
+		reading, err := time.Parse("2006-01-02T15:04", req.GetLocalTime())
 		if err != nil {
-			reading, err = time.Parse("2006-01-02T15:04:05", q.GetLocalTime())
+			reading, err = time.Parse("2006-01-02T15:04:05", req.GetLocalTime())
 		}
 		if err != nil || reading.Add(latestZone).Before(now) {
-			c.Failf("local_time %.64q must be a time without a zone that is still ahead somewhere, such as %s", q.GetLocalTime(), now.AddDate(0, 0, 1).Format("2006-01-02T09:00"))
+			c.Failf("local_time %.64q must be a time without a zone that is still in the future in some zone, such as %s", req.GetLocalTime(), now.AddDate(0, 0, 1).Format("2006-01-02T09:00"))
 		}
 
 		first, _ := walltime.Moments(reading, s.zones.Of(plan.Zone))
@@ -284,14 +287,14 @@ func (s *service) planStart(ctx context.Context, q order, j *state.Job) error {
 	}
 
 	switch start := time.UnixMilli(plan.Start); {
-	case q.GetCron() == "" && start.After(now.Add(maxAhead)):
+	case req.GetCron() == "" && start.After(now.Add(maxAhead)):
 		c.Failf("the job would begin in more than five years: check scheduled_at or local_time")
-	case q.GetScheduledAt() != nil && start.Before(now) && q.GetExpiresIn() != 0:
-		// The job begins now, but a late request must not make a message later than its sender allows.
+	case req.GetScheduledAt() != nil && start.Before(now) && req.GetExpiresIn() != 0:
+		// The job starts now, but its TTL counts from scheduled_at, so a late request cannot extend the deadline.
 		if plan.Lifetime -= now.Sub(start).Milliseconds(); plan.Lifetime <= 0 {
 			c.Failf("the notification has already expired: scheduled_at and expires_in end in the past")
 		}
-	case q.GetScheduledAt() != nil && start.Before(now.Add(-time.Minute)):
+	case req.GetScheduledAt() != nil && start.Before(now.Add(-time.Minute)):
 		serve.Warnf(ctx, "scheduled_at is in the past, so the job begins now")
 	}
 

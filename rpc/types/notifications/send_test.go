@@ -14,7 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-func TestBadInputIsRefusedWithItsPlace(t *testing.T) {
+func TestBadInputIsRejectedWithItsLocation(t *testing.T) {
 	withInbox(t, func(n *node) {
 		const send = `{"template_id": "note", "user_ids": ["ann"], "variables": {"text": "x"}, `
 		for body, text := range map[string]string{
@@ -23,29 +23,29 @@ func TestBadInputIsRefusedWithItsPlace(t *testing.T) {
 			`{"template_id": "note", "user_ids": ["ann"], "variables": {"text": 12345678901234567}}`: "would be rounded",
 			`{"template_id": "note", "user_ids": [""], "variables": {"text": "x"}}`:                  "no valid id",
 			send + `"cron": "@daily", "local_time": "2000-01-02T09:00"}`:                             "only one of",
-			send + `"local_time": "1999-01-02T09:00"}`:                                               "still ahead",
+			send + `"local_time": "1999-01-02T09:00"}`:                                               "still in the future",
 			send + `"zone": "Europe/Berlin"}`:                                                        "only for cron",
 			send + `"cron": "@daily", "zone": "Local"}`:                                              "IANA",
 			send + `"channels": ["fax"]}`:                                                            "use push",
 		} {
-			n.refuses(400, text, "POST", "/notifications/send", body)
+			n.rejects(400, text, "POST", "/notifications/send", body)
 		}
 
 		for _, segment := range []string{`{}`, `{"filter_type": "user_list"}`, `{"filter_type": "all_users", "user_list": ["ann"]}`, `{"filter_type": "criteria", "criteria": {"plan": []}}`} {
-			n.refuses(400, "", "POST", "/notifications/bulk", `{"template_id": "note", "variables": {"text": "x"}, "user_segment": `+segment+`}`)
+			n.rejects(400, "", "POST", "/notifications/bulk", `{"template_id": "note", "variables": {"text": "x"}, "user_segment": `+segment+`}`)
 		}
 
-		n.refuses(400, "content[0].body:2", "PUT", "/templates/t", `{"channels": ["in_app"], "content": [{"body": "Hello\n{{nope .x}}"}]}`)
-		n.refuses(400, "must not contain *", "POST", "/users/a*/inbox/ticket", "{}")
+		n.rejects(400, "content[0].body:2", "PUT", "/templates/t", `{"channels": ["in_app"], "content": [{"body": "Hello\n{{nope .x}}"}]}`)
+		n.rejects(400, "must not contain *", "POST", "/users/a*/inbox/ticket", "{}")
 	})
 }
 
 func TestOneBadRecipientCostsTheOthersNothing(t *testing.T) {
 	withMail(t, func(n *node, relay *mailServer) {
-		answer := n.call("POST", "/notifications/send", `{"template_id": "mail", "user_ids": ["ann", "", "stranger", "ann"], "variables": {"text": "x"}}`)
+		resp := n.call("POST", "/notifications/send", `{"template_id": "mail", "user_ids": ["ann", "", "stranger", "ann"], "variables": {"text": "x"}}`)
 		n.settle()
-		status := n.status(answer["job_id"].(string))
-		n.want("rejected", at(answer, "rejected.0.index"), 1)
+		status := n.status(resp["job_id"].(string))
+		n.want("rejected", at(resp, "rejected.0.index"), 1)
 		n.want("recipients, sent and skipped", []any{status["total_recipients"], at(status, "deliveries.0.sent"), at(status, "deliveries.0.skipped")}, "[2 1 1]")
 		n.want("mails", len(relay.mails.all()), 1)
 	})
@@ -64,7 +64,7 @@ func TestAKeyFindsItsJobAfterTheTemplateHasChanged(t *testing.T) {
 		n.pass(48 * time.Hour)
 
 		_, again := send("x")
-		n.want("the answer two days later", again, first)
+		n.want("the response two days later", again, first)
 		n.want("the inbox", n.inbox("ann"), "[x]")
 	})
 }
@@ -90,14 +90,14 @@ func TestASegmentHasOnlyMatchingUsersOfTheCallerAlsoIfShardsSplit(t *testing.T) 
 
 		shop := n.As(servetest.Principal(n.t, "shop", "write:notifications:shop/*"))
 		const bulk = `{"template_id": "shop/note", "variables": {"text": "x"}, "user_segment": {"filter_type": "criteria", "criteria": {"plan": ["0", "1"]}}}`
-		_, answer := shop.REST("POST", "/api/v1/notifications/bulk", bulk)
+		_, resp := shop.REST("POST", "/api/v1/notifications/bulk", bulk)
 		n.SplitBefore(5)
 		n.pass(time.Second)
 		n.Publish() // the job itself may have moved to the new shard
 		n.pass(5 * time.Second)
 
-		status := n.status(answer["job_id"].(string))
-		n.want("estimate, recipients, sent and status", []any{answer["estimated_users"], status["total_recipients"], at(status, "deliveries.0.sent"), status["status"]}, "[500 500 500 completed]")
+		status := n.status(resp["job_id"].(string))
+		n.want("estimate, recipients, sent and status", []any{resp["estimated_users"], status["total_recipients"], at(status, "deliveries.0.sent"), status["status"]}, "[500 500 500 completed]")
 		n.want("the inboxes", [][]string{n.inbox("shop%2F0"), n.inbox("shop%2F2"), n.inbox("bank%2F1")}, "[[x] [] []]")
 	})
 }
@@ -192,6 +192,6 @@ func TestAnErasedUserDoesNotComeBack(t *testing.T) {
 		n.call("POST", "/notifications/bulk", `{"template_id": "note", "variables": {"text": "x"}, "user_segment": {"filter_type": "all_users"}}`)
 		n.settle()
 		n.wantStates("ann")
-		n.refuses(404, "no profile", "GET", "/users/ann/profile", "")
+		n.rejects(404, "no profile", "GET", "/users/ann/profile", "")
 	})
 }

@@ -17,27 +17,27 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
 )
 
-const usualDays, maxDays = 30, 366
+const defaultDays, maxDays = 30, 366
 
-func (s *service) stats(ctx context.Context, q *pb.TemplateStatsRequest) (*pb.TemplateStats, error) {
+func (s *service) stats(ctx context.Context, req *pb.TemplateStatsRequest) (*pb.TemplateStats, error) {
 	var c check.Fields
-	c.Add(checkName("template_id", q.TemplateId))
-	if c.Between("days", float64(q.Days), 0, maxDays); c.Err != nil {
+	c.Add(checkName("template_id", req.TemplateId))
+	if c.Between("days", float64(req.Days), 0, maxDays); c.Err != nil {
 		return nil, c.Err
 	}
 
-	template, err := s.templates.Current(ctx, q.TemplateId)
+	template, err := s.templates.Current(ctx, req.TemplateId)
 	if err != nil {
 		return nil, err
 	}
 
 	today := uint32(time.Now().UnixMilli() / machine.Day)
-	days, err := s.readDays(ctx, q.TemplateId, today+1-cmp.Or(q.Days, usualDays))
+	days, err := s.readDays(ctx, req.TemplateId, today+1-cmp.Or(req.Days, defaultDays))
 	if err != nil {
 		return nil, err
 	}
 
-	r := &pb.TemplateStats{}
+	resp := &pb.TemplateStats{}
 	all := &state.Totals{}
 	for _, day := range slices.Sorted(maps.Keys(days)) {
 		shown := &pb.TemplateDay{Date: time.UnixMilli(int64(day) * machine.Day).UTC().Format(time.DateOnly)}
@@ -47,24 +47,24 @@ func (s *service) stats(ctx context.Context, q *pb.TemplateStatsRequest) (*pb.Te
 			}
 		}
 
-		r.Days = append(r.Days, shown)
+		resp.Days = append(resp.Days, shown)
 		machine.Merge(all, days[day])
 	}
 
-	r.Variants, r.Compared = compareVariants(template.Source.Variants, all)
-	return r, nil
+	resp.Variants, resp.Compared = compareVariants(template.Source.Variants, all)
+	return resp, nil
 }
 
-// readDays adds up the daily totals of all shards, from a day on.
+// readDays sums the daily totals of all shards, starting at the day first.
 func (s *service) readDays(ctx context.Context, template string, first uint32) (map[uint32]*state.Totals, error) {
 	days := make(map[uint32]*state.Totals)
 	query := func(day uint32) fsm.Call {
 		return shards.Call(machine.OpDays, &state.ReadDays{Template: template, FirstDay: day})
 	}
 
-	return days, serve.EachPage(ctx, s.node, first, query, func(_ uint32, answer []byte) (uint32, bool, error) {
+	return days, serve.EachPage(ctx, s.node, first, query, func(_ uint32, body []byte) (uint32, bool, error) {
 		var page state.Days
-		err := page.UnmarshalVT(answer)
+		err := page.UnmarshalVT(body)
 
 		for _, part := range page.Days {
 			if days[part.Day] == nil {

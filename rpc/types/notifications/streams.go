@@ -20,9 +20,9 @@ import (
 )
 
 const (
-	// maxStreams is the number of streams of inboxes on one node.
+	// maxStreams is the maximum number of inbox streams on one node.
 	maxStreams = 10_000
-	// streamTime is how long a stream lasts at most. Clients then connect again, perhaps to another node.
+	// streamTime is the maximum duration of a stream. Clients then reconnect, possibly to another node.
 	streamTime = time.Hour
 	streamPage = 20
 	waitTopic  = "notifications.inbox"
@@ -31,27 +31,27 @@ const (
 // maxUserStreams limits the streams that the tickets of one user open on a node. A user needs one for each browser tab.
 const maxUserStreams = 32
 
-// streams serves the event streams of inboxes. Each waits for its next item with a long poll at the leader of its user.
+// streams serves inboxes as server-sent events. Each stream long-polls the leader of its user's shard for new items.
 type streams struct {
 	node     serve.Node
 	draining <-chan struct{}
-	places   tenant.Semaphore
+	slots    tenant.Semaphore
 
 	mu      sync.Mutex
 	waiters map[string]map[chan struct{}]bool // at the leader, by user
 }
 
 func newStreams(env serve.Env) *streams {
-	s := &streams{node: env.Node, draining: env.Draining, places: tenant.Semaphore{Max: maxStreams, MaxPerPublic: maxUserStreams}, waiters: make(map[string]map[chan struct{}]bool)}
+	s := &streams{node: env.Node, draining: env.Draining, slots: tenant.Semaphore{Max: maxStreams, MaxPerPublic: maxUserStreams}, waiters: make(map[string]map[chan struct{}]bool)}
 	env.Node.HandleLeader(waitTopic, s.waitAtLeader)
 	return s
 }
 
 func (s *streams) cap() serve.Cap {
-	return serve.Cap{Name: "inbox_streams", Max: maxStreams, Used: s.places.Used}
+	return serve.Cap{Name: "inbox_streams", Max: maxStreams, Used: s.slots.Used}
 }
 
-// changed wakes the waiters of a user, or all for "".
+// changed wakes the long polls of a user, or of all users if user is empty.
 func (s *streams) changed(user string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -93,18 +93,18 @@ func (s *streams) watch(user string) (woken chan struct{}, stop func()) {
 	}
 }
 
-// waitAtLeader answers a ReadInbox with its items. If there are none, it answers with nothing when some may have arrived,
-// or when it is time for a heartbeat.
+// waitAtLeader handles the long poll at the shard leader, and returns the items that match a ReadInbox request. If there are
+// none, it blocks until items may have arrived or a heartbeat is due, and then returns an empty response.
 func (s *streams) waitAtLeader(ctx context.Context, _ uint32, request []byte) ([]byte, error) {
-	var q state.ReadInbox
-	if err := q.UnmarshalVT(request); err != nil {
+	var req state.ReadInbox
+	if err := req.UnmarshalVT(request); err != nil {
 		return nil, err
 	}
 
-	woken, stop := s.watch(q.User)
+	woken, stop := s.watch(req.User)
 	defer stop()
 
-	page, err := shards.Do[state.InboxPage](ctx, s.node, machine.OpInbox, &q)
+	page, err := shards.Do[state.InboxPage](ctx, s.node, machine.OpInbox, &req)
 	if err != nil {
 		return nil, err
 	}
@@ -123,7 +123,7 @@ func (s *streams) waitAtLeader(ctx context.Context, _ uint32, request []byte) ([
 
 func (s *streams) serve(w http.ResponseWriter, r *http.Request) error {
 	err := s.stream(w, r)
-	// An EventSource gives up for good at an error, but connects again after a stream that ends.
+	// An EventSource stops permanently after an error status, but reconnects after a stream closes.
 	if err != nil && serve.KindOf(err).Retryable && r.Header.Get("Accept") == "text/event-stream" {
 		sse.Start(w)
 		return nil
@@ -132,15 +132,15 @@ func (s *streams) serve(w http.ResponseWriter, r *http.Request) error {
 }
 
 func (s *streams) stream(w http.ResponseWriter, r *http.Request) error {
-	q, err := s.startOf(r)
+	req, err := s.startOf(r)
 	if err != nil {
 		return err
 	}
 
-	release, ok := s.places.Take(access.From(r.Context()))
+	release, ok := s.slots.Take(access.From(r.Context()))
 	if !ok {
-		w.Header().Set("Connection", "close") // or the rejected connection would keep its place
-		return serve.Errorf(serve.Overloaded, "this node or this user has too many streams of inboxes: close some, or connect to another node")
+		w.Header().Set("Connection", "close") // otherwise the rejected client would still count toward the connection limit
+		return serve.Errorf(serve.Overloaded, "this node or this user has too many inbox streams: close some, or connect to another node")
 	}
 	defer release()
 
@@ -160,12 +160,12 @@ func (s *streams) stream(w http.ResponseWriter, r *http.Request) error {
 	})
 
 	events := sse.Start(w)
-	events.Position(q.Id)
+	events.Position(req.Id)
 
 	for r.Method != http.MethodHead && events.Flush() == nil {
-		items, err := s.next(ctx, q)
+		items, err := s.next(ctx, req)
 		if err != nil {
-			break // the client connects again, and learns of a lasting error then
+			break // the client reconnects, and sees the error then if it persists
 		}
 		if len(items) == 0 {
 			events.Beat()
@@ -174,42 +174,42 @@ func (s *streams) stream(w http.ResponseWriter, r *http.Request) error {
 		for _, item := range items {
 			data, _ := protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}.Marshal(showItem(item)) // its texts are UTF-8
 			events.Send(item.Id, string(data))
-			q.Id = item.Id
+			req.Id = item.Id
 		}
 	}
 
 	return nil
 }
 
-// startOf returns the query for the first items of a stream: those after Last-Event-ID, or else the next new ones.
+// startOf returns the query for a stream's first items: those after Last-Event-ID or, without that header, only new ones.
 func (s *streams) startOf(r *http.Request) (*state.ReadInbox, error) {
-	q := &state.ReadInbox{User: r.PathValue("user_id"), Newer: true, Limit: streamPage}
-	if err := checkName("user_id", q.User); err != nil {
+	req := &state.ReadInbox{User: r.PathValue("user_id"), Newer: true, Limit: streamPage}
+	if err := checkName("user_id", req.User); err != nil {
 		return nil, err
 	}
 	if r.URL.RawQuery != "" {
 		return nil, serve.Invalidf("the stream takes no parameter but ticket: resume it with the header Last-Event-ID")
 	}
 
-	newest, err := shards.Do[state.InboxPage](r.Context(), s.node, machine.OpInbox, &state.ReadInbox{User: q.User})
+	newest, err := shards.Do[state.InboxPage](r.Context(), s.node, machine.OpInbox, &state.ReadInbox{User: req.User})
 	if err != nil {
 		return nil, err
 	}
 
-	q.Id = newest.Head.GetLast()
+	req.Id = newest.Head.GetLast()
 	if text := r.Header.Get("Last-Event-ID"); text != "" {
 		seen, err := parseItemID(text)
 		if err != nil {
 			return nil, serve.Invalidf("Last-Event-ID %.64q is not the id of an item", text)
 		}
-		q.Id = min(q.Id, seen) // after a restore, the client may have seen ids that are used again
+		req.Id = min(req.Id, seen) // after a restore, the client may have seen ids that are used again
 	}
-	return q, nil
+	return req, nil
 }
 
-// next waits for the items that a query returns. It may return none.
-func (s *streams) next(ctx context.Context, q *state.ReadInbox) ([]*state.InboxEntry, error) {
-	shard, err := serve.ShardAt(s.node, routing.Slot(q.User))
+// next long-polls for the items that match a query. It may return none.
+func (s *streams) next(ctx context.Context, req *state.ReadInbox) ([]*state.InboxEntry, error) {
+	shard, err := serve.ShardAt(s.node, routing.Slot(req.User))
 	if err != nil {
 		return nil, err
 	}
@@ -217,12 +217,12 @@ func (s *streams) next(ctx context.Context, q *state.ReadInbox) ([]*state.InboxE
 	ctx, cancel := context.WithTimeout(ctx, sse.Heartbeat+serve.RequestTimeout)
 	defer cancel()
 
-	answer, err := s.node.AskLeader(ctx, shard, waitTopic, shards.Call(machine.OpInbox, q).Body, true)
+	body, err := s.node.AskLeader(ctx, shard, waitTopic, shards.Call(machine.OpInbox, req).Body, true)
 	if err := cmp.Or(err, ctx.Err()); err != nil {
 		return nil, err
 	}
 
 	var page state.InboxPage
-	err = page.UnmarshalVT(answer)
+	err = page.UnmarshalVT(body)
 	return page.Items, err
 }

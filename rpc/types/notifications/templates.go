@@ -27,7 +27,7 @@ const (
 	maxTemplate  = 96 << 10 // bytes
 	maxLanguages = 100
 	maxVariants  = 10
-	// maxDelay is the longest digest, delay of a variant and time between channels, in seconds.
+	// maxDelay is the limit for digest windows, variant delays and escalation intervals, in seconds.
 	maxDelay = 7 * 24 * 3600
 
 	defaultCategory, defaultPriority, defaultEscalation = "general", 3, 60
@@ -56,7 +56,7 @@ func (s *service) putTemplate(ctx context.Context, t *pb.Template) (*pb.Template
 		return nil, err
 	}
 
-	s.warnOfTemplate(ctx, t)
+	s.warnAboutTemplate(ctx, t)
 	return stored, s.tickets.EnsureKey(ctx)
 }
 
@@ -101,14 +101,14 @@ func checkLabel(what, label string) error {
 func checkContent(c *check.Fields, field string, all []*pb.Content) {
 	c.AtMost(field, len(all), maxLanguages, "languages")
 	for i, content := range all {
-		place := fmt.Sprintf("%s[%d]", field, i)
-		c.Add(serve.CheckLongText(place+".language", content.Language, maxLabel))
-		c.Add(serve.CheckLongText(place+".title", content.Title, maxTemplate))
-		c.Add(serve.CheckLongText(place+".body", content.Body, maxTemplate))
-		c.Add(serve.CheckLongText(place+".html", content.Html, maxTemplate))
+		path := fmt.Sprintf("%s[%d]", field, i)
+		c.Add(serve.CheckLongText(path+".language", content.Language, maxLabel))
+		c.Add(serve.CheckLongText(path+".title", content.Title, maxTemplate))
+		c.Add(serve.CheckLongText(path+".body", content.Body, maxTemplate))
+		c.Add(serve.CheckLongText(path+".html", content.Html, maxTemplate))
 
 		if content.Title == "" && content.Body == "" && content.Html == "" {
-			c.Failf("%s needs a title, a body or html", place)
+			c.Failf("%s needs a title, a body or html", path)
 		}
 	}
 }
@@ -117,15 +117,15 @@ func checkVariants(c *check.Fields, variants []*pb.TemplateVariant) {
 	const maxWeight = 1_000_000
 	hasUsers := len(variants) == 0
 	for i, v := range variants {
-		place := fmt.Sprintf("variants[%d]", i)
-		c.Add(checkLabel(place+".name", v.Name))
+		path := fmt.Sprintf("variants[%d]", i)
+		c.Add(checkLabel(path+".name", v.Name))
 		if slices.ContainsFunc(variants[:i], func(other *pb.TemplateVariant) bool { return other.Name == v.Name }) {
-			c.Failf("%s has the name of an earlier variant", place)
+			c.Failf("%s has the name of an earlier variant", path)
 		}
 
-		c.Between(place+".weight", float64(v.GetWeight()), 0, maxWeight)
-		c.Between(place+".delay_seconds", v.DelaySeconds, 0, maxDelay)
-		checkContent(c, place+".content", v.Content)
+		c.Between(path+".weight", float64(v.GetWeight()), 0, maxWeight)
+		c.Between(path+".delay_seconds", v.DelaySeconds, 0, maxDelay)
+		checkContent(c, path+".content", v.Content)
 		hasUsers = hasUsers || v.Weight == nil || *v.Weight > 0
 	}
 
@@ -134,7 +134,7 @@ func checkVariants(c *check.Fields, variants []*pb.TemplateVariant) {
 	}
 }
 
-// withDefaults returns a template as it is stored.
+// withDefaults returns a copy of the template with its defaults filled in and its version hash set.
 func withDefaults(given *pb.Template) *pb.Template {
 	t := proto.CloneOf(given)
 	t.Category, t.Route = cmp.Or(t.Category, defaultCategory), cmp.Or(t.Route, routeAll)
@@ -150,7 +150,7 @@ func withDefaults(given *pb.Template) *pb.Template {
 	return t
 }
 
-func (s *service) warnOfTemplate(ctx context.Context, t *pb.Template) {
+func (s *service) warnAboutTemplate(ctx context.Context, t *pb.Template) {
 	contents := slices.Clone(t.Content)
 	for _, v := range t.Variants {
 		contents = append(contents, v.Content...)
@@ -174,27 +174,27 @@ func (s *service) warnOfTemplate(ctx context.Context, t *pb.Template) {
 	}
 }
 
-func planGetTemplate(q *pb.TemplateRequest, _ serve.Who) (serve.Step, error) {
+func planGetTemplate(req *pb.TemplateRequest, _ serve.Who) (serve.Step, error) {
 	same := func(t *pb.Template) proto.Message { return t }
-	return shards.Step(machine.OpTemplate, &state.TemplateRef{Id: q.TemplateId}, same), checkName("template_id", q.TemplateId)
+	return shards.Step(machine.OpTemplate, &state.TemplateRef{Id: req.TemplateId}, same), checkName("template_id", req.TemplateId)
 }
 
-func planDeleteTemplate(q *pb.TemplateRequest, _ serve.Who) (serve.Step, error) {
-	return shards.Step(machine.OpDeleteTemplate, &state.TemplateRef{Id: q.TemplateId}, accepted[*state.Empty]), checkName("template_id", q.TemplateId)
+func planDeleteTemplate(req *pb.TemplateRequest, _ serve.Who) (serve.Step, error) {
+	return shards.Step(machine.OpDeleteTemplate, &state.TemplateRef{Id: req.TemplateId}, accepted[*state.Empty]), checkName("template_id", req.TemplateId)
 }
 
-func (s *service) listTemplates(ctx context.Context, q *pb.ListTemplatesRequest) (_ *pb.ListTemplatesResponse, err error) {
-	if err := serve.CheckText("category", q.Category); err != nil {
+func (s *service) listTemplates(ctx context.Context, req *pb.ListTemplatesRequest) (_ *pb.ListTemplatesResponse, err error) {
+	if err := serve.CheckText("category", req.Category); err != nil {
 		return nil, err
 	}
 
-	r := &pb.ListTemplatesResponse{}
+	resp := &pb.ListTemplatesResponse{}
 	query := fsm.Call{Type: pb.TypeID, Op: machine.OpTemplates}
 	own := tenant.From(ctx, serve.Read, Area)
-	r.NextPageToken, err = serve.List(ctx, s.node, query, q, own.Patterns(), func(_ string, t *pb.Template) {
-		if q.Category == "" || t.Category == q.Category {
-			r.Templates = append(r.Templates, t)
+	resp.NextPageToken, err = serve.List(ctx, s.node, query, req, own.Patterns(), func(_ string, t *pb.Template) {
+		if req.Category == "" || t.Category == req.Category {
+			resp.Templates = append(resp.Templates, t)
 		}
 	})
-	return r, err
+	return resp, err
 }

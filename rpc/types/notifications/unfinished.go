@@ -43,14 +43,14 @@ func (s *service) heldWork(ctx context.Context) (held []serve.HeldWork, _ error)
 	return held, err
 }
 
-// unfinishedJobs returns the selected jobs that may still send something, ordered by id: those that have yet to add
-// notifications, and those whose deliveries wait. With an error, it returns what it has found so far.
+// unfinishedJobs returns the selected jobs that may still send something, ordered by id: jobs that have yet to create
+// notifications, and jobs with waiting deliveries. On error, it also returns the jobs found so far.
 func (s *service) unfinishedJobs(ctx context.Context, selects func(*state.Job) bool) ([]*state.WaitingJob, error) {
 	if !s.tickets.HasKey() { // notifications were never used
 		return nil, nil
 	}
 
-	// Open jobs come first. One that ends meanwhile has added its deliveries by then, so it is not missed.
+	// Scan the open jobs first. A job that ends between the two scans has created its deliveries by then, so it is not missed.
 	found := jobSet{selects: selects, byID: make(map[string]*state.WaitingJob)}
 	err := s.findOpenJobs(ctx, found)
 	if err == nil {
@@ -66,7 +66,7 @@ func (s *service) unfinishedJobs(ctx context.Context, selects func(*state.Job) b
 	return list, err
 }
 
-// jobSet adds up what the shards report about jobs.
+// jobSet merges the per-shard reports about jobs.
 type jobSet struct {
 	selects func(*state.Job) bool
 	byID    map[string]*state.WaitingJob
@@ -123,7 +123,7 @@ func (s *service) findWaitingJobs(ctx context.Context, found jobSet) error {
 		return err
 	}
 
-	// The row of a job with several users can be in another shard than its deliveries.
+	// The row of a multi-user job can be in a different shard from its deliveries.
 	for _, waiting := range found.byID {
 		if waiting.Job != nil {
 			continue

@@ -24,17 +24,18 @@ const (
 	Forbidden = "notification forbidden" // it began above a cap, or after an opt-out, a cancellation or an acknowledgement
 )
 
-// What the judge counts.
+// The names of the checker's coverage counters.
 const (
 	lookedDeliveries = "deliveries compared with what their sinks received"
 	lookedCapped     = "deliveries that a cap has skipped"
 	lookedStopped    = "deliveries that were stopped before they began"
 )
 
-// settleTime is how long deliveries may stay open once the cluster is healthy. It covers lost attempts, backoffs and pauses.
+// settleTime is how long deliveries may stay open once the cluster is healthy. It allows for lost attempts, backoff and open
+// circuit breakers.
 const settleTime = 3 * time.Minute
 
-// outcome is what the cluster and the sinks say about a user at the end.
+// outcome is the final state of a user, as seen by the cluster and by the sinks.
 type outcome struct {
 	log *pb.NotificationLog
 	got map[string][]arrival // by channel
@@ -67,7 +68,7 @@ func (l *load) Finish(ctx context.Context, by *models.Process) (j models.Judged)
 	return j
 }
 
-// await returns the outcome of a user once nothing is open any more.
+// await polls until all of a user's jobs and deliveries have finished, and returns the outcome.
 func (l *load) await(ctx context.Context, c *client.Client, u *user, deadline time.Time) (outcome, error) {
 	for ; ; time.Sleep(500 * time.Millisecond) {
 		o, err := l.read(ctx, c, u)
@@ -116,14 +117,14 @@ func (l *load) read(ctx context.Context, c *client.Client, u *user) (o outcome, 
 		o.got[pb.InApp] = append(o.got[pb.InApp], arrival{item.Id, strings.Fields(item.Body)})
 	}
 
-	// A job whose answer was lost may have reached the user just now.
+	// A job whose response was lost may have reached the user just now.
 	if again, err := readLog(ctx, c, u.id); err != nil || !proto.Equal(again, o.log) {
 		return o, errors.Join(err, errors.New("the log is still changing"))
 	}
 	return o, nil
 }
 
-// verdict judges one user.
+// verdict collects the check results for one user.
 type verdict struct {
 	models.Judged
 	*user
@@ -140,7 +141,7 @@ func judge(u *user, o outcome) models.Judged {
 			possible++
 		}
 		if s.job != "" && !u.mayStop && deliveryOf(o.log, s.job, pb.InApp) == nil {
-			v.violate(Lost, "send %d was answered, but is not in the log", s.number)
+			v.violate(Lost, "send %d succeeded, but is not in the log", s.number)
 		}
 	}
 
@@ -215,7 +216,7 @@ func (v *verdict) checkArrivals(channel string) {
 	}
 }
 
-// checkStop checks that no attempt has begun since the log was read after a stop.
+// checkStop checks that no attempt started after an opt-out, a cancellation or an acknowledgement returned.
 func (v *verdict) checkStop(channel string) {
 	if v.stopped == nil {
 		return

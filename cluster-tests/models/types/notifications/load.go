@@ -1,5 +1,5 @@
-// Package notifications checks notifications in whole clusters. A judge compares what callers were promised with what a
-// webhook and the inboxes received, and with the users' logs. It does not replay the logs of the shards.
+// Package notifications tests notifications in whole clusters. A checker compares what clients were promised with what a webhook
+// and the inboxes received, and with the users' delivery logs. It does not replay the shards' Raft logs.
 package notifications
 
 import (
@@ -42,9 +42,9 @@ const (
 // frequencyCap is the cap of the users who have one.
 const frequencyCap = 2
 
-// load gives each step users of its own, so that the judge knows everything that could affect them.
+// load is the workload. Each step creates its own users, so that the checker knows every operation that could affect them.
 type load struct {
-	pairs  int // of callers
+	pairs  int // of clients
 	sink   *sink
 	serial atomic.Int64
 
@@ -52,21 +52,21 @@ type load struct {
 	users []*user
 }
 
-// user is what the callers know of a user.
+// user is what the clients know about a user.
 type user struct {
 	id     string
 	sends  []*send
 	capped bool
-	// stopped is the user's log from just after an answered opt-out, cancellation or acknowledgement, if that could be read.
+	// stopped is the user's log just after a successful opt-out, cancellation or acknowledgement, if the log could be read.
 	stopped *pb.NotificationLog
-	// mayStop is true if one of those may have taken effect.
+	// mayStop is true if an opt-out, cancellation or acknowledgement may have taken effect.
 	mayStop bool
 }
 
 // send is a call of Send.
 type send struct {
 	number int64
-	job    string // empty unless it was answered
+	job    string // empty unless the call succeeded
 	failed bool   // it certainly had no effect
 }
 
@@ -252,7 +252,7 @@ type arrival struct {
 	numbers []string
 }
 
-// sink is the receiver of webhooks. It refuses some, and leaves some without an answer.
+// sink receives webhooks. It rejects some requests, and aborts others without responding.
 type sink struct {
 	mu       sync.Mutex
 	requests int

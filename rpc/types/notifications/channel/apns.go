@@ -18,7 +18,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
 )
 
-// renewAfter is the age at which a token is replaced. Apple refuses new ones within 20 minutes, and old ones after 60.
+// renewAfter is the age at which a provider token is replaced. Apple rejects renewals within 20 minutes, and tokens older than
+// 60.
 const renewAfter = 40 * time.Minute
 
 type apns struct {
@@ -61,7 +62,7 @@ func (t *apns) providerToken() (string, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	// Without its monotonic reading, the age includes the time for which the machine was suspended.
+	// Strip the monotonic clock reading, so that the age includes any time for which the machine was suspended.
 	now := time.Now().Round(0)
 	if t.token != "" && now.Sub(t.issued).Abs() < renewAfter {
 		return t.token, nil
@@ -99,26 +100,26 @@ func (t *apns) Send(ctx context.Context, m *Message) Result {
 		"Apns-Topic": {t.topic}, "Apns-Push-Type": {"alert"}, "Apns-Priority": {priority}, "Apns-Expiration": {strconv.FormatInt(m.Expires.Unix(), 10)},
 		"Apns-Id": {fmt.Sprintf("%x-%x-%x-%x-%x", id[:4], id[4:6], id[6:8], id[8:10], id[10:])}, "Apns-Collapse-Id": {hex.EncodeToString(id[:])},
 	}
-	return t.post(ctx, m, t.url+"/3/device/"+url.PathEscape(m.Address), header, apnsPayload(m), judgeAPNs)
+	return t.post(ctx, m, t.url+"/3/device/"+url.PathEscape(m.Address), header, apnsPayload(m), classifyAPNs)
 }
 
-func judgeAPNs(a webhook.Response, r *Result) {
-	var answer struct {
+func classifyAPNs(resp webhook.Response, r *Result) {
+	var body struct {
 		Reason    string
 		Timestamp int64
 	}
 
-	_ = json.Unmarshal(a.Body, &answer) // without a reason, the status decides
-	r.explain(answer.Reason)
+	_ = json.Unmarshal(resp.Body, &body) // without a reason, the status decides
+	r.explain(body.Reason)
 
-	switch r.Outcome = byStatus(a.Status); {
-	case a.Status == http.StatusGone && answer.Timestamp != 0:
-		r.Outcome, r.GoneSince = Gone, time.UnixMilli(answer.Timestamp)
-	case a.Status == http.StatusGone, answer.Reason == "BadDeviceToken":
+	switch r.Outcome = byStatus(resp.Status); {
+	case resp.Status == http.StatusGone && body.Timestamp != 0:
+		r.Outcome, r.GoneSince = Gone, time.UnixMilli(body.Timestamp)
+	case resp.Status == http.StatusGone, body.Reason == "BadDeviceToken":
 		r.Outcome = Gone
-	case answer.Reason == "TooManyRequests": // for this device
-		r.OfAddress = true
-	case answer.Reason == "DeviceTokenNotForTopic", answer.Reason == "TopicDisallowed", answer.Reason == "BadTopic":
+	case body.Reason == "TooManyRequests": // for this device
+		r.AddressSpecific = true
+	case body.Reason == "DeviceTokenNotForTopic", body.Reason == "TopicDisallowed", body.Reason == "BadTopic":
 		r.Outcome = Declined
 	}
 }

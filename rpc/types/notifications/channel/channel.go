@@ -1,5 +1,5 @@
-// Package channel speaks the protocols of providers: SMTP, Web Push, FCM, APNs, Twilio and webhooks. It makes single attempts,
-// and says what their outcomes mean.
+// Package channel implements the provider protocols: SMTP, Web Push, FCM, APNs, Twilio and webhooks. It makes a single attempt
+// per call and classifies the outcome. Retries are up to the caller.
 package channel
 
 import (
@@ -37,7 +37,7 @@ func KindFor(channel string) string {
 
 // Message is a rendered notification for one address.
 type Message struct {
-	// ID is the same in all attempts, so that receivers can drop repetitions.
+	// ID is the same in all attempts, so that receivers can deduplicate.
 	ID          [16]byte
 	JobID       string
 	UserID      string
@@ -51,26 +51,26 @@ type Message struct {
 	Address string
 	// PublicKey and Auth are the keys of a subscription.
 	PublicKey, Auth []byte
-	// Unsubscribe is the link that opts out, or empty. Callback is the URL for receipts.
+	// Unsubscribe is the opt-out link, or empty. Callback is the URL for delivery receipts.
 	Unsubscribe, Callback string
 }
 
-// Outcome is how an attempt has ended.
+// Outcome classifies the result of an attempt.
 type Outcome int
 
 // The outcomes.
 const (
 	Sent Outcome = iota + 1
-	// Retry means that the message has not left, and may later.
+	// Retry means that the message was not sent, and that a later attempt may succeed.
 	Retry
-	// Unknown means that the provider may have got the message.
+	// Unknown means that the provider may or may not have received the message.
 	Unknown
-	// Denied means that the provider refuses the credentials.
+	// Denied means that the provider rejected the credentials.
 	Denied
 	// Declined means that this provider will not carry the message, but another one may.
 	Declined
-	// Refused means that the message can never be sent.
-	Refused
+	// Rejected means that the message can never be sent.
+	Rejected
 	// Gone means that the address no longer exists.
 	Gone
 )
@@ -83,12 +83,12 @@ func (o Outcome) String() string {
 // Result describes an attempt.
 type Result struct {
 	Outcome Outcome
-	// Detail is for people. It has no secrets, but may have the address.
+	// Detail is a human-readable description. It contains no secrets, but may contain the address.
 	Detail string
-	// RetryAfter is how long the provider asks to be left alone, or 0.
+	// RetryAfter is the backoff that the provider asked for, or 0.
 	RetryAfter time.Duration
-	// OfAddress is true if a failure says nothing about the provider's other addresses.
-	OfAddress bool
+	// AddressSpecific is true if the failure is specific to this address. Such a failure does not count toward the circuit breaker.
+	AddressSpecific bool
 	// GoneSince is when the address ceased to exist, if that is known.
 	GoneSince time.Time
 }
@@ -100,9 +100,9 @@ func resultf(o Outcome, format string, args ...any) Result {
 	return Result{Outcome: o, Detail: strings.ToValidUTF8(detail[:min(len(detail), maxDetail)], "")}
 }
 
-// expired is the result for a message whose time ran out during its attempt, before it left.
+// expired returns the result for a message that expired during its attempt, before it was sent.
 func expired() Result {
-	return Result{Outcome: Retry, Detail: "it expired before the provider was ready", OfAddress: true}
+	return Result{Outcome: Retry, Detail: "it expired before the provider was ready", AddressSpecific: true}
 }
 
 // Transport sends messages through one provider. It is safe for concurrent use.

@@ -22,10 +22,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
 )
 
-// maxPush is the size of a payload for FCM and APNs.
+// maxPush is the maximum payload size for FCM and APNs, in bytes.
 const maxPush = 4096
 
-// tokenTimeout limits a request for an access token, and tokenPause is the time after a failed one before the next.
+// tokenTimeout limits a request for an access token. tokenPause is the backoff after such a request fails.
 const tokenTimeout, tokenPause = 4 * time.Second, time.Second
 
 type fcm struct {
@@ -33,7 +33,7 @@ type fcm struct {
 	url     string
 	account jwt.Config
 
-	turn     chan struct{} // held while the following fields are in use
+	lock     chan struct{} // a mutex that guards the fields below
 	token    *oauth2.Token
 	failure  error
 	failedAt time.Time
@@ -69,7 +69,7 @@ func openFCM(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
 	}
 
 	return &fcm{
-		poster: poster{webhook.NewClient(dial)}, url: base + "/v1/projects/" + url.PathEscape(account.Project) + "/messages:send", turn: make(chan struct{}, 1),
+		poster: poster{webhook.NewClient(dial)}, url: base + "/v1/projects/" + url.PathEscape(account.Project) + "/messages:send", lock: make(chan struct{}, 1),
 		account: jwt.Config{
 			Email: account.Email, PrivateKey: []byte(account.Key), PrivateKeyID: account.KeyID, TokenURL: account.TokenURL,
 			Scopes: []string{"https://www.googleapis.com/auth/firebase.messaging"},
@@ -97,12 +97,13 @@ func parsePrivateKey(text string) any {
 	return nil
 }
 
-// accessToken returns a valid token other than the one that was refused. Callers share one request, and its error.
-func (t *fcm) accessToken(ctx context.Context, refused string) (string, error) {
-	t.turn <- struct{}{}
-	defer func() { <-t.turn }()
+// accessToken returns a valid access token other than the rejected one. Concurrent callers share one token request and its
+// error.
+func (t *fcm) accessToken(ctx context.Context, rejected string) (string, error) {
+	t.lock <- struct{}{}
+	defer func() { <-t.lock }()
 
-	if t.token.Valid() && t.token.AccessToken != refused {
+	if t.token.Valid() && t.token.AccessToken != rejected {
 		return t.token.AccessToken, nil
 	}
 	if t.failure != nil && time.Since(t.failedAt) < tokenPause {
@@ -123,16 +124,16 @@ func (*fcm) Fits(m *Message) bool { return len(webPushPayload(m)) <= maxPush }
 // Send implements Transport.
 func (t *fcm) Send(ctx context.Context, m *Message) Result {
 	r, token := t.send(ctx, m, "")
-	if r.Outcome == Denied && token != "" { // the token may have been revoked before its time
+	if r.Outcome == Denied && token != "" { // the token may have been revoked before its expiry
 		r, _ = t.send(ctx, m, token)
 	}
 	return r
 }
 
-func (t *fcm) send(ctx context.Context, m *Message, refused string) (_ Result, token string) {
-	token, err := t.accessToken(ctx, refused)
-	if answer, ok := errors.AsType[*oauth2.RetrieveError](err); ok && byStatus(answer.Response.StatusCode) != Retry {
-		return resultf(Denied, "no access token for the service account: status %d", answer.Response.StatusCode), ""
+func (t *fcm) send(ctx context.Context, m *Message, rejected string) (_ Result, token string) {
+	token, err := t.accessToken(ctx, rejected)
+	if resp, ok := errors.AsType[*oauth2.RetrieveError](err); ok && byStatus(resp.Response.StatusCode) != Retry {
+		return resultf(Denied, "no access token for the service account: status %d", resp.Response.StatusCode), ""
 	}
 	if err != nil {
 		return resultf(Retry, "cannot get an access token: %v", err), ""
@@ -153,11 +154,11 @@ func (t *fcm) send(ctx context.Context, m *Message, refused string) (_ Result, t
 	}})
 
 	header := http.Header{"Authorization": {"Bearer " + token}, "Content-Type": {"application/json"}}
-	return t.post(ctx, m, t.url, header, body, judgeFCM), token
+	return t.post(ctx, m, t.url, header, body, classifyFCM), token
 }
 
-func judgeFCM(a webhook.Response, r *Result) {
-	var answer struct {
+func classifyFCM(resp webhook.Response, r *Result) {
+	var body struct {
 		Error struct {
 			Message string
 			Details []struct {
@@ -167,21 +168,21 @@ func judgeFCM(a webhook.Response, r *Result) {
 		}
 	}
 
-	_ = json.Unmarshal(a.Body, &answer) // without details, the status decides
-	r.explain(answer.Error.Message)
-	if r.Outcome = byStatus(a.Status); a.Status == http.StatusNotFound {
+	_ = json.Unmarshal(resp.Body, &body) // without details, the status decides
+	r.explain(body.Error.Message)
+	if r.Outcome = byStatus(resp.Status); resp.Status == http.StatusNotFound {
 		r.Outcome = Declined // the project or the URL is wrong
 	}
 
-	for _, d := range answer.Error.Details {
+	for _, d := range body.Error.Details {
 		badToken := slices.ContainsFunc(d.FieldViolations, func(v struct{ Field string }) bool { return v.Field == "message.token" })
 		switch {
-		case d.ErrorCode == "UNREGISTERED", d.ErrorCode == "SENDER_ID_MISMATCH", badToken && a.Status == http.StatusBadRequest:
+		case d.ErrorCode == "UNREGISTERED", d.ErrorCode == "SENDER_ID_MISMATCH", badToken && resp.Status == http.StatusBadRequest:
 			r.Outcome = Gone
 			return
 		case d.ErrorCode == "THIRD_PARTY_AUTH_ERROR": // FCM's own key for Apple is wrong, which does not affect Android
 			r.Outcome = Retry
-			r.OfAddress = true
+			r.AddressSpecific = true
 		}
 	}
 }

@@ -13,38 +13,38 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
 )
 
-// poster is the part that transports over HTTP share.
+// poster holds the code that the HTTP transports share.
 type poster struct{ client *webhook.Client }
 
 // Close implements Transport.
 func (p poster) Close() { p.client.Close() }
 
-// post sends a request. judge gets each answer that is not a success, with a Result that lacks only the Outcome.
-func (p poster) post(ctx context.Context, m *Message, target string, header http.Header, body []byte, judge func(webhook.Response, *Result)) Result {
+// post sends a request. For a non-2xx response, it calls classify to set the Outcome of an otherwise complete Result.
+func (p poster) post(ctx context.Context, m *Message, target string, header http.Header, body []byte, classify func(webhook.Response, *Result)) Result {
 	if !time.Now().Before(m.Expires) {
 		return expired()
 	}
 
-	answer, sent, err := p.client.Exchange(ctx, target, header, body)
+	resp, sent, err := p.client.Exchange(ctx, target, header, body)
 	switch {
 	case err != nil && sent:
 		return resultf(Unknown, "no response: %v", err)
 	case err != nil:
 		return resultf(Retry, "cannot connect: %v", err)
-	case answer.Status/100 == 2:
+	case resp.Status/100 == 2:
 		return Result{Outcome: Sent}
 	}
 
-	r := resultf(0, "status %d", answer.Status)
-	r.RetryAfter = retryAfter(answer.Header.Get("Retry-After"))
-	judge(answer, &r)
+	r := resultf(0, "status %d", resp.Status)
+	r.RetryAfter = retryAfter(resp.Header.Get("Retry-After"))
+	classify(resp, &r)
 	return r
 }
 
-// explain adds the provider's own words to the detail of a result.
+// explain appends the provider's error message to the result's detail.
 func (r *Result) explain(words string) { r.Detail = resultf(0, "%s %s", r.Detail, words).Detail }
 
-// byStatus returns the usual meaning of a status that is not a success.
+// byStatus returns the default outcome for a non-2xx status.
 func byStatus(status int) Outcome {
 	switch {
 	case status == http.StatusUnauthorized, status == http.StatusForbidden:
@@ -52,26 +52,26 @@ func byStatus(status int) Outcome {
 	case status == http.StatusRequestTimeout, status == http.StatusTooManyRequests, status >= http.StatusInternalServerError:
 		return Retry
 	}
-	return Refused
+	return Rejected
 }
 
 // retryAfter parses the header Retry-After, which has seconds or a date.
 func retryAfter(text string) time.Duration {
-	const most = time.Hour
+	const limit = time.Hour
 	if seconds, err := strconv.ParseUint(text, 10, 32); err == nil {
-		return min(time.Duration(seconds)*time.Second, most)
+		return min(time.Duration(seconds)*time.Second, limit)
 	}
 
 	if at, err := http.ParseTime(text); err == nil {
-		return min(max(time.Until(at), 0), most)
+		return min(max(time.Until(at), 0), limit)
 	}
 	return 0
 }
 
-// baseURL returns the URL of a provider without a final slash, or the usual one.
-func baseURL(given, usual string) (string, error) {
+// baseURL returns a provider's URL without a trailing slash, or the default URL if none is configured.
+func baseURL(given, defaultURL string) (string, error) {
 	if given == "" {
-		return usual, nil
+		return defaultURL, nil
 	}
 	if strings.Contains(given, "?") {
 		return "", errors.New("url must not have a query")
@@ -79,10 +79,11 @@ func baseURL(given, usual string) (string, error) {
 	return strings.TrimRight(given, "/"), webhook.CheckURL(given)
 }
 
-// secondsLeft returns for how long a push service should keep a message.
+// secondsLeft returns the message's remaining TTL, for the push service.
 func secondsLeft(m *Message) int64 { return max(0, int64(time.Until(m.Expires)/time.Second)) }
 
-// marshal encodes a value that has only texts and numbers. It does not escape HTML, which would waste the room in push messages.
+// marshal encodes a value that contains only strings and numbers as JSON. It does not escape HTML, which would waste payload
+// space in push messages.
 func marshal(value any) []byte {
 	var b bytes.Buffer
 	e := json.NewEncoder(&b)

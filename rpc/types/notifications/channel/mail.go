@@ -38,10 +38,10 @@ func compose(from *netmail.Address, to string, m *Message) ([]byte, error) {
 		return nil, err
 	}
 
-	// The id does not have the sender's domain, because a repetition through another provider needs the same one.
+	// The id does not use the sender's domain, because a retry through another provider needs the same id.
 	msg.SetMessageIDWithValue(hex.EncodeToString(m.ID[:]) + "@holdfast.invalid")
 	msg.SetGenHeaderPreformatted(mail.HeaderSubject, encodeSubject(m.Title))
-	msg.SetGenHeader("Auto-Submitted", "auto-generated") // so that absence notes are not sent in reply (RFC 3834)
+	msg.SetGenHeader("Auto-Submitted", "auto-generated") // suppresses out-of-office replies (RFC 3834)
 	if m.Unsubscribe != "" {
 		msg.SetGenHeaderPreformatted(mail.HeaderListUnsubscribe, "<"+m.Unsubscribe+">")
 		msg.SetGenHeaderPreformatted(mail.HeaderListUnsubscribePost, "List-Unsubscribe=One-Click")
@@ -62,8 +62,8 @@ func compose(from *netmail.Address, to string, m *Message) ([]byte, error) {
 	return text.Bytes(), err
 }
 
-// encodeSubject returns a subject that every reader decodes to the title. The library would leave a long word too long for a
-// line, and a title that looks like an encoded word as it is.
+// encodeSubject encodes a title so that every mail client decodes it unchanged. go-mail would not fold a word that is too long
+// for a line, and would not escape a title that looks like an encoded word.
 func encodeSubject(title string) string {
 	const maxPlain, wordBytes = 900, 39 // an encoded word then fits behind "Subject: " (RFC 2047, section 2)
 	isPlain := !strings.ContainsFunc(title, func(r rune) bool { return r > '~' }) && !strings.Contains(title, "=?")

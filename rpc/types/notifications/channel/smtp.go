@@ -25,11 +25,11 @@ import (
 const (
 	// commandTimeout is short: before the final dot, it is safe to give up and to try another relay.
 	commandTimeout = 15 * time.Second
-	// dotTimeout is long, because giving up then sends the mail twice (RFC 5321, section 4.5.3.2.6).
+	// dotTimeout is long, because timing out after the final dot can send the mail twice (RFC 5321, section 4.5.3.2.6).
 	dotTimeout = 10 * time.Minute
 	// idleTimeout is how long a connection waits for another mail.
 	idleTimeout = 5 * time.Second
-	// maxReplies is the number of bytes that a relay may send for one mail.
+	// maxReplies is the maximum number of bytes that a relay may send in reply to one mail.
 	maxReplies = 64 << 10
 )
 
@@ -100,7 +100,7 @@ func openSMTP(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
 	}
 
 	if (t.user == "") != (t.password == "") {
-		return nil, errors.New("a user in url and a password in secret need each other")
+		return nil, errors.New("set both a user in url and a password in secret, or neither")
 	}
 	if t.from, err = netmail.ParseAddress(p.From); err == nil {
 		t.from.Address, err = MailAddress(t.from.Address)
@@ -119,12 +119,12 @@ func (*relay) Fits(*Message) bool { return true }
 func (t *relay) Send(ctx context.Context, m *Message) Result {
 	to, err := MailAddress(m.Address)
 	if err != nil {
-		return resultf(Refused, "the address: %v", err)
+		return resultf(Rejected, "the address: %v", err)
 	}
 
 	text, err := compose(t.from, to, m)
 	if err != nil {
-		return resultf(Refused, "compose the mail: %v", err)
+		return resultf(Rejected, "compose the mail: %v", err)
 	}
 
 	if s := t.takeIdle(); s != nil {
@@ -203,7 +203,8 @@ func (t *relay) logIn(client *smtp.Client) error {
 	return client.Auth(smtp.PlainAuth("", t.user, t.password, t.host, unencrypted))
 }
 
-// transfer sends a mail, and keeps or closes the session. stale means that the session was no longer usable.
+// transfer sends a mail, and then returns the session to the idle pool or closes it. stale reports that the session was no
+// longer usable.
 func (t *relay) transfer(ctx context.Context, s *session, to string, text []byte, expires time.Time) (r Result, stale bool) {
 	stop := context.AfterFunc(ctx, func() { _ = s.conn.Close() })
 	defer func() {
@@ -234,12 +235,12 @@ func (t *relay) transfer(ctx context.Context, s *session, to string, text []byte
 
 	w, err := s.client.Data()
 	if err != nil {
-		return failure("DATA", err, Refused), false
+		return failure("DATA", err, Rejected), false
 	}
 
 	_ = s.conn.SetDeadline(time.Now().Add(commandTimeout))
 	if _, err := w.Write(text); err != nil {
-		return failure("DATA", err, Refused), false
+		return failure("DATA", err, Rejected), false
 	}
 	if !time.Now().Before(expires) { // closing the connection before the dot discards the mail
 		return expired(), false
@@ -250,12 +251,12 @@ func (t *relay) transfer(ctx context.Context, s *session, to string, text []byte
 		if code, _ := replyOf(err); code < 400 {
 			return resultf(Unknown, "no response to the end of the message: %v", err), false
 		}
-		return failure("end of the mail", err, Refused), false
+		return failure("end of the mail", err, Rejected), false
 	}
 	return Result{Outcome: Sent}, false
 }
 
-// replyOf returns the reply in an error, or 0 if the relay has not answered.
+// replyOf returns the SMTP reply in an error. The code is 0 if the relay did not respond.
 func replyOf(err error) (code int, text string) {
 	if reply, ok := errors.AsType[*textproto.Error](err); ok {
 		return reply.Code, reply.Msg
@@ -277,26 +278,26 @@ func failure(command string, err error, permanent Outcome) Result {
 		return resultf(permanent, "%s: %d %s", command, code, text)
 	default:
 		r := resultf(Retry, "%s: %d %s", command, code, text)
-		r.OfAddress = strings.HasPrefix(text, "4.2.") // about the mailbox (RFC 3463)
+		r.AddressSpecific = strings.HasPrefix(text, "4.2.") // about the mailbox (RFC 3463)
 		return r
 	}
 }
 
-// aboutRelay matches the refusals that come from the rules or the limits of a relay, so that another one may accept the mail.
+// aboutRelay matches rejections caused by a relay's own policies or limits. Another relay may accept the mail.
 var aboutRelay = regexp.MustCompile(`(?i)^5\.7\.|^5\.4\.5\b|\b(sender|relay(ing)?|not verified|quota|limit)\b`)
 
 // noMailbox matches the enhanced status codes for an address that does not exist (RFC 3463, RFC 7505).
 var noMailbox = regexp.MustCompile(`^5\.1\.(1|6|10)\b`)
 
-// aboutSender matches the reply with which Postfix refuses a sender. It comes only after RCPT TO.
+// aboutSender matches Postfix's reply for a rejected sender, which it sends only after RCPT TO.
 var aboutSender = regexp.MustCompile(`(?i)\bsender (address|verify)\b`)
 
 func recipientFailure(err error) Result {
 	const shuttingDown = 421
-	r := failure("RCPT TO", err, Refused)
+	r := failure("RCPT TO", err, Rejected)
 	switch code, text := replyOf(err); {
 	case r.Outcome == Retry:
-		r.OfAddress = code != 0 && code != shuttingDown
+		r.AddressSpecific = code != 0 && code != shuttingDown
 	case code >= 500 && noMailbox.MatchString(text) && !aboutSender.MatchString(text):
 		r.Outcome = Gone
 	}
@@ -332,7 +333,7 @@ func (t *relay) keepIdle(s *session) {
 		t.idle = slices.DeleteFunc(t.idle, func(other *session) bool { return other == s })
 		t.mu.Unlock()
 		_ = s.conn.SetDeadline(time.Now().Add(time.Second))
-		_ = s.client.Quit() // only polite
+		_ = s.client.Quit() // best effort
 		_ = s.conn.Close()
 	})
 }

@@ -22,7 +22,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
 )
 
-// The sizes of a text message and of the TwiML of a call, in UTF-16 code units.
+// The maximum sizes of an SMS and of a call's TwiML, in UTF-16 code units.
 const maxSMS, maxTwiML = 1600, 4000
 
 // maxValidity is the longest time for which Twilio queues a message, in seconds.
@@ -53,7 +53,7 @@ func openTwilio(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
 	return &twilio{poster{webhook.NewClient(dial)}, base + "/2010-04-01/Accounts/" + parts[1], p.From, authorization}, nil
 }
 
-// textOf returns what a message says or shows on a phone.
+// textOf returns the text of an SMS, or the TwiML of a call.
 func textOf(m *Message) string {
 	text := cmp.Or(m.Body, m.Title)
 	if m.Channel != pb.Voice {
@@ -92,26 +92,26 @@ func (t *twilio) Send(ctx context.Context, m *Message) Result {
 	}
 
 	header := http.Header{"Authorization": {t.authorization}, "Content-Type": {"application/x-www-form-urlencoded"}}
-	return t.post(ctx, m, t.url+resource, header, []byte(form.Encode()), judgeTwilio)
+	return t.post(ctx, m, t.url+resource, header, []byte(form.Encode()), classifyTwilio)
 }
 
-func judgeTwilio(a webhook.Response, r *Result) {
-	var answer struct {
+func classifyTwilio(resp webhook.Response, r *Result) {
+	var body struct {
 		Code    int
 		Message string
 	}
 
-	_ = json.Unmarshal(a.Body, &answer) // without a code, the status decides
-	if answer.Code != 0 {
-		r.explain(strconv.Itoa(answer.Code) + " " + answer.Message)
+	_ = json.Unmarshal(resp.Body, &body) // without a code, the status decides
+	if body.Code != 0 {
+		r.explain(strconv.Itoa(body.Code) + " " + body.Message)
 	}
 
-	switch r.Outcome = byStatus(a.Status); {
-	case a.Status >= http.StatusInternalServerError: // Twilio has no idempotency key, and may have sent it
+	switch r.Outcome = byStatus(resp.Status); {
+	case resp.Status >= http.StatusInternalServerError: // Twilio has no idempotency key, and may have sent it
 		r.Outcome = Unknown
-	case IsGoneCode(strconv.Itoa(answer.Code)):
+	case IsGoneCode(strconv.Itoa(body.Code)):
 		r.Outcome = Gone
-	case r.Outcome == Refused: // most other errors are about the account or its number
+	case r.Outcome == Rejected: // most other errors are about the account or its number
 		r.Outcome = Declined
 	}
 }
@@ -119,7 +119,7 @@ func judgeTwilio(a webhook.Response, r *Result) {
 // IsGoneCode reports whether an error code of Twilio means that a number is unsubscribed, invalid or not mobile.
 func IsGoneCode(code string) bool { return code == "21610" || code == "21211" || code == "21614" }
 
-// SignedByTwilio reports whether a callback has the signature of a provider. target is the URL that the provider was given.
+// SignedByTwilio reports whether a callback has a valid Twilio signature. target is the callback URL that Twilio was given.
 func SignedByTwilio(secret, target string, form url.Values, signature string) bool {
 	_, token, _ := strings.Cut(secret, ":")
 	mac := hmac.New(sha1.New, []byte(token))

@@ -44,10 +44,10 @@ func (t *webhookTransport) Send(ctx context.Context, m *Message) Result {
 	}{m.JobID, m.UserID, m.Title, m.Body})
 
 	header := webhook.Signed(t.key, "msg_"+hex.EncodeToString(m.ID[:]), body)
-	return t.post(ctx, m, t.url, header, body, func(a webhook.Response, r *Result) {
-		r.Outcome = byStatus(a.Status)
-		// The URL may be wrong, or the receiver may refuse only this user. Neither is a reason to hold back all others.
-		if a.Status < http.StatusBadRequest || a.Status == http.StatusForbidden || a.Status == http.StatusNotFound {
+	return t.post(ctx, m, t.url, header, body, func(resp webhook.Response, r *Result) {
+		r.Outcome = byStatus(resp.Status)
+		// The URL may be wrong, or the receiver may reject only this user. Neither should open the circuit breaker.
+		if resp.Status < http.StatusBadRequest || resp.Status == http.StatusForbidden || resp.Status == http.StatusNotFound {
 			r.Outcome = Declined
 		}
 	})

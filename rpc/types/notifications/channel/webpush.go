@@ -32,8 +32,8 @@ import (
 // maxWebPush is the size of a payload that all push services must accept (RFC 8291, section 4).
 const maxWebPush = 3993
 
-// usualHosts are the push services of Google, Mozilla, Apple and Microsoft.
-var usualHosts = []string{"fcm.googleapis.com", "updates.push.services.mozilla.com", "*.push.apple.com", "*.notify.windows.com"}
+// defaultHosts are the push services of Google, Mozilla, Apple and Microsoft.
+var defaultHosts = []string{"fcm.googleapis.com", "updates.push.services.mozilla.com", "*.push.apple.com", "*.notify.windows.com"}
 
 type webPush struct {
 	poster
@@ -96,9 +96,9 @@ func openWebPush(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
 	return &webPush{poster{webhook.NewClient(dial)}, p, key, public}, nil
 }
 
-// AllowsEndpoint reports whether a provider may post to the endpoint of a subscription. Browsers choose endpoints, so
-// otherwise anyone could make a node call any address. A host without a port allows HTTPS on its usual port. An endpoint on
-// the node's own machine may also use HTTP, and any port if its host has none.
+// AllowsEndpoint reports whether a provider may post to a subscription's endpoint. Browsers choose their endpoints, so this
+// allowlist prevents server-side request forgery (SSRF). A host without a port allows HTTPS on port 443. A loopback endpoint may
+// also use HTTP, and any port if its allowlist entry has none.
 func AllowsEndpoint(p *pb.Provider, endpoint string) bool {
 	u, err := url.Parse(endpoint)
 	// The zone of an IPv6 address can end like an allowed name.
@@ -116,7 +116,7 @@ func AllowsEndpoint(p *pb.Provider, endpoint string) bool {
 
 	hosts := p.GetHosts()
 	if len(hosts) == 0 {
-		hosts = usualHosts
+		hosts = defaultHosts
 	}
 
 	return slices.ContainsFunc(hosts, func(host string) bool {
@@ -138,7 +138,7 @@ func (*webPush) Fits(m *Message) bool { return len(webPushPayload(m)) <= maxWebP
 // Send implements Transport.
 func (t *webPush) Send(ctx context.Context, m *Message) Result {
 	if !AllowsEndpoint(t.provider, m.Address) {
-		return resultf(Refused, "the endpoint is not at one of the provider's hosts")
+		return resultf(Rejected, "the endpoint is not at one of the provider's hosts")
 	}
 
 	endpoint, _ := url.Parse(m.Address)
@@ -153,7 +153,7 @@ func (t *webPush) Send(ctx context.Context, m *Message) Result {
 	_, _ = rand.Read(salt[:])
 	body, err := encrypt(webPushPayload(m), m.PublicKey, m.Auth, own, salt[:])
 	if err != nil {
-		return resultf(Refused, "encrypt for the subscription: %v", err)
+		return resultf(Rejected, "encrypt for the subscription: %v", err)
 	}
 
 	header := http.Header{
@@ -162,16 +162,16 @@ func (t *webPush) Send(ctx context.Context, m *Message) Result {
 		"Urgency": {[...]string{"very-low", "low", "normal", "high", "high"}[m.Priority-1]},
 	}
 
-	r := t.post(ctx, m, m.Address, header, body, func(a webhook.Response, r *Result) {
-		switch r.Outcome = byStatus(a.Status); {
-		case a.Status == http.StatusNotFound, a.Status == http.StatusGone:
+	r := t.post(ctx, m, m.Address, header, body, func(resp webhook.Response, r *Result) {
+		switch r.Outcome = byStatus(resp.Status); {
+		case resp.Status == http.StatusNotFound, resp.Status == http.StatusGone:
 			r.Outcome = Gone
 		case r.Outcome == Denied: // the browser has subscribed with another key
-			r.Outcome = Refused
+			r.Outcome = Rejected
 		}
 	})
 
-	r.OfAddress = true // other subscriptions have other push services
+	r.AddressSpecific = true // other subscriptions have other push services
 	return r
 }
 

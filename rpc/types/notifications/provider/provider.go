@@ -1,5 +1,6 @@
-// Package provider keeps the providers of notifications on a node. It decides when one may be used: a message needs a
-// place, a token of the rate policy, and a provider that is not paused. Each node decides from its own attempts.
+// Package provider manages a node's notification providers and controls admission to them. A message needs a concurrency slot, a
+// token from the provider's rate limit policy, and a closed circuit breaker. Each node keeps its own circuit breakers, based on
+// its own attempts. A provider whose breaker is open is called paused, as in the metric name.
 package provider
 
 import (
@@ -19,31 +20,32 @@ import (
 )
 
 const (
-	// The number of messages that one provider gets at a time from a node, for each priority. Relays allow few connections.
-	httpPlaces, mailPlaces = 128, 20
-	// stalledAfter is how long all places can be taken by the same messages before the next provider is used.
+	// The number of concurrency slots per provider and priority on a node. SMTP relays allow few connections.
+	httpSlots, mailSlots = 128, 20
+	// stalledAfter is how long all slots can be held without progress before the provider counts as Slow and the next one is
+	// used.
 	stalledAfter = 3 * time.Second
 
-	// After this many failures in a row, a provider is paused. The pause doubles with each further one.
-	tolerated          = 5
+	// The circuit breaker opens after this many consecutive failures. Each time it reopens, it stays open twice as long.
+	failureThreshold   = 5
 	minPause, maxPause = 5 * time.Second, time.Minute
-	// probeInterval is how often a provider that is paused after failures is tried with a message that would expire meanwhile.
+	// probeInterval is how often an open circuit breaker lets through a message that would otherwise expire.
 	probeInterval = time.Second
 )
 
-// The causes of a pause that are no outcomes of attempts.
-const causeAsked, causePolicy = "retry_after", "rate_policy"
+// The causes for opening the circuit breaker, other than the outcome of an attempt.
+const causeRetryAfter, causePolicy = "retry_after", "rate_policy"
 
 // Provider is a provider on this node. It is safe for concurrent use.
 type Provider struct {
-	// Config has the secret. It must not be changed.
+	// Config includes the decrypted secret. It must not be modified.
 	Config *pb.Provider
 	// Transport is nil if this node cannot use the provider, which is then always paused.
 	Transport channel.Transport
 
 	log      *slog.Logger
 	revision uint64
-	places   [pb.Critical]places
+	slots    [pb.Critical]slotPool
 	rate     *rate // nil without a policy
 
 	mu          sync.Mutex
@@ -54,21 +56,21 @@ type Provider struct {
 	probedAt    time.Time
 }
 
-// places belong to one priority, so that urgent messages never wait for others.
-type places struct {
-	free    *semaphore.Weighted
-	takenAt atomic.Int64 // when the last one was taken, in nanoseconds since 1970
+// slotPool holds the concurrency slots of one priority, so that urgent messages never wait for less urgent ones.
+type slotPool struct {
+	free       *semaphore.Weighted
+	acquiredAt atomic.Int64 // when a slot was last acquired, in Unix nanoseconds
 }
 
 func newProvider(config *pb.Provider, transport channel.Transport, log *slog.Logger, limits limitspb.LimitsClient) *Provider {
 	p := &Provider{Config: config, Transport: transport, log: log.With("provider", config.Name)}
-	size := int64(httpPlaces)
+	size := int64(httpSlots)
 	if config.Kind == channel.SMTP {
-		size = mailPlaces
+		size = mailSlots
 	}
 
-	for i := range p.places {
-		p.places[i].free = semaphore.NewWeighted(size)
+	for i := range p.slots {
+		p.slots[i].free = semaphore.NewWeighted(size)
 	}
 
 	if config.RatePolicy != "" {
@@ -77,7 +79,8 @@ func newProvider(config *pb.Provider, transport channel.Transport, log *slog.Log
 	return p
 }
 
-// Paused returns how long the provider is still paused, or 0.
+// Paused returns how much longer the circuit breaker stays open, or 0 if it is closed. For a provider that is unusable on this
+// node or was paused by an operator, it always returns maxPause.
 func (p *Provider) Paused() time.Duration {
 	if p.Transport == nil || p.Config.Paused {
 		return maxPause
@@ -87,8 +90,8 @@ func (p *Provider) Paused() time.Duration {
 	return max(0, time.Until(p.pausedUntil))
 }
 
-// causeOfPause returns why the provider is paused, or "".
-func (p *Provider) causeOfPause() string {
+// breakerCause returns why the circuit breaker is open, or "" if it is closed.
+func (p *Provider) breakerCause() string {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if time.Now().After(p.pausedUntil) {
@@ -97,12 +100,12 @@ func (p *Provider) causeOfPause() string {
 	return p.cause
 }
 
-// mayHaveRecovered reports whether the last pause came from failures. The caller holds the mutex.
+// mayHaveRecovered reports whether the circuit breaker was last opened by transient failures. The caller must hold p.mu.
 func (p *Provider) mayHaveRecovered() bool {
 	return p.cause == channel.Retry.String() || p.cause == channel.Unknown.String()
 }
 
-// Probe reports whether one message may be sent in spite of the pause.
+// Probe reports whether one trial message may be sent although the circuit breaker is open.
 func (p *Provider) Probe() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -115,7 +118,7 @@ func (p *Provider) Probe() bool {
 	return true
 }
 
-// Record learns from the result of an attempt.
+// Record updates the circuit breaker with the result of an attempt.
 func (p *Provider) Record(r channel.Result) {
 	failed := r.Outcome == channel.Retry || r.Outcome == channel.Unknown || r.Outcome == channel.Denied
 	p.mu.Lock()
@@ -128,21 +131,21 @@ func (p *Provider) Record(r channel.Result) {
 		if p.mayHaveRecovered() {
 			p.pausedUntil = time.Time{}
 		}
-	case !failed || r.OfAddress:
+	case !failed || r.AddressSpecific:
 	default:
 		p.failures++
 
-		// Attempts that were under way together count as one further failure.
-		if (p.failures >= tolerated || r.Outcome == channel.Denied) && time.Now().After(p.pausedUntil) {
+		// Failures of attempts that were already in flight when the breaker opened do not double the pause again.
+		if (p.failures >= failureThreshold || r.Outcome == channel.Denied) && time.Now().After(p.pausedUntil) {
 			p.pause = min(max(2*p.pause, minPause), maxPause)
-			p.pauseFor(p.pause, r.Outcome.String())
+			p.openBreaker(p.pause, r.Outcome.String())
 		}
-		p.pauseFor(r.RetryAfter, causeAsked)
+		p.openBreaker(r.RetryAfter, causeRetryAfter)
 	}
 }
 
-// pauseFor extends the pause. The caller holds the mutex.
-func (p *Provider) pauseFor(d time.Duration, cause string) {
+// openBreaker keeps the circuit breaker open for at least d. The caller must hold p.mu.
+func (p *Provider) openBreaker(d time.Duration, cause string) {
 	now := time.Now()
 	if d <= 0 || now.Add(d).Before(p.pausedUntil) {
 		return
@@ -155,25 +158,25 @@ func (p *Provider) pauseFor(d time.Duration, cause string) {
 	p.cause = cause
 }
 
-// Obstacle says why a provider cannot take a message now.
+// Obstacle is the reason why a provider cannot accept a message now.
 type Obstacle int
 
 // The obstacles.
 const (
 	None Obstacle = iota
-	// Busy means that all places are taken, but messages move.
+	// Busy means that all concurrency slots are in use, but messages are making progress.
 	Busy
-	// Slow means that its messages hang, or that its rate is used up.
+	// Slow means that the provider's messages are stalled, or that its rate limit is reached.
 	Slow
 )
 
-// Acquire takes a place and a token, and waits for them until a deadline. Without an obstacle, the caller must call Release.
+// Acquire waits until deadline for a concurrency slot and a rate limit token. If it returns None, the caller must call Release.
 // If patient is false, it does not wait for a Slow provider.
 func (p *Provider) Acquire(ctx context.Context, priority uint32, deadline time.Time, patient bool) Obstacle {
-	own := &p.places[priority-1]
+	own := &p.slots[priority-1]
 	if !own.free.TryAcquire(1) {
 		obstacle := Busy
-		if time.Since(time.Unix(0, own.takenAt.Load())) > stalledAfter {
+		if time.Since(time.Unix(0, own.acquiredAt.Load())) > stalledAfter {
 			obstacle = Slow
 		}
 		if obstacle == Slow && !patient {
@@ -188,7 +191,7 @@ func (p *Provider) Acquire(ctx context.Context, priority uint32, deadline time.T
 		}
 	}
 
-	own.takenAt.Store(time.Now().UnixNano())
+	own.acquiredAt.Store(time.Now().UnixNano())
 	if p.rate == nil || p.takeToken(ctx, priority, deadline, patient) {
 		return None
 	}
@@ -203,7 +206,7 @@ func (p *Provider) takeToken(ctx context.Context, priority uint32, deadline time
 		if kind := serve.KindOf(err); kind == serve.NotFound || kind == serve.Invalid {
 			p.mu.Lock()
 			defer p.mu.Unlock()
-			p.pauseFor(minPause, causePolicy)
+			p.openBreaker(minPause, causePolicy)
 			return false
 		}
 
@@ -216,5 +219,5 @@ func (p *Provider) takeToken(ctx context.Context, priority uint32, deadline time
 	}
 }
 
-// Release frees the place that Acquire has taken.
-func (p *Provider) Release(priority uint32) { p.places[priority-1].free.Release(1) }
+// Release frees the concurrency slot that Acquire took.
+func (p *Provider) Release(priority uint32) { p.slots[priority-1].free.Release(1) }

@@ -14,69 +14,69 @@ import (
 )
 
 const (
-	// Tokens are fetched in batches while they are needed quickly. Those that are not used within stockTime are dropped, so
-	// that no burst builds up.
-	maxBatch  = 64
-	stockTime = 100 * time.Millisecond
-	// maxTokenWait is the longest time until the policy is asked again, because it may have been changed.
+	// Under load, tokens are prefetched in batches. Tokens that are not used within tokenTTL are discarded, so that they cannot
+	// accumulate into a burst.
+	maxBatch = 64
+	tokenTTL = 100 * time.Millisecond
+	// maxTokenWait is the longest wait before the policy is checked again, because it may have changed.
 	maxTokenWait = time.Second
-	// precedence is how long after its wait a priority keeps lower ones from taking its token.
-	precedence = 100 * time.Millisecond
+	// reservationTime is how long after a token becomes available it stays reserved for a waiting higher priority.
+	reservationTime = 100 * time.Millisecond
 )
 
-// rate takes the tokens of a provider from a rate limit policy, which all nodes share.
+// rate takes a provider's tokens from a rate limit policy that all nodes share.
 type rate struct {
 	limits limitspb.LimitsClient
 	name   string
 	policy string
 
-	turn      chan struct{} // held while the following fields are in use
-	stock     uint32
-	batch     uint32 // the size of the last batch
-	remaining uint32 // what the policy had left then
-	fetchedAt time.Time
-	notBefore time.Time
-	wantedTo  [pb.Critical]time.Time // by priority
+	lock          chan struct{} // a cancellable mutex that guards the fields below
+	tokens        uint32
+	batch         uint32 // the size of the last batch
+	remaining     uint32 // the policy's remaining quota at the last fetch
+	fetchedAt     time.Time
+	notBefore     time.Time
+	reservedUntil [pb.Critical]time.Time // by priority
 }
 
 func newRate(limits limitspb.LimitsClient, name, policy string) *rate {
-	return &rate{limits: limits, name: name, policy: policy, turn: make(chan struct{}, 1)}
+	return &rate{limits: limits, name: name, policy: policy, lock: make(chan struct{}, 1)}
 }
 
-// request returns the request for the tokens of a provider. A policy with the scope client counts each provider by itself, and
-// one with the scope resource counts all its providers together.
+// request returns the rate limit check for a provider's tokens. A policy with the scope "client" limits each provider
+// separately, and a policy with the scope "resource" limits all its providers together.
 func request(name, policy string, weight uint32) *limitspb.CheckRequest {
 	return &limitspb.CheckRequest{ClientId: "provider:" + name, Resource: "notifications", Policies: []string{policy}, Weight: &weight}
 }
 
-// take takes a token and returns 0, or returns when to try again.
+// take takes a token and returns 0. If none is available, it returns how long to wait before trying again.
 func (r *rate) take(ctx context.Context, priority uint32) (wait time.Duration, err error) {
 	select {
-	case r.turn <- struct{}{}:
-		defer func() { <-r.turn }()
+	case r.lock <- struct{}{}:
+		defer func() { <-r.lock }()
 	case <-ctx.Done():
 		return maxTokenWait, ctx.Err()
 	}
 
-	if slices.ContainsFunc(r.wantedTo[priority:], time.Now().Before) {
-		return precedence, nil
+	if slices.ContainsFunc(r.reservedUntil[priority:], time.Now().Before) {
+		return reservationTime, nil
 	}
 
-	if time.Since(r.fetchedAt) > stockTime {
-		r.stock = 0
+	if time.Since(r.fetchedAt) > tokenTTL {
+		r.tokens = 0
 		r.batch = 0
 	}
 
-	if r.stock == 0 && !time.Now().Before(r.notBefore) {
+	if r.tokens == 0 && !time.Now().Before(r.notBefore) {
 		err = r.fetch(ctx)
 	}
 
-	if r.stock > 0 {
-		r.stock--
+	if r.tokens > 0 {
+		r.tokens--
 		return 0, nil
 	}
 
-	r.wantedTo[priority-1] = r.notBefore.Add(precedence)
+	r.reservedUntil[priority-1] = r.notBefore.Add(reservationTime)
 	return max(time.Until(r.notBefore), time.Millisecond), err
 }
 
@@ -91,7 +91,7 @@ func (r *rate) fetch(ctx context.Context) error {
 	r.remaining = decision.RemainingQuota
 	switch {
 	case decision.Allowed:
-		r.stock, r.batch, r.fetchedAt = size, size, time.Now()
+		r.tokens, r.batch, r.fetchedAt = size, size, time.Now()
 	case size > 1: // another node has taken tokens meanwhile
 		r.batch = 0
 	case decision.RetryAfter <= 0 || decision.RetryAfter > maxTokenWait.Seconds():
@@ -103,10 +103,10 @@ func (r *rate) fetch(ctx context.Context) error {
 	return nil
 }
 
-// checkPolicy returns an error unless the caller may use a policy, and the policy can limit a provider.
+// checkPolicy returns an error unless the client may use the provider's policy and the policy is suitable for a provider.
 func checkPolicy(ctx context.Context, limits limitspb.LimitsClient, p *pb.Provider) error {
 	name := p.RatePolicy
-	if _, isID := catalog.ParsePolicyID(name); isID { // grants have only names
+	if _, isID := catalog.ParsePolicyID(name); isID { // grants match policy names, not ids
 		name = "*"
 	}
 

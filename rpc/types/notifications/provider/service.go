@@ -24,20 +24,20 @@ const (
 )
 
 // Put implements PutProvider.
-func (s *Set) Put(ctx context.Context, q *pb.Provider) (*pb.Provider, error) {
-	if err := checkFields(q); err != nil {
+func (s *Set) Put(ctx context.Context, req *pb.Provider) (*pb.Provider, error) {
+	if err := checkFields(req); err != nil {
 		return nil, err
 	}
-	if err := s.Await(ctx, q.Name); err != nil {
+	if err := s.Await(ctx, req.Name); err != nil {
 		return nil, err
 	}
 
-	old := s.Named(q.Name)
+	old := s.Named(req.Name)
 	if old == nil && len(s.All()) >= maxProviders {
 		return nil, fsm.Errorf(fsm.Exhausted, "the cluster has %d providers, the maximum: delete one first", maxProviders)
 	}
 
-	p := &pb.Provider{Name: q.Name, Kind: q.Kind, Url: q.Url, From: q.From, Secret: q.Secret, RatePolicy: q.RatePolicy, Hosts: q.Hosts}
+	p := &pb.Provider{Name: req.Name, Kind: req.Kind, Url: req.Url, From: req.From, Secret: req.Secret, RatePolicy: req.RatePolicy, Hosts: req.Hosts}
 	if p.Secret == "" && old != nil && keepsSecret(old.Config, p) {
 		if old.Transport == nil {
 			return nil, serve.Invalidf("this node cannot read the stored secret: send the secret again")
@@ -65,7 +65,7 @@ func (s *Set) Put(ctx context.Context, q *pb.Provider) (*pb.Provider, error) {
 
 	p.PublicKey = channel.PublicKey(p)
 
-	// Also without a change, because that ends its pauses on all nodes.
+	// Store the provider even if it is unchanged, because that resets its circuit breaker on all nodes.
 	if err := s.store(ctx, p); err != nil {
 		return nil, err
 	}
@@ -79,37 +79,38 @@ func (s *Set) Put(ctx context.Context, q *pb.Provider) (*pb.Provider, error) {
 	return p, nil
 }
 
-func checkFields(q *pb.Provider) error {
+func checkFields(req *pb.Provider) error {
 	var c check.Fields
-	c.Add(check.Name("name", q.Name, maxName))
-	c.Add(serve.CheckLongText("url", q.Url, 1024))
-	c.Add(serve.CheckLongText("secret", q.Secret, maxSecret))
-	c.Text("rate_policy", q.RatePolicy)
-	c.Text("public_key", q.PublicKey)
+	c.Add(check.Name("name", req.Name, maxName))
+	c.Add(serve.CheckLongText("url", req.Url, 1024))
+	c.Add(serve.CheckLongText("secret", req.Secret, maxSecret))
+	c.Text("rate_policy", req.RatePolicy)
+	c.Text("public_key", req.PublicKey)
 
-	if q.From != "" {
-		c.Add(check.Name("from", q.From, serve.MaxField))
+	if req.From != "" {
+		c.Add(check.Name("from", req.From, serve.MaxField))
 	}
 
-	c.AtMost("hosts", len(q.Hosts), maxHosts, "entries")
-	for _, host := range q.Hosts {
+	c.AtMost("hosts", len(req.Hosts), maxHosts, "entries")
+	for _, host := range req.Hosts {
 		c.Text("hosts", host)
 	}
 	return c.Err
 }
 
-// keepsSecret reports whether a change without a secret keeps the stored one. A password never goes to another server.
+// keepsSecret reports whether an update that omits the secret keeps the stored one. A stored password is never sent to a
+// different server.
 func keepsSecret(old, next *pb.Provider) bool {
 	return old.Kind == next.Kind && (old.Url == next.Url || next.Kind == channel.Webhook)
 }
 
 func (s *Set) store(ctx context.Context, p *pb.Provider) error {
-	sealed, err := s.env.Cipher.Encrypt([]byte(p.Secret), secretPlace(p.Name))
+	encrypted, err := s.env.Cipher.Encrypt([]byte(p.Secret), secretAAD(p.Name))
 	if err != nil {
 		return err
 	}
 
-	stored := &pb.StoredProvider{Provider: proto.CloneOf(p), SealedSecret: sealed, Author: serve.Author(ctx, s.env.Node)}
+	stored := &pb.StoredProvider{Provider: proto.CloneOf(p), SealedSecret: encrypted, Author: serve.Author(ctx, s.env.Node)}
 	stored.Provider.Secret = ""
 	_, err = s.settings.Put(ctx, p.Name, stored, serve.AnyRevision)
 	return err
@@ -117,25 +118,25 @@ func (s *Set) store(ctx context.Context, p *pb.Provider) error {
 
 // List implements ListProviders.
 func (s *Set) List(context.Context, *pb.ListProvidersRequest) (*pb.ListProvidersResponse, error) {
-	r := &pb.ListProvidersResponse{}
+	resp := &pb.ListProvidersResponse{}
 	for _, setting := range s.settings.All() {
-		r.Providers = append(r.Providers, setting.Value.Provider)
+		resp.Providers = append(resp.Providers, setting.Value.Provider)
 	}
-	return r, nil
+	return resp, nil
 }
 
 // Delete implements DeleteProvider.
-func (s *Set) Delete(ctx context.Context, q *pb.ProviderRequest) (*pb.Accepted, error) {
-	if err := check.Name("name", q.Name, maxName); err != nil {
+func (s *Set) Delete(ctx context.Context, req *pb.ProviderRequest) (*pb.Accepted, error) {
+	if err := check.Name("name", req.Name, maxName); err != nil {
 		return nil, err
 	}
-	return &pb.Accepted{}, s.settings.Delete(ctx, q.Name)
+	return &pb.Accepted{}, s.settings.Delete(ctx, req.Name)
 }
 
 // Cap returns the cap on the number of providers.
 func (s *Set) Cap() serve.Cap { return s.settings.Cap("notification_providers", maxProviders) }
 
-// Effects lists the providers that some principals have stored.
+// Effects lists the providers that were stored by the principals for which by returns true.
 func (s *Set) Effects(by func(principal string) bool) (effects []serve.Effect) {
 	for _, setting := range s.settings.All() {
 		if by(setting.Value.Author) {
@@ -153,12 +154,12 @@ func (s *Set) Effects(by func(principal string) bool) (effects []serve.Effect) {
 // HealthIssues implements serve.Service.HealthIssues.
 func (s *Set) HealthIssues() (list []serve.HealthIssue) {
 	add := func(p *Provider, problem string) {
-		advice := fmt.Sprintf("on %s, the provider of notifications %q %s", serve.ThisNode, p.Config.Name, problem)
+		advice := fmt.Sprintf("on %s, the notification provider %q %s", serve.ThisNode, p.Config.Name, problem)
 		list = append(list, serve.HealthIssue{Kind: "notification_provider_unusable", Advice: advice})
 	}
 
 	for _, p := range s.All() {
-		switch cause := p.causeOfPause(); {
+		switch cause := p.breakerCause(); {
 		case p.Transport == nil:
 			add(p, "cannot be used: give all nodes the same --session-keys, or store the provider again with its secret")
 		case p.Config.Paused:
@@ -174,7 +175,7 @@ func (s *Set) HealthIssues() (list []serve.HealthIssue) {
 }
 
 var pausedDescription = prometheus.NewDesc("holdfast_notifications_provider_paused",
-	"1 while this node has paused a provider after failures, and otherwise 0.", []string{"provider"}, nil)
+	"1 while the provider is paused on this node, usually because its circuit breaker is open; otherwise 0.", []string{"provider"}, nil)
 
 // Describe implements prometheus.Collector.
 func (*Set) Describe(to chan<- *prometheus.Desc) { to <- pausedDescription }

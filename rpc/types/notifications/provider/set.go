@@ -14,24 +14,24 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/channel"
 )
 
-// Settings has the providers, by name.
+// Settings stores the providers in the catalog, by name.
 var Settings = serve.SettingKind[pb.StoredProvider, *pb.StoredProvider]{
 	Name:     "notification provider",
 	Valid:    func(s *pb.StoredProvider) bool { return s.Provider != nil },
 	Delivers: func(*pb.StoredProvider) bool { return true },
 }
 
-// Set has the providers of the cluster. It is safe for concurrent use.
+// Set holds the cluster's providers. It is safe for concurrent use.
 type Set struct {
 	env      serve.Env
 	settings *serve.Settings[pb.StoredProvider, *pb.StoredProvider]
 	limits   limitspb.LimitsClient
 
 	mu   sync.Mutex
-	open []*Provider // by name; replaced, never changed
+	open []*Provider // sorted by name; copy-on-write
 }
 
-// Open follows the providers until Close is called.
+// Open returns a Set that watches the provider settings until Close is called.
 func Open(env serve.Env) (*Set, error) {
 	settings, err := Settings.Open(env)
 	return &Set{env: env, settings: settings, limits: limitspb.NewLimitsClient(env.API)}, err
@@ -45,7 +45,7 @@ func (s *Set) Close() {
 	s.replace(nil)
 }
 
-// All returns the providers in the order of their names. A provider that is stored again begins without failures.
+// All returns the providers in name order. A provider that was stored again starts with a closed circuit breaker.
 func (s *Set) All() []*Provider {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -71,7 +71,8 @@ func (s *Set) All() []*Provider {
 	return next
 }
 
-// replace closes the providers that are not in next. Their attempts go on. The caller holds the mutex.
+// replace installs next and closes the providers that are not in it. Their in-flight attempts continue. The caller must hold
+// s.mu.
 func (s *Set) replace(next []*Provider) {
 	for _, p := range s.open {
 		if p.Transport != nil && !slices.Contains(next, p) {
@@ -85,14 +86,14 @@ func (s *Set) start(setting serve.Setting[*pb.StoredProvider]) *Provider {
 	config := proto.CloneOf(setting.Value.Provider)
 	config.Name = setting.Name
 	var transport channel.Transport
-	secret, err := s.env.Cipher.Decrypt(setting.Value.SealedSecret, secretPlace(setting.Name))
+	secret, err := s.env.Cipher.Decrypt(setting.Value.SealedSecret, secretAAD(setting.Name))
 	if err == nil {
 		config.Secret = string(secret)
 		transport, err = channel.Open(config, s.env.Dial)
 	}
 
 	if err != nil {
-		s.env.Log.Error("this node cannot use a provider of notifications; its messages wait", "provider", setting.Name, "error", err)
+		s.env.Log.Error("this node cannot use a notification provider; its messages wait", "provider", setting.Name, "error", err)
 	}
 
 	p := newProvider(config, transport, s.env.Log, s.limits)
@@ -100,9 +101,9 @@ func (s *Set) start(setting serve.Setting[*pb.StoredProvider]) *Provider {
 	return p
 }
 
-func secretPlace(name string) []byte { return []byte("notification provider\x00" + name) }
+func secretAAD(name string) []byte { return []byte("notification provider\x00" + name) }
 
-// Await makes sure that this node knows a provider if it exists.
+// Await waits until this node knows about the named provider, if it exists.
 func (s *Set) Await(ctx context.Context, name string) error { return s.settings.Await(ctx, name) }
 
 // Named returns the provider with a name, or nil.
@@ -125,7 +126,7 @@ func (s *Set) OfKind(kind string) (list []*Provider) {
 	return list
 }
 
-// KindFor returns the kind of provider that a device has if it names none.
+// KindFor returns the provider kind for a device that does not name a provider.
 func KindFor(d *state.Device) string {
 	switch {
 	case len(d.PublicKey) > 0:
@@ -144,7 +145,8 @@ func (p *Provider) Serves(d *state.Device) bool {
 	return p.Config.Kind == channel.FCM || p.Config.Kind == KindFor(d)
 }
 
-// ForDevice returns the provider of a device, or nil. There is no failover: another project or key would report the address as gone.
+// ForDevice returns a device's provider, or nil. There is no failover, because a provider with a different project or key would
+// report the address as gone.
 func (s *Set) ForDevice(d *state.Device) *Provider {
 	for _, p := range s.All() {
 		chosen := p.Config.Name == d.Provider || (d.Provider == "" && p.Config.Kind == KindFor(d))

@@ -14,7 +14,8 @@ import (
 	"golang.org/x/text/feature/plural"
 )
 
-// functions returns the functions that templates can call. The standard ones that build texts get a limit.
+// functions returns the functions that templates can call. The built-in functions that build strings are replaced with
+// size-limited versions.
 func (p *program) functions() map[string]any {
 	return map[string]any{
 		"plural": p.plural, "track": p.track, "attribute": p.attribute, "unsubscribe": p.unsubscribe, "printf": p.printf,
@@ -23,7 +24,7 @@ func (p *program) functions() map[string]any {
 	}
 }
 
-// wrongCall returns how to call a function if it does not take a number of arguments, and otherwise "".
+// wrongCall returns a function's usage if it is called with the wrong number of arguments, and "" otherwise.
 func wrongCall(function string, arguments int) (usage string) {
 	switch {
 	case function == "track" && arguments != 1:
@@ -40,7 +41,7 @@ func wrongCall(function string, arguments int) (usage string) {
 
 var errBuilt = fmt.Errorf("functions would build more than %d bytes of text", maxBuilt)
 
-// charge counts the size of some values, a number of times.
+// charge counts the size of values, multiplied by times, against the maxBuilt budget.
 func (p *program) charge(times int, values ...any) error {
 	for _, value := range values {
 		text, isText := value.(string)
@@ -63,7 +64,7 @@ func (p *program) limited(build func(...any) string) func(...any) (string, error
 	}
 }
 
-// checkBuilt refuses a text that could not be printed. It would only make comparisons slow.
+// checkBuilt rejects a string that is too long to be output. Such a string could only serve to make comparisons slow.
 func checkBuilt(text string) (string, error) {
 	if len(text) > maxOutput {
 		return "", errOutput
@@ -97,7 +98,7 @@ func (p *program) printf(format string, values ...any) (string, error) {
 		return "", err
 	}
 
-	// JSON does not tell 5 from 5.0, so a price must be printable with %.2f in both cases.
+	// JSON does not distinguish 5 from 5.0, so a price must be printable with %.2f in both cases.
 	next := 0
 	for _, v := range verb.FindAllString(format, -1) {
 		if v[len(v)-1] == '%' || next == len(values) {
@@ -147,8 +148,8 @@ var formNames = map[plural.Form]string{
 	plural.Zero: "zero", plural.One: "one", plural.Two: "two", plural.Few: "few", plural.Many: "many", plural.Other: "other",
 }
 
-// plural returns the text for a number, in which # stands for that number. choices are pairs of a form and a text. A form is a
-// name of CLDR, or a number such as "=0". Two choices can also be just a singular and a plural.
+// plural returns the text for a number, with # replaced by the number. choices are pairs of a form and a text. A form is a CLDR
+// plural category, or an exact number such as "=0". As a shorthand, two choices can be just the singular and the plural text.
 func (p *program) plural(count any, choices ...string) (string, error) {
 	number := fmt.Sprint(count)
 	form, err := p.formOf(number)

@@ -17,8 +17,8 @@ const (
 	maxEscaping = 64
 )
 
-// instrument makes the templates of a text count their steps, and checks all their branches. escaping is the work of
-// html/template for them, in bytes of source.
+// instrument validates all branches of a text's templates, and inserts calls that count steps at run time. escaping estimates
+// the work that html/template needs to escape them, in bytes of source.
 func instrument(trees map[string]*parse.Tree) (escaping float64, _ error) {
 	w := walker{trees: trees, done: make(map[string]*cost)}
 	for _, name := range slices.Sorted(maps.Keys(trees)) {
@@ -32,15 +32,16 @@ func instrument(trees map[string]*parse.Tree) (escaping float64, _ error) {
 	return escaping, w.err
 }
 
-// cost describes a node with all that it contains.
+// cost is the estimated cost of a parse node, including its descendants.
 type cost struct {
-	// size is about the bytes of its actions, without loops and called templates, which count their own.
+	// size approximates the bytes of the node's actions. It excludes loop bodies and called templates, which are counted
+	// separately.
 	size     int
 	escaping float64
 	depth    int
 }
 
-// add adds the cost of a node beside those that c already has.
+// add adds the costs of sibling nodes to c.
 func (c *cost) add(others ...cost) {
 	for _, other := range others {
 		c.size += other.size
@@ -59,8 +60,8 @@ type walker struct {
 
 func (w *walker) failf(n parse.Node, format string, args ...any) {
 	if w.err == nil {
-		place, _ := w.tree.ErrorContext(n)
-		w.err = fmt.Errorf("template: %s: %s", place, fmt.Sprintf(format, args...))
+		location, _ := w.tree.ErrorContext(n)
+		w.err = fmt.Errorf("template: %s: %s", location, fmt.Sprintf(format, args...))
 	}
 }
 
@@ -95,7 +96,7 @@ func (w *walker) call(n *parse.TemplateNode) cost {
 	return cost{escaping: 2 * called.escaping, depth: called.depth}
 }
 
-// deeper returns the cost of a node whose content costs c.
+// deeper returns c with one more level of nesting, and fails if that exceeds maxDepth.
 func (w *walker) deeper(n parse.Node, c cost) cost {
 	if c.depth++; c.depth > maxDepth {
 		w.failf(n, `actions, "else if" and parentheses are nested more than %d deep`, maxDepth)
@@ -120,9 +121,9 @@ func (w *walker) list(list *parse.ListNode) (c cost) {
 		case *parse.WithNode:
 			c.add(w.pipe(n.Pipe), w.list(n.List), w.list(n.ElseList))
 		case *parse.RangeNode:
-			turn := w.list(n.List)
-			w.countSteps(n.List, turn.size)
-			c.add(w.pipe(n.Pipe), cost{escaping: 2 * turn.escaping, depth: turn.depth}, w.list(n.ElseList))
+			iteration := w.list(n.List)
+			w.countSteps(n.List, iteration.size)
+			c.add(w.pipe(n.Pipe), cost{escaping: 2 * iteration.escaping, depth: iteration.depth}, w.list(n.ElseList))
 			w.countKeys(n.Pipe)
 		case *parse.TemplateNode:
 			c.add(w.pipe(n.Pipe), w.call(n))

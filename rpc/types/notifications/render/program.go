@@ -17,10 +17,10 @@ import (
 const (
 	maxOutput = 256 << 10
 	maxTitle  = 1000 // characters
-	// maxSteps counts the turns of loops and the calls of templates, and maxExecuted the bytes of their source.
+	// maxSteps limits loop iterations and template calls. maxExecuted limits the bytes of source that they execute.
 	maxSteps    = 10_000
 	maxExecuted = 4 << 20
-	// maxBuilt counts the bytes of the texts that functions return.
+	// maxBuilt limits the total size of the strings that functions build.
 	maxBuilt = 4 << 20
 )
 
@@ -29,7 +29,8 @@ type executable interface {
 	Execute(io.Writer, any) error
 }
 
-// program has the parsed texts of a translation, whose functions refer to its current run.
+// program holds the parsed texts of a translation. Their functions are bound to the state of the current run, so a program is
+// not safe for concurrent use.
 type program struct {
 	language          language.Tag
 	title, body, html executable
@@ -42,15 +43,15 @@ type program struct {
 
 func (t *translation) compile() (p *program, err error) {
 	p = &program{language: t.language}
-	if p.title, err = p.parseText(t.place+".title", t.content.Title); err != nil {
+	if p.title, err = p.parseText(t.fieldPath+".title", t.content.Title); err != nil {
 		return nil, err
 	}
 
-	if p.body, err = p.parseText(t.place+".body", t.content.Body); err != nil || t.content.Html == "" {
+	if p.body, err = p.parseText(t.fieldPath+".body", t.content.Body); err != nil || t.content.Html == "" {
 		return p, err
 	}
 
-	p.html, err = p.parseHTML(t.place+".html", t.content.Html)
+	p.html, err = p.parseHTML(t.fieldPath+".html", t.content.Html)
 	return p, err
 }
 
@@ -125,16 +126,17 @@ func (p *program) Write(b []byte) (int, error) {
 // The wording of text/template for a missing variable, and ours.
 const noEntry, noVariable = "map has no entry for key", "the send has no variable"
 
-// explain replaces the words of text/template that mean nothing to the author of a template.
+// explain rewords text/template errors that would confuse a template's author.
 func explain(err error) error {
 	return errors.New(strings.Replace(err.Error(), noEntry, noVariable, 1))
 }
 
-// dependsOnVariables matches the errors of a run that other variables or attributes could avoid. The function index does not
-// report a missing variable: it returns nil, at which the next step fails.
+// dependsOnVariables matches the execution errors that different variables or attributes could avoid. The index function does
+// not report a missing variable: it returns nil, which makes the next operation fail.
 var dependsOnVariables = regexp.MustCompile(noVariable + `|at <[^>]*(\bindex\b|\battribute\b|\$)|at <\.`)
 
-// tryWithoutVariables finds the errors that only a run shows, such as an unclosed attribute in HTML, up to the first variable.
+// tryWithoutVariables does a dry run to find errors that only show during execution, such as an unclosed HTML attribute. It
+// checks each text only up to its first variable.
 func (p *program) tryWithoutVariables(in *Input) error {
 	for _, text := range []executable{p.title, p.body, p.html} {
 		if text == nil {
@@ -153,7 +155,7 @@ const stepFunction = "step"
 
 var errSteps = fmt.Errorf("the template takes more than %d loop iterations and template calls, or too much work in them", maxSteps)
 
-// step is called at the beginning of each turn of a loop and of each template, with the size of its source.
+// step is called at the start of each loop iteration and each template, with the size of its source.
 func (p *program) step(size int) (string, error) {
 	p.steps++
 	p.executed += size
@@ -166,7 +168,7 @@ func (p *program) step(size int) (string, error) {
 // loopFunction is added after parsing, like stepFunction. It gets what a loop ranges over, and returns it.
 const loopFunction = "loop"
 
-// loop counts the keys of an object, which a loop sorts before its first turn even if that turn breaks.
+// loop counts an object's keys, because range sorts them all before the first iteration, even if that iteration breaks.
 func (p *program) loop(over any) (any, error) {
 	object, _ := over.(map[string]any)
 	p.sorted += len(object)

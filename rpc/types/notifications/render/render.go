@@ -1,5 +1,5 @@
-// Package render turns templates and variables into the texts of messages. Templates come from callers, so the work and the
-// memory of a rendering are limited.
+// Package render renders templates and variables into message texts. Templates are untrusted client input, so the CPU time and
+// memory of each rendering are limited.
 package render
 
 import (
@@ -37,14 +37,14 @@ type translations struct {
 }
 
 type translation struct {
-	place    string // for errors, such as "content[1]"
-	language language.Tag
-	content  *pb.Content
-	programs sync.Pool // of *program, each of which renders one message at a time
+	fieldPath string // for errors, such as "content[1]"
+	language  language.Tag
+	content   *pb.Content
+	programs  sync.Pool // of *program, each of which renders one message at a time
 }
 
-// Compile checks and prepares a template. Errors name the field and the line. Like the methods of Template, it also fails
-// when ctx ends, which says nothing about the template.
+// Compile validates and prepares a template. Errors name the field and the line. Like the methods of Template, it also fails if
+// ctx is cancelled, which does not mean that the template is invalid.
 func (s *Scheduler) Compile(ctx context.Context, source *pb.Template) (*Template, error) {
 	t := &Template{Source: source, variants: make(map[string]*translations), scheduler: s}
 	trial := &Input{watch: s.start(ctx)}
@@ -75,16 +75,16 @@ func (t *Template) add(variant, field string, contents []*pb.Content, trial *Inp
 	all := &translations{}
 	var tags []language.Tag
 	for i, c := range contents {
-		place := fmt.Sprintf("%s[%d]", field, i)
+		path := fmt.Sprintf("%s[%d]", field, i)
 		tag, err := language.Parse(cmp.Or(c.Language, "en"))
 		if err != nil {
-			return fmt.Errorf("%s.language %.64q is not a language tag such as de or pt-BR", place, c.Language)
+			return fmt.Errorf("%s.language %.64q is not a language tag such as de or pt-BR", path, c.Language)
 		}
 		if slices.Contains(tags, tag) {
-			return fmt.Errorf("%s has the language %s again", place, tag)
+			return fmt.Errorf("%s has the language %s again", path, tag)
 		}
 
-		one := &translation{place: place, language: tag, content: c}
+		one := &translation{fieldPath: path, language: tag, content: c}
 		p, err := one.compile()
 		if err == nil {
 			err = p.tryWithoutVariables(trial)
@@ -102,15 +102,15 @@ func (t *Template) add(variant, field string, contents []*pb.Content, trial *Inp
 	return nil
 }
 
-// Input is what a message is made of.
+// Input holds the data from which a message is rendered.
 type Input struct {
 	Variant string
 	// Language is a user's language. The closest one of the template is used, or else its first.
 	Language string
 	// Variables has a JSON object for each notification. There are several only for a digest.
 	Variables [][]byte
-	// Attribute returns an attribute of the user, Track a link that counts a click and leads to a URL, and Unsubscribe the link
-	// that opts out. Each may be nil.
+	// Attribute returns one of the user's attributes. Track returns a click-tracking link that redirects to url. Unsubscribe
+	// returns the opt-out link. Each may be nil.
 	Attribute   func(name string) (string, bool)
 	Track       func(url string) string
 	Unsubscribe func() string
@@ -168,7 +168,8 @@ func (t *Template) Check(ctx context.Context, variables []byte, withHTML bool) e
 	return nil
 }
 
-// data returns the variables of the last notification. A template for digests also gets a list of all in .items.
+// data returns the variables of the last notification. For a digest template, it adds .items, which lists the variables of all
+// notifications.
 func (t *Template) data(variables [][]byte) (map[string]any, error) {
 	var items []any
 	last := map[string]any{}
@@ -201,7 +202,8 @@ type decimal float64
 
 func (d decimal) String() string { return strconv.FormatFloat(float64(d), 'f', -1, 64) }
 
-// plain changes a decoded JSON value so that templates can compare its numbers. A null counts as a missing variable.
+// plain converts the numbers in a decoded JSON value to types that templates can compare. It removes null fields, so they count
+// as missing variables.
 func plain(value any) any {
 	switch v := value.(type) {
 	case json.Number:
@@ -241,11 +243,11 @@ func (t *translation) render(in *Input, data map[string]any) (out Output, err er
 
 	out.Title = strings.TrimSpace(out.Title)
 	if strings.ContainsFunc(out.Title, unicode.IsControl) {
-		return out, fmt.Errorf("%s.title would contain a line break or another control character", t.place)
+		return out, fmt.Errorf("%s.title would contain a line break or another control character", t.fieldPath)
 	}
 
 	if n := utf8.RuneCountInString(out.Title); n > maxTitle {
-		return out, fmt.Errorf("%s.title would have %d characters, the maximum is %d", t.place, n, maxTitle)
+		return out, fmt.Errorf("%s.title would have %d characters, the maximum is %d", t.fieldPath, n, maxTitle)
 	}
 	if out.Body, err = p.run(p.body, in, data); err != nil || !in.WithHTML || p.html == nil {
 		return out, err

@@ -63,7 +63,7 @@ func TestMistakesAreFoundWhenATemplateIsCompiled(t *testing.T) {
 	}
 }
 
-var hostile = []string{
+var malicious = []string{
 	`{{range 1000000000000}}{{end}}`,
 	`{{range 200}}{{range 200}}{{end}}{{end}}`,
 	`{{define "a"}}{{template "a"}}{{template "a"}}{{end}}{{template "a"}}`,
@@ -77,7 +77,7 @@ var hostile = []string{
 }
 
 func TestTheWorkOfATemplateIsLimited(t *testing.T) {
-	for _, body := range hostile {
+	for _, body := range malicious {
 		if got, err := renderBody("en", "{{.x}}"+body, `{"x": "x"}`); err == nil {
 			t.Errorf("%.80s: got %d bytes, want an error", body, len(got))
 		}
@@ -181,7 +181,7 @@ func TestSlowRenderingsShareOneSlotAndEndWithTheirContext(t *testing.T) {
 }
 
 func FuzzTemplatesStayWithinTheirLimits(f *testing.F) {
-	for _, body := range hostile {
+	for _, body := range malicious {
 		f.Add(body, `{"x": [1, {"y": null}]}`)
 	}
 

@@ -8,12 +8,13 @@ import (
 )
 
 const (
-	// maxTime is how long the texts of one message, or of one check, may take. The counts cannot see the work within Go's own
-	// functions, such as comparing long texts.
+	// maxTime limits how long rendering one message, or one check, may take. The step counters cannot see work inside Go's
+	// built-in functions, such as comparing long strings.
 	maxTime = time.Second
-	// The clock is read once in ticksPerLook writes and steps, so never for small texts. A large step counts as several.
-	ticksPerLook, bytesPerTick = 64, 64
-	// maxInterval is the most that counts between two looks, so that a stalled process does not fail a message.
+	// The clock is read once every ticksPerClockRead writes and steps, so small texts never read it. A large step counts as several
+	// ticks.
+	ticksPerClockRead, bytesPerTick = 64, 64
+	// maxInterval caps the time counted between two clock reads, so that a stalled process does not fail a message.
 	maxInterval = maxTime / 4
 	// timeSlice is how long a rendering runs before it needs a slot, and how long it then keeps the slot.
 	timeSlice = 2 * time.Millisecond
@@ -37,10 +38,10 @@ type stopwatch struct {
 	scheduler *Scheduler
 	hasSlot   bool
 
-	ticks    int
-	lookedAt time.Time
-	spent    time.Duration
-	// sliceBegan is the value of spent when the current time slice began.
+	ticks         int
+	lastClockRead time.Time
+	elapsed       time.Duration
+	// sliceBegan is the value of elapsed when the current time slice began.
 	sliceBegan time.Duration
 }
 
@@ -49,21 +50,21 @@ func (s *Scheduler) start(ctx context.Context) *stopwatch { return &stopwatch{ct
 
 func (s *stopwatch) tick(count int) error {
 	s.ticks += count
-	if s.ticks < ticksPerLook {
+	if s.ticks < ticksPerClockRead {
 		return nil
 	}
 	s.ticks = 0
 
 	now := time.Now()
-	if !s.lookedAt.IsZero() {
-		s.spent += min(now.Sub(s.lookedAt), maxInterval)
+	if !s.lastClockRead.IsZero() {
+		s.elapsed += min(now.Sub(s.lastClockRead), maxInterval)
 	}
-	s.lookedAt = now
+	s.lastClockRead = now
 
 	switch {
-	case s.spent > maxTime:
+	case s.elapsed > maxTime:
 		return errSlow
-	case s.spent-s.sliceBegan >= timeSlice:
+	case s.elapsed-s.sliceBegan >= timeSlice:
 		return s.nextSlice()
 	}
 	return nil
@@ -83,8 +84,8 @@ func (s *stopwatch) nextSlice() error {
 		return s.ctx.Err()
 	}
 
-	s.sliceBegan = s.spent
-	s.lookedAt = time.Now()
+	s.sliceBegan = s.elapsed
+	s.lastClockRead = time.Now()
 	return nil
 }
 

@@ -19,16 +19,16 @@ import (
 )
 
 const (
-	// maxItem is the size of the texts of an item in an inbox, in bytes.
+	// maxItem limits the combined size of an inbox item's title and body, in bytes.
 	maxItem = 64 << 10
-	// maxMailDoubts is how often a mail is sent without an answer. Not every mail program hides repetitions.
-	maxMailDoubts = 5
-	// reportTime is how long a node tries to store an outcome. Afterwards, the leader takes it for unknown.
+	// maxUnknownMailAttempts is how many times a mail may be sent without a response. Not every mail client hides duplicates.
+	maxUnknownMailAttempts = 5
+	// reportTime is how long a node keeps trying to store an outcome. If it gives up, the leader records the outcome as unknown.
 	reportTime = 10 * time.Minute
 )
 
-// compose renders a delivery. If a digest is too large, it leaves out its later items, which stay due. If there is no message,
-// it returns the step to take instead.
+// compose renders a delivery's message. If a digest is too large, its later items are left out and stay due. If no message can
+// be rendered, compose returns the step to apply instead.
 func (t *term) compose(ctx context.Context, d *delivery, fits func(*channel.Message) bool) (*channel.Message, *state.Step) {
 	template, err := t.Templates.Version(ctx, d.plan.Template, d.plan.Version)
 	if kind := serve.KindOf(err); kind == serve.NotFound || kind == serve.Invalid {
@@ -69,7 +69,8 @@ func (t *term) render(ctx context.Context, template *render.Template, d *deliver
 		Track:     func(url string) string { return t.Tickets.ClickLink(d.forTickets(), url) },
 	}
 
-	// The id covers all items. A digest with other items is another message, which a receiver must not drop.
+	// The id covers all items. A digest with different items is a different message, which a receiver must not discard as a
+	// duplicate.
 	id := sha256.New()
 	expires := int64(never)
 	id.Write([]byte(n.User + "\x00" + d.Channel + "\x00"))
@@ -110,13 +111,14 @@ func (t *term) deliverToInbox(ctx context.Context, d *delivery) (moved bool, _ e
 
 	done, err := t.step(ctx, d, step)
 	if done && m != nil {
-		t.began(d)
+		t.observeDelay(d)
 		t.metrics.attempts.WithLabelValues(d.Channel, channel.Sent.String()).Inc()
 	}
 	return done && len(d.work.Notifications) == all, err
 }
 
-// startAttempt begins and sends a delivery for which the provider has given a place.
+// startAttempt starts a delivery and sends it in the background. The caller must have acquired a concurrency slot from the
+// provider; startAttempt releases it.
 func (t *term) startAttempt(ctx context.Context, d *delivery, o option, p *page) {
 	p.steps.Add(1)
 	t.work.Go(func() {
@@ -129,7 +131,7 @@ func (t *term) startAttempt(ctx context.Context, d *delivery, o option, p *page)
 			step = &state.Step{Action: &state.Step_Begin{Begin: &state.Begin{Attempt: attempt, Provider: o.provider.Config.Name}}}
 		}
 
-		// The end of the term must not interrupt the wait: an attempt that has begun can still be sent.
+		// Keep waiting even if the term ends: once the step has committed, the message can still be sent.
 		waiting, cancel := context.WithTimeout(t.sending, serve.RequestTimeout)
 		defer cancel()
 
@@ -142,16 +144,16 @@ func (t *term) startAttempt(ctx context.Context, d *delivery, o option, p *page)
 		}
 
 		o.provider.Release(d.plan.Priority)
-		if err != nil && m != nil { // it may have begun, and this node knows that nothing has left
+		if err != nil && m != nil { // the step may have committed, but nothing was sent
 			notSent := &state.End{State: state.State_FAILED, Detail: d.Detail}
 			t.report(&state.Report{Target: d.target(), Attempt: attempt, End: notSent, RetryAfter: 1, Tried: d.Tried, Done: d.Done})
 		}
 	})
 }
 
-// send makes an attempt that has begun, frees its place, and returns its report.
+// send performs an attempt whose step has committed, releases its concurrency slot, and returns the report.
 func (t *term) send(d *delivery, o option, m *channel.Message, attempt uint64) *state.Report {
-	t.began(d)
+	t.observeDelay(d)
 	if o.device != nil {
 		m.Address = o.device.Address
 		m.PublicKey = o.device.PublicKey
@@ -191,11 +193,11 @@ func endOf(result channel.Result) *state.End {
 	return end
 }
 
-// planRetry adds to a report whether and when the delivery is tried again.
+// planRetry decides whether and when the delivery is retried, and records that in the report.
 func (t *term) planRetry(d *delivery, o option, result channel.Result, r *state.Report) {
 	temporary := result.Outcome == channel.Retry || result.Outcome == channel.Denied || result.Outcome == channel.Unknown
 	switch {
-	case result.Outcome == channel.Unknown && !d.mayRepeat():
+	case result.Outcome == channel.Unknown && !d.mayRetryUnknown():
 		return
 	case temporary:
 		if !slices.Contains(r.Tried, o.key()) {
@@ -220,7 +222,7 @@ func (t *term) planRetry(d *delivery, o option, result channel.Result, r *state.
 	}
 
 	delay := t.beforeExpiry(d, backoff(int(d.Attempts)/max(1, len(options)+len(r.Done))))
-	if len(options) == 1 || result.OfAddress { // otherwise the provider is paused, and the others need not wait
+	if len(options) == 1 || result.AddressSpecific { // otherwise the circuit breaker honors Retry-After, and other providers need not wait
 		delay = max(delay, result.RetryAfter)
 	}
 
@@ -228,21 +230,21 @@ func (t *term) planRetry(d *delivery, o option, result channel.Result, r *state.
 	r.Tried = nil
 }
 
-// backoff returns the delay after a number of earlier rounds through all options.
+// backoff returns the exponential backoff after the given number of rounds through all options.
 func backoff(rounds int) time.Duration { return min(time.Second<<min(max(rounds, 0), 16), maxBackoff) }
 
-// mayRepeat reports whether the delivery is sent again if its current attempt has no answer.
-func (d *delivery) mayRepeat() bool {
+// mayRetryUnknown reports whether the delivery is retried if its current attempt gets no response.
+func (d *delivery) mayRetryUnknown() bool {
 	switch d.Channel {
-	case pb.SMS, pb.Voice: // a phone cannot tell a repetition from a new message
+	case pb.SMS, pb.Voice: // a phone cannot deduplicate messages
 		return false
 	case pb.Email:
-		return d.Doubts+1 < maxMailDoubts
+		return d.Doubts+1 < maxUnknownMailAttempts
 	}
 	return true
 }
 
-// report stores the outcome of an attempt, also if this node no longer leads.
+// report stores the outcome of an attempt, even if this node is no longer the leader.
 func (s *Sender) report(r *state.Report) {
 	all, cancel := context.WithTimeout(s.sending, reportTime)
 	defer cancel()
@@ -251,7 +253,7 @@ func (s *Sender) report(r *state.Report) {
 		ctx, cancel := context.WithTimeout(all, serve.RequestTimeout)
 		dropped, err := shards.Do[state.Dropped](ctx, s.Node, machine.OpReport, r)
 		if err == nil {
-			_ = shards.Release(ctx, s.Node, dropped.Devices) // a claim that stays is replaced by the next one
+			_ = shards.Release(ctx, s.Node, dropped.Devices) // a leftover claim is replaced by the next registration
 		}
 
 		cancel()
@@ -261,18 +263,18 @@ func (s *Sender) report(r *state.Report) {
 	}
 }
 
-// recover reports an attempt as unknown, unless this node is still making it.
+// recover reports an overdue attempt as unknown, unless this node is still running it.
 func (t *term) recover(ctx context.Context, d *delivery) (moved bool, _ error) {
 	if t.isRunning(d.Attempt) {
 		return false, nil
 	}
 	lost := channel.Result{Outcome: channel.Unknown, Detail: "the node that was sending it has not reported"}
 	r := &state.Report{Target: d.target(), Attempt: d.Attempt, End: endOf(lost), Tried: d.Tried, Done: d.Done}
-	isDropped, err := t.drops(ctx, d)
+	isDropped, err := t.shouldDrop(ctx, d)
 	if err != nil {
 		return false, err
 	}
-	if d.mayRepeat() && !isDropped {
+	if d.mayRetryUnknown() && !isDropped {
 		r.RetryAfter = 1
 	}
 

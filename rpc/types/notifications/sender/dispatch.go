@@ -20,10 +20,10 @@ import (
 )
 
 const (
-	// brief is how long a page waits for a busy provider before its deliveries are parked. patience is how long a page of parked
-	// deliveries waits before it is read again.
-	brief, patience = 50 * time.Millisecond, time.Second
-	// unreadyDelay is how long a delivery waits if this node lacks something for it.
+	// busyWait is how long a page waits for a busy provider before its deliveries are parked. parkedWait is how long a page of parked
+	// deliveries waits for its provider before the lane is read again.
+	busyWait, parkedWait = 50 * time.Millisecond, time.Second
+	// unreadyDelay is how long a delivery is postponed if this node does not yet have its template, signing key or providers.
 	unreadyDelay = time.Second
 	maxBackoff   = 5 * time.Minute
 )
@@ -49,9 +49,9 @@ func (d *delivery) target() *state.Target {
 	return t
 }
 
-// dispatch decides what happens to a delivery, and does it in the background. It waits only for a provider.
+// dispatch decides what to do with a delivery, and does it in the background. It blocks only while it acquires a provider.
 func (t *term) dispatch(ctx context.Context, d *delivery, p *page) {
-	isDropped, err := t.drops(ctx, d)
+	isDropped, err := t.shouldDrop(ctx, d)
 	if err != nil {
 		p.do(d.work, func() (bool, error) { return false, err })
 		return
@@ -77,7 +77,8 @@ func (t *term) dispatch(ctx context.Context, d *delivery, p *page) {
 			p.note(d.work, false, nil)
 			return
 		case len(d.Tried) > 0 && d.Reason != machine.ReasonProviderBusy:
-			// The blocker may have no token for hours. After a backoff, the providers that have failed can be used again.
+			// The blocking provider may have no token for hours. Back off instead of parking, so that the providers that failed
+			// earlier can be tried again.
 			delay := withJitter(t.beforeExpiry(d, backoff(int(d.Attempts)-1)))
 			step = postpone(t.now()+delay.Milliseconds(), machine.ReasonProviderBusy)
 		default:
@@ -85,13 +86,14 @@ func (t *term) dispatch(ctx context.Context, d *delivery, p *page) {
 		}
 	}
 	p.do(d.work, func() (bool, error) {
-		// A notification that was scheduled is often due at the same place again.
+		// After a Schedule step, the delivery is often still due at the same lane position.
 		done, err := t.step(ctx, d, step)
 		return done && step.GetSchedule() == 0, err
 	})
 }
 
-// plan returns the step for a delivery that is not to be sent now, or else the ways to send it.
+// plan returns either the step for a delivery that should not be sent now, or the options for sending it. It returns neither for
+// an inbox delivery that is ready.
 func (t *term) plan(d *delivery, isDropped bool) (*state.Step, []option) {
 	now := t.now()
 	user := d.work.User
@@ -133,16 +135,18 @@ func (t *term) plan(d *delivery, isDropped bool) (*state.Step, []option) {
 	case len(d.Done) > 0:
 		return end(state.State_FAILED, machine.ReasonRefused, d.Detail), nil
 	case d.Attempts > 0 || d.Parked != "" || d.Reason == machine.ReasonProviderDown:
-		// Its provider was deleted, perhaps to be replaced. That must not lose the messages that waited for it.
+		// The provider was deleted, perhaps to be replaced. Keep the messages that were waiting for it.
 		return postpone(now+t.downDelay(d, nil).Milliseconds(), machine.ReasonProviderDown), nil
 	}
 
 	return end(state.State_SKIPPED, machine.ReasonNoProvider, ""), nil
 }
 
-// drops reports whether a delivery is from before the cutoff that an operator has set after a restore, and was due by then.
-func (t *term) drops(ctx context.Context, d *delivery) (bool, error) {
-	// The inbox is a part of the cluster, so what the original has put there is lost and must be repeated.
+// shouldDrop reports whether a delivery must be dropped after a restore, because it was created and due before the cutoff that the
+// operator set.
+func (t *term) shouldDrop(ctx context.Context, d *delivery) (bool, error) {
+	// Inbox deliveries are never dropped. The inbox is stored in the cluster, so items that the original cluster added after the
+	// backup are lost and must be delivered again.
 	cutoff := t.dropBefore.Load()
 	n := d.notification
 	if cutoff == 0 || d.Channel == pb.InApp {
@@ -158,7 +162,7 @@ func (t *term) drops(ctx context.Context, d *delivery) (bool, error) {
 		return false, nil
 	}
 
-	// A job for many users adds their notifications later.
+	// A multi-user job creates its notifications later, so check when the job itself was created.
 	found, err := shards.Do[state.JobState](ctx, t.Node, machine.OpJob, &state.JobRef{Job: machine.JobOf(n.Id)})
 	if serve.CodeOf(err) == fsm.NotFound {
 		return false, nil
@@ -166,16 +170,16 @@ func (t *term) drops(ctx context.Context, d *delivery) (bool, error) {
 	return found.GetJob() != nil && found.Job.CreatedAt < cutoff, err
 }
 
-// wasDue reports whether the original of a restored cluster could have sent a delivery before a time.
+// wasDue reports whether the original cluster could have sent a delivery before cutoff.
 func (t *term) wasDue(d *delivery, cutoff int64) bool {
-	// Due says nothing before a notification is scheduled, and nothing if that has happened only after the restore.
+	// Due is meaningless if the notification has not been scheduled yet, or was scheduled only after the restore.
 	n := d.notification
 	isJustScheduled := d.plan.Local && d.Attempts == 0 && d.Reason == ""
 	if n.ExpiresAt == 0 || n.CreatedAt >= cutoff || isJustScheduled {
 		return t.startOf(d.plan, d.work.User) < cutoff
 	}
 
-	// Skipping a channel gives the next one its turn, with a new due time.
+	// Dropping one channel activates the next one with a new due time, so that one must be dropped too.
 	wasDropped := func(other *state.Delivery) bool { return other.Reason == machine.ReasonDropped }
 	return d.Due < cutoff || slices.ContainsFunc(n.Deliveries, wasDropped)
 }
@@ -189,7 +193,7 @@ func (s *Sender) startOf(plan *state.Plan, user *state.User) int64 {
 	return first.UnixMilli()
 }
 
-// AfterQuiet returns the first time from at on that is outside of a user's quiet hours, in milliseconds.
+// AfterQuiet returns the earliest time at or after at that is outside the user's quiet hours, in Unix milliseconds.
 func (s *Sender) AfterQuiet(at int64, plan *state.Plan, user *state.User, channel string) int64 {
 	from, until := machine.QuietHours(user, plan, channel)
 	return walltime.AfterQuiet(time.UnixMilli(at), s.Zones.Of(user.Profile.GetTimezone()), from, until).UnixMilli()
@@ -219,13 +223,13 @@ func (t *term) step(ctx context.Context, d *delivery, step *state.Step) (done bo
 	return result.Done, nil
 }
 
-// option is one way to send a delivery.
+// option is one way to send a delivery: a provider and, for push, a device.
 type option struct {
 	provider *provider.Provider
 	device   *state.Device // only for push
 }
 
-// key names the option in the stored delivery.
+// key identifies the option in Delivery.Tried and Delivery.Done.
 func (o option) key() string {
 	if o.device != nil {
 		return o.device.Id
@@ -233,7 +237,7 @@ func (o option) key() string {
 	return o.provider.Config.Name
 }
 
-// optionsFor returns the options that are not done. Push must use all of them; other channels need one.
+// optionsFor returns the options that are not in done. Push must use all of them; other channels need only one.
 func (s *Sender) optionsFor(user *state.User, channelName string, done []string) (options []option) {
 	if channelName == pb.Push {
 		for _, device := range slices.Backward(user.Devices) { // the newest is most likely to be in use
@@ -254,8 +258,8 @@ func (s *Sender) HasProvider(user *state.User, channel string) bool {
 	return channel == pb.InApp || len(s.optionsFor(user, channel, nil)) > 0
 }
 
-// acquire returns an option whose provider has given the delivery a place. Otherwise it returns the provider for which the
-// delivery should wait, or nil if all are paused.
+// acquire returns an option for which it has acquired a concurrency slot and a token. If there is none, it returns the provider
+// that the delivery should wait for, or nil if all circuit breakers are open.
 func (t *term) acquire(ctx context.Context, d *delivery, options []option, p *page) (chosen *option, blocker *provider.Provider) {
 	usable := slices.DeleteFunc(slices.Clone(options), func(o option) bool { return o.provider.Paused() > 0 })
 	if len(usable) == 0 {
@@ -266,15 +270,15 @@ func (t *term) acquire(ctx context.Context, d *delivery, options []option, p *pa
 	}
 
 	var first *option
-	for _, o := range d.inTurn(usable) {
-		obstacle := o.provider.Acquire(ctx, d.plan.Priority, p.began.Add(brief), false)
+	for _, o := range d.inRetryOrder(usable) {
+		obstacle := o.provider.Acquire(ctx, d.plan.Priority, p.began.Add(busyWait), false)
 		if obstacle == provider.None {
 			return &o, nil
 		}
 		if first == nil || o.provider.Config.Name == d.Parked {
 			first = &o
 		}
-		if obstacle == provider.Busy && o.device == nil { // the order of the providers holds as long as they work
+		if obstacle == provider.Busy && o.device == nil { // do not fail over from a provider that is merely busy
 			break
 		}
 	}
@@ -282,20 +286,20 @@ func (t *term) acquire(ctx context.Context, d *delivery, options []option, p *pa
 	if first == nil {
 		return nil, nil
 	}
-	if first.provider.Config.Name != d.Parked || first.provider.Acquire(ctx, d.plan.Priority, p.began.Add(patience), true) != provider.None {
+	if first.provider.Config.Name != d.Parked || first.provider.Acquire(ctx, d.plan.Priority, p.began.Add(parkedWait), true) != provider.None {
 		return nil, first.provider
 	}
 
-	if first.provider.Paused() > 0 || t.Providers.Named(d.Parked) != first.provider { // this has changed during the wait
+	if first.provider.Paused() > 0 || t.Providers.Named(d.Parked) != first.provider { // the provider was paused or replaced during the wait
 		first.provider.Release(d.plan.Priority)
 		return nil, first.provider
 	}
 	return first, nil
 }
 
-// inTurn returns the options that have not failed since the last backoff. The failed ones follow if there are no others, or if
-// the delivery has already waited for the others.
-func (d *delivery) inTurn(options []option) []option {
+// inRetryOrder returns the options to try, starting with those that have not failed since the last backoff. The failed ones are
+// appended if there are no others, or if the delivery has already waited for the others.
+func (d *delivery) inRetryOrder(options []option) []option {
 	var untried, failed []option
 	for _, o := range options {
 		if slices.Contains(d.Tried, o.key()) {
@@ -311,8 +315,8 @@ func (d *delivery) inTurn(options []option) []option {
 	return untried
 }
 
-// downDelay returns how long a delivery waits while all its providers are paused. It grows with its age, so that a long
-// outage does not keep the shard busy with postponing.
+// downDelay returns how long to postpone a delivery while all its providers are paused. The delay grows with the delivery's age,
+// so that a long outage does not flood the shard with Postpone steps.
 func (t *term) downDelay(d *delivery, options []option) time.Duration {
 	pause := unreadyDelay
 	for i, o := range options {
@@ -329,10 +333,10 @@ func (t *term) timeLeft(d *delivery) time.Duration {
 	return time.Duration(d.notification.ExpiresAt-t.now()) * time.Millisecond
 }
 
-// beforeExpiry shortens a delay so that the delivery gets further chances.
+// beforeExpiry caps a delay at half the remaining TTL, but not below a second, so that the delivery gets more attempts.
 func (t *term) beforeExpiry(d *delivery, delay time.Duration) time.Duration {
 	return min(delay, max(t.timeLeft(d)/2, time.Second))
 }
 
-// withJitter makes a delay up to a fifth longer, so that deliveries do not return all at once.
+// withJitter adds up to 20% of random jitter to a delay, to avoid a thundering herd.
 func withJitter(d time.Duration) time.Duration { return d + rand.N(d/5+1) }

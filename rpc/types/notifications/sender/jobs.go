@@ -15,13 +15,13 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
 )
 
-// UsersPerPage returns for how many users one command adds notifications. Each gets a copy of the variables.
+// UsersPerPage returns how many users one FanOut command covers. Each user gets a copy of the variables.
 func UsersPerPage(plan *state.Plan) int {
-	const most, bytesPerCommand = 50, 512 << 10
-	return min(most, bytesPerCommand/(len(plan.Variables)+1))
+	const limit, bytesPerCommand = 50, 512 << 10
+	return min(limit, bytesPerCommand/(len(plan.Variables)+1))
 }
 
-// advance adds the notifications for the next users of a job. Repeating it adds none twice.
+// advance creates the notifications for a job's next page of users, and records the progress. It is idempotent.
 func (t *term) advance(ctx context.Context, w *state.Work) error {
 	j := w.Job
 	var schedule *cron.Schedule
@@ -64,11 +64,11 @@ func (t *term) fanOut(ctx context.Context, w *state.Work) (next *state.Cursor, _
 	})
 }
 
-// latestRun returns the last time of a schedule that has come. The runs that an outage has missed become one.
+// latestRun returns the schedule's most recent run time up to now. Runs missed during an outage are coalesced into one.
 func latestRun(schedule *cron.Schedule, plan *state.Plan, now int64) int64 {
 	latest := plan.Start
 
-	// A run from before the lifetime has expired anyway, so the search need not visit those.
+	// Runs older than the TTL have expired anyway, so the search skips them.
 	for after := max(latest, now-plan.Lifetime); ; after = latest {
 		next := schedule.Next(time.UnixMilli(after)).UnixMilli()
 		if next > now {
@@ -78,7 +78,7 @@ func latestRun(schedule *cron.Schedule, plan *state.Plan, now int64) int64 {
 	}
 }
 
-// nextUsers returns the users at the cursor of a job, and the cursor behind them. That is nil if they are the last.
+// nextUsers returns the page of users at a job's cursor, and the next cursor, which is nil after the last page.
 func (t *term) nextUsers(ctx context.Context, w *state.Work) (users []string, next *state.Cursor, _ error) {
 	j := w.Job
 	if pages := j.Audience.GetPages(); pages > 0 {
@@ -94,8 +94,8 @@ func (t *term) nextUsers(ctx context.Context, w *state.Work) (users []string, ne
 		return nil, nil, err
 	}
 
-	q := &state.FindUsers{Audience: j.Audience, Cursor: j.Cursor, Limit: uint32(UsersPerPage(j.Plan))}
-	answer, covered, err := serve.QueryShard(ctx, t.Node, shard, shards.Call(machine.OpFindUsers, q))
+	req := &state.FindUsers{Audience: j.Audience, Cursor: j.Cursor, Limit: uint32(UsersPerPage(j.Plan))}
+	body, covered, err := serve.QueryShard(ctx, t.Node, shard, shards.Call(machine.OpFindUsers, req))
 	if err != nil {
 		return nil, nil, err
 	}
@@ -104,7 +104,7 @@ func (t *term) nextUsers(ctx context.Context, w *state.Work) (users []string, ne
 	}
 
 	var found state.FoundUsers
-	if err := found.UnmarshalVT(answer); err != nil {
+	if err := found.UnmarshalVT(body); err != nil {
 		return nil, nil, err
 	}
 	if found.Next == nil && covered.Last < math.MaxUint16 {

@@ -17,36 +17,36 @@ import (
 )
 
 const (
-	// The number of entries that are read and worked on at a time. Other commands of the shard wait behind their steps, and
-	// the step of a job adds many notifications.
+	// The number of lane entries that are processed at a time. The pages are small because the shard's other commands queue
+	// behind their steps, and one step of a job creates many notifications.
 	deliveryPage, jobPage         = 128, 4
 	bulkDeliveryPage, bulkJobPage = 32, 1
-	// While a lane has a backlog from jobs with many users, it rests after each page for a multiple of the time that the page took.
-	// So bulk sends leave capacity to other callers, and yield more of it when the cluster is slow. Jobs rest longer, because
-	// adding notifications faster than they are sent only fills the cache.
-	deliveryRest, jobRest = 1, 3
-	maxRest               = 250 * time.Millisecond
-	// staleDelay is the pause before entries are read again that have changed while they were worked on.
+	// While a lane has a backlog from bulk sends, it is throttled: after each page, it sleeps for this multiple of the time that
+	// the page took. Bulk sends thus leave capacity for other clients, and back off further when the cluster is slow. Job lanes
+	// sleep longer, because creating notifications faster than they are sent only fills the cache.
+	deliveryThrottle, jobThrottle = 1, 3
+	maxThrottleDelay              = 250 * time.Millisecond
+	// staleDelay is the delay before rereading entries that changed while they were being processed.
 	staleDelay = 5 * time.Millisecond
-	// runningDelay is how often attempts are looked at that take longer than machine.ReportWithin.
+	// runningDelay is the interval for rechecking attempts that run longer than machine.ReportWithin.
 	runningDelay = 5 * time.Second
 	// maxSleep limits the harm of a clock that jumps while a timer runs.
 	maxSleep = time.Minute
 	never    = math.MaxInt64
 )
 
-// lane is what a leader remembers of a lane. Times are shard times.
+// lane is the leader's in-memory cursor for one lane, a queue ordered by due time. Times are shard times.
 type lane struct {
-	// from is a position before which the lane has no entries, apart from those that added covers. Reading from there avoids
-	// the tombstones of finished work.
+	// from is the position at which the next read starts. The only entries before it are those accounted for by added. Starting
+	// there avoids scanning the tombstones of finished work.
 	from []byte
 	// added is the earliest time of the entries that were added since the lane was last read.
 	added int64
 	// wakeAt is when the lane must be read next.
 	wakeAt int64
-	// inBulk is true while the lane has a backlog from jobs with many users. Then new entries do not wake it before restUntil.
-	inBulk    bool
-	restUntil time.Time
+	// inBulk is true while the lane has a backlog from bulk sends. New entries then do not wake it before throttledUntil.
+	inBulk         bool
+	throttledUntil time.Time
 }
 
 // wake notes that a lane has a new entry.
@@ -68,7 +68,7 @@ func (t *term) wake(name string, due int64) {
 	}
 }
 
-// serveLane works on one page of a lane, if its time has come.
+// serveLane processes one page of a lane if the lane is due, and returns the delay until it should be called again.
 func (t *term) serveLane(ctx context.Context, name string) (time.Duration, error) {
 	dropBefore, err := serve.AwaitDeliveries(ctx, t.Node, pb.TypeID)
 	if err != nil {
@@ -79,7 +79,7 @@ func (t *term) serveLane(ctx context.Context, name string) (time.Duration, error
 	now := t.now()
 	t.lanesMu.Lock()
 	l := t.lanes[name]
-	if rest := time.Until(l.restUntil); rest > 0 {
+	if rest := time.Until(l.throttledUntil); rest > 0 {
 		t.lanesMu.Unlock()
 		return rest, nil
 	}
@@ -106,25 +106,25 @@ func (t *term) serveLane(ctx context.Context, name string) (time.Duration, error
 	l.wakeAt = min(l.wakeAt, wakeAt)
 	l.inBulk = p.hasBulk && (wakeAt <= now || machine.IsJobLane(name))
 	if l.inBulk {
-		l.restUntil = time.Now().Add(min(rest*(time.Since(p.began)-p.providerWait), maxRest))
+		l.throttledUntil = time.Now().Add(min(rest*(time.Since(p.began)-p.providerWait), maxThrottleDelay))
 	}
 	return delayUntil(l.wakeAt, t.now()), err
 }
 
-// paceOf returns the size of a lane's next page, and the factor for its rest.
+// paceOf returns the size of a lane's next page, and its throttle factor.
 func paceOf(lane string, inBulk bool) (limit uint32, rest time.Duration) {
 	switch {
 	case machine.IsJobLane(lane) && inBulk:
-		return bulkJobPage, jobRest
+		return bulkJobPage, jobThrottle
 	case machine.IsJobLane(lane):
-		return jobPage, jobRest
+		return jobPage, jobThrottle
 	case inBulk:
-		return bulkDeliveryPage, deliveryRest
+		return bulkDeliveryPage, deliveryThrottle
 	}
-	return deliveryPage, deliveryRest
+	return deliveryPage, deliveryThrottle
 }
 
-// isBulk reports whether work belongs to a job with many users that can wait for other callers.
+// isBulk reports whether work belongs to a multi-user job that may be throttled in favor of other clients.
 func isBulk(w *state.Work) bool {
 	if w.Job != nil {
 		return w.Job.Cursor != nil && w.Job.Plan.Priority != pb.Critical // a small job ends with its first step
@@ -140,24 +140,24 @@ func delayUntil(wakeAt, now int64) time.Duration {
 	return time.Duration(min(max(wakeAt-now, 0), maxSleep.Milliseconds())) * time.Millisecond
 }
 
-// servePage works on the first entries that are due, and returns where and when to go on.
-func (t *term) servePage(ctx context.Context, q *state.FindWork, p *page) (next []byte, wakeAt int64, _ error) {
-	name := q.Lane
-	now := q.Until
-	found, err := query[state.FoundWork](ctx, t, machine.OpFindWork, q)
+// servePage processes a page of due entries, and returns the position and time at which to continue.
+func (t *term) servePage(ctx context.Context, req *state.FindWork, p *page) (next []byte, wakeAt int64, _ error) {
+	name := req.Lane
+	now := req.Until
+	found, err := query[state.FoundWork](ctx, t, machine.OpFindWork, req)
 
-	// Attempts that are still running stay in their lane, and must not hide lost ones behind them.
+	// Attempts that are still running stay in the sending lane. Read past them, so that they do not hide lost attempts.
 	for err == nil {
 		t.workOnAll(ctx, name, found.Work, p)
 		if name != machine.SendingLane || found.Next == nil || found.NextDue > now {
 			break
 		}
-		q.From = found.Next
-		found, err = query[state.FoundWork](ctx, t, machine.OpFindWork, q)
+		req.From = found.Next
+		found, err = query[state.FoundWork](ctx, t, machine.OpFindWork, req)
 	}
 
 	if err = cmp.Or(err, p.err); err != nil {
-		t.Log.Debug("cannot work on notifications; will retry", "lane", name, "error", err)
+		t.Log.Debug("cannot process notifications; will retry", "lane", name, "error", err)
 		return nil, 0, err
 	}
 
@@ -169,29 +169,30 @@ func (t *term) servePage(ctx context.Context, q *state.FindWork, p *page) (next 
 	}
 
 	switch {
-	case p.left == nil:
+	case p.firstRemaining == nil:
 		return next, wakeAt, nil
 	case name == machine.SendingLane:
-		return p.left, t.now() + runningDelay.Milliseconds(), nil
+		return p.firstRemaining, t.now() + runningDelay.Milliseconds(), nil
 	}
-	return p.left, t.now() + staleDelay.Milliseconds(), nil
+	return p.firstRemaining, t.now() + staleDelay.Milliseconds(), nil
 }
 
-// page is the work on some entries of a lane. It ends when their steps have been answered; their messages may still be on their way.
+// page tracks the processing of a batch of lane entries. It is complete once their steps have returned, although their messages
+// may still be in flight.
 type page struct {
 	began time.Time
 	steps sync.WaitGroup
 	// hasBulk is true if one of its entries belongs to a bulk send.
 	hasBulk bool
-	// providerWait is the time that the page has waited for providers, which costs the cluster nothing.
+	// providerWait is the time spent waiting for providers. It puts no load on the cluster, so throttling ignores it.
 	providerWait time.Duration
 
-	mu   sync.Mutex
-	left []byte // the first position that may still have an entry
-	err  error
+	mu             sync.Mutex
+	firstRemaining []byte // the first position that may still have an entry
+	err            error
 }
 
-// do calls step in the background. step reports whether the entry of w has left its place.
+// do calls step in the background. step reports whether w's entry has moved from its lane position.
 func (p *page) do(w *state.Work, step func() (moved bool, _ error)) {
 	p.steps.Go(func() {
 		moved, err := step()
@@ -203,8 +204,8 @@ func (p *page) note(w *state.Work, moved bool, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.err = cmp.Or(p.err, err)
-	if !moved && (p.left == nil || bytes.Compare(w.Position, p.left) < 0) {
-		p.left = w.Position
+	if !moved && (p.firstRemaining == nil || bytes.Compare(w.Position, p.firstRemaining) < 0) {
+		p.firstRemaining = w.Position
 	}
 }
 
@@ -214,7 +215,7 @@ func (t *term) workOnAll(ctx context.Context, lane string, all []*state.Work, p 
 		p.hasBulk = p.hasBulk || isBulk(w)
 		switch {
 		case machine.IsJobLane(lane):
-			// A job that goes on within the same millisecond keeps its place.
+			// A job that advances within the same millisecond keeps its lane position.
 			p.do(w, func() (bool, error) { return false, t.advance(ctx, w) })
 		case lane == machine.SendingLane:
 			p.do(w, func() (bool, error) { return t.recover(ctx, deliveryOf(w)) })

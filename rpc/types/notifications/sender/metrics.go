@@ -29,7 +29,7 @@ func newMetrics() metrics {
 		}, []string{"priority"}),
 	}
 
-	for _, channel := range pb.Channels() { // an alert sees no increase in a series that begins at 1
+	for _, channel := range pb.Channels() { // initialize to 0, or alerts would miss the first increase
 		for _, reason := range []string{machine.ReasonExpired, machine.ReasonTemplate, machine.ReasonTooLarge} {
 			m.unsent.WithLabelValues(channel, reason)
 		}
@@ -42,6 +42,6 @@ func (s *Sender) Metrics() []prometheus.Collector {
 	return []prometheus.Collector{s.metrics.attempts, s.metrics.unsent, s.metrics.delay}
 }
 
-func (t *term) began(d *delivery) {
+func (t *term) observeDelay(d *delivery) {
 	t.metrics.delay.WithLabelValues(strconv.Itoa(int(d.plan.Priority))).Observe(serve.Seconds(max(0, t.now()-d.Due)))
 }

@@ -1,5 +1,5 @@
-// Package sender does the work of a shard's leader: it adds the notifications of jobs, and sends the deliveries that are due.
-// The state machine has the last word on every step, so a deposed leader can do no harm.
+// Package sender runs on shard leaders. It fans jobs out into notifications, and sends the deliveries that are due. The state
+// machine validates every step, so a deposed leader can do no harm.
 package sender
 
 import (
@@ -27,7 +27,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/walltime"
 )
 
-// leadershipCheck is how often the node looks which shards it leads.
+// leadershipCheck is how often the node checks which shards it leads.
 const leadershipCheck = 250 * time.Millisecond
 
 // Config is what a Sender needs from its node.
@@ -42,12 +42,12 @@ type Config struct {
 	InboxChanged func(user string)
 }
 
-// Sender works for the shards that its node leads. It has no goroutine until notifications are used.
+// Sender sends notifications for the shards that its node leads. It starts no goroutines until notifications are first used.
 type Sender struct {
 	Config
 	metrics   metrics
 	stopWatch func()
-	// leading ends when the node begins to leave. Attempts that have begun go on until sending ends.
+	// leading is cancelled when the node starts to shut down. In-flight attempts continue until sending is cancelled.
 	leading, sending         context.Context
 	stopLeading, stopSending context.CancelFunc
 	work                     sync.WaitGroup
@@ -73,7 +73,7 @@ func Start(c Config) *Sender {
 // leaveTime is how long a node that shuts down waits for the outcomes of its attempts. The others become unknown.
 const leaveTime = 3 * time.Second
 
-// Leave begins no more attempts, and waits a little for those that are under way.
+// Leave stops starting new attempts, and waits up to leaveTime for those in flight.
 func (s *Sender) Leave(ctx context.Context) {
 	s.stopLeading()
 	ctx, cancel := context.WithTimeout(ctx, leaveTime)
@@ -82,7 +82,7 @@ func (s *Sender) Leave(ctx context.Context) {
 	}
 }
 
-// Close ends all work.
+// Close cancels all work and waits for it to stop.
 func (s *Sender) Close() {
 	s.stopWatch()
 	s.stopSending()
@@ -101,7 +101,7 @@ func (s *Sender) isRunning(attempt uint64) bool {
 	return s.running[attempt]
 }
 
-// newAttempt returns the number of an attempt, which is running until end is called.
+// newAttempt returns a random attempt id, which counts as running until end is called.
 func (s *Sender) newAttempt() (attempt uint64, end func()) {
 	attempt = rand.Uint64() | 1 // 0 means none
 	s.mu.Lock()
@@ -115,12 +115,12 @@ func (s *Sender) newAttempt() (attempt uint64, end func()) {
 	}
 }
 
-// term is the work for one shard while its leader and its slots stay the same.
+// term holds the sender's state for one shard, for as long as the shard's leader and slots stay the same.
 type term struct {
 	*Sender
 	replica serve.Replica
 	queue   *leaderjob.Queue // of lanes
-	// knowsProviders is true once this node has all changes of the catalog from before the term.
+	// knowsProviders is true once this node has applied all catalog changes from before the term.
 	knowsProviders atomic.Bool
 	// dropBefore is the result of serve.AwaitDeliveries.
 	dropBefore atomic.Int64
@@ -135,7 +135,7 @@ func (s *Sender) lead(ctx context.Context, _ uint32, r serve.Replica) {
 	}
 }
 
-// The keys in the queue of a term that are no lanes.
+// The keys in a term's work queue that are not lane names.
 const findLanes, readCatalog = "\x00lanes", "\x00catalog"
 
 // runTerm works until ctx ends or events are missed, as in a split.
@@ -187,7 +187,8 @@ func (t *term) workOn(ctx context.Context, key string) (time.Duration, error) {
 	return t.serveLane(ctx, key)
 }
 
-// catchUpWithCatalog keeps a node that has just started from skipping deliveries for lack of a provider that it does not know yet.
+// catchUpWithCatalog waits for the catalog, so that a node that has just started does not skip deliveries because it has not yet
+// learned about their provider.
 func (t *term) catchUpWithCatalog(ctx context.Context) error {
 	if err := serve.AwaitCatalog(ctx, t.Node); err != nil {
 		return err
@@ -196,9 +197,9 @@ func (t *term) catchUpWithCatalog(ctx context.Context) error {
 	return nil
 }
 
-// query asks the replica of the term, which answers only while it leads.
-func query[R any, P message.Of[R]](ctx context.Context, t *term, op uint8, q proto.Message) (P, error) {
-	return calls.Ask[R, P](ctx, t.replica, shards.Call(op, q))
+// query runs a query on the term's replica. It fails if the replica is no longer the leader.
+func query[R any, P message.Of[R]](ctx context.Context, t *term, op uint8, req proto.Message) (P, error) {
+	return calls.Ask[R, P](ctx, t.replica, shards.Call(op, req))
 }
 
 func (t *term) now() int64 { return int64(t.replica.Now()) }

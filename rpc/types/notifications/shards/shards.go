@@ -1,4 +1,4 @@
-// Package shards sends the commands and queries of notifications to the shards of their slots.
+// Package shards routes notification commands and queries to the shards that own their slots.
 package shards
 
 import (
@@ -18,50 +18,50 @@ import (
 )
 
 // Call returns an operation of the state machine with its request.
-func Call(op uint8, q proto.Message) fsm.Call { return calls.New(pb.TypeID, op, q) }
+func Call(op uint8, req proto.Message) fsm.Call { return calls.New(pb.TypeID, op, req) }
 
-func slotOf(q proto.Message) uint16 {
-	slots, _ := machine.SlotsOf(q)
+func slotOf(req proto.Message) uint16 {
+	slots, _ := machine.SlotsOf(req)
 	return slots.First
 }
 
-// Step returns the step of a planned operation. finish turns the result into the answer.
-func Step[R any, P message.Of[R]](op uint8, q proto.Message, finish func(P) proto.Message) serve.Step {
-	return calls.Step(slotOf(q), Call(op, q), finish)
+// Step returns the step of a planned operation. finish converts the result into the response.
+func Step[R any, P message.Of[R]](op uint8, req proto.Message, finish func(P) proto.Message) serve.Step {
+	return calls.Step(slotOf(req), Call(op, req), finish)
 }
 
-// Do executes a query, or a command that is safe to repeat.
-func Do[R any, P message.Of[R]](ctx context.Context, n serve.Node, op uint8, q proto.Message) (P, error) {
-	return calls.At[R, P](ctx, n, slotOf(q), Call(op, q))
+// Do executes a query or an idempotent command.
+func Do[R any, P message.Of[R]](ctx context.Context, n serve.Node, op uint8, req proto.Message) (P, error) {
+	return calls.At[R, P](ctx, n, slotOf(req), Call(op, req))
 }
 
 // In is like Do, for a given shard.
-func In[R any, P message.Of[R]](ctx context.Context, n serve.Node, shard uint32, op uint8, q proto.Message) (P, error) {
-	return calls.In[R, P](ctx, n, shard, Call(op, q))
+func In[R any, P message.Of[R]](ctx context.Context, n serve.Node, shard uint32, op uint8, req proto.Message) (P, error) {
+	return calls.In[R, P](ctx, n, shard, Call(op, req))
 }
 
-// Request executes the commands of one request, each of which takes effect once if the request is repeated.
+// Request executes the commands of one client request. Each command takes effect only once, even if the request is retried.
 type Request struct {
 	Node   serve.Node
 	Caller serve.Caller
 	sent   uint64
 }
 
-// Begin returns the Request for the message of a caller.
-func Begin(ctx context.Context, n serve.Node, q proto.Message) (*Request, error) {
-	caller, err := serve.CallerOf(ctx, n, q)
+// Begin returns the Request for a client's request message.
+func Begin(ctx context.Context, n serve.Node, req proto.Message) (*Request, error) {
+	caller, err := serve.CallerOf(ctx, n, req)
 	return &Request{Node: n, Caller: caller}, err
 }
 
-// Next executes the next command of a request. A request can have up to fsm.MaxWindow.
-func Next[R any, P message.Of[R]](ctx context.Context, r *Request, op uint8, q proto.Message) (P, error) {
-	shard, err := serve.ShardAt(r.Node, slotOf(q))
+// Next executes the request's next command. A request can have up to fsm.MaxWindow commands.
+func Next[R any, P message.Of[R]](ctx context.Context, r *Request, op uint8, req proto.Message) (P, error) {
+	shard, err := serve.ShardAt(r.Node, slotOf(req))
 	if err != nil {
 		return nil, err
 	}
 
 	r.sent++
-	out, err := r.Caller.Propose(ctx, shard, serve.CallID{Number: r.sent}, Call(op, q))
+	out, err := r.Caller.Propose(ctx, shard, serve.CallID{Number: r.sent}, Call(op, req))
 	if err != nil {
 		return nil, err
 	}
@@ -74,7 +74,7 @@ func AddressKey(address string) string {
 	return hex.EncodeToString(hash[:])
 }
 
-// Release deletes the rows that name a user as the owner of removed devices.
+// Release deletes the address ownership rows of removed devices.
 func Release(ctx context.Context, n serve.Node, devices []*state.Device) error {
 	for _, d := range devices {
 		if _, err := Do[state.Owner](ctx, n, machine.OpClaim, &state.Claim{Address: AddressKey(d.Address), Expected: d.Claim}); err != nil {

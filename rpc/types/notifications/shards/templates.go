@@ -12,10 +12,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/render"
 )
 
-// maxCached is the size of the sources of the templates that a node keeps, in bytes.
+// maxCached limits the total source size of the templates that a node caches, in bytes.
 const maxCached = 8 << 20
 
-// Templates reads templates, and keeps their versions in memory. It is safe for concurrent use.
+// Templates reads templates and caches their compiled versions. It is safe for concurrent use.
 type Templates struct {
 	node      serve.Node
 	scheduler *render.Scheduler
@@ -26,13 +26,13 @@ type Templates struct {
 	readers  map[string]*readers // by id
 }
 
-// readers are the callers that wait for the current version of a template.
+// readers is the singleflight state of the callers that are waiting for a template's current version.
 type readers struct {
-	turn  chan struct{} // held by the caller that asks the shard
+	lock  chan struct{} // held by the caller that queries the shard
 	count int
-	// begun counts the queries. version is the result of the one with the number answered.
-	begun, answered uint64
-	version         string
+	// begun counts the queries started. version is the result of the query whose number is completed.
+	begun, completed uint64
+	version          string
 }
 
 // NewTemplates returns an empty cache.
@@ -49,12 +49,13 @@ func (t *Templates) Current(ctx context.Context, id string) (*render.Template, e
 	return t.Version(ctx, id, version)
 }
 
-// currentVersion lets concurrent callers share a query. Each accepts only one that has begun after its own call.
+// currentVersion coalesces concurrent lookups into one query. To avoid stale reads, a caller only accepts the result of a query
+// that started after the caller arrived.
 func (t *Templates) currentVersion(ctx context.Context, id string) (string, error) {
 	t.mu.Lock()
 	r := t.readers[id]
 	if r == nil {
-		r = &readers{turn: make(chan struct{}, 1)}
+		r = &readers{lock: make(chan struct{}, 1)}
 		t.readers[id] = r
 	}
 
@@ -70,13 +71,13 @@ func (t *Templates) currentVersion(ctx context.Context, id string) (string, erro
 	}()
 
 	select {
-	case r.turn <- struct{}{}:
-		defer func() { <-r.turn }()
+	case r.lock <- struct{}{}:
+		defer func() { <-r.lock }()
 	case <-ctx.Done():
 		return "", ctx.Err()
 	}
 
-	if r.answered > arrived {
+	if r.completed > arrived {
 		return r.version, nil
 	}
 
@@ -89,7 +90,7 @@ func (t *Templates) currentVersion(ctx context.Context, id string) (string, erro
 		return "", err
 	}
 
-	r.answered = r.begun
+	r.completed = r.begun
 	r.version = ref.Version
 	return ref.Version, nil
 }
@@ -114,7 +115,7 @@ func (t *Templates) Version(ctx context.Context, id, version string) (*render.Te
 		return nil, RenderError(ctx, fmt.Errorf("the stored template cannot be used: %w", err))
 	}
 
-	t.keep(key, compiled)
+	t.addToCache(key, compiled)
 	return compiled, nil
 }
 
@@ -126,7 +127,7 @@ func (t *Templates) Check(ctx context.Context, source *pb.Template) error {
 	return nil
 }
 
-// RenderError gives an error of package render its kind: serve.Unavailable if ctx has ended, and otherwise serve.Invalid.
+// RenderError classifies an error from package render: serve.Unavailable if ctx is done, and serve.Invalid otherwise.
 func RenderError(ctx context.Context, err error) error {
 	if ctx.Err() != nil {
 		return serve.Errorf(serve.Unavailable, "the template was not rendered in time: retry, or simplify the template")
@@ -134,7 +135,7 @@ func RenderError(ctx context.Context, err error) error {
 	return serve.Invalidf("%v", err)
 }
 
-func (t *Templates) keep(key [2]string, compiled *render.Template) {
+func (t *Templates) addToCache(key [2]string, compiled *render.Template) {
 	const overhead = 4 << 10 // even an empty template has its tables of functions
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -144,7 +145,7 @@ func (t *Templates) keep(key [2]string, compiled *render.Template) {
 	}
 
 	t.size += compiled.Source.SizeVT() + overhead
-	for other, old := range t.versions { // in random order
+	for other, old := range t.versions { // evict in random order
 		if t.size <= maxCached {
 			break
 		}

@@ -1,4 +1,5 @@
-// Package tickets makes and checks the tickets of notifications: for inboxes, and for the links in messages.
+// Package tickets signs and verifies the tokens for browser access to inboxes and for the links in messages. A ticket is a
+// signed token with an expiry, like a presigned URL.
 package tickets
 
 import (
@@ -35,20 +36,21 @@ const (
 	linkLifetime = 10 * 365 * 24 * time.Hour
 )
 
-// Settings has the signing keys. They are stored with the first template, so they also say that notifications are in use.
+// Settings stores the signing keys. They are created with the first template, so their presence also indicates that
+// notifications are in use.
 var Settings = func() ticket.Kind {
 	kind := ticket.Settings("key of notification tickets")
 	kind.Delivers = func(*keyspb.StoredSigningKeys) bool { return true }
 	return kind
 }()
 
-// Signer makes and checks tickets. It is safe for concurrent use.
+// Signer signs and verifies tickets. It is safe for concurrent use.
 type Signer struct {
 	*ticket.Keeper
 	base string
 }
 
-// Open follows the key until Close is called.
+// Open returns a Signer that watches the signing keys until Close is called.
 func Open(env serve.Env) (*Signer, error) {
 	keeper, err := ticket.Keep(env, Settings)
 	return &Signer{keeper, env.Web.PublicURL}, err
@@ -62,8 +64,8 @@ func (s *Signer) link(path, user string, details ...string) string {
 	return s.base + path + "?ticket=" + s.sign(path, user, time.Now().Add(linkLifetime), details...)
 }
 
-// follow returns the ticket of a request for a link, which has a number of details.
-func (s *Signer) follow(r *http.Request, path string, details int) (ticket.Ticket, error) {
+// verifyLink verifies and returns the ticket in a link's request. The ticket must have the given number of details.
+func (s *Signer) verifyLink(r *http.Request, path string, details int) (ticket.Ticket, error) {
 	if err := s.AwaitKey(r.Context()); err != nil {
 		return ticket.Ticket{}, err
 	}
@@ -92,7 +94,8 @@ func (s *Signer) Redeem(ctx context.Context, text string) (*access.Principal, er
 		return nil, serve.Errorf(serve.Unauthenticated, "%v: get a new one from the service that has issued it", err)
 	}
 
-	// Each user has a share of its own. The name appears in the audit log, so it must not be the user's id.
+	// Each user is a separate principal with its own fair share. The principal's name appears in the audit log, so it is an HMAC
+	// of the user id.
 	mac := hmac.New(sha256.New, s.Secret())
 	mac.Write([]byte("principal\x00" + t.Name))
 
@@ -113,7 +116,7 @@ const holderPrefix = "ticket:"
 // IsHolder reports whether a principal comes from Redeem. p may be nil.
 func IsHolder(p *access.Principal) bool { return p != nil && strings.HasPrefix(p.Name, holderPrefix) }
 
-// OptOut is what a link for unsubscribing switches off.
+// OptOut identifies what an unsubscribe link disables.
 type OptOut struct{ User, Category, Channel string }
 
 // UnsubscribeLink returns the link for an opt-out.
@@ -123,7 +126,7 @@ func (s *Signer) UnsubscribeLink(o OptOut) string {
 
 // OptOutOf is the inverse of UnsubscribeLink.
 func (s *Signer) OptOutOf(r *http.Request) (OptOut, error) {
-	t, err := s.follow(r, UnsubscribePath, 2)
+	t, err := s.verifyLink(r, UnsubscribePath, 2)
 	if err != nil {
 		return OptOut{}, err
 	}
@@ -144,14 +147,14 @@ func (s *Signer) ClickLink(d Delivery, target string) string {
 
 // ClickOf is the inverse of ClickLink.
 func (s *Signer) ClickOf(r *http.Request) (_ Delivery, target string, _ error) {
-	t, err := s.follow(r, ClickPath, 3)
+	t, err := s.verifyLink(r, ClickPath, 3)
 	if err != nil {
 		return Delivery{}, "", err
 	}
 	return Delivery{t.Name, []byte(t.Details[0]), t.Details[1]}, t.Details[2], nil
 }
 
-// Callback names the attempt for which a provider sends receipts.
+// Callback identifies the attempt for which a provider sends delivery receipts.
 type Callback struct {
 	Delivery
 	Attempt  uint64
@@ -163,9 +166,10 @@ func (s *Signer) CallbackLink(c Callback) string {
 	return s.link(CallbackPath, c.User, string(c.Notification), c.Channel, strconv.FormatUint(c.Attempt, 36), c.Provider, s.base)
 }
 
-// CallbackOf is the inverse of CallbackLink. It also returns that link, which a proxy may have changed since.
+// CallbackOf is the inverse of CallbackLink. It also reconstructs the original link, because a proxy may have rewritten the
+// request's URL.
 func (s *Signer) CallbackOf(r *http.Request) (_ Callback, link string, _ error) {
-	t, err := s.follow(r, CallbackPath, 5)
+	t, err := s.verifyLink(r, CallbackPath, 5)
 	if err != nil {
 		return Callback{}, "", err
 	}

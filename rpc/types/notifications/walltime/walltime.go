@@ -1,7 +1,7 @@
-// Package walltime turns readings of a user's clock into moments.
+// Package walltime converts wall-clock times in a user's time zone into instants.
 //
-// A reading that a change of the clocks skips means the moment of that change. If the clocks show a reading twice, a schedule
-// takes the first moment, and quiet hours end at the second. time.Date promises neither.
+// A wall-clock time that a daylight saving transition skips resolves to the instant of the transition. If a wall-clock time
+// occurs twice, a schedule uses the first occurrence, and quiet hours end at the second. time.Date guarantees neither.
 package walltime
 
 import (
@@ -12,7 +12,7 @@ import (
 	_ "time/tzdata" // so that all nodes know the same zones, also in a container without them
 )
 
-// Zones loads time zones and remembers them. Its zero value is ready to use, also concurrently.
+// Zones loads and caches time zones. The zero value is ready to use, and is safe for concurrent use.
 type Zones struct{ loaded sync.Map }
 
 // Load returns the zone with an IANA name, or UTC for "".
@@ -31,12 +31,12 @@ func (z *Zones) Load(name string) (*time.Location, error) {
 	return zone, err
 }
 
-// isZoneName refuses the node's own zone, and other spellings of the path of a zone's file.
+// isZoneName rejects the node's local zone, and non-canonical paths to a zone file.
 func isZoneName(name string) bool {
 	return name == "" || (name != "Local" && name != "localtime" && fs.ValidPath(name))
 }
 
-// Of returns the zone with a name that was valid when it was stored. If this node does not know it, it returns UTC.
+// Of returns the zone for a name that was validated when it was stored. It returns UTC if this node does not know the zone.
 func (z *Zones) Of(name string) *time.Location {
 	if zone, err := z.Load(name); err == nil {
 		return zone
@@ -47,9 +47,10 @@ func (z *Zones) Of(name string) *time.Location {
 // maxOffset is more than the offset of any zone.
 const maxOffset = 26 * time.Hour
 
-// Moments returns the first and the last moment at which the clocks of a zone show a reading, which is given as a time in UTC.
+// Moments returns the first and last instants at which a wall-clock time occurs in zone. reading is the wall-clock time, encoded
+// as if it were in UTC.
 func Moments(reading time.Time, zone *time.Location) (first, last time.Time) {
-	// Each turn examines a period in which the offset is constant.
+	// Each iteration examines one period with a constant UTC offset.
 	for start := reading.Add(-maxOffset).In(zone); ; {
 		_, offset := start.Zone()
 		_, end := start.ZoneBounds()
@@ -59,7 +60,7 @@ func Moments(reading time.Time, zone *time.Location) (first, last time.Time) {
 
 		moment := reading.Add(-time.Duration(offset) * time.Second)
 		switch {
-		case moment.Before(start) && first.IsZero(): // the change at start has skipped the reading
+		case moment.Before(start) && first.IsZero(): // the transition at start skipped this wall-clock time
 			return start.UTC(), start.UTC()
 		case moment.Before(start):
 			return first, last
@@ -83,7 +84,8 @@ func ParseClock(text string) (time.Duration, error) {
 	return time.Duration(t.Hour())*time.Hour + time.Duration(t.Minute())*time.Minute, err
 }
 
-// AfterQuiet returns the end of the quiet hours that include now, or else now. start and end are valid for ParseClock, or empty.
+// AfterQuiet returns the end of the quiet hours that contain now, or now if it is outside quiet hours. start and end must be
+// valid for ParseClock, or empty.
 func AfterQuiet(now time.Time, zone *time.Location, start, end string) time.Time {
 	if start == end {
 		return now

@@ -1,4 +1,4 @@
-// Package notifications has the commands for notifications.
+// Package notifications implements the "holdfast notify" commands.
 package notifications
 
 import (
@@ -18,7 +18,7 @@ const service = "holdfast.notifications.v1.Notifications/"
 
 var paging = help{"page_size": "entries per page (default 100)", "page_token": "continue an earlier list"}
 
-// New returns the command notify.
+// New returns the "notify" command.
 func New(c *cli.CLI) *cobra.Command {
 	job := []string{"job_id"}
 	user := []string{"user_id"}
@@ -28,11 +28,11 @@ func New(c *cli.CLI) *cobra.Command {
 			Method: service + "Status", Args: job, Table: statusTable,
 		},
 		cli.Verb{
-			Use: "cancel JOB", Short: "Stop a job; messages that have begun still arrive", Example: "  holdfast notify cancel 6f1c0d2a9b7e4c3d8a5b1e0f2d4c6a8b",
+			Use: "cancel JOB", Short: "Cancel a job; messages already in flight still arrive", Example: "  holdfast notify cancel 6f1c0d2a9b7e4c3d8a5b1e0f2d4c6a8b",
 			Method: service + "CancelNotifications", Args: job, Table: statusTable,
 		},
 		cli.Verb{
-			Use: "jobs", Short: "List the jobs that recur, or have not reached all of their several users", Example: "  holdfast notify jobs",
+			Use: "jobs", Short: "List recurring jobs and multi-user jobs that are still fanning out", Example: "  holdfast notify jobs",
 			Method: service + "ListOpenJobs", Columns: []string{"job_id", "template_id", "status", "cron", "next_run_at"}, Flags: paging,
 		},
 		cli.Verb{
@@ -44,7 +44,7 @@ func New(c *cli.CLI) *cobra.Command {
 			Method: service + "GetInbox", Args: user, Columns: []string{"id", "created_at", "read", "title", "body"}, Flags: paging,
 		},
 		cli.Verb{
-			Use: "erase USER", Short: "Delete a user's profile, devices, preferences, notifications and inbox", Example: "  holdfast notify erase ann",
+			Use: "erase USER", Short: "Erase a user's profile, devices, preferences, notifications and inbox (GDPR)", Example: "  holdfast notify erase ann",
 			Method: service + "Erase", Args: user,
 		},
 	)
@@ -65,7 +65,7 @@ func newProfile(c *cli.CLI) *cobra.Command {
 			Example: "  holdfast notify profile put ann --email ann@example.com --timezone Europe/Berlin --attribute plan=pro",
 			Method:  service + "PutProfile", Args: []string{"user_id"}, Columns: columns, Vertical: true,
 			Flags: help{
-				"email": "e-mail address", "phone": "number such as +4930123456", "voice_phone": "number for calls, if it is another one",
+				"email": "e-mail address", "phone": "number such as +4930123456", "voice_phone": "number for voice calls, if it differs from --phone",
 				"timezone": "zone such as Europe/Berlin (default UTC)",
 				"language": "language such as de-AT", "attributes as attribute": "NAME=VALUE, for segments and templates; repeatable",
 			},

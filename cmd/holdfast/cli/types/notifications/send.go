@@ -49,7 +49,7 @@ func newSend(c *cli.CLI) *cobra.Command {
 
 	f := cmd.Flags()
 	f.StringArrayVar(&o.users, "user", nil, "id of a recipient; repeatable")
-	f.BoolVar(&o.all, "all", false, "send to all users who have a profile, a device or more than opt-outs")
+	f.BoolVar(&o.all, "all", false, "send to all users who have a profile, a device or a preference other than an opt-out")
 	f.StringArrayVar(&o.where, "where", nil, "ATTRIBUTE=VALUE: send to the users who have one of the given values in each attribute; repeatable")
 	f.StringArrayVar(&o.variables, "var", nil, "NAME=TEXT, or NAME:=JSON for a number, a list or an object; repeatable")
 	f.Uint32Var(&o.Priority, "priority", 0, "1 to 5, instead of the template's")
@@ -63,10 +63,10 @@ func newSend(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-// read completes the message, and returns the criteria of --where.
+// read validates the flags, fills in the message, and returns the --where criteria.
 func (o *sendFlags) read() (criteria map[string][]string, _ error) {
 	if len(slices.DeleteFunc([]bool{len(o.users) > 0, len(o.where) > 0, o.all}, func(given bool) bool { return !given })) != 1 {
-		return nil, cli.UsageErrorf("say who gets it: use exactly one of --user, --where and --all")
+		return nil, cli.UsageErrorf("choose the recipients: use exactly one of --user, --where and --all")
 	}
 
 	criteria = make(map[string][]string)

@@ -34,7 +34,7 @@ func newTemplate(c *cli.CLI) *cobra.Command {
 			Method: service + "Stats", Args: id, Table: statsTable, Flags: help{"days": "how many days to look back (default 30)"},
 		},
 		cli.Verb{
-			Use: "delete TEMPLATE", Short: "Prevent new jobs with a template", Example: "  holdfast notify template delete welcome",
+			Use: "delete TEMPLATE", Short: "Delete a template; existing jobs are not affected", Example: "  holdfast notify template delete welcome",
 			Method: service + "DeleteTemplate", Args: id,
 		},
 	)
@@ -75,9 +75,9 @@ func newPutTemplate(c *cli.CLI) *cobra.Command {
 
 	cmd.Flags().StringVarP(&file, "file", "f", "", "JSON file with the whole template, as for the REST API; - for standard input")
 	cli.AddFlags(cmd, given, help{
-		"category": "what preferences refer to (default general)", "channels as channel": "push, email, sms, voice, in_app or webhook; repeatable",
+		"category": "category that user preferences apply to (default general)", "channels as channel": "push, email, sms, voice, in_app or webhook; repeatable",
 		"priority": "1 to 5 (default 3)", "mandatory": "ignore preferences, quiet hours and caps", "route": "all (default), or first to stop at the first channel that succeeds",
-		"digest_seconds in seconds as digest": "send the notifications within this time as one", "escalate_seconds in seconds as escalate": "with priority 5: time until the next channel (default 1m)",
+		"digest_seconds in seconds as digest": "combine a user's notifications within this window into one message", "escalate_seconds in seconds as escalate": "with priority 5: time until the next channel (default 1m)",
 	})
 
 	cli.AddFlags(cmd, content, help{"language": "language of the texts", "title": "title or subject", "body": "text", "html": "HTML for mail"})
@@ -120,7 +120,7 @@ func statsTable(response proto.Message) *cli.Table {
 
 func newProvider(c *cli.CLI) *cobra.Command {
 	columns := []string{"name", "kind", "url", "from", "rate_policy", "hosts", "public_key", "paused"}
-	cmd := c.Parent("provider", "Manage the services that carry messages",
+	cmd := c.Parent("provider", "Manage the external services that deliver messages",
 		cli.Verb{
 			Use: "put NAME", Short: "Store a provider; a channel tries its providers in the order of their names",
 			Example: `  holdfast notify provider put mail --kind smtp --url smtp://shop@mail.example.com --from shop@example.com --secret-file password.txt
@@ -130,7 +130,7 @@ func newProvider(c *cli.CLI) *cobra.Command {
 			Flags: help{
 				"kind": "smtp, webpush, fcm, apns, twilio or webhook", "url": "where to send", "from": "sender: an address, a number or a bundle id",
 				"secret": "file with the password or key; without it, the stored one is kept", "rate_policy": "rate limit policy for its messages",
-				"hosts as host": "for webpush: a host to which subscriptions may lead; repeatable",
+				"hosts as host": "for webpush: an allowed host for subscription endpoints; repeatable",
 			},
 		},
 		cli.Verb{Use: "list", Short: "List providers", Example: "  holdfast notify provider list", Method: service + "ListProviders", Columns: columns},
