@@ -14,19 +14,19 @@ import (
 )
 
 const (
-	// timeoutMargin ends a handler's context before the task's timeout ends the lease. The failure can then still be
-	// reported, so that the backoff applies.
+	// timeoutMargin is how long before the task's timeout the handler's context is cancelled. The lease is then still valid, so
+	// the failure can be reported and the backoff applies.
 	timeoutMargin = 100 * time.Millisecond
 	minHeartbeat  = 50 * time.Millisecond
-	// A handler that goes on after its context has ended is logged after overdueAfter, and counts as hung after hungAfter.
+	// A handler that keeps running after its context is done is logged after overdueAfter, and counts as hung after hungAfter.
 	overdueAfter, hungAfter = 10 * time.Second, time.Minute
 )
 
-// attempt runs the handler of a task and keeps its lease alive. It returns nil if the task is to be completed, a
-// postponed if it is to be released, and otherwise the failure.
+// attempt runs the handler of a task and keeps its lease alive. It returns nil if the task should be completed, a postponed error
+// if it should be released, and otherwise the failure.
 //
-// Lease and timeout count from the moment of the request on the monotonic clock. So they end here before they do in the
-// cluster, whatever the wall clocks say.
+// The lease and the timeout are measured on the monotonic clock from when the lease was requested. They therefore expire in the
+// worker before they expire in the cluster, regardless of clock skew.
 func (r *run) attempt(t *Task, asked time.Time) error {
 	ctx, cancel := context.WithCancelCause(r.handling)
 	defer cancel(nil)
@@ -72,7 +72,7 @@ func (r *run) attempt(t *Task, asked time.Time) error {
 
 var errStillRunning = errors.New("an earlier attempt ignores its context, and is still running in this worker")
 
-// await waits for the error of a handler, unless the worker stops first. It reports a handler that outlives its context.
+// await waits for the handler's result, unless the worker stops first. It reports a handler that outlives its context.
 func (r *run) await(ctx context.Context, t *Task, done <-chan error, overdue *atomic.Bool) (returned bool, _ error) {
 	ended := ctx.Done()
 	var late, hung <-chan time.Time
@@ -103,7 +103,7 @@ func deliberate(err error) bool {
 	return errors.As(err, new(*failure)) || errors.As(err, new(postponed))
 }
 
-// traced gives a trace context to the tasks that have none.
+// traced sets the trace context of the tasks that have none.
 func traced(tasks []NewTask, trace map[string]string) []NewTask {
 	if trace == nil {
 		return tasks
@@ -162,8 +162,8 @@ func (r *run) heartbeat(ctx context.Context, t *Task, expiry time.Time) error {
 	return nil
 }
 
-// report sends the outcome of an attempt to the cluster. It retries until the cluster answers, because an outage
-// prolongs the lease.
+// report sends the outcome of an attempt to the cluster. It retries until the cluster responds, because leases are extended during
+// an outage.
 func (r *run) report(t *Task, outcome error) {
 	for failures := 0; ; failures++ {
 		err := r.send(t, outcome)
@@ -179,11 +179,11 @@ func (r *run) report(t *Task, outcome error) {
 			}
 			return
 		case outcome == nil && (errors.Is(err, conn.ErrInvalid) || errors.Is(err, conn.ErrPermission)):
-			// Another attempt would repeat the work and be refused again.
+			// Another attempt would repeat the work and be rejected again.
 			outcome = Permanent(fmt.Errorf("the handler succeeded, but its result or follow-ups were rejected: %w", err))
 		case errors.Is(err, conn.ErrInvalid) && failures == 0:
 			outcome = fmt.Errorf("the handler's delay was rejected: %w; it returned: %s", err, fmt.Sprint(outcome))
-		case hopeless(err) || sleep.For(r.reporting, backoff(failures, maxErrorPause)) != nil:
+		case isNonRetryable(err) || sleep.For(r.reporting, backoff(failures, maxErrorPause)) != nil:
 			r.cfg.Logger.Error("cannot report the outcome of a task; it may run again", "queue", t.Queue, "type", t.Type, "task", t.ID, "error", err)
 			return
 		}

@@ -11,15 +11,15 @@ import (
 )
 
 const (
-	// leasePatience is how long an unanswered request for tasks keeps its slots from other queues.
-	leasePatience = 500 * time.Millisecond
-	maxErrorPause = 2 * time.Second
-	maxEmptyPause = 100 * time.Millisecond
+	// slotHoldTimeout is how long a pending lease request may hold concurrency slots that other queues could use.
+	slotHoldTimeout = 500 * time.Millisecond
+	maxErrorPause   = 2 * time.Second
+	maxEmptyPause   = 100 * time.Millisecond
 )
 
 // fetch leases and starts the tasks of one queue until the worker stops. While the queue is empty or unavailable, it
 // waits without holding slots.
-func (r *run) fetch(queue string, slots *share) {
+func (r *run) fetch(queue string, slots *queueSlots) {
 	request := LeaseRequest{Queue: queue, Types: r.types, Labels: r.cfg.Labels, WorkerID: r.cfg.ID, Duration: r.cfg.Lease}
 	misses, failures := 0, 0 // consecutive rounds without tasks, and with an error
 	for {
@@ -44,7 +44,7 @@ func (r *run) fetch(queue string, slots *share) {
 		switch {
 		case r.leasing.Err() != nil:
 			return
-		case hopeless(err):
+		case isNonRetryable(err):
 			r.abort(fmt.Errorf("queue %q: %w", queue, err))
 			return
 		case err != nil:
@@ -62,15 +62,15 @@ func (r *run) fetch(queue string, slots *share) {
 	}
 }
 
-// lease asks for as many tasks as it gets slots, starts them and returns their number.
-func (r *run) lease(request LeaseRequest, slots *share) (int, error) {
+// lease reserves concurrency slots, requests that many tasks and starts them. It returns the number of tasks.
+func (r *run) lease(request LeaseRequest, slots *queueSlots) (int, error) {
 	request.Max = slots.reserve(r.leasing)
 	if err := r.leasing.Err(); err != nil {
 		return 0, err
 	}
 
 	yielded := make(chan struct{})
-	late := time.AfterFunc(leasePatience, func() {
+	late := time.AfterFunc(slotHoldTimeout, func() {
 		slots.start(0)
 		close(yielded)
 	})
@@ -100,12 +100,12 @@ func (r *run) lease(request LeaseRequest, slots *share) (int, error) {
 	return len(tasks), err
 }
 
-// hopeless reports whether a call would fail in the same way again.
-func hopeless(err error) bool {
+// isNonRetryable reports whether retrying the call would fail with the same error.
+func isNonRetryable(err error) bool {
 	return errors.Is(err, conn.ErrInvalid) || errors.Is(err, conn.ErrClosed) || conn.Denied(err)
 }
 
-// backoff returns a random pause that doubles with n, up to limit.
+// backoff returns a jittered delay that doubles with n, up to limit.
 func backoff(n int, limit time.Duration) time.Duration {
 	d := min(10*time.Millisecond<<min(n, 10), limit)
 	return d/2 + rand.N(d/2)

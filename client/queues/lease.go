@@ -32,8 +32,8 @@ func (l *LeaseRequest) proto() *pb.LeaseRequest {
 	return &pb.LeaseRequest{Queue: l.Queue, Types: l.Types, Labels: l.Labels, WorkerId: l.WorkerID, Max: unlessZero(count(l.Max)), LeaseSeconds: unlessZero(l.Duration.Seconds())}
 }
 
-// Lease borrows ready tasks, the most urgent first. If there are none, it returns at once; see Wait. End each lease with
-// Complete, Fail or Release. Most programs use a Worker instead.
+// Lease leases ready tasks, highest priority first. If there are none, it returns immediately; see Wait. End each lease with
+// Complete, Fail or Release. Most applications use a Worker instead.
 func (q *Queues) Lease(ctx context.Context, l LeaseRequest) ([]*Task, error) {
 	var r pb.LeaseResponse
 	if err := q.onShard(ctx, q.c.ShardOf(l.Queue), pb.FrameLease, l.proto(), &r); err != nil {
@@ -44,7 +44,7 @@ func (q *Queues) Lease(ctx context.Context, l LeaseRequest) ([]*Task, error) {
 
 const (
 	longPoll      = 50 * time.Second
-	minPoll       = 250 * time.Millisecond // a node that is shutting down answers at once
+	minPoll       = 250 * time.Millisecond // a node that is shutting down responds immediately
 	maxPayload    = 200_000
 	maxErrorBytes = 4096
 )
@@ -101,8 +101,8 @@ func (q *Queues) Fail(ctx context.Context, t *Task, cause error) (Outcome, error
 	return q.change(ctx, pb.FrameFail, request)
 }
 
-// Extend renews a lease for d from now, or for its first length if d is 0. It returns the time that is left, which is
-// less if the task's timeout comes first. After ErrCancelled, stop the work and call Release.
+// Extend renews a lease for d from now, or for its original duration if d is 0. It returns the time remaining, which is less than
+// requested if the task's timeout comes first. After ErrCancelled, stop the work and call Release.
 func (q *Queues) Extend(ctx context.Context, t *Task, d time.Duration) (left time.Duration, err error) {
 	var r pb.ExtendResponse
 	err = q.onTask(ctx, pb.FrameExtend, &pb.ExtendRequest{TaskId: t.ID, LeaseToken: t.LeaseToken, LeaseSeconds: unlessZero(d.Seconds())}, &r)
@@ -112,19 +112,19 @@ func (q *Queues) Extend(ctx context.Context, t *Task, d time.Duration) (left tim
 	return duration(r.LeaseSeconds), err
 }
 
-// ReportProgress stores how far the work on a leased task has come: from 0 to 100 percent, with a note of up to 512 bytes. A handler
-// may call it. Each call is a write to the cluster, so report at most about once a second.
+// ReportProgress records the progress of a leased task, from 0 to 100 percent, with a note of up to 512 bytes. A handler may call
+// it. Each call is a write to the cluster, so report at most about once per second.
 func (q *Queues) ReportProgress(ctx context.Context, t *Task, percent float64, note string) error {
 	_, err := q.change(ctx, pb.FrameProgress, &pb.ProgressRequest{TaskId: t.ID, LeaseToken: t.LeaseToken, Percent: &percent, Note: note})
 	return err
 }
 
-// Release gives a leased task back without using up an attempt. The task is due again after delay.
+// Release returns a leased task to its queue without using up an attempt. The task is due again after delay.
 func (q *Queues) Release(ctx context.Context, t *Task, delay time.Duration) (Outcome, error) {
 	return q.change(ctx, pb.FrameRelease, &pb.ReleaseRequest{TaskId: t.ID, LeaseToken: t.LeaseToken, Delay: delay.Seconds()})
 }
 
-// Permanent marks an error for which retries are useless. The task is dead at once.
+// Permanent marks an error as non-retryable. The task is dead-lettered immediately.
 func Permanent(err error) error { return &failure{err: err, permanent: true} }
 
 // RetryAfter marks an error after which the task waits for d instead of its backoff. It uses up an attempt.

@@ -41,14 +41,14 @@ type Settings struct {
 	MaxAttempts *int
 	Backoff     *Backoff
 	Timeout     *time.Duration
-	// MaxRunning limits the running tasks of all workers together. 0 means no limit.
+	// MaxRunning limits the number of running tasks across all workers. 0 means no limit.
 	MaxRunning *int
 	// MaxRunningByType does the same for single types. Other types keep their limit.
 	MaxRunningByType map[string]int
 	// MaxRunningPerKey does the same for each NewTask.FairnessKey.
 	MaxRunningPerKey *int
-	// RatePolicy names a rate-limit policy. Each leased task takes one token. Empty means none. A policy with the scope
-	// client limits each queue by itself, and one with the scope resource all its queues together.
+	// RatePolicy names a rate-limit policy, from which each leased task takes one token. Empty means none. With the scope
+	// "client", each queue has its own limit. With the scope "resource", all queues of the policy share one limit.
 	RatePolicy *string
 	// Retention is how long finished tasks are kept, except dead and failed ones. The default is a day.
 	Retention *time.Duration
@@ -90,8 +90,8 @@ func (q *Queues) Resume(ctx context.Context, queue, taskType string) error {
 	return err
 }
 
-// ResumeRestored resumes the queues and schedules that a restore has paused, and returns their numbers. What was paused
-// at the time of the backup stays paused. After an error, another call resumes the rest.
+// ResumeRestored resumes the queues and schedules that a restore has paused, and returns how many it resumed. Those that were
+// already paused at the time of the backup stay paused. After an error, call it again to resume the rest.
 func (q *Queues) ResumeRestored(ctx context.Context) (queues, schedules int, err error) {
 	for queue, err := range q.List(ctx, "") {
 		if queue.GetRestored() {
@@ -120,9 +120,9 @@ func (q *Queues) ResumeRestored(ctx context.Context) (queues, schedules int, err
 	return queues, schedules, nil
 }
 
-// CancelRestored cancels the tasks that were due before a time, in all queues that a restore has paused, and returns their
-// number. Call it before ResumeRestored, so that workers do not repeat what the original cluster has done. After an error,
-// another call cancels the rest. The queues in except keep their tasks.
+// CancelRestored cancels the tasks that were due before dueBefore in all queues that a restore has paused, and returns how many it
+// cancelled. Call it before ResumeRestored, so that workers do not repeat work that the original cluster has done. After an error,
+// call it again to cancel the rest. Queues listed in except are skipped.
 func (q *Queues) CancelRestored(ctx context.Context, dueBefore time.Time, except ...string) (cancelled int, _ error) {
 	const poll = 100 * time.Millisecond
 	for queue, err := range q.List(ctx, "") {
@@ -199,8 +199,8 @@ const (
 	DeleteTasks Action = "delete"
 )
 
-// StartJob applies an action to the matching tasks that exist now: to at most limit tasks, or to all if limit is 0. Small
-// jobs are done when it returns. Others go on in the cluster; Job returns their progress.
+// StartJob starts a bulk operation that applies an action to the matching tasks that exist now: to at most limit tasks, or to all
+// if limit is 0. A small job is done when StartJob returns. A larger job continues in the background; Job returns its progress.
 func (q *Queues) StartJob(ctx context.Context, a Action, f Filter, limit int) (*Job, error) {
 	if limit < 0 {
 		return nil, fmt.Errorf("%w: the limit is negative", conn.ErrInvalid)
@@ -208,7 +208,7 @@ func (q *Queues) StartJob(ctx context.Context, a Action, f Filter, limit int) (*
 	return q.startJob(ctx, a, f, limit, nil)
 }
 
-// StartJobFor is StartJob for the tasks that have one of 1 to 1,000 ids and also match f.
+// StartJobFor is like StartJob, but applies only to the tasks in ids (1 to 1,000) that also match f.
 func (q *Queues) StartJobFor(ctx context.Context, a Action, f Filter, ids []string) (*Job, error) {
 	if len(ids) == 0 { // the request would select all tasks
 		return nil, fmt.Errorf("%w: the list of task ids is empty", conn.ErrInvalid)
@@ -224,19 +224,19 @@ func (q *Queues) startJob(ctx context.Context, a Action, f Filter, limit int, id
 	})
 }
 
-// Redrive starts a job that retries the matching dead tasks.
+// Redrive starts a job that retries the matching dead-letter tasks.
 func (q *Queues) Redrive(ctx context.Context, f Filter) (*Job, error) {
 	f.State = Dead
 	return q.StartJob(ctx, RetryTasks, f, 0)
 }
 
-// Discard starts a job that deletes the matching dead tasks.
+// Discard starts a job that deletes the matching dead-letter tasks.
 func (q *Queues) Discard(ctx context.Context, f Filter) (*Job, error) {
 	f.State = Dead
 	return q.StartJob(ctx, DeleteTasks, f, 0)
 }
 
-// Job returns the progress of a job, until a day after its end.
+// Job returns the progress of a job. A finished job is kept for a day.
 func (q *Queues) Job(ctx context.Context, queue, id string) (*Job, error) {
 	return conn.Call(ctx, q.c, conn.QuickRead, q.api().GetJob, &pb.GetJobRequest{Queue: queue, JobId: id})
 }

@@ -1,6 +1,6 @@
 // Package queues enqueues, runs and inspects background tasks. To use it, call client.Client.Queues.
 //
-// A task can run more than once, for example if its worker crashes, but only one run can complete it.
+// Delivery is at least once: a task can run again, for example if its worker crashes, but only one run can complete it.
 package queues
 
 import (
@@ -37,7 +37,7 @@ func (e *DuplicateError) Unwrap() error { return ErrDuplicate }
 // Queues is the API of the task queues of a cluster. It is safe for concurrent use.
 type Queues struct{ c *conn.Conn }
 
-// New is for package client. Programs call client.Client.Queues.
+// New is used by package client. Applications call client.Client.Queues.
 func New(c *conn.Conn) *Queues { return &Queues{c} }
 
 // Enqueue adds a task and returns its id. If its unique key is taken, the error is an ErrDuplicate.
@@ -103,7 +103,7 @@ func (q *Queues) EnqueueBatch(ctx context.Context, queue string, tasks []NewTask
 	return results, nil
 }
 
-// firstPart returns the first tasks that fit into a frame, and at least one.
+// firstPart returns the longest prefix of tasks that fits into a frame, but at least one task.
 func firstPart(tasks []NewTask) (part []*pb.NewTask) {
 	size := 0
 	for i := range min(len(tasks), partTasks) {
@@ -157,8 +157,9 @@ func (q *Queues) Task(ctx context.Context, id string) (*Task, error) {
 	return taskOf(r), nil
 }
 
-// Await returns a task as soon as it is finished, with its Result or Error. Check its State: it need not be Completed. Await
-// waits out outages of the cluster until ctx ends. Beyond 200 concurrent calls of Await and Wait, the error is a client.ErrExhausted.
+// Await blocks until a task is finished and returns it with its Result or Error. Check its State, which need not be Completed.
+// Await keeps retrying during cluster outages until ctx is done. With more than 200 concurrent calls of Await and Wait, the error
+// is a client.ErrExhausted.
 func (q *Queues) Await(ctx context.Context, id string) (*Task, error) {
 	parsed, ok := pb.ParseID(id)
 	if !ok {
@@ -202,7 +203,7 @@ func (q *Queues) Cancel(ctx context.Context, id string) (Outcome, error) {
 	return q.change(ctx, pb.FrameCancel, &pb.TaskRequest{TaskId: id})
 }
 
-// Retry makes a task due now. A finished task gets all its attempts again. Running and completed tasks are refused.
+// Retry makes a task due now, and resets the attempts of a finished task. Running and completed tasks are rejected.
 func (q *Queues) Retry(ctx context.Context, id string) (Outcome, error) {
 	return q.change(ctx, pb.FrameRetry, &pb.TaskRequest{TaskId: id})
 }
@@ -214,7 +215,7 @@ type Update struct {
 	RunAt time.Time
 }
 
-// Update changes an unfinished task that is not running. Other tasks are refused with a client.ErrConflict.
+// Update changes an unfinished task that is not running. Other tasks are rejected with a client.ErrConflict.
 func (q *Queues) Update(ctx context.Context, id string, u Update) (Outcome, error) {
 	return q.change(ctx, pb.FrameUpdateTask, &pb.UpdateTaskRequest{TaskId: id, Priority: unlessZero(count(u.Priority)), RunAt: timestamp(u.RunAt)})
 }
@@ -254,7 +255,7 @@ func (q *Queues) onShard(ctx context.Context, shard, op uint32, request, respons
 	return typed(q.c.ExecuteInto(ctx, shard, conn.Op{Type: pb.TypeID, Number: op}, request, response))
 }
 
-// typed converts the refusals that have an error of their own in this package.
+// typed converts the rejections that have their own error value in this package.
 func typed(err error) error {
 	if r, ok := errors.AsType[*conn.RejectedError](err); ok {
 		switch r.Reason {

@@ -13,7 +13,7 @@ import (
 // Schedule is a stored schedule. schedules.proto describes its fields.
 type Schedule = pb.Schedule
 
-// NewSchedule describes a recurring task. The cluster enqueues one task for each of its times.
+// NewSchedule describes a recurring task (a cron job). The cluster enqueues one task for each occurrence.
 type NewSchedule struct {
 	Name string
 	// Cron has five fields as in crontab, a name such as "@daily", or an interval such as "@every 90s".
@@ -22,13 +22,14 @@ type NewSchedule struct {
 	Zone string
 	// Task is the task to enqueue. Its queue defaults to "default", and its type to Name.
 	Task NewTask
-	// CatchUp is the number of times that still get a task after the cluster was down. The default is 1.
+	// CatchUp is how many of the most recent occurrences missed during an outage are still enqueued. The default is 1.
 	CatchUp *int
 }
 
 func (q *Queues) schedules() pb.SchedulesClient { return pb.NewSchedulesClient(q.c) }
 
-// PutSchedule creates or replaces a schedule. It keeps a pause, and the next time if Cron and Zone are unchanged.
+// PutSchedule creates or replaces a schedule. A paused schedule stays paused, and the next run time is kept if Cron and Zone are
+// unchanged.
 func (q *Queues) PutSchedule(ctx context.Context, s NewSchedule) (*Schedule, error) {
 	return q.putSchedule(ctx, s, false)
 }
@@ -55,12 +56,13 @@ func (q *Queues) PauseSchedule(ctx context.Context, name string) (*Schedule, err
 	return conn.Call(ctx, q.c, conn.Keyed, q.schedules().PauseSchedule, &pb.ScheduleRequest{Name: name})
 }
 
-// ResumeSchedule continues a schedule with its next time. Times during the pause are left out.
+// ResumeSchedule resumes a schedule at its next occurrence. Occurrences during the pause are skipped.
 func (q *Queues) ResumeSchedule(ctx context.Context, name string) (*Schedule, error) {
 	return conn.Call(ctx, q.c, conn.Keyed, q.schedules().ResumeSchedule, &pb.ScheduleRequest{Name: name})
 }
 
-// RunSchedule enqueues the task of a schedule now, also if it is paused, and returns the task's id. The schedule's times stay.
+// RunSchedule enqueues the task of a schedule now, even if the schedule is paused, and returns the task's id. The scheduled times
+// do not change.
 func (q *Queues) RunSchedule(ctx context.Context, name string) (id string, err error) {
 	r, err := conn.Call(ctx, q.c, conn.NotIdempotent, q.schedules().RunSchedule, &pb.ScheduleRequest{Name: name})
 	return r.GetTaskId(), typed(err)
@@ -74,7 +76,7 @@ func (q *Queues) Schedules(ctx context.Context, prefix string) iter.Seq2[*Schedu
 	})
 }
 
-// Preview returns the next n times of a cron expression. If after is zero, they begin now.
+// Preview returns the next n occurrences of a cron expression. If after is zero, it starts from now.
 func (q *Queues) Preview(ctx context.Context, cron, zone string, after time.Time, n int) ([]time.Time, error) {
 	r, err := conn.Call(ctx, q.c, conn.QuickRead, q.schedules().Preview, &pb.PreviewRequest{Cron: cron, Zone: zone, After: timestamp(after), Next: count(n)})
 	if err != nil {

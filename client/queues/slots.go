@@ -8,24 +8,24 @@ import (
 
 const maxLease = 1000 // tasks in one request
 
-// slots divides a worker's concurrency among its queues. A queue reserves slots before it asks for tasks, so that leased
-// tasks start at once.
+// slots divides a worker's concurrency among its queues. A queue reserves concurrency slots before it requests tasks, so that
+// leased tasks start immediately.
 //
-// A slot is free again when the handler returns, before the outcome is reported. Otherwise the tasks of an unavailable
-// shard would occupy all slots. To bound these tasks, a queue with too many of them gets no slots.
+// A slot is freed when the handler returns, before the outcome is reported. Otherwise the tasks of an unavailable shard would
+// occupy all slots. As backpressure, a queue with too many unreported outcomes gets no slots.
 type slots struct {
 	limit  int
 	strict bool
-	queues []*share
+	queues []*queueSlots
 
 	mu       sync.Mutex
 	running  int
 	reserved int
-	waiting  []*share // in the order of their turns
+	waiting  []*queueSlots // in the order in which they are served
 }
 
-// share is one queue's use of the slots. Its counters are guarded by slots.mu.
-type share struct {
+// queueSlots is one queue's use of the slots. Its counters are guarded by slots.mu.
+type queueSlots struct {
 	s          *slots
 	rank       int
 	granted    chan int
@@ -37,12 +37,12 @@ type share struct {
 func newSlots(limit, queues int, strict bool) *slots {
 	s := &slots{limit: limit, strict: strict}
 	for i := range queues {
-		s.queues = append(s.queues, &share{s: s, rank: i, granted: make(chan int, 1), active: true})
+		s.queues = append(s.queues, &queueSlots{s: s, rank: i, granted: make(chan int, 1), active: true})
 	}
 	return s
 }
 
-// update makes a change, and then divides the free slots among the waiting queues.
+// update calls change and then distributes the free slots among the waiting queues.
 func (s *slots) update(change func()) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -64,24 +64,23 @@ func (s *slots) update(change func()) {
 	}
 }
 
-func (s *slots) eligible(q *share) bool {
-	if s.strict && slices.ContainsFunc(s.queues[:q.rank], func(p *share) bool { return p.active && !p.congested() }) {
+func (s *slots) eligible(q *queueSlots) bool {
+	if s.strict && slices.ContainsFunc(s.queues[:q.rank], func(p *queueSlots) bool { return p.active && !p.congested() }) {
 		return false
 	}
 	return !q.congested()
 }
 
-// congested reports whether far more outcomes are unreported than a healthy shard leaves.
-func (q *share) congested() bool { return q.unreported-maxLease > q.s.limit }
+// congested reports whether the queue has far more unreported outcomes than it would have with a healthy shard.
+func (q *queueSlots) congested() bool { return q.unreported-maxLease > q.s.limit }
 
-func (q *share) setReserved(n int) {
+func (q *queueSlots) setReserved(n int) {
 	q.s.reserved += n - q.reserved
 	q.reserved = n
 }
 
-// reserve waits for the queue's turn and returns the number of its slots. If ctx ends, it returns 0 and must not be called
-// again.
-func (q *share) reserve(ctx context.Context) int {
+// reserve blocks until the queue is granted slots and returns how many. If ctx is done, it returns 0 and must not be called again.
+func (q *queueSlots) reserve(ctx context.Context) int {
 	q.s.update(func() {
 		q.active = true
 		q.s.waiting = append(q.s.waiting, q)
@@ -96,7 +95,7 @@ func (q *share) reserve(ctx context.Context) int {
 }
 
 // start ends the reservation, and takes slots for as many of n tasks as possible.
-func (q *share) start(n int) (started int) {
+func (q *queueSlots) start(n int) (started int) {
 	q.s.update(func() {
 		q.setReserved(0)
 		q.active = n > 0
@@ -108,7 +107,7 @@ func (q *share) start(n int) (started int) {
 }
 
 // handled frees the slot of a task.
-func (q *share) handled() {
+func (q *queueSlots) handled() {
 	q.s.update(func() {
 		q.s.running--
 		q.unreported++
@@ -116,4 +115,4 @@ func (q *share) handled() {
 }
 
 // reported records that the worker is done with a task.
-func (q *share) reported() { q.s.update(func() { q.unreported-- }) }
+func (q *queueSlots) reported() { q.s.update(func() { q.unreported-- }) }

@@ -35,14 +35,15 @@ type NewTask struct {
 	Timeout time.Duration
 	// Tasks of a queue with the same Group run one at a time, in the order in which they were enqueued.
 	Group string
-	// The queue refuses other tasks with this UniqueKey while this one is unfinished. After completion, the key stays
-	// taken until UniqueWindow has passed since the task was enqueued.
+	// UniqueKey deduplicates tasks: the queue rejects other tasks with this key while this task is unfinished. After completion,
+	// the key stays taken until UniqueWindow has passed since the task was enqueued.
 	UniqueKey    string
 	UniqueWindow time.Duration
-	// With Replace, a task that holds the UniqueKey and is not running gets this task's contents, settings and time, and
-	// Enqueue returns its id. A running one loses the key to this task. With a Delay, this debounces a task.
+	// With Replace, a task that holds the UniqueKey and is not running gets this task's contents, settings and start time, and
+	// Enqueue returns its id. If the holder is running, this task is added and takes over the key. Combine Replace with a Delay to
+	// debounce a task.
 	Replace bool
-	// FairnessKey is usually a customer. Within a priority, leases take turns among the keys of a queue.
+	// FairnessKey usually identifies a customer. Within a priority, leases go round-robin over the keys of a queue.
 	FairnessKey string
 	// Attributes are passed to the worker. They are the message attributes of SQS.
 	Attributes map[string]*Attribute
@@ -75,7 +76,7 @@ type Backoff struct {
 	Initial    time.Duration // the default is a second; with a negative value, tasks are retried at once
 	Multiplier float64       // the default is 2
 	Max        time.Duration // the default is an hour, or Initial if that is longer
-	Jitter     float64       // the largest random share that is added, up to 1; the default is 0.2, and a negative value means none
+	Jitter     float64       // the largest fraction added at random, up to 1; the default is 0.2, and a negative value means none
 }
 
 // State is the state of a task.
@@ -93,7 +94,7 @@ const (
 // The states of finished tasks.
 const (
 	Completed State = "completed"
-	Dead      State = "dead" // no attempt is left, or it failed permanently
+	Dead      State = "dead" // dead-lettered: no attempts are left, or it failed permanently
 	Cancelled State = "cancelled"
 	Expired   State = "expired"
 	Failed    State = "failed"  // because of a dependency
@@ -120,11 +121,12 @@ type Task struct {
 	Requires, TraceContext                  map[string]string
 	CreatedAt, RunAt, FinishedAt, ExpiresAt time.Time
 
-	// LeaseToken proves the lease. Only leased tasks have it.
+	// LeaseToken identifies the lease. It is set only on leased tasks.
 	LeaseToken string
-	// Fence grows with each lease of the task. Other systems can use it to refuse the writes of an earlier worker.
+	// Fence is a fencing token that increases with each lease of the task. Other systems can use it to reject writes from an
+	// earlier worker.
 	Fence uint32
-	// LeaseLeft and TimeoutLeft were left of the lease and of the attempt when the cluster answered.
+	// LeaseLeft and TimeoutLeft are the time remaining on the lease and on the attempt when the cluster responded.
 	LeaseLeft, TimeoutLeft time.Duration
 	LeaseExpiresAt         time.Time
 	WorkerID               string
@@ -143,7 +145,8 @@ type Task struct {
 
 	WorkflowID, Name string
 	Dependencies     []*Dependency
-	// Schedule is the schedule that enqueued the task, and Occurrence the time for which it did. After RunSchedule, that is zero.
+	// Schedule is the schedule that enqueued the task, and Occurrence is the scheduled time. Occurrence is zero for a task from
+	// RunSchedule.
 	Schedule   string
 	Occurrence time.Time
 	// Timeline has the first transition and the latest ones. Leased tasks come without it.

@@ -51,7 +51,7 @@ func (p postponed) Error() string { return "postponed by " + time.Duration(p).St
 
 // WorkerConfig configures a Worker. Only Queues is required.
 type WorkerConfig struct {
-	// Queues take turns, unless StrictOrder is set.
+	// Queues are served round-robin, unless StrictOrder is set.
 	Queues []string
 	// StrictOrder serves a queue only while the queues before it are empty or unavailable.
 	StrictOrder bool
@@ -60,8 +60,8 @@ type WorkerConfig struct {
 	// Lease is how long the tasks of a crashed worker stay leased. The worker sends a heartbeat after each third of it,
 	// so handlers may run longer. The default is 30 seconds.
 	Lease time.Duration
-	// StopTimeout is how long handlers may go on after the context of Run has ended. The default is 10 seconds. A negative
-	// value cancels them at once.
+	// StopTimeout is the grace period for running handlers after the context of Run is done. The default is 10 seconds. A negative
+	// value cancels them immediately.
 	StopTimeout time.Duration
 	// Labels are compared with NewTask.Requires.
 	Labels map[string]string
@@ -112,7 +112,7 @@ func (w *Worker) HandleDefault(h Handler) { w.fallback = h }
 // Use adds middleware to all handlers. The first one is the outermost.
 func (w *Worker) Use(m ...Middleware) { w.middleware = append(w.middleware, m...) }
 
-// The steps of a stop that follow StopTimeout.
+// The phases of a shutdown after StopTimeout has passed.
 const (
 	handlerGrace = 2 * time.Second // for cancelled handlers to return
 	reportGrace  = 5 * time.Second // for the last calls to the cluster
@@ -125,9 +125,9 @@ type run struct {
 	handler Handler
 	types   []string // nil means all
 
-	// A stop ends these contexts in this order.
+	// A shutdown cancels these contexts in this order.
 	leasing   context.Context // the worker takes new tasks
-	handling  context.Context // handlers may go on
+	handling  context.Context // handlers may keep running
 	awaiting  context.Context // the worker waits for handlers to return
 	reporting context.Context // the worker calls the cluster
 
@@ -136,15 +136,15 @@ type run struct {
 	fatal     atomic.Pointer[error]
 	abandoned atomic.Int64 // handlers that did not return
 	hung      atomic.Int64 // handlers whose context ended more than hungAfter ago
-	running   sync.Map     // of *atomic.Bool, by the ids of tasks whose handlers run: whether that ignores its context
+	running   sync.Map     // task id → *atomic.Bool for each running handler; true if it is ignoring cancellation
 }
 
-// Run works until ctx ends, and waits out any outage of the cluster. It returns early only if the configuration is
-// invalid, if the client is closed, or if all handlers have ignored the end of their context for a minute.
+// Run processes tasks until ctx is done, and keeps retrying during cluster outages. It returns early only if the configuration is
+// invalid, if the client is closed, or if all handlers have ignored the cancellation of their context for a minute.
 //
-// When ctx ends, Run takes no more tasks and waits for the handlers. After StopTimeout it cancels them, and releases
-// their tasks without using up an attempt. It returns at most 7 seconds later. The result is nil unless a handler
-// ignores its context and is still running. Its task is released, too, so the program should exit.
+// When ctx is done, Run stops leasing tasks and waits for the running handlers. After StopTimeout it cancels them and releases
+// their tasks without using up an attempt. It returns at most 7 seconds later. The result is nil unless a handler ignores its
+// context and is still running. That handler's task is released too, so the process should exit.
 func (w *Worker) Run(ctx context.Context) error {
 	if err := w.check(); err != nil {
 		return err
@@ -225,7 +225,7 @@ func (r *run) putSchedule(s NewSchedule) {
 		switch {
 		case err == nil || r.leasing.Err() != nil:
 			return
-		case hopeless(err), errors.Is(err, conn.ErrConflict):
+		case isNonRetryable(err), errors.Is(err, conn.ErrConflict):
 			r.abort(fmt.Errorf("schedule %q: %w", s.Name, err))
 			return
 		case failures == 0:

@@ -17,17 +17,17 @@ const (
 	maxBranches = 25 // of a relative
 )
 
-// relative is a task in a tree. Unless the task was read, it has only what its neighbor knows about it.
+// relative is a task in a dependency tree. Unless the task was loaded, it has only the fields known from its neighbor.
 type relative struct {
 	*pb.Task
 	Next []*relative
 	// Omitted counts the branches that are not in Next.
 	Omitted int
-	// Unread means that the tree may go on here.
+	// Unread means that the tree may continue beyond this task.
 	Unread bool
 }
 
-// family has two trees whose root is the same task.
+// family holds the ancestor tree and the descendant tree of one task.
 type family struct {
 	Parents, Children *relative
 	workflow          *pb.Workflow
@@ -85,7 +85,7 @@ func (x *relative) read(r *page.Request) {
 	})
 }
 
-// parentsOf begins with the parents that have failed, and ends with the completed ones.
+// parentsOf returns the parents of a task, with failed parents first and completed parents last.
 func parentsOf(t *pb.Task) []*pb.Task {
 	var failed, unfinished, completed []*pb.Task
 	for _, d := range t.Dependencies {
@@ -101,7 +101,7 @@ func parentsOf(t *pb.Task) []*pb.Task {
 	return slices.Concat(failed, unfinished, completed)
 }
 
-// childrenOf also asks the workflow, because a completed task forgets its dependents.
+// childrenOf also consults the workflow, because a completed task no longer records its dependents.
 func (f *family) childrenOf(t *pb.Task) (children []*pb.Task) {
 	for _, m := range f.workflow.GetTasks() {
 		if t.WorkflowId == f.workflow.WorkflowId && m.TaskId != "" && slices.Contains(m.DependsOn, t.Name) {

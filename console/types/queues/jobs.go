@@ -17,19 +17,19 @@ var actions = map[string]struct{ verb, effect string }{
 }
 
 func jobRequest(r *page.Request) (*pb.JobRequest, error) {
-	q := &pb.JobRequest{Queue: r.Text("queue"), Action: r.Get("do"), All: true} // the user confirms a plan with the number of tasks
-	if _, ok := actions[q.Action]; !ok {
+	req := &pb.JobRequest{Queue: r.Text("queue"), Action: r.Get("do"), All: true} // the user confirms a plan with the number of tasks
+	if _, ok := actions[req.Action]; !ok {
 		return nil, page.Invalidf("the action must be retry, cancel or delete")
 	}
-	return q, filter.Read(r, q)
+	return req, filter.Read(r, req)
 }
 
-func jobCommand(q *pb.JobRequest) string {
-	flags := filter.Flags(q)
+func jobCommand(req *pb.JobRequest) string {
+	flags := filter.Flags(req)
 	if len(flags) == 0 {
 		flags = []string{"--all"}
 	}
-	return form.Command("queue job start", flags, q.Queue, q.Action)
+	return form.Command("queue job start", flags, req.Queue, req.Action)
 }
 
 func planJob(r *page.Request) (page.Plan, error) {
@@ -57,7 +57,7 @@ func planJob(r *page.Request) (page.Plan, error) {
 		}
 	}
 
-	plan.Steps = append(plan.Steps, "Tasks that match now: "+count, action.effect, "The cluster does this as one job, which goes on if you close the page or a node fails.")
+	plan.Steps = append(plan.Steps, "Tasks that match now: "+count, action.effect, "The cluster does this as one job, which continues even if you close the page or a node fails.")
 	if q.Action != "retry" || q.State == "" || q.State == "scheduled" {
 		plan.Name = q.Queue
 	}
@@ -90,7 +90,7 @@ func showJob(r *page.Request) (any, error) {
 }
 
 func stopJob(r *page.Request) (page.Done, error) {
-	q := &pb.GetJobRequest{Queue: r.Text("queue"), JobId: r.Get("id")}
-	_, err := pb.NewQueuesClient(r.Conn).StopJob(r.Context(), q)
-	return page.Done{Message: "Job " + q.JobId + " has ended. Its changes stay.", Command: form.Command("queue job stop", nil, q.Queue, q.JobId)}, err
+	req := &pb.GetJobRequest{Queue: r.Text("queue"), JobId: r.Get("id")}
+	_, err := pb.NewQueuesClient(r.Conn).StopJob(r.Context(), req)
+	return page.Done{Message: "Job " + req.JobId + " has ended. Its changes stay.", Command: form.Command("queue job stop", nil, req.Queue, req.JobId)}, err
 }

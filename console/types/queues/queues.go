@@ -109,24 +109,24 @@ func (d *queueView) Priorities() chart.Bars {
 }
 
 func pause(r *page.Request) (page.Done, error) {
-	q := &pb.PauseRequest{Queue: r.Text("queue"), Type: r.Text("type")}
-	_, err := pb.NewQueuesClient(r.Conn).Pause(r.Context(), q)
-	return switched(q, "Paused ", "pause", "resume"), err
+	req := &pb.PauseRequest{Queue: r.Text("queue"), Type: r.Text("type")}
+	_, err := pb.NewQueuesClient(r.Conn).Pause(r.Context(), req)
+	return switched(req, "Paused ", "pause", "resume"), err
 }
 
 func resume(r *page.Request) (page.Done, error) {
-	q := &pb.PauseRequest{Queue: r.Text("queue"), Type: r.Text("type")}
-	_, err := pb.NewQueuesClient(r.Conn).Resume(r.Context(), q)
-	return switched(q, "Resumed ", "resume", "pause"), err
+	req := &pb.PauseRequest{Queue: r.Text("queue"), Type: r.Text("type")}
+	_, err := pb.NewQueuesClient(r.Conn).Resume(r.Context(), req)
+	return switched(req, "Resumed ", "resume", "pause"), err
 }
 
-func switched(q *pb.PauseRequest, message, verb, opposite string) page.Done {
-	if q.Type != "" {
-		message += "the type " + q.Type + " in "
+func switched(req *pb.PauseRequest, message, verb, opposite string) page.Done {
+	if req.Type != "" {
+		message += "the type " + req.Type + " in "
 	}
 
 	return page.Done{
-		Message: message + q.Queue, Command: form.Command("queue "+verb, form.Fields{{Name: "type"}}.Flags(q), q.Queue),
-		Undo: &page.Form{Path: "queue-" + opposite, Values: url.Values{"queue": {q.Queue}, "type": {q.Type}}},
+		Message: message + req.Queue, Command: form.Command("queue "+verb, form.Fields{{Name: "type"}}.Flags(req), req.Queue),
+		Undo: &page.Form{Path: "queue-" + opposite, Values: url.Values{"queue": {req.Queue}, "type": {req.Type}}},
 	}
 }

@@ -17,11 +17,11 @@ var settings = form.Fields{
 	{Name: "backoff.initial", Label: "First delay", Help: "After the first failure.", Seconds: true},
 	{Name: "backoff.multiplier", Label: "Growth of the delay", Help: "The factor for each further failure."},
 	{Name: "backoff.max", Label: "Longest delay", Seconds: true},
-	{Name: "backoff.jitter", Label: "Jitter", Help: "The random share of a delay, from 0 to 1."},
+	{Name: "backoff.jitter", Label: "Jitter", Help: "The random fraction added to a delay, from 0 to 1."},
 	{Name: "retention", Label: "Keep finished tasks for", Seconds: true},
 	{Name: "dead_retention", Label: "Keep dead and failed tasks for", Help: "0s keeps them until they are discarded.", Seconds: true},
 	{Name: "rate_policy", Label: "Rate-limit policy", Help: "Each leased task takes one token."},
-	{Name: "max_running", Label: "Limit on running tasks", Help: "Of all workers together. 0 for no limit."},
+	{Name: "max_running", Label: "Limit on running tasks", Help: "Across all workers. 0 for no limit."},
 	{Name: "max_running_per_key", Label: "Limit for each fairness key", Help: "0 for no limit."},
 	{Name: "max_running_by_type", Label: "Limits by type", Help: "One on each line, such as welcome=5.", Long: true},
 }

@@ -39,10 +39,10 @@ type taskList struct {
 }
 
 func listTasks(r *page.Request) (any, error) {
-	q := &pb.ListTasksRequest{
+	req := &pb.ListTasksRequest{
 		Queue: r.Text("queue"), PageSize: pageSize, PageToken: r.Get("cursor"), NewestFirst: r.Get("order") != "oldest", OmitPayload: true,
 	}
-	if err := filter.Read(r, q); err != nil {
+	if err := filter.Read(r, req); err != nil {
 		return nil, err
 	}
 
@@ -51,15 +51,15 @@ func listTasks(r *page.Request) (any, error) {
 
 	r.Go("the tasks", func(ctx context.Context) error {
 		for range maxScans {
-			list, err := pb.NewQueuesClient(r.Conn).ListTasks(ctx, q)
+			list, err := pb.NewQueuesClient(r.Conn).ListTasks(ctx, req)
 			if err != nil {
 				return err
 			}
 
 			d.ListTasksResponse = list
-			q.PageToken = list.NextPageToken
-			r.Costly = r.Costly || (len(list.Tasks) < pageSize && q.PageToken != "") // the call examined all that it may
-			if len(list.Tasks) > 0 || q.PageToken == "" || time.Since(r.Now) > page.Patience/2 {
+			req.PageToken = list.NextPageToken
+			r.Costly = r.Costly || (len(list.Tasks) < pageSize && req.PageToken != "") // the call reached its scan limit
+			if len(list.Tasks) > 0 || req.PageToken == "" || time.Since(r.Now) > page.Patience/2 {
 				break
 			}
 		}
@@ -121,7 +121,7 @@ func showWorkers(r *page.Request) (any, error) {
 	return d, r.Wait()
 }
 
-// workersOf returns the workers of running tasks, beginning with the longest attempt.
+// workersOf returns the workers of running tasks, sorted by longest-running attempt first.
 func workersOf(running []*pb.Task) []*worker {
 	byName := map[string]*worker{}
 	for _, t := range running {

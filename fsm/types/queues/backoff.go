@@ -47,8 +47,8 @@ func backoffDelay(b *state.Backoff, attempt, random uint32, capJitter bool) int6
 	return int64(delay) + int64(delay*b.GetJitter()*float64(random)*0x1p-32)
 }
 
-// delayAfterExpiry returns how long after now a task is due whose lease has expired. The tasks of a crashed worker expire
-// together. Each gets another part of the jitter, so that the one that caused the crash does not meet the others again.
+// delayAfterExpiry returns the retry delay of a task whose lease has expired. The leases of a crashed worker expire together, so
+// each task gets a different jitter. A poison task that caused the crash is then not retried together with the others.
 func (q *queue) delayAfterExpiry(t *state.Task) int64 {
 	if !q.newRules() || t.TtrMs != 0 { // beanstalk jobs are ready at once
 		return 0

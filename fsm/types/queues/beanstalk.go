@@ -71,10 +71,10 @@ func beanstalkCommand(f func(*queue, *state.Task, *state.BeanstalkChange) error)
 	}
 }
 
-// wrongState is the refusal of all commands for one task. The protocol cannot give a reason.
+// wrongState is the error of every single-task command that is rejected. The protocol cannot carry a reason.
 func wrongState() error { return fsm.Errorf(fsm.NotFound, "the command does not apply to the job") }
 
-// wasPut reports whether a task came by the beanstalk protocol. It then has no group, unique key, labels or dependencies.
+// wasPut reports whether a task was created by a beanstalk put. Such a task has no group, unique key, labels or dependencies.
 func wasPut(t *state.Task) bool { return t.TtrMs > 0 }
 
 func (q *queue) reservedBy(t *state.Task, c *state.BeanstalkChange) bool {
@@ -93,11 +93,11 @@ func kickable(t *state.Task) bool {
 func beanstalkReserve(q *queue, t *state.Task, c *state.BeanstalkChange) error {
 	ready := t.State == state.State_READY && len(t.Requires) == 0 && (t.ExpiresAt == 0 || q.now < t.ExpiresAt)
 	eligible := ready || (wasPut(t) && kickable(t))
-	if typ := q.findType(t.Type); !eligible || room(q.Settings.GetMaxRunning(), q.Leases) == 0 || room(typ.MaxRunning, typ.Leases) == 0 {
+	if typ := q.findType(t.Type); !eligible || remainingLeases(q.Settings.GetMaxRunning(), q.Leases) == 0 || remainingLeases(typ.MaxRunning, typ.Leases) == 0 {
 		return wrongState()
 	}
 
-	if fits, err := q.keyHasRoom(t); !fits || err != nil {
+	if fits, err := q.keyBelowLimit(t); !fits || err != nil {
 		return cmp.Or(err, wrongState())
 	}
 
@@ -150,7 +150,7 @@ func beanstalkAbandon(q *queue, t *state.Task, c *state.BeanstalkChange) error {
 		return wrongState()
 	case t.State == state.State_CANCELLED:
 		return q.endCancelled(t)
-	case c.Disconnected: // the job may be what kills its workers
+	case c.Disconnected: // the job may be what crashes its workers
 		t.Disconnects++
 		last := t.MaxAttempts == 0 && t.Disconnects >= cmp.Or(q.Settings.GetMaxAttempts(), DefaultMaxAttempts)
 		return q.useAttempt(t, last, 0, change{event: state.Transition_RELEASED, by: t.Lease.Worker, err: storedDisconnect})

@@ -62,7 +62,7 @@ func checkEach[T any, P message.Of[T]](v *fsm.View, table message.Table[T, P], f
 	return cmp.Or(broken, err)
 }
 
-// addQueue remembers a queue, and a copy of it with all counts at zero.
+// addQueue records a queue, along with a copy whose counts are all zero.
 func (c *checker) addQueue(row *state.Queue) error {
 	q, err := openQueue(c.v, row.Name)
 	if err != nil {
@@ -101,8 +101,8 @@ func (c *checker) addTask(t *state.Task) error {
 	}
 
 	typ := q.typeOf(t)
-	hadNoRoom := t.Lane == noLane && t.State == state.State_DEAD
-	if lane := findLane(typ, t.Requires); !hadNoRoom && (lane == nil || lane.Number != t.Lane) {
+	overLaneLimit := t.Lane == noLane && t.State == state.State_DEAD
+	if lane := findLane(typ, t.Requires); !overLaneLimit && (lane == nil || lane.Number != t.Lane) {
 		return errors.New("wrong lane")
 	}
 
@@ -168,7 +168,8 @@ func (c *checker) addToShare(q *queue, t *state.Task) {
 	}
 }
 
-// checkShares compares the rows of fairness keys with their tasks, and adds what follows from them for lanes and turns.
+// checkShares verifies the rows of fairness keys against their tasks, and adds the lane counts and round-robin entries that they
+// imply.
 func (c *checker) checkShares() (broken error) {
 	rows := 0
 	err := shares.Each(c.v, "", func(key string, s *state.Share) bool {

@@ -13,7 +13,7 @@ import (
 )
 
 const (
-	// inlineBytes bounds the outputs of parents that come with a task, and those that an enqueue copies itself.
+	// inlineBytes bounds the parent outputs that are returned with a task, and those that an enqueue command copies directly.
 	inlineBytes = 256 << 10
 	// Later commands of an entry copy less, down to minInlineBytes, so that the whole entry stays small.
 	minInlineBytes = 8 << 10
@@ -28,10 +28,11 @@ var (
 
 func hasDependencies(t *state.Task) bool { return t.GetDependencyBytes() > 0 }
 
-// link stores the dependencies of a new task and subscribes to its parents. Its workflow does that for parents with a name.
+// link stores the dependencies of a new task and subscribes it to its parents. For parents that are referenced by name, the
+// workflow creates the subscription.
 func (q *queue) link(t *state.Task, d *state.Dependencies) error {
 	for i, p := range d.Parents {
-		if uint16(p.Id) == q.slot && p.Id >= t.Id { // a guess, which could close a cycle; nodes check other slots
+		if uint16(p.Id) == q.slot && p.Id >= t.Id { // a guessed id could create a cycle; nodes check ids in other slots
 			p.Unknown = true
 		}
 
@@ -46,7 +47,7 @@ func (q *queue) link(t *state.Task, d *state.Dependencies) error {
 	return nil
 }
 
-// follow subscribes to a parent, at once if it is in the same slot.
+// follow subscribes to a parent, immediately if the parent is in the same slot.
 func (q *queue) follow(s *state.Subscribe) error {
 	if uint16(s.Parent) == q.slot {
 		parent, err := tasks.Borrow(q.r, idKey(s.Parent))
@@ -73,7 +74,7 @@ func outputSize(t *state.Task) int { return int(t.GetResultBytes()) + len(t.GetE
 
 func unknownParent(id uint64) *state.Parent { return &state.Parent{Id: id, Unknown: true} }
 
-// keepDependencies stores d, and sets the fields of t that follow from it.
+// keepDependencies stores d, and updates the fields of t that are derived from it.
 func (q *queue) keepDependencies(t *state.Task, d *state.Dependencies) {
 	dependencies.Keep(q.tx, idKey(t.Id), d)
 	list := 1
@@ -89,7 +90,7 @@ func (q *queue) keepDependencies(t *state.Task, d *state.Dependencies) {
 	t.DependencyBytes = uint32(list + min(output, inlineBytes))
 }
 
-// verdict returns the state that one parent calls for: waiting, ready, failed or skipped.
+// verdict returns the state that one parent implies for its child: waiting, ready, failed or skipped.
 func verdict(d *state.Dependencies, p *state.Parent) state.State {
 	policy := d.OnFailure
 	switch {
@@ -130,7 +131,7 @@ func obstacle(d *state.Dependencies) (end state.State, reason string) {
 	return verdict(d, p), fmt.Sprintf("dependency %s %s", name, what)
 }
 
-// settle stores changed dependencies, and moves the task as they call for.
+// settle stores changed dependencies, and moves the task to the state that they imply.
 func (q *queue) settle(t *state.Task, d *state.Dependencies) error {
 	wasBlocked := t.Blocked
 	q.keepDependencies(t, d)
@@ -150,7 +151,7 @@ func (q *queue) settle(t *state.Task, d *state.Dependencies) error {
 		return q.giveUp(t)
 	case (t.State == state.State_FAILED || t.State == state.State_SKIPPED) && end == state.State_NONE && !t.Withdrawn:
 		if err := q.checkUnique(t.UniqueKey); err != nil {
-			return unlessRefused(err)
+			return ignoreRejection(err)
 		}
 		return q.place(t, change{event: state.Transition_DEPENDENCY_RETRIED, edit: func() { q.inheritAgain(t) }})
 	}
@@ -163,7 +164,7 @@ func repairable(d *state.Dependencies) bool {
 	return !slices.ContainsFunc(d.Parents, func(p *state.Parent) bool { return finished(verdict(d, p)) && (p.Gone || p.Unknown) })
 }
 
-// giveUp stores a finished task that will not be revived. If it is skipped, the usual retention applies from now on.
+// giveUp stores a finished task that will not be revived. For a skipped task, the normal retention applies from now on.
 func (q *queue) giveUp(t *state.Task) error {
 	before := entriesOf(t)
 	t.Repairable = false
@@ -174,13 +175,13 @@ func (q *queue) giveUp(t *state.Task) error {
 func openDependent(tx *fsm.Tx, id uint64) (*queue, *state.Task, *state.Dependencies, error) {
 	q, t, err := openTask(tx, id, "")
 	if err != nil {
-		return nil, nil, nil, unlessRefused(err)
+		return nil, nil, nil, ignoreRejection(err)
 	}
 	d, err := dependencies.Borrow(tx, idKey(id))
 	return q, t, d, err
 }
 
-// notice records a change of a task's parent.
+// notice applies a notification that a task's parent has changed state.
 func notice(tx *fsm.Tx, n *state.Notice) error {
 	q, t, d, err := openDependent(tx, n.To.Task)
 	if err != nil || d == nil || t.State == state.State_COMPLETED {
@@ -218,7 +219,7 @@ func notice(tx *fsm.Tx, n *state.Notice) error {
 	return q.settle(t, d)
 }
 
-// checkParents returns an error if a retried task would wait for ever.
+// checkParents returns an error if a retried task would wait forever.
 func (q *queue) checkParents(t *state.Task) error {
 	if !t.Blocked {
 		return nil
@@ -249,7 +250,7 @@ func (q *queue) checkParents(t *state.Task) error {
 	return nil
 }
 
-// updateLinks informs the children of a task that has moved, and deletes the dependencies of a deleted one.
+// updateLinks notifies the children of a task that has changed state, and deletes the dependencies of a deleted task.
 func (q *queue) updateLinks(t *state.Task, from, published state.State) error {
 	if finished(from) && unfinished(t.State) {
 		t.Revivals++
@@ -285,7 +286,7 @@ func outputOf(r message.Reader, child uint64, i int, p *state.Parent) (*state.Ou
 	return outputs.Borrow(r, itemKey(child, uint32(i)))
 }
 
-// dropOutput takes the output of p, which is parent i, from a child.
+// dropOutput removes a child's copy of the output of p, which is its parent i.
 func dropOutput(tx *fsm.Tx, child uint64, i int, p *state.Parent) error {
 	if dedup.Shared(p) {
 		return dedup.Release(tx, uint16(child), p)

@@ -16,7 +16,8 @@ const (
 // ExpiresBeforeStart is the message for a task that could never run.
 const ExpiresBeforeStart = "the task would expire before it is due: expires_in counts from now, like delay"
 
-// These texts are stored as the errors of tasks. Unlike the messages of refusals, they can only change with a feature level.
+// These texts are stored in the error field of tasks. Unlike the messages of rejected commands, they can only change with a new
+// feature level.
 const (
 	storedNoLane     = "a queue can have 1000 combinations of task type and required labels: use fewer, or delete old tasks"
 	storedExpiry     = "the lease expired"
@@ -37,7 +38,7 @@ func IsLeaseLost(message string) bool { return strings.HasPrefix(message, leaseL
 
 func duplicate(holder uint64) error { return fsm.Errorf(fsm.Conflict, "%s%d", duplicatePrefix, holder) }
 
-// DuplicateOf returns the task that holds the unique key, if message is the refusal of a duplicate.
+// DuplicateOf returns the task that holds the unique key, if message is a duplicate-key error.
 func DuplicateOf(message string) (holder uint64, ok bool) {
 	rest, ok := strings.CutPrefix(message, duplicatePrefix)
 	holder, err := strconv.ParseUint(rest, 10, 64)

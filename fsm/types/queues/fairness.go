@@ -10,18 +10,21 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 )
 
-// Fairness keys take turns. Each lane has an ordered set with one entry for each key that has ready tasks in it, so the cost of a
-// lease does not depend on the number of keys. A key that arrives, or has just been served, gets the highest turn. Each priority has
-// turns of its own: otherwise a key's urgent tasks would keep its other tasks at the back. The tasks without a key have turns too,
-// in the lane itself.
+// Fairness keys are served round-robin. A key's "turn" is its position in the rotation: the lowest turn is served next, and a key
+// that has just arrived or been served gets the highest turn. The state of a key is stored in a state.Share row. A key is "held"
+// while it is at max_running_per_key.
+//
+// Each lane has an ordered set with one entry for each key that has ready tasks in the lane, so the cost of a lease does not
+// depend on the number of keys. Each priority has its own rotation, because otherwise a key's urgent tasks would keep its other
+// tasks at the back. Tasks without a key also take part in the rotation, and their turns are stored in the lane itself.
 
 var shares = message.Table[state.Share, *state.Share]{Prefix: 'k'} // by scope and key
 
 const (
-	// In the ranks of setTurns, the priority lies above this many bits of the turn.
+	// A rank in setTurns has the turn in its low turnBits bits, and the priority above them.
 	turnBits = 48
-	// maxEffort ends a lease or the firing of timers early. Its unit is one access to an ordered set. A key with tasks in many lanes
-	// needs that many accesses for each task.
+	// maxEffort bounds the work of one lease or one round of timers, in accesses to ordered sets. A key with tasks in n lanes
+	// needs n accesses for each task.
 	maxEffort = 20_000
 )
 
@@ -56,7 +59,7 @@ func (q *queue) newTurn() uint64 {
 	return q.LastTurn
 }
 
-// arrive returns the turns of a key that has got its first ready task in a lane.
+// arrive returns the initial turns of a key whose first task in a lane has become ready.
 func (q *queue) arrive() []uint64 { return slices.Repeat([]uint64{q.newTurn()}, numPriorities) }
 
 // openShare returns the row of a key. If there is none, it is empty.
@@ -66,10 +69,10 @@ func (q *queue) openShare(key string) (*state.Share, error) {
 }
 
 func (q *queue) atLimit(s *state.Share) bool {
-	return room(q.Settings.GetMaxRunningPerKey(), s.Leases) == 0
+	return remainingLeases(q.Settings.GetMaxRunningPerKey(), s.Leases) == 0
 }
 
-// difference returns what to add to a count of the tasks that have a property.
+// difference returns the change of a count when a task gains or loses the counted property.
 func difference(had, has bool) (n uint32) {
 	if has {
 		n++
@@ -80,7 +83,7 @@ func difference(had, has bool) (n uint32) {
 	return n
 }
 
-// updateShare follows a move of a task, which is already stored.
+// updateShare updates the state of a task's fairness key after a transition. The task must already be stored.
 func (q *queue) updateShare(t *state.Task, wasReady, wasLeased bool) error {
 	isReady := t.State == state.State_READY
 	if t.FairnessKey == "" {
@@ -114,7 +117,7 @@ func compareLanes(l *state.ShareLane, typ string, number uint32) int {
 	return cmp.Or(cmp.Compare(l.Type, typ), cmp.Compare(l.Number, number))
 }
 
-// updateShareLane adds to the ready tasks of a key in the lane of t, and finds the first of them.
+// updateShareLane adjusts a key's count of ready tasks in the lane of t, and finds the first of those tasks.
 func (q *queue) updateShareLane(s *state.Share, t *state.Task, more uint32) error {
 	i, found := slices.BinarySearchFunc(s.Lanes, t, func(l *state.ShareLane, t *state.Task) int { return compareLanes(l, t.Type, t.Lane) })
 	if !found {
@@ -147,7 +150,7 @@ func (q *queue) turnSet(typ string, lane uint32) ordered.Set {
 	return q.subset(setTurns, laneName(typ, lane))
 }
 
-// joinTurns enters a key into the turns of a lane. If the key is held, it counts its tasks instead.
+// joinTurns adds a key to the rotation of a lane. If the key is held, it counts the key's tasks as held instead.
 func (q *queue) joinTurns(s *state.Share, l *state.ShareLane) error {
 	q.effort++
 	if s.Held {
@@ -167,7 +170,7 @@ func (q *queue) leaveTurns(s *state.Share, l *state.ShareLane) error {
 	return q.turnSet(l.Type, l.Number).Delete(q.tx, turnKey(l))
 }
 
-// rejoinTurns calls edit while some lanes of a key are out of their turns.
+// rejoinTurns removes a key from the rotation of the given lanes, calls edit, and adds the key again.
 func (q *queue) rejoinTurns(s *state.Share, lanes []*state.ShareLane, edit func()) error {
 	for _, l := range lanes {
 		if err := q.leaveTurns(s, l); err != nil {
@@ -184,7 +187,7 @@ func (q *queue) rejoinTurns(s *state.Share, lanes []*state.ShareLane, edit func(
 	return nil
 }
 
-// storeShare holds or frees a key as its limit demands, and writes or deletes its row.
+// storeShare marks a key as held or not according to its limit, and writes or deletes its row.
 func (q *queue) storeShare(s *state.Share) error {
 	q.save()
 	if held := q.atLimit(s); held != s.Held {
@@ -204,8 +207,8 @@ func (q *queue) storeShare(s *state.Share) error {
 	return nil
 }
 
-// takeTurn returns the task of the key that is next, and gives that key a new turn. It returns nil if it is the turn of the tasks
-// without a key, the first of which is in the lane plain, or if there is no task.
+// takeTurn returns the first task of the next key in the rotation, and moves that key to the back. It returns nil if there is no
+// task, or if the tasks without a key are next. plain is the lane with the first task that has no key.
 func (q *queue) takeTurn(heads []head, plain *head) (*state.Task, error) {
 	if q.LastTurn == 0 {
 		return nil, nil
@@ -233,7 +236,7 @@ func (q *queue) takeTurn(heads []head, plain *head) (*state.Task, error) {
 			return q.serveKey(s, heads)
 		}
 
-		// The limit was lowered, and the sweep has not come to this key yet.
+		// The limit was lowered, and the sweep has not reached this key yet.
 		if err := q.storeShare(s); err != nil {
 			return nil, err
 		}
@@ -252,11 +255,11 @@ func (q *queue) takeTurn(heads []head, plain *head) (*state.Task, error) {
 	return nil, nil
 }
 
-// firstTurn returns the lowest entry in the turns of some lanes.
+// firstTurn returns the first entry in the rotations of the given lanes.
 func (q *queue) firstTurn(heads []head) (first ordered.Key, found bool, _ error) {
 	for i := range heads {
 		h := &heads[i]
-		if h.lane.Keyed == h.lane.Held || !h.hasRoom() {
+		if h.lane.Keyed == h.lane.Held || !h.belowLimit() {
 			continue
 		}
 
@@ -287,12 +290,12 @@ func rankWithoutKey(heads []head, plain *head) uint64 {
 	return turnRank(plain.key.Rank, turn)
 }
 
-// serveKey returns the first task of a key in some lanes. The key gets a new turn only in these lanes: otherwise workers for one
-// type could keep its tasks of another type waiting for ever.
+// serveKey returns the first task of a key in the given lanes. The key moves to the back only in these lanes, because otherwise
+// workers for one type could starve its tasks of another type.
 func (q *queue) serveKey(s *state.Share, heads []head) (*state.Task, error) {
 	lanes := slices.DeleteFunc(slices.Clone(s.Lanes), func(l *state.ShareLane) bool {
 		i, found := slices.BinarySearchFunc(heads, l, func(h head, l *state.ShareLane) int { return -compareLanes(l, h.typ.Name, h.lane.Number) })
-		return !found || !heads[i].hasRoom()
+		return !found || !heads[i].belowLimit()
 	})
 
 	first := slices.MinFunc(lanes, func(a, b *state.ShareLane) int {
@@ -322,8 +325,8 @@ func (q *queue) firstKeyed(typ *state.TaskType, lane *state.Lane) (ordered.Key, 
 	return ordered.Key{Rank: uint64(t.GetPriority()), ID: k.ID}, true, err
 }
 
-// keyHasRoom reports whether the limit for each fairness key allows a lease of a task.
-func (q *queue) keyHasRoom(t *state.Task) (bool, error) {
+// keyBelowLimit reports whether the limit for each fairness key allows a lease of a task.
+func (q *queue) keyBelowLimit(t *state.Task) (bool, error) {
 	if t.FairnessKey == "" {
 		return true, nil
 	}
@@ -331,7 +334,7 @@ func (q *queue) keyHasRoom(t *state.Task) (bool, error) {
 	return !q.atLimit(s), err
 }
 
-// recheckKeys applies a changed max_running_per_key to the keys of some more leases.
+// recheckKeys applies a changed max_running_per_key to the keys of the next batch of leased tasks.
 func (q *queue) recheckKeys(steps int) error {
 	from := q.RecheckFrom
 	if from == nil {

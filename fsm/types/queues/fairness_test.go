@@ -156,7 +156,7 @@ func TestBeanstalkSeesTasksWithAKeyAndObeysItsLimit(t *testing.T) {
 
 	q.equal("the first job", peek(), first)
 	accepted[state.BeanstalkResult](q, OpBeanstalkReserveJob, &state.BeanstalkChange{Id: first})
-	refusedWith(q, "does not apply", OpBeanstalkReserveJob, &state.BeanstalkChange{Id: second})
+	rejectedWith(q, "does not apply", OpBeanstalkReserveJob, &state.BeanstalkChange{Id: second})
 	q.equal("the first job while the key is held", peek(), plain)
 }
 
@@ -175,7 +175,7 @@ func TestATaskThatWasReplacedWhileRunningGetsNoFurtherAttempt(t *testing.T) {
 
 		task := q.get(old).Task
 		q.equal("after "+name, fmt.Sprint(task.State, ": ", task.Error), fmt.Sprint("CANCELLED: replaced by task ", next))
-		refusedWith(q, "has replaced it", OpRetry, &state.TaskRef{Id: old})
+		rejectedWith(q, "has replaced it", OpRetry, &state.TaskRef{Id: old})
 		q.lease(next)
 	}
 }
@@ -198,7 +198,7 @@ func TestARetryKeepsTheTimeToWhichATaskWasMoved(t *testing.T) {
 	accepted[state.Outcome](q, OpUpdateTask, &state.UpdateTask{Task: &state.TaskRef{Id: id}, DelayMs: new(int64(day))})
 
 	job := accepted[state.Job](q, OpStartJob, &state.StartJob{Queue: "q", Action: state.Job_RETRY})
-	q.equal("tasks that a job refuses", job.Refused, 1)
+	q.equal("tasks that a job rejects", job.Refused, 1)
 	q.act(OpCancel, id)
 	q.equal("state after a retry", q.act(OpRetry, id), state.State_SCHEDULED)
 }

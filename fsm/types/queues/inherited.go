@@ -16,7 +16,7 @@ const (
 	inheritsJitter
 )
 
-// inheritedBy returns the bits for the settings that a new task leaves to its queue.
+// inheritedBy returns the bits for the settings that a new task inherits from its queue.
 func inheritedBy(n *state.NewTask) (bits uint32) {
 	b, isJob := cmp.Or(n.Backoff, &state.Backoff{}), n.TtrMs != 0 // beanstalk jobs have neither attempts nor a timeout
 	for i, absent := range [...]bool{n.MaxAttempts == 0 && !isJob, n.TimeoutMs == 0 && !isJob, b.InitialMs == nil, b.Multiplier == nil, b.MaxMs == nil, b.Jitter == nil} {
@@ -27,7 +27,7 @@ func inheritedBy(n *state.NewTask) (bits uint32) {
 	return bits
 }
 
-// inheritAgain gives a revived task the queue's present settings, because the earlier ones may be why it has ended.
+// inheritAgain gives a revived task the queue's current settings, because the old settings may be why it failed.
 func (q *queue) inheritAgain(t *state.Task) {
 	if t.Inherited&inheritsAttempts != 0 {
 		t.MaxAttempts = cmp.Or(q.Settings.GetMaxAttempts(), DefaultMaxAttempts)

@@ -11,8 +11,8 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 )
 
-// A job retries, cancels or deletes many tasks of a queue. It works in steps of at most maxSteps tasks, so that no
-// entry takes long. The jobs in progress of a queue take turns, in the order of queue.Jobs.
+// A job retries, cancels or deletes many tasks of a queue. It works in steps of at most maxSteps tasks, so that no log entry takes
+// long to apply. The running jobs of a queue are served round-robin, in the order of queue.Jobs.
 
 func (q *queue) jobKey(id uint64) string { return q.scope + strconv.FormatUint(id, 10) }
 
@@ -50,7 +50,7 @@ func startJob(tx *fsm.Tx, request *state.StartJob) (*state.Job, error) {
 	return q.startJob(request)
 }
 
-// startJob takes the first step of a job. Sweeps take the others, so they need no caller.
+// startJob runs the first step of a job. Sweeps run the remaining steps in the background.
 func (q *queue) startJob(request *state.StartJob) (*state.Job, error) {
 	filter, err := checkFilter(request.Filter)
 	if err != nil {
@@ -94,7 +94,7 @@ func (q *queue) startJob(request *state.StartJob) (*state.Job, error) {
 	return job, q.runJob(job, ids, false)
 }
 
-// continueJob takes a step of the job whose turn it is, if there is one.
+// continueJob runs one step of the next job in the rotation, if there is one.
 func (q *queue) continueJob(steps int) error {
 	if len(q.Jobs) == 0 {
 		return nil
@@ -123,7 +123,7 @@ func (q *queue) stepJob(job *state.Job, steps int) error {
 	return q.runJob(job, ids[:min(pending, steps)], more)
 }
 
-// runJob applies a job to tasks and stores it. If there are more tasks, the job gets in line for another step.
+// runJob applies a job to tasks and stores the job. If more tasks remain, the job is queued for another step.
 func (q *queue) runJob(job *state.Job, ids []uint64, more bool) error {
 	if err := preload(q.r, tasks, ids, taskGap); err != nil {
 		return err
@@ -157,7 +157,7 @@ func (q *queue) examine(job *state.Job, id uint64) error {
 	job.After = id
 	job.Examined++
 
-	// Callers can name any id. The low 16 bits are its slot, and another slot may be in another shard.
+	// Clients can pass any id. The low 16 bits are its slot, and another slot may be in another shard.
 	if uint16(id) != q.slot {
 		return nil
 	}
@@ -189,8 +189,8 @@ func (q *queue) examine(job *state.Job, id uint64) error {
 	err = act(q, task, request.By)
 	q.forced = false
 
-	// A task that refuses the action does not end the job. Any other error is a failure of the storage.
-	if _, refused := errors.AsType[*fsm.Error](err); refused {
+	// A task that rejects the action does not end the job. Any other error is a storage failure.
+	if _, rejected := errors.AsType[*fsm.Error](err); rejected {
 		job.Refused++
 		return nil
 	}
@@ -203,8 +203,8 @@ func (q *queue) examine(job *state.Job, id uint64) error {
 	return nil
 }
 
-// overridesCaller reports whether a retry would undo a cancellation, a deadline or a start time. A job does that only if its filter has
-// that state.
+// overridesCaller reports whether a retry would undo a cancellation, a deadline or a start time that a client has set. A job
+// retries such a task only if its filter selects that state.
 func (q *queue) overridesCaller(t *state.Task, f *state.Filter) bool {
 	late := t.ExpiresAt != 0 && t.ExpiresAt <= q.now
 	postponed := t.State == state.State_RETRYING && t.RunAt == t.ChosenRunAt

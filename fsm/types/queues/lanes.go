@@ -11,8 +11,9 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// noLane is the lane of a new task, and of a dead one for which the queue had no room. It is stored. Such a task is not
-// in the counts of its type.
+// noLane is the lane number of a task that belongs to no lane. (A lane is the partition of a queue for one combination of task
+// type and required labels.) It applies to a new task, and to a task that is dead because the queue had reached MaxLanes. Such a
+// task is not included in the counts of its type. The value is stored.
 const noLane = math.MaxUint32
 
 // typeOf returns the type that counts a task, or nil.
@@ -87,16 +88,16 @@ func laneNumbered(typ *state.TaskType, number uint32) *state.Lane {
 	return typ.Lanes[i]
 }
 
-// checkLane returns an error unless the queue has this lane, or room for it.
+// checkLane returns an error unless the queue already has this lane or can add it.
 func (q *queue) checkLane(typeName string, requires []*state.Pair) error {
 	if typ := q.findType(typeName); typ == nil || (len(typ.Lanes) > 0 && findLane(typ, requires) == nil) {
-		return q.checkRoom(1)
+		return q.checkLaneLimit(1)
 	}
 	return nil
 }
 
-// checkRoom returns an error unless the queue can take n more lanes. A type without tasks counts as one.
-func (q *queue) checkRoom(n int) error {
+// checkLaneLimit returns an error unless the queue can take n more lanes. A type without tasks counts as one.
+func (q *queue) checkLaneLimit(n int) error {
 	if n == 0 {
 		return nil
 	}
@@ -113,8 +114,8 @@ func (q *queue) checkRoom(n int) error {
 
 func (q *queue) paused() bool { return q.Paused && (q.PausedUntil == 0 || q.now < q.PausedUntil) }
 
-// room returns how many more leases a limit on running tasks allows.
-func room(limit, leases uint32) uint32 {
+// remainingLeases returns how many more leases a limit on running tasks allows.
+func remainingLeases(limit, leases uint32) uint32 {
 	if limit == 0 {
 		return math.MaxUint32
 	}
@@ -155,15 +156,15 @@ func (q *queue) available(s *state.Selector) (*state.Available, error) {
 				ready += leasable(lane)
 			}
 		}
-		count += min(ready, room(typ.MaxRunning, typ.Leases))
+		count += min(ready, remainingLeases(typ.MaxRunning, typ.Leases))
 	}
 
-	count = min(count, room(q.Settings.GetMaxRunning(), q.Leases))
+	count = min(count, remainingLeases(q.Settings.GetMaxRunning(), q.Leases))
 	due, err := q.nextDue()
 	return &state.Available{Count: count, NextDueAt: due, RatePolicy: q.Settings.GetRatePolicy(), Now: q.now}, err
 }
 
-// backlog returns how many tasks workers could have at once, including those that they have.
+// backlog returns how many tasks could be running at once, including those that already are.
 func (q *queue) backlog() uint32 {
 	var more uint32
 	for _, typ := range q.typesFor(nil) {
@@ -171,15 +172,15 @@ func (q *queue) backlog() uint32 {
 		for _, lane := range typ.Lanes {
 			ready += leasable(lane)
 		}
-		more += min(ready, room(typ.MaxRunning, typ.Leases))
+		more += min(ready, remainingLeases(typ.MaxRunning, typ.Leases))
 	}
-	return q.Depth[state.State_RUNNING] + min(more, room(q.Settings.GetMaxRunning(), q.Leases))
+	return q.Depth[state.State_RUNNING] + min(more, remainingLeases(q.Settings.GetMaxRunning(), q.Leases))
 }
 
-// nextReady returns the task that a worker gets next, or nil, and ends the turn of its fairness key. It compares the heads of
-// the lanes that the worker can take, so tasks in other lanes cost nothing.
+// nextReady returns the next task for a worker, or nil, and moves the task's fairness key to the back of the rotation. It compares
+// only the heads of the lanes that the worker qualifies for, so tasks in other lanes cost nothing.
 func (q *queue) nextReady(heads []head) (*state.Task, error) {
-	if room(q.Settings.GetMaxRunning(), q.Leases) == 0 {
+	if remainingLeases(q.Settings.GetMaxRunning(), q.Leases) == 0 {
 		return nil, nil
 	}
 
@@ -218,7 +219,7 @@ func (q *queue) firstWithoutKey(heads []head) (best *head, err error) {
 	return best, nil
 }
 
-// head remembers the first task of a lane that has no fairness key. It is valid as long as only the tasks from nextReady change.
+// head caches the first task without a fairness key in a lane. It stays valid as long as only tasks returned by nextReady change.
 type head struct {
 	typ   *state.TaskType
 	lane  *state.Lane
@@ -227,10 +228,10 @@ type head struct {
 	known bool
 }
 
-// hasRoom reports whether the limit of the lane's type allows another lease.
-func (h *head) hasRoom() bool { return room(h.typ.MaxRunning, h.typ.Leases) > 0 }
+// belowLimit reports whether the limit of the lane's type allows another lease.
+func (h *head) belowLimit() bool { return remainingLeases(h.typ.MaxRunning, h.typ.Leases) > 0 }
 
-func (h *head) offersWithoutKey() bool { return h.lane.Ready > h.lane.Keyed && h.hasRoom() }
+func (h *head) offersWithoutKey() bool { return h.lane.Ready > h.lane.Keyed && h.belowLimit() }
 
 // heads returns the lanes from which a worker can lease, sorted by type and number.
 func (q *queue) heads(s *state.Selector) (heads []head) {

@@ -31,7 +31,7 @@ func TestPromisedTasksBeyondTheLimitOfLanesAreDeadUntilThereIsRoom(t *testing.T)
 	a := dead[0].Task.Id
 	b := dead[1].Task.Id
 	q.act(OpDeleteTask, b)
-	refusedWith(q, "combinations", OpRetry, &state.TaskRef{Id: a})
+	rejectedWith(q, "combinations", OpRetry, &state.TaskRef{Id: a})
 	q.act(OpDeleteTask, first)
 	q.act(OpRetry, a)
 	q.complete(q.leaseWith(leaseOf(&state.Selector{Types: []string{"a"}}), a))

@@ -80,8 +80,8 @@ func (q *queue) renew(t *state.Task, leaseMs int64) {
 	}
 }
 
-// attemptEnd returns when the attempt of a task with a timeout must end. A client of SQS cannot learn that its lease is shorter
-// than it has asked for, so it gets that length in any case.
+// attemptEnd returns the deadline of the current attempt of a task with a timeout. An SQS client cannot be told that its lease is
+// shorter than requested, so it always gets the requested duration.
 func attemptEnd(t *state.Task) int64 {
 	if t.Lease.Sqs {
 		return t.Lease.StartedAt + max(t.TimeoutMs, t.Lease.LengthMs)
@@ -92,7 +92,8 @@ func attemptEnd(t *state.Task) int64 {
 // held reports whether t has a valid lease. That depends on the time alone, not on whether a timer has fired.
 func (q *queue) held(t *state.Task) bool { return !q.forced && q.now < q.leaseEnd(t) }
 
-// leaseEnd returns when the lease of t ends, or 0. An outage prolongs it, because its worker could neither report nor renew it.
+// leaseEnd returns when the lease of t ends, or 0. An outage extends the lease, because the worker could neither report nor renew
+// it.
 func (q *queue) leaseEnd(t *state.Task) int64 {
 	if q.tx == nil || !leased(t) {
 		return t.Lease.GetExpiresAt()
@@ -191,7 +192,7 @@ func fail(tx *fsm.Tx, c *state.Fail) (*state.Outcome, error) {
 	return outcome(t, q.useAttempt(t, c.Permanent, delay, change{event: state.Transition_FAILED, by: t.Lease.Worker, err: c.Error}))
 }
 
-// failLate adds the error of a worker whose lease has expired to the task, because it says more than the expiry.
+// failLate stores the error from a worker whose lease has expired, because that error is more informative than the expiry.
 func (q *queue) failLate(t *state.Task, reason string) (*state.Outcome, error) {
 	overdue := t.State == state.State_RUNNING
 	expired := t.State != state.State_COMPLETED && (t.Error == storedExpiry || t.Error == storedTimeout)
@@ -245,7 +246,7 @@ func (q *queue) expireLease(t *state.Task) error {
 	return q.useAttempt(t, false, q.delayAfterExpiry(t), c)
 }
 
-// endCancelled ends the lease of a cancelled task that its worker gives back.
+// endCancelled ends the lease of a cancelled task that its worker has released.
 func (q *queue) endCancelled(t *state.Task) error {
 	return q.move(t, t.State, change{event: state.Transition_RELEASED, by: t.Lease.Worker})
 }

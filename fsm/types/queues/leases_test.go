@@ -56,25 +56,25 @@ func TestOnlyTheValidTokenCompletesAndOnlyOnce(t *testing.T) {
 	id := q.add(&state.NewTask{})
 	stale := q.lease(id)
 	q.Now += 1000
-	refusedWith(q, "lease was lost", OpComplete, &state.Complete{Token: stale}) // no timer has fired yet
-	refusedWith(q, "lease was lost", OpExtend, &state.Extend{Token: stale})
+	rejectedWith(q, "lease was lost", OpComplete, &state.Complete{Token: stale}) // no timer has fired yet
+	rejectedWith(q, "lease was lost", OpExtend, &state.Extend{Token: stale})
 	q.Now += 1200
 
 	valid := q.lease(id)
 	for _, token := range []*state.Token{stale, {Id: id, Fence: valid.Fence, Secret: []byte("guess")}, {Id: id + 1}} {
-		refusedWith(q, "lease was lost", OpComplete, &state.Complete{Token: token})
+		rejectedWith(q, "lease was lost", OpComplete, &state.Complete{Token: token})
 	}
 
 	q.Now += 999
 	for i, result := range []string{"first", "second"} {
 		q.equal("repeated", accepted[state.Outcome](q, OpComplete, &state.Complete{Token: valid, Result: []byte(result)}).Repeated, i > 0)
-		refusedWith(q, "lease was lost", OpFail, &state.Fail{Token: valid})
+		rejectedWith(q, "lease was lost", OpFail, &state.Fail{Token: valid})
 		q.pass(5000)
 	}
 
 	q.equal("result", string(q.get(id).Result), "first")
 	q.equal("attempt", Attempt(q.get(id).Task), 2)
-	refusedWith(q, "completed", OpRetry, &state.TaskRef{Id: id})
+	rejectedWith(q, "completed", OpRetry, &state.TaskRef{Id: id})
 	q.lease()
 }
 
@@ -179,7 +179,7 @@ func TestCancelledTaskHoldsItsGroupUntilItsLeaseEnds(t *testing.T) {
 		"fail":   func(q testQueue, token *state.Token) { q.fail(&state.Fail{Token: token}) },
 		"expiry": func(q testQueue, _ *state.Token) { q.Now += 1000 },
 		"completion": func(q testQueue, token *state.Token) {
-			q.equal("refused", q.complete(token).Late, true)
+			q.equal("rejected", q.complete(token).Late, true)
 			q.equal("state", q.get(token.Id).Task.State, state.State_CANCELLED)
 		},
 	} {
@@ -191,7 +191,7 @@ func TestCancelledTaskHoldsItsGroupUntilItsLeaseEnds(t *testing.T) {
 
 			next := q.add(n)
 			q.equal("cancelled", accepted[state.Extended](q, OpExtend, &state.Extend{Token: token, LeaseMs: day}).Cancelled, true)
-			refusedWith(q, "still running", OpDeleteTask, &state.TaskRef{Id: token.Id})
+			rejectedWith(q, "still running", OpDeleteTask, &state.TaskRef{Id: token.Id})
 			q.lease()
 			end(q, token)
 			q.lease(next)
@@ -206,8 +206,8 @@ func TestUniqueWindowOutlastsRetentionButNotDeletion(t *testing.T) {
 	holder, _ := DuplicateOf(r[1].Error)
 	q.complete(q.lease(holder))
 	q.pass(2*day - 1)
-	refusedWith(q, "not found", OpGetTask, &state.TaskRef{Id: holder})
-	refusedWith(q, fmt.Sprint(holder), OpEnqueue, enqueueOf(n))
+	rejectedWith(q, "not found", OpGetTask, &state.TaskRef{Id: holder})
+	rejectedWith(q, fmt.Sprint(holder), OpEnqueue, enqueueOf(n))
 	q.Now++
 	q.act(OpDeleteTask, q.complete(q.lease(q.add(n))).Id)
 	q.add(n)
@@ -244,7 +244,7 @@ func TestALateFailureStillStoresItsError(t *testing.T) {
 		}
 
 		q.equal("late", q.fail(&state.Fail{Token: token, Error: "rolled back"}).Late, true)
-		refusedWith(q, "lease was lost", OpFail, &state.Fail{Token: token, Error: "again"})
+		rejectedWith(q, "lease was lost", OpFail, &state.Fail{Token: token, Error: "again"})
 		task := q.get(token.Id).Task
 		q.equal("attempts, error", []any{task.Attempts, task.Error}, "[1 the lease expired: rolled back]")
 	}
@@ -268,11 +268,11 @@ func TestAnOutageDoesNotReviveALeaseThatHadEnded(t *testing.T) {
 	before := q.lease(q.add(&state.NewTask{MaxAttempts: 1}))
 	q.Now += 1000
 	q.Outage(60_000)
-	refusedWith(q, "lease was lost", OpComplete, &state.Complete{Token: before})
+	rejectedWith(q, "lease was lost", OpComplete, &state.Complete{Token: before})
 
 	after := q.lease(q.add(&state.NewTask{MaxAttempts: 1}))
 	q.Now += 1000
-	refusedWith(q, "lease was lost", OpComplete, &state.Complete{Token: after})
+	rejectedWith(q, "lease was lost", OpComplete, &state.Complete{Token: after})
 }
 
 func TestASecondOutageProlongsOnlyLeasesThatStillHold(t *testing.T) {
@@ -287,7 +287,7 @@ func TestASecondOutageProlongsOnlyLeasesThatStillHold(t *testing.T) {
 		q.Outage(9000)
 	}
 
-	refusedWith(q, "lease was lost", OpComplete, &state.Complete{Token: ended})
+	rejectedWith(q, "lease was lost", OpComplete, &state.Complete{Token: ended})
 	q.equal("state", q.complete(prolonged).State, "COMPLETED")
 }
 
@@ -308,7 +308,7 @@ func TestForceEndsTheLeaseOfADeadWorker(t *testing.T) {
 		token := q.lease(first)
 		q.equal("state", accepted[state.Outcome](q, op, &state.TaskRef{Id: first, Force: true}).State, want)
 
-		refusedWith(q, "lease was lost", OpComplete, &state.Complete{Token: token})
+		rejectedWith(q, "lease was lost", OpComplete, &state.Complete{Token: token})
 		if op == OpRetry {
 			q.complete(q.lease(first))
 		}

@@ -13,7 +13,7 @@ import (
 )
 
 const (
-	// inLine is a target of move that stands for waiting, scheduled, retrying or ready, whichever applies to the task.
+	// inLine is a pseudo-state for move that resolves to waiting, scheduled, retrying or ready, whichever applies to the task.
 	inLine state.State = -1
 
 	maxTimeline      = 32
@@ -26,7 +26,7 @@ func finished(s state.State) bool { return s >= state.State_COMPLETED }
 
 func unfinished(s state.State) bool { return s != state.State_NONE && !finished(s) }
 
-// stateName returns the name of a state in lower case. It does without the tables of Unicode, which change.
+// stateName returns the name of a state in lower case. It avoids the Unicode tables, which change between Go versions.
 func stateName(s state.State) string {
 	name := []byte(s.String())
 	for i, c := range name {
@@ -49,12 +49,12 @@ type change struct {
 	edit func()
 }
 
-// place moves a task to the state that its dependencies, its group and its RunAt call for.
+// place moves a task to the state that its dependencies, its group and its RunAt imply.
 func (q *queue) place(t *state.Task, c change) error { return q.move(t, inLine, c) }
 
-// move changes the state of a task. A move from NONE stores a new task, and a move to NONE deletes it. move never
-// refuses: before a task becomes unfinished, the caller checks that its unique key is free. If the queue has no room for
-// its lane, the task becomes dead instead.
+// move changes the state of a task. A move from NONE stores a new task, and a move to NONE deletes it. move never rejects a
+// transition: before a task becomes unfinished, the caller must check that its unique key is free. If the queue cannot add the
+// task's lane, the task becomes dead instead.
 func (q *queue) move(t *state.Task, to state.State, c change) error {
 	from, published, before := t.State, publishedState(q.tx, t), entriesOf(t)
 	wasLeased := leased(t)
@@ -90,7 +90,7 @@ func (q *queue) move(t *state.Task, to state.State, c change) error {
 
 	q.enter(typ, t, to, c.event)
 	q.count(typ, t, +1)
-	q.note(t, c)
+	q.addToTimeline(t, c)
 	q.countBytes(t)
 	q.record(t, c.event)
 
@@ -132,11 +132,11 @@ func (q *queue) stateInLine(t *state.Task, firstOfGroup bool, event state.Transi
 
 // enter sets the state of a task and the fields that follow from it.
 func (q *queue) enter(typ *state.TaskType, t *state.Task, to state.State, event state.Transition_Event) {
-	// The worker of a cancelled task may still be at work, so the task keeps its lease, and with it its group.
+	// The worker of a cancelled task may still be running, so the task keeps its lease and continues to block its group.
 	keepsLease := to == state.State_RUNNING || (t.State == state.State_RUNNING && event == state.Transition_CANCELLED)
 	if leased(t) && !keepsLease {
 		t.Lease.ExpiresAt = 0
-		if room(q.Settings.GetMaxRunning(), q.Leases) == 1 || room(typ.MaxRunning, typ.Leases) == 1 {
+		if remainingLeases(q.Settings.GetMaxRunning(), q.Leases) == 1 || remainingLeases(typ.MaxRunning, typ.Leases) == 1 {
 			q.wake()
 		}
 	}
@@ -204,8 +204,8 @@ func (q *queue) count(typ *state.TaskType, t *state.Task, sign int) {
 // priorityIndex numbers the priorities of the API from 0. The priorities of beanstalk jobs count as the nearest of these.
 func priorityIndex(priority uint32) uint32 { return min(max(priority, 1), numPriorities) - 1 }
 
-// note adds a transition to the timeline.
-func (q *queue) note(t *state.Task, c change) {
+// addToTimeline adds a transition to the timeline.
+func (q *queue) addToTimeline(t *state.Task, c change) {
 	t.Error = cmp.Or(c.err, t.Error)
 	if len(c.err) > maxTimelineError {
 		end := maxTimelineError
@@ -230,13 +230,13 @@ func Attempt(t *state.Task) uint32 {
 	return t.Attempts
 }
 
-// entry is the place of a task in an ordered set. The zero value means none.
+// entry is the position of a task in an ordered set. The zero value means none.
 type entry struct {
 	kind setKind
 	rank uint64
 }
 
-// entries are the places of a task by state, by time, by priority and by expiry.
+// entries are the positions of a task in the sets ordered by state, time, priority and expiry.
 type entries [4]entry
 
 func entriesOf(t *state.Task) (e entries) {
@@ -276,7 +276,7 @@ func (e entry) subsetName(t *state.Task) string {
 	return ""
 }
 
-// store writes or deletes the rows of a changed task, and moves it from its places before the change to its new ones.
+// store writes or deletes the rows of a changed task, and updates its positions in the ordered sets.
 func (q *queue) store(t *state.Task, before entries) error {
 	q.save()
 	if key := idKey(t.Id); t.State != state.State_NONE {
@@ -335,8 +335,8 @@ func (q *queue) joinGroup(t *state.Task) (first bool, err error) {
 	return k.ID == t.Id, err
 }
 
-// leaveGroup removes a task from its group once it is neither unfinished nor leased, and lets the next one go ahead.
-// That task stays unfinished even if it has expired, so there is no cascade.
+// leaveGroup removes a task from its group once it is finished and no longer leased, and unblocks the next task. The next task
+// stays unfinished even if it has expired, so there is no cascade.
 func (q *queue) leaveGroup(t *state.Task) error {
 	if t.GroupPosition == 0 || unfinished(t.State) || leased(t) {
 		return nil

@@ -7,7 +7,7 @@ import (
 )
 
 const (
-	// maxAhead is the number of tasks that are read together when the head of a long queue is not in memory.
+	// maxAhead is the number of tasks that are prefetched when the head of a long queue is not cached.
 	maxAhead = 128
 	// Rows are read together if their counters are at most this far apart. Bodies can be too large to skip any.
 	taskGap, bodyGap = 16, 1

@@ -24,7 +24,7 @@ const FairLevel = 12
 // The numbers of the operations, with their messages in package queuestate. They are stored and must not change.
 // The packages outbox, workflows and schedules have more, from 30 to 49 and from 80 to 89, and 101 and 102.
 const (
-	OpEnqueue      = 1  // Enqueue with one task → Enqueued; a refusal is an error
+	OpEnqueue      = 1  // Enqueue with one task → Enqueued; a rejection is an error
 	OpEnqueueBatch = 2  // Enqueue → EnqueueResults
 	OpLease        = 3  // LeaseTasks → Leased
 	OpComplete     = 4  // Complete → Outcome
@@ -73,7 +73,7 @@ const (
 	MaxJobs = 16
 	// MaxTasks limits the tasks of a lease and of a page.
 	MaxTasks = 1000
-	// MaxBytes is the size of tasks at which a lease or a page ends.
+	// MaxBytes is the total size of tasks at which a lease or a page is cut off.
 	MaxBytes = 2 << 20
 
 	day = 24 * 3600 * 1000
@@ -140,7 +140,7 @@ func sweep(tx *fsm.Tx, key []byte) error {
 	return fmt.Errorf("%w: table %d in the expiry index", fsm.ErrCorrupt, key[0])
 }
 
-// sweeps reports whether sweep knows the form of a key.
+// sweeps reports whether sweep recognizes the format of a key.
 func sweeps(key []byte) bool {
 	switch key[0] {
 	case queueRows.Prefix, uniques.Prefix, windows.Prefix, workflows.Prefix, jobs.Prefix:

@@ -32,8 +32,8 @@ func accepted[R any, PR message.Of[R], Q any, PQ message.Of[Q]](q testQueue, op 
 	return r
 }
 
-// refusedWith executes an operation that must fail with text in its message.
-func refusedWith[Q any, PQ message.Of[Q]](q testQueue, text string, op uint8, c PQ) {
+// rejectedWith executes an operation that must fail with text in its message.
+func rejectedWith[Q any, PQ message.Of[Q]](q testQueue, text string, op uint8, c PQ) {
 	q.t.Helper()
 	if _, err := messagetest.Do[state.Empty](q.Shard, op, c); err == nil || !strings.Contains(err.Error(), text) {
 		q.t.Fatalf("operation %d {%v}: got error %v, want %q", op, c, err, text)
@@ -179,9 +179,9 @@ func TestLanesAreLimited(t *testing.T) {
 	q.configure(nil, limits...)
 	id := q.add(&state.NewTask{Type: "last"})
 	q.add(&state.NewTask{Type: "1"})
-	refusedWith(q, "combinations", OpEnqueue, enqueueOf(&state.NewTask{Type: "new"}))
-	refusedWith(q, "combinations", OpEnqueue, enqueueOf(&state.NewTask{Type: "1", Requires: []*state.Pair{{Key: "gpu"}}}))
-	refusedWith(q, "combinations", OpPause, &state.Pause{Queue: "q", Type: "new", Paused: true})
+	rejectedWith(q, "combinations", OpEnqueue, enqueueOf(&state.NewTask{Type: "new"}))
+	rejectedWith(q, "combinations", OpEnqueue, enqueueOf(&state.NewTask{Type: "1", Requires: []*state.Pair{{Key: "gpu"}}}))
+	rejectedWith(q, "combinations", OpPause, &state.Pause{Queue: "q", Type: "new", Paused: true})
 	q.act(OpDeleteTask, id)
 	q.add(&state.NewTask{Type: "new"})
 }
@@ -193,7 +193,7 @@ func TestDeadTasksHaveTheirOwnRetention(t *testing.T) {
 	q.pass(day - 1)
 	q.equal("tasks before a day has passed", sum(q.info().Queue.Depth), 2)
 	q.pass(1)
-	refusedWith(q, "it has 1 tasks", OpDeleteQueue, &state.QueueRef{Queue: "q"})
+	rejectedWith(q, "it has 1 tasks", OpDeleteQueue, &state.QueueRef{Queue: "q"})
 	q.configure(&state.Settings{DeadRetentionMs: new(int64(day))})
 	q.Sweep()
 	q.equal("tasks", sum(q.info().Queue.Depth), 0)
@@ -287,7 +287,7 @@ func TestJobObeysItsFilterAndLimit(t *testing.T) {
 
 	holder := q.add(&state.NewTask{UniqueKey: "disk 1"})
 	j := accepted[state.Job](q, OpStartJob, &state.StartJob{Queue: "q", Ids: ids, Filter: &state.Filter{ErrorContains: "disk"}, Limit: 1})
-	q.equal("examined, changed, refused", []any{j.Examined, j.Changed, j.Refused}, "[3 1 1]")
+	q.equal("examined, changed, rejected", []any{j.Examined, j.Changed, j.Refused}, "[3 1 1]")
 	q.lease(ids[2], holder)
 }
 
@@ -300,7 +300,7 @@ func TestOnlyAnExplicitRequestLiftsADeadlineOrACancellation(t *testing.T) {
 	q.pass(500)
 
 	j := accepted[state.Job](q, OpStartJob, &state.StartJob{Queue: "q", Filter: &state.Filter{}})
-	q.equal("changed, refused", []any{j.Changed, j.Refused}, "[0 2]")
+	q.equal("changed, rejected", []any{j.Changed, j.Refused}, "[0 2]")
 	q.lease()
 	q.act(OpRetry, late)
 	accepted[state.Job](q, OpStartJob, &state.StartJob{Queue: "q", Filter: &state.Filter{State: state.State_CANCELLED}})
@@ -325,7 +325,7 @@ func TestThePurgedHolderOfAWindowCanBeDeleted(t *testing.T) {
 	q.complete(q.lease(id))
 	q.pass(day)
 	q.equal("tasks", sum(q.info().Queue.Depth), 0)
-	refusedWith(q, "duplicate", OpEnqueue, enqueueOf(unique))
+	rejectedWith(q, "duplicate", OpEnqueue, enqueueOf(unique))
 	q.act(OpDeleteTask, id)
 	q.add(unique)
 }
@@ -339,11 +339,11 @@ func TestTheTimesOfARunCountFromItsOccurrence(t *testing.T) {
 	q.equal("start, expiry, end of the window", []any{task.RunAt - at, task.ExpiresAt - at, task.UniqueUntil - at}, "[500 600 700]")
 }
 
-func TestATaskThatCouldNeverRunIsRefused(t *testing.T) {
+func TestATaskThatCouldNeverRunIsRejected(t *testing.T) {
 	q := newTestQueue(t)
 	now := int64(q.Now)
 	for _, n := range []*state.NewTask{{DelayMs: 10, ExpiresAt: now + 10}, {RunAt: now + 10, ExpiresInMs: 5}} {
-		refusedWith(q, "would expire before", OpEnqueue, enqueueOf(n))
+		rejectedWith(q, "would expire before", OpEnqueue, enqueueOf(n))
 	}
 }
 

@@ -19,8 +19,8 @@ const taskOverhead = 256
 // BuiltinMaxBytes is the quota of a queue that was created at fsm.IsolationLevel or later, unless an operator has set one.
 const BuiltinMaxBytes = 20 << 30
 
-// FollowUpFactor is how many times its quota a queue may hold before follow-ups for it are refused. If they were refused
-// at the quota, a full queue whose tasks have follow-ups could never be worked off.
+// FollowUpFactor is the multiple of its quota at which a queue stops accepting follow-ups. If they were rejected at the quota
+// itself, a full queue whose tasks have follow-ups could never drain.
 const FollowUpFactor = 2
 
 func setDefaultQuota(tx *fsm.Tx, s *state.Settings) (*state.Settings, error) {
@@ -50,7 +50,7 @@ func getDefaultQuota(v *fsm.View, _ *state.Empty) (*state.Settings, error) {
 // hasMaxBytes reports whether settings, which may be nil, set a limit of bytes or explicitly lift it.
 func hasMaxBytes(s *state.Settings) bool { return s != nil && s.MaxBytes != nil }
 
-// withDefaults returns the quota of own, with the limits that it lacks from usual. Both may be nil.
+// withDefaults returns the quota in own, with unset limits taken from usual. Both may be nil.
 func withDefaults(own, usual *state.Settings) *state.Settings {
 	own = cmp.Or(own, &state.Settings{})
 	return &state.Settings{
@@ -106,7 +106,7 @@ func checkUse(q *state.Queue, maxTasks, maxBytes, factor uint64) error {
 	return nil
 }
 
-// countBytes updates what a task that has moved adds to the bytes of its queue.
+// countBytes updates the queue's byte count after a task has changed state.
 func (q *queue) countBytes(t *state.Task) {
 	if q.tx.Level() < fsm.SharesLevel && t.CountedBytes == 0 {
 		return
@@ -121,8 +121,8 @@ func (q *queue) countBytes(t *state.Task) {
 	q.Bytes += uint64(t.CountedBytes)
 }
 
-// checkFollowUps returns an error if there is no room for the follow-ups of a task. Once they are accepted, their
-// queues cannot refuse them.
+// checkFollowUps returns an error if a task's follow-ups would exceed a limit. Once they are accepted, their target queues cannot
+// reject them.
 func (q *queue) checkFollowUps(c *state.Complete) error {
 	if c.FullQueue != "" && c.FullQueue != q.Name {
 		return fsm.Errorf(fsm.Exhausted, "queue %s of a follow-up is far beyond its quota: complete the task later", c.FullQueue)

@@ -47,7 +47,7 @@ func receive(tx *fsm.Tx, slot uint16, m *state.Message) error {
 	case *state.Message_Cancel:
 		q, t, err := openTask(tx, m.Cancel, "")
 		if err != nil {
-			return unlessRefused(err)
+			return ignoreRejection(err)
 		}
 		return q.cancelMember(t)
 	}
@@ -79,19 +79,19 @@ func receiveCost(tx *fsm.Tx, slot uint16, m *state.Message) (cost int, err error
 	return min(cost, inlineBytes), nil
 }
 
-// unlessRefused returns nil for an error that is meant for a caller. Messages have none.
-func unlessRefused(err error) error {
-	if _, refused := errors.AsType[*fsm.Error](err); refused {
+// ignoreRejection drops an error that is meant for a client, because an outbox message has no client to return it to.
+func ignoreRejection(err error) error {
+	if _, rejected := errors.AsType[*fsm.Error](err); rejected {
 		return nil
 	}
 	return err
 }
 
-// accept adds a task that was already promised, so it cannot refuse. It drops a task whose unique key is taken, unless
-// the task can replace the holder.
+// accept adds a task that its source has already accepted, so it cannot reject the task. It drops a task whose unique key is
+// taken, unless the task can replace the holder.
 func (q *queue) accept(n *state.NewTask) error {
 	if n.Sqs {
-		if refused, err := q.refusesCopy(); refused {
+		if rejected, err := q.rejectsCopy(); rejected {
 			return cmp.Or(err, q.drop(n))
 		}
 	}
@@ -118,7 +118,7 @@ func (q *queue) accept(n *state.NewTask) error {
 	return err
 }
 
-// drop counts a task that is not added, and tells its schedule.
+// drop counts a dropped task, and notifies the schedule that enqueued it.
 func (q *queue) drop(n *state.NewTask) error {
 	if !q.newRules() {
 		return nil

@@ -21,7 +21,7 @@ func childOf(parent uint64, end state.State) *state.NewTask {
 func TestAJobStartsNoTaskEarlyUnlessItSelectsScheduledOnes(t *testing.T) {
 	q := newTestQueue(t)
 	id := q.add(&state.NewTask{DelayMs: day})
-	q.equal("refused", q.job(state.Job_RETRY, state.State_NONE).Refused, uint32(1))
+	q.equal("rejected", q.job(state.Job_RETRY, state.State_NONE).Refused, uint32(1))
 	q.act(OpCancel, id)
 	q.equal("revived", q.job(state.Job_RETRY, state.State_CANCELLED).Changed, uint32(1))
 	q.lease()
@@ -64,7 +64,7 @@ func TestNeitherAKickNorAForcedRetryLiftsADeadline(t *testing.T) {
 }
 
 // A node that goes back to feature level 4 compares the words of the errors that this build has stored.
-func TestRefusalsKeepTheirWordsAtTheLowestLevel(t *testing.T) {
+func TestRejectionsKeepTheirWordsAtTheLowestLevel(t *testing.T) {
 	q := newTestQueue(t)
 	q.Level = fsm.MinLevel
 	running := q.add(&state.NewTask{})

@@ -141,8 +141,8 @@ func emptyQueue(name string) *state.Queue {
 // newRules reports whether the command is executed by the rules of fsm.RulesLevel.
 func (q *queue) newRules() bool { return q.tx != nil && q.tx.Level() >= fsm.RulesLevel }
 
-// advice returns the end of an error, if the new rules apply. Nodes of feature level 4 hash the wording of stored errors, so after a
-// rollback to them, other words would make a replica look damaged.
+// advice returns the suffix of an error message if the new rules apply. Nodes at feature level 4 hash the wording of stored
+// errors, so after a rollback to that level, different wording would make a replica look corrupt.
 func (q *queue) advice(text string) string {
 	if !q.newRules() {
 		return ""

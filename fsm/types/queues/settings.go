@@ -48,7 +48,7 @@ func configure(tx *fsm.Tx, c *state.Configure) (*state.Empty, error) {
 		}
 	}
 
-	if err := q.checkRoom(added); err != nil {
+	if err := q.checkLaneLimit(added); err != nil {
 		return nil, err
 	}
 
@@ -110,7 +110,7 @@ func pause(tx *fsm.Tx, c *state.Pause) (*state.Empty, error) {
 		}
 	} else {
 		if c.Paused && q.findType(c.Type) == nil {
-			if err := q.checkRoom(1); err != nil {
+			if err := q.checkLaneLimit(1); err != nil {
 				return nil, err
 			}
 		}
@@ -196,7 +196,7 @@ func (q *queue) finishDeleting() bool {
 	return true
 }
 
-// keepQueue gives up the deletion of the queue, so workers get its tasks again.
+// keepQueue aborts the deletion of the queue, so workers get its tasks again.
 func (q *queue) keepQueue() {
 	q.Deleting = false
 	q.wake()

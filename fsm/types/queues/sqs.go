@@ -10,9 +10,9 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// This file has the rules in which SQS differs from other producers and workers.
+// This file implements the rules that differ for SQS producers and workers.
 
-// SourceAttribute is the attribute with the queue from which a dead letter has come.
+// SourceAttribute is the attribute that names the source queue of a dead-letter copy.
 const SourceAttribute = "AWS.SourceQueue"
 
 // dedupMs is how long a deduplication id is remembered.
@@ -132,10 +132,10 @@ func (q *queue) copyTo(target string, t *state.Task) error {
 	return outbox.Send(q.tx, q.slot, routing.Slot(target), &state.Message{Kind: &state.Message_Enqueue{Enqueue: n}})
 }
 
-// refusesCopy reports whether the queue has no room for a dead letter. The original stays in its own queue in any case.
-func (q *queue) refusesCopy() (bool, error) {
+// rejectsCopy reports whether the queue is too full for a dead-letter copy. The original stays in its own queue either way.
+func (q *queue) rejectsCopy() (bool, error) {
 	err := q.checkQuota(FollowUpFactor)
-	return q.isGone() || err != nil, unlessRefused(err)
+	return q.isGone() || err != nil, ignoreRejection(err)
 }
 
 func changeMessages(tx *fsm.Tx, c *state.SQSChanges) (*state.SQSOutcomes, error) {
@@ -167,7 +167,7 @@ func changeMessage(tx *fsm.Tx, name string, c *state.SQSChanges_Change) (state.S
 		return 0, err
 	}
 
-	// A task of another queue counts as gone, so that callers learn nothing about it.
+	// A task of another queue is treated as deleted, so that clients learn nothing about it.
 	gone := t.GetQueue() != name || t.State == state.State_COMPLETED
 	switch {
 	case gone && c.VisibilityMs == nil:
@@ -178,7 +178,7 @@ func changeMessage(tx *fsm.Tx, name string, c *state.SQSChanges_Change) (state.S
 
 	q, t, err := openToken(tx, c.Token)
 	if err != nil {
-		return state.SQSOutcomes_OUTDATED, unlessRefused(err)
+		return state.SQSOutcomes_OUTDATED, ignoreRejection(err)
 	}
 	if c.VisibilityMs == nil {
 		return q.deleteMessage(t)
@@ -186,7 +186,7 @@ func changeMessage(tx *fsm.Tx, name string, c *state.SQSChanges_Change) (state.S
 	return q.changeVisibility(t, *c.VisibilityMs)
 }
 
-// deleteMessage completes a task. Its lease may have expired, as long as the task has got no other.
+// deleteMessage completes a task. Its lease may have expired, as long as the task has not been leased again.
 func (q *queue) deleteMessage(t *state.Task) (state.SQSOutcomes_Outcome, error) {
 	switch {
 	case t.State == state.State_CANCELLED && leased(t):

@@ -36,8 +36,8 @@ func childrenOf(r message.Reader, t *state.Task) (ids []uint64, err error) {
 	return ids, nil
 }
 
-// subscribe sends s a notice now if the task is finished, and whenever it finishes or is retried. If the task does not
-// exist, s gets the notice missing.
+// subscribe notifies s now if the task is finished, and again whenever the task finishes or is retried. If the task does not
+// exist, s is sent the notification missing.
 func subscribe(tx *fsm.Tx, id uint64, s *state.Subscriber, missing *state.Parent) error {
 	t, err := tasks.Borrow(tx, idKey(id))
 	if err != nil {
@@ -116,7 +116,8 @@ func notify(tx *fsm.Tx, s *state.Subscriber, p *state.Parent) error {
 // onlyGone reports whether a notice says no more than that a finished parent was deleted.
 func onlyGone(p *state.Parent) bool { return p.Gone && p.State == state.State_NONE }
 
-// publishedState returns the state of a task for its subscribers. A cancelled task has not ended while its worker may be at work.
+// publishedState returns the state of a task as its subscribers see it. A cancelled task does not count as finished while its
+// worker may still be running.
 func publishedState(tx *fsm.Tx, t *state.Task) state.State {
 	if leased(t) && tx.Level() >= fsm.RulesLevel {
 		return state.State_RUNNING
@@ -148,7 +149,7 @@ func publish(tx *fsm.Tx, t *state.Task, from state.State) (err error) {
 	return fanOut(tx, f)
 }
 
-// fanOut takes one step, and sends the rest of the work to its own slot.
+// fanOut sends one batch of notifications, and queues the remaining work as an outbox message to its own slot.
 func fanOut(tx *fsm.Tx, f *state.FanOut) error {
 	for end := min(f.To, f.From+fanOutNotices); f.From < end; f.From++ {
 		k := itemKey(f.Task, f.From)

@@ -29,8 +29,8 @@ func enqueueBatch(tx *fsm.Tx, c *state.Enqueue) (*state.EnqueueResults, error) {
 	r := &state.EnqueueResults{Results: make([]*state.Enqueued, len(c.Tasks))}
 	for i, n := range c.Tasks {
 		r.Results[i], err = q.enqueue(n, c.By)
-		if refusal, ok := errors.AsType[*fsm.Error](err); ok {
-			r.Results[i] = &state.Enqueued{Code: uint32(refusal.Code), Error: refusal.ForResult()}
+		if errorReply, ok := errors.AsType[*fsm.Error](err); ok {
+			r.Results[i] = &state.Enqueued{Code: uint32(errorReply.Code), Error: errorReply.ForResult()}
 		} else if err != nil {
 			return nil, err
 		}
@@ -73,7 +73,7 @@ func (q *queue) enqueue(n *state.NewTask, by string) (*state.Enqueued, error) {
 	return &state.Enqueued{Id: t.GetId(), State: t.GetState()}, err
 }
 
-// admit returns an error if the queue refuses a new task.
+// admit returns an error if the queue cannot accept a new task.
 func (q *queue) admit(n *state.NewTask) error {
 	if err := q.checkLane(n.Type, n.Requires); err != nil {
 		return err
@@ -84,7 +84,7 @@ func (q *queue) admit(n *state.NewTask) error {
 	return q.checkQuota(1)
 }
 
-// anchor returns the time from which the relative times of a new task count.
+// anchor returns the base time for the relative times of a new task.
 func (q *queue) anchor(n *state.NewTask) int64 {
 	if at := n.Origin.GetOccurrenceAt(); at != 0 && q.newRules() {
 		return at
@@ -167,7 +167,7 @@ func newBody(n *state.NewTask) *state.Body {
 	return &state.Body{Payload: n.Payload, TraceContext: n.TraceContext, Attributes: n.Attributes}
 }
 
-// action changes a task on behalf of a caller, or refuses without any change.
+// action changes a task on behalf of a client, or returns an error without changing anything.
 type action func(q *queue, t *state.Task, by string) error
 
 // onTask returns the command that applies an action to one task.

@@ -14,7 +14,7 @@ const (
 	// One Sweep entry can name fsm.MaxSweep queues. Only the first fullSweeps get maxSteps, and the others shortSteps.
 	fullSweeps = 4
 	shortSteps = 32
-	// sweepEveryMs is the grid of the times of sweeps. Leases and reads do not wait for them.
+	// sweepEveryMs is the granularity of sweep times. Leases and reads do not wait for sweeps.
 	sweepEveryMs = 1000
 )
 
@@ -155,7 +155,7 @@ func (q *queue) fire(kinds []setKind, steps int) error {
 	return nil
 }
 
-// sweepQueue does the work for which no caller asks: timers of queues without workers, retention and jobs.
+// sweepQueue does a queue's background work: it fires timers that no worker has triggered, enforces retention and continues jobs.
 func sweepQueue(tx *fsm.Tx, name string) error {
 	q, err := openQueue(tx, name)
 	if err != nil || q.SweepAt == 0 || q.SweepAt > q.now { // an earlier entry of the expiry index has replaced this one

@@ -108,9 +108,9 @@ func (q *queue) replace(t *state.Task, n *state.NewTask, by string) error {
 	}})
 }
 
-// succeed adds a task that takes over the unique key of a running one. Its worker has the old contents, so refusing the
-// new ones would lose the last change.
-func (q *queue) succeed(running *state.Task, n *state.NewTask, by string) (*state.Task, error) {
+// addSuccessor adds a task that takes over the unique key of a running task. The worker has the old contents, so rejecting the new
+// contents would lose the latest change.
+func (q *queue) addSuccessor(running *state.Task, n *state.NewTask, by string) (*state.Task, error) {
 	running.UniqueKey = ""
 	running.UniqueUntil = 0
 	t, err := q.add(n, by)
@@ -122,14 +122,14 @@ func (q *queue) succeed(running *state.Task, n *state.NewTask, by string) (*stat
 // replaceHolder puts a new task in the place of the unfinished task that holds its unique key.
 func (q *queue) replaceHolder(holder *state.Task, n *state.NewTask, by string) (*state.Enqueued, error) {
 	if leased(holder) {
-		t, err := q.succeed(holder, n, by)
+		t, err := q.addSuccessor(holder, n, by)
 		return &state.Enqueued{Id: t.GetId(), State: t.GetState()}, err
 	}
 	err := q.replace(holder, n, by)
 	return &state.Enqueued{Id: holder.Id, State: holder.State, Replaced: true}, err
 }
 
-// startsLater reports whether a task's time to run is a caller's choice, and still to come.
+// startsLater reports whether a task has a start time that a client has set and that is still in the future.
 func (q *queue) startsLater(t *state.Task) bool {
 	return t.RunAt > q.now && (t.Fence == 0 || t.RunAt == t.ChosenRunAt)
 }

@@ -33,11 +33,11 @@ func slotFor(name string) uint32 { return uint32(routing.Slot(name)) }
 
 func relayed[R any, PR message.Of[R], Q any, PQ message.Of[Q]](r *relay, op uint8, q PQ) PR {
 	r.t.Helper()
-	answer, err := messagetest.Do[R, PR](r.Shard, op, q)
+	response, err := messagetest.Do[R, PR](r.Shard, op, q)
 	if err != nil {
 		r.t.Fatalf("operation %d with %v: %v", op, q, err)
 	}
-	return answer
+	return response
 }
 
 func newRelay(t *testing.T) *relay { return newRelayAt(t, fsm.Level) }

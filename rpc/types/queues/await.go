@@ -13,19 +13,20 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// topicFinished asks the leader of a shard to answer when a task is finished or gone: state.TaskIDs with one id → nothing.
+// topicFinished is a long poll to a shard's leader, which responds when a task is finished or deleted. The request is a
+// state.TaskIDs with one id, and the response is empty.
 const topicFinished = "queues/finished"
 
 const (
 	defaultAwait = 20.0 // seconds
-	// The leader looks at a task after a tenth of the time that it has waited so far, within these bounds. An event for each
-	// finished task would cost all workers something, also if no caller waits.
-	minLook, maxLook = 2 * time.Millisecond, 250 * time.Millisecond
+	// The leader polls the task at an interval of a tenth of the time waited so far, clamped to these bounds. Emitting an event
+	// for each finished task would slow down all workers, even when no client is waiting.
+	minPollInterval, maxPollInterval = 2 * time.Millisecond, 250 * time.Millisecond
 )
 
-func (e *Engine) awaitTask(ctx context.Context, q *pb.AwaitTaskRequest) (*pb.Task, error) {
+func (e *Engine) awaitTask(ctx context.Context, req *pb.AwaitTaskRequest) (*pb.Task, error) {
 	var c checker
-	wait := time.Duration(c.Millis("wait_seconds", *cmp.Or(q.WaitSeconds, new(defaultAwait)), 0, maxWait)) * time.Millisecond
+	wait := time.Duration(c.Millis("wait_seconds", *cmp.Or(req.WaitSeconds, new(defaultAwait)), 0, maxWait)) * time.Millisecond
 	if c.Err != nil {
 		return nil, c.Err
 	}
@@ -43,26 +44,26 @@ func (e *Engine) awaitTask(ctx context.Context, q *pb.AwaitTaskRequest) (*pb.Tas
 	defer stop()
 
 	for {
-		t, err := e.getTask(ctx, &pb.TaskRequest{TaskId: q.TaskId, Queue: q.Queue})
+		t, err := e.getTask(ctx, &pb.TaskRequest{TaskId: req.TaskId, Queue: req.Queue})
 		if err != nil || t.FinishedAt != nil || waiting.Err() != nil {
 			return t, err
 		}
 
 		id, _ := pb.ParseID(t.TaskId)
 		if err := e.askUntilFinished(waiting, id); err != nil { // the next read finds out whether that matters
-			_ = sleep.For(waiting, shortPatience)
+			_ = sleep.For(waiting, shortShardWait)
 		}
 	}
 }
 
-func (e *Engine) getTask(ctx context.Context, q *pb.TaskRequest) (*pb.Task, error) {
-	s, err := e.planGetTask(q, serve.WhoOf(ctx))
+func (e *Engine) getTask(ctx context.Context, req *pb.TaskRequest) (*pb.Task, error) {
+	s, err := e.planGetTask(req, serve.WhoOf(ctx))
 	if err != nil {
 		return nil, err
 	}
 
-	answer, err := serve.Run(ctx, e.node, q, s, queues.TypeID)
-	t, _ := answer.(*pb.Task)
+	resp, err := serve.Run(ctx, e.node, req, s, queues.TypeID)
+	t, _ := resp.(*pb.Task)
 	return t, err
 }
 
@@ -81,7 +82,7 @@ func (e *Engine) askUntilFinished(ctx context.Context, id pb.ID) error {
 	return err
 }
 
-// serveFinished answers topicFinished. It reads the replica's memory, because a linearizable read of an idle shard writes to the log.
+// serveFinished handles topicFinished. It reads the local replica, because a linearizable read of an idle shard writes to the log.
 func (e *Engine) serveFinished(ctx context.Context, shard uint32, request []byte) ([]byte, error) {
 	ids := &state.TaskIDs{}
 	if err := ids.UnmarshalVT(request); err != nil {
@@ -102,7 +103,7 @@ func (e *Engine) serveFinished(ctx context.Context, shard uint32, request []byte
 		if s := found.Entries[0].State; s == state.State_NONE || s >= state.State_COMPLETED {
 			return nil, nil
 		}
-		if err := sleep.For(ctx, min(max(time.Since(began)/10, minLook), maxLook)); err != nil {
+		if err := sleep.For(ctx, min(max(time.Since(began)/10, minPollInterval), maxPollInterval)); err != nil {
 			return nil, err
 		}
 	}

@@ -19,23 +19,23 @@ import (
 const maxCommand = fsm.MaxFrameBytes - 4<<10
 
 // step returns the step for a command or query of the state machine.
-func step(slot uint16, op uint8, q proto.Message) (serve.Step, error) {
-	body, err := codec.Marshal(q)
+func step(slot uint16, op uint8, req proto.Message) (serve.Step, error) {
+	body, err := codec.Marshal(req)
 	if err == nil && len(body) > maxCommand {
 		err = serve.Invalidf("the request needs %d bytes, the maximum is %d", len(body), maxCommand)
 	}
 	return serve.Step{Slot: slot, Call: fsm.Call{Type: queues.TypeID, Op: op, Body: body}}, err
 }
 
-// stepTo is like step, with a function that converts the result to the answer.
-func stepTo[R any, P message.Of[R]](slot uint16, op uint8, q proto.Message, answer func(P, serve.Done) proto.Message) (serve.Step, error) {
-	s, err := step(slot, op, q)
+// stepTo is like step, with a function that converts the result to the response.
+func stepTo[R any, P message.Of[R]](slot uint16, op uint8, req proto.Message, resp func(P, serve.Done) proto.Message) (serve.Step, error) {
+	s, err := step(slot, op, req)
 	s.Finish = func(d serve.Done) (proto.Message, error) {
 		r := P(new(R))
 		if err := decode(d, r); err != nil {
 			return nil, err
 		}
-		return answer(r, d), nil
+		return resp(r, d), nil
 	}
 	return s, err
 }
@@ -48,7 +48,7 @@ func decode(d serve.Done, r proto.Message) error {
 	return codec.Unmarshal(d.Body, r)
 }
 
-// classify gives lost leases and duplicates their own reasons.
+// classify maps lost-lease and duplicate errors to their specific error reasons.
 func classify(err error) error {
 	if serve.CodeOf(err) != fsm.Conflict {
 		return err
@@ -110,7 +110,7 @@ func (e *Engine) execute(ctx context.Context, c serve.Caller, id serve.CallID, s
 	return out, codec.Unmarshal(body, r)
 }
 
-// readLocal answers a query from a replica without asking other nodes.
+// readLocal runs a query on a local replica without contacting other nodes.
 func readLocal(replica serve.Replica, op uint8, q, r proto.Message) error {
 	s, err := step(0, op, q)
 	if err != nil {
@@ -124,17 +124,17 @@ func readLocal(replica serve.Replica, op uint8, q, r proto.Message) error {
 	return decode(serve.Done{Result: results[0]}, r)
 }
 
-// EachPage reads all pages of a query from all shards. request returns the query for the rows after a key. add gets
-// one page at a time, and returns the key after which its shard continues, or nothing.
+// EachPage reads all pages of a query from all shards. request builds the query for the rows after a key. add is called with one
+// page at a time, and returns the cursor for that shard's next page, or an empty cursor after the last page.
 func EachPage[R any, P message.Of[R]](ctx context.Context, n serve.Node, op uint8, request func(after []byte) proto.Message, add func(P) (after []byte)) error {
 	first, err := step(0, op, request(nil))
 	if err != nil {
 		return err
 	}
 
-	return serve.EachPage(ctx, n, first, func(s serve.Step) fsm.Call { return s.Call }, func(_ uint32, answer []byte) (next serve.Step, more bool, err error) {
+	return serve.EachPage(ctx, n, first, func(s serve.Step) fsm.Call { return s.Call }, func(_ uint32, resp []byte) (next serve.Step, more bool, err error) {
 		page := P(new(R))
-		if err := page.UnmarshalVT(answer); err != nil {
+		if err := page.UnmarshalVT(resp); err != nil {
 			return next, false, err
 		}
 
@@ -150,7 +150,7 @@ type timed interface {
 	GetNextDueAt() int64
 }
 
-// overdue reports whether a timer of the queue should have changed the result.
+// overdue reports whether the result is stale because a timer of the queue is due but has not fired.
 func (e *Engine) overdue(queue string, r timed) bool {
 	shard, _ := e.node.ShardOf(queue)
 	return r.GetNextDueAt() != 0 && r.GetNextDueAt() <= int64(e.node.Now(shard))
@@ -161,13 +161,13 @@ func (e *Engine) advance(ctx context.Context, queue string) error {
 	return e.Do(ctx, routing.Slot(queue), queues.OpAdvance, &state.QueueRef{Queue: queue}, &state.Available{})
 }
 
-// maxAdvances limits the commands for one read. A busy queue always has timers that are due.
+// maxAdvances limits the advance commands for one read, because a busy queue always has timers that are due.
 const maxAdvances = 4
 
-// read answers a query about a queue after its due timers have fired. It also works if the shard refuses commands.
-func (e *Engine) read(ctx context.Context, queue string, op uint8, q proto.Message, r timed) error {
+// read fires a queue's due timers and then runs a query on it. The query runs even if the shard rejects commands.
+func (e *Engine) read(ctx context.Context, queue string, op uint8, req proto.Message, r timed) error {
 	for i := 0; ; i++ {
-		err := e.Do(ctx, routing.Slot(queue), op, q, r)
+		err := e.Do(ctx, routing.Slot(queue), op, req, r)
 		if err != nil || i == maxAdvances || !e.overdue(queue, r) || e.advance(ctx, queue) != nil {
 			return err
 		}

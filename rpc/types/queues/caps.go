@@ -23,28 +23,30 @@ import (
 
 const (
 	maxSchedules = 50_000
-	// censusAge is how long a node counts with the schedules that it has listed, and those that it has added since.
-	censusAge = 5 * time.Second
-	// censusWait is how long a new schedule waits for the list. A silent shard must not stop the schedules of others.
-	censusWait = time.Second
+	// scheduleCacheTTL is how long a node uses its cached schedule names before it lists them again.
+	scheduleCacheTTL = 5 * time.Second
+	// scheduleListTimeout is how long creating a schedule waits for that list, so that an unresponsive shard does not block schedules in
+	// other shards.
+	scheduleListTimeout = time.Second
 )
 
-// census has the names of all schedules, as of a short while ago.
-type census struct {
+// scheduleCache caches the names of all schedules, to enforce maxSchedules. It has the last listing, plus the names that this node has
+// admitted since.
+type scheduleCache struct {
 	mu    sync.Mutex
 	taken time.Time
 	names map[string]bool
 }
 
-// admitSchedule returns an error if a new schedule would exceed the caller's share of the cap.
+// admitSchedule returns an error if a new schedule would exceed the client's fair share of maxSchedules.
 func (e *Engine) admitSchedule(ctx context.Context, name string) error {
-	e.renewCensus(ctx)
-	c := &e.census
+	e.refreshScheduleCache(ctx)
+	c := &e.scheduleCache
 
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	if !c.names[name] && len(c.names) >= maxSchedules/2 { // up to here, all callers leave enough free
+	if !c.names[name] && len(c.names) >= maxSchedules/2 { // below half of the limit, no client can exceed its share
 		caller := tenant.From(ctx, access.Write, access.Queues)
 		use := tenant.Use{More: 1}
 		for other := range c.names {
@@ -60,11 +62,11 @@ func (e *Engine) admitSchedule(ctx context.Context, name string) error {
 	return nil
 }
 
-func (e *Engine) renewCensus(ctx context.Context) {
-	c := &e.census
+func (e *Engine) refreshScheduleCache(ctx context.Context) {
+	c := &e.scheduleCache
 	c.mu.Lock()
 
-	due := time.Since(c.taken) >= censusAge
+	due := time.Since(c.taken) >= scheduleCacheTTL
 	if due {
 		c.taken = time.Now()
 	}
@@ -74,7 +76,7 @@ func (e *Engine) renewCensus(ctx context.Context) {
 		return
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, censusWait)
+	ctx, cancel := context.WithTimeout(ctx, scheduleListTimeout)
 	defer cancel()
 
 	names, err := e.scheduleNames(ctx, "", "")
@@ -98,7 +100,8 @@ func (e *Engine) caps() []serve.Cap {
 	}
 }
 
-// ledSchedules estimates the schedules of the cluster from the shards that this node leads. Names are spread by a hash.
+// ledSchedules estimates the number of schedules in the cluster by extrapolating from the shards that this node leads. Schedules
+// are distributed by the hash of their name.
 func (e *Engine) ledSchedules() int64 {
 	var found, slots int64
 	for shard, r := range leaderjob.LedShards(e.node) {

@@ -37,7 +37,7 @@ func TestADebouncedTaskRunsOnceWithTheLastPayloadAndAgainIfItChangesWhileRunning
 		}
 		id := debounce(1)["task_id"].(string)
 		time.Sleep(9 * time.Second)
-		same(t, "the second answer", fmt.Sprint(debounce(2)), "map[replaced:true state:scheduled task_id:"+id+"]")
+		same(t, "the second response", fmt.Sprint(debounce(2)), "map[replaced:true state:scheduled task_id:"+id+"]")
 		time.Sleep(9 * time.Second)
 		n.expect()
 		time.Sleep(time.Second)
@@ -49,7 +49,7 @@ func TestADebouncedTaskRunsOnceWithTheLastPayloadAndAgainIfItChangesWhileRunning
 	})
 }
 
-func TestRequestsThatCannotHaveTheirEffectAreRefused(t *testing.T) {
+func TestRequestsThatCannotHaveTheirEffectAreRejected(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		id := n.put("q", `{"unique_key": "k", "expires_in": 60}`)
 		n.send(400, "POST queues/q/tasks", `{"replace": true}`)
@@ -84,7 +84,7 @@ func TestACallerWaitsForAResult(t *testing.T) {
 		began = time.Now()
 		same(t, "result", fmt.Sprint(n.send(200, "GET tasks/"+id+"/wait", "")["result"]), "42")
 		if late := time.Since(began) - time.Second; late > 100*time.Millisecond {
-			t.Errorf("the answer came %v after the completion", late)
+			t.Errorf("the response came %v after the completion", late)
 		}
 	})
 }
@@ -98,7 +98,7 @@ func TestAWaitForAResultOutlastsASplit(t *testing.T) {
 
 		began := time.Now()
 		same(t, "state", n.send(200, "GET tasks/"+id+"/wait", "")["state"], "completed")
-		same(t, "answered soon", time.Since(began) < 3*time.Second, true)
+		same(t, "responded soon", time.Since(began) < 3*time.Second, true)
 	})
 }
 

@@ -120,37 +120,37 @@ func (c *checker) id(what, text string) uint64 {
 }
 
 // newTask validates and converts a task. Its queue may be empty.
-func newTask(q *pb.NewTask) (*state.NewTask, error) {
+func newTask(req *pb.NewTask) (*state.NewTask, error) {
 	var c checker
 	t := &state.NewTask{
-		Queue:          c.name("queue", q.Queue),
-		Type:           c.name("type", q.Type),
-		Payload:        q.Payload,
+		Queue:          c.name("queue", req.Queue),
+		Type:           c.name("type", req.Type),
+		Payload:        req.Payload,
 		Priority:       defaultPriority,
-		RunAt:          c.TimeUp("run_at", q.RunAt),
-		DelayMs:        c.Millis("delay", q.Delay, 0, century),
-		MaxAttempts:    c.positive("max_attempts", q.MaxAttempts),
-		Backoff:        c.backoff(q.Backoff),
-		TimeoutMs:      c.positiveMillis("timeout", q.Timeout, 1, day),
-		Group:          c.Text("group", q.Group),
-		UniqueKey:      c.Text("unique_key", q.UniqueKey),
-		UniqueWindowMs: c.Millis("unique_window", q.UniqueWindow, 0, century),
-		Requires:       c.pairs("requires", q.Requires, maxLabels),
-		ExpiresAt:      c.Time("expires_at", q.ExpiresAt),
-		ExpiresInMs:    c.positiveMillis("expires_in", q.ExpiresIn, 0.001, century),
-		TraceContext:   c.pairs("trace_context", q.TraceContext, maxTrace),
-		Dependencies:   c.dependencies(q),
-		FairnessKey:    c.Text("fairness_key", q.FairnessKey),
-		Attributes:     c.attributes(q.Attributes),
-		Replace:        q.Replace,
+		RunAt:          c.TimeUp("run_at", req.RunAt),
+		DelayMs:        c.Millis("delay", req.Delay, 0, century),
+		MaxAttempts:    c.positive("max_attempts", req.MaxAttempts),
+		Backoff:        c.backoff(req.Backoff),
+		TimeoutMs:      c.positiveMillis("timeout", req.Timeout, 1, day),
+		Group:          c.Text("group", req.Group),
+		UniqueKey:      c.Text("unique_key", req.UniqueKey),
+		UniqueWindowMs: c.Millis("unique_window", req.UniqueWindow, 0, century),
+		Requires:       c.pairs("requires", req.Requires, maxLabels),
+		ExpiresAt:      c.Time("expires_at", req.ExpiresAt),
+		ExpiresInMs:    c.positiveMillis("expires_in", req.ExpiresIn, 0.001, century),
+		TraceContext:   c.pairs("trace_context", req.TraceContext, maxTrace),
+		Dependencies:   c.dependencies(req),
+		FairnessKey:    c.Text("fairness_key", req.FairnessKey),
+		Attributes:     c.attributes(req.Attributes),
+		Replace:        req.Replace,
 	}
 
-	if q.Priority != nil {
-		t.Priority = c.priority(*q.Priority)
+	if req.Priority != nil {
+		t.Priority = c.priority(*req.Priority)
 	}
 
-	c.AtMost("payload", len(q.Payload), maxPayload, "bytes")
-	c.AtMost("the payload with the attributes", len(q.Payload)+attributeBytes(t.Attributes), maxPayload, "bytes")
+	c.AtMost("payload", len(req.Payload), maxPayload, "bytes")
+	c.AtMost("the payload with the attributes", len(req.Payload)+attributeBytes(t.Attributes), maxPayload, "bytes")
 
 	switch {
 	case t.RunAt != 0 && t.DelayMs != 0:

@@ -43,31 +43,31 @@ func (e *Engine) queueOps() []serve.Op {
 	}
 }
 
-func (e *Engine) getQueue(ctx context.Context, q *pb.QueueRequest) (*pb.Queue, error) {
-	if err := CheckName("queue", q.Queue); err != nil {
+func (e *Engine) getQueue(ctx context.Context, req *pb.QueueRequest) (*pb.Queue, error) {
+	if err := CheckName("queue", req.Queue); err != nil {
 		return nil, err
 	}
 
 	info := &state.QueueInfo{}
-	if err := e.read(ctx, q.Queue, queues.OpGetQueue, &state.QueueRef{Queue: q.Queue}, info); err != nil {
+	if err := e.read(ctx, req.Queue, queues.OpGetQueue, &state.QueueRef{Queue: req.Queue}, info); err != nil {
 		return nil, err
 	}
 	return queueOf(info), nil
 }
 
-func (e *Engine) listQueues(ctx context.Context, q *pb.ListQueuesRequest) (*pb.ListQueuesResponse, error) {
-	after, err := base64.RawURLEncoding.DecodeString(q.PageToken)
+func (e *Engine) listQueues(ctx context.Context, req *pb.ListQueuesRequest) (*pb.ListQueuesResponse, error) {
+	after, err := base64.RawURLEncoding.DecodeString(req.PageToken)
 	if err != nil || serve.CheckText("", string(after)) != nil {
 		return nil, serve.ErrPageToken
 	}
 
-	size, err := serve.PageSize(q.PageSize)
-	if err = cmp.Or(err, serve.CheckText("prefix", q.Prefix)); err != nil {
+	size, err := serve.PageSize(req.PageSize)
+	if err = cmp.Or(err, serve.CheckText("prefix", req.Prefix)); err != nil {
 		return nil, err
 	}
 
 	s, err := step(0, queues.OpListQueues, &state.ListQueues{
-		Prefix: q.Prefix, After: string(after), Limit: uint32(size), Within: within(access.From(ctx), serve.Read),
+		Prefix: req.Prefix, After: string(after), Limit: uint32(size), Within: within(access.From(ctx), serve.Read),
 	})
 	if err != nil {
 		return nil, err
@@ -75,91 +75,91 @@ func (e *Engine) listQueues(ctx context.Context, q *pb.ListQueuesRequest) (*pb.L
 
 	all := &state.QueueList{}
 
-	// Decoding merges the answers: it appends to the list, and keeps More once it is set.
+	// Decoding into the same message merges the responses: it appends to the list, and keeps More once it is set.
 	if err := serve.EachShard(ctx, e.node, s.Call, func(_ uint32, answer []byte) error { return all.UnmarshalVT(answer) }); err != nil {
 		return nil, err
 	}
 
 	slices.SortFunc(all.Queues, func(a, b *state.QueueInfo) int { return strings.Compare(a.Queue.Name, b.Queue.Name) })
-	r := &pb.ListQueuesResponse{}
+	resp := &pb.ListQueuesResponse{}
 	for _, info := range all.Queues[:min(size, len(all.Queues))] {
-		r.Queues = append(r.Queues, queueOf(info))
+		resp.Queues = append(resp.Queues, queueOf(info))
 	}
 
 	if all.More || len(all.Queues) > size {
-		r.NextPageToken = base64.RawURLEncoding.EncodeToString([]byte(r.Queues[len(r.Queues)-1].Queue))
+		resp.NextPageToken = base64.RawURLEncoding.EncodeToString([]byte(resp.Queues[len(resp.Queues)-1].Queue))
 	}
-	return r, nil
+	return resp, nil
 }
 
-func (e *Engine) configure(ctx context.Context, q *pb.ConfigureRequest) (*pb.Queue, error) {
+func (e *Engine) configure(ctx context.Context, req *pb.ConfigureRequest) (*pb.Queue, error) {
 	var c checker
-	if q.MaxAttempts != nil && *q.MaxAttempts == 0 {
+	if req.MaxAttempts != nil && *req.MaxAttempts == 0 {
 		c.Failf("max_attempts must be at least 1")
 	}
-	if q.Timeout != nil {
-		c.Between("timeout", *q.Timeout, 1, day)
+	if req.Timeout != nil {
+		c.Between("timeout", *req.Timeout, 1, day)
 	}
 
-	command := &state.Configure{Queue: c.queue(q.Queue), Settings: &state.Settings{
-		MaxAttempts: q.MaxAttempts, Backoff: c.backoff(q.Backoff), TimeoutMs: c.optionalMillis("timeout", q.Timeout),
-		MaxRunning: q.MaxRunning, RatePolicy: q.RatePolicy,
-		RetentionMs: c.optionalMillis("retention", q.Retention), DeadRetentionMs: c.optionalMillis("dead_retention", q.DeadRetention),
-		MaxRunningPerKey: q.MaxRunningPerKey, Sqs: c.sqsSettings(q.Queue, q.Sqs),
+	command := &state.Configure{Queue: c.queue(req.Queue), Settings: &state.Settings{
+		MaxAttempts: req.MaxAttempts, Backoff: c.backoff(req.Backoff), TimeoutMs: c.optionalMillis("timeout", req.Timeout),
+		MaxRunning: req.MaxRunning, RatePolicy: req.RatePolicy,
+		RetentionMs: c.optionalMillis("retention", req.Retention), DeadRetentionMs: c.optionalMillis("dead_retention", req.DeadRetention),
+		MaxRunningPerKey: req.MaxRunningPerKey, Sqs: c.sqsSettings(req.Queue, req.Sqs),
 	}}
 
-	command.KeepSqs = q.KeepSqs && q.Sqs != nil
-	if q.GetMaxRunningPerKey() > 0 || q.Sqs != nil {
+	command.KeepSqs = req.KeepSqs && req.Sqs != nil
+	if req.GetMaxRunningPerKey() > 0 || req.Sqs != nil {
 		c.Add(e.needFairLevel("max_running_per_key and sqs"))
-	} else if !serve.AllHaveLevel(e.node, queues.FairLevel) { // callers send back the 0 that GetQueue has returned
+	} else if !serve.AllHaveLevel(e.node, queues.FairLevel) { // clients send back the 0 that GetQueue returned
 		command.Settings.MaxRunningPerKey = nil
 	}
 
-	if target := q.Sqs.GetDeadLetterQueue(); target != "" && c.Err == nil {
+	if target := req.Sqs.GetDeadLetterQueue(); target != "" && c.Err == nil {
 		c.Add(e.checkDeadLetterQueue(ctx, target))
 	}
 
-	c.AtMost("max_running_by_type", len(q.MaxRunningByType), queues.MaxLanes, "entries")
-	for _, name := range slices.Sorted(maps.Keys(q.MaxRunningByType)) {
-		command.TypeLimits = append(command.TypeLimits, &state.Configure_TypeLimit{Type: c.name("type", name), MaxRunning: q.MaxRunningByType[name]})
+	c.AtMost("max_running_by_type", len(req.MaxRunningByType), queues.MaxLanes, "entries")
+	for _, name := range slices.Sorted(maps.Keys(req.MaxRunningByType)) {
+		command.TypeLimits = append(command.TypeLimits, &state.Configure_TypeLimit{Type: c.name("type", name), MaxRunning: req.MaxRunningByType[name]})
 	}
 
-	c.Add(e.addQuota(ctx, q, command))
-	if policy := c.Text("rate_policy", q.GetRatePolicy()); policy != "" && c.Err == nil {
-		c.Add(e.checkPolicy(ctx, q.Queue, policy))
+	c.Add(e.addQuota(ctx, req, command))
+	if policy := c.Text("rate_policy", req.GetRatePolicy()); policy != "" && c.Err == nil {
+		c.Add(e.checkPolicy(ctx, req.Queue, policy))
 	}
 	if c.Err != nil {
 		return nil, c.Err
 	}
-	return e.changeQueue(ctx, q.Queue, queues.OpConfigure, command)
+	return e.changeQueue(ctx, req.Queue, queues.OpConfigure, command)
 }
 
 func (e *Engine) setPaused(paused bool) func(context.Context, *pb.PauseRequest) (*pb.Queue, error) {
-	return func(ctx context.Context, q *pb.PauseRequest) (*pb.Queue, error) {
+	return func(ctx context.Context, req *pb.PauseRequest) (*pb.Queue, error) {
 		var c checker
-		command := &state.Pause{Queue: c.queue(q.Queue), Type: c.name("type", q.Type), Paused: paused}
+		command := &state.Pause{Queue: c.queue(req.Queue), Type: c.name("type", req.Type), Paused: paused}
 		if c.Err != nil {
 			return nil, c.Err
 		}
 
 		info := &state.QueueInfo{}
-		if err := e.Do(ctx, routing.Slot(q.Queue), queues.OpGetQueue, &state.QueueRef{Queue: q.Queue}, info); err != nil {
+		if err := e.Do(ctx, routing.Slot(req.Queue), queues.OpGetQueue, &state.QueueRef{Queue: req.Queue}, info); err != nil {
 			return nil, err
 		}
 		if !info.Exists {
-			return nil, fsm.Errorf(fsm.NotFound, "no queue %q: check the name; to pause a queue before its first task, configure it first", q.Queue)
+			return nil, fsm.Errorf(fsm.NotFound, "no queue %q: check the name; to pause a queue before its first task, configure it first", req.Queue)
 		}
-		if q.Type != "" && !slices.ContainsFunc(info.Queue.Types, func(t *state.TaskType) bool { return t.Name == q.Type }) {
-			serve.Warnf(ctx, "queue %q has no tasks of the type %q: check the name", q.Queue, q.Type)
+		if req.Type != "" && !slices.ContainsFunc(info.Queue.Types, func(t *state.TaskType) bool { return t.Name == req.Type }) {
+			serve.Warnf(ctx, "queue %q has no tasks of the type %q: check the name", req.Queue, req.Type)
 		}
-		if q.Type != "" && !paused && info.Queue.Paused {
-			serve.Warnf(ctx, "the whole queue %q is still paused: resume it without a type", q.Queue)
+		if req.Type != "" && !paused && info.Queue.Paused {
+			serve.Warnf(ctx, "the whole queue %q is still paused: resume it without a type", req.Queue)
 		}
 
-		if i := slices.IndexFunc(info.Queue.Types, (*state.TaskType).GetPaused); i >= 0 && q.Type == "" && !paused {
+		if i := slices.IndexFunc(info.Queue.Types, (*state.TaskType).GetPaused); i >= 0 && req.Type == "" && !paused {
 			serve.Warnf(ctx, "the type %q is still paused: resume it by its name", info.Queue.Types[i].Name)
 		}
-		return e.changeQueue(ctx, q.Queue, queues.OpPause, command)
+		return e.changeQueue(ctx, req.Queue, queues.OpPause, command)
 	}
 }
 
@@ -170,35 +170,35 @@ func (e *Engine) changeQueue(ctx context.Context, queue string, op uint8, comman
 	}
 
 	r, err := e.getQueue(ctx, &pb.QueueRequest{Queue: queue})
-	if err != nil { // other reasons would promise that nothing was done
+	if err != nil { // other error reasons would imply that the command had no effect
 		return nil, serve.Errorf(serve.OutcomeUnknown, "the queue was changed, but cannot be read: %v", err)
 	}
 	return r, nil
 }
 
-func (e *Engine) deleteQueue(ctx context.Context, q *pb.DeleteQueueRequest) (*pb.Deleted, error) {
-	if err := CheckName("queue", q.Queue); err != nil {
+func (e *Engine) deleteQueue(ctx context.Context, req *pb.DeleteQueueRequest) (*pb.Deleted, error) {
+	if err := CheckName("queue", req.Queue); err != nil {
 		return nil, err
 	}
 
-	// An error would be wrong for a repeated request, whose first attempt has deleted the queue.
+	// Do not fail a retried request whose first attempt has already deleted the queue.
 	info := &state.QueueInfo{}
-	if e.read(ctx, q.Queue, queues.OpGetQueue, &state.QueueRef{Queue: q.Queue}, info) == nil && !info.Exists {
-		serve.Warnf(ctx, "there is no queue %q: check the name", q.Queue)
+	if e.read(ctx, req.Queue, queues.OpGetQueue, &state.QueueRef{Queue: req.Queue}, info) == nil && !info.Exists {
+		serve.Warnf(ctx, "there is no queue %q: check the name", req.Queue)
 	}
-	if !q.Force {
-		return &pb.Deleted{}, e.change(ctx, q, q.Queue, queues.OpDeleteQueue, &state.QueueRef{Queue: q.Queue}, &state.Empty{})
+	if !req.Force {
+		return &pb.Deleted{}, e.change(ctx, req, req.Queue, queues.OpDeleteQueue, &state.QueueRef{Queue: req.Queue}, &state.Empty{})
 	}
 	if err := e.needFairLevel("force"); err != nil {
 		return nil, err
 	}
 
 	job := &state.Job{}
-	if err := e.change(ctx, q, q.Queue, queues.OpDropQueue, &state.StartJob{Queue: q.Queue, By: actor(ctx)}, job); err != nil {
+	if err := e.change(ctx, req, req.Queue, queues.OpDropQueue, &state.StartJob{Queue: req.Queue, By: actor(ctx)}, job); err != nil {
 		return nil, err
 	}
 	if job.Id != 0 && job.FinishedAt == 0 {
-		serve.Warnf(ctx, "queue %q is deleted when job %d has deleted its %d tasks, unless it gets new tasks or settings", q.Queue, job.Id, job.Total)
+		serve.Warnf(ctx, "queue %q is deleted when job %d has deleted its %d tasks, unless it gets new tasks or settings", req.Queue, job.Id, job.Total)
 	}
 	return &pb.Deleted{}, nil
 }
@@ -213,7 +213,7 @@ type filtered interface {
 	GetCreatedBefore() *timestamppb.Timestamp
 }
 
-// implied returns the value of a field. If the method implies one, the request must not have another.
+// implied returns the value of a field. If the method implies a value, the request must not specify a different one.
 func (c *checker) implied(what, given, implied string) string {
 	if implied != "" && given != "" && given != implied {
 		c.Failf("%s is always %s for this method: leave it out", what, implied)
@@ -235,57 +235,57 @@ func (c *checker) filter(q filtered, impliedState string) *state.Filter {
 }
 
 func (e *Engine) listTasks(impliedState string) func(context.Context, *pb.ListTasksRequest) (*pb.ListTasksResponse, error) {
-	return func(ctx context.Context, q *pb.ListTasksRequest) (*pb.ListTasksResponse, error) {
-		size, err := serve.PageSize(q.PageSize)
+	return func(ctx context.Context, req *pb.ListTasksRequest) (*pb.ListTasksResponse, error) {
+		size, err := serve.PageSize(req.PageSize)
 		var c checker
 		c.Add(err)
 
-		query := &state.ListTasks{Queue: c.queue(q.Queue), Filter: c.filter(q, impliedState), After: c.id("page_token", cmp.Or(q.PageToken, "0")), Limit: uint32(size)}
-		query.NewestFirst = q.NewestFirst
-		query.OmitBodies = q.OmitPayload
+		query := &state.ListTasks{Queue: c.queue(req.Queue), Filter: c.filter(req, impliedState), After: c.id("page_token", cmp.Or(req.PageToken, "0")), Limit: uint32(size)}
+		query.NewestFirst = req.NewestFirst
+		query.OmitBodies = req.OmitPayload
 		if c.Err != nil {
 			return nil, c.Err
 		}
 
 		list := &state.TaskList{}
-		if err := e.read(ctx, q.Queue, queues.OpListTasks, query, list); err != nil {
+		if err := e.read(ctx, req.Queue, queues.OpListTasks, query, list); err != nil {
 			return nil, err
 		}
 
-		r := &pb.ListTasksResponse{Total: list.Total}
+		resp := &pb.ListTasksResponse{Total: list.Total}
 		for _, info := range list.Tasks {
-			r.Tasks = append(r.Tasks, inspected(info, list.Now, q.OmitPayload))
+			resp.Tasks = append(resp.Tasks, inspected(info, list.Now, req.OmitPayload))
 		}
 
 		if list.Next != 0 {
-			r.NextPageToken = pb.ID(list.Next).String()
+			resp.NextPageToken = pb.ID(list.Next).String()
 		}
-		return r, nil
+		return resp, nil
 	}
 }
 
 func (e *Engine) startJob(impliedAction, impliedState string) func(context.Context, *pb.JobRequest) (*pb.Job, error) {
-	return func(ctx context.Context, q *pb.JobRequest) (*pb.Job, error) {
+	return func(ctx context.Context, req *pb.JobRequest) (*pb.Job, error) {
 		var c checker
-		action, ok := state.Job_Action_value[strings.ToUpper(c.implied("action", q.Action, impliedAction))]
+		action, ok := state.Job_Action_value[strings.ToUpper(c.implied("action", req.Action, impliedAction))]
 		if !ok {
-			c.Failf("action %.40q: use retry, cancel or delete", q.Action)
+			c.Failf("action %.40q: use retry, cancel or delete", req.Action)
 		}
 
-		command := &state.StartJob{Queue: c.queue(q.Queue), Action: state.Job_Action(action), Filter: c.filter(q, impliedState), Limit: c.positive("limit", q.Limit)}
-		command.Filter.DueBefore = c.TimeUp("due_before", q.DueBefore)
-		if q.DueBefore != nil && !serve.AllHaveLevel(e.node, fsm.IsolationLevel) {
+		command := &state.StartJob{Queue: c.queue(req.Queue), Action: state.Job_Action(action), Filter: c.filter(req, impliedState), Limit: c.positive("limit", req.Limit)}
+		command.Filter.DueBefore = c.TimeUp("due_before", req.DueBefore)
+		if req.DueBefore != nil && !serve.AllHaveLevel(e.node, fsm.IsolationLevel) {
 			c.Add(fmt.Errorf("%w: due_before", fsm.ErrTooNew))
 		}
-		if command.Filter.SizeVT() == 0 && len(q.TaskIds) == 0 && !q.All {
+		if command.Filter.SizeVT() == 0 && len(req.TaskIds) == 0 && !req.All {
 			c.Failf("the job has no filter: select tasks, for example by state or type, or set all to true")
 		}
-		if command.Force = q.Force; q.Force {
+		if command.Force = req.Force; req.Force {
 			c.Add(e.needFairLevel("force"))
 		}
 
-		if c.AtMost("task_ids", len(q.TaskIds), queues.MaxTasks, "ids"); c.Err == nil {
-			for _, id := range q.TaskIds {
+		if c.AtMost("task_ids", len(req.TaskIds), queues.MaxTasks, "ids"); c.Err == nil {
+			for _, id := range req.TaskIds {
 				command.Ids = append(command.Ids, c.id("task_ids", id))
 			}
 		}
@@ -296,23 +296,23 @@ func (e *Engine) startJob(impliedAction, impliedState string) func(context.Conte
 
 		request, job := proto.Clone(command), &state.Job{} // a retry may come from another address
 		command.By = actor(ctx)
-		if err := e.change(ctx, request, q.Queue, queues.OpStartJob, command, job); err != nil {
+		if err := e.change(ctx, request, req.Queue, queues.OpStartJob, command, job); err != nil {
 			return nil, err
 		}
 		if job.Total == 0 {
-			serve.Warnf(ctx, "queue %q has no tasks for this job: check its name and the state", q.Queue)
+			serve.Warnf(ctx, "queue %q has no tasks for this job: check its name and the state", req.Queue)
 		}
 		return jobOf(job), nil
 	}
 }
 
 func planJob(op uint8) func(*pb.GetJobRequest, serve.Who) (serve.Step, error) {
-	return func(q *pb.GetJobRequest, _ serve.Who) (serve.Step, error) {
+	return func(req *pb.GetJobRequest, _ serve.Who) (serve.Step, error) {
 		var c checker
-		ref := &state.JobRef{Queue: c.queue(q.Queue), Id: c.id("job_id", q.JobId)}
+		ref := &state.JobRef{Queue: c.queue(req.Queue), Id: c.id("job_id", req.JobId)}
 		if c.Err != nil {
 			return serve.Step{}, c.Err
 		}
-		return stepTo(routing.Slot(q.Queue), op, ref, func(j *state.Job, _ serve.Done) proto.Message { return jobOf(j) })
+		return stepTo(routing.Slot(req.Queue), op, ref, func(j *state.Job, _ serve.Done) proto.Message { return jobOf(j) })
 	}
 }

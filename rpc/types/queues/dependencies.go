@@ -33,34 +33,34 @@ func (c *checker) policy(what, name string) state.Dependencies_Policy {
 	return state.Dependencies_FAIL
 }
 
-// policies returns the dependencies of a task without its parents.
-func (c *checker) policies(q *pb.NewTask) *state.Dependencies {
-	c.AtMost("depends_on", len(q.DependsOn), maxParents, "tasks")
-	return &state.Dependencies{OnFailure: c.policy("on_failure", q.OnFailure), OnUnknown: c.policy("on_unknown", q.OnUnknown)}
+// policies returns a task's dependency policies, without the list of parents.
+func (c *checker) policies(req *pb.NewTask) *state.Dependencies {
+	c.AtMost("depends_on", len(req.DependsOn), maxParents, "tasks")
+	return &state.Dependencies{OnFailure: c.policy("on_failure", req.OnFailure), OnUnknown: c.policy("on_unknown", req.OnUnknown)}
 }
 
 // dependencies returns the dependencies of a task outside of a workflow, or nil.
-func (c *checker) dependencies(q *pb.NewTask) *state.Dependencies {
-	if q.Name != "" {
+func (c *checker) dependencies(req *pb.NewTask) *state.Dependencies {
+	if req.Name != "" {
 		c.Failf("name is only for the tasks of a workflow")
 	}
 
-	if len(q.DependsOn) == 0 {
-		c.policy("on_failure", q.OnFailure)
-		c.policy("on_unknown", q.OnUnknown)
+	if len(req.DependsOn) == 0 {
+		c.policy("on_failure", req.OnFailure)
+		c.policy("on_unknown", req.OnUnknown)
 		return nil
 	}
 
-	d := c.policies(q)
+	d := c.policies(req)
 	if c.Err == nil {
-		for _, id := range distinct(q.DependsOn) {
+		for _, id := range distinct(req.DependsOn) {
 			d.Parents = append(d.Parents, &state.Parent{Id: c.id("depends_on", id)})
 		}
 	}
 	return d
 }
 
-// distinct returns a list without repetitions, in its order.
+// distinct removes duplicates from a list, preserving its order.
 func distinct(list []string) (first []string) {
 	seen := make(map[string]bool, len(list))
 	for _, s := range list {
@@ -72,15 +72,15 @@ func distinct(list []string) (first []string) {
 	return first
 }
 
-func (c *checker) followUps(q *pb.CompleteRequest) (list []*state.NewTask) {
-	c.AtMost("follow_ups", len(q.FollowUps), maxFollowUps, "tasks")
-	size := len(q.Result)
-	for i := 0; i < len(q.FollowUps) && c.Err == nil; i++ {
-		t, err := newTask(q.FollowUps[i])
+func (c *checker) followUps(req *pb.CompleteRequest) (list []*state.NewTask) {
+	c.AtMost("follow_ups", len(req.FollowUps), maxFollowUps, "tasks")
+	size := len(req.Result)
+	for i := 0; i < len(req.FollowUps) && c.Err == nil; i++ {
+		t, err := newTask(req.FollowUps[i])
 		if err != nil {
 			c.Failf("follow_ups[%d]: %v", i, err)
 		}
-		list, size = append(list, t), size+q.FollowUps[i].SizeVT()
+		list, size = append(list, t), size+req.FollowUps[i].SizeVT()
 	}
 
 	c.AtMost("the result with the follow-ups", size, maxPayload, "bytes")
@@ -104,9 +104,9 @@ func parentsToCheck(caller *access.Principal, home uint16, tasks []*state.NewTas
 	return parents
 }
 
-// markUnknown marks the parents whose ids have not been given out. So a task can only wait for older ones, which rules
-// out cycles. It also marks those that the caller may not read, because a task gets the results of its parents.
-// repeated means that an earlier attempt of the request may have been executed.
+// markUnknown marks the parents whose ids have not been issued yet. A task can then only wait for older tasks, which rules out
+// cycles. It also marks the parents that the client may not read, because a task receives the results of its parents. repeated
+// means that an earlier attempt of the request may have been executed.
 func (e *Engine) markUnknown(ctx context.Context, parents []*state.Parent, repeated bool) error {
 	ids := make([]uint64, len(parents))
 	for i, p := range parents {
@@ -126,9 +126,9 @@ func (e *Engine) markUnknown(ctx context.Context, parents []*state.Parent, repea
 	return err
 }
 
-// checkParentsFirst changes the step for a command with new tasks, if they have parents to check. The command
-// then leaves the caller's frame, and is executed after markUnknown. A retry goes the way of its first attempt, which may
-// have had other grants.
+// checkParentsFirst wraps the step of a command whose new tasks have parents to check. The command is then taken out of the
+// client's frame and executed after markUnknown. A retry takes the same path as its first attempt, which may have had different
+// grants.
 func (e *Engine) checkParentsFirst(s serve.Step, w serve.Who, request, command proto.Message, tasks []*state.NewTask) serve.Step {
 	if !slices.ContainsFunc(tasks, func(t *state.NewTask) bool { return len(t.Dependencies.GetParents()) > 0 }) {
 		return s
@@ -168,7 +168,7 @@ func (e *Engine) checkParentsFirst(s serve.Step, w serve.Who, request, command p
 
 type taskStates map[uint64]*state.TaskStates_Entry
 
-// statesOf asks the shards of tasks for their states.
+// statesOf fetches the states of tasks from their shards.
 func (e *Engine) statesOf(ctx context.Context, ids []uint64) (taskStates, error) {
 	var mu sync.Mutex
 	states := make(taskStates)
@@ -192,9 +192,9 @@ func (e *Engine) statesOf(ctx context.Context, ids []uint64) (taskStates, error)
 	})
 }
 
-func (e *Engine) getDependency(ctx context.Context, q *pb.DependencyRequest) (*pb.Dependency, error) {
+func (e *Engine) getDependency(ctx context.Context, req *pb.DependencyRequest) (*pb.Dependency, error) {
 	var c checker
-	ref := &state.ParentRef{Task: c.id("task_id", q.TaskId), Queue: c.name("queue", q.Queue), Parent: c.id("dependency_id", q.DependencyId)}
+	ref := &state.ParentRef{Task: c.id("task_id", req.TaskId), Queue: c.name("queue", req.Queue), Parent: c.id("dependency_id", req.DependencyId)}
 	if c.Err != nil {
 		return nil, c.Err
 	}

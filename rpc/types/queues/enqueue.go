@@ -18,14 +18,15 @@ import (
 
 const (
 	maxBatch = 10_000
-	// A batch is enqueued in chunks, so that other commands get their turn. A larger task is a chunk by itself.
+	// A batch is enqueued in chunks, so that it does not starve other commands. A task above the size limit forms a chunk of its
+	// own.
 	chunkTasks = 500
 	chunkBytes = 128 << 10
 )
 
 // taskFor is like newTask, for a command that names the queue.
-func taskFor(queue string, q *pb.NewTask) (*state.NewTask, error) {
-	t, err := newTask(q)
+func taskFor(queue string, req *pb.NewTask) (*state.NewTask, error) {
+	t, err := newTask(req)
 	if err != nil {
 		return nil, err
 	}
@@ -37,9 +38,9 @@ func taskFor(queue string, q *pb.NewTask) (*state.NewTask, error) {
 	return t, nil
 }
 
-func (e *Engine) planEnqueue(q *pb.NewTask, w serve.Who, by string) (serve.Step, error) {
-	t, err := taskFor(q.Queue, q)
-	if err = cmp.Or(CheckName("queue", q.Queue), err); err != nil {
+func (e *Engine) planEnqueue(req *pb.NewTask, w serve.Who, by string) (serve.Step, error) {
+	t, err := taskFor(req.Queue, req)
+	if err = cmp.Or(CheckName("queue", req.Queue), err); err != nil {
 		return serve.Step{}, err
 	}
 
@@ -47,9 +48,9 @@ func (e *Engine) planEnqueue(q *pb.NewTask, w serve.Who, by string) (serve.Step,
 		return serve.Step{}, err
 	}
 
-	command := &state.Enqueue{Queue: q.Queue, Tasks: []*state.NewTask{t}, By: by}
-	s, err := stepTo(routing.Slot(q.Queue), queues.OpEnqueue, command, func(r *state.Enqueued, _ serve.Done) proto.Message { return enqueuedOf(r) })
-	return e.checkParentsFirst(s, w, q, command, command.Tasks), err
+	command := &state.Enqueue{Queue: req.Queue, Tasks: []*state.NewTask{t}, By: by}
+	s, err := stepTo(routing.Slot(req.Queue), queues.OpEnqueue, command, func(r *state.Enqueued, _ serve.Done) proto.Message { return enqueuedOf(r) })
+	return e.checkParentsFirst(s, w, req, command, command.Tasks), err
 }
 
 func enqueuedOf(r *state.Enqueued) *pb.EnqueueResponse {
@@ -59,24 +60,24 @@ func enqueuedOf(r *state.Enqueued) *pb.EnqueueResponse {
 // batch is a call of EnqueueBatch in progress.
 type batch struct {
 	response *pb.EnqueueBatchResponse
-	// The valid tasks that have no result yet, and their places in the response.
+	// The valid tasks that have no result yet, and their entries in the response.
 	tasks   []*state.NewTask
 	results []*pb.EnqueueResult
 }
 
-func (e *Engine) newBatch(q *pb.EnqueueBatchRequest, most int) (*batch, error) {
+func (e *Engine) newBatch(req *pb.EnqueueBatchRequest, most int) (*batch, error) {
 	var c checker
-	c.queue(q.Queue)
-	if c.AtMost("the batch", len(q.Tasks), most, "tasks"); c.Err != nil {
+	c.queue(req.Queue)
+	if c.AtMost("the batch", len(req.Tasks), most, "tasks"); c.Err != nil {
 		return nil, c.Err
 	}
 
 	b := &batch{response: &pb.EnqueueBatchResponse{}}
-	for _, given := range q.Tasks {
+	for _, given := range req.Tasks {
 		r := &pb.EnqueueResult{}
 		b.response.Results = append(b.response.Results, r)
-		if t, err := taskFor(q.Queue, given); err != nil {
-			b.refuse(err, r)
+		if t, err := taskFor(req.Queue, given); err != nil {
+			b.reject(err, r)
 		} else {
 			b.tasks, b.results = append(b.tasks, t), append(b.results, r)
 		}
@@ -85,7 +86,7 @@ func (e *Engine) newBatch(q *pb.EnqueueBatchRequest, most int) (*batch, error) {
 	return b, e.checkLevel(b.tasks...)
 }
 
-func (b *batch) refuse(err error, results ...*pb.EnqueueResult) {
+func (b *batch) reject(err error, results ...*pb.EnqueueResult) {
 	for _, r := range results {
 		r.Reason, r.Error, r.DuplicateOf = serve.KindOf(err).Reason, err.Error(), serve.HolderOf(err)
 		b.response.Failed++
@@ -97,7 +98,7 @@ func (b *batch) record(results []*state.Enqueued) {
 	n := min(len(results), len(b.tasks))
 	for i, r := range results[:n] {
 		if r.Id == 0 {
-			b.refuse(classify(&fsm.Error{Code: fsm.Code(r.Code), Message: r.Error}), b.results[i])
+			b.reject(classify(&fsm.Error{Code: fsm.Code(r.Code), Message: r.Error}), b.results[i])
 			continue
 		}
 		b.results[i].TaskId = pb.ID(r.Id).String()
@@ -119,35 +120,35 @@ func (b *batch) chunk() []*state.NewTask {
 	return b.tasks
 }
 
-func (e *Engine) planBatch(q *pb.EnqueueBatchRequest, w serve.Who) (serve.Step, error) {
-	b, err := e.newBatch(q, chunkTasks)
+func (e *Engine) planBatch(req *pb.EnqueueBatchRequest, w serve.Who) (serve.Step, error) {
+	b, err := e.newBatch(req, chunkTasks)
 	if err != nil {
 		return serve.Step{}, err
 	}
 
-	command := &state.Enqueue{Queue: q.Queue, Tasks: b.tasks, By: unnamed}
-	s, err := stepTo(routing.Slot(q.Queue), queues.OpEnqueueBatch, command, func(r *state.EnqueueResults, _ serve.Done) proto.Message {
+	command := &state.Enqueue{Queue: req.Queue, Tasks: b.tasks, By: unnamed}
+	s, err := stepTo(routing.Slot(req.Queue), queues.OpEnqueueBatch, command, func(r *state.EnqueueResults, _ serve.Done) proto.Message {
 		b.record(r.Results)
 		return b.response
 	})
-	return e.checkParentsFirst(s, w, q, command, command.Tasks), err
+	return e.checkParentsFirst(s, w, req, command, command.Tasks), err
 }
 
-func (e *Engine) enqueueBatch(ctx context.Context, q *pb.EnqueueBatchRequest) (*pb.EnqueueBatchResponse, error) {
-	b, err := e.newBatch(q, maxBatch)
+func (e *Engine) enqueueBatch(ctx context.Context, req *pb.EnqueueBatchRequest) (*pb.EnqueueBatchResponse, error) {
+	b, err := e.newBatch(req, maxBatch)
 	if err != nil {
 		return nil, err
 	}
 
-	c, err := serve.CallerOf(ctx, e.node, q)
+	c, err := serve.CallerOf(ctx, e.node, req)
 	if err != nil {
 		return nil, err
 	}
 
-	if err := e.markUnknown(ctx, parentsToCheck(access.From(ctx), routing.Slot(q.Queue), b.tasks), c.Repeated); err != nil {
+	if err := e.markUnknown(ctx, parentsToCheck(access.From(ctx), routing.Slot(req.Queue), b.tasks), c.Repeated); err != nil {
 		return nil, err
 	}
-	return e.sendBatch(ctx, c, q.Queue, b)
+	return e.sendBatch(ctx, c, req.Queue, b)
 }
 
 // sendBatch enqueues the valid tasks of a batch, one chunk after the other.
@@ -160,15 +161,16 @@ func (e *Engine) sendBatch(ctx context.Context, c serve.Caller, queue string, b 
 				return nil, err
 			}
 
-			// The caller needs the ids of the earlier chunks. The later ones must not overtake this one.
+			// The client still needs the ids from the earlier chunks. Later chunks are not sent, because they must not overtake
+			// this one.
 			rest := serve.Unavailable
 			if c.Repeated {
 				err = fmt.Errorf("%w: %w", fsm.ErrOutcomeUnknown, err)
 				rest = serve.OutcomeUnknown
 			}
 
-			b.refuse(err, b.results[:len(command.Tasks)]...)
-			b.refuse(serve.Errorf(rest, "not sent, because the shard failed at an earlier task"), b.results[len(command.Tasks):]...)
+			b.reject(err, b.results[:len(command.Tasks)]...)
+			b.reject(serve.Errorf(rest, "not sent, because the shard failed at an earlier task"), b.results[len(command.Tasks):]...)
 			break
 		}
 		b.record(r.Results)

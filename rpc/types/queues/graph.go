@@ -17,13 +17,13 @@ import (
 
 const maxMembers, maxWorkflowBytes = 1000, 200_000
 
-// graph sorts the tasks of a workflow so that each follows those that it waits for.
+// graph sorts the tasks of a workflow topologically, so that each task follows the tasks that it waits for.
 type graph struct {
 	vertices map[string]*vertex
 	path     []string // names of the vertices that are being visited
 	sorted   []*state.Member
-	// staged is set if a task has a group. Then each task is created after all that it waits for. Otherwise two workflows
-	// could enter two groups in opposite orders and wait for each other.
+	// staged is set if any task has a group. Each task is then created only after all tasks that it waits for. Otherwise two
+	// workflows could enter two groups in opposite orders and deadlock.
 	staged bool
 }
 
@@ -35,17 +35,17 @@ type vertex struct {
 }
 
 // newWorkflow checks a request and converts it.
-func newWorkflow(q *pb.SubmitRequest) (*state.Workflow, error) {
-	if n := len(q.Tasks); n == 0 || n > maxMembers {
+func newWorkflow(req *pb.SubmitRequest) (*state.Workflow, error) {
+	if n := len(req.Tasks); n == 0 || n > maxMembers {
 		return nil, serve.Invalidf("the workflow has %d tasks: it needs 1 to %d", n, maxMembers)
 	}
-	if n := proto.Size(q); n > maxWorkflowBytes {
+	if n := proto.Size(req); n > maxWorkflowBytes {
 		return nil, serve.Invalidf("the workflow has %d bytes, the maximum is %d", n, maxWorkflowBytes)
 	}
 
 	g := &graph{vertices: make(map[string]*vertex)}
 	last := make(map[[2]string]*vertex) // by queue and group
-	for i, t := range q.Tasks {
+	for i, t := range req.Tasks {
 		m, err := newMember(t)
 		if err != nil {
 			return nil, serve.Invalidf("tasks[%d]: %v", i, err)
@@ -62,14 +62,14 @@ func newWorkflow(q *pb.SubmitRequest) (*state.Workflow, error) {
 		}
 	}
 
-	for _, t := range q.Tasks {
+	for _, t := range req.Tasks {
 		if err := g.visit(g.vertices[t.Name]); err != nil {
 			return nil, err
 		}
 	}
 
-	hash, err := hashTasks(q.Tasks)
-	return &state.Workflow{Ref: workflowRef(q.WorkflowId), Hash: hash, Members: g.sorted}, err
+	hash, err := hashTasks(req.Tasks)
+	return &state.Workflow{Ref: workflowRef(req.WorkflowId), Hash: hash, Members: g.sorted}, err
 }
 
 func newMember(t *pb.NewTask) (*state.Member, error) {
@@ -139,7 +139,7 @@ func (g *graph) follow(v, first *vertex) error {
 	return err
 }
 
-// hashTasks ignores the order of the tasks and their trace contexts, which may differ when a caller repeats a request.
+// hashTasks hashes the tasks of a workflow. It ignores their order and trace contexts, which may differ when a client retries.
 func hashTasks(tasks []*pb.NewTask) ([]byte, error) {
 	h := sha256.New()
 	encoding := protodelim.MarshalOptions{MarshalOptions: proto.MarshalOptions{Deterministic: true}}

@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-func TestAZeroThatCannotBeHonouredIsRefused(t *testing.T) {
+func TestAZeroThatCannotBeHonouredIsRejected(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		task := n.expect(n.put("q", ""))[0]
 		for _, c := range [][3]string{
@@ -49,7 +49,7 @@ func TestAFailureWithBrokenTextIsAccepted(t *testing.T) {
 	})
 }
 
-func TestJSONThatCommonParsersRefuseComesAsBase64(t *testing.T) {
+func TestJSONThatCommonParsersRejectComesAsBase64(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		for payload, want := range map[string]bool{
 			strings.Repeat("1", 5000): true, "1e999": true, `"\ud83d"`: true, strings.Repeat("[", 200) + strings.Repeat("]", 200): true,

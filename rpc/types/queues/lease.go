@@ -24,8 +24,8 @@ const (
 	maxFilterBytes = 32 << 10
 )
 
-// demand is a valid LeaseRequest.
-type demand struct {
+// leaseParams is a validated LeaseRequest.
+type leaseParams struct {
 	queues  []string
 	filter  *state.Selector // without a queue
 	worker  string
@@ -36,86 +36,86 @@ type demand struct {
 	sqs     bool
 }
 
-func demandOf(q *pb.LeaseRequest) (*demand, error) {
+func parseLeaseRequest(req *pb.LeaseRequest) (*leaseParams, error) {
 	var c checker
-	c.AtMost("queues", len(q.Queues), maxQueues, "names")
-	if c.AtMost("types", len(q.Types), queues.MaxLanes, "names"); c.Err != nil {
+	c.AtMost("queues", len(req.Queues), maxQueues, "names")
+	if c.AtMost("types", len(req.Types), queues.MaxLanes, "names"); c.Err != nil {
 		return nil, c.Err
 	}
 
-	d := &demand{
-		filter: &state.Selector{Types: slices.Compact(slices.Sorted(slices.Values(q.Types))), Labels: c.pairs("labels", q.Labels, maxLabels)},
-		worker: c.name("worker_id", q.WorkerId), max: cmp.Or(c.positive("max", q.Max), 1), strict: q.StrictOrder,
-		leaseMs: c.positiveMillis("lease_seconds", q.LeaseSeconds, 1, day),
-		wait:    time.Duration(c.Millis("wait_seconds", q.WaitSeconds, 0, maxWait)) * time.Millisecond,
+	d := &leaseParams{
+		filter: &state.Selector{Types: slices.Compact(slices.Sorted(slices.Values(req.Types))), Labels: c.pairs("labels", req.Labels, maxLabels)},
+		worker: c.name("worker_id", req.WorkerId), max: cmp.Or(c.positive("max", req.Max), 1), strict: req.StrictOrder,
+		leaseMs: c.positiveMillis("lease_seconds", req.LeaseSeconds, 1, day),
+		wait:    time.Duration(c.Millis("wait_seconds", req.WaitSeconds, 0, maxWait)) * time.Millisecond,
 	}
 
 	c.Between("max", float64(d.max), 1, queues.MaxTasks)
 	c.AtMost("types", d.filter.SizeVT(), maxFilterBytes, "bytes")
 
-	for _, name := range q.Types {
+	for _, name := range req.Types {
 		c.name("type", name)
 	}
 
-	if q.Queue != "" || len(q.Queues) == 0 {
-		d.queues = []string{c.queue(q.Queue)}
+	if req.Queue != "" || len(req.Queues) == 0 {
+		d.queues = []string{c.queue(req.Queue)}
 	}
 
-	for _, name := range q.Queues {
+	for _, name := range req.Queues {
 		if !slices.Contains(d.queues, c.queue(name)) {
 			d.queues = append(d.queues, name)
 		}
 	}
 
-	if q.Queue != "" && len(d.queues) > 1 {
+	if req.Queue != "" && len(d.queues) > 1 {
 		c.Failf("set either queue or queues, not both")
 	}
 	return d, c.Err
 }
 
-func (d *demand) command(queue string) *state.LeaseTasks {
+func (d *leaseParams) command(queue string) *state.LeaseTasks {
 	return &state.LeaseTasks{
 		Selector: &state.Selector{Queue: queue, Types: d.filter.Types, Labels: d.filter.Labels},
 		Worker:   d.worker, Max: d.max, LeaseMs: d.leaseMs, Secret: Secret(), Sqs: d.sqs,
 	}
 }
 
-// leasing is a call of Lease in progress. Queues that fail are removed from its demand.
-type leasing struct {
+// leaseCall is the state of a Lease call in progress. Queues that fail are removed from its list.
+type leaseCall struct {
 	*Engine
-	*demand
+	*leaseParams
 	sources map[string]*source
 	tasks   []*pb.Task
 	bytes   int
 	failure error
 }
 
-// Lease leases tasks from several queues, and waits if there are none. If ctx ends first, it releases them.
-func (e *Engine) Lease(ctx context.Context, q *pb.LeaseRequest) (*pb.LeaseResponse, error) {
-	d, err := demandOf(q)
+// Lease leases tasks from several queues, and long-polls if there are none. If ctx is done first, it releases the leased tasks.
+func (e *Engine) Lease(ctx context.Context, req *pb.LeaseRequest) (*pb.LeaseResponse, error) {
+	d, err := parseLeaseRequest(req)
 	if err != nil {
 		return nil, err
 	}
-	return e.lease(ctx, q, d)
+	return e.lease(ctx, req, d)
 }
 
-func (e *Engine) lease(ctx context.Context, q *pb.LeaseRequest, d *demand) (*pb.LeaseResponse, error) {
-	caller, err := serve.CallerOf(ctx, e.node, q)
+func (e *Engine) lease(ctx context.Context, req *pb.LeaseRequest, d *leaseParams) (*pb.LeaseResponse, error) {
+	caller, err := serve.CallerOf(ctx, e.node, req)
 	if err != nil {
 		return nil, err
 	}
 	return e.leaseAs(ctx, caller, d)
 }
 
-func (e *Engine) leaseAs(ctx context.Context, caller serve.Caller, d *demand) (*pb.LeaseResponse, error) {
-	l := &leasing{Engine: e, demand: d, sources: make(map[string]*source, len(d.queues))}
+func (e *Engine) leaseAs(ctx context.Context, caller serve.Caller, d *leaseParams) (*pb.LeaseResponse, error) {
+	l := &leaseCall{Engine: e, leaseParams: d, sources: make(map[string]*source, len(d.queues))}
 	for i, queue := range d.queues {
 		l.sources[queue] = &source{Engine: e, command: d.command(queue), caller: caller.Part(e.node, i), keep: caller.Named}
 	}
 
 	if caller.Repeated {
 		switch found, err := l.recall(ctx); {
-		case found && d.sqs && len(l.tasks) == 0: // a client of SQS may use an attempt id again once its messages are no longer in flight
+		case found && d.sqs && len(l.tasks) == 0: // an SQS client may reuse an attempt id once its messages are no longer in flight
 			return e.leaseAs(ctx, serve.Anonymous(e.node), d)
 		case found || err != nil:
 			return &pb.LeaseResponse{Tasks: l.tasks}, err
@@ -137,8 +137,8 @@ func (e *Engine) leaseAs(ctx context.Context, caller serve.Caller, d *demand) (*
 	return &pb.LeaseResponse{Tasks: l.tasks}, nil
 }
 
-// recall fetches the tasks of an earlier attempt with the same idempotency key. It reports whether that had leased any.
-func (l *leasing) recall(ctx context.Context) (found bool, err error) {
+// recall fetches the tasks of an earlier attempt with the same idempotency key. It reports whether that attempt leased any.
+func (l *leaseCall) recall(ctx context.Context) (found bool, err error) {
 	for _, queue := range l.queues {
 		s := l.sources[queue]
 		if err := s.recall(ctx); err != nil {
@@ -154,13 +154,13 @@ func (l *leasing) recall(ctx context.Context) (found bool, err error) {
 	return found, nil
 }
 
-func (l *leasing) run(ctx context.Context) (err error) {
-	const pause = 5 * time.Millisecond // after other workers were faster
+func (l *leaseCall) run(ctx context.Context) (err error) {
+	const pause = 5 * time.Millisecond // delay after losing a race to other workers
 	end := time.Now().Add(l.wait)
 
 	ready := slices.Clone(l.queues)
 	if len(ready) > 1 || l.wait > 0 {
-		ready, err = l.ready(ctx, l.demand, end)
+		ready, err = l.ready(ctx, l.leaseParams, end)
 	}
 
 	for err == nil && len(ready) > 0 && serve.CheckValid(ctx) == nil {
@@ -170,14 +170,14 @@ func (l *leasing) run(ctx context.Context) (err error) {
 		if len(l.queues) == 0 || time.Until(end) <= pause || sleep.For(ctx, pause) != nil {
 			break
 		}
-		ready, err = l.ready(ctx, l.demand, end)
+		ready, err = l.ready(ctx, l.leaseParams, end)
 	}
 
-	return cmp.Or(serve.CheckValid(ctx), l.failure, err) // the key may have ended during the wait
+	return cmp.Or(serve.CheckValid(ctx), l.failure, err) // the API key may have become invalid during the wait
 }
 
 // round leases from one ready queue after another until the response is full.
-func (l *leasing) round(ctx context.Context, ready []string) {
+func (l *leaseCall) round(ctx context.Context, ready []string) {
 	if !l.strict {
 		rand.Shuffle(len(ready), func(i, j int) { ready[i], ready[j] = ready[j], ready[i] })
 	}
@@ -212,7 +212,7 @@ func (l *leasing) round(ctx context.Context, ready []string) {
 	}
 }
 
-func (l *leasing) drop(queue string) {
+func (l *leaseCall) drop(queue string) {
 	delete(l.sources, queue)
 	l.queues = slices.DeleteFunc(l.queues, func(name string) bool { return name == queue })
 }
@@ -228,8 +228,8 @@ func (s *source) takeWithin(ctx context.Context, hurry bool) ([]*pb.Task, error)
 	return s.takeOrLeave(ctx, hurry)
 }
 
-// takeOrLeave is like take, but returns when ctx ends, or if the shard is slow and the caller is in a hurry. The lease then
-// goes on in the background, so that its tasks can be released. After an error, s must not be used.
+// takeOrLeave is like take, but returns early when ctx is done, or if hurry is set and the shard is slow. The lease command then
+// continues in the background, so that its tasks can be released. After an error, s must not be used.
 func (s *source) takeOrLeave(ctx context.Context, hurry bool) ([]*pb.Task, error) {
 	type result struct {
 		tasks []*pb.Task
@@ -238,7 +238,7 @@ func (s *source) takeOrLeave(ctx context.Context, hurry bool) ([]*pb.Task, error
 
 	if hurry {
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, longPatience)
+		ctx, cancel = context.WithTimeout(ctx, longShardWait)
 		defer cancel()
 	}
 

@@ -161,7 +161,7 @@ func TestAShardWithoutALeaderBlocksNoOtherQueue(t *testing.T) {
 
 		begin := time.Now()
 		same(t, "tasks", len(n.lease(q)), 1)
-		same(t, "duration", time.Since(begin), shortPatience)
+		same(t, "duration", time.Since(begin), shortShardWait)
 		q.WaitSeconds = 60
 		same(t, "tasks", len(n.lease(q)), 1)
 		same(t, "duration", time.Since(begin), 5*time.Second)
@@ -245,16 +245,16 @@ func TestConcurrentLeasesShareTheTokensAndARetryGetsTheSameTasks(t *testing.T) {
 		n.limitTo3PerMinute("token_bucket")
 		n.send(200, "POST queues/q/tasks:batch", `{"tasks":[{},{},{},{},{}]}`)
 
-		var answers [2]pb.LeaseResponse
-		for i := range answers {
+		var responses [2]pb.LeaseResponse
+		for i := range responses {
 			for _, r := range n.frame(1, pb.FrameLease, &pb.LeaseRequest{Queue: "q", Max: new(uint32(2))}, 8) {
 				same(t, "error", r.Message, "")
-				same(t, "error", proto.Unmarshal(r.Response, &answers[i]), nil)
+				same(t, "error", proto.Unmarshal(r.Response, &responses[i]), nil)
 			}
 		}
 
-		same(t, "tasks", len(answers[0].Tasks), 3)
-		same(t, "second answer", answers[1].String(), answers[0].String())
+		same(t, "tasks", len(responses[0].Tasks), 3)
+		same(t, "second response", responses[1].String(), responses[0].String())
 	})
 }
 

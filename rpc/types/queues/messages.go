@@ -14,7 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// This file has what package sqs needs beyond the public API. Its exported methods check no grants.
+// This file provides what package sqs needs beyond the public API. Its exported methods do not check authorization.
 
 // IsFIFO reports whether a queue is a FIFO queue for clients of SQS.
 func IsFIFO(queue string) bool { return strings.HasSuffix(queue, ".fifo") }
@@ -31,7 +31,7 @@ func (e *Engine) SQSQueue(ctx context.Context, queue string) (*state.SQSQueue, e
 	return r, e.Do(ctx, routing.Slot(queue), queues.OpGetSQSQueue, &state.QueueRef{Queue: queue}, r)
 }
 
-// Envelope is what only a message of SQS has.
+// Envelope holds the fields that only SQS messages have.
 type Envelope struct {
 	// DedupID may be empty.
 	DedupID string
@@ -49,8 +49,8 @@ func (v Envelope) addTo(t *state.NewTask) {
 }
 
 // Send is like EnqueueBatch for a queue that exists. It takes an envelope for each task.
-func (e *Engine) Send(ctx context.Context, q *pb.EnqueueBatchRequest, envelopes []Envelope) (*pb.EnqueueBatchResponse, error) {
-	b, err := e.newBatch(q, maxBatch)
+func (e *Engine) Send(ctx context.Context, req *pb.EnqueueBatchRequest, envelopes []Envelope) (*pb.EnqueueBatchResponse, error) {
+	b, err := e.newBatch(req, maxBatch)
 	if err != nil {
 		return nil, err
 	}
@@ -62,17 +62,17 @@ func (e *Engine) Send(ctx context.Context, q *pb.EnqueueBatchRequest, envelopes 
 			valid = valid[1:]
 		}
 	}
-	return e.sendBatch(ctx, serve.Anonymous(e.node), q.Queue, b)
+	return e.sendBatch(ctx, serve.Anonymous(e.node), req.Queue, b)
 }
 
-// Receive is like Lease, with the rules of SQS for the end of the leases.
-func (e *Engine) Receive(ctx context.Context, q *pb.LeaseRequest) (*pb.LeaseResponse, error) {
-	d, err := demandOf(q)
+// Receive is like Lease, but the leases expire by the rules of SQS.
+func (e *Engine) Receive(ctx context.Context, req *pb.LeaseRequest) (*pb.LeaseResponse, error) {
+	d, err := parseLeaseRequest(req)
 	if err != nil {
 		return nil, err
 	}
 	d.sqs = true
-	return e.lease(ctx, q, d)
+	return e.lease(ctx, req, d)
 }
 
 // sqsSettings validates and converts the settings of a queue for SQS, which may be nil.
@@ -113,7 +113,8 @@ func (c *checker) sqsSettings(queue string, s *pb.SQSSettings) *state.SQSSetting
 	}
 }
 
-// checkDeadLetterQueue returns an error unless a queue exists and the caller may write to it. The cluster later does so on its own behalf.
+// checkDeadLetterQueue returns an error unless the queue exists and the client may write to it. The check happens at configuration
+// time, because the cluster later writes to the queue without the client's credentials.
 func (e *Engine) checkDeadLetterQueue(ctx context.Context, queue string) error {
 	if err := tenant.From(ctx, access.Write, access.Queues).Allow(queue); err != nil {
 		return err

@@ -13,7 +13,8 @@ import (
 )
 
 const (
-	// namedQueues is the number of queues with a label of their own. The smaller ones share otherQueues.
+	// namedQueues bounds label cardinality: this many queues get their own label value, and the smaller queues are aggregated
+	// under otherQueues.
 	namedQueues = 100
 	otherQueues = "other"
 	// scrapedQueues limits the queues of a shard that a scrape reads.
@@ -92,12 +93,12 @@ func eventCountsOf(e *state.Events) eventCounts {
 
 // sample has the metrics of a queue.
 type sample struct {
-	queue             string
-	depth             [len(stateNames)]float64
-	total, oldest     float64
-	paused            bool
-	restored, forGood bool // a restore has paused it; the pause does not end by itself
-	events            eventCounts
+	queue                string
+	depth                [len(stateNames)]float64
+	total, oldest        float64
+	paused               bool
+	restored, indefinite bool // paused by a restore; paused indefinitely
+	events               eventCounts
 }
 
 // Collect implements prometheus.Collector.
@@ -144,8 +145,8 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	}
 }
 
-// reportNode reports the events of all queues. A queue counts from its first scrape, because its past may belong to
-// another leader.
+// reportNode reports event counts summed over all queues. A queue is counted from its first scrape on this node, because another
+// leader may have reported its earlier events.
 func (c *collector) reportNode(ch chan<- prometheus.Metric, all []sample) {
 	seen := make(map[string]eventCounts, len(all))
 	for i := range all {
@@ -171,7 +172,8 @@ func (c *collector) report(ch chan<- prometheus.Metric, s *sample) {
 	}
 }
 
-// reportNamed reports the metrics that otherQueues lacks. A sum of its counters would jump whenever its members change.
+// reportNamed reports the metrics that are not aggregated under otherQueues, where a sum of counters would jump whenever the set
+// of queues changes.
 func (c *collector) reportNamed(ch chan<- prometheus.Metric, s *sample) {
 	paused := 0.0
 	if s.paused {
@@ -194,7 +196,7 @@ func samplesOf(r serve.Replica) (all []sample) {
 		for _, info := range page.Queues {
 			s := sample{queue: info.Queue.Name, oldest: oldestReady(info, int64(r.Now())), paused: info.Queue.Paused, events: eventCountsOf(info.Queue.Totals)}
 			s.restored = info.Queue.Restored
-			s.forGood = info.Queue.Paused && info.Queue.PausedUntil == 0
+			s.indefinite = info.Queue.Paused && info.Queue.PausedUntil == 0
 
 			for i, n := range info.Queue.Depth {
 				s.depth[i], s.total = float64(n), s.total+float64(n)
@@ -209,12 +211,12 @@ func samplesOf(r serve.Replica) (all []sample) {
 	return all
 }
 
-// findings implements serve.Service.HealthIssues.
-func (e *Engine) findings() (list []serve.HealthIssue) {
+// healthIssues implements serve.Service.HealthIssues.
+func (e *Engine) healthIssues() (list []serve.HealthIssue) {
 	var restored, paused bool
 	for _, r := range leaderjob.LedShards(e.node) {
 		for _, s := range samplesOf(r) {
-			restored, paused = restored || s.restored, paused || (s.forGood && !s.restored)
+			restored, paused = restored || s.restored, paused || (s.indefinite && !s.restored)
 		}
 	}
 

@@ -24,7 +24,7 @@ type queueRequest[Q any] interface {
 
 // onQueue returns an operation that needs its role for the queue of the request.
 func onQueue[Q any, P queueRequest[Q]](o serve.Op) serve.Op {
-	return serve.OnAll(o, func(q *Q) []string { return tenant.Given(P(q).GetQueue()) })
+	return serve.OnAll(o, func(req *Q) []string { return tenant.Given(P(req).GetQueue()) })
 }
 
 // onTask is like onQueue, for a request with a task id and an optional queue. The operation must set Within.
@@ -36,8 +36,8 @@ func completeNames(q *pb.CompleteRequest) []string { return withQueues(q.Queue, 
 
 func submitNames(q *pb.SubmitRequest) []string { return withQueues(q.WorkflowId, q.Tasks) }
 
-func scheduleNames(q *pb.PutScheduleRequest) []string {
-	return []string{q.Name, cmp.Or(q.Task.GetQueue(), q.Queue, defaultQueue)}
+func scheduleNames(req *pb.PutScheduleRequest) []string {
+	return []string{req.Name, cmp.Or(req.Task.GetQueue(), req.Queue, defaultQueue)}
 }
 
 // withQueues returns a name and the queues that tasks name.
@@ -49,7 +49,8 @@ func withQueues(name string, tasks []*pb.NewTask) []string {
 	return distinct(tenant.Given(names...))
 }
 
-// allowPolicy returns an error unless the caller may take tokens of a policy. The node later takes them on its own behalf.
+// allowPolicy returns an error unless the client may take tokens from a policy. The node later takes them without the client's
+// credentials.
 func allowPolicy(ctx context.Context, policy string) error {
 	if _, isID := catalog.ParsePolicyID(policy); isID {
 		policy = "*"

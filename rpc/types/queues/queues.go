@@ -47,7 +47,7 @@ var Type = serve.Type{
 	PausedByLoad: true,
 }
 
-// leadershipCheck is how often the node looks which shards it leads. A worker that wants to wait for tasks makes it look at once.
+// leadershipCheck is how often the node checks which shards it leads. A long poll can trigger an immediate check.
 const leadershipCheck = 250 * time.Millisecond
 
 // Engine is the service of task queues on a node.
@@ -61,13 +61,13 @@ type Engine struct {
 	draining <-chan struct{}
 	runTimes *prometheus.HistogramVec
 
-	ctx     context.Context // ends when the service is closed
-	work    sync.WaitGroup
-	elected chan struct{} // asks for an early check of leadership
-	rooms   sync.Map      // of *waiters.Room, by the shards that this node leads
-	polls   tenant.Semaphore
-	uses    *uses
-	census  census
+	ctx           context.Context // ends when the service is closed
+	work          sync.WaitGroup
+	elected       chan struct{} // triggers an early leadership check
+	rooms         sync.Map      // shard id → *waiters.Room, for the shards that this node leads
+	polls         tenant.Semaphore
+	usage         *usageCache
+	scheduleCache scheduleCache
 }
 
 // EngineOf returns the engine of a node, or nil if the node does not serve task queues.
@@ -87,22 +87,22 @@ func open(env serve.Env) (*serve.Service, error) {
 		Table: env.Table, runTimes: newRunTimes(), ctx: ctx, elected: make(chan struct{}, 1),
 	}
 
-	e.polls.Max, e.uses, e.census.names = maxPolls, newUses(ctx, e), make(map[string]bool)
-	e.work.Go(e.uses.reads.Wait)
+	e.polls.Max, e.usage, e.scheduleCache.names = maxPolls, newUsageCache(ctx, e), make(map[string]bool)
+	e.work.Go(e.usage.reads.Wait)
 	ops := slices.Concat(e.taskOps(), e.queueOps(), e.workflowOps(), e.scheduleOps())
 	e.node.HandleLeader(topicReady, e.serveReady)
 	e.node.HandleLeader(topicFinished, e.serveFinished)
 
 	deliveries := leader.Config{Node: e.node, Log: e.log, Do: e.Do, Full: func(ctx context.Context, queue string) bool {
-		return e.uses.full(ctx, queue) != nil
+		return e.usage.full(ctx, queue) != nil
 	}}
 
 	e.work.Go(func() {
-		leaderjob.WhileLeading(ctx, e.node, leaderjob.Options{Interval: leadershipCheck, Wake: e.elected}, e.keepRoom, deliveries.Run)
+		leaderjob.WhileLeading(ctx, e.node, leaderjob.Options{Interval: leadershipCheck, Wake: e.elected}, e.wakeWaiters, deliveries.Run)
 	})
 
 	return &serve.Service{
-		Ops: ops, Engine: e, Metrics: []prometheus.Collector{e.runTimes, newCollector(e)}, Caps: e.caps(), Effects: e.effects, HealthIssues: e.findings,
+		Ops: ops, Engine: e, Metrics: []prometheus.Collector{e.runTimes, newCollector(e)}, Caps: e.caps(), Effects: e.effects, HealthIssues: e.healthIssues,
 		HeldWork: e.heldWork,
 		Close: func() {
 			cancel()

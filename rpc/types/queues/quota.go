@@ -21,43 +21,44 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// A queue refuses Enqueue by itself. Tasks of follow-ups, workflows and schedules come from other shards and cannot be
-// refused on arrival, so their sources ask this node what it knows about the queue.
+// A queue enforces its own quota on Enqueue. Tasks from follow-ups, workflows and schedules come from other shards and cannot be
+// rejected on arrival, so they are checked at the source against this node's cached usage of the target queue.
 
 const (
-	// useAge is how old the use of a queue may be before it is read again.
-	useAge = time.Second
-	// useWait is how long a workflow or a schedule waits for that. A silent shard must not stop them.
-	useWait = 200 * time.Millisecond
-	// maxUses limits the queues whose use a node remembers.
-	maxUses = 10_000
-	// maxQuotaBytes leaves room to multiply a quota.
+	// usageTTL is how long the cached usage of a queue is used before it is refreshed.
+	usageTTL = time.Second
+	// usageRefreshWait is how long a workflow or a schedule waits for a refresh, so that an unresponsive shard does not block it.
+	usageRefreshWait = 200 * time.Millisecond
+	// maxCachedUsages limits the number of queues in the usage cache.
+	maxCachedUsages = 10_000
+	// maxQuotaBytes is low enough that multiplying a quota cannot overflow.
 	maxQuotaBytes = 1 << 52
 )
 
-// uses remembers how full queues are. A silent shard must not delay the commands of others, so it never waits for long.
-type uses struct {
+// usageCache caches the quota usage of queues. It never waits long for a refresh, because an unresponsive shard must not delay commands
+// for other shards.
+type usageCache struct {
 	engine *Engine
 	reads  *leaderjob.Queue
 
 	mu      sync.Mutex
-	byQueue map[string]use
+	byQueue map[string]queueUsage
 }
 
-type use struct {
+type queueUsage struct {
 	asked time.Time
 	// atQuota and farBeyond are the errors for new tasks and for follow-ups, or nil.
 	atQuota, farBeyond error
 }
 
-func newUses(ctx context.Context, e *Engine) *uses {
-	u := &uses{engine: e, byQueue: make(map[string]use)}
+func newUsageCache(ctx context.Context, e *Engine) *usageCache {
+	u := &usageCache{engine: e, byQueue: make(map[string]queueUsage)}
 	u.reads = leaderjob.NewQueue(ctx, u.read)
 	return u
 }
 
-// of returns what is known about a queue. If that is old, it is read again for the next caller.
-func (u *uses) of(queue string) use {
+// of returns the cached usage of a queue. A stale entry is refreshed for later calls.
+func (u *usageCache) of(queue string) queueUsage {
 	known, due := u.lookUp(queue)
 	if due {
 		u.reads.Add(queue)
@@ -65,9 +66,9 @@ func (u *uses) of(queue string) use {
 	return known
 }
 
-// full returns an error if one of the queues has reached its quota. It waits briefly for those that it must read again.
-func (u *uses) full(ctx context.Context, names ...string) error {
-	ctx, cancel := context.WithTimeout(ctx, useWait)
+// full returns an error if one of the queues has reached its quota. It waits briefly for stale entries to be refreshed.
+func (u *usageCache) full(ctx context.Context, names ...string) error {
+	ctx, cancel := context.WithTimeout(ctx, usageRefreshWait)
 	defer cancel()
 
 	for _, queue := range names {
@@ -81,19 +82,19 @@ func (u *uses) full(ctx context.Context, names ...string) error {
 	return nil
 }
 
-// lookUp returns what is known about a queue. If due is true, the caller must have it read again.
-func (u *uses) lookUp(queue string) (known use, due bool) {
+// lookUp returns the cached usage of a queue. If due is true, the caller must refresh it.
+func (u *usageCache) lookUp(queue string) (known queueUsage, due bool) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 
 	known = u.byQueue[queue]
-	if time.Since(known.asked) < useAge {
+	if time.Since(known.asked) < usageTTL {
 		return known, false
 	}
-	if len(u.byQueue) >= maxUses {
-		maps.DeleteFunc(u.byQueue, func(_ string, old use) bool { return time.Since(old.asked) > serve.RequestTimeout })
+	if len(u.byQueue) >= maxCachedUsages {
+		maps.DeleteFunc(u.byQueue, func(_ string, old queueUsage) bool { return time.Since(old.asked) > serve.RequestTimeout })
 	}
-	if len(u.byQueue) >= maxUses && known.asked.IsZero() {
+	if len(u.byQueue) >= maxCachedUsages && known.asked.IsZero() {
 		return known, false
 	}
 
@@ -102,13 +103,13 @@ func (u *uses) lookUp(queue string) (known use, due bool) {
 	return known, true
 }
 
-func (u *uses) read(ctx context.Context, queue string) (time.Duration, error) {
+func (u *usageCache) read(ctx context.Context, queue string) (time.Duration, error) {
 	u.refresh(ctx, queue) // if it fails, the next task for the queue asks again
 	return leaderjob.Done, nil
 }
 
-// refresh reads the use of a queue, and reports whether its shard has answered.
-func (u *uses) refresh(ctx context.Context, queue string) bool {
+// refresh reads the usage of a queue, and reports whether its shard responded.
+func (u *usageCache) refresh(ctx context.Context, queue string) bool {
 	info := &state.QueueInfo{}
 	if u.engine.Do(ctx, routing.Slot(queue), queues.OpGetQueue, &state.QueueRef{Queue: queue}, info) != nil {
 		return false
@@ -116,13 +117,13 @@ func (u *uses) refresh(ctx context.Context, queue string) bool {
 
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	u.byQueue[queue] = use{u.byQueue[queue].asked, queues.CheckQuota(info, 1), queues.CheckQuota(info, queues.FollowUpFactor)}
+	u.byQueue[queue] = queueUsage{u.byQueue[queue].asked, queues.CheckQuota(info, 1), queues.CheckQuota(info, queues.FollowUpFactor)}
 	return true
 }
 
-// fullQueues names up to two queues that have no room for a follow-up. The shard decides by itself about the task's own
-// queue, which is not known here, so one name is not enough.
-func (u *uses) fullQueues(followUps []*state.NewTask) string {
+// fullQueues names up to two queues that are too full for a follow-up. One name is not enough: it might be the task's own queue,
+// which is not known here and which the shard checks itself.
+func (u *usageCache) fullQueues(followUps []*state.NewTask) string {
 	var first string
 	for _, t := range followUps {
 		switch {
@@ -153,29 +154,29 @@ func (c *checker) quota(maxTasks *uint32, maxBytes *float64) *state.Settings {
 }
 
 // addQuota adds the quota in a request to its command.
-func (e *Engine) addQuota(ctx context.Context, q *pb.ConfigureRequest, command *state.Configure) error {
-	own := q.MaxTasks != nil || q.MaxBytes != nil
+func (e *Engine) addQuota(ctx context.Context, req *pb.ConfigureRequest, command *state.Configure) error {
+	own := req.MaxTasks != nil || req.MaxBytes != nil
 	switch {
-	case !own && !q.DefaultQuota:
+	case !own && !req.DefaultQuota:
 		return nil
-	case own && q.DefaultQuota:
+	case own && req.DefaultQuota:
 		return serve.Invalidf("default_quota cannot be combined with max_tasks or max_bytes")
 	case !serve.AllHaveLevel(e.node, fsm.SharesLevel):
 		return fmt.Errorf("%w: the quota of a queue", fsm.ErrTooNew)
 	}
 
 	var c checker
-	quota := c.quota(q.MaxTasks, q.MaxBytes)
+	quota := c.quota(req.MaxTasks, req.MaxBytes)
 	command.Settings.MaxTasks = quota.MaxTasks
 	command.Settings.MaxBytes = quota.MaxBytes
-	command.DefaultQuota = q.DefaultQuota
-	return cmp.Or(tenant.From(ctx, access.Admin, access.Queues).Allow("*"), c.Err) // or a tenant could lift its own quota
+	command.DefaultQuota = req.DefaultQuota
+	return cmp.Or(tenant.From(ctx, access.Admin, access.Queues).Allow("*"), c.Err) // otherwise a tenant could lift its own quota
 }
 
-func (e *Engine) setDefaultQuota(ctx context.Context, q *pb.Quota) (*pb.Quota, error) {
+func (e *Engine) setDefaultQuota(ctx context.Context, req *pb.Quota) (*pb.Quota, error) {
 	var c checker
-	quota := c.quota(q.MaxTasks, q.MaxBytes)
-	if q.MaxTasks == nil && q.MaxBytes == nil {
+	quota := c.quota(req.MaxTasks, req.MaxBytes)
+	if req.MaxTasks == nil && req.MaxBytes == nil {
 		c.Failf("nothing to change: set max_tasks or max_bytes")
 	}
 
@@ -216,7 +217,7 @@ func (e *Engine) checkQuotas(ctx context.Context, w *state.Workflow) error {
 		names[i] = m.Queue
 	}
 
-	full := e.uses.full(ctx, names...)
+	full := e.usage.full(ctx, names...)
 	if full == nil {
 		return nil
 	}

@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-func TestAQueueRefusesTasksBeyondItsQuota(t *testing.T) {
+func TestAQueueRejectsTasksBeyondItsQuota(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		n.send(200, "PUT queue-quota", `{"max_tasks": 2}`)
 		n.SplitAll()
@@ -70,7 +70,7 @@ func TestFollowUpsStopAtTwiceTheQuota(t *testing.T) {
 		accepted := 0
 		for accepted < 10 && n.completeWith(target, 1) == 200 {
 			accepted++
-			time.Sleep(2 * useAge)
+			time.Sleep(2 * usageTTL)
 		}
 
 		if accepted < 4 || accepted > 5 {
@@ -96,7 +96,7 @@ func TestAFollowUpInTheOwnQueueDoesNotHideAnotherFullQueue(t *testing.T) {
 		}
 
 		complete(200) // the node has not read the queues yet
-		time.Sleep(2 * useAge)
+		time.Sleep(2 * usageTTL)
 		complete(429)
 	})
 }
@@ -134,7 +134,7 @@ func TestTheOutboxHasACapAndIsShown(t *testing.T) {
 
 func TestATenantGetsAShareOfTheSchedules(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
-		c := &EngineOf(n.Conn).census
+		c := &EngineOf(n.Conn).scheduleCache
 		c.taken = time.Now()
 
 		for i := range maxSchedules / 2 {

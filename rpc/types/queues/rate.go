@@ -12,8 +12,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// rateCheck returns the request for the tokens of a queue. A policy with the scope client counts each queue by itself, and
-// one with the scope resource counts all its queues together.
+// rateCheck returns the rate limit request for a queue's tokens. A policy with the scope "client" limits each queue separately,
+// and a policy with the scope "resource" limits all its queues together.
 func rateCheck(queue, policy string, weight uint32) *limitspb.CheckRequest {
 	return &limitspb.CheckRequest{ClientId: "queue:" + queue, Resource: "queues", Policies: []string{policy}, Weight: &weight}
 }
@@ -21,7 +21,7 @@ func rateCheck(queue, policy string, weight uint32) *limitspb.CheckRequest {
 // errPolicy means that the rate policy of a queue was deleted, or changed so that it cannot limit a queue.
 var errPolicy = serve.Errorf(serve.Conflict, "the rate policy of the queue cannot be used")
 
-// peekLag is how far the time of a query can be behind. A token that Peek expects within it may already be there.
+// peekLag is how far the time of a query can lag. A token that Peek expects within this time may already be available.
 const peekLag = 250 * time.Millisecond
 
 // longestRateWait limits how long a worker waits for tokens before it asks again, because no event reports that a
@@ -43,7 +43,7 @@ func (e *Engine) tokens(ctx context.Context, queue, policy string) (allowed uint
 		if limit.Concurrency {
 			return 0, 0, fmt.Errorf("%w: %q limits concurrency; use max_running for that", errPolicy, policy)
 		}
-		if limit.Shadow { // it only observes
+		if limit.Shadow { // a shadow limit is not enforced
 			continue
 		}
 
@@ -73,8 +73,9 @@ func (e *Engine) checkPolicy(ctx context.Context, queue, policy string) error {
 	return err
 }
 
-// Metered reserves up to want tokens of a queue's rate policy and calls lease, unless there are none. It then pays for the
-// leased tasks and returns the other tokens. After an error, the tasks may be unpaid and the caller must release them.
+// Metered reserves up to want tokens from a queue's rate policy and calls lease if it gets any. It then consumes one token for
+// each leased task and refunds the rest. After an error, the tokens may not have been consumed, and the caller must release the
+// tasks.
 func (e *Engine) Metered(ctx context.Context, queue, policy string, want uint32, lease func(paid uint32) (leased uint32, err error)) error {
 	held, err := e.reserve(ctx, queue, policy, want)
 	if err != nil {
@@ -92,12 +93,12 @@ func (e *Engine) Metered(ctx context.Context, queue, policy string, want uint32,
 		leased = held.tokens
 	}
 
-	payErr := e.pay(ctx, held, leased)
+	payErr := e.settleTokens(ctx, held, leased)
 	if leaseErr != nil {
 		return leaseErr
 	}
 
-	// Without tasks, no worker gets anything unpaid.
+	// If no tasks were leased, a failure to settle cannot exceed the rate.
 	if payErr != nil && leased > 0 {
 		return serve.Errorf(serve.Unavailable, "take tokens of the rate policy: %v", payErr)
 	}
@@ -126,12 +127,12 @@ func (e *Engine) reserve(ctx context.Context, queue, policy string, want uint32)
 			return reservation{}, nil
 		}
 
-		answer, err := e.limits.Reserve(ctx, &limitspb.ReserveRequest{Check: rateCheck(queue, policy, want)})
+		resp, err := e.limits.Reserve(ctx, &limitspb.ReserveRequest{Check: rateCheck(queue, policy, want)})
 		if err != nil {
 			return reservation{}, serve.Errorf(serve.Unavailable, "reserve tokens of the rate policy: %v", err)
 		}
-		if answer.Check.Allowed {
-			return reservation{id: answer.ReservationId, tokens: want}, nil
+		if resp.Check.Allowed {
+			return reservation{id: resp.ReservationId, tokens: want}, nil
 		}
 
 		// Other workers took tokens since the peek. Halving reaches 0 after a few rounds, which ends the loop.
@@ -139,9 +140,9 @@ func (e *Engine) reserve(ctx context.Context, queue, policy string, want uint32)
 	}
 }
 
-// pay takes the used tokens of a reservation and returns the others.
-func (e *Engine) pay(ctx context.Context, held reservation, used uint32) error {
-	// The tasks are leased, so they must be paid for even if the worker has hung up.
+// settleTokens consumes the used tokens of a reservation and refunds the rest.
+func (e *Engine) settleTokens(ctx context.Context, held reservation, used uint32) error {
+	// The tasks are leased, so their tokens must be consumed even if the worker has disconnected.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), serve.RequestTimeout)
 	defer cancel()
 	_, err := e.limits.Commit(ctx, &limitspb.CommitRequest{ReservationId: held.id, Actual: &used})

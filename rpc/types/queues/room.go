@@ -21,8 +21,9 @@ import (
 // topicReady asks the leader of a shard which queues have tasks: state.Poll → pb.WaitResponse.
 const topicReady = "queues/ready"
 
-// keepRoom is the duty to wake the workers that wait for tasks of a shard.
-func (e *Engine) keepRoom(ctx context.Context, shard uint32, r serve.Replica) {
+// wakeWaiters is the leader job that wakes long-polling workers when tasks become available in a shard. If it misses events, it
+// replaces the waiters.Room, which makes all waiters poll again.
+func (e *Engine) wakeWaiters(ctx context.Context, shard uint32, r serve.Replica) {
 	for ctx.Err() == nil {
 		room := waiters.New(func(ctx context.Context, queue, filter string) (int, time.Duration) {
 			ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
@@ -30,7 +31,7 @@ func (e *Engine) keepRoom(ctx context.Context, shard uint32, r serve.Replica) {
 
 			n, again, err := e.look(ctx, r, queue, filter, true)
 			if err != nil {
-				return 0, shortPatience
+				return 0, shortShardWait
 			}
 			return n, again
 		})
@@ -52,13 +53,13 @@ func (e *Engine) keepRoom(ctx context.Context, shard uint32, r serve.Replica) {
 		<-complete.Done()
 		e.rooms.CompareAndDelete(shard, room)
 		stop()
-		room.Close() // the waiters ask again
+		room.Close() // the waiters poll again
 	}
 }
 
-// look implements waiters.Look. It reads the replica's memory, because a linearizable read of an idle shard writes to the log.
-// If it is patient, it waits for a token that is due soon.
-func (e *Engine) look(ctx context.Context, r serve.Replica, queue, filter string, patient bool) (tasks int, again time.Duration, err error) {
+// look implements waiters.Look. It reads the local replica, because a linearizable read of an idle shard writes to the log. If
+// waitForToken is set, it waits for a rate limit token that is due soon.
+func (e *Engine) look(ctx context.Context, r serve.Replica, queue, filter string, waitForToken bool) (tasks int, again time.Duration, err error) {
 	selector := &state.Selector{Queue: queue}
 	if err := selector.UnmarshalVT([]byte(filter)); err != nil {
 		return 0, 0, err
@@ -77,7 +78,7 @@ func (e *Engine) look(ctx context.Context, r serve.Replica, queue, filter string
 			if errors.Is(err, errPolicy) { // Lease reports it to the worker
 				return 1, 0, nil
 			}
-			if patient && again > 0 && again <= peekLag {
+			if waitForToken && again > 0 && again <= peekLag {
 				return 1, 0, sleep.For(ctx, again)
 			}
 			return int(min(n, a.Count)), again, err
@@ -93,26 +94,26 @@ func (e *Engine) look(ctx context.Context, r serve.Replica, queue, filter string
 	}
 }
 
-// serveReady answers topicReady.
+// serveReady handles topicReady.
 func (e *Engine) serveReady(ctx context.Context, shard uint32, request []byte) ([]byte, error) {
-	q := &state.Poll{}
-	if err := q.UnmarshalVT(request); err != nil {
+	req := &state.Poll{}
+	if err := req.UnmarshalVT(request); err != nil {
 		return nil, err
 	}
 
-	filter, err := q.Filter.MarshalVT()
+	filter, err := req.Filter.MarshalVT()
 	if err != nil {
 		return nil, err
 	}
 
 	find := e.readyNow
-	if q.Block {
+	if req.Block {
 		find = e.readyLater
 	}
 
-	ready, err := find(ctx, shard, q, string(filter))
+	ready, err := find(ctx, shard, req, string(filter))
 	if serve.CodeOf(err) == fsm.Moved {
-		ready, err = e.forwardPoll(ctx, shard, q)
+		ready, err = e.forwardPoll(ctx, shard, req)
 	}
 	if err != nil {
 		return nil, err
@@ -120,40 +121,41 @@ func (e *Engine) serveReady(ctx context.Context, shard uint32, request []byte) (
 	return (&pb.WaitResponse{Queues: ready}).MarshalVT()
 }
 
-// forwardPoll divides a poll among the present shards of its queues, after a split that its sender did not know of.
-func (e *Engine) forwardPoll(ctx context.Context, shard uint32, q *state.Poll) ([]string, error) {
-	if known, _ := serve.SlotsOf(e.node, shard); hasQueues(known, q) && e.node.CatchUp(ctx, shard) != nil {
+// forwardPoll redistributes a poll among the current shards of its queues, after a split that the sender did not know about.
+func (e *Engine) forwardPoll(ctx context.Context, shard uint32, req *state.Poll) ([]string, error) {
+	if known, _ := serve.SlotsOf(e.node, shard); hasQueues(known, req) && e.node.CatchUp(ctx, shard) != nil {
 		return nil, fsm.ErrNotLeader
 	}
 
-	ready, err := e.askLeaders(ctx, q, maxWait*time.Second)
-	if q.Block && ctx.Err() != nil { // the normal end of a long poll
+	ready, err := e.askLeaders(ctx, req, maxWait*time.Second)
+	if req.Block && ctx.Err() != nil { // the normal end of a long poll
 		err = nil
 	}
 	return ready, err
 }
 
 // hasQueues reports whether all queues of a poll are in a range of slots.
-func hasQueues(slots fsm.Slots, q *state.Poll) bool {
-	return !slices.ContainsFunc(q.Queues, func(name string) bool { return !slots.Has(routing.Slot(name)) })
+func hasQueues(slots fsm.Slots, req *state.Poll) bool {
+	return !slices.ContainsFunc(req.Queues, func(name string) bool { return !slots.Has(routing.Slot(name)) })
 }
 
-func (e *Engine) readyNow(ctx context.Context, shard uint32, q *state.Poll, filter string) (ready []string, failure error) {
+func (e *Engine) readyNow(ctx context.Context, shard uint32, req *state.Poll, filter string) (ready []string, failure error) {
 	r, here := e.node.Replica(shard)
 	if !here {
 		return nil, fsm.ErrNotLeader
 	}
 
-	if q.Linearizable { // after an empty query, the replica has everything that was acknowledged
+	if req.Linearizable { // after an empty query, the replica has everything that was acknowledged
 		if _, _, err := r.Query(ctx, nil); err != nil {
 			return nil, fsm.ErrNotLeader
 		}
 	}
 
-	for _, queue := range q.Queues {
-		brief, cancel := context.WithTimeout(ctx, shortPatience/2)
+	for _, queue := range req.Queues {
+		brief, cancel := context.WithTimeout(ctx, shortShardWait/2)
 		n, _, err := e.look(brief, r, queue, filter, false)
-		// The shard of a rate policy may be down. That must not hide the other queues, so Lease has to find out.
+		// The shard of a rate policy may be down. Report the queue as ready and leave the error to Lease, so that the other queues
+		// are still checked.
 		if n > 0 || (err != nil && brief.Err() != nil) {
 			ready = append(ready, queue)
 		}
@@ -171,7 +173,7 @@ func (e *Engine) readyNow(ctx context.Context, shard uint32, q *state.Poll, filt
 	return nil, failure
 }
 
-func (e *Engine) readyLater(ctx context.Context, shard uint32, q *state.Poll, filter string) ([]string, error) {
+func (e *Engine) readyLater(ctx context.Context, shard uint32, req *state.Poll, filter string) ([]string, error) {
 	room, ok := e.rooms.Load(shard)
 	r, here := e.node.Replica(shard)
 	if !ok || !here {
@@ -182,11 +184,11 @@ func (e *Engine) readyLater(ctx context.Context, shard uint32, q *state.Poll, fi
 		return nil, fsm.ErrNotLeader
 	}
 
-	if !hasQueues(r.Applied().Half.Slots(), q) { // a split after this check closes the room
+	if !hasQueues(r.Applied().Half.Slots(), req) { // a split after this check closes the room
 		return nil, fsm.Errorf(fsm.Moved, "shard %d has split", shard)
 	}
 
-	switch queue, err := room.(*waiters.Room).Wait(ctx, q.Queues, filter, int(q.Max)); {
+	switch queue, err := room.(*waiters.Room).Wait(ctx, req.Queues, filter, int(req.Max)); {
 	case errors.Is(err, waiters.ErrFull):
 		return nil, fmt.Errorf("%w: %w", fsm.ErrOverloaded, err)
 	case err != nil:

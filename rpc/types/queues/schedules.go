@@ -52,10 +52,10 @@ func (e *Engine) doNamed(ctx context.Context, request proto.Message, field, name
 }
 
 // onSchedule executes an operation that returns a schedule.
-func (e *Engine) onSchedule(ctx context.Context, request proto.Message, name string, op uint8, q proto.Message) (*pb.Schedule, error) {
+func (e *Engine) onSchedule(ctx context.Context, request proto.Message, name string, op uint8, req proto.Message) (*pb.Schedule, error) {
 	s := &state.Schedule{}
 	task := &pb.NewTask{}
-	if err := e.doNamed(ctx, request, "name", name, op, q, s); err != nil {
+	if err := e.doNamed(ctx, request, "name", name, op, req, s); err != nil {
 		return nil, err
 	}
 
@@ -102,10 +102,10 @@ func (e *Engine) firstTime(name, expr, zone string) (int64, error) {
 }
 
 // scheduledTask returns the task of a request with its short fields and defaults.
-func scheduledTask(q *pb.PutScheduleRequest) (*pb.NewTask, error) {
-	t := proto.CloneOf(cmp.Or(q.Task, &pb.NewTask{}))
+func scheduledTask(req *pb.PutScheduleRequest) (*pb.NewTask, error) {
+	t := proto.CloneOf(cmp.Or(req.Task, &pb.NewTask{}))
 	switch {
-	case q.Queue != "" && t.Queue != "", q.Type != "" && t.Type != "", len(q.Payload) > 0 && len(t.Payload) > 0:
+	case req.Queue != "" && t.Queue != "", req.Type != "" && t.Type != "", len(req.Payload) > 0 && len(t.Payload) > 0:
 		return nil, serve.Invalidf("set queue, type and payload either in the task or next to it")
 	case t.RunAt != nil || t.ExpiresAt != nil:
 		return nil, serve.Invalidf("a recurring task cannot have run_at or expires_at: use delay or expires_in")
@@ -113,19 +113,19 @@ func scheduledTask(q *pb.PutScheduleRequest) (*pb.NewTask, error) {
 		return nil, serve.Invalidf("a recurring task cannot have depends_on")
 	}
 
-	t.Queue, t.Type, t.Payload = cmp.Or(t.Queue, q.Queue, defaultQueue), cmp.Or(t.Type, q.Type, q.Name), append(t.Payload, q.Payload...)
-	return t, cmp.Or(CheckName("name", q.Name), CheckName("queue", t.Queue))
+	t.Queue, t.Type, t.Payload = cmp.Or(t.Queue, req.Queue, defaultQueue), cmp.Or(t.Type, req.Type, req.Name), append(t.Payload, req.Payload...)
+	return t, cmp.Or(CheckName("name", req.Name), CheckName("queue", t.Queue))
 }
 
-func (e *Engine) putSchedule(ctx context.Context, q *pb.PutScheduleRequest) (*pb.Schedule, error) {
-	t, err := scheduledTask(q)
+func (e *Engine) putSchedule(ctx context.Context, req *pb.PutScheduleRequest) (*pb.Schedule, error) {
+	t, err := scheduledTask(req)
 	if err != nil {
 		return nil, err
 	}
 
 	s := &state.Schedule{
-		Slot: uint32(routing.Slot(q.Name)), Name: q.Name, Cron: q.Cron, Zone: cmp.Or(q.Zone, "UTC"),
-		QueueSlot: uint32(routing.Slot(t.Queue)), CatchUp: *cmp.Or(q.CatchUp, new(uint32(1))), Author: serve.Author(ctx, e.node),
+		Slot: uint32(routing.Slot(req.Name)), Name: req.Name, Cron: req.Cron, Zone: cmp.Or(req.Zone, "UTC"),
+		QueueSlot: uint32(routing.Slot(t.Queue)), CatchUp: *cmp.Or(req.CatchUp, new(uint32(1))), Author: serve.Author(ctx, e.node),
 	}
 	if s.CatchUp > maxCatchUp {
 		return nil, serve.Invalidf("catch_up is %d, the maximum is %d", s.CatchUp, maxCatchUp)
@@ -146,46 +146,46 @@ func (e *Engine) putSchedule(ctx context.Context, q *pb.PutScheduleRequest) (*pb
 		return nil, err
 	}
 
-	if err := e.admitSchedule(ctx, q.Name); err != nil {
+	if err := e.admitSchedule(ctx, req.Name); err != nil {
 		return nil, err
 	}
 
-	s.KeepQueue = q.KeepQueue && serve.AllHaveLevel(e.node, fsm.RulesLevel)
-	if old, err := e.getSchedule(ctx, &pb.ScheduleRequest{Name: q.Name}); err == nil && old.Task.Queue != t.Queue {
-		serve.Warnf(ctx, "schedule %q has moved here from the queue %q, which gets no more runs: names are shared by all services", q.Name, old.Task.Queue)
+	s.KeepQueue = req.KeepQueue && serve.AllHaveLevel(e.node, fsm.RulesLevel)
+	if old, err := e.getSchedule(ctx, &pb.ScheduleRequest{Name: req.Name}); err == nil && old.Task.Queue != t.Queue {
+		serve.Warnf(ctx, "schedule %q has moved here from the queue %q, which gets no more runs: names are shared by all services", req.Name, old.Task.Queue)
 	}
-	return e.onSchedule(ctx, q, q.Name, schedules.OpPut, s)
+	return e.onSchedule(ctx, req, req.Name, schedules.OpPut, s)
 }
 
-func (e *Engine) getSchedule(ctx context.Context, q *pb.ScheduleRequest) (*pb.Schedule, error) {
-	return e.onSchedule(ctx, q, q.Name, schedules.OpGet, scheduleRef(q.Name))
+func (e *Engine) getSchedule(ctx context.Context, req *pb.ScheduleRequest) (*pb.Schedule, error) {
+	return e.onSchedule(ctx, req, req.Name, schedules.OpGet, scheduleRef(req.Name))
 }
 
-func (e *Engine) deleteSchedule(ctx context.Context, q *pb.ScheduleRequest) (*pb.Deleted, error) {
-	return &pb.Deleted{}, e.doNamed(ctx, q, "name", q.Name, schedules.OpDelete, scheduleRef(q.Name), &state.ScheduleRef{})
+func (e *Engine) deleteSchedule(ctx context.Context, req *pb.ScheduleRequest) (*pb.Deleted, error) {
+	return &pb.Deleted{}, e.doNamed(ctx, req, "name", req.Name, schedules.OpDelete, scheduleRef(req.Name), &state.ScheduleRef{})
 }
 
-func (e *Engine) pauseSchedule(ctx context.Context, q *pb.ScheduleRequest) (*pb.Schedule, error) {
-	return e.onSchedule(ctx, q, q.Name, schedules.OpPause, scheduleRef(q.Name))
+func (e *Engine) pauseSchedule(ctx context.Context, req *pb.ScheduleRequest) (*pb.Schedule, error) {
+	return e.onSchedule(ctx, req, req.Name, schedules.OpPause, scheduleRef(req.Name))
 }
 
-func (e *Engine) resumeSchedule(ctx context.Context, q *pb.ScheduleRequest) (*pb.Schedule, error) {
-	s, err := e.getSchedule(ctx, q)
+func (e *Engine) resumeSchedule(ctx context.Context, req *pb.ScheduleRequest) (*pb.Schedule, error) {
+	s, err := e.getSchedule(ctx, req)
 	if err != nil {
 		return nil, err
 	}
 
-	move := &state.MoveSchedule{Schedule: scheduleRef(q.Name), Cron: s.Cron, Zone: s.Zone}
+	move := &state.MoveSchedule{Schedule: scheduleRef(req.Name), Cron: s.Cron, Zone: s.Zone}
 	if move.Next, err = e.firstTime(s.Name, s.Cron, s.Zone); err != nil {
 		return nil, err
 	}
-	return e.onSchedule(ctx, q, q.Name, schedules.OpResume, move)
+	return e.onSchedule(ctx, req, req.Name, schedules.OpResume, move)
 }
 
-// runSchedule enqueues the task as the caller, so that the caller learns its id or why it was refused.
-func (e *Engine) runSchedule(ctx context.Context, q *pb.ScheduleRequest) (*pb.EnqueueResponse, error) {
+// runSchedule enqueues the task on behalf of the client, so that the client gets the task's id or the reason for a rejection.
+func (e *Engine) runSchedule(ctx context.Context, req *pb.ScheduleRequest) (*pb.EnqueueResponse, error) {
 	s := &state.Schedule{}
-	if err := e.doNamed(ctx, q, "name", q.Name, schedules.OpGet, scheduleRef(q.Name), s); err != nil {
+	if err := e.doNamed(ctx, req, "name", req.Name, schedules.OpGet, scheduleRef(req.Name), s); err != nil {
 		return nil, err
 	}
 
@@ -196,19 +196,19 @@ func (e *Engine) runSchedule(ctx context.Context, q *pb.ScheduleRequest) (*pb.En
 
 	s.Task.Origin = &state.Origin{Schedule: s.Name}
 	r := &state.Enqueued{}
-	if err := e.change(ctx, q, queue, queues.OpEnqueue, &state.Enqueue{Queue: queue, Tasks: []*state.NewTask{s.Task}, By: actor(ctx)}, r); err != nil {
+	if err := e.change(ctx, req, queue, queues.OpEnqueue, &state.Enqueue{Queue: queue, Tasks: []*state.NewTask{s.Task}, By: actor(ctx)}, r); err != nil {
 		return nil, err
 	}
 	return enqueuedOf(r), nil
 }
 
-func (e *Engine) listSchedules(ctx context.Context, q *pb.ListSchedulesRequest) (*pb.ListSchedulesResponse, error) {
-	size, err := serve.PageSize(q.PageSize)
+func (e *Engine) listSchedules(ctx context.Context, req *pb.ListSchedulesRequest) (*pb.ListSchedulesResponse, error) {
+	size, err := serve.PageSize(req.PageSize)
 	if err != nil {
 		return nil, err
 	}
 
-	names, err := e.scheduleNames(ctx, q.Prefix, q.PageToken)
+	names, err := e.scheduleNames(ctx, req.Prefix, req.PageToken)
 	if err != nil {
 		return nil, err
 	}
@@ -254,27 +254,27 @@ func (e *Engine) scheduleNames(ctx context.Context, prefix, after string) ([]str
 	return names, err
 }
 
-func preview(_ context.Context, q *pb.PreviewRequest) (*pb.PreviewResponse, error) {
-	c, err := parseCron(q.Cron, q.Zone)
+func preview(_ context.Context, req *pb.PreviewRequest) (*pb.PreviewResponse, error) {
+	c, err := parseCron(req.Cron, req.Zone)
 	at := time.Now()
 
 	switch {
 	case err != nil:
 		return nil, err
-	case q.Next > maxPreview:
-		return nil, serve.Invalidf("next is %d, the maximum is %d", q.Next, maxPreview)
-	case q.After.IsValid():
-		at = q.After.AsTime()
-	case q.After != nil:
+	case req.Next > maxPreview:
+		return nil, serve.Invalidf("next is %d, the maximum is %d", req.Next, maxPreview)
+	case req.After.IsValid():
+		at = req.After.AsTime()
+	case req.After != nil:
 		return nil, serve.Invalidf("after is not a valid time")
 	}
 
-	r := &pb.PreviewResponse{}
-	for range cmp.Or(q.Next, 5) {
+	resp := &pb.PreviewResponse{}
+	for range cmp.Or(req.Next, 5) {
 		if at = c.Next(at); at.Year() > 9999 { // the end of RFC 3339
 			break
 		}
-		r.Times = append(r.Times, at.Format("2006-01-02T15:04:05.999Z07:00"))
+		resp.Times = append(resp.Times, at.Format("2006-01-02T15:04:05.999Z07:00"))
 	}
-	return r, nil
+	return resp, nil
 }

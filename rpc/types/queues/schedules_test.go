@@ -122,7 +122,7 @@ func TestPreviewShowsTimesInTheirZone(t *testing.T) {
 	})
 }
 
-func TestBadSchedulesAreRefused(t *testing.T) {
+func TestBadSchedulesAreRejected(t *testing.T) {
 	withFlow(t, func(f *flow) {
 		for want, q := range map[string]*pb.PutScheduleRequest{
 			"never":      {Cron: "0 0 30 2 *"},

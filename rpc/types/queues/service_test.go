@@ -53,11 +53,11 @@ func (n testNode) send(status int, request, body string, headers ...string) map[
 	n.t.Helper()
 	method, path, _ := strings.Cut(request, " ")
 
-	got, answer := n.REST(method, "/api/v1/"+path, body, headers...)
+	got, resp := n.REST(method, "/api/v1/"+path, body, headers...)
 	if got != status {
-		n.t.Fatalf("%s %.100s: got %d %v, want %d", request, body, got, answer, status)
+		n.t.Fatalf("%s %.100s: got %d %v, want %d", request, body, got, resp, status)
 	}
-	return answer
+	return resp
 }
 
 func (n testNode) get(path string) string {
@@ -122,7 +122,7 @@ func TestADeletedOrCancelledTaskFreesItsUniqueKeyAtOnce(t *testing.T) {
 			same(t, "problem", fmt.Sprint(problem["reason"], problem["task_id"]), "DUPLICATE"+first)
 
 			r := n.frame(1, pb.FrameEnqueue, &pb.NewTask{Queue: "q", UniqueKey: "k"}, 1)[0]
-			same(t, "refusal in a frame", r.Reason+r.Holder, "DUPLICATE"+first)
+			same(t, "rejection in a frame", r.Reason+r.Holder, "DUPLICATE"+first)
 			n.send(200, fmt.Sprintf(end, first), "")
 			same(t, "the id is used again", n.put("q", task) == first, false)
 		})
@@ -298,7 +298,7 @@ func TestARepeatedBatchEnqueuesEachTaskOnce(t *testing.T) {
 		same(t, "enqueued and failed", fmt.Sprint(first["enqueued"], first["failed"]), "603 2")
 		same(t, "reason", result(1)["reason"], "INVALID")
 		same(t, "holder", result(2)["duplicate_of"], result(0)["task_id"])
-		same(t, "second answer", fmt.Sprint(n.send(200, "POST queues/q/tasks:batch", body, "Idempotency-Key", "a")), fmt.Sprint(first))
+		same(t, "second response", fmt.Sprint(n.send(200, "POST queues/q/tasks:batch", body, "Idempotency-Key", "a")), fmt.Sprint(first))
 		same(t, "backlog", n.send(200, "GET queues/q", "")["backlog"], 603.0)
 	})
 }
@@ -352,7 +352,7 @@ func TestASmallFrameCannotAskForManyLargeTasks(t *testing.T) {
 		ops := servetest.Packed(&corepb.Op{Type: pb.TypeID, Method: serve.FirstQuery, Request: request})
 		r := n.Frames(&corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: n.Of("q").ID, Query: true, Ops: slices.Repeat(ops, 512)})[0]
 		if size := r.SizeVT(); size > frameLeaseBytes {
-			t.Errorf("got an answer of %d bytes, want at most %d", size, frameLeaseBytes)
+			t.Errorf("got a response of %d bytes, want at most %d", size, frameLeaseBytes)
 		}
 	})
 }

@@ -21,7 +21,7 @@ type source struct {
 	command *state.LeaseTasks
 	caller  serve.Caller
 	number  uint64 // of the latest command
-	// keep means that the caller can fetch its tasks with an idempotency key, so they stay leased if it leaves.
+	// keep means that the client can fetch its tasks again with an idempotency key, so they stay leased if it disconnects.
 	keep bool
 
 	// The result of the latest command.
@@ -29,11 +29,11 @@ type source struct {
 	replayed bool
 }
 
-// frameLeaseBytes is the size of tasks that the leases in one frame share. Each can still get one task.
+// frameLeaseBytes is the byte budget that the leases in one frame share. Each lease can still get at least one task.
 const frameLeaseBytes = 16 << 20
 
-func (e *Engine) planLease(q *pb.LeaseRequest, who serve.Who) (serve.Step, error) {
-	d, err := demandOf(q)
+func (e *Engine) planLease(req *pb.LeaseRequest, who serve.Who) (serve.Step, error) {
+	d, err := parseLeaseRequest(req)
 	if err != nil {
 		return serve.Step{}, err
 	}
@@ -68,7 +68,7 @@ func (e *Engine) planLease(q *pb.LeaseRequest, who serve.Who) (serve.Step, error
 
 func (s *source) slot() uint16 { return routing.Slot(s.command.Selector.Queue) }
 
-// spent reports whether the shard could not remember the result of another command.
+// spent reports whether the request has used all the commands whose results the shard can remember.
 func (s *source) spent() bool { return s.caller.Named && s.number == fsm.MaxWindow }
 
 // needsTokens reports whether only the rate policy kept the latest command from leasing.
@@ -108,7 +108,7 @@ func (s *source) take(ctx context.Context) ([]*pb.Task, error) {
 	return s.finish(ctx)
 }
 
-// finishWithin is like finish, but first reserves memory for the tasks. If there is none, it gives them back.
+// finishWithin is like finish, but first reserves memory for the tasks. If the reservation fails, it releases them.
 func (s *source) finishWithin(ctx context.Context) ([]*pb.Task, error) {
 	claim := budget.From(ctx)
 	most := min(int64(s.command.Max)*maxPayload, int64(s.command.MaxBytes)+maxPayload, queues.MaxBytes)
@@ -187,8 +187,8 @@ func (s *source) tasks(ctx context.Context) ([]*pb.Task, error) {
 	return tasks, nil
 }
 
-// readGranted reads the leased tasks. Any replica that has applied the lease can answer without a quorum. The fences
-// show whether it has: a log index would not, because the lease may have been forwarded to another shard.
+// readGranted reads the leased tasks. Any replica that has applied the lease can serve the read without a quorum. The fencing
+// tokens show whether it has. A log index would not, because the lease may have been forwarded to another shard.
 func (s *source) readGranted(ctx context.Context) (*state.TaskList, error) {
 	ids := &state.TaskIDs{Ids: make([]uint64, len(s.leased.Grants))}
 	list := &state.TaskList{}
@@ -206,14 +206,14 @@ func (s *source) readGranted(ctx context.Context) (*state.TaskList, error) {
 	return list, s.Do(ctx, s.slot(), queues.OpGetLeased, ids, list)
 }
 
-// abandon is called if the caller does not get the tasks.
+// abandon is called if the tasks cannot be delivered to the client.
 func (s *source) abandon() {
 	if !s.keep {
 		s.release()
 	}
 }
 
-// release gives the tasks of the latest command back. If that fails, their leases expire.
+// release releases the tasks of the latest command. If that fails, their leases eventually expire.
 func (s *source) release() {
 	ctx, cancel := context.WithTimeout(s.ctx, serve.RequestTimeout)
 	defer cancel()

@@ -44,11 +44,11 @@ func atEachStep(t *testing.T, test func(t *testing.T, n testNode, neighbor strin
 
 func TestABatchIsEnqueuedOnceAcrossASplit(t *testing.T) {
 	atEachStep(t, func(t *testing.T, n testNode, _ string) {
-		var answers [2]string
-		for i := range answers {
-			answers[i] = fmt.Sprint(n.send(200, "POST queues/q/tasks:batch", `{"tasks":[{}`+strings.Repeat(",{}", chunkTasks)+`]}`, serve.HeaderIdempotency, "a"))
+		var responses [2]string
+		for i := range responses {
+			responses[i] = fmt.Sprint(n.send(200, "POST queues/q/tasks:batch", `{"tasks":[{}`+strings.Repeat(",{}", chunkTasks)+`]}`, serve.HeaderIdempotency, "a"))
 		}
-		same(t, "the retry has the same answer", answers[1] == answers[0], true)
+		same(t, "the retry has the same response", responses[1] == responses[0], true)
 		same(t, "tasks", len(n.lease(&pb.LeaseRequest{Queue: "q", Max: new(uint32(1000))})), chunkTasks+1)
 	})
 }
@@ -78,15 +78,15 @@ func TestARepeatedFrameLeasesOnceAcrossASplit(t *testing.T) {
 			}
 
 			n.send(200, "POST queues/q/tasks:batch", `{"tasks":[{},{},{}]}`)
-			var answers [2]pb.LeaseResponse
-			for i := range answers {
+			var responses [2]pb.LeaseResponse
+			for i := range responses {
 				r := n.frameTo(n.Of(neighbor).ID, 1, pb.FrameLease, &pb.LeaseRequest{Queue: "q", Max: new(uint32(2))}, 1)[0]
 				same(t, "error", r.Message, "")
-				same(t, "error", proto.Unmarshal(r.Response, &answers[i]), nil)
+				same(t, "error", proto.Unmarshal(r.Response, &responses[i]), nil)
 			}
 
-			same(t, "tasks", len(answers[0].Tasks), 2)
-			same(t, "second answer", answers[1].String(), answers[0].String())
+			same(t, "tasks", len(responses[0].Tasks), 2)
+			same(t, "second response", responses[1].String(), responses[0].String())
 			same(t, "other tasks", len(n.lease(&pb.LeaseRequest{Queue: "q", Max: new(uint32(5))})), 1)
 		})
 	}
@@ -180,7 +180,7 @@ func TestWorkersThatWaitAtTheParentGetTasksOfBothHalves(t *testing.T) {
 	})
 }
 
-// laggingNode has replicas that repeat their first local answer.
+// laggingNode has replicas that repeat their first local response.
 type laggingNode struct {
 	serve.Node
 	first *[]fsm.Result

@@ -36,11 +36,11 @@ func (e *Engine) taskOps() []serve.Op {
 		onTask[pb.UpdateTaskRequest](attributed[pb.Outcome](e, "UpdateTask", pb.FrameUpdateTask, serve.DataChange, e.planUpdate)).Since(queues.FairLevel),
 		onTask[pb.ProgressRequest](serve.Planned("ReportProgress", pb.FrameProgress, serve.Write, serve.Traffic, e.planProgress)).Since(queues.FairLevel),
 		onTask[pb.AwaitTaskRequest](serve.Handled("AwaitTask", 0, serve.Read, serve.DataRead, e.awaitTask)).Since(queues.FairLevel),
-		onTask[pb.TaskRequest](serve.Planned("GetTask", 0, serve.Read, serve.DataRead, e.planGetTask)), // the answer to a frame of these could be huge
+		onTask[pb.TaskRequest](serve.Planned("GetTask", 0, serve.Read, serve.DataRead, e.planGetTask)), // the response to a frame of these could be huge
 	}
 }
 
-// unnamed stands in timelines for callers without a name or an address, such as those in frames.
+// unnamed is the actor in timelines for clients without a name or an address, such as those that send frames.
 const unnamed = "client"
 
 func actor(ctx context.Context) string {
@@ -70,10 +70,10 @@ func attributed[R, Q any, PR messageOf[R], PQ messageOf[Q]](
 	return serve.InFrames(plain, number, func(q PQ, w serve.Who) (serve.Step, error) { return plan(q, w, unnamed) })
 }
 
-func (e *Engine) planComplete(q *pb.CompleteRequest, w serve.Who) (serve.Step, error) {
+func (e *Engine) planComplete(req *pb.CompleteRequest, w serve.Who) (serve.Step, error) {
 	var c checker
-	c.AtMost("result", len(q.Result), maxPayload, "bytes")
-	command := &state.Complete{Result: q.Result, FollowUps: c.followUps(q), Token: c.token(w, q.TaskId, q.Queue, q.LeaseToken)}
+	c.AtMost("result", len(req.Result), maxPayload, "bytes")
+	command := &state.Complete{Result: req.Result, FollowUps: c.followUps(req), Token: c.token(w, req.TaskId, req.Queue, req.LeaseToken)}
 	if c.Err != nil {
 		return serve.Step{}, c.Err
 	}
@@ -82,16 +82,16 @@ func (e *Engine) planComplete(q *pb.CompleteRequest, w serve.Who) (serve.Step, e
 		return serve.Step{}, err
 	}
 
-	command.FullQueue = e.uses.fullQueues(command.FollowUps)
+	command.FullQueue = e.usage.fullQueues(command.FollowUps)
 	s, err := e.outcomeStep(command.Token.Id, queues.OpComplete, command)
-	return e.checkParentsFirst(s, w, q, command, command.FollowUps), err
+	return e.checkParentsFirst(s, w, req, command, command.FollowUps), err
 }
 
-func (e *Engine) planFail(q *pb.FailRequest, w serve.Who) (serve.Step, error) {
+func (e *Engine) planFail(req *pb.FailRequest, w serve.Who) (serve.Step, error) {
 	var c checker
 	command := &state.Fail{
-		Error: strings.ToValidUTF8(q.Error[:min(len(q.Error), maxError)], ""), Permanent: q.Permanent, Random: rand.Uint32(),
-		RetryAfterMs: c.optionalMillis("retry_after", q.RetryAfter), Token: c.token(w, q.TaskId, q.Queue, q.LeaseToken),
+		Error: strings.ToValidUTF8(req.Error[:min(len(req.Error), maxError)], ""), Permanent: req.Permanent, Random: rand.Uint32(),
+		RetryAfterMs: c.optionalMillis("retry_after", req.RetryAfter), Token: c.token(w, req.TaskId, req.Queue, req.LeaseToken),
 	}
 
 	if c.Err != nil {
@@ -100,18 +100,18 @@ func (e *Engine) planFail(q *pb.FailRequest, w serve.Who) (serve.Step, error) {
 	return e.outcomeStep(command.Token.Id, queues.OpFail, command)
 }
 
-func (e *Engine) planRelease(q *pb.ReleaseRequest, w serve.Who) (serve.Step, error) {
+func (e *Engine) planRelease(req *pb.ReleaseRequest, w serve.Who) (serve.Step, error) {
 	var c checker
-	command := &state.Release{DelayMs: c.Millis("delay", q.Delay, 0, century), Token: c.token(w, q.TaskId, q.Queue, q.LeaseToken)}
+	command := &state.Release{DelayMs: c.Millis("delay", req.Delay, 0, century), Token: c.token(w, req.TaskId, req.Queue, req.LeaseToken)}
 	if c.Err != nil {
 		return serve.Step{}, c.Err
 	}
 	return e.outcomeStep(command.Token.Id, queues.OpRelease, command)
 }
 
-func planExtend(q *pb.ExtendRequest, w serve.Who) (serve.Step, error) {
+func planExtend(req *pb.ExtendRequest, w serve.Who) (serve.Step, error) {
 	var c checker
-	command := &state.Extend{LeaseMs: c.positiveMillis("lease_seconds", q.LeaseSeconds, 1, day), Token: c.token(w, q.TaskId, q.Queue, q.LeaseToken)}
+	command := &state.Extend{LeaseMs: c.positiveMillis("lease_seconds", req.LeaseSeconds, 1, day), Token: c.token(w, req.TaskId, req.Queue, req.LeaseToken)}
 	if c.Err != nil {
 		return serve.Step{}, c.Err
 	}
@@ -121,33 +121,33 @@ func planExtend(q *pb.ExtendRequest, w serve.Who) (serve.Step, error) {
 	})
 }
 
-func (e *Engine) planProgress(q *pb.ProgressRequest, w serve.Who) (serve.Step, error) {
+func (e *Engine) planProgress(req *pb.ProgressRequest, w serve.Who) (serve.Step, error) {
 	var c checker
-	c.Between("percent", q.GetPercent(), 0, 100)
-	command := &state.ReportProgress{Percent: q.Percent, Note: c.Text("note", q.Note), Token: c.token(w, q.TaskId, q.Queue, q.LeaseToken)}
+	c.Between("percent", req.GetPercent(), 0, 100)
+	command := &state.ReportProgress{Percent: req.Percent, Note: c.Text("note", req.Note), Token: c.token(w, req.TaskId, req.Queue, req.LeaseToken)}
 	if c.Err != nil {
 		return serve.Step{}, c.Err
 	}
 	return e.outcomeStep(command.Token.Id, queues.OpProgress, command)
 }
 
-func (e *Engine) planUpdate(q *pb.UpdateTaskRequest, w serve.Who, by string) (serve.Step, error) {
-	ref, err := taskRef(&pb.TaskRequest{TaskId: q.TaskId, Queue: q.Queue}, by, within(w.Principal, serve.Write))
+func (e *Engine) planUpdate(req *pb.UpdateTaskRequest, w serve.Who, by string) (serve.Step, error) {
+	ref, err := taskRef(&pb.TaskRequest{TaskId: req.TaskId, Queue: req.Queue}, by, within(w.Principal, serve.Write))
 	var c checker
 	c.Add(err)
 
-	command := &state.UpdateTask{Task: ref, DelayMs: c.optionalMillis("delay", q.Delay)}
-	if q.Priority != nil {
-		command.Priority = new(c.priority(*q.Priority))
+	command := &state.UpdateTask{Task: ref, DelayMs: c.optionalMillis("delay", req.Delay)}
+	if req.Priority != nil {
+		command.Priority = new(c.priority(*req.Priority))
 	}
-	if q.RunAt != nil {
-		command.RunAt = new(c.TimeUp("run_at", q.RunAt))
+	if req.RunAt != nil {
+		command.RunAt = new(c.TimeUp("run_at", req.RunAt))
 	}
 
 	switch {
-	case q.RunAt != nil && q.Delay != nil:
+	case req.RunAt != nil && req.Delay != nil:
 		c.Failf("set either run_at or delay, not both")
-	case q.RunAt == nil && q.Delay == nil && q.Priority == nil:
+	case req.RunAt == nil && req.Delay == nil && req.Priority == nil:
 		c.Failf("nothing to change: set priority, run_at or delay")
 	}
 
@@ -157,31 +157,31 @@ func (e *Engine) planUpdate(q *pb.UpdateTaskRequest, w serve.Who, by string) (se
 	return e.outcomeStep(ref.Id, queues.OpUpdateTask, command)
 }
 
-func taskRef(q *pb.TaskRequest, by string, within []string) (*state.TaskRef, error) {
+func taskRef(req *pb.TaskRequest, by string, within []string) (*state.TaskRef, error) {
 	var c checker
-	ref := &state.TaskRef{Id: c.id("task_id", q.TaskId), Queue: c.name("queue", q.Queue), By: by, Within: within}
+	ref := &state.TaskRef{Id: c.id("task_id", req.TaskId), Queue: c.name("queue", req.Queue), By: by, Within: within}
 	return ref, c.Err
 }
 
 // planAction returns the plan for a command that needs no lease.
 func (e *Engine) planAction(op uint8) func(*pb.TaskRequest, serve.Who, string) (serve.Step, error) {
-	return func(q *pb.TaskRequest, w serve.Who, by string) (serve.Step, error) {
+	return func(req *pb.TaskRequest, w serve.Who, by string) (serve.Step, error) {
 		role := serve.Write
-		if q.Force {
+		if req.Force {
 			role = serve.Admin
 		}
 
-		ref, err := taskRef(q, by, within(w.Principal, role))
+		ref, err := taskRef(req, by, within(w.Principal, role))
 		switch {
 		case err != nil:
 			return serve.Step{}, err
-		case q.Force && !w.Principal.MaySome(role, access.Queues):
-			return serve.Step{}, tenant.Of(w.Principal, role, access.Queues).Allow(cmp.Or(q.Queue, "*"))
-		case q.Force && !serve.AllHaveLevel(e.node, fsm.RulesLevel):
+		case req.Force && !w.Principal.MaySome(role, access.Queues):
+			return serve.Step{}, tenant.Of(w.Principal, role, access.Queues).Allow(cmp.Or(req.Queue, "*"))
+		case req.Force && !serve.AllHaveLevel(e.node, fsm.RulesLevel):
 			return serve.Step{}, fmt.Errorf("%w: force", fsm.ErrTooNew)
 		}
 
-		ref.Force = q.Force
+		ref.Force = req.Force
 		return e.outcomeStep(ref.Id, op, ref)
 	}
 }
@@ -210,13 +210,13 @@ func (e *Engine) outcomeStep(id uint64, op uint8, command proto.Message) (serve.
 // childrenTimeout is how long GetTask waits for the shards of other tasks.
 const childrenTimeout = 300 * time.Millisecond
 
-func (e *Engine) planGetTask(q *pb.TaskRequest, w serve.Who) (serve.Step, error) {
-	ref, err := taskRef(q, "", within(w.Principal, serve.Read))
+func (e *Engine) planGetTask(req *pb.TaskRequest, w serve.Who) (serve.Step, error) {
+	ref, err := taskRef(req, "", within(w.Principal, serve.Read))
 	if err != nil {
 		return serve.Step{}, err
 	}
 
-	s, err := stepTo(pb.ID(ref.Id).Slot(), queues.OpGetTask, ref, func(r *state.TaskInfo, _ serve.Done) proto.Message { return inspected(r, r.Now, q.OmitPayload) })
+	s, err := stepTo(pb.ID(ref.Id).Slot(), queues.OpGetTask, ref, func(r *state.TaskInfo, _ serve.Done) proto.Message { return inspected(r, r.Now, req.OmitPayload) })
 	info := &state.TaskInfo{}
 	s.Unfinished = func(d serve.Done) bool {
 		return decode(d, info) == nil && (e.overdue(info.Task.Queue, info) || (len(ref.Within) > 0 && len(info.Children) > 0))
@@ -227,14 +227,14 @@ func (e *Engine) planGetTask(q *pb.TaskRequest, w serve.Who) (serve.Step, error)
 			return nil, err
 		}
 
-		if len(ref.Within) > 0 { // a tenant sees only its own children, and none whose shard does not answer
+		if len(ref.Within) > 0 { // a tenant sees only its own children, and none from unresponsive shards
 			ctx, cancel := context.WithTimeout(ctx, childrenTimeout)
 			defer cancel()
 			states, _ := e.statesOf(ctx, info.Children)
 			own := tenant.Of(w.Principal, access.Read, access.Queues)
 			info.Children = slices.DeleteFunc(info.Children, func(id uint64) bool { return !own.Has(states[id].GetQueue()) })
 		}
-		return inspected(info, info.Now, q.OmitPayload), nil
+		return inspected(info, info.Now, req.OmitPayload), nil
 	}
 
 	return s, err

@@ -48,7 +48,7 @@ func mapOf(pairs []*state.Pair) map[string]string {
 	return m
 }
 
-// taskOf returns a task as callers see it at the given time, without a lease token.
+// taskOf converts a task to its API form as of the given time, without a lease token.
 func taskOf(info *state.TaskInfo, now int64) *pb.Task {
 	t := info.Task
 	r := &pb.Task{
@@ -84,7 +84,7 @@ func taskOf(info *state.TaskInfo, now int64) *pb.Task {
 	return r
 }
 
-// inspected is like taskOf, for callers that may not want to see the data of users.
+// inspected is like taskOf, but can omit the payload and other user data.
 func inspected(info *state.TaskInfo, now int64, omitPayload bool) *pb.Task {
 	t := taskOf(info, now)
 	if omitPayload {
@@ -128,7 +128,7 @@ func queueOf(info *state.QueueInfo) *pb.Queue {
 	}
 
 	r.JobIds = idTexts(slices.Sorted(slices.Values(q.Jobs)))
-	r.Backlog = *cmp.Or(info.Backlog, new(r.Depth.Ready+r.Depth.Running)) // a leader with an older program does not send it
+	r.Backlog = *cmp.Or(info.Backlog, new(r.Depth.Ready+r.Depth.Running)) // a leader that runs an older version does not send it
 
 	for i, n := range q.ReadyByPriority {
 		if n > 0 {

@@ -20,14 +20,15 @@ import (
 const (
 	// maxPolls limits the long polls of a node.
 	maxPolls = 10_000
-	// Once a shard has answered, the others get shortPatience, or longPatience if the call would end without a task.
-	shortPatience = 200 * time.Millisecond
-	longPatience  = time.Second
+	// Once one shard has responded, the others get shortShardWait to respond, or longShardWait if the call would otherwise return no
+	// tasks.
+	shortShardWait = 200 * time.Millisecond
+	longShardWait  = time.Second
 )
 
 // Wait returns the queues in which Lease would find a task, as soon as there is one.
-func (e *Engine) Wait(ctx context.Context, q *pb.LeaseRequest) (*pb.WaitResponse, error) {
-	d, err := demandOf(q)
+func (e *Engine) Wait(ctx context.Context, req *pb.LeaseRequest) (*pb.WaitResponse, error) {
+	d, err := parseLeaseRequest(req)
 	if err != nil {
 		return nil, err
 	}
@@ -65,8 +66,8 @@ func (e *Engine) beginPoll(ctx context.Context, wait time.Duration) (_ context.C
 	}, nil
 }
 
-// ready returns the queues that have a task for the demand, in its order. If there is none, it waits until end.
-func (e *Engine) ready(ctx context.Context, d *demand, end time.Time) ([]string, error) {
+// ready returns the queues in d that have a matching task, in the order of d. If there are none, it waits until end.
+func (e *Engine) ready(ctx context.Context, d *leaseParams, end time.Time) ([]string, error) {
 	ready, err := e.askLeaders(ctx, d.poll(false), serve.RequestTimeout)
 	if left := time.Until(end); err == nil && len(ready) == 0 && left > 0 {
 		if ready, err = e.askLeaders(ctx, d.poll(true), left); !time.Now().Before(end) {
@@ -80,14 +81,14 @@ func (e *Engine) ready(ctx context.Context, d *demand, end time.Time) ([]string,
 	return slices.DeleteFunc(slices.Clone(d.queues), func(name string) bool { return !slices.Contains(ready, name) }), nil
 }
 
-func (d *demand) poll(block bool) *state.Poll {
+func (d *leaseParams) poll(block bool) *state.Poll {
 	return &state.Poll{Queues: d.queues, Filter: d.filter, Max: d.max, Block: block, Linearizable: d.wait == 0}
 }
 
-// askLeaders asks the leaders of all queues at the same time. It fails only if all of them fail.
-func (e *Engine) askLeaders(ctx context.Context, q *state.Poll, timeout time.Duration) (ready []string, err error) {
+// askLeaders polls the leaders of all queues concurrently. It fails only if all of them fail.
+func (e *Engine) askLeaders(ctx context.Context, req *state.Poll, timeout time.Duration) (ready []string, err error) {
 	byShard := make(map[uint32][]string)
-	for _, queue := range q.Queues {
+	for _, queue := range req.Queues {
 		shard, ok := e.node.ShardOf(queue)
 		if !ok {
 			return nil, serve.ErrNoTopology
@@ -101,57 +102,57 @@ func (e *Engine) askLeaders(ctx context.Context, q *state.Poll, timeout time.Dur
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 
-	answers := make(chan []string, len(byShard))
+	responses := make(chan []string, len(byShard))
 	failures := make(chan error, len(byShard))
 	for shard, names := range byShard {
 		asking.Go(func() {
-			if names, err := e.askLeader(ctx, shard, &state.Poll{Queues: names, Filter: q.Filter, Max: q.Max, Block: q.Block, Linearizable: q.Linearizable}); err != nil {
+			if names, err := e.askLeader(ctx, shard, &state.Poll{Queues: names, Filter: req.Filter, Max: req.Max, Block: req.Block, Linearizable: req.Linearizable}); err != nil {
 				failures <- err
 			} else {
-				answers <- names
+				responses <- names
 			}
 		})
 	}
 
-	longPoll := !q.Linearizable
+	longPoll := !req.Linearizable
 	var draining <-chan struct{}
 	if longPoll {
 		draining = e.draining
 	}
 
-	var patience <-chan time.Time
+	var stragglerTimer <-chan time.Time
 	for range byShard {
 		select {
-		case names := <-answers:
+		case names := <-responses:
 			switch ready = append(ready, names...); {
-			case q.Block:
+			case req.Block:
 				return ready, nil
 			case len(ready) > 0 || longPoll:
-				patience = time.After(shortPatience)
+				stragglerTimer = time.After(shortShardWait)
 			default:
-				patience = time.After(longPatience)
+				stragglerTimer = time.After(longShardWait)
 			}
 		case err = <-failures:
-		case <-patience:
+		case <-stragglerTimer:
 			return ready, nil
 		case <-draining:
 			return nil, nil
 		}
 	}
 
-	if patience != nil { // a leader has answered
+	if stragglerTimer != nil { // at least one leader has responded
 		err = nil
 	}
 	return ready, err
 }
 
-func (e *Engine) askLeader(ctx context.Context, shard uint32, q *state.Poll) ([]string, error) {
-	request, err := q.MarshalVT()
+func (e *Engine) askLeader(ctx context.Context, shard uint32, req *state.Poll) ([]string, error) {
+	request, err := req.MarshalVT()
 	if err != nil {
 		return nil, err
 	}
 
-	answer, err := e.node.AskLeader(ctx, shard, topicReady, request, q.Block)
+	answer, err := e.node.AskLeader(ctx, shard, topicReady, request, req.Block)
 	if errors.Is(err, fsm.ErrOutcomeUnknown) { // a poll has no effect
 		err = serve.Errorf(serve.Unavailable, "shard %d cannot look for tasks", shard)
 	}
@@ -159,7 +160,7 @@ func (e *Engine) askLeader(ctx context.Context, shard uint32, q *state.Poll) ([]
 		return nil, err
 	}
 
-	var r pb.WaitResponse
-	err = proto.Unmarshal(answer, &r)
-	return r.Queues, err
+	var resp pb.WaitResponse
+	err = proto.Unmarshal(answer, &resp)
+	return resp.Queues, err
 }

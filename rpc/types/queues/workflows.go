@@ -35,8 +35,8 @@ func workflowRef(id string) *state.WorkflowRef {
 	return &state.WorkflowRef{Slot: uint32(routing.Slot(id)), Id: id}
 }
 
-func (e *Engine) submit(ctx context.Context, q *pb.SubmitRequest) (*pb.Workflow, error) {
-	w, err := newWorkflow(q)
+func (e *Engine) submit(ctx context.Context, req *pb.SubmitRequest) (*pb.Workflow, error) {
+	w, err := newWorkflow(req)
 	if err != nil {
 		return nil, err
 	}
@@ -63,11 +63,11 @@ func (e *Engine) submit(ctx context.Context, q *pb.SubmitRequest) (*pb.Workflow,
 	}
 
 	submitted := &state.Submitted{}
-	if err := e.doNamed(ctx, q, "workflow_id", q.WorkflowId, workflows.OpSubmit, w, submitted); err != nil {
+	if err := e.doNamed(ctx, req, "workflow_id", req.WorkflowId, workflows.OpSubmit, w, submitted); err != nil {
 		return nil, err
 	}
 
-	r, err := e.awaitWorkflow(ctx, q.WorkflowId, func(m *state.Member, now *state.TaskStates_Entry) bool { return m.Id != 0 && !now.GetHeld() })
+	r, err := e.awaitWorkflow(ctx, req.WorkflowId, func(m *state.Member, now *state.TaskStates_Entry) bool { return m.Id != 0 && !now.GetHeld() })
 	if err != nil {
 		return nil, err
 	}
@@ -76,22 +76,22 @@ func (e *Engine) submit(ctx context.Context, q *pb.SubmitRequest) (*pb.Workflow,
 	return r, nil
 }
 
-func (e *Engine) cancelWorkflow(ctx context.Context, q *pb.WorkflowRequest) (*pb.Workflow, error) {
+func (e *Engine) cancelWorkflow(ctx context.Context, req *pb.WorkflowRequest) (*pb.Workflow, error) {
 	lasting := serve.AllHaveLevel(e.node, fsm.RulesLevel)
-	if err := e.doNamed(ctx, q, "workflow_id", q.WorkflowId, workflows.OpCancel, workflowRef(q.WorkflowId), &state.Empty{}); err != nil {
+	if err := e.doNamed(ctx, req, "workflow_id", req.WorkflowId, workflows.OpCancel, workflowRef(req.WorkflowId), &state.Empty{}); err != nil {
 		return nil, err
 	}
 
-	return e.awaitWorkflow(ctx, q.WorkflowId, func(m *state.Member, now *state.TaskStates_Entry) bool {
-		// A task that had ended before is only safe from retries when it has heard of the cancellation.
+	return e.awaitWorkflow(ctx, req.WorkflowId, func(m *state.Member, now *state.TaskStates_Entry) bool {
+		// A task that had already finished can still be retried until it has received the cancellation.
 		s := memberState(m, now)
 		informed := s == state.State_COMPLETED || now.GetWithdrawn() || now.GetState() == state.State_NONE || !lasting
 		return s >= state.State_COMPLETED && informed
 	})
 }
 
-// awaitWorkflow returns a workflow when a command has reached all its tasks, so that the caller's next request sees the
-// effect.
+// awaitWorkflow waits until a command has reached all tasks of a workflow and returns the workflow, so that the client's next
+// request sees the effect.
 func (e *Engine) awaitWorkflow(ctx context.Context, id string, reached func(*state.Member, *state.TaskStates_Entry) bool) (*pb.Workflow, error) {
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
@@ -105,8 +105,8 @@ func (e *Engine) awaitWorkflow(ctx context.Context, id string, reached func(*sta
 	return nil, fmt.Errorf("%w: the request is stored, but has not reached all queues yet: repeat it", fsm.ErrOutcomeUnknown)
 }
 
-func (e *Engine) getWorkflow(ctx context.Context, q *pb.WorkflowRequest) (*pb.Workflow, error) {
-	w, now, err := e.readWorkflow(ctx, q.WorkflowId)
+func (e *Engine) getWorkflow(ctx context.Context, req *pb.WorkflowRequest) (*pb.Workflow, error) {
+	w, now, err := e.readWorkflow(ctx, req.WorkflowId)
 	if err != nil {
 		return nil, err
 	}
@@ -161,21 +161,21 @@ func workflowOf(w *state.Workflow, now taskStates) *pb.Workflow {
 	return r
 }
 
-func (e *Engine) listWorkflows(ctx context.Context, q *pb.ListWorkflowsRequest) (*pb.ListWorkflowsResponse, error) {
+func (e *Engine) listWorkflows(ctx context.Context, req *pb.ListWorkflowsRequest) (*pb.ListWorkflowsResponse, error) {
 	var c checker
-	size, err := serve.PageSize(q.PageSize)
+	size, err := serve.PageSize(req.PageSize)
 	c.Add(err)
 
-	after, err := base64.RawURLEncoding.DecodeString(q.PageToken)
+	after, err := base64.RawURLEncoding.DecodeString(req.PageToken)
 	if err != nil || len(after) > serve.MaxField {
 		c.Add(serve.ErrPageToken)
 	}
-	if !slices.Contains([]string{"", "running", "completed", "failed", "cancelled"}, q.State) {
-		c.Failf("state %.40q: use running, completed, failed or cancelled", q.State)
+	if !slices.Contains([]string{"", "running", "completed", "failed", "cancelled"}, req.State) {
+		c.Failf("state %.40q: use running, completed, failed or cancelled", req.State)
 	}
 
 	query := &state.ListWorkflows{
-		After: after, Limit: uint32(size), Prefix: c.Text("prefix", q.Prefix), State: q.State, Within: within(access.From(ctx), serve.Read),
+		After: after, Limit: uint32(size), Prefix: c.Text("prefix", req.Prefix), State: req.State, Within: within(access.From(ctx), serve.Read),
 	}
 	if c.Err != nil {
 		return nil, c.Err
@@ -186,18 +186,18 @@ func (e *Engine) listWorkflows(ctx context.Context, q *pb.ListWorkflowsRequest) 
 		return nil, err
 	}
 
-	r := &pb.ListWorkflowsResponse{NextPageToken: base64.RawURLEncoding.EncodeToString(page.Next)}
+	resp := &pb.ListWorkflowsResponse{NextPageToken: base64.RawURLEncoding.EncodeToString(page.Next)}
 	for _, w := range page.Workflows {
-		r.Workflows = append(r.Workflows, &pb.WorkflowSummary{
+		resp.Workflows = append(resp.Workflows, &pb.WorkflowSummary{
 			WorkflowId: w.Id, State: w.State, CreatedAt: timestamp(w.CreatedAt), Tasks: w.Tasks, Completed: w.Completed,
 		})
 	}
 
-	slices.SortFunc(r.Workflows, func(a, b *pb.WorkflowSummary) int { return cmp.Compare(a.WorkflowId, b.WorkflowId) })
-	return r, nil
+	slices.SortFunc(resp.Workflows, func(a, b *pb.WorkflowSummary) int { return cmp.Compare(a.WorkflowId, b.WorkflowId) })
+	return resp, nil
 }
 
-// workflowPage merges the answers of all shards. The page ends where the first shard has stopped.
+// workflowPage merges the responses of all shards. The page ends where the first shard has stopped.
 func (e *Engine) workflowPage(ctx context.Context, query *state.ListWorkflows) (*state.WorkflowList, error) {
 	page := &state.WorkflowList{}
 	request := func([]byte) proto.Message { return query }

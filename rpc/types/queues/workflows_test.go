@@ -181,7 +181,7 @@ func TestAWorkflowSentTwiceIsOne(t *testing.T) {
 	})
 }
 
-func TestWorkflowsThatCannotFinishAreRefused(t *testing.T) {
+func TestWorkflowsThatCannotFinishAreRejected(t *testing.T) {
 	withFlow(t, func(f *flow) {
 		for want, tasks := range map[string][]*pb.NewTask{
 			"0 tasks":          nil,
@@ -310,11 +310,11 @@ func TestARepeatedFrameEnqueuesADependentTaskOnce(t *testing.T) {
 		f.ok(request, err)
 
 		for range 2 {
-			answers := f.Frames(&corepb.PackedFrame{
+			responses := f.Frames(&corepb.PackedFrame{
 				Client: []byte("0123456789abcdef"), Shard: f.Of(f.b).ID, Seq: 1, DeadlineMs: int64(servetest.Now()) + 5000,
 				Ops: servetest.Packed(&corepb.Op{Type: pb.TypeID, Method: pb.FrameEnqueue, Request: request}),
 			})
-			f.mentions(answers, "waiting")
+			f.mentions(responses, "waiting")
 		}
 
 		f.complete(f.take(f.a, 1)[0], "")
@@ -403,7 +403,7 @@ func TestNoRetryRevivesACancelledWorkflow(t *testing.T) {
 
 		job, err := pb.NewQueuesClient(f.Conn).Redrive(ctx, &pb.JobRequest{Queue: f.b})
 		f.ok(job, err)
-		f.equal("changed, refused", []any{job.Changed, job.Refused}, "[0 1]")
+		f.equal("changed, rejected", []any{job.Changed, job.Refused}, "[0 1]")
 		f.states("cancelled: dead failed")
 	})
 }

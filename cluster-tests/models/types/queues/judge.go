@@ -18,7 +18,7 @@ const (
 	Twice    = "task twice" // a task was enqueued or completed twice, or shares its unique key
 	Early    = "task early" // a task was leased before its time, before its dependencies ended or during another lease
 	Disorder = "task order" // a lease passed over a task, or broke the order of a group
-	Fencing  = "task token" // a stale lease token was accepted, or a valid one refused
+	Fencing  = "task token" // a stale lease token was accepted, or a valid one rejected
 )
 
 const (
@@ -46,9 +46,9 @@ func judge(ops []history.Op, final []*pb.Task, oldRules bool) models.Judged {
 	return g.Judged
 }
 
-// checkExistence checks that a task exists if and only if the call that had it took effect.
+// checkExistence checks that a task exists if and only if the call that enqueued it took effect.
 func (g *ledger) checkExistence(t *task) {
-	must := t.answer.GetTaskId() != ""
+	must := t.response.GetTaskId() != ""
 	may := t.origin.Outcome == history.Unknown
 
 	if q, ok := request(t.origin).(*pb.CompleteRequest); ok {
@@ -59,20 +59,20 @@ func (g *ledger) checkExistence(t *task) {
 	}
 
 	switch {
-	case must && (t.final == nil || (t.answer != nil && t.answer.TaskId != t.final.TaskId)):
+	case must && (t.final == nil || (t.response != nil && t.response.TaskId != t.final.TaskId)):
 		g.violate(Lost, t, "an acknowledged task is missing")
 	case !must && !may && t.final != nil:
 		g.violate(Twice, t, "the task exists although the call had no effect")
-	case !must && t.answer != nil:
+	case !must && t.response != nil:
 		g.Looked["tasks refused for their unique key"]++
-		h, now := g.byID[t.answer.DuplicateOf], timeOf(t.origin)
+		h, now := g.byID[t.response.DuplicateOf], timeOf(t.origin)
 		if h == nil || h.UniqueKey != t.UniqueKey || now < millis(h.final.CreatedAt) || now > h.keyFree() {
-			g.violate(Lost, t, "refused at %d although its key was free: {%v}", now, t.answer)
+			g.violate(Lost, t, "rejected at %d although its key was free: {%v}", now, t.response)
 		}
 	}
 }
 
-// checkEnd checks that the final state of a task has a cause, and agrees with all acknowledged ones.
+// checkEnd checks that the final state of a task has a cause, and is consistent with all acknowledged states.
 func (g *ledger) checkEnd(t *task) {
 	f := t.final
 	causes := map[string]bool{"cancelled": slices.ContainsFunc(t.cancels, possible)}
@@ -98,13 +98,13 @@ func (g *ledger) checkEnd(t *task) {
 			case *pb.FailRequest:
 				causes["dead"] = causes["dead"] || (q.Permanent && possible(op))
 			case *pb.CompleteRequest:
-				r, answered := op.Output.(*pb.Outcome)
+				r, responded := op.Output.(*pb.Outcome)
 				stored := bytes.Equal(q.Result, f.Result)
 				causes["completed"] = causes["completed"] || (stored && possible(op) && !r.GetRepeated())
-				if answered && !r.Repeated {
+				if responded && !r.Repeated {
 					completions++
 				}
-				if answered && (f.State != "completed" || f.Fence != l.Fence || stored == r.Repeated) {
+				if responded && (f.State != "completed" || f.Fence != l.Fence || stored == r.Repeated) {
 					g.violate(Lost, t, "the completion {%v} with fence %d and result %s did not last", r, l.Fence, q.Result)
 				}
 			}
@@ -131,7 +131,7 @@ func (g *ledger) checkLeases(t *task) {
 		if l.Fence <= fence || l.Attempt > t.GetMaxAttempts() || (t.final.FinishedAt != nil && timeOf(l.granted) > millis(t.final.FinishedAt)) {
 			g.violate(Twice, t, "one lease too many: {%v}", l.Task)
 		}
-		if c.sure && l.Fence == fence+1 { // no lease came in between whose answer was lost
+		if c.sure && l.Fence == fence+1 { // no lease came in between whose response was lost
 			g.checkPassedOver(t, c, l.granted)
 		}
 
@@ -142,7 +142,8 @@ func (g *ledger) checkLeases(t *task) {
 	}
 }
 
-// checkToken checks that a token was accepted while its lease lasted, and later only after an outage and before the next lease.
+// checkToken checks that a token was accepted while its lease was valid. After expiry, a token may be accepted only following an
+// outage, and only before the next lease.
 func (g *ledger) checkToken(t *task, l *lease) {
 	until := millis(l.LeaseExpiresAt)
 	latest := g.latestEnd(l, until)
@@ -157,9 +158,9 @@ func (g *ledger) checkToken(t *task, l *lease) {
 
 		outcome, ends := op.Output.(*pb.Outcome)
 		switch valid := timeOf(op) < until; {
-		case refused(op) && !valid:
+		case rejected(op) && !valid:
 			g.Looked["stale lease tokens that were refused"]++
-		case refused(op) && t.final.State != "cancelled", succeeded(op) && (timeOf(op) >= latest || superseded(op)) && !outcome.GetRepeated():
+		case rejected(op) && t.final.State != "cancelled", succeeded(op) && (timeOf(op) >= latest || superseded(op)) && !outcome.GetRepeated():
 			g.violate(Fencing, t, "%s got {%v} at %d, and the lease ended at %d", op.Input.Describe(), op.Output, timeOf(op), until)
 		}
 
@@ -198,7 +199,7 @@ func urgency(a, b *pb.Task) int {
 	return cmp.Or(cmp.Compare(a.Priority, b.Priority), cmp.Compare(len(a.TaskId), len(b.TaskId)), cmp.Compare(a.TaskId, b.TaskId))
 }
 
-// checkPassedOver checks the calls of Lease that left a ready task behind. They must be full of more urgent tasks.
+// checkPassedOver checks the Lease calls that skipped a ready task. Their responses must be filled with more urgent tasks.
 func (g *ledger) checkPassedOver(t *task, ready comeback, leased *history.Op) {
 	polls := g.polls[t.Queue]
 	first := sort.Search(len(polls), func(i int) bool { return polls[i].Trace.Index > ready.index && timeOf(polls[i]) >= ready.latest })
@@ -214,7 +215,7 @@ func (g *ledger) checkPassedOver(t *task, ready comeback, leased *history.Op) {
 		}
 
 		g.Looked[lookedOrder]++
-		prompt := op.Return-op.Call < 400*time.Millisecond // a late answer leaves out the leases that have ended
+		prompt := op.Return-op.Call < 400*time.Millisecond // a late response leaves out the leases that have ended
 		if (prompt && len(got) < int(q.GetMax())) || (len(got) > 0 && urgency(t.final, got[len(got)-1]) < 0) {
 			g.violate(Disorder, t, "ready since %d, but {%v} got %d other tasks at %d", ready.latest, q, len(got), timeOf(op))
 			return
@@ -222,7 +223,7 @@ func (g *ledger) checkPassedOver(t *task, ready comeback, leased *history.Op) {
 	}
 }
 
-// checkBatches checks the order within the answers of Lease, and that priorities and ids, on which urgency relies, are
+// checkBatches checks the order within the responses of Lease, and that priorities and ids, on which urgency relies, are
 // as the producers chose.
 func (g *ledger) checkBatches() {
 	for _, polls := range g.polls {

@@ -12,26 +12,27 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
 
-// ledger is a history, sorted by task. Times are shard times in milliseconds.
+// ledger is a history indexed by task. Times are shard times in milliseconds.
 type ledger struct {
 	models.Judged
 	oldRules bool             // see models.Process
 	tasks    []*task          // that clients tried to enqueue
 	stored   []*task          // that exist at the end: queue by queue, oldest first
 	byID     map[string]*task // of stored
-	// answered has the times of all answers by queue, in order. Its shard can only have had an outage between two of them.
-	answered map[string][]int64
-	polls    map[string][]*history.Op // the answered calls of Lease by queue, in the order of the log
+	// responseTimes has the times of all responses by queue, in order. A queue's shard can only have had an outage between two
+	// consecutive responses.
+	responseTimes map[string][]int64
+	polls         map[string][]*history.Op // the calls of Lease that got a response, by queue, in the order of the log
 }
 
 // task is all that is known about one task. Its payload identifies it, because its id may never reach the producer.
 type task struct {
 	*pb.NewTask
-	origin  *history.Op       // the EnqueueBatch or Complete that had it
-	answer  *pb.EnqueueResult // nil for follow-ups, and if the answer was lost
-	leases  []*lease          // that workers received, in the order of the log
-	cancels []*history.Op
-	final   *pb.Task // nil if it does not exist at the end
+	origin   *history.Op       // the EnqueueBatch or Complete that enqueued it
+	response *pb.EnqueueResult // nil for follow-ups, and if the response was lost
+	leases   []*lease          // that workers received, in the order of the log
+	cancels  []*history.Op
+	final    *pb.Task // nil if it does not exist at the end
 	// placed is set if the trace of origin says where the task was enqueued. Nodes execute batches with dependencies outside
 	// of the client's frame.
 	placed bool
@@ -54,17 +55,17 @@ func after(t int64, seconds float64) int64 { return t + int64(seconds*1000) }
 
 func byIndex(a, b *history.Op) int { return cmp.Compare(a.Trace.Index, b.Trace.Index) }
 
-func refused(op *history.Op) bool {
+func rejected(op *history.Op) bool {
 	_, is := op.Output.(models.Refusal)
 	return is
 }
 
-// succeeded reports whether an operation surely had its effect, and possible whether it may have had it.
-func succeeded(op *history.Op) bool { return op.Outcome == history.Definite && !refused(op) }
+// succeeded reports whether an operation definitely took effect, and possible whether it may have.
+func succeeded(op *history.Op) bool { return op.Outcome == history.Definite && !rejected(op) }
 func possible(op *history.Op) bool  { return op.Outcome == history.Unknown || succeeded(op) }
 
 func newLedger(ops []history.Op, final []*pb.Task) *ledger {
-	g := &ledger{byID: make(map[string]*task), polls: make(map[string][]*history.Op), answered: make(map[string][]int64)}
+	g := &ledger{byID: make(map[string]*task), polls: make(map[string][]*history.Op), responseTimes: make(map[string][]int64)}
 	g.Looked = map[string]int{Followed: len(final), lookedLeases: 0, lookedOrder: 0}
 	byPayload := make(map[string]*task)
 	uses := make(map[string][]*history.Op) // by token
@@ -75,7 +76,7 @@ func newLedger(ops []history.Op, final []*pb.Task) *ledger {
 		for i, q := range tasks {
 			t := &task{NewTask: q, origin: op}
 			if r, ok := op.Output.(*pb.EnqueueBatchResponse); ok {
-				t.answer = r.Results[i]
+				t.response = r.Results[i]
 				t.placed = inFrame
 			}
 			g.tasks = append(g.tasks, t)
@@ -103,14 +104,14 @@ func newLedger(ops []history.Op, final []*pb.Task) *ledger {
 		}
 
 		if q, ok := request(op).(interface{ GetQueue() string }); ok && succeeded(op) && !op.Trace.Time.IsZero() {
-			g.answered[q.GetQueue()] = append(g.answered[q.GetQueue()], timeOf(op))
+			g.responseTimes[q.GetQueue()] = append(g.responseTimes[q.GetQueue()], timeOf(op))
 		}
 		if q, ok := request(op).(interface{ GetLeaseToken() string }); ok {
 			uses[q.GetLeaseToken()] = append(uses[q.GetLeaseToken()], op)
 		}
 	}
 
-	for _, times := range g.answered {
+	for _, times := range g.responseTimes {
 		slices.Sort(times)
 	}
 
@@ -155,21 +156,21 @@ func (t *task) due() int64 {
 	return after(millis(t.final.CreatedAt), t.Delay)
 }
 
-// comeback is how a lease ended, if it did not end the task.
+// comeback describes how a lease ended if the task then returned to its queue.
 type comeback struct {
 	index    uint64 // the entry of the last call that had an effect
 	free     int64  // when the worker no longer had the task
 	earliest int64  // the task was due again between earliest and latest
 	latest   int64
-	sure     bool // no answer was lost; otherwise only free and earliest hold, as lower bounds
+	sure     bool // no response was lost; otherwise only free and earliest hold, as lower bounds
 }
 
 // After a second without a leader, leases last for ten more seconds.
 const minOutage, outageGrace = 1000, 10_000
 
-// latestEnd returns until when a lease may have lasted that would end at until without an outage.
+// latestEnd returns the latest time at which a lease may have ended, allowing for outages. until is its end without an outage.
 func (g *ledger) latestEnd(l *lease, until int64) int64 {
-	times := g.answered[l.Queue]
+	times := g.responseTimes[l.Queue]
 	first, _ := slices.BinarySearch(times, timeOf(l.granted))
 	for i := first; i+1 < len(times) && times[i] < until; i++ {
 		if times[i+1]-times[i] >= minOutage {
@@ -201,7 +202,7 @@ func (g *ledger) comeback(l *lease) comeback {
 		if op.Outcome == history.Unknown {
 			return comeback{free: timeOf(l.granted), earliest: timeOf(l.granted)}
 		}
-		if _, completes := request(op).(*pb.CompleteRequest); completes && refused(op) { // this frees a cancelled task
+		if _, completes := request(op).(*pb.CompleteRequest); completes && rejected(op) { // this frees a cancelled task
 			c.free = min(c.free, timeOf(op))
 		}
 		if !succeeded(op) {

@@ -23,7 +23,7 @@ const (
 	drainTime = 30 * time.Second
 )
 
-// load is what producers and workers do. It sends frames with the API's messages, which the judge reads.
+// load is the workload of producers and workers. It sends frames with the API's messages, which the judge reads.
 type load struct {
 	oldRules bool
 	batch    int
@@ -56,7 +56,7 @@ func (l *load) Callers() []models.Caller {
 	return []models.Caller{{Step: l.step}, {Step: l.step}, {Step: l.step}}
 }
 
-// send executes an operation in the shard of its queue and records it. Without an answer, the response is empty.
+// send executes an operation in the shard of its queue and records it. If no response arrives, it returns an empty one.
 func send[R any, P models.Message[R], Q interface {
 	proto.Message
 	GetQueue() string
@@ -159,7 +159,7 @@ func (l *load) enqueue(by *models.Process, queue string, size int) error {
 	return err
 }
 
-// work does the next thing with a leased task.
+// work takes the next action on a leased task.
 func (l *load) work(by *models.Process, t *pb.Task) (err error) {
 	rng := by.Rand
 	switch rng.IntN(40) {
@@ -201,11 +201,11 @@ func (l *load) complete(by *models.Process, t *pb.Task, followUps ...*pb.NewTask
 
 // Finish implements models.Finisher. It completes the remaining tasks and reads all tasks.
 func (l *load) Finish(ctx context.Context, by *models.Process) (j models.Judged) {
-	patient := *by
-	patient.Patience = nil
+	waitForToken := *by
+	waitForToken.Patience = nil
 
 	for deadline, pause := time.Now().Add(drainTime), time.Second; ; time.Sleep(50 * time.Millisecond) {
-		leased, unfinished, err := l.drain(ctx, &patient)
+		leased, unfinished, err := l.drain(ctx, &waitForToken)
 		if leased > 0 {
 			deadline = time.Now().Add(drainTime)
 		}

@@ -186,15 +186,15 @@ func (m *model) candidates(q *pb.LeaseRequest) map[string]*modelTask {
 	return found
 }
 
-// lease returns the tasks for a worker. The API leaves open which key begins, so the model follows the keys of the real answer
+// lease returns the tasks for a worker. The API leaves open which key begins, so the model follows the keys of the real response
 // as long as no key gets a second turn before another one has had its first.
-func (m *model) lease(q *pb.LeaseRequest, answer []*pb.Task, received bool) (leased []*modelTask) {
+func (m *model) lease(q *pb.LeaseRequest, response []*pb.Task, received bool) (leased []*modelTask) {
 	turns := map[uint32]map[string]int{1: {}, 5: {}, 10: {}} // by priority
 	for candidates := m.candidates(q); len(candidates) > 0 && len(leased) < int(q.GetMax()); candidates = m.candidates(q) {
 		lastTurn := turns[*slices.Collect(maps.Values(candidates))[0].Priority]
 		key := slices.MinFunc(slices.Sorted(maps.Keys(candidates)), func(a, b string) int { return cmp.Compare(lastTurn[a], lastTurn[b]) })
-		if len(leased) < len(answer) {
-			if actual := answer[len(leased)].FairnessKey; candidates[actual] != nil && lastTurn[actual] == lastTurn[key] {
+		if len(leased) < len(response) {
+			if actual := response[len(leased)].FairnessKey; candidates[actual] != nil && lastTurn[actual] == lastTurn[key] {
 				key = actual
 			}
 		}

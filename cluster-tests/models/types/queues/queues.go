@@ -1,6 +1,6 @@
-// Package queues checks task queues, in two ways. A test compares one queue with a reference model, request by request.
-// In whole clusters, a judge compares what producers and workers saw with the promises and with the tasks that the
-// queues have at the end. It orders the answers by their log positions and shard times, but does not replay the logs.
+// Package queues checks task queues in two ways. A test compares one queue with a reference model, request by request. In cluster
+// tests, a history checker (the judge) compares what producers and workers observed with the documented guarantees and with the
+// final contents of the queues. It orders the responses by log position and shard time, but does not replay the logs.
 package queues
 
 import (
@@ -29,7 +29,7 @@ func InBatches(size int) models.Type {
 // gpu returns the labels that some tasks require.
 func gpu() map[string]string { return map[string]string{"gpu": "yes"} }
 
-// suits reports whether a worker asks for the type of a task and has its labels.
+// suits reports whether a worker accepts the type of a task and has its required labels.
 func suits(t *pb.NewTask, worker *pb.LeaseRequest) bool {
 	for label, value := range t.Requires {
 		if worker.Labels[label] != value {

@@ -9,8 +9,8 @@ import (
 	pb "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 )
 
-// The caps of a channel, at which it takes no new tasks. Each pair of slots has its own, so a queue whose target is away
-// delays no other. Changing them needs a new feature level.
+// The limits at which a channel stops accepting new tasks. Each pair of slots has its own channel, so a queue whose target is
+// unavailable does not delay other queues. Changing the limits requires a new feature level.
 const (
 	MaxWaiting      = 25_000
 	MaxWaitingBytes = 64 << 20
@@ -18,7 +18,7 @@ const (
 
 func sourceKey(slot uint16) string { return string(binary.BigEndian.AppendUint16(nil, slot)) }
 
-// CheckRoom returns an error if a channel is full. Send itself never refuses, because notices must not be lost.
+// CheckRoom returns an error if a channel is full. Send itself never rejects a message, because notifications must not be lost.
 func CheckRoom(tx *fsm.Tx, source, target uint16) error {
 	c, err := channels.Borrow(tx, key(uint32(source), uint32(target)))
 	if c.GetWaiting() >= MaxWaiting || c.GetWaitingBytes() >= MaxWaitingBytes {

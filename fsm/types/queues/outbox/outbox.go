@@ -1,8 +1,8 @@
-// Package outbox passes messages between slots, in order and exactly once.
+// Package outbox is a transactional outbox that passes messages between slots, in order and exactly once.
 //
-// A command stores a message together with its other changes. The leader of the source reads it, delivers it with a
-// command to the target, and then acknowledges it. Any step may be repeated at any time, because the target never
-// forgets the number of the last message from each source.
+// A command stores a message atomically with its other changes. The leader of the source shard reads the message, delivers it to
+// the target with a command, and then acknowledges it. Any step may be repeated at any time, because the target permanently stores
+// the sequence number of the last message from each source.
 package outbox
 
 import (
@@ -33,8 +33,8 @@ const (
 	pageSize    = 10_000
 	// maxCopied is the cost at which a delivery ends early. Replicas must agree on it.
 	maxCopied = 1 << 20
-	// After each recovery, numbers continue at the next multiple of stride. The target may have received messages that
-	// the source has lost, and would take new ones with their numbers for repetitions.
+	// After each recovery, sequence numbers continue at the next multiple of stride. The target may have received messages that
+	// the source has lost, and would discard new messages with the same numbers as duplicates.
 	stride = 1 << 40
 )
 
@@ -58,7 +58,7 @@ func ChannelOf(key string) *pb.Cursor {
 	return &pb.Cursor{Source: n >> 16, Target: n & 0xFFFF}
 }
 
-// Receiver handles messages in their target slot. It cannot refuse them: an error stops the replica.
+// Receiver handles messages in their target slot. It cannot reject them: an error halts the replica.
 type Receiver struct {
 	Apply func(tx *fsm.Tx, slot uint16, m *pb.Message) error
 	// Cost estimates the bytes that Apply copies, which can be far more than the message has.

@@ -1,5 +1,5 @@
-// Package schedules stores recurring tasks. It knows no calendar: leaders compute the times, and a compare-and-set on the
-// next time ensures that each of them gets one task.
+// Package schedules stores recurring tasks. It does not evaluate cron expressions: the shard's leader computes the occurrences,
+// and a compare-and-set on the next run time ensures that each occurrence enqueues one task.
 package schedules
 
 import (
@@ -188,7 +188,7 @@ func Skipped(tx *fsm.Tx, slot uint16, run *pb.Origin) error {
 	return err
 }
 
-// noteGap records the times that a command skips. A gap may come from a jump of shard time, so it stays until the true time
+// noteGap records the occurrences that a command skips. A gap may be caused by a jump in shard time, so it is kept until real time
 // has certainly passed it.
 func noteGap(s *pb.Schedule, q *pb.MoveSchedule) {
 	until := q.Next

@@ -1,8 +1,8 @@
-// Package workflows coordinates sets of tasks that lie in different slots, through the outbox.
+// Package workflows uses the outbox to coordinate sets of tasks that live in different slots.
 //
-// A workflow first has all its tasks created in a held state, and collects their ids. Then it starts each task with the
-// list of its children. So no task runs before all exist, and no notice can miss its child, in whatever order the slots
-// get their messages and however soon they delete finished tasks.
+// A workflow starts in two phases. First it creates all its tasks in a held state and collects their ids. Then it starts each
+// task, passing the list of the task's children. As a result, no task runs before all tasks exist, and no notification can miss
+// its child, regardless of the order in which slots receive their messages or how soon they delete finished tasks.
 package workflows
 
 import (
@@ -209,7 +209,7 @@ func cancel(tx *fsm.Tx, q *pb.WorkflowRef) (*pb.Empty, error) {
 	return &pb.Empty{}, cancelMembers(tx, w)
 }
 
-// cancelMembers goes backwards, so that no task becomes the first of its group in between.
+// cancelMembers cancels in reverse order, so that no task reaches the head of its group in the meantime.
 func cancelMembers(tx *fsm.Tx, w *pb.Workflow) error {
 	for _, m := range slices.Backward(w.Members) {
 		if m.State == pb.State_COMPLETED { // any other finished task may have been retried just now

@@ -13,46 +13,46 @@ import (
 // second is the protocol's unit of time, in milliseconds.
 const second = 1000
 
-func (c *conn) execute(ctx context.Context, q request) error {
-	switch q.command {
+func (c *conn) execute(ctx context.Context, req request) error {
+	switch req.command {
 	case "put":
-		return c.put(ctx, q)
+		return c.put(ctx, req)
 	case "reserve", "reserve-with-timeout":
-		return c.reserve(ctx, q.timeout)
+		return c.reserve(ctx, req.timeout)
 	case "reserve-job":
-		return c.reserveJob(ctx, q.id)
+		return c.reserveJob(ctx, req.id)
 	case "delete":
-		return c.changeAny(ctx, machine.OpBeanstalkDelete, q, "DELETED")
+		return c.changeAny(ctx, machine.OpBeanstalkDelete, req, "DELETED")
 	case "kick-job":
-		return c.changeAny(ctx, machine.OpBeanstalkKickJob, q, "KICKED")
+		return c.changeAny(ctx, machine.OpBeanstalkKickJob, req, "KICKED")
 	case "release":
-		return c.changeReserved(ctx, machine.OpBeanstalkRelease, q, "RELEASED")
+		return c.changeReserved(ctx, machine.OpBeanstalkRelease, req, "RELEASED")
 	case "bury":
-		return c.changeReserved(ctx, machine.OpBeanstalkBury, q, "BURIED")
+		return c.changeReserved(ctx, machine.OpBeanstalkBury, req, "BURIED")
 	case "touch":
-		return c.changeReserved(ctx, machine.OpBeanstalkTouch, q, "TOUCHED")
+		return c.changeReserved(ctx, machine.OpBeanstalkTouch, req, "TOUCHED")
 	case "kick":
-		return c.kick(ctx, q.bound)
+		return c.kick(ctx, req.bound)
 	case "pause-tube":
-		return c.pause(ctx, q)
+		return c.pause(ctx, req)
 	case "use":
-		return c.use(q.tube)
+		return c.use(req.tube)
 	case "watch":
-		return c.watch(q.tube)
+		return c.watch(req.tube)
 	case "ignore":
-		return c.ignore(q.tube)
+		return c.ignore(req.tube)
 	case "quit":
 		return errHangUp
 	}
 
-	return c.inspect(ctx, q)
+	return c.inspect(ctx, req)
 }
 
 // inspect executes the commands that change nothing.
-func (c *conn) inspect(ctx context.Context, q request) error {
-	switch q.command {
+func (c *conn) inspect(ctx context.Context, req request) error {
+	switch req.command {
 	case "peek":
-		return c.peek(ctx, &state.BeanstalkPeek{Id: q.id})
+		return c.peek(ctx, &state.BeanstalkPeek{Id: req.id})
 	case "peek-ready":
 		return c.peek(ctx, &state.BeanstalkPeek{Tube: c.used, State: state.BeanstalkJob_READY})
 	case "peek-delayed":
@@ -62,9 +62,9 @@ func (c *conn) inspect(ctx context.Context, q request) error {
 	case "stats":
 		return c.stats(ctx)
 	case "stats-job":
-		return c.statsJob(ctx, q.id)
+		return c.statsJob(ctx, req.id)
 	case "stats-tube":
-		return c.statsTube(ctx, q.tube)
+		return c.statsTube(ctx, req.tube)
 	case "list-tubes":
 		return c.listTubes(ctx)
 	case "list-tubes-watched":
@@ -76,14 +76,14 @@ func (c *conn) inspect(ctx context.Context, q request) error {
 	return errUnknown
 }
 
-func (c *conn) put(ctx context.Context, q request) error {
-	body, free, err := c.readBody(q.size)
+func (c *conn) put(ctx context.Context, req request) error {
+	body, free, err := c.readBody(req.size)
 	if err != nil {
 		return err
 	}
 	defer free()
 
-	put := &state.BeanstalkPut{Tube: c.used, Priority: q.priority, Delay: int64(q.delay) * second, Ttr: int64(max(q.ttr, 1)) * second, Body: body}
+	put := &state.BeanstalkPut{Tube: c.used, Priority: req.priority, Delay: int64(req.delay) * second, Ttr: int64(max(req.ttr, 1)) * second, Body: body}
 	var r state.BeanstalkResult
 	if err := c.tubes.write(ctx, machine.OpBeanstalkPut, put, &r); err != nil {
 		return err
@@ -92,17 +92,17 @@ func (c *conn) put(ctx context.Context, q request) error {
 }
 
 // changeAny executes a command that needs no reservation.
-func (c *conn) changeAny(ctx context.Context, op uint8, q request, reply string) error {
-	if _, ok := c.reserved[q.id]; ok {
-		return c.changeReserved(ctx, op, q, reply)
+func (c *conn) changeAny(ctx context.Context, op uint8, req request, reply string) error {
+	if _, ok := c.reserved[req.id]; ok {
+		return c.changeReserved(ctx, op, req, reply)
 	}
 
-	v, err := c.find(ctx, &state.BeanstalkPeek{Id: q.id})
+	v, err := c.find(ctx, &state.BeanstalkPeek{Id: req.id})
 	if err != nil {
 		return err
 	}
 
-	if err := c.tubes.write(ctx, op, &state.BeanstalkChange{Tube: v.Tube.Name, Id: q.id}, new(state.BeanstalkResult)); err != nil {
+	if err := c.tubes.write(ctx, op, &state.BeanstalkChange{Tube: v.Tube.Name, Id: req.id}, new(state.BeanstalkResult)); err != nil {
 		return err
 	}
 	return c.reply("%s", reply)
@@ -110,31 +110,31 @@ func (c *conn) changeAny(ctx context.Context, op uint8, q request, reply string)
 
 // changeReserved executes a command for a job that the connection has reserved. The shard decides whether the
 // reservation is still valid.
-func (c *conn) changeReserved(ctx context.Context, op uint8, q request, reply string) error {
-	held, ok := c.reserved[q.id]
+func (c *conn) changeReserved(ctx context.Context, op uint8, req request, reply string) error {
+	held, ok := c.reserved[req.id]
 	if !ok {
 		return errNotFound
 	}
 
-	change := &state.BeanstalkChange{Tube: held.tube, Id: q.id, Fence: held.fence, Priority: q.priority, Delay: int64(q.delay) * second}
+	change := &state.BeanstalkChange{Tube: held.tube, Id: req.id, Fence: held.fence, Priority: req.priority, Delay: int64(req.delay) * second}
 	var r state.BeanstalkResult
 	if err := c.tubes.write(ctx, op, change, &r); err != nil {
 		if serve.KindOf(err) == serve.NotFound && op != machine.OpBeanstalkKickJob {
 			// If the task was cancelled, its lease still blocks its group. After a failure, the lease expires.
-			_ = c.abandon(ctx, q.id, false)
-			delete(c.reserved, q.id)
+			_ = c.abandon(ctx, req.id, false)
+			delete(c.reserved, req.id)
 		}
 		return err
 	}
 
-	delete(c.reserved, q.id)
+	delete(c.reserved, req.id)
 	if r.Fence != 0 {
 		c.hold(held.tube, &r)
 	}
 	return c.reply("%s", reply)
 }
 
-// kick takes several commands if there are many jobs. Jobs that are buried in the meantime do not prolong it.
+// kick uses several commands if there are many jobs. Jobs that are buried in the meantime do not prolong it.
 func (c *conn) kick(ctx context.Context, bound uint32) error {
 	var total uint32
 	for q := (&state.BeanstalkKick{Tube: c.used, Bound: bound}); q.Bound > 0 && c.server.serving.Err() == nil; {
@@ -154,21 +154,21 @@ func (c *conn) kick(ctx context.Context, bound uint32) error {
 	return c.reply("KICKED %d", total)
 }
 
-func (c *conn) pause(ctx context.Context, q request) error {
-	if _, err := c.findTube(ctx, q.tube); err != nil {
+func (c *conn) pause(ctx context.Context, req request) error {
+	if _, err := c.findTube(ctx, req.tube); err != nil {
 		return err
 	}
 
-	pause := &state.BeanstalkPause{Tube: q.tube, Delay: int64(q.delay) * second}
+	pause := &state.BeanstalkPause{Tube: req.tube, Delay: int64(req.delay) * second}
 	if err := c.tubes.write(ctx, machine.OpBeanstalkPause, pause, new(state.Empty)); err != nil {
 		return err
 	}
 	return c.reply("PAUSED")
 }
 
-func (c *conn) peek(ctx context.Context, q *state.BeanstalkPeek) error {
-	q.WithBody = true
-	v, err := c.find(ctx, q)
+func (c *conn) peek(ctx context.Context, req *state.BeanstalkPeek) error {
+	req.WithBody = true
+	v, err := c.find(ctx, req)
 	if err == nil {
 		err = c.tubes.inspected(ctx, v)
 	}
@@ -179,8 +179,8 @@ func (c *conn) peek(ctx context.Context, q *state.BeanstalkPeek) error {
 }
 
 // find returns a job with its tube, or errNotFound.
-func (c *conn) find(ctx context.Context, q *state.BeanstalkPeek) (*state.BeanstalkView, error) {
-	v, err := c.tubes.read(ctx, q)
+func (c *conn) find(ctx context.Context, req *state.BeanstalkPeek) (*state.BeanstalkView, error) {
+	v, err := c.tubes.read(ctx, req)
 	if err == nil && v.Job == nil {
 		return nil, errNotFound
 	}

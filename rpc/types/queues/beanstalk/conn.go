@@ -50,7 +50,7 @@ func (c *conn) serve(ctx context.Context) {
 	for c.server.serving.Err() == nil {
 		err := c.next(ctx)
 		if err != nil && !errors.Is(err, errHangUp) {
-			err = c.reply("%s", c.refusalOf(err))
+			err = c.reply("%s", c.errorReplyFor(err))
 		}
 		if err != nil {
 			return
@@ -58,7 +58,7 @@ func (c *conn) serve(ctx context.Context) {
 	}
 }
 
-// close closes the socket last, so that a client that sees the end knows that its jobs are ready.
+// close closes the socket last, so that a client that sees EOF knows that its jobs have been released.
 func (c *conn) close(ctx context.Context) {
 	c.abandonAll(ctx)
 	u := &c.server.usage
@@ -97,9 +97,9 @@ func (c *conn) next(ctx context.Context) error {
 	return c.execute(ctx, q)
 }
 
-// refusalOf returns the reply for an error. OUT_OF_MEMORY is the protocol's only way to say "no effect, try again later".
-func (c *conn) refusalOf(err error) refusal {
-	if r, ok := errors.AsType[refusal](err); ok {
+// errorReplyFor returns the reply for an error. OUT_OF_MEMORY is the protocol's only way to say "no effect, try again later".
+func (c *conn) errorReplyFor(err error) errorReply {
+	if r, ok := errors.AsType[errorReply](err); ok {
 		return r
 	}
 
@@ -117,7 +117,8 @@ func (c *conn) refusalOf(err error) refusal {
 	return errInternal
 }
 
-// interrupt ends reading at once, and writing soon. Deadlines fail only on closed sockets, where reads and writes fail too.
+// interrupt aborts reads immediately and writes shortly after. Setting a deadline fails only on a closed socket, where reads and
+// writes fail too.
 func (c *conn) interrupt() {
 	_ = c.socket.SetReadDeadline(time.Now())
 	_ = c.socket.SetWriteDeadline(time.Now().Add(stopTimeout))
@@ -161,7 +162,7 @@ func (c *conn) readBody(size uint32) (body []byte, free func(), err error) {
 	return body[:size], free, nil
 }
 
-func (c *conn) skipBody(size uint32, reason refusal) error {
+func (c *conn) skipBody(size uint32, reason errorReply) error {
 	if _, err := io.CopyN(io.Discard, c.in, int64(size)+2); err != nil {
 		return errHangUp
 	}
@@ -195,7 +196,7 @@ func (c *conn) untilHangUp() (ctx context.Context, stop func()) {
 		defer close(done)
 		defer cancel()
 		if _, err := c.in.Peek(bufferSize); err == nil {
-			_ = sleep.For(ctx, transferTimeout) // the buffer is full of further commands, so the end cannot be seen
+			_ = sleep.For(ctx, transferTimeout) // the buffer is full of pipelined commands, so EOF cannot be detected
 		}
 	}()
 

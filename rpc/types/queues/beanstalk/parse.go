@@ -18,26 +18,26 @@ const (
 	nameChars = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ" + digits + "-+/;.$_()"
 )
 
-// refusal is an error whose text is the reply.
-type refusal string
+// errorReply is an error whose text is sent to the client as the protocol reply.
+type errorReply string
 
-func (r refusal) Error() string { return string(r) }
+func (r errorReply) Error() string { return string(r) }
 
 const (
-	errBadFormat    refusal = "BAD_FORMAT"
-	errUnknown      refusal = "UNKNOWN_COMMAND"
-	errTooBig       refusal = "JOB_TOO_BIG"
-	errExpectedCRLF refusal = "EXPECTED_CRLF"
-	errNotFound     refusal = "NOT_FOUND"
-	errNotIgnored   refusal = "NOT_IGNORED"
-	errTimedOut     refusal = "TIMED_OUT"
-	errDeadlineSoon refusal = "DEADLINE_SOON"
-	errOutOfMemory  refusal = "OUT_OF_MEMORY"
-	errInternal     refusal = "INTERNAL_ERROR"
+	errBadFormat    errorReply = "BAD_FORMAT"
+	errUnknown      errorReply = "UNKNOWN_COMMAND"
+	errTooBig       errorReply = "JOB_TOO_BIG"
+	errExpectedCRLF errorReply = "EXPECTED_CRLF"
+	errNotFound     errorReply = "NOT_FOUND"
+	errNotIgnored   errorReply = "NOT_IGNORED"
+	errTimedOut     errorReply = "TIMED_OUT"
+	errDeadlineSoon errorReply = "DEADLINE_SOON"
+	errOutOfMemory  errorReply = "OUT_OF_MEMORY"
+	errInternal     errorReply = "INTERNAL_ERROR"
 )
 
-// prefixes are the beginnings of all commands. The first match counts: beanstalkd takes "statsx" for a malformed stats,
-// and "put" without a space for an unknown command.
+// prefixes lists the prefixes of all commands. The first match wins: beanstalkd treats "statsx" as a malformed stats, and "put"
+// without a space as an unknown command.
 var prefixes = [...]string{
 	"put ", "delete ", "reserve-with-timeout ", "reserve-job ", "reserve", "release ", "bury ", "touch ",
 	"use ", "watch ", "ignore ", "kick ", "kick-job ", "peek ", "peek-ready", "peek-delayed", "peek-buried",

@@ -24,9 +24,9 @@ import (
 )
 
 const (
-	// safetyMargin is the last part of a time to run. During it, reserve does not wait.
+	// safetyMargin is the final part of a job's time to run (TTR), during which reserve does not wait.
 	safetyMargin = time.Second
-	// rankTimeout is how long a shard that does not answer delays jobs from other shards.
+	// rankTimeout is how long an unresponsive shard may delay jobs from other shards.
 	rankTimeout = time.Second
 	// maxPoll is the longest wait that the engine accepts.
 	maxPoll = time.Minute
@@ -69,13 +69,13 @@ func (c *conn) reserve(ctx context.Context, timeout int64) error {
 	return c.deliver(ctx, task.Queue, lease, task.Payload)
 }
 
-// transient reports whether a reserve that found no job should go on waiting.
+// transient reports whether a reserve that found no job should keep waiting.
 func transient(err error) bool {
 	return err == nil || serve.KindOf(err).Retryable || serve.KindOf(err) == serve.OutcomeUnknown
 }
 
-// waitLimit returns until when a reserve may wait, and its reply after that.
-func (c *conn) waitLimit(timeout int64) (time.Time, refusal) {
+// waitLimit returns the deadline of a reserve, and the reply to send when the deadline passes.
+func (c *conn) waitLimit(timeout int64) (time.Time, errorReply) {
 	if timeout < 0 {
 		timeout = math.MaxUint32
 	}
@@ -172,14 +172,14 @@ func (c *conn) reserveJob(ctx context.Context, id uint64) error {
 		return err
 	}
 
-	q := &state.BeanstalkChange{Tube: v.Tube.Name, Id: id, Secret: queues.Secret(), Worker: c.tubes.worker}
+	req := &state.BeanstalkChange{Tube: v.Tube.Name, Id: id, Secret: queues.Secret(), Worker: c.tubes.worker}
 	var lease state.BeanstalkResult
-	if err := c.tubes.write(ctx, machine.OpBeanstalkReserveJob, q, &lease); err != nil {
+	if err := c.tubes.write(ctx, machine.OpBeanstalkReserveJob, req, &lease); err != nil {
 		return err
 	}
 
 	c.becomeWorker()
-	return c.deliver(ctx, q.Tube, &lease, v.Job.Body)
+	return c.deliver(ctx, req.Tube, &lease, v.Job.Body)
 }
 
 func (c *conn) deliver(ctx context.Context, tube string, lease *state.BeanstalkResult, body []byte) error {
@@ -192,7 +192,7 @@ func (c *conn) deliver(ctx context.Context, tube string, lease *state.BeanstalkR
 }
 
 func (c *conn) hold(tube string, lease *state.BeanstalkResult) {
-	shard, _ := c.server.node.ShardOf(tube) // known, because it has answered
+	shard, _ := c.server.node.ShardOf(tube) // known, because it has responded
 	left := time.Duration(lease.Expires-int64(c.server.node.Now(shard))) * time.Millisecond
 	c.reserved[lease.Id] = reservation{tube, lease.Fence, time.Now().Add(left)}
 }
@@ -212,12 +212,12 @@ func (c *conn) becomeWorker() {
 	}
 }
 
-// abandon makes a reserved job ready. That uses an attempt only if its worker has disconnected. Repeating it is safe, because
-// it names the lease.
+// abandon makes a reserved job ready again. This uses an attempt only if the worker has disconnected. It is idempotent, because
+// the command identifies the lease.
 func (c *conn) abandon(ctx context.Context, id uint64, disconnected bool) error {
 	held := c.reserved[id]
-	q := &state.BeanstalkChange{Tube: held.tube, Id: id, Fence: held.fence, Disconnected: disconnected}
-	err := c.tubes.write(ctx, machine.OpBeanstalkAbandon, q, new(state.BeanstalkResult))
+	req := &state.BeanstalkChange{Tube: held.tube, Id: id, Fence: held.fence, Disconnected: disconnected}
+	err := c.tubes.write(ctx, machine.OpBeanstalkAbandon, req, new(state.BeanstalkResult))
 	if serve.KindOf(err) == serve.NotFound { // the lease has already ended
 		return nil
 	}
@@ -228,7 +228,7 @@ func (c *conn) abandonAll(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 
-	disconnected := c.server.serving.Err() == nil && serve.AllHaveLevel(c.server.node, fsm.RulesLevel) // not by a node that stops
+	disconnected := c.server.serving.Err() == nil && serve.AllHaveLevel(c.server.node, fsm.RulesLevel) // a node shutdown is not a disconnect
 	var releases errgroup.Group
 	releases.SetLimit(parallelReleases)
 

@@ -39,7 +39,7 @@ const (
 	// transferTimeout is how long a client may take to send a body or to accept a reply. When the server stops, it is
 	// stopTimeout, so that there is time left to release jobs.
 	transferTimeout, stopTimeout = 30 * time.Second, 500 * time.Millisecond
-	// retryInterval is the pause after a failure that may go away.
+	// retryInterval is the delay after a transient failure.
 	retryInterval = 100 * time.Millisecond
 )
 
@@ -112,7 +112,7 @@ func (s *Server) accept(ctx context.Context) {
 			warn(err)
 			_ = sleep.For(s.serving, retryInterval)
 		case s.usage.connections.Load() >= int64(s.options.Connections):
-			// An idle connection cannot make room as on the other ports: it may belong to a busy worker.
+			// Unlike on the other ports, an idle connection is not evicted: it may belong to a busy worker.
 			warn("too many connections")
 			_ = socket.Close()
 		default:
@@ -122,7 +122,7 @@ func (s *Server) accept(ctx context.Context) {
 	}
 }
 
-// Close answers the commands in progress, releases all reserved jobs and closes the connections. If ctx ends first, the
+// Close finishes the commands in progress, releases all reserved jobs and closes the connections. If ctx ends first, the
 // remaining jobs stay reserved until their time to run is over.
 func (s *Server) Close(ctx context.Context) {
 	defer s.abort()
@@ -132,7 +132,7 @@ func (s *Server) Close(ctx context.Context) {
 	s.work.Wait()
 }
 
-// claim takes memory for a body from the budget of all connections.
+// claim reserves memory for a body from the budget that all connections share.
 func (s *Server) claim(size int) (free func(), ok bool) {
 	if size <= bufferSize {
 		return func() {}, true

@@ -73,7 +73,7 @@ func (c *conn) statsTube(ctx context.Context, name string) error {
 	})
 }
 
-// survey returns the names of the tubes that exist, and the sums of all tubes.
+// survey returns the names of the existing tubes, and their summed statistics.
 func (c *conn) survey(ctx context.Context) (names map[string]bool, sum *state.BeanstalkTube, err error) {
 	waiting, cancel := context.WithTimeout(c.server.serving, callTimeout)
 	defer cancel()

@@ -21,7 +21,7 @@ import (
 const (
 	// callTimeout is longer than the deadline of commands, so that their outcome is known by then.
 	callTimeout = serve.RequestTimeout + 2*time.Second
-	// maxAdvances is how often a read fires timers. In a busy tube, there are always new ones due.
+	// maxAdvances limits how many times a read fires timers, because a busy tube always has more that are due.
 	maxAdvances = 3
 )
 
@@ -37,7 +37,7 @@ type tubes struct {
 }
 
 // errDenied is not a reply of beanstalkd, which has no access control.
-const errDenied refusal = "PERMISSION_DENIED"
+const errDenied errorReply = "PERMISSION_DENIED"
 
 // as returns a context in which serve.Allow checks a role. It fails if the principal has that role for no tube.
 func (t tubes) as(ctx context.Context, role access.Role) (context.Context, error) {
@@ -64,12 +64,12 @@ func (t tubes) allowed(ctx context.Context, role access.Role, names ...string) (
 }
 
 // audited runs a command as its counterpart in the API: with the same role, and with the same record in the audit log.
-func (t tubes) audited(ctx context.Context, method, tube string, q proto.Message, run func() error) error {
+func (t tubes) audited(ctx context.Context, method, tube string, req proto.Message, run func() error) error {
 	p, err := t.principal(ctx)
 	if err != nil {
 		return err
 	}
-	return t.engine.Table.Observe(peer.NewContext(access.With(ctx, p), &peer.Peer{Addr: t.addr}), method, tube, q, run)
+	return t.engine.Table.Observe(peer.NewContext(access.With(ctx, p), &peer.Peer{Addr: t.addr}), method, tube, req, run)
 }
 
 // command is a request that affects only the tube that it names.
@@ -87,7 +87,7 @@ func (t tubes) write(ctx context.Context, op uint8, q command, r proto.Message) 
 	}
 
 	switch op {
-	case machine.OpBeanstalkAbandon: // the node gives back its own lease
+	case machine.OpBeanstalkAbandon: // the node releases its own lease
 		return run()
 	case machine.OpBeanstalkPause:
 		return t.audited(ctx, pb.Queues_Pause_FullMethodName, tube, &pb.PauseRequest{Queue: tube}, run)
@@ -139,10 +139,10 @@ func (t tubes) lease(ctx context.Context, names []string, wait time.Duration) (*
 }
 
 // read returns a tube and maybe one of its jobs. If the request has only an id, the result names the tube.
-func (t tubes) read(ctx context.Context, q *state.BeanstalkPeek) (*state.BeanstalkView, error) {
+func (t tubes) read(ctx context.Context, req *state.BeanstalkPeek) (*state.BeanstalkView, error) {
 	ctx, err := t.as(ctx, access.Read)
-	if err == nil && q.Tube != "" {
-		err = serve.Allow(ctx, q.Tube)
+	if err == nil && req.Tube != "" {
+		err = serve.Allow(ctx, req.Tube)
 	}
 	if err != nil {
 		return nil, err
@@ -151,14 +151,14 @@ func (t tubes) read(ctx context.Context, q *state.BeanstalkPeek) (*state.Beansta
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 
-	slot := pb.ID(q.Id).Slot()
-	if q.Tube != "" {
-		slot = routing.Slot(q.Tube)
+	slot := pb.ID(req.Id).Slot()
+	if req.Tube != "" {
+		slot = routing.Slot(req.Tube)
 	}
 
 	for advances := 0; ; advances++ {
 		v := new(state.BeanstalkView)
-		if err := t.engine.Do(ctx, slot, machine.OpBeanstalkPeek, q, v); err != nil {
+		if err := t.engine.Do(ctx, slot, machine.OpBeanstalkPeek, req, v); err != nil {
 			return nil, err
 		}
 		if !validName(v.Tube.GetName()) || serve.Allow(ctx, v.Tube.Name) != nil {

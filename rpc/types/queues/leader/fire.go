@@ -13,9 +13,9 @@ import (
 )
 
 const (
-	// grace is how late a time may be without counting as missed, in milliseconds.
+	// grace is how late an occurrence may be without counting as missed, in milliseconds.
 	grace = 60_000
-	// One command skips at most maxSteps times, and enqueues at most maxTimes tasks or maxBytes.
+	// One command skips at most maxSteps occurrences, and enqueues at most maxTimes tasks or maxBytes.
 	maxSteps, maxTimes, maxBytes = 100_000, 100, 1 << 20
 )
 
@@ -59,8 +59,8 @@ func (t *term) fire(ctx context.Context, key string) (time.Duration, error) {
 	return leaderjob.Done, t.Do(ctx, uint16(ref.Slot), schedules.OpFire, move, &state.ScheduleRef{}) // its event adds the key again
 }
 
-// sleepFor returns how long to sleep for a time that is ms away. Timers do not follow corrections of the clock, so a long
-// sleep ends a minute early.
+// sleepFor returns how long to sleep for an occurrence that is ms away. Timers do not follow clock corrections, so a long sleep
+// ends a minute early.
 func sleepFor(ms int64) time.Duration {
 	d := time.Duration(min(ms, 24*time.Hour.Milliseconds())) * time.Millisecond
 	if d > 2*time.Minute {
@@ -69,7 +69,8 @@ func sleepFor(ms int64) time.Duration {
 	return d
 }
 
-// planDue sets the times up to now that get a task in the next command, those that get none, and the time with which to continue.
+// planDue fills in move with the due occurrences that the next command enqueues, those that it skips, and the occurrence at which
+// to continue.
 func planDue(move *state.MoveSchedule, c *cron.Schedule, s *state.Schedule, now int64) {
 	most := min(maxTimes, maxBytes/s.SizeVT())
 	var times []int64

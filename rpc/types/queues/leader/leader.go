@@ -1,5 +1,5 @@
-// Package leader does the background work of a shard's leader: it delivers the outbox and fires schedules. Events and
-// timers drive it, so an idle shard costs nothing. Every step is safe if a deposed leader takes it, too.
+// Package leader runs the leader jobs of task queues: it delivers the outbox and fires schedules. It is driven by events and
+// timers, so an idle shard costs nothing. Every step is safe even if a deposed leader also executes it.
 package leader
 
 import (
@@ -23,10 +23,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// maxInFlight limits the bytes of deliveries on their way to one shard, whose other commands wait behind them.
+// maxInFlight limits the bytes of in-flight deliveries to one shard, because the shard's other commands queue behind them.
 const maxInFlight = fsm.MaxFrameBytes
 
-// Config is what the work needs from its node.
+// Config holds what the leader jobs need from their node.
 type Config struct {
 	Node serve.Node
 	Log  *slog.Logger
@@ -36,7 +36,7 @@ type Config struct {
 	Full func(ctx context.Context, queue string) bool
 }
 
-// term is the work for one shard while its leader and its slots stay the same.
+// term is the state of the leader jobs for one shard, for as long as its leader and its slots stay the same.
 type term struct {
 	Config
 	ctx       context.Context
@@ -48,7 +48,7 @@ type term struct {
 	channels map[uint32]*leaderjob.Queue // by target shard, so that a shard without a leader delays no other
 }
 
-// Run works for a shard until ctx ends.
+// Run runs the leader jobs of a shard until ctx is done.
 func (c Config) Run(ctx context.Context, shard uint32, r serve.Replica) {
 	for ctx.Err() == nil {
 		c.runTerm(ctx, shard, r)
@@ -113,13 +113,13 @@ func (t *term) eachKey(ctx context.Context, op uint8, f func(key string)) error 
 			return err
 		}
 
-		answer, _, err := serve.QueryShard(ctx, t.Node, t.shard, fsm.Call{Type: pb.TypeID, Op: op, Body: body})
+		resp, _, err := serve.QueryShard(ctx, t.Node, t.shard, fsm.Call{Type: pb.TypeID, Op: op, Body: body})
 		if err != nil {
 			return err
 		}
 
 		var page state.KeyPage
-		if err := page.UnmarshalVT(answer); err != nil {
+		if err := page.UnmarshalVT(resp); err != nil {
 			return err
 		}
 

@@ -8,8 +8,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 )
 
-// unmarshalJob refuses an empty filter. After decoding, it would be the same as no filter, and the job would
-// change all tasks.
+// unmarshalJob rejects an empty filter. After decoding, it would be the same as no filter, and the job would change all tasks.
 func unmarshalJob(text []byte, job *pb.JobRequest) error {
 	if err := Unmarshal(text, job); err != nil || len(bytes.TrimSpace(text)) == 0 {
 		return err

@@ -6,7 +6,7 @@ import (
 	"unicode/utf16"
 )
 
-// Parsers limit nesting, Ruby's to 100 levels, and the digits of a number, Java's Jackson to 1,000.
+// Common parsers have limits: Ruby's allows 100 levels of nesting, and Java's Jackson allows 1,000 digits in a number.
 const maxDepth, maxDigits = 90, 1000
 
 // portable reports whether common parsers accept a valid JSON value. One task must not make the others in a response unreadable.
@@ -68,8 +68,8 @@ func escapeAt(text []byte) (size int, lone bool) {
 	return 2 * unitSize, false
 }
 
-// repairText replaces what is no character in a JSON text. Workers cut their error messages anywhere, and a refused report
-// would make them repeat the work.
+// repairText replaces invalid Unicode in a JSON text. Workers truncate their error messages at arbitrary positions, and rejecting
+// the report would make them repeat the work.
 func repairText(text []byte) (repaired []byte) {
 	for rest := bytes.ToValidUTF8(text, []byte("\uFFFD")); len(rest) > 0; {
 		size := 1

@@ -29,7 +29,7 @@ func numbersIn(s *pb.SQSSettings) map[string]**uint32 {
 	}
 }
 
-// parseAttributes converts the attributes that a caller sets. The API checks their ranges.
+// parseAttributes converts the attributes that a client sets. The API checks their ranges.
 func parseAttributes(queue string, given map[string]string) (*pb.SQSSettings, error) {
 	s := &pb.SQSSettings{}
 	numbers := numbersIn(s)
@@ -85,7 +85,7 @@ func parseRedrivePolicy(text string, s *pb.SQSSettings) bool {
 	return err == nil && count > 0 && (isARN || policy.Target == "")
 }
 
-// attributesOf returns the attributes for the settings that are set. The text of one that does not apply is empty.
+// attributesOf returns the attributes for the settings that are set. An attribute that does not apply has an empty value.
 func (c *call) attributesOf(queue string, s *pb.SQSSettings) map[string]string {
 	all := make(map[string]string)
 	for name, value := range numbersIn(s) {
@@ -131,7 +131,7 @@ func (c *call) redrivePolicyOf(s *pb.SQSSettings) string {
 	return string(text)
 }
 
-// allAttributes returns the settings of a queue, and the attributes that callers can only read.
+// allAttributes returns the settings of a queue along with its read-only attributes.
 func (c *call) allAttributes(info *pb.Queue, s *state.SQSSettings) map[string]string {
 	all := c.attributesOf(info.Queue, queues.SQSSettingsOf(s))
 	n := info.Depth

@@ -9,7 +9,7 @@ const maxEntries = 10
 
 var entryID = regexp.MustCompile(`^[\w-]{1,80}$`)
 
-// entry is the part of a batch's entry, and of its result, that connects the two.
+// entry holds the id that correlates a batch entry with its result.
 type entry struct {
 	ID string `json:"Id,omitempty"`
 }
@@ -46,9 +46,9 @@ type failedEntry struct {
 	SenderFault   bool
 }
 
-// batchResultOf sorts the entries of a batch into those with an error and the others, for which it calls result.
+// batchResultOf splits the entries of a batch into failed and successful ones, and calls result for each successful entry.
 func batchResultOf[E interface{ id() string }, R any](entries []E, errs []error, result func(i int) R) *batchResult[R] {
-	// Some SDKs leave out a list that is null, and their callers then fail.
+	// Some SDKs omit a null list, which breaks the applications that use them.
 	r := &batchResult[R]{Successful: []R{}, Failed: []failedEntry{}}
 	for i, err := range errs {
 		if err == nil {

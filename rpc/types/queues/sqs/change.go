@@ -31,7 +31,7 @@ func (q *change) command() (*state.SQSChanges_Change, error) {
 	return command, err
 }
 
-// apply executes changes in one command. It returns an error or nil for each, or an error for all.
+// apply executes changes in one command. It returns one error (or nil) per change, or a single error if the whole command failed.
 func (c *call) apply(ctx context.Context, queue string, changes []change) ([]error, error) {
 	command := &state.SQSChanges{Queue: queue}
 	errs := make([]error, len(changes))
@@ -74,7 +74,7 @@ func errorOf(outcome state.SQSOutcomes_Outcome, queue string) error {
 	return nil
 }
 
-// applyAs is like apply, for a caller. The command itself finds out whether the queue exists.
+// applyAs is like apply, but acts on behalf of the client. The command itself checks whether the queue exists.
 func (c *call) applyAs(ctx context.Context, to *onQueue, changes ...change) (errs []error, err error) {
 	queue, err := to.name()
 	if err != nil {
@@ -108,8 +108,8 @@ type deleteRequest struct {
 	ReceiptHandle string
 }
 
-func (c *call) deleteMessage(ctx context.Context, q *deleteRequest) (empty, error) {
-	return c.applyOne(ctx, &q.onQueue, change{ReceiptHandle: q.ReceiptHandle})
+func (c *call) deleteMessage(ctx context.Context, req *deleteRequest) (empty, error) {
+	return c.applyOne(ctx, &req.onQueue, change{ReceiptHandle: req.ReceiptHandle})
 }
 
 type visibilityRequest struct {
@@ -119,8 +119,8 @@ type visibilityRequest struct {
 	VisibilityTimeout int
 }
 
-func (c *call) changeVisibility(ctx context.Context, q *visibilityRequest) (empty, error) {
-	return c.applyOne(ctx, &q.onQueue, change{q.ReceiptHandle, &q.VisibilityTimeout})
+func (c *call) changeVisibility(ctx context.Context, req *visibilityRequest) (empty, error) {
+	return c.applyOne(ctx, &req.onQueue, change{req.ReceiptHandle, &req.VisibilityTimeout})
 }
 
 type deleteEntry struct {
@@ -148,24 +148,24 @@ type changeBatchRequest[E changeEntry] struct {
 	Entries []E
 }
 
-func (c *call) deleteMessageBatch(ctx context.Context, q *changeBatchRequest[deleteEntry]) (*batchResult[entry], error) {
-	return changeBatch(ctx, c, q)
+func (c *call) deleteMessageBatch(ctx context.Context, req *changeBatchRequest[deleteEntry]) (*batchResult[entry], error) {
+	return changeBatch(ctx, c, req)
 }
 
-func (c *call) changeVisibilityBatch(ctx context.Context, q *changeBatchRequest[visibilityEntry]) (*batchResult[entry], error) {
-	return changeBatch(ctx, c, q)
+func (c *call) changeVisibilityBatch(ctx context.Context, req *changeBatchRequest[visibilityEntry]) (*batchResult[entry], error) {
+	return changeBatch(ctx, c, req)
 }
 
-func changeBatch[E changeEntry](ctx context.Context, c *call, q *changeBatchRequest[E]) (*batchResult[entry], error) {
-	if err := checkBatch(q.Entries); err != nil {
+func changeBatch[E changeEntry](ctx context.Context, c *call, req *changeBatchRequest[E]) (*batchResult[entry], error) {
+	if err := checkBatch(req.Entries); err != nil {
 		return nil, err
 	}
 
-	changes := make([]change, len(q.Entries))
-	for i, e := range q.Entries {
+	changes := make([]change, len(req.Entries))
+	for i, e := range req.Entries {
 		changes[i] = e.change()
 	}
 
-	errs, err := c.applyAs(ctx, &q.onQueue, changes...)
-	return batchResultOf(q.Entries, errs, func(i int) entry { return entry{q.Entries[i].id()} }), err
+	errs, err := c.applyAs(ctx, &req.onQueue, changes...)
+	return batchResultOf(req.Entries, errs, func(i int) entry { return entry{req.Entries[i].id()} }), err
 }

@@ -48,7 +48,7 @@ var (
 
 func (c code) isSenders() bool { return c.status < http.StatusInternalServerError }
 
-// failure is an error with a code of SQS. It wraps an error with a serve.Kind, for the node's metrics and limits.
+// failure is an error with an SQS error code. It wraps an error with a serve.Kind, for the node's metrics and limits.
 type failure struct {
 	code
 	error
@@ -77,7 +77,7 @@ func codeOf(err error) code {
 	return codeOfReason(serve.KindOf(err).Reason)
 }
 
-// codeOfReason chooses codes so that SDKs repeat what may succeed later.
+// codeOfReason maps an error reason to an SQS code, chosen so that SDKs retry transient errors.
 func codeOfReason(reason string) code {
 	switch reason {
 	case serve.Invalid.Reason, serve.Conflict.Reason, serve.NotFound.Reason:
@@ -97,7 +97,7 @@ func codeOfReason(reason string) code {
 	return internalFailure
 }
 
-func refuse(w http.ResponseWriter, err error) {
+func reject(w http.ResponseWriter, err error) {
 	if errors.Is(err, serve.ErrNoCredential) {
 		err = fail(missingToken, "the request must be signed with an access key: get one with holdfast key access-key")
 	}

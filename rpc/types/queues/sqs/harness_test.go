@@ -44,8 +44,8 @@ func (n *node) listen(needsCredential bool) {
 
 type object = map[string]any
 
-// do sends an action with some members of JSON. It returns the answer, and the code of an error.
-func (n *node) do(action, members string, args ...any) (answer object, code string) {
+// do sends an action with some members of JSON. It returns the response, and the code of an error.
+func (n *node) do(action, members string, args ...any) (resp object, code string) {
 	n.t.Helper()
 	body := "{" + fmt.Sprintf(members, args...) + "}"
 	r := httptest.NewRequestWithContext(n.t.Context(), http.MethodPost, "/", strings.NewReader(body))
@@ -64,42 +64,42 @@ func (n *node) do(action, members string, args ...any) (answer object, code stri
 
 	w := httptest.NewRecorder()
 	n.handler.ServeHTTP(w, r)
-	if err := json.Unmarshal(w.Body.Bytes(), &answer); err != nil {
+	if err := json.Unmarshal(w.Body.Bytes(), &resp); err != nil {
 		n.t.Fatalf("%s: got status %d and %q", action, w.Code, w.Body)
 	}
 
 	code, _, _ = strings.Cut(strings.TrimPrefix(w.Header().Get("X-Amzn-Query-Error"), legacyPrefix), ";")
-	if (code == "") != (w.Code == http.StatusOK) || (code == "") != (answer["__type"] == nil) {
-		n.t.Fatalf("%s: got status %d, the code %q and %v", action, w.Code, code, answer)
+	if (code == "") != (w.Code == http.StatusOK) || (code == "") != (resp["__type"] == nil) {
+		n.t.Fatalf("%s: got status %d, the code %q and %v", action, w.Code, code, resp)
 	}
-	return answer, code
+	return resp, code
 }
 
 func (n *node) ok(action, members string, args ...any) object {
 	n.t.Helper()
-	answer, code := n.do(action, members, args...)
+	resp, code := n.do(action, members, args...)
 	if code != "" {
-		n.t.Fatalf("%s: got %v", action, answer)
+		n.t.Fatalf("%s: got %v", action, resp)
 	}
-	return answer
+	return resp
 }
 
-// refused checks the code of an error, and that its message has a text.
-func (n *node) refused(code, text, action, members string, args ...any) {
+// rejected checks the code of an error, and that its message has a text.
+func (n *node) rejected(code, text, action, members string, args ...any) {
 	n.t.Helper()
-	if answer, got := n.do(action, members, args...); got != code || !strings.Contains(at(answer, "message"), text) {
-		n.t.Errorf("%s %.200s: got %q and %.300v, want %s with %q", action, members, got, answer, code, text)
+	if resp, got := n.do(action, members, args...); got != code || !strings.Contains(at(resp, "message"), text) {
+		n.t.Errorf("%s %.200s: got %q and %.300v, want %s with %q", action, members, got, resp, code, text)
 	}
 }
 
 // rest makes a call below /api/v1, which must succeed.
 func (n *node) rest(method, path, body string) object {
 	n.t.Helper()
-	status, answer := n.REST(method, "/api/v1/"+path, body)
+	status, resp := n.REST(method, "/api/v1/"+path, body)
 	if status != http.StatusOK {
-		n.t.Fatalf("%s %s: got status %d: %v", method, path, status, answer)
+		n.t.Fatalf("%s %s: got status %d: %v", method, path, status, resp)
 	}
-	return answer
+	return resp
 }
 
 // at returns the text of the value at a path such as Messages.0.Body.

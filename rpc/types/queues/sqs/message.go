@@ -12,7 +12,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 )
 
-// Attributes of tasks that hold the system attributes of a message. Callers cannot use names with this prefix.
+// Task attributes that hold the system attributes of a message. Clients cannot use names with this prefix.
 const (
 	systemPrefix   = "AWS."
 	senderName     = systemPrefix + "SenderId"
@@ -38,7 +38,7 @@ type attribute struct {
 
 func (a *attribute) isBinary() bool { return strings.HasPrefix(a.DataType, "Binary") }
 
-// check covers what the API of tasks does not.
+// check validates what the task API does not.
 func (a *attribute) check(name string) error {
 	switch {
 	case len(a.StringListValues)+len(a.BinaryListValues) > 0:
@@ -51,7 +51,7 @@ func (a *attribute) check(name string) error {
 	return checkText("the message attribute "+name, a.StringValue)
 }
 
-// checkText returns an error for the characters that SQS refuses, because XML cannot carry them.
+// checkText returns an error for the characters that SQS rejects because XML cannot carry them.
 func checkText(what, text string) error {
 	isInvalid := func(r rune) bool {
 		return (r < ' ' && r != '\t' && r != '\n' && r != '\r') || r == 0xFFFE || r == 0xFFFF
@@ -110,7 +110,7 @@ func digestOfAttributes(attributes map[string]attribute) string {
 	return digestOf(b)
 }
 
-// sequenceNumberOf pads the id of a task, so that numbers also compare as texts. Ids grow within a queue.
+// sequenceNumberOf pads a task id, so that sequence numbers also sort correctly as strings. Ids increase within a queue.
 func sequenceNumberOf(id string) string {
 	const digits = 20
 	return strings.Repeat("0", digits-len(id)) + id

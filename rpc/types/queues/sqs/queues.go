@@ -16,12 +16,12 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/queues"
 )
 
-// newName is the rule of SQS for names, with the slash and the colon that the patterns of tenants often have.
+// newName is the SQS rule for queue names, extended with the slash and the colon that tenant prefixes often contain.
 var newName = regexp.MustCompile(`^[\w/:-]{1,80}$|^[\w/:-]{1,75}\.fifo$`)
 
 const (
 	maxListed = 1000
-	// purgeWait is how long PurgeQueue waits for its job. A longer one goes on in the cluster.
+	// purgeWait is how long PurgeQueue waits for its job. A longer job continues in the background.
 	purgeWait = 3 * time.Second
 )
 
@@ -31,10 +31,10 @@ type createQueueRequest struct {
 	Tags       map[string]string `json:"tags"`
 }
 
-func (c *call) createQueue(ctx context.Context, q *createQueueRequest) (*onQueue, error) {
-	name := q.QueueName
-	isFIFO, err := strconv.ParseBool(cmp.Or(q.Attributes["FifoQueue"], "false"))
-	delete(q.Attributes, "FifoQueue")
+func (c *call) createQueue(ctx context.Context, req *createQueueRequest) (*onQueue, error) {
+	name := req.QueueName
+	isFIFO, err := strconv.ParseBool(cmp.Or(req.Attributes["FifoQueue"], "false"))
+	delete(req.Attributes, "FifoQueue")
 
 	switch {
 	case err != nil:
@@ -43,11 +43,11 @@ func (c *call) createQueue(ctx context.Context, q *createQueueRequest) (*onQueue
 		return nil, fail(invalidParameter, "QueueName must have 1 to 80 letters, digits and characters of _-/:, which .fifo may follow")
 	case isFIFO != queues.IsFIFO(name):
 		return nil, fail(invalidParameter, "a name ends with .fifo if and only if the attribute FifoQueue is true")
-	case len(q.Tags) > 0:
+	case len(req.Tags) > 0:
 		return nil, fail(unsupportedOperation, "Holdfast does not support the parameter tags")
 	}
 
-	wanted, err := parseAttributes(name, q.Attributes)
+	wanted, err := parseAttributes(name, req.Attributes)
 	if err != nil {
 		return nil, err
 	}
@@ -64,7 +64,7 @@ func (c *call) createQueue(ctx context.Context, q *createQueueRequest) (*onQueue
 	case found.Deleting:
 		return nil, fail(queueDeletedRecently, "the queue %q is still being deleted: try again in a moment", name)
 	// A queue that only other clients have used has no attributes yet that could differ.
-	case found.Exists && (found.Settings.CreatedAt != 0 || len(q.Attributes) == 0):
+	case found.Exists && (found.Settings.CreatedAt != 0 || len(req.Attributes) == 0):
 		return &onQueue{c.urlOf(name)}, c.checkSame(name, found.Settings, wanted)
 	}
 
@@ -91,8 +91,8 @@ func (c *call) checkSame(queue string, has *state.SQSSettings, wanted *pb.SQSSet
 	return nil
 }
 
-func (c *call) configure(ctx context.Context, q *pb.ConfigureRequest) error {
-	_, err := api[*pb.Queue](ctx, c, pb.Queues_Configure_FullMethodName, q)
+func (c *call) configure(ctx context.Context, req *pb.ConfigureRequest) error {
+	_, err := api[*pb.Queue](ctx, c, pb.Queues_Configure_FullMethodName, req)
 	if err != nil && serve.KindOf(err) == serve.Invalid {
 		return fail(invalidAttribute, "%v", err)
 	}
@@ -109,13 +109,13 @@ type listQueuesResult struct {
 	NextToken string   `json:",omitempty"`
 }
 
-func (c *call) listQueues(ctx context.Context, q *listQueuesRequest) (*listQueuesResult, error) {
-	size, err := inRange("MaxResults", q.MaxResults, 1, maxListed, maxListed)
+func (c *call) listQueues(ctx context.Context, req *listQueuesRequest) (*listQueuesResult, error) {
+	size, err := inRange("MaxResults", req.MaxResults, 1, maxListed, maxListed)
 	if err != nil {
 		return nil, err
 	}
 
-	request := &pb.ListQueuesRequest{Prefix: q.QueueNamePrefix, PageToken: q.NextToken, PageSize: uint32(size)}
+	request := &pb.ListQueuesRequest{Prefix: req.QueueNamePrefix, PageToken: req.NextToken, PageSize: uint32(size)}
 	page, err := api[*pb.ListQueuesResponse](ctx, c, pb.Queues_ListQueues_FullMethodName, request)
 	r := &listQueuesResult{NextToken: page.GetNextPageToken()}
 	for _, queue := range page.GetQueues() {
@@ -138,12 +138,12 @@ type getQueueURLRequest struct {
 	Owner string `json:"QueueOwnerAWSAccountId"`
 }
 
-func (c *call) getQueueURL(ctx context.Context, q *getQueueURLRequest) (*onQueue, error) {
-	if err := queues.CheckName("QueueName", q.QueueName); err != nil {
+func (c *call) getQueueURL(ctx context.Context, req *getQueueURLRequest) (*onQueue, error) {
+	if err := queues.CheckName("QueueName", req.QueueName); err != nil {
 		return nil, err
 	}
-	_, err := c.settingsOf(ctx, q.QueueName)
-	return &onQueue{c.urlOf(q.QueueName)}, err
+	_, err := c.settingsOf(ctx, req.QueueName)
+	return &onQueue{c.urlOf(req.QueueName)}, err
 }
 
 // existing returns the name and the settings of the queue of a request.
@@ -165,8 +165,8 @@ type getAttributesResult struct {
 	Attributes map[string]string `json:",omitempty"`
 }
 
-func (c *call) getQueueAttributes(ctx context.Context, q *getAttributesRequest) (*getAttributesResult, error) {
-	name, settings, err := c.existing(ctx, &q.onQueue)
+func (c *call) getQueueAttributes(ctx context.Context, req *getAttributesRequest) (*getAttributesResult, error) {
+	name, settings, err := c.existing(ctx, &req.onQueue)
 	if err != nil {
 		return nil, err
 	}
@@ -176,11 +176,11 @@ func (c *call) getQueueAttributes(ctx context.Context, q *getAttributesRequest) 
 		return nil, err
 	}
 
-	chosen, err := choose(c.allAttributes(info, settings), q.AttributeNames)
+	chosen, err := choose(c.allAttributes(info, settings), req.AttributeNames)
 	return &getAttributesResult{chosen}, err
 }
 
-// choose returns the attributes with some names, or all for the name All. It leaves out those that are empty.
+// choose returns the named attributes, or all of them for the name All. It omits empty attributes.
 func choose(all map[string]string, names []string) (map[string]string, error) {
 	for _, name := range names {
 		if _, known := all[name]; !known && name != "All" {
@@ -198,16 +198,16 @@ type setAttributesRequest struct {
 	Attributes map[string]string
 }
 
-func (c *call) setQueueAttributes(ctx context.Context, q *setAttributesRequest) (empty, error) {
-	name, _, err := c.existing(ctx, &q.onQueue)
+func (c *call) setQueueAttributes(ctx context.Context, req *setAttributesRequest) (empty, error) {
+	name, _, err := c.existing(ctx, &req.onQueue)
 	if err != nil {
 		return empty{}, err
 	}
-	if len(q.Attributes) == 0 {
+	if len(req.Attributes) == 0 {
 		return empty{}, fail(missingParameter, "the request needs the parameter Attributes")
 	}
 
-	changes, err := parseAttributes(name, q.Attributes)
+	changes, err := parseAttributes(name, req.Attributes)
 	if err != nil {
 		return empty{}, err
 	}

@@ -54,42 +54,42 @@ type receiveResult struct {
 	Messages []message `json:",omitempty"`
 }
 
-func (c *call) receiveMessage(ctx context.Context, q *receiveRequest) (*receiveResult, error) {
-	queue, err := q.name()
+func (c *call) receiveMessage(ctx context.Context, req *receiveRequest) (*receiveResult, error) {
+	queue, err := req.name()
 
-	// Before anything is leased: an error afterwards would hide the messages for their visibility timeout.
-	_, namesErr := choose(c.systemAttributes(&pb.Task{}), q.systemNames())
+	// Validate the names before leasing. A later error would hide the messages for their visibility timeout.
+	_, namesErr := choose(c.systemAttributes(&pb.Task{}), req.systemNames())
 	switch err = cmp.Or(err, namesErr); {
 	case err != nil:
 		return nil, err
-	case len(q.systemNames())+len(q.MessageAttributeNames) > maxNames:
+	case len(req.systemNames())+len(req.MessageAttributeNames) > maxNames:
 		return nil, fail(invalidParameter, "the request names more than %d attributes", maxNames)
-	case q.AttemptID != "" && (!queues.IsFIFO(queue) || !groupOrDedupID.MatchString(q.AttemptID)):
+	case req.AttemptID != "" && (!queues.IsFIFO(queue) || !groupOrDedupID.MatchString(req.AttemptID)):
 		return nil, fail(invalidParameter, "ReceiveRequestAttemptId is only for FIFO queues, and has up to 128 characters of ASCII")
 	}
 
 	r := &receiveResult{}
 	err = c.as(ctx, pb.Tasks_Lease_FullMethodName, queue, &pb.LeaseRequest{Queue: queue}, func(s *state.SQSSettings) error {
-		tasks, err := c.lease(ctx, queue, q, s)
+		tasks, err := c.lease(ctx, queue, req, s)
 		for _, t := range tasks {
-			r.Messages = append(r.Messages, c.messageOf(t, q))
+			r.Messages = append(r.Messages, c.messageOf(t, req))
 		}
 		return err
 	})
 	return r, err
 }
 
-func (c *call) lease(ctx context.Context, queue string, q *receiveRequest, s *state.SQSSettings) ([]*pb.Task, error) {
-	most, mostErr := inRange("MaxNumberOfMessages", q.MaxNumberOfMessages, 1, maxEntries, 1)
-	visibility, visibilityErr := inRange("VisibilityTimeout", q.VisibilityTimeout, 0, maxVisibility, int(s.GetVisibilityTimeout()))
+func (c *call) lease(ctx context.Context, queue string, req *receiveRequest, s *state.SQSSettings) ([]*pb.Task, error) {
+	most, mostErr := inRange("MaxNumberOfMessages", req.MaxNumberOfMessages, 1, maxEntries, 1)
+	visibility, visibilityErr := inRange("VisibilityTimeout", req.VisibilityTimeout, 0, maxVisibility, int(s.GetVisibilityTimeout()))
 
-	wait, waitErr := inRange("WaitTimeSeconds", q.WaitTimeSeconds, 0, maxWait, int(s.GetWait()))
+	wait, waitErr := inRange("WaitTimeSeconds", req.WaitTimeSeconds, 0, maxWait, int(s.GetWait()))
 	if err := cmp.Or(mostErr, visibilityErr, waitErr); err != nil {
 		return nil, err
 	}
 
-	if q.AttemptID != "" { // an attempt with other parameters is a new one
-		key := hashOf(fmt.Appendln(nil, queue, s.CreatedAt, q.AttemptID, most, visibility, wait))
+	if req.AttemptID != "" { // an attempt with other parameters is a new one
+		key := hashOf(fmt.Appendln(nil, queue, s.CreatedAt, req.AttemptID, most, visibility, wait))
 		ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(serve.HeaderIdempotency, key))
 	}
 
@@ -100,7 +100,7 @@ func (c *call) lease(ctx context.Context, queue string, q *receiveRequest, s *st
 		return leased.GetTasks(), err
 	}
 
-	// A lease lasts at least a second. If it cannot be ended now, it ends then.
+	// A lease lasts at least a second. If releasing it fails here, it expires after that second.
 	changes := make([]change, len(leased.Tasks))
 	for i, t := range leased.Tasks {
 		changes[i] = change{ReceiptHandle: t.LeaseToken, VisibilityTimeout: new(0)}
@@ -112,25 +112,25 @@ func (c *call) lease(ctx context.Context, queue string, q *receiveRequest, s *st
 	return leased.Tasks, nil
 }
 
-func (c *call) messageOf(t *pb.Task, q *receiveRequest) message {
+func (c *call) messageOf(t *pb.Task, req *receiveRequest) message {
 	m := message{MessageID: t.TaskId, ReceiptHandle: t.LeaseToken, Body: string(t.Payload), MessageAttributes: make(map[string]attribute)}
-	if t.Type != "" && isRequested(queues.TypeAttribute, q.MessageAttributeNames) {
+	if t.Type != "" && isRequested(queues.TypeAttribute, req.MessageAttributeNames) {
 		m.MessageAttributes[queues.TypeAttribute] = attribute{DataType: "String", StringValue: t.Type}
 	}
 
 	for name, a := range t.Attributes {
-		if !strings.HasPrefix(name, systemPrefix) && isRequested(name, q.MessageAttributeNames) {
+		if !strings.HasPrefix(name, systemPrefix) && isRequested(name, req.MessageAttributeNames) {
 			m.MessageAttributes[name] = attributeOf(a)
 		}
 	}
 
-	if !utf8.Valid(t.Payload) { // another kind of producer has sent it, and the consumer must learn of the encoding in any case
+	if !utf8.Valid(t.Payload) { // a non-SQS producer sent it; the encoding attribute is returned even if it was not requested
 		m.Body = base64.StdEncoding.EncodeToString(t.Payload)
 		m.MessageAttributes[encodingName] = attribute{DataType: "String", StringValue: "base64"}
 	}
 
 	m.MD5OfBody, m.MD5OfMessageAttributes = digestOf([]byte(m.Body)), digestOfAttributes(m.MessageAttributes)
-	if names := q.systemNames(); len(names) > 0 {
+	if names := req.systemNames(); len(names) > 0 {
 		m.Attributes, _ = choose(c.systemAttributes(t), names) // the names were checked
 	}
 	return m

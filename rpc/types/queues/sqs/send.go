@@ -144,7 +144,7 @@ type sent struct {
 	SequenceNumber               string `json:",omitempty"`
 }
 
-// send enqueues messages in order. It returns a result and an error for each, or an error for all.
+// send enqueues messages in order. It returns a result and an error per message, or a single error if the whole call failed.
 func (c *call) send(ctx context.Context, to *onQueue, messages []*newMessage) (results []sent, errs []error, _ error) {
 	queue, err := to.name()
 	if err != nil {
@@ -195,8 +195,8 @@ type sendRequest struct {
 	newMessage
 }
 
-func (c *call) sendMessage(ctx context.Context, q *sendRequest) (*sent, error) {
-	results, errs, err := c.send(ctx, &q.onQueue, []*newMessage{&q.newMessage})
+func (c *call) sendMessage(ctx context.Context, req *sendRequest) (*sent, error) {
+	results, errs, err := c.send(ctx, &req.onQueue, []*newMessage{&req.newMessage})
 	if err != nil {
 		return nil, err
 	}
@@ -213,15 +213,15 @@ type sendBatchRequest struct {
 	Entries []sendEntry
 }
 
-func (c *call) sendMessageBatch(ctx context.Context, q *sendBatchRequest) (*batchResult[sent], error) {
-	if err := checkBatch(q.Entries); err != nil {
+func (c *call) sendMessageBatch(ctx context.Context, req *sendBatchRequest) (*batchResult[sent], error) {
+	if err := checkBatch(req.Entries); err != nil {
 		return nil, err
 	}
 
-	messages := make([]*newMessage, len(q.Entries))
+	messages := make([]*newMessage, len(req.Entries))
 	size := 0
-	for i := range q.Entries {
-		messages[i] = &q.Entries[i].newMessage
+	for i := range req.Entries {
+		messages[i] = &req.Entries[i].newMessage
 		size += messages[i].size()
 	}
 
@@ -229,13 +229,13 @@ func (c *call) sendMessageBatch(ctx context.Context, q *sendBatchRequest) (*batc
 		return nil, fail(batchTooLong, "the messages of the batch have %d bytes, the maximum is %d", size, maxBatchBytes)
 	}
 
-	results, errs, err := c.send(ctx, &q.onQueue, messages)
+	results, errs, err := c.send(ctx, &req.onQueue, messages)
 	if err != nil {
 		return nil, err
 	}
 
-	return batchResultOf(q.Entries, errs, func(i int) sent {
-		results[i].entry = q.Entries[i].entry
+	return batchResultOf(req.Entries, errs, func(i int) sent {
+		results[i].entry = req.Entries[i].entry
 		return results[i]
 	}), nil
 }

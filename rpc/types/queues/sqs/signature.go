@@ -20,11 +20,11 @@ import (
 const (
 	algorithm  = "AWS4-HMAC-SHA256"
 	dateLayout = "20060102T150405Z"
-	// maxSkew is how far the time of a signature may be from the node's clock. For that long, a recorded request can be repeated.
+	// maxSkew is the allowed clock skew between a signature and the node. A captured request can be replayed within this window.
 	maxSkew = 15 * time.Minute
 )
 
-// authorizationForm has only lower case in the names of headers, so that no header can be named in several spellings.
+// authorizationForm accepts only lower-case header names, so that a header cannot be listed in several spellings.
 var authorizationForm = regexp.MustCompile(`^` + algorithm +
 	` Credential=([^/,]{0,128})/(\d{8})/([\w-]{1,64})/(\w{1,64})/aws4_request, ?SignedHeaders=([a-z0-9_;.-]{1,1000}), ?Signature=([0-9a-f]{64})$`)
 
@@ -41,7 +41,7 @@ func authorizationOf(r *http.Request) (_ authorization, ok bool) {
 	return authorization{m[1], m[2], m[3], m[4], m[5], m[6]}, true
 }
 
-// regionOf returns the region that the caller has configured. Any is accepted.
+// regionOf returns the region that the client has configured. Any region is accepted.
 func regionOf(r *http.Request) string {
 	a, _ := authorizationOf(r)
 	return cmp.Or(a.region, "us-east-1")
@@ -74,7 +74,7 @@ func signatureOf(r *http.Request, body func() ([]byte, error)) (*access.Signatur
 	}}, nil
 }
 
-// checkScope returns an error unless a signature is recent, and covers all that decides what the request does.
+// checkScope returns an error unless a signature is recent and covers everything that determines the request's effect.
 func (a *authorization) checkScope(r *http.Request) error {
 	date := r.Header.Get("X-Amz-Date")
 	at, err := time.Parse(dateLayout, date)
@@ -96,7 +96,7 @@ func (a *authorization) checkScope(r *http.Request) error {
 		}
 	}
 
-	if len(slices.Compact(slices.Sorted(slices.Values(signed)))) < len(signed) { // or a short request would need a long text
+	if len(slices.Compact(slices.Sorted(slices.Values(signed)))) < len(signed) { // duplicates would let a short request expand into a long string to sign
 		return fail(wrongSignature, "the signature names a header twice")
 	}
 	return nil

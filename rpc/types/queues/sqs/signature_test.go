@@ -29,15 +29,15 @@ func TestTheIdAloneIsWorthNothing(t *testing.T) {
 		}
 
 		n.secret = "guessed"
-		n.refused("SignatureDoesNotMatch", "", "ListQueues", "")
+		n.rejected("SignatureDoesNotMatch", "", "ListQueues", "")
 		n.listen(false)
-		n.refused("SignatureDoesNotMatch", "", "ListQueues", "")
+		n.rejected("SignatureDoesNotMatch", "", "ListQueues", "")
 		n.keyID = "any"
 		n.ok("ListQueues", "")
 		n.listen(true)
-		n.refused("InvalidClientTokenId", "", "ListQueues", "")
+		n.rejected("InvalidClientTokenId", "", "ListQueues", "")
 		n.keyID = ""
-		n.refused("MissingAuthenticationToken", "access-key", "ListQueues", "")
+		n.rejected("MissingAuthenticationToken", "access-key", "ListQueues", "")
 	})
 }
 
@@ -57,7 +57,7 @@ func TestASignatureCoversAllThatDecidesWhatARequestDoes(t *testing.T) {
 			},
 		} {
 			n.tamper = tamper
-			n.refused("SignatureDoesNotMatch", "", "PurgeQueue", `"QueueUrl": "q"`)
+			n.rejected("SignatureDoesNotMatch", "", "PurgeQueue", `"QueueUrl": "q"`)
 		}
 	})
 }
@@ -72,7 +72,7 @@ func TestAnAccessKeyEndsWithItsSecretOrItsReplacement(t *testing.T) {
 		secret := n.secret
 		n.keyID = oldID
 		n.secret = oldSecret
-		n.refused("InvalidClientTokenId", "replaced", "ListQueues", "")
+		n.rejected("InvalidClientTokenId", "replaced", "ListQueues", "")
 
 		n.rest("POST", "keys/shop/rotate", `{"overlap": 60}`)
 		n.newAccessKey("shop")
@@ -83,12 +83,12 @@ func TestAnAccessKeyEndsWithItsSecretOrItsReplacement(t *testing.T) {
 		n.secret = secret
 		n.ok("ListQueues", "")
 		pass(time.Minute)
-		n.refused("InvalidClientTokenId", "rotated", "ListQueues", "")
+		n.rejected("InvalidClientTokenId", "rotated", "ListQueues", "")
 
 		n.keyID = newID
 		n.secret = newSecret
 		n.rest("DELETE", "keys/shop", "")
-		n.refused("InvalidClientTokenId", "revoked", "ListQueues", "")
+		n.rejected("InvalidClientTokenId", "revoked", "ListQueues", "")
 	})
 }
 
@@ -102,15 +102,15 @@ func TestATenantReachesOnlyItsQueues(t *testing.T) {
 
 		for _, queue := range []string{"q", "missing"} {
 			for _, action := range []string{"GetQueueAttributes", "SetQueueAttributes", "PurgeQueue", "DeleteQueue", "SendMessage", "ReceiveMessage", "DeleteMessage"} {
-				n.refused("AccessDenied", "lacks the grant", action, `"QueueUrl": %q`, queue)
+				n.rejected("AccessDenied", "lacks the grant", action, `"QueueUrl": %q`, queue)
 			}
-			n.refused("AccessDenied", "", "GetQueueUrl", `"QueueName": %q`, queue)
-			n.refused("AccessDenied", "", "CreateQueue", `"QueueName": %q`, queue)
-			n.refused("AccessDenied", "", "SetQueueAttributes",
+			n.rejected("AccessDenied", "", "GetQueueUrl", `"QueueName": %q`, queue)
+			n.rejected("AccessDenied", "", "CreateQueue", `"QueueName": %q`, queue)
+			n.rejected("AccessDenied", "", "SetQueueAttributes",
 				`"QueueUrl": "shop-mail", "Attributes": {"RedrivePolicy": "{\"deadLetterTargetArn\":\"arn:aws:sqs:r:0:%s\",\"maxReceiveCount\":1}"}`, queue)
 		}
 
-		n.refused("ReceiptHandleIsInvalid", "", "DeleteMessage", "%s", handle("shop-mail", foreign))
+		n.rejected("ReceiptHandleIsInvalid", "", "DeleteMessage", "%s", handle("shop-mail", foreign))
 	})
 }
 
@@ -118,14 +118,14 @@ func TestAWriterCannotChangeQueuesAndItsQuotaApplies(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.signAs("worker", "write:queues")
 		n.ok("CreateQueue", `"QueueName": "q"`)
-		n.refused("AccessDenied", "admin", "CreateQueue", `"QueueName": "new"`)
-		n.refused("AccessDenied", "admin", "PurgeQueue", `"QueueUrl": "q"`)
+		n.rejected("AccessDenied", "admin", "CreateQueue", `"QueueName": "new"`)
+		n.rejected("AccessDenied", "admin", "PurgeQueue", `"QueueUrl": "q"`)
 		n.send("q", "a", "")
 		n.want("sender", at(n.receive("q", "", "a")[0], "Attributes.SenderId"), "key:worker")
 		n.rest("PUT", "keys/worker/quota", `{"requests_per_second": 1}`)
 		n.ok("ListQueues", "")
 		n.do("ListQueues", "")
-		n.refused("RequestThrottled", "", "ListQueues", "")
+		n.rejected("RequestThrottled", "", "ListQueues", "")
 	})
 }
 
@@ -135,7 +135,7 @@ func TestAHeaderCannotBeSignedInSeveralSpellings(t *testing.T) {
 		n.tamper = func(r *http.Request) {
 			r.Header.Set("Authorization", strings.Replace(r.Header.Get("Authorization"), "SignedHeaders=", "SignedHeaders=Ab;aB;", 1))
 		}
-		n.refused("IncompleteSignature", "", "ListQueues", "")
+		n.rejected("IncompleteSignature", "", "ListQueues", "")
 	})
 }
 
@@ -146,6 +146,6 @@ func TestAWaitingConsumerGetsNothingAfterItsKeyIsRevoked(t *testing.T) {
 			n.rest("DELETE", "keys/shop", "")
 			n.rest("POST", "queues/q/tasks", "{}")
 		})
-		n.refused("ServiceUnavailable", "revoked", "ReceiveMessage", `"QueueUrl": "q", "WaitTimeSeconds": 20`)
+		n.rejected("ServiceUnavailable", "revoked", "ReceiveMessage", `"QueueUrl": "q", "WaitTimeSeconds": 20`)
 	})
 }

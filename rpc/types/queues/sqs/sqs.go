@@ -43,7 +43,7 @@ func (*Flags) Check() error { return nil }
 
 // Listeners implements serve.Options.
 func (o *Flags) Listeners() []serve.Listener {
-	port := &serve.SignedPort{Area: queues.Type.Area, Signature: signatureOf, Respond: answer, Reject: refuse}
+	port := &serve.SignedPort{Area: queues.Type.Area, Signature: signatureOf, Respond: serveHTTP, Reject: reject}
 	return []serve.Listener{{Name: "sqs", Addr: o.Addr, Signed: port}}
 }
 
@@ -54,14 +54,14 @@ const account = "000000000000"
 type call struct {
 	local  serve.Local
 	engine *queues.Engine
-	// base and region are how the caller addresses the cluster, for URLs and ARNs in answers.
+	// base and region are how the client addresses the cluster. They are used for URLs and ARNs in responses.
 	base, region string
 }
 
-// action decodes the body of a request and returns the answer.
+// action decodes the body of a request, executes it and returns the response.
 type action func(ctx context.Context, body []byte) (any, error)
 
-// actionOf returns the action with a name, or nil.
+// action returns the action with the given name, or nil.
 func (c *call) action(name string) action {
 	switch name {
 	case "CreateQueue":
@@ -97,7 +97,7 @@ func (c *call) action(name string) action {
 	return nil
 }
 
-// decoding returns an action that refuses fields that its request lacks.
+// decoding returns an action that decodes the request for f and rejects unknown fields.
 func decoding[Q, R any](f func(context.Context, *Q) (R, error)) action {
 	return func(ctx context.Context, body []byte) (any, error) {
 		q := new(Q)
@@ -115,10 +115,10 @@ func decoding[Q, R any](f func(context.Context, *Q) (R, error)) action {
 	}
 }
 
-// empty is the answer of actions that return nothing.
+// empty is the response of actions that return nothing.
 type empty struct{}
 
-func answer(local serve.Local, w http.ResponseWriter, r *http.Request) error {
+func serveHTTP(local serve.Local, w http.ResponseWriter, r *http.Request) error {
 	name, isJSON := strings.CutPrefix(r.Header.Get("X-Amz-Target"), "AmazonSQS.")
 	if !isJSON || r.Method != http.MethodPost {
 		return fail(unsupportedOperation, "this port speaks only the JSON protocol of SQS: use an AWS SDK from 2024 or later")
@@ -156,7 +156,7 @@ func write(w http.ResponseWriter, status int, value any) {
 	w.WriteHeader(status)
 	e := json.NewEncoder(w)
 	e.SetEscapeHTML(false)
-	_ = e.Encode(value) // fails only if the client has left
+	_ = e.Encode(value) // fails only if the client has disconnected
 }
 
 func (c *call) urlOf(queue string) string {
@@ -188,17 +188,17 @@ func (q *onQueue) name() (string, error) {
 	return name, nil
 }
 
-// api calls a method of the public API as the caller.
-func api[R proto.Message](ctx context.Context, c *call, method string, q proto.Message) (R, error) {
-	answer, err := c.local.Call(ctx, method, q)
-	r, _ := answer.(R)
+// api calls a method of the public API on behalf of the client.
+func api[R proto.Message](ctx context.Context, c *call, method string, req proto.Message) (R, error) {
+	resp, err := c.local.Call(ctx, method, req)
+	r, _ := resp.(R)
 	return r, err
 }
 
-// as runs f with the settings of a queue that exists. The caller needs the role of a method of the API for the queue, and the
-// audit log sees the request q.
-func (c *call) as(ctx context.Context, method, queue string, q proto.Message, f func(*state.SQSSettings) error) error {
-	return c.local.Observe(ctx, method, queue, q, func() error {
+// as runs f with the settings of an existing queue. The client needs the role that the given API method requires for the queue,
+// and the request is recorded in the audit log.
+func (c *call) as(ctx context.Context, method, queue string, req proto.Message, f func(*state.SQSSettings) error) error {
+	return c.local.Observe(ctx, method, queue, req, func() error {
 		found, err := c.engine.SQSQueue(ctx, queue)
 		switch {
 		case err != nil:

@@ -42,9 +42,9 @@ func TestOnlyTheLatestHandleDeletesAlsoAfterItsTimeout(t *testing.T) {
 		n.send("q", "a", "")
 		first := n.receive("q", `, "VisibilityTimeout": 0`, "a")[0]
 		second := n.receive("q", `, "VisibilityTimeout": 5`, "a")[0]
-		n.refused("ReceiptHandleIsInvalid", "received again", "DeleteMessage", "%s", handle("q", first))
+		n.rejected("ReceiptHandleIsInvalid", "received again", "DeleteMessage", "%s", handle("q", first))
 		pass(time.Minute)
-		n.refused("MessageNotInflight", "", "ChangeMessageVisibility", `%s, "VisibilityTimeout": 5`, handle("q", second))
+		n.rejected("MessageNotInflight", "", "ChangeMessageVisibility", `%s, "VisibilityTimeout": 5`, handle("q", second))
 		n.ok("DeleteMessage", "%s", handle("q", second))
 		n.ok("DeleteMessage", "%s", handle("q", second))
 		n.receive("q", "")
@@ -80,7 +80,7 @@ func TestALongPollEndsWithADelayedMessage(t *testing.T) {
 func TestARedrivePolicyMakesADeadLetterAndSendsACopy(t *testing.T) {
 	withNode(t, func(n *node) {
 		const policy = `"RedrivePolicy": "{\"deadLetterTargetArn\":\"arn:aws:sqs:us-east-1:000000000000:dead\",\"maxReceiveCount\":\"2\"}"`
-		n.refused("InvalidAttributeValue", "does not exist", "SetQueueAttributes", `"QueueUrl": "q", "Attributes": {%s}`, policy)
+		n.rejected("InvalidAttributeValue", "does not exist", "SetQueueAttributes", `"QueueUrl": "q", "Attributes": {%s}`, policy)
 		n.ok("CreateQueue", `"QueueName": "dead"`)
 		n.ok("SetQueueAttributes", `"QueueUrl": "q", "Attributes": {%s}`, policy)
 		n.send("q", "a", "")
@@ -109,7 +109,7 @@ func TestAFIFOQueueKeepsTheOrderOfGroupsAndDeduplicatesForFiveMinutes(t *testing
 		n.send("f.fifo", "b", inG)
 		n.send("f.fifo", "c", inH)
 		n.ok("DeleteMessage", "%s", handle("f.fifo", n.receive("f.fifo", `, "VisibilityTimeout": 3600`, "a", "c")[0]))
-		n.want("the answer to a repetition", n.send("f.fifo", "a", inG), first)
+		n.want("the response to a repetition", n.send("f.fifo", "a", inG), first)
 		pass(5 * time.Minute)
 		n.send("f.fifo", "b", inG) // the first b is still waiting
 		for range 2 {
@@ -143,7 +143,7 @@ func TestQueuesAreCreatedListedPurgedAndDeleted(t *testing.T) {
 		url := at(n.ok("CreateQueue", create, 60), "QueueUrl")
 		n.want("URL", url, "http://example.com/000000000000/shop%2Fmail")
 		n.ok("CreateQueue", create, 60)
-		n.refused("QueueAlreadyExists", "VisibilityTimeout", "CreateQueue", create, 61)
+		n.rejected("QueueAlreadyExists", "VisibilityTimeout", "CreateQueue", create, 61)
 		page := n.ok("ListQueues", `"MaxResults": 1`)
 		n.want("the second page", n.ok("ListQueues", `"NextToken": %q`, page["NextToken"]), "map[QueueUrls:["+url+"]]")
 
@@ -156,9 +156,9 @@ func TestQueuesAreCreatedListedPurgedAndDeleted(t *testing.T) {
 
 		n.send(url, "a", "")
 		n.ok("DeleteQueue", `"QueueUrl": %q`, url)
-		n.refused("NonExistentQueue", "", "GetQueueUrl", `"QueueName": "shop/mail"`)
-		n.refused("NonExistentQueue", "", "SendMessage", `"QueueUrl": %q, "MessageBody": "a"`, url)
-		n.refused("NonExistentQueue", "", "DeleteMessage", "%s", handle(url, m))
+		n.rejected("NonExistentQueue", "", "GetQueueUrl", `"QueueName": "shop/mail"`)
+		n.rejected("NonExistentQueue", "", "SendMessage", `"QueueUrl": %q, "MessageBody": "a"`, url)
+		n.rejected("NonExistentQueue", "", "DeleteMessage", "%s", handle(url, m))
 	})
 }
 
@@ -173,7 +173,7 @@ func TestOneBadEntryCostsTheOthersNothing(t *testing.T) {
 	})
 }
 
-func TestWhatHoldfastLacksOrSQSForbidsIsRefusedByName(t *testing.T) {
+func TestWhatHoldfastLacksOrSQSForbidsIsRejectedByName(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.ok("CreateQueue", `"QueueName": "f.fifo", "Attributes": {"FifoQueue": "true"}`)
 		const q, entry = `"QueueUrl": "q", `, `{"Id": "a", "MessageBody": "a"}`
@@ -196,7 +196,7 @@ func TestWhatHoldfastLacksOrSQSForbidsIsRefusedByName(t *testing.T) {
 			{"BatchEntryIdsNotDistinct", "", "SendMessageBatch", q + `"Entries": [` + entry + `,` + entry + `]`},
 			{"TooManyEntriesInBatchRequest", "", "SendMessageBatch", q + `"Entries": [` + strings.Repeat(entry+",", 10) + entry + `]`},
 		} {
-			n.refused(c[0], c[1], c[2], "%s", c[3])
+			n.rejected(c[0], c[1], c[2], "%s", c[3])
 		}
 
 		n.receive("q", "")
@@ -207,7 +207,7 @@ func TestTheQuotaOfAQueueApplies(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.rest("PATCH", "queues/q", `{"max_tasks": 1}`)
 		n.send("q", "a", "")
-		n.refused("OverLimit", "quota", "SendMessage", `"QueueUrl": "q", "MessageBody": "b"`)
+		n.rejected("OverLimit", "quota", "SendMessage", `"QueueUrl": "q", "MessageBody": "b"`)
 	})
 }
 
@@ -246,7 +246,7 @@ func TestDeadLettersNeitherOverfillNorReviveTheirQueue(t *testing.T) {
 		n.rest("PATCH", "queues/dead", `{"default_quota": true}`)
 		n.ok("DeleteQueue", `"QueueUrl": "dead"`)
 		n.kill("d")
-		n.refused("NonExistentQueue", "", "GetQueueUrl", `"QueueName": "dead"`)
+		n.rejected("NonExistentQueue", "", "GetQueueUrl", `"QueueName": "dead"`)
 	})
 }
 
@@ -265,7 +265,7 @@ func TestARevokedHandleDeletesNothing(t *testing.T) {
 		n.send("q", "a", "")
 		m := n.receive("q", "", "a")[0]
 		n.rest("POST", "tasks/"+at(m, "MessageId")+"/retry", `{"force": true}`)
-		n.refused("ReceiptHandleIsInvalid", "", "DeleteMessage", "%s", handle("q", m))
+		n.rejected("ReceiptHandleIsInvalid", "", "DeleteMessage", "%s", handle("q", m))
 	})
 }
 
@@ -311,8 +311,8 @@ func FuzzNoRequestIsAnInternalFailure(f *testing.F) {
 
 	f.Fuzz(func(t *testing.T, action, members string) {
 		withNode(t, func(n *node) {
-			if answer, code := n.do(action, "%s", members); code == internalFailure.legacy || code == unavailable.legacy {
-				n.t.Errorf("got %v", answer)
+			if resp, code := n.do(action, "%s", members); code == internalFailure.legacy || code == unavailable.legacy {
+				n.t.Errorf("got %v", resp)
 			}
 		})
 	})

@@ -17,11 +17,11 @@ type flags = map[string]string
 var (
 	retryFlags = flags{
 		"max_attempts":               "failures and expired leases after which a task is dead (default 25, or as configured)",
-		"timeout in seconds":         "longest time of one attempt, 1s to 24h",
+		"timeout in seconds":         "maximum duration of one attempt, 1s to 24h",
 		"backoff.initial in seconds": "delay after the first failure",
 		"backoff.multiplier":         "factor by which the delay grows with each failure",
 		"backoff.max in seconds":     "longest delay after a failure",
-		"backoff.jitter":             "largest random share that is added to the delay, 0 to 1",
+		"backoff.jitter":             "largest fraction added at random to the delay, 0 to 1",
 	}
 	taskFlags = joined(retryFlags, flags{
 		"type":                     "type of the task, which selects the worker's handler",
@@ -94,9 +94,9 @@ func queueVerbs() []cli.Verb {
 			Example: "  holdfast queue configure mail --max-running 20 --max-attempts 5 --retention 7d",
 			Method:  "Queues/Configure", Args: queue, Table: details,
 			Flags: joined(retryFlags, flags{
-				"max_running":               "limit on running tasks, of all workers together; 0 for none",
-				"max_running_by_type":       "the same for one type, such as welcome=5; repeat the flag for more",
-				"max_running_per_key":       "the same for each fairness key; 0 for none",
+				"max_running":               "maximum running tasks across all workers; 0 for none",
+				"max_running_by_type":       "maximum running tasks of one type, such as welcome=5; repeat the flag for more",
+				"max_running_per_key":       "maximum running tasks per fairness key; 0 for none",
 				"max_tasks":                 "quota of unfinished tasks; 0 for none",
 				"max_bytes":                 "quota of bytes in all stored tasks; 0 for none",
 				"default_quota":             "return to the quota that holdfast queue set-default-quota has set",
@@ -106,11 +106,11 @@ func queueVerbs() []cli.Verb {
 			}),
 		},
 		{
-			Use: "default-quota", Short: "Show the quota of the queues that have none of their own", Example: "  holdfast queue default-quota",
+			Use: "default-quota", Short: "Show the default quota, for queues without their own", Example: "  holdfast queue default-quota",
 			Method: "Queues/GetDefaultQuota", Columns: []string{"max_tasks", "max_bytes"},
 		},
 		{
-			Use: "set-default-quota", Short: "Change the quota of the queues that have none of their own",
+			Use: "set-default-quota", Short: "Change the default quota, for queues without their own",
 			Example: "  holdfast queue set-default-quota --max-tasks 1000000 --max-bytes 1000000000", Method: "Queues/SetDefaultQuota",
 			Columns: []string{"max_tasks", "max_bytes"},
 			Flags:   flags{"max_tasks": "unfinished tasks in each queue; 0 for no limit", "max_bytes": "bytes in all stored tasks of each queue; 0 for no limit"},
@@ -125,7 +125,7 @@ func queueVerbs() []cli.Verb {
 		},
 		{
 			Use: "remove QUEUE", Short: "Delete the settings and statistics of a queue without tasks", Example: "  holdfast queue remove mail",
-			Method: "Queues/DeleteQueue", Args: queue, Flags: flags{"force": "delete all its tasks first, also running ones"},
+			Method: "Queues/DeleteQueue", Args: queue, Flags: flags{"force": "delete all its tasks first, including running ones"},
 		},
 		{
 			Use: "tasks QUEUE", Short: "List tasks, oldest first", Example: "  holdfast queue tasks mail --state retrying --created-after 1h",

@@ -38,11 +38,11 @@ func newSchedule(c *cli.CLI) *cobra.Command {
 			Method: "Schedules/PauseSchedule", Args: name, Table: one,
 		},
 		cli.Verb{
-			Use: "resume NAME", Short: "Continue a schedule with its next time", Example: "  holdfast queue schedule resume report",
+			Use: "resume NAME", Short: "Resume a paused schedule", Example: "  holdfast queue schedule resume report",
 			Method: "Schedules/ResumeSchedule", Args: name, Table: one,
 		},
 		cli.Verb{
-			Use: "run NAME", Short: "Enqueue the task of a schedule now; its times stay", Example: "  holdfast queue schedule run report",
+			Use: "run NAME", Short: "Enqueue the task of a schedule now, without changing the schedule", Example: "  holdfast queue schedule run report",
 			Method: "Schedules/RunSchedule", Args: name, Columns: []string{"task_id", "state"},
 		},
 		cli.Verb{

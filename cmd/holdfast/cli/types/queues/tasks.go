@@ -67,7 +67,7 @@ func taskVerbs() []cli.Verb {
 			Flags: flags{"lease_seconds in seconds as lease": "length from now on (default: as when it was granted)"},
 		},
 		{
-			Use: "release ID TOKEN", Short: "Give a leased task back without using up an attempt", Example: "  holdfast queue release 81234 TOKEN --delay 1m",
+			Use: "release ID TOKEN", Short: "Release a leased task without using up an attempt", Example: "  holdfast queue release 81234 TOKEN --delay 1m",
 			Method: "Tasks/Release", Args: lease, Columns: outcome, Flags: flags{"delay in seconds": "postpone the task"},
 		},
 		{
@@ -90,7 +90,7 @@ func taskVerbs() []cli.Verb {
 			},
 		},
 		{
-			Use: "progress ID TOKEN", Short: "Report how far a leased task has come", Example: "  holdfast queue progress 81234 TOKEN --percent 40 --note 'page 2 of 5'",
+			Use: "progress ID TOKEN", Short: "Report the progress of a leased task", Example: "  holdfast queue progress 81234 TOKEN --percent 40 --note 'page 2 of 5'",
 			Method: "Tasks/ReportProgress", Args: lease, Columns: outcome[:2], Flags: flags{"percent": "0 to 100", "note": "what the worker is doing"},
 		},
 		{
@@ -151,7 +151,7 @@ func newComplete(c *cli.CLI) *cobra.Command {
 func newBatch(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
 		Use: "batch QUEUE FILE", Short: "Add up to 10,000 tasks from a file",
-		Long: `batch adds up to 10,000 tasks, in order. Each succeeds or fails by itself; if one fails, the exit code is 1.
+		Long: `batch adds up to 10,000 tasks, in order. Each succeeds or fails independently; if one fails, the exit code is 1.
 ` + fileHelp + `
 
   - {type: welcome, payload: {to: ann}}
