@@ -1,4 +1,4 @@
-// Package counters keeps signed 64-bit numbers under keys. To use it, call client.Client.Counters.
+// Package counters provides atomic signed 64-bit counters. To use it, call client.Client.Counters.
 //
 // A counter that does not exist has the value 0. A key has 1 to 512 bytes of UTF-8 without control characters. Every
 // change takes effect exactly once, although the SDK retries it.
@@ -26,7 +26,7 @@ type Counter struct {
 // Change is the counter after a call of Add or Set.
 type Change struct {
 	Counter
-	// Applied is false if Min, Max or IfValue did not hold. Nothing has changed then.
+	// Applied is false if a Min, Max or IfValue condition was not met, in which case the counter is unchanged.
 	Applied bool
 }
 
@@ -56,7 +56,7 @@ func (v IfValue) setSet(q *pb.SetRequest) { q.IfValue = new(int64(v)) }
 // Counters is the API of counters. It is safe for concurrent use.
 type Counters struct{ c *conn.Conn }
 
-// New is for package client. Programs call client.Client.Counters.
+// New is called by package client. Applications use client.Client.Counters instead.
 func New(c *conn.Conn) *Counters { return &Counters{c} }
 
 func op(number uint32) conn.Op { return conn.Op{Type: pb.TypeID, Number: number} }
@@ -71,7 +71,7 @@ func (c *Counters) Add(ctx context.Context, key string, delta int64, options ...
 	return c.change(ctx, pb.OpAdd, q)
 }
 
-// Set replaces a counter with a new one. The expiry of the old one no longer applies.
+// Set replaces a counter, including its TTL.
 func (c *Counters) Set(ctx context.Context, key string, value int64, options ...SetOption) (Change, error) {
 	q := &pb.SetRequest{Key: key, Value: &value}
 	for _, o := range options {
@@ -100,8 +100,8 @@ func (c *Counters) Delete(ctx context.Context, key string) (deleted bool, _ erro
 	return r.GetDeleted(), err
 }
 
-// List yields the counters whose keys begin with prefix, ordered by key. It reads a page at a time, so it is no snapshot.
-// It ends after an error.
+// List yields the counters whose keys begin with prefix, ordered by key. It reads one page at a time, so the result is not a
+// consistent snapshot. Iteration stops after an error.
 func (c *Counters) List(ctx context.Context, prefix string) iter.Seq2[Counter, error] {
 	all := conn.Pages("", func(token string) ([]*pb.Counter, string, error) {
 		q := &pb.ListRequest{Prefix: prefix, PageSize: 1000, PageToken: token}

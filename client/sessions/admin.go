@@ -16,7 +16,7 @@ import (
 // required.
 type Filter struct {
 	Type Type
-	// Device is a text that occurs in any value of Session.Device.
+	// Device matches a substring of any value in Session.Device.
 	Device        string
 	CreatedBefore time.Time
 	// IPRange is an IP address, or a prefix such as 192.0.2.0/24.
@@ -37,7 +37,7 @@ type Sweep struct {
 	// not match.
 	Unreadable int
 	Percent    float64
-	// Next is the position from which Filter.From can continue the sweep. It is empty at the end.
+	// Next is the cursor to pass as Filter.From to resume the sweep. It is empty when the sweep is complete.
 	Next string
 }
 
@@ -57,7 +57,7 @@ func (s *Sessions) RevokeMatching(ctx context.Context, filter Filter) iter.Seq2[
 			q.CreatedBefore = timestamppb.New(filter.CreatedBefore)
 		}
 
-		err := checkTexts(named{"type", q.Type}, named{"ip_range", q.IpRange}, named{"next", q.Next})
+		err := checkTexts(namedField{"type", q.Type}, namedField{"ip_range", q.IpRange}, namedField{"next", q.Next})
 		if len(q.Device) > maxDevice {
 			err = tooLarge("device", len(q.Device), maxDevice)
 		}
@@ -88,12 +88,12 @@ func (s *Sessions) RevokeMatching(ctx context.Context, filter Filter) iter.Seq2[
 	}
 }
 
-// sweep executes one step.
+// sweep processes one batch of a sweep.
 func (s *Sessions) sweep(ctx context.Context, q *pb.RevokeMatchingRequest) (r *pb.RevokeMatchingResponse, err error) {
 	again := conn.ReadOnly
 	if !q.DryRun {
 		again = conn.Idempotent
-		defer s.cache.forgetUsers()
+		defer s.cache.invalidateAll()
 	}
 	return conn.Call(ctx, s.c, again, s.admin().RevokeMatching, q)
 }
@@ -107,17 +107,16 @@ type Stats struct {
 	Ended           map[EndReason]int
 }
 
-// Stats returns the numbers of sessions in the cluster. It asks each shard separately, so the numbers are not a
-// consistent snapshot.
+// Stats returns the cluster's session counts. It queries each shard separately, so the counts are not a consistent snapshot.
 func (s *Sessions) Stats(ctx context.Context) (Stats, error) {
 	r, err := conn.Call(ctx, s.c, conn.ReadOnly, s.admin().Stats, &pb.SessionStatsRequest{})
 	if err != nil {
 		return Stats{}, err
 	}
-	return Stats{counted[Type](r.Active), counted[Type](r.Created), counted[EndReason](r.Ended)}, nil
+	return Stats{countsOf[Type](r.Active), countsOf[Type](r.Created), countsOf[EndReason](r.Ended)}, nil
 }
 
-func counted[K ~string](m map[string]float64) map[K]int {
+func countsOf[K ~string](m map[string]float64) map[K]int {
 	counts := make(map[K]int, len(m))
 	for name, n := range m {
 		counts[K(name)] = int(n)
@@ -125,19 +124,18 @@ func counted[K ~string](m map[string]float64) map[K]int {
 	return counts
 }
 
-// SignAct says what happens when a session shows a suspicious sign; see Policy.
+// SignAct is the action to take when a session raises a risk signal; see Policy.
 type SignAct string
 
-// The reactions to a suspicious sign.
+// The actions for a risk signal.
 const (
 	SignIgnore SignAct = "ignore"
 	SignFlag   SignAct = "flag"    // set Session.Flagged
-	SignStepUp SignAct = "step_up" // refuse the token until a rotation with step_up_done confirms that the user authenticated again
+	SignStepUp SignAct = "step_up" // reject the token until a rotation with step_up_done confirms that the user authenticated again
 	SignRevoke SignAct = "revoke"  // end the session
 )
 
-// Policy contains the defaults for sessions of one type, and the reactions to suspicious signs. A Login can override
-// the defaults.
+// Policy holds the defaults for one session type and the action for each risk signal. A Login can override the defaults.
 type Policy struct {
 	Type Type
 	// IdleTimeout may be NoIdleTimeout.
@@ -149,7 +147,7 @@ type Policy struct {
 	MaxSessions, MaxDevices int
 	OnLimit                 OnLimit
 	IPBinding               IPBinding
-	// The reactions to suspicious signs. A token is presented
+	// The action for each risk signal. The signal is raised when a token is presented
 	//   - OnNetworkChange: from another network than before,
 	//   - OnTwoNetworks: from two networks alternately within ten seconds,
 	//   - OnDeviceChange: on another device,
@@ -190,8 +188,8 @@ func (s *Sessions) Policy(ctx context.Context, of Type) (Policy, error) {
 	return Policy{}, fmt.Errorf("%w: no session type %q", conn.ErrNotFound, of)
 }
 
-// PutPolicy changes the policy of p.Type and returns the new policy. Fields of p that are zero stay as they are. The
-// reactions to suspicious signs and RefreshGrace apply to all sessions, everything else only to new sessions.
+// PutPolicy updates the policy of p.Type and returns the new policy. Zero fields of p are left unchanged. RefreshGrace and the
+// actions for risk signals apply to all sessions; the other fields apply only to new sessions.
 //
 // If p.Revision is not 0 and the policy has another revision, nothing changes and the error is an ErrConflict. So you
 // can read a policy, modify it and put it back without overwriting concurrent changes. A policy with its default values
@@ -207,8 +205,8 @@ func (s *Sessions) PutPolicy(ctx context.Context, p Policy) (Policy, error) {
 	}
 
 	err := checkTexts(
-		named{"type", q.Type}, named{"on_limit", q.OnLimit}, named{"ip_binding", q.IpBinding}, named{"on_network_change", q.OnNetworkChange},
-		named{"on_two_networks", q.OnTwoNetworks}, named{"on_device_change", q.OnDeviceChange}, named{"on_burst", q.OnBurst},
+		namedField{"type", q.Type}, namedField{"on_limit", q.OnLimit}, namedField{"ip_binding", q.IpBinding}, namedField{"on_network_change", q.OnNetworkChange},
+		namedField{"on_two_networks", q.OnTwoNetworks}, namedField{"on_device_change", q.OnDeviceChange}, namedField{"on_burst", q.OnBurst},
 	)
 	if err != nil {
 		return Policy{}, err
@@ -234,7 +232,7 @@ func policyOf(m *pb.SessionPolicy) Policy {
 		RefreshTimeout: duration(m.RefreshTimeout), RefreshGrace: duration(m.RefreshGrace), MaxSessions: bound(m.MaxSessions), MaxDevices: bound(m.MaxDevices),
 		OnLimit: OnLimit(m.OnLimit), IPBinding: IPBinding(m.IpBinding), OnNetworkChange: SignAct(m.OnNetworkChange),
 		OnTwoNetworks: SignAct(m.OnTwoNetworks), OnDeviceChange: SignAct(m.OnDeviceChange), OnBurst: SignAct(m.OnBurst), Burst: bound(m.Burst), Revision: m.Revision,
-		UpdatedAt: moment(m.UpdatedAt),
+		UpdatedAt: timeOf(m.UpdatedAt),
 	}
 	if p.IdleTimeout == 0 {
 		p.IdleTimeout = NoIdleTimeout

@@ -23,10 +23,10 @@ const (
 	maxSaved      = 65280    // bytes of a session in Saved
 )
 
-// named is a text field of a request, with its name for errors.
-type named struct{ name, value string }
+// namedField is a string field of a request, with the field's name for error messages.
+type namedField struct{ name, value string }
 
-func checkTexts(texts ...named) error {
+func checkTexts(texts ...namedField) error {
 	for _, t := range texts {
 		if len(t.value) > maxText {
 			return tooLarge(t.name, len(t.value), maxText)
@@ -35,11 +35,11 @@ func checkTexts(texts ...named) error {
 	return nil
 }
 
-func tooLarge(what string, size, most int) error {
-	return fmt.Errorf("%w: %s has %d bytes, at most %d are allowed", conn.ErrInvalid, what, size, most)
+func tooLarge(what string, size, limit int) error {
+	return fmt.Errorf("%w: %s has %d bytes, at most %d are allowed", conn.ErrInvalid, what, size, limit)
 }
 
-// CheckDevice returns an error if the cluster would refuse a value of Login.Device. Use it for data from browsers, such
+// CheckDevice returns an error if the cluster would reject a value of Login.Device. Use it for data from browsers, such
 // as a User-Agent. A device has at most 2 KiB. Its values have the types of encoding/json, and strings are valid UTF-8.
 func CheckDevice(device map[string]any) error {
 	_, err := deviceObject(device)
@@ -54,18 +54,18 @@ func deviceObject(m map[string]any) (*structpb.Struct, error) {
 			return nil, fmt.Errorf("%w: device: %s must be a string", conn.ErrInvalid, name)
 		}
 	}
-	return bounded("device", m, maxDevice)
+	return boundedStruct("device", m, maxDevice)
 }
 
 func attributesObject(m map[string]any) (*structpb.Struct, error) {
 	if len(m) > maxNames {
 		return nil, fmt.Errorf("%w: %d attributes, at most %d are allowed", conn.ErrInvalid, len(m), maxNames)
 	}
-	return bounded("attributes", m, maxAttributes)
+	return boundedStruct("attributes", m, maxAttributes)
 }
 
-// bounded converts JSON values to a message. It returns an error if the message has more than most bytes.
-func bounded(what string, m map[string]any, most int) (*structpb.Struct, error) {
+// boundedStruct converts JSON values to a Struct, and returns an error if its encoded size exceeds limit bytes.
+func boundedStruct(what string, m map[string]any, limit int) (*structpb.Struct, error) {
 	if !isUTF8(m) { // object would put the string into its error, but it may be long or private
 		return nil, fmt.Errorf("%w: %s: a string is not UTF-8", conn.ErrInvalid, what)
 	}
@@ -75,8 +75,8 @@ func bounded(what string, m map[string]any, most int) (*structpb.Struct, error) 
 		return nil, err
 	}
 
-	if size := (*vtstruct.Struct)(o).SizeVT(); size > most {
-		return nil, tooLarge(what, size, most)
+	if size := (*vtstruct.Struct)(o).SizeVT(); size > limit {
+		return nil, tooLarge(what, size, limit)
 	}
 
 	for _, v := range o.GetFields() {

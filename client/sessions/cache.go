@@ -16,13 +16,13 @@ import (
 // cache stores valid tokens for callers that use MaxStale. It guarantees that a token that it reports as valid was
 // valid at some moment within the last MaxStale.
 //
-// A token is known to have been valid when its validation began, and whenever a ping was sent that the event stream
-// answered while the entry was in the cache; see eventStream. Times are nanoseconds since the cache was created.
+// A token is known to have been valid when its validation began. While the entry is cached, each acknowledged ping advances that
+// time to when the ping was sent; see eventStream. Times are in nanoseconds since the cache was created.
 type cache struct {
-	c       *conn.Conn
-	born    time.Time
-	room    int // maximum size of a stripe in bytes
-	stripes [cacheStripes]cacheStripe
+	c              *conn.Conn
+	createdAt      time.Time
+	stripeCapacity int // maximum size of a stripe in bytes
+	stripes        [cacheStripes]cacheStripe
 
 	mu    sync.Mutex
 	feeds map[uint32]*feed // by shard
@@ -39,23 +39,23 @@ type cacheKey [sha256.Size]byte
 
 type cacheStripe struct {
 	mu      sync.RWMutex
-	entries map[cacheKey]*cached
+	entries map[cacheKey]*cacheEntry
 	bytes   int
 }
 
-// cached is the entry of a valid token. Fields that are not atomic do not change after the entry was stored.
-type cached struct {
-	key     cacheKey
-	id      sessiontoken.ID
-	feed    *feed
-	stream  *eventStream // the stream that reports changes of the session; nil if there is none
-	begun   int64        // when the validation began
-	until   int64        // when the entry expires and the cluster must be asked again
-	ip      string
-	device  map[string]any
-	bare    bool // without attributes
-	session *Session
-	bytes   int
+// cacheEntry is the cache entry for a valid token. Its non-atomic fields are immutable once the entry is stored.
+type cacheEntry struct {
+	key               cacheKey
+	id                sessiontoken.ID
+	feed              *feed
+	stream            *eventStream // the stream that reports changes of the session; nil if there is none
+	startedAt         int64        // when the validation began
+	expiresAt         int64        // when the entry expires and the token must be revalidated
+	ip                string
+	device            map[string]any
+	withoutAttributes bool // without attributes
+	session           *Session
+	bytes             int
 
 	dead atomic.Bool // the session may have ended or changed
 	used atomic.Bool // used since evict last looked at the entry
@@ -66,18 +66,18 @@ func newCache(c *conn.Conn, size int) *cache {
 		size = defaultBytes
 	}
 
-	k := &cache{c: c, born: time.Now(), room: size / cacheStripes, feeds: make(map[uint32]*feed)}
+	k := &cache{c: c, createdAt: time.Now(), stripeCapacity: size / cacheStripes, feeds: make(map[uint32]*feed)}
 	for i := range k.stripes {
-		k.stripes[i].entries = make(map[cacheKey]*cached)
+		k.stripes[i].entries = make(map[cacheKey]*cacheEntry)
 	}
 	return k
 }
 
-func (k *cache) now() int64 { return int64(time.Since(k.born)) }
+func (k *cache) now() int64 { return int64(time.Since(k.createdAt)) }
 
 func (k *cache) stripe(key *cacheKey) *cacheStripe { return &k.stripes[key[0]%cacheStripes] }
 
-// find returns a validation from the cache. It returns false if the cluster must be asked.
+// find looks up a validation in the cache. It returns false on a miss, or if the entry is stale or does not match o.
 func (k *cache) find(key *cacheKey, o *ValidateOption) (Validation, bool) {
 	now := k.now()
 	st := k.stripe(key)
@@ -91,10 +91,10 @@ func (k *cache) find(key *cacheKey, o *ValidateOption) (Validation, bool) {
 	}
 
 	e.feed.noteMaxStale(o.stale)
-	proven := e.proven() // must be read before dead: otherwise a pong that arrived after an end event could confirm the entry
+	proven := e.lastKnownValid() // must be read before dead: otherwise a pong that arrived after an end event could confirm the entry
 
 	age := max(now-proven, 0)
-	if e.dead.Load() || age > int64(o.stale) || now >= e.until || !e.fits(o) {
+	if e.dead.Load() || age > int64(o.stale) || now >= e.expiresAt || !e.matches(o) {
 		return Validation{}, false
 	}
 	if !e.used.Load() {
@@ -103,21 +103,21 @@ func (k *cache) find(key *cacheKey, o *ValidateOption) (Validation, bool) {
 	return Validation{Valid: true, Session: e.session, Age: time.Duration(age)}, true
 }
 
-// proven returns the last moment at which the token is known to have been valid, provided that the entry is not dead.
-func (e *cached) proven() int64 {
+// lastKnownValid returns the last moment at which the token is known to have been valid, provided that the entry is not dead.
+func (e *cacheEntry) lastKnownValid() int64 {
 	if e.stream == nil {
-		return e.begun
+		return e.startedAt
 	}
-	return max(e.begun, e.stream.confirmed.Load())
+	return max(e.startedAt, e.stream.confirmed.Load())
 }
 
-// fits reports whether the entry can answer a validation with these options.
-func (e *cached) fits(o *ValidateOption) bool {
-	return e.ip == o.ip && (!e.bare || o.bare) && sameDevice(e.device, o.device)
+// matches reports whether the entry can serve a validation with these options.
+func (e *cacheEntry) matches(o *ValidateOption) bool {
+	return e.ip == o.ip && (!e.withoutAttributes || o.withoutAttributes) && sameDevice(e.device, o.device)
 }
 
-// sameDevice reports whether two devices are equal. The numbers of the stored one are float64. A false negative only
-// costs a round trip.
+// sameDevice reports whether two devices are equal. Numbers in stored are always float64. A false negative only costs a round
+// trip.
 func sameDevice(stored, presented map[string]any) bool {
 	if len(stored) != len(presented) {
 		return false
@@ -148,23 +148,22 @@ func sameDevice(stored, presented map[string]any) bool {
 	return true
 }
 
-// begin creates the entry for a validation before the request is sent. So the entry also sees events that arrive before
-// the response.
-func (k *cache) begin(key cacheKey, id sessiontoken.ID, shard uint32, o *ValidateOption) *cached {
+// begin registers an entry before the validation request is sent, so that events that arrive before the response still invalidate
+// it.
+func (k *cache) begin(key cacheKey, id sessiontoken.ID, shard uint32, o *ValidateOption) *cacheEntry {
 	f := k.feed(shard, id.Slot())
-	// In this order: a feed that starts without a MaxStale sends its second ping only after maxPing.
+	// The order matters: a feed that starts without a MaxStale waits maxPing before its second ping.
 	f.noteMaxStale(o.stale)
 	f.follow()
 
-	e := &cached{key: key, id: id, feed: f, ip: o.ip, bare: o.bare}
+	e := &cacheEntry{key: key, id: id, feed: f, ip: o.ip, withoutAttributes: o.withoutAttributes}
 	f.add(e)
 	return e
 }
 
-// The cluster does not see validations that the cache answers, but they count as uses of the session. So an entry
-// expires after 1/16 of the idle timeout, at most after maxUnused. The minimum is minUnused, or 1/4 of a very short
-// timeout. Nodes record uses at the same intervals. As a result, a session may reach its idle timeout early by this
-// time, but never late.
+// Cache hits count as session activity, but the cluster does not see them. To report the activity, an entry expires after 1/16 of
+// the idle timeout, capped at maxUnused. The minimum is minUnused, or 1/4 of a very short timeout. Nodes record activity at the
+// same intervals. A session may therefore time out early by this amount, but never late.
 const (
 	minUnused = time.Second
 	maxUnused = time.Minute
@@ -172,24 +171,24 @@ const (
 
 // fill completes an entry with the result of its validation and stores it. It returns false if the entry was not
 // stored, because the session has ended or changed in the meantime or the entry is too large.
-func (k *cache) fill(e *cached, v *validated) bool {
+func (k *cache) fill(e *cacheEntry, v *validated) bool {
 	life := v.Session.ExpiresAt.Sub(v.at)
 	if idle := v.Session.IdleTimeout; idle > 0 {
 		noted := v.at.Sub(v.Session.LastSeenAt)
 		life = min(life, max(min(minUnused, idle/4), min(idle/16, maxUnused)-noted))
 	}
 
-	e.until = e.begun + int64(life)
+	e.expiresAt = e.startedAt + int64(life)
 	e.session = v.Session
 	e.device, _ = decodeObject(v.device) // cannot fail: it was just encoded
 
 	e.bytes = 768 + 6*v.size // estimate for the maps and strings of the decoded response
-	if e.bytes > k.room/4 {
+	if e.bytes > k.stripeCapacity/4 {
 		return false
 	}
 
 	st := k.stripe(&e.key)
-	var gone []*cached
+	var gone []*cacheEntry
 
 	st.mu.Lock()
 	alive := !e.dead.Load() // a later event will find the entry in the stripe
@@ -199,7 +198,7 @@ func (k *cache) fill(e *cached, v *validated) bool {
 			gone = append(gone, old)
 		}
 
-		for st.bytes+e.bytes > k.room {
+		for st.bytes+e.bytes > k.stripeCapacity {
 			gone = append(gone, st.evict(k.now()))
 		}
 
@@ -215,7 +214,7 @@ func (k *cache) fill(e *cached, v *validated) bool {
 	return alive
 }
 
-func (st *cacheStripe) remove(e *cached) {
+func (st *cacheStripe) remove(e *cacheEntry) {
 	delete(st.entries, e.key)
 	st.bytes -= e.bytes
 }
@@ -225,15 +224,15 @@ const evictionSample = 8
 
 // evict removes an entry, preferably one that has expired or was not used recently. The stripe must not be empty.
 // Called with mu held.
-func (st *cacheStripe) evict(now int64) *cached {
-	var victim *cached
+func (st *cacheStripe) evict(now int64) *cacheEntry {
+	var victim *cacheEntry
 	n := 0
 	for _, e := range st.entries { // in random order
 		if victim == nil || !e.used.Load() {
 			victim = e
 		}
 
-		if n++; e.dead.Load() || now >= e.until {
+		if n++; e.dead.Load() || now >= e.expiresAt {
 			victim = e
 			break
 		}
@@ -248,8 +247,8 @@ func (st *cacheStripe) evict(now int64) *cached {
 	return victim
 }
 
-// forget removes the entry of a token.
-func (k *cache) forget(key *cacheKey) {
+// invalidate removes the entry of a token.
+func (k *cache) invalidate(key *cacheKey) {
 	st := k.stripe(key)
 	st.mu.Lock()
 
@@ -264,8 +263,8 @@ func (k *cache) forget(key *cacheKey) {
 	}
 }
 
-// bury removes dead entries from their stripes.
-func (k *cache) bury(dead []*cached) {
+// removeDead removes dead entries from their stripes.
+func (k *cache) removeDead(dead []*cacheEntry) {
 	for _, e := range dead {
 		st := k.stripe(&e.key)
 		st.mu.Lock()
@@ -276,12 +275,12 @@ func (k *cache) bury(dead []*cached) {
 	}
 }
 
-// feed returns the feed of a shard for an entry in a slot.
+// feed returns a shard's feed, creating it if necessary, and extends the feed's slot range to include slot.
 func (k *cache) feed(shard uint32, slot uint16) *feed {
 	k.mu.Lock()
 	f := k.feeds[shard]
 	if f == nil {
-		f = &feed{k: k, shard: shard, lowest: slot, highest: slot, byUser: make(map[UserKey][]*cached)}
+		f = &feed{cache: k, shard: shard, lowest: slot, highest: slot, byUser: make(map[UserKey][]*cacheEntry)}
 		k.feeds[shard] = f
 	}
 
@@ -291,9 +290,9 @@ func (k *cache) feed(shard uint32, slot uint16) *feed {
 	return f
 }
 
-// forgetUser removes all sessions of a user. The client calls it after its own changes, so that they are visible before
-// their events arrive.
-func (k *cache) forgetUser(user UserKey) {
+// invalidateUser invalidates all of a user's entries. The client calls it after its own writes, so that it can read them without
+// waiting for their events.
+func (k *cache) invalidateUser(user UserKey) {
 	slot := uint16(user[0])<<8 | uint16(user[1])
 	var feeds []*feed // several if the user's shard has split
 
@@ -307,12 +306,12 @@ func (k *cache) forgetUser(user UserKey) {
 	k.mu.Unlock()
 
 	for _, f := range feeds {
-		f.end(user, nil)
+		f.invalidate(user, nil)
 	}
 }
 
-// forgetUsers removes all entries. It is for changes that can affect any user.
-func (k *cache) forgetUsers() {
+// invalidateAll removes all entries. It is for changes that can affect any user.
+func (k *cache) invalidateAll() {
 	k.mu.Lock()
 	feeds := slices.Collect(maps.Values(k.feeds))
 	k.mu.Unlock()
@@ -322,7 +321,7 @@ func (k *cache) forgetUsers() {
 		users := slices.Collect(maps.Keys(f.byUser))
 		f.mu.Unlock()
 		for _, user := range users {
-			f.end(user, nil)
+			f.invalidate(user, nil)
 		}
 	}
 }

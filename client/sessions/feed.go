@@ -14,82 +14,82 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 )
 
-// feed follows the session events of one shard while callers use MaxStale.
+// feed subscribes to one shard's session events and invalidates cache entries. It runs only while MaxStale is in use.
 type feed struct {
-	k     *cache
+	cache *cache
 	shard uint32
-	// lowest and highest bound the slots of the entries. They are guarded by k.mu.
+	// lowest and highest bound the slots of the entries. They are guarded by cache.mu.
 	lowest, highest uint16
-	// wanted is the smallest MaxStale since look last read it; 0 if there was none.
-	wanted  atomic.Int64
-	running atomic.Bool
+	// minMaxStale is the smallest MaxStale since updatePingInterval last read it; 0 if there was none.
+	minMaxStale atomic.Int64
+	running     atomic.Bool
 
 	mu     sync.Mutex
-	stream *eventStream // nil while no stream is complete
-	byUser map[UserKey][]*cached
+	stream *eventStream // nil until the current stream has received its first pong
+	byUser map[UserKey][]*cacheEntry
 
 	// Only used by run and ping.
-	every time.Duration // interval between pings
-	last  int64         // when MaxStale was last used
+	pingInterval time.Duration // interval between pings
+	lastUsed     int64         // when MaxStale was last used
 }
 
 // eventStream is one stream of events from a shard's leader.
 //
-// Before the leader answers a ping, it confirms its leadership and sends the events of all changes that were
-// acknowledged before the ping arrived. So after the client has processed a pong and the events before it, every
-// remaining entry was valid when the ping was sent. This only holds for entries that were created after the first pong
-// of the stream, because no event can have been missed since then. When the stream breaks or hangs, confirmed stops and
-// the entries age. An entry never moves to another stream.
+// Before the leader responds to a ping, it confirms its leadership and sends the events of all changes that were acknowledged
+// before the ping arrived. Once the client has processed a pong and the events before it, every remaining entry is therefore known
+// to have been valid when the ping was sent. This holds only for entries created after the stream's first pong, because earlier
+// entries may have missed events. If the stream breaks or hangs, confirmed stops advancing and the entries become stale. An entry
+// never moves to another stream.
 //
-// A split ends the stream. If the client then asks the shard about a session that has moved, the leader sends an event
-// for it before the next pong.
+// A split closes the stream. If the client then queries the shard for a session that has moved, the leader sends an invalidation
+// for that session before the next pong.
 type eventStream struct {
-	confirmed atomic.Int64 // when the last answered ping was sent
+	confirmed atomic.Int64 // when the last acknowledged ping was sent
 
-	mu     sync.Mutex
-	number uint64 // number of the last ping
-	sent   int64  // when the last ping was sent
-	open   bool   // the last ping is not answered yet
+	mu           sync.Mutex
+	number       uint64 // number of the last ping
+	sent         int64  // when the last ping was sent
+	awaitingPong bool   // the last ping is still unacknowledged
 }
 
 const (
-	// pingsInBound is the number of pings within the smallest MaxStale.
-	pingsInBound = 4
-	minPing      = 10 * time.Millisecond
-	maxPing      = time.Second
-	// pongPatience is how long a ping may be unanswered before the feed opens a new stream.
-	pongPatience = time.Second
+	// pingsPerMaxStale is the number of pings to send per MaxStale interval, using the smallest MaxStale.
+	pingsPerMaxStale = 4
+	minPing          = 10 * time.Millisecond
+	maxPing          = time.Second
+	// pongTimeout is how long the feed waits for a pong before it reconnects.
+	pongTimeout = time.Second
 	// feedIdle is how long a shard is followed after the last use of MaxStale.
 	feedIdle = time.Minute
 )
 
 // noteMaxStale records a caller's MaxStale. It is on the hot path, so it only writes if the value changes.
 func (f *feed) noteMaxStale(bound time.Duration) {
-	if w := f.wanted.Load(); w == 0 || int64(bound) < w {
-		f.wanted.Store(int64(bound))
+	if w := f.minMaxStale.Load(); w == 0 || int64(bound) < w {
+		f.minMaxStale.Store(int64(bound))
 	}
 }
 
 // add adds an entry to the index. Its validation begins now.
-func (f *feed) add(e *cached) {
+func (f *feed) add(e *cacheEntry) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	e.begun = f.k.now()
+	e.startedAt = f.cache.now()
 	e.stream = f.stream
 	user := userOf(e.id)
 	f.byUser[user] = append(f.byUser[user], e)
 }
 
 // remove removes an entry from the index.
-func (f *feed) remove(e *cached) {
+func (f *feed) remove(e *cacheEntry) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.keep(userOf(e.id), func(other *cached) bool { return other != e })
+	f.keep(userOf(e.id), func(other *cacheEntry) bool { return other != e })
 }
 
 // keep removes the entries of a user for which stays returns false. Called with mu held.
-func (f *feed) keep(user UserKey, stays func(*cached) bool) {
-	list := slices.DeleteFunc(f.byUser[user], func(e *cached) bool { return !stays(e) })
+func (f *feed) keep(user UserKey, stays func(*cacheEntry) bool) {
+	list := slices.DeleteFunc(f.byUser[user], func(e *cacheEntry) bool { return !stays(e) })
 	if len(list) == 0 {
 		delete(f.byUser, user)
 	} else {
@@ -97,12 +97,12 @@ func (f *feed) keep(user UserKey, stays func(*cached) bool) {
 	}
 }
 
-// end invalidates the entries of a session or, if id is nil, of all sessions of a user. This includes entries whose
+// invalidate invalidates the entries of a session or, if id is nil, of all sessions of a user. This includes entries whose
 // validation is still in progress.
-func (f *feed) end(user UserKey, id *sessiontoken.ID) {
-	var dead []*cached
+func (f *feed) invalidate(user UserKey, id *sessiontoken.ID) {
+	var dead []*cacheEntry
 	f.mu.Lock()
-	f.keep(user, func(e *cached) bool {
+	f.keep(user, func(e *cacheEntry) bool {
 		if id != nil && e.id != *id {
 			return true
 		}
@@ -112,44 +112,43 @@ func (f *feed) end(user UserKey, id *sessiontoken.ID) {
 	})
 
 	f.mu.Unlock()
-	f.k.bury(dead)
+	f.cache.removeDead(dead)
 }
 
 // follow starts the feed if it is not running.
 func (f *feed) follow() {
 	if !f.running.Load() && f.running.CompareAndSwap(false, true) {
-		f.k.c.Go(f.run)
+		f.cache.c.Go(f.run)
 	}
 }
 
 var (
-	errIdle     = errors.New("MaxStale is not in use")
-	errNoAnswer = errors.New("the node does not respond")
+	errIdle       = errors.New("MaxStale is not in use")
+	errNoResponse = errors.New("the node does not respond")
 )
 
 // run follows the shard until MaxStale is no longer used or the client is closed.
 func (f *feed) run(ctx context.Context) {
 	defer f.running.Store(false)
-	f.every, f.last = maxPing, f.k.now()
+	f.pingInterval, f.lastUsed = maxPing, f.cache.now()
 
-	f.k.c.Follow(ctx, f.shard, func(ctx context.Context, leader grpc.ClientConnInterface) bool {
+	f.cache.c.Follow(ctx, f.shard, func(ctx context.Context, leader grpc.ClientConnInterface) bool {
 		err := f.listen(ctx, leader)
 		f.mu.Lock()
 		f.stream = nil
 		f.mu.Unlock()
-		return !errors.Is(err, errIdle) && f.look()
+		return !errors.Is(err, errIdle) && f.updatePingInterval()
 	})
 }
 
-// look adjusts the interval of pings to the recent values of MaxStale. It returns false if MaxStale was not used for
-// feedIdle.
-func (f *feed) look() bool {
-	now := f.k.now()
-	if bound := time.Duration(f.wanted.Swap(0)); bound > 0 {
-		f.last = now
-		f.every = max(minPing, min(bound/pingsInBound, maxPing))
+// updatePingInterval adapts the ping interval to the recently requested MaxStale. It returns false if MaxStale has not been used for feedIdle.
+func (f *feed) updatePingInterval() bool {
+	now := f.cache.now()
+	if bound := time.Duration(f.minMaxStale.Swap(0)); bound > 0 {
+		f.lastUsed = now
+		f.pingInterval = max(minPing, min(bound/pingsPerMaxStale, maxPing))
 	}
-	return now-f.last < int64(feedIdle)
+	return now-f.lastUsed < int64(feedIdle)
 }
 
 // events is a stream of events from a shard's leader.
@@ -178,10 +177,10 @@ func (f *feed) listen(ctx context.Context, leader grpc.ClientConnInterface) erro
 		}
 
 		for _, e := range r.Events {
-			f.happened(e)
+			f.handleEvent(e)
 		}
 
-		if s.answered(r.Pong) {
+		if s.recordPong(r.Pong) {
 			f.mu.Lock()
 			f.stream = s
 			f.mu.Unlock()
@@ -189,13 +188,13 @@ func (f *feed) listen(ctx context.Context, leader grpc.ClientConnInterface) erro
 	}
 }
 
-// happened invalidates the entries of the session in an event.
-func (f *feed) happened(e *pb.SessionEvent) {
+// handleEvent invalidates the cache entries of the event's session.
+func (f *feed) handleEvent(e *pb.SessionEvent) {
 	if e.Event == "created" {
 		return
 	}
 	if id, err := sessiontoken.ParseID(e.SessionId); err == nil {
-		f.end(userOf(id), &id)
+		f.invalidate(userOf(id), &id)
 	}
 }
 
@@ -211,15 +210,15 @@ func (f *feed) ping(ctx context.Context, st events, s *eventStream) error {
 		case <-t.C:
 		}
 
-		if !f.look() {
+		if !f.updatePingInterval() {
 			return errIdle
 		}
 
-		t.Reset(f.every)
-		number, waited := s.next(f.k.now())
+		t.Reset(f.pingInterval)
+		number, waited := s.next(f.cache.now())
 		switch {
-		case waited > pongPatience:
-			return errNoAnswer
+		case waited > pongTimeout:
+			return errNoResponse
 		case number == 0:
 			continue
 		}
@@ -230,32 +229,32 @@ func (f *feed) ping(ctx context.Context, st events, s *eventStream) error {
 	}
 }
 
-// next returns the number of the next ping. If the last one is not answered yet, it returns 0 and how long ago it was
-// sent.
+// next returns the sequence number for the next ping. If the previous ping is still unacknowledged, it returns 0 and that ping's
+// age.
 func (s *eventStream) next(now int64) (number uint64, waited time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	if s.open {
+	if s.awaitingPong {
 		return 0, time.Duration(now - s.sent)
 	}
 
 	s.number++
 	s.sent = now
-	s.open = true
+	s.awaitingPong = true
 	return s.number, 0
 }
 
-// answered records a pong. It returns false if the pong does not belong to the last ping.
-func (s *eventStream) answered(pong uint64) bool {
+// recordPong records a pong. It returns false if the pong does not belong to the last ping.
+func (s *eventStream) recordPong(pong uint64) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	if !s.open || pong != s.number {
+	if !s.awaitingPong || pong != s.number {
 		return false
 	}
 
-	s.open = false
+	s.awaitingPong = false
 	s.confirmed.Store(s.sent)
 	return true
 }

@@ -11,7 +11,7 @@ import (
 // offline returns a cache without a connection. The feed of its only shard counts as running.
 func offline(bytes int) *cache {
 	k := newCache(nil, bytes)
-	k.feeds[1] = &feed{k: k, shard: 1, byUser: make(map[UserKey][]*cached)}
+	k.feeds[1] = &feed{cache: k, shard: 1, byUser: make(map[UserKey][]*cacheEntry)}
 	k.feeds[1].running.Store(true)
 	return k
 }
@@ -84,7 +84,7 @@ func TestCacheStaysWithinItsSize(t *testing.T) {
 }
 
 // forgetAll removes all entries that remember has added.
-func (k *cache) forgetAll(shard uint32) { k.feeds[shard].end(userOf(sessiontoken.ID{1}), nil) }
+func (k *cache) forgetAll(shard uint32) { k.feeds[shard].invalidate(userOf(sessiontoken.ID{1}), nil) }
 
 func TestEvictionPrefersUnusedEntries(t *testing.T) {
 	k := offline(1 << 20)

@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
-// The requests and responses for receivers of logout notices. notices.proto describes their fields.
+// Request and response types for back-channel logout. See notices.proto for their fields.
 type (
 	Receiver            = pb.Receiver
 	PutReceiverRequest  = pb.PutReceiverRequest
@@ -16,9 +16,9 @@ type (
 	LogoutKey           = pb.LogoutKey
 )
 
-// PutReceiver creates or replaces a receiver: a service that gets an HTTP request for each session that ends from now
-// on. If the cluster generates a secret for a webhook, PutReceiver returns it. It cannot be read again, so keep it even if
-// there is also an error, and repeat the call.
+// PutReceiver creates or replaces a back-channel logout receiver: a service that gets an HTTP request for each session that ends
+// from now on. If the cluster generates a webhook secret, PutReceiver returns it. The secret cannot be read again, so save it even
+// if an error is also returned, and then retry the call.
 func (s *Sessions) PutReceiver(ctx context.Context, q *PutReceiverRequest) (secret string, err error) {
 	effect := conn.Idempotent
 	if q.Protocol != "oidc" && q.Secret == "" {

@@ -17,8 +17,8 @@ import (
 
 // Saved stores sessions for frameworks that create their own tokens. Packages scsstore and gorillastore use it.
 //
-// After a session was dropped or has expired, it cannot be saved again for at least an hour. So a request that loaded
-// the session earlier cannot bring it back: its Save fails with an ErrConflict.
+// A session that was dropped or has expired cannot be saved again for at least an hour: Save fails with an ErrConflict. This keeps
+// a request that loaded the session earlier from resurrecting it.
 type Saved struct{ c *conn.Conn }
 
 // SavedKey identifies a saved session. It is the SHA-256 of the session's token. The cluster stores the key, but not

@@ -52,7 +52,7 @@ func (s *Sessions) Search(ctx context.Context, query Query) (Page, error) {
 	}
 
 	err := checkTexts(
-		named{"type", q.Type}, named{"ip_range", q.IpRange}, named{"user_id", q.UserId}, named{"service", q.Service}, named{"page_token", q.PageToken},
+		namedField{"type", q.Type}, namedField{"ip_range", q.IpRange}, namedField{"user_id", q.UserId}, namedField{"service", q.Service}, namedField{"page_token", q.PageToken},
 	)
 	if len(q.Device) > maxDevice {
 		err = tooLarge("device", len(q.Device), maxDevice)
@@ -73,8 +73,8 @@ func (s *Sessions) Search(ctx context.Context, query Query) (Page, error) {
 
 	for _, m := range r.Sessions {
 		found := Session{
-			ID: m.SessionId, UserID: m.UserId, Type: Type(m.Type), CreatedAt: moment(m.CreatedAt), LastSeenAt: moment(m.LastSeenAt),
-			ExpiresAt: moment(m.ExpiresAt), RefreshExpiresAt: moment(m.RefreshExpiresAt), IdleTimeout: duration(m.IdleTimeout),
+			ID: m.SessionId, UserID: m.UserId, Type: Type(m.Type), CreatedAt: timeOf(m.CreatedAt), LastSeenAt: timeOf(m.LastSeenAt),
+			ExpiresAt: timeOf(m.ExpiresAt), RefreshExpiresAt: timeOf(m.RefreshExpiresAt), IdleTimeout: duration(m.IdleTimeout),
 			IP: m.Ip, OtherIP: m.OtherIp, IPBinding: IPBinding(m.IpBinding), DeviceBinding: m.DeviceBinding, Login: m.Login,
 			Service: m.Service, Impersonator: m.Impersonator, Flagged: m.Flagged, StepUpRequired: m.StepUpRequired, LoginIP: m.LoginIp,
 		}

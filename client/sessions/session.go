@@ -70,7 +70,7 @@ const (
 	EndedExpired    EndReason = "expired"       // the absolute timeout has passed
 	EndedEvicted    EndReason = "evicted"       // replaced by a newer session; see OnLimit
 	EndedReuse      EndReason = "refresh_reuse" // an exchanged refresh token was used again, so it was probably stolen
-	EndedSuspicious EndReason = "suspicious"    // revoked because of a suspicious sign; see Policy
+	EndedSuspicious EndReason = "suspicious"    // revoked because of a risk signal; see Policy
 	EndedErased     EndReason = "erased"        // all data of the user was deleted
 )
 
@@ -111,8 +111,7 @@ type Login struct {
 	// IPBinding and DeviceBinding bind the session to the address and the device of the login.
 	IPBinding     IPBinding
 	DeviceBinding bool
-	// Login is a name that the sessions of one single sign-on share, and Service the service that this session belongs
-	// to.
+	// Login is an id shared by the sessions of one single sign-on. Service is the service that this session belongs to.
 	Login, Service string
 	// Impersonator names the person who acts as the user, for example for support.
 	Impersonator string
@@ -124,8 +123,8 @@ type Login struct {
 
 func (l *Login) message() (*pb.CreateSessionRequest, error) {
 	err := checkTexts(
-		named{"user_id", l.UserID}, named{"type", string(l.Type)}, named{"ip", l.IP}, named{"ip_binding", string(l.IPBinding)},
-		named{"login", l.Login}, named{"service", l.Service}, named{"impersonator", l.Impersonator}, named{"on_limit", string(l.OnLimit)},
+		namedField{"user_id", l.UserID}, namedField{"type", string(l.Type)}, namedField{"ip", l.IP}, namedField{"ip_binding", string(l.IPBinding)},
+		namedField{"login", l.Login}, namedField{"service", l.Service}, namedField{"impersonator", l.Impersonator}, namedField{"on_limit", string(l.OnLimit)},
 	)
 	if err != nil {
 		return nil, err
@@ -168,8 +167,8 @@ type Tokens struct {
 
 func tokens(m *pb.SessionTokens) Tokens {
 	return Tokens{
-		SessionID: m.SessionId, Token: m.Token, RefreshToken: m.GetRefreshToken(), ExpiresAt: moment(m.ExpiresAt),
-		RefreshExpiresAt: moment(m.RefreshExpiresAt), Evicted: int(m.Evicted),
+		SessionID: m.SessionId, Token: m.Token, RefreshToken: m.GetRefreshToken(), ExpiresAt: timeOf(m.ExpiresAt),
+		RefreshExpiresAt: timeOf(m.RefreshExpiresAt), Evicted: int(m.Evicted),
 	}
 }
 
@@ -195,8 +194,8 @@ type Session struct {
 	DeviceBinding  bool
 	Login, Service string
 	Impersonator   string
-	// Flagged is set after a suspicious sign, until ClearFlag is called or the user authenticates again. If
-	// StepUpRequired is set, the session is not valid until the user authenticates again.
+	// Flagged is set by a risk signal, and stays set until ClearFlag is called or the user reauthenticates. If StepUpRequired is
+	// set, the session is invalid until the user reauthenticates.
 	Flagged, StepUpRequired bool
 	Attributes              map[string]any
 	// AttributesVersion changes with every change of the attributes. It is 0 if there are none.
@@ -264,8 +263,8 @@ func shardTime(ms int64) time.Time {
 	return time.UnixMilli(ms).UTC()
 }
 
-// moment converts a timestamp. nil becomes the zero time.
-func moment(t *timestamppb.Timestamp) time.Time {
+// timeOf converts a timestamp. nil becomes the zero time.
+func timeOf(t *timestamppb.Timestamp) time.Time {
 	if t == nil {
 		return time.Time{}
 	}

@@ -1,4 +1,4 @@
-// Package sessions creates, validates and ends sessions of users. To use it, call client.Client.Sessions.
+// Package sessions creates, validates and revokes user sessions. To use it, call client.Client.Sessions.
 package sessions
 
 import (
@@ -18,15 +18,15 @@ import (
 
 // Sessions manages the sessions of users. It is safe for concurrent use.
 //
-// Once a call that ends a session has returned, the session is not valid anywhere any more. Only validations with
-// MaxStale may accept it for a moment longer.
+// Once a call that revokes a session has returned, the session is invalid everywhere. Only validations that use MaxStale may still
+// accept it, for at most that duration.
 type Sessions struct {
 	c     *conn.Conn
 	cache *cache
 	saved *Saved
 }
 
-// New is for package client. Programs call client.Client.Sessions.
+// New is called by package client. Applications use client.Client.Sessions instead.
 func New(c *conn.Conn, cacheBytes int) *Sessions {
 	return &Sessions{c: c, cache: newCache(c, cacheBytes), saved: &Saved{c: c}}
 }
@@ -74,7 +74,7 @@ func (s *Sessions) call(ctx context.Context, slot uint16, method uint32, q, r pr
 // end executes an operation that ends sessions of a user. It removes the user's sessions from the cache even if the
 // operation fails, because the outcome may be unknown.
 func (s *Sessions) end(ctx context.Context, user UserKey, method uint32, q proto.Message) (int, error) {
-	defer s.cache.forgetUser(user)
+	defer s.cache.invalidateUser(user)
 	var r pb.RevokedSessions
 	if err := s.call(ctx, binary.BigEndian.Uint16(user[:]), method, q, &r); err != nil {
 		return 0, err
@@ -118,7 +118,7 @@ func (s *Sessions) Create(ctx context.Context, login Login) (Tokens, error) {
 
 // Refresh exchanges a refresh token for a new pair of tokens. Several callers may exchange the same refresh token
 // within Policy.RefreshGrace; each gets a pair of its own. If the token is used again later, it was probably stolen.
-// The session then ends, and the error is an ErrToken. With FromIP and OnDevice, a binding can refuse the exchange.
+// The session then ends, and the error is an ErrToken. With FromIP and OnDevice, a binding can reject the exchange.
 func (s *Sessions) Refresh(ctx context.Context, refreshToken string, where ...ValidateOption) (Tokens, error) {
 	t, err := parse(refreshToken, sessiontoken.Refresh)
 	if err != nil {
@@ -138,8 +138,9 @@ func (s *Sessions) Rotate(ctx context.Context, token string, where ...ValidateOp
 	return s.rotate(ctx, &pb.RotateSessionRequest{Token: token}, where)
 }
 
-// StepUp is like Rotate, for a user who has just authenticated again. It ends ReasonStepUp and removes the session's flag. Pass
-// FromIP and OnDevice: the session adopts these, and would otherwise ask again on a new device or in a new network.
+// StepUp is like Rotate, for a user who has just reauthenticated. It satisfies a required step-up (ReasonStepUp) and clears the
+// session's flag. Pass FromIP and OnDevice so that the session adopts the new address and device; otherwise they would trigger
+// another step-up.
 func (s *Sessions) StepUp(ctx context.Context, token string, where ...ValidateOption) (Tokens, error) {
 	return s.rotate(ctx, &pb.RotateSessionRequest{Token: token, StepUpDone: true}, where)
 }
@@ -158,7 +159,7 @@ func (s *Sessions) rotate(ctx context.Context, q *pb.RotateSessionRequest, where
 
 // exchange sends a request that replaces tokens of a session.
 func (s *Sessions) exchange(ctx context.Context, id sessiontoken.ID, method uint32, q proto.Message) (Tokens, error) {
-	defer s.cache.forgetUser(userOf(id))
+	defer s.cache.invalidateUser(userOf(id))
 	var r pb.SessionTokens
 	if err := s.call(ctx, id.Slot(), method, q, &r); err != nil {
 		return Tokens{}, err
@@ -179,8 +180,8 @@ const (
 // Logout ends the session of an access or refresh token and returns the number of sessions that ended. It accepts
 // tokens that have expired or were exchanged. If the session had already ended, it returns 0 and no error.
 //
-// A scope also works once after the session has timed out or was evicted. After any other end, the token has no say over other
-// sessions: if some in the scope are active, the error is an ErrConflict.
+// A scope also works once after the session has timed out or was evicted. If the session ended for any other reason, its token
+// cannot revoke other sessions: the error is an ErrConflict if any session in the scope is active.
 func (s *Sessions) Logout(ctx context.Context, token string, also ...LogoutScope) (int, error) {
 	t, err := sessiontoken.ParseAny(token, sessiontoken.Cluster{})
 	if err != nil {
@@ -205,14 +206,13 @@ func (s *Sessions) Revoke(ctx context.Context, id string) (bool, error) {
 	return n > 0, err
 }
 
-// ClearFlag resets Session.Flagged. Call it after a person has reviewed the session. The next suspicious sign sets the
-// flag again.
+// ClearFlag resets Session.Flagged. Call it after someone has reviewed the session. The next risk signal sets the flag again.
 func (s *Sessions) ClearFlag(ctx context.Context, id string) error {
 	name, err := sessionID(id)
 	if err != nil {
 		return err
 	}
-	defer s.cache.forgetUser(userOf(name))
+	defer s.cache.invalidateUser(userOf(name))
 	_, err = conn.Call(ctx, s.c, conn.Keyed, s.admin().ClearFlag, &pb.ClearSessionFlagRequest{SessionId: id})
 	return err
 }
@@ -226,7 +226,7 @@ func Except(sessionID string) RevokeOption { return RevokeOption{except: session
 // OfLogin ends only the sessions of one login; see Login.Login. An empty name is no restriction.
 func OfLogin(login string) RevokeOption { return RevokeOption{login: login} }
 
-// RevokeUser ends all sessions of a user in one atomic step, and returns how many ended.
+// RevokeUser atomically revokes all of a user's sessions and returns how many it revoked.
 func (s *Sessions) RevokeUser(ctx context.Context, userID string, options ...RevokeOption) (int, error) {
 	q := &pb.RevokeUserRequest{UserId: userID}
 	for _, o := range options {
@@ -238,22 +238,22 @@ func (s *Sessions) RevokeUser(ctx context.Context, userID string, options ...Rev
 		}
 	}
 
-	if err := checkTexts(named{"user_id", userID}, named{"except", q.Except}, named{"login", q.Login}); err != nil {
+	if err := checkTexts(namedField{"user_id", userID}, namedField{"except", q.Except}, namedField{"login", q.Login}); err != nil {
 		return 0, err
 	}
 	return s.end(ctx, UserKeyOf(userID), methodRevokeUser, q)
 }
 
-// EraseUser ends all sessions of a user and deletes all session data of the user, including the history. It returns how
-// many sessions ended.
+// EraseUser performs user erasure (the GDPR's right to erasure). It revokes all of a user's sessions and deletes their data,
+// including the history. It returns the number of revoked sessions.
 func (s *Sessions) EraseUser(ctx context.Context, userID string) (int, error) {
-	if err := checkTexts(named{"user_id", userID}); err != nil {
+	if err := checkTexts(namedField{"user_id", userID}); err != nil {
 		return 0, err
 	}
 	return s.end(ctx, UserKeyOf(userID), methodEraseUser, &pb.EraseUserRequest{UserId: userID})
 }
 
-// Get returns a session by its id, also for a while after it has ended.
+// Get returns a session by its id. Ended sessions remain available for up to 30 days.
 func (s *Sessions) Get(ctx context.Context, id string) (*Session, error) {
 	name, err := sessionID(id)
 	if err != nil {
@@ -278,7 +278,7 @@ func (s *Sessions) History(ctx context.Context, userID string) ([]*Session, erro
 }
 
 func (s *Sessions) list(ctx context.Context, userID string, method uint32) ([]*Session, error) {
-	if err := checkTexts(named{"user_id", userID}); err != nil {
+	if err := checkTexts(namedField{"user_id", userID}); err != nil {
 		return nil, err
 	}
 
@@ -313,7 +313,7 @@ type Attributes struct {
 	Version uint32
 }
 
-// SetAttributes changes attributes of a session in one atomic step, and returns all attributes of the session.
+// SetAttributes atomically updates a session's attributes and returns the full set.
 func (s *Sessions) SetAttributes(ctx context.Context, id string, change AttributeChange) (Attributes, error) {
 	name, err := sessionID(id)
 	if err != nil {
@@ -324,7 +324,7 @@ func (s *Sessions) SetAttributes(ctx context.Context, id string, change Attribut
 	if err != nil {
 		return Attributes{}, err
 	}
-	defer s.cache.forgetUser(userOf(name))
+	defer s.cache.invalidateUser(userOf(name))
 
 	q := &pb.SetAttributesRequest{SessionId: id, Set: set, Remove: change.Remove, Version: change.IfVersion}
 	var r pb.SetAttributesResponse

@@ -7,10 +7,10 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
-// SignList has signs of suspicious use. suspicion.proto describes its fields.
+// SignList is a list of risk signals. See suspicion.proto for its fields.
 type SignList = pb.ListSignsResponse
 
-// Signs returns the last 100 signs of suspicious use in the cluster, newest first.
+// Signs returns the cluster's last 100 risk signals, newest first.
 func (s *Sessions) Signs(ctx context.Context) (list *SignList, err error) {
 	return conn.Call(ctx, s.c, conn.ReadOnly, pb.NewSuspiciousSessionsClient(s.c).ListSigns, &pb.ListSignsRequest{})
 }
@@ -22,7 +22,7 @@ func (s *Sessions) RequireStepUp(ctx context.Context, id string) error {
 	if err != nil {
 		return err
 	}
-	defer s.cache.forgetUser(userOf(name))
+	defer s.cache.invalidateUser(userOf(name))
 	_, err = conn.Call(ctx, s.c, conn.Idempotent, pb.NewSuspiciousSessionsClient(s.c).RequireStepUp, &pb.RequireStepUpRequest{SessionId: id})
 	return err
 }

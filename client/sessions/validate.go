@@ -28,14 +28,14 @@ type Validation struct {
 
 // ValidateOption is an option of Validate. FromIP and OnDevice also apply to Refresh, Rotate and StepUp.
 type ValidateOption struct {
-	stale  time.Duration
-	ip     string
-	device map[string]any
-	bare   bool
+	stale             time.Duration
+	ip                string
+	device            map[string]any
+	withoutAttributes bool
 }
 
-// MaxStale allows Validate to answer from a local cache, without a round trip, if the cached result was still true at
-// some moment within the last d.
+// MaxStale allows Validate to return a cached result, without a round trip, if that result was known to be correct at some point
+// within the last d.
 //
 // After a session has ended, this client may accept its tokens for at most d. Usually the time is much shorter, because
 // the cluster notifies the client when sessions end; d is the limit if the connection is lost. A good value is half a
@@ -51,11 +51,11 @@ func FromIP(ip string) ValidateOption { return ValidateOption{ip: ip} }
 func OnDevice(device map[string]any) ValidateOption { return ValidateOption{device: device} }
 
 // WithoutAttributes allows Validate to omit the session's attributes from the result, which is faster.
-func WithoutAttributes() ValidateOption { return ValidateOption{bare: true} }
+func WithoutAttributes() ValidateOption { return ValidateOption{withoutAttributes: true} }
 
 func (o *ValidateOption) add(p *ValidateOption) {
 	o.stale = max(o.stale, p.stale)
-	o.bare = o.bare || p.bare
+	o.withoutAttributes = o.withoutAttributes || p.withoutAttributes
 	if p.ip != "" {
 		o.ip = p.ip
 	}
@@ -71,7 +71,7 @@ func origin(options []ValidateOption) (ip string, device *structpb.Struct, err e
 		o.add(&options[i])
 	}
 
-	if err := checkTexts(named{"ip", o.ip}); err != nil {
+	if err := checkTexts(namedField{"ip", o.ip}); err != nil {
 		return "", nil, err
 	}
 
@@ -95,9 +95,9 @@ func (s *Sessions) Validate(ctx context.Context, token string, options ...Valida
 	if o.stale <= 0 {
 		t, err := parse(token, sessiontoken.Access)
 		if err != nil {
-			return Validation{Reason: ReasonMalformed}, nil //nolint:nilerr // a malformed token is an answer
+			return Validation{Reason: ReasonMalformed}, nil //nolint:nilerr // a malformed token is a result, not an error
 		}
-		v, err := s.ask(ctx, s.c.ShardAt(t.Session.Slot()), token, &o)
+		v, err := s.validateRemote(ctx, s.c.ShardAt(t.Session.Slot()), token, &o)
 		return v.Validation, err
 	}
 
@@ -110,24 +110,24 @@ func (s *Sessions) Validate(ctx context.Context, token string, options ...Valida
 	if v, ok := s.cache.find(&key, &o); ok {
 		return v, nil
 	}
-	return s.learn(ctx, token, o, key)
+	return s.validateAndCache(ctx, token, o, key)
 }
 
-// learn asks the cluster and stores the result in the cache.
-func (s *Sessions) learn(ctx context.Context, token string, o ValidateOption, key cacheKey) (Validation, error) {
+// validateAndCache validates a token on the cluster and caches the result.
+func (s *Sessions) validateAndCache(ctx context.Context, token string, o ValidateOption, key cacheKey) (Validation, error) {
 	t, err := parse(token, sessiontoken.Access)
 	if err != nil {
-		return Validation{Reason: ReasonMalformed}, nil //nolint:nilerr // a malformed token is an answer
+		return Validation{Reason: ReasonMalformed}, nil //nolint:nilerr // a malformed token is a result, not an error
 	}
 
 	shard := s.c.ShardAt(t.Session.Slot())
 	e := s.cache.begin(key, t.Session, shard, &o)
-	v, err := s.ask(ctx, shard, token, &o)
+	v, err := s.validateRemote(ctx, shard, token, &o)
 	if err != nil || !v.Valid || v.Session == nil || !s.cache.fill(e, &v) {
 		e.feed.remove(e)
 	}
 	if err == nil && !v.Valid {
-		s.cache.forget(&key)
+		s.cache.invalidate(&key)
 	}
 
 	return v.Validation, err
@@ -141,16 +141,16 @@ type validated struct {
 	at     time.Time // shard time of the validation
 }
 
-// ask validates a token on the shard of its session.
-func (s *Sessions) ask(ctx context.Context, shard uint32, token string, o *ValidateOption) (v validated, err error) {
-	if err = checkTexts(named{"ip", o.ip}); err != nil {
+// validateRemote validates a token on the shard of its session.
+func (s *Sessions) validateRemote(ctx context.Context, shard uint32, token string, o *ValidateOption) (v validated, err error) {
+	if err = checkTexts(namedField{"ip", o.ip}); err != nil {
 		return validated{}, err
 	}
 	if v.device, err = encodedDevice(o.device); err != nil {
 		return validated{}, err
 	}
 
-	q := &pb.PresentedToken{Token: token, Ip: o.ip, Device: v.device, WithoutAttributes: o.bare}
+	q := &pb.PresentedToken{Token: token, Ip: o.ip, Device: v.device, WithoutAttributes: o.withoutAttributes}
 	a, err := s.c.Execute(ctx, shard, conn.Op{Type: typeID, Number: methodValidate}, q)
 	if err != nil {
 		return validated{}, err

@@ -36,7 +36,7 @@ type Event struct {
 	SessionID string
 	// UserID is the session's user. It is empty if the shard's leader does not have the key to decrypt it.
 	UserID string
-	// User identifies the user even then. Compare it with UserKeyOf.
+	// User identifies the user even if UserID is empty. Compare it with UserKeyOf.
 	User UserKey
 	// Reason is an EndReason for EventEnded. For EventSuspicious it is network_changed, two_networks, device_changed or
 	// validation_burst.
@@ -53,8 +53,8 @@ type Event struct {
 const (
 	// watchPing is the interval at which the leader must confirm its leadership.
 	watchPing = 5 * time.Second
-	// watchSilence is how long the leader may be silent before the watcher opens a new stream.
-	watchSilence = 2 * watchPing
+	// watchIdleTimeout is how long the leader may be silent before the watcher opens a new stream.
+	watchIdleTimeout = 2 * watchPing
 )
 
 // Watch yields the events of all sessions in the cluster from now on, until ctx ends or the client is closed. The
@@ -66,7 +66,7 @@ const (
 // EventLost, which comes before the next EventFollowed of the shard that has split. If you must not miss a change, read
 // the state with Get, List or History after an EventFollowed.
 //
-// While nodes refuse the client, each attempt yields an EventLost with an ErrUnauthenticated or an ErrPermission.
+// While the nodes reject the client, each attempt yields an EventLost with an ErrUnauthenticated or an ErrPermission.
 func (s *Sessions) Watch(ctx context.Context) iter.Seq[Event] {
 	return func(yield func(Event) bool) {
 		if !s.c.WaitOnline(ctx) {
@@ -74,12 +74,12 @@ func (s *Sessions) Watch(ctx context.Context) iter.Seq[Event] {
 		}
 
 		ctx, stop := context.WithCancel(ctx)
-		told := make(chan Event)
+		out := make(chan Event)
 
 		var watchers sync.WaitGroup
 		var start func(span)
 		start = func(part span) {
-			w := &watcher{span: part, c: s.c, told: told, start: start}
+			w := &watcher{span: part, c: s.c, out: out, start: start}
 			watchers.Go(func() { s.c.Follow(ctx, part.shard, w.listen) })
 		}
 
@@ -99,7 +99,7 @@ func (s *Sessions) Watch(ctx context.Context) iter.Seq[Event] {
 
 		for {
 			select {
-			case e := <-told:
+			case e := <-out:
 				if !yield(e) {
 					return
 				}
@@ -110,23 +110,23 @@ func (s *Sessions) Watch(ctx context.Context) iter.Seq[Event] {
 	}
 }
 
-// watcher follows one shard from leader to leader.
+// watcher follows one shard's events across leader changes.
 type watcher struct {
 	span
 	c     *conn.Conn
 	start func(span) // starts the watcher of another shard
-	told  chan<- Event
+	out   chan<- Event
 	last  uint64 // highest index of the events that were yielded
 }
 
-func (w *watcher) tell(ctx context.Context, e Event) {
+func (w *watcher) emit(ctx context.Context, e Event) {
 	e.Shard = cmp.Or(e.Shard, w.shard)
 	if ctx.Err() != nil {
 		return // if both cases below are ready, select could choose the first one
 	}
 
 	select {
-	case w.told <- e:
+	case w.out <- e:
 	case <-ctx.Done():
 	}
 }
@@ -138,19 +138,19 @@ func (w *watcher) listen(ctx context.Context, leader grpc.ClientConnInterface) (
 	w.span = parts[0]
 
 	for _, part := range parts[1:] {
-		w.tell(ctx, Event{Kind: EventLost, Shard: part.shard, Err: fmt.Errorf("%w: it has just split from shard %d", conn.ErrUnavailable, w.shard)})
+		w.emit(ctx, Event{Kind: EventLost, Shard: part.shard, Err: fmt.Errorf("%w: it has just split from shard %d", conn.ErrUnavailable, w.shard)})
 		w.start(part)
 	}
 
 	if followed, err := w.follow(ctx, leader); followed {
-		w.tell(ctx, Event{Kind: EventLost, Err: err})
+		w.emit(ctx, Event{Kind: EventLost, Err: err})
 	} else if denial := conn.Denial(err); denial != nil {
-		w.tell(ctx, Event{Kind: EventLost, Err: denial})
+		w.emit(ctx, Event{Kind: EventLost, Err: denial})
 	}
 	return true
 }
 
-// follow returns when the stream has ended. It reports whether the leader has answered a ping, and why the stream ended.
+// follow reads events until the stream closes. It reports whether the leader acknowledged any ping, and why the stream closed.
 func (w *watcher) follow(ctx context.Context, leader grpc.ClientConnInterface) (followed bool, err error) {
 	// The stream must not have the caller's deadline: the node would end the stream at that time, which looks like a lost
 	// connection.
@@ -168,7 +168,7 @@ func (w *watcher) follow(ctx context.Context, leader grpc.ClientConnInterface) (
 	defer cancel(nil)
 
 	pings.Go(func() { w.ping(stream, st) })
-	silent := time.AfterFunc(watchSilence, func() { cancel(errNoAnswer) })
+	silent := time.AfterFunc(watchIdleTimeout, func() { cancel(errNoResponse) })
 	defer silent.Stop()
 
 	for {
@@ -184,16 +184,16 @@ func (w *watcher) follow(ctx context.Context, leader grpc.ClientConnInterface) (
 		known := w.last
 		for _, e := range r.Events {
 			if e.Index > known {
-				w.tell(ctx, eventOf(e))
+				w.emit(ctx, eventOf(e))
 				w.last = max(w.last, e.Index)
 			}
 		}
 
 		if r.Pong != 0 && !followed {
 			followed = true
-			w.tell(ctx, Event{Kind: EventFollowed})
+			w.emit(ctx, Event{Kind: EventFollowed})
 		}
-		silent.Reset(watchSilence)
+		silent.Reset(watchIdleTimeout)
 	}
 }
 
@@ -216,6 +216,6 @@ func eventOf(m *pb.SessionEvent) Event {
 	id, _ := sessiontoken.ParseID(m.SessionId) // an event of this cluster has a valid id
 	return Event{
 		Kind: EventKind(m.Event), SessionID: m.SessionId, UserID: m.UserId, User: userOf(id),
-		Reason: m.Reason, At: moment(m.At), Index: m.Index,
+		Reason: m.Reason, At: timeOf(m.At), Index: m.Index,
 	}
 }
