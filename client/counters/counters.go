@@ -47,11 +47,11 @@ type (
 	TTL time.Duration
 )
 
-func (v Min) setAdd(q *pb.AddRequest)     { q.Min = new(int64(v)) }
-func (v Max) setAdd(q *pb.AddRequest)     { q.Max = new(int64(v)) }
-func (d TTL) setAdd(q *pb.AddRequest)     { q.Ttl = time.Duration(d).Seconds() }
-func (d TTL) setSet(q *pb.SetRequest)     { q.Ttl = time.Duration(d).Seconds() }
-func (v IfValue) setSet(q *pb.SetRequest) { q.IfValue = new(int64(v)) }
+func (v Min) setAdd(req *pb.AddRequest)     { req.Min = new(int64(v)) }
+func (v Max) setAdd(req *pb.AddRequest)     { req.Max = new(int64(v)) }
+func (d TTL) setAdd(req *pb.AddRequest)     { req.Ttl = time.Duration(d).Seconds() }
+func (d TTL) setSet(req *pb.SetRequest)     { req.Ttl = time.Duration(d).Seconds() }
+func (v IfValue) setSet(req *pb.SetRequest) { req.IfValue = new(int64(v)) }
 
 // Counters is the API of counters. It is safe for concurrent use.
 type Counters struct{ c *conn.Conn }
@@ -64,28 +64,28 @@ func op(number uint32) conn.Op { return conn.Op{Type: pb.TypeID, Number: number}
 // Add adds delta, which may be negative, and creates the counter if there is none. If the sum does not fit into an int64,
 // nothing changes and the error is an ErrConflict.
 func (c *Counters) Add(ctx context.Context, key string, delta int64, options ...AddOption) (Change, error) {
-	q := &pb.AddRequest{Key: key, Delta: &delta}
+	req := &pb.AddRequest{Key: key, Delta: &delta}
 	for _, o := range options {
-		o.setAdd(q)
+		o.setAdd(req)
 	}
-	return c.change(ctx, pb.OpAdd, q)
+	return c.change(ctx, pb.OpAdd, req)
 }
 
 // Set replaces a counter, including its TTL.
 func (c *Counters) Set(ctx context.Context, key string, value int64, options ...SetOption) (Change, error) {
-	q := &pb.SetRequest{Key: key, Value: &value}
+	req := &pb.SetRequest{Key: key, Value: &value}
 	for _, o := range options {
-		o.setSet(q)
+		o.setSet(req)
 	}
-	return c.change(ctx, pb.OpSet, q)
+	return c.change(ctx, pb.OpSet, req)
 }
 
-func (c *Counters) change(ctx context.Context, number uint32, q conn.Routed) (Change, error) {
-	r, err := conn.Do[pb.Change](ctx, c.c, op(number), q)
+func (c *Counters) change(ctx context.Context, number uint32, req conn.Routed) (Change, error) {
+	r, err := conn.Do[pb.Change](ctx, c.c, op(number), req)
 	if err != nil {
 		return Change{}, err
 	}
-	return Change{Counter{q.RoutingKey(), r.Value, timeOf(r.ExpiresAt)}, r.Applied}, nil
+	return Change{Counter{req.RoutingKey(), r.Value, timeOf(r.ExpiresAt)}, r.Applied}, nil
 }
 
 // Get returns a counter. It shows every change that was acknowledged before the call.
@@ -104,8 +104,8 @@ func (c *Counters) Delete(ctx context.Context, key string) (deleted bool, _ erro
 // consistent snapshot. Iteration stops after an error.
 func (c *Counters) List(ctx context.Context, prefix string) iter.Seq2[Counter, error] {
 	all := conn.Pages("", func(token string) ([]*pb.Counter, string, error) {
-		q := &pb.ListRequest{Prefix: prefix, PageSize: 1000, PageToken: token}
-		r, err := conn.Call(ctx, c.c, conn.ReadOnly, pb.NewCountersClient(c.c).List, q)
+		req := &pb.ListRequest{Prefix: prefix, PageSize: 1000, PageToken: token}
+		r, err := conn.Call(ctx, c.c, conn.ReadOnly, pb.NewCountersClient(c.c).List, req)
 		return r.GetCounters(), r.GetNextPageToken(), err
 	})
 

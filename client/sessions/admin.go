@@ -50,16 +50,16 @@ type Sweep struct {
 // loop at any time. To continue later, even after an error, set Filter.From to the last Sweep.Next.
 func (s *Sessions) RevokeMatching(ctx context.Context, filter Filter) iter.Seq2[Sweep, error] {
 	return func(yield func(Sweep, error) bool) {
-		q := &pb.RevokeMatchingRequest{
+		req := &pb.RevokeMatchingRequest{
 			Type: string(filter.Type), Device: filter.Device, IpRange: filter.IPRange, Next: filter.From, DryRun: filter.DryRun,
 		}
 		if !filter.CreatedBefore.IsZero() {
-			q.CreatedBefore = timestamppb.New(filter.CreatedBefore)
+			req.CreatedBefore = timestamppb.New(filter.CreatedBefore)
 		}
 
-		err := checkTexts(namedField{"type", q.Type}, namedField{"ip_range", q.IpRange}, namedField{"next", q.Next})
-		if len(q.Device) > maxDevice {
-			err = tooLarge("device", len(q.Device), maxDevice)
+		err := checkTexts(namedField{"type", req.Type}, namedField{"ip_range", req.IpRange}, namedField{"next", req.Next})
+		if len(req.Device) > maxDevice {
+			err = tooLarge("device", len(req.Device), maxDevice)
 		}
 
 		if err != nil {
@@ -68,7 +68,7 @@ func (s *Sessions) RevokeMatching(ctx context.Context, filter Filter) iter.Seq2[
 		}
 
 		for at := (Sweep{Next: filter.From}); ; {
-			r, err := s.sweep(ctx, q)
+			r, err := s.sweep(ctx, req)
 			if err != nil {
 				yield(at, fmt.Errorf("revoke matching sessions: %w", err))
 				return
@@ -83,19 +83,19 @@ func (s *Sessions) RevokeMatching(ctx context.Context, filter Filter) iter.Seq2[
 			if !yield(at, nil) || at.Next == "" {
 				return
 			}
-			q.Next = at.Next
+			req.Next = at.Next
 		}
 	}
 }
 
 // sweep processes one batch of a sweep.
-func (s *Sessions) sweep(ctx context.Context, q *pb.RevokeMatchingRequest) (r *pb.RevokeMatchingResponse, err error) {
+func (s *Sessions) sweep(ctx context.Context, req *pb.RevokeMatchingRequest) (r *pb.RevokeMatchingResponse, err error) {
 	again := conn.ReadOnly
-	if !q.DryRun {
+	if !req.DryRun {
 		again = conn.Idempotent
 		defer s.cache.invalidateAll()
 	}
-	return conn.Call(ctx, s.c, again, s.admin().RevokeMatching, q)
+	return conn.Call(ctx, s.c, again, s.admin().RevokeMatching, req)
 }
 
 func (s *Sessions) admin() pb.SessionsClient { return pb.NewSessionsClient(s.c) }
@@ -197,7 +197,7 @@ func (s *Sessions) Policy(ctx context.Context, of Type) (Policy, error) {
 //
 // After an ErrOutcomeUnknown, call Policy to see whether the change was made.
 func (s *Sessions) PutPolicy(ctx context.Context, p Policy) (Policy, error) {
-	q := &pb.PutSessionPolicyRequest{
+	req := &pb.PutSessionPolicyRequest{
 		Type: string(p.Type), IdleTimeout: seconds(p.IdleTimeout), AbsoluteTimeout: seconds(p.AbsoluteTimeout),
 		RefreshTimeout: seconds(p.RefreshTimeout), RefreshGrace: seconds(p.RefreshGrace), MaxSessions: limitOf(p.MaxSessions), MaxDevices: limitOf(p.MaxDevices),
 		OnLimit: string(p.OnLimit), IpBinding: string(p.IPBinding), OnNetworkChange: string(p.OnNetworkChange),
@@ -205,14 +205,14 @@ func (s *Sessions) PutPolicy(ctx context.Context, p Policy) (Policy, error) {
 	}
 
 	err := checkTexts(
-		namedField{"type", q.Type}, namedField{"on_limit", q.OnLimit}, namedField{"ip_binding", q.IpBinding}, namedField{"on_network_change", q.OnNetworkChange},
-		namedField{"on_two_networks", q.OnTwoNetworks}, namedField{"on_device_change", q.OnDeviceChange}, namedField{"on_burst", q.OnBurst},
+		namedField{"type", req.Type}, namedField{"on_limit", req.OnLimit}, namedField{"ip_binding", req.IpBinding}, namedField{"on_network_change", req.OnNetworkChange},
+		namedField{"on_two_networks", req.OnTwoNetworks}, namedField{"on_device_change", req.OnDeviceChange}, namedField{"on_burst", req.OnBurst},
 	)
 	if err != nil {
 		return Policy{}, err
 	}
 
-	r, err := conn.Call(ctx, s.c, conn.NotIdempotent, s.admin().PutPolicy, q)
+	r, err := conn.Call(ctx, s.c, conn.NotIdempotent, s.admin().PutPolicy, req)
 	if err != nil {
 		return Policy{}, err
 	}

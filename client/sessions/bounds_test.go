@@ -16,7 +16,7 @@ import (
 )
 
 // A large request would delay the operations of other callers, which share its frame.
-func TestTooLargeValuesAreRefusedByTheSDK(t *testing.T) {
+func TestTooLargeValuesAreRejectedByTheSDK(t *testing.T) {
 	f := fake.New(t, "n1")
 	token, id := newRegister(f).login("alice", nil)
 	c := fakeclient.Dial(f, 0)
@@ -116,7 +116,7 @@ func nested(n int) any {
 	return v
 }
 
-func TestCheckDeviceRefusesWhatNodesRefuse(t *testing.T) {
+func TestCheckDeviceRejectsWhatNodesReject(t *testing.T) {
 	for name, v := range map[string]any{
 		"bytes that are no text": "Mozilla \xef", "not a number": math.NaN(), "an infinite number in a list": []any{math.Inf(1)},
 		"a type that JSON does not know": []string{"Mozilla"}, "too deep": nested(16), "text in a list": []any{"Mozilla \xef"},

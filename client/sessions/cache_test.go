@@ -40,7 +40,7 @@ func TestWithoutAStreamCachedResultsExpireAfterMaxStale(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
 		r := newRegister(f)
-		r.refuses = true
+		r.rejects = true
 		token, _ := r.login("alice", nil)
 
 		c := fakeclient.Dial(f, 0)
@@ -158,7 +158,7 @@ func TestMaxStaleHoldsUnderFaults(t *testing.T) {
 		"events are late":    func(r *register, _ *fake.Cluster) { r.set(func() { r.latency = 1500 * time.Millisecond }) },
 		"the stream is cut":  func(r *register, _ *fake.Cluster) { r.cutStreams() },
 		"the stream is cut for good": func(r *register, _ *fake.Cluster) {
-			r.set(func() { r.refuses = true })
+			r.set(func() { r.rejects = true })
 			r.cutStreams()
 		},
 		"another node leads, and the old one hangs": func(r *register, f *fake.Cluster) {
@@ -240,15 +240,15 @@ func TestResultsThatArriveAfterAnEndEventAreNotCached(t *testing.T) {
 		hold := make(chan struct{})
 		r.set(func() { r.hold = hold })
 
-		answered := make(chan sessions.Validation)
-		go func() { answered <- validate(t, c, token, sessions.MaxStale(time.Hour)) }()
+		responded := make(chan sessions.Validation)
+		go func() { responded <- validate(t, c, token, sessions.MaxStale(time.Hour)) }()
 		synctest.Wait()
 		r.set(func() { r.hold = nil })
 		r.revoke(token)
 		synctest.Wait()
 
 		close(hold)
-		if v := <-answered; !v.Valid {
+		if v := <-responded; !v.Valid {
 			t.Errorf("the session was valid during the call, but got %+v", v)
 		}
 
@@ -282,7 +282,7 @@ func TestOwnChangesClearTheCacheWithoutEvents(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			f := fake.New(t, "n1")
 			r := newRegister(f)
-			r.refuses = true
+			r.rejects = true
 			token, id := r.login("alice", nil)
 			c := fakeclient.Dial(f, 0)
 
@@ -330,7 +330,7 @@ func TestCachedSessionsAreValidatedBeforeTheyBecomeIdle(t *testing.T) {
 
 // seen records a use of a session. Called with mu held.
 func (r *register) seen(token string) {
-	r.answers[token].Session.LastSeenAtMs = time.Now().UnixMilli()
+	r.responses[token].Session.LastSeenAtMs = time.Now().UnixMilli()
 }
 
 func TestCachedResultsExpireWithTheSession(t *testing.T) {
@@ -432,7 +432,7 @@ func TestEventStreamsAreOnlyOpenWhileMaxStaleIsUsed(t *testing.T) {
 	})
 }
 
-func TestInvalidTokensAreRefusedWithoutTheCluster(t *testing.T) {
+func TestInvalidTokensAreRejectedWithoutTheCluster(t *testing.T) {
 	f := fake.New(t, "n1")
 	r := newRegister(f)
 
@@ -473,7 +473,7 @@ func TestCachedValidationsDoNotAllocate(t *testing.T) {
 	}
 }
 
-// BenchmarkValidateFromMemory measures validations that the cache answers.
+// BenchmarkValidateFromMemory measures validations that the cache serves.
 func BenchmarkValidateFromMemory(b *testing.B) {
 	const users = 10_000
 	f := fake.New(b, "n1")

@@ -62,16 +62,16 @@ func (k *cache) count() (entries, bytes, indexed int) {
 }
 
 func TestCacheStaysWithinItsSize(t *testing.T) {
-	const room = 1 << 20
-	k := offline(room)
+	const buf = 1 << 20
+	k := offline(buf)
 	for n := range 20_000 {
 		remember(k, fmt.Sprint(n), 100)
 		remember(k, fmt.Sprint(n/2), 100) // replace an entry
 	}
 
 	entries, bytes, indexed := k.count()
-	if bytes > room || bytes < room/2 {
-		t.Errorf("the cache uses %d of %d bytes", bytes, room)
+	if bytes > buf || bytes < buf/2 {
+		t.Errorf("the cache uses %d of %d bytes", bytes, buf)
 	}
 	if indexed != entries {
 		t.Errorf("%d entries, but %d in the index: evicted entries are still referenced", entries, indexed)

@@ -19,13 +19,13 @@ type (
 // PutReceiver creates or replaces a back-channel logout receiver: a service that gets an HTTP request for each session that ends
 // from now on. If the cluster generates a webhook secret, PutReceiver returns it. The secret cannot be read again, so save it even
 // if an error is also returned, and then retry the call.
-func (s *Sessions) PutReceiver(ctx context.Context, q *PutReceiverRequest) (secret string, err error) {
+func (s *Sessions) PutReceiver(ctx context.Context, req *PutReceiverRequest) (secret string, err error) {
 	effect := conn.Idempotent
-	if q.Protocol != "oidc" && q.Secret == "" {
+	if req.Protocol != "oidc" && req.Secret == "" {
 		effect = conn.NotIdempotent // a retry would succeed without returning the secret
 	}
 
-	r, err := conn.Call(ctx, s.c, effect, pb.NewLogoutNoticesClient(s.c).PutReceiver, q)
+	r, err := conn.Call(ctx, s.c, effect, pb.NewLogoutNoticesClient(s.c).PutReceiver, req)
 	secret = r.GetSecret()
 	if missing := r.GetMissingShards(); missing > 0 {
 		err = fmt.Errorf("%w: the receiver is stored, but %d shards have not confirmed it", conn.ErrOutcomeUnknown, missing)
@@ -46,6 +46,6 @@ func (s *Sessions) DeleteReceiver(ctx context.Context, name string) error {
 }
 
 // SetLogoutKey replaces the key that signs the logout tokens of OpenID Connect.
-func (s *Sessions) SetLogoutKey(ctx context.Context, q *SetLogoutKeyRequest) (key *LogoutKey, err error) {
-	return conn.Call(ctx, s.c, conn.NotIdempotent, pb.NewLogoutNoticesClient(s.c).SetLogoutKey, q)
+func (s *Sessions) SetLogoutKey(ctx context.Context, req *SetLogoutKeyRequest) (key *LogoutKey, err error) {
+	return conn.Call(ctx, s.c, conn.NotIdempotent, pb.NewLogoutNoticesClient(s.c).SetLogoutKey, req)
 }

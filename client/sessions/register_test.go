@@ -27,17 +27,17 @@ import (
 type register struct {
 	f *fake.Cluster
 
-	mu       sync.Mutex
-	answers  map[string]*pb.HeldValidation // results of validations by token
-	asked    int                           // number of validations
-	followed int                           // number of streams that were opened
-	index    uint64                        // index of the newest event
-	streams  map[chan carried]struct{}
-	latency  time.Duration // delay of all messages in streams
-	hangs    bool          // streams stay open, but deliver no messages
-	refuses  bool          // new streams are refused
-	cut      chan struct{} // closed to end all streams
-	hold     chan struct{} // if not nil, results of validations are sent when it is closed
+	mu        sync.Mutex
+	responses map[string]*pb.HeldValidation // results of validations by token
+	asked     int                           // number of validations
+	followed  int                           // number of streams that were opened
+	index     uint64                        // index of the newest event
+	streams   map[chan carried]struct{}
+	latency   time.Duration // delay of all messages in streams
+	hangs     bool          // streams stay open, but deliver no messages
+	rejects   bool          // new streams are rejected
+	cut       chan struct{} // closed to end all streams
+	hold      chan struct{} // if not nil, results of validations are sent when it is closed
 }
 
 // carried is a message in a stream, with the time when it was sent.
@@ -51,7 +51,7 @@ func leaves(m *pb.FollowResponse) carried { return carried{m, time.Now()} }
 // newRegister returns a register that serves the sessions of all nodes.
 func newRegister(f *fake.Cluster) *register {
 	r := &register{
-		f: f, answers: make(map[string]*pb.HeldValidation), streams: make(map[chan carried]struct{}),
+		f: f, responses: make(map[string]*pb.HeldValidation), streams: make(map[chan carried]struct{}),
 		cut: make(chan struct{}),
 	}
 
@@ -74,7 +74,7 @@ func (r *register) login(user string, change func(*pb.HeldSession)) (token, id s
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	binary.BigEndian.PutUint64(name[16:], uint64(len(r.answers)+1))
+	binary.BigEndian.PutUint64(name[16:], uint64(len(r.responses)+1))
 	t := sessiontoken.Token{Kind: sessiontoken.Access, Cluster: sessiontoken.ClusterOf("fake"), Session: name}
 	profile, err := proto.Marshal(&pb.SessionProfile{UserId: user})
 	if err != nil {
@@ -90,7 +90,7 @@ func (r *register) login(user string, change func(*pb.HeldSession)) (token, id s
 		change(s)
 	}
 
-	r.answers[t.String()] = &pb.HeldValidation{Valid: true, Session: s}
+	r.responses[t.String()] = &pb.HeldValidation{Valid: true, Session: s}
 	return t.String(), name.String()
 }
 
@@ -98,8 +98,8 @@ func (r *register) login(user string, change func(*pb.HeldSession)) (token, id s
 func (r *register) revoke(token string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	id := r.answers[token].Session.SessionId
-	r.answers[token] = &pb.HeldValidation{Reason: "ended", Session: &pb.HeldSession{SessionId: id, Ended: "revoked"}}
+	id := r.responses[token].Session.SessionId
+	r.responses[token] = &pb.HeldValidation{Reason: "ended", Session: &pb.HeldSession{SessionId: id, Ended: "revoked"}}
 	r.index++
 	r.tell(sessiontoken.ID(id).String())
 }
@@ -135,7 +135,7 @@ func (r *register) validations() int {
 	return r.asked
 }
 
-// serve answers frames. It only executes validations. All other operations succeed without an effect.
+// serve handles frames. It only executes validations. All other operations succeed without an effect.
 func (r *register) serve(q *corepb.FrameRequest) fake.Reaction {
 	a := &corepb.FrameResponse{ShardTimeMs: time.Now().UnixMilli(), Index: 1}
 	var hold chan struct{}
@@ -167,7 +167,7 @@ func (r *register) validate(token string) (*pb.HeldValidation, chan struct{}) {
 	defer r.mu.Unlock()
 
 	r.asked++
-	if v := r.answers[token]; v != nil {
+	if v := r.responses[token]; v != nil {
 		return v, r.hold
 	}
 	return &pb.HeldValidation{Reason: "unknown"}, r.hold
@@ -176,7 +176,7 @@ func (r *register) validate(token string) (*pb.HeldValidation, chan struct{}) {
 // follow serves one stream. Messages keep their order.
 func (r *register) follow(st grpc.BidiStreamingServer[pb.FollowRequest, pb.FollowResponse]) error {
 	r.mu.Lock()
-	if r.refuses {
+	if r.rejects {
 		r.mu.Unlock()
 		return status.Error(codes.Unavailable, "not the leader")
 	}

@@ -53,10 +53,10 @@ type SavedSession struct {
 	ExpiresAt time.Time
 }
 
-func (s *Saved) call(ctx context.Context, k SavedKey, method uint32, q *pb.SavedSession) (*pb.SavedSession, error) {
-	q.TokenHash = k[:]
+func (s *Saved) call(ctx context.Context, k SavedKey, method uint32, req *pb.SavedSession) (*pb.SavedSession, error) {
+	req.TokenHash = k[:]
 	r := &pb.SavedSession{}
-	return r, s.c.ExecuteInto(ctx, s.c.ShardAt(binary.BigEndian.Uint16(k[:])), conn.Op{Type: typeID, Number: method}, q, r)
+	return r, s.c.ExecuteInto(ctx, s.c.ShardAt(binary.BigEndian.Uint16(k[:])), conn.Op{Type: typeID, Number: method}, req, r)
 }
 
 // Save stores the data of a session until it expires. It replaces earlier data.
@@ -88,10 +88,10 @@ func (s *Saved) Drop(ctx context.Context, key SavedKey) (bool, error) {
 func (s *Saved) Scan(ctx context.Context) iter.Seq2[SavedSession, error] {
 	return func(yield func(SavedSession, error) bool) {
 		for _, part := range allSpans(s.c) {
-			q := &pb.ScanSavedRequest{Shard: part.shard, EndSlot: part.end}
-			for more := true; more; more = len(q.After) > 0 {
+			req := &pb.ScanSavedRequest{Shard: part.shard, EndSlot: part.end}
+			for more := true; more; more = len(req.After) > 0 {
 				var r pb.ScanSavedResponse
-				if err := s.c.ExecuteInto(ctx, part.shard, conn.Op{Type: typeID, Number: methodScanSaved}, q, &r); err != nil {
+				if err := s.c.ExecuteInto(ctx, part.shard, conn.Op{Type: typeID, Number: methodScanSaved}, req, &r); err != nil {
 					yield(SavedSession{}, fmt.Errorf("scan saved sessions: %w", err))
 					return
 				}
@@ -101,7 +101,7 @@ func (s *Saved) Scan(ctx context.Context) iter.Seq2[SavedSession, error] {
 						return
 					}
 				}
-				q.After = r.Next
+				req.After = r.Next
 			}
 		}
 	}

@@ -39,29 +39,29 @@ type Page struct {
 
 // Search returns a page of the active sessions of all users, without their attributes.
 func (s *Sessions) Search(ctx context.Context, query Query) (Page, error) {
-	q := &pb.SearchSessionsRequest{
+	req := &pb.SearchSessionsRequest{
 		Type: string(query.Type), Device: query.Device, IpRange: query.IPRange, UserId: query.UserID, Service: query.Service,
 		Suspicious: query.Suspicious, Impersonated: query.Impersonated, PageSize: query.PageSize, PageToken: query.From,
 	}
 
 	if !query.CreatedBefore.IsZero() {
-		q.CreatedBefore = timestamppb.New(query.CreatedBefore)
+		req.CreatedBefore = timestamppb.New(query.CreatedBefore)
 	}
 	if !query.CreatedAfter.IsZero() {
-		q.CreatedAfter = timestamppb.New(query.CreatedAfter)
+		req.CreatedAfter = timestamppb.New(query.CreatedAfter)
 	}
 
 	err := checkTexts(
-		namedField{"type", q.Type}, namedField{"ip_range", q.IpRange}, namedField{"user_id", q.UserId}, namedField{"service", q.Service}, namedField{"page_token", q.PageToken},
+		namedField{"type", req.Type}, namedField{"ip_range", req.IpRange}, namedField{"user_id", req.UserId}, namedField{"service", req.Service}, namedField{"page_token", req.PageToken},
 	)
-	if len(q.Device) > maxDevice {
-		err = tooLarge("device", len(q.Device), maxDevice)
+	if len(req.Device) > maxDevice {
+		err = tooLarge("device", len(req.Device), maxDevice)
 	}
 	if err != nil {
 		return Page{}, err
 	}
 
-	r, err := conn.Call(ctx, s.c, conn.ReadOnly, s.admin().Search, q)
+	r, err := conn.Call(ctx, s.c, conn.ReadOnly, s.admin().Search, req)
 	if err != nil {
 		return Page{}, fmt.Errorf("search sessions: %w", err)
 	}

@@ -67,16 +67,16 @@ func UserKeyOf(userID string) (k UserKey) {
 func userOf(id sessiontoken.ID) UserKey { return UserKey(id[:len(UserKey{})]) }
 
 // call executes an operation on the shard of a slot.
-func (s *Sessions) call(ctx context.Context, slot uint16, method uint32, q, r proto.Message) error {
-	return s.c.ExecuteInto(ctx, s.c.ShardAt(slot), conn.Op{Type: typeID, Number: method}, q, r)
+func (s *Sessions) call(ctx context.Context, slot uint16, method uint32, req, r proto.Message) error {
+	return s.c.ExecuteInto(ctx, s.c.ShardAt(slot), conn.Op{Type: typeID, Number: method}, req, r)
 }
 
 // end executes an operation that ends sessions of a user. It removes the user's sessions from the cache even if the
 // operation fails, because the outcome may be unknown.
-func (s *Sessions) end(ctx context.Context, user UserKey, method uint32, q proto.Message) (int, error) {
+func (s *Sessions) end(ctx context.Context, user UserKey, method uint32, req proto.Message) (int, error) {
 	defer s.cache.invalidateUser(user)
 	var r pb.RevokedSessions
-	if err := s.call(ctx, binary.BigEndian.Uint16(user[:]), method, q, &r); err != nil {
+	if err := s.call(ctx, binary.BigEndian.Uint16(user[:]), method, req, &r); err != nil {
 		return 0, err
 	}
 	return int(r.Revoked), nil
@@ -104,13 +104,13 @@ func sessionID(text string) (sessiontoken.ID, error) {
 
 // Create creates a session and returns its tokens.
 func (s *Sessions) Create(ctx context.Context, login Login) (Tokens, error) {
-	q, err := login.message()
+	req, err := login.message()
 	if err != nil {
 		return Tokens{}, err
 	}
 
 	var r pb.SessionTokens
-	if err := s.c.ExecuteInto(ctx, s.c.ShardOf(login.UserID), conn.Op{Type: typeID, Number: methodCreate}, q, &r); err != nil {
+	if err := s.c.ExecuteInto(ctx, s.c.ShardOf(login.UserID), conn.Op{Type: typeID, Number: methodCreate}, req, &r); err != nil {
 		return Tokens{}, err
 	}
 	return tokens(&r), nil
@@ -125,11 +125,11 @@ func (s *Sessions) Refresh(ctx context.Context, refreshToken string, where ...Va
 		return Tokens{}, err
 	}
 
-	q := &pb.RefreshSessionRequest{RefreshToken: refreshToken}
-	if q.Ip, q.Device, err = origin(where); err != nil {
+	req := &pb.RefreshSessionRequest{RefreshToken: refreshToken}
+	if req.Ip, req.Device, err = origin(where); err != nil {
 		return Tokens{}, err
 	}
-	return s.exchange(ctx, t.Session, methodRefresh, q)
+	return s.exchange(ctx, t.Session, methodRefresh, req)
 }
 
 // Rotate replaces all tokens of a session, including its refresh tokens, and invalidates the old ones at once. Call it when
@@ -145,23 +145,23 @@ func (s *Sessions) StepUp(ctx context.Context, token string, where ...ValidateOp
 	return s.rotate(ctx, &pb.RotateSessionRequest{Token: token, StepUpDone: true}, where)
 }
 
-func (s *Sessions) rotate(ctx context.Context, q *pb.RotateSessionRequest, where []ValidateOption) (Tokens, error) {
-	t, err := parse(q.Token, sessiontoken.Access)
+func (s *Sessions) rotate(ctx context.Context, req *pb.RotateSessionRequest, where []ValidateOption) (Tokens, error) {
+	t, err := parse(req.Token, sessiontoken.Access)
 	if err != nil {
 		return Tokens{}, err
 	}
 
-	if q.Ip, q.Device, err = origin(where); err != nil {
+	if req.Ip, req.Device, err = origin(where); err != nil {
 		return Tokens{}, err
 	}
-	return s.exchange(ctx, t.Session, methodRotate, q)
+	return s.exchange(ctx, t.Session, methodRotate, req)
 }
 
 // exchange sends a request that replaces tokens of a session.
-func (s *Sessions) exchange(ctx context.Context, id sessiontoken.ID, method uint32, q proto.Message) (Tokens, error) {
+func (s *Sessions) exchange(ctx context.Context, id sessiontoken.ID, method uint32, req proto.Message) (Tokens, error) {
 	defer s.cache.invalidateUser(userOf(id))
 	var r pb.SessionTokens
-	if err := s.call(ctx, id.Slot(), method, q, &r); err != nil {
+	if err := s.call(ctx, id.Slot(), method, req, &r); err != nil {
 		return Tokens{}, err
 	}
 	return tokens(&r), nil
@@ -188,12 +188,12 @@ func (s *Sessions) Logout(ctx context.Context, token string, also ...LogoutScope
 		return 0, errMalformed
 	}
 
-	q := &pb.LogoutRequest{Token: token}
+	req := &pb.LogoutRequest{Token: token}
 	for _, a := range also {
-		q.WholeLogin = q.WholeLogin || a == WholeLogin
-		q.Everywhere = q.Everywhere || a == Everywhere
+		req.WholeLogin = req.WholeLogin || a == WholeLogin
+		req.Everywhere = req.Everywhere || a == Everywhere
 	}
-	return s.end(ctx, userOf(t.Session), methodLogout, q)
+	return s.end(ctx, userOf(t.Session), methodLogout, req)
 }
 
 // Revoke ends a session by its id. It returns false if the session had already ended.
@@ -228,20 +228,20 @@ func OfLogin(login string) RevokeOption { return RevokeOption{login: login} }
 
 // RevokeUser atomically revokes all of a user's sessions and returns how many it revoked.
 func (s *Sessions) RevokeUser(ctx context.Context, userID string, options ...RevokeOption) (int, error) {
-	q := &pb.RevokeUserRequest{UserId: userID}
+	req := &pb.RevokeUserRequest{UserId: userID}
 	for _, o := range options {
 		if o.except != "" {
-			q.Except = o.except
+			req.Except = o.except
 		}
 		if o.login != "" {
-			q.Login = o.login
+			req.Login = o.login
 		}
 	}
 
-	if err := checkTexts(namedField{"user_id", userID}, namedField{"except", q.Except}, namedField{"login", q.Login}); err != nil {
+	if err := checkTexts(namedField{"user_id", userID}, namedField{"except", req.Except}, namedField{"login", req.Login}); err != nil {
 		return 0, err
 	}
-	return s.end(ctx, UserKeyOf(userID), methodRevokeUser, q)
+	return s.end(ctx, UserKeyOf(userID), methodRevokeUser, req)
 }
 
 // EraseUser performs user erasure (the GDPR's right to erasure). It revokes all of a user's sessions and deletes their data,
@@ -326,9 +326,9 @@ func (s *Sessions) SetAttributes(ctx context.Context, id string, change Attribut
 	}
 	defer s.cache.invalidateUser(userOf(name))
 
-	q := &pb.SetAttributesRequest{SessionId: id, Set: set, Remove: change.Remove, Version: change.IfVersion}
+	req := &pb.SetAttributesRequest{SessionId: id, Set: set, Remove: change.Remove, Version: change.IfVersion}
 	var r pb.SetAttributesResponse
-	if err := s.call(ctx, name.Slot(), methodSetAttributes, q, &r); err != nil {
+	if err := s.call(ctx, name.Slot(), methodSetAttributes, req, &r); err != nil {
 		return Attributes{}, err
 	}
 	return Attributes{Values: values(r.Attributes), Version: r.Version}, nil

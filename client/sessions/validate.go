@@ -150,8 +150,8 @@ func (s *Sessions) validateRemote(ctx context.Context, shard uint32, token strin
 		return validated{}, err
 	}
 
-	q := &pb.PresentedToken{Token: token, Ip: o.ip, Device: v.device, WithoutAttributes: o.withoutAttributes}
-	a, err := s.c.Execute(ctx, shard, conn.Op{Type: typeID, Number: methodValidate}, q)
+	req := &pb.PresentedToken{Token: token, Ip: o.ip, Device: v.device, WithoutAttributes: o.withoutAttributes}
+	a, err := s.c.Execute(ctx, shard, conn.Op{Type: typeID, Number: methodValidate}, req)
 	if err != nil {
 		return validated{}, err
 	}

@@ -42,19 +42,19 @@ export class HoldfastStore {
     let failure;
     for (let attempt = 0; attempt < attempts; attempt++) {
       const url = this.urls[0];
-      let response, answer;
+      let response, result;
       try {
         response = await fetch(url + path, { method, headers, body: JSON.stringify(body), signal: AbortSignal.timeout(attemptTimeoutMs) });
-        answer = await response.json();
+        result = await response.json();
       } catch (error) {
         failure = error;
       }
-      if (answer && response.ok) {
-        return answer;
+      if (result && response.ok) {
+        return result;
       }
-      if (answer) {
-        failure = new Error(`holdfast: ${answer.detail}`);
-        if (!answer.retryable && answer.reason !== "OUTCOME_UNKNOWN") {
+      if (result) {
+        failure = new Error(`holdfast: ${result.detail}`);
+        if (!result.retryable && result.reason !== "OUTCOME_UNKNOWN") {
           break;
         }
       }

@@ -38,9 +38,9 @@ test("two servers share one limit", async (t) => {
   const servers = [await serve(t, { prefix }), await serve(t, { prefix, urls: urls.toReversed() })];
   const responses = await Promise.all(Array.from({ length: 20 }, (_, i) => fetch(servers[i % 2].url)));
   assert.equal(responses.filter((r) => r.status === 200).length, 5);
-  const refused = responses.filter((r) => r.status === 429);
-  assert.equal(refused.length, 15);
-  assert.ok(Number(refused[0].headers.get("Retry-After")) > 3000);
+  const rejected = responses.filter((r) => r.status === 429);
+  assert.equal(rejected.length, 15);
+  assert.ok(Number(rejected[0].headers.get("Retry-After")) > 3000);
 });
 
 test("getKey and resetKey", async (t) => {
@@ -64,7 +64,7 @@ test("the count ends with its window", async (t) => {
   assert.equal((await fetch(url)).status, 200);
 });
 
-test("a request whose answer is lost counts once", async (t) => {
+test("a request whose response is lost counts once", async (t) => {
   const losing = await listen(t, async (request, response) => {
     const headers = { "Idempotency-Key": request.headers["idempotency-key"] };
     await fetch(urls[0] + request.url, { method: request.method, headers, body: Buffer.concat(await request.toArray()) });

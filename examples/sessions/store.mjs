@@ -46,20 +46,20 @@ export class HoldfastStore extends session.Store {
     let failure;
     for (let attempt = 0; attempt < attempts; attempt++) {
       const url = this.urls[0];
-      let response, answer;
+      let response, result;
       try {
         const signal = AbortSignal.timeout(attemptTimeoutMs);
         response = await fetch(`${url}/api/v1/saved-sessions/${verb}`, { method: "POST", headers: this.headers, body, signal });
-        answer = await response.json();
+        result = await response.json();
       } catch (error) {
         failure = error;
       }
-      if (answer && response.ok) {
-        return answer;
+      if (result && response.ok) {
+        return result;
       }
-      if (answer) {
-        failure = Object.assign(new Error(`holdfast: ${answer.detail}`), { reason: answer.reason });
-        if (!answer.retryable && answer.reason !== "OUTCOME_UNKNOWN") {
+      if (result) {
+        failure = Object.assign(new Error(`holdfast: ${result.detail}`), { reason: result.reason });
+        if (!result.retryable && result.reason !== "OUTCOME_UNKNOWN") {
           break;
         }
       }
@@ -72,7 +72,7 @@ export class HoldfastStore extends session.Store {
   }
 }
 
-// A request that began before a logout saves the session when it ends. Holdfast refuses that, and the request has not failed.
+// A request that began before a logout saves the session when it ends. Holdfast rejects that, and the request has not failed.
 function unlessEnded(error) {
   if (error.reason !== "CONFLICT") {
     throw error;

@@ -169,8 +169,8 @@ func (s *Store) store() *webstore.Store {
 // different names are independent.
 func token(name, id string) string { return name + ":" + id }
 
-// Renew saves a session under a new id and ends the old one. Call it instead of Save when a user logs in. Otherwise an
-// attacker who planted a cookie before the login would be logged in, too.
+// Renew saves a session under a new id and ends the old one. Call it instead of Save when a user logs in, to prevent session
+// fixation.
 //
 // Call it only after the user has authenticated: unlike Save, it also continues a session that has ended since it was
 // loaded.

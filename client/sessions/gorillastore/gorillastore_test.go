@@ -70,10 +70,10 @@ func (m *memory) Drop(_ context.Context, key holdfast.SavedKey) (bool, error) {
 var key = []byte("a key of 32 bytes to sign cookies")
 
 // request returns a request with the cookies of a response.
-func request(answer *httptest.ResponseRecorder) *http.Request {
+func request(resp *httptest.ResponseRecorder) *http.Request {
 	r := httptest.NewRequest(http.MethodGet, "/", nil)
-	if answer != nil {
-		for _, c := range answer.Result().Cookies() {
+	if resp != nil {
+		for _, c := range resp.Result().Cookies() {
 			if c.MaxAge >= 0 {
 				r.AddCookie(c)
 			}
@@ -111,21 +111,21 @@ func login(t *testing.T, s sessions.Store, user string) *httptest.ResponseRecord
 
 func TestSavedSessionsCanBeLoaded(t *testing.T) {
 	s := gorillastore.New(newMemory(), key)
-	answer := login(t, s, "alice")
+	resp := login(t, s, "alice")
 
-	session := open(t, s, request(answer))
+	session := open(t, s, request(resp))
 	if session.IsNew || session.Values["user"] != "alice" {
 		t.Errorf("new: %v, values %v", session.IsNew, session.Values)
 	}
 
-	c := answer.Result().Cookies()[0]
+	c := resp.Result().Cookies()[0]
 	if !c.Secure || !c.HttpOnly || c.SameSite != http.SameSiteLaxMode || c.Path != "/" {
 		t.Errorf("got cookie %v, want one with Secure, HttpOnly, SameSite=Lax and Path=/", c)
 	}
 
 	session.Values["user"] = "alice again"
-	save(t, request(answer), session)
-	if again := open(t, s, request(answer)); again.Values["user"] != "alice again" || again.ID != session.ID {
+	save(t, request(resp), session)
+	if again := open(t, s, request(resp)); again.Values["user"] != "alice again" || again.ID != session.ID {
 		t.Errorf("after the second save: %v", again.Values)
 	}
 }
@@ -165,11 +165,11 @@ func TestStoreWithoutKeysReturnsAnError(t *testing.T) {
 // Otherwise an attacker could plant the cookie of an ended session and then know the id of the next one.
 func TestNewSessionAfterLogoutHasANewID(t *testing.T) {
 	s := gorillastore.New(newMemory(), key)
-	answer := login(t, s, "alice")
-	before := open(t, s, request(answer)).ID
-	logout(t, s, answer)
+	resp := login(t, s, "alice")
+	before := open(t, s, request(resp)).ID
+	logout(t, s, resp)
 
-	r := request(answer)
+	r := request(resp)
 	session := open(t, s, r)
 	if !session.IsNew || len(session.Values) != 0 {
 		t.Fatalf("after the logout: %v", session.Values)
@@ -180,9 +180,9 @@ func TestNewSessionAfterLogoutHasANewID(t *testing.T) {
 	}
 }
 
-func logout(t *testing.T, s sessions.Store, answer *httptest.ResponseRecorder) {
+func logout(t *testing.T, s sessions.Store, resp *httptest.ResponseRecorder) {
 	t.Helper()
-	r := request(answer)
+	r := request(resp)
 	session := open(t, s, r)
 
 	session.Options.MaxAge = -1
@@ -196,8 +196,8 @@ func logout(t *testing.T, s sessions.Store, answer *httptest.ResponseRecorder) {
 func TestLogoutEndsASessionThatCouldNotBeLoaded(t *testing.T) {
 	m := newMemory()
 	s := gorillastore.New(m, key)
-	answer := login(t, s, "alice")
-	r := request(answer)
+	resp := login(t, s, "alice")
+	r := request(resp)
 	m.down = true
 	session, err := s.Get(r, "session")
 	if err == nil {
@@ -207,7 +207,7 @@ func TestLogoutEndsASessionThatCouldNotBeLoaded(t *testing.T) {
 	m.down = false
 	session.Options.MaxAge = -1
 	save(t, r, session)
-	if again := open(t, s, request(answer)); !again.IsNew {
+	if again := open(t, s, request(resp)); !again.IsNew {
 		t.Errorf("after the logout, the cookie opens %v", again.Values)
 	}
 }
@@ -249,8 +249,8 @@ func TestSessionsExpireAfterMaxAge(t *testing.T) {
 
 func TestSessionsWithDifferentNamesAreSeparate(t *testing.T) {
 	s := gorillastore.New(newMemory(), key)
-	answer := login(t, s, "alice")
-	c := answer.Result().Cookies()[0]
+	resp := login(t, s, "alice")
+	c := resp.Result().Cookies()[0]
 	r := httptest.NewRequest(http.MethodGet, "/", nil)
 
 	r.AddCookie(&http.Cookie{Name: "other", Value: c.Value})
@@ -268,10 +268,10 @@ func TestALateSaveDoesNotUndoALogout(t *testing.T) {
 				s.IgnoreLateSaves = false
 			}
 
-			answer := login(t, s, "alice")
-			first := request(answer)
+			resp := login(t, s, "alice")
+			first := request(resp)
 			session := open(t, s, first)
-			logout(t, s, answer)
+			logout(t, s, resp)
 			session.Values["page"] = "late"
 			w := httptest.NewRecorder()
 
@@ -286,7 +286,7 @@ func TestALateSaveDoesNotUndoALogout(t *testing.T) {
 			if cookies := w.Result().Cookies(); len(cookies) != 0 { // the browser may have logged in again
 				t.Errorf("the late response sets the cookies %v", cookies)
 			}
-			if again := open(t, s, request(answer)); !again.IsNew {
+			if again := open(t, s, request(resp)); !again.IsNew {
 				t.Errorf("the session was restored: %v", again.Values)
 			}
 		})
@@ -298,12 +298,12 @@ func TestCookieWithoutMaxAgeLastsUntilTheBrowserCloses(t *testing.T) {
 	s := gorillastore.New(m, key)
 
 	s.Options.MaxAge = 0
-	answer := login(t, s, "alice")
-	if c := answer.Result().Cookies()[0]; c.Value == "" || c.MaxAge != 0 || !c.Expires.IsZero() {
+	resp := login(t, s, "alice")
+	if c := resp.Result().Cookies()[0]; c.Value == "" || c.MaxAge != 0 || !c.Expires.IsZero() {
 		t.Errorf("got cookie %v, want one without Max-Age and Expires", c)
 	}
 
-	if session := open(t, s, request(answer)); session.Values["user"] != "alice" {
+	if session := open(t, s, request(resp)); session.Values["user"] != "alice" {
 		t.Errorf("the session has the values %v", session.Values)
 	}
 
@@ -317,8 +317,8 @@ func TestCookieWithoutMaxAgeLastsUntilTheBrowserCloses(t *testing.T) {
 // This is how applications change the id of a session at a login.
 func TestSessionEndedAndSavedInOneRequestGetsANewID(t *testing.T) {
 	s := gorillastore.New(newMemory(), key)
-	answer := login(t, s, "nobody")
-	r := request(answer)
+	resp := login(t, s, "nobody")
+	r := request(resp)
 	session := open(t, s, r)
 	before := session.ID
 	session.Options.MaxAge = -1
@@ -326,15 +326,15 @@ func TestSessionEndedAndSavedInOneRequestGetsANewID(t *testing.T) {
 	session.Options.MaxAge = 60
 	session.Values["user"] = "alice"
 
-	answer = save(t, r, session)
-	if again := open(t, s, request(answer)); again.Values["user"] != "alice" || again.ID == before {
+	resp = save(t, r, session)
+	if again := open(t, s, request(resp)); again.Values["user"] != "alice" || again.ID == before {
 		t.Errorf("saved again: %v under the id %q, which was %q", again.Values, again.ID, before)
 	}
 }
 
 func TestResponsesWithACookieAreNotCached(t *testing.T) {
-	answer := login(t, gorillastore.New(newMemory(), key), "alice")
-	if got := answer.Header().Get("Cache-Control"); got != "no-store" {
+	resp := login(t, gorillastore.New(newMemory(), key), "alice")
+	if got := resp.Header().Get("Cache-Control"); got != "no-store" {
 		t.Errorf("Cache-Control is %q, want no-store", got)
 	}
 }
@@ -347,9 +347,9 @@ func TestNamespacesSeparateApplicationsWithTheSameKey(t *testing.T) {
 	shop.Namespace, blog.Namespace = "shop", "blog"
 
 	for name, app := range map[string]*gorillastore.Store{"shop": shop, "blog": blog, "none": plain} {
-		answer := login(t, app, name)
+		resp := login(t, app, name)
 		for other, store := range map[string]*gorillastore.Store{"shop": shop, "blog": blog, "none": plain} {
-			if session := open(t, store, request(answer)); session.IsNew == (other == name) {
+			if session := open(t, store, request(resp)); session.IsNew == (other == name) {
 				t.Errorf("application %s opens a session of %s with the values %v", other, name, session.Values)
 			}
 		}
@@ -360,7 +360,7 @@ func TestNamespacesSeparateApplicationsWithTheSameKey(t *testing.T) {
 func TestSessionsWithoutAMarkAreValid(t *testing.T) {
 	m := newMemory()
 	s := gorillastore.New(m, key)
-	answer := login(t, s, "alice")
+	resp := login(t, s, "alice")
 	data, err := s.Serializer.Serialize(map[any]any{"user": "bob"})
 	if err != nil {
 		t.Fatal(err)
@@ -370,7 +370,7 @@ func TestSessionsWithoutAMarkAreValid(t *testing.T) {
 		m.rows[k] = data
 	}
 
-	if session := open(t, s, request(answer)); session.Values["user"] != "bob" {
+	if session := open(t, s, request(resp)); session.Values["user"] != "bob" {
 		t.Errorf("the session has the values %v", session.Values)
 	}
 }

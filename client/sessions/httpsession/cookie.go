@@ -11,8 +11,8 @@ import (
 
 // SetCookie sets the cookies with the tokens of a login, a refresh or a rotation. Call it before you write the response.
 //
-// The cookie with the access token lasts until the browser closes or, with sessions.Login.RememberMe, until the token
-// expires. Only with RememberMe, there is a cookie with the refresh token. It lasts as long as that token.
+// The access token's cookie lasts until the browser closes or, with sessions.Login.RememberMe, until the token expires. The
+// refresh token's cookie is set only with RememberMe, and lasts as long as that token.
 func (g *Guard) SetCookie(w http.ResponseWriter, t sessions.Tokens) {
 	if t.RefreshExpiresAt.IsZero() {
 		g.setCookie(w, g.Cookie, t.Token, 0)

@@ -57,7 +57,7 @@ type Guard struct {
 	SameSite         http.SameSite
 	Secure, HttpOnly bool
 	// Service restricts access to sessions with this sessions.Login.Service, if it is not empty. Use it for several
-	// applications on one cluster. Other sessions are refused with sessions.ReasonForeign.
+	// applications on one cluster. Other sessions are rejected with sessions.ReasonForeign.
 	Service string
 	// MaxStale allows validations from a local cache; see sessions.MaxStale. If it is 0, every request is validated by
 	// the cluster.
@@ -68,7 +68,7 @@ type Guard struct {
 	// use clientip.XForwardedFor or clientip.Forwarded. Invalid addresses are treated as unknown.
 	IP func(*http.Request) string
 	// Device returns a description of the device; see sessions.Login. By default the device is unknown. A device that
-	// sessions.CheckDevice refuses is treated as unknown.
+	// sessions.CheckDevice rejects is treated as unknown.
 	Device func(*http.Request) map[string]any
 	// Logger logs requests that could not be validated. The default is slog.Default().
 	Logger *slog.Logger
@@ -113,14 +113,14 @@ func (g *Guard) Wrap(next http.Handler) http.Handler {
 		w.Header().Add("Vary", "Cookie, Authorization")
 		a, reason, err := g.admit(w, r)
 		switch {
-		case err != nil: // refuse the request: the session may have ended
+		case err != nil: // fail closed: the session may have ended
 			g.Logger.Warn("cannot validate a session, request rejected", "error", err)
 			w.Header().Set("Retry-After", "1")
 			problem(w, http.StatusServiceUnavailable, "the session cannot be validated at the moment, try again later", "")
 		case a.session != nil:
 			next.ServeHTTP(w, r.WithContext(context.WithValue(r.Context(), admittedKey{}, a)))
 		default:
-			g.refuse(w, r, reason, next)
+			g.reject(w, r, reason, next)
 		}
 	})
 }
@@ -154,7 +154,7 @@ func (g *Guard) validate(r *http.Request, token string) (sessions.Validation, er
 	}
 
 	v, err := g.Sessions.Validate(r.Context(), token, options...)
-	if errors.Is(err, client.ErrInvalid) { // a newer node may refuse a device that CheckDevice accepts: try without it
+	if errors.Is(err, client.ErrInvalid) { // a newer node may reject a device that CheckDevice accepts: try without it
 		v, err = g.Sessions.Validate(r.Context(), token, options[:2]...)
 	}
 	if err == nil && v.Valid && g.Service != "" && v.Session.Service != g.Service {
@@ -163,8 +163,8 @@ func (g *Guard) validate(r *http.Request, token string) (sessions.Validation, er
 	return v, err
 }
 
-// refuse responds to a request without a valid session. reason is empty if the request has no token.
-func (g *Guard) refuse(w http.ResponseWriter, r *http.Request, reason sessions.Reason, next http.Handler) {
+// reject responds to a request without a valid session. reason is empty if the request has no token.
+func (g *Guard) reject(w http.ResponseWriter, r *http.Request, reason sessions.Reason, next http.Handler) {
 	switch {
 	case g.Optional:
 		next.ServeHTTP(w, r)

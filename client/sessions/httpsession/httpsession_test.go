@@ -17,10 +17,10 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions/httpsession"
 )
 
-// answers is a fake of httpsession.Sessions with a result for each token. Other tokens cause an ErrUnavailable.
-type answers map[string]sessions.Validation
+// responses is a fake of httpsession.Sessions with a result for each token. Other tokens cause an ErrUnavailable.
+type responses map[string]sessions.Validation
 
-func (a answers) Validate(_ context.Context, token string, _ ...sessions.ValidateOption) (sessions.Validation, error) {
+func (a responses) Validate(_ context.Context, token string, _ ...sessions.ValidateOption) (sessions.Validation, error) {
 	v, known := a[token]
 	if !known {
 		return sessions.Validation{}, client.ErrUnavailable
@@ -28,11 +28,11 @@ func (a answers) Validate(_ context.Context, token string, _ ...sessions.Validat
 	return v, nil
 }
 
-func (a answers) Refresh(context.Context, string, ...sessions.ValidateOption) (sessions.Tokens, error) {
+func (a responses) Refresh(context.Context, string, ...sessions.ValidateOption) (sessions.Tokens, error) {
 	return sessions.Tokens{}, client.ErrUnavailable
 }
 
-func (a answers) Logout(_ context.Context, token string, _ ...sessions.LogoutScope) (int, error) {
+func (a responses) Logout(_ context.Context, token string, _ ...sessions.LogoutScope) (int, error) {
 	v, known := a[token]
 	switch {
 	case !known:
@@ -45,7 +45,7 @@ func (a answers) Logout(_ context.Context, token string, _ ...sessions.LogoutSco
 	return 1, nil
 }
 
-var known = answers{
+var known = responses{
 	"good":  {Valid: true, Session: &sessions.Session{UserID: "alice"}},
 	"ended": {Reason: sessions.ReasonEnded},
 }
@@ -121,7 +121,7 @@ func TestRequestsNeedAValidSession(t *testing.T) {
 
 // asked records the options of the last validation.
 type asked struct {
-	answers
+	responses
 	options []sessions.ValidateOption
 }
 
@@ -242,7 +242,7 @@ func TestLogoutEndsAllSessionsOfTheRequest(t *testing.T) {
 		"no cookie":                      {"", 3, true},
 		"the cluster cannot be reached":  {"session=?", 3, false},
 	} {
-		sessions := answers{"ended": known["ended"], "one": known["good"], "two": known["good"]}
+		sessions := responses{"ended": known["ended"], "one": known["good"], "two": known["good"]}
 		r := httptest.NewRequest(http.MethodPost, "/logout", nil)
 		w := httptest.NewRecorder()
 		r.Header.Set("Cookie", tc.cookies)
@@ -254,8 +254,8 @@ func TestLogoutEndsAllSessionsOfTheRequest(t *testing.T) {
 	}
 }
 
-func TestSessionsOfOtherServicesAreRefused(t *testing.T) {
-	guard := httpsession.New(answers{
+func TestSessionsOfOtherServicesAreRejected(t *testing.T) {
+	guard := httpsession.New(responses{
 		"shop": {Valid: true, Session: &sessions.Session{Service: "shop"}}, "blog": {Valid: true, Session: &sessions.Session{Service: "blog"}},
 	})
 	guard.Service = "shop"

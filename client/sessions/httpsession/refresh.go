@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions"
 )
 
-// refreshHelps reports whether a new access token can help a request whose access token was refused for this reason.
+// refreshHelps reports whether a new access token can help a request whose access token was rejected for this reason.
 func refreshHelps(r *http.Request, reason sessions.Reason) bool {
 	switch reason {
 	case sessions.ReasonStepUp, sessions.ReasonIP, sessions.ReasonDevice, sessions.ReasonForeign:
@@ -26,12 +26,12 @@ func refreshHelps(r *http.Request, reason sessions.Reason) bool {
 // renew exchanges the refresh token of a request, sets the new cookies and returns the session. If that is not possible,
 // it returns reason.
 func (g *Guard) renew(w http.ResponseWriter, r *http.Request, reason sessions.Reason) (admitted, sessions.Reason, error) {
-	refused := false
+	rejected := false
 	for _, token := range g.refreshTokens(r) {
 		tokens, err := g.refresh(r, token)
 		if errors.Is(err, client.ErrToken) {
-			// The token stays valid if only a binding has refused it: the user may come back to that network.
-			refused = refused || !strings.HasSuffix(err.Error(), "_mismatch")
+			// A token that only failed a binding check is still valid, because the user may return to the bound network.
+			rejected = rejected || !strings.HasSuffix(err.Error(), "_mismatch")
 			continue
 		} else if err != nil {
 			return admitted{}, "", err
@@ -45,8 +45,9 @@ func (g *Guard) renew(w http.ResponseWriter, r *http.Request, reason sessions.Re
 		return admitted{v.Session, tokens.Token}, "", nil
 	}
 
-	if refused && reason != sessions.ReasonRotated { // a request that a rotation has overtaken must not delete the new cookie
-		// Otherwise each request would try again. The other cookie stays: it may be that of a newer login.
+	if rejected && reason != sessions.ReasonRotated { // a request that lost a race with a rotation must not delete the new cookie
+		// Delete the refresh cookie so that later requests do not retry it. Keep the access cookie, which may belong to a newer
+		// login.
 		g.setCookie(w, g.RefreshCookie, "", -1)
 	}
 	return admitted{}, reason, nil

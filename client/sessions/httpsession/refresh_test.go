@@ -18,7 +18,7 @@ import (
 
 // remembered is a fake of httpsession.Sessions in which the refresh token "refresh" can be exchanged for "good" and "next".
 type remembered struct {
-	answers
+	responses
 	takes time.Duration // duration of a refresh
 	err   error
 
@@ -45,7 +45,7 @@ func (f *remembered) Refresh(ctx context.Context, token string, _ ...sessions.Va
 	return sessions.Tokens{Token: "good", RefreshToken: "next", ExpiresAt: end, RefreshExpiresAt: end}, nil
 }
 
-func refused(reason sessions.Reason) sessions.Validation {
+func rejected(reason sessions.Reason) sessions.Validation {
 	return sessions.Validation{Reason: reason, Session: &sessions.Session{UserID: "alice"}}
 }
 
@@ -83,9 +83,9 @@ func TestExpiredAccessTokensAreRefreshed(t *testing.T) {
 		"an older refresh token as well": "session=expired; session_refresh=old; session_refresh=refresh",
 	} {
 		t.Run(name, func(t *testing.T) {
-			f := &remembered{answers: answers{
-				"good": known["good"], "expired": refused(sessions.ReasonExpired), "idle": refused(sessions.ReasonIdle),
-				"rotated": refused(sessions.ReasonRotated),
+			f := &remembered{responses: responses{
+				"good": known["good"], "expired": rejected(sessions.ReasonExpired), "idle": rejected(sessions.ReasonIdle),
+				"rotated": rejected(sessions.ReasonRotated),
 			}}
 
 			w := serve(httpsession.New(f), cookies)
@@ -123,9 +123,9 @@ func TestTokensAreNotRefreshedIfThatCannotHelp(t *testing.T) {
 		"WebSocket handshake": {"session=expired", websocket, 401},
 		"bearer token":        {"", bearer, 401},
 	} {
-		f := &remembered{answers: answers{
-			"good": known["good"], "step-up": refused(sessions.ReasonStepUp), "address": refused(sessions.ReasonIP),
-			"device": refused(sessions.ReasonDevice), "foreign": refused(sessions.ReasonForeign), "expired": refused(sessions.ReasonExpired),
+		f := &remembered{responses: responses{
+			"good": known["good"], "step-up": rejected(sessions.ReasonStepUp), "address": rejected(sessions.ReasonIP),
+			"device": rejected(sessions.ReasonDevice), "foreign": rejected(sessions.ReasonForeign), "expired": rejected(sessions.ReasonExpired),
 		}}
 
 		if tc.change == nil {
@@ -139,10 +139,10 @@ func TestTokensAreNotRefreshedIfThatCannotHelp(t *testing.T) {
 	}
 }
 
-// The cookie with the access token stays. The user may have logged in again while this request was under way.
-func TestARefusedRefreshTokenIsDeleted(t *testing.T) {
+// The cookie with the access token stays. The user may have logged in again while this request was in flight.
+func TestARejectedRefreshTokenIsDeleted(t *testing.T) {
 	for optional, want := range map[bool]int{false: http.StatusUnauthorized, true: http.StatusOK} {
-		guard := httpsession.New(&remembered{answers: answers{"expired": refused(sessions.ReasonExpired)}})
+		guard := httpsession.New(&remembered{responses: responses{"expired": rejected(sessions.ReasonExpired)}})
 		guard.Optional = optional
 		w := serve(guard, "session=expired; session_refresh=old")
 		if got := cookiesOf(w); w.Code != want || !slices.Equal(got, []string{"session_refresh="}) {
@@ -156,7 +156,7 @@ func TestCookiesSurviveAnOutage(t *testing.T) {
 		sessions *remembered
 		want     []string
 	}{
-		"of the refresh": {&remembered{answers: answers{"good": known["good"]}, err: client.ErrUnavailable}, nil},
+		"of the refresh": {&remembered{responses: responses{"good": known["good"]}, err: client.ErrUnavailable}, nil},
 		// The old tokens have been exchanged, so the browser needs the new ones.
 		"of the validation after a refresh": {&remembered{}, []string{"session=good", "session_refresh=next"}},
 	} {
@@ -167,10 +167,10 @@ func TestCookiesSurviveAnOutage(t *testing.T) {
 	}
 }
 
-// A page sends many requests at once. If the browser cancels the first one, the others still get an answer.
+// A page sends many requests at once. If the browser cancels the first one, the others still get a response.
 func TestConcurrentRequestsShareOneRefresh(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := &remembered{answers: answers{"good": known["good"]}, takes: time.Second}
+		f := &remembered{responses: responses{"good": known["good"]}, takes: time.Second}
 		guard := httpsession.New(f)
 		first, cancel := context.WithCancel(t.Context())
 		go serve(guard, "session_refresh=refresh", func(r *http.Request) { *r = *r.WithContext(first) })
@@ -195,7 +195,7 @@ func TestConcurrentRequestsShareOneRefresh(t *testing.T) {
 }
 
 func TestLogoutWorksWithTheRefreshTokenAlone(t *testing.T) {
-	left := answers{"refresh": known["good"]}
+	left := responses{"refresh": known["good"]}
 	r := httptest.NewRequest(http.MethodPost, "/logout", nil)
 	w := httptest.NewRecorder()
 

@@ -34,8 +34,8 @@ func TestOriginExtractsTheIPAddress(t *testing.T) {
 	}
 }
 
-// strict is a fake of httpsession.Sessions that refuses every device.
-type strict struct{ answers }
+// strict is a fake of httpsession.Sessions that rejects every device.
+type strict struct{ responses }
 
 func (strict) Validate(_ context.Context, token string, options ...sessions.ValidateOption) (sessions.Validation, error) {
 	if len(options) > 2 {
@@ -44,8 +44,8 @@ func (strict) Validate(_ context.Context, token string, options ...sessions.Vali
 	return known[token], nil
 }
 
-// A newer node may refuse a device that this version of CheckDevice accepts.
-func TestValidationIsRetriedWithoutARefusedDevice(t *testing.T) {
+// A newer node may reject a device that this version of CheckDevice accepts.
+func TestValidationIsRetriedWithoutARejectedDevice(t *testing.T) {
 	guard := fromHeaders(strict{})
 	r := httptest.NewRequest(http.MethodGet, "/", nil)
 	w := httptest.NewRecorder()

@@ -5,7 +5,7 @@
 //
 // A session that was logged out or has expired cannot come back. scs saves the whole session at the end of every
 // request. With most stores, a request that started before a logout and ends after it therefore restores the session.
-// This store refuses to save it, and the response has no cookie.
+// This store rejects that save, and the response has no cookie.
 //
 // With the option Users, sessions belong to users, who can then be logged out everywhere.
 //

@@ -37,8 +37,8 @@ func Describe(f func(values map[string]any, login *sessions.Login)) Option {
 	return func(s *Store) { s.users.describe = f }
 }
 
-// MaxStale allows checks from a local cache whether the session of a user has ended; see sessions.MaxStale. By default,
-// the cluster is asked each time.
+// MaxStale allows the check for a revoked user session to use a local cache; see sessions.MaxStale. By default, every check
+// queries the cluster.
 func MaxStale(d time.Duration) Option {
 	return func(s *Store) { s.store.MaxStale = d }
 }

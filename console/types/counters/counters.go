@@ -32,8 +32,8 @@ func Section() page.Section {
 func list(r *page.Request) (any, error) {
 	var found *pb.ListResponse
 	r.Need(func(ctx context.Context) (err error) {
-		q := &pb.ListRequest{Prefix: r.Text("prefix"), PageSize: pageSize, PageToken: r.Get("cursor")}
-		found, err = pb.NewCountersClient(r.Conn).List(ctx, q)
+		req := &pb.ListRequest{Prefix: r.Text("prefix"), PageSize: pageSize, PageToken: r.Get("cursor")}
+		found, err = pb.NewCountersClient(r.Conn).List(ctx, req)
 		return err
 	})
 

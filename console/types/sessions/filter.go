@@ -15,7 +15,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-// scanTime is how long a count, a sweep or a long search starts new calls. The last one must end within the request.
+// scanTime is how long a count, sweep or long search keeps starting new calls. The last call must finish before the request times
+// out.
 const scanTime = 6 * time.Second
 
 var (
@@ -32,15 +33,15 @@ var (
 	sweepFields = searchFields.Only("type", "device", "ip_range", "created_before")
 )
 
-// readFilter puts the conditions into q, and returns them with times in place of ages.
-func readFilter(r *page.Request, fields form.Fields, q proto.Message) (url.Values, error) {
+// readFilter copies the form's conditions into req. It returns them with ages converted to absolute times.
+func readFilter(r *page.Request, fields form.Fields, req proto.Message) (url.Values, error) {
 	given := fields.Changed(url.Values{"suspicious": {"false"}, "impersonated": {"false"}}, r.Values)
 	for _, name := range []string{"created_before", "created_after"} {
 		if age, err := page.ParseDuration(given.Get(name)); err == nil && age >= 0 {
 			given.Set(name, r.Now.Add(-age).UTC().Format(time.RFC3339))
 		}
 	}
-	return given, fields.Fill(q, given)
+	return given, fields.Fill(req, given)
 }
 
 func find(r *page.Request) (any, error) {
@@ -49,13 +50,13 @@ func find(r *page.Request) (any, error) {
 	}
 
 	d := &listing{Next: r.Get("cursor")}
-	q := &pb.SearchSessionsRequest{}
-	given, err := readFilter(r, searchFields, q)
+	req := &pb.SearchSessionsRequest{}
+	given, err := readFilter(r, searchFields, req)
 	if err == nil {
-		err = d.search(r, q)
+		err = d.search(r, req)
 	}
 	if err != nil { // keep the form on the page
-		return &listing{Refusal: page.Message(err)}, nil
+		return &listing{SearchError: page.Message(err)}, nil
 	}
 	if len(given) > 0 && len(sweepFields.Changed(nil, given)) == len(given) {
 		d.Sweep = "session-sweep?" + given.Encode()
@@ -64,12 +65,13 @@ func find(r *page.Request) (any, error) {
 	return d, nil
 }
 
-// search makes one call, which checks a bounded number of sessions. Only later pages go on until they are full.
-func (d *listing) search(r *page.Request, q *pb.SearchSessionsRequest) error {
+// search loads one page of results. The first page makes a single call, which scans a limited number of sessions. Later pages keep
+// calling until they are full or scanTime has passed.
+func (d *listing) search(r *page.Request, req *pb.SearchSessionsRequest) error {
 	more := func(ctx context.Context) error {
-		q.PageSize = uint32(pageSize - len(d.Sessions))
-		q.PageToken = d.Next
-		m, err := pb.NewSessionsClient(r.Conn).Search(ctx, q)
+		req.PageSize = uint32(pageSize - len(d.Sessions))
+		req.PageToken = d.Next
+		m, err := pb.NewSessionsClient(r.Conn).Search(ctx, req)
 		if err == nil {
 			d.Sessions, d.Next, d.Total = append(d.Sessions, m.Sessions...), m.NextPageToken, int(m.GetTotal())
 			d.Unreadable += m.Unreadable
@@ -106,17 +108,17 @@ type progress struct {
 	Rest url.Values
 }
 
-// scan continues a sweep until it is complete, fails or has taken scanTime. It leaves its position in q.Next.
-func scan(r *page.Request, q *pb.RevokeMatchingRequest) (p progress, _ error) {
+// scan continues a sweep until it is complete, fails or has taken scanTime. It leaves its position in req.Next.
+func scan(r *page.Request, req *pb.RevokeMatchingRequest) (p progress, _ error) {
 	for {
-		m, err := pb.NewSessionsClient(r.Conn).RevokeMatching(r.Context(), q)
+		m, err := pb.NewSessionsClient(r.Conn).RevokeMatching(r.Context(), req)
 		if err != nil {
 			return p, err
 		}
 
 		p.matched += uint64(m.Revoked)
 		p.unreadable += uint64(m.Unreadable)
-		if q.Next, p.Percent = m.Next, m.Percent; q.Next == "" || time.Since(r.Now) >= scanTime {
+		if req.Next, p.Percent = m.Next, m.Percent; req.Next == "" || time.Since(r.Now) >= scanTime {
 			return p, nil
 		}
 	}
@@ -132,20 +134,20 @@ func (p progress) skipped() string {
 func sweepForm(*page.Request) (any, error) { return sweepFields, nil }
 
 func planSweep(r *page.Request) (page.Plan, error) {
-	q := &pb.RevokeMatchingRequest{DryRun: true}
-	given, err := readFilter(r, sweepFields, q)
+	req := &pb.RevokeMatchingRequest{DryRun: true}
+	given, err := readFilter(r, sweepFields, req)
 	if err != nil {
 		return page.Plan{}, err
 	}
 
 	found := r.Get("counted") // the plan is made again before the sweep, which needs the time
 	if found == "" {
-		p, err := scan(r, q)
+		p, err := scan(r, req)
 		if err != nil {
 			return page.Plan{}, err
 		}
 
-		if found = "The filter matches " + count(p.matched); q.Next != "" {
+		if found = "The filter matches " + count(p.matched); req.Next != "" {
 			found += fmt.Sprintf(" in the first %s of all sessions, so about %s in total", page.Percent(p.Percent/100), page.Short(float64(p.matched)*100/p.Percent))
 		}
 		found += "." + p.skipped()
@@ -153,15 +155,15 @@ func planSweep(r *page.Request) (page.Plan, error) {
 
 	given.Set("counted", found)
 	return page.Plan{
-		Title: "End all sessions that match", Command: form.Command("session sweep", sweepFields.Flags(q)), Button: "End sessions", Name: "end sessions",
+		Title: "End all sessions that match", Command: form.Command("session sweep", sweepFields.Flags(req)), Button: "End sessions", Name: "end sessions",
 		Steps:  []string{found, "Matching sessions that begin after this count can end too.", "Their users must log in again. This cannot be undone."},
 		Values: given,
 	}, nil
 }
 
 func sweep(r *page.Request) (page.Done, error) {
-	q := &pb.RevokeMatchingRequest{Next: r.Get("next")}
-	if _, err := readFilter(r, sweepFields, q); err != nil {
+	req := &pb.RevokeMatchingRequest{Next: r.Get("next")}
+	if _, err := readFilter(r, sweepFields, req); err != nil {
 		return page.Done{}, err
 	}
 
@@ -170,19 +172,19 @@ func sweep(r *page.Request) (page.Done, error) {
 		return page.Done{}, err
 	}
 
-	p, err := scan(r, q)
+	p, err := scan(r, req)
 	if err != nil && p.matched == 0 {
 		return page.Done{}, err
 	}
 
-	done := page.Done{Message: "Ended " + count(before+p.matched) + "." + p.skipped(), Command: form.Command("session sweep", sweepFields.Flags(q))}
+	done := page.Done{Message: "Ended " + count(before+p.matched) + "." + p.skipped(), Command: form.Command("session sweep", sweepFields.Flags(req))}
 	if err != nil {
 		done.Message += " Then a call failed: " + page.Message(err)
 	}
 
-	if q.Next != "" {
+	if req.Next != "" {
 		p.Rest = maps.Clone(r.Values) // with the confirmation
-		p.Rest.Set("next", q.Next)
+		p.Rest.Set("next", req.Next)
 		p.Rest.Set("ended", fmt.Sprint(before+p.matched))
 		done.Show = p
 		done.To = "session-sweep"

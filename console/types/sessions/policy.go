@@ -71,8 +71,8 @@ func editor(r *page.Request) (any, error) {
 	return getPolicy(r)
 }
 
-// readEdit puts the changed fields into q.
-func readEdit(r *page.Request, q *pb.PutSessionPolicyRequest) (old policy, changed url.Values, err error) {
+// readEdit puts the changed fields into req.
+func readEdit(r *page.Request, req *pb.PutSessionPolicyRequest) (old policy, changed url.Values, err error) {
 	if old, err = getPolicy(r); err != nil {
 		return old, nil, err
 	}
@@ -82,35 +82,35 @@ func readEdit(r *page.Request, q *pb.PutSessionPolicyRequest) (old policy, chang
 		return old, nil, serve.Errorf(serve.Conflict, "the policy has changed since you opened it: open it again to see revision %d", old.Revision)
 	}
 
-	q.Type, q.ExpectedRevision, changed = old.Type, old.Revision, policyFields.Changed(old.Values, r.Values)
-	return old, changed, policyFields.Fill(q, changed)
+	req.Type, req.ExpectedRevision, changed = old.Type, old.Revision, policyFields.Changed(old.Values, r.Values)
+	return old, changed, policyFields.Fill(req, changed)
 }
 
 func planPolicy(r *page.Request) (page.Plan, error) {
-	q := &pb.PutSessionPolicyRequest{}
-	old, changed, err := readEdit(r, q)
+	req := &pb.PutSessionPolicyRequest{}
+	old, changed, err := readEdit(r, req)
 	if err != nil {
 		return page.Plan{}, err
 	}
 
 	return page.Plan{
-		Title: "Change the policy of " + old.Type + " sessions", Button: "Save", Command: form.Command("session set-policy", policyFields.Flags(q), old.Type),
+		Title: "Change the policy of " + old.Type + " sessions", Button: "Save", Command: form.Command("session set-policy", policyFields.Flags(req), old.Type),
 		Steps:  []string{"Timeouts, limits and the binding apply to new sessions.", "Reactions to suspicious use, the burst and the grace apply to all sessions."},
 		Before: policyFields.Text(old.Values), After: policyFields.Text(old.Values, changed),
 	}, nil
 }
 
 func savePolicy(r *page.Request) (page.Done, error) {
-	q := &pb.PutSessionPolicyRequest{}
-	old, changed, err := readEdit(r, q)
+	req := &pb.PutSessionPolicyRequest{}
+	old, changed, err := readEdit(r, req)
 	if err != nil {
 		return page.Done{}, err
 	}
 
-	p, err := pb.NewSessionsClient(r.Conn).PutPolicy(r.Context(), q)
-	undo := url.Values{"type": {q.Type}, "revision": {fmt.Sprint(p.GetRevision())}}
+	p, err := pb.NewSessionsClient(r.Conn).PutPolicy(r.Context(), req)
+	undo := url.Values{"type": {req.Type}, "revision": {fmt.Sprint(p.GetRevision())}}
 	for name := range changed {
 		undo[name] = old.Values[name]
 	}
-	return page.Done{Message: "Saved the policy of " + q.Type + " sessions.", Undo: &page.Form{Path: "session-policy-save", Values: undo}, To: "session-policies"}, err
+	return page.Done{Message: "Saved the policy of " + req.Type + " sessions.", Undo: &page.Form{Path: "session-policy-save", Values: undo}, To: "session-policies"}, err
 }

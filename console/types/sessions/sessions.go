@@ -1,6 +1,6 @@
 // Package sessions is the console's section for sessions.
 //
-// Reading sessions goes into the audit log. So the first page has only counts and signs.
+// Reading sessions goes into the audit log. So the first page has only counts and risk signals.
 package sessions
 
 import (
@@ -59,7 +59,7 @@ func overview(r *page.Request) (any, error) {
 
 	if !r.Principal.MayAll(access.Read, access.Sessions, "") { // tenants can only look up their users
 		r.Live = ""
-		_, err := policies(r) // refuses viewers without any role
+		_, err := policies(r) // rejects viewers without any role
 		return d, err
 	}
 
@@ -82,7 +82,7 @@ func overview(r *page.Request) (any, error) {
 
 func loadSigns(r *page.Request, into **pb.ListSignsResponse) func(context.Context) error {
 	return func(ctx context.Context) error {
-		ctx, cancel := context.WithTimeout(ctx, page.Patience*4/5) // the service then returns the answers that it has
+		ctx, cancel := context.WithTimeout(ctx, page.Patience*4/5) // the service then returns the responses that it has
 		defer cancel()
 		m, err := pb.NewSuspiciousSessionsClient(r.Conn).ListSigns(ctx, &pb.ListSignsRequest{})
 		r.Silent(m.GetMissingNodes()...)

@@ -34,19 +34,19 @@ type listing struct {
 	Total           int
 	Unreadable      uint32
 	Sweep           string // the URL that ends the sessions of a search, if its filter allows that
-	Refusal         string // why a search has failed
-	signs           *pb.ListSignsResponse
+	SearchError     string // why a search has failed
+	signals         *pb.ListSignsResponse
 }
 
 func (d *listing) addSigns(r *page.Request) {
 	if r.Principal.MayAll(access.Read, access.Sessions, "") {
-		r.Go("the suspicious events", loadSigns(r, &d.signs))
+		r.Go("the suspicious events", loadSigns(r, &d.signals))
 	}
 }
 
-// Signs returns the recent signs of a session.
+// Signs returns the recent risk signals of a session.
 func (d *listing) Signs(id string) (list []*pb.SessionSign) {
-	for _, s := range d.signs.GetSigns() {
+	for _, s := range d.signals.GetSigns() {
 		if s.SessionId == id {
 			list = append(list, s)
 		}
@@ -60,17 +60,17 @@ func user(r *page.Request) (any, error) {
 		return nil, err
 	}
 
-	d, q, sessions := &listing{}, &pb.ListSessionsRequest{UserId: r.Text("user")}, pb.NewSessionsClient(r.Conn)
-	r.Title = "Sessions of " + q.UserId
+	d, req, sessions := &listing{}, &pb.ListSessionsRequest{UserId: r.Text("user")}, pb.NewSessionsClient(r.Conn)
+	r.Title = "Sessions of " + req.UserId
 
 	r.Need(func(ctx context.Context) error {
-		m, err := sessions.List(ctx, q)
+		m, err := sessions.List(ctx, req)
 		d.Sessions, d.Total = m.GetSessions(), len(m.GetSessions())
 		return err
 	})
 
 	r.Go("the ended sessions", func(ctx context.Context) error {
-		m, err := sessions.History(ctx, q)
+		m, err := sessions.History(ctx, req)
 		d.Ended = m.GetSessions()
 		return err
 	})

@@ -34,15 +34,15 @@ func Type() fsm.Type {
 	}
 }
 
-func add(tx *fsm.Tx, q *pb.AddRequest) (*pb.Change, error) {
-	old, err := rows.Get(tx, q.Key)
+func add(tx *fsm.Tx, req *pb.AddRequest) (*pb.Change, error) {
+	old, err := rows.Get(tx, req.Key)
 	if err != nil {
 		return nil, err
 	}
 
 	delta := int64(1)
-	if q.Delta != nil {
-		delta = *q.Delta
+	if req.Delta != nil {
+		delta = *req.Delta
 	}
 
 	sum := old.GetValue() + delta
@@ -51,51 +51,51 @@ func add(tx *fsm.Tx, q *pb.AddRequest) (*pb.Change, error) {
 	tooHigh := delta > 0 && sum < old.GetValue()
 	tooLow := delta < 0 && sum > old.GetValue()
 	switch {
-	case tooHigh && q.Max != nil, tooLow && q.Min != nil: // the true sum is beyond any bound
+	case tooHigh && req.Max != nil, tooLow && req.Min != nil: // the true sum is beyond any bound
 		return changeOf(old, false), nil
 	case tooHigh, tooLow:
 		return nil, fsm.Errorf(fsm.Conflict, "cannot add %d to %d: the sum does not fit into 64 bits", delta, old.GetValue())
-	case q.Min != nil && sum < *q.Min, q.Max != nil && sum > *q.Max:
+	case req.Min != nil && sum < *req.Min, req.Max != nil && sum > *req.Max:
 		return changeOf(old, false), nil
 	}
 
 	next := &pb.StoredCounter{Value: sum, ExpiresAtMs: old.GetExpiresAtMs()}
 	if old == nil {
-		next.ExpiresAtMs = expiry(tx, q.Ttl)
+		next.ExpiresAtMs = expiry(tx, req.Ttl)
 	}
 
-	rows.Put(tx, q.Key, next)
+	rows.Put(tx, req.Key, next)
 	return changeOf(next, true), nil
 }
 
-func set(tx *fsm.Tx, q *pb.SetRequest) (*pb.Change, error) {
-	old, err := rows.Get(tx, q.Key)
+func set(tx *fsm.Tx, req *pb.SetRequest) (*pb.Change, error) {
+	old, err := rows.Get(tx, req.Key)
 	if err != nil {
 		return nil, err
 	}
-	if q.IfValue != nil && *q.IfValue != old.GetValue() {
+	if req.IfValue != nil && *req.IfValue != old.GetValue() {
 		return changeOf(old, false), nil
 	}
 
-	next := &pb.StoredCounter{Value: q.GetValue(), ExpiresAtMs: expiry(tx, q.Ttl)}
-	rows.Put(tx, q.Key, next)
+	next := &pb.StoredCounter{Value: req.GetValue(), ExpiresAtMs: expiry(tx, req.Ttl)}
+	rows.Put(tx, req.Key, next)
 	return changeOf(next, true), nil
 }
 
-func remove(tx *fsm.Tx, q *pb.DeleteRequest) (*pb.DeleteResponse, error) {
-	old, err := rows.Get(tx, q.Key)
+func remove(tx *fsm.Tx, req *pb.DeleteRequest) (*pb.DeleteResponse, error) {
+	old, err := rows.Get(tx, req.Key)
 	if old != nil {
-		rows.Delete(tx, q.Key)
+		rows.Delete(tx, req.Key)
 	}
 	return &pb.DeleteResponse{Deleted: old != nil}, err
 }
 
-func get(v *fsm.View, q *pb.GetRequest) (*pb.Counter, error) {
-	c, err := rows.Get(v, q.Key)
-	return Show(q.Key, c), err
+func get(v *fsm.View, req *pb.GetRequest) (*pb.Counter, error) {
+	c, err := rows.Get(v, req.Key)
+	return Show(req.Key, c), err
 }
 
-// expiry returns when a counter expires that is created now, or 0 if ttl is 0.
+// expiry returns the expiry time of a counter created now, or 0 if ttl is 0.
 func expiry(tx *fsm.Tx, ttl float64) int64 {
 	if ttl == 0 {
 		return 0
@@ -103,7 +103,7 @@ func expiry(tx *fsm.Tx, ttl float64) int64 {
 	return int64(tx.Now()) + message.Millis(ttl)
 }
 
-// Show returns a row as callers see it. c is nil for a counter that does not exist.
+// Show converts a stored row to its API form. c is nil for a counter that does not exist.
 func Show(key string, c *pb.StoredCounter) *pb.Counter {
 	return &pb.Counter{Key: key, Value: c.GetValue(), ExpiresAt: message.Timestamp(fsm.Time(c.GetExpiresAtMs()))}
 }

@@ -22,16 +22,16 @@ type Use struct {
 const MaxTouch = 4096
 
 // Append appends the encoding.
-func (q *TouchRequest) Append(dst []byte) []byte {
-	dst = binary.AppendUvarint(dst, uint64(len(q.Uses)))
-	for _, u := range q.Uses {
+func (req *TouchRequest) Append(dst []byte) []byte {
+	dst = binary.AppendUvarint(dst, uint64(len(req.Uses)))
+	for _, u := range req.Uses {
 		dst = binary.AppendVarint(u.Session.Append(dst), int64(u.At))
 	}
 	return dst
 }
 
 // Decode decodes what Append encoded.
-func (q *TouchRequest) Decode(b []byte) error {
+func (req *TouchRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	n := d.Count(KeyBytes + 1)
 	if n > MaxTouch {
@@ -39,16 +39,16 @@ func (q *TouchRequest) Decode(b []byte) error {
 		n = 0
 	}
 
-	q.Uses = make([]Use, n)
-	for i := range q.Uses {
-		q.Uses[i] = Use{decodeKey(&d), fsm.Time(d.Varint())}
+	req.Uses = make([]Use, n)
+	for i := range req.Uses {
+		req.Uses[i] = Use{decodeKey(&d), fsm.Time(d.Varint())}
 	}
 	return d.End("touch sessions")
 }
 
-func touch(tx *fsm.Tx, q *TouchRequest) (*Count, error) {
+func touch(tx *fsm.Tx, req *TouchRequest) (*Count, error) {
 	var c Count
-	for _, u := range q.Uses {
+	for _, u := range req.Uses {
 		r, err := load(tx, u.Session)
 		if err != nil {
 			return nil, err
@@ -59,10 +59,10 @@ func touch(tx *fsm.Tx, q *TouchRequest) (*Count, error) {
 			continue
 		}
 
-		r.divide()
+		r.upgradeFormat()
 		r.seen = at
-		r.access.forget(tx.Now())
-		r.refresh.forget(tx.Now())
+		r.access.dropExpired(tx.Now())
+		r.refresh.dropExpired(tx.Now())
 		r.put(tx, u.Session)
 		c.N++
 	}
@@ -70,11 +70,11 @@ func touch(tx *fsm.Tx, q *TouchRequest) (*Count, error) {
 	return &c, nil
 }
 
-// RotateRequest replaces a session's tokens, for example when its user's privileges change. The old tokens are invalid at
-// once, but their holders may still log out.
+// RotateRequest replaces a session's tokens, for example when its user's privileges change. The old tokens become invalid
+// immediately, but can still be used to log out.
 type RotateRequest struct {
 	Session Key
-	Token   Hash // presented by the caller
+	Token   Hash // presented by the client
 	Access  Hash // the new token
 	Proved  bool // the user has authenticated again, which completes a required step-up and removes the flag
 	// Family and Refresh replace all refresh tokens, if the session has some. Before fsm.RulesLevel they are zero, and the
@@ -82,40 +82,40 @@ type RotateRequest struct {
 	Family, Refresh Hash
 	// Profile replaces the session's profile unless it is empty. It needs a Family.
 	Profile []byte
-	// Device replaces the device by which limits count the session, unless it is 0. It needs a Family.
+	// Device replaces the device hash used for device limits, unless it is 0. It requires Family.
 	Device uint64
 }
 
 // Append appends the encoding.
-func (q *RotateRequest) Append(dst []byte) []byte {
-	dst = append(append(q.Session.Append(dst), q.Token[:]...), q.Access[:]...)
-	dst = append(dst, bit(q.Proved, 1))
-	if q.Family == (Hash{}) {
+func (req *RotateRequest) Append(dst []byte) []byte {
+	dst = append(append(req.Session.Append(dst), req.Token[:]...), req.Access[:]...)
+	dst = append(dst, bit(req.Proved, 1))
+	if req.Family == (Hash{}) {
 		return dst
 	}
 
-	dst = appendSealed(append(append(dst, q.Family[:]...), q.Refresh[:]...), q.Profile)
-	return binary.LittleEndian.AppendUint64(dst, q.Device)
+	dst = appendCiphertext(append(append(dst, req.Family[:]...), req.Refresh[:]...), req.Profile)
+	return binary.LittleEndian.AppendUint64(dst, req.Device)
 }
 
 // Decode decodes what Append encoded.
-func (q *RotateRequest) Decode(b []byte) error {
+func (req *RotateRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	q.Session, q.Token, q.Access = decodeKey(&d), decodeHash(&d), decodeHash(&d)
-	q.Proved = d.Byte() == 1
+	req.Session, req.Token, req.Access = decodeKey(&d), decodeHash(&d), decodeHash(&d)
+	req.Proved = d.Byte() == 1
 
 	if len(d.Rest()) > 0 {
-		q.Family, q.Refresh, q.Profile = decodeHash(&d), decodeHash(&d), decodeSealed(&d, MaxProfile)
-		q.Device = d.Uint64()
-		if q.Family == (Hash{}) {
+		req.Family, req.Refresh, req.Profile = decodeHash(&d), decodeHash(&d), decodeCiphertext(&d, MaxProfile)
+		req.Device = d.Uint64()
+		if req.Family == (Hash{}) {
 			d.Fail()
 		}
 	}
 	return d.End("rotate session")
 }
 
-func rotate(tx *fsm.Tx, q *RotateRequest) (*RefreshResult, error) {
-	r, err := load(tx, q.Session)
+func rotate(tx *fsm.Tx, req *RotateRequest) (*RefreshResult, error) {
+	r, err := load(tx, req.Session)
 	if err != nil {
 		return nil, err
 	}
@@ -125,41 +125,41 @@ func rotate(tx *fsm.Tx, q *RotateRequest) (*RefreshResult, error) {
 		return &RefreshResult{Verdict: UnknownToken}, nil
 	}
 
-	switch verdict := r.judge(&q.Token, now); {
+	switch verdict := r.accessVerdict(&req.Token, now); {
 	case verdict != Valid && verdict != StepUp:
 		return &RefreshResult{Verdict: verdict}, nil
-	case find(r.access.current, &q.Token) == nil: // tokens in their grace period can be used but not exchanged
+	case find(r.access.current, &req.Token) == nil: // tokens in their grace period can be used but not exchanged
 		return &RefreshResult{Verdict: RotatedAway}, nil
 	}
 
-	if q.Device != 0 && q.Device != r.device {
-		if err := r.moveTo(tx, q.Session, q.Device); err != nil {
+	if req.Device != 0 && req.Device != r.device {
+		if err := r.moveTo(tx, req.Session, req.Device); err != nil {
 			return nil, err
 		}
 	}
 
-	r.divide()
-	next := *find(r.access.current, &q.Token)
+	r.upgradeFormat()
+	next := *find(r.access.current, &req.Token)
 
-	next.Hash = q.Access
-	if q.Family != (Hash{}) && r.refreshUntil != 0 {
-		r.replaced = append(r.replaced, proofOf(&r.family))
-		r.family = q.Family
-		r.refresh = ring{current: []token{{Hash: q.Refresh, line: next.line}}}
+	next.Hash = req.Access
+	if req.Family != (Hash{}) && r.refreshUntil != 0 {
+		r.replaced = append(r.replaced, hashPrefixOf(&r.family))
+		r.family = req.Family
+		r.refresh = ring{current: []token{{Hash: req.Refresh, line: next.line}}}
 	}
 
-	if len(q.Profile) > 0 {
-		r.profile = append([]byte(nil), q.Profile...)
+	if len(req.Profile) > 0 {
+		r.profile = append([]byte(nil), req.Profile...)
 	}
 
 	r.retireAccess(now, func(*token) bool { return true })
-	r.flagged = r.flagged && !q.Proved
+	r.flagged = r.flagged && !req.Proved
 	r.access = ring{current: []token{next}}
-	r.stepUp = r.stepUp && !q.Proved
+	r.stepUp = r.stepUp && !req.Proved
 	r.seen = now
 	r.issued = now
-	r.put(tx, q.Session)
-	r.emit(tx, Event{Kind: EventChanged, Session: q.Session})
+	r.put(tx, req.Session)
+	r.emit(tx, Event{Kind: EventChanged, Session: req.Session})
 	return &RefreshResult{Verdict: Valid, Until: cmp.Or(next.end, r.until), RefreshUntil: r.refreshUntil}, nil
 }
 
@@ -189,19 +189,19 @@ type SetAttributesRequest struct {
 }
 
 // Append appends the encoding.
-func (q *SetAttributesRequest) Append(dst []byte) []byte {
-	return appendVersioned(q.Session.Append(dst), q.Version, q.Sealed)
+func (req *SetAttributesRequest) Append(dst []byte) []byte {
+	return appendVersioned(req.Session.Append(dst), req.Version, req.Sealed)
 }
 
 // Decode decodes what Append encoded.
-func (q *SetAttributesRequest) Decode(b []byte) error {
+func (req *SetAttributesRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	q.Session, q.Version, q.Sealed = decodeKey(&d), d.Uvarint(), decodeSealed(&d, MaxAttributes)
+	req.Session, req.Version, req.Sealed = decodeKey(&d), d.Uvarint(), decodeCiphertext(&d, MaxAttributes)
 	return d.End("set attributes")
 }
 
-func appendVersioned(dst []byte, version uint64, sealed []byte) []byte {
-	return appendSealed(binary.AppendUvarint(dst, version), sealed)
+func appendVersioned(dst []byte, version uint64, ciphertext []byte) []byte {
+	return appendCiphertext(binary.AppendUvarint(dst, version), ciphertext)
 }
 
 // Version is the result of SetAttributes: the new version of the attributes.
@@ -219,17 +219,17 @@ func (r *Version) Decode(b []byte) error {
 
 // attributes are the attributes of a session, stored under its Key.
 type attributes struct {
-	version uint64
-	sealed  []byte
+	version    uint64
+	ciphertext []byte
 }
 
 // Append implements fsm.Row.
-func (a *attributes) Append(dst []byte) []byte { return appendVersioned(dst, a.version, a.sealed) }
+func (a *attributes) Append(dst []byte) []byte { return appendVersioned(dst, a.version, a.ciphertext) }
 
 func decodeAttributes(b []byte) (fsm.Row, error) {
 	d := wire.NewDecoder(b)
 	a := &attributes{version: d.Uvarint()}
-	a.sealed = append([]byte(nil), decodeSealed(&d, MaxAttributes)...)
+	a.ciphertext = append([]byte(nil), decodeCiphertext(&d, MaxAttributes)...)
 	if err := d.End("attributes"); err != nil {
 		return nil, err
 	}
@@ -256,8 +256,8 @@ func attributesOf(r interface {
 	return *a, nil
 }
 
-func setAttributes(tx *fsm.Tx, q *SetAttributesRequest) (*Version, error) {
-	r, err := load(tx, q.Session)
+func setAttributes(tx *fsm.Tx, req *SetAttributesRequest) (*Version, error) {
+	r, err := load(tx, req.Session)
 	if err != nil {
 		return nil, err
 	}
@@ -265,40 +265,40 @@ func setAttributes(tx *fsm.Tx, q *SetAttributesRequest) (*Version, error) {
 		return nil, errEnded
 	}
 
-	old, err := attributesOf(tx, q.Session, r.attributes)
+	old, err := attributesOf(tx, req.Session, r.attributes)
 	if err != nil {
 		return nil, err
 	}
-	if old.version != q.Version {
-		return nil, fsm.Errorf(fsm.Conflict, "the attributes are at version %d, not %d", old.version, q.Version)
+	if old.version != req.Version {
+		return nil, fsm.Errorf(fsm.Conflict, "the attributes are at version %d, not %d", old.version, req.Version)
 	}
 
-	tx.PutRow(q.Session.under(prefixAttributes), &attributes{old.version + 1, append([]byte(nil), q.Sealed...)})
+	tx.PutRow(req.Session.under(prefixAttributes), &attributes{old.version + 1, append([]byte(nil), req.Sealed...)})
 	if !r.attributes {
 		r.attributes = true
-		r.put(tx, q.Session)
+		r.put(tx, req.Session)
 	}
 
-	r.emit(tx, Event{Kind: EventChanged, Session: q.Session})
+	r.emit(tx, Event{Kind: EventChanged, Session: req.Session})
 	return &Version{old.version + 1}, nil
 }
 
 var errEnded = fsm.Errorf(fsm.NotFound, "there is no such session, or it has ended")
 
-// MarkRequest records a suspicious sign and the reaction to it.
+// MarkRequest records a risk signal and applies the policy's action.
 type MarkRequest struct {
 	Session Key
 	Sign    Sign
 	Act     Act
-	// Profile replaces the session's profile unless it is empty, so that the next request from the same place is not
-	// suspicious again.
+	// Profile replaces the session's profile unless it is empty, so that the next request from the same address or device does not
+	// raise the signal again.
 	Profile []byte
 }
 
-// Act is the reaction to a suspicious sign. The values are stored and must not change.
+// Act is the action taken for a risk signal. The values are stored and must not change.
 type Act uint8
 
-// Reactions to a sign.
+// Actions, from weakest to strongest.
 const (
 	Flag       Act = 1 // the session is flagged but stays valid
 	AskAgain   Act = 2 // the session is not valid until its user has authenticated again
@@ -306,44 +306,44 @@ const (
 )
 
 // Append appends the encoding.
-func (q *MarkRequest) Append(dst []byte) []byte {
-	return appendSealed(append(q.Session.Append(dst), byte(q.Sign), byte(q.Act)), q.Profile)
+func (req *MarkRequest) Append(dst []byte) []byte {
+	return appendCiphertext(append(req.Session.Append(dst), byte(req.Sign), byte(req.Act)), req.Profile)
 }
 
 // Decode decodes what Append encoded.
-func (q *MarkRequest) Decode(b []byte) error {
+func (req *MarkRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	q.Session, q.Sign, q.Act = decodeKey(&d), Sign(d.Byte()), Act(d.Byte())
-	q.Profile = decodeSealed(&d, MaxProfile)
-	if q.Sign < NetworkChanged || q.Sign > TwoNetworks || q.Act < Flag || q.Act > EndSession {
+	req.Session, req.Sign, req.Act = decodeKey(&d), Sign(d.Byte()), Act(d.Byte())
+	req.Profile = decodeCiphertext(&d, MaxProfile)
+	if req.Sign < NetworkChanged || req.Sign > TwoNetworks || req.Act < Flag || req.Act > EndSession {
 		d.Fail()
 	}
 	return d.End("mark session")
 }
 
-func mark(tx *fsm.Tx, q *MarkRequest) (*Done, error) {
-	r, err := load(tx, q.Session)
+func mark(tx *fsm.Tx, req *MarkRequest) (*Done, error) {
+	r, err := load(tx, req.Session)
 	if err != nil || r == nil {
 		return &Done{}, err
 	}
 
-	r.emit(tx, Event{Kind: EventMarked, Session: q.Session, Mark: q.Sign})
-	if q.Act == EndSession {
-		return &Done{true}, end(tx, q.Session, r, Suspicious)
+	r.emit(tx, Event{Kind: EventMarked, Session: req.Session, Mark: req.Sign})
+	if req.Act == EndSession {
+		return &Done{true}, end(tx, req.Session, r, Suspicious)
 	}
 
 	r.flagged = true
-	r.stepUp = r.stepUp || q.Act == AskAgain
-	if len(q.Profile) > 0 {
-		r.profile = append([]byte(nil), q.Profile...)
+	r.stepUp = r.stepUp || req.Act == AskAgain
+	if len(req.Profile) > 0 {
+		r.profile = append([]byte(nil), req.Profile...)
 	}
 
-	r.put(tx, q.Session)
-	r.emit(tx, Event{Kind: EventChanged, Session: q.Session})
+	r.put(tx, req.Session)
+	r.emit(tx, Event{Kind: EventChanged, Session: req.Session})
 	return &Done{true}, nil
 }
 
-// AmendRequest changes a session without recording a suspicious sign.
+// AmendRequest changes a session without recording a risk signal.
 type AmendRequest struct {
 	Session Key
 	// Unflag removes the flag, after an operator has looked at the session.
@@ -353,43 +353,43 @@ type AmendRequest struct {
 }
 
 // Append appends the encoding.
-func (q *AmendRequest) Append(dst []byte) []byte {
-	return appendSealed(append(q.Session.Append(dst), bit(q.Unflag, 1)), q.Profile)
+func (req *AmendRequest) Append(dst []byte) []byte {
+	return appendCiphertext(append(req.Session.Append(dst), bit(req.Unflag, 1)), req.Profile)
 }
 
 // Decode decodes what Append encoded.
-func (q *AmendRequest) Decode(b []byte) error {
+func (req *AmendRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	q.Session, q.Unflag = decodeKey(&d), d.Byte() == 1
-	q.Profile = decodeSealed(&d, MaxProfile)
+	req.Session, req.Unflag = decodeKey(&d), d.Byte() == 1
+	req.Profile = decodeCiphertext(&d, MaxProfile)
 	return d.End("amend session")
 }
 
-func amend(tx *fsm.Tx, q *AmendRequest) (*Done, error) {
-	r, err := load(tx, q.Session)
+func amend(tx *fsm.Tx, req *AmendRequest) (*Done, error) {
+	r, err := load(tx, req.Session)
 	if err != nil || r == nil {
 		return &Done{}, err
 	}
 
-	r.flagged = r.flagged && !q.Unflag
-	if len(q.Profile) > 0 {
-		r.profile = append([]byte(nil), q.Profile...)
+	r.flagged = r.flagged && !req.Unflag
+	if len(req.Profile) > 0 {
+		r.profile = append([]byte(nil), req.Profile...)
 	}
 
-	r.put(tx, q.Session)
-	r.emit(tx, Event{Kind: EventChanged, Session: q.Session})
+	r.put(tx, req.Session)
+	r.emit(tx, Event{Kind: EventChanged, Session: req.Session})
 	return &Done{true}, nil
 }
 
-// requireStepUp makes a session invalid until its user has authenticated again, without a suspicious sign.
-func requireStepUp(tx *fsm.Tx, q *GetRequest) (*Done, error) {
-	r, err := load(tx, q.Session)
+// requireStepUp makes a session invalid until its user has authenticated again, without a risk signal.
+func requireStepUp(tx *fsm.Tx, req *GetRequest) (*Done, error) {
+	r, err := load(tx, req.Session)
 	if err != nil || r == nil {
 		return &Done{}, err
 	}
 
 	r.stepUp = true
-	r.put(tx, q.Session)
-	r.emit(tx, Event{Kind: EventChanged, Session: q.Session})
+	r.put(tx, req.Session)
+	r.emit(tx, Event{Kind: EventChanged, Session: req.Session})
 	return &Done{true}, nil
 }

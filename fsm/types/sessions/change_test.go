@@ -13,20 +13,20 @@ func TestAttributesChangeOnlyFromTheCurrentVersion(t *testing.T) {
 		return s.do(OpSetAttributes, &SetAttributesRequest{l.Key, version, []byte(text)})
 	}
 
-	s.refused(set(1, "of nothing"), fsm.Conflict)
+	s.rejected(set(1, "of nothing"), fsm.Conflict)
 	if v := into[Version](s, set(0, "one")).V; v != 1 {
 		t.Errorf("version %d, want 1", v)
 	}
 
 	s.emitted(Event{Kind: EventChanged, Session: l.Key})
-	s.refused(set(0, "by one who saw nothing"), fsm.Conflict)
+	s.rejected(set(0, "by one who saw nothing"), fsm.Conflict)
 	s.emitted()
 	if v := into[Version](s, set(1, "two")).V; v != 2 {
 		t.Errorf("version %d, want 2", v)
 	}
 
-	s.refused(set(1, "by one who is late"), fsm.Conflict)
-	s.refused(set(3, "by one who guesses"), fsm.Conflict)
+	s.rejected(set(1, "by one who is late"), fsm.Conflict)
+	s.rejected(set(3, "by one who guesses"), fsm.Conflict)
 	if i := s.get(l.Key); i.Version != 2 || string(i.Attributes) != "two" {
 		t.Errorf("version %d is %q, want version 2, \"two\"", i.Version, i.Attributes)
 	}
@@ -39,7 +39,7 @@ func TestAttributesChangeOnlyFromTheCurrentVersion(t *testing.T) {
 	}
 
 	s.revoke(LoggedOut, l)
-	s.refused(set(3, "after the end"), fsm.NotFound)
+	s.rejected(set(3, "after the end"), fsm.NotFound)
 	if n := s.keys()[prefixAttributes]; n != 0 {
 		t.Errorf("attributes are left after the session ended")
 	}
@@ -51,7 +51,7 @@ func TestAttributesOfExpiredSessionCannotBeChanged(t *testing.T) {
 	s := newShard(t)
 	l := s.create("ada", func(q *CreateRequest) { q.Attributes = []byte("one") })
 	s.now += fsm.Time(30 * minute)
-	s.refused(s.do(OpSetAttributes, &SetAttributesRequest{l.Key, 1, []byte("two")}), fsm.NotFound)
+	s.rejected(s.do(OpSetAttributes, &SetAttributesRequest{l.Key, 1, []byte("two")}), fsm.NotFound)
 
 	i := into[Info](s, s.query(OpValidate, &ValidateRequest{Session: l.Key, Token: l.access, Attributes: true}))
 	if i.Verdict != IdleTooLong || len(i.Attributes) != 0 {
@@ -62,10 +62,10 @@ func TestAttributesOfExpiredSessionCannotBeChanged(t *testing.T) {
 func TestMarkFlagsStepsUpOrEndsASession(t *testing.T) {
 	s := newShard(t)
 	l := s.create("ada", remembered)
-	mark := func(sign Sign, act Act, profile string) bool {
-		return into[Done](s, s.do(OpMark, &MarkRequest{l.Key, sign, act, []byte(profile)})).Found
+	mark := func(signal Sign, act Act, profile string) bool {
+		return into[Done](s, s.do(OpMark, &MarkRequest{l.Key, signal, act, []byte(profile)})).Found
 	}
-	marked := func(sign Sign) Event { return Event{Kind: EventMarked, Session: l.Key, Mark: sign} }
+	marked := func(signal Sign) Event { return Event{Kind: EventMarked, Session: l.Key, Mark: signal} }
 	changed := Event{Kind: EventChanged, Session: l.Key}
 
 	if !mark(NetworkChanged, Flag, "") {

@@ -19,17 +19,17 @@ type CreateRequest struct {
 	Device     uint64
 	Login      uint64
 	Profile    []byte
-	Attributes []byte // sealed; may be empty
+	Attributes []byte // encrypted; may be empty
 	// RefreshLife is how long refresh tokens are valid, or 0 for a session without refresh tokens.
 	RefreshLife     fsm.Millis
 	Family, Refresh Hash
 	// Sessions and Devices limit how many sessions and devices the user may have, including this one; 0 means no limit
 	// except MaxSessions. If a limit is exceeded and Evict is true, the user's oldest sessions end. Otherwise the new
-	// session is refused.
+	// session is rejected.
 	Sessions, Devices uint32
 	Evict             bool
-	// SessionsOfKind and DevicesOfKind make a limit count only sessions of this Kind. Guest means that another person acts as
-	// the user: later limits do not count the session. All three need fsm.RulesLevel.
+	// SessionsOfKind and DevicesOfKind make the limit count only sessions of this Kind. Guest marks an impersonated session, which
+	// later limits do not count. All three require fsm.RulesLevel.
 	SessionsOfKind, DevicesOfKind, Guest bool
 }
 
@@ -43,50 +43,50 @@ const (
 )
 
 // Append appends the encoding.
-func (q *CreateRequest) Append(dst []byte) []byte {
-	bits := bit(q.RefreshLife > 0, createRefresh) | bit(q.Evict, createEvict) | bit(q.Guest, createGuest)
-	bits |= bit(q.SessionsOfKind, createSessionsOfKind) | bit(q.DevicesOfKind, createDevicesOfKind)
-	dst = append(dst, bits, byte(q.Kind))
-	dst = append(dst, q.User[:]...)
-	dst = appendMillis(appendMillis(dst, q.Idle), q.Life)
-	dst = append(dst, q.Access[:]...)
-	dst = binary.LittleEndian.AppendUint64(dst, q.Device)
-	dst = binary.LittleEndian.AppendUint64(dst, q.Login)
-	dst = appendSealed(appendSealed(dst, q.Profile), q.Attributes)
-	dst = binary.AppendUvarint(binary.AppendUvarint(dst, uint64(q.Sessions)), uint64(q.Devices))
+func (req *CreateRequest) Append(dst []byte) []byte {
+	bits := bit(req.RefreshLife > 0, createRefresh) | bit(req.Evict, createEvict) | bit(req.Guest, createGuest)
+	bits |= bit(req.SessionsOfKind, createSessionsOfKind) | bit(req.DevicesOfKind, createDevicesOfKind)
+	dst = append(dst, bits, byte(req.Kind))
+	dst = append(dst, req.User[:]...)
+	dst = appendMillis(appendMillis(dst, req.Idle), req.Life)
+	dst = append(dst, req.Access[:]...)
+	dst = binary.LittleEndian.AppendUint64(dst, req.Device)
+	dst = binary.LittleEndian.AppendUint64(dst, req.Login)
+	dst = appendCiphertext(appendCiphertext(dst, req.Profile), req.Attributes)
+	dst = binary.AppendUvarint(binary.AppendUvarint(dst, uint64(req.Sessions)), uint64(req.Devices))
 
-	if q.RefreshLife > 0 {
-		dst = appendMillis(dst, q.RefreshLife)
-		dst = append(append(dst, q.Family[:]...), q.Refresh[:]...)
+	if req.RefreshLife > 0 {
+		dst = appendMillis(dst, req.RefreshLife)
+		dst = append(append(dst, req.Family[:]...), req.Refresh[:]...)
 	}
 	return dst
 }
 
 // Decode decodes what Append encoded.
-func (q *CreateRequest) Decode(b []byte) error {
+func (req *CreateRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	bits := d.Byte()
-	q.Evict = bits&createEvict != 0
-	q.Guest = bits&createGuest != 0
-	q.SessionsOfKind = bits&createSessionsOfKind != 0
-	q.DevicesOfKind = bits&createDevicesOfKind != 0
-	q.Kind = Kind(d.Byte())
-	q.User = decodeUser(&d)
-	q.Idle, q.Life = decodeMillis(&d), decodeMillis(&d)
-	q.Access = decodeHash(&d)
-	q.Device, q.Login = d.Uint64(), d.Uint64()
-	q.Profile, q.Attributes = decodeSealed(&d, MaxProfile), decodeSealed(&d, MaxAttributes)
-	q.Sessions, q.Devices = d.Uint32(), d.Uint32()
+	req.Evict = bits&createEvict != 0
+	req.Guest = bits&createGuest != 0
+	req.SessionsOfKind = bits&createSessionsOfKind != 0
+	req.DevicesOfKind = bits&createDevicesOfKind != 0
+	req.Kind = Kind(d.Byte())
+	req.User = decodeUser(&d)
+	req.Idle, req.Life = decodeMillis(&d), decodeMillis(&d)
+	req.Access = decodeHash(&d)
+	req.Device, req.Login = d.Uint64(), d.Uint64()
+	req.Profile, req.Attributes = decodeCiphertext(&d, MaxProfile), decodeCiphertext(&d, MaxAttributes)
+	req.Sessions, req.Devices = d.Uint32(), d.Uint32()
 
 	if bits&createRefresh != 0 {
-		q.RefreshLife = decodeMillis(&d)
-		q.Family, q.Refresh = decodeHash(&d), decodeHash(&d)
-		if q.RefreshLife == 0 {
+		req.RefreshLife = decodeMillis(&d)
+		req.Family, req.Refresh = decodeHash(&d), decodeHash(&d)
+		if req.RefreshLife == 0 {
 			d.Fail()
 		}
 	}
 
-	if bits >= createUnused || q.Kind < Web || q.Kind > kinds || q.Life == 0 {
+	if bits >= createUnused || req.Kind < Web || req.Kind > kinds || req.Life == 0 {
 		d.Fail()
 	}
 	return d.End("create session")
@@ -97,7 +97,7 @@ type CreateResult struct {
 	Session      Key
 	Until        fsm.Time // latest expiry of its access token
 	RefreshUntil fsm.Time // 0 without a refresh token
-	Evicted      uint32   // number of sessions that ended to make room
+	Evicted      uint32   // number of sessions evicted by this login
 }
 
 // Append appends the encoding.
@@ -115,13 +115,13 @@ func (r *CreateResult) Decode(b []byte) error {
 	return d.End("created session")
 }
 
-func create(tx *fsm.Tx, q *CreateRequest) (*CreateResult, error) {
-	u, err := loadUser(tx, q.User)
+func create(tx *fsm.Tx, req *CreateRequest) (*CreateResult, error) {
+	u, err := loadUser(tx, req.User)
 	if err != nil {
 		return nil, err
 	}
 
-	leaving, err := admit(tx, u, q)
+	leaving, err := admit(tx, u, req)
 	if err != nil {
 		return nil, err
 	}
@@ -133,33 +133,33 @@ func create(tx *fsm.Tx, q *CreateRequest) (*CreateResult, error) {
 	}
 
 	now := tx.Now()
-	k := Key{q.User, number(tx)}
+	k := Key{req.User, number(tx)}
 
 	r := &row{
-		kind: q.Kind, created: now, seen: now, idle: q.Idle, life: q.Life, until: now + fsm.Time(q.Life), issued: now,
-		lines: 1, guest: q.Guest, device: q.Device, login: q.Login, profile: append([]byte(nil), q.Profile...),
+		kind: req.Kind, created: now, seen: now, idle: req.Idle, life: req.Life, until: now + fsm.Time(req.Life), issued: now,
+		lines: 1, impersonated: req.Guest, device: req.Device, login: req.Login, profile: append([]byte(nil), req.Profile...),
 	}
 
-	r.access.give(q.Access, r.lines)
-	if q.RefreshLife > 0 {
-		r.refreshUntil = now + fsm.Time(q.RefreshLife)
-		r.family = q.Family
-		r.refresh.give(q.Refresh, r.lines)
+	r.access.add(req.Access, r.lines)
+	if req.RefreshLife > 0 {
+		r.refreshUntil = now + fsm.Time(req.RefreshLife)
+		r.family = req.Family
+		r.refresh.add(req.Refresh, r.lines)
 	}
 
-	r.attributes = len(q.Attributes) > 0
+	r.attributes = len(req.Attributes) > 0
 	r.put(tx, k)
 	tx.ExpireAt(k.under(prefixSession), sweepAt(tx, r.end()))
 	if r.attributes {
-		tx.PutRow(k.under(prefixAttributes), &attributes{1, append([]byte(nil), q.Attributes...)})
+		tx.PutRow(k.under(prefixAttributes), &attributes{1, append([]byte(nil), req.Attributes...)})
 	}
 
-	u.live = append(u.live, entry{k.Number, q.Device})
-	u.put(tx, q.User)
+	u.live = append(u.live, entry{k.Number, req.Device})
+	u.put(tx, req.User)
 
 	if err := changeCounts(tx, func(c *counts) {
-		c.active[q.Kind]++
-		c.created[q.Kind]++
+		c.active[req.Kind]++
+		c.created[req.Kind]++
 	}); err != nil {
 		return nil, err
 	}
@@ -177,8 +177,8 @@ func create(tx *fsm.Tx, q *CreateRequest) (*CreateResult, error) {
 // number returns the number of a new session. It is unique in the shard and greater than all earlier ones.
 func number(tx *fsm.Tx) uint64 { return tx.Index()*fsm.MaxOps + uint64(tx.Op()) }
 
-// leaver is a session that must end before another can start.
-type leaver struct {
+// sessionToEnd is a session that must end before another can start.
+type sessionToEnd struct {
 	key    Key
 	row    *row
 	reason Reason
@@ -186,28 +186,28 @@ type leaver struct {
 
 // admit returns the sessions that must end before the new one can start: first expired ones that were not swept yet,
 // then those beyond the limits. It changes nothing, and reads the user's sessions only if a limit may be exceeded.
-func admit(tx *fsm.Tx, u *user, q *CreateRequest) ([]leaver, error) {
-	sessions := int(q.Sessions)
-	devices := int(q.Devices)
+func admit(tx *fsm.Tx, u *user, req *CreateRequest) ([]sessionToEnd, error) {
+	sessions := int(req.Sessions)
+	devices := int(req.Devices)
 	if sessions == 0 || sessions > MaxSessions {
 		sessions = MaxSessions
 	}
-	if len(u.excess(q.Device, sessions, devices)) == 0 {
+	if len(u.excess(req.Device, sessions, devices)) == 0 {
 		return nil, nil
 	}
 
-	var leaving []leaver
+	var leaving []sessionToEnd
 	var alive user
 	rows := make(map[uint64]*row, len(u.live))
 	for _, e := range u.live {
-		k := Key{q.User, e.number}
+		k := Key{req.User, e.number}
 		r, err := listed(tx, k)
 		if err != nil {
 			return nil, err
 		}
 
-		if reason := r.over(tx.Now()); reason != 0 {
-			leaving = append(leaving, leaver{k, r, reason})
+		if reason := r.expiryReason(tx.Now()); reason != 0 {
+			leaving = append(leaving, sessionToEnd{k, r, reason})
 			continue
 		}
 
@@ -220,8 +220,8 @@ func admit(tx *fsm.Tx, u *user, q *CreateRequest) ([]leaver, error) {
 		sessions, devices int
 		counts            func(*row) bool
 	}{
-		{0, devices, func(r *row) bool { return !r.guest && (!q.DevicesOfKind || r.kind == q.Kind) }},
-		{sessions, 0, func(r *row) bool { return !r.guest && (!q.SessionsOfKind || r.kind == q.Kind) }},
+		{0, devices, func(r *row) bool { return !r.impersonated && (!req.DevicesOfKind || r.kind == req.Kind) }},
+		{sessions, 0, func(r *row) bool { return !r.impersonated && (!req.SessionsOfKind || r.kind == req.Kind) }},
 		{MaxSessions, 0, func(*row) bool { return true }},
 	} {
 		var counted user
@@ -230,15 +230,15 @@ func admit(tx *fsm.Tx, u *user, q *CreateRequest) ([]leaver, error) {
 				counted.live = append(counted.live, e)
 			}
 		}
-		excess = append(excess, counted.excess(q.Device, limit.sessions, limit.devices)...)
+		excess = append(excess, counted.excess(req.Device, limit.sessions, limit.devices)...)
 	}
 
-	if len(excess) > 0 && !q.Evict {
+	if len(excess) > 0 && !req.Evict {
 		return nil, fsm.Errorf(fsm.Exhausted, "the user has %d sessions, and these or their devices are as many as allowed: end one first", len(alive.live))
 	}
 
 	for _, n := range excess {
-		leaving = append(leaving, leaver{Key{q.User, n}, rows[n], Evicted})
+		leaving = append(leaving, sessionToEnd{Key{req.User, n}, rows[n], Evicted})
 	}
 	return leaving, nil
 }

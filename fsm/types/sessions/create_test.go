@@ -111,7 +111,7 @@ func TestSessionsBeyondTheLimitsAreEvicted(t *testing.T) {
 
 			r := s.do(OpCreate, s.request("ada", limited(test.device, test.sessions, test.devices, false)))
 			if len(test.leave) > 0 {
-				s.refused(r, fsm.Exhausted)
+				s.rejected(r, fsm.Exhausted)
 				s.emitted()
 				s.lists("ada", had...)
 				q := s.request("ada", limited(test.device, test.sessions, test.devices, true))
@@ -176,7 +176,7 @@ func TestUserHasAtMostMaxSessions(t *testing.T) {
 	}
 
 	for _, sessions := range []uint32{0, MaxSessions, MaxSessions + 5} {
-		s.refused(s.do(OpCreate, s.request("ada", func(q *CreateRequest) { q.Sessions = sessions })), fsm.Exhausted)
+		s.rejected(s.do(OpCreate, s.request("ada", func(q *CreateRequest) { q.Sessions = sessions })), fsm.Exhausted)
 	}
 
 	s.create("ada", func(q *CreateRequest) { q.Evict = true })

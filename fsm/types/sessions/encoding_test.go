@@ -79,7 +79,7 @@ func codecs() map[string]codec {
 			},
 			"lines": &row{
 				kind: Mobile, created: epoch, seen: epoch + 300, life: hour, until: epoch + fsm.Time(hour), issued: epoch + 200, lines: 300,
-				access: ring{[]token{{sampleHash, 1, epoch + 9}, {otherHash, 300, 0}}, []token{{otherHash, 2, epoch + 5}}}, replaced: []proof{{1, 7: 8}},
+				access: ring{[]token{{sampleHash, 1, epoch + 9}, {otherHash, 300, 0}}, []token{{otherHash, 2, epoch + 5}}}, replaced: []hashPrefix{{1, 7: 8}},
 				profile: []byte("sealed"), refreshUntil: epoch + fsm.Time(day), family: otherHash, refresh: ring{current: []token{{otherHash, 300, 0}}},
 			},
 		}),
@@ -96,11 +96,11 @@ func codecs() map[string]codec {
 		}, Samples: map[string]encoder{
 			"some":   &endedCodec{ended{Mobile, Evicted, epoch, epoch + 300, epoch + 70_000, [8]byte{1, 7: 8}, []byte("sealed"), nil, 0, false}},
 			"lapsed": &endedCodec{ended{Web, Idle, epoch, epoch, epoch, [8]byte{1, 7: 8}, []byte("sealed"), nil, 7, true}},
-			"others": &endedCodec{ended{Web, LoggedOut, epoch, epoch, epoch, [8]byte{1, 7: 8}, []byte("sealed"), []proof{{2, 7: 9}, {3}}, 0, false}},
+			"others": &endedCodec{ended{Web, LoggedOut, epoch, epoch, epoch, [8]byte{1, 7: 8}, []byte("sealed"), []hashPrefix{{2, 7: 9}, {3}}, 0, false}},
 		}},
 		"row_saved": stored(decodeSaved, map[string]encoder{
-			"alive": &saved{until: epoch + 5, sealed: []byte("sealed")},
-			"dead":  &saved{dead: true, until: epoch},
+			"alive": &saved{until: epoch + 5, ciphertext: []byte("sealed")},
+			"dead":  &saved{tombstone: true, until: epoch},
 		}),
 	}
 
@@ -108,7 +108,7 @@ func codecs() map[string]codec {
 		codecs[kind] = c
 	}
 
-	for kind, c := range answers() {
+	for kind, c := range responses() {
 		codecs[kind] = c
 	}
 	return codecs
@@ -167,7 +167,7 @@ func requests() map[string]codec {
 	}
 }
 
-func answers() map[string]codec {
+func responses() map[string]codec {
 	return map[string]codec{
 		"create_result": formatOf[CreateResult](map[string]encoder{"one": &CreateResult{sampleKey, epoch, epoch + 5, 300}}),
 		"done":          formatOf[Done](map[string]encoder{"found": &Done{true}, "missing": &Done{}}),
@@ -261,16 +261,16 @@ func fuzz(f *testing.F, kind string) {
 
 // exercise reads and changes a stored session. No session that can be decoded may cause a panic.
 func exercise(r *row) {
-	r.over(epoch)
-	r.judge(&sampleHash, epoch)
+	r.expiryReason(epoch)
+	r.accessVerdict(&sampleHash, epoch)
 	i := r.info(sampleKey)
 	i.Append(nil)
-	r.divide()
+	r.upgradeFormat()
 	r.endLine(1, epoch, epoch+5)
-	r.access.give(sampleHash, 1)
-	r.proofs()
-	r.refresh.forget(epoch)
-	r.access.forget(epoch + fsm.Time(Grace))
+	r.access.add(sampleHash, 1)
+	r.hashPrefixes()
+	r.refresh.dropExpired(epoch)
+	r.access.dropExpired(epoch + fsm.Time(Grace))
 	r.Append(nil)
 }
 

@@ -122,7 +122,7 @@ func TestPurgeUserDeletesEverything(t *testing.T) {
 	s.emitted(Event{Kind: EventEnded, Session: a.Key, Reason: Erased}, Event{Kind: EventEnded, Session: b.Key, Reason: Erased})
 	for _, l := range []*login{a, b, gone} {
 		s.verdict(l, l.access, UnknownToken)
-		s.refused(s.query(OpGet, &GetRequest{l.Key}), fsm.NotFound)
+		s.rejected(s.query(OpGet, &GetRequest{l.Key}), fsm.NotFound)
 	}
 
 	if h := s.history("ada"); len(h) != 0 {
@@ -198,7 +198,7 @@ func TestHistoryKeepsEndedSessionsFor30Days(t *testing.T) {
 		t.Errorf("got history %+v", h)
 	}
 
-	s.now = epoch + keepEnded - 1
+	s.now = epoch + historyRetention - 1
 	s.sweep()
 	if n := len(s.history("ada")); n != 2 {
 		t.Errorf("just before 30 days have passed the history has %d sessions, want 2", n)

@@ -11,29 +11,29 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// ended is what is kept of an ended session for its user's history. It is stored under the session's Key.
+// ended is the history record of an ended session. It is stored under the session's Key.
 type ended struct {
 	kind          Kind
 	reason        Reason
 	created, seen fsm.Time
 	at            fsm.Time
-	proof         proof // newest access token, whose holder may learn the reason
+	newest        hashPrefix // newest access token, whose holder may learn the reason
 	profile       []byte
-	others        []proof // other tokens
-	login         uint64  // same as row.login
-	// lapsed means that the session has ended by itself, so its tokens may still log out once, to end other sessions.
+	others        []hashPrefix // other tokens
+	login         uint64       // same as row.login
+	// lapsed means that the session timed out or was evicted. Its tokens may then be used once more, to log out other sessions.
 	lapsed bool
 }
 
 // Bits of the first byte of an ended session, next to its kind.
 const (
-	endedOthers = 0x80 // proofs of other tokens follow
+	endedOthers = 0x80 // hash prefixes of other tokens follow
 	endedLogin  = 0x40 // a login follows
 	endedLapsed = 0x20
 )
 
-// keepEnded is how long an ended session stays in its user's history, in milliseconds (30 days).
-const keepEnded fsm.Time = 30 * 24 * 3600 * 1000
+// historyRetention is how long an ended session stays in its user's history, in milliseconds (30 days).
+const historyRetention fsm.Time = 30 * 24 * 3600 * 1000
 
 func (e *ended) append(dst []byte) []byte {
 	head := byte(e.kind) | bit(len(e.others) > 0, endedOthers) | bit(e.login != 0, endedLogin) | bit(e.lapsed, endedLapsed)
@@ -41,11 +41,11 @@ func (e *ended) append(dst []byte) []byte {
 	dst = binary.AppendVarint(dst, int64(e.created))
 	dst = appendTime(dst, e.seen, e.created)
 	dst = appendTime(dst, e.at, e.created)
-	dst = append(dst, e.proof[:]...)
-	dst = appendSealed(dst, e.profile)
+	dst = append(dst, e.newest[:]...)
+	dst = appendCiphertext(dst, e.profile)
 
 	if len(e.others) > 0 {
-		dst = appendProofs(dst, e.others)
+		dst = appendHashPrefixes(dst, e.others)
 	}
 	if e.login != 0 {
 		dst = binary.LittleEndian.AppendUint64(dst, e.login)
@@ -60,11 +60,11 @@ func decodeEnded(b []byte) (e ended, err error) {
 	e.lapsed = head&endedLapsed != 0
 	e.created = fsm.Time(d.Varint())
 	e.seen, e.at = decodeTime(&d, e.created), decodeTime(&d, e.created)
-	copy(e.proof[:], d.Bytes(len(e.proof)))
-	e.profile = decodeSealed(&d, MaxProfile)
+	copy(e.newest[:], d.Bytes(len(e.newest)))
+	e.profile = decodeCiphertext(&d, MaxProfile)
 
 	if head&endedOthers != 0 {
-		if e.others = decodeProofs(&d); len(e.others) == 0 {
+		if e.others = decodeHashPrefixes(&d); len(e.others) == 0 {
 			d.Fail()
 		}
 	}
@@ -108,21 +108,21 @@ func finish(tx *fsm.Tx, u *user, k Key, r *row, reason Reason) error {
 	e := ended{kind: r.kind, reason: reason, created: r.created, seen: r.seen, at: tx.Now(), profile: r.profile}
 	if tx.Level() >= fsm.RulesLevel {
 		e.login = r.login
-		e.lapsed = !r.guest && (reason == Idle || reason == Expired || reason == Evicted)
+		e.lapsed = !r.impersonated && (reason == Idle || reason == Expired || reason == Evicted)
 	}
 
 	if reason == Evicted && inject.On(inject.WrongReason) {
 		e.reason = Revoked
 	}
 	if n := len(r.access.current); n > 0 {
-		e.proof = proofOf(&r.access.current[n-1].Hash)
+		e.newest = hashPrefixOf(&r.access.current[n-1].Hash)
 	}
 
-	r.divide()
-	e.others = r.proofs()
+	r.upgradeFormat()
+	e.others = r.hashPrefixes()
 	key := k.under(prefixEnded)
 	tx.Set(key, e.append(nil))
-	tx.ExpireAt(key, sweepAt(tx, tx.Now()+keepEnded))
+	tx.ExpireAt(key, sweepAt(tx, tx.Now()+historyRetention))
 
 	if len(u.ended) >= maxEnded {
 		tx.Delete(Key{k.User, u.ended[0]}.under(prefixEnded))
@@ -133,8 +133,8 @@ func finish(tx *fsm.Tx, u *user, k Key, r *row, reason Reason) error {
 	return nil
 }
 
-// maxSweepDelay is the maximum time in milliseconds until a row is swept. Deleting a row does not remove its entry from
-// the expiry index, so with later entries frequent logins and logouts would fill the index.
+// maxSweepDelay caps how far ahead a row's sweep is scheduled, in milliseconds. Deleting a row does not remove its entry from the
+// expiry index, so without the cap, frequent logins and logouts would fill the index with stale entries.
 const maxSweepDelay fsm.Time = 24 * 3600 * 1000
 
 // sweepAt returns when to sweep a row that expires at end.
@@ -173,7 +173,7 @@ func sweepSession(tx *fsm.Tx, k Key) error {
 	}
 
 	r := stored.(*row)
-	reason := r.over(tx.Now())
+	reason := r.expiryReason(tx.Now())
 	if reason == 0 {
 		tx.ExpireAt(k.under(prefixSession), sweepAt(tx, r.end()))
 		return nil
@@ -206,7 +206,7 @@ func sweepEnded(tx *fsm.Tx, key []byte) error {
 		return err
 	}
 
-	if end := e.at + keepEnded; end > tx.Now() {
+	if end := e.at + historyRetention; end > tx.Now() {
 		tx.ExpireAt(key, sweepAt(tx, end))
 		return nil
 	}

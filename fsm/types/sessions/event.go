@@ -15,7 +15,7 @@ const (
 	EventCreated EventKind = 1
 	EventEnded   EventKind = 2 // for Reason
 	EventChanged EventKind = 3 // cached data about the session is out of date
-	EventMarked  EventKind = 4 // with the suspicious sign Mark
+	EventMarked  EventKind = 4 // Mark holds the risk signal
 )
 
 // Event informs clients that watch a shard about a change. Events have the order of the log.
@@ -24,7 +24,7 @@ type Event struct {
 	Session Key
 	Reason  Reason
 	Mark    Sign
-	Profile string // sealed; only set by DecodeEvent
+	Profile string // encrypted; only set by DecodeEvent
 }
 
 const (
@@ -44,7 +44,7 @@ func (e Event) appendWith(dst, profile []byte) []byte {
 	if len(profile) == 0 {
 		return append(dst, byte(e.Reason), byte(e.Mark))
 	}
-	return appendSealed(append(dst, byte(e.Reason), byte(e.Mark)|eventProfile), profile)
+	return appendCiphertext(append(dst, byte(e.Reason), byte(e.Mark)|eventProfile), profile)
 }
 
 // Changed returns an EventChanged without a profile.
@@ -63,17 +63,17 @@ func DecodeEvent(b []byte) (e Event, err error) {
 	e.Reason, e.Mark = Reason(d.Byte()), Sign(d.Byte())
 	if e.Mark&eventProfile != 0 {
 		e.Mark &^= eventProfile
-		if e.Profile = string(decodeSealed(&d, MaxProfile)); e.Profile == "" {
+		if e.Profile = string(decodeCiphertext(&d, MaxProfile)); e.Profile == "" {
 			d.Fail()
 		}
 	}
 	return e, d.End("session event")
 }
 
-// Sign is a suspicious observation about a session. The values are stored and must not change.
+// Sign is a risk signal: an indication that a session's token may have been stolen. The values are stored and must not change.
 type Sign uint8
 
-// Signs.
+// Risk signals.
 const (
 	NetworkChanged Sign = 1
 	DeviceChanged  Sign = 2

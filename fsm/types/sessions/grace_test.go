@@ -17,7 +17,7 @@ func TestExchangedTokenExpiresWithItsGracePeriod(t *testing.T) {
 	}
 
 	r.endLine(1, 20_000, 20_000+fsm.Time(Grace))
-	r.access.give(next, 1)
+	r.access.add(next, 1)
 	r.seen = 20_000
 	if end := r.tokenEnd(&old); end != 20_000+fsm.Time(Grace) {
 		t.Errorf("after the exchange at 20 s the old token expires at %d", end)

@@ -5,14 +5,15 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// An inherited session (docs/operations/upgrade.md) may be stored without lines. No command creates that form. The row
-// keeps it until a command uses the session's tokens, because all replicas must store the same bytes.
+// A session inherited from an older version (docs/operations/upgrade.md) may be stored in a legacy format without token lines. No
+// command creates that format. The row keeps it until a command uses the session's tokens, because all replicas must store the
+// same bytes.
 
 // maxTokens is the maximum length of each list of a ring without lines.
 const maxTokens = 4
 
-// divide converts such a session to the usual form. All its tokens get the same line.
-func (r *row) divide() {
+// upgradeFormat converts a legacy row to the current format, assigning all of its tokens to one line.
+func (r *row) upgradeFormat() {
 	if r.lines > 0 {
 		return
 	}
@@ -25,7 +26,7 @@ func (r *row) divide() {
 	}
 
 	for i := range r.access.exchanged {
-		r.replaced = append(r.replaced, proofOf(&r.access.exchanged[i].Hash))
+		r.replaced = append(r.replaced, hashPrefixOf(&r.access.exchanged[i].Hash))
 	}
 }
 

@@ -51,12 +51,12 @@ type Hash [sha256.Size]byte
 const (
 	prefixSession    = 's' // Key: a session
 	prefixUser       = 'u' // UserKey: the user's record
-	prefixAttributes = 'a' // Key: version and sealed attributes
+	prefixAttributes = 'a' // Key: version and encrypted attributes
 	prefixEnded      = 'e' // Key: an ended session
 	prefixSaved      = 'x' // Hash: a session of a framework
 	prefixOutboxes   = 'o' // nothing: the outboxes of all receivers
 	prefixClosed     = 'd' // receiver: the outbox of a deleted receiver, until it is empty
-	prefixNotice     = 'n' // receiver, queue, position: a logout notice
+	prefixNotice     = 'n' // receiver, queue, position: a back-channel logout notice
 	keyCounts        = "c"
 )
 
@@ -94,16 +94,16 @@ func decodeHash(d *wire.Decoder) (h Hash) {
 	return h
 }
 
-// decodeSealed decodes at most most bytes. The result aliases the input.
-func decodeSealed(d *wire.Decoder, most int) []byte {
+// decodeCiphertext decodes a length-prefixed ciphertext of at most limit bytes. The result aliases the input.
+func decodeCiphertext(d *wire.Decoder, limit int) []byte {
 	n := d.Count(1)
-	if n > most {
+	if n > limit {
 		d.Fail()
 		return nil
 	}
 	return d.Bytes(n)
 }
 
-func appendSealed(dst, b []byte) []byte {
+func appendCiphertext(dst, b []byte) []byte {
 	return append(binary.AppendUvarint(dst, uint64(len(b))), b...)
 }

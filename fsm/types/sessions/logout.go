@@ -8,8 +8,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// LogoutRequest ends the session of a token. The command itself checks the token, so that a retry whose first answer
-// was lost gets the same answer.
+// LogoutRequest ends the session of a token. The command checks the token itself, so that a retry after a lost response gets the
+// same result.
 type LogoutRequest struct {
 	Session Key
 	Token   Hash // hash of an access token, or of the secret that all refresh tokens of the session share
@@ -27,15 +27,15 @@ const (
 )
 
 // Append appends the encoding.
-func (q *LogoutRequest) Append(dst []byte) []byte {
-	return append(append(q.Session.Append(dst), q.Token[:]...), byte(q.Scope))
+func (req *LogoutRequest) Append(dst []byte) []byte {
+	return append(append(req.Session.Append(dst), req.Token[:]...), byte(req.Scope))
 }
 
 // Decode decodes what Append encoded.
-func (q *LogoutRequest) Decode(b []byte) error {
+func (req *LogoutRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	q.Session, q.Token, q.Scope = decodeKey(&d), decodeHash(&d), Scope(d.Byte())
-	if q.Scope > Everywhere {
+	req.Session, req.Token, req.Scope = decodeKey(&d), decodeHash(&d), Scope(d.Byte())
+	if req.Scope > Everywhere {
 		d.Fail()
 	}
 	return d.End("log out")
@@ -60,26 +60,26 @@ func (r *LogoutResult) Decode(b []byte) error {
 }
 
 // logout ends sessions for the holder of a token, even if the token is no longer valid for anything else.
-func logout(tx *fsm.Tx, q *LogoutRequest) (*LogoutResult, error) {
-	stored, err := tx.Row(q.Session.under(prefixSession), decodeRow)
+func logout(tx *fsm.Tx, req *LogoutRequest) (*LogoutResult, error) {
+	stored, err := tx.Row(req.Session.under(prefixSession), decodeRow)
 	if err != nil {
 		return nil, fmt.Errorf("read session: %w", err)
 	}
 
 	if stored == nil {
-		i, err := past(tx, &ValidateRequest{Session: q.Session, Token: q.Token})
+		i, err := validateEnded(tx, &ValidateRequest{Session: req.Session, Token: req.Token})
 		if err != nil {
 			return nil, err
 		}
-		if i.Verdict == Ended && q.Scope != ThisSession && tx.Level() >= fsm.RulesLevel {
-			return logoutOthers(tx, q)
+		if i.Verdict == Ended && req.Scope != ThisSession && tx.Level() >= fsm.RulesLevel {
+			return logoutOthers(tx, req)
 		}
 		return &LogoutResult{Verdict: i.Verdict}, nil
 	}
 
 	r := stored.(*row)
-	result := &LogoutResult{Verdict: r.judge(&q.Token, tx.Now())}
-	if result.Verdict == RotatedAway || (r.refreshUntil != 0 && same(&r.family, &q.Token)) {
+	result := &LogoutResult{Verdict: r.accessVerdict(&req.Token, tx.Now())}
+	if result.Verdict == RotatedAway || (r.refreshUntil != 0 && same(&r.family, &req.Token)) {
 		result.Verdict = Valid // any token that the session has issued may end it
 	}
 
@@ -87,12 +87,12 @@ func logout(tx *fsm.Tx, q *LogoutRequest) (*LogoutResult, error) {
 	switch {
 	case result.Verdict == UnknownToken || result.Verdict == RotatedAway:
 		return result, nil
-	case q.Scope == Everywhere:
-		ended, err = revokeUser(tx, &RevokeUserRequest{User: q.Session.User, Reason: LoggedOut})
-	case q.Scope == WholeLogin && r.login != 0 && !inject.On(inject.LoginApart):
-		ended, err = revokeUser(tx, &RevokeUserRequest{User: q.Session.User, Reason: LoggedOut, Login: r.login})
+	case req.Scope == Everywhere:
+		ended, err = revokeUser(tx, &RevokeUserRequest{User: req.Session.User, Reason: LoggedOut})
+	case req.Scope == WholeLogin && r.login != 0 && !inject.On(inject.LoginApart):
+		ended, err = revokeUser(tx, &RevokeUserRequest{User: req.Session.User, Reason: LoggedOut, Login: r.login})
 	default:
-		ended, err = revoke(tx, &RevokeRequest{Reason: LoggedOut, Sessions: []Key{q.Session}})
+		ended, err = revoke(tx, &RevokeRequest{Reason: LoggedOut, Sessions: []Key{req.Session}})
 	}
 
 	if err != nil {
@@ -103,18 +103,19 @@ func logout(tx *fsm.Tx, q *LogoutRequest) (*LogoutResult, error) {
 	return result, nil
 }
 
-// logoutOthers ends the other sessions in the scope of a logout whose own session has ended. Only a session that has lapsed
-// may do that, and only once: otherwise a stolen token could log its user out for as long as the history has it.
-func logoutOthers(tx *fsm.Tx, q *LogoutRequest) (*LogoutResult, error) {
-	e, err := viewEnded(tx, q.Session)
+// logoutOthers ends the other sessions in a logout's scope when the token's own session has already ended. This is allowed only
+// once, and only if that session timed out or was evicted. Otherwise a stolen token could keep logging its user out for as long as
+// the session stays in the history.
+func logoutOthers(tx *fsm.Tx, req *LogoutRequest) (*LogoutResult, error) {
+	e, err := viewEnded(tx, req.Session)
 	if err != nil {
 		return nil, err
 	}
 
 	result := &LogoutResult{Verdict: Ended}
-	others := &RevokeUserRequest{User: q.Session.User, Reason: LoggedOut}
+	others := &RevokeUserRequest{User: req.Session.User, Reason: LoggedOut}
 
-	if q.Scope == WholeLogin {
+	if req.Scope == WholeLogin {
 		if others.Login = e.login; e.login == 0 {
 			return result, nil
 		}
@@ -125,7 +126,7 @@ func logoutOthers(tx *fsm.Tx, q *LogoutRequest) (*LogoutResult, error) {
 	}
 
 	e.lapsed = false
-	tx.Set(q.Session.under(prefixEnded), e.append(nil))
+	tx.Set(req.Session.under(prefixEnded), e.append(nil))
 	ended, err := revokeUser(tx, others)
 	if err != nil {
 		return nil, err
@@ -136,18 +137,18 @@ func logoutOthers(tx *fsm.Tx, q *LogoutRequest) (*LogoutResult, error) {
 }
 
 // checkNoneActive returns an error if a request would end a session.
-func checkNoneActive(tx *fsm.Tx, q *RevokeUserRequest) error {
-	u, err := loadUser(tx, q.User)
+func checkNoneActive(tx *fsm.Tx, req *RevokeUserRequest) error {
+	u, err := loadUser(tx, req.User)
 	if err != nil {
 		return err
 	}
 
 	for _, e := range u.live {
-		r, err := listed(tx, Key{q.User, e.number})
+		r, err := listed(tx, Key{req.User, e.number})
 		if err != nil {
 			return err
 		}
-		if r.over(tx.Now()) == 0 && (q.Login == 0 || r.login == q.Login) {
+		if r.expiryReason(tx.Now()) == 0 && (req.Login == 0 || r.login == req.Login) {
 			return fsm.Errorf(fsm.Conflict, "other sessions are still active, but this one was ended before, so its token cannot end them: end them by the user's id")
 		}
 	}

@@ -18,7 +18,7 @@ type failer interface {
 
 // shard applies the same log to two machines. One stays open, keeps rows in memory and writes only when asked. The
 // other is opened again for each entry, keeps almost nothing in memory and writes after each entry. If the data type
-// remembers anything that it does not store, their outcomes, events, answers or stores differ.
+// remembers anything that it does not store, their outcomes, events, results or stores differ.
 type shard struct {
 	t            failer
 	reg, small   *fsm.Registry
@@ -181,8 +181,8 @@ func into[T any, P interface {
 	return v
 }
 
-// refused fails the test unless the result has the given code.
-func (s *shard) refused(r fsm.Result, code fsm.Code) {
+// rejected fails the test unless the result has the given code.
+func (s *shard) rejected(r fsm.Result, code fsm.Code) {
 	s.t.Helper()
 	if r.Code != code {
 		s.t.Fatalf("got %v %q, want %v", r.Code, r.Body, code)
@@ -255,7 +255,7 @@ func (s *shard) indexed() {
 			if err != nil {
 				s.t.Fatalf("%v", err)
 			}
-			end = e.at + keepEnded
+			end = e.at + historyRetention
 		case prefixSaved:
 			r, err := decodeSaved(v)
 			if err != nil {
@@ -452,8 +452,8 @@ func (s *shard) emitted(want ...Event) {
 	}
 }
 
-// Changing the answer of a query must not change the machine's state.
-func TestQueryAnswersAreCopies(t *testing.T) {
+// Changing the response of a query must not change the machine's state.
+func TestQueryResultsAreCopies(t *testing.T) {
 	s := newShard(t)
 	l := s.create("ada", nil)
 	q := call(OpValidate, &ValidateRequest{Session: l.Key, Token: l.access})
@@ -465,7 +465,7 @@ func TestQueryAnswersAreCopies(t *testing.T) {
 	whole := bytes.Clone(first[0].Body)
 	clear(first[0].Body)
 	if again, _, err := s.machine.Query([]fsm.Call{q}); err != nil || !bytes.Equal(again[0].Body, whole) {
-		t.Errorf("after the first answer was changed: got %x, %v; want %x", again[0].Body, err, whole)
+		t.Errorf("after the first response was changed: got %x, %v; want %x", again[0].Body, err, whole)
 	}
 
 	s.check()

@@ -9,9 +9,9 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/message"
 )
 
-// A shard has an outbox for each receiver of logout notices. The command that ends a session also adds its notice, so
-// no crash can separate the two. An outbox has two queues: a notice that fails moves to the end of the second one, so
-// notices that a receiver always refuses do not delay new ones.
+// A shard has a transactional outbox for each back-channel logout receiver. The command that ends a session also enqueues its
+// notice, so no crash can separate the two. Each outbox has two queues. A failed notice moves to the tail of the retry queue, so
+// notices that a receiver always rejects do not block new ones.
 var (
 	outboxes       = message.Table[pb.Outboxes, *pb.Outboxes]{Prefix: prefixOutboxes}
 	closedOutboxes = message.Table[pb.Outbox, *pb.Outbox]{Prefix: prefixClosed}
@@ -19,8 +19,8 @@ var (
 )
 
 const (
-	// retryNotices is the age in milliseconds from which a notice that fails is dropped (3 days).
-	retryNotices fsm.Time = 3 * 24 * 3600 * 1000
+	// maxNoticeAge is the age in milliseconds after which a failed notice is dropped instead of retried (3 days).
+	maxNoticeAge fsm.Time = 3 * 24 * 3600 * 1000
 	noticeBatch           = 32
 	// The notices of a deleted receiver are deleted in steps of clearBatch, every clearPause milliseconds.
 	clearBatch          = 256
@@ -191,7 +191,7 @@ func recordAttempts(tx *fsm.Tx, a *pb.Attempts) (*pb.None, error) {
 		case pb.Attempts_FAILED:
 			o.Failures++
 			o.LastError, o.LastErrorAtMs = a.Error, int64(tx.Now())
-			if tx.Now() < fsm.Time(n.AtMs)+retryNotices {
+			if tx.Now() < fsm.Time(n.AtMs)+maxNoticeAge {
 				queueOf(o, true).push(tx, n)
 			} else {
 				o.Dropped++

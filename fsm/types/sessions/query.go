@@ -22,17 +22,17 @@ type ValidateRequest struct {
 }
 
 // Append appends the encoding.
-func (q *ValidateRequest) Append(dst []byte) []byte {
-	return append(append(q.Session.Append(dst), q.Token[:]...), bit(q.Attributes, 1)|bit(q.Family, 2))
+func (req *ValidateRequest) Append(dst []byte) []byte {
+	return append(append(req.Session.Append(dst), req.Token[:]...), bit(req.Attributes, 1)|bit(req.Family, 2))
 }
 
 // Decode decodes what Append encoded.
-func (q *ValidateRequest) Decode(b []byte) error {
+func (req *ValidateRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	q.Session, q.Token = decodeKey(&d), decodeHash(&d)
+	req.Session, req.Token = decodeKey(&d), decodeHash(&d)
 	mode := d.Byte()
-	q.Attributes = mode == 1
-	q.Family = mode == 2
+	req.Attributes = mode == 1
+	req.Family = mode == 2
 	return d.End("validate session")
 }
 
@@ -69,7 +69,7 @@ func (i *Info) Append(dst []byte) []byte {
 
 	dst = appendMillis(dst, i.Idle)
 	dst = binary.LittleEndian.AppendUint64(dst, i.Login)
-	dst = appendSealed(dst, i.Profile)
+	dst = appendCiphertext(dst, i.Profile)
 	return appendVersioned(dst, i.Version, i.Attributes)
 }
 
@@ -93,8 +93,8 @@ func (i *Info) decode(d *wire.Decoder) {
 
 	i.Idle = decodeMillis(d)
 	i.Login = d.Uint64()
-	i.Profile = decodeSealed(d, MaxProfile)
-	i.Version, i.Attributes = d.Uvarint(), decodeSealed(d, MaxAttributes)
+	i.Profile = decodeCiphertext(d, MaxProfile)
+	i.Version, i.Attributes = d.Uvarint(), decodeCiphertext(d, MaxAttributes)
 }
 
 const minInfo = KeyBytes + 20
@@ -116,11 +116,11 @@ func view(v *fsm.View, k Key) (*row, error) {
 	return r, nil
 }
 
-// judge returns the verdict on an access token at time t.
-func (r *row) judge(h *Hash, t fsm.Time) Verdict {
+// accessVerdict returns the verdict on an access token at time t.
+func (r *row) accessVerdict(h *Hash, t fsm.Time) Verdict {
 	fresh := find(r.access.current, h)
-	graceful := r.access.graceful(h, t)
-	known := proven(r.replaced, h) || (r.lines == 0 && find(r.access.exchanged, h) != nil)
+	graceful := r.access.inGracePeriod(h, t)
+	known := containsPrefix(r.replaced, h) || (r.lines == 0 && find(r.access.exchanged, h) != nil)
 	switch {
 	case fresh == nil && !graceful && !known:
 		return UnknownToken
@@ -138,7 +138,7 @@ func (r *row) judge(h *Hash, t fsm.Time) Verdict {
 }
 
 // tokenEnd returns when an access token expires if it is not used before. A token that was exchanged expires after its
-// grace period. No event reports that, so callers that cache the validation must know the time in advance.
+// grace period. No event reports that, so clients that cache the validation must know the time in advance.
 func (r *row) tokenEnd(h *Hash) fsm.Time {
 	t := find(r.access.current, h)
 	if t == nil {
@@ -150,33 +150,33 @@ func (r *row) tokenEnd(h *Hash) fsm.Time {
 	return min(r.accessEnd(), t.end)
 }
 
-func validate(v *fsm.View, q *ValidateRequest) (*Info, error) {
-	r, err := view(v, q.Session)
+func validate(v *fsm.View, req *ValidateRequest) (*Info, error) {
+	r, err := view(v, req.Session)
 	if err != nil {
 		return nil, err
 	}
 	if r == nil {
-		return past(v, q)
+		return validateEnded(v, req)
 	}
 
-	verdict := r.judge(&q.Token, v.Now())
-	if q.Family {
-		verdict = cmp.Or(r.refusal(&q.Token, v.Now()), Valid)
+	verdict := r.accessVerdict(&req.Token, v.Now())
+	if req.Family {
+		verdict = cmp.Or(r.familyVerdict(&req.Token, v.Now()), Valid)
 	}
 	if verdict == UnknownToken || verdict == RotatedAway {
 		return &Info{Verdict: verdict}, nil
 	}
 
-	i := r.info(q.Session)
-	i.Verdict, i.Until = verdict, r.tokenEnd(&q.Token)
+	i := r.info(req.Session)
+	i.Verdict, i.Until = verdict, r.tokenEnd(&req.Token)
 
-	if q.Attributes && verdict == Valid {
-		a, err := attributesOf(v, q.Session, r.attributes)
+	if req.Attributes && verdict == Valid {
+		a, err := attributesOf(v, req.Session, r.attributes)
 		if err != nil {
 			return nil, err
 		}
 		i.Version = a.version
-		i.Attributes = a.sealed
+		i.Attributes = a.ciphertext
 	}
 	return &i, nil
 }
@@ -184,17 +184,17 @@ func validate(v *fsm.View, q *ValidateRequest) (*Info, error) {
 // reader is implemented by fsm.Tx and fsm.View.
 type reader interface{ Get([]byte) ([]byte, error) }
 
-// past returns why a session ended, if the caller holds one of its last tokens. Otherwise the verdict is UnknownToken.
-func past(v reader, q *ValidateRequest) (*Info, error) {
-	e, err := viewEnded(v, q.Session)
+// validateEnded returns why a session ended, if the client holds one of its last tokens. Otherwise the verdict is UnknownToken.
+func validateEnded(v reader, req *ValidateRequest) (*Info, error) {
+	e, err := viewEnded(v, req.Session)
 	if err != nil || e == nil {
 		return &Info{Verdict: UnknownToken}, err
 	}
-	if !proven(append([]proof{e.proof}, e.others...), &q.Token) {
+	if !containsPrefix(append([]hashPrefix{e.newest}, e.others...), &req.Token) {
 		return &Info{Verdict: UnknownToken}, nil
 	}
 
-	i := e.info(q.Session)
+	i := e.info(req.Session)
 	i.Verdict = Ended
 	return &i, nil
 }
@@ -223,42 +223,42 @@ func (e *ended) info(k Key) Info {
 type GetRequest struct{ Session Key }
 
 // Append appends the encoding.
-func (q *GetRequest) Append(dst []byte) []byte { return q.Session.Append(dst) }
+func (req *GetRequest) Append(dst []byte) []byte { return req.Session.Append(dst) }
 
 // Decode decodes what Append encoded.
-func (q *GetRequest) Decode(b []byte) error {
+func (req *GetRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	q.Session = decodeKey(&d)
+	req.Session = decodeKey(&d)
 	return d.End("get session")
 }
 
 // get returns a session with its attributes, or what is kept of an ended session.
-func get(v *fsm.View, q *GetRequest) (*Info, error) {
-	r, err := view(v, q.Session)
+func get(v *fsm.View, req *GetRequest) (*Info, error) {
+	r, err := view(v, req.Session)
 	if err != nil {
 		return nil, err
 	}
 
-	if r != nil && r.over(v.Now()) == 0 {
-		i := r.info(q.Session)
+	if r != nil && r.expiryReason(v.Now()) == 0 {
+		i := r.info(req.Session)
 		i.Verdict = Valid
-		a, err := attributesOf(v, q.Session, r.attributes)
+		a, err := attributesOf(v, req.Session, r.attributes)
 		if err != nil {
 			return nil, err
 		}
 
 		i.Version = a.version
-		i.Attributes = a.sealed
+		i.Attributes = a.ciphertext
 		return &i, nil
 	}
 
 	if r != nil {
-		i := r.info(q.Session)
-		i.Verdict, i.Reason, i.Until = Ended, r.over(v.Now()), r.end()
+		i := r.info(req.Session)
+		i.Verdict, i.Reason, i.Until = Ended, r.expiryReason(v.Now()), r.end()
 		return &i, nil
 	}
 
-	e, err := viewEnded(v, q.Session)
+	e, err := viewEnded(v, req.Session)
 	if err != nil {
 		return nil, err
 	}
@@ -266,7 +266,7 @@ func get(v *fsm.View, q *GetRequest) (*Info, error) {
 		return nil, errEnded
 	}
 
-	i := e.info(q.Session)
+	i := e.info(req.Session)
 	return &i, nil
 }
 
@@ -274,12 +274,12 @@ func get(v *fsm.View, q *GetRequest) (*Info, error) {
 type ListRequest struct{ User UserKey }
 
 // Append appends the encoding.
-func (q *ListRequest) Append(dst []byte) []byte { return append(dst, q.User[:]...) }
+func (req *ListRequest) Append(dst []byte) []byte { return append(dst, req.User[:]...) }
 
 // Decode decodes what Append encoded.
-func (q *ListRequest) Decode(b []byte) error {
+func (req *ListRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	q.User = decodeUser(&d)
+	req.User = decodeUser(&d)
 	return d.End("list sessions")
 }
 
@@ -313,10 +313,10 @@ func (r *Infos) Decode(b []byte) error {
 	return d.End("sessions")
 }
 
-func list(v *fsm.View, q *ListRequest) (*Infos, error) {
+func list(v *fsm.View, req *ListRequest) (*Infos, error) {
 	var r Infos
-	err := sessionsOf(v, q.User, func(k Key, row *row) {
-		if row.over(v.Now()) == 0 {
+	err := sessionsOf(v, req.User, func(k Key, row *row) {
+		if row.expiryReason(v.Now()) == 0 {
 			i := row.info(k)
 			i.Verdict = Valid
 			r.List = append(r.List, i)
@@ -354,8 +354,8 @@ func sessionsOf(v *fsm.View, of UserKey, f func(Key, *row)) error {
 
 // history returns the ended sessions of a user, in the order in which they were created. It includes expired sessions
 // that were not swept yet, because list no longer returns them.
-func history(v *fsm.View, q *ListRequest) (*Infos, error) {
-	from := q.User.under(prefixEnded)
+func history(v *fsm.View, req *ListRequest) (*Infos, error) {
+	from := req.User.under(prefixEnded)
 	it, err := v.Iter(from, after(from))
 	if err != nil {
 		return nil, err
@@ -375,8 +375,8 @@ func history(v *fsm.View, q *ListRequest) (*Infos, error) {
 		return nil, err
 	}
 
-	err = sessionsOf(v, q.User, func(k Key, row *row) {
-		if why := row.over(v.Now()); why != 0 {
+	err = sessionsOf(v, req.User, func(k Key, row *row) {
+		if why := row.expiryReason(v.Now()); why != 0 {
 			e := ended{kind: row.kind, reason: why, created: row.created, seen: row.seen, at: row.end(), profile: row.profile}
 			r.List = append(r.List, e.info(k))
 		}
@@ -399,22 +399,22 @@ const MaxScan = 1000
 const maxPage = 1 << 20
 
 // Append appends the encoding.
-func (q *ScanRequest) Append(dst []byte) []byte {
-	return binary.AppendUvarint(q.After.Append(dst), uint64(q.Limit))
+func (req *ScanRequest) Append(dst []byte) []byte {
+	return binary.AppendUvarint(req.After.Append(dst), uint64(req.Limit))
 }
 
 // Decode decodes what Append encoded.
-func (q *ScanRequest) Decode(b []byte) error {
+func (req *ScanRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	q.After, q.Limit = decodeKey(&d), d.Uint32()
-	if q.Limit == 0 || q.Limit > MaxScan {
+	req.After, req.Limit = decodeKey(&d), d.Uint32()
+	if req.Limit == 0 || req.Limit > MaxScan {
 		d.Fail()
 	}
 	return d.End("scan sessions")
 }
 
-func scan(v *fsm.View, q *ScanRequest) (*Infos, error) {
-	from := append(q.After.under(prefixSession), 0)
+func scan(v *fsm.View, req *ScanRequest) (*Infos, error) {
+	from := append(req.After.under(prefixSession), 0)
 	it, err := v.Iter(from, []byte{prefixSession + 1})
 	if err != nil {
 		return nil, err
@@ -424,7 +424,7 @@ func scan(v *fsm.View, q *ScanRequest) (*Infos, error) {
 	var r Infos
 	size := 0
 	for n := uint32(0); it.Next(); n++ {
-		if n == q.Limit || size > maxPage {
+		if n == req.Limit || size > maxPage {
 			r.More = true
 			break
 		}
@@ -436,7 +436,7 @@ func scan(v *fsm.View, q *ScanRequest) (*Infos, error) {
 		}
 
 		r.Next = k
-		if row := stored.(*row); row.over(v.Now()) == 0 {
+		if row := stored.(*row); row.expiryReason(v.Now()) == 0 {
 			i := row.info(k)
 			i.Verdict = Valid
 			r.List = append(r.List, i)
@@ -451,10 +451,10 @@ func scan(v *fsm.View, q *ScanRequest) (*Infos, error) {
 type CountsRequest struct{}
 
 // Append appends the encoding.
-func (q *CountsRequest) Append(dst []byte) []byte { return dst }
+func (req *CountsRequest) Append(dst []byte) []byte { return dst }
 
 // Decode decodes what Append encoded.
-func (q *CountsRequest) Decode(b []byte) error {
+func (req *CountsRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	return d.End("counts")
 }
@@ -465,7 +465,7 @@ type Counts struct {
 	Ended           map[Reason]uint64
 }
 
-func counted(v *fsm.View, _ *CountsRequest) (fsm.Row, error) {
+func readCounts(v *fsm.View, _ *CountsRequest) (fsm.Row, error) {
 	stored, err := v.Row([]byte(keyCounts), decodeCounts)
 	if stored == nil {
 		stored = new(counts)

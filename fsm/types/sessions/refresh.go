@@ -9,56 +9,56 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// RefreshRequest exchanges a refresh token for a new refresh token and a new access token. A refresh token has two
-// secrets: one that all refresh tokens of the session share (the family), which proves that the session issued the
-// token, and one of its own. So an old token can be distinguished from a forged one, and only an old one ends
-// the session (RFC 9700, section 4.14.2).
+// RefreshRequest exchanges a refresh token for a new refresh token and a new access token. A refresh token has two secrets: its
+// own, and a family secret that all refresh tokens of the session share and that proves that the session issued it. This
+// distinguishes a reused token from a forged one. Only reuse revokes the session (RFC 9700, section 4.14.2).
 type RefreshRequest struct {
 	Session       Key
-	Family, Token Hash // presented by the caller
+	Family, Token Hash // presented by the client
 	Access, Next  Hash // the new tokens
 	// Grace is how long the exchanged tokens stay valid, for each kind of session, because only the shard knows the
 	// session's kind. 0 means the default, the constant Grace.
 	Grace [kinds]fsm.Millis
-	// Again is when the same refresh was first executed, if its answer was lost together with the tokens. Otherwise it
-	// is 0.
+	// Again is when this refresh was first executed, if the request is a retry after a lost response. Otherwise it is 0.
 	Again fsm.Time
 }
 
 // Append appends the encoding.
-func (q *RefreshRequest) Append(dst []byte) []byte {
-	dst = q.Session.Append(dst)
-	for _, h := range [...]*Hash{&q.Family, &q.Token, &q.Access, &q.Next} {
+func (req *RefreshRequest) Append(dst []byte) []byte {
+	dst = req.Session.Append(dst)
+	for _, h := range [...]*Hash{&req.Family, &req.Token, &req.Access, &req.Next} {
 		dst = append(dst, h[:]...)
 	}
 
-	if !q.more() {
+	if !req.hasOptionalFields() {
 		return dst
 	}
 
-	for _, grace := range q.Grace {
+	for _, grace := range req.Grace {
 		dst = appendMillis(dst, grace)
 	}
-	return binary.AppendVarint(dst, int64(q.Again))
+	return binary.AppendVarint(dst, int64(req.Again))
 }
 
-// more reports whether the request has its optional fields.
-func (q *RefreshRequest) more() bool { return q.Grace != [kinds]fsm.Millis{} || q.Again != 0 }
+// hasOptionalFields reports whether the request has its optional fields.
+func (req *RefreshRequest) hasOptionalFields() bool {
+	return req.Grace != [kinds]fsm.Millis{} || req.Again != 0
+}
 
 // Decode decodes what Append encoded.
-func (q *RefreshRequest) Decode(b []byte) error {
+func (req *RefreshRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	q.Session = decodeKey(&d)
-	q.Family, q.Token, q.Access, q.Next = decodeHash(&d), decodeHash(&d), decodeHash(&d), decodeHash(&d)
+	req.Session = decodeKey(&d)
+	req.Family, req.Token, req.Access, req.Next = decodeHash(&d), decodeHash(&d), decodeHash(&d), decodeHash(&d)
 
 	if len(d.Rest()) > 0 {
-		for i := range q.Grace {
-			if q.Grace[i] = decodeMillis(&d); q.Grace[i] > MaxGrace {
+		for i := range req.Grace {
+			if req.Grace[i] = decodeMillis(&d); req.Grace[i] > MaxGrace {
 				d.Fail()
 			}
 		}
 
-		if q.Again = fsm.Time(d.Varint()); !q.more() {
+		if req.Again = fsm.Time(d.Varint()); !req.hasOptionalFields() {
 			d.Fail()
 		}
 	}
@@ -103,13 +103,13 @@ func (r *RefreshResult) Decode(b []byte) error {
 	return d.End("refreshed session")
 }
 
-// refusal returns why refresh tokens of a family are not accepted at time t, or 0 if they are. r is nil for an ended
+// familyVerdict returns the verdict that rejects a refresh token family at time t, or 0 if the family is accepted. r is nil for an ended
 // session.
-func (r *row) refusal(family *Hash, t fsm.Time) Verdict {
+func (r *row) familyVerdict(family *Hash, t fsm.Time) Verdict {
 	switch {
 	case r == nil || r.refreshUntil == 0:
 		return UnknownToken
-	case !same(&r.family, family) && proven(r.replaced, family):
+	case !same(&r.family, family) && containsPrefix(r.replaced, family):
 		return RotatedAway
 	case !same(&r.family, family):
 		return UnknownToken
@@ -119,36 +119,36 @@ func (r *row) refusal(family *Hash, t fsm.Time) Verdict {
 	return 0
 }
 
-func refresh(tx *fsm.Tx, q *RefreshRequest) (*RefreshResult, error) {
-	r, err := load(tx, q.Session)
+func refresh(tx *fsm.Tx, req *RefreshRequest) (*RefreshResult, error) {
+	r, err := load(tx, req.Session)
 	if err != nil {
 		return nil, err
 	}
 
 	now := tx.Now()
-	if refusal := r.refusal(&q.Family, now); refusal != 0 {
+	if rejection := r.familyVerdict(&req.Family, now); rejection != 0 {
 		switch {
-		case refusal != RotatedAway:
+		case rejection != RotatedAway:
 		case tx.Level() < fsm.RulesLevel:
-			refusal = UnknownToken
-		case q.Again != 0:
+			rejection = UnknownToken
+		case req.Again != 0:
 			return nil, errExchanged
 		}
-		return &RefreshResult{Verdict: refusal}, nil
+		return &RefreshResult{Verdict: rejection}, nil
 	}
 
-	if find(r.refresh.current, &q.Token) == nil && !r.refresh.graceful(&q.Token, now) && !inject.On(inject.ForgiveReuse) {
+	if find(r.refresh.current, &req.Token) == nil && !r.refresh.inGracePeriod(&req.Token, now) && !inject.On(inject.ForgiveReuse) {
 		switch {
-		case q.Again == 0 && r.refresh.crowded(tx):
+		case req.Again == 0 && r.refresh.mayHaveOverflowed(tx):
 			return &RefreshResult{Verdict: RotatedAway}, nil
-		case q.Again == 0:
-			return reused(tx, q.Session, r)
-		case q.Again < r.issued:
+		case req.Again == 0:
+			return reused(tx, req.Session, r)
+		case req.Again < r.issued:
 			return nil, errExchanged
 		}
 	}
 
-	r.divide()
+	r.upgradeFormat()
 	for i := range r.access.current { // they keep their expiry when the session's is extended for the new token
 		if r.access.current[i].end == 0 {
 			r.access.current[i].end = r.until
@@ -158,27 +158,27 @@ func refresh(tx *fsm.Tx, q *RefreshRequest) (*RefreshResult, error) {
 		}
 	}
 
-	end := now + fsm.Time(cmp.Or(q.Grace[r.kind-1], Grace))
+	end := now + fsm.Time(cmp.Or(req.Grace[r.kind-1], Grace))
 
-	// If the token was exchanged before, by a faster request or one whose answer was lost, start a new line: both callers
-	// can then go on.
+	// If the token was already exchanged, by a concurrent request or by one whose response was lost, start a new line so that both
+	// clients can continue.
 	line := r.lines + 1
-	if current := find(r.refresh.current, &q.Token); current != nil {
+	if current := find(r.refresh.current, &req.Token); current != nil {
 		line = current.line
 		r.endLine(line, now, end)
 		r.issued = now
 	}
 
 	r.lines = max(r.lines, line)
-	r.refresh.give(q.Next, line)
-	r.access.give(q.Access, line)
+	r.refresh.add(req.Next, line)
+	r.access.add(req.Access, line)
 	if len(r.refresh.current) > maxLines {
 		r.endLine(r.refresh.current[0].line, now, end)
 	}
 
-	r.refresh.forget(now)
-	r.access.forget(now)
-	return r.exchanged(tx, q.Session), nil
+	r.refresh.dropExpired(now)
+	r.access.dropExpired(now)
+	return r.finishRefresh(tx, req.Session), nil
 }
 
 // endLine retires the current tokens of a line, which stay valid until end, and access tokens that have expired.
@@ -187,32 +187,32 @@ func (r *row) endLine(line uint32, now, end fsm.Time) {
 	r.retireAccess(end, func(t *token) bool { return t.line == line || (t.end != 0 && t.end <= now) })
 }
 
-// retireAccess retires access tokens and keeps proofs of them, so that their holders can still log out.
+// retireAccess retires access tokens and keeps their hash prefixes, so that their holders can still log out.
 func (r *row) retireAccess(end fsm.Time, which func(*token) bool) {
 	for _, t := range r.access.retire(end, which) {
-		r.replaced = append(r.replaced, proofOf(&t.Hash))
+		r.replaced = append(r.replaced, hashPrefixOf(&t.Hash))
 	}
-	r.replaced = r.replaced[max(0, len(r.replaced)-maxProofs):]
+	r.replaced = r.replaced[max(0, len(r.replaced)-maxHashPrefixes):]
 }
 
-// proofs returns proofs of the tokens whose holders may learn why the session ended, except the newest access token.
-func (r *row) proofs() (list []proof) {
+// hashPrefixes returns the hash prefixes of the tokens whose holders may learn why the session ended, except the newest access token.
+func (r *row) hashPrefixes() (list []hashPrefix) {
 	if r.refreshUntil != 0 {
-		list = append(list, proofOf(&r.family))
+		list = append(list, hashPrefixOf(&r.family))
 	}
 
-	for i := len(r.access.current) - 2; i >= 0 && len(list) < maxProofs; i-- {
-		list = append(list, proofOf(&r.access.current[i].Hash))
+	for i := len(r.access.current) - 2; i >= 0 && len(list) < maxHashPrefixes; i-- {
+		list = append(list, hashPrefixOf(&r.access.current[i].Hash))
 	}
 
-	for i := len(r.replaced) - 1; i >= 0 && len(list) < maxProofs; i-- {
+	for i := len(r.replaced) - 1; i >= 0 && len(list) < maxHashPrefixes; i-- {
 		list = append(list, r.replaced[i])
 	}
 	return list
 }
 
-// exchanged stores the session after one of its refresh tokens was exchanged.
-func (r *row) exchanged(tx *fsm.Tx, k Key) *RefreshResult {
+// finishRefresh stores the session after one of its refresh tokens was exchanged.
+func (r *row) finishRefresh(tx *fsm.Tx, k Key) *RefreshResult {
 	r.seen = tx.Now()
 
 	// Never make until earlier, because the entry in the expiry index would be too late.
@@ -230,8 +230,8 @@ func reused(tx *fsm.Tx, k Key, r *row) (*RefreshResult, error) {
 	return &RefreshResult{Verdict: ReusedToken}, nil
 }
 
-// ReissueRequest issues new tokens to the caller of a create, refresh or rotate whose answer was lost together with the
-// tokens. The lost tokens stay valid, because they may have arrived after all.
+// ReissueRequest issues new tokens to a client that lost the response to a create, refresh or rotate. The original tokens stay
+// valid, because the response may have arrived after all.
 type ReissueRequest struct {
 	Session Key
 	// At is when the command was executed. If its tokens have been exchanged since, no new ones are issued.
@@ -241,15 +241,15 @@ type ReissueRequest struct {
 }
 
 // Append appends the encoding.
-func (q *ReissueRequest) Append(dst []byte) []byte {
-	dst = binary.AppendVarint(q.Session.Append(dst), int64(q.At))
-	return append(append(dst, q.Access[:]...), q.Refresh[:]...)
+func (req *ReissueRequest) Append(dst []byte) []byte {
+	dst = binary.AppendVarint(req.Session.Append(dst), int64(req.At))
+	return append(append(dst, req.Access[:]...), req.Refresh[:]...)
 }
 
 // Decode decodes what Append encoded.
-func (q *ReissueRequest) Decode(b []byte) error {
+func (req *ReissueRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	q.Session, q.At, q.Access, q.Refresh = decodeKey(&d), fsm.Time(d.Varint()), decodeHash(&d), decodeHash(&d)
+	req.Session, req.At, req.Access, req.Refresh = decodeKey(&d), fsm.Time(d.Varint()), decodeHash(&d), decodeHash(&d)
 	return d.End("reissue tokens")
 }
 
@@ -273,27 +273,27 @@ func bit(set bool, b byte) byte {
 	return 0
 }
 
-func reissue(tx *fsm.Tx, q *ReissueRequest) (*Done, error) {
-	r, err := load(tx, q.Session)
+func reissue(tx *fsm.Tx, req *ReissueRequest) (*Done, error) {
+	r, err := load(tx, req.Session)
 	if err != nil || r == nil {
 		return &Done{}, err
 	}
 
-	withRefresh := q.Refresh != Hash{}
+	withRefresh := req.Refresh != Hash{}
 	if withRefresh && r.refreshUntil == 0 {
 		return nil, fsm.Errorf(fsm.Conflict, "the session has no refresh tokens")
 	}
-	if q.At < r.issued {
+	if req.At < r.issued {
 		return nil, errExchanged
 	}
-	if find(r.access.current, &q.Access) != nil { // a retry of the same command
+	if find(r.access.current, &req.Access) != nil { // a retry of the same command
 		return &Done{true}, nil
 	}
 	if len(r.access.current) >= maxLines || (withRefresh && len(r.refresh.current) >= maxLines) {
 		return nil, fsm.Errorf(fsm.Exhausted, "the result was requested %d times: begin another session", maxLines)
 	}
 
-	r.divide()
+	r.upgradeFormat()
 	line := uint32(0)
 	if n := len(r.access.current); n > 0 {
 		line = r.access.current[n-1].line
@@ -302,11 +302,11 @@ func reissue(tx *fsm.Tx, q *ReissueRequest) (*Done, error) {
 	if withRefresh {
 		r.lines++
 		line = r.lines
-		r.refresh.give(q.Refresh, line)
+		r.refresh.add(req.Refresh, line)
 	}
 
-	r.access.give(q.Access, line)
-	r.put(tx, q.Session)
+	r.access.add(req.Access, line)
+	r.put(tx, req.Session)
 	return &Done{true}, nil
 }
 

@@ -33,7 +33,7 @@ func TestReissuedAndLostTokensAreBothValid(t *testing.T) {
 
 // A retry must not get tokens that replace those of a later exchange. The later exchange may have happened because the
 // first tokens were stolen.
-func TestReissueIsRefusedAfterAnExchange(t *testing.T) {
+func TestReissueIsRejectedAfterAnExchange(t *testing.T) {
 	tests := map[string]func(s *shard, l *login){
 		"refresh":         func(s *shard, l *login) { s.refresh(l, l.refresh) },
 		"rotate":          func(s *shard, l *login) { s.rotate(l, l.access, false) },
@@ -51,10 +51,10 @@ func TestReissueIsRefusedAfterAnExchange(t *testing.T) {
 			exchange(s, l)
 			exchanged := s.now
 			s.now++
-			s.refused(s.reissue(l, made, s.secret(), s.secret()), fsm.Conflict)
-			s.refused(s.reissue(l, exchanged-1, s.secret(), Hash{}), fsm.Conflict)
-			s.refused(s.reissue(l, made, access, Hash{}), fsm.Conflict) // not even for a token that was issued before
-			s.refused(s.reissue(l, made, l.access, Hash{}), fsm.Conflict)
+			s.rejected(s.reissue(l, made, s.secret(), s.secret()), fsm.Conflict)
+			s.rejected(s.reissue(l, exchanged-1, s.secret(), Hash{}), fsm.Conflict)
+			s.rejected(s.reissue(l, made, access, Hash{}), fsm.Conflict) // not even for a token that was issued before
+			s.rejected(s.reissue(l, made, l.access, Hash{}), fsm.Conflict)
 
 			again := *l
 			again.access, again.refresh = s.secret(), s.secret()
@@ -89,7 +89,7 @@ func TestReissueWorksAfterConcurrentRefreshes(t *testing.T) {
 func TestNumberOfReissuesIsLimited(t *testing.T) {
 	s := newShard(t)
 	l := s.create("ada", nil)
-	s.refused(s.reissue(l, s.now, s.secret(), s.secret()), fsm.Conflict)
+	s.rejected(s.reissue(l, s.now, s.secret(), s.secret()), fsm.Conflict)
 
 	for range maxLines - 1 {
 		if r := into[Done](s, s.reissue(l, s.now, s.secret(), Hash{})); !r.Found {
@@ -97,7 +97,7 @@ func TestNumberOfReissuesIsLimited(t *testing.T) {
 		}
 	}
 
-	s.refused(s.reissue(l, s.now, s.secret(), Hash{}), fsm.Exhausted)
+	s.rejected(s.reissue(l, s.now, s.secret(), Hash{}), fsm.Exhausted)
 	s.verdict(l, l.access, Valid)
 	s.revoke(LoggedOut, l)
 	if r := into[Done](s, s.reissue(l, s.now, l.access, Hash{})); r.Found {

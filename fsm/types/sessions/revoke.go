@@ -34,18 +34,18 @@ type RevokeRequest struct {
 const MaxRevoke = 1000
 
 // Append appends the encoding.
-func (q *RevokeRequest) Append(dst []byte) []byte {
-	dst = binary.AppendUvarint(append(dst, byte(q.Reason)), uint64(len(q.Sessions)))
-	for _, k := range q.Sessions {
+func (req *RevokeRequest) Append(dst []byte) []byte {
+	dst = binary.AppendUvarint(append(dst, byte(req.Reason)), uint64(len(req.Sessions)))
+	for _, k := range req.Sessions {
 		dst = k.Append(dst)
 	}
 	return dst
 }
 
 // Decode decodes what Append encoded.
-func (q *RevokeRequest) Decode(b []byte) error {
+func (req *RevokeRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	q.Reason = decodeReason(&d)
+	req.Reason = decodeReason(&d)
 
 	n := d.Count(KeyBytes)
 	if n > MaxRevoke {
@@ -53,9 +53,9 @@ func (q *RevokeRequest) Decode(b []byte) error {
 		n = 0
 	}
 
-	q.Sessions = make([]Key, n)
-	for i := range q.Sessions {
-		q.Sessions[i] = decodeKey(&d)
+	req.Sessions = make([]Key, n)
+	for i := range req.Sessions {
+		req.Sessions[i] = decodeKey(&d)
 	}
 	return d.End("revoke sessions")
 }
@@ -81,9 +81,9 @@ func (r *Count) Decode(b []byte) error {
 	return d.End("number of sessions")
 }
 
-func revoke(tx *fsm.Tx, q *RevokeRequest) (*Count, error) {
+func revoke(tx *fsm.Tx, req *RevokeRequest) (*Count, error) {
 	var c Count
-	for _, k := range q.Sessions {
+	for _, k := range req.Sessions {
 		r, err := load(tx, k)
 		if err != nil {
 			return nil, err
@@ -97,7 +97,7 @@ func revoke(tx *fsm.Tx, q *RevokeRequest) (*Count, error) {
 			continue
 		}
 
-		if err := end(tx, k, r, q.Reason); err != nil {
+		if err := end(tx, k, r, req.Reason); err != nil {
 			return nil, err
 		}
 	}
@@ -114,39 +114,39 @@ type RevokeUserRequest struct {
 }
 
 // Append appends the encoding.
-func (q *RevokeUserRequest) Append(dst []byte) []byte {
-	dst = append(append(dst, q.User[:]...), byte(q.Reason))
-	dst = binary.AppendUvarint(dst, q.Except)
-	return binary.LittleEndian.AppendUint64(dst, q.Login)
+func (req *RevokeUserRequest) Append(dst []byte) []byte {
+	dst = append(append(dst, req.User[:]...), byte(req.Reason))
+	dst = binary.AppendUvarint(dst, req.Except)
+	return binary.LittleEndian.AppendUint64(dst, req.Login)
 }
 
 // Decode decodes what Append encoded.
-func (q *RevokeUserRequest) Decode(b []byte) error {
+func (req *RevokeUserRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	q.User, q.Reason, q.Except, q.Login = decodeUser(&d), decodeReason(&d), d.Uvarint(), d.Uint64()
+	req.User, req.Reason, req.Except, req.Login = decodeUser(&d), decodeReason(&d), d.Uvarint(), d.Uint64()
 	return d.End("revoke sessions of a user")
 }
 
-func revokeUser(tx *fsm.Tx, q *RevokeUserRequest) (*Count, error) {
-	u, err := loadUser(tx, q.User)
+func revokeUser(tx *fsm.Tx, req *RevokeUserRequest) (*Count, error) {
+	u, err := loadUser(tx, req.User)
 	if err != nil {
 		return nil, err
 	}
 
 	var c Count
 	for _, e := range append([]entry(nil), u.live...) {
-		k := Key{q.User, e.number}
+		k := Key{req.User, e.number}
 		r, err := listed(tx, k)
 		if err != nil {
 			return nil, err
 		}
-		if (e.number == q.Except && !inject.On(inject.SpareNone)) || (q.Login != 0 && r.login != q.Login) {
+		if (e.number == req.Except && !inject.On(inject.SpareNone)) || (req.Login != 0 && r.login != req.Login) {
 			continue
 		}
 
-		reason := r.over(tx.Now())
+		reason := r.expiryReason(tx.Now())
 		if reason == 0 {
-			reason = q.Reason
+			reason = req.Reason
 			c.N++
 		}
 
@@ -155,7 +155,7 @@ func revokeUser(tx *fsm.Tx, q *RevokeUserRequest) (*Count, error) {
 		}
 	}
 
-	u.put(tx, q.User)
+	u.put(tx, req.User)
 	return &c, nil
 }
 
@@ -164,29 +164,29 @@ func revokeUser(tx *fsm.Tx, q *RevokeUserRequest) (*Count, error) {
 type PurgeUserRequest struct{ User UserKey }
 
 // Append appends the encoding.
-func (q *PurgeUserRequest) Append(dst []byte) []byte { return append(dst, q.User[:]...) }
+func (req *PurgeUserRequest) Append(dst []byte) []byte { return append(dst, req.User[:]...) }
 
 // Decode decodes what Append encoded.
-func (q *PurgeUserRequest) Decode(b []byte) error {
+func (req *PurgeUserRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	q.User = decodeUser(&d)
+	req.User = decodeUser(&d)
 	return d.End("purge a user")
 }
 
-func purgeUser(tx *fsm.Tx, q *PurgeUserRequest) (*Count, error) {
-	u, err := loadUser(tx, q.User)
+func purgeUser(tx *fsm.Tx, req *PurgeUserRequest) (*Count, error) {
+	u, err := loadUser(tx, req.User)
 	if err != nil {
 		return nil, err
 	}
 
 	var c Count
 	for _, e := range append([]entry(nil), u.live...) {
-		k := Key{q.User, e.number}
+		k := Key{req.User, e.number}
 		r, err := listed(tx, k)
 		if err != nil {
 			return nil, err
 		}
-		if r.over(tx.Now()) == 0 {
+		if r.expiryReason(tx.Now()) == 0 {
 			c.N++
 		}
 		if err := finish(tx, u, k, r, Erased); err != nil {
@@ -198,10 +198,10 @@ func purgeUser(tx *fsm.Tx, q *PurgeUserRequest) (*Count, error) {
 		if inject.On(inject.KeepHistory) {
 			break
 		}
-		tx.Delete(Key{q.User, number}.under(prefixEnded))
+		tx.Delete(Key{req.User, number}.under(prefixEnded))
 	}
 
 	u.ended = nil
-	u.put(tx, q.User)
+	u.put(tx, req.User)
 	return &c, nil
 }

@@ -5,7 +5,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// rewind implements fsm.Type.Rewind. Sessions and tokens keep the time that remains, so none gets a longer life.
+// rewind implements fsm.Type.Rewind. Sessions and tokens keep their remaining lifetime, so a rewind never extends one.
 func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	switch key[0] {
 	case prefixSession:

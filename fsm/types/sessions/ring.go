@@ -11,22 +11,22 @@ import (
 // token is a token that a session has issued.
 type token struct {
 	Hash
-	// line identifies the holder of the token, for example one browser tab. Exchanging a refresh token keeps the line.
-	// If two requests use the same refresh token at the same time, the second starts a new line.
+	// line identifies a token lineage: the successive tokens of one holder, such as a browser tab. A refresh continues the line.
+	// If two requests use the same refresh token concurrently, the second starts a new line.
 	line uint32
 	// end is when the token expires. 0 means together with the session's access tokens or refresh tokens.
 	end fsm.Time
 }
 
-// ring has the access tokens, or the refresh tokens, that a session accepts: the current ones, oldest first, and
-// exchanged ones, which are valid until their grace period ends.
+// ring holds the access tokens, or the refresh tokens, that a session accepts. current is ordered oldest first. Tokens in
+// exchanged stay valid until their grace period ends.
 type ring struct{ current, exchanged []token }
 
 const (
-	// maxLines is the maximum number of lines of a session, and maxSpent that of exchanged tokens in their grace
-	// period. The oldest ones are dropped. Only a client that refreshes in a loop reaches these limits.
-	maxLines = 64
-	maxSpent = 256
+	// maxLines is the maximum number of lines per session, and maxExchanged is the maximum number of exchanged tokens in their
+	// grace period. Beyond these limits, the oldest are dropped. Only a client that refreshes in a loop reaches them.
+	maxLines     = 64
+	maxExchanged = 256
 )
 
 // find returns the token with the given hash, or nil. Its running time does not depend on which token matches.
@@ -44,23 +44,24 @@ func find(list []token, h *Hash) *token {
 
 func same(a, b *Hash) bool { return subtle.ConstantTimeCompare(a[:], b[:]) == 1 }
 
-// graceful reports whether a token was exchanged and is still in its grace period.
-func (r *ring) graceful(h *Hash, t fsm.Time) bool {
+// inGracePeriod reports whether a token was exchanged and is still in its grace period.
+func (r *ring) inGracePeriod(h *Hash, t fsm.Time) bool {
 	old := find(r.exchanged, h)
 	return old != nil && t < old.end
 }
 
-// crowded reports whether the ring may have dropped valid tokens because it was full. Then an unknown token does not
-// prove a theft. A ring that is full of lines is no excuse from fsm.RulesLevel on, because a thief can keep it so.
-func (r *ring) crowded(tx *fsm.Tx) bool {
+// mayHaveOverflowed reports whether the ring may have dropped valid tokens because it was full, in which case an unknown token is no
+// evidence of theft. From fsm.RulesLevel on, reaching maxLines does not count, because an attacker could keep the ring at that
+// limit to evade reuse detection.
+func (r *ring) mayHaveOverflowed(tx *fsm.Tx) bool {
 	if len(r.current) >= maxLines && tx.Level() < fsm.RulesLevel {
 		return true
 	}
-	return len(r.exchanged) >= maxSpent && tx.Now() < r.exchanged[0].end
+	return len(r.exchanged) >= maxExchanged && tx.Now() < r.exchanged[0].end
 }
 
-// give adds a current token.
-func (r *ring) give(h Hash, line uint32) { r.current = append(r.current, token{Hash: h, line: line}) }
+// add adds a current token.
+func (r *ring) add(h Hash, line uint32) { r.current = append(r.current, token{Hash: h, line: line}) }
 
 // retire moves current tokens to exchanged, where they stay valid until end or until their own earlier expiry. It
 // returns them.
@@ -79,12 +80,12 @@ func (r *ring) retire(end fsm.Time, which func(*token) bool) (gone []token) {
 	}
 
 	r.current, r.exchanged = stay, append(r.exchanged, gone...)
-	r.exchanged = r.exchanged[max(0, len(r.exchanged)-maxSpent):]
+	r.exchanged = r.exchanged[max(0, len(r.exchanged)-maxExchanged):]
 	return gone
 }
 
-// forget drops exchanged tokens whose grace period has ended.
-func (r *ring) forget(t fsm.Time) {
+// dropExpired drops exchanged tokens whose grace period has ended.
+func (r *ring) dropExpired(t fsm.Time) {
 	var stay []token
 	for _, old := range r.exchanged {
 		if t < old.end {
@@ -122,7 +123,7 @@ func (r *ring) append(dst []byte, base fsm.Time, newest uint32) []byte {
 func decodeRing(d *wire.Decoder, base fsm.Time, newest uint32) (r ring) {
 	switch d.Byte() {
 	case 0:
-		r.give(decodeHash(d), newest)
+		r.add(decodeHash(d), newest)
 		return r
 	case 1:
 	default:
@@ -155,25 +156,25 @@ func decodeRing(d *wire.Decoder, base fsm.Time, newest uint32) (r ring) {
 	return r
 }
 
-// proof is the beginning of a token's hash. It is too short to authenticate anyone, but it can tell former holders of a
-// token from people who guess.
-type proof [8]byte
+// hashPrefix is a prefix of a token's hash. It is too short for authentication, but distinguishes a token's former holder from someone
+// who is guessing.
+type hashPrefix [8]byte
 
-func proofOf(h *Hash) proof { return proof(h[:len(proof{})]) }
+func hashPrefixOf(h *Hash) hashPrefix { return hashPrefix(h[:len(hashPrefix{})]) }
 
-// maxProofs is the maximum number of proofs in a list.
-const maxProofs = 8
+// maxHashPrefixes is the maximum number of hash prefixes in a list.
+const maxHashPrefixes = 8
 
-// proven reports whether list has a proof of the token. Its running time does not depend on which proof matches.
-func proven(list []proof, h *Hash) bool {
+// containsPrefix reports whether list contains the token's hash prefix. Its running time does not depend on which entry matches.
+func containsPrefix(list []hashPrefix, h *Hash) bool {
 	found := 0
 	for i := range list {
-		found |= subtle.ConstantTimeCompare(list[i][:], h[:len(proof{})])
+		found |= subtle.ConstantTimeCompare(list[i][:], h[:len(hashPrefix{})])
 	}
 	return found == 1
 }
 
-func appendProofs(dst []byte, list []proof) []byte {
+func appendHashPrefixes(dst []byte, list []hashPrefix) []byte {
 	dst = append(dst, byte(len(list)))
 	for i := range list {
 		dst = append(dst, list[i][:]...)
@@ -181,15 +182,15 @@ func appendProofs(dst []byte, list []proof) []byte {
 	return dst
 }
 
-func decodeProofs(d *wire.Decoder) (list []proof) {
+func decodeHashPrefixes(d *wire.Decoder) (list []hashPrefix) {
 	n := int(d.Byte())
-	if n > maxProofs {
+	if n > maxHashPrefixes {
 		d.Fail()
 	}
 
 	for range n {
-		if b := d.Bytes(len(proof{})); b != nil {
-			list = append(list, proof(b))
+		if b := d.Bytes(len(hashPrefix{})); b != nil {
+			list = append(list, hashPrefix(b))
 		}
 	}
 	return list

@@ -11,9 +11,9 @@ import (
 // row is a session that has not been swept, stored under its Key.
 type row struct {
 	kind          Kind
-	flagged       bool // an operator should look at it
+	flagged       bool // flagged by a risk signal for an operator to review
 	stepUp        bool // not valid until its user has authenticated again
-	guest         bool // another person acts as the user, so it does not count for limits
+	impersonated  bool // impersonated, so it does not count toward limits
 	attributes    bool // it has attributes, which are stored in their own row
 	created, seen fsm.Time
 	idle          fsm.Millis // maximum time without use, or 0 for no limit
@@ -21,11 +21,11 @@ type row struct {
 	until         fsm.Time   // latest expiry of the access tokens
 	issued        fsm.Time   // when tokens were last issued in exchange for others, or when the session was created
 	access        ring
-	lines         uint32  // number of lines so far, see token; for 0, see inherited.go
-	replaced      []proof // access tokens and families that were exchanged; their holders may still log out
-	device        uint64  // hash of the device's fingerprint, or 0 if unknown
-	login         uint64  // hash of the login's name, or 0 if the session belongs to none
-	profile       []byte  // sealed: user, device and address
+	lines         uint32       // number of lines so far, see token; for 0, see inherited.go
+	replaced      []hashPrefix // access tokens and families that were exchanged; their holders may still log out
+	device        uint64       // hash of the device's fingerprint, or 0 if unknown
+	login         uint64       // hash of the login's name, or 0 if the session belongs to none
+	profile       []byte       // encrypted: user, device and address
 
 	refreshUntil fsm.Time // expiry of the refresh tokens, or 0 if it has none
 	family       Hash     // hash of the secret that all its refresh tokens share
@@ -43,8 +43,8 @@ func (r *row) accessEnd() fsm.Time {
 // end returns when the session expires if it is not used before.
 func (r *row) end() fsm.Time { return max(r.accessEnd(), r.refreshUntil) }
 
-// over returns why the session has expired at time t, or 0 if it has not.
-func (r *row) over(t fsm.Time) Reason {
+// expiryReason returns why the session has expired at time t, or 0 if it has not.
+func (r *row) expiryReason(t fsm.Time) Reason {
 	switch {
 	case t < r.end():
 		return 0
@@ -117,7 +117,7 @@ func (r *row) Append(dst []byte) []byte {
 	dst = r.appendRing(dst, &r.access)
 
 	if len(r.replaced) > 0 {
-		dst = appendProofs(dst, r.replaced)
+		dst = appendHashPrefixes(dst, r.replaced)
 	}
 	if r.device != 0 {
 		dst = binary.LittleEndian.AppendUint64(dst, r.device)
@@ -126,14 +126,14 @@ func (r *row) Append(dst []byte) []byte {
 		dst = binary.LittleEndian.AppendUint64(dst, r.login)
 	}
 
-	dst = appendSealed(dst, r.profile)
+	dst = appendCiphertext(dst, r.profile)
 	if r.refreshUntil != 0 {
 		dst = appendTime(dst, r.refreshUntil, r.created)
 		dst = append(dst, r.family[:]...)
 		dst = r.appendRing(dst, &r.refresh)
 	}
 
-	if r.guest {
+	if r.impersonated {
 		dst = append(dst, 1)
 	}
 	return dst
@@ -172,7 +172,7 @@ func decodeRow(b []byte) (fsm.Row, error) {
 	r.access = r.decodeRing(&d)
 
 	if second&rowReplaced != 0 {
-		if r.replaced = decodeProofs(&d); len(r.replaced) == 0 {
+		if r.replaced = decodeHashPrefixes(&d); len(r.replaced) == 0 {
 			d.Fail()
 		}
 	}
@@ -184,14 +184,14 @@ func decodeRow(b []byte) (fsm.Row, error) {
 		r.login = d.Uint64()
 	}
 
-	r.profile = append([]byte(nil), decodeSealed(&d, MaxProfile)...)
+	r.profile = append([]byte(nil), decodeCiphertext(&d, MaxProfile)...)
 	if head&rowRefresh != 0 {
 		r.refreshUntil = decodeTime(&d, r.created)
 		r.family = decodeHash(&d)
 		r.refresh = r.decodeRing(&d)
 	}
 
-	if r.guest = len(d.Rest()) > 0; r.guest && d.Byte() != 1 {
+	if r.impersonated = len(d.Rest()) > 0; r.impersonated && d.Byte() != 1 {
 		d.Fail()
 	}
 	if r.kind < Web || r.kind > kinds || r.idle < 0 || r.life < 0 {
@@ -222,7 +222,7 @@ func load(tx *fsm.Tx, k Key) (*row, error) {
 	}
 
 	r := stored.(*row)
-	if r.over(tx.Now()) != 0 {
+	if r.expiryReason(tx.Now()) != 0 {
 		return nil, nil // the next sweep ends it
 	}
 	return r, nil

@@ -9,31 +9,31 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// Some frameworks have session stores that generate tokens themselves and save the whole session at the end of each
-// request. A request that starts before a logout and ends after it would thus restore the session. So a session that is
-// dropped or expires leaves a tombstone, and saving a session that has a tombstone is refused.
+// Some web frameworks generate their own tokens and save the whole session at the end of each request. A request that starts
+// before a logout and finishes after it would resurrect the session. To prevent that, a dropped or expired session leaves a
+// tombstone, and saving over a tombstone is rejected.
 
-// keepDropped is the minimum time in milliseconds for which a tombstone is kept. It must be longer than any request
+// tombstoneTTL is the minimum time in milliseconds for which a tombstone is kept. It must be longer than any request
 // that was running when the session ended.
-const keepDropped fsm.Time = 3600 * 1000
+const tombstoneTTL fsm.Time = 3600 * 1000
 
-// saved is a framework's session, stored under the hash of its token. If dead is true, it is a tombstone.
+// saved is a framework's session, stored under the hash of its token. A dropped or expired session stays as a tombstone.
 type saved struct {
-	dead   bool
-	until  fsm.Time
-	sealed []byte
+	tombstone  bool
+	until      fsm.Time
+	ciphertext []byte
 }
 
 // Append implements fsm.Row.
 func (s *saved) Append(dst []byte) []byte {
-	dst = binary.AppendVarint(append(dst, bit(s.dead, 1)), int64(s.until))
-	return appendSealed(dst, s.sealed)
+	dst = binary.AppendVarint(append(dst, bit(s.tombstone, 1)), int64(s.until))
+	return appendCiphertext(dst, s.ciphertext)
 }
 
 func decodeSaved(b []byte) (fsm.Row, error) {
 	d := wire.NewDecoder(b)
-	s := &saved{dead: d.Byte() == 1, until: fsm.Time(d.Varint())}
-	s.sealed = append([]byte(nil), decodeSealed(&d, MaxSaved)...)
+	s := &saved{tombstone: d.Byte() == 1, until: fsm.Time(d.Varint())}
+	s.ciphertext = append([]byte(nil), decodeCiphertext(&d, MaxSaved)...)
 	if err := d.End("saved session"); err != nil {
 		return nil, err
 	}
@@ -52,15 +52,15 @@ type SaveRequest struct {
 }
 
 // Append appends the encoding.
-func (q *SaveRequest) Append(dst []byte) []byte {
-	dst = binary.AppendVarint(append(dst, q.Token[:]...), int64(q.Until))
-	return appendSealed(dst, q.Sealed)
+func (req *SaveRequest) Append(dst []byte) []byte {
+	dst = binary.AppendVarint(append(dst, req.Token[:]...), int64(req.Until))
+	return appendCiphertext(dst, req.Sealed)
 }
 
 // Decode decodes what Append encoded.
-func (q *SaveRequest) Decode(b []byte) error {
+func (req *SaveRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	q.Token, q.Until, q.Sealed = decodeHash(&d), fsm.Time(d.Varint()), decodeSealed(&d, MaxSaved)
+	req.Token, req.Until, req.Sealed = decodeHash(&d), fsm.Time(d.Varint()), decodeCiphertext(&d, MaxSaved)
 	return d.End("save session")
 }
 
@@ -70,13 +70,13 @@ var (
 	ErrExpired = fsm.Errorf(fsm.Conflict, "the session has expired: it cannot be saved again")
 )
 
-func save(tx *fsm.Tx, q *SaveRequest) (*Done, error) {
-	key := q.Token.under(prefixSaved)
+func save(tx *fsm.Tx, req *SaveRequest) (*Done, error) {
+	key := req.Token.under(prefixSaved)
 	stored, err := tx.Row(key, decodeSaved)
 	if err != nil {
 		return nil, fmt.Errorf("read saved session: %w", err)
 	}
-	if stored != nil && stored.(*saved).dead {
+	if stored != nil && stored.(*saved).tombstone {
 		return nil, ErrDropped
 	}
 
@@ -85,14 +85,14 @@ func save(tx *fsm.Tx, q *SaveRequest) (*Done, error) {
 		return nil, ErrExpired
 	}
 
-	until := min(q.Until, tx.Now()+fsm.Time(MaxLife))
+	until := min(req.Until, tx.Now()+fsm.Time(MaxLife))
 
 	// An existing session is in the expiry index already: within a day and not after its previous expiry.
 	if before == nil || until < min(before.until, tx.Now()+maxSweepDelay) {
 		tx.ExpireAt(key, sweepAt(tx, until))
 	}
 
-	tx.PutRow(key, &saved{until: until, sealed: append([]byte(nil), q.Sealed...)})
+	tx.PutRow(key, &saved{until: until, ciphertext: append([]byte(nil), req.Sealed...)})
 	return &Done{before != nil && before.until > tx.Now()}, nil
 }
 
@@ -100,41 +100,41 @@ func save(tx *fsm.Tx, q *SaveRequest) (*Done, error) {
 const TouchSavedLevel = 12
 
 // touchSaved changes the expiry of a session that exists. It ignores the data in the request.
-func touchSaved(tx *fsm.Tx, q *SaveRequest) (*Done, error) {
-	stored, err := tx.Row(q.Token.under(prefixSaved), decodeSaved)
+func touchSaved(tx *fsm.Tx, req *SaveRequest) (*Done, error) {
+	stored, err := tx.Row(req.Token.under(prefixSaved), decodeSaved)
 	if err != nil {
 		return nil, fmt.Errorf("read saved session: %w", err)
 	}
 
 	s, _ := stored.(*saved)
-	if s == nil || s.dead || s.until <= tx.Now() {
+	if s == nil || s.tombstone || s.until <= tx.Now() {
 		return &Done{}, nil
 	}
-	return save(tx, &SaveRequest{Token: q.Token, Until: q.Until, Sealed: s.sealed})
+	return save(tx, &SaveRequest{Token: req.Token, Until: req.Until, Sealed: s.ciphertext})
 }
 
 // DropRequest ends a framework's session. FindSaved uses it, too, to name a session.
 type DropRequest struct{ Token Hash }
 
 // Append appends the encoding.
-func (q *DropRequest) Append(dst []byte) []byte { return append(dst, q.Token[:]...) }
+func (req *DropRequest) Append(dst []byte) []byte { return append(dst, req.Token[:]...) }
 
 // Decode decodes what Append encoded.
-func (q *DropRequest) Decode(b []byte) error {
+func (req *DropRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	q.Token = decodeHash(&d)
+	req.Token = decodeHash(&d)
 	return d.End("drop session")
 }
 
-func drop(tx *fsm.Tx, q *DropRequest) (*Done, error) {
-	key := q.Token.under(prefixSaved)
+func drop(tx *fsm.Tx, req *DropRequest) (*Done, error) {
+	key := req.Token.under(prefixSaved)
 	stored, err := tx.Row(key, decodeSaved)
 	if err != nil {
 		return nil, fmt.Errorf("read saved session: %w", err)
 	}
 
 	s, _ := stored.(*saved)
-	if s == nil || s.dead {
+	if s == nil || s.tombstone {
 		return &Done{}, nil
 	}
 
@@ -143,7 +143,7 @@ func drop(tx *fsm.Tx, q *DropRequest) (*Done, error) {
 		return &Done{s.until > tx.Now()}, nil
 	}
 
-	tx.PutRow(key, &saved{dead: true, until: max(s.until, tx.Now()+keepDropped)})
+	tx.PutRow(key, &saved{tombstone: true, until: max(s.until, tx.Now()+tombstoneTTL)})
 	return &Done{s.until > tx.Now()}, nil
 }
 
@@ -154,8 +154,8 @@ func sweepSaved(tx *fsm.Tx, key []byte) error {
 	}
 
 	s := stored.(*saved)
-	if forget := s.until + keepDropped; !s.dead && s.until <= tx.Now() && forget > tx.Now() {
-		s = &saved{dead: true, until: forget}
+	if forget := s.until + tombstoneTTL; !s.tombstone && s.until <= tx.Now() && forget > tx.Now() {
+		s = &saved{tombstone: true, until: forget}
 		tx.PutRow(key, s)
 	}
 
@@ -179,7 +179,7 @@ type Saved struct {
 // Append appends the encoding.
 func (r *Saved) Append(dst []byte) []byte {
 	dst = append(append(dst, bit(r.Found, 1)), r.Token[:]...)
-	return appendSealed(binary.AppendVarint(dst, int64(r.Until)), r.Sealed)
+	return appendCiphertext(binary.AppendVarint(dst, int64(r.Until)), r.Sealed)
 }
 
 // Decode decodes what Append encoded.
@@ -190,20 +190,20 @@ func (r *Saved) Decode(b []byte) error {
 }
 
 func (r *Saved) decode(d *wire.Decoder) {
-	r.Found, r.Token, r.Until, r.Sealed = d.Byte() == 1, decodeHash(d), fsm.Time(d.Varint()), decodeSealed(d, MaxSaved)
+	r.Found, r.Token, r.Until, r.Sealed = d.Byte() == 1, decodeHash(d), fsm.Time(d.Varint()), decodeCiphertext(d, MaxSaved)
 }
 
-func findSaved(v *fsm.View, q *DropRequest) (*Saved, error) {
-	stored, err := v.Row(q.Token.under(prefixSaved), decodeSaved)
+func findSaved(v *fsm.View, req *DropRequest) (*Saved, error) {
+	stored, err := v.Row(req.Token.under(prefixSaved), decodeSaved)
 	if err != nil {
 		return nil, fmt.Errorf("read saved session: %w", err)
 	}
 
 	s, _ := stored.(*saved)
-	if s == nil || s.dead || s.until <= v.Now() {
+	if s == nil || s.tombstone || s.until <= v.Now() {
 		return &Saved{}, nil
 	}
-	return &Saved{Found: true, Token: q.Token, Until: s.until, Sealed: s.sealed}, nil
+	return &Saved{Found: true, Token: req.Token, Until: s.until, Sealed: s.ciphertext}, nil
 }
 
 // ScanSavedRequest reads the framework sessions of a shard, up to Limit at a time.
@@ -213,15 +213,15 @@ type ScanSavedRequest struct {
 }
 
 // Append appends the encoding.
-func (q *ScanSavedRequest) Append(dst []byte) []byte {
-	return binary.AppendUvarint(append(dst, q.After[:]...), uint64(q.Limit))
+func (req *ScanSavedRequest) Append(dst []byte) []byte {
+	return binary.AppendUvarint(append(dst, req.After[:]...), uint64(req.Limit))
 }
 
 // Decode decodes what Append encoded.
-func (q *ScanSavedRequest) Decode(b []byte) error {
+func (req *ScanSavedRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	q.After, q.Limit = decodeHash(&d), d.Uint32()
-	if q.Limit == 0 || q.Limit > MaxScan {
+	req.After, req.Limit = decodeHash(&d), d.Uint32()
+	if req.Limit == 0 || req.Limit > MaxScan {
 		d.Fail()
 	}
 	return d.End("scan saved sessions")
@@ -258,8 +258,8 @@ func (r *SavedList) Decode(b []byte) error {
 	return d.End("saved sessions")
 }
 
-func scanSaved(v *fsm.View, q *ScanSavedRequest) (*SavedList, error) {
-	it, err := v.Iter(append(q.After.under(prefixSaved), 0), []byte{prefixSaved + 1})
+func scanSaved(v *fsm.View, req *ScanSavedRequest) (*SavedList, error) {
+	it, err := v.Iter(append(req.After.under(prefixSaved), 0), []byte{prefixSaved + 1})
 	if err != nil {
 		return nil, err
 	}
@@ -268,7 +268,7 @@ func scanSaved(v *fsm.View, q *ScanSavedRequest) (*SavedList, error) {
 	var r SavedList
 	size := 0
 	for n := uint32(0); it.Next(); n++ {
-		if n == q.Limit || size > maxPage {
+		if n == req.Limit || size > maxPage {
 			r.More = true
 			break
 		}
@@ -279,9 +279,9 @@ func scanSaved(v *fsm.View, q *ScanSavedRequest) (*SavedList, error) {
 		}
 
 		copy(r.Next[:], it.Key()[1:])
-		if s := stored.(*saved); !s.dead && s.until > v.Now() {
-			r.List = append(r.List, Saved{true, r.Next, s.until, s.sealed})
-			size += len(s.sealed)
+		if s := stored.(*saved); !s.tombstone && s.until > v.Now() {
+			r.List = append(r.List, Saved{true, r.Next, s.until, s.ciphertext})
+			size += len(s.ciphertext)
 		}
 	}
 

@@ -62,7 +62,7 @@ func TestSavedSessionIsFoundUntilItExpires(t *testing.T) {
 		t.Errorf("%d bytes are stored of an expired session, want a tombstone", size)
 	}
 
-	s.now += keepDropped
+	s.now += tombstoneTTL
 	s.sweep()
 	if keys := s.keys(); len(keys) != 0 {
 		t.Errorf("these keys are left: %v", keys)
@@ -128,7 +128,7 @@ func TestSavedSessionExpiresAfterMaxLife(t *testing.T) {
 }
 
 // A request that loaded a session before its expiry must not restore it afterwards.
-func TestSaveAfterExpiryIsRefused(t *testing.T) {
+func TestSaveAfterExpiryIsRejected(t *testing.T) {
 	tests := map[string]struct {
 		swept bool
 		wait  fsm.Millis // time from the expiry until the next save
@@ -163,20 +163,20 @@ func TestSaveAfterExpiryIsRefused(t *testing.T) {
 				return
 			}
 
-			s.refused(s.save(token, s.now+fsm.Time(day), "two"), fsm.Conflict)
+			s.rejected(s.save(token, s.now+fsm.Time(day), "two"), fsm.Conflict)
 			s.finds(token, "")
 			if s.drop(token) {
 				t.Error("drop found an expired session")
 			}
 
-			s.refused(s.save(token, s.now+fsm.Time(day), "three"), fsm.Conflict)
+			s.rejected(s.save(token, s.now+fsm.Time(day), "three"), fsm.Conflict)
 			s.drain()
 		})
 	}
 }
 
 // A request that started before a logout must not restore the session by saving it afterwards.
-func TestSaveAfterDropIsRefused(t *testing.T) {
+func TestSaveAfterDropIsRejected(t *testing.T) {
 	tests := map[string]struct {
 		left fsm.Millis // remaining lifetime at the drop
 		wait fsm.Millis // time from the drop to the next save
@@ -216,7 +216,7 @@ func TestSaveAfterDropIsRefused(t *testing.T) {
 				return
 			}
 
-			s.refused(s.save(token, s.now+fsm.Time(day), "two"), fsm.Conflict)
+			s.rejected(s.save(token, s.now+fsm.Time(day), "two"), fsm.Conflict)
 			s.finds(token, "")
 			s.drain()
 			if keys := s.keys(); len(keys) != 0 {
@@ -250,7 +250,7 @@ func TestDropFindsNoUnknownOrExpiredSession(t *testing.T) {
 		t.Error("drop found an expired session")
 	}
 
-	s.refused(s.save(token, s.now+1000, "two"), fsm.Conflict)
+	s.rejected(s.save(token, s.now+1000, "two"), fsm.Conflict)
 }
 
 func TestScanSavedReturnsAllLiveSessionsOnce(t *testing.T) {

@@ -1,6 +1,6 @@
 package sessions
 
-// StoredProfile returns the sealed profile in the row of a live session, or nil for other rows.
+// StoredProfile returns the encrypted profile in the row of a live session, or nil for other rows.
 func StoredProfile(key, value []byte) (UserKey, []byte) {
 	if len(key) == 1+KeyBytes && key[0] == prefixSession {
 		if r, err := decodeRow(value); err == nil {
@@ -10,11 +10,11 @@ func StoredProfile(key, value []byte) (UserKey, []byte) {
 	return UserKey{}, nil
 }
 
-// StoredSaved returns the sealed data in the row of a framework's session, or nil for other rows.
+// StoredSaved returns the encrypted data in the row of a framework's session, or nil for other rows.
 func StoredSaved(key, value []byte) (Hash, []byte) {
 	if len(key) == 1+len(Hash{}) && key[0] == prefixSaved {
 		if r, err := decodeSaved(value); err == nil {
-			return Hash(key[1:]), r.(*saved).sealed
+			return Hash(key[1:]), r.(*saved).ciphertext
 		}
 	}
 	return Hash{}, nil

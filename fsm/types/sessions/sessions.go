@@ -1,18 +1,18 @@
 // Package sessions is the state machine of user sessions. It stores who is logged in, with which tokens, and until
 // when.
 //
-// All sessions of a user are in the same shard, next to the user's record. So ending all of them, or enforcing a
-// maximum number, is a single command. The shard only knows the SHA-256 of a token and the UserKey of a user. What a
-// session stores about its user is sealed, and the shard cannot read it.
+// All of a user's sessions are in the same shard as the user's record, so revoking all of them or enforcing a limit takes a single
+// command. The shard sees only the SHA-256 of a token and the UserKey of a user. Personal data is opaque to the shard; the
+// proposing node encrypts it if it has keys.
 //
 // # Files
 //
-// sessions.go has the table of operations, key.go the keys, ring.go the tokens that a session accepts, inherited.go
-// sessions without lines, row.go a stored session, user.go the record of a user, ended.go the history of ended
-// sessions, and counts.go the statistics. The commands are in create.go, refresh.go, revoke.go, logout.go and
-// change.go, and the queries in query.go. saved.go stores the sessions of frameworks that generate their own tokens.
-// outbox.go queues logout notices for other services. load.go and split.go move rows to other shards, and
-// rewind.go moves their times.
+// sessions.go has the table of operations, and key.go the key layout. The stored records are in row.go (a session), ring.go (its
+// tokens), inherited.go (the legacy session format), user.go (a user's record), ended.go (the history) and counts.go (statistics).
+//
+// The commands are in create.go, refresh.go, revoke.go, logout.go and change.go, and the queries in query.go. saved.go stores the
+// sessions of frameworks that generate their own tokens. outbox.go queues back-channel logout notices. load.go and split.go move
+// rows to other shards, and rewind.go adjusts their timestamps.
 //
 // # Invariants
 //
@@ -92,7 +92,7 @@ func Type() fsm.Type {
 			fsm.QueryOp(OpList, "list", list),
 			fsm.QueryOp(OpHistory, "history", history),
 			fsm.QueryOp(OpScan, "scan", scan).WholeShard(),
-			fsm.PointOp(OpCounts, "counts", counted).WholeShard(),
+			fsm.PointOp(OpCounts, "counts", readCounts).WholeShard(),
 			fsm.PointOp(OpFindSaved, "find_saved", findSaved),
 			fsm.QueryOp(OpScanSaved, "scan_saved", scanSaved).WholeShard(),
 			message.Query(OpOutboxes, "outboxes", readOutboxes).WholeShard(),
@@ -132,7 +132,7 @@ const (
 	Expired    Reason = 4 // reached its maximum lifetime
 	Evicted    Reason = 5 // ended for a newer session, because the user had too many
 	Reused     Reason = 6 // a refresh token was used after its grace period
-	Suspicious Reason = 7 // ended by the policy because of a suspicious sign
+	Suspicious Reason = 7 // ended by the policy because of a risk signal
 	Erased     Reason = 8 // the user's data was deleted
 )
 
@@ -155,8 +155,8 @@ const (
 	MaxSaved      = 64 << 10
 	// MaxLife is the maximum lifetime of a session in milliseconds: 400 days, the longest that browsers keep cookies.
 	MaxLife fsm.Millis = 400 * 24 * 3600 * 1000
-	// Grace is the default time in milliseconds for which a token stays valid after it was exchanged. It is for
-	// requests that are under way and for callers whose answer was lost. A policy can set up to MaxGrace.
+	// Grace is the default time in milliseconds for which a token stays valid after it was exchanged. It covers in-flight requests
+	// and clients whose response was lost. A policy can raise it to MaxGrace.
 	Grace    fsm.Millis = 10_000
 	MaxGrace fsm.Millis = 120_000
 )

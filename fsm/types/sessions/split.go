@@ -18,13 +18,13 @@ func (u Use) Slot() uint16 { return u.Session.Slot() }
 
 // touches implements fsm.Type.Touches.
 func touches(_ uint8, request any) (fsm.Slots, bool) {
-	switch q := request.(type) {
+	switch req := request.(type) {
 	case interface{ slot() uint16 }:
-		return fsm.OneSlot(q.slot()), true
+		return fsm.OneSlot(req.slot()), true
 	case *TouchRequest:
-		return span(q.Uses)
+		return span(req.Uses)
 	case *RevokeRequest:
-		return span(q.Sessions)
+		return span(req.Sessions)
 	}
 	return fsm.Slots{}, false
 }
@@ -41,21 +41,21 @@ func span[T interface{ Slot() uint16 }](list []T) (s fsm.Slots, ok bool) {
 	return s, true
 }
 
-func (q *CreateRequest) slot() uint16        { return q.User.Slot() }
-func (q *RevokeUserRequest) slot() uint16    { return q.User.Slot() }
-func (q *PurgeUserRequest) slot() uint16     { return q.User.Slot() }
-func (q *ListRequest) slot() uint16          { return q.User.Slot() }
-func (q *ReissueRequest) slot() uint16       { return q.Session.Slot() }
-func (q *RefreshRequest) slot() uint16       { return q.Session.Slot() }
-func (q *RotateRequest) slot() uint16        { return q.Session.Slot() }
-func (q *SetAttributesRequest) slot() uint16 { return q.Session.Slot() }
-func (q *MarkRequest) slot() uint16          { return q.Session.Slot() }
-func (q *AmendRequest) slot() uint16         { return q.Session.Slot() }
-func (q *LogoutRequest) slot() uint16        { return q.Session.Slot() }
-func (q *ValidateRequest) slot() uint16      { return q.Session.Slot() }
-func (q *GetRequest) slot() uint16           { return q.Session.Slot() }
-func (q *SaveRequest) slot() uint16          { return q.Token.Slot() }
-func (q *DropRequest) slot() uint16          { return q.Token.Slot() }
+func (req *CreateRequest) slot() uint16        { return req.User.Slot() }
+func (req *RevokeUserRequest) slot() uint16    { return req.User.Slot() }
+func (req *PurgeUserRequest) slot() uint16     { return req.User.Slot() }
+func (req *ListRequest) slot() uint16          { return req.User.Slot() }
+func (req *ReissueRequest) slot() uint16       { return req.Session.Slot() }
+func (req *RefreshRequest) slot() uint16       { return req.Session.Slot() }
+func (req *RotateRequest) slot() uint16        { return req.Session.Slot() }
+func (req *SetAttributesRequest) slot() uint16 { return req.Session.Slot() }
+func (req *MarkRequest) slot() uint16          { return req.Session.Slot() }
+func (req *AmendRequest) slot() uint16         { return req.Session.Slot() }
+func (req *LogoutRequest) slot() uint16        { return req.Session.Slot() }
+func (req *ValidateRequest) slot() uint16      { return req.Session.Slot() }
+func (req *GetRequest) slot() uint16           { return req.Session.Slot() }
+func (req *SaveRequest) slot() uint16          { return req.Token.Slot() }
+func (req *DropRequest) slot() uint16          { return req.Token.Slot() }
 
 // inherit implements fsm.Type.Inherit. The child gets the subscriptions, so that its first logout has a notice. Counts
 // and waiting notices stay with the parent.

@@ -155,7 +155,7 @@ func TestRefreshReplacesTokensAfterAGracePeriod(t *testing.T) {
 	}
 	s.emitted(Event{Kind: EventChanged, Session: l.Key})
 	s.verdict(l, l.access, Valid)
-	s.verdict(l, first.access, Valid) // a request with this token may be under way
+	s.verdict(l, first.access, Valid) // a request with this token may be in flight
 	s.now += fsm.Time(Grace) - 1
 	s.verdict(l, first.access, Valid)
 	s.now++
@@ -294,7 +294,7 @@ func TestNumberOfTokensIsLimited(t *testing.T) {
 		s.refresh(l, first)
 	}
 
-	for range 2 * maxSpent {
+	for range 2 * maxExchanged {
 		s.refresh(l, l.refresh)
 	}
 
@@ -304,7 +304,7 @@ func TestNumberOfTokensIsLimited(t *testing.T) {
 	}
 
 	r := stored.(*row)
-	if now, spent := max(len(r.access.current), len(r.refresh.current)), max(len(r.access.exchanged), len(r.refresh.exchanged)); now > maxLines || spent > maxSpent {
+	if now, spent := max(len(r.access.current), len(r.refresh.current)), max(len(r.access.exchanged), len(r.refresh.exchanged)); now > maxLines || spent > maxExchanged {
 		t.Errorf("%d current and %d exchanged tokens are stored", now, spent)
 	}
 
@@ -334,13 +334,13 @@ func TestOnlyTheNewestLinesAreKept(t *testing.T) {
 	}
 }
 
-// The request is refused but the session goes on, because the holder of the token did nothing wrong.
+// The request is rejected but the session goes on, because the holder of the token did nothing wrong.
 func TestATokenThatIsDroppedInItsGracePeriodDoesNotEndTheSession(t *testing.T) {
 	s := newShard(t)
 	l := s.create("bob", remembered)
 	first := l.refresh
 
-	for range 2 * maxSpent {
+	for range 2 * maxExchanged {
 		s.refresh(l, l.refresh)
 	}
 
@@ -375,9 +375,9 @@ func TestGracePeriodDependsOnTheKind(t *testing.T) {
 	}
 }
 
-// A refresh whose answer was lost is repeated with the token that it exchanged. This never ends the session. It is
-// refused if tokens were exchanged again and the grace period has ended.
-func TestRefreshCanBeRepeatedAfterALostAnswer(t *testing.T) {
+// A refresh whose response was lost is repeated with the token that it exchanged. This never ends the session. It is
+// rejected if tokens were exchanged again and the grace period has ended.
+func TestRefreshCanBeRepeatedAfterALostResponse(t *testing.T) {
 	tests := map[string]struct {
 		wait  fsm.Millis
 		since bool // tokens were exchanged again

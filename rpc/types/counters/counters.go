@@ -42,35 +42,35 @@ func open(env serve.Env) (*serve.Service, error) {
 	}}, nil
 }
 
-func checkKey[Q interface{ GetKey() string }](q Q) error {
-	return check.Name("key", q.GetKey(), maxKey)
+func checkKey[Q interface{ GetKey() string }](req Q) error {
+	return check.Name("key", req.GetKey(), maxKey)
 }
 
-func checkAdd(q *pb.AddRequest) error {
+func checkAdd(req *pb.AddRequest) error {
 	var c check.Fields
-	c.Add(checkKey(q))
-	c.Between("ttl", q.Ttl, 0, check.Century)
-	if q.Min != nil && q.Max != nil && *q.Min > *q.Max {
-		c.Failf("min is %d and max is %d, so no sum could be accepted: make min at most max", *q.Min, *q.Max)
+	c.Add(checkKey(req))
+	c.Between("ttl", req.Ttl, 0, check.Century)
+	if req.Min != nil && req.Max != nil && *req.Min > *req.Max {
+		c.Failf("min is %d and max is %d, so no sum could be accepted: make min at most max", *req.Min, *req.Max)
 	}
 	return c.Err
 }
 
-func checkSet(q *pb.SetRequest) error {
+func checkSet(req *pb.SetRequest) error {
 	var c check.Fields
-	c.Add(checkKey(q))
-	c.Between("ttl", q.Ttl, 0, check.Century)
-	if q.Value == nil { // a forgotten field must not reset a counter
+	c.Add(checkKey(req))
+	c.Between("ttl", req.Ttl, 0, check.Century)
+	if req.Value == nil { // a forgotten field must not reset a counter
 		c.Failf("value is required")
 	}
 	return c.Err
 }
 
-func (s service) list(ctx context.Context, q *pb.ListRequest) (_ *pb.ListResponse, err error) {
+func (s service) list(ctx context.Context, req *pb.ListRequest) (_ *pb.ListResponse, err error) {
 	r := &pb.ListResponse{}
 	query := fsm.Call{Type: pb.TypeID, Op: pb.OpList}
 	own := tenant.From(ctx, serve.Read, Area)
-	r.NextPageToken, err = serve.List(ctx, s.node, query, q, own.Patterns(), func(key string, c *pb.StoredCounter) {
+	r.NextPageToken, err = serve.List(ctx, s.node, query, req, own.Patterns(), func(key string, c *pb.StoredCounter) {
 		r.Counters = append(r.Counters, counters.Show(key, c))
 	})
 	return r, err

@@ -43,14 +43,14 @@ func TestRetriedFrameChangesAttributesOnce(t *testing.T) {
 
 	shard.Fault = servetest.Answered
 	if _, err := change(1, "dark", nil); !errors.Is(err, fsm.ErrOutcomeUnknown) {
-		t.Fatalf("lost answer: got error %v, want ErrOutcomeUnknown", err)
+		t.Fatalf("lost response: got error %v, want ErrOutcomeUnknown", err)
 	}
 
 	m, err := change(1, "dark", nil)
 	expect("retry", m, err, 1, "dark")
 	shard.Fault = servetest.Answered
 	if _, err := change(2, "light", new(uint32(1))); !errors.Is(err, fsm.ErrOutcomeUnknown) {
-		t.Fatalf("lost answer with a version: got error %v, want ErrOutcomeUnknown", err)
+		t.Fatalf("lost response with a version: got error %v, want ErrOutcomeUnknown", err)
 	}
 
 	m, err = change(2, "light", new(uint32(1)))
@@ -117,7 +117,7 @@ func TestRetriedLogoutReturnsFirstResult(t *testing.T) {
 	}
 }
 
-// The login was executed and only its answer was lost. If new tokens cannot be issued, the error must not say that the
+// The login was executed and only its response was lost. If new tokens cannot be issued, the error must not say that the
 // login had no effect.
 func TestFailedReissueHasUnknownOutcome(t *testing.T) {
 	c := newSmall(t, nil)
@@ -181,9 +181,9 @@ func TestOperationsOfFrameKeepTheirRequests(t *testing.T) {
 		ids, ops = append(ids, id), append(ops, &corepb.Op{Type: sessions.TypeID, Method: methodSetAttributes, Request: body})
 	}
 
-	answers := c.Frames(&corepb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, DeadlineMs: int64(servetest.Now()) + 10_000, Ops: servetest.Packed(ops...)})
+	responses := c.Frames(&corepb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, DeadlineMs: int64(servetest.Now()) + 10_000, Ops: servetest.Packed(ops...)})
 	for i, id := range ids {
-		if r := answers[0].Results[i]; r.Code != 0 {
+		if r := responses[0].Results[i]; r.Code != 0 {
 			t.Errorf("operation %d failed: %v", i, r)
 		}
 		if got := c.get(id).Attributes.AsMap()["theme"]; got != themes[i] {

@@ -18,68 +18,68 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// All attributes of a session are encrypted together, so a shard cannot change a single one. Instead, the node reads
-// them, changes them, and writes them back if their version is still the same.
+// A session's attributes are encrypted as one blob, so the shard cannot update a single attribute. Instead, the node does a
+// read-modify-write with a compare-and-swap on the version.
 
 const (
-	// namedTries is the maximum number of tries for a request that can be repeated, because the shard remembers no more
-	// steps of it.
-	namedTries = fsm.MaxWindow
-	// attributePause is the maximum pause after the first conflict with another node. It doubles with each conflict, up
-	// to maxAttributePause.
-	attributePause    = 2 * time.Millisecond
-	maxAttributePause = 200 * time.Millisecond
+	// maxIdempotentAttempts is the maximum number of attempts for a request with an idempotency key, because the shard keeps idempotency
+	// records for only that many steps of a request.
+	maxIdempotentAttempts = fsm.MaxWindow
+	// attributeBackoff is the maximum backoff after the first conflict with another node. It doubles with each conflict, up to
+	// maxAttributeBackoff.
+	attributeBackoff    = 2 * time.Millisecond
+	maxAttributeBackoff = 200 * time.Millisecond
 )
 
-// SetAttributes changes the attributes. Without a version, it tries again after a conflict. Changes of a session through
-// this node wait for each other, so conflicts only come from other nodes.
-func (s *service) SetAttributes(ctx context.Context, q *pb.SetAttributesRequest) (*pb.SetAttributesResponse, error) {
-	id, err := sessiontoken.ParseID(q.SessionId)
+// SetAttributes updates a session's attributes. If the request has no version, it retries on conflict. This node serializes its
+// own updates to a session, so conflicts can only come from other nodes.
+func (s *service) SetAttributes(ctx context.Context, req *pb.SetAttributesRequest) (*pb.SetAttributesResponse, error) {
+	id, err := sessiontoken.ParseID(req.SessionId)
 	if err != nil {
 		return nil, errSessionID
 	}
-	if len(q.Set.GetFields())+len(q.Remove) == 0 {
+	if len(req.Set.GetFields())+len(req.Remove) == 0 {
 		return nil, serve.Invalidf("nothing to set and nothing to remove")
 	}
-	if err := checkStruct("attributes", q.Set); err != nil {
+	if err := checkStruct("attributes", req.Set); err != nil {
 		return nil, err
 	}
 
-	c, err := serve.CallerOf(ctx, s.node, q) // not before the checks: a request that is refused does not use up its idempotency key
+	c, err := serve.CallerOf(ctx, s.node, req) // after validation, so that a rejected request does not consume its idempotency key
 	if err != nil {
 		return nil, err
 	}
 
-	k, err := s.writable(ctx, keyOf(id), c.Named)
+	k, err := s.authorizeWrite(ctx, keyOf(id), c.Named)
 	if err != nil {
 		return nil, err
 	}
 
-	done, err := s.changes.wait(ctx, k)
+	done, err := s.attributeLocks.lock(ctx, k)
 	if err != nil {
 		return nil, err
 	}
 	defer done()
 
-	pause := attributePause
+	pause := attributeBackoff
 	for try := uint64(1); ; try++ {
-		m, err := s.tryAttributes(ctx, k, q, c, serve.CallID{Number: try})
-		if serve.CodeOf(err) != fsm.Conflict || q.Version != nil {
+		m, err := s.tryAttributes(ctx, k, req, c, serve.CallID{Number: try})
+		if serve.CodeOf(err) != fsm.Conflict || req.Version != nil {
 			return m, err
 		}
-		if c.Named && try == namedTries {
+		if c.Named && try == maxIdempotentAttempts {
 			return nil, fsm.Errorf(fsm.Conflict, "the attributes were changed %d times by other requests: send this as a new request", try)
 		}
 		if err := sleep.For(ctx, rand.N(pause)); err != nil {
 			return nil, err
 		}
-		pause = min(2*pause, maxAttributePause)
+		pause = min(2*pause, maxAttributeBackoff)
 	}
 }
 
-// tryAttributes changes the current version of the attributes. It proposes the command even if the session has ended,
-// because the request may be a retry. If it was executed before, the shard returns the first result.
-func (s *service) tryAttributes(ctx context.Context, k sessions.Key, q *pb.SetAttributesRequest, c serve.Caller, try serve.CallID) (*pb.SetAttributesResponse, error) {
+// tryAttributes makes one read-modify-write attempt. It proposes the command even if the session has ended, because the request
+// may be a retry, for which the shard returns the original result.
+func (s *service) tryAttributes(ctx context.Context, k sessions.Key, req *pb.SetAttributesRequest, c serve.Caller, try serve.CallID) (*pb.SetAttributesResponse, error) {
 	group, err := serve.ShardAt(s.node, k.User.Slot())
 	if err != nil {
 		return nil, err
@@ -93,18 +93,18 @@ func (s *service) tryAttributes(ctx context.Context, k sessions.Key, q *pb.SetAt
 		return nil, err
 	}
 
-	if q.Version != nil && uint64(*q.Version) > i.Version && i.Verdict == sessions.Valid {
-		return nil, fsm.Errorf(fsm.Conflict, "the attributes are at version %d, not %d", i.Version, *q.Version)
+	if req.Version != nil && uint64(*req.Version) > i.Version && i.Verdict == sessions.Valid {
+		return nil, fsm.Errorf(fsm.Conflict, "the attributes are at version %d, not %d", i.Version, *req.Version)
 	}
 
 	change := sessions.SetAttributesRequest{Session: k, Version: i.Version}
-	if q.Version != nil {
-		change.Version = uint64(*q.Version)
+	if req.Version != nil {
+		change.Version = uint64(*req.Version)
 	}
 
 	before := &structpb.Struct{}
 	after := &structpb.Struct{}
-	if err := s.openAs(i.Attributes, k.User, attributesPart, before); err != nil {
+	if err := s.decryptInto(i.Attributes, k.User, attributesPart, before); err != nil {
 		return nil, err
 	}
 
@@ -113,15 +113,15 @@ func (s *service) tryAttributes(ctx context.Context, k sessions.Key, q *pb.SetAt
 		after.Fields = make(map[string]*structpb.Value)
 	}
 
-	maps.Copy(after.Fields, q.Set.GetFields())
-	for _, name := range q.Remove {
+	maps.Copy(after.Fields, req.Set.GetFields())
+	for _, name := range req.Remove {
 		delete(after.Fields, name)
 	}
 
 	if err := checkAttributes(after); err != nil {
 		return nil, err
 	}
-	if change.Sealed, err = s.seal(after, k.User, attributesPart); err != nil {
+	if change.Sealed, err = s.encrypt(after, k.User, attributesPart); err != nil {
 		return nil, err
 	}
 

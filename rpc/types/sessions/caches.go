@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// caches lists the followers that may be validation caches of SDKs.
+// caches tracks, by shard, the Follow streams that may be feeding an SDK's validation cache.
 type caches struct {
 	mu      sync.Mutex
 	byShard map[uint32][]*follower
@@ -31,12 +31,12 @@ func (c *caches) add(shard uint32, f *follower) (remove func()) {
 	}
 }
 
-// uncacheMoved is called before a validation that an SDK sent to a shard. If the session has moved, the validation is
-// forwarded, but the SDK still expects the logout on the stream of the shard that it asked, whose pongs would keep the
-// result fresh. So that stream gets an event first, which removes the result. This also protects SDKs that know nothing
-// of splits.
+// uncacheMoved keeps an SDK from caching a session that a split has moved out of the shard that the SDK queried. The validation is
+// forwarded to the new shard, but the SDK would wait for an invalidation on the old shard's stream, whose pongs would keep the
+// result fresh. uncacheMoved therefore sends an invalidation on that stream before the validation runs. This also protects SDKs
+// that are unaware of splits.
 //
-// Other streams need no event: a stream from before the split, or from another leader, answers no more pings.
+// Other streams need no event: a stream from before the split, or from another leader, no longer acknowledges pings.
 func (s *service) uncacheMoved(asked uint32, k sessions.Key) {
 	if shard, err := serve.ShardAt(s.node, k.Slot()); err == nil && shard == asked {
 		return

@@ -109,7 +109,7 @@ const (
 )
 
 // frame sends a frame with one operation and waits for its result. It acknowledges all but the last 8 frames.
-func (c *small) frame(shard uint32, seq uint64, method uint32, q proto.Message, answer proto.Message) *corepb.OpResult {
+func (c *small) frame(shard uint32, seq uint64, method uint32, q proto.Message, resp proto.Message) *corepb.OpResult {
 	c.t.Helper()
 	body, err := proto.Marshal(q)
 	if err != nil {
@@ -121,14 +121,14 @@ func (c *small) frame(shard uint32, seq uint64, method uint32, q proto.Message, 
 		Ops: servetest.Packed(&corepb.Op{Type: sessions.TypeID, Method: method, Request: body}),
 	}
 
-	answers := c.Frames(f)
-	if answers[0].Error != nil {
-		c.t.Fatalf("frame %d: %v", seq, answers[0].Error)
+	responses := c.Frames(f)
+	if responses[0].Error != nil {
+		c.t.Fatalf("frame %d: %v", seq, responses[0].Error)
 	}
 
-	r := answers[0].Results[0]
+	r := responses[0].Results[0]
 	if r.Code == 0 {
-		if err := proto.Unmarshal(r.Response, answer); err != nil {
+		if err := proto.Unmarshal(r.Response, resp); err != nil {
 			c.t.Fatal(err)
 		}
 	}

@@ -25,17 +25,17 @@ import (
 // sessionCallBytes is the expected size of a query about a session. Larger ones only cost an allocation.
 const sessionCallBytes = 64
 
-func call(op uint8, q interface{ Append([]byte) []byte }) fsm.Call {
-	return fsm.Call{Type: sessions.TypeID, Op: op, Body: q.Append(make([]byte, 0, sessionCallBytes))}
+func call(op uint8, req interface{ Append([]byte) []byte }) fsm.Call {
+	return fsm.Call{Type: sessions.TypeID, Op: op, Body: req.Append(make([]byte, 0, sessionCallBytes))}
 }
 
 func userKey(user string) sessions.UserKey { return sessions.NewUserKey(routing.Slot(user), user) }
 
-// keyOf returns the key for an id from a caller, who must not reach the nodes' own sessions.
+// keyOf converts a client-supplied session id to a key. Ids of internal sessions map to a key that does not exist.
 func keyOf(id sessiontoken.ID) sessions.Key {
 	k := sessions.DecodeKey(id[:])
-	if k.User == ownUser {
-		return absent(k)
+	if k.User == internalUser {
+		return nonexistentKey(k)
 	}
 	return k
 }
@@ -60,57 +60,57 @@ const (
 )
 
 // planCreate validates a login and plans its command.
-func (s *service) planCreate(q *pb.CreateSessionRequest, w serve.Who) (serve.Step, error) {
+func (s *service) planCreate(req *pb.CreateSessionRequest, w serve.Who) (serve.Step, error) {
 	kind := sessions.Web
-	if q.Type != "" {
-		if kind = kindNamed(q.Type); kind == 0 {
-			return serve.Step{}, errKindName(q.Type)
+	if req.Type != "" {
+		if kind = kindNamed(req.Type); kind == 0 {
+			return serve.Step{}, errKindName(req.Type)
 		}
 	}
 
 	policy := s.policies.of(kind)
-	if err := checkUser(q.UserId); err != nil {
+	if err := checkUser(req.UserId); err != nil {
 		return serve.Step{}, err
 	}
 
 	c := sessions.CreateRequest{
-		User: userKey(q.UserId), Kind: kind, Sessions: policy.Sessions, Devices: policy.Devices,
-		Device: deviceHash(q.Device), Login: nameHash(q.Login), Evict: policy.OnLimit == onLimitEvict,
+		User: userKey(req.UserId), Kind: kind, Sessions: policy.Sessions, Devices: policy.Devices,
+		Device: deviceHash(req.Device), Login: nameHash(req.Login), Evict: policy.OnLimit == onLimitEvict,
 	}
 
 	var err error
-	if c.Idle, err = timeoutMillis("idle_timeout", q.IdleTimeout, policy.Idle, true); err != nil {
+	if c.Idle, err = timeoutMillis("idle_timeout", req.IdleTimeout, policy.Idle, true); err != nil {
 		return serve.Step{}, err
 	}
 
-	if c.Life, err = timeoutMillis("absolute_timeout", q.AbsoluteTimeout, policy.Absolute, false); err != nil {
+	if c.Life, err = timeoutMillis("absolute_timeout", req.AbsoluteTimeout, policy.Absolute, false); err != nil {
 		return serve.Step{}, err
 	}
 
-	if q.OnLimit != "" {
-		if err := checkOnLimit(q.OnLimit); err != nil {
+	if req.OnLimit != "" {
+		if err := checkOnLimit(req.OnLimit); err != nil {
 			return serve.Step{}, serve.Invalidf("on_limit %v", err)
 		}
-		c.Evict = q.OnLimit == onLimitEvict
+		c.Evict = req.OnLimit == onLimitEvict
 	}
 
-	if q.MaxSessions != nil {
-		c.Sessions = *q.MaxSessions
+	if req.MaxSessions != nil {
+		c.Sessions = *req.MaxSessions
 	}
 	if c.Sessions > sessions.MaxSessions {
 		return serve.Step{}, errMaxSessions
 	}
-	if q.MaxDevices != nil {
-		c.Devices = *q.MaxDevices
+	if req.MaxDevices != nil {
+		c.Devices = *req.MaxDevices
 	}
 
 	if serve.AllHaveLevel(s.node, fsm.RulesLevel) {
-		c.SessionsOfKind = q.MaxSessions == nil && c.Sessions > 0
-		c.DevicesOfKind = q.MaxDevices == nil && c.Devices > 0
-		c.Guest = q.Impersonator != ""
+		c.SessionsOfKind = req.MaxSessions == nil && c.Sessions > 0
+		c.DevicesOfKind = req.MaxDevices == nil && c.Devices > 0
+		c.Guest = req.Impersonator != ""
 	}
 
-	if q.Impersonator != "" {
+	if req.Impersonator != "" {
 		c.Sessions = 0
 		c.Devices = 0
 		c.Evict = false
@@ -120,23 +120,23 @@ func (s *service) planCreate(q *pb.CreateSessionRequest, w serve.Who) (serve.Ste
 		return serve.Step{}, serve.Invalidf("the device is missing: it is required because users of %s sessions can have at most %d devices", policy.Type, c.Devices)
 	}
 
-	profile, err := profileOf(q, policy)
+	profile, err := profileOf(req, policy)
 	if err != nil {
 		return serve.Step{}, err
 	}
 
-	if c.Profile, err = s.seal(profile, c.User, profilePart); err != nil {
+	if c.Profile, err = s.encrypt(profile, c.User, profilePart); err != nil {
 		return serve.Step{}, err
 	}
 	if len(c.Profile) > sessions.MaxProfile {
 		return serve.Step{}, serve.Invalidf("the data about the user, the device and the login has %d bytes, at most %d are allowed", len(c.Profile), sessions.MaxProfile)
 	}
 
-	if len(q.Attributes.GetFields()) > 0 {
-		if err := checkAttributes(q.Attributes); err != nil {
+	if len(req.Attributes.GetFields()) > 0 {
+		if err := checkAttributes(req.Attributes); err != nil {
 			return serve.Step{}, err
 		}
-		if c.Attributes, err = s.seal(q.Attributes, c.User, attributesPart); err != nil {
+		if c.Attributes, err = s.encrypt(req.Attributes, c.User, attributesPart); err != nil {
 			return serve.Step{}, err
 		}
 	}
@@ -144,13 +144,13 @@ func (s *service) planCreate(q *pb.CreateSessionRequest, w serve.Who) (serve.Ste
 	t := tokens{cluster: s.cluster(), access: secret()}
 	c.Access = t.access.Hash()
 
-	if q.RememberMe {
-		if c.RefreshLife, err = timeoutMillis("refresh_timeout", q.RefreshTimeout, policy.Refresh, false); err != nil {
+	if req.RememberMe {
+		if c.RefreshLife, err = timeoutMillis("refresh_timeout", req.RefreshTimeout, policy.Refresh, false); err != nil {
 			return serve.Step{}, err
 		}
-		t.refresh, t.family, t.both = secret(), s.familyOf(w, c.User), true
+		t.refresh, t.family, t.hasRefresh = secret(), s.familyOf(w, c.User), true
 		c.Refresh, c.Family = t.refresh.Hash(), t.family.Hash()
-	} else if q.RefreshTimeout != nil {
+	} else if req.RefreshTimeout != nil {
 		return serve.Step{}, serve.Invalidf("refresh_timeout is only for sessions with remember_me")
 	}
 
@@ -197,13 +197,13 @@ func checkUser(user string) error {
 	return serve.CheckLongText("user_id", user, maxUserBytes)
 }
 
-// timeoutMillis converts a timeout to milliseconds, or returns the default if it is not set. If never is true, 0 is
-// allowed and means no timeout.
-func timeoutMillis(name string, seconds *float64, or fsm.Millis, never bool) (fsm.Millis, error) {
+// timeoutMillis converts a timeout to milliseconds, or returns fallback if it is not set. If allowZero is true, 0 is accepted and
+// means no timeout.
+func timeoutMillis(name string, seconds *float64, fallback fsm.Millis, allowZero bool) (fsm.Millis, error) {
 	if seconds == nil {
-		return or, nil
+		return fallback, nil
 	}
-	if *seconds == 0 && never {
+	if *seconds == 0 && allowZero {
 		return 0, nil
 	}
 
@@ -215,31 +215,31 @@ func timeoutMillis(name string, seconds *float64, or fsm.Millis, never bool) (fs
 }
 
 // profileOf returns the data about the user, device and login that is stored encrypted.
-func profileOf(q *pb.CreateSessionRequest, policy *policy) (*pb.SessionProfile, error) {
-	if err := checkDevice(q.Device); err != nil {
+func profileOf(req *pb.CreateSessionRequest, policy *policy) (*pb.SessionProfile, error) {
+	if err := checkDevice(req.Device); err != nil {
 		return nil, err
 	}
 
-	device, err := encoded(q.Device)
+	device, err := encoded(req.Device)
 	if err != nil {
 		return nil, err
 	}
 
 	p := &pb.SessionProfile{
-		UserId: q.UserId, Device: device, DeviceHash: deviceHash(q.Device), Ip: q.Ip, IpBinding: q.IpBinding, DeviceBinding: q.DeviceBinding,
-		Login: q.Login, Service: q.Service, Impersonator: q.Impersonator,
+		UserId: req.UserId, Device: device, DeviceHash: deviceHash(req.Device), Ip: req.Ip, IpBinding: req.IpBinding, DeviceBinding: req.DeviceBinding,
+		Login: req.Login, Service: req.Service, Impersonator: req.Impersonator,
 	}
 
 	for _, f := range [...]struct{ name, value string }{
-		{"login", q.Login}, {"service", q.Service}, {"impersonator", q.Impersonator},
+		{"login", req.Login}, {"service", req.Service}, {"impersonator", req.Impersonator},
 	} {
 		if err := serve.CheckText(f.name, f.value); err != nil {
 			return nil, err
 		}
 	}
 
-	if q.Ip != "" {
-		if _, err := parseIP(q.Ip); err != nil {
+	if req.Ip != "" {
+		if _, err := parseIP(req.Ip); err != nil {
 			return nil, err
 		}
 	}
@@ -252,9 +252,9 @@ func profileOf(q *pb.CreateSessionRequest, policy *policy) (*pb.SessionProfile, 
 	}
 
 	switch {
-	case p.IpBinding != bindingOff && q.Ip == "":
+	case p.IpBinding != bindingOff && req.Ip == "":
 		return nil, serve.Invalidf("ip_binding %s needs the ip", p.IpBinding)
-	case q.DeviceBinding && p.DeviceHash == 0:
+	case req.DeviceBinding && p.DeviceHash == 0:
 		return nil, serve.Invalidf("device_binding needs the device")
 	}
 	return p, nil
@@ -365,8 +365,8 @@ func checkValue(v *structpb.Value, depth int) error {
 	return nil
 }
 
-// deviceHash returns a hash that identifies a device: of its fingerprint, or else its id, or else all fields. It is 0
-// if there is no device.
+// deviceHash identifies a device by hashing its fingerprint, falling back to its id and then to all of its fields. It returns 0 if
+// there is no device.
 func deviceHash(d *structpb.Struct) uint64 {
 	if len(d.GetFields()) == 0 {
 		return 0
@@ -385,7 +385,7 @@ func deviceHash(d *structpb.Struct) uint64 {
 	return nameHash(string(text))
 }
 
-// nameHash returns a hash of a text, which shards can compare without knowing the text. It is 0 for an empty text.
+// nameHash hashes a string so that shards can compare it without seeing it. It returns 0 for an empty string.
 func nameHash(text string) uint64 {
 	if text == "" {
 		return 0

@@ -19,12 +19,12 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// tokens has the secrets of new tokens.
+// tokens holds the secrets of newly generated tokens.
 type tokens struct {
 	cluster         sessiontoken.Cluster
 	access, refresh sessiontoken.Secret
 	family          sessiontoken.Secret
-	both            bool // whether there is a refresh token
+	hasRefresh      bool // whether there is a refresh token
 }
 
 func (t *tokens) message(k sessions.Key, until, refreshUntil fsm.Time) *pb.SessionTokens {
@@ -34,7 +34,7 @@ func (t *tokens) message(k sessions.Key, until, refreshUntil fsm.Time) *pb.Sessi
 		SessionId: id.String(), Token: access.String(), ExpiresAt: serve.Timestamp(until), RefreshExpiresAt: serve.Timestamp(refreshUntil),
 	}
 
-	if t.both {
+	if t.hasRefresh {
 		refresh := sessiontoken.Token{Kind: sessiontoken.Refresh, Cluster: t.cluster, Session: id, Secret: t.refresh, Family: t.family}
 		text := refresh.String()
 		m.RefreshToken = &text
@@ -42,18 +42,17 @@ func (t *tokens) message(k sessions.Key, until, refreshUntil fsm.Time) *pb.Sessi
 	return m
 }
 
-// reissue returns the command that replaces the tokens of a command whose answer was lost. at is the time of that
-// command.
+// reissue returns the command that issues t in place of tokens whose response was lost. at is when the original command ran.
 func (t *tokens) reissue(k sessions.Key, at fsm.Time) fsm.Call {
-	q := sessions.ReissueRequest{Session: k, At: at, Access: t.access.Hash()}
-	if t.both {
-		q.Refresh = t.refresh.Hash()
+	req := sessions.ReissueRequest{Session: k, At: at, Access: t.access.Hash()}
+	if t.hasRefresh {
+		req.Refresh = t.refresh.Hash()
 	}
-	return call(sessions.OpReissue, &q)
+	return call(sessions.OpReissue, &req)
 }
 
-// replace executes a command that replaces tokens whose answer was lost. If the session has ended since then, the new
-// tokens are invalid, like the lost ones would be. This is not an error, because the original command was executed.
+// replace executes a command that reissues tokens after a lost response. If the session has since ended, the new tokens are
+// invalid, just as the lost ones would be. That is not an error, because the original command succeeded.
 func (s *service) replace(ctx context.Context, k sessions.Key, call fsm.Call) error {
 	if _, err := s.do(ctx, k.User.Slot(), call); err != nil {
 		return fmt.Errorf("%w: the response was lost, and new tokens could not be issued: %w", fsm.ErrOutcomeUnknown, err)
@@ -61,7 +60,7 @@ func (s *service) replace(ctx context.Context, k sessions.Key, call fsm.Call) er
 	return nil
 }
 
-// tokenReasons has the reason in the API for each error of package sessiontoken.
+// tokenReasons maps the errors of package sessiontoken to API reasons.
 var tokenReasons = []struct {
 	err    error
 	reason string
@@ -83,26 +82,26 @@ var verdictReasons = [...]string{
 	sessions.RotatedAway: "rotated", sessions.StepUp: "step_up_required", sessions.ReusedToken: "refresh_reuse",
 }
 
-// refuse returns the error for a token that is not valid.
-func refuse(reason string) error {
+// rejectToken returns the error for a token that is not valid.
+func rejectToken(reason string) error {
 	return serve.Errorf(serve.TokenRejected, "token not accepted: %s", reason)
 }
 
 // planRefresh plans the exchange of a refresh token.
-func (s *service) planRefresh(q *pb.RefreshSessionRequest, w serve.Who) (serve.Step, error) {
-	old, err := sessiontoken.Parse(q.RefreshToken, sessiontoken.Refresh, s.accepted())
+func (s *service) planRefresh(req *pb.RefreshSessionRequest, w serve.Who) (serve.Step, error) {
+	old, err := sessiontoken.Parse(req.RefreshToken, sessiontoken.Refresh, s.acceptedTag())
 	if err != nil {
-		return serve.Step{}, refuse(tokenReason(err))
+		return serve.Step{}, rejectToken(tokenReason(err))
 	}
 
-	p, err := presentationOf(q.Ip, q.Device)
+	p, err := presentationOf(req.Ip, req.Device)
 	if err != nil {
 		return serve.Step{}, err
 	}
 
 	token := sessions.ValidateRequest{Session: keyOf(old.Session), Token: old.Family.Hash(), Family: true}
-	return s.presenting(q, w, token, p, false, func(k sessions.Key, _ []byte) serve.Step {
-		t := tokens{cluster: old.Cluster, access: secret(), refresh: secret(), family: old.Family, both: true}
+	return s.planExchange(req, w, token, p, false, func(k sessions.Key, _ []byte) serve.Step {
+		t := tokens{cluster: old.Cluster, access: secret(), refresh: secret(), family: old.Family, hasRefresh: true}
 		c := sessions.RefreshRequest{
 			Session: k, Family: old.Family.Hash(), Token: old.Secret.Hash(), Access: t.access.Hash(), Next: t.refresh.Hash(),
 		}
@@ -117,23 +116,23 @@ func (s *service) planRefresh(q *pb.RefreshSessionRequest, w serve.Who) (serve.S
 }
 
 // planRotate plans the exchange of an access token.
-func (s *service) planRotate(q *pb.RotateSessionRequest, w serve.Who) (serve.Step, error) {
-	old, err := sessiontoken.Parse(q.Token, sessiontoken.Access, s.accepted())
+func (s *service) planRotate(req *pb.RotateSessionRequest, w serve.Who) (serve.Step, error) {
+	old, err := sessiontoken.Parse(req.Token, sessiontoken.Access, s.acceptedTag())
 	if err != nil {
-		return serve.Step{}, refuse(tokenReason(err))
+		return serve.Step{}, rejectToken(tokenReason(err))
 	}
 
-	p, err := presentationOf(q.Ip, q.Device)
+	p, err := presentationOf(req.Ip, req.Device)
 	if err != nil {
 		return serve.Step{}, err
 	}
 
 	token := sessions.ValidateRequest{Session: keyOf(old.Session), Token: old.Secret.Hash()}
-	return s.presenting(q, w, token, p, q.StepUpDone, func(k sessions.Key, moved []byte) serve.Step {
+	return s.planExchange(req, w, token, p, req.StepUpDone, func(k sessions.Key, moved []byte) serve.Step {
 		t := tokens{cluster: old.Cluster, access: secret()}
-		c := sessions.RotateRequest{Session: k, Token: old.Secret.Hash(), Access: t.access.Hash(), Proved: q.StepUpDone}
+		c := sessions.RotateRequest{Session: k, Token: old.Secret.Hash(), Access: t.access.Hash(), Proved: req.StepUpDone}
 		if serve.AllHaveLevel(s.node, fsm.RulesLevel) {
-			t.refresh, t.family, t.both = secret(), s.familyOf(w, k.User), true
+			t.refresh, t.family, t.hasRefresh = secret(), s.familyOf(w, k.User), true
 			c.Refresh, c.Family = t.refresh.Hash(), t.family.Hash()
 		}
 
@@ -145,23 +144,23 @@ func (s *service) planRotate(q *pb.RotateSessionRequest, w serve.Who) (serve.Ste
 	}), nil
 }
 
-// presenting is like changing, for a token that was presented as p says. Unless p is empty, it reads the session first, and
-// applies its bindings and the policy for suspicious use. If the user has proved who they are, plan gets the sealed profile
-// with the address and the device of p.
-func (s *service) presenting(q proto.Message, w serve.Who, token sessions.ValidateRequest, p *presentation, proved bool,
+// planExchange plans a token exchange like planWrite, but first checks the client's address and device p against the session's
+// bindings and risk policy. The check is skipped if p is empty. If proved is set, the user has reauthenticated, and plan receives
+// the encrypted profile updated with p.
+func (s *service) planExchange(req proto.Message, w serve.Who, token sessions.ValidateRequest, p *presentation, proved bool,
 	plan func(k sessions.Key, moved []byte) serve.Step,
 ) serve.Step {
 	if !p.ip.IsValid() && p.hash == 0 {
-		return s.changing(q, w, token.Session, func(k sessions.Key) serve.Step { return plan(k, nil) })
+		return s.planWrite(req, w, token.Session, func(k sessions.Key) serve.Step { return plan(k, nil) })
 	}
 
 	return serve.Step{Slot: token.Session.User.Slot(), Complete: func(ctx context.Context, _ serve.Done) (_ proto.Message, err error) {
 		repeated := w.Frame != nil || w.Key != ""
-		if token.Session, err = s.writable(ctx, token.Session, repeated); err != nil {
+		if token.Session, err = s.authorizeWrite(ctx, token.Session, repeated); err != nil {
 			return nil, err
 		}
 
-		moved, err := s.examine(ctx, &token, p, proved)
+		moved, err := s.checkPresentation(ctx, &token, p, proved)
 		if err != nil && repeated && serve.KindOf(err) != serve.TokenRejected {
 			return nil, fmt.Errorf("%w: read the session: %w", fsm.ErrOutcomeUnknown, err)
 		}
@@ -172,12 +171,12 @@ func (s *service) presenting(q proto.Message, w serve.Who, token sessions.Valida
 			ctx = serve.WithWho(ctx, w)
 		}
 
-		return serve.Run(ctx, s.node, q, plan(token.Session, moved), sessions.TypeID)
+		return serve.Run(ctx, s.node, req, plan(token.Session, moved), sessions.TypeID)
 	}}
 }
 
-// examine does the checks of presenting.
-func (s *service) examine(ctx context.Context, token *sessions.ValidateRequest, p *presentation, proved bool) (moved []byte, _ error) {
+// checkPresentation checks p against the session's bindings and risk policy. After a step-up, it returns the updated, encrypted profile.
+func (s *service) checkPresentation(ctx context.Context, token *sessions.ValidateRequest, p *presentation, proved bool) (moved []byte, _ error) {
 	shard, err := serve.ShardAt(s.node, token.Session.User.Slot())
 	if err != nil {
 		return nil, err
@@ -193,33 +192,33 @@ func (s *service) examine(ctx context.Context, token *sessions.ValidateRequest, 
 		return nil, err
 	}
 	if i.Verdict != sessions.Valid && i.Verdict != sessions.StepUp {
-		return nil, nil // the command refuses the token, so a forged one reveals nothing about the bindings
+		return nil, nil // the command rejects the token, so a forged one reveals nothing about the bindings
 	}
 
 	profile := &pb.SessionProfile{}
-	switch err := s.openAs(i.Profile, token.Session.User, profilePart, profile); {
+	switch err := s.decryptInto(i.Profile, token.Session.User, profilePart, profile); {
 	case err != nil:
 		return nil, err
 	case p.ip.IsValid() && !boundIPAllows(profile, p.ip):
-		return nil, refuse(reasonIP)
+		return nil, rejectToken(reasonIP)
 	case p.hash != 0 && !boundDeviceAllows(profile, p.hash):
-		return nil, refuse(reasonDevice)
+		return nil, rejectToken(reasonDevice)
 	case proved:
-		return s.moved(token.Session, profile, p), nil
+		return s.updatedProfile(token.Session, profile, p), nil
 	case i.StepUp:
 		return nil, nil
 	}
 
-	// A step-up does not refuse the exchange, because the user needs a current token for it.
-	reason, err := s.suspicion(&i, profile, p, applied.Time)
+	// A required step-up does not block the exchange, because the user needs a current token to complete it.
+	reason, err := s.assessRisk(&i, profile, p, applied.Time)
 	if reason == verdictReasons[sessions.Ended] {
-		return nil, refuse(reason)
+		return nil, rejectToken(reason)
 	}
 	return nil, err
 }
 
-// exchange returns the step that exchanges tokens of a session for t. If its answer is lost, again returns the command
-// that issues t instead of the lost tokens.
+// exchange returns the step that exchanges a session's tokens for t. If the request is a retry after a lost response, again
+// supplies the command that issues t in place of the lost tokens.
 func (s *service) exchange(k sessions.Key, call fsm.Call, t tokens, again func(*tokens, sessions.Key, fsm.Time) fsm.Call) serve.Step {
 	decode := func(r serve.Done) (*sessions.RefreshResult, error) {
 		if err := r.Err(); err != nil {
@@ -231,10 +230,10 @@ func (s *service) exchange(k sessions.Key, call fsm.Call, t tokens, again func(*
 			return nil, err
 		}
 		if made.Verdict != sessions.Valid {
-			return nil, refuse(verdictReasons[made.Verdict])
+			return nil, rejectToken(verdictReasons[made.Verdict])
 		}
 
-		t.both = t.both && made.RefreshUntil != 0
+		t.hasRefresh = t.hasRefresh && made.RefreshUntil != 0
 		return &made, nil
 	}
 
@@ -261,11 +260,11 @@ func (s *service) exchange(k sessions.Key, call fsm.Call, t tokens, again func(*
 	}
 }
 
-// familyOf returns the secret that all refresh tokens of a session share. A repeated request gets the same one. It depends
-// on a secret of the cluster, because callers choose the identities of their requests.
+// familyOf derives the family secret that all refresh tokens of a session share. A retry derives the same secret. The derivation
+// is keyed with a cluster secret, because clients choose their own request identities.
 func (s *service) familyOf(w serve.Who, user sessions.UserKey) sessiontoken.Secret {
 	identity := identityOf(w)
-	if !serve.AllHaveLevel(s.node, fsm.RulesLevel) { // a node with an older program may get the retry
+	if !serve.AllHaveLevel(s.node, fsm.RulesLevel) { // the retry may reach a node that runs an older binary
 		return identity
 	}
 
@@ -274,7 +273,8 @@ func (s *service) familyOf(w serve.Who, user sessions.UserKey) sessiontoken.Secr
 	return sessiontoken.Secret(mac.Sum(nil))
 }
 
-// identityOf returns a hash of what identifies a request and its retries, or random bytes if it cannot be repeated.
+// identityOf returns a hash that is the same for a request and its retries, or random bytes if the request has no idempotency key
+// or frame identity.
 func identityOf(w serve.Who) (s sessiontoken.Secret) {
 	switch {
 	case w.Frame != nil:

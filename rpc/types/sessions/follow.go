@@ -16,13 +16,13 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// maxEvents is the maximum number of events that wait for a follower. If it is exceeded, the stream ends and the
-// follower must start again.
+// maxEvents is the maximum number of buffered events per follower. If a follower falls further behind, its stream is closed and it
+// must reconnect.
 const maxEvents = 16 << 10
 
-// Follow implements the service. It sends the events that the shard's leader applies, in order. With pings, the
-// follower can check that it is up to date: the answer to a ping comes after the events of all changes that were
-// acknowledged before the ping was sent.
+// Follow implements the service. It streams events in the order in which the shard's leader applies them. Pings let the follower
+// check that it is up to date: a pong is sent only after the events of all changes that were acknowledged before the ping was
+// sent.
 func (s *service) Follow(st grpc.BidiStreamingServer[pb.FollowRequest, pb.FollowResponse]) error {
 	first, err := st.Recv()
 	if err != nil {
@@ -62,13 +62,13 @@ func (s *service) Follow(st grpc.BidiStreamingServer[pb.FollowRequest, pb.Follow
 	s.streams.Go(func() { // Recv ends at the latest when this function returns
 		defer close(ended)
 		for {
-			q, err := st.Recv()
+			req, err := st.Recv()
 			if err != nil {
 				return
 			}
 
 			select {
-			case f.pings <- q.Ping:
+			case f.pings <- req.Ping:
 			case <-ctx.Done():
 				return
 			}
@@ -103,18 +103,18 @@ var errSplit = fmt.Errorf("%w: the shard has split: fetch the cluster map and fo
 
 // confirmer returns a function that waits until the replica has reported the events of all acknowledged changes. The
 // function fails once the shard's slots or its term have changed.
-func (s *service) confirmer(ctx context.Context, replica serve.Replica, q *pb.FollowRequest) (func() error, error) {
-	_, term, _ := s.node.Leader(q.Shard)
+func (s *service) confirmer(ctx context.Context, replica serve.Replica, req *pb.FollowRequest) (func() error, error) {
+	_, term, _ := s.node.Leader(req.Shard)
 	half := replica.Applied().Half
-	if known, ok := serve.SlotsOf(s.node, q.Shard); !ok || !half.Slots().Covers(known) { // uncacheMoved relies on the topology
+	if known, ok := serve.SlotsOf(s.node, req.Shard); !ok || !half.Slots().Covers(known) { // uncacheMoved relies on the topology
 		ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 		defer cancel()
-		if err := s.node.CatchUp(ctx, q.Shard); err != nil {
+		if err := s.node.CatchUp(ctx, req.Shard); err != nil {
 			return nil, err
 		}
 	}
 
-	if q.EndSlot > uint32(half.Slots().Last)+1 {
+	if req.EndSlot > uint32(half.Slots().Last)+1 {
 		return nil, errSplit
 	}
 
@@ -123,7 +123,7 @@ func (s *service) confirmer(ctx context.Context, replica serve.Replica, q *pb.Fo
 		defer cancel()
 
 		_, applied, err := replica.Query(ctx, []fsm.Call{call(sessions.OpCounts, &sessions.CountsRequest{})})
-		switch _, now, _ := s.node.Leader(q.Shard); {
+		switch _, now, _ := s.node.Leader(req.Shard); {
 		case err != nil:
 			return err
 		case applied.Half != half:
@@ -135,7 +135,7 @@ func (s *service) confirmer(ctx context.Context, replica serve.Replica, q *pb.Fo
 	}, nil
 }
 
-// follower has the events that are not sent yet.
+// follower buffers the unsent events of one Follow stream.
 type follower struct {
 	mu     sync.Mutex
 	events []shardEvent
@@ -149,7 +149,7 @@ type follower struct {
 // userID returns the user of an event, or "" if this node cannot decrypt the profile.
 func (s *service) userID(e sessions.Event) string {
 	var profile pb.SessionProfile
-	if s.openAs([]byte(e.Profile), e.Session.User, profilePart, &profile) != nil {
+	if s.decryptInto([]byte(e.Profile), e.Session.User, profilePart, &profile) != nil {
 		return ""
 	}
 	return profile.UserId
@@ -192,15 +192,15 @@ var eventNames = [...]string{
 	sessions.EventCreated: "created", sessions.EventEnded: "ended", sessions.EventChanged: "changed", sessions.EventMarked: "suspicious",
 }
 
-var signNames = [...]string{
+var signalNames = [...]string{
 	sessions.NetworkChanged: "network_changed", sessions.DeviceChanged: "device_changed", sessions.Burst: "validation_burst",
 	sessions.TwoNetworks: "two_networks",
 }
 
-// message returns nil for the nodes' own sessions.
+// message converts an event to its API form. It returns nil for internal sessions.
 func (f *follower) message(body []byte, index uint64, at fsm.Time) (*pb.SessionEvent, error) {
 	e, err := sessions.DecodeEvent(body)
-	if err != nil || e.Session.User == ownUser {
+	if err != nil || e.Session.User == internalUser {
 		return nil, err
 	}
 
@@ -213,12 +213,12 @@ func (f *follower) message(body []byte, index uint64, at fsm.Time) (*pb.SessionE
 	case sessions.EventEnded:
 		m.Reason = e.Reason.String()
 	case sessions.EventMarked:
-		m.Reason = signNames[e.Mark]
+		m.Reason = signalNames[e.Mark]
 	}
 	return m, nil
 }
 
-// send sends the waiting events, and the answer to a ping if pong is not 0.
+// send sends the buffered events, and acknowledges a ping if pong is not 0.
 func (f *follower) send(st grpc.BidiStreamingServer[pb.FollowRequest, pb.FollowResponse], pong uint64) error {
 	f.mu.Lock()
 	events := f.events

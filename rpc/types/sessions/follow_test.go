@@ -66,7 +66,7 @@ func (w *watcher) Send(r *pb.FollowResponse) error {
 	}
 }
 
-// until reads events until the given ping is answered. last is the highest index of an event.
+// until reads events until the given ping is acknowledged. last is the highest index of an event.
 func (w *watcher) until(pong uint64) (events []string, last uint64) {
 	for r := range w.told {
 		for _, e := range r.Events {
@@ -91,7 +91,7 @@ func (w *watcher) end(t *testing.T) codes.Code {
 	}
 }
 
-// The answer to a ping must come after the events of all changes that were acknowledged before.
+// The response to a ping must come after the events of all changes that were acknowledged before.
 func TestFollowerGetsAllEventsInOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newSmall(t, nil)

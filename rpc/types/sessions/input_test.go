@@ -55,7 +55,7 @@ var badStructs = map[string]*structpb.Struct{
 }
 
 // They must not reach a shard. The error must be short and name the field.
-func TestInvalidLoginsAreRefused(t *testing.T) {
+func TestInvalidLoginsAreRejected(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()
 
@@ -136,7 +136,7 @@ func TestInvalidLoginsAreRefused(t *testing.T) {
 }
 
 // The device of a validation may be stored in the session, so it must be as valid as that of a login.
-func TestInvalidValidationsAreRefused(t *testing.T) {
+func TestInvalidValidationsAreRejected(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()
 
@@ -176,7 +176,7 @@ func badTokens(t *testing.T, c *small) map[string]string {
 	}
 }
 
-// The answer must have the reason, but no session.
+// The response must have the reason, but no session.
 func TestBadTokens(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()
@@ -205,7 +205,7 @@ func TestBadTokens(t *testing.T) {
 	}
 }
 
-// Response times must not reveal what is wrong with a token. So even a token that the node could refuse alone causes a
+// Response times must not reveal what is wrong with a token. So even a token that the node could reject alone causes a
 // query.
 func TestEveryValidationQueriesOneShard(t *testing.T) {
 	c := newSmall(t, nil)
@@ -222,7 +222,7 @@ func TestEveryValidationQueriesOneShard(t *testing.T) {
 	}
 }
 
-func TestInvalidIDsAndConditionsAreRefused(t *testing.T) {
+func TestInvalidIDsAndConditionsAreRejected(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()
 
@@ -321,8 +321,8 @@ func TestLargestSessionIsAccepted(t *testing.T) {
 			t.Fatalf("%s: %v", name, err)
 		}
 
-		answer, err := c.Validate(t.Context(), &pb.ValidateSessionRequest{Token: m.Token, Ip: ip, Device: q.Device})
-		if err != nil || !answer.Valid || !proto.Equal(answer.Session.Attributes, q.Attributes) || !proto.Equal(answer.Session.Device, q.Device) {
+		resp, err := c.Validate(t.Context(), &pb.ValidateSessionRequest{Token: m.Token, Ip: ip, Device: q.Device})
+		if err != nil || !resp.Valid || !proto.Equal(resp.Session.Attributes, q.Attributes) || !proto.Equal(resp.Session.Device, q.Device) {
 			t.Errorf("%s: got error %v or other data than stored", name, err)
 		}
 

@@ -14,13 +14,14 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// The name of a session in grants is its user. Tokens and ids have only a hash of the user, so the node reads the name
-// from the session's profile. For a tenant, the sessions of other users do not exist.
+// Grants match sessions by user id. Tokens and session ids contain only a hash of the user id, so the node reads it from the
+// session's profile. To a tenant, other users' sessions appear not to exist.
 
 var errNoSession error = fsm.Errorf(fsm.NotFound, "there is no such session, or it has ended")
 
-// searchNames requires the whole area for a search without a user, whose page tokens and totals are about all sessions.
-func searchNames(q *pb.SearchSessionsRequest) []string { return tenant.Given(q.UserId) }
+// searchNames returns the names to authorize for a search. A search without a user id needs a grant for the whole area, because
+// its page tokens and totals cover all sessions.
+func searchNames(req *pb.SearchSessionsRequest) []string { return tenant.Given(req.UserId) }
 
 // owns reports whether p has a role for the user of a session.
 func (s *service) owns(p *access.Principal, role access.Role, i *sessions.Info) (bool, error) {
@@ -30,14 +31,14 @@ func (s *service) owns(p *access.Principal, role access.Role, i *sessions.Info) 
 	}
 
 	var profile pb.SessionProfile
-	err := s.openAs(i.Profile, i.Session.User, profilePart, &profile)
+	err := s.decryptInto(i.Profile, i.Session.User, profilePart, &profile)
 	return err == nil && own.Has(profile.UserId), err
 }
 
-// writable returns k if the caller may change that session, whose user never changes. Otherwise it returns a key in the
-// same shard that no session has. A command with that key has no effect, but gets the result of an earlier attempt.
-// repeated means that there may have been one.
-func (s *service) writable(ctx context.Context, k sessions.Key, repeated bool) (sessions.Key, error) {
+// authorizeWrite returns k if the client may modify that session. The check cannot go stale, because a session's user never changes.
+// Otherwise it returns a nonexistent key in the same shard: a command on that key is a no-op, but still returns the recorded
+// result of an earlier attempt. repeated means that there may have been such an attempt.
+func (s *service) authorizeWrite(ctx context.Context, k sessions.Key, repeated bool) (sessions.Key, error) {
 	if tenant.From(ctx, access.Write, access.Sessions).All() {
 		return k, nil
 	}
@@ -51,15 +52,15 @@ func (s *service) writable(ctx context.Context, k sessions.Key, repeated bool) (
 		err = fmt.Errorf("%w: read the session: %w", fsm.ErrOutcomeUnknown, err)
 	}
 	if !own {
-		k = absent(k)
+		k = nonexistentKey(k)
 	}
 
 	return k, err
 }
 
-// changing returns the step that plan makes for a command on a session. The command of a tenant leaves its frame, and is
-// planned after writable. A retry goes the way of its first attempt, which may have had other grants.
-func (s *service) changing(q proto.Message, w serve.Who, k sessions.Key, plan func(sessions.Key) serve.Step) serve.Step {
+// planWrite authorizes and plans a command on one session. For a tenant, the command runs outside its frame and is planned only
+// after authorizeWrite has checked ownership. A retry follows the same path as its first attempt, which may have had different grants.
+func (s *service) planWrite(req proto.Message, w serve.Who, k sessions.Key, plan func(sessions.Key) serve.Step) serve.Step {
 	var step serve.Step
 	if tenant.Of(w.Principal, access.Write, access.Sessions).All() {
 		step = plan(k)
@@ -78,14 +79,14 @@ func (s *service) changing(q proto.Message, w serve.Who, k sessions.Key, plan fu
 			return nil, fmt.Errorf("%w: an earlier attempt was executed with other grants", fsm.ErrOutcomeUnknown)
 		}
 
-		k, err := s.writable(ctx, k, w.Frame != nil || w.Key != "")
+		k, err := s.authorizeWrite(ctx, k, w.Frame != nil || w.Key != "")
 		if err != nil {
 			return nil, err
 		}
 		if w.Frame != nil {
 			ctx = serve.WithWho(ctx, w)
 		}
-		return serve.Run(ctx, s.node, q, plan(k), sessions.TypeID)
+		return serve.Run(ctx, s.node, req, plan(k), sessions.TypeID)
 	}
 
 	return step

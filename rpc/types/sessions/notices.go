@@ -7,7 +7,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/sessions/notices"
 )
 
-// withNotices returns the operations of sessions and of logout notices.
+// withNotices returns the combined service for sessions and back-channel logout.
 func (s *service) withNotices(env serve.Env) (*serve.Service, error) {
 	own := s.service()
 	n, err := notices.Open(env, s.describeNotice)
@@ -29,15 +29,15 @@ func (s *service) withNotices(env serve.Env) (*serve.Service, error) {
 	return &both, nil
 }
 
-// describeNotice decrypts a notice. It returns the zero value for the nodes' own sessions.
+// describeNotice decrypts a notice. It returns the zero value for internal sessions.
 func (s *service) describeNotice(n *pb.Notice) (notices.Ended, error) {
 	k := sessions.DecodeKey(n.Session)
-	if k.User == ownUser {
+	if k.User == internalUser {
 		return notices.Ended{}, nil
 	}
 
 	var p pb.SessionProfile
-	err := s.openAs(n.SealedProfile, k.User, profilePart, &p)
+	err := s.decryptInto(n.SealedProfile, k.User, profilePart, &p)
 	return notices.Ended{
 		SessionID: idOf(k).String(), UserID: p.UserId, Type: kinds[n.Kind].name, Reason: sessions.Reason(n.Reason).String(),
 		Login: p.Login, Service: p.Service,

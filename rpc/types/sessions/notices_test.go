@@ -33,7 +33,7 @@ const hookKey = "a key of 24 bytes or more"
 // hooks is a cluster with encryption, and receivers of webhooks in memory. The host of a receiver is its name.
 type hooks struct {
 	*small
-	status func(host string, e notices.Ended) int // 0 means no answer
+	status func(host string, e notices.Ended) int // 0 means no response
 
 	mu       sync.Mutex
 	accepted map[string]int // by "host user reason"
@@ -109,11 +109,11 @@ func (h *hooks) serve(conn net.Conn) {
 
 func (h *hooks) ok(method, path, body string) map[string]any {
 	h.t.Helper()
-	status, answer := h.REST(method, "/api/v1/"+path, body)
+	status, resp := h.REST(method, "/api/v1/"+path, body)
 	if status != http.StatusOK {
-		h.t.Errorf("%s %s: %d %v", method, path, status, answer)
+		h.t.Errorf("%s %s: %d %v", method, path, status, resp)
 	}
-	return answer
+	return resp
 }
 
 func (h *hooks) put(name, more string) {
@@ -214,7 +214,7 @@ func TestAReceiverCatchesUpAfterHoursAndDelaysNoOther(t *testing.T) {
 	})
 }
 
-func TestRefusedNoticesDoNotDelayNewOnes(t *testing.T) {
+func TestRejectedNoticesDoNotDelayNewOnes(t *testing.T) {
 	status := func(_ string, e notices.Ended) int {
 		if e.Service == "" {
 			return http.StatusBadRequest
@@ -282,15 +282,15 @@ func TestSecretsOfReceiversAreSealed(t *testing.T) {
 	})
 }
 
-func TestInvalidReceiversAreRefused(t *testing.T) {
+func TestInvalidReceiversAreRejected(t *testing.T) {
 	withHooks(t, acceptAll, func(t *testing.T, h *hooks) {
 		for _, body := range []string{
 			`{}`, `{"url":"file:///etc/passwd"}`, `{"url":"http://u:p@a"}`, `{"url":"http://a","protocol":"saml"}`,
 			`{"url":"http://a","protocol":"oidc"}`, `{"url":"http://a","issuer":"i"}`, `{"url":"http://a","secret":"whsec_AAAA"}`,
 			`{"url":"http://a","reasons":[""]}`, `{"url":"http://a","max_backlog":10000001}`,
 		} {
-			if status, answer := h.REST("PUT", "/api/v1/logout-receivers/a", body); status != http.StatusBadRequest {
-				t.Errorf("%s: got %d %v, want 400", body, status, answer)
+			if status, resp := h.REST("PUT", "/api/v1/logout-receivers/a", body); status != http.StatusBadRequest {
+				t.Errorf("%s: got %d %v, want 400", body, status, resp)
 			}
 		}
 

@@ -11,66 +11,67 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// The nodes have sessions of their own: the logins of the console. Package keys reaches them through serve.Service.Engine.
-// For the API they do not exist, and session policies do not apply to them.
+// Internal sessions (the "Own" methods) are the console's logins. Package keys accesses them through serve.Service.Engine. They
+// are invisible to the API, and session policies do not apply to them.
 
-// ownUser has the nodes' own sessions. It is stored and must not change. The keys of other users are hashes of their ids,
-// so a caller who wanted to create such a session would have to invert SHA-256.
-var ownUser = sessions.UserKey([]byte("holdfast console"))
+// internalUser is the user key of internal sessions. It is stored and must not change. Other user keys are hashes of user ids, so a
+// client would have to invert SHA-256 to create an internal session.
+var internalUser = sessions.UserKey([]byte("holdfast console"))
 
-// absent returns a key in the same slot as k that no session has.
-func absent(k sessions.Key) sessions.Key {
+// nonexistentKey returns a nonexistent session key in the same slot as k.
+func nonexistentKey(k sessions.Key) sessions.Key {
 	return sessions.Key{User: sessions.NewUserKey(k.User.Slot(), "")}
 }
 
-// CreateOwn starts a session with any bytes as its profile. If there are sessions.MaxSessions, the oldest one ends.
+// CreateOwn creates an internal session with an opaque profile. At sessions.MaxSessions, the oldest one is evicted.
 func (s *service) CreateOwn(ctx context.Context, profile []byte, idle, life time.Duration) error {
-	sealed, err := s.sealer.Encrypt(profile, append(ownUser[:], profilePart...))
+	ciphertext, err := s.cipher.Encrypt(profile, append(internalUser[:], profilePart...))
 	if err != nil {
 		return err
 	}
 
 	unused := secret()
-	_, err = s.do(ctx, ownUser.Slot(), call(sessions.OpCreate, &sessions.CreateRequest{
-		User: ownUser, Kind: sessions.Web, Idle: millis(idle), Life: millis(life), Access: unused.Hash(), Profile: sealed,
+	_, err = s.do(ctx, internalUser.Slot(), call(sessions.OpCreate, &sessions.CreateRequest{
+		User: internalUser, Kind: sessions.Web, Idle: millis(idle), Life: millis(life), Access: unused.Hash(), Profile: ciphertext,
 		Sessions: sessions.MaxSessions, Evict: true,
 	}))
 	return err
 }
 
-// ListOwn returns the sessions of CreateOwn. A profile is empty if this node cannot decrypt it.
+// ListOwn returns the internal sessions. A profile is empty if this node cannot decrypt it.
 func (s *service) ListOwn(ctx context.Context) ([]*pb.HeldSession, error) {
-	list, err := run[*pb.HeldSessions](ctx, s, new(pb.ListSessionsRequest), s.listing(ownUser, sessions.OpList), nil)
+	list, err := run[*pb.HeldSessions](ctx, s, new(pb.ListSessionsRequest), s.listing(internalUser, sessions.OpList), nil)
 	return list.GetSessions(), err
 }
 
-// TouchOwn notes that a session of ListOwn is in use. It does not wait.
+// TouchOwn asynchronously resets the idle timeout of a session returned by ListOwn.
 func (s *service) TouchOwn(h *pb.HeldSession) {
 	i := sessions.Info{Session: sessions.DecodeKey(h.SessionId), Idle: h.IdleTimeoutMs, Seen: fsm.Time(h.LastSeenAtMs)}
-	if shard, err := serve.ShardAt(s.node, ownUser.Slot()); err == nil {
-		s.uses.extend(&i, s.node.Now(shard))
+	if shard, err := serve.ShardAt(s.node, internalUser.Slot()); err == nil {
+		s.activity.extend(&i, s.node.Now(shard))
 	}
 }
 
-// EndOwn ends a session of ListOwn.
+// EndOwn revokes a session returned by ListOwn.
 func (s *service) EndOwn(ctx context.Context, h *pb.HeldSession) error {
 	c := sessions.RevokeRequest{Reason: sessions.Revoked, Sessions: []sessions.Key{sessions.DecodeKey(h.SessionId)}}
-	_, err := s.do(ctx, ownUser.Slot(), call(sessions.OpRevoke, &c))
+	_, err := s.do(ctx, internalUser.Slot(), call(sessions.OpRevoke, &c))
 	return err
 }
 
-// HasOnlyOwn reports whether the type is sessions, and the shard of the nodes' own sessions has no other live ones.
+// HasOnlyOwn reports whether typeID is the sessions type and the shard that holds the internal sessions has no other live
+// sessions.
 func (s *service) HasOnlyOwn(ctx context.Context, typeID uint8) (bool, error) {
 	if typeID != sessions.TypeID {
 		return false, nil
 	}
 
-	for at := (cursor{slot: uint32(ownUser.Slot())}); ; {
+	for at := (cursor{slot: uint32(internalUser.Slot())}); ; {
 		page, err := s.scanPage(ctx, &at)
 		switch {
 		case serve.CodeOf(err) == fsm.Restoring: // so the data is in another shard
 			return false, nil
-		case err != nil || slices.ContainsFunc(page.List, func(i sessions.Info) bool { return i.Session.User != ownUser }):
+		case err != nil || slices.ContainsFunc(page.List, func(i sessions.Info) bool { return i.Session.User != internalUser }):
 			return false, err
 		case !page.More:
 			return true, nil
@@ -78,8 +79,8 @@ func (s *service) HasOnlyOwn(ctx context.Context, typeID uint8) (bool, error) {
 	}
 }
 
-// EraseOwn erases the nodes' own sessions, because a restore refuses a cluster with data.
+// EraseOwn erases the internal sessions, because a restore requires an empty cluster.
 func (s *service) EraseOwn(ctx context.Context) error {
-	_, err := s.do(ctx, ownUser.Slot(), call(sessions.OpPurgeUser, &sessions.PurgeUserRequest{User: ownUser}))
+	_, err := s.do(ctx, internalUser.Slot(), call(sessions.OpPurgeUser, &sessions.PurgeUserRequest{User: internalUser}))
 	return err
 }

@@ -24,7 +24,7 @@ func TestTheAPICannotReachTheOwnSessionsOfNodes(t *testing.T) {
 			}
 			return list[0]
 		}
-		shard, _ := serve.ShardAt(h.Cluster, ownUser.Slot())
+		shard, _ := serve.ShardAt(h.Cluster, internalUser.Slot())
 		w := h.follow(servetest.Context(t), shard)
 		w.until(1)
 		if err := h.sessions.CreateOwn(t.Context(), []byte("secret"), 2*time.Hour, time.Hour); err != nil {
@@ -54,8 +54,8 @@ func TestTheAPICannotReachTheOwnSessionsOfNodes(t *testing.T) {
 			{"DELETE", "users/holdfast%20console", "", 200},
 			{"POST", "sessions:revoke", `{"type":"web"}`, 200},
 		} {
-			if code, answer := h.REST(c.method, "/api/v1/"+c.path, c.body); code != c.want || strings.Contains(fmt.Sprint(answer), id) {
-				t.Errorf("%s %s: got %d %v, want %d without the session", c.method, c.path, code, answer, c.want)
+			if code, resp := h.REST(c.method, "/api/v1/"+c.path, c.body); code != c.want || strings.Contains(fmt.Sprint(resp), id) {
+				t.Errorf("%s %s: got %d %v, want %d without the session", c.method, c.path, code, resp, c.want)
 			}
 			only()
 		}

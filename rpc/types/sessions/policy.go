@@ -64,8 +64,8 @@ const (
 	networkBits6 = 48
 )
 
-// acts has the reactions to suspicious signs, by their names in the API. 0 means no reaction.
-var acts = map[string]sessions.Act{"ignore": 0, "flag": sessions.Flag, "step_up": sessions.AskAgain, "revoke": sessions.EndSession}
+// actionsByName maps the API's names for risk actions to their values. 0 means ignore.
+var actionsByName = map[string]sessions.Act{"ignore": 0, "flag": sessions.Flag, "step_up": sessions.AskAgain, "revoke": sessions.EndSession}
 
 // policyTable has the policies by kind.
 type policyTable [len(kinds)]policy
@@ -75,7 +75,7 @@ type policy struct {
 	onNetwork, onTwoNetworks, onDevice, onBurst sessions.Act
 }
 
-// policies has the session policies. It follows changes of the catalog.
+// policies caches the session policies and reloads them when the catalog changes.
 type policies struct {
 	node  serve.Node
 	table atomic.Pointer[policyTable]
@@ -107,7 +107,7 @@ func (p *policies) refresh() error {
 	for k := sessions.Web; int(k) < len(kinds); k++ {
 		own := kinds[k].defaults
 		own.Type = kinds[k].name
-		own.OnLimit = onLimitRefuse
+		own.OnLimit = onLimitReject
 		own.IPBinding = bindingOff
 
 		for i := range list {
@@ -117,7 +117,7 @@ func (p *policies) refresh() error {
 				own.OnTwoNetworks = cmp.Or(own.OnTwoNetworks, two)
 			}
 		}
-		t[k] = policy{own, acts[own.OnNetwork], acts[own.OnTwoNetworks], acts[own.OnDevice], acts[own.OnBurst]}
+		t[k] = policy{own, actionsByName[own.OnNetwork], actionsByName[own.OnTwoNetworks], actionsByName[own.OnDevice], actionsByName[own.OnBurst]}
 	}
 
 	p.table.Store(t)
@@ -136,7 +136,7 @@ func (p *policies) graces() (g [len(kinds) - 1]fsm.Millis) {
 }
 
 const (
-	onLimitRefuse = "refuse"
+	onLimitReject = "refuse"
 	onLimitEvict  = "evict_oldest"
 )
 
@@ -150,13 +150,13 @@ func (s *service) ListPolicies(context.Context, *pb.ListSessionPoliciesRequest) 
 }
 
 // PutPolicy implements the service.
-func (s *service) PutPolicy(ctx context.Context, q *pb.PutSessionPolicyRequest) (*pb.SessionPolicy, error) {
+func (s *service) PutPolicy(ctx context.Context, req *pb.PutSessionPolicyRequest) (*pb.SessionPolicy, error) {
 	for {
-		m, from, err := s.putPolicy(ctx, q)
-		if serve.CodeOf(err) != fsm.Conflict || q.ExpectedRevision != 0 {
+		m, from, err := s.putPolicy(ctx, req)
+		if serve.CodeOf(err) != fsm.Conflict || req.ExpectedRevision != 0 {
 			return m, err
 		}
-		if refreshErr := s.policies.refresh(); refreshErr != nil || s.policies.of(kindNamed(q.Type)).Revision == from {
+		if refreshErr := s.policies.refresh(); refreshErr != nil || s.policies.of(kindNamed(req.Type)).Revision == from {
 			return nil, err // this node does not know the new revision yet
 		}
 	}
@@ -164,17 +164,17 @@ func (s *service) PutPolicy(ctx context.Context, q *pb.PutSessionPolicyRequest) 
 
 // putPolicy changes a policy. It returns the revision on which the change is based, which is the last one that this
 // node knows.
-func (s *service) putPolicy(ctx context.Context, q *pb.PutSessionPolicyRequest) (m *pb.SessionPolicy, from uint32, err error) {
-	p, err := s.changedPolicy(q)
-	if err == nil && q.ExpectedRevision != 0 && q.ExpectedRevision != p.Revision {
-		err = fsm.Errorf(fsm.Conflict, "the policy of %s sessions has revision %d, not %d", q.Type, p.Revision, q.ExpectedRevision)
+func (s *service) putPolicy(ctx context.Context, req *pb.PutSessionPolicyRequest) (m *pb.SessionPolicy, from uint32, err error) {
+	p, err := s.changedPolicy(req)
+	if err == nil && req.ExpectedRevision != 0 && req.ExpectedRevision != p.Revision {
+		err = fsm.Errorf(fsm.Conflict, "the policy of %s sessions has revision %d, not %d", req.Type, p.Revision, req.ExpectedRevision)
 	}
 	if err != nil {
 		return nil, 0, err
 	}
 
 	if err := change.Announce(ctx, func() (*change.Plan, error) {
-		old := s.policies.of(kindNamed(q.Type)).SessionPolicy
+		old := s.policies.of(kindNamed(req.Type)).SessionPolicy
 		after := policyMessage(&p)
 		e := change.Edit{Noun: change.SessionPolicy, Name: p.Type, Before: change.JSON(policyMessage(&old)), After: change.JSON(after), Message: after}
 		return &change.Plan{Kind: change.SessionPolicy, Edits: []change.Edit{e}, Affects: func() []string { return []string{p.Type} }}, nil
@@ -191,10 +191,10 @@ func (s *service) putPolicy(ctx context.Context, q *pb.PutSessionPolicyRequest) 
 }
 
 // changedPolicy returns the current policy of a type with the changes of the request.
-func (s *service) changedPolicy(q *pb.PutSessionPolicyRequest) (p catalog.SessionPolicy, err error) {
-	k := kindNamed(q.Type)
+func (s *service) changedPolicy(req *pb.PutSessionPolicyRequest) (p catalog.SessionPolicy, err error) {
+	k := kindNamed(req.Type)
 	if k == 0 {
-		return p, errKindName(q.Type)
+		return p, errKindName(req.Type)
 	}
 
 	p = s.policies.of(k).SessionPolicy
@@ -204,33 +204,33 @@ func (s *service) changedPolicy(q *pb.PutSessionPolicyRequest) (p catalog.Sessio
 		to    *fsm.Millis
 		never bool
 	}{
-		{"idle_timeout", q.IdleTimeout, &p.Idle, true}, {"absolute_timeout", q.AbsoluteTimeout, &p.Absolute, false},
-		{"refresh_timeout", q.RefreshTimeout, &p.Refresh, false},
+		{"idle_timeout", req.IdleTimeout, &p.Idle, true}, {"absolute_timeout", req.AbsoluteTimeout, &p.Absolute, false},
+		{"refresh_timeout", req.RefreshTimeout, &p.Refresh, false},
 	} {
 		if *f.to, err = timeoutMillis(f.name, f.value, *f.to, f.never); err != nil {
 			return p, err
 		}
 	}
 
-	if q.RefreshGrace != nil {
-		ms := math.Round(*q.RefreshGrace * 1000)
+	if req.RefreshGrace != nil {
+		ms := math.Round(*req.RefreshGrace * 1000)
 		if !(ms >= float64(sessions.Grace) && ms <= float64(sessions.MaxGrace)) {
 			return p, serve.Invalidf("refresh_grace must be %d to %d seconds", sessions.Grace/1000, sessions.MaxGrace/1000)
 		}
 		p.Grace = fsm.Millis(ms)
 	}
 
-	if q.MaxSessions != nil {
-		p.Sessions = *q.MaxSessions
+	if req.MaxSessions != nil {
+		p.Sessions = *req.MaxSessions
 	}
 	if p.Sessions > sessions.MaxSessions {
 		return p, errMaxSessions
 	}
-	if q.MaxDevices != nil {
-		p.Devices = *q.MaxDevices
+	if req.MaxDevices != nil {
+		p.Devices = *req.MaxDevices
 	}
-	if q.Burst != nil {
-		p.Burst = *q.Burst
+	if req.Burst != nil {
+		p.Burst = *req.Burst
 	}
 
 	for _, f := range [...]struct {
@@ -238,9 +238,9 @@ func (s *service) changedPolicy(q *pb.PutSessionPolicyRequest) (p catalog.Sessio
 		to          *string
 		check       func(string) error
 	}{
-		{"on_limit", q.OnLimit, &p.OnLimit, checkOnLimit}, {"ip_binding", q.IpBinding, &p.IPBinding, checkBinding},
-		{"on_network_change", q.OnNetworkChange, &p.OnNetwork, checkAct}, {"on_device_change", q.OnDeviceChange, &p.OnDevice, checkAct},
-		{"on_two_networks", q.OnTwoNetworks, &p.OnTwoNetworks, checkAct}, {"on_burst", q.OnBurst, &p.OnBurst, checkAct},
+		{"on_limit", req.OnLimit, &p.OnLimit, checkOnLimit}, {"ip_binding", req.IpBinding, &p.IPBinding, checkBinding},
+		{"on_network_change", req.OnNetworkChange, &p.OnNetwork, checkAction}, {"on_device_change", req.OnDeviceChange, &p.OnDevice, checkAction},
+		{"on_two_networks", req.OnTwoNetworks, &p.OnTwoNetworks, checkAction}, {"on_burst", req.OnBurst, &p.OnBurst, checkAction},
 	} {
 		if f.value == "" {
 			continue
@@ -261,7 +261,7 @@ func errKindName(name string) error {
 var errMaxSessions = serve.Invalidf("max_sessions must be at most %d", sessions.MaxSessions)
 
 func checkOnLimit(value string) error {
-	if value != onLimitRefuse && value != onLimitEvict {
+	if value != onLimitReject && value != onLimitEvict {
 		return serve.Invalidf("%.64q: use refuse or evict_oldest", value)
 	}
 	return nil
@@ -274,8 +274,8 @@ func checkBinding(value string) error {
 	return nil
 }
 
-func checkAct(value string) error {
-	if _, known := acts[value]; !known {
+func checkAction(value string) error {
+	if _, known := actionsByName[value]; !known {
 		return serve.Invalidf("%.64q: use ignore, flag, step_up or revoke", value)
 	}
 	return nil

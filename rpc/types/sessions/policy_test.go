@@ -89,7 +89,7 @@ func TestOlderPolicyHasDefaultForTwoNetworks(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		if p := c.sessions.policies.of(kindNamed(name)); p.Burst != 7 || p.OnTwoNetworks != want || p.onTwoNetworks != acts[want] {
+		if p := c.sessions.policies.of(kindNamed(name)); p.Burst != 7 || p.OnTwoNetworks != want || p.onTwoNetworks != actionsByName[want] {
 			t.Errorf("%s, older policy: got %+v, want %q", name, p, want)
 		}
 		if m := c.policy(&pb.PutSessionPolicyRequest{Type: name, OnTwoNetworks: "revoke"}); m.OnTwoNetworks != "revoke" || m.Burst != 7 {

@@ -27,7 +27,7 @@ func familyIn(t *testing.T, c *small, token string) sessiontoken.Secret {
 	return p.Family
 }
 
-// Each answer has other tokens. All of them are valid, because the first answer may have arrived.
+// Each response has other tokens. All of them are valid, because the first response may have arrived.
 func TestRetriedLoginReturnsSameSession(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newSmall(t, nil)
@@ -41,10 +41,10 @@ func TestRetriedLoginReturnsSameSession(t *testing.T) {
 				t.Fatal(r)
 			}
 			if made[i].SessionId != made[0].SessionId || c.reason(made[i].Token) != "" || familyIn(t, c, *made[i].RefreshToken) != familyIn(t, c, *made[0].RefreshToken) {
-				t.Errorf("answer %d: got reason %q, or another session or family", i, c.reason(made[i].Token))
+				t.Errorf("response %d: got reason %q, or another session or family", i, c.reason(made[i].Token))
 			}
 			if !proto.Equal(made[i].ExpiresAt, made[0].ExpiresAt) || !proto.Equal(made[i].RefreshExpiresAt, made[0].RefreshExpiresAt) {
-				t.Errorf("answer %d: got expiry %v and %v, want %v and %v", i, made[i].ExpiresAt, made[i].RefreshExpiresAt, made[0].ExpiresAt, made[0].RefreshExpiresAt)
+				t.Errorf("response %d: got expiry %v and %v, want %v and %v", i, made[i].ExpiresAt, made[i].RefreshExpiresAt, made[0].ExpiresAt, made[0].RefreshExpiresAt)
 			}
 		}
 
@@ -93,8 +93,8 @@ func TestRetriedLoginUnderStricterPolicyHasUnknownOutcome(t *testing.T) {
 	})
 }
 
-// A refused login had no effect. If its frame is sent again, the answer says so, even if the login would be accepted now.
-func TestARefusedLoginMustBeSentInANewFrame(t *testing.T) {
+// A rejected login had no effect. If its frame is sent again, the response says so, even if the login would be accepted now.
+func TestARejectedLoginMustBeSentInANewFrame(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newSmall(t, nil)
 		defer c.Close()
@@ -238,7 +238,7 @@ func TestCallWithIdempotencyKeyIsExecutedOnce(t *testing.T) {
 		}
 	}
 
-	if n := s.Done(sessions.OpRefresh); n != 3 { // proposed twice but executed once, and once more to issue tokens for the second answer
+	if n := s.Done(sessions.OpRefresh); n != 3 { // proposed twice but executed once, and once more to issue tokens for the second response
 		t.Errorf("got %d refresh commands, want 3", n)
 	}
 	if m, err := c.Create(key("one"), login); err != nil || c.reason(m.Token) == "" {
@@ -246,7 +246,7 @@ func TestCallWithIdempotencyKeyIsExecutedOnce(t *testing.T) {
 	}
 }
 
-func TestARefusedChangeDoesNotUseUpItsIdempotencyKey(t *testing.T) {
+func TestARejectedChangeDoesNotUseUpItsIdempotencyKey(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()
 
@@ -265,7 +265,7 @@ func TestARefusedChangeDoesNotUseUpItsIdempotencyKey(t *testing.T) {
 	}
 }
 
-func TestLostAnswerHasUnknownOutcome(t *testing.T) {
+func TestLostResponseHasUnknownOutcome(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()
 

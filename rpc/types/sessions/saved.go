@@ -23,29 +23,29 @@ func savedHash(b []byte) (h sessions.Hash, slot uint16, err error) {
 	return h, h.Slot(), nil
 }
 
-func savedPlace(h *sessions.Hash) []byte { return append(h[:len(h):len(h)], savedPart...) }
+func savedContext(h *sessions.Hash) []byte { return append(h[:len(h):len(h)], savedPart...) }
 
-func (s *service) planSave(q *pb.SavedSession, _ serve.Who) (serve.Step, error) {
-	h, slot, err := savedHash(q.TokenHash)
+func (s *service) planSave(req *pb.SavedSession, _ serve.Who) (serve.Step, error) {
+	h, slot, err := savedHash(req.TokenHash)
 	if err != nil {
 		return serve.Step{}, err
 	}
-	if len(q.Data) > sessions.MaxSaved-256 {
-		return serve.Step{}, serve.Invalidf("the session has %d bytes, at most %d are allowed", len(q.Data), sessions.MaxSaved-256)
+	if len(req.Data) > sessions.MaxSaved-256 {
+		return serve.Step{}, serve.Invalidf("the session has %d bytes, at most %d are allowed", len(req.Data), sessions.MaxSaved-256)
 	}
-	if q.ExpiresAtMs <= 0 {
+	if req.ExpiresAtMs <= 0 {
 		return serve.Step{}, serve.Invalidf("expires_at_ms is missing")
 	}
 
-	c := sessions.SaveRequest{Token: h, Until: fsm.Time(q.ExpiresAtMs)}
-	if c.Sealed, err = s.sealer.Encrypt(q.Data, savedPlace(&h)); err != nil {
+	c := sessions.SaveRequest{Token: h, Until: fsm.Time(req.ExpiresAtMs)}
+	if c.Sealed, err = s.cipher.Encrypt(req.Data, savedContext(&h)); err != nil {
 		return serve.Step{}, err
 	}
 	return serve.Step{Slot: slot, Call: call(sessions.OpSave, &c), Finish: savedDone}, nil
 }
 
-func planDrop(q *pb.SavedSession, _ serve.Who) (serve.Step, error) {
-	h, slot, err := savedHash(q.TokenHash)
+func planDrop(req *pb.SavedSession, _ serve.Who) (serve.Step, error) {
+	h, slot, err := savedHash(req.TokenHash)
 	if err != nil {
 		return serve.Step{}, err
 	}
@@ -64,8 +64,8 @@ func savedDone(r serve.Done) (proto.Message, error) {
 	return &pb.SavedSession{Found: d.Found}, nil
 }
 
-func (s *service) planFindSaved(q *pb.SavedSession, _ serve.Who) (serve.Step, error) {
-	h, slot, err := savedHash(q.TokenHash)
+func (s *service) planFindSaved(req *pb.SavedSession, _ serve.Who) (serve.Step, error) {
+	h, slot, err := savedHash(req.TokenHash)
 	if err != nil {
 		return serve.Step{}, err
 	}
@@ -90,7 +90,7 @@ func (s *service) planFindSaved(q *pb.SavedSession, _ serve.Who) (serve.Step, er
 }
 
 func (s *service) savedMessage(v *sessions.Saved) (*pb.SavedSession, error) {
-	data, err := s.sealer.Decrypt(v.Sealed, savedPlace(&v.Token))
+	data, err := s.cipher.Decrypt(v.Sealed, savedContext(&v.Token))
 	if err != nil {
 		return nil, err
 	}
@@ -100,17 +100,17 @@ func (s *service) savedMessage(v *sessions.Saved) (*pb.SavedSession, error) {
 // scanPage is the maximum number of saved sessions in a response.
 const scanPage = 500
 
-func (s *service) planScanSaved(q *pb.ScanSavedRequest, w serve.Who) (serve.Step, error) {
+func (s *service) planScanSaved(req *pb.ScanSavedRequest, w serve.Who) (serve.Step, error) {
 	c := sessions.ScanSavedRequest{Limit: scanPage}
-	if len(q.After) > 0 {
+	if len(req.After) > 0 {
 		var err error
-		if c.After, _, err = savedHash(q.After); err != nil {
+		if c.After, _, err = savedHash(req.After); err != nil {
 			return serve.Step{}, err
 		}
 	}
 
-	if q.EndSlot > slotCount {
-		return serve.Step{}, serve.Invalidf("end_slot is %d, the maximum is %d", q.EndSlot, slotCount)
+	if req.EndSlot > slotCount {
+		return serve.Step{}, serve.Invalidf("end_slot is %d, the maximum is %d", req.EndSlot, slotCount)
 	}
 
 	own, ok := serve.SlotsOf(s.node, w.Frame.Shard)
@@ -118,22 +118,22 @@ func (s *service) planScanSaved(q *pb.ScanSavedRequest, w serve.Who) (serve.Step
 		return serve.Step{}, serve.ErrNoTopology
 	}
 
-	end := cmp.Or(q.EndSlot, uint32(own.Last)+1)
+	end := cmp.Or(req.EndSlot, uint32(own.Last)+1)
 	return serve.Step{Complete: func(ctx context.Context, _ serve.Done) (proto.Message, error) {
 		return s.scanSaved(ctx, &c, uint32(max(own.First, c.After.Slot())), end)
 	}}, nil
 }
 
-// scanSaved returns a page of the saved sessions from slot up to end, where a shard must end.
-func (s *service) scanSaved(ctx context.Context, q *sessions.ScanSavedRequest, slot, end uint32) (*pb.ScanSavedResponse, error) {
+// scanSaved returns a page of the saved sessions in the slots [slot, end). end must be a shard boundary.
+func (s *service) scanSaved(ctx context.Context, req *sessions.ScanSavedRequest, slot, end uint32) (*pb.ScanSavedResponse, error) {
 	var list sessions.SavedList
 	for slot < end && len(list.List) == 0 && !list.More {
-		answer, next, err := s.scanAt(ctx, uint16(slot), call(sessions.OpScanSaved, q))
+		resp, next, err := s.scanAt(ctx, uint16(slot), call(sessions.OpScanSaved, req))
 		if err != nil {
 			return nil, err
 		}
 
-		if err := list.Decode(answer); err != nil {
+		if err := list.Decode(resp); err != nil {
 			return nil, err
 		}
 		slot = next

@@ -15,12 +15,12 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 )
 
-// This file serves saved sessions over gRPC and REST. Unlike in frames, the node hashes the token and marks the data. So a tenant
-// can neither reach a key nor forge a mark outside of its namespaces.
+// This file serves saved sessions over gRPC and REST. Here the node, not the SDK, hashes the token and tags the data with its
+// namespace, so a tenant can neither reach keys nor forge tags outside its own namespaces.
 
 const maxNamespace, maxSavedData = 200, 65_000
 
-// frameworks has the values of the field framework.
+// frameworks returns the valid values of the framework field.
 func frameworks() []string { return []string{"", "scs", "gorilla"} }
 
 // savedRequest is a request for one saved session.
@@ -33,7 +33,7 @@ func onNamespace[Q any, P interface {
 	*Q
 	savedRequest
 }](o serve.Op) serve.Op {
-	return serve.OnAll(o, func(q *Q) []string { return tenant.Given(P(q).GetNamespace()) }).Since(sessions.TouchSavedLevel)
+	return serve.OnAll(o, func(req *Q) []string { return tenant.Given(P(req).GetNamespace()) }).Since(sessions.TouchSavedLevel)
 }
 
 func (s *service) savedOps() []serve.Op {
@@ -46,19 +46,19 @@ func (s *service) savedOps() []serve.Op {
 }
 
 // hashOf validates the namespace and the token of a request, and returns the key of the session.
-func hashOf(c *check.Fields, q savedRequest) sessions.Hash {
-	if q.GetNamespace() != "" {
-		c.Add(check.Name("namespace", q.GetNamespace(), maxNamespace))
+func hashOf(c *check.Fields, req savedRequest) sessions.Hash {
+	if req.GetNamespace() != "" {
+		c.Add(check.Name("namespace", req.GetNamespace(), maxNamespace))
 	}
-	if c.Text("token", q.GetToken()) == "" {
+	if c.Text("token", req.GetToken()) == "" {
 		c.Failf("token is required")
 	}
 
-	in := space.New("", q.GetNamespace())
-	return sha256.Sum256([]byte(in.Token(q.GetToken())))
+	in := space.New("", req.GetNamespace())
+	return sha256.Sum256([]byte(in.Token(req.GetToken())))
 }
 
-// expiryOf validates a number of seconds, and returns the time after them in the shard of a session.
+// expiryOf validates expires_in and converts it to an absolute time on the clock of the session's shard.
 func (s *service) expiryOf(c *check.Fields, h sessions.Hash, seconds float64) fsm.Time {
 	const least = 0.001
 	most := serve.Seconds(sessions.MaxLife)
@@ -68,55 +68,55 @@ func (s *service) expiryOf(c *check.Fields, h sessions.Hash, seconds float64) fs
 	return s.node.Now(shard) + fsm.Time(c.Millis("expires_in", seconds, least, most))
 }
 
-func (s *service) planSaveSession(q *pb.SaveSessionRequest, w serve.Who) (serve.Step, error) {
+func (s *service) planSaveSession(req *pb.SaveSessionRequest, w serve.Who) (serve.Step, error) {
 	var c check.Fields
-	h := hashOf(&c, q)
-	until := s.expiryOf(&c, h, q.ExpiresIn)
-	c.AtMost("data", len(q.Data), maxSavedData, "bytes")
+	h := hashOf(&c, req)
+	until := s.expiryOf(&c, h, req.ExpiresIn)
+	c.AtMost("data", len(req.Data), maxSavedData, "bytes")
 
-	if !slices.Contains(frameworks(), q.Framework) {
-		c.Failf("framework is %.40q: use scs or gorilla, or leave it out", q.Framework)
+	if !slices.Contains(frameworks(), req.Framework) {
+		c.Failf("framework is %.40q: use scs or gorilla, or leave it out", req.Framework)
 	}
 	if c.Err != nil {
 		return serve.Step{}, c.Err
 	}
 
-	in := space.New(q.Framework, q.Namespace)
-	step, err := s.planSave(&pb.SavedSession{TokenHash: h[:], Data: in.Pack(q.Data), ExpiresAtMs: int64(until)}, w)
+	in := space.New(req.Framework, req.Namespace)
+	step, err := s.planSave(&pb.SavedSession{TokenHash: h[:], Data: in.Pack(req.Data), ExpiresAtMs: int64(until)}, w)
 	step.Finish = savedResult
 	return step, err
 }
 
-func (s *service) planTouchSession(q *pb.TouchSessionRequest, _ serve.Who) (serve.Step, error) {
+func (s *service) planTouchSession(req *pb.TouchSessionRequest, _ serve.Who) (serve.Step, error) {
 	var c check.Fields
-	h := hashOf(&c, q)
-	command := &sessions.SaveRequest{Token: h, Until: s.expiryOf(&c, h, q.ExpiresIn)}
+	h := hashOf(&c, req)
+	command := &sessions.SaveRequest{Token: h, Until: s.expiryOf(&c, h, req.ExpiresIn)}
 	return serve.Step{Slot: h.Slot(), Call: call(sessions.OpTouchSaved, command), Finish: savedResult}, c.Err
 }
 
-func planDropSession(q *pb.SavedSessionRequest, _ serve.Who) (serve.Step, error) {
+func planDropSession(req *pb.SavedSessionRequest, _ serve.Who) (serve.Step, error) {
 	var c check.Fields
-	h := hashOf(&c, q)
+	h := hashOf(&c, req)
 	return serve.Step{Slot: h.Slot(), Call: call(sessions.OpDrop, &sessions.DropRequest{Token: h}), Finish: savedResult}, c.Err
 }
 
 func savedResult(d serve.Done) (proto.Message, error) {
-	answer, err := savedDone(d)
-	saved, _ := answer.(*pb.SavedSession)
+	resp, err := savedDone(d)
+	saved, _ := resp.(*pb.SavedSession)
 	return &pb.SavedSessionResult{Found: saved.GetFound()}, err
 }
 
-func (s *service) planFindSession(q *pb.SavedSessionRequest, w serve.Who) (serve.Step, error) {
+func (s *service) planFindSession(req *pb.SavedSessionRequest, w serve.Who) (serve.Step, error) {
 	var c check.Fields
-	h := hashOf(&c, q)
+	h := hashOf(&c, req)
 	step, err := s.planFindSaved(&pb.SavedSession{TokenHash: h[:]}, w)
 	c.Add(err)
 
 	read := step.Finish
 	step.Finish = func(d serve.Done) (proto.Message, error) {
-		answer, err := read(d)
-		if saved, _ := answer.(*pb.SavedSession); err == nil && saved.Found {
-			return unpacked(saved, q.Namespace)
+		resp, err := read(d)
+		if saved, _ := resp.(*pb.SavedSession); err == nil && saved.Found {
+			return unpacked(saved, req.Namespace)
 		}
 		return &pb.FoundSession{}, err
 	}

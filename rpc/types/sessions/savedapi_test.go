@@ -16,9 +16,9 @@ func TestASavedSessionOverREST(t *testing.T) {
 
 		want := func(verb, fields string, wantStatus int, name string, value any) {
 			t.Helper()
-			status, answer := c.REST("POST", "/api/v1/saved-sessions/"+verb, `{"token": "t", `+fields+`}`)
-			if status != wantStatus || fmt.Sprint(answer[name]) != fmt.Sprint(value) {
-				t.Errorf("%s %s: got %d %v, want %d with %s = %v", verb, fields, status, answer, wantStatus, name, value)
+			status, resp := c.REST("POST", "/api/v1/saved-sessions/"+verb, `{"token": "t", `+fields+`}`)
+			if status != wantStatus || fmt.Sprint(resp[name]) != fmt.Sprint(value) {
+				t.Errorf("%s %s: got %d %v, want %d with %s = %v", verb, fields, status, resp, wantStatus, name, value)
 			}
 		}
 

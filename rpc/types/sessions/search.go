@@ -17,46 +17,46 @@ const (
 	maxScans = 20  // pages that one call reads from shards
 )
 
-func parseSearch(q *pb.SearchSessionsRequest) (*filter, error) {
-	f, err := parseFilter(&pb.RevokeMatchingRequest{Type: q.Type, Device: q.Device, CreatedBefore: q.CreatedBefore, IpRange: q.IpRange})
+func parseSearch(req *pb.SearchSessionsRequest) (*filter, error) {
+	f, err := parseFilter(&pb.RevokeMatchingRequest{Type: req.Type, Device: req.Device, CreatedBefore: req.CreatedBefore, IpRange: req.IpRange})
 	if err != nil {
 		return nil, err
 	}
 
-	f.service = q.Service
-	f.suspicious = q.Suspicious
-	f.impersonated = q.Impersonated
+	f.service = req.Service
+	f.suspicious = req.Suspicious
+	f.impersonated = req.Impersonated
 
-	if q.CreatedAfter != nil {
-		if err := q.CreatedAfter.CheckValid(); err != nil {
+	if req.CreatedAfter != nil {
+		if err := req.CreatedAfter.CheckValid(); err != nil {
 			return nil, serve.Invalidf("created_after: %v", err)
 		}
-		f.since = fsm.Time(max(q.CreatedAfter.AsTime().UnixMilli(), 0))
+		f.since = fsm.Time(max(req.CreatedAfter.AsTime().UnixMilli(), 0))
 	}
 
-	if q.UserId != "" {
-		err = checkUser(q.UserId)
+	if req.UserId != "" {
+		err = checkUser(req.UserId)
 	}
 	return f, err
 }
 
 // Search implements the service.
-func (s *service) Search(ctx context.Context, q *pb.SearchSessionsRequest) (*pb.SearchSessionsResponse, error) {
-	f, err := parseSearch(q)
+func (s *service) Search(ctx context.Context, req *pb.SearchSessionsRequest) (*pb.SearchSessionsResponse, error) {
+	f, err := parseSearch(req)
 	if err != nil {
 		return nil, err
 	}
 
-	size, err := serve.PageSize(q.PageSize)
+	size, err := serve.PageSize(req.PageSize)
 	if err != nil {
 		return nil, err
 	}
 
 	size = min(size, maxFound)
-	at, err := parseCursor(q.PageToken)
+	at, err := parseCursor(req.PageToken)
 
-	oneUser, user := q.UserId != "", userKey(q.UserId)
-	if oneUser && q.PageToken == "" { // the sessions of a user are adjacent
+	oneUser, user := req.UserId != "", userKey(req.UserId)
+	if oneUser && req.PageToken == "" { // the sessions of a user are adjacent
 		at = cursor{uint32(user.Slot()), sessions.Key{User: user}}
 	}
 	if err != nil || (oneUser && at.after.User != user) {
@@ -64,8 +64,8 @@ func (s *service) Search(ctx context.Context, q *pb.SearchSessionsRequest) (*pb.
 	}
 
 	m := &pb.SearchSessionsResponse{}
-	if q.PageToken == "" && !oneUser && *f == (filter{kind: f.kind}) {
-		if m.Total, err = s.total(ctx, q.Type); err != nil {
+	if req.PageToken == "" && !oneUser && *f == (filter{kind: f.kind}) {
+		if m.Total, err = s.total(ctx, req.Type); err != nil {
 			return nil, err
 		}
 	}

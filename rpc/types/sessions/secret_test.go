@@ -56,7 +56,7 @@ func TestTokensDoNotLeak(t *testing.T) {
 		}
 
 		c.Of("alice").Silent.Store(true) // lost notes are logged
-		c.sessions.uses.mark(sessions.MarkRequest{Session: keyOfText(t, m.SessionId), Sign: sessions.Burst, Act: sessions.Flag})
+		c.sessions.activity.mark(sessions.MarkRequest{Session: keyOfText(t, m.SessionId), Sign: sessions.Burst, Act: sessions.Flag})
 		time.Sleep(time.Minute)
 		c.Of("alice").Silent.Store(false)
 
@@ -102,7 +102,7 @@ func TestTokensDoNotLeak(t *testing.T) {
 	})
 }
 
-// Stats returns the sums over all shards. In the metrics, only a shard that does not answer is missing.
+// Stats returns the sums over all shards. In the metrics, only a shard that does not respond is missing.
 func TestSessionsAreCounted(t *testing.T) { synctest.Test(t, sessionsAreCounted) }
 
 func sessionsAreCounted(t *testing.T) {
@@ -137,7 +137,7 @@ func sessionsAreCounted(t *testing.T) {
 
 	for _, shard := range []string{"1", "2", "3"} {
 		if !strings.Contains(w.Body.String(), `holdfast_sessions_active{shard="`+shard+`"`) { // they are read locally
-			t.Errorf("while shard 1 does not answer: got no metrics of shard %s", shard)
+			t.Errorf("while shard 1 does not respond: got no metrics of shard %s", shard)
 		}
 	}
 }

@@ -47,15 +47,15 @@ var Type = serve.Type{
 
 // service implements holdfast.v1.Sessions.
 type service struct {
-	node     serve.Node
-	sealer   *fieldcrypt.Cipher
-	policies *policies
-	uses     *uses
-	changes  turns // serializes changes of attributes
-	caches   caches
-	mark     atomic.Pointer[clusterMark]
-	closing  <-chan struct{} // closed when streams must end
-	streams  sync.WaitGroup  // readers of Follow
+	node           serve.Node
+	cipher         *fieldcrypt.Cipher
+	policies       *policies
+	activity       *activityBatcher
+	attributeLocks sessionLocks // serializes changes of attributes
+	caches         caches
+	tag            atomic.Pointer[clusterTag]
+	closing        <-chan struct{} // closed when streams must end
+	streams        sync.WaitGroup  // readers of Follow
 }
 
 func open(env serve.Env) (*service, error) {
@@ -63,7 +63,7 @@ func open(env serve.Env) (*service, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &service{node: env.Node, sealer: env.Cipher, policies: policies, uses: newUses(env.Node, policies, env.Log), closing: env.Closing}, nil
+	return &service{node: env.Node, cipher: env.Cipher, policies: policies, activity: newActivityBatcher(env.Node, policies, env.Log), closing: env.Closing}, nil
 }
 
 // service returns the operations. Their numbers in frames differ from those in the log.
@@ -98,42 +98,42 @@ func (s *service) service() *serve.Service {
 			serve.Stream("Follow", serve.Read, serve.DataRead, s.Follow).Filtered(),
 		}, s.savedOps()...),
 		Engine:  s,
-		Metrics: []prometheus.Collector{newCollector(s.node), s.uses.signs},
+		Metrics: []prometheus.Collector{newCollector(s.node), s.activity.signalsTotal},
 		Close: func() {
 			s.streams.Wait()
-			s.uses.close()
+			s.activity.close()
 			s.policies.stop()
 		},
 	}
 }
 
-// clusterMark caches the cluster's mark in tokens. Computing it needs a hash, and every token is compared with it.
-type clusterMark struct {
-	id   string
-	mark sessiontoken.Cluster
+// clusterTag caches the cluster tag that tokens carry. The tag is a hash, and every token is checked against it.
+type clusterTag struct {
+	id  string
+	tag sessiontoken.Cluster
 }
 
-// accepted returns the mark that tokens must have, or zero if they may have any.
-func (s *service) accepted() sessiontoken.Cluster {
+// acceptedTag returns the cluster tag that tokens must carry, or zero if any tag is accepted.
+func (s *service) acceptedTag() sessiontoken.Cluster {
 	if t := s.node.Topology(); t != nil && t.Cluster.RestoredSessions {
 		return sessiontoken.Cluster{}
 	}
 	return s.cluster()
 }
 
-// cluster returns this cluster's mark in tokens.
+// cluster returns this cluster's tag for new tokens.
 func (s *service) cluster() sessiontoken.Cluster {
 	t := s.node.Topology()
 	if t == nil {
 		return sessiontoken.Cluster{}
 	}
 
-	known := s.mark.Load()
+	known := s.tag.Load()
 	if known == nil || known.id != t.Cluster.ID {
-		known = &clusterMark{t.Cluster.ID, sessiontoken.ClusterOf(t.Cluster.ID)}
-		s.mark.Store(known)
+		known = &clusterTag{t.Cluster.ID, sessiontoken.ClusterOf(t.Cluster.ID)}
+		s.tag.Store(known)
 	}
-	return known.mark
+	return known.tag
 }
 
 // do executes a command in the shard of a slot, and returns the body of its result.
@@ -150,14 +150,14 @@ func (s *service) do(ctx context.Context, slot uint16, call fsm.Call) ([]byte, e
 	return serve.Only(out)
 }
 
-// run executes a step for a plain call. It returns the message that frames contain, which the caller converts.
-func run[M proto.Message](ctx context.Context, s *service, q proto.Message, step serve.Step, err error) (M, error) {
+// run executes a step for a gRPC or REST call. It returns the frame form of the response, which the caller converts.
+func run[M proto.Message](ctx context.Context, s *service, req proto.Message, step serve.Step, err error) (M, error) {
 	var none M
 	if err != nil {
 		return none, err
 	}
 
-	m, err := serve.Run(ctx, s.node, q, step, sessions.TypeID)
+	m, err := serve.Run(ctx, s.node, req, step, sessions.TypeID)
 	if err != nil {
 		return none, err
 	}
@@ -165,14 +165,14 @@ func run[M proto.Message](ctx context.Context, s *service, q proto.Message, step
 }
 
 // Validate implements the service.
-func (s *service) Validate(ctx context.Context, q *pb.ValidateSessionRequest) (*pb.ValidateSessionResponse, error) {
-	device, err := encoded(q.Device)
+func (s *service) Validate(ctx context.Context, req *pb.ValidateSessionRequest) (*pb.ValidateSessionResponse, error) {
+	device, err := encoded(req.Device)
 	if err != nil {
 		return nil, err
 	}
 
-	step, err := s.planValidate(&pb.PresentedToken{Token: q.Token, Ip: q.Ip, Device: device, WithoutAttributes: q.WithoutAttributes}, serve.WhoOf(ctx))
-	framed, err := run[*pb.HeldValidation](ctx, s, q, step, err)
+	step, err := s.planValidate(&pb.PresentedToken{Token: req.Token, Ip: req.Ip, Device: device, WithoutAttributes: req.WithoutAttributes}, serve.WhoOf(ctx))
+	framed, err := run[*pb.HeldValidation](ctx, s, req, step, err)
 	if err != nil {
 		return nil, err
 	}
@@ -182,9 +182,9 @@ func (s *service) Validate(ctx context.Context, q *pb.ValidateSessionRequest) (*
 }
 
 // Get implements the service.
-func (s *service) Get(ctx context.Context, q *pb.GetSessionRequest) (*pb.Session, error) {
-	step, err := s.planGet(q, serve.WhoOf(ctx))
-	framed, err := run[*pb.HeldSession](ctx, s, q, step, err)
+func (s *service) Get(ctx context.Context, req *pb.GetSessionRequest) (*pb.Session, error) {
+	step, err := s.planGet(req, serve.WhoOf(ctx))
+	framed, err := run[*pb.HeldSession](ctx, s, req, step, err)
 	if err != nil {
 		return nil, err
 	}
@@ -192,19 +192,19 @@ func (s *service) Get(ctx context.Context, q *pb.GetSessionRequest) (*pb.Session
 }
 
 // List implements the service.
-func (s *service) List(ctx context.Context, q *pb.ListSessionsRequest) (*pb.ListSessionsResponse, error) {
-	step, err := s.planList(q, serve.WhoOf(ctx))
-	return s.shownList(ctx, q, step, err)
+func (s *service) List(ctx context.Context, req *pb.ListSessionsRequest) (*pb.ListSessionsResponse, error) {
+	step, err := s.planList(req, serve.WhoOf(ctx))
+	return s.runList(ctx, req, step, err)
 }
 
 // History implements the service.
-func (s *service) History(ctx context.Context, q *pb.ListSessionsRequest) (*pb.ListSessionsResponse, error) {
-	step, err := s.planHistory(q, serve.WhoOf(ctx))
-	return s.shownList(ctx, q, step, err)
+func (s *service) History(ctx context.Context, req *pb.ListSessionsRequest) (*pb.ListSessionsResponse, error) {
+	step, err := s.planHistory(req, serve.WhoOf(ctx))
+	return s.runList(ctx, req, step, err)
 }
 
-func (s *service) shownList(ctx context.Context, q proto.Message, step serve.Step, err error) (*pb.ListSessionsResponse, error) {
-	framed, err := run[*pb.HeldSessions](ctx, s, q, step, err)
+func (s *service) runList(ctx context.Context, req proto.Message, step serve.Step, err error) (*pb.ListSessionsResponse, error) {
+	framed, err := run[*pb.HeldSessions](ctx, s, req, step, err)
 	if err != nil {
 		return nil, err
 	}
@@ -214,9 +214,9 @@ func (s *service) shownList(ctx context.Context, q proto.Message, step serve.Ste
 // Stats implements the service.
 func (s *service) Stats(ctx context.Context, _ *pb.SessionStatsRequest) (*pb.SessionStats, error) {
 	m := &pb.SessionStats{Active: map[string]float64{}, Created: map[string]float64{}, Ended: map[string]float64{}}
-	err := serve.EachShard(ctx, s.node, call(sessions.OpCounts, &sessions.CountsRequest{}), func(_ uint32, answer []byte) error {
+	err := serve.EachShard(ctx, s.node, call(sessions.OpCounts, &sessions.CountsRequest{}), func(_ uint32, resp []byte) error {
 		var c sessions.Counts
-		if err := c.Decode(answer); err != nil {
+		if err := c.Decode(resp); err != nil {
 			return err
 		}
 

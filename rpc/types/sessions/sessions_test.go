@@ -60,9 +60,9 @@ func TestSessionsOverREST(t *testing.T) {
 		t.Errorf("validate after the session ended: got %d %v", code, valid)
 	}
 
-	code, refusal := c.REST(http.MethodPost, "/api/v1/sessions/refresh", `{"refresh_token": "`+text(pair["refresh_token"])+`"}`)
-	if code != http.StatusUnauthorized || refusal["reason"] != "TOKEN_REFUSED" || refusal["retryable"] != false {
-		t.Errorf("refresh after the session ended: got %d %v", code, refusal)
+	code, rejection := c.REST(http.MethodPost, "/api/v1/sessions/refresh", `{"refresh_token": "`+text(pair["refresh_token"])+`"}`)
+	if code != http.StatusUnauthorized || rejection["reason"] != "TOKEN_REFUSED" || rejection["retryable"] != false {
+		t.Errorf("refresh after the session ended: got %d %v", code, rejection)
 	}
 
 	if code, again := c.REST(http.MethodDelete, "/api/v1/sessions/"+id, ""); code != http.StatusOK || again["revoked"] != 0.0 {
@@ -192,7 +192,7 @@ func TestLoginOverridesTimeouts(t *testing.T) {
 	})
 }
 
-// When a user has the maximum number of sessions or devices, a login is refused or ends the oldest session.
+// When a user has the maximum number of sessions or devices, a login is rejected or ends the oldest session.
 func TestLimitsOfAUser(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()

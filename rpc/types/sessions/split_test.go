@@ -84,7 +84,7 @@ func TestScanOfSavedSessionsGoesOnInNewShards(t *testing.T) {
 		for i := range uint16(n) {
 			slot := i * (slots.Last / n)
 			q := &sessions.SaveRequest{Token: sessions.Hash{byte(slot >> 8), byte(slot), 1}, Until: math.MaxInt64}
-			q.Sealed, _ = c.sessions.sealer.Encrypt([]byte("data"), savedPlace(&q.Token))
+			q.Sealed, _ = c.sessions.cipher.Encrypt([]byte("data"), savedContext(&q.Token))
 			if _, err := c.sessions.do(t.Context(), slot, call(sessions.OpSave, q)); err != nil {
 				t.Fatal(err)
 			}
@@ -116,9 +116,9 @@ func TestRetriedFramesGetValidTokensAcrossASplit(t *testing.T) {
 			var changed pb.SetAttributesResponse
 			var ended pb.RevokedSessions
 
-			twice := func(seq uint64, method uint32, q, answer proto.Message) {
+			twice := func(seq uint64, method uint32, q, resp proto.Message) {
 				for attempt := range 2 {
-					if r := c.frame(shard, seq, method, q, answer); r.Code != 0 {
+					if r := c.frame(shard, seq, method, q, resp); r.Code != 0 {
 						t.Fatalf("attempt %d of method %d: %v", attempt, method, r)
 					}
 				}
@@ -161,7 +161,7 @@ func TestWaitingUsesAndMarksReachBothHalves(t *testing.T) {
 
 			for _, m := range all {
 				if c.reason(m.Token); marks {
-					c.sessions.uses.mark(sessions.MarkRequest{Session: keyOfText(t, m.SessionId), Sign: sessions.Burst, Act: sessions.Flag})
+					c.sessions.activity.mark(sessions.MarkRequest{Session: keyOfText(t, m.SessionId), Sign: sessions.Burst, Act: sessions.Flag})
 				}
 			}
 

@@ -19,9 +19,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// This file implements RevokeMatching. It checks all sessions, shard by shard. Each call processes a part of them and
-// returns a cursor, with which the next call continues. So a sweep can be interrupted at any time, and costs the shards
-// little.
+// This file implements RevokeMatching, which scans all sessions shard by shard. Each call processes a batch and returns a cursor
+// for the next call, so a sweep can be interrupted at any time and puts little load on the shards.
 
 // cursor is the position of a sweep: after a session or, if there is none, at the shard that begins with a slot. It
 // stays valid when shards split.
@@ -62,27 +61,27 @@ type filter struct {
 	suspicious, impersonated bool
 }
 
-func parseFilter(q *pb.RevokeMatchingRequest) (*filter, error) {
-	f := &filter{device: strings.ToLower(q.Device)}
-	if q.Type != "" {
-		if f.kind = kindNamed(q.Type); f.kind == 0 {
-			return nil, errKindName(q.Type)
+func parseFilter(req *pb.RevokeMatchingRequest) (*filter, error) {
+	f := &filter{device: strings.ToLower(req.Device)}
+	if req.Type != "" {
+		if f.kind = kindNamed(req.Type); f.kind == 0 {
+			return nil, errKindName(req.Type)
 		}
 	}
 
-	if q.CreatedBefore != nil {
-		if err := q.CreatedBefore.CheckValid(); err != nil {
+	if req.CreatedBefore != nil {
+		if err := req.CreatedBefore.CheckValid(); err != nil {
 			return nil, serve.Invalidf("created_before: %v", err)
 		}
-		f.before = fsm.Time(max(q.CreatedBefore.AsTime().UnixMilli(), 1)) // 0 would match all sessions
+		f.before = fsm.Time(max(req.CreatedBefore.AsTime().UnixMilli(), 1)) // 0 would match all sessions
 	}
 
-	if q.IpRange != "" {
-		prefix, err := netip.ParsePrefix(q.IpRange)
+	if req.IpRange != "" {
+		prefix, err := netip.ParsePrefix(req.IpRange)
 		if err != nil {
-			one, oneErr := parseIP(q.IpRange)
+			one, oneErr := parseIP(req.IpRange)
 			if oneErr != nil {
-				return nil, serve.Invalidf("ip_range %.64q is neither an address nor a prefix such as 192.0.2.0/24", q.IpRange)
+				return nil, serve.Invalidf("ip_range %.64q is neither an address nor a prefix such as 192.0.2.0/24", req.IpRange)
 			}
 			prefix = netip.PrefixFrom(one, one.BitLen())
 		}
@@ -114,23 +113,23 @@ func (f *filter) matches(i *sessions.Info, profile *pb.SessionProfile, device, l
 	if f.from.IsValid() && !inRange(profile.Ip) && !inRange(profile.OtherIp) && !inRange(profile.LoginIp) {
 		return false
 	}
-	return f.device == "" || says(structpb.NewStructValue(device), f.device) || says(structpb.NewStructValue(loginDevice), f.device)
+	return f.device == "" || containsText(structpb.NewStructValue(device), f.device) || containsText(structpb.NewStructValue(loginDevice), f.device)
 }
 
-// says reports whether the text occurs in v or in a nested value. It ignores case; text must be lower case.
-func says(v *structpb.Value, text string) bool {
+// containsText reports whether the text occurs in v or in a nested value. It ignores case; text must be lower case.
+func containsText(v *structpb.Value, text string) bool {
 	switch v := v.GetKind().(type) {
 	case *structpb.Value_StringValue:
 		return strings.Contains(strings.ToLower(v.StringValue), text)
 	case *structpb.Value_StructValue:
 		for _, one := range v.StructValue.GetFields() {
-			if says(one, text) {
+			if containsText(one, text) {
 				return true
 			}
 		}
 	case *structpb.Value_ListValue:
 		for _, one := range v.ListValue.GetValues() {
-			if says(one, text) {
+			if containsText(one, text) {
 				return true
 			}
 		}
@@ -146,17 +145,17 @@ const (
 )
 
 // RevokeMatching implements the service.
-func (s *service) RevokeMatching(ctx context.Context, q *pb.RevokeMatchingRequest) (*pb.RevokeMatchingResponse, error) {
-	if q.Type == "" && q.Device == "" && q.CreatedBefore == nil && q.IpRange == "" {
+func (s *service) RevokeMatching(ctx context.Context, req *pb.RevokeMatchingRequest) (*pb.RevokeMatchingResponse, error) {
+	if req.Type == "" && req.Device == "" && req.CreatedBefore == nil && req.IpRange == "" {
 		return nil, serve.Invalidf("at least one condition is required: type, device, created_before or ip_range")
 	}
 
-	f, err := parseFilter(q)
+	f, err := parseFilter(req)
 	if err != nil {
 		return nil, err
 	}
 
-	at, err := parseCursor(q.Next)
+	at, err := parseCursor(req.Next)
 	if err != nil {
 		return nil, err
 	}
@@ -164,7 +163,7 @@ func (s *service) RevokeMatching(ctx context.Context, q *pb.RevokeMatchingReques
 	m := &pb.RevokeMatchingResponse{}
 	most := callTime(ctx)
 	for begin, first := time.Now(), true; first || time.Since(begin) < most; first = false {
-		more, err := s.sweepPage(ctx, f, &at, q.DryRun, m)
+		more, err := s.sweepPage(ctx, f, &at, req.DryRun, m)
 		if err != nil {
 			return nil, err
 		}
@@ -230,14 +229,14 @@ func (s *service) revokeAll(ctx context.Context, list []sessions.Key) (uint32, e
 func callTime(ctx context.Context) time.Duration {
 	most := matchTime
 	if end, ok := ctx.Deadline(); ok {
-		most = min(most, time.Until(end)/2) // so that the caller gets the response before its deadline
+		most = min(most, time.Until(end)/2) // so that the client gets the response before its deadline
 	}
 	return most
 }
 
 // selects reports whether a session matches f. It fails if f needs data that cannot be decrypted.
 func (s *service) selects(f *filter, i *sessions.Info) (bool, error) {
-	if i.Session.User == ownUser {
+	if i.Session.User == internalUser {
 		return false, nil
 	}
 
@@ -246,7 +245,7 @@ func (s *service) selects(f *filter, i *sessions.Info) (bool, error) {
 	loginDevice := &structpb.Struct{}
 
 	if f.device != "" || f.from.IsValid() || f.service != "" || f.impersonated {
-		if err := s.openAs(i.Profile, i.Session.User, profilePart, profile); err != nil {
+		if err := s.decryptInto(i.Profile, i.Session.User, profilePart, profile); err != nil {
 			return false, err
 		}
 		if err := errors.Join(proto.Unmarshal(profile.Device, device), proto.Unmarshal(profile.LoginDevice, loginDevice)); err != nil {
@@ -259,13 +258,13 @@ func (s *service) selects(f *filter, i *sessions.Info) (bool, error) {
 // scanPage returns the next page of sessions, and moves the cursor past them.
 func (s *service) scanPage(ctx context.Context, at *cursor) (*sessions.Infos, error) {
 	slot := max(uint16(at.slot), at.after.Slot())
-	answer, end, err := s.scanAt(ctx, slot, call(sessions.OpScan, &sessions.ScanRequest{After: at.after, Limit: matchPage}))
+	resp, end, err := s.scanAt(ctx, slot, call(sessions.OpScan, &sessions.ScanRequest{After: at.after, Limit: matchPage}))
 	if err != nil {
 		return nil, err
 	}
 
 	var page sessions.Infos
-	if err := page.Decode(answer); err != nil {
+	if err := page.Decode(resp); err != nil {
 		return nil, err
 	}
 
@@ -277,15 +276,15 @@ func (s *service) scanPage(ctx context.Context, at *cursor) (*sessions.Infos, er
 	return &page, nil
 }
 
-// scanAt sends a scan to the shard that has a slot. end is the first slot after that shard at the time of the answer.
-func (s *service) scanAt(ctx context.Context, slot uint16, scan fsm.Call) (answer []byte, end uint32, err error) {
+// scanAt sends a scan to the shard that owns slot. end is the exclusive end of that shard's slot range when it served the scan.
+func (s *service) scanAt(ctx context.Context, slot uint16, scan fsm.Call) (resp []byte, end uint32, err error) {
 	for ctx.Err() == nil {
 		shard, err := serve.ShardAt(s.node, slot)
 		if err != nil {
 			return nil, 0, err
 		}
-		if answer, covered, err := serve.QueryShard(ctx, s.node, shard, scan); err != nil || covered.Has(slot) {
-			return answer, uint32(covered.Last) + 1, err
+		if resp, covered, err := serve.QueryShard(ctx, s.node, shard, scan); err != nil || covered.Has(slot) {
+			return resp, uint32(covered.Last) + 1, err
 		}
 	}
 	return nil, 0, ctx.Err()

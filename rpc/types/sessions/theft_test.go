@@ -79,7 +79,7 @@ func TestARepeatedRotationGetsARefreshTokenThatWorks(t *testing.T) {
 	}
 }
 
-func TestABindingRefusesAnExchangeFromElsewhere(t *testing.T) {
+func TestABindingRejectsAnExchangeFromElsewhere(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *small) {
 		m := c.login("ann", func(q *pb.CreateSessionRequest) {
 			q.RememberMe, q.Ip, q.IpBinding, q.Device, q.DeviceBinding = true, "192.0.2.7", bindingSubnet, fields("id", "a"), true
@@ -140,11 +140,11 @@ func TestTheScopeOfALogoutIsNeverDroppedSilently(t *testing.T) {
 			time.Sleep(time.Minute)
 			c.Of("ann").SweepUntil(fsm.Time(time.Now().UnixMilli()))
 
-			logout := func(m *pb.SessionTokens, ended uint32, refusal string) {
+			logout := func(m *pb.SessionTokens, ended uint32, rejection string) {
 				t.Helper()
 				scope.Token = m.Token
 				r, err := c.Logout(t.Context(), scope)
-				if wantError(t, "logout", err, refusal); r.GetRevoked() != ended {
+				if wantError(t, "logout", err, rejection); r.GetRevoked() != ended {
 					t.Errorf("got %d ended sessions, want %d", r.GetRevoked(), ended)
 				}
 			}

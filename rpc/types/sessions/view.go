@@ -21,31 +21,31 @@ import (
 
 var errSessionID = serve.Invalidf("session_id is not the id of a session")
 
-// planValidate plans the query for a validation. If a token cannot be valid in this cluster, an SDK gets the answer
-// without a query. A plain call still queries the shard, for a session that does not exist. So response times do not
-// reveal what is wrong with a token.
-func (s *service) planValidate(q *pb.PresentedToken, w serve.Who) (serve.Step, error) {
+// planValidate plans the query for a validation. If the token cannot be valid in this cluster, a request in a frame is rejected
+// without a query. A gRPC or REST call still queries the shard, for a decoy session, so that response times do not reveal what is
+// wrong with the token.
+func (s *service) planValidate(req *pb.PresentedToken, w serve.Who) (serve.Step, error) {
 	var device *structpb.Struct
-	if len(q.Device) > 0 {
+	if len(req.Device) > 0 {
 		device = &structpb.Struct{}
-		if err := (proto.UnmarshalOptions{DiscardUnknown: true}).Unmarshal(q.Device, device); err != nil {
+		if err := (proto.UnmarshalOptions{DiscardUnknown: true}).Unmarshal(req.Device, device); err != nil {
 			return serve.Step{}, serve.Invalidf("device: %v", err)
 		}
 	}
 
-	p, err := presentationOf(q.Ip, device)
+	p, err := presentationOf(req.Ip, device)
 	if err != nil {
 		return serve.Step{}, err
 	}
 
-	var refusal *pb.HeldValidation
-	token, err := sessiontoken.Parse(q.Token, sessiontoken.Access, s.accepted())
+	var rejection *pb.HeldValidation
+	token, err := sessiontoken.Parse(req.Token, sessiontoken.Access, s.acceptedTag())
 	if err != nil {
-		refusal = &pb.HeldValidation{Reason: tokenReason(err)}
+		rejection = &pb.HeldValidation{Reason: tokenReason(err)}
 		if w.Frame != nil {
-			return serve.Step{Finish: func(serve.Done) (proto.Message, error) { return refusal, nil }}, nil
+			return serve.Step{Finish: func(serve.Done) (proto.Message, error) { return rejection, nil }}, nil
 		}
-		token = decoyToken(q.Token)
+		token = decoyToken(req.Token)
 	}
 
 	k := keyOf(token.Session)
@@ -53,15 +53,15 @@ func (s *service) planValidate(q *pb.PresentedToken, w serve.Who) (serve.Step, e
 		s.uncacheMoved(w.Frame.Shard, k)
 	}
 
-	c := sessions.ValidateRequest{Session: k, Token: token.Secret.Hash(), Attributes: !q.WithoutAttributes}
+	c := sessions.ValidateRequest{Session: k, Token: token.Secret.Hash(), Attributes: !req.WithoutAttributes}
 	return serve.Step{
 		Slot: k.User.Slot(), Call: call(sessions.OpValidate, &c),
 		Finish: func(r serve.Done) (proto.Message, error) {
 			if err := r.Err(); err != nil {
 				return nil, err
 			}
-			if refusal != nil {
-				return refusal, nil
+			if rejection != nil {
+				return rejection, nil
 			}
 
 			var i sessions.Info
@@ -72,13 +72,13 @@ func (s *service) planValidate(q *pb.PresentedToken, w serve.Who) (serve.Step, e
 			if own, err := s.owns(w.Principal, access.Read, &i); !own && i.Verdict != sessions.RotatedAway { // that verdict has no profile
 				return &pb.HeldValidation{Reason: verdictReasons[sessions.UnknownToken]}, err
 			}
-			return s.judged(&i, p, r.At)
+			return s.validationResponse(&i, p, r.At)
 		},
 	}, nil
 }
 
-// decoyToken returns a token to look up instead of an invalid text. It is always the same for a text, and no session
-// has it: its user key is a hash, for which nobody can find a matching user.
+// decoyToken returns a token to look up in place of an unparsable one. It is deterministic and matches no session, because its
+// user key is a hash for which nobody can find a matching user id.
 func decoyToken(text string) (t sessiontoken.Token) {
 	sum := sha256.Sum256([]byte(text[:min(len(text), sessiontoken.MaxText)]))
 	copy(t.Session[:], sum[:])
@@ -86,7 +86,7 @@ func decoyToken(text string) (t sessiontoken.Token) {
 	return t
 }
 
-// presentation says from which address and on which device a token was used.
+// presentation is the address and device that presented a token.
 type presentation struct {
 	ip     netip.Addr
 	device []byte // encoded
@@ -114,22 +114,22 @@ func presentationOf(ip string, device *structpb.Struct) (_ *presentation, err er
 	return p, err
 }
 
-// judged returns the answer to a validation, from the shard's result and the address and device of the request.
-func (s *service) judged(i *sessions.Info, p *presentation, now fsm.Time) (*pb.HeldValidation, error) {
-	room := &struct { // one allocation for all three
-		answer  pb.HeldValidation
+// validationResponse builds the validation response from the shard's result and the request's address and device.
+func (s *service) validationResponse(i *sessions.Info, p *presentation, now fsm.Time) (*pb.HeldValidation, error) {
+	buf := &struct { // one allocation for all three
+		resp    pb.HeldValidation
 		session pb.HeldSession
 		profile pb.SessionProfile
 	}{}
 
-	m := &room.answer
-	profile := &room.profile
+	m := &buf.resp
+	profile := &buf.profile
 	if i.Verdict == sessions.UnknownToken || i.Verdict == sessions.RotatedAway {
 		m.Reason = verdictReasons[i.Verdict]
-		return m, nil // without a current token, the caller must not see the session
+		return m, nil // without a current token, the client must not see the session
 	}
 
-	m.Session = &room.session
+	m.Session = &buf.session
 	if err := s.fillFramed(m.Session, i); err != nil {
 		return nil, err
 	}
@@ -144,11 +144,11 @@ func (s *service) judged(i *sessions.Info, p *presentation, now fsm.Time) (*pb.H
 		return nil, err
 	}
 
-	if m.Reason, err = s.suspicion(i, profile, p, now); err != nil {
+	if m.Reason, err = s.assessRisk(i, profile, p, now); err != nil {
 		return nil, err
 	}
 	if m.Valid = m.Reason == ""; m.Valid {
-		s.uses.note(i, now)
+		s.activity.recordUse(i, now)
 	}
 	return m, nil
 }
@@ -179,11 +179,11 @@ func (s *service) fillFramed(m *pb.HeldSession, i *sessions.Info) error {
 	}
 
 	var err error
-	if m.Profile, err = s.open(i.Profile, i.Session.User, profilePart); err != nil {
+	if m.Profile, err = s.decrypt(i.Profile, i.Session.User, profilePart); err != nil {
 		return err
 	}
 
-	m.Attributes, err = s.open(i.Attributes, i.Session.User, attributesPart)
+	m.Attributes, err = s.decrypt(i.Attributes, i.Session.User, attributesPart)
 	return err
 }
 
@@ -236,8 +236,8 @@ func apiSessions(h *pb.HeldSessions) (*pb.ListSessionsResponse, error) {
 }
 
 // planGet plans the query for a session.
-func (s *service) planGet(q *pb.GetSessionRequest, w serve.Who) (serve.Step, error) {
-	id, err := sessiontoken.ParseID(q.SessionId)
+func (s *service) planGet(req *pb.GetSessionRequest, w serve.Who) (serve.Step, error) {
+	id, err := sessiontoken.ParseID(req.SessionId)
 	if err != nil {
 		return serve.Step{}, errSessionID
 	}
@@ -263,20 +263,20 @@ func (s *service) planGet(q *pb.GetSessionRequest, w serve.Who) (serve.Step, err
 }
 
 // planList plans the query for the active sessions of a user.
-func (s *service) planList(q *pb.ListSessionsRequest, _ serve.Who) (serve.Step, error) {
-	return s.list(q, sessions.OpList)
+func (s *service) planList(req *pb.ListSessionsRequest, _ serve.Who) (serve.Step, error) {
+	return s.list(req, sessions.OpList)
 }
 
 // planHistory plans the query for the ended sessions of a user.
-func (s *service) planHistory(q *pb.ListSessionsRequest, _ serve.Who) (serve.Step, error) {
-	return s.list(q, sessions.OpHistory)
+func (s *service) planHistory(req *pb.ListSessionsRequest, _ serve.Who) (serve.Step, error) {
+	return s.list(req, sessions.OpHistory)
 }
 
-func (s *service) list(q *pb.ListSessionsRequest, op uint8) (serve.Step, error) {
-	if err := checkUser(q.UserId); err != nil {
+func (s *service) list(req *pb.ListSessionsRequest, op uint8) (serve.Step, error) {
+	if err := checkUser(req.UserId); err != nil {
 		return serve.Step{}, err
 	}
-	return s.listing(userKey(q.UserId), op), nil
+	return s.listing(userKey(req.UserId), op), nil
 }
 
 func (s *service) listing(user sessions.UserKey, op uint8) serve.Step {
@@ -312,8 +312,8 @@ func (s *service) listing(user sessions.UserKey, op uint8) serve.Step {
 	}
 }
 
-// revoking returns a step for a command that ends sessions.
-func revoking(slot uint16, call fsm.Call) serve.Step {
+// revokeStep returns a step for a command that ends sessions.
+func revokeStep(slot uint16, call fsm.Call) serve.Step {
 	return serve.Step{Slot: slot, Call: call, Finish: func(r serve.Done) (proto.Message, error) {
 		if err := r.Err(); err != nil {
 			return nil, err
@@ -327,26 +327,26 @@ func revoking(slot uint16, call fsm.Call) serve.Step {
 	}}
 }
 
-func (s *service) planRevoke(q *pb.RevokeSessionRequest, w serve.Who) (serve.Step, error) {
-	id, err := sessiontoken.ParseID(q.SessionId)
+func (s *service) planRevoke(req *pb.RevokeSessionRequest, w serve.Who) (serve.Step, error) {
+	id, err := sessiontoken.ParseID(req.SessionId)
 	if err != nil {
 		return serve.Step{}, errSessionID
 	}
 
-	return s.changing(q, w, keyOf(id), func(k sessions.Key) serve.Step {
+	return s.planWrite(req, w, keyOf(id), func(k sessions.Key) serve.Step {
 		c := sessions.RevokeRequest{Reason: sessions.Revoked, Sessions: []sessions.Key{k}}
-		return revoking(id.Slot(), call(sessions.OpRevoke, &c))
+		return revokeStep(id.Slot(), call(sessions.OpRevoke, &c))
 	}), nil
 }
 
-func planRevokeUser(q *pb.RevokeUserRequest, _ serve.Who) (serve.Step, error) {
-	if err := checkUser(q.UserId); err != nil {
+func planRevokeUser(req *pb.RevokeUserRequest, _ serve.Who) (serve.Step, error) {
+	if err := checkUser(req.UserId); err != nil {
 		return serve.Step{}, err
 	}
 
-	c := sessions.RevokeUserRequest{User: userKey(q.UserId), Reason: sessions.Revoked, Login: nameHash(q.Login)}
-	if q.Except != "" {
-		id, err := sessiontoken.ParseID(q.Except)
+	c := sessions.RevokeUserRequest{User: userKey(req.UserId), Reason: sessions.Revoked, Login: nameHash(req.Login)}
+	if req.Except != "" {
+		id, err := sessiontoken.ParseID(req.Except)
 		if err != nil {
 			return serve.Step{}, errSessionID
 		}
@@ -358,32 +358,32 @@ func planRevokeUser(q *pb.RevokeUserRequest, _ serve.Who) (serve.Step, error) {
 		c.Except = k.Number
 	}
 
-	return revoking(c.User.Slot(), call(sessions.OpRevokeUser, &c)), nil
+	return revokeStep(c.User.Slot(), call(sessions.OpRevokeUser, &c)), nil
 }
 
-func planErase(q *pb.EraseUserRequest, _ serve.Who) (serve.Step, error) {
-	if err := checkUser(q.UserId); err != nil {
+func planErase(req *pb.EraseUserRequest, _ serve.Who) (serve.Step, error) {
+	if err := checkUser(req.UserId); err != nil {
 		return serve.Step{}, err
 	}
-	user := userKey(q.UserId)
-	return revoking(user.Slot(), call(sessions.OpPurgeUser, &sessions.PurgeUserRequest{User: user})), nil
+	user := userKey(req.UserId)
+	return revokeStep(user.Slot(), call(sessions.OpPurgeUser, &sessions.PurgeUserRequest{User: user})), nil
 }
 
 // planClearFlag plans the command that removes the flag of a session.
-func (s *service) planClearFlag(q *pb.ClearSessionFlagRequest, w serve.Who) (serve.Step, error) {
-	return s.changingLive(q, w, q.SessionId, &pb.ClearSessionFlagResponse{}, func(k sessions.Key) fsm.Call {
+func (s *service) planClearFlag(req *pb.ClearSessionFlagRequest, w serve.Who) (serve.Step, error) {
+	return s.planWriteLive(req, w, req.SessionId, &pb.ClearSessionFlagResponse{}, func(k sessions.Key) fsm.Call {
 		return call(sessions.OpAmend, &sessions.AmendRequest{Session: k, Unflag: true})
 	})
 }
 
-// changingLive plans a command that fails if its session has ended.
-func (s *service) changingLive(q proto.Message, w serve.Who, sessionID string, answer proto.Message, command func(sessions.Key) fsm.Call) (serve.Step, error) {
+// planWriteLive plans a command that fails if its session has ended.
+func (s *service) planWriteLive(req proto.Message, w serve.Who, sessionID string, resp proto.Message, command func(sessions.Key) fsm.Call) (serve.Step, error) {
 	id, err := sessiontoken.ParseID(sessionID)
 	if err != nil {
 		return serve.Step{}, errSessionID
 	}
 
-	return s.changing(q, w, keyOf(id), func(k sessions.Key) serve.Step {
+	return s.planWrite(req, w, keyOf(id), func(k sessions.Key) serve.Step {
 		return serve.Step{Slot: id.Slot(), Call: command(k), Finish: func(r serve.Done) (proto.Message, error) {
 			if err := r.Err(); err != nil {
 				return nil, err
@@ -396,35 +396,35 @@ func (s *service) changingLive(q proto.Message, w serve.Who, sessionID string, a
 			if !done.Found {
 				return nil, errNoSession
 			}
-			return answer, nil
+			return resp, nil
 		}}
 	}), nil
 }
 
 // planLogout plans the command that ends the session of a token.
-func (s *service) planLogout(q *pb.LogoutRequest, w serve.Who) (serve.Step, error) {
-	token, err := sessiontoken.ParseAny(cmp.Or(q.RefreshToken, q.Token), s.accepted())
+func (s *service) planLogout(req *pb.LogoutRequest, w serve.Who) (serve.Step, error) {
+	token, err := sessiontoken.ParseAny(cmp.Or(req.RefreshToken, req.Token), s.acceptedTag())
 	if err != nil {
-		return serve.Step{}, refuse(tokenReason(err))
+		return serve.Step{}, rejectToken(tokenReason(err))
 	}
 
-	if q.Token != "" && q.RefreshToken != "" {
-		other, err := sessiontoken.ParseAny(q.Token, s.accepted())
+	if req.Token != "" && req.RefreshToken != "" {
+		other, err := sessiontoken.ParseAny(req.Token, s.acceptedTag())
 		if err != nil || other.Session != token.Session {
 			return serve.Step{}, serve.Invalidf("token and refresh_token belong to different sessions: send only one of them")
 		}
 	}
 
-	return s.changing(q, w, keyOf(token.Session), func(k sessions.Key) serve.Step {
+	return s.planWrite(req, w, keyOf(token.Session), func(k sessions.Key) serve.Step {
 		c := sessions.LogoutRequest{Session: k, Token: token.Secret.Hash()}
 		if token.Kind == sessiontoken.Refresh {
 			c.Token = token.Family.Hash()
 		}
 
 		switch {
-		case q.Everywhere:
+		case req.Everywhere:
 			c.Scope = sessions.Everywhere
-		case q.WholeLogin:
+		case req.WholeLogin:
 			c.Scope = sessions.WholeLogin
 		}
 
@@ -438,7 +438,7 @@ func (s *service) planLogout(q *pb.LogoutRequest, w serve.Who) (serve.Step, erro
 				return nil, err
 			}
 			if done.Verdict == sessions.UnknownToken || done.Verdict == sessions.RotatedAway {
-				return nil, refuse(verdictReasons[done.Verdict])
+				return nil, rejectToken(verdictReasons[done.Verdict])
 			}
 			return &pb.RevokedSessions{Revoked: done.Ended.N}, nil
 		}}

@@ -26,14 +26,14 @@ type link struct {
 }
 
 // pack returns the link, followed by the encrypted data of the framework.
-func (l *link) pack(sealed []byte) []byte {
+func (l *link) pack(ciphertext []byte) []byte {
 	b := append([]byte{byte(len(l.session))}, l.session...)
 	b = append(append(b, byte(len(l.token))), l.token...)
-	return append(b, sealed...)
+	return append(b, ciphertext...)
 }
 
 // decodeLink splits the result of pack. It returns nil for anything else.
-func decodeLink(b []byte) (l *link, sealed []byte) {
+func decodeLink(b []byte) (l *link, ciphertext []byte) {
 	session, b, ok := field(b)
 	token, b, complete := field(b)
 	if !ok || !complete {
@@ -97,7 +97,7 @@ func (s *Store) create(ctx context.Context, token string, login sessions.Login) 
 	if err != nil {
 		return nil, err
 	}
-	return &user{login.UserID, &link{tokens.SessionID, s.tokenKey(token).seal([]byte(tokens.Token))}, k}, nil
+	return &user{login.UserID, &link{tokens.SessionID, s.tokenKey(token).encrypt([]byte(tokens.Token))}, k}, nil
 }
 
 // validate returns the user of a session, or nil if the session has ended. It counts as a use of the session.
@@ -152,10 +152,10 @@ func (k *key) aead() cipher.AEAD {
 	return aead
 }
 
-func (k *key) seal(text []byte) []byte { return k.aead().Seal(nil, nil, text, nil) }
+func (k *key) encrypt(text []byte) []byte { return k.aead().Seal(nil, nil, text, nil) }
 
-func (k *key) open(sealed []byte) ([]byte, error) {
-	text, err := k.aead().Open(nil, nil, sealed, nil)
+func (k *key) open(ciphertext []byte) ([]byte, error) {
+	text, err := k.aead().Open(nil, nil, ciphertext, nil)
 	if err != nil {
 		return nil, fmt.Errorf("holdfast: decrypt a saved session: %w", err)
 	}

@@ -41,12 +41,12 @@ type Users interface {
 // Store stores the sessions of one application.
 type Store struct {
 	Saved Saved
-	// Space marks the application's sessions. UserSpace marks those that belong to users: their data is encrypted, and
-	// older versions, which cannot decrypt it, only accept sessions with the mark of Space.
+	// Space tags the application's anonymous sessions, and UserSpace tags those that belong to users. The data of a user's session
+	// is encrypted, and the separate tag keeps older versions, which cannot decrypt it, from accepting it.
 	Space, UserSpace space.Space
 	// Users is nil if sessions do not belong to users.
 	Users Users
-	// Logins lets concurrent requests share a login. Its keys consist of the token and the user.
+	// Logins deduplicates concurrent logins, keyed by token and user id.
 	Logins *singleflight.Group
 	// MaxStale is used for validations of users' sessions; see sessions.MaxStale.
 	MaxStale time.Duration
@@ -156,10 +156,10 @@ func (s *Store) Save(ctx context.Context, token string, data []byte, expires tim
 
 // saveOf saves the data of a session that belongs to a user.
 func (s *Store) saveOf(ctx context.Context, u *user, key sessions.SavedKey, data []byte, expires time.Time) error {
-	return s.Saved.Save(ctx, key, s.UserSpace.Pack(u.link.pack(u.key.seal(data))), expires)
+	return s.Saved.Save(ctx, key, s.UserSpace.Pack(u.link.pack(u.key.encrypt(data))), expires)
 }
 
-// join makes a session belong to a user. If it does not yet, join creates a session of the user, saves the data and
+// join assigns a session to a user. Unless it already belongs to that user, join creates the user's session, saves the data and
 // returns true.
 func (s *Store) join(ctx context.Context, token string, data []byte, expires time.Time, login sessions.Login) (u *user, created bool, err error) {
 	u, found, err := s.current(ctx, token) // again, because another request may have changed it
@@ -171,7 +171,7 @@ func (s *Store) join(ctx context.Context, token string, data []byte, expires tim
 	if u != nil {
 		err = s.logout(ctx, token, u.link)
 	} else if !found {
-		// If the session ended while a request was handled, this fails. Otherwise the user would get a new session.
+		// This save fails if the session ended during the request. Without the check, a logged-out user would get a new session.
 		err = s.Saved.Save(ctx, key, s.UserSpace.Pack(nil), expires)
 	}
 

@@ -142,7 +142,7 @@ func (w *world) expect(token, want, users string) {
 	}
 }
 
-func (w *world) refuses(token, user string) {
+func (w *world) rejects(token, user string) {
 	w.t.Helper()
 	err := w.Save(w.t.Context(), token, []byte("late"), time.Now().Add(time.Hour), sessions.Login{UserID: user})
 	if !errors.Is(err, client.ErrConflict) {
@@ -187,8 +187,8 @@ func TestASavedSessionEndsWhenTheUsersSessionEnds(t *testing.T) {
 			w.save("one", "data", "alice")
 			end(w.users)
 			w.expect("one", "", "")
-			w.refuses("one", "alice")
-			w.refuses("one", "")
+			w.rejects("one", "alice")
+			w.rejects("one", "")
 			w.expect("one", "", "")
 		})
 	}
@@ -205,7 +205,7 @@ func TestDropEndsTheSessionOfTheUser(t *testing.T) {
 		w.expect("one", "", "")
 	}
 
-	w.refuses("one", "alice")
+	w.rejects("one", "alice")
 	if n := len(w.users.list); n != 1 {
 		t.Errorf("the late save created a session: there were %d, want 1", n)
 	}

@@ -111,7 +111,7 @@ func (s *model) Query(now fsm.Time, op *history.Op) (fsm.Result, bool) {
 		if kept := s.saved[h]; kept != nil && !kept.dropped && kept.until > now {
 			found.Found = true
 			found.Until = kept.until
-			found.Sealed = []byte(s.values[string(kept.sealed)])
+			found.Sealed = []byte(s.values[string(kept.ciphertext)])
 		}
 		r = found
 	default:
@@ -158,7 +158,7 @@ func hashOfName(name string) uint64 {
 	return max(binary.BigEndian.Uint64(sum[:]), 1)
 }
 
-// verdicts are the reasons in answers, by verdict.
+// verdicts are the reasons in responses, by verdict.
 var verdicts = map[sessions.Verdict]string{
 	sessions.Valid: "", sessions.UnknownToken: "unknown", sessions.Ended: reasonEnded, sessions.IdleTooLong: "idle", sessions.TimeOver: "expired",
 	sessions.RotatedAway: "rotated", sessions.StepUp: "step_up_required", sessions.ReusedToken: reasonReused,
@@ -197,7 +197,7 @@ func (a Answer) same(b Answer) bool {
 		slices.Equal(a.Devices, b.Devices) && slices.Equal(a.Ends, b.Ends)
 }
 
-// expected returns the answer that follows from a command's result. out is the answer that the caller got: the log has
+// expected returns the response that follows from a command's result. out is the response that the client got: the log has
 // only hashes of its tokens.
 func (s *model) expected(in Op, x *models.Execution, out Answer) (want Answer, err error) {
 	read := func(r interface{ Decode([]byte) error }) { err = r.Decode(x.Result.Body) }
@@ -298,7 +298,7 @@ func (s *model) expected(in Op, x *models.Execution, out Answer) (want Answer, e
 	return want, err
 }
 
-// given returns an error if the log does not have the tokens of an answer.
+// given returns an error if the log does not have the tokens of a response.
 func (s *model) given(k sessions.Key, out Answer) error {
 	l := s.all[k]
 	for _, text := range []string{out.Token, out.Refresh} {
@@ -314,7 +314,7 @@ func (s *model) given(k sessions.Key, out Answer) error {
 			return fmt.Errorf("the answer has a token of another session")
 		}
 
-		if l.access.of[h] == nil && l.refresh.of[h] == nil && l.ended == 0 { // after a lost answer, a session that has ended does not accept the new tokens
+		if l.access.of[h] == nil && l.refresh.of[h] == nil && l.ended == 0 { // after a lost response, a session that has ended does not accept the new tokens
 			return fmt.Errorf("the answer has a token that the log does not have")
 		}
 	}
@@ -344,7 +344,7 @@ func (s *model) IsLocal(op *history.Op) bool {
 	return (in.Kind == KindValidate && (in.Stale > 0 || in.Forged)) || in.Kind == KindWatch
 }
 
-// JudgeLocal implements models.LocalJudge: cached answers are no older than their callers allow, and events match the
+// JudgeLocal implements models.LocalJudge: cached responses are no older than their clients allow, and events match the
 // log.
 func (s *model) JudgeLocal(shard uint32, ops []*history.Op, _ func(*history.Op) ([16]byte, bool)) (judged int, broken []models.Violation) {
 	violate := func(format string, args ...any) {

@@ -443,7 +443,7 @@ func (s *model) mark(m *models.Moment, q *sessions.MarkRequest) result {
 		return &sessions.Done{}
 	}
 
-	s.happened(m, sdksessions.EventSuspicious, l.key, signs[q.Sign])
+	s.happened(m, sdksessions.EventSuspicious, l.key, signals[q.Sign])
 	if q.Act == sessions.EndSession {
 		s.end(m, l, sessions.Suspicious)
 	} else {
@@ -478,9 +478,9 @@ func (s *model) requireStepUp(m *models.Moment, q *sessions.GetRequest) result {
 
 // savedLogin is a session that a web framework saved.
 type savedLogin struct {
-	dropped bool
-	until   fsm.Time
-	sealed  []byte
+	dropped    bool
+	until      fsm.Time
+	ciphertext []byte
 }
 
 func (s *model) save(m *models.Moment, q *sessions.SaveRequest) (result, fsm.Code) {
@@ -493,7 +493,7 @@ func (s *model) save(m *models.Moment, q *sessions.SaveRequest) (result, fsm.Cod
 		look(m, savedKey(q.Token), until)
 	}
 
-	s.saved[q.Token] = &savedLogin{until: until, sealed: q.Sealed}
+	s.saved[q.Token] = &savedLogin{until: until, ciphertext: q.Sealed}
 	return &sessions.Done{Found: before != nil && before.until > m.Now}, fsm.OK
 }
 

@@ -10,23 +10,23 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 )
 
-// fate is what callers know of a session that one of them created.
+// fate is what clients can infer about the lifetime of a session that one of them created.
 type fate struct {
 	user  string
 	login *history.Op
-	// over is when the session had surely ended, because a caller ended it or saw that it had ended. by is that
+	// over is a time by which the session had definitely ended, because a client ended it or observed its end. by is that
 	// operation.
 	over time.Duration
 	by   *history.Op
-	// safe is the time until which nothing can have ended the session or replaced its tokens.
+	// safe is the time before which no operation can have ended the session or replaced its tokens.
 	safe time.Duration
-	// seen is the last time at which the session was surely valid.
+	// seen is the last time at which the session was definitely valid.
 	seen time.Duration
-	// spared is when a caller was told that all other sessions of the user had ended.
+	// spared is when a client was told that all other sessions of the user had ended.
 	spared time.Duration
 	// why has the reasons for which the session may have ended, with the earliest time of each.
 	why map[sessions.Reason]time.Duration
-	// erased is when a caller was told that all data of the user had been erased. From mayErase on, it may have been.
+	// erased is when a client was told that all data of the user had been erased. From mayErase on, it may have been.
 	erased, mayErase time.Duration
 }
 
@@ -37,7 +37,7 @@ type fates struct {
 	of    map[string]*fate
 	users map[string][]string // session ids
 	// begun has the times at which logins of a user were called, including those of unknown outcome. over has the times
-	// at which its sessions had surely ended. Both are sorted.
+	// at which its sessions had definitely ended. Both are sorted.
 	begun, over map[string][]time.Duration
 	erased      map[string]time.Duration // when the first session of a user was erased
 }
@@ -89,8 +89,8 @@ func fatesOf(ops []history.Op) *fates {
 	return f
 }
 
-// sessionOp returns the input and the answer of an operation. ok is false unless it is an operation on sessions with a
-// known answer.
+// sessionOp returns the input and the response of an operation. ok is false unless it is an operation on sessions with a
+// known response.
 func sessionOp(op *history.Op) (in Op, out Answer, ok bool) {
 	in, ok = op.Input.(Op)
 	if !ok || op.Outcome != history.Definite {
@@ -214,7 +214,7 @@ func (f *fates) note(op *history.Op) {
 	}
 }
 
-// noteSeen records that a caller saw that a session was valid, or that it had ended.
+// noteSeen records that a client saw that a session was valid, or that it had ended.
 func (f *fates) noteSeen(id string, op *history.Op, lives, ended bool) {
 	if ended {
 		f.ended(id, op)
@@ -224,7 +224,7 @@ func (f *fates) noteSeen(id string, op *history.Op, lives, ended bool) {
 	}
 }
 
-// sums compares the final sessions and counts with what callers know. listed has the ids of the sessions in the users'
+// sums compares the final sessions and counts with what clients know. listed has the ids of the sessions in the users'
 // lists.
 func (f *fates) sums(listed map[string]bool, active, created, ended int) (j models.Judged) {
 	add := func(format string, args ...any) {
@@ -246,7 +246,7 @@ func (f *fates) sums(listed map[string]bool, active, created, ended int) (j mode
 	return j
 }
 
-// judgeCreated compares the number of created sessions with the number of logins that callers know of.
+// judgeCreated compares the number of created sessions with the number of logins that clients know of.
 func judgeCreated(ops []history.Op, created int) (j models.Judged) {
 	var b models.Bounds
 	for i := range ops {

@@ -15,27 +15,27 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
 
-// There are few users, so that callers compete for the same sessions.
+// There are few users, so that clients compete for the same sessions.
 const (
 	evictUser  = "ann" // a new session ends the oldest one
-	refuseUser = "bob" // has a limit of sessions, beyond which logins are refused
+	refuseUser = "bob" // has a limit of sessions, beyond which logins are rejected
 	briefUser  = "cid" // sessions expire during the test
 	stolenUser = "dot" // refresh tokens are stolen
 	groupUser  = "eve" // sessions at two services belong to one login
 	movingUser = "fay" // has a limit of devices; a new device ends the sessions of the oldest one
-	settled    = "gus" // has a limit of devices, beyond which logins are refused
+	settled    = "gus" // has a limit of devices, beyond which logins are rejected
 	erasedUser = "hal" // all data of the user is erased
 )
 
 const (
 	mostSessions = 3
-	mostKnown    = 5 // sessions of a user, and saved sessions, that callers remember
+	mostKnown    = 5 // sessions of a user, and saved sessions, that clients remember
 	// lasting is longer than any history, even if clocks jump.
 	lasting    = 30 * 24 * time.Hour
 	briefIdle  = 8 * time.Second
 	briefLife  = 20 * time.Second
 	attribute  = "value"
-	graceOver  = 11 * time.Second // longer than the grace of an exchanged refresh token, with a margin for clocks
+	graceOver  = 11 * time.Second // longer than the grace period of an exchanged refresh token, with a margin for clocks
 	aloneUsers = 4
 	// Callers use more devices than a user may have at a time.
 	mostDevices = 2
@@ -43,20 +43,20 @@ const (
 	logins      = 3
 )
 
-// load is what test clients do with sessions. The callers are divided into crowds that share no sessions. This way
-// porcupine has few concurrent operations to order, however many callers there are.
+// load is the test workload for sessions. Clients are divided into groups that share no sessions, so that porcupine has few
+// concurrent operations to order regardless of the number of clients.
 type load struct {
-	together bool // all crowds make their steps at the same time
-	crowds   []*crowd
-	watch    *watch
+	together     bool // all crowds make their steps at the same time
+	clientGroups []*clientGroup
+	watch        *watch
 }
 
-// crowd is a group of callers with users of their own. They share the tokens that any of them got, and go on using them
+// clientGroup is a group of clients with its own users. Its clients share all tokens that any of them received, and keep using them
 // after the sessions have ended.
-type crowd struct {
+type clientGroup struct {
 	suffix string        // added to the names of its users
-	stale  time.Duration // how old answers may be if a caller allows it
-	burst  int           // queries in one step of a caller that only reads
+	stale  time.Duration // how old answers may be if a client allows it
+	burst  int           // queries in one step of a client that only reads
 
 	mu     sync.Mutex
 	known  map[string][]*pass // by user, the newest last
@@ -66,7 +66,7 @@ type crowd struct {
 	next   int
 }
 
-// pass is what callers know of a session.
+// pass is what clients know of a session.
 type pass struct {
 	user, id string
 	login    string   // name of the login, if it has one
@@ -88,10 +88,10 @@ type theft struct {
 func newSimLoad() models.Load   { return newLoad(1, 3*time.Second, 1) }
 func newChaosLoad() models.Load { return newLoad(4, 500*time.Millisecond, 20) }
 
-func newLoad(crowds int, stale time.Duration, burst int) *load {
+func newLoad(clientGroups int, stale time.Duration, burst int) *load {
 	l := &load{}
-	for i := range crowds {
-		l.crowds = append(l.crowds, &crowd{suffix: fmt.Sprint("-", i), stale: stale, burst: burst, known: make(map[string][]*pass)})
+	for i := range clientGroups {
+		l.clientGroups = append(l.clientGroups, &clientGroup{suffix: fmt.Sprint("-", i), stale: stale, burst: burst, known: make(map[string][]*pass)})
 	}
 	return l
 }
@@ -102,12 +102,12 @@ func (l *load) Prepare(_ context.Context, by *models.Process) error {
 	return nil
 }
 
-// named returns the name of a role's user in this crowd, and role returns the role of a user.
-func (c *crowd) named(role string) string { return role + c.suffix }
-func (c *crowd) role(user string) string  { return strings.TrimSuffix(user, c.suffix) }
+// named returns the name of a role's user in this group, and role returns the role of a user.
+func (c *clientGroup) named(role string) string { return role + c.suffix }
+func (c *clientGroup) role(user string) string  { return strings.TrimSuffix(user, c.suffix) }
 
 // users returns the names of all users.
-func (c *crowd) users() []string {
+func (c *clientGroup) users() []string {
 	names := c.loners()
 	for _, role := range []string{evictUser, refuseUser, briefUser, stolenUser, groupUser, movingUser, settled, erasedUser} {
 		names = append(names, c.named(role))
@@ -115,32 +115,32 @@ func (c *crowd) users() []string {
 	return names
 }
 
-func (c *crowd) loners() (names []string) {
+func (c *clientGroup) loners() (names []string) {
 	for i := range aloneUsers {
 		names = append(names, c.named(fmt.Sprint(aloneUser, i)))
 	}
 	return names
 }
 
-// Callers implements models.Load: in each crowd, one of four callers only reads.
+// Callers implements models.Load: in each group, one of four clients only reads.
 func (l *load) Callers() (all []models.Caller) {
 	if l.together {
-		each := func(step func(*crowd, *models.Process) error) func(*models.Process) error {
+		each := func(step func(*clientGroup, *models.Process) error) func(*models.Process) error {
 			return func(by *models.Process) error {
-				return by.Together(len(l.crowds), func(by *models.Process, i int) error { return step(l.crowds[i], by) })
+				return by.Together(len(l.clientGroups), func(by *models.Process, i int) error { return step(l.clientGroups[i], by) })
 			}
 		}
-		return []models.Caller{{Reads: true, Step: each((*crowd).read)}, {Step: each((*crowd).step)}, {Step: each((*crowd).step)}}
+		return []models.Caller{{Reads: true, Step: each((*clientGroup).read)}, {Step: each((*clientGroup).step)}, {Step: each((*clientGroup).step)}}
 	}
 
-	for _, c := range l.crowds {
+	for _, c := range l.clientGroups {
 		all = append(all, models.Caller{Step: c.step}, models.Caller{Reads: true, Step: c.read}, models.Caller{Step: c.step}, models.Caller{Step: c.step})
 	}
 	return all
 }
 
-// pick returns a random session that callers know, or nil if there is none.
-func (c *crowd) pick(by *models.Process, user string) *pass {
+// pick returns a random session that clients know, or nil if there is none.
+func (c *clientGroup) pick(by *models.Process, user string) *pass {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
@@ -151,8 +151,8 @@ func (c *crowd) pick(by *models.Process, user string) *pass {
 	return nil
 }
 
-// learn stores what an answer says about a session.
-func (c *crowd) learn(in Op, out Answer) {
+// learn stores what a response says about a session.
+func (c *clientGroup) learn(in Op, out Answer) {
 	if out.Session == "" {
 		return
 	}
@@ -198,15 +198,15 @@ func one(by *models.Process, tokens []string) string {
 }
 
 // unique returns a text that is not used again.
-func (c *crowd) unique(what string, by *models.Process) string {
+func (c *clientGroup) unique(what string, by *models.Process) string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.next++
 	return fmt.Sprintf("%s-%s-%d", what, by.Name, c.next)
 }
 
-// answered converts a refused token from an error to an answer.
-func answered(out Answer, err error) (Answer, error) {
+// responded converts a rejected token from an error to a response.
+func responded(out Answer, err error) (Answer, error) {
 	for _, reason := range verdicts {
 		if reason != "" && err != nil && errors.Is(err, client.ErrToken) && strings.HasSuffix(err.Error(), reason) {
 			return Answer{Reason: reason}, nil
@@ -215,17 +215,17 @@ func answered(out Answer, err error) (Answer, error) {
 	return out, err
 }
 
-// do executes an operation and learns from the answer.
-func (c *crowd) do(by *models.Process, in Op, call func(ctx context.Context, s *sessions.Sessions) (Answer, error)) error {
+// do executes an operation and learns from the response.
+func (c *clientGroup) do(by *models.Process, in Op, call func(ctx context.Context, s *sessions.Sessions) (Answer, error)) error {
 	_, err := c.ask(by, in, call)
 	return err
 }
 
-// ask is like do, and also returns the answer.
-func (c *crowd) ask(by *models.Process, in Op, call func(ctx context.Context, s *sessions.Sessions) (Answer, error)) (out Answer, err error) {
+// ask is like do, and also returns the response.
+func (c *clientGroup) ask(by *models.Process, in Op, call func(ctx context.Context, s *sessions.Sessions) (Answer, error)) (out Answer, err error) {
 	err = by.Do(in, func(ctx context.Context) (any, error) {
 		var err error
-		out, err = answered(call(ctx, by.Client.Sessions()))
+		out, err = responded(call(ctx, by.Client.Sessions()))
 		return out, err
 	})
 	if err == nil {
@@ -238,9 +238,9 @@ func given(t sessions.Tokens) Answer {
 	return Answer{Session: t.SessionID, Token: t.Token, Refresh: t.RefreshToken, Until: t.ExpiresAt.UnixMilli(), N: t.Evicted}
 }
 
-// login begins a session. When callers know too many sessions of the user, it ends the oldest one, so that users do not
-// get more and more.
-func (c *crowd) login(by *models.Process, user string) error {
+// login creates a session. If clients already track too many of the user's sessions, it ends the oldest, so that the number of
+// sessions stays bounded.
+func (c *clientGroup) login(by *models.Process, user string) error {
 	if _, err := c.begin(by, user); err != nil {
 		return err
 	}
@@ -250,8 +250,8 @@ func (c *crowd) login(by *models.Process, user string) error {
 	return nil
 }
 
-// forget removes the oldest session that callers know and returns it. It returns nil if they do not know too many.
-func (c *crowd) forget(user string) *pass {
+// forget removes the oldest session that clients know and returns it. It returns nil if they do not know too many.
+func (c *clientGroup) forget(user string) *pass {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
@@ -264,12 +264,12 @@ func (c *crowd) forget(user string) *pass {
 	return list[0]
 }
 
-func (c *crowd) begin(by *models.Process, user string) (Answer, error) {
+func (c *clientGroup) begin(by *models.Process, user string) (Answer, error) {
 	return c.beginAt(by, user, fmt.Sprint("login-", by.Rand.IntN(logins)))
 }
 
 // beginAt begins a session. If the user has sessions at several services, it belongs to the given login.
-func (c *crowd) beginAt(by *models.Process, user, login string) (Answer, error) {
+func (c *clientGroup) beginAt(by *models.Process, user, login string) (Answer, error) {
 	role := c.role(user)
 	in := Op{Kind: KindLogin, User: user, Brief: role == briefUser}
 	q := sessions.Login{UserID: user, RememberMe: true, IdleTimeout: sessions.NoIdleTimeout, AbsoluteTimeout: lasting, RefreshTimeout: lasting}
@@ -315,7 +315,7 @@ func (c *crowd) beginAt(by *models.Process, user, login string) (Answer, error) 
 	})
 }
 
-func (c *crowd) validate(by *models.Process, p *pass, token string, forged bool) error {
+func (c *clientGroup) validate(by *models.Process, p *pass, token string, forged bool) error {
 	in := Op{Kind: KindValidate, User: p.user, Session: p.id, Token: token, Forged: forged}
 	var options []sessions.ValidateOption
 	if by.Rand.IntN(3) == 0 && !forged {
@@ -338,7 +338,7 @@ func (c *crowd) validate(by *models.Process, p *pass, token string, forged bool)
 	})
 }
 
-func (c *crowd) list(by *models.Process, user string) error {
+func (c *clientGroup) list(by *models.Process, user string) error {
 	return c.do(by, Op{Kind: KindList, User: user}, func(ctx context.Context, s *sessions.Sessions) (out Answer, err error) {
 		list, err := s.List(ctx, user)
 		for _, one := range list {
@@ -348,7 +348,7 @@ func (c *crowd) list(by *models.Process, user string) error {
 	})
 }
 
-func (c *crowd) history(by *models.Process, user string) error {
+func (c *clientGroup) history(by *models.Process, user string) error {
 	return c.do(by, Op{Kind: KindHistory, User: user}, func(ctx context.Context, s *sessions.Sessions) (out Answer, err error) {
 		list, err := s.History(ctx, user)
 		for _, one := range list {
@@ -358,8 +358,8 @@ func (c *crowd) history(by *models.Process, user string) error {
 	})
 }
 
-// get reads a session by its id. If there is none, that is an answer too.
-func (c *crowd) get(by *models.Process, p *pass) error {
+// get reads a session by its id. If there is none, that is a response too.
+func (c *clientGroup) get(by *models.Process, p *pass) error {
 	return c.do(by, Op{Kind: KindGet, User: p.user, Session: p.id}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
 		one, err := s.Get(ctx, p.id)
 		if errors.Is(err, client.ErrNotFound) {
@@ -394,7 +394,7 @@ func forge(token string) (string, bool) {
 	return t.String(), true
 }
 
-func (c *crowd) find(by *models.Process, token string) error {
+func (c *clientGroup) find(by *models.Process, token string) error {
 	return c.do(by, Op{Kind: KindFind, Token: token}, func(ctx context.Context, s *sessions.Sessions) (out Answer, err error) {
 		data, found, err := s.Saved().Find(ctx, token)
 		return Answer{Found: found, Value: string(data)}, err
@@ -402,13 +402,13 @@ func (c *crowd) find(by *models.Process, token string) error {
 }
 
 func (l *load) users() (names []string) {
-	for _, c := range l.crowds {
+	for _, c := range l.clientGroups {
 		names = append(append(names, c.users()...), c.spared...)
 	}
 	return names
 }
 
-// MayFail implements models.Refuser: the user has too many sessions, another caller changed the attributes first, the
+// MayFail implements models.Refuser: the user has too many sessions, another client changed the attributes first, the
 // saved session was deleted, or a session that was ended tries to end others.
 func (l *load) MayFail(op *history.Op) bool {
 	in, ok := op.Input.(Op)
@@ -416,7 +416,7 @@ func (l *load) MayFail(op *history.Op) bool {
 	return ok && (full || in.Kind == KindSet || in.Kind == KindSave || in.Everywhere || in.WholeLogin)
 }
 
-// Finish implements models.Finisher: it compares the listed and counted sessions with the answers to callers.
+// Finish implements models.Finisher: it compares the listed and counted sessions with the responses to clients.
 func (l *load) Finish(ctx context.Context, by *models.Process) (j models.Judged) {
 	l.watch.end(by)
 	ops := by.History.Ops()

@@ -8,8 +8,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 )
 
-// judgeLook checks one answer about sessions: which ones exist, which were erased, and why they ended.
-func (f *fates) judgeLook(j *models.Judged, op *history.Op, in Op, out Answer) {
+// judgeRead checks one response about sessions: which ones exist, which were erased, and why they ended.
+func (f *fates) judgeRead(j *models.Judged, op *history.Op, in Op, out Answer) {
 	switch in.Kind {
 	case KindValidate:
 		f.judgeErased(j, op, in, in.Session, out.Valid || out.Ended != "")
@@ -30,7 +30,7 @@ func (f *fates) judgeLook(j *models.Judged, op *history.Op, in Op, out Answer) {
 	}
 }
 
-// judgeMany checks an answer about all sessions of a user. None of them may have been erased, and must checks each
+// judgeMany checks a response about all sessions of a user. None of them may have been erased, and must checks each
 // known session.
 func (f *fates) judgeMany(j *models.Judged, op *history.Op, in Op, out Answer, must func(j *models.Judged, op *history.Op, id string, found bool)) {
 	if first, known := f.erased[in.User]; known && first < op.Call {
@@ -50,7 +50,7 @@ func (f *fates) judgeMany(j *models.Judged, op *history.Op, in Op, out Answer, m
 	}
 }
 
-// judgeErased checks an answer about one session, which must not be found after it was erased.
+// judgeErased checks a response about one session, which must not be found after it was erased.
 func (f *fates) judgeErased(j *models.Judged, op *history.Op, in Op, id string, found bool) {
 	one := f.of[id]
 	if one == nil || in.Forged || one.erased >= op.Call-in.Stale {

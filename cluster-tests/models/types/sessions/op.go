@@ -14,7 +14,7 @@ type Op struct {
 	User string `json:"user,omitempty"`
 	// Session is the id of the session that the operation is about.
 	Session string `json:"session,omitempty"`
-	// Token is the token that the caller presents: an access token, a refresh token, or that of a saved session.
+	// Token is the token that the client presents: an access token, a refresh token, or that of a saved session.
 	Token string `json:"token,omitempty"`
 	// Login names the login that a new session belongs to, or whose sessions end. Device is the id of the new session's
 	// device.
@@ -30,7 +30,7 @@ type Op struct {
 	Brief bool `json:"brief,omitempty"`
 	// Forged is set if the token was never issued.
 	Forged bool `json:"forged,omitempty"`
-	// Stale is how old the answer may be.
+	// Stale is how old the response may be.
 	Stale time.Duration `json:"stale,omitempty"`
 	// Except is the id of a session that must not end. With Everywhere, a logout ends all sessions of the user; with
 	// WholeLogin, it ends those of the same login.
@@ -68,7 +68,7 @@ const (
 	KindWatch      = "watch" // all events that a watch received during the history; the Output is []WatchedEvent
 )
 
-// Answer is the result of an operation on sessions. Reason says why a token was not accepted: that is an answer too.
+// Answer is the result of an operation on sessions. Reason says why a token was not accepted: that is a response too.
 type Answer struct {
 	Session string        `json:"session,omitempty"`
 	Token   string        `json:"token,omitempty"`
@@ -90,7 +90,7 @@ type Answer struct {
 	Ends    []string `json:"ends,omitempty"`
 }
 
-// lives reports whether the answer to a KindGet is a session that has not ended.
+// lives reports whether the response to a KindGet is a session that has not ended.
 func (a Answer) lives() bool { return a.Found && a.Ended == "" }
 
 // The reasons that the checks know.

@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
 
-// aloneUser is the prefix of users whose sessions are independent: callers end them one by one and do not change their
+// aloneUser is the prefix of users whose sessions are independent: clients end them one by one and do not change their
 // tokens. So porcupine can check each session by itself.
 const aloneUser = "alone-"
 

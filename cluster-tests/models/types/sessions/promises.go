@@ -34,7 +34,7 @@ const (
 	lookedTold     = "acknowledged starts and ends of sessions that watchers must hear of"
 )
 
-// judgeSessions checks the answers to callers about sessions, without the logs.
+// judgeSessions checks the responses to clients about sessions, without the logs.
 func judgeSessions(ops []history.Op) models.Judged {
 	j := models.Judged{Looked: map[string]int{
 		lookedAfter: 0, lookedSafe: 0, lookedForged: 0, lookedAtOnce: 0, lookedVersions: 0, lookedSaved: 0, lookedKept: 0,
@@ -52,7 +52,7 @@ func judgeSessions(ops []history.Op) models.Judged {
 	for i := range ops {
 		if in, out, ok := sessionOp(&ops[i]); ok {
 			f.judge(&j, &ops[i], in, out)
-			f.judgeLook(&j, &ops[i], in, out)
+			f.judgeRead(&j, &ops[i], in, out)
 		}
 	}
 
@@ -69,7 +69,7 @@ func report(j *models.Judged, op *history.Op, format string, args ...any) {
 	j.Violations = append(j.Violations, models.Violation{Kind: models.BrokenSession, Detail: fmt.Sprintf(format, args...), Op: op})
 }
 
-// judge checks one answer: a session that has ended is not valid, and one that nothing can have ended is.
+// judge checks one response: a session that has ended is not valid, and one that nothing can have ended is.
 func (f *fates) judge(j *models.Judged, op *history.Op, in Op, out Answer) {
 	used := []string{in.Session}
 	counts := out.Reason == ""
@@ -122,7 +122,7 @@ func (f *fates) judge(j *models.Judged, op *history.Op, in Op, out Answer) {
 	}
 }
 
-// judgeNumbers checks how many sessions users surely had at the same time. Each session surely existed from the return
+// judgeNumbers checks how many sessions users definitely had at the same time. Each session definitely existed from the return
 // of its login until the last call that found it valid.
 func (f *fates) judgeNumbers(j *models.Judged) {
 	type turn struct {
@@ -173,7 +173,7 @@ func (f *fates) judgeNumbers(j *models.Judged) {
 	}
 }
 
-// judgeRefreshes checks that no refresh token is accepted after the grace that begins with its first exchange, in shard
+// judgeRefreshes checks that no refresh token is accepted after the grace period that begins with its first exchange, in shard
 // time.
 func judgeRefreshes(j *models.Judged, ops []history.Op) {
 	first := make(map[string]time.Time) // time of the first exchange, by token

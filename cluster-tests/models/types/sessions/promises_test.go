@@ -70,7 +70,7 @@ func savedAt(at int, kind string, found bool) history.Op {
 	return saidAt(at, Op{Kind: kind, Token: "t"}, Answer{Found: found})
 }
 
-// The answers to callers are enough to find violations; no log is needed.
+// The responses to clients are enough to find violations; no log is needed.
 func TestWrongAnswersAboutSessionsAreFound(t *testing.T) {
 	logout := func(at int, id string, everywhere bool, n int) history.Op {
 		return saidAt(at, Op{Kind: KindLogout, User: theUser, Session: id, Everywhere: everywhere}, Answer{N: n})
@@ -217,7 +217,7 @@ func TestWrongAnswersAboutSessionsAreFound(t *testing.T) {
 	}
 }
 
-// The final list and counts of sessions must match the answers to callers.
+// The final list and counts of sessions must match the responses to clients.
 func TestWrongSumsOfSessionsAreFound(t *testing.T) {
 	ops := []history.Op{loginAt(0, "a"), loginAt(2, "b"), revokeAt(20, "b", 1), silent(loginAt(30, ""))}
 	for _, test := range []struct {

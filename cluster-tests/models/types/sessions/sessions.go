@@ -85,10 +85,10 @@ type holder struct{ live, past []*login }
 
 // Bounds of what a shard stores. Times are in milliseconds.
 const (
-	mostPast   = 100
-	longestAgo = 30 * 24 * 3600 * 1000
-	mostTokens = 64 // current tokens of a session
-	mostProofs = 8
+	mostPast        = 100
+	longestAgo      = 30 * 24 * 3600 * 1000
+	mostTokens      = 64 // current tokens of a session
+	maxHashPrefixes = 8
 	// Stored rows are checked for expiry at least every lookEvery. Deleted saved sessions leave a tombstone for
 	// keepDropped.
 	lookEvery   = 24 * 3600 * 1000
@@ -106,7 +106,7 @@ func (l *login) accessEnd() fsm.Time {
 	return l.until
 }
 
-// tokenEnd returns when an access token expires, including one in its grace.
+// tokenEnd returns when an access token expires, including one in its grace period.
 func (l *login) tokenEnd(h sessions.Hash) fsm.Time { return min(l.accessEnd(), l.access.of[h].end) }
 
 func (l *login) end() fsm.Time { return max(l.accessEnd(), l.refreshUntil) }
@@ -141,7 +141,7 @@ func (l *login) worth(h sessions.Hash, t fsm.Time) sessions.Verdict {
 	return sessions.Valid
 }
 
-// told returns the verdict for a caller that presents a token.
+// told returns the verdict for a client that presents a token.
 func (l *login) told(h sessions.Hash, t fsm.Time) sessions.Verdict {
 	switch {
 	case l == nil || (l.ended != 0 && !l.remembered):

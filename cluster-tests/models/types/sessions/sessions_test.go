@@ -388,7 +388,7 @@ func (g *game) all() {
 		got := into[sessions.Saved](g, g.Read(sessions.OpFindSaved, (&sessions.DropRequest{Token: h}).Append(nil)))
 		kept := g.model.saved[h]
 		want := kept != nil && !kept.dropped && kept.until > g.Now
-		if got.Found != want || (want && !bytes.Equal(got.Sealed, kept.sealed)) {
+		if got.Found != want || (want && !bytes.Equal(got.Sealed, kept.ciphertext)) {
 			g.t.Fatalf("saved session: got %+v, want %+v", got, kept)
 		}
 	}

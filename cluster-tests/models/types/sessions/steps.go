@@ -10,8 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
 
-// read is one step of a caller that changes nothing.
-func (c *crowd) read(by *models.Process) (err error) {
+// read is one step of a client that changes nothing.
+func (c *clientGroup) read(by *models.Process) (err error) {
 	for range c.burst {
 		if err = c.question(by); err != nil {
 			return err
@@ -20,7 +20,7 @@ func (c *crowd) read(by *models.Process) (err error) {
 	return nil
 }
 
-func (c *crowd) question(by *models.Process) error {
+func (c *clientGroup) question(by *models.Process) error {
 	names := c.users()
 	user := names[by.Rand.IntN(len(names))]
 
@@ -41,8 +41,8 @@ func (c *crowd) question(by *models.Process) error {
 	return c.validate(by, p, one(by, p.tokens), false)
 }
 
-// step is one step of a caller.
-func (c *crowd) step(by *models.Process) error {
+// step is one step of a client.
+func (c *clientGroup) step(by *models.Process) error {
 	switch by.Rand.IntN(13) {
 	case 0, 1, 2:
 		names := c.loners()
@@ -79,7 +79,7 @@ func (c *crowd) step(by *models.Process) error {
 }
 
 // erase erases all data of a user and then looks for it.
-func (c *crowd) erase(by *models.Process) error {
+func (c *clientGroup) erase(by *models.Process) error {
 	user := c.named(erasedUser)
 	ended, err := c.begin(by, user)
 	if err != nil {
@@ -114,7 +114,7 @@ func (c *crowd) erase(by *models.Process) error {
 
 // leave begins one login at two services, logs out of the whole login at the first, and tries to use the session at the
 // second.
-func (c *crowd) leave(by *models.Process) error {
+func (c *clientGroup) leave(by *models.Process) error {
 	user := c.named(groupUser)
 	login := fmt.Sprint("login-", by.Rand.IntN(logins))
 	var there [2]Answer
@@ -149,7 +149,7 @@ func (c *crowd) leave(by *models.Process) error {
 
 // spare ends all sessions of a user except the newest. The user is new: for any other, an earlier command of unknown
 // outcome might end this session too.
-func (c *crowd) spare(by *models.Process) error {
+func (c *clientGroup) spare(by *models.Process) error {
 	user := c.unique("spared", by)
 	c.mu.Lock()
 	c.spared = append(c.spared, user)
@@ -173,10 +173,10 @@ func (c *crowd) spare(by *models.Process) error {
 	return c.validate(by, p, newest.Token, false)
 }
 
-// steal uses a stolen refresh token whose grace has ended, which ends the session. If there is none yet, it exchanges a
+// steal uses a stolen refresh token whose grace period has ended, which ends the session. If there is none yet, it exchanges a
 // token for later.
-func (c *crowd) steal(by *models.Process) error {
-	p, enough := c.loot()
+func (c *clientGroup) steal(by *models.Process) error {
+	p, enough := c.takeStolenToken()
 	switch {
 	case p != nil:
 		_, err := c.exchange(by, p, p.refresh[0])
@@ -203,9 +203,9 @@ func (c *crowd) steal(by *models.Process) error {
 	return nil
 }
 
-// loot removes the oldest stolen token whose grace has ended and returns it, or nil. It also reports whether enough
+// takeStolenToken removes the oldest stolen token whose grace period has ended and returns it, or nil. It also reports whether enough
 // tokens were stolen.
-func (c *crowd) loot() (p *pass, enough bool) {
+func (c *clientGroup) takeStolenToken() (p *pass, enough bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
@@ -217,7 +217,7 @@ func (c *crowd) loot() (p *pass, enough bool) {
 }
 
 // alone does a random operation that porcupine can check.
-func (c *crowd) alone(by *models.Process, user string) error {
+func (c *clientGroup) alone(by *models.Process, user string) error {
 	p := c.pick(by, user)
 	switch n := by.Rand.IntN(10); {
 	case p == nil || n < 2:
@@ -234,7 +234,7 @@ func (c *crowd) alone(by *models.Process, user string) error {
 }
 
 // shared does a random operation on a user's sessions.
-func (c *crowd) shared(by *models.Process, role string) error {
+func (c *clientGroup) shared(by *models.Process, role string) error {
 	user := c.named(role)
 	p := c.pick(by, user)
 	switch n := by.Rand.IntN(100); {
@@ -277,19 +277,19 @@ func (c *crowd) shared(by *models.Process, role string) error {
 	}
 }
 
-func (c *crowd) refresh(by *models.Process, p *pass) error {
+func (c *clientGroup) refresh(by *models.Process, p *pass) error {
 	_, err := c.exchange(by, p, one(by, p.refresh))
 	return err
 }
 
-func (c *crowd) exchange(by *models.Process, p *pass, token string) (Answer, error) {
+func (c *clientGroup) exchange(by *models.Process, p *pass, token string) (Answer, error) {
 	return c.ask(by, Op{Kind: KindRefresh, User: p.user, Session: p.id, Token: token}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
 		t, err := s.Refresh(ctx, token)
 		return given(t), err
 	})
 }
 
-func (c *crowd) rotate(by *models.Process, p *pass) error {
+func (c *clientGroup) rotate(by *models.Process, p *pass) error {
 	token := one(by, p.tokens)
 	out, err := c.ask(by, Op{Kind: KindRotate, User: p.user, Session: p.id, Token: token}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
 		t, err := s.Rotate(ctx, token)
@@ -303,7 +303,7 @@ func (c *crowd) rotate(by *models.Process, p *pass) error {
 	return c.refresh(by, p) // with a token from before
 }
 
-func (c *crowd) logout(by *models.Process, p *pass, token string, everywhere bool) error {
+func (c *clientGroup) logout(by *models.Process, p *pass, token string, everywhere bool) error {
 	switch {
 	case everywhere:
 		return c.logoutOf(by, p, token, sessions.Everywhere)
@@ -314,7 +314,7 @@ func (c *crowd) logout(by *models.Process, p *pass, token string, everywhere boo
 }
 
 // logoutOf ends the session of a token, and others if also says so.
-func (c *crowd) logoutOf(by *models.Process, p *pass, token string, also ...sessions.LogoutScope) error {
+func (c *clientGroup) logoutOf(by *models.Process, p *pass, token string, also ...sessions.LogoutScope) error {
 	in := Op{Kind: KindLogout, User: p.user, Session: p.id, Token: token, Everywhere: slices.Contains(also, sessions.Everywhere)}
 	if slices.Contains(also, sessions.WholeLogin) {
 		in.WholeLogin = true
@@ -327,7 +327,7 @@ func (c *crowd) logoutOf(by *models.Process, p *pass, token string, also ...sess
 	})
 }
 
-func (c *crowd) revoke(by *models.Process, p *pass) error {
+func (c *clientGroup) revoke(by *models.Process, p *pass) error {
 	return c.do(by, Op{Kind: KindRevoke, User: p.user, Session: p.id}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
 		there, err := s.Revoke(ctx, p.id)
 		out := Answer{}
@@ -339,7 +339,7 @@ func (c *crowd) revoke(by *models.Process, p *pass) error {
 }
 
 // revokeUser ends the sessions of a user: all of them, all except one, or those of one login.
-func (c *crowd) revokeUser(by *models.Process, p *pass, except, login string) error {
+func (c *clientGroup) revokeUser(by *models.Process, p *pass, except, login string) error {
 	in := Op{Kind: KindRevokeUser, User: p.user, Except: except, Login: login}
 	options := []sessions.RevokeOption{sessions.Except(except), sessions.OfLogin(login)}
 	return c.do(by, in, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
@@ -349,7 +349,7 @@ func (c *crowd) revokeUser(by *models.Process, p *pass, except, login string) er
 }
 
 // set changes an attribute, mostly on condition that the version is still the one last seen.
-func (c *crowd) set(by *models.Process, p *pass) error {
+func (c *clientGroup) set(by *models.Process, p *pass) error {
 	in := Op{Kind: KindSet, User: p.user, Session: p.id, Value: c.unique("value", by)}
 	change := sessions.AttributeChange{Set: map[string]any{attribute: in.Value}}
 	if by.Rand.IntN(3) > 0 {
@@ -363,7 +363,7 @@ func (c *crowd) set(by *models.Process, p *pass) error {
 	})
 }
 
-func (c *crowd) save(by *models.Process, token string) error {
+func (c *clientGroup) save(by *models.Process, token string) error {
 	value := c.unique("data", by)
 	return c.do(by, Op{Kind: KindSave, Token: token, Value: value}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
 		return Answer{}, s.Saved().Save(ctx, sessions.KeyOf(token), []byte(value), time.Now().Add(lasting))
@@ -371,8 +371,8 @@ func (c *crowd) save(by *models.Process, token string) error {
 }
 
 // framework does what the session store of a web framework does: it finds and saves the session of a token, and deletes
-// it at some time. Other callers may go on using it.
-func (c *crowd) framework(by *models.Process) error {
+// it at some time. Other clients may go on using it.
+func (c *clientGroup) framework(by *models.Process) error {
 	c.mu.Lock()
 	if len(c.saved) == 0 || by.Rand.IntN(6) == 0 {
 		c.next++
@@ -386,7 +386,7 @@ func (c *crowd) framework(by *models.Process) error {
 	switch n := by.Rand.IntN(10); {
 	case n < 3:
 		return c.find(by, token)
-	case n < 4: // no other caller knows this one and can have deleted it
+	case n < 4: // no other client knows this one and can have deleted it
 		own := c.unique("own", by)
 		if err := c.save(by, own); err != nil {
 			return err

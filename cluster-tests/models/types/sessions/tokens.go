@@ -17,7 +17,7 @@ type sessionToken struct {
 	end       fsm.Time // 0 for a refresh token that was not exchanged
 }
 
-// accepted reports whether a token is current or in its grace.
+// accepted reports whether a token is current or in its grace period.
 func (t *sessionToken) accepted(now fsm.Time) bool { return t != nil && (!t.exchanged || now < t.end) }
 
 // sessionTokens are the access tokens of a session, or its refresh tokens.
@@ -53,7 +53,7 @@ func (l *login) replace(end fsm.Time, which func(*sessionToken) bool) {
 		}
 	}
 
-	l.exchanged = l.exchanged[max(0, len(l.exchanged)-mostProofs):]
+	l.exchanged = l.exchanged[max(0, len(l.exchanged)-maxHashPrefixes):]
 }
 
 // proofs returns the tokens whose holders learn that the session has ended: the newest access token, and up to
@@ -73,5 +73,5 @@ func (l *login) proofs() (list []sessions.Hash) {
 	for _, h := range slices.Backward(l.exchanged) {
 		list = append(list, h)
 	}
-	return append(list[:min(len(list), mostProofs)], newest.hash)
+	return append(list[:min(len(list), maxHashPrefixes)], newest.hash)
 }

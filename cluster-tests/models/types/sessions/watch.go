@@ -76,8 +76,8 @@ func (w *watch) end(by *models.Process) {
 
 const (
 	// mostSilence is longer than an SDK trusts a silent leader.
-	mostSilence = 20 * time.Second
-	// longHistory is so long that some shard was surely followed for longer than mostSilence.
+	maxSilence = 20 * time.Second
+	// longHistory is so long that some shard was definitely followed for longer than mostSilence.
 	longHistory = 5 * time.Minute
 )
 
@@ -135,7 +135,7 @@ func (f *fates) judgeWatch(j *models.Judged, told []WatchedEvent, end time.Durat
 		told := func(kind sdksessions.EventKind, acknowledged time.Duration) {
 			told := slices.Contains(kinds[id], kind)
 			must := slices.ContainsFunc(followed[one.login.Shard()], func(s span) bool {
-				return s.from <= one.login.Call && acknowledged+mostSilence <= s.to
+				return s.from <= one.login.Call && acknowledged+maxSilence <= s.to
 			})
 			if must {
 				j.Looked[lookedTold]++
@@ -152,8 +152,8 @@ func (f *fates) judgeWatch(j *models.Judged, told []WatchedEvent, end time.Durat
 	}
 }
 
-// signs are the reasons of suspicious events, by sign.
-var signs = map[sessions.Sign]string{
+// signals are the reasons of suspicious events, by sign.
+var signals = map[sessions.Sign]string{
 	sessions.NetworkChanged: "network_changed", sessions.DeviceChanged: "device_changed", sessions.Burst: "validation_burst",
 	sessions.TwoNetworks: "two_networks",
 }

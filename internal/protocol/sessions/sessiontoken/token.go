@@ -144,8 +144,8 @@ func Parse(text string, kind Kind, cluster Cluster) (Token, error) {
 		return Token{}, ErrMalformed
 	}
 
-	var room [MaxText]byte
-	b := room[:size]
+	var buf [MaxText]byte
+	b := buf[:size]
 	if !decode(b, rest) {
 		return Token{}, ErrMalformed
 	}
@@ -177,8 +177,8 @@ func decode(b []byte, text string) bool {
 	if len(text) != strict.EncodedLen(len(b)) {
 		return false
 	}
-	var room [MaxText]byte
-	n, err := strict.Decode(b, room[:copy(room[:], text)])
+	var buf [MaxText]byte
+	n, err := strict.Decode(b, buf[:copy(buf[:], text)])
 	return err == nil && n == len(b)
 }
 

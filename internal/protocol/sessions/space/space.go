@@ -1,4 +1,4 @@
-// Package space marks saved sessions with their application. The stores of the SDK and the node must agree on that.
+// Package space tags saved sessions with the application that owns them. The SDK's stores and the server share this format.
 package space
 
 import (
@@ -13,9 +13,8 @@ type Space struct {
 	mark []byte
 }
 
-// The data of a saved session ends with the mark of its space, which consists of markBegin and a hash of the space's
-// name. Decoders for gob and JSON stop at the end of a value, so older versions, which do not know marks, can read the
-// data, too.
+// A saved session's data ends with its space's tag: markBegin followed by a hash of the space's name. The gob and JSON decoders
+// stop at the end of a value, so older versions that are unaware of tags can still read the data.
 const (
 	markBegin = "\x00hf-app\x00"
 	markBytes = len(markBegin) + 16
@@ -36,11 +35,11 @@ func (s *Space) Token(token string) string {
 	return s.name + "\x00" + token
 }
 
-// Pack adds the mark to the data of a session.
+// Pack appends the tag to the data of a session.
 func (s *Space) Pack(data []byte) []byte { return append(data[:len(data):len(data)], s.mark...) }
 
-// Unpack removes the mark from the data of a saved session. It returns false if the session belongs to another space.
-// Sessions without a mark belong to all applications without a namespace.
+// Unpack removes the tag from the data of a saved session. It returns false if the session belongs to another space.
+// Sessions without a tag belong to all applications without a namespace.
 func (s *Space) Unpack(saved []byte) (data []byte, own bool) {
 	n := len(saved) - markBytes
 	if n < 0 || !bytes.HasPrefix(saved[n:], []byte(markBegin)) {

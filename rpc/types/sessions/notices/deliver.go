@@ -24,11 +24,11 @@ import (
 const (
 	// checkEvery is how often a node looks for changes of leaders and settings.
 	checkEvery = time.Second
-	// Pauses between retries double from minPause to maxPause.
-	minPause = time.Second
-	maxPause = time.Minute
-	// parallel is the maximum number of requests under way for one queue.
-	parallel = 8
+	// The retry backoff doubles from minBackoff to maxBackoff.
+	minBackoff = time.Second
+	maxBackoff = time.Minute
+	// maxInFlight is the maximum number of requests in flight for one queue.
+	maxInFlight = 8
 )
 
 // signal wakes a goroutine. It has a capacity of 1.
@@ -100,7 +100,7 @@ func (s *service) awaitSettings(ctx context.Context) {
 // lead delivers the notices of a shard until ctx ends.
 func (s *service) lead(ctx context.Context, shard uint32, replica serve.Replica, all *pb.NoticeSettings) {
 	for s.subscribe(ctx, shard, all) != nil {
-		if sleep.For(ctx, minPause) != nil {
+		if sleep.For(ctx, minBackoff) != nil {
 			return
 		}
 	}
@@ -116,7 +116,7 @@ func (s *service) lead(ctx context.Context, shard uint32, replica serve.Replica,
 			continue
 		}
 
-		c := &courier{service: s, shard: shard, version: all.Version, to: r, failed: make(signal, 1), dropBefore: dropBefore}
+		c := &deliveryWorker{service: s, shard: shard, version: all.Version, to: r, failed: make(signal, 1), dropBefore: dropBefore}
 		if c.send = s.webhookSender(r); r.Receiver.Protocol == protocolOIDC {
 			c.send = s.tokenSender(r.Receiver, all.SealedKey)
 		}
@@ -132,7 +132,7 @@ type sender func(ctx context.Context, id string, at time.Time, e Ended) error
 
 func (s *service) webhookSender(r *pb.StoredReceiver) sender {
 	return func(ctx context.Context, id string, at time.Time, e Ended) error {
-		key, err := s.Cipher.Decrypt(r.SealedSecret, secretPlace(r.Receiver.Name))
+		key, err := s.Cipher.Decrypt(r.SealedSecret, secretContext(r.Receiver.Name))
 		if err != nil {
 			return fmt.Errorf("read the secret: %w", err)
 		}
@@ -145,8 +145,8 @@ func (s *service) webhookSender(r *pb.StoredReceiver) sender {
 	}
 }
 
-// courier delivers the notices of one outbox.
-type courier struct {
+// deliveryWorker delivers the notices of one outbox.
+type deliveryWorker struct {
 	*service
 	shard   uint32
 	version uint64 // of the settings
@@ -158,7 +158,7 @@ type courier struct {
 }
 
 // deliverFresh makes the first attempt for each notice.
-func (c *courier) deliverFresh(ctx context.Context, replica serve.Replica) {
+func (c *deliveryWorker) deliverFresh(ctx context.Context, replica serve.Replica) {
 	ended := make(signal, 1)
 	defer replica.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
 		if len(events) == 0 || slices.ContainsFunc(events, sessions.IsEnd) {
@@ -169,31 +169,31 @@ func (c *courier) deliverFresh(ctx context.Context, replica serve.Replica) {
 	for ctx.Err() == nil {
 		switch a, err := c.attempt(ctx, false); {
 		case err != nil:
-			wait(ctx, nil, minPause)
+			wait(ctx, nil, minBackoff)
 		case len(a.Outcomes) == 0:
-			wait(ctx, ended, maxPause)
+			wait(ctx, ended, maxBackoff)
 		case a.Error != "":
 			c.failed.notify()
 		}
 	}
 }
 
-// deliverRetries repeats failed notices. It slows down while none of them succeeds.
-func (c *courier) deliverRetries(ctx context.Context) {
-	for pause := minPause; sleep.For(ctx, pause) == nil; {
+// deliverRetries retries failed notices, with exponential backoff while none of them succeeds.
+func (c *deliveryWorker) deliverRetries(ctx context.Context) {
+	for pause := minBackoff; sleep.For(ctx, pause) == nil; {
 		switch a, err := c.attempt(ctx, true); {
 		case err != nil:
-			pause = max(pause, minPause)
+			pause = max(pause, minBackoff)
 		case len(a.Outcomes) == 0:
-			wait(ctx, c.failed, maxPause) // failures of a former leader are not signaled
-			pause = minPause
+			wait(ctx, c.failed, maxBackoff) // failures of a former leader are not signaled
+			pause = minBackoff
 		case a.Error == "" || slices.Contains(a.Outcomes, pb.Attempts_DELIVERED):
 			pause = 0
 		default:
-			if pause < maxPause && 2*pause >= maxPause { // once for each outage
+			if pause < maxBackoff && 2*pause >= maxBackoff { // once for each outage
 				c.Log.Warn("cannot deliver back-channel logouts; see holdfast session receiver list", "receiver", c.to.Receiver.Name, "shard", c.shard)
 			}
-			pause = min(max(2*pause, minPause), maxPause)
+			pause = min(max(2*pause, minBackoff), maxBackoff)
 		}
 	}
 }
@@ -209,7 +209,7 @@ func wait(ctx context.Context, wake signal, most time.Duration) {
 var errOutdated = errors.New("the receivers have changed")
 
 // attempt sends the first notices of a queue and records the outcomes in the shard. If that fails, they stay queued.
-func (c *courier) attempt(ctx context.Context, retries bool) (*pb.Attempts, error) {
+func (c *deliveryWorker) attempt(ctx context.Context, retries bool) (*pb.Attempts, error) {
 	a := &pb.Attempts{Queue: &pb.QueueName{Receiver: c.to.Id, Retries: retries}}
 	batch := &pb.NoticeBatch{}
 	if err := c.call(ctx, c.shard, sessions.OpNotices, a.Queue, batch); err != nil || len(batch.Notices) == 0 {
@@ -222,7 +222,7 @@ func (c *courier) attempt(ctx context.Context, retries bool) (*pb.Attempts, erro
 	a.First = batch.First
 	a.Outcomes = make([]pb.Attempts_Outcome, len(batch.Notices))
 	var requests errgroup.Group
-	requests.SetLimit(parallel)
+	requests.SetLimit(maxInFlight)
 
 	for i, n := range batch.Notices {
 		requests.Go(func() (err error) {
@@ -240,7 +240,7 @@ func (c *courier) attempt(ctx context.Context, retries bool) (*pb.Attempts, erro
 	return a, c.call(ctx, c.shard, sessions.OpAttempts, a, &pb.None{})
 }
 
-func (c *courier) deliver(ctx context.Context, n *pb.Notice) (pb.Attempts_Outcome, error) {
+func (c *deliveryWorker) deliver(ctx context.Context, n *pb.Notice) (pb.Attempts_Outcome, error) {
 	if n.AtMs < int64(c.dropBefore) {
 		return pb.Attempts_FILTERED, nil
 	}

@@ -1,7 +1,8 @@
-// Package notices tells other services that sessions have ended, by webhooks or OpenID Connect Back-Channel Logout.
+// Package notices implements back-channel logout: it notifies other services that sessions have ended, by webhook or OpenID
+// Connect Back-Channel Logout.
 //
-// The catalog has the receivers, in one record with a version. Each shard has a copy of their list, and an outbox for
-// each of them (fsm/types/sessions/outbox.go). The shard's leader keeps that copy up to date and delivers the notices.
+// The catalog stores all receivers in one versioned record. Each shard has a copy of the list and an outbox per receiver
+// (fsm/types/sessions/outbox.go). The shard's leader keeps the copy up to date and delivers the notices.
 package notices
 
 import (
@@ -38,7 +39,7 @@ var Settings = serve.SettingKind[pb.NoticeSettings, *pb.NoticeSettings]{
 	Delivers: func(all *pb.NoticeSettings) bool { return len(all.Receivers) > 0 },
 }
 
-// Ended describes a session that has ended. It is the field data of a webhook.
+// Ended describes a session that has ended. It is sent as the webhook's "data" field.
 type Ended struct {
 	SessionID string `json:"session_id"`
 	UserID    string `json:"user_id"`
@@ -104,11 +105,11 @@ func (s *service) change(ctx context.Context, edit func(*pb.NoticeSettings) erro
 }
 
 // call runs a command or query in a shard.
-func (s *service) call(ctx context.Context, shard uint32, op uint8, q, answer proto.Message) error {
+func (s *service) call(ctx context.Context, shard uint32, op uint8, req, resp proto.Message) error {
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
 
-	body, err := proto.Marshal(q)
+	body, err := proto.Marshal(req)
 	if err != nil {
 		return err
 	}
@@ -128,7 +129,7 @@ func (s *service) call(ctx context.Context, shard uint32, op uint8, q, answer pr
 	if body, err = serve.Only(out); err != nil {
 		return err
 	}
-	return proto.Unmarshal(body, answer)
+	return proto.Unmarshal(body, resp)
 }
 
 // shards returns the ids of all shards.

@@ -30,14 +30,14 @@ const (
 	logoutEvent = "http://schemas.openid.net/event/backchannel-logout"
 	tokenLife   = 2 * time.Minute
 
-	keyPlace = "logout key" // for package fieldcrypt; must not change
-	maxPEM   = 8 << 10
+	keyContext = "logout key" // for package fieldcrypt; must not change
+	maxPEM     = 8 << 10
 )
 
 // tokenSender returns a sender of logout tokens. Each attempt has a new token, because tokens expire and receivers
-// may refuse a jti that they have seen.
-func (s *service) tokenSender(r *pb.Receiver, sealedKey []byte) sender {
-	load := sync.OnceValues(func() (jose.Signer, error) { return s.signer(sealedKey) })
+// may reject a jti that they have seen.
+func (s *service) tokenSender(r *pb.Receiver, encryptedKey []byte) sender {
+	load := sync.OnceValues(func() (jose.Signer, error) { return s.signer(encryptedKey) })
 	return func(ctx context.Context, _ string, _ time.Time, e Ended) error {
 		signer, err := load()
 		if err != nil {
@@ -58,8 +58,8 @@ func (s *service) tokenSender(r *pb.Receiver, sealedKey []byte) sender {
 	}
 }
 
-func (s *service) signer(sealedKey []byte) (jose.Signer, error) {
-	text, err := s.Cipher.Decrypt(sealedKey, []byte(keyPlace))
+func (s *service) signer(encryptedKey []byte) (jose.Signer, error) {
+	text, err := s.Cipher.Decrypt(encryptedKey, []byte(keyContext))
 	if err != nil {
 		return nil, err
 	}
@@ -76,15 +76,15 @@ func (s *service) signer(sealedKey []byte) (jose.Signer, error) {
 }
 
 // SetLogoutKey implements the service.
-func (s *service) SetLogoutKey(ctx context.Context, q *pb.SetLogoutKeyRequest) (*pb.LogoutKey, error) {
-	if q.Generate == (q.PrivateKey != "") {
+func (s *service) SetLogoutKey(ctx context.Context, req *pb.SetLogoutKeyRequest) (*pb.LogoutKey, error) {
+	if req.Generate == (req.PrivateKey != "") {
 		return nil, serve.Invalidf("set either private_key or generate")
 	}
-	if err := cmp.Or(serve.CheckText("key_id", q.KeyId), serve.CheckLongText("private_key", q.PrivateKey, maxPEM)); err != nil {
+	if err := cmp.Or(serve.CheckText("key_id", req.KeyId), serve.CheckLongText("private_key", req.PrivateKey, maxPEM)); err != nil {
 		return nil, err
 	}
 
-	key, err := newKey(q.PrivateKey, q.KeyId)
+	key, err := newKey(req.PrivateKey, req.KeyId)
 	if err != nil {
 		return nil, err
 	}
@@ -106,7 +106,7 @@ func (s *service) ensureKey(all *pb.NoticeSettings) error {
 	return s.setKey(all, key)
 }
 
-// setKey replaces the key. The previous public key stays published for tokens that are under way, unless it has the
+// setKey replaces the key. The previous public key stays published for tokens that are in flight, unless it has the
 // same id.
 func (s *service) setKey(all *pb.NoticeSettings, key *jose.JSONWebKey) error {
 	private, err := key.MarshalJSON()
@@ -128,7 +128,7 @@ func (s *service) setKey(all *pb.NoticeSettings, key *jose.JSONWebKey) error {
 	}
 
 	all.PublicKeys = published
-	all.SealedKey, err = s.Cipher.Encrypt(private, []byte(keyPlace))
+	all.SealedKey, err = s.Cipher.Encrypt(private, []byte(keyContext))
 	return err
 }
 
@@ -170,7 +170,7 @@ func parsePEM(text []byte) crypto.PrivateKey {
 	return nil
 }
 
-// serveKeys answers with the public keys as a JWK set.
+// serveKeys responds with the public keys as a JWK set.
 func (s *service) serveKeys(w http.ResponseWriter, _ *http.Request) error {
 	if len(s.current().GetPublicKeys()) == 0 {
 		return serve.Errorf(serve.NotFound, "there is no key for logout tokens")

@@ -29,26 +29,26 @@ const (
 
 var receiverName = regexp.MustCompile(`^[A-Za-z0-9_-]{1,64}$`)
 
-// secretPlace is the place of a receiver's secret for package fieldcrypt. It must not change.
-func secretPlace(name string) []byte { return []byte("logout receiver " + name) }
+// secretContext returns the fieldcrypt encryption context for a receiver's secret. It must not change.
+func secretContext(name string) []byte { return []byte("logout receiver " + name) }
 
 // PutReceiver implements the service.
-func (s *service) PutReceiver(ctx context.Context, q *pb.PutReceiverRequest) (*pb.PutReceiverResponse, error) {
+func (s *service) PutReceiver(ctx context.Context, req *pb.PutReceiverRequest) (*pb.PutReceiverResponse, error) {
 	r := &pb.Receiver{
-		Name: q.Name, Url: q.Url, Protocol: cmp.Or(q.Protocol, protocolWebhook), Reasons: slices.Compact(slices.Sorted(slices.Values(q.Reasons))),
-		Service: q.Service, Issuer: q.Issuer, Audience: q.Audience, MaxBacklog: cmp.Or(q.MaxBacklog, defaultBacklog),
+		Name: req.Name, Url: req.Url, Protocol: cmp.Or(req.Protocol, protocolWebhook), Reasons: slices.Compact(slices.Sorted(slices.Values(req.Reasons))),
+		Service: req.Service, Issuer: req.Issuer, Audience: req.Audience, MaxBacklog: cmp.Or(req.MaxBacklog, defaultBacklog),
 		Author: serve.Author(ctx, s.Node),
 	}
-	if err := checkReceiver(r, q.Secret); err != nil {
+	if err := checkReceiver(r, req.Secret); err != nil {
 		return nil, err
 	}
 	if len(s.shards()) == 0 {
 		return nil, serve.ErrNoTopology
 	}
 
-	answer := &pb.PutReceiverResponse{Name: q.Name}
+	resp := &pb.PutReceiverResponse{Name: req.Name}
 	stored, err := s.change(ctx, func(all *pb.NoticeSettings) (err error) {
-		i, found := find(all, q.Name)
+		i, found := find(all, req.Name)
 		if !found {
 			if len(all.Receivers) >= maxReceivers {
 				return fsm.Errorf(fsm.Exhausted, "cannot add a receiver: the maximum is %d; delete one first", maxReceivers)
@@ -58,7 +58,7 @@ func (s *service) PutReceiver(ctx context.Context, q *pb.PutReceiverRequest) (*p
 
 		all.Receivers[i].Receiver = r
 		if r.Protocol == protocolWebhook {
-			answer.Secret, err = s.setSecret(all.Receivers[i], q.Secret)
+			resp.Secret, err = s.setSecret(all.Receivers[i], req.Secret)
 			return err
 		}
 
@@ -69,18 +69,18 @@ func (s *service) PutReceiver(ctx context.Context, q *pb.PutReceiverRequest) (*p
 		return nil, err
 	}
 
-	answer.MissingShards = s.subscribeAll(ctx, stored)
-	if answer.MissingShards > 0 && answer.Secret == "" { // an error would lose a generated secret
+	resp.MissingShards = s.subscribeAll(ctx, stored)
+	if resp.MissingShards > 0 && resp.Secret == "" { // an error would lose a generated secret
 		return nil, fmt.Errorf("%w: the receiver is stored, but not all shards have confirmed it: repeat the request", fsm.ErrOutcomeUnknown)
 	}
-	return answer, nil
+	return resp, nil
 }
 
 // subscribeAll gives all shards the list of receivers, and returns how many did not confirm it.
 func (s *service) subscribeAll(ctx context.Context, all *pb.NoticeSettings) uint32 {
 	most := serve.RequestTimeout
 	if end, ok := ctx.Deadline(); ok {
-		most = time.Until(end) / 2 // so that the caller gets the response before its deadline
+		most = time.Until(end) / 2 // so that the client gets the response before its deadline
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, most)
@@ -115,7 +115,7 @@ func (s *service) setSecret(r *pb.StoredReceiver, given string) (generated strin
 		return "", serve.Invalidf("%v", err)
 	}
 
-	r.SealedSecret, err = s.Cipher.Encrypt(key, secretPlace(r.Receiver.Name))
+	r.SealedSecret, err = s.Cipher.Encrypt(key, secretContext(r.Receiver.Name))
 	return generated, err
 }
 
@@ -169,11 +169,11 @@ func find(all *pb.NoticeSettings, name string) (int, bool) {
 }
 
 // DeleteReceiver implements the service. The leaders of the shards close its outboxes when they see the change.
-func (s *service) DeleteReceiver(ctx context.Context, q *pb.DeleteReceiverRequest) (*pb.DeleteReceiverResponse, error) {
+func (s *service) DeleteReceiver(ctx context.Context, req *pb.DeleteReceiverRequest) (*pb.DeleteReceiverResponse, error) {
 	_, err := s.change(ctx, func(all *pb.NoticeSettings) error {
-		i, found := find(all, q.Name)
+		i, found := find(all, req.Name)
 		if !found {
-			return fsm.Errorf(fsm.NotFound, "no receiver %.64q", q.Name)
+			return fsm.Errorf(fsm.NotFound, "no receiver %.64q", req.Name)
 		}
 		all.Receivers = slices.Delete(all.Receivers, i, i+1)
 		return nil
@@ -183,15 +183,15 @@ func (s *service) DeleteReceiver(ctx context.Context, q *pb.DeleteReceiverReques
 
 // subscribe gives a shard the list of receivers.
 func (s *service) subscribe(ctx context.Context, shard uint32, all *pb.NoticeSettings) error {
-	q := &pb.Subscriptions{Version: all.Version}
+	req := &pb.Subscriptions{Version: all.Version}
 	for _, r := range all.Receivers {
 		reasons, err := reasonBits(r.Receiver.Reasons)
 		if err != nil {
 			return err
 		}
-		q.List = append(q.List, &pb.Subscription{Receiver: r.Id, Reasons: reasons, MaxBacklog: r.Receiver.MaxBacklog})
+		req.List = append(req.List, &pb.Subscription{Receiver: r.Id, Reasons: reasons, MaxBacklog: r.Receiver.MaxBacklog})
 	}
-	return s.call(ctx, shard, sessions.OpSubscribe, q, &pb.None{})
+	return s.call(ctx, shard, sessions.OpSubscribe, req, &pb.None{})
 }
 
 // receivers returns the stored receivers, which must not be changed.

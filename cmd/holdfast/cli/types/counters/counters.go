@@ -21,7 +21,7 @@ func New(c *cli.CLI) *cobra.Command {
 	notApplied := func(r proto.Message) bool { return !r.(*pb.Change).Applied }
 	return c.Parent("counter", "Count things, such as stock or attempts",
 		cli.Verb{
-			Use: "add KEY", Short: "Add to a counter; the exit code is 1 if the sum is beyond a bound",
+			Use: "add KEY", Short: "Add to a counter; the exit code is 1 if the sum is out of bounds",
 			Example: "  holdfast counter add visits\n  holdfast counter add stock/lamp --delta -1 --min 0\n  holdfast counter add attempts/alice --ttl 15m --max 5",
 			Method:  service + "Add", Args: key, Columns: change, Refused: notApplied,
 			Flags: help{

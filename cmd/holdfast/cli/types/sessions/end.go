@@ -61,7 +61,7 @@ func newClearFlag(c *cli.CLI) *cobra.Command {
 }
 
 func newRevokeUser(c *cli.CLI) *cobra.Command {
-	q := &pb.RevokeUserRequest{}
+	req := &pb.RevokeUserRequest{}
 	cmd := &cobra.Command{
 		Use: "revoke-user USER", Short: "End the sessions of a user: all, all but one, or those of one login",
 		Example: `  holdfast session revoke-user ann
@@ -69,21 +69,21 @@ func newRevokeUser(c *cli.CLI) *cobra.Command {
   holdfast session revoke-user ann --login sso-7`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			q.UserId = args[0]
+			req.UserId = args[0]
 			return endSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) (*pb.RevokedSessions, error) {
-				return s.RevokeUser(ctx, q)
+				return s.RevokeUser(ctx, req)
 			})
 		},
 	}
 
-	cmd.Flags().StringVar(&q.Except, "except", "", "id of a session to keep")
-	cmd.Flags().StringVar(&q.Login, "login", "", "end only the sessions of this login")
+	cmd.Flags().StringVar(&req.Except, "except", "", "id of a session to keep")
+	cmd.Flags().StringVar(&req.Login, "login", "", "end only the sessions of this login")
 	return cmd
 }
 
 func newEraseUser(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
-		Use: "erase-user USER", Aliases: []string{"erase"}, Short: "End a user's sessions and delete all their data, including the history",
+		Use: "erase-user USER", Aliases: []string{"erase"}, Short: "End a user's sessions and delete all their data, including the history (GDPR)",
 		Example: "  holdfast session erase-user ann", Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return endSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) (*pb.RevokedSessions, error) {
@@ -106,7 +106,7 @@ type sweep struct {
 }
 
 func newSweep(c *cli.CLI) *cobra.Command {
-	q := &pb.RevokeMatchingRequest{}
+	req := &pb.RevokeMatchingRequest{}
 	var before string
 	cmd := &cobra.Command{
 		Use:   "sweep",
@@ -118,25 +118,25 @@ prints the value of --next from which you can continue. It may miss sessions tha
   holdfast session sweep --ip-range 198.51.100.0/24 --device android`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) (err error) {
-			if q.CreatedBefore, err = momentArg("created-before", before); err != nil {
+			if req.CreatedBefore, err = timeArg("created-before", before); err != nil {
 				return err
 			}
-			return sweepAll(cmd.Context(), c, q)
+			return sweepAll(cmd.Context(), c, req)
 		},
 	}
 
 	f := cmd.Flags()
-	f.StringVar(&q.Type, "type", "", "web, mobile or api")
-	f.StringVar(&q.Device, "device", "", "text that occurs in the description of the device, such as android")
+	f.StringVar(&req.Type, "type", "", "web, mobile or api")
+	f.StringVar(&req.Device, "device", "", "text that occurs in the description of the device, such as android")
 	f.StringVar(&before, "created-before", "", "a time such as 2026-11-24T08:00:00Z, or an age such as 24h")
-	f.StringVar(&q.IpRange, "ip-range", "", "an IP address, or a prefix such as 198.51.100.0/24")
-	f.StringVar(&q.Next, "next", "", "continue an interrupted sweep with the same conditions")
-	f.BoolVar(&q.DryRun, "dry-run", false, "only count the sessions")
+	f.StringVar(&req.IpRange, "ip-range", "", "an IP address, or a prefix such as 198.51.100.0/24")
+	f.StringVar(&req.Next, "next", "", "continue an interrupted sweep with the same conditions")
+	f.BoolVar(&req.DryRun, "dry-run", false, "only count the sessions")
 	return cmd
 }
 
-// momentArg parses a time or an age.
-func momentArg(flag, text string) (*timestamppb.Timestamp, error) {
+// timeArg parses a time or an age.
+func timeArg(flag, text string) (*timestamppb.Timestamp, error) {
 	if text == "" {
 		return nil, nil
 	}
@@ -154,7 +154,7 @@ func momentArg(flag, text string) (*timestamppb.Timestamp, error) {
 // percentScale converts a percentage to the integer unit of the progress bar.
 const percentScale = 100
 
-func sweepAll(ctx context.Context, c *cli.CLI, q *pb.RevokeMatchingRequest) (err error) {
+func sweepAll(ctx context.Context, c *cli.CLI, req *pb.RevokeMatchingRequest) (err error) {
 	cl, err := c.Dial(ctx)
 	if err != nil {
 		return err
@@ -162,25 +162,25 @@ func sweepAll(ctx context.Context, c *cli.CLI, q *pb.RevokeMatchingRequest) (err
 	defer func() { err = cli.WithExitCode(errors.Join(err, cl.Close())) }()
 
 	service := pb.NewSessionsClient(cl.Conn())
-	return sweepBy(c, q, func(q *pb.RevokeMatchingRequest) (*pb.RevokeMatchingResponse, error) {
+	return sweepBy(c, req, func(req *pb.RevokeMatchingRequest) (*pb.RevokeMatchingResponse, error) {
 		ctx, cancel := context.WithTimeout(ctx, cli.CallTimeout)
 		defer cancel()
-		return service.RevokeMatching(ctx, q)
+		return service.RevokeMatching(ctx, req)
 	})
 }
 
 // sweepBy calls step until it has covered all sessions.
-func sweepBy(c *cli.CLI, q *pb.RevokeMatchingRequest, step func(*pb.RevokeMatchingRequest) (*pb.RevokeMatchingResponse, error)) error {
+func sweepBy(c *cli.CLI, req *pb.RevokeMatchingRequest, step func(*pb.RevokeMatchingRequest) (*pb.RevokeMatchingResponse, error)) error {
 	what := "ending sessions"
-	if q.DryRun {
+	if req.DryRun {
 		what = "counting sessions"
 	}
 
 	bar := c.Progress(what, 100*percentScale)
-	done := sweep{Next: q.Next}
+	done := sweep{Next: req.Next}
 	for more := true; more; more = done.Next != "" {
-		q.Next = done.Next
-		r, err := step(q)
+		req.Next = done.Next
+		r, err := step(req)
 		if err != nil {
 			bar.Done()
 			if done.Next != "" {
@@ -202,7 +202,7 @@ func sweepBy(c *cli.CLI, q *pb.RevokeMatchingRequest, step func(*pb.RevokeMatchi
 	if done.Unreadable > 0 {
 		fmt.Fprintf(c.Stderr, "%d sessions were skipped because their encryption key is missing\n", done.Unreadable)
 	}
-	if !q.DryRun {
+	if !req.DryRun {
 		done.Revoked = done.Matched
 	}
 

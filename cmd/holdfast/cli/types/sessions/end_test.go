@@ -34,7 +34,7 @@ func TestSweepEndsOnlySessionsThatMeetAllConditions(t *testing.T) {
 		t.Errorf("in one network: got %+v, want one ended", s)
 	}
 
-	refused(t, "revoked", "session", "validate", phone.Token)
+	rejected(t, "revoked", "session", "validate", phone.Token)
 	shell.Must(t, "session", "validate", laptop.Token)
 }
 

@@ -49,32 +49,32 @@ func policyTable(list []*pb.SessionPolicy) *cli.Table {
 }
 
 func newSetPolicy(c *cli.CLI) *cobra.Command {
-	q := &pb.PutSessionPolicyRequest{}
+	req := &pb.PutSessionPolicyRequest{}
 	var idle, absolute, refresh, grace time.Duration
 	var sessions, devices, burst uint32
 	cmd := &cobra.Command{
 		Use:   "set-policy TYPE",
 		Short: "Change the policy of a session type: web, mobile or api",
 		Long: `set-policy changes the settings that are given as flags. Timeouts, limits and IP binding apply to new sessions, unless the
-login sets its own. The refresh grace and the rules for suspicious behavior (--on-... and --burst) apply to existing
+login sets its own. The refresh grace and the actions for risk signals (--on-... and --burst) apply to existing
 sessions, too.`,
 		Example: `  holdfast session set-policy web --idle-timeout 15m --max-sessions 5 --on-limit evict_oldest
   holdfast session set-policy mobile --on-device-change revoke
   holdfast session set-policy api --ip-binding exact --expected-revision 2`,
 		Args: cobra.ExactArgs(1), ValidArgs: []string{"web", "mobile", "api"},
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if cmd.Flags().Changed("expected-revision") && q.ExpectedRevision == 0 {
+			if cmd.Flags().Changed("expected-revision") && req.ExpectedRevision == 0 {
 				return cli.UsageErrorf("--expected-revision must be at least 1")
 			}
 
-			q.Type = args[0]
-			q.IdleTimeout, q.AbsoluteTimeout = timeout(cmd, "idle-timeout", idle), timeout(cmd, "absolute-timeout", absolute)
-			q.RefreshTimeout, q.RefreshGrace = timeout(cmd, "refresh-timeout", refresh), timeout(cmd, "refresh-grace", grace)
-			q.MaxSessions, q.MaxDevices = given(cmd, "max-sessions", &sessions), given(cmd, "max-devices", &devices)
-			q.Burst = given(cmd, "burst", &burst)
+			req.Type = args[0]
+			req.IdleTimeout, req.AbsoluteTimeout = timeout(cmd, "idle-timeout", idle), timeout(cmd, "absolute-timeout", absolute)
+			req.RefreshTimeout, req.RefreshGrace = timeout(cmd, "refresh-timeout", refresh), timeout(cmd, "refresh-grace", grace)
+			req.MaxSessions, req.MaxDevices = given(cmd, "max-sessions", &sessions), given(cmd, "max-devices", &devices)
+			req.Burst = given(cmd, "burst", &burst)
 
 			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				r, err := s.PutPolicy(ctx, q)
+				r, err := s.PutPolicy(ctx, req)
 				if err != nil {
 					return err
 				}
@@ -90,13 +90,13 @@ sessions, too.`,
 	f.Var((*cli.Duration)(&grace), "refresh-grace", "how long an exchanged token stays valid for other browser tabs, 10s to 2m")
 	f.Uint32Var(&sessions, "max-sessions", 0, "maximum number of sessions per user; 0 for the built-in maximum")
 	f.Uint32Var(&devices, "max-devices", 0, "maximum number of devices per user; 0 for unlimited")
-	f.StringVar(&q.OnLimit, "on-limit", "", "what to do when a login exceeds a maximum: refuse or evict_oldest")
-	f.StringVar(&q.IpBinding, "ip-binding", "", "bind sessions to the IP address of their login: off, subnet or exact")
-	f.StringVar(&q.OnNetworkChange, "on-network-change", "", "what to do when a session is used from another network: ignore, flag, step_up or revoke")
-	f.StringVar(&q.OnTwoNetworks, "on-two-networks", "", "what to do when a session alternates between two networks within ten seconds: ignore, flag, step_up or revoke")
-	f.StringVar(&q.OnDeviceChange, "on-device-change", "", "what to do when a session is used on another device: ignore, flag, step_up or revoke")
-	f.StringVar(&q.OnBurst, "on-burst", "", "what to do when --burst is exceeded: ignore, flag, step_up or revoke")
+	f.StringVar(&req.OnLimit, "on-limit", "", "what to do when a login exceeds a maximum: refuse or evict_oldest")
+	f.StringVar(&req.IpBinding, "ip-binding", "", "bind sessions to the IP address of their login: off, subnet or exact")
+	f.StringVar(&req.OnNetworkChange, "on-network-change", "", "what to do when a session is used from another network: ignore, flag, step_up or revoke")
+	f.StringVar(&req.OnTwoNetworks, "on-two-networks", "", "what to do when a session alternates between two networks within ten seconds: ignore, flag, step_up or revoke")
+	f.StringVar(&req.OnDeviceChange, "on-device-change", "", "what to do when a session is used on another device: ignore, flag, step_up or revoke")
+	f.StringVar(&req.OnBurst, "on-burst", "", "what to do when --burst is exceeded: ignore, flag, step_up or revoke")
 	f.Uint32Var(&burst, "burst", 0, "maximum number of validations of a session in ten seconds")
-	f.Uint32Var(&q.ExpectedRevision, "expected-revision", 0, "fail if the policy has another revision")
+	f.Uint32Var(&req.ExpectedRevision, "expected-revision", 0, "fail if the policy has another revision")
 	return cmd
 }

@@ -8,7 +8,7 @@ import (
 
 func newReceiver(c *cli.CLI) *cobra.Command {
 	const service = "holdfast.sessions.v1.LogoutNotices/"
-	cmd := c.Parent("receiver", "Services that are notified when sessions end: put, list, delete, set-key",
+	cmd := c.Parent("receiver", "Manage back-channel logout receivers: put, list, delete, set-key",
 		cli.Verb{
 			Use: "put NAME URL", Short: "Create or replace a receiver; a generated secret is shown only once",
 			Example: `  holdfast session receiver put chat https://chat.example.com/hooks/logout
@@ -19,9 +19,9 @@ func newReceiver(c *cli.CLI) *cobra.Command {
 				"protocol":    "webhook (default), or oidc for OpenID Connect Back-Channel Logout",
 				"reasons":     "only this reason, repeatable: logged_out, revoked, idle, expired, evicted, refresh_reuse, suspicious, erased",
 				"service":     "only sessions of this service",
-				"issuer":      "for oidc: the claim iss",
+				"issuer":      "for oidc: the iss claim",
 				"audience":    "for oidc: the receiver's client id",
-				"max_backlog": "back-channel logouts that may wait in each shard (default 100000)",
+				"max_backlog": "maximum number of pending back-channel logouts per shard (default 100000)",
 				"secret":      "for webhook: `file` with the secret (default: keep it, or generate one)",
 			},
 		},

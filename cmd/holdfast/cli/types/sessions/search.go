@@ -11,21 +11,21 @@ import (
 )
 
 func newSearch(c *cli.CLI) *cobra.Command {
-	q := &pb.SearchSessionsRequest{}
+	req := &pb.SearchSessionsRequest{}
 	var before, after string
 	cmd := &cobra.Command{
 		Use: "search", Short: "List the active sessions of all users that meet the given conditions", Args: cobra.NoArgs,
 		Example: "  holdfast session search --suspicious --created-after 1h\n  holdfast session search --ip-range 198.51.100.0/24 -o json",
 		RunE: func(cmd *cobra.Command, _ []string) (err error) {
-			if q.CreatedBefore, err = momentArg("created-before", before); err != nil {
+			if req.CreatedBefore, err = timeArg("created-before", before); err != nil {
 				return err
 			}
-			if q.CreatedAfter, err = momentArg("created-after", after); err != nil {
+			if req.CreatedAfter, err = timeArg("created-after", after); err != nil {
 				return err
 			}
 
 			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				r, err := s.Search(ctx, q)
+				r, err := s.Search(ctx, req)
 				if err != nil {
 					return err
 				}
@@ -51,16 +51,16 @@ func newSearch(c *cli.CLI) *cobra.Command {
 	}
 
 	f := cmd.Flags()
-	f.StringVar(&q.Type, "type", "", "web, mobile or api")
-	f.StringVar(&q.Device, "device", "", "text that occurs in the description of the device, such as android")
+	f.StringVar(&req.Type, "type", "", "web, mobile or api")
+	f.StringVar(&req.Device, "device", "", "text that occurs in the description of the device, such as android")
 	f.StringVar(&before, "created-before", "", "a time such as 2026-11-24T08:00:00Z, or an age such as 24h")
-	f.StringVar(&q.IpRange, "ip-range", "", "an IP address, or a prefix such as 198.51.100.0/24")
+	f.StringVar(&req.IpRange, "ip-range", "", "an IP address, or a prefix such as 198.51.100.0/24")
 	f.StringVar(&after, "created-after", "", "a time or an age, as for --created-before")
-	f.StringVar(&q.UserId, "user", "", "id of a user")
-	f.StringVar(&q.Service, "service", "", "name of a service")
-	f.BoolVar(&q.Suspicious, "suspicious", false, "only sessions that are flagged or require a step-up")
-	f.BoolVar(&q.Impersonated, "impersonated", false, "only sessions with an impersonator")
-	f.Uint32Var(&q.PageSize, "page-size", 100, "number of sessions to list; a page has up to 500")
-	f.StringVar(&q.PageToken, "page-token", "", "continue a search with the same conditions")
+	f.StringVar(&req.UserId, "user", "", "id of a user")
+	f.StringVar(&req.Service, "service", "", "name of a service")
+	f.BoolVar(&req.Suspicious, "suspicious", false, "only sessions that are flagged or require a step-up")
+	f.BoolVar(&req.Impersonated, "impersonated", false, "only sessions with an impersonator")
+	f.Uint32Var(&req.PageSize, "page-size", 100, "number of sessions to list; a page has up to 500")
+	f.StringVar(&req.PageToken, "page-token", "", "continue a search with the same conditions")
 	return cmd
 }

@@ -127,7 +127,7 @@ func given(cmd *cobra.Command, flag string, n *uint32) *uint32 {
 }
 
 func newCreate(c *cli.CLI) *cobra.Command {
-	q := &pb.CreateSessionRequest{}
+	req := &pb.CreateSessionRequest{}
 	var device, attributes []string
 
 	var idle, absolute, refresh time.Duration
@@ -141,20 +141,20 @@ func newCreate(c *cli.CLI) *cobra.Command {
   holdfast session create ann --idle-timeout 5m --absolute-timeout 1h -o json`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
-			q.UserId = args[0]
-			q.IdleTimeout, q.AbsoluteTimeout = timeout(cmd, "idle-timeout", idle), timeout(cmd, "absolute-timeout", absolute)
-			q.RefreshTimeout = timeout(cmd, "refresh-timeout", refresh)
-			q.MaxSessions, q.MaxDevices = given(cmd, "max-sessions", &sessions), given(cmd, "max-devices", &devices)
+			req.UserId = args[0]
+			req.IdleTimeout, req.AbsoluteTimeout = timeout(cmd, "idle-timeout", idle), timeout(cmd, "absolute-timeout", absolute)
+			req.RefreshTimeout = timeout(cmd, "refresh-timeout", refresh)
+			req.MaxSessions, req.MaxDevices = given(cmd, "max-sessions", &sessions), given(cmd, "max-devices", &devices)
 
-			if q.Device, err = pairs("device", device, false); err != nil {
+			if req.Device, err = pairs("device", device, false); err != nil {
 				return err
 			}
-			if q.Attributes, err = pairs("attribute", attributes, true); err != nil {
+			if req.Attributes, err = pairs("attribute", attributes, true); err != nil {
 				return err
 			}
 
 			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				r, err := s.Create(ctx, q)
+				r, err := s.Create(ctx, req)
 				if err != nil {
 					return err
 				}
@@ -164,22 +164,22 @@ func newCreate(c *cli.CLI) *cobra.Command {
 	}
 
 	f := cmd.Flags()
-	f.StringVar(&q.Type, "type", "web", "web, mobile or api; each type has defaults, see holdfast session policies")
+	f.StringVar(&req.Type, "type", "web", "web, mobile or api; each type has defaults, see holdfast session policies")
 	f.StringArrayVar(&device, "device", nil, "NAME=VALUE that describes the device; fingerprint or id identifies it")
-	f.StringVar(&q.Ip, "ip", "", "IP address of the login")
-	f.BoolVar(&q.RememberMe, "remember-me", false, "also create a refresh token")
+	f.StringVar(&req.Ip, "ip", "", "IP address of the login")
+	f.BoolVar(&req.RememberMe, "remember-me", false, "also create a refresh token")
 	f.Var((*cli.Duration)(&idle), "idle-timeout", "end the session if it was not used for this long; 0 for never (default: the type's)")
 	f.Var((*cli.Duration)(&absolute), "absolute-timeout", "end the session after this time, even if it is in use (default: the type's)")
 	f.Var((*cli.Duration)(&refresh), "refresh-timeout", "how long the refresh token is valid (default: the type's)")
 	f.StringArrayVar(&attributes, "attribute", nil, "NAME=VALUE to store with the session; a value that is not JSON is stored as text")
-	f.StringVar(&q.IpBinding, "ip-binding", "", "bind the session to --ip: off, subnet or exact (default: the type's)")
-	f.BoolVar(&q.DeviceBinding, "device-binding", false, "the session is only valid on its device")
-	f.StringVar(&q.Login, "login", "", "name of the login, shared by its sessions at several services (single sign-on)")
-	f.StringVar(&q.Service, "service", "", "service that this session belongs to")
-	f.StringVar(&q.Impersonator, "impersonator", "", "name of the employee who acts as the user")
+	f.StringVar(&req.IpBinding, "ip-binding", "", "bind the session to --ip: off, subnet or exact (default: the type's)")
+	f.BoolVar(&req.DeviceBinding, "device-binding", false, "the session is only valid on its device")
+	f.StringVar(&req.Login, "login", "", "name of the login, shared by its sessions at several services (single sign-on)")
+	f.StringVar(&req.Service, "service", "", "service that this session belongs to")
+	f.StringVar(&req.Impersonator, "impersonator", "", "name of the employee who acts as the user")
 	f.Uint32Var(&sessions, "max-sessions", 0, "maximum number of sessions of the user, including this one; 0 for the built-in maximum (default: the type's)")
 	f.Uint32Var(&devices, "max-devices", 0, "maximum number of devices of the user, including this one; 0 for unlimited (default: the type's)")
-	f.StringVar(&q.OnLimit, "on-limit", "", "what to do when the login exceeds a maximum: refuse or evict_oldest (default: the type's)")
+	f.StringVar(&req.OnLimit, "on-limit", "", "what to do when the login exceeds a maximum: refuse or evict_oldest (default: the type's)")
 	return cmd
 }
 
@@ -202,7 +202,7 @@ func printTokens(c *cli.CLI, r *pb.SessionTokens) error {
 }
 
 func newValidate(c *cli.CLI) *cobra.Command {
-	q := &pb.ValidateSessionRequest{}
+	req := &pb.ValidateSessionRequest{}
 	var device []string
 	cmd := &cobra.Command{
 		Use:   "validate TOKEN",
@@ -211,15 +211,15 @@ func newValidate(c *cli.CLI) *cobra.Command {
   holdfast session validate - --ip 192.0.2.7 --device os=iOS -o json`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
-			if q.Token, err = tokenArg(args[0]); err != nil {
+			if req.Token, err = tokenArg(args[0]); err != nil {
 				return err
 			}
-			if q.Device, err = pairs("device", device, false); err != nil {
+			if req.Device, err = pairs("device", device, false); err != nil {
 				return err
 			}
 
 			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				r, err := s.Validate(ctx, q)
+				r, err := s.Validate(ctx, req)
 				if err != nil {
 					return err
 				}
@@ -228,7 +228,7 @@ func newValidate(c *cli.CLI) *cobra.Command {
 		},
 	}
 
-	originFlags(cmd, &q.Ip, &device)
+	originFlags(cmd, &req.Ip, &device)
 	return cmd
 }
 
@@ -263,7 +263,7 @@ func printValidation(c *cli.CLI, r *pb.ValidateSessionResponse) error {
 }
 
 func newRefresh(c *cli.CLI) *cobra.Command {
-	q := &pb.RefreshSessionRequest{}
+	req := &pb.RefreshSessionRequest{}
 	var device []string
 	cmd := &cobra.Command{
 		Use: "refresh REFRESH_TOKEN", Short: "Exchange a refresh token for a new pair of tokens",
@@ -272,15 +272,15 @@ type (10 seconds by default), because other browser tabs may still use it. If it
 stolen, and the session ends.`,
 		Example: "  holdfast session refresh - < refresh-token.txt", Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
-			if q.RefreshToken, err = tokenArg(args[0]); err != nil {
+			if req.RefreshToken, err = tokenArg(args[0]); err != nil {
 				return err
 			}
-			if q.Device, err = pairs("device", device, false); err != nil {
+			if req.Device, err = pairs("device", device, false); err != nil {
 				return err
 			}
 
 			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				r, err := s.Refresh(ctx, q)
+				r, err := s.Refresh(ctx, req)
 				if err != nil {
 					return err
 				}
@@ -289,12 +289,12 @@ stolen, and the session ends.`,
 		},
 	}
 
-	originFlags(cmd, &q.Ip, &device)
+	originFlags(cmd, &req.Ip, &device)
 	return cmd
 }
 
 func newRotate(c *cli.CLI) *cobra.Command {
-	q := &pb.RotateSessionRequest{}
+	req := &pb.RotateSessionRequest{}
 	var device []string
 	cmd := &cobra.Command{
 		Use: "rotate TOKEN", Short: "Replace all tokens of a session at once, for example when privileges change",
@@ -302,15 +302,15 @@ func newRotate(c *cli.CLI) *cobra.Command {
   holdfast session rotate - --step-up-done --ip 192.0.2.7 --device id=laptop`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
-			if q.Token, err = tokenArg(args[0]); err != nil {
+			if req.Token, err = tokenArg(args[0]); err != nil {
 				return err
 			}
-			if q.Device, err = pairs("device", device, false); err != nil {
+			if req.Device, err = pairs("device", device, false); err != nil {
 				return err
 			}
 
 			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				r, err := s.Rotate(ctx, q)
+				r, err := s.Rotate(ctx, req)
 				if err != nil {
 					return err
 				}
@@ -319,27 +319,27 @@ func newRotate(c *cli.CLI) *cobra.Command {
 		},
 	}
 
-	cmd.Flags().BoolVar(&q.StepUpDone, "step-up-done", false, "the user has authenticated again: clear the session's flag, and adopt --ip and --device")
-	originFlags(cmd, &q.Ip, &device)
+	cmd.Flags().BoolVar(&req.StepUpDone, "step-up-done", false, "the user has authenticated again: clear the session's flag, and adopt --ip and --device")
+	originFlags(cmd, &req.Ip, &device)
 	return cmd
 }
 
 func newLogout(c *cli.CLI) *cobra.Command {
-	q := &pb.LogoutRequest{}
+	req := &pb.LogoutRequest{}
 	cmd := &cobra.Command{
 		Use: "logout TOKEN", Short: "End the session of an access or refresh token, even if the token has expired",
 		Example: `  holdfast session logout - < token.txt
   holdfast session logout - --everywhere`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
-			if q.Token, err = tokenArg(args[0]); err != nil {
+			if req.Token, err = tokenArg(args[0]); err != nil {
 				return err
 			}
-			return endSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) (*pb.RevokedSessions, error) { return s.Logout(ctx, q) })
+			return endSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) (*pb.RevokedSessions, error) { return s.Logout(ctx, req) })
 		},
 	}
 
-	cmd.Flags().BoolVar(&q.WholeLogin, "whole-login", false, "also end the sessions of the same login at other services")
-	cmd.Flags().BoolVar(&q.Everywhere, "everywhere", false, "also end all other sessions of the user")
+	cmd.Flags().BoolVar(&req.WholeLogin, "whole-login", false, "also end the sessions of the same login at other services")
+	cmd.Flags().BoolVar(&req.Everywhere, "everywhere", false, "also end all other sessions of the user")
 	return cmd
 }

@@ -27,8 +27,8 @@ func logIn(t *testing.T, verb string, args ...string) (l login) {
 
 func showsToken(text string) bool { return cli.WithoutSecrets(text) != text }
 
-// refused runs a command line that a node must refuse, and checks that the error contains no token.
-func refused(t *testing.T, says string, args ...string) {
+// rejected runs a command line that a node must reject, and checks that the error contains no token.
+func rejected(t *testing.T, says string, args ...string) {
 	t.Helper()
 	out, errs, code := shell.Run(t, args...)
 	if code != cli.ExitRefused || !strings.Contains(out+errs, says) {
@@ -52,16 +52,16 @@ func TestASessionFromLoginToLogout(t *testing.T) {
 		t.Errorf("attributes: %s", out)
 	}
 
-	refused(t, "version 2", "session", "attributes", first.ID, "--set", "x=1", "--version", "1")
-	sheet := shell.Must(t, "session", "get", first.ID)
+	rejected(t, "version 2", "session", "attributes", first.ID, "--set", "x=1", "--version", "1")
+	detailsTable := shell.Must(t, "session", "get", first.ID)
 	for _, want := range []string{"sue", "192.0.2.7", "seats=5", "version 2", "30m", "active"} {
-		if !strings.Contains(sheet, want) {
-			t.Errorf("get has no %q:\n%s", want, sheet)
+		if !strings.Contains(detailsTable, want) {
+			t.Errorf("get has no %q:\n%s", want, detailsTable)
 		}
 	}
 
 	second := logIn(t, "rotate", first.Token)
-	refused(t, "refused", "session", "validate", first.Token)
+	rejected(t, "refused", "session", "validate", first.Token)
 
 	third := logIn(t, "refresh", second.Refresh)
 	if third.Refresh == "" || third.Refresh == second.Refresh || third.Token == second.Token {
@@ -73,26 +73,26 @@ func TestASessionFromLoginToLogout(t *testing.T) {
 		t.Errorf("logout: %s", out)
 	}
 
-	refused(t, "logged_out", "session", "validate", third.Token)
+	rejected(t, "logged_out", "session", "validate", third.Token)
 	shell.Must(t, "session", "validate", other.Token)
 	if out := shell.Must(t, "session", "history", "sue"); !strings.Contains(out, "logged_out") || strings.Contains(out, other.ID) {
 		t.Errorf("history: %s", out)
 	}
 
 	shell.Must(t, "session", "revoke", other.ID)
-	refused(t, "revoked", "session", "validate", other.Token)
+	rejected(t, "revoked", "session", "validate", other.Token)
 	kept := logIn(t, "create", "sue")
 	left := logIn(t, "create", "sue")
 	shell.Must(t, "session", "revoke-user", "sue", "--except", kept.ID)
 	shell.Must(t, "session", "validate", kept.Token)
-	refused(t, "revoked", "session", "validate", left.Token)
+	rejected(t, "revoked", "session", "validate", left.Token)
 
 	shell.Must(t, "session", "erase-user", "sue")
 	if out := shell.Must(t, "session", "history", "sue", "-o", "json"); strings.Contains(out, "sue") {
 		t.Errorf("after the user was erased: %s", out)
 	}
 
-	refused(t, "no such session", "session", "get", kept.ID)
+	rejected(t, "no such session", "session", "get", kept.ID)
 }
 
 func TestSetPolicyAppliesToNewSessions(t *testing.T) {
@@ -106,13 +106,13 @@ func TestSetPolicyAppliesToNewSessions(t *testing.T) {
 	}
 
 	l := logIn(t, "create", "ruled", "--type", "api")
-	refused(t, "as many as allowed", "session", "create", "ruled", "--type", "api")
+	rejected(t, "as many as allowed", "session", "create", "ruled", "--type", "api")
 	if out := shell.Must(t, "session", "get", l.ID); !strings.Contains(out, "7m") {
 		t.Errorf("a session under the policy:\n%s", out)
 	}
 
 	logIn(t, "create", "ruled", "--type", "api", "--max-sessions", "0")
-	refused(t, "revision", "session", "set-policy", "api", "--idle-timeout", "1h", "--expected-revision", "9")
+	rejected(t, "revision", "session", "set-policy", "api", "--idle-timeout", "1h", "--expected-revision", "9")
 	shell.Must(t, "session", "set-policy", "api", "--idle-timeout", "1h", "--max-sessions", "0")
 
 	for _, act := range []string{"revoke", "flag"} {
@@ -128,11 +128,11 @@ func TestSetPolicyAppliesToNewSessions(t *testing.T) {
 	}
 }
 
-func TestMaxSessionsRefusesOrEvicts(t *testing.T) {
+func TestMaxSessionsRejectsOrEvicts(t *testing.T) {
 	first := logIn(t, "create", "max", "--max-sessions", "1")
-	refused(t, "as many as allowed", "session", "create", "max", "--max-sessions", "1")
+	rejected(t, "as many as allowed", "session", "create", "max", "--max-sessions", "1")
 	shell.Must(t, "session", "create", "max", "--max-sessions", "1", "--on-limit", "evict_oldest")
-	refused(t, "evicted", "session", "validate", first.Token)
+	rejected(t, "evicted", "session", "validate", first.Token)
 }
 
 func TestSessionStaysFlaggedUntilCleared(t *testing.T) {
@@ -146,8 +146,8 @@ func TestSessionStaysFlaggedUntilCleared(t *testing.T) {
 	}
 
 	shell.Must(t, "session", "clear-flag", l.ID)
-	if sheet := shell.Must(t, "session", "get", l.ID); !strings.Contains(sheet, "active") {
-		t.Errorf("after it was cleared:\n%s", sheet)
+	if detailsTable := shell.Must(t, "session", "get", l.ID); !strings.Contains(detailsTable, "active") {
+		t.Errorf("after it was cleared:\n%s", detailsTable)
 	}
 }
 
@@ -159,7 +159,7 @@ func TestSignsAreListedAndAStepUpCanBeRequired(t *testing.T) {
 	}
 
 	shell.Must(t, "session", "require-step-up", l.ID)
-	refused(t, "step_up_required", "session", "validate", l.Token)
+	rejected(t, "step_up_required", "session", "validate", l.Token)
 }
 
 func TestErrorsDoNotShowTokens(t *testing.T) {

@@ -26,14 +26,14 @@ func newGet(c *cli.CLI) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return c.Print(r, sheet(r))
+				return c.Print(r, detailsTable(r))
 			})
 		},
 	}
 }
 
-// sheet lists the known fields of a session.
-func sheet(s *pb.Session) *cli.Table {
+// detailsTable lists the known fields of a session.
+func detailsTable(s *pb.Session) *cli.Table {
 	t := &cli.Table{}
 	row := func(name, value string) {
 		if value != "" {
@@ -144,7 +144,7 @@ func newHistory(c *cli.CLI) *cobra.Command {
 }
 
 func newAttributes(c *cli.CLI) *cobra.Command {
-	q := &pb.SetAttributesRequest{}
+	req := &pb.SetAttributesRequest{}
 	var set []string
 	var version uint32
 	cmd := &cobra.Command{
@@ -157,16 +157,16 @@ With --version, the change fails if the attributes have changed since that versi
   holdfast session attributes ses_oTYZ4Rl2yr5Ojd3HkxCyVAAAAAAAAFAB --set 'tags=["a","b"]' --version 3`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
-			q.SessionId = args[0]
-			if q.Set, err = pairs("set", set, true); err != nil {
+			req.SessionId = args[0]
+			if req.Set, err = pairs("set", set, true); err != nil {
 				return err
 			}
 			if cmd.Flags().Changed("version") {
-				q.Version = &version
+				req.Version = &version
 			}
 
-			show := len(set)+len(q.Remove) == 0
-			if show && q.Version != nil {
+			show := len(set)+len(req.Remove) == 0
+			if show && req.Version != nil {
 				return cli.UsageErrorf("--version needs --set or --remove")
 			}
 
@@ -178,7 +178,7 @@ With --version, the change fails if the attributes have changed since that versi
 						return err
 					}
 					r = &pb.SetAttributesResponse{Version: x.AttributesVersion, Attributes: x.Attributes}
-				} else if r, err = s.SetAttributes(ctx, q); err != nil {
+				} else if r, err = s.SetAttributes(ctx, req); err != nil {
 					return err
 				}
 				return c.Print(r, attributesTable(r))
@@ -188,7 +188,7 @@ With --version, the change fails if the attributes have changed since that versi
 
 	f := cmd.Flags()
 	f.StringArrayVar(&set, "set", nil, "NAME=VALUE to store; a value that is not JSON is stored as text")
-	f.StringSliceVar(&q.Remove, "remove", nil, "names of attributes to remove")
+	f.StringSliceVar(&req.Remove, "remove", nil, "names of attributes to remove")
 	f.Uint32Var(&version, "version", 0, "fail if the attributes no longer have this version")
 	return cmd
 }

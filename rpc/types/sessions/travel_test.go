@@ -43,9 +43,9 @@ func TestPlacesSeen(t *testing.T) {
 		"IPv6 between two IPv4 networks": {{cafe, 1, false}, {six, 2, false}, {cafe, 3, false}, {six, 4, false}, {home, 5, true}},
 		"two IPv6 networks":              {{six, 1, false}, {other6, 2, false}, {six, 3, false}},
 	} {
-		p := places{away: make(map[sessions.Key]place)}
+		p := travelDetector{tracked: make(map[sessions.Key]networkHistory)}
 		for n, u := range uses {
-			got := p.seen(sessions.Key{Number: 1}, netip.MustParsePrefix(home), netip.MustParsePrefix(u.from), 1_000_000+u.at)
+			got := p.observe(sessions.Key{Number: 1}, netip.MustParsePrefix(home), netip.MustParsePrefix(u.from), 1_000_000+u.at)
 			if got != u.want {
 				t.Errorf("%s, use %d from %s: got %v, want %v", name, n, u.from, got, u.want)
 			}
@@ -55,36 +55,36 @@ func TestPlacesSeen(t *testing.T) {
 
 // The stored network of a session can change to the other address family while the session is followed.
 func TestPlacesCompareOneAddressFamily(t *testing.T) {
-	p := places{away: make(map[sessions.Key]place)}
+	p := travelDetector{tracked: make(map[sessions.Key]networkHistory)}
 	k, six := sessions.Key{Number: 1}, netip.MustParsePrefix("2001:db8::/48")
 	for n, u := range []struct{ stored, from netip.Prefix }{{net24(1), net24(2)}, {six, six}, {six, net24(2)}, {net24(2), six}, {net24(2), net24(2)}} {
-		if p.seen(k, u.stored, u.from, fsm.Time(1_000_000+n)) {
+		if p.observe(k, u.stored, u.from, fsm.Time(1_000_000+n)) {
 			t.Errorf("use %d: got true, want false", n)
 		}
 	}
 
-	if !p.seen(k, six, net24(1), 1_000_010) {
+	if !p.observe(k, six, net24(1), 1_000_010) {
 		t.Error("last use: got false, want true although the stored network has the other family")
 	}
 }
 
 func TestPlacesAreReportedSparingly(t *testing.T) {
-	p := places{away: make(map[sessions.Key]place)}
+	p := travelDetector{tracked: make(map[sessions.Key]networkHistory)}
 	k := sessions.Key{Number: 1}
-	p.seen(k, net24(1), net24(2), 1000)
+	p.observe(k, net24(1), net24(2), 1000)
 
 	for n, u := range []struct {
 		sparingly bool
 		at        fsm.Time
 		want      bool
-	}{{true, 1000, true}, {true, 2000, false}, {false, 3000, true}, {true, 3000 + movesAgain - 1, false}, {true, 3000 + movesAgain, true}} {
-		p.seen(k, net24(1), net24(1+n%2), u.at)
-		if got := p.tell(k, u.sparingly, u.at); got != u.want {
+	}{{true, 1000, true}, {true, 2000, false}, {false, 3000, true}, {true, 3000 + reportInterval - 1, false}, {true, 3000 + reportInterval, true}} {
+		p.observe(k, net24(1), net24(1+n%2), u.at)
+		if got := p.shouldReport(k, u.sparingly, u.at); got != u.want {
 			t.Errorf("report %d: got %v, want %v", n, got, u.want)
 		}
 	}
 
-	if !p.tell(sessions.Key{Number: 2}, true, 1000) || len(p.away) != 1 {
+	if !p.shouldReport(sessions.Key{Number: 2}, true, 1000) || len(p.tracked) != 1 {
 		t.Error("a session that is not followed must be reported, but not followed because of that")
 	}
 }
@@ -92,40 +92,40 @@ func TestPlacesAreReportedSparingly(t *testing.T) {
 func net24(n int) netip.Prefix { return netip.MustParsePrefix(fmt.Sprintf("192.0.%d.0/24", n)) }
 
 func TestNumberOfPlacesIsLimited(t *testing.T) {
-	p := places{away: make(map[sessions.Key]place)}
-	for n := range uint64(maxAway + 10) {
-		p.seen(sessions.Key{Number: n}, net24(1), net24(2), 1_000_000)
+	p := travelDetector{tracked: make(map[sessions.Key]networkHistory)}
+	for n := range uint64(maxTracked + 10) {
+		p.observe(sessions.Key{Number: n}, net24(1), net24(2), 1_000_000)
 	}
 
-	if len(p.away) != maxAway {
-		t.Errorf("got %d followed sessions, want %d", len(p.away), maxAway)
+	if len(p.tracked) != maxTracked {
+		t.Errorf("got %d followed sessions, want %d", len(p.tracked), maxTracked)
 	}
 
 	for _, u := range []struct {
 		at   fsm.Time
 		want int
-	}{{1_000_000 + movesAgain - 1, maxAway}, {1_000_000 + movesAgain, 0}} {
-		p.seen(sessions.Key{Number: 1 << 40}, net24(1), net24(1), u.at)
-		if len(p.away) != u.want || p.followed.Load() != int64(u.want) {
-			t.Errorf("after %d ms: got %d followed sessions, want %d", u.at-1_000_000, len(p.away), u.want)
+	}{{1_000_000 + reportInterval - 1, maxTracked}, {1_000_000 + reportInterval, 0}} {
+		p.observe(sessions.Key{Number: 1 << 40}, net24(1), net24(1), u.at)
+		if len(p.tracked) != u.want || p.numTracked.Load() != int64(u.want) {
+			t.Errorf("after %d ms: got %d followed sessions, want %d", u.at-1_000_000, len(p.tracked), u.want)
 		}
 	}
 
-	p.looked = 5_000_000
-	p.seen(sessions.Key{}, net24(1), net24(2), 1_000_000)
-	if p.looked != 5_000_000 {
+	p.lastPruned = 5_000_000
+	p.observe(sessions.Key{}, net24(1), net24(2), 1_000_000)
+	if p.lastPruned != 5_000_000 {
 		t.Error("a use with an earlier time started a cleanup")
 	}
 }
 
 func TestPlacesConcurrently(t *testing.T) {
-	p := places{away: make(map[sessions.Key]place)}
+	p := travelDetector{tracked: make(map[sessions.Key]networkHistory)}
 	var work sync.WaitGroup
 	var found atomic.Int64
 	for w := range uint64(4) {
 		work.Go(func() {
 			for n := range 1000 {
-				if k := (sessions.Key{Number: w}); p.seen(k, net24(1), net24(1+n%2), fsm.Time(1_000_000+n)) && p.tell(k, n%3 == 0, fsm.Time(1_000_000+n)) {
+				if k := (sessions.Key{Number: w}); p.observe(k, net24(1), net24(1+n%2), fsm.Time(1_000_000+n)) && p.shouldReport(k, n%3 == 0, fsm.Time(1_000_000+n)) {
 					found.Add(1)
 				}
 			}
@@ -133,8 +133,8 @@ func TestPlacesConcurrently(t *testing.T) {
 	}
 	work.Wait()
 
-	if found.Load() == 0 || len(p.away) != 4 {
-		t.Errorf("got %d signs of %d sessions, want some of 4", found.Load(), len(p.away))
+	if found.Load() == 0 || len(p.tracked) != 4 {
+		t.Errorf("got %d signals of %d sessions, want some of 4", found.Load(), len(p.tracked))
 	}
 }
 
@@ -144,7 +144,7 @@ func TestPolicyDecidesOnTwoNetworks(t *testing.T) {
 	for act, want := range map[string]struct {
 		reason string
 		marks  int
-		events []string // events of the sign; before them, there is one because the IPv6 address is stored
+		events []string // events of the signal; before them, there is one because the IPv6 address is stored
 	}{
 		"ignore": {},
 		"flag":   {"", 1, []string{"suspicious two_networks", "changed "}}, "step_up": {"step_up_required", 1, []string{"suspicious two_networks", "changed "}},
@@ -167,7 +167,7 @@ func TestPolicyDecidesOnTwoNetworks(t *testing.T) {
 				time.Sleep(time.Second)
 			}
 
-			for n := range 4 { // before the shard knows the sign
+			for n := range 4 { // before the shard knows the signal
 				if got := c.reason(m.Token, from(ips[n%2], nil)); got != want.reason {
 					t.Errorf("%s, fast use %d: got reason %q, want %q", act, n, got, want.reason)
 				}
@@ -210,7 +210,7 @@ func (c *small) figures() string {
 	return w.Body.String()
 }
 
-// With the default policy, the change of the network already flags the session. Both signs must be stored rarely.
+// With the default policy, the change of the network already flags the session. Both signals must be stored rarely.
 func TestTwoNetworksAreReportedDespiteFlag(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newSmall(t, nil)
@@ -258,10 +258,10 @@ func TestTwoNetworksAreReportedAgainAfterStepUp(t *testing.T) {
 		m := c.login("alice", func(q *pb.CreateSessionRequest) { q.Ip = "192.0.2.7" })
 
 		token := m.Token
-		refused := 0
+		rejected := 0
 		for n := range 100 {
 			if c.reason(token, from([]string{"203.0.113.9", "192.0.2.7"}[n%2], nil)) != "" {
-				refused++
+				rejected++
 			}
 
 			time.Sleep(time.Second)
@@ -274,14 +274,14 @@ func TestTwoNetworksAreReportedAgainAfterStepUp(t *testing.T) {
 			}
 		}
 
-		if n := c.Of("alice").Done(sessions.OpMark); n != 5 || refused < 90 {
-			t.Errorf("got %d marks and %d refused uses with 4 step-ups, want 5 and at least 90", n, refused)
+		if n := c.Of("alice").Done(sessions.OpMark); n != 5 || rejected < 90 {
+			t.Errorf("got %d marks and %d refused uses with 4 step-ups, want 5 and at least 90", n, rejected)
 		}
 	})
 }
 
 // A thief who tries a stolen token outside of its binding must not end the user's session.
-func TestRefusedRequestsAreNotSuspicious(t *testing.T) {
+func TestRejectedRequestsAreNotSuspicious(t *testing.T) {
 	for want, edit := range map[string]func(*pb.CreateSessionRequest){
 		"ip_mismatch": func(q *pb.CreateSessionRequest) { q.Ip, q.IpBinding = "192.0.2.7", "subnet" },
 		"device_mismatch": func(q *pb.CreateSessionRequest) {
@@ -330,7 +330,7 @@ func TestMobileSessionsCanSwitchNetworks(t *testing.T) {
 	})
 }
 
-// If a use shows two signs, the one with the stronger reaction decides.
+// If a use shows two signals, the one with the stronger action decides.
 func TestStrongerSignDecides(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newSmall(t, nil)
@@ -338,7 +338,7 @@ func TestStrongerSignDecides(t *testing.T) {
 
 		c.policy(&pb.PutSessionPolicyRequest{Type: "web", OnNetworkChange: "revoke", OnTwoNetworks: "flag"})
 		m := c.login("alice", func(q *pb.CreateSessionRequest) { q.Ip = "192.0.2.7" })
-		for n, want := range []string{"", "ended", "", "ended"} { // before the shard knows the sign
+		for n, want := range []string{"", "ended", "", "ended"} { // before the shard knows the signal
 			if got := c.reason(m.Token, from([]string{"192.0.2.9", "203.0.113.8"}[n%2], nil)); got != want {
 				t.Errorf("use %d: got reason %q, want %q", n, got, want)
 			}

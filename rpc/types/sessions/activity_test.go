@@ -61,7 +61,7 @@ func TestUsesAreStoredRarely(t *testing.T) {
 // A session can end early by the time for which a use may not be stored.
 func TestIdleSessionNeverEndsLate(t *testing.T) {
 	for _, timeout := range []time.Duration{time.Second, 3 * time.Second, time.Minute, 10 * time.Minute, 2 * time.Hour} {
-		due := time.Duration(useDue(millis(timeout))) * time.Millisecond
+		due := time.Duration(allowedLag(millis(timeout))) * time.Millisecond
 		for _, last := range []time.Duration{0, due / 2, due, due * 3 / 2, due * 5 / 2} { // time of the last use, after constant use
 			synctest.Test(t, func(t *testing.T) {
 				c := newSmall(t, nil)
@@ -76,7 +76,7 @@ func TestIdleSessionNeverEndsLate(t *testing.T) {
 					}
 				}
 
-				time.Sleep(min(2*usePause, timeout/2))
+				time.Sleep(min(2*flushInterval, timeout/2))
 				end := c.get(m.SessionId).ExpiresAt.AsTime().Sub(begin)
 				if end > last+timeout || end < last+timeout-due {
 					t.Errorf("timeout %v, last use after %v: the session ends after %v, want %v to %v", timeout, last, end, last+timeout-due, last+timeout)
@@ -134,7 +134,7 @@ func TestShardWithoutLeaderDoesNotDelayOthers(t *testing.T) {
 	})
 }
 
-// The order of the signs does not matter.
+// The order of the signals does not matter.
 func TestStrongestReactionWins(t *testing.T) {
 	for _, order := range [][]sessions.Act{{sessions.Flag, sessions.EndSession}, {sessions.EndSession, sessions.Flag}, {sessions.EndSession, sessions.AskAgain, sessions.Flag}} {
 		synctest.Test(t, func(t *testing.T) {
@@ -149,7 +149,7 @@ func TestStrongestReactionWins(t *testing.T) {
 
 			k := keyOfText(t, m.SessionId)
 			for _, act := range order {
-				c.sessions.uses.mark(sessions.MarkRequest{Session: k, Sign: sessions.NetworkChanged, Act: act})
+				c.sessions.activity.mark(sessions.MarkRequest{Session: k, Sign: sessions.NetworkChanged, Act: act})
 			}
 
 			time.Sleep(time.Second)
@@ -197,7 +197,7 @@ func TestBatchesFitIntoFrames(t *testing.T) {
 	}
 }
 
-// A use waits for a shard that does not answer. If Close left a goroutine, synctest would fail.
+// A use waits for a shard that does not respond. If Close left a goroutine, synctest would fail.
 func TestCloseStopsSenders(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newSmall(t, nil)

@@ -1,0 +1,20 @@
+package sessions
+
+import (
+	"testing"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/sessions"
+)
+
+func TestRecentSignsAreBoundedAndOneSessionCannotFillThem(t *testing.T) {
+	var r recentSignals
+	for i := range 4 * maxRecentSignals {
+		k := sessions.Key{User: userKey(string(rune(min(i, 2*maxRecentSignals))))}
+		r.add(sessions.MarkRequest{Session: k, Sign: sessions.Burst, Act: sessions.Flag}, fsm.Time(i))
+	}
+
+	if first, last := r.list[0].at, r.list[len(r.list)-1].at; len(r.list) != maxRecentSignals || first != maxRecentSignals+1 || last != 4*maxRecentSignals-1 {
+		t.Errorf("got %d signals from %d to %d, want %d from %d to %d", len(r.list), first, last, maxRecentSignals, maxRecentSignals+1, 4*maxRecentSignals-1)
+	}
+}
