@@ -62,16 +62,16 @@ func (k *cache) count() (entries, bytes, indexed int) {
 }
 
 func TestCacheStaysWithinItsSize(t *testing.T) {
-	const buf = 1 << 20
-	k := offline(buf)
+	const capacity = 1 << 20
+	k := offline(capacity)
 	for n := range 20_000 {
 		remember(k, fmt.Sprint(n), 100)
 		remember(k, fmt.Sprint(n/2), 100) // replace an entry
 	}
 
 	entries, bytes, indexed := k.count()
-	if bytes > buf || bytes < buf/2 {
-		t.Errorf("the cache uses %d of %d bytes", bytes, buf)
+	if bytes > capacity || bytes < capacity/2 {
+		t.Errorf("the cache uses %d of %d bytes", bytes, capacity)
 	}
 	if indexed != entries {
 		t.Errorf("%d entries, but %d in the index: evicted entries are still referenced", entries, indexed)

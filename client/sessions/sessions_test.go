@@ -30,8 +30,8 @@ func foreignToken(t *testing.T, token string) string {
 	return parts.String()
 }
 
-// resp makes a node respond to every operation with one message.
-func resp(t *testing.T, m proto.Message) func(*corepb.FrameRequest) fake.Reaction {
+// respondWith makes a node respond to every operation with one message.
+func respondWith(t *testing.T, m proto.Message) func(*corepb.FrameRequest) fake.Reaction {
 	b, err := proto.Marshal(m)
 	if err != nil {
 		t.Fatal(err)
@@ -89,9 +89,9 @@ func TestAllOperationsOfAUserGoToOneShard(t *testing.T) {
 		var shard uint32
 		for name, call := range calls {
 			f, c, token, id := pair(t, user)
-			f.On("n1", resp(t, &pb.RevokedSessions{})) // empty, so it is a valid response for any operation
+			f.On("n1", respondWith(t, &pb.RevokedSessions{})) // empty, so it is a valid response for any operation
 			if name == "get" {
-				f.On("n1", resp(t, &pb.HeldSession{SessionId: make([]byte, 24)}))
+				f.On("n1", respondWith(t, &pb.HeldSession{SessionId: make([]byte, 24)}))
 			}
 
 			if err := call(c.Sessions(), token, id); err != nil {
@@ -121,7 +121,7 @@ func TestCreateSendsAllFieldsOfTheLogin(t *testing.T) {
 	f := fake.New(t, "n1")
 	expires := time.Date(2030, 1, 2, 3, 4, 5, 0, time.UTC)
 	refresh := "refresh"
-	f.On("n1", resp(t, &pb.SessionTokens{
+	f.On("n1", respondWith(t, &pb.SessionTokens{
 		SessionId: "id", Token: "access", RefreshToken: &refresh, ExpiresAt: timestamppb.New(expires), Evicted: 2,
 	}))
 
@@ -210,7 +210,7 @@ func TestTheClusterDecidesWhetherATokenIsForeign(t *testing.T) {
 	token, _ := newRegister(f).login("alice", nil)
 	c := fakeclient.Dial(f, 0)
 	for _, want := range []*pb.HeldValidation{{Reason: "foreign"}, {Valid: true}} { // before and after a restore
-		f.On("n1", resp(t, want))
+		f.On("n1", respondWith(t, want))
 		if v := validate(t, c, foreignToken(t, token)); v.Valid != want.Valid || string(v.Reason) != want.Reason {
 			t.Errorf("got %+v, want %v", v, want)
 		}
