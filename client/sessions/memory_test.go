@@ -11,7 +11,7 @@ import (
 // offline returns a cache without a connection. The feed of its only shard counts as running.
 func offline(bytes int) *cache {
 	k := newCache(nil, bytes)
-	k.feeds[1] = &feed{k: k, shard: 1, byUser: make(map[UserKey][]*cached)}
+	k.feeds[1] = &feed{cache: k, shard: 1, byUser: make(map[UserKey][]*cacheEntry)}
 	k.feeds[1].running.Store(true)
 	return k
 }
@@ -62,16 +62,16 @@ func (k *cache) count() (entries, bytes, indexed int) {
 }
 
 func TestCacheStaysWithinItsSize(t *testing.T) {
-	const room = 1 << 20
-	k := offline(room)
+	const capacity = 1 << 20
+	k := offline(capacity)
 	for n := range 20_000 {
 		remember(k, fmt.Sprint(n), 100)
 		remember(k, fmt.Sprint(n/2), 100) // replace an entry
 	}
 
 	entries, bytes, indexed := k.count()
-	if bytes > room || bytes < room/2 {
-		t.Errorf("the cache uses %d of %d bytes", bytes, room)
+	if bytes > capacity || bytes < capacity/2 {
+		t.Errorf("the cache uses %d of %d bytes", bytes, capacity)
 	}
 	if indexed != entries {
 		t.Errorf("%d entries, but %d in the index: evicted entries are still referenced", entries, indexed)
@@ -84,7 +84,7 @@ func TestCacheStaysWithinItsSize(t *testing.T) {
 }
 
 // forgetAll removes all entries that remember has added.
-func (k *cache) forgetAll(shard uint32) { k.feeds[shard].end(userOf(sessiontoken.ID{1}), nil) }
+func (k *cache) forgetAll(shard uint32) { k.feeds[shard].invalidate(userOf(sessiontoken.ID{1}), nil) }
 
 func TestEvictionPrefersUnusedEntries(t *testing.T) {
 	k := offline(1 << 20)

@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
-// The requests and responses for receivers of logout notices. notices.proto describes their fields.
+// Request and response types for back-channel logout. See notices.proto for their fields.
 type (
 	Receiver            = pb.Receiver
 	PutReceiverRequest  = pb.PutReceiverRequest
@@ -16,16 +16,16 @@ type (
 	LogoutKey           = pb.LogoutKey
 )
 
-// PutReceiver creates or replaces a receiver: a service that gets an HTTP request for each session that ends from now
-// on. If the cluster generates a secret for a webhook, PutReceiver returns it. It cannot be read again, so keep it even if
-// there is also an error, and repeat the call.
-func (s *Sessions) PutReceiver(ctx context.Context, q *PutReceiverRequest) (secret string, err error) {
+// PutReceiver creates or replaces a back-channel logout receiver: a service that gets an HTTP request for each session that ends
+// from now on. If the cluster generates a webhook secret, PutReceiver returns it. The secret cannot be read again, so save it even
+// if an error is also returned, and then retry the call.
+func (s *Sessions) PutReceiver(ctx context.Context, req *PutReceiverRequest) (secret string, err error) {
 	effect := conn.Idempotent
-	if q.Protocol != "oidc" && q.Secret == "" {
+	if req.Protocol != "oidc" && req.Secret == "" {
 		effect = conn.NotIdempotent // a retry would succeed without returning the secret
 	}
 
-	r, err := conn.Call(ctx, s.c, effect, pb.NewLogoutNoticesClient(s.c).PutReceiver, q)
+	r, err := conn.Call(ctx, s.c, effect, pb.NewLogoutNoticesClient(s.c).PutReceiver, req)
 	secret = r.GetSecret()
 	if missing := r.GetMissingShards(); missing > 0 {
 		err = fmt.Errorf("%w: the receiver is stored, but %d shards have not confirmed it", conn.ErrOutcomeUnknown, missing)
@@ -46,6 +46,6 @@ func (s *Sessions) DeleteReceiver(ctx context.Context, name string) error {
 }
 
 // SetLogoutKey replaces the key that signs the logout tokens of OpenID Connect.
-func (s *Sessions) SetLogoutKey(ctx context.Context, q *SetLogoutKeyRequest) (key *LogoutKey, err error) {
-	return conn.Call(ctx, s.c, conn.NotIdempotent, pb.NewLogoutNoticesClient(s.c).SetLogoutKey, q)
+func (s *Sessions) SetLogoutKey(ctx context.Context, req *SetLogoutKeyRequest) (key *LogoutKey, err error) {
+	return conn.Call(ctx, s.c, conn.NotIdempotent, pb.NewLogoutNoticesClient(s.c).SetLogoutKey, req)
 }

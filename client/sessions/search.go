@@ -39,29 +39,29 @@ type Page struct {
 
 // Search returns a page of the active sessions of all users, without their attributes.
 func (s *Sessions) Search(ctx context.Context, query Query) (Page, error) {
-	q := &pb.SearchSessionsRequest{
+	req := &pb.SearchSessionsRequest{
 		Type: string(query.Type), Device: query.Device, IpRange: query.IPRange, UserId: query.UserID, Service: query.Service,
 		Suspicious: query.Suspicious, Impersonated: query.Impersonated, PageSize: query.PageSize, PageToken: query.From,
 	}
 
 	if !query.CreatedBefore.IsZero() {
-		q.CreatedBefore = timestamppb.New(query.CreatedBefore)
+		req.CreatedBefore = timestamppb.New(query.CreatedBefore)
 	}
 	if !query.CreatedAfter.IsZero() {
-		q.CreatedAfter = timestamppb.New(query.CreatedAfter)
+		req.CreatedAfter = timestamppb.New(query.CreatedAfter)
 	}
 
 	err := checkTexts(
-		named{"type", q.Type}, named{"ip_range", q.IpRange}, named{"user_id", q.UserId}, named{"service", q.Service}, named{"page_token", q.PageToken},
+		namedField{"type", req.Type}, namedField{"ip_range", req.IpRange}, namedField{"user_id", req.UserId}, namedField{"service", req.Service}, namedField{"page_token", req.PageToken},
 	)
-	if len(q.Device) > maxDevice {
-		err = tooLarge("device", len(q.Device), maxDevice)
+	if len(req.Device) > maxDevice {
+		err = tooLarge("device", len(req.Device), maxDevice)
 	}
 	if err != nil {
 		return Page{}, err
 	}
 
-	r, err := conn.Call(ctx, s.c, conn.ReadOnly, s.admin().Search, q)
+	r, err := conn.Call(ctx, s.c, conn.ReadOnly, s.admin().Search, req)
 	if err != nil {
 		return Page{}, fmt.Errorf("search sessions: %w", err)
 	}
@@ -73,8 +73,8 @@ func (s *Sessions) Search(ctx context.Context, query Query) (Page, error) {
 
 	for _, m := range r.Sessions {
 		found := Session{
-			ID: m.SessionId, UserID: m.UserId, Type: Type(m.Type), CreatedAt: moment(m.CreatedAt), LastSeenAt: moment(m.LastSeenAt),
-			ExpiresAt: moment(m.ExpiresAt), RefreshExpiresAt: moment(m.RefreshExpiresAt), IdleTimeout: duration(m.IdleTimeout),
+			ID: m.SessionId, UserID: m.UserId, Type: Type(m.Type), CreatedAt: timeOf(m.CreatedAt), LastSeenAt: timeOf(m.LastSeenAt),
+			ExpiresAt: timeOf(m.ExpiresAt), RefreshExpiresAt: timeOf(m.RefreshExpiresAt), IdleTimeout: duration(m.IdleTimeout),
 			IP: m.Ip, OtherIP: m.OtherIp, IPBinding: IPBinding(m.IpBinding), DeviceBinding: m.DeviceBinding, Login: m.Login,
 			Service: m.Service, Impersonator: m.Impersonator, Flagged: m.Flagged, StepUpRequired: m.StepUpRequired, LoginIP: m.LoginIp,
 		}
