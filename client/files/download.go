@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
-// ErrWaiting means that a file is not served yet, because its scan or the check of its digest has not ended.
+// ErrWaiting means that a file cannot be downloaded yet, because its virus scan or digest verification is pending.
 var ErrWaiting = errors.New("holdfast: the file is not ready")
 
 // OpenOption is Derived or Unscanned.
@@ -35,8 +35,8 @@ func filePath(id string, options ...OpenOption) string {
 	return "/api/v1/files/" + url.PathEscape(id) + "/" + end.String()
 }
 
-// Open returns the content of a file, which the caller must close. ctx also applies to the reads. After a failure they go on at
-// any node, and give up only when no byte has arrived for client.Config.Timeout.
+// Open returns the content of a file, which the caller must close. ctx also applies to reads. After a failure, the download resumes
+// on any node. It fails only if no data has arrived for client.Config.Timeout.
 func (f *Files) Open(ctx context.Context, id string, options ...OpenOption) (io.ReadCloser, error) {
 	if id == "" {
 		return nil, fmt.Errorf("%w: the id of the file is empty", conn.ErrInvalid)

@@ -1,7 +1,7 @@
 // Package files uploads, downloads and manages files. To use it, call client.Client.Files.
 //
-// Bytes travel over the HTTP ports of the nodes, with the client's credential and TLS settings; see client.Config.HTTPURLs.
-// Uploads and downloads go on at another node when theirs fails.
+// Content is transferred over the nodes' HTTP ports, with the client's credential and TLS settings; see client.Config.HTTPURLs.
+// Uploads and downloads fail over to another node automatically.
 package files
 
 import (
@@ -25,9 +25,9 @@ type (
 	ImageSize = pb.ImageSize
 	// Usage is what a space stores.
 	Usage = pb.FileUsage
-	// Share is a secret URL for a file.
+	// Share is a secret download URL for a file, similar to a presigned URL.
 	Share = pb.FileShare
-	// Ticket is a credential for one user's browser.
+	// Ticket is a short-lived signed token for one user's browser.
 	Ticket = pb.FileTicket
 	// Query selects the files of a space.
 	Query = pb.ListFilesRequest
@@ -59,7 +59,7 @@ type Files struct {
 // New is for package client. Programs call client.Client.Files.
 func New(c *conn.Conn) *Files { return &Files{c, pb.NewFilesClient(c)} }
 
-// PutSpace stores a space, or replaces it as a whole.
+// PutSpace creates a space, or replaces all of its settings.
 func (f *Files) PutSpace(ctx context.Context, space *Space) (*Space, error) {
 	return conn.Call(ctx, f.c, conn.Idempotent, f.api.PutSpace, space)
 }
@@ -88,8 +88,8 @@ func (f *Files) Usage(ctx context.Context, space string) (*Usage, error) {
 	return conn.Call(ctx, f.c, conn.QuickRead, f.api.GetUsage, &pb.FileSpaceRequest{Space: space})
 }
 
-// Ticket returns a credential with which a user can upload to a space, and manage their own files there. A lifetime of 0 means
-// an hour. maxBytes limits each file; 0 leaves that to the space.
+// Ticket returns a token that lets a user upload to a space and manage their own files there. A lifetime of 0 means an hour.
+// maxBytes limits the size of each file; with 0, only the limit of the space applies.
 func (f *Files) Ticket(ctx context.Context, space, user string, lifetime time.Duration, maxBytes int64) (*Ticket, error) {
 	q := &pb.FileTicketRequest{Space: space, UserId: user, ExpiresIn: lifetime.Seconds(), MaxBytes: maxBytes}
 	return conn.Call(ctx, f.c, conn.QuickRead, f.api.CreateTicket, q)
@@ -100,7 +100,8 @@ func (f *Files) Get(ctx context.Context, id string) (*File, error) {
 	return conn.Call(ctx, f.c, conn.QuickRead, f.api.GetFile, &pb.FileRequest{FileId: id})
 }
 
-// List yields the files that match a query, newest first. It reads a page at a time, so it is no snapshot. It ends after an error.
+// List yields the files that match a query, newest first. It reads one page at a time, so the result is not a consistent snapshot.
+// Iteration stops after an error.
 func (f *Files) List(ctx context.Context, q *Query) iter.Seq2[*File, error] {
 	return conn.Pages(q.PageToken, func(token string) ([]*File, string, error) {
 		page := proto.CloneOf(q)

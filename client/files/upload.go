@@ -26,10 +26,10 @@ type UploadOptions struct {
 	Owner string
 	// Metadata has keys without spaces and commas, and at most 4 KiB in all.
 	Metadata map[string]string
-	// SHA256 is the digest of the content in hex. A file with another one is refused.
+	// SHA256 is the expected digest of the content in hex. The file is rejected if its digest differs.
 	SHA256 string
-	// Key lets a later call, even of another process, resume the upload. Calls with the same credential, space, owner and key
-	// refer to the same file, and must have the same content.
+	// Key is an idempotency key that lets a later call, even from another process, resume the upload. Calls with the same
+	// credential, space, owner and key refer to the same file, and must have the same content.
 	Key string
 	// Progress is called with the number of bytes that were sent. After a failure, the number can fall. It may be called
 	// from another goroutine.
@@ -39,7 +39,7 @@ type UploadOptions struct {
 // Upload stores size bytes of content as a new file in a space. After a failure it resumes at any node, and gives up only when
 // no byte was stored for client.Config.Timeout. The file may still be Processing when Upload returns.
 //
-// The error is an ErrExhausted if the file is too large or the quota is used up, and an ErrInvalid if its type or digest is refused.
+// The error matches ErrExhausted if the file is too large or exceeds the quota, and ErrInvalid if its type or digest is rejected.
 func (f *Files) Upload(ctx context.Context, space string, content io.ReaderAt, size int64, o UploadOptions) (*File, error) {
 	u := &upload{transfer: f.c.NewTransfer(), content: content, size: size, progress: o.Progress}
 	header, err := creationHeader(size, o)
@@ -93,7 +93,7 @@ func creationHeader(size int64, o UploadOptions) (http.Header, error) {
 	), nil
 }
 
-// tusHeader returns the header of a request, with names and values in turn.
+// tusHeader builds the header of a tus request from alternating names and values.
 func tusHeader(pairs ...string) http.Header {
 	header := http.Header{"Tus-Resumable": {"1.0.0"}}
 	for i := 0; i < len(pairs); i += 2 {
@@ -102,7 +102,7 @@ func tusHeader(pairs ...string) http.Header {
 	return header
 }
 
-// upload is the client's side of the protocol tus.
+// upload is the client side of one tus upload.
 type upload struct {
 	transfer *conn.Transfer
 	content  io.ReaderAt
@@ -110,13 +110,13 @@ type upload struct {
 	progress func(int64)
 
 	id, path string
-	offset   int64 // that a node has answered
+	offset   int64 // last offset acknowledged by a node
 }
 
 func (u *upload) create(ctx context.Context, path string, header http.Header) error {
 	r, err := u.transfer.Send(ctx, http.MethodPost, path, header, nil, 0)
 	if refusal, ok := errors.AsType[*conn.StatusError](err); ok && refusal.Status == http.StatusPreconditionFailed {
-		if deleted := refusal.Header.Get(pb.HeaderFileID); deleted != "" { // a proxy's refusal names no file
+		if deleted := refusal.Header.Get(pb.HeaderFileID); deleted != "" { // a 412 from a proxy has no file id
 			header.Set(pb.HeaderReplaces, deleted) // for the next attempt
 			return fmt.Errorf("%w: %s", conn.ErrUnavailable, refusal.Detail)
 		}
@@ -137,7 +137,7 @@ func (u *upload) create(ctx context.Context, path string, header http.Header) er
 	return nil
 }
 
-// send sends the rest of the content. Unless the offset is known, it asks for it first.
+// send uploads the remaining content. Unless isKnown is set, it first fetches the current offset.
 func (u *upload) send(ctx context.Context, isKnown bool) error {
 	if !isKnown {
 		if err := u.exchange(ctx, http.MethodHead, tusHeader(), nil, 0); err != nil || u.offset == u.size {
@@ -179,7 +179,7 @@ func (u *upload) exchange(ctx context.Context, method string, header http.Header
 	return nil
 }
 
-// source is the body of a request. It keeps the errors of the content apart from the network's, which are retried.
+// source is a request body. It records errors from reading the content, to distinguish them from network errors, which are retried.
 type source struct {
 	*io.SectionReader
 	sent, end int64
@@ -199,8 +199,8 @@ func (s *source) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// PutDerived stores size bytes of content as a derived file, such as a thumbnail. If the file has one of that name, that stays.
-// It needs the role admin.
+// PutDerived stores size bytes of content as a derived file, such as a thumbnail. An existing derived file with that name is kept.
+// It requires the admin role.
 func (f *Files) PutDerived(ctx context.Context, id, name string, content io.ReaderAt, size int64) error {
 	transfer := f.c.NewTransfer()
 	for {

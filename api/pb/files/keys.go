@@ -3,7 +3,7 @@ package files
 // TypeID is the number of the data type on disk.
 const TypeID = 12
 
-// Queue has the tasks of all steps. The type of a task is the name of its step, and its payload is a Task in JSON.
+// Queue is the task queue for all steps. A task's type is the name of its step, and its payload is a Task in JSON.
 const Queue = "files"
 
 // Task is the payload of a step's task.
@@ -20,7 +20,7 @@ const (
 	Refused    = "refused"
 )
 
-// The steps of holdfast file worker. Joined files get Digest without being asked.
+// The built-in steps, run by holdfast file worker. Digest is added automatically to concatenated files.
 const (
 	Scan   = "scan"
 	Image  = "image"
@@ -51,11 +51,12 @@ const (
 	EventDeleted = "file.deleted"
 )
 
-// HeaderFileID has the id of the file in the answers to tus requests.
+// HeaderFileID is the header that carries the file id in tus responses.
 const HeaderFileID = "Holdfast-File-Id"
 
-// HeaderReplaces makes a creation with an idempotency key conditional. It has the id of the deleted file that had the key, or
-// ReplacesNone. If another file with the key was deleted recently, the answer is 412 with the id of that file in HeaderFileID.
+// HeaderReplaces makes a create request with an idempotency key conditional. Its value is the id of the deleted file that had the
+// key, or ReplacesNone. If a different file with the key was deleted recently, the response is 412 with that file's id in
+// HeaderFileID.
 const (
 	HeaderReplaces = "Holdfast-Replaces"
 	ReplacesNone   = "none"

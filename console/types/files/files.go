@@ -92,7 +92,8 @@ func showFile(r *page.Request) (any, error) {
 	return page.Load(r, api(r).GetFile, &pb.FileRequest{FileId: r.Get("id")})
 }
 
-// preview is the only content of a file that the console serves, and always as a JPEG. So no upload can run as one of its pages.
+// preview serves a thumbnail. The console serves no other file content and always declares it as JPEG, so an upload can never run as
+// a console page.
 func preview(r *page.Request) (any, error) {
 	thumbnail, err := api(r).GetThumbnail(r.Context(), &pb.FileRequest{FileId: r.Get("id")})
 	return page.File{Type: "image/jpeg", Data: thumbnail.GetJpeg()}, err

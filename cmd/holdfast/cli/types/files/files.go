@@ -46,23 +46,23 @@ func New(c *cli.CLI) *cobra.Command {
 		},
 		cli.Verb{Use: "delete ID", Short: "Delete a file", Example: "  holdfast file delete " + exampleID, Method: service + "DeleteFile", Args: id},
 		cli.Verb{
-			Use: "share ID", Short: "Create a secret URL for a file", Example: "  holdfast file share " + exampleID + " --expires-in 1h --max-downloads 3",
+			Use: "share ID", Short: "Create a share link for a file, like a presigned URL", Example: "  holdfast file share " + exampleID + " --expires-in 1h --max-downloads 3",
 			Method: service + "CreateShare", Args: id, Columns: []string{"url", "share_id", "expires_at"}, Vertical: true,
-			Flags: help{"expires_in in seconds": "how long it works (default 24h)", "max_downloads": "how often it works (default any number of times)"},
+			Flags: help{"expires_in in seconds": "validity period (default 24h)", "max_downloads": "maximum number of downloads (default unlimited)"},
 		},
 		cli.Verb{
 			Use: "unshare ID SHARE", Short: "Revoke a share", Example: "  holdfast file unshare " + exampleID + " 9b7e4c3d8a5b1e0f",
 			Method: service + "DeleteShare", Args: []string{"file_id", "share_id"},
 		},
 		cli.Verb{
-			Use: "ticket SPACE USER", Short: "Create a credential for one user's browser", Example: "  holdfast file ticket photos ann --expires-in 10m",
+			Use: "ticket SPACE USER", Short: "Create a short-lived token for one user's browser", Example: "  holdfast file ticket photos ann --expires-in 10m",
 			Method: service + "CreateTicket", Args: []string{"space", "user_id"}, Columns: []string{"ticket", "expires_at"}, Vertical: true,
-			Flags: help{"expires_in in seconds": "how long it works (default 1h)", "max_bytes": "size of the largest file in bytes"},
+			Flags: help{"expires_in in seconds": "validity period (default 1h)", "max_bytes": "maximum file size in bytes"},
 		},
 	)
 
 	for _, transfer := range []*cobra.Command{newPut(c), newGet(c), newWorker(c)} {
-		transfer.Flags().StringSliceVar(&c.HTTPURLs, "http-url", nil, "URLs for the bytes, if the nodes' HTTP ports are behind a proxy or differ from gRPC in TLS")
+		transfer.Flags().StringSliceVar(&c.HTTPURLs, "http-url", nil, "HTTP URLs for uploads and downloads, if the nodes' HTTP ports are behind a proxy or differ from gRPC in TLS")
 		cmd.AddCommand(transfer)
 	}
 
@@ -76,17 +76,17 @@ func newSpace(c *cli.CLI) *cobra.Command {
 	name := []string{"space"}
 	columns := []string{"space", "max_bytes", "quota_bytes", "types", "steps", "public"}
 	all := append([]string{"images", "serve_unscanned", "cdn_url", "storage_class", "expire_days", "webhook_url", "webhook_paused"}, columns...)
-	return c.Parent("space", "Manage spaces, which have the settings for their files",
+	return c.Parent("space", "Manage spaces, which hold the settings for their files",
 		cli.Verb{
-			Use: "put SPACE", Short: "Store a space, or replace it as a whole",
+			Use: "put SPACE", Short: "Create a space, or replace all of its settings",
 			Example: "  holdfast file space put photos --type 'image/*' --step scan --step image --image name=medium.jpg,width=1200",
 			Method:  service + "PutSpace", Args: name, Columns: columns, Vertical: true,
 			Flags: help{
-				"max_bytes": "size of the largest file in bytes (default 10 GiB)", "quota_bytes": "bytes of all files (default 20 GiB; none with a bucket)",
-				"types as type": "allowed type, such as image/*; repeatable", "steps as step": "scan, image, video, text, or a name for a worker of yours; repeatable",
+				"max_bytes": "maximum file size in bytes (default 10 GiB)", "quota_bytes": "maximum total size in bytes (default 20 GiB; 1 TiB with a bucket)",
+				"types as type": "allowed type, such as image/*; repeatable", "steps as step": "scan, image, video, text, or the name of a custom step; repeatable",
 				"images as image": "derived image, as name=NAME,width=PIXELS,height=PIXELS; repeatable", "serve_unscanned": "serve files that the scanner could not check",
 				"public": "serve the files without a credential", "cdn_url": "base of the URLs of a public space", "storage_class": "storage class in the bucket",
-				"expire_days": "delete new files after this many days", "webhook_url": "URL that gets file.ready and file.deleted",
+				"expire_days": "delete new files after this many days", "webhook_url": "URL that receives the events file.ready and file.deleted",
 			},
 		},
 		cli.Verb{Use: "get SPACE", Short: "Show a space", Example: "  holdfast file space get photos", Method: service + "GetSpace", Args: name, Columns: all, Vertical: true},

@@ -54,7 +54,7 @@ func put(ctx context.Context, c *cli.CLI, space, path string, o files.UploadOpti
 	}
 	defer cl.Close()
 
-	// The digest identifies the upload to resume, and lets the node refuse a file that changes meanwhile.
+	// The digest identifies the upload to resume, and lets the node reject a file that changes during the upload.
 	digest := sha256.New()
 	if err := copyShown(ctx, c.Progress("reading", stat.Size()), digest, content); err != nil {
 		return err
@@ -79,8 +79,8 @@ func put(ctx context.Context, c *cli.CLI, space, path string, o files.UploadOpti
 	return c.Print(f, infoTable(f))
 }
 
-// rememberKey returns the idempotency key for an upload, which stays the same until forget is called. Without a cache directory,
-// each command has a new one.
+// rememberKey returns the idempotency key for an upload, and caches it on disk until forget is called. Without a cache directory, it
+// returns a new key each time.
 func rememberKey(upload string) (key string, forget func()) {
 	dir, err := os.UserCacheDir()
 	if err != nil {
@@ -91,7 +91,7 @@ func rememberKey(upload string) (key string, forget func()) {
 	stored, _ := os.ReadFile(path) // there is none for a new upload
 	key = cmp.Or(string(stored), rand.Text())
 	if os.MkdirAll(filepath.Dir(path), 0o700) == nil {
-		_ = os.WriteFile(path, []byte(key), 0o600) // otherwise the upload cannot be resumed, but works
+		_ = os.WriteFile(path, []byte(key), 0o600) // on failure the upload still works, but cannot be resumed
 	}
 	return key, func() { _ = os.Remove(path) }
 }

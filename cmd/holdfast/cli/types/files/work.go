@@ -19,7 +19,7 @@ func newWorker(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "worker", Short: "Scan, convert and index new files", Args: cobra.NoArgs,
 		Long: `worker runs the steps scan, image, video, text and digest, until it is stopped. Any number of workers can run at once.
-It decodes untrusted uploads, so run it apart from the nodes, with a limit on its memory.
+It decodes untrusted uploads, so run it separately from the nodes, with a memory limit.
 
 Its key needs the grants admin:files and write:queues:files. The step video needs ffmpeg and ffprobe, and text needs pdftotext
 for PDFs. Without them, these steps are skipped. Without --clamd, scans wait for another worker.`,
@@ -58,7 +58,7 @@ for PDFs. Without them, these steps are skipped. Without --clamd, scans wait for
 	f := cmd.Flags()
 	f.StringVar(&cfg.Clamd, "clamd", "", "address of clamd, as HOST:PORT or the path of a socket; its configuration needs AlertExceedsMax yes and AlertEncrypted yes")
 	cli.AllowEmpty(cmd, "clamd")
-	f.Int64Var(&cfg.ScanLimit, "scan-limit", 25_000_000, "bytes above which a file is unscanned; at most MaxFileSize of clamd")
+	f.Int64Var(&cfg.ScanLimit, "scan-limit", 25_000_000, "size in bytes above which a file is not scanned; at most MaxFileSize of clamd")
 	f.IntVar(&cfg.Concurrency, "concurrency", 2, "number of steps that run at a time; an image gets up to 2 GiB")
 	f.DurationVar(&cfg.TimeLimit, "time-limit", time.Hour, "time after which a step fails")
 	f.BoolVar(&untilInputEnds, "until-input-ends", false, "stop when standard input is closed")

@@ -74,13 +74,13 @@ func decodeJPEG(r io.Reader) (image.Image, error) {
 	return picture, nil
 }
 
-// imageOrder is what the worker asks of a decoder.
+// imageOrder is the worker's request to a decoder process.
 type imageOrder struct {
 	ContentType string
 	Sizes       []*files.ImageSize
 }
 
-// The files of a decoder. The derived images have the prefix, so that no name is taken.
+// File names in the decoder's directory. Derived images are prefixed so that their names cannot collide with other files.
 const orderName, derivedPrefix = "order.json", "derived-"
 
 func convertImage(ctx context.Context, j *job) (*files.Report, error) {
@@ -160,7 +160,7 @@ func DecodeImage(out io.Writer) error {
 	return json.NewEncoder(out).Encode(metadata)
 }
 
-// load returns the upright picture and its description.
+// load decodes an image, applies its EXIF orientation, and returns it with its metadata.
 func (f imageFormat) load(data []byte) (image.Image, map[string]string, error) {
 	header, err := f.header(bytes.NewReader(data))
 	if err != nil {
@@ -188,7 +188,7 @@ func (f imageFormat) load(data []byte) (image.Image, map[string]string, error) {
 	return picture, metadata, nil
 }
 
-// readEXIF returns the tags that describe a photo. It leaves out the place, because every reader of the file sees the metadata.
+// readEXIF returns selected EXIF tags. It omits the GPS location, because everyone who can read the file sees the metadata.
 func readEXIF(data []byte, format imagemeta.ImageFormat) map[string]string {
 	const maxValue = 100 // bytes
 	wanted := []string{"Orientation", "Make", "Model", "LensModel", "DateTimeOriginal", "ExposureTime", "FNumber", "ISO", "FocalLength"}

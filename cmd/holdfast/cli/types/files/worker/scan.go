@@ -16,7 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/queues"
 )
 
-// clamd must answer a ping and a scan within these times.
+// The timeouts for a ping and for a scan.
 const pingTime, scanTime = 5 * time.Second, 10 * time.Minute
 
 func scan(ctx context.Context, j *job) (*files.Report, error) {
@@ -24,7 +24,7 @@ func scan(ctx context.Context, j *job) (*files.Report, error) {
 		return ended(pb.Unscanned, "it has more than the %d bytes of the worker's --scan-limit", j.ScanLimit), nil
 	}
 
-	// Only a scan that fails although clamd is up may be the fault of the file.
+	// If clamd is down, postpone the task. Only failures while clamd is up count as attempts.
 	if err := ping(ctx, j.Clamd); err != nil {
 		j.Log.Warn("cannot reach clamd; the scan waits", "error", err)
 		return nil, queues.Postpone(waitTime)
@@ -50,7 +50,7 @@ func scan(ctx context.Context, j *job) (*files.Report, error) {
 	return verdictOf(answer, isWhole)
 }
 
-// dial returns a connection that works for a time.
+// dial connects to clamd, and sets the connection's deadline to limit from now.
 func dial(ctx context.Context, address string, limit time.Duration) (net.Conn, error) {
 	network := "tcp"
 	if strings.Contains(address, "/") {
@@ -82,12 +82,13 @@ func ping(ctx context.Context, address string) error {
 	return nil
 }
 
-// ask sends content with the command INSTREAM. clamd may answer before it has the whole.
+// ask sends content with the INSTREAM command, and returns clamd's response. clamd may respond before it has received everything, in
+// which case isWhole is false.
 func ask(clamd net.Conn, content io.Reader) (answer string, isWhole bool, _ error) {
 	const maxAnswer = 1 << 10
 	answers := make(chan string, 1)
-	go func() { // reading at once gets an early answer before a reset of the connection discards it
-		text, _ := bufio.NewReader(io.LimitReader(clamd, maxAnswer)).ReadString(0) // an answer without its end is none
+	go func() { // read concurrently, because a connection reset would discard an early response
+		text, _ := bufio.NewReader(io.LimitReader(clamd, maxAnswer)).ReadString(0) // a truncated response is detected below
 		_ = clamd.Close()
 		answers <- text
 	}()
@@ -107,7 +108,7 @@ func ask(clamd net.Conn, content io.Reader) (answer string, isWhole bool, _ erro
 	return answer, sendErr == nil, nil
 }
 
-// stream sends the command, and pieces with their lengths. Only complete content gets the final length of 0.
+// stream sends the INSTREAM command and length-prefixed chunks. It sends the zero-length terminator only if all content was read.
 func stream(clamd io.Writer, content io.Reader) (sendErr, readErr error) {
 	const header, pieceSize = 4, 64 << 10
 	_, sendErr = io.WriteString(clamd, "zINSTREAM\x00")

@@ -69,7 +69,7 @@ func (j *job) read(ctx context.Context, most int64) ([]byte, error) {
 	return io.ReadAll(io.LimitReader(content, most))
 }
 
-// frequentWords returns the most frequent words in lower case. Of equally frequent ones, longer words say more.
+// frequentWords returns the most frequent words in lower case. Ties favor longer words, which are more specific.
 func frequentWords(text string) []string {
 	counts := make(map[string]int)
 	isSeparator := func(r rune) bool { return !unicode.In(r, unicode.Letter, unicode.Mark, unicode.Digit) }

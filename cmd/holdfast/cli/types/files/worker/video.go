@@ -13,7 +13,8 @@ import (
 	"github.com/holdfastdb/holdfast/client/files"
 )
 
-// demuxerOf returns ffmpeg's name for a type, or "". If ffmpeg guessed, a playlist could make it read other files and URLs.
+// demuxerOf returns the ffmpeg demuxer for a content type, or "". With format autodetection, a crafted playlist could make ffmpeg
+// read other files and URLs.
 func demuxerOf(contentType string) string {
 	return map[string]string{
 		"video/mp4": "mov", "video/quicktime": "mov", "video/x-m4v": "mov", "video/3gpp": "mov", "video/3gpp2": "mov",
@@ -41,7 +42,7 @@ func convertVideo(ctx context.Context, j *job) (*files.Report, error) {
 		return ended(pb.Failed, "%v", err), nil
 	}
 
-	// H.264 needs even sides. Neither output keeps the metadata, which may have the place of the recording.
+	// H.264 requires even dimensions. Both outputs drop the metadata, which may include the recording location.
 	const fitted = "scale='min(1920,iw)':'min(1920,ih)':force_original_aspect_ratio=decrease:force_divisible_by=2"
 
 	// With a constant rate, a gap in the timestamps would be filled with any number of frames.

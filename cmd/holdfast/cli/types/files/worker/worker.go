@@ -25,7 +25,7 @@ import (
 
 // Config has the flags of holdfast file worker.
 type Config struct {
-	// Clamd is empty if the worker leaves scans to others.
+	// Clamd is the address of clamd. If it is empty, this worker does not run scans.
 	Clamd string
 	// ScanLimit is in bytes.
 	ScanLimit   int64
@@ -36,10 +36,11 @@ type Config struct {
 	Log       *slog.Logger
 }
 
-// waitTime is how long a step waits for something that the operator must mend. That uses up no attempt.
+// waitTime is how long a task is postponed when it is blocked by a problem that the operator must fix. Postponing does not count as
+// an attempt.
 const waitTime = 5 * time.Second
 
-// step returns the result for a file. After an error, its task is retried.
+// step processes a file and returns the report. If it returns an error, the task is retried.
 type step func(context.Context, *job) (*files.Report, error)
 
 // Run works until ctx ends.
@@ -56,7 +57,7 @@ func Run(ctx context.Context, c *client.Client, cfg Config) error {
 		w.Handle(name, queues.JSON(func(ctx context.Context, _ *queues.Task, task files.Task) error {
 			j := &job{Config: cfg, files: c.Files()}
 			err := j.do(ctx, task, name, run)
-			if errors.Is(err, client.ErrPermission) { // that says nothing about the file, so it must use up no attempt
+			if errors.Is(err, client.ErrPermission) { // not caused by the file, so it must not count as an attempt
 				cfg.Log.Warn("the worker's key lacks a grant; the step waits", "space", task.Space, "error", err)
 				return queues.Postpone(waitTime)
 			}
@@ -77,7 +78,8 @@ type job struct {
 
 func (j *job) do(ctx context.Context, task files.Task, name string, run step) (err error) {
 	if j.file, err = j.files.Get(ctx, task.FileID); errors.Is(err, client.ErrNotFound) {
-		// To a key without the grant, every file looks deleted. That must not end the step.
+		// Without the grant, every file appears to be deleted. Check access to the space, so that the task is not completed by
+		// mistake.
 		if _, err = j.files.Space(ctx, task.Space); errors.Is(err, client.ErrNotFound) {
 			return nil
 		}
@@ -98,13 +100,13 @@ func (j *job) do(ctx context.Context, task files.Task, name string, run step) (e
 		return err
 	}
 
-	defer func() { _ = os.RemoveAll(j.dir) }() // what is left does not change the result of the step
+	defer func() { _ = os.RemoveAll(j.dir) }() // leftover files do not affect the result
 	limited, cancel := context.WithTimeout(ctx, j.TimeLimit)
 	defer cancel()
 
 	report, err := run(limited, j)
 	switch isLate := limited.Err() != nil; {
-	case ctx.Err() != nil: // a program that was killed says nothing about the file
+	case ctx.Err() != nil: // the worker is stopping, so a failure is not caused by the file
 		return ctx.Err()
 	case isLate:
 		return queues.Permanent(fmt.Errorf("it took longer than %v", j.TimeLimit))
@@ -118,14 +120,14 @@ func (j *job) do(ctx context.Context, task files.Task, name string, run step) (e
 	return err
 }
 
-// ended returns a result with a reason.
+// ended returns a report with the given state and a formatted reason.
 func ended(state, format string, args ...any) *files.Report {
 	return &files.Report{State: state, Reason: printable(fmt.Sprintf(format, args...), maxReason)}
 }
 
 const maxReason = 300 // bytes
 
-// printable makes a text from a file or a program fit for the API.
+// printable sanitizes text from a file or an external tool: it removes control characters and invalid UTF-8, and truncates the text.
 func printable(text string, most int) string {
 	text = strings.Join(strings.FieldsFunc(text, func(r rune) bool { return r <= ' ' || r == '\x7f' }), " ")
 	return strings.ToValidUTF8(text[:min(len(text), most)], "")
@@ -135,7 +137,7 @@ func (j *job) open(ctx context.Context) (io.ReadCloser, error) {
 	return j.files.Open(ctx, j.file.FileId, files.Unscanned{})
 }
 
-// inputName says nothing about the type of a file, so that no program guesses from it.
+// inputName has no extension, so that external tools cannot infer a format from it.
 const inputName = "input"
 
 // download copies the file to inputName in the job's directory.
@@ -155,7 +157,7 @@ func (j *job) download(ctx context.Context) error {
 	return errors.Join(err, out.Close())
 }
 
-// missing returns the result for a step that lacks one of its programs, or nil.
+// missing returns a "skipped" report if one of the programs is not installed, and nil otherwise.
 func missing(programs ...string) *files.Report {
 	for _, program := range programs {
 		if _, err := exec.LookPath(program); err != nil {
