@@ -111,7 +111,7 @@ func (f *Files) List(ctx context.Context, q *Query) iter.Seq2[*File, error] {
 	})
 }
 
-// Update replaces the fields that u has, and removes the ones named in u.Clear.
+// Update replaces the fields that are set in u, and clears those named in u.Clear.
 func (f *Files) Update(ctx context.Context, u *Update) (*File, error) {
 	return conn.Call(ctx, f.c, conn.Keyed, f.api.UpdateFile, u)
 }

@@ -1,9 +1,13 @@
-// Package blobs keeps the records of immutable byte strings for a data type, and their bytes unless those are in a bucket.
+// Package blobs stores immutable byte strings (blobs) for a data type. Each blob has a metadata record in the shard. Its content is
+// stored either in the shard, in blocks, or in a bucket.
 //
-// A blob is staged before its bytes are stored, and expires unless a command of its owner calls Keep. So a crash leaves no
-// orphan, and nothing ever lists the bucket. Package rpc/blobs writes and reads the bytes.
+// A blob starts in the phase STAGED, before its content is written, and expires unless a command of the owning data type commits it
+// with Keep. A crash therefore leaves no orphans, and garbage collection never has to list the bucket. Drop deletes a kept blob
+// after a grace period. If the blob has an object in the bucket, the object is then added to the trash, from which the shard's
+// leader deletes it. Package rpc/blobs writes and reads the content.
 //
-// A data type adds Ops to its own, and passes the keys for which Owns is true to the functions of this package.
+// To use the package, a data type adds Ops to its own operations, and delegates the keys for which Owns is true to the functions
+// here.
 package blobs
 
 import (
@@ -17,7 +21,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// The numbers of the operations in the log of the owner's type.
+// Operation numbers. They share the number space of the owning data type.
 const (
 	OpWrite  = 62  // Write → Nothing
 	OpForget = 63  // Object → Nothing
@@ -27,7 +31,7 @@ const (
 
 // Sizes in bytes.
 const (
-	// IDSize includes the slot, with which an id begins.
+	// IDSize is the size of a blob id. Its first two bytes are the slot.
 	IDSize    = 16
 	BlockSize = 128 << 10
 	// MaxSize limits new blobs. Releases below fsm.IsolationLevel stored larger ones.
@@ -37,11 +41,11 @@ const (
 // Durations in milliseconds.
 const (
 	stagedFor = 24 * 3600 * 1000
-	// readersFor is how long a dropped blob can still be read, unless OpPurge deletes it earlier.
+	// readersFor is the grace period during which a dropped blob can still be read, unless OpPurge deletes it earlier.
 	readersFor = 10 * 60 * 1000
 )
 
-// TrashEvent is the event that says that an object must be deleted.
+// TrashEvent is emitted when an object is added to the trash.
 const TrashEvent = "T"
 
 // The prefixes are capital letters, which the tables of the owner must not use.
@@ -50,7 +54,8 @@ var (
 	trash   = message.Table[state.Discarded, *state.Discarded]{Prefix: 'T'} // see trashKey
 )
 
-// blockPrefix begins the keys of blocks: id, index. They bypass the cache of rows, which they would only flush.
+// blockPrefix is the prefix of block keys, followed by the blob id and the block index. Blocks bypass the row cache, where they
+// would only evict other rows.
 const blockPrefix = 'C'
 
 func blockKey(id []byte, index uint32) []byte {
@@ -60,8 +65,8 @@ func blockKey(id []byte, index uint32) []byte {
 // The sizes of the parts of keys.
 const timeSize, indexSize = 8, 2
 
-// trashKey orders objects by their age. The node that deletes them decides how old they must be, so a change of that time also
-// applies to older objects.
+// trashKey orders objects by the time at which they entered the trash. The retention period is not part of the key, so a change of
+// --bucket-keep also applies to objects that are already there.
 func trashKey(o *state.Object) string {
 	return string(append(binary.BigEndian.AppendUint64(nil, uint64(o.Since)), o.Blob...))
 }
@@ -69,7 +74,7 @@ func trashKey(o *state.Object) string {
 // BlocksOf returns the number of blocks for a size.
 func BlocksOf(size uint32) uint32 { return (size + BlockSize - 1) / BlockSize }
 
-// SlotOf returns the slot with which an id begins.
+// SlotOf returns the slot encoded in the first two bytes of an id.
 func SlotOf(id []byte) uint16 {
 	if len(id) < 2 {
 		return 0
@@ -106,7 +111,7 @@ func Touches(request any) (fsm.Slots, bool) {
 	return fsm.OneSlot(SlotOf(q.GetBlob())), true
 }
 
-// write is safe to repeat.
+// write stores one block. It is idempotent.
 func write(tx *fsm.Tx, q *state.Write) (*state.Nothing, error) {
 	r, err := records.Borrow(tx, string(q.Blob))
 	if err != nil {
@@ -133,20 +138,20 @@ func write(tx *fsm.Tx, q *state.Write) (*state.Nothing, error) {
 	return &state.Nothing{}, nil
 }
 
-// isConsistent is the rule for records that writes and restores share.
+// isConsistent validates a record's checksum and block counts. Both writes and restores use it.
 func isConsistent(r *state.Record) bool {
 	blocks := BlocksOf(r.Size)
 	return len(r.Checksums) == int(blocks) && r.Blocks <= blocks
 }
 
-// expire stores a record that is deleted after a time.
+// expire stores a record, and schedules its deletion after the given delay.
 func expire(tx *fsm.Tx, id []byte, r *state.Record, after fsm.Millis) {
 	r.Until = int64(tx.Now()) + after
 	records.Keep(tx, string(id), r)
 	tx.ExpireAt(append([]byte{records.Prefix}, id...), fsm.Time(r.Until))
 }
 
-// CanKeep reports whether a blob is staged and complete, and has a size.
+// CanKeep reports whether a blob is staged, is complete, and has the given size.
 func CanKeep(tx *fsm.Tx, id []byte, size int64) (bool, error) {
 	r, err := records.Borrow(tx, string(id))
 	return canKeep(r, size), err
@@ -160,7 +165,7 @@ func canKeep(r *state.Record, size int64) bool {
 	return complete && r.Phase == state.Record_STAGED && int64(r.Size) == size
 }
 
-// Keep makes a blob last until Drop. Unless CanKeep is true, it returns false and changes nothing.
+// Keep commits a staged blob, so that it lasts until Drop is called. If CanKeep is false, it returns false and changes nothing.
 func Keep(tx *fsm.Tx, id []byte, size int64) (kept bool, _ error) {
 	r, err := records.Borrow(tx, string(id))
 	if err != nil || !canKeep(r, size) {
@@ -174,10 +179,11 @@ func Keep(tx *fsm.Tx, id []byte, size int64) (kept bool, _ error) {
 	return true, nil
 }
 
-// Drop deletes a kept blob once its readers have had time to finish. Its object then goes into the trash.
+// Drop deletes a kept blob after a grace period for its readers. Its object, if any, then goes into the trash.
 func Drop(tx *fsm.Tx, id []byte) error { return DropFor(tx, id, "") }
 
-// DropFor is like Drop, for a blob whose size the owner has passed to AddPending. That is undone when its bytes are gone.
+// DropFor is like Drop, for a blob whose size the owner has added to account with AddPending. The size is subtracted again when the
+// content is physically deleted.
 func DropFor(tx *fsm.Tx, id []byte, account string) error {
 	r, err := records.Borrow(tx, string(id))
 	if r.GetPhase() == state.Record_KEPT {
@@ -188,7 +194,7 @@ func DropFor(tx *fsm.Tx, id []byte, account string) error {
 	return err
 }
 
-// Discard deletes a blob soon if it is still staged. Its owner calls it instead of Keep.
+// Discard schedules a staged blob for immediate deletion. The owner calls it instead of Keep. It ignores blobs in other phases.
 func Discard(tx *fsm.Tx, id []byte) error {
 	r, err := records.Borrow(tx, string(id))
 	if r != nil && r.Phase == state.Record_STAGED {
@@ -202,7 +208,7 @@ func Discard(tx *fsm.Tx, id []byte) error {
 func Sweep(tx *fsm.Tx, key []byte) error {
 	id := key[1:]
 	r, err := records.Borrow(tx, string(id))
-	// Each change of the time adds an entry to the expiry index, so an early call has nothing to schedule.
+	// Every change of Until adds its own entry to the expiry index, so an early call need not reschedule.
 	if err != nil || r.GetUntil() == 0 || r.Until > int64(tx.Now()) {
 		return err
 	}
@@ -244,7 +250,7 @@ func read(v *fsm.View, q *state.Read) (*state.Blocks, error) {
 	found := &state.Blocks{Record: r}
 	for index := q.First; index < min(q.First+q.Count, r.Blocks); index++ {
 		block, err := v.Get(blockKey(q.Blob, index))
-		if errors.Is(err, kv.ErrNotFound) { // the reader notices that bytes are missing
+		if errors.Is(err, kv.ErrNotFound) { // Store.Read detects the short result
 			break
 		}
 		if err != nil {
@@ -256,7 +262,7 @@ func read(v *fsm.View, q *state.Read) (*state.Blocks, error) {
 	return found, nil
 }
 
-// trashPage is the most objects that OpTrash returns.
+// trashPage is the maximum number of objects that OpTrash returns.
 const trashPage = 64
 
 func listTrash(v *fsm.View, q *state.ReadTrash) (*state.Trash, error) {

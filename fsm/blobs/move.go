@@ -61,7 +61,7 @@ func Load(tx *fsm.Tx, key, value []byte) error {
 	return nil
 }
 
-// Reference is a row that names an object in a bucket.
+// Reference identifies an object in a bucket that a row refers to.
 type Reference struct {
 	Folder string
 	ID     []byte
@@ -69,7 +69,8 @@ type Reference struct {
 	Record *state.Record
 }
 
-// ReferenceIn returns the object that a row of a type with blobs names. ok is false for other rows, and for malformed ones.
+// ReferenceIn returns the object that a row refers to. The row must belong to a data type that uses blobs. ok is false if the row
+// refers to no object, or is malformed.
 func ReferenceIn(key, value []byte) (_ Reference, ok bool) {
 	if !Owns(key) || key[0] == blockPrefix {
 		return Reference{}, false
@@ -96,8 +97,8 @@ func Rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	return records.Rewind(tx, key, func(record *state.Record) { fsm.Move(r.Deadline, &record.Until) })
 }
 
-// Check returns an error unless exactly the blobs in owned are kept, with the sizes given there, and the shard has exactly the
-// blocks that the records name.
+// Check verifies the package's invariants: the kept blobs are exactly those in owned, which maps ids to sizes, and the number of
+// blocks in the shard matches the records.
 func Check(v *fsm.View, owned map[string]int64) error {
 	var problem error
 	kept := 0

@@ -6,16 +6,18 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/message"
 )
 
-// A dropped blob stays for its readers, and its object in the bucket for backups. An owner whose clients can delete data counts
-// these bytes by account, because uploading and deleting in a loop would otherwise store any amount within a quota.
+// A dropped blob is retained for its readers, and its object in the bucket is retained for backups. A data type whose clients can
+// delete data tracks these pending deletions per account. Otherwise, a client could store any amount within its quota by uploading
+// and deleting in a loop.
 
-// PendingPrefix begins the keys of the sums, which go on with the account. These rows have no slot, and Owns is false for them.
+// PendingPrefix is the key prefix of the per-account totals, followed by the account. These rows have no slot, and Owns is false for
+// them.
 const PendingPrefix = 'D'
 
 var pending = message.Table[state.PendingBytes, *state.PendingBytes]{Prefix: PendingPrefix}
 
-// AddPending adds to the deleted bytes of an account that are still stored. It does nothing for the account "". The caller must
-// make sure that the entry has fsm.IsolationLevel.
+// AddPending adds bytes, which may be negative, to the pending deletions of an account. It does nothing for the account "". The
+// caller must ensure that the entry's feature level is at least fsm.IsolationLevel.
 func AddPending(tx *fsm.Tx, account string, bytes int64) error {
 	if account == "" {
 		return nil
@@ -34,7 +36,7 @@ func AddPending(tx *fsm.Tx, account string, bytes int64) error {
 	return nil
 }
 
-// Pending returns this shard's part of the deleted bytes of an account that are still stored. It can be negative after a split.
+// Pending returns this shard's part of an account's pending deletions, in bytes. It can be negative after a split.
 func Pending(r message.Reader, account string) (int64, error) {
 	row, err := pending.Borrow(r, account)
 	return row.GetBytes(), err
@@ -49,7 +51,7 @@ func LoadPending(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	return AddPending(tx, string(key[1:]), part.Bytes)
 }
 
-// discarded returns the row in the trash for the object of a record.
+// discarded returns the trash row for a record's object.
 func discarded(r *state.Record) *state.Discarded {
 	row := &state.Discarded{Folder: r.Folder}
 	if r.Account != "" {

@@ -11,10 +11,10 @@ const (
 	OpListDropped = 123 // ListDropped → Dropped
 )
 
-// droppedPage is the most records that OpListDropped reads.
+// droppedPage is the maximum number of records that OpListDropped scans.
 const droppedPage = 1000
 
-// isPurgeable reports whether a blob takes disk space only for the sake of its last readers.
+// isPurgeable reports whether a blob is dropped, and still occupies disk space during its grace period.
 func isPurgeable(r *state.Record) bool {
 	return r.GetPhase() == state.Record_DROPPED && r.Blocks > 0
 }
@@ -37,7 +37,7 @@ func listDropped(v *fsm.View, q *state.ListDropped) (*state.Dropped, error) {
 	return found, err
 }
 
-// purge is safe to repeat.
+// purge deletes a dropped blob before its grace period ends. It is idempotent.
 func purge(tx *fsm.Tx, q *state.Purge) (*state.Nothing, error) {
 	r, err := records.Borrow(tx, string(q.Blob))
 	if err != nil {

@@ -1,7 +1,8 @@
-// Package pages keeps numbered, opaque pages for the partitions of a data type. Pages are appended at the end and trimmed at
-// the beginning. Package rpc/pages collects their contents.
+// Package pages stores an append-only log of numbered, opaque pages for each partition of a data type. Pages are appended at the end
+// and trimmed from the beginning. Package rpc/pages batches items into pages.
 //
-// A data type adds Op to its own, and passes the keys for which Owns is true to the functions of this package.
+// To use the package, a data type adds Op to its own operations, and delegates the keys for which Owns is true to the functions
+// here.
 package pages
 
 import (
@@ -18,7 +19,7 @@ const OpRead = 125
 
 // Sizes in bytes.
 const (
-	// OwnerSize is the size of the random id of whatever has the partitions.
+	// OwnerSize is the size of the random id of the object that owns the partitions.
 	OwnerSize = 8
 	// IDSize is the size of the id of a partition: its slot and the id of its owner.
 	IDSize     = 2 + OwnerSize
@@ -28,7 +29,8 @@ const (
 // The prefixes are capital letters, which the tables of the owner must not use.
 var heads = message.Table[state.Head, *state.Head]{Prefix: 'H'} // partition
 
-// pagePrefix begins the keys of pages: partition, number. They bypass the cache of rows, which they would only flush.
+// pagePrefix is the prefix of page keys, followed by the partition id and the page number. Pages bypass the row cache, where they
+// would only evict other rows.
 const pagePrefix = 'P'
 
 func pageKey(partition []byte, number uint64) []byte {
@@ -43,10 +45,10 @@ func Partition(owner []byte, i, n int) []byte {
 	return append(binary.BigEndian.AppendUint16(nil, slot), owner...)
 }
 
-// OwnerOf is the inverse of Partition.
+// OwnerOf returns the owner id that was passed to Partition.
 func OwnerOf(partition []byte) []byte { return partition[2:] }
 
-// SlotOf returns the slot with which the id of a partition begins.
+// SlotOf returns the slot encoded in the first two bytes of a partition id.
 func SlotOf(partition []byte) uint16 {
 	if len(partition) < 2 {
 		return 0
@@ -62,7 +64,7 @@ func Head(r message.Reader, partition []byte) (*state.Head, error) {
 	return heads.Borrow(r, string(partition))
 }
 
-// Append stores a page that is not empty.
+// Append adds a page to the end of a partition. data must not be empty.
 func Append(tx *fsm.Tx, partition, data []byte) error {
 	head, err := heads.Borrow(tx, string(partition))
 	if err != nil {
@@ -72,7 +74,7 @@ func Append(tx *fsm.Tx, partition, data []byte) error {
 		head = &state.Head{Era: max(uint64(tx.Now()), 1)}
 	}
 
-	// Readers may have seen the numbers of pages that a recovery has lost.
+	// Skip ahead after a recovery, so that the numbers of lost pages, which readers may have seen, are not reused.
 	number := max(head.Next, tx.Recoveries()*fsm.RecoveryStride)
 	tx.Set(pageKey(partition, number), data)
 	head.Next = number + 1
@@ -80,10 +82,10 @@ func Append(tx *fsm.Tx, partition, data []byte) error {
 	return nil
 }
 
-// trimStep is the number of pages that one call deletes, so that other commands of the shard wait little.
+// trimStep is the maximum number of pages that one call deletes, to keep latency low for the shard's other commands.
 const trimStep = 256
 
-// Trim deletes some of the pages below a number, and reports whether none of them is left.
+// Trim deletes up to trimStep pages with numbers less than below, and reports whether all such pages are gone.
 func Trim(tx *fsm.Tx, partition []byte, below uint64) (done bool, _ error) {
 	head, err := heads.Borrow(tx, string(partition))
 	if err != nil || head == nil || below <= head.First {
@@ -119,7 +121,7 @@ func Trim(tx *fsm.Tx, partition []byte, below uint64) (done bool, _ error) {
 	return done, nil
 }
 
-// Remove is like Trim for all pages, and finally deletes the head.
+// Remove is like Trim for all pages. Once they are gone, it also deletes the head.
 func Remove(tx *fsm.Tx, partition []byte) (done bool, _ error) {
 	done, err := Trim(tx, partition, ^uint64(0))
 	if done && err == nil {
@@ -178,7 +180,7 @@ func Load(tx *fsm.Tx, key, value []byte) error {
 		return message.ErrKey
 	}
 
-	// The cluster of the backup may have used the next numbers for other pages.
+	// Start a new era, because the source cluster may have used the following numbers for different pages.
 	head.Era = max(head.Era+1, uint64(tx.Now()))
 	heads.Keep(tx, string(key[1:]), head)
 	return nil

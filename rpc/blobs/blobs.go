@@ -1,4 +1,5 @@
-// Package blobs writes and reads the bytes of blobs, in the shards or in a bucket. Package fsm/blobs has their records.
+// Package blobs writes and reads the content of blobs, which is stored in the shards or in an S3 bucket. Package fsm/blobs stores
+// their metadata records.
 package blobs
 
 import (
@@ -26,10 +27,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
 
-// ErrDamaged means that stored bytes are missing or fail their checksum. A retry does not help.
+// ErrDamaged means that stored bytes are missing or fail their checksum. Retrying does not help.
 var ErrDamaged = errors.New("the stored bytes are missing or damaged; the node's log names the blob")
 
-// Store has the blobs of one data type. It is safe for concurrent use.
+// Store reads and writes the blobs of one data type. It is safe for concurrent use.
 type Store struct {
 	node   serve.Node
 	log    *slog.Logger
@@ -40,15 +41,16 @@ type Store struct {
 	buckets  *Buckets
 	keep     time.Duration
 
-	collectors sync.Map // its keys are the *collector of the shards that this node leads
+	collectors sync.Map // set of *collector, one for each shard that this node leads
 
-	turns    sync.Map // by shard: a channel that is full while a large frame is on its way
-	failing  sync.Map // by cause: when a call to the bucket failed, unless a later one has succeeded
+	turns    sync.Map // by shard: a semaphore channel that is held while a large frame is in flight
+	failing  sync.Map // by cause: the time of the last failed bucket request; cleared by the next success
 	failures *prometheus.CounterVec
 	loggedAt atomic.Int64 // when a failure was last logged, in seconds since 1970
 }
 
-// Open returns the store of a data type whose state machine has the operations of package fsm/blobs. The caller must call Close.
+// Open returns the blob store of a data type. The type's state machine must include the operations of package fsm/blobs. The caller
+// must call Close.
 func Open(env serve.Env, owner *fsm.Type) (_ *Store, err error) {
 	flags := OptionsOf(env)
 	s := &Store{
@@ -96,8 +98,8 @@ func (s *Store) HealthIssues() (findings []serve.HealthIssue) {
 // HasBucket reports whether new blobs go to a bucket.
 func (s *Store) HasBucket() bool { return s.buckets.own != "" }
 
-// ObjectURL returns where a blob is in the bucket, as s3://NAME/KEY. It returns "" if the blob is in the cluster, or if its object
-// is encrypted and so of no use to other programs.
+// ObjectURL returns the location of a blob in the bucket, as s3://NAME/KEY. It returns "" if the blob is stored in the cluster, or
+// if its object is encrypted and therefore unreadable by other tools.
 func (s *Store) ObjectURL(ctx context.Context, id []byte) (string, error) {
 	if !s.HasBucket() {
 		return "", nil
@@ -136,8 +138,8 @@ func NewID(slot uint16) []byte {
 
 func checksum(block []byte) uint32 { return crc32.Checksum(block, crc32.MakeTable(crc32.Castagnoli)) }
 
-// Put stages a blob of 1 byte to blobs.MaxSize in a slot, and returns its id. class is a storage class of the bucket, or "".
-// The blob expires unless a command keeps it. After an error, a retry is safe.
+// Put stages a blob of between 1 and blobs.MaxSize bytes in a slot, and returns its id. class is a storage class of the bucket, or
+// "". The blob expires unless a command keeps it. Put can be retried after an error.
 func (s *Store) Put(ctx context.Context, slot uint16, data []byte, class string) (id []byte, _ error) {
 	if !s.HasBucket() {
 		return s.PutInCluster(ctx, slot, data)
@@ -190,7 +192,7 @@ func (s *Store) putObject(ctx context.Context, id []byte, record *state.Record, 
 		return err
 	}
 
-	// The record comes first, so that no object is ever unknown.
+	// Write the record first, so that a crash cannot leave an orphaned object.
 	staging, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
 	call := calls.New(s.typeID, machine.OpWrite, &state.Write{Blob: id, Record: record})
@@ -201,10 +203,10 @@ func (s *Store) putObject(ctx context.Context, id []byte, record *state.Record, 
 	return s.failed(ctx, causePut, id, d.put(ctx, d.key(id), c.body(data), class))
 }
 
-// place sets the fields of a record that say where and how its object is stored.
+// place sets the record's folder and data key, and returns the cipher for its object.
 func (s *Store) place(id []byte, record *state.Record) (objectCipher, error) {
 	record.InBucket = true
-	if !serve.AllHaveLevel(s.node, fsm.IsolationLevel) { // older nodes know neither folders nor encryption
+	if !serve.AllHaveLevel(s.node, fsm.IsolationLevel) { // older nodes support neither folders nor encryption
 		return objectCipher{}, nil
 	}
 
@@ -240,10 +242,10 @@ func (s *Store) readObject(ctx context.Context, id []byte, record *state.Record,
 	return data, err
 }
 
-// blockTimeout includes the wait for the blocks of other callers.
+// blockTimeout limits the write of one block, including the time spent queued behind other blocks.
 const blockTimeout = 2 * serve.RequestTimeout
 
-// writeBlock repeats a write until it has a result.
+// writeBlock writes a block, and retries after transient errors until blockTimeout.
 func (s *Store) writeBlock(ctx context.Context, q *state.Write) error {
 	ctx, cancel := context.WithTimeout(ctx, blockTimeout)
 	defer cancel()
@@ -259,7 +261,7 @@ func (s *Store) writeBlock(ctx context.Context, q *state.Write) error {
 		err = s.propose(ctx, shard, call)
 		switch kind := serve.KindOf(err); {
 		case serve.CodeOf(err) == fsm.Moved:
-			_ = s.node.CatchUp(ctx, shard) // after an error, the next attempt is refused again
+			_ = s.node.CatchUp(ctx, shard) // if this fails, the next attempt is rejected again
 		case kind != serve.OutcomeUnknown && kind != serve.Overloaded && kind != serve.Expired:
 			return err
 		}
@@ -270,11 +272,12 @@ func (s *Store) writeBlock(ctx context.Context, q *state.Write) error {
 	}
 }
 
-// largeWrite is the size in bytes from which writes take turns. Smaller ones share entries of the log, like other commands.
+// largeWrite is the size in bytes from which writes to a shard are serialized. Smaller writes are batched into log entries like
+// other commands.
 const largeWrite = 16 << 10
 
-// propose sends one large frame at a time to a shard, so that other commands wait little. The frame has no client: a write is safe
-// to repeat, and the small frames of this node's client would have to keep their place behind it.
+// propose allows only one large frame in flight per shard, to keep latency low for other commands. The frame has no client id: block
+// writes are idempotent, and under this node's client id they would block its small frames.
 func (s *Store) propose(ctx context.Context, shard uint32, call fsm.Call) error {
 	if len(call.Body) >= largeWrite {
 		stored, _ := s.turns.LoadOrStore(shard, make(chan struct{}, 1))
@@ -295,8 +298,8 @@ func (s *Store) propose(ctx context.Context, shard uint32, call fsm.Call) error 
 	return err
 }
 
-// Read returns the bytes of a blob from an offset within it, to the end of at most the given number of blocks. All have passed
-// their checksum.
+// Read returns the bytes of a blob starting at offset. It reads at most the given number of blocks, counting the block that contains
+// offset, and verifies their checksums.
 func (s *Store) Read(ctx context.Context, id []byte, offset int64, blocks int) ([]byte, error) {
 	q := &state.Read{Blob: id, First: uint32(offset / machine.BlockSize), Count: uint32(blocks)}
 	start := int64(q.First) * machine.BlockSize
@@ -331,7 +334,8 @@ func matches(data []byte, checksums []uint32) bool {
 	return true
 }
 
-// find prefers this node's replica. A blob never changes once it is kept, so even a stale replica has the right bytes then.
+// find reads a blob's record and the requested blocks, from the local replica if possible. A kept blob is immutable, so a stale
+// replica that shows the blob as kept has the right bytes.
 func (s *Store) find(ctx context.Context, q *state.Read) (*state.Blocks, error) {
 	shard, err := serve.ShardAt(s.node, machine.SlotOf(q.Blob))
 	if err != nil {
@@ -353,11 +357,11 @@ func (s *Store) find(ctx context.Context, q *state.Read) (*state.Blocks, error) 
 	return calls.In[state.Blocks](ctx, s.node, shard, call)
 }
 
-// The values of the label cause.
+// Values of the metric label "cause".
 const causePut, causeGet, causeDelete, causeDamaged = "put", "get", "delete", "damaged"
 
-// failed counts and logs the error of a call, if any, and returns what callers may see of it. The bucket's address and answers are
-// not for tenants.
+// failed records the outcome of a bucket request or a read in the health state, the metrics and the log. It returns an error that
+// can be shown to clients, since tenants must not see the bucket's address or responses. It returns nil if err is nil.
 func (s *Store) failed(ctx context.Context, cause string, id []byte, err error) error {
 	switch {
 	case errors.Is(ctx.Err(), context.Canceled):

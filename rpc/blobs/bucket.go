@@ -20,14 +20,14 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// bucketTimeout limits one call with its retries.
+// bucketTimeout limits one S3 request, including its retries.
 const bucketTimeout = time.Minute
 
 var errNoBucket = serve.Errorf(serve.Unavailable, "the bytes are in a bucket, but this node has none: start all nodes with --bucket")
 
-// Dir is where the objects of one data type are that one cluster has written: BUCKET/PREFIX/FOLDER/TYPE/.
+// Dir identifies the directory BUCKET/PREFIX/FOLDER/TYPE/, which holds the objects that one cluster has written for one data type.
 type Dir struct {
-	// Bucket is a value like that of --bucket. Empty means the default bucket of Buckets.
+	// Bucket has the format of --bucket. Empty means the default bucket of Buckets.
 	Bucket string
 	// Folder is empty unless the cluster was restored from a backup.
 	Folder string
@@ -38,7 +38,7 @@ type Dir struct {
 // Dial opens a network connection.
 type Dial func(ctx context.Context, network, address string) (net.Conn, error)
 
-// Buckets has the S3 clients for a default bucket, and for those from which a restored cluster reads. All use the
+// Buckets caches S3 clients for the default bucket, and for the buckets that a restored cluster has inherited. All of them use the
 // credentials in the AWS_ variables. It is safe for concurrent use.
 type Buckets struct {
 	own  string
@@ -48,7 +48,8 @@ type Buckets struct {
 	clients map[string]*client // by the value of --bucket
 }
 
-// NewBuckets returns clients with a default bucket, which may be empty. dial is nil except in tests. The caller must call Close.
+// NewBuckets returns a Buckets whose default bucket is own, which may be empty. dial is nil except in tests. The caller must call
+// Close.
 func NewBuckets(own string, dial Dial) *Buckets {
 	return &Buckets{own: own, dial: dial, clients: make(map[string]*client)}
 }
@@ -82,8 +83,8 @@ func (b *Buckets) open(d Dir) (directory, error) {
 	return directory{c, path.Join(c.prefix, d.Folder, d.Type)}, nil
 }
 
-// find calls read with a directory. If that is in another bucket and read fails, it tries the same folder of the default bucket,
-// to which an operator may have moved inherited objects. The error is that of the first attempt.
+// find calls read with the opened directory. If the directory is in another bucket and read fails, find falls back to the same
+// folder in the default bucket, where an operator may have moved inherited objects. If both fail, it returns the first error.
 func (b *Buckets) find(dir Dir, read func(directory) error) error {
 	try := func() error {
 		d, err := b.open(dir)
@@ -105,7 +106,7 @@ func (b *Buckets) find(dir Dir, read func(directory) error) error {
 	return err
 }
 
-// client reaches one prefix of one bucket.
+// client is an S3 client for one prefix of one bucket.
 type client struct {
 	s3           minio.Core
 	transport    *http.Transport
@@ -129,7 +130,7 @@ func newClient(text string, dial Dial) (*client, error) {
 		transport.Proxy = nil
 	}
 
-	// The last one asks for the role of the pod or the instance.
+	// The IAM provider fetches the credentials of the pod's or instance's role.
 	sources := []credentials.Provider{&credentials.EnvAWS{}, &credentials.FileAWSCredentials{}, &credentials.IAM{Client: &http.Client{Timeout: 5 * time.Second}}}
 	s3, err := minio.NewCore(l.endpoint.Host, &minio.Options{
 		Creds: credentials.NewChainCredentials(sources), Secure: secure, Transport: transport, MaxRetries: 3,

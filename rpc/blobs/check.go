@@ -13,11 +13,12 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
 )
 
-// MaxChecked is the number of objects that one call of Check should get at most.
+// MaxChecked is the maximum number of objects to pass to one call of Check.
 const MaxChecked = 256
 
-// Check returns the URLs of the objects that are missing or damaged. It reads the last block of each, which shows that the
-// object is complete, and verifies that block unless sealer lacks its key. An error means that the bucket could not be read.
+// Check returns the URLs of the objects that are missing or corrupt. It reads the last block of each object, which shows that the
+// object is complete, and verifies the block unless keys cannot decrypt the object's data key. An error means that the bucket could
+// not be read.
 func (b *Buckets) Check(ctx context.Context, dir Dir, objects []*pb.StoredObject, sealer *fieldcrypt.Cipher) (missing []string, _ error) {
 	d, err := b.open(dir)
 	if err != nil {

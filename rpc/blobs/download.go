@@ -18,29 +18,30 @@ import (
 const (
 	// copyBuffer is the memory, in bytes, that a download holds while it waits for its client.
 	copyBuffer = 16 << 10
-	// fetchCopies is how often fetched bytes are in memory, because the result of a query is encoded and decoded.
+	// fetchCopies is the number of copies of fetched bytes in memory, because a query result is encoded and then decoded.
 	fetchCopies = 2
-	// minDownloadMemory is in bytes, and has room for several of the largest fetches.
+	// minDownloadMemory is in bytes. It is enough for several fetches of the maximum size.
 	minDownloadMemory = 8 << 20
 )
 
 // Downloads sends blobs to clients that may read them very slowly. It is safe for concurrent use.
 //
-// Blobs are fetched in blocks, far larger than what thousands of downloads could each hold. So the fetched bytes belong to one
-// LRU cache of fixed size. A download whose client reads quickly finds them there, and a slow one may have to fetch them again.
+// Blobs are fetched in blocks, which are too large for thousands of downloads to hold one each. Fetched bytes therefore go into a
+// shared LRU cache of fixed size. A fast client reads them from there; for a slow client, they may be evicted and fetched again.
 type Downloads struct {
 	store *Store
-	// These limit the bytes of fetches in progress. Clients with a key never queue behind public ones.
+	// These limit the bytes of fetches in flight. They are separate so that clients with an API key never queue behind public
+	// clients.
 	keyedFetches, publicFetches *semaphore.Weighted
 
 	mu       sync.Mutex
-	lru      list.List // of *Download; the first was read longest ago
+	lru      list.List // of *Download, least recently used first
 	cached   int64
 	capacity int64
 }
 
-// NewDownloads returns the downloads of a store. memory is the value of --memory in bytes, or 0 for the default. The cache and
-// each of the two kinds of fetches use up to a sixteenth of it.
+// NewDownloads returns a Downloads for store. memory is the value of --memory in bytes, or 0 for the default. The cache and each of
+// the two fetch limits get a sixteenth of it, but at least minDownloadMemory.
 func NewDownloads(store *Store, memory int) *Downloads {
 	size := max(int64(cmp.Or(memory, 1<<30))/16, minDownloadMemory)
 	return &Downloads{store: store, keyedFetches: semaphore.NewWeighted(size), publicFetches: semaphore.NewWeighted(size), capacity: size}
@@ -62,8 +63,8 @@ type Download struct {
 	closed     bool
 }
 
-// Open begins a download, and reserves the buffer of ServeContent from the request of ctx. It returns budget.ErrFull if there is
-// no room for that. Otherwise the caller must call Close.
+// Open starts a download, and reserves ServeContent's buffer from the memory budget of the request in ctx. It returns budget.ErrFull
+// if the budget is exhausted. Otherwise the caller must call Close.
 func (all *Downloads) Open(ctx context.Context) (*Download, error) {
 	claim := budget.From(ctx)
 	if err := claim.Reserve(ctx, copyBuffer); err != nil {
@@ -77,7 +78,7 @@ func (all *Downloads) Open(ctx context.Context) (*Download, error) {
 	return d, nil
 }
 
-// Close releases the download's part of the cache.
+// Close removes the download's chunk from the cache.
 func (d *Download) Close() {
 	d.all.mu.Lock()
 	defer d.all.mu.Unlock()
@@ -85,8 +86,8 @@ func (d *Download) Close() {
 	d.closed = true
 }
 
-// Read copies bytes from an offset within a blob to p. Unless p is empty or there is an error, it copies at least one. It returns
-// the errors of Store.Read.
+// Read copies bytes of a blob to p, starting at offset. It copies at least one byte unless p is empty or there is an error. It
+// returns the errors of Store.Read.
 func (d *Download) Read(p, blob []byte, offset int64) (int, error) {
 	n, blocks := d.readCached(p, blob, offset)
 	if blocks == 0 {
@@ -107,12 +108,12 @@ func (d *Download) Read(p, blob []byte, offset int64) (int, error) {
 	return copy(p, chunk), nil
 }
 
-// readCached copies from the cache if that has the offset. Otherwise it returns the number of blocks to fetch.
+// readCached copies to p if the cached chunk contains offset. On a cache miss, it returns the number of blocks to fetch.
 func (d *Download) readCached(p, blob []byte, offset int64) (copied, blocks int) {
 	d.all.mu.Lock()
 	defer d.all.mu.Unlock()
 
-	if d.place == nil { // this is the first read, or the client was too slow for the last fetch
+	if d.place == nil { // first read, or the last chunk was evicted
 		return 0, 1
 	}
 
@@ -122,7 +123,7 @@ func (d *Download) readCached(p, blob []byte, offset int64) (copied, blocks int)
 		return copy(p, d.chunk[offset-d.start:]), 0
 	}
 
-	// The read-ahead grows while the client keeps up and reads in sequence.
+	// The read-ahead doubles as long as the client keeps up and reads sequentially.
 	d.drop()
 	if (isSameBlob && offset == d.end) || (!isSameBlob && offset == 0) {
 		return 0, min(2*d.blocks, blocksPerRead)
@@ -130,13 +131,13 @@ func (d *Download) readCached(p, blob []byte, offset int64) (copied, blocks int)
 	return 0, 1
 }
 
-// keep adds the result of a fetch to the cache, and evicts the chunks that were read longest ago.
+// keep caches the result of a fetch, and evicts the least recently used chunks if the cache is over capacity.
 func (d *Download) keep(blob []byte, offset int64, blocks int, chunk []byte) {
 	all := d.all
 	all.mu.Lock()
 	defer all.mu.Unlock()
 
-	// For a request with several ranges, net/http reads in a goroutine that can outlast the handler.
+	// For a multi-range request, net/http reads in a goroutine that can outlive the handler.
 	if d.closed {
 		return
 	}
@@ -168,7 +169,7 @@ func (d *Download) drop() {
 	d.chunk = nil
 }
 
-// Section returns a reader for one whole blob with a size in bytes.
+// Section returns a reader for a whole blob of the given size in bytes.
 func (d *Download) Section(blob []byte, size int64) *io.SectionReader {
 	return io.NewSectionReader(wholeBlob{d, blob}, 0, size)
 }

@@ -15,8 +15,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Objects use envelope encryption. Each has its own AES-256-GCM key, which its record keeps encrypted with the session keys.
-// Blocks are encrypted one by one with their index as the nonce, so that a range can be read and authenticated by itself.
+// Objects use envelope encryption. Each object has its own AES-256-GCM data key, which is encrypted with the session keys and stored
+// in the blob's record. Blocks are encrypted separately, with their index as the nonce, so that a range can be read and
+// authenticated on its own.
 const (
 	dataKeySize = 32
 	nonceSize   = 12
@@ -25,13 +26,14 @@ const (
 
 var errNoKey = serve.Errorf(serve.Unavailable, "the bytes are encrypted with a key that this node lacks: give all nodes the same --session-keys")
 
-// keyPlace binds a data key to its blob. It is stored, and must not change.
+// keyPlace returns the associated data that binds an encrypted data key to its blob. Stored keys depend on it, so it must not
+// change.
 func keyPlace(id []byte) []byte { return append([]byte("blob "), id...) }
 
-// objectCipher converts between the bytes of a blob and those of its object. The zero value is for plain objects.
+// objectCipher encrypts a blob into its object and decrypts it again. The zero value is for unencrypted objects.
 type objectCipher struct{ aead cipher.AEAD }
 
-// newObjectCipher draws the data key for a blob.
+// newObjectCipher generates a data key for a blob. It returns the cipher, and the encrypted key to store in the record.
 func newObjectCipher(sealer *fieldcrypt.Cipher, id []byte) (_ objectCipher, sealedKey []byte, _ error) {
 	key := make([]byte, dataKeySize)
 	_, _ = rand.Read(key) // never fails
@@ -44,7 +46,7 @@ func newObjectCipher(sealer *fieldcrypt.Cipher, id []byte) (_ objectCipher, seal
 	return c, sealedKey, err
 }
 
-// openObjectCipher returns the cipher for the sealed key in a record, which is empty for a plain object.
+// openObjectCipher returns the cipher for a record's encrypted data key. The key is empty for an unencrypted object.
 func openObjectCipher(sealer *fieldcrypt.Cipher, id, sealedKey []byte) (objectCipher, error) {
 	if len(sealedKey) == 0 {
 		return objectCipher{}, nil
@@ -96,7 +98,7 @@ func (c objectCipher) read(ctx context.Context, d directory, id []byte, start, s
 		return nil, err
 	}
 
-	// Each block is decrypted in place, and then moved up to its predecessor.
+	// Decrypt each block in place, and then move it down to close the gaps left by the authentication tags.
 	data := stored[:0]
 	index := start / machine.BlockSize
 	for block := range slices.Chunk(stored, machine.BlockSize+tagSize) {

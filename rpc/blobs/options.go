@@ -29,7 +29,7 @@ func OptionsOf(env serve.Env) *Flags { return serve.OptionsOf(env, Defaults) }
 type Flags struct {
 	// Bucket is empty if new blobs are stored in the cluster.
 	Bucket string
-	// Keep is how long an object outlives its blob.
+	// Keep is how long an object stays in the bucket after its blob is deleted, so that backups can still refer to it.
 	Keep time.Duration
 }
 

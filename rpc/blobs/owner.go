@@ -19,13 +19,13 @@ import (
 // another one has taken it over by storing its id in the object FOLDER/TYPE.owner. A restored cluster writes to a folder named
 // after itself, so it never shares a Dir with the original, even if both have the same --bucket.
 
-// takeoverTopic tells all nodes that the owner of a Dir has changed. It follows the name of the data type.
+// takeoverTopic notifies all nodes that the owner of a Dir has changed. It is appended to the name of the data type.
 const takeoverTopic = "/takeover"
 
-// Layout says where the objects of one data type are, from the view of one cluster.
+// Layout describes where a cluster finds the objects of one data type.
 type Layout struct {
 	typeName string
-	// cluster is the id that the cluster keeps through recoveries.
+	// cluster is the cluster's original id, which does not change in a recovery.
 	cluster  string
 	restored bool
 	sources  []fsm.ObjectSource
@@ -46,7 +46,7 @@ func LayoutOf(n serve.Node, typeID uint8, typeName string) (Layout, error) {
 	return Layout{typeName, clusterid.Parse(topology.Cluster.ID).Origin, restored, inherited.Sources}, nil
 }
 
-// home returns the folder that belongs to the cluster from the start.
+// home returns the folder to which the cluster writes new objects. The cluster owns it without a takeover.
 func (l Layout) home() string {
 	if l.restored {
 		return "clusters/" + l.cluster
@@ -80,7 +80,7 @@ func (b *Buckets) owns(ctx context.Context, l Layout, folder string) (bool, erro
 	return err == nil && l.isOwner(folder, taker), err
 }
 
-// isOwner is like owns, for a result of takenBy.
+// isOwner is like owns, given the result of takenBy.
 func (l Layout) isOwner(folder, taker string) bool {
 	if taker == "" {
 		return folder == l.home()
@@ -110,7 +110,7 @@ func (d directory) takenBy(ctx context.Context) (string, error) {
 
 // TakeOver makes the cluster the owner of the folders in which a data type has objects. After an error, a retry is safe.
 func (b *Buckets) TakeOver(ctx context.Context, n serve.Node, l Layout, req *pb.TakeOverObjectsRequest) (*pb.TakeOverObjectsResponse, error) {
-	// The home folder is included, so that a cluster can take back what was taken from it.
+	// Include the home folder, so that a cluster can reclaim it after another cluster has taken it over.
 	folders := []string{l.home()}
 	for _, source := range l.sources {
 		folders = append(folders, source.Folder)
@@ -126,14 +126,14 @@ func (b *Buckets) TakeOver(ctx context.Context, n serve.Node, l Layout, req *pb.
 		}
 	}
 
-	// A leader that misses this looks again after maxTrashWait.
+	// A leader that misses the broadcast rechecks after maxTrashWait.
 	if !req.DryRun {
 		n.Broadcast(ctx, l.typeName+takeoverTopic, nil)
 	}
 	return resp, nil
 }
 
-// takeOver adds the URL of a folder to resp, unless the cluster owns the folder already.
+// takeOver takes over one folder, unless the cluster already owns it, and records its URL in resp.
 func (b *Buckets) takeOver(ctx context.Context, l Layout, folder string, req *pb.TakeOverObjectsRequest, resp *pb.TakeOverObjectsResponse) error {
 	d, err := b.open(l.dir(folder))
 	if err != nil {
@@ -144,7 +144,7 @@ func (b *Buckets) takeOver(ctx context.Context, l Layout, folder string, req *pb
 		return err
 	}
 
-	// Replacing a staging copy must not take production's objects.
+	// A cluster restored from a staging copy must not take over the folders that the copy inherited from production.
 	url := d.url(d.path) + "/"
 	if via := l.source(folder).Via; via != "" && via != taker && !req.All {
 		resp.Skipped = append(resp.Skipped, url)

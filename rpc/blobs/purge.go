@@ -14,11 +14,11 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
 
-// purgeEvery is how often a leader looks, in its memory, whether its shard is low on disk space.
+// purgeEvery is how often a leader checks whether its shard is low on disk space. The check only reads memory.
 const purgeEvery = 5 * time.Second
 
-// PurgeWhenLow is the leaderjob.Job that deletes dropped blobs at once while their shard is low on disk space. Their grace period
-// only lets downloads and queries finish, which matters less than the writes of all tenants.
+// PurgeWhenLow is the leaderjob.Job that deletes dropped blobs immediately while their shard is low on disk space. This skips the
+// grace period that lets downloads and queries finish, because keeping the shard writable matters more.
 func (s *Store) PurgeWhenLow(ctx context.Context, _ uint32, r serve.Replica) {
 	for sleep.For(ctx, sleep.UntilTick(purgeEvery)) == nil {
 		if !r.LowOnSpace() || !serve.AllHaveLevel(s.node, fsm.IsolationLevel) {
@@ -30,7 +30,7 @@ func (s *Store) PurgeWhenLow(ctx context.Context, _ uint32, r serve.Replica) {
 			s.log.Debug("could not delete dropped blobs early; will retry", "error", err)
 		}
 
-		// A pass reads all records, so a shard with many blobs rests longer.
+		// A pass scans all records, so pause in proportion to its duration.
 		_ = sleep.For(ctx, time.Since(began)) // the loop ends with ctx
 	}
 }

@@ -7,10 +7,10 @@ import (
 	machine "github.com/holdfastdb/holdfast/fsm/blobs"
 )
 
-// blocksPerRead keeps the answers of shards small.
+// blocksPerRead limits the size of a shard's response.
 const blocksPerRead = 8
 
-// ReaderAt reads ranges of a blob, and keeps the blocks of its last call to the store. It is not safe for concurrent use.
+// ReaderAt reads ranges of a blob, and caches the blocks of its last fetch. It is not safe for concurrent use.
 type ReaderAt struct {
 	ctx   context.Context
 	store *Store
@@ -22,7 +22,7 @@ type ReaderAt struct {
 	err   error
 }
 
-// Open returns a ReaderAt for a blob with a size. ctx applies to all reads.
+// Open returns a ReaderAt for a blob of the given size. ctx applies to all reads.
 func (s *Store) Open(ctx context.Context, id []byte, size int64) *ReaderAt {
 	return &ReaderAt{ctx: ctx, store: s, id: id, size: size}
 }
@@ -30,7 +30,7 @@ func (s *Store) Open(ctx context.Context, id []byte, size int64) *ReaderAt {
 // Size returns the size of the blob.
 func (r *ReaderAt) Size() int64 { return r.size }
 
-// Err returns the last error of the store. Libraries that read through r may hide its kind.
+// Err returns the last error from the store. Use it when a library that reads through r does not preserve the original error.
 func (r *ReaderAt) Err() error { return r.err }
 
 // ReadAt implements io.ReaderAt.
@@ -53,12 +53,12 @@ func (r *ReaderAt) ReadAt(p []byte, offset int64) (n int, _ error) {
 
 func (r *ReaderAt) fetch(at, wanted int64) error {
 	start := at / machine.BlockSize * machine.BlockSize
-	if r.size <= blocksPerRead*machine.BlockSize { // for a small blob, one call costs less than several
+	if r.size <= blocksPerRead*machine.BlockSize { // fetch a small blob in a single call
 		start = 0
 		wanted = r.size
 	}
 
-	if r.chunk != nil && start == r.start+int64(len(r.chunk)) { // it reads in sequence
+	if r.chunk != nil && start == r.start+int64(len(r.chunk)) { // sequential access: read ahead
 		wanted = r.size
 	}
 

@@ -17,23 +17,23 @@ import (
 )
 
 const (
-	// trashRetry is the pause after the bucket has failed.
+	// trashRetry is the delay before retrying after a bucket error.
 	trashRetry = 30 * time.Second
-	// maxTrashWait limits the harm of a clock that jumps while the leader waits.
+	// maxTrashWait caps the wait between passes, which limits the effect of a clock jump.
 	maxTrashWait = time.Hour
 )
 
 // trashKey is the only key in the queue of a collector.
 const trashKey = "trash"
 
-// collector deletes the objects in the trash of one shard while this node leads it.
+// collector is the garbage collector for the bucket. It deletes the objects in one shard's trash while this node leads the shard.
 type collector struct {
 	*Store
 	replica serve.Replica
 	queue   *leaderjob.Queue
 
-	// Objects of another owner stay in the trash, so that they are deleted after a takeover. cursor is the last of them, or nil.
-	// Reading from there keeps them from being read again in each round.
+	// Objects that another cluster owns stay in the trash, so that they can be deleted after a takeover. cursor is the last such
+	// object, or nil. Each pass starts after it, to avoid rereading them.
 	cursor      atomic.Pointer[state.Object]
 	cursorSince time.Time
 }
@@ -57,7 +57,7 @@ func (s *Store) EmptyTrash(ctx context.Context, _ uint32, r serve.Replica) {
 	c.queue.Wait()
 }
 
-// onTakeover makes all collectors start again from the oldest object.
+// onTakeover restarts all collectors from the oldest object.
 func (s *Store) onTakeover([]byte) ([]byte, error) {
 	for key := range s.collectors.Range {
 		c := key.(*collector)
@@ -67,7 +67,7 @@ func (s *Store) onTakeover([]byte) ([]byte, error) {
 	return nil, nil
 }
 
-// hasForeignTrash reports whether objects are due for deletion that belong to another cluster.
+// hasForeignTrash reports whether any object that is due for deletion belongs to another cluster.
 func (s *Store) hasForeignTrash() bool {
 	for key := range s.collectors.Range {
 		if key.(*collector).cursor.Load() != nil {
@@ -77,9 +77,9 @@ func (s *Store) hasForeignTrash() bool {
 	return false
 }
 
-// deleteSome works on one page of the trash, and returns when to look again.
+// deleteSome processes one page of the trash, and returns the delay until the next pass.
 func (c *collector) deleteSome(ctx context.Context) (time.Duration, error) {
-	// Objects that were never kept enter the trash before the cursor.
+	// Reset the cursor periodically, because objects that were never kept sort before it.
 	if time.Since(c.cursorSince) >= maxTrashWait {
 		c.cursor.Store(nil)
 		c.cursorSince = time.Now()
@@ -108,13 +108,13 @@ func (c *collector) deleteSome(ctx context.Context) (time.Duration, error) {
 	return leaderjob.Done, nil
 }
 
-// deleteOwned deletes those objects that the cluster owns, and returns the last of the others.
+// deleteOwned deletes the objects that the cluster owns, and returns the last object that it does not own, or nil.
 func (c *collector) deleteOwned(ctx context.Context, objects []*state.Object) (lastForeign *state.Object, _ error) {
 	if len(objects) == 0 {
 		return nil, nil
 	}
 
-	// With a stale catalog, a node of a restored cluster would act as the original.
+	// With a stale catalog, a node of a restored cluster could mistake itself for the original cluster and delete its objects.
 	if err := serve.AwaitCatalog(ctx, c.node); err != nil {
 		return nil, err
 	}

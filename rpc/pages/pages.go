@@ -1,5 +1,5 @@
-// Package pages collects small items of many requests into pages, so that they share frames and compress well. Package fsm/pages
-// stores them.
+// Package pages batches small items from many requests into pages, so that they share frames and compress well. Package fsm/pages
+// stores the pages.
 package pages
 
 import (
@@ -15,26 +15,26 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Sums of Item.Size, in bytes.
+// Size limits in bytes, measured by Item.Size.
 const (
-	// MaxItem is also the largest page.
+	// MaxItem is the maximum size of an item, and also of a page.
 	MaxItem  = 120 << 10
 	maxFrame = 200 << 10
-	// maxWaiting is how much of a partition may wait before further requests for it are refused.
+	// maxWaiting is the amount of queued data per partition at which new requests are rejected as backpressure.
 	maxWaiting = 4 << 20
 )
 
 const (
 	maxPagesPerFrame = 64
-	// gap is the least time between the beginnings of two frames for a shard, unless the first was full.
+	// gap is the minimum interval between the starts of two frames for a shard. It does not apply after a full frame.
 	gap = 5 * time.Millisecond
-	// timeout leaves clients time to try again, and is longer than an election.
+	// timeout is longer than a leader election, but short enough for clients to retry.
 	timeout = 5 * time.Second
 )
 
 var errFull = fmt.Errorf("%w: too much data waits for this partition", fsm.ErrOverloaded)
 
-// Item is a part of a page.
+// Item is one value to append to a partition.
 type Item[T any] struct {
 	Partition string
 	// Size is what it adds to the command at most, up to MaxItem.
@@ -42,7 +42,8 @@ type Item[T any] struct {
 	Value T
 }
 
-// Collector sends one frame at a time to each shard. It has no goroutine while it is idle, and is safe for concurrent use.
+// Collector batches items, and keeps at most one frame in flight per shard. It runs no goroutines while idle, and is safe for
+// concurrent use.
 type Collector[T any] struct {
 	node   serve.Node
 	encode func(partition string, values []T) fsm.Call
@@ -52,10 +53,10 @@ type Collector[T any] struct {
 
 	mu     sync.Mutex
 	queues map[string]*queue[T]   // by partition; none is empty
-	lanes  map[uint32][]*queue[T] // by shard, in the order of their turns; each lane has a goroutine
+	lanes  map[uint32][]*queue[T] // by shard, in round-robin order; each entry has a goroutine
 }
 
-// queue has the items that wait for a partition.
+// queue holds the pending items of one partition.
 type queue[T any] struct {
 	partition string
 	items     []waiting[T]
@@ -75,7 +76,7 @@ func New[T any](n serve.Node, encode func(partition string, values []T) fsm.Call
 	return c
 }
 
-// Close fails the items that still wait.
+// Close fails all pending items, and waits for the goroutines to exit.
 func (c *Collector[T]) Close() {
 	c.mu.Lock()
 	c.stop()
@@ -133,7 +134,8 @@ func (c *Collector[T]) enqueue(ctx context.Context, items []Item[T], done chan<-
 	return nil
 }
 
-// queueOf returns the queue of a partition, and gives a new one its turn.
+// queueOf returns the queue of a partition. It adds a new queue to its shard's round robin, and starts the shard's goroutine if
+// needed.
 func (c *Collector[T]) queueOf(partition string) (*queue[T], error) {
 	if q := c.queues[partition]; q != nil {
 		return q, nil
@@ -168,8 +170,8 @@ func (c *Collector[T]) run(shard uint32) {
 	}
 }
 
-// take returns the pages of the next frame. Partitions take turns, so a busy one cannot starve others. If there are none,
-// it ends the lane.
+// take returns the pages of the next frame. It serves partitions round-robin, so that a busy one cannot starve the others. If
+// nothing is pending, it removes the shard from c.byShard, and the calling goroutine must exit.
 func (c *Collector[T]) take(shard uint32) (frame [][]waiting[T], isFull bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -199,11 +201,11 @@ func (c *Collector[T]) take(shard uint32) (frame [][]waiting[T], isFull bool) {
 	return frame, len(lane) > 0
 }
 
-// take removes the first item, and as many others as fit into room. It leaves out items whose requests have ended.
+// take dequeues the first item, and as many more as fit into maxSize. It skips items whose requests were cancelled.
 func (q *queue[T]) take(room int) (page []waiting[T], size int) {
 	for len(q.items) > 0 && (size == 0 || size+q.items[0].Size <= room) {
 		item := q.items[0]
-		q.items[0] = waiting[T]{} // or the array would keep its memory
+		q.items[0] = waiting[T]{} // let the garbage collector free the item
 		q.items = q.items[1:]
 		q.size -= item.Size
 

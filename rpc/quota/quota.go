@@ -1,8 +1,8 @@
 // Package quota limits the bytes that a container of bulk data stores, such as a space of files or a project of activity events.
 //
-// A container is spread over shards, so no single command can enforce its quota. Instead, each node measures the usage now and
-// then, and adds what it has admitted since. Writes through several nodes at once can therefore exceed a quota by what the other
-// nodes admit between two measurements.
+// A container spans several shards, so no single command can enforce its quota. Instead, each node periodically measures the usage,
+// and adds the writes that it has admitted since. The quota is therefore a soft limit: concurrent writes through several nodes can
+// exceed it by the amount that the other nodes admit between two measurements.
 package quota
 
 import (
@@ -18,7 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// The quotas of new containers in bytes, and the largest one that can be set.
+// The default quotas of new containers and the maximum quota, in bytes.
 const (
 	DefaultInCluster = 20 << 30
 	DefaultInBucket  = 1 << 40
@@ -41,8 +41,8 @@ func Initial(n serve.Node, hasBucket bool) *int64 {
 	return new(Default(hasBucket))
 }
 
-// Check validates the field quota_bytes of a request, which may be absent. It returns an error with the code fsm.Invalid, or an
-// fsm.ErrTooNew during an upgrade.
+// Check validates a request's optional quota_bytes field. It returns an error with the code fsm.Invalid, or fsm.ErrTooNew during a
+// rolling upgrade.
 func Check(n serve.Node, bytes *int64) error {
 	switch {
 	case bytes == nil:
@@ -58,7 +58,7 @@ func Check(n serve.Node, bytes *int64) error {
 // Usage is what a container stores, in bytes.
 type Usage struct {
 	Used int64
-	// PendingDeletion was deleted, but is still on the disks or in the bucket.
+	// PendingDeletion is data that was deleted, but is still on disk or in the bucket.
 	PendingDeletion int64
 }
 
@@ -70,34 +70,36 @@ type Container struct {
 	Kind string
 	// Quota is in bytes; 0 means no limit.
 	Quota int64
-	// Measure asks the shards for its usage.
+	// Measure queries the shards for the container's usage.
 	Measure func(context.Context) (Usage, error)
 }
 
-// Deleted data must not count against the quota itself, or deleting would not make room. So there is a second limit on all stored
-// bytes, which is this many times the quota. Public clients reach theirs first, and so cannot block clients with a key.
+// Deleted data does not count against the quota, or deleting would not free any of it. A second limit covers all stored bytes,
+// including pending deletions, and is this multiple of the quota. It is lower for public clients, so that they cannot block clients
+// with an API key.
 const publicStoredFactor, storedFactor = 2, 3
 
 // ExceededError means that a write was rejected before any of it was stored. It wraps an error with the code fsm.Exhausted.
 type ExceededError struct{ error }
 
-// Unwrap is for package errors.
+// Unwrap returns the underlying error.
 func (e ExceededError) Unwrap() error { return e.error }
 
 const (
-	// A node admits writes on a measurement up to maxAge old. It rejects them only on one younger than rejectionAge, so that a
-	// deletion helps soon.
+	// A node admits writes based on a measurement up to maxAge old. Before rejecting a write, it refreshes a measurement older than
+	// rejectionAge, so that deletions take effect quickly.
 	maxAge, rejectionAge = 10 * time.Second, 250 * time.Millisecond
-	// restFactor keeps the measurements of a large container that is full from taking more than a small part of the time.
+	// restFactor throttles the refreshes for a large container that is full: the interval between them is at least this multiple of
+	// a measurement's duration.
 	restFactor = 20
-	// measureTimeout is short, because a shard without a leader must not stop the writes to the others.
+	// measureTimeout is short, because a shard without a leader must not block writes to the other shards.
 	measureTimeout = 2 * time.Second
-	// forgetAfter is how long a node remembers a container without writes.
+	// forgetAfter is the idle time after which a container's estimate may be evicted.
 	forgetAfter = time.Hour
 )
 
-// Tracker has the usage of the containers of one data type to which this node has lately written. The zero value is ready to use,
-// and it is safe for concurrent use.
+// Tracker estimates the usage of the containers of one data type that this node has recently written to. The zero value is ready to
+// use, and it is safe for concurrent use.
 type Tracker struct {
 	measuring singleflight.Group
 
@@ -105,10 +107,10 @@ type Tracker struct {
 	known map[string]*estimate
 }
 
-// estimate is what a node knows of a container. Sizes are bytes.
+// estimate is this node's view of a container's usage, in bytes.
 type estimate struct {
 	Usage
-	// inFlight is the part of Used that the shards may not know yet. reserved is the sum of all reservations so far.
+	// inFlight is the part of Used that may not have reached the shards yet. reserved is the running total of all reservations.
 	inFlight, reserved int64
 
 	measuredAt  time.Time
@@ -116,8 +118,8 @@ type estimate struct {
 	isMeasuring bool
 }
 
-// Reserve counts bytes against the quota of a container, or returns an ExceededError. The caller must call done when the shards
-// have the bytes, or never will.
+// Reserve counts bytes against the quota of a container, or returns an ExceededError. The caller must call done once the write has
+// been committed or has failed.
 func (t *Tracker) Reserve(ctx context.Context, c Container, bytes int64) (done func(), _ error) {
 	if c.Quota == 0 || bytes <= 0 {
 		return func() {}, nil
@@ -164,7 +166,7 @@ func (t *Tracker) lookUp(id string) (_ *estimate, isDue bool) {
 		t.known[id] = e
 	}
 
-	// While one write waits for a routine measurement, the others go on with the previous one.
+	// While one write waits for a periodic refresh, other writes use the previous measurement.
 	return e, e.measuredAt.IsZero() || (!e.isMeasuring && time.Since(e.measuredAt) >= maxAge)
 }
 
@@ -196,7 +198,7 @@ func (t *Tracker) take(c Container, e *estimate, bytes int64, isPublic bool) err
 	return nil
 }
 
-// measure updates an estimate. If a shard fails, the previous figure stays in use.
+// measure refreshes an estimate. If the measurement fails, the previous value stays in use.
 func (t *Tracker) measure(ctx context.Context, c Container, e *estimate) {
 	_, _, _ = t.measuring.Do(c.ID, func() (any, error) { // the function returns nothing
 		t.mu.Lock()
@@ -204,7 +206,7 @@ func (t *Tracker) measure(ctx context.Context, c Container, e *estimate) {
 		settled := e.reserved - e.inFlight
 		t.mu.Unlock()
 
-		// Other writes wait for the result, so it must not depend on this one.
+		// Other writes share the result, so cancelling this request must not cancel the measurement.
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), measureTimeout)
 		defer cancel()
 		began := time.Now()

@@ -12,7 +12,7 @@ import (
 
 var errNoFile = fsm.Errorf(fsm.NotFound, "there is no such file")
 
-// EndOf returns when a file is deleted, or 0 for never.
+// EndOf returns the time at which a file expires, in Unix milliseconds, or 0 for never.
 func EndOf(f *state.File) int64 {
 	switch {
 	case f.Deadline != 0:
@@ -23,7 +23,7 @@ func EndOf(f *state.File) int64 {
 	return 0
 }
 
-// exists reports whether callers can see a file, which may be nil.
+// exists reports whether a file is visible to clients. f may be nil.
 func exists(f *state.File, now fsm.Time) bool {
 	if f == nil || f.Phase == state.Phase_DELETED {
 		return false
@@ -31,7 +31,7 @@ func exists(f *state.File, now fsm.Time) bool {
 	return EndOf(f) == 0 || EndOf(f) > int64(now)
 }
 
-// StateOf returns the state that callers see.
+// StateOf returns the state that the API reports for a file.
 func StateOf(f *state.File) string {
 	switch {
 	case f.Phase == state.Phase_REFUSED, f.Phase == state.Phase_DELETED, f.Scan == pb.Infected:
@@ -44,18 +44,18 @@ func StateOf(f *state.File) string {
 	return pb.Ready
 }
 
-// IsComplete reports whether a file has all its bytes, and keeps them.
+// IsComplete reports whether f is a regular file that is fully uploaded, and whose content has not been dropped.
 func IsComplete(f *state.File) bool {
 	return f.Kind == state.Kind_WHOLE && f.Phase == state.Phase_FINISHED
 }
 
-// isListed reports whether callers know a file by its id. That includes partial uploads until they are joined, because they use
-// the quota.
+// isListed reports whether clients can list a file and address it by id. This includes partial uploads until they are joined,
+// because they count against the quota.
 func isListed(f *state.File) bool {
 	return f.Kind == state.Kind_WHOLE || (f.Kind == state.Kind_PARTIAL && !f.Joined)
 }
 
-// find returns the file if the caller may read it.
+// find returns the file if the client may read it.
 func find(r message.Reader, ref *state.Ref) (*state.File, error) {
 	f, err := files.Borrow(r, string(ref.File))
 	if err != nil {
@@ -70,7 +70,7 @@ func find(r message.Reader, ref *state.Ref) (*state.File, error) {
 	return f, nil
 }
 
-// Allow returns the error for a file that does not exist, unless the caller may read f.
+// Allow returns a NotFound error unless the client may read f, so that the file's existence is not revealed.
 func Allow(f *state.File, ref *state.Ref) error {
 	mayRead := ref.User == "" || ref.User == f.Owner || slices.Contains(f.Readers, ref.User)
 	if !mayRead || !pattern.Allows(ref.Spaces, f.Space) {
@@ -79,7 +79,7 @@ func Allow(f *state.File, ref *state.Ref) error {
 	return nil
 }
 
-// findOwn returns the file if the caller may change it.
+// findOwn returns the file if the client may change it.
 func findOwn(r message.Reader, ref *state.Ref) (*state.File, error) {
 	f, err := find(r, ref)
 	if err == nil && ref.User != "" && ref.User != f.Owner {
@@ -95,8 +95,8 @@ func readRow(v *fsm.View, ref *state.Ref) (*state.Appended, error) {
 	return &state.Appended{File: f, Accepted: exists(f, v.Now())}, err
 }
 
-// change calls edit, which changes f and no other file. Then it stores f, and updates everything that follows from it: indexes,
-// totals, the notice, the leader's work and the expiry.
+// change calls edit, which must modify only f. It then stores f and updates all derived state: indexes, usage totals, the pending
+// webhook event, the leader's outbox and the expiry.
 func change(tx *fsm.Tx, f *state.File, edit func()) error {
 	keys := indexKeys(f)
 	share := tallyOf(f)
@@ -136,7 +136,7 @@ func save(tx *fsm.Tx, f *state.File) {
 	files.Keep(tx, string(f.Id), f)
 }
 
-// isLeftover reports whether nothing needs the row of a deleted file any longer.
+// isLeftover reports whether the row of a deleted file is no longer needed.
 func isLeftover(f *state.File) bool {
 	return f.Phase == state.Phase_DELETED && len(f.Segments) == 0 && f.Notice == ""
 }
@@ -181,7 +181,7 @@ func update(tx *fsm.Tx, q *state.Update) (*state.File, error) {
 	})
 }
 
-// checkTimes returns an error if the caller may not set the expiry or the retention of an update.
+// checkTimes returns an error if the client may not set the expiry or retention time in an update.
 func checkTimes(tx *fsm.Tx, f *state.File, q *state.Update) error {
 	setsExpiry := slices.Contains(q.Fields, FieldExpiresAt)
 	setsRetention := slices.Contains(q.Fields, FieldRetainUntil)
@@ -203,7 +203,8 @@ func checkTimes(tx *fsm.Tx, f *state.File, q *state.Update) error {
 	return nil
 }
 
-// deleteFile also deletes joined partial uploads and unfinished derived files, unless the reference names a caller.
+// deleteFile deletes a file. If ref has no user and no space restriction, it also accepts joined partial uploads and unfinished
+// derived files, which clients cannot address.
 func deleteFile(tx *fsm.Tx, ref *state.Ref) (*state.Empty, error) {
 	f, err := files.Borrow(tx, string(ref.File))
 	if err != nil {
@@ -223,7 +224,7 @@ func deleteFile(tx *fsm.Tx, ref *state.Ref) (*state.Empty, error) {
 	return &state.Empty{}, remove(tx, f)
 }
 
-// remove deletes a file and its derived files for callers. Sweeps drop their bytes.
+// remove marks a file and its derived files as deleted. Later sweeps drop their blobs.
 func remove(tx *fsm.Tx, f *state.File) error {
 	if err := removeDerived(tx, f); err != nil {
 		return err
@@ -237,7 +238,7 @@ func remove(tx *fsm.Tx, f *state.File) error {
 		f.ExpiresAt = 0
 		f.CheckAt = 0
 
-		// The row may stay for days if the webhook is down, so it keeps nothing personal.
+		// The row may remain for days if the webhook is down, so clear all personal data.
 		f.Name = ""
 		f.Owner = ""
 		f.Metadata = nil

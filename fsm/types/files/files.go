@@ -1,8 +1,8 @@
 // Package files is the state machine of file uploads.
 //
-// The id of a file begins with its slot, and all its rows and blobs are in that slot. An append is refused unless it has the
-// stored offset, so uploads need no locks. The command that reaches the length also finishes the file and makes its steps due.
-// docs/design/files.md explains the decisions.
+// A file's id begins with its slot, and all of its rows and blobs are in that slot. An append is rejected unless its offset matches
+// the stored one, so uploads need no locks. The append that reaches the declared length also finishes the file and schedules its
+// steps. See docs/design/files.md for the design.
 package files
 
 import (
@@ -13,7 +13,7 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
 )
 
-// The numbers of the operations in the log. Package blobs has more. Requests and results are in package filestate.
+// Operation numbers in the log. Package blobs defines additional ones. Requests and results are in package filestate.
 const (
 	OpCreate    = 1 // Create → File
 	OpAppend    = 2 // Append → Appended
@@ -41,10 +41,11 @@ const Level = 9
 // Day is in milliseconds.
 const Day = 24 * 3600 * 1000
 
-// UploadLifetime is how long an upload lasts after its last byte, in milliseconds.
+// UploadLifetime is how long an unfinished upload is kept after its last byte, in milliseconds.
 const UploadLifetime = Day
 
-// singleRequestLifetime is for an upload that cannot be resumed. It is much longer than a request may be silent.
+// singleRequestLifetime replaces UploadLifetime for an upload that cannot be resumed. It is much longer than a request's idle
+// timeout.
 const singleRequestLifetime = 10 * 60 * 1000
 
 // IDSize is the size of the id of a file in bytes.

@@ -9,11 +9,11 @@ import (
 // tombstoneLevel is the feature level from which a deleted file leaves a tombstone under its idempotency key.
 const tombstoneLevel = 13
 
-// tombstoneLifetime is longer than a command can be on its way, in milliseconds.
+// tombstoneLifetime is in milliseconds. It exceeds the time for which a command can be in flight.
 const tombstoneLifetime = 2 * fsm.MaxDeadline
 
-// findKeyed returns the file of an idempotency key, which may have expired, or nil. For a tombstone, the file has only its id and
-// the phase DELETED.
+// findKeyed returns the file with an idempotency key, or nil. The file may have expired. For a tombstone, it returns a file with
+// only its id and the phase DELETED.
 func findKeyed(r message.Reader, key []byte) (*state.File, error) {
 	if len(key) == 0 {
 		return nil, nil
@@ -40,14 +40,14 @@ func readKeyed(v *fsm.View, ref *state.Ref) (*state.File, error) {
 	return f, err
 }
 
-// releaseKey takes the idempotency key from a file that is being deleted.
+// releaseKey frees the idempotency key of a file that is being deleted.
 func releaseKey(tx *fsm.Tx, f *state.File) {
 	if len(f.Key) == 0 {
 		return
 	}
 
 	if tx.Level() >= tombstoneLevel {
-		// A node may still have the command of an attempt that its caller has given up and repeated elsewhere.
+		// Leave a tombstone, because a node may still propose an attempt that its client has abandoned and retried elsewhere.
 		keyed.Put(tx, string(f.Key), &state.Keyed{File: f.Id, KeepUntil: int64(tx.Now()) + tombstoneLifetime})
 	} else {
 		keyed.Delete(tx, string(f.Key))

@@ -106,7 +106,7 @@ func loadFile(tx *fsm.Tx, id string, value []byte) error {
 	return nil
 }
 
-// inventory is what the files of a shard refer to.
+// inventory collects the blobs and counts the rows that a shard's files refer to.
 type inventory struct {
 	view                      *fsm.View
 	blobs                     map[string]int64 // sizes by id
@@ -206,7 +206,7 @@ func (in *inventory) addSegment(segment *state.Segment) error {
 	return nil
 }
 
-// expect returns an error unless a table has a number of rows.
+// expect returns an error unless the table has exactly want rows.
 func (in *inventory) expect(table byte, want int) error {
 	it, err := in.view.Iter([]byte{table}, []byte{table + 1})
 	if err != nil {

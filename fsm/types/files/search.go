@@ -23,12 +23,13 @@ const (
 // CursorSize is the size of the result of CursorOf.
 const CursorSize = 8 + IDSize
 
-// CursorOf returns the place of a file in each index. Newer files come first.
+// CursorOf returns a file's sort key within each index. Newer files sort first.
 func CursorOf(f *state.File) []byte {
 	return append(binary.BigEndian.AppendUint64(nil, ^uint64(f.Position)), f.Id...)
 }
 
-// indexPrefix begins the keys of all files with a value. Texts have no NUL, and digests have one size.
+// indexPrefix returns the key prefix of all files with the given value in an index. It is unambiguous, because text values contain
+// no NUL and digests have a fixed size.
 func indexPrefix(space string, by byte, value string) string {
 	return space + "\x00" + string(by) + value + "\x00"
 }
@@ -58,7 +59,7 @@ func indexKeys(f *state.File) (keys []string) {
 	return slices.Compact(keys)
 }
 
-// reindex replaces one result of indexKeys by another.
+// reindex updates the index from the keys in before to those in after. Both are results of indexKeys.
 func reindex(tx *fsm.Tx, before, after []string) {
 	for _, key := range before {
 		if _, stays := slices.BinarySearch(after, key); !stays {
@@ -73,7 +74,7 @@ func reindex(tx *fsm.Tx, before, after []string) {
 	}
 }
 
-// prefixFor chooses the index that probably has the fewest files for a search.
+// prefixFor picks the index that is likely to be the most selective for a search.
 func prefixFor(q *state.Search) string {
 	switch {
 	case len(q.Sha256) > 0:
@@ -97,7 +98,7 @@ func matches(f *state.File, q *state.Search) bool {
 		has(string(q.Sha256), string(f.Sha256)) && has(q.Type, f.ContentType, family+"/")
 }
 
-// One search looks at no more than maxSeen files, and stops when its answer has maxAnswer bytes.
+// One search scans at most maxSeen files, and stops once its result reaches maxAnswer bytes.
 const maxSeen, maxAnswer = 5000, 512 << 10
 
 func search(v *fsm.View, q *state.Search) (*state.Found, error) {

@@ -48,7 +48,7 @@ func addShare(tx *fsm.Tx, q *state.AddShare) (*state.Share, error) {
 	return share, nil
 }
 
-// dropShare also succeeds if the share is gone.
+// dropShare revokes a share. It succeeds even if the share does not exist.
 func dropShare(tx *fsm.Tx, q *state.ShareRef) (*state.Empty, error) {
 	f, err := findOwn(tx, q.Ref)
 	if err != nil {

@@ -9,10 +9,11 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// The leader looks at running tasks and failed notices after a quarter of their age, within these bounds in milliseconds.
+// The leader polls running tasks and retries webhook events with exponential backoff. The delay is a quarter of their age, within
+// these bounds in milliseconds.
 const minCheck, maxCheck = 2000, 5 * 60 * 1000
 
-// EventPrefix begins the event that says that the leader has work for a file. The id follows.
+// EventPrefix is the prefix of the event that tells the leader that a file has pending work. The file id follows it.
 const EventPrefix = "f"
 
 func isOpen(s *state.Step) bool { return s.State == pb.Waiting || s.State == pb.Running }
@@ -26,7 +27,7 @@ func StepOf(f *state.File, name string) *state.Step {
 	return f.Steps[i]
 }
 
-// DueSteps returns the steps that should have a task. Only the digest, which decodes nothing, need not wait for the scan.
+// DueSteps returns the steps that should have a task. All steps wait for the scan, except digest, which does not decode the content.
 func DueSteps(f *state.File) (due []*state.Step) {
 	scan := StepOf(f, pb.Scan)
 	isScanning := scan != nil && isOpen(scan)
@@ -39,7 +40,7 @@ func DueSteps(f *state.File) (due []*state.Step) {
 	return due
 }
 
-// wake gives the leader work for a file.
+// wake adds a file to the leader's outbox and notifies the leader.
 func wake(tx *fsm.Tx, f *state.File) {
 	f.Todo = true
 	f.CheckAt = 0
@@ -48,7 +49,7 @@ func wake(tx *fsm.Tx, f *state.File) {
 	tx.Emit(append([]byte(EventPrefix), f.Id...))
 }
 
-// notify replaces the pending notice. The leader drops it if the space has no webhook.
+// notify sets the file's pending webhook event, replacing any earlier one. The leader drops the event if the space has no webhook.
 func notify(tx *fsm.Tx, f *state.File, event string) {
 	f.Notice, f.NoticeSince = event, int64(tx.Now())
 	wake(tx, f)
@@ -115,7 +116,7 @@ func skipOpenSteps(f *state.File) {
 	}
 }
 
-// IsVerified reports whether a file has the digest that its uploader has given, if any.
+// IsVerified reports whether a file's digest matches the one supplied by the uploader. It is true if none was supplied.
 func IsVerified(f *state.File) bool {
 	return len(f.ExpectedSha256) == 0 || slices.Equal(f.ExpectedSha256, f.Sha256)
 }
@@ -155,7 +156,7 @@ func checked(tx *fsm.Tx, q *state.Checked) (*state.Empty, error) {
 	return &state.Empty{}, nil
 }
 
-// TodoPage is the most ids that OpTodo returns.
+// TodoPage is the maximum number of ids that OpTodo returns.
 const TodoPage = 1000
 
 func listTodo(v *fsm.View, after *state.Ids) (*state.Ids, error) {

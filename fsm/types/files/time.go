@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// hasGarbage reports whether a file still has bytes that must be dropped.
+// hasGarbage reports whether a deleted or rejected file still has blobs to drop.
 func hasGarbage(f *state.File) bool {
 	isOver := f.Phase == state.Phase_DELETED || f.Phase == state.Phase_REFUSED
 	return isOver && len(f.Segments) > 0
@@ -28,7 +28,7 @@ func countAsPending(tx *fsm.Tx, f *state.File) error {
 	return blobs.AddPending(tx, f.Space, bytes)
 }
 
-// nextSweep returns when time alone changes a file, or 0 for never.
+// nextSweep returns when the file must next be swept, or 0 for never.
 func nextSweep(f *state.File, now fsm.Time) int64 {
 	end := EndOf(f)
 	switch {
@@ -61,7 +61,7 @@ func sweep(tx *fsm.Tx, key []byte) error {
 func sweepFile(tx *fsm.Tx, id string) error {
 	f, err := files.Borrow(tx, id)
 	now := int64(tx.Now())
-	if err != nil || f == nil || f.SweepAt > now { // then the index has another entry for that time
+	if err != nil || f == nil || f.SweepAt > now { // the expiry index has another entry for SweepAt
 		return err
 	}
 
@@ -83,7 +83,8 @@ func sweepFile(tx *fsm.Tx, id string) error {
 	return nil
 }
 
-// dropLastPage does a bounded part of the work for a large file, so that other commands of the shard wait little.
+// dropLastPage drops the blobs of a file's last page. Deleting a large file one page at a time keeps latency low for the shard's
+// other commands.
 func dropLastPage(tx *fsm.Tx, f *state.File) error {
 	var account string
 	if f.CountsAsPending {

@@ -9,10 +9,10 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
 )
 
-// DaysKept is the number of days that have totals.
+// DaysKept is the number of days for which daily totals are kept.
 const DaysKept = 30
 
-// tally is what one file adds to the usage of its space.
+// tally is one file's contribution to the usage of its space.
 type tally struct {
 	contentType                                  string
 	files, bytes, otherBytes, uploading, notices int64
@@ -66,7 +66,7 @@ func Merge(sum, part *state.Usage) {
 	sum.Types = slices.DeleteFunc(sum.Types, func(t *state.TypeUsage) bool { return t.Files == 0 && t.Bytes == 0 })
 }
 
-// retally replaces the tally of a file.
+// retally updates the usage of a space after a file's tally has changed.
 func retally(tx *fsm.Tx, space string, before, after tally) error {
 	if before == after {
 		return nil

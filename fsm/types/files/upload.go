@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// The reasons for which the state machine refuses a file. They are stored.
+// The reasons for which the state machine rejects a file. They are stored in rows, so they must not change.
 const (
 	ReasonDigest = "its SHA-256 differs from the one that the uploader has given"
 	reasonParts  = "it has too many parts: send more bytes with each request"
@@ -36,7 +36,7 @@ func create(tx *fsm.Tx, q *state.Create) (*state.File, error) {
 	if err != nil || exists(old, tx.Now()) {
 		return old, err
 	}
-	if isTombstone(old) && !bytes.Equal(old.Id, q.Replaces) { // the request is older than the deletion, and must not undo it
+	if isTombstone(old) && !bytes.Equal(old.Id, q.Replaces) { // the request predates the deletion, and must not undo it
 		return old, nil
 	}
 
@@ -45,7 +45,7 @@ func create(tx *fsm.Tx, q *state.Create) (*state.File, error) {
 		return nil, err
 	}
 
-	if old != nil && !isTombstone(old) { // it has expired, and must give up the key
+	if old != nil && !isTombstone(old) { // the old file has expired, so release its key
 		if err := remove(tx, old); err != nil {
 			return nil, err
 		}
@@ -56,7 +56,7 @@ func create(tx *fsm.Tx, q *state.Create) (*state.File, error) {
 	}
 
 	for _, partial := range partials {
-		// It stays without its bytes, so that a repeated request finds it.
+		// Keep the partial upload's row without its content, so that a retry can find it.
 		err := change(tx, partial, func() {
 			f.Segments = append(f.Segments, partial.Segments...)
 			partial.Segments = nil
@@ -96,7 +96,7 @@ func lifetimeOf(f *state.File) fsm.Millis {
 	return UploadLifetime
 }
 
-// findPartials returns the uploads of which f is made, if they can be joined.
+// findPartials loads the partial uploads for f, and checks that they can be joined.
 func findPartials(tx *fsm.Tx, f *state.File, ids [][]byte) (partials []*state.File, _ error) {
 	allPages := 0
 	for _, id := range ids {
@@ -167,7 +167,7 @@ func appendPart(tx *fsm.Tx, q *state.Append) (*state.Appended, error) {
 	return &state.Appended{File: f, Accepted: true}, err
 }
 
-// continues reports whether an append was planned for the stored offset and length.
+// continues reports whether an append is consistent with the file's stored offset and length.
 func continues(f *state.File, q *state.Append) bool {
 	if f.Phase != state.Phase_UPLOADING || f.Offset != q.Offset {
 		return false
@@ -191,7 +191,7 @@ func continues(f *state.File, q *state.Append) bool {
 	return end <= size && (end == size) == (q.Ending != nil)
 }
 
-// addPart keeps a blob and lists it in the last page of an upload, or returns why the file must be refused.
+// addPart keeps the part's blob and adds it to the upload's last page, or returns why the file must be rejected.
 func addPart(tx *fsm.Tx, f *state.File, part *state.Part) (refusal string, err error) {
 	segment := f.Segments[0]
 	var page *state.Page
@@ -229,7 +229,7 @@ func addPart(tx *fsm.Tx, f *state.File, part *state.Part) (refusal string, err e
 	return "", nil
 }
 
-// refuse drops the bytes of a file. The row stays for a day, so that its uploader can learn the reason.
+// refuse rejects a file and drops its content. The row remains for a day, so that the uploader can read the reason.
 func refuse(tx *fsm.Tx, f *state.File, reason string) error {
 	if err := removeDerived(tx, f); err != nil {
 		return err
@@ -249,7 +249,7 @@ func differs(expected, digest []byte) bool {
 	return len(expected) > 0 && len(digest) > 0 && !bytes.Equal(expected, digest)
 }
 
-// finish is called when a file has all its bytes.
+// finish completes a file after its last byte has been stored.
 func finish(tx *fsm.Tx, f *state.File, end *state.Ending) error {
 	if differs(f.ExpectedSha256, end.Sha256) {
 		return refuse(tx, f, ReasonDigest)
@@ -301,7 +301,7 @@ func DerivedOf(f *state.File, name string) *state.Derived {
 	return f.Derived[i]
 }
 
-// attach adds a derived file to its parent. The first one with a name stays, because caches may have it.
+// attach adds a derived file to its parent. If the name is taken, the existing file is kept, because it may already be cached.
 func attach(tx *fsm.Tx, f *state.File) error {
 	parent, err := files.Borrow(tx, string(f.Parent))
 	if err != nil {

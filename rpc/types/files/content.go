@@ -32,10 +32,10 @@ const (
 	maxThumbnail = 1 << 20
 )
 
-// errWaiting means that a file will probably be served soon.
+// errWaiting is returned for a file whose scan or digest verification is pending. The client should retry.
 var errWaiting = &store.Refusal{Status: http.StatusForbidden, Reason: "the file waits for its scan or for the check of its digest: try again in a moment"}
 
-// obstacle returns why the content of a file is not served, or nil.
+// obstacle returns an error if the file's content must not be served.
 func obstacle(f *state.File, settings *pb.FileSpace) error {
 	forbidden := func(reason string) error { return &store.Refusal{Status: http.StatusForbidden, Reason: reason} }
 	scan := scanOf(f)
@@ -54,8 +54,9 @@ func obstacle(f *state.File, settings *pb.FileSpace) error {
 	return nil
 }
 
-// mayInspect reports whether a caller gets a file in spite of an obstacle. Admins do, so that workers can scan it. Where no
-// credential is needed, every caller is an admin, and so must ask for that. All must for a file with a virus.
+// mayInspect reports whether the client may download a file that checkServable rejects. Admins may, so that workers can scan the
+// file. They must opt in with ?unscanned=true if the file is infected, or if the request has no credential, because every client is
+// an admin when authentication is off.
 func mayInspect(r *http.Request, f *state.File) bool {
 	p := access.From(r.Context())
 	asks := r.URL.Query().Get("unscanned") == "true"
@@ -65,7 +66,7 @@ func mayInspect(r *http.Request, f *state.File) bool {
 	return asks || (p.HasCredential() && f.Scan != pb.Infected)
 }
 
-// content serves a file or one of its derived files. It ignores other query parameters, which pages and CDNs like to add.
+// content serves a file or one of its derived files. It ignores unknown query parameters, which web pages and CDNs often add.
 func (s *service) content(w http.ResponseWriter, r *http.Request) error {
 	ctx := r.Context()
 	f, err := s.findReadable(ctx, r.PathValue("file_id"))
@@ -102,7 +103,7 @@ func (s *service) content(w http.ResponseWriter, r *http.Request) error {
 	return send(w, r, f, content, caching)
 }
 
-// cachedUntil returns Cache-Control for a public file that ends at a time, or never if that is 0.
+// cachedUntil returns the Cache-Control value for a public file that expires at end, in Unix milliseconds. 0 means never.
 func cachedUntil(end int64) string {
 	left := cacheTime
 	if end != 0 {
@@ -111,7 +112,7 @@ func cachedUntil(end int64) string {
 	return fmt.Sprintf("public, max-age=%d, immutable", left/time.Second)
 }
 
-// findReadable returns a file if its space is public or the caller may read it.
+// findReadable returns a file if its space is public or the client may read it.
 func (s *service) findReadable(ctx context.Context, id string) (*state.File, error) {
 	p := access.From(ctx)
 	ref, err := refTo(id, p, serve.Read)
@@ -180,7 +181,7 @@ func (s *service) shared(w http.ResponseWriter, r *http.Request) error {
 	defer content.Close()
 
 	if machine.ShareOf(f, shareID).MaxDownloads > 0 && r.Method != http.MethodHead {
-		// A download that cannot even begin must not count.
+		// Fetch the first block before counting, so that a download that cannot start does not use up the share.
 		if _, err := content.Read(nil); err != nil && !errors.Is(err, io.EOF) {
 			return err
 		}
@@ -198,7 +199,8 @@ func shareError(err error) error {
 	return err
 }
 
-// isHarmless reports whether a browser may show a type. All others are downloads, so that none can run as a page.
+// isHarmless reports whether a content type is safe to display inline. All other types are served as attachments, so that an upload
+// cannot run as a web page.
 func isHarmless(contentType string) bool {
 	raster := []string{"image/jpeg", "image/png", "image/apng", "image/gif", "image/webp", "image/avif", "image/bmp", "image/tiff", "image/heic"}
 	return slices.Contains(raster, contentType) || strings.HasPrefix(contentType, "audio/") || strings.HasPrefix(contentType, "video/")
@@ -218,7 +220,7 @@ func disposition(f *state.File) string {
 }
 
 func send(w http.ResponseWriter, r *http.Request, f *state.File, content *store.Reader, caching string) error {
-	if strings.Count(r.Header.Get("Range"), ",") >= maxRanges || r.Header.Get("Range") == "bytes=-0" { // for that, net/http names a range that cannot exist
+	if strings.Count(r.Header.Get("Range"), ",") >= maxRanges || r.Header.Get("Range") == "bytes=-0" { // for "bytes=-0", net/http would send an invalid Content-Range
 		r.Header.Del("Range")
 	}
 
@@ -238,7 +240,8 @@ func send(w http.ResponseWriter, r *http.Request, f *state.File, content *store.
 	return nil
 }
 
-// heldAnswer holds the headers back until the first bytes were read, so that an error can still get its status.
+// heldAnswer delays the response headers until the first body write, so that a failure of the first read can still be reported with
+// an error status.
 type heldAnswer struct {
 	to     http.ResponseWriter
 	header http.Header
@@ -265,7 +268,7 @@ func (a *heldAnswer) begin() {
 
 	a.begun = true
 	for name, values := range a.header {
-		// A cache must not keep the answer to a failed condition.
+		// Error responses, such as a failed precondition, must not be cached.
 		if name != "Cache-Control" || a.status < http.StatusBadRequest {
 			a.to.Header()[name] = values
 		}

@@ -1,5 +1,5 @@
-// Package files is the service for file uploads. It decides who may do what with a file. Package store moves the bytes,
-// package tus speaks the protocol of resumable uploads, and package leader starts the steps.
+// Package files is the service for file uploads. It implements the API and authorization. Package store reads and writes content,
+// package tus implements resumable uploads, and package leader schedules the processing steps.
 package files
 
 import (
@@ -21,7 +21,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/files/tus"
 )
 
-// Area is the area of the grants for files. They name spaces.
+// Area is the grant area for files. Its patterns match space names.
 const Area = secret.Area
 
 // The patterns of the routes that are not generated from the service.
@@ -36,7 +36,7 @@ const (
 	uploadPath      = secret.UploadPath + "{upload}"
 )
 
-// uploadRoutes are the routes of an upload's URL. POST is for clients that name their method in a header.
+// uploadRoutes are the routes of an upload URL. POST is for clients that use X-HTTP-Method-Override.
 var uploadRoutes = []string{"HEAD " + uploadPath, "PATCH " + uploadPath, "DELETE " + uploadPath, "POST " + uploadPath}
 
 // Type declares the data type.
@@ -164,7 +164,7 @@ func (s *service) ops() []serve.Op {
 	return ops
 }
 
-// withStatus gives the problem document of a store.Refusal its status.
+// withStatus wraps a handler, so that a store.Refusal is sent as a problem document with the error's own HTTP status.
 func withStatus(h serve.Handler) serve.Handler {
 	return func(w http.ResponseWriter, r *http.Request) error {
 		err := h(w, r)

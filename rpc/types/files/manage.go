@@ -29,7 +29,7 @@ const (
 	hour, day           = 3600, 24 * 3600
 )
 
-// fileStep returns a step whose result is a file.
+// fileStep returns a serve.Step that responds with the description of the resulting file.
 func (s *service) fileStep(op uint8, q proto.Message, ref *state.Ref) serve.Step {
 	return store.Step(op, q, func(f *state.File) proto.Message { return s.show(f, ref.User) })
 }
@@ -52,7 +52,7 @@ func planDelete(q *pb.FileRequest, who serve.Who) (serve.Step, error) {
 	return store.Step(machine.OpDelete, ref, deleted), nil
 }
 
-// names checks a list, and returns it sorted and without repetitions.
+// names validates a list of at most maxCount names of up to maxSize bytes, and returns it sorted and deduplicated.
 func names(c *check.Fields, what string, list []string, most, size int) []string {
 	c.AtMost(what, len(list), most, "entries")
 	for _, name := range list {
@@ -187,7 +187,7 @@ func (s *service) createTicket(ctx context.Context, q *pb.FileTicketRequest) (*p
 		return nil, err
 	}
 
-	// Tickets have whole seconds, and must not end early.
+	// Ticket expiry has a resolution of seconds. Round up, so that a ticket never expires early.
 	expires := time.Now().Add(time.Duration(lifetime)*time.Millisecond + time.Second - 1).Truncate(time.Second)
 	ticket := s.spaces.Ticket(q.Space, secret.Holder{User: q.UserId, MaxBytes: q.MaxBytes}, expires)
 	return &pb.FileTicket{Ticket: ticket, ExpiresAt: timestamppb.New(expires)}, nil

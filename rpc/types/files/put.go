@@ -49,7 +49,7 @@ func (s *service) put(w http.ResponseWriter, r *http.Request) error {
 	return writeJSON(w, s.show(f, holder.User))
 }
 
-// checkPlainBody refuses a body that is not simply the bytes of the file, and checksums that would be ignored.
+// checkPlainBody rejects a request whose body is not the raw file content, or that has checksum headers that would be ignored.
 func checkPlainBody(r *http.Request) error {
 	if strings.HasPrefix(strings.ToLower(r.Header.Get("Content-Type")), "multipart/form-data") {
 		return serve.Invalidf("the body is a multipart form: send the bytes themselves, as with curl --data-binary @FILE")
@@ -57,7 +57,7 @@ func checkPlainBody(r *http.Request) error {
 	return store.CheckHeaders(r.Header)
 }
 
-// withLength gives a new file the length of a request.
+// withLength sets the size of a new file from the request's Content-Length, or defers it if that is unknown.
 func withLength(f *state.File, r *http.Request) *state.File {
 	f.Size = max(r.ContentLength, 0)
 	f.Deferred = r.ContentLength < 0
@@ -95,7 +95,7 @@ func (s *service) receive(r *http.Request, f *state.File) (*state.File, error) {
 	return nil, err
 }
 
-// receiveOnce is like receive, for a request that may be repeated. It goes on where an earlier attempt has ended.
+// receiveOnce is like receive, for a request with an idempotency key. It resumes where an earlier attempt stopped.
 func (s *service) receiveOnce(r *http.Request, f *state.File) (*state.File, error) {
 	u, err := s.store.Create(r.Context(), withLength(f, r), r.Header.Get(pb.HeaderReplaces))
 	if err != nil {
@@ -114,7 +114,7 @@ func (s *service) receiveOnce(r *http.Request, f *state.File) (*state.File, erro
 	return u.File, err
 }
 
-// putDerived stores a derived file, unless the file has one of that name.
+// putDerived stores a derived file, unless one with that name already exists.
 func (s *service) putDerived(w http.ResponseWriter, r *http.Request) error {
 	name := r.PathValue("name")
 	ref, err := refTo(r.PathValue("file_id"), access.From(r.Context()), serve.Admin)
@@ -139,7 +139,7 @@ func (s *service) putDerived(w http.ResponseWriter, r *http.Request) error {
 			return err
 		}
 
-		// Another worker may have been faster.
+		// Reread the parent, because another worker may have stored the same name first.
 		if parent, err = store.Do[state.File](r.Context(), s.node, machine.OpFile, ref); err != nil {
 			return err
 		}
@@ -152,7 +152,8 @@ func (s *service) putDerived(w http.ResponseWriter, r *http.Request) error {
 	return writeJSON(w, s.showDerived(parent, derived))
 }
 
-// leastDerived is the size in bytes that a derived file may always have. A conversion can be larger than its source.
+// leastDerived is the lowest size limit for a derived file, in bytes. It applies even if the space's max_bytes is lower, because a
+// converted file can be larger than its source.
 const leastDerived = 1 << 30
 
 func writeJSON(w http.ResponseWriter, m proto.Message) error {
@@ -162,6 +163,6 @@ func writeJSON(w http.ResponseWriter, m proto.Message) error {
 	}
 
 	w.Header().Set("Content-Type", "application/json")
-	_, _ = w.Write(text) // an error means that the client has left
+	_, _ = w.Write(text) // an error means that the client has disconnected
 	return nil
 }

@@ -78,7 +78,8 @@ func (s *service) list(ctx context.Context, q *pb.ListFilesRequest) (*pb.ListFil
 	return r, nil
 }
 
-// merge adds the answer of a shard to a page. The page ends where the first shard has stopped looking.
+// merge merges one shard's results into page. The page ends at the earliest cursor at which any shard stopped scanning, so that the
+// next page skips no files.
 func merge(page, found *state.Found, limit int) {
 	if len(found.Last) > 0 && (len(page.Last) == 0 || bytes.Compare(found.Last, page.Last) < 0) {
 		page.Last = found.Last

@@ -17,7 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/files/secret"
 )
 
-// refTo returns the reference to a file for a caller with the given role.
+// refTo parses a file id, and returns a reference that carries the principal's access rights for role.
 func refTo(id string, p *access.Principal, role access.Role) (*state.Ref, error) {
 	if id == "" || len(id) > serve.MaxField {
 		return nil, serve.Invalidf("file_id must be the id of a file")
@@ -32,7 +32,7 @@ func refTo(id string, p *access.Principal, role access.Role) (*state.Ref, error)
 
 func timestamp(ms int64) *timestamppb.Timestamp { return serve.Timestamp(fsm.Time(ms)) }
 
-// scanOf returns the verdict on a file, waiting, or "" if it has no step scan.
+// scanOf returns a file's scan verdict, pb.Waiting if the scan is pending, or "" if the file has no scan step.
 func scanOf(f *state.File) string {
 	if f.Scan == "" && machine.StepOf(f, pb.Scan) != nil && f.Phase == state.Phase_FINISHED {
 		return pb.Waiting
@@ -40,7 +40,7 @@ func scanOf(f *state.File) string {
 	return f.Scan
 }
 
-// show describes a file. user is the holder of a ticket, or "".
+// show converts a file's row to its API representation. user is the ticket's user, or "" for other credentials.
 func (s *service) show(f *state.File, user string) *pb.FileInfo {
 	settings := s.spaces.Of(f.Space)
 	info := &pb.FileInfo{
@@ -69,7 +69,7 @@ func (s *service) show(f *state.File, user string) *pb.FileInfo {
 	}
 
 	info.Readers = f.Readers
-	shard, _ := serve.ShardAt(s.node, blobs.SlotOf(f.Id)) // the file has just come from its shard
+	shard, _ := serve.ShardAt(s.node, blobs.SlotOf(f.Id)) // cannot fail: the file was just read from this shard
 	for _, share := range f.Shares {
 		if machine.IsUsable(share, s.node.Now(shard)) {
 			info.Shares = append(info.Shares, showShare(share))

@@ -1,5 +1,5 @@
-// Package files checks file uploads in whole clusters. A judge compares what callers were promised with the files at the end. It
-// does not replay the logs of the shards.
+// Package files checks file uploads in whole-cluster tests. It compares the operations that were acknowledged to clients with the
+// final state of the files. It does not replay the shards' logs.
 package files
 
 import (
@@ -28,11 +28,11 @@ const (
 
 // The kinds of violations.
 const (
-	Lost  = "file lost"  // a file that was answered is missing or has other bytes, or an offset has gone back
-	Twice = "file twice" // one upload has made two files, a deleted file is back, or a step has two results
+	Lost  = "file lost"  // an acknowledged file is missing or has different content, or an offset has decreased
+	Twice = "file twice" // one upload created two files, a deleted file reappeared, or a step has two results
 )
 
-// What the judge counts.
+// The names of the checker's counters.
 const (
 	lookedFiles = "files compared with what was uploaded"
 	lookedSteps = "steps with two reports"
@@ -44,7 +44,7 @@ func Type() models.Type {
 		return func() models.Load { return &load{callers: callers} }
 	}
 
-	// A transfer takes several requests but counts as one operation, and waits long for a silent node.
+	// A transfer takes several requests but counts as one operation, and waits a long time for an unresponsive node.
 	return models.Type{Name: name, ID: pb.TypeID, Machine: machine.Type, Sim: with(1), Chaos: with(2 * models.RealCallers)}
 }
 
@@ -56,11 +56,11 @@ type load struct {
 	large   int // how many of them have several blocks
 }
 
-// upload is what its caller knows of a file. Its name is its number.
+// upload is a client's record of one file. The file's name is its number.
 type upload struct {
 	number, size int
-	id           string // empty unless the upload was answered
-	// results has the reason of the step in each answer to a report.
+	id           string // empty unless the upload was acknowledged
+	// results holds the step's reason from the response to each report.
 	results               []string
 	deleted, mayBeDeleted bool
 	problems              []error
@@ -95,8 +95,8 @@ func (l *load) Callers() []models.Caller {
 	return slices.Repeat([]models.Caller{{Step: l.step}}, l.callers)
 }
 
-// maxLarge keeps the large entries of a history below 2 MiB. After that much, nodes delete the beginning of their logs
-// whatever --trailing-entries says, and the checks need whole logs.
+// maxLarge keeps the total size of large entries in a run below 2 MiB. Beyond that, nodes truncate their logs regardless of
+// --trailing-entries, and the checks need complete logs.
 const maxLarge = 10
 
 func (l *load) newUpload(rng *rand.Rand) *upload {
@@ -118,7 +118,7 @@ func (l *load) step(by *models.Process) error {
 	u := l.newUpload(by.Rand)
 	api := by.Client.Files()
 	err := u.upload(by)
-	if err != nil { // as a program would after a restart
+	if err != nil { // retry, as an application would after a restart
 		err = u.upload(by)
 	}
 	if err != nil {

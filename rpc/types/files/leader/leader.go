@@ -1,5 +1,5 @@
-// Package leader does the work of a shard's leader for files: it gives each due step a task, ends the steps whose tasks have
-// died, and calls webhooks. Every action is safe to repeat, so a deposed leader can do no harm.
+// Package leader runs the leader jobs for files: it enqueues a task for each due step, fails the steps whose tasks finished without
+// a report, and delivers webhook events. Every action can be repeated safely, so a deposed leader does no harm.
 package leader
 
 import (
@@ -27,10 +27,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/files/store"
 )
 
-// leadershipCheck is how often the node looks which shards it leads.
+// leadershipCheck is how often the node checks which shards it leads.
 const leadershipCheck = 250 * time.Millisecond
 
-// Leader works for the shards that its node leads. It has no goroutine until files are used.
+// Leader runs the jobs for all shards that its node leads. It starts no goroutines until files are in use.
 type Leader struct {
 	node     serve.Node
 	log      *slog.Logger
@@ -64,7 +64,7 @@ func Start(env serve.Env, bytes *blobs.Store, spaces *space.Set, signer *secret.
 // Metrics returns the leader's metrics.
 func (l *Leader) Metrics() prometheus.Collector { return l.notices }
 
-// Close ends all work.
+// Close stops all jobs and waits for them to exit.
 func (l *Leader) Close() {
 	l.stopWatch()
 	l.stop()
@@ -72,17 +72,17 @@ func (l *Leader) Close() {
 	l.webhooks.Close()
 }
 
-// term is the work for one shard while this node leads it.
+// term is the state of the job for one shard while this node leads it.
 type term struct {
 	*Leader
 	replica serve.Replica
-	// Both queues have the ids of files. Those that wait for a webhook have their own, so that they delay no steps.
+	// Both queues hold file ids. Webhook deliveries have a separate queue, so that a slow webhook does not delay steps.
 	files, hooked *leaderjob.Queue
-	// knowsSpaces is true once this node has all changes of the catalog from before the term.
+	// knowsSpaces is true once this node has applied all catalog changes from before the term.
 	knowsSpaces atomic.Bool
 }
 
-// findAll is the key in term.files that is no id.
+// findAll is a sentinel key in term.files that triggers a scan for all files with pending work.
 const findAll = ""
 
 func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
@@ -99,7 +99,7 @@ func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 	})
 
 	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
-		if len(events) == 0 { // some were missed
+		if len(events) == 0 { // events were lost, so rescan
 			t.files.Add(findAll)
 		}
 
@@ -134,11 +134,12 @@ func (t *term) scan(ctx context.Context) error {
 	}
 }
 
-// visit does what a file needs now. If that includes a webhook and mayCall is false, it passes the file to the other queue.
+// visit performs the pending work for a file. If that includes a webhook delivery and mayCall is false, it moves the file to the
+// webhook queue.
 func (t *term) visit(ctx context.Context, id string, mayCall bool) error {
 	row, err := calls.Ask[state.Appended](ctx, t.replica, store.Call(machine.OpRow, &state.Ref{File: []byte(id)}))
 	if serve.CodeOf(err) == fsm.Moved {
-		return nil // the leader of the other half finds it
+		return nil // after a split, the new shard's leader handles the file
 	}
 
 	f := row.GetFile()
@@ -169,7 +170,8 @@ func (t *term) visit(ctx context.Context, id string, mayCall bool) error {
 	return err
 }
 
-// spaceOf keeps a node that has just started from dropping a notice for lack of a webhook that it does not know yet.
+// spaceOf returns the file's space. It first waits for the catalog once per term, so that a node with a stale view does not drop an
+// event because it has not seen the webhook yet.
 func (t *term) spaceOf(ctx context.Context, f *state.File) (*pb.FileSpace, error) {
 	if !t.knowsSpaces.Load() {
 		if err := serve.AwaitCatalog(ctx, t.node); err != nil {

@@ -16,12 +16,14 @@ import (
 
 const (
 	maxAttempts = 5
-	// uniqueSeconds keeps a slow leader from adding a second task after the first was completed.
+	// uniqueSeconds is the deduplication window. It prevents a slow leader from enqueuing a second task after the first has
+	// completed.
 	uniqueSeconds = 600
 	maxReason     = 300 // bytes
 )
 
-// tend gives each due step of a file a task, and ends the steps whose tasks have ended. It returns the steps with a new task.
+// tend enqueues a task for each due step that has none, and fails the steps whose tasks finished without a report. It returns the
+// steps that got a new task.
 func (t *term) tend(ctx context.Context, f *state.File) (started []*state.Step, _ error) {
 	for _, step := range machine.DueSteps(f) {
 		if step.Task != "" {
@@ -60,14 +62,15 @@ func (t *term) enqueue(ctx context.Context, f *state.File, step string) (task st
 	return r.GetTaskId(), err
 }
 
-// endIfOver fails a step whose task has ended. A report of its worker has come earlier, and stays.
+// endIfOver marks a step as failed if its task has finished. If the worker has already reported a result, the state machine keeps
+// that result.
 func (t *term) endIfOver(ctx context.Context, f *state.File, step *state.Step) error {
 	task, err := t.tasks.GetTask(ctx, &queuespb.TaskRequest{TaskId: step.Task})
 	if err != nil {
 		return err
 	}
 
-	// After a restore of files alone, the id may belong to another task.
+	// If files were restored without queues, the id may belong to an unrelated task.
 	if task.Queue != pb.Queue || task.UniqueKey != hex.EncodeToString(f.Id)+"/"+step.Name {
 		return serve.Errorf(serve.NotFound, "the step has no task")
 	}

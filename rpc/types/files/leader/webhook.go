@@ -14,13 +14,13 @@ import (
 )
 
 const (
-	// callTimeout leaves a visit the time to store the outcome.
+	// callTimeout limits a webhook request, and leaves visit enough time to store the outcome.
 	callTimeout = 5 * time.Second
-	// patience is how long a notice is repeated.
+	// patience is how long an event is retried before it is dropped.
 	patience = 3 * 24 * time.Hour
 )
 
-// event is the body that a webhook gets.
+// event is the JSON body of a webhook request.
 type event struct {
 	Type      string    `json:"type"`
 	Timestamp time.Time `json:"timestamp"`
@@ -34,7 +34,8 @@ type eventData struct {
 	URLs []string `json:"urls"`
 }
 
-// announce calls the webhook with the notice of a file, and reports whether the notice needs no further attempt.
+// announce delivers the file's pending webhook event. It returns true if the event was delivered or dropped, and false if it must be
+// retried.
 func (t *term) announce(ctx context.Context, settings *pb.FileSpace, f *state.File) (isOver bool) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()

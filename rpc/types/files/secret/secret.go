@@ -1,5 +1,5 @@
-// Package secret makes and checks what gives access to files without an API key: tickets, and the URLs of uploads and shares.
-// All are signed with a key from the catalog, so nothing of them is stored.
+// Package secret signs and verifies the credentials that give access to files without an API key: tickets, upload URLs and share
+// URLs. Like presigned URLs, they are verified by their signature and are not stored. The signing key is in the catalog.
 package secret
 
 import (
@@ -21,10 +21,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Area is the area of the grants for files. They name spaces.
+// Area is the grant area for files. Its patterns match space names.
 const Area = "files"
 
-// The beginnings of the secret paths.
+// Path prefixes of the signed URLs.
 const (
 	UploadPath = "/api/v1/uploads/"
 	SharePath  = "/api/v1/shares/"
@@ -33,7 +33,7 @@ const (
 // ShareIDSize is the size of the id of a share in bytes.
 const ShareIDSize = 8
 
-// Settings has the signing keys. They are stored with the first space, so they also say that files are in use.
+// Settings holds the signing keys. They are created with the first space, so their presence also shows that files are in use.
 var Settings = ticket.Settings("key of file tickets")
 
 // Signer is safe for concurrent use.
@@ -42,14 +42,14 @@ type Signer struct {
 	base string
 }
 
-// Open follows the key until Close is called.
+// Open watches the signing keys until Close is called.
 func Open(env serve.Env) (*Signer, error) {
 	keeper, err := ticket.Keep(env, Settings)
 	return &Signer{keeper, env.Web.PublicURL}, err
 }
 
-// Derive returns 16 bytes that only the cluster can compute from some texts, of which only the last may contain a NUL.
-// They stay the same when the signing key is rotated.
+// Derive returns a 16-byte HMAC of purpose and texts under the cluster's secret. Only the last text may contain a NUL byte. The
+// result does not change when the signing key is rotated.
 func (s *Signer) Derive(purpose string, texts ...string) []byte {
 	return derive(s.Secret(), purpose, texts...)
 }
@@ -60,7 +60,8 @@ func derive(key []byte, purpose string, texts ...string) []byte {
 	return mac.Sum(nil)[:machine.IDSize]
 }
 
-// KeyOf returns what stands for an idempotency key of the caller in the rows of a space, or nil if there is no key.
+// KeyOf returns the stored form of an idempotency key, scoped to the principal and to the file's space and owner. It returns nil if
+// key is empty.
 func (s *Signer) KeyOf(ctx context.Context, f *state.File, key string) []byte {
 	if key == "" {
 		return nil
@@ -73,7 +74,7 @@ func token(key []byte, purpose string, ids []byte) string {
 	return hex.EncodeToString(ids) + "." + hex.EncodeToString(derive(key, purpose, string(ids)))
 }
 
-// open is the inverse of token.
+// open verifies a token and returns the ids in it.
 func (s *Signer) open(purpose, given string, size int) (ids []byte, ok bool) {
 	text, _, _ := strings.Cut(given, ".")
 	ids, err := hex.DecodeString(text)
@@ -85,10 +86,10 @@ func (s *Signer) open(purpose, given string, size int) (ids []byte, ok bool) {
 	return ids, slices.ContainsFunc(s.Keys(), hasSigned)
 }
 
-// UploadToken returns what follows UploadPath in the URL of an upload.
+// UploadToken returns the signed token that follows UploadPath in an upload URL.
 func (s *Signer) UploadToken(file []byte) string { return token(s.SigningKey(), "upload", file) }
 
-// UploadOf is the inverse of UploadToken.
+// UploadOf verifies an upload token and returns its file id.
 func (s *Signer) UploadOf(token string) (file []byte, ok bool) {
 	return s.open("upload", token, machine.IDSize)
 }
@@ -98,7 +99,7 @@ func (s *Signer) ShareURL(file, share []byte) string {
 	return s.base + SharePath + token(s.SigningKey(), "share", []byte(string(file)+string(share)))
 }
 
-// ShareOf returns the ids in what follows SharePath.
+// ShareOf verifies the token that follows SharePath in a share URL, and returns the file id and share id.
 func (s *Signer) ShareOf(token string) (file, share []byte, ok bool) {
 	ids, ok := s.open("share", token, machine.IDSize+ShareIDSize)
 	if !ok {
@@ -118,7 +119,7 @@ func (s *Signer) ContentURL(space *pb.FileSpace, file []byte, derived string) st
 
 const userAction = "user"
 
-// Holder is the user of a ticket. The zero value stands for callers with another credential.
+// Holder is the user of a ticket. It is the zero value for clients with another kind of credential.
 type Holder struct {
 	User string
 	// MaxBytes is the size of the largest file, or 0 to use the limit of the space.
@@ -131,7 +132,8 @@ func (s *Signer) Ticket(space, epoch string, h Holder, expires time.Time) string
 	return s.Sign(ticket.Ticket{Area: Area, Action: userAction, Name: space, Details: details, Expires: expires})
 }
 
-// Redeem returns the principal of a ticket whose space still has its epoch. A transfer that has begun may outlast its ticket.
+// Redeem verifies a ticket and returns its principal. The ticket's epoch must match that of its space. A transfer that has started
+// may continue after the ticket expires.
 func (s *Signer) Redeem(ctx context.Context, text string, epochOf func(ctx context.Context, space string) (string, error)) (*access.Principal, error) {
 	if err := s.AwaitKey(ctx); err != nil {
 		return nil, err
@@ -168,8 +170,8 @@ func HolderOf(p *access.Principal) Holder {
 	return Holder{p.Details[0], maxBytes}
 }
 
-// Guest returns the principal for serve.Trust when the URL of an upload was accepted. The uploads of a user, or else of a space,
-// have one account.
+// Guest returns the principal to pass to serve.Trust after an upload URL has been verified. All uploads with the same space and
+// owner share one account.
 func Guest(space, owner string) *access.Principal {
 	return &access.Principal{Name: "guest:" + space + "\x00" + owner, Public: true}
 }

@@ -17,7 +17,7 @@ import (
 
 const (
 	maxName = 200
-	// The default and the largest value of max_bytes. A file of that size has half of the parts that it may have.
+	// The default and maximum values of max_bytes. With full-size parts, a file of the maximum size uses half of its part limit.
 	usualFile, largestFile        = 10 << 30, 256 << 30
 	maxTypes, maxSteps, maxImages = 100, 8, 16
 	maxPixels                     = 8192
@@ -26,7 +26,7 @@ const (
 
 func builtIn() []string { return []string{pb.Scan, pb.Image, pb.Video, pb.Text} }
 
-// CheckName checks the name of a space. A ticket has a grant for it, which must not be a pattern.
+// CheckName validates the name of a space. It must not contain a wildcard, because tickets use it as a grant pattern.
 func CheckName(name string) error {
 	if strings.Contains(name, "*") {
 		return serve.Invalidf("space must not contain *")
@@ -80,7 +80,7 @@ func normalize(s *pb.FileSpace) error {
 	return c.Err
 }
 
-// NormalType returns the name under which files of a media type are known, or a pattern such as image/*.
+// NormalType returns the canonical name of a media type, or a pattern such as image/*.
 func NormalType(name string) (string, error) {
 	name = strings.ToLower(name)
 	if family, isPattern := strings.CutSuffix(name, "/*"); isPattern && slices.Contains([]string{"application", "audio", "font", "image", "model", "text", "video"}, family) {

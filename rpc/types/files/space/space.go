@@ -1,4 +1,4 @@
-// Package space keeps the spaces of files, which are settings in the catalog.
+// Package space manages file spaces, which are stored as settings in the catalog.
 package space
 
 import (
@@ -30,7 +30,7 @@ var Settings = serve.SettingKind[pb.StoredFileSpace, *pb.StoredFileSpace]{
 
 const epochSize = 8 // characters
 
-// Set has all spaces. It is safe for concurrent use.
+// Set is this node's view of all spaces. It is safe for concurrent use.
 type Set struct {
 	env       serve.Env
 	settings  *serve.Settings[pb.StoredFileSpace, *pb.StoredFileSpace]
@@ -38,19 +38,19 @@ type Set struct {
 	hasBucket bool
 }
 
-// Open follows the spaces until Close is called.
+// Open watches the spaces in the catalog until Close is called.
 func Open(env serve.Env, signer *secret.Signer, hasBucket bool) (*Set, error) {
 	settings, err := Settings.Open(env)
 	return &Set{env, settings, signer, hasBucket}, err
 }
 
-// Close stops following the spaces.
+// Close stops watching the spaces.
 func (s *Set) Close() { s.settings.Close() }
 
 // Cap returns the cap on the number of spaces.
 func (s *Set) Cap() serve.Cap { return s.settings.Cap("file_spaces", catalog.MaxSettings) }
 
-// Await makes sure that this node knows a space if it exists.
+// Await ensures that this node's view includes the space, if it exists.
 func (s *Set) Await(ctx context.Context, name string) error { return s.settings.Await(ctx, name) }
 
 // Find returns a space, which the caller must not change, or a NotFound error.
@@ -69,7 +69,8 @@ func (s *Set) Find(ctx context.Context, name string) (*pb.FileSpace, error) {
 	return stored.Value.Space, nil
 }
 
-// Of returns the space of a file. If this node does not know it, it returns one that serves nothing that was not scanned.
+// Of returns the named space. If this node does not know the space, Of fails closed: it returns settings that serve only scanned
+// files.
 func (s *Set) Of(name string) *pb.FileSpace {
 	if stored, found := s.settings.Get(name); found {
 		return stored.Value.Space
@@ -121,7 +122,7 @@ func (s *Set) WebhookKey(name string) ([]byte, error) {
 
 func secretPlace(name string) []byte { return []byte("webhook of the space " + name) }
 
-// show returns a space as the caller may see it.
+// show returns a copy of a space with its effective quota, and without the fields that the client may not see.
 func (s *Set) show(ctx context.Context, space *pb.FileSpace) *pb.FileSpace {
 	shown := proto.CloneOf(space)
 	shown.QuotaBytes = s.QuotaOf(space)
@@ -179,7 +180,7 @@ func (s *Set) Put(ctx context.Context, space *pb.FileSpace) (*pb.FileSpace, erro
 
 	var replaced *pb.FileSpace
 
-	// Callers that create the same space at once must agree on its epoch, or the tickets of one would be invalid.
+	// Concurrent requests that create the same space must agree on its epoch, or one client's tickets would be invalid.
 	stored, err := s.settings.Update(ctx, space.Space, func(old *pb.StoredFileSpace) (*pb.StoredFileSpace, error) {
 		replaced = old.GetSpace()
 		return s.changed(ctx, proto.CloneOf(space), old)
@@ -192,7 +193,7 @@ func (s *Set) Put(ctx context.Context, space *pb.FileSpace) (*pb.FileSpace, erro
 	return s.show(ctx, stored.Space), nil
 }
 
-// changed returns what is stored for a request. old is nil for a new space.
+// changed builds the setting to store for a PutSpace request. old is nil for a new space.
 func (s *Set) changed(ctx context.Context, space *pb.FileSpace, old *pb.StoredFileSpace) (*pb.StoredFileSpace, error) {
 	stored := &pb.StoredFileSpace{Space: space, Epoch: cmp.Or(old.GetEpoch(), rand.Text()[:epochSize])}
 	stored.HasDefaultQuota = old.GetHasDefaultQuota() || (old == nil && serve.AllHaveLevel(s.env.Node, fsm.IsolationLevel))
@@ -212,7 +213,8 @@ func (s *Set) changed(ctx context.Context, space *pb.FileSpace, old *pb.StoredFi
 	return stored, s.signer.EnsureKey(ctx)
 }
 
-// setWebhook completes a space that replaces old, which may be nil. A tenant leaves the webhook as it is.
+// setWebhook sets the webhook fields of stored, which replaces old. old may be nil. A tenant cannot change the webhook, so its
+// request keeps the existing one.
 func (s *Set) setWebhook(ctx context.Context, stored, old *pb.StoredFileSpace) (err error) {
 	space := stored.Space
 	given := stored.Space.WebhookSecret
@@ -220,7 +222,7 @@ func (s *Set) setWebhook(ctx context.Context, stored, old *pb.StoredFileSpace) (
 	space.WebhookPaused = false
 
 	if area := tenant.From(ctx, serve.Admin, secret.Area); !area.All() {
-		if space.WebhookUrl != "" || given != "" { // the nodes would call any address for the tenant
+		if space.WebhookUrl != "" || given != "" { // prevents server-side request forgery
 			return area.Allow("*")
 		}
 		space.WebhookUrl = old.GetSpace().GetWebhookUrl()
@@ -240,7 +242,8 @@ func (s *Set) setWebhook(ctx context.Context, stored, old *pb.StoredFileSpace) (
 	return err
 }
 
-// checkSteps refuses a tenant new steps of its own. Their tasks would wait in a queue that it cannot use, and that all spaces share.
+// checkSteps prevents a tenant from adding custom steps. Their tasks would pile up in the shared queue, which the tenant cannot
+// consume.
 func (s *Set) checkSteps(ctx context.Context, space, old *pb.FileSpace) error {
 	area := tenant.From(ctx, serve.Admin, secret.Area)
 	for _, step := range space.Steps {
@@ -302,7 +305,7 @@ func (s *Set) Effects(_ context.Context, by func(principal string) bool) (effect
 
 const webhookKind = "webhook of a space"
 
-// HeldWork implements serve.Service.HeldWork. Counting the events would mean reading all files.
+// HeldWork implements serve.Service.HeldWork. It omits the event count, which would require reading all files.
 func (s *Set) HeldWork(context.Context) (held []serve.HeldWork, _ error) {
 	for _, stored := range s.settings.All() {
 		if stored.Value.Space.WebhookUrl != "" {

@@ -7,14 +7,14 @@ import (
 	"golang.org/x/sync/semaphore"
 )
 
-// maxBuffers is the most memory for the parts of all uploads of a node, in bytes.
+// maxBuffers is the maximum memory for the part buffers of all uploads on a node, in bytes.
 const maxBuffers = 256 << 20
 
-// buffers limits the memory for parts. An upload takes its bytes from each of the semaphores, in order.
+// buffers limits the memory of part buffers. An upload acquires its bytes from every semaphore, in order.
 type buffers []*semaphore.Weighted
 
-// newBuffers returns the limits for uploads with an API key and for public ones, given the value of --memory. Public uploads get
-// half of the total. They wait for that half first, so that their queue does not delay uploads with a key.
+// newBuffers returns the limits for uploads with an API key and for public uploads, given the value of --memory. Public uploads are
+// limited to half of the total. They acquire that limit first, so that waiting public uploads do not delay uploads with a key.
 func newBuffers(memory int) (keyed, public buffers) {
 	quarter := int64(cmp.Or(memory, 4*maxBuffers) / 4)
 	size := min(max(quarter, 2*maxPart), maxBuffers)
@@ -23,7 +23,8 @@ func newBuffers(memory int) (keyed, public buffers) {
 	return buffers{all}, buffers{semaphore.NewWeighted(size / 2), all}
 }
 
-// acquire takes n bytes, and reports whether it got them. It waits until ctx ends, but takes free bytes even after that.
+// acquire reserves n bytes, and reports whether it succeeded. It waits until ctx is done. If the bytes are free, it succeeds even
+// with a done ctx.
 func (b buffers) acquire(ctx context.Context, n int64) bool {
 	if n == 0 { // a semaphore would queue this behind its waiters
 		return true

@@ -21,7 +21,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// CheckReplaces returns an error if the header pb.HeaderReplaces of a creation is malformed, or would have no effect.
+// CheckReplaces returns an error if the pb.HeaderReplaces header of a create request is malformed or would have no effect.
 func CheckReplaces(h http.Header) error {
 	replaces := h.Get(pb.HeaderReplaces)
 	if replaces == "" {
@@ -39,8 +39,8 @@ func CheckReplaces(h http.Header) error {
 	return nil
 }
 
-// checkReplaced refuses a creation whose caller does not know that a file with its key was deleted. Its request may have been
-// delayed in the network, while a repetition has made that file.
+// checkReplaced rejects a create request whose client does not know that the file with its idempotency key was deleted. The request
+// may have been delayed in the network while a retry created that file.
 func checkReplaced(deleted []byte, replaces string) error {
 	id := hex.EncodeToString(deleted)
 	if id == "" || replaces == "" || strings.EqualFold(replaces, id) {
@@ -50,12 +50,12 @@ func checkReplaced(deleted []byte, replaces string) error {
 	return &Refusal{Status: http.StatusPreconditionFailed, Reason: reason, FileID: id}
 }
 
-// Create gives a new file its id and stores it, without bytes. If it has a key, the upload of an earlier request is returned instead.
-// replaces is the header pb.HeaderReplaces, which may be empty.
+// Create assigns an id to a new file and stores its row, without content. If a file with the same idempotency key exists, Create
+// returns that upload instead. replaces is the value of the pb.HeaderReplaces header, and may be empty.
 func (s *Store) Create(ctx context.Context, f *state.File, replaces string) (*Upload, error) {
 	identify(f)
 	q := &state.Create{File: f}
-	if earlier, err := s.findEarlier(ctx, q); earlier != nil || err != nil { // first, because a repetition needs no room in the quota
+	if earlier, err := s.findEarlier(ctx, q); earlier != nil || err != nil { // a retry must succeed even if the quota is full
 		return earlier, err
 	}
 
@@ -80,7 +80,7 @@ func (s *Store) Create(ctx context.Context, f *state.File, replaces string) (*Up
 	return s.create(ctx, q)
 }
 
-// identify chooses the id of a new file, and records its request.
+// identify assigns the id of a new file. If the file has an idempotency key, it also sets the request fingerprint.
 func identify(f *state.File) {
 	slot := uint16(rand.Uint32())
 	switch {
@@ -93,7 +93,8 @@ func identify(f *state.File) {
 		slot = records.SlotOf(f.Key)
 	}
 
-	// The id is random even with a key. After a deletion, the key must not give an old URL new bytes.
+	// The id is random even with an idempotency key, so that reusing the key after a deletion cannot serve new content under an old
+	// URL.
 	f.Id = blobs.NewID(slot)
 	if f.Key != nil {
 		binary.BigEndian.PutUint16(f.Key, slot)
@@ -103,7 +104,8 @@ func identify(f *state.File) {
 	}
 }
 
-// findEarlier returns the upload that has the key of a new file, or nil. If a deleted file had the key, it notes that in q.
+// findEarlier returns the existing upload with the new file's idempotency key, or nil. If it finds a tombstone, it sets
+// req.Replaces.
 func (s *Store) findEarlier(ctx context.Context, q *state.Create) (*Upload, error) {
 	f := q.File
 	if f.Key == nil {
@@ -125,7 +127,7 @@ func (s *Store) findEarlier(ctx context.Context, q *state.Create) (*Upload, erro
 	return s.repeat(f, earlier)
 }
 
-// repeat returns the upload of an earlier request, if f is a repetition of that.
+// repeat returns the upload of an earlier request if f is a retry of that request, and an error otherwise.
 func (s *Store) repeat(f, earlier *state.File) (*Upload, error) {
 	otherLength := !f.Deferred && !earlier.Deferred && f.Size != earlier.Size
 	switch {
@@ -140,7 +142,8 @@ func (s *Store) repeat(f, earlier *state.File) (*Upload, error) {
 // ErrKeyUsed is the error for a request that differs from an earlier one with its idempotency key, or with its partial uploads.
 var ErrKeyUsed = serve.Errorf(serve.Conflict, "the idempotency key or the partial uploads were already used for another file")
 
-// Join is like Create, for a file that is made of complete partial uploads of its space and owner. Its key must stand for them.
+// Join is like Create, but concatenates complete partial uploads of the same space and owner. f.Key must be derived from the list of
+// partial uploads.
 func (s *Store) Join(ctx context.Context, f *state.File, partials []*state.File) (*Upload, error) {
 	q := &state.Create{File: f}
 	var head []byte
@@ -156,7 +159,7 @@ func (s *Store) Join(ctx context.Context, f *state.File, partials []*state.File)
 	if earlier, err := s.findEarlier(ctx, q); earlier != nil || err != nil {
 		return earlier, err
 	}
-	if slices.ContainsFunc(partials, (*state.File).GetJoined) { // they have lost their heads
+	if slices.ContainsFunc(partials, (*state.File).GetJoined) { // joining clears Head, so the type could not be detected
 		return nil, serve.Invalidf("a partial upload can be joined only once")
 	}
 	if err := s.checkSize(f, f.Size); err != nil {
@@ -169,7 +172,7 @@ func (s *Store) Join(ctx context.Context, f *state.File, partials []*state.File)
 	return s.create(ctx, q)
 }
 
-// completeAtOnce prepares the creation of a file that has all its bytes.
+// completeAtOnce prepares the create command of a file that is already complete, because it is empty or concatenated.
 func (s *Store) completeAtOnce(q *state.Create, head, digest []byte) error {
 	f := q.File
 	if f.Kind != state.Kind_PARTIAL {
@@ -191,7 +194,7 @@ func (s *Store) create(ctx context.Context, q *state.Create) (*Upload, error) {
 		return nil, err
 	}
 
-	if !bytes.Equal(f.Id, q.File.Id) { // another request with the key was faster
+	if !bytes.Equal(f.Id, q.File.Id) { // a concurrent request with the same key won
 		if f.Phase == state.Phase_DELETED {
 			return nil, serve.Errorf(serve.Unavailable, "a file with this idempotency key was deleted meanwhile: try again to create a new one")
 		}

@@ -17,7 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/files/secret"
 )
 
-// Limits of what describes a file, in bytes. maxMetadata is for all entries from one source together.
+// Size limits in bytes. maxMetadata applies to all entries from one source, which is the uploader or one step.
 const (
 	MaxUser             = 256
 	maxName             = 1024
@@ -26,7 +26,7 @@ const (
 
 const maxEntries = 64
 
-// Description is what an uploader says about a new file.
+// Description holds the attributes that the uploader supplies for a new file.
 type Description struct {
 	Name, Owner string
 	// SHA256 is the expected digest in hex, or "".
@@ -53,7 +53,7 @@ func NewFile(space *pb.FileSpace, holder secret.Holder, d Description) (*state.F
 	return f, c.Err
 }
 
-// MaxSize returns the size of the largest file that a caller may upload, in bytes.
+// MaxSize returns the maximum file size that a client may upload, in bytes.
 func MaxSize(space *pb.FileSpace, holder secret.Holder) int64 {
 	return min(space.MaxBytes, cmp.Or(holder.MaxBytes, space.MaxBytes))
 }
@@ -75,7 +75,7 @@ func Digest(c *check.Fields, text string) []byte {
 	return digest
 }
 
-// Entries checks metadata, and returns it in the order of its keys.
+// Entries validates metadata, and returns its entries sorted by key.
 func Entries(c *check.Fields, metadata map[string]string) (entries []*state.Entry) {
 	c.AtMost("metadata", len(metadata), maxEntries, "entries")
 	size := 0
@@ -91,7 +91,7 @@ func Entries(c *check.Fields, metadata map[string]string) (entries []*state.Entr
 	return entries
 }
 
-// CheckHeaders refuses the headers that say something about a body which an upload would ignore.
+// CheckHeaders rejects checksum, range and encoding headers, which an upload would otherwise silently ignore.
 func CheckHeaders(h http.Header) error {
 	for _, name := range []string{"Upload-Checksum", "Content-Digest", "Repr-Digest", "Content-MD5", "Content-Range", "Content-Encoding"} {
 		if h.Get(name) != "" {

@@ -15,20 +15,22 @@ import (
 
 // Sizes are bytes.
 const (
-	// A part ends at maxPart, partTime after its first byte, or with the body.
+	// A part is flushed when it reaches maxPart, partTime after its first byte, or at the end of the body.
 	maxPart  = 8 << 20
 	partTime = 5 * time.Second
-	// readSize is also the first size of a buffer, which then grows by the factor growth.
+	// readSize is the size of each read from the body, and the initial buffer size. The buffer grows by the factor growth.
 	readSize, growth = 16 << 10, 2
-	// A buffer takes its first freeSize bytes only from the caller's share. So small files never wait for the parts of others.
+	// The first freeSize bytes of a buffer count only against the client's memory budget, not against the node's buffer pool, so
+	// small files never wait for other uploads.
 	freeSize = 64 << 10
-	// From goodPart on, a part ends rather than waits for memory or evicts other requests.
+	// A part of at least goodPart is flushed instead of waiting for memory or evicting other requests.
 	goodPart = 1 << 20
 	// memoryWait is how long an upload without a buffer waits for one.
 	memoryWait = 30 * time.Second
 )
 
-// Write appends a body, and returns how many of its bytes are stored. If the body breaks, the bytes before that still count.
+// Write appends body to the upload, and returns the number of bytes stored. If reading the body fails, the bytes received so far are
+// still stored.
 func (u *Upload) Write(ctx context.Context, body io.Reader) (int64, error) {
 	ctx, end := u.store.detach(ctx)
 	defer end()
@@ -57,21 +59,22 @@ func (u *Upload) Write(ctx context.Context, body io.Reader) (int64, error) {
 	}
 }
 
-// parts collects the bytes of one request. A timer stores them even while the client is silent.
+// parts buffers the body of one request, and splits it into parts. A timer flushes the buffer even if the client stalls.
 type parts struct {
 	ctx     context.Context
 	upload  *Upload
 	claim   *budget.Claim
 	buffers buffers
 
-	turn  chan struct{} // a mutex that may be held during calls; it guards the upload and the fields below
+	turn  chan struct{} // a mutex that may be held during blocking calls; guards upload and the fields below
 	data  []byte        // its capacity is reserved
 	began time.Time
 	timer *time.Timer
 	err   error
 }
 
-// add returns the first error of any part. After that, and after the last bytes, nothing is reserved and no timer has work.
+// add buffers piece, flushes full parts, and returns the first error of any part. After an error or the last piece, no memory is
+// reserved and no timer is pending.
 func (p *parts) add(piece []byte, isLast bool) error {
 	p.turn <- struct{}{}
 	defer func() { <-p.turn }()
@@ -96,7 +99,7 @@ func (p *parts) add(piece []byte, isLast bool) error {
 	return p.err
 }
 
-// limit returns the size at which the current part ends.
+// limit returns the size at which the current part is flushed.
 func (p *parts) limit() int {
 	f := p.upload.File
 	if f.Deferred {
@@ -105,7 +108,7 @@ func (p *parts) limit() int {
 	return int(min(maxPart, f.Size-f.Offset))
 }
 
-// grow makes room for more bytes, if need be by ending the part.
+// grow enlarges the buffer. If no memory is available, it flushes the part instead.
 func (p *parts) grow() {
 	if p.upload.File.Phase != state.Phase_UPLOADING {
 		p.err = tooLong(p.upload.File.Size)
@@ -113,7 +116,7 @@ func (p *parts) grow() {
 	}
 
 	size := min(max(growth*cap(p.data), readSize), p.limit())
-	if len(p.data) >= goodPart && time.Since(p.began) < partTime/(maxPart/goodPart) { // the client will fill it, so spare the copies
+	if len(p.data) >= goodPart && time.Since(p.began) < partTime/(maxPart/goodPart) { // fast client: allocate the full size to avoid copies
 		size = p.limit()
 	}
 	if !p.reserve(size) {
@@ -129,10 +132,11 @@ func (p *parts) grow() {
 	p.data = append(make([]byte, 0, size), p.data...)
 }
 
-// pooled returns how much of a buffer counts against the node's buffers.
+// pooled returns how many bytes of a buffer count against the node's buffer pool.
 func pooled(capacity int) int64 { return int64(max(capacity-freeSize, 0)) }
 
-// reserve takes the memory for a larger buffer from the caller's share and from the node's buffers. The client has to wait meanwhile.
+// reserve acquires the memory for a larger buffer from the client's budget and the node's buffer pool. The body is not read while it
+// waits, which applies backpressure.
 func (p *parts) reserve(capacity int) bool {
 	const poll = 50 * time.Millisecond
 
@@ -143,7 +147,8 @@ func (p *parts) reserve(capacity int) bool {
 		take = p.claim.TrySpare
 		wait = 0
 	case p.data != nil:
-		// An upload without a buffer stays evictable, or such uploads could fill the public share and all wait for each other.
+		// Only an upload that has a buffer is protected from eviction. Otherwise uploads without one could fill the public budget
+		// and deadlock.
 		defer p.claim.Busy()()
 		wait = partTime - time.Since(p.began)
 	}

@@ -14,9 +14,9 @@ import (
 // Usage is the sum of a space's totals over all shards.
 type Usage struct {
 	*state.Usage
-	// PendingBytes were deleted, but are still stored.
+	// PendingBytes is the size of deleted files that are still stored.
 	PendingBytes int64
-	// Days has the totals of some days by their number.
+	// Days holds the daily totals, keyed by days since 1970.
 	Days map[uint32]*state.Day
 }
 
@@ -50,8 +50,8 @@ func (u *Usage) UsedBytes() int64 {
 	return used
 }
 
-// reserve counts bytes against the quota of a space, or refuses them. The caller must call done when the shard has the command
-// that claims them, or never will.
+// reserve counts bytes against the quota of a space, or rejects them with status 413. The caller must call done once the command
+// that uses the bytes has been committed or has failed.
 func (s *Store) reserve(ctx context.Context, space *pb.FileSpace, bytes int64) (done func(), _ error) {
 	measure := func(ctx context.Context) (quota.Usage, error) {
 		sum, err := s.Usage(ctx, space.Space, 0)

@@ -37,7 +37,7 @@ func (s *Store) Open(ctx context.Context, f *state.File) (*Reader, error) {
 // Close releases the bytes that were read ahead.
 func (r *Reader) Close() { r.download.Close() }
 
-// Err returns the error that has ended a Read, other than io.EOF. It may be called concurrently.
+// Err returns the error with which a Read failed, other than io.EOF. It is safe to call concurrently with Read.
 func (r *Reader) Err() error {
 	if err := r.err.Load(); err != nil {
 		return *err
@@ -79,7 +79,7 @@ func (r *Reader) Read(p []byte) (int, error) {
 	return n, nil
 }
 
-// readPart reads from the part that has the offset.
+// readPart reads from the part that contains the current offset.
 func (r *Reader) readPart(p []byte) (int, error) {
 	part, within := r.locate()
 	if part == nil {
@@ -95,7 +95,8 @@ func (r *Reader) readPart(p []byte) (int, error) {
 	return r.download.Read(p, part.Blob, within)
 }
 
-// locate returns the part with the offset and the position within it, or nil if the current page lacks it.
+// locate returns the part that contains the current offset, and the position within it. It returns nil if the part is not in the
+// loaded page.
 func (r *Reader) locate() (_ *state.Part, within int64) {
 	within = r.offset - r.pageStart
 	for _, part := range r.page.GetParts() {

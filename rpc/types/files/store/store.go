@@ -31,7 +31,7 @@ type Store struct {
 
 	keyedBuffers, publicBuffers buffers
 
-	// life ends with Close.
+	// life is cancelled by Close.
 	life  context.Context
 	close context.CancelFunc
 
@@ -54,20 +54,20 @@ func New(env serve.Env, bytes *blobs.Store, spaces *space.Set) *Store {
 	return s
 }
 
-// The values of the label event.
+// Values of the metric label "event".
 const eventStarted, eventFinished, eventRefused, eventTooLarge, eventOverQuota = "started", "finished", "refused", "too_large", "over_quota"
 
-// Close ends the work on parts whose clients have left.
+// Close cancels the writes that are still running after their clients disconnected.
 func (s *Store) Close() { s.close() }
 
 // Metrics returns the store's metrics.
 func (s *Store) Metrics() []prometheus.Collector { return []prometheus.Collector{s.bytes, s.uploads} }
 
-// Refusal is an error that a repetition of the request would get again, with its HTTP status.
+// Refusal is an error with an HTTP status that rejects an upload or a download.
 type Refusal struct {
 	Status int
 	Reason string
-	// FileID is for the header pb.HeaderFileID of the answer. It may be empty.
+	// FileID is sent in the response header pb.HeaderFileID. It may be empty.
 	FileID string
 }
 
@@ -77,13 +77,13 @@ func refusef(status int, format string, args ...any) error {
 	return &Refusal{Status: status, Reason: fmt.Sprintf(format, args...)}
 }
 
-// ErrOffset means that another request has changed the upload. The client must ask for the offset, and go on from there.
+// ErrOffset means that another request has changed the upload. The client must fetch the current offset and resume there.
 var ErrOffset = &Refusal{Status: http.StatusConflict, Reason: "another request has changed the upload: ask for its offset, and resume there"}
 
-// Call returns an operation of the state machine with its request.
+// Call encodes a request for an operation of the files state machine.
 func Call(op uint8, q proto.Message) fsm.Call { return calls.New(pb.TypeID, op, q) }
 
-// Do executes a query, or a command that is safe to repeat, within serve.RequestTimeout.
+// Do executes a query or an idempotent command, with the timeout serve.RequestTimeout.
 func Do[R any, P message.Of[R]](ctx context.Context, n serve.Node, op uint8, q proto.Message) (P, error) {
 	if !serve.AllHaveLevel(n, machine.Level) {
 		return nil, fsm.ErrTooNew
@@ -95,7 +95,7 @@ func Do[R any, P message.Of[R]](ctx context.Context, n serve.Node, op uint8, q p
 	return calls.At[R, P](ctx, n, slot, Call(op, q))
 }
 
-// Step returns the step of a planned operation. finish turns the result into the answer.
+// Step returns the serve.Step for a planned operation. finish converts the result to the response.
 func Step[R any, P message.Of[R]](op uint8, q proto.Message, finish func(P) proto.Message) serve.Step {
 	slot, _ := machine.SlotOf(q)
 	return calls.Step(slot, Call(op, q), finish)
@@ -111,7 +111,7 @@ func (s *Store) Find(ctx context.Context, id []byte) (*state.File, error) {
 		return nil, errGone
 	}
 
-	// The rules of its space apply to the next bytes of an upload.
+	// The space's settings apply to the rest of an upload, so this node must know the space.
 	if err := s.spaces.Await(ctx, row.File.Space); err != nil {
 		return nil, err
 	}

@@ -22,10 +22,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/files/space"
 )
 
-// headSize is the number of bytes from which the type of a file is found.
+// headSize is the number of leading bytes used to detect the content type.
 const headSize = 3072
 
-// Upload is a file on which one request works. It is not safe for concurrent use.
+// Upload is one request's handle on a file that is being uploaded. It is not safe for concurrent use.
 type Upload struct {
 	store *Store
 	// File is the row after the last command of this request.
@@ -55,7 +55,7 @@ func refused(reason string) error {
 	return refusef(http.StatusUnprocessableEntity, "the file was rejected: %s", reason)
 }
 
-// outcome counts the end of an upload, and returns an error if the file was refused.
+// outcome updates the metrics if the upload has ended, and returns an error if the file was rejected.
 func (u *Upload) outcome() error {
 	switch u.File.Phase {
 	case state.Phase_UPLOADING:
@@ -74,7 +74,7 @@ func typeOf(head []byte) string {
 	return contentType
 }
 
-// refusalOf returns why a file must be refused, or "". Its type and its digest may still be unknown.
+// refusalOf returns why a file must be rejected, or "". contentType and digest are empty while they are unknown.
 func (s *Store) refusalOf(f *state.File, contentType string, digest []byte) string {
 	switch {
 	case f.Kind == state.Kind_WHOLE && contentType != "" && !space.Allows(s.spaces.Of(f.Space), contentType):
@@ -85,7 +85,7 @@ func (s *Store) refusalOf(f *state.File, contentType string, digest []byte) stri
 	return ""
 }
 
-// endingOf applies the current settings of the space.
+// endingOf returns the steps, TTL and webhook flag for a completed file, from the space's current settings.
 func (s *Store) endingOf(f *state.File, contentType string, digest []byte) *state.Ending {
 	settings := s.spaces.Of(f.Space)
 	end := &state.Ending{Sha256: digest, Lifetime: int64(settings.ExpireDays) * machine.Day, Announce: settings.WebhookUrl != ""}
@@ -104,7 +104,7 @@ func (s *Store) endingOf(f *state.File, contentType string, digest []byte) *stat
 	return end
 }
 
-// isFor reports whether a step needs a task for a file of a type.
+// isFor reports whether a step applies to a content type.
 func isFor(step, contentType string) bool {
 	switch step {
 	case pb.Image, pb.Video:
@@ -166,7 +166,7 @@ func (u *Upload) append(ctx context.Context, data []byte, length *int64) error {
 	return u.propose(ctx, q)
 }
 
-// plan returns the command for some bytes, without their blob.
+// plan builds the append command for data. The caller stores the blob and adds it to the command.
 func (u *Upload) plan(data []byte, isLast bool) (*state.Append, error) {
 	f := u.File
 	h, err := resumeHash(f)
@@ -181,7 +181,7 @@ func (u *Upload) plan(data []byte, isLast bool) (*state.Append, error) {
 	}
 
 	if q.ContentType == "" {
-		// The head grows over several parts, or a tiny first one could hide the type.
+		// Accumulate the head across parts, so that a tiny first part cannot evade type detection.
 		q.Head = slices.Concat(f.Head, data[:min(len(data), headSize-len(f.Head))])
 		if isComplete := len(q.Head) == headSize || isLast; isComplete && f.Kind != state.Kind_PARTIAL {
 			q.ContentType = typeOf(q.Head)
@@ -221,7 +221,7 @@ func (u *Upload) propose(ctx context.Context, q *state.Append) error {
 	return u.outcome()
 }
 
-// Skip reads the bytes that the upload has already, and reports whether they are the same.
+// Skip consumes the prefix of body that is already stored, and reports whether it matches the stored content.
 func (u *Upload) Skip(body io.Reader) (same bool, _ error) {
 	f, sent := u.File, sha256.New()
 	if n, err := io.Copy(sent, io.LimitReader(body, f.Offset)); err != nil || n < f.Offset {
@@ -245,7 +245,7 @@ func (u *Upload) Delete(ctx context.Context) error {
 	return err
 }
 
-// detach returns a context that outlasts the client's connection, but not the node.
+// detach returns a context that survives a client disconnect, but is cancelled when the store is closed.
 func (s *Store) detach(ctx context.Context) (_ context.Context, end func()) {
 	ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	stop := context.AfterFunc(s.life, cancel)

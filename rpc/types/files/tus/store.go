@@ -75,7 +75,7 @@ func (s dataStore) join(q *request, f *state.File, tokens []string) (*store.Uplo
 		partials = append(partials, p)
 	}
 
-	// The list takes the place of an idempotency key.
+	// The list of partial uploads serves as the idempotency key.
 	f.Key = s.signer.Derive("join", strings.Join(tokens, " "))
 	return s.store.Join(q.ctx, f, partials)
 }
@@ -97,7 +97,7 @@ func (s dataStore) GetUpload(ctx context.Context, token string) (tusd.Upload, er
 		return nil, errorOf(err)
 	}
 
-	// The URL cannot be revoked, so it must not be able to delete its file for ever.
+	// An upload URL cannot be revoked, so it must expire. Otherwise it could delete the file at any time.
 	if f.Phase == state.Phase_FINISHED && time.Now().UnixMilli() > f.FinishedAt+machine.UploadLifetime {
 		return nil, tusd.ErrNotFound
 	}
@@ -145,7 +145,8 @@ func (u *upload) GetInfo(context.Context) (tusd.FileInfo, error) {
 	}
 
 	for _, entry := range f.Metadata {
-		// An update may have added keys that the header cannot carry, and for a complete file, values that are not for the uploader.
+		// An update may have added keys that are invalid in the header. The metadata of a complete file may also contain values that
+		// the uploader must not see.
 		if !strings.ContainsAny(entry.Key, " ,") && !machine.IsComplete(f) {
 			info.MetaData[entry.Key] = entry.Value
 		}
@@ -187,7 +188,7 @@ func (u *upload) Terminate(ctx context.Context) error {
 		return errorOf(u.stored.Delete(ctx))
 	}
 
-	// The call goes through the API, so that the audit log has it.
+	// Delete through the API, so that the deletion appears in the audit log.
 	holder := &access.Principal{Name: "ticket:upload", Grants: []access.Grant{{Role: access.Write, Area: secret.Area, Pattern: f.Space}}}
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()

@@ -1,5 +1,5 @@
-// Package tus serves the protocol tus with the handler of tusd. It has no locker, because the shard refuses an append at
-// another offset.
+// Package tus serves the tus protocol for resumable uploads, using tusd's handler. It needs no locker, because the shard rejects an
+// append whose offset does not match.
 package tus
 
 import (
@@ -48,23 +48,23 @@ func New(table *serve.Table, files *store.Store, spaces *space.Set, signer *secr
 		StoreComposer: composer, BasePath: secret.UploadPath, DisableDownload: true, EnableExperimentalProtocol: true,
 		// A forged header changes only the URL that its sender gets.
 		RespectForwardedHeaders: true,
-		// The node answers for other origins, and the store finishes its commands even if the request has ended.
+		// The node handles CORS itself, and the store finishes its commands even after the request is cancelled.
 		Cors: &tusd.CorsConfig{Disable: true}, GracefulRequestCompletionTimeout: time.Nanosecond,
-		// Its logs have the secret URLs.
+		// Discard tusd's logs, which contain the secret upload URLs.
 		Logger: slog.New(slog.NewTextHandler(io.Discard, &slog.HandlerOptions{Level: slog.LevelError + 1})),
 	})
 
 	return s, err
 }
 
-// request is what the store needs to know of an HTTP request. tusd passes it in the context.
+// request carries per-request state through tusd to dataStore, in the context.
 type request struct {
 	ctx    context.Context
 	answer http.Header
-	// asked is the number of uploads that tusd has asked for.
+	// asked is the number of GetUpload calls in this request.
 	asked int
 
-	// The other fields are set for a creation. loaded has the uploads to join, by their tokens.
+	// The remaining fields are set only for a create request. loaded holds the partial uploads to concatenate, by token.
 	space      *pb.FileSpace
 	owner, key string
 	replaces   string
@@ -78,7 +78,7 @@ type requestKey struct{}
 
 func requestOf(ctx context.Context) *request { return ctx.Value(requestKey{}).(*request) }
 
-// Create serves the creation of an upload in the space of the path.
+// Create handles a tus creation request for the space in the URL path.
 func (s *Server) Create(w http.ResponseWriter, r *http.Request) error {
 	settings, err := s.spaces.Find(r.Context(), r.PathValue("space"))
 	if err != nil {
@@ -93,7 +93,7 @@ func (s *Server) Create(w http.ResponseWriter, r *http.Request) error {
 	if err := store.CheckReplaces(r.Header); err != nil {
 		return err
 	}
-	if key != "" && r.ContentLength != 0 { // tusd would append the body of a repetition to the first one
+	if key != "" && r.ContentLength != 0 { // tusd would append a retry's body to the first attempt's
 		return serve.Invalidf("a creation with an idempotency key must have no body: send the bytes with PATCH")
 	}
 
@@ -104,14 +104,14 @@ func (s *Server) Create(w http.ResponseWriter, r *http.Request) error {
 
 	err = s.serve(w, r, "", q)
 
-	// If the bytes of a creation fail, the client gets no URL and begins again. The upload must not keep its part of the quota.
+	// If the body of a create request fails, the client gets no URL and starts over. Delete the upload to release its quota.
 	if q.created != nil && r.ContentLength != 0 && w.Header().Get("Location") == "" {
 		_ = q.created.Delete(r.Context()) // otherwise it expires
 	}
 	return err
 }
 
-// checkMetadata refuses the entries that tusd would drop. One of them could be the digest.
+// checkMetadata rejects malformed entries, which tusd would silently drop. One of them could be the expected digest.
 func checkMetadata(header string) error {
 	for entry := range strings.SplitSeq(header, ",") {
 		_, value, _ := strings.Cut(strings.TrimSpace(entry), " ")
@@ -122,7 +122,7 @@ func checkMetadata(header string) error {
 	return nil
 }
 
-// Describe answers OPTIONS with the versions and extensions of the protocol, and with the largest size.
+// Describe responds to OPTIONS with the supported protocol versions and extensions, and the maximum size.
 func (s *Server) Describe(w http.ResponseWriter, r *http.Request) error {
 	settings, err := s.spaces.Find(r.Context(), r.PathValue("space"))
 	if err != nil {
@@ -132,7 +132,7 @@ func (s *Server) Describe(w http.ResponseWriter, r *http.Request) error {
 	return s.serve(w, r, "", &request{})
 }
 
-// Continue serves the URL of an upload.
+// Continue handles requests to an upload URL.
 func (s *Server) Continue(w http.ResponseWriter, r *http.Request) error {
 	if err := s.signer.AwaitKey(r.Context()); err != nil {
 		return err
@@ -161,7 +161,7 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request, path string, q *r
 	return nil
 }
 
-// body tells tusd that a request whose body breaks can be resumed. It would take the error for its own, and answer 500.
+// body converts read errors to retryable tus errors. tusd would otherwise treat them as internal errors and respond with 500.
 type body struct{ io.ReadCloser }
 
 // Read implements io.Reader.
@@ -173,7 +173,8 @@ func (b body) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// answer hides the deadlines of the connection from tusd, because the node keeps them.
+// answer adjusts tusd's response headers. It also hides the connection's deadline methods from tusd, because the node manages the
+// deadlines.
 type answer struct {
 	http.ResponseWriter
 	method string // before tusd has applied X-HTTP-Method-Override
@@ -184,14 +185,14 @@ func (a answer) WriteHeader(status int) {
 	if extensions := a.Header().Get("Tus-Extension"); extensions != "" {
 		a.Header().Set("Tus-Extension", extensions+",expiration")
 	}
-	if a.method == http.MethodPost && status == http.StatusOK { // it is the answer to a HEAD, whose body will not come
+	if a.method == http.MethodPost && status == http.StatusOK { // a POST overridden to HEAD: no body follows
 		a.Header().Del("Content-Length")
 	}
 
 	a.ResponseWriter.WriteHeader(status)
 }
 
-// errorOf converts an error for tusd. Clients repeat a request after 409 and 5xx, so only those may be temporary.
+// errorOf converts an error for tusd. tus clients retry after 409 and 5xx, so permanent errors must map to other statuses.
 func errorOf(err error) error {
 	if err == nil {
 		return nil
@@ -228,7 +229,7 @@ func errorOf(err error) error {
 // holder returns the user of the request's ticket.
 func (q *request) holder() secret.Holder { return secret.HolderOf(access.From(q.ctx)) }
 
-// describe adds the headers that tusd does not know.
+// describe sets the response headers that tusd does not support: the file id and the expiry.
 func (q *request) describe(f *state.File) {
 	q.answer.Set(pb.HeaderFileID, idText(f))
 	q.answer.Del("Upload-Expires")
