@@ -43,8 +43,8 @@ func (f *Files) Open(ctx context.Context, id string, options ...OpenOption) (io.
 	}
 
 	content, err := f.c.Download(ctx, filePath(id, options...))
-	if refusal, ok := errors.AsType[*conn.StatusError](err); ok && refusal.Status == http.StatusForbidden && refusal.IsTemporary {
-		err = fmt.Errorf("%w: %s", ErrWaiting, refusal.Detail)
+	if statusErr, ok := errors.AsType[*conn.StatusError](err); ok && statusErr.Status == http.StatusForbidden && statusErr.IsTemporary {
+		err = fmt.Errorf("%w: %s", ErrWaiting, statusErr.Detail)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("open the file %s: %w", id, err)

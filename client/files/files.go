@@ -72,8 +72,8 @@ func (f *Files) Space(ctx context.Context, name string) (*Space, error) {
 // Spaces yields the spaces that the caller may read, by name. It ends after an error.
 func (f *Files) Spaces(ctx context.Context) iter.Seq2[*Space, error] {
 	return conn.Pages("", func(token string) ([]*Space, string, error) {
-		r, err := conn.Call(ctx, f.c, conn.QuickRead, f.api.ListSpaces, &pb.ListFileSpacesRequest{PageToken: token})
-		return r.GetSpaces(), r.GetNextPageToken(), err
+		resp, err := conn.Call(ctx, f.c, conn.QuickRead, f.api.ListSpaces, &pb.ListFileSpacesRequest{PageToken: token})
+		return resp.GetSpaces(), resp.GetNextPageToken(), err
 	})
 }
 
@@ -91,8 +91,8 @@ func (f *Files) Usage(ctx context.Context, space string) (*Usage, error) {
 // Ticket returns a token that lets a user upload to a space and manage their own files there. A lifetime of 0 means an hour.
 // maxBytes limits the size of each file; with 0, only the limit of the space applies.
 func (f *Files) Ticket(ctx context.Context, space, user string, lifetime time.Duration, maxBytes int64) (*Ticket, error) {
-	q := &pb.FileTicketRequest{Space: space, UserId: user, ExpiresIn: lifetime.Seconds(), MaxBytes: maxBytes}
-	return conn.Call(ctx, f.c, conn.QuickRead, f.api.CreateTicket, q)
+	req := &pb.FileTicketRequest{Space: space, UserId: user, ExpiresIn: lifetime.Seconds(), MaxBytes: maxBytes}
+	return conn.Call(ctx, f.c, conn.QuickRead, f.api.CreateTicket, req)
 }
 
 // Get describes a file.
@@ -102,12 +102,12 @@ func (f *Files) Get(ctx context.Context, id string) (*File, error) {
 
 // List yields the files that match a query, newest first. It reads one page at a time, so the result is not a consistent snapshot.
 // Iteration stops after an error.
-func (f *Files) List(ctx context.Context, q *Query) iter.Seq2[*File, error] {
-	return conn.Pages(q.PageToken, func(token string) ([]*File, string, error) {
-		page := proto.CloneOf(q)
+func (f *Files) List(ctx context.Context, req *Query) iter.Seq2[*File, error] {
+	return conn.Pages(req.PageToken, func(token string) ([]*File, string, error) {
+		page := proto.CloneOf(req)
 		page.PageToken = token
-		r, err := conn.Call(ctx, f.c, conn.ReadOnly, f.api.ListFiles, page)
-		return r.GetFiles(), r.GetNextPageToken(), err
+		resp, err := conn.Call(ctx, f.c, conn.ReadOnly, f.api.ListFiles, page)
+		return resp.GetFiles(), resp.GetNextPageToken(), err
 	})
 }
 
@@ -124,8 +124,8 @@ func (f *Files) Delete(ctx context.Context, id string) error {
 
 // Share returns a secret URL for a file. A lifetime of 0 means a day, and 0 downloads means any number.
 func (f *Files) Share(ctx context.Context, id string, lifetime time.Duration, downloads uint32) (*Share, error) {
-	q := &pb.CreateFileShareRequest{FileId: id, ExpiresIn: lifetime.Seconds(), MaxDownloads: downloads}
-	return conn.Call(ctx, f.c, conn.Keyed, f.api.CreateShare, q)
+	req := &pb.CreateFileShareRequest{FileId: id, ExpiresIn: lifetime.Seconds(), MaxDownloads: downloads}
+	return conn.Call(ctx, f.c, conn.Keyed, f.api.CreateShare, req)
 }
 
 // Unshare revokes a share. No download begins after it has returned.

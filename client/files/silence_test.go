@@ -18,13 +18,13 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv/memnet"
 )
 
-// These stand for a delay, and are answers at once.
+// Sentinel delays that stand for an immediate response.
 const (
-	refusal      = -1 // 503
+	unavailable  = -1 // 503
 	precondition = -2 // 412, without headers
 )
 
-// withDelays returns a client whose HTTP requests are answered after the delays, in turn, at whichever URL they arrive.
+// withDelays returns a client whose HTTP requests get their responses after the given delays, in order, regardless of the URL.
 func withDelays(t *testing.T, urls []string, delays []time.Duration) *files.Files {
 	var requests atomic.Int32
 	web := memnet.Listen(1 << 16)
@@ -33,7 +33,7 @@ func withDelays(t *testing.T, urls []string, delays []time.Duration) *files.File
 		_, _ = io.Copy(io.Discard, r.Body)
 		delay := delays[requests.Add(1)-1]
 		switch {
-		case delay == refusal:
+		case delay == unavailable:
 			w.WriteHeader(http.StatusServiceUnavailable)
 		case delay == precondition:
 			w.WriteHeader(http.StatusPreconditionFailed)
@@ -61,12 +61,12 @@ func withDelays(t *testing.T, urls []string, delays []time.Duration) *files.File
 	return c.Files()
 }
 
-func TestAnUploadIsNotRepeatedAfterAProxyHasRefusedItsPrecondition(t *testing.T) {
+func TestAnUploadIsNotRepeatedAfterAProxyHasRejectedItsPrecondition(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		api := withDelays(t, []string{"http://web1"}, []time.Duration{precondition})
 		_, err := api.Upload(t.Context(), "s", strings.NewReader("content"), 7, files.UploadOptions{})
 		if err == nil || !strings.Contains(err.Error(), "412") {
-			t.Errorf("got the error %v, want the proxy's answer", err)
+			t.Errorf("got the error %v, want the proxy's response", err)
 		}
 	})
 }
@@ -94,7 +94,7 @@ func TestATransferLeavesASilentNodeEarlyIfThereIsAnother(t *testing.T) {
 		want   time.Duration
 	}{
 		"one node is cut off":                 {two, []time.Duration{time.Hour, 0}, 6 * time.Second},
-		"one node refuses and one is cut off": {two, []time.Duration{refusal, time.Hour, 0}, 7 * time.Second},
+		"one node rejects and one is cut off": {two, []time.Duration{unavailable, time.Hour, 0}, 7 * time.Second},
 		"all nodes are slow":                  {two, []time.Duration{slow, slow}, 6*time.Second + slow},
 		"the only node is slow":               {one, []time.Duration{slow}, slow},
 	}

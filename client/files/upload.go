@@ -114,11 +114,11 @@ type upload struct {
 }
 
 func (u *upload) create(ctx context.Context, path string, header http.Header) error {
-	r, err := u.transfer.Send(ctx, http.MethodPost, path, header, nil, 0)
-	if refusal, ok := errors.AsType[*conn.StatusError](err); ok && refusal.Status == http.StatusPreconditionFailed {
-		if deleted := refusal.Header.Get(pb.HeaderFileID); deleted != "" { // a 412 from a proxy has no file id
+	resp, err := u.transfer.Send(ctx, http.MethodPost, path, header, nil, 0)
+	if statusErr, ok := errors.AsType[*conn.StatusError](err); ok && statusErr.Status == http.StatusPreconditionFailed {
+		if deleted := statusErr.Header.Get(pb.HeaderFileID); deleted != "" { // a 412 from a proxy has no file id
 			header.Set(pb.HeaderReplaces, deleted) // for the next attempt
-			return fmt.Errorf("%w: %s", conn.ErrUnavailable, refusal.Detail)
+			return fmt.Errorf("%w: %s", conn.ErrUnavailable, statusErr.Detail)
 		}
 	}
 
@@ -126,13 +126,13 @@ func (u *upload) create(ctx context.Context, path string, header http.Header) er
 		return err
 	}
 
-	defer r.Body.Close()
-	location, err := url.Parse(r.Header.Get("Location"))
+	defer resp.Body.Close()
+	location, err := url.Parse(resp.Header.Get("Location"))
 	if err != nil {
 		return errors.New("the node returned an invalid Location")
 	}
 
-	u.id, u.path = r.Header.Get(pb.HeaderFileID), location.Path // the path works on every node
+	u.id, u.path = resp.Header.Get(pb.HeaderFileID), location.Path // the path works on every node
 	u.transfer.Progress()
 	return nil
 }
@@ -156,20 +156,20 @@ func (u *upload) send(ctx context.Context, isKnown bool) error {
 }
 
 func (u *upload) exchange(ctx context.Context, method string, header http.Header, body io.Reader, size int64) error {
-	r, err := u.transfer.Send(ctx, method, u.path, header, body, size)
-	switch refusal, _ := errors.AsType[*conn.StatusError](err); {
-	case refusal != nil && refusal.Status == http.StatusConflict: // a part of an earlier attempt has arrived late
-		return fmt.Errorf("%w: %s", conn.ErrUnavailable, refusal.Detail)
-	case refusal != nil && refusal.Status == http.StatusGone:
+	resp, err := u.transfer.Send(ctx, method, u.path, header, body, size)
+	switch statusErr, _ := errors.AsType[*conn.StatusError](err); {
+	case statusErr != nil && statusErr.Status == http.StatusConflict: // a part of an earlier attempt has arrived late
+		return fmt.Errorf("%w: %s", conn.ErrUnavailable, statusErr.Detail)
+	case statusErr != nil && statusErr.Status == http.StatusGone:
 		return fmt.Errorf("%w: the file was rejected; its description has the reason", conn.ErrInvalid)
 	case err != nil:
 		return err
 	}
 
-	defer r.Body.Close()
-	offset, err := strconv.ParseInt(r.Header.Get("Upload-Offset"), 10, 64)
+	defer resp.Body.Close()
+	offset, err := strconv.ParseInt(resp.Header.Get("Upload-Offset"), 10, 64)
 	if err != nil || offset < u.offset || offset > u.size {
-		return fmt.Errorf("the node returned the offset %q after %d", r.Header.Get("Upload-Offset"), u.offset)
+		return fmt.Errorf("the node returned the offset %q after %d", resp.Header.Get("Upload-Offset"), u.offset)
 	}
 	if offset > u.offset {
 		u.transfer.Progress()
@@ -204,9 +204,9 @@ func (s *source) Read(p []byte) (int, error) {
 func (f *Files) PutDerived(ctx context.Context, id, name string, content io.ReaderAt, size int64) error {
 	transfer := f.c.NewTransfer()
 	for {
-		r, err := transfer.Send(ctx, http.MethodPut, filePath(id, Derived(name)), nil, io.NewSectionReader(content, 0, size), size)
+		resp, err := transfer.Send(ctx, http.MethodPut, filePath(id, Derived(name)), nil, io.NewSectionReader(content, 0, size), size)
 		if err == nil {
-			return r.Body.Close()
+			return resp.Body.Close()
 		}
 		if err := transfer.Retry(ctx, err); err != nil {
 			return fmt.Errorf("store %s of the file %s: %w", name, id, err)

@@ -40,9 +40,9 @@ const (
 
 // Durations in milliseconds.
 const (
-	stagedFor = 24 * 3600 * 1000
-	// readersFor is the grace period during which a dropped blob can still be read, unless OpPurge deletes it earlier.
-	readersFor = 10 * 60 * 1000
+	stagedTTL = 24 * 3600 * 1000
+	// dropGracePeriod is the grace period during which a dropped blob can still be read, unless OpPurge deletes it earlier.
+	dropGracePeriod = 10 * 60 * 1000
 )
 
 // TrashEvent is emitted when an object is added to the trash.
@@ -104,36 +104,36 @@ func UsedBy(t *fsm.Type) bool {
 
 // Touches returns the slot of a request of this package, or false for any other request.
 func Touches(request any) (fsm.Slots, bool) {
-	q, ok := request.(interface{ GetBlob() []byte })
+	req, ok := request.(interface{ GetBlob() []byte })
 	if !ok {
 		return fsm.Slots{}, false
 	}
-	return fsm.OneSlot(SlotOf(q.GetBlob())), true
+	return fsm.OneSlot(SlotOf(req.GetBlob())), true
 }
 
 // write stores one block. It is idempotent.
-func write(tx *fsm.Tx, q *state.Write) (*state.Nothing, error) {
-	r, err := records.Borrow(tx, string(q.Blob))
+func write(tx *fsm.Tx, req *state.Write) (*state.Nothing, error) {
+	r, err := records.Borrow(tx, string(req.Blob))
 	if err != nil {
 		return nil, err
 	}
 
-	if r == nil && q.Record != nil {
-		if tx.Level() >= fsm.IsolationLevel && (q.Record.Size > MaxSize || !isConsistent(q.Record)) {
+	if r == nil && req.Record != nil {
+		if tx.Level() >= fsm.IsolationLevel && (req.Record.Size > MaxSize || !isConsistent(req.Record)) {
 			return nil, fsm.Errorf(fsm.Invalid, "a blob has at most %d bytes, and one checksum for each block", MaxSize)
 		}
-		r = q.Record
-		expire(tx, q.Blob, r, stagedFor)
+		r = req.Record
+		expire(tx, req.Blob, r, stagedTTL)
 	}
 
-	if r == nil || q.Index > r.Blocks {
+	if r == nil || req.Index > r.Blocks {
 		return nil, fsm.Errorf(fsm.NotFound, "the earlier blocks of the blob are gone")
 	}
 
-	if q.Index == r.Blocks && !r.InBucket {
-		tx.Set(blockKey(q.Blob, q.Index), q.Data)
+	if req.Index == r.Blocks && !r.InBucket {
+		tx.Set(blockKey(req.Blob, req.Index), req.Data)
 		r.Blocks++
-		records.Keep(tx, string(q.Blob), r)
+		records.Keep(tx, string(req.Blob), r)
 	}
 	return &state.Nothing{}, nil
 }
@@ -189,7 +189,7 @@ func DropFor(tx *fsm.Tx, id []byte, account string) error {
 	if r.GetPhase() == state.Record_KEPT {
 		r.Phase = state.Record_DROPPED
 		r.Account = account
-		expire(tx, id, r, readersFor)
+		expire(tx, id, r, dropGracePeriod)
 	}
 	return err
 }
@@ -228,18 +228,18 @@ func Sweep(tx *fsm.Tx, key []byte) error {
 	return nil
 }
 
-func forget(tx *fsm.Tx, q *state.Object) (*state.Nothing, error) {
-	object, err := trash.Borrow(tx, trashKey(q))
+func forget(tx *fsm.Tx, req *state.Object) (*state.Nothing, error) {
+	object, err := trash.Borrow(tx, trashKey(req))
 	if err != nil {
 		return nil, err
 	}
 
-	trash.Delete(tx, trashKey(q))
+	trash.Delete(tx, trashKey(req))
 	return &state.Nothing{}, AddPending(tx, object.GetAccount(), -object.GetBytes())
 }
 
-func read(v *fsm.View, q *state.Read) (*state.Blocks, error) {
-	r, err := records.Borrow(v, string(q.Blob))
+func read(v *fsm.View, req *state.Read) (*state.Blocks, error) {
+	r, err := records.Borrow(v, string(req.Blob))
 	if err != nil {
 		return nil, err
 	}
@@ -248,8 +248,8 @@ func read(v *fsm.View, q *state.Read) (*state.Blocks, error) {
 	}
 
 	found := &state.Blocks{Record: r}
-	for index := q.First; index < min(q.First+q.Count, r.Blocks); index++ {
-		block, err := v.Get(blockKey(q.Blob, index))
+	for index := req.First; index < min(req.First+req.Count, r.Blocks); index++ {
+		block, err := v.Get(blockKey(req.Blob, index))
 		if errors.Is(err, kv.ErrNotFound) { // Store.Read detects the short result
 			break
 		}
@@ -262,24 +262,24 @@ func read(v *fsm.View, q *state.Read) (*state.Blocks, error) {
 	return found, nil
 }
 
-// trashPage is the maximum number of objects that OpTrash returns.
-const trashPage = 64
+// trashPageSize is the maximum number of objects that OpTrash returns.
+const trashPageSize = 64
 
-func listTrash(v *fsm.View, q *state.ReadTrash) (*state.Trash, error) {
+func listTrash(v *fsm.View, req *state.ReadTrash) (*state.Trash, error) {
 	found := &state.Trash{}
 	after := ""
-	if q.After != nil {
-		after = trashKey(q.After)
+	if req.After != nil {
+		after = trashKey(req.After)
 	}
 
 	err := trash.Each(v, after, func(key string, row *state.Discarded) bool {
 		since := int64(binary.BigEndian.Uint64([]byte(key[:timeSize])))
-		wait := since + q.Age - int64(v.Now())
+		wait := since + req.Age - int64(v.Now())
 		if since == 0 {
 			wait = 0
 		}
 
-		if wait > 0 || len(found.Objects) == trashPage {
+		if wait > 0 || len(found.Objects) == trashPageSize {
 			found.Wait = new(max(wait, 0))
 			return false
 		}

@@ -11,35 +11,35 @@ const (
 	OpListDropped = 123 // ListDropped → Dropped
 )
 
-// droppedPage is the maximum number of records that OpListDropped scans.
-const droppedPage = 1000
+// droppedPageSize is the maximum number of records that OpListDropped scans.
+const droppedPageSize = 1000
 
 // isPurgeable reports whether a blob is dropped, and still occupies disk space during its grace period.
 func isPurgeable(r *state.Record) bool {
 	return r.GetPhase() == state.Record_DROPPED && r.Blocks > 0
 }
 
-func listDropped(v *fsm.View, q *state.ListDropped) (*state.Dropped, error) {
+func listDropped(v *fsm.View, req *state.ListDropped) (*state.Dropped, error) {
 	found := &state.Dropped{}
 	read := 0
-	err := records.Each(v, string(q.After), func(id string, r *state.Record) bool {
+	err := records.Each(v, string(req.After), func(id string, r *state.Record) bool {
 		if isPurgeable(r) {
 			found.Blobs = append(found.Blobs, []byte(id))
 		}
 
 		read++
-		if read == droppedPage {
+		if read == droppedPageSize {
 			found.Next = []byte(id)
 		}
-		return read < droppedPage
+		return read < droppedPageSize
 	})
 
 	return found, err
 }
 
 // purge deletes a dropped blob before its grace period ends. It is idempotent.
-func purge(tx *fsm.Tx, q *state.Purge) (*state.Nothing, error) {
-	r, err := records.Borrow(tx, string(q.Blob))
+func purge(tx *fsm.Tx, req *state.Purge) (*state.Nothing, error) {
+	r, err := records.Borrow(tx, string(req.Blob))
 	if err != nil {
 		return nil, err
 	}
@@ -47,5 +47,5 @@ func purge(tx *fsm.Tx, q *state.Purge) (*state.Nothing, error) {
 	if !isPurgeable(r) {
 		return &state.Nothing{}, nil
 	}
-	return &state.Nothing{}, deleteRows(tx, q.Blob, r)
+	return &state.Nothing{}, deleteRows(tx, req.Blob, r)
 }

@@ -32,21 +32,21 @@ var ErrDamaged = errors.New("the stored bytes are missing or damaged; the node's
 
 // Store reads and writes the blobs of one data type. It is safe for concurrent use.
 type Store struct {
-	node   serve.Node
-	log    *slog.Logger
-	sealer *fieldcrypt.Cipher
+	node serve.Node
+	log  *slog.Logger
+	keys *fieldcrypt.Cipher
 
-	typeID   uint8
-	typeName string
-	buckets  *Buckets
-	keep     time.Duration
+	typeID    uint8
+	typeName  string
+	buckets   *Buckets
+	retention time.Duration
 
 	collectors sync.Map // set of *collector, one for each shard that this node leads
 
-	turns    sync.Map // by shard: a semaphore channel that is held while a large frame is in flight
-	failing  sync.Map // by cause: the time of the last failed bucket request; cleared by the next success
-	failures *prometheus.CounterVec
-	loggedAt atomic.Int64 // when a failure was last logged, in seconds since 1970
+	largeWrites sync.Map // by shard: a semaphore channel that is held while a large frame is in flight
+	failing     sync.Map // by cause: the time of the last failed bucket request; cleared by the next success
+	failures    *prometheus.CounterVec
+	loggedAt    atomic.Int64 // when a failure was last logged, in seconds since 1970
 }
 
 // Open returns the blob store of a data type. The type's state machine must include the operations of package fsm/blobs. The caller
@@ -54,8 +54,8 @@ type Store struct {
 func Open(env serve.Env, owner *fsm.Type) (_ *Store, err error) {
 	flags := OptionsOf(env)
 	s := &Store{
-		node: env.Node, log: env.Log, sealer: env.Cipher,
-		typeID: owner.ID, typeName: owner.Name, buckets: NewBuckets(flags.Bucket, env.Dial), keep: flags.Keep,
+		node: env.Node, log: env.Log, keys: env.Cipher,
+		typeID: owner.ID, typeName: owner.Name, buckets: NewBuckets(flags.Bucket, env.Dial), retention: flags.Keep,
 	}
 	env.Node.HandleGather(owner.Name+takeoverTopic, s.onTakeover)
 
@@ -79,24 +79,24 @@ func (s *Store) Close() { s.buckets.Close() }
 func (s *Store) Metrics() prometheus.Collector { return s.failures }
 
 // HealthIssues implements serve.Service.HealthIssues.
-func (s *Store) HealthIssues() (findings []serve.HealthIssue) {
+func (s *Store) HealthIssues() (issues []serve.HealthIssue) {
 	const recent = 5 * time.Minute
 	s.failing.Range(func(_, at any) bool {
 		if time.Since(at.(time.Time)) < recent {
-			findings = []serve.HealthIssue{{Kind: "bucket_failing", Advice: "calls to the bucket fail on " + serve.ThisNode + ": check --bucket, the AWS_ variables and --session-keys; the log has the error"}}
+			issues = []serve.HealthIssue{{Kind: "bucket_failing", Advice: "calls to the bucket fail on " + serve.ThisNode + ": check --bucket, the AWS_ variables and --session-keys; the log has the error"}}
 		}
 		return true
 	})
 
 	if s.hasForeignTrash() {
-		findings = append(findings, serve.HealthIssue{Kind: "bucket_not_owned", Advice: "deleted objects stay in the bucket, because another cluster owns them: " +
+		issues = append(issues, serve.HealthIssue{Kind: "bucket_not_owned", Advice: "deleted objects stay in the bucket, because another cluster owns them: " +
 			"if this cluster has replaced that one, run holdfast backup take-over"})
 	}
-	return findings
+	return issues
 }
 
 // HasBucket reports whether new blobs go to a bucket.
-func (s *Store) HasBucket() bool { return s.buckets.own != "" }
+func (s *Store) HasBucket() bool { return s.buckets.defaultBucket != "" }
 
 // ObjectURL returns the location of a blob in the bucket, as s3://NAME/KEY. It returns "" if the blob is stored in the cluster, or
 // if its object is encrypted and therefore unreadable by other tools.
@@ -183,7 +183,7 @@ func (s *Store) PutInCluster(ctx context.Context, slot uint16, data []byte) (id 
 }
 
 func (s *Store) putObject(ctx context.Context, id []byte, record *state.Record, data []byte, class string) error {
-	c, err := s.place(id, record)
+	c, err := s.prepareObject(id, record)
 	if err != nil {
 		return err
 	}
@@ -200,11 +200,11 @@ func (s *Store) putObject(ctx context.Context, id []byte, record *state.Record, 
 		return err
 	}
 
-	return s.failed(ctx, causePut, id, d.put(ctx, d.key(id), c.body(data), class))
+	return s.recordOutcome(ctx, causePut, id, d.put(ctx, d.key(id), c.body(data), class))
 }
 
-// place sets the record's folder and data key, and returns the cipher for its object.
-func (s *Store) place(id []byte, record *state.Record) (objectCipher, error) {
+// prepareObject sets the record's folder and data key, and returns the cipher for its object.
+func (s *Store) prepareObject(id []byte, record *state.Record) (objectCipher, error) {
 	record.InBucket = true
 	if !serve.AllHaveLevel(s.node, fsm.IsolationLevel) { // older nodes support neither folders nor encryption
 		return objectCipher{}, nil
@@ -217,15 +217,15 @@ func (s *Store) place(id []byte, record *state.Record) (objectCipher, error) {
 	record.Folder = layout.home()
 
 	var c objectCipher
-	if s.sealer.Encrypts() {
-		c, record.SealedKey, err = newObjectCipher(s.sealer, id)
+	if s.keys.Encrypts() {
+		c, record.SealedKey, err = newObjectCipher(s.keys, id)
 	}
 	return c, err
 }
 
 // readObject returns whole blocks of a blob in the bucket.
 func (s *Store) readObject(ctx context.Context, id []byte, record *state.Record, start, size int64) ([]byte, error) {
-	c, err := openObjectCipher(s.sealer, id, record.SealedKey)
+	c, err := openObjectCipher(s.keys, id, record.SealedKey)
 	if err != nil {
 		return nil, err
 	}
@@ -246,12 +246,12 @@ func (s *Store) readObject(ctx context.Context, id []byte, record *state.Record,
 const blockTimeout = 2 * serve.RequestTimeout
 
 // writeBlock writes a block, and retries after transient errors until blockTimeout.
-func (s *Store) writeBlock(ctx context.Context, q *state.Write) error {
+func (s *Store) writeBlock(ctx context.Context, req *state.Write) error {
 	ctx, cancel := context.WithTimeout(ctx, blockTimeout)
 	defer cancel()
 
-	slot := machine.SlotOf(q.Blob)
-	call := calls.New(s.typeID, machine.OpWrite, q)
+	slot := machine.SlotOf(req.Blob)
+	call := calls.New(s.typeID, machine.OpWrite, req)
 	for {
 		shard, err := serve.ShardAt(s.node, slot)
 		if err != nil {
@@ -280,11 +280,11 @@ const largeWrite = 16 << 10
 // writes are idempotent, and under this node's client id they would block its small frames.
 func (s *Store) propose(ctx context.Context, shard uint32, call fsm.Call) error {
 	if len(call.Body) >= largeWrite {
-		stored, _ := s.turns.LoadOrStore(shard, make(chan struct{}, 1))
-		turn := stored.(chan struct{})
+		stored, _ := s.largeWrites.LoadOrStore(shard, make(chan struct{}, 1))
+		sem := stored.(chan struct{})
 		select {
-		case turn <- struct{}{}:
-			defer func() { <-turn }()
+		case sem <- struct{}{}:
+			defer func() { <-sem }()
 		case <-ctx.Done():
 			return fsm.ErrOverloaded
 		}
@@ -301,9 +301,9 @@ func (s *Store) propose(ctx context.Context, shard uint32, call fsm.Call) error 
 // Read returns the bytes of a blob starting at offset. It reads at most the given number of blocks, counting the block that contains
 // offset, and verifies their checksums.
 func (s *Store) Read(ctx context.Context, id []byte, offset int64, blocks int) ([]byte, error) {
-	q := &state.Read{Blob: id, First: uint32(offset / machine.BlockSize), Count: uint32(blocks)}
-	start := int64(q.First) * machine.BlockSize
-	found, err := s.find(ctx, q)
+	req := &state.Read{Blob: id, First: uint32(offset / machine.BlockSize), Count: uint32(blocks)}
+	start := int64(req.First) * machine.BlockSize
+	found, err := s.find(ctx, req)
 	if err != nil {
 		return nil, err
 	}
@@ -313,18 +313,18 @@ func (s *Store) Read(ctx context.Context, id []byte, offset int64, blocks int) (
 
 	if found.Record.InBucket {
 		data, err = s.readObject(ctx, id, found.Record, start, size)
-		if err := s.failed(ctx, causeGet, id, err); err != nil {
+		if err := s.recordOutcome(ctx, causeGet, id, err); err != nil {
 			return nil, err
 		}
 	}
 
-	if int64(len(data)) != size || !matches(data, found.Record.Checksums[q.First:]) {
-		return nil, s.failed(ctx, causeDamaged, id, ErrDamaged)
+	if int64(len(data)) != size || !checksumsMatch(data, found.Record.Checksums[req.First:]) {
+		return nil, s.recordOutcome(ctx, causeDamaged, id, ErrDamaged)
 	}
 	return data[offset-start:], nil
 }
 
-func matches(data []byte, checksums []uint32) bool {
+func checksumsMatch(data []byte, checksums []uint32) bool {
 	for block := range slices.Chunk(data, machine.BlockSize) {
 		if checksum(block) != checksums[0] {
 			return false
@@ -336,13 +336,13 @@ func matches(data []byte, checksums []uint32) bool {
 
 // find reads a blob's record and the requested blocks, from the local replica if possible. A kept blob is immutable, so a stale
 // replica that shows the blob as kept has the right bytes.
-func (s *Store) find(ctx context.Context, q *state.Read) (*state.Blocks, error) {
-	shard, err := serve.ShardAt(s.node, machine.SlotOf(q.Blob))
+func (s *Store) find(ctx context.Context, req *state.Read) (*state.Blocks, error) {
+	shard, err := serve.ShardAt(s.node, machine.SlotOf(req.Blob))
 	if err != nil {
 		return nil, err
 	}
 
-	call := calls.New(s.typeID, machine.OpRead, q)
+	call := calls.New(s.typeID, machine.OpRead, req)
 	if replica, here := s.node.Replica(shard); here {
 		if results, _, err := replica.ReadLocal([]fsm.Call{call}); err == nil {
 			found, err := calls.Decode[state.Blocks](results[0].Body, results[0].Err())
@@ -360,9 +360,9 @@ func (s *Store) find(ctx context.Context, q *state.Read) (*state.Blocks, error) 
 // Values of the metric label "cause".
 const causePut, causeGet, causeDelete, causeDamaged = "put", "get", "delete", "damaged"
 
-// failed records the outcome of a bucket request or a read in the health state, the metrics and the log. It returns an error that
+// recordOutcome records the outcome of a bucket request or a read in the health state, the metrics and the log. It returns an error that
 // can be shown to clients, since tenants must not see the bucket's address or responses. It returns nil if err is nil.
-func (s *Store) failed(ctx context.Context, cause string, id []byte, err error) error {
+func (s *Store) recordOutcome(ctx context.Context, cause string, id []byte, err error) error {
 	switch {
 	case errors.Is(ctx.Err(), context.Canceled):
 		return err

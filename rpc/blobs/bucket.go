@@ -41,8 +41,8 @@ type Dial func(ctx context.Context, network, address string) (net.Conn, error)
 // Buckets caches S3 clients for the default bucket, and for the buckets that a restored cluster has inherited. All of them use the
 // credentials in the AWS_ variables. It is safe for concurrent use.
 type Buckets struct {
-	own  string
-	dial Dial
+	defaultBucket string
+	dial          Dial
 
 	mu      sync.Mutex
 	clients map[string]*client // by the value of --bucket
@@ -50,8 +50,8 @@ type Buckets struct {
 
 // NewBuckets returns a Buckets whose default bucket is own, which may be empty. dial is nil except in tests. The caller must call
 // Close.
-func NewBuckets(own string, dial Dial) *Buckets {
-	return &Buckets{own: own, dial: dial, clients: make(map[string]*client)}
+func NewBuckets(defaultBucket string, dial Dial) *Buckets {
+	return &Buckets{defaultBucket: defaultBucket, dial: dial, clients: make(map[string]*client)}
 }
 
 // Close closes the idle connections.
@@ -65,7 +65,7 @@ func (b *Buckets) Close() {
 
 // open returns a directory with the client for its bucket.
 func (b *Buckets) open(d Dir) (directory, error) {
-	text := cmp.Or(d.Bucket, b.own)
+	text := cmp.Or(d.Bucket, b.defaultBucket)
 	if text == "" {
 		return directory{}, errNoBucket
 	}
@@ -95,7 +95,7 @@ func (b *Buckets) find(dir Dir, read func(directory) error) error {
 	}
 
 	err := try()
-	if err == nil || dir.Bucket == "" || b.own == "" || dir.Bucket == b.own {
+	if err == nil || dir.Bucket == "" || b.defaultBucket == "" || dir.Bucket == b.defaultBucket {
 		return err
 	}
 

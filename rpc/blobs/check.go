@@ -19,7 +19,7 @@ const MaxChecked = 256
 // Check returns the URLs of the objects that are missing or corrupt. It reads the last block of each object, which shows that the
 // object is complete, and verifies the block unless keys cannot decrypt the object's data key. An error means that the bucket could
 // not be read.
-func (b *Buckets) Check(ctx context.Context, dir Dir, objects []*pb.StoredObject, sealer *fieldcrypt.Cipher) (missing []string, _ error) {
+func (b *Buckets) Check(ctx context.Context, dir Dir, objects []*pb.StoredObject, keys *fieldcrypt.Cipher) (missing []string, _ error) {
 	d, err := b.open(dir)
 	if err != nil {
 		return nil, err
@@ -31,7 +31,7 @@ func (b *Buckets) Check(ctx context.Context, dir Dir, objects []*pb.StoredObject
 	urls := make([]string, len(objects))
 	for i, object := range objects {
 		reads.Go(func() error {
-			err := b.find(dir, func(d directory) error { return d.check(ctx, object, sealer) })
+			err := b.find(dir, func(d directory) error { return d.check(ctx, object, keys) })
 			if errors.Is(err, ErrDamaged) {
 				urls[i] = d.url(d.key(object.Id))
 				return nil
@@ -46,9 +46,9 @@ func (b *Buckets) Check(ctx context.Context, dir Dir, objects []*pb.StoredObject
 	return slices.DeleteFunc(urls, func(url string) bool { return url == "" }), nil
 }
 
-func (d directory) check(ctx context.Context, object *pb.StoredObject, sealer *fieldcrypt.Cipher) error {
+func (d directory) check(ctx context.Context, object *pb.StoredObject, keys *fieldcrypt.Cipher) error {
 	size := int64(object.Size)
-	c, err := openObjectCipher(sealer, object.Id, object.SealedKey)
+	c, err := openObjectCipher(keys, object.Id, object.SealedKey)
 	if errors.Is(err, errNoKey) {
 		_, err := d.get(ctx, d.key(object.Id), encryptedSize(size)-1, 1)
 		return err

@@ -59,7 +59,7 @@ type Download struct {
 	blocks     int
 	chunk      []byte
 	cost       int64         // of chunk, in bytes
-	place      *list.Element // nil without a chunk
+	lruElement *list.Element // nil without a chunk
 	closed     bool
 }
 
@@ -82,7 +82,7 @@ func (all *Downloads) Open(ctx context.Context) (*Download, error) {
 func (d *Download) Close() {
 	d.all.mu.Lock()
 	defer d.all.mu.Unlock()
-	d.drop()
+	d.evict()
 	d.closed = true
 }
 
@@ -104,7 +104,7 @@ func (d *Download) Read(p, blob []byte, offset int64) (int, error) {
 	if err != nil {
 		return 0, err
 	}
-	d.keep(blob, offset, blocks, chunk)
+	d.cache(blob, offset, blocks, chunk)
 	return copy(p, chunk), nil
 }
 
@@ -113,26 +113,26 @@ func (d *Download) readCached(p, blob []byte, offset int64) (copied, blocks int)
 	d.all.mu.Lock()
 	defer d.all.mu.Unlock()
 
-	if d.place == nil { // first read, or the last chunk was evicted
+	if d.lruElement == nil { // first read, or the last chunk was evicted
 		return 0, 1
 	}
 
 	isSameBlob := d.blob == string(blob)
 	if isSameBlob && offset >= d.start && offset < d.end {
-		d.all.lru.MoveToBack(d.place)
+		d.all.lru.MoveToBack(d.lruElement)
 		return copy(p, d.chunk[offset-d.start:]), 0
 	}
 
 	// The read-ahead doubles as long as the client keeps up and reads sequentially.
-	d.drop()
+	d.evict()
 	if (isSameBlob && offset == d.end) || (!isSameBlob && offset == 0) {
 		return 0, min(2*d.blocks, blocksPerRead)
 	}
 	return 0, 1
 }
 
-// keep caches the result of a fetch, and evicts the least recently used chunks if the cache is over capacity.
-func (d *Download) keep(blob []byte, offset int64, blocks int, chunk []byte) {
+// cache caches the result of a fetch, and evicts the least recently used chunks if the cache is over capacity.
+func (d *Download) cache(blob []byte, offset int64, blocks int, chunk []byte) {
 	all := d.all
 	all.mu.Lock()
 	defer all.mu.Unlock()
@@ -148,24 +148,24 @@ func (d *Download) keep(blob []byte, offset int64, blocks int, chunk []byte) {
 	d.blocks = blocks
 	d.chunk = chunk
 	d.cost = offset%machine.BlockSize + int64(cap(chunk)) // the chunk keeps the start of its first block alive
-	d.place = all.lru.PushBack(d)
+	d.lruElement = all.lru.PushBack(d)
 	all.cached += d.cost
 
 	for all.cached > all.capacity {
 		oldest, _ := all.lru.Front().Value.(*Download)
-		oldest.drop()
+		oldest.evict()
 	}
 }
 
-// drop removes the download's chunk from the cache. The caller holds all.mu.
-func (d *Download) drop() {
-	if d.place == nil {
+// evict removes the download's chunk from the cache. The caller holds all.mu.
+func (d *Download) evict() {
+	if d.lruElement == nil {
 		return
 	}
 
-	d.all.lru.Remove(d.place)
+	d.all.lru.Remove(d.lruElement)
 	d.all.cached -= d.cost
-	d.place = nil
+	d.lruElement = nil
 	d.chunk = nil
 }
 
@@ -193,13 +193,13 @@ func (b wholeBlob) ReadAt(p []byte, offset int64) (int, error) {
 
 // ServeContent is like http.ServeContent, but copies through the smaller buffer that Downloads.Open has reserved.
 func ServeContent(w http.ResponseWriter, r *http.Request, modified time.Time, content io.ReadSeeker) {
-	http.ServeContent(smallCopies{w}, r, "", modified, content)
+	http.ServeContent(smallBufferWriter{w}, r, "", modified, content)
 }
 
-type smallCopies struct{ http.ResponseWriter }
+type smallBufferWriter struct{ http.ResponseWriter }
 
 // ReadFrom implements io.ReaderFrom.
-func (w smallCopies) ReadFrom(from io.Reader) (int64, error) {
+func (w smallBufferWriter) ReadFrom(from io.Reader) (int64, error) {
 	to := struct{ io.Writer }{w.ResponseWriter} // hides any ReadFrom, which would ignore the buffer
 	return io.CopyBuffer(to, from, make([]byte, copyBuffer))
 }

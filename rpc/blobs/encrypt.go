@@ -26,19 +26,19 @@ const (
 
 var errNoKey = serve.Errorf(serve.Unavailable, "the bytes are encrypted with a key that this node lacks: give all nodes the same --session-keys")
 
-// keyPlace returns the associated data that binds an encrypted data key to its blob. Stored keys depend on it, so it must not
+// keyAssociatedData returns the associated data that binds an encrypted data key to its blob. Stored keys depend on it, so it must not
 // change.
-func keyPlace(id []byte) []byte { return append([]byte("blob "), id...) }
+func keyAssociatedData(id []byte) []byte { return append([]byte("blob "), id...) }
 
 // objectCipher encrypts a blob into its object and decrypts it again. The zero value is for unencrypted objects.
 type objectCipher struct{ aead cipher.AEAD }
 
 // newObjectCipher generates a data key for a blob. It returns the cipher, and the encrypted key to store in the record.
-func newObjectCipher(sealer *fieldcrypt.Cipher, id []byte) (_ objectCipher, sealedKey []byte, _ error) {
+func newObjectCipher(keys *fieldcrypt.Cipher, id []byte) (_ objectCipher, sealedKey []byte, _ error) {
 	key := make([]byte, dataKeySize)
 	_, _ = rand.Read(key) // never fails
 
-	sealedKey, err := sealer.Encrypt(key, keyPlace(id))
+	sealedKey, err := keys.Encrypt(key, keyAssociatedData(id))
 	if err != nil {
 		return objectCipher{}, nil, err
 	}
@@ -47,12 +47,12 @@ func newObjectCipher(sealer *fieldcrypt.Cipher, id []byte) (_ objectCipher, seal
 }
 
 // openObjectCipher returns the cipher for a record's encrypted data key. The key is empty for an unencrypted object.
-func openObjectCipher(sealer *fieldcrypt.Cipher, id, sealedKey []byte) (objectCipher, error) {
+func openObjectCipher(keys *fieldcrypt.Cipher, id, sealedKey []byte) (objectCipher, error) {
 	if len(sealedKey) == 0 {
 		return objectCipher{}, nil
 	}
 
-	key, err := sealer.Decrypt(sealedKey, keyPlace(id))
+	key, err := keys.Decrypt(sealedKey, keyAssociatedData(id))
 	if err != nil {
 		return objectCipher{}, errNoKey
 	}

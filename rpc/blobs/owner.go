@@ -118,7 +118,7 @@ func (b *Buckets) TakeOver(ctx context.Context, n serve.Node, l Layout, req *pb.
 
 	resp := &pb.TakeOverObjectsResponse{}
 	for _, folder := range folders {
-		if l.dir(folder).Bucket == "" && b.own == "" {
+		if l.dir(folder).Bucket == "" && b.defaultBucket == "" {
 			continue
 		}
 		if err := b.takeOver(ctx, l, folder, req, resp); err != nil {

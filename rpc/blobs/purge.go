@@ -14,13 +14,13 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
 
-// purgeEvery is how often a leader checks whether its shard is low on disk space. The check only reads memory.
-const purgeEvery = 5 * time.Second
+// purgeInterval is how often a leader checks whether its shard is low on disk space. The check only reads memory.
+const purgeInterval = 5 * time.Second
 
 // PurgeWhenLow is the leaderjob.Job that deletes dropped blobs immediately while their shard is low on disk space. This skips the
 // grace period that lets downloads and queries finish, because keeping the shard writable matters more.
 func (s *Store) PurgeWhenLow(ctx context.Context, _ uint32, r serve.Replica) {
-	for sleep.For(ctx, sleep.UntilTick(purgeEvery)) == nil {
+	for sleep.For(ctx, sleep.UntilTick(purgeInterval)) == nil {
 		if !r.LowOnSpace() || !serve.AllHaveLevel(s.node, fsm.IsolationLevel) {
 			continue
 		}

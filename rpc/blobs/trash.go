@@ -85,7 +85,7 @@ func (c *collector) deleteSome(ctx context.Context) (time.Duration, error) {
 		c.cursorSince = time.Now()
 	}
 
-	req := &state.ReadTrash{Age: c.keep.Milliseconds(), After: c.cursor.Load()}
+	req := &state.ReadTrash{Age: c.retention.Milliseconds(), After: c.cursor.Load()}
 	trash, err := calls.Ask[state.Trash](ctx, c.replica, calls.New(c.typeID, machine.OpTrash, req))
 	if err != nil {
 		return 0, err
@@ -129,7 +129,7 @@ func (c *collector) deleteOwned(ctx context.Context, objects []*state.Object) (l
 			continue
 		}
 		if owned[object.Folder], err = c.buckets.owns(ctx, layout, object.Folder); err != nil {
-			return nil, c.failed(ctx, causeDelete, object.Blob, err)
+			return nil, c.recordOutcome(ctx, causeDelete, object.Blob, err)
 		}
 	}
 
@@ -152,7 +152,7 @@ func (c *collector) delete(ctx context.Context, dir Dir, object *state.Object) e
 	if err == nil {
 		err = d.delete(ctx, d.key(object.Blob))
 	}
-	if err := c.failed(ctx, causeDelete, object.Blob, err); err != nil {
+	if err := c.recordOutcome(ctx, causeDelete, object.Blob, err); err != nil {
 		return err
 	}
 

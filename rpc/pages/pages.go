@@ -20,14 +20,14 @@ const (
 	// MaxItem is the maximum size of an item, and also of a page.
 	MaxItem  = 120 << 10
 	maxFrame = 200 << 10
-	// maxWaiting is the amount of queued data per partition at which new requests are rejected as backpressure.
-	maxWaiting = 4 << 20
+	// maxQueuedBytes is the amount of queued data per partition at which new requests are rejected as backpressure.
+	maxQueuedBytes = 4 << 20
 )
 
 const (
 	maxPagesPerFrame = 64
-	// gap is the minimum interval between the starts of two frames for a shard. It does not apply after a full frame.
-	gap = 5 * time.Millisecond
+	// minFrameInterval is the minimum interval between the starts of two frames for a shard. It does not apply after a full frame.
+	minFrameInterval = 5 * time.Millisecond
 	// timeout is longer than a leader election, but short enough for clients to retry.
 	timeout = 5 * time.Second
 )
@@ -37,7 +37,7 @@ var errFull = fmt.Errorf("%w: too much data waits for this partition", fsm.ErrOv
 // Item is one value to append to a partition.
 type Item[T any] struct {
 	Partition string
-	// Size is what it adds to the command at most, up to MaxItem.
+	// Size is an upper bound on the bytes that the item adds to the command. It must not exceed MaxItem.
 	Size  int
 	Value T
 }
@@ -47,23 +47,23 @@ type Item[T any] struct {
 type Collector[T any] struct {
 	node   serve.Node
 	encode func(partition string, values []T) fsm.Call
-	life   context.Context
+	ctx    context.Context
 	stop   context.CancelFunc
-	work   sync.WaitGroup
+	wg     sync.WaitGroup
 
-	mu     sync.Mutex
-	queues map[string]*queue[T]   // by partition; none is empty
-	lanes  map[uint32][]*queue[T] // by shard, in round-robin order; each entry has a goroutine
+	mu      sync.Mutex
+	queues  map[string]*queue[T]   // by partition; none is empty
+	byShard map[uint32][]*queue[T] // by shard, in round-robin order; each entry has a goroutine
 }
 
 // queue holds the pending items of one partition.
 type queue[T any] struct {
 	partition string
-	items     []waiting[T]
+	items     []pendingItem[T]
 	size      int
 }
 
-type waiting[T any] struct {
+type pendingItem[T any] struct {
 	Item[T]
 	request context.Context
 	done    chan<- error
@@ -71,8 +71,8 @@ type waiting[T any] struct {
 
 // New returns a Collector. encode returns the command that appends some values as one page. The caller must call Close.
 func New[T any](n serve.Node, encode func(partition string, values []T) fsm.Call) *Collector[T] {
-	c := &Collector[T]{node: n, encode: encode, queues: make(map[string]*queue[T]), lanes: make(map[uint32][]*queue[T])}
-	c.life, c.stop = context.WithCancel(context.Background())
+	c := &Collector[T]{node: n, encode: encode, queues: make(map[string]*queue[T]), byShard: make(map[uint32][]*queue[T])}
+	c.ctx, c.stop = context.WithCancel(context.Background())
 	return c
 }
 
@@ -81,7 +81,7 @@ func (c *Collector[T]) Close() {
 	c.mu.Lock()
 	c.stop()
 	c.mu.Unlock()
-	c.work.Wait()
+	c.wg.Wait()
 }
 
 // Append returns when all items are committed. After an error, any of them may have been stored.
@@ -92,10 +92,12 @@ func (c *Collector[T]) Append(ctx context.Context, items []Item[T]) error {
 
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
+
 	done := make(chan error, len(items))
 	if err := c.enqueue(ctx, items, done); err != nil {
 		return err
 	}
+
 	for range items {
 		select {
 		case err := <-done:
@@ -113,12 +115,12 @@ func (c *Collector[T]) enqueue(ctx context.Context, items []Item[T], done chan<-
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	if c.life.Err() != nil {
+	if c.ctx.Err() != nil {
 		return fsm.ErrClosed
 	}
 
 	for _, item := range items {
-		if q := c.queues[item.Partition]; q != nil && q.size >= maxWaiting {
+		if q := c.queues[item.Partition]; q != nil && q.size >= maxQueuedBytes {
 			return errFull
 		}
 	}
@@ -128,7 +130,7 @@ func (c *Collector[T]) enqueue(ctx context.Context, items []Item[T], done chan<-
 		if err != nil {
 			return err
 		}
-		q.items = append(q.items, waiting[T]{item, ctx, done})
+		q.items = append(q.items, pendingItem[T]{item, ctx, done})
 		q.size += item.Size
 	}
 	return nil
@@ -147,10 +149,10 @@ func (c *Collector[T]) queueOf(partition string) (*queue[T], error) {
 	}
 
 	q := &queue[T]{partition: partition}
-	lane, isRunning := c.lanes[shard]
-	c.queues[partition], c.lanes[shard] = q, append(lane, q)
+	queues, isRunning := c.byShard[shard]
+	c.queues[partition], c.byShard[shard] = q, append(queues, q)
 	if !isRunning {
-		c.work.Go(func() { c.run(shard) })
+		c.wg.Go(func() { c.run(shard) })
 	}
 	return q, nil
 }
@@ -165,47 +167,47 @@ func (c *Collector[T]) run(shard uint32) {
 		began := time.Now()
 		c.send(shard, frame)
 		if !isFull {
-			_ = sleep.For(c.life, gap-time.Since(began)) // after Close, the remaining frames fail at once
+			_ = sleep.For(c.ctx, minFrameInterval-time.Since(began)) // after Close, the remaining frames fail at once
 		}
 	}
 }
 
 // take returns the pages of the next frame. It serves partitions round-robin, so that a busy one cannot starve the others. If
 // nothing is pending, it removes the shard from c.byShard, and the calling goroutine must exit.
-func (c *Collector[T]) take(shard uint32) (frame [][]waiting[T], isFull bool) {
+func (c *Collector[T]) take(shard uint32) (frame [][]pendingItem[T], isFull bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	lane := c.lanes[shard]
-	room := maxFrame
-	for len(lane) > 0 && len(frame) < maxPagesPerFrame && lane[0].items[0].Size <= room {
-		q := lane[0]
-		lane = lane[1:]
+	queues := c.byShard[shard]
+	remaining := maxFrame
+	for len(queues) > 0 && len(frame) < maxPagesPerFrame && queues[0].items[0].Size <= remaining {
+		q := queues[0]
+		queues = queues[1:]
 
-		page, size := q.take(min(room, MaxItem))
-		if room -= size; len(page) > 0 {
+		page, size := q.take(min(remaining, MaxItem))
+		if remaining -= size; len(page) > 0 {
 			frame = append(frame, page)
 		}
 
 		if len(q.items) > 0 {
-			lane = append(lane, q)
+			queues = append(queues, q)
 		} else {
 			delete(c.queues, q.partition)
 		}
 	}
 
-	c.lanes[shard] = lane
+	c.byShard[shard] = queues
 	if len(frame) == 0 {
-		delete(c.lanes, shard)
+		delete(c.byShard, shard)
 	}
-	return frame, len(lane) > 0
+	return frame, len(queues) > 0
 }
 
 // take dequeues the first item, and as many more as fit into maxSize. It skips items whose requests were cancelled.
-func (q *queue[T]) take(room int) (page []waiting[T], size int) {
-	for len(q.items) > 0 && (size == 0 || size+q.items[0].Size <= room) {
+func (q *queue[T]) take(maxSize int) (page []pendingItem[T], size int) {
+	for len(q.items) > 0 && (size == 0 || size+q.items[0].Size <= maxSize) {
 		item := q.items[0]
-		q.items[0] = waiting[T]{} // let the garbage collector free the item
+		q.items[0] = pendingItem[T]{} // let the garbage collector free the item
 		q.items = q.items[1:]
 		q.size -= item.Size
 
@@ -217,7 +219,7 @@ func (q *queue[T]) take(room int) (page []waiting[T], size int) {
 	return page, size
 }
 
-func (c *Collector[T]) send(shard uint32, frame [][]waiting[T]) {
+func (c *Collector[T]) send(shard uint32, frame [][]pendingItem[T]) {
 	calls := make([]fsm.Call, len(frame))
 	for i, page := range frame {
 		values := make([]T, len(page))
@@ -227,7 +229,7 @@ func (c *Collector[T]) send(shard uint32, frame [][]waiting[T]) {
 		calls[i] = c.encode(page[0].Partition, values)
 	}
 
-	ctx, cancel := context.WithTimeout(c.life, timeout)
+	ctx, cancel := context.WithTimeout(c.ctx, timeout)
 	defer cancel()
 
 	out, err := c.node.Do(ctx, shard, calls)

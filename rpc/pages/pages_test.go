@@ -61,9 +61,9 @@ func TestItemsThatWaitShareAPage(t *testing.T) {
 	})
 }
 
-func TestAFullPartitionRefusesMoreAndDoesNotDelayAnother(t *testing.T) {
+func TestAFullPartitionRejectsMoreAndDoesNotDelayAnother(t *testing.T) {
 	withCollector(t, func(t *testing.T, _ *slowShard, add func(string, ...int) error) {
-		sizes := make([]int, 2*maxWaiting/MaxItem)
+		sizes := make([]int, 2*maxQueuedBytes/MaxItem)
 		for i := range sizes {
 			sizes[i] = MaxItem
 		}

@@ -89,13 +89,13 @@ const (
 	// A node admits writes based on a measurement up to maxAge old. Before rejecting a write, it refreshes a measurement older than
 	// rejectionAge, so that deletions take effect quickly.
 	maxAge, rejectionAge = 10 * time.Second, 250 * time.Millisecond
-	// restFactor throttles the refreshes for a large container that is full: the interval between them is at least this multiple of
+	// refreshIntervalFactor throttles the refreshes for a large container that is full: the interval between them is at least this multiple of
 	// a measurement's duration.
-	restFactor = 20
+	refreshIntervalFactor = 20
 	// measureTimeout is short, because a shard without a leader must not block writes to the other shards.
 	measureTimeout = 2 * time.Second
-	// forgetAfter is the idle time after which a container's estimate may be evicted.
-	forgetAfter = time.Hour
+	// evictAfter is the idle time after which a container's estimate may be evicted.
+	evictAfter = time.Hour
 )
 
 // Tracker estimates the usage of the containers of one data type that this node has recently written to. The zero value is ready to
@@ -103,8 +103,8 @@ const (
 type Tracker struct {
 	measuring singleflight.Group
 
-	mu    sync.Mutex
-	known map[string]*estimate
+	mu        sync.Mutex
+	estimates map[string]*estimate
 }
 
 // estimate is this node's view of a container's usage, in bytes.
@@ -131,10 +131,10 @@ func (t *Tracker) Reserve(ctx context.Context, c Container, bytes int64) (done f
 	}
 
 	isPublic := serve.IsPublic(ctx)
-	err := t.take(c, e, bytes, isPublic)
+	err := t.admit(c, e, bytes, isPublic)
 	if err != nil && t.mayMeasureAgain(e) {
 		t.measure(ctx, c, e)
-		err = t.take(c, e, bytes, isPublic)
+		err = t.admit(c, e, bytes, isPublic)
 	}
 	if err != nil {
 		return nil, err
@@ -152,18 +152,18 @@ func (t *Tracker) lookUp(id string) (_ *estimate, isDue bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	e := t.known[id]
+	e := t.estimates[id]
 	if e == nil {
-		if t.known == nil {
-			t.known = make(map[string]*estimate)
+		if t.estimates == nil {
+			t.estimates = make(map[string]*estimate)
 		}
 
-		maps.DeleteFunc(t.known, func(_ string, old *estimate) bool {
-			return !old.measuredAt.IsZero() && time.Since(old.measuredAt) > forgetAfter
+		maps.DeleteFunc(t.estimates, func(_ string, old *estimate) bool {
+			return !old.measuredAt.IsZero() && time.Since(old.measuredAt) > evictAfter
 		})
 
 		e = &estimate{}
-		t.known[id] = e
+		t.estimates[id] = e
 	}
 
 	// While one write waits for a periodic refresh, other writes use the previous measurement.
@@ -173,10 +173,10 @@ func (t *Tracker) lookUp(id string) (_ *estimate, isDue bool) {
 func (t *Tracker) mayMeasureAgain(e *estimate) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return time.Since(e.measuredAt) >= max(rejectionAge, restFactor*e.measureTime)
+	return time.Since(e.measuredAt) >= max(rejectionAge, refreshIntervalFactor*e.measureTime)
 }
 
-func (t *Tracker) take(c Container, e *estimate, bytes int64, isPublic bool) error {
+func (t *Tracker) admit(c Container, e *estimate, bytes int64, isPublic bool) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 

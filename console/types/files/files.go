@@ -74,16 +74,16 @@ func showUsage(r *page.Request) (any, error) {
 		Usage *pb.FileUsage
 	}
 
-	q := &pb.FileSpaceRequest{Space: r.Text("space")}
-	r.Title = "Usage of " + q.Space
+	req := &pb.FileSpaceRequest{Space: r.Text("space")}
+	r.Title = "Usage of " + req.Space
 
 	r.Go("usage", func(ctx context.Context) (err error) {
-		data.Usage, err = api(r).GetUsage(ctx, q)
+		data.Usage, err = api(r).GetUsage(ctx, req)
 		slices.Reverse(data.Usage.GetDays())
 		return err
 	})
 
-	space, err := page.Load(r, api(r).GetSpace, q)
+	space, err := page.Load(r, api(r).GetSpace, req)
 	data.Space = space
 	return data, err
 }
@@ -129,10 +129,10 @@ func planDelete(r *page.Request) (page.Plan, error) {
 }
 
 func deleteFile(r *page.Request) (page.Done, error) {
-	q := &pb.FileRequest{FileId: r.Get("id")}
-	f, err := api(r).GetFile(r.Context(), q)
+	req := &pb.FileRequest{FileId: r.Get("id")}
+	f, err := api(r).GetFile(r.Context(), req)
 	if err == nil {
-		_, err = api(r).DeleteFile(r.Context(), q)
+		_, err = api(r).DeleteFile(r.Context(), req)
 	}
 	return page.Done{Message: "Deleted the file", To: page.URL("file-space", "space", f.GetSpace())}, err
 }

@@ -112,7 +112,7 @@ func change(tx *fsm.Tx, f *state.File, edit func()) error {
 		return err
 	}
 
-	if err := retally(tx, f.Space, share, tallyOf(f)); err != nil {
+	if err := updateUsage(tx, f.Space, share, tallyOf(f)); err != nil {
 		return err
 	}
 
@@ -122,7 +122,7 @@ func change(tx *fsm.Tx, f *state.File, edit func()) error {
 
 // save stores a file whose indexes and totals are up to date.
 func save(tx *fsm.Tx, f *state.File) {
-	if isLeftover(f) {
+	if canDeleteRow(f) {
 		files.Delete(tx, string(f.Id))
 		todos.Delete(tx, string(f.Id))
 		return
@@ -136,8 +136,8 @@ func save(tx *fsm.Tx, f *state.File) {
 	files.Keep(tx, string(f.Id), f)
 }
 
-// isLeftover reports whether the row of a deleted file is no longer needed.
-func isLeftover(f *state.File) bool {
+// canDeleteRow reports whether the row of a deleted file is no longer needed.
+func canDeleteRow(f *state.File) bool {
 	return f.Phase == state.Phase_DELETED && len(f.Segments) == 0 && f.Notice == ""
 }
 
@@ -151,52 +151,52 @@ const (
 	FieldRetainUntil = "retain_until"
 )
 
-func update(tx *fsm.Tx, q *state.Update) (*state.File, error) {
-	f, err := findOwn(tx, q.Ref)
+func update(tx *fsm.Tx, req *state.Update) (*state.File, error) {
+	f, err := findOwn(tx, req.Ref)
 	if err != nil {
 		return nil, err
 	}
 
-	if err := checkTimes(tx, f, q); err != nil {
+	if err := checkTimes(tx, f, req); err != nil {
 		return nil, err
 	}
 
 	return f, change(tx, f, func() {
-		for _, field := range q.Fields {
+		for _, field := range req.Fields {
 			switch field {
 			case FieldName:
-				f.Name = q.Changes.Name
+				f.Name = req.Changes.Name
 			case FieldTags:
-				f.Tags = q.Changes.Tags
+				f.Tags = req.Changes.Tags
 			case FieldMetadata:
-				f.Metadata = q.Changes.Metadata
+				f.Metadata = req.Changes.Metadata
 			case FieldReaders:
-				f.Readers = q.Changes.Readers
+				f.Readers = req.Changes.Readers
 			case FieldExpiresAt:
-				f.ExpiresAt, f.ExpirySetAt = q.Changes.ExpiresAt, int64(tx.Now())
+				f.ExpiresAt, f.ExpirySetAt = req.Changes.ExpiresAt, int64(tx.Now())
 			case FieldRetainUntil:
-				f.RetainUntil = q.Changes.RetainUntil
+				f.RetainUntil = req.Changes.RetainUntil
 			}
 		}
 	})
 }
 
 // checkTimes returns an error if the client may not set the expiry or retention time in an update.
-func checkTimes(tx *fsm.Tx, f *state.File, q *state.Update) error {
-	setsExpiry := slices.Contains(q.Fields, FieldExpiresAt)
-	setsRetention := slices.Contains(q.Fields, FieldRetainUntil)
-	expiry := q.Changes.ExpiresAt
+func checkTimes(tx *fsm.Tx, f *state.File, req *state.Update) error {
+	setsExpiry := slices.Contains(req.Fields, FieldExpiresAt)
+	setsRetention := slices.Contains(req.Fields, FieldRetainUntil)
+	expiry := req.Changes.ExpiresAt
 
 	postpones := f.ExpiresAt != 0 && (expiry == 0 || expiry > f.ExpiresAt)
-	shortens := f.RetainUntil > int64(tx.Now()) && q.Changes.RetainUntil < f.RetainUntil
+	shortens := f.RetainUntil > int64(tx.Now()) && req.Changes.RetainUntil < f.RetainUntil
 	switch {
 	case (setsExpiry || setsRetention) && (!IsComplete(f) || !IsVerified(f)):
 		return fsm.Errorf(fsm.Conflict, "expires_at and retain_until need a file whose upload is complete and whose digest is checked")
 	case setsExpiry && expiry != 0 && expiry <= int64(tx.Now()):
 		return fsm.Errorf(fsm.Invalid, "expires_at is in the past: delete the file instead")
-	case setsExpiry && postpones && q.Ref.User != "":
+	case setsExpiry && postpones && req.Ref.User != "":
 		return fsm.Errorf(fsm.Conflict, "a ticket can only make expires_at earlier")
-	case setsRetention && shortens && !pattern.Allows(q.AdminOf, f.Space):
+	case setsRetention && shortens && !pattern.Allows(req.AdminOf, f.Space):
 		return fsm.Errorf(fsm.Conflict, "only an admin of the space can make retain_until earlier")
 	}
 

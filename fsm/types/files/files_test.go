@@ -97,7 +97,7 @@ func TestAnUploadLastsWhileBytesArriveAndAnAbandonedOneLeavesNothing(t *testing.
 	for offset := range int64(4) {
 		w.Pass(Day - 1)
 		if !w.append(slow, offset, 4).Accepted {
-			t.Fatalf("the byte at %d was refused", offset)
+			t.Fatalf("the byte at %d was rejected", offset)
 		}
 	}
 
@@ -255,7 +255,7 @@ func TestADeletionLeavesNoTombstoneWhileANodeIsOlder(t *testing.T) {
 
 	do[state.Empty](w, OpDelete, &state.Ref{File: first})
 	if !w.createKeyed(inSlotOf(first, "second"), nil) {
-		t.Error("a creation was refused that an older node accepts")
+		t.Error("a creation was rejected that an older node accepts")
 	}
 }
 

@@ -15,13 +15,13 @@ import (
 
 // SlotOf returns the slot of a request, or false if it is for a shard as a whole.
 func SlotOf(request any) (uint16, bool) {
-	switch q := request.(type) {
+	switch req := request.(type) {
 	case *state.Create:
-		return blobs.SlotOf(q.File.GetId()), true
+		return blobs.SlotOf(req.File.GetId()), true
 	case interface{ GetFile() []byte }:
-		return blobs.SlotOf(q.GetFile()), true
+		return blobs.SlotOf(req.GetFile()), true
 	case interface{ GetRef() *state.Ref }:
-		return blobs.SlotOf(q.GetRef().GetFile()), true
+		return blobs.SlotOf(req.GetRef().GetFile()), true
 	}
 	return 0, false
 }

@@ -12,12 +12,12 @@ import (
 
 // The indexes of a space.
 const (
-	byNothing = 'a'
-	byOwner   = 'o'
-	byTag     = 't'
-	byType    = 'c'
-	byDigest  = 'h'
-	byWord    = 'w'
+	byTime   = 'a'
+	byOwner  = 'o'
+	byTag    = 't'
+	byType   = 'c'
+	byDigest = 'h'
+	byWord   = 'w'
 )
 
 // CursorSize is the size of the result of CursorOf.
@@ -43,13 +43,13 @@ func indexKeys(f *state.File) (keys []string) {
 	cursor := string(CursorOf(f))
 	add := func(by byte, values ...string) {
 		for _, value := range values {
-			if value != "" || by == byNothing {
+			if value != "" || by == byTime {
 				keys = append(keys, indexPrefix(f.Space, by, value)+cursor)
 			}
 		}
 	}
 
-	add(byNothing, "")
+	add(byTime, "")
 	add(byOwner, f.Owner)
 	add(byTag, f.Tags...)
 	add(byType, f.ContentType)
@@ -75,37 +75,37 @@ func reindex(tx *fsm.Tx, before, after []string) {
 }
 
 // prefixFor picks the index that is likely to be the most selective for a search.
-func prefixFor(q *state.Search) string {
+func prefixFor(req *state.Search) string {
 	switch {
-	case len(q.Sha256) > 0:
-		return indexPrefix(q.Space, byDigest, string(q.Sha256))
-	case q.Owner != "":
-		return indexPrefix(q.Space, byOwner, q.Owner)
-	case q.Word != "":
-		return indexPrefix(q.Space, byWord, q.Word)
-	case q.Tag != "":
-		return indexPrefix(q.Space, byTag, q.Tag)
-	case q.Type != "" && !strings.HasSuffix(q.Type, "/"):
-		return indexPrefix(q.Space, byType, q.Type)
+	case len(req.Sha256) > 0:
+		return indexPrefix(req.Space, byDigest, string(req.Sha256))
+	case req.Owner != "":
+		return indexPrefix(req.Space, byOwner, req.Owner)
+	case req.Word != "":
+		return indexPrefix(req.Space, byWord, req.Word)
+	case req.Tag != "":
+		return indexPrefix(req.Space, byTag, req.Tag)
+	case req.Type != "" && !strings.HasSuffix(req.Type, "/"):
+		return indexPrefix(req.Space, byType, req.Type)
 	}
-	return indexPrefix(q.Space, byNothing, "")
+	return indexPrefix(req.Space, byTime, "")
 }
 
-func matches(f *state.File, q *state.Search) bool {
+func matches(f *state.File, req *state.Search) bool {
 	has := func(wanted string, values ...string) bool { return wanted == "" || slices.Contains(values, wanted) }
 	family, _, _ := strings.Cut(f.ContentType, "/")
-	return has(q.Owner, f.Owner) && has(q.Tag, f.Tags...) && has(q.Word, f.Words...) &&
-		has(string(q.Sha256), string(f.Sha256)) && has(q.Type, f.ContentType, family+"/")
+	return has(req.Owner, f.Owner) && has(req.Tag, f.Tags...) && has(req.Word, f.Words...) &&
+		has(string(req.Sha256), string(f.Sha256)) && has(req.Type, f.ContentType, family+"/")
 }
 
-// One search scans at most maxSeen files, and stops once its result reaches maxAnswer bytes.
-const maxSeen, maxAnswer = 5000, 512 << 10
+// One search scans at most maxScanned files, and stops once its result reaches maxResultBytes bytes.
+const maxScanned, maxResultBytes = 5000, 512 << 10
 
-func search(v *fsm.View, q *state.Search) (*state.Found, error) {
-	prefix := append([]byte{index.Prefix}, prefixFor(q)...)
+func search(v *fsm.View, req *state.Search) (*state.Found, error) {
+	prefix := append([]byte{index.Prefix}, prefixFor(req)...)
 	upper := bytes.Clone(prefix)
 	upper[len(upper)-1]++
-	it, err := v.Iter(slices.Concat(prefix, q.After, []byte{0}), upper)
+	it, err := v.Iter(slices.Concat(prefix, req.After, []byte{0}), upper)
 	if err != nil {
 		return nil, err
 	}
@@ -114,7 +114,7 @@ func search(v *fsm.View, q *state.Search) (*state.Found, error) {
 	found := &state.Found{}
 	var last []byte
 	for seen, size := 0, 0; it.Next(); seen++ {
-		if seen == maxSeen || size >= maxAnswer || len(found.Files) == int(q.Limit) {
+		if seen == maxScanned || size >= maxResultBytes || len(found.Files) == int(req.Limit) {
 			found.Last = last
 			break
 		}
@@ -126,7 +126,7 @@ func search(v *fsm.View, q *state.Search) (*state.Found, error) {
 			return nil, err
 		}
 
-		if exists(f, v.Now()) && matches(f, q) {
+		if exists(f, v.Now()) && matches(f, req) {
 			found.Files = append(found.Files, f)
 			size += f.SizeVT()
 		}

@@ -28,8 +28,8 @@ func ShareOf(f *state.File, id []byte) *state.Share {
 	return f.Shares[i]
 }
 
-func addShare(tx *fsm.Tx, q *state.AddShare) (*state.Share, error) {
-	f, err := findOwn(tx, q.Ref)
+func addShare(tx *fsm.Tx, req *state.AddShare) (*state.Share, error) {
+	f, err := findOwn(tx, req.Ref)
 	if err != nil {
 		return nil, err
 	}
@@ -42,42 +42,42 @@ func addShare(tx *fsm.Tx, q *state.AddShare) (*state.Share, error) {
 		return nil, fsm.Errorf(fsm.Conflict, "the file has %d shares: delete one first", maxShares)
 	}
 
-	share := &state.Share{Id: q.Share, ExpiresAt: int64(tx.Now()) + q.Lifetime, MaxDownloads: q.MaxDownloads}
+	share := &state.Share{Id: req.Share, ExpiresAt: int64(tx.Now()) + req.Lifetime, MaxDownloads: req.MaxDownloads}
 	f.Shares = append(usable, share)
 	save(tx, f)
 	return share, nil
 }
 
 // dropShare revokes a share. It succeeds even if the share does not exist.
-func dropShare(tx *fsm.Tx, q *state.ShareRef) (*state.Empty, error) {
-	f, err := findOwn(tx, q.Ref)
+func dropShare(tx *fsm.Tx, req *state.ShareRef) (*state.Empty, error) {
+	f, err := findOwn(tx, req.Ref)
 	if err != nil {
 		return nil, err
 	}
 
-	f.Shares = slices.DeleteFunc(f.Shares, func(s *state.Share) bool { return bytes.Equal(s.Id, q.Share) })
+	f.Shares = slices.DeleteFunc(f.Shares, func(s *state.Share) bool { return bytes.Equal(s.Id, req.Share) })
 	save(tx, f)
 	return &state.Empty{}, nil
 }
 
 // findShared returns the file of a share that allows another download.
-func findShared(r message.Reader, q *state.ShareRef) (*state.File, error) {
-	f, err := find(r, q.Ref)
-	if err == nil && !IsUsable(ShareOf(f, q.Share), r.Now()) {
+func findShared(r message.Reader, req *state.ShareRef) (*state.File, error) {
+	f, err := find(r, req.Ref)
+	if err == nil && !IsUsable(ShareOf(f, req.Share), r.Now()) {
 		return nil, errNoShare
 	}
 	return f, err
 }
 
-func readShared(v *fsm.View, q *state.ShareRef) (*state.File, error) { return findShared(v, q) }
+func readShared(v *fsm.View, req *state.ShareRef) (*state.File, error) { return findShared(v, req) }
 
-func useShare(tx *fsm.Tx, q *state.ShareRef) (*state.Empty, error) {
-	f, err := findShared(tx, q)
+func useShare(tx *fsm.Tx, req *state.ShareRef) (*state.Empty, error) {
+	f, err := findShared(tx, req)
 	if err != nil {
 		return nil, err
 	}
 
-	ShareOf(f, q.Share).Downloads++
+	ShareOf(f, req.Share).Downloads++
 	save(tx, f)
 	return &state.Empty{}, nil
 }

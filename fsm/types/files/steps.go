@@ -55,50 +55,50 @@ func notify(tx *fsm.Tx, f *state.File, event string) {
 	wake(tx, f)
 }
 
-func report(tx *fsm.Tx, q *state.Report) (*state.File, error) {
-	f, err := findOwn(tx, q.Ref)
+func report(tx *fsm.Tx, req *state.Report) (*state.File, error) {
+	f, err := findOwn(tx, req.Ref)
 	if err != nil {
 		return nil, err
 	}
 
-	step := StepOf(f, q.Step.Name)
+	step := StepOf(f, req.Step.Name)
 	switch {
 	case step == nil:
-		return nil, fsm.Errorf(fsm.NotFound, "the file has no step %+q", q.Step.Name)
+		return nil, fsm.Errorf(fsm.NotFound, "the file has no step %+q", req.Step.Name)
 	case inject.On(inject.ReplaceResult):
-	case !isOpen(step) && (!step.Abandoned || q.Step.Abandoned || StateOf(f) == pb.Refused):
+	case !isOpen(step) && (!step.Abandoned || req.Step.Abandoned || StateOf(f) == pb.Refused):
 		return f, nil
 	case isOpen(step) && !slices.Contains(DueSteps(f), step):
 		return nil, fsm.Errorf(fsm.Conflict, "the step must wait for the scan")
 	}
 
-	words := slices.Compact(slices.Sorted(slices.Values(slices.Concat(f.Words, q.Words))))
+	words := slices.Compact(slices.Sorted(slices.Values(slices.Concat(f.Words, req.Words))))
 	if len(words) > maxWords {
 		return nil, fsm.Errorf(fsm.Invalid, "with the words of other steps, the file would have more than %d", maxWords)
 	}
 
-	if differs(f.ExpectedSha256, q.Sha256) {
-		if err := refuse(tx, f, ReasonDigest); err != nil {
+	if differs(f.ExpectedSha256, req.Sha256) {
+		if err := reject(tx, f, ReasonDigest); err != nil {
 			return nil, err
 		}
 	}
 
 	return f, change(tx, f, func() {
-		step.State = q.Step.State
-		step.Reason = q.Step.Reason
-		step.Metadata = q.Step.Metadata
-		step.Abandoned = q.Step.Abandoned
+		step.State = req.Step.State
+		step.Reason = req.Step.Reason
+		step.Metadata = req.Step.Metadata
+		step.Abandoned = req.Step.Abandoned
 		f.Words = words
 
 		switch step.Name {
 		case pb.Digest:
-			f.Sha256 = q.Sha256
+			f.Sha256 = req.Sha256
 		case pb.Scan:
-			f.Scan = q.Scan
+			f.Scan = req.Scan
 			wake(tx, f)
 		}
 
-		if q.Scan == pb.Infected {
+		if req.Scan == pb.Infected {
 			f.Reason = "the scan has found " + step.Reason
 		}
 		if StateOf(f) == pb.Refused {
@@ -121,28 +121,28 @@ func IsVerified(f *state.File) bool {
 	return len(f.ExpectedSha256) == 0 || slices.Equal(f.ExpectedSha256, f.Sha256)
 }
 
-func checked(tx *fsm.Tx, q *state.Checked) (*state.Empty, error) {
-	f, err := files.Borrow(tx, string(q.File))
+func checked(tx *fsm.Tx, req *state.Checked) (*state.Empty, error) {
+	f, err := files.Borrow(tx, string(req.File))
 	if err != nil || f == nil {
 		return &state.Empty{}, err
 	}
 
-	for _, started := range q.Started {
+	for _, started := range req.Started {
 		if s := StepOf(f, started.Name); s != nil && isOpen(s) {
 			s.State = pb.Running
 			s.Task = started.Task
 		}
 	}
 
-	if q.Noticed == f.Notice {
+	if req.Noticed == f.Notice {
 		before := tallyOf(f)
 		f.Notice = ""
-		if err := retally(tx, f.Space, before, tallyOf(f)); err != nil {
+		if err := updateUsage(tx, f.Space, before, tallyOf(f)); err != nil {
 			return nil, err
 		}
 	}
 
-	if q.Revision == f.Revision {
+	if req.Revision == f.Revision {
 		f.Todo = false
 		todos.Delete(tx, string(f.Id))
 		if f.Notice != "" || slices.ContainsFunc(f.Steps, isOpen) {

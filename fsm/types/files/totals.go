@@ -66,8 +66,8 @@ func Merge(sum, part *state.Usage) {
 	sum.Types = slices.DeleteFunc(sum.Types, func(t *state.TypeUsage) bool { return t.Files == 0 && t.Bytes == 0 })
 }
 
-// retally updates the usage of a space after a file's tally has changed.
-func retally(tx *fsm.Tx, space string, before, after tally) error {
+// updateUsage updates the usage of a space after a file's tally has changed.
+func updateUsage(tx *fsm.Tx, space string, before, after tally) error {
 	if before == after {
 		return nil
 	}
@@ -126,19 +126,19 @@ func MergeDay(sum, part *state.Day) {
 	sum.Bytes += part.GetBytes()
 }
 
-func readUsage(v *fsm.View, q *state.ReadUsage) (*state.Totals, error) {
-	usage, err := usages.Borrow(v, q.Space)
+func readUsage(v *fsm.View, req *state.ReadUsage) (*state.Totals, error) {
+	usage, err := usages.Borrow(v, req.Space)
 	if err != nil {
 		return nil, err
 	}
-	pending, err := blobs.Pending(v, q.Space)
+	pending, err := blobs.Pending(v, req.Space)
 	if err != nil {
 		return nil, err
 	}
 
 	totals := &state.Totals{Usage: usage, PendingBytes: pending}
-	for back := range q.Days {
-		d, err := days.Get(v, dayKey(q.Space, uint32(v.Now()/Day)-back))
+	for back := range req.Days {
+		d, err := days.Get(v, dayKey(req.Space, uint32(v.Now()/Day)-back))
 		if err != nil {
 			return nil, err
 		}

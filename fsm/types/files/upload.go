@@ -22,25 +22,25 @@ func pageKey(upload []byte, number int) string {
 	return string(binary.BigEndian.AppendUint32(slices.Clone(upload), uint32(number)))
 }
 
-func readPage(v *fsm.View, q *state.PageRef) (*state.Page, error) {
-	page, err := pages.Borrow(v, pageKey(q.File, int(q.Number)))
+func readPage(v *fsm.View, req *state.PageRef) (*state.Page, error) {
+	page, err := pages.Borrow(v, pageKey(req.File, int(req.Number)))
 	if err == nil && page == nil {
 		return nil, errNoFile
 	}
 	return page, err
 }
 
-func create(tx *fsm.Tx, q *state.Create) (*state.File, error) {
-	f, now := q.File, int64(tx.Now())
+func create(tx *fsm.Tx, req *state.Create) (*state.File, error) {
+	f, now := req.File, int64(tx.Now())
 	old, err := findKeyed(tx, f.Key)
 	if err != nil || exists(old, tx.Now()) {
 		return old, err
 	}
-	if isTombstone(old) && !bytes.Equal(old.Id, q.Replaces) { // the request predates the deletion, and must not undo it
+	if isTombstone(old) && !bytes.Equal(old.Id, req.Replaces) { // the request predates the deletion, and must not undo it
 		return old, nil
 	}
 
-	partials, err := findPartials(tx, f, q.Partials)
+	partials, err := findPartials(tx, f, req.Partials)
 	if err != nil {
 		return nil, err
 	}
@@ -74,15 +74,15 @@ func create(tx *fsm.Tx, q *state.Create) (*state.File, error) {
 
 	f.CreatedAt, f.Position, f.Deadline = now, now, now+lifetimeOf(f)
 	reindex(tx, nil, indexKeys(f))
-	if err := retally(tx, f.Space, tally{}, tallyOf(f)); err != nil {
+	if err := updateUsage(tx, f.Space, tally{}, tallyOf(f)); err != nil {
 		return nil, err
 	}
 
 	if err := countDay(tx, f, func(d *state.Day) { d.Started++ }); err != nil {
 		return nil, err
 	}
-	if q.Ending != nil {
-		return f, finish(tx, f, q.Ending)
+	if req.Ending != nil {
+		return f, finish(tx, f, req.Ending)
 	}
 
 	save(tx, f)
@@ -122,61 +122,61 @@ func findPartials(tx *fsm.Tx, f *state.File, ids [][]byte) (partials []*state.Fi
 	return partials, nil
 }
 
-func appendPart(tx *fsm.Tx, q *state.Append) (*state.Appended, error) {
-	f, err := files.Borrow(tx, string(q.File))
+func appendPart(tx *fsm.Tx, req *state.Append) (*state.Appended, error) {
+	f, err := files.Borrow(tx, string(req.File))
 	if err != nil {
 		return nil, err
 	}
 	if !exists(f, tx.Now()) {
-		return &state.Appended{}, blobs.Discard(tx, q.Part.GetBlob())
+		return &state.Appended{}, blobs.Discard(tx, req.Part.GetBlob())
 	}
-	if !continues(f, q) {
-		return &state.Appended{File: f}, blobs.Discard(tx, q.Part.GetBlob())
+	if !matchesUpload(f, req) {
+		return &state.Appended{File: f}, blobs.Discard(tx, req.Part.GetBlob())
 	}
 
-	refusal := q.Refusal
-	if refusal == "" && q.Part != nil {
-		if refusal, err = addPart(tx, f, q.Part); err != nil {
+	rejection := req.Refusal
+	if rejection == "" && req.Part != nil {
+		if rejection, err = addPart(tx, f, req.Part); err != nil {
 			return nil, err
 		}
 	}
 
-	if refusal != "" {
-		if err := blobs.Discard(tx, q.Part.GetBlob()); err != nil {
+	if rejection != "" {
+		if err := blobs.Discard(tx, req.Part.GetBlob()); err != nil {
 			return nil, err
 		}
-		return &state.Appended{File: f, Accepted: true}, refuse(tx, f, refusal)
+		return &state.Appended{File: f, Accepted: true}, reject(tx, f, rejection)
 	}
 
 	err = change(tx, f, func() {
-		f.Offset += q.Part.GetSize()
-		f.HashState = q.HashState
-		f.Head = q.Head
-		f.ContentType = q.ContentType
+		f.Offset += req.Part.GetSize()
+		f.HashState = req.HashState
+		f.Head = req.Head
+		f.ContentType = req.ContentType
 		f.Deadline = int64(tx.Now()) + lifetimeOf(f)
 
-		if q.Length != nil {
-			f.Size = *q.Length
+		if req.Length != nil {
+			f.Size = *req.Length
 			f.Deferred = false
 		}
 	})
-	if err == nil && q.Ending != nil {
-		err = finish(tx, f, q.Ending)
+	if err == nil && req.Ending != nil {
+		err = finish(tx, f, req.Ending)
 	}
 
 	return &state.Appended{File: f, Accepted: true}, err
 }
 
-// continues reports whether an append is consistent with the file's stored offset and length.
-func continues(f *state.File, q *state.Append) bool {
-	if f.Phase != state.Phase_UPLOADING || f.Offset != q.Offset {
+// matchesUpload reports whether an append is consistent with the file's stored offset and length.
+func matchesUpload(f *state.File, req *state.Append) bool {
+	if f.Phase != state.Phase_UPLOADING || f.Offset != req.Offset {
 		return false
 	}
 
 	size := f.Size
 	deferred := f.Deferred
-	if q.Length != nil {
-		size = *q.Length
+	if req.Length != nil {
+		size = *req.Length
 		deferred = false
 	}
 
@@ -184,15 +184,15 @@ func continues(f *state.File, q *state.Append) bool {
 		return false
 	}
 
-	end := q.Offset + q.Part.GetSize()
+	end := req.Offset + req.Part.GetSize()
 	if deferred {
-		return q.Ending == nil
+		return req.Ending == nil
 	}
-	return end <= size && (end == size) == (q.Ending != nil)
+	return end <= size && (end == size) == (req.Ending != nil)
 }
 
 // addPart keeps the part's blob and adds it to the upload's last page, or returns why the file must be rejected.
-func addPart(tx *fsm.Tx, f *state.File, part *state.Part) (refusal string, err error) {
+func addPart(tx *fsm.Tx, f *state.File, part *state.Part) (rejection string, err error) {
 	segment := f.Segments[0]
 	var page *state.Page
 
@@ -229,8 +229,8 @@ func addPart(tx *fsm.Tx, f *state.File, part *state.Part) (refusal string, err e
 	return "", nil
 }
 
-// refuse rejects a file and drops its content. The row remains for a day, so that the uploader can read the reason.
-func refuse(tx *fsm.Tx, f *state.File, reason string) error {
+// reject rejects a file and drops its content. The row remains for a day, so that the uploader can read the reason.
+func reject(tx *fsm.Tx, f *state.File, reason string) error {
 	if err := removeDerived(tx, f); err != nil {
 		return err
 	}
@@ -252,7 +252,7 @@ func differs(expected, digest []byte) bool {
 // finish completes a file after its last byte has been stored.
 func finish(tx *fsm.Tx, f *state.File, end *state.Ending) error {
 	if differs(f.ExpectedSha256, end.Sha256) {
-		return refuse(tx, f, ReasonDigest)
+		return reject(tx, f, ReasonDigest)
 	}
 
 	now := int64(tx.Now())
@@ -311,7 +311,7 @@ func attach(tx *fsm.Tx, f *state.File) error {
 		return remove(tx, f)
 	}
 	if !exists(parent, tx.Now()) || !IsComplete(parent) || len(parent.Derived) == maxDerived {
-		return refuse(tx, f, reasonParent)
+		return reject(tx, f, reasonParent)
 	}
 
 	parent.Derived = append(parent.Derived, &state.Derived{Name: f.Name, Id: f.Id, Size: f.Size, ContentType: f.ContentType})

@@ -33,16 +33,16 @@ const (
 )
 
 // errWaiting is returned for a file whose scan or digest verification is pending. The client should retry.
-var errWaiting = &store.Refusal{Status: http.StatusForbidden, Reason: "the file waits for its scan or for the check of its digest: try again in a moment"}
+var errWaiting = &store.RejectedError{Status: http.StatusForbidden, Reason: "the file waits for its scan or for the check of its digest: try again in a moment"}
 
-// obstacle returns an error if the file's content must not be served.
-func obstacle(f *state.File, settings *pb.FileSpace) error {
-	forbidden := func(reason string) error { return &store.Refusal{Status: http.StatusForbidden, Reason: reason} }
+// checkServable returns an error if the file's content must not be served.
+func checkServable(f *state.File, settings *pb.FileSpace) error {
+	forbidden := func(reason string) error { return &store.RejectedError{Status: http.StatusForbidden, Reason: reason} }
 	scan := scanOf(f)
 	isUnscanned := scan == pb.Unscanned || (scan == "" && slices.Contains(settings.Steps, pb.Scan))
 	switch {
 	case machine.StateOf(f) == pb.Uploading:
-		return &store.Refusal{Status: http.StatusConflict, Reason: "the upload of the file is not complete"}
+		return &store.RejectedError{Status: http.StatusConflict, Reason: "the upload of the file is not complete"}
 	case machine.StateOf(f) == pb.Refused:
 		return forbidden("the file was rejected: " + f.Reason)
 	case scan == pb.Waiting, !machine.IsVerified(f):
@@ -59,11 +59,11 @@ func obstacle(f *state.File, settings *pb.FileSpace) error {
 // an admin when authentication is off.
 func mayInspect(r *http.Request, f *state.File) bool {
 	p := access.From(r.Context())
-	asks := r.URL.Query().Get("unscanned") == "true"
+	optedIn := r.URL.Query().Get("unscanned") == "true"
 	if !machine.IsComplete(f) || !p.May(serve.Admin, Area, f.Space) {
 		return false
 	}
-	return asks || (p.HasCredential() && f.Scan != pb.Infected)
+	return optedIn || (p.HasCredential() && f.Scan != pb.Infected)
 }
 
 // content serves a file or one of its derived files. It ignores unknown query parameters, which web pages and CDNs often add.
@@ -73,22 +73,26 @@ func (s *service) content(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
+
 	settings := s.spaces.Of(f.Space)
 	caching := neverCached
 	if settings.Public {
 		w.Header().Set("Access-Control-Allow-Origin", "*")
 	}
-	switch err := obstacle(f, settings); {
+
+	switch err := checkServable(f, settings); {
 	case err != nil && !mayInspect(r, f):
-		return refuse(w, err)
+		return withRetryAfter(w, err)
 	case err == nil && settings.Public:
-		caching = cachedUntil(machine.EndOf(f))
+		caching = cacheControl(machine.EndOf(f))
 	}
+
 	if name := r.PathValue("name"); name != "" {
 		if f, err = s.findDerived(ctx, f, name); err != nil {
 			return err
 		}
 	}
+
 	if access.From(ctx) == nil {
 		if err := serve.Trust(ctx, access.Visitor(ctx)); err != nil {
 			return err
@@ -103,8 +107,8 @@ func (s *service) content(w http.ResponseWriter, r *http.Request) error {
 	return send(w, r, f, content, caching)
 }
 
-// cachedUntil returns the Cache-Control value for a public file that expires at end, in Unix milliseconds. 0 means never.
-func cachedUntil(end int64) string {
+// cacheControl returns the Cache-Control value for a public file that expires at end, in Unix milliseconds. 0 means never.
+func cacheControl(end int64) string {
 	left := cacheTime
 	if end != 0 {
 		left = min(left, max(time.Until(time.UnixMilli(end)), 0))
@@ -141,36 +145,40 @@ func (s *service) findDerived(ctx context.Context, f *state.File, name string) (
 	return s.store.Find(ctx, derived.Id)
 }
 
-func refuse(w http.ResponseWriter, obstacle error) error {
-	if obstacle == errWaiting { //nolint:errorlint // it is never wrapped
+func withRetryAfter(w http.ResponseWriter, err error) error {
+	if err == errWaiting { //nolint:errorlint // it is never wrapped
 		w.Header().Set("Retry-After", "2")
 	}
-	return obstacle
+	return err
 }
 
-var errShareEnded = &store.Refusal{Status: http.StatusGone, Reason: "the share has expired, is used up or was revoked"}
+var errShareGone = &store.RejectedError{Status: http.StatusGone, Reason: "the share has expired, is used up or was revoked"}
 
 // shared serves the URL of a share.
 func (s *service) shared(w http.ResponseWriter, r *http.Request) error {
 	if err := s.signer.AwaitKey(r.Context()); err != nil {
 		return err
 	}
+
 	id, shareID, ok := s.signer.ShareOf(r.PathValue("share"))
 	if !ok {
 		return serve.Errorf(serve.PermissionDenied, "the URL of the share is incomplete, or was changed")
 	}
+
 	ctx := r.Context()
 	ref := &state.ShareRef{Ref: &state.Ref{File: id}, Share: shareID}
 	f, err := store.Do[state.File](ctx, s.node, machine.OpShared, ref)
 	if err != nil {
 		return shareError(err)
 	}
+
 	if err := s.spaces.Await(ctx, f.Space); err != nil {
 		return err
 	}
-	if err := obstacle(f, s.spaces.Of(f.Space)); err != nil {
-		return refuse(w, err)
+	if err := checkServable(f, s.spaces.Of(f.Space)); err != nil {
+		return withRetryAfter(w, err)
 	}
+
 	if err := serve.Trust(ctx, access.Visitor(ctx)); err != nil {
 		return err
 	}
@@ -194,21 +202,21 @@ func (s *service) shared(w http.ResponseWriter, r *http.Request) error {
 
 func shareError(err error) error {
 	if serve.CodeOf(err) == fsm.NotFound {
-		return errShareEnded
+		return errShareGone
 	}
 	return err
 }
 
-// isHarmless reports whether a content type is safe to display inline. All other types are served as attachments, so that an upload
+// isSafeInline reports whether a content type is safe to display inline. All other types are served as attachments, so that an upload
 // cannot run as a web page.
-func isHarmless(contentType string) bool {
+func isSafeInline(contentType string) bool {
 	raster := []string{"image/jpeg", "image/png", "image/apng", "image/gif", "image/webp", "image/avif", "image/bmp", "image/tiff", "image/heic"}
 	return slices.Contains(raster, contentType) || strings.HasPrefix(contentType, "audio/") || strings.HasPrefix(contentType, "video/")
 }
 
 func disposition(f *state.File) string {
 	kind := "attachment"
-	if isHarmless(f.ContentType) {
+	if isSafeInline(f.ContentType) {
 		kind = "inline"
 	}
 
@@ -224,25 +232,25 @@ func send(w http.ResponseWriter, r *http.Request, f *state.File, content *store.
 		r.Header.Del("Range")
 	}
 
-	answer := &heldAnswer{to: w, header: http.Header{
+	delayed := &delayedHeaderWriter{to: w, header: http.Header{
 		"Content-Type": {f.ContentType}, "Content-Disposition": {disposition(f)}, "Cache-Control": {caching},
 		"Etag": {`"` + hex.EncodeToString(f.Id) + `"`}, "Referrer-Policy": {"no-referrer"},
 		"X-Content-Type-Options": {"nosniff"}, "Content-Security-Policy": {"sandbox"},
 	}}
 
-	blobs.ServeContent(answer, r, time.UnixMilli(f.FinishedAt), content)
-	if err := content.Err(); err != nil && !answer.begun {
+	blobs.ServeContent(delayed, r, time.UnixMilli(f.FinishedAt), content)
+	if err := content.Err(); err != nil && !delayed.begun {
 		return err
 	}
 
 	// After a later error, the body is shorter than Content-Length, which every client reports.
-	answer.begin()
+	delayed.begin()
 	return nil
 }
 
-// heldAnswer delays the response headers until the first body write, so that a failure of the first read can still be reported with
+// delayedHeaderWriter delays the response headers until the first body write, so that a failure of the first read can still be reported with
 // an error status.
-type heldAnswer struct {
+type delayedHeaderWriter struct {
 	to     http.ResponseWriter
 	header http.Header
 	status int
@@ -250,35 +258,35 @@ type heldAnswer struct {
 }
 
 // Header implements http.ResponseWriter.
-func (a *heldAnswer) Header() http.Header { return a.header }
+func (w *delayedHeaderWriter) Header() http.Header { return w.header }
 
 // WriteHeader implements http.ResponseWriter.
-func (a *heldAnswer) WriteHeader(status int) { a.status = status }
+func (w *delayedHeaderWriter) WriteHeader(status int) { w.status = status }
 
 // Write implements http.ResponseWriter.
-func (a *heldAnswer) Write(p []byte) (int, error) {
-	a.begin()
-	return a.to.Write(p)
+func (w *delayedHeaderWriter) Write(p []byte) (int, error) {
+	w.begin()
+	return w.to.Write(p)
 }
 
-func (a *heldAnswer) begin() {
-	if a.begun {
+func (w *delayedHeaderWriter) begin() {
+	if w.begun {
 		return
 	}
 
-	a.begun = true
-	for name, values := range a.header {
+	w.begun = true
+	for name, values := range w.header {
 		// Error responses, such as a failed precondition, must not be cached.
-		if name != "Cache-Control" || a.status < http.StatusBadRequest {
-			a.to.Header()[name] = values
+		if name != "Cache-Control" || w.status < http.StatusBadRequest {
+			w.to.Header()[name] = values
 		}
 	}
 
-	a.to.WriteHeader(a.status)
+	w.to.WriteHeader(w.status)
 }
 
-func (s *service) thumbnail(ctx context.Context, q *pb.FileRequest) (*pb.FileThumbnail, error) {
-	ref, err := refTo(q.FileId, access.From(ctx), serve.Read)
+func (s *service) thumbnail(ctx context.Context, req *pb.FileRequest) (*pb.FileThumbnail, error) {
+	ref, err := refTo(req.FileId, access.From(ctx), serve.Read)
 	if err != nil {
 		return nil, err
 	}
@@ -286,9 +294,10 @@ func (s *service) thumbnail(ctx context.Context, q *pb.FileRequest) (*pb.FileThu
 	if err != nil {
 		return nil, err
 	}
-	if err := obstacle(f, s.spaces.Of(f.Space)); err != nil {
+	if err := checkServable(f, s.spaces.Of(f.Space)); err != nil {
 		return nil, serve.Errorf(serve.Conflict, "%v", err)
 	}
+
 	if d := machine.DerivedOf(f, pb.Thumbnail); d.GetContentType() != "image/jpeg" || d.Size > maxThumbnail {
 		return &pb.FileThumbnail{}, nil
 	}

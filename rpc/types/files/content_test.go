@@ -32,7 +32,7 @@ func TestRangesAndConditionsWorkAcrossPages(t *testing.T) {
 			u.patch(i, data[i:i+3]).is(http.StatusNoContent)
 		}
 
-		get := func(header ...string) answer { return n.do("GET", "/files/"+u.id+"/content", nil, header...) }
+		get := func(header ...string) response { return n.do("GET", "/files/"+u.id+"/content", nil, header...) }
 		for _, first := range []int{0, 190, 191, 192, 193, 383, 384, 440} {
 			get("Range", fmt.Sprintf("bytes=%d-%d", first, first+9)).is(http.StatusPartialContent).equals(data[first : first+10])
 		}
@@ -85,7 +85,7 @@ func TestAnObjectOutlivesItsFileForBackups(t *testing.T) {
 	})
 }
 
-func TestAFailingBucketIsAFindingAndCostsNeitherQuotaNorDownloads(t *testing.T) {
+func TestAFailingBucketIsAHealthIssueAndCostsNeitherQuotaNorDownloads(t *testing.T) {
 	setup{inBucket: true}.run(t, func(n *node) {
 		id := n.put("", []byte("hello"))
 		share := n.call("POST", "/files/"+id+"/shares", `{"max_downloads": 1}`).field("url")
@@ -97,13 +97,13 @@ func TestAFailingBucketIsAFindingAndCostsNeitherQuotaNorDownloads(t *testing.T) 
 
 		n.usage().has("used_bytes", "5")
 		if got := n.service.HealthIssues(); len(got) != 1 {
-			n.t.Errorf("got the findings %v, want one for the bucket", got)
+			n.t.Errorf("got the health issues %v, want one for the bucket", got)
 		}
 
 		n.bucketFails.Store(false)
 		n.visit("GET", share, nil).is(http.StatusOK)
 		if n.put("", []byte("abc")); len(n.service.HealthIssues()) != 0 {
-			n.t.Errorf("got the findings %v although the bucket works again", n.service.HealthIssues())
+			n.t.Errorf("got the health issues %v although the bucket works again", n.service.HealthIssues())
 		}
 	})
 }
@@ -153,7 +153,7 @@ func TestATicketReachesOnlyTheFilesOfItsUser(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.call("PUT", "/spaces/other", "{}").is(http.StatusOK)
 		ann := "Bearer " + n.call("POST", "/spaces/s/tickets", `{"user_id": "ann", "max_bytes": 5, "expires_in": 60}`).field("ticket")
-		do := func(method, path, body string) answer {
+		do := func(method, path, body string) response {
 			return n.visit(method, path, strings.NewReader(body), "Authorization", ann)
 		}
 		own := do("POST", "/spaces/s/files", "hello").has("owner", "ann").field("file_id")
@@ -265,7 +265,7 @@ func TestPagesOfASearchHaveEachFileOnceNewestFirst(t *testing.T) {
 	})
 }
 
-func TestANodeThatIsBehindCatchesUpBeforeItRefusesOrAccepts(t *testing.T) {
+func TestANodeThatIsBehindCatchesUpBeforeItRejectsOrAccepts(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.space(`"public": true, "types": ["text/*"]`)
 		id := n.put("", []byte("text"))

@@ -117,11 +117,11 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 		return nil, err
 	}
 
-	duties := leader.Start(env, bytes, s.spaces, s.signer)
-	closers = append(closers, duties.Close)
+	jobs := leader.Start(env, bytes, s.spaces, s.signer)
+	closers = append(closers, jobs.Close)
 
 	return &serve.Service{
-		Ops: s.ops(), Redeem: s.spaces.Redeem, Metrics: append(s.store.Metrics(), bytes.Metrics(), duties.Metrics()),
+		Ops: s.ops(), Redeem: s.spaces.Redeem, Metrics: append(s.store.Metrics(), bytes.Metrics(), jobs.Metrics()),
 		Caps: []serve.Cap{s.spaces.Cap()}, Effects: s.spaces.Effects, HealthIssues: bytes.HealthIssues, Close: closeAll,
 		HeldWork: s.spaces.HeldWork, RotateSigningKey: s.signer.Rotate,
 	}, nil
@@ -164,26 +164,26 @@ func (s *service) ops() []serve.Op {
 	return ops
 }
 
-// withStatus wraps a handler, so that a store.Refusal is sent as a problem document with the error's own HTTP status.
+// withStatus wraps a handler, so that a store.RejectedError is sent as a problem document with the error's own HTTP status.
 func withStatus(h serve.Handler) serve.Handler {
 	return func(w http.ResponseWriter, r *http.Request) error {
 		err := h(w, r)
-		refusal, ok := errors.AsType[*store.Refusal](err)
+		rejection, ok := errors.AsType[*store.RejectedError](err)
 		if !ok {
 			return err
 		}
 
 		kind := serve.Invalid
-		switch refusal.Status {
+		switch rejection.Status {
 		case http.StatusConflict, http.StatusForbidden, http.StatusPreconditionFailed:
 			kind = serve.Conflict
 		case http.StatusGone:
 			kind = serve.NotFound
 		}
 
-		if refusal.FileID != "" {
-			w.Header().Set(pb.HeaderFileID, refusal.FileID)
+		if rejection.FileID != "" {
+			w.Header().Set(pb.HeaderFileID, rejection.FileID)
 		}
-		return &runtime.HTTPStatusError{HTTPStatus: refusal.Status, Err: serve.StatusOf(serve.Errorf(kind, "%s", refusal.Reason))}
+		return &runtime.HTTPStatusError{HTTPStatus: rejection.Status, Err: serve.StatusOf(serve.Errorf(kind, "%s", rejection.Reason))}
 	}
 }

@@ -196,15 +196,15 @@ func (n *node) expectNoBytes() {
 	}
 }
 
-// answer is the answer to an HTTP request.
-type answer struct {
+// response is the response to an HTTP request.
+type response struct {
 	*httptest.ResponseRecorder
 	n    *node
 	what string
 }
 
 // send sends a request for a URL, or for a path below /api/v1. header has names and values in turn.
-func (n *node) send(handler http.Handler, method, target string, body io.Reader, header ...string) answer {
+func (n *node) send(handler http.Handler, method, target string, body io.Reader, header ...string) response {
 	if !strings.HasPrefix(target, "http") {
 		target = "/api/v1" + target
 	}
@@ -218,20 +218,20 @@ func (n *node) send(handler http.Handler, method, target string, body io.Reader,
 
 	w := httptest.NewRecorder()
 	handler.ServeHTTP(w, q)
-	return answer{w, n, method + " " + target}
+	return response{w, n, method + " " + target}
 }
 
 // do uses the listener of the API.
-func (n *node) do(method, target string, body io.Reader, header ...string) answer {
+func (n *node) do(method, target string, body io.Reader, header ...string) response {
 	return n.send(n.Server.HTTP, method, target, body, header...)
 }
 
 // visit uses the listener --public, where callers have no rights of their own.
-func (n *node) visit(method, target string, body io.Reader, header ...string) answer {
+func (n *node) visit(method, target string, body io.Reader, header ...string) response {
 	return n.send(n.Server.Routes, method, target, body, header...)
 }
 
-func (n *node) call(method, path, format string, args ...any) answer {
+func (n *node) call(method, path, format string, args ...any) response {
 	return n.do(method, path, strings.NewReader(fmt.Sprintf(format, args...)))
 }
 
@@ -243,7 +243,7 @@ func (n *node) as(grant string, f func()) {
 }
 
 // is checks the status, and pairs of a header and its value.
-func (a answer) is(status int, header ...string) answer {
+func (a response) is(status int, header ...string) response {
 	a.n.t.Helper()
 	if a.Code != status {
 		a.n.t.Fatalf("%s: got status %d, want %d: %.300s", a.what, a.Code, status, a.Body)
@@ -257,8 +257,8 @@ func (a answer) is(status int, header ...string) answer {
 	return a
 }
 
-// field returns a value of the JSON of a successful answer, by a path such as steps.0.state.
-func (a answer) field(path string) string {
+// field returns a value of the JSON of a successful response, by a path such as steps.0.state.
+func (a response) field(path string) string {
 	a.n.t.Helper()
 	var value any
 	a.n.must(json.Unmarshal(a.is(http.StatusOK).Body.Bytes(), &value))
@@ -280,7 +280,7 @@ func (a answer) field(path string) string {
 }
 
 // has checks pairs of a path and its value. A path that ends with a list and .count gives the length.
-func (a answer) has(pairs ...string) answer {
+func (a response) has(pairs ...string) response {
 	a.n.t.Helper()
 	for i := 0; i < len(pairs); i += 2 {
 		if got := a.field(pairs[i]); got != pairs[i+1] {
@@ -290,7 +290,7 @@ func (a answer) has(pairs ...string) answer {
 	return a
 }
 
-func (a answer) equals(want []byte) {
+func (a response) equals(want []byte) {
 	a.n.t.Helper()
 	if got := a.Body.Bytes(); !bytes.Equal(got, want) {
 		a.n.t.Errorf("%s: got %d bytes with the digest %s, want %d with %s", a.what, len(got), digest(got), len(want), digest(want))
@@ -308,9 +308,9 @@ func (n *node) put(query string, data []byte) (id string) {
 	return n.do("POST", "/spaces/s/files?"+query, bytes.NewReader(data)).field("file_id")
 }
 
-func (n *node) file(id string) answer    { return n.do("GET", "/files/"+id, nil) }
-func (n *node) content(id string) answer { return n.do("GET", "/files/"+id+"/content", nil) }
-func (n *node) usage() answer            { return n.do("GET", "/spaces/s/usage", nil) }
+func (n *node) file(id string) response    { return n.do("GET", "/files/"+id, nil) }
+func (n *node) content(id string) response { return n.do("GET", "/files/"+id+"/content", nil) }
+func (n *node) usage() response            { return n.do("GET", "/spaces/s/usage", nil) }
 
 // expectFile checks the description and the content of a file.
 func (n *node) expectFile(id string, data []byte) {
@@ -325,11 +325,11 @@ type upload struct {
 	url, id string
 }
 
-func (n *node) tryCreate(header ...string) answer {
+func (n *node) tryCreate(header ...string) response {
 	return n.do("POST", "/spaces/s/uploads", nil, append(header, "Tus-Resumable", "1.0.0")...)
 }
 
-func (a answer) upload() upload {
+func (a response) upload() upload {
 	a.n.t.Helper()
 	a.is(http.StatusCreated)
 	return upload{a.n, a.Header().Get("Location"), a.Header().Get(pb.HeaderFileID)}
@@ -340,31 +340,31 @@ func (n *node) create(size int, header ...string) upload {
 	return n.tryCreate(append(header, "Upload-Length", fmt.Sprint(size))...).upload()
 }
 
-func (u upload) head() answer { return u.n.visit("HEAD", u.url, nil, "Tus-Resumable", "1.0.0") }
+func (u upload) head() response { return u.n.visit("HEAD", u.url, nil, "Tus-Resumable", "1.0.0") }
 
 func (u upload) expectOffset(want int) {
 	u.n.t.Helper()
 	u.head().is(http.StatusOK, "Upload-Offset", fmt.Sprint(want))
 }
 
-func (u upload) stream(offset int, body io.Reader, header ...string) answer {
+func (u upload) stream(offset int, body io.Reader, header ...string) response {
 	header = append(header, "Tus-Resumable", "1.0.0", "Content-Type", "application/offset+octet-stream", "Upload-Offset", fmt.Sprint(offset))
 	return u.n.visit("PATCH", u.url, body, header...)
 }
 
-func (u upload) patch(offset int, data []byte, header ...string) answer {
+func (u upload) patch(offset int, data []byte, header ...string) response {
 	return u.stream(offset, bytes.NewReader(data), header...)
 }
 
 // begin starts a PATCH whose body the test writes.
-func (u upload) begin(offset int) (*io.PipeWriter, <-chan answer) {
+func (u upload) begin(offset int) (*io.PipeWriter, <-chan response) {
 	r, w := io.Pipe()
-	answered := make(chan answer, 1)
+	responded := make(chan response, 1)
 	go func() {
-		answered <- u.stream(offset, r)
+		responded <- u.stream(offset, r)
 		_ = r.Close()
 	}()
-	return w, answered
+	return w, responded
 }
 
 func metadata(key, value string) []string {

@@ -30,53 +30,53 @@ const (
 )
 
 // fileStep returns a serve.Step that responds with the description of the resulting file.
-func (s *service) fileStep(op uint8, q proto.Message, ref *state.Ref) serve.Step {
-	return store.Step(op, q, func(f *state.File) proto.Message { return s.show(f, ref.User) })
+func (s *service) fileStep(op uint8, req proto.Message, ref *state.Ref) serve.Step {
+	return store.Step(op, req, func(f *state.File) proto.Message { return s.show(f, ref.User) })
 }
 
 func deleted(*state.Empty) proto.Message { return &pb.FileDeletion{} }
 
-func (s *service) planGet(q *pb.FileRequest, who serve.Who) (serve.Step, error) {
-	ref, err := refTo(q.FileId, who.Principal, serve.Read)
+func (s *service) planGet(req *pb.FileRequest, who serve.Who) (serve.Step, error) {
+	ref, err := refTo(req.FileId, who.Principal, serve.Read)
 	if err != nil {
 		return serve.Step{}, err
 	}
 	return s.fileStep(machine.OpFile, ref, ref), nil
 }
 
-func planDelete(q *pb.FileRequest, who serve.Who) (serve.Step, error) {
-	ref, err := refTo(q.FileId, who.Principal, serve.Write)
+func planDelete(req *pb.FileRequest, who serve.Who) (serve.Step, error) {
+	ref, err := refTo(req.FileId, who.Principal, serve.Write)
 	if err != nil {
 		return serve.Step{}, err
 	}
 	return store.Step(machine.OpDelete, ref, deleted), nil
 }
 
-// names validates a list of at most maxCount names of up to maxSize bytes, and returns it sorted and deduplicated.
-func names(c *check.Fields, what string, list []string, most, size int) []string {
-	c.AtMost(what, len(list), most, "entries")
+// checkNames validates a list of at most maxCount names of up to maxSize bytes, and returns it sorted and deduplicated.
+func checkNames(c *check.Fields, what string, list []string, maxCount, maxSize int) []string {
+	c.AtMost(what, len(list), maxCount, "entries")
 	for _, name := range list {
-		c.Add(check.Name("an entry of "+what, name, size))
+		c.Add(check.Name("an entry of "+what, name, maxSize))
 	}
 	return slices.Compact(slices.Sorted(slices.Values(list)))
 }
 
-func (s *service) planUpdate(q *pb.UpdateFileRequest, who serve.Who) (serve.Step, error) {
-	ref, err := refTo(q.FileId, who.Principal, serve.Write)
+func (s *service) planUpdate(req *pb.UpdateFileRequest, who serve.Who) (serve.Step, error) {
+	ref, err := refTo(req.FileId, who.Principal, serve.Write)
 	if err != nil {
 		return serve.Step{}, err
 	}
 
 	var c check.Fields
-	c.Add(store.CheckName(q.GetName()))
+	c.Add(store.CheckName(req.GetName()))
 
 	update := &state.Update{Ref: ref, AdminOf: tenant.Of(who.Principal, serve.Admin, Area).Patterns(), Changes: &state.File{
-		Name: q.GetName(), Metadata: store.Entries(&c, q.Metadata),
-		Tags: names(&c, "tags", q.Tags, maxTags, maxLabel), Readers: names(&c, "readers", q.Readers, maxReaders, store.MaxUser),
-		ExpiresAt: c.TimeUp("expires_at", q.ExpiresAt), RetainUntil: c.TimeUp("retain_until", q.RetainUntil),
+		Name: req.GetName(), Metadata: store.Entries(&c, req.Metadata),
+		Tags: checkNames(&c, "tags", req.Tags, maxTags, maxLabel), Readers: checkNames(&c, "readers", req.Readers, maxReaders, store.MaxUser),
+		ExpiresAt: c.TimeUp("expires_at", req.ExpiresAt), RetainUntil: c.TimeUp("retain_until", req.RetainUntil),
 	}}
 
-	update.Fields = changedFields(&c, q)
+	update.Fields = changedFields(&c, req)
 	if ref.User != "" && slices.Contains(update.Fields, machine.FieldRetainUntil) {
 		c.Add(serve.Errorf(serve.PermissionDenied, "a ticket cannot change retain_until"))
 	}
@@ -87,20 +87,20 @@ func (s *service) planUpdate(q *pb.UpdateFileRequest, who serve.Who) (serve.Step
 }
 
 // changedFields returns the fields that an update sets or clears.
-func changedFields(c *check.Fields, q *pb.UpdateFileRequest) (fields []string) {
+func changedFields(c *check.Fields, req *pb.UpdateFileRequest) (fields []string) {
 	isSet := map[string]bool{
-		machine.FieldName: q.Name != nil, machine.FieldTags: len(q.Tags) > 0, machine.FieldMetadata: len(q.Metadata) > 0,
-		machine.FieldReaders: len(q.Readers) > 0, machine.FieldExpiresAt: q.ExpiresAt != nil, machine.FieldRetainUntil: q.RetainUntil != nil,
+		machine.FieldName: req.Name != nil, machine.FieldTags: len(req.Tags) > 0, machine.FieldMetadata: len(req.Metadata) > 0,
+		machine.FieldReaders: len(req.Readers) > 0, machine.FieldExpiresAt: req.ExpiresAt != nil, machine.FieldRetainUntil: req.RetainUntil != nil,
 	}
 
-	for _, field := range q.Clear {
+	for _, field := range req.Clear {
 		if set, known := isSet[field]; set || !known {
 			c.Failf("clear has %.64q, which is no field of a file or is also set", field)
 		}
 	}
 
 	for field, set := range isSet {
-		if set || slices.Contains(q.Clear, field) {
+		if set || slices.Contains(req.Clear, field) {
 			fields = append(fields, field)
 		}
 	}
@@ -113,15 +113,15 @@ func changedFields(c *check.Fields, q *pb.UpdateFileRequest) (fields []string) {
 	return fields
 }
 
-func (s *service) planShare(q *pb.CreateFileShareRequest, who serve.Who) (serve.Step, error) {
-	ref, err := refTo(q.FileId, who.Principal, serve.Write)
+func (s *service) planShare(req *pb.CreateFileShareRequest, who serve.Who) (serve.Step, error) {
+	ref, err := refTo(req.FileId, who.Principal, serve.Write)
 	if err != nil {
 		return serve.Step{}, err
 	}
 
 	var c check.Fields
-	add := &state.AddShare{Ref: ref, Share: make([]byte, secret.ShareIDSize), MaxDownloads: q.MaxDownloads}
-	add.Lifetime = c.Millis("expires_in", cmp.Or(q.ExpiresIn, day), 1, check.Century)
+	add := &state.AddShare{Ref: ref, Share: make([]byte, secret.ShareIDSize), MaxDownloads: req.MaxDownloads}
+	add.Lifetime = c.Millis("expires_in", cmp.Or(req.ExpiresIn, day), 1, check.Century)
 	_, _ = rand.Read(add.Share) // never fails
 
 	return store.Step(machine.OpAddShare, add, func(share *state.Share) proto.Message {
@@ -131,42 +131,42 @@ func (s *service) planShare(q *pb.CreateFileShareRequest, who serve.Who) (serve.
 	}), c.Err
 }
 
-func planDeleteShare(q *pb.FileShareRequest, who serve.Who) (serve.Step, error) {
-	ref, err := refTo(q.FileId, who.Principal, serve.Write)
+func planDeleteShare(req *pb.FileShareRequest, who serve.Who) (serve.Step, error) {
+	ref, err := refTo(req.FileId, who.Principal, serve.Write)
 	if err != nil {
 		return serve.Step{}, err
 	}
 
-	share, err := hex.DecodeString(q.ShareId)
+	share, err := hex.DecodeString(req.ShareId)
 	if err != nil || len(share) != secret.ShareIDSize {
 		return serve.Step{}, serve.Invalidf("share_id must be 16 hexadecimal digits")
 	}
 	return store.Step(machine.OpDropShare, &state.ShareRef{Ref: ref, Share: share}, deleted), nil
 }
 
-func (s *service) planReport(q *pb.FileStepReport, who serve.Who) (serve.Step, error) {
-	ref, err := refTo(q.FileId, who.Principal, serve.Admin)
+func (s *service) planReport(req *pb.FileStepReport, who serve.Who) (serve.Step, error) {
+	ref, err := refTo(req.FileId, who.Principal, serve.Admin)
 	if err != nil {
 		return serve.Step{}, err
 	}
 
 	var c check.Fields
-	c.Add(space.CheckLabel("name", q.Name))
-	step := &state.Step{Name: q.Name, State: q.State, Reason: c.Text("reason", q.Reason), Metadata: store.Entries(&c, q.Metadata)}
+	c.Add(space.CheckLabel("name", req.Name))
+	step := &state.Step{Name: req.Name, State: req.State, Reason: c.Text("reason", req.Reason), Metadata: store.Entries(&c, req.Metadata)}
 
-	report := &state.Report{Ref: ref, Step: step, Sha256: store.Digest(&c, q.Sha256)}
-	for _, word := range names(&c, "words", q.Words, pb.MaxWords, maxLabel) {
+	report := &state.Report{Ref: ref, Step: step, Sha256: store.Digest(&c, req.Sha256)}
+	for _, word := range checkNames(&c, "words", req.Words, pb.MaxWords, maxLabel) {
 		report.Words = append(report.Words, strings.ToLower(word))
 	}
 
 	states := []string{pb.Done, pb.Skipped, pb.Failed}
-	if q.Name == pb.Scan {
-		states, step.State, report.Scan = []string{pb.Clean, pb.Infected, pb.Unscanned}, pb.Done, q.State
+	if req.Name == pb.Scan {
+		states, step.State, report.Scan = []string{pb.Clean, pb.Infected, pb.Unscanned}, pb.Done, req.State
 	}
-	if !slices.Contains(states, q.State) {
-		c.Failf("state %.64q: for this step, use %s", q.State, serve.Enumerate(states, "or"))
+	if !slices.Contains(states, req.State) {
+		c.Failf("state %.64q: for this step, use %s", req.State, serve.Enumerate(states, "or"))
 	}
-	if needsDigest := q.Name == pb.Digest && q.State == pb.Done; needsDigest != (q.Sha256 != "") {
+	if needsDigest := req.Name == pb.Digest && req.State == pb.Done; needsDigest != (req.Sha256 != "") {
 		c.Failf("sha256 is required if the step digest is done, and not allowed otherwise")
 	}
 	if c.Err != nil {
@@ -176,19 +176,19 @@ func (s *service) planReport(q *pb.FileStepReport, who serve.Who) (serve.Step, e
 	return s.fileStep(machine.OpReport, report, ref), nil
 }
 
-func (s *service) createTicket(ctx context.Context, q *pb.FileTicketRequest) (*pb.FileTicket, error) {
+func (s *service) createTicket(ctx context.Context, req *pb.FileTicketRequest) (*pb.FileTicket, error) {
 	var c check.Fields
-	c.Add(check.Name("user_id", q.UserId, store.MaxUser))
-	lifetime := c.Millis("expires_in", cmp.Or(q.ExpiresIn, hour), 1, 7*day)
-	c.Between("max_bytes", float64(q.MaxBytes), 0, 1<<60)
+	c.Add(check.Name("user_id", req.UserId, store.MaxUser))
+	lifetime := c.Millis("expires_in", cmp.Or(req.ExpiresIn, hour), 1, 7*day)
+	c.Between("max_bytes", float64(req.MaxBytes), 0, 1<<60)
 
-	_, err := s.spaces.Find(ctx, q.Space)
+	_, err := s.spaces.Find(ctx, req.Space)
 	if err := cmp.Or(c.Err, err); err != nil {
 		return nil, err
 	}
 
 	// Ticket expiry has a resolution of seconds. Round up, so that a ticket never expires early.
 	expires := time.Now().Add(time.Duration(lifetime)*time.Millisecond + time.Second - 1).Truncate(time.Second)
-	ticket := s.spaces.Ticket(q.Space, secret.Holder{User: q.UserId, MaxBytes: q.MaxBytes}, expires)
+	ticket := s.spaces.Ticket(req.Space, secret.Holder{User: req.UserId, MaxBytes: req.MaxBytes}, expires)
 	return &pb.FileTicket{Ticket: ticket, ExpiresAt: timestamppb.New(expires)}, nil
 }

@@ -40,7 +40,7 @@ func (s *service) put(w http.ResponseWriter, r *http.Request) error {
 	if f.Key = s.signer.KeyOf(r.Context(), f, key); f.Key == nil {
 		f, err = s.receive(r, f)
 	} else {
-		f, err = s.receiveOnce(r, f)
+		f, err = s.receiveIdempotent(r, f)
 	}
 
 	if err != nil {
@@ -95,8 +95,8 @@ func (s *service) receive(r *http.Request, f *state.File) (*state.File, error) {
 	return nil, err
 }
 
-// receiveOnce is like receive, for a request with an idempotency key. It resumes where an earlier attempt stopped.
-func (s *service) receiveOnce(r *http.Request, f *state.File) (*state.File, error) {
+// receiveIdempotent is like receive, for a request with an idempotency key. It resumes where an earlier attempt stopped.
+func (s *service) receiveIdempotent(r *http.Request, f *state.File) (*state.File, error) {
 	u, err := s.store.Create(r.Context(), withLength(f, r), r.Header.Get(pb.HeaderReplaces))
 	if err != nil {
 		return nil, err
@@ -133,7 +133,7 @@ func (s *service) putDerived(w http.ResponseWriter, r *http.Request) error {
 	if machine.DerivedOf(parent, name) == nil {
 		_, err := s.receive(r, &state.File{
 			Kind: state.Kind_DERIVED, Parent: parent.Id, Space: parent.Space, Name: name,
-			MaxSize: max(s.spaces.Of(parent.Space).MaxBytes, leastDerived),
+			MaxSize: max(s.spaces.Of(parent.Space).MaxBytes, minDerivedLimit),
 		})
 		if err != nil {
 			return err
@@ -152,9 +152,9 @@ func (s *service) putDerived(w http.ResponseWriter, r *http.Request) error {
 	return writeJSON(w, s.showDerived(parent, derived))
 }
 
-// leastDerived is the lowest size limit for a derived file, in bytes. It applies even if the space's max_bytes is lower, because a
+// minDerivedLimit is the lowest size limit for a derived file, in bytes. It applies even if the space's max_bytes is lower, because a
 // converted file can be larger than its source.
-const leastDerived = 1 << 30
+const minDerivedLimit = 1 << 30
 
 func writeJSON(w http.ResponseWriter, m proto.Message) error {
 	text, err := protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}.Marshal(m)

@@ -20,7 +20,7 @@ func TestDeletedBytesAreShownAndBoundedUntilTheyAreGone(t *testing.T) {
 	inBothStores(t, func(n *node) {
 		n.space(`"quota_bytes": 1000`)
 		ticket := "Bearer " + n.call("POST", "/spaces/s/tickets", `{"user_id": "eve"}`).field("ticket")
-		upload := func() answer {
+		upload := func() response {
 			return n.visit("POST", "/spaces/s/files", bytes.NewReader(random(500)), "Authorization", ticket)
 		}
 

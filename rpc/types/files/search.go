@@ -22,46 +22,46 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/files/store"
 )
 
-func (s *service) planSearch(ctx context.Context, q *pb.ListFilesRequest, user string) (*state.Search, error) {
+func (s *service) planSearch(ctx context.Context, req *pb.ListFilesRequest, user string) (*state.Search, error) {
 	var c check.Fields
-	_, err := s.spaces.Find(ctx, q.Space)
+	_, err := s.spaces.Find(ctx, req.Space)
 	c.Add(err)
 
-	size, err := serve.PageSize(q.PageSize)
+	size, err := serve.PageSize(req.PageSize)
 	c.Add(err)
 
 	search := &state.Search{
-		Space: q.Space, Owner: c.Text("owner", cmp.Or(q.Owner, user)), Tag: c.Text("tag", q.Tag), Word: strings.ToLower(c.Text("word", q.Word)),
-		Sha256: store.Digest(&c, q.Sha256), Limit: uint32(size),
+		Space: req.Space, Owner: c.Text("owner", cmp.Or(req.Owner, user)), Tag: c.Text("tag", req.Tag), Word: strings.ToLower(c.Text("word", req.Word)),
+		Sha256: store.Digest(&c, req.Sha256), Limit: uint32(size),
 	}
 	if user != "" && search.Owner != user {
 		c.Add(serve.Errorf(serve.PermissionDenied, "a ticket can only list the files of its own user"))
 	}
 
-	if q.Type != "" {
-		normal, err := space.NormalType(q.Type)
+	if req.Type != "" {
+		normal, err := space.NormalType(req.Type)
 		c.Add(err)
 		search.Type = strings.TrimSuffix(normal, "*")
 	}
 
-	search.After, err = base64.RawURLEncoding.DecodeString(q.PageToken)
-	if q.PageToken != "" && (err != nil || len(search.After) != machine.CursorSize) {
+	search.After, err = base64.RawURLEncoding.DecodeString(req.PageToken)
+	if req.PageToken != "" && (err != nil || len(search.After) != machine.CursorSize) {
 		c.Add(serve.ErrPageToken)
 	}
 	return search, c.Err
 }
 
-func (s *service) list(ctx context.Context, q *pb.ListFilesRequest) (*pb.ListFilesResponse, error) {
+func (s *service) list(ctx context.Context, req *pb.ListFilesRequest) (*pb.ListFilesResponse, error) {
 	user := secret.HolderOf(access.From(ctx)).User
-	search, err := s.planSearch(ctx, q, user)
+	search, err := s.planSearch(ctx, req, user)
 	if err != nil {
 		return nil, err
 	}
 
 	page, query := &state.Found{}, store.Call(machine.OpSearch, search)
-	err = serve.EachPage(ctx, s.node, query, func(c fsm.Call) fsm.Call { return c }, func(_ uint32, answer []byte) (fsm.Call, bool, error) {
+	err = serve.EachPage(ctx, s.node, query, func(c fsm.Call) fsm.Call { return c }, func(_ uint32, result []byte) (fsm.Call, bool, error) {
 		var found state.Found
-		if err := found.UnmarshalVT(answer); err != nil {
+		if err := found.UnmarshalVT(result); err != nil {
 			return query, false, err
 		}
 		merge(page, &found, int(search.Limit))
@@ -71,11 +71,11 @@ func (s *service) list(ctx context.Context, q *pb.ListFilesRequest) (*pb.ListFil
 		return nil, err
 	}
 
-	r := &pb.ListFilesResponse{NextPageToken: base64.RawURLEncoding.EncodeToString(page.Last)}
+	resp := &pb.ListFilesResponse{NextPageToken: base64.RawURLEncoding.EncodeToString(page.Last)}
 	for _, f := range page.Files {
-		r.Files = append(r.Files, s.show(f, user))
+		resp.Files = append(resp.Files, s.show(f, user))
 	}
-	return r, nil
+	return resp, nil
 }
 
 // merge merges one shard's results into page. The page ends at the earliest cursor at which any shard stopped scanning, so that the
@@ -106,42 +106,42 @@ func merge(page, found *state.Found, limit int) {
 	}
 }
 
-func (s *service) usage(ctx context.Context, q *pb.FileSpaceRequest) (*pb.FileUsage, error) {
-	settings, err := s.spaces.Find(ctx, q.Space)
+func (s *service) usage(ctx context.Context, req *pb.FileSpaceRequest) (*pb.FileUsage, error) {
+	settings, err := s.spaces.Find(ctx, req.Space)
 	if err != nil {
 		return nil, err
 	}
 
-	sum, err := s.store.Usage(ctx, q.Space, machine.DaysKept)
+	sum, err := s.store.Usage(ctx, req.Space, machine.DaysKept)
 	if err != nil {
 		return nil, err
 	}
 
-	r := &pb.FileUsage{Uploading: sum.Uploading, UsedBytes: sum.UsedBytes(), QuotaBytes: s.spaces.QuotaOf(settings), PendingDeletionBytes: sum.PendingBytes}
+	resp := &pb.FileUsage{Uploading: sum.Uploading, UsedBytes: sum.UsedBytes(), QuotaBytes: s.spaces.QuotaOf(settings), PendingDeletionBytes: sum.PendingBytes}
 	for _, t := range sum.Types {
-		r.Files += t.Files
-		r.Bytes += t.Bytes
-		r.Types = append(r.Types, &pb.FileTypeUsage{Type: t.ContentType, Files: t.Files, Bytes: t.Bytes})
+		resp.Files += t.Files
+		resp.Bytes += t.Bytes
+		resp.Types = append(resp.Types, &pb.FileTypeUsage{Type: t.ContentType, Files: t.Files, Bytes: t.Bytes})
 	}
 
-	slices.SortFunc(r.Types, func(a, b *pb.FileTypeUsage) int {
+	slices.SortFunc(resp.Types, func(a, b *pb.FileTypeUsage) int {
 		return cmp.Or(cmp.Compare(b.Bytes, a.Bytes), strings.Compare(a.Type, b.Type))
 	})
 
 	for _, number := range slices.Sorted(maps.Keys(sum.Days)) {
 		d, date := sum.Days[number], time.UnixMilli(int64(number)*machine.Day).UTC().Format(time.DateOnly)
-		r.Days = append(r.Days, &pb.FileDay{Day: date, Started: d.Started, Finished: d.Finished, Bytes: d.Bytes})
+		resp.Days = append(resp.Days, &pb.FileDay{Day: date, Started: d.Started, Finished: d.Finished, Bytes: d.Bytes})
 	}
-	return r, nil
+	return resp, nil
 }
 
-func (s *service) deleteSpace(ctx context.Context, q *pb.FileSpaceRequest) (*pb.FileDeletion, error) {
-	settings, err := s.spaces.Find(ctx, q.Space)
+func (s *service) deleteSpace(ctx context.Context, req *pb.FileSpaceRequest) (*pb.FileDeletion, error) {
+	settings, err := s.spaces.Find(ctx, req.Space)
 	if err != nil {
 		return nil, err
 	}
 
-	used, err := s.store.Usage(ctx, q.Space, 0)
+	used, err := s.store.Usage(ctx, req.Space, 0)
 	switch {
 	case err != nil:
 		return nil, err
@@ -151,5 +151,5 @@ func (s *service) deleteSpace(ctx context.Context, q *pb.FileSpaceRequest) (*pb.
 		return nil, serve.Errorf(serve.Conflict, "the webhook of the space has yet to get %d events: wait, or remove its webhook_url to drop them", used.Notices)
 	}
 
-	return &pb.FileDeletion{}, s.spaces.Delete(ctx, q.Space)
+	return &pb.FileDeletion{}, s.spaces.Delete(ctx, req.Space)
 }

@@ -15,12 +15,12 @@ import (
 )
 
 // lease lets the leaders work, and takes all tasks of steps.
-func (n *node) lease() answer {
+func (n *node) lease() response {
 	n.pass(time.Second)
 	return n.call("POST", "/lease", `{"queue": "files", "max": 100, "worker_id": "w", "lease_seconds": 3600}`)
 }
 
-func (n *node) report(id, step, state string) answer {
+func (n *node) report(id, step, state string) response {
 	return n.call("POST", "/files/"+id+"/steps/"+step, `{"state": %q, "reason": "Test.Marker"}`, state)
 }
 
@@ -29,7 +29,7 @@ func TestEachStepGetsOneTaskAndOneResult(t *testing.T) {
 		n.space(`"steps": ["image", "scan", "video", "own"]`)
 		u := n.create(len(pngStart))
 		u.patch(0, []byte(pngStart)).is(http.StatusNoContent)
-		u.patch(len(pngStart), nil).is(http.StatusNoContent) // a client that has lost the answer
+		u.patch(len(pngStart), nil).is(http.StatusNoContent) // a client that has lost the response
 		n.lease().has("tasks.count", "1", "tasks.0.type", "scan")
 		n.report(u.id, "own", "done").is(http.StatusConflict)
 		n.report(u.id, "scan", "done").is(http.StatusBadRequest)

@@ -60,7 +60,7 @@ func TestTheBytesBeforeABrokenConnectionCount(t *testing.T) {
 func TestTheBytesOfASilentClientAreStoredAfterFiveSeconds(t *testing.T) {
 	withNode(t, func(n *node) {
 		u := n.create(100)
-		body, answered := u.begin(0)
+		body, responded := u.begin(0)
 		_, _ = body.Write(random(40))
 		n.pass(4 * time.Second)
 		u.expectOffset(0)
@@ -68,12 +68,12 @@ func TestTheBytesOfASilentClientAreStoredAfterFiveSeconds(t *testing.T) {
 		u.expectOffset(40)
 		_, _ = body.Write(random(60))
 		_ = body.Close()
-		(<-answered).is(http.StatusNoContent)
+		(<-responded).is(http.StatusNoContent)
 		n.expectFile(u.id, slices.Concat(random(40), random(60)))
 	})
 }
 
-func TestAWrongDigestRefusesTheFileForGood(t *testing.T) {
+func TestAWrongDigestRejectsTheFilePermanently(t *testing.T) {
 	inBothStores(t, func(n *node) {
 		data := random(1000)
 		u := n.create(len(data), metadata("sha256", digest(nil))...)
@@ -113,7 +113,7 @@ func (n *node) partial(data []byte) upload {
 	return u
 }
 
-func (n *node) join(parts ...upload) answer {
+func (n *node) join(parts ...upload) response {
 	var urls []string
 	for _, u := range parts {
 		urls = append(urls, u.url)
@@ -208,13 +208,13 @@ func TestAQuotaCountsDeclaredLengths(t *testing.T) {
 		n.tryCreate("Upload-Length", "601").is(http.StatusRequestEntityTooLarge)
 
 		var creating sync.WaitGroup
-		answers := make([]answer, 20)
-		for i := range answers {
-			creating.Go(func() { answers[i] = n.tryCreate("Upload-Length", "300") })
+		responses := make([]response, 20)
+		for i := range responses {
+			creating.Go(func() { responses[i] = n.tryCreate("Upload-Length", "300") })
 		}
 		creating.Wait()
 
-		created := slices.DeleteFunc(answers, func(a answer) bool { return a.Code == http.StatusRequestEntityTooLarge })
+		created := slices.DeleteFunc(responses, func(a response) bool { return a.Code == http.StatusRequestEntityTooLarge })
 		if len(created) != 3 {
 			n.t.Fatalf("%d uploads of 300 bytes were created, want 3", len(created))
 		}
@@ -232,7 +232,7 @@ func TestARepeatedRequestWithAKeyFindsItsFile(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.space(`"quota_bytes": 1010`)
 		data := random(1000)
-		post := func(body io.Reader) answer { return n.do("POST", "/spaces/s/files", body, "Idempotency-Key", "k") }
+		post := func(body io.Reader) response { return n.do("POST", "/spaces/s/files", body, "Idempotency-Key", "k") }
 		post(io.MultiReader(bytes.NewReader(data[:400]), iotest.ErrReader(io.ErrUnexpectedEOF))).is(http.StatusServiceUnavailable)
 		post(bytes.NewReader(random(999))).is(http.StatusConflict)
 		id := post(bytes.NewReader(data)).field("file_id")
@@ -260,8 +260,8 @@ func TestALateAttemptDoesNotBringADeletedFileBack(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.space("")
 
-		// An empty file needs no room in the quota, so its creation has only two steps: the search for the key, and the command.
-		post := func() answer { return n.do("POST", "/spaces/s/files", strings.NewReader(""), "Idempotency-Key", "k") }
+		// An empty file needs no quota, so its creation has only two steps: the search for the key, and the command.
+		post := func() response { return n.do("POST", "/spaces/s/files", strings.NewReader(""), "Idempotency-Key", "k") }
 
 		// In the second round, both attempts find the tombstone of the first.
 		for range 2 {
@@ -281,19 +281,19 @@ func TestALateAttemptDoesNotBringADeletedFileBack(t *testing.T) {
 func TestAConditionalCreationMustNameTheDeletedFileOfItsKey(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.space("")
-		plain := func(header ...string) answer {
+		plain := func(header ...string) response {
 			return n.do("POST", "/spaces/s/files", strings.NewReader("x"), header...)
 		}
 
-		resumable := func(header ...string) answer { return n.tryCreate(append(header, "Upload-Length", "1")...) }
+		resumable := func(header ...string) response { return n.tryCreate(append(header, "Upload-Length", "1")...) }
 		for key, way := range map[string]struct {
-			post func(header ...string) answer
-			idOf func(answer) string
+			post func(header ...string) response
+			idOf func(response) string
 		}{
-			"plain":     {plain, func(a answer) string { return a.field("file_id") }},
-			"resumable": {resumable, func(a answer) string { return a.upload().id }},
+			"plain":     {plain, func(a response) string { return a.field("file_id") }},
+			"resumable": {resumable, func(a response) string { return a.upload().id }},
 		} {
-			post := func(replaces string) answer { return way.post("Idempotency-Key", key, "Holdfast-Replaces", replaces) }
+			post := func(replaces string) response { return way.post("Idempotency-Key", key, "Holdfast-Replaces", replaces) }
 			known := "none"
 			for range 2 {
 				id := way.idOf(post(known))
@@ -314,7 +314,7 @@ func TestAConditionalCreationMustNameTheDeletedFileOfItsKey(t *testing.T) {
 	})
 }
 
-func TestALostAnswerOfTheShardLosesNoBytes(t *testing.T) {
+func TestALostShardResponseLosesNoBytes(t *testing.T) {
 	withNode(t, func(n *node) {
 		data := random(300_000)
 		for step := 1; step <= 5; step++ {

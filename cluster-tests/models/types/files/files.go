@@ -154,7 +154,7 @@ func (u *upload) upload(by *models.Process) error {
 		f, err := by.Client.Files().Upload(ctx, space, bytes.NewReader(data), int64(len(data)), o)
 		switch {
 		case err == nil && f.Offset != int64(len(data)):
-			u.problems = append(u.problems, fmt.Errorf("its last offset was answered, but it has %d of %d bytes", f.Offset, len(data)))
+			u.problems = append(u.problems, fmt.Errorf("its last offset was acknowledged, but it has %d of %d bytes", f.Offset, len(data)))
 		case err == nil:
 			u.id = f.FileId
 		case errors.Is(err, client.ErrUnavailable), errors.Is(err, client.ErrOutcomeUnknown):

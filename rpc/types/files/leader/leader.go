@@ -77,9 +77,9 @@ type term struct {
 	*Leader
 	replica serve.Replica
 	// Both queues hold file ids. Webhook deliveries have a separate queue, so that a slow webhook does not delay steps.
-	files, hooked *leaderjob.Queue
-	// knowsSpaces is true once this node has applied all catalog changes from before the term.
-	knowsSpaces atomic.Bool
+	files, deliveries *leaderjob.Queue
+	// catalogSynced is true once this node has applied all catalog changes from before the term.
+	catalogSynced atomic.Bool
 }
 
 // findAll is a sentinel key in term.files that triggers a scan for all files with pending work.
@@ -91,11 +91,11 @@ func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 		if id == findAll {
 			return leaderjob.Done, t.scan(ctx)
 		}
-		return leaderjob.Done, t.visit(ctx, id, false)
+		return leaderjob.Done, t.process(ctx, id, false)
 	})
 
-	t.hooked = leaderjob.NewQueue(ctx, func(ctx context.Context, id string) (time.Duration, error) {
-		return leaderjob.Done, t.visit(ctx, id, true)
+	t.deliveries = leaderjob.NewQueue(ctx, func(ctx context.Context, id string) (time.Duration, error) {
+		return leaderjob.Done, t.process(ctx, id, true)
 	})
 
 	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
@@ -113,7 +113,7 @@ func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 	defer stop()
 	t.files.Add(findAll)
 	t.files.Wait()
-	t.hooked.Wait()
+	t.deliveries.Wait()
 }
 
 func (t *term) scan(ctx context.Context) error {
@@ -134,9 +134,9 @@ func (t *term) scan(ctx context.Context) error {
 	}
 }
 
-// visit performs the pending work for a file. If that includes a webhook delivery and mayCall is false, it moves the file to the
+// process performs the pending work for a file. If that includes a webhook delivery and mayCall is false, it moves the file to the
 // webhook queue.
-func (t *term) visit(ctx context.Context, id string, mayCall bool) error {
+func (t *term) process(ctx context.Context, id string, mayCall bool) error {
 	row, err := calls.Ask[state.Appended](ctx, t.replica, store.Call(machine.OpRow, &state.Ref{File: []byte(id)}))
 	if serve.CodeOf(err) == fsm.Moved {
 		return nil // after a split, the new shard's leader handles the file
@@ -148,7 +148,7 @@ func (t *term) visit(ctx context.Context, id string, mayCall bool) error {
 	}
 
 	done := &state.Checked{File: f.Id, Revision: f.Revision}
-	if done.Started, err = t.tend(ctx, f); err != nil {
+	if done.Started, err = t.reconcileSteps(ctx, f); err != nil {
 		t.log.Debug("cannot start or check the steps of a file; will retry", "error", err)
 		return err
 	}
@@ -159,9 +159,9 @@ func (t *term) visit(ctx context.Context, id string, mayCall bool) error {
 		case err != nil:
 			return err
 		case settings.WebhookUrl != "" && !mayCall:
-			t.hooked.Add(id)
+			t.deliveries.Add(id)
 			return nil
-		case settings.WebhookUrl == "" || t.announce(ctx, settings, f):
+		case settings.WebhookUrl == "" || t.deliverEvent(ctx, settings, f):
 			done.Noticed = f.Notice
 		}
 	}
@@ -173,11 +173,11 @@ func (t *term) visit(ctx context.Context, id string, mayCall bool) error {
 // spaceOf returns the file's space. It first waits for the catalog once per term, so that a node with a stale view does not drop an
 // event because it has not seen the webhook yet.
 func (t *term) spaceOf(ctx context.Context, f *state.File) (*pb.FileSpace, error) {
-	if !t.knowsSpaces.Load() {
+	if !t.catalogSynced.Load() {
 		if err := serve.AwaitCatalog(ctx, t.node); err != nil {
 			return nil, err
 		}
-		t.knowsSpaces.Store(true)
+		t.catalogSynced.Store(true)
 	}
 	return t.spaces.Of(f.Space), nil
 }

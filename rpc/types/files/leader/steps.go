@@ -22,12 +22,12 @@ const (
 	maxReason     = 300 // bytes
 )
 
-// tend enqueues a task for each due step that has none, and fails the steps whose tasks finished without a report. It returns the
+// reconcileSteps enqueues a task for each due step that has none, and fails the steps whose tasks finished without a report. It returns the
 // steps that got a new task.
-func (t *term) tend(ctx context.Context, f *state.File) (started []*state.Step, _ error) {
+func (t *term) reconcileSteps(ctx context.Context, f *state.File) (started []*state.Step, _ error) {
 	for _, step := range machine.DueSteps(f) {
 		if step.Task != "" {
-			err := t.endIfOver(ctx, f, step)
+			err := t.failIfTaskFinished(ctx, f, step)
 			if err == nil {
 				continue
 			}
@@ -53,18 +53,18 @@ func (t *term) enqueue(ctx context.Context, f *state.File, step string) (task st
 		return "", err
 	}
 
-	r, err := t.tasks.Enqueue(ctx, &queuespb.NewTask{
+	resp, err := t.tasks.Enqueue(ctx, &queuespb.NewTask{
 		Queue: pb.Queue, Type: step, Payload: payload, MaxAttempts: new(uint32(maxAttempts)), UniqueKey: id + "/" + step, UniqueWindow: uniqueSeconds,
 	})
 	if holder := serve.HolderOf(err); holder != "" {
 		return holder, nil
 	}
-	return r.GetTaskId(), err
+	return resp.GetTaskId(), err
 }
 
-// endIfOver marks a step as failed if its task has finished. If the worker has already reported a result, the state machine keeps
+// failIfTaskFinished marks a step as failed if its task has finished. If the worker has already reported a result, the state machine keeps
 // that result.
-func (t *term) endIfOver(ctx context.Context, f *state.File, step *state.Step) error {
+func (t *term) failIfTaskFinished(ctx context.Context, f *state.File, step *state.Step) error {
 	task, err := t.tasks.GetTask(ctx, &queuespb.TaskRequest{TaskId: step.Task})
 	if err != nil {
 		return err
@@ -83,12 +83,12 @@ func (t *term) endIfOver(ctx context.Context, f *state.File, step *state.Step) e
 		reason += ": " + strings.ToValidUTF8(task.Error[:min(len(task.Error), maxReason)], "")
 	}
 
-	q := &state.Report{Ref: &state.Ref{File: f.Id}, Step: &state.Step{Name: step.Name, State: pb.Failed, Reason: reason, Abandoned: true}}
+	req := &state.Report{Ref: &state.Ref{File: f.Id}, Step: &state.Step{Name: step.Name, State: pb.Failed, Reason: reason, Abandoned: true}}
 	if step.Name == pb.Scan {
-		q.Scan = pb.Unscanned
+		req.Scan = pb.Unscanned
 	}
 
-	_, err = store.Do[state.File](ctx, t.node, machine.OpReport, q)
+	_, err = store.Do[state.File](ctx, t.node, machine.OpReport, req)
 	if serve.KindOf(err) == serve.NotFound { // the file is gone
 		return nil
 	}

@@ -16,8 +16,8 @@ import (
 const (
 	// callTimeout limits a webhook request, and leaves visit enough time to store the outcome.
 	callTimeout = 5 * time.Second
-	// patience is how long an event is retried before it is dropped.
-	patience = 3 * 24 * time.Hour
+	// maxRetryAge is how long an event is retried before it is dropped.
+	maxRetryAge = 3 * 24 * time.Hour
 )
 
 // event is the JSON body of a webhook request.
@@ -34,9 +34,9 @@ type eventData struct {
 	URLs []string `json:"urls"`
 }
 
-// announce delivers the file's pending webhook event. It returns true if the event was delivered or dropped, and false if it must be
+// deliverEvent delivers the file's pending webhook event. It returns true if the event was delivered or dropped, and false if it must be
 // retried.
-func (t *term) announce(ctx context.Context, settings *pb.FileSpace, f *state.File) (isOver bool) {
+func (t *term) deliverEvent(ctx context.Context, settings *pb.FileSpace, f *state.File) (isOver bool) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 
@@ -58,7 +58,7 @@ func (t *term) announce(ctx context.Context, settings *pb.FileSpace, f *state.Fi
 	switch age := time.Duration(int64(t.replica.Now())-f.NoticeSince) * time.Millisecond; {
 	case err == nil:
 		t.notices.WithLabelValues("sent").Inc()
-	case age < patience:
+	case age < maxRetryAge:
 		t.notices.WithLabelValues("failed").Inc()
 		t.log.Debug("the webhook of a space has failed; will retry", "space", f.Space, "error", err)
 		return false

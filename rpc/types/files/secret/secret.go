@@ -141,7 +141,7 @@ func (s *Signer) Redeem(ctx context.Context, text string, epochOf func(ctx conte
 
 	t, err := s.Verify(Area, userAction, text)
 	if err != nil {
-		return nil, refuseTicket(err)
+		return nil, ticketError(err)
 	}
 
 	epoch, err := epochOf(ctx, t.Name)
@@ -149,7 +149,7 @@ func (s *Signer) Redeem(ctx context.Context, text string, epochOf func(ctx conte
 		return nil, err
 	}
 	if t.Details[2] != epoch {
-		return nil, refuseTicket(ticket.ErrExpired)
+		return nil, ticketError(ticket.ErrExpired)
 	}
 
 	// The name appears in the audit log, so it must not be the user's id.
@@ -157,7 +157,7 @@ func (s *Signer) Redeem(ctx context.Context, text string, epochOf func(ctx conte
 	return &access.Principal{Name: name, Grants: []access.Grant{{Role: access.Write, Area: Area, Pattern: t.Name}}, Details: t.Details, Public: true}, nil
 }
 
-func refuseTicket(reason error) error {
+func ticketError(reason error) error {
 	return serve.Errorf(serve.Unauthenticated, "%v: get a new one from the service that has issued it", reason)
 }
 

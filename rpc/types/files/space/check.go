@@ -18,7 +18,7 @@ import (
 const (
 	maxName = 200
 	// The default and maximum values of max_bytes. With full-size parts, a file of the maximum size uses half of its part limit.
-	usualFile, largestFile        = 10 << 30, 256 << 30
+	defaultMaxBytes, maxFileBytes = 10 << 30, 256 << 30
 	maxTypes, maxSteps, maxImages = 100, 8, 16
 	maxPixels                     = 8192
 	maxDays                       = 36_500
@@ -49,8 +49,8 @@ func normalize(s *pb.FileSpace) error {
 	var c check.Fields
 	s.ProtoReflect().SetUnknown(nil)
 	c.Add(CheckName(s.Space))
-	c.Between("max_bytes", float64(s.MaxBytes), 0, largestFile)
-	s.MaxBytes = cmp.Or(s.MaxBytes, usualFile)
+	c.Between("max_bytes", float64(s.MaxBytes), 0, maxFileBytes)
+	s.MaxBytes = cmp.Or(s.MaxBytes, defaultMaxBytes)
 	c.Between("quota_bytes", float64(s.QuotaBytes), 0, 1<<60)
 	c.Between("expire_days", float64(s.ExpireDays), 0, maxDays)
 	c.AtMost("types", len(s.Types), maxTypes, "entries")

@@ -113,14 +113,14 @@ func (s *Set) WebhookKey(name string) ([]byte, error) {
 		return nil, nil
 	}
 
-	text, err := s.env.Cipher.Decrypt(stored.Value.SealedSecret, secretPlace(name))
+	text, err := s.env.Cipher.Decrypt(stored.Value.SealedSecret, secretAssociatedData(name))
 	if err != nil {
 		return nil, err
 	}
 	return webhook.ParseSecret(string(text))
 }
 
-func secretPlace(name string) []byte { return []byte("webhook of the space " + name) }
+func secretAssociatedData(name string) []byte { return []byte("webhook of the space " + name) }
 
 // show returns a copy of a space with its effective quota, and without the fields that the client may not see.
 func (s *Set) show(ctx context.Context, space *pb.FileSpace) *pb.FileSpace {
@@ -133,8 +133,8 @@ func (s *Set) show(ctx context.Context, space *pb.FileSpace) *pb.FileSpace {
 }
 
 // Get implements GetSpace.
-func (s *Set) Get(ctx context.Context, q *pb.FileSpaceRequest) (*pb.FileSpace, error) {
-	space, err := s.Find(ctx, q.Space)
+func (s *Set) Get(ctx context.Context, req *pb.FileSpaceRequest) (*pb.FileSpace, error) {
+	space, err := s.Find(ctx, req.Space)
 	if err != nil {
 		return nil, err
 	}
@@ -142,34 +142,34 @@ func (s *Set) Get(ctx context.Context, q *pb.FileSpaceRequest) (*pb.FileSpace, e
 }
 
 // List implements ListSpaces.
-func (s *Set) List(ctx context.Context, q *pb.ListFileSpacesRequest) (*pb.ListFileSpacesResponse, error) {
-	size, err := serve.PageSize(q.PageSize)
+func (s *Set) List(ctx context.Context, req *pb.ListFileSpacesRequest) (*pb.ListFileSpacesResponse, error) {
+	size, err := serve.PageSize(req.PageSize)
 	if err != nil {
 		return nil, err
 	}
 
-	if err := serve.CheckText("page_token", q.PageToken); err != nil {
+	if err := serve.CheckText("page_token", req.PageToken); err != nil {
 		return nil, err
 	}
 
-	r := &pb.ListFileSpacesResponse{}
+	resp := &pb.ListFileSpacesResponse{}
 	bytes := 0
 	readable := tenant.From(ctx, serve.Read, secret.Area)
 	for _, stored := range s.settings.All() {
-		if stored.Name <= q.PageToken || !readable.Has(stored.Name) {
+		if stored.Name <= req.PageToken || !readable.Has(stored.Name) {
 			continue
 		}
 
-		if len(r.Spaces) == size || bytes >= serve.MaxPageBytes {
-			r.NextPageToken = r.Spaces[len(r.Spaces)-1].Space
+		if len(resp.Spaces) == size || bytes >= serve.MaxPageBytes {
+			resp.NextPageToken = resp.Spaces[len(resp.Spaces)-1].Space
 			break
 		}
 
-		r.Spaces = append(r.Spaces, s.show(ctx, stored.Value.Space))
+		resp.Spaces = append(resp.Spaces, s.show(ctx, stored.Value.Space))
 		bytes += proto.Size(stored.Value)
 	}
 
-	return r, nil
+	return resp, nil
 }
 
 // Put implements PutSpace.
@@ -183,7 +183,7 @@ func (s *Set) Put(ctx context.Context, space *pb.FileSpace) (*pb.FileSpace, erro
 	// Concurrent requests that create the same space must agree on its epoch, or one client's tickets would be invalid.
 	stored, err := s.settings.Update(ctx, space.Space, func(old *pb.StoredFileSpace) (*pb.StoredFileSpace, error) {
 		replaced = old.GetSpace()
-		return s.changed(ctx, proto.CloneOf(space), old)
+		return s.buildStored(ctx, proto.CloneOf(space), old)
 	})
 	if err != nil {
 		return nil, err
@@ -193,8 +193,8 @@ func (s *Set) Put(ctx context.Context, space *pb.FileSpace) (*pb.FileSpace, erro
 	return s.show(ctx, stored.Space), nil
 }
 
-// changed builds the setting to store for a PutSpace request. old is nil for a new space.
-func (s *Set) changed(ctx context.Context, space *pb.FileSpace, old *pb.StoredFileSpace) (*pb.StoredFileSpace, error) {
+// buildStored builds the setting to store for a PutSpace request. old is nil for a new space.
+func (s *Set) buildStored(ctx context.Context, space *pb.FileSpace, old *pb.StoredFileSpace) (*pb.StoredFileSpace, error) {
 	stored := &pb.StoredFileSpace{Space: space, Epoch: cmp.Or(old.GetEpoch(), rand.Text()[:epochSize])}
 	stored.HasDefaultQuota = old.GetHasDefaultQuota() || (old == nil && serve.AllHaveLevel(s.env.Node, fsm.IsolationLevel))
 	if err := s.setWebhook(ctx, stored, old); err != nil {
@@ -237,7 +237,7 @@ func (s *Set) setWebhook(ctx context.Context, stored, old *pb.StoredFileSpace) (
 
 	stored.SealedSecret, stored.Author = old.GetSealedSecret(), serve.Author(ctx, s.env.Node)
 	if given != "" {
-		stored.SealedSecret, err = s.env.Cipher.Encrypt([]byte(given), secretPlace(space.Space))
+		stored.SealedSecret, err = s.env.Cipher.Encrypt([]byte(given), secretAssociatedData(space.Space))
 	}
 	return err
 }

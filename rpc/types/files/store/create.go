@@ -47,19 +47,19 @@ func checkReplaced(deleted []byte, replaces string) error {
 		return nil
 	}
 	reason := fmt.Sprintf("a file with this idempotency key was deleted: to create a new one, send %s: %s", pb.HeaderReplaces, id)
-	return &Refusal{Status: http.StatusPreconditionFailed, Reason: reason, FileID: id}
+	return &RejectedError{Status: http.StatusPreconditionFailed, Reason: reason, FileID: id}
 }
 
 // Create assigns an id to a new file and stores its row, without content. If a file with the same idempotency key exists, Create
 // returns that upload instead. replaces is the value of the pb.HeaderReplaces header, and may be empty.
 func (s *Store) Create(ctx context.Context, f *state.File, replaces string) (*Upload, error) {
 	identify(f)
-	q := &state.Create{File: f}
-	if earlier, err := s.findEarlier(ctx, q); earlier != nil || err != nil { // a retry must succeed even if the quota is full
+	req := &state.Create{File: f}
+	if earlier, err := s.findByKey(ctx, req); earlier != nil || err != nil { // a retry must succeed even if the quota is full
 		return earlier, err
 	}
 
-	if err := checkReplaced(q.Replaces, replaces); err != nil {
+	if err := checkReplaced(req.Replaces, replaces); err != nil {
 		return nil, err
 	}
 	if err := s.checkSize(f, f.Size); err != nil {
@@ -73,11 +73,11 @@ func (s *Store) Create(ctx context.Context, f *state.File, replaces string) (*Up
 	defer done()
 
 	if f.Size == 0 && !f.Deferred {
-		if err := s.completeAtOnce(q, nil, sha256.New().Sum(nil)); err != nil {
+		if err := s.completeAtOnce(req, nil, sha256.New().Sum(nil)); err != nil {
 			return nil, err
 		}
 	}
-	return s.create(ctx, q)
+	return s.create(ctx, req)
 }
 
 // identify assigns the id of a new file. If the file has an idempotency key, it also sets the request fingerprint.
@@ -104,10 +104,10 @@ func identify(f *state.File) {
 	}
 }
 
-// findEarlier returns the existing upload with the new file's idempotency key, or nil. If it finds a tombstone, it sets
+// findByKey returns the existing upload with the new file's idempotency key, or nil. If it finds a tombstone, it sets
 // req.Replaces.
-func (s *Store) findEarlier(ctx context.Context, q *state.Create) (*Upload, error) {
-	f := q.File
+func (s *Store) findByKey(ctx context.Context, req *state.Create) (*Upload, error) {
+	f := req.File
 	if f.Key == nil {
 		return nil, nil
 	}
@@ -121,20 +121,20 @@ func (s *Store) findEarlier(ctx context.Context, q *state.Create) (*Upload, erro
 	}
 
 	if earlier.Phase == state.Phase_DELETED {
-		q.Replaces = earlier.Id
+		req.Replaces = earlier.Id
 		return nil, nil
 	}
-	return s.repeat(f, earlier)
+	return s.resumeRetry(f, earlier)
 }
 
-// repeat returns the upload of an earlier request if f is a retry of that request, and an error otherwise.
-func (s *Store) repeat(f, earlier *state.File) (*Upload, error) {
+// resumeRetry returns the upload of an earlier request if f is a retry of that request, and an error otherwise.
+func (s *Store) resumeRetry(f, earlier *state.File) (*Upload, error) {
 	otherLength := !f.Deferred && !earlier.Deferred && f.Size != earlier.Size
 	switch {
 	case otherLength, f.Kind != earlier.Kind, !bytes.Equal(f.Fingerprint, earlier.Fingerprint):
 		return nil, ErrKeyUsed
 	case machine.StateOf(earlier) == pb.Refused:
-		return nil, refused(earlier.Reason)
+		return nil, fileRejected(earlier.Reason)
 	}
 	return s.Resume(earlier), nil
 }
@@ -145,10 +145,10 @@ var ErrKeyUsed = serve.Errorf(serve.Conflict, "the idempotency key or the partia
 // Join is like Create, but concatenates complete partial uploads of the same space and owner. f.Key must be derived from the list of
 // partial uploads.
 func (s *Store) Join(ctx context.Context, f *state.File, partials []*state.File) (*Upload, error) {
-	q := &state.Create{File: f}
+	req := &state.Create{File: f}
 	var head []byte
 	for _, p := range partials {
-		q.Partials = append(q.Partials, p.Id)
+		req.Partials = append(req.Partials, p.Id)
 		head = append(head, p.Head...)
 		f.Offset += p.Size
 	}
@@ -156,7 +156,7 @@ func (s *Store) Join(ctx context.Context, f *state.File, partials []*state.File)
 	f.Size = f.Offset
 	f.Joined = true
 	identify(f)
-	if earlier, err := s.findEarlier(ctx, q); earlier != nil || err != nil {
+	if earlier, err := s.findByKey(ctx, req); earlier != nil || err != nil {
 		return earlier, err
 	}
 	if slices.ContainsFunc(partials, (*state.File).GetJoined) { // joining clears Head, so the type could not be detected
@@ -166,42 +166,42 @@ func (s *Store) Join(ctx context.Context, f *state.File, partials []*state.File)
 		return nil, err
 	}
 
-	if err := s.completeAtOnce(q, head[:min(len(head), headSize)], nil); err != nil {
+	if err := s.completeAtOnce(req, head[:min(len(head), headSize)], nil); err != nil {
 		return nil, err
 	}
-	return s.create(ctx, q)
+	return s.create(ctx, req)
 }
 
 // completeAtOnce prepares the create command of a file that is already complete, because it is empty or concatenated.
-func (s *Store) completeAtOnce(q *state.Create, head, digest []byte) error {
-	f := q.File
+func (s *Store) completeAtOnce(req *state.Create, head, digest []byte) error {
+	f := req.File
 	if f.Kind != state.Kind_PARTIAL {
 		f.ContentType = typeOf(head)
 	}
 
-	if reason := s.refusalOf(f, f.ContentType, digest); reason != "" {
-		s.uploads.WithLabelValues(eventRefused).Inc()
-		return refused(reason)
+	if reason := s.rejectionReason(f, f.ContentType, digest); reason != "" {
+		s.uploads.WithLabelValues(eventRejected).Inc()
+		return fileRejected(reason)
 	}
 
-	q.Ending = s.endingOf(f, f.ContentType, digest)
+	req.Ending = s.endingOf(f, f.ContentType, digest)
 	return nil
 }
 
-func (s *Store) create(ctx context.Context, q *state.Create) (*Upload, error) {
-	f, err := Do[state.File](ctx, s.node, machine.OpCreate, q)
+func (s *Store) create(ctx context.Context, req *state.Create) (*Upload, error) {
+	f, err := Do[state.File](ctx, s.node, machine.OpCreate, req)
 	if err != nil {
 		return nil, err
 	}
 
-	if !bytes.Equal(f.Id, q.File.Id) { // a concurrent request with the same key won
+	if !bytes.Equal(f.Id, req.File.Id) { // a concurrent request with the same key won
 		if f.Phase == state.Phase_DELETED {
 			return nil, serve.Errorf(serve.Unavailable, "a file with this idempotency key was deleted meanwhile: try again to create a new one")
 		}
-		return s.repeat(q.File, f)
+		return s.resumeRetry(req.File, f)
 	}
 
 	s.uploads.WithLabelValues(eventStarted).Inc()
 	u := s.Resume(f)
-	return u, u.outcome()
+	return u, u.recordOutcome()
 }

@@ -20,11 +20,11 @@ const (
 	partTime = 5 * time.Second
 	// readSize is the size of each read from the body, and the initial buffer size. The buffer grows by the factor growth.
 	readSize, growth = 16 << 10, 2
-	// The first freeSize bytes of a buffer count only against the client's memory budget, not against the node's buffer pool, so
+	// The first unpooledSize bytes of a buffer count only against the client's memory budget, not against the node's buffer pool, so
 	// small files never wait for other uploads.
-	freeSize = 64 << 10
-	// A part of at least goodPart is flushed instead of waiting for memory or evicting other requests.
-	goodPart = 1 << 20
+	unpooledSize = 64 << 10
+	// A part of at least minEarlyFlush is flushed instead of waiting for memory or evicting other requests.
+	minEarlyFlush = 1 << 20
 	// memoryWait is how long an upload without a buffer waits for one.
 	memoryWait = 30 * time.Second
 )
@@ -34,14 +34,16 @@ const (
 func (u *Upload) Write(ctx context.Context, body io.Reader) (int64, error) {
 	ctx, end := u.store.detach(ctx)
 	defer end()
+
 	claim := budget.From(ctx)
 	if err := claim.Reserve(ctx, readSize); err != nil {
 		return 0, err
 	}
 	defer claim.Add(-readSize)
+
 	start := u.File.Offset
 	piece := make([]byte, readSize)
-	p := &parts{ctx: ctx, upload: u, claim: claim, buffers: u.store.keyedBuffers, turn: make(chan struct{}, 1)}
+	p := &partWriter{ctx: ctx, upload: u, claim: claim, buffers: u.store.keyedBuffers, lock: make(chan struct{}, 1)}
 	if serve.IsPublic(ctx) {
 		p.buffers = u.store.publicBuffers
 	}
@@ -59,14 +61,14 @@ func (u *Upload) Write(ctx context.Context, body io.Reader) (int64, error) {
 	}
 }
 
-// parts buffers the body of one request, and splits it into parts. A timer flushes the buffer even if the client stalls.
-type parts struct {
+// partWriter buffers the body of one request, and splits it into parts. A timer flushes the buffer even if the client stalls.
+type partWriter struct {
 	ctx     context.Context
 	upload  *Upload
 	claim   *budget.Claim
 	buffers buffers
 
-	turn  chan struct{} // a mutex that may be held during blocking calls; guards upload and the fields below
+	lock  chan struct{} // a mutex that may be held during blocking calls; guards upload and the fields below
 	data  []byte        // its capacity is reserved
 	began time.Time
 	timer *time.Timer
@@ -75,9 +77,9 @@ type parts struct {
 
 // add buffers piece, flushes full parts, and returns the first error of any part. After an error or the last piece, no memory is
 // reserved and no timer is pending.
-func (p *parts) add(piece []byte, isLast bool) error {
-	p.turn <- struct{}{}
-	defer func() { <-p.turn }()
+func (p *partWriter) add(piece []byte, isLast bool) error {
+	p.lock <- struct{}{}
+	defer func() { <-p.lock }()
 
 	for len(piece) > 0 && p.err == nil {
 		if len(p.data) == cap(p.data) {
@@ -100,7 +102,7 @@ func (p *parts) add(piece []byte, isLast bool) error {
 }
 
 // limit returns the size at which the current part is flushed.
-func (p *parts) limit() int {
+func (p *partWriter) limit() int {
 	f := p.upload.File
 	if f.Deferred {
 		return maxPart
@@ -109,16 +111,17 @@ func (p *parts) limit() int {
 }
 
 // grow enlarges the buffer. If no memory is available, it flushes the part instead.
-func (p *parts) grow() {
+func (p *partWriter) grow() {
 	if p.upload.File.Phase != state.Phase_UPLOADING {
 		p.err = tooLong(p.upload.File.Size)
 		return
 	}
 
 	size := min(max(growth*cap(p.data), readSize), p.limit())
-	if len(p.data) >= goodPart && time.Since(p.began) < partTime/(maxPart/goodPart) { // fast client: allocate the full size to avoid copies
+	if len(p.data) >= minEarlyFlush && time.Since(p.began) < partTime/(maxPart/minEarlyFlush) { // fast client: allocate the full size to avoid copies
 		size = p.limit()
 	}
+
 	if !p.reserve(size) {
 		if p.data == nil {
 			p.err = budget.ErrFull
@@ -126,6 +129,7 @@ func (p *parts) grow() {
 		p.flush()
 		return
 	}
+
 	if p.data == nil {
 		p.began, p.timer = time.Now(), time.AfterFunc(partTime, p.expire)
 	}
@@ -133,17 +137,17 @@ func (p *parts) grow() {
 }
 
 // pooled returns how many bytes of a buffer count against the node's buffer pool.
-func pooled(capacity int) int64 { return int64(max(capacity-freeSize, 0)) }
+func pooled(capacity int) int64 { return int64(max(capacity-unpooledSize, 0)) }
 
 // reserve acquires the memory for a larger buffer from the client's budget and the node's buffer pool. The body is not read while it
 // waits, which applies backpressure.
-func (p *parts) reserve(capacity int) bool {
+func (p *partWriter) reserve(capacity int) bool {
 	const poll = 50 * time.Millisecond
 
 	take := p.claim.Try
 	wait := memoryWait
 	switch {
-	case len(p.data) >= goodPart:
+	case len(p.data) >= minEarlyFlush:
 		take = p.claim.TrySpare
 		wait = 0
 	case p.data != nil:
@@ -152,6 +156,7 @@ func (p *parts) reserve(capacity int) bool {
 		defer p.claim.Busy()()
 		wait = partTime - time.Since(p.began)
 	}
+
 	ctx, cancel := context.WithTimeout(p.ctx, wait)
 	defer cancel()
 
@@ -169,16 +174,16 @@ func (p *parts) reserve(capacity int) bool {
 	return true
 }
 
-func (p *parts) expire() {
-	p.turn <- struct{}{}
-	defer func() { <-p.turn }()
+func (p *partWriter) expire() {
+	p.lock <- struct{}{}
+	defer func() { <-p.lock }()
 	if time.Since(p.began) >= partTime { // otherwise the timer belongs to an earlier part
 		p.flush()
 	}
 }
 
 // flush stores the current part, and frees its memory.
-func (p *parts) flush() {
+func (p *partWriter) flush() {
 	if p.data == nil {
 		return
 	}

@@ -17,7 +17,7 @@ func TestAPartThatIsLargeEnoughEvictsNothingToGrow(t *testing.T) {
 	defer detach()
 	defer neighbor.Idle()()
 
-	p := &parts{ctx: t.Context(), claim: b.Begin(access.Account{Name: "ann", Public: true}), data: make([]byte, goodPart)}
+	p := &partWriter{ctx: t.Context(), claim: b.Begin(access.Account{Name: "ann", Public: true}), data: make([]byte, minEarlyFlush)}
 	if grew := p.reserve(maxPart); grew || b.Usage().Evicted != 0 {
 		t.Errorf("the buffer grew: %v, after %d evictions; want neither", grew, b.Usage().Evicted)
 	}

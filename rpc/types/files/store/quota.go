@@ -23,9 +23,9 @@ type Usage struct {
 // Usage returns the usage of a space, with the totals of a number of days up to today.
 func (s *Store) Usage(ctx context.Context, space string, days uint32) (*Usage, error) {
 	sum := &Usage{Usage: &state.Usage{}, Days: make(map[uint32]*state.Day)}
-	err := serve.EachShard(ctx, s.node, Call(machine.OpUsage, &state.ReadUsage{Space: space, Days: days}), func(_ uint32, answer []byte) error {
+	err := serve.EachShard(ctx, s.node, Call(machine.OpUsage, &state.ReadUsage{Space: space, Days: days}), func(_ uint32, result []byte) error {
 		var totals state.Totals
-		if err := totals.UnmarshalVT(answer); err != nil {
+		if err := totals.UnmarshalVT(result); err != nil {
 			return err
 		}
 
@@ -61,7 +61,7 @@ func (s *Store) reserve(ctx context.Context, space *pb.FileSpace, bytes int64) (
 	done, err := s.quotas.Reserve(ctx, quota.Container{ID: space.Space, Kind: "space", Quota: s.spaces.QuotaOf(space), Measure: measure}, bytes)
 	if err != nil {
 		s.uploads.WithLabelValues(eventOverQuota).Inc()
-		return nil, refusef(http.StatusRequestEntityTooLarge, "%v", err)
+		return nil, rejectf(http.StatusRequestEntityTooLarge, "%v", err)
 	}
 	return done, nil
 }

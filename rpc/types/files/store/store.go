@@ -55,7 +55,7 @@ func New(env serve.Env, bytes *blobs.Store, spaces *space.Set) *Store {
 }
 
 // Values of the metric label "event".
-const eventStarted, eventFinished, eventRefused, eventTooLarge, eventOverQuota = "started", "finished", "refused", "too_large", "over_quota"
+const eventStarted, eventFinished, eventRejected, eventTooLarge, eventOverQuota = "started", "finished", "refused", "too_large", "over_quota"
 
 // Close cancels the writes that are still running after their clients disconnected.
 func (s *Store) Close() { s.close() }
@@ -63,42 +63,42 @@ func (s *Store) Close() { s.close() }
 // Metrics returns the store's metrics.
 func (s *Store) Metrics() []prometheus.Collector { return []prometheus.Collector{s.bytes, s.uploads} }
 
-// Refusal is an error with an HTTP status that rejects an upload or a download.
-type Refusal struct {
+// RejectedError is an error with an HTTP status that rejects an upload or a download.
+type RejectedError struct {
 	Status int
 	Reason string
 	// FileID is sent in the response header pb.HeaderFileID. It may be empty.
 	FileID string
 }
 
-func (r *Refusal) Error() string { return r.Reason }
+func (r *RejectedError) Error() string { return r.Reason }
 
-func refusef(status int, format string, args ...any) error {
-	return &Refusal{Status: status, Reason: fmt.Sprintf(format, args...)}
+func rejectf(status int, format string, args ...any) error {
+	return &RejectedError{Status: status, Reason: fmt.Sprintf(format, args...)}
 }
 
 // ErrOffset means that another request has changed the upload. The client must fetch the current offset and resume there.
-var ErrOffset = &Refusal{Status: http.StatusConflict, Reason: "another request has changed the upload: ask for its offset, and resume there"}
+var ErrOffset = &RejectedError{Status: http.StatusConflict, Reason: "another request has changed the upload: ask for its offset, and resume there"}
 
 // Call encodes a request for an operation of the files state machine.
-func Call(op uint8, q proto.Message) fsm.Call { return calls.New(pb.TypeID, op, q) }
+func Call(op uint8, req proto.Message) fsm.Call { return calls.New(pb.TypeID, op, req) }
 
 // Do executes a query or an idempotent command, with the timeout serve.RequestTimeout.
-func Do[R any, P message.Of[R]](ctx context.Context, n serve.Node, op uint8, q proto.Message) (P, error) {
+func Do[R any, P message.Of[R]](ctx context.Context, n serve.Node, op uint8, req proto.Message) (P, error) {
 	if !serve.AllHaveLevel(n, machine.Level) {
 		return nil, fsm.ErrTooNew
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
-	slot, _ := machine.SlotOf(q)
-	return calls.At[R, P](ctx, n, slot, Call(op, q))
+	slot, _ := machine.SlotOf(req)
+	return calls.At[R, P](ctx, n, slot, Call(op, req))
 }
 
 // Step returns the serve.Step for a planned operation. finish converts the result to the response.
-func Step[R any, P message.Of[R]](op uint8, q proto.Message, finish func(P) proto.Message) serve.Step {
-	slot, _ := machine.SlotOf(q)
-	return calls.Step(slot, Call(op, q), finish)
+func Step[R any, P message.Of[R]](op uint8, req proto.Message, finish func(P) proto.Message) serve.Step {
+	slot, _ := machine.SlotOf(req)
+	return calls.Step(slot, Call(op, req), finish)
 }
 
 // Find returns a file of any kind, or a NotFound error.

@@ -42,26 +42,26 @@ func (s *Store) checkSize(f *state.File, size int64) error {
 
 	if size > f.MaxSize {
 		s.uploads.WithLabelValues(eventTooLarge).Inc()
-		return refusef(http.StatusRequestEntityTooLarge, "the file has more than the %d bytes that its space or ticket allows", f.MaxSize)
+		return rejectf(http.StatusRequestEntityTooLarge, "the file has more than the %d bytes that its space or ticket allows", f.MaxSize)
 	}
 	return nil
 }
 
 func tooLong(size int64) error {
-	return refusef(http.StatusRequestEntityTooLarge, "the body is longer than the %d bytes of the upload", size)
+	return rejectf(http.StatusRequestEntityTooLarge, "the body is longer than the %d bytes of the upload", size)
 }
 
-func refused(reason string) error {
-	return refusef(http.StatusUnprocessableEntity, "the file was rejected: %s", reason)
+func fileRejected(reason string) error {
+	return rejectf(http.StatusUnprocessableEntity, "the file was rejected: %s", reason)
 }
 
-// outcome updates the metrics if the upload has ended, and returns an error if the file was rejected.
-func (u *Upload) outcome() error {
+// recordOutcome updates the metrics if the upload has ended, and returns an error if the file was rejected.
+func (u *Upload) recordOutcome() error {
 	switch u.File.Phase {
 	case state.Phase_UPLOADING:
 	case state.Phase_REFUSED:
-		u.store.uploads.WithLabelValues(eventRefused).Inc()
-		return refused(u.File.Reason)
+		u.store.uploads.WithLabelValues(eventRejected).Inc()
+		return fileRejected(u.File.Reason)
 	default:
 		u.store.uploads.WithLabelValues(eventFinished).Inc()
 	}
@@ -74,8 +74,8 @@ func typeOf(head []byte) string {
 	return contentType
 }
 
-// refusalOf returns why a file must be rejected, or "". contentType and digest are empty while they are unknown.
-func (s *Store) refusalOf(f *state.File, contentType string, digest []byte) string {
+// rejectionReason returns why a file must be rejected, or "". contentType and digest are empty while they are unknown.
+func (s *Store) rejectionReason(f *state.File, contentType string, digest []byte) string {
 	switch {
 	case f.Kind == state.Kind_WHOLE && contentType != "" && !space.Allows(s.spaces.Of(f.Space), contentType):
 		return fmt.Sprintf("its space does not allow the type %s", contentType)
@@ -95,7 +95,7 @@ func (s *Store) endingOf(f *state.File, contentType string, digest []byte) *stat
 
 	for _, name := range settings.Steps {
 		step := &state.Step{Name: name, State: pb.Waiting}
-		if !isFor(name, contentType) {
+		if !stepApplies(name, contentType) {
 			step.State = pb.Skipped
 			step.Reason = "it is not for the type " + contentType
 		}
@@ -104,8 +104,8 @@ func (s *Store) endingOf(f *state.File, contentType string, digest []byte) *stat
 	return end
 }
 
-// isFor reports whether a step applies to a content type.
-func isFor(step, contentType string) bool {
+// stepApplies reports whether a step applies to a content type.
+func stepApplies(step, contentType string) bool {
 	switch step {
 	case pb.Image, pb.Video:
 		return strings.HasPrefix(contentType, step+"/")
@@ -142,12 +142,12 @@ func (u *Upload) append(ctx context.Context, data []byte, length *int64) error {
 		return err
 	}
 
-	q, err := u.plan(data, isKnown && end == size)
+	req, err := u.plan(data, isKnown && end == size)
 	if err != nil {
 		return err
 	}
-	if q.Refusal != "" {
-		return u.propose(ctx, &state.Append{File: f.Id, Offset: f.Offset, Refusal: q.Refusal})
+	if req.Refusal != "" {
+		return u.propose(ctx, &state.Append{File: f.Id, Offset: f.Offset, Refusal: req.Refusal})
 	}
 
 	settings := s.spaces.Of(f.Space)
@@ -157,13 +157,13 @@ func (u *Upload) append(ctx context.Context, data []byte, length *int64) error {
 	}
 	defer done()
 
-	if q.Length = length; len(data) > 0 {
-		q.Part = &state.Part{Size: int64(len(data))}
-		if q.Part.Blob, err = s.blobs.Put(ctx, records.SlotOf(f.Id), data, settings.StorageClass); err != nil {
+	if req.Length = length; len(data) > 0 {
+		req.Part = &state.Part{Size: int64(len(data))}
+		if req.Part.Blob, err = s.blobs.Put(ctx, records.SlotOf(f.Id), data, settings.StorageClass); err != nil {
 			return err
 		}
 	}
-	return u.propose(ctx, q)
+	return u.propose(ctx, req)
 }
 
 // plan builds the append command for data. The caller stores the blob and adds it to the command.
@@ -175,26 +175,26 @@ func (u *Upload) plan(data []byte, isLast bool) (*state.Append, error) {
 	}
 
 	h.Write(data)
-	q := &state.Append{File: f.Id, Offset: f.Offset, ContentType: f.ContentType}
-	if q.HashState, err = h.(encoding.BinaryMarshaler).MarshalBinary(); err != nil {
+	req := &state.Append{File: f.Id, Offset: f.Offset, ContentType: f.ContentType}
+	if req.HashState, err = h.(encoding.BinaryMarshaler).MarshalBinary(); err != nil {
 		return nil, err
 	}
 
-	if q.ContentType == "" {
+	if req.ContentType == "" {
 		// Accumulate the head across parts, so that a tiny first part cannot evade type detection.
-		q.Head = slices.Concat(f.Head, data[:min(len(data), headSize-len(f.Head))])
-		if isComplete := len(q.Head) == headSize || isLast; isComplete && f.Kind != state.Kind_PARTIAL {
-			q.ContentType = typeOf(q.Head)
-			q.Head = nil
+		req.Head = slices.Concat(f.Head, data[:min(len(data), headSize-len(f.Head))])
+		if isComplete := len(req.Head) == headSize || isLast; isComplete && f.Kind != state.Kind_PARTIAL {
+			req.ContentType = typeOf(req.Head)
+			req.Head = nil
 		}
 	}
 
 	if isLast {
-		q.Ending = u.store.endingOf(f, q.ContentType, h.Sum(nil))
+		req.Ending = u.store.endingOf(f, req.ContentType, h.Sum(nil))
 	}
 
-	q.Refusal = u.store.refusalOf(f, q.ContentType, q.Ending.GetSha256())
-	return q, nil
+	req.Refusal = u.store.rejectionReason(f, req.ContentType, req.Ending.GetSha256())
+	return req, nil
 }
 
 func resumeHash(f *state.File) (hash.Hash, error) {
@@ -205,8 +205,8 @@ func resumeHash(f *state.File) (hash.Hash, error) {
 	return h, h.(encoding.BinaryUnmarshaler).UnmarshalBinary(f.HashState)
 }
 
-func (u *Upload) propose(ctx context.Context, q *state.Append) error {
-	result, err := Do[state.Appended](ctx, u.store.node, machine.OpAppend, q)
+func (u *Upload) propose(ctx context.Context, req *state.Append) error {
+	result, err := Do[state.Appended](ctx, u.store.node, machine.OpAppend, req)
 	switch {
 	case err != nil:
 		return err
@@ -217,8 +217,8 @@ func (u *Upload) propose(ctx context.Context, q *state.Append) error {
 	}
 
 	u.File = result.File
-	u.store.bytes.WithLabelValues("in").Add(float64(q.Part.GetSize()))
-	return u.outcome()
+	u.store.bytes.WithLabelValues("in").Add(float64(req.Part.GetSize()))
+	return u.recordOutcome()
 }
 
 // Skip consumes the prefix of body that is already stored, and reports whether it matches the stored content.

@@ -28,47 +28,47 @@ type dataStore struct{ *Server }
 
 // NewUpload implements tusd.DataStore.
 func (s dataStore) NewUpload(ctx context.Context, info tusd.FileInfo) (tusd.Upload, error) {
-	q := requestOf(ctx)
-	maps.Copy(info.MetaData, q.metadata)
-	d := store.Description{Name: info.MetaData[keyName], SHA256: info.MetaData[keyDigest], Owner: q.owner, Metadata: info.MetaData}
+	req := requestOf(ctx)
+	maps.Copy(info.MetaData, req.metadata)
+	d := store.Description{Name: info.MetaData[keyName], SHA256: info.MetaData[keyDigest], Owner: req.owner, Metadata: info.MetaData}
 	delete(d.Metadata, keyName)
 	delete(d.Metadata, keyDigest)
 
-	f, err := store.NewFile(q.space, q.holder(), d)
+	f, err := store.NewFile(req.space, req.holder(), d)
 	if err != nil {
 		return nil, errorOf(err)
 	}
 
 	var created *store.Upload
 	if info.IsFinal {
-		created, err = s.join(q, f, info.PartialUploads)
+		created, err = s.join(req, f, info.PartialUploads)
 	} else {
-		created, err = s.create(q, f, info)
+		created, err = s.create(req, f, info)
 	}
 
 	if err != nil {
 		return nil, errorOf(err)
 	}
 
-	q.created = created
-	q.describe(created.File)
+	req.created = created
+	req.describe(created.File)
 	return &upload{s.Server, created}, nil
 }
 
-func (s dataStore) create(q *request, f *state.File, info tusd.FileInfo) (*store.Upload, error) {
-	f.Key = s.signer.KeyOf(q.ctx, f, q.key)
+func (s dataStore) create(req *request, f *state.File, info tusd.FileInfo) (*store.Upload, error) {
+	f.Key = s.signer.KeyOf(req.ctx, f, req.key)
 	f.Size = info.Size
 	f.Deferred = info.SizeIsDeferred
 	if info.IsPartial {
 		f.Kind = state.Kind_PARTIAL
 	}
-	return s.store.Create(q.ctx, f, q.replaces)
+	return s.store.Create(req.ctx, f, req.replaces)
 }
 
-func (s dataStore) join(q *request, f *state.File, tokens []string) (*store.Upload, error) {
+func (s dataStore) join(req *request, f *state.File, tokens []string) (*store.Upload, error) {
 	var partials []*state.File
 	for _, token := range tokens {
-		p := q.loaded[token]
+		p := req.loaded[token]
 		if p.Kind != state.Kind_PARTIAL || p.Space != f.Space || p.Owner != f.Owner {
 			return nil, serve.Invalidf("only partial uploads of the same space and owner can be joined")
 		}
@@ -77,22 +77,22 @@ func (s dataStore) join(q *request, f *state.File, tokens []string) (*store.Uplo
 
 	// The list of partial uploads serves as the idempotency key.
 	f.Key = s.signer.Derive("join", strings.Join(tokens, " "))
-	return s.store.Join(q.ctx, f, partials)
+	return s.store.Join(req.ctx, f, partials)
 }
 
 // GetUpload implements tusd.DataStore.
 func (s dataStore) GetUpload(ctx context.Context, token string) (tusd.Upload, error) {
-	q := requestOf(ctx)
+	req := requestOf(ctx)
 	id, ok := s.signer.UploadOf(token)
 	if !ok {
 		return nil, tusd.ErrNotFound
 	}
 
-	if q.asked++; q.asked > machine.MaxPartials {
+	if req.lookups++; req.lookups > machine.MaxPartials {
 		return nil, errorOf(serve.Invalidf("at most %d uploads can be joined", machine.MaxPartials))
 	}
 
-	f, err := s.store.Find(q.ctx, id)
+	f, err := s.store.Find(req.ctx, id)
 	if err != nil {
 		return nil, errorOf(err)
 	}
@@ -105,13 +105,13 @@ func (s dataStore) GetUpload(ctx context.Context, token string) (tusd.Upload, er
 		return nil, tusd.NewError("ERR_UPLOAD_REFUSED", "the file was rejected: "+f.Reason, http.StatusGone)
 	}
 
-	if q.space == nil {
-		if err := serve.Trust(q.ctx, secret.Guest(f.Space, f.Owner)); err != nil {
+	if req.space == nil {
+		if err := serve.Trust(req.ctx, secret.Guest(f.Space, f.Owner)); err != nil {
 			return nil, errorOf(err)
 		}
-		q.describe(f)
+		req.describe(f)
 	} else {
-		q.loaded[token] = f
+		req.loaded[token] = f
 	}
 	return &upload{s.Server, s.store.Resume(f)}, nil
 }
@@ -169,9 +169,9 @@ func (u *upload) GetInfo(context.Context) (tusd.FileInfo, error) {
 
 // WriteChunk implements tusd.Upload. tusd has compared the offset with the result of GetInfo.
 func (u *upload) WriteChunk(ctx context.Context, _ int64, body io.Reader) (int64, error) {
-	q := requestOf(ctx)
-	n, err := u.stored.Write(q.ctx, body)
-	q.describe(u.stored.File)
+	req := requestOf(ctx)
+	n, err := u.stored.Write(req.ctx, body)
+	req.describe(u.stored.File)
 	return n, errorOf(err)
 }
 

@@ -59,10 +59,10 @@ func New(table *serve.Table, files *store.Store, spaces *space.Set, signer *secr
 
 // request carries per-request state through tusd to dataStore, in the context.
 type request struct {
-	ctx    context.Context
-	answer http.Header
-	// asked is the number of GetUpload calls in this request.
-	asked int
+	ctx        context.Context
+	respHeader http.Header
+	// lookups is the number of GetUpload calls in this request.
+	lookups int
 
 	// The remaining fields are set only for a create request. loaded holds the partial uploads to concatenate, by token.
 	space      *pb.FileSpace
@@ -97,16 +97,16 @@ func (s *Server) Create(w http.ResponseWriter, r *http.Request) error {
 		return serve.Invalidf("a creation with an idempotency key must have no body: send the bytes with PATCH")
 	}
 
-	q := &request{
+	req := &request{
 		space: settings, key: key, owner: r.URL.Query().Get("owner"), loaded: make(map[string]*state.File),
 		replaces: r.Header.Get(pb.HeaderReplaces), metadata: tusd.ParseMetadataHeader(r.Header.Get("Upload-Metadata")),
 	}
 
-	err = s.serve(w, r, "", q)
+	err = s.serve(w, r, "", req)
 
 	// If the body of a create request fails, the client gets no URL and starts over. Delete the upload to release its quota.
-	if q.created != nil && r.ContentLength != 0 && w.Header().Get("Location") == "" {
-		_ = q.created.Delete(r.Context()) // otherwise it expires
+	if req.created != nil && r.ContentLength != 0 && w.Header().Get("Location") == "" {
+		_ = req.created.Delete(r.Context()) // otherwise it expires
 	}
 	return err
 }
@@ -145,19 +145,19 @@ func (s *Server) Continue(w http.ResponseWriter, r *http.Request) error {
 	return s.serve(w, r, token, &request{})
 }
 
-func (s *Server) serve(w http.ResponseWriter, r *http.Request, path string, q *request) error {
+func (s *Server) serve(w http.ResponseWriter, r *http.Request, path string, req *request) error {
 	if err := store.CheckHeaders(r.Header); err != nil {
 		return err
 	}
 
-	q.ctx, q.answer = r.Context(), w.Header()
-	ctx, end := context.WithCancel(context.WithValue(r.Context(), requestKey{}, q))
+	req.ctx, req.respHeader = r.Context(), w.Header()
+	ctx, end := context.WithCancel(context.WithValue(r.Context(), requestKey{}, req))
 	defer end() // ends the goroutines of tusd
 
 	r = r.Clone(ctx)
 	r.URL.Path = "/" + path
 	r.Body = body{r.Body}
-	s.handler.ServeHTTP(answer{w, r.Method}, r)
+	s.handler.ServeHTTP(responseWriter{w, r.Method}, r)
 	return nil
 }
 
@@ -173,23 +173,23 @@ func (b body) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// answer adjusts tusd's response headers. It also hides the connection's deadline methods from tusd, because the node manages the
+// responseWriter adjusts tusd's response headers. It also hides the connection's deadline methods from tusd, because the node manages the
 // deadlines.
-type answer struct {
+type responseWriter struct {
 	http.ResponseWriter
 	method string // before tusd has applied X-HTTP-Method-Override
 }
 
 // WriteHeader implements http.ResponseWriter.
-func (a answer) WriteHeader(status int) {
-	if extensions := a.Header().Get("Tus-Extension"); extensions != "" {
-		a.Header().Set("Tus-Extension", extensions+",expiration")
+func (w responseWriter) WriteHeader(status int) {
+	if extensions := w.Header().Get("Tus-Extension"); extensions != "" {
+		w.Header().Set("Tus-Extension", extensions+",expiration")
 	}
-	if a.method == http.MethodPost && status == http.StatusOK { // a POST overridden to HEAD: no body follows
-		a.Header().Del("Content-Length")
+	if w.method == http.MethodPost && status == http.StatusOK { // a POST overridden to HEAD: no body follows
+		w.Header().Del("Content-Length")
 	}
 
-	a.ResponseWriter.WriteHeader(status)
+	w.ResponseWriter.WriteHeader(status)
 }
 
 // errorOf converts an error for tusd. tus clients retry after 409 and 5xx, so permanent errors must map to other statuses.
@@ -201,12 +201,12 @@ func errorOf(err error) error {
 		return tusd.ErrMismatchOffset
 	}
 
-	if refusal, ok := errors.AsType[*store.Refusal](err); ok {
-		refused := tusd.NewError("ERR_UPLOAD_REFUSED", refusal.Reason, refusal.Status)
-		if refusal.FileID != "" {
-			refused.HTTPResponse.Header[pb.HeaderFileID] = refusal.FileID
+	if rejection, ok := errors.AsType[*store.RejectedError](err); ok {
+		tusErr := tusd.NewError("ERR_UPLOAD_REFUSED", rejection.Reason, rejection.Status)
+		if rejection.FileID != "" {
+			tusErr.HTTPResponse.Header[pb.HeaderFileID] = rejection.FileID
 		}
-		return refused
+		return tusErr
 	}
 
 	kind := serve.KindOf(err)
@@ -227,13 +227,13 @@ func errorOf(err error) error {
 }
 
 // holder returns the user of the request's ticket.
-func (q *request) holder() secret.Holder { return secret.HolderOf(access.From(q.ctx)) }
+func (req *request) holder() secret.Holder { return secret.HolderOf(access.From(req.ctx)) }
 
 // describe sets the response headers that tusd does not support: the file id and the expiry.
-func (q *request) describe(f *state.File) {
-	q.answer.Set(pb.HeaderFileID, idText(f))
-	q.answer.Del("Upload-Expires")
+func (req *request) describe(f *state.File) {
+	req.respHeader.Set(pb.HeaderFileID, idText(f))
+	req.respHeader.Del("Upload-Expires")
 	if f.Deadline != 0 {
-		q.answer.Set("Upload-Expires", time.UnixMilli(f.Deadline).UTC().Format(http.TimeFormat))
+		req.respHeader.Set("Upload-Expires", time.UnixMilli(f.Deadline).UTC().Format(http.TimeFormat))
 	}
 }

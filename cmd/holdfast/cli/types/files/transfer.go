@@ -56,7 +56,7 @@ func put(ctx context.Context, c *cli.CLI, space, path string, o files.UploadOpti
 
 	// The digest identifies the upload to resume, and lets the node reject a file that changes during the upload.
 	digest := sha256.New()
-	if err := copyShown(ctx, c.Progress("reading", stat.Size()), digest, content); err != nil {
+	if err := copyWithProgress(ctx, c.Progress("reading", stat.Size()), digest, content); err != nil {
 		return err
 	}
 
@@ -96,8 +96,8 @@ func rememberKey(upload string) (key string, forget func()) {
 	return key, func() { _ = os.Remove(path) }
 }
 
-// copyShown copies with a progress bar, until ctx ends.
-func copyShown(ctx context.Context, bar *cli.Progress, to io.Writer, from io.Reader) error {
+// copyWithProgress copies with a progress bar, until ctx ends.
+func copyWithProgress(ctx context.Context, bar *cli.Progress, to io.Writer, from io.Reader) error {
 	const step = 1 << 20
 	defer bar.Done()
 
@@ -164,13 +164,13 @@ func get(ctx context.Context, c *cli.CLI, id, path, derived string, unscanned bo
 
 	bar := c.Progress("downloading", size)
 	if path == "" {
-		return copyShown(ctx, bar, c.Stdout, content)
+		return copyWithProgress(ctx, bar, c.Stdout, content)
 	}
-	return writeWhole(path, func(w io.Writer) error { return copyShown(ctx, bar, w, content) })
+	return writeAtomically(path, func(w io.Writer) error { return copyWithProgress(ctx, bar, w, content) })
 }
 
-// writeWhole replaces a regular file only after write has succeeded. Devices and pipes are written directly.
-func writeWhole(path string, write func(io.Writer) error) error {
+// writeAtomically replaces a regular file only after write has succeeded. Devices and pipes are written directly.
+func writeAtomically(path string, write func(io.Writer) error) error {
 	mode := os.FileMode(0o666) // before the umask
 	switch stat, err := os.Lstat(path); {
 	case err != nil:

@@ -74,21 +74,21 @@ func decodeJPEG(r io.Reader) (image.Image, error) {
 	return picture, nil
 }
 
-// imageOrder is the worker's request to a decoder process.
-type imageOrder struct {
+// decodeRequest is the worker's request to a decoder process.
+type decodeRequest struct {
 	ContentType string
 	Sizes       []*files.ImageSize
 }
 
 // File names in the decoder's directory. Derived images are prefixed so that their names cannot collide with other files.
-const orderName, derivedPrefix = "order.json", "derived-"
+const requestName, derivedPrefix = "order.json", "derived-"
 
 func convertImage(ctx context.Context, j *job) (*files.Report, error) {
 	if _, isKnown := formatOf(j.file.ContentType); !isKnown {
-		return ended(pb.Skipped, "the worker cannot decode %s", j.file.ContentType), nil
+		return newReport(pb.Skipped, "the worker cannot decode %s", j.file.ContentType), nil
 	}
 	if j.file.Size > maxImageBytes {
-		return ended(pb.Failed, "the image has more than %d MiB", maxImageBytes>>20), nil
+		return newReport(pb.Failed, "the image has more than %d MiB", maxImageBytes>>20), nil
 	}
 
 	space, err := j.files.Space(ctx, j.file.Space)
@@ -96,13 +96,13 @@ func convertImage(ctx context.Context, j *job) (*files.Report, error) {
 		return nil, err
 	}
 
-	order := imageOrder{j.file.ContentType, space.Images}
-	if !slices.ContainsFunc(order.Sizes, func(size *files.ImageSize) bool { return size.Name == pb.Thumbnail }) {
-		order.Sizes = append(order.Sizes, &files.ImageSize{Name: pb.Thumbnail, Width: thumbnailSide, Height: thumbnailSide})
+	req := decodeRequest{j.file.ContentType, space.Images}
+	if !slices.ContainsFunc(req.Sizes, func(size *files.ImageSize) bool { return size.Name == pb.Thumbnail }) {
+		req.Sizes = append(req.Sizes, &files.ImageSize{Name: pb.Thumbnail, Width: thumbnailSide, Height: thumbnailSide})
 	}
 
-	text, err := json.Marshal(order)
-	if err := errors.Join(err, os.WriteFile(filepath.Join(j.dir, orderName), text, 0o600), j.download(ctx)); err != nil {
+	text, err := json.Marshal(req)
+	if err := errors.Join(err, os.WriteFile(filepath.Join(j.dir, requestName), text, 0o600), j.download(ctx)); err != nil {
 		return nil, err
 	}
 
@@ -112,14 +112,14 @@ func convertImage(ctx context.Context, j *job) (*files.Report, error) {
 	report := &files.Report{State: pb.Done}
 	output, err := j.execute(decoding, maxOutput, j.Decoder[0], j.Decoder[1:]...)
 	if decoding.Err() != nil {
-		return ended(pb.Failed, "decoding took longer than %v", decoderTime), nil
+		return newReport(pb.Failed, "decoding took longer than %v", decoderTime), nil
 	}
 
 	if err := cmp.Or(err, json.Unmarshal(output, &report.Metadata)); err != nil {
-		return ended(pb.Failed, "%v", err), nil
+		return newReport(pb.Failed, "%v", err), nil
 	}
 
-	for _, size := range order.Sizes {
+	for _, size := range req.Sizes {
 		if err := j.putDerived(ctx, size.Name); err != nil {
 			return nil, err
 		}
@@ -133,17 +133,17 @@ func DecodeImage(out io.Writer) error {
 	// It fails only if the limit is lower already.
 	_ = syscall.Setrlimit(syscall.RLIMIT_DATA, &syscall.Rlimit{Cur: decoderMemory, Max: decoderMemory})
 	debug.SetMemoryLimit(decoderMemory / 2)
-	var order imageOrder
-	text, orderErr := os.ReadFile(orderName)
+	var req decodeRequest
+	text, reqErr := os.ReadFile(requestName)
 
 	data, err := os.ReadFile(inputName)
-	if err := cmp.Or(orderErr, err, json.Unmarshal(text, &order)); err != nil {
+	if err := cmp.Or(reqErr, err, json.Unmarshal(text, &req)); err != nil {
 		return err
 	}
 
-	format, isKnown := formatOf(order.ContentType)
+	format, isKnown := formatOf(req.ContentType)
 	if !isKnown {
-		return fmt.Errorf("cannot decode %s", order.ContentType)
+		return fmt.Errorf("cannot decode %s", req.ContentType)
 	}
 
 	picture, metadata, err := format.load(data)
@@ -151,7 +151,7 @@ func DecodeImage(out io.Writer) error {
 		return err
 	}
 
-	for _, size := range order.Sizes {
+	for _, size := range req.Sizes {
 		encoded, err := render(picture, size)
 		if err := cmp.Or(err, os.WriteFile(derivedPrefix+size.Name, encoded, 0o600)); err != nil {
 			return fmt.Errorf("cannot make %s: %w", size.Name, err)
@@ -183,7 +183,7 @@ func (f imageFormat) load(data []byte) (image.Image, map[string]string, error) {
 	}
 
 	metadata := readEXIF(data, f.meta)
-	picture = upright(picture, metadata["exif.Orientation"])
+	picture = applyOrientation(picture, metadata["exif.Orientation"])
 	metadata["width"], metadata["height"] = strconv.Itoa(picture.Bounds().Dx()), strconv.Itoa(picture.Bounds().Dy())
 	return picture, metadata, nil
 }
@@ -208,16 +208,16 @@ func readEXIF(data []byte, format imagemeta.ImageFormat) map[string]string {
 	return tags
 }
 
-// upright applies the EXIF tag Orientation.
-func upright(picture image.Image, orientation string) image.Image {
-	turn := map[string]func(image.Image) image.Image{
+// applyOrientation applies the EXIF tag Orientation.
+func applyOrientation(picture image.Image, orientation string) image.Image {
+	rotate := map[string]func(image.Image) image.Image{
 		"2": imaging.FlipH, "3": imaging.Rotate180, "4": imaging.FlipV, "5": imaging.Transpose,
 		"6": imaging.Rotate270, "7": imaging.Transverse, "8": imaging.Rotate90,
 	}[orientation]
-	if turn == nil {
+	if rotate == nil {
 		return picture
 	}
-	return turn(picture)
+	return rotate(picture)
 }
 
 // render returns a derived image. It has no metadata.
@@ -234,7 +234,7 @@ func render(picture image.Image, size *files.ImageSize) ([]byte, error) {
 	}
 
 	// JPEG would show transparent parts in black.
-	paper := imaging.New(picture.Bounds().Dx(), picture.Bounds().Dy(), color.White)
-	err := jpeg.Encode(&out, imaging.Overlay(paper, picture, image.Point{}, 1), &jpeg.Options{Quality: jpegQuality})
+	background := imaging.New(picture.Bounds().Dx(), picture.Bounds().Dy(), color.White)
+	err := jpeg.Encode(&out, imaging.Overlay(background, picture, image.Point{}, 1), &jpeg.Options{Quality: jpegQuality})
 	return out.Bytes(), err
 }

@@ -21,13 +21,13 @@ const pingTime, scanTime = 5 * time.Second, 10 * time.Minute
 
 func scan(ctx context.Context, j *job) (*files.Report, error) {
 	if j.file.Size > j.ScanLimit {
-		return ended(pb.Unscanned, "it has more than the %d bytes of the worker's --scan-limit", j.ScanLimit), nil
+		return newReport(pb.Unscanned, "it has more than the %d bytes of the worker's --scan-limit", j.ScanLimit), nil
 	}
 
 	// If clamd is down, postpone the task. Only failures while clamd is up count as attempts.
 	if err := ping(ctx, j.Clamd); err != nil {
 		j.Log.Warn("cannot reach clamd; the scan waits", "error", err)
-		return nil, queues.Postpone(waitTime)
+		return nil, queues.Postpone(postponeDelay)
 	}
 
 	clamd, err := dial(ctx, j.Clamd, scanTime)
@@ -43,11 +43,11 @@ func scan(ctx context.Context, j *job) (*files.Report, error) {
 	}
 	defer content.Close()
 
-	answer, isWhole, err := ask(clamd, content)
+	resp, isWhole, err := scanStream(clamd, content)
 	if err != nil {
 		return nil, err
 	}
-	return verdictOf(answer, isWhole)
+	return verdictOf(resp, isWhole)
 }
 
 // dial connects to clamd, and sets the connection's deadline to limit from now.
@@ -75,22 +75,22 @@ func ping(ctx context.Context, address string) error {
 		return err
 	}
 
-	answer := make([]byte, len("PONG"))
-	if _, err := io.ReadFull(clamd, answer); err != nil || string(answer) != "PONG" {
-		return errors.Join(err, fmt.Errorf("got %q for a ping", answer))
+	resp := make([]byte, len("PONG"))
+	if _, err := io.ReadFull(clamd, resp); err != nil || string(resp) != "PONG" {
+		return errors.Join(err, fmt.Errorf("got %q for a ping", resp))
 	}
 	return nil
 }
 
-// ask sends content with the INSTREAM command, and returns clamd's response. clamd may respond before it has received everything, in
+// scanStream sends content with the INSTREAM command, and returns clamd's response. clamd may respond before it has received everything, in
 // which case isWhole is false.
-func ask(clamd net.Conn, content io.Reader) (answer string, isWhole bool, _ error) {
-	const maxAnswer = 1 << 10
-	answers := make(chan string, 1)
+func scanStream(clamd net.Conn, content io.Reader) (resp string, isWhole bool, _ error) {
+	const maxResponse = 1 << 10
+	responses := make(chan string, 1)
 	go func() { // read concurrently, because a connection reset would discard an early response
-		text, _ := bufio.NewReader(io.LimitReader(clamd, maxAnswer)).ReadString(0) // a truncated response is detected below
+		text, _ := bufio.NewReader(io.LimitReader(clamd, maxResponse)).ReadString(0) // a truncated response is detected below
 		_ = clamd.Close()
-		answers <- text
+		responses <- text
 	}()
 
 	sendErr, readErr := stream(clamd, content)
@@ -98,14 +98,14 @@ func ask(clamd net.Conn, content io.Reader) (answer string, isWhole bool, _ erro
 		_ = clamd.Close()
 	}
 
-	answer, isComplete := strings.CutSuffix(<-answers, "\x00")
+	resp, isComplete := strings.CutSuffix(<-responses, "\x00")
 	if readErr != nil {
 		return "", false, readErr
 	}
 	if !isComplete {
 		return "", false, errors.Join(errors.New("clamd has closed the connection without a response"), sendErr)
 	}
-	return answer, sendErr == nil, nil
+	return resp, sendErr == nil, nil
 }
 
 // stream sends the INSTREAM command and length-prefixed chunks. It sends the zero-length terminator only if all content was read.
@@ -133,16 +133,16 @@ func stream(clamd io.Writer, content io.Reader) (sendErr, readErr error) {
 	return sendErr, nil
 }
 
-func verdictOf(answer string, isWhole bool) (*files.Report, error) {
-	finding, isFound := strings.CutSuffix(strings.TrimPrefix(answer, "stream: "), " FOUND")
-	isUnreadable := strings.HasPrefix(finding, "Heuristics.Limits.Exceeded") || strings.HasPrefix(finding, "Heuristics.Encrypted")
+func verdictOf(resp string, isWhole bool) (*files.Report, error) {
+	signature, isFound := strings.CutSuffix(strings.TrimPrefix(resp, "stream: "), " FOUND")
+	isUnreadable := strings.HasPrefix(signature, "Heuristics.Limits.Exceeded") || strings.HasPrefix(signature, "Heuristics.Encrypted")
 	switch {
-	case answer == "stream: OK" && isWhole:
+	case resp == "stream: OK" && isWhole:
 		return &files.Report{State: pb.Clean}, nil
-	case isFound && isUnreadable, strings.Contains(answer, "size limit exceeded"):
-		return ended(pb.Unscanned, "clamd could not check all of it: %s", finding), nil
+	case isFound && isUnreadable, strings.Contains(resp, "size limit exceeded"):
+		return newReport(pb.Unscanned, "clamd could not check all of it: %s", signature), nil
 	case isFound:
-		return ended(pb.Infected, "%s", finding), nil
+		return newReport(pb.Infected, "%s", signature), nil
 	}
-	return nil, fmt.Errorf("clamd returned %q", answer)
+	return nil, fmt.Errorf("clamd returned %q", resp)
 }

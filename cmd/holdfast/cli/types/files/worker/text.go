@@ -33,7 +33,7 @@ func findWords(ctx context.Context, j *job) (*files.Report, error) {
 		return &files.Report{State: pb.Done, Words: frequentWords(decodeText(text))}, err
 	}
 
-	if report := missing("pdftotext"); report != nil {
+	if report := skipIfMissing("pdftotext"); report != nil {
 		return report, nil
 	}
 	if err := j.download(ctx); err != nil {
@@ -42,7 +42,7 @@ func findWords(ctx context.Context, j *job) (*files.Report, error) {
 
 	text, err := j.execute(ctx, maxText, "pdftotext", "-enc", "UTF-8", inputName, "-")
 	if err != nil {
-		return ended(pb.Failed, "%v", err), nil
+		return newReport(pb.Failed, "%v", err), nil
 	}
 	return &files.Report{State: pb.Done, Words: frequentWords(string(text))}, nil
 }
@@ -60,13 +60,13 @@ func decodeText(data []byte) string {
 }
 
 // read returns the first bytes of the file.
-func (j *job) read(ctx context.Context, most int64) ([]byte, error) {
+func (j *job) read(ctx context.Context, limit int64) ([]byte, error) {
 	content, err := j.open(ctx)
 	if err != nil {
 		return nil, err
 	}
 	defer content.Close()
-	return io.ReadAll(io.LimitReader(content, most))
+	return io.ReadAll(io.LimitReader(content, limit))
 }
 
 // frequentWords returns the most frequent words in lower case. Ties favor longer words, which are more specific.

@@ -26,10 +26,10 @@ func demuxerOf(contentType string) string {
 func convertVideo(ctx context.Context, j *job) (*files.Report, error) {
 	demuxer := demuxerOf(j.file.ContentType)
 	if demuxer == "" {
-		return ended(pb.Skipped, "the worker cannot decode %s", j.file.ContentType), nil
+		return newReport(pb.Skipped, "the worker cannot decode %s", j.file.ContentType), nil
 	}
 
-	if report := missing("ffprobe", "ffmpeg"); report != nil {
+	if report := skipIfMissing("ffprobe", "ffmpeg"); report != nil {
 		return report, nil
 	}
 	if err := j.download(ctx); err != nil {
@@ -39,7 +39,7 @@ func convertVideo(ctx context.Context, j *job) (*files.Report, error) {
 	input := []string{"-v", "error", "-protocol_whitelist", "file,pipe", "-max_pixels", strconv.Itoa(maxPixels), "-f", demuxer, "-i", inputName}
 	metadata, err := j.probe(ctx, input)
 	if err != nil {
-		return ended(pb.Failed, "%v", err), nil
+		return newReport(pb.Failed, "%v", err), nil
 	}
 
 	// H.264 requires even dimensions. Both outputs drop the metadata, which may include the recording location.
@@ -55,7 +55,7 @@ func convertVideo(ctx context.Context, j *job) (*files.Report, error) {
 		{videoName, []string{"-map", "0:a:0?", "-c:v", "libx264", "-preset", "veryfast", "-pix_fmt", "yuv420p", "-c:a", "aac", "-movflags", "+faststart"}},
 	} {
 		if _, err := j.execute(ctx, 0, "ffmpeg", slices.Concat(common, output.options, []string{derivedPrefix + output.name})...); err != nil {
-			return ended(pb.Failed, "%v", err), nil
+			return newReport(pb.Failed, "%v", err), nil
 		}
 		if err := j.putDerived(ctx, output.name); err != nil {
 			return nil, err

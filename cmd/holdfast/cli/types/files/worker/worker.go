@@ -36,9 +36,9 @@ type Config struct {
 	Log       *slog.Logger
 }
 
-// waitTime is how long a task is postponed when it is blocked by a problem that the operator must fix. Postponing does not count as
+// postponeDelay is how long a task is postponed when it is blocked by a problem that the operator must fix. Postponing does not count as
 // an attempt.
-const waitTime = 5 * time.Second
+const postponeDelay = 5 * time.Second
 
 // step processes a file and returns the report. If it returns an error, the task is retried.
 type step func(context.Context, *job) (*files.Report, error)
@@ -59,7 +59,7 @@ func Run(ctx context.Context, c *client.Client, cfg Config) error {
 			err := j.do(ctx, task, name, run)
 			if errors.Is(err, client.ErrPermission) { // not caused by the file, so it must not count as an attempt
 				cfg.Log.Warn("the worker's key lacks a grant; the step waits", "space", task.Space, "error", err)
-				return queues.Postpone(waitTime)
+				return queues.Postpone(postponeDelay)
 			}
 			return err
 		}))
@@ -105,10 +105,10 @@ func (j *job) do(ctx context.Context, task files.Task, name string, run step) (e
 	defer cancel()
 
 	report, err := run(limited, j)
-	switch isLate := limited.Err() != nil; {
+	switch timedOut := limited.Err() != nil; {
 	case ctx.Err() != nil: // the worker is stopping, so a failure is not caused by the file
 		return ctx.Err()
-	case isLate:
+	case timedOut:
 		return queues.Permanent(fmt.Errorf("it took longer than %v", j.TimeLimit))
 	case err != nil:
 		return err
@@ -120,17 +120,17 @@ func (j *job) do(ctx context.Context, task files.Task, name string, run step) (e
 	return err
 }
 
-// ended returns a report with the given state and a formatted reason.
-func ended(state, format string, args ...any) *files.Report {
+// newReport returns a report with the given state and a formatted reason.
+func newReport(state, format string, args ...any) *files.Report {
 	return &files.Report{State: state, Reason: printable(fmt.Sprintf(format, args...), maxReason)}
 }
 
 const maxReason = 300 // bytes
 
 // printable sanitizes text from a file or an external tool: it removes control characters and invalid UTF-8, and truncates the text.
-func printable(text string, most int) string {
+func printable(text string, limit int) string {
 	text = strings.Join(strings.FieldsFunc(text, func(r rune) bool { return r <= ' ' || r == '\x7f' }), " ")
-	return strings.ToValidUTF8(text[:min(len(text), most)], "")
+	return strings.ToValidUTF8(text[:min(len(text), limit)], "")
 }
 
 func (j *job) open(ctx context.Context) (io.ReadCloser, error) {
@@ -157,38 +157,38 @@ func (j *job) download(ctx context.Context) error {
 	return errors.Join(err, out.Close())
 }
 
-// missing returns a "skipped" report if one of the programs is not installed, and nil otherwise.
-func missing(programs ...string) *files.Report {
+// skipIfMissing returns a "skipped" report if one of the programs is not installed, and nil otherwise.
+func skipIfMissing(programs ...string) *files.Report {
 	for _, program := range programs {
 		if _, err := exec.LookPath(program); err != nil {
-			return ended(pb.Skipped, "%s is not installed on the worker", program)
+			return newReport(pb.Skipped, "%s is not installed on the worker", program)
 		}
 	}
 	return nil
 }
 
 // execute runs a program in the job's directory, and returns the beginning of its output.
-func (j *job) execute(ctx context.Context, most int, program string, args ...string) ([]byte, error) {
+func (j *job) execute(ctx context.Context, limit int, program string, args ...string) ([]byte, error) {
 	cmd := exec.CommandContext(ctx, program, args...)
-	output := &beginning{room: most}
-	complaint := &beginning{room: maxReason}
+	output := &prefixWriter{limit: limit}
+	stderr := &prefixWriter{limit: maxReason}
 
-	// The program needs none of the worker's secrets.
-	cmd.Dir, cmd.Env, cmd.Stdout, cmd.Stderr = j.dir, []string{"PATH=" + os.Getenv("PATH")}, output, complaint
+	// Do not pass the worker's environment, which may contain secrets.
+	cmd.Dir, cmd.Env, cmd.Stdout, cmd.Stderr = j.dir, []string{"PATH=" + os.Getenv("PATH")}, output, stderr
 	if err := cmd.Run(); err != nil {
-		return nil, fmt.Errorf("%s: %w: %s", filepath.Base(program), err, complaint.kept.Bytes())
+		return nil, fmt.Errorf("%s: %w: %s", filepath.Base(program), err, stderr.kept.Bytes())
 	}
 	return output.kept.Bytes(), nil
 }
 
-// beginning keeps the first bytes that are written to it.
-type beginning struct {
-	kept bytes.Buffer
-	room int
+// prefixWriter keeps the first bytes that are written to it.
+type prefixWriter struct {
+	kept  bytes.Buffer
+	limit int
 }
 
-func (b *beginning) Write(p []byte) (int, error) {
-	b.kept.Write(p[:min(len(p), b.room-b.kept.Len())])
+func (b *prefixWriter) Write(p []byte) (int, error) {
+	b.kept.Write(p[:min(len(p), b.limit-b.kept.Len())])
 	return len(p), nil
 }
 
