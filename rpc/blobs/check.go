@@ -13,12 +13,13 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
 )
 
-// MaxChecked is the number of objects that one call of Check should get at most.
+// MaxChecked is the maximum number of objects to pass to one call of Check.
 const MaxChecked = 256
 
-// Check returns the URLs of the objects that are missing or damaged. It reads the last block of each, which shows that the
-// object is complete, and verifies that block unless sealer lacks its key. An error means that the bucket could not be read.
-func (b *Buckets) Check(ctx context.Context, dir Dir, objects []*pb.StoredObject, sealer *fieldcrypt.Cipher) (missing []string, _ error) {
+// Check returns the URLs of the objects that are missing or corrupt. It reads the last block of each object, which shows that the
+// object is complete, and verifies the block unless keys cannot decrypt the object's data key. An error means that the bucket could
+// not be read.
+func (b *Buckets) Check(ctx context.Context, dir Dir, objects []*pb.StoredObject, keys *fieldcrypt.Cipher) (missing []string, _ error) {
 	d, err := b.open(dir)
 	if err != nil {
 		return nil, err
@@ -30,7 +31,7 @@ func (b *Buckets) Check(ctx context.Context, dir Dir, objects []*pb.StoredObject
 	urls := make([]string, len(objects))
 	for i, object := range objects {
 		reads.Go(func() error {
-			err := b.find(dir, func(d directory) error { return d.check(ctx, object, sealer) })
+			err := b.find(dir, func(d directory) error { return d.check(ctx, object, keys) })
 			if errors.Is(err, ErrDamaged) {
 				urls[i] = d.url(d.key(object.Id))
 				return nil
@@ -45,9 +46,9 @@ func (b *Buckets) Check(ctx context.Context, dir Dir, objects []*pb.StoredObject
 	return slices.DeleteFunc(urls, func(url string) bool { return url == "" }), nil
 }
 
-func (d directory) check(ctx context.Context, object *pb.StoredObject, sealer *fieldcrypt.Cipher) error {
+func (d directory) check(ctx context.Context, object *pb.StoredObject, keys *fieldcrypt.Cipher) error {
 	size := int64(object.Size)
-	c, err := openObjectCipher(sealer, object.Id, object.SealedKey)
+	c, err := openObjectCipher(keys, object.Id, object.SealedKey)
 	if errors.Is(err, errNoKey) {
 		_, err := d.get(ctx, d.key(object.Id), encryptedSize(size)-1, 1)
 		return err

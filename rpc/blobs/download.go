@@ -18,29 +18,30 @@ import (
 const (
 	// copyBuffer is the memory, in bytes, that a download holds while it waits for its client.
 	copyBuffer = 16 << 10
-	// fetchCopies is how often fetched bytes are in memory, because the result of a query is encoded and decoded.
+	// fetchCopies is the number of copies of fetched bytes in memory, because a query result is encoded and then decoded.
 	fetchCopies = 2
-	// minDownloadMemory is in bytes, and has room for several of the largest fetches.
+	// minDownloadMemory is in bytes. It is enough for several fetches of the maximum size.
 	minDownloadMemory = 8 << 20
 )
 
 // Downloads sends blobs to clients that may read them very slowly. It is safe for concurrent use.
 //
-// Blobs are fetched in blocks, far larger than what thousands of downloads could each hold. So the fetched bytes belong to one
-// LRU cache of fixed size. A download whose client reads quickly finds them there, and a slow one may have to fetch them again.
+// Blobs are fetched in blocks, which are too large for thousands of downloads to hold one each. Fetched bytes therefore go into a
+// shared LRU cache of fixed size. A fast client reads them from there; for a slow client, they may be evicted and fetched again.
 type Downloads struct {
 	store *Store
-	// These limit the bytes of fetches in progress. Clients with a key never queue behind public ones.
+	// These limit the bytes of fetches in flight. They are separate so that clients with an API key never queue behind public
+	// clients.
 	keyedFetches, publicFetches *semaphore.Weighted
 
 	mu       sync.Mutex
-	lru      list.List // of *Download; the first was read longest ago
+	lru      list.List // of *Download, least recently used first
 	cached   int64
 	capacity int64
 }
 
-// NewDownloads returns the downloads of a store. memory is the value of --memory in bytes, or 0 for the default. The cache and
-// each of the two kinds of fetches use up to a sixteenth of it.
+// NewDownloads returns a Downloads for store. memory is the value of --memory in bytes, or 0 for the default. The cache and each of
+// the two fetch limits get a sixteenth of it, but at least minDownloadMemory.
 func NewDownloads(store *Store, memory int) *Downloads {
 	size := max(int64(cmp.Or(memory, 1<<30))/16, minDownloadMemory)
 	return &Downloads{store: store, keyedFetches: semaphore.NewWeighted(size), publicFetches: semaphore.NewWeighted(size), capacity: size}
@@ -58,12 +59,12 @@ type Download struct {
 	blocks     int
 	chunk      []byte
 	cost       int64         // of chunk, in bytes
-	place      *list.Element // nil without a chunk
+	lruElement *list.Element // nil without a chunk
 	closed     bool
 }
 
-// Open begins a download, and reserves the buffer of ServeContent from the request of ctx. It returns budget.ErrFull if there is
-// no room for that. Otherwise the caller must call Close.
+// Open starts a download, and reserves ServeContent's buffer from the memory budget of the request in ctx. It returns budget.ErrFull
+// if the budget is exhausted. Otherwise the caller must call Close.
 func (all *Downloads) Open(ctx context.Context) (*Download, error) {
 	claim := budget.From(ctx)
 	if err := claim.Reserve(ctx, copyBuffer); err != nil {
@@ -77,16 +78,16 @@ func (all *Downloads) Open(ctx context.Context) (*Download, error) {
 	return d, nil
 }
 
-// Close releases the download's part of the cache.
+// Close removes the download's chunk from the cache.
 func (d *Download) Close() {
 	d.all.mu.Lock()
 	defer d.all.mu.Unlock()
-	d.drop()
+	d.evict()
 	d.closed = true
 }
 
-// Read copies bytes from an offset within a blob to p. Unless p is empty or there is an error, it copies at least one. It returns
-// the errors of Store.Read.
+// Read copies bytes of a blob to p, starting at offset. It copies at least one byte unless p is empty or there is an error. It
+// returns the errors of Store.Read.
 func (d *Download) Read(p, blob []byte, offset int64) (int, error) {
 	n, blocks := d.readCached(p, blob, offset)
 	if blocks == 0 {
@@ -103,40 +104,40 @@ func (d *Download) Read(p, blob []byte, offset int64) (int, error) {
 	if err != nil {
 		return 0, err
 	}
-	d.keep(blob, offset, blocks, chunk)
+	d.cache(blob, offset, blocks, chunk)
 	return copy(p, chunk), nil
 }
 
-// readCached copies from the cache if that has the offset. Otherwise it returns the number of blocks to fetch.
+// readCached copies to p if the cached chunk contains offset. On a cache miss, it returns the number of blocks to fetch.
 func (d *Download) readCached(p, blob []byte, offset int64) (copied, blocks int) {
 	d.all.mu.Lock()
 	defer d.all.mu.Unlock()
 
-	if d.place == nil { // this is the first read, or the client was too slow for the last fetch
+	if d.lruElement == nil { // first read, or the last chunk was evicted
 		return 0, 1
 	}
 
 	isSameBlob := d.blob == string(blob)
 	if isSameBlob && offset >= d.start && offset < d.end {
-		d.all.lru.MoveToBack(d.place)
+		d.all.lru.MoveToBack(d.lruElement)
 		return copy(p, d.chunk[offset-d.start:]), 0
 	}
 
-	// The read-ahead grows while the client keeps up and reads in sequence.
-	d.drop()
+	// The read-ahead doubles as long as the client keeps up and reads sequentially.
+	d.evict()
 	if (isSameBlob && offset == d.end) || (!isSameBlob && offset == 0) {
 		return 0, min(2*d.blocks, blocksPerRead)
 	}
 	return 0, 1
 }
 
-// keep adds the result of a fetch to the cache, and evicts the chunks that were read longest ago.
-func (d *Download) keep(blob []byte, offset int64, blocks int, chunk []byte) {
+// cache caches the result of a fetch, and evicts the least recently used chunks if the cache is over capacity.
+func (d *Download) cache(blob []byte, offset int64, blocks int, chunk []byte) {
 	all := d.all
 	all.mu.Lock()
 	defer all.mu.Unlock()
 
-	// For a request with several ranges, net/http reads in a goroutine that can outlast the handler.
+	// For a multi-range request, net/http reads in a goroutine that can outlive the handler.
 	if d.closed {
 		return
 	}
@@ -147,28 +148,28 @@ func (d *Download) keep(blob []byte, offset int64, blocks int, chunk []byte) {
 	d.blocks = blocks
 	d.chunk = chunk
 	d.cost = offset%machine.BlockSize + int64(cap(chunk)) // the chunk keeps the start of its first block alive
-	d.place = all.lru.PushBack(d)
+	d.lruElement = all.lru.PushBack(d)
 	all.cached += d.cost
 
 	for all.cached > all.capacity {
 		oldest, _ := all.lru.Front().Value.(*Download)
-		oldest.drop()
+		oldest.evict()
 	}
 }
 
-// drop removes the download's chunk from the cache. The caller holds all.mu.
-func (d *Download) drop() {
-	if d.place == nil {
+// evict removes the download's chunk from the cache. The caller holds all.mu.
+func (d *Download) evict() {
+	if d.lruElement == nil {
 		return
 	}
 
-	d.all.lru.Remove(d.place)
+	d.all.lru.Remove(d.lruElement)
 	d.all.cached -= d.cost
-	d.place = nil
+	d.lruElement = nil
 	d.chunk = nil
 }
 
-// Section returns a reader for one whole blob with a size in bytes.
+// Section returns a reader for a whole blob of the given size in bytes.
 func (d *Download) Section(blob []byte, size int64) *io.SectionReader {
 	return io.NewSectionReader(wholeBlob{d, blob}, 0, size)
 }
@@ -192,13 +193,13 @@ func (b wholeBlob) ReadAt(p []byte, offset int64) (int, error) {
 
 // ServeContent is like http.ServeContent, but copies through the smaller buffer that Downloads.Open has reserved.
 func ServeContent(w http.ResponseWriter, r *http.Request, modified time.Time, content io.ReadSeeker) {
-	http.ServeContent(smallCopies{w}, r, "", modified, content)
+	http.ServeContent(smallBufferWriter{w}, r, "", modified, content)
 }
 
-type smallCopies struct{ http.ResponseWriter }
+type smallBufferWriter struct{ http.ResponseWriter }
 
 // ReadFrom implements io.ReaderFrom.
-func (w smallCopies) ReadFrom(from io.Reader) (int64, error) {
+func (w smallBufferWriter) ReadFrom(from io.Reader) (int64, error) {
 	to := struct{ io.Writer }{w.ResponseWriter} // hides any ReadFrom, which would ignore the buffer
 	return io.CopyBuffer(to, from, make([]byte, copyBuffer))
 }

@@ -74,16 +74,16 @@ func showUsage(r *page.Request) (any, error) {
 		Usage *pb.FileUsage
 	}
 
-	q := &pb.FileSpaceRequest{Space: r.Text("space")}
-	r.Title = "Usage of " + q.Space
+	req := &pb.FileSpaceRequest{Space: r.Text("space")}
+	r.Title = "Usage of " + req.Space
 
 	r.Go("usage", func(ctx context.Context) (err error) {
-		data.Usage, err = api(r).GetUsage(ctx, q)
+		data.Usage, err = api(r).GetUsage(ctx, req)
 		slices.Reverse(data.Usage.GetDays())
 		return err
 	})
 
-	space, err := page.Load(r, api(r).GetSpace, q)
+	space, err := page.Load(r, api(r).GetSpace, req)
 	data.Space = space
 	return data, err
 }
@@ -92,7 +92,8 @@ func showFile(r *page.Request) (any, error) {
 	return page.Load(r, api(r).GetFile, &pb.FileRequest{FileId: r.Get("id")})
 }
 
-// preview is the only content of a file that the console serves, and always as a JPEG. So no upload can run as one of its pages.
+// preview serves a thumbnail. The console serves no other file content and always declares it as JPEG, so an upload can never run as
+// a console page.
 func preview(r *page.Request) (any, error) {
 	thumbnail, err := api(r).GetThumbnail(r.Context(), &pb.FileRequest{FileId: r.Get("id")})
 	return page.File{Type: "image/jpeg", Data: thumbnail.GetJpeg()}, err
@@ -128,10 +129,10 @@ func planDelete(r *page.Request) (page.Plan, error) {
 }
 
 func deleteFile(r *page.Request) (page.Done, error) {
-	q := &pb.FileRequest{FileId: r.Get("id")}
-	f, err := api(r).GetFile(r.Context(), q)
+	req := &pb.FileRequest{FileId: r.Get("id")}
+	f, err := api(r).GetFile(r.Context(), req)
 	if err == nil {
-		_, err = api(r).DeleteFile(r.Context(), q)
+		_, err = api(r).DeleteFile(r.Context(), req)
 	}
 	return page.Done{Message: "Deleted the file", To: page.URL("file-space", "space", f.GetSpace())}, err
 }

@@ -15,13 +15,13 @@ import (
 
 // SlotOf returns the slot of a request, or false if it is for a shard as a whole.
 func SlotOf(request any) (uint16, bool) {
-	switch q := request.(type) {
+	switch req := request.(type) {
 	case *state.Create:
-		return blobs.SlotOf(q.File.GetId()), true
+		return blobs.SlotOf(req.File.GetId()), true
 	case interface{ GetFile() []byte }:
-		return blobs.SlotOf(q.GetFile()), true
+		return blobs.SlotOf(req.GetFile()), true
 	case interface{ GetRef() *state.Ref }:
-		return blobs.SlotOf(q.GetRef().GetFile()), true
+		return blobs.SlotOf(req.GetRef().GetFile()), true
 	}
 	return 0, false
 }
@@ -106,7 +106,7 @@ func loadFile(tx *fsm.Tx, id string, value []byte) error {
 	return nil
 }
 
-// inventory is what the files of a shard refer to.
+// inventory collects the blobs and counts the rows that a shard's files refer to.
 type inventory struct {
 	view                      *fsm.View
 	blobs                     map[string]int64 // sizes by id
@@ -206,7 +206,7 @@ func (in *inventory) addSegment(segment *state.Segment) error {
 	return nil
 }
 
-// expect returns an error unless a table has a number of rows.
+// expect returns an error unless the table has exactly want rows.
 func (in *inventory) expect(table byte, want int) error {
 	it, err := in.view.Iter([]byte{table}, []byte{table + 1})
 	if err != nil {

@@ -9,10 +9,11 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// The leader looks at running tasks and failed notices after a quarter of their age, within these bounds in milliseconds.
+// The leader polls running tasks and retries webhook events with exponential backoff. The delay is a quarter of their age, within
+// these bounds in milliseconds.
 const minCheck, maxCheck = 2000, 5 * 60 * 1000
 
-// EventPrefix begins the event that says that the leader has work for a file. The id follows.
+// EventPrefix is the prefix of the event that tells the leader that a file has pending work. The file id follows it.
 const EventPrefix = "f"
 
 func isOpen(s *state.Step) bool { return s.State == pb.Waiting || s.State == pb.Running }
@@ -26,7 +27,7 @@ func StepOf(f *state.File, name string) *state.Step {
 	return f.Steps[i]
 }
 
-// DueSteps returns the steps that should have a task. Only the digest, which decodes nothing, need not wait for the scan.
+// DueSteps returns the steps that should have a task. All steps wait for the scan, except digest, which does not decode the content.
 func DueSteps(f *state.File) (due []*state.Step) {
 	scan := StepOf(f, pb.Scan)
 	isScanning := scan != nil && isOpen(scan)
@@ -39,7 +40,7 @@ func DueSteps(f *state.File) (due []*state.Step) {
 	return due
 }
 
-// wake gives the leader work for a file.
+// wake adds a file to the leader's outbox and notifies the leader.
 func wake(tx *fsm.Tx, f *state.File) {
 	f.Todo = true
 	f.CheckAt = 0
@@ -48,56 +49,56 @@ func wake(tx *fsm.Tx, f *state.File) {
 	tx.Emit(append([]byte(EventPrefix), f.Id...))
 }
 
-// notify replaces the pending notice. The leader drops it if the space has no webhook.
+// notify sets the file's pending webhook event, replacing any earlier one. The leader drops the event if the space has no webhook.
 func notify(tx *fsm.Tx, f *state.File, event string) {
 	f.Notice, f.NoticeSince = event, int64(tx.Now())
 	wake(tx, f)
 }
 
-func report(tx *fsm.Tx, q *state.Report) (*state.File, error) {
-	f, err := findOwn(tx, q.Ref)
+func report(tx *fsm.Tx, req *state.Report) (*state.File, error) {
+	f, err := findOwn(tx, req.Ref)
 	if err != nil {
 		return nil, err
 	}
 
-	step := StepOf(f, q.Step.Name)
+	step := StepOf(f, req.Step.Name)
 	switch {
 	case step == nil:
-		return nil, fsm.Errorf(fsm.NotFound, "the file has no step %+q", q.Step.Name)
+		return nil, fsm.Errorf(fsm.NotFound, "the file has no step %+q", req.Step.Name)
 	case inject.On(inject.ReplaceResult):
-	case !isOpen(step) && (!step.Abandoned || q.Step.Abandoned || StateOf(f) == pb.Refused):
+	case !isOpen(step) && (!step.Abandoned || req.Step.Abandoned || StateOf(f) == pb.Refused):
 		return f, nil
 	case isOpen(step) && !slices.Contains(DueSteps(f), step):
 		return nil, fsm.Errorf(fsm.Conflict, "the step must wait for the scan")
 	}
 
-	words := slices.Compact(slices.Sorted(slices.Values(slices.Concat(f.Words, q.Words))))
+	words := slices.Compact(slices.Sorted(slices.Values(slices.Concat(f.Words, req.Words))))
 	if len(words) > maxWords {
 		return nil, fsm.Errorf(fsm.Invalid, "with the words of other steps, the file would have more than %d", maxWords)
 	}
 
-	if differs(f.ExpectedSha256, q.Sha256) {
-		if err := refuse(tx, f, ReasonDigest); err != nil {
+	if differs(f.ExpectedSha256, req.Sha256) {
+		if err := reject(tx, f, ReasonDigest); err != nil {
 			return nil, err
 		}
 	}
 
 	return f, change(tx, f, func() {
-		step.State = q.Step.State
-		step.Reason = q.Step.Reason
-		step.Metadata = q.Step.Metadata
-		step.Abandoned = q.Step.Abandoned
+		step.State = req.Step.State
+		step.Reason = req.Step.Reason
+		step.Metadata = req.Step.Metadata
+		step.Abandoned = req.Step.Abandoned
 		f.Words = words
 
 		switch step.Name {
 		case pb.Digest:
-			f.Sha256 = q.Sha256
+			f.Sha256 = req.Sha256
 		case pb.Scan:
-			f.Scan = q.Scan
+			f.Scan = req.Scan
 			wake(tx, f)
 		}
 
-		if q.Scan == pb.Infected {
+		if req.Scan == pb.Infected {
 			f.Reason = "the scan has found " + step.Reason
 		}
 		if StateOf(f) == pb.Refused {
@@ -115,33 +116,33 @@ func skipOpenSteps(f *state.File) {
 	}
 }
 
-// IsVerified reports whether a file has the digest that its uploader has given, if any.
+// IsVerified reports whether a file's digest matches the one supplied by the uploader. It is true if none was supplied.
 func IsVerified(f *state.File) bool {
 	return len(f.ExpectedSha256) == 0 || slices.Equal(f.ExpectedSha256, f.Sha256)
 }
 
-func checked(tx *fsm.Tx, q *state.Checked) (*state.Empty, error) {
-	f, err := files.Borrow(tx, string(q.File))
+func checked(tx *fsm.Tx, req *state.Checked) (*state.Empty, error) {
+	f, err := files.Borrow(tx, string(req.File))
 	if err != nil || f == nil {
 		return &state.Empty{}, err
 	}
 
-	for _, started := range q.Started {
+	for _, started := range req.Started {
 		if s := StepOf(f, started.Name); s != nil && isOpen(s) {
 			s.State = pb.Running
 			s.Task = started.Task
 		}
 	}
 
-	if q.Noticed == f.Notice {
+	if req.Noticed == f.Notice {
 		before := tallyOf(f)
 		f.Notice = ""
-		if err := retally(tx, f.Space, before, tallyOf(f)); err != nil {
+		if err := updateUsage(tx, f.Space, before, tallyOf(f)); err != nil {
 			return nil, err
 		}
 	}
 
-	if q.Revision == f.Revision {
+	if req.Revision == f.Revision {
 		f.Todo = false
 		todos.Delete(tx, string(f.Id))
 		if f.Notice != "" || slices.ContainsFunc(f.Steps, isOpen) {
@@ -155,7 +156,7 @@ func checked(tx *fsm.Tx, q *state.Checked) (*state.Empty, error) {
 	return &state.Empty{}, nil
 }
 
-// TodoPage is the most ids that OpTodo returns.
+// TodoPage is the maximum number of ids that OpTodo returns.
 const TodoPage = 1000
 
 func listTodo(v *fsm.View, after *state.Ids) (*state.Ids, error) {

@@ -21,7 +21,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// CheckReplaces returns an error if the header pb.HeaderReplaces of a creation is malformed, or would have no effect.
+// CheckReplaces returns an error if the pb.HeaderReplaces header of a create request is malformed or would have no effect.
 func CheckReplaces(h http.Header) error {
 	replaces := h.Get(pb.HeaderReplaces)
 	if replaces == "" {
@@ -39,27 +39,27 @@ func CheckReplaces(h http.Header) error {
 	return nil
 }
 
-// checkReplaced refuses a creation whose caller does not know that a file with its key was deleted. Its request may have been
-// delayed in the network, while a repetition has made that file.
+// checkReplaced rejects a create request whose client does not know that the file with its idempotency key was deleted. The request
+// may have been delayed in the network while a retry created that file.
 func checkReplaced(deleted []byte, replaces string) error {
 	id := hex.EncodeToString(deleted)
 	if id == "" || replaces == "" || strings.EqualFold(replaces, id) {
 		return nil
 	}
 	reason := fmt.Sprintf("a file with this idempotency key was deleted: to create a new one, send %s: %s", pb.HeaderReplaces, id)
-	return &Refusal{Status: http.StatusPreconditionFailed, Reason: reason, FileID: id}
+	return &RejectedError{Status: http.StatusPreconditionFailed, Reason: reason, FileID: id}
 }
 
-// Create gives a new file its id and stores it, without bytes. If it has a key, the upload of an earlier request is returned instead.
-// replaces is the header pb.HeaderReplaces, which may be empty.
+// Create assigns an id to a new file and stores its row, without content. If a file with the same idempotency key exists, Create
+// returns that upload instead. replaces is the value of the pb.HeaderReplaces header, and may be empty.
 func (s *Store) Create(ctx context.Context, f *state.File, replaces string) (*Upload, error) {
 	identify(f)
-	q := &state.Create{File: f}
-	if earlier, err := s.findEarlier(ctx, q); earlier != nil || err != nil { // first, because a repetition needs no room in the quota
+	req := &state.Create{File: f}
+	if earlier, err := s.findByKey(ctx, req); earlier != nil || err != nil { // a retry must succeed even if the quota is full
 		return earlier, err
 	}
 
-	if err := checkReplaced(q.Replaces, replaces); err != nil {
+	if err := checkReplaced(req.Replaces, replaces); err != nil {
 		return nil, err
 	}
 	if err := s.checkSize(f, f.Size); err != nil {
@@ -73,14 +73,14 @@ func (s *Store) Create(ctx context.Context, f *state.File, replaces string) (*Up
 	defer done()
 
 	if f.Size == 0 && !f.Deferred {
-		if err := s.completeAtOnce(q, nil, sha256.New().Sum(nil)); err != nil {
+		if err := s.completeAtOnce(req, nil, sha256.New().Sum(nil)); err != nil {
 			return nil, err
 		}
 	}
-	return s.create(ctx, q)
+	return s.create(ctx, req)
 }
 
-// identify chooses the id of a new file, and records its request.
+// identify assigns the id of a new file. If the file has an idempotency key, it also sets the request fingerprint.
 func identify(f *state.File) {
 	slot := uint16(rand.Uint32())
 	switch {
@@ -93,7 +93,8 @@ func identify(f *state.File) {
 		slot = records.SlotOf(f.Key)
 	}
 
-	// The id is random even with a key. After a deletion, the key must not give an old URL new bytes.
+	// The id is random even with an idempotency key, so that reusing the key after a deletion cannot serve new content under an old
+	// URL.
 	f.Id = blobs.NewID(slot)
 	if f.Key != nil {
 		binary.BigEndian.PutUint16(f.Key, slot)
@@ -103,9 +104,10 @@ func identify(f *state.File) {
 	}
 }
 
-// findEarlier returns the upload that has the key of a new file, or nil. If a deleted file had the key, it notes that in q.
-func (s *Store) findEarlier(ctx context.Context, q *state.Create) (*Upload, error) {
-	f := q.File
+// findByKey returns the existing upload with the new file's idempotency key, or nil. If it finds a tombstone, it sets
+// req.Replaces.
+func (s *Store) findByKey(ctx context.Context, req *state.Create) (*Upload, error) {
+	f := req.File
 	if f.Key == nil {
 		return nil, nil
 	}
@@ -119,20 +121,20 @@ func (s *Store) findEarlier(ctx context.Context, q *state.Create) (*Upload, erro
 	}
 
 	if earlier.Phase == state.Phase_DELETED {
-		q.Replaces = earlier.Id
+		req.Replaces = earlier.Id
 		return nil, nil
 	}
-	return s.repeat(f, earlier)
+	return s.resumeRetry(f, earlier)
 }
 
-// repeat returns the upload of an earlier request, if f is a repetition of that.
-func (s *Store) repeat(f, earlier *state.File) (*Upload, error) {
+// resumeRetry returns the upload of an earlier request if f is a retry of that request, and an error otherwise.
+func (s *Store) resumeRetry(f, earlier *state.File) (*Upload, error) {
 	otherLength := !f.Deferred && !earlier.Deferred && f.Size != earlier.Size
 	switch {
 	case otherLength, f.Kind != earlier.Kind, !bytes.Equal(f.Fingerprint, earlier.Fingerprint):
 		return nil, ErrKeyUsed
 	case machine.StateOf(earlier) == pb.Refused:
-		return nil, refused(earlier.Reason)
+		return nil, fileRejected(earlier.Reason)
 	}
 	return s.Resume(earlier), nil
 }
@@ -140,12 +142,13 @@ func (s *Store) repeat(f, earlier *state.File) (*Upload, error) {
 // ErrKeyUsed is the error for a request that differs from an earlier one with its idempotency key, or with its partial uploads.
 var ErrKeyUsed = serve.Errorf(serve.Conflict, "the idempotency key or the partial uploads were already used for another file")
 
-// Join is like Create, for a file that is made of complete partial uploads of its space and owner. Its key must stand for them.
+// Join is like Create, but concatenates complete partial uploads of the same space and owner. f.Key must be derived from the list of
+// partial uploads.
 func (s *Store) Join(ctx context.Context, f *state.File, partials []*state.File) (*Upload, error) {
-	q := &state.Create{File: f}
+	req := &state.Create{File: f}
 	var head []byte
 	for _, p := range partials {
-		q.Partials = append(q.Partials, p.Id)
+		req.Partials = append(req.Partials, p.Id)
 		head = append(head, p.Head...)
 		f.Offset += p.Size
 	}
@@ -153,52 +156,52 @@ func (s *Store) Join(ctx context.Context, f *state.File, partials []*state.File)
 	f.Size = f.Offset
 	f.Joined = true
 	identify(f)
-	if earlier, err := s.findEarlier(ctx, q); earlier != nil || err != nil {
+	if earlier, err := s.findByKey(ctx, req); earlier != nil || err != nil {
 		return earlier, err
 	}
-	if slices.ContainsFunc(partials, (*state.File).GetJoined) { // they have lost their heads
+	if slices.ContainsFunc(partials, (*state.File).GetJoined) { // joining clears Head, so the type could not be detected
 		return nil, serve.Invalidf("a partial upload can be joined only once")
 	}
 	if err := s.checkSize(f, f.Size); err != nil {
 		return nil, err
 	}
 
-	if err := s.completeAtOnce(q, head[:min(len(head), headSize)], nil); err != nil {
+	if err := s.completeAtOnce(req, head[:min(len(head), headSize)], nil); err != nil {
 		return nil, err
 	}
-	return s.create(ctx, q)
+	return s.create(ctx, req)
 }
 
-// completeAtOnce prepares the creation of a file that has all its bytes.
-func (s *Store) completeAtOnce(q *state.Create, head, digest []byte) error {
-	f := q.File
+// completeAtOnce prepares the create command of a file that is already complete, because it is empty or concatenated.
+func (s *Store) completeAtOnce(req *state.Create, head, digest []byte) error {
+	f := req.File
 	if f.Kind != state.Kind_PARTIAL {
 		f.ContentType = typeOf(head)
 	}
 
-	if reason := s.refusalOf(f, f.ContentType, digest); reason != "" {
-		s.uploads.WithLabelValues(eventRefused).Inc()
-		return refused(reason)
+	if reason := s.rejectionReason(f, f.ContentType, digest); reason != "" {
+		s.uploads.WithLabelValues(eventRejected).Inc()
+		return fileRejected(reason)
 	}
 
-	q.Ending = s.endingOf(f, f.ContentType, digest)
+	req.Ending = s.endingOf(f, f.ContentType, digest)
 	return nil
 }
 
-func (s *Store) create(ctx context.Context, q *state.Create) (*Upload, error) {
-	f, err := Do[state.File](ctx, s.node, machine.OpCreate, q)
+func (s *Store) create(ctx context.Context, req *state.Create) (*Upload, error) {
+	f, err := Do[state.File](ctx, s.node, machine.OpCreate, req)
 	if err != nil {
 		return nil, err
 	}
 
-	if !bytes.Equal(f.Id, q.File.Id) { // another request with the key was faster
+	if !bytes.Equal(f.Id, req.File.Id) { // a concurrent request with the same key won
 		if f.Phase == state.Phase_DELETED {
 			return nil, serve.Errorf(serve.Unavailable, "a file with this idempotency key was deleted meanwhile: try again to create a new one")
 		}
-		return s.repeat(q.File, f)
+		return s.resumeRetry(req.File, f)
 	}
 
 	s.uploads.WithLabelValues(eventStarted).Inc()
 	u := s.Resume(f)
-	return u, u.outcome()
+	return u, u.recordOutcome()
 }

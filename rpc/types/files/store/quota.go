@@ -14,18 +14,18 @@ import (
 // Usage is the sum of a space's totals over all shards.
 type Usage struct {
 	*state.Usage
-	// PendingBytes were deleted, but are still stored.
+	// PendingBytes is the size of deleted files that are still stored.
 	PendingBytes int64
-	// Days has the totals of some days by their number.
+	// Days holds the daily totals, keyed by days since 1970.
 	Days map[uint32]*state.Day
 }
 
 // Usage returns the usage of a space, with the totals of a number of days up to today.
 func (s *Store) Usage(ctx context.Context, space string, days uint32) (*Usage, error) {
 	sum := &Usage{Usage: &state.Usage{}, Days: make(map[uint32]*state.Day)}
-	err := serve.EachShard(ctx, s.node, Call(machine.OpUsage, &state.ReadUsage{Space: space, Days: days}), func(_ uint32, answer []byte) error {
+	err := serve.EachShard(ctx, s.node, Call(machine.OpUsage, &state.ReadUsage{Space: space, Days: days}), func(_ uint32, result []byte) error {
 		var totals state.Totals
-		if err := totals.UnmarshalVT(answer); err != nil {
+		if err := totals.UnmarshalVT(result); err != nil {
 			return err
 		}
 
@@ -50,8 +50,8 @@ func (u *Usage) UsedBytes() int64 {
 	return used
 }
 
-// reserve counts bytes against the quota of a space, or refuses them. The caller must call done when the shard has the command
-// that claims them, or never will.
+// reserve counts bytes against the quota of a space, or rejects them with status 413. The caller must call done once the command
+// that uses the bytes has been committed or has failed.
 func (s *Store) reserve(ctx context.Context, space *pb.FileSpace, bytes int64) (done func(), _ error) {
 	measure := func(ctx context.Context) (quota.Usage, error) {
 		sum, err := s.Usage(ctx, space.Space, 0)
@@ -61,7 +61,7 @@ func (s *Store) reserve(ctx context.Context, space *pb.FileSpace, bytes int64) (
 	done, err := s.quotas.Reserve(ctx, quota.Container{ID: space.Space, Kind: "space", Quota: s.spaces.QuotaOf(space), Measure: measure}, bytes)
 	if err != nil {
 		s.uploads.WithLabelValues(eventOverQuota).Inc()
-		return nil, refusef(http.StatusRequestEntityTooLarge, "%v", err)
+		return nil, rejectf(http.StatusRequestEntityTooLarge, "%v", err)
 	}
 	return done, nil
 }

@@ -22,10 +22,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/files/space"
 )
 
-// headSize is the number of bytes from which the type of a file is found.
+// headSize is the number of leading bytes used to detect the content type.
 const headSize = 3072
 
-// Upload is a file on which one request works. It is not safe for concurrent use.
+// Upload is one request's handle on a file that is being uploaded. It is not safe for concurrent use.
 type Upload struct {
 	store *Store
 	// File is the row after the last command of this request.
@@ -42,26 +42,26 @@ func (s *Store) checkSize(f *state.File, size int64) error {
 
 	if size > f.MaxSize {
 		s.uploads.WithLabelValues(eventTooLarge).Inc()
-		return refusef(http.StatusRequestEntityTooLarge, "the file has more than the %d bytes that its space or ticket allows", f.MaxSize)
+		return rejectf(http.StatusRequestEntityTooLarge, "the file has more than the %d bytes that its space or ticket allows", f.MaxSize)
 	}
 	return nil
 }
 
 func tooLong(size int64) error {
-	return refusef(http.StatusRequestEntityTooLarge, "the body is longer than the %d bytes of the upload", size)
+	return rejectf(http.StatusRequestEntityTooLarge, "the body is longer than the %d bytes of the upload", size)
 }
 
-func refused(reason string) error {
-	return refusef(http.StatusUnprocessableEntity, "the file was rejected: %s", reason)
+func fileRejected(reason string) error {
+	return rejectf(http.StatusUnprocessableEntity, "the file was rejected: %s", reason)
 }
 
-// outcome counts the end of an upload, and returns an error if the file was refused.
-func (u *Upload) outcome() error {
+// recordOutcome updates the metrics if the upload has ended, and returns an error if the file was rejected.
+func (u *Upload) recordOutcome() error {
 	switch u.File.Phase {
 	case state.Phase_UPLOADING:
 	case state.Phase_REFUSED:
-		u.store.uploads.WithLabelValues(eventRefused).Inc()
-		return refused(u.File.Reason)
+		u.store.uploads.WithLabelValues(eventRejected).Inc()
+		return fileRejected(u.File.Reason)
 	default:
 		u.store.uploads.WithLabelValues(eventFinished).Inc()
 	}
@@ -74,8 +74,8 @@ func typeOf(head []byte) string {
 	return contentType
 }
 
-// refusalOf returns why a file must be refused, or "". Its type and its digest may still be unknown.
-func (s *Store) refusalOf(f *state.File, contentType string, digest []byte) string {
+// rejectionReason returns why a file must be rejected, or "". contentType and digest are empty while they are unknown.
+func (s *Store) rejectionReason(f *state.File, contentType string, digest []byte) string {
 	switch {
 	case f.Kind == state.Kind_WHOLE && contentType != "" && !space.Allows(s.spaces.Of(f.Space), contentType):
 		return fmt.Sprintf("its space does not allow the type %s", contentType)
@@ -85,7 +85,7 @@ func (s *Store) refusalOf(f *state.File, contentType string, digest []byte) stri
 	return ""
 }
 
-// endingOf applies the current settings of the space.
+// endingOf returns the steps, TTL and webhook flag for a completed file, from the space's current settings.
 func (s *Store) endingOf(f *state.File, contentType string, digest []byte) *state.Ending {
 	settings := s.spaces.Of(f.Space)
 	end := &state.Ending{Sha256: digest, Lifetime: int64(settings.ExpireDays) * machine.Day, Announce: settings.WebhookUrl != ""}
@@ -95,7 +95,7 @@ func (s *Store) endingOf(f *state.File, contentType string, digest []byte) *stat
 
 	for _, name := range settings.Steps {
 		step := &state.Step{Name: name, State: pb.Waiting}
-		if !isFor(name, contentType) {
+		if !stepApplies(name, contentType) {
 			step.State = pb.Skipped
 			step.Reason = "it is not for the type " + contentType
 		}
@@ -104,8 +104,8 @@ func (s *Store) endingOf(f *state.File, contentType string, digest []byte) *stat
 	return end
 }
 
-// isFor reports whether a step needs a task for a file of a type.
-func isFor(step, contentType string) bool {
+// stepApplies reports whether a step applies to a content type.
+func stepApplies(step, contentType string) bool {
 	switch step {
 	case pb.Image, pb.Video:
 		return strings.HasPrefix(contentType, step+"/")
@@ -142,12 +142,12 @@ func (u *Upload) append(ctx context.Context, data []byte, length *int64) error {
 		return err
 	}
 
-	q, err := u.plan(data, isKnown && end == size)
+	req, err := u.plan(data, isKnown && end == size)
 	if err != nil {
 		return err
 	}
-	if q.Refusal != "" {
-		return u.propose(ctx, &state.Append{File: f.Id, Offset: f.Offset, Refusal: q.Refusal})
+	if req.Refusal != "" {
+		return u.propose(ctx, &state.Append{File: f.Id, Offset: f.Offset, Refusal: req.Refusal})
 	}
 
 	settings := s.spaces.Of(f.Space)
@@ -157,16 +157,16 @@ func (u *Upload) append(ctx context.Context, data []byte, length *int64) error {
 	}
 	defer done()
 
-	if q.Length = length; len(data) > 0 {
-		q.Part = &state.Part{Size: int64(len(data))}
-		if q.Part.Blob, err = s.blobs.Put(ctx, records.SlotOf(f.Id), data, settings.StorageClass); err != nil {
+	if req.Length = length; len(data) > 0 {
+		req.Part = &state.Part{Size: int64(len(data))}
+		if req.Part.Blob, err = s.blobs.Put(ctx, records.SlotOf(f.Id), data, settings.StorageClass); err != nil {
 			return err
 		}
 	}
-	return u.propose(ctx, q)
+	return u.propose(ctx, req)
 }
 
-// plan returns the command for some bytes, without their blob.
+// plan builds the append command for data. The caller stores the blob and adds it to the command.
 func (u *Upload) plan(data []byte, isLast bool) (*state.Append, error) {
 	f := u.File
 	h, err := resumeHash(f)
@@ -175,26 +175,26 @@ func (u *Upload) plan(data []byte, isLast bool) (*state.Append, error) {
 	}
 
 	h.Write(data)
-	q := &state.Append{File: f.Id, Offset: f.Offset, ContentType: f.ContentType}
-	if q.HashState, err = h.(encoding.BinaryMarshaler).MarshalBinary(); err != nil {
+	req := &state.Append{File: f.Id, Offset: f.Offset, ContentType: f.ContentType}
+	if req.HashState, err = h.(encoding.BinaryMarshaler).MarshalBinary(); err != nil {
 		return nil, err
 	}
 
-	if q.ContentType == "" {
-		// The head grows over several parts, or a tiny first one could hide the type.
-		q.Head = slices.Concat(f.Head, data[:min(len(data), headSize-len(f.Head))])
-		if isComplete := len(q.Head) == headSize || isLast; isComplete && f.Kind != state.Kind_PARTIAL {
-			q.ContentType = typeOf(q.Head)
-			q.Head = nil
+	if req.ContentType == "" {
+		// Accumulate the head across parts, so that a tiny first part cannot evade type detection.
+		req.Head = slices.Concat(f.Head, data[:min(len(data), headSize-len(f.Head))])
+		if isComplete := len(req.Head) == headSize || isLast; isComplete && f.Kind != state.Kind_PARTIAL {
+			req.ContentType = typeOf(req.Head)
+			req.Head = nil
 		}
 	}
 
 	if isLast {
-		q.Ending = u.store.endingOf(f, q.ContentType, h.Sum(nil))
+		req.Ending = u.store.endingOf(f, req.ContentType, h.Sum(nil))
 	}
 
-	q.Refusal = u.store.refusalOf(f, q.ContentType, q.Ending.GetSha256())
-	return q, nil
+	req.Refusal = u.store.rejectionReason(f, req.ContentType, req.Ending.GetSha256())
+	return req, nil
 }
 
 func resumeHash(f *state.File) (hash.Hash, error) {
@@ -205,8 +205,8 @@ func resumeHash(f *state.File) (hash.Hash, error) {
 	return h, h.(encoding.BinaryUnmarshaler).UnmarshalBinary(f.HashState)
 }
 
-func (u *Upload) propose(ctx context.Context, q *state.Append) error {
-	result, err := Do[state.Appended](ctx, u.store.node, machine.OpAppend, q)
+func (u *Upload) propose(ctx context.Context, req *state.Append) error {
+	result, err := Do[state.Appended](ctx, u.store.node, machine.OpAppend, req)
 	switch {
 	case err != nil:
 		return err
@@ -217,11 +217,11 @@ func (u *Upload) propose(ctx context.Context, q *state.Append) error {
 	}
 
 	u.File = result.File
-	u.store.bytes.WithLabelValues("in").Add(float64(q.Part.GetSize()))
-	return u.outcome()
+	u.store.bytes.WithLabelValues("in").Add(float64(req.Part.GetSize()))
+	return u.recordOutcome()
 }
 
-// Skip reads the bytes that the upload has already, and reports whether they are the same.
+// Skip consumes the prefix of body that is already stored, and reports whether it matches the stored content.
 func (u *Upload) Skip(body io.Reader) (same bool, _ error) {
 	f, sent := u.File, sha256.New()
 	if n, err := io.Copy(sent, io.LimitReader(body, f.Offset)); err != nil || n < f.Offset {
@@ -245,7 +245,7 @@ func (u *Upload) Delete(ctx context.Context) error {
 	return err
 }
 
-// detach returns a context that outlasts the client's connection, but not the node.
+// detach returns a context that survives a client disconnect, but is cancelled when the store is closed.
 func (s *Store) detach(ctx context.Context) (_ context.Context, end func()) {
 	ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	stop := context.AfterFunc(s.life, cancel)

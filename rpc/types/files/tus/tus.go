@@ -1,5 +1,5 @@
-// Package tus serves the protocol tus with the handler of tusd. It has no locker, because the shard refuses an append at
-// another offset.
+// Package tus serves the tus protocol for resumable uploads, using tusd's handler. It needs no locker, because the shard rejects an
+// append whose offset does not match.
 package tus
 
 import (
@@ -48,23 +48,23 @@ func New(table *serve.Table, files *store.Store, spaces *space.Set, signer *secr
 		StoreComposer: composer, BasePath: secret.UploadPath, DisableDownload: true, EnableExperimentalProtocol: true,
 		// A forged header changes only the URL that its sender gets.
 		RespectForwardedHeaders: true,
-		// The node answers for other origins, and the store finishes its commands even if the request has ended.
+		// The node handles CORS itself, and the store finishes its commands even after the request is cancelled.
 		Cors: &tusd.CorsConfig{Disable: true}, GracefulRequestCompletionTimeout: time.Nanosecond,
-		// Its logs have the secret URLs.
+		// Discard tusd's logs, which contain the secret upload URLs.
 		Logger: slog.New(slog.NewTextHandler(io.Discard, &slog.HandlerOptions{Level: slog.LevelError + 1})),
 	})
 
 	return s, err
 }
 
-// request is what the store needs to know of an HTTP request. tusd passes it in the context.
+// request carries per-request state through tusd to dataStore, in the context.
 type request struct {
-	ctx    context.Context
-	answer http.Header
-	// asked is the number of uploads that tusd has asked for.
-	asked int
+	ctx        context.Context
+	respHeader http.Header
+	// lookups is the number of GetUpload calls in this request.
+	lookups int
 
-	// The other fields are set for a creation. loaded has the uploads to join, by their tokens.
+	// The remaining fields are set only for a create request. loaded holds the partial uploads to concatenate, by token.
 	space      *pb.FileSpace
 	owner, key string
 	replaces   string
@@ -78,7 +78,7 @@ type requestKey struct{}
 
 func requestOf(ctx context.Context) *request { return ctx.Value(requestKey{}).(*request) }
 
-// Create serves the creation of an upload in the space of the path.
+// Create handles a tus creation request for the space in the URL path.
 func (s *Server) Create(w http.ResponseWriter, r *http.Request) error {
 	settings, err := s.spaces.Find(r.Context(), r.PathValue("space"))
 	if err != nil {
@@ -93,25 +93,25 @@ func (s *Server) Create(w http.ResponseWriter, r *http.Request) error {
 	if err := store.CheckReplaces(r.Header); err != nil {
 		return err
 	}
-	if key != "" && r.ContentLength != 0 { // tusd would append the body of a repetition to the first one
+	if key != "" && r.ContentLength != 0 { // tusd would append a retry's body to the first attempt's
 		return serve.Invalidf("a creation with an idempotency key must have no body: send the bytes with PATCH")
 	}
 
-	q := &request{
+	req := &request{
 		space: settings, key: key, owner: r.URL.Query().Get("owner"), loaded: make(map[string]*state.File),
 		replaces: r.Header.Get(pb.HeaderReplaces), metadata: tusd.ParseMetadataHeader(r.Header.Get("Upload-Metadata")),
 	}
 
-	err = s.serve(w, r, "", q)
+	err = s.serve(w, r, "", req)
 
-	// If the bytes of a creation fail, the client gets no URL and begins again. The upload must not keep its part of the quota.
-	if q.created != nil && r.ContentLength != 0 && w.Header().Get("Location") == "" {
-		_ = q.created.Delete(r.Context()) // otherwise it expires
+	// If the body of a create request fails, the client gets no URL and starts over. Delete the upload to release its quota.
+	if req.created != nil && r.ContentLength != 0 && w.Header().Get("Location") == "" {
+		_ = req.created.Delete(r.Context()) // otherwise it expires
 	}
 	return err
 }
 
-// checkMetadata refuses the entries that tusd would drop. One of them could be the digest.
+// checkMetadata rejects malformed entries, which tusd would silently drop. One of them could be the expected digest.
 func checkMetadata(header string) error {
 	for entry := range strings.SplitSeq(header, ",") {
 		_, value, _ := strings.Cut(strings.TrimSpace(entry), " ")
@@ -122,7 +122,7 @@ func checkMetadata(header string) error {
 	return nil
 }
 
-// Describe answers OPTIONS with the versions and extensions of the protocol, and with the largest size.
+// Describe responds to OPTIONS with the supported protocol versions and extensions, and the maximum size.
 func (s *Server) Describe(w http.ResponseWriter, r *http.Request) error {
 	settings, err := s.spaces.Find(r.Context(), r.PathValue("space"))
 	if err != nil {
@@ -132,7 +132,7 @@ func (s *Server) Describe(w http.ResponseWriter, r *http.Request) error {
 	return s.serve(w, r, "", &request{})
 }
 
-// Continue serves the URL of an upload.
+// Continue handles requests to an upload URL.
 func (s *Server) Continue(w http.ResponseWriter, r *http.Request) error {
 	if err := s.signer.AwaitKey(r.Context()); err != nil {
 		return err
@@ -145,23 +145,23 @@ func (s *Server) Continue(w http.ResponseWriter, r *http.Request) error {
 	return s.serve(w, r, token, &request{})
 }
 
-func (s *Server) serve(w http.ResponseWriter, r *http.Request, path string, q *request) error {
+func (s *Server) serve(w http.ResponseWriter, r *http.Request, path string, req *request) error {
 	if err := store.CheckHeaders(r.Header); err != nil {
 		return err
 	}
 
-	q.ctx, q.answer = r.Context(), w.Header()
-	ctx, end := context.WithCancel(context.WithValue(r.Context(), requestKey{}, q))
+	req.ctx, req.respHeader = r.Context(), w.Header()
+	ctx, end := context.WithCancel(context.WithValue(r.Context(), requestKey{}, req))
 	defer end() // ends the goroutines of tusd
 
 	r = r.Clone(ctx)
 	r.URL.Path = "/" + path
 	r.Body = body{r.Body}
-	s.handler.ServeHTTP(answer{w, r.Method}, r)
+	s.handler.ServeHTTP(responseWriter{w, r.Method}, r)
 	return nil
 }
 
-// body tells tusd that a request whose body breaks can be resumed. It would take the error for its own, and answer 500.
+// body converts read errors to retryable tus errors. tusd would otherwise treat them as internal errors and respond with 500.
 type body struct{ io.ReadCloser }
 
 // Read implements io.Reader.
@@ -173,25 +173,26 @@ func (b body) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// answer hides the deadlines of the connection from tusd, because the node keeps them.
-type answer struct {
+// responseWriter adjusts tusd's response headers. It also hides the connection's deadline methods from tusd, because the node manages the
+// deadlines.
+type responseWriter struct {
 	http.ResponseWriter
 	method string // before tusd has applied X-HTTP-Method-Override
 }
 
 // WriteHeader implements http.ResponseWriter.
-func (a answer) WriteHeader(status int) {
-	if extensions := a.Header().Get("Tus-Extension"); extensions != "" {
-		a.Header().Set("Tus-Extension", extensions+",expiration")
+func (w responseWriter) WriteHeader(status int) {
+	if extensions := w.Header().Get("Tus-Extension"); extensions != "" {
+		w.Header().Set("Tus-Extension", extensions+",expiration")
 	}
-	if a.method == http.MethodPost && status == http.StatusOK { // it is the answer to a HEAD, whose body will not come
-		a.Header().Del("Content-Length")
+	if w.method == http.MethodPost && status == http.StatusOK { // a POST overridden to HEAD: no body follows
+		w.Header().Del("Content-Length")
 	}
 
-	a.ResponseWriter.WriteHeader(status)
+	w.ResponseWriter.WriteHeader(status)
 }
 
-// errorOf converts an error for tusd. Clients repeat a request after 409 and 5xx, so only those may be temporary.
+// errorOf converts an error for tusd. tus clients retry after 409 and 5xx, so permanent errors must map to other statuses.
 func errorOf(err error) error {
 	if err == nil {
 		return nil
@@ -200,12 +201,12 @@ func errorOf(err error) error {
 		return tusd.ErrMismatchOffset
 	}
 
-	if refusal, ok := errors.AsType[*store.Refusal](err); ok {
-		refused := tusd.NewError("ERR_UPLOAD_REFUSED", refusal.Reason, refusal.Status)
-		if refusal.FileID != "" {
-			refused.HTTPResponse.Header[pb.HeaderFileID] = refusal.FileID
+	if rejection, ok := errors.AsType[*store.RejectedError](err); ok {
+		tusErr := tusd.NewError("ERR_UPLOAD_REFUSED", rejection.Reason, rejection.Status)
+		if rejection.FileID != "" {
+			tusErr.HTTPResponse.Header[pb.HeaderFileID] = rejection.FileID
 		}
-		return refused
+		return tusErr
 	}
 
 	kind := serve.KindOf(err)
@@ -226,13 +227,13 @@ func errorOf(err error) error {
 }
 
 // holder returns the user of the request's ticket.
-func (q *request) holder() secret.Holder { return secret.HolderOf(access.From(q.ctx)) }
+func (req *request) holder() secret.Holder { return secret.HolderOf(access.From(req.ctx)) }
 
-// describe adds the headers that tusd does not know.
-func (q *request) describe(f *state.File) {
-	q.answer.Set(pb.HeaderFileID, idText(f))
-	q.answer.Del("Upload-Expires")
+// describe sets the response headers that tusd does not support: the file id and the expiry.
+func (req *request) describe(f *state.File) {
+	req.respHeader.Set(pb.HeaderFileID, idText(f))
+	req.respHeader.Del("Upload-Expires")
 	if f.Deadline != 0 {
-		q.answer.Set("Upload-Expires", time.UnixMilli(f.Deadline).UTC().Format(http.TimeFormat))
+		req.respHeader.Set("Upload-Expires", time.UnixMilli(f.Deadline).UTC().Format(http.TimeFormat))
 	}
 }

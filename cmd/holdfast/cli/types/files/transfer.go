@@ -54,9 +54,9 @@ func put(ctx context.Context, c *cli.CLI, space, path string, o files.UploadOpti
 	}
 	defer cl.Close()
 
-	// The digest identifies the upload to resume, and lets the node refuse a file that changes meanwhile.
+	// The digest identifies the upload to resume, and lets the node reject a file that changes during the upload.
 	digest := sha256.New()
-	if err := copyShown(ctx, c.Progress("reading", stat.Size()), digest, content); err != nil {
+	if err := copyWithProgress(ctx, c.Progress("reading", stat.Size()), digest, content); err != nil {
 		return err
 	}
 
@@ -79,8 +79,8 @@ func put(ctx context.Context, c *cli.CLI, space, path string, o files.UploadOpti
 	return c.Print(f, infoTable(f))
 }
 
-// rememberKey returns the idempotency key for an upload, which stays the same until forget is called. Without a cache directory,
-// each command has a new one.
+// rememberKey returns the idempotency key for an upload, and caches it on disk until forget is called. Without a cache directory, it
+// returns a new key each time.
 func rememberKey(upload string) (key string, forget func()) {
 	dir, err := os.UserCacheDir()
 	if err != nil {
@@ -91,13 +91,13 @@ func rememberKey(upload string) (key string, forget func()) {
 	stored, _ := os.ReadFile(path) // there is none for a new upload
 	key = cmp.Or(string(stored), rand.Text())
 	if os.MkdirAll(filepath.Dir(path), 0o700) == nil {
-		_ = os.WriteFile(path, []byte(key), 0o600) // otherwise the upload cannot be resumed, but works
+		_ = os.WriteFile(path, []byte(key), 0o600) // on failure the upload still works, but cannot be resumed
 	}
 	return key, func() { _ = os.Remove(path) }
 }
 
-// copyShown copies with a progress bar, until ctx ends.
-func copyShown(ctx context.Context, bar *cli.Progress, to io.Writer, from io.Reader) error {
+// copyWithProgress copies with a progress bar, until ctx ends.
+func copyWithProgress(ctx context.Context, bar *cli.Progress, to io.Writer, from io.Reader) error {
 	const step = 1 << 20
 	defer bar.Done()
 
@@ -164,13 +164,13 @@ func get(ctx context.Context, c *cli.CLI, id, path, derived string, unscanned bo
 
 	bar := c.Progress("downloading", size)
 	if path == "" {
-		return copyShown(ctx, bar, c.Stdout, content)
+		return copyWithProgress(ctx, bar, c.Stdout, content)
 	}
-	return writeWhole(path, func(w io.Writer) error { return copyShown(ctx, bar, w, content) })
+	return writeAtomically(path, func(w io.Writer) error { return copyWithProgress(ctx, bar, w, content) })
 }
 
-// writeWhole replaces a regular file only after write has succeeded. Devices and pipes are written directly.
-func writeWhole(path string, write func(io.Writer) error) error {
+// writeAtomically replaces a regular file only after write has succeeded. Devices and pipes are written directly.
+func writeAtomically(path string, write func(io.Writer) error) error {
 	mode := os.FileMode(0o666) // before the umask
 	switch stat, err := os.Lstat(path); {
 	case err != nil:
