@@ -258,7 +258,8 @@ func (n *Node) openNetwork() (err error) {
 // meta returns what this node announces about itself in gossip.
 func (n *Node) meta() gossip.Meta {
 	return gossip.Meta{
-		ClusterID: n.ClusterID(), Peer: n.cfg.PeerAddr, Key: n.dir.PublicKey(), Full: n.space.full.Load(), Low: n.space.low.Load(),
+		ClusterID: n.ClusterID(), Peer: n.cfg.PeerAddr, Key: n.dir.PublicKey(),
+		Full: n.space.full.Load(), Low: n.space.low.Load(), Tight: n.space.tight.Load(),
 	}
 }
 

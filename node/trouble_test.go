@@ -162,6 +162,43 @@ func TestDeletingDataOnALowDiskLetsWritesResume(t *testing.T) {
 	})
 }
 
+// tightDisk is a file system that has space for all writes except those of public clients while tight is set.
+type tightDisk struct {
+	vfs.FS
+	tight *atomic.Bool
+}
+
+func (d tightDisk) GetDiskUsage(string) (vfs.DiskUsage, error) {
+	const total = 1 << 40
+	if d.tight.Load() {
+		return vfs.DiskUsage{TotalBytes: total, AvailBytes: diskSize(total).publicReserve() - 1}, nil
+	}
+	return vfs.DiskUsage{TotalBytes: total, AvailBytes: total}, nil
+}
+
+func TestEveryNodePausesPublicWritesWhileTheQuorumNeedsATightDisk(t *testing.T) {
+	var disks []*atomic.Bool
+	withTightDisk := func(cfg *Config) {
+		disks = append(disks, new(atomic.Bool))
+		cfg.FS = tightDisk{cfg.FS, disks[len(disks)-1]}
+	}
+
+	inTrouble(t, 3, withTightDisk, func(t *testing.T, c *virtual) {
+		for _, tightDisks := range []int{1, 2, 3, 0} {
+			for i, tight := range disks {
+				tight.Store(i < tightDisks)
+			}
+			time.Sleep(10 * time.Second)
+
+			for i, m := range c.machines {
+				if got, want := m.PublicWritesPaused(), tightDisks >= 2; got != want {
+					t.Errorf("with %d tight disks, node %d: got paused %v, want %v", tightDisks, i, got, want)
+				}
+			}
+		}
+	})
+}
+
 func TestOneSkipEndsAHaltWhileClientsRepeatTheCommand(t *testing.T) {
 	inTrouble(t, 3, func(*Config) {}, func(t *testing.T, c *virtual) {
 		leader, _ := c.roles()
