@@ -1,4 +1,4 @@
-// Package approvals protects flags and policies, and decides on the changes that wait for a second person.
+// Package approvals protects flags and policies with a two-person rule, and approves or rejects pending changes.
 package approvals
 
 import (

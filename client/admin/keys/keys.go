@@ -35,18 +35,18 @@ func (k *Keys) Rotate(ctx context.Context, q *RotateRequest) (*Key, error) {
 	return k.api.RotateKey(ctx, q)
 }
 
-// CreateAccessKey returns a key with a new AccessKeyId and SecretAccessKey, for clients of SQS. They replace those that the key
-// had since its last rotation.
+// CreateAccessKey returns the key with a new AccessKeyId and SecretAccessKey for SQS clients. They replace any that were issued
+// since the key's last rotation.
 func (k *Keys) CreateAccessKey(ctx context.Context, name string) (*Key, error) {
 	return k.api.CreateAccessKey(ctx, &pb.CreateAccessKeyRequest{Name: name})
 }
 
-// SetQuota replaces the limits for the requests of a key on each node. Requests beyond them are refused as overloaded.
+// SetQuota replaces the per-node request limits of a key. Requests over the quota are rejected as overloaded.
 func (k *Keys) SetQuota(ctx context.Context, q *QuotaRequest) (*Key, error) {
 	return k.api.SetKeyQuota(ctx, q)
 }
 
-// Revoke ends a key.
+// Revoke permanently revokes a key.
 func (k *Keys) Revoke(ctx context.Context, q *RevokeRequest) (*Key, error) {
 	return k.api.RevokeKey(ctx, q)
 }
@@ -79,7 +79,7 @@ func (k *Keys) Logins(ctx context.Context) ([]*Login, error) {
 	return list.GetLogins(), err
 }
 
-// EndLogin ends a login of the console. Its credential stays valid.
+// EndLogin revokes a console login. The credential that was used to log in stays valid.
 func (k *Keys) EndLogin(ctx context.Context, id string) (*Login, error) {
 	return k.api.EndLogin(ctx, &pb.EndLoginRequest{Id: id})
 }
