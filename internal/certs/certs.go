@@ -1,4 +1,4 @@
-// Package certs reads certificates from PEM files, and reads them again when they change.
+// Package certs loads certificates from PEM files and reloads them when they change.
 //
 // Changes are found by comparing contents, not by events or modification times. That works however a file is replaced:
 // in place, by a rename, or by a new symbolic link as in Kubernetes.
@@ -46,7 +46,8 @@ func (f *Files[T]) Current() *T { return f.current.Load() }
 
 // Reload reads the files again. After an error, Current is unchanged. Only one goroutine may call Reload at a time.
 //
-// New contents only count when two calls in a row have read them: half of a bundle or a chain can look valid.
+// New contents take effect only after two consecutive calls have read them, because a half-written bundle or chain can look
+// valid.
 func (f *Files[T]) Reload() (changed bool, err error) {
 	contents := make([][]byte, len(f.paths))
 	for i, path := range f.paths {
@@ -81,8 +82,8 @@ type Pair struct {
 	Expiry time.Time
 }
 
-// LoadPair reads a certificate, which intermediate ones may follow, and its key. The certificate must allow the usage.
-// A pair that is valid now is never replaced by one that is not.
+// LoadPair loads a certificate, optionally followed by intermediates, and its key. The certificate must allow the given usage. A
+// reload never replaces a currently valid pair with one that is expired or not yet valid.
 func LoadPair(certFile, keyFile string, usage x509.ExtKeyUsage) (*Files[Pair], error) {
 	var last *Pair
 	return load(func(contents [][]byte) (*Pair, error) {
@@ -155,8 +156,8 @@ func Expiry(list []*x509.Certificate) time.Time {
 	return slices.MinFunc(list, func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) }).NotAfter
 }
 
-// parse returns at least one certificate. Unlike the standard library, it refuses text that ends within a block: the
-// file may be half written.
+// parse returns the certificates in text, or an error if there are none. Unlike the standard library, it rejects a truncated PEM
+// block, because the file may be half written.
 func parse(text []byte) (list []*x509.Certificate, _ error) {
 	for {
 		var block *pem.Block

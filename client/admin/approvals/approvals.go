@@ -37,14 +37,14 @@ func (a *Approvals) Unprotect(ctx context.Context, kind, pattern string) error {
 
 // Protections returns the protections of names that the caller may read.
 func (a *Approvals) Protections(ctx context.Context) ([]*Protection, error) {
-	r, err := conn.Call(ctx, a.c, conn.ReadOnly, a.api.ListProtections, &pb.ListProtectionsRequest{})
-	return r.GetProtections(), err
+	resp, err := conn.Call(ctx, a.c, conn.ReadOnly, a.api.ListProtections, &pb.ListProtectionsRequest{})
+	return resp.GetProtections(), err
 }
 
 // List returns the requests in a state such as "pending", or all for "". They have no differences.
 func (a *Approvals) List(ctx context.Context, state string) ([]*Approval, error) {
-	r, err := conn.Call(ctx, a.c, conn.ReadOnly, a.api.ListApprovals, &pb.ListApprovalsRequest{State: state})
-	return r.GetApprovals(), err
+	resp, err := conn.Call(ctx, a.c, conn.ReadOnly, a.api.ListApprovals, &pb.ListApprovalsRequest{State: state})
+	return resp.GetApprovals(), err
 }
 
 // Get returns a request with its differences.

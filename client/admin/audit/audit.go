@@ -30,11 +30,11 @@ func New(c *conn.Conn) *Log { return &Log{c, pb.NewAuditClient(c)} }
 // Records yields the records that match a filter, newest first. The filter may be nil.
 func (l *Log) Records(ctx context.Context, f *Filter) iter.Seq2[*Record, error] {
 	return conn.Pages(f.GetPageToken(), func(token string) ([]*Record, string, error) {
-		q := &Filter{}
-		proto.Merge(q, f)
-		q.PageToken = token
-		r, err := conn.Call(ctx, l.c, conn.ReadOnly, l.api.ListRecords, q)
-		return r.GetRecords(), r.GetNextPageToken(), err
+		req := &Filter{}
+		proto.Merge(req, f)
+		req.PageToken = token
+		resp, err := conn.Call(ctx, l.c, conn.ReadOnly, l.api.ListRecords, req)
+		return resp.GetRecords(), resp.GetNextPageToken(), err
 	})
 }
 

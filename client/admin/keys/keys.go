@@ -26,13 +26,13 @@ type Keys struct{ api pb.KeysClient }
 func New(c *conn.Conn) *Keys { return &Keys{pb.NewKeysClient(c)} }
 
 // Create creates a key and returns it with its secret. If the response is lost, Rotate gets another secret.
-func (k *Keys) Create(ctx context.Context, q *CreateRequest) (*Key, error) {
-	return k.api.CreateKey(ctx, q)
+func (k *Keys) Create(ctx context.Context, req *CreateRequest) (*Key, error) {
+	return k.api.CreateKey(ctx, req)
 }
 
 // Rotate returns a key with a new secret. Earlier secrets stay valid during the overlap.
-func (k *Keys) Rotate(ctx context.Context, q *RotateRequest) (*Key, error) {
-	return k.api.RotateKey(ctx, q)
+func (k *Keys) Rotate(ctx context.Context, req *RotateRequest) (*Key, error) {
+	return k.api.RotateKey(ctx, req)
 }
 
 // CreateAccessKey returns the key with a new AccessKeyId and SecretAccessKey for SQS clients. They replace any that were issued
@@ -42,27 +42,27 @@ func (k *Keys) CreateAccessKey(ctx context.Context, name string) (*Key, error) {
 }
 
 // SetQuota replaces the per-node request limits of a key. Requests over the quota are rejected as overloaded.
-func (k *Keys) SetQuota(ctx context.Context, q *QuotaRequest) (*Key, error) {
-	return k.api.SetKeyQuota(ctx, q)
+func (k *Keys) SetQuota(ctx context.Context, req *QuotaRequest) (*Key, error) {
+	return k.api.SetKeyQuota(ctx, req)
 }
 
 // Revoke permanently revokes a key.
-func (k *Keys) Revoke(ctx context.Context, q *RevokeRequest) (*Key, error) {
-	return k.api.RevokeKey(ctx, q)
+func (k *Keys) Revoke(ctx context.Context, req *RevokeRequest) (*Key, error) {
+	return k.api.RevokeKey(ctx, req)
 }
 
 // List returns all keys that the caller may see, without secrets.
 func (k *Keys) List(ctx context.Context) ([]*Key, error) {
 	var list []*Key
-	for q := new(pb.ListKeysRequest); ; {
-		page, err := k.api.ListKeys(ctx, q)
+	for req := new(pb.ListKeysRequest); ; {
+		page, err := k.api.ListKeys(ctx, req)
 		if err != nil {
 			return nil, err
 		}
 
 		list = append(list, page.Keys...)
-		q.PageToken = page.NextPageToken
-		if q.PageToken == "" {
+		req.PageToken = page.NextPageToken
+		if req.PageToken == "" {
 			return list, nil
 		}
 	}

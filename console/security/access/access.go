@@ -16,7 +16,8 @@ import (
 //go:embed *.html
 var templates embed.FS
 
-// Section returns the section. It has no area, because all callers have roles and logins, and may have to approve changes.
+// Section returns the Access section. It requires no area, because every user has roles and logins and may need to approve
+// changes.
 func Section() page.Section {
 	return page.Section{
 		Title: "Access", Templates: templates, Search: searchKeys,
@@ -27,7 +28,7 @@ func Section() page.Section {
 			{Path: "logins", Title: "Logins", Template: "logins", Tab: true, Live: page.Numbers, Load: listLogins},
 			{Path: "roles", Title: "Roles", Template: "roles", Tab: true, Load: showRoles},
 			{Path: "audit", Title: "Audit log", Template: "audit", Tab: true, Load: listRecords},
-			{Path: "audit-retention", Title: "Retention of the audit log", Template: "retention", Load: showRetention},
+			{Path: "audit-retention", Title: "Audit log retention", Template: "retention", Load: showRetention},
 			{Path: "approvals", Title: "Approvals", Template: "approvals", Tab: true, Live: page.Numbers, Load: listApprovals},
 			{Path: "approval", Title: "Request", Template: "approval", Live: page.Numbers, Load: showApproval},
 			{Path: "protections", Title: "Protections", Template: "protections", Tab: true, Live: page.Numbers, Load: listProtections},
@@ -46,7 +47,7 @@ func Section() page.Section {
 	}
 }
 
-// tone returns the class of the badge for the state of a key or request, or for the outcome of a call.
+// tone returns the badge's CSS class for the state of a key or approval request, or for the outcome of a call.
 func tone(state string) string {
 	switch state {
 	case "valid", "applied", "OK":
@@ -61,7 +62,7 @@ func tone(state string) string {
 	return "bad"
 }
 
-// flags returns a flag of the command line for each of the fields that is not empty. A checkbox has the value "true".
+// flags returns a command-line flag for each non-empty form field. A checked checkbox has the value "true".
 func flags(r *page.Request, fields ...string) (args []string) {
 	for _, name := range fields {
 		if value := r.Get(name); value == "true" {
@@ -73,21 +74,21 @@ func flags(r *page.Request, fields ...string) (args []string) {
 	return args
 }
 
-// command returns a command with the flags for some fields.
+// command returns the equivalent command line: words, followed by the flags for the given form fields.
 func command(r *page.Request, words []string, fields ...string) string {
 	return page.Command(append(words, flags(r, fields...)...)...)
 }
 
-// only makes the one call of a page.
-func only[Q, R any](r *page.Request, call func(context.Context, Q, ...grpc.CallOption) (R, error), q Q) (none R, _ error) {
-	var answer R
+// callOnce performs the RPC of a page that needs just one, and waits for the response.
+func callOnce[Q, R any](r *page.Request, call func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (none R, _ error) {
+	var resp R
 	r.Need(func(ctx context.Context) (err error) {
-		answer, err = call(ctx, q)
+		resp, err = call(ctx, req)
 		return err
 	})
 
 	if err := r.Wait(); err != nil {
 		return none, err
 	}
-	return answer, nil
+	return resp, nil
 }

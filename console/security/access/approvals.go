@@ -14,7 +14,7 @@ import (
 )
 
 func listApprovals(r *page.Request) (any, error) {
-	return only(r, pb.NewApprovalsClient(r.Conn).ListApprovals, &pb.ListApprovalsRequest{State: r.Get("state")})
+	return callOnce(r, pb.NewApprovalsClient(r.Conn).ListApprovals, &pb.ListApprovalsRequest{State: r.Get("state")})
 }
 
 func showApproval(r *page.Request) (any, error) {
@@ -23,7 +23,7 @@ func showApproval(r *page.Request) (any, error) {
 		return nil, err
 	}
 
-	a, err := only(r, pb.NewApprovalsClient(r.Conn).GetApproval, &pb.ApprovalRef{Id: id})
+	a, err := callOnce(r, pb.NewApprovalsClient(r.Conn).GetApproval, &pb.ApprovalRef{Id: id})
 	if err != nil {
 		return nil, err
 	}
@@ -65,7 +65,7 @@ func decide(r *page.Request, verb string, call func(context.Context, *pb.Decisio
 }
 
 func listProtections(r *page.Request) (any, error) {
-	return only(r, pb.NewApprovalsClient(r.Conn).ListProtections, &pb.ListProtectionsRequest{})
+	return callOnce(r, pb.NewApprovalsClient(r.Conn).ListProtections, &pb.ListProtectionsRequest{})
 }
 
 func protection(r *page.Request, verb string) (*pb.Protection, string) {
@@ -77,7 +77,7 @@ func planProtect(r *page.Request) (page.Plan, error) {
 	p, line := protection(r, "protect")
 	return page.Plan{
 		Title: "Protect " + p.Kind + " " + p.Pattern, Command: line, Button: "Protect",
-		Steps: []string{"Changes of these names wait until a second person approves them.", "Removing the protection also needs a second person."},
+		Steps: []string{"Changes to these names wait until a second person approves them.", "Removing the protection also needs a second person."},
 	}, nil
 }
 

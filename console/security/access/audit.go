@@ -13,8 +13,8 @@ import (
 
 const recordsPerPage = 50
 
-// past returns the time in a field, which has RFC 3339 or a duration before now. It is nil for an empty field.
-func past(r *page.Request, name string) (*timestamppb.Timestamp, error) {
+// parsePastTime parses a form field as an RFC 3339 time or as a duration before now. It returns nil for an empty field.
+func parsePastTime(r *page.Request, name string) (*timestamppb.Timestamp, error) {
 	if r.Get(name) == "" {
 		return nil, nil
 	}
@@ -31,13 +31,13 @@ func past(r *page.Request, name string) (*timestamppb.Timestamp, error) {
 
 // listRecords is not live, because reading the log adds a record to it.
 func listRecords(r *page.Request) (any, error) {
-	since, badSince := past(r, "since")
-	until, badUntil := past(r, "until")
+	since, badSince := parsePastTime(r, "since")
+	until, badUntil := parsePastTime(r, "until")
 	if err := cmp.Or(badSince, badUntil); err != nil {
 		return nil, err
 	}
 
-	list, err := only(r, pb.NewAuditClient(r.Conn).ListRecords, &pb.ListRecordsRequest{
+	list, err := callOnce(r, pb.NewAuditClient(r.Conn).ListRecords, &pb.ListRecordsRequest{
 		Kind: r.Get("kind"), Who: r.Get("who"), Area: r.Get("area"), Operation: r.Get("operation"), Target: r.Get("target"),
 		Subject: r.Get("subject"), Outcome: r.Get("outcome"), RecordedAfter: since, RecordedBefore: until,
 		PageSize: recordsPerPage, PageToken: r.Get("cursor"),
@@ -50,7 +50,7 @@ func listRecords(r *page.Request) (any, error) {
 }
 
 func showRetention(r *page.Request) (any, error) {
-	return only(r, pb.NewAuditClient(r.Conn).GetRetention, &pb.GetRetentionRequest{})
+	return callOnce(r, pb.NewAuditClient(r.Conn).GetRetention, &pb.GetRetentionRequest{})
 }
 
 func retentionCommand(r *page.Request) string {

@@ -17,7 +17,7 @@ import (
 )
 
 const (
-	// usesWait is how long other nodes have to report the last uses of keys.
+	// usesWait is how long to wait for other nodes to report when keys were last used.
 	usesWait = 400 * time.Millisecond
 	soon     = 7 * 24 * time.Hour
 	maxHits  = 5
@@ -55,7 +55,7 @@ func keysWith(r *page.Request, prefix, cursor string) (*pb.ListKeysResponse, err
 }
 
 func listKeys(r *page.Request) (any, error) {
-	if !readsKeys(r) { // the navigation leads all callers here
+	if !readsKeys(r) { // the navigation links here for all users
 		return nil, nil
 	}
 	return keysWith(r, r.Get("q"), r.Get("cursor"))
@@ -85,7 +85,8 @@ func findKey(r *page.Request) (*pb.Key, error) {
 			return list.Keys[i], nil
 		}
 
-		// Certificates come first, and a name comes before all that it is a prefix of.
+		// Certificates are listed first, and a name sorts before all longer names with that prefix, so only certificates can push the
+		// key to a later page.
 		if cursor = list.NextPageToken; cursor == "" || !list.Keys[len(list.Keys)-1].Certificate {
 			return nil, serve.Errorf(serve.NotFound, "there is no such key, or it was revoked")
 		}
@@ -121,54 +122,54 @@ func expiry(r *page.Request) (*timestamppb.Timestamp, error) {
 	return timestamppb.New(r.Now.Add(d)), nil
 }
 
-func newKey(r *page.Request) (q *pb.CreateKeyRequest, line string, err error) {
-	q = &pb.CreateKeyRequest{Name: r.Get("name"), Owner: r.Get("owner"), Certificate: isCertificate(r)}
-	words := []string{"key", "create", q.Name}
+func newKey(r *page.Request) (req *pb.CreateKeyRequest, line string, err error) {
+	req = &pb.CreateKeyRequest{Name: r.Get("name"), Owner: r.Get("owner"), Certificate: isCertificate(r)}
+	words := []string{"key", "create", req.Name}
 	for grant := range strings.Lines(r.Text("grants")) {
 		if grant = strings.TrimSpace(grant); grant != "" {
-			q.Grants, words = append(q.Grants, grant), append(words, "--grant", grant)
+			req.Grants, words = append(req.Grants, grant), append(words, "--grant", grant)
 		}
 	}
 
-	q.ExpiresAt, err = expiry(r)
-	return q, command(r, words, "owner", "expires-in", "certificate"), err
+	req.ExpiresAt, err = expiry(r)
+	return req, command(r, words, "owner", "expires-in", "certificate"), err
 }
 
 // planCreate treats a new key as dangerous, because it outlasts the login that creates it.
 func planCreate(r *page.Request) (page.Plan, error) {
-	q, line, err := newKey(r)
+	req, line, err := newKey(r)
 	if err != nil {
 		return page.Plan{}, err
 	}
-	if q.Name == "" || len(q.Grants) == 0 {
+	if req.Name == "" || len(req.Grants) == 0 {
 		return page.Plan{}, page.Invalidf("a key needs a name and at least one grant")
 	}
 
 	steps := []string{"Its secret is shown once.", "It expires with your own key, or never if that has no expiry."}
-	if q.Certificate {
+	if req.Certificate {
 		steps[0] = "Client certificates with this name lose the grants that they have now."
 	}
-	if q.ExpiresAt != nil {
+	if req.ExpiresAt != nil {
 		steps[1] = "It expires in " + r.Get("expires-in") + "."
 	}
 
-	for _, text := range q.Grants {
+	for _, text := range req.Grants {
 		g, err := r.Types.ParseGrant(text)
 		if err != nil {
 			return page.Plan{}, page.Invalidf("%v", err)
 		}
 		steps = append(steps, "It gets the grant "+g.String())
 	}
-	return page.Plan{Title: "Create the key " + q.Name, Steps: steps, Command: line, Button: "Create key", Name: q.Name}, nil
+	return page.Plan{Title: "Create the key " + req.Name, Steps: steps, Command: line, Button: "Create key", Name: req.Name}, nil
 }
 
 func createKey(r *page.Request) (page.Done, error) {
-	q, line, err := newKey(r)
+	req, line, err := newKey(r)
 	if err != nil {
 		return page.Done{}, err
 	}
 
-	key, err := pb.NewKeysClient(r.Conn).CreateKey(r.Context(), q)
+	key, err := pb.NewKeysClient(r.Conn).CreateKey(r.Context(), req)
 	if err != nil {
 		return page.Done{}, err
 	}
@@ -180,26 +181,26 @@ func secretVersion(k *pb.Key) string {
 	return cmp.Or(k.RotatedAt, k.CreatedAt).AsTime().Format(time.RFC3339Nano)
 }
 
-func rotation(r *page.Request) (q *pb.RotateKeyRequest, line string, err error) {
-	q = &pb.RotateKeyRequest{Name: r.Get("name")}
+func rotation(r *page.Request) (req *pb.RotateKeyRequest, line string, err error) {
+	req = &pb.RotateKeyRequest{Name: r.Get("name")}
 	overlap, invalid := r.Duration("overlap")
 	if r.Get("overlap") != "" {
-		q.Overlap = new(overlap.Seconds())
+		req.Overlap = new(overlap.Seconds())
 	}
 
-	q.ExpiresAt, err = expiry(r)
-	return q, command(r, []string{"key", "rotate", q.Name}, "overlap", "expires-in"), cmp.Or(invalid, err)
+	req.ExpiresAt, err = expiry(r)
+	return req, command(r, []string{"key", "rotate", req.Name}, "overlap", "expires-in"), cmp.Or(invalid, err)
 }
 
 func planRotate(r *page.Request) (page.Plan, error) {
 	key, err := findKey(r)
-	q, line, invalid := rotation(r)
+	req, line, invalid := rotation(r)
 	if err := cmp.Or(err, invalid); err != nil {
 		return page.Plan{}, err
 	}
 
 	when := "in " + cmp.Or(r.Get("overlap"), "24h")
-	if q.Overlap != nil && *q.Overlap == 0 {
+	if req.Overlap != nil && *req.Overlap == 0 {
 		when = "at once"
 	}
 
@@ -211,7 +212,7 @@ func planRotate(r *page.Request) (page.Plan, error) {
 
 func rotateKey(r *page.Request) (page.Done, error) {
 	key, err := findKey(r)
-	q, line, invalid := rotation(r)
+	req, line, invalid := rotation(r)
 	if err := cmp.Or(err, invalid); err != nil {
 		return page.Done{}, err
 	}
@@ -220,11 +221,11 @@ func rotateKey(r *page.Request) (page.Done, error) {
 		return page.Done{}, serve.Errorf(serve.Conflict, "the key was rotated in the meantime: if that secret is lost, rotate it again")
 	}
 
-	key, err = pb.NewKeysClient(r.Conn).RotateKey(r.Context(), q)
-	return page.Done{Message: "Rotated the key " + q.Name + ".", Command: line, Secret: key.GetSecret()}, err
+	key, err = pb.NewKeysClient(r.Conn).RotateKey(r.Context(), req)
+	return page.Done{Message: "Rotated the key " + req.Name + ".", Command: line, Secret: key.GetSecret()}, err
 }
 
-// withUse adds to the steps of a plan whether a key is in use.
+// withUse appends a step that says whether the key is in use.
 func withUse(r *page.Request, k *pb.Key, steps ...string) []string {
 	switch {
 	case !k.Certificate && r.Principal.Name == "key:"+k.Name:

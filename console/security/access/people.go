@@ -10,7 +10,7 @@ import (
 )
 
 func listLogins(r *page.Request) (any, error) {
-	return only(r, pb.NewKeysClient(r.Conn).ListLogins, &pb.ListLoginsRequest{})
+	return callOnce(r, pb.NewKeysClient(r.Conn).ListLogins, &pb.ListLoginsRequest{})
 }
 
 func endLogin(r *page.Request) (page.Done, error) {
@@ -58,7 +58,7 @@ func patterns(p *access.Principal, role access.Role, area access.Area) (list []s
 }
 
 func showRoles(r *page.Request) (any, error) {
-	me, err := only(r, pb.NewKeysClient(r.Conn).WhoAmI, &pb.WhoAmIRequest{})
+	me, err := callOnce(r, pb.NewKeysClient(r.Conn).WhoAmI, &pb.WhoAmIRequest{})
 	if err != nil {
 		return nil, err
 	}

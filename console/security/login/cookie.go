@@ -8,8 +8,8 @@ import (
 	"time"
 )
 
-// cookie is the name of a cookie over plain HTTP. With HTTPS it gets hostPrefix, so that neither another host of the domain
-// nor an attacker on the network can set it.
+// cookie is a cookie's name over plain HTTP. Over HTTPS, the name gets hostPrefix, so that neither another host in the domain nor
+// a network attacker can set the cookie.
 type cookie string
 
 const (
@@ -19,8 +19,8 @@ const (
 
 const hostPrefix = "__Host-"
 
-// isSecure reports whether the browser uses HTTPS, which may end at a proxy. The headers need no trust: a false claim only
-// gets a cookie that the browser refuses.
+// isSecure reports whether the browser uses HTTPS, which a proxy may terminate. The headers need not be trusted, because spoofing
+// them only yields a cookie that the browser rejects.
 func isSecure(r *http.Request) bool {
 	first, _, _ := strings.Cut(r.Header.Get("X-Forwarded-Proto"), ",")
 	own := "https://" + r.Host

@@ -1,5 +1,5 @@
-// Package login identifies the viewers of the console, and has the pages at which they log in and out. Package keys checks
-// credentials and stores logins. Only the console reads the cookie: it is no credential for REST.
+// Package login authenticates console users and serves the login and logout pages. Package keys checks credentials and stores
+// logins. Only the console reads the login cookie; the REST API does not accept it.
 package login
 
 import (
@@ -20,8 +20,8 @@ import (
 //go:embed *.html
 var templates embed.FS
 
-// recent is how long after an authentication dangerous actions need no other one.
-const recent = 10 * time.Minute
+// stepUpWindow is how long after authentication a user can perform dangerous actions without step-up authentication.
+const stepUpWindow = 10 * time.Minute
 
 // Login identifies viewers.
 type Login struct {
@@ -50,7 +50,8 @@ func (l *Login) Section() page.Section {
 
 type viewerKey struct{}
 
-// Identify adds the principal to a request. Without a cookie, it identifies a request as REST does.
+// Identify authenticates a request and adds the principal to its context. Without a login cookie, it authenticates the request as
+// the REST API does.
 func (l *Login) Identify(w http.ResponseWriter, r *http.Request) (*http.Request, error) {
 	token := loginCookie.read(r)
 	use := keys.View
@@ -74,8 +75,8 @@ func (l *Login) Identify(w http.ResponseWriter, r *http.Request) (*http.Request,
 		return r, err
 	}
 
-	known, refusal := l.env.IdentifyRequest(r)
-	if refusal != nil { // the cookie stays, because a step-up in another tab may just have replaced it
+	known, identifyErr := l.env.IdentifyRequest(r)
+	if identifyErr != nil { // the cookie stays, because a step-up in another tab may just have replaced it
 		return r, err
 	}
 	if serve.IsDenial(err) {
@@ -87,7 +88,7 @@ func (l *Login) Identify(w http.ResponseWriter, r *http.Request) (*http.Request,
 // StepUp returns the URL at which the viewer must log in again before a dangerous action, or "".
 // Viewers without a login present their credential with each request, or need none.
 func (*Login) StepUp(r *page.Request) string {
-	if v, ok := r.Context().Value(viewerKey{}).(*keys.Viewer); ok && r.Now.Sub(v.Authenticated) > recent {
+	if v, ok := r.Context().Value(viewerKey{}).(*keys.Viewer); ok && r.Now.Sub(v.Authenticated) > stepUpWindow {
 		return page.URL("login", "again", "1", "next", r.Back())
 	}
 	return ""
@@ -126,7 +127,7 @@ func (l *Login) show(r *page.Request) (any, error) {
 }
 
 func (l *Login) browser(r *page.Request) keys.Browser {
-	addr, _ := forwarded.Parse(r.HTTP.RemoteAddr) // other networks than TCP have no address
+	addr, _ := forwarded.Parse(r.HTTP.RemoteAddr) // non-TCP networks have no address
 	return keys.Browser{Addr: addr, UserAgent: r.HTTP.UserAgent()}
 }
 
@@ -139,13 +140,14 @@ func (l *Login) withKey(r *page.Request) (page.Done, error) {
 	return page.Done{To: page.Local(r.Get("next"))}, nil
 }
 
-// replace gives the browser a new login. So a step-up does not benefit the thief of its previous cookie.
+// replace revokes the browser's previous login and sets the cookie for the new one, so that a stolen cookie gains nothing from a
+// step-up.
 func (l *Login) replace(r *page.Request, token string, secure bool) {
-	_ = l.end(r) // if this fails, the previous login ends by its timeout
+	_ = l.end(r) // if this fails, the previous login expires by itself
 	loginCookie.set(r.Header, token, secure, 0)
 }
 
-// end ends the browser's login, if it has one.
+// end revokes the browser's login, if it has one.
 func (l *Login) end(r *page.Request) error {
 	token := loginCookie.read(r.HTTP)
 	if token == "" {

@@ -19,7 +19,7 @@ const (
 	maxCookie    = 2 << 10 // bytes
 )
 
-// attempt is the content of flowCookie. It needs no signature: changing it does not get a code from the provider.
+// attempt is the content of flowCookie. It needs no signature, because tampering with it does not yield an authorization code.
 type attempt struct {
 	keys.Flow
 	Next string
@@ -43,7 +43,8 @@ func callbackURL(r *http.Request) string {
 	return base.ResolveReference(&url.URL{Path: callbackPath}).String()
 }
 
-// toProvider answers a link, because the content policy does not let forms lead to another site.
+// toProvider redirects to the OIDC provider. It handles a link rather than a form, because the content security policy does not
+// let forms navigate to another site.
 func (l *Login) toProvider(r *page.Request) (any, error) {
 	a := attempt{keys.NewFlow(callbackURL(r.HTTP), r.Get("again") != ""), page.Local(r.Get("next"))}
 	to, err := l.logins.ProviderURL(r.Context(), a.Flow)

@@ -81,14 +81,14 @@ func Type() fsm.Type {
 // Protections returns all protections.
 func Protections(r message.Reader) (*pb.Protections, error) { return protections.Get(r, "") }
 
-// others returns all protections but q.
-func others(tx *fsm.Tx, q *pb.Protection) ([]*pb.Protection, error) {
+// others returns all protections except req.
+func others(tx *fsm.Tx, req *pb.Protection) ([]*pb.Protection, error) {
 	row, err := protections.Get(tx, "")
-	return slices.DeleteFunc(row.GetProtections(), func(p *pb.Protection) bool { return p.Kind == q.Kind && p.Pattern == q.Pattern }), err
+	return slices.DeleteFunc(row.GetProtections(), func(p *pb.Protection) bool { return p.Kind == req.Kind && p.Pattern == req.Pattern }), err
 }
 
-func protect(tx *fsm.Tx, q *pb.Protection) (*pb.Protection, error) {
-	list, err := others(tx, q)
+func protect(tx *fsm.Tx, req *pb.Protection) (*pb.Protection, error) {
+	list, err := others(tx, req)
 	if err != nil {
 		return nil, err
 	}
@@ -96,12 +96,12 @@ func protect(tx *fsm.Tx, q *pb.Protection) (*pb.Protection, error) {
 		return nil, fsm.Errorf(fsm.Exhausted, "there are already %d protections: replace some by a pattern", MaxProtections)
 	}
 
-	protections.Keep(tx, "", &pb.Protections{Protections: append(list, q)})
-	return q, nil
+	protections.Keep(tx, "", &pb.Protections{Protections: append(list, req)})
+	return req, nil
 }
 
-func unprotect(tx *fsm.Tx, q *pb.Protection) (*pb.Protection, error) {
-	list, err := others(tx, q)
+func unprotect(tx *fsm.Tx, req *pb.Protection) (*pb.Protection, error) {
+	list, err := others(tx, req)
 	switch {
 	case err != nil:
 	case len(list) == 0:
@@ -109,12 +109,12 @@ func unprotect(tx *fsm.Tx, q *pb.Protection) (*pb.Protection, error) {
 	default:
 		protections.Keep(tx, "", &pb.Protections{Protections: list})
 	}
-	return q, err
+	return req, err
 }
 
 func seconds(r message.Reader) int64 { return int64(r.Now() / 1000) }
 
-// aged sets the states that a request reaches by time alone.
+// aged applies the time-based state transitions to a: Pending to Expired, and Applying to Unknown.
 func aged(r message.Reader, a *pb.Approval) *pb.Approval { return agedAt(seconds(r), a) }
 
 func agedAt(seconds int64, a *pb.Approval) *pb.Approval {
@@ -148,7 +148,7 @@ func Find(r message.Reader, id uint64) (*pb.Approval, error) {
 	return aged(r, a), nil
 }
 
-// Waiting returns the number of requests that wait for approval, and so cannot make room for new ones.
+// Waiting returns the number of pending requests, which cannot be evicted to make space for new ones.
 func Waiting(r message.Reader) (n int64, _ error) {
 	list, err := all(r)
 	for _, a := range list {
@@ -167,17 +167,17 @@ func all(r message.Reader) (list []*pb.Approval, err error) {
 	return list, err
 }
 
-func get(v *fsm.View, q *pb.ApprovalRef) (*pb.StoredApproval, error) {
-	a, err := Find(v, q.Id)
+func get(v *fsm.View, req *pb.ApprovalRef) (*pb.StoredApproval, error) {
+	a, err := Find(v, req.Id)
 	if err != nil {
 		return nil, err
 	}
-	change, err := changes.Get(v, keyOf(q.Id))
+	change, err := changes.Get(v, keyOf(req.Id))
 	return &pb.StoredApproval{Approval: a, Change: change}, err
 }
 
 // request stores a request, unless its author already has the same one pending.
-func request(tx *fsm.Tx, q *pb.StoredApproval) (*pb.ApprovalRef, error) {
+func request(tx *fsm.Tx, req *pb.StoredApproval) (*pb.ApprovalRef, error) {
 	list, err := all(tx)
 	if err != nil {
 		return nil, err
@@ -188,7 +188,7 @@ func request(tx *fsm.Tx, q *pb.StoredApproval) (*pb.ApprovalRef, error) {
 		return nil, err
 	}
 
-	a := q.Approval
+	a := req.Approval
 	pending := 0
 	oldestClosed := uint64(0)
 	for _, old := range list {
@@ -207,62 +207,62 @@ func request(tx *fsm.Tx, q *pb.StoredApproval) (*pb.ApprovalRef, error) {
 		return nil, fsm.Errorf(fsm.Exhausted, "too many requests wait for approval: approve or reject some first")
 	}
 	if len(list) >= MaxRequests {
-		forget(tx, keyOf(oldestClosed))
+		deleteRequest(tx, keyOf(oldestClosed))
 	}
 
-	const stride = 1_000_000 // an approver may still have the id of a lost request
+	const stride = 1_000_000 // skip ids after a recovery: an approver may still hold the id of a lost request
 	a.Id = max(last.GetId(), tx.Recoveries()*stride) + 1
 	a.State = Pending
 	a.CreatedAt, a.ExpiresAt = &timestamppb.Timestamp{Seconds: seconds(tx)}, &timestamppb.Timestamp{Seconds: seconds(tx) + pendingTime}
 	ref := &pb.ApprovalRef{Id: a.Id}
 	lastID.Keep(tx, "", ref)
 	requests.Keep(tx, keyOf(a.Id), a)
-	changes.Keep(tx, keyOf(a.Id), q.Change)
+	changes.Keep(tx, keyOf(a.Id), req.Change)
 	tx.ExpireAt(append([]byte{requests.Prefix}, keyOf(a.Id)...), tx.Now()+keepTime*1000)
 	return ref, nil
 }
 
-func forget(tx *fsm.Tx, key string) {
+func deleteRequest(tx *fsm.Tx, key string) {
 	requests.Delete(tx, key)
 	changes.Delete(tx, key)
 }
 
 func sweep(tx *fsm.Tx, key []byte) error {
-	forget(tx, string(key[1:]))
+	deleteRequest(tx, string(key[1:]))
 	return nil
 }
 
 // decide moves a pending request to Applying or Rejected. Only one request is applied at a time, so a protected target
 // cannot change between the check of its digest and the write.
-func decide(tx *fsm.Tx, q *pb.ApprovalStep) (*pb.Approval, error) {
+func decide(tx *fsm.Tx, req *pb.ApprovalStep) (*pb.Approval, error) {
 	list, err := all(tx)
 	if err != nil {
 		return nil, err
 	}
 
-	a, err := Find(tx, q.Id)
+	a, err := Find(tx, req.Id)
 	switch {
 	case err != nil:
 		return nil, err
 	case a.State != Pending:
 		return nil, fsm.Errorf(fsm.Conflict, "request %d is not pending: its state is %s", a.Id, a.State)
-	case q.State == Applying && slices.ContainsFunc(list, func(other *pb.Approval) bool { return other.State == Applying }):
+	case req.State == Applying && slices.ContainsFunc(list, func(other *pb.Approval) bool { return other.State == Applying }):
 		return nil, fsm.Errorf(fsm.Exhausted, "another request is being applied: try again")
 	}
 
-	a.State, a.DecidedBy, a.DecidedAt, a.Reason = q.State, q.Person, &timestamppb.Timestamp{Seconds: seconds(tx)}, q.Reason
+	a.State, a.DecidedBy, a.DecidedAt, a.Reason = req.State, req.Person, &timestamppb.Timestamp{Seconds: seconds(tx)}, req.Reason
 	requests.Keep(tx, keyOf(a.Id), a)
 	return a, nil
 }
 
 // finish stores the outcome of applying a request.
-func finish(tx *fsm.Tx, q *pb.ApprovalStep) (*pb.Approval, error) {
-	a, err := Find(tx, q.Id)
+func finish(tx *fsm.Tx, req *pb.ApprovalStep) (*pb.Approval, error) {
+	a, err := Find(tx, req.Id)
 	if err != nil || a.State != Applying {
 		return a, err
 	}
 
-	if a.State, a.Reason = q.State, q.Reason; a.State == Pending {
+	if a.State, a.Reason = req.State, req.Reason; a.State == Pending {
 		a.DecidedBy = ""
 		a.DecidedAt = nil
 	}

@@ -55,7 +55,7 @@ func TestALostOutcomeDelaysOthersAndIsNeverAppliedAgain(t *testing.T) {
 	}
 }
 
-func TestOnePersonCannotTakeAllRoom(t *testing.T) {
+func TestOnePersonCannotExhaustTheRequestLimit(t *testing.T) {
 	s := withRequests(t, maxPending)
 	if own, other := ask(s, "ann", maxPending), ask(s, "bob", 0); own == nil || other != nil {
 		t.Errorf("got %v and %v, want an error only for the first", own, other)

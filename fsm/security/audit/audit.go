@@ -1,7 +1,7 @@
 // Package audit is the state machine of the audit log. It runs in the catalog's Raft group.
 //
-// The log has a partition for each kind and area. A full partition deletes the oldest records of the principal that
-// uses most of it, so a write is never refused, and a flood costs its author's records first.
+// The log has a partition for each kind and area. A full partition evicts the oldest records of the principal that uses the most
+// space in it, so writes are never rejected, and a principal that floods the log loses its own records first.
 package audit
 
 import (
@@ -38,12 +38,12 @@ const (
 	Eviction = "eviction"
 )
 
-// Started is the outcome of a change until the real one is stored.
+// Started is the placeholder outcome of a change until its real outcome is stored.
 const Started = "STARTED"
 
 // Changing any of these needs a new feature level. Times are in milliseconds.
 const (
-	refused       = "refused" // the kind of the partitions for changes without effect
+	rejectedKind  = "refused" // the stored partition kind for changes that had no effect
 	defaultDays   = 365
 	day           = 24 * 3600 * 1000
 	sweepInterval = 3600 * 1000
@@ -51,8 +51,8 @@ const (
 )
 
 var (
-	maxBytes = map[string]uint32{Config: 32 << 20, Data: 16 << 20, Read: 8 << 20, Denial: 1 << 20, Eviction: 1 << 20, refused: 1 << 20}
-	refusals = []string{"INVALID", "NOT_FOUND", "CONFLICT", "PERMISSION_DENIED", "UNAUTHENTICATED"}
+	maxBytes         = map[string]uint32{Config: 32 << 20, Data: 16 << 20, Read: 8 << 20, Denial: 1 << 20, Eviction: 1 << 20, rejectedKind: 1 << 20}
+	rejectionReasons = []string{"INVALID", "NOT_FOUND", "CONFLICT", "PERMISSION_DENIED", "UNAUTHENTICATED"}
 
 	heads   = message.Table[pb.LogHead, *pb.LogHead]{Prefix: 'h'} // one row
 	records = message.Table[pb.AuditRecord, *pb.AuditRecord]{Prefix: 'r'}
@@ -93,8 +93,8 @@ func expired(h *pb.LogHead, r *pb.AuditRecord, now fsm.Time) bool {
 // partitionOf returns the partition for a record, and adds it if it is new.
 func partitionOf(h *pb.LogHead, r *pb.AuditRecord) *pb.Partition {
 	kind := r.Kind
-	if (kind == Config || kind == Data) && len(r.Differences) == 0 && slices.Contains(refusals, r.Outcome) {
-		kind = refused
+	if (kind == Config || kind == Data) && len(r.Differences) == 0 && slices.Contains(rejectionReasons, r.Outcome) {
+		kind = rejectedKind
 	}
 
 	for _, p := range h.Retention.Partitions {
@@ -108,16 +108,16 @@ func partitionOf(h *pb.LogHead, r *pb.AuditRecord) *pb.Partition {
 	return p
 }
 
-func write(tx *fsm.Tx, q *pb.LogWrite) (*pb.LogWritten, error) {
+func write(tx *fsm.Tx, req *pb.LogWrite) (*pb.LogWritten, error) {
 	h, err := readHead(tx)
 	if err != nil {
 		return nil, err
 	}
 
-	const stride = 1_000_000_000 // readers that have seen lost records continue after their ids
+	const stride = 1_000_000_000 // skip ids after a recovery: readers may hold cursors from lost records
 	h.LastId = max(h.LastId, tx.Recoveries()*stride)
 	written := &pb.LogWritten{}
-	for _, r := range q.Records {
+	for _, r := range req.Records {
 		if r.Id == 0 {
 			written.LastId = h.LastId + 1
 		}
@@ -157,7 +157,7 @@ func put(tx *fsm.Tx, h *pb.LogHead, r *pb.AuditRecord) error {
 	}
 
 	limit := p.MaxBytes
-	if r.Outcome == Started { // the change may still be refused, and must then not have evicted anything
+	if r.Outcome == Started { // the change may still be rejected, and must then not have evicted anything
 		limit += limit / 4
 	}
 
@@ -250,13 +250,13 @@ func sweep(tx *fsm.Tx, key []byte) error {
 	return nil
 }
 
-func setRetention(tx *fsm.Tx, q *pb.SetRetentionRequest) (*pb.Retention, error) {
+func setRetention(tx *fsm.Tx, req *pb.SetRetentionRequest) (*pb.Retention, error) {
 	h, err := readHead(tx)
 	if err != nil {
 		return nil, err
 	}
 
-	h.Retention.Days = q.Days
+	h.Retention.Days = req.Days
 	heads.Keep(tx, "", h)
 	return h.Retention, nil
 }
@@ -267,7 +267,7 @@ func retention(v *fsm.View, _ *pb.GetRetentionRequest) (*pb.Retention, error) {
 }
 
 // list returns a page of records. The subject of the request is a pseudonym.
-func list(v *fsm.View, q *pb.ListRecordsRequest) (*pb.ListRecordsResponse, error) {
+func list(v *fsm.View, req *pb.ListRecordsRequest) (*pb.ListRecordsResponse, error) {
 	const maxExamined, maxPageBytes = 20_000, 1 << 20
 	h, err := readHead(v)
 	if err != nil {
@@ -275,8 +275,8 @@ func list(v *fsm.View, q *pb.ListRecordsRequest) (*pb.ListRecordsResponse, error
 	}
 
 	before := h.LastId + 1
-	if q.PageToken != "" {
-		if before, err = strconv.ParseUint(q.PageToken, 10, 64); err != nil {
+	if req.PageToken != "" {
+		if before, err = strconv.ParseUint(req.PageToken, 10, 64); err != nil {
 			return nil, fsm.Errorf(fsm.Invalid, "page_token is not a next_page_token of an earlier response")
 		}
 	}
@@ -285,30 +285,30 @@ func list(v *fsm.View, q *pb.ListRecordsRequest) (*pb.ListRecordsResponse, error
 	examined := 0
 	size := 0
 	return page, records.Each(v, recordKey(before), func(_ string, r *pb.AuditRecord) bool {
-		if r.Id <= q.AfterId || expired(h, r, v.Now()) || millis(r.At) < millis(q.RecordedAfter) {
+		if r.Id <= req.AfterId || expired(h, r, v.Now()) || millis(r.At) < millis(req.RecordedAfter) {
 			return false
 		}
 
-		if examined++; examined > maxExamined || size > maxPageBytes || len(page.Records) == int(q.PageSize) {
+		if examined++; examined > maxExamined || size > maxPageBytes || len(page.Records) == int(req.PageSize) {
 			page.NextPageToken = strconv.FormatUint(r.Id+1, 10)
 			return false
 		}
 
-		if matches(q, r) {
+		if matches(req, r) {
 			page.Records, size = append(page.Records, r), size+r.SizeVT()
 		}
 		return true
 	})
 }
 
-func matches(q *pb.ListRecordsRequest, r *pb.AuditRecord) bool {
+func matches(req *pb.ListRecordsRequest, r *pb.AuditRecord) bool {
 	is := func(want, got string) bool { return want == "" || want == got }
 	names := func(part string) bool {
 		return strings.Contains(r.Target, part) ||
 			slices.ContainsFunc(r.Differences, func(d *pb.AuditDifference) bool { return strings.Contains(d.Target, part) })
 	}
 
-	return is(q.Kind, r.Kind) && is(q.Area, r.Area) && is(q.Operation, r.Operation) && is(q.Outcome, r.Outcome) &&
-		(is(q.Who, r.Principal) || q.Who == r.Person) && (q.RecordedBefore == nil || millis(r.At) < millis(q.RecordedBefore)) &&
-		names(q.Target) && (names(q.Subject) || strings.Contains(r.Request, q.Subject))
+	return is(req.Kind, r.Kind) && is(req.Area, r.Area) && is(req.Operation, r.Operation) && is(req.Outcome, r.Outcome) &&
+		(is(req.Who, r.Principal) || req.Who == r.Person) && (req.RecordedBefore == nil || millis(r.At) < millis(req.RecordedBefore)) &&
+		names(req.Target) && (names(req.Subject) || strings.Contains(r.Request, req.Subject))
 }

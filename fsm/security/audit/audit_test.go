@@ -122,6 +122,6 @@ func TestEncodingsDoNotChange(t *testing.T) {
 
 	messagetest.Golden(t, "share", &pb.LogShare{Bytes: 1, FirstId: 2, NextNotice: 3})
 	messagetest.Golden(t, "head", &pb.LogHead{LastId: 1, SweepScheduled: true, Retention: &pb.Retention{
-		Days: 2, Partitions: []*pb.Partition{{Kind: refused, Area: "flags", Records: 3, Bytes: 4, MaxBytes: 5, Evicted: 6, FirstId: 7}},
+		Days: 2, Partitions: []*pb.Partition{{Kind: rejectedKind, Area: "flags", Records: 3, Bytes: 4, MaxBytes: 5, Evicted: 6, FirstId: 7}},
 	}})
 }

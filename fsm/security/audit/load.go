@@ -11,16 +11,16 @@ import (
 )
 
 const (
-	// keyRestored has the head of the log that was last restored.
+	// keyRestored stores the head row of the most recently restored log.
 	keyRestored = "b"
-	// maxMoved is the most records that a log may have when another one is restored into it.
+	// maxMoved is the maximum number of existing records that a restore renumbers. Restoring into a larger log fails.
 	maxMoved = 10_000
 )
 
-// load merges a restored log into this one, which stays in use. Indexes and totals are computed again.
+// load merges one row of a restored log into the live log, and rebuilds the indexes and totals for it.
 func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	if key[0] == heads.Prefix {
-		return makeRoom(tx, value)
+		return renumberExisting(tx, value)
 	}
 	if key[0] != records.Prefix {
 		return nil
@@ -46,8 +46,8 @@ func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	return insert(tx, partitionOf(h, r), r)
 }
 
-// makeRoom gives the existing records ids after the restored ones, because lists rely on the order of ids.
-func makeRoom(tx *fsm.Tx, head []byte) error {
+// renumberExisting renumbers the existing records so that they follow the restored ones, because listing relies on id order.
+func renumberExisting(tx *fsm.Tx, head []byte) error {
 	source, err := heads.Decode(head)
 	if err != nil || source.Retention.GetDays() == 0 || source.LastId > math.MaxInt64/2 {
 		return fsm.ErrCorrupt

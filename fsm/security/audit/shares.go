@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/message"
 )
 
-// A share is the records of one principal in one partition. Its row exists while it has any.
+// A share tracks the records of one principal in one partition. Its row exists only while there are such records.
 var shares = message.Table[pb.LogShare, *pb.LogShare]{Prefix: 's'}
 
 func shareKey(p *pb.Partition, principal string) string {
@@ -73,8 +73,8 @@ func resize(tx *fsm.Tx, p *pb.Partition, principal string, s *pb.LogShare, size 
 	shares.Keep(tx, shareKey(p, principal), s)
 }
 
-// evict deletes the oldest record of the largest share. It records that only once a day, so that a flood cannot evict
-// the evidence of itself.
+// evict deletes the oldest record of the largest share. It writes at most one eviction record per share and day, so that a flood
+// cannot evict the evidence of itself.
 func evict(tx *fsm.Tx, h *pb.LogHead, p *pb.Partition) error {
 	lower := sizeKey(p, math.MaxUint32, "")
 	largest, err := firstKey(tx, lower, sizeKey(p, 0, "\xff")) // after all UTF-8

@@ -1,5 +1,5 @@
-// Package pattern matches names against the patterns of grants. A command that finds its row by an id carries the patterns
-// of its caller, so that the shard checks the row's name in the same step.
+// Package pattern matches names against grant patterns. A command that looks up its row by id carries the client's patterns, so
+// that the shard can authorize the row's name in the same step.
 package pattern
 
 import "strings"

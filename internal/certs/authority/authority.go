@@ -16,7 +16,7 @@ import (
 	"time"
 )
 
-// clockSkew is how long before its creation a certificate is valid.
+// clockSkew is how far NotBefore is backdated, to tolerate clock skew.
 const clockSkew = time.Hour
 
 // Issued is a certificate and its private key, both in PEM format.
@@ -25,7 +25,7 @@ type Issued struct {
 	Expiry    time.Time
 }
 
-// Authority issues certificates. None of them expires later than its own.
+// Authority issues certificates. They never expire later than the authority's own certificate.
 type Authority struct {
 	Issued
 	pair tls.Certificate
@@ -82,7 +82,7 @@ func leaf(subject pkix.Name, usage x509.ExtKeyUsage) *x509.Certificate {
 	return &x509.Certificate{Subject: subject, KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{usage}}
 }
 
-// issue signs c with a new key. Without an issuer, c signs itself.
+// issue generates a key pair for c and signs c with issuer. If issuer is nil, c is self-signed.
 func issue(c *x509.Certificate, lifetime time.Duration, issuer *tls.Certificate) (Issued, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {

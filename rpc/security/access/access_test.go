@@ -43,7 +43,7 @@ func TestARequestWithoutAPrincipalMayDoNothing(t *testing.T) {
 	}
 }
 
-func TestMalformedGrantsAreRefused(t *testing.T) {
+func TestMalformedGrantsAreRejected(t *testing.T) {
 	for _, text := range []string{"", "root", "read:", "read:flags:", "read:flags:*/prod", "read:flags:a\n", "admin:keys:shop/*"} {
 		if g, err := ParseGrant(text); err == nil {
 			t.Errorf("%q: got %v, want an error", text, g)

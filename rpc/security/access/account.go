@@ -9,26 +9,26 @@ import (
 
 // Account is the party that is charged for what a request uses on a node: memory, connections and concurrency slots.
 //
-// Addresses, tickets and write keys cost nothing to obtain, so a limit for each of them would limit nothing. Their accounts are
-// public: all of them together get one bounded share of each resource, and divide it among themselves.
+// Addresses, tickets and write keys are free to obtain, so a limit per credential would be useless. Their accounts are public:
+// together they get one bounded share of each resource, which they divide among themselves.
 type Account struct {
 	Name   string
 	Public bool
 }
 
-// Account returns the account of a principal. A nil principal has a public one.
+// Account returns the account that p is charged to. The account of a nil principal is public.
 func (p *Principal) Account() Account {
 	return Account{Name: p.Share(), Public: p == nil || p.Public}
 }
 
 type accountKey struct{}
 
-// WithAccount returns a context for a request that is charged to an account without having the rights of its principal.
+// WithAccount returns a context whose request is charged to account. It does not confer the grants of the account's principal.
 func WithAccount(ctx context.Context, account Account) context.Context {
 	return context.WithValue(ctx, accountKey{}, account)
 }
 
-// AccountOf returns the account of a request. A client without any credential is known by its network address.
+// AccountOf returns the account that a request is charged to. An unauthenticated client is identified by its network address.
 func AccountOf(ctx context.Context) Account {
 	p := From(ctx)
 	if p != nil && p.Share() != AnonymousName {
@@ -41,7 +41,7 @@ func AccountOf(ctx context.Context) Account {
 
 	var from netip.AddrPort
 	if client, ok := peer.FromContext(ctx); ok && client.Addr != nil {
-		from, _ = netip.ParseAddrPort(client.Addr.String()) // other networks than TCP have no address
+		from, _ = netip.ParseAddrPort(client.Addr.String()) // non-TCP networks have no address
 	}
 
 	// A host can use all addresses of its IPv6 /64 network.
@@ -50,7 +50,7 @@ func AccountOf(ctx context.Context) Account {
 	return Account{Name: "address:" + network.String(), Public: true}
 }
 
-// Visitor returns the principal of a client that has a URL or key that anyone may have. It has no grants, and is charged to the
+// Visitor returns the principal for a client that presents a public URL or key. The principal has no grants and is charged to the
 // account of the request in ctx.
 func Visitor(ctx context.Context) *Principal {
 	return &Principal{Name: AnonymousName, Founder: AccountOf(ctx).Name, Public: true}

@@ -1,5 +1,5 @@
-// Package access describes callers and what they may do. Listeners find the Principal of a request, and package serve
-// checks its grants.
+// Package access defines principals, roles and grants. Listeners authenticate a request to a Principal, and package serve
+// authorizes the request against that principal's grants.
 package access
 
 import (
@@ -33,7 +33,7 @@ func (r Role) String() string {
 	return "none"
 }
 
-// ParseRole returns the role with a name.
+// ParseRole parses "read", "write" or "admin".
 func ParseRole(name string) (Role, error) {
 	for r := Read; r <= Admin; r++ {
 		if r.String() == name {
@@ -46,7 +46,7 @@ func ParseRole(name string) (Role, error) {
 // Area is a data type, or a part of the cluster's administration.
 type Area string
 
-// The areas that several packages name. The area of a new data type needs no constant: it is in its serve.Type.
+// Areas that several packages refer to. A new data type needs no constant here, because its serve.Type declares its area.
 const (
 	Everything Area = "*"
 	Limits     Area = "limits"
@@ -59,13 +59,13 @@ const (
 	Audit      Area = "audit"
 )
 
-// HasNames reports whether a grant can be for a part of the area.
+// HasNames reports whether a grant can be restricted to some names of the area.
 func (a Area) HasNames() bool { return a != Cluster && a != Keys && a != Audit }
 
 // maxPattern is the longest pattern of a grant, in bytes.
 const maxPattern = 512
 
-// Grant is a role for some names of an area.
+// Grant gives a role for the names in an area that match a pattern.
 type Grant struct {
 	Role Role
 	Area Area
@@ -73,8 +73,8 @@ type Grant struct {
 	Pattern string
 }
 
-// ParseGrant parses ROLE, ROLE:AREA or ROLE:AREA:PATTERN, such as "write:flags:shop/*". Omitted parts are "*". It
-// accepts any area, because a certificate may name one of a later version; see serve.Types.ParseGrant.
+// ParseGrant parses ROLE, ROLE:AREA or ROLE:AREA:PATTERN, such as "write:flags:shop/*". Omitted parts default to "*". It accepts
+// unknown areas, because a certificate may name an area from a later version; see serve.Types.ParseGrant.
 func ParseGrant(text string) (Grant, error) {
 	parts := append(strings.SplitN(text, ":", 3), "*", "*")
 	role, err := ParseRole(parts[0])

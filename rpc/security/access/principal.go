@@ -9,23 +9,23 @@ import (
 	"strings"
 )
 
-// Principal is a caller whose credential was accepted. It is immutable. A nil Principal may do nothing.
+// Principal is an authenticated client. It is immutable. A nil Principal has no permissions.
 type Principal struct {
 	// Name is "key:NAME", "cert:NAME" or "oidc:SUBJECT". It stays the same when the credential is rotated.
 	Name string
-	// Person is the human responsible for the credential. Approvals need two different ones.
+	// Person is the human responsible for the credential. The author and approver of a change must be different people.
 	Person string
 	Grants []Grant
-	// Valid reports whether the credential is still accepted with these grants. It is cheap enough to call for each frame
-	// of a stream. It is nil if the credential cannot end.
+	// Valid reports whether the credential is still accepted with these grants. It is cheap enough to call for each frame of a
+	// stream. It is nil if the credential can neither expire nor be revoked.
 	Valid func() bool
-	// Founder is set for a key that a tenant has created, directly or through other keys. It is the name of that tenant.
-	// FounderGrants has its grants.
+	// Founder is the name of the tenant that created this key, directly or through other keys, and FounderGrants holds that tenant's
+	// grants. Both are unset for keys that no tenant created.
 	Founder       string
 	FounderGrants *Principal
 	// Quota is shared by all requests of an API key. It is nil for other principals.
 	Quota *Quota
-	// Details are set for the holder of a ticket. The data type of the ticket restricts the grants by them.
+	// Details are the arguments of a ticket. The data type that issued the ticket uses them to narrow the grants.
 	Details []string
 	// Public is set for a credential that anyone can obtain, such as a ticket, a write key or a share link, and for anonymous
 	// clients. See Account.
@@ -34,22 +34,23 @@ type Principal struct {
 
 // The names of principals without a credential.
 const (
-	LocalName     = "local"     // on a listener that needs none
-	AnonymousName = "anonymous" // on a listener that needs one
+	LocalName     = "local"     // on a listener that requires no credential
+	AnonymousName = "anonymous" // on a listener that requires a credential
 	NodeName      = "node"      // the node itself
 )
 
-// KeyPrefix is the beginning of all API keys.
+// KeyPrefix is the prefix of all API keys.
 const KeyPrefix = "hfk_"
 
-// WriteKeyPrefix is the beginning of the public keys with which pages and apps send events. They are no credentials for the API.
+// WriteKeyPrefix is the prefix of write keys, the public keys that web pages and apps use to send events. They are not valid API
+// credentials.
 const WriteKeyPrefix = "hfw_"
 
 // HasCredential reports whether p has presented a credential.
 func (p *Principal) HasCredential() bool { return p != nil && strings.Contains(p.Name, ":") }
 
-// Share returns the name under which p uses what all callers share, such as memory. The keys of a tenant have one share
-// together, or it could get more by creating keys.
+// Share returns the name under which p is charged for shared resources such as memory. All keys of a tenant use one fair share,
+// so that the tenant cannot get more by creating keys.
 func (p *Principal) Share() string {
 	if p == nil {
 		return ""
@@ -57,7 +58,7 @@ func (p *Principal) Share() string {
 	return cmp.Or(p.Founder, p.Name)
 }
 
-// Unrestricted returns a principal that may do everything: the node itself, or a caller who needs no credential.
+// Unrestricted returns a principal with all permissions, for the node itself or for a client that needs no credential.
 func Unrestricted(name string) *Principal {
 	return &Principal{Name: name, Grants: []Grant{{Admin, Everything, "*"}}}
 }
@@ -105,7 +106,7 @@ func From(ctx context.Context) *Principal {
 	return p
 }
 
-// Credential is what a caller has presented.
+// Credential is what a client presents to authenticate.
 type Credential struct {
 	// Token is an API key or a JWT. It takes precedence over Certificate.
 	Token string
@@ -113,19 +114,19 @@ type Credential struct {
 	Certificate *x509.Certificate
 	// Signature takes precedence over both.
 	Signature *Signature
-	// Addr is the address of the caller.
+	// Addr is the address of the client.
 	Addr netip.Addr
 }
 
-// AccessKeyPrefix is the beginning of the ids of all access keys.
+// AccessKeyPrefix is the prefix of all access key ids.
 const AccessKeyPrefix = "HFAK"
 
-// Signature is the proof that a caller has the secret of an access key.
+// Signature is a request signature, which proves that the client knows the secret of an access key.
 type Signature struct {
 	AccessKeyID string
 	// Verify returns an error unless the request was signed with the secret.
 	Verify func(secret string) error
 }
 
-// Authenticate returns the principal of a credential.
+// Authenticate verifies a credential and returns its principal.
 type Authenticate func(context.Context, Credential) (*Principal, error)

@@ -14,8 +14,8 @@ type Quota struct {
 	perSecond, maxInProgress atomic.Uint32
 	inProgress               atomic.Int64
 
-	mu   sync.Mutex
-	paid time.Time // when the requests so far would have ended at exactly perSecond
+	mu     sync.Mutex
+	fullAt time.Time // GCRA's theoretical arrival time: when the bucket is full again
 }
 
 // Set changes the limits. 0 means no limit.
@@ -24,21 +24,23 @@ func (q *Quota) Set(perSecond, inProgress uint32) {
 	if q.perSecond.Swap(perSecond) != perSecond {
 		q.mu.Lock()
 		defer q.mu.Unlock()
-		q.paid = time.Time{}
+		q.fullAt = time.Time{}
 	}
 }
 
-// Enter counts n requests that arrive together, and returns an fsm.ErrOverloaded if they must be refused. In either case,
-// the caller must call Leave when they are answered. If there is room for one request, all n are admitted, or a large frame
-// never would be. Later requests pay for that.
+// Enter admits a batch of n requests, or returns fsm.ErrOverloaded if the quota is exceeded. In either case, the caller must call
+// Leave once the requests have completed.
+//
+// If the quota allows one more request, the whole batch is admitted; otherwise a large frame could never pass. The excess is
+// charged against later requests.
 func (q *Quota) Enter(n int) error {
 	if q == nil {
 		return nil
 	}
 
 	others := q.inProgress.Add(int64(n)) - int64(n)
-	if most := q.maxInProgress.Load(); most != 0 && others >= int64(most) {
-		return fmt.Errorf("%w: the quota of this key is %d requests in progress on each node", fsm.ErrOverloaded, most)
+	if limit := q.maxInProgress.Load(); limit != 0 && others >= int64(limit) {
+		return fmt.Errorf("%w: the quota of this key is %d requests in progress on each node", fsm.ErrOverloaded, limit)
 	}
 
 	perSecond := q.perSecond.Load()
@@ -50,16 +52,16 @@ func (q *Quota) Enter(n int) error {
 	defer q.mu.Unlock()
 
 	now := time.Now()
-	owed := max(q.paid.Sub(now), 0)
+	owed := max(q.fullAt.Sub(now), 0)
 	if owed >= time.Second {
 		return fmt.Errorf("%w: the quota of this key is %d requests per second on each node", fsm.ErrOverloaded, perSecond)
 	}
 
-	q.paid = now.Add(owed + time.Duration(n)*time.Second/time.Duration(perSecond))
+	q.fullAt = now.Add(owed + time.Duration(n)*time.Second/time.Duration(perSecond))
 	return nil
 }
 
-// Leave ends n requests.
+// Leave marks n requests as completed.
 func (q *Quota) Leave(n int) {
 	if q != nil {
 		q.inProgress.Add(-int64(n))

@@ -17,7 +17,7 @@ func admitted(q *Quota) (n int) {
 	return n
 }
 
-func TestAQuotaAdmitsTheRequestsOfOneSecondAtOnce(t *testing.T) {
+func TestAQuotaAllowsABurstOfOneSecond(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var q Quota
 		q.Set(10, 0)

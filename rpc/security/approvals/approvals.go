@@ -1,6 +1,6 @@
-// Package approvals makes changes of protected flags and policies wait for a second person.
+// Package approvals enforces the two-person rule for changes to protected flags and policies.
 //
-// A held request is stored with a digest of its plan. Approving executes the request again, and lets it write only if it
+// A pending request is stored with a digest of its plan. Approving executes the request again, and lets it write only if it
 // announces the same plan.
 package approvals
 
@@ -34,7 +34,7 @@ var Type = serve.Type{
 
 type service struct {
 	*serve.Env
-	protecting chan struct{} // held from counting protections to adding one, so a race adds at most one for each node
+	protecting chan struct{} // serializes check and insert, so a race exceeds the limit by at most one per node
 }
 
 func open(env serve.Env) (*serve.Service, error) {
@@ -49,7 +49,7 @@ func open(env serve.Env) (*serve.Service, error) {
 		serve.Handled("Reject", 0, serve.Write, serve.ConfigChange, s.reject),
 	}
 
-	for i := range ops { // the area depends on the target, so the functions check the grants
+	for i := range ops { // the area depends on the target, so the handlers check the grants
 		ops[i] = ops[i].InAnyArea()
 	}
 	return &serve.Service{Ops: ops, Caps: s.caps()}, nil
@@ -74,43 +74,43 @@ func (s service) caps() []serve.Cap {
 	}
 }
 
-// allow returns an error unless the caller has the grants that a request needs, with their roles lowered to most.
-func allow(ctx context.Context, a *pb.Approval, most access.Role) error {
+// allow returns an error unless the client has the grants in a.Needs, with each role capped at maxRole.
+func allow(ctx context.Context, a *pb.Approval, maxRole access.Role) error {
 	for _, text := range a.Needs {
 		g, err := access.ParseGrant(text)
 		if err != nil {
 			return err
 		}
-		if g.Role = min(g.Role, most); !access.From(ctx).Covers(g) {
+		if g.Role = min(g.Role, maxRole); !access.From(ctx).Covers(g) {
 			return serve.Deny(access.From(ctx), g.Role, g.Area, g.Pattern)
 		}
 	}
 	return nil
 }
 
-func (s service) list(ctx context.Context, q *pb.ListApprovalsRequest) (*pb.ApprovalList, error) {
+func (s service) list(ctx context.Context, req *pb.ListApprovalsRequest) (*pb.ApprovalList, error) {
 	states := []string{state.Pending, state.Applying, state.Applied, state.Rejected, state.Expired, state.Failed, state.Unknown}
-	if q.State != "" && !slices.Contains(states, q.State) {
-		return nil, serve.Invalidf("state %.40q: use one of %s", q.State, strings.Join(states, ", "))
+	if req.State != "" && !slices.Contains(states, req.State) {
+		return nil, serve.Invalidf("state %.40q: use one of %s", req.State, strings.Join(states, ", "))
 	}
 
-	r, err := serve.InCatalog[pb.ApprovalList](ctx, s.Node, state.TypeID, state.OpList, q)
-	return &pb.ApprovalList{Approvals: slices.DeleteFunc(r.GetApprovals(), func(a *pb.Approval) bool {
-		return (q.State != "" && a.State != q.State) || allow(ctx, a, access.Read) != nil
+	resp, err := serve.InCatalog[pb.ApprovalList](ctx, s.Node, state.TypeID, state.OpList, req)
+	return &pb.ApprovalList{Approvals: slices.DeleteFunc(resp.GetApprovals(), func(a *pb.Approval) bool {
+		return (req.State != "" && a.State != req.State) || allow(ctx, a, access.Read) != nil
 	})}, err
 }
 
-// find returns a request that the caller may read.
+// find returns an approval request, or NotFound if the client may not read it.
 func (s service) find(ctx context.Context, id uint64) (*pb.StoredApproval, error) {
 	stored, err := serve.InCatalog[pb.StoredApproval](ctx, s.Node, state.TypeID, state.OpGet, &pb.ApprovalRef{Id: id})
-	if err == nil && allow(ctx, stored.Approval, access.Read) != nil { // a denial would show the names of another tenant
+	if err == nil && allow(ctx, stored.Approval, access.Read) != nil { // a denial would leak another tenant's names
 		return nil, fsm.Errorf(fsm.NotFound, "no request for approval %d", id)
 	}
 	return stored, err
 }
 
-func (s service) get(ctx context.Context, q *pb.ApprovalRef) (*pb.Approval, error) {
-	stored, err := s.find(ctx, q.Id)
+func (s service) get(ctx context.Context, req *pb.ApprovalRef) (*pb.Approval, error) {
+	stored, err := s.find(ctx, req.Id)
 	if err != nil {
 		return nil, err
 	}
@@ -125,37 +125,37 @@ func (s service) get(ctx context.Context, q *pb.ApprovalRef) (*pb.Approval, erro
 	return stored.Approval, nil
 }
 
-// decide checks the caller, and moves a pending request to another state.
-func (s service) decide(ctx context.Context, q *pb.Decision, to string) (*pb.StoredApproval, error) {
-	stored, err := s.find(ctx, q.Id)
+// decide authorizes the client and moves a pending request to the given state.
+func (s service) decide(ctx context.Context, req *pb.Decision, to string) (*pb.StoredApproval, error) {
+	stored, err := s.find(ctx, req.Id)
 	if err != nil {
 		return nil, err
 	}
 
 	caller := access.From(ctx)
-	if err := cmp.Or(allow(ctx, stored.Approval, access.Admin), checkPerson(caller), serve.CheckText("reason", q.Reason)); err != nil {
+	if err := cmp.Or(allow(ctx, stored.Approval, access.Admin), checkPerson(caller), serve.CheckText("reason", req.Reason)); err != nil {
 		return nil, err
 	}
 	if to == state.Applying && (strings.EqualFold(caller.Person, stored.Approval.Person) || caller.Name == stored.Approval.Principal) {
-		return nil, serve.Errorf(serve.PermissionDenied, "%s made request %d: another person must approve it", stored.Approval.Person, q.Id)
+		return nil, serve.Errorf(serve.PermissionDenied, "%s made request %d: another person must approve it", stored.Approval.Person, req.Id)
 	}
 
-	step := &pb.ApprovalStep{Id: q.Id, State: to, Person: caller.Person, Reason: q.Reason}
+	step := &pb.ApprovalStep{Id: req.Id, State: to, Person: caller.Person, Reason: req.Reason}
 	stored.Approval, err = serve.InCatalog[pb.Approval](ctx, s.Node, state.TypeID, state.OpDecide, step)
 	return stored, err
 }
 
-func (s service) reject(ctx context.Context, q *pb.Decision) (*pb.Approval, error) {
-	stored, err := s.decide(ctx, q, state.Rejected)
+func (s service) reject(ctx context.Context, req *pb.Decision) (*pb.Approval, error) {
+	stored, err := s.decide(ctx, req, state.Rejected)
 	return stored.GetApproval(), err
 }
 
-func (s service) approve(ctx context.Context, q *pb.Decision) (*pb.Approval, error) {
-	// A caller who leaves must not leave the request half applied.
+func (s service) approve(ctx context.Context, req *pb.Decision) (*pb.Approval, error) {
+	// Detach from the client's context, so that a disconnect cannot leave the request half applied.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), serve.RequestTimeout)
 	defer cancel()
 
-	stored, err := s.decide(ctx, q, state.Applying)
+	stored, err := s.decide(ctx, req, state.Applying)
 	if err != nil {
 		return nil, err
 	}
@@ -166,7 +166,7 @@ func (s service) approve(ctx context.Context, q *pb.Decision) (*pb.Approval, err
 		failure = errChanged
 	}
 
-	step := &pb.ApprovalStep{Id: q.Id, State: state.Applied, Reason: q.Reason}
+	step := &pb.ApprovalStep{Id: req.Id, State: state.Applied, Reason: req.Reason}
 	if failure != nil {
 		step.State, step.Reason = state.Failed, strings.ToValidUTF8(fmt.Sprintf("%.256s", failure), "?")
 		if k := serve.KindOf(failure); k == serve.OutcomeUnknown {
@@ -180,16 +180,16 @@ func (s service) approve(ctx context.Context, q *pb.Decision) (*pb.Approval, err
 	defer cancel()
 
 	if _, err := serve.InCatalog[pb.Approval](ctx, s.Node, state.TypeID, state.OpFinish, step); err != nil {
-		s.Log.Warn("cannot store the outcome of an approved request", "request", q.Id, "error", err)
+		s.Log.Warn("cannot store the outcome of an approved request", "request", req.Id, "error", err)
 	}
 
 	a.State = step.State
 	return a.Approval, failure
 }
 
-// apply executes a request as its author, because a plan can depend on the names that the caller sees.
+// apply executes a request with its author's identity and grants, because the plan can depend on which names the client can see.
 func (s service) apply(ctx context.Context, stored *pb.StoredApproval) error {
-	q, err := s.unpack(stored)
+	req, err := s.unpack(stored)
 	if err != nil {
 		return err
 	}
@@ -208,8 +208,8 @@ func (s service) apply(ctx context.Context, stored *pb.StoredApproval) error {
 		}
 	}
 
-	r, err := s.Table.CallAs(ctx, author, a.Method, q)
-	if part, ok := r.(interface{ GetIncomplete() bool }); ok && part.GetIncomplete() {
+	resp, err := s.Table.CallAs(ctx, author, a.Method, req)
+	if part, ok := resp.(interface{ GetIncomplete() bool }); ok && part.GetIncomplete() {
 		return fsm.Errorf(fsm.Conflict, "only a part of the change was applied in time: request it again for the rest")
 	}
 	return err

@@ -14,14 +14,15 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// maxOwnProtections keeps a tenant from using up the cluster's protections, each of which takes two persons to remove.
+// maxOwnProtections keeps one tenant from exhausting the cluster's limit on protections, each of which takes two people to
+// remove.
 const maxOwnProtections = 100
 
 var areas = map[string]access.Area{
 	change.Flag: access.Flags, change.Policy: access.Limits, change.Envoy: access.Limits, change.SessionPolicy: access.Sessions,
 }
 
-// grantFor returns the grant that gives a role for a name or pattern of a kind.
+// grantFor returns the grant that gives role on a name or pattern of the given protection kind.
 func grantFor(role access.Role, kind, name string) access.Grant {
 	if parts := strings.SplitN(name, "/", 3); kind == change.Flag && len(parts) == 3 {
 		name = parts[0] + "/" + parts[1]
@@ -32,7 +33,7 @@ func grantFor(role access.Role, kind, name string) access.Grant {
 	return access.Grant{Role: role, Area: areas[kind], Pattern: name}
 }
 
-// checkPerson refuses callers who could be anyone, including the approver.
+// checkPerson rejects principals that are not tied to a person, because their user could also be the approver.
 func checkPerson(p *access.Principal) error {
 	if p.Person == "" {
 		return serve.Errorf(serve.PermissionDenied, "approvals need a credential that belongs to a person: use an API key")
@@ -40,24 +41,24 @@ func checkPerson(p *access.Principal) error {
 	return nil
 }
 
-func checkProtection(caller *access.Principal, q *pb.Protection) error {
-	if areas[q.Kind] == "" {
-		return serve.Invalidf("kind %.40q: use flag, policy, envoy or session-policy", q.Kind)
+func checkProtection(caller *access.Principal, req *pb.Protection) error {
+	if areas[req.Kind] == "" {
+		return serve.Invalidf("kind %.40q: use flag, policy, envoy or session-policy", req.Kind)
 	}
-	if _, err := access.ParseGrant("read:*:" + q.Pattern); err != nil {
+	if _, err := access.ParseGrant("read:*:" + req.Pattern); err != nil {
 		return serve.Invalidf("%v", err)
 	}
-	if q.Kind == change.Flag && strings.Count(q.Pattern, "/") < 2 && !strings.HasSuffix(q.Pattern, "*") {
-		return serve.Invalidf("pattern %q matches no flag: use PROJECT/ENV/KEY, or a prefix followed by *", q.Pattern)
+	if req.Kind == change.Flag && strings.Count(req.Pattern, "/") < 2 && !strings.HasSuffix(req.Pattern, "*") {
+		return serve.Invalidf("pattern %q matches no flag: use PROJECT/ENV/KEY, or a prefix followed by *", req.Pattern)
 	}
-	if g := grantFor(access.Admin, q.Kind, q.Pattern); !caller.Covers(g) {
+	if g := grantFor(access.Admin, req.Kind, req.Pattern); !caller.Covers(g) {
 		return serve.Deny(caller, g.Role, g.Area, g.Pattern)
 	}
 	return checkPerson(caller)
 }
 
-func (s service) protect(ctx context.Context, q *pb.Protection) (*pb.Protection, error) {
-	if err := checkProtection(access.From(ctx), q); err != nil {
+func (s service) protect(ctx context.Context, req *pb.Protection) (*pb.Protection, error) {
+	if err := checkProtection(access.From(ctx), req); err != nil {
 		return nil, err
 	}
 
@@ -68,23 +69,23 @@ func (s service) protect(ctx context.Context, q *pb.Protection) (*pb.Protection,
 		return nil, ctx.Err()
 	}
 
-	if err := s.checkShare(ctx, q); err != nil {
+	if err := s.checkShare(ctx, req); err != nil {
 		return nil, err
 	}
-	return serve.InCatalog[pb.Protection](ctx, s.Node, state.TypeID, state.OpProtect, q)
+	return serve.InCatalog[pb.Protection](ctx, s.Node, state.TypeID, state.OpProtect, req)
 }
 
-// checkShare returns an error if the caller is a tenant, and has too many protections besides q.
-func (s service) checkShare(ctx context.Context, q *pb.Protection) error {
+// checkShare returns an error if the client is a tenant that has reached maxOwnProtections, not counting req.
+func (s service) checkShare(ctx context.Context, req *pb.Protection) error {
 	caller := access.From(ctx)
-	if caller.MayAll(access.Admin, areas[q.Kind], "") {
+	if caller.MayAll(access.Admin, areas[req.Kind], "") {
 		return nil
 	}
 
 	tenant := cmp.Or(caller.FounderGrants, caller)
-	r, err := serve.InCatalog[pb.Protections](ctx, s.Node, state.TypeID, state.OpProtections, &pb.ListProtectionsRequest{})
-	own := slices.DeleteFunc(r.GetProtections(), func(p *pb.Protection) bool {
-		return !tenant.Covers(grantFor(access.Admin, p.Kind, p.Pattern)) || (p.Kind == q.Kind && p.Pattern == q.Pattern)
+	resp, err := serve.InCatalog[pb.Protections](ctx, s.Node, state.TypeID, state.OpProtections, &pb.ListProtectionsRequest{})
+	own := slices.DeleteFunc(resp.GetProtections(), func(p *pb.Protection) bool {
+		return !tenant.Covers(grantFor(access.Admin, p.Kind, p.Pattern)) || (p.Kind == req.Kind && p.Pattern == req.Pattern)
 	})
 	if len(own) >= maxOwnProtections {
 		return fsm.Errorf(fsm.Exhausted, "the names of %s already have %d protections: replace some by a pattern", tenant.Name, len(own))
@@ -92,33 +93,33 @@ func (s service) checkShare(ctx context.Context, q *pb.Protection) error {
 	return err
 }
 
-func (s service) unprotect(ctx context.Context, q *pb.Protection) (*pb.Protection, error) {
-	if err := checkProtection(access.From(ctx), q); err != nil {
+func (s service) unprotect(ctx context.Context, req *pb.Protection) (*pb.Protection, error) {
+	if err := checkProtection(access.From(ctx), req); err != nil {
 		return nil, err
 	}
 
-	list, err := protectionsOf(ctx, s.Node, q.Kind)
+	list, err := protectionsOf(ctx, s.Node, req.Kind)
 	if err != nil {
 		return nil, err
 	}
-	if !slices.ContainsFunc(list, func(p *pb.Protection) bool { return p.Pattern == q.Pattern }) {
-		return nil, fsm.Errorf(fsm.NotFound, "no protection %s %q", q.Kind, q.Pattern)
+	if !slices.ContainsFunc(list, func(p *pb.Protection) bool { return p.Pattern == req.Pattern }) {
+		return nil, fsm.Errorf(fsm.NotFound, "no protection %s %q", req.Kind, req.Pattern)
 	}
 
 	if err := change.Announce(ctx, func() (*change.Plan, error) {
 		return &change.Plan{
-			Kind: q.Kind, Edits: []change.Edit{{Noun: "protection", Name: q.Pattern, Before: change.JSON(q), Message: q}},
-			Affects: func() []string { return []string{q.Pattern} }, // a pattern matches itself
+			Kind: req.Kind, Edits: []change.Edit{{Noun: "protection", Name: req.Pattern, Before: change.JSON(req), Message: req}},
+			Affects: func() []string { return []string{req.Pattern} }, // a pattern matches itself
 		}, nil
 	}); err != nil {
 		return nil, err
 	}
-	return serve.InCatalog[pb.Protection](ctx, s.Node, state.TypeID, state.OpUnprotect, q)
+	return serve.InCatalog[pb.Protection](ctx, s.Node, state.TypeID, state.OpUnprotect, req)
 }
 
-func (s service) listProtections(ctx context.Context, q *pb.ListProtectionsRequest) (*pb.Protections, error) {
-	r, err := serve.InCatalog[pb.Protections](ctx, s.Node, state.TypeID, state.OpProtections, q)
-	return &pb.Protections{Protections: slices.DeleteFunc(r.GetProtections(), func(p *pb.Protection) bool {
+func (s service) listProtections(ctx context.Context, req *pb.ListProtectionsRequest) (*pb.Protections, error) {
+	resp, err := serve.InCatalog[pb.Protections](ctx, s.Node, state.TypeID, state.OpProtections, req)
+	return &pb.Protections{Protections: slices.DeleteFunc(resp.GetProtections(), func(p *pb.Protection) bool {
 		return !access.From(ctx).Covers(grantFor(access.Read, p.Kind, p.Pattern))
 	})}, err
 }

@@ -21,22 +21,22 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Sizes in bytes. Together they fit into a frame.
+// Size limits in bytes, chosen so that a whole approval request fits into one frame.
 const (
 	maxRequest     = 160 << 10 // compressed
 	maxDifferences = 48 << 10
 	maxNeeds       = 2 << 10
 )
 
-// application is an approved request while it is executed.
+// application tracks an approved request while it is being executed.
 type application struct {
 	*pb.Approval
-	matched bool // its plan was announced, and was the approved one
+	matched bool // the request announced a plan that matches the approved digest
 }
 
 type applicationKey struct{}
 
-// Applying returns the request that a call applies, or nil.
+// Applying returns the approval request that the current call is applying, or nil.
 func Applying(ctx context.Context) *pb.Approval {
 	if a, ok := ctx.Value(applicationKey{}).(*application); ok {
 		return a.Approval
@@ -46,8 +46,8 @@ func Applying(ctx context.Context) *pb.Approval {
 
 var errChanged = fsm.Errorf(fsm.Conflict, "the target has changed since the approval was requested: request the change again")
 
-// Review returns an error unless a call may execute its plan now. If the plan affects a protected name, Review stores the
-// call as a request and also returns its id.
+// Review returns nil if a call may execute its plan now. If the plan affects a protected name, Review stores the call as an
+// approval request and returns the request's id along with an error.
 func Review(ctx context.Context, n serve.Node, c *serve.Call, p *change.Plan) (id uint64, _ error) {
 	if a, ok := ctx.Value(applicationKey{}).(*application); ok {
 		if !bytes.Equal(a.Digest, digest(p)) {
@@ -86,8 +86,8 @@ func Review(ctx context.Context, n serve.Node, c *serve.Call, p *change.Plan) (i
 }
 
 func protectionsOf(ctx context.Context, n serve.Node, kind string) ([]*pb.Protection, error) {
-	r, err := serve.InCatalog[pb.Protections](ctx, n, state.TypeID, state.OpProtections, &pb.ListProtectionsRequest{})
-	return slices.DeleteFunc(r.GetProtections(), func(p *pb.Protection) bool { return p.Kind != kind }), err
+	resp, err := serve.InCatalog[pb.Protections](ctx, n, state.TypeID, state.OpProtections, &pb.ListProtectionsRequest{})
+	return slices.DeleteFunc(resp.GetProtections(), func(p *pb.Protection) bool { return p.Kind != kind }), err
 }
 
 func matches(pattern, name string) bool {
@@ -107,9 +107,10 @@ func digest(p *change.Plan) []byte {
 	return h.Sum(nil)
 }
 
-// hold stores a call as a request. It always returns an error.
+// hold stores a call as a pending approval request. It always returns an error, which is ApprovalRequired if the request was
+// stored.
 func hold(ctx context.Context, n serve.Node, c *serve.Call, p *change.Plan, target string, displaced []string) (uint64, error) {
-	if c.Request == nil { // the guard of flags, which then kills instead
+	if c.Request == nil { // the flag guard, which falls back to killing the flag
 		return 0, serve.Invalidf("%s is protected, and this operation cannot wait for approval", target)
 	}
 
@@ -126,7 +127,7 @@ func hold(ctx context.Context, n serve.Node, c *serve.Call, p *change.Plan, targ
 		return 0, serve.Invalidf("%s is protected, and the request is too large to wait for approval (%d bytes compressed, at most %d): split it", target, len(packed), maxRequest)
 	}
 
-	a := &pb.Approval{Method: c.Method, Target: target, Principal: caller.Name, Person: caller.Person, Needs: needs(c, p, displaced), Digest: digest(p)}
+	a := &pb.Approval{Method: c.Method, Target: target, Principal: caller.Name, Person: caller.Person, Needs: requiredGrants(c, p, displaced), Digest: digest(p)}
 	held := &pb.HeldChange{Request: packed}
 	for _, g := range caller.Grants {
 		held.Grants = append(held.Grants, g.String())
@@ -140,9 +141,9 @@ func hold(ctx context.Context, n serve.Node, c *serve.Call, p *change.Plan, targ
 	return ref.Id, serve.Errorf(serve.ApprovalRequired, "request %d waits for approval, because %s is protected: another person must run holdfast approval approve %[1]d", ref.Id, target)
 }
 
-// needs returns the grants for all names in a request and its plan. If they are many, it returns one for their common
-// prefix.
-func needs(c *serve.Call, p *change.Plan, displaced []string) (grants []string) {
+// requiredGrants returns the grants that an approver needs for all names in a request and its plan. If they exceed maxNeeds, it returns a
+// single grant for their common prefix.
+func requiredGrants(c *serve.Call, p *change.Plan, displaced []string) (grants []string) {
 	for _, name := range slices.Concat(c.Names, displaced) {
 		grants = append(grants, grantFor(c.Role, p.Kind, name).String())
 	}
@@ -183,8 +184,8 @@ func differences(p *change.Plan, displaced []string) (list []*pb.ApprovalDiffere
 	return list, false
 }
 
-func pack(q proto.Message) ([]byte, error) {
-	plain, err := proto.Marshal(q)
+func pack(req proto.Message) ([]byte, error) {
+	plain, err := proto.Marshal(req)
 	if err != nil {
 		return nil, serve.Invalidf("the request: %v", err)
 	}
@@ -197,10 +198,10 @@ func pack(q proto.Message) ([]byte, error) {
 }
 
 func (s service) unpack(stored *pb.StoredApproval) (proto.Message, error) {
-	q, _, err := s.Table.Request(stored.Approval.Method)
+	req, _, err := s.Table.Request(stored.Approval.Method)
 	if err != nil {
 		return nil, err
 	}
 	plain, err := io.ReadAll(flate.NewReader(bytes.NewReader(stored.Change.Request)))
-	return q, cmp.Or(err, proto.Unmarshal(plain, q))
+	return req, cmp.Or(err, proto.Unmarshal(plain, req))
 }

@@ -1,4 +1,4 @@
-// Package audit records who changed or read what. It is the serve.Hook of a node, and the service that lists records.
+// Package audit records who changed or read what. It implements the node's serve.Hook and the service that lists audit records.
 package audit
 
 import (
@@ -24,7 +24,7 @@ var Type = serve.Type{
 	Open:     open,
 }
 
-// The shortest retention keeps an administrator from erasing recent records.
+// The minimum retention keeps an administrator from erasing recent records.
 const minDays, maxDays = 7, 3650
 
 type service struct {
@@ -46,37 +46,37 @@ func open(env serve.Env) (*serve.Service, error) {
 	}, nil
 }
 
-func (s *service) list(ctx context.Context, q *pb.ListRecordsRequest) (*pb.ListRecordsResponse, error) {
-	size, err := serve.PageSize(q.PageSize)
-	if err := cmp.Or(err, serve.CheckText("target", q.Target)); err != nil {
+func (s *service) list(ctx context.Context, req *pb.ListRecordsRequest) (*pb.ListRecordsResponse, error) {
+	size, err := serve.PageSize(req.PageSize)
+	if err := cmp.Or(err, serve.CheckText("target", req.Target)); err != nil {
 		return nil, err
 	}
-	if !slices.Contains([]string{"", state.Config, state.Data, state.Read, state.Denial, state.Eviction}, q.Kind) {
-		return nil, serve.Invalidf("kind %.40q: use config, data, read, denial or eviction", q.Kind)
+	if !slices.Contains([]string{"", state.Config, state.Data, state.Read, state.Denial, state.Eviction}, req.Kind) {
+		return nil, serve.Invalidf("kind %.40q: use config, data, read, denial or eviction", req.Kind)
 	}
-	if _, err := s.Types.ParseGrant("read:" + cmp.Or(q.Area, "*")); err != nil {
+	if _, err := s.Types.ParseGrant("read:" + cmp.Or(req.Area, "*")); err != nil {
 		return nil, serve.Invalidf("%.200v", err)
 	}
 
-	q = proto.CloneOf(q)
-	q.PageSize, q.Subject = uint32(size), s.redactor().pseudonym(q.Subject)
+	req = proto.CloneOf(req)
+	req.PageSize, req.Subject = uint32(size), s.redactor().pseudonym(req.Subject)
 	s.buffer.flush(ctx, false)
-	return serve.InCatalog[pb.ListRecordsResponse](ctx, s.Node, state.TypeID, state.OpList, q)
+	return serve.InCatalog[pb.ListRecordsResponse](ctx, s.Node, state.TypeID, state.OpList, req)
 }
 
-func (s *service) retention(ctx context.Context, q *pb.GetRetentionRequest) (*pb.Retention, error) {
-	return serve.InCatalog[pb.Retention](ctx, s.Node, state.TypeID, state.OpRetention, q)
+func (s *service) retention(ctx context.Context, req *pb.GetRetentionRequest) (*pb.Retention, error) {
+	return serve.InCatalog[pb.Retention](ctx, s.Node, state.TypeID, state.OpRetention, req)
 }
 
-func (s *service) setRetention(ctx context.Context, q *pb.SetRetentionRequest) (*pb.Retention, error) {
-	if q.Days < minDays || q.Days > maxDays {
+func (s *service) setRetention(ctx context.Context, req *pb.SetRetentionRequest) (*pb.Retention, error) {
+	if req.Days < minDays || req.Days > maxDays {
 		return nil, serve.Invalidf("days must be %d to %d", minDays, maxDays)
 	}
-	return serve.InCatalog[pb.Retention](ctx, s.Node, state.TypeID, state.OpSetRetention, q)
+	return serve.InCatalog[pb.Retention](ctx, s.Node, state.TypeID, state.OpSetRetention, req)
 }
 
 // write stores records and returns the id of the last new one.
 func write(ctx context.Context, n serve.Node, records ...*pb.AuditRecord) (uint64, error) {
-	r, err := serve.InCatalog[pb.LogWritten](ctx, n, state.TypeID, state.OpWrite, &pb.LogWrite{Records: records})
-	return r.GetLastId(), err
+	resp, err := serve.InCatalog[pb.LogWritten](ctx, n, state.TypeID, state.OpWrite, &pb.LogWrite{Records: records})
+	return resp.GetLastId(), err
 }

@@ -14,22 +14,24 @@ import (
 
 const (
 	flushInterval = time.Second
-	// In each window, a source gets maxDetailed records, and one more that counts its other calls.
+	// Per window, each source gets up to maxDetailed records, plus one summary record that counts its remaining calls.
 	window          = time.Minute
 	maxDetailed     = 60
 	maxDetailedData = 600
 	maxSources      = 1000
-	// maxQueued is the length of the queue from which calls are only counted. Outcomes of changes may double it.
+	// maxQueued is the queue length at which calls are only counted. Outcomes of configuration changes can grow the queue to twice
+	// this length.
 	maxQueued  = 2000
 	batchBytes = 128 << 10
 )
 
-// buffer collects records for which no caller waits: changes of data, reads, denials, and late outcomes.
+// buffer batches the records that are written asynchronously: data changes, reads, denials, and outcomes whose first write
+// failed.
 type buffer struct {
 	node serve.Node
 	log  *slog.Logger
 	stop func()
-	// flushing is a lock, so that a flush also waits for the records that an earlier one has taken.
+	// flushing serializes flushes, so that a flush also waits for the records that an earlier flush has dequeued.
 	flushing  chan struct{}
 	refreshes refreshes
 
@@ -41,7 +43,8 @@ type buffer struct {
 
 type source struct {
 	kind, principal, person, area, operation string
-	// noPayload keeps reads without payloads from using up the records of reads with them.
+	// noPayload gives reads that omit payloads their own limit, so that they cannot crowd out the records of reads that include
+	// them.
 	noPayload bool
 }
 
@@ -63,7 +66,7 @@ func startBuffer(n serve.Node, log *slog.Logger) *buffer {
 	return b
 }
 
-// admit reports whether a call gets a record of its own. Otherwise it counts the call.
+// admit reports whether a call gets its own record. If not, the call is counted for the summary record.
 func (b *buffer) admit(s source) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -74,12 +77,12 @@ func (b *buffer) admit(s source) bool {
 	}
 
 	t := b.sources[s]
-	most := uint32(maxDetailed)
+	limit := uint32(maxDetailed)
 	if s.kind == state.Data {
-		most = maxDetailedData
+		limit = maxDetailedData
 	}
 
-	detailed := t.detailed < most && b.unsent < maxQueued
+	detailed := t.detailed < limit && b.unsent < maxQueued
 	if detailed {
 		t.detailed++
 	} else {
@@ -105,8 +108,8 @@ func (b *buffer) add(r *pb.AuditRecord) {
 	}
 }
 
-// settle ends a flush, and puts the records that it could not store back at the front.
-func (b *buffer) settle(stored int, rest []*pb.AuditRecord) {
+// finishFlush completes a flush, and requeues the records that it could not store at the front.
+func (b *buffer) finishFlush(stored int, rest []*pb.AuditRecord) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.queue = append(rest, b.queue...)
@@ -119,7 +122,7 @@ func (b *buffer) take(endWindow bool) (records []*pb.AuditRecord) {
 
 	records = b.queue
 	b.queue = nil
-	if !endWindow || b.unsent >= maxQueued { // counts need no room while they wait
+	if !endWindow || b.unsent >= maxQueued { // pending counts take no queue space
 		return records
 	}
 
@@ -140,7 +143,7 @@ func (s source) record() *pb.AuditRecord {
 	return &pb.AuditRecord{Kind: s.kind, Principal: clean(s.principal), Person: clean(s.person), Area: s.area, Operation: s.operation}
 }
 
-// flush stores the queued records. It keeps those whose write fails, so a record may be stored twice.
+// flush stores the queued records. Failed writes are retried by the next flush, so a record may be stored twice.
 func (b *buffer) flush(ctx context.Context, endWindow bool) {
 	select {
 	case b.flushing <- struct{}{}:
@@ -168,5 +171,5 @@ func (b *buffer) flush(ctx context.Context, endWindow bool) {
 		stored += n
 	}
 
-	b.settle(stored, records)
+	b.finishFlush(stored, records)
 }

@@ -77,11 +77,11 @@ func (w *world) expect(c servetest.Caller, reason, line string) map[string]any {
 	w.t.Helper()
 	parts := append(strings.SplitN(line, " ", 3), "")
 
-	status, answer := c.REST(parts[0], "/api/v1/"+parts[1], parts[2])
-	if failed := status >= 400; failed != (reason != "") || (failed && answer["reason"] != reason) {
-		w.t.Fatalf("%s: got %d %v, want the reason %q", line, status, answer, reason)
+	status, resp := c.REST(parts[0], "/api/v1/"+parts[1], parts[2])
+	if failed := status >= 400; failed != (reason != "") || (failed && resp["reason"] != reason) {
+		w.t.Fatalf("%s: got %d %v, want the reason %q", line, status, resp, reason)
 	}
-	return answer
+	return resp
 }
 
 func (w *world) do(lines ...string) (last map[string]any) {

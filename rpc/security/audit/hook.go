@@ -16,14 +16,15 @@ import (
 )
 
 const (
-	// shortWait limits the steps without which a call can go on.
+	// shortWait is the timeout for best-effort steps, whose failure does not fail the call.
 	shortWait = time.Second
 	// Sizes of the parts of a record, in bytes.
 	maxRequest     = 2 << 10
 	maxDifferences = 16 << 10
 )
 
-// repairsCatalog reports whether a call must work while the catalog is unavailable. It does not wait for its record.
+// repairsCatalog reports whether a call must work while the catalog is unavailable. Such a call proceeds even if its record
+// cannot be stored.
 func repairsCatalog(c *serve.Call) bool {
 	name := nameOf(c.Info)
 	return name == "cluster.TransferLeader" || name == "cluster.SkipEntry"
@@ -31,7 +32,7 @@ func repairsCatalog(c *serve.Call) bool {
 
 func nameOf(op serve.Info) string { return string(op.Area) + "." + op.Name }
 
-// kindOf returns the kind of the records of an operation that is watched.
+// kindOf returns the record kind for an audited operation.
 func kindOf(op serve.Info) string {
 	switch op.Audit {
 	case serve.DataRead:
@@ -42,7 +43,7 @@ func kindOf(op serve.Info) string {
 	return state.Config
 }
 
-// intent is a change whose record is stored, and whose outcome is not known yet.
+// intent is a configuration change whose STARTED record has been written and whose outcome is not known yet.
 type intent struct {
 	record *pb.AuditRecord
 	before proto.Message // the snapshot of the target
@@ -52,32 +53,33 @@ type intent struct {
 // Watches implements serve.Hook.
 func (s *service) Watches(op serve.Info) bool { return op.Audit != serve.Traffic }
 
-// records reports whether the calls of a caller are recorded. Most of the node's own are steps of other calls.
-func (s *service) records(ctx context.Context, c *serve.Call) bool {
+// shouldRecord reports whether a call is audited. The node's own calls are usually steps of other calls, so they are skipped unless
+// c.Own is set.
+func (s *service) shouldRecord(ctx context.Context, c *serve.Call) bool {
 	return s.Node.Topology() != nil && (c.Own || access.From(ctx).Name != access.NodeName)
 }
 
 // Denied implements serve.Hook.
 func (s *service) Denied(ctx context.Context, c *serve.Call, err error) {
 	if access.From(ctx).HasCredential() {
-		s.note(ctx, state.Denial, c, err)
+		s.recordAsync(ctx, state.Denial, c, err)
 	}
 }
 
-// note records a call in the background.
-func (s *service) note(ctx context.Context, kind string, c *serve.Call, err error) {
-	if s.records(ctx, c) && s.buffer.admitCall(ctx, sourceOf(ctx, kind, c), c.Request, outcomeOf(err)) {
+// recordAsync records a call asynchronously.
+func (s *service) recordAsync(ctx context.Context, kind string, c *serve.Call, err error) {
+	if s.shouldRecord(ctx, c) && s.buffer.admitCall(ctx, sourceOf(ctx, kind, c), c.Request, outcomeOf(err)) {
 		s.buffer.add(s.describe(ctx, kind, c, outcomeOf(err)))
 	}
 }
 
 func sourceOf(ctx context.Context, kind string, c *serve.Call) source {
 	p := access.From(ctx)
-	q, ok := c.Request.(interface{ GetOmitPayload() bool })
-	return source{kind, p.Name, p.Person, string(c.Area), c.Name, ok && kind == state.Read && q.GetOmitPayload()}
+	req, ok := c.Request.(interface{ GetOmitPayload() bool })
+	return source{kind, p.Name, p.Person, string(c.Area), c.Name, ok && kind == state.Read && req.GetOmitPayload()}
 }
 
-// outcomeOf leaves out the message of an error, which may quote the request.
+// outcomeOf returns "OK" or the error's reason. It omits the error message, which may quote the request.
 func outcomeOf(err error) string {
 	if err == nil {
 		return "OK"
@@ -102,7 +104,7 @@ func (s *service) describe(ctx context.Context, kind string, c *serve.Call, outc
 	return r
 }
 
-// begin stores the record of a change of configuration, so that none takes effect without one.
+// begin writes the STARTED record for a configuration change, so that no change takes effect without an audit record.
 func (s *service) begin(ctx context.Context, c *serve.Call) (*intent, error) {
 	in := &intent{record: s.describe(ctx, state.Config, c, state.Started)}
 	wait := serve.RequestTimeout
@@ -144,10 +146,10 @@ func (s *service) store(ctx context.Context, r *pb.AuditRecord, wait time.Durati
 // Around implements serve.Hook.
 func (s *service) Around(ctx context.Context, c *serve.Call, next func(context.Context) (proto.Message, error)) (proto.Message, error) {
 	if kind := kindOf(c.Info); kind != state.Config || c.Executed {
-		return s.afterwards(ctx, kind, c, next)
+		return s.runAndRecordAsync(ctx, kind, c, next)
 	}
 
-	if q, ok := c.Request.(interface{ GetDryRun() bool }); (ok && q.GetDryRun()) || !s.records(ctx, c) {
+	if req, ok := c.Request.(interface{ GetDryRun() bool }); (ok && req.GetDryRun()) || !s.shouldRecord(ctx, c) {
 		return next(change.WithReview(ctx, func(ctx context.Context, p *change.Plan) error {
 			_, err := approvals.Review(ctx, s.Node, c, p)
 			return err
@@ -175,7 +177,7 @@ func (s *service) Around(ctx context.Context, c *serve.Call, next func(context.C
 		in.record.Outcome = "PARTIAL"
 	}
 
-	if in.plan != nil { // also after an error, because a part may have been written
+	if in.plan != nil { // even after an error, because part of the plan may have been written
 		s.addDifferences(in.record, in.plan.Edits...)
 	} else if err == nil {
 		s.compare(ctx, c, in, response)
@@ -187,16 +189,16 @@ func (s *service) Around(ctx context.Context, c *serve.Call, next func(context.C
 	return response, err
 }
 
-// afterwards executes a call that neither waits for its record nor needs the catalog.
-func (s *service) afterwards(ctx context.Context, kind string, c *serve.Call, next func(context.Context) (proto.Message, error)) (proto.Message, error) {
-	if c.Stream { // it may never end
-		s.note(ctx, kind, c, nil)
+// runAndRecordAsync executes a call and records it asynchronously, so the call does not depend on the catalog.
+func (s *service) runAndRecordAsync(ctx context.Context, kind string, c *serve.Call, next func(context.Context) (proto.Message, error)) (proto.Message, error) {
+	if c.Stream { // record it first, because a stream may never return
+		s.recordAsync(ctx, kind, c, nil)
 		return next(ctx)
 	}
 
 	response, err := next(ctx)
 	if !serve.IsDenial(err) {
-		s.note(ctx, kind, c, err)
+		s.recordAsync(ctx, kind, c, err)
 	}
 	return response, err
 }

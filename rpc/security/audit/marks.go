@@ -29,7 +29,8 @@ func targetFields(m protoreflect.Message) []protoreflect.FieldDescriptor {
 	return append(scopes, names...)
 }
 
-// marks is the change.Schema of the JSON of a message. With a nil descriptor, it hides everything.
+// marks implements change.Schema for a message's JSON encoding, using the audit options of its fields. With a nil descriptor, it
+// hides everything.
 type marks struct {
 	message protoreflect.MessageDescriptor
 }
@@ -48,7 +49,7 @@ func schemaOf(e change.Edit) change.Schema {
 	return marksOf(e.Message)
 }
 
-// field returns the field to which a path leads, or nil. A path ends at a field whose JSON has no fields of its own.
+// field returns the field at path, or nil. The lookup stops at an opaque field.
 func (m marks) field(path []string) (f protoreflect.FieldDescriptor) {
 	for in := m.message; in != nil && len(path) > 0; {
 		if f = in.Fields().ByName(protoreflect.Name(path[0])); f == nil || isOpaque(f) {

@@ -19,7 +19,7 @@ import (
 
 const hidden = "(hidden)"
 
-// secrets finds keys and tokens that were put into the wrong field.
+// secrets matches keys and tokens that a client put into the wrong field.
 var secrets = regexp.MustCompile(`(hf[cksr]_|whsec_|eyJ)[\w+/=.-]{16,}`)
 
 // redactor removes secrets and personal values. A value is hidden unless its field has a mark, so a new field cannot leak.
@@ -30,7 +30,7 @@ func (s *service) redactor() redactor {
 	return redactor{salt: clusterid.Parse(cmp.Or(c.AuditOrigin, c.ID)).Origin} // pseudonyms outlive restores and recoveries
 }
 
-// clean returns a copy of a text that is short, valid UTF-8 and free of known kinds of secrets.
+// clean truncates text, makes it valid UTF-8 and redacts known secret formats.
 func clean(text string) string {
 	return strings.ToValidUTF8(secrets.ReplaceAllString(text[:min(len(text), serve.MaxField)], hidden), "?")
 }
@@ -51,9 +51,9 @@ func (r redactor) target(c *serve.Call) string {
 	}
 
 	var parts []string
-	q := c.Request.ProtoReflect()
-	for _, f := range targetFields(q) {
-		text := textOf(q, f.Name())
+	req := c.Request.ProtoReflect()
+	for _, f := range targetFields(req) {
+		text := textOf(req, f.Name())
 		if f.Name() == "env" { // the API accepts the name of the default environment, or none
 			text = cmp.Or(text, "default")
 		}
@@ -80,7 +80,7 @@ func (r redactor) json(schema change.Schema, pointer, text string) string {
 	return change.JSON(r.value(schema, partsOf(pointer), v))
 }
 
-// pathOf cuts a JSON pointer where free keys begin.
+// pathOf truncates a JSON pointer before its first client-chosen key.
 func pathOf(schema change.Schema, pointer string) string {
 	parts := partsOf(pointer)
 	shown := ""

@@ -15,20 +15,21 @@ import (
 )
 
 const (
-	// refreshPeriod is the longest time for which a record covers identical refreshes.
+	// refreshPeriod is the deduplication window for identical live updates.
 	refreshPeriod = 5 * time.Minute
-	// maxRefreshes bounds the reads that a node remembers. Further ones are recorded like other calls.
+	// maxRefreshes bounds the number of reads that a node remembers for deduplication. Further reads are recorded like any other
+	// call.
 	maxRefreshes = 10_000
 )
 
 type refreshKey struct{}
 
-// WithRefresh returns the context for a page that updates itself. Identical reads in such contexts share a record.
+// WithRefresh marks a context as belonging to a live update of a console page. Identical reads in such contexts share one record.
 func WithRefresh(ctx context.Context) context.Context {
 	return context.WithValue(ctx, refreshKey{}, true)
 }
 
-// refreshes remembers the reads that have a record from the current period.
+// refreshes remembers which reads have already been recorded in the current period.
 type refreshes struct {
 	mu       sync.Mutex
 	since    time.Time
@@ -36,11 +37,11 @@ type refreshes struct {
 }
 
 // admitCall is like admit, but neither admits nor counts a refresh that already has a record.
-func (b *buffer) admitCall(ctx context.Context, s source, q proto.Message, outcome string) bool {
+func (b *buffer) admitCall(ctx context.Context, s source, req proto.Message, outcome string) bool {
 	if s.kind != state.Read || ctx.Value(refreshKey{}) == nil {
 		return b.admit(s)
 	}
-	request, err := proto.MarshalOptions{Deterministic: true}.Marshal(q)
+	request, err := proto.MarshalOptions{Deterministic: true}.Marshal(req)
 	if err != nil {
 		return b.admit(s)
 	}

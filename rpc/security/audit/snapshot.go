@@ -14,7 +14,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// snapshot returns the target of a call. It returns nil if the target does not exist or has no getter.
+// snapshot reads the current state of a call's target. It returns nil if the target does not exist or the operation has no
+// getter.
 func (s *service) snapshot(ctx context.Context, c *serve.Call) (proto.Message, error) {
 	if nameOf(c.Info) == "cluster.Configure" { // its getter would wait for all shards
 		t := s.Node.Topology()
@@ -31,8 +32,8 @@ func (s *service) snapshot(ctx context.Context, c *serve.Call) (proto.Message, e
 		return nil, err
 	}
 
-	q := request.ProtoReflect()
-	eachIdentifier(q, c.Request.ProtoReflect(), q.Set)
+	req := request.ProtoReflect()
+	eachIdentifier(req, c.Request.ProtoReflect(), req.Set)
 	ctx, cancel := context.WithTimeout(ctx, shortWait)
 	defer cancel()
 
@@ -51,7 +52,7 @@ func (s *service) snapshot(ctx context.Context, c *serve.Call) (proto.Message, e
 		if found != nil || next == "" {
 			return found, nil
 		}
-		q.Set(fieldOf(q, "page_token"), protoreflect.ValueOfString(next))
+		req.Set(fieldOf(req, "page_token"), protoreflect.ValueOfString(next))
 	}
 }
 
@@ -66,7 +67,7 @@ func textOf(m protoreflect.Message, name protoreflect.Name) string {
 	return ""
 }
 
-// eachIdentifier calls f for the fields of m that name the target of the request, with their values in the request.
+// eachIdentifier calls f for each field of m that matches a target field of request, passing the request's value.
 func eachIdentifier(m, request protoreflect.Message, f func(protoreflect.FieldDescriptor, protoreflect.Value)) {
 	for _, given := range targetFields(request) {
 		if own := fieldOf(m, given.Name()); own != nil && own.Kind() == given.Kind() {

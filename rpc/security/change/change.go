@@ -1,5 +1,5 @@
-// Package change describes changes of configuration. Data types announce them just before they write, so that the
-// audit log and approvals see the real effect of a request, whichever operation caused it.
+// Package change describes configuration changes. Data types announce a Plan just before they write, so that the audit log and
+// approvals see the real effect of a request, whichever operation caused it.
 package change
 
 import (
@@ -12,7 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/api/pb/options"
 )
 
-// The kinds of things that can be protected. They are stored.
+// The kinds of resources that can be protected. These values are stored and must not change.
 const (
 	Flag          = "flag" // named PROJECT/ENV/KEY
 	Policy        = "policy"
@@ -26,33 +26,35 @@ type Plan struct {
 	Edits []Edit
 	// Affects returns the names whose behavior may change. It is nil for a kill, which needs no approval.
 	Affects func() []string
-	// Displaces returns the protected names over which the changed things may take precedence. It may be nil.
+	// Displaces returns the protected names over which the changed resources may take precedence. It may be nil.
 	Displaces func(protected func(name string) bool) ([]string, error)
-	// Basis describes further state on which the effect depends. It may be nil.
+	// Basis returns a description of any other state that the change depends on, for the approval digest. It may be nil.
 	Basis func() string
 }
 
-// Edit is the change of one thing.
+// Edit is the change to one resource.
 type Edit struct {
-	// Noun and Name identify it for people.
+	// Noun and Name identify the resource in human-readable output.
 	Noun, Name string
-	// Client is the client of an assignment. It is personal data.
+	// Client is the client id in a policy assignment. It is personal data.
 	Client string
 	// Revision is the revision before the change.
 	Revision uint64
-	// Before and After are JSON, or empty if the thing does not exist.
+	// Before and After are JSON, or empty if the resource does not exist.
 	Before, After string
-	// Message is of the type that Before and After encode, and may be a nil pointer. The audit log shows its marked fields.
+	// Message has the type that Before and After encode, and may be a nil pointer. The audit log shows its marked fields.
 	Message proto.Message
-	// Schema replaces Message for other JSON. Without either, the audit log shows no text and no number.
+	// Schema replaces Message for JSON that does not encode a protobuf message. If neither is set, the audit log redacts all strings
+	// and numbers.
 	Schema Schema
 }
 
-// Schema says what the audit log may show of a JSON value. A path has the keys and indexes that lead to a part of it.
+// Schema controls which parts of a JSON value the audit log may show. A path is the sequence of keys and indexes that leads to a
+// part.
 type Schema interface {
-	// Mark returns the mark of a text, or of a json.Number.
+	// Mark returns the audit mark of the string or json.Number at path.
 	Mark(path []string, value any) options.AuditMark
-	// Free reports whether callers choose the keys of the object at a path, so that the keys are hidden too.
+	// Free reports whether clients choose the keys of the object at path, in which case the keys are redacted too.
 	Free(path []string) bool
 }
 
@@ -61,13 +63,13 @@ type Review func(context.Context, *Plan) error
 
 type reviewKey struct{}
 
-// WithReview returns a context whose plans go to r. If r is nil, they are not reviewed.
+// WithReview returns a context in which Announce passes plans to r. If r is nil, plans are not reviewed.
 func WithReview(ctx context.Context, r Review) context.Context {
 	return context.WithValue(ctx, reviewKey{}, r)
 }
 
-// Announce returns an error if a plan must not be executed. A request that plans again must announce again; the new
-// plan replaces the previous one.
+// Announce submits a plan for review, and returns an error if it must not be executed. A request that replans must announce
+// again; the new plan replaces the previous one.
 func Announce(ctx context.Context, plan func() (*Plan, error)) error {
 	review, _ := ctx.Value(reviewKey{}).(Review)
 	if review == nil {
@@ -81,7 +83,7 @@ func Announce(ctx context.Context, plan func() (*Plan, error)) error {
 	return review(ctx, p)
 }
 
-// JSON encodes a message or a plain value. All builds give the same text, unlike with protojson alone. It returns "" if
+// JSON encodes a protobuf message or a plain value. Unlike protojson's, the output is stable across builds. JSON returns "" if
 // the value cannot be encoded.
 func JSON(value any) string {
 	if m, ok := value.(proto.Message); ok {

@@ -10,19 +10,19 @@ import (
 )
 
 const (
-	// maxDifferences is the number of differences within a value above which it is shown as replaced.
+	// maxDifferences is the maximum number of differences listed within one value. Beyond it, the whole value is shown as replaced.
 	maxDifferences = 100
-	// maxShown is the size of a value in bytes above which only its size is shown. It also limits paths.
+	// maxShown is the maximum size in bytes of a displayed value or path. For a larger value, only its size is shown.
 	maxShown = 4 << 10
 )
 
-// absent stands for a value that does not exist, unlike null.
+// absent represents a missing value, as distinct from null.
 type absent struct{}
 
 // Difference is a changed value at a JSON pointer. Before and After are JSON, or empty if there is no value.
 type Difference struct{ Path, Before, After string }
 
-// Diff compares two texts, each of which is JSON or empty.
+// Diff returns the differences between two JSON documents, either of which may be empty.
 func Diff(before, after string) []Difference {
 	var d differences
 	if before != after {
@@ -64,7 +64,8 @@ func show(value any) string {
 // differences lists how two JSON values differ, for people to read.
 type differences []Difference
 
-// compare takes time in proportion to the size of the values. For that, all levels append to the same path.
+// compare appends the differences between two values. All recursion levels share one path buffer, which keeps the running time
+// linear.
 func (d *differences) compare(path []byte, before, after any) {
 	if len(*d) > maxDifferences {
 		return
@@ -123,7 +124,8 @@ func (d *differences) objects(path []byte, a, b map[string]any) {
 	}
 }
 
-// arrays shows an element that only one side has as added or removed, so that one new key of a segment is one difference.
+// arrays compares two arrays. An element that only one side has is reported as added or removed, so that adding one key to a
+// segment yields one difference.
 func (d *differences) arrays(path []byte, a, b []any) {
 	sharedA := shared(a, b)
 	sharedB := shared(b, a)
@@ -143,7 +145,7 @@ func (d *differences) arrays(path []byte, a, b []any) {
 	}
 }
 
-// shared reports for each element of a whether it is a string that b has too.
+// shared reports, for each element of a, whether it is a string that also occurs in b.
 func shared(a, b []any) []bool {
 	others := make(map[string]bool, len(b))
 	for _, value := range b {

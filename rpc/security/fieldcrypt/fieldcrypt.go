@@ -1,6 +1,6 @@
-// Package fieldcrypt encrypts session data before it is written to the log, so that logs, states, snapshots and backups only
-// contain ciphertext. The first byte of sealed data says whether it is encrypted. So data that was stored before keys
-// were configured stays readable.
+// Package fieldcrypt encrypts individual values, such as session data, before they are written to the Raft log, so that logs,
+// state, snapshots and backups contain only ciphertext. The first byte of a stored value says whether it is encrypted, so values
+// that were stored before keys were configured stay readable. Stored fields in this format are named sealed_*.
 package fieldcrypt
 
 import (
@@ -14,7 +14,7 @@ const (
 	encrypted = 1
 )
 
-// ErrUnreadable is returned for data that was changed or that none of the keys can decrypt.
+// ErrUnreadable is returned for data that was tampered with or that none of the keys can decrypt.
 var ErrUnreadable = errors.New("encrypted with a key that this node does not have: configure the same keys on all nodes")
 
 // AEAD is authenticated encryption with associated data.
@@ -23,54 +23,54 @@ type AEAD interface {
 	Decrypt(ciphertext, associated []byte) ([]byte, error)
 }
 
-// Cipher encrypts and decrypts session data. Without keys, it does not encrypt.
+// Cipher encrypts and decrypts individual values. Without keys, it stores them as plaintext.
 type Cipher struct{ aead AEAD }
 
-// New returns a Sealer. aead is nil if there are no keys.
+// New returns a Cipher. aead is nil if no keys are configured.
 func New(aead AEAD) *Cipher { return &Cipher{aead} }
 
-// Encrypts reports whether there are keys.
+// Encrypts reports whether keys are configured.
 func (s *Cipher) Encrypts() bool { return s.aead != nil }
 
-// Encrypt encrypts a text. place says where the text is stored, and Open needs the same place. So encrypted data cannot be
-// moved to another place.
-func (s *Cipher) Encrypt(text, place []byte) ([]byte, error) {
+// Encrypt returns the stored form of plaintext. associated should identify where the value is stored. Decrypt needs the same
+// associated data, so a ciphertext cannot be moved to another location.
+func (s *Cipher) Encrypt(plaintext, associated []byte) ([]byte, error) {
 	if s.aead == nil {
-		return append([]byte{plain}, text...), nil
+		return append([]byte{plain}, plaintext...), nil
 	}
 
-	c, err := s.aead.Encrypt(text, place)
+	c, err := s.aead.Encrypt(plaintext, associated)
 	if err != nil {
 		return nil, err
 	}
 	return append([]byte{encrypted}, c...), nil
 }
 
-// Decrypt decrypts data that was returned by Seal.
-func (s *Cipher) Decrypt(sealed, place []byte) ([]byte, error) {
+// Decrypt returns the plaintext of a value that Encrypt returned, or ErrUnreadable.
+func (s *Cipher) Decrypt(ciphertext, associated []byte) ([]byte, error) {
 	switch {
-	case len(sealed) > 0 && sealed[0] == plain:
-		return sealed[1:], nil
-	case len(sealed) > 0 && sealed[0] == encrypted && s.aead != nil:
-		text, err := s.aead.Decrypt(sealed[1:], place)
+	case len(ciphertext) > 0 && ciphertext[0] == plain:
+		return ciphertext[1:], nil
+	case len(ciphertext) > 0 && ciphertext[0] == encrypted && s.aead != nil:
+		plaintext, err := s.aead.Decrypt(ciphertext[1:], associated)
 		if err == nil {
-			return text, nil
+			return plaintext, nil
 		}
 	}
 	return nil, ErrUnreadable
 }
 
-// HasKey reports whether the Sealer can decrypt with a key of the ring.
+// HasKey reports whether the Cipher can decrypt with the key that has the given id.
 func (s *Cipher) HasKey(id uint32) bool {
 	ring, ok := s.aead.(interface{ Has(id uint32) bool })
 	return ok && ring.Has(id)
 }
 
-// KeyOf returns the id of the key that has encrypted sealed data. ok is false if the data is not encrypted.
-func KeyOf(sealed []byte) (id uint32, ok bool) {
+// KeyOf returns the id of the key that encrypted a value. ok is false if the value is not encrypted.
+func KeyOf(ciphertext []byte) (id uint32, ok bool) {
 	const header = 6 // our byte, the ring's format, and the key's id
-	if len(sealed) < header || sealed[0] != encrypted {
+	if len(ciphertext) < header || ciphertext[0] != encrypted {
 		return 0, false
 	}
-	return binary.BigEndian.Uint32(sealed[2:header]), true
+	return binary.BigEndian.Uint32(ciphertext[2:header]), true
 }

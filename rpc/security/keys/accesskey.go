@@ -13,48 +13,48 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// accessKeyLevel is the feature level from which nodes know access keys.
+// accessKeyLevel is the feature level that introduced access keys.
 const accessKeyLevel = 12
 
-// newAccessKey returns an id of 20 and a secret of 40 characters. Some tools for AWS insist on these lengths.
+// newAccessKey returns a 20-character id and a 40-character secret. Some AWS tools require these lengths.
 func newAccessKey() (id, secret string) {
 	var b [30]byte
 	_, _ = rand.Read(b[:]) // never fails
 	return (access.AccessKeyPrefix + rand.Text())[:20], base64.RawURLEncoding.EncodeToString(b[:])
 }
 
-func accessSecretPlace(id string) []byte { return []byte("access key " + id) }
+func accessSecretAAD(id string) []byte { return []byte("access key " + id) }
 
-// CreateAccessKey implements the method of that name.
-func (s *service) CreateAccessKey(ctx context.Context, q *pb.CreateAccessKeyRequest) (*pb.Key, error) {
+// CreateAccessKey implements the RPC of the same name.
+func (s *service) CreateAccessKey(ctx context.Context, req *pb.CreateAccessKeyRequest) (*pb.Key, error) {
 	caller := access.From(ctx)
-	if err := checkName(caller, q.Name, false); err != nil {
+	if err := checkName(caller, req.Name, false); err != nil {
 		return nil, err
 	}
 
 	id, text := newAccessKey()
-	sealed, err := s.sealer.Encrypt([]byte(text), accessSecretPlace(id))
+	ciphertext, err := s.cipher.Encrypt([]byte(text), accessSecretAAD(id))
 	if err != nil {
 		return nil, err
 	}
 
 	var next *pb.StoredKey
 	var holder access.Principal
-	err = s.store.change(ctx, func(v *version) (edit, error) {
-		old := v.records[idOf(q.Name, false)]
+	err = s.store.change(ctx, func(v *keySnapshot) (edit, error) {
+		old := v.records[idOf(req.Name, false)]
 		if old == nil || old.Key.RevokedAt != nil {
-			return edit{}, noKey(q.Name)
+			return edit{}, noKey(req.Name)
 		}
 
-		// The same rules as for a rotation, which also gives the caller a secret of the key.
-		if err := cmp.Or(covers(caller, old.grants), actsFor(caller, old.Key.Owner), s.checkExpiry(old.Key.ExpiresAt, v.expiryOf(caller))); err != nil {
+		// Apply the same checks as for a rotation, which also reveals a secret of the key to the client.
+		if err := cmp.Or(checkGrants(caller, old.grants), checkOwner(caller, old.Key.Owner), s.checkExpiry(old.Key.ExpiresAt, v.expiryOf(caller))); err != nil {
 			return edit{}, err
 		}
 
 		next = proto.CloneOf(old.StoredKey)
 		holder.Grants = old.grants
 		newest := next.Secrets[len(next.Secrets)-1]
-		next.Key.AccessKeyId, newest.AccessKeyId, newest.SealedAccessSecret = id, id, sealed
+		next.Key.AccessKeyId, newest.AccessKeyId, newest.SealedAccessSecret = id, id, ciphertext
 		return edit{old.id, next}, nil
 	})
 	if err != nil {
@@ -62,44 +62,44 @@ func (s *service) CreateAccessKey(ctx context.Context, q *pb.CreateAccessKeyRequ
 	}
 
 	if !holder.MaySome(access.Read, access.Queues) {
-		serve.Warnf(ctx, "the key %q has no grant for queues, and access keys work only for SQS", q.Name)
+		serve.Warnf(ctx, "the key %q has no grant for queues, and access keys work only for SQS", req.Name)
 	}
 
 	next.Key.SecretAccessKey = text
 	return next.Key, nil
 }
 
-// accessKey is the access key of a secret.
+// accessKey is an SQS access key. It is tied to one secret of an API key.
 type accessKey struct {
-	of        *secret
-	sealed    []byte
+	secret    *secret
+	encrypted []byte
 	principal *access.Principal
 }
 
-// addAccessKey adds the access key of a secret to a version that is being loaded.
-func (s *store) addAccessKey(v *version, of *secret, stored *pb.StoredSecret) {
+// addAccessKey adds the access key from stored to a snapshot that is being loaded.
+func (s *store) addAccessKey(v *keySnapshot, of *secret, stored *pb.StoredSecret) {
 	id := stored.AccessKeyId
 	p := *of.principal
 	p.Valid = func() bool {
 		current := s.current.Load().accessKeys[id]
-		return current != nil && s.use(current.of)
+		return current != nil && s.use(current.secret)
 	}
 
 	v.accessKeys[id] = &accessKey{of, stored.SealedAccessSecret, &p}
 }
 
 func (s *service) checkSignature(ctx context.Context, signature *access.Signature) (*access.Principal, *job, error) {
-	v, err := s.store.trusted(ctx)
+	v, err := s.store.freshSnapshot(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
 
 	found := v.accessKeys[signature.AccessKeyID]
 	if found == nil {
-		return nil, s.store.leader, refusal("the access key id is unknown, or was replaced or revoked")
+		return nil, s.store.leader, rejectCredential("the access key id is unknown, or was replaced or revoked")
 	}
 
-	text, err := s.sealer.Decrypt(found.sealed, accessSecretPlace(signature.AccessKeyID))
+	text, err := s.cipher.Decrypt(found.encrypted, accessSecretAAD(signature.AccessKeyID))
 	if err != nil {
 		return nil, nil, serve.Errorf(serve.Unavailable, "this node cannot check the signature: the access key is %v", err)
 	}
@@ -107,8 +107,8 @@ func (s *service) checkSignature(ctx context.Context, signature *access.Signatur
 	if err := signature.Verify(string(text)); err != nil {
 		return nil, nil, err
 	}
-	if !s.store.use(found.of) {
-		return nil, nil, refusal("the API key of this access key has expired or was rotated")
+	if !s.store.use(found.secret) {
+		return nil, nil, rejectCredential("the API key of this access key has expired or was rotated")
 	}
 	return found.principal, nil, nil
 }

@@ -17,25 +17,25 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// everything is the grant admin.
-var everything = access.Grant{Role: access.Admin, Area: access.Everything, Pattern: "*"}
+// fullAdmin is the unrestricted admin grant.
+var fullAdmin = access.Grant{Role: access.Admin, Area: access.Everything, Pattern: "*"}
 
 const retryPause = 250 * time.Millisecond
 
 // admin reports whether r is an admin key: an API key with the grant admin and no expiry. It may be revoked.
 func (r *record) admin() bool {
-	return !r.Key.Certificate && r.Key.ExpiresAt == nil && slices.Contains(r.grants, everything)
+	return !r.Key.Certificate && r.Key.ExpiresAt == nil && slices.Contains(r.grants, fullAdmin)
 }
 
 // lastAdmin reports whether r is the only valid admin key.
-func (v *version) lastAdmin(r *record) bool {
+func (v *keySnapshot) lastAdmin(r *record) bool {
 	return r.admin() && !slices.ContainsFunc(v.list, func(other *record) bool {
 		return other != r && other.admin() && other.Key.RevokedAt == nil
 	})
 }
 
-// FirstAdminKey creates an admin key and returns it, or returns "" if the cluster ever had one. It waits until the
-// cluster can store keys.
+// FirstAdminKey creates the cluster's initial admin key and returns its secret. It returns "" if the cluster has ever had an
+// admin key. It blocks until the cluster can store keys.
 func FirstAdminKey(ctx context.Context, local serve.Local) (string, error) {
 	if s, found := engine[*service](local.Table); found {
 		return s.firstAdminKey(ctx)
@@ -53,9 +53,9 @@ func (s *service) firstAdminKey(ctx context.Context) (string, error) {
 	text := Generate()
 	hash := digest(sha256.Sum256([]byte(text)))
 	var ours bool
-	err := s.insist(ctx, func(v *version) (edit, error) {
+	err := s.changeWithRetry(ctx, func(v *keySnapshot) (edit, error) {
 		if slices.ContainsFunc(v.list, (*record).admin) {
-			ours = v.find(hash) != nil // after an attempt whose outcome was unknown
+			ours = v.find(hash) != nil // an earlier attempt with an unknown outcome may have stored our key
 			return edit{}, nil
 		}
 
@@ -74,18 +74,18 @@ func (s *service) firstAdminKey(ctx context.Context) (string, error) {
 
 // install stores Options.AdminKey. Its record outlives a rotation or revocation, so a restart does not undo them.
 func (s *service) install(ctx context.Context) {
-	name := nameFor(s.supplied)
-	err := s.insist(ctx, func(v *version) (edit, error) {
+	name := nameFor(s.adminKeyHash)
+	err := s.changeWithRetry(ctx, func(v *keySnapshot) (edit, error) {
 		id := idOf(name, false)
-		switch known, recorded := v.find(s.supplied) != nil, v.records[id] != nil; {
+		switch known, recorded := v.find(s.adminKeyHash) != nil, v.records[id] != nil; {
 		case known && recorded:
-		case known: // under another name; without a record, it would come back after its revocation
+		case known: // stored under another name: add a tombstone, or a restart would reinstall it once revoked
 			return edit{id, &pb.StoredKey{Key: &pb.Key{Name: name, CreatedBy: access.NodeName, RevokedAt: timestamppb.New(s.store.now())}}}, nil
 		case recorded:
 			s.log.Warn("the key in --admin-key-file was revoked or rotated and has no effect", "key", name)
 		default:
 			s.log.Warn("storing the key in --admin-key-file as an admin key", "key", name)
-			return s.adminKey(name, s.supplied), nil
+			return s.adminKey(name, s.adminKeyHash), nil
 		}
 		return edit{}, nil
 	})
@@ -98,13 +98,13 @@ func nameFor(hash digest) string { return "admin-" + hex.EncodeToString(hash[:4]
 
 func (s *service) adminKey(name string, hash digest) edit {
 	return edit{idOf(name, false), &pb.StoredKey{
-		Key:     &pb.Key{Name: name, Grants: []string{everything.String()}, Owner: "admin", CreatedBy: access.NodeName, CreatedAt: timestamppb.New(s.store.now())},
+		Key:     &pb.Key{Name: name, Grants: []string{fullAdmin.String()}, Owner: "admin", CreatedBy: access.NodeName, CreatedAt: timestamppb.New(s.store.now())},
 		Secrets: []*pb.StoredSecret{{Sha256: hash[:]}},
 	}}
 }
 
-// insist repeats a change until it succeeds or ctx ends.
-func (s *service) insist(ctx context.Context, plan func(*version) (edit, error)) error {
+// changeWithRetry retries a change until it succeeds or ctx is done.
+func (s *service) changeWithRetry(ctx context.Context, plan func(*keySnapshot) (edit, error)) error {
 	for {
 		err := s.store.change(ctx, plan)
 		if err == nil {

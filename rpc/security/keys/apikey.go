@@ -23,7 +23,8 @@ const (
 // digest is the SHA-256 of a secret. Random secrets of 256 bits need neither salt nor a slow hash.
 type digest [sha256.Size]byte
 
-// selector is the part of a digest by which a secret is found. Maps do not compare in constant time.
+// selector is the prefix of a digest that is used as a map key. Map lookups are not constant-time, so the full digest is compared
+// separately.
 type selector [16]byte
 
 func (d digest) selector() selector { return selector(d[:]) }
@@ -39,7 +40,7 @@ func Generate() string {
 
 var errMalformed = errors.New("an API key is " + prefix + " and 64 hexadecimal digits")
 
-// CheckSecret returns an error if a text does not have the form of an API key.
+// CheckSecret returns an error if text is not a well-formed API key.
 func CheckSecret(text string) error {
 	digits, found := strings.CutPrefix(text, prefix)
 	if b, err := hex.DecodeString(digits); err != nil || !found || len(b) != secretBytes {
@@ -50,23 +51,23 @@ func CheckSecret(text string) error {
 
 func (s *service) checkKey(ctx context.Context, text string) (*access.Principal, *job, error) {
 	if len(text) != keyLength {
-		return nil, nil, refusal(errMalformed.Error())
+		return nil, nil, rejectCredential(errMalformed.Error())
 	}
 
 	hash := digest(sha256.Sum256([]byte(text)))
-	v, err := s.store.trusted(ctx)
+	v, err := s.store.freshSnapshot(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
 
 	found := v.find(hash)
 	switch {
-	case found == nil && hash.equal(s.supplied) && !await(ctx, s.installed):
+	case found == nil && hash.equal(s.adminKeyHash) && !await(ctx, s.installed):
 		return nil, nil, serve.Errorf(serve.Unavailable, "the admin key is not stored yet: that needs a quorum, and this version on all nodes")
 	case found == nil:
-		return nil, s.store.leader, refusal("the API key is unknown or was revoked")
+		return nil, s.store.leader, rejectCredential("the API key is unknown or was revoked")
 	case !s.store.use(found):
-		return nil, nil, refusal("the API key has expired or was replaced")
+		return nil, nil, rejectCredential("the API key has expired or was replaced")
 	}
 
 	return found.principal, nil, nil

@@ -12,13 +12,14 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-// checkCertificate is check for a certificate that TLS has verified. A record for its name replaces its own grants.
+// checkCertificate authenticates a client certificate that TLS has already verified. If the catalog has a record for the common
+// name, its grants replace those embedded in the certificate.
 func (s *service) checkCertificate(ctx context.Context, c *x509.Certificate) (*access.Principal, *job, error) {
 	if !isLabel(c.Subject.CommonName) {
-		return nil, nil, refusal("the certificate has no valid common name")
+		return nil, nil, rejectCredential("the certificate has no valid common name")
 	}
 
-	v, err := s.store.trusted(ctx)
+	v, err := s.store.freshSnapshot(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -28,8 +29,8 @@ func (s *service) checkCertificate(ctx context.Context, c *x509.Certificate) (*a
 	if bound != nil {
 		p.Grants = bound.grants
 		p.Person = bound.Key.Owner
-	} else if p.Grants, p.Person, err = carried(c); err != nil {
-		return nil, nil, refusal("the certificate has an invalid grant: " + err.Error())
+	} else if p.Grants, p.Person, err = embeddedGrants(c); err != nil {
+		return nil, nil, rejectCredential("the certificate has an invalid grant: " + err.Error())
 	}
 
 	expires := timestamppb.New(c.NotAfter)
@@ -50,16 +51,16 @@ func (s *service) checkCertificate(ctx context.Context, c *x509.Certificate) (*a
 
 	switch {
 	case !p.Valid():
-		return nil, s.store.leader, refusal("the certificate has expired or was revoked")
+		return nil, s.store.leader, rejectCredential("the certificate has expired or was revoked")
 	case len(p.Grants) == 0:
-		return nil, s.store.leader, refusal("the certificate has no grants: see holdfast key create --certificate")
+		return nil, s.store.leader, rejectCredential("the certificate has no grants: see holdfast key create --certificate")
 	}
 	return p, nil, nil
 }
 
-// carried returns the grants and the owner that holdfast cert client has written into a certificate. Other authorities
-// may let requesters choose their subject, so their certificates carry none. Neither do node certificates.
-func carried(c *x509.Certificate) (grants []access.Grant, owner string, err error) {
+// embeddedGrants returns the grants and owner that "holdfast cert client" embedded in a certificate. It returns none for node
+// certificates, or for certificates from other CAs, which may let requesters choose their own subject.
+func embeddedGrants(c *x509.Certificate) (grants []access.Grant, owner string, err error) {
 	if !slices.Contains(c.Issuer.Organization, "Holdfast") || !slices.Equal(c.ExtKeyUsage, []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}) {
 		return nil, "", nil
 	}

@@ -14,17 +14,17 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// maxExchanges limits the concurrent requests to the provider's token endpoint, which strangers can cause.
+// maxExchanges limits concurrent requests to the provider's token endpoint, because unauthenticated clients can trigger them.
 const maxExchanges = 16
 
-// Flow is one attempt to log in with an authorization code of the OIDC provider. The browser keeps it, so any node can
-// finish it.
+// Flow is the state of one login through the OIDC authorization code flow. The browser stores it, so any node can complete the
+// login.
 type Flow struct {
-	// Verifier is the secret of PKCE. State and nonce are hashes of it, so knowing them is not enough to use a stolen code.
+	// Verifier is the PKCE code verifier. The state and nonce are hashes of it, so knowing them is not enough to use a stolen code.
 	Verifier string
-	// Callback is the URL to which the provider sends the browser.
+	// Callback is the redirect URI.
 	Callback string
-	// Again asks the provider to authenticate the person even if they are logged in there.
+	// Again forces reauthentication, even if the person is already logged in at the provider.
 	Again bool
 }
 
@@ -33,7 +33,7 @@ func NewFlow(callback string, again bool) Flow {
 	return Flow{oauth2.GenerateVerifier(), callback, again}
 }
 
-// State returns the parameter state that the callback must have.
+// State returns the OAuth state parameter that the callback must carry.
 func (f Flow) State() string { return oauth2.S256ChallengeFromVerifier("state " + f.Verifier) }
 
 func (f Flow) nonce() string { return oauth2.S256ChallengeFromVerifier("nonce " + f.Verifier) }
@@ -80,7 +80,7 @@ func (p *provider) authStyle() oauth2.AuthStyle {
 
 var errProvider = serve.Errorf(serve.Unavailable, "this node cannot reach the OIDC provider: try again, or log in with an API key")
 
-// ProviderURL returns the page of the provider at which a flow begins.
+// ProviderURL returns the provider's authorization URL, at which the flow begins.
 func (l *Logins) ProviderURL(ctx context.Context, f Flow) (string, error) {
 	client, err := l.client(ctx, f)
 	if err != nil {
@@ -94,17 +94,18 @@ func (l *Logins) ProviderURL(ctx context.Context, f Flow) (string, error) {
 	return client.AuthCodeURL(f.State(), options...), nil
 }
 
-// WithCode starts a login for the authorization code of a flow and returns its token. The caller must have checked the state.
+// WithCode exchanges an authorization code for a new login and returns the login's token. The caller must have verified the state
+// parameter.
 func (l *Logins) WithCode(ctx context.Context, f Flow, code string, b Browser) (string, error) {
 	if l.keys.codeFailures.exceeded(b.Addr) {
-		l.keys.refused.Inc()
+		l.keys.failedLogins.Inc()
 		return "", serve.Errorf(serve.Exhausted, "too many failed logins from this address: try again in a minute")
 	}
 
 	p, claims, err := l.redeem(ctx, f, code)
 	if err != nil {
 		l.keys.codeFailures.add(b.Addr)
-		l.keys.refused.Inc()
+		l.keys.failedLogins.Inc()
 		return "", err
 	}
 
@@ -117,7 +118,7 @@ func (l *Logins) WithCode(ctx context.Context, f Flow, code string, b Browser) (
 	return l.create(ctx, p, b, stored)
 }
 
-// redeem returns the principal and the claims of the ID token for a code.
+// redeem exchanges an authorization code for an ID token, and returns the token's principal and claims.
 func (l *Logins) redeem(ctx context.Context, f Flow, code string) (*access.Principal, map[string]any, error) {
 	client, err := l.client(ctx, f)
 	if err != nil {
@@ -133,8 +134,8 @@ func (l *Logins) redeem(ctx context.Context, f Flow, code string) (*access.Princ
 	}
 
 	tokens, err := client.Exchange(context.WithValue(ctx, oauth2.HTTPClient, p.client), code, oauth2.VerifierOption(f.Verifier))
-	if refused, ok := errors.AsType[*oauth2.RetrieveError](err); ok && refused.ErrorCode != "" {
-		return nil, nil, serve.Errorf(serve.Unauthenticated, "the OIDC provider rejected the login with %.40q", refused.ErrorCode)
+	if rejected, ok := errors.AsType[*oauth2.RetrieveError](err); ok && rejected.ErrorCode != "" {
+		return nil, nil, serve.Errorf(serve.Unauthenticated, "the OIDC provider rejected the login with %.40q", rejected.ErrorCode)
 	} else if err != nil {
 		return nil, nil, errProvider
 	}
@@ -146,7 +147,7 @@ func (l *Logins) redeem(ctx context.Context, f Flow, code string) (*access.Princ
 	}
 
 	if party, found := claims["azp"]; err == nil && (claims["nonce"] != f.nonce() || (found && party != p.ClientID)) {
-		err = refusal("the ID token was issued for another login")
+		err = rejectCredential("the ID token was issued for another login")
 	}
 	return principal, claims, err
 }

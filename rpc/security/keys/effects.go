@@ -18,86 +18,86 @@ import (
 )
 
 const (
-	// maxEffects is how many effects an answer lists.
+	// maxEffects is the maximum number of effects in a response.
 	maxEffects = 1000
-	// effectsWait is how long the answer to a revocation waits for a list that was not asked for.
+	// effectsWait bounds how long RevokeKey spends listing effects if the request does not ask to stop them.
 	effectsWait = time.Second
-	// parallelPauses is how many effects are paused at a time.
+	// parallelPauses is the number of effects that are paused concurrently.
 	parallelPauses = 16
 )
 
-// ListEffects implements the method of that name.
-func (s *service) ListEffects(ctx context.Context, q *pb.ListEffectsRequest) (*pb.Effects, error) {
-	if err := checkName(access.From(ctx), q.Name, q.Certificate); err != nil {
+// ListEffects implements the RPC of the same name.
+func (s *service) ListEffects(ctx context.Context, req *pb.ListEffectsRequest) (*pb.Effects, error) {
+	if err := checkName(access.From(ctx), req.Name, req.Certificate); err != nil {
 		return nil, err
 	}
-	return s.effects(ctx, &pb.StopEffectsRequest{Name: q.Name, Certificate: q.Certificate}), nil
+	return s.effects(ctx, &pb.StopEffectsRequest{Name: req.Name, Certificate: req.Certificate}), nil
 }
 
-// StopEffects implements the method of that name.
-func (s *service) StopEffects(ctx context.Context, q *pb.StopEffectsRequest) (*pb.Effects, error) {
-	if !q.Pause && !q.FreeRecords {
+// StopEffects implements the RPC of the same name.
+func (s *service) StopEffects(ctx context.Context, req *pb.StopEffectsRequest) (*pb.Effects, error) {
+	if !req.Pause && !req.FreeRecords {
 		return nil, serve.Invalidf("nothing to do: set pause or free_records")
 	}
-	if err := cmp.Or(checkName(access.From(ctx), q.Name, q.Certificate), s.checkStop(ctx, q)); err != nil {
+	if err := cmp.Or(checkName(access.From(ctx), req.Name, req.Certificate), s.checkStop(ctx, req)); err != nil {
 		return nil, err
 	}
-	return s.effects(ctx, q), nil
+	return s.effects(ctx, req), nil
 }
 
-func (s *service) checkStop(ctx context.Context, q *pb.StopEffectsRequest) error {
-	if (q.Pause || q.FreeRecords) && !serve.AllHaveLevel(s.store.node, fsm.SharesLevel) {
+func (s *service) checkStop(ctx context.Context, req *pb.StopEffectsRequest) error {
+	if (req.Pause || req.FreeRecords) && !serve.AllHaveLevel(s.store.node, fsm.SharesLevel) {
 		return fmt.Errorf("%w: pause and free_records", fsm.ErrTooNew)
 	}
-	if q.FreeRecords { // or a tenant could renew its own share
-		return covers(access.From(ctx), []access.Grant{everything})
+	if req.FreeRecords { // admin only, or a tenant could reset its own fair share
+		return checkGrants(access.From(ctx), []access.Grant{fullAdmin})
 	}
 	return nil
 }
 
-// effects lists the effects of a key, after it has done what q asks for. Errors are part of the answer.
-func (s *service) effects(ctx context.Context, q *pb.StopEffectsRequest) *pb.Effects {
+// effects stops the effects of a key as far as req asks, and lists them. It reports errors in the response.
+func (s *service) effects(ctx context.Context, req *pb.StopEffectsRequest) *pb.Effects {
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
 
-	id := idOf(q.Name, q.Certificate)
-	answer := new(pb.Effects)
+	id := idOf(req.Name, req.Certificate)
+	resp := new(pb.Effects)
 	var errs []error
-	if q.FreeRecords {
+	if req.FreeRecords {
 		freed, err := s.freeRecords(ctx, id)
-		answer.FreedRecords, errs = freed, append(errs, err)
+		resp.FreedRecords, errs = freed, append(errs, err)
 	}
 
 	found, err := s.findEffects(ctx, id)
 	errs = append(errs, err)
-	if q.Pause {
+	if req.Pause {
 		errs = append(errs, pauseAll(ctx, found))
 	}
 
-	answer.Total = uint32(len(found))
+	resp.Total = uint32(len(found))
 	for _, e := range found[:min(len(found), maxEffects)] {
-		answer.List = append(answer.List, &pb.Effect{Kind: e.Kind, Name: e.Name, Author: e.By, Paused: e.Paused, Cancelled: e.Paused && e.Cancels})
+		resp.List = append(resp.List, &pb.Effect{Kind: e.Kind, Name: e.Name, Author: e.By, Paused: e.Paused, Cancelled: e.Paused && e.Cancels})
 	}
 
 	if err := errors.Join(errs...); err != nil {
-		answer.Incomplete, answer.Error = true, err.Error()
+		resp.Incomplete, resp.Error = true, err.Error()
 	}
-	return answer
+	return resp
 }
 
-// findEffects returns those effects of a principal and its keys that the caller may read.
+// findEffects returns the effects of principal id and of the keys that it created, omitting those that the client may not read.
 func (s *service) findEffects(ctx context.Context, id string) (found []serve.Effect, err error) {
 	caller := access.From(ctx)
 	authors := map[string]bool{id: true}
 	for _, r := range s.store.current.Load().descendants(id) {
 		authors[r.id] = true
 		if r.Key.RevokedAt == nil && !slices.ContainsFunc(r.grants, hiddenFrom(caller)) {
-			// It has no Pause: revoking cannot be undone, and the keys that an admin has created may run all services.
+			// Keys have no Pause function: revocation is irreversible, and all services may depend on the keys that an admin created.
 			found = append(found, serve.Effect{Area: access.Keys, Kind: "key", Name: r.Key.Name, By: r.Key.CreatedBy})
 		}
 	}
 
-	// Half of the time is left for pausing what was found.
+	// Reserve half of the timeout for pausing the effects.
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout/2)
 	defer cancel()
 
@@ -118,23 +118,23 @@ func (s *service) findEffects(ctx context.Context, id string) (found []serve.Eff
 
 func mayOn(p *access.Principal, role access.Role, e serve.Effect) bool {
 	if e.Scope == "" {
-		return p.MayAll(access.Admin, e.Area, "") // as for their lists
+		return p.MayAll(access.Admin, e.Area, "") // the same grant as for listing them
 	}
 	return p.May(role, e.Area, e.Scope)
 }
 
 // descendants returns the keys that a principal has created, directly or through other keys.
-func (v *version) descendants(id string) (list []*record) {
+func (v *keySnapshot) descendants(id string) (list []*record) {
 	children := make(map[string][]*record)
 	for _, r := range v.list {
 		parent := r.Key.CreatedBy
-		if v.records[parent] == nil && r.Key.Founder == id { // the key in between was revoked
+		if v.records[parent] == nil && r.Key.Founder == id { // an intermediate key was revoked
 			parent = id
 		}
 		children[parent] = append(children[parent], r)
 	}
 
-	seen := map[string]bool{id: true} // names can be used again, so there may be a cycle
+	seen := map[string]bool{id: true} // names can be reused, so there may be a cycle
 	for next := []string{id}; len(next) > 0; next = next[1:] {
 		for _, r := range children[next[0]] {
 			if !seen[r.id] {
@@ -147,7 +147,7 @@ func (v *version) descendants(id string) (list []*record) {
 	return list
 }
 
-// pauseAll pauses effects and marks them. It returns an error unless all of them have stopped.
+// pauseAll pauses the effects and sets their Paused fields. It returns an error unless all of them have stopped.
 func pauseAll(ctx context.Context, effects []serve.Effect) error {
 	var pauses errgroup.Group
 	pauses.SetLimit(parallelPauses)

@@ -7,15 +7,15 @@ import (
 	"time"
 )
 
-// An address may fail failureBurst times at once, and then once in each failureInterval.
+// An address is allowed a burst of failureBurst failed logins, and then one per failureInterval.
 const (
 	failureBurst    = 60
 	failureInterval = time.Second
 )
 
-// failures has token buckets for failed logins. Addresses with the same hash share one, which is harmless: valid
-// credentials need no token.
-type failures struct {
+// failureLimiter rate-limits failed logins with a token bucket per address. Addresses with the same hash share a bucket, which is
+// harmless because valid credentials consume no tokens.
+type failureLimiter struct {
 	start time.Time
 	seed  maphash.Seed
 
@@ -23,23 +23,25 @@ type failures struct {
 	full [1 << 14]time.Duration // when each bucket is full again, since start
 }
 
-func newFailures() *failures { return &failures{start: time.Now(), seed: maphash.MakeSeed()} }
+func newFailureLimiter() *failureLimiter {
+	return &failureLimiter{start: time.Now(), seed: maphash.MakeSeed()}
+}
 
-// bucket treats an IPv6 network of 64 bits as one address, because a host can use all of it.
-func (f *failures) bucket(addr netip.Addr) *time.Duration {
+// bucket returns the bucket for addr. An IPv6 /64 network counts as one address, because a single host can use all of it.
+func (f *failureLimiter) bucket(addr netip.Addr) *time.Duration {
 	if addr = addr.Unmap(); addr.Is6() {
 		addr = netip.PrefixFrom(addr, 64).Masked().Addr()
 	}
 	return &f.full[maphash.Comparable(f.seed, addr.As16())%uint64(len(f.full))]
 }
 
-func (f *failures) exceeded(addr netip.Addr) bool {
+func (f *failureLimiter) exceeded(addr netip.Addr) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return *f.bucket(addr)-time.Since(f.start) > (failureBurst-1)*failureInterval
 }
 
-func (f *failures) add(addr netip.Addr) {
+func (f *failureLimiter) add(addr netip.Addr) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	now := time.Since(f.start)

@@ -26,9 +26,9 @@ type member struct {
 	*service
 	t *testing.T
 
-	noTopology, joining, cutOff, lagging, loseAnswer atomic.Bool
-	syncs, commands, questions                       atomic.Int64
-	lastCommand                                      atomic.Pointer[fsm.Call]
+	noTopology, joining, cutOff, lagging, loseResponse atomic.Bool
+	syncs, commands, leaderCalls                       atomic.Int64
+	lastCommand                                        atomic.Pointer[fsm.Call]
 }
 
 func start(t *testing.T, o Options) *member {
@@ -72,7 +72,7 @@ func (m *member) WatchCatalog(f func()) (stop func()) {
 }
 
 func (m *member) AskLeader(ctx context.Context, _ uint32, _ string, _ []byte, _ bool) ([]byte, error) {
-	m.questions.Add(1)
+	m.leaderCalls.Add(1)
 	if m.cutOff.Load() {
 		<-ctx.Done()
 		return nil, fsm.ErrNotLeader
@@ -88,7 +88,7 @@ func (m *member) Catalog(ctx context.Context, call fsm.Call) ([]byte, error) {
 	m.lastCommand.Store(&call)
 
 	body, err := m.Cluster.Catalog(ctx, call)
-	if m.loseAnswer.Swap(false) {
+	if m.loseResponse.Swap(false) {
 		return nil, fsm.ErrOutcomeUnknown
 	}
 	return body, err
@@ -112,7 +112,7 @@ func (m *member) key(name string, grants ...string) string {
 
 func (m *member) revoke(q *pb.RevokeKeyRequest) error { return errOf(m.RevokeKey(m.root(), q)) }
 
-// login checks the answer to a token.
+// login checks the response to a token.
 func (m *member) login(what, token string, kind serve.Kind) *access.Principal {
 	m.t.Helper()
 	p, err := m.authenticate(m.t.Context(), access.Credential{Token: token, Addr: netip.MustParseAddr("192.0.2.1")})

@@ -11,8 +11,8 @@ import (
 // maxWait is how long a request waits for one step of its authentication.
 const maxWait = 2 * time.Second
 
-// job runs a function on demand, with a pause between runs. Concurrent requests share a run, so strangers cannot
-// multiply the work.
+// job runs a function on demand, with a minimum pause between runs. As with singleflight, concurrent requests share one run, so
+// unauthenticated clients cannot amplify the work.
 type job struct {
 	do     func(context.Context) error
 	pause  time.Duration
@@ -34,7 +34,7 @@ func newJob(pause time.Duration, do func(context.Context) error) *job {
 	return j
 }
 
-// run serves requests until ctx ends.
+// run serves requests until ctx is done.
 func (j *job) run(ctx context.Context) {
 	for {
 		select {
@@ -54,7 +54,7 @@ func (j *job) run(ctx context.Context) {
 	}
 }
 
-// request returns a round that begins after the call.
+// request schedules a round and returns it. The round is guaranteed to start after the call.
 func (j *job) request() *round {
 	r := j.next.Load()
 	select {
@@ -64,7 +64,7 @@ func (j *job) request() *round {
 	return r
 }
 
-// repeat requests a round, unless one has begun within the interval.
+// repeat requests a round, unless one has started within the last interval.
 func (j *job) repeat(interval time.Duration) {
 	if began := j.began.Load(); began == nil || time.Since(*began) >= interval {
 		j.request()

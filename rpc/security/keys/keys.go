@@ -1,5 +1,5 @@
-// Package keys authenticates callers by API keys, client certificates and the tokens of an OpenID Connect provider, and
-// keeps the logins of the console. It serves holdfast.keys.v1.Keys.
+// Package keys authenticates clients by API key, client certificate or OpenID Connect token, and manages console logins. It
+// serves holdfast.keys.v1.Keys.
 package keys
 
 import (
@@ -22,7 +22,7 @@ import (
 
 // Options configures the credentials that a node accepts.
 type Options struct {
-	// AdminKey is stored as a key with the grant admin, unless that was done before. It is optional.
+	// AdminKey is an optional API key to install with the admin grant. It is ignored if it was installed before.
 	AdminKey string
 	OIDC     OIDC
 }
@@ -45,26 +45,26 @@ func isValid(stored *pb.StoredKey) bool {
 }
 
 type service struct {
-	types    serve.Types
-	log      *slog.Logger
-	store    *store
-	sealer   *fieldcrypt.Cipher
-	provider *provider // nil without OIDC
-	failures *failures
-	refused  prometheus.Counter
+	types        serve.Types
+	log          *slog.Logger
+	store        *store
+	cipher       *fieldcrypt.Cipher
+	provider     *provider // nil without OIDC
+	failures     *failureLimiter
+	failedLogins prometheus.Counter
 
 	logins *Logins
-	// codeFailures is apart from failures, because it also blocks valid authorization codes.
-	codeFailures *failures
+	// codeFailures is separate from failures, because exceeding its limit also blocks valid authorization codes.
+	codeFailures *failureLimiter
 
-	supplied  digest        // of Options.AdminKey
-	installed chan struct{} // closed when Options.AdminKey is stored
+	adminKeyHash digest        // of Options.AdminKey
+	installed    chan struct{} // closed when Options.AdminKey is stored
 }
 
 func open(env serve.Env, o Options) (*serve.Service, error) {
 	s := &service{
-		types: env.Types, log: env.Log, sealer: env.Cipher, failures: newFailures(), codeFailures: newFailures(), installed: make(chan struct{}),
-		refused: prometheus.NewCounter(prometheus.CounterOpts{Name: "holdfast_failed_logins_total", Help: "Credentials that this node did not accept."}),
+		types: env.Types, log: env.Log, cipher: env.Cipher, failures: newFailureLimiter(), codeFailures: newFailureLimiter(), installed: make(chan struct{}),
+		failedLogins: prometheus.NewCounter(prometheus.CounterOpts{Name: "holdfast_failed_logins_total", Help: "Credentials that this node did not accept."}),
 	}
 
 	var err error
@@ -72,7 +72,7 @@ func open(env serve.Env, o Options) (*serve.Service, error) {
 		if err = CheckSecret(o.AdminKey); err != nil {
 			return nil, err
 		}
-		s.supplied = sha256.Sum256([]byte(o.AdminKey))
+		s.adminKeyHash = sha256.Sum256([]byte(o.AdminKey))
 	}
 
 	if o.OIDC.Issuer != "" {
@@ -121,7 +121,7 @@ func open(env serve.Env, o Options) (*serve.Service, error) {
 		},
 		Authenticate: s.authenticate,
 		Engine:       s,
-		Metrics:      []prometheus.Collector{s.refused},
+		Metrics:      []prometheus.Collector{s.failedLogins},
 		Caps: []serve.Cap{
 			{Name: "keys", Max: maxKeys, Used: func() int64 { return int64(len(s.store.current.Load().list)) }},
 			{Name: "console_logins", Max: maxAllLogins, Used: func() int64 { return int64(len(s.logins.current.Load().list)) }},
@@ -134,8 +134,9 @@ func open(env serve.Env, o Options) (*serve.Service, error) {
 	}, nil
 }
 
-// authenticate implements access.Authenticate. An address with many failures still has its credentials checked, because
-// other callers may share it. But the node no longer waits for a leader or a provider on its behalf.
+// authenticate implements access.Authenticate. Credentials from an address that has exceeded the failure limit are still checked,
+// because other clients may share the address, but the node no longer waits for the catalog leader or the OIDC provider on their
+// behalf.
 func (s *service) authenticate(ctx context.Context, c access.Credential) (*access.Principal, error) {
 	p, source, err := s.check(ctx, c)
 	if err == nil || serve.KindOf(err) != serve.Unauthenticated {
@@ -146,12 +147,13 @@ func (s *service) authenticate(ctx context.Context, c access.Credential) (*acces
 		if source != nil {
 			source.request()
 		}
-		s.refused.Inc()
+		s.failedLogins.Inc()
 		return nil, serve.Errorf(serve.Exhausted, "too many failed logins from this address; %v", err)
 	}
 
 	if source != nil {
-		// Clients do not retry a refusal, so a credential that is newer than the node's copy must not get one.
+		// The credential may be newer than the node's copy. Clients do not retry authentication errors, so refresh the copy before
+		// rejecting it.
 		if source.refresh(ctx) {
 			p, _, err = s.check(ctx, c)
 		} else {
@@ -161,12 +163,13 @@ func (s *service) authenticate(ctx context.Context, c access.Credential) (*acces
 
 	if err != nil {
 		s.failures.add(c.Addr)
-		s.refused.Inc()
+		s.failedLogins.Inc()
 	}
 	return p, err
 }
 
-// check verifies a credential against the node's copies. If a newer copy might accept it, source is the job that gets one.
+// check verifies a credential against the node's cached keys. If a fresher cache might accept the credential, source is the job
+// that refreshes that cache.
 func (s *service) check(ctx context.Context, c access.Credential) (p *access.Principal, source *job, err error) {
 	switch {
 	case c.Signature != nil:
@@ -178,9 +181,9 @@ func (s *service) check(ctx context.Context, c access.Credential) (p *access.Pri
 	case c.Token == "" && c.Certificate != nil:
 		return s.checkCertificate(ctx, c.Certificate)
 	}
-	return nil, nil, refusal("an API key begins with " + prefix)
+	return nil, nil, rejectCredential("an API key begins with " + prefix)
 }
 
-func refusal(reason string) error {
+func rejectCredential(reason string) error {
 	return serve.Errorf(serve.Unauthenticated, "credential not accepted: %s", reason)
 }

@@ -110,7 +110,7 @@ func TestAKeyCannotGetRidOfItsQuota(t *testing.T) {
 	})
 }
 
-func TestNoCallerGetsMoreThanItHas(t *testing.T) {
+func TestClientsCannotEscalatePrivileges(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := start(t, Options{})
 		shop := []string{"read:flags:shop/*"}
@@ -179,14 +179,14 @@ func TestOneNodeGetsTheFirstAdminKey(t *testing.T) {
 		got := make(chan string)
 		for range 3 {
 			node := m.another(Options{})
-			node.loseAnswer.Store(true)
+			node.loseResponse.Store(true)
 			go func() {
 				text, _ := node.firstAdminKey(t.Context())
 				got <- text
 			}()
 		}
 
-		equal(t, "admin", m.login("the only key", <-got+<-got+<-got, ok).Covers(everything), true)
+		equal(t, "admin", m.login("the only key", <-got+<-got+<-got, ok).Covers(fullAdmin), true)
 		want(t, "revoke", m.revoke(&pb.RevokeKeyRequest{Name: "admin", Force: true}), ok)
 		again, err := m.another(Options{}).firstAdminKey(t.Context())
 		want(t, "a later start", err, ok)
@@ -272,7 +272,7 @@ func TestFailedLoginsAreLimitedButValidCallersPass(t *testing.T) {
 			want(t, "over the limit", from(999, Generate()), serve.Exhausted)
 		}
 
-		equal(t, "few questions to the leader", m.questions.Load() <= 2, true)
+		equal(t, "few requests to the leader", m.leaderCalls.Load() <= 2, true)
 		want(t, "a valid key", from(1, valid), ok)
 		time.Sleep(failureInterval)
 		want(t, "later", from(1, Generate()), serve.Unauthenticated)
@@ -296,7 +296,7 @@ func TestTheLastUseIsListedAndRarelyStored(t *testing.T) {
 	})
 }
 
-func TestInvalidKeysAreRefused(t *testing.T) {
+func TestInvalidKeysAreRejected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := start(t, Options{})
 		read := []string{"read"}

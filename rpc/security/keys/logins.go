@@ -28,22 +28,22 @@ const (
 	loginLife = 12 * time.Hour
 	// loginPrefix lets the audit log recognize a token that was sent in place of an id.
 	loginPrefix = "hfc_"
-	// maxLogins is per principal, so that one of them cannot displace the logins of all others.
+	// maxLogins is the limit per principal, so that one principal cannot evict the logins of all others.
 	maxLogins = 32
-	// maxAllLogins is how many sessions a user can have. Beyond it, the oldest login would end.
+	// maxAllLogins is the session limit of the reserved user that owns all logins. Beyond it, the oldest login would be evicted.
 	maxAllLogins = 1000
 
 	topicLogins = "keys/logins"
-	// loginInterval is how often a node with viewers reads the logins, in case it has missed an announcement.
+	// loginInterval is how often a node with active viewers reloads the logins, in case it missed a broadcast.
 	loginInterval = time.Second
-	// loginPause limits the reads that unknown tokens cause.
+	// loginPause is the minimum time between reloads, which unknown tokens can trigger.
 	loginPause   = 50 * time.Millisecond
 	announceWait = 500 * time.Millisecond
-	// viewWait is how long a view waits for an old copy of the logins to be replaced.
+	// viewWait is how long a page view waits for a stale copy of the logins to be reloaded.
 	viewWait = 50 * time.Millisecond
 )
 
-// ownSessions is the engine of package sessions.
+// ownSessions is the part of the sessions engine that stores console logins.
 type ownSessions interface {
 	CreateOwn(ctx context.Context, profile []byte, idle, life time.Duration) error
 	ListOwn(context.Context) ([]*sessionspb.HeldSession, error)
@@ -51,8 +51,8 @@ type ownSessions interface {
 	EndOwn(context.Context, *sessionspb.HeldSession) error
 }
 
-// Logins keeps people logged in to the console. A login is a session that refers to a credential and has no grants of its
-// own. Each node checks tokens against a copy of all logins, so the console still works while their shard is unavailable.
+// Logins manages console logins. A login is a session that refers to a credential and has no grants of its own. Each node checks
+// tokens against a local copy of all logins, so the console keeps working while their shard is unavailable.
 type Logins struct {
 	keys     *service
 	sessions atomic.Pointer[ownSessions] // nil until the node is open
@@ -86,18 +86,18 @@ type Viewer struct {
 	*access.Principal
 	// Login is the id of the login.
 	Login string
-	// Authenticated is when the person last proved their identity. It is long ago if that is not known.
+	// Authenticated is when the person last proved their identity, or a time in the distant past if that is unknown.
 	Authenticated time.Time
 }
 
-// Use says for what a login is presented.
+// Use is the kind of request for which a login token is presented.
 type Use int
 
 // The uses.
 const (
-	Refresh Use = iota // a page updates itself, which does not restart the idle timeout
+	Refresh Use = iota // a live update, which does not reset the idle timeout
 	View
-	Change // waits for the current logins, if their shard answers
+	Change // a mutation, which first reloads the logins if their shard responds
 )
 
 func newLogins(s *service) *Logins {
@@ -127,7 +127,8 @@ func engine[T any](table *serve.Table) (none T, found bool) {
 	return none, false
 }
 
-// connect finds the sessions. Announcements cannot do that, because they may arrive while the table is being built.
+// connect looks up the sessions engine. The broadcast handler cannot do this, because a broadcast may arrive while the service
+// table is still being built.
 func (l *Logins) connect() {
 	if own, found := engine[ownSessions](l.keys.store.table); found {
 		l.sessions.Store(&own)
@@ -136,11 +137,11 @@ func (l *Logins) connect() {
 
 func (l *Logins) own() ownSessions { return *l.sessions.Load() }
 
-var errLoginsUnread = serve.Errorf(serve.Unavailable, "the shard with the console's logins does not respond: try again, or use the command line")
+var errLoginsUnavailable = serve.Errorf(serve.Unavailable, "the shard with the console's logins does not respond: try again, or use the command line")
 
 func (l *Logins) read(ctx context.Context) error {
 	if l.sessions.Load() == nil {
-		return errLoginsUnread
+		return errLoginsUnavailable
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, maxWait)
@@ -154,10 +155,10 @@ func (l *Logins) read(ctx context.Context) error {
 
 	cluster := l.keys.store.node.Topology().Cluster.ID
 	for _, session := range sessions {
-		one := &login{new(pb.StoredLogin), session}
-		if one.UnmarshalVT(session.Profile) == nil && one.Cluster == cluster && len(one.TokenSha256) == sha256.Size {
-			set.list = append(set.list, one)
-			set.tokens[digest(one.TokenSha256)] = one
+		entry := &login{new(pb.StoredLogin), session}
+		if entry.UnmarshalVT(session.Profile) == nil && entry.Cluster == cluster && len(entry.TokenSha256) == sha256.Size {
+			set.list = append(set.list, entry)
+			set.tokens[digest(entry.TokenSha256)] = entry
 		}
 	}
 
@@ -168,21 +169,21 @@ func (l *Logins) read(ctx context.Context) error {
 
 func (l *Logins) refresh(ctx context.Context) error {
 	if !l.reader.refresh(ctx) {
-		return errLoginsUnread
+		return errLoginsUnavailable
 	}
 	return nil
 }
 
-// announce makes all nodes read the logins.
+// announce tells all nodes to reload the logins.
 func (l *Logins) announce(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), announceWait)
 	defer cancel()
 	l.keys.store.node.Broadcast(ctx, topicLogins, nil)
 }
 
-// WithKey starts a login for an API key and returns its token.
+// WithKey creates a login for an API key and returns the login's token.
 func (l *Logins) WithKey(ctx context.Context, key string, b Browser) (string, error) {
-	if !strings.HasPrefix(key, prefix) { // a login must not turn a JWT into something that lasts longer
+	if !strings.HasPrefix(key, prefix) { // reject JWTs, because the login could outlive the token
 		key = prefix
 	}
 
@@ -195,7 +196,7 @@ func (l *Logins) WithKey(ctx context.Context, key string, b Browser) (string, er
 	return l.create(ctx, p, b, &pb.StoredLogin{KeySelector: found[:], AuthenticatedAt: timestamppb.Now()})
 }
 
-// create completes and stores a login, with an audit record.
+// create fills in the remaining fields of stored, persists the login, writes an audit record and returns the login's token.
 func (l *Logins) create(ctx context.Context, p *access.Principal, b Browser, stored *pb.StoredLogin) (string, error) {
 	node := l.keys.store.node
 	if node.Topology() == nil {
@@ -223,7 +224,7 @@ func (l *Logins) create(ctx context.Context, p *access.Principal, b Browser, sto
 	}
 
 	for _, s := range l.keys.store.table.Services() {
-		if s.Hook != nil { // it cannot refuse a call that was executed
+		if s.Hook != nil { // a hook cannot reject a call that has already executed
 			_, _ = s.Hook.Around(ctx, call, func(context.Context) (proto.Message, error) { return nil, nil })
 		}
 	}
@@ -232,7 +233,7 @@ func (l *Logins) create(ctx context.Context, p *access.Principal, b Browser, sto
 	return token, nil
 }
 
-// store creates the session of a login, after ending the surplus ones of its principal.
+// store creates the session for a login, after evicting any logins that exceed the limits.
 func (l *Logins) store(ctx context.Context, stored *pb.StoredLogin) error {
 	select {
 	case l.creating <- struct{}{}:
@@ -245,7 +246,7 @@ func (l *Logins) store(ctx context.Context, stored *pb.StoredLogin) error {
 		return err
 	}
 
-	for _, old := range l.surplus(access.From(ctx)) {
+	for _, old := range l.toEvict(access.From(ctx)) {
 		if err := l.own().EndOwn(ctx, old.session); err != nil {
 			return err
 		}
@@ -258,9 +259,11 @@ func (l *Logins) store(ctx context.Context, stored *pb.StoredLogin) error {
 	return l.own().CreateOwn(ctx, profile, loginIdle, loginLife)
 }
 
-// surplus returns the logins that must end before p gets another: the oldest of p, and then, if its tenant would have more
-// than it leaves free, the oldest of that tenant. The logins of revoked keys end too, so that they take no room.
-func (l *Logins) surplus(p *access.Principal) (ending []*login) {
+// toEvict returns the logins to evict before p gets a new one:
+//   - p's oldest logins, if p has reached maxLogins;
+//   - logins whose API key is no longer valid, once more than half of maxAllLogins are in use;
+//   - the oldest login of p's tenant, if the tenant's usage has reached the remaining free capacity.
+func (l *Logins) toEvict(p *access.Principal) (ending []*login) {
 	var ofTenant []*login
 	free := maxAllLogins
 	own := 0
@@ -288,10 +291,10 @@ func (l *Logins) surplus(p *access.Principal) (ending []*login) {
 	return ending
 }
 
-// Check returns the holder of a token.
+// Check validates a login token and returns its holder.
 func (l *Logins) Check(ctx context.Context, token string, use Use) (*Viewer, error) {
 	hash := digest(sha256.Sum256([]byte(token)))
-	if _, err := l.keys.store.trusted(ctx); err != nil {
+	if _, err := l.keys.store.freshSnapshot(ctx); err != nil {
 		return nil, err
 	}
 
@@ -321,23 +324,24 @@ func (l *Logins) Check(ctx context.Context, token string, use Use) (*Viewer, err
 		return l.principal(l.current.Load().tokens[hash]) != nil && (credential.Valid == nil || credential.Valid())
 	}
 
-	p.Valid() // notes the use of the key
+	p.Valid() // records the use of the key
 	return &Viewer{&p, found.id(), found.AuthenticatedAt.AsTime()}, nil
 }
 
-// principal returns the principal of a login's credential. It returns nil if one is nil, or if either has ended.
-func (l *Logins) principal(one *login) *access.Principal {
+// principal returns the principal of a login's credential. It returns nil if the login is nil, or if the login or its credential
+// is no longer valid.
+func (l *Logins) principal(entry *login) *access.Principal {
 	store := l.keys.store
 	provider := l.keys.provider
 	switch {
-	case one == nil || store.now().UnixMilli() >= one.session.ExpiresAtMs:
-	case len(one.KeySelector) == len(selector{}):
-		if x := store.current.Load().secrets[selector(one.KeySelector)]; store.valid(x) {
+	case entry == nil || store.now().UnixMilli() >= entry.session.ExpiresAtMs:
+	case len(entry.KeySelector) == len(selector{}):
+		if x := store.current.Load().secrets[selector(entry.KeySelector)]; store.valid(x) {
 			return x.principal
 		}
-	case provider != nil && one.Issuer == provider.Issuer:
-		if grants := provider.grants(one.ClaimValues); len(grants) > 0 {
-			return &access.Principal{Name: one.Principal, Person: one.Person, Grants: grants}
+	case provider != nil && entry.Issuer == provider.Issuer:
+		if grants := provider.grants(entry.ClaimValues); len(grants) > 0 {
+			return &access.Principal{Name: entry.Principal, Person: entry.Person, Grants: grants}
 		}
 	}
 
@@ -358,28 +362,28 @@ func (l *Logins) list(ctx context.Context, _ *pb.ListLoginsRequest) (*pb.ListLog
 	}
 
 	caller := access.From(ctx)
-	answer := new(pb.ListLoginsResponse)
-	for _, one := range all {
-		if p := l.principal(one); p != nil && sees(caller, p) {
-			answer.Logins = append(answer.Logins, one.describe(p))
+	resp := new(pb.ListLoginsResponse)
+	for _, entry := range all {
+		if p := l.principal(entry); p != nil && canSeeLogins(caller, p) {
+			resp.Logins = append(resp.Logins, entry.describe(p))
 		}
 	}
-	return answer, nil
+	return resp, nil
 }
 
-// sees reports whether a caller may see the logins of p.
-func sees(caller, p *access.Principal) bool {
+// canSeeLogins reports whether caller may see the logins of p.
+func canSeeLogins(caller, p *access.Principal) bool {
 	return caller.Name == p.Name || (caller.MayAll(access.Read, access.Keys, "") && !slices.ContainsFunc(p.Grants, hiddenFrom(caller)))
 }
 
-func (l *Logins) end(ctx context.Context, q *pb.EndLoginRequest) (*pb.Login, error) {
+func (l *Logins) end(ctx context.Context, req *pb.EndLoginRequest) (*pb.Login, error) {
 	all, err := l.all(ctx)
 	if err != nil {
 		return nil, err
 	}
 
 	var found *login
-	if i := slices.IndexFunc(all, func(one *login) bool { return one.id() == q.Id }); i >= 0 {
+	if i := slices.IndexFunc(all, func(entry *login) bool { return entry.id() == req.Id }); i >= 0 {
 		found = all[i]
 	}
 
@@ -389,24 +393,24 @@ func (l *Logins) end(ctx context.Context, q *pb.EndLoginRequest) (*pb.Login, err
 	case own:
 	case !caller.MayAll(access.Admin, access.Keys, ""):
 		err = serve.Deny(caller, access.Admin, access.Keys, "*")
-	case p == nil || !sees(caller, p):
+	case p == nil || !canSeeLogins(caller, p):
 		err = serve.Errorf(serve.NotFound, "there is no such login, or it has ended")
 	default:
-		err = covers(caller, p.Grants)
+		err = checkGrants(caller, p.Grants)
 	}
 
 	if err != nil {
 		return nil, err
 	}
 
-	defer l.announce(ctx) // also if the outcome is unknown
+	defer l.announce(ctx) // even if the outcome is unknown
 	return found.describe(p), l.own().EndOwn(ctx, found.session)
 }
 
 func (l *login) describe(p *access.Principal) *pb.Login {
 	at := func(ms int64) *timestamppb.Timestamp { return serve.Timestamp(fsm.Time(ms)) }
 	return &pb.Login{
-		Id: l.id(), Principal: p.Name, Person: p.Person, Grants: texts(p.Grants), Address: l.Address, UserAgent: l.UserAgent,
+		Id: l.id(), Principal: p.Name, Person: p.Person, Grants: grantStrings(p.Grants), Address: l.Address, UserAgent: l.UserAgent,
 		CreatedAt: at(l.session.CreatedAtMs), LastUsedAt: at(l.session.LastSeenAtMs), ExpiresAt: at(l.session.ExpiresAtMs),
 	}
 }

@@ -146,13 +146,13 @@ func TestALoginOutlastsAnOutageOfItsShardUntilItExpires(t *testing.T) {
 
 func TestUnknownTokensShareTheirReads(t *testing.T) {
 	withLogins(t, func(t *testing.T, a, _ *member, s *shard) {
-		var strangers sync.WaitGroup
+		var unauthenticated sync.WaitGroup
 		for i := range 100 {
-			strangers.Go(func() {
+			unauthenticated.Go(func() {
 				equal(t, "error", serve.KindOf(errOf(a.logins.Check(t.Context(), fmt.Sprint(i), View))), serve.Unauthenticated)
 			})
 		}
-		strangers.Wait()
+		unauthenticated.Wait()
 
 		if n := s.reads.Load(); n > 2 {
 			t.Errorf("got %d reads, want at most 2", n)

@@ -20,7 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// OIDC configures the tokens of an OpenID Connect provider. The zero value accepts none.
+// OIDC configures authentication with tokens from an OpenID Connect provider. The zero value disables it.
 type OIDC struct {
 	// Issuer and Audience must match the claims iss and aud.
 	Issuer, Audience string
@@ -34,9 +34,9 @@ type OIDC struct {
 	PersonClaim string
 	// ClientID lets people log in to the console. ClientSecret is empty for a public client.
 	ClientID, ClientSecret string
-	// Scopes are requested for such logins, in addition to openid.
+	// Scopes are requested for console logins, in addition to openid.
 	Scopes []string
-	// Transport reaches the provider. It is optional.
+	// Transport is an optional HTTP transport for requests to the provider.
 	Transport http.RoundTripper
 }
 
@@ -47,7 +47,8 @@ const (
 	leeway = 30 * time.Second
 )
 
-// algorithms has no HMAC, with which a public key could be used to sign.
+// algorithms lists the accepted signature algorithms. HMAC is excluded to prevent algorithm confusion, in which an attacker signs
+// with the public key.
 var algorithms = []jose.SignatureAlgorithm{
 	jose.RS256, jose.RS384, jose.RS512, jose.PS256, jose.PS384, jose.PS512, jose.ES256, jose.ES384, jose.ES512, jose.EdDSA, algEd25519,
 }
@@ -71,7 +72,7 @@ func (key ed25519Verifier) VerifyPayload(payload, signature []byte, alg jose.Sig
 
 func isEd25519(alg string) bool { return alg == string(jose.EdDSA) || alg == string(algEd25519) }
 
-// verifiedClaims returns the claims of a token if a key has signed it.
+// verifiedClaims returns the claims of token if key verifies its signature.
 func verifiedClaims(token *jwt.JSONWebToken, key *jose.JSONWebKey) (claims map[string]any, ok bool) {
 	alg := token.Headers[0].Algorithm
 	isSynonym := isEd25519(key.Algorithm) && isEd25519(alg)
@@ -137,7 +138,7 @@ func (o *OIDC) parse() (rules []rule, err error) {
 // check is service.check for a JWT.
 func (p *provider) check(ctx context.Context, text string) (*access.Principal, *job, error) {
 	if len(text) > maxToken {
-		return nil, nil, refusal("the token is larger than 16 KiB")
+		return nil, nil, rejectCredential("the token is larger than 16 KiB")
 	}
 
 	hash := digest(sha256.Sum256([]byte(text)))
@@ -157,9 +158,9 @@ func (p *provider) verify(ctx context.Context, text, audience string) (*access.P
 	token, err := jwt.ParseSigned(text, algorithms)
 	var claims jwt.Claims
 	if err != nil || token.UnsafeClaimsWithoutVerification(&claims) != nil {
-		return nil, nil, nil, refusal("it is neither an API key nor a JWT that is signed with RSA, ECDSA or Ed25519")
+		return nil, nil, nil, rejectCredential("it is neither an API key nor a JWT that is signed with RSA, ECDSA or Ed25519")
 	}
-	// Before the signature, so that tokens for others cause no requests to the provider.
+	// Check the claims before the signature, so that tokens for other services trigger no requests to the provider.
 	if err := p.checkClaims(&token.Headers[0], &claims, audience); err != nil {
 		return nil, nil, nil, err
 	}
@@ -187,28 +188,28 @@ func (p *provider) verify(ctx context.Context, text, audience string) (*access.P
 		return principal, all, nil, nil
 	}
 
-	// A newer set of keys may help even if the id is known, because a provider can replace a key and keep its id.
-	return nil, nil, p.fetch, refusal("the token was not signed by the OIDC provider")
+	// Refreshing the key set may help even if the key id is known, because a provider can replace a key and keep its id.
+	return nil, nil, p.fetch, rejectCredential("the token was not signed by the OIDC provider")
 }
 
 func (p *provider) checkClaims(header *jose.Header, c *jwt.Claims, audience string) error {
 	typ, _ := header.ExtraHeaders[jose.HeaderType].(string)
 	if !slices.Contains([]string{"", "jwt", "at+jwt"}, strings.TrimPrefix(strings.ToLower(typ), "application/")) {
-		return refusal("the token is neither an access token nor an ID token")
+		return rejectCredential("the token is neither an access token nor an ID token")
 	}
 	if c.Expiry == nil || !isLabel(c.Subject) {
-		return refusal("the token needs the claims exp and sub")
+		return rejectCredential("the token needs the claims exp and sub")
 	}
 
 	switch err := c.ValidateWithLeeway(jwt.Expected{Issuer: p.Issuer, AnyAudience: jwt.Audience{audience}, Time: time.Now()}, leeway); {
 	case errors.Is(err, jwt.ErrInvalidIssuer):
-		return refusal(fmt.Sprintf("the token is from the issuer %.200q, which must equal --oidc-issuer", c.Issuer))
+		return rejectCredential(fmt.Sprintf("the token is from the issuer %.200q, which must equal --oidc-issuer", c.Issuer))
 	case errors.Is(err, jwt.ErrInvalidAudience):
-		return refusal(fmt.Sprintf("the token is for the audience %.200q, which must include --oidc-audience", strings.Join(c.Audience, ", ")))
+		return rejectCredential(fmt.Sprintf("the token is for the audience %.200q, which must include --oidc-audience", strings.Join(c.Audience, ", ")))
 	case errors.Is(err, jwt.ErrExpired):
-		return refusal("the token has expired")
+		return rejectCredential("the token has expired")
 	case err != nil:
-		return refusal("the token is not valid yet")
+		return rejectCredential("the token is not valid yet")
 	}
 
 	return nil
@@ -217,21 +218,21 @@ func (p *provider) checkClaims(header *jose.Header, c *jwt.Claims, audience stri
 // principal returns the principal for verified claims.
 func (p *provider) principal(subject string, claims map[string]any) (*access.Principal, error) {
 	if _, found := claims["events"]; found { // logout tokens need not have a type
-		return nil, refusal("the token reports a logout or another event")
+		return nil, rejectCredential("the token reports a logout or another event")
 	}
 
 	person, _ := claim(claims, p.PersonClaim).(string)
 	if !isLabel(person) {
-		return nil, refusal("the token needs the claim " + p.PersonClaim)
+		return nil, rejectCredential("the token needs the claim " + p.PersonClaim)
 	}
 
 	if verified, found := claims["email_verified"]; found && verified != true && verified != "true" && (p.PersonClaim == "email" || p.Claim == "email") {
-		return nil, refusal("the token's email address is not verified")
+		return nil, rejectCredential("the token's email address is not verified")
 	}
 
 	principal := &access.Principal{Name: "oidc:" + subject, Person: person, Grants: p.grants(p.values(claims))}
 	if len(principal.Grants) == 0 {
-		return nil, refusal("no value of the token's claim " + p.Claim + " has a grant")
+		return nil, rejectCredential("no value of the token's claim " + p.Claim + " has a grant")
 	}
 	return principal, nil
 }
@@ -265,8 +266,8 @@ func (p *provider) hasValue(claims map[string]any, value string) bool {
 	return false
 }
 
-// claim returns the claim with a name, or else the nested claim at that path, or nil. A path through a list of objects
-// returns the list of their values.
+// claim returns the claim whose name is path. If there is none, it treats path as a dotted path into nested claims, and returns
+// nil if that fails too. A path through a list of objects yields the list of their values.
 func claim(claims map[string]any, path string) any {
 	first, rest, nested := strings.Cut(path, ".")
 	if value, found := claims[path]; found || !nested {
@@ -296,7 +297,7 @@ func (p *provider) remember(hash digest, principal *access.Principal) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
-	for other := range p.verified { // a random one
+	for other := range p.verified { // evict a random entry
 		if len(p.verified) < maxCached {
 			break
 		}

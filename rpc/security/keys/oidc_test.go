@@ -122,7 +122,7 @@ func TestGroupsCanBeObjects(t *testing.T) {
 	})
 }
 
-func TestARefusalQuotesTheIssuerOrAudienceOfTheToken(t *testing.T) {
+func TestARejectionQuotesTheIssuerOrAudienceOfTheToken(t *testing.T) {
 	p, err := newProvider(new(issuer).options().OIDC, nil)
 	want(t, "configure", err, ok)
 
@@ -133,7 +133,7 @@ func TestARefusalQuotesTheIssuerOrAudienceOfTheToken(t *testing.T) {
 	}
 }
 
-func TestForgedAndForeignTokensAreRefused(t *testing.T) {
+func TestForgedAndForeignTokensAreRejected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := start(t, new(issuer).options())
 		for what, text := range map[string]string{

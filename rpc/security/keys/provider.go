@@ -25,7 +25,7 @@ import (
 
 const (
 	fetchInterval = 5 * time.Minute
-	// fetchPause limits the requests that tokens with unknown keys or wrong signatures cause.
+	// fetchPause is the minimum time between fetches, which tokens with unknown keys or invalid signatures can trigger.
 	fetchPause   = 5 * time.Second
 	fetchTimeout = 10 * time.Second
 	maxDocument  = 1 << 20
@@ -46,7 +46,7 @@ type provider struct {
 	verified map[digest]*access.Principal
 }
 
-// discovery is the document of OpenID Connect Discovery.
+// discovery is the OpenID Connect Discovery document.
 type discovery struct {
 	Issuer        string `json:"issuer"`
 	JWKS          string `json:"jwks_uri"`
@@ -63,7 +63,7 @@ func newProvider(o OIDC, log *slog.Logger) (*provider, error) {
 	o.Claim, o.PersonClaim = cmp.Or(o.Claim, "groups"), cmp.Or(o.PersonClaim, "sub")
 	p := &provider{OIDC: o, rules: rules, verified: make(map[digest]*access.Principal), client: &http.Client{
 		Transport: o.Transport, Timeout: fetchTimeout,
-		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }, // it could lead to plain text
+		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }, // a redirect could downgrade to HTTP
 	}}
 
 	p.exchanges = make(chan struct{}, maxExchanges)
@@ -77,7 +77,7 @@ func newProvider(o OIDC, log *slog.Logger) (*provider, error) {
 	return p, nil
 }
 
-// run keeps the signing keys up to date until ctx ends.
+// run keeps the signing keys up to date until ctx is done.
 func (p *provider) run(ctx context.Context) {
 	var running sync.WaitGroup
 	running.Go(func() { p.fetch.run(ctx) })
@@ -134,28 +134,28 @@ func (p *provider) get(ctx context.Context, location string, document any) error
 		return err
 	}
 
-	q, err := http.NewRequestWithContext(ctx, http.MethodGet, location, http.NoBody)
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, location, http.NoBody)
 	if err != nil {
 		return err
 	}
 
-	q.Close = true
-	r, err := p.client.Do(q)
+	req.Close = true
+	resp, err := p.client.Do(req)
 	if err != nil {
 		return err
 	}
-	defer r.Body.Close()
+	defer resp.Body.Close()
 
-	if r.StatusCode != http.StatusOK {
-		return fmt.Errorf("get %s: status %d", location, r.StatusCode)
+	if resp.StatusCode != http.StatusOK {
+		return fmt.Errorf("get %s: status %d", location, resp.StatusCode)
 	}
-	if err := json.NewDecoder(io.LimitReader(r.Body, maxDocument)).Decode(document); err != nil {
+	if err := json.NewDecoder(io.LimitReader(resp.Body, maxDocument)).Decode(document); err != nil {
 		return fmt.Errorf("read %s: %w", location, err)
 	}
 	return nil
 }
 
-// checkURL returns an error if the network could change the keys that come from a URL.
+// checkURL rejects URLs whose responses a network attacker could modify: anything but HTTPS, or HTTP on loopback.
 func checkURL(text string) error {
 	if u, err := url.Parse(text); err == nil && u.Host != "" {
 		addr, _ := netip.ParseAddr(u.Hostname())

@@ -24,7 +24,7 @@ import (
 
 const (
 	maxGrants      = 32
-	maxSecrets     = 5 // that are valid at the same time for one key
+	maxSecrets     = 5 // per key, valid at the same time
 	maxLabel       = 255
 	pageSize       = 200
 	defaultOverlap = 24 * time.Hour
@@ -35,82 +35,83 @@ const (
 
 var keyName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._@-]{0,127}$`)
 
-// secretForm finds an API key in a text that would be stored, listed or quoted in an error.
+// secretForm matches an API key secret. It keeps secrets out of fields that are stored, listed or quoted in errors.
 var secretForm = regexp.MustCompile(prefix + `[0-9A-Fa-f]{64}`)
 
-// CreateKey implements the method of that name.
-func (s *service) CreateKey(ctx context.Context, q *pb.CreateKeyRequest) (*pb.Key, error) {
+// CreateKey implements the RPC of the same name.
+func (s *service) CreateKey(ctx context.Context, req *pb.CreateKeyRequest) (*pb.Key, error) {
 	caller := access.From(ctx)
-	id := idOf(q.Name, q.Certificate)
+	id := idOf(req.Name, req.Certificate)
 
-	grants, err := s.newGrants(q.Grants)
+	grants, err := s.newGrants(req.Grants)
 	switch {
-	case secretForm.MatchString(q.Owner), slices.ContainsFunc(q.Grants, secretForm.MatchString):
+	case secretForm.MatchString(req.Owner), slices.ContainsFunc(req.Grants, secretForm.MatchString):
 		return nil, serve.Invalidf("the owner or a grant contains the secret of an API key: remove it")
 	case err != nil:
 		return nil, err
 	case len(grants) == 0 || len(grants) > maxGrants:
 		return nil, serve.Invalidf("a key needs 1 to %d grants, such as write:flags:shop/*", maxGrants)
-	case q.Owner != "" && !isLabel(q.Owner):
+	case req.Owner != "" && !isLabel(req.Owner):
 		return nil, serve.Invalidf("the owner must have at most %d bytes and no control characters", maxLabel)
 	}
 
 	key := &pb.Key{
-		Name: q.Name, Certificate: q.Certificate, Grants: texts(grants), Owner: cmp.Or(q.Owner, personOf(caller)),
+		Name: req.Name, Certificate: req.Certificate, Grants: grantStrings(grants), Owner: cmp.Or(req.Owner, personOf(caller)),
 		CreatedBy: caller.Name, CreatedAt: timestamppb.New(s.store.now()),
 	}
-	if err := cmp.Or(checkName(caller, q.Name, q.Certificate), covers(caller, grants), actsFor(caller, key.Owner)); err != nil {
+	if err := cmp.Or(checkName(caller, req.Name, req.Certificate), checkGrants(caller, grants), checkOwner(caller, key.Owner)); err != nil {
 		return nil, err
 	}
 
 	stored := &pb.StoredKey{Key: key}
 	if isTenant(caller) {
-		key.Founder, stored.FounderGrants = caller.Share(), texts(cmp.Or(caller.FounderGrants, caller).Grants)
+		key.Founder, stored.FounderGrants = caller.Share(), grantStrings(cmp.Or(caller.FounderGrants, caller).Grants)
 	}
 
 	var text string
-	if !q.Certificate {
+	if !req.Certificate {
 		text = addSecret(stored)
 	}
 
-	err = s.store.change(ctx, func(v *version) (edit, error) {
+	err = s.store.change(ctx, func(v *keySnapshot) (edit, error) {
 		switch old := v.records[id]; {
 		case old != nil && old.Key.RevokedAt != nil:
-			return edit{}, serve.Errorf(serve.Conflict, "the name %q was revoked and cannot be used again", q.Name)
-		case old != nil && !q.Certificate:
-			return edit{}, serve.Errorf(serve.Conflict, "the key %q already exists: rotate it to get a new secret", q.Name)
+			return edit{}, serve.Errorf(serve.Conflict, "the name %q was revoked and cannot be used again", req.Name)
+		case old != nil && !req.Certificate:
+			return edit{}, serve.Errorf(serve.Conflict, "the key %q already exists: rotate it to get a new secret", req.Name)
 		}
 
-		if err := v.checkRoom(key); err != nil {
+		if err := v.checkCapacity(key); err != nil {
 			return edit{}, err
 		}
 
-		if creator := v.records[caller.Name]; creator != nil && !q.Certificate { // or a key could replace itself with one that has no quota
+		if creator := v.records[caller.Name]; creator != nil && !req.Certificate { // inherit the quota, or a new key would evade it
 			key.RequestsPerSecond = creator.Key.RequestsPerSecond
 			key.RequestsInProgress = creator.Key.RequestsInProgress
 		}
 
-		key.ExpiresAt = cmp.Or(q.ExpiresAt, v.expiryOf(caller))
+		key.ExpiresAt = cmp.Or(req.ExpiresAt, v.expiryOf(caller))
 		return edit{id, stored}, s.checkExpiry(key.ExpiresAt, v.expiryOf(caller))
 	})
 
 	return withSecret(key, text, err)
 }
 
-// isTenant reports whether the keys that p creates use its share. That is not so for a tool that sets up tenants, whose
-// grants are all for whole areas.
+// isTenant reports whether the keys that p creates count against p's fair share. They do not for a provisioning tool, whose
+// grants all cover whole areas.
 func isTenant(p *access.Principal) bool {
 	return p.Founder != "" || slices.ContainsFunc(p.Grants, func(g access.Grant) bool { return g.Pattern != "*" })
 }
 
-// revocationReserve is the part of the catalog's room for keys that only the records of revoked certificates may use.
+// revocationReserve is the part of the catalog's capacity for keys that is reserved for the tombstones of revoked certificates.
 const revocationReserve = catalog.MaxSettings / 10
 
 // maxKeys is the cap on keys.
 const maxKeys = catalog.MaxSettings - revocationReserve
 
-// checkRoom returns an error if there is no room for a new key. A tenant may create as many as it leaves free.
-func (v *version) checkRoom(key *pb.Key) error {
+// checkCapacity returns an error if there is no capacity for a new key. A tenant can create keys only while it has fewer than the
+// remaining free capacity.
+func (v *keySnapshot) checkCapacity(key *pb.Key) error {
 	free := maxKeys - len(v.list)
 	own := 0
 	for _, r := range v.list {
@@ -125,41 +126,41 @@ func (v *version) checkRoom(key *pb.Key) error {
 	return nil
 }
 
-// RotateKey implements the method of that name.
-func (s *service) RotateKey(ctx context.Context, q *pb.RotateKeyRequest) (*pb.Key, error) {
+// RotateKey implements the RPC of the same name.
+func (s *service) RotateKey(ctx context.Context, req *pb.RotateKeyRequest) (*pb.Key, error) {
 	caller := access.From(ctx)
 	overlap := defaultOverlap
-	if err := checkName(caller, q.Name, false); err != nil {
+	if err := checkName(caller, req.Name, false); err != nil {
 		return nil, err
 	}
 
-	if q.Overlap != nil {
-		if valid := *q.Overlap >= 0 && *q.Overlap <= maxOverlap.Seconds(); !valid {
+	if req.Overlap != nil {
+		if valid := *req.Overlap >= 0 && *req.Overlap <= maxOverlap.Seconds(); !valid {
 			return nil, serve.Invalidf("the overlap must be 0 to 90 days")
 		}
-		overlap = time.Duration(*q.Overlap * float64(time.Second))
+		overlap = time.Duration(*req.Overlap * float64(time.Second))
 	}
 
 	var next *pb.StoredKey
 	var text string
-	err := s.store.change(ctx, func(v *version) (edit, error) {
-		old := v.records[idOf(q.Name, false)]
+	err := s.store.change(ctx, func(v *keySnapshot) (edit, error) {
+		old := v.records[idOf(req.Name, false)]
 		if old == nil || old.Key.RevokedAt != nil {
-			return edit{}, noKey(q.Name)
+			return edit{}, noKey(req.Name)
 		}
 
 		next = proto.CloneOf(old.StoredKey)
 		key, now := next.Key, s.store.now()
 
-		key.ExpiresAt, key.RotatedAt = cmp.Or(q.ExpiresAt, key.ExpiresAt), timestamppb.New(now)
-		if err := cmp.Or(covers(caller, old.grants), actsFor(caller, key.Owner), s.checkExpiry(key.ExpiresAt, v.expiryOf(caller))); err != nil {
+		key.ExpiresAt, key.RotatedAt = cmp.Or(req.ExpiresAt, key.ExpiresAt), timestamppb.New(now)
+		if err := cmp.Or(checkGrants(caller, old.grants), checkOwner(caller, key.Owner), s.checkExpiry(key.ExpiresAt, v.expiryOf(caller))); err != nil {
 			return edit{}, err
 		}
 		if key.ExpiresAt != nil && v.lastAdmin(old) {
-			return edit{}, serve.Errorf(serve.Conflict, "%q is the last admin key without an expiry: create another one first", q.Name)
+			return edit{}, serve.Errorf(serve.Conflict, "%q is the last admin key without an expiry: create another one first", req.Name)
 		}
 
-		// A later expiry is only for the new secret.
+		// Extending the expiry applies only to the new secret.
 		key.OverlapEndsAt = earlier(timestamppb.New(now.Add(overlap)), old.Key.ExpiresAt)
 		for _, x := range next.Secrets {
 			x.EndsAt = earlier(key.OverlapEndsAt, x.EndsAt)
@@ -167,7 +168,7 @@ func (s *service) RotateKey(ctx context.Context, q *pb.RotateKeyRequest) (*pb.Ke
 
 		next.Secrets = slices.DeleteFunc(next.Secrets, func(x *pb.StoredSecret) bool { return !x.EndsAt.AsTime().After(now) })
 		if len(next.Secrets) >= maxSecrets {
-			return edit{}, serve.Errorf(serve.Conflict, "the key %q has %d valid secrets: wait until an overlap ends, or rotate with an overlap of 0", q.Name, maxSecrets)
+			return edit{}, serve.Errorf(serve.Conflict, "the key %q has %d valid secrets: wait until an overlap ends, or rotate with an overlap of 0", req.Name, maxSecrets)
 		}
 
 		text = addSecret(next)
@@ -181,61 +182,61 @@ func (s *service) RotateKey(ctx context.Context, q *pb.RotateKeyRequest) (*pb.Ke
 	return withSecret(next.GetKey(), text, err)
 }
 
-// SetKeyQuota implements the method of that name.
-func (s *service) SetKeyQuota(ctx context.Context, q *pb.SetKeyQuotaRequest) (*pb.Key, error) {
+// SetKeyQuota implements the RPC of the same name.
+func (s *service) SetKeyQuota(ctx context.Context, req *pb.SetKeyQuotaRequest) (*pb.Key, error) {
 	caller := access.From(ctx)
 
-	// With less than all grants, a tenant who manages its keys could lift its own quota.
-	if err := cmp.Or(covers(caller, []access.Grant{everything}), checkName(caller, q.Name, false)); err != nil {
+	// Require the full admin grant, or a tenant that manages its own keys could lift its quota.
+	if err := cmp.Or(checkGrants(caller, []access.Grant{fullAdmin}), checkName(caller, req.Name, false)); err != nil {
 		return nil, err
 	}
 
 	var next *pb.StoredKey
-	err := s.store.change(ctx, func(v *version) (edit, error) {
-		old := v.records[idOf(q.Name, false)]
+	err := s.store.change(ctx, func(v *keySnapshot) (edit, error) {
+		old := v.records[idOf(req.Name, false)]
 		if old == nil || old.Key.RevokedAt != nil {
-			return edit{}, noKey(q.Name)
+			return edit{}, noKey(req.Name)
 		}
 
 		next = proto.CloneOf(old.StoredKey)
-		next.Key.RequestsPerSecond = q.RequestsPerSecond
-		next.Key.RequestsInProgress = q.RequestsInProgress
+		next.Key.RequestsPerSecond = req.RequestsPerSecond
+		next.Key.RequestsInProgress = req.RequestsInProgress
 		return edit{old.id, next}, nil
 	})
 
 	return next.GetKey(), err
 }
 
-// RevokeKey implements the method of that name.
-func (s *service) RevokeKey(ctx context.Context, q *pb.RevokeKeyRequest) (*pb.Key, error) {
+// RevokeKey implements the RPC of the same name.
+func (s *service) RevokeKey(ctx context.Context, req *pb.RevokeKeyRequest) (*pb.Key, error) {
 	caller := access.From(ctx)
-	id := idOf(q.Name, q.Certificate)
+	id := idOf(req.Name, req.Certificate)
 
-	stop := &pb.StopEffectsRequest{Name: q.Name, Certificate: q.Certificate, Pause: q.Pause, FreeRecords: q.FreeRecords}
-	if err := cmp.Or(checkName(caller, q.Name, q.Certificate), s.checkStop(ctx, stop)); err != nil {
+	stop := &pb.StopEffectsRequest{Name: req.Name, Certificate: req.Certificate, Pause: req.Pause, FreeRecords: req.FreeRecords}
+	if err := cmp.Or(checkName(caller, req.Name, req.Certificate), s.checkStop(ctx, stop)); err != nil {
 		return nil, err
 	}
 
 	var key *pb.Key
-	err := s.store.change(ctx, func(v *version) (edit, error) {
+	err := s.store.change(ctx, func(v *keySnapshot) (edit, error) {
 		old := v.records[id]
-		if old == nil && !q.Certificate {
-			return edit{}, noKey(q.Name)
+		if old == nil && !req.Certificate {
+			return edit{}, noKey(req.Name)
 		}
-		if old == nil { // certificates that carry their grants
-			old = &record{StoredKey: &pb.StoredKey{Key: &pb.Key{Name: q.Name, Certificate: true}}}
+		if old == nil { // certificates with embedded grants have no record
+			old = &record{StoredKey: &pb.StoredKey{Key: &pb.Key{Name: req.Name, Certificate: true}}}
 		}
 
 		key = proto.CloneOf(old.Key)
-		if err := covers(caller, old.grants); err != nil || key.RevokedAt != nil {
+		if err := checkGrants(caller, old.grants); err != nil || key.RevokedAt != nil {
 			return edit{}, err
 		}
-		if v.lastAdmin(old) && !q.Force {
-			return edit{}, serve.Errorf(serve.Conflict, "%q is the last admin key without an expiry: create another one first, or use force", q.Name)
+		if v.lastAdmin(old) && !req.Force {
+			return edit{}, serve.Errorf(serve.Conflict, "%q is the last admin key without an expiry: create another one first, or use force", req.Name)
 		}
 
 		key.RevokedAt = timestamppb.New(s.store.now())
-		if key.Certificate || old.admin() || key.CreatedBy == access.NodeName { // they would come back without a record
+		if key.Certificate || old.admin() || key.CreatedBy == access.NodeName { // keep a tombstone, or the credential would come back
 			return edit{id, &pb.StoredKey{Key: key}}, nil
 		}
 		return edit{id: id}, nil
@@ -244,7 +245,7 @@ func (s *service) RevokeKey(ctx context.Context, q *pb.RevokeKeyRequest) (*pb.Ke
 		return nil, err
 	}
 
-	if !q.Pause && !q.FreeRecords {
+	if !req.Pause && !req.FreeRecords {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, effectsWait)
 		defer cancel()
@@ -254,26 +255,26 @@ func (s *service) RevokeKey(ctx context.Context, q *pb.RevokeKeyRequest) (*pb.Ke
 	return key, nil
 }
 
-// ListKeys implements the method of that name.
-func (s *service) ListKeys(ctx context.Context, q *pb.ListKeysRequest) (*pb.ListKeysResponse, error) {
-	v, err := s.store.trusted(ctx)
+// ListKeys implements the RPC of the same name.
+func (s *service) ListKeys(ctx context.Context, req *pb.ListKeysRequest) (*pb.ListKeysResponse, error) {
+	v, err := s.store.freshSnapshot(ctx)
 	if err != nil {
 		return nil, err
 	}
 
 	caller := access.From(ctx)
-	answer := new(pb.ListKeysResponse)
+	resp := new(pb.ListKeysResponse)
 
 	hidden := hiddenFrom(caller)
 	var page []*record
 	for _, r := range v.list {
-		if r.id <= q.PageToken || !strings.HasPrefix(r.Key.Name, q.Prefix) ||
-			slices.ContainsFunc(r.grants, hidden) || (len(r.grants) == 0 && hidden(everything)) {
+		if r.id <= req.PageToken || !strings.HasPrefix(r.Key.Name, req.Prefix) ||
+			slices.ContainsFunc(r.grants, hidden) || (len(r.grants) == 0 && hidden(fullAdmin)) {
 			continue
 		}
 
 		if len(page) == pageSize {
-			answer.NextPageToken = page[pageSize-1].id
+			resp.NextPageToken = page[pageSize-1].id
 			break
 		}
 		page = append(page, r)
@@ -289,12 +290,12 @@ func (s *service) ListKeys(ctx context.Context, q *pb.ListKeysRequest) (*pb.List
 		if at := uses[r.id]; at != 0 {
 			key.LastUsedAt = &timestamppb.Timestamp{Seconds: at}
 		}
-		answer.Keys = append(answer.Keys, key)
+		resp.Keys = append(resp.Keys, key)
 	}
-	return answer, nil
+	return resp, nil
 }
 
-// hiddenFrom returns a function that reports whether a grant is for data that a caller cannot read.
+// hiddenFrom returns a predicate that reports whether a grant covers data that caller cannot read.
 func hiddenFrom(caller *access.Principal) func(access.Grant) bool {
 	return func(g access.Grant) bool {
 		g.Role = access.Read
@@ -304,12 +305,12 @@ func hiddenFrom(caller *access.Principal) func(access.Grant) bool {
 
 func whoAmI(ctx context.Context, _ *pb.WhoAmIRequest) (*pb.Identity, error) {
 	p := access.From(ctx)
-	return &pb.Identity{Name: p.Name, Person: p.Person, Grants: texts(p.Grants)}, nil
+	return &pb.Identity{Name: p.Name, Person: p.Person, Grants: grantStrings(p.Grants)}, nil
 }
 
 func noKey(name string) error { return serve.Errorf(serve.NotFound, "no API key %q", name) }
 
-// addSecret returns a new secret, and adds its hash to a key.
+// addSecret generates a secret, appends its hash to key and returns the secret.
 func addSecret(key *pb.StoredKey) string {
 	text := Generate()
 	hash := sha256.Sum256([]byte(text))
@@ -317,7 +318,7 @@ func addSecret(key *pb.StoredKey) string {
 	return text
 }
 
-// withSecret returns the answer for a key, once it has been stored without the secret.
+// withSecret adds the plaintext secret to key for the response. Call it only after the key has been stored.
 func withSecret(key *pb.Key, text string, err error) (*pb.Key, error) {
 	if err != nil {
 		return nil, err
@@ -326,28 +327,28 @@ func withSecret(key *pb.Key, text string, err error) (*pb.Key, error) {
 	return key, nil
 }
 
-// checkName returns an error if a name is invalid. The names of certificates need the grant admin, because the cluster
-// does not know which grants the certificates carry.
+// checkName returns an error if a name is invalid. Managing a certificate name requires the full admin grant, because the cluster
+// does not know which grants the certificates embed.
 func checkName(caller *access.Principal, name string, certificate bool) error {
 	switch {
-	case strings.HasPrefix(name, prefix), secretForm.MatchString(name): // it would be repeated in errors and lists
+	case strings.HasPrefix(name, prefix), secretForm.MatchString(name): // the secret would leak into errors and lists
 		return serve.Invalidf("a name cannot begin with %s or contain a secret: give the name of the key, not its secret", prefix)
 	case certificate && !isLabel(name):
 		return serve.Invalidf("the name of a certificate must have 1 to %d bytes and no control characters", maxLabel)
 	case certificate:
-		return covers(caller, []access.Grant{everything})
+		return checkGrants(caller, []access.Grant{fullAdmin})
 	case !keyName.MatchString(name):
 		return serve.Invalidf("the name of a key must have 1 to 128 letters, digits and characters of ._@-, and begin with a letter or digit")
 	}
 	return nil
 }
 
-// isLabel reports whether a text can name a person or a principal.
+// isLabel reports whether text is a valid name for a person or principal.
 func isLabel(text string) bool {
 	return text != "" && len(text) <= maxLabel && utf8.ValidString(text) && !strings.ContainsFunc(text, unicode.IsControl)
 }
 
-func covers(caller *access.Principal, grants []access.Grant) error {
+func checkGrants(caller *access.Principal, grants []access.Grant) error {
 	for _, g := range grants {
 		if !caller.Covers(g) {
 			return serve.Errorf(serve.PermissionDenied, "%s needs the grant %s to manage this key", caller.Name, g)
@@ -356,26 +357,27 @@ func covers(caller *access.Principal, grants []access.Grant) error {
 	return nil
 }
 
-// actsFor returns an error if the caller must not get the secret of a person's key. With it, the caller could approve
-// its own changes.
-func actsFor(caller *access.Principal, owner string) error {
-	if owner != personOf(caller) && !caller.Covers(everything) {
-		return serve.Errorf(serve.PermissionDenied, "%s needs the grant %s for a key of another owner", caller.Name, everything)
+// checkOwner returns an error unless caller may obtain the secret of a key that belongs to owner. With another person's key, the
+// caller could approve its own changes.
+func checkOwner(caller *access.Principal, owner string) error {
+	if owner != personOf(caller) && !caller.Covers(fullAdmin) {
+		return serve.Errorf(serve.PermissionDenied, "%s needs the grant %s for a key of another owner", caller.Name, fullAdmin)
 	}
 	return nil
 }
 
 func personOf(p *access.Principal) string { return cmp.Or(p.Person, p.Name) }
 
-// expiryOf returns the expiry of a caller's record, or nil.
-func (v *version) expiryOf(caller *access.Principal) *timestamppb.Timestamp {
+// expiryOf returns the expiry of the caller's own key or certificate record, or nil if there is none.
+func (v *keySnapshot) expiryOf(caller *access.Principal) *timestamppb.Timestamp {
 	if r := v.records[caller.Name]; r != nil {
 		return r.Key.ExpiresAt
 	}
 	return nil
 }
 
-// checkExpiry returns an error unless an expiry is in the future and not after the caller's own. nil means never.
+// checkExpiry returns an error unless at is in the future and not after own, the expiry of the client's credential. nil means no
+// expiry.
 func (s *service) checkExpiry(at, own *timestamppb.Timestamp) error {
 	switch {
 	case at != nil && (!at.IsValid() || s.store.passed(at)):
@@ -427,7 +429,7 @@ func parseGrants(list []string) (grants []access.Grant, err error) {
 	return grants, nil
 }
 
-func texts(grants []access.Grant) []string {
+func grantStrings(grants []access.Grant) []string {
 	list := make([]string, len(grants))
 	for i, g := range grants {
 		list[i] = g.String()

@@ -10,10 +10,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// RotateSigningKeys implements the method of that name.
+// RotateSigningKeys implements the RPC of the same name.
 func (s *service) RotateSigningKeys(ctx context.Context, req *pb.RotateSigningKeysRequest) (*pb.RotateSigningKeysResponse, error) {
-	// The keys sign for all tenants.
-	if err := covers(access.From(ctx), []access.Grant{everything}); err != nil {
+	// Signing keys are shared by all tenants, so rotating them requires the full admin grant.
+	if err := checkGrants(access.From(ctx), []access.Grant{fullAdmin}); err != nil {
 		return nil, err
 	}
 

@@ -22,7 +22,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// kind is the kind of the settings in the catalog. It is stored and must not change.
+// kind is the catalog setting kind under which keys are stored. It must not change.
 const kind = "key"
 
 const (
@@ -32,10 +32,10 @@ const (
 )
 
 const (
-	// leaderInterval is how often a node with callers compares its copy with that of the catalog's leader.
+	// leaderInterval is how often a node that is authenticating clients compares its revision with the catalog leader's.
 	leaderInterval = time.Second
 	leaderTimeout  = time.Second
-	// leaderPause limits the comparisons that unknown credentials cause.
+	// leaderPause is the minimum time between comparisons, which unknown credentials can trigger.
 	leaderPause = 20 * time.Millisecond
 )
 
@@ -49,23 +49,23 @@ type store struct {
 	writing chan struct{}
 	loading sync.Mutex
 
-	current  atomic.Pointer[version]
+	current  atomic.Pointer[keySnapshot]
 	latest   atomic.Uint64 // the newest revision that is known to exist
 	complete atomic.Bool   // the copy has what was written before the node joined
 }
 
-// version is the set of keys at one revision. It is immutable.
-type version struct {
+// keySnapshot is an immutable snapshot of all keys at one revision.
+type keySnapshot struct {
 	revision uint64
 	list     []*record // ordered by id
 	records  map[string]*record
 	secrets  map[selector]*secret
-	// accessKeys is by id.
+	// accessKeys is keyed by access key id.
 	accessKeys map[string]*accessKey
 	replaced   chan struct{}
 }
 
-// record is an API key or the name of certificates.
+// record is a decoded API key or certificate name.
 type record struct {
 	*pb.StoredKey
 	id       string
@@ -76,7 +76,7 @@ type record struct {
 	quota    *access.Quota     // also shared, so that a change applies to open streams
 }
 
-// idOf returns the name of a record's setting and of its principal.
+// idOf returns a record's id, which is both its setting name and its principal name.
 func idOf(name string, certificate bool) string {
 	if certificate {
 		return "cert:" + name
@@ -86,13 +86,13 @@ func idOf(name string, certificate bool) string {
 
 // secret is one of the secrets of an API key.
 type secret struct {
-	of        *record
+	record    *record
 	hash      digest
-	ends      *timestamppb.Timestamp
+	expiresAt *timestamppb.Timestamp
 	principal *access.Principal
 }
 
-func (v *version) find(hash digest) *secret {
+func (v *keySnapshot) find(hash digest) *secret {
 	if s := v.secrets[hash.selector()]; s != nil && s.hash.equal(hash) {
 		return s
 	}
@@ -101,7 +101,7 @@ func (v *version) find(hash digest) *secret {
 
 func openStore(env serve.Env) (*store, error) {
 	s := &store{table: env.Table, node: env.Node, writing: make(chan struct{}, 1)}
-	s.current.Store(&version{replaced: make(chan struct{})})
+	s.current.Store(&keySnapshot{replaced: make(chan struct{})})
 	s.leader = newJob(leaderPause, s.askLeader)
 	s.disk = newJob(0, func(context.Context) error { return s.node.SyncCatalog() })
 
@@ -145,13 +145,13 @@ func (s *store) load() error {
 		return err
 	}
 
-	s.learn(revision)
+	s.observeRevision(revision)
 	settings, err := catalog.Settings(catalog.View(view), kind)
 	if err != nil {
 		return err
 	}
 
-	v := &version{revision: revision, records: make(map[string]*record), secrets: make(map[selector]*secret), replaced: make(chan struct{})}
+	v := &keySnapshot{revision: revision, records: make(map[string]*record), secrets: make(map[selector]*secret), replaced: make(chan struct{})}
 	v.accessKeys = make(map[string]*accessKey)
 
 	for i := range settings {
@@ -166,7 +166,7 @@ func (s *store) load() error {
 		for _, stored := range r.Secrets {
 			var hash digest
 			copy(hash[:], stored.Sha256)
-			if other := v.find(hash); other != nil && other.of.Key.Name == nameFor(hash) {
+			if other := v.find(hash); other != nil && other.record.Key.Name == nameFor(hash) {
 				continue // a restored key must not hide the admin key with the same secret
 			}
 
@@ -187,7 +187,7 @@ func (s *store) load() error {
 	return nil
 }
 
-// decode returns the record of a setting. old is the previous record with its name, or nil.
+// decode converts a setting to a record. old is the previous record with the same name, or nil.
 func decode(setting *catalog.Setting, old *record) (r *record, err error) {
 	if old != nil && old.revision == setting.Revision {
 		return old, nil
@@ -229,20 +229,20 @@ func (s *store) now() time.Time { return time.UnixMilli(int64(s.node.Now(serve.C
 func (s *store) passed(t *timestamppb.Timestamp) bool { return t != nil && !s.now().Before(t.AsTime()) }
 
 func (s *store) valid(x *secret) bool {
-	return x != nil && !s.passed(x.ends) && !s.passed(x.of.Key.ExpiresAt)
+	return x != nil && !s.passed(x.expiresAt) && !s.passed(x.record.Key.ExpiresAt)
 }
 
-// use reports whether a secret exists and is valid, and notes its use.
+// use reports whether a secret exists and is valid, and if so updates its key's last-used time.
 func (s *store) use(x *secret) bool {
 	if !s.valid(x) {
 		return false
 	}
-	x.of.touch()
+	x.record.touch()
 	return true
 }
 
-// learn notes that a revision exists.
-func (s *store) learn(revision uint64) {
+// observeRevision raises latest, the high-water mark of known revisions.
+func (s *store) observeRevision(revision uint64) {
 	for {
 		if old := s.latest.Load(); revision <= old || s.latest.CompareAndSwap(old, revision) {
 			return
@@ -254,21 +254,21 @@ func (s *store) askLeader(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, leaderTimeout)
 	defer cancel()
 
-	answer, err := s.node.AskLeader(ctx, serve.CatalogGroup, topicRevision, nil, false)
+	resp, err := s.node.AskLeader(ctx, serve.CatalogGroup, topicRevision, nil, false)
 	if err != nil {
 		return err
 	}
 
-	revision, _ := binary.Uvarint(answer)
-	s.learn(revision)
+	revision, _ := binary.Uvarint(resp)
+	s.observeRevision(revision)
 	return nil
 }
 
 var errBehind = serve.Errorf(serve.Unavailable, "this node has no current copy of the keys yet: try again")
 
-// trusted returns the copy, unless it is known to be outdated. After a start, it first tries to ask the leader. If there
-// is none, the copy is all that the node can go by.
-func (s *store) trusted(ctx context.Context) (*version, error) {
+// freshSnapshot returns the local copy of the keys, or errBehind if the copy is known to be stale and does not catch up in time. After
+// a restart, it first waits for one attempt to get the leader's revision. Without a leader, it falls back to the local copy.
+func (s *store) freshSnapshot(ctx context.Context) (*keySnapshot, error) {
 	if !s.complete.Load() {
 		if complete, _ := s.node.CatalogStatus(); !complete || s.load() != nil {
 			return nil, errBehind
@@ -280,11 +280,11 @@ func (s *store) trusted(ctx context.Context) (*version, error) {
 	if !await(ctx, s.leader.first.done) {
 		return nil, errBehind
 	}
-	return s.reach(ctx, s.latest.Load())
+	return s.waitForRevision(ctx, s.latest.Load())
 }
 
-// reach waits until the copy has a revision.
-func (s *store) reach(ctx context.Context, revision uint64) (*version, error) {
+// waitForRevision waits until the local copy has reached the given revision.
+func (s *store) waitForRevision(ctx context.Context, revision uint64) (*keySnapshot, error) {
 	for {
 		v := s.current.Load()
 		if v.revision >= revision {
@@ -302,9 +302,9 @@ type edit struct {
 	value *pb.StoredKey
 }
 
-// change commits the edit that plan returns, if no key has changed since the version that plan was given. Otherwise it
-// calls plan again. So rules that involve several keys hold for concurrent changes on different nodes.
-func (s *store) change(ctx context.Context, plan func(*version) (edit, error)) error {
+// change commits the edit that plan returns, with optimistic concurrency control: if any key has changed since the snapshot that
+// plan saw, it calls plan again. Invariants that span several keys therefore hold under concurrent changes on different nodes.
+func (s *store) change(ctx context.Context, plan func(*keySnapshot) (edit, error)) error {
 	if s.node.Topology() == nil {
 		return serve.ErrNoTopology
 	}
@@ -320,13 +320,13 @@ func (s *store) change(ctx context.Context, plan func(*version) (edit, error)) e
 	}
 
 	for {
-		v, err := s.trusted(ctx)
+		v, err := s.freshSnapshot(ctx)
 		if err != nil {
 			return err
 		}
 
 		if p := access.From(ctx); p != nil && p.Valid != nil && !p.Valid() {
-			return refusal("it has just ended")
+			return rejectCredential("it has just ended")
 		}
 
 		e, err := plan(v)
@@ -338,20 +338,21 @@ func (s *store) change(ctx context.Context, plan func(*version) (edit, error)) e
 			return err
 		}
 
-		s.learn(v.revision + 1)
+		s.observeRevision(v.revision + 1)
 		if err := sleep.For(ctx, rand.N(10*time.Millisecond)); err != nil {
 			return err
 		}
 	}
 }
 
-// commitAudited adds an audit record for a new key that the node stores without a caller.
-func (s *store) commitAudited(ctx context.Context, e edit, v *version) error {
+// commitAudited commits an edit. If the node is installing a key on its own, without a client request, it also writes an audit
+// record.
+func (s *store) commitAudited(ctx context.Context, e edit, v *keySnapshot) error {
 	if access.From(ctx) != nil || v.records[e.id] != nil || len(e.value.GetSecrets()) == 0 {
 		return s.commit(ctx, e, v.revision)
 	}
-	q := &pb.CreateKeyRequest{Name: e.value.Key.Name, Grants: e.value.Key.Grants, Owner: e.value.Key.Owner}
-	return s.table.ObserveOwn(ctx, access.Keys, "InstallKey", q, func() error { return s.commit(ctx, e, v.revision) })
+	req := &pb.CreateKeyRequest{Name: e.value.Key.Name, Grants: e.value.Key.Grants, Owner: e.value.Key.Owner}
+	return s.table.ObserveOwn(ctx, access.Keys, "InstallKey", req, func() error { return s.commit(ctx, e, v.revision) })
 }
 
 func (s *store) commit(ctx context.Context, e edit, base uint64) error {
@@ -365,7 +366,7 @@ func (s *store) commit(ctx context.Context, e edit, base uint64) error {
 		return err
 	}
 
-	s.learn(base + 1)
+	s.observeRevision(base + 1)
 	s.node.Broadcast(ctx, topicSync, nil) // nodes that miss it sync when they get the change
 	return nil
 }

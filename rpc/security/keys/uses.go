@@ -12,8 +12,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// Nodes keep the last use of each key in memory. In each saveInterval, a node stores one that is at least saveLag newer
-// than the catalog's.
+// Nodes track each key's last-used time in memory. Once per saveInterval, a node persists the time of one key whose stored value
+// is at least saveLag behind.
 const (
 	saveInterval = 10 * time.Second
 	saveLag      = 24 * time.Hour
@@ -29,14 +29,14 @@ func (r *record) unsaved() bool {
 	return r.used.Load()-r.Key.LastUsedAt.GetSeconds() >= int64(saveLag.Seconds())
 }
 
-// saveUses runs until ctx ends.
+// saveUses periodically persists last-used times until ctx is done.
 func (s *store) saveUses(ctx context.Context) {
 	for sleep.For(ctx, saveInterval) == nil {
 		if !slices.ContainsFunc(s.current.Load().list, (*record).unsaved) {
 			continue
 		}
 
-		_ = s.change(ctx, func(v *version) (edit, error) { // after a failure, the next interval tries again
+		_ = s.change(ctx, func(v *keySnapshot) (edit, error) { // after a failure, the next interval tries again
 			i := slices.IndexFunc(v.list, (*record).unsaved)
 			if i < 0 {
 				return edit{}, nil
@@ -49,7 +49,7 @@ func (s *store) saveUses(ctx context.Context) {
 	}
 }
 
-// localUses answers topicUses.
+// localUses handles topicUses. It returns this node's last-used times for the requested keys.
 func (s *store) localUses(request []byte) ([]byte, error) {
 	var uses map[string]int64
 	if err := json.Unmarshal(request, &uses); err != nil {
@@ -64,7 +64,7 @@ func (s *store) localUses(request []byte) ([]byte, error) {
 	return json.Marshal(uses)
 }
 
-// lastUses returns the last use of records on any node that answers, by id and in Unix seconds.
+// lastUses returns the latest use of each record across all nodes that respond, in Unix seconds and keyed by record id.
 func (s *store) lastUses(ctx context.Context, list []*record) (map[string]int64, error) {
 	uses := make(map[string]int64, len(list))
 	for _, r := range list {
@@ -76,9 +76,9 @@ func (s *store) lastUses(ctx context.Context, list []*record) (map[string]int64,
 		return nil, err
 	}
 
-	for _, answer := range s.node.Gather(ctx, topicUses, request) {
+	for _, resp := range s.node.Gather(ctx, topicUses, request) {
 		var local map[string]int64
-		if err := json.Unmarshal(answer, &local); err != nil {
+		if err := json.Unmarshal(resp, &local); err != nil {
 			return nil, err
 		}
 		for id, at := range local {

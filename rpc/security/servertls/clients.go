@@ -8,12 +8,12 @@ import (
 	"github.com/holdfastdb/holdfast/internal/certs"
 )
 
-// client is the certificate of an open connection. TLS verifies it only once, but a connection must not outlive the
-// certificate or its CA.
+// client tracks the client certificate of an open connection. TLS verifies the certificate only during the handshake, but the
+// connection must be closed when the certificate expires or its CA is removed.
 type client struct {
 	chain    []*x509.Certificate
 	admitted func() bool // from Port.Admit
-	// The chain was last verified with roots, and is valid with them until expiry.
+	// roots is the CA bundle that the chain was last verified against. That result holds until expiry.
 	roots  *certs.Bundle
 	expiry time.Time
 }

@@ -24,16 +24,16 @@ type Port struct {
 	Config *tls.Config
 	// Optional also accepts clients without TLS.
 	Optional bool
-	// Refusal is sent to clients without TLS if they are not accepted.
+	// Refusal is the message sent to plaintext clients if TLS is required.
 	Refusal string
-	// Admit can refuse a connection after its handshake. One with a client certificate is closed when valid returns false.
-	// Admit and valid may be nil.
+	// Admit can reject a connection after its handshake. A connection with a client certificate is closed once valid returns false.
+	// Both Admit and valid may be nil.
 	Admit func(ctx context.Context, raw net.Conn, state tls.ConnectionState) (valid func() bool, _ error)
 	// Failed is called for each failed handshake.
 	Failed func()
 }
 
-// listener makes handshakes concurrently, so that servers only see connections that have completed theirs.
+// listener performs TLS handshakes concurrently, so that Accept returns only connections whose handshake is complete.
 type listener struct {
 	net.Listener
 	certs    *Certificates
@@ -83,7 +83,7 @@ func (l *listener) deliver(ctx context.Context, raw *conn) {
 		}
 	}
 
-	if err != nil && !errors.Is(err, io.EOF) { // health checks of load balancers only connect
+	if err != nil && !errors.Is(err, io.EOF) { // load balancer health checks connect and close without sending
 		l.port.Failed()
 		l.certs.log.Debug("TLS handshake failed", "listener", l.Addr().String(), "error", withoutAddresses(err))
 	}
@@ -131,8 +131,8 @@ func (l *listener) handshake(ctx context.Context, raw *conn) (net.Conn, error) {
 	return c, err
 }
 
-// linger lets the client read why the handshake failed. It is already sending by then, and would otherwise
-// see only a reset.
+// linger briefly drains the connection so that the client can read why the handshake failed. Closing with unread data would send
+// a TCP reset instead.
 func linger(c net.Conn) {
 	_ = c.SetReadDeadline(time.Now().Add(time.Second))
 	_, _ = io.CopyN(io.Discard, c, 16<<10)
@@ -150,7 +150,7 @@ func (l *listener) Accept() (net.Conn, error) {
 	}
 }
 
-// Close implements net.Listener. It ends all handshakes.
+// Close implements net.Listener. It aborts all pending handshakes.
 func (l *listener) Close() error {
 	l.stop()
 	err := l.Listener.Close()
@@ -158,7 +158,7 @@ func (l *listener) Close() error {
 	return err
 }
 
-// conn is a connection below TLS.
+// conn is the raw connection underneath TLS.
 type conn struct {
 	net.Conn
 	certs  *Certificates
@@ -181,7 +181,8 @@ func (c *conn) Close() error {
 	return c.Conn.Close()
 }
 
-// GRPC returns the credentials for a gRPC server with a listener from Listen. They pass the state of TLS on to handlers.
+// GRPC returns transport credentials for a gRPC server whose listener comes from Listen. They expose the TLS connection state to
+// handlers.
 func GRPC() credentials.TransportCredentials { return handshaken{insecure.NewCredentials()} }
 
 type handshaken struct {

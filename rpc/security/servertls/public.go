@@ -23,9 +23,9 @@ type publicPair struct {
 	*certs.Files[certs.Pair]
 }
 
-// Public returns the configuration for a public listener. It selects a certificate by the name that the client asks for, among
-// those of all public listeners. Other names get the first of own, which are the listener's entries in Config.Public. If there are
-// none, they get the node's certificate, unless the listener uses ACME.
+// Public returns the TLS configuration for a public listener. It selects a certificate by SNI from those of all public listeners.
+// An unknown name gets the first certificate in own, which lists this listener's entries in Config.Public. If own is empty, an
+// unknown name gets the node's certificate, unless the listener uses ACME.
 func (c *Certificates) Public(own []Pair, usesACME bool) *tls.Config {
 	var preferred, others []publicPair
 	for _, paths := range own {
@@ -64,7 +64,7 @@ func (c *Certificates) Public(own []Pair, usesACME bool) *tls.Config {
 	return config
 }
 
-// ACME configures certificates from a CA such as Let's Encrypt. The node answers TLS-ALPN-01 challenges.
+// ACME configures certificates from a CA such as Let's Encrypt. The node responds to TLS-ALPN-01 challenges.
 type ACME struct {
 	Domains []string
 	Email   string
@@ -125,7 +125,8 @@ func (a *acmeSource) get(domain string, hello *tls.ClientHelloInfo) (*tls.Certif
 	}
 }
 
-// obtain always asks for ECDSA. autocert would order an RSA certificate for clients without the ciphers of TLS 1.2.
+// obtain gets the certificate for a domain. It always requests ECDSA, because autocert would order an RSA certificate for clients
+// that offer no TLS 1.2 cipher suites.
 func (a *acmeSource) obtain(domain string) (*tls.Certificate, error) {
 	cert, err := a.manager.GetCertificate(&tls.ClientHelloInfo{ServerName: domain, CipherSuites: []uint16{tls.TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256}})
 	if err == nil {

@@ -1,4 +1,4 @@
-// Package servertls ends TLS 1.3 for the clients of a node, with certificates that can be replaced while it runs.
+// Package servertls terminates TLS 1.3 on a node's client ports, and reloads certificates without a restart.
 package servertls
 
 import (
@@ -32,7 +32,7 @@ type Config struct {
 // HasPublic reports whether the public listener has certificates of its own.
 func (c *Config) HasPublic() bool { return len(c.Public) > 0 || len(c.ACME.Domains) > 0 }
 
-// Certificates has the certificates of a node.
+// Certificates holds the certificates of a node.
 type Certificates struct {
 	log      *slog.Logger
 	node     *certs.Files[certs.Pair]   // may be nil
@@ -52,8 +52,8 @@ type file struct {
 	path     string
 	reload   func() (bool, error)
 	expiry   func() time.Time
-	failures int       // in a row
-	warned   time.Time // about the expiry
+	failures int       // consecutive failed reloads
+	warned   time.Time // time of the last expiry warning
 }
 
 // Load reads the files.
@@ -128,7 +128,8 @@ func (c *Certificates) Expiry() time.Time {
 	return slices.MinFunc(c.files, func(a, b *file) int { return a.expiry().Compare(b.expiry()) }).expiry()
 }
 
-// NodeExpired reports whether the node has a certificate, and that or one in its chain has expired.
+// NodeExpired reports whether the node's certificate, or any certificate in its chain, has expired. It is false if the node has
+// none.
 func (c *Certificates) NodeExpired() bool {
 	return c.node != nil && time.Now().After(c.node.Current().Expiry)
 }
@@ -138,7 +139,7 @@ func (c *Certificates) Metrics() []prometheus.Collector {
 	return []prometheus.Collector{c.expiry, c.failing}
 }
 
-// Run reloads the files and closes connections whose client certificate is no longer valid, until ctx ends.
+// Run reloads the files and closes connections whose client certificate is no longer valid, until ctx is done.
 func (c *Certificates) Run(ctx context.Context) {
 	for len(c.files) > 0 {
 		select {
@@ -155,13 +156,14 @@ func (c *Certificates) Run(ctx context.Context) {
 	}
 }
 
-// patience is the number of failed reloads after which an error is logged. Fewer are normal while a pair is being replaced.
-const patience = 5
+// maxReloadFailures is the number of consecutive failed reloads after which an error is logged. A few failures are normal while a
+// certificate and its key are being replaced.
+const maxReloadFailures = 5
 
 func (c *Certificates) reload(f *file) {
 	changed, err := f.reload()
 	if err != nil {
-		if f.failures++; f.failures == patience {
+		if f.failures++; f.failures == maxReloadFailures {
 			c.log.Error("cannot reload a certificate: the previous one stays in use", "file", f.path, "error", err)
 		}
 		return
@@ -176,7 +178,7 @@ func (c *Certificates) reload(f *file) {
 func (c *Certificates) report(f *file) {
 	expiry := f.expiry()
 	c.expiry.WithLabelValues(f.path).Set(float64(expiry.Unix()))
-	c.failing.WithLabelValues(f.path).Set(float64(min(f.failures/patience, 1)))
+	c.failing.WithLabelValues(f.path).Set(float64(min(f.failures/maxReloadFailures, 1)))
 
 	switch left, due := time.Until(expiry), time.Since(f.warned) >= 24*time.Hour; {
 	case left < 0 && (due || !f.warned.After(expiry)):
@@ -190,8 +192,8 @@ func (c *Certificates) report(f *file) {
 	f.warned = time.Now()
 }
 
-// Private returns the configuration for a listener with the node's certificate. Clients are only asked for theirs if
-// there is a ClientCA, or if auth requires one.
+// Private returns the TLS configuration for a listener that uses the node's certificate. It requests a client certificate only if
+// a ClientCA is configured or auth requires one.
 func (c *Certificates) Private(auth tls.ClientAuthType, protocols ...string) *tls.Config {
 	return &tls.Config{MinVersion: tls.VersionTLS13, GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
 		config := &tls.Config{

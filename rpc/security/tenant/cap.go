@@ -7,23 +7,24 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-// Cap limits something that all tenants store together. A caller with the whole area may fill it. A tenant may use as
-// much as it leaves free, so one tenant gets half, and there is always room for another.
+// Cap is a limit on a stored resource that all tenants share. A client with a grant for the whole area may fill it. A tenant's
+// usage may not exceed the remaining free capacity, so one tenant can use at most half of the limit and capacity remains for
+// others.
 type Cap struct {
 	Max int64
-	// Unit is a noun in the plural, and Advice says how to make room.
+	// Unit is a plural noun and Advice says how to free capacity. Both appear in error messages.
 	Unit, Advice string
 }
 
 // Use is how much of a Cap is in use.
 type Use struct {
-	// All includes Own, the part under the names of the caller.
+	// All is the total usage. It includes Own, the usage under the client's names.
 	All, Own int64
-	// More is what a request would add. It is negative if the request makes room.
+	// More is the amount that the request would add. It is negative if the request frees capacity.
 	More int64
 }
 
-// Add counts something that is stored.
+// Add adds n to the total usage, and to the client's usage if own is true.
 func (u *Use) Add(n int64, own bool) {
 	u.All += n
 	if own {
@@ -31,7 +32,7 @@ func (u *Use) Add(n int64, own bool) {
 	}
 }
 
-// Check returns an error with the code fsm.Exhausted if a caller may not add u.More.
+// Check returns an fsm.Exhausted error if adding u.More would exceed the limit or the client's fair share.
 func (c Cap) Check(caller Names, u Use) error {
 	free := c.Max - u.All - u.More
 	switch {
@@ -45,9 +46,9 @@ func (c Cap) Check(caller Names, u Use) error {
 	return nil
 }
 
-// Semaphore limits things that clients hold on one node for a while, such as long polls. A principal with a credential may
-// hold as many as it leaves free. Public principals divide at most three quarters of the places by the same rule. It is safe for
-// concurrent use.
+// Semaphore limits a resource that clients hold temporarily on one node, such as long polls. An authenticated principal can take
+// a concurrency slot only while it holds fewer than remain free. Public principals share at most three quarters of the slots
+// under the same rule. It is safe for concurrent use.
 type Semaphore struct {
 	Max int64
 	// MaxPerPublic further limits each public credential, such as a ticket. 0 means no further limit.
@@ -59,12 +60,12 @@ type Semaphore struct {
 	byAccount map[access.Account]int64
 }
 
-// Take takes a place, if there is one for p. The caller must then call release.
+// Take acquires a concurrency slot for p without blocking. If ok is true, the caller must call release.
 func (c *Semaphore) Take(p *access.Principal) (release func(), ok bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	if !c.hasRoomFor(p) {
+	if !c.canAcquire(p) {
 		return nil, false
 	}
 	c.add(p, 1)
@@ -77,7 +78,7 @@ func (c *Semaphore) Take(p *access.Principal) (release func(), ok bool) {
 
 func isPublic(p *access.Principal) bool { return p != nil && p.Public }
 
-func (c *Semaphore) hasRoomFor(p *access.Principal) bool {
+func (c *Semaphore) canAcquire(p *access.Principal) bool {
 	free := c.Max - c.used
 	if isPublic(p) {
 		free = min(free, c.Max-c.Max/4-c.public)
@@ -87,7 +88,7 @@ func (c *Semaphore) hasRoomFor(p *access.Principal) bool {
 	switch {
 	case free <= 0:
 		return false
-	case !p.HasCredential(): // it stands for many clients
+	case !p.HasCredential(): // the principal represents many clients
 		return true
 	case isPublic(p) && c.MaxPerPublic > 0 && own >= c.MaxPerPublic:
 		return false
@@ -111,7 +112,7 @@ func (c *Semaphore) add(p *access.Principal, n int64) {
 	}
 }
 
-// Used returns the number of places that are taken.
+// Used returns the number of concurrency slots in use.
 func (c *Semaphore) Used() int64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()

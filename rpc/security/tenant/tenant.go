@@ -1,4 +1,4 @@
-// Package tenant helps data types serve tenants: callers whose grants cover only some names of an area.
+// Package tenant helps data types serve tenants: clients whose grants cover only some names of an area.
 package tenant
 
 import (
@@ -9,17 +9,17 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Names are the names of an area for which a caller has a role. The zero value has none.
+// Names is the set of names in an area for which a client has a given role. The zero value is the empty set.
 type Names struct {
 	caller *access.Principal
 	role   access.Role
 	area   access.Area
 }
 
-// Of returns the names of a caller.
+// Of returns the names in area for which p has role.
 func Of(p *access.Principal, role access.Role, area access.Area) Names { return Names{p, role, area} }
 
-// From returns the names of the caller of a request.
+// From is like Of for the principal in ctx.
 func From(ctx context.Context, role access.Role, area access.Area) Names {
 	return Of(access.From(ctx), role, area)
 }
@@ -27,19 +27,20 @@ func From(ctx context.Context, role access.Role, area access.Area) Names {
 // All reports whether n is the whole area.
 func (n Names) All() bool { return n.Covers("") }
 
-// Covers reports whether n has all names that begin with prefix.
+// Covers reports whether n contains all names that begin with prefix.
 func (n Names) Covers(prefix string) bool { return n.caller.MayAll(n.role, n.area, prefix) }
 
-// Has reports whether n has a name.
+// Has reports whether n contains name.
 func (n Names) Has(name string) bool { return n.caller.May(n.role, n.area, name) }
 
-// Owns reports whether what is stored under a name counts against the caller's share of a Cap. That includes the names of
-// the tenant that created the caller's key, or it could get more with a key for each part of its names.
+// Owns reports whether data stored under name counts against the client's fair share of a Cap. This includes the names of the
+// tenant that created the client's key. Otherwise a tenant could multiply its share by creating a key for each part of its
+// namespace.
 func (n Names) Owns(name string) bool {
 	return n.Has(name) || (n.caller != nil && n.caller.FounderGrants.May(n.role, n.area, name))
 }
 
-// Allow returns a denial unless n has the name. Only the whole area has the name "*".
+// Allow returns a permission error unless n contains name. Only the whole area contains the name "*".
 func (n Names) Allow(name string) error {
 	if n.Has(name) {
 		return nil

@@ -49,8 +49,8 @@ func (c caller) want(status int, request string, parts ...string) map[string]any
 		path = "/api/v1/" + path
 	}
 
-	got, answer := c.cluster.As(c.principal).REST(method, path, body)
-	text, _ := json.Marshal(answer)
+	got, resp := c.cluster.As(c.principal).REST(method, path, body)
+	text, _ := json.Marshal(resp)
 	if got != status {
 		c.t.Errorf("%s: got %d %s, want %d", request, got, text, status)
 	}
@@ -63,7 +63,7 @@ func (c caller) want(status int, request string, parts ...string) map[string]any
 			c.t.Errorf("%s: got %s, want %s in it", request, text, part)
 		}
 	}
-	return answer
+	return resp
 }
 
 // field returns a field of the response to a request that must succeed.

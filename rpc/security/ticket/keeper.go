@@ -21,12 +21,12 @@ const (
 	maxKeys = 32
 )
 
-// Kind is a kind of settings with signing keys.
+// Kind is the setting kind under which a data type stores its signing keys.
 type Kind = serve.SettingKind[pb.StoredSigningKeys, *pb.StoredSigningKeys]
 
 // Settings declares the signing keys of a data type. name is stored, and must never change.
 //
-// A restore adds a key. So the restored cluster accepts the tickets of the original, but the original does not accept its.
+// A restore adds a new signing key, so the restored cluster accepts the original cluster's tickets, but not the other way around.
 func Settings(name string) Kind {
 	return Kind{Name: name, Renew: func(stored *pb.StoredSigningKeys) {
 		stored.Keys = slices.Insert(keysOf(stored), 0, newKey())
@@ -39,7 +39,7 @@ func newKey() []byte {
 	return key
 }
 
-// keysOf returns the keys that verify, beginning with the one that signs. stored may be nil.
+// keysOf returns the verification keys, with the signing key first. stored may be nil.
 func keysOf(stored *pb.StoredSigningKeys) [][]byte {
 	if len(stored.GetKeys()) == 0 && len(stored.GetSecret()) > 0 {
 		return [][]byte{stored.Secret}
@@ -53,7 +53,7 @@ type Keeper struct {
 	settings *serve.Settings[pb.StoredSigningKeys, *pb.StoredSigningKeys]
 }
 
-// Keep follows the keys until Close is called.
+// Keep returns a Keeper that watches the signing keys until Close is called.
 func Keep(env serve.Env, kind Kind) (*Keeper, error) {
 	settings, err := kind.Open(env)
 	if err != nil {
@@ -62,7 +62,7 @@ func Keep(env serve.Env, kind Kind) (*Keeper, error) {
 	return &Keeper{settings}, nil
 }
 
-// Close stops following the keys.
+// Close stops watching the keys.
 func (k *Keeper) Close() { k.settings.Close() }
 
 func (k *Keeper) stored() *pb.StoredSigningKeys {
@@ -85,7 +85,7 @@ func (k *Keeper) SigningKey() []byte {
 	return keys[0]
 }
 
-// HasKey reports whether this node can make tickets.
+// HasKey reports whether this node can sign tickets.
 func (k *Keeper) HasKey() bool { return len(k.Secret()) > 0 }
 
 // HasRevoked reports whether a rotation has ever revoked keys.
@@ -109,7 +109,7 @@ func (k *Keeper) Verify(area access.Area, action, text string) (Ticket, error) {
 	return Ticket{}, ErrInvalid
 }
 
-// AwaitKey makes sure that this node has the keys if there are any. Call it before a ticket is checked.
+// AwaitKey waits until this node has the signing keys, if any exist. Call it before verifying a ticket.
 func (k *Keeper) AwaitKey(ctx context.Context) error { return k.settings.Await(ctx, settingName) }
 
 // EnsureKey creates a key if there is none, and waits until this node has it.
@@ -131,8 +131,8 @@ func (k *Keeper) EnsureKey(ctx context.Context) error {
 	return nil
 }
 
-// Rotate makes a new key sign. Earlier keys still verify unless revokePrevious is true. rotated is false if the data type
-// has no key yet. After an error, a retry is safe.
+// Rotate switches to a new signing key. Earlier keys remain valid for verification unless revokePrevious is true. rotated is
+// false if the data type has no key yet. It is safe to retry after an error.
 func (k *Keeper) Rotate(ctx context.Context, revokePrevious bool) (rotated bool, _ error) {
 	if err := k.settings.CatchUp(ctx); err != nil {
 		return false, err
@@ -144,7 +144,7 @@ func (k *Keeper) Rotate(ctx context.Context, revokePrevious bool) (rotated bool,
 		return false, serve.Errorf(serve.Conflict, "%d signing keys are valid, the maximum: rotate with revoke_previous", maxKeys)
 	}
 
-	// All live nodes must accept the new key before the first one signs with it.
+	// Rotate in two steps, because all live nodes must accept the new key before any node signs with it.
 	key := newKey()
 	err := k.change(ctx, func(keys [][]byte) [][]byte { return append(keys, key) })
 	if err != nil {
@@ -158,7 +158,7 @@ func (k *Keeper) Rotate(ctx context.Context, revokePrevious bool) (rotated bool,
 	return err == nil, err
 }
 
-// change stores what edit makes of a copy of the list of keys.
+// change applies edit to a copy of the key list and stores the result.
 func (k *Keeper) change(ctx context.Context, edit func(keys [][]byte) [][]byte) error {
 	_, err := k.settings.Update(ctx, settingName, func(old *pb.StoredSigningKeys) (*pb.StoredSigningKeys, error) {
 		return &pb.StoredSigningKeys{Secret: old.GetSecret(), Keys: edit(slices.Clone(keysOf(old)))}, nil

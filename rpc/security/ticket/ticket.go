@@ -1,5 +1,5 @@
-// Package ticket signs and verifies tickets: credentials that allow one action on one name. Browsers and links in mails get
-// tickets instead of API keys. A ticket is not encrypted, and can only be revoked together with its signing key.
+// Package ticket signs and verifies tickets: signed tokens that allow one action on one name, like presigned URLs. Browsers and
+// email links use tickets instead of API keys. A ticket is not encrypted, and can only be revoked by revoking its signing key.
 package ticket
 
 import (
@@ -20,12 +20,12 @@ const Prefix = "hft_"
 
 const signatureSize = 16
 
-// Ticket is what a signature vouches for.
+// Ticket holds the signed claims of a ticket.
 type Ticket struct {
 	Area access.Area
 	// Action says what the holder may do. The data type of the area chooses its actions.
 	Action string
-	// Name is a name in the grants of the area.
+	// Name is the resource that the ticket is for, named as in the area's grants.
 	Name string
 	// Details are further arguments of the action.
 	Details []string
@@ -39,7 +39,7 @@ var (
 	ErrExpired = errors.New("the ticket has expired")
 )
 
-// Sign returns the ticket as a text that needs no escaping in URLs.
+// Sign returns t as a signed, URL-safe token.
 func Sign(key []byte, t Ticket) string {
 	body := binary.AppendVarint(nil, t.Expires.Unix())
 	body = binary.AppendUvarint(body, uint64(1+len(t.Details)))
@@ -49,7 +49,7 @@ func Sign(key []byte, t Ticket) string {
 	return Prefix + base64.RawURLEncoding.EncodeToString(append(signature(key, t.Area, t.Action, body), body...))
 }
 
-// signature covers the area and the action, which the text does not contain.
+// signature computes a ticket's MAC. It also covers the area and action, which the token itself does not contain.
 func signature(key []byte, area access.Area, action string, body []byte) []byte {
 	mac := hmac.New(sha256.New, key)
 	mac.Write([]byte(string(area) + "\x00" + action + "\x00"))
@@ -57,7 +57,8 @@ func signature(key []byte, area access.Area, action string, body []byte) []byte 
 	return mac.Sum(nil)[:signatureSize]
 }
 
-// Verify returns the ticket in a text, if it was signed with the key for the area and the action, and has not expired.
+// Verify decodes a token. It returns ErrInvalid unless key signed the token for this area and action, and ErrExpired if it has
+// expired.
 func Verify(key []byte, area access.Area, action, text string) (Ticket, error) {
 	encoded, isTicket := strings.CutPrefix(text, Prefix)
 	raw, err := base64.RawURLEncoding.Strict().DecodeString(encoded)

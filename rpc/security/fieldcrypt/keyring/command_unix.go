@@ -7,7 +7,8 @@ import (
 	"syscall"
 )
 
-// cancelWithChildren makes a timeout end the command's children too. Otherwise each reload could leave one that hangs.
+// cancelWithChildren makes a timeout kill the command's whole process group. Otherwise each reload could leak a hung child
+// process.
 func cancelWithChildren(cmd *exec.Cmd) {
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }

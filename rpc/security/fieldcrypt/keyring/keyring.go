@@ -1,9 +1,9 @@
 // Package keyring manages the AES-256-GCM keys that encrypt data directories and session data. They are stored as a
 // Tink keyset in JSON. The primary key encrypts, and all keys of the ring decrypt. Only this package imports Tink, so
-// that programs without keys do not link it.
+// that binaries without keys do not link it.
 //
 // The file contains the keys in plain text: anyone who can read the file, or the environment of the process, can
-// decrypt the data. So Read refuses files that other users can access.
+// decrypt the data. So Read rejects files that other users can access.
 package keyring
 
 import (
@@ -26,7 +26,7 @@ import (
 // ErrInvalid is returned for data that is not a key ring.
 var ErrInvalid = errors.New("not a JSON keyset with AES-256-GCM keys")
 
-// ErrExposed is returned for files that other users than the owner can access.
+// ErrExposed is returned for files that users other than the owner can access.
 var ErrExposed = errors.New("other users can access the keys: run chmod 600 on the file")
 
 const (
@@ -152,7 +152,7 @@ func (r *Ring) Remove(id uint32) (*Ring, error) {
 	return ring(m, r.Primary())
 }
 
-// Encrypt encrypts with the primary key. For many texts, AEAD is faster.
+// Encrypt encrypts with the primary key. To encrypt many values, it is faster to call AEAD once and reuse the result.
 func (r *Ring) Encrypt(plaintext, associated []byte) ([]byte, error) {
 	a, err := r.AEAD()
 	if err != nil {
@@ -188,7 +188,7 @@ type cipher struct {
 // Has is Ring.Has.
 func (c cipher) Has(id uint32) bool { return c.ring.Has(id) }
 
-// Parse decodes a ring. Errors do not contain any part of the text, because it may have keys.
+// Parse decodes a ring. Errors never quote the input, because it may contain keys.
 func Parse(text []byte) (*Ring, error) {
 	h, err := insecurecleartextkeyset.Read(keyset.NewJSONReader(bytes.NewReader(text)))
 	if err != nil {

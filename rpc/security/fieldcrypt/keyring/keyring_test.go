@@ -23,7 +23,7 @@ func newRing(t *testing.T) *keyring.Ring {
 	return r
 }
 
-func sealer(t *testing.T, r *keyring.Ring) *fieldcrypt.Cipher {
+func cipherFor(t *testing.T, r *keyring.Ring) *fieldcrypt.Cipher {
 	t.Helper()
 	a, err := r.AEAD()
 	if err != nil {
@@ -41,7 +41,7 @@ func step(t *testing.T, f func() (*keyring.Ring, error)) *keyring.Ring {
 	return r
 }
 
-func mustSeal(t *testing.T, s *fieldcrypt.Cipher, text, place string) []byte {
+func mustEncrypt(t *testing.T, s *fieldcrypt.Cipher, text, place string) []byte {
 	t.Helper()
 	b, err := s.Encrypt([]byte(text), []byte(place))
 	if err != nil {
@@ -50,21 +50,21 @@ func mustSeal(t *testing.T, s *fieldcrypt.Cipher, text, place string) []byte {
 	return b
 }
 
-func opens(s *fieldcrypt.Cipher, sealed []byte, place, want string) bool {
-	text, err := s.Decrypt(sealed, []byte(place))
+func decrypts(s *fieldcrypt.Cipher, ciphertext []byte, place, want string) bool {
+	text, err := s.Decrypt(ciphertext, []byte(place))
 	return err == nil && string(text) == want
 }
 
-func TestOpenNeedsSameKeyAndPlace(t *testing.T) {
-	own := sealer(t, newRing(t))
-	other := sealer(t, newRing(t))
+func TestDecryptNeedsSameKeyAndAssociatedData(t *testing.T) {
+	own := cipherFor(t, newRing(t))
+	other := cipherFor(t, newRing(t))
 
-	a := mustSeal(t, own, "secret", "here")
-	b := mustSeal(t, own, "secret", "here")
+	a := mustEncrypt(t, own, "secret", "here")
+	b := mustEncrypt(t, own, "secret", "here")
 	if bytes.Contains(a, []byte("secret")) || bytes.Equal(a, b) {
 		t.Errorf("got %q and %q, want different ciphertexts", a, b)
 	}
-	if !opens(own, a, "here", "secret") {
+	if !decrypts(own, a, "here", "secret") {
 		t.Error("cannot decrypt with the same key")
 	}
 
@@ -89,7 +89,7 @@ func TestOpenNeedsSameKeyAndPlace(t *testing.T) {
 
 // Data that was stored before keys were configured must stay readable.
 func TestUnencryptedDataStaysReadable(t *testing.T) {
-	if plain := mustSeal(t, fieldcrypt.New(nil), "known", "here"); !opens(sealer(t, newRing(t)), plain, "here", "known") {
+	if plain := mustEncrypt(t, fieldcrypt.New(nil), "known", "here"); !decrypts(cipherFor(t, newRing(t)), plain, "here", "known") {
 		t.Error("cannot read unencrypted data with keys")
 	}
 }
@@ -103,12 +103,12 @@ func TestOldKeysStillDecryptAfterRotation(t *testing.T) {
 		t.Errorf("got keys %v, want three with the last one primary", keys)
 	}
 
-	old := mustSeal(t, sealer(t, first), "old", "p")
-	fresh := mustSeal(t, sealer(t, third), "new", "p")
-	if !opens(sealer(t, third), old, "p", "old") || !opens(sealer(t, third), fresh, "p", "new") {
+	old := mustEncrypt(t, cipherFor(t, first), "old", "p")
+	fresh := mustEncrypt(t, cipherFor(t, third), "new", "p")
+	if !decrypts(cipherFor(t, third), old, "p", "old") || !decrypts(cipherFor(t, third), fresh, "p", "new") {
 		t.Error("the newest ring cannot decrypt old and new data")
 	}
-	if opens(sealer(t, second), fresh, "p", "new") {
+	if decrypts(cipherFor(t, second), fresh, "p", "new") {
 		t.Error("the older ring can decrypt new data, so the new key was not used")
 	}
 }
@@ -126,10 +126,10 @@ func TestPreparedKeyDecryptsBeforeItEncrypts(t *testing.T) {
 		t.Fatalf("got keys %v, want the prepared one as primary", rotated.Keys())
 	}
 
-	rings := []*fieldcrypt.Cipher{sealer(t, first), sealer(t, prepared), sealer(t, rotated)}
+	rings := []*fieldcrypt.Cipher{cipherFor(t, first), cipherFor(t, prepared), cipherFor(t, rotated)}
 	for i := range rings[:2] { // nodes with adjacent rings run at the same time
 		for _, pair := range [][2]*fieldcrypt.Cipher{{rings[i], rings[i+1]}, {rings[i+1], rings[i]}} {
-			if !opens(pair[1], mustSeal(t, pair[0], "x", "p"), "p", "x") {
+			if !decrypts(pair[1], mustEncrypt(t, pair[0], "x", "p"), "p", "x") {
 				t.Errorf("step %d: a node cannot decrypt the data of another one", i+1)
 			}
 		}
@@ -165,7 +165,7 @@ func TestFiles(t *testing.T) {
 	}
 
 	read = step(t, func() (*keyring.Ring, error) { return keyring.Read(path) })
-	if !slices.Equal(read.Keys(), next.Keys()) || !opens(sealer(t, read), mustSeal(t, sealer(t, first), "x", "p"), "p", "x") {
+	if !slices.Equal(read.Keys(), next.Keys()) || !decrypts(cipherFor(t, read), mustEncrypt(t, cipherFor(t, first), "x", "p"), "p", "x") {
 		t.Errorf("after Replace: got keys %v, want %v", read.Keys(), next.Keys())
 	}
 
@@ -194,7 +194,7 @@ func TestFiles(t *testing.T) {
 }
 
 // The error must not repeat the text, because it may contain keys.
-func TestInvalidKeysetsAreRefused(t *testing.T) {
+func TestInvalidKeysetsAreRejected(t *testing.T) {
 	const secret = "GiBWyUfGgYk3RTRhj_LIUzSudIWlyjCftCOypTr0jCNSLg"
 	key := func(kind, value string) string {
 		return `{"primaryKeyId":1,"key":[{"keyData":{"typeUrl":"type.googleapis.com/google.crypto.tink.` + kind +

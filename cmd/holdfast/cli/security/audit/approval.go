@@ -20,8 +20,8 @@ func NewApproval(c *cli.CLI) *cobra.Command {
 	id := []string{"id"}
 
 	columns := []string{"id", "state", "target", "person", "created_at", "decided_by"}
-	reason := help{"reason": "why"}
-	return c.Parent("approval", "Require a second person for changes of flags and policies",
+	reason := help{"reason": "the reason for the decision"}
+	return c.Parent("approval", "Require a second person for changes to flags and policies",
 		cli.Verb{
 			Use: "protect KIND PATTERN", Short: "Protect a name or a prefix; KIND is flag, policy, envoy or session-policy",
 			Example: example + "protect flag 'shop/prod/*'\n" + example + "protect policy login",
@@ -41,7 +41,7 @@ func NewApproval(c *cli.CLI) *cobra.Command {
 			Method: service + "GetApproval", Args: id, Table: approvalTable,
 		},
 		cli.Verb{
-			Use: "approve ID", Short: "Apply the request of another person", Example: example + "approve 7",
+			Use: "approve ID", Short: "Approve and apply another person's request", Example: example + "approve 7",
 			Method: service + "Approve", Args: id, Flags: reason, Columns: columns,
 		},
 		cli.Verb{

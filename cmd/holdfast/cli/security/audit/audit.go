@@ -45,7 +45,7 @@ func New(c *cli.CLI) *cobra.Command {
 }
 
 func newExport(c *cli.CLI) *cobra.Command {
-	q := &audit.Filter{PageSize: 1000}
+	req := &audit.Filter{PageSize: 1000}
 	cmd := &cobra.Command{
 		Use: "export", Short: "Write all matching records as JSON lines, newest first", Args: cobra.NoArgs,
 		Example: "  holdfast audit export > audit.jsonl\n  holdfast audit export --after-id 4711 --until 1m",
@@ -56,7 +56,7 @@ func newExport(c *cli.CLI) *cobra.Command {
 			}
 			defer cl.Close()
 
-			for r, err := range cl.Audit().Records(cmd.Context(), q) {
+			for r, err := range cl.Audit().Records(cmd.Context(), req) {
 				if err != nil {
 					return cli.WithExitCode(err)
 				}
@@ -77,7 +77,7 @@ func newExport(c *cli.CLI) *cobra.Command {
 		},
 	}
 
-	cli.AddFlags(cmd, q, filters)
+	cli.AddFlags(cmd, req, filters)
 	return cmd
 }
 

@@ -57,7 +57,7 @@ func New(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-// issuing completes a command that issues certificates and prints them.
+// issuing adds the --days flag to cmd and makes it call issue and print the resulting certificates.
 func (x *commands) issuing(cmd *cobra.Command, days int, issue func(args []string, lifetime time.Duration) ([]written, error)) *cobra.Command {
 	cmd.Flags().IntVar(&days, "days", days, "days until the certificate expires")
 	cmd.RunE = func(_ *cobra.Command, args []string) error {
@@ -129,7 +129,7 @@ func joinSecret(path string) ([]byte, error) {
 	return text, nil
 }
 
-// createCA makes a new CA the one that issues. The earlier ones stay trusted.
+// createCA creates a CA and makes it the issuer of new certificates. The CAs in earlier stay trusted.
 func (x *commands) createCA(lifetime time.Duration, earlier []byte) ([]written, error) {
 	ca, err := authority.New(lifetime)
 	if err != nil {

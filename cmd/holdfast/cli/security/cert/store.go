@@ -22,7 +22,7 @@ const (
 )
 
 const (
-	// caKeyFile also has the key's certificate, so that one rename replaces both.
+	// caKeyFile also contains the CA's certificate, so that a single rename replaces both atomically.
 	caKeyFile            = "ca.key"
 	nodesDir, clientsDir = "nodes", "clients"
 )
@@ -40,7 +40,7 @@ func (s *store) read(name string) ([]byte, error) {
 	return text, err
 }
 
-// authority returns the CA that issues, and the certificates of all trusted ones.
+// authority returns the issuing CA and the bundle of all trusted CA certificates.
 func (s *store) authority() (ca *authority.Authority, bundle []byte, err error) {
 	key, err := s.read(caKeyFile)
 	if err != nil {
@@ -68,7 +68,7 @@ func (s *store) writeBundle(bundle []byte) error {
 	return err
 }
 
-// hostsOf returns the hosts in a node's certificate, or its name if it has none.
+// hostsOf returns the hosts in a node's existing certificate, or just the node's name if it has no certificate yet.
 func (s *store) hostsOf(node string) ([]string, error) {
 	path := s.path(nodesDir, node, NodeCertFile)
 	text, err := os.ReadFile(path)

@@ -1,4 +1,4 @@
-// Package keyfile has the commands for files with a key ring.
+// Package keyfile has the commands that manage key ring files.
 package keyfile
 
 import (
@@ -12,7 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt/keyring"
 )
 
-// Commands returns create, rotate and list. parent is the command line before them.
+// Commands returns the subcommands create, rotate and list. parent is the parent command line, for use in examples.
 func Commands(c *cli.CLI, parent, rotateHelp string) []*cobra.Command {
 	return []*cobra.Command{newCreate(c, parent), newRotate(c, parent, rotateHelp), newList(c, parent)}
 }

@@ -23,7 +23,7 @@ func New(c *cli.CLI) *cobra.Command {
 	const service = "holdfast.keys.v1.Keys/"
 	cmd := c.Parent("key", "API keys and the grants of certificates: create, list, rotate, rotate-signing, access-key, quota, revoke, effects, whoami",
 		cli.Verb{
-			Use: "revoke NAME", Short: "End an API key, or all client certificates with a name",
+			Use: "revoke NAME", Short: "Revoke an API key, or all client certificates with a name",
 			Example: "  holdfast key revoke shop\n  holdfast key revoke billing --certificate",
 			Method:  service + "RevokeKey", Args: []string{"name"},
 			Flags: map[string]string{
@@ -35,12 +35,12 @@ func New(c *cli.CLI) *cobra.Command {
 			Table: revokedTable, Refused: func(m proto.Message) bool { return m.(*pb.Key).Effects.GetIncomplete() },
 		},
 		cli.Verb{
-			Use: "effects NAME", Short: "List what a key has set up: schedules, webhooks, logout receivers and other keys",
+			Use: "effects NAME", Short: "List the resources that a key created: schedules, webhooks, logout receivers and other keys",
 			Example: "  holdfast key effects shop", Method: service + "ListEffects", Args: []string{"name"},
 			Flags: map[string]string{"certificate": "NAME is the common name of client certificates"}, Table: effectsTable, Refused: incomplete,
 		},
 		cli.Verb{
-			Use: "stop-effects NAME", Short: "Pause what a key has set up, or free its idempotency records, also after it was revoked",
+			Use: "stop-effects NAME", Short: "Pause the resources that a key created, or free its idempotency records, even after revocation",
 			Example: "  holdfast key stop-effects shop --pause --free-records", Method: service + "StopEffects", Args: []string{"name"},
 			Flags: map[string]string{"certificate": "NAME is the common name of client certificates", "pause": pauseHelp, "free_records": freeHelp},
 			Table: effectsTable, Refused: incomplete,
@@ -51,16 +51,16 @@ func New(c *cli.CLI) *cobra.Command {
 			Method:  service + "RotateSigningKeys", Table: rotatedTable,
 			Flags: map[string]string{
 				"types as type":   "only this data type: files, notifications, activity or suggest; repeatable",
-				"revoke_previous": "reject all that earlier keys have signed, including share links and the unsubscribe links in sent mail",
+				"revoke_previous": "reject everything signed by earlier keys, including share links and the unsubscribe links in sent mail",
 			},
 		},
 		cli.Verb{
-			Use: "quota NAME", Short: "Replace the limits for the requests of an API key on each node",
+			Use: "quota NAME", Short: "Set the per-node request limits of an API key",
 			Example: "  holdfast key quota shop --requests-per-second 5000 --requests-in-progress 200\n  holdfast key quota shop     # no limits",
 			Method:  service + "SetKeyQuota", Args: []string{"name"}, Columns: []string{"name", "requests_per_second", "requests_in_progress"},
 			Flags: map[string]string{
 				"requests_per_second":  "requests per second on each node (default: no limit)",
-				"requests_in_progress": "requests that each node works on at a time, including long polls (default: no limit)",
+				"requests_in_progress": "concurrent requests on each node, including long polls (default: no limit)",
 			},
 		},
 		cli.Verb{
@@ -68,11 +68,11 @@ func New(c *cli.CLI) *cobra.Command {
 			Method: service + "WhoAmI", Columns: []string{"name", "person", "grants"}, Vertical: true,
 		},
 		cli.Verb{
-			Use: "logins", Short: "List the logins of the console", Example: "  holdfast key logins",
+			Use: "logins", Short: "List console logins", Example: "  holdfast key logins",
 			Method: service + "ListLogins", Columns: []string{"id", "principal", "person", "address", "created_at", "last_used_at"},
 		},
 		cli.Verb{
-			Use: "logout ID", Short: "End a login of the console", Example: "  holdfast key logout 5f0c2a9d41e7b386",
+			Use: "logout ID", Short: "Revoke a console login", Example: "  holdfast key logout 5f0c2a9d41e7b386",
 			Method: service + "EndLogin", Args: []string{"id"}, Columns: []string{"id", "principal", "person"},
 		},
 	)
@@ -83,7 +83,7 @@ func New(c *cli.CLI) *cobra.Command {
 }
 
 func newCreate(c *cli.CLI) *cobra.Command {
-	q := new(pb.CreateKeyRequest)
+	req := new(pb.CreateKeyRequest)
 	var role string
 	var scopes []string
 	cmd := &cobra.Command{
@@ -102,21 +102,21 @@ A grant is ROLE, ROLE:AREA or ROLE:AREA:PATTERN.
 			switch {
 			case role == "" && len(scopes) > 0:
 				return cli.UsageErrorf("--scope needs --role")
-			case role == "" && len(q.Grants) == 0:
+			case role == "" && len(req.Grants) == 0:
 				return cli.UsageErrorf("say what the key may do, with --grant or --role")
-			case role != "" && len(scopes) == 0 && len(q.Grants) > 0:
+			case role != "" && len(scopes) == 0 && len(req.Grants) > 0:
 				return cli.UsageErrorf("--role without --scope applies to everything, and --grant does not narrow it: use one of them")
 			case role != "" && len(scopes) == 0:
 				scopes = []string{"*"}
 			}
 
 			for _, scope := range scopes {
-				q.Grants = append(q.Grants, role+":"+scope)
+				req.Grants = append(req.Grants, role+":"+scope)
 			}
 
-			q.Name = args[0]
+			req.Name = args[0]
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				key, err := cl.Keys().Create(ctx, q)
+				key, err := cl.Keys().Create(ctx, req)
 				if err != nil {
 					return err
 				}
@@ -125,10 +125,10 @@ A grant is ROLE, ROLE:AREA or ROLE:AREA:PATTERN.
 		},
 	}
 
-	cli.AddFlags(cmd, q, map[string]string{
+	cli.AddFlags(cmd, req, map[string]string{
 		"grants as grant": "what the key may do, as `ROLE:AREA:PATTERN`; repeatable",
 		"owner":           "the person who is responsible for the key (default: you)",
-		"expires_at":      "when the key ends, such as 90d (default: when your own does)",
+		"expires_at":      "when the key expires, such as 90d (default: when your own does)",
 		"certificate":     "create no secret, and set the grants of client certificates with the common name NAME",
 	})
 
@@ -138,36 +138,36 @@ A grant is ROLE, ROLE:AREA or ROLE:AREA:PATTERN.
 }
 
 func newRotate(c *cli.CLI) *cobra.Command {
-	q := new(pb.RotateKeyRequest)
+	req := new(pb.RotateKeyRequest)
 	cmd := &cobra.Command{
 		Use: "rotate NAME", Short: "Print a new secret for an API key; the old one stays valid for a while",
 		Example: "  holdfast key rotate shop --overlap 1h > shop.key.new\n  holdfast key rotate shop --overlap 0     # after a leak",
 		Args:    cobra.ExactArgs(1), ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			q.Name = args[0]
+			req.Name = args[0]
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				key, err := cl.Keys().Rotate(ctx, q)
+				key, err := cl.Keys().Rotate(ctx, req)
 				if err != nil {
 					return err
 				}
-				fmt.Fprintf(c.Stderr, "The previous secret ends at %s.\n", cli.TimeText(key.OverlapEndsAt))
+				fmt.Fprintf(c.Stderr, "The previous secret expires at %s.\n", cli.TimeText(key.OverlapEndsAt))
 				return printSecret(c, key)
 			})
 		},
 	}
 
-	cli.AddFlags(cmd, q, map[string]string{
+	cli.AddFlags(cmd, req, map[string]string{
 		"overlap in seconds": "how long earlier secrets stay valid (default 24h)",
-		"expires_at":         "when the key ends, such as 90d (default: unchanged)",
+		"expires_at":         "when the key expires, such as 90d (default: unchanged)",
 	})
 	return cmd
 }
 
 func newAccessKey(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
-		Use: "access-key NAME", Short: "Print an access key id and a secret with which clients of SQS act as an API key",
+		Use: "access-key NAME", Short: "Print an access key id and a secret that let SQS clients act as an API key",
 		Long: `access-key prints two environment variables for the AWS SDKs. They work only on the port of --sqs, have the grants of the API key,
-and end with its present secret. A second call replaces them at once; to replace them without a gap, rotate the key first.`,
+and expire with its current secret. A second call replaces them at once; to replace them without a gap, rotate the key first.`,
 		Example: "  holdfast key access-key shop > shop.env",
 		Args:    cobra.ExactArgs(1), ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -231,7 +231,7 @@ func table(list ...*pb.Key) *cli.Table {
 }
 
 const (
-	pauseHelp = "pause its schedules, webhooks, providers and receivers, and cancel its notification jobs; fails if anything goes on"
+	pauseHelp = "pause its schedules, webhooks, providers and receivers, and cancel its notification jobs; fails if anything stays active"
 	freeHelp  = "release its idempotency records, so that other clients can use their capacity"
 )
 
@@ -254,7 +254,7 @@ func revokedTable(m proto.Message) *cli.Table {
 
 	canPause := func(e *pb.Effect) bool { return !e.Paused && !isKey(e) }
 	if slices.ContainsFunc(key.Effects.List, canPause) || (key.Effects.Incomplete && !slices.ContainsFunc(key.Effects.List, isKey)) {
-		t.Add("To pause what goes on, run holdfast key stop-effects " + key.Name + " --pause")
+		t.Add("To pause the resources that are still active, run holdfast key stop-effects " + key.Name + " --pause")
 	}
 	return t
 }

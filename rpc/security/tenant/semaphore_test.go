@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 )
 
-func TestTicketsDivideThreeQuartersOfThePlaces(t *testing.T) {
+func TestTicketsShareThreeQuartersOfTheSlots(t *testing.T) {
 	places := &tenant.Semaphore{Max: 400, MaxPerPublic: 32}
 	takeAll := func(p *access.Principal) (taken int) {
 		for {
