@@ -26,43 +26,43 @@ type Keys struct{ api pb.KeysClient }
 func New(c *conn.Conn) *Keys { return &Keys{pb.NewKeysClient(c)} }
 
 // Create creates a key and returns it with its secret. If the response is lost, Rotate gets another secret.
-func (k *Keys) Create(ctx context.Context, q *CreateRequest) (*Key, error) {
-	return k.api.CreateKey(ctx, q)
+func (k *Keys) Create(ctx context.Context, req *CreateRequest) (*Key, error) {
+	return k.api.CreateKey(ctx, req)
 }
 
 // Rotate returns a key with a new secret. Earlier secrets stay valid during the overlap.
-func (k *Keys) Rotate(ctx context.Context, q *RotateRequest) (*Key, error) {
-	return k.api.RotateKey(ctx, q)
+func (k *Keys) Rotate(ctx context.Context, req *RotateRequest) (*Key, error) {
+	return k.api.RotateKey(ctx, req)
 }
 
-// CreateAccessKey returns a key with a new AccessKeyId and SecretAccessKey, for clients of SQS. They replace those that the key
-// had since its last rotation.
+// CreateAccessKey returns the key with a new AccessKeyId and SecretAccessKey for SQS clients. They replace any that were issued
+// since the key's last rotation.
 func (k *Keys) CreateAccessKey(ctx context.Context, name string) (*Key, error) {
 	return k.api.CreateAccessKey(ctx, &pb.CreateAccessKeyRequest{Name: name})
 }
 
-// SetQuota replaces the limits for the requests of a key on each node. Requests beyond them are refused as overloaded.
-func (k *Keys) SetQuota(ctx context.Context, q *QuotaRequest) (*Key, error) {
-	return k.api.SetKeyQuota(ctx, q)
+// SetQuota replaces the per-node request limits of a key. Requests over the quota are rejected as overloaded.
+func (k *Keys) SetQuota(ctx context.Context, req *QuotaRequest) (*Key, error) {
+	return k.api.SetKeyQuota(ctx, req)
 }
 
-// Revoke ends a key.
-func (k *Keys) Revoke(ctx context.Context, q *RevokeRequest) (*Key, error) {
-	return k.api.RevokeKey(ctx, q)
+// Revoke permanently revokes a key.
+func (k *Keys) Revoke(ctx context.Context, req *RevokeRequest) (*Key, error) {
+	return k.api.RevokeKey(ctx, req)
 }
 
 // List returns all keys that the caller may see, without secrets.
 func (k *Keys) List(ctx context.Context) ([]*Key, error) {
 	var list []*Key
-	for q := new(pb.ListKeysRequest); ; {
-		page, err := k.api.ListKeys(ctx, q)
+	for req := new(pb.ListKeysRequest); ; {
+		page, err := k.api.ListKeys(ctx, req)
 		if err != nil {
 			return nil, err
 		}
 
 		list = append(list, page.Keys...)
-		q.PageToken = page.NextPageToken
-		if q.PageToken == "" {
+		req.PageToken = page.NextPageToken
+		if req.PageToken == "" {
 			return list, nil
 		}
 	}
@@ -79,7 +79,7 @@ func (k *Keys) Logins(ctx context.Context) ([]*Login, error) {
 	return list.GetLogins(), err
 }
 
-// EndLogin ends a login of the console. Its credential stays valid.
+// EndLogin revokes a console login. The credential that was used to log in stays valid.
 func (k *Keys) EndLogin(ctx context.Context, id string) (*Login, error) {
 	return k.api.EndLogin(ctx, &pb.EndLoginRequest{Id: id})
 }
