@@ -234,7 +234,7 @@ chaos-splits: ## split the shards of real processes under faults until OPS (1000
 
 .PHONY: suggest-scan
 suggest-scan: ## compare autocomplete with a plain scan for SCAN_QUERIES (100000) queries on 20,000 changing phrases
-	SCAN_QUERIES=$${SCAN_QUERIES:-100000} go test -count 1 -timeout 0 -v -run TestAnswersEqualAPlainScan ./rpc/types/suggest/rank
+	SCAN_QUERIES=$${SCAN_QUERIES:-100000} go test -count 1 -timeout 0 -v -run TestResultsEqualAPlainScan ./rpc/types/suggest/rank
 
 MEASURE := cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/benchmarks.md
 OVERVIEW := go run ./cluster-tests/results/overview docs/results

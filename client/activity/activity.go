@@ -1,7 +1,7 @@
-// Package activity asks what users have done, and deletes and exports their events. To use it, call client.Client.Activity.
+// Package activity queries, erases and exports user activity events. To use it, call client.Client.Activity.
 //
-// Track sends events and waits until they are stored. To buffer them in the background, use one of Segment's or RudderStack's
-// clients, such as github.com/segmentio/analytics-go, with the project's write key.
+// Track sends events and waits until they are stored. To buffer events in the background, use a Segment or RudderStack client, such
+// as github.com/segmentio/analytics-go, with the project's write key.
 package activity
 
 import (
@@ -28,19 +28,19 @@ type (
 	Project = pb.ActivityProject
 	// Usage has the stored bytes of a project, and its quota.
 	Usage = pb.ActivityUsage
-	// Question is a question of any kind.
+	// Question describes a trend, funnel, paths, experiment or schema query.
 	Question = pb.ActivityQuestion
-	// Answer has the rows for the kind of its question.
+	// Answer holds the rows that a query returned, in the field for the query's kind.
 	Answer = pb.ActivityAnswer
 	// Filter is a condition on an event; see Where.
 	Filter = pb.ActivityFilter
 	// Step selects events.
 	Step = pb.ActivityStep
-	// Event is an event. Its properties are an object in JSON.
+	// Event is a stored event. Its properties are a JSON object.
 	Event = pb.ActivityEvent
 	// Person has the events and the anonymous ids of a person.
 	Person = pb.ActivityPerson
-	// Rejection says why an event was set aside.
+	// Rejection says why an event was rejected.
 	Rejection = pb.ActivityRejection
 	// File is a Parquet file of an export.
 	File = pb.ActivityFile
@@ -48,7 +48,7 @@ type (
 	Imported = pb.ActivityImportResponse
 )
 
-// The values of Question.Kind.
+// The kinds of query.
 const (
 	Trend      = pb.Trend
 	Funnel     = pb.Funnel
@@ -66,7 +66,7 @@ const (
 // Now is the cursor after the newest event.
 const Now = pb.CursorNow
 
-// longestWork is how long a node may let a question or an export wait and run.
+// longestWork is the longest time that a query or an export may spend queued and running on a node.
 const longestWork = 90 * time.Second
 
 // Activity is the API for the events of one project. It is safe for concurrent use.
@@ -76,12 +76,12 @@ type Activity struct {
 	project string
 }
 
-// New is for package client. Programs call client.Client.Activity.
+// New is used by package client. Applications call client.Client.Activity instead.
 func New(c *conn.Conn, project string) *Activity {
 	return &Activity{c, pb.NewActivityClient(c), project}
 }
 
-// Where returns a filter. op is eq, ne, prefix, gt or lt. The value may also be the text of a number or a boolean.
+// Where returns a filter. op is eq, ne, prefix, gt or lt. Pass a number or a boolean in its string form.
 func Where(field, op, value string) *Filter {
 	return &Filter{Field: field, Op: op, Value: structpb.NewStringValue(value)}
 }
@@ -123,33 +123,33 @@ func (a *Activity) Delete(ctx context.Context) error {
 	return err
 }
 
-// Query answers a question. It may take 90 seconds longer than client.Config.Timeout.
-func (a *Activity) Query(ctx context.Context, question *Question) (*Answer, error) {
-	q := &Question{}
-	proto.Merge(q, question)
-	q.Project = a.project
-	return conn.LongCall(ctx, a.c, longestWork, conn.ReadOnly, a.api.Query, q)
+// Query runs a query. It may take up to 90 seconds longer than client.Config.Timeout.
+func (a *Activity) Query(ctx context.Context, query *Question) (*Answer, error) {
+	req := &Question{}
+	proto.Merge(req, query)
+	req.Project = a.project
+	return conn.LongCall(ctx, a.c, longestWork, conn.ReadOnly, a.api.Query, req)
 }
 
 // Person returns all events of a person in a range, oldest first. A zero time leaves that end open.
 func (a *Activity) Person(ctx context.Context, id string, from, to time.Time) (*Person, error) {
-	q := &pb.ActivityPersonRequest{Project: a.project, Id: id, From: timestamp(from), To: timestamp(to)}
+	req := &pb.ActivityPersonRequest{Project: a.project, Id: id, From: timestamp(from), To: timestamp(to)}
 	all := &Person{}
 	for {
-		page, err := conn.LongCall(ctx, a.c, longestWork, conn.ReadOnly, a.api.GetPerson, q)
+		page, err := conn.LongCall(ctx, a.c, longestWork, conn.ReadOnly, a.api.GetPerson, req)
 		if err != nil {
 			return nil, err
 		}
 
 		all.Id, all.AnonymousIds, all.Events = page.Id, page.AnonymousIds, append(all.Events, page.Events...)
-		if q.PageToken = page.NextPageToken; q.PageToken == "" {
+		if req.PageToken = page.NextPageToken; req.PageToken == "" {
 			return all, nil
 		}
 	}
 }
 
-// Erase deletes the events that a person has had so far, even the ones that arrive later. When it returns, no answer has them.
-// Files follow; see Pending. After an error, call it again.
+// Erase deletes all of a person's past events, including those that arrive late (GDPR user erasure). Once it returns, no result
+// includes them. The Parquet files are rewritten in the background; see Pending. If Erase fails, call it again.
 func (a *Activity) Erase(ctx context.Context, id string) error { return a.forget(ctx, id, pb.Erase) }
 
 // Anonymize is like Erase, but keeps the events under a random id, without their properties.
@@ -162,51 +162,51 @@ func (a *Activity) forget(ctx context.Context, id, mode string) error {
 	return err
 }
 
-// Pending returns the number of deletions that the files do not reflect yet.
+// Pending returns the number of erasures that have not been applied to the Parquet files yet.
 func (a *Activity) Pending(ctx context.Context) (int, error) {
 	r, err := conn.Call(ctx, a.c, conn.QuickRead, a.api.GetDeletions, a.request())
 	return int(r.GetPending()), err
 }
 
-// Rejected returns the last 1,000 events that were set aside, newest first.
+// Rejected returns the last 1,000 rejected events, newest first.
 func (a *Activity) Rejected(ctx context.Context) ([]*Rejection, error) {
 	r, err := conn.Call(ctx, a.c, conn.QuickRead, a.api.ListRejected, a.request())
 	return r.GetEvents(), err
 }
 
-// Import stores up to 10,000 lines of a file, with at most 3 MiB together. linesBefore is the number of lines before them in the
-// file. Repeating it counts no event twice, if the events have timestamps. The others get the time of the call.
+// Import stores up to 10,000 lines of a file, with a total size of at most 3 MiB. linesBefore is the number of lines that precede
+// them in the file. Import is idempotent for events that have a timestamp. Other events get the time of the call.
 func (a *Activity) Import(ctx context.Context, format string, lines []string, linesBefore int) (*Imported, error) {
-	q := &pb.ActivityImportRequest{Project: a.project, Format: format, Lines: lines, LinesBefore: uint64(linesBefore), Time: timestamp(time.Now())}
-	return conn.Call(ctx, a.c, conn.ExpensiveLasting, a.api.Import, q)
+	req := &pb.ActivityImportRequest{Project: a.project, Format: format, Lines: lines, LinesBefore: uint64(linesBefore), Time: timestamp(time.Now())}
+	return conn.Call(ctx, a.c, conn.ExpensiveLasting, a.api.Import, req)
 }
 
 // Batch has the next events of the stream, and the cursor after them.
 type Batch = pb.ActivityStreamResponse
 
-// Stream yields events in the order of their arrival, at least once, until ctx ends or after an error. An empty cursor begins with
-// the oldest event that the stream has. A cursor lasts for at least ten minutes; then the error is an ErrGone. Batches may be
-// empty, so that a consumer can store a fresh cursor.
+// Stream yields events in arrival order, at least once, until ctx is done or an error occurs. An empty cursor starts at the oldest
+// available event. A cursor is valid for at least ten minutes; an expired one fails with ErrGone. Batches may be empty, so that a
+// consumer can store a fresh cursor.
 func (a *Activity) Stream(ctx context.Context, cursor string) iter.Seq2[*Batch, error] {
 	const wait = 20 * time.Second
 	return func(yield func(*Batch, error) bool) {
 		// The first call does not wait, so that a retry does not move the cursor Now.
-		q := &pb.ActivityStreamRequest{Project: a.project, Cursor: cursor}
+		req := &pb.ActivityStreamRequest{Project: a.project, Cursor: cursor}
 		for {
-			batch, err := conn.LongCall(ctx, a.c, wait, conn.ReadOnly, a.api.Stream, q)
+			batch, err := conn.LongCall(ctx, a.c, wait, conn.ReadOnly, a.api.Stream, req)
 			if !yield(batch, err) || err != nil {
 				return
 			}
-			q.Cursor, q.WaitSeconds = batch.Cursor, wait.Seconds()
+			req.Cursor, req.WaitSeconds = batch.Cursor, wait.Seconds()
 		}
 	}
 }
 
-// Export waits until the files have all events and deletions so far, and lists the ones with events in a range. A zero time
-// leaves that end open.
+// Export waits until all earlier events and erasures have reached the Parquet files, and lists the files that have events in a time
+// range. A zero time leaves that end of the range open.
 func (a *Activity) Export(ctx context.Context, from, to time.Time) ([]*File, error) {
-	q := &pb.ActivityExportRequest{Project: a.project, From: timestamp(from), To: timestamp(to)}
-	r, err := conn.LongCall(ctx, a.c, longestWork, conn.ExpensiveLasting, a.api.Export, q)
+	req := &pb.ActivityExportRequest{Project: a.project, From: timestamp(from), To: timestamp(to)}
+	r, err := conn.LongCall(ctx, a.c, longestWork, conn.ExpensiveLasting, a.api.Export, req)
 	return r.GetFiles(), err
 }
 
@@ -220,8 +220,8 @@ func (a *Activity) Open(ctx context.Context, f *File) (io.ReadCloser, error) {
 	}
 
 	content, err := a.c.Download(ctx, prefix+rest)
-	if refusal, ok := errors.AsType[*conn.StatusError](err); ok && refusal.Status == http.StatusGone {
-		return nil, fmt.Errorf("%w: %s", conn.ErrGone, refusal.Detail)
+	if statusErr, ok := errors.AsType[*conn.StatusError](err); ok && statusErr.Status == http.StatusGone {
+		return nil, fmt.Errorf("%w: %s", conn.ErrGone, statusErr.Detail)
 	}
 	return content, err
 }

@@ -25,7 +25,7 @@ func Example() {
 	}
 	fmt.Println("give Segment's client the write key", project.WriteKey)
 
-	answer, err := shop.Query(ctx, &activity.Question{Kind: activity.Funnel, Steps: []*activity.Step{
+	resp, err := shop.Query(ctx, &activity.Question{Kind: activity.Funnel, Steps: []*activity.Step{
 		{Event: "Signed Up"},
 		{Event: "Order Completed", Filters: []*activity.Filter{activity.Where("properties.total", "gt", "20")}},
 	}})
@@ -33,5 +33,5 @@ func Example() {
 		log.Print(err)
 		return
 	}
-	fmt.Println("people at each step:", answer.Funnel[0].People)
+	fmt.Println("people at each step:", resp.Funnel[0].People)
 }

@@ -15,18 +15,18 @@ import (
 // Action is something that a user has done.
 type Action struct {
 	User, Event string
-	// Properties must encode as an object in JSON, or be nil.
+	// Properties must be nil or encode as a JSON object.
 	Properties any
 	// At is the time of the event. The default is now.
 	At time.Time
 }
 
-// trackBatch is the number of actions in one call. That many events of the largest size fit into an import.
+// trackBatch is the number of actions per request. That many events of the maximum size fit into one import.
 const trackBatch = 90
 
-// Track stores events and returns when they are durable. Its retries count no event twice. If an event is refused, the others
-// are still stored, and the error is a client.ErrInvalid.
-func (a *Activity) Track(ctx context.Context, actions ...Action) (refused error) {
+// Track stores events and returns once they are durable. Its retries are idempotent. If an event is rejected, the others are still
+// stored, and the error matches client.ErrInvalid.
+func (a *Activity) Track(ctx context.Context, actions ...Action) (rejectErr error) {
 	for batch := range slices.Chunk(actions, trackBatch) {
 		lines := make([]string, len(batch))
 		for i, action := range batch {
@@ -35,7 +35,7 @@ func (a *Activity) Track(ctx context.Context, actions ...Action) (refused error)
 				"properties": action.Properties, "timestamp": cmp.Or(action.At, time.Now()).Format(time.RFC3339Nano),
 			})
 			if err != nil {
-				refused = cmp.Or(refused, fmt.Errorf("%w: the properties of the event %q: %w", conn.ErrInvalid, action.Event, err))
+				rejectErr = cmp.Or(rejectErr, fmt.Errorf("%w: the properties of the event %q: %w", conn.ErrInvalid, action.Event, err))
 			}
 			lines[i] = string(line)
 		}
@@ -45,9 +45,9 @@ func (a *Activity) Track(ctx context.Context, actions ...Action) (refused error)
 			return err
 		}
 		if len(imported.Rejected) > 0 {
-			refused = cmp.Or(refused, fmt.Errorf("%w: an event was rejected: %s", conn.ErrInvalid, imported.Rejected[0].Reason))
+			rejectErr = cmp.Or(rejectErr, fmt.Errorf("%w: an event was rejected: %s", conn.ErrInvalid, imported.Rejected[0].Reason))
 		}
 	}
 
-	return refused
+	return rejectErr
 }

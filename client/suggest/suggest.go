@@ -1,4 +1,4 @@
-// Package suggest completes what people type, and learns from what they search for. To use it, call client.Client.Suggest.
+// Package suggest provides autocomplete that learns from users' searches. To use it, call client.Client.Suggest.
 package suggest
 
 import (
@@ -12,11 +12,11 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
-// The messages of the API. api/proto/holdfast/suggest describes their fields. Their field Index is set by the methods.
+// The messages of the API. api/proto/holdfast/suggest describes their fields. The methods fill in the Index field.
 type (
 	// Settings are the settings of an index.
 	Settings = pb.SuggestIndex
-	// Profile has the weights for ranking, for a part of the users.
+	// Profile holds the ranking weights for a share of the users.
 	Profile = pb.SuggestProfile
 	// Phrase is a phrase to import.
 	Phrase = pb.SuggestPhrase
@@ -24,9 +24,9 @@ type (
 	Imported = pb.StoredSuggestPhrases
 	// Query is what a user has typed or said.
 	Query = pb.SuggestQuery
-	// Answer has the suggestions, best first.
+	// Answer holds the suggestions for a query, best first.
 	Answer = pb.Suggestions
-	// Suggestion is one of them.
+	// Suggestion is a single suggested phrase.
 	Suggestion = pb.Suggestion
 	// Event is something that a user has done with a phrase.
 	Event = pb.SuggestEvent
@@ -36,7 +36,7 @@ type (
 	User = pb.SuggestUser
 	// Stats has the counts of an index or a phrase.
 	Stats = pb.SuggestStats
-	// Ticket lets a browser act as one user.
+	// Ticket is a short-lived signed token that lets a browser act as one user.
 	Ticket = pb.SuggestTicket
 )
 
@@ -55,7 +55,7 @@ const (
 	Boost = pb.Boost
 )
 
-// Voice is the value of Query.Input for what a recognizer of speech has heard.
+// Voice is the value of Query.Input for text from a speech recognizer.
 const Voice = pb.Voice
 
 // Index is the API for one index. It is safe for concurrent use.
@@ -65,12 +65,12 @@ type Index struct {
 	name string
 }
 
-// New is for package client. Programs call client.Client.Suggest.
+// New is used by package client. Applications call client.Client.Suggest instead.
 func New(c *conn.Conn, index string) *Index { return &Index{c, pb.NewSuggestClient(c), index} }
 
 func (x *Index) ref() *pb.SuggestIndexRequest { return &pb.SuggestIndexRequest{Index: x.name} }
 
-// Put creates the index, or replaces its settings. With nil, all have their defaults.
+// Put creates the index, or replaces its settings. If settings is nil, the defaults are used.
 func (x *Index) Put(ctx context.Context, settings *Settings) (*Settings, error) {
 	q := &Settings{}
 	proto.Merge(q, settings)
@@ -91,11 +91,11 @@ func (x *Index) Delete(ctx context.Context) error {
 
 // Complete returns the ten best suggestions for a text.
 func (x *Index) Complete(ctx context.Context, text string) ([]*Suggestion, error) {
-	answer, err := x.Query(ctx, &Query{Q: text})
-	return answer.GetSuggestions(), err
+	resp, err := x.Query(ctx, &Query{Q: text})
+	return resp.GetSuggestions(), err
 }
 
-// Query is like Complete, with a user, a limit or alternatives.
+// Query is like Complete, but also accepts a user, a limit and alternative transcriptions.
 func (x *Index) Query(ctx context.Context, query *Query) (*Answer, error) {
 	q := &Query{}
 	proto.Merge(q, query)
@@ -103,19 +103,20 @@ func (x *Index) Query(ctx context.Context, query *Query) (*Answer, error) {
 	return conn.Call(ctx, x.c, conn.QuickRead, x.api.Complete, q)
 }
 
-// Import adds or replaces any number of phrases, in several calls. They keep their searches. A bad phrase costs the others nothing,
-// but a call with only bad ones is an ErrInvalid. After an error, the result has what is surely stored.
+// Import adds or replaces any number of phrases, using as many requests as needed. Existing phrases keep their search counts.
+// Invalid phrases are skipped and listed in Rejected, but a request with only invalid phrases fails with ErrInvalid. After an
+// error, the result counts the phrases that are known to be stored.
 func (x *Index) Import(ctx context.Context, phrases ...*Phrase) (*Imported, error) {
 	const maxBytes = 1 << 20
 	all := &Imported{}
 	for done := 0; done < len(phrases); {
-		q := &pb.SuggestPhrases{Index: x.name}
-		for size := 0; done+len(q.Phrases) < len(phrases) && len(q.Phrases) < pb.MaxBatch && size < maxBytes; {
-			next := phrases[done+len(q.Phrases)]
-			q.Phrases, size = append(q.Phrases, next), size+proto.Size(next)
+		req := &pb.SuggestPhrases{Index: x.name}
+		for size := 0; done+len(req.Phrases) < len(phrases) && len(req.Phrases) < pb.MaxBatch && size < maxBytes; {
+			next := phrases[done+len(req.Phrases)]
+			req.Phrases, size = append(req.Phrases, next), size+proto.Size(next)
 		}
 
-		r, err := conn.Call(ctx, x.c, conn.Keyed, x.api.PutPhrases, q)
+		r, err := conn.Call(ctx, x.c, conn.Keyed, x.api.PutPhrases, req)
 		if err != nil {
 			return all, err
 		}
@@ -123,13 +124,14 @@ func (x *Index) Import(ctx context.Context, phrases ...*Phrase) (*Imported, erro
 		for _, rejected := range r.Rejected {
 			rejected.Number += uint32(done)
 		}
-		all.Stored, all.Rejected, done = all.Stored+r.Stored, append(all.Rejected, r.Rejected...), done+len(q.Phrases)
+		all.Stored, all.Rejected, done = all.Stored+r.Stored, append(all.Rejected, r.Rejected...), done+len(req.Phrases)
 	}
 
 	return all, nil
 }
 
-// DeletePhrases returns when no live node suggests the phrases any more. Users can teach them to the index again, unless they are banned.
+// DeletePhrases deletes phrases, and returns once no live node suggests them. The index can learn them again from searches, unless
+// they are banned.
 func (x *Index) DeletePhrases(ctx context.Context, texts ...string) error {
 	const textsPerCall = 2000
 	for some := range slices.Chunk(texts, textsPerCall) {
@@ -140,13 +142,13 @@ func (x *Index) DeletePhrases(ctx context.Context, texts ...string) error {
 	return nil
 }
 
-// Report counts up to 10,000 events, each once.
+// Report records up to 10,000 events. Its retries are idempotent.
 func (x *Index) Report(ctx context.Context, events ...*Event) error {
 	_, err := conn.Call(ctx, x.c, conn.Keyed, x.api.Report, &pb.SuggestEvents{Index: x.name, Events: events})
 	return err
 }
 
-// Stats returns the counts of the index in its last 1 to 90 days. With 0, they are 30.
+// Stats returns the index's counts for the last 1 to 90 days. If days is 0, it uses 30.
 func (x *Index) Stats(ctx context.Context, days int) (*Stats, error) {
 	return conn.Call(ctx, x.c, conn.ReadOnly, x.api.GetStats, &pb.SuggestStatsRequest{Index: x.name, Days: uint32(days)})
 }
@@ -183,7 +185,7 @@ func (x *Index) Prefer(ctx context.Context, user string, categories ...string) e
 	return err
 }
 
-// User returns what is stored of a user.
+// User returns a user's categories and recent searches.
 func (x *Index) User(ctx context.Context, user string) (*User, error) {
 	return conn.Call(ctx, x.c, conn.ReadOnly, x.api.GetUser, &pb.SuggestUserRequest{Index: x.name, User: user})
 }

@@ -3,7 +3,7 @@ package activity
 // TypeID is the number of the data type on disk.
 const TypeID = 13
 
-// The kinds of questions.
+// The kinds of query.
 const (
 	Trend      = "trend"
 	Funnel     = "funnel"
@@ -12,7 +12,7 @@ const (
 	Schema     = "schema"
 )
 
-// The modes of a deletion.
+// The modes of user erasure.
 const (
 	Erase     = "erase"
 	Anonymize = "anonymize"
@@ -35,5 +35,5 @@ const (
 	CursorRecent = "recent"
 )
 
-// HeaderRejected has the number of events of a batch that were set aside, unless that is 0.
+// HeaderRejected holds the number of rejected events in a batch. It is omitted if there are none.
 const HeaderRejected = "Holdfast-Rejected"

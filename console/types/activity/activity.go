@@ -55,26 +55,26 @@ func showProject(r *page.Request) (any, error) {
 		Rejected  []*pb.ActivityRejection
 	}{}
 
-	q := &pb.ActivityRequest{Project: r.Text("project")}
-	r.Title = "Project " + q.Project
+	req := &pb.ActivityRequest{Project: r.Text("project")}
+	r.Title = "Project " + req.Project
 
 	r.Go("the usage", func(ctx context.Context) (err error) {
-		data.Usage, err = api(r).GetUsage(ctx, q)
+		data.Usage, err = api(r).GetUsage(ctx, req)
 		return err
 	})
 
 	r.Go("the deletions", func(ctx context.Context) (err error) {
-		data.Deletions, err = api(r).GetDeletions(ctx, q)
+		data.Deletions, err = api(r).GetDeletions(ctx, req)
 		return err
 	})
 
 	r.Go("the rejected events", func(ctx context.Context) error {
-		rejected, err := api(r).ListRejected(ctx, q)
+		rejected, err := api(r).ListRejected(ctx, req)
 		data.Rejected = rejected.GetEvents()[:min(len(rejected.GetEvents()), pageSize)]
 		return err
 	})
 
-	project, err := page.Load(r, api(r).GetProject, q)
+	project, err := page.Load(r, api(r).GetProject, req)
 	data.Project = project
 	return data, err
 }
@@ -89,7 +89,7 @@ func showLive(r *page.Request) (any, error) {
 
 func showPerson(r *page.Request) (any, error) {
 	r.Title = "Person " + r.Text("id")
-	// A question may take longer than the patience of page.Load.
+	// A query may take longer than the timeout of page.Load.
 	return api(r).GetPerson(r.Context(), &pb.ActivityPersonRequest{Project: r.Text("project"), Id: r.Text("id"), PageSize: 4 * pageSize, PageToken: r.Get("cursor")})
 }
 

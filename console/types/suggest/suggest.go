@@ -47,13 +47,13 @@ func search(r *page.Request, text string) ([]page.Hit, error) {
 	return []page.Hit{{Kind: "Index for autocomplete", Title: index.Index, URL: page.URL("suggest-try", "index", index.Index)}}, nil
 }
 
-// view has the indexes that the caller may read, and what a page shows of the chosen one. That is empty if there is none.
+// view holds the indexes that the user may read, and the page's data for the selected index, if there is one.
 type view struct {
 	Indexes []string
 	Index   string
 
 	Answer *pb.Suggestions
-	// Problem says why a query has no answer. The page keeps its form, so that the user can correct it.
+	// Problem says why the query failed. The page keeps its form, so that the user can correct the query.
 	Problem string
 	Stats   *pb.SuggestStats
 	Rules   *pb.SuggestRules
@@ -85,8 +85,8 @@ func try(r *page.Request) (any, error) {
 		return nil, err
 	}
 
-	q := &pb.SuggestQuery{Index: v.Index, Q: r.Get("q"), User: r.Get("user"), Input: r.Get("input"), Explain: true}
-	if v.Answer, err = api(r).Complete(r.Context(), q); err != nil { // loading may take longer than the patience of page.Load
+	req := &pb.SuggestQuery{Index: v.Index, Q: r.Get("q"), User: r.Get("user"), Input: r.Get("input"), Explain: true}
+	if v.Answer, err = api(r).Complete(r.Context(), req); err != nil { // loading the index may exceed the timeout of page.Load
 		v.Problem = page.Message(err)
 	}
 	return v, nil
@@ -109,33 +109,33 @@ func showRules(r *page.Request) (any, error) {
 }
 
 func putRule(r *page.Request) (_ page.Done, err error) {
-	q := &pb.SuggestRule{Index: r.Get("index"), Name: r.Get("name"), Action: r.Get("kind"), Text: r.Get("text"), Prefix: r.Get("prefix")}
-	if q.Action == pb.Ban {
-		for word := range strings.SplitSeq(q.Text, ",") {
-			q.Words = append(q.Words, strings.TrimSpace(word))
+	req := &pb.SuggestRule{Index: r.Get("index"), Name: r.Get("name"), Action: r.Get("kind"), Text: r.Get("text"), Prefix: r.Get("prefix")}
+	if req.Action == pb.Ban {
+		for word := range strings.SplitSeq(req.Text, ",") {
+			req.Words = append(req.Words, strings.TrimSpace(word))
 		}
-		q.Text = ""
+		req.Text = ""
 	}
 
 	if factor := r.Get("factor"); factor != "" {
-		if q.Factor, err = strconv.ParseFloat(factor, 64); err != nil {
+		if req.Factor, err = strconv.ParseFloat(factor, 64); err != nil {
 			return page.Done{}, page.Invalidf("factor must be a number")
 		}
 	}
 
 	var flags []string
-	for _, word := range q.Words {
+	for _, word := range req.Words {
 		flags = append(flags, "--word="+word)
 	}
 
-	for _, flag := range [][2]string{{"--text=", q.Text}, {"--prefix=", q.Prefix}, {"--factor=", r.Get("factor")}} {
+	for _, flag := range [][2]string{{"--text=", req.Text}, {"--prefix=", req.Prefix}, {"--factor=", r.Get("factor")}} {
 		if flag[1] != "" {
 			flags = append(flags, flag[0]+flag[1])
 		}
 	}
 
-	_, err = api(r).PutRule(r.Context(), q)
-	return page.Done{Message: "Saved the rule " + q.Name, Command: form.Command("suggest rule put", flags, q.Index, q.Name, q.Action)}, err
+	_, err = api(r).PutRule(r.Context(), req)
+	return page.Done{Message: "Saved the rule " + req.Name, Command: form.Command("suggest rule put", flags, req.Index, req.Name, req.Action)}, err
 }
 
 func ruleOf(r *page.Request) *pb.SuggestRuleRequest {

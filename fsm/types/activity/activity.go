@@ -1,8 +1,9 @@
-// Package activity is the state machine of activity events.
+// Package activity is the state machine for activity events.
 //
-// A partition has open pages with events, which the state machine does not look into, and files, into which its leader seals
-// them. It also knows which user owns an anonymous id, and which ids were deleted. All its rows and blobs are in one slot.
-// docs/design/activity.md explains the decisions.
+// New events are appended to a partition as open pages, which are opaque to the state machine. The shard's leader later flushes
+// them to Parquet files; the stored format calls this "sealing". A partition also stores links, which record the user who owns an
+// anonymous id, and tombstones (state.Marker) for erased ids. All rows and blobs of a partition are in one slot.
+// docs/design/activity.md explains the design.
 package activity
 
 import (
@@ -14,7 +15,7 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
 )
 
-// The numbers of the operations in the log. Packages blobs and pages have more. The messages are in package activitystate.
+// Operation numbers, as stored in the log. Packages blobs and pages define more. The messages are in package activitystate.
 const (
 	OpAppend  = 1 // Append → Empty
 	OpReject  = 2 // Reject → Empty
@@ -34,8 +35,9 @@ const (
 // Level is the feature level in which activity events were added.
 const Level = 10
 
-// The open weights of a partition, in bytes, from which it is sealed, and from which it takes no more pages.
-const SealWeight, MaxWeight = 32 << 20, 512 << 20
+// Thresholds for the weight of a partition's open pages, in bytes. The leader flushes at the first, and the partition rejects new
+// pages at the second.
+const FlushWeight, MaxWeight = 32 << 20, 512 << 20
 
 // MaxRejections is the number of rejections that a partition keeps.
 const MaxRejections = 1000
@@ -43,7 +45,7 @@ const MaxRejections = 1000
 // HashSize is the size of the hash of an id in bytes.
 const HashSize = 16
 
-// EventPrefix and the id of a partition are the event that says that it may have work for the leader.
+// EventPrefix, followed by a partition id, forms the event that tells the leader that the partition may need work.
 const EventPrefix = "p"
 
 // Each key begins with the id of the partition.
@@ -79,7 +81,7 @@ func Type() fsm.Type {
 	}
 }
 
-// open returns the row of a partition, or a new one. A command that changes it must keep it.
+// open returns the row of a partition, or a new row if there is none. A command that modifies the row must store it.
 func open(r message.Reader, partition []byte) (*state.Partition, error) {
 	p, err := partitions.Borrow(r, string(partition))
 	switch {
@@ -95,8 +97,7 @@ func open(r message.Reader, partition []byte) (*state.Partition, error) {
 
 func wakeLeader(tx *fsm.Tx, partition []byte) { tx.Emit(append([]byte(EventPrefix), partition...)) }
 
-// eachIn calls f for the rows whose keys begin with prefix and go on with something greater than after, until f returns false.
-// f gets the rest of the key.
+// eachIn calls f for each row whose key is prefix plus a suffix greater than after, until f returns false. f receives the suffix.
 func eachIn[T any, P message.Of[T]](r message.Reader, t message.Table[T, P], prefix, after string, f func(rest string, row P) bool) error {
 	return t.Each(r, prefix+after, func(key string, row P) bool {
 		isInside := len(key) > len(prefix) && key[:len(prefix)] == prefix
@@ -104,7 +105,7 @@ func eachIn[T any, P message.Of[T]](r message.Reader, t message.Table[T, P], pre
 	})
 }
 
-// firstKeys returns the rest of at most n keys that begin with prefix.
+// firstKeys returns the suffixes of the first n keys that start with prefix.
 func firstKeys[T any, P message.Of[T]](r message.Reader, t message.Table[T, P], prefix string, n int) (keys []string, _ error) {
 	err := eachIn(r, t, prefix, "", func(rest string, _ P) bool {
 		keys = append(keys, rest)

@@ -57,8 +57,8 @@ func (w *world) read(from uint64) *pagestate.Pages {
 	return do[pagestate.Pages](w, pages.OpRead, &pagestate.Read{Partition: w.id, From: from, MaxBytes: 1 << 20})
 }
 
-// seal stages a file, and seals the pages of a list.
-func (w *world) seal(listed *state.Listed) (accepted bool) {
+// flushPages stages a file, and flushes the pages of a list.
+func (w *world) flushPages(listed *state.Listed) (accepted bool) {
 	w.blobs++
 	blob := append(w.id[:2:2], hashOf("blob", w.blobs)[2:]...)
 	do[blobstate.Nothing](w, blobs.OpWrite, &blobstate.Write{Blob: blob, Record: &blobstate.Record{Size: 1, Checksums: []uint32{7}}, Data: []byte{1}})
@@ -70,19 +70,19 @@ func linkOf(device, user string, time int64) *state.Link {
 	return &state.Link{AnonymousHash: hashOf(device), UserHash: hashOf(user), AnonymousId: device, UserId: user, Time: time, DeviceTime: time}
 }
 
-func TestOfTwoLeadersOnlyOneSealsAndTheOtherLeavesNoBlob(t *testing.T) {
+func TestOfTwoLeadersOnlyOneFlushesAndTheOtherLeavesNoBlob(t *testing.T) {
 	w := newWorld(t)
 	w.append()
 	listed := w.list(OpFiles)
 
 	w.append()
-	if first, second := w.seal(listed), w.seal(listed); !first || second {
+	if first, second := w.flushPages(listed), w.flushPages(listed); !first || second {
 		t.Errorf("the two were accepted: %v and %v, want only the first", first, second)
 	}
 
-	w.Pass(SealedPagesFor - 1)
+	w.Pass(FlushedPagesFor - 1)
 	if got := len(w.read(0).Pages); got != 2 {
-		t.Errorf("got %d pages, want the sealed one to stay for the stream", got)
+		t.Errorf("got %d pages, want the flushed one to stay for the stream", got)
 	}
 
 	if rows := w.Pass(1); rows != 6 || w.read(0).Head.First != 1 {
@@ -179,7 +179,7 @@ func TestAPartitionSurvivesSplitsAndRestores(t *testing.T) {
 			w.append(linkOf(fmt.Sprint("d", rounds), "ann", 1))
 			do[state.Forgotten](w, OpForget, &state.Forget{Partition: w.id, Hash: hashOf("u", rounds)})
 			do[state.Empty](w, OpReject, &state.Reject{Partition: w.id, Rejections: []*state.Rejection{{Reason: "bad"}}})
-			w.seal(w.list(OpFiles))
+			w.flushPages(w.list(OpFiles))
 
 			got := [...]int{len(w.read(0).Pages), len(w.list(OpFiles).Files), len(w.list(OpLinks).Links), len(w.list(OpMarkers).Markers), len(w.list(OpRejections).Rejections)}
 			if got != [...]int{rounds, rounds, rounds, rounds, rounds} {
@@ -189,7 +189,7 @@ func TestAPartitionSurvivesSplitsAndRestores(t *testing.T) {
 	})
 }
 
-func TestALargePartitionIsDroppedInStepsAndRefusesLateCommands(t *testing.T) {
+func TestALargePartitionIsDroppedInStepsAndRejectsLateCommands(t *testing.T) {
 	w := newWorld(t)
 	var many []*state.Link
 	for i := range 2*deleteStep + 1 {
@@ -197,7 +197,7 @@ func TestALargePartitionIsDroppedInStepsAndRefusesLateCommands(t *testing.T) {
 	}
 
 	w.append(many...)
-	w.seal(w.list(OpFiles))
+	w.flushPages(w.list(OpFiles))
 	do[state.Empty](w, OpDrop, &state.Ref{Partition: w.id})
 
 	w.Pass(1)
@@ -216,7 +216,7 @@ func TestStoredFormatsStayTheSame(t *testing.T) {
 		w := newWorld(t)
 		w.Cluster[0].Level = level
 		w.append(linkOf("d", "ann", 1))
-		w.seal(w.list(OpFiles))
+		w.flushPages(w.list(OpFiles))
 		do[state.Forgotten](w, OpForget, &state.Forget{Partition: w.id, Hash: hashOf("bob"), Alias: "a"})
 		do[state.Empty](w, OpReject, &state.Reject{Partition: w.id, Rejections: []*state.Rejection{{Reason: "bad"}}})
 		fsmtest.GoldenFile(t, file, w.Cluster[0].Dump())

@@ -10,83 +10,83 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-func appendPage(tx *fsm.Tx, q *state.Append) (*state.Empty, error) {
-	p, err := openToChange(tx, q.Partition)
+func appendPage(tx *fsm.Tx, req *state.Append) (*state.Empty, error) {
+	p, err := openToChange(tx, req.Partition)
 	if err != nil {
 		return nil, err
 	}
 	if p.OpenWeight >= MaxWeight {
 		return nil, fsm.Errorf(fsm.Exhausted, "too many events wait to be written to files")
 	}
-	if err := pages.Append(tx, q.Partition, q.Page); err != nil {
+	if err := pages.Append(tx, req.Partition, req.Page); err != nil {
 		return nil, err
 	}
 
 	before := p.OpenWeight
 	marked := p.Marked
 
-	for _, l := range q.Links {
-		if err := link(tx, string(q.Partition), p, l); err != nil {
+	for _, l := range req.Links {
+		if err := link(tx, string(req.Partition), p, l); err != nil {
 			return nil, err
 		}
 	}
 
-	p.OpenWeight += int64(q.Weight)
-	p.Latest = max(p.Latest, q.Latest)
+	p.OpenWeight += int64(req.Weight)
+	p.Latest = max(p.Latest, req.Latest)
 	isFirst := p.OpenedAt == 0
-	fillsUp := before < SealWeight && p.OpenWeight >= SealWeight
+	fillsUp := before < FlushWeight && p.OpenWeight >= FlushWeight
 
 	if isFirst {
 		p.OpenedAt = int64(tx.Now())
 	}
 	if isFirst || fillsUp || p.Marked != marked {
-		wakeLeader(tx, q.Partition)
+		wakeLeader(tx, req.Partition)
 	}
 
-	partitions.Keep(tx, string(q.Partition), p)
+	partitions.Keep(tx, string(req.Partition), p)
 	return &state.Empty{}, nil
 }
 
-func reject(tx *fsm.Tx, q *state.Reject) (*state.Empty, error) {
-	p, err := openToChange(tx, q.Partition)
+func reject(tx *fsm.Tx, req *state.Reject) (*state.Empty, error) {
+	p, err := openToChange(tx, req.Partition)
 	if err != nil {
 		return nil, err
 	}
 
-	for _, r := range q.Rejections {
+	for _, r := range req.Rejections {
 		r.Number = p.Rejected
 		p.Rejected++
 		place := binary.BigEndian.AppendUint16(nil, uint16(r.Number%MaxRejections))
-		rejections.Keep(tx, string(q.Partition)+string(place), r)
+		rejections.Keep(tx, string(req.Partition)+string(place), r)
 	}
 
-	partitions.Keep(tx, string(q.Partition), p)
+	partitions.Keep(tx, string(req.Partition), p)
 	return &state.Empty{}, nil
 }
 
 // flush asks the leader to bring the files up to date.
-func flush(tx *fsm.Tx, q *state.Ref) (*state.Partition, error) {
-	p, err := openToChange(tx, q.Partition)
+func flush(tx *fsm.Tx, req *state.Ref) (*state.Partition, error) {
+	p, err := openToChange(tx, req.Partition)
 	if err != nil {
 		return nil, err
 	}
 
 	p.FlushesWanted++
-	partitions.Keep(tx, string(q.Partition), p)
-	wakeLeader(tx, q.Partition)
+	partitions.Keep(tx, string(req.Partition), p)
+	wakeLeader(tx, req.Partition)
 	return p, nil
 }
 
-// replace is the only command that changes files. Its version makes sure that the sender has seen all earlier changes, so a
-// deposed leader can neither seal pages twice nor add a file that lacks an applied deletion.
-func replace(tx *fsm.Tx, q *state.Replace) (*state.Replaced, error) {
-	p, err := partitions.Borrow(tx, string(q.Partition))
+// replace is the only command that changes files. The version check ensures that the sender has seen all earlier changes, so a
+// deposed leader can neither flush pages twice nor add a file that misses an applied erasure.
+func replace(tx *fsm.Tx, req *state.Replace) (*state.Replaced, error) {
+	p, err := partitions.Borrow(tx, string(req.Partition))
 	if err != nil {
 		return nil, err
 	}
 
-	accepted := p != nil && p.DroppedUntil == 0 && p.Version == q.Version && !q.Abandons
-	for _, f := range q.Add {
+	accepted := p != nil && p.DroppedUntil == 0 && p.Version == req.Version && !req.Abandons
+	for _, f := range req.Add {
 		isStaged, err := blobs.CanKeep(tx, f.Blob, int64(f.Bytes))
 		if err != nil {
 			return nil, err
@@ -95,41 +95,41 @@ func replace(tx *fsm.Tx, q *state.Replace) (*state.Replaced, error) {
 	}
 
 	if !accepted {
-		return &state.Replaced{}, discard(tx, q.Add)
+		return &state.Replaced{}, discard(tx, req.Add)
 	}
 
-	for _, f := range q.Add {
+	for _, f := range req.Add {
 		if _, err := blobs.Keep(tx, f.Blob, int64(f.Bytes)); err != nil {
 			return nil, err
 		}
-		files.Keep(tx, string(q.Partition)+string(f.Blob), f)
+		files.Keep(tx, string(req.Partition)+string(f.Blob), f)
 		countBytes(p, int64(f.Bytes))
 	}
 
-	for _, blob := range q.Drop {
-		f, err := files.Borrow(tx, string(q.Partition)+string(blob))
+	for _, blob := range req.Drop {
+		f, err := files.Borrow(tx, string(req.Partition)+string(blob))
 		if err != nil {
 			return nil, err
 		}
 
 		countBytes(p, -int64(f.GetBytes()))
-		if err := dropFile(tx, string(q.Partition), string(blob)); err != nil {
+		if err := dropFile(tx, string(req.Partition), string(blob)); err != nil {
 			return nil, err
 		}
 	}
 
-	if err := seal(tx, p, q); err != nil {
+	if err := advanceFlushed(tx, p, req); err != nil {
 		return nil, err
 	}
 
 	p.Version++
-	p.Applied = max(p.Applied, q.Applied)
-	p.FlushesDone = max(p.FlushesDone, q.FlushesDone)
-	if q.Merged {
+	p.Applied = max(p.Applied, req.Applied)
+	p.FlushesDone = max(p.FlushesDone, req.FlushesDone)
+	if req.Merged {
 		p.MergedAt = int64(tx.Now())
 	}
 
-	partitions.Keep(tx, string(q.Partition), p)
+	partitions.Keep(tx, string(req.Partition), p)
 	return &state.Replaced{Accepted: true, Partition: p}, nil
 }
 
@@ -147,24 +147,24 @@ func dropFile(tx *fsm.Tx, partition, blob string) error {
 	return blobs.Drop(tx, []byte(blob))
 }
 
-// seal moves the sealed position.
-func seal(tx *fsm.Tx, p *state.Partition, q *state.Replace) error {
-	head, err := pages.Head(tx, q.Partition)
-	if err != nil || q.Sealed <= p.Sealed {
+// advanceFlushed advances the position up to which the partition's pages have been flushed to files.
+func advanceFlushed(tx *fsm.Tx, p *state.Partition, req *state.Replace) error {
+	head, err := pages.Head(tx, req.Partition)
+	if err != nil || req.Sealed <= p.Sealed {
 		return err
 	}
 
-	p.Sealed = min(q.Sealed, head.GetNext())
+	p.Sealed = min(req.Sealed, head.GetNext())
 	if inject.On(inject.SealUnread) {
 		p.Sealed = min(p.Sealed+1, head.GetNext())
 	}
 
-	p.OpenWeight, p.OpenedAt = max(p.OpenWeight-q.SealedWeight, 0), int64(tx.Now())
+	p.OpenWeight, p.OpenedAt = max(p.OpenWeight-req.SealedWeight, 0), int64(tx.Now())
 	if p.Sealed >= head.GetNext() {
 		p.OpenWeight = 0
 		p.OpenedAt = 0
 	}
 
-	tx.ExpireAt(trimKey(q.Partition, p.Sealed), tx.Now()+SealedPagesFor)
+	tx.ExpireAt(trimKey(req.Partition, p.Sealed), tx.Now()+FlushedPagesFor)
 	return nil
 }

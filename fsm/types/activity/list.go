@@ -9,31 +9,31 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
 )
 
-// maxListed is the size in bytes from which an answer gets no more rows.
+// maxListed is the size in bytes at which a response stops taking more rows.
 const maxListed = 1 << 20
 
 // PartitionsPerPage is the number of ids that OpPartitions returns at a time.
 const PartitionsPerPage = 1000
 
-func readPartition(v *fsm.View, q *state.Ref) (*state.Listed, error) {
-	p, err := open(v, q.Partition)
+func readPartition(v *fsm.View, req *state.Ref) (*state.Listed, error) {
+	p, err := open(v, req.Partition)
 	if err != nil {
 		return nil, err
 	}
-	head, err := pages.Head(v, q.Partition)
+	head, err := pages.Head(v, req.Partition)
 	return &state.Listed{Partition: p, End: head.GetNext()}, err
 }
 
 // list returns the partition, and the rows of a table that a request selects.
-func list[T any, P message.Of[T]](v *fsm.View, t message.Table[T, P], q *state.List, into func(*state.Listed) *[]P) (*state.Listed, error) {
-	found, err := readPartition(v, &state.Ref{Partition: q.Partition})
+func list[T any, P message.Of[T]](v *fsm.View, t message.Table[T, P], req *state.List, into func(*state.Listed) *[]P) (*state.Listed, error) {
+	found, err := readPartition(v, &state.Ref{Partition: req.Partition})
 	if err != nil {
 		return nil, err
 	}
 
 	rows := into(found)
-	for _, key := range q.Only {
-		row, err := t.Borrow(v, string(q.Partition)+string(key))
+	for _, key := range req.Only {
+		row, err := t.Borrow(v, string(req.Partition)+string(key))
 		if err != nil {
 			return nil, err
 		}
@@ -42,12 +42,12 @@ func list[T any, P message.Of[T]](v *fsm.View, t message.Table[T, P], q *state.L
 		}
 	}
 
-	if len(q.Only) > 0 {
+	if len(req.Only) > 0 {
 		return found, nil
 	}
 
 	size := 0
-	err = eachIn(v, t, string(q.Partition), string(q.After), func(rest string, row P) bool {
+	err = eachIn(v, t, string(req.Partition), string(req.After), func(rest string, row P) bool {
 		*rows = append(*rows, row)
 		if size += row.SizeVT(); size >= maxListed {
 			found.Next = []byte(rest)
@@ -57,34 +57,35 @@ func list[T any, P message.Of[T]](v *fsm.View, t message.Table[T, P], q *state.L
 	return found, err
 }
 
-func listFiles(v *fsm.View, q *state.List) (*state.Listed, error) {
-	return list(v, files, q, func(l *state.Listed) *[]*state.File { return &l.Files })
+func listFiles(v *fsm.View, req *state.List) (*state.Listed, error) {
+	return list(v, files, req, func(l *state.Listed) *[]*state.File { return &l.Files })
 }
 
-func listMarkers(v *fsm.View, q *state.List) (*state.Listed, error) {
-	return list(v, markers, q, func(l *state.Listed) *[]*state.Marker { return &l.Markers })
+func listMarkers(v *fsm.View, req *state.List) (*state.Listed, error) {
+	return list(v, markers, req, func(l *state.Listed) *[]*state.Marker { return &l.Markers })
 }
 
-func listRejections(v *fsm.View, q *state.List) (*state.Listed, error) {
-	return list(v, rejections, q, func(l *state.Listed) *[]*state.Rejection { return &l.Rejections })
+func listRejections(v *fsm.View, req *state.List) (*state.Listed, error) {
+	return list(v, rejections, req, func(l *state.Listed) *[]*state.Rejection { return &l.Rejections })
 }
 
-// devicesPerPage is the number of links of one user in an answer.
+// devicesPerPage is the maximum number of one user's links in a response.
 const devicesPerPage = 1000
 
-// listLinks looks only at the first user in q.Only. A second entry is the hash of an anonymous id, whose link it adds.
-func listLinks(v *fsm.View, q *state.List) (*state.Listed, error) {
+// listLinks lists links. If req.Only is set, it lists the links of the user whose hash is the first entry. An optional second entry
+// is the hash of an anonymous id, whose link is included too.
+func listLinks(v *fsm.View, req *state.List) (*state.Listed, error) {
 	into := func(l *state.Listed) *[]*state.Link { return &l.Links }
-	if len(q.Only) == 0 {
-		return list(v, links, q, into)
+	if len(req.Only) == 0 {
+		return list(v, links, req, into)
 	}
 
-	owned := &state.List{Partition: q.Partition}
-	if len(q.After) == 0 {
-		owned.Only = slices.Clone(q.Only[1:])
+	owned := &state.List{Partition: req.Partition}
+	if len(req.After) == 0 {
+		owned.Only = slices.Clone(req.Only[1:])
 	}
 
-	err := eachIn(v, devices, string(q.Partition)+string(q.Only[0]), string(q.After), func(device string, _ *state.Empty) bool {
+	err := eachIn(v, devices, string(req.Partition)+string(req.Only[0]), string(req.After), func(device string, _ *state.Empty) bool {
 		owned.Only = append(owned.Only, []byte(device))
 		return len(owned.Only) < devicesPerPage
 	})
@@ -92,7 +93,7 @@ func listLinks(v *fsm.View, q *state.List) (*state.Listed, error) {
 		return nil, err
 	}
 	if len(owned.Only) == 0 {
-		return readPartition(v, &state.Ref{Partition: q.Partition})
+		return readPartition(v, &state.Ref{Partition: req.Partition})
 	}
 
 	found, err := list(v, links, owned, into)
@@ -102,11 +103,11 @@ func listLinks(v *fsm.View, q *state.List) (*state.Listed, error) {
 	return found, err
 }
 
-func listPartitions(v *fsm.View, q *state.Ids) (*state.Ids, error) {
+func listPartitions(v *fsm.View, req *state.Ids) (*state.Ids, error) {
 	found := &state.Ids{}
 	after := ""
-	if len(q.Ids) > 0 {
-		after = string(q.Ids[0])
+	if len(req.Ids) > 0 {
+		after = string(req.Ids[0])
 	}
 
 	err := partitions.Each(v, after, func(id string, _ *state.Partition) bool {

@@ -66,7 +66,7 @@ func check(r kv.Reader, _ fsm.Time) error {
 	return errors.Join(err, blobs.Check(v, owned), checkPartitions(v), checkLinks(v), checkStoredBytes(v))
 }
 
-// checkPartitions makes sure that no open page was trimmed, and that the leader will seal them.
+// checkPartitions verifies that no open page was trimmed, and that the leader will flush the open pages.
 func checkPartitions(v *fsm.View) (problem error) {
 	err := partitions.Each(v, "", func(id string, p *state.Partition) bool {
 		head, err := pages.Head(v, []byte(id))
@@ -86,7 +86,7 @@ func checkPartitions(v *fsm.View) (problem error) {
 	return errors.Join(err, problem)
 }
 
-// checkLinks makes sure that a deletion finds exactly the links of its user.
+// checkLinks verifies that an erasure would find exactly the links of its user.
 func checkLinks(v *fsm.View) error {
 	unmatched := 0
 	isSound := true

@@ -8,10 +8,10 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// ClockSlack is how far, in milliseconds, the time of a device is still taken for plausible.
+// ClockSlack is how far before an erasure, in milliseconds, a device time is still considered plausible.
 const ClockSlack = 30 * 24 * 3600 * 1000
 
-// Fate is what a marker does to an event.
+// Fate is the effect of a tombstone on an event.
 type Fate int
 
 // The fates.
@@ -21,10 +21,10 @@ const (
 	Erased
 )
 
-// FateOf returns the fate of an event under a marker, which may be nil.
+// FateOf returns the effect of tombstone m, which may be nil, on an event with the given times.
 func FateOf(m *state.Marker, time, deviceTime, received int64) Fate {
 	covers := func(until int64) bool {
-		// A batch that is repeated with its old sentAt gets a later corrected time, but keeps the time of its device.
+		// A batch that is retried with its old sentAt gets a later corrected time but keeps its device time, so check both.
 		return until != 0 && (time <= until || (deviceTime <= until && deviceTime > until-ClockSlack))
 	}
 
@@ -33,13 +33,13 @@ func FateOf(m *state.Marker, time, deviceTime, received int64) Fate {
 		return Erased
 	case !covers(m.GetAnonymizeUntil()):
 		return Kept
-	case received > m.AnonymizeUntil: // or anyone with the write key could send an old event, and see which alias it gets
+	case received > m.AnonymizeUntil: // otherwise anyone with the write key could send an old event and learn the alias
 		return Erased
 	}
 	return Anonymized
 }
 
-// link gives an anonymous id to the user of its earliest login. The order of arrival does not matter.
+// link assigns an anonymous id to the user with the earliest login, regardless of the order in which logins arrive.
 func link(tx *fsm.Tx, partition string, p *state.Partition, l *state.Link) error {
 	old, err := links.Borrow(tx, partition+string(l.AnonymousHash))
 	if err != nil {
@@ -54,7 +54,7 @@ func link(tx *fsm.Tx, partition string, p *state.Partition, l *state.Link) error
 		return err
 	}
 
-	if FateOf(user, l.Time, l.DeviceTime, 0) != Kept { // the deletion did not know of this device
+	if FateOf(user, l.Time, l.DeviceTime, 0) != Kept { // the user was erased before this link arrived
 		if old != nil && old.UserId != l.UserId { // a write key must not erase what belongs to another user
 			return nil
 		}
@@ -76,7 +76,7 @@ func link(tx *fsm.Tx, partition string, p *state.Partition, l *state.Link) error
 	return nil
 }
 
-// extend makes the marker of a hash cover at least what another marker covers.
+// extend widens the tombstone of hash so that it covers at least what the tombstone by covers.
 func extend(tx *fsm.Tx, partition string, hash []byte, by *state.Marker) (changed bool, _ error) {
 	old, err := markers.Borrow(tx, partition+string(hash))
 	if err != nil || (old.GetEraseUntil() >= by.EraseUntil && old.GetAnonymizeUntil() >= by.AnonymizeUntil) {
@@ -90,29 +90,30 @@ func extend(tx *fsm.Tx, partition string, hash []byte, by *state.Marker) (change
 	return true, nil
 }
 
-// devicesPerForget keeps the command short for a user with very many devices.
+// devicesPerForget bounds the work of one command for a user with very many devices.
 const devicesPerForget = 256
 
-// forget marks an id, and replaces the links of its devices by markers. All events of a device are in the partition of its link.
-func forget(tx *fsm.Tx, q *state.Forget) (*state.Forgotten, error) {
-	p, err := openToChange(tx, q.Partition)
+// forget writes a tombstone for an id and replaces the links of its devices with tombstones. A device's events are all in the same
+// partition as its link.
+func forget(tx *fsm.Tx, req *state.Forget) (*state.Forgotten, error) {
+	p, err := openToChange(tx, req.Partition)
 	if err != nil {
 		return nil, err
 	}
 
-	partition := string(q.Partition)
-	if !q.Continues {
-		if err := mark(tx, p, q); err != nil {
+	partition := string(req.Partition)
+	if !req.Continues {
+		if err := mark(tx, p, req); err != nil {
 			return nil, err
 		}
 	}
 
-	user, err := markers.Borrow(tx, partition+string(q.Hash))
+	user, err := markers.Borrow(tx, partition+string(req.Hash))
 	if err != nil || user == nil {
 		return nil, cmp.Or(err, error(fsm.Errorf(fsm.Conflict, "the deletion was lost in a restore: repeat it")))
 	}
 
-	owned, err := firstKeys(tx, devices, partition+string(q.Hash), devicesPerForget)
+	owned, err := firstKeys(tx, devices, partition+string(req.Hash), devicesPerForget)
 	if err != nil {
 		return nil, err
 	}
@@ -131,31 +132,31 @@ func forget(tx *fsm.Tx, q *state.Forget) (*state.Forgotten, error) {
 
 	p.Marked++
 	partitions.Keep(tx, partition, p)
-	wakeLeader(tx, q.Partition)
+	wakeLeader(tx, req.Partition)
 	return &state.Forgotten{Alias: user.Alias, More: len(owned) == devicesPerForget, Partition: p}, nil
 }
 
-func mark(tx *fsm.Tx, p *state.Partition, q *state.Forget) error {
-	partition := string(q.Partition)
-	old, err := markers.Borrow(tx, partition+string(q.Hash))
+func mark(tx *fsm.Tx, p *state.Partition, req *state.Forget) error {
+	partition := string(req.Partition)
+	old, err := markers.Borrow(tx, partition+string(req.Hash))
 	if err != nil {
 		return err
 	}
 
-	// A node or a device whose clock is ahead may have stored later events than the shard's time.
+	// A node or device whose clock is ahead may have stored events that are later than shard time.
 	until := max(int64(tx.Now()), p.Latest)
 	wanted := &state.Marker{EraseUntil: until}
-	if q.Alias != "" {
-		wanted = &state.Marker{AnonymizeUntil: until, Alias: cmp.Or(old.GetAlias(), q.Alias)}
+	if req.Alias != "" {
+		wanted = &state.Marker{AnonymizeUntil: until, Alias: cmp.Or(old.GetAlias(), req.Alias)}
 	}
 
-	if _, err := extend(tx, partition, q.Hash, wanted); err != nil || len(q.AnonymousHash) == 0 {
+	if _, err := extend(tx, partition, req.Hash, wanted); err != nil || len(req.AnonymousHash) == 0 {
 		return err
 	}
-	if err := deleteLink(tx, partition, p, string(q.AnonymousHash)); err != nil {
+	if err := deleteLink(tx, partition, p, string(req.AnonymousHash)); err != nil {
 		return err
 	}
 
-	_, err = extend(tx, partition, q.AnonymousHash, wanted)
+	_, err = extend(tx, partition, req.AnonymousHash, wanted)
 	return err
 }

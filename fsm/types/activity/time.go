@@ -13,13 +13,14 @@ import (
 
 // Durations in milliseconds.
 const (
-	// SealedPagesFor is how long sealed pages stay, for the stream and for questions that have begun.
-	SealedPagesFor = 10 * 60 * 1000
-	// droppedFor is much longer than a command may be under way.
+	// FlushedPagesFor is how long pages are kept after a flush, for the stream and for queries in progress.
+	FlushedPagesFor = 10 * 60 * 1000
+	// droppedFor is how long a dropped partition rejects commands. It is much longer than a command can be in flight.
 	droppedFor = 3600 * 1000
 )
 
-// trimPrefix begins keys that are only in the expiry index: partition, number of the first page that stays.
+// trimPrefix starts keys that exist only in the expiry index. It is followed by the partition id and the number of the first page
+// to keep.
 const trimPrefix = 'x'
 
 func trimKey(partition []byte, below uint64) []byte {
@@ -28,12 +29,12 @@ func trimKey(partition []byte, below uint64) []byte {
 
 func partitionKey(partition []byte) []byte { return append([]byte{partitions.Prefix}, partition...) }
 
-// drop makes a partition refuse all operations. Sweeps then delete its rows.
-func drop(tx *fsm.Tx, q *state.Ref) (*state.Empty, error) {
-	p, err := partitions.Borrow(tx, string(q.Partition))
+// drop makes a partition reject all operations. Sweeps then delete its rows.
+func drop(tx *fsm.Tx, req *state.Ref) (*state.Empty, error) {
+	p, err := partitions.Borrow(tx, string(req.Partition))
 	if err == nil && p.GetDroppedUntil() == 0 {
-		partitions.Keep(tx, string(q.Partition), &state.Partition{DroppedUntil: int64(tx.Now()) + droppedFor})
-		tx.ExpireAt(partitionKey(q.Partition), tx.Now())
+		partitions.Keep(tx, string(req.Partition), &state.Partition{DroppedUntil: int64(tx.Now()) + droppedFor})
+		tx.ExpireAt(partitionKey(req.Partition), tx.Now())
 	}
 	return &state.Empty{}, err
 }
@@ -83,7 +84,7 @@ func sweepDropped(tx *fsm.Tx, partition []byte) error {
 	return err
 }
 
-// deleteStep is the number of rows of each table that one sweep deletes, so that other commands of the shard wait little.
+// deleteStep is the number of rows per table that one sweep deletes. It is small so as not to delay the shard's other commands.
 const deleteStep = 256
 
 func deleteSome(tx *fsm.Tx, partition string) (isEmpty bool, _ error) {
@@ -119,7 +120,7 @@ func deleteSome(tx *fsm.Tx, partition string) (isEmpty bool, _ error) {
 	return hasNoPages && max(len(blobIDs), len(owned), len(marked), len(rejected)) < deleteStep, err
 }
 
-// rewind leaves the times of events, links and markers as they are, because pages and files have them too.
+// rewind does not adjust the times of events, links and tombstones, because pages and files contain the same times.
 func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	if blobs.Owns(key) {
 		return blobs.Rewind(tx, key, r)

@@ -12,7 +12,7 @@ import (
 // linkOverhead is the size in bytes of the keys of a link and of its row in devices.
 const linkOverhead = 80
 
-// openToChange is like open, for a command. A partition that it creates counts its stored bytes.
+// openToChange is the variant of open for commands. A partition that it creates tracks its stored bytes.
 func openToChange(tx *fsm.Tx, partition []byte) (*state.Partition, error) {
 	old, err := partitions.Borrow(tx, string(partition))
 	if err != nil {
@@ -26,7 +26,7 @@ func openToChange(tx *fsm.Tx, partition []byte) (*state.Partition, error) {
 	return p, err
 }
 
-// countBytes adds to the stored bytes of a partition, unless that is older than the count.
+// countBytes adds to a partition's stored bytes, unless the partition predates that counter.
 func countBytes(p *state.Partition, bytes int64) {
 	if p.StoredBytes != nil {
 		p.StoredBytes = new(*p.StoredBytes + bytes)
@@ -54,7 +54,7 @@ func deleteLink(tx *fsm.Tx, partition string, p *state.Partition, anonymousHash 
 	return nil
 }
 
-// checkStoredBytes makes sure that the count of each partition is the sum over its files and links.
+// checkStoredBytes verifies that each partition's stored bytes equal the total size of its files and links.
 func checkStoredBytes(v *fsm.View) error {
 	sums := make(map[string]int64)
 	filesErr := files.Each(v, "", func(key string, f *state.File) bool {

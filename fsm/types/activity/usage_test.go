@@ -13,7 +13,7 @@ func TestOnlyANewPartitionCountsItsBytes(t *testing.T) {
 		w.append()
 
 		w.Cluster[0].Level = fsm.IsolationLevel
-		w.seal(w.list(OpFiles))
+		w.flushPages(w.list(OpFiles))
 		p := w.list(OpFiles).Partition
 		if isNew := level == fsm.IsolationLevel; (p.StoredBytes != nil) != isNew || (isNew && p.GetStoredBytes() != 1) {
 			t.Errorf("created at level %d: got {%v}, want a count of 1 byte: %v", level, p, isNew)

@@ -9,25 +9,27 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// How long things are kept, in milliseconds. A phrase that was learned, and a user, stay for idleFor after their last event.
-const voteFor, idleFor, receiptFor = 30 * Day, 180 * Day, hour
+// Retention periods in milliseconds. Learned phrases and users are kept for idleFor after their last event.
+const voteFor, idleFor, idempotencyFor = 30 * Day, 180 * Day, hour
 
 const (
-	// MaxRecent is the number of a user's searches, MaxTop of the most searched phrases, and MaxDays of the days with statistics.
+	// MaxRecent is the length of a user's search history, MaxTop the length of the list of most searched phrases, and MaxDays the
+	// number of days with statistics.
 	MaxRecent, MaxTop, MaxDays = 50, 20, 90
-	// maxLearning is the number of phrases that a partition learns at a time.
+	// maxLearning is the maximum number of candidate phrases in a partition.
 	maxLearning = 1_000_000 / Partitions
-	// Users with tickets are not trusted. Each of their Groups can begin to teach a partition only maxBegun phrases a day.
+	// Users with tickets are not trusted. They are hashed into Groups groups, each of which may add only maxBegun candidate phrases
+	// per partition and day.
 	Groups, maxBegun = 1024, 64
 )
 
-func count(tx *fsm.Tx, q *state.Count) (*state.Empty, error) {
-	c, err := begin(tx, q.Partition)
+func count(tx *fsm.Tx, req *state.Count) (*state.Empty, error) {
+	c, err := begin(tx, req.Partition)
 	if err != nil {
 		return nil, err
 	}
 
-	for _, r := range q.Reports {
+	for _, r := range req.Reports {
 		if err := c.report(r); err != nil {
 			return nil, err
 		}
@@ -37,10 +39,10 @@ func count(tx *fsm.Tx, q *state.Count) (*state.Empty, error) {
 
 func (c *change) report(r *state.Report) error {
 	if len(r.Id) > 0 && !inject.On(inject.NoReceipts) {
-		if seen, err := receipts.Get(c.tx, c.id+string(r.Id)); seen != nil || err != nil {
+		if seen, err := idempotencyRecords.Get(c.tx, c.id+string(r.Id)); seen != nil || err != nil {
 			return err
 		}
-		receipts.Put(c.tx, c.id+string(r.Id), &state.Receipt{Until: int64(c.tx.Now()) + receiptFor})
+		idempotencyRecords.Put(c.tx, c.id+string(r.Id), &state.Receipt{Until: int64(c.tx.Now()) + idempotencyFor})
 	}
 
 	for _, t := range r.Tallies {
@@ -58,7 +60,7 @@ func (c *change) report(r *state.Report) error {
 	return nil
 }
 
-// AddCounts adds some counts, which may be nil, to a sum.
+// AddCounts adds more, which may be nil, to sum.
 func AddCounts(sum, more *state.Counts) {
 	sum.Searched += more.GetSearched()
 	sum.Shown += more.GetShown()
@@ -162,7 +164,7 @@ func (c *change) learn(r *state.Report, t *state.Tally) error {
 	return nil
 }
 
-// mayBegin counts a phrase that a group begins to teach, unless it has begun too many today.
+// mayBegin counts a new candidate phrase against a group's daily limit. It returns false if the limit has been reached.
 func (c *change) mayBegin(group uint32) bool {
 	if group == 0 {
 		return true
@@ -180,7 +182,7 @@ func (c *change) mayBegin(group uint32) bool {
 	return true
 }
 
-// rank keeps a published phrase in the list of the most searched ones, if it belongs there.
+// rank updates the list of most searched phrases for a published phrase.
 func (c *change) rank(e *state.Entry) {
 	top, searched := c.stats.Top, e.Counts.GetSearched()
 	if searched == 0 || (len(top) == MaxTop && searched < top[MaxTop-1].Searched) {
@@ -197,7 +199,7 @@ func (c *change) rank(e *state.Entry) {
 	c.stats.Top = top[:min(len(top), MaxTop)]
 }
 
-// changeUser changes the row of a user, and keeps it for idleFor.
+// changeUser applies f to a user's row, and extends the row's TTL to idleFor.
 func (c *change) changeUser(hash []byte, f func(*state.User)) error {
 	key, now := c.id+string(hash), int64(c.tx.Now())
 	u, err := users.Borrow(c.tx, key)
@@ -235,7 +237,7 @@ func (c *change) visit(experiment uint32, v *state.Visit) error {
 	})
 }
 
-// mark counts a user at most once in each figure of an experiment.
+// mark counts a user at most once in each counter of an experiment.
 func (c *change) mark(u *state.User, experiment uint32, v *state.Visit) {
 	s := c.stats
 	if experiment > s.Experiment {
@@ -266,30 +268,30 @@ func (c *change) mark(u *state.User, experiment uint32, v *state.Visit) {
 	}
 }
 
-func putUser(tx *fsm.Tx, q *state.PutUser) (*state.Empty, error) {
-	c, err := begin(tx, q.Partition)
+func putUser(tx *fsm.Tx, req *state.PutUser) (*state.Empty, error) {
+	c, err := begin(tx, req.Partition)
 	if err != nil {
 		return nil, err
 	}
 
-	if err := c.changeUser(q.Hash, func(u *state.User) { u.Categories = q.Categories }); err != nil {
+	if err := c.changeUser(req.Hash, func(u *state.User) { u.Categories = req.Categories }); err != nil {
 		return nil, err
 	}
 	return &state.Empty{}, c.end()
 }
 
-func deleteUser(tx *fsm.Tx, q *state.Ref) (*state.Empty, error) {
-	key := string(q.Partition) + string(q.Hash)
+func deleteUser(tx *fsm.Tx, req *state.Ref) (*state.Empty, error) {
+	key := string(req.Partition) + string(req.Hash)
 	u, err := users.Borrow(tx, key)
 	if err != nil {
 		return nil, err
 	}
 
 	users.Delete(tx, key)
-	return &state.Empty{}, uncountUser(tx, q.Partition, u)
+	return &state.Empty{}, uncountUser(tx, req.Partition, u)
 }
 
-// uncountUser takes the row of a user, which may be nil, from the bytes of its partition.
+// uncountUser subtracts a user's row, which may be nil, from the bytes that its partition uses.
 func uncountUser(tx *fsm.Tx, partition []byte, u *state.User) error {
 	if u.GetCountedBytes() == 0 {
 		return nil

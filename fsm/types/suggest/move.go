@@ -40,7 +40,7 @@ func isRow(key []byte) bool {
 		return rest == 0
 	case published.Prefix:
 		return rest > 0
-	case learning.Prefix, users.Prefix, receipts.Prefix:
+	case learning.Prefix, users.Prefix, idempotencyRecords.Prefix:
 		return rest == HashSize
 	}
 	return false
@@ -67,7 +67,7 @@ func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 		return users.Load(tx, key, value)
 	}
 
-	return receipts.Load(tx, key, value)
+	return idempotencyRecords.Load(tx, key, value)
 }
 
 // check implements fsm.Type.Check.

@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// change is the work of one command on a partition.
+// change holds the state of one command while it modifies a partition.
 type change struct {
 	tx     *fsm.Tx
 	id     string
@@ -31,10 +31,10 @@ func begin(tx *fsm.Tx, partition []byte) (*change, error) {
 	return &change{tx: tx, id: string(partition), totals: cmp.Or(totals, &state.Partition{}), stats: cmp.Or(s, &state.Stats{})}, nil
 }
 
-// fullPage is the size in bytes from which a page takes no more phrases.
+// fullPage is the size in bytes at which a page stops taking phrases.
 const fullPage = 100 << 10
 
-// end stores the totals, and pages if phrases have changed.
+// end stores the partition's totals, and appends pages if any phrases changed.
 func (c *change) end() error {
 	partitions.Keep(c.tx, c.id, c.totals)
 	stats.Keep(c.tx, c.id, c.stats)
@@ -64,7 +64,7 @@ func (c *change) end() error {
 	return trimLater(c.tx, c.id, c.totals)
 }
 
-// publish stores a phrase with its current sums, and tells the nodes.
+// publish stores a phrase with its current sums, and adds it to the changes that nodes follow.
 func (c *change) publish(e *state.Entry, p *state.Phrase) {
 	e.Published = &state.Phrase{Normal: p.Normal, Text: p.Text, Category: p.Category, Aliases: p.Aliases, Slow: plus(e.Imported, e.Slow), Fast: trendOf(e.Fast)}
 	published.Keep(c.tx, c.id+p.Normal, e)
@@ -83,27 +83,27 @@ func (c *change) stopLearning(hash []byte) (*state.Entry, error) {
 	return &state.Entry{Slow: e.Slow, Fast: e.Fast, Counts: e.Counts}, nil
 }
 
-func put(tx *fsm.Tx, q *state.Put) (*state.Stored, error) {
-	c, err := begin(tx, q.Partition)
+func put(tx *fsm.Tx, req *state.Put) (*state.Stored, error) {
+	c, err := begin(tx, req.Partition)
 	if err != nil {
 		return nil, err
 	}
 
-	entries := make([]*state.Entry, len(q.Imports))
+	entries := make([]*state.Entry, len(req.Imports))
 	cost := c.totals.Cost
-	for i, one := range q.Imports {
+	for i, one := range req.Imports {
 		if entries[i], err = published.Borrow(tx, c.id+one.Phrase.Normal); err != nil {
 			return nil, err
 		}
 		cost += int64(one.Cost) - int64(entries[i].GetCost())
 	}
 
-	if cost > max(q.MaxCost, c.totals.Cost) {
+	if cost > max(req.MaxCost, c.totals.Cost) {
 		return &state.Stored{RefusedCost: cost}, nil
 	}
 
 	c.totals.Cost = cost
-	for i, one := range q.Imports {
+	for i, one := range req.Imports {
 		if err := c.replace(entries[i], one); err != nil {
 			return nil, err
 		}
@@ -111,7 +111,7 @@ func put(tx *fsm.Tx, q *state.Put) (*state.Stored, error) {
 	return &state.Stored{}, c.end()
 }
 
-// replace imports a phrase, given its row or nil.
+// replace imports a phrase. e is its existing row, or nil.
 func (c *change) replace(e *state.Entry, one *state.Import) (err error) {
 	if e == nil {
 		if e, err = c.stopLearning(one.Hash); err != nil {
@@ -136,13 +136,13 @@ func (c *change) replace(e *state.Entry, one *state.Import) (err error) {
 	return nil
 }
 
-func deletePhrases(tx *fsm.Tx, q *state.Delete) (*state.Empty, error) {
-	c, err := begin(tx, q.Partition)
+func deletePhrases(tx *fsm.Tx, req *state.Delete) (*state.Empty, error) {
+	c, err := begin(tx, req.Partition)
 	if err != nil {
 		return nil, err
 	}
 
-	for _, ref := range q.Phrases {
+	for _, ref := range req.Phrases {
 		_, learnErr := c.stopLearning(ref.Hash)
 		e, err := published.Borrow(tx, c.id+ref.Normal)
 		if err := cmp.Or(err, learnErr); err != nil {

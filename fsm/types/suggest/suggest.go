@@ -1,7 +1,8 @@
-// Package suggest is the state machine of autocomplete.
+// Package suggest is the state machine for autocomplete.
 //
-// An index has partitions, each with some of its phrases and users. Changes of the phrases that all users see are also appended as
-// pages, from which nodes keep their copies current. Nodes normalize all texts. docs/design/autocomplete.md explains the decisions.
+// An index's phrases and users are spread over partitions. Changes to published phrases, which are those visible to all users, are
+// also appended to a log of pages. Nodes follow that log to keep their in-memory copies current. Texts are normalized before they
+// reach the state machine. docs/design/autocomplete.md explains the design.
 package suggest
 
 import (
@@ -15,7 +16,7 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/suggest/suggeststate"
 )
 
-// The numbers of the operations in the log. Package pages has one more. The messages are in package suggeststate.
+// Operation numbers, as stored in the log. Package pages defines one more. The messages are in package suggeststate.
 const (
 	OpPut        = 1 // Put → Stored
 	OpDelete     = 2 // Delete → Empty
@@ -54,8 +55,8 @@ var (
 	published  = message.Table[state.Entry, *state.Entry]{Prefix: 'p'} // normal form
 	learning   = message.Table[state.Entry, *state.Entry]{Prefix: 'l'} // hash; the rows have no text
 
-	users    = message.Table[state.User, *state.User]{Prefix: 'u', Until: func(u *state.User) fsm.Time { return fsm.Time(u.Until) }}          // hash
-	receipts = message.Table[state.Receipt, *state.Receipt]{Prefix: 'r', Until: func(r *state.Receipt) fsm.Time { return fsm.Time(r.Until) }} // id
+	users              = message.Table[state.User, *state.User]{Prefix: 'u', Until: func(u *state.User) fsm.Time { return fsm.Time(u.Until) }}          // hash
+	idempotencyRecords = message.Table[state.Receipt, *state.Receipt]{Prefix: 'r', Until: func(r *state.Receipt) fsm.Time { return fsm.Time(r.Until) }} // id
 )
 
 // Type returns the state machine.
@@ -81,19 +82,19 @@ func Type() fsm.Type {
 	}
 }
 
-// position is a query for single rows, so that nodes can ask often without making the shard write its changes.
-func position(v *fsm.View, q *state.Ref) (*state.Position, error) {
-	p, err := partitions.Borrow(v, string(q.Partition))
-	head, headErr := pages.Head(v, q.Partition)
+// position reads only single rows, so that nodes can poll it often without forcing the shard to write out its pending changes.
+func position(v *fsm.View, req *state.Ref) (*state.Position, error) {
+	p, err := partitions.Borrow(v, string(req.Partition))
+	head, headErr := pages.Head(v, req.Partition)
 	return &state.Position{Partition: p, First: head.GetFirst(), Next: head.GetNext(), Era: head.GetEra()}, cmp.Or(err, headErr)
 }
 
-func list(v *fsm.View, q *state.List) (*state.Listed, error) {
+func list(v *fsm.View, req *state.List) (*state.Listed, error) {
 	const maxBytes = 128 << 10 // other commands of the shard wait meanwhile
 	found := &state.Listed{}
 	size := 0
-	err := published.Each(v, string(q.Partition)+q.After, func(key string, e *state.Entry) bool {
-		if !strings.HasPrefix(key, string(q.Partition)) {
+	err := published.Each(v, string(req.Partition)+req.After, func(key string, e *state.Entry) bool {
+		if !strings.HasPrefix(key, string(req.Partition)) {
 			return false
 		}
 		found.Phrases, size = append(found.Phrases, e.Published), size+e.Published.SizeVT()
@@ -103,20 +104,20 @@ func list(v *fsm.View, q *state.List) (*state.Listed, error) {
 	return found, err
 }
 
-func readUser(v *fsm.View, q *state.Ref) (*state.User, error) {
-	u, err := users.Get(v, string(q.Partition)+string(q.Hash))
+func readUser(v *fsm.View, req *state.Ref) (*state.User, error) {
+	u, err := users.Get(v, string(req.Partition)+string(req.Hash))
 	return cmp.Or(u, &state.User{}), err
 }
 
-func readCounts(v *fsm.View, q *state.Ref) (*state.Counts, error) {
-	e, err := published.Borrow(v, string(q.Partition)+q.Normal)
+func readCounts(v *fsm.View, req *state.Ref) (*state.Counts, error) {
+	e, err := published.Borrow(v, string(req.Partition)+req.Normal)
 	if e == nil && err == nil {
-		e, err = learning.Borrow(v, string(q.Partition)+string(q.Hash))
+		e, err = learning.Borrow(v, string(req.Partition)+string(req.Hash))
 	}
 	return cmp.Or(e.GetCounts(), &state.Counts{}), err
 }
 
-func readStats(v *fsm.View, q *state.Ref) (*state.Stats, error) {
-	s, err := stats.Borrow(v, string(q.Partition))
+func readStats(v *fsm.View, req *state.Ref) (*state.Stats, error) {
+	s, err := stats.Borrow(v, string(req.Partition))
 	return cmp.Or(s, &state.Stats{}), err
 }

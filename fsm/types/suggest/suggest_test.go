@@ -184,7 +184,7 @@ func (w *world) compare(seed uint64, want map[string]bool, followed map[string]s
 func TestAFullPartitionTakesOnlyPhrasesThatItHas(t *testing.T) {
 	w := newWorld(t)
 	if first, more, again := w.put(2, "a", "b"), w.put(2, "b", "c"), w.put(1, "a"); !first || more || !again || len(w.list()) != 2 {
-		t.Errorf("got %v, %v and %v with %v, want only the second refused", first, more, again, w.list())
+		t.Errorf("got %v, %v and %v with %v, want only the second rejected", first, more, again, w.list())
 	}
 }
 
@@ -226,7 +226,7 @@ func TestAPartitionSurvivesSplitsAndRestores(t *testing.T) {
 	})
 }
 
-func TestALargePartitionIsDroppedInStepsAndRefusesLateCommands(t *testing.T) {
+func TestALargePartitionIsDroppedInStepsAndRejectsLateCommands(t *testing.T) {
 	w := newWorld(t)
 	var many []string
 	for i := range 2*deleteStep + 1 {

@@ -5,7 +5,8 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/suggest/suggeststate"
 )
 
-// A search at the time t weighs 2^(t/H), where H is a half-life. So all phrases age alike, and nothing is computed again.
+// Search counts use forward decay: a search at time t weighs 2^(t/H), where H is the half-life. All phrases therefore age at the
+// same rate, and stored counts never need to be recomputed.
 
 // The half-lives in milliseconds.
 const Slow, Fast = 30 * Day, 6 * hour
@@ -16,7 +17,8 @@ const One = 4096
 // MaxWeight is the largest weight of an import, in searches.
 const MaxWeight = 1e12
 
-// Weigh returns what some units are worth at a time. A parabola stands for the power within an era, because integers are the same on all processors.
+// Weigh returns the weight of units at the time now. Within an era, it approximates the exponential with a parabola, because
+// integer arithmetic is deterministic across processors.
 func Weigh(units uint64, now fsm.Time, halfLife int64) *state.Sum {
 	const scale, linear, square = 1024, 672, 352
 	x := uint64(int64(now) % halfLife * scale / halfLife)
@@ -24,16 +26,16 @@ func Weigh(units uint64, now fsm.Time, halfLife int64) *state.Sum {
 	return &state.Sum{Units: units * factor / scale, Era: int64(now) / halfLife}
 }
 
-// unitsIn returns a sum in the units of an era that is not earlier than its own. s may be nil.
+// unitsIn converts s, which may be nil, to the units of era, which must not be earlier than the era of s.
 func unitsIn(s *state.Sum, era int64) uint64 { return s.GetUnits() >> min(era-s.GetEra(), 63) }
 
-// plus accepts nil.
+// plus returns a + b. Either may be nil.
 func plus(a, b *state.Sum) *state.Sum {
 	era := max(a.GetEra(), b.GetEra())
 	return &state.Sum{Units: unitsIn(a, era) + unitsIn(b, era), Era: era}
 }
 
-// hasGrown reports whether a sum is larger than an earlier one by a sixteenth of a doubling.
+// hasGrown reports whether s exceeds earlier by a factor of 2^(1/16).
 func hasGrown(s, earlier *state.Sum) bool {
 	const sixteenth = 23 // 2^(1/16) is about 1 + 1/23
 	era := max(s.GetEra(), earlier.GetEra())

@@ -11,7 +11,8 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/suggest/suggeststate"
 )
 
-// pagesFor is the least time for which a page is kept, and droppedFor how long a deleted partition refuses commands, in milliseconds.
+// pagesFor is the minimum time for which a page is kept, and droppedFor is how long a deleted partition rejects commands. Both are
+// in milliseconds.
 const pagesFor, droppedFor = 10 * minute, Day
 
 func partitionKey(id string) []byte { return append([]byte{partitions.Prefix}, id...) }
@@ -29,15 +30,15 @@ func trimLater(tx *fsm.Tx, id string, p *state.Partition) error {
 }
 
 // drop closes a partition. Sweeps then delete its rows.
-func drop(tx *fsm.Tx, q *state.Ref) (*state.Empty, error) {
-	p, err := partitions.Borrow(tx, string(q.Partition))
+func drop(tx *fsm.Tx, req *state.Ref) (*state.Empty, error) {
+	p, err := partitions.Borrow(tx, string(req.Partition))
 	if err != nil || p.GetDroppedUntil() != 0 {
 		return &state.Empty{}, err
 	}
 
-	partitions.Keep(tx, string(q.Partition), &state.Partition{DroppedUntil: int64(tx.Now()) + droppedFor})
-	stats.Delete(tx, string(q.Partition))
-	tx.ExpireAt(partitionKey(string(q.Partition)), tx.Now())
+	partitions.Keep(tx, string(req.Partition), &state.Partition{DroppedUntil: int64(tx.Now()) + droppedFor})
+	stats.Delete(tx, string(req.Partition))
+	tx.ExpireAt(partitionKey(string(req.Partition)), tx.Now())
 	return &state.Empty{}, nil
 }
 
@@ -53,8 +54,8 @@ func sweep(tx *fsm.Tx, key []byte) error {
 		return sweepPartition(tx, string(key[1:]))
 	case key[0] == users.Prefix:
 		return sweepUser(tx, key)
-	case key[0] == receipts.Prefix:
-		return receipts.Sweep(tx, key)
+	case key[0] == idempotencyRecords.Prefix:
+		return idempotencyRecords.Sweep(tx, key)
 	}
 	return sweepPhrase(tx, key)
 }
@@ -126,10 +127,10 @@ func sweepPartition(tx *fsm.Tx, id string) error {
 	return trimLater(tx, id, p)
 }
 
-// deleteStep is the number of rows of each table that one sweep deletes, so that other commands of the shard wait little.
+// deleteStep is the number of rows per table that one sweep deletes. It is small so as not to delay the shard's other commands.
 const deleteStep = 512
 
-// deleteSome reports whether a table has no more rows in a partition.
+// deleteSome deletes a batch of a partition's rows from a table, and reports whether none remain.
 func deleteSome[T any, P message.Of[T]](tx *fsm.Tx, t message.Table[T, P], id string) (done bool, _ error) {
 	var keys []string
 	t.Until = nil // expired rows go too
@@ -154,7 +155,7 @@ func sweepDropped(tx *fsm.Tx, id string, p *state.Partition) error {
 	done[0], errs[0] = deleteSome(tx, published, id)
 	done[1], errs[1] = deleteSome(tx, learning, id)
 	done[2], errs[2] = deleteSome(tx, users, id)
-	done[3], errs[3] = deleteSome(tx, receipts, id)
+	done[3], errs[3] = deleteSome(tx, idempotencyRecords, id)
 	done[4], errs[4] = pages.Remove(tx, []byte(id))
 
 	switch {
@@ -168,7 +169,7 @@ func sweepDropped(tx *fsm.Tx, id string, p *state.Partition) error {
 	return cmp.Or(errs[:]...)
 }
 
-// rewind makes the searches of the wrong time count as searches of the new one.
+// rewind handles a correction of shard time: searches that were recorded at the wrong time count as searches at the new time.
 func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	moveEntry := func(e *state.Entry) {
 		fsm.Move(r.Deadline, &e.Until)
@@ -183,7 +184,7 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 		published.Rewind(tx, key, moveEntry),
 		learning.Rewind(tx, key, moveEntry),
 		users.Rewind(tx, key, func(u *state.User) { fsm.Move(r.Deadline, &u.Until) }),
-		receipts.Rewind(tx, key, func(one *state.Receipt) { fsm.Move(r.Deadline, &one.Until) }),
+		idempotencyRecords.Rewind(tx, key, func(one *state.Receipt) { fsm.Move(r.Deadline, &one.Until) }),
 		partitions.Rewind(tx, key, func(p *state.Partition) {
 			fsm.Move(r.Deadline, &p.TrimAt, &p.DroppedUntil)
 			p.Epoch++

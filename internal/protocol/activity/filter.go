@@ -9,13 +9,13 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/activity"
 )
 
-// ParseFilter reads FIELD=VALUE, or the same with !=, > or <, or with ^= for a prefix. The value null stands for a missing one.
+// ParseFilter parses FIELD=VALUE. The other operators are !=, >, < and ^= (prefix). The value null matches a missing value.
 func ParseFilter(text string) (*pb.ActivityFilter, error) {
 	at := strings.IndexAny(text, "=!^<>")
 	for _, sign := range [...][2]string{{"=", "eq"}, {"!=", "ne"}, {"^=", "prefix"}, {">", "gt"}, {"<", "lt"}} {
 		value, hasSign := strings.CutPrefix(text[max(at, 0):], sign[0])
 
-		// >=, => and <> would silently compare with a text that begins with their second sign.
+		// Reject >=, => and <>, whose second character would otherwise silently become part of the value.
 		if at <= 0 || !hasSign || strings.IndexAny(value, "=<>") == 0 {
 			continue
 		}
@@ -42,8 +42,8 @@ func ParseFilters(texts []string) ([]*pb.ActivityFilter, error) {
 	return filters, nil
 }
 
-// ParseStep reads the name of an event, or the path of a page view, which may end with * for any rest. Conditions can follow, each
-// after a semicolon.
+// ParseStep parses an event name or the path of a page view, which may end with the wildcard *. Filters may follow, each preceded
+// by a semicolon.
 func ParseStep(text string) (*pb.ActivityStep, error) {
 	parts := strings.Split(text, ";")
 	name := strings.TrimSpace(parts[0])

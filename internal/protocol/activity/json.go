@@ -12,7 +12,8 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/activity"
 )
 
-// RewriteJSON takes the JSON that protobuf has for a message. It gives answers their rows, and events their properties as objects.
+// RewriteJSON adapts the standard protobuf JSON of a response: the list in a query result becomes "rows", and event properties
+// become objects instead of strings.
 func RewriteJSON(response proto.Message, usual []byte) ([]byte, error) {
 	switch r := response.(type) {
 	case *pb.ActivityAnswer:
@@ -26,7 +27,7 @@ func RewriteJSON(response proto.Message, usual []byte) ([]byte, error) {
 	return usual, nil
 }
 
-// unquoteProperties replaces the text of each member "properties" by the JSON in it. Numbers keep all their digits.
+// unquoteProperties replaces the string value of each "properties" member with the JSON that it contains, without rounding numbers.
 func unquoteProperties(usual []byte) ([]byte, error) {
 	var text bytes.Buffer
 	in := jsontext.NewDecoder(bytes.NewBuffer(usual))

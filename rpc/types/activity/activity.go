@@ -1,5 +1,5 @@
-// Package activity is the service for activity events. Package collect takes them, package store keeps them, package leader turns
-// them into files, and package query answers questions. This package has deletions, the stream and the export.
+// Package activity is the service for activity events. It implements user erasure, the stream and exports. Package collect ingests
+// events, package store stores them, package leader flushes them to Parquet files, and package query runs queries.
 package activity
 
 import (
@@ -22,7 +22,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/activity/store"
 )
 
-// Area is the area of the grants for activity events. They name projects.
+// Area is the grant area for activity events. Grants in it refer to projects by name.
 const Area = project.Area
 
 // Type declares the data type.
@@ -115,19 +115,19 @@ func (s *service) ops() []serve.Op {
 	}
 }
 
-// in gives an operation the project of its request.
+// in adapts f into a handler that first looks up the project named in the request.
 func in[Q interface{ GetProject() string }, R any](s *service, f func(context.Context, *project.Project, Q) (*R, error)) func(context.Context, Q) (*R, error) {
-	return func(ctx context.Context, q Q) (*R, error) {
-		p, err := s.projects.Find(ctx, q.GetProject())
+	return func(ctx context.Context, req Q) (*R, error) {
+		p, err := s.projects.Find(ctx, req.GetProject())
 		if err != nil {
 			return nil, err
 		}
-		return f(ctx, p, q)
+		return f(ctx, p, req)
 	}
 }
 
-func (s *service) deleteProject(ctx context.Context, q *pb.ActivityRequest) (*pb.DeletedActivityProject, error) {
-	return &pb.DeletedActivityProject{}, s.projects.Delete(ctx, q.Project, s.store.Drop)
+func (s *service) deleteProject(ctx context.Context, req *pb.ActivityRequest) (*pb.DeletedActivityProject, error) {
+	return &pb.DeletedActivityProject{}, s.projects.Delete(ctx, req.Project, s.store.Drop)
 }
 
 func (s *service) usage(ctx context.Context, p *project.Project, _ *pb.ActivityRequest) (*pb.ActivityUsage, error) {

@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-func TestABatchWhoseAnswerWasLostCountsOnce(t *testing.T) {
+func TestABatchWhoseResponseWasLostCountsOnce(t *testing.T) {
 	withNode(t, func(n *node) {
 		var events []string
 		for i := range 100 {
@@ -32,11 +32,11 @@ func TestABatchWhoseAnswerWasLostCountsOnce(t *testing.T) {
 		}
 
 		n.send(events...)
-		n.openAndSealed(func() { n.expectTotals(100, 100) })
+		n.beforeAndAfterFlush(func() { n.expectTotals(100, 100) })
 	})
 }
 
-func TestCopiesOfSealedAndOfOpenEventsAreDropped(t *testing.T) {
+func TestDuplicatesOfFlushedAndOfOpenEventsAreDropped(t *testing.T) {
 	inBothStores(t, func(n *node) {
 		a := n.event("A", "ann", ago(0))
 		b := n.event("B", "ann", ago(0))
@@ -80,7 +80,7 @@ func TestTheSameMessageIDOfAnotherDeviceIsNoCopy(t *testing.T) {
 	withNode(t, func(n *node) {
 		for i := range 20 {
 			n.send(fmt.Sprintf(`{"type":"page","messageId":"undefined","userId":"u%d","timestamp":%d}`, i, time.Now().UnixMilli()))
-			n.openAndSealed(func() { n.expectTotals(i+1, i+1) })
+			n.beforeAndAfterFlush(func() { n.expectTotals(i+1, i+1) })
 		}
 	})
 }
@@ -117,7 +117,7 @@ func TestWrongClocksAreCorrectedAndSlowDeliveriesAreNot(t *testing.T) {
 		} {
 			time.Sleep(time.Until(at(c.arrival)))
 			n.post("batch", fmt.Sprintf(`{"batch":[%s],"sentAt":%q}`, n.event("A", fmt.Sprint("u", i), c.timestamp), c.sentAt)).is(http.StatusOK)
-			n.openAndSealed(func() { n.call("GET", fmt.Sprint("/people/u", i), "").has("events.0.time", c.want) })
+			n.beforeAndAfterFlush(func() { n.call("GET", fmt.Sprint("/people/u", i), "").has("events.0.time", c.want) })
 		}
 	})
 }
@@ -131,7 +131,7 @@ func TestPlaceholdersAreNoUserIDs(t *testing.T) {
 		}
 
 		n.send(events...)
-		n.openAndSealed(func() { n.expectTotals(1000, 1000) })
+		n.beforeAndAfterFlush(func() { n.expectTotals(1000, 1000) })
 	})
 }
 
@@ -148,7 +148,7 @@ func TestBadEventsCostTheirBatchNothing(t *testing.T) {
 			events = append(events, n.event("A", "ann", ago(0)))
 		}
 		n.post("batch", batchOf(events...)).is(http.StatusOK, "Holdfast-Rejected", "2").has("success", "true")
-		n.openAndSealed(func() { n.expectTotals(8, 2) })
+		n.beforeAndAfterFlush(func() { n.expectTotals(8, 2) })
 		n.call("GET", "/rejected", "").has("events.#.message_id", `["large","nameless"]`, "events.0.reason", "it has more than 32 KiB")
 		n.call("GET", "/stream", "").has("events.#(event==\"A\uFFFD\")#.properties.b", "[12345678901234567890]")
 
@@ -164,7 +164,7 @@ func TestBadEventsCostTheirBatchNothing(t *testing.T) {
 	})
 }
 
-func TestAShardWithoutAMajorityRefusesWith503AndLosesNothing(t *testing.T) {
+func TestAShardWithoutAQuorumReturns503AndLosesNothing(t *testing.T) {
 	withNode(t, func(n *node) {
 		var events []string
 		for i := range 40 {
@@ -179,7 +179,7 @@ func TestAShardWithoutAMajorityRefusesWith503AndLosesNothing(t *testing.T) {
 		n.Shards[2].Silent.Store(false)
 		n.pass(5 * time.Second)
 		n.send(events...)
-		n.openAndSealed(func() { n.expectTotals(40, 40) })
+		n.beforeAndAfterFlush(func() { n.expectTotals(40, 40) })
 	})
 }
 

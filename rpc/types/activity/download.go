@@ -35,7 +35,7 @@ var (
 	errReplaced = serve.Errorf(serve.Gone, "the file was replaced: ask for the export again")
 )
 
-// keySettings has the keys that sign the URLs of exports. Until a cluster has one, the secret of the project signs them.
+// keySettings holds the keys that sign export URLs. Until the cluster has such a key, the project's secret signs them.
 var keySettings = func() ticket.Kind {
 	kind := ticket.Settings("activity export key")
 	kind.Level = fsm.IsolationLevel
@@ -79,7 +79,7 @@ func (s *service) verify(p *project.Project, text string) (ticket.Ticket, error)
 	return t, err
 }
 
-// urlOf returns the URL of a file. Without --public-url, it leads where a REST request was sent.
+// urlOf returns the signed URL of a file. Without --public-url, the URL uses the host that the REST request was sent to.
 func (s *service) urlOf(ctx context.Context, p *project.Project, f exported) string {
 	base := s.env.Web.PublicURL
 	if hosts := metadata.ValueFromIncomingContext(ctx, "x-forwarded-host"); len(hosts) > 0 && !s.env.Web.PublicURLGiven {
@@ -99,7 +99,7 @@ func (s *service) download(w http.ResponseWriter, r *http.Request) error {
 	ctx := r.Context()
 	p, err := s.projects.Find(ctx, r.PathValue("project"))
 	if kind := serve.KindOf(err); kind == serve.NotFound || kind == serve.Invalid {
-		return errURL // strangers must not learn which projects exist
+		return errURL // unauthenticated clients must not learn which projects exist
 	}
 	if err != nil {
 		return err
@@ -124,7 +124,7 @@ func (s *service) download(w http.ResponseWriter, r *http.Request) error {
 		return err
 	}
 
-	// A file that was only merged stays readable for a while. One that may have a deleted person must not.
+	// A file that was replaced by a merge stays readable for a while, but one that may contain an erased user must not.
 	if len(listed.Files) == 0 && listed.Partition.Applied != applied {
 		return errReplaced
 	}
@@ -139,7 +139,7 @@ func (s *service) send(w http.ResponseWriter, r *http.Request, blob []byte, size
 	defer download.Close()
 
 	content := download.Section(blob, size)
-	// Once the answer has begun, an error can only cut it short.
+	// Test a read first, because once the response has started, an error can only truncate it.
 	switch _, err := content.ReadAt(make([]byte, 1), 0); {
 	case serve.CodeOf(err) == fsm.NotFound:
 		return errReplaced

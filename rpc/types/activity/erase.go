@@ -21,27 +21,27 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/activity/store"
 )
 
-func (s *service) erase(ctx context.Context, p *project.Project, q *pb.EraseActivityPersonRequest) (*pb.ActivityDeletions, error) {
-	if err := query.CheckID(q.Id); err != nil {
+func (s *service) erase(ctx context.Context, p *project.Project, req *pb.EraseActivityPersonRequest) (*pb.ActivityDeletions, error) {
+	if err := query.CheckID(req.Id); err != nil {
 		return nil, err
 	}
 
 	alias := ""
-	switch cmp.Or(q.Mode, pb.Erase) {
+	switch cmp.Or(req.Mode, pb.Erase) {
 	case pb.Erase:
 	case pb.Anonymize:
 		alias = "anonymized-" + strings.ToLower(rand.Text())
 	default:
-		return nil, serve.Invalidf("mode %.64q: use erase or anonymize", q.Mode)
+		return nil, serve.Invalidf("mode %.64q: use erase or anonymize", req.Mode)
 	}
 
-	caller, err := serve.CallerOf(ctx, s.env.Node, q)
+	caller, err := serve.CallerOf(ctx, s.env.Node, req)
 	if err != nil {
 		return nil, err
 	}
 
 	d := &deletion{service: s, caller: caller, project: p, pending: make([]uint32, len(p.Partitions))}
-	inEffect, err := d.everywhere(ctx, q.Id, alias)
+	inEffect, err := d.everywhere(ctx, req.Id, alias)
 	if err == nil && alias == "" && inEffect != "" { // the person was anonymized before
 		d.rounds++
 		_, err = d.everywhere(ctx, inEffect, "")
@@ -55,13 +55,13 @@ type deletion struct {
 	caller  serve.Caller
 	project *project.Project
 	pending []uint32 // by partition
-	// rounds is the number of ids that it has finished.
+	// rounds is the number of ids processed so far.
 	rounds int
 }
 
-// everywhere marks an id in all partitions, and returns the alias that its marker has.
+// everywhere writes a tombstone for id in all partitions, and returns the alias in that tombstone.
 func (d *deletion) everywhere(ctx context.Context, id, alias string) (inEffect string, _ error) {
-	// The first partition decides on the alias, so that a person stays one even if the deletion has to be repeated.
+	// The first partition chooses the alias, so that the person keeps a single alias even if the erasure is retried.
 	inEffect, err := d.forget(ctx, 0, id, alias)
 	if err != nil {
 		return "", err
@@ -83,24 +83,24 @@ func (d *deletion) everywhere(ctx context.Context, id, alias string) (inEffect s
 	return inEffect, nil
 }
 
-// forget marks an id and all its devices in one partition.
+// forget writes tombstones for id and all its devices in partition i.
 func (d *deletion) forget(ctx context.Context, i int, id, alias string) (inEffect string, _ error) {
 	asUser := d.project.Hash(project.ForUser, id)
 	asDevice := d.project.Hash(project.ForDevice, id)
-	q := &state.Forget{Partition: d.project.Partitions[i], Hash: asUser[:], Alias: alias}
+	req := &state.Forget{Partition: d.project.Partitions[i], Hash: asUser[:], Alias: alias}
 	if d.project.PartitionOf(id) == i {
-		q.AnonymousHash = asDevice[:]
+		req.AnonymousHash = asDevice[:]
 	}
 
 	const maxRounds = 2
 	for step := i; ; step += len(d.pending) {
-		shard, err := serve.ShardAt(d.env.Node, pages.SlotOf(q.Partition))
+		shard, err := serve.ShardAt(d.env.Node, pages.SlotOf(req.Partition))
 		if err != nil {
 			return "", err
 		}
 
 		own := d.caller.Part(d.env.Node, step*maxRounds+d.rounds)
-		out, err := own.Propose(ctx, shard, serve.CallID{Number: 1}, store.Call(machine.OpForget, q))
+		out, err := own.Propose(ctx, shard, serve.CallID{Number: 1}, store.Call(machine.OpForget, req))
 		if err != nil {
 			return "", err
 		}
@@ -109,13 +109,13 @@ func (d *deletion) forget(ctx context.Context, i int, id, alias string) (inEffec
 		if d.pending[i] = pendingIn(done.GetPartition()); err != nil || !done.More {
 			return done.GetAlias(), err
 		}
-		q.Continues = true
+		req.Continues = true
 	}
 }
 
 func pendingIn(p *state.Partition) uint32 { return uint32(p.GetMarked() - p.GetApplied()) }
 
-// deletions takes the largest number of any partition, because each deletion is in all of them.
+// deletions returns the highest pending count of any partition, because every erasure is recorded in all partitions.
 func (s *service) deletions(ctx context.Context, p *project.Project, _ *pb.ActivityRequest) (*pb.ActivityDeletions, error) {
 	pending := make([]uint32, len(p.Partitions))
 	err := store.EachPartition(ctx, p, func(ctx context.Context, i int, partition []byte) error {

@@ -26,9 +26,9 @@ import (
 
 const (
 	exportWait = time.Minute
-	// maxExported keeps the answer within what gRPC clients accept.
+	// maxExported keeps the response within the message size that gRPC clients accept.
 	maxExported = 5000
-	// identityBytes is the size of the ids from which a file of identities takes no more.
+	// identityBytes is the total size of ids at which a new identities file is started.
 	identityBytes = 16 << 20
 )
 
@@ -43,9 +43,9 @@ type exported struct {
 	applied   uint64
 }
 
-func (s *service) export(ctx context.Context, p *project.Project, q *pb.ActivityExportRequest) (*pb.ActivityExport, error) {
+func (s *service) export(ctx context.Context, p *project.Project, req *pb.ActivityExportRequest) (*pb.ActivityExport, error) {
 	var c check.Fields
-	wanted := query.RangeOf(&c, q.From, q.To)
+	wanted := query.RangeOf(&c, req.From, req.To)
 	if c.Err != nil {
 		return nil, c.Err
 	}
@@ -91,7 +91,7 @@ func (s *service) export(ctx context.Context, p *project.Project, q *pb.Activity
 	return r, nil
 }
 
-// flush lists a partition once its files have all events and deletions so far, and nothing that has expired.
+// flush waits until a partition's files reflect all earlier events and erasures and contain nothing expired, and then lists them.
 func (s *service) flush(ctx context.Context, p *project.Project, partition []byte, deadline time.Time) (*state.Listed, error) {
 	cutoff := p.Cutoff(time.Now().UnixMilli())
 	hasExpired := func(f *state.File) bool { return f.MinTime < cutoff }
@@ -103,7 +103,7 @@ func (s *service) flush(ctx context.Context, p *project.Project, partition []byt
 
 		isComplete := isFlushed || (listed.Partition.Sealed >= listed.End && pendingIn(listed.Partition) == 0)
 
-		// A leader that lacks the latest settings flushes without the retention.
+		// A leader with stale settings flushes without applying the retention, so check for expired files too.
 		if isComplete && !slices.ContainsFunc(listed.Files, hasExpired) {
 			return listed, nil
 		}
@@ -128,7 +128,7 @@ func (s *service) awaitFlush(ctx context.Context, partition []byte, deadline tim
 	return errExportWaits
 }
 
-// nameOf returns a name that always stands for the same bytes.
+// nameOf returns a file's name in an export. A given name always refers to the same content.
 func nameOf(f *state.File) string {
 	return fmt.Sprintf("events-%s-%x.parquet", time.UnixMilli(f.MinTime).UTC().Format("2006-01-02T15"), f.Blob)
 }
@@ -147,7 +147,7 @@ func eventFiles(lists []*state.Listed, wanted query.Range) (files []exported) {
 	return files
 }
 
-// identities writes the links of all partitions to blobs that no command keeps, and that therefore expire after a day.
+// identities writes the links of all partitions to temporary blobs. No command references these blobs, so they expire after a day.
 func (s *service) identities(ctx context.Context, p *project.Project, applied uint64) (files []exported, _ error) {
 	var rows []columnar.Identity
 	size := 0
@@ -204,8 +204,8 @@ func (s *service) identities(ctx context.Context, p *project.Project, applied ui
 	return files, nil
 }
 
-func (s *service) dropFile(ctx context.Context, p *project.Project, q *pb.ActivityFileRequest) (*pb.ActivityFile, error) {
-	blob, err := hex.DecodeString(strings.TrimSuffix(q.File[strings.LastIndexByte(q.File, '-')+1:], ".parquet"))
+func (s *service) dropFile(ctx context.Context, p *project.Project, req *pb.ActivityFileRequest) (*pb.ActivityFile, error) {
+	blob, err := hex.DecodeString(strings.TrimSuffix(req.File[strings.LastIndexByte(req.File, '-')+1:], ".parquet"))
 	if err != nil || len(blob) != blobs.IDSize {
 		return nil, serve.Invalidf("file must be a name from an export, or the 32 hexadecimal digits of a blob")
 	}

@@ -33,7 +33,7 @@ func TestAnErasedPersonStaysErasedWhenTheirEarlierEventsArrive(t *testing.T) {
 			n.call("GET", "/stream", "").has(`events.#(user_id!="bob")#`, "[]")
 		}
 		expectOnlyBob()
-		// The cluster has never seen the phone. Its views are sealed before it says whose they are.
+		// The cluster has never seen the phone. Its views are flushed before it says whose they are.
 		n.send(n.event("/", "/laptop", ago(oneDay)), n.event("/", "/phone", ago(oneDay)))
 		n.exported()
 		n.send(n.event("identify", "ann/phone", ago(oneDay)), n.event("Paid", "ann/phone", ago(oneDay)))
@@ -169,7 +169,7 @@ func TestADamagedFileDelaysNoOtherAndCanBeGivenUp(t *testing.T) {
 	})
 }
 
-func TestALeaderThatLacksTheLatestSettingsSealsButExpiresNothing(t *testing.T) {
+func TestALeaderWithStaleSettingsFlushesButExpiresNothing(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.call("PUT", "", `{"retention_days":2}`).is(http.StatusOK)
 		n.send(n.event("A", "ann", ago(47*time.Hour)), n.event("A", "ann", ago(0)))
@@ -185,7 +185,7 @@ func TestALeaderThatLacksTheLatestSettingsSealsButExpiresNothing(t *testing.T) {
 	})
 }
 
-func TestTheLeaderSealsEachHourAndMergesAndExpiresEachDay(t *testing.T) {
+func TestTheLeaderFlushesEachHourAndMergesAndExpiresEachDay(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.call("PUT", "", `{"retention_days":2}`).has("warnings.#", "1")
 		for range 3 {
@@ -238,7 +238,7 @@ func TestWrongClocksMakeFewFiles(t *testing.T) {
 	})
 }
 
-func TestAFullPartitionIsSealedAtOnceAndWaitsForAFailingBucket(t *testing.T) {
+func TestAFullPartitionIsFlushedAtOnceAndWaitsForAFailingBucket(t *testing.T) {
 	run(t, true, func(n *node) {
 		n.bucketFails.Store(true)
 		for range 12 {

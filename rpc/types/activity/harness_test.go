@@ -167,15 +167,15 @@ func (n *node) rows() (all []string) {
 	return all
 }
 
-// answer is the answer to an HTTP request.
-type answer struct {
+// response is the response to an HTTP request.
+type response struct {
 	*httptest.ResponseRecorder
 	t    *testing.T
 	what string
 }
 
 // do sends a request. header has names and values in turn.
-func (n *node) do(handler http.Handler, method, target, body string, header ...string) answer {
+func (n *node) do(handler http.Handler, method, target, body string, header ...string) response {
 	q := httptest.NewRequestWithContext(n.t.Context(), method, target, strings.NewReader(body))
 	for pair := range slices.Chunk(header, 2) {
 		q.Header.Set(pair[0], pair[1])
@@ -183,16 +183,16 @@ func (n *node) do(handler http.Handler, method, target, body string, header ...s
 
 	w := httptest.NewRecorder()
 	handler.ServeHTTP(w, q)
-	return answer{w, n.t, fmt.Sprintf("%s %s %.200s", method, target, body)}
+	return response{w, n.t, fmt.Sprintf("%s %s %.200s", method, target, body)}
 }
 
 // call calls the API of the project.
-func (n *node) call(method, path, body string, header ...string) answer {
+func (n *node) call(method, path, body string, header ...string) response {
 	return n.do(n.Server.HTTP, method, "/api/v1/activity/p"+path, body, header...)
 }
 
 // post sends a body with the write key to the listener --public.
-func (n *node) post(call, body string, header ...string) answer {
+func (n *node) post(call, body string, header ...string) response {
 	q := http.Request{Header: make(http.Header)}
 	q.SetBasicAuth(n.key, "")
 	return n.do(n.Server.Routes, "POST", "/v1/"+call, body, append([]string{"Authorization", q.Header.Get("Authorization")}, header...)...)
@@ -224,7 +224,7 @@ func (n *node) event(name, sender, timestamp string, properties ...string) strin
 	return string(text)
 }
 
-func (n *node) ask(kind, fields string) answer {
+func (n *node) ask(kind, fields string) response {
 	return n.call("POST", "/query", strings.Replace(fmt.Sprintf(`{"kind":%q,%s}`, kind, fields), ",}", "}", 1))
 }
 
@@ -237,15 +237,15 @@ func (n *node) expectTotals(events, people int) {
 	n.ask("trend", "").has("rows.0.events", fmt.Sprint(events), "rows.0.people", fmt.Sprint(people))
 }
 
-// openAndSealed checks the same before and after sealing.
-func (n *node) openAndSealed(check func()) {
+// beforeAndAfterFlush checks the same before and after a flush to Parquet.
+func (n *node) beforeAndAfterFlush(check func()) {
 	n.t.Helper()
 	check()
 	n.call("POST", "/export", "{}").is(http.StatusOK)
 	check()
 }
 
-func (n *node) fetch(link string, header ...string) answer {
+func (n *node) fetch(link string, header ...string) response {
 	u, err := url.Parse(link)
 	n.must(err)
 	return n.do(n.Server.Routes, "GET", u.EscapedPath(), "", header...)
@@ -284,7 +284,7 @@ func (n *node) expectExported(messageIDs ...string) {
 }
 
 // is checks the status, and pairs of a header and its value.
-func (a answer) is(status int, header ...string) answer {
+func (a response) is(status int, header ...string) response {
 	a.t.Helper()
 	if a.Code != status {
 		a.t.Fatalf("%s: got status %d, want %d: %.300s", a.what, a.Code, status, a.Body)
@@ -298,8 +298,8 @@ func (a answer) is(status int, header ...string) answer {
 	return a
 }
 
-// get returns a value of a successful answer, by a path of package gjson. Lists and objects have no spaces.
-func (a answer) get(path string) string {
+// get returns a value of a successful response, by a path of package gjson. Lists and objects have no spaces.
+func (a response) get(path string) string {
 	a.t.Helper()
 	value := gjson.GetBytes(a.is(http.StatusOK).Body.Bytes(), path)
 	if value.Type == gjson.JSON {
@@ -309,7 +309,7 @@ func (a answer) get(path string) string {
 }
 
 // has checks pairs of a path and its value.
-func (a answer) has(pairs ...string) answer {
+func (a response) has(pairs ...string) response {
 	a.t.Helper()
 	for pair := range slices.Chunk(pairs, 2) {
 		if got := a.get(pair[0]); got != pair[1] {
@@ -320,7 +320,7 @@ func (a answer) has(pairs ...string) answer {
 }
 
 // says checks the status of an error, and a part of its text.
-func (a answer) says(status int, part string) {
+func (a response) says(status int, part string) {
 	a.t.Helper()
 	if !strings.Contains(a.is(status).Body.String(), part) {
 		a.t.Errorf("%s: got %.300s, want %q in it", a.what, a.Body, part)

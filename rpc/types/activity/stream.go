@@ -26,11 +26,11 @@ import (
 
 const (
 	maxStreamWait = 60 // seconds
-	// pollEvery is how often a waiting call looks at each partition, at least.
+	// pollEvery is the interval at which a long poll checks each partition.
 	pollEvery = 100 * time.Millisecond
 	// recentPages is how far pb.CursorRecent goes back, in all partitions together.
 	recentPages = 48
-	// streamWeight is the weight of pages from which an answer gets no more, and streamRead how many compressed bytes it reads.
+	// streamWeight is the total page weight at which a response is full. streamRead is the number of compressed bytes to read.
 	streamWeight, streamRead = 1 << 20, 512 << 10
 )
 
@@ -41,7 +41,7 @@ var (
 	errWaiting = serve.Errorf(serve.Overloaded, "too many calls wait for events or exports on this node")
 )
 
-// position is the place of a cursor in one partition.
+// position is a cursor's position in one partition.
 type position struct {
 	// era is 0 while the partition has never had a page.
 	era, next uint64
@@ -101,7 +101,7 @@ func (s *service) begin(ctx context.Context, p *project.Project, cursor string) 
 	})
 }
 
-// wait prepares a call that may take long. It ends when the node shuts down.
+// wait sets up a long-running call. The returned context is canceled when the node shuts down.
 func (s *service) wait(ctx context.Context, d time.Duration) (_ context.Context, end func(), _ error) {
 	leave, ok := s.waiting.Take(access.From(ctx))
 	if !ok {
@@ -117,14 +117,14 @@ func (s *service) wait(ctx context.Context, d time.Duration) (_ context.Context,
 	}, nil
 }
 
-func (s *service) stream(ctx context.Context, p *project.Project, q *pb.ActivityStreamRequest) (*pb.ActivityStreamResponse, error) {
+func (s *service) stream(ctx context.Context, p *project.Project, req *pb.ActivityStreamRequest) (*pb.ActivityStreamResponse, error) {
 	var c check.Fields
-	wait := time.Duration(c.Millis("wait_seconds", q.WaitSeconds, 0, maxStreamWait)) * time.Millisecond
+	wait := time.Duration(c.Millis("wait_seconds", req.WaitSeconds, 0, maxStreamWait)) * time.Millisecond
 	if c.Err != nil {
 		return nil, c.Err
 	}
 
-	at, err := s.begin(ctx, p, q.Cursor)
+	at, err := s.begin(ctx, p, req.Cursor)
 	if err != nil {
 		return nil, err
 	}
@@ -153,15 +153,15 @@ func (s *service) stream(ctx context.Context, p *project.Project, q *pb.Activity
 // source has pages that were read from a partition.
 type source struct {
 	pages []*pagestate.Page
-	// end is the number above all pages of the partition.
+	// end is one more than the partition's highest page number.
 	end uint64
-	// arrival is when the first of pages has arrived, or 0 if that is not known yet.
+	// arrival is the arrival time of the first of pages, or 0 if it is not known yet.
 	arrival int64
-	// taken has the events for the answer.
+	// taken holds the events chosen for the response.
 	taken []event.Event
 }
 
-// next returns the events after some positions, and moves these.
+// next returns the events after the positions in at, and advances those positions.
 func (s *service) next(ctx context.Context, p *project.Project, at []position) (*pb.ActivityStreamResponse, error) {
 	sources := make([]source, len(at))
 	err := store.EachPartition(ctx, p, func(ctx context.Context, i int, partition []byte) error {
@@ -236,7 +236,7 @@ func (s *service) merge(ctx context.Context, sources []source, at []position) er
 	return nil
 }
 
-// oldest returns the index of the source whose next page has arrived first, or -1 if there is none or it cannot be known.
+// oldest returns the index of the source whose next page arrived first, or -1 if there is none or it cannot be determined.
 func (s *service) oldest(sources []source, at []position) (index int, _ error) {
 	index = -1
 	for i := range sources {

@@ -18,23 +18,23 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/rank"
 )
 
-func queryOf(q *pb.SuggestQuery) (*rank.Query, error) {
+func queryOf(req *pb.SuggestQuery) (*rank.Query, error) {
 	const usualLimit, maxAlternatives = 10, 8
 	var c check.Fields
-	r := &rank.Query{Limit: int(cmp.Or(q.Limit, usualLimit)), BySound: q.Input == pb.Voice, Explains: q.Explain, EndsWord: strings.TrimRightFunc(q.Q, unicode.IsSpace) != q.Q}
+	r := &rank.Query{Limit: int(cmp.Or(req.Limit, usualLimit)), BySound: req.Input == pb.Voice, Explains: req.Explain, EndsWord: strings.TrimRightFunc(req.Q, unicode.IsSpace) != req.Q}
 	c.Between("limit", float64(r.Limit), 1, rank.MaxLimit)
-	c.AtMost("alt", len(q.Alt), maxAlternatives, "entries")
+	c.AtMost("alt", len(req.Alt), maxAlternatives, "entries")
 
-	if q.Input != "" && q.Input != pb.Text && q.Input != pb.Voice {
-		c.Failf("input %.64q: use text or voice", q.Input)
+	if req.Input != "" && req.Input != pb.Text && req.Input != pb.Voice {
+		c.Failf("input %.64q: use text or voice", req.Input)
 	}
 
-	for i := 0; i <= len(q.Alt) && c.Err == nil; i++ {
+	for i := 0; i <= len(req.Alt) && c.Err == nil; i++ {
 		what := "q"
-		text := q.Q
+		text := req.Q
 		if i > 0 {
 			what = "alt"
-			text = q.Alt[i-1]
+			text = req.Alt[i-1]
 		}
 
 		form, err := index.FormOf(what, text)
@@ -46,40 +46,41 @@ func queryOf(q *pb.SuggestQuery) (*rank.Query, error) {
 	return r, c.Err
 }
 
-// readable returns an index that the caller may read, or that is public if that is enough. Others do not learn whether it exists.
+// readable returns an index if the client may read it, or if it is public and mayBePublic is set. Other clients do not learn
+// whether the index exists.
 func (s *service) readable(ctx context.Context, name string, mayBePublic bool) (index.Index, error) {
 	own := tenant.From(ctx, serve.Read, Area)
 	if own.Has(name) {
 		return s.indexes.Find(ctx, name)
 	}
 
-	// A stranger must not make the node ask the catalog's leader.
+	// An unauthenticated client must not be able to trigger a request to the catalog's leader.
 	if x, exists := s.indexes.Known(name); exists && x.Index.Public && mayBePublic {
 		return x, nil
 	}
 	return index.Index{}, own.Allow(name)
 }
 
-func (s *service) complete(ctx context.Context, q *pb.SuggestQuery) (*pb.Suggestions, error) {
-	isForAnyone := q.User == "" && !q.Explain
-	x, err := s.readable(ctx, q.Index, isForAnyone)
+func (s *service) complete(ctx context.Context, req *pb.SuggestQuery) (*pb.Suggestions, error) {
+	isForAnyone := req.User == "" && !req.Explain
+	x, err := s.readable(ctx, req.Index, isForAnyone)
 	if err != nil {
 		return nil, err
 	}
 
-	user, userErr := userFor(ctx, q.User)
-	r, err := queryOf(q)
+	user, userErr := userFor(ctx, req.User)
+	r, err := queryOf(req)
 	if err := cmp.Or(userErr, err); err != nil {
 		return nil, err
 	}
-	if holderOf(ctx) != "" && (q.Explain || !tenant.From(ctx, serve.Read, Area).Has(q.Index)) {
+	if holderOf(ctx) != "" && (req.Explain || !tenant.From(ctx, serve.Read, Area).Has(req.Index)) {
 		return nil, serve.Errorf(serve.PermissionDenied, "a ticket is for one index, and cannot ask for explanations")
 	}
 
 	c, err := s.copies.Get(ctx, x)
 
-	// The copy is only as current as the settings that the node has by now.
-	current, settingsErr := s.readable(ctx, q.Index, isForAnyone)
+	// Check access again, because the node may have received newer settings while it waited for the copy.
+	current, settingsErr := s.readable(ctx, req.Index, isForAnyone)
 	if settingsErr != nil {
 		return nil, settingsErr
 	}
@@ -91,31 +92,31 @@ func (s *service) complete(ctx context.Context, q *pb.SuggestQuery) (*pb.Suggest
 		s.byOutcome[outcomeUnavailable].Inc()
 		return nil, err
 	}
-	return s.answer(ctx, current, c, r, user), nil
+	return s.suggestions(ctx, current, c, r, user), nil
 }
 
-func (s *service) answer(ctx context.Context, x index.Index, c *copies.Copy, r *rank.Query, user string) *pb.Suggestions {
+func (s *service) suggestions(ctx context.Context, x index.Index, c *copies.Copy, r *rank.Query, user string) *pb.Suggestions {
 	profile := x.Index.Profiles[x.ProfileOf(user)]
 	r.View, r.Trends, r.Rules, r.Trending, r.Personal = c.View, c.Trends, c.Rules, profile.GetTrending(), profile.GetPersonal()
 	if user != "" && r.Personal > 0 {
 		r.User = s.userOf(ctx, x, user)
 	}
 
-	answer := &pb.Suggestions{Profile: profile.Name, AgeMs: uint32(time.Since(c.ConfirmedAt).Milliseconds())}
+	resp := &pb.Suggestions{Profile: profile.Name, AgeMs: uint32(time.Since(c.ConfirmedAt).Milliseconds())}
 	outcome := outcomeFound
 
-	switch answer.Suggestions, answer.Partial = rank.Suggest(r); {
-	case answer.Partial:
+	switch resp.Suggestions, resp.Partial = rank.Suggest(r); {
+	case resp.Partial:
 		outcome = outcomePartial
-	case len(answer.Suggestions) == 0:
+	case len(resp.Suggestions) == 0:
 		outcome = outcomeEmpty
 	}
 
 	s.byOutcome[outcome].Inc()
-	return answer
+	return resp
 }
 
-// rulesOf is for requests that need no copy of the index.
+// rulesOf returns an index's rules, for requests that do not need its in-memory copy.
 func (s *service) rulesOf(x index.Index) *rank.Rules {
 	return copies.Compile(s.indexes.RulesOf(x.Name()), time.Now())
 }

@@ -25,7 +25,7 @@ func (n *node) cutOff(isCut bool) {
 	}
 }
 
-func TestACopyThatCannotBeConfirmedAnswersOnlyForMaxStale(t *testing.T) {
+func TestAnUnconfirmedCopyIsServedOnlyForMaxStale(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.add("lamp")
 		n.report("searched", "lava", "ann")
@@ -41,7 +41,7 @@ func TestACopyThatCannotBeConfirmedAnswersOnlyForMaxStale(t *testing.T) {
 	})
 }
 
-func TestAnIdleCopyIsBroughtUpToDateBeforeItAnswers(t *testing.T) {
+func TestAnIdleCopyIsRefreshedBeforeItIsServed(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.call("PUT", "/settings", `{"max_stale":3600}`).is(http.StatusOK)
 		n.expect("la", "")
@@ -56,7 +56,7 @@ type deaf struct{ serve.Node }
 
 func (deaf) HandleGather(string, func([]byte) ([]byte, error)) {}
 
-// expectAsLoaded compares the node's answers with the ones from a copy that has just been loaded.
+// expectAsLoaded compares the node's results with the ones from a copy that has just been loaded.
 func (n *node) expectAsLoaded(queries ...string) {
 	n.t.Helper()
 	env := n.env
@@ -117,7 +117,7 @@ func TestACopyEqualsOneThatHasJustBeenLoadedWhateverHappens(t *testing.T) {
 }
 
 // fill imports phrases that need about 130 bytes each.
-func (n *node) fill(count int) answer {
+func (n *node) fill(count int) response {
 	var list []object
 	for i := range count {
 		list = append(list, object{"text": fmt.Sprintf("phrase%012d", i)})
@@ -125,7 +125,7 @@ func (n *node) fill(count int) answer {
 	return n.post("/phrases", object{"phrases": list})
 }
 
-func TestAnIndexThatDoesNotFitIsRefusedAndALargeOneKeepsNoSmallOneOut(t *testing.T) {
+func TestAnOversizedIndexIsRejectedAndALargeOneDoesNotBlockASmallOne(t *testing.T) {
 	withMemory(t, 1<<20, func(n *node) {
 		n.fill(6000).is(http.StatusOK)
 		n.fill(6000).is(http.StatusOK)

@@ -22,31 +22,32 @@ import (
 
 var eventTypes = []string{pb.Searched, pb.Shown, pb.Clicked, pb.Converted}
 
-// maxTicketEvents is for one request, and countedPositions is the number of places whose clicks are counted.
+// maxTicketEvents is the limit for one request with a ticket. countedPositions is the number of positions whose clicks are counted.
 const maxTicketEvents, countedPositions = 100, 10
 
-// summary has the events of a request by phrase and by user. Its lists keep their order, so that a repetition has the same commands.
+// summary aggregates a request's events by phrase and by user. Its lists preserve order, so that a retry produces the same
+// commands.
 type summary struct {
 	index.Index
 	tallies [machine.Partitions][]*state.Tally
 	visits  [machine.Partitions][]*state.Visit
 	byForm  map[string]*state.Tally
 	byUser  map[string]*state.Visit
-	// holder is the user of the caller's ticket, or "".
+	// holder is the user of the client's ticket, or "".
 	holder string
 }
 
-func (s *service) report(ctx context.Context, x index.Index, q *pb.SuggestEvents) (*pb.SuggestDone, error) {
+func (s *service) report(ctx context.Context, x index.Index, req *pb.SuggestEvents) (*pb.SuggestDone, error) {
 	most := pb.MaxBatch
 	holder := holderOf(ctx)
 	if holder != "" {
 		most = maxTicketEvents
 	}
-	if err := cmp.Or(serve.CheckSentKey(ctx), admit(ctx, q, "events", len(q.Events), most)); err != nil {
+	if err := cmp.Or(serve.CheckSentKey(ctx), admit(ctx, req, "events", len(req.Events), most)); err != nil {
 		return nil, err
 	}
 	sum := &summary{Index: x, holder: holder, byForm: make(map[string]*state.Tally), byUser: make(map[string]*state.Visit)}
-	for i, e := range q.Events {
+	for i, e := range req.Events {
 		user, err := userFor(ctx, e.User)
 		if err != nil {
 			return nil, err
@@ -62,32 +63,32 @@ func (s *service) report(ctx context.Context, x index.Index, q *pb.SuggestEvents
 	}
 	defer done()
 
-	id := requestID(ctx, q)
+	id := requestID(ctx, req)
 	items := sum.items(id, s.maxCost())
 	err = s.collector.Append(ctx, items)
 	for user := range sum.byUser {
 		s.users.forget(x.Hash(index.ForUser, user))
 	}
-	// A full disk keeps its reason, because callers must stop sending.
+	// A disk-full error keeps its reason, because clients must stop sending.
 	if kind := serve.KindOf(err); err != nil && id == "" && len(items) > 1 && kind.Retryable && kind != serve.DiskFull {
 		return nil, fmt.Errorf("%w: some events may be counted: %s", fsm.ErrOutcomeUnknown, err.Error())
 	}
 	if err != nil {
 		return nil, err
 	}
-	for _, e := range q.Events {
+	for _, e := range req.Events {
 		s.events.WithLabelValues(e.Type).Inc()
 	}
 	return &pb.SuggestDone{}, nil
 }
 
-// requestID returns what a repetition of a request has too, or "" if it has no idempotency key.
-func requestID(ctx context.Context, q *pb.SuggestEvents) string {
+// requestID returns an id that is the same for all retries of a request, or "" if the request has no idempotency key.
+func requestID(ctx context.Context, req *pb.SuggestEvents) string {
 	key := serve.IdempotencyKey(ctx)
 	if key == "" {
 		return ""
 	}
-	encoded, _ := proto.MarshalOptions{Deterministic: true}.Marshal(q) // its texts are checked
+	encoded, _ := proto.MarshalOptions{Deterministic: true}.Marshal(req) // its texts are checked
 	return fmt.Sprintf("%x %s", sha256.Sum256(encoded), key)
 }
 
@@ -192,7 +193,8 @@ func (sum *summary) maxGrowth() int64 {
 	return bytes
 }
 
-// group returns the value of Report.Group. Users are divided anew each day, so that an attacker does not hinder the same ones for long.
+// group returns the value of Report.Group. Users are reassigned to groups every day, so that an attacker cannot exhaust the limit
+// of the same users for long.
 func (sum *summary) group() uint32 {
 	if sum.holder == "" {
 		return 0

@@ -97,8 +97,8 @@ func (n *node) rows() (all []string) {
 	return all
 }
 
-// answer is the answer to an HTTP request.
-type answer struct {
+// response is the response to an HTTP request.
+type response struct {
 	*httptest.ResponseRecorder
 	t    *testing.T
 	what string
@@ -112,7 +112,7 @@ func (n *node) context() context.Context {
 }
 
 // call sends a request for a path below the index. header has names and values in turn.
-func (n *node) call(method, path, body string, header ...string) answer {
+func (n *node) call(method, path, body string, header ...string) response {
 	q := httptest.NewRequestWithContext(n.context(), method, "/api/v1/suggest/"+url.PathEscape(n.index)+path, strings.NewReader(body))
 	for pair := range slices.Chunk(header, 2) {
 		q.Header.Set(pair[0], pair[1])
@@ -120,10 +120,10 @@ func (n *node) call(method, path, body string, header ...string) answer {
 
 	w := httptest.NewRecorder()
 	n.Server.HTTP.ServeHTTP(w, q)
-	return answer{w, n.t, fmt.Sprintf("%s %.200s %.200s", method, path, body)}
+	return response{w, n.t, fmt.Sprintf("%s %.200s %.200s", method, path, body)}
 }
 
-func (n *node) post(path string, body any) answer {
+func (n *node) post(path string, body any) response {
 	text, err := json.Marshal(body)
 	n.must(err)
 	return n.call("POST", path, string(text))
@@ -164,18 +164,18 @@ func crowd(from, to int) (users []string) {
 	return users
 }
 
-func (n *node) rule(name, body string) answer {
+func (n *node) rule(name, body string) response {
 	n.t.Helper()
 	return n.call("PUT", "/rules/"+name, body).is(http.StatusOK)
 }
 
 // ask sends a query. more has further parameters, each with & before it.
-func (n *node) ask(text string, more ...string) answer {
+func (n *node) ask(text string, more ...string) response {
 	return n.call("GET", "?q="+url.QueryEscape(text)+strings.Join(more, ""), "")
 }
 
 // expect checks the texts of the suggestions, which are joined by |.
-func (n *node) expect(text, want string, more ...string) answer {
+func (n *node) expect(text, want string, more ...string) response {
 	n.t.Helper()
 	a := n.ask(text, more...)
 	var texts []string
@@ -189,7 +189,7 @@ func (n *node) expect(text, want string, more ...string) answer {
 	return a
 }
 
-func (a answer) is(status int) answer {
+func (a response) is(status int) response {
 	a.t.Helper()
 	if a.Code != status {
 		a.t.Fatalf("%s: got status %d, want %d: %.300s", a.what, a.Code, status, a.Body)
@@ -197,8 +197,8 @@ func (a answer) is(status int) answer {
 	return a
 }
 
-// get returns a value of a successful answer, by a path of package gjson. Lists and objects have no spaces.
-func (a answer) get(path string) string {
+// get returns a value of a successful response, by a path of package gjson. Lists and objects have no spaces.
+func (a response) get(path string) string {
 	a.t.Helper()
 	value := gjson.GetBytes(a.is(http.StatusOK).Body.Bytes(), path)
 	if value.Type == gjson.JSON {
@@ -208,7 +208,7 @@ func (a answer) get(path string) string {
 }
 
 // has checks pairs of a path and its value.
-func (a answer) has(pairs ...string) answer {
+func (a response) has(pairs ...string) response {
 	a.t.Helper()
 	for pair := range slices.Chunk(pairs, 2) {
 		if got := a.get(pair[0]); got != pair[1] {
@@ -219,7 +219,7 @@ func (a answer) has(pairs ...string) answer {
 }
 
 // says checks the status, and a part of the body.
-func (a answer) says(status int, part string) answer {
+func (a response) says(status int, part string) response {
 	a.t.Helper()
 	if !strings.Contains(a.is(status).Body.String(), part) {
 		a.t.Errorf("%s: got %.400s, want %q in it", a.what, a.Body, part)

@@ -16,7 +16,7 @@ import (
 
 const typeOpenSearch = "application/x-suggestions+json"
 
-// parameters returns the parameters of a request, which may have only the named ones. Only alt can be repeated.
+// parameters returns a request's query parameters, and rejects any that are not in names. Only alt may be repeated.
 func parameters(r *http.Request, names ...string) (url.Values, error) {
 	all, err := url.ParseQuery(r.URL.RawQuery)
 	if err != nil {
@@ -46,9 +46,9 @@ func (s *service) completeRequest(r *http.Request) (*pb.SuggestQuery, *pb.Sugges
 		return nil, nil, cmp.Or(denial, c.Err)
 	}
 
-	q := &pb.SuggestQuery{Index: r.PathValue("index"), Q: all.Get("q"), Limit: uint32(limit), User: all.Get("user"), Input: all.Get("input"), Alt: all["alt"], Explain: explain}
-	answer, err := s.complete(r.Context(), q)
-	return q, answer, err
+	req := &pb.SuggestQuery{Index: r.PathValue("index"), Q: all.Get("q"), Limit: uint32(limit), User: all.Get("user"), Input: all.Get("input"), Alt: all["alt"], Explain: explain}
+	resp, err := s.complete(r.Context(), req)
+	return req, resp, err
 }
 
 func writeJSON(w http.ResponseWriter, contentType string, value any) {
@@ -56,9 +56,9 @@ func writeJSON(w http.ResponseWriter, contentType string, value any) {
 	_ = json.NewEncoder(w).Encode(value) // an error means that the client has left
 }
 
-// serveComplete does not use the JSON of protobuf, which would take longer than the search.
+// serveComplete serves suggestions over HTTP. It avoids protobuf's JSON encoder, which would take longer than the search.
 func (s *service) serveComplete(w http.ResponseWriter, r *http.Request) error {
-	_, answer, err := s.completeRequest(r)
+	_, resp, err := s.completeRequest(r)
 	if err != nil {
 		return err
 	}
@@ -71,8 +71,8 @@ func (s *service) serveComplete(w http.ResponseWriter, r *http.Request) error {
 		Why      string `json:"why,omitempty"`
 	}
 
-	list := make([]suggestion, len(answer.Suggestions))
-	for i, one := range answer.Suggestions {
+	list := make([]suggestion, len(resp.Suggestions))
+	for i, one := range resp.Suggestions {
 		list[i] = suggestion{one.Text, one.Kind, one.Edits, one.Category, one.Why}
 	}
 
@@ -81,18 +81,18 @@ func (s *service) serveComplete(w http.ResponseWriter, r *http.Request) error {
 		Profile     string       `json:"profile"`
 		Partial     bool         `json:"partial"`
 		AgeMs       uint32       `json:"age_ms"`
-	}{list, answer.Profile, answer.Partial, answer.AgeMs})
+	}{list, resp.Profile, resp.Partial, resp.AgeMs})
 	return nil
 }
 
 func (s *service) serveOpenSearch(w http.ResponseWriter, r *http.Request) error {
-	q, answer, err := s.completeRequest(r)
+	q, resp, err := s.completeRequest(r)
 	if err != nil {
 		return err
 	}
 
-	texts := make([]string, len(answer.Suggestions))
-	for i, one := range answer.Suggestions {
+	texts := make([]string, len(resp.Suggestions))
+	for i, one := range resp.Suggestions {
 		texts[i] = one.Text
 	}
 

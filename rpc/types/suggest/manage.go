@@ -25,9 +25,9 @@ func eachPartition(f func(i int) error) error {
 	return all.Wait()
 }
 
-func (s *service) putIndex(ctx context.Context, q *pb.SuggestIndex) (*pb.SuggestIndex, error) {
-	old, existed := s.indexes.Known(q.Index)
-	stored, err := s.indexes.Put(ctx, q)
+func (s *service) putIndex(ctx context.Context, req *pb.SuggestIndex) (*pb.SuggestIndex, error) {
+	old, existed := s.indexes.Known(req.Index)
+	stored, err := s.indexes.Put(ctx, req)
 	if err != nil || !existed {
 		return stored, err
 	}
@@ -39,8 +39,8 @@ func (s *service) putIndex(ctx context.Context, q *pb.SuggestIndex) (*pb.Suggest
 	return stored, nil
 }
 
-func (s *service) deleteIndex(ctx context.Context, q *pb.SuggestIndexRequest) (*pb.SuggestDone, error) {
-	return &pb.SuggestDone{}, s.indexes.Delete(ctx, q.Index, func(ctx context.Context, x index.Index) error {
+func (s *service) deleteIndex(ctx context.Context, req *pb.SuggestIndexRequest) (*pb.SuggestDone, error) {
+	return &pb.SuggestDone{}, s.indexes.Delete(ctx, req.Index, func(ctx context.Context, x index.Index) error {
 		s.copies.Announce(ctx, x)
 		return eachPartition(func(i int) error {
 			_, err := index.Do[state.Empty](ctx, s.env.Node, machine.OpDrop, &state.Ref{Partition: x.Partition(i)})
@@ -49,30 +49,30 @@ func (s *service) deleteIndex(ctx context.Context, q *pb.SuggestIndexRequest) (*
 	})
 }
 
-func (s *service) putRule(ctx context.Context, x index.Index, q *pb.SuggestRule) (*pb.SuggestRule, error) {
-	caller, err := serve.CallerOf(ctx, s.env.Node, q)
+func (s *service) putRule(ctx context.Context, x index.Index, req *pb.SuggestRule) (*pb.SuggestRule, error) {
+	caller, err := serve.CallerOf(ctx, s.env.Node, req)
 	if err != nil {
 		return nil, err
 	}
 
-	if err := s.indexes.PutRule(ctx, caller, q); err != nil {
+	if err := s.indexes.PutRule(ctx, caller, req); err != nil {
 		return nil, err
 	}
 
 	s.copies.Announce(ctx, x)
-	if q.Text != "" && s.rulesOf(x).Bans(q.Text, normal.Form(q.Text)) {
+	if req.Text != "" && s.rulesOf(x).Bans(req.Text, normal.Form(req.Text)) {
 		serve.Warnf(ctx, "the text is banned, so the rule has no effect")
 	}
-	return q, nil
+	return req, nil
 }
 
-func (s *service) deleteRule(ctx context.Context, x index.Index, q *pb.SuggestRuleRequest) (*pb.SuggestDone, error) {
-	caller, err := serve.CallerOf(ctx, s.env.Node, q)
+func (s *service) deleteRule(ctx context.Context, x index.Index, req *pb.SuggestRuleRequest) (*pb.SuggestDone, error) {
+	caller, err := serve.CallerOf(ctx, s.env.Node, req)
 	if err != nil {
 		return nil, err
 	}
 
-	if err := s.indexes.DeleteRule(ctx, caller, q); err != nil {
+	if err := s.indexes.DeleteRule(ctx, caller, req); err != nil {
 		return nil, err
 	}
 

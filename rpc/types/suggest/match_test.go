@@ -65,7 +65,7 @@ func TestAnEditCostsAFactorOf64ButHidesNotAllExactMatches(t *testing.T) {
 	})
 }
 
-func TestAnyQueryGetsAnAnswerOrA400(t *testing.T) {
+func TestAnyQueryGetsAResultOrA400(t *testing.T) {
 	withNode(t, func(n *node) {
 		thai := strings.Repeat("ภาษา", 50)
 		n.add(thai)
@@ -126,13 +126,13 @@ func TestOpenSearchHasTheFormThatBrowsersRead(t *testing.T) {
 func TestManyCallersCanPutTheSameSettingsAtOnce(t *testing.T) {
 	withNode(t, func(n *node) {
 		var callers sync.WaitGroup
-		answers := make([]answer, 16)
-		for i := range answers {
-			callers.Go(func() { answers[i] = n.call("PUT", "/settings", `{"min_users":50}`) })
+		responses := make([]response, 16)
+		for i := range responses {
+			callers.Go(func() { responses[i] = n.call("PUT", "/settings", `{"min_users":50}`) })
 		}
 		callers.Wait()
 
-		for _, a := range answers {
+		for _, a := range responses {
 			a.is(http.StatusOK)
 		}
 	})

@@ -23,17 +23,17 @@ import (
 )
 
 const (
-	// A command takes no more items from itemsPerCommand or from fullCommand bytes on.
+	// A command is full once it has itemsPerCommand items or fullCommand bytes.
 	itemsPerCommand, fullCommand = 500, 48 << 10
 	// maxPhraseBytes is for all texts of a phrase with their normal forms, and maxCategory is in bytes too.
 	maxPhraseBytes, maxCategory, maxAliases = 8 << 10, 64, 8
 	// maxIndexCost keeps the offsets of an index's texts within 32 bits.
 	maxIndexCost = 4 << 30
-	// usualGrowth is how much larger than a request its texts are together with their normal forms and hashes.
+	// usualGrowth is the typical factor by which normal forms and hashes increase the size of a request.
 	usualGrowth = 4
 )
 
-// inCommands divides some items.
+// inCommands splits items into batches that each fit into one command.
 func inCommands[T proto.Message](items []T) (parts [][]T) {
 	for len(items) > 0 {
 		count := 0
@@ -47,11 +47,11 @@ func inCommands[T proto.Message](items []T) (parts [][]T) {
 }
 
 // admit checks the number of items in a request, and reserves the memory for their normal forms.
-func admit(ctx context.Context, q proto.Message, what string, count, most int) error {
+func admit(ctx context.Context, req proto.Message, what string, count, most int) error {
 	if count == 0 || count > most {
 		return serve.Invalidf("%s must have 1 to %d entries", what, most)
 	}
-	return budget.From(ctx).Reserve(ctx, int64(usualGrowth*proto.Size(q)))
+	return budget.From(ctx).Reserve(ctx, int64(usualGrowth*proto.Size(req)))
 }
 
 // reserve counts the bytes that a request may add against the quota of an index; see quota.Tracker.Reserve.
@@ -62,7 +62,8 @@ func (s *service) reserve(ctx context.Context, x index.Index, bytes int64) (done
 	}
 	container := quota.Container{ID: string(x.Id), Kind: "index", Quota: x.Index.GetQuotaBytes(), Measure: measure}
 
-	// An operator cannot list the phrases that tickets have begun to teach, and so cannot make room for clients with a key.
+	// Requests with a ticket get only half of the quota. An operator cannot list the candidate phrases that they add, and so could
+	// not free space for clients with an API key.
 	if serve.IsPublic(ctx) {
 		container.Quota -= container.Quota / 2 // rounds up, because 0 means no limit
 	}
@@ -108,14 +109,14 @@ func importOf(from *pb.SuggestPhrase) (*state.Import, error) {
 	return &state.Import{Phrase: p, Weight: uint64(math.Ceil(cmp.Or(from.Weight, 1) * machine.One)), Cost: costOf(p)}, nil
 }
 
-func (s *service) putPhrases(ctx context.Context, x index.Index, q *pb.SuggestPhrases) (*pb.StoredSuggestPhrases, error) {
-	if err := admit(ctx, q, "phrases", len(q.Phrases), pb.MaxBatch); err != nil {
+func (s *service) putPhrases(ctx context.Context, x index.Index, req *pb.SuggestPhrases) (*pb.StoredSuggestPhrases, error) {
+	if err := admit(ctx, req, "phrases", len(req.Phrases), pb.MaxBatch); err != nil {
 		return nil, err
 	}
 	r := &pb.StoredSuggestPhrases{}
 	var lists [machine.Partitions][]*state.Import
 	var cost int64
-	for i, from := range q.Phrases {
+	for i, from := range req.Phrases {
 		one, err := importOf(from)
 		if err != nil {
 			r.Rejected = append(r.Rejected, &pb.RejectedSuggestPhrase{Number: uint32(i + 1), Reason: err.Error()})
@@ -140,7 +141,7 @@ func (s *service) putPhrases(ctx context.Context, x index.Index, q *pb.SuggestPh
 	}
 	defer done()
 
-	caller, err := serve.CallerOf(ctx, s.env.Node, q)
+	caller, err := serve.CallerOf(ctx, s.env.Node, req)
 	if err != nil {
 		return nil, err
 	}
@@ -175,13 +176,13 @@ func refOf(x index.Index, text string) (_ *state.Ref, partition int, _ error) {
 	return &state.Ref{Normal: form, Hash: hash[:]}, hash.Partition(), err
 }
 
-func (s *service) deletePhrases(ctx context.Context, x index.Index, q *pb.DeleteSuggestPhrasesRequest) (*pb.SuggestDone, error) {
-	if err := admit(ctx, q, "texts", len(q.Texts), pb.MaxBatch); err != nil {
+func (s *service) deletePhrases(ctx context.Context, x index.Index, req *pb.DeleteSuggestPhrasesRequest) (*pb.SuggestDone, error) {
+	if err := admit(ctx, req, "texts", len(req.Texts), pb.MaxBatch); err != nil {
 		return nil, err
 	}
 
 	var lists [machine.Partitions][]*state.Ref
-	for _, text := range q.Texts {
+	for _, text := range req.Texts {
 		ref, i, err := refOf(x, text)
 		if err != nil {
 			return nil, err
@@ -189,7 +190,7 @@ func (s *service) deletePhrases(ctx context.Context, x index.Index, q *pb.Delete
 		lists[i] = append(lists[i], ref)
 	}
 
-	caller, err := serve.CallerOf(ctx, s.env.Node, q)
+	caller, err := serve.CallerOf(ctx, s.env.Node, req)
 	if err != nil {
 		return nil, err
 	}

@@ -185,17 +185,17 @@ func TestStatisticsCountEachReportOnceAndEachUserOnce(t *testing.T) {
 	})
 }
 
-func TestStrangersGetOnlyWhatAllUsersOfAPublicIndexSee(t *testing.T) {
+func TestUnauthorizedClientsGetOnlyWhatAllUsersOfAPublicIndexSee(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.add("lamp")
 		n.report("searched", "lava", "ann")
 
-		for _, stranger := range []*access.Principal{{Name: access.AnonymousName}, servetest.Principal(t, "other", "admin:suggest:other")} {
-			denied := map[bool]int{false: http.StatusUnauthorized, true: http.StatusForbidden}[stranger.HasCredential()]
+		for _, outsider := range []*access.Principal{{Name: access.AnonymousName}, servetest.Principal(t, "other", "admin:suggest:other")} {
+			denied := map[bool]int{false: http.StatusUnauthorized, true: http.StatusForbidden}[outsider.HasCredential()]
 			for _, isPublic := range []bool{true, false} {
 				n.as = nil
 				n.call("PUT", "/settings", fmt.Sprintf(`{"public":%v}`, isPublic)).is(http.StatusOK)
-				if n.as = stranger; isPublic {
+				if n.as = outsider; isPublic {
 					n.expect("la", "lamp")
 				} else {
 					n.ask("la").is(denied)
@@ -213,7 +213,7 @@ func TestStrangersGetOnlyWhatAllUsersOfAPublicIndexSee(t *testing.T) {
 func TestAPageOfAnyOriginNeedsAPublicIndexOrATicket(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.add("lamp")
-		fromPage := func(method, path, body string) answer {
+		fromPage := func(method, path, body string) response {
 			return n.call(method, path, body, "Origin", "https://shop.example")
 		}
 		fromPage("GET", "?q=la", "").is(http.StatusUnauthorized)
@@ -297,7 +297,7 @@ func TestATicketCountsARepetitionOnceAndCannotFillTheRowsForLearning(t *testing.
 
 func TestALateRepetitionUndoesNeitherADeletionNorAnImport(t *testing.T) {
 	withNode(t, func(n *node) {
-		send := func(path, body, key string) answer {
+		send := func(path, body, key string) response {
 			n.call("POST", path, body, "Idempotency-Key", key).is(http.StatusOK)
 			n.pass(time.Second)
 			return n.ask("la", "")
@@ -315,7 +315,7 @@ func TestALateRepetitionUndoesNeitherADeletionNorAnImport(t *testing.T) {
 func TestALateRepetitionUndoesNeitherABanNorItsEnd(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.call("POST", "/phrases", `{"phrases":[{"text":"lamp"}]}`).is(http.StatusOK)
-		send := func(method, body, key string) answer {
+		send := func(method, body, key string) response {
 			n.call(method, "/rules/dark", body, "Idempotency-Key", key).is(http.StatusOK)
 			n.pass(time.Second)
 			return n.ask("la", "")

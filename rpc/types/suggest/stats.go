@@ -16,16 +16,16 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/index"
 )
 
-func (s *service) stats(ctx context.Context, x index.Index, q *pb.SuggestStatsRequest) (*pb.SuggestStats, error) {
+func (s *service) stats(ctx context.Context, x index.Index, req *pb.SuggestStatsRequest) (*pb.SuggestStats, error) {
 	const usualDays = 30
 	switch {
-	case q.Days > machine.MaxDays || (q.Days > 0 && q.Text != ""):
+	case req.Days > machine.MaxDays || (req.Days > 0 && req.Text != ""):
 		return nil, serve.Invalidf("days can be at most %d, and is not for a text, which has only totals", machine.MaxDays)
-	case q.Text == "":
-		return s.statsOfIndex(ctx, x, int64(cmp.Or(q.Days, usualDays)))
+	case req.Text == "":
+		return s.statsOfIndex(ctx, x, int64(cmp.Or(req.Days, usualDays)))
 	}
 
-	ref, partition, err := refOf(x, q.Text)
+	ref, partition, err := refOf(x, req.Text)
 	if err != nil {
 		return nil, err
 	}
@@ -42,7 +42,7 @@ func ratio(part, whole uint64) float64 {
 	return float64(part) / float64(whole)
 }
 
-// statsOf accepts nil.
+// statsOf converts stored counts, which may be nil, to their API form.
 func statsOf(c *state.Counts) *pb.SuggestStats {
 	r := &pb.SuggestStats{
 		Searched: float64(c.GetSearched()), Shown: float64(c.GetShown()), Clicked: float64(c.GetClicked()), Converted: float64(c.GetConverted()),

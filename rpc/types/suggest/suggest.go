@@ -1,5 +1,5 @@
-// Package suggest is the service for autocomplete. Package index has the settings, package copies keeps the phrases in the memory of
-// the node, and package rank answers from them.
+// Package suggest is the service for autocomplete. Package index manages the settings, package copies keeps the phrases in the
+// node's memory, and package rank computes suggestions from them.
 package suggest
 
 import (
@@ -23,7 +23,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/index"
 )
 
-// Area is the area of the grants for autocomplete. They name indexes.
+// Area is the grant area for autocomplete. Grants in it refer to indexes by name.
 const Area = index.Area
 
 // The patterns of the routes for browsers.
@@ -179,18 +179,18 @@ type message[T any] interface {
 	protoreflect.ProtoMessage
 }
 
-// named declares an operation that needs its role for the index of its request.
+// named declares an operation that requires role on the index named in its request.
 func named[Q, R any, PQ request[Q], PR message[R]](method string, role serve.Access, class serve.AuditClass, f func(context.Context, PQ) (PR, error)) serve.Op {
 	return serve.On(serve.Handled(method, 0, role, class, f), func(q *Q) string { return PQ(q).GetIndex() })
 }
 
-// in gives an operation the index of its request.
+// in adapts f into a handler that first looks up the index named in the request.
 func in[Q interface{ GetIndex() string }, R any](s *service, f func(context.Context, index.Index, Q) (*R, error)) func(context.Context, Q) (*R, error) {
-	return func(ctx context.Context, q Q) (*R, error) {
-		x, err := s.indexes.Find(ctx, q.GetIndex())
+	return func(ctx context.Context, req Q) (*R, error) {
+		x, err := s.indexes.Find(ctx, req.GetIndex())
 		if err != nil {
 			return nil, err
 		}
-		return f(ctx, x, q)
+		return f(ctx, x, req)
 	}
 }

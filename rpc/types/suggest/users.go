@@ -30,40 +30,40 @@ func userRef(x index.Index, user string) (*state.Ref, error) {
 	return &state.Ref{Partition: x.Partition(hash.Partition()), Hash: hash[:]}, check.Name("user", user, maxUser)
 }
 
-func (s *service) putUser(ctx context.Context, x index.Index, q *pb.SuggestUser) (*pb.SuggestUser, error) {
+func (s *service) putUser(ctx context.Context, x index.Index, req *pb.SuggestUser) (*pb.SuggestUser, error) {
 	const maxCategories = 32
-	ref, err := userRef(x, q.User)
+	ref, err := userRef(x, req.User)
 	c := check.Fields{Err: err}
-	c.AtMost("categories", len(q.Categories), maxCategories, "entries")
-	for _, category := range q.Categories {
+	c.AtMost("categories", len(req.Categories), maxCategories, "entries")
+	for _, category := range req.Categories {
 		c.Add(check.Name("a category", category, maxCategory))
 	}
-	if len(q.Recent) > 0 {
+	if len(req.Recent) > 0 {
 		c.Failf("recent cannot be set: report events, or delete the user")
 	}
 	if c.Err != nil {
 		return nil, c.Err
 	}
 
-	done, err := s.reserve(ctx, x, int64(usualGrowth*proto.Size(q)))
+	done, err := s.reserve(ctx, x, int64(usualGrowth*proto.Size(req)))
 	if err != nil {
 		return nil, err
 	}
 	defer done()
 
 	defer s.users.forget(index.Hash(ref.Hash))
-	_, err = index.Do[state.Empty](ctx, s.env.Node, machine.OpPutUser, &state.PutUser{Partition: ref.Partition, Hash: ref.Hash, Categories: q.Categories})
-	return q, err
+	_, err = index.Do[state.Empty](ctx, s.env.Node, machine.OpPutUser, &state.PutUser{Partition: ref.Partition, Hash: ref.Hash, Categories: req.Categories})
+	return req, err
 }
 
-func (s *service) getUser(ctx context.Context, x index.Index, q *pb.SuggestUserRequest) (*pb.SuggestUser, error) {
-	ref, err := userRef(x, q.User)
+func (s *service) getUser(ctx context.Context, x index.Index, req *pb.SuggestUserRequest) (*pb.SuggestUser, error) {
+	ref, err := userRef(x, req.User)
 	if err != nil {
 		return nil, err
 	}
 
 	row, err := index.Do[state.User](ctx, s.env.Node, machine.OpUser, ref)
-	r, rules := &pb.SuggestUser{Index: q.Index, User: q.User, Categories: row.GetCategories()}, s.rulesOf(x)
+	r, rules := &pb.SuggestUser{Index: req.Index, User: req.User, Categories: row.GetCategories()}, s.rulesOf(x)
 	for _, search := range row.GetRecent() {
 		if !rules.Bans(search.Text, normal.Form(search.Text)) {
 			r.Recent = append(r.Recent, search.Text)
@@ -72,8 +72,8 @@ func (s *service) getUser(ctx context.Context, x index.Index, q *pb.SuggestUserR
 	return r, err
 }
 
-func (s *service) deleteUser(ctx context.Context, x index.Index, q *pb.SuggestUserRequest) (*pb.SuggestDone, error) {
-	ref, err := userRef(x, q.User)
+func (s *service) deleteUser(ctx context.Context, x index.Index, req *pb.SuggestUserRequest) (*pb.SuggestDone, error) {
+	ref, err := userRef(x, req.User)
 	if err != nil {
 		return nil, err
 	}
@@ -82,7 +82,7 @@ func (s *service) deleteUser(ctx context.Context, x index.Index, q *pb.SuggestUs
 	return &pb.SuggestDone{}, err
 }
 
-// userCache has the users that were read in the current second. Its zero value is empty. It is safe for concurrent use.
+// userCache caches the users that were read in the current second. Its zero value is empty. It is safe for concurrent use.
 type userCache struct {
 	mu     sync.Mutex
 	since  time.Time
@@ -124,13 +124,13 @@ func (c *userCache) forget(hash index.Hash) {
 	delete(c.byHash, hash)
 }
 
-// userOf returns an unknown user if the shard is slow.
+// userOf returns a user's personalization data. It falls back to an unknown user if the shard is slow.
 func (s *service) userOf(ctx context.Context, x index.Index, user string) rank.User {
 	const patience, copies = 100 * time.Millisecond, 12
 	ref, _ := userRef(x, user) // the caller has checked it
 	cached := s.users.entryFor(index.Hash(ref.Hash))
 	cached.once.Do(func() {
-		// Other requests use the answer too, so it must not end with this one.
+		// Other requests share the result, so canceling this request must not cancel the read.
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), patience)
 		defer cancel()
 
@@ -151,10 +151,10 @@ var keySettings = ticket.Settings("suggest ticket key")
 
 const ticketAction = "user"
 
-func (s *service) createTicket(ctx context.Context, x index.Index, q *pb.SuggestTicketRequest) (*pb.SuggestTicket, error) {
+func (s *service) createTicket(ctx context.Context, x index.Index, req *pb.SuggestTicketRequest) (*pb.SuggestTicket, error) {
 	const longest = 24 * 3600 // seconds
-	c := check.Fields{Err: check.Name("user", q.User, maxUser)}
-	ttl := cmp.Or(time.Duration(c.Millis("ttl", q.Ttl, 1, longest))*time.Millisecond, time.Hour)
+	c := check.Fields{Err: check.Name("user", req.User, maxUser)}
+	ttl := cmp.Or(time.Duration(c.Millis("ttl", req.Ttl, 1, longest))*time.Millisecond, time.Hour)
 	if c.Err != nil {
 		return nil, c.Err
 	}
@@ -163,7 +163,7 @@ func (s *service) createTicket(ctx context.Context, x index.Index, q *pb.Suggest
 		return nil, err
 	}
 
-	t := ticket.Ticket{Area: Area, Action: ticketAction, Name: q.Index, Details: []string{q.User, string(x.Id)}, Expires: time.Now().Add(ttl).Truncate(time.Second)}
+	t := ticket.Ticket{Area: Area, Action: ticketAction, Name: req.Index, Details: []string{req.User, string(x.Id)}, Expires: time.Now().Add(ttl).Truncate(time.Second)}
 	return &pb.SuggestTicket{Ticket: s.tickets.Sign(t), ExpiresAt: timestamppb.New(t.Expires)}, nil
 }
 
@@ -192,7 +192,7 @@ func (s *service) redeem(ctx context.Context, text string) (*access.Principal, e
 	return &access.Principal{Name: "ticket:" + hex.EncodeToString(hash[:8]), Grants: []access.Grant{grant}, Details: t.Details, Public: true}, nil
 }
 
-// holderOf returns the user of the caller's ticket, or "".
+// holderOf returns the user of the client's ticket, or "".
 func holderOf(ctx context.Context) string {
 	if p := access.From(ctx); p != nil && len(p.Details) > 0 {
 		return p.Details[0]
@@ -200,7 +200,7 @@ func holderOf(ctx context.Context) string {
 	return ""
 }
 
-// userFor returns the user that a request is for, given the one that it names. Both may be empty.
+// userFor returns the user that a request acts for. given is the user named in the request. Both may be empty.
 func userFor(ctx context.Context, given string) (string, error) {
 	holder := holderOf(ctx)
 	switch {

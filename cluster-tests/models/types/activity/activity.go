@@ -1,5 +1,5 @@
-// Package activity checks activity events in whole clusters. A judge compares what callers were promised with the answer to a
-// question at the end. It does not replay the logs of the shards.
+// Package activity checks activity events in whole clusters. At the end of a run, it compares a query's result with the writes and
+// erasures that were acknowledged to clients. It does not replay the shards' logs.
 package activity
 
 import (
@@ -21,14 +21,14 @@ const name, project = "activity", "load"
 const (
 	Lost  = "event lost"      // an event that was acknowledged is not counted
 	Twice = "event twice"     // an event is counted more than once
-	Back  = "erased is back"  // an event of an erased person is in an answer
+	Back  = "erased is back"  // a result includes an event of an erased person
 	Split = "person is split" // the events of one person count for several
 )
 
 // What the judge counts.
 const lookedEvents, lookedErased = "activity events counted once", "erased people that stayed erased"
 
-// Bounds that keep the answer at the end short, and the files few.
+// Bounds that keep the final result small and the number of files low.
 const maxPeople, maxExports = 1500, 40
 
 // Type returns the data type.
@@ -40,20 +40,20 @@ func Type() models.Type {
 }
 
 type load struct {
-	// senders are callers that only send, because exports and deletions keep the first caller waiting for seconds.
+	// senders are clients that only send events, because exports and erasures block the first client for seconds.
 	senders int
 
 	mu      sync.Mutex
 	people  []*person
 	exports int
-	// problems has what callers have seen during the history.
+	// problems holds the violations that clients observed during the run.
 	problems []models.Violation
 }
 
-// person is what callers know of a user with a laptop and a phone. It is guarded by the mutex of the load.
+// person is what clients know about a user with a laptop and a phone. It is guarded by the load's mutex.
 type person struct {
 	number int
-	// acknowledged says for each device whether its events were.
+	// acknowledged records, for each device, whether its events were acknowledged.
 	acknowledged        [2]bool
 	erased, mayBeErased bool
 }
@@ -65,7 +65,7 @@ func (p *person) user() string { return fmt.Sprint("user-", p.number) }
 
 func (p *person) device(i int) string { return fmt.Sprint("device-", p.number, "-", i) }
 
-// lines returns the events of a device. They are from before any clock of a test, and so from before any deletion.
+// lines returns the events of a device. Their timestamps precede every test clock, and therefore every erasure.
 func (p *person) lines(i int) []string {
 	const line = `{"type":%[1]q,"event":"Order","messageId":"%[2]s-%[3]d","userId":%[4]q,"anonymousId":%[2]q,` +
 		`"timestamp":"1999-12-01T10:00:0%[3]dZ","properties":{"of":%[2]q},"traits":{"of":%[2]q}}`
@@ -145,7 +145,7 @@ func (l *load) send(by *models.Process) error {
 	return err
 }
 
-// exportWhileSending makes the leaders seal while pages arrive.
+// exportWhileSending makes the leaders flush while pages arrive.
 func (l *load) exportWhileSending(by *models.Process) error {
 	exports := false
 	l.change(func() { l.exports, exports = l.exports+1, l.exports < maxExports })
@@ -185,32 +185,32 @@ func (l *load) erase(by *models.Process, p *person) error {
 	})
 }
 
-// Finish implements models.Finisher. It asks before and after everything is sealed.
+// Finish implements models.Finisher. It queries both before and after everything is flushed to Parquet.
 func (l *load) Finish(ctx context.Context, by *models.Process) models.Judged {
 	j := models.Judged{Violations: l.problems, Looked: map[string]int{lookedEvents: 0}}
 	api := by.Client.Activity(project)
-	for _, seals := range []bool{false, true} {
+	for _, flushes := range []bool{false, true} {
 		var err error
-		if seals {
+		if flushes {
 			_, err = api.Export(ctx, time.Time{}, time.Time{})
 		}
 
-		var answer *sdk.Answer
+		var resp *sdk.Answer
 		if err == nil {
-			answer, err = api.Query(ctx, &sdk.Question{Kind: sdk.Trend, GroupBy: "properties.of"})
+			resp, err = api.Query(ctx, &sdk.Question{Kind: sdk.Trend, GroupBy: "properties.of"})
 		}
 
 		if err != nil {
 			j.Violations = append(j.Violations, models.Violationf(Lost, "count the events: %v", err))
 			break
 		}
-		j.Add(judge(l.people, answer.Trend))
+		j.Add(judge(l.people, resp.Trend))
 	}
 
 	return j
 }
 
-// judge gets a row for each device that has events.
+// judge checks the final result, which has a row for each device with events.
 func judge(people []*person, rows []*pb.ActivityTrendRow) (j models.Judged) {
 	j.Looked = make(map[string]int)
 	byDevice := make(map[string]*pb.ActivityTrendRow)

@@ -1,5 +1,5 @@
-// Package suggest checks autocomplete in whole clusters. A judge compares each answer with what callers were promised before its
-// query began. It does not replay the logs of the shards.
+// Package suggest checks autocomplete in whole clusters. It compares each result with the changes that were acknowledged before the
+// query began. It does not replay the shards' logs.
 package suggest
 
 import (
@@ -27,7 +27,7 @@ const name, index = "suggest", "load"
 
 // The kinds of violations.
 const (
-	Shown      = "removed phrase shown" // a phrase is answered later than its ban or deletion has promised
+	Shown      = "removed phrase shown" // a phrase is returned after its ban or deletion should have taken effect
 	Missing    = "phrase missing"       // a node lacks a phrase for longer than max_stale
 	Miscounted = "searches miscounted"  // a report is lost, or counts twice
 )
@@ -49,14 +49,14 @@ func Type() models.Type {
 		return func() models.Load { return &load{callers: callers} }
 	}
 
-	// A ban or a deletion waits for all nodes, so this load needs more callers than others for its share of the operations.
+	// A ban or a deletion waits for all nodes, so this load needs more clients than others to reach its share of the operations.
 	return models.Type{Name: name, ID: pb.TypeID, Machine: machine.Type, Sim: with(1), Chaos: with(4 * models.RealCallers)}
 }
 
-// phrase is what was promised of a phrase. Its times are zero while nothing was.
+// phrase records what the cluster has guaranteed about a phrase. A zero time means no guarantee yet.
 type phrase struct {
 	text string
-	// From these times on, all answers have it, and none has it.
+	// Every result must include the phrase from the first time on, and none may from the second.
 	shownFrom, goneFrom time.Time
 	// isDoomed is set before it is banned or deleted.
 	isDoomed bool
@@ -70,10 +70,10 @@ type load struct {
 
 	mu     sync.Mutex
 	groups [][]phrase
-	// imported has the groups whose import was answered.
+	// imported holds the groups whose import was acknowledged.
 	imported []int
 	bans     int
-	// At least reported searches count, and at most sent.
+	// The number of counted searches must be between reported and sent.
 	reported, sent int
 	judged         models.Judged
 }
@@ -164,14 +164,14 @@ func (l *load) add(by *models.Process) error {
 	return err
 }
 
-// send makes a call as the SDK does, and reports whether its answer has a warning.
-func send[Q, R any](ctx context.Context, by *models.Process, effect conn.Effect, method func(pb.SuggestClient, context.Context, Q, ...grpc.CallOption) (R, error), q Q) (warns bool, _ error) {
+// send makes a call as the SDK does, and reports whether the response has a warning.
+func send[Q, R any](ctx context.Context, by *models.Process, effect conn.Effect, method func(pb.SuggestClient, context.Context, Q, ...grpc.CallOption) (R, error), req Q) (warns bool, _ error) {
 	c := by.Client.Conn().(*conn.Conn)
-	return conn.Call(ctx, c, effect, func(ctx context.Context, q Q, options ...grpc.CallOption) (bool, error) {
+	return conn.Call(ctx, c, effect, func(ctx context.Context, req Q, options ...grpc.CallOption) (bool, error) {
 		var trailer metadata.MD
-		_, err := method(pb.NewSuggestClient(c), ctx, q, append(slices.Clip(options), grpc.Trailer(&trailer))...)
+		_, err := method(pb.NewSuggestClient(c), ctx, req, append(slices.Clip(options), grpc.Trailer(&trailer))...)
 		return len(trailer.Get(warning.Trailer)) > 0, err
-	}, q)
+	}, req)
 }
 
 func (l *load) remove(by *models.Process, group, i int) error {
@@ -222,7 +222,7 @@ func (l *load) report(by *models.Process) error {
 
 	l.change(func() { l.reported++ })
 
-	// Faults alone cause too few repetitions of a report that has counted.
+	// Faults alone cause too few retries of reports that were already counted.
 	if by.Rand.IntN(2) == 0 {
 		return by.Do(call{"report again", counted}, report)
 	}
@@ -234,7 +234,7 @@ func (l *load) query(ctx context.Context, by *models.Process, group int) (int, e
 	var before []phrase
 	l.change(func() { before = slices.Clone(l.groups[group]) })
 	began := time.Now()
-	answer, err := api(by).Complete(ctx, prefixOf(group))
+	resp, err := api(by).Complete(ctx, prefixOf(group))
 	if err != nil {
 		return 0, err
 	}
@@ -243,19 +243,19 @@ func (l *load) query(ctx context.Context, by *models.Process, group int) (int, e
 		for i := range before {
 			before[i].isDoomed = l.groups[group][i].isDoomed
 		}
-		l.judged.Add(judge(before, began, answer))
+		l.judged.Add(judge(before, began, resp))
 	})
-	return len(answer), nil
+	return len(resp), nil
 }
 
-// judge gets the answer to a query, when that began, and what was promised by then.
-func judge(promised []phrase, began time.Time, answer []*sdk.Suggestion) models.Judged {
+// judge checks the result of a query against what was guaranteed when the query began.
+func judge(promised []phrase, began time.Time, resp []*sdk.Suggestion) models.Judged {
 	j := models.Judged{Looked: map[string]int{looked: 1}}
 	hasCome := func(t time.Time) bool { return !t.IsZero() && !began.Before(t) }
 	for _, p := range promised {
-		switch isShown := slices.ContainsFunc(answer, func(s *sdk.Suggestion) bool { return s.Text == p.text }); {
+		switch isShown := slices.ContainsFunc(resp, func(s *sdk.Suggestion) bool { return s.Text == p.text }); {
 		case isShown && hasCome(p.goneFrom):
-			j.Violations = append(j.Violations, models.Violationf(Shown, "%s is answered %v after its removal", p.text, began.Sub(p.goneFrom)))
+			j.Violations = append(j.Violations, models.Violationf(Shown, "%s is returned %v after its removal", p.text, began.Sub(p.goneFrom)))
 		case !isShown && hasCome(p.shownFrom) && !p.isDoomed:
 			j.Violations = append(j.Violations, models.Violationf(Missing, "%s is missing %v after its import", p.text, began.Sub(p.shownFrom)+maxStale+slack))
 		}
@@ -283,7 +283,7 @@ func (l *load) Finish(ctx context.Context, by *models.Process) models.Judged {
 	case err != nil:
 		l.judged.Violations = append(l.judged.Violations, models.Violationf(Missing, "read the index: %v", err))
 	case got < l.reported || got > l.sent:
-		l.judged.Violations = append(l.judged.Violations, models.Violationf(Miscounted, "%d searches count, but %d were answered and %d sent", got, l.reported, l.sent))
+		l.judged.Violations = append(l.judged.Violations, models.Violationf(Miscounted, "%d searches count, but %d were acknowledged and %d sent", got, l.reported, l.sent))
 	}
 	return l.judged
 }

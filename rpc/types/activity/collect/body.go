@@ -16,17 +16,17 @@ import (
 )
 
 const (
-	// maxBody is in bytes, before and after unpacking.
+	// maxBody limits the size of a body in bytes, both before and after decompression.
 	maxBody = 8 << 20
-	// maxKeyless is how much is unpacked for a request that has no write key in its headers.
+	// maxKeyless limits the decompressed size of a request that has no write key in its headers.
 	maxKeyless = 1 << 20
-	// copies is how often a body is in memory at most: as bytes, as text, and as encoded events.
+	// copies is the maximum number of copies of a body in memory: as bytes, as a string, and as encoded events.
 	copies = 4
 )
 
 var errTooLarge = errors.New("the request has more than 8 MiB or 100,000 events: send smaller batches")
 
-// readBody returns the unpacked body. It ignores the headers, because clients label their bodies wrongly.
+// readBody returns the decompressed body. It ignores the content headers, because clients often set them incorrectly.
 func readBody(r *http.Request, maxUnpacked int) ([]byte, error) {
 	if r.ContentLength > maxBody {
 		discard(r.Body)
@@ -51,7 +51,7 @@ func readBody(r *http.Request, maxUnpacked int) ([]byte, error) {
 	return body, nil
 }
 
-// gunzip unpacks a body, and releases the memory of the packed bytes.
+// gunzip decompresses a body and releases the memory reserved for the compressed bytes.
 func gunzip(ctx context.Context, packed []byte, most int) (body []byte, _ error) {
 	defer budget.From(ctx).Add(-int64(len(packed)))
 
@@ -65,7 +65,7 @@ func gunzip(ctx context.Context, packed []byte, most int) (body []byte, _ error)
 	return body, err
 }
 
-// discard reads some more of a refused body, because many clients see no answer until they have sent everything.
+// discard drains part of a rejected body, because many clients do not read the response until they have sent the whole request.
 func discard(body io.Reader) {
 	began := time.Now()
 	buffer := make([]byte, 16<<10)
@@ -77,8 +77,8 @@ func discard(body io.Reader) {
 	}
 }
 
-// reserve counts memory against the request. A node with too little memory for a legal batch must not return errTooLarge, after
-// which the client would discard its events.
+// reserve charges memory to the request. If the node has too little memory for a valid batch, the error must not be errTooLarge,
+// which would make the client discard its events.
 func reserve(ctx context.Context, size int) error {
 	return budget.From(ctx).Reserve(ctx, int64(size))
 }

@@ -1,4 +1,4 @@
-// Package collect takes events: over Segment's tracking API with a public write key, and in imports.
+// Package collect ingests events, both from Segment's tracking API, which uses a public write key, and from imports.
 package collect
 
 import (
@@ -35,13 +35,13 @@ const (
 	SettingsRoute = "GET /v1/projects/{key}/settings"
 )
 
-// Collector is safe for concurrent use.
+// Collector serves the ingestion routes and imports. It is safe for concurrent use.
 type Collector struct {
 	projects *project.Set
 	store    *store.Store
 	web      serve.Web
 
-	events, refusals *prometheus.CounterVec
+	events, rejectedBatches *prometheus.CounterVec
 }
 
 // The values of the label reason.
@@ -58,24 +58,24 @@ const (
 func New(env serve.Env, projects *project.Set, s *store.Store) *Collector {
 	c := &Collector{projects: projects, store: s, web: env.Web}
 	c.events = prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "holdfast_activity_events_total", Help: "Events that this node has stored, including copies, or has set aside as rejected.",
+		Name: "holdfast_activity_events_total", Help: "Events that this node has stored, including duplicates, or has rejected.",
 	}, []string{"outcome"})
 
-	c.refusals = prometheus.NewCounterVec(prometheus.CounterOpts{
+	c.rejectedBatches = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_activity_refused_batches_total", Help: "Requests with events that this node has rejected as a whole.",
 	}, []string{"reason"})
 	for _, reason := range []string{reasonKey, reasonUnreadable, reasonSize, reasonRate, reasonQuota, reasonUnavailable} {
-		c.refusals.WithLabelValues(reason)
+		c.rejectedBatches.WithLabelValues(reason)
 	}
 	return c
 }
 
 // Metrics returns the collector's metrics.
 func (c *Collector) Metrics() []prometheus.Collector {
-	return []prometheus.Collector{c.events, c.refusals}
+	return []prometheus.Collector{c.events, c.rejectedBatches}
 }
 
-// typeOf returns the type of the event that a call sends, or "" for a batch. Browsers use the first letter.
+// typeOf returns the event type for a tracking call, or "" for a batch. Browsers abbreviate the call to its first letter.
 func typeOf(call string) (_ string, ok bool) {
 	for _, name := range [...]string{event.Track, event.Page, event.Screen, event.Identify, event.Group, event.Alias} {
 		if call == name || call == name[:1] {
@@ -94,7 +94,7 @@ func (c *Collector) Send(w http.ResponseWriter, r *http.Request) error {
 
 	batch, err := c.receive(r, kind)
 	if err != nil {
-		return c.refuse(w, err)
+		return c.reject(w, err)
 	}
 	if batch.Rejected > 0 {
 		w.Header().Set(pb.HeaderRejected, strconv.Itoa(batch.Rejected))
@@ -107,7 +107,7 @@ func (c *Collector) Send(w http.ResponseWriter, r *http.Request) error {
 
 func (c *Collector) receive(r *http.Request, kind string) (*store.Batch, error) {
 	a := &segment.Arrival{Received: time.Now().UnixMilli(), Type: kind, Agent: r.UserAgent(), Visitors: c.web.Visitors}
-	a.Address, _ = forwarded.Parse(r.RemoteAddr) // other networks than TCP have no address
+	a.Address, _ = forwarded.Parse(r.RemoteAddr) // non-TCP connections have no address
 	a.IsBrowser = strings.HasPrefix(a.Agent, "Mozilla/") && (len(r.PathValue("call")) == 1 || r.Header.Get("Origin") != "")
 	p, request, err := c.read(r, a)
 	if err != nil {
@@ -138,23 +138,23 @@ func (c *Collector) receive(r *http.Request, kind string) (*store.Batch, error) 
 	return batch, c.commit(r.Context(), batch)
 }
 
-// chargedBytes count like an event against the rate of a write key.
+// chargedBytes is the request size that counts as one event against a write key's rate limit.
 const chargedBytes = 1024
 
-// read returns a request whose write key is within its rate, and charges its size.
+// read reads and parses a request, checks the rate limit of its write key, and charges the request's size against that limit.
 func (c *Collector) read(r *http.Request, a *segment.Arrival) (p *project.Project, _ *segment.Request, err error) {
 	ctx := r.Context()
 	unpacked := maxKeyless
 
 	key, _, _ := r.BasicAuth()
-	if strings.HasPrefix(key, access.WriteKeyPrefix) { // any other is meant for a proxy
+	if strings.HasPrefix(key, access.WriteKeyPrefix) { // other credentials are meant for a proxy
 		if p, err = c.admit(ctx, key); err != nil {
 			return nil, nil, err
 		}
 		unpacked = maxBody
 	}
 
-	// The write key is the same for all visitors of a site, so a sender is known by its address.
+	// All visitors of a site share one write key, so senders are identified by their address.
 	if !c.projects.IsEmpty() && !isSmallFromBrowser(r) {
 		if err := serve.Trust(ctx, access.Visitor(ctx)); err != nil {
 			return nil, nil, err
@@ -166,7 +166,7 @@ func (c *Collector) read(r *http.Request, a *segment.Arrival) (p *project.Projec
 		p.Charge(maxBody / chargedBytes)
 	}
 	if err == nil && p != nil {
-		err = charge(p, body) // others may have used up the rate meanwhile
+		err = charge(p, body) // concurrent requests may have used up the rate limit
 	}
 	if err != nil {
 		return nil, nil, err
@@ -196,14 +196,14 @@ func charge(p *project.Project, body []byte) error {
 	return nil
 }
 
-// rateError means that a write key must wait.
+// rateError means that a write key has exceeded its rate limit.
 type rateError struct{ wait time.Duration }
 
 func (rateError) Error() string {
 	return "the write key sends more than the events_per_second of its project"
 }
 
-// admit returns the project of a write key that is within its rate.
+// admit returns the project of a write key, or an error if the key is over its rate limit.
 func (c *Collector) admit(ctx context.Context, key string) (*project.Project, error) {
 	p, err := c.projects.ByWriteKey(ctx, key)
 	if err != nil {
@@ -212,15 +212,15 @@ func (c *Collector) admit(ctx context.Context, key string) (*project.Project, er
 	return p, charge(p, nil)
 }
 
-// isSmallFromBrowser reports whether a request can do with the limits for unauthenticated connections. Browsers stay within them,
-// or their idle connections would leave no room for the batches of servers.
+// isSmallFromBrowser reports whether a request fits the limits for unauthenticated connections. Browsers are kept under those
+// limits so that their idle connections cannot crowd out batches from servers.
 func isSmallFromBrowser(r *http.Request) bool {
 	const small = 32 << 10
 	return r.ContentLength >= 0 && r.ContentLength < small && r.Header.Get("Origin") != ""
 }
 
-// refuse chooses the status. Clients discard their events after 400, 401 and 413, and repeat them after 429 and 503.
-func (c *Collector) refuse(w http.ResponseWriter, err error) error {
+// reject maps an error to an HTTP status. Clients discard their events after 400, 401 and 413, and retry after 429 and 503.
+func (c *Collector) reject(w http.ResponseWriter, err error) error {
 	status := http.StatusServiceUnavailable
 	reason := reasonUnavailable
 	kind := serve.Unavailable
@@ -251,10 +251,10 @@ func (c *Collector) refuse(w http.ResponseWriter, err error) error {
 		reason = reasonKey
 		kind = serve.Unauthenticated
 	default:
-		err = fmt.Errorf("send the events again, which counts none twice: %w", err)
+		err = fmt.Errorf("retry the batch; duplicates are ignored: %w", err)
 	}
 
-	c.refusals.WithLabelValues(reason).Inc()
+	c.rejectedBatches.WithLabelValues(reason).Inc()
 	if kind.Retryable {
 		w.Header().Set("Retry-After", strconv.Itoa(int((wait+time.Second-1)/time.Second)))
 	}

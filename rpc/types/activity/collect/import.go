@@ -35,21 +35,21 @@ func (c *Collector) commit(ctx context.Context, batch *store.Batch) error {
 }
 
 // Import implements the method of the service.
-func (c *Collector) Import(ctx context.Context, q *pb.ActivityImportRequest) (*pb.ActivityImportResponse, error) {
+func (c *Collector) Import(ctx context.Context, req *pb.ActivityImportRequest) (*pb.ActivityImportResponse, error) {
 	var fields check.Fields
-	fields.AtMost("lines", len(q.Lines), pb.MaxImportLines, "entries")
-	timestamp := fields.Time("time", q.Time)
+	fields.AtMost("lines", len(req.Lines), pb.MaxImportLines, "entries")
+	timestamp := fields.Time("time", req.Time)
 	read := readSegmentLine
 
-	switch cmp.Or(q.Format, pb.FormatSegment) {
+	switch cmp.Or(req.Format, pb.FormatSegment) {
 	case pb.FormatSegment:
 	case pb.FormatAccessLog:
 		read = readAccessLine
 	default:
-		fields.Failf("format %.64q: use segment or access-log", q.Format)
+		fields.Failf("format %.64q: use segment or access-log", req.Format)
 	}
 
-	p, err := c.projects.Find(ctx, q.Project)
+	p, err := c.projects.Find(ctx, req.Project)
 	if err := cmp.Or(fields.Err, err); err != nil {
 		return nil, err
 	}
@@ -61,13 +61,13 @@ func (c *Collector) Import(ctx context.Context, q *pb.ActivityImportRequest) (*p
 
 	batch := store.NewBatch(p, a.Received)
 	r := &pb.ActivityImportResponse{}
-	for i, line := range q.Lines {
+	for i, line := range req.Lines {
 		if line = strings.TrimSpace(line); line == "" {
 			continue
 		}
 
-		// Equal lines are different events, but a second import of the same file has the same ids.
-		a.MessageID = fmt.Sprint(shortHash(p, line), "-", q.LinesBefore+uint64(i)+1)
+		// Including the line number keeps identical lines distinct, while a second import of the same file gets the same ids.
+		a.MessageID = fmt.Sprint(shortHash(p, line), "-", req.LinesBefore+uint64(i)+1)
 		if reason := batch.Add(read(p, a, line)); reason != "" {
 			r.Rejected = append(r.Rejected, &pb.ActivityRejectedLine{Index: uint32(i), Reason: reason})
 		}
@@ -79,7 +79,7 @@ func (c *Collector) Import(ctx context.Context, q *pb.ActivityImportRequest) (*p
 		return nil, err
 	}
 
-	if kind := serve.KindOf(err); kind.Retryable && kind != serve.DiskFull { // other partitions may have taken their events
+	if kind := serve.KindOf(err); kind.Retryable && kind != serve.DiskFull { // other partitions may have stored their events
 		return nil, fmt.Errorf("%w: repeat the import, which counts no event twice: %s", fsm.ErrOutcomeUnknown, err.Error())
 	}
 	return r, err
@@ -99,7 +99,8 @@ func readSegmentLine(_ *project.Project, a *segment.Arrival, line string) (_ *ev
 	return &event.Event{MessageID: a.MessageID, Received: a.Received}, "it is not an object in JSON of at most 32 KiB"
 }
 
-// readAccessLine makes a page view. Its device is a keyed hash, because there are few enough addresses to try them all.
+// readAccessLine converts an access log line to a page view. The device id is a keyed hash, because an unkeyed hash of an IP
+// address could be reversed by brute force.
 func readAccessLine(p *project.Project, a *segment.Arrival, line string) (_ *event.Event, reason string) {
 	e := &event.Event{MessageID: a.MessageID, Received: a.Received, Type: event.Page, Name: event.Page}
 	l, err := accesslog.Parse(strings.ToValidUTF8(line, "\uFFFD"))
@@ -113,7 +114,7 @@ func readAccessLine(p *project.Project, a *segment.Arrival, line string) (_ *eve
 	segment.Describe(e, a.Visitors, address, l.UserAgent)
 
 	properties := map[string]any{"method": l.Method[:min(len(l.Method), 16)], "status": l.Status}
-	if from, err := url.Parse(l.Referrer); err == nil && from.Host != "" { // its other parts may have secrets
+	if from, err := url.Parse(l.Referrer); err == nil && from.Host != "" { // the rest of the URL may contain secrets
 		referrer := from.Scheme + "://" + from.Host + from.EscapedPath()
 		properties["referrer"] = referrer[:min(len(referrer), serve.MaxField)]
 	}

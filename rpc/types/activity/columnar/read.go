@@ -16,7 +16,7 @@ var errForeign = errors.New("the file was not written by this version")
 // File is an open file of events.
 type File struct {
 	rows   int
-	chunks []parquet.ColumnChunk // the one at index i has the column 1<<i
+	chunks []parquet.ColumnChunk // index i holds column 1<<i
 }
 
 // Open reads the footer of a file from Writer.Events.
@@ -66,7 +66,7 @@ type Table struct {
 	columns []*column
 }
 
-// column has one of the three kinds of values for each row.
+// column holds one value per row, using one of three value types.
 type column struct {
 	field    event.Columns
 	texts    []string
@@ -91,7 +91,7 @@ func (f *File) Read(columns event.Columns) (*Table, error) {
 	return t, nil
 }
 
-// All yields the events in the order of the file. It reuses one Event, in which the other columns are empty.
+// All yields the events in file order. It reuses a single Event, in which the columns that were not read are empty.
 func (t *Table) All() iter.Seq[*event.Event] {
 	return func(yield func(*event.Event) bool) {
 		var e event.Event
@@ -150,7 +150,7 @@ func (c *column) read(chunk parquet.ColumnChunk, rows int) error {
 	return nil
 }
 
-// add takes the values straight from the buffers of a page, which is several times as fast as a parquet.Value for each.
+// add reads values directly from a page's buffers, which is much faster than creating a parquet.Value for each.
 func (c *column) add(page parquet.Page, dictionary []string) {
 	data := page.Data()
 	switch {

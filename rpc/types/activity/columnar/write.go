@@ -12,11 +12,11 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
 )
 
-// bloomBits is the size of a Bloom filter for each value. It gives about 1 % of false positives.
+// bloomBits is the number of Bloom filter bits per value, for a false positive rate of about 1 %.
 const bloomBits = 10
 
-// row is an event.Event in a file. The ids are pointers, because the library writes some empty texts of an optional column as
-// values instead of nulls.
+// row is the Parquet schema of an event.Event. The ids are pointers because the library writes some empty strings in an optional
+// column as values instead of nulls.
 type row struct {
 	MessageID   string  `parquet:"message_id"`
 	Time        int64   `parquet:"time,timestamp(millisecond),delta,uncompressed"`
@@ -48,10 +48,11 @@ func rowOf(e *event.Event) row {
 	}
 }
 
-// codec is gzip. The library keeps its decoders for Zstandard in a global pool. They have channels, so they fail in virtual time.
+// codec compresses with gzip. Zstandard is not an option: the library keeps its decoders in a global pool, and their channels break
+// tests that run in virtual time.
 type codec struct {
 	gzip.Codec
-	// plain looks for no repetitions. For random ids, that is both faster and smaller.
+	// plain does not search for repeated sequences. For random ids, that is both faster and smaller.
 	plain gzip.Codec
 }
 
@@ -79,7 +80,8 @@ func NewWriter() *Writer {
 	return &Writer{&codec{gzip.Codec{Level: 3}, gzip.Codec{Level: gzip.HuffmanOnly}}}
 }
 
-// Events returns a file with one row group that has the events in their order. It calls rest after each part of the work.
+// Events encodes the events, in order, as a file with one row group. It calls rest between steps, so that the caller can throttle
+// the work.
 func (w *Writer) Events(events []*event.Event, rest func()) ([]byte, error) {
 	var file bytes.Buffer
 	out := parquet.NewGenericWriter[row](&file, parquet.Compression(w.codec), parquet.SkipPageBounds("properties"),

@@ -21,13 +21,13 @@ const (
 	Properties
 
 	All = Properties<<1 - 1
-	// IDs say whose an event is.
+	// IDs are the columns that identify whom an event belongs to.
 	IDs = UserID | AnonymousID
-	// ForMarkers has what decides whether an event was deleted.
+	// ForMarkers are the columns needed to match an event against tombstones.
 	ForMarkers = IDs | Time | DeviceTime | Received
 )
 
-// ColumnNames returns the names of the columns in files and questions. The one at index i belongs to 1<<i.
+// ColumnNames returns the column names used in files and queries. Index i holds the name of column 1<<i.
 func ColumnNames() []string {
 	return []string{
 		"message_id", "time", "device_time", "received", "type", "event", "user_id", "anonymous_id",
@@ -35,7 +35,7 @@ func ColumnNames() []string {
 	}
 }
 
-// Text returns the field of a column, or nil if that is no text.
+// Text returns a pointer to the field for a column, or nil if it is not a string column.
 func (e *Event) Text(column Columns) *string {
 	switch column {
 	case MessageID:
@@ -63,7 +63,7 @@ func (e *Event) Text(column Columns) *string {
 	return nil
 }
 
-// Instant returns the field of a column, or nil if that is no time.
+// Instant returns a pointer to the field for a column, or nil if it is not a time column.
 func (e *Event) Instant(column Columns) *int64 {
 	switch column {
 	case Time:

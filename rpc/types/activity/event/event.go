@@ -1,4 +1,4 @@
-// Package event has the event as nodes store it, and its encoding in pages.
+// Package event defines the stored form of an event and its encoding in pages.
 package event
 
 import (
@@ -26,12 +26,12 @@ const NoProperties = "{}"
 // Event has a field for each column. Times are milliseconds since 1970, and texts are UTF-8.
 type Event struct {
 	MessageID string
-	// Time is DeviceTime with the device's clock corrected.
+	// Time is DeviceTime corrected for the device's clock skew.
 	Time       int64
 	DeviceTime int64
 	Received   int64
 	Type       string
-	// Name is the type, unless that is Track.
+	// Name is the event name for Track events, and equals the type for all others.
 	Name string
 	// An event has at least one of the two ids.
 	UserID      string
@@ -46,10 +46,10 @@ type Event struct {
 	Properties string
 }
 
-// DeviceID returns the id that chooses the event's partition and has its sessions.
+// DeviceID returns the id by which events are partitioned and grouped into sessions.
 func (e *Event) DeviceID() string { return cmp.Or(e.AnonymousID, e.UserID) }
 
-// Identifies reports whether the event says which user has its anonymous id.
+// Identifies reports whether the event links its anonymous id to a user.
 func (e *Event) Identifies() bool {
 	return (e.Type == Identify || e.Type == Alias) && e.UserID != "" && e.AnonymousID != "" && e.UserID != e.AnonymousID
 }
@@ -131,7 +131,7 @@ func decode(events []Event, raw []byte) ([]Event, error) {
 // pageFormat is the first byte of a page. The encodings of its events follow, compressed with Zstandard.
 const pageFormat = 1
 
-// maxPage is more than any page has without compression, in bytes.
+// maxPage is an upper bound on the uncompressed size of a page, in bytes.
 const maxPage = 1 << 20
 
 // Codec makes and reads pages. It has no goroutines, and is safe for concurrent use.
@@ -152,7 +152,8 @@ func NewCodec() (*Codec, error) {
 	return &Codec{encoder, decoder}, err
 }
 
-// Weight returns what sealing a page costs, for the size of its events. Even a tiny page is a row that must be read.
+// Weight returns the cost of flushing a page whose events have rawSize bytes. The fixed overhead accounts for reading the page's
+// row.
 func Weight(rawSize int) int { return rawSize + 256 }
 
 // Page returns the page for events that Append has encoded.

@@ -1,6 +1,6 @@
-// Package leader does the work of a shard's leader for activity events: it seals open pages into files, and rewrites files for
-// deletions, for retention and to merge small ones. Each change names the version that it has read, so a deposed leader can do
-// no harm.
+// Package leader runs the leader job for activity events. It flushes open pages to Parquet files, and rewrites files to apply
+// erasures and retention and to merge small files. Every change is conditional on the partition version that the leader read, so a
+// deposed leader can do no harm.
 package leader
 
 import (
@@ -24,15 +24,15 @@ import (
 )
 
 const (
-	// leadershipCheck is how often the node looks which shards it leads.
+	// leadershipCheck is how often the node checks which shards it leads.
 	leadershipCheck = time.Second
-	// sealAfter is how long a page may stay open.
-	sealAfter = time.Hour
-	// mergeEvery is also the longest time for which a deletion waits.
+	// flushAfter is how long a page may stay open.
+	flushAfter = time.Hour
+	// mergeEvery is the interval between merges of small files. It is also the longest that an erasure waits for a rewrite.
 	mergeEvery = 24 * time.Hour
 	// After a deletion, a rewrite waits for minPause, and for pauseFactor times as long as the previous one took.
 	minPause, pauseFactor = 2 * time.Second, 50
-	// After failures, the pause doubles from minRetry to maxRetry.
+	// After failures, retries back off exponentially from minRetry to maxRetry.
 	minRetry, maxRetry = 500 * time.Millisecond, 30 * time.Second
 )
 
@@ -42,8 +42,8 @@ type Leader struct {
 	log      *slog.Logger
 	projects *project.Set
 	store    *store.Store
-	// turn is full while the node has the events of a file in memory.
-	turn chan struct{}
+	// fileSem is a semaphore that is held while the node has a file's events in memory.
+	fileSem chan struct{}
 
 	written *prometheus.CounterVec
 	failed  prometheus.Counter
@@ -54,7 +54,7 @@ type Leader struct {
 
 // Start returns a Leader. The caller must call Close.
 func Start(env serve.Env, projects *project.Set, s *store.Store) *Leader {
-	l := &Leader{node: env.Node, log: env.Log, projects: projects, store: s, turn: make(chan struct{}, 1)}
+	l := &Leader{node: env.Node, log: env.Log, projects: projects, store: s, fileSem: make(chan struct{}, 1)}
 	l.written = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_activity_written_bytes_total", Help: "Bytes of the Parquet files that this node has made, by flushing or rewriting.",
 	}, []string{"cause"})
@@ -90,16 +90,16 @@ type term struct {
 	paces   sync.Map         // of *pace, by partition
 }
 
-// pace keeps the rewrites for deletions from taking much of the node's time.
+// pace throttles the rewrites that erasures trigger in one partition, so that they use little of the node's time.
 type pace struct {
-	// due is zero unless a deletion waits.
+	// due is when the next rewrite may start, or zero if no erasure is pending.
 	due  time.Time
 	took time.Duration
-	// retry is 0 unless the last attempt has failed.
+	// retry is the current backoff, or 0 if the last attempt succeeded.
 	retry time.Duration
 }
 
-// findAll is the key in term.queue that is no id.
+// findAll is a special key in term.queue that requests a listing of all partitions.
 const findAll = ""
 
 func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
@@ -146,11 +146,11 @@ func (t *term) scan(ctx context.Context) error {
 	}
 }
 
-// visit does what a partition needs now, and returns when to look again.
+// visit does a partition's pending work, and returns the delay until the next visit.
 func (t *term) visit(ctx context.Context, id string) time.Duration {
 	stored, _ := t.paces.LoadOrStore(id, &pace{})
 	p := stored.(*pace)
-	wait, err := t.tend(ctx, []byte(id), p)
+	wait, err := t.maintain(ctx, []byte(id), p)
 	switch code := serve.CodeOf(err); {
 	case ctx.Err() != nil, code == fsm.Moved, code == fsm.NotFound && wait == leaderjob.Done:
 		t.paces.Delete(id)
@@ -167,8 +167,9 @@ func (t *term) visit(ctx context.Context, id string) time.Duration {
 	return p.retry
 }
 
-// tend returns leaderjob.Done with the error if the partition cannot be read.
-func (t *term) tend(ctx context.Context, id []byte, p *pace) (time.Duration, error) {
+// maintain flushes or rewrites a partition if that is due. If the partition cannot be read, it returns leaderjob.Done and the
+// error.
+func (t *term) maintain(ctx context.Context, id []byte, p *pace) (time.Duration, error) {
 	brief, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
 
@@ -178,7 +179,7 @@ func (t *term) tend(ctx context.Context, id []byte, p *pace) (time.Duration, err
 	}
 
 	row := status.Partition
-	untilSeal := t.untilSeal(row)
+	untilSeal := t.untilFlush(row)
 	untilMerge := t.until(row.MergedAt, mergeEvery)
 	untilRewrite := untilMerge
 
@@ -198,39 +199,39 @@ func (t *term) tend(ctx context.Context, id []byte, p *pace) (time.Duration, err
 
 	owner, err := t.projects.Of(ctx, id)
 	if owner == nil {
-		return sealAfter, err // without an error, its deletion is under way
+		return flushAfter, err // if err is nil, the project is being deleted
 	}
 
-	// A node can lead a shard while it does not hear the catalog's leader. Only the retention must then wait.
-	j := &job{term: t, project: owner, partition: id, isBehind: err != nil}
+	// A node can lead a shard while it is cut off from the catalog's leader. In that case only retention has to wait.
+	j := &job{term: t, project: owner, partition: id, staleSettings: err != nil}
 	if untilRewrite > 0 {
-		return 0, j.sealOnce(ctx)
+		return 0, j.flushOnce(ctx)
 	}
 
 	began := time.Now()
-	if err := j.rewrite(ctx, untilMerge <= 0 && !j.isBehind); err != nil {
+	if err := j.rewrite(ctx, untilMerge <= 0 && !j.staleSettings); err != nil {
 		return 0, err
 	}
 
 	p.due, p.took = time.Time{}, time.Since(began)
-	if j.isBehind && untilMerge <= 0 {
+	if j.staleSettings && untilMerge <= 0 {
 		return maxRetry, nil
 	}
 	return 0, nil
 }
 
-// until returns how long it is until a duration after a shard time has passed.
+// until returns the time remaining until d after the shard time since.
 func (t *term) until(since int64, d time.Duration) time.Duration {
 	return d - time.Duration(int64(t.replica.Now())-since)*time.Millisecond
 }
 
-// untilSeal is never more than sealAfter, which limits the harm of a clock that jumps while the leader waits.
-func (t *term) untilSeal(row *state.Partition) time.Duration {
+// untilFlush returns the time until the next flush. It is capped at flushAfter to limit the effect of a clock jump during the wait.
+func (t *term) untilFlush(row *state.Partition) time.Duration {
 	switch {
-	case row.OpenWeight >= machine.SealWeight:
+	case row.OpenWeight >= machine.FlushWeight:
 		return 0
 	case row.OpenedAt == 0:
-		return sealAfter
+		return flushAfter
 	}
-	return min(t.until(row.OpenedAt, sealAfter), sealAfter)
+	return min(t.until(row.OpenedAt, flushAfter), flushAfter)
 }

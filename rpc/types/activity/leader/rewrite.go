@@ -13,18 +13,18 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/activity/store"
 )
 
-// filesPerChange keeps a command small and short.
+// filesPerChange bounds the size and the execution time of a command.
 const filesPerChange = 256
 
-// rewrite makes the files reflect all events, deletions and flushes so far, and the retention. If merges is true, it also merges
-// small files.
+// rewrite applies all events, erasures and flush requests so far, as well as the retention, to the files. If merges is true, it
+// also merges small files.
 func (j *job) rewrite(ctx context.Context, merges bool) error {
 	start, err := j.list(ctx)
 	if err != nil {
 		return err
 	}
 
-	// Expired files go first, because that needs no space.
+	// Drop expired files first, because that needs no free space.
 	cutoff := j.cutoff()
 	expired := slices.DeleteFunc(slices.Clone(start.Files), func(f *state.File) bool { return f.MaxTime >= cutoff })
 	for files := range slices.Chunk(expired, filesPerChange) {
@@ -33,9 +33,9 @@ func (j *job) rewrite(ctx context.Context, merges bool) error {
 		}
 	}
 
-	// Files that are sealed from now on reflect the deletions anyway.
+	// Files that are flushed from here on already reflect the erasures.
 	for j.row.Sealed < start.End {
-		if err := j.sealOnce(ctx); err != nil {
+		if err := j.flushOnce(ctx); err != nil {
 			return err
 		}
 	}
@@ -48,14 +48,14 @@ func (j *job) rewrite(ctx context.Context, merges bool) error {
 	r := &rewriter{j, markers, cutoff, start.Partition.Applied < start.Partition.Marked}
 	var damage error
 	for _, files := range groups(slices.DeleteFunc(start.Files, func(f *state.File) bool { return f.MaxTime < cutoff }), merges) {
-		switch err := j.inTurn(ctx, func() error { return r.rewriteFiles(ctx, files) }); {
-		case errors.Is(err, blobs.ErrDamaged): // deleted people must still leave the other files
+		switch err := j.exclusively(ctx, func() error { return r.rewriteFiles(ctx, files) }); {
+		case errors.Is(err, blobs.ErrDamaged): // erased users must still be removed from the other files
 			damage = err
 		case err != nil:
 			return err
 		}
 
-		if err := j.sealIfFull(ctx); err != nil {
+		if err := j.flushIfFull(ctx); err != nil {
 			return err
 		}
 	}
@@ -66,14 +66,14 @@ func (j *job) rewrite(ctx context.Context, merges bool) error {
 	return j.replace(ctx, "rewrite", nil, &state.Replace{Applied: start.Partition.Marked, FlushesDone: start.Partition.FlushesWanted, Merged: merges})
 }
 
-// sealIfFull keeps a long rewrite from making the partition refuse events.
-func (j *job) sealIfFull(ctx context.Context) error {
+// flushIfFull flushes during a long rewrite, so that the partition does not fill up and reject events.
+func (j *job) flushIfFull(ctx context.Context) error {
 	for {
 		status, err := j.store.Status(ctx, j.partition)
-		if err != nil || status.Partition.OpenWeight < 2*machine.SealWeight {
+		if err != nil || status.Partition.OpenWeight < 2*machine.FlushWeight {
 			return err
 		}
-		if err := j.sealOnce(ctx); err != nil {
+		if err := j.flushOnce(ctx); err != nil {
 			return err
 		}
 	}
@@ -86,8 +86,8 @@ func blobsOf(files []*state.File) (ids [][]byte) {
 	return ids
 }
 
-// groups divides files into lists that may each become one file: small ones of the same day, or of the same month if they were
-// filed by month.
+// groups splits files into groups that can each be merged into one file: small files of the same day, or of the same month for
+// monthly files.
 func groups(files []*state.File, merges bool) (lists [][]*state.File) {
 	if !merges {
 		return slices.Collect(slices.Chunk(files, 1))
@@ -106,12 +106,12 @@ func groups(files []*state.File, merges bool) (lists [][]*state.File) {
 		var small []*state.File
 		size := uint32(0)
 		for _, f := range periods[period] {
-			if f.RawBytes > machine.SealWeight/2 {
+			if f.RawBytes > machine.FlushWeight/2 {
 				lists = append(lists, []*state.File{f})
 				continue
 			}
 
-			if size+f.RawBytes > machine.SealWeight || len(small) == filesPerChange {
+			if size+f.RawBytes > machine.FlushWeight || len(small) == filesPerChange {
 				lists = append(lists, small)
 				small = nil
 				size = 0
@@ -129,7 +129,7 @@ func groups(files []*state.File, merges bool) (lists [][]*state.File) {
 	return lists
 }
 
-// rewriter has what one rewrite applies to all files.
+// rewriter holds the state that one rewrite applies to all files.
 type rewriter struct {
 	*job
 	markers      *store.Markers
@@ -137,7 +137,8 @@ type rewriter struct {
 	hasDeletions bool
 }
 
-// rewriteFiles replaces some files by one, or by none. It leaves a single file that would not change.
+// rewriteFiles replaces files with a single file, or with none if no events remain. A lone file that would not change is left
+// alone.
 func (r *rewriter) rewriteFiles(ctx context.Context, files []*state.File) error {
 	if len(files) == 1 {
 		if isStale, err := r.isStale(ctx, files[0]); !isStale || err != nil {
@@ -165,7 +166,8 @@ func (r *rewriter) rewriteFiles(ctx context.Context, files []*state.File) error 
 	return r.replace(ctx, "rewrite", lists, &state.Replace{Drop: blobsOf(files)})
 }
 
-// isStale must read the ids, and cannot ask the Bloom filters, because markers have only hashes.
+// isStale reports whether a file needs rewriting. It must read the ids instead of using the Bloom filters, because tombstones hold
+// only hashes.
 func (r *rewriter) isStale(ctx context.Context, f *state.File) (bool, error) {
 	if hasExpired := f.MinTime < r.expiredUntil; hasExpired || !r.hasDeletions {
 		return hasExpired, nil

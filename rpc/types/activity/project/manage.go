@@ -32,19 +32,19 @@ func checkName(name string) error {
 	return check.Name("project", name, maxName)
 }
 
-func checkSettings(q *pb.ActivityProject) error {
+func checkSettings(req *pb.ActivityProject) error {
 	var c check.Fields
-	c.Add(checkName(q.Project))
-	c.Between("partitions", float64(cmp.Or(q.Partitions, defaultPartitions)), 1, maxPartitions)
-	c.Between("retention_days", float64(q.GetRetentionDays()), 0, maxRetention)
-	c.Between("events_per_second", float64(cmp.Or(q.EventsPerSecond, defaultRate)), 1, maxRate)
-	c.AtMost("drop_properties", len(q.DropProperties), maxDropped, "entries")
+	c.Add(checkName(req.Project))
+	c.Between("partitions", float64(cmp.Or(req.Partitions, defaultPartitions)), 1, maxPartitions)
+	c.Between("retention_days", float64(req.GetRetentionDays()), 0, maxRetention)
+	c.Between("events_per_second", float64(cmp.Or(req.EventsPerSecond, defaultRate)), 1, maxRate)
+	c.AtMost("drop_properties", len(req.DropProperties), maxDropped, "entries")
 
-	for _, name := range q.DropProperties {
+	for _, name := range req.DropProperties {
 		c.Add(check.Name("an entry of drop_properties", name, maxName))
 	}
 
-	if q.DropNoProperties && len(q.DropProperties) > 0 {
+	if req.DropNoProperties && len(req.DropProperties) > 0 {
 		c.Failf("drop_no_properties contradicts drop_properties: remove one of them")
 	}
 	return c.Err
@@ -57,20 +57,20 @@ func randomBytes(n int) []byte {
 }
 
 // Put implements PutProject.
-func (s *Set) Put(ctx context.Context, q *pb.ActivityProject) (*pb.ActivityProject, error) {
-	if err := cmp.Or(checkSettings(q), quota.Check(s.node, q.QuotaBytes)); err != nil {
+func (s *Set) Put(ctx context.Context, req *pb.ActivityProject) (*pb.ActivityProject, error) {
+	if err := cmp.Or(checkSettings(req), quota.Check(s.node, req.QuotaBytes)); err != nil {
 		return nil, err
 	}
 
-	// Callers that create the same project at once must all get one write key.
-	stored, err := s.settings.Update(ctx, q.Project, func(old *pb.StoredActivityProject) (*pb.StoredActivityProject, error) {
-		return s.changed(ctx, q, old)
+	// Clients that create the same project concurrently must all get the same write key.
+	stored, err := s.settings.Update(ctx, req.Project, func(old *pb.StoredActivityProject) (*pb.StoredActivityProject, error) {
+		return s.changed(ctx, req, old)
 	})
 	return stored.GetProject(), err
 }
 
-// changed returns what a request makes of a project. old is nil for a new one.
-func (s *Set) changed(ctx context.Context, q *pb.ActivityProject, old *pb.StoredActivityProject) (*pb.StoredActivityProject, error) {
+// changed returns the project that results from applying a request to old, which is nil for a new project.
+func (s *Set) changed(ctx context.Context, req *pb.ActivityProject, old *pb.StoredActivityProject) (*pb.StoredActivityProject, error) {
 	stored := proto.CloneOf(old)
 	exists := old != nil
 	if !exists {
@@ -78,7 +78,7 @@ func (s *Set) changed(ctx context.Context, q *pb.ActivityProject, old *pb.Stored
 			return nil, err
 		}
 		stored = &pb.StoredActivityProject{Id: randomBytes(pages.OwnerSize), Secret: randomBytes(secretSize), Project: &pb.ActivityProject{
-			Project: q.Project, Partitions: cmp.Or(q.Partitions, defaultPartitions), RetentionDays: new(uint32(defaultRetention)), EventsPerSecond: defaultRate,
+			Project: req.Project, Partitions: cmp.Or(req.Partitions, defaultPartitions), RetentionDays: new(uint32(defaultRetention)), EventsPerSecond: defaultRate,
 			QuotaBytes: quota.Initial(s.node, s.hasBucket),
 		}}
 	}
@@ -87,22 +87,22 @@ func (s *Set) changed(ctx context.Context, q *pb.ActivityProject, old *pb.Stored
 	switch {
 	case stored.Deleting:
 		return nil, serve.Errorf(serve.Conflict, "the project is being deleted: delete it again, and then create it")
-	case q.Partitions != 0 && q.Partitions != p.Partitions:
+	case req.Partitions != 0 && req.Partitions != p.Partitions:
 		return nil, serve.Errorf(serve.Conflict, "the project has %d partitions, which cannot change: create another project", p.Partitions)
-	case q.WriteKey != "" && q.WriteKey != p.WriteKey:
+	case req.WriteKey != "" && req.WriteKey != p.WriteKey:
 		return nil, serve.Invalidf("write_key cannot be chosen: leave it out, or set new_write_key")
 	}
 
 	if exists {
-		warn(ctx, q, p)
+		warn(ctx, req, p)
 	}
 
-	p.RetentionDays, p.EventsPerSecond = cmp.Or(q.RetentionDays, p.RetentionDays), cmp.Or(q.EventsPerSecond, p.EventsPerSecond)
-	p.QuotaBytes = cmp.Or(q.QuotaBytes, p.QuotaBytes)
-	if len(q.DropProperties) > 0 || q.DropNoProperties {
-		p.DropProperties = q.DropProperties
+	p.RetentionDays, p.EventsPerSecond = cmp.Or(req.RetentionDays, p.RetentionDays), cmp.Or(req.EventsPerSecond, p.EventsPerSecond)
+	p.QuotaBytes = cmp.Or(req.QuotaBytes, p.QuotaBytes)
+	if len(req.DropProperties) > 0 || req.DropNoProperties {
+		p.DropProperties = req.DropProperties
 	}
-	if !exists || q.NewWriteKey {
+	if !exists || req.NewWriteKey {
 		p.WriteKey = access.WriteKeyPrefix + rand.Text()
 	}
 	return stored, nil
@@ -126,8 +126,8 @@ func warn(ctx context.Context, q, old *pb.ActivityProject) {
 }
 
 // Get implements GetProject.
-func (s *Set) Get(ctx context.Context, q *pb.ActivityRequest) (*pb.ActivityProject, error) {
-	p, err := s.Find(ctx, q.Project)
+func (s *Set) Get(ctx context.Context, req *pb.ActivityRequest) (*pb.ActivityProject, error) {
+	p, err := s.Find(ctx, req.Project)
 	if err != nil {
 		return nil, err
 	}
@@ -135,9 +135,9 @@ func (s *Set) Get(ctx context.Context, q *pb.ActivityRequest) (*pb.ActivityProje
 }
 
 // List implements ListProjects. It includes projects whose deletion is unfinished, so that they can be found.
-func (s *Set) List(ctx context.Context, q *pb.ListActivityProjectsRequest) (*pb.ListActivityProjectsResponse, error) {
-	size, err := serve.PageSize(q.PageSize)
-	if err := cmp.Or(err, serve.CheckText("page_token", q.PageToken)); err != nil {
+func (s *Set) List(ctx context.Context, req *pb.ListActivityProjectsRequest) (*pb.ListActivityProjectsResponse, error) {
+	size, err := serve.PageSize(req.PageSize)
+	if err := cmp.Or(err, serve.CheckText("page_token", req.PageToken)); err != nil {
 		return nil, err
 	}
 
@@ -145,7 +145,7 @@ func (s *Set) List(ctx context.Context, q *pb.ListActivityProjectsRequest) (*pb.
 	bytes := 0
 	readable := tenant.From(ctx, serve.Read, Area)
 	for _, stored := range s.settings.All() {
-		if stored.Name <= q.PageToken || !readable.Has(stored.Name) {
+		if stored.Name <= req.PageToken || !readable.Has(stored.Name) {
 			continue
 		}
 
@@ -161,7 +161,8 @@ func (s *Set) List(ctx context.Context, q *pb.ListActivityProjectsRequest) (*pb.
 	return r, nil
 }
 
-// Delete closes a project, calls drop for its data, and then deletes its settings. So no data outlives what leads to it.
+// Delete marks a project as being deleted, calls drop to delete its data, and deletes its settings last. This order never leaves
+// orphaned data.
 func (s *Set) Delete(ctx context.Context, name string, drop func(context.Context, *Project) error) error {
 	if err := checkName(name); err != nil {
 		return err

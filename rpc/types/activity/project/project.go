@@ -20,7 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Area is the area of the grants for activity events. They name projects.
+// Area is the grant area for activity events. Grants in it refer to projects by name.
 const Area = "activity"
 
 const secretSize = 32
@@ -44,7 +44,7 @@ type Project struct {
 	stored *pb.StoredActivityProject
 
 	mu sync.Mutex
-	// paidUntil is the state of the generic cell rate algorithm for the write key.
+	// paidUntil is the theoretical arrival time of the write key's rate limiter (GCRA).
 	paidUntil time.Time
 }
 
@@ -56,7 +56,7 @@ func newProject(stored *pb.StoredActivityProject) *Project {
 	return p
 }
 
-// ID returns the id, which a later project of the same name does not have.
+// ID returns the project's unique id. A later project with the same name gets a different id.
 func (p *Project) ID() []byte { return p.stored.Id }
 
 // Secret returns the key for its signatures.
@@ -67,10 +67,10 @@ func (p *Project) PartitionOf(deviceID string) int {
 	return int(xxh3.HashString(deviceID) % uint64(len(p.Partitions)))
 }
 
-// Hash stands for an id where that must not be stored. Only the cluster can compute it.
+// Hash is a keyed hash that replaces an id where the id must not be stored. Only the cluster can compute it.
 type Hash [machine.HashSize]byte
 
-// Purpose keeps the hashes of equal texts apart. The values are stored.
+// Purpose provides domain separation for hashes. Its values are part of the stored format.
 type Purpose byte
 
 // The purposes.
@@ -87,7 +87,7 @@ func (p *Project) Hash(purpose Purpose, text string) Hash {
 	return Hash(sum[:])
 }
 
-// Cutoff returns the time before which events have expired at a time. Both are milliseconds since 1970.
+// Cutoff returns the time before which events have expired as of now. Both are Unix milliseconds.
 func (p *Project) Cutoff(now int64) int64 {
 	days := time.Duration(p.Settings.GetRetentionDays())
 	if days == 0 {
@@ -103,14 +103,15 @@ const (
 	maxDebt = time.Minute
 )
 
-// Wait returns how long the write key must wait until this node takes another batch.
+// Wait returns how long the write key must wait before this node accepts another batch.
 func (p *Project) Wait() time.Duration {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return max(time.Until(p.paidUntil.Add(-burst)), 0)
 }
 
-// Charge counts events against the rate of the write key. It allows debts, so that a batch of any size gets through.
+// Charge counts events against the write key's rate limit. The balance may go negative, so that a batch of any size can be
+// admitted.
 func (p *Project) Charge(events int) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -128,13 +129,13 @@ type Set struct {
 	index *index
 }
 
-// index finds the projects of one list of settings, except the ones that are being deleted.
+// index provides lookups in one snapshot of the settings. It omits projects that are being deleted.
 type index struct {
 	of                  []serve.Setting[*pb.StoredActivityProject]
 	byName, byKey, byID map[string]*Project
 }
 
-// Open follows the projects until Close is called.
+// Open returns a Set that watches the projects in the catalog until Close is called.
 func Open(env serve.Env, hasBucket bool) (*Set, error) {
 	settings, err := Settings.Open(env)
 	return &Set{node: env.Node, hasBucket: hasBucket, settings: settings, index: &index{}}, err
@@ -167,7 +168,7 @@ func (s *Set) current() *index {
 
 		p := newProject(setting.Value)
 
-		// A change of another project must not forgive the debts of this one.
+		// Keep the rate limiter's state when only other projects have changed.
 		if before := old.byID[string(p.ID())]; before != nil && proto.Equal(before.stored, p.stored) {
 			p = before
 		}
@@ -196,8 +197,8 @@ func (s *Set) Find(ctx context.Context, name string) (*Project, error) {
 
 var errWriteKey = serve.Errorf(serve.Unauthenticated, "the write key is missing or unknown: holdfast activity get shows the right one")
 
-// ByWriteKey returns the project of a write key. Clients discard their events after a refusal, so it refuses only when this node's
-// copy of the projects is current.
+// ByWriteKey returns the project of a write key. Clients discard their events if the key is rejected, so it rejects a key only when
+// this node's copy of the projects is current.
 func (s *Set) ByWriteKey(ctx context.Context, key string) (*Project, error) {
 	if !strings.HasPrefix(key, access.WriteKeyPrefix) {
 		return nil, errWriteKey
@@ -214,8 +215,8 @@ func (s *Set) ByWriteKey(ctx context.Context, key string) (*Project, error) {
 	return nil, errWriteKey
 }
 
-// Of returns the project of a partition with its latest settings, or nil if that was deleted. If this node cannot get the latest
-// settings, it returns an error, and also the project as far as the node knows it.
+// Of returns a partition's project with its latest settings, or nil if the project was deleted. If this node cannot get the latest
+// settings, it returns an error together with its cached version of the project.
 func (s *Set) Of(ctx context.Context, partition []byte) (*Project, error) {
 	err := s.settings.CatchUp(ctx)
 	return s.current().byID[string(pages.OwnerOf(partition))], err

@@ -7,7 +7,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/activity"
 )
 
-// Stored events and markers depend on these values.
+// Stored events and tombstones depend on these values.
 func TestPartitionsAndHashesStayTheSame(t *testing.T) {
 	p := newProject(&pb.StoredActivityProject{Id: []byte("\xf0\x00abcdef"), Secret: make([]byte, secretSize), Project: &pb.ActivityProject{Partitions: 4}})
 	const want = "3000f000616263646566 72e18710f80f1dbe82521b026f850395 3 3 3"

@@ -32,28 +32,28 @@ type subject struct {
 	hasViewed, hasOther bool
 }
 
-func planExperiment(p *planner, q *pb.ActivityQuestion) analysis {
-	if q.ExperimentId == "" || q.Control == "" || (q.Goal.GetEvent() == "" && len(q.Goal.GetFilters()) == 0) {
+func planExperiment(p *planner, req *pb.ActivityQuestion) analysis {
+	if req.ExperimentId == "" || req.Control == "" || (req.Goal.GetEvent() == "" && len(req.Goal.GetFilters()) == 0) {
 		p.Failf("an experiment needs experiment_id, control and goal")
 	}
 
-	p.Text("control", q.Control)
-	if confidence := cmp.Or(q.Confidence, 0.95); !(confidence >= 0.5 && confidence <= 0.9999) {
+	p.Text("control", req.Control)
+	if confidence := cmp.Or(req.Confidence, 0.95); !(confidence >= 0.5 && confidence <= 0.9999) {
 		p.Failf("confidence is %v: use 0.5 to 0.9999", confidence)
 	}
 
-	p.AtMost("weights", len(q.Weights), 100, "entries")
-	for _, weight := range q.Weights {
+	p.AtMost("weights", len(req.Weights), 100, "entries")
+	for _, weight := range req.Weights {
 		if !(weight > 0 && weight < 1e15) {
 			p.Failf("each of the weights must be a positive number")
 		}
 	}
 
-	isOwn := &pb.ActivityFilter{Field: propertyPrefix + "experiment_id", Value: structpb.NewStringValue(q.ExperimentId)}
+	isOwn := &pb.ActivityFilter{Field: propertyPrefix + "experiment_id", Value: structpb.NewStringValue(req.ExperimentId)}
 	hasVariant := &pb.ActivityFilter{Field: propertyPrefix + "variation_name", Op: "ne", Value: structpb.NewNullValue()}
 	return &experiment{
-		question: q, people: p.people, variants: p.grouping(propertyPrefix + "variation_name"),
-		exposure: p.condition(exposureEvent, []*pb.ActivityFilter{isOwn, hasVariant}), goal: p.condition(q.Goal.GetEvent(), q.Goal.GetFilters()),
+		question: req, people: p.people, variants: p.grouping(propertyPrefix + "variation_name"),
+		exposure: p.condition(exposureEvent, []*pb.ActivityFilter{isOwn, hasVariant}), goal: p.condition(req.Goal.GetEvent(), req.Goal.GetFilters()),
 	}
 }
 
@@ -90,14 +90,14 @@ func (x *experiment) add(e *event.Event, matches bool) {
 func (*experiment) endPartition() {}
 
 func (x *experiment) size() (int, error) {
-	const bytesPerSubject = 2 * 24 // with the room for growing
+	const bytesPerSubject = 2 * 24 // including spare capacity
 	if x.variants.bytes > serve.MaxPageBytes {
 		return 0, errTooLong
 	}
 	return bytesPerSubject * len(x.subjects), nil
 }
 
-func (x *experiment) answer(ctx context.Context, into *pb.ActivityAnswer) error {
+func (x *experiment) result(ctx context.Context, into *pb.ActivityAnswer) error {
 	samples := make(map[string]abtest.Sample)
 	for _, s := range x.subjects {
 		if !s.hasViewed {
@@ -150,7 +150,8 @@ func (x *experiment) answer(ctx context.Context, into *pb.ActivityAnswer) error 
 	return nil
 }
 
-// checkRatio reports whether the people contradict the weights of the question. Without weights, an uneven split may be intended.
+// checkRatio reports whether there is a sample ratio mismatch with the query's weights. Without weights, an uneven split may be
+// intentional.
 func (x *experiment) checkRatio(ctx context.Context, samples map[string]abtest.Sample) (isMismatch bool) {
 	intended := x.question.Weights
 	names := slices.Sorted(maps.Keys(intended))

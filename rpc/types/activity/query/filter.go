@@ -51,7 +51,7 @@ func (p *planner) field(what, name string) field {
 
 func (f *field) isTime() bool { return new(event.Event).Instant(f.column) != nil }
 
-// member returns the first member of an object that has a name.
+// member returns the first member of object with the given name.
 func member(object gjson.Result, name string) (found gjson.Result) {
 	if !object.IsObject() {
 		return found
@@ -95,9 +95,9 @@ func (f *field) propertyOf(e *event.Event) (text string, isNumber bool) {
 	return found.Raw, found.Type == gjson.Number
 }
 
-// numberIn returns the finite number that a text stands for.
+// numberIn parses text as a finite number.
 func numberIn(text string) (_ float64, ok bool) {
-	if text == "" || strings.ContainsAny(text, "xX_") { // only Go writes numbers in that way
+	if text == "" || strings.ContainsAny(text, "xX_") { // reject Go-specific number syntax
 		return 0, false
 	}
 	number, err := strconv.ParseFloat(text, 64)
@@ -109,17 +109,17 @@ type filter struct {
 	field
 	op   string
 	text string
-	// number is set if the value is a number, or a text with one.
+	// number is set if the value is a number or a numeric string.
 	number *float64
 }
 
-func (p *planner) filter(q *pb.ActivityFilter) filter {
-	f := filter{field: p.field("the field of a filter", q.Field), op: cmp.Or(q.Op, "eq")}
+func (p *planner) filter(req *pb.ActivityFilter) filter {
+	f := filter{field: p.field("the field of a filter", req.Field), op: cmp.Or(req.Op, "eq")}
 	if !slices.Contains([]string{"eq", "ne", "prefix", "gt", "lt"}, f.op) {
-		p.Failf("op %.64q: use eq, ne, prefix, gt or lt", q.Op)
+		p.Failf("op %.64q: use eq, ne, prefix, gt or lt", req.Op)
 	}
 
-	switch value := q.Value.GetKind().(type) {
+	switch value := req.Value.GetKind().(type) {
 	case *structpb.Value_StringValue:
 		f.text = value.StringValue
 	case *structpb.Value_NumberValue:
@@ -128,14 +128,14 @@ func (p *planner) filter(q *pb.ActivityFilter) filter {
 		f.text = strconv.FormatBool(value.BoolValue)
 	case *structpb.Value_NullValue:
 	default:
-		p.Failf("the filter on %.64q needs a value: a text, a number, a boolean or null", q.Field)
+		p.Failf("the filter on %.64q needs a value: a text, a number, a boolean or null", req.Field)
 	}
 
 	p.AtMost("the value of a filter", len(f.text), 4096, "bytes")
 	if f.isTime() {
 		t, err := time.Parse(time.RFC3339, f.text)
 		if err != nil || f.op == "prefix" {
-			p.Failf("compare %s with a time such as 2027-01-31T12:00:00Z, by eq, ne, gt or lt", q.Field)
+			p.Failf("compare %s with a time such as 2027-01-31T12:00:00Z, by eq, ne, gt or lt", req.Field)
 		}
 		f.text = strconv.FormatInt(t.UnixMilli(), 10)
 	}
@@ -161,7 +161,7 @@ func (f *filter) matches(e *event.Event) bool {
 	return f.compare(text) < 0
 }
 
-// equals takes 1.0 for 1, but not the text "01". Integers that a float64 would round must have the same digits.
+// equals treats 1.0 as equal to 1, but not the string "01". Integers that a float64 would round must match digit for digit.
 func (f *filter) equals(text string, isNumber bool) bool {
 	const exactUpTo = 1 << 53
 	if !isNumber || f.number == nil || math.Abs(*f.number) >= exactUpTo {
@@ -171,7 +171,7 @@ func (f *filter) equals(text string, isNumber bool) bool {
 	return ok && number == *f.number
 }
 
-// compare returns 0 if the values have no order.
+// compare orders a field's value against the filter's value. It returns 0 if they are not comparable.
 func (f *filter) compare(text string) int {
 	if f.number == nil && text != "" {
 		return strings.Compare(text, f.text)
@@ -215,7 +215,7 @@ func (c *condition) matches(e *event.Event) bool {
 	return true
 }
 
-// grouping numbers the values of a field.
+// grouping assigns a number to each distinct value of a field.
 type grouping struct {
 	numbering
 	by *field // nil for one group, whose name is empty

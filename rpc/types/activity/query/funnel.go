@@ -14,8 +14,8 @@ import (
 
 const maxSteps = 16
 
-// funnel keeps a moment for each event that could serve a step: its person, a bit for each such step, and its group if it
-// could serve the first one, or none.
+// funnel keeps a moment for each event that matches a step. The moment holds the person, a bit for each matching step, and the
+// event's group if it matches the first step (otherwise none).
 type funnel struct {
 	people  *people
 	steps   []condition
@@ -24,15 +24,15 @@ type funnel struct {
 	moments moments
 }
 
-func planFunnel(p *planner, q *pb.ActivityQuestion) analysis {
-	f := &funnel{people: p.people, groups: p.grouping(q.GroupBy)}
-	f.window = cmp.Or(p.Millis("window_seconds", q.WindowSeconds, 0, check.Century), day)
-	if len(q.Steps) == 0 || len(q.Steps) > maxSteps {
-		p.Failf("the funnel has %d steps: give it 1 to %d", len(q.Steps), maxSteps)
+func planFunnel(p *planner, req *pb.ActivityQuestion) analysis {
+	f := &funnel{people: p.people, groups: p.grouping(req.GroupBy)}
+	f.window = cmp.Or(p.Millis("window_seconds", req.WindowSeconds, 0, check.Century), day)
+	if len(req.Steps) == 0 || len(req.Steps) > maxSteps {
+		p.Failf("the funnel has %d steps: give it 1 to %d", len(req.Steps), maxSteps)
 		return f
 	}
 
-	for _, step := range q.Steps {
+	for _, step := range req.Steps {
 		f.steps = append(f.steps, p.condition(step.Event, step.Filters))
 	}
 	return f
@@ -66,7 +66,7 @@ func (f *funnel) size() (int, error) {
 	return f.moments.size(), nil
 }
 
-func (f *funnel) answer(ctx context.Context, into *pb.ActivityAnswer) error {
+func (f *funnel) result(ctx context.Context, into *pb.ActivityAnswer) error {
 	if f.groups.by == nil {
 		f.groups.of("") // so that a funnel without people has its row
 	}
@@ -91,14 +91,14 @@ func (f *funnel) answer(ctx context.Context, into *pb.ActivityAnswer) error {
 	return nil
 }
 
-// start is an event that has served the first step.
+// start is an event that satisfied the first step.
 type start struct {
 	time  int64
 	group int32
 }
 
-// furthest returns how many steps a person reaches from their best start, and its group. That is the latest start from which
-// they first got so far.
+// furthest returns the number of steps that a person completed from their best start, and the group of that start. The best start
+// is the latest one from which they first got that far.
 func (f *funnel) furthest(own []moment) (reached int, group int32) {
 	// latest[n] is the latest start from which n steps were reached. A later start leaves more of the window.
 	var latest [maxSteps + 1]start
@@ -139,8 +139,8 @@ func (f *funnel) furthest(own []moment) (reached int, group int32) {
 	return reached, group
 }
 
-// thinned sorts the events of an instant by the names of their groups, so that the answer does not depend on the order of reading.
-// Of events that can serve the same steps, it keeps as many as there are steps.
+// thinned sorts the events of one instant by group name, so that the result does not depend on the read order. Among events that
+// match the same steps, it keeps only as many as there are steps.
 func (f *funnel) thinned(instant []moment) []moment {
 	if len(instant) == 1 {
 		return instant
@@ -161,7 +161,7 @@ func (f *funnel) thinned(instant []moment) []moment {
 	})
 }
 
-// served returns how many steps in a row, from a given one, can each get an event of their own from one instant.
+// served returns how many consecutive steps, starting at from, can each be matched to a distinct event of one instant.
 func (f *funnel) served(instant []moment, from int, group int32) int {
 	serves := func(m moment, step int) bool { return m.first>>step&1 == 1 && (step > 0 || m.second == group) }
 	if len(instant) == 1 {

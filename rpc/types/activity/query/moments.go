@@ -9,7 +9,7 @@ import (
 // sessionPause is the longest pause within a session, in milliseconds.
 const sessionPause = 30 * 60 * 1000
 
-// moment is what an analysis keeps of an event. Each analysis says what the numbers mean.
+// moment is the compact form in which an analysis keeps an event. Each analysis defines what the numbers mean.
 type moment struct {
 	time int64
 	// owner is the number of a device or of a person.
@@ -17,7 +17,7 @@ type moment struct {
 	first, second int32
 }
 
-// none is a number of a moment that does not apply.
+// none marks a field of a moment that does not apply.
 const none = -1
 
 // moments is a list that grows without copying, which would double its memory for a while.
@@ -43,9 +43,9 @@ func (m *moments) size() int {
 	return 2 * bytesPerMoment * m.count
 }
 
-// byOwner empties the list, and yields the moments of each owner in the order of their times. Owners are below n.
+// byOwner drains the list and yields each owner's moments in time order. All owners must be less than n.
 func (m *moments) byOwner(n int) iter.Seq[[]moment] {
-	// A counting sort, because a general one over millions of events would take most of a question's time.
+	// Use a counting sort, because a comparison sort over millions of events would dominate the query's run time.
 	next := make([]int32, n+1)
 	for _, block := range m.blocks {
 		for i := range block {
@@ -79,7 +79,7 @@ func (m *moments) byOwner(n int) iter.Seq[[]moment] {
 	}
 }
 
-// runs divides sorted moments wherever more than pause lies between two. With 0, it yields the moments of each instant.
+// runs splits sorted moments at every gap longer than pause. With a pause of 0, it yields the moments of each instant.
 func runs(sorted []moment, pause int64) iter.Seq[[]moment] {
 	return func(yield func([]moment) bool) {
 		start := 0
@@ -95,12 +95,12 @@ func runs(sorted []moment, pause int64) iter.Seq[[]moment] {
 	}
 }
 
-// pairs is a list of people, each with the number of a row in which they count. It may have repetitions.
+// pairs is a list of (person, row number) pairs. It may contain duplicates.
 type pairs []uint64
 
 func (p *pairs) add(row, person int32) { *p = append(*p, uint64(row)<<32|uint64(person)) }
 
-// size includes the room for growing.
+// size includes spare capacity.
 func (p pairs) size() int { return 2 * 8 * len(p) }
 
 // count returns the number of different people in each of n rows.

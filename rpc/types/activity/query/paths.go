@@ -13,7 +13,8 @@ import (
 
 const defaultDepth, maxDepth, maxPaths = 3, 10, 100
 
-// paths keeps a moment for each event of a partition: its device, its label or none, and its person if it can start a path, or none.
+// paths keeps a moment for each event of a partition. The moment holds the device, the event's label (or none), and the person if
+// the event can start a path (otherwise none).
 type paths struct {
 	people *people
 	start  condition
@@ -21,15 +22,15 @@ type paths struct {
 
 	labels  numbering
 	moments moments
-	// found numbers paths. Each is the numbers of its labels, in four bytes each.
+	// found assigns numbers to paths. A path is encoded as its label numbers, four bytes each.
 	found numbering
 	taken pairs
 }
 
-func planPaths(p *planner, q *pb.ActivityQuestion) analysis {
+func planPaths(p *planner, req *pb.ActivityQuestion) analysis {
 	p.columns |= event.Type | event.Name | event.Path
-	p.Between("depth", float64(cmp.Or(q.Depth, defaultDepth)), 1, maxDepth)
-	return &paths{people: p.people, start: p.condition(q.Start.GetEvent(), q.Start.GetFilters()), depth: int(cmp.Or(q.Depth, defaultDepth))}
+	p.Between("depth", float64(cmp.Or(req.Depth, defaultDepth)), 1, maxDepth)
+	return &paths{people: p.people, start: p.condition(req.Start.GetEvent(), req.Start.GetFilters()), depth: int(cmp.Or(req.Depth, defaultDepth))}
 }
 
 func (p *paths) add(e *event.Event, matches bool) {
@@ -63,7 +64,7 @@ func (p *paths) endPartition() {
 
 // follow counts the path from the first start in a session.
 func (p *paths) follow(steps []moment) {
-	// Within an instant, starts come first. Labels then decide, so that the answer does not depend on the order of reading.
+	// Within an instant, sort starts first and then by label, so that the result does not depend on the read order.
 	for instant := range runs(steps, 0) {
 		slices.SortFunc(instant, func(a, b moment) int {
 			return cmp.Or(cmp.Compare(min(b.second, 0), min(a.second, 0)), strings.Compare(p.labels.texts[a.first], p.labels.texts[b.first]))
@@ -87,7 +88,7 @@ func (p *paths) size() (int, error) {
 	return p.moments.size() + p.labels.bytes + p.found.bytes + p.taken.size(), nil
 }
 
-func (p *paths) answer(_ context.Context, into *pb.ActivityAnswer) error {
+func (p *paths) result(_ context.Context, into *pb.ActivityAnswer) error {
 	keepBest := func() {
 		slices.SortFunc(into.Paths, func(a, b *pb.ActivityPathRow) int {
 			return cmp.Or(cmp.Compare(b.People, a.People), slices.Compare(a.Path, b.Path))

@@ -7,10 +7,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
 )
 
-// entryCost is about what an entry of a map with a text costs besides that text, in bytes.
+// entryCost is the approximate overhead in bytes of a map entry, excluding its string key.
 const entryCost = 80
 
-// numbering gives texts the numbers from 0, in the order in which it meets them. Its zero value is ready to use.
+// numbering interns strings, numbering them from 0 in order of first appearance. Its zero value is ready to use.
 type numbering struct {
 	numbers map[string]int32
 	texts   []string
@@ -28,7 +28,7 @@ func (n *numbering) of(text string) int32 {
 		if n.numbers == nil {
 			n.numbers = make(map[string]int32)
 		}
-		text = strings.Clone(text) // or it would keep a whole column in memory
+		text = strings.Clone(text) // a substring would keep the whole column in memory
 		number = int32(len(n.texts))
 		n.numbers[text], n.texts = number, append(n.texts, text)
 		n.bytes += entryCost + len(text)
@@ -41,9 +41,9 @@ func (n *numbering) of(text string) int32 {
 // people numbers the people of a project, and the devices of the current partition.
 type people struct {
 	all, devices numbering
-	// recent has, for each device, the person of its last event that needed one.
+	// recent caches, for each device, the person that was last resolved for it.
 	recent []recentUser
-	// owners has the users of the current partition's anonymous ids.
+	// owners maps the current partition's anonymous ids to their users.
 	owners     map[string]string
 	ownerBytes int
 }
@@ -81,7 +81,7 @@ func (p *people) deviceOf(e *event.Event) int32 {
 	return device
 }
 
-// of returns the number of the person of an event. People stay in memory until the end, so it is only for events that count.
+// of returns the number of an event's person. People stay in memory until the query ends, so call it only for events that count.
 func (p *people) of(e *event.Event) int32 {
 	device := p.deviceOf(e)
 	r := &p.recent[device]

@@ -1,5 +1,5 @@
-// Package query answers questions about the events of a project, on the node that was asked. It reads one partition after the
-// other, only the needed columns of their files, and keeps a few bytes for each event that counts.
+// Package query runs analytics queries over a project's events, on the node that received the request. It scans the partitions one
+// at a time, reads only the columns that it needs, and keeps a few bytes for each relevant event.
 package query
 
 import (
@@ -21,7 +21,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/activity/store"
 )
 
-// The limits of one question.
+// Per-query limits.
 const (
 	maxEvents = 50_000_000
 	maxTime   = time.Minute
@@ -35,49 +35,49 @@ var (
 	errTooLong = serve.Invalidf("the result would have more than %d rows or 2 MiB: use filters, fewer groups or a longer interval, or %s", maxRows, useExport)
 )
 
-// Engine is safe for concurrent use.
+// Engine runs queries. It is safe for concurrent use.
 type Engine struct {
 	store *store.Store
-	// memory is what one question may use, in bytes.
-	memory int
-	turns  *querylimit.Limiter
+	// memory is the memory limit of one query, in bytes.
+	memory  int
+	limiter *querylimit.Limiter
 }
 
-// New returns an Asker.
+// New returns an Engine.
 func New(env serve.Env, s *store.Store) *Engine {
 	const least, inTests = 128 << 20, 1 << 30
 	const atOnce, maxWaiting = 2, 128
 	slots := querylimit.New(querylimit.Config{Work: "activity queries", Slots: atOnce, MaxPending: maxWaiting, Draining: env.Draining})
-	return &Engine{store: s, memory: max(cmp.Or(env.Memory, inTests)/4, least), turns: slots}
+	return &Engine{store: s, memory: max(cmp.Or(env.Memory, inTests)/4, least), limiter: slots}
 }
 
-// Cap returns the cap on the questions that run or wait.
-func (a *Engine) Cap() serve.Cap { return a.turns.Cap("activity_questions") }
+// Cap returns the cap on running and queued queries.
+func (a *Engine) Cap() serve.Cap { return a.limiter.Cap("activity_questions") }
 
 // HealthIssues implements serve.Service.HealthIssues.
-func (a *Engine) HealthIssues() []serve.HealthIssue { return a.turns.HealthIssues() }
+func (a *Engine) HealthIssues() []serve.HealthIssue { return a.limiter.HealthIssues() }
 
 // consumer gets the events of a scan.
 type consumer interface {
-	// add gets each event in the range, in any order, and must not keep it. matches reports whether it passes the filters of the
-	// question. Other events only matter for sessions.
+	// add is called for each event in the time range, in any order, and must not retain e. matches reports whether the event passes
+	// the query's filters. Events that do not match matter only for sessions.
 	add(e *event.Event, matches bool)
-	// endPartition follows the events of each partition, and so all events of its devices.
+	// endPartition is called after each partition. At that point, all events of the partition's devices have been added.
 	endPartition()
-	// size returns about how many bytes it holds, or an error if the answer has become too long.
+	// size returns the consumer's approximate memory usage in bytes, or an error if the result has grown too large.
 	size() (int, error)
 }
 
-// analysis computes the answer to one kind of question.
+// analysis computes the result of one kind of query.
 type analysis interface {
 	consumer
-	// answer may take long, and ends with ctx.
-	answer(ctx context.Context, into *pb.ActivityAnswer) error
+	// result writes the result to into. It may take long, and stops when ctx is done.
+	result(ctx context.Context, into *pb.ActivityAnswer) error
 }
 
-// kind describes a kind of question.
+// kind describes a kind of query.
 type kind struct {
-	// fields are the ones that it has besides the common ones.
+	// fields are the request fields that this kind accepts in addition to the common ones.
 	fields []protoreflect.Name
 	plan   func(*planner, *pb.ActivityQuestion) analysis
 }
@@ -92,12 +92,12 @@ func kinds() map[string]kind {
 	}
 }
 
-// planner checks a question, and finds the columns that it needs.
+// planner validates a query and determines which columns it needs.
 type planner struct {
 	check.Fields
 	columns event.Columns
 	people  *people
-	// mentionsBots is true if the question has a condition or groups on the column bot.
+	// mentionsBots is true if the query filters or groups on the bot column.
 	mentionsBots bool
 }
 
@@ -119,51 +119,51 @@ func RangeOf(c *check.Fields, from, to *timestamppb.Timestamp) Range {
 	return r
 }
 
-// Overlaps reports whether the range has any time from first to last.
+// Overlaps reports whether the range overlaps the closed interval [first, last].
 func (r Range) Overlaps(first, last int64) bool { return last >= r.From && first < r.To }
 
 // Query implements the method of the service.
-func (a *Engine) Query(ctx context.Context, p *project.Project, q *pb.ActivityQuestion) (*pb.ActivityAnswer, error) {
-	k, known := kinds()[q.Kind]
+func (a *Engine) Query(ctx context.Context, p *project.Project, req *pb.ActivityQuestion) (*pb.ActivityAnswer, error) {
+	k, known := kinds()[req.Kind]
 	if !known {
-		return nil, serve.Invalidf("kind %.64q: use trend, funnel, paths, experiment or schema", q.Kind)
+		return nil, serve.Invalidf("kind %.64q: use trend, funnel, paths, experiment or schema", req.Kind)
 	}
 
 	plan := &planner{columns: event.IDs | event.Time | event.Bot, people: newPeople()}
-	plan.refuseOtherFields(q, k)
-	s := &scan{Engine: a, project: p, people: plan.people, includesBots: q.IncludeBots}
-	s.Range, s.filter = RangeOf(&plan.Fields, q.From, q.To), plan.condition("", q.Filters)
-	chosen := k.plan(plan, q)
+	plan.rejectOtherFields(req, k)
+	s := &scan{Engine: a, project: p, people: plan.people, includesBots: req.IncludeBots}
+	s.Range, s.filter = RangeOf(&plan.Fields, req.From, req.To), plan.condition("", req.Filters)
+	chosen := k.plan(plan, req)
 
 	if plan.Err != nil {
 		return nil, plan.Err
 	}
-	if plan.mentionsBots && !q.IncludeBots {
+	if plan.mentionsBots && !req.IncludeBots {
 		serve.Warnf(ctx, "the events of bots are left out: set include_bots to count them")
 	}
 
 	s.columns = plan.columns
 	s.consumer = chosen
 
-	answer := &pb.ActivityAnswer{Kind: q.Kind}
-	err := a.turns.Run(ctx, maxTime, errTooSlow, func(ctx context.Context) error {
+	resp := &pb.ActivityAnswer{Kind: req.Kind}
+	err := a.limiter.Run(ctx, maxTime, errTooSlow, func(ctx context.Context) error {
 		if err := s.run(ctx); err != nil {
 			return err
 		}
-		return chosen.answer(ctx, answer)
+		return chosen.result(ctx, resp)
 	})
 	if err != nil {
 		return nil, err
 	}
 
-	return answer, nil
+	return resp, nil
 }
 
-func (p *planner) refuseOtherFields(q *pb.ActivityQuestion, k kind) {
+func (p *planner) rejectOtherFields(req *pb.ActivityQuestion, k kind) {
 	allowed := append([]protoreflect.Name{"project", "kind", "from", "to", "filters", "include_bots"}, k.fields...)
-	q.ProtoReflect().Range(func(f protoreflect.FieldDescriptor, _ protoreflect.Value) bool {
+	req.ProtoReflect().Range(func(f protoreflect.FieldDescriptor, _ protoreflect.Value) bool {
 		if !slices.Contains(allowed, f.Name()) {
-			p.Failf("%s has no effect on a query of the kind %s: leave it out", f.Name(), q.Kind)
+			p.Failf("%s has no effect on a query of the kind %s: leave it out", f.Name(), req.Kind)
 		}
 		return true
 	})

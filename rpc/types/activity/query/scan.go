@@ -26,14 +26,14 @@ type scan struct {
 	filter       condition
 	people       *people
 	consumer     consumer
-	// person is set if only the events of one person matter. Links and files of others are then not read.
+	// person, if set, restricts the scan to one person. Other people's links and files are then skipped.
 	person string
 
-	// held is the memory for the markers of the current partition, in bytes.
+	// held is the memory used by the current partition's tombstones, in bytes.
 	held int
 }
 
-// What the parts of a partition cost in memory: bytes for each byte of open weight, and for each marker.
+// Memory estimates for a partition: bytes per byte of open weight, and bytes per tombstone.
 const weightCost, markerCost = 3, 160
 
 func (s *scan) run(ctx context.Context) error {
@@ -72,7 +72,7 @@ func (s *scan) inRange(files []*state.File) []*state.File {
 	return slices.DeleteFunc(slices.Clone(files), func(f *state.File) bool { return !s.Overlaps(f.MinTime, f.MaxTime) })
 }
 
-// check ends a question that has become too large or too slow.
+// check returns an error if the query has exceeded its size or time limits.
 func (s *scan) check(ctx context.Context) error {
 	size, err := s.consumer.size()
 	if err != nil {
@@ -89,7 +89,8 @@ func (s *scan) partition(ctx context.Context, partition []byte, listed *state.Li
 		return nil
 	}
 
-	// Links come before markers. A deletion in between replaces links by markers, and must not leave the question with neither.
+	// Read links before tombstones. A concurrent erasure replaces links with tombstones, and in the opposite order the query could
+	// see neither.
 	ids, err := s.readLinks(ctx, partition)
 	if err != nil {
 		return err
@@ -104,7 +105,7 @@ func (s *scan) partition(ctx context.Context, partition []byte, listed *state.Li
 		return serve.Errorf(serve.Unavailable, "too many events wait to be written to files: try again in a moment")
 	}
 
-	open, err := s.store.Unsealed(ctx, partition, listed, markers, listed.Partition.OpenWeight+1, func() {})
+	open, err := s.store.Unflushed(ctx, partition, listed, markers, listed.Partition.OpenWeight+1, func() {})
 	if err != nil {
 		return err
 	}
@@ -171,7 +172,7 @@ func (s *scan) add(ctx context.Context, events iter.Seq[*event.Event], markers *
 	return s.check(ctx)
 }
 
-// tables yields the needed columns of files. It reads the next ones meanwhile, which hides the delay of a bucket.
+// tables yields the requested columns of each file. It prefetches the next files to hide the bucket's latency.
 func (s *scan) tables(ctx context.Context, files []*state.File, columns event.Columns, ids []string) iter.Seq2[*columnar.Table, error] {
 	type result struct {
 		table *columnar.Table
@@ -185,7 +186,7 @@ func (s *scan) tables(ctx context.Context, files []*state.File, columns event.Co
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()
 
-		const maxAhead, maxAheadBytes = 8, 2 * machine.SealWeight
+		const maxAhead, maxAheadBytes = 8, 2 * machine.FlushWeight
 		var ahead []chan result
 		aheadBytes := 0
 		for i, f := range files {

@@ -32,9 +32,9 @@ type usage struct {
 	lastEvent int
 }
 
-func planSchema(p *planner, q *pb.ActivityQuestion) analysis {
+func planSchema(p *planner, req *pb.ActivityQuestion) analysis {
 	p.columns |= event.Name | event.Properties
-	return &schema{selected: p.condition(q.Event, nil), rows: make(map[property]*usage)}
+	return &schema{selected: p.condition(req.Event, nil), rows: make(map[property]*usage)}
 }
 
 func (s *schema) add(e *event.Event, matches bool) {
@@ -91,7 +91,7 @@ func (*schema) endPartition() {}
 
 func (s *schema) size() (int, error) { return s.bytes, nil }
 
-func (s *schema) answer(ctx context.Context, into *pb.ActivityAnswer) error {
+func (s *schema) result(ctx context.Context, into *pb.ActivityAnswer) error {
 	if s.isCut {
 		serve.Warnf(ctx, "there are too many properties, so some are left out: ask for one event")
 	}

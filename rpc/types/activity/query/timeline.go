@@ -20,7 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/activity/store"
 )
 
-// maxListed is the number of events and of anonymous ids in an answer.
+// maxListed is the maximum number of events, and of anonymous ids, in a response.
 const maxListed = 1000
 
 // timeline keeps the events of one person.
@@ -33,65 +33,65 @@ type timeline struct {
 }
 
 // Person implements GetPerson.
-func (a *Engine) Person(ctx context.Context, p *project.Project, q *pb.ActivityPersonRequest) (*pb.ActivityPerson, error) {
+func (a *Engine) Person(ctx context.Context, p *project.Project, req *pb.ActivityPersonRequest) (*pb.ActivityPerson, error) {
 	var c check.Fields
-	c.Add(CheckID(q.Id))
-	size, err := serve.PageSize(cmp.Or(q.PageSize, maxListed))
+	c.Add(CheckID(req.Id))
+	size, err := serve.PageSize(cmp.Or(req.PageSize, maxListed))
 	c.Add(err)
 
-	after, err := parsePlace(q.PageToken)
+	after, err := parseSortKey(req.PageToken)
 	c.Add(err)
-	wanted := RangeOf(&c, q.From, q.To)
+	wanted := RangeOf(&c, req.From, req.To)
 	if c.Err != nil {
 		return nil, c.Err
 	}
 
-	id, err := a.personOf(ctx, p, q.Id)
+	id, err := a.personOf(ctx, p, req.Id)
 	if err != nil {
 		return nil, err
 	}
 
 	t := &timeline{id: id, people: newPeople()}
 	s := &scan{Engine: a, Range: wanted, project: p, columns: event.All, includesBots: true, people: t.people, consumer: t, person: id}
-	if err := a.turns.Run(ctx, maxTime, errTooSlow, s.run); err != nil {
+	if err := a.limiter.Run(ctx, maxTime, errTooSlow, s.run); err != nil {
 		return nil, err
 	}
 	return t.page(after, size), nil
 }
 
-// personOf returns the user to whom an anonymous id belongs, or else the id.
+// personOf returns the user who owns an anonymous id, or id itself if there is none.
 func (a *Engine) personOf(ctx context.Context, p *project.Project, id string) (string, error) {
 	asUser := p.Hash(project.ForUser, id)
 	asDevice := p.Hash(project.ForDevice, id)
-	q := &state.List{Partition: p.Partitions[p.PartitionOf(id)], Only: [][]byte{asUser[:], asDevice[:]}}
+	req := &state.List{Partition: p.Partitions[p.PartitionOf(id)], Only: [][]byte{asUser[:], asDevice[:]}}
 
-	listed, err := store.Do[state.Listed](ctx, a.store, machine.OpLinks, q)
+	listed, err := store.Do[state.Listed](ctx, a.store, machine.OpLinks, req)
 	if links := listed.GetLinks(); len(links) > 0 && links[0].AnonymousId == id {
 		return links[0].UserId, nil
 	}
 	return id, err
 }
 
-// place orders the events of a timeline. Unlike a position, it stays when older events arrive.
-type place struct {
+// sortKey orders the events of a timeline. Unlike an offset, it remains a valid cursor when older events arrive.
+type sortKey struct {
 	time int64
 	ids  string
 }
 
-func placeOf(e *pb.ActivityEvent) place {
-	return place{e.Time.AsTime().UnixMilli(), e.MessageId + " " + e.AnonymousId}
+func placeOf(e *pb.ActivityEvent) sortKey {
+	return sortKey{e.Time.AsTime().UnixMilli(), e.MessageId + " " + e.AnonymousId}
 }
 
-func (p place) compare(other place) int {
+func (p sortKey) compare(other sortKey) int {
 	return cmp.Or(cmp.Compare(p.time, other.time), strings.Compare(p.ids, other.ids))
 }
 
-func (p place) token() string { return fmt.Sprintf("%d.%x", p.time, p.ids) }
+func (p sortKey) token() string { return fmt.Sprintf("%d.%x", p.time, p.ids) }
 
-// parsePlace returns a place before all events for an empty token.
-func parsePlace(token string) (p place, _ error) {
+// parseSortKey parses a page token. An empty token sorts before all events.
+func parseSortKey(token string) (p sortKey, _ error) {
 	if token == "" {
-		return place{time: -1}, nil
+		return sortKey{time: -1}, nil
 	}
 	if _, err := fmt.Sscanf(token, "%d.%x", &p.time, &p.ids); err != nil || token != p.token() {
 		return p, serve.ErrPageToken
@@ -99,7 +99,7 @@ func parsePlace(token string) (p place, _ error) {
 	return p, nil
 }
 
-// CheckID returns an error unless a text could be the id of a person. Events may have any characters in their ids.
+// CheckID returns an error if id cannot be a person's id. Ids may contain any characters.
 func CheckID(id string) error {
 	if id == "" || len(id) > serve.MaxField || !utf8.ValidString(id) {
 		return serve.Invalidf("id must have 1 to %d bytes of UTF-8", serve.MaxField)
@@ -124,7 +124,7 @@ func (t *timeline) endPartition() {
 
 func (t *timeline) size() (int, error) { return t.bytes, nil }
 
-func (t *timeline) page(after place, size int) *pb.ActivityPerson {
+func (t *timeline) page(after sortKey, size int) *pb.ActivityPerson {
 	slices.Sort(t.anonymousIDs)
 	slices.SortFunc(t.events, func(a, b *pb.ActivityEvent) int { return placeOf(a).compare(placeOf(b)) })
 	t.numberSessions()

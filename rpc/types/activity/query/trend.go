@@ -42,22 +42,22 @@ type trendRow struct {
 	cell
 	events, sessions uint32
 	sum              float64
-	// The row has counted this session and this person last.
+	// The session and the person that were most recently counted in this row.
 	session int
 	person  int32
 }
 
-// rowCost is about what a row of an answer needs besides its texts, in bytes.
+// rowCost is the approximate size in bytes of a result row, excluding its strings.
 const rowCost = 50
 
-func planTrend(p *planner, q *pb.ActivityQuestion) analysis {
+func planTrend(p *planner, req *pb.ActivityQuestion) analysis {
 	t := &trend{
-		people: p.people, selected: p.condition(q.Event, nil), intervals: p.intervals(q), groups: p.grouping(q.GroupBy),
-		from: q.From, numbers: make(map[cell]int32),
+		people: p.people, selected: p.condition(req.Event, nil), intervals: p.intervals(req), groups: p.grouping(req.GroupBy),
+		from: req.From, numbers: make(map[cell]int32),
 	}
 
-	if q.Sum != "" {
-		t.sum = new(p.field("sum", propertyPrefix+strings.TrimPrefix(q.Sum, propertyPrefix)))
+	if req.Sum != "" {
+		t.sum = new(p.field("sum", propertyPrefix+strings.TrimPrefix(req.Sum, propertyPrefix)))
 	}
 	return t
 }
@@ -112,7 +112,7 @@ func (t *trend) count(number, person int32) {
 		row.sessions++
 	}
 
-	if row.person != person { // which spares most repetitions
+	if row.person != person { // avoids most duplicates
 		row.person = person
 		t.present.add(number, person)
 	}
@@ -125,7 +125,7 @@ func (t *trend) size() (int, error) {
 	return t.moments.size() + t.present.size(), nil
 }
 
-func (t *trend) answer(_ context.Context, into *pb.ActivityAnswer) error {
+func (t *trend) result(_ context.Context, into *pb.ActivityAnswer) error {
 	people := t.present.count(len(t.rows))
 	for i, row := range t.rows {
 		shown := &pb.ActivityTrendRow{
@@ -150,7 +150,7 @@ const (
 	day    = 24 * hour
 )
 
-// intervals divides time by the clocks of a zone.
+// intervals divides time into intervals by the wall clock of a time zone.
 type intervals struct {
 	// length is in milliseconds on the wall clock, or 0 for one interval.
 	length int64
@@ -159,15 +159,15 @@ type intervals struct {
 	midnights map[int64]int64
 }
 
-func (p *planner) intervals(q *pb.ActivityQuestion) intervals {
-	length, known := map[string]int64{"": 0, "all": 0, "minute": minute, "hour": hour, "day": day}[q.Interval]
+func (p *planner) intervals(req *pb.ActivityQuestion) intervals {
+	length, known := map[string]int64{"": 0, "all": 0, "minute": minute, "hour": hour, "day": day}[req.Interval]
 	if !known {
-		p.Failf("interval %.64q: use minute, hour, day or all", q.Interval)
+		p.Failf("interval %.64q: use minute, hour, day or all", req.Interval)
 	}
 
-	zone, err := time.LoadLocation(p.Text("zone", q.Zone))
-	if err != nil || q.Zone == "Local" || strings.HasSuffix(q.Zone, "localtime") { // nodes can differ in their local zone
-		p.Failf("zone %.64q: use a name such as Europe/Berlin", q.Zone)
+	zone, err := time.LoadLocation(p.Text("zone", req.Zone))
+	if err != nil || req.Zone == "Local" || strings.HasSuffix(req.Zone, "localtime") { // nodes can differ in their local zone
+		p.Failf("zone %.64q: use a name such as Europe/Berlin", req.Zone)
 	}
 	return intervals{length, zone, make(map[int64]int64)}
 }
@@ -177,7 +177,8 @@ func (in *intervals) wallClock(at int64) int64 {
 	return at + int64(offset)*1000 + day // the extra day keeps it positive
 }
 
-// startOf returns the beginning of the interval of a time. An hour that the clocks repeat is two intervals.
+// startOf returns the start of the interval that contains at. An hour that repeats at the end of daylight saving time forms two
+// intervals.
 func (in *intervals) startOf(at int64) int64 {
 	if in.length == 0 {
 		return 0

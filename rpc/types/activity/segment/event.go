@@ -24,7 +24,7 @@ const (
 	maxAddress, maxAgent = 64, 512
 )
 
-// The reasons for which an event is set aside. They never have any of its content.
+// The reasons for rejecting an event. They never include the event's content.
 const (
 	reasonNoObject   = "it is not an object"
 	reasonTooLarge   = "it has more than 32 KiB"
@@ -37,7 +37,7 @@ const (
 	reasonTooDeep    = "its properties are nested more than 32 levels deep"
 )
 
-// Arrival describes how a request has arrived, and what its project wants.
+// Arrival describes how a request arrived, and the project settings that apply to it.
 type Arrival struct {
 	// Received is in milliseconds since 1970.
 	Received int64
@@ -66,8 +66,8 @@ type message struct {
 	properties, traits, context                            gjson.Result
 }
 
-// Events yields each event, with the reason for which it is rejected or "". It reuses one Event. Of a rejected one, only the
-// message id is usable.
+// Events yields each event with its rejection reason, or "" if it is valid. It reuses a single Event. For a rejected event, only
+// the message id is valid.
 func (r *Request) Events(a *Arrival) iter.Seq2[*event.Event, string] {
 	return func(yield func(*event.Event, string) bool) {
 		shared := readContext(r.context)
@@ -146,7 +146,7 @@ func (m *message) read(raw gjson.Result) {
 	}
 }
 
-// idOf returns a text, or all digits of a number.
+// idOf returns an id as a string. A numeric id keeps all its digits.
 func idOf(value gjson.Result) string {
 	if value.Type == gjson.Number {
 		return value.Raw
@@ -154,14 +154,15 @@ func idOf(value gjson.Result) string {
 	return value.Str
 }
 
-// isPlaceholder reports whether an id is what programs send when they have none. It would make many people one.
+// isPlaceholder reports whether id is a value that applications send when they have no id. Accepting it would merge many people
+// into one.
 func isPlaceholder(id string) bool {
 	for _, placeholder := range [...]string{"", "null", "undefined", "anonymous", "guest", "0", "[object Object]"} {
 		if strings.EqualFold(strings.TrimSpace(id), placeholder) {
 			return true
 		}
 	}
-	return id == "None" || id == "nil" || id == "NaN" // in other cases, these are names
+	return id == "None" || id == "nil" || id == "NaN" // with other capitalization, these are real names
 }
 
 func (m *message) setNames(e *event.Event, a *Arrival) (reason string) {
@@ -268,7 +269,7 @@ type visit struct {
 	isApp, isDirect      bool
 }
 
-// readContext cuts what it keeps, because all events of a batch may share it.
+// readContext truncates the values that it keeps, because all events of a batch may share one context.
 func readContext(context gjson.Result) (v visit) {
 	for name, value := range context.ForEach {
 		switch name.Str {
@@ -302,7 +303,7 @@ func (v visit) describe(e *event.Event, a *Arrival, shared visit) {
 
 	Describe(e, a.Visitors, address, agent)
 
-	// The agent of an app is its HTTP library, which looks like a bot.
+	// A mobile app's user agent is that of its HTTP library, which looks like a bot.
 	hasAppAgent := e.Bot && (strings.Contains(agent, " CFNetwork/") || strings.HasPrefix(agent, "Dalvik/"))
 	isApp := v.isApp || shared.isApp || hasAppAgent
 	if isApp && (e.Bot || e.DeviceType == "") {

@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
 )
 
-// maxDepth is far below what the JSON libraries of consumers refuse.
+// maxDepth is far below the nesting limits of consumers' JSON libraries.
 const maxDepth = 32
 
 func isEmpty(properties string) bool {
@@ -34,8 +34,8 @@ func withMember(properties, name string, value gjson.Result) string {
 	return `{"` + name + `":` + value.Raw + rest
 }
 
-// CleanProperties takes valid JSON, or "". It returns an object that every engine can read, without the members that have one of
-// the names, or else the reason for a rejection.
+// CleanProperties sanitizes raw, which must be valid JSON or "". It returns an object that every query engine can read, without the
+// members named in drop, or else a rejection reason.
 func CleanProperties(raw string, drop []string) (clean, reason string) {
 	switch {
 	case isEmpty(raw):

@@ -14,10 +14,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// ErrUnreadable is the error for a body that is no object in JSON, or a batch without its list.
+// ErrUnreadable is returned for a body that is not a JSON object, or for a batch that has no list of events.
 var ErrUnreadable = errors.New(`cannot read the JSON: send an object, which for a batch has the list "batch"`)
 
-// MaxBatch is the number of events in one request. Clients send a few thousand at most.
+// MaxBatch is the maximum number of events in a request. Clients send a few thousand at most.
 const MaxBatch = 100_000
 
 // Request is a body with valid JSON. Its events may still be unusable.
@@ -28,18 +28,19 @@ type Request struct {
 	Size int
 
 	whole, batch gjson.Result
-	// The events of a batch have these unless they have their own.
+	// Defaults for the events of a batch that do not have their own.
 	sentAt, context gjson.Result
 }
 
-// Parse reads the body of a batch, or of a single event. Invalid characters are replaced, so that they cost no other event.
+// Parse parses the body of a batch or of a single event. Invalid characters are replaced, so that they do not fail the other
+// events.
 func Parse(body []byte, isBatch bool) (*Request, error) {
 	if !jsontext.Value(body).IsValid(jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true)) {
 		return nil, ErrUnreadable
 	}
 
 	text := string(body)
-	if !utf8.Valid(body) { // which is much faster
+	if !utf8.Valid(body) { // validating is much faster than replacing
 		text = strings.ToValidUTF8(text, "\uFFFD")
 	}
 
@@ -71,7 +72,7 @@ func Parse(body []byte, isBatch bool) (*Request, error) {
 // IsTooLong reports whether a batch has more than MaxBatch events.
 func (r *Request) IsTooLong() bool {
 	count := 0
-	if len(r.batch.Raw) > 2*MaxBatch { // spares most batches the counting
+	if len(r.batch.Raw) > 2*MaxBatch { // most batches are too small to need counting
 		r.batch.ForEach(func(_, _ gjson.Result) bool {
 			count++
 			return count <= MaxBatch
@@ -117,7 +118,7 @@ func isAbsent(value gjson.Result) bool {
 	return value.Type == gjson.Null || value.Raw == `""` || strings.HasPrefix(value.Str, "0001-01-01T00:00:00")
 }
 
-// The delays between sentAt and the arrival that are taken for the time of delivery, in milliseconds.
+// The range of delays between sentAt and arrival that is attributed to delivery rather than to clock skew, in milliseconds.
 const minDelivery, maxDelivery = -1000, 5 * 60 * 1000
 
 // clockError returns by how many milliseconds the clock of a device is behind.

@@ -21,10 +21,10 @@ type chunk struct {
 	size   int // of raw and links
 }
 
-// fullChunk is the size from which a chunk takes no more events. One more event always fits into pages.MaxItem.
+// fullChunk is the size at which a chunk stops taking events. One more event always fits into pages.MaxItem.
 const fullChunk = pages.MaxItem / 2
 
-// maxAhead is how far, in milliseconds, the clock of one device can push the deletions of everyone into the future.
+// maxAhead limits how far, in milliseconds, one device's clock can push the time of everyone's tombstones into the future.
 const maxAhead = 5 * 60 * 1000
 
 // Batch collects the events of one request. It is not safe for concurrent use.
@@ -40,12 +40,13 @@ type Batch struct {
 	rejections []*state.Rejection
 }
 
-// NewBatch returns an empty batch that has arrived at a time.
+// NewBatch returns an empty batch with the given arrival time.
 func NewBatch(p *project.Project, received int64) *Batch {
 	return &Batch{project: p, cutoff: p.Cutoff(received), chunks: make([][]*chunk, len(p.Partitions))}
 }
 
-// Add copies an event, or sets it aside if there is a reason. It returns that reason, or one of its own, or "".
+// Add copies an event into the batch, or records it as rejected if reason is not empty. Add may also reject the event itself. It
+// returns the rejection reason, or "" if the event was accepted.
 func (b *Batch) Add(e *event.Event, reason string) string {
 	if reason == "" && e.Time < b.cutoff {
 		reason = "it is older than the project's retention_days"
@@ -69,7 +70,7 @@ func (b *Batch) Add(e *event.Event, reason string) string {
 	c.raw = e.Append(c.raw)
 	c.latest = max(c.latest, e.Received)
 
-	if e.DeviceTime <= e.Received+maxAhead { // a later copy gets this time, although the first one got that of its arrival
+	if e.DeviceTime <= e.Received+maxAhead { // the original is capped at its arrival time, but a later duplicate is not
 		c.latest = max(c.latest, e.DeviceTime)
 	}
 
@@ -97,8 +98,8 @@ func (b *Batch) reject(e *event.Event, reason string) {
 	}
 }
 
-// Commit returns when a majority has all events and rejections of a batch. After an error, it is safe to send them again.
-// It returns a quota.ExceededError if the project is full.
+// Commit returns once a quorum has stored the batch's events and rejections. After an error, it is safe to retry. It returns a
+// quota.ExceededError if the project is full.
 func (s *Store) Commit(ctx context.Context, b *Batch) error {
 	done, err := s.reserve(ctx, b)
 	if err != nil {
@@ -125,7 +126,7 @@ func (s *Store) Commit(ctx context.Context, b *Batch) error {
 }
 
 func (s *Store) encode(partition string, chunks []*chunk) fsm.Call {
-	q := &state.Append{Partition: []byte(partition)}
+	req := &state.Append{Partition: []byte(partition)}
 	size := 0
 	for _, c := range chunks {
 		size += len(c.raw)
@@ -133,10 +134,10 @@ func (s *Store) encode(partition string, chunks []*chunk) fsm.Call {
 
 	raw := make([]byte, 0, size)
 	for _, c := range chunks {
-		raw, q.Links = append(raw, c.raw...), append(q.Links, c.links...)
-		q.Latest = max(q.Latest, c.latest)
+		raw, req.Links = append(raw, c.raw...), append(req.Links, c.links...)
+		req.Latest = max(req.Latest, c.latest)
 	}
 
-	q.Page, q.Weight = s.codec.Page(raw), uint32(event.Weight(len(raw)))
-	return Call(machine.OpAppend, q)
+	req.Page, req.Weight = s.codec.Page(raw), uint32(event.Weight(len(raw)))
+	return Call(machine.OpAppend, req)
 }

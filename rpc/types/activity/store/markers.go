@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/activity/project"
 )
 
-// Markers has deletions of one partition. It is not safe for concurrent use.
+// Markers holds the tombstones of one partition. It is not safe for concurrent use.
 type Markers struct {
 	project *project.Project
 	byHash  map[project.Hash]*state.Marker
@@ -21,7 +21,7 @@ type Markers struct {
 	last        *state.Marker
 }
 
-// subject is the id whose deletion affects an event.
+// subject is the id whose erasure affects an event.
 type subject struct {
 	kind project.Purpose
 	id   string
@@ -43,13 +43,13 @@ func (m *Markers) add(page *state.Listed) error {
 	return nil
 }
 
-// Markers reads all markers of a partition.
+// Markers reads all tombstones of a partition.
 func (s *Store) Markers(ctx context.Context, p *project.Project, partition []byte) (*Markers, error) {
 	m := &Markers{project: p, byHash: make(map[project.Hash]*state.Marker)}
 	return m, s.Each(ctx, machine.OpMarkers, partition, nil, m.add)
 }
 
-// MarkersFor reads only the markers that may affect some events.
+// MarkersFor reads only the tombstones that may affect the given events.
 func (s *Store) MarkersFor(ctx context.Context, p *project.Project, partition []byte, events []event.Event) (*Markers, error) {
 	m := &Markers{project: p, byHash: make(map[project.Hash]*state.Marker)}
 	read := func(subjects map[subject]bool) error {
@@ -87,10 +87,10 @@ func (s *Store) MarkersFor(ctx context.Context, p *project.Project, partition []
 	return m, read(aliases)
 }
 
-// Len returns the number of markers.
+// Len returns the number of tombstones.
 func (m *Markers) Len() int { return len(m.byHash) }
 
-// Apply returns the fate of an event, and anonymizes it if that is its fate. It needs the columns event.ForMarkers.
+// Apply returns the effect of the tombstones on e, and anonymizes e in place if required. It needs the columns event.ForMarkers.
 func (m *Markers) Apply(e *event.Event) machine.Fate {
 	if len(m.byHash) == 0 {
 		return machine.Kept
@@ -108,7 +108,7 @@ func (m *Markers) Apply(e *event.Event) machine.Fate {
 		return machine.Erased
 	}
 
-	// Equal ids stay equal, so that devices keep their sessions and copies are still recognized.
+	// Equal ids map to equal pseudonyms, so that devices keep their sessions and duplicates are still detected.
 	e.UserID, e.AnonymousID, e.MessageID = m.last.Alias, m.disguise(e.AnonymousID), m.disguise(e.MessageID)
 	e.Properties = event.NoProperties
 	return fate

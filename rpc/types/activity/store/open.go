@@ -19,7 +19,8 @@ import (
 // Hour is in milliseconds.
 const Hour = 3600 * 1000
 
-// ReadPages returns the head of a partition, and its pages from a number on. It stops after the page that reaches maxBytes.
+// ReadPages returns the head of a partition and its pages, starting at page number from. It stops after the page that reaches
+// maxBytes.
 func (s *Store) ReadPages(ctx context.Context, partition []byte, from uint64, maxBytes int) (*pagestate.Pages, error) {
 	return Do[pagestate.Pages](ctx, s, pages.OpRead, &pagestate.Read{Partition: partition, From: from, MaxBytes: uint32(maxBytes)})
 }
@@ -29,20 +30,20 @@ func (s *Store) Decode(events []event.Event, page *pagestate.Page) (_ []event.Ev
 	return s.codec.Read(events, page.Data)
 }
 
-// Unsealed has the events of the first open pages of a partition.
-type Unsealed struct {
-	// Events are the ones that no file has yet, each once, with deletions applied.
+// Unflushed holds the events of a partition's oldest open pages.
+type Unflushed struct {
+	// Events are the events that are not in any file yet, deduplicated and with erasures applied.
 	Events []*event.Event
 	// End is the number after the last of these pages, and Weight the sum of their weights.
 	End    uint64
 	Weight int64
 }
 
-// Unsealed reads the open pages of a listed partition. It stops after the page that reaches maxWeight, and calls rest after
-// each part of the work.
-func (s *Store) Unsealed(ctx context.Context, partition []byte, listed *state.Listed, markers *Markers, maxWeight int64, rest func()) (*Unsealed, error) {
+// Unflushed reads the open pages of a listed partition. It stops after the page that reaches maxWeight, and calls rest between
+// steps so that the caller can throttle the work.
+func (s *Store) Unflushed(ctx context.Context, partition []byte, listed *state.Listed, markers *Markers, maxWeight int64, rest func()) (*Unflushed, error) {
 	const bytesPerQuery, usualSize = 512 << 10, 140
-	u := &Unsealed{End: listed.Partition.Sealed}
+	u := &Unflushed{End: listed.Partition.Sealed}
 	events := make([]event.Event, 0, min(listed.Partition.OpenWeight, maxWeight)/usualSize)
 	for u.End < listed.End && u.Weight < maxWeight {
 		found, err := s.ReadPages(ctx, partition, u.End, bytesPerQuery)
@@ -70,20 +71,20 @@ func (s *Store) Unsealed(ctx context.Context, partition []byte, listed *state.Li
 	}
 
 	var err error
-	u.Events, err = s.withoutCopies(ctx, events, listed.Files, markers, rest)
+	u.Events, err = s.deduplicate(ctx, events, listed.Files, markers, rest)
 	return u, err
 }
 
-// copyKey is the same for all copies of an event. They have the same device, and the same time on it, whenever they arrive.
-func copyKey(e *event.Event) xxh3.Uint128 {
+// dedupKey is the same for all duplicates of an event, which have the same device and device time whenever they arrive.
+func dedupKey(e *event.Event) xxh3.Uint128 {
 	key := xxh3.HashString128(e.MessageID)
 	key.Hi += xxh3.HashString(e.DeviceID())
 	key.Lo += uint64(e.DeviceTime / Hour)
 	return key
 }
 
-// withoutCopies keeps the first copy of each event, unless it is erased or in a file.
-func (s *Store) withoutCopies(ctx context.Context, events []event.Event, files []*state.File, markers *Markers, rest func()) ([]*event.Event, error) {
+// deduplicate keeps the first occurrence of each event, unless the event is erased or already in a file.
+func (s *Store) deduplicate(ctx context.Context, events []event.Event, files []*state.File, markers *Markers, rest func()) ([]*event.Event, error) {
 	kept := make([]*event.Event, 0, len(events))
 	times := make([]int64, 0, len(events))
 
@@ -95,7 +96,7 @@ func (s *Store) withoutCopies(ctx context.Context, events []event.Event, files [
 		}
 
 		e := &events[i]
-		key := copyKey(e)
+		key := dedupKey(e)
 		if _, isCopy := places[key]; isCopy {
 			continue
 		}
@@ -106,13 +107,13 @@ func (s *Store) withoutCopies(ctx context.Context, events []event.Event, files [
 			places[key] = erased
 			continue
 		case machine.Anonymized: // a file has it under either id, depending on whether it was rewritten yet
-			places[copyKey(e)] = places[key]
+			places[dedupKey(e)] = places[key]
 		case machine.Kept:
 		}
 		kept, times = append(kept, e), append(times, e.DeviceTime)
 	}
 
-	for _, f := range mayHaveCopies(files, times) {
+	for _, f := range mayHaveDuplicates(files, times) {
 		table, err := s.Read(ctx, f, event.MessageID|event.DeviceTime|event.IDs, nil)
 		if err != nil {
 			return nil, err
@@ -120,7 +121,7 @@ func (s *Store) withoutCopies(ctx context.Context, events []event.Event, files [
 
 		rest()
 		for e := range table.All() {
-			if place, isCopy := places[copyKey(e)]; isCopy && place != erased && !inject.On(inject.KeepCopies) {
+			if place, isCopy := places[dedupKey(e)]; isCopy && place != erased && !inject.On(inject.KeepCopies) {
 				kept[place] = nil
 			}
 		}
@@ -129,9 +130,10 @@ func (s *Store) withoutCopies(ctx context.Context, events []event.Event, files [
 	return slices.DeleteFunc(kept, func(e *event.Event) bool { return e == nil }), nil
 }
 
-// mayHaveCopies returns the files whose range of device times includes one of some times. It adds the latest files of the same
-// hours, for senders that stamp each attempt anew. It cannot add all, because a busy partition has hundreds for each hour.
-func mayHaveCopies(files []*state.File, times []int64) (chosen []*state.File) {
+// mayHaveDuplicates returns the files whose range of device times covers one of times. It also returns the latest files of the same
+// hours, for senders that put a new timestamp on each retry. It cannot return all files of those hours, because a busy partition
+// has hundreds.
+func mayHaveDuplicates(files []*state.File, times []int64) (chosen []*state.File) {
 	slices.Sort(times)
 	hasTimeIn := func(first, last int64) bool {
 		i, _ := slices.BinarySearch(times, first)

@@ -1,4 +1,4 @@
-// Package store reads and writes the partitions of projects: their pages, files, links and markers.
+// Package store reads and writes the partitions of projects: their pages, files, links and tombstones.
 package store
 
 import (
@@ -27,7 +27,7 @@ import (
 type Store struct {
 	// Blobs has the bytes of the files.
 	Blobs *blobs.Store
-	// Writer makes them.
+	// Writer encodes the files.
 	Writer *columnar.Writer
 
 	node      serve.Node
@@ -58,7 +58,7 @@ func (s *Store) Close() {
 }
 
 // Call returns an operation of the state machine with its request.
-func Call(op uint8, q proto.Message) fsm.Call { return calls.New(pb.TypeID, op, q) }
+func Call(op uint8, req proto.Message) fsm.Call { return calls.New(pb.TypeID, op, req) }
 
 // request is for one partition.
 type request interface {
@@ -66,11 +66,11 @@ type request interface {
 	GetPartition() []byte
 }
 
-// Do executes a query, or a command that is safe to repeat, within serve.RequestTimeout.
-func Do[R any, P message.Of[R]](ctx context.Context, s *Store, op uint8, q request) (P, error) {
+// Do executes a query or an idempotent command within serve.RequestTimeout.
+func Do[R any, P message.Of[R]](ctx context.Context, s *Store, op uint8, req request) (P, error) {
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
-	return calls.At[R, P](ctx, s.node, pagesfsm.SlotOf(q.GetPartition()), Call(op, q))
+	return calls.At[R, P](ctx, s.node, pagesfsm.SlotOf(req.GetPartition()), Call(op, req))
 }
 
 // EachPartition calls f for the partitions of a project, several at a time, until one call fails.
@@ -90,7 +90,7 @@ func (s *Store) Status(ctx context.Context, partition []byte) (*state.Listed, er
 	return Do[state.Listed](ctx, s, machine.OpPartition, &state.Ref{Partition: partition})
 }
 
-// Each calls f for each answer of a list. Different answers are from different moments.
+// Each calls f for each response of a paginated list. The responses do not form a consistent snapshot.
 func (s *Store) Each(ctx context.Context, op uint8, partition []byte, only [][]byte, f func(*state.Listed) error) error {
 	for q := (&state.List{Partition: partition, Only: only}); ; {
 		page, err := Do[state.Listed](ctx, s, op, q)
@@ -104,7 +104,8 @@ func (s *Store) Each(ctx context.Context, op uint8, partition []byte, only [][]b
 	}
 }
 
-// List returns the row of a partition with all its files at one moment. Those and the open pages stay readable for ten minutes.
+// List returns a consistent snapshot of a partition's row and all its files. The files and the open pages stay readable for ten
+// minutes.
 func (s *Store) List(ctx context.Context, partition []byte) (*state.Listed, error) {
 	for {
 		var all *state.Listed
@@ -133,7 +134,7 @@ func (s *Store) Drop(ctx context.Context, p *project.Project) error {
 	})
 }
 
-// Read returns some columns of a file. If ids are given, it returns nil for a file that surely has none of them.
+// Read returns the given columns of a file. If ids is not empty, it returns nil for a file that definitely contains none of them.
 func (s *Store) Read(ctx context.Context, f *state.File, columns event.Columns, ids []string) (*columnar.Table, error) {
 	r := s.Blobs.Open(ctx, f.Blob, int64(f.Bytes))
 	table, err := readTable(r, columns, ids)

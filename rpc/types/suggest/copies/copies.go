@@ -1,4 +1,5 @@
-// Package copies keeps a copy of each index that this node is asked for in its memory, and follows the pages of its partitions.
+// Package copies keeps an in-memory copy of each index that this node serves, and keeps it current by following the pages of the
+// index's partitions.
 package copies
 
 import (
@@ -19,15 +20,15 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/index"
 )
 
-// topic tells nodes that a copy must be confirmed before it is used again. The request is the name of the index.
+// topic is the invalidation broadcast: it tells nodes to refresh a copy before using it again. The payload is the index name.
 const topic = "suggest/confirm"
 
-// leastCost is what even an empty copy counts in bytes, for the work of following it.
+// leastCost is the minimum number of bytes charged for a copy, to account for the work of following it.
 const leastCost = 256 << 10
 
-// Set has the copies of a node. It has no goroutine while it has none, and is safe for concurrent use.
+// Set holds a node's copies. It runs no goroutines while it is empty, and is safe for concurrent use.
 type Set struct {
-	// Memory is for all copies together, in bytes.
+	// Memory is the limit for all copies together, in bytes.
 	Memory int64
 
 	node    serve.Node
@@ -36,7 +37,7 @@ type Set struct {
 	life    context.Context
 	stop    context.CancelFunc
 	work    sync.WaitGroup
-	// building is full while large trees are built, which needs several times their memory.
+	// building is a semaphore that is held while large trees are built, which takes several times their final memory.
 	building chan struct{}
 	loads    prometheus.Counter
 
@@ -76,12 +77,13 @@ func (s *Set) Cap() serve.Cap {
 	return serve.Cap{Name: "suggest_memory_bytes", Max: s.Memory, Used: s.used.Load}
 }
 
-// Announce makes all nodes see the changes of an index from before the call. It warns of nodes that do not answer within two seconds.
+// Announce invalidates an index on all nodes, so that they see all changes made before the call. It adds a warning for nodes that
+// do not respond within two seconds.
 func (s *Set) Announce(ctx context.Context, x index.Index) {
-	answers := s.node.Gather(ctx, topic, []byte(x.Name()))
+	responses := s.node.Gather(ctx, topic, []byte(x.Name()))
 	var missing []string
 	for _, n := range s.node.Topology().Nodes {
-		if _, hasAnswered := answers[n.ID]; !hasAnswered && n.State != catalog.Removed {
+		if _, responded := responses[n.ID]; !responded && n.State != catalog.Removed {
 			missing = append(missing, cmp.Or(n.Name, n.ID))
 		}
 	}
@@ -97,7 +99,8 @@ func (s *Set) find(name string) *entry {
 	return s.byName[name]
 }
 
-// Get returns the copy of an index, which it loads if necessary. If it cannot be confirmed, the error has the kind serve.Unavailable.
+// Get returns the copy of an index, loading it if necessary. If the copy cannot be confirmed as current, the error has the kind
+// serve.Unavailable.
 func (s *Set) Get(ctx context.Context, x index.Index) (*Copy, error) {
 	e := s.find(x.Name())
 	if e == nil || !e.isFor(x) {
@@ -108,7 +111,7 @@ func (s *Set) Get(ctx context.Context, x index.Index) (*Copy, error) {
 	return e.await(ctx, x.MaxStale())
 }
 
-// start returns nil after Close.
+// start returns the entry for an index, starting its follower if necessary. It returns nil after Close.
 func (s *Set) start(x index.Index) *entry {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -137,7 +140,7 @@ func (s *Set) start(x index.Index) *entry {
 	return e
 }
 
-// remove needs the mutex.
+// remove evicts a copy. The caller must hold the mutex.
 func (s *Set) remove(e *entry) {
 	if s.byName[e.index.Name()] == e {
 		delete(s.byName, e.index.Name())
@@ -146,7 +149,7 @@ func (s *Set) remove(e *entry) {
 	e.stop()
 }
 
-// reserve sets the cost of a copy, and drops others to make room.
+// reserve sets the memory cost of a copy, and evicts other copies if necessary.
 func (s *Set) reserve(e *entry, cost int64) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -171,8 +174,8 @@ func (s *Set) reserve(e *entry, cost int64) error {
 	return nil
 }
 
-// victimFor returns the copy that makes room for a newcomer, which may be that one: an idle copy, or else the largest one of the tenant that
-// has most. It needs the mutex.
+// victimFor chooses the copy to evict for newcomer: an idle copy, or else the largest copy of the tenant that uses the most memory.
+// The victim may be newcomer itself. The caller must hold the mutex.
 func (s *Set) victimFor(newcomer *entry) *entry {
 	now := time.Now()
 	victim := newcomer
@@ -212,7 +215,7 @@ type tooLarge struct{ error }
 // Unwrap is for package errors.
 func (e tooLarge) Unwrap() error { return e.error }
 
-// Size returns a number of bytes for people, rounded up.
+// Size formats a number of bytes for display, rounding up.
 func Size(bytes int64) string {
 	unit := int64(1 << 10)
 	if bytes >= 10<<20 {

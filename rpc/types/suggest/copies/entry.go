@@ -21,26 +21,27 @@ var (
 // How long a query waits for a copy to be loaded, and to be confirmed.
 const loadWait, confirmWait = 8 * time.Second, 2 * time.Second
 
-// Copy is an index at one moment. It never changes.
+// Copy is an immutable snapshot of an index.
 type Copy struct {
 	// View is nil until the index is loaded.
 	View   *corpus.View
 	Trends *rank.Trends
 	Rules  *rank.Rules
-	// It has all changes of phrases from before ConfirmedAt, and of settings from before catalogAt.
+	// The copy includes all phrase changes from before ConfirmedAt, and all settings changes from before catalogAt.
 	ConfirmedAt, catalogAt time.Time
 
-	// confirmed is the entry's count of announcements before its last successful refresh, and tried before the last one of any outcome.
+	// confirmed is the entry's announcement count at the start of the last successful refresh. tried is the same for the last
+	// attempt, successful or not.
 	confirmed, tried uint64
-	// failure is set if that has failed.
+	// failure is the error of the last refresh, if it failed.
 	failure error
-	// isIdle means that it is refreshed rarely.
+	// isIdle means that the copy is unused and therefore refreshed only rarely.
 	isIdle bool
-	// replaced is closed when the entry has another one.
+	// replaced is closed when a newer Copy replaces this one.
 	replaced chan struct{}
 }
 
-// entry is what queries and the follower of an index share.
+// entry is the state shared between an index's queries and its follower.
 type entry struct {
 	index index.Index
 	stop  context.CancelFunc

@@ -18,9 +18,9 @@ import (
 const (
 	// pollEvery is the pause between two refreshes, and catalogEvery between two confirmations of the settings.
 	pollEvery, catalogEvery = 250 * time.Millisecond, 500 * time.Millisecond
-	// A copy that is not used for idleAfter is refreshed only so often, and is dropped after dropAfter.
+	// A copy that is unused for idleAfter is refreshed only at that interval. It is evicted after dropAfter.
 	idleAfter, dropAfter = time.Minute, 24 * time.Hour
-	// largeCost is the cost in bytes from which trees are built one at a time.
+	// largeCost is the index cost in bytes at which the node builds trees for only one index at a time.
 	largeCost = 16 << 20
 )
 
@@ -30,7 +30,7 @@ type follower struct {
 	*entry
 	next Copy
 
-	// corpus is nil until it is loaded. It has the pages before the cursors.
+	// corpus is nil until the index is loaded. It includes all pages before the cursors.
 	corpus  *corpus.Corpus
 	cursors Positions
 	rising  rank.Rising
@@ -38,11 +38,11 @@ type follower struct {
 	rules     []serve.Setting[*pb.SuggestRule]
 	compiled  *rank.Rules
 	rulesCost int64
-	// isChanged means that next.Rules is for other phrases or rules.
+	// isChanged means that next.Rules is stale because phrases or rules have changed.
 	isChanged bool
 
 	merges sync.WaitGroup
-	// merged gets the merge that is under way. It is replaced together with the corpus.
+	// merged receives the result of the merge in progress. It is replaced together with the corpus.
 	merged chan *corpus.Merge
 }
 
@@ -76,11 +76,11 @@ func (f *follower) run(ctx context.Context) {
 	}
 }
 
-// refresh brings f.next up to date, or notes why it cannot.
+// refresh brings f.next up to date, or records the error.
 func (f *follower) refresh(ctx context.Context) {
 	f.next.tried = f.announced.Load()
 	err := f.refreshPhrases(ctx)
-	if _, hasNoRoom := errors.AsType[tooLarge](err); hasNoRoom {
+	if _, isTooLarge := errors.AsType[tooLarge](err); isTooLarge {
 		f.corpus = nil
 		f.merged = nil
 		f.rising = rank.Rising{}
@@ -162,7 +162,7 @@ func (f *follower) refreshPhrases(ctx context.Context) error {
 	return err
 }
 
-// catchUp applies the new pages. It returns errGap if the index must be loaded as a whole.
+// catchUp applies the new pages. It returns errGap if the index must be reloaded in full.
 func (f *follower) catchUp(ctx context.Context) error {
 	if f.corpus == nil {
 		return errGap
@@ -206,14 +206,14 @@ func (f *follower) locate(ctx context.Context) (Positions, error) {
 	return ends, f.set.reserve(f.entry, ends.Cost()+f.rulesCost)
 }
 
-// load reads all phrases. Some may be newer than the cursors, which does no harm, because the pages repeat the changes in order.
+// load reads all phrases. Some may be newer than the cursors, which is harmless because the pages replay the changes in order.
 func (f *follower) load(ctx context.Context) error {
 	starts, err := f.locate(ctx)
 	if err != nil {
 		return err
 	}
 
-	return f.set.inTurn(ctx, starts.Cost(), func() error {
+	return f.set.limitBuild(ctx, starts.Cost(), func() error {
 		var rising rank.Rising
 		phrases, err := readAll(ctx, f.set.node, f.index, starts, &rising)
 		if err := cmp.Or(err, ctx.Err()); err != nil {
@@ -238,7 +238,7 @@ func (f *follower) beginMerge(ctx context.Context) {
 	}
 
 	f.merges.Go(func() {
-		_ = f.set.inTurn(ctx, cost, func() error { // it only fails when the copy is dropped
+		_ = f.set.limitBuild(ctx, cost, func() error { // it only fails when the copy is dropped
 			m.Run()
 			done <- m
 			return nil
@@ -246,8 +246,8 @@ func (f *follower) beginMerge(ctx context.Context) {
 	})
 }
 
-// inTurn calls a function that builds trees for an index with a cost.
-func (s *Set) inTurn(ctx context.Context, cost int64, build func() error) error {
+// limitBuild calls build, which builds the trees for an index of the given cost. Large builds run one at a time.
+func (s *Set) limitBuild(ctx context.Context, cost int64, build func() error) error {
 	if cost < largeCost {
 		return build()
 	}

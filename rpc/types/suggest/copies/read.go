@@ -27,7 +27,7 @@ var errGap = errors.New("some pages are missing")
 const readersAtOnce = 4
 
 // AskEach sends a query with a state.Ref to all partitions of an index, in one request to each shard.
-func AskEach[R any, P message.Of[R]](ctx context.Context, n serve.Node, x index.Index, op uint8) (answers [machine.Partitions]P, _ error) {
+func AskEach[R any, P message.Of[R]](ctx context.Context, n serve.Node, x index.Index, op uint8) (responses [machine.Partitions]P, _ error) {
 	numbers := make([]int, machine.Partitions)
 	for i := range numbers {
 		numbers[i] = i
@@ -42,18 +42,18 @@ func AskEach[R any, P message.Of[R]](ctx context.Context, n serve.Node, x index.
 
 		results, _, err := n.Query(ctx, shard, queries)
 		for j := 0; err == nil && j < len(part); j++ {
-			answers[part[j]], err = calls.Decode[R, P](results[j].Body, results[j].Err())
+			responses[part[j]], err = calls.Decode[R, P](results[j].Body, results[j].Err())
 		}
 		return err
 	})
 
-	return answers, err
+	return responses, err
 }
 
-// Positions are by the number of the partition.
+// Positions holds the position of each partition, indexed by partition number.
 type Positions [machine.Partitions]*state.Position
 
-// Locate returns how far the partitions of an index have come.
+// Locate returns the current positions of an index's partitions.
 func Locate(ctx context.Context, n serve.Node, x index.Index) (Positions, error) {
 	return AskEach[state.Position](ctx, n, x, machine.OpPosition)
 }
@@ -74,7 +74,7 @@ func (all Positions) UsedBytes() (sum int64) {
 	return sum
 }
 
-// Phrases returns their number.
+// Phrases returns the number of published phrases.
 func (all Positions) Phrases() (sum int64) {
 	for _, p := range all {
 		sum += p.Partition.GetPhrases()
@@ -82,7 +82,7 @@ func (all Positions) Phrases() (sum int64) {
 	return sum
 }
 
-// readChanges returns the changes between two positions. The ones of a phrase are in order.
+// readChanges returns the changes between two positions. Changes to the same phrase are in order.
 func readChanges(ctx context.Context, n serve.Node, x index.Index, from, to Positions) ([]*state.Phrase, error) {
 	var lists [machine.Partitions][]*state.Phrase
 	var reads errgroup.Group

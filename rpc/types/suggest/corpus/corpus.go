@@ -1,5 +1,5 @@
-// Package corpus has the phrases of an index in memory. Changes enter a small segment with trees of its own, and hide the phrases
-// that they replace. Segments of similar sizes are merged, so there are only a few.
+// Package corpus holds the phrases of an index in memory, organized like an LSM tree. Changes go into a small segment with its own
+// trees, and hide the phrases that they replace. Segments of similar size are merged, so there are only a few.
 package corpus
 
 import (
@@ -8,17 +8,17 @@ import (
 	"sync/atomic"
 )
 
-// layer is a segment with the phrases that later changes have left of it.
+// layer is a segment together with a record of which of its phrases later changes have hidden.
 type layer struct {
 	*segment
 	// hidden has a bit for each phrase, or is nil. Views share it.
 	hidden []uint64
 	live   int
-	// bannedBy is the Bans.Version that bans all its phrases, or 0.
+	// bannedBy is the Bans.Version under which all of the layer's phrases are banned, or 0.
 	bannedBy uint64
 }
 
-// Bans says which phrases no search wants.
+// Bans describes the phrases that searches must not return.
 type Bans struct {
 	// Version is the same for the same bans, and 0 for none.
 	Version uint64
@@ -59,20 +59,20 @@ type Corpus struct {
 	hasSounds bool
 	// isCluttered is set by a search that has passed over many hidden or banned phrases.
 	isCluttered atomic.Bool
-	// layers are oldest first. The first frozen ones wait for a Merge.
+	// layers is ordered oldest first. The first c.frozen layers belong to the Merge in progress.
 	layers []layer
 	frozen int
 }
 
-// New returns a corpus with some phrases, which must have different normal forms. It reorders them.
+// New returns a corpus of phrases, which must have distinct normal forms. It reorders the slice.
 func New(phrases []Phrase, hasSounds bool) *Corpus {
 	return &Corpus{hasSounds: hasSounds, layers: []layer{newLayer(phrases, hasSounds)}}
 }
 
-// View returns the phrases as they are now.
+// View returns a snapshot of the corpus.
 func (c *Corpus) View() *View { return &View{slices.Clone(c.layers), c.Bans.Version, &c.isCluttered} }
 
-// Bytes returns its memory.
+// Bytes returns the memory usage of the corpus.
 func (c *Corpus) Bytes() (size int) {
 	for _, l := range c.layers {
 		size += l.bytes()
@@ -80,7 +80,7 @@ func (c *Corpus) Bytes() (size int) {
 	return size
 }
 
-// quickMerge is the number of phrases that are merged without a noticeable wait.
+// quickMerge is the number of phrases that can be merged inline without a noticeable delay.
 const quickMerge = 4096
 
 // Apply adds, replaces and deletes phrases, in order.
@@ -103,7 +103,8 @@ func (c *Corpus) Apply(changes []Phrase) {
 	}
 }
 
-// mergeable returns the index from which the layers should become one with at most some phrases. It is beyond the last one if none should.
+// mergeable returns the index of the first layer to merge, within a limit of most phrases. If no merge is due, the index is past
+// the last layer.
 func (c *Corpus) mergeable(most int) int {
 	const ratio = 4
 	from := len(c.layers)
@@ -111,7 +112,7 @@ func (c *Corpus) mergeable(most int) int {
 	for i := len(c.layers) - 1; i >= c.frozen && live+c.layers[i].live <= most; i-- {
 		l := &c.layers[i]
 		isSmall := i < len(c.layers)-1 && l.live <= ratio*live
-		if l.bannedBy != 0 && from != i+1 { // it would only be divided from its neighbor again
+		if l.bannedBy != 0 && from != i+1 { // the merge would only split it off again
 			isSmall = false
 		}
 
@@ -124,7 +125,7 @@ func (c *Corpus) mergeable(most int) int {
 	return from
 }
 
-// merged returns a layer with the banned phrases, if there are any, and one with the others.
+// merged merges layers into a layer of banned phrases, if there are any, and a layer of the others.
 func merged(layers []layer, hasSounds bool, bans Bans) (result []layer) {
 	var banned, others []Phrase
 	for _, l := range layers {
@@ -170,7 +171,7 @@ func (c *Corpus) BeginMerge() *Merge {
 	return &Merge{from: from, sources: slices.Clone(c.layers[from:]), hasSounds: c.hasSounds, bans: c.Bans}
 }
 
-// Run may run while the corpus changes.
+// Run performs the merge. It may run concurrently with changes to the corpus.
 func (m *Merge) Run() { m.result = merged(m.sources, m.hasSounds, m.bans) }
 
 // EndMerge replaces the merged segments.

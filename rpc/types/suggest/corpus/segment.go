@@ -16,7 +16,7 @@ import (
 // Doubling is the difference in score between a phrase and one with half its searches.
 const Doubling = 256
 
-// What a match loses in score: 64 times rarer for an edit, and 8 times for a later word.
+// Score penalties. An edit counts like 64 times fewer searches, and a match on a later word like 8 times fewer.
 const EditCost, LaterWordCost = 6 * Doubling, 3 * Doubling
 
 // Phrase is a phrase that all users see.
@@ -41,10 +41,10 @@ func (p *Phrase) forms() iter.Seq2[int, string] {
 	}
 }
 
-// Key is a text from which a phrase is found.
+// Key is a string under which a phrase is indexed.
 type Key struct {
 	Text string
-	// Cost is what a match loses in score.
+	// Cost is the score penalty for a match on this key.
 	Cost int32
 }
 
@@ -75,23 +75,23 @@ func (p *Phrase) Cost() int {
 	return int(unsafe.Sizeof(record{})) + len(p.Text) + len(p.Category) + 2*(len(p.Normal)+len(p.Aliases)) + keyCost*(len(p.Keys())+forms)
 }
 
-// scoreShift leaves room in a rank for what decides between equal scores.
+// scoreShift reserves the low bits of a rank for tie-breaking.
 const scoreShift = 40
 
-// Rank returns the order of a phrase that has a score. Of equal scores, the shorter phrase wins, and then a hash. So all nodes have the
-// same order, however their trees were merged.
+// Rank returns the sort order of a phrase with the given score. Ties go to the shorter phrase and are then broken by hash, so all
+// nodes use the same order regardless of how their segments were merged.
 func Rank(score int32, form string) int64 {
 	return int64(score)<<scoreShift | int64(255-min(len(form), 255))<<32 | int64(uint32(xxh3.HashString(form)))
 }
 
-// record says where the texts of a phrase lie, in the order of these fields.
+// record locates the strings of a phrase, which are stored in the order of these fields.
 type record struct {
 	at                              uint32
 	score                           int32
 	normal, aliases, text, category uint16 // sizes; text is 0 if it equals the normal form
 }
 
-// segment has phrases in the order of their normal forms. It never changes.
+// segment is an immutable set of phrases, sorted by normal form.
 type segment struct {
 	texts         string
 	records       []record

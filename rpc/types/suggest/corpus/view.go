@@ -7,7 +7,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/tree"
 )
 
-// View has the phrases of a corpus at one moment. It is safe for concurrent use.
+// View is a snapshot of a corpus. It is safe for concurrent use.
 type View struct {
 	layers      []layer
 	bans        uint64
@@ -29,11 +29,11 @@ func (v *View) Find(form string) (_ Phrase, found bool) {
 type Match struct {
 	Phrase
 	Edits int
-	// Cost is what it loses in score, for its edits and for a later word.
+	// Cost is the score penalty for edits and for matching a later word.
 	Cost int32
 }
 
-// Search is the work of one request. It is not safe for concurrent use.
+// Search holds the state of one request. It is not safe for concurrent use.
 type Search struct {
 	view  *View
 	trees tree.Search
@@ -41,33 +41,33 @@ type Search struct {
 	wasted int
 }
 
-// maxVisits is the number of nodes that a request may visit.
+// maxVisits is the work budget of a request, in tree nodes.
 const maxVisits = 20_000
 
-// Search begins the work of a request.
+// Search starts a search.
 func (v *View) Search() *Search {
 	return &Search{view: v, trees: tree.Search{EditCost: EditCost << scoreShift, Budget: maxVisits}}
 }
 
-// IsPartial reports whether it has reached its limit of work.
+// IsPartial reports whether the search has exhausted its work budget.
 func (s *Search) IsPartial() bool { return s.trees.Budget < 0 }
 
-// Reject says that a match was banned. Finding that out counts as work.
+// Reject records that a match was banned, and charges the check to the work budget.
 func (s *Search) Reject(m Match) {
 	const bytesPerVisit = 8
 	s.trees.Budget -= len(m.Normal) / bytesPerVisit
 	s.waste(1 + len(m.Normal)/bytesPerVisit)
 }
 
-// waste asks for a merge long before useless phrases can hide others.
+// waste records visits to hidden or banned phrases. It requests a merge long before such phrases can use up the budget.
 func (s *Search) waste(visits int) {
 	if s.wasted += visits; s.wasted > maxVisits/8 {
 		s.view.isCluttered.Store(true)
 	}
 }
 
-// Matches yields the phrases that match one of some patterns for words or for sounds, best first. A phrase can come again, with a
-// higher cost. A sound counts as an edit.
+// Matches yields the phrases that match any of the word or sound patterns, best first. A phrase may be yielded again with a higher
+// cost. A match by sound counts as one edit.
 func (s *Search) Matches(words, sounds []*tree.Pattern) iter.Seq[Match] {
 	return func(yield func(Match) bool) {
 		s.trees.Reset()

@@ -23,7 +23,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 )
 
-// Area is the area of the grants for autocomplete. They name indexes.
+// Area is the grant area for autocomplete. Grants in it refer to indexes by name.
 const Area = "suggest"
 
 // maxName is in bytes.
@@ -38,7 +38,7 @@ var Settings = serve.SettingKind[pb.StoredSuggestIndex, *pb.StoredSuggestIndex]{
 	},
 }
 
-// Index is an index as this node has known it at some moment. It must not be changed.
+// Index is a snapshot of an index's settings. It must not be modified.
 type Index struct{ *pb.StoredSuggestIndex }
 
 // Name returns its name.
@@ -57,16 +57,16 @@ func (x Index) MaxStale() time.Duration {
 // Partition returns the id of one of its machine.Partitions.
 func (x Index) Partition(i int) []byte { return pages.Partition(x.Id, i, machine.Partitions) }
 
-// Hash stands for a text where that must not be stored. Only the cluster can compute it.
+// Hash is a keyed hash that replaces a text where the text must not be stored. Only the cluster can compute it.
 type Hash [machine.HashSize]byte
 
 // Partition returns the number of the partition for what was hashed.
 func (h Hash) Partition() int { return int(h[0]) % machine.Partitions }
 
-// Short returns a part that does not depend on the partition.
+// Short returns 64 bits of the hash that are independent of the partition number.
 func (h Hash) Short() uint64 { return binary.BigEndian.Uint64(h[8:]) }
 
-// Purpose keeps the hashes of equal texts apart. The values are stored.
+// Purpose provides domain separation for hashes. Its values are part of the stored format.
 type Purpose byte
 
 // The purposes.
@@ -85,7 +85,7 @@ func (x Index) Hash(purpose Purpose, text string) Hash {
 	return Hash(sum[:])
 }
 
-// ProfileOf returns the number of a user's profile. Each experiment divides the users anew.
+// ProfileOf returns the number of a user's profile. Each experiment reassigns the users.
 func (x Index) ProfileOf(user string) int {
 	profiles := x.Index.Profiles
 	sum := 0.0
@@ -108,7 +108,7 @@ func (x Index) ProfileOf(user string) int {
 }
 
 // Call returns an operation of the state machine with its request.
-func Call(op uint8, q proto.Message) fsm.Call { return calls.New(pb.TypeID, op, q) }
+func Call(op uint8, req proto.Message) fsm.Call { return calls.New(pb.TypeID, op, req) }
 
 // Request is for one partition.
 type Request interface {
@@ -116,31 +116,31 @@ type Request interface {
 	GetPartition() []byte
 }
 
-// Do executes a query, or a command that is safe to repeat, within serve.RequestTimeout.
-func Do[R any, P message.Of[R]](ctx context.Context, n serve.Node, op uint8, q Request) (P, error) {
+// Do executes a query or an idempotent command within serve.RequestTimeout.
+func Do[R any, P message.Of[R]](ctx context.Context, n serve.Node, op uint8, req Request) (P, error) {
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
-	return calls.At[R, P](ctx, n, pages.SlotOf(q.GetPartition()), Call(op, q))
+	return calls.At[R, P](ctx, n, pages.SlotOf(req.GetPartition()), Call(op, req))
 }
 
-// Once is like Do, for a command that must not be executed again later. number counts the caller's commands from 0.
-func Once[R any, P message.Of[R]](ctx context.Context, n serve.Node, c serve.Caller, number int, op uint8, q Request) (P, error) {
+// Once is like Do, for a command that a retry must not execute again. number is the command's position within the request, from 0.
+func Once[R any, P message.Of[R]](ctx context.Context, n serve.Node, c serve.Caller, number int, op uint8, req Request) (P, error) {
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
 
-	shard, err := serve.ShardAt(n, pages.SlotOf(q.GetPartition()))
+	shard, err := serve.ShardAt(n, pages.SlotOf(req.GetPartition()))
 	if err != nil {
 		return nil, err
 	}
 
-	out, err := c.Propose(ctx, shard, serve.CallID{Number: uint64(number) + 1}, Call(op, q))
+	out, err := c.Propose(ctx, shard, serve.CallID{Number: uint64(number) + 1}, Call(op, req))
 	if err != nil {
 		return nil, err
 	}
 	return calls.Decode[R, P](serve.Only(out))
 }
 
-// CheckName returns an error unless an index can have a name.
+// CheckName returns an error if name is not a valid index name.
 func CheckName(name string) error {
 	if strings.ContainsAny(name, "* ") {
 		return serve.Invalidf("the name of an index must not contain * or a space")
@@ -188,7 +188,7 @@ func (s *Set) CatchUp(ctx context.Context) error {
 	return s.rules.CatchUp(ctx)
 }
 
-// Known returns an index as far as this node knows.
+// Known returns an index from this node's cached settings, without contacting the catalog.
 func (s *Set) Known(name string) (_ Index, exists bool) {
 	stored, exists := s.indexes.Get(name)
 	return Index{stored.Value}, exists && !stored.Value.Deleting

@@ -20,9 +20,9 @@ import (
 )
 
 // withDefaults returns a copy in which no field is absent.
-func withDefaults(q *pb.SuggestIndex) *pb.SuggestIndex {
+func withDefaults(req *pb.SuggestIndex) *pb.SuggestIndex {
 	x := &pb.SuggestIndex{Language: "en", MinUsers: 20, MaxStale: 10}
-	if proto.Merge(x, q); len(x.Profiles) == 0 {
+	if proto.Merge(x, req); len(x.Profiles) == 0 {
 		x.Profiles = []*pb.SuggestProfile{{Name: "default"}}
 	}
 
@@ -86,17 +86,17 @@ func randomBytes(size int) []byte {
 }
 
 // Put implements PutIndex.
-func (s *Set) Put(ctx context.Context, q *pb.SuggestIndex) (*pb.SuggestIndex, error) {
-	if err := cmp.Or(checkSettings(withDefaults(q)), quota.Check(s.node, q.QuotaBytes)); err != nil {
+func (s *Set) Put(ctx context.Context, req *pb.SuggestIndex) (*pb.SuggestIndex, error) {
+	if err := cmp.Or(checkSettings(withDefaults(req)), quota.Check(s.node, req.QuotaBytes)); err != nil {
 		return nil, err
 	}
-	stored, err := s.indexes.Update(ctx, q.Index, func(old *pb.StoredSuggestIndex) (*pb.StoredSuggestIndex, error) { return s.changed(ctx, q, old) })
+	stored, err := s.indexes.Update(ctx, req.Index, func(old *pb.StoredSuggestIndex) (*pb.StoredSuggestIndex, error) { return s.changed(ctx, req, old) })
 	return stored.GetIndex(), err
 }
 
-// changed returns what a request makes of an index. old is nil for a new one.
-func (s *Set) changed(ctx context.Context, q *pb.SuggestIndex, old *pb.StoredSuggestIndex) (*pb.StoredSuggestIndex, error) {
-	x := withDefaults(q)
+// changed returns the index that results from applying a request to old, which is nil for a new index.
+func (s *Set) changed(ctx context.Context, req *pb.SuggestIndex, old *pb.StoredSuggestIndex) (*pb.StoredSuggestIndex, error) {
+	x := withDefaults(req)
 	stored := proto.CloneOf(old)
 	switch {
 	case stored.GetDeleting():
@@ -111,14 +111,14 @@ func (s *Set) changed(ctx context.Context, q *pb.SuggestIndex, old *pb.StoredSug
 		x.QuotaBytes = cmp.Or(x.QuotaBytes, stored.Index.QuotaBytes)
 	}
 
-	x.Language = language.Make(cmp.Or(q.Language, stored.Index.GetLanguage(), x.Language)).String()
+	x.Language = language.Make(cmp.Or(req.Language, stored.Index.GetLanguage(), x.Language)).String()
 	if !slices.EqualFunc(x.Profiles, stored.Index.GetProfiles(), func(a, b *pb.SuggestProfile) bool { return proto.Equal(a, b) }) {
 		stored.Experiment++
 	}
 	if x.Public && x.MinUsers < 3 {
 		serve.Warnf(ctx, "with min_users %d, anyone can see what a single user searches for: raise it", x.MinUsers)
 	}
-	if before := stored.Index.GetMinUsers(); q.MinUsers == 0 && before > x.MinUsers {
+	if before := stored.Index.GetMinUsers(); req.MinUsers == 0 && before > x.MinUsers {
 		serve.Warnf(ctx, "min_users is back at its default of %d: to keep %d, give it again", x.MinUsers, before)
 	}
 
@@ -127,21 +127,21 @@ func (s *Set) changed(ctx context.Context, q *pb.SuggestIndex, old *pb.StoredSug
 }
 
 // Get implements GetIndex.
-func (s *Set) Get(ctx context.Context, q *pb.SuggestIndexRequest) (*pb.SuggestIndex, error) {
-	x, err := s.Find(ctx, q.Index)
+func (s *Set) Get(ctx context.Context, req *pb.SuggestIndexRequest) (*pb.SuggestIndex, error) {
+	x, err := s.Find(ctx, req.Index)
 	return proto.CloneOf(x.GetIndex()), err
 }
 
 // List implements ListIndexes.
-func (s *Set) List(ctx context.Context, q *pb.ListSuggestIndexesRequest) (*pb.SuggestIndexes, error) {
-	size, err := serve.PageSize(q.PageSize)
-	if err := cmp.Or(err, serve.CheckText("page_token", q.PageToken)); err != nil {
+func (s *Set) List(ctx context.Context, req *pb.ListSuggestIndexesRequest) (*pb.SuggestIndexes, error) {
+	size, err := serve.PageSize(req.PageSize)
+	if err := cmp.Or(err, serve.CheckText("page_token", req.PageToken)); err != nil {
 		return nil, err
 	}
 
 	r, readable := &pb.SuggestIndexes{}, tenant.From(ctx, serve.Read, Area)
 	for _, stored := range s.indexes.All() {
-		if stored.Name <= q.PageToken || !readable.Has(stored.Name) {
+		if stored.Name <= req.PageToken || !readable.Has(stored.Name) {
 			continue
 		}
 
@@ -155,7 +155,8 @@ func (s *Set) List(ctx context.Context, q *pb.ListSuggestIndexesRequest) (*pb.Su
 	return r, nil
 }
 
-// Delete closes an index, calls drop for its data, and then deletes its settings. So no data outlives what leads to it.
+// Delete marks an index as being deleted, calls drop to delete its data, and deletes its settings last. This order never leaves
+// orphaned data.
 func (s *Set) Delete(ctx context.Context, name string, drop func(context.Context, Index) error) error {
 	if err := cmp.Or(CheckName(name), s.CatchUp(ctx)); err != nil {
 		return err

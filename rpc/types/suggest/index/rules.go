@@ -18,7 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/normal"
 )
 
-// RuleSettings are the rules, by the name of their index, a space and their own.
+// RuleSettings are the rules, keyed by index name, a space, and rule name.
 var RuleSettings = serve.SettingKind[pb.SuggestRule, *pb.SuggestRule]{
 	Name:  "suggest rule",
 	Valid: func(r *pb.SuggestRule) bool { return checkRule(r) == nil },
@@ -37,7 +37,8 @@ func CostOf(r *pb.SuggestRule) int64 {
 	return int64(cost)
 }
 
-// FormOf returns the normal form of a text, which may be empty, or an error of the kind serve.Invalid. what names its field.
+// FormOf returns the normal form of text, which may be empty, or an error of the kind serve.Invalid. what is the field name to use
+// in the error.
 func FormOf(what, text string) (string, error) {
 	if !utf8.ValidString(text) || utf8.RuneCountInString(text) > normal.MaxLength {
 		return "", serve.Invalidf("%s must be UTF-8 with at most %d characters", what, normal.MaxLength)
@@ -53,7 +54,7 @@ func FormOf(what, text string) (string, error) {
 // PhraseFormOf is like FormOf, for a text that can be shown as a suggestion.
 func PhraseFormOf(what, text string) (string, error) {
 	form, err := FormOf(what, text)
-	isControl := func(r rune) bool { return unicode.IsControl(r) || r == '\u202d' || r == '\u202e' } // these two reverse what is shown
+	isControl := func(r rune) bool { return unicode.IsControl(r) || r == '\u202d' || r == '\u202e' } // these two override the text direction
 	if err == nil && (form == "" || strings.ContainsFunc(text, isControl)) {
 		return "", serve.Invalidf("%s must not be empty, nor have control characters", what)
 	}
@@ -113,19 +114,19 @@ func (s *Set) RulesOf(name string) []serve.Setting[*pb.SuggestRule] {
 }
 
 // PutRule stores a rule of an index that exists.
-func (s *Set) PutRule(ctx context.Context, c serve.Caller, q *pb.SuggestRule) error {
-	if err := checkRule(q); err != nil {
+func (s *Set) PutRule(ctx context.Context, c serve.Caller, req *pb.SuggestRule) error {
+	if err := checkRule(req); err != nil {
 		return err
 	}
 	if err := s.CatchUp(ctx); err != nil {
 		return err
 	}
-	if _, exists := s.Known(q.Index); !exists {
-		return ErrNotFound(q.Index)
+	if _, exists := s.Known(req.Index); !exists {
+		return ErrNotFound(req.Index)
 	}
 
-	key, count, size := q.Index+" "+q.Name, 1, CostOf(q)
-	for _, other := range s.RulesOf(q.Index) {
+	key, count, size := req.Index+" "+req.Name, 1, CostOf(req)
+	for _, other := range s.RulesOf(req.Index) {
 		if other.Name != key {
 			count, size = count+1, size+CostOf(other.Value)
 		}
@@ -141,51 +142,51 @@ func (s *Set) PutRule(ctx context.Context, c serve.Caller, q *pb.SuggestRule) er
 		}
 	}
 
-	if slices.ContainsFunc(q.Words, func(word string) bool { return strings.HasSuffix(word, "*") || strings.Contains(word, ",") }) {
+	if slices.ContainsFunc(req.Words, func(word string) bool { return strings.HasSuffix(word, "*") || strings.Contains(word, ",") }) {
 		serve.Warnf(ctx, "* and commas have no meaning in a word: give each word by itself")
 	}
-	if q.Until != nil && q.Until.AsTime().Before(time.Now()) {
+	if req.Until != nil && req.Until.AsTime().Before(time.Now()) {
 		serve.Warnf(ctx, "until has passed, so the rule has no effect")
 	}
-	return s.rules.PutOnce(ctx, c, key, q)
+	return s.rules.PutOnce(ctx, c, key, req)
 }
 
 // GetRule implements the method of the service.
-func (s *Set) GetRule(ctx context.Context, q *pb.SuggestRuleRequest) (*pb.SuggestRule, error) {
-	key := q.Index + " " + q.Name
-	if err := cmp.Or(CheckName(q.Index), check.Name("name", q.Name, maxName), s.rules.Await(ctx, key)); err != nil {
+func (s *Set) GetRule(ctx context.Context, req *pb.SuggestRuleRequest) (*pb.SuggestRule, error) {
+	key := req.Index + " " + req.Name
+	if err := cmp.Or(CheckName(req.Index), check.Name("name", req.Name, maxName), s.rules.Await(ctx, key)); err != nil {
 		return nil, err
 	}
 
 	stored, exists := s.rules.Get(key)
 	if !exists {
-		return nil, errNoRule(q)
+		return nil, errNoRule(req)
 	}
 	return proto.CloneOf(stored.Value), nil
 }
 
-func errNoRule(q *pb.SuggestRuleRequest) error {
-	return serve.Errorf(serve.NotFound, "the index %q has no rule %q", q.Index, q.Name)
+func errNoRule(req *pb.SuggestRuleRequest) error {
+	return serve.Errorf(serve.NotFound, "the index %q has no rule %q", req.Index, req.Name)
 }
 
 // DeleteRule deletes a rule.
-func (s *Set) DeleteRule(ctx context.Context, c serve.Caller, q *pb.SuggestRuleRequest) error {
-	if err := cmp.Or(CheckName(q.Index), check.Name("name", q.Name, maxName)); err != nil {
+func (s *Set) DeleteRule(ctx context.Context, c serve.Caller, req *pb.SuggestRuleRequest) error {
+	if err := cmp.Or(CheckName(req.Index), check.Name("name", req.Name, maxName)); err != nil {
 		return err
 	}
 
-	err := s.rules.DeleteOnce(ctx, c, q.Index+" "+q.Name)
+	err := s.rules.DeleteOnce(ctx, c, req.Index+" "+req.Name)
 	if serve.CodeOf(err) == fsm.NotFound {
-		return errNoRule(q)
+		return errNoRule(req)
 	}
 	return err
 }
 
 // ListRules implements the method of the service.
-func (s *Set) ListRules(ctx context.Context, q *pb.SuggestIndexRequest) (*pb.SuggestRules, error) {
-	_, err := s.Find(ctx, q.Index)
+func (s *Set) ListRules(ctx context.Context, req *pb.SuggestIndexRequest) (*pb.SuggestRules, error) {
+	_, err := s.Find(ctx, req.Index)
 	r := &pb.SuggestRules{}
-	for _, stored := range s.RulesOf(q.Index) {
+	for _, stored := range s.RulesOf(req.Index) {
 		r.Rules = append(r.Rules, proto.CloneOf(stored.Value))
 	}
 	return r, err

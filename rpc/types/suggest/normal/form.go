@@ -1,4 +1,4 @@
-// Package normal has the normal form in which texts are compared, and finds their words and sounds.
+// Package normal normalizes texts for comparison, splits them into words, and computes their phonetic keys.
 package normal
 
 import (
@@ -10,7 +10,8 @@ import (
 	"golang.org/x/text/unicode/norm"
 )
 
-// MaxLength is the length of a text in characters. MaxBytes is the size of its normal form, which some ligatures make much longer.
+// MaxLength is the maximum length of a text in characters. MaxBytes is the maximum size of its normal form, which some ligatures
+// make much longer.
 const MaxLength, MaxBytes = 256, 1024
 
 const (
@@ -63,7 +64,8 @@ func isASCII(text string) bool {
 	return !strings.ContainsFunc(text, func(r rune) bool { return r >= utf8.RuneSelf })
 }
 
-// isDropped reports whether people leave a character out when they type. base is the last one that is no mark.
+// isDropped reports whether r is a character that people omit when typing. base is the preceding character that is not a combining
+// mark.
 func isDropped(base, r rune) bool {
 	switch {
 	case r == tatweel, isInvisible(r), unicode.Is(unicode.Variation_Selector, r):
@@ -127,7 +129,7 @@ func keystrokesOf(r rune) string {
 	return norm.NFKD.String(keys)
 }
 
-// Clean returns a text that a user has typed as it may be shown to others: without what is invisible, and without piles of marks.
+// Clean sanitizes user input for display to others. It removes invisible characters and long runs of combining marks.
 func Clean(text string) string {
 	const joiner, maxMarks = '\u200d', 4
 	marks := 0

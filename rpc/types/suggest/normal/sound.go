@@ -42,10 +42,10 @@ func (w word) at(i int) byte {
 	return w[i]
 }
 
-// is reports whether a position has one of some letters.
+// is reports whether the letter at position i is one of letters.
 func (w word) is(i int, letters string) bool { return strings.IndexByte(letters, w.at(i)) >= 0 }
 
-// goesOn reports whether one of some texts follows a position.
+// goesOn reports whether one of texts follows position i.
 func (w word) goesOn(i int, texts ...string) bool {
 	for _, text := range texts {
 		if strings.HasPrefix(string(w[i+1:]), text) {

@@ -10,10 +10,11 @@ import (
 	"github.com/rivo/uniseg"
 )
 
-// A text is found from so many of its first words, and in scripts without spaces from so many of its first characters.
+// A query can match from any of a text's first firstWords words or, in scripts without spaces, its first firstCharacters
+// characters.
 const firstWords, firstCharacters = 4, 8
 
-// Starts yields the offsets in a normal form from which it is found. The first one is 0.
+// Starts yields the offsets in a normal form at which a match can start. The first offset is 0.
 func Starts(form string) iter.Seq[int] {
 	return func(yield func(int) bool) {
 		words := 0
@@ -66,12 +67,12 @@ func segments(form string) iter.Seq2[int, string] {
 	}
 }
 
-// MaxWord is the size of a normal form in a WordSet, in bytes.
+// MaxWord is the maximum size of a normal form in a WordSet, in bytes.
 const MaxWord = 128
 
 // WordSet has words, or series of words, in normal form. Its zero value is empty.
 type WordSet struct {
-	// parts has each word as true, and its beginnings up to a boundary as false.
+	// parts maps each entry to true, and each of its prefixes that ends at a word boundary to false.
 	parts map[string]bool
 }
 
@@ -87,7 +88,7 @@ func (s *WordSet) Add(form string) {
 	}
 }
 
-// spaced replaces punctuation by spaces, so that it hides no word.
+// spaced replaces punctuation with spaces, so that punctuation cannot hide a word.
 func spaced(form string) string {
 	if !strings.ContainsFunc(form, unicode.IsPunct) {
 		return form
@@ -100,7 +101,8 @@ func spaced(form string) string {
 	return strings.Join(words, " ")
 }
 
-// IsIn reports whether a text, which has a normal form, contains one of the words as a whole. In scripts without spaces, any part counts.
+// IsIn reports whether text, whose normal form is form, contains one of the entries as a whole word. In scripts without spaces, any
+// substring counts.
 func (s *WordSet) IsIn(text, form string) bool {
 	if s.parts == nil {
 		return false
@@ -109,7 +111,7 @@ func (s *WordSet) IsIn(text, form string) bool {
 		return isIn
 	}
 
-	// A reader may overlook what the normal form takes for a gap, and see a gap where it has none.
+	// A reader may not notice a character that the normal form treats as a space, and may see a gap where the normal form has none.
 	const thinSpace, hairSpace = '\u2009', '\u200a'
 	joined := strings.Map(replacing(-1, func(r rune) bool { return r == nonJoiner || r == thinSpace || r == hairSpace }), text)
 	parted := strings.Map(replacing(' ', func(r rune) bool { return isInvisible(r) || r == '™' || r == '℠' }), text)
@@ -163,7 +165,7 @@ func (s *WordSet) hasPartOf(form string) bool {
 	return false
 }
 
-// private matches an e-mail address, or seven digits with only signs between them.
+// private matches an e-mail address, or seven digits separated only by spaces or punctuation.
 var private = regexp.MustCompile(`[^ ] ?@ ?[^ ]+\.|[^ ]@[^ ]|\p{Nd}(?:[^\pL\pN]{0,3}\p{Nd}){6}`)
 
 // LooksPrivate reports whether a normal form may contain an e-mail address, a card or a phone number.

@@ -15,19 +15,19 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/tree"
 )
 
-// MaxLimit is the largest number of suggestions. Categories lift phrases among so many.
+// MaxLimit is the maximum number of suggestions. Category boosts apply among this many top results.
 const MaxLimit = 50
 
-// categoryLift is for a personal weight of 1.
+// categoryLift is the score boost for a preferred category at a personal weight of 1.
 const categoryLift = 2 * corpus.Doubling
 
-// User has what is known of a user. Its zero value is an unknown one. It is safe for concurrent use.
+// User holds a user's personalization data. The zero value is an unknown user. It is safe for concurrent use.
 type User struct {
 	categories []string
 	recent     []keyed
 }
 
-// NewUser takes searches that are newest first.
+// NewUser returns a User. recent must be ordered newest first.
 func NewUser(categories, recent []string) User {
 	u := User{categories: categories}
 	for _, text := range recent {
@@ -36,7 +36,7 @@ func NewUser(categories, recent []string) User {
 	return u
 }
 
-// Query has all that decides an answer.
+// Query holds all inputs that determine a result.
 type Query struct {
 	View   *corpus.View
 	Trends *Trends
@@ -53,7 +53,7 @@ type Query struct {
 	EndsWord bool
 }
 
-// candidate is a suggestion with what its place is made of.
+// candidate is a suggestion with the components of its rank.
 type candidate struct {
 	corpus.Match
 	kind string
@@ -64,7 +64,7 @@ type candidate struct {
 	rule string
 }
 
-// ranking is the work for one query.
+// ranking holds the state of one query.
 type ranking struct {
 	*Query
 	search        *corpus.Search
@@ -73,7 +73,7 @@ type ranking struct {
 	first, others []candidate
 }
 
-// Suggest returns the suggestions for a query. isPartial is true if it has stopped at its limit of work.
+// Suggest returns the suggestions for a query. isPartial is true if the search exhausted its work budget.
 func Suggest(q *Query) (_ []*pb.Suggestion, isPartial bool) {
 	r := &ranking{Query: q, search: q.View.Search()}
 	for _, form := range q.Forms {
@@ -127,7 +127,8 @@ func (r *ranking) addFirst(p corpus.Phrase, kind, rule string) {
 	r.first = append(r.first, candidate{Match: corpus.Match{Phrase: p}, kind: kind, rule: rule})
 }
 
-// isTyped reports whether a phrase matches while the patterns allow no edit. Everything matches an empty query.
+// isTyped reports whether a phrase matches the query exactly. The patterns must not allow edits yet. Every phrase matches an empty
+// query.
 func (r *ranking) isTyped(k *keyed) bool {
 	_, matches := k.match(r.words, nil)
 	return matches || len(r.words) == 0
@@ -147,7 +148,7 @@ func (r *ranking) addPins() {
 	}
 }
 
-// addRecent leaves half of the places to other suggestions, if there can be any.
+// addRecent adds the user's recent searches. It leaves half of the results for other suggestions, if there can be any.
 func (r *ranking) addRecent() {
 	room := len(r.first) + (r.Limit+1)/2
 	if len(r.words) == 0 {
@@ -177,7 +178,7 @@ func (r *ranking) addTrends() {
 	r.sort()
 }
 
-// add adds a match unless the phrase is banned or has a better one. It reports whether the phrase is new and not demoted.
+// add adds a match unless the phrase is banned or already has a better match. It reports whether the phrase is new and not demoted.
 func (r *ranking) add(m corpus.Match, kind string) bool {
 	if indexOf(r.first, m.Normal) >= 0 {
 		return false
@@ -216,7 +217,7 @@ func (r *ranking) sort() {
 	slices.SortFunc(r.others, func(a, b candidate) int { return cmp.Compare(b.rank, a.rank) })
 }
 
-// allow sets what the patterns allow, and reports whether one of them is long enough for that.
+// allow sets the edits that the patterns allow, and reports whether any pattern is long enough for that many.
 func (r *ranking) allow(edits int, anyStart bool) (isPossible bool) {
 	for _, p := range r.words {
 		p.Edits = min(edits, p.MaxEdits())
@@ -242,7 +243,7 @@ func (r *ranking) addMatches() {
 	r.keepExact()
 }
 
-// addNextWords is for a text whose last word is complete. It reports whether phrases go on after that word.
+// addNextWords handles a query whose last word is complete. It reports whether any phrases continue after that word.
 func (r *ranking) addNextWords() bool {
 	typed := r.words[0]
 	r.words[0] = tree.NewPattern(r.Forms[0] + " ")
@@ -279,7 +280,7 @@ func (r *ranking) collect() {
 	r.sort()
 }
 
-// collectBeside adds the matches whose places the trees do not know.
+// collectBeside adds the matches whose ranks are not stored in the trees, such as trending and boosted phrases.
 func (r *ranking) collectBeside() {
 	room := MaxLimit
 	for _, t := range r.trends() {
@@ -303,7 +304,7 @@ func (r *ranking) collectBeside() {
 	}
 }
 
-// keepExact gives the last places to matches without edits, if popular corrections would leave fewer than three of them.
+// keepExact gives the last positions to exact matches if popular corrections would otherwise leave fewer than three of them.
 func (r *ranking) keepExact() {
 	room := max(r.Limit-len(r.first), 0)
 	r.others = r.others[:min(len(r.others), room)]
@@ -334,7 +335,7 @@ func (r *ranking) keepExact() {
 	}
 }
 
-// about returns a number with two significant digits.
+// about formats a number with two significant digits.
 func about(number float64) string {
 	rounded, _ := strconv.ParseFloat(strconv.FormatFloat(number, 'e', 1, 64), 64) // it is valid
 	return strconv.FormatFloat(rounded, 'f', -1, 64)

@@ -13,7 +13,7 @@ import (
 
 // Rules has the rules of an index that apply at some time. It is safe for concurrent use.
 type Rules struct {
-	// It is valid from one time to another, which is zero if no rule begins or ends later.
+	// The period during which these rules apply. until is zero if no rule starts or ends later.
 	from, until time.Time
 
 	banned normal.WordSet
@@ -79,13 +79,13 @@ func (r *Rules) HoldAt(t time.Time) bool {
 	return !t.Before(r.from) && (r.until.IsZero() || t.Before(r.until))
 }
 
-// Bans reports whether a text, which has a normal form, is banned.
+// Bans reports whether text, whose normal form is form, is banned.
 func (r *Rules) Bans(text, form string) bool { return r.banned.IsIn(text, form) }
 
 // AllBans returns its bans.
 func (r *Rules) AllBans() corpus.Bans { return corpus.Bans{Version: r.banHash, Has: r.Bans} }
 
-// In returns the rules for a query. Their phrases then have what the index knows of them.
+// In returns the rules prepared for queries on v, with their phrases resolved against the index.
 func (r *Rules) In(v *corpus.View) *Rules {
 	bound := *r
 	bound.pins = slices.Clone(r.pins)

@@ -274,13 +274,13 @@ func compareWithAScan(t *testing.T, size, queries int) {
 		}
 
 		q.View, q.Forms = w.corpus.View(), []string{w.query()}
-		answer, isPartial := Suggest(&q)
+		resp, isPartial := Suggest(&q)
 		if isPartial {
 			continue
 		}
 
 		var got []string
-		for _, s := range answer {
+		for _, s := range resp {
 			got = append(got, fmt.Sprint(s.Text, "/", s.Edits))
 		}
 
@@ -291,14 +291,14 @@ func compareWithAScan(t *testing.T, size, queries int) {
 	}
 
 	if compared < queries*99/100 {
-		t.Errorf("only %d of %d answers are complete", compared, queries)
+		t.Errorf("only %d of %d results are complete", compared, queries)
 	}
 
-	t.Logf("%d of %d answers on %d phrases are complete, and equal to the scan", compared, queries, size)
+	t.Logf("%d of %d results on %d phrases are complete, and equal to the scan", compared, queries, size)
 }
 
 // make suggest-scan sets SCAN_QUERIES, and the test then uses more phrases.
-func TestAnswersEqualAPlainScanWhilePhrasesChange(t *testing.T) {
+func TestResultsEqualAPlainScanWhilePhrasesChange(t *testing.T) {
 	size := 6000
 	queries := 1000
 	if text := os.Getenv("SCAN_QUERIES"); text != "" {

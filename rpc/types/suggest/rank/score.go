@@ -40,7 +40,7 @@ func PhraseOf(p *state.Phrase) corpus.Phrase {
 	return converted
 }
 
-// keyed is a phrase that is matched beside the trees.
+// keyed is a phrase that is matched directly instead of through the trees.
 type keyed struct {
 	corpus.Phrase
 	keys   []corpus.Key
@@ -79,10 +79,10 @@ type trend struct {
 	fast int32
 }
 
-// lift returns how many times its recent rate of searches exceeds its usual one, as a score. It is 0 unless the phrase trends.
+// lift returns the ratio of the phrase's recent search rate to its usual rate, as a score. It is 0 unless the phrase is trending.
 // oneSlow and oneFast are the results of oneSearch.
 func (t *trend) lift(oneSlow, oneFast int32) int32 {
-	// Twenty searches have lost a little weight by the time that they are published.
+	// The threshold is just under 20, because searches have decayed slightly by the time they are published.
 	const leastSearches, leastRatio = 19.5, 4
 	recent := t.fast - oneFast
 	ratio := recent + scoreOfFactor(machine.Slow/machine.Fast) - (t.Score - oneSlow)
@@ -92,7 +92,7 @@ func (t *trend) lift(oneSlow, oneFast int32) int32 {
 	return ratio
 }
 
-// Rising has the phrases of an index that trend. Its zero value is empty. It is not safe for concurrent use.
+// Rising tracks the trending phrases of an index. Its zero value is empty. It is not safe for concurrent use.
 type Rising struct {
 	byForm    map[string]*trend
 	latest    *Trends
@@ -118,7 +118,7 @@ func (r *Rising) Note(p *state.Phrase) {
 	r.byForm[p.Normal] = &trend{keyed{Phrase: PhraseOf(p)}, scoreOf(p.Fast)}
 }
 
-// Trends has the best phrases that trend at one moment. It is safe for concurrent use.
+// Trends is a snapshot of the top trending phrases. It is safe for concurrent use.
 type Trends struct {
 	at time.Time
 	// best are best first, and lifts has their lifts by normal form.
@@ -129,7 +129,7 @@ type Trends struct {
 // Trends returns the trends that are not banned. Without a change, they stay the same within a minute.
 func (r *Rising) Trends(bans corpus.Bans) *Trends {
 	const maxTrends = 1000
-	now := time.Now().Truncate(time.Minute) // all nodes then have the same
+	now := time.Now().Truncate(time.Minute) // so that all nodes compute the same trends
 	if r.latest != nil && !r.isChanged && r.latest.at.Equal(now) && r.bans == bans.Version {
 		return r.latest
 	}
@@ -137,7 +137,7 @@ func (r *Rising) Trends(bans corpus.Bans) *Trends {
 	oneSlow := oneSearch(now, machine.Slow)
 	oneFast := oneSearch(now, machine.Fast)
 
-	// A lift only falls until the next change.
+	// A lift can only fall until the phrase next changes, so phrases without one can be forgotten.
 	maps.DeleteFunc(r.byForm, func(_ string, t *trend) bool { return t.lift(oneSlow, oneFast) == 0 })
 	best := slices.SortedFunc(maps.Values(r.byForm), func(a, b *trend) int { return cmp.Or(cmp.Compare(b.fast, a.fast), strings.Compare(a.Normal, b.Normal)) })
 	if r.bans = bans.Version; r.bans != 0 {

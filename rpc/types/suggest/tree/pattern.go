@@ -8,10 +8,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/normal"
 )
 
-// Pattern is a query in normal form, which is not empty. It matches keys that begin with it, apart from some edits: a character
-// more, less or other, or two in the wrong order. Words with digits and scripts without spaces have no edits.
+// Pattern is a non-empty query in normal form. It matches keys that start with it, allowing for some edits: an insertion, a
+// deletion, a substitution or a transposition. Words with digits and scripts without spaces allow no edits.
 type Pattern struct {
-	// Edits is how many it allows, up to MaxEdits. With AnyStart, they may change the first character.
+	// Edits is the number of edits allowed, up to MaxEdits. With AnyStart, they may change the first character.
 	Edits    int
 	AnyStart bool
 
@@ -81,8 +81,9 @@ func (p *Pattern) MaxEdits() int { return p.maxEdits }
 
 // automaton follows all alignments of a pattern with a key at once, as in Wu and Manber, "Fast text searching allowing errors" (1992).
 type automaton struct {
-	// Bit i of reached[k] means that the key so far equals the first i characters, with k edits. swapped has the same bits one
-	// character earlier, if the key has then had the next but one. It has no entry for no edits.
+	// Bit i of reached[k] means that the key so far matches the first i characters of the pattern with k edits. swapped tracks
+	// transpositions: it holds the same bits from one character earlier, if the key then had the pattern's next character but one.
+	// It has no entry for zero edits.
 	reached, swapped [3]uint64
 	// levels is the number of entries that can still give a better match.
 	levels int

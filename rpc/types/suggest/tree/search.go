@@ -8,10 +8,10 @@ import (
 
 // Match is a key that a search has found.
 type Match struct {
-	// Rank is the key's, less the cost of the edits.
+	// Rank is the key's rank minus the cost of the edits.
 	Rank int64
 	ID   uint32
-	// Tag is the one that its tree was added with.
+	// Tag is the tag that was passed to Add with the key's tree.
 	Tag, Edits int
 }
 
@@ -20,7 +20,7 @@ type Match struct {
 type Search struct {
 	// EditCost is in ranks.
 	EditCost int64
-	// Budget is the number of nodes that it may still visit. Below 0, it misses matches.
+	// Budget is the number of nodes that the search may still visit. If it is negative, matches may have been missed.
 	Budget int
 
 	open branches
@@ -41,7 +41,7 @@ func (b branches) Len() int           { return len(b) }
 func (b branches) Less(i, j int) bool { return b[i].Rank > b[j].Rank }
 func (b branches) Swap(i, j int)      { b[i], b[j] = b[j], b[i] }
 
-// Push and Pop are not called, because their values would be allocated.
+// Push and Pop are never called, because passing values as interfaces would allocate.
 func (*branches) Push(any) {}
 func (*branches) Pop() any { return nil }
 
@@ -51,17 +51,17 @@ func (s *Search) push(b branch) {
 	heap.Fix(&s.open, len(s.open)-1)
 }
 
-// Reset forgets all trees, but not what they have cost.
+// Reset removes all trees from the search. It does not restore the budget.
 func (s *Search) Reset() { s.open = s.open[:0] }
 
-// Add adds the matches in a tree. They count with at least some edits.
+// Add adds the matches of p in t. Each match counts as having at least leastEdits edits.
 func (s *Search) Add(t *Tree, tag int, p *Pattern, leastEdits int) {
 	if len(t.nodes) == 0 {
 		return
 	}
 
 	w := walk{s, p, branch{Match: Match{Tag: tag, Edits: leastEdits}, tree: t}}
-	w.follow() // first, so that no limit of work hides what was typed
+	w.follow() // exact matches first, so that the work budget cannot hide them
 	if p.Edits > 0 {
 		start := p.start()
 		w.visitChildren(&t.nodes[0], &start)
@@ -109,7 +109,7 @@ func (w *walk) follow() {
 func (w *walk) visitChildren(parent *node, before *automaton) {
 	t := w.found.tree
 	p := w.pattern
-	var a automaton // inside the loop, it would be allocated
+	var a automaton // declared outside the loop to avoid allocations
 	for i, isLast := parent.first, false; !isLast && w.Budget >= 0; i++ {
 		n := &t.nodes[i]
 		isLast = n.kind&lastChild != 0
@@ -131,7 +131,7 @@ func (w *walk) visitChildren(parent *node, before *automaton) {
 	}
 }
 
-// Next returns the best match that is left. A key can come again, with more edits.
+// Next returns the best remaining match. A key may be returned again with more edits.
 func (s *Search) Next() (_ Match, ok bool) {
 	if len(s.open) == 0 || s.Budget < -reserve {
 		return Match{}, false
@@ -158,5 +158,5 @@ func (s *Search) Next() (_ Match, ok bool) {
 	}
 }
 
-// reserve is how many more nodes a search visits to return what it has found when its budget was used up.
+// reserve is the number of extra nodes that a search may visit after exhausting its budget, to return what it has already found.
 const reserve = 1000

@@ -1,5 +1,5 @@
-// Package tree finds the best keys that begin with a text, with typos. Its trees are path-compressed, never change, and lie in
-// one array without pointers, so that the garbage collector does not look into them.
+// Package tree implements fuzzy top-k prefix search. Its radix trees are immutable and are stored in a single array without
+// pointers, so the garbage collector does not scan them.
 package tree
 
 import (
@@ -12,24 +12,24 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/normal"
 )
 
-// Key is a part of the texts of a tree, which is not empty.
+// Key is a non-empty substring of a tree's texts.
 type Key struct {
 	// Rank is higher for better keys.
 	Rank int64
-	// ID is the caller's. At and Size are in bytes.
+	// ID is chosen by the caller. At and Size locate the key, in bytes.
 	ID, At uint32
 	Size   uint16
 }
 
-// node stands for the keys that begin with the same bytes. Its children are neighbors in the array, best first.
+// node represents the keys that share a prefix. Its children are adjacent in the array, best first.
 type node struct {
-	// rank is the highest below it.
+	// rank is the highest rank in the subtree.
 	rank int64
-	// The keys begin with the size bytes at this offset.
+	// The shared prefix is the size bytes at this offset.
 	at uint32
 	// first is the index of the first child, or the id of a leaf.
 	first uint32
-	// head is the first character after its parent's, or ended for keys that have no more.
+	// head is the first character after the parent's prefix, or ended for keys that end there.
 	head   rune
 	size   uint16
 	script normal.Script
@@ -54,7 +54,7 @@ type Tree struct {
 	nodes []node
 }
 
-// Bytes returns its memory without the texts.
+// Bytes returns the tree's memory usage, excluding the texts.
 func (t *Tree) Bytes() int { return cap(t.nodes) * int(unsafe.Sizeof(node{})) }
 
 func (t *Tree) textOf(k Key) string { return t.texts[k.At : k.At+uint32(k.Size)] }
@@ -74,7 +74,7 @@ func Build(texts string, keys []Key) *Tree {
 	return t
 }
 
-// headOf returns the character of a key after some bytes.
+// headOf returns the character of k at byte offset depth.
 func (t *Tree) headOf(k Key, depth uint16) rune {
 	if k.Size == depth {
 		return ended
@@ -92,7 +92,7 @@ func (t *Tree) groupSize(keys []Key, depth uint16) int {
 	return size
 }
 
-// addChildren adds the nodes for sorted keys that have the same first bytes, and returns the index of the first.
+// addChildren adds the nodes for sorted keys that share their first depth bytes, and returns the index of the first node.
 func (t *Tree) addChildren(keys []Key, depth uint16) uint32 {
 	first := len(t.nodes)
 	for rest := keys; len(rest) > 0; {

@@ -200,8 +200,8 @@ func (x *Index) Complete(text string) (_ []*suggest.Suggestion, isPartial bool) 
 func (x *Index) Recall(list []Misspelling) float64 {
 	found := 0
 	for _, m := range list {
-		answer, _ := x.Complete(m.Wrong)
-		if slices.ContainsFunc(answer, func(s *suggest.Suggestion) bool { return normal.Form(s.Text) == m.Right }) {
+		resp, _ := x.Complete(m.Wrong)
+		if slices.ContainsFunc(resp, func(s *suggest.Suggestion) bool { return normal.Form(s.Text) == m.Right }) {
 			found++
 		}
 	}

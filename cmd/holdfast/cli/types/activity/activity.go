@@ -27,15 +27,15 @@ const service = "holdfast.activity.v1.Activity/"
 func New(c *cli.CLI) *cobra.Command {
 	name := []string{"project"}
 	columns := []string{"project", "write_key", "partitions", "retention_days", "drop_properties", "events_per_second", "quota_bytes"}
-	cmd := c.Parent("activity", "Collect what users do, and ask about it",
+	cmd := c.Parent("activity", "Collect and query user activity events",
 		cli.Verb{
 			Use: "create PROJECT", Short: "Create a project, or change the given settings", Example: "  holdfast activity create shop --drop-property email",
 			Method: service + "PutProject", Args: name, Columns: columns, Vertical: true,
 			Flags: help{
 				"partitions": "1 to 256; it cannot change later (default 4)", "retention_days": "delete older events; 0 keeps all (default 365)",
 				"drop_properties as drop-property": "property to remove from new events; repeatable", "drop_no_properties": "remove no properties from now on",
-				"events_per_second": "what each node takes with the write key (default 200000)", "new_write_key": "replace the write key",
-				"quota_bytes": "the most bytes that it may store; 0 for no limit (default 20 GiB, or 1 TiB with a bucket)",
+				"events_per_second": "rate limit of the write key, per node (default 200000)", "new_write_key": "replace the write key",
+				"quota_bytes": "storage quota in bytes; 0 for no limit (default 20 GiB, or 1 TiB with a bucket)",
 			},
 		},
 		cli.Verb{Use: "get PROJECT", Short: "Show a project with its write key", Example: "  holdfast activity get shop", Method: service + "GetProject", Args: name, Columns: columns, Vertical: true},
@@ -49,11 +49,11 @@ func New(c *cli.CLI) *cobra.Command {
 		},
 		cli.Verb{Use: "delete PROJECT", Short: "Delete a project with all its events", Example: "  holdfast activity delete shop", Method: service + "DeleteProject", Args: name},
 		cli.Verb{
-			Use: "rejected PROJECT", Short: "Show why events were set aside", Example: "  holdfast activity rejected shop",
+			Use: "rejected PROJECT", Short: "List rejected events with their reasons", Example: "  holdfast activity rejected shop",
 			Method: service + "ListRejected", Args: name, Columns: []string{"received", "message_id", "reason"},
 		},
 		cli.Verb{
-			Use: "deletions PROJECT", Short: "Show how many deletions the files do not reflect yet", Example: "  holdfast activity deletions shop",
+			Use: "deletions PROJECT", Short: "Show how many erasures have not been applied to the files yet", Example: "  holdfast activity deletions shop",
 			Method: service + "GetDeletions", Args: name, Columns: []string{"pending"},
 		},
 		cli.Verb{
@@ -72,7 +72,7 @@ func New(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-// inProject returns the RunE of a command whose first argument is a project. It has no time limit of its own.
+// inProject returns the RunE of a command whose first argument is a project. It does not set a timeout.
 func inProject(c *cli.CLI, run func(ctx context.Context, api *activity.Activity, args []string) error) func(*cobra.Command, []string) error {
 	return func(cmd *cobra.Command, args []string) error {
 		cl, err := c.Dial(cmd.Context())
@@ -96,9 +96,9 @@ func (m asJSON) MarshalJSON() ([]byte, error) {
 	return protocol.RewriteJSON(m.Message, usual)
 }
 
-// moment is a flag for a time: RFC 3339, a date, or a duration before now.
+// moment is a time flag. It accepts RFC 3339, a date, or a duration before now.
 type moment struct {
-	// Time has a date as its midnight in UTC.
+	// For a date, Time is midnight in UTC.
 	time.Time
 	isDate bool
 }
@@ -121,7 +121,7 @@ func (m *moment) Set(text string) error {
 	return nil
 }
 
-// in returns the time, with a date taken in a zone, or nil if the flag was not given.
+// in returns the time, interpreting a date in the given zone, or nil if the flag was not set.
 func (m *moment) in(zone *time.Location) *timestamppb.Timestamp {
 	switch {
 	case m.IsZero():
@@ -142,8 +142,8 @@ type period struct{ from, to moment }
 
 func addPeriod(cmd *cobra.Command) *period {
 	p := &period{}
-	cmd.Flags().Var(&p.from, "from", "only events from this time, date, or so long ago, such as 7d")
-	cmd.Flags().Var(&p.to, "to", "only events before this time, date, or so long ago")
+	cmd.Flags().Var(&p.from, "from", "only events from this time, date, or duration ago, such as 7d")
+	cmd.Flags().Var(&p.to, "to", "only events before this time, date, or duration ago")
 	return p
 }
 
@@ -174,7 +174,7 @@ func newTail(c *cli.CLI) *cobra.Command {
 		}),
 	}
 
-	cmd.Flags().BoolVar(&all, "all", false, "begin with the oldest event that the stream still has")
+	cmd.Flags().BoolVar(&all, "all", false, "start at the oldest available event")
 	return cmd
 }
 
@@ -225,7 +225,7 @@ func newPerson(c *cli.CLI) *cobra.Command {
 func newForget(c *cli.CLI) *cobra.Command {
 	var anonymize, wait bool
 	cmd := &cobra.Command{
-		Use: "forget PROJECT ID", Aliases: []string{"erase"}, Short: "Erase or anonymize the events that a person has had so far", Args: cobra.ExactArgs(2),
+		Use: "forget PROJECT ID", Aliases: []string{"erase"}, Short: "Erase or anonymize a person's past events (GDPR user erasure)", Args: cobra.ExactArgs(2),
 		Example: "  holdfast activity forget shop ann --wait",
 		RunE: inProject(c, func(ctx context.Context, api *activity.Activity, args []string) error {
 			forget := api.Erase
@@ -257,6 +257,6 @@ func newForget(c *cli.CLI) *cobra.Command {
 	}
 
 	cmd.Flags().BoolVar(&anonymize, "anonymize", false, "keep the events under a random id, without their properties")
-	cmd.Flags().BoolVar(&wait, "wait", false, "wait until the files reflect all deletions")
+	cmd.Flags().BoolVar(&wait, "wait", false, "wait until all erasures have been applied to the files")
 	return cmd
 }

@@ -21,7 +21,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-// counted shows what is read from it as progress.
+// counted is a reader that reports its progress.
 type counted struct {
 	io.Reader
 	progress *cli.Progress
@@ -36,7 +36,7 @@ func (r counted) Read(p []byte) (int, error) {
 func newImport(c *cli.CLI) *cobra.Command {
 	var format string
 	cmd := &cobra.Command{
-		Use: "import PROJECT FILE", Short: "Store the events in a file; a second import counts none twice", Args: cobra.ExactArgs(2),
+		Use: "import PROJECT FILE", Short: "Import events from a file, skipping duplicates", Args: cobra.ExactArgs(2),
 		Long: "The file has an event in Segment's JSON on each line, or is an access log in the Combined Log Format. It may be gzipped.\n" +
 			"With - as FILE, it is read from standard input. Events keep their times. The exit code is 1 if any line was rejected.",
 		Example: "  holdfast activity import shop events.jsonl.gz\n  holdfast activity import site access.log --format access-log",
@@ -84,7 +84,7 @@ type importer struct {
 }
 
 func (i *importer) run(ctx context.Context, file io.Reader) error {
-	// Any longer line is rejected anyway, so its beginning is enough.
+	// Longer lines are rejected anyway, so they can be truncated.
 	const maxLine, maxBatch = 64 << 10, 1 << 20
 	r := bufio.NewReaderSize(file, maxLine)
 	if magic, _ := r.Peek(2); bytes.Equal(magic, []byte{0x1f, 0x8b}) { // a later read gets the error again
@@ -147,13 +147,13 @@ func (i *importer) report() error {
 func newExport(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "export PROJECT DIR", Short: "Download the events as Parquet files", Args: cobra.ExactArgs(2),
-		Long: "It keeps the files that DIR has from an earlier export, and deletes the ones that are no longer listed. So DIR has each\n" +
-			"event once, and no deleted person. Give each project and each range a directory of its own.",
+		Long: "Files from an earlier export to DIR are kept if they are still listed, and deleted otherwise. DIR therefore has each\n" +
+			"event once, and no erased user. Use a separate directory for each project and time range.",
 		Example: "  holdfast activity export shop events\n  duckdb -c \"SELECT event, count(*) FROM 'events/events-*.parquet' GROUP BY ALL\"",
 	}
 
 	p := addPeriod(cmd)
-	cmd.Flags().StringSliceVar(&c.HTTPURLs, "http-url", nil, "URLs for the bytes, if the nodes' HTTP ports are behind a proxy or differ from gRPC in TLS")
+	cmd.Flags().StringSliceVar(&c.HTTPURLs, "http-url", nil, "base URLs for downloads, if the nodes' HTTP ports are behind a proxy or differ from gRPC in TLS")
 
 	cmd.RunE = inProject(c, func(ctx context.Context, api *activity.Activity, args []string) error {
 		if err := os.MkdirAll(args[0], 0o700); err != nil {
@@ -183,13 +183,13 @@ func newExport(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-// download makes a directory have exactly the listed files of events and identities.
+// download syncs a directory so that it has exactly the listed event and identity files.
 func download(ctx context.Context, api *activity.Activity, files []*activity.File, dir string, progress *cli.Progress) error {
 	defer progress.Done()
 	for _, f := range files {
 		path := filepath.Join(dir, filepath.Base(f.Name))
 
-		// Only the names of events stand for their bytes.
+		// Only the name of an event file identifies its content.
 		if stat, err := os.Stat(path); err == nil && f.Events > 0 && stat.Size() == int64(f.Bytes) {
 			progress.Add(stat.Size())
 			continue
@@ -210,7 +210,7 @@ func download(ctx context.Context, api *activity.Activity, files []*activity.Fil
 	return err
 }
 
-// exportedName matches only what an export writes, so that it deletes nothing else.
+// exportedName matches only the files that an export writes, so that no other file is deleted.
 var exportedName = regexp.MustCompile(`^(events-[\dT-]{13}-[\da-f]{32}|identities-\d+)\.parquet$`)
 
 func save(ctx context.Context, api *activity.Activity, f *activity.File, path string, progress *cli.Progress) error {

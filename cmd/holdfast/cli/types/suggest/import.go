@@ -28,7 +28,7 @@ func newImport(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "import INDEX FILE", Short: "Add or replace the phrases in a file", Args: cobra.ExactArgs(2),
 		Long: "Each line has a text, and optionally a weight, a category and aliases, with tabs between them. With - as FILE, it is read from\n" +
-			"standard input. Bad lines are named, the others are stored, and the exit code is 1.",
+			"standard input. Invalid lines are reported and skipped, and make the exit code 1.",
 		Example: "  holdfast suggest import shop phrases.tsv\n  printf 'MacBook Air\\t900\\n' | holdfast suggest import shop -",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			file := os.Stdin
@@ -83,7 +83,7 @@ type weights struct {
 	repeated int
 }
 
-// admits reports whether a phrase is new or heavier than before.
+// admits reports whether a phrase is new or has a larger weight than its earlier occurrences.
 func (w *weights) admits(p *suggest.Phrase) bool {
 	form := normal.Form(p.Text)
 	weight := cmp.Or(p.Weight, 1)

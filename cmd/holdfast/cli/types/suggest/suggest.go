@@ -34,7 +34,7 @@ func New(c *cli.CLI) *cobra.Command {
 				"max_stale in seconds": "how long a node serves from a cached copy that it cannot revalidate (default 10s)",
 				"profiles as profile":  "name=NAME,share=1,trending=1,personal=1; repeat it for an experiment",
 				"search_url":           "the page with your results, with {searchTerms}, for browsers' search fields",
-				"quota_bytes":          "the most bytes of phrases and users; 0 for no limit (default: unchanged, or 20 GiB for a new index)",
+				"quota_bytes":          "storage quota in bytes for phrases and users; 0 for no limit (default: unchanged, or 20 GiB for a new index)",
 			},
 		},
 		cli.Verb{Use: "get INDEX", Short: "Show the settings of an index", Example: "  holdfast suggest get shop -o yaml", Method: service + "GetIndex", Args: index, Columns: settings},
@@ -47,8 +47,8 @@ func New(c *cli.CLI) *cobra.Command {
 			Use: "try INDEX TEXT", Short: "Show the suggestions for a text", Method: service + "Complete", Args: []string{"index", "q"}, Table: suggestionsTable,
 			Example: "  holdfast suggest try shop macbok --explain\n  holdfast suggest try shop nite --input voice --alt night",
 			Flags: help{
-				"explain": "say what the place of each phrase is made of", "user": "rank for this user", "limit": "the number of suggestions (default 10)",
-				"input": "text or voice (default text)", "alt": "something else that the user may have said; repeatable",
+				"explain": "explain the ranking of each phrase", "user": "rank for this user", "limit": "the number of suggestions (default 10)",
+				"input": "text or voice (default text)", "alt": "an alternative transcription of voice input; repeatable",
 			},
 		},
 		cli.Verb{
@@ -68,15 +68,15 @@ func New(c *cli.CLI) *cobra.Command {
 }
 
 func suggestionsTable(r proto.Message) *cli.Table {
-	answer := r.(*pb.Suggestions)
+	resp := r.(*pb.Suggestions)
 	t := &cli.Table{Header: []string{"text", "kind", "edits", "category"}}
 
-	explains := len(answer.Suggestions) > 0 && answer.Suggestions[0].Why != ""
+	explains := len(resp.Suggestions) > 0 && resp.Suggestions[0].Why != ""
 	if explains {
 		t.Header = append(t.Header, "why")
 	}
 
-	for _, s := range answer.Suggestions {
+	for _, s := range resp.Suggestions {
 		t.Add([]string{s.Text, s.Kind, fmt.Sprint(s.Edits), s.Category, s.Why}[:len(t.Header)]...)
 	}
 	return t
@@ -169,7 +169,7 @@ func newRule(c *cli.CLI) *cobra.Command {
 
 func newUser(c *cli.CLI) *cobra.Command {
 	args := []string{"index", "user"}
-	return c.Parent("user", "Manage what is known of a user",
+	return c.Parent("user", "Manage a user's categories, searches and tickets",
 		cli.Verb{
 			Use: "get INDEX USER", Short: "Show a user's categories and searches", Example: "  holdfast suggest user get shop ann",
 			Method: service + "GetUser", Args: args, Columns: []string{"user", "categories", "recent"},

@@ -30,16 +30,16 @@ type job struct {
 	*term
 	project   *project.Project
 	partition []byte
-	// isBehind means that the settings of the project may be outdated.
-	isBehind bool
+	// staleSettings means that the project's settings may be outdated.
+	staleSettings bool
 	// row is the partition after the last change, or nil before the first list.
 	row *state.Partition
 }
 
-// pauses returns a function to call between the parts of long work. Unless the partition is in a hurry, it waits twice as long as
-// those took. Sealing then takes a third of a processor, instead of delaying requests with a burst.
-func (j *job) pauses(ctx context.Context) (rest func()) {
-	if j.row.OpenWeight > machine.SealWeight*3/2 || j.row.FlushesDone < j.row.FlushesWanted {
+// throttle returns a function to call between the steps of a long task. Unless the partition's work is urgent, the function sleeps
+// twice as long as the steps took. A flush then uses a third of a core instead of delaying requests with a burst.
+func (j *job) throttle(ctx context.Context) (rest func()) {
+	if j.row.OpenWeight > machine.FlushWeight*3/2 || j.row.FlushesDone < j.row.FlushesWanted {
 		return func() {}
 	}
 
@@ -53,7 +53,7 @@ func (j *job) pauses(ctx context.Context) (rest func()) {
 	}
 }
 
-// list returns the partition with its files, unless another leader has changed them during the job.
+// list returns the partition and its files. It fails if another leader has changed them during the job.
 func (j *job) list(ctx context.Context) (*state.Listed, error) {
 	listed, err := j.store.List(ctx, j.partition)
 	if err != nil {
@@ -67,11 +67,11 @@ func (j *job) list(ctx context.Context) (*state.Listed, error) {
 	return listed, nil
 }
 
-// inTurn calls f when the node does no other such work, so that it needs memory for one file only.
-func (j *job) inTurn(ctx context.Context, f func() error) error {
+// exclusively calls f while holding the node's fileSem, so that the node needs memory for only one file at a time.
+func (j *job) exclusively(ctx context.Context, f func() error) error {
 	select {
-	case j.turn <- struct{}{}:
-		defer func() { <-j.turn }()
+	case j.fileSem <- struct{}{}:
+		defer func() { <-j.fileSem }()
 		return f()
 	case <-ctx.Done():
 		return ctx.Err()
@@ -79,15 +79,15 @@ func (j *job) inTurn(ctx context.Context, f func() error) error {
 }
 
 func (j *job) cutoff() int64 {
-	if j.isBehind { // the retention may have become longer
+	if j.staleSettings { // the retention may have become longer
 		return math.MinInt64
 	}
 	return j.project.Cutoff(int64(j.replica.Now()))
 }
 
-// sealOnce seals the first open pages, if there are any.
-func (j *job) sealOnce(ctx context.Context) error {
-	return j.inTurn(ctx, func() error {
+// flushOnce flushes the oldest open pages, if there are any.
+func (j *job) flushOnce(ctx context.Context) error {
+	return j.exclusively(ctx, func() error {
 		listed, err := j.list(ctx)
 		if err != nil || listed.Partition.Sealed >= listed.End {
 			return err
@@ -98,20 +98,20 @@ func (j *job) sealOnce(ctx context.Context) error {
 			return err
 		}
 
-		open, err := j.store.Unsealed(ctx, j.partition, listed, markers, machine.SealWeight, j.pauses(ctx))
+		open, err := j.store.Unflushed(ctx, j.partition, listed, markers, machine.FlushWeight, j.throttle(ctx))
 		if err != nil {
 			return err
 		}
 
 		cutoff := j.cutoff()
 		events := slices.DeleteFunc(open.Events, func(e *event.Event) bool { return e.Time < cutoff })
-		return j.replace(ctx, "seal", divide(events), &state.Replace{Sealed: open.End, SealedWeight: open.Weight})
+		return j.replace(ctx, "seal", splitByPeriod(events), &state.Replace{Sealed: open.End, SealedWeight: open.Weight})
 	})
 }
 
-// divide returns the events for each file. A file has an hour, or a month if that is far from the arrival. Both get longer while
-// there would be many files, which wrong clocks and old events must not cause.
-func divide(events []*event.Event) [][]*event.Event {
+// splitByPeriod groups events into files. A file covers an hour, or a month for events that are far from their arrival time. Both
+// periods are lengthened while there would be too many files, so that wrong clocks and old events cannot cause a flood of files.
+func splitByPeriod(events []*event.Event) [][]*event.Event {
 	const maxFiles = 48
 	var periods map[int64][]*event.Event
 	for _, length := range []periodLength{{store.Hour, 1}, {day, 1}, {day, 12}, {7 * day, 24}} {
@@ -128,7 +128,8 @@ func divide(events []*event.Event) [][]*event.Event {
 	return slices.Collect(maps.Values(periods))
 }
 
-// periodLength is how much time one file has: in milliseconds near the arrival, and in months far from it.
+// periodLength is the time span of one file: near, in milliseconds, for events close to their arrival time, and far, in months, for
+// the others.
 type periodLength struct{ near, far int64 }
 
 // periodOf returns the same number for events that belong into one file.
@@ -152,7 +153,7 @@ func monthOf(ms int64) int64 {
 }
 
 // replace stores one or more files for each list of events, and executes a change that adds them.
-func (j *job) replace(ctx context.Context, kind string, lists [][]*event.Event, q *state.Replace) error {
+func (j *job) replace(ctx context.Context, kind string, lists [][]*event.Event, req *state.Replace) error {
 	const atOnce = 4
 	made := make([][]*state.File, len(lists))
 	writers, writing := errgroup.WithContext(ctx)
@@ -166,16 +167,16 @@ func (j *job) replace(ctx context.Context, kind string, lists [][]*event.Event, 
 	}
 
 	failure := writers.Wait()
-	q.Partition = j.partition
-	q.Version = j.row.Version
-	q.Abandons = failure != nil
+	req.Partition = j.partition
+	req.Version = j.row.Version
+	req.Abandons = failure != nil
 
-	q.Add = slices.Concat(made...)
-	if failure != nil && len(q.Add) == 0 {
+	req.Add = slices.Concat(made...)
+	if failure != nil && len(req.Add) == 0 {
 		return failure
 	}
 
-	done, err := store.Do[state.Replaced](ctx, j.store, machine.OpReplace, q)
+	done, err := store.Do[state.Replaced](ctx, j.store, machine.OpReplace, req)
 	if err := cmp.Or(failure, err); err != nil {
 		return err
 	}
@@ -184,27 +185,27 @@ func (j *job) replace(ctx context.Context, kind string, lists [][]*event.Event, 
 	}
 
 	j.row = done.Partition
-	for _, f := range q.Add {
+	for _, f := range req.Add {
 		j.written.WithLabelValues(kind).Add(float64(f.Bytes))
 	}
 	return nil
 }
 
-// write sorts events, of which there must be some, and stages them as a file, or as several if they exceed the size of a blob.
-// With an error, it returns the files that it has staged so far.
+// write sorts events, which must not be empty, and stages them as one file, or as several if they exceed the maximum blob size. On
+// error, it also returns the files staged so far.
 func (j *job) write(ctx context.Context, events []*event.Event) ([]*state.File, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
 
-	rest := j.pauses(ctx)
+	rest := j.throttle(ctx)
 	sortByDevice(events, rest)
 	data, err := j.store.Writer.Events(events, rest)
 	if err != nil {
 		return nil, err
 	}
 
-	// Only encoding shows the size, because it depends on how well the events compress.
+	// The size depends on how well the events compress, so it is known only after encoding.
 	if len(data) > blobs.MaxSize && len(events) > 1 {
 		half := len(events) / 2
 		first, err := j.write(ctx, events[:half])
@@ -236,7 +237,7 @@ func describe(events []*event.Event) *state.File {
 	return f
 }
 
-// sortByDevice sorts by device and time. Sorting only the distinct ids spares most comparisons of texts.
+// sortByDevice sorts events by device and time. It sorts the distinct ids first, which avoids most string comparisons.
 func sortByDevice(events []*event.Event, rest func()) {
 	byDevice := make(map[string][]*event.Event)
 	for i, e := range events {

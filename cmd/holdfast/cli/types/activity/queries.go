@@ -20,32 +20,33 @@ import (
 const stepHelp = `A step is the name of an event, or the path of a page, which may end with * for any rest.
 Conditions can follow, each after a semicolon: 'Order Completed;properties.total>20'.`
 
-// asking completes the command for a question. complete gets the arguments after the project, and may be nil.
-func asking(c *cli.CLI, cmd *cobra.Command, q *pb.ActivityQuestion, complete func(args []string) error, table func(*pb.ActivityAnswer, []string) *cli.Table) *cobra.Command {
+// queryCommand adds the flags and the RunE that all query commands share. complete, which may be nil, receives the arguments after
+// the project.
+func queryCommand(c *cli.CLI, cmd *cobra.Command, req *pb.ActivityQuestion, complete func(args []string) error, table func(*pb.ActivityAnswer, []string) *cli.Table) *cobra.Command {
 	p := addPeriod(cmd)
 	where := cmd.Flags().StringArray("where", nil, "FIELD=VALUE, or !=, >, < or ^= for a prefix, on a column or properties.NAME; repeatable")
-	cmd.Flags().BoolVar(&q.IncludeBots, "include-bots", false, "also count the events of bots")
+	cmd.Flags().BoolVar(&req.IncludeBots, "include-bots", false, "also count the events of bots")
 
 	cmd.RunE = inProject(c, func(ctx context.Context, api *activity.Activity, args []string) (err error) {
-		if q.Filters, err = protocol.ParseFilters(*where); err == nil && complete != nil {
+		if req.Filters, err = protocol.ParseFilters(*where); err == nil && complete != nil {
 			err = complete(args)
 		}
 		if err != nil {
 			return cli.UsageErrorf("%w", err)
 		}
 
-		q.From, q.To = p.from.in(zoneOf(q)), p.to.in(zoneOf(q))
-		answer, err := api.Query(ctx, q)
+		req.From, req.To = p.from.in(zoneOf(req)), p.to.in(zoneOf(req))
+		resp, err := api.Query(ctx, req)
 		if err != nil {
 			return err
 		}
-		return c.PrintValue(asJSON{answer}, table(answer, args))
+		return c.PrintValue(asJSON{resp}, table(resp, args))
 	})
 
 	return cmd
 }
 
-// bar draws a value as a part of the largest one, in eighths of a character.
+// bar draws a value as a fraction of the largest value, in eighths of a character.
 func bar(value, largest uint32) string {
 	const width = 30
 	eighths := int(math.Ceil(8 * width * float64(value) / float64(max(largest, 1))))
@@ -69,33 +70,33 @@ func without(t *cli.Table, column int, isNeeded bool) {
 }
 
 func newTrend(c *cli.CLI) *cobra.Command {
-	q := &pb.ActivityQuestion{Kind: pb.Trend}
+	req := &pb.ActivityQuestion{Kind: pb.Trend}
 	cmd := &cobra.Command{
 		Use: "trend PROJECT", Short: "Count events, people and sessions over time", Args: cobra.ExactArgs(1),
 		Example: "  holdfast activity trend shop --event 'Order Completed' --sum total --from 30d\n  holdfast activity trend shop --interval all --group-by country",
 	}
 
-	cmd.Flags().StringVar(&q.Event, "event", "", "only events with this name; page for page views")
-	cmd.Flags().StringVar(&q.Interval, "interval", "day", "minute, hour, day or all")
-	cmd.Flags().StringVar(&q.Zone, "zone", "UTC", "time zone of intervals and dates, such as Europe/Berlin")
-	cmd.Flags().StringVar(&q.GroupBy, "group-by", "", "a column, or properties.NAME")
-	cmd.Flags().StringVar(&q.Sum, "sum", "", "property to add up")
-	return asking(c, cmd, q, nil, func(a *pb.ActivityAnswer, _ []string) *cli.Table { return trendTable(q, a.Trend) })
+	cmd.Flags().StringVar(&req.Event, "event", "", "only events with this name; page for page views")
+	cmd.Flags().StringVar(&req.Interval, "interval", "day", "minute, hour, day or all")
+	cmd.Flags().StringVar(&req.Zone, "zone", "UTC", "time zone of intervals and dates, such as Europe/Berlin")
+	cmd.Flags().StringVar(&req.GroupBy, "group-by", "", "a column, or properties.NAME")
+	cmd.Flags().StringVar(&req.Sum, "sum", "", "property to add up")
+	return queryCommand(c, cmd, req, nil, func(a *pb.ActivityAnswer, _ []string) *cli.Table { return trendTable(req, a.Trend) })
 }
 
-// zoneOf returns UTC for a zone that the node will refuse.
-func zoneOf(q *pb.ActivityQuestion) *time.Location {
-	if zone, err := time.LoadLocation(q.Zone); err == nil {
+// zoneOf returns the query's time zone. It returns UTC for an invalid zone, which the server will reject.
+func zoneOf(req *pb.ActivityQuestion) *time.Location {
+	if zone, err := time.LoadLocation(req.Zone); err == nil {
 		return zone
 	}
 	return time.UTC
 }
 
-func trendTable(q *pb.ActivityQuestion, rows []*pb.ActivityTrendRow) *cli.Table {
-	zone := zoneOf(q)
+func trendTable(req *pb.ActivityQuestion, rows []*pb.ActivityTrendRow) *cli.Table {
+	zone := zoneOf(req)
 	layout := "2006-01-02 15:04 MST"
 	largest := uint32(0)
-	if q.Interval == "day" {
+	if req.Interval == "day" {
 		layout = time.DateOnly
 	}
 
@@ -109,14 +110,14 @@ func trendTable(q *pb.ActivityQuestion, rows []*pb.ActivityTrendRow) *cli.Table 
 			strconv.FormatFloat(math.Round(row.Sum*1e6)/1e6, 'f', -1, 64), bar(row.Events, largest))
 	}
 
-	without(t, 5, q.Sum != "")
-	without(t, 1, q.GroupBy != "")
-	without(t, 0, q.Interval != "all" && q.Interval != "")
+	without(t, 5, req.Sum != "")
+	without(t, 1, req.GroupBy != "")
+	without(t, 0, req.Interval != "all" && req.Interval != "")
 	return t
 }
 
 func newFunnel(c *cli.CLI) *cobra.Command {
-	q := &pb.ActivityQuestion{Kind: pb.Funnel}
+	req := &pb.ActivityQuestion{Kind: pb.Funnel}
 	window := cli.Duration(24 * time.Hour)
 
 	cmd := &cobra.Command{
@@ -124,11 +125,11 @@ func newFunnel(c *cli.CLI) *cobra.Command {
 		Example: "  holdfast activity funnel shop '/blog/*' 'Signed Up' 'Order Completed' --window 7d",
 	}
 
-	cmd.Flags().Var(&window, "window", "how long after the first step the others count")
-	cmd.Flags().StringVar(&q.GroupBy, "group-by", "", "a column or properties.NAME of the first step")
+	cmd.Flags().Var(&window, "window", "conversion window, measured from the first step")
+	cmd.Flags().StringVar(&req.GroupBy, "group-by", "", "a column or properties.NAME of the first step")
 
 	complete := func(args []string) error {
-		if q.WindowSeconds = time.Duration(window).Seconds(); window <= 0 {
+		if req.WindowSeconds = time.Duration(window).Seconds(); window <= 0 {
 			return errors.New("--window must be longer than 0")
 		}
 
@@ -137,12 +138,12 @@ func newFunnel(c *cli.CLI) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			q.Steps = append(q.Steps, step)
+			req.Steps = append(req.Steps, step)
 		}
 		return nil
 	}
 
-	return asking(c, cmd, q, complete, func(a *pb.ActivityAnswer, steps []string) *cli.Table {
+	return queryCommand(c, cmd, req, complete, func(a *pb.ActivityAnswer, steps []string) *cli.Table {
 		t := &cli.Table{Header: []string{"group", "step", "people", "of first", "of previous", ""}}
 		for _, row := range a.Funnel {
 			for i, people := range row.People {
@@ -150,25 +151,25 @@ func newFunnel(c *cli.CLI) *cobra.Command {
 			}
 		}
 
-		without(t, 0, q.GroupBy != "")
+		without(t, 0, req.GroupBy != "")
 		return t
 	})
 }
 
 func newPaths(c *cli.CLI) *cobra.Command {
-	q := &pb.ActivityQuestion{Kind: pb.Paths}
+	req := &pb.ActivityQuestion{Kind: pb.Paths}
 	cmd := &cobra.Command{
 		Use: "paths PROJECT [STEP]", Short: "Show what people do next in a session", Long: stepHelp, Args: cobra.RangeArgs(1, 2),
 		Example: "  holdfast activity paths shop /pricing --depth 2",
 	}
 
-	cmd.Flags().Uint32Var(&q.Depth, "depth", 3, "number of steps after the start")
+	cmd.Flags().Uint32Var(&req.Depth, "depth", 3, "number of steps after the start")
 	complete := func(args []string) (err error) {
-		q.Start, err = protocol.ParseStep(strings.Join(args, ""))
+		req.Start, err = protocol.ParseStep(strings.Join(args, ""))
 		return err
 	}
 
-	return asking(c, cmd, q, complete, func(a *pb.ActivityAnswer, _ []string) *cli.Table {
+	return queryCommand(c, cmd, req, complete, func(a *pb.ActivityAnswer, _ []string) *cli.Table {
 		t := &cli.Table{Header: []string{"people", "path"}}
 		for _, row := range a.Paths {
 			t.Add(fmt.Sprint(row.People), strings.Join(row.Path, " → "))
@@ -178,30 +179,30 @@ func newPaths(c *cli.CLI) *cobra.Command {
 }
 
 func newExperiment(c *cli.CLI) *cobra.Command {
-	q := &pb.ActivityQuestion{Kind: pb.Experiment}
+	req := &pb.ActivityQuestion{Kind: pb.Experiment}
 	cmd := &cobra.Command{
 		Use: "experiment PROJECT ID GOAL", Short: "Compare how often the variants of an experiment reach a step", Long: stepHelp, Args: cobra.ExactArgs(3),
 		Example: "  holdfast activity experiment shop new-checkout 'Order Completed' --control old",
 	}
 
-	cmd.Flags().StringVar(&q.Control, "control", "control", "variant with which the others are compared")
-	cmd.Flags().Float64Var(&q.Confidence, "confidence", 0.95, "0.5 to 0.9999")
+	cmd.Flags().StringVar(&req.Control, "control", "control", "variant with which the others are compared")
+	cmd.Flags().Float64Var(&req.Confidence, "confidence", 0.95, "0.5 to 0.9999")
 
 	weights := cmd.Flags().StringToString("weight", nil, "VARIANT=NUMBER, the intended share of a variant; repeatable")
 	complete := func(args []string) (err error) {
-		q.ExperimentId = args[0]
-		q.Weights = make(map[string]float64)
+		req.ExperimentId = args[0]
+		req.Weights = make(map[string]float64)
 		for name, weight := range *weights {
-			if q.Weights[name], err = strconv.ParseFloat(weight, 64); err != nil {
+			if req.Weights[name], err = strconv.ParseFloat(weight, 64); err != nil {
 				return fmt.Errorf("--weight %s=%s: use a number", name, weight)
 			}
 		}
 
-		q.Goal, err = protocol.ParseStep(args[1])
+		req.Goal, err = protocol.ParseStep(args[1])
 		return err
 	}
 
-	return asking(c, cmd, q, complete, func(a *pb.ActivityAnswer, _ []string) *cli.Table {
+	return queryCommand(c, cmd, req, complete, func(a *pb.ActivityAnswer, _ []string) *cli.Table {
 		t := &cli.Table{Header: []string{"variant", "people", "converted", "rate", "p-value", "verdict"}}
 		for _, v := range a.Variants {
 			p := ""
@@ -215,14 +216,14 @@ func newExperiment(c *cli.CLI) *cobra.Command {
 }
 
 func newSchema(c *cli.CLI) *cobra.Command {
-	q := &pb.ActivityQuestion{Kind: pb.Schema}
+	req := &pb.ActivityQuestion{Kind: pb.Schema}
 	cmd := &cobra.Command{
 		Use: "schema PROJECT", Short: "Show the properties of events, with their types and when they were seen", Args: cobra.ExactArgs(1),
 		Example: "  holdfast activity schema shop --from 30d",
 	}
 
-	cmd.Flags().StringVar(&q.Event, "event", "", "only events with this name")
-	return asking(c, cmd, q, nil, func(a *pb.ActivityAnswer, _ []string) *cli.Table {
+	cmd.Flags().StringVar(&req.Event, "event", "", "only events with this name")
+	return queryCommand(c, cmd, req, nil, func(a *pb.ActivityAnswer, _ []string) *cli.Table {
 		t := &cli.Table{Header: []string{"event", "property", "types", "events", "first seen", "last seen"}}
 		for _, row := range a.Schema {
 			t.Add(row.Event, row.Property, strings.Join(row.Types, ", "), fmt.Sprint(row.Events), cli.TimeText(row.FirstSeen), cli.TimeText(row.LastSeen))

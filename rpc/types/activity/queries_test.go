@@ -15,7 +15,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-func TestTheAccessLogGivesTheSameAnswersInAnyOrder(t *testing.T) {
+func TestTheAccessLogGivesTheSameResultsInAnyOrder(t *testing.T) {
 	log, err := os.ReadFile(filepath.Join(os.Getenv("HOLDFAST_TESTDATA"), "access.log"))
 	if err != nil {
 		testenv.Missing(t, "access.log in HOLDFAST_TESTDATA")
@@ -59,7 +59,7 @@ func TestTwoEventsOfOneInstantServeTwoSteps(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.send(n.event("Signed Up", "ann", "2026-12-31T13:01:00Z"), n.event("Viewed", "ann", "2026-12-31T13:10:00Z"), n.event("Viewed", "ann", "2026-12-31T13:10:00Z"))
 		const steps = `"steps":[{"event":"Signed Up"},{"event":"Viewed"},{"event":"Viewed"},{"event":"Viewed"}]`
-		n.openAndSealed(func() {
+		n.beforeAndAfterFlush(func() {
 			n.ask("funnel", steps).has("rows.0.people", "[1,1,1,0]")
 			n.ask("funnel", steps+`,"window_seconds":539`).has("rows.0.people", "[1,0,0,0]")
 		})
@@ -78,7 +78,7 @@ func TestAnonymousEventsBelongToTheFirstUserInAnyOrderOfArrival(t *testing.T) {
 				n.send(events[i])
 			}
 
-			n.openAndSealed(func() {
+			n.beforeAndAfterFlush(func() {
 				n.call("GET", "/people/U1", "").has("events.#.path", `["/a","/b","/c",""]`, "anonymous_ids", `["d"]`)
 				n.call("GET", "/people/d", "").has("id", "U1", "events.#", "4")
 				n.call("GET", "/people/U2", "").has("events.#.path", `["","/d"]`, "anonymous_ids", `[]`)
@@ -91,7 +91,7 @@ func TestAnonymousEventsBelongToTheFirstUserInAnyOrderOfArrival(t *testing.T) {
 func TestOnlyAPauseEndsASession(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.send(n.event("/", "/d", "2026-01-31T23:50:00Z"), n.event("/", "/d", "2026-02-01T00:10:00Z"))
-		n.openAndSealed(func() { n.ask("trend", "").has("rows.0.people", "1", "rows.0.sessions", "1") })
+		n.beforeAndAfterFlush(func() { n.ask("trend", "").has("rows.0.people", "1", "rows.0.sessions", "1") })
 
 		// An event that the trend does not count bridges the first pause.
 		n.send(n.event("Other", "/d", "2026-02-01T00:40:00Z"), n.event("/", "/d", "2026-02-01T01:10:00Z"), n.event("/", "/d", "2026-02-01T01:40:00.001Z"))
@@ -126,7 +126,7 @@ func TestFiltersGroupsAndSums(t *testing.T) {
 			n.event("Paid", "bob", ago(time.Second), `"total":100`, `"plan":null`, `"gift":true`),
 		)
 
-		n.openAndSealed(func() {
+		n.beforeAndAfterFlush(func() {
 			for filter, want := range map[string]string{
 				`"properties.total","op":"gt","value":9.5`: "2", `"properties.total","op":"lt","value":"10"`: "1", `"properties.total","value":100.0`: "1",
 				`"properties.plan","op":"ne","value":"pro"`: "2", `"properties.plan","value":null`: "1", `"properties.plan","op":"gt","value":"g"`: "1",
@@ -142,7 +142,7 @@ func TestFiltersGroupsAndSums(t *testing.T) {
 	})
 }
 
-func TestQuestionsThatCannotWorkAreRefused(t *testing.T) {
+func TestInvalidActivityQueriesAreRejected(t *testing.T) {
 	withNode(t, func(n *node) {
 		for _, c := range [][3]string{
 			{"retention", "", "use trend"}, {"trend", `"steps":[{}]`, "steps has no effect"}, {"trend", `"group_by":"plan"`, "properties.NAME"},
@@ -172,7 +172,7 @@ func TestPathsFollowTheFirstStartOfEachSession(t *testing.T) {
 		walk("cat", 200, "/pricing")
 		walk("cat", 100, "Signed Up")
 
-		n.openAndSealed(func() {
+		n.beforeAndAfterFlush(func() {
 			n.ask("paths", `"start":{"filters":[{"field":"path","value":"/pricing"}]},"depth":2`).
 				has("rows.#.path", `[["/pricing","Signed Up","/app"],["/pricing"]]`, "rows.#.people", "[2,1]")
 		})
@@ -208,14 +208,14 @@ func TestAnExperimentCountsGoalsAfterThePersonsFirstView(t *testing.T) {
 	})
 }
 
-func TestSplitsBetweenSealingAndAskingChangeNoAnswer(t *testing.T) {
+func TestSplitsBetweenFlushAndQueryChangeNoResult(t *testing.T) {
 	inBothStores(t, func(n *node) {
 		for round := range 3 {
 			for i := range 20 {
 				n.send(n.event("/", fmt.Sprint("/d", i), ago(0)), n.event("identify", fmt.Sprint("u", i/2, "/d", i), ago(0)))
 			}
 			n.SplitAll()
-			n.openAndSealed(func() { n.expectTotals(40*(round+1), 10) })
+			n.beforeAndAfterFlush(func() { n.expectTotals(40*(round+1), 10) })
 			n.Publish()
 		}
 	})

@@ -44,34 +44,34 @@ func periods() []period {
 	}
 }
 
-// view is the data of a page with a question.
+// view is the data of a query page.
 type view struct {
 	Periods []period
 	Period  period
-	// Problem says why the question has no answer. The page keeps its form, so that the user can correct it.
+	// Problem says why the query failed. The page keeps its form, so that the user can correct the query.
 	Problem string
 	Lines   []chart.Lines
 	Bars    []chart.Bars
 }
 
-// newQuestion reads the fields that all forms have.
-func newQuestion(r *page.Request, kind string) (*view, *pb.ActivityQuestion) {
+// newQuery builds a query from the fields that all forms share.
+func newQuery(r *page.Request, kind string) (*view, *pb.ActivityQuestion) {
 	v := &view{Periods: periods()}
 	v.Period = v.Periods[max(slices.IndexFunc(v.Periods, func(p period) bool { return p.Value == r.Get("range") }), 0)]
-	q := &pb.ActivityQuestion{Project: r.Text("project"), Kind: kind, GroupBy: r.Get("group"), IncludeBots: r.Get("bots") != ""}
+	req := &pb.ActivityQuestion{Project: r.Text("project"), Kind: kind, GroupBy: r.Get("group"), IncludeBots: r.Get("bots") != ""}
 	if v.Period.length > 0 {
-		q.From = timestamppb.New(r.Now.Add(-v.Period.length).Truncate(v.Period.step))
+		req.From = timestamppb.New(r.Now.Add(-v.Period.length).Truncate(v.Period.step))
 	}
 
 	if where := r.Get("where"); where != "" {
 		var err error
-		q.Filters, err = protocol.ParseFilters(strings.Split(where, ";"))
+		req.Filters, err = protocol.ParseFilters(strings.Split(where, ";"))
 		v.note(err)
 	}
 
-	isAboutBots := slices.ContainsFunc(q.Filters, func(f *pb.ActivityFilter) bool { return f.Field == "bot" })
-	q.IncludeBots = q.IncludeBots || isAboutBots || q.GroupBy == "bot"
-	return v, q
+	isAboutBots := slices.ContainsFunc(req.Filters, func(f *pb.ActivityFilter) bool { return f.Field == "bot" })
+	req.IncludeBots = req.IncludeBots || isAboutBots || req.GroupBy == "bot"
+	return v, req
 }
 
 func (v *view) note(err error) {
@@ -80,21 +80,21 @@ func (v *view) note(err error) {
 	}
 }
 
-// ask returns nil, and no error, if the user must correct the question.
-func (v *view) ask(r *page.Request, q *pb.ActivityQuestion) (*pb.ActivityAnswer, error) {
-	if _, err := page.Load(r, api(r).GetProject, &pb.ActivityRequest{Project: q.Project}); err != nil || v.Problem != "" {
+// run runs a query. It returns nil and no error if the user must correct the query.
+func (v *view) run(r *page.Request, req *pb.ActivityQuestion) (*pb.ActivityAnswer, error) {
+	if _, err := page.Load(r, api(r).GetProject, &pb.ActivityRequest{Project: req.Project}); err != nil || v.Problem != "" {
 		return nil, err
 	}
 
-	// A question may take longer than the patience of page.Load.
-	answer, err := api(r).Query(r.Context(), q)
+	// A query may take longer than the timeout of page.Load.
+	resp, err := api(r).Query(r.Context(), req)
 	v.note(err)
-	return answer, nil
+	return resp, nil
 }
 
 func showTrend(r *page.Request) (any, error) {
 	r.Title = "Trend of " + r.Text("project")
-	v, q := newQuestion(r, pb.Trend)
+	v, q := newQuery(r, pb.Trend)
 	q.Event = r.Get("event")
 	groups, err := v.largestGroups(r, q)
 	if err != nil || v.Problem != "" {
@@ -107,11 +107,11 @@ func showTrend(r *page.Request) (any, error) {
 	}
 
 	q.Interval = v.Period.interval
-	answer, err := v.ask(r, q)
-	if answer == nil {
+	resp, err := v.run(r, q)
+	if resp == nil {
 		return v, err
 	}
-	if len(answer.Trend) == 0 {
+	if len(resp.Trend) == 0 {
 		groups = nil
 	}
 
@@ -121,7 +121,7 @@ func showTrend(r *page.Request) (any, error) {
 	}{{"Events", (*pb.ActivityTrendRow).GetEvents}, {"People", (*pb.ActivityTrendRow).GetPeople}, {"Sessions", (*pb.ActivityTrendRow).GetSessions}} {
 		lines := chart.Lines{Title: measure.title + " by " + q.Interval}
 		for _, group := range groups[:min(len(groups), maxGroups)] {
-			lines.Series = append(lines.Series, chart.Series{Name: groupName(q, group), Points: v.points(r.Now, q, answer.Trend, group, measure.of)})
+			lines.Series = append(lines.Series, chart.Series{Name: groupName(q, group), Points: v.points(r.Now, q, resp.Trend, group, measure.of)})
 		}
 		v.Lines = append(v.Lines, lines)
 	}
@@ -130,19 +130,19 @@ func showTrend(r *page.Request) (any, error) {
 }
 
 // largestGroups returns the groups of a trend by their number of events, and draws these as bars.
-func (v *view) largestGroups(r *page.Request, q *pb.ActivityQuestion) (groups []string, _ error) {
-	if q.GroupBy == "" {
+func (v *view) largestGroups(r *page.Request, req *pb.ActivityQuestion) (groups []string, _ error) {
+	if req.GroupBy == "" {
 		return []string{""}, nil
 	}
 
-	totals, err := v.ask(r, q)
+	totals, err := v.run(r, req)
 	rows := totals.GetTrend()
 	slices.SortStableFunc(rows, func(a, b *pb.ActivityTrendRow) int { return cmp.Compare(b.Events, a.Events) })
 
-	bars := chart.Bars{Title: "Events by " + q.GroupBy}
+	bars := chart.Bars{Title: "Events by " + req.GroupBy}
 	for i, row := range rows {
 		if groups = append(groups, row.Group); i < maxBars {
-			bars.Bars = append(bars.Bars, chart.Bar{Label: groupName(q, row.Group), Value: float64(row.Events)})
+			bars.Bars = append(bars.Bars, chart.Bar{Label: groupName(req, row.Group), Value: float64(row.Events)})
 		}
 	}
 
@@ -150,15 +150,15 @@ func (v *view) largestGroups(r *page.Request, q *pb.ActivityQuestion) (groups []
 	return groups, err
 }
 
-func groupName(q *pb.ActivityQuestion, group string) string {
-	if q.GroupBy == "" {
+func groupName(req *pb.ActivityQuestion, group string) string {
+	if req.GroupBy == "" {
 		return "all"
 	}
 	return cmp.Or(group, "unknown")
 }
 
-// points has 0 for the intervals that the answer leaves out.
-func (v *view) points(now time.Time, q *pb.ActivityQuestion, rows []*pb.ActivityTrendRow, group string, of func(*pb.ActivityTrendRow) uint32) (points []chart.Point) {
+// points returns the chart points of a group, filling in 0 for intervals that the result omits.
+func (v *view) points(now time.Time, req *pb.ActivityQuestion, rows []*pb.ActivityTrendRow, group string, of func(*pb.ActivityTrendRow) uint32) (points []chart.Point) {
 	values := make(map[int64]uint32)
 	for _, row := range rows {
 		if row.Group == group {
@@ -168,8 +168,8 @@ func (v *view) points(now time.Time, q *pb.ActivityQuestion, rows []*pb.Activity
 
 	first := rows[0].Time.AsTime()
 	last := rows[len(rows)-1].Time.AsTime()
-	if q.From != nil {
-		first = q.From.AsTime()
+	if req.From != nil {
+		first = req.From.AsTime()
 		last = now
 	}
 
@@ -185,7 +185,7 @@ func (v *view) points(now time.Time, q *pb.ActivityQuestion, rows []*pb.Activity
 
 func showFunnel(r *page.Request) (any, error) {
 	r.Title = "Funnel of " + r.Text("project")
-	v, q := newQuestion(r, pb.Funnel)
+	v, q := newQuery(r, pb.Funnel)
 	window, err := page.ParseDuration(cmp.Or(r.Get("window"), "24h"))
 	v.note(err)
 
@@ -202,13 +202,13 @@ func showFunnel(r *page.Request) (any, error) {
 		}
 	}
 
-	answer, err := v.ask(r, q)
-	if answer == nil {
+	resp, err := v.run(r, q)
+	if resp == nil {
 		return v, err
 	}
 
-	slices.SortStableFunc(answer.Funnel, func(a, b *pb.ActivityFunnelRow) int { return cmp.Compare(b.People[0], a.People[0]) })
-	for _, row := range answer.Funnel[:min(len(answer.Funnel), maxGroups)] {
+	slices.SortStableFunc(resp.Funnel, func(a, b *pb.ActivityFunnelRow) int { return cmp.Compare(b.People[0], a.People[0]) })
+	for _, row := range resp.Funnel[:min(len(resp.Funnel), maxGroups)] {
 		first := float64(max(row.People[0], 1))
 		bars := chart.Bars{Title: "People: " + groupName(q, row.Group), Format: func(people float64) string {
 			return page.Number(people) + " (" + page.Percent(people/first) + ")"
