@@ -10,7 +10,7 @@ SIM_SEED ?=
 SIM_DIR ?=
 BENCH_FLAGS ?=
 PLATFORMS ?= linux_amd64 linux_arm64 darwin_amd64 darwin_arm64
-# The previous release, and where its program is put.
+# The previous release, and the path of its binary.
 FROM ?= c09ad55a
 PREVIOUS := $(CURDIR)/bin/holdfast-previous
 # Modules with heavy dependencies, which the main module must not have.
@@ -19,7 +19,7 @@ GOLANGCI_LINT := github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v2.15.0
 ACTIONLINT := github.com/rhysd/actionlint/cmd/actionlint@v1.7.7
 GOVULNCHECK := golang.org/x/vuln/cmd/govulncheck@v1.11.0
 
-# Packages that are tested at a time. Tests with real nodes mostly wait for elections.
+# Number of packages tested in parallel. Tests with real nodes mostly wait for elections.
 TEST_PACKAGES ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 2)))
 # Packages whose tests wait longest. They start first, so that the others can run meanwhile.
 FIRST := ./node/process ./node ./cmd/holdfast
@@ -85,7 +85,7 @@ bin/linters: Makefile
 vuln: ## check Go and the modules for known vulnerabilities; fails if it cannot download their database
 	go run $(GOVULNCHECK) ./...
 
-# The cache of go test does not see the program that the tests with real processes build, hence -count 1.
+# The go test cache does not track the binary that the multi-process tests build, hence -count 1.
 .PHONY: test
 test: ## unit tests, three processes through a kill -9, and a short simulation; needs only Go (5 minutes)
 	@$(GO_TEST) -short -count 1 ./cluster-tests/sim $(FIRST) ./cluster-tests/chaos $$(go list ./... | grep -vxFf <(go list $(SLOW_PACKAGES)))
@@ -96,7 +96,7 @@ test-type: ## test one data type in all layers, as in T=queues (a minute)
 
 # .ci/run lists these parts too, to run them side by side.
 .PHONY: test-full
-test-full: race test-slow test-clients test-console test-release ## what make test leaves out: the five targets below
+test-full: race test-slow test-clients test-console test-release ## everything that make test skips: the five targets below
 
 # With several processors, the timers of package synctest can crash the race detector (go.dev/issue/78156). It finds unordered
 # accesses with one processor too.
@@ -106,7 +106,7 @@ race: export GORACE ?= atexit_sleep_ms=0
 race: ## the unit tests of the packages with goroutines, with the race detector (needs a C compiler)
 	$(GO_TEST) -short -race -cpu 1 -skip '$(RACE_SKIPS)' $(FIRST) ./cluster-tests/sdk ./client/... ./node/... ./console/... ./rpc/... ./internal/... ./storage/...
 
-# The names of the tests that call testenv.Slow, as a pattern, and their packages. make test has run all other tests of these.
+# A pattern for the tests that call testenv.Slow, and their packages. make test runs the other tests in these packages.
 SLOW_TESTS = ^($(shell git grep --untracked -hE '^func |testenv[.]Slow' -- '*_test.go' | tr '()' '  ' | awk '/^func / {name = $$2; next} {print name}' | paste -sd '|'))$$
 WITH_SLOW_TESTS = $(sort $(dir $(shell git grep --untracked -lF testenv.Slow -- '*_test.go')))
 
@@ -133,7 +133,7 @@ test-release: ## replace dist with a release for Linux and one for macOS, and te
 	cd cluster-tests/install && HOLDFAST_DIST="$(CURDIR)/dist" go test -vet=off -count 1 -parallel 8 -v . | grep -v '^=== '
 
 .PHONY: proof
-proof: ## planted bugs, fuzzing, long simulation, chaos and upgrade, with one table of results (2 hours); PARTS='fuzz sim' selects
+proof: ## full verification suite: injected bugs, fuzzing, long simulation, chaos and upgrade, with one table of results (2 hours); PARTS='fuzz sim' selects
 	@cluster-tests/proof.sh $(PARTS)
 
 .PHONY: console-cases screenshots
@@ -177,11 +177,11 @@ chaos: ## test real processes under faults for CHAOS_MINUTES (30) and update doc
 		go test -count 1 -timeout 0 -v ./cluster-tests/chaos
 
 .PHONY: upgrade
-upgrade: previous ## upgrade real clusters under load and faults; FROM is a git revision or a program (the previous release)
+upgrade: previous ## upgrade real clusters under load and faults; FROM is a git revision or a binary (the previous release)
 	UPGRADE_FROM='$(PREVIOUS)' go test -count 1 -timeout 30m -v -run "$${RUN:-TestUpgrade}" ./cluster-tests/chaos
 
 .PHONY: golden-data
-golden-data: previous ## let the release FROM write a data directory and a backup, which make test then opens
+golden-data: previous ## write a data directory and a backup with release FROM, as fixtures for make test
 	UPGRADE_FROM='$(PREVIOUS)' go test -count 1 -run 'TestRecordARelease|OfEveryRelease' ./cmd/holdfast
 
 # Old revisions are built with the Raft libraries that this revision uses, because they pin a version that we no longer accept.
@@ -196,7 +196,7 @@ previous:
 	go build -C "$$source" -mod=mod -pgo=off -trimpath -o '$(PREVIOUS)' ./cmd/holdfast
 
 .PHONY: planted
-planted: ## plant one bug after another and check that the simulation finds it; RUN='TestEvery.*/skip_dedup' and PLANTED_SEED=N select
+planted: ## inject each bug in turn and check that the simulation detects it; RUN='TestEvery.*/skip_dedup' and PLANTED_SEED=N select
 	go test -tags planted -count 1 -timeout 0 -v -run "$${RUN:-.}" ./cluster-tests/planted
 
 .PHONY: sim
@@ -210,14 +210,14 @@ scale: ## simulate clusters of SCALE_NODES ("5 10 25 100") nodes with ten shards
 		nice go test -cpu 1 -count 1 -timeout 0 -v -run TestCostBySize ./cluster-tests/sim
 
 .PHONY: sim-health
-sim-health: ## stop what the health of sick simulated clusters says may fail, in HEALTH_ROUNDS (40) situations each
+sim-health: ## check health reports of degraded simulated clusters by stopping what they say is safe to lose, in HEALTH_ROUNDS (40) scenarios each
 	HEALTH_ROUNDS=$${HEALTH_ROUNDS:-40} go test -cpu 1 -count 1 -timeout 0 -v -run TestWhatHealthSays ./cluster-tests/sim
 
 .PHONY: sim-tasks chaos-tasks
-sim-tasks: ## follow TASKS (1000000) tasks through simulated clusters under faults
+sim-tasks: ## track TASKS (1000000) tasks through simulated clusters under faults
 	TASKS=$${TASKS:-1000000} go test -cpu 1 -count 1 -timeout 0 -v -run TestManyTasks ./cluster-tests/sim
 
-chaos-tasks: ## follow TASKS (1000000) tasks through real processes under faults
+chaos-tasks: ## track TASKS (1000000) tasks through real processes under faults
 	TASKS=$${TASKS:-1000000} go test -count 1 -timeout 0 -v -run TestManyTasks ./cluster-tests/chaos
 
 .PHONY: soak
@@ -226,10 +226,10 @@ soak: ## idle nodes, and then all data types under faults for SOAK_MINUTES (120)
 		go test -tags soak -count 1 -timeout 0 -v -run TestSoak ./cluster-tests/chaos
 
 .PHONY: sim-splits chaos-splits
-sim-splits: ## split the shards of simulated clusters under faults until OPS (250000) operations of all data types are checked; with BURST=1024, most are checks of limits
+sim-splits: ## split the shards of simulated clusters under faults until OPS (250000) operations of all data types are checked; with BURST=1024, most are rate limit checks
 	OPS=$${OPS:-250000} go test -count 1 -timeout 0 -v -run TestManySplits ./cluster-tests/sim
 
-chaos-splits: ## split the shards of real processes under faults until OPS (100000) operations of all data types are checked; with BURST=2048, most are checks of limits
+chaos-splits: ## split the shards of real processes under faults until OPS (100000) operations of all data types are checked; with BURST=2048, most are rate limit checks
 	OPS=$${OPS:-100000} go test -count 1 -timeout 0 -v -run TestManySplits ./cluster-tests/chaos
 
 .PHONY: suggest-scan
@@ -287,7 +287,7 @@ bench-suggest: bench-program ## compare autocomplete with Lucene and PostgreSQL,
 	$(OVERVIEW)
 
 .PHONY: bench-against
-bench-against: ## compare the speed of the work tree with REV, a git revision or a program, and print ratios (5 minutes)
+bench-against: ## compare the speed of the work tree with REV, a git revision or a binary, and print ratios (5 minutes)
 	@test -n '$(REV)' || { echo "say what to compare with, as in: make bench-against REV=main" >&2; exit 2; }
 	@$(MAKE) --no-print-directory previous FROM='$(REV)'
 	cd cluster-tests/bench && go run . -work against -other '$(PREVIOUS)' -warmup 1s -duration 4s $(BENCH_FLAGS)

@@ -9,10 +9,10 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions/httpsession"
 )
 
-// plainWord matches the names of users and the ids of orders that every data type accepts.
+// plainWord matches user names and order IDs that are valid in every data type.
 var plainWord = regexp.MustCompile(`^[\pL\pN][\pL\pN._@-]{0,39}$`)
 
-// userOf returns the user of a request, or "" for a visitor.
+// userOf returns the logged-in user, or "" for an anonymous visitor.
 func userOf(r *http.Request) string {
 	if session, ok := httpsession.FromContext(r.Context()); ok {
 		return session.UserID
@@ -20,7 +20,7 @@ func userOf(r *http.Request) string {
 	return ""
 }
 
-// logIn believes the visitor. A real shop checks a password first.
+// logIn accepts any user name without authentication. A real shop would check a password first.
 func (s *shop) logIn(w http.ResponseWriter, r *http.Request) error {
 	login := sessions.Login{UserID: r.FormValue("user")}
 	if !plainWord.MatchString(login.UserID) {

@@ -21,7 +21,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions/httpsession"
 )
 
-// name is the shop's policy, queue, space, project and index.
+// name is the name of the shop's policy, queue, space, project and index.
 const name = "webshop"
 
 type shop struct {
@@ -59,7 +59,7 @@ func run(ctx context.Context, addr, listen string) error {
 		return err
 	}
 	s := &shop{holdfast: c, guard: httpsession.New(c.Sessions()), url: "http://" + listener.Addr().String()}
-	s.guard.Optional = true // visitors may look around
+	s.guard.Optional = true // anonymous visitors may browse
 	s.guard.Secure = false  // the example has no TLS
 	server := &http.Server{Handler: s.routes(), ReadHeaderTimeout: 10 * time.Second}
 	fmt.Println("the shop is at", s.url)
@@ -89,7 +89,7 @@ func (s *shop) routes() http.Handler {
 	return limiter.Wrap(http.NewCrossOriginProtection().Handler(s.guard.Wrap(mux)))
 }
 
-// handle counts a request, and answers its error.
+// handle wraps a page handler: it counts the request and maps a returned error to an HTTP response.
 func (s *shop) handle(page func(http.ResponseWriter, *http.Request) error) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		s.requests.Add(1)
@@ -100,18 +100,18 @@ func (s *shop) handle(page func(http.ResponseWriter, *http.Request) error) http.
 		case errors.Is(err, client.ErrNotFound):
 			http.NotFound(w, r)
 		default:
-			slog.Error("a request has failed", "route", r.Pattern, "error", err)
+			slog.Error("request failed", "route", r.Pattern, "error", err)
 			http.Error(w, "Please try again in a moment.", http.StatusServiceUnavailable)
 		}
 	}
 }
 
-// pushMetrics stores the number of requests every few seconds, until ctx ends.
+// pushMetrics pushes the request count every few seconds until ctx is done.
 func (s *shop) pushMetrics(ctx context.Context) error {
 	for tick := time.Tick(5 * time.Second); ; {
 		sample := fmt.Sprintf("shop_requests_total{instance=%q} %d", s.url, s.requests.Load())
 		if _, err := s.holdfast.Metrics().Push(ctx, sample); err != nil && ctx.Err() == nil {
-			slog.Warn("the metrics were not stored", "error", err)
+			slog.Warn("cannot push metrics", "error", err)
 		}
 
 		select {

@@ -25,7 +25,7 @@ type order struct {
 }
 
 func (s *shop) buy(w http.ResponseWriter, r *http.Request) error {
-	// A customer that closes the page must not stop the order between its steps.
+	// Ignore cancellation, so that a customer who closes the page does not leave the order half done.
 	ctx := context.WithoutCancel(r.Context())
 	product, err := productOf(r)
 	o := order{ID: r.FormValue("order"), User: userOf(r), Product: product}
@@ -50,7 +50,7 @@ func (s *shop) buy(w http.ResponseWriter, r *http.Request) error {
 	}
 
 	err = s.place(ctx, o)
-	if err != nil && !errors.Is(err, client.ErrOutcomeUnknown) { // there surely is no new order
+	if err != nil && !errors.Is(err, client.ErrOutcomeUnknown) { // the order was definitely not created
 		if _, err := s.holdfast.Counters().Add(ctx, stockKey(o.Product), 1); err != nil {
 			return err
 		}
@@ -64,7 +64,7 @@ func (s *shop) buy(w http.ResponseWriter, r *http.Request) error {
 	return nil
 }
 
-// place leaves the rest of an order to the workers.
+// place enqueues the order for the workers and records an activity event.
 func (s *shop) place(ctx context.Context, o order) error {
 	payload, err := json.Marshal(o)
 	if err != nil {
@@ -78,19 +78,19 @@ func (s *shop) place(ctx context.Context, o order) error {
 
 	properties := map[string]any{"product": o.Product, "price": catalog()[o.Product]}
 	if err := s.holdfast.Activity(name).Track(ctx, activity.Action{User: o.User, Event: "Order Completed", Properties: properties}); err != nil {
-		slog.Warn("an order is missing in the statistics", "error", err)
+		slog.Warn("cannot record the order event", "error", err)
 	}
 	return nil
 }
 
-// work fulfils orders until ctx ends.
+// work runs a worker that fulfils orders until ctx is done.
 func (s *shop) work(ctx context.Context) error {
 	w := s.holdfast.Queues().NewWorker(queues.WorkerConfig{Queues: []string{name}})
 	w.Handle("order", queues.JSON(s.fulfil))
 	return w.Run(ctx)
 }
 
-// fulfil can run more than once for an order. With the keys, there is still one invoice and one notification.
+// fulfil may run more than once for an order. The idempotency keys ensure a single invoice and a single notification.
 func (s *shop) fulfil(ctx context.Context, t *queues.Task, o order) error {
 	text := strings.NewReader(fmt.Sprintf("Invoice for %s\n\n%s: %d euros\n", o.User, o.Product, catalog()[o.Product]))
 	options := files.UploadOptions{Name: "Invoice for " + o.Product, Owner: o.User, Key: "invoice-" + t.ID}

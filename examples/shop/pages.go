@@ -34,7 +34,7 @@ type offer struct {
 	Product string
 	Price   int
 	Stock   int64
-	// OrderID is new on each page, so a form that is sent twice makes one order.
+	// OrderID is generated on each page load, so submitting the same form twice creates only one order.
 	OrderID string
 }
 
@@ -61,7 +61,7 @@ func (s *shop) home(w http.ResponseWriter, r *http.Request) (err error) {
 	return homeTemplate.Execute(w, page)
 }
 
-// offers returns the products that match a search, or all.
+// offers returns the products that match query, or all products if query is empty.
 func (s *shop) offers(ctx context.Context, query string) (offers []offer, _ error) {
 	products := slices.Sorted(maps.Keys(catalog()))
 	if query != "" {
@@ -86,14 +86,14 @@ func (s *shop) offers(ctx context.Context, query string) (offers []offer, _ erro
 	return offers, nil
 }
 
-// share answers with a short link to a product.
+// share responds with a short link to a product.
 func (s *shop) share(w http.ResponseWriter, r *http.Request) error {
 	product, err := productOf(r)
 	if err != nil {
 		return err
 	}
 
-	// A link cannot lead to a loopback address, so it names the place that the shop would have on the web.
+	// Short links cannot point to a loopback address, so use the URL that the shop would have in production.
 	target := "https://shop.example/?q=" + url.QueryEscape(product)
 	link, err := s.holdfast.Links().Create(r.Context(), &links.CreateRequest{LongUrl: target, UserId: userOf(r)})
 	if err != nil {

@@ -30,7 +30,7 @@ func productOf(r *http.Request) (string, error) {
 	return product, nil
 }
 
-// unlessExists drops the error for something that has been created before.
+// unlessExists returns err, or nil if err only says that the object already exists.
 func unlessExists(err error) error {
 	if errors.Is(err, client.ErrConflict) {
 		return nil
@@ -38,12 +38,12 @@ func unlessExists(err error) error {
 	return err
 }
 
-// setUp creates the shop's settings, and puts two of each product into stock if it has none.
+// setUp creates the shop's settings, and stocks two units of each product that has no stock.
 func setUp(ctx context.Context, c *client.Client) error {
 	_, policyErr := c.Limits().CreatePolicy(ctx, &limits.NewPolicy{Name: name, Scope: "ip", RateLimit: 300, TimeWindow: 60})
 	_, flagErr := c.Flags("default").Put(ctx, &flags.PutRequest{
 		Key: "free-shipping", Definition: `{"state": "ENABLED", "variants": {"on": true, "off": false}, "defaultVariant": "on"}`,
-		Revision: new(uint32(0)), // a restart must not undo what a person has decided
+		Revision: new(uint32(0)), // create only: a restart must not overwrite an operator's change
 	})
 
 	_, templateErr := c.Notifications().PutTemplate(ctx, &notifications.Template{

@@ -1,4 +1,4 @@
-// Package accesslog reads the lines of web servers' access logs.
+// Package accesslog parses web server access logs.
 package accesslog
 
 import (
@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-// Line is one request. Its texts keep the escapes of the log, and share memory with the line.
+// Line is one logged request. Its strings are not unescaped, and share memory with the input line.
 type Line struct {
 	Address, User string
 	Time          time.Time
@@ -22,7 +22,7 @@ type Line struct {
 
 const clfTime = "02/Jan/2006:15:04:05 -0700"
 
-// ErrFormat is the error for a line that cannot be read.
+// ErrFormat is returned for a line that cannot be parsed.
 var ErrFormat = errors.New("not in Combined Log Format")
 
 // Parse reads one line in Combined Log Format (https://httpd.apache.org/docs/2.4/logs.html#combined):

@@ -1,4 +1,4 @@
-// Package bytesize reads and prints numbers of bytes in flags.
+// Package bytesize parses and formats byte sizes in command-line flags.
 package bytesize
 
 import (
@@ -8,7 +8,7 @@ import (
 	"strings"
 )
 
-// Size is the value of a flag for a number of bytes, such as 32MiB or 1048576.
+// Size is a flag value that holds a byte size, such as 32MiB or 1048576.
 type Size int
 
 var byteUnits = []struct {

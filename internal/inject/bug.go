@@ -1,8 +1,8 @@
-// Package inject contains deliberate bugs, which show that the cluster tests can find them. Each bug is one line in the
+// Package inject provides injected bugs, which verify that the cluster tests detect real faults. Each bug is one line in the
 // code that it breaks. Without the build tag "planted", On is always false and the compiler removes that line.
 package inject
 
-// Bug is a deliberate bug.
+// Bug identifies an injected bug.
 type Bug uint8
 
 // The bugs. None means that no bug is active.
@@ -10,8 +10,8 @@ const (
 	None            Bug = iota
 	SkipDedup           // a frame that was already executed is executed again
 	ApplyTwice          // the stored position is older than the state, so a restart applies entries again
-	ReadUnconfirmed     // a leader answers queries without confirming that it still leads
-	FollowerReads       // a follower answers queries
+	ReadUnconfirmed     // a leader serves queries without confirming its leadership
+	FollowerReads       // a follower serves queries
 	TruncateEarly       // the log is truncated before the changes of its entries are on disk
 	AckBeforeQuorum     // a follower acknowledges entries before it has them
 	LocalClock          // a state machine reads the local clock
@@ -26,47 +26,47 @@ const (
 	OverSpend           // the holder of a lease does not count the tokens that it spends
 	SpendLate           // a lease is used after it has expired
 	AllowShort          // a limit without remaining quota allows requests
-	FailOpen            // some checks are answered without applying their limits
-	WrongClock          // a leader stamps entries with times that are seconds ahead
+	FailOpen            // some checks return a result without applying their limits
+	WrongClock          // a leader's entry timestamps are seconds ahead
 	MissChange          // a node misses some changes of the catalog
-	ForgetPolicy        // a policy change is acknowledged but not made
-	RefuseDone          // some frames that were executed are refused as too late
+	ForgetPolicy        // a policy change is acknowledged but not applied
+	RefuseDone          // some frames that were executed are rejected as too late
 	KeepRevoked         // revoking a session is acknowledged but has no effect
 	ForgiveReuse        // a refresh token that was exchanged long ago is accepted again
 	NoTombstone         // a saved session that was deleted can be saved again
 	OneTooMany          // a user may have one session more than allowed
-	MissEnds            // watchers of sessions do not learn when they end
+	MissEnds            // session watchers are not notified when a session ends
 	KeepHistory         // the history of an erased user is kept
 	LoginApart          // logging out a login ends only one of its sessions
 	DeviceMore          // a user may have one device more than allowed
-	SpareNone           // ending all sessions except one ends that one too
+	SpareNone           // revoking all sessions except one also revokes that one
 	WrongReason         // an evicted session is recorded as revoked
 	MissBegins          // watchers of sessions miss some new sessions
-	ResumeShort         // a watch of flags that resumes skips one of the changes that it has missed
+	ResumeShort         // a resumed flag watch skips one of the missed changes
 	DropFollowUp        // follow-ups of tasks are acknowledged but not enqueued
 	CompleteTwice       // a repeated completion of a task is accepted like the first
-	ShareKey            // a unique key is never taken
-	SkipDelay           // a task is ready before its time
+	ShareKey            // a unique key is never reserved
+	SkipDelay           // a task becomes ready before its delay has passed
 	SkipParents         // a task does not wait for its dependencies
 	SkipGroup           // a task does not wait for its group
 	MissLane            // a lease overlooks the tasks that require labels, if there are others
 	StaleToken          // the token of an earlier lease of a task is accepted
-	NoWindows           // the child of a split does not inherit the windows of one-shot clients
+	NoWindows           // the child of a split does not inherit the deduplication windows of one-shot clients
 	AcceptMoved         // the parent of a split executes calls for the slots of its child
 	KeepMoved           // the parent of a split keeps the rows of its child
-	IgnoreCap           // a notification begins although its user's cap is reached
-	IgnoreOptOut        // a notification begins although its user has opted out
-	IgnoreMarker        // the notifications of a cancelled job with several users begin
+	IgnoreCap           // a notification is started although its user's cap is reached
+	IgnoreOptOut        // a notification is started although its user has opted out
+	IgnoreMarker        // the notifications of a cancelled multi-user job are still started
 	IgnoreAck           // a notification escalates although it was acknowledged
 	ReplaceResult       // a later report of a file's step replaces the first result
 	LosePart            // a part of a file is acknowledged, but its blob is discarded
-	OrphanBlob          // the blobs of a deleted file stay
-	SealUnread          // sealing moves on by one more page than the leader has read
-	KeepCopies          // an event is not compared with the ones in files
-	KeepDevices         // a deletion leaves the anonymous events of its user
-	FoldUnread          // folding moves on by one more page than the leader has read
-	LaterWriteWins      // of two samples with the same time, the later one counts
-	SilentDeletion      // the deletion of a phrase enters no page
-	NoReceipts          // a repeated report of searches counts again
+	OrphanBlob          // the blobs of a deleted file are not deleted
+	SealUnread          // a flush to Parquet advances one page further than the leader has read
+	KeepCopies          // an event is not deduplicated against the events in files
+	KeepDevices         // user erasure leaves the user's anonymous events behind
+	FoldUnread          // compaction advances one page further than the leader has read
+	LaterWriteWins      // of two samples with the same timestamp, the later write wins
+	SilentDeletion      // the deletion of a phrase is not recorded in any page
+	NoReceipts          // a retried search report is counted again
 	DeafCopy            // a node ignores the announcement of a ban or a deletion
 )

@@ -8,7 +8,7 @@ import (
 	"strconv"
 )
 
-// Environment is the environment variable with the number of the bug to activate, for tests that start processes.
+// Environment names the environment variable that holds the number of the bug to activate, for tests that start processes.
 const Environment = "HOLDFAST_PLANTED"
 
 func init() {

@@ -11,5 +11,5 @@ func Set(Bug) { panic("bugs need a build with the tag \"planted\"") }
 // On reports whether a bug is active, which is never the case in this build.
 func On(Bug) bool { return false }
 
-// Now is the clock of LocalClock, which is never active in this build.
+// Now is the clock for the LocalClock bug, which is never active in this build.
 func Now() int64 { return 0 }

@@ -18,5 +18,5 @@ func Set(b Bug) { planted.Store(uint32(b)) }
 // On reports whether b is active.
 func On(b Bug) bool { return planted.Load() == uint32(b) }
 
-// Now is the clock of LocalClock, in milliseconds.
+// Now returns the wall clock in Unix milliseconds, for the LocalClock bug.
 func Now() int64 { return time.Now().UnixMilli() }

@@ -15,17 +15,15 @@ import (
 // Work executes one operation. caller is from 0 to Load.Callers-1, and key from 0 to Load.Keys-1.
 type Work func(ctx context.Context, caller, key int) error
 
-// Load describes the load. By default it is a closed loop: each caller starts its next operation when the previous one
-// has ended.
+// Load describes a workload. By default it is a closed loop: each caller, a goroutine, starts its next operation when the
+// previous one returns.
 type Load struct {
 	Callers, Keys    int
 	Warmup, Duration time.Duration
-	// Zipf is the exponent of a Zipf distribution of the keys. It must be greater than 1, or 0 to use all keys equally
-	// often.
+	// Zipf is the exponent of a Zipf key distribution. It must be greater than 1, or 0 for a uniform distribution.
 	Zipf float64
-	// PerSecond is a fixed rate of operations for all callers together. 0 means as many as possible. With a fixed rate,
-	// the latency of an operation is measured from its scheduled start. So it includes the time that the operation
-	// waited for a slow predecessor.
+	// PerSecond is the total target rate in ops/s, or 0 for no limit. With a target rate, latency is measured from an operation's
+	// scheduled start, so it includes time spent behind a slow predecessor. This avoids coordinated omission.
 	PerSecond float64
 	// Sample measures the latency of only one in Sample operations. It is for operations that are faster than reading
 	// the clock.
@@ -155,8 +153,8 @@ func (l Load) keys(caller int) func() int {
 // histogram counts latencies. Each power of two has 32 buckets, so the error of a quantile is at most about 3 %.
 type histogram struct{ buckets [64 * 32]atomic.Uint64 }
 
-// histograms is the maximum number of histograms. With one histogram per caller, they would not fit into the CPU
-// caches. With a single one, the CPUs would compete for it.
+// histograms is the maximum number of histograms. One per caller would not fit in the CPU caches, and a single shared one
+// would be contended.
 const histograms = 8
 
 func bucketOf(d time.Duration) int {

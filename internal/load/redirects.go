@@ -40,7 +40,7 @@ func RedirectsTLS(addrs, codes []string, callers int, config *tls.Config) (work 
 
 	work = func(ctx context.Context, caller, key int) (err error) {
 		v := &visitors[caller]
-		for range len(addrs) + 1 { // the first address twice: its server may have restarted since the last visit
+		for range len(addrs) + 1 { // try the first address twice: its server may have restarted since the last request
 			if err = v.visit(ctx, addrs[v.at], codes[key]); err == nil {
 				return nil
 			}

@@ -1,4 +1,4 @@
-// Package sleep waits for a time, or until a context ends.
+// Package sleep provides sleeps that a context can cancel.
 package sleep
 
 import (
@@ -23,14 +23,14 @@ func For(ctx context.Context, d time.Duration) error {
 	return ctx.Err()
 }
 
-// Jittered is like For, but waits for a random time between half of d and d. Callers that failed together then do not
-// retry together.
+// Jittered is like For, but sleeps for a random duration between d/2 and d, so that callers that failed together do not retry
+// together.
 func Jittered(ctx context.Context, d time.Duration) error {
 	return For(ctx, d-rand.N(d/2+1))
 }
 
-// UntilTick returns the time until the clock shows the next multiple of period. Loops that wait in this way wake at the same
-// moments, and so wake an idle process once and not many times.
+// UntilTick returns the time until the next multiple of period on the wall clock. Loops that sleep this way have aligned
+// timers, so an idle process wakes once for all of them.
 func UntilTick(period time.Duration) time.Duration {
 	now := time.Now()
 	return now.Truncate(period).Add(period).Sub(now)

@@ -1,4 +1,4 @@
-// Package testenv decides whether a test runs here: make test leaves out slow tests, and a machine may lack a program.
+// Package testenv skips tests that are too slow for make test, or that need a tool which is not installed.
 package testenv
 
 import (
@@ -7,7 +7,8 @@ import (
 	"testing"
 )
 
-// Slow leaves a test to make test-full. That target finds its packages by the calls of this function.
+// Slow marks a test as slow, so that make test skips it and make test-full runs it. The Makefile finds slow tests by searching
+// for calls to this function.
 func Slow(t testing.TB) {
 	t.Helper()
 	if testing.Short() {
@@ -15,8 +16,8 @@ func Slow(t testing.TB) {
 	}
 }
 
-// Missing ends a test that needs something which is not installed. It skips the test, unless HOLDFAST_REQUIRE_TOOLS is
-// set. CI sets it, so that a failed installation cannot turn a check off unnoticed.
+// Missing skips a test whose dependency is not installed, or fails the test if HOLDFAST_REQUIRE_TOOLS is set. CI sets that
+// variable so that a failed installation cannot silently disable a check.
 func Missing(t testing.TB, what string) {
 	t.Helper()
 	if os.Getenv("HOLDFAST_REQUIRE_TOOLS") != "" {

@@ -16,13 +16,13 @@ func parse(traceparent string) trace.SpanContext {
 }
 
 const (
-	// callersHeader has the trace id and span id of each caller of a call between nodes.
+	// callersHeader carries the trace ID and span ID of each of the Callers in a peer RPC.
 	callersHeader = "holdfast-callers-bin"
 	traceIDBytes  = len(trace.TraceID{})
 	callerBytes   = traceIDBytes + len(trace.SpanID{})
 )
 
-// Send returns a context that passes the callers of ctx to another node.
+// Send returns a context whose outgoing metadata propagates the Callers of ctx to another node.
 func (t *Tracer) Send(ctx context.Context) context.Context {
 	var b []byte
 	for _, c := range t.Callers(ctx) {

@@ -10,8 +10,8 @@ import (
 	"google.golang.org/grpc/codes"
 )
 
-// Request is a request of a client. It gets its span only in Begin, when it is authorized and its operation is known. So
-// strangers cannot create spans, and clients cannot choose their names.
+// Request is a client request. Its span is created only in Begin, once the request is authorized and its operation is known,
+// so unauthenticated clients cannot create spans and no client can choose span names.
 type Request struct {
 	protocol string
 	parent   trace.SpanContext
@@ -22,7 +22,7 @@ type Request struct {
 
 type requestKey struct{}
 
-// Accept notes the arrival of a request. An invalid traceparent counts as none. The caller must end the request.
+// Accept records the arrival of a request. An invalid traceparent is ignored. The caller must call End or EndCall.
 func Accept(ctx context.Context, protocol, traceparent string) (context.Context, *Request) {
 	r := &Request{protocol: protocol, parent: parse(traceparent), arrived: time.Now()}
 	return context.WithValue(ctx, requestKey{}, r), r
@@ -53,7 +53,7 @@ func (t *Tracer) Begin(ctx context.Context, operation string) context.Context {
 	return r.Callers().Context(ctx)
 }
 
-// sampled returns the request's span, or nil. r may be nil, here and in all other methods.
+// sampled returns the request's span, or nil. Like all methods of Request, it accepts a nil receiver.
 func (r *Request) sampled() trace.Span {
 	if r != nil {
 		if span := r.span.Load(); span != nil {
@@ -71,7 +71,7 @@ func (r *Request) Callers() Callers {
 	return nil
 }
 
-// End ends the request with the status code of its protocol. failed means that the cluster is at fault, not the client.
+// End ends the request with a protocol-specific status code. failed indicates a server error rather than a client error.
 func (r *Request) End(code string, failed bool) {
 	if span := r.sampled(); span != nil {
 		span.SetAttributes(keyCode.String(code))

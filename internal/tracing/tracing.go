@@ -1,9 +1,9 @@
 // Package tracing records the OpenTelemetry spans of a node. docs/operations/tracing.md lists them.
 //
-// Frames and log entries serve many requests at once. So a context does not have one current span, but a list of
-// callers, and each step of the work is recorded once for each of them.
+// A frame or log entry batches many requests, so a context carries a list of parent spans (Callers) instead of one current
+// span. Each step of the work is recorded once under each parent.
 //
-// Spans have only fixed names and numbers. In particular, they have no error messages, which may quote user data.
+// Spans contain only fixed names and numbers. In particular, they omit error messages, which may quote user data.
 package tracing
 
 import (
@@ -15,7 +15,7 @@ import (
 	"go.opentelemetry.io/otel/trace"
 )
 
-// MaxCallers limits the callers of a context, and the links of an entry.
+// MaxCallers limits the number of Callers in a context and the number of span links of an entry.
 const MaxCallers = 128
 
 const (
@@ -29,14 +29,14 @@ const (
 // Tracer records spans. A nil Tracer records nothing.
 type Tracer struct{ requests, steps trace.Tracer }
 
-// New returns a tracer. The sampler of requests decides which requests are traced. steps records the work for these
-// requests, and must sample everything.
+// New returns a tracer. The sampler of the requests provider decides which requests are traced. The steps provider records
+// their child spans, and must sample everything.
 func New(requests, steps trace.TracerProvider) *Tracer {
 	const scope = "github.com/holdfastdb/holdfast/internal/tracing"
 	return &Tracer{requests.Tracer(scope), steps.Tracer(scope)}
 }
 
-// Callers are the sampled spans for which work is done.
+// Callers are the parent spans of a piece of work: one for each sampled request that the work serves.
 type Callers []trace.SpanContext
 
 type callersKey struct{}

@@ -7,14 +7,14 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// Catalog is the part of a serve.Node that has its copy of the catalog.
+// Catalog is the subset of serve.Node that gives access to the node's copy of the catalog.
 type Catalog interface {
 	CatalogView() kv.View
 	WatchCatalog(f func()) (stop func())
 }
 
-// WhenUsed calls start once, as soon as the catalog has had a setting of a kind. So a data type that is not used needs no
-// goroutine. start must not block, and is not called after stop has returned.
+// WhenUsed calls start once, as soon as a setting of the given kind has ever been stored in the catalog. This way an unused
+// data type runs no goroutines. start must not block, and is not called after stop returns.
 func WhenUsed(n Catalog, kind string, start func()) (stop func()) {
 	var mu sync.Mutex
 	over := false
@@ -29,7 +29,7 @@ func WhenUsed(n Catalog, kind string, start func()) (stop func()) {
 		view := n.CatalogView()
 		defer view.Close()
 
-		// After an error, starting does no harm.
+		// If the revision cannot be read, start anyway: starting unnecessarily is harmless.
 		if revision, err := catalog.SettingsRevision(catalog.View(view), kind); err != nil || revision != 0 {
 			over = true
 			start()

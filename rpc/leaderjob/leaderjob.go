@@ -1,8 +1,8 @@
-// Package leaderjob runs the background work of leaders.
+// Package leaderjob runs background jobs on the leader of each Raft group.
 //
-// The pattern: a command stores a row and emits an event. The leader works on events, with a Queue, and scans its rows
-// when its duty begins and when it has missed events, as after a split. A deposed leader may still be working while the
-// next one begins, so every step must be safe to repeat. Calls to other services wait for serve.AwaitDeliveries.
+// In the usual pattern, a command stores a row and emits an event. The leader processes events through a Queue, and scans the
+// rows when the job starts or after missing events, for example after a split. A deposed leader may still be working when its
+// successor starts, so every step must be idempotent. Calls to external services wait for serve.AwaitDeliveries.
 package leaderjob
 
 import (
@@ -15,16 +15,16 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Job is work for the leader of a group. It returns when ctx ends.
+// Job is a function that runs on the leader of a group. It must return when ctx is done.
 type Job func(ctx context.Context, group uint32, r serve.Replica)
 
-// Options say for which groups duties run, and how soon.
+// Options selects the groups that jobs run for, and how quickly a leadership change is noticed.
 type Options struct {
 	// Catalog selects the catalog's group instead of the shards.
 	Catalog bool
-	// Interval is how often the node looks, in its memory, which groups it leads.
+	// Interval is how often the node polls its in-memory state for the groups that it leads.
 	Interval time.Duration
-	// Wake makes the node look at once. It may be nil.
+	// Wake triggers an immediate poll. It may be nil.
 	Wake <-chan struct{}
 }
 
@@ -35,9 +35,9 @@ type tenure struct {
 	end     context.CancelFunc
 }
 
-// WhileLeading runs the duties for each group while this node leads it, and starts them again in each new term. It
-// returns when ctx has ended and all duties have returned.
-func WhileLeading(ctx context.Context, n serve.Node, o Options, duties ...Job) {
+// WhileLeading runs the jobs for each group while this node leads it, and restarts them in each new term. It returns once ctx
+// is done and all jobs have returned.
+func WhileLeading(ctx context.Context, n serve.Node, o Options, jobs ...Job) {
 	var running sync.WaitGroup
 	defer running.Wait()
 
@@ -66,7 +66,7 @@ func WhileLeading(ctx context.Context, n serve.Node, o Options, duties ...Job) {
 			leading, end := context.WithCancel(ctx)
 			tenures[group] = tenure{r, termOf(n, group), end}
 
-			for _, duty := range duties {
+			for _, duty := range jobs {
 				running.Go(func() { duty(leading, group, r) })
 			}
 		}

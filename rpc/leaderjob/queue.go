@@ -9,17 +9,17 @@ import (
 )
 
 const (
-	// Done is the delay of a key that needs no more work until it is added again.
+	// Done is the delay to return for a key that needs no more work until it is added again.
 	Done time.Duration = -1
-	// After errors, the delay doubles from minRetry to maxRetry.
+	// Failed work is retried with exponential backoff from minRetry to maxRetry.
 	minRetry, maxRetry = 10 * time.Millisecond, time.Second
 	maxWorkers         = 128
 )
 
-// Queue calls a function for keys, never twice at a time for the same key. It has no goroutines while it is idle.
+// Queue is a keyed work queue. It never processes the same key concurrently, and runs no goroutines while idle.
 type Queue struct {
 	ctx context.Context
-	// work returns the delay after which it must be called again.
+	// work processes a key and returns the delay until the key must be processed again, or Done.
 	work func(ctx context.Context, key string) (time.Duration, error)
 	wg   sync.WaitGroup
 
@@ -31,13 +31,13 @@ type Queue struct {
 
 type item struct {
 	active bool // in ready, or being worked on
-	added  bool // since the work began
+	added  bool // Add was called after the current work began
 	retry  time.Duration
 	timer  *time.Timer
 }
 
-// NewQueue returns a queue that works until ctx ends. Each call of work has serve.RequestTimeout, and is repeated after
-// an error. The caller must call Wait.
+// NewQueue returns a queue that runs until ctx is done. Each call to work has a timeout of serve.RequestTimeout, and is
+// retried if it fails. The caller must call Wait.
 func NewQueue(ctx context.Context, work func(context.Context, string) (time.Duration, error)) *Queue {
 	return &Queue{ctx: ctx, work: work, items: make(map[string]*item)}
 }
@@ -82,7 +82,7 @@ func (q *Queue) drain() {
 	}
 }
 
-// take returns the next key. If there is none, the worker must end.
+// take returns the next ready key. If ok is false, the worker must exit.
 func (q *Queue) take() (key string, ok bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -120,7 +120,7 @@ func (q *Queue) finish(key string, delay time.Duration, err error) {
 	}
 }
 
-// Wait waits for the end of the context and of all work.
+// Wait blocks until the queue's context is done and all work has returned.
 func (q *Queue) Wait() {
 	<-q.ctx.Done()
 	q.mu.Lock()

@@ -26,7 +26,7 @@ func main() {
 	})
 }
 
-// unlisted returns the group of the files in folders that messages.go does not mention.
+// unlisted returns a group with the files of all folders that messages.go does not mention.
 func unlisted(plugin *protogen.Plugin) group {
 	folderOf := func(path string) string {
 		folder, _, _ := strings.Cut(path, "/")
@@ -57,7 +57,7 @@ func generate(plugin *protogen.Plugin, g group) error {
 		return err
 	}
 
-	// The generator works on all messages of all files that are marked, so hide the others until it is done.
+	// The generator processes every message of every file marked for generation, so hide the other messages until it is done.
 	for _, file := range plugin.Files {
 		all := file.Messages
 		defer func() { file.Messages = all }()

@@ -4,7 +4,7 @@ package main
 type group struct {
 	// features are the names of vtprotobuf's features.
 	features []string
-	// messages has the names of messages by their file below api/proto/holdfast. Messages in their fields are included.
+	// messages maps a file below api/proto/holdfast to message names. Messages used in their fields are included too.
 	messages map[string][]string
 	// pooled are the Go types that get a pool.
 	pooled []string
@@ -15,8 +15,8 @@ var wholeFile []string
 
 const pb = "github.com/holdfastdb/holdfast/api/pb/"
 
-// unchosen are the folders below api/proto/holdfast that no group mentions, and whose messages need no generated code.
-// Any other such folder belongs to a new data type, and all its messages get the code for state machines.
+// unchosen lists the folders below api/proto/holdfast whose messages need no generated code. A folder that is neither here nor
+// in a group is assumed to belong to a new data type, and all its messages get the code for state machines.
 var unchosen = []string{"activity", "backup", "files", "metrics", "monitor", "restore", "suggest"}
 
 // forStateMachines are the features that package fsm/message needs.
@@ -39,7 +39,7 @@ var groups = []group{
 			pb + "sessions.HeldValidation", pb + "sessions.HeldSession", pb + "sessions.SessionProfile",
 		},
 	},
-	// The calls of sessions and of workers. The protobuf library decodes them, because only it limits the depth of nested values.
+	// Session and worker RPCs. The protobuf library decodes them, because vtprotobuf does not limit the nesting depth.
 	{
 		features: []string{"marshal", "size"},
 		messages: map[string][]string{

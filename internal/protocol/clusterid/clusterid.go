@@ -1,5 +1,5 @@
-// Package clusterid relates the id of a recovered cluster to the ids that it had before. Such an id has the form
-// ORIGIN-NUMBER-PLAN: the first id, the number of the recovery, and the code of its plan.
+// Package clusterid parses and compares the IDs of recovered clusters. Such an ID has the form ORIGIN-NUMBER-PLAN: the
+// original cluster ID, the sequence number of the recovery, and the code of the recovery plan.
 package clusterid
 
 import (
@@ -31,7 +31,7 @@ func Recovered(id, plan string) string {
 	return fmt.Sprintf("%s-%d-%s", old.Origin, old.Recoveries+1, plan)
 }
 
-// Replaces reports whether the cluster id comes from a later recovery of the cluster old.
+// Replaces reports whether id identifies a later recovery of the cluster identified by old.
 func Replaces(id, old string) bool {
 	if id == old {
 		return false

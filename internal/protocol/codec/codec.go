@@ -13,8 +13,8 @@ import (
 
 type marshaler interface{ MarshalVT() ([]byte, error) }
 
-// unmarshaler is implemented by messages whose strings and byte slices refer to the encoding after decoding. The
-// encoding must not change afterwards.
+// unmarshaler is implemented by messages with zero-copy decoding: their strings and byte slices alias the input buffer, which
+// must not be modified afterwards.
 type unmarshaler interface{ UnmarshalVTUnsafe([]byte) error }
 
 // Marshal returns the encoding of a message.
@@ -53,7 +53,7 @@ func Append(dst []byte, m proto.Message) ([]byte, error) {
 	return dst, nil
 }
 
-// Unmarshal decodes a message. The message may refer to b, which must not change afterwards.
+// Unmarshal decodes b into m. The message may alias b, so b must not be modified afterwards.
 func Unmarshal(b []byte, m proto.Message) error {
 	if v, ok := m.(unmarshaler); ok {
 		return v.UnmarshalVTUnsafe(b)
@@ -61,8 +61,8 @@ func Unmarshal(b []byte, m proto.Message) error {
 	return proto.Unmarshal(b, m)
 }
 
-// maxPooled is the maximum size of a message for which gRPC's buffer pool is used. Buffers for larger ones have a
-// megabyte, and gRPC clears them before each use.
+// maxPooled is the largest message size that uses gRPC's buffer pool. The next size class is a megabyte, and gRPC zeroes a
+// buffer before each use.
 const maxPooled = 32 << 10
 
 // GRPC is the codec for grpc.ForceCodecV2 and grpc.ForceServerCodecV2.
@@ -73,14 +73,14 @@ var _ encoding.CodecV2 = GRPC{}
 // Name implements encoding.CodecV2. It returns the name of the standard codec, because the bytes are the same.
 func (GRPC) Name() string { return grpcproto.Name }
 
-// Tracked is a message whose sender must know when gRPC no longer holds its encoding. Released
-// may not be called if the connection breaks, or if the call is cancelled just then.
+// Tracked wraps a message whose sender needs to know when gRPC has released the encoded bytes. Released may never be called if
+// the connection breaks or the RPC is cancelled at that moment.
 type Tracked struct {
 	Message  proto.Message
 	Released func()
 }
 
-// releaser is the pool of a single buffer. gRPC only returns the buffer to it.
+// releaser is a buffer pool for a single buffer. gRPC only ever calls Put on it.
 type releaser struct {
 	mem.BufferPool
 	released func()
@@ -91,7 +91,7 @@ func (r releaser) Put(b *[]byte) {
 	r.released()
 }
 
-// minTracked is the capacity from which gRPC returns a buffer to its pool.
+// minTracked is the smallest buffer capacity that gRPC returns to a pool.
 const minTracked = 1<<10 + 1
 
 func (t Tracked) marshal() (mem.BufferSlice, error) {
@@ -140,16 +140,16 @@ func (GRPC) Marshal(v any) (mem.BufferSlice, error) {
 	return mem.BufferSlice{mem.NewBuffer(b, pool)}, nil
 }
 
-// Target decodes into Message and stores the error in Err instead of returning it to gRPC. So the service can answer
-// requests that cannot be decoded.
+// Target decodes into Message and stores any error in Err instead of returning it to gRPC. This lets the service send its own
+// response to a malformed request.
 type Target struct {
 	Message any
 	// Repair returns a corrected encoding of a message that cannot be decoded. It may be nil.
 	Repair func([]byte) []byte
-	// Admit is called before a large message is decoded, with its size and an estimate of the memory for it, in bytes. If
-	// it returns an error, the message is not decoded. It may be nil.
+	// Admit, if not nil, is called before a large message is decoded, with the encoded size and the estimated decoded size in
+	// bytes. If it returns an error, the message is not decoded.
 	Admit func(encoded, decoded int64) error
-	// Unseen is the size up to which Admit is not called, if that is more than a kilobyte.
+	// Unseen is the largest encoded size that bypasses Admit. Messages of up to 1 KiB always bypass it.
 	Unseen int
 	Err    error
 }

@@ -9,8 +9,8 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// MaxItems limits the messages in all lists of a request together. An empty one has two bytes when it is encoded and
-// can have hundreds in memory, so the size of a request is not enough of a limit.
+// MaxItems limits the total number of messages in a request's repeated fields. An empty message takes two bytes on the wire
+// but can take hundreds in memory, so limiting the request size is not enough.
 const MaxItems = 1 << 17
 
 // ErrItems is the error for a request with more than MaxItems.
@@ -18,31 +18,31 @@ var ErrItems = fmt.Errorf("its lists have more than %d items", MaxItems)
 
 // Estimates of the memory for a decoded request, in bytes.
 const (
-	// MessageMemory is for each message, and ValueMemory for each other value.
+	// MessageMemory is the estimate per message, and ValueMemory the estimate per value of any other type.
 	MessageMemory = 384
 	ValueMemory   = 32
-	// copies is how often the bytes of a request are in memory: as received, decoded, and in commands.
+	// copies is the number of copies of a request's bytes in memory: as received, decoded, and in commands.
 	copies = 3
-	// maxUncounted is the size up to which an encoding needs little memory, whatever it contains.
+	// maxUncounted is the largest encoded size that needs little memory regardless of its content.
 	maxUncounted = 1 << 10
 )
 
-// census counts the parts of an encoding.
-type census struct {
+// sizeEstimate counts the elements of an encoded message, to estimate its decoded size.
+type sizeEstimate struct {
 	items    int // messages in lists
 	messages int
 	values   int
 }
 
-// MemoryOf estimates the memory for b, the encoding of a message like m, when it is decoded. It returns an error if b has
+// MemoryOf estimates how many bytes of memory are needed to decode b as a message of m's type. It returns an error if b has
 // too many items to be decoded safely.
 func MemoryOf(b []byte, m proto.Message) (bytes int64, _ error) {
-	var c census
+	var c sizeEstimate
 	err := c.count(b, m.ProtoReflect().Descriptor(), 0)
 	return int64(copies*len(b) + c.messages*MessageMemory + c.values*ValueMemory), err
 }
 
-func (c *census) count(b []byte, d protoreflect.MessageDescriptor, depth int) error {
+func (c *sizeEstimate) count(b []byte, d protoreflect.MessageDescriptor, depth int) error {
 	if depth > protowire.DefaultRecursionLimit {
 		return errors.New("it is nested too deeply")
 	}

@@ -10,7 +10,7 @@ import (
 	"strings"
 )
 
-// digits is the minimum number of digits of integers that a float64 may not hold.
+// digits is the length of the shortest integers that a float64 may be unable to represent exactly.
 const digits = 16
 
 // CheckJSON returns an error if a JSON text has an integer that a float64 cannot hold. It ignores syntax errors.

@@ -1,5 +1,5 @@
-// Package forwarded finds the address of an HTTP client behind proxies, for the SDK and the server.
-// Package client/clientip is its public face, and explains the rules.
+// Package forwarded determines the address of an HTTP client behind proxies, for the SDK and the server. Package
+// client/clientip is its public API and documents the rules.
 package forwarded
 
 import (
@@ -51,9 +51,9 @@ func behind(proxies []netip.Prefix, header string, parse func(string) (netip.Add
 	}
 }
 
-// forwardedFor returns the address in an element of a Forwarded header, such as for="[2001:db8::1]:80";proto=https. The
-// header was split at all commas, also at those in quotes. So it refuses an element with an incomplete quoted value: it
-// can be a part of a value that the client chose, such as the host.
+// forwardedFor returns the address in an element of a Forwarded header, such as for="[2001:db8::1]:80";proto=https. The header
+// was split at every comma, including quoted ones. An element with unbalanced quotes is therefore rejected: it could be part
+// of a client-controlled value, such as the host.
 func forwardedFor(element string) (client netip.Addr, ok bool) {
 	for pair := range strings.SplitSeq(element, ";") {
 		name, value, _ := strings.Cut(strings.TrimSpace(pair), "=")

@@ -15,13 +15,14 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// These limits bound the work for an explanation, which reads the text again at each level.
+// These limits bound the cost of an explanation, which parses the JSON again at each nesting level.
 const (
 	maxText  = 512 << 10
 	maxDepth = 4
 )
 
-// Explain returns a clearer error than err, with which protojson has refused text for m. If it finds none, it returns err.
+// Explain improves err, the error that protojson returned when decoding text into m. It returns err unchanged if it has no
+// better explanation.
 func Explain(err error, text []byte, m proto.Message) error {
 	if err == nil || len(text) > maxText || !json.Valid(text) {
 		return err

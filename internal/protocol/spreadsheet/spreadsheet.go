@@ -1,4 +1,4 @@
-// Package spreadsheet keeps spreadsheets from running the cells of a CSV file as formulas.
+// Package spreadsheet prevents CSV injection, in which a spreadsheet evaluates the cells of a CSV file as formulas.
 //
 // A spreadsheet may split a line at semicolons or tabs, even if the file is meant to have commas. So a formula can also
 // begin after one of them, or after a line break.
@@ -11,7 +11,7 @@ import (
 
 const separators = ";\t\r\n"
 
-// Both expressions also match texts that seem to be escaped already, so that Unescape can tell them apart.
+// Both expressions also match text that looks already escaped, so that escaping is reversible.
 var (
 	formulaAtStart = regexp.MustCompile(`^'*[ "]*[=+\-@\t\r\n]`)
 	formulaWithin  = regexp.MustCompile(`^'*[ "]*[=+\-@]`)

@@ -1,5 +1,5 @@
-// Package warning is the wire form of warnings in gRPC. A warning says that a write was done, but will not do what its
-// caller probably expects.
+// Package warning defines how warnings are encoded in gRPC. A warning means that a write succeeded, but will probably not have
+// the effect that the client expects.
 package warning
 
 import (
@@ -8,7 +8,7 @@ import (
 	"strings"
 )
 
-// Trailer is the key in the trailer of a call. It has one value for each warning.
+// Trailer is the gRPC trailer key for warnings. It has one value per warning.
 const Trailer = "holdfast-warning"
 
 // Encode returns the value for a text. Metadata is printable ASCII, so other bytes are percent-encoded.

@@ -1,7 +1,7 @@
-// Package memnet has connections in memory for tests, which work in testing/synctest.
+// Package memnet provides in-memory connections for tests. They work in testing/synctest bubbles.
 //
-// It wraps gRPC's bufconn, where a deadline that was removed can still end a later read. net/http's server sets and removes a
-// deadline after each request, and would now and then close a good connection.
+// It wraps gRPC's bufconn, in which a cleared deadline can still fail a later read. The net/http server sets and clears a
+// deadline after each request, so with plain bufconn it would occasionally close a healthy connection.
 package memnet
 
 import (

@@ -37,7 +37,7 @@ type Exporter struct {
 	abort  context.CancelFunc
 }
 
-// Open returns an exporter, or nil if the environment does not ask for one. It does not wait for the collector.
+// Open returns an exporter, or nil if the environment does not enable tracing. It does not wait for the collector.
 func Open(ctx context.Context, log *slog.Logger) (*Exporter, error) {
 	kind := strings.ToLower(os.Getenv("OTEL_TRACES_EXPORTER"))
 	_, endpoint := setting("ENDPOINT")
@@ -61,7 +61,7 @@ func Open(ctx context.Context, log *slog.Logger) (*Exporter, error) {
 	return &Exporter{queue: sdk.NewBatchSpanProcessor(s), sender: s, abort: abort}, nil
 }
 
-// setting returns the variable for traces if it is set, and otherwise the one for all signals.
+// setting returns the trace-specific environment variable if it is set, and otherwise the generic one for all signals.
 func setting(suffix string) (name, value string) {
 	if name = "OTEL_EXPORTER_OTLP_TRACES_" + suffix; os.Getenv(name) == "" {
 		name = "OTEL_EXPORTER_OTLP_" + suffix
@@ -69,7 +69,7 @@ func setting(suffix string) (name, value string) {
 	return name, strings.TrimSpace(os.Getenv(name))
 }
 
-// check refuses values with which the library would panic, spin, or send to another address.
+// check rejects values that would make the library panic, spin, or export to the wrong address.
 func check() error {
 	if name, endpoint := setting("ENDPOINT"); endpoint != "" {
 		if u, err := url.Parse(endpoint); err != nil || u.Host == "" || (u.Scheme != "http" && u.Scheme != "https") {

@@ -3,7 +3,7 @@ package abtest
 
 import "math"
 
-// Sample is a number of units, which must be positive, and how many of them converted.
+// Sample holds the number of units in a variant, which must be positive, and how many of them converted.
 type Sample struct{ Units, Converted float64 }
 
 // Estimate is a value with its confidence interval.
@@ -38,7 +38,7 @@ func ZTest(a, b Sample) (z, p float64, valid bool) {
 	return z, math.Erfc(math.Abs(z) / math.Sqrt2), min(a.Units, b.Units)*min(pooled, 1-pooled) >= 5
 }
 
-// Verdict says in a word what ZTest finds for a variant and its control.
+// Verdict summarizes the ZTest of a variant against its control as one keyword.
 func Verdict(variant, control Sample, confidence float64) string {
 	switch z, p, valid := ZTest(variant, control); {
 	case !valid:
@@ -51,8 +51,8 @@ func Verdict(variant, control Sample, confidence float64) string {
 	return "lower"
 }
 
-// Mismatch replaces the verdict if RatioTest gives less than MismatchBelow. That usual threshold is low because results are
-// looked at many times.
+// Mismatch replaces the verdict if the p-value of RatioTest is below MismatchBelow. This conventional threshold is low because
+// results are checked repeatedly.
 const Mismatch, MismatchBelow = "sample_ratio_mismatch", 0.001
 
 // RatioTest is Pearson's chi-squared test of whether units were divided in proportion to positive weights. valid reports

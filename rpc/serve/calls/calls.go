@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// New returns an operation of a state machine with its request.
+// New encodes a request as a call to a state machine operation.
 func New(typeID, op uint8, q proto.Message) fsm.Call {
 	body, err := codec.Marshal(q)
 	if err != nil {
@@ -22,7 +22,7 @@ func New(typeID, op uint8, q proto.Message) fsm.Call {
 	return fsm.Call{Type: typeID, Op: op, Body: body}
 }
 
-// Step returns the step of a planned operation. finish turns the result into the answer.
+// Step returns a step of a planned operation. finish converts the state machine's result to the response.
 func Step[R any, P message.Of[R]](slot uint16, call fsm.Call, finish func(P) proto.Message) serve.Step {
 	return serve.Step{Slot: slot, Call: call, Finish: func(d serve.Done) (proto.Message, error) {
 		r, err := Decode[R, P](d.Body, d.Err())
@@ -33,7 +33,7 @@ func Step[R any, P message.Of[R]](slot uint16, call fsm.Call, finish func(P) pro
 	}}
 }
 
-// At executes a query, or a command that is safe to repeat, in the shard of a slot.
+// At executes a query or an idempotent command on the shard that owns slot.
 func At[R any, P message.Of[R]](ctx context.Context, n serve.Node, slot uint16, call fsm.Call) (P, error) {
 	shard, err := serve.ShardAt(n, slot)
 	if err != nil {
@@ -57,7 +57,7 @@ func In[R any, P message.Of[R]](ctx context.Context, n serve.Node, shard uint32,
 	return Decode[R, P](serve.Only(out))
 }
 
-// Ask sends a query to a replica, which answers only while it leads.
+// Ask sends a query to a replica. It fails unless the replica is the leader.
 func Ask[R any, P message.Of[R]](ctx context.Context, r serve.Replica, call fsm.Call) (P, error) {
 	results, _, err := r.Query(ctx, []fsm.Call{call})
 	if err != nil {

@@ -14,10 +14,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Century is the longest duration that requests should have, in seconds. Added to the present, it is still a valid time.
+// Century is the longest duration that a request should contain, in seconds. Adding it to the current time cannot overflow.
 const Century = 36_500 * 24 * 3600
 
-// Name returns an error unless a name has 1 to most bytes, and can be a part of a URL and of a grant.
+// Name returns an error unless name is non-empty, no longer than most bytes, and usable in a URL path and in a grant.
 func Name(what, name string, most int) error {
 	switch {
 	case name == "":
@@ -30,7 +30,7 @@ func Name(what, name string, most int) error {
 	return serve.CheckLongText(what, name, most)
 }
 
-// Fields checks several fields, one after the other. Its zero value is ready to use.
+// Fields validates a sequence of fields and keeps the first error. The zero value is ready to use.
 type Fields struct {
 	// Err is the first error.
 	Err error
@@ -48,7 +48,7 @@ func (c *Fields) Text(what, value string) string {
 	return value
 }
 
-// Between checks that a value is a number from least to most.
+// Between checks that value is in the range [least, most].
 func (c *Fields) Between(what string, value, least, most float64) {
 	if math.IsNaN(value) || value < least || value > most {
 		c.Failf("%s is %v: use a value from %s to %s", what, value, strconv.FormatFloat(least, 'f', -1, 64), strconv.FormatFloat(most, 'f', -1, 64))
@@ -62,7 +62,8 @@ func (c *Fields) AtMost(what string, n, most int, unit string) {
 	}
 }
 
-// Millis converts seconds, which are 0 or in the given range, to milliseconds. It rounds up, so that nothing happens early.
+// Millis converts seconds to milliseconds, and checks that the value is 0 or in [least, most]. It rounds up, so that nothing
+// happens early.
 func (c *Fields) Millis(what string, seconds, least, most float64) int64 {
 	if seconds == 0 {
 		return 0

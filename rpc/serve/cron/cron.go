@@ -25,7 +25,7 @@ const allHours set = 1<<24 - 1
 
 func (s set) has(value int) bool { return s>>value&1 == 1 }
 
-// maxChange is more than any zone has ever moved its clocks at once.
+// maxChange exceeds the largest offset transition of any time zone.
 const maxChange = 48 * time.Hour
 
 // Next returns the first run that is later than after, in the schedule's zone. There always is one. For @every it is
@@ -38,7 +38,7 @@ func (s *Schedule) Next(after time.Time) time.Time {
 
 	hourly := s.hours == allHours
 
-	// Each turn examines a period in which the zone's offset is constant. Clock readings are represented as times in UTC.
+	// Each iteration examines a period in which the zone's offset is constant. Wall-clock readings are represented as UTC times.
 	start := after.Add(-maxChange)
 	unseen := start.UTC().Add(offsetAt(start)) // the clocks have not yet shown this reading, or a later one
 	for {
@@ -58,7 +58,7 @@ func (s *Schedule) Next(after time.Time) time.Time {
 			return run.In(s.zone)
 		}
 
-		// No change of the clocks can reach a match from here. Skip ahead, or each period would search for the same run.
+		// No offset transition can affect a match from here. Skip ahead, or each period would search for the same run again.
 		if near := run.Add(-maxChange); near.After(end) && end.Sub(later(start, after)) > maxChange {
 			start = near.In(s.zone)
 			unseen = start.UTC().Add(offsetAt(start))
@@ -68,7 +68,7 @@ func (s *Schedule) Next(after time.Time) time.Time {
 	}
 }
 
-// match returns the first clock reading from the given one on that the fields allow.
+// match returns the first wall-clock reading at or after from that matches the fields.
 func (s *Schedule) match(from time.Time) time.Time {
 	t := from.Add(time.Minute - time.Nanosecond).Truncate(time.Minute)
 	for {

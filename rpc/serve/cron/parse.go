@@ -29,7 +29,7 @@ var descriptors = map[string]string{
 type field struct {
 	name      string
 	low, high int
-	names     []string // of the values from low on
+	names     []string // names of the values, starting at low
 }
 
 var fields = [...]field{
@@ -42,7 +42,7 @@ var fields = [...]field{
 
 // Parse parses five fields as in crontab, a name such as @daily, or an interval of at least a second such as
 // "@every 90s". Sunday is 0 or 7. If neither day field starts with *, a date has to match only one of them. The zone is an
-// IANA name, or empty for UTC. Parse refuses expressions that never run.
+// IANA name, or empty for UTC. Parse rejects expressions that never run.
 func Parse(expr, zone string) (*Schedule, error) {
 	if len(expr) > maxLength || len(zone) > maxLength {
 		return nil, fmt.Errorf("cron expression or time zone is longer than %d bytes", maxLength)

@@ -1,4 +1,4 @@
-// Package public declares the listener for the routes that browsers, mail programs and providers call; see serve.Route.
+// Package public declares the listener for the routes that browsers, mail clients and providers call; see serve.Route.
 package public
 
 import (
@@ -16,9 +16,9 @@ var Type = serve.Type{Options: func() serve.Options { return new(Flags) }}
 
 // Flags are a node's settings for the port.
 type Flags struct {
-	// Addr is empty if the port stays closed.
+	// Addr is the listen address. If it is empty, the listener is disabled.
 	Addr string
-	// URL is empty if links lead to the node itself.
+	// URL is the external base URL for generated links. If it is empty, links point to the node itself.
 	URL string
 
 	certificates serve.CertificateFlags

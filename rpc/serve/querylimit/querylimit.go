@@ -1,4 +1,4 @@
-// Package querylimit runs expensive queries in a limited number of concurrency slots, and contains those that ignore their deadline.
+// Package querylimit limits the concurrency of expensive queries, and isolates queries that ignore their deadline.
 package querylimit
 
 import (
@@ -29,9 +29,9 @@ var (
 	errInterrupted = serve.Errorf(serve.Unavailable, "the query was interrupted: retry it")
 )
 
-// Config configures Turns.
+// Config configures a Limiter.
 type Config struct {
-	// Work names the queries in the cluster's health, in the plural, such as "PromQL queries".
+	// Work is the plural noun for the queries in health issues, such as "PromQL queries".
 	Work string
 	// Slots is how many queries run at a time, and MaxPending how many can run or wait.
 	Slots      int
@@ -40,24 +40,24 @@ type Config struct {
 	Draining <-chan struct{}
 }
 
-// Limiter runs queries in the order of their arrival. A principal with a credential gets only half of the slots, so that it
-// cannot keep others waiting. It is safe for concurrent use.
+// Limiter runs queries in FIFO order. An authenticated principal may use at most half of the concurrency slots, so that it
+// cannot starve others. A Limiter is safe for concurrent use.
 type Limiter struct {
 	cfg    Config
 	places tenant.Semaphore
 
 	mu sync.Mutex
-	// A query is in exactly one of these lists. Stuck ones have lost their slot, but still use a processor.
+	// Each query is in exactly one of these lists. Stuck queries have lost their slot but still use CPU.
 	waiting, running, stuck []*query
 }
 
 type query struct {
-	// share is empty for clients on a listener that needs no credential, which cannot be told apart.
+	// share is the key for fair sharing. It is empty on a listener without authentication, whose clients cannot be told apart.
 	share   string
 	granted chan struct{}
 }
 
-// New returns idle Turns.
+// New returns an idle Limiter.
 func New(cfg Config) *Limiter {
 	return &Limiter{cfg: cfg, places: tenant.Semaphore{Max: cfg.MaxPending}}
 }
@@ -80,9 +80,9 @@ func (t *Limiter) HealthIssues() []serve.HealthIssue {
 	return []serve.HealthIssue{{Kind: "work_stuck", Advice: advice}}
 }
 
-// Run waits for a slot and calls f. The context of f ends after timeout, when the client leaves, and when the node drains.
-// The error is then errTimeout in the first case, and of the kind serve.Unavailable otherwise. It is of the kind
-// serve.Overloaded if no slot became free.
+// Run waits for a slot and calls f. The context of f is cancelled after timeout, when the client disconnects, or when the node
+// drains. Run returns errTimeout in the first case, and a serve.Unavailable error in the other two. It returns a
+// serve.Overloaded error if no slot becomes free.
 //
 // Run does not wait for an f that ignores its context. So after an error, f may still be running, and the caller must not read
 // what f writes.
@@ -122,8 +122,8 @@ type outcome struct {
 	panicked string
 }
 
-// supervise calls f in a goroutine of its own, which releases the slot. Go cannot stop a goroutine, so this is the only way to
-// respond and to shut down while a library is in a loop.
+// supervise runs f in its own goroutine, which releases the slot. Go cannot kill a goroutine, so this is the only way to
+// respond and to shut down while a library is stuck in a loop.
 func (t *Limiter) supervise(ctx context.Context, own *query, f func(context.Context) error) error {
 	done := make(chan outcome, 1)
 	go func() {
@@ -150,7 +150,7 @@ func (t *Limiter) supervise(ctx context.Context, own *query, f func(context.Cont
 		}
 	}
 
-	// The servers recover from a panic only in the goroutine of the request.
+	// Panic again here, because the servers recover only from panics in the request's goroutine.
 	if result.panicked != "" {
 		panic(result.panicked)
 	}
@@ -161,7 +161,7 @@ func (t *Limiter) supervise(ctx context.Context, own *query, f func(context.Cont
 func (t *Limiter) acquire(ctx context.Context) (*query, error) {
 	own := &query{granted: make(chan struct{})}
 	switch p := access.From(ctx); {
-	case p != nil && p.Public: // all public clients together get one half
+	case p != nil && p.Public: // all public clients count as one principal
 		own.share = access.AnonymousName
 	case p.HasCredential():
 		own.share = p.Share()
@@ -187,7 +187,7 @@ func (t *Limiter) release(own *query) {
 	})
 }
 
-// markStuck takes the slot away from a query, unless it has ended.
+// markStuck frees the slot of a query that is still running.
 func (t *Limiter) markStuck(own *query) {
 	t.change(func() {
 		if i := slices.Index(t.running, own); i >= 0 {
@@ -197,7 +197,7 @@ func (t *Limiter) markStuck(own *query) {
 	})
 }
 
-// change calls f with the mutex, and then starts the queries that may run.
+// change calls f with the mutex held, and then starts the queries that may run.
 func (t *Limiter) change(f func()) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -23,19 +23,19 @@ func Principal(t testing.TB, name string, grants ...string) *access.Principal {
 	return p
 }
 
-// Context returns a context that may do everything, for tests that call the functions of a service directly.
+// Context returns a context with full permissions, for tests that call a service's methods directly.
 func Context(t testing.TB) context.Context {
 	return access.With(t.Context(), access.Unrestricted(access.LocalName))
 }
 
-// Caller uses a Cluster as a principal.
+// Caller sends requests to a Cluster as a given principal.
 type Caller struct {
 	Conn    serve.Local
 	cluster *Cluster
 	ctx     context.Context
 }
 
-// As returns a caller who acts as p. The Cluster itself acts as a caller who may do everything.
+// As returns a Caller that acts as p. Requests sent through the Cluster itself have full permissions.
 func (c *Cluster) As(p *access.Principal) Caller {
 	return Caller{serve.Local{Table: c.Conn.Table, Default: p}, c, access.With(c.t.Context(), p)}
 }

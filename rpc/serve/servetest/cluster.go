@@ -37,11 +37,11 @@ type Cluster struct {
 	Map     *catalog.Topology // topology at the start
 
 	Asked atomic.Int64 // number of queries to all shards
-	// Full makes all shards refuse what is not essential, as on nearly full disks.
+	// Full makes all shards reject non-essential commands, as they do when disks are nearly full.
 	Full atomic.Bool
 	// Low makes all replicas report that they are low on disk space.
 	Low atomic.Bool
-	// Unowned counts the records that shards were asked to keep without an owner; see fsm.Frame.
+	// Unowned counts the idempotency records that shards were asked to store without an owner; see fsm.Frame.
 	Unowned atomic.Int64
 
 	t      testing.TB
@@ -243,7 +243,8 @@ func (c *Cluster) CatalogView() kv.View {
 	return c.catalog.View()
 }
 
-// Forget empties the services' copies of the catalog until they look again, as on a node that has crashed and is behind.
+// Forget clears the services' cached copies of the catalog until they next read it, as on a node that is lagging after a
+// crash.
 func (c *Cluster) Forget() {
 	c.forgetting.Store(true)
 	defer c.forgetting.Store(false)
@@ -463,7 +464,7 @@ func (s *Shard) query(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	return s.read(calls)
 }
 
-// read answers queries. The caller holds the cluster's mutex.
+// read executes queries. The caller must hold the cluster's mutex.
 func (s *Shard) read(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	if s.registry.Point(calls) {
 		return s.Machine.Query(calls)

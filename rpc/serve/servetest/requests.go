@@ -15,7 +15,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 )
 
-// Frames sends frames on a stream and returns the answers.
+// Frames sends frames on a stream and returns the responses.
 func (c *Cluster) Frames(frames ...*pb.PackedFrame) []*pb.FrameResponse {
 	c.t.Helper()
 	return c.frames(c.t.Context(), frames)
@@ -30,7 +30,7 @@ func (c *Cluster) frames(ctx context.Context, frames []*pb.PackedFrame) []*pb.Fr
 	return st.answers
 }
 
-// exchange is the stream of an SDK that sends frames and closes the stream when all are answered.
+// exchange is a fake SDK stream that sends frames and closes once each has a response.
 type exchange struct {
 	grpc.ServerStream
 	ctx      context.Context

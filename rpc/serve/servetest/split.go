@@ -17,8 +17,8 @@ func (c *Cluster) Shard(id uint32) *Shard {
 	return shard
 }
 
-// Split halves a shard and returns the new one. The node's topology stays as it is until a call meets the split, or
-// until Publish.
+// Split halves a shard and returns the child's ID. The node's topology stays stale until a call runs into the split or the
+// test calls Publish.
 func (c *Cluster) Split(shard uint32) (child uint32) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -69,8 +69,8 @@ func (c *Cluster) Topology() *catalog.Topology {
 	return c.Map
 }
 
-// SetTopology replaces the node's topology. With an earlier one, the next request acts as if it had reached another
-// node, which has not learned of the latest splits.
+// SetTopology replaces the node's topology. Setting an older topology simulates a node that has not yet learned of the latest
+// splits.
 func (c *Cluster) SetTopology(t *catalog.Topology) { c.topology.Store(t) }
 
 // Publish makes the node's topology show all splits.

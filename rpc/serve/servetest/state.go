@@ -15,8 +15,8 @@ func (s *Shard) View() (kv.View, fsm.Slots) {
 	return s.Store.View(), s.slots
 }
 
-// InstallSnapshot leaves the shard with nothing but its stored rows, like a replica that has received a snapshot. Its
-// watchers learn that they have missed events.
+// InstallSnapshot discards the shard's in-memory state and keeps its stored rows, like a replica that has installed a
+// snapshot. Watchers are told that they have missed events.
 func (s *Shard) InstallSnapshot() {
 	s.View()
 	s.mu.Lock()

@@ -11,10 +11,10 @@ import (
 // Heartbeat is the longest time for which a stream should be silent. Proxies close connections that are idle for longer.
 const Heartbeat = 20 * time.Second
 
-// writeTimeout ends the streams of clients that do not read.
+// writeTimeout closes the stream of a client that stops reading.
 const writeTimeout = 10 * time.Second
 
-// Stream is a response with events. Errors of writes are returned by Flush.
+// Stream is an HTTP response that carries server-sent events. Write errors are reported by Flush.
 type Stream struct {
 	w       http.ResponseWriter
 	control *http.ResponseController

@@ -24,7 +24,7 @@ const (
 // parser returns the parser, which never changes. It is built on first use because its tables are large.
 var parser = sync.OnceValue(useragent.NewParser)
 
-// Agent describes the program that sent a request. Fields are empty if they are unknown.
+// Agent describes the user agent that sent a request. Unknown fields are empty.
 type Agent struct {
 	Device  string // desktop, mobile, tablet, tv or bot
 	Browser string
@@ -43,7 +43,7 @@ func (a Agent) Is(device string) bool {
 	return a.Device == device
 }
 
-// Reader describes visitors. It is safe for concurrent use. Its zero value knows no countries.
+// Reader classifies visitors. It is safe for concurrent use. The zero value has no GeoIP database.
 type Reader struct {
 	countries *maxminddb.Reader                         // nil without a database
 	agents    [cachedAgents]atomic.Pointer[cachedAgent] // by hash of the header
@@ -102,17 +102,17 @@ func (r *Reader) Agent(header string) Agent {
 	return c.agent
 }
 
-// botSigns matches what crawlers, feed readers and tools call themselves, in lower case. Most include a contact address.
-var botSigns = regexp.MustCompile(`https?://|www\.|\w@[a-z]|bots?\b|bot[_\d]|crawl|spider|scrap|scan|preview|fetch|monitor|check|headless|` +
+// botPattern matches the lower-cased User-Agent headers of crawlers, feed readers and tools. Most include a contact address.
+var botPattern = regexp.MustCompile(`https?://|www\.|\w@[a-z]|bots?\b|bot[_\d]|crawl|spider|scrap|scan|preview|fetch|monitor|check|headless|` +
 	`lighthouse|phantomjs|selenium|playwright|google[- ]\w|googleother|-google|compatible; *[^ m]`)
 
-// notBotSigns are the names of browsers, apps and phones in which botSigns would find something.
-var notBotSigns = strings.NewReplacer("cubot", "", "compatible; konqueror", "", "google pixel", "", "google nexus", "", "google tv", "")
+// botFalsePositives removes the names of browsers, apps and phones that would be false positives for botPattern.
+var botFalsePositives = strings.NewReplacer("cubot", "", "compatible; konqueror", "", "google pixel", "", "google nexus", "", "google tv", "")
 
-// iosBuild matches the build number of iOS. The parser joins its letter with the next word, and may find the name of a bot.
+// iosBuild matches an iOS build number. The parser joins the number's letter with the next word, which can spell a bot's name.
 var iosBuild = regexp.MustCompile(`Mobile/\d+[A-Z]\w+`)
 
-// onIOS matches browsers that exist only for iOS. On an iPad, they say that it is a Mac.
+// onIOS matches iOS-only browsers. On an iPad, they identify the device as a Mac.
 var onIOS = regexp.MustCompile(`\b(CriOS|FxiOS|EdgiOS|OPiOS)/`)
 
 func parseAgent(header string) Agent {
@@ -128,7 +128,7 @@ func parseAgent(header string) Agent {
 		a.Device = "tablet" // browsers on Android say "Mobile" only on phones
 	}
 
-	if parsed.IsBot() || a == (Agent{}) || botSigns.MatchString(notBotSigns.Replace(strings.ToLower(header))) {
+	if parsed.IsBot() || a == (Agent{}) || botPattern.MatchString(botFalsePositives.Replace(strings.ToLower(header))) {
 		a.Device = "bot"
 		a.Bot = true
 	}

@@ -1,5 +1,5 @@
-// Package waiters parks long polls at a shard's leader, and wakes as many as there is work for. Its words come from task
-// queues, but a queue is any name whose items callers wait for, and a task is any such item.
+// Package waiters parks long polls on a shard's leader, and wakes only as many as there is work for. It uses the terms of task
+// queues, but a queue can be any named source of items, and a task any such item.
 package waiters
 
 import (
@@ -13,9 +13,9 @@ import (
 const (
 	// grace is how long woken workers have to lease their tasks, before others are woken for them.
 	grace = 20 * time.Millisecond
-	// pause is the minimum time between two looks at a queue for the same filter.
+	// pause is the minimum interval between two calls to Look for the same queue and filter.
 	pause = time.Millisecond
-	// A waiter takes a place in one line for each of its queues.
+	// maxPlaces limits the total length of all wait lists. A waiter counts once for each queue that it waits on.
 	maxPlaces = 200_000
 	maxLines  = 20_000
 )
@@ -26,11 +26,11 @@ var (
 	ErrFull   = errors.New("too many workers are waiting")
 )
 
-// Look returns the number of tasks of a queue that a worker with the filter could lease now. If again is not 0, that number
-// may grow after this time without a call of Changed.
+// Look returns how many tasks a worker with the given filter could lease from queue now. A non-zero again is the delay after
+// which that number may grow without a call to Changed.
 type Look func(ctx context.Context, queue, filter string) (tasks int, again time.Duration)
 
-// Room has the waiters of a shard.
+// Room holds the waiters of one shard.
 type Room struct {
 	look    Look
 	ctx     context.Context
@@ -42,7 +42,7 @@ type Room struct {
 	places, lines int
 }
 
-// line has the waiters with the same queue and filter, in the order of their arrival. One goroutine serves it.
+// line is the FIFO wait list for one queue and filter. One goroutine serves it.
 type line struct {
 	waiters list.List
 	changed chan struct{}
@@ -51,7 +51,7 @@ type line struct {
 
 type waiter struct {
 	want  int
-	queue string // for which it was woken
+	queue string // the queue for which the waiter was woken
 	woken chan struct{}
 }
 
@@ -62,7 +62,7 @@ func New(look Look) *Room {
 	return r
 }
 
-// Close ends all calls of Wait.
+// Close unblocks all calls to Wait.
 func (r *Room) Close() {
 	r.mu.Lock()
 	r.cancel()
@@ -70,7 +70,7 @@ func (r *Room) Close() {
 	r.serving.Wait()
 }
 
-// Changed reports that Look may have a new answer for a queue. It does not block.
+// Changed signals that the result of Look may have changed for queue. It does not block.
 func (r *Room) Changed(queue string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -83,7 +83,8 @@ func (r *Room) Changed(queue string) {
 	}
 }
 
-// Wait returns a queue with a task for a worker that will lease up to want of them, or "" when ctx ends.
+// Wait blocks until one of the queues has a task that matches filter, and returns that queue's name, or "" if ctx is done.
+// want is the maximum number of tasks that the worker will lease.
 func (r *Room) Wait(ctx context.Context, queues []string, filter string, want int) (string, error) {
 	w := &waiter{want: want, woken: make(chan struct{})}
 	for _, queue := range queues {

@@ -23,12 +23,12 @@ import (
 )
 
 const (
-	secretPrefix  = "whsec_"
-	timeout       = 15 * time.Second
-	bodyTimeout   = 250 * time.Millisecond // short, because only the status matters
-	answerTimeout = 3 * time.Second        // for a body that matters
-	maxURL        = 1024
-	maxResponse   = 64 << 10 // bytes that are read of the header, and of the body
+	secretPrefix    = "whsec_"
+	timeout         = 15 * time.Second
+	bodyTimeout     = 250 * time.Millisecond // short, because only the status matters
+	responseTimeout = 3 * time.Second        // used when the caller needs the response body
+	maxURL          = 1024
+	maxResponse     = 64 << 10 // read limit in bytes, for the header and the body separately
 )
 
 var errTimeout = fmt.Errorf("the receiver did not respond within %v", timeout)
@@ -77,7 +77,7 @@ type Client struct{ transport *http.Transport }
 // Dialer opens connections, like net.Dialer.DialContext.
 type Dialer func(ctx context.Context, network, address string) (net.Conn, error)
 
-// NewClient returns a client. If dial is nil, it uses the network, and the proxy that the environment names.
+// NewClient returns a client. If dial is nil, the client uses the default dialer and the proxy configured in the environment.
 func NewClient(dial Dialer) *Client {
 	t := &http.Transport{
 		DialContext: dial, ForceAttemptHTTP2: true, TLSHandshakeTimeout: timeout, MaxResponseHeaderBytes: maxResponse,
@@ -92,7 +92,7 @@ func NewClient(dial Dialer) *Client {
 	return &Client{t}
 }
 
-// NewHTTP2Client is like NewClient, for a receiver that has only HTTP/2, also without TLS.
+// NewHTTP2Client is like NewClient, but uses only HTTP/2, including cleartext HTTP/2 (h2c).
 func NewHTTP2Client(dial Dialer) *Client {
 	c := NewClient(dial)
 	c.transport.Protocols = new(http.Protocols)
@@ -133,9 +133,9 @@ func sign(key []byte, id, timestamp string, body []byte) string {
 // Post posts a body without signing it. It returns an error unless a status of 2xx arrives within 15 seconds. Errors
 // contain neither the path of the URL nor the body of the response.
 func (c *Client) Post(ctx context.Context, target string, header http.Header, body []byte) error {
-	answer, err := c.exchange(ctx, target, header, body, bodyTimeout)
-	if err == nil && answer.Status/100 != 2 {
-		return fmt.Errorf("the receiver responded with status %d", answer.Status)
+	resp, err := c.exchange(ctx, target, header, body, bodyTimeout)
+	if err == nil && resp.Status/100 != 2 {
+		return fmt.Errorf("the receiver responded with status %d", resp.Status)
 	}
 	return err
 }
@@ -148,13 +148,13 @@ type Response struct {
 	Body []byte
 }
 
-// Exchange is like Post, but returns an answer with any status. After an error, sent reports whether the receiver may have
-// got the request.
+// Exchange is like Post, but returns the response whatever its status. On error, sent reports whether the request may have
+// reached the receiver.
 func (c *Client) Exchange(ctx context.Context, target string, header http.Header, body []byte) (_ Response, sent bool, _ error) {
 	var wrote atomic.Bool
 	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{WroteHeaders: func() { wrote.Store(true) }})
-	answer, err := c.exchange(ctx, target, header, body, answerTimeout)
-	return answer, wrote.Load(), err
+	resp, err := c.exchange(ctx, target, header, body, responseTimeout)
+	return resp, wrote.Load(), err
 }
 
 func (c *Client) exchange(ctx context.Context, target string, header http.Header, body []byte, bodyWait time.Duration) (Response, error) {
@@ -173,12 +173,12 @@ func (c *Client) exchange(ctx context.Context, target string, header http.Header
 	}
 	defer r.Body.Close()
 
-	answer := Response{Status: r.StatusCode, Header: r.Header}
+	resp := Response{Status: r.StatusCode, Header: r.Header}
 
 	// Reading the body lets the connection be reused. After status 101, the body is the connection, which ignores ctx.
 	if r.StatusCode != http.StatusSwitchingProtocols && r.ContentLength != 0 {
 		defer time.AfterFunc(bodyWait, cancel).Stop()
-		answer.Body, _ = io.ReadAll(io.LimitReader(r.Body, maxResponse))
+		resp.Body, _ = io.ReadAll(io.LimitReader(r.Body, maxResponse))
 	}
-	return answer, nil
+	return resp, nil
 }
