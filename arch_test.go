@@ -20,13 +20,13 @@ const module = "github.com/holdfastdb/holdfast/"
 // layers are the top-level folders. A package may import its own layer and those after it.
 var layers = []string{"cluster-tests", "examples", "cmd", "client", "node", "console", "rpc", "fsm", "storage", "internal", "api"}
 
-// sdkExceptions are the packages of the SDK that link parts of the server, and why.
+// sdkExceptions maps each SDK package that may link server code to the reason.
 var sdkExceptions = map[string]string{
 	"client/holdfasttest": "it starts real nodes",
 	"client/admin/backup": "it writes the format of backups",
 }
 
-// listsOfTypes are the packages outside of data types that may import any data type, and why.
+// listsOfTypes maps each package that may import any data type, without being part of one, to the reason.
 var listsOfTypes = map[string]string{
 	"cmd/holdfast":                "it lists the commands",
 	"cmd/holdfast/demo":           "it shows all data types",
@@ -37,11 +37,12 @@ var listsOfTypes = map[string]string{
 	"internal/conn/fake":          "it stands in for nodes in the tests of the SDK",
 }
 
-// typeExceptions are the other imports of a data type from outside, by importing folder and data type, and why.
+// typeExceptions lists the other allowed imports of a data type. The key is the importing folder and the data type, and the
+// value is the reason.
 var typeExceptions = map[[2]string]string{
 	{"client/holdfasttest", "limits"}:                 "it creates quotas for users' tests",
 	{"client/otelholdfast", "queues"}:                 "it traces the handlers of workers",
-	{"rpc", "limits"}:                                 "REST can answer a check with status 429 and its headers",
+	{"rpc", "limits"}:                                 "REST can respond to a check with status 429 and its headers",
 	{"rpc/security/keys", "sessions"}:                 "logins of the console are stored as sessions",
 	{"rpc/types/notifications/provider", "limits"}:    "a provider with a rate policy takes tokens through the public API of limits",
 	{"rpc/types/files/leader", "queues"}:              "steps become tasks through the public API of queues",
@@ -112,12 +113,12 @@ func inSDK(pkg string) bool {
 	return within(pkg, "client", "api", "internal") && sdkExceptions[pkg] == ""
 }
 
-// forbidden returns why the package from must not import the package to, or "".
+// forbidden returns the reason why package from must not import package to, or "" if the import is allowed.
 func forbidden(from, to string) string {
 	fromType := dataTypeOf(from)
 	toType := dataTypeOf(to)
 
-	// Tests of whole clusters and examples use any data type. The models of data types are no exception.
+	// Cluster tests and examples may use any data type. That does not extend to the test models of individual data types.
 	usesAnyType := fromType == "" && (within(from, "cluster-tests", "examples") || listsOfTypes[from] != "")
 	otherType := toType != "" && toType != fromType && !usesAnyType
 	switch {
@@ -172,7 +173,7 @@ func checkImports(f *file) (problems []string) {
 // pureLeaves are the packages outside of fsm and api/pb that state machines may import.
 var pureLeaves = []string{"storage/kv", "storage/wire", "internal/inject", "internal/protocol/routing"}
 
-// maxLines limits the lines of a file. Blank lines do not count, so that paragraphs cost nothing.
+// maxLines limits the length of a file. Blank lines do not count, so the limit does not discourage paragraphs.
 const maxLines = 600
 
 var vague = []string{"util", "utils", "common", "helper", "helpers", "misc", "base", "shared"}
@@ -187,7 +188,7 @@ func checkShape(f *file) (problems []string) {
 	return problems
 }
 
-// The most entries of a folder that people take in at a glance. Tests and generated files do not count.
+// Limits on the entries per folder, so that a listing is easy to scan. Tests and generated files do not count.
 const maxSubfolders, maxFiles = 12, 30
 
 // checkFolders reports folders that have too many entries.
@@ -223,7 +224,7 @@ var rules = map[string]func(*file) []string{
 	"imports": checkImports, "shape": checkShape,
 }
 
-// isForeign reports whether a folder has something other than this project's sources and pages.
+// isForeign reports whether a folder should be skipped because it holds neither this project's source code nor its docs.
 func isForeign(folder string) bool {
 	isHidden := folder != "." && strings.HasPrefix(folder, ".")
 	return isHidden || slices.Contains([]string{"bin", "dist", "node_modules", "testdata"}, folder)
@@ -309,7 +310,7 @@ func TestAFolderWithTooManyEntriesIsReported(t *testing.T) {
 	}
 }
 
-// places has the positions of all parsed files. The files of a package must share one set to get their types.
+// places is the file set of all parsed files. Type checking requires the files of a package to share one set.
 var places = token.NewFileSet()
 
 func parse(name, text string) (*file, error) {

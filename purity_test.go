@@ -14,8 +14,8 @@ import (
 	"testing"
 )
 
-// pure lists the foreign packages that state machines may import. Whatever is not listed is refused, because most ways to
-// depend on something other than the log come as a package: time, maps, unicode, math/rand.
+// pure is the allowlist of external packages that state machines may import. Most sources of nondeterminism come as a package,
+// such as time, maps, unicode and math/rand, so anything not listed is rejected.
 var pure = strings.Fields(`bytes cmp crypto/sha256 crypto/subtle encoding/binary encoding/hex encoding/json errors fmt hash/crc32 io iter math
 	math/bits slices sort strconv strings unicode/utf8 github.com/zeebo/xxh3 google.golang.org/protobuf/encoding/protowire
 	google.golang.org/protobuf/proto google.golang.org/protobuf/reflect/protoreflect google.golang.org/protobuf/types/known/timestamppb`)
@@ -25,7 +25,7 @@ const publishes = "fsm/machine.go"
 
 const usesTables = "it uses the tables of Unicode, which change with the version of Go"
 
-// impureNames has, for the packages in pure, the names that state machines must not use, and why.
+// impureNames lists, for packages in pure, the identifiers that state machines must not use, with the reasons.
 var impureNames = []struct {
 	packages string
 	names    *regexp.Regexp
@@ -42,8 +42,8 @@ var impureNames = []struct {
 // impureVerb matches the verbs of package fmt that use the tables of Unicode or print an address. %+q is safe.
 var impureVerb = regexp.MustCompile(`%[-# 0-9.*\[\]]*[qp]|%#[vU]`)
 
-// machines has the packages of the state machines with their types. Foreign packages are not loaded, so the expressions
-// that depend on them have no type.
+// machines holds the type-checked state machine packages. External packages are not loaded, so expressions that depend on them
+// have no type.
 type machines struct {
 	files   map[string][]*file // by folder
 	checked map[string]*types.Package
@@ -126,7 +126,7 @@ func (m *machines) check(f *file) (problems []string) {
 			}
 		case *ast.SelectorExpr:
 			report(n, impureName(imported, n))
-			if f.dir() != "fsm" && m.readsWording(n) {
+			if f.dir() != "fsm" && m.readsErrorMessage(n) {
 				report(n, "the wording of an error may change in any release, so it must not reach a row; for the result of a batch, use ForResult")
 			}
 		}
@@ -144,13 +144,13 @@ func (m *machines) typeOf(e ast.Expr) types.Type {
 	return types.Typ[types.Invalid]
 }
 
-// readsWording reports whether an expression is the text of an error.
-func (m *machines) readsWording(e *ast.SelectorExpr) bool {
+// readsErrorMessage reports whether an expression reads an error's message.
+func (m *machines) readsErrorMessage(e *ast.SelectorExpr) bool {
 	from := m.typeOf(e.X)
 	isValue := m.info.Types[e.X].IsValue()
-	isRefusal := strings.HasSuffix(from.String(), module+"fsm.Error")
-	isError := isRefusal || from == types.Universe.Lookup("error").Type()
-	return isValue && ((isError && e.Sel.Name == "Error") || (isRefusal && e.Sel.Name == "Message"))
+	isFSMError := strings.HasSuffix(from.String(), module+"fsm.Error")
+	isError := isFSMError || from == types.Universe.Lookup("error").Type()
+	return isValue && ((isError && e.Sel.Name == "Error") || (isFSMError && e.Sel.Name == "Message"))
 }
 
 // impureName returns why a name of another package must not be used, or "".

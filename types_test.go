@@ -8,7 +8,7 @@ import (
 	"testing"
 )
 
-// The shared files that name a data type, each with the folder of the type that it must import.
+// The shared files that list the data types, each with the per-type folder that it must import.
 var listedIn = map[string]string{
 	"rpc/all/all.go":                  "rpc/types/",
 	"client/client.go":                "client/",
@@ -17,7 +17,7 @@ var listedIn = map[string]string{
 	"cluster-tests/models/all/all.go": "cluster-tests/models/types/",
 }
 
-// pagesOf has the pages of docs/types that do not have the name of their data type.
+// pagesOf lists the pages in docs/types that are not named after their data type.
 var pagesOf = map[string]string{"limits": "rate-limits", "suggest": "autocomplete"}
 
 // The conformance suite sees only the types in rpc/all. This test finds a type that is missing there, or in another layer.

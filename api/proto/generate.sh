@@ -34,7 +34,7 @@ export LC_ALL=C # the order of the files decides the order in the description
 		$(find holdfast -name '*.proto' | sort)
 )
 
-# generated applies an action of find to the generated files below the current folder.
+# generated runs a find action on the generated files below the current folder.
 generated() { find api fsm \( -name '*.pb.go' -o -name '*.pb.gw.go' -o -name '*.swagger.json' \) "$@"; }
 if [ "${1:-}" = --check ]; then
 	if ! diff <(generated -exec cksum {} + | sort -k 3) <(cd "$out" && generated -exec cksum {} + | sort -k 3); then

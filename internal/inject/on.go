@@ -10,13 +10,13 @@ import (
 // Possible reports whether this build contains the bugs.
 const Possible = true
 
-var planted atomic.Uint32
+var active atomic.Uint32
 
 // Set activates b and deactivates any other bug.
-func Set(b Bug) { planted.Store(uint32(b)) }
+func Set(b Bug) { active.Store(uint32(b)) }
 
 // On reports whether b is active.
-func On(b Bug) bool { return planted.Load() == uint32(b) }
+func On(b Bug) bool { return active.Load() == uint32(b) }
 
 // Now returns the wall clock in Unix milliseconds, for the LocalClock bug.
 func Now() int64 { return time.Now().UnixMilli() }

@@ -64,10 +64,10 @@ func RedirectsTLS(addrs, codes []string, callers int, config *tls.Config) (work 
 var errNoRedirect = errors.New("want 302")
 
 type visitor struct {
-	at      int // index of its address
-	dial    func(ctx context.Context, network, addr string) (net.Conn, error)
-	conn    net.Conn // nil until the next visit
-	answers *bufio.Reader
+	at        int // index of its address
+	dial      func(ctx context.Context, network, addr string) (net.Conn, error)
+	conn      net.Conn // nil until the next visit
+	responses *bufio.Reader
 }
 
 func (v *visitor) visit(ctx context.Context, addr, code string) (err error) {
@@ -75,7 +75,7 @@ func (v *visitor) visit(ctx context.Context, addr, code string) (err error) {
 		if v.conn, err = v.dial(ctx, "tcp", addr); err != nil {
 			return err
 		}
-		v.answers = bufio.NewReader(v.conn)
+		v.responses = bufio.NewReader(v.conn)
 	}
 
 	if err := v.conn.SetDeadline(time.Now().Add(visitTimeout)); err != nil {
@@ -85,7 +85,7 @@ func (v *visitor) visit(ctx context.Context, addr, code string) (err error) {
 		return err
 	}
 
-	r, err := http.ReadResponse(v.answers, nil)
+	r, err := http.ReadResponse(v.responses, nil)
 	if err != nil {
 		return err
 	}

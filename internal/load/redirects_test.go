@@ -19,7 +19,7 @@ func TestVisitorsMoveOnOnlyIfTheirServerIsUnavailable(t *testing.T) {
 	defer stop()
 
 	if err := visit(t.Context(), 0, 0); !errors.Is(err, errNoRedirect) {
-		t.Errorf("the first server answers 404: got error %v, want that status", err)
+		t.Errorf("the first server returns 404: got error %v, want that status", err)
 	}
 
 	first.Close()

@@ -66,8 +66,8 @@ func WhileLeading(ctx context.Context, n serve.Node, o Options, jobs ...Job) {
 			leading, end := context.WithCancel(ctx)
 			tenures[group] = tenure{r, termOf(n, group), end}
 
-			for _, duty := range jobs {
-				running.Go(func() { duty(leading, group, r) })
+			for _, job := range jobs {
+				running.Go(func() { job(leading, group, r) })
 			}
 		}
 

@@ -19,12 +19,12 @@ import (
 func messages() map[string]proto.Message {
 	weight := uint32(3)
 	return map[string]proto.Message{
-		"check":  &limitspb.CheckRequest{ClientId: "c", Resource: "/r", Weight: &weight, Policies: []string{"a", "b"}},
-		"empty":  &limitspb.CheckRequest{},
-		"answer": &limitspb.CheckResponse{Allowed: true, RemainingQuota: 7, ResetTime: &timestamppb.Timestamp{Seconds: 5, Nanos: 6}, Limits: []*limitspb.LimitState{{PolicyId: "p1", Limit: 9, Window: 0.5}, {}}},
-		"frame":  &corepb.FrameRequest{Client: make([]byte, 16), Shard: 1, Seq: 2, Ops: []*corepb.Op{{Type: 1, Method: 2, Request: []byte("x")}}},
-		"packed": &corepb.PackedFrame{Client: make([]byte, 16), Shard: 1, Seq: 2, Ops: [][]byte{{8, 1}, {}}},
-		"plain":  &limitspb.CreatePolicyRequest{Name: "n", RateLimit: 5},
+		"check":    &limitspb.CheckRequest{ClientId: "c", Resource: "/r", Weight: &weight, Policies: []string{"a", "b"}},
+		"empty":    &limitspb.CheckRequest{},
+		"response": &limitspb.CheckResponse{Allowed: true, RemainingQuota: 7, ResetTime: &timestamppb.Timestamp{Seconds: 5, Nanos: 6}, Limits: []*limitspb.LimitState{{PolicyId: "p1", Limit: 9, Window: 0.5}, {}}},
+		"frame":    &corepb.FrameRequest{Client: make([]byte, 16), Shard: 1, Seq: 2, Ops: []*corepb.Op{{Type: 1, Method: 2, Request: []byte("x")}}},
+		"packed":   &corepb.PackedFrame{Client: make([]byte, 16), Shard: 1, Seq: 2, Ops: [][]byte{{8, 1}, {}}},
+		"plain":    &limitspb.CreatePolicyRequest{Name: "n", RateLimit: 5},
 	}
 }
 
@@ -90,7 +90,7 @@ func TestReusedBuffersOfGRPCAreOverwritten(t *testing.T) {
 
 func TestAppendDoesNotAllocateIfThereIsRoom(t *testing.T) {
 	buf := make([]byte, 0, 1024)
-	got, err := codec.Append(buf, messages()["answer"])
+	got, err := codec.Append(buf, messages()["response"])
 	if err != nil || &got[0] != &buf[:1][0] {
 		t.Errorf("Append allocated a new buffer, or error %v", err)
 	}
@@ -127,7 +127,7 @@ func FuzzUnmarshal(f *testing.F) {
 			if codec.Unmarshal(b, own) != nil || proto.Unmarshal(b, theirs) != nil {
 				// The generated functions return an error for known fields with another type, which the protobuf
 				// library treats as unknown fields. And they accept strings that are not UTF-8, which the services
-				// refuse.
+				// reject.
 				continue
 			}
 

@@ -29,7 +29,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-// callTimeout ends long polls, and streams that send nothing.
+// callTimeout bounds long polls and idle streams.
 const callTimeout = 15 * time.Second
 
 // call is one attempt at a sample.
@@ -44,28 +44,28 @@ func (c call) allHeaders() []string {
 	return append([]string{serve.HeaderIdempotency, c.key}, c.headers...)
 }
 
-// answer is the JSON of a response, or an error.
-type answer struct {
+// reply is a response as JSON, or an error.
+type reply struct {
 	json           string
 	reason, detail string
 }
 
-func (a answer) String() string { return fmt.Sprintf("%.600s", cmp.Or(a.json, a.reason+": "+a.detail)) }
+func (a reply) String() string { return fmt.Sprintf("%.600s", cmp.Or(a.json, a.reason+": "+a.detail)) }
 
-func answerOf(m proto.Message, err error) answer {
+func replyOf(m proto.Message, err error) reply {
 	if err != nil {
 		kind := serve.KindOf(err)
-		if kind == serve.Internal { // a foreign protocol has its own statuses
+		if kind == serve.Internal { // third-party protocols have their own status codes
 			kind = serve.KindOfStatus(status.Code(err))
 		}
-		return answer{reason: kind.Reason, detail: err.Error()}
+		return reply{reason: kind.Reason, detail: err.Error()}
 	}
 
 	text, err := protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}.Marshal(m)
 	if err != nil {
-		return answer{reason: serve.Internal.Reason, detail: "the answer cannot be encoded: " + err.Error()}
+		return reply{reason: serve.Internal.Reason, detail: "the response cannot be encoded: " + err.Error()}
 	}
-	return answer{json: string(text)}
+	return reply{json: string(text)}
 }
 
 // operation returns the operation of a sample.
@@ -117,7 +117,7 @@ func (r *run) request(s *sample) (q proto.Message) {
 	case op.FramedRequest != nil && op.Number != 0:
 		q = op.FramedRequest()
 	default:
-		r.t.Fatalf("%s: callers cannot reach %s: add its service to Type.Services", s.place, s.op)
+		r.t.Fatalf("%s: clients cannot reach %s: add its service to Type.Services", s.place, s.op)
 	}
 
 	if err := protojson.Unmarshal([]byte(r.vars.expand(s.request)), q); err != nil {
@@ -126,11 +126,11 @@ func (r *run) request(s *sample) (q proto.Message) {
 	return q
 }
 
-// send makes a call in the way that its operation has. A panic becomes an internal error.
-func (r *run) send(c call) (a answer) {
+// send makes a call over the transport that its operation uses. A panic is returned as an internal error.
+func (r *run) send(c call) (a reply) {
 	defer func() {
 		if p := recover(); p != nil {
-			a = answer{reason: serve.Internal.Reason, detail: fmt.Sprintf("panic: %v\n%s", p, debug.Stack())}
+			a = reply{reason: serve.Internal.Reason, detail: fmt.Sprintf("panic: %v\n%s", p, debug.Stack())}
 		}
 	}()
 
@@ -152,17 +152,17 @@ func (r *run) send(c call) (a answer) {
 
 	ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(c.allHeaders()...))
 	if !op.Stream {
-		return answerOf(r.Conn.Table.Call(ctx, op.Method, q))
+		return replyOf(r.Conn.Table.Call(ctx, op.Method, q))
 	}
 
 	st := &firstMessage{ctx: ctx, end: cancel, request: q}
-	if err := r.Conn.Table.Stream(op.Method, st); st.answer == nil {
-		return answerOf(nil, cmp.Or(err, ctx.Err(), context.Canceled))
+	if err := r.Conn.Table.Stream(op.Method, st); st.reply == nil {
+		return replyOf(nil, cmp.Or(err, ctx.Err(), context.Canceled))
 	}
-	return answerOf(st.answer, nil)
+	return replyOf(st.reply, nil)
 }
 
-func (r *run) overHTTP(c call) answer {
+func (r *run) overHTTP(c call) reply {
 	method, path, _ := strings.Cut(r.vars.expand(c.op), " ")
 	q := httptest.NewRequestWithContext(access.With(r.t.Context(), c.as), method, path, strings.NewReader(r.vars.expand(c.request)))
 	for pair := range slices.Chunk(c.allHeaders(), 2) {
@@ -175,18 +175,18 @@ func (r *run) overHTTP(c call) answer {
 	var problem struct{ Reason, Detail string }
 	switch {
 	case w.Code >= http.StatusBadRequest && json.Unmarshal(w.Body.Bytes(), &problem) == nil && problem.Reason != "":
-		return answer{reason: problem.Reason, detail: problem.Detail}
-	case w.Code == http.StatusInternalServerError: // in the format of a foreign protocol
-		return answer{reason: serve.Internal.Reason, detail: w.Body.String()}
+		return reply{reason: problem.Reason, detail: problem.Detail}
+	case w.Code == http.StatusInternalServerError: // in the format of a third-party protocol
+		return reply{reason: serve.Internal.Reason, detail: w.Body.String()}
 	case w.Code == http.StatusNoContent:
-		return answer{json: "{}"}
+		return reply{json: "{}"}
 	}
 
-	return answer{json: w.Body.String()}
+	return reply{json: w.Body.String()}
 }
 
-// inFrame tries one shard after the other, because only the SDK knows the right one.
-func (r *run) inFrame(c call, q proto.Message) (a answer) {
+// inFrame tries each shard in turn, because only the SDK knows how to route the operation.
+func (r *run) inFrame(c call, q proto.Message) (a reply) {
 	for got := range r.inEachShard(c, q) {
 		if a = got; got.reason != "" || r.meets(c.sample, got) {
 			break
@@ -195,35 +195,35 @@ func (r *run) inFrame(c call, q proto.Message) (a answer) {
 	return a
 }
 
-// inFirstShard is like inFrame, but accepts any answer.
-func (r *run) inFirstShard(c call, q proto.Message) answer {
+// inFirstShard is like inFrame, but accepts any response.
+func (r *run) inFirstShard(c call, q proto.Message) reply {
 	for got := range r.inEachShard(c, q) {
 		return got
 	}
-	return answer{}
+	return reply{}
 }
 
-// inEachShard sends a frame to each shard in turn, and yields the answers of those to which it belongs. If there is
-// none, it yields the last refusal. The key of the call stands for the client.
-func (r *run) inEachShard(c call, q proto.Message) iter.Seq[answer] {
+// inEachShard sends a frame to each shard in turn, and yields the replies of the shards that own the operation. If none does,
+// it yields the last rejection. The call's idempotency key identifies the client.
+func (r *run) inEachShard(c call, q proto.Message) iter.Seq[reply] {
 	op := r.operation(c.sample)
 	client := sha256.Sum256([]byte(cmp.Or(c.key, fmt.Sprint(r.frames.Add(1)))))
-	return func(yield func(answer) bool) {
+	return func(yield func(reply) bool) {
 		request, err := proto.Marshal(q)
 		if err != nil {
-			yield(answer{reason: serve.Invalid.Reason, detail: err.Error()}) // as the SDK does
+			yield(reply{reason: serve.Invalid.Reason, detail: err.Error()}) // as the SDK does
 			return
 		}
 
-		var refusal answer
+		var rejection reply
 		belongs := false
 		for _, shard := range r.Topology().Shards {
-			got := r.answerOfFrame(c, &corepb.PackedFrame{
+			got := r.sendFrame(c, &corepb.PackedFrame{
 				Client: client[:16], Shard: shard.ID, Seq: 1, Query: op.Number >= serve.FirstQuery,
 				Ops: servetest.Packed(&corepb.Op{Type: uint32(op.Type), Method: uint32(op.Number), Request: request}),
 			})
 			if strings.Contains(got.detail, "belongs to shard") {
-				refusal = got
+				rejection = got
 				continue
 			}
 
@@ -234,41 +234,41 @@ func (r *run) inEachShard(c call, q proto.Message) iter.Seq[answer] {
 		}
 
 		if !belongs {
-			yield(refusal)
+			yield(rejection)
 		}
 	}
 }
 
-// answerOfFrame sends a frame with one operation.
-func (r *run) answerOfFrame(c call, f *corepb.PackedFrame) answer {
+// sendFrame sends a frame with one operation.
+func (r *run) sendFrame(c call, f *corepb.PackedFrame) reply {
 	response := r.As(c.as).Frames(f)[0]
 	if len(response.Results) != 1 {
-		return answer{reason: serve.Unavailable.Reason, detail: response.String()}
+		return reply{reason: serve.Unavailable.Reason, detail: response.String()}
 	}
 
 	result := response.Results[0]
 	if result.Code != 0 {
-		return answer{reason: result.Reason, detail: result.Message}
+		return reply{reason: result.Reason, detail: result.Message}
 	}
-	return r.framedAnswer(c.sample, result.Response)
+	return r.decodeFrameReply(c.sample, result.Response)
 }
 
-func (r *run) framedAnswer(s *sample, encoded []byte) answer {
+func (r *run) decodeFrameReply(s *sample, encoded []byte) reply {
 	var m proto.Message = new(emptypb.Empty)
-	if name := s.value(answerType); name != "" {
+	if name := s.value(responseType); name != "" {
 		m = r.newMessage(protoreflect.FullName(name))
 	} else if method := methodOf(r.operation(s)); method != nil {
 		m = r.newMessage(method.Output().FullName())
 	}
-	return answerOf(m, proto.Unmarshal(encoded, m))
+	return replyOf(m, proto.Unmarshal(encoded, m))
 }
 
-// firstMessage is the stream of a client that sends one request, and leaves after the first answer.
+// firstMessage is a fake client stream that sends one request and disconnects after the first response.
 type firstMessage struct {
 	grpc.ServerStream
-	ctx             context.Context
-	end             context.CancelFunc
-	request, answer proto.Message
+	ctx            context.Context
+	end            context.CancelFunc
+	request, reply proto.Message
 }
 
 func (s *firstMessage) Context() context.Context { return s.ctx }
@@ -287,8 +287,8 @@ func (s *firstMessage) RecvMsg(m any) error {
 }
 
 func (s *firstMessage) SendMsg(m any) error {
-	if s.answer == nil {
-		s.answer = proto.Clone(m.(proto.Message))
+	if s.reply == nil {
+		s.reply = proto.Clone(m.(proto.Message))
 	}
 	s.end()
 	return nil

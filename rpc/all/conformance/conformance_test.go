@@ -40,7 +40,7 @@ func TestConformance(t *testing.T) {
 			t.Run("full disk", func(t *testing.T) { sub.in(t, checkFullDisk) })
 			t.Run("older member", func(t *testing.T) { sub.in(t, checkOlderMember) })
 			t.Run("shares", func(t *testing.T) { sub.in(t, checkShares) })
-			t.Run("hostile fields", sub.checkHostileFields)
+			t.Run("hostile fields", sub.checkMaliciousFields)
 		})
 	}
 }
@@ -52,7 +52,7 @@ func checkSamples(r *run) {
 		isRoute := op.HTTP && slices.ContainsFunc(r.typ.Routes, func(route serve.Route) bool { return route.Pattern == op.Name })
 		switch has := slices.ContainsFunc(r.samples, func(s *sample) bool { return r.operation(s).Name == op.Name && s.fails() == isRoute }); {
 		case !has && isRoute:
-			r.t.Errorf("%s has no sample with a wrong ticket, which is refused: add one to %s", op.Name, samplesFile(r.typ.Area))
+			r.t.Errorf("%s has no sample with a wrong ticket, which is rejected: add one to %s", op.Name, samplesFile(r.typ.Area))
 		case !has:
 			r.t.Errorf("%s has no sample that succeeds: add one to %s", op.Name, samplesFile(r.typ.Area))
 		}
@@ -60,19 +60,19 @@ func checkSamples(r *run) {
 
 	r.each(r.samples, func(s *sample) {
 		if r.changes(func() { r.plain(s) }) && s.fails() {
-			r.t.Errorf("%s: %s was refused, but has changed rows: a command must check everything before it writes", s.place, s.op)
+			r.t.Errorf("%s: %s was rejected, but has changed rows: a command must check everything before it writes", s.place, s.op)
 		}
 	})
 
 	r.expireAll(samplesFile(r.typ.Area))
 }
 
-// checkRetry loses the answer to each write, and repeats it twice with the same idempotency key.
+// checkRetry drops the response to each write, and retries the write twice with the same idempotency key.
 func checkRetry(r *run) {
-	const advice = "A repeated request must get the first answer. A handled operation must send its commands through serve.CallerOf."
+	const advice = "A retried request must get the original response. A handled operation must send its commands through serve.CallerOf."
 	r.each(r.samples, func(s *sample) {
 		if op := r.operation(s); s.has(ignoresKey) && op.Number != 0 {
-			r.t.Fatalf("%s: SDKs repeat %s, so it must take effect once: remove the note %s", s.place, s.op, ignoresKey)
+			r.t.Fatalf("%s: SDKs retry %s, so it must take effect once: remove the note %s", s.place, s.op, ignoresKey)
 		}
 
 		if !r.writes(s) || s.has(ignoresKey) {
@@ -82,7 +82,7 @@ func checkRetry(r *run) {
 
 		c := call{sample: s, as: r.root, key: s.place}
 		if !r.operation(s).HTTP {
-			c.message = r.request(s) // an answer may change the variables that the request uses
+			c.message = r.request(s) // a response may change the variables that the request uses
 		}
 
 		// The first step only records the key.
@@ -96,20 +96,21 @@ func checkRetry(r *run) {
 
 		r.expect(s, r.send(c), advice)
 		if r.changes(func() { r.expect(s, r.send(c), advice) }) && !s.has(reissues) {
-			r.t.Fatalf("%s: a repetition of %s has changed rows. %s", s.place, s.op, advice)
+			r.t.Fatalf("%s: a retry of %s has changed rows. %s", s.place, s.op, advice)
 		}
 	})
 }
 
-// splitSteps is before how many steps of each request a split is tried.
+// splitSteps is the number of steps per request before which a split is injected.
 const splitSteps = 3
 
-// checkSplit splits the shard that a request is about to reach, before a step. The node learns of it only from the answer.
+// checkSplit splits a shard just before a step of a request reaches it. The node learns of the split only from the shard's
+// response.
 func checkSplit(r *run, step int) {
 	const advice = "A shard has split during this request or an earlier one. Only what a shard executes for its own slots survives: see fsm.Type.Touches."
 	r.each(r.samples, func(s *sample) {
 		r.BeforeStep(step, func(shard uint32) {
-			// The new shard gets all slots but one, so whatever the step is for has moved.
+			// The new shard gets all slots but one, so the step's slot has almost certainly moved.
 			if _, slots := r.Shard(shard).View(); slots.First < slots.Last {
 				r.SplitAt(shard, slots.First+1)
 			}
@@ -145,7 +146,7 @@ func checkOlderMember(r *run) {
 	mixed.Nodes = append(slices.Clone(current.Nodes), catalog.Node{ID: "old", Level: level - 1})
 
 	r.each(r.samples, func(s *sample) {
-		var got answer
+		var got reply
 		r.SetTopology(&mixed)
 		changed := r.changes(func() { got = r.send(call{sample: s, as: r.root}) })
 		r.SetTopology(current)
@@ -185,7 +186,7 @@ func checkTenants(r *run) {
 
 func (r *run) intrude(c call) {
 	const advice = "Check names with serve.On, or filter a list with tenant.Names.Patterns."
-	var got answer
+	var got reply
 	if r.changes(func() { got = r.send(c) }) {
 		r.t.Fatalf("%s: %s of another tenant has changed rows, and got %v. %s", c.place, c.op, got, advice)
 	}
@@ -199,28 +200,29 @@ func (r *run) intrude(c call) {
 	}
 }
 
-// freesSpace begins the names of the operations that must work on a full disk, whatever their samples say.
+// freesSpace holds the name prefixes of operations that must work on a full disk, regardless of their samples' notes.
 var freesSpace = []string{"Delete", "Drop", "Erase", "Logout", "Revoke"}
 
-// checkFullDisk sends each request while the disks of the shards are nearly full, and again with space if it is refused.
+// checkFullDisk sends each request while the shards' disks are nearly full. If the request is rejected, it is sent again with
+// free space.
 func checkFullDisk(r *run) {
 	r.each(r.samples, func(s *sample) {
 		before := r.shardBytes()
-		var got answer
+		var got reply
 		r.Full.Store(true)
 
 		changed := r.changes(func() { got = r.send(call{sample: s, as: r.root}) })
 		r.Full.Store(false)
 		mustWork := s.has(essential) || slices.ContainsFunc(freesSpace, func(verb string) bool { return strings.HasPrefix(s.op, verb) })
 
-		// A batch reports the refusal for each of its items.
-		refused := got.reason == serve.DiskFull.Reason || strings.Contains(got.json, serve.DiskFull.Reason)
+		// A batch reports the rejection for each of its items.
+		rejected := got.reason == serve.DiskFull.Reason || strings.Contains(got.json, serve.DiskFull.Reason)
 		switch {
-		case refused && (mustWork || !r.writes(s)):
-			r.t.Fatalf("%s: %s is refused on a full disk, so users could not free space: mark its command with Essential", s.place, s.op)
-		case refused && changed:
-			r.t.Fatalf("%s: %s is refused on a full disk, but has changed rows", s.place, s.op)
-		case refused:
+		case rejected && (mustWork || !r.writes(s)):
+			r.t.Fatalf("%s: %s is rejected on a full disk, so users could not free space: mark its command with Essential", s.place, s.op)
+		case rejected && changed:
+			r.t.Fatalf("%s: %s is rejected on a full disk, but has changed rows", s.place, s.op)
+		case rejected:
 			r.plain(s)
 		case !mustWork && r.shardBytes() > before:
 			r.t.Fatalf("%s: %s stores more data on a full disk: remove Essential from its command, or note %s", s.place, s.op, essential)

@@ -20,7 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// checkDeclaration checks what needs no request.
+// checkDeclaration runs the static checks of a type's declaration, which need no requests.
 func checkDeclaration(r *run) {
 	for _, op := range r.ops {
 		if op.Number != 0 && op.Role != serve.Admin && op.Audit == serve.ConfigChange {
@@ -45,7 +45,7 @@ func checkDeclaration(r *run) {
 	r.checkMetrics()
 }
 
-// targets returns the fields that say what a request is for.
+// targets returns the fields that identify the target of a request.
 func targets(d protoreflect.MessageDescriptor) (list []protoreflect.FieldDescriptor) {
 	for i := range d.Fields().Len() {
 		switch f := d.Fields().Get(i); proto.GetExtension(f.Options(), options.E_Audit) {
@@ -91,7 +91,7 @@ var release = flag.Int("release", 0, "record that the operations up to this feat
 
 const releasedFile = "testdata/released.txt"
 
-// A node of the last release stops when it reads an operation that it does not know.
+// A node running the previous release halts when it reads an unknown operation.
 func TestOperationsThatAreNotReleasedHaveANewLevel(t *testing.T) {
 	levels := make(map[string]int)
 	var lines []string

@@ -19,9 +19,9 @@ func (sub subject) checkLateAttempts(t *testing.T) {
 	}
 }
 
-// checkLateAttempt holds back the first attempt at sample i before a step. Meanwhile another caller sends the same
-// request, the retry is answered, and all later samples are sent. The first attempt must then have no effect.
-// It reports whether the request has that many steps.
+// checkLateAttempt delays the first attempt at sample i before the given step. Meanwhile another client sends the same
+// request, the retry completes, and all later samples are sent. The delayed attempt must then have no effect. The result
+// reports whether the request has that many steps.
 func checkLateAttempt(r *run, i, step int) (reached bool) {
 	s := r.samples[i]
 	if op := r.operation(s); op.Number == 0 || op.Number >= serve.FirstQuery || s.fails() {
@@ -30,7 +30,7 @@ func checkLateAttempt(r *run, i, step int) (reached bool) {
 
 	r.each(r.samples[:i], r.plain)
 	q := r.request(s)
-	send := func(key string) answer {
+	send := func(key string) reply {
 		return r.inFirstShard(call{sample: s, as: r.root, key: key}, proto.Clone(q))
 	}
 
@@ -47,7 +47,7 @@ func checkLateAttempt(r *run, i, step int) (reached bool) {
 	reached = fired()
 	r.BeforeStep(0, nil)
 
-	var retry answer
+	var retry reply
 	if reached {
 		send("rival")
 		retry = send("late")
@@ -66,8 +66,8 @@ func checkLateAttempt(r *run, i, step int) (reached bool) {
 		<-ended
 	})
 	if changed && retry.reason == "" {
-		r.t.Errorf("%s: a first attempt at %s that was delayed before step %d has changed rows after its retry was answered. "+
-			"If the caller is Named, the answer must come from a command, not from a query.", s.place, s.op, step)
+		r.t.Errorf("%s: a first attempt at %s that was delayed before step %d has changed rows after its retry completed. "+
+			"If the caller is Named, the response must come from a command, not from a query.", s.place, s.op, step)
 	}
 	return reached
 }

@@ -17,8 +17,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// checkRestore makes a backup before each series of reads. A cluster with another number of shards restores it, and must
-// give the same answers.
+// checkRestore takes a backup before each series of reads and restores it into a cluster with a different number of shards,
+// which must return the same responses.
 func checkRestore(r *run) {
 	const advice = "The cluster was restored into another number of shards. RoutingKey must agree with State.Slot, " +
 		"State.Load must store each row, and Type.Settings must list each kind of settings."
@@ -54,7 +54,7 @@ func checkRestore(r *run) {
 	}
 }
 
-// backUp writes the rows of all groups to a directory. Nothing runs meanwhile, so they need no cut.
+// backUp writes the rows of all groups to a directory. The cluster is idle, so the rows are consistent without a cut.
 func (r *run) backUp() (dir string) {
 	header := &pb.BackupHeader{ClusterId: r.Topology().Cluster.ID, Level: fsm.Level, Created: timestamppb.Now()}
 	var parts []*pb.BackupPart

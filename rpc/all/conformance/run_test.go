@@ -20,7 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// settleTime is how long the background work of one sample has before the next.
+// settleTime is how long one sample's background work may run before the next sample is sent.
 const settleTime = 250 * time.Millisecond
 
 // subject is a data type with its samples.
@@ -82,21 +82,21 @@ func (r *run) each(samples []*sample, step func(s *sample)) {
 	}
 }
 
-// plain sends a sample once, as a caller who may do everything.
+// plain sends a sample once, with full permissions.
 func (r *run) plain(s *sample) {
 	const advice = "If a row is missed, check that all requests for it have the same RoutingKey. If an expired row is seen, its table lacks Until."
 	r.expect(s, r.send(call{sample: s, as: r.root}), advice)
 }
 
-func (r *run) meets(s *sample, got answer) bool {
+func (r *run) meets(s *sample, got reply) bool {
 	if s.fails() {
 		return got.reason == s.want
 	}
 	return got.reason == "" && r.vars.match(decodeJSON(r.vars.expand(s.want)), decodeJSON(got.json))
 }
 
-// expect ends the test unless a sample got its answer. advice says what a failure means.
-func (r *run) expect(s *sample, got answer, advice string) {
+// expect fails the test unless a sample got its expected response. advice explains what a failure means.
+func (r *run) expect(s *sample, got reply, advice string) {
 	r.t.Helper()
 	if !r.meets(s, got) {
 		r.t.Fatalf("%s: %s\ngot  %v\nwant %s\n%s", s.place, s.op, got, r.vars.expand(s.want), advice)
@@ -155,7 +155,7 @@ func (r *run) changes(f func()) bool {
 	return !maps.Equal(before, r.rows())
 }
 
-// checkRows ends the test if a row is in the wrong shard, or if the type finds that an invariant is broken.
+// checkRows fails the test if a row is in the wrong shard, or if the type reports a violated invariant.
 func (r *run) checkRows(place string) {
 	synctest.Wait()
 	state := r.typ.State

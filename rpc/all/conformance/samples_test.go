@@ -14,25 +14,25 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-// The notes of a sample, each with the check from which it makes an exception.
+// The notes that a sample can carry. Each comment names the check that the note affects.
 const (
-	wholeArea  = "whole-area"  // tenants: no tenant may do this
-	public     = "public"      // tenants: the answer is the same for all
-	essential  = "essential"   // full disk: the command is accepted
-	ignoresKey = "ignores-key" // retry: an idempotency key has no effect
-	reissues   = "reissues"    // retry: a repetition replaces a secret that was lost with the first answer
-	notStored  = "not-stored"  // restore: the answer comes from the memory of nodes
-	tolerates  = "tolerates="  // hostile fields: the field after = may have any value
-	answerType = "answer="     // the full name of the answer, for an operation that only exists in frames
+	wholeArea    = "whole-area"  // tenants: no tenant may do this
+	public       = "public"      // tenants: the response is the same for all
+	essential    = "essential"   // full disk: the command is accepted
+	ignoresKey   = "ignores-key" // retry: an idempotency key has no effect
+	reissues     = "reissues"    // retry: a retry replaces a secret that was lost with the first response
+	notStored    = "not-stored"  // restore: the response comes from the memory of nodes
+	tolerates    = "tolerates="  // hostile fields: the field after = may have any value
+	responseType = "answer="     // the full name of the response message, for an operation that only exists in frames
 )
 
-// sample is a request with the answer that it must get, after all earlier samples of its file.
+// sample is a request and its expected response, given that all earlier samples in its file have run.
 type sample struct {
 	place   string        // file and line
 	wait    time.Duration // before the request
 	op      string        // serve.Op.Method, or a method of HTTP with a path
 	request string        // JSON, or any body for HTTP
-	want    string        // a part of the answer as JSON, or the reason of an error
+	want    string        // a part of the response as JSON, or the reason of an error
 	notes   []string
 	headers []string // names and values in turn
 }
@@ -53,7 +53,7 @@ func (s *sample) fails() bool { return !strings.HasPrefix(s.want, "{") }
 
 var (
 	requestLine = regexp.MustCompile(`^(\w+(?: /\S*)?) (\{.*\}|".*")$`)
-	knownNote   = regexp.MustCompile(`^(` + strings.Join([]string{wholeArea, public, essential, ignoresKey, reissues, notStored, tolerates + `\S+`, answerType + `\S+`}, "|") + `)$`)
+	knownNote   = regexp.MustCompile(`^(` + strings.Join([]string{wholeArea, public, essential, ignoresKey, reissues, notStored, tolerates + `\S+`, responseType + `\S+`}, "|") + `)$`)
 )
 
 func samplesFile(area access.Area) string {
@@ -100,7 +100,7 @@ func parseSamples(file, text string) (samples []*sample, err error) {
 			notes, _, _ := strings.Cut(rest, "#")
 			samples[len(samples)-1].notes = append(samples[len(samples)-1].notes, strings.Fields(notes)...)
 		default:
-			return nil, fmt.Errorf("%s: use OPERATION {REQUEST}, => {ANSWER}, => REASON, note NOTE, header NAME VALUE or wait DURATION", place)
+			return nil, fmt.Errorf("%s: use OPERATION {REQUEST}, => {RESPONSE}, => REASON, note NOTE, header NAME VALUE or wait DURATION", place)
 		}
 	}
 
@@ -115,7 +115,7 @@ func parseSamples(file, text string) (samples []*sample, err error) {
 	return samples, nil
 }
 
-// variables has the values that answers have given to "?name". In later lines, $name stands for them.
+// variables holds the values that "?name" placeholders have captured from responses. Later lines refer to them as $name.
 type variables map[string]string
 
 var variable = regexp.MustCompile(`\$[a-z_]+`)
@@ -129,7 +129,7 @@ func (v variables) expand(text string) string {
 	})
 }
 
-// match reports whether got has all that want has, and sets the variables that want defines. Lists must have the same length.
+// match reports whether want is a subset of got, and sets the variables that want defines. Lists must have the same length.
 func (v variables) match(want, got any) bool {
 	switch want := want.(type) {
 	case map[string]any:
@@ -152,7 +152,7 @@ func (v variables) match(want, got any) bool {
 	return want == got
 }
 
-func TestMalformedSamplesAreRefused(t *testing.T) {
+func TestMalformedSamplesAreRejected(t *testing.T) {
 	for _, text := range []string{"Get {}", "Get {}\n=> {", "Get\n=> {}", "Get {}\n=> {}\nnote fast", "wait soon", "=> {}"} {
 		if _, err := parseSamples("file", text); err == nil {
 			t.Errorf("%q was accepted", text)
@@ -160,13 +160,13 @@ func TestMalformedSamplesAreRefused(t *testing.T) {
 	}
 }
 
-func TestAnAnswerMustHaveAllThatItsSampleExpects(t *testing.T) {
-	const answer = `{"id": "7", "empty": "", "list": [{"a": 1, "b": 2}]}`
+func TestAResponseMustHaveAllThatItsSampleExpects(t *testing.T) {
+	const reply = `{"id": "7", "empty": "", "list": [{"a": 1, "b": 2}]}`
 	for want, matches := range map[string]bool{
 		`{}`: true, `{"id": "?id", "list": [{"a": 1}]}`: true,
 		`{"id": 7}`: false, `{"other": 1}`: false, `{"empty": "?x"}`: false, `{"list": []}`: false, `{"list": [{"a": 2}]}`: false,
 	} {
-		if got := make(variables).match(decodeJSON(want), decodeJSON(answer)); got != matches {
+		if got := make(variables).match(decodeJSON(want), decodeJSON(reply)); got != matches {
 			t.Errorf("%s: got a match: %v, want %v", want, got, matches)
 		}
 	}

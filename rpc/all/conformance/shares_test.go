@@ -10,13 +10,13 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// checkShares sends each request with an idempotency key. What the shards then keep for
-// retries must count against the share of the caller.
+// checkShares sends each request with an idempotency key. The resulting idempotency records must count against the client's
+// fair share.
 func checkShares(r *run) {
 	r.each(r.samples, func(s *sample) {
 		r.send(call{sample: s, as: r.root, key: s.place})
 		if n := r.Unowned.Load(); n > 0 {
-			r.t.Fatalf("%s: %s leaves %d retry records that count against no share: execute its commands with serve.CallerOf", s.place, s.op, n)
+			r.t.Fatalf("%s: %s leaves %d idempotency records that count against no fair share: execute its commands with serve.CallerOf", s.place, s.op, n)
 		}
 	})
 }
@@ -44,7 +44,7 @@ func TestEveryCapIsDocumented(t *testing.T) {
 
 		for _, c := range caps {
 			if !bytes.Contains(page, []byte("| `"+c.Name+"` |")) {
-				r.t.Errorf("docs/operations/caps.md has no row for the cap %s: say who gets which share, and how to make room", c.Name)
+				r.t.Errorf("docs/operations/caps.md has no row for the cap %s: say who gets which share, and how to free capacity", c.Name)
 			}
 			if used := c.Used(); used < 0 || used > c.Max/100 {
 				r.t.Errorf("a new cluster uses %d of %d of the cap %s", used, c.Max, c.Name)

@@ -14,10 +14,10 @@ import (
 )
 
 // New encodes a request as a call to a state machine operation.
-func New(typeID, op uint8, q proto.Message) fsm.Call {
-	body, err := codec.Marshal(q)
+func New(typeID, op uint8, req proto.Message) fsm.Call {
+	body, err := codec.Marshal(req)
 	if err != nil {
-		panic(fmt.Sprintf("encode %T: %v", q, err)) // happens only if the message is changed meanwhile
+		panic(fmt.Sprintf("encode %T: %v", req, err)) // happens only if the message is changed meanwhile
 	}
 	return fsm.Call{Type: typeID, Op: op, Body: body}
 }

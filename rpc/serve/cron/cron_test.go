@@ -111,7 +111,7 @@ func TestSpellingsOfOneSchedule(t *testing.T) {
 	}
 }
 
-func TestBadAndNeverRunningExpressionsAreRefused(t *testing.T) {
+func TestBadAndNeverRunningExpressionsAreRejected(t *testing.T) {
 	for _, c := range []struct{ expr, zone, want string }{
 		{"0 0 30 2 *", "UTC", "never runs"},
 		{"0 0 31 4,6 */2", "", "never runs"},

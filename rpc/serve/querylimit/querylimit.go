@@ -40,7 +40,7 @@ type Config struct {
 	Draining <-chan struct{}
 }
 
-// Limiter runs queries in FIFO order. An authenticated principal may use at most half of the concurrency slots, so that it
+// Limiter runs queries in FIFO order. An authenticated principal may use half of the concurrency slots (rounded up), so that it
 // cannot starve others. A Limiter is safe for concurrent use.
 type Limiter struct {
 	cfg    Config

@@ -185,14 +185,14 @@ func (c *Cluster) DiskFree() (uint64, bool) { return 0, false }
 
 func (c *Cluster) ClockOffset() (time.Duration, bool) { return 0, false }
 
-func (c *Cluster) HandleGather(topic string, answer func([]byte) ([]byte, error)) {
-	c.topics.Store(topic, answer)
+func (c *Cluster) HandleGather(topic string, handler func([]byte) ([]byte, error)) {
+	c.topics.Store(topic, handler)
 }
 
 func (c *Cluster) Gather(_ context.Context, topic string, request []byte) map[string][]byte {
 	if f, ok := c.topics.Load(topic); ok {
-		if answer, err := f.(func([]byte) ([]byte, error))(request); err == nil {
-			return map[string][]byte{"n1": answer}
+		if resp, err := f.(func([]byte) ([]byte, error))(request); err == nil {
+			return map[string][]byte{"n1": resp}
 		}
 	}
 	return nil
@@ -206,17 +206,17 @@ func (c *Cluster) AskAny(context.Context, string, []byte) ([]byte, bool) { retur
 
 func (c *Cluster) PublicWritesPaused() bool { return false }
 
-func (c *Cluster) HandleLeader(topic string, answer func(context.Context, uint32, []byte) ([]byte, error)) {
-	c.topics.Store(topic, answer)
+func (c *Cluster) HandleLeader(topic string, handler func(context.Context, uint32, []byte) ([]byte, error)) {
+	c.topics.Store(topic, handler)
 }
 
 func (c *Cluster) AskLeader(ctx context.Context, group uint32, topic string, request []byte, _ bool) ([]byte, error) {
 	f, _ := c.topics.Load(topic)
 	for {
 		if group == serve.CatalogGroup || !c.Shard(group).Silent.Load() {
-			answer, err := f.(func(context.Context, uint32, []byte) ([]byte, error))(ctx, group, request)
+			resp, err := f.(func(context.Context, uint32, []byte) ([]byte, error))(ctx, group, request)
 			if !errors.Is(err, fsm.ErrNotLeader) {
-				return answer, err
+				return resp, err
 			}
 		}
 

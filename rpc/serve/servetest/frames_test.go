@@ -100,8 +100,8 @@ func TestFramesTakeEffectOnceWhateverTheirRetriesMeet(t *testing.T) {
 // The first attempt does not learn whether the child has executed the operation. The second cannot execute it.
 func TestRetryFindsTheForwardedResultOrRulesItOut(t *testing.T) {
 	for name, test := range map[string]struct {
-		change  func(*world)
-		refusal string
+		change    func(*world)
+		rejection string
 	}{
 		"deadline passed": {func(*world) { time.Sleep(20 * time.Second) }, "EXPIRED"},
 		"full disk":       {func(w *world) { w.Shard(4).FailNext(servetest.DiskFull) }, "DISK_FULL"},
@@ -112,7 +112,7 @@ func TestRetryFindsTheForwardedResultOrRulesItOut(t *testing.T) {
 		for _, fault := range []servetest.Fault{servetest.Lost, servetest.Answered} {
 			t.Run(fmt.Sprint(name, fault), func(t *testing.T) {
 				inWorld(t, func(_ *testing.T, w *world) {
-					second := test.refusal
+					second := test.rejection
 					third := "UNAVAILABLE"
 
 					want := counts{}
@@ -168,7 +168,7 @@ func TestFrameIsNotForwardedAfterTheChildHasForgottenIt(t *testing.T) {
 	})
 }
 
-func TestOnlyAShardThatNeverSplitRefusesForeignOperations(t *testing.T) {
+func TestOnlyAShardThatNeverSplitRejectsForeignOperations(t *testing.T) {
 	inWorld(t, func(_ *testing.T, w *world) {
 		w.send(frame(opAdd, raw{200}), "INVALID")
 		q := frame(opAdd, raw{top})

@@ -23,21 +23,21 @@ func (c *Cluster) Frames(frames ...*pb.PackedFrame) []*pb.FrameResponse {
 
 func (c *Cluster) frames(ctx context.Context, frames []*pb.PackedFrame) []*pb.FrameResponse {
 	c.t.Helper()
-	st := &exchange{ctx: ctx, frames: frames, answered: make(chan struct{})}
+	st := &exchange{ctx: ctx, frames: frames, done: make(chan struct{})}
 	if err := c.Conn.Stream("/holdfast.v1.Data/Frames", st); err != nil {
 		c.t.Fatal(err)
 	}
-	return st.answers
+	return st.responses
 }
 
 // exchange is a fake SDK stream that sends frames and closes once each has a response.
 type exchange struct {
 	grpc.ServerStream
-	ctx      context.Context
-	frames   []*pb.PackedFrame
-	sent     int
-	answers  []*pb.FrameResponse
-	answered chan struct{}
+	ctx       context.Context
+	frames    []*pb.PackedFrame
+	sent      int
+	responses []*pb.FrameResponse
+	done      chan struct{}
 }
 
 func (e *exchange) Context() context.Context { return e.ctx }
@@ -46,7 +46,7 @@ func (*exchange) SendHeader(metadata.MD) error { return nil }
 
 func (e *exchange) RecvMsg(m any) error {
 	if e.sent == len(e.frames) {
-		<-e.answered
+		<-e.done
 		return io.EOF
 	}
 
@@ -56,8 +56,8 @@ func (e *exchange) RecvMsg(m any) error {
 }
 
 func (e *exchange) SendMsg(r any) error {
-	if e.answers = append(e.answers, proto.Clone(r.(*pb.FrameResponse)).(*pb.FrameResponse)); len(e.answers) == len(e.frames) {
-		close(e.answered)
+	if e.responses = append(e.responses, proto.Clone(r.(*pb.FrameResponse)).(*pb.FrameResponse)); len(e.responses) == len(e.frames) {
+		close(e.done)
 	}
 	return nil
 }
@@ -95,13 +95,13 @@ func (c *Cluster) rest(ctx context.Context, method, path, body string, headers [
 	w := httptest.NewRecorder()
 	c.Server.HTTP.ServeHTTP(w, q)
 
-	answer := make(map[string]any)
-	if err := json.Unmarshal(w.Body.Bytes(), &answer); err != nil {
+	decoded := make(map[string]any)
+	if err := json.Unmarshal(w.Body.Bytes(), &decoded); err != nil {
 		c.t.Fatalf("%s %s: %q: %v", method, path, w.Body, err)
 	}
 
 	if kind := w.Header().Get("Content-Type"); (w.Code >= http.StatusBadRequest) != (kind == "application/problem+json") {
 		c.t.Errorf("%s %s: got status %d with content type %s", method, path, w.Code, kind)
 	}
-	return w.Code, answer
+	return w.Code, decoded
 }

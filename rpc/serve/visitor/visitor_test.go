@@ -52,7 +52,7 @@ func TestOnlyTheHostOfAReferrerIsKept(t *testing.T) {
 	}
 }
 
-func TestOpenRefusesOtherFiles(t *testing.T) {
+func TestOpenRejectsOtherFiles(t *testing.T) {
 	for _, path := range []string{"missing.mmdb", "visitor.go"} {
 		if _, err := Open(path); err == nil {
 			t.Errorf("%s: got no error", path)

@@ -66,7 +66,7 @@ func TestAStalledResponseDoesNotBlockTheSender(t *testing.T) {
 	}
 }
 
-func TestURLsThatCannotWorkAreRefused(t *testing.T) {
+func TestURLsThatCannotWorkAreRejected(t *testing.T) {
 	for target, valid := range map[string]bool{
 		"http://a:0": false, "http://a:65536": false, "http://a/?x y": false, "http://[::1]:65535/?x%20y": true,
 	} {

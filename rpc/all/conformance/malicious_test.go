@@ -15,24 +15,24 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// hostile is a value that a careless or malicious caller could send.
-type hostile struct {
+// badValue is a value that a buggy or malicious client could send.
+type badValue struct {
 	name  string
 	value any
-	// never is true if no field can make sense of the value, so that a write must refuse it.
+	// never is true if the value is invalid for every field, so that a write must reject it.
 	never bool
 }
 
 const hugeSize = 300_000 // more than a frame
 
 var (
-	huge         = strings.Repeat("x", hugeSize)
-	hostileTexts = []hostile{
+	huge     = strings.Repeat("x", hugeSize)
+	badTexts = []badValue{
 		{"empty", "", false}, {"a path", "../..", false}, {"NUL", "a\x00b", false}, {"not UTF-8", "a\xffb", false},
 		{"long", huge[:513], false}, {"huge", huge, true},
 	}
-	hostileValues = map[protoreflect.Kind][]hostile{
-		protoreflect.StringKind: hostileTexts,
+	badValues = map[protoreflect.Kind][]badValue{
+		protoreflect.StringKind: badTexts,
 		protoreflect.BytesKind:  {{"empty", []byte{}, false}, {"garbage", []byte("\xff\x00{"), false}, {"huge", []byte(huge), true}},
 		protoreflect.BoolKind:   {{"true", true, false}, {"false", false, false}},
 		protoreflect.EnumKind:   {{"unknown", protoreflect.EnumNumber(9999), true}},
@@ -45,7 +45,7 @@ var (
 			{"negative", -1.0, false}, {"tiny", 1e-300, false}, {"vast", 1e300, false}, {"NaN", math.NaN(), true}, {"infinite", math.Inf(1), true},
 		},
 	}
-	hostileTimes = []hostile{
+	badTimes = []badValue{
 		{"in the year 1", &timestamppb.Timestamp{Seconds: -62_135_596_800}, false},
 		{"in the year 9999", &timestamppb.Timestamp{Seconds: serve.LastMoment / 1000}, false},
 		{"no time", &timestamppb.Timestamp{Seconds: math.MaxInt64, Nanos: -1}, true},
@@ -57,24 +57,24 @@ var (
 	}
 )
 
-func valuesFor(f protoreflect.FieldDescriptor) []hostile {
+func valuesFor(f protoreflect.FieldDescriptor) []badValue {
 	if f.Message() != nil && f.Message().FullName() == "google.protobuf.Timestamp" {
-		return hostileTimes
+		return badTimes
 	}
 	if kind, ok := sameValues[f.Kind()]; ok {
-		return hostileValues[kind]
+		return badValues[kind]
 	}
-	return hostileValues[f.Kind()]
+	return badValues[f.Kind()]
 }
 
-func (h hostile) reflected() protoreflect.Value {
+func (h badValue) reflected() protoreflect.Value {
 	if m, ok := h.value.(proto.Message); ok {
 		return protoreflect.ValueOfMessage(proto.Clone(m).ProtoReflect())
 	}
 	return protoreflect.ValueOf(h.value)
 }
 
-// mutation spoils one field of a message.
+// mutation corrupts one field of a message.
 type mutation struct {
 	field, value string // for messages; nested fields have dots
 	never        bool
@@ -86,7 +86,7 @@ const (
 	longList = 2000
 )
 
-// mutations returns the ways to spoil each field of a message, whether a sample sets it or not.
+// mutations returns all ways to corrupt each field of a message, including fields that the sample does not set.
 func mutations(d protoreflect.MessageDescriptor, depth int) []mutation {
 	list := []mutation{{"an unknown field", "set", false, func(m protoreflect.Message) {
 		m.SetUnknown(protowire.AppendVarint(protowire.AppendTag(nil, 9999, protowire.VarintType), 1))
@@ -180,11 +180,11 @@ func firstMessageIn(m protoreflect.Message, f protoreflect.FieldDescriptor) prot
 	return list.Get(0).Message()
 }
 
-// afterAttack is how many samples use the rows that an attack has left.
+// afterAttack is the number of samples that are sent after an attack, to exercise the rows that it left behind.
 const afterAttack = 12
 
-// checkHostileFields attacks the first successful sample of each operation, in a cluster of its own.
-func (sub subject) checkHostileFields(t *testing.T) {
+// checkMaliciousFields attacks the first successful sample of each operation, each in a fresh cluster.
+func (sub subject) checkMaliciousFields(t *testing.T) {
 	var attacked []string
 	for i, s := range sub.samples {
 		if s.fails() || slices.Contains(attacked, s.op) {
@@ -197,7 +197,7 @@ func (sub subject) checkHostileFields(t *testing.T) {
 				r.each(r.samples[:i], r.plain)
 				r.each(r.samples[i:i+1], r.attack)
 
-				// Whatever was accepted is in the rows now. It may change the answers, but must break nothing.
+				// Accepted mutations are now stored. They may change responses, but must not break anything.
 				for _, later := range r.samples[i:min(i+afterAttack, len(r.samples))] {
 					r.survives(later.place+", after the attack", r.send(call{sample: later, as: r.root}))
 				}
@@ -208,9 +208,9 @@ func (sub subject) checkHostileFields(t *testing.T) {
 	}
 }
 
-func (r *run) survives(what string, got answer) {
+func (r *run) survives(what string, got reply) {
 	if got.reason == serve.Internal.Reason {
-		r.t.Errorf("%s: got %s, want an answer or a clear error", what, got)
+		r.t.Errorf("%s: got %s, want a response or a clear error", what, got)
 	}
 }
 
@@ -221,26 +221,26 @@ func (r *run) attack(s *sample) {
 		return
 	}
 
-	r.needsItsName(s)
-	r.limitsItsPages(s)
+	r.checkRoutingKeyRequired(s)
+	r.checkPageSizeLimit(s)
 	list := mutations(r.request(s).ProtoReflect().Descriptor(), 1)
 
-	// What must be refused goes first. Later, an accepted request may have used up the sample's target.
-	mustRefuse := func(m mutation) bool {
+	// Send the mutations that must be rejected first, because an accepted request may consume the sample's target.
+	mustReject := func(m mutation) bool {
 		return m.never && !s.isTolerated(m.field)
 	}
 
 	for _, first := range []bool{true, false} {
 		for _, m := range list {
-			if mustRefuse(m) == first {
+			if mustReject(m) == first {
 				r.try(s, m, first)
 			}
 		}
 	}
 }
 
-// needsItsName sends a request for a single routing key without that key.
-func (r *run) needsItsName(s *sample) {
+// checkRoutingKeyRequired checks that a request for a single routing key is rejected if that key is missing.
+func (r *run) checkRoutingKeyRequired(s *sample) {
 	q, isRouted := r.request(s).(interface {
 		proto.Message
 		RoutingKey() string
@@ -263,8 +263,8 @@ func (r *run) needsItsName(s *sample) {
 	}
 }
 
-// limitsItsPages asks a list for the largest page, and for a larger one.
-func (r *run) limitsItsPages(s *sample) {
+// checkPageSizeLimit checks that a list operation accepts the maximum page size and rejects a larger one.
+func (r *run) checkPageSizeLimit(s *sample) {
 	q := r.request(s)
 	f := q.ProtoReflect().Descriptor().Fields().ByName("page_size")
 	if f == nil || s.isTolerated("page_size") {
@@ -284,22 +284,22 @@ func (s *sample) isTolerated(field string) bool {
 	return slices.Contains(strings.Split(s.value(tolerates), ","), field)
 }
 
-func (r *run) try(s *sample, m mutation, mustRefuse bool) {
+func (r *run) try(s *sample, m mutation, mustReject bool) {
 	what := fmt.Sprintf("%s: %s with %s %s", s.place, s.op, m.field, m.value)
 	q := r.request(s)
 	m.apply(q.ProtoReflect())
 
 	send := func() { r.survives(what, r.send(call{sample: s, as: r.root, message: q})) }
-	if !mustRefuse || !r.writes(s) {
+	if !mustReject || !r.writes(s) {
 		send()
 		return
 	}
 
-	var got answer
+	var got reply
 	changed := r.changes(func() { got = r.send(call{sample: s, as: r.root, message: q}) })
 	r.survives(what, got)
 
-	// A batch refuses the item and executes the others.
+	// A batch rejects the item and executes the others.
 	if changed && got.reason == "" && !strings.Contains(got.json, serve.Invalid.Reason) {
 		r.t.Errorf("%s was executed: check the field with package serve/check, or note %s%s", what, tolerates, m.field)
 	}
