@@ -35,13 +35,13 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 )
 
-// attack is what each connection of a hostile caller does until the context ends. It ignores all errors.
+// attack is the work that each connection of a malicious client does until the context is done. It ignores all errors.
 type attack struct {
 	name string
 	run  func(context.Context, target)
 }
 
-// storeLargeAnswers stores what makes lists as large as they can be.
+// storeLargeAnswers stores data that makes list responses as large as possible.
 func storeLargeAnswers(t *testing.T, shop target) {
 	for range 30 {
 		payload := make([]byte, 190_000)
@@ -108,7 +108,7 @@ func overREST(name, method, path, text string) attack {
 	}}
 }
 
-// overBeanstalk sends a text on several connections, and reads nothing.
+// overBeanstalk sends text on several connections and never reads the replies.
 func overBeanstalk(name, text string) attack {
 	return attack{name, func(ctx context.Context, n target) {
 		for range 8 {
@@ -186,7 +186,7 @@ func eachMethod(visit func(name string, m protoreflect.MethodDescriptor)) {
 	}
 }
 
-// unread begins calls and never reads their answers.
+// unread starts calls and never reads their responses.
 func unread(name, method string, q proto.Message, options ...grpc.CallOption) attack {
 	return overGRPC(name, func(ctx context.Context, conn *grpc.ClientConn) {
 		for range 16 {
@@ -242,7 +242,7 @@ func framesOfLists(t *testing.T) attack {
 	})
 }
 
-// incompleteRequests announces messages of 4 MB, and never sends their end.
+// incompleteRequests announces 4 MB messages and never finishes sending them.
 func incompleteRequests(name, method string) attack {
 	start := append([]byte{0, 0, 0x3f, 0, 0}, make([]byte, 4_000_000)...)
 	return attack{name, func(ctx context.Context, n target) {

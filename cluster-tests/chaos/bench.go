@@ -18,7 +18,7 @@ const (
 	benched   = "benched"
 )
 
-// readyBench creates the policy of benched. It never denies, so its counters have every check.
+// readyBench creates the rate-limit policy for benched. The policy never denies, so its counters include every check.
 func readyBench(cl *client.Client) error {
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
@@ -26,8 +26,8 @@ func readyBench(cl *client.Client) error {
 	return err
 }
 
-// bench runs holdfast bench as a process of its own, which knows nothing of the faults. The operations that it reports
-// must match the counters.
+// bench runs holdfast bench as a separate process that is unaware of the faults. The number of operations it reports must match
+// the counters.
 func (r *run) bench() {
 	const length = 10 * time.Second
 	cmd := r.c.command("bench", "limit-check", "--clients", "8", "--keys", fmt.Sprint(benchKeys), "--duration", length.String(),

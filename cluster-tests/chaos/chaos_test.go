@@ -91,14 +91,14 @@ func (s *settings) plan(kind string, nodes int) *Plan {
 	case boltdb:
 		p.Kinds = []string{"kill-leader", "kill-follower", "kill-all", "rolling-restart"}
 		p.RaftLog = "boltdb"
-	case "fall-behind": // the leaders are killed afterwards, so that replicas that received the state lead
+	case "fall-behind": // kill the leaders afterwards, so that replicas restored from a snapshot lead
 		p.Kinds = []string{"fall-behind", "kill-leader", "kill-leader"}
 		p.Each = true
 		p.ShortLogs = true
 	case "join": // the leaders are killed afterwards, so that new nodes lead
 		p.Kinds = append(slices.Repeat([]string{"join"}, nodes-1), "kill-leader", "kill-leader")
 		p.Each = true
-	case splitting: // only one node loses its data, so that the others have the whole logs of the new shards
+	case splitting: // only one node loses its data, so the others keep the complete logs of the new shards
 		p.Kinds = []string{"split", "split-kill-leader", "split-absent", "split-partition", "split-kill-all", "split-kill-leader", "split-wipe", "split"}
 		p.Each = true
 	case splittingBehind:
@@ -113,7 +113,7 @@ func (s *settings) plan(kind string, nodes int) *Plan {
 	return p
 }
 
-// missing returns what this machine lacks for a plan, or nil.
+// missing returns an error if this machine lacks something that the plan needs.
 func (p *Plan) missing() error {
 	list, err := nemesesOf(p.Kinds)
 	if err != nil {
@@ -130,7 +130,7 @@ func (p *Plan) missing() error {
 	return nil
 }
 
-// This is the history of make test.
+// This is the one history that make test runs.
 func TestThreeProcessesServeAllDataTypesThroughAKill(t *testing.T) {
 	s := readSettings(t)
 	thoroughly(t, "kill", func(t *testing.T, tail int) *Result {
@@ -175,7 +175,7 @@ func TestChaos(t *testing.T) {
 	sums := make(map[string]*tally)
 	shares := make(models.Shares)
 	run := func(i int, types []models.Type) {
-		// Three and five nodes alternate. In the next round, each kind has the other number.
+		// Alternate between three and five nodes. In the next round, each kind runs with the other cluster size.
 		p := s.plan(kinds[i%len(kinds)], cmp.Or(s.nodes, []int{3, 5}[(i+i/len(kinds)*(len(kinds)+1))%2]))
 		p.Seed = s.seed + uint64(i)
 		p.Types = types
@@ -217,9 +217,9 @@ func TestChaos(t *testing.T) {
 	t.Log("\n" + shares.Table())
 }
 
-// catchUp runs further histories with the data types that have less than a twentieth of the operations, and fails the
-// test if that does not help. A type can fall short by chance: some faults leave much less time for work than others.
-// The histories must add to shares.
+// catchUp runs extra histories for the data types that received less than 5% of the operations, and fails the test if they still
+// fall short. That can happen by chance, because some faults leave much less time for work than others. The extra histories must
+// add their operations to shares.
 func catchUp(t *testing.T, shares models.Shares, history func(types []models.Type)) {
 	t.Helper()
 	const most = 20
@@ -237,8 +237,8 @@ func catchUp(t *testing.T, shares models.Shares, history func(types []models.Typ
 	}
 }
 
-// thoroughly runs a history. If nothing was wrong but a check had too little to examine, it runs a longer one. A check
-// that stays idle fails the test in the end, and any other violation fails it at once.
+// thoroughly runs a history, and runs a longer one if the only violation was that a check had too little data. The test fails if
+// a check never gets enough data. Any other violation fails it immediately.
 func thoroughly(t *testing.T, name string, history func(t *testing.T, tail int) *Result) {
 	t.Helper()
 	tails := []int{150, 600, 2400}

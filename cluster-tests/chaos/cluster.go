@@ -23,13 +23,13 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// binary builds the program once for all tests of this process. plantedBinary builds it with support for planted bugs.
+// binary builds the server once for all tests in this process. plantedBinary builds it with support for injected bugs.
 var (
 	binary        = sync.OnceValues(func() (string, error) { return build("holdfast") })
 	plantedBinary = sync.OnceValues(func() (string, error) { return build("holdfast-planted", "-tags", "planted") })
 )
 
-// buildDir returns the directory of the programs. TestMain deletes it.
+// buildDir returns the directory that holds the binaries. TestMain deletes it.
 var buildDir = sync.OnceValues(func() (string, error) { return os.MkdirTemp("", "holdfast-chaos-*") })
 
 func build(name string, flags ...string) (string, error) {
@@ -46,43 +46,43 @@ func build(name string, flags ...string) (string, error) {
 	return path, nil
 }
 
-// Release is an earlier version of the program. The zero value means this build.
+// Release is an earlier version of the binary. The zero value means the current build.
 type Release struct {
 	Path string
-	// Flags are further flags of holdfast start, separated by spaces.
+	// Flags are extra flags for holdfast start, separated by spaces.
 	Flags string
 }
 
 // Options describe the cluster to start.
 type Options struct {
 	Nodes int
-	// Begin is how many nodes start at first, by default all. The others join later.
+	// Begin is the number of nodes that start initially (default: all). The others join later.
 	Begin int
 	// Dir is where the nodes write. If it is empty, a temporary directory is used and deleted if the test passes.
 	Dir string
 	// Disks gives each node a file system of its own, which can be filled and frozen.
 	Disks bool
-	// Direct means that no links are cut, so nodes need no proxies. A proxy would accept connections for a dead node, which
-	// keeps the others from noticing its end at once.
+	// Direct connects the nodes without proxies, for tests that cut no links. A proxy accepts connections on behalf of a dead
+	// node, which keeps the other nodes from noticing the crash immediately.
 	Direct bool
-	// Shards is 4 by default. Replicas is how many each shard has, by default as many as there are nodes.
+	// Shards is the number of shards (default 4). Replicas is the replication factor (default: the number of nodes).
 	Shards, Replicas int
-	// Checksum is how often replicas compare their states, default checksumEvery.
+	// Checksum is the interval at which replicas compare state checksums (default checksumEvery).
 	Checksum time.Duration
 	// The following are settings of the nodes. Zero values mean the nodes' defaults.
 	Heartbeat         time.Duration
 	TrailingEntries   uint64
 	RaftLog, LogLevel string
-	// Bug is planted into all nodes.
+	// Bug is injected into all nodes.
 	Bug inject.Bug
-	// Release is the program with which the nodes begin, by default this build.
+	// Release is the binary that the nodes run initially (default: the current build).
 	Release Release
 }
 
 const (
-	// checksumEvery is short, so that every history has comparisons of states.
+	// checksumEvery is short so that every history includes checksum comparisons.
 	checksumEvery = 5 * time.Second
-	// checksumUsual is the default of nodes. Measurements end before the first comparison.
+	// checksumUsual is the server's default interval. Measurements finish before the first comparison.
 	checksumUsual = 5 * time.Minute
 )
 
@@ -96,7 +96,7 @@ type Cluster struct {
 	later  []*Node // nodes that have not joined yet
 }
 
-// Node is one node: its process, and what outlives the process.
+// Node is a cluster member: its current process and the state that survives restarts.
 type Node struct {
 	c       *Cluster
 	Name    string
@@ -106,16 +106,16 @@ type Node struct {
 	join    []string // flags with which it creates or joins the cluster
 	data    string
 	log     string
-	disk    *disk // nil without one of its own
-	// shortLogs is set if the disk was full, so that the node may have deleted the beginning of its logs.
+	disk    *disk // nil unless the node has its own file system
+	// shortLogs is set if the disk has been full, in which case the node may have truncated its logs.
 	shortLogs bool
 
 	mu       sync.Mutex
 	cmd      *exec.Cmd
-	finished chan struct{} // closed when the process has ended
-	doomed   bool          // the process is expected to end
-	surprise []string      // unexpected ends of processes
-	exit     error         // how the last process ended, nil if it exited cleanly
+	finished chan struct{} // closed when the process has exited
+	doomed   bool          // the process is expected to exit
+	surprise []string      // unexpected exits
+	exit     error         // exit error of the last process, nil for a clean exit
 }
 
 // Start starts a cluster and waits until every shard has its voters. The cluster stops at the end of the test. This
@@ -142,7 +142,7 @@ func Start(t testing.TB, opts Options) (*Cluster, error) {
 				t.Logf("the nodes' files are in %s", opts.Dir)
 				return
 			}
-			_ = os.RemoveAll(opts.Dir) // what cannot be deleted goes with the machine's temporary files
+			_ = os.RemoveAll(opts.Dir) // best effort: leftovers are in the temporary directory
 		})
 	}
 
@@ -252,7 +252,7 @@ func (c *Cluster) Dial(timeout time.Duration) (*client.Client, error) {
 	return cl, nil
 }
 
-// command returns a command of the program that connects to the cluster, unless args name a node.
+// command returns a CLI command that connects to the cluster, or to a specific node if args name one.
 func (c *Cluster) command(args ...string) *exec.Cmd {
 	if !slices.Contains(args, "--addr") {
 		args = append(args, "--addr", strings.Join(c.Addrs(), ","))
@@ -260,7 +260,7 @@ func (c *Cluster) command(args ...string) *exec.Cmd {
 	return exec.CommandContext(context.Background(), c.binary, args...)
 }
 
-// Status returns the cluster's status from any node that answers.
+// Status returns the cluster's status from any node that responds.
 func (c *Cluster) Status(ctx context.Context) (*pb.ClusterStatusResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, 3*time.Second)
 	defer cancel()
@@ -291,8 +291,8 @@ func (c *Cluster) WaitHealthy(within time.Duration) error {
 	})
 }
 
-// allVote returns an error unless every node is up and has a voting replica of every shard. That is the best state of a
-// cluster that is still growing: it does not call itself healthy until it has as many nodes as replicas.
+// allVote returns an error unless every node is up and has a voting replica of every shard. A growing cluster can do no better:
+// it does not report itself healthy until it has as many nodes as the replication factor.
 func allVote(s *pb.ClusterStatusResponse) error {
 	for _, n := range s.Nodes {
 		if n.State != "up" {
@@ -310,7 +310,7 @@ func allVote(s *pb.ClusterStatusResponse) error {
 
 		want := len(s.Nodes)
 		if isCatalog := shard.Info.Shard == 0; isCatalog && want%2 == 0 {
-			want-- // its number of voters is odd
+			want-- // the cluster keeps the number of voters odd
 		}
 		if voters < want || shard.Info.Leader == "" {
 			return fmt.Errorf("shard %d has %d voters on %d nodes, and the leader %q", shard.Info.Shard, voters, len(s.Nodes), shard.Info.Leader)
@@ -459,17 +459,17 @@ func (n *Node) signal(s syscall.Signal) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.cmd != nil {
-		_ = n.cmd.Process.Signal(s) // it may have ended
+		_ = n.cmd.Process.Signal(s) // the process may have exited
 	}
 }
 
 // Pause stops the process with SIGSTOP until Resume.
 func (n *Node) Pause() { n.signal(syscall.SIGSTOP) }
 
-// Resume lets a paused process go on.
+// Resume continues a paused process.
 func (n *Node) Resume() { n.signal(syscall.SIGCONT) }
 
-// expectEnd marks the process as expected to end. The returned channel is closed when it has ended.
+// expectEnd marks the process as expected to exit. It returns a channel that is closed on exit.
 func (n *Node) expectEnd() <-chan struct{} {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -524,14 +524,14 @@ func (n *Node) Running() bool {
 	}
 }
 
-// Surprises describes how processes of the node ended unexpectedly.
+// Surprises describes each unexpected exit of the node's process.
 func (n *Node) Surprises() []string {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return slices.Clone(n.surprise)
 }
 
-// Kill ends the process with SIGKILL and waits until it has ended.
+// Kill sends SIGKILL to the process and waits for it to exit.
 func (n *Node) Kill() { <-n.killNow() }
 
 // killNow is Kill without the wait.

@@ -87,7 +87,7 @@ func (d *disk) fill() error {
 // free undoes fill.
 func (d *disk) free() error { return os.Remove(d.ballast()) }
 
-// freeze makes every write wait until thaw.
+// freeze blocks all writes until thaw is called.
 func (d *disk) freeze() error {
 	d.frozen = true
 	return shell("fsfreeze", "--freeze", d.dir)

@@ -24,11 +24,11 @@ type replicaLog struct {
 	node    string
 	applied uint64
 	entries []check.Entry
-	// mayBeShort is set if the node had a reason to delete the beginning of the log.
+	// mayBeShort is set if the node had a legitimate reason to truncate the log.
 	mayBeShort bool
 }
 
-// isComplete reports whether the log has all applied entries, or all after a beginning that it may lack.
+// isComplete reports whether the log contains all applied entries, allowing for a truncated prefix if mayBeShort is set.
 func (l *replicaLog) isComplete() bool {
 	if !l.mayBeShort || len(l.entries) == 0 {
 		return uint64(len(l.entries)) == l.applied
@@ -36,7 +36,7 @@ func (l *replicaLog) isComplete() bool {
 	return uint64(len(l.entries)) == l.applied-l.entries[0].Index+1
 }
 
-// logTypes are the types of entries, by the names in the output of holdfast debug log.
+// logTypes maps the names printed by holdfast debug log to entry types.
 var logTypes = map[string]raft.LogType{
 	"command": raft.LogCommand, "configuration": raft.LogConfiguration, "noop": raft.LogNoop, "barrier": raft.LogBarrier,
 }
@@ -46,7 +46,7 @@ const stopTime = 20 * time.Second
 
 // dumpLogs stops the nodes and reads their logs.
 func (r *run) dumpLogs() (logs []*replicaLog) {
-	_ = r.c.net.heal() // the end of a fault may have failed
+	_ = r.c.net.heal() // undoing a fault may have failed
 	for _, n := range r.c.Nodes {
 		n.Resume()
 		if n.disk != nil {
@@ -80,7 +80,7 @@ func (r *run) dumpLogs() (logs []*replicaLog) {
 	return logs
 }
 
-// dump reads one log with the command line, as operators do.
+// dump reads one log through the CLI, as an operator would.
 func (r *run) dump(n *Node, shard uint32) (*replicaLog, error) {
 	cmd := r.c.command("debug", "log", "--data", n.data, "--shard", fmt.Sprint(shard), "-o", "json")
 	var complaints bytes.Buffer
@@ -130,8 +130,8 @@ func (r *run) judge(res *Result, ops []history.Op, logs []*replicaLog, settled m
 
 	byShard := make(map[uint32]map[string][]check.Entry)
 	for _, l := range logs {
-		// While they stop, some replicas may apply more entries than others.
-		// The log of a child begins after its split, or after the state that the replica received.
+		// During shutdown, some replicas may apply more entries than others. A child shard's log starts after the split, or after
+		// the snapshot that the replica received.
 		child := int(l.shard) > r.plan.shards()
 		enough := child || r.plan.ShortLogs || l.isComplete()
 		if l.applied < settled[l.shard] || !enough {
@@ -205,12 +205,11 @@ func (r *run) judge(res *Result, ops []history.Op, logs []*replicaLog, settled m
 	res.Looked = r.judged.Looked
 }
 
-// maxUnclear is how many queries the models may fail to answer although they should be able to, as a share of all
-// checked answers.
+// maxUnclear is the largest tolerated fraction of checked results that the models should be able to predict but cannot.
 const maxUnclear = 0.01
 
-// stampDelay is how far a shard's time may be from the callers' time, although both have the same clock. A leader reads
-// the clock when it is elected and counts milliseconds from there.
+// stampDelay is the tolerated difference between shard time and the clients' time. They can differ although they share a clock,
+// because a leader reads the clock when it is elected and counts milliseconds from there.
 const stampDelay = 100 * time.Millisecond
 
 // shardTimes implements models.ShardTimes.
@@ -219,7 +218,7 @@ func (r *run) shardTimes(d time.Duration) (earliest, latest fsm.Time) {
 	return fsm.Time(at.Add(-stampDelay).UnixMilli()), fsm.Time(at.Add(stampDelay).UnixMilli())
 }
 
-// leaderChange is a log line in which a node says that it leads a shard.
+// leaderChange is a log line in which a node reports that it leads a shard.
 type leaderChange struct {
 	at    time.Duration
 	shard uint32
@@ -227,8 +226,8 @@ type leaderChange struct {
 	node  string
 }
 
-// crashed reports whether a log line is the first line of a crash of the Go runtime. Nodes that end by themselves log
-// the reason.
+// crashed reports whether a log line is the first line of a Go runtime crash. A node that exits deliberately logs its reason
+// instead.
 func crashed(line []byte) bool {
 	for _, how := range []string{"panic: ", "fatal error: ", "WARNING: DATA RACE"} {
 		if bytes.HasPrefix(line, []byte(how)) {
@@ -238,7 +237,7 @@ func crashed(line []byte) bool {
 	return false
 }
 
-// leaderChanges returns which node led which shard since when, according to the nodes' logs.
+// leaderChanges returns the leader changes recorded in the nodes' logs.
 func (r *run) leaderChanges() (changes []leaderChange, err error) {
 	for _, n := range r.c.Nodes {
 		text, err := os.ReadFile(n.log)
@@ -264,7 +263,7 @@ func (r *run) leaderChanges() (changes []leaderChange, err error) {
 				continue
 			}
 
-			if line.Msg == "the states of two replicas differ" { // the metric is lost when the process ends
+			if line.Msg == "the states of two replicas differ" { // the metric is lost when the process exits
 				r.violate("%s: %s", n.Name, lines.Text())
 			}
 			if line.Msg != "leading" || line.Group == 0 {

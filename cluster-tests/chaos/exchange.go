@@ -14,7 +14,7 @@ func (r *run) joins(n *Node) []string {
 	return []string{"--join", others[r.rng.IntN(len(others))].env.gossipAt}
 }
 
-// mostRemoving is how long it may take to move all replicas off a node.
+// mostRemoving is the timeout for moving all replicas off a node.
 const mostRemoving = time.Minute
 
 // exchange replaces a live node by a new one, as operators do when they replace a machine: the new node joins, and the
@@ -44,7 +44,7 @@ func (r *run) exchange() (func() error, error) {
 		killed <- nil
 	}
 
-	ended := old.expectEnd() // it stops by itself when it is removed
+	ended := old.expectEnd() // a removed node exits by itself
 	err := r.c.wait(mostRemoving, "removal of "+old.Name, func() error {
 		out, err := r.c.command("cluster", "remove", old.Name).CombinedOutput()
 		if err != nil {

@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-// A history that cannot begin still has a result, with a violation.
+// A history that fails to start still has a result, which contains a violation.
 func TestAHistoryThatDoesNotBeginHasAResult(t *testing.T) {
 	res := Run(t, Plan{Name: "none", Kinds: []string{"earthquake"}, Nodes: 3})
 	if len(res.Violations) != 1 || !strings.Contains(res.Violations[0], `no fault is named "earthquake"`) {
@@ -25,7 +25,7 @@ func TestAHistoryThatDoesNotBeginHasAResult(t *testing.T) {
 	}
 }
 
-// A history that breaks off is checked as far as it went.
+// An aborted history is checked up to the point where it stopped.
 func TestAHistoryThatBreaksOffIsChecked(t *testing.T) {
 	testenv.Slow(t)
 	r := &run{t: t, plan: Plan{Name: "broken off", Nodes: 3, Heartbeat: lanTiming, Length: time.Second}, rng: rand.New(rand.NewPCG(1, 0)), types: all.Types()}

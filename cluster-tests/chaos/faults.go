@@ -15,24 +15,24 @@ import (
 // nemesis is one kind of fault.
 type nemesis struct {
 	name string
-	// hold is how long the fault lasts at least. It may last up to twice as long.
+	// hold is the minimum duration of the fault. The maximum is twice that.
 	hold time.Duration
 	// serving is set if a majority of every shard stays up and connected, so that no operation may fail.
 	serving bool
 	// disks is set if nodes need file systems of their own.
 	disks bool
-	// needs returns what this machine lacks for the fault, or nil. If needs itself is nil, every machine will do.
+	// needs returns an error if this machine cannot inject the fault. A nil function means that any machine can.
 	needs func() error
-	// behind is set if logs must be short, grows if the history begins with one node, and spare if it has one machine
-	// more than nodes. Mixed histories do not have these faults.
+	// behind is set if the logs must be truncated, grows if the history starts with a single node, and spare if it needs a spare
+	// machine. Mixed histories exclude these faults.
 	behind, grows, spare bool
 	// splits is set if a shard splits. These faults happen only in the histories of splits.
 	splits bool
-	// strike causes the fault and returns a function that ends it.
+	// strike injects the fault and returns a function that undoes it.
 	strike func(r *run) (end func() error, err error)
 }
 
-// errNothingDone means that a fault did not happen. It is not counted.
+// errNothingDone means that a fault was not injected. Such a fault is not counted.
 var errNothingDone = errors.New("nothing was done")
 
 // nemeses are all kinds of faults, by name.
@@ -90,7 +90,7 @@ func names(nodes []*Node) string {
 	return strings.Join(list, " ")
 }
 
-// kill ends processes with SIGKILL. The end of the fault starts them again.
+// kill sends SIGKILL to processes. Undoing the fault restarts them.
 func (r *run) kill(nodes ...*Node) (func() error, error) {
 	r.describe("kill -9 "+names(nodes), nodes...)
 	var ended []<-chan struct{}
@@ -164,7 +164,7 @@ func (r *run) splitMinority() (func() error, error) {
 	return r.c.net.heal, r.separate(few, order[len(few):])
 }
 
-// cutOneWay cuts off a leader in one direction: it can only send, or only receive.
+// cutOneWay creates an asymmetric partition in which a leader can only send or only receive.
 func (r *run) cutOneWay(n *Node) (func() error, error) {
 	me := r.number(n)
 	mute := r.rng.IntN(2) == 0
@@ -235,7 +235,7 @@ func (r *run) transfer() (func() error, error) {
 	return func() error { return nil }, nil
 }
 
-// rollingRestart restarts one node after another with SIGTERM. Each time it waits until the cluster is healthy.
+// rollingRestart restarts the nodes one at a time with SIGTERM, and waits for the cluster to be healthy after each.
 func (r *run) rollingRestart() (func() error, error) {
 	r.describe("SIGTERM and start of every node, one after the other")
 	for _, i := range r.rng.Perm(len(r.c.Nodes)) {
@@ -266,9 +266,9 @@ func (r *run) rollingRestart() (func() error, error) {
 	return func() error { return nil }, nil
 }
 
-// fillDisk fills a leader's disk. The node may end its process.
+// fillDisk fills a leader's disk. The node is allowed to exit.
 func (r *run) fillDisk(n *Node) (func() error, error) {
-	// A node with a nearly full disk shortens its logs. The replay needs one node with whole logs.
+	// A node with a nearly full disk truncates its logs, and the replay needs one node with complete logs.
 	others := slices.DeleteFunc(slices.Clone(r.c.Nodes), func(o *Node) bool { return o == n })
 	if !slices.ContainsFunc(others, func(o *Node) bool { return !o.shortLogs }) {
 		n = others[r.rng.IntN(len(others))]
@@ -286,7 +286,7 @@ func (r *run) fillDisk(n *Node) (func() error, error) {
 	}, n.disk.fill()
 }
 
-// hangDisk makes all writes of a leader hang. The node may end its process.
+// hangDisk blocks all disk writes of a leader. The node is allowed to exit.
 func (r *run) hangDisk(n *Node) (func() error, error) {
 	r.describe("the disk of "+n.Name+" hangs", n)
 	n.expectEnd()
@@ -299,11 +299,11 @@ func (r *run) hangDisk(n *Node) (func() error, error) {
 	}, n.disk.freeze()
 }
 
-// revive starts the node's process again if it has ended. From now on, the process is expected to keep running.
+// revive restarts the node's process if it has exited. From then on, the process is expected to keep running.
 func (n *Node) revive() error {
 	select {
 	case <-n.expectEnd():
-	case <-time.After(2 * time.Second): // it may be about to end
+	case <-time.After(2 * time.Second): // the process may be about to exit
 	}
 
 	if !n.Running() {
@@ -371,7 +371,7 @@ func (r *run) leads() (leads map[*Node][]uint32, err error) {
 
 func (r *run) number(n *Node) int { return slices.Index(r.c.Nodes, n) }
 
-// between is a random time from d to twice d.
+// between returns a random duration between d and 2d.
 func between(rng *rand.Rand, d time.Duration) time.Duration {
 	return d + time.Duration(rng.Int64N(int64(d)+1))
 }

@@ -37,8 +37,8 @@ const (
 	attackTime         = 2 * time.Second
 )
 
-// One tenant sends the smallest requests with the largest effect. The node keeps its promise about memory, and serves
-// another tenant meanwhile. So it does while clients attack with no credential, and with each public one.
+// One tenant sends the smallest requests that have the largest effect. The node must stay within its documented memory bound and
+// keep serving another tenant. The same holds while clients attack without a credential, and with each public credential.
 func TestAHostileCallerCannotEndANodeOrLockOthersOut(t *testing.T) {
 	testenv.Slow(t)
 	if _, err := os.Stat("/proc/self/status"); err != nil {
@@ -102,13 +102,14 @@ func TestAHostileCallerCannotEndANodeOrLockOthersOut(t *testing.T) {
 	t.Logf("%d rows were backed up and restored", len(rows))
 }
 
-// attackVariable makes the test program an attacker. It has the addresses, the key and the name of the attack.
+// attackVariable names the environment variable that turns the test binary into an attacker. Its value contains the addresses,
+// the key and the name of the attack.
 const attackVariable = "HOLDFAST_TEST_ATTACK"
 
-// publicVariable has the publicAccess of an attacker.
+// publicVariable names the environment variable that carries the attacker's publicAccess.
 const publicVariable = "HOLDFAST_TEST_PUBLIC"
 
-// startAttacker runs an attack in a process of its own. In this one, it would delay the other tenant's SDK.
+// startAttacker runs an attack in a separate process, so that it does not slow down the other tenant's SDK.
 func startAttacker(t *testing.T, a attack, n target) *exec.Cmd {
 	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^"+t.Name()+"$")
 	cmd.Env = append(os.Environ(), attackVariable+"="+strings.Join([]string{n.http, n.grpc, n.beanstalk, n.key, a.name}, " "))
@@ -122,7 +123,7 @@ func startAttacker(t *testing.T, a attack, n target) *exec.Cmd {
 	return cmd
 }
 
-// beAttacker is the other side of startAttacker.
+// beAttacker runs in the process that startAttacker starts.
 func beAttacker(t *testing.T, order []string) {
 	n := target{http: order[0], grpc: order[1], beanstalk: order[2], key: order[3]}
 	if err := json.Unmarshal([]byte(os.Getenv(publicVariable)), &n.public); err != nil {
@@ -140,7 +141,7 @@ func beAttacker(t *testing.T, order []string) {
 	running.Wait()
 }
 
-// target is a node that needs keys, as one caller sees it.
+// target is one client's view of a node that requires API keys.
 type target struct {
 	pid                   int
 	http, grpc, beanstalk string
@@ -173,7 +174,7 @@ func startTarget(t *testing.T) target {
 		t.Fatal(err)
 	}
 
-	t.Cleanup(func() { _ = cmd.Wait() }) // the end of the test's context has killed it
+	t.Cleanup(func() { _ = cmd.Wait() }) // canceling the test's context has killed the process
 	ready, err := bufio.NewReader(out).ReadString('\n')
 	if err != nil {
 		t.Fatalf("the node did not start: %v", err)
@@ -192,7 +193,7 @@ func startTarget(t *testing.T) target {
 	return n
 }
 
-// peakMemory returns the most resident memory that the node has had, in MiB.
+// peakMemory returns the node's peak resident memory in MiB.
 func (n target) peakMemory(t *testing.T) int {
 	status, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", n.pid)) // without the process, there is no match
 	found := regexp.MustCompile(`VmHWM:\s+(\d+) kB`).FindSubmatch(status)
@@ -204,7 +205,7 @@ func (n target) peakMemory(t *testing.T) int {
 	return kib >> 10
 }
 
-// send returns the start of the answer to a REST request, and an error unless the request succeeds.
+// send makes a REST request and returns the start of the response. It returns an error unless the request succeeds.
 func (n target) send(ctx context.Context, c *http.Client, method, path string, body []byte) ([]byte, error) {
 	if !strings.HasPrefix(path, "/") {
 		path = "/api/v1/" + path
@@ -250,7 +251,7 @@ func (n target) sdk(t *testing.T) *client.Client {
 	return c
 }
 
-// as returns the node as a new tenant sees it.
+// as returns a view of the node for a new tenant.
 func (n target) as(t *testing.T, tenant string) target {
 	var created struct{ Secret string }
 	if err := json.Unmarshal(n.must(t, "POST", "keys", fmt.Sprintf(`{"name": %q, "grants": ["admin:*:%s/*"]}`, tenant, tenant)), &created); err != nil {
@@ -277,7 +278,7 @@ func newBystander(t *testing.T, admin target) *bystander {
 	return &bystander{Client: bank.sdk(t), rest: bank, statement: "files/" + statement + "/content"}
 }
 
-// work makes a check, a login, a logout, and a kill or its end. It returns the time of each call.
+// work performs a rate-limit check, a login and a logout, and toggles a kill switch. It returns the latency of each call.
 func (b *bystander) work(ctx context.Context) (times []time.Duration, _ error) {
 	var tokens sessions.Tokens
 	for i, call := range []func() error{

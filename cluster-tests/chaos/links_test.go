@@ -18,7 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-// The visitors use the nodes that survive. A node that dies between counting a click and answering uses up that click.
+// Visitors use only the surviving nodes, because a node that dies between counting a click and responding consumes that click.
 func TestAClickLimitIsExactWhenTheLeaderIsKilled(t *testing.T) {
 	testenv.Slow(t)
 	const limit, visitors, early = 100, 200, 90
@@ -78,8 +78,8 @@ func TestAClickLimitIsExactWhenTheLeaderIsKilled(t *testing.T) {
 		return false
 	}
 
-	// The first answer kills the leader, while other clicks are under way. The early visitors cannot reach the limit, so
-	// the next leader decides on the last clicks.
+	// The first response triggers the kill of the leader while other clicks are in flight. The early visitors cannot reach the
+	// limit, so the next leader decides the last clicks.
 	killed := make(chan struct{})
 	kill := sync.OnceFunc(func() { leader.Kill(); close(killed) })
 	var visiting sync.WaitGroup

@@ -19,7 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 )
 
-// This file has the faults of machines that are slow, short of resources or damaged.
+// This file contains the faults that simulate slow, resource-starved or damaged machines.
 
 // A slow node runs for slowWork, stops for slowPause, and so on.
 const (
@@ -43,10 +43,10 @@ func (r *run) slow(n *Node) (func() error, error) {
 	return func() error { cancel(); pulsing.Wait(); return nil }, nil
 }
 
-// hotCallers is how many callers use nothing but the same key.
+// hotCallers is the number of clients that use only the hot key.
 const hotCallers = 128
 
-// heatShard makes very many callers use the same key. The other shards must keep serving theirs.
+// heatShard makes many clients use the same key. The other shards must keep serving their clients.
 func (r *run) heatShard() (func() error, error) {
 	hot := uint32(1 + r.rng.IntN(r.c.opts.Shards))
 	r.describe(fmt.Sprintf("%d callers use one key of shard %d", hotCallers, hot))
@@ -59,7 +59,7 @@ func (r *run) heatShard() (func() error, error) {
 		part := pressers[i%len(pressers)]
 		calling.Go(func() {
 			for ctx.Err() == nil {
-				part.Press(ctx, r.w.clients[0], hot) // any of them may be refused
+				part.Press(ctx, r.w.clients[0], hot) // any of these calls may be rejected
 			}
 		})
 	}
@@ -85,8 +85,7 @@ func (r *run) heatShard() (func() error, error) {
 	}, nil
 }
 
-// limitFiles keeps a node from opening more file descriptors, and opens connections that would need some. The node may
-// end its process.
+// limitFiles prevents a node from opening more file descriptors, and then opens connections to it. The node is allowed to exit.
 func (r *run) limitFiles(n *Node) (func() error, error) {
 	open, err := os.ReadDir(fmt.Sprintf("/proc/%d/fd", n.pid()))
 	if err != nil {
@@ -126,17 +125,16 @@ func (r *run) limitFiles(n *Node) (func() error, error) {
 	}, nil
 }
 
-// rotEvery is the distance between changed bytes in a file.
+// rotEvery is the distance between corrupted bytes in a file.
 const rotEvery = 4096
 
-// rot changes bits in the stored state of a node while it is stopped. The node must notice that, at the latest when
-// replicas compare their states, report it and end its process. Then its data is deleted, and it comes back as a new
-// node.
+// rot simulates bit rot in the stored state of a stopped node. The node must detect and report the corruption and exit, at the
+// latest when replicas compare checksums. Its data is then deleted, and it rejoins as a new node.
 func (r *run) rot() (func() error, error) {
 	n := r.c.Nodes[r.rng.IntN(len(r.c.Nodes))]
 	r.describe("bits rot on "+n.Name, n)
 
-	// A start moves the rows in the state's write-ahead log into tables.
+	// Starting the node flushes the state's write-ahead log to SSTables.
 	if err := errors.Join(n.Stop(stopTime), n.Start(), n.WaitReady(recovery), n.Stop(stopTime)); err != nil {
 		return nil, err
 	}
@@ -192,7 +190,7 @@ func (r *run) rot() (func() error, error) {
 	}, nil
 }
 
-// wipe deletes a node's data. It comes back as a new node, because ids are never used again.
+// wipe deletes a node's data. The node rejoins as a new member, because ids are never reused.
 func (r *run) wipe() (func() error, error) { return r.wipeOne(r.c.Nodes[r.rng.IntN(len(r.c.Nodes))]) }
 
 func (r *run) wipeOne(n *Node) (func() error, error) {
@@ -258,13 +256,14 @@ func (r *run) replace(n *Node) error {
 	return err
 }
 
-// awaitAnswer takes random steps of a workload until a shard has answered one, and returns an error if a step was not served.
-// A refusal is an answer too, which the checks of the history judge: a step may use an item that has ended or changed.
+// awaitAnswer runs random workload steps until a shard has responded to one, and returns an error if a step was not served. A
+// rejection counts as a response, because a step may use an item that has expired or changed. The history's checks decide whether
+// the rejection was correct.
 func awaitAnswer(step func() error) error {
 	const mostSteps = 10
 	err := step()
 
-	// "Exhausted" proves nothing. It is a shard's answer to a user with too many sessions, and a node's refusal to serve.
+	// "Exhausted" proves nothing: a shard returns it for a user with too many sessions, but so does a node that sheds load.
 	for steps := 1; steps < mostSteps && errors.Is(err, client.ErrExhausted); steps++ {
 		err = step()
 	}
@@ -275,7 +274,7 @@ func awaitAnswer(step func() error) error {
 	return err
 }
 
-// mostJoining is the longest time before a joining node is killed. By then it may be a member, have replicas, or have
+// mostJoining is the maximum delay before a joining node is killed. By then the node may be a member, hold replicas, or have
 // voted.
 const mostJoining = 3 * time.Second
 
@@ -297,7 +296,7 @@ func (r *run) join() (func() error, error) {
 // shortLog is how many entries the logs keep in histories in which nodes fall behind.
 const shortLog = 64
 
-// leaveBehind stops a node until no log has the entries that it needs next, so that it must receive the whole states.
+// leaveBehind stops a node until the entries it needs next are truncated from all logs, so it must catch up from snapshots.
 func (r *run) leaveBehind(n *Node) (func() error, error) {
 	before := r.cuts(r.others(r.number(n)))
 	received := r.said("raft: Installed remote snapshot", r.number(n))
@@ -334,7 +333,7 @@ func (r *run) leaveBehind(n *Node) (func() error, error) {
 // raftLog is one node's log of one shard.
 type raftLog struct{ node, shard int }
 
-// cuts counts how often each log of some nodes was cut. A busy log may be cut twice before another one is cut at all.
+// cuts counts the truncations of each log on the given nodes. A busy log may be truncated twice before another is truncated once.
 func (r *run) cuts(nodes []int) map[raftLog]int {
 	all := make(map[raftLog]int)
 	for _, i := range nodes {
@@ -346,7 +345,7 @@ func (r *run) cuts(nodes []int) map[raftLog]int {
 	return all
 }
 
-// said counts how often a text is in the logs of some nodes.
+// said counts the occurrences of a string in the log output of the given nodes.
 func (r *run) said(text string, nodes ...int) (n int) {
 	for i, node := range r.c.Nodes {
 		if !slices.Contains(nodes, i) {

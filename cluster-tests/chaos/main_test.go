@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-// TestMain deletes the programs that the tests have built.
+// TestMain deletes the binaries that the tests built.
 func TestMain(m *testing.M) {
 	m.Run()
 	if dir, err := buildDir(); err == nil {

@@ -14,7 +14,7 @@ import (
 const (
 	// memoryCgroups is where the kernel limits the memory of groups of processes (cgroup v1, controller "memory").
 	memoryCgroups = "/sys/fs/cgroup/memory"
-	// memoryLeft is how much memory a node may still allocate. The group does not count what it has already.
+	// memoryLeft is how much more memory a node may allocate. The cgroup does not count memory that was allocated earlier.
 	memoryLeft = 8 << 20
 	// starveTime is how long to wait for the kernel to kill the node.
 	starveTime = 10 * time.Second
@@ -79,7 +79,7 @@ func (g cgroup) close() error {
 
 	for pid := range strings.FieldsSeq(string(pids)) {
 		if n, err := strconv.Atoi(pid); err == nil {
-			_ = cgroup(filepath.Dir(string(g))).take(n) // it may have ended
+			_ = cgroup(filepath.Dir(string(g))).take(n) // the process may have exited
 		}
 	}
 	return os.Remove(string(g))
@@ -94,8 +94,8 @@ func missingForMemory() error {
 	return g.close()
 }
 
-// starve gives a node hardly any more memory than it has and waits until the kernel kills it, which may be at any point
-// of its work.
+// starve limits a node to barely more memory than it already uses and waits for the OOM killer, which may stop the node at any
+// point.
 func (r *run) starve(n *Node) (func() error, error) {
 	g, err := newCgroup(memoryLeft)
 	if err != nil {

@@ -14,7 +14,7 @@ import (
 	"syscall"
 )
 
-// lossShare is the share of packets that an impaired link loses.
+// lossShare is the packet loss rate of an impaired link.
 const lossShare = 0.15
 
 // namespaces gives each node a network namespace of its own with one interface. A bridge in one more namespace connects

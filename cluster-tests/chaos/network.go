@@ -8,8 +8,8 @@ import (
 	"strings"
 )
 
-// clients is the number of this process, and so of its clients, in the network. Most faults do not affect its links: a
-// node that is cut off from the others must not give wrong answers to clients that reach it.
+// clients is the network index of this process, in which the clients run. Most faults leave its links intact, because a
+// partitioned node must not return wrong results to clients that can still reach it.
 const clients = -1
 
 // network connects the nodes of a cluster and simulates faults. Nodes are numbered from 0.
@@ -34,7 +34,7 @@ type environment struct {
 	wrap                     []string // goes in front of the node's command line
 	flags                    []string // additional flags of the node
 	grpc, http, peer, gossip string   // addresses on which the node listens
-	grpcAt, gossipAt         string   // addresses for others; for HTTP there is only one
+	grpcAt, gossipAt         string   // advertised addresses; HTTP has no separate one
 }
 
 // newNetwork returns the best network that this machine allows: a namespace for each node, or else loopback with
@@ -77,7 +77,7 @@ func missingForNamespaces() error {
 	return errors.Join(err, shell("ip", "netns", "del", name))
 }
 
-// shell runs a program. If the program fails, the error has its output.
+// shell runs a command. If the command fails, the error includes its output.
 func shell(name string, args ...string) error { return feed("", name, args...) }
 
 // feed is shell with a standard input.

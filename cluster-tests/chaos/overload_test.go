@@ -14,10 +14,10 @@ import (
 )
 
 const (
-	peakFrames     = 6                // in flight in each shard; with these, the cluster does the most work
+	peakFrames     = 6                // in flight per shard at peak throughput
 	peakTime       = 30 * time.Second // long, because the speed of the machine varies
 	overloadFactor = 3
-	begunLeast     = 2.5 // times the peak; otherwise it was no overload
+	begunLeast     = 2.5 // multiple of the peak; any less is not an overload
 	overloadTime   = 60 * time.Second
 	goodputLeast   = 0.8 // of the mean of the peaks before and after
 	afterLeast     = 0.7 // of the peak before; otherwise a lasting slowdown would lower the goal
@@ -29,14 +29,14 @@ const (
 func cpuTime() time.Duration {
 	var u syscall.Rusage
 	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {
-		return 0 // cannot fail for the own process
+		return 0 // cannot fail for the calling process
 	}
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
-// Under overload, the cluster refuses the excess and still does nearly its full work. Soon afterwards, everything is back
-// to normal. The speed of a machine varies by more than the margins of these goals, so most of at least two runs must
-// meet them. The test is repeated while there is time.
+// Under overload, the cluster sheds the excess load and keeps its goodput near the peak. It returns to normal soon afterwards.
+// Machine speed varies by more than the margins of these goals, so a majority of at least two runs must meet them. The test
+// repeats until its time is up.
 func TestOverload(t *testing.T) {
 	s := readSettings(t)
 	if s.minutes == 0 || !s.wants(overloaded) {
@@ -65,7 +65,7 @@ func TestOverload(t *testing.T) {
 	}
 }
 
-// slowRuns says for each run that has missed a goal of speed how it did so.
+// slowRuns describes each run that missed a performance goal.
 func slowRuns(runs []overload) (reasons []string) {
 	for _, f := range runs {
 		if f.ofPeak() < goodputLeast {
@@ -141,7 +141,7 @@ func tooMuch(t *testing.T, s *settings) overload {
 
 // overload is the result of an overload test. Rates are per second.
 type overload struct {
-	peak, after            float64 // what the cluster could do before and after
+	peak, after            float64 // peak throughput before and after the overload
 	due, begun, good       float64
 	p99                    time.Duration
 	refused, late, unbegun int
@@ -149,8 +149,8 @@ type overload struct {
 	own                    float64       // share of all CPUs that the load generator used
 }
 
-// ofPeak returns which share of its possible work the cluster did. The speed of the machine changes from minute to
-// minute, so the possible work is the mean of what was measured before and after.
+// ofPeak returns goodput as a fraction of peak throughput. Machine speed changes from minute to minute, so the peak is the mean
+// of the measurements before and after the overload.
 func (f *overload) ofPeak() float64 { return f.good / ((f.peak + f.after) / 2) }
 
 // page returns the section for the page: the figures of the worst run, and the goodput of all runs.
@@ -194,7 +194,7 @@ func page(runs []overload) string {
 	return b.String()
 }
 
-// The page distinguishes requests that were refused, late or never sent, and shows missed goals.
+// The page distinguishes rejected, timed-out and unsent requests, and shows missed goals.
 func TestOverloadPage(t *testing.T) {
 	f := overload{peak: 1100, after: 900, due: 3300, begun: 1650, good: 700, refused: 3, late: 4, unbegun: 5, normal: -1}
 	for _, want := range []string{

@@ -136,7 +136,7 @@ func TestTheTimelineShowsEverything(t *testing.T) {
 	}
 }
 
-// Only entries with the result of a comparison count. The first one has none yet.
+// Only entries that carry the result of a checksum comparison count. The first entry has no result yet.
 func TestOnlyResultsOfComparisonsAreCounted(t *testing.T) {
 	sum := func(agreed uint64) check.Entry {
 		e := fsm.Entry{Kind: fsm.Checksum, Agreed: fsm.Sum{Index: agreed}}
@@ -173,7 +173,7 @@ func TestOnlyFaultsWithoutAMajorityExcuseFailures(t *testing.T) {
 	}
 }
 
-// A node must exit cleanly when it is told to stop, and must not end otherwise.
+// A node must exit cleanly when it is told to stop, and must not exit at any other time.
 func TestUnexpectedEndsOfNodesAreReported(t *testing.T) {
 	for name, test := range map[string]struct {
 		script    string

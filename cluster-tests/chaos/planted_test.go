@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// oracle is a check, identified by a text in its violations.
+// oracle is a check, identified by a substring of its violations.
 type oracle struct{ name, says string }
 
 var (
@@ -22,7 +22,7 @@ var (
 	byStates    = oracle{"comparison of states", "is not that of the other replicas"}
 )
 
-// plantedBugs has bugs, each with the checks that must all find it.
+// plantedBugs lists the injected bugs, each with the checks that must all detect it.
 var plantedBugs = []struct {
 	bug   inject.Bug
 	name  string
@@ -34,10 +34,10 @@ var plantedBugs = []struct {
 	{inject.LocalClock, "a state machine reads the clock", []string{"kill-follower"}, []oracle{byStates}},
 }
 
-// plantedRuns is how often the faults of a bug are applied at most. The counts see a lost write in only some of the runs.
+// plantedRuns is the maximum number of runs per bug. The counting checks detect a lost write in only some runs.
 const plantedRuns = 10
 
-// A check that never fails proves nothing, so bugs in real processes must be found too.
+// A check that never fails proves nothing, so the checks must also detect bugs injected into real processes.
 func TestPlantedBugs(t *testing.T) {
 	s := readSettings(t)
 	if s.minutes == 0 || !s.wants(planted) {
@@ -58,7 +58,7 @@ func TestPlantedBugs(t *testing.T) {
 			}
 
 			for run := 0; run < plantedRuns && slices.ContainsFunc(b.by, isBlind); run++ {
-				// A cluster ends with its test, and the next one needs the names of its network.
+				// A cluster stops when its test ends, which frees its network names for the next cluster.
 				t.Run(fmt.Sprint("run ", run+1), func(t *testing.T) {
 					res := Run(t, Plan{
 						Name: planted, Kinds: b.kinds, Each: true, Nodes: 3, Seed: s.seed + uint64(i+run*len(plantedBugs)), Heartbeat: lanTiming, Bug: b.bug,

@@ -71,7 +71,7 @@ func TestTheCatalogKeepsItsWritesThroughPowerCutsOfARealFileSystem(t *testing.T)
 	}
 }
 
-// failoverKills is the number of kills of which the 99th percentile is the slowest.
+// failoverKills is the number of kills. With this many samples, the 99th percentile is the slowest failover.
 const failoverKills = 50
 
 // The goal is 500 ms at the 99th percentile, which depends on the machine. The test fails if elections wait for timeouts.

@@ -147,7 +147,7 @@ func (p *proxies) serve(node int, peers bool) (behind, front string, err error) 
 	return behind, front, nil
 }
 
-// carry forwards a connection to a node until one side ends it.
+// carry forwards a connection to a node until either side closes it.
 func (p *proxies) carry(caller net.Conn, to int, addr string, peers bool) {
 	from := clients
 	if peers {
@@ -180,7 +180,7 @@ type chunk struct {
 	at   time.Time
 }
 
-// copy copies data in one direction. It reads on while earlier data is delayed.
+// copy copies data in one direction. It keeps reading while earlier data is delayed.
 func (p *proxies) copy(dst, src net.Conn, w way) {
 	chunks := make(chan chunk, 64)
 	p.work.Go(func() {

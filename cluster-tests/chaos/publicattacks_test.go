@@ -30,7 +30,7 @@ type publicAccess struct {
 // ticketUsers is the number of accounts that the attacker has signed up for.
 const ticketUsers = 32
 
-// field returns a text from the response to a request.
+// field returns a string field from the response to a request.
 func (n target) field(t *testing.T, name, method, path, body string) string {
 	t.Helper()
 	var fields map[string]any
@@ -91,7 +91,7 @@ func createUpload(t *testing.T, admin target) string {
 	return pathOf(t, r.Header.Get("Location"))
 }
 
-// noise returns a text that does not compress well.
+// noise returns a string that compresses poorly.
 func noise(size int) string {
 	raw := make([]byte, size/4*3)
 	_, _ = rand.Read(raw) // never fails
@@ -201,7 +201,7 @@ func wrongSignature(accessKeyID string) string {
 		date, accessKeyID, date[:8], strings.Repeat("0", 64))
 }
 
-// largeWork makes the calls that need much memory, which no public client may keep from a tenant. It returns the time of each.
+// largeWork makes memory-intensive calls, which public clients must not be able to starve. It returns the latency of each.
 func (b *bystander) largeWork(ctx context.Context) (times []time.Duration, _ error) {
 	task := []byte(`{"payload": "` + strings.Repeat("x", 150_000) + `"}`)
 	for _, call := range []struct {

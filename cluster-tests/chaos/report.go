@@ -20,10 +20,10 @@ import (
 // lanTiming is the heartbeat for clusters in one data centre.
 const lanTiming = 300 * time.Millisecond
 
-// figures are the results by kind of history: for each kind, the sums of its last run.
+// figures holds the totals of the latest run for each kind of history.
 type figures map[string]*tally
 
-// tally has the sums of several histories of one kind.
+// tally holds the totals of several histories of one kind.
 type tally struct {
 	Date, Commit, Machine, Network string
 
@@ -285,7 +285,7 @@ func publish(page, kind string, y *tally) error {
 	return errors.Join(os.WriteFile(data, b.Bytes(), 0o644), results.Write(page, "chaos", all.page()))
 }
 
-// verdict returns the word for a goal that was met or missed.
+// verdict returns the label that says whether a goal was met.
 func verdict(met bool) string {
 	if met {
 		return "met"

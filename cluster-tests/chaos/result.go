@@ -30,10 +30,10 @@ type Result struct {
 	Definite int `json:"definite"`
 	Unknown  int `json:"unknown"`
 	Failed   int `json:"failed"`
-	// Shares has the operations by data type.
+	// Shares counts the operations by data type.
 	Shares models.Shares `json:"shares"`
-	// Dropped is how many operations of patient clients failed or have an unknown outcome. Excused is how many of these
-	// met a fault that left no majority.
+	// Dropped counts the operations of patient (not hasty) clients that failed or have an unknown outcome. Excused counts those
+	// of them that overlapped a loss of quorum.
 	Dropped int `json:"dropped"`
 	Excused int `json:"excused"`
 	// Errors counts the errors of failed and unknown operations, by text.
@@ -44,18 +44,18 @@ type Result struct {
 	// Gaps has the pauses in writes by kind of fault, for shards whose leader was hit or moved.
 	Gaps      map[string][]time.Duration `json:"gaps"`
 	Elections int                        `json:"elections"`
-	// Entries is how many log entries were compared between replicas, and Sums how often all replicas of a shard
-	// compared their states. Replayed is how many answers were compared with the models. Sampled is how many operations
-	// porcupine checked, and Unsampled how many it had to leave out.
+	// Entries counts the log entries compared between replicas, and Sums the checksum comparisons among all replicas of a shard.
+	// Replayed counts the results compared with the models. Sampled counts the operations that porcupine checked, and Unsampled
+	// those that it had to skip.
 	Entries   int `json:"entries"`
 	Sums      int `json:"sums"`
 	Replayed  int `json:"replayed"`
-	Unclear   int `json:"unclear"` // queries that the models could not answer
+	Unclear   int `json:"unclear"` // queries whose results the models could not predict
 	Sampled   int `json:"sampled"`
 	Unsampled int `json:"unsampled"`
-	// Received is how many whole states replicas received because the logs no longer had the entries that they needed.
+	// Received counts the snapshots that replicas received because the entries they needed had been truncated.
 	Received int `json:"received,omitempty"`
-	// Splits is how many shards split, and Moved how many operations a shard refused as moved.
+	// Splits counts shard splits, and Moved the operations that a shard rejected as moved.
 	Splits int `json:"splits,omitempty"`
 	Moved  int `json:"moved,omitempty"`
 
@@ -63,7 +63,7 @@ type Result struct {
 	// thin is set if there are violations, but all of them only say that too little was checked.
 	thin bool
 
-	// Lent is how many decisions from leases were checked. Looked is what the data types' own checks examined.
+	// Lent counts the checked decisions that were made from leases. Looked counts what the data types' own checks examined.
 	Lent   int            `json:"lent"`
 	ByType map[string]int `json:"by_type,omitempty"` // Replayed and Lent by data type
 	Looked map[string]int `json:"looked"`
@@ -72,7 +72,7 @@ type Result struct {
 // minPerSecond is how many operations per second must succeed, or the history proves too little.
 const minPerSecond = 30
 
-// minDefinite replaces minPerSecond for a history with a tail.
+// minDefinite replaces minPerSecond if Plan.Tail is set.
 const minDefinite = 1000
 
 // newResult returns a result without figures.
@@ -83,7 +83,7 @@ func (r *run) newResult() *Result {
 	}
 }
 
-// unbegun returns the result of a history that could not begin.
+// unbegun returns the result of a history that failed to start.
 func (r *run) unbegun(err error) *Result {
 	res := r.newResult()
 	res.Violations = []string{fmt.Sprintf("the history did not begin: %v", err)}
@@ -91,7 +91,7 @@ func (r *run) unbegun(err error) *Result {
 		return res
 	}
 
-	// A call fails as soon as its node closes the connection, which is before the end of the process is known.
+	// A call fails as soon as its node closes the connection, which is before the process's exit is observed.
 	time.Sleep(time.Second)
 	for _, n := range r.c.Nodes {
 		res.Violations = append(res.Violations, n.Surprises()...)
@@ -175,10 +175,10 @@ func (r *run) finish(within time.Duration) *Result {
 	return res
 }
 
-// patience is how long an SDK tries an operation by default.
+// patience is how long the SDK retries an operation by default.
 const patience = 10 * time.Second
 
-// excused reports whether an operation overlaps a time in which there was no majority.
+// excused reports whether an operation overlaps a loss of quorum.
 func excused(o *history.Op, faults []Fault) bool {
 	end := min(o.Return, o.Call+patience+time.Second) // if the outcome is unknown, Return is the end of the history
 	return slices.ContainsFunc(faults, func(f Fault) bool {
@@ -198,8 +198,8 @@ func (res *Result) complain(t testing.TB) {
 	}
 }
 
-// lastLook checks the final state of each data type and returns the entry up to which every replica has applied each
-// log. If the cluster does not recover, it returns nil, and the history is checked without that.
+// lastLook checks the final state of each data type. It returns, for each log, the index that all replicas have applied. If the
+// cluster does not recover, it returns nil, and the history is checked without these indexes.
 func (r *run) lastLook(within time.Duration) (settled map[uint32]uint64) {
 	if err := r.recover(within); err != nil {
 		r.violate("at the end: %v", err)
@@ -232,8 +232,8 @@ func (r *run) checkRestore() {
 	r.t.Logf("%d rows were backed up, restored and compared", len(rows))
 }
 
-// strikesWithin is how soon after its beginning a fault stops writes, if it does. movesWithin is the same for planned
-// changes of a leader.
+// strikesWithin is the maximum delay between the start of a fault and the write pause that it causes. movesWithin is the same for
+// planned leader transfers.
 const (
 	strikesWithin = 1500 * time.Millisecond
 	movesWithin   = 500 * time.Millisecond
@@ -279,7 +279,7 @@ func (r *run) gaps(ops []history.Op) map[string][]time.Duration {
 	return gaps
 }
 
-// quantile returns the value that a share q of all does not exceed.
+// quantile returns the q-quantile of the values.
 func quantile(all []time.Duration, q float64) time.Duration {
 	if len(all) == 0 {
 		return 0
@@ -294,10 +294,10 @@ func spread(all []time.Duration) string {
 		quantile(all, 0.99).Round(time.Millisecond), slices.Max(all).Round(time.Millisecond))
 }
 
-// manyOps is the size from which saving a history takes seconds.
+// manyOps is the number of operations above which saving a history takes seconds.
 const manyOps = 200_000
 
-// keep saves the history for people and for programs.
+// keep saves the history in human-readable and machine-readable form.
 func (r *run) keep(res *Result, ops []history.Op, changes []leaderChange) error {
 	b, err := json.MarshalIndent(res, "", "  ")
 	if err != nil {

@@ -27,17 +27,17 @@ type Plan struct {
 	Length    time.Duration
 	Seed      uint64
 	Heartbeat time.Duration // 0 means the default
-	Think     time.Duration // between two steps of a caller, on average; 0 means the default
+	Think     time.Duration // mean think time between a client's steps; 0 means the default
 	Even      bool          // varies Think, so that all Types get about the same number of operations
 	Pause     time.Duration // between two faults, at least; 0 means the default
 	Dir       string        // for the artefacts; if empty, they are kept only if the test fails
 	Bench     bool          // holdfast bench runs beside the other clients
 	RaftLog   string        // type of the nodes' Raft logs; empty means the default
-	Bug       inject.Bug    // planted into the nodes, for the checks to find
-	ShortLogs bool          // the logs are cut, so that replicas that were away need whole states; such logs cannot be replayed
+	Bug       inject.Bug    // injected into the nodes for the checks to detect
+	ShortLogs bool          // truncate logs, so lagging replicas need snapshots; such logs cannot be replayed
 	Types     []models.Type // that clients use; nil lets the seed choose
-	Release   Release       // with which the nodes begin
-	// Tail is how many steps the callers do after the last fault, on average. A slow machine takes longer for them.
+	Release   Release       // the binary that the nodes run initially
+	// Tail is the mean number of steps that each client takes after the last fault. They take longer on a slow machine.
 	Tail int
 	// OldRules means that Release is below fsm.RulesLevel.
 	OldRules bool
@@ -87,7 +87,7 @@ type run struct {
 	notes     []string
 	replaced  int           // nodes that came back without their data
 	judged    models.Judged // results of the data types' own checks
-	received  int           // whole states that replicas received
+	received  int           // snapshots that replicas received
 	splitTime time.Duration // of the last split without a fault
 	described func(*Fault)  // if set, it is called right before the next fault takes effect
 
@@ -112,8 +112,8 @@ func (r *run) lack(format string, args ...any) {
 	r.shortfalls++
 }
 
-// Run runs a history and checks it. There always is a result: if something keeps the history from going on or ending,
-// that is a violation too.
+// Run runs a history and checks it. It always returns a result: anything that prevents the history from continuing or finishing
+// is recorded as a violation.
 func Run(t testing.TB, plan Plan) *Result {
 	t.Helper()
 	r := &run{t: t, plan: plan, rng: rand.New(rand.NewPCG(plan.Seed, 0)), types: plan.Types}
@@ -137,7 +137,7 @@ func (r *run) history() *Result {
 	return r.finish(within)
 }
 
-// recovery is how long the cluster may take to become well again by itself.
+// recovery is how long the cluster may take to become healthy again by itself.
 const recovery = time.Minute
 
 // begin starts the cluster and its clients.
@@ -149,7 +149,7 @@ func (r *run) begin() (err error) {
 	opts := Options{
 		Nodes: r.plan.Nodes, Dir: r.plan.Dir, Shards: r.plan.shards(), Heartbeat: r.plan.Heartbeat,
 		Disks:           slices.ContainsFunc(r.list, func(n nemesis) bool { return n.disks }),
-		TrailingEntries: 1 << 40, // whole logs can be checked
+		TrailingEntries: 1 << 40, // keep complete logs for the checks
 		RaftLog:         r.plan.RaftLog,
 		Bug:             r.plan.Bug,
 		Release:         r.plan.Release,
@@ -166,7 +166,7 @@ func (r *run) begin() (err error) {
 	}
 
 	if r.plan.ShortLogs {
-		opts.TrailingEntries, opts.LogLevel = shortLog, "debug" // Raft logs the states that it received at level debug
+		opts.TrailingEntries, opts.LogLevel = shortLog, "debug" // Raft logs received snapshots at debug level
 	}
 
 	r.c, err = Start(r.t, opts)
@@ -181,7 +181,7 @@ func (r *run) begin() (err error) {
 	return readyBench(r.w.clients[0])
 }
 
-// work causes the faults while clients work.
+// work injects the faults while the clients run.
 func (r *run) work() error {
 	ctx, cancel := context.WithCancel(context.Background())
 	var working sync.WaitGroup
@@ -214,7 +214,7 @@ func (r *run) work() error {
 	return nil
 }
 
-// strike causes a fault, ends it and waits until the cluster has recovered.
+// strike injects a fault, undoes it and waits for the cluster to recover.
 func (r *run) strike(n nemesis) error {
 	time.Sleep(between(r.rng, cmp.Or(r.plan.Pause, 700*time.Millisecond)))
 	r.faults = append(r.faults, Fault{Kind: n.name, From: r.w.now(), Serving: n.serving})
@@ -318,7 +318,7 @@ func (r *run) describe(what string, victims ...*Node) {
 	f.From = r.w.now()
 }
 
-// planned records that shards get other leaders on purpose from then on.
+// planned records the start of a planned leader transfer for the given shards.
 func (r *run) planned(begun time.Duration, shards ...uint32) {
 	for _, s := range shards {
 		r.handovers = append(r.handovers, handover{r.faults[len(r.faults)-1].Kind, s, begun})

@@ -176,8 +176,8 @@ func (c *Cluster) restartAll() error {
 	return nil
 }
 
-// checkLevels compares the peak of the last quarter with the peak of the second, and adds a table of both to page. What grows steadily
-// from 0 doubles between them.
+// checkLevels compares each gauge's peak in the last quarter of the run with its peak in the second quarter, and adds a table of
+// both to page. A value that grows linearly from 0 doubles between the two.
 func (c *Cluster) checkLevels(t *testing.T, samples [][]usage, page *strings.Builder) {
 	const maxGrowth = 1.3
 	quarter := len(samples) / 4
@@ -196,7 +196,7 @@ func (c *Cluster) checkLevels(t *testing.T, samples [][]usage, page *strings.Bui
 	}
 }
 
-// checkRaftWAL checks the files that the gauge of the disk counts only in part, and adds their peak to page.
+// checkRaftWAL checks the Raft log's write-ahead files, which the disk gauge counts only in part, and adds their peak to page.
 func checkRaftWAL(t *testing.T, samples [][]usage, page *strings.Builder) {
 	peak := 0.0
 	for _, u := range slices.Concat(samples...) {

@@ -62,7 +62,7 @@ func (p probe) run(ctx context.Context, t *testing.T) (checked, unknown int) {
 			switch check, err := p.write(calls, fmt.Sprint("item-", n)); {
 			case err == nil:
 				pending = append(pending, item{time.Now(), check})
-			case errors.Is(err, client.ErrOutcomeUnknown): // the SDK does not repeat some changes of settings
+			case errors.Is(err, client.ErrOutcomeUnknown): // the SDK does not retry some settings changes
 				unknown++
 			default:
 				t.Errorf("%s: write: %v", p.name, err)
@@ -88,7 +88,7 @@ func (p probe) run(ctx context.Context, t *testing.T) (checked, unknown int) {
 	return checked, unknown
 }
 
-// found returns the error of a read, or an error if it has not found an item.
+// found returns the read's error, or an error if the item was not found.
 func found(ok bool, err error) error {
 	if err == nil && !ok {
 		return errors.New("it is lost or has changed")
@@ -98,7 +98,7 @@ func found(ok bool, err error) error {
 
 func errorOf[T any](_ T, err error) error { return err }
 
-// deleted returns the error of a deletion. One whose outcome is unknown may leave an item behind, which does no harm.
+// deleted returns the error of a deletion. A deletion with an unknown outcome may leave an item behind, which is harmless.
 func deleted(err error) error {
 	if errors.Is(err, client.ErrOutcomeUnknown) {
 		return nil
@@ -120,7 +120,7 @@ func prepareProbes(ctx context.Context, c *client.Client) error {
 	)
 }
 
-// probes writes seldom where something stays for days: audit records of deletions, events and samples.
+// probes writes infrequently where data is retained for days: audit records of deletions, events and samples.
 func probes(c *client.Client) []probe {
 	const often, seldom = 20 * time.Millisecond, 500 * time.Millisecond
 	w := writer{c}

@@ -22,8 +22,9 @@ type usage struct {
 	raftWAL float64
 }
 
-// The Raft log reuses write-ahead files of a fixed size. It has a current file, the previous one and a spare, and keeps each further
-// one that it has needed since the node started. The most are the spare, four for memtables, and five that wait for their reuse.
+// The Raft log recycles fixed-size write-ahead files. It has the current file, the previous one and a spare, and keeps any extra
+// file that it has needed since the node started. The maximum is the spare, four files for memtables, and five that await
+// recycling.
 const (
 	walFileBytes = 32 << 20
 	leastRaftWAL = 3 * walFileBytes
@@ -43,7 +44,7 @@ func (c *Cluster) usage(t *testing.T) (all []usage) {
 	return all
 }
 
-// plainMetrics returns the samples of a node by their names with their labels.
+// plainMetrics returns a node's samples, keyed by metric name and labels.
 func (n *Node) plainMetrics(t *testing.T) (map[string]float64, error) {
 	q, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "http://"+n.env.http+"/metrics", nil)
 	if err != nil {
@@ -69,7 +70,7 @@ func (n *Node) plainMetrics(t *testing.T) (map[string]float64, error) {
 	return metrics, lines.Err()
 }
 
-// sizeOfTree leaves out the files that are deleted meanwhile.
+// sizeOfTree skips files that are deleted during the walk.
 func sizeOfTree(dir string) (size float64) {
 	_ = filepath.Walk(dir, func(_ string, info fs.FileInfo, _ error) error {
 		if info != nil {

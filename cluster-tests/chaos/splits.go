@@ -13,7 +13,7 @@ import (
 // The kinds of histories in which shards split.
 const splitting, splittingBehind = "splits", "splits-behind"
 
-// widest returns one of the shards with the most slots, so that all have their turn.
+// widest returns one of the shards with the most slots, so that every shard is eventually split.
 func (r *run) widest() (uint32, error) {
 	s, err := r.c.Status(context.Background())
 	if err != nil {
@@ -26,7 +26,7 @@ func (r *run) widest() (uint32, error) {
 	}).Info.Shard, nil
 }
 
-// split asks for a split until one succeeds, and returns the new shard. If an answer is lost, the shard splits twice.
+// split requests a split until one succeeds, and returns the new shard. If a response is lost, the shard splits twice.
 func (r *run) split(shard uint32) (child int, took time.Duration, err error) {
 	begun := r.w.now()
 	err = r.c.wait(recovery, fmt.Sprint("split of shard ", shard), func() error {
@@ -80,7 +80,7 @@ func duringSplit(strike func(*run, *Node) (func() error, error)) func(*run) (fun
 		var child int
 		done := make(chan error, 1)
 		r.described = func(f *Fault) {
-			go func() { // the end of the fault awaits it
+			go func() { // undoing the fault waits for this goroutine
 				var err error
 				child, _, err = r.split(shard)
 				done <- err

@@ -16,7 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// metrics returns the metrics of a node that have a shard, by name and shard.
+// metrics returns a node's per-shard metrics, by name and shard.
 func (n *Node) metrics() (map[string]map[uint32]float64, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
 	defer cancel()
@@ -112,7 +112,7 @@ func (r *run) compareStates() {
 	}
 }
 
-// comparisons counts the entries of a log that have the result of a comparison of states.
+// comparisons counts the log entries that carry the result of a checksum comparison.
 func comparisons(log []check.Entry) (n int) {
 	for _, e := range log {
 		if e.Type != raft.LogCommand || len(e.Data) == 0 {

@@ -48,13 +48,13 @@ func levelOf(t *testing.T, r Release) int {
 	return version.Level
 }
 
-// typesOf returns the data types that a cluster of a feature level serves. It refuses newer ones.
+// typesOf returns the data types that a cluster at the given feature level serves. The cluster rejects newer types.
 func typesOf(level int) []models.Type {
 	known := declared.Types.AtLevel(level).Parts()
 	return slices.DeleteFunc(all.Types(), func(t models.Type) bool { return t.ID != 0 && len(known.With([]uint8{t.ID})) == 0 })
 }
 
-// install restarts the node with another program, as docs/operations/upgrade.md says.
+// install restarts the node with another binary, as described in docs/operations/upgrade.md.
 func (n *Node) install(release Release) error {
 	if err := n.Stop(stopTime); err != nil {
 		return err
@@ -74,7 +74,7 @@ func (c *Cluster) waitUpgraded() error {
 	})
 }
 
-// switching replaces the program of one node that runs from: the one that leads the most shards, or the fewest.
+// switching replaces the binary on one of the nodes that run release from: the node that leads the most shards, or the fewest.
 func switching(name string, from, to Release, leader bool) nemesis {
 	return nemesis{name: name, hold: mixedFor, serving: true, strike: func(r *run) (func() error, error) {
 		leads, err := r.leads()
@@ -121,7 +121,7 @@ func TestUpgradeKeepsAllPromises(t *testing.T) {
 // benchFigures is the output of holdfast bench.
 type benchFigures struct{ Ops, Errors, Unknown, Enqueued, Completed int }
 
-// startBench runs a workload of a program's bench until stop is called. No call may fail.
+// startBench runs a bench workload with the given binary until stop is called. No call may fail.
 func startBench(t *testing.T, c *Cluster, program, workload string) (stop func() benchFigures) {
 	t.Helper()
 	var printed, complaints bytes.Buffer

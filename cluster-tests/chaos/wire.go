@@ -18,8 +18,8 @@ import (
 	"github.com/holdfastdb/holdfast/client/limits"
 )
 
-// wire generates load without the restraint of SDKs: it speaks their protocol, but sends whatever is due, regardless of
-// the answers. Its frames are made in advance, so it uses little of the CPU time that the nodes need.
+// wire is an open-loop load generator. It speaks the SDK's protocol but ignores backpressure: it sends on schedule, regardless of
+// responses. Its frames are prebuilt, so it takes little CPU time from the nodes.
 type wire struct {
 	ctx    context.Context
 	stop   context.CancelFunc
@@ -55,7 +55,7 @@ type sender struct {
 const (
 	frameOps        = 512         // checks in a frame, the maximum
 	wireSenders     = 1024        // in each shard
-	overloadPatient = time.Second // how long each caller waits for its answer
+	overloadPatient = time.Second // how long each client waits for its response
 	services        = 32          // simulated processes that call; each has a stream to each node
 	checkType       = 1           // see data.proto
 	checkMethod     = 1
@@ -120,8 +120,7 @@ func newWire(ctx context.Context, cl *client.Client, resource string) (*wire, er
 	return w, nil
 }
 
-// begin sends a frame and reports whether a sender was free. It calls done with the answer, or with nil if there is
-// none.
+// begin sends a frame and reports whether a sender was free. It calls done with the response, or with nil if none arrives.
 func (l *wireShard) begin(done func(r *corepb.FrameResponse, took time.Duration)) bool {
 	var s *sender
 	select {
@@ -152,7 +151,7 @@ func (l *wireShard) begin(done func(r *corepb.FrameResponse, took time.Duration)
 	return true
 }
 
-// close ends all streams.
+// close closes all streams.
 func (w *wire) close() {
 	w.stop()
 	w.work.Wait()
@@ -206,7 +205,7 @@ func (s *wireStream) send(q *corepb.PackedFrame, done func(*corepb.FrameResponse
 		return
 	}
 
-	s.queue <- q // does not block: the queue has room for a frame of every sender
+	s.queue <- q // never blocks: the queue can hold one frame per sender
 }
 
 func (s *wireStream) run(ctx context.Context, addr string) error {
@@ -242,7 +241,7 @@ func (s *wireStream) run(ctx context.Context, addr string) error {
 			select {
 			case q := <-s.queue:
 				if st.SendMsg(q) != nil {
-					return // the reader has the reason
+					return // the reader reports the error
 				}
 			case <-ctx.Done():
 				return
@@ -267,13 +266,13 @@ func (s *wireStream) run(ctx context.Context, addr string) error {
 	}
 }
 
-// served has the results of frames. All figures are numbers of checks.
+// served accumulates the results of frames. All counts are numbers of checks.
 type served struct {
 	mu                            sync.Mutex
 	due, unbegun                  int
 	good, refused, late, answered int
 	took                          []time.Duration // latency of the good ones
-	length                        time.Duration   // until all had an answer
+	length                        time.Duration   // until the last response
 }
 
 func (o *served) note(r *corepb.FrameResponse, took time.Duration) {
@@ -301,7 +300,7 @@ func (o *served) note(r *corepb.FrameResponse, took time.Duration) {
 // begun returns how many checks were sent.
 func (o *served) begun() int { return o.due - o.unbegun }
 
-// closed keeps a number of frames in flight in each shard, and returns how many checks were served per second.
+// closed runs a closed loop with a fixed number of frames in flight per shard, and returns the checks served per second.
 func (w *wire) closed(depth int, length time.Duration) float64 {
 	var o served
 	var running sync.WaitGroup
@@ -324,7 +323,7 @@ func (w *wire) closed(depth int, length time.Duration) float64 {
 	return float64(o.good) / time.Since(begin).Seconds()
 }
 
-// offer sends checks at a fixed rate for some time, regardless of the answers, and returns when all have one.
+// offer runs an open loop: it sends checks at a fixed rate, regardless of responses, and returns when all have completed.
 func (w *wire) offer(perSecond float64, length time.Duration) (*served, error) {
 	o := &served{}
 	begin := time.Now()

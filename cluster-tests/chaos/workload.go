@@ -70,7 +70,7 @@ func newWorkload(c *Cluster, types []models.Type, oldRules bool) (*workload, err
 // now returns the time since the beginning of the history.
 func (w *workload) now() time.Duration { return time.Since(w.begin) }
 
-// process returns a caller that waits as long as its SDK does.
+// process returns a simulated client that uses its SDK's timeout.
 func (w *workload) process(name string, cl *client.Client, rng *rand.Rand) *models.Process {
 	return &models.Process{Name: name, Client: cl, Rand: rng, History: w.history, OldRules: w.oldRules}
 }

@@ -1,4 +1,4 @@
-// Package results writes measured figures into a page, between marks.
+// Package results writes measurements into a documentation page, between markers.
 package results
 
 import (
@@ -10,7 +10,7 @@ import (
 	"sync"
 )
 
-// Write replaces the text between the marks of a section. If the page does not have the section, Write appends it.
+// Write replaces the text between a section's markers. If the page does not have the section, Write appends it.
 func Write(path, section, text string) error {
 	old, err := os.ReadFile(path)
 	if err != nil && !errors.Is(err, os.ErrNotExist) {

@@ -6,7 +6,8 @@ import (
 	"strings"
 )
 
-// chart returns an SVG with a bar for each ratio. The scale is logarithmic, so half and twice the speed have bars of one length.
+// chart returns an SVG with a bar for each ratio. The scale is logarithmic, so the bars for half and double speed are equally
+// long.
 func chart(rows []row) string {
 	const width, top, rowHeight, barHeight = 760, 34, 24, 16
 	const equalAt, perDoubling = 440, 44

@@ -1,5 +1,5 @@
-// Command overview writes the chart and the table with which the benchmark page begins. It takes their figures from the pages in the
-// directory that is its argument, so it measures nothing itself.
+// Command overview writes the chart and the table at the top of the benchmark page. It measures nothing: it reads the figures
+// from the pages in the directory given as its argument.
 package main
 
 import (
@@ -74,7 +74,7 @@ func sources() []source {
 	}
 }
 
-// row is a comparison, with the rates of Holdfast and of the peer in a second.
+// row is one comparison, with the rates of Holdfast and of the peer in ops/s.
 type row struct {
 	source
 	own, other float64
