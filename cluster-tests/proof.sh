@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the strongest checks and prints one table. Run it with make proof, on a machine that has nothing else to do.
+# Runs the full verification suite and prints a summary table. Run it with make proof on an otherwise idle machine.
 # usage: cluster-tests/proof.sh [PART...]. Each part is a target of the Makefile, and leaves its output in bin/proof.
 set -uo pipefail
 cd "$(dirname "$0")/.."
@@ -7,7 +7,7 @@ logs=bin/proof
 
 # The parts in virtual time give the same results however slowly they run. So they use the CPU that real processes leave idle.
 virtual=(planted sim sim-health sim-splits sim-tasks)
-# suggest-scan needs no real time either. It runs here because this lane ends first.
+# suggest-scan does not need real time either. It runs in this group because this group finishes first.
 real=(chaos upgrade chaos-splits chaos-tasks suggest-scan)
 # These need the whole machine: fuzzing is limited by time, and the console has time limits.
 alone=(fuzz console-cases)
@@ -35,12 +35,12 @@ done
 
 minutes() { printf '%dm%02ds' $(($1 / 60)) $(($1 % 60)); }
 
-# run runs those of the given parts that were chosen, one after the other, with the niceness in its first argument.
+# run NICENESS PART... runs the given parts sequentially, skipping those that were not chosen.
 run() {
 	local niceness=$1 part begun result settings
 	for part in "${@:2}"; do
 		[[ " ${chosen[*]} " == *" $part "* ]] || continue
-		# Real processes are much slower, so only the simulation has this test at its full size.
+		# Real processes are much slower, so only the simulation runs this test at full size.
 		case $part in
 		chaos-tasks) settings=TASKS=${TASKS:-100000} ;;
 		*) settings= ;;
@@ -54,7 +54,7 @@ run() {
 	done
 }
 
-# With job control, each lane has a process group of its own. So an interrupt can end all its processes, and no others.
+# With job control, each background job has its own process group, so an interrupt kills its processes and no others.
 set -m
 trap 'for lane in $(jobs -p); do kill -- "-$lane"; done; exit 130' INT TERM
 run 19 "${virtual[@]}" &

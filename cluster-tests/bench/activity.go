@@ -23,7 +23,7 @@ import (
 
 const (
 	eventCallers, eventsPerBatch = 16, 100
-	// eventsPerVisit is how many events in a row are from one of the devices.
+	// eventsPerVisit is the number of consecutive events that come from the same device.
 	eventsPerVisit, devices = 10, 200_000
 )
 
@@ -83,7 +83,7 @@ func appendBatch(body []byte) []byte {
 	return append(body[:len(body)-1], "]}"...)
 }
 
-// activityBench has what the measurements of activity events share.
+// activityBench holds the state shared by the activity benchmarks.
 type activityBench struct {
 	*settings
 	notes
@@ -116,7 +116,7 @@ func (b *activityBench) send(ctx context.Context, caller, _ int) error {
 	return nil
 }
 
-// measureActivity compares collecting with PostgreSQL, and questions with DuckDB on the same files.
+// measureActivity compares ingestion with PostgreSQL, and queries with DuckDB reading the same files.
 func (s *settings) measureActivity(ctx context.Context) (err error) {
 	b := &activityBench{settings: s, client: &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 4 * eventCallers}}}
 	binary, err := build(ctx, s.dir)
@@ -179,7 +179,7 @@ func (b *activityBench) compareCollecting(ctx context.Context) (float64, error) 
 	return own, nil
 }
 
-// atHalf measures batches at half of their peak, and checks beside them.
+// atHalf measures batch latency at half the peak rate, and the latency of concurrent rate-limit checks.
 func (b *activityBench) atHalf(ctx context.Context, peak float64) error {
 	var batches, checks []load.Result
 	for range b.rounds {
@@ -208,8 +208,8 @@ func (b *activityBench) atHalf(ctx context.Context, peak float64) error {
 	return nil
 }
 
-// The same questions in SQL. The funnel takes each person's first start, which is less work than their best one. It has the same
-// answer here, because the window is longer than the run.
+// The same queries in SQL. The funnel uses each person's first start, which is cheaper than finding their best one. The result is
+// the same here, because the window is longer than the run.
 const (
 	personSQL = `WITH e AS (SELECT e.event, e.time, coalesce(e.user_id, i.user_id, e.anonymous_id) AS person, coalesce(e.anonymous_id, e.user_id) AS sender
 		FROM 'events-*.parquet' e LEFT JOIN 'identities.parquet' i USING (anonymous_id) WHERE NOT bot)`

@@ -19,10 +19,10 @@ var compared = []string{
 	"session-create --clients 256",
 	"link-create --clients 256",
 	"queue --clients 256",
-	"limit-check --clients 256 --keys 1000000", // last, because its rows stay
+	"limit-check --clients 256 --keys 1000000", // last, because it leaves its rows behind
 }
 
-// measureAgainst compares this build with another program. Each runs its own cluster and makes its own load.
+// measureAgainst compares this build with another holdfast binary. Each runs its own cluster and generates its own load.
 func (s *settings) measureAgainst(ctx context.Context) error {
 	if s.other == "" {
 		return errors.New("-work against needs -other PROGRAM: use make bench-against REV=…")
@@ -57,7 +57,7 @@ func (s *settings) measureAgainst(ctx context.Context) error {
 	return nil
 }
 
-// compareBuilds runs one workload on both clusters in turns, and returns the cells of its row.
+// compareBuilds runs one workload on the two clusters alternately, and returns the cells of its table row.
 func (s *settings) compareBuilds(ctx context.Context, clusters [2]*holdfastPeer, work string) (string, error) {
 	args := append([]string{"bench", "--warmup", s.warmup.String(), "--duration", s.duration.String()}, strings.Fields(work)...)
 	workload := strings.Fields(work)[0]

@@ -26,7 +26,7 @@ const (
 	unlimited = 10_000
 )
 
-// measureBulk measures 1,000 checks a second, alone and beside large tasks.
+// measureBulk measures rate-limit checks at 1,000 ops/s, with and without concurrent large tasks.
 func (s *settings) measureBulk(ctx context.Context) error {
 	h, err := startHoldfast(ctx, s.dir, s.shards)
 	if err != nil {
@@ -89,7 +89,7 @@ func (s *settings) checksBeside(ctx context.Context, h *holdfastPeer, rate float
 	return r, r.SampleError
 }
 
-// writtenPerByte returns how much a node writes for a byte of payload, on average.
+// writtenPerByte returns the write amplification: the mean number of bytes that a node writes per byte of payload.
 func (s *settings) writtenPerByte(ctx context.Context, h *holdfastPeer) (float64, error) {
 	before, err := h.written()
 	if err != nil {
@@ -105,7 +105,7 @@ func (s *settings) writtenPerByte(ctx context.Context, h *holdfastPeer) (float64
 	return float64(after-before) / float64(len(h.nodes)) / float64(sent), err
 }
 
-// written returns how many bytes all nodes have written to disk, by Linux's count.
+// written returns the total bytes that the nodes have written to disk, as reported by Linux.
 func (p *holdfastPeer) written() (sum int64, _ error) {
 	for _, n := range p.nodes {
 		counts, err := os.ReadFile(fmt.Sprintf("/proc/%d/io", n.cmd.Process.Pid))
@@ -123,8 +123,8 @@ func (p *holdfastPeer) written() (sum int64, _ error) {
 	return sum, nil
 }
 
-// sendBulk enqueues large tasks over REST at a rate in MiB/s, and returns the bytes of their payloads. All callers send at
-// the same moments, which is the hardest case for small requests.
+// sendBulk enqueues large tasks over REST at a rate in MiB/s, and returns the total payload size in bytes. All clients send
+// simultaneously, which is the worst case for small requests.
 func sendBulk(ctx context.Context, addr string, rate float64, length time.Duration) (int64, error) {
 	if rate == 0 {
 		return 0, nil

@@ -22,11 +22,11 @@ const (
 	viewers      = 100
 	consoleLinks = 1000
 	pageTarget   = 50 * time.Millisecond
-	// pageBudget ends the measurement of a slow page early.
+	// pageBudget limits the time spent measuring a slow page.
 	pageBudget = 5 * time.Second
 )
 
-// measureConsole measures the pages of a large cluster, and what their viewers cost.
+// measureConsole measures page latency on a large cluster, and the CPU cost of viewers.
 func (s *settings) measureConsole(ctx context.Context) error {
 	h, err := startCluster(ctx, s.dir, s.nodes, s.shards, true)
 	if err != nil {
@@ -43,7 +43,7 @@ func (s *settings) measureConsole(ctx context.Context) error {
 		return err
 	}
 
-	time.Sleep(2 * s.duration) // storage still compacts tables
+	time.Sleep(2 * s.duration) // wait for compactions to finish
 	var b strings.Builder
 	for _, measure := range []func(context.Context, *holdfastPeer, *viewer) (string, error){s.measurePages, measureSearch, measureFirstView, s.measureViewers} {
 		text, err := measure(ctx, h, v)
@@ -85,7 +85,7 @@ func (s *settings) fillConsole(ctx context.Context, h *holdfastPeer) error {
 
 	fmt.Printf("creating %d sessions\n", s.sessions)
 
-	// Many callers fill the frames of many shards.
+	// It takes many clients to fill the frames of many shards.
 	const parts = 8
 	var g errgroup.Group
 	for part := range parts {
@@ -107,7 +107,7 @@ func (s *settings) fillConsole(ctx context.Context, h *holdfastPeer) error {
 	})
 }
 
-// measurePages has a row for each path. The URLs of a path take turns.
+// measurePages produces a row for each path, cycling through the path's URLs.
 func (s *settings) measurePages(ctx context.Context, _ *holdfastPeer, v *viewer) (string, error) {
 	pages, err := v.crawl(ctx, "./", "search?q=user-1", "queue?queue=queue-0000")
 	if err != nil {
@@ -146,7 +146,7 @@ func (s *settings) measurePages(ctx context.Context, _ *holdfastPeer, v *viewer)
 	return b.String(), nil
 }
 
-// measureSearch measures the worst first page of a search: no session matches, so it reads as many as one call may.
+// measureSearch measures the worst case for a search's first page: no session matches, so the call scans up to its limit.
 func measureSearch(ctx context.Context, _ *holdfastPeer, v *viewer) (string, error) {
 	times := make([]time.Duration, 21)
 	for i := range times {
@@ -228,7 +228,7 @@ func (s *settings) measureViewers(ctx context.Context, h *holdfastPeer, v *viewe
 		busy[0]-idle[0], idle[0], idle[1], busy[1]), errors.Join(err, context.Cause(ctx))
 }
 
-// cpuShares returns the percent of a core that the first node uses, and that all nodes use.
+// cpuShares returns the CPU usage of the first node and of all nodes, as percentages of one core.
 func cpuShares(h *holdfastPeer, length time.Duration) (shares [2]float64, _ error) {
 	var g errgroup.Group
 	for i, part := range []*holdfastPeer{{nodes: h.nodes[:1]}, h} {

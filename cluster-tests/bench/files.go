@@ -31,7 +31,7 @@ const (
 // transfer sends one file.
 type transfer func(ctx context.Context, caller int, data []byte) error
 
-// filesBench has what the measurements of files share.
+// filesBench holds the state shared by the file benchmarks.
 type filesBench struct {
 	*settings
 	binary       string
@@ -121,7 +121,7 @@ func (b *filesBench) note(format string, args ...any) {
 	fmt.Fprintf(&b.notes, "\n"+format+"\n", args...)
 }
 
-// compareRates measures Holdfast and a peer in turns, and adds a row to the table.
+// compareRates measures Holdfast and a peer alternately, and adds a row to the table.
 func (b *filesBench) compareRates(ctx context.Context, what, unit, peerName string, own, peer transfer, rate func(context.Context, transfer) (float64, error)) error {
 	var rates [2][]float64
 	for round := range b.rounds {
@@ -141,7 +141,7 @@ func (b *filesBench) compareRates(ctx context.Context, what, unit, peerName stri
 	return nil
 }
 
-// largeRate lets each caller send one large file, and returns MiB/s.
+// largeRate has each client send one large file, and returns the throughput in MiB/s.
 func (b *filesBench) largeRate(ctx context.Context, send transfer) (float64, error) {
 	begin := time.Now()
 	g, ctx := errgroup.WithContext(ctx)
@@ -176,7 +176,7 @@ func (b *filesBench) inCluster(ctx context.Context, h *holdfastPeer, u *uploader
 	return b.compareRates(ctx, "64 MiB, in the cluster", "MiB/s", "three synced files", u.upload, b.copies, b.largeRate)
 }
 
-// checksBesideUploads measures checks while all callers upload as fast as they can.
+// checksBesideUploads measures rate-limit checks while all clients upload as fast as they can.
 func (b *filesBench) checksBesideUploads(ctx context.Context, h *holdfastPeer, u *uploader, store string) error {
 	uploading, stop := context.WithCancel(ctx)
 	defer stop()
@@ -239,7 +239,8 @@ func (b *filesBench) resume(ctx context.Context, u *uploader, host int) (time.Du
 	return time.Since(begin), err
 }
 
-// slow measures the memory of a node that has many slow uploads at once. With a low limit of open files, they are spread over all nodes.
+// slow measures a node's memory during many concurrent slow uploads. If the open file limit is low, the uploads are spread over
+// all nodes.
 func (b *filesBench) slow(ctx context.Context, h *holdfastPeer, u *uploader) error {
 	const uploads, piece, pieces, pause, ramp = 10_000, 1 << 10, 10, 3 * time.Second, 10 * time.Second
 	var limit syscall.Rlimit
@@ -256,7 +257,7 @@ func (b *filesBench) slow(ctx context.Context, h *holdfastPeer, u *uploader) err
 	var all sync.WaitGroup
 	for i := range uploads {
 		all.Go(func() {
-			_ = sleep.For(ctx, ramp/uploads*time.Duration(i)) // the next call has the same error
+			_ = sleep.For(ctx, ramp/uploads*time.Duration(i)) // the next call returns the same error
 			path, err := u.create(ctx, i%nodes, pieces*piece)
 			if err == nil {
 				err = u.patch(ctx, i%nodes, path, 0, pieces*piece, &trickle{ctx, b.data[:pieces*piece], piece, pause})

@@ -27,7 +27,7 @@ const (
 
 var flagKinds = []string{"static", "targeting", "fractional"}
 
-// definition returns a flag of the kind flagKinds[i%3]. No two are the same.
+// definition returns a unique flag definition of kind flagKinds[i%3].
 func definition(i int) string {
 	targeting := []string{
 		`{}`,
@@ -39,7 +39,7 @@ func definition(i int) string {
 
 func flagKey(i int) string { return fmt.Sprint("feature-", i) }
 
-// document returns the flags with the numbers from first to end-1.
+// document returns the flags numbered first to end-1.
 func document(first, end int) string {
 	var members []string
 	for i := first; i < end; i++ {
@@ -54,7 +54,7 @@ func waitFor(ctx context.Context, f *flags.Flags, revision uint32) error {
 	return f.WaitFor(ctx, revision)
 }
 
-// measureFlags measures evaluations, the delay of changes, and the memory of nodes.
+// measureFlags measures evaluation speed, the propagation delay of changes, and the nodes' memory.
 func (s *settings) measureFlags(ctx context.Context) error {
 	if s.flags < 1 || s.sdks < 1 || s.rounds < 1 {
 		return errors.New("-flags, -sdks and -rounds must be at least 1")
@@ -85,7 +85,7 @@ func (s *settings) measureFlags(ctx context.Context) error {
 	return nil
 }
 
-// evaluationTime is shorter than other measurements, because no disk or network makes evaluations vary.
+// evaluationTime is shorter than the other measurements, because evaluations involve no disk or network and vary little.
 func (s *settings) evaluationTime() time.Duration { return s.duration / 10 }
 
 // compareEvaluations compares the SDK with flagd's evaluator, on one core.
@@ -164,7 +164,7 @@ func cost(d time.Duration, users []flags.Context, evaluate func(flags.Context) s
 	return float64(elapsed) / float64(n), float64(after.Mallocs-before.Mallocs) / float64(n)
 }
 
-// measureChanges measures the time from the call of a write until the last SDK evaluates it.
+// measureChanges measures the time from the start of a write until the last SDK evaluates the new value.
 func (s *settings) measureChanges(ctx context.Context, h *holdfastPeer) (string, error) {
 	const project = "changes"
 	arrivals := make(chan time.Time, s.sdks)

@@ -68,7 +68,7 @@ func startCluster(ctx context.Context, dir string, nodes, shards int, secured bo
 	return p, nil
 }
 
-// build builds the holdfast program in dir, and returns its path.
+// build builds the holdfast binary in dir, and returns its path.
 func build(ctx context.Context, dir string) (string, error) {
 	binary := filepath.Join(dir, "holdfast")
 	cmd := exec.CommandContext(ctx, "go", "build", "-o", binary, "./cmd/holdfast")

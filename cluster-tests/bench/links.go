@@ -17,7 +17,7 @@ import (
 
 const (
 	manyCallers = 256
-	// maxFirstVisits is how long links may be visited one after another before redirects are measured.
+	// maxFirstVisits limits the time spent visiting links sequentially before redirects are measured.
 	maxFirstVisits = time.Minute
 	// maxStoredLinks is the number of links whose size is measured.
 	maxStoredLinks = 200_000
@@ -73,7 +73,7 @@ func (s *settings) measureLinks(ctx context.Context) error {
 	return nil
 }
 
-// compareCreating returns the codes of s.links links. It creates those that are missing after the measurement.
+// compareCreating returns the codes of s.links links. If the measurement created fewer, it creates the rest afterwards.
 func (s *settings) compareCreating(ctx context.Context, h *holdfastPeer, table *strings.Builder) ([]string, error) {
 	etcd, err := startEtcd(ctx, s.dir)
 	if err != nil {
@@ -159,7 +159,7 @@ func (s *settings) compareRedirects(ctx context.Context, h *holdfastPeer, codes 
 	return s.compare(ctx, table, constant, trial{what, "holdfast", len(codes), visit})
 }
 
-// compare measures a peer and Holdfast in turns, and adds their rows to the table.
+// compare measures a peer and Holdfast alternately, and adds their rows to the table.
 func (s *settings) compare(ctx context.Context, table *strings.Builder, peer, own trial) error {
 	trials := []trial{own, peer}
 	var results [2][]load.Result
@@ -184,7 +184,7 @@ func (s *settings) compare(ctx context.Context, table *strings.Builder, peer, ow
 	return nil
 }
 
-// serve302 answers every request with the same redirect until ctx ends.
+// serve302 responds to every request with the same redirect until ctx is done.
 func serve302(ctx context.Context, addr string) error {
 	location := []string{longURL(0)}
 	return serveHTTP(ctx, addr, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {

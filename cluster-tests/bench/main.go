@@ -1,5 +1,5 @@
-// Command bench compares Holdfast with etcd, Redis, flagd, NATS, Postfix, tusd, PostgreSQL, DuckDB, Prometheus, VictoriaMetrics and Lucene. It runs
-// the same work on each system in turn, on the same machine, and prints a table.
+// Command bench compares Holdfast with etcd, Redis, flagd, NATS, Postfix, tusd, PostgreSQL, DuckDB, Prometheus, VictoriaMetrics
+// and Lucene. It runs the same workload on each system in turn, on the same machine, and prints a table.
 package main
 
 import (
@@ -29,7 +29,7 @@ func main() {
 
 // settings contains the values of the flags.
 type settings struct {
-	origin           string // stands below each table
+	origin           string // printed below each table
 	dir, out, other  string
 	duration, warmup time.Duration
 	rounds           int

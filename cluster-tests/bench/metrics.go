@@ -20,7 +20,7 @@ import (
 
 const sampleCallers, samplesPerRequest = 16, hostsPerRequest * metricsPerHost * seriesPerMetric
 
-// metricsBench has what the measurements of metrics share.
+// metricsBench holds the state shared by the metrics benchmarks.
 type metricsBench struct {
 	*settings
 	notes
@@ -96,7 +96,7 @@ func (b *metricsBench) compareIngest(ctx context.Context, stores ...*sampleStore
 	return own, nil
 }
 
-// atHalf measures requests at half of their peak, and checks beside them.
+// atHalf measures request latency at half the peak rate, and the latency of concurrent rate-limit checks.
 func (b *metricsBench) atHalf(ctx context.Context, peak float64) error {
 	var writes, checks []load.Result
 	for range b.rounds {
@@ -125,7 +125,7 @@ func (b *metricsBench) atHalf(ctx context.Context, peak float64) error {
 	return nil
 }
 
-// fillForQuery writes the metric x. Holdfast folds all but its last quarter of an hour, as it does on average.
+// fillForQuery writes the metric x. Holdfast compacts all but the last 15 minutes, which matches its average state.
 func (b *metricsBench) fillForQuery(ctx context.Context, s *sampleStore, first time.Time, scrapes int) error {
 	g := newSeriesGroup([]string{"x"}, 0, hosts, first)
 	for i := range scrapes {
@@ -142,7 +142,7 @@ func (b *metricsBench) fillForQuery(ctx context.Context, s *sampleStore, first t
 
 func (b *metricsBench) compareQuery(ctx context.Context, prometheus *sampleStore) error {
 	const expr, scrapes = "sum by (instance) (rate(x[5m]))", 260
-	end := prometheus.groups[0].next // Prometheus refuses samples that are much older than its newest
+	end := prometheus.groups[0].next // Prometheus rejects samples much older than its newest
 	path := "/api/v1/query_range?" + url.Values{
 		"query": {expr}, "start": {fmt.Sprint(end.Add(-time.Hour).Unix())}, "end": {fmt.Sprint(end.Unix())}, "step": {"15"},
 	}.Encode()
@@ -208,9 +208,9 @@ func withInstance(scrape []byte, host int, at time.Time) (text []byte, samples i
 	return text, samples
 }
 
-// measureSize gives the scrapes of one node_exporter to 100 hosts in turn, so that no two of them have the same series.
+// measureSize assigns one node_exporter's scrapes to 100 hosts round-robin, so that no two hosts have identical series.
 func (b *metricsBench) measureSize(ctx context.Context) error {
-	const scrapes = 120 // one fold
+	const scrapes = 120 // one compaction
 	exporter, err := b.startServer(ctx, "prometheus-node-exporter", "/metrics", func(addr, _ string) []string {
 		return []string{"--web.listen-address", addr, "--no-collector.systemd"}
 	})

@@ -43,7 +43,7 @@ func serveNATS(ctx context.Context, config string) error {
 // natsPeer is a running JetStream cluster with three servers.
 type natsPeer struct {
 	servers []*process
-	addrs   map[string]string // by the name of the server
+	addrs   map[string]string // by server name
 	conns   []*nats.Conn
 }
 
@@ -90,7 +90,7 @@ func (p *natsPeer) close() {
 	}
 }
 
-// connectToLeader saves NATS a hop between servers, as Holdfast's SDK does by itself.
+// connectToLeader saves NATS a hop between servers. Holdfast's SDK does the same automatically.
 func (p *natsPeer) connectToLeader(group *jetstream.ClusterInfo) (jetstream.JetStream, error) {
 	if group == nil || group.Leader == "" || len(group.Replicas) != 2 {
 		return nil, errors.New("no leader with two followers")

@@ -26,7 +26,7 @@ type notifier struct {
 	users    []string
 	serial   atomic.Int64
 	received atomic.Int64
-	waiting  sync.Map // from the body of a message to a channel that its arrival closes
+	waiting  sync.Map // message body -> channel that is closed when the message arrives
 }
 
 // ServeHTTP implements the sink.
@@ -67,7 +67,8 @@ func (n *notifier) work(priority uint32) load.Work {
 	}
 }
 
-// awaitOutcomes returns an error unless all outcomes of a template are stored soon. Otherwise the rate would leave out work.
+// awaitOutcomes returns an error unless all of a template's outcomes are stored promptly. Otherwise the measured rate would omit
+// part of the work.
 func (n *notifier) awaitOutcomes(ctx context.Context, template string) error {
 	const within = time.Second
 	for begin := time.Now(); ; {
@@ -93,7 +94,8 @@ func (n *notifier) awaitOutcomes(ctx context.Context, template string) error {
 	}
 }
 
-// measureNotifications compares webhooks with the lifecycle of a task and mail with Postfix, and then measures beside a bulk send.
+// measureNotifications compares webhooks with task lifecycles and mail with Postfix, and then measures latency during a bulk
+// send.
 func (s *settings) measureNotifications(ctx context.Context) error {
 	h, err := startHoldfast(ctx, s.dir, s.shards)
 	if err != nil {
@@ -109,7 +111,7 @@ func (s *settings) measureNotifications(ctx context.Context) error {
 	var serving sync.WaitGroup
 	defer serving.Wait()
 	defer sink.Close()
-	serving.Go(func() { _ = sink.Serve(l) }) // it ends with Close
+	serving.Go(func() { _ = sink.Serve(l) }) // returns on Close
 	_, providerErr := n.api.PutProvider(ctx, &notifications.Provider{Name: "hook", Kind: "webhook", Url: "http://" + l.Addr().String()})
 	_, err = n.api.PutTemplate(ctx, &notifications.Template{
 		TemplateId: "hook", Channels: []string{notifications.Webhook}, Content: []*notifications.Content{{Title: "Hello", Body: "{{.text}}"}},

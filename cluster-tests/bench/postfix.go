@@ -57,9 +57,10 @@ func runCommand(ctx context.Context, name string, args ...string) error {
 	return nil
 }
 
-// startPostfix starts an instance of its own that listens at addr and relays to sink. It syncs each mail before it accepts it.
+// startPostfix starts a private Postfix instance that listens on addr and relays to sink. Postfix syncs each mail to disk before
+// accepting it.
 func startPostfix(ctx context.Context, addr, sink string) (stop func(), _ error) {
-	dir, err := os.MkdirTemp("", "holdfast-bench-postfix-*") // the user postfix may not enter the directory of the benchmark
+	dir, err := os.MkdirTemp("", "holdfast-bench-postfix-*") // the postfix user cannot enter the benchmark's directory
 	if err != nil {
 		return nil, err
 	}
@@ -75,7 +76,7 @@ func startPostfix(ctx context.Context, addr, sink string) (stop func(), _ error)
 	}
 
 	stop = func() {
-		_ = runCommand(context.WithoutCancel(ctx), "postfix", "-c", dir, "abort") // it fails if the start has failed
+		_ = runCommand(context.WithoutCancel(ctx), "postfix", "-c", dir, "abort") // fails if Postfix never started
 		_ = os.RemoveAll(dir)
 	}
 
@@ -86,12 +87,12 @@ func startPostfix(ctx context.Context, addr, sink string) (stop func(), _ error)
 	return stop, nil
 }
 
-// mailRate returns the mails a second from the call of send until smtp-sink has them all.
+// mailRate returns the throughput in mails per second, from the call to send until smtp-sink has received them all.
 func mailRate(ctx context.Context, sink string, send func(context.Context) error) (float64, error) {
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Minute)
 	defer cancel()
 
-	// The sink ends before it answers the last mail, which is then repeated. That is one in a round.
+	// The sink exits before it acknowledges the last mail, so one mail per round is retried.
 	receiver := exec.CommandContext(ctx, "smtp-sink", "-u", "nobody", "-M", strconv.Itoa(mails), sink, "256")
 	if err := receiver.Start(); err != nil {
 		return 0, err
@@ -164,7 +165,7 @@ func (s *settings) measureMail(ctx context.Context, _ *holdfastPeer, n *notifier
 }
 
 func (n *notifier) ownMailRate(ctx context.Context, sink string, round int) (float64, error) {
-	// A changed provider begins without the pause that the end of the previous sink has caused.
+	// Changing the provider resets its circuit breaker, which opened when the previous sink exited.
 	from := fmt.Sprint("shop", round, "@example.com")
 	if _, err := n.api.PutProvider(ctx, &notifications.Provider{Name: "mail", Kind: "smtp", Url: "smtp://" + sink + "?tls=off", From: from}); err != nil {
 		return 0, err

@@ -16,7 +16,7 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 )
 
-// postgresPeer is one PostgreSQL server with its defaults, so each commit is on its disk.
+// postgresPeer is a single PostgreSQL server with default settings, so every commit is synced to disk.
 type postgresPeer struct {
 	dir       string
 	server    *process
@@ -24,7 +24,7 @@ type postgresPeer struct {
 	statement string
 }
 
-// postgresCommand returns a program of Debian's PostgreSQL, which refuses to run as root.
+// postgresCommand returns a command for one of Debian's PostgreSQL binaries, which do not run as root.
 func postgresCommand(ctx context.Context, dir, name string, args ...string) (*exec.Cmd, error) {
 	found, _ := filepath.Glob("/usr/lib/postgresql/*/bin/" + name) // the pattern is valid
 	if len(found) == 0 {

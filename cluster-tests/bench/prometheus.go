@@ -21,12 +21,12 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 )
 
-// A request has as many series as Prometheus sends by default: the ones of two hosts.
+// A request contains as many series as Prometheus sends by default, which is two hosts' worth.
 const hosts, metricsPerHost, seriesPerMetric, hostsPerRequest = 100, 100, 10, 2
 
 const scrapeInterval = 15 * time.Second
 
-// seriesGroup has series that are sent together, each time with their next samples.
+// seriesGroup is a set of series that are sent together. Each request carries their next samples.
 type seriesGroup struct {
 	mu     sync.Mutex
 	labels [][]byte // as fields of a TimeSeries
@@ -56,7 +56,8 @@ func appendField(dst []byte, number protowire.Number, value []byte) []byte {
 	return protowire.AppendBytes(protowire.AppendTag(dst, number, protowire.BytesType), value)
 }
 
-// nextBody returns a request of remote write 1.0. The caller must hold g.mu until it is answered, because Prometheus needs samples in order.
+// nextBody returns a remote write 1.0 request. The caller must hold g.mu until the response arrives, because Prometheus requires
+// samples in order.
 func (g *seriesGroup) nextBody() []byte {
 	var sample, series []byte
 	g.raw = g.raw[:0]
@@ -72,7 +73,7 @@ func (g *seriesGroup) nextBody() []byte {
 	return snappy.Encode(nil, g.raw)
 }
 
-// sampleStore is a system that takes remote write, with the series that it gets.
+// sampleStore is a remote write receiver, together with the series that are sent to it.
 type sampleStore struct {
 	name  string
 	addrs []string
@@ -120,7 +121,7 @@ func (s *sampleStore) send(ctx context.Context, g *seriesGroup, number int) erro
 	return sends.Wait()
 }
 
-// call returns the body of a successful answer. target is an address and a path.
+// call returns the body of a successful response. target is an address and a path.
 func (s *sampleStore) call(ctx context.Context, method, target string, body []byte) ([]byte, error) {
 	q, err := http.NewRequestWithContext(ctx, method, "http://"+target, bytes.NewReader(body))
 	if err != nil {
@@ -141,8 +142,8 @@ func (s *sampleStore) call(ctx context.Context, method, target string, body []by
 	return text, nil
 }
 
-// startServer starts a program whose arguments name an address and an empty directory, and waits until a path answers. It runs until
-// the benchmark's servers are stopped.
+// startServer starts a server whose arguments name an address and an empty directory, and waits until it responds on a path. The
+// server runs until the benchmark's servers are stopped.
 func (b *metricsBench) startServer(ctx context.Context, program, ready string, args func(addr, dir string) []string) (addr string, _ error) {
 	addrs, addrErr := freeAddrs(1)
 	dir, dirErr := os.MkdirTemp(b.dir, program)

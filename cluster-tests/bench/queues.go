@@ -30,7 +30,7 @@ const (
 	taskTimeout  = 30 * time.Second
 )
 
-// taskQueue is a queue of Holdfast or NATS.
+// taskQueue is a Holdfast or NATS queue.
 type taskQueue interface {
 	// enqueue returns when the task is durable.
 	enqueue(ctx context.Context, payload []byte) error
@@ -94,7 +94,8 @@ func (q holdfastQueue) complete(ctx context.Context, t *queues.Task) error {
 	return err
 }
 
-// fill adds n tasks in batches. They are due at the given time, which is also in their payloads, or at once if it is zero.
+// fill enqueues n tasks in batches. They are due at the given time, which is also stored in their payloads, or immediately if the
+// time is zero.
 func (q holdfastQueue) fill(ctx context.Context, n int, due time.Time) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.SetLimit(4)
@@ -113,7 +114,7 @@ func (q holdfastQueue) fill(ctx context.Context, n int, due time.Time) error {
 	return g.Wait()
 }
 
-// withWorkers calls measure while each queue has a worker. If a worker fails, the measurement ends with its error.
+// withWorkers calls measure while a worker runs on each queue. If a worker fails, the measurement stops with its error.
 func withWorkers(ctx context.Context, handle handler, measure func(context.Context) error, from ...taskQueue) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	var workers sync.WaitGroup
@@ -194,10 +195,10 @@ func (s *settings) compareQueues(ctx context.Context, h *holdfastPeer, table *st
 	})
 }
 
-// lifecycles lets callers wait until a worker has completed their task.
+// lifecycles lets clients wait until a worker has completed their task.
 type lifecycles struct {
 	serial  atomic.Int64
-	waiting sync.Map // from the number in a payload to a chan error
+	waiting sync.Map // number in the payload -> chan error
 }
 
 func (l *lifecycles) work(q taskQueue) load.Work {
@@ -304,8 +305,8 @@ func (s *settings) measureBurst(ctx context.Context, h *holdfastPeer) (string, e
 		s.burst, late[len(late)-1].Seconds(), note), nil
 }
 
-// measureBacklog leases from a short and a long queue in turns. It uses batches, because the disk sync would hide the cost
-// of a single task.
+// measureBacklog leases alternately from a short and a long queue. It uses batches, because the disk sync would hide the cost of
+// a single task.
 func (s *settings) measureBacklog(ctx context.Context, h *holdfastPeer) (string, error) {
 	both := []holdfastQueue{h.queue("short"), h.queue("long")}
 	if err := both[0].fill(ctx, shortBacklog, time.Time{}); err != nil {

@@ -31,8 +31,7 @@ redis.call('PEXPIRE', KEYS[1], 60000)
 return {allowed, math.floor(tokens)}
 `)
 
-// redisPeer is a running Redis primary with two replicas, and a client. The servers sync every write to disk before
-// they answer.
+// redisPeer is a running Redis primary with two replicas, and a client. The servers sync every write to disk before they respond.
 type redisPeer struct {
 	processes []*process
 	client    *redis.Client

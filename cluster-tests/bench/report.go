@@ -19,7 +19,7 @@ type report struct {
 	settings *settings
 	systems  []*system
 
-	// Results of Holdfast alone.
+	// Results that are measured only for Holdfast.
 	half     []load.Result // at half of the peak rate, by round
 	leased   load.Result
 	resident int64   // memory of the largest node in bytes
@@ -55,9 +55,9 @@ func (t *report) alone(ctx context.Context, h *holdfastPeer) error {
 	return err
 }
 
-// rest returns the CPU time of all idle nodes together, as a share of one core.
+// rest returns the total CPU usage of the idle nodes, as a fraction of one core.
 func rest(ctx context.Context, h *holdfastPeer) (float64, error) {
-	const settle, length = 15 * time.Second, 30 * time.Second // after a load, storage still compacts tables
+	const settle, length = 15 * time.Second, 30 * time.Second // compactions continue for a while after a load
 	fmt.Println("holdfast  idle for 45 s")
 
 	sleep := func(d time.Duration) error {
@@ -139,7 +139,7 @@ func (t *report) markdown() string {
 	return b.String()
 }
 
-// writeSection replaces the text between the marks of a section in a file. If there is no such section, it appends one.
+// writeSection replaces the text between a section's markers in a file. If there is no such section, it appends one.
 func writeSection(path, name, text string) error {
 	begin := "<!-- measured: " + name + " -->\n"
 	end := "<!-- end: " + name + " -->\n"
@@ -167,7 +167,7 @@ func short(d time.Duration) string {
 	return d.Round(10 * time.Microsecond).String()
 }
 
-// origin says on which machine, when and from which commit the figures are measured.
+// origin describes the machine, date and commit of the measurements.
 func origin(ctx context.Context) string {
 	machine := fmt.Sprintf("%d CPUs, %s, %s", runtime.NumCPU(), runtime.Version(), time.Now().UTC().Format(time.DateOnly))
 	commit, err := exec.CommandContext(ctx, "git", "rev-parse", "--short=8", "HEAD").Output()
@@ -184,7 +184,7 @@ func origin(ctx context.Context) string {
 	return text
 }
 
-// notes are results in sentences.
+// notes holds results that are reported as prose.
 type notes struct{ text strings.Builder }
 
 // note adds a paragraph.

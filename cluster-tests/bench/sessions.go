@@ -197,7 +197,7 @@ func (p *holdfastPeer) validateCached(ctx context.Context, _, key int) error {
 	return p.validate(ctx, key, sessions.MaxStale(time.Second))
 }
 
-// busySessions is the number of sessions that are used again and again. Of a million, hardly any would be in the SDK's memory.
+// busySessions is the number of sessions that are used repeatedly. With a million, almost none would be in the SDK's cache.
 const busySessions = 10_000
 
 // touchShare returns the number of writes per validation under steady load. Holdfast writes a session to record that it

@@ -20,7 +20,7 @@ import (
 // defaultShards is the default of holdfast start --shards.
 const defaultShards = 2
 
-// probes is the number of callers that measure the write gap. Each soon calls every shard, so it waits for any gap.
+// probes is the number of clients that measure the write gap. Each reaches every shard quickly, so it observes any gap.
 const probes = 8
 
 // benchResult is the output of holdfast bench.
@@ -30,7 +30,7 @@ type benchResult struct {
 	P99                  float64 `json:"p99_us"`
 }
 
-// command runs the holdfast program against the cluster and decodes its output.
+// command runs the holdfast CLI against the cluster and decodes its output.
 func (p *holdfastPeer) command(ctx context.Context, result any, args ...string) error {
 	out, err := p.output(ctx, append(args, "--addr", p.grpc, "-o", "json")...)
 	if err != nil {
@@ -39,7 +39,7 @@ func (p *holdfastPeer) command(ctx context.Context, result any, args ...string) 
 	return json.Unmarshal([]byte(out), result)
 }
 
-// output runs the program of the cluster's nodes.
+// output runs the same binary as the cluster's nodes and returns its output.
 func (p *holdfastPeer) output(ctx context.Context, args ...string) (string, error) {
 	cmd := exec.CommandContext(ctx, p.nodes[0].cmd.Path, args...)
 	cmd.Stderr = os.Stderr
@@ -129,7 +129,7 @@ func (s *settings) splitTenTimes(ctx context.Context, dir string) (r benchResult
 	return r, gaps, err
 }
 
-// measureShards compares the default number of shards with one shard. Two clusters take turns.
+// measureShards compares the default number of shards with one shard, alternating between two clusters.
 func (s *settings) measureShards(ctx context.Context) (err error) {
 	names := [2]string{"`--shards 1`", "default"}
 	var clusters [2]*holdfastPeer
@@ -166,7 +166,7 @@ func (s *settings) measureShards(ctx context.Context) (err error) {
 	return s.publish("shards", b.String(), fmt.Sprintf("%d rounds of %v each, medians", s.rounds, s.duration))
 }
 
-// publish prints a table of results of holdfast bench, and writes it to the file of -out.
+// publish prints a table of holdfast bench results, and writes it to the file given by -out.
 func (s *settings) publish(section, table, method string) error {
 	text := fmt.Sprintf("%s\n%s; %s; `holdfast bench %s --clients %d` against three processes.\n", table,
 		s.origin, method, s.workload, s.clients)

@@ -24,7 +24,7 @@ const (
 	fairKeys   = 100_000
 )
 
-// measureSQS compares lifecycles over SQS with the Go SDK's, and the cost of a lease with one and with many fairness keys.
+// measureSQS compares task lifecycles over SQS and over the Go SDK, and the cost of a lease with one and with many fairness keys.
 func (s *settings) measureSQS(ctx context.Context) error {
 	binary, err := build(ctx, s.dir)
 	if err != nil {
@@ -162,7 +162,7 @@ func sqsCycle(ctx context.Context, client *sqs.Client, url *string) (int, error)
 	return len(deleted.Successful), nil
 }
 
-// compareFairnessKeys leases in turns from two queues of the same length.
+// compareFairnessKeys leases alternately from two queues of the same length.
 func (s *settings) compareFairnessKeys(ctx context.Context, h *holdfastPeer, text *strings.Builder) error {
 	api := h.client.Queues()
 	keyCounts := []int{1, fairKeys}

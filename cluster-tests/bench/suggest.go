@@ -25,12 +25,12 @@ import (
 
 const suggestCallers, suggestQueries = 32, 20_000
 
-// suggestBench has what the measurements of autocomplete share.
+// suggestBench holds the state shared by the autocomplete benchmarks.
 type suggestBench struct {
 	*settings
 	notes
 	phrases []*suggest.Phrase
-	// Every fifth query is a real misspelling. The others are beginnings of phrases, without a correction.
+	// Every fifth query is a real misspelling. The others are phrase prefixes that need no correction.
 	queries []phrases.Misspelling
 	client  *http.Client
 }
@@ -109,7 +109,7 @@ func (b *suggestBench) compareLookups(ctx context.Context) error {
 	return nil
 }
 
-// asking returns the work of asking some servers for suggestions.
+// asking returns a workload that requests suggestions from the given servers.
 func (b *suggestBench) asking(addrs ...string) load.Work {
 	return func(ctx context.Context, caller, key int) error {
 		_, err := b.ask(ctx, addrs[caller%len(addrs)], b.queries[key].Wrong)
@@ -136,12 +136,12 @@ func (b *suggestBench) ask(ctx context.Context, addr, text string) (string, erro
 	return string(body), err
 }
 
-// serveConstant answers each request with as many bytes as ten suggestions have.
+// serveConstant responds to every request with a body the size of ten suggestions.
 func serveConstant(ctx context.Context, addr string) error {
 	body := []byte(`{"suggestions":[` + strings.Repeat(`{"text":"Amsterdam","kind":"popular","edits":0,"category":""},`, 10) + `{}]}`)
 	return serveHTTP(ctx, addr, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Content-Type", "application/json")
-		_, _ = w.Write(body) // an error means that the client has left
+		_, _ = w.Write(body) // fails only if the client has disconnected
 	}))
 }
 
@@ -203,7 +203,7 @@ func (b *suggestBench) compareServers(ctx context.Context) error {
 	return b.measureChange(ctx, h)
 }
 
-// fill imports the phrases, and lets one node after the other load them.
+// fill imports the phrases, and has the nodes load them one at a time.
 func (b *suggestBench) fill(ctx context.Context, h *holdfastPeer) error {
 	api := h.client.Suggest("bench")
 	began := time.Now()

@@ -38,7 +38,7 @@ func secure(ctx context.Context, binary, dir string) (flags []string, cfg client
 // tlsKeys is small enough that one cluster does not compact its tables while the other is measured.
 const tlsKeys = 10_000
 
-// measureTLS compares checks with TLS and an API key to checks without both. Two clusters take turns.
+// measureTLS compares checks with TLS and an API key to checks with neither, alternating between two clusters.
 func (s *settings) measureTLS(ctx context.Context) error {
 	systems := []*system{{name: "plain"}, {name: "TLS and API key"}}
 	for i, sys := range systems {

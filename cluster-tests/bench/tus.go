@@ -10,7 +10,7 @@ import (
 	"strconv"
 )
 
-// uploader is a client of tus. It sends the same requests to each system.
+// uploader is a tus client. It sends the same requests to each system.
 type uploader struct {
 	client *http.Client
 	hosts  []string // the callers are spread over them
@@ -21,7 +21,7 @@ func newUploader(path string, hosts ...string) *uploader {
 	return &uploader{&http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: uploadCallers}}, hosts, path}
 }
 
-// send makes a request to one of the hosts. header has names and values in turn.
+// send makes a request to one of the hosts. header contains alternating names and values.
 func (u *uploader) send(ctx context.Context, host int, method, path string, body io.Reader, header ...string) (http.Header, error) {
 	q, err := http.NewRequestWithContext(ctx, method, "http://"+u.hosts[host%len(u.hosts)]+path, body)
 	if err != nil {

@@ -23,8 +23,8 @@ import (
 
 const bucketName, bucketKey, bucketSecret = "bytes", "bench", "a secret for benchmarks"
 
-// startBucket starts SeaweedFS with a low priority, because a real bucket takes no processor from the nodes.
-// Processes that start later find it and its credentials in their environment.
+// startBucket starts SeaweedFS at low priority, because a real bucket takes no CPU from the nodes. Processes that start later
+// find its address and credentials in their environment.
 func startBucket(ctx context.Context, dir string) (_ *process, endpoint string, _ error) {
 	if _, err := exec.LookPath("weed"); err != nil {
 		return nil, "", fmt.Errorf("install SeaweedFS: %w", err)
@@ -88,7 +88,7 @@ func serveTusd(ctx context.Context, addr string) error {
 	return serveHTTP(ctx, addr, h)
 }
 
-// serveCopies does the least that keeping three copies takes: it hashes each body and writes it to three synced files.
+// serveCopies does the minimum work for keeping three copies: it hashes each body and writes it to three synced files.
 func serveCopies(ctx context.Context, addr, dir string) error {
 	return serveHTTP(ctx, addr, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if err := writeCopies(filepath.Join(dir, rand.Text()), r.Body); err != nil {

@@ -31,7 +31,7 @@ var (
 	liveTag    = regexp.MustCompile(`data-live="(\w+)" data-version="\d+" data-pause="(\d+)"`)
 )
 
-// viewer is a browser without a screen. It has its own connections and login.
+// viewer simulates a browser. It has its own connections and login.
 type viewer struct {
 	client *http.Client
 	base   string
@@ -75,7 +75,7 @@ func (v *viewer) send(ctx context.Context, method, at string, form url.Values, l
 	return v.client.Do(q)
 }
 
-// shown is an answer of the console.
+// shown is a response from the console.
 type shown struct {
 	body     []byte
 	size     int // of the compressed body
@@ -84,7 +84,7 @@ type shown struct {
 	complete bool // it has no error, and no part is missing
 }
 
-// get loads a page. Only live requests can be answered from the node's cache.
+// get loads a page. Only live requests can be served from the node's cache.
 func (v *viewer) get(ctx context.Context, at string, live bool) (s shown, _ error) {
 	begin := time.Now()
 	r, err := v.send(ctx, http.MethodGet, at, nil, live)
@@ -144,7 +144,7 @@ func (v *viewer) crawl(ctx context.Context, todo ...string) (map[string][]string
 	return pages, nil
 }
 
-// watch refreshes a page by the rules of console.js, until ctx ends or something fails.
+// watch refreshes a page the way console.js does, until ctx is done or a request fails.
 func (v *viewer) watch(ctx context.Context, at string, refreshes *atomic.Int64) error {
 	page, err := v.get(ctx, at, true)
 	if err != nil {

@@ -51,7 +51,7 @@ func startChromium(t *testing.T) context.Context {
 	return nil
 }
 
-// tab is a tab of the browser. Its test fails if a script throws or the content policy blocks something.
+// tab is a browser tab. Its test fails if a script throws or the Content Security Policy blocks something.
 type tab struct {
 	t    *testing.T
 	ctx  context.Context
@@ -123,7 +123,7 @@ func (b *tab) do(steps ...chromedp.Action[chromedp.Void]) {
 	check(b.t, err)
 }
 
-// script evaluates JavaScript, which can use $ and $$. The values are put in as JSON, at each %s.
+// script evaluates JavaScript, which can use $ and $$. Each %s is replaced by the JSON encoding of a value.
 func script[T any](code string, values []any) chromedp.Action[T] {
 	const helpers = `const $ = (s) => document.querySelector(s), $$ = (s) => [...document.querySelectorAll(s)];`
 	return chromedp.Evaluate[T]("{"+helpers+withJSON(code, values)+"}", chromedp.EvalAwaitPromise)
@@ -189,8 +189,8 @@ func (b *tab) goTo(url string) {
 	b.navigate(func() { b.do(command(page.Navigate, page.NavigateParams{URL: url})) })
 }
 
-// settle loads the page again until it is complete: on a busy machine, a page leaves out the parts that are late.
-// That can send a form again, which acts only once.
+// settle reloads the page until it is complete, because on a busy machine a page omits the parts that time out. Reloading may
+// resubmit a form, which is idempotent.
 func (b *tab) settle() {
 	b.t.Helper()
 	eventually(b.t, "wait for a complete page", func() error {
@@ -230,7 +230,7 @@ func (b *tab) enter() {
 	b.settle()
 }
 
-// submit fills in the first form with an action, and presses its button. fields has names and values in turn.
+// submit fills in the first form with the given action and presses its button. fields contains alternating names and values.
 func (b *tab) submit(action string, fields ...string) {
 	b.t.Helper()
 	form := fmt.Sprintf("form[action=%q]", action)
@@ -246,7 +246,7 @@ func (b *tab) submit(action string, fields ...string) {
 	b.settle()
 }
 
-// logIn asks for a page, and gets there through the login.
+// logIn requests a page and logs in to reach it.
 func (b *tab) logIn(key, url string) *tab {
 	b.t.Helper()
 	b.open(url)
@@ -257,7 +257,7 @@ func (b *tab) logIn(key, url string) *tab {
 	return b
 }
 
-// follow waits for a link with a text, and clicks it.
+// follow waits for a link with the given text, and clicks it.
 func (b *tab) follow(text string) {
 	b.t.Helper()
 	const link = `$$('a').find((a) => a.textContent.trim() === %s)`

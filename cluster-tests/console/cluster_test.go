@@ -19,7 +19,7 @@ import (
 const (
 	anyPort   = "127.0.0.1:0"
 	proxyPath = "/ops/holdfast/"
-	// timeout ends a wait for something that will not happen. It is long enough for a very busy machine.
+	// timeout bounds every wait. It is long enough for a very busy machine.
 	timeout = 2 * time.Minute
 )
 
@@ -107,7 +107,7 @@ func startNode(t *testing.T, program, name string, flags ...string) *node {
 
 	cmd.Stderr = log
 	check(t, cmd.Start())
-	t.Cleanup(func() { _ = cmd.Wait() }) // the context has killed it
+	t.Cleanup(func() { _ = cmd.Wait() }) // canceling the context has killed the process
 
 	n := &node{process: cmd.Process}
 	eventually(t, "start "+name, func() error {
@@ -143,7 +143,7 @@ type reply struct {
 	body   []byte
 }
 
-// send sends one request to n1 as the admin, and follows no redirect. header has names and values in turn.
+// send sends one request to n1 as the admin, without following redirects. header contains alternating names and values.
 func (c *cluster) send(method, path, body string, header ...string) (reply, error) {
 	q, err := http.NewRequest(method, "http://"+c.n1.HTTP+path, strings.NewReader(body))
 	if err != nil {
@@ -165,7 +165,7 @@ func (c *cluster) send(method, path, body string, header ...string) (reply, erro
 	return reply{r.StatusCode, r.Header, text}, err
 }
 
-// try makes a REST call such as "GET queues/mail" until it has a final answer.
+// try retries a REST call such as "GET queues/mail" until it gets a final response.
 func (c *cluster) try(t *testing.T, route, body string) (r reply, repeated bool) {
 	t.Helper()
 	method, path, _ := strings.Cut(route, " ")
@@ -180,12 +180,12 @@ func (c *cluster) try(t *testing.T, route, body string) (r reply, repeated bool)
 	return r, attempts > 1
 }
 
-// call makes a REST call that must succeed. The arguments are put into the body as JSON, at each %s.
+// call makes a REST call that must succeed. Each %s in the body is replaced by the JSON encoding of an argument.
 func (c *cluster) call(t *testing.T, route, body string, values ...any) []byte {
 	t.Helper()
 	r, repeated := c.try(t, route, withJSON(body, values))
 
-	// After a lost answer, the first attempt may have created or deleted the target.
+	// If a response was lost, the first attempt may already have created or deleted the target.
 	if done := repeated && (r.status == http.StatusConflict || r.status == http.StatusNotFound); r.status >= 300 && !done {
 		t.Fatalf("%s: status %d: %s", route, r.status, r.body)
 	}
@@ -212,7 +212,7 @@ func (c *cluster) newKey(t *testing.T, name, owner string, grants ...string) str
 	type key struct{ Secret string }
 
 	k := decode[key](t, c.call(t, "POST keys", `{"name": %s, "owner": %s, "grants": %s}`, name, owner, grants))
-	if k.Secret == "" { // the first answer was lost
+	if k.Secret == "" { // the first response was lost
 		k = decode[key](t, c.call(t, "POST keys/"+name+"/rotate", `{}`))
 	}
 

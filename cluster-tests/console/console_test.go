@@ -25,7 +25,7 @@ var (
 	screenshots = flag.String("screenshots", "", "`folder` to which TestScreenshots writes")
 )
 
-// starts are the first page, and the pages to which only a form leads.
+// starts lists the crawler's entry points: the home page, and the pages that are reachable only through a form.
 var starts = []string{
 	"", "login", "search?q=a", "search?q=ann", "search?q=" + url.QueryEscape(hostile),
 	"flag?project=shop&key=checkout&user=carol", "flag-test-all?project=shop&user=carol", "session-search?type=web",
@@ -47,14 +47,14 @@ func newSite(t *testing.T) *site {
 	return s
 }
 
-// stranger returns a tab that shares nothing with other tabs.
+// stranger returns a tab that shares no cookies or other state with other tabs.
 func (s *site) stranger(t *testing.T) *tab {
 	return newTab(s.chromium, t, s.console(), chromedp.WithNewBrowserContext())
 }
 
 func (s *site) admin(t *testing.T, url string) *tab { return s.stranger(t).logIn(s.key, url) }
 
-// size returns large with -full.
+// size returns large if -full is set.
 func size(small, large int) int {
 	if *full {
 		return large
@@ -62,7 +62,7 @@ func size(small, large int) int {
 	return small
 }
 
-// within checks a time limit with -full.
+// within enforces a time limit if -full is set.
 func within(t *testing.T, what string, took, limit time.Duration) {
 	t.Helper()
 	if !*full {
@@ -98,14 +98,14 @@ func TestConsole(t *testing.T) {
 func (s *site) everyView(t *testing.T) {
 	for _, section := range console.Sections() {
 		for _, v := range section.Views {
-			if !s.paths[v.Path] && !v.Public { // the steps of a login by OIDC look like the login
+			if !s.paths[v.Path] && !v.Public { // the steps of an OIDC login look like the login page
 				t.Errorf("no link leads to the view %q: add data to seed, or a URL to starts", v.Path)
 			}
 		}
 	}
 }
 
-// eachPage shows up to n pages of each view, and some answers to forms. Live updates are paused.
+// eachPage shows up to n pages of each view, and some responses to forms. Live updates are paused.
 func (s *site) eachPage(b *tab, n int, visit func(name string)) {
 	b.run(`sessionStorage.paused = 'yes'`)
 	for _, d := range examples(s.pages, n) {
@@ -197,7 +197,7 @@ func (s *site) firstView(t *testing.T) {
 	b.run(`sessionStorage.paused = 'yes'`)
 	b.open("")
 
-	// The shared worker is the script again, which browsers take from their cache.
+	// The shared worker uses the same script, which browsers load from their cache.
 	sizes := eval[map[string]int](b, `Object.fromEntries(performance.getEntries().filter((e) => e.transferSize).map((e) => [e.name, e.transferSize]))`)
 	total := 0
 	for _, bytes := range sizes {
@@ -217,7 +217,7 @@ func TestScreenshots(t *testing.T) {
 	s := newSite(t)
 	check(t, os.MkdirAll(*screenshots, 0o750))
 
-	for round := range 100 { // charts need a past
+	for round := range 100 { // charts need some history
 		s.traffic(t, round)
 		time.Sleep(300 * time.Millisecond)
 	}

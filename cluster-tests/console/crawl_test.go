@@ -120,7 +120,7 @@ func valuesOf(form *html.Node) url.Values {
 	return values
 }
 
-// crawl follows the links of the console from some pages. It returns the pages, and the paths of all answers.
+// crawl follows the console's links from the given pages. It returns the pages, and the paths of all responses.
 func (c *cluster) crawl(t *testing.T, todo ...string) (pages []*document, paths map[string]bool) {
 	paths = map[string]bool{}
 	tried := map[string][]string{} // values by path and parameter

@@ -1,3 +1,3 @@
-// Package console tests the web console in Chromium, against three processes. It is a module of its own, so that the
-// server does not depend on chromedp.
+// Package console tests the web console in Chromium against a three-process cluster. It is a separate module so that the server
+// does not depend on chromedp.
 package console

@@ -60,7 +60,7 @@ func (b *tab) find(name string) {
 func (s *site) keyboardAlone(t *testing.T) {
 	b := s.stranger(t)
 	b.open("")
-	b.run(`sessionStorage.paused = 'yes'`) // a notice of a busy node would move the focused element
+	b.run(`sessionStorage.paused = 'yes'`) // a busy-node notice would move the focused element
 	b.await(`document.activeElement.name === 'key'`)
 	b.paste(s.key)
 	b.enter()

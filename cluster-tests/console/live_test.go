@@ -65,7 +65,7 @@ func (s *site) typing(t *testing.T) {
 		Focus, SameRow, Scrolled, InPlace bool
 	}
 
-	// The notice of a busy node moves the field until it goes away.
+	// A busy-node notice shifts the field until the notice disappears.
 	eventually(t, "compare the page", func() error {
 		got := eval[state](b, `({Text: field.value, Caret: field.selectionStart, Focus: field === document.activeElement, SameRow: row.isConnected,
 		Scrolled: scrollY > 0, InPlace: Math.abs(field.getBoundingClientRect().top - 80) < 2})`)
@@ -120,7 +120,7 @@ func (s *site) behindProxy(t *testing.T) {
 				r.SetXForwarded()
 			}})
 			proxy := httptest.NewUnstartedServer(mux)
-			proxy.Config.BaseContext = func(net.Listener) context.Context { return t.Context() } // ends the event stream
+			proxy.Config.BaseContext = func(net.Listener) context.Context { return t.Context() } // closes the event stream
 			proxy.Start()
 			t.Cleanup(proxy.Close)
 

@@ -14,7 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/console"
 )
 
-// The crawler has checked the markup of all pages. This shows the hostile text to the browser, also in live updates.
+// The crawler has checked the markup of all pages. This test shows the malicious text to a browser, including in live updates.
 func (s *site) markupStaysText(t *testing.T) {
 	b := s.admin(t, "search")
 	b.run(`$('h1').setAttribute('style', 'color: red')`)
@@ -77,7 +77,7 @@ func (s *site) otherSites(t *testing.T) {
 // harmless are the actions that change nothing, and that readers may use.
 var harmless = []string{"limit-try", "limit-replay"}
 
-// typed has what a user would type into the form of an action.
+// typed holds what a user would type into each action's form.
 var typed = map[string]string{
 	"key-create":           "name=mine&grants=read",
 	"limit-create":         "name=mine&rate_limit=1&time_window=1",
@@ -128,7 +128,7 @@ func (b *tab) post(action string, values url.Values) (status int, d *document) {
 	return a.Status, parse(b.t, action, []byte(a.Text))
 }
 
-// Each form is sent by another person, so that the audit log shows which one was denied.
+// Each form is sent by a different user, so that the audit log shows which form was denied.
 func (s *site) readerSendsForms(t *testing.T) {
 	b := s.stranger(t)
 	b.open("login")

@@ -13,9 +13,9 @@ import (
 )
 
 const (
-	// hostile is stored wherever the API accepts it.
+	// hostile is malicious text that is stored wherever the API accepts it.
 	hostile = `<img src=x onerror=alert(1)>`
-	// longName has no place for a line break.
+	// longName contains no line break opportunity.
 	longName = "quarterly_revenue_recognition_export_for_all_subsidiaries_v2"
 
 	plainFlag = `{"state": "ENABLED", "variants": {"on": true, "off": false}, "defaultVariant": %s, "description": %s}`

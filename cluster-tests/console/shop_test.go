@@ -16,7 +16,7 @@ func startProgram(t *testing.T, program string, args ...string) string {
 	out, err := cmd.StdoutPipe()
 	check(t, err)
 	check(t, cmd.Start())
-	t.Cleanup(func() { _ = cmd.Wait() }) // the context has killed it
+	t.Cleanup(func() { _ = cmd.Wait() }) // canceling the context has killed the process
 
 	line, err := bufio.NewReader(out).ReadString('\n')
 	check(t, err)

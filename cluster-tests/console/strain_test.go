@@ -74,7 +74,7 @@ func (s *site) stoppedNode(t *testing.T) {
 	defer func() { check(t, s.n3.process.Signal(syscall.SIGCONT)) }()
 
 	for _, url := range urls {
-		// Until the node is known to be silent, and its shards have new leaders, pages must be quick all the same.
+		// Pages must stay fast even before the node is detected as unresponsive and its shards have new leaders.
 		eventually(t, "open "+url, func() error {
 			b.goTo(b.base + url)
 			within(t, url, b.responseTime(), 600*time.Millisecond)
@@ -102,7 +102,7 @@ func (s *site) retryAll(t *testing.T) {
 	go func() {
 		var q queue
 		for q.Depth.Ready == 0 && t.Context().Err() == nil {
-			r, _ := s.send("GET", "/api/v1/queues/imports", "") // after an error, it asks again
+			r, _ := s.send("GET", "/api/v1/queues/imports", "") // the request is retried after an error
 			_ = json.Unmarshal(r.body, &q)
 		}
 

@@ -30,7 +30,7 @@ func eventually(t *testing.T, try func() error) {
 // namespace is the id of a process that keeps a network namespace and a mount namespace alive.
 type namespace string
 
-// newNamespace returns namespaces that end with the test, so nothing is left on the machine.
+// newNamespace returns namespaces that are destroyed when the test ends, so nothing is left on the machine.
 func newNamespace(t *testing.T) namespace {
 	cmd := exec.Command("unshare", "--net", "--mount", "sh", "-ec", "ip link set lo up; echo; exec cat")
 	in, err := cmd.StdinPipe()
@@ -56,7 +56,7 @@ type network struct {
 	t          *testing.T
 	hosts      string
 	containers []*container
-	addresses  int // given out so far
+	addresses  int // number assigned so far
 }
 
 func newNetwork(t *testing.T) *network {
@@ -78,7 +78,7 @@ func (n *network) shell(dir, script string, args ...string) {
 	run(n.t, append(n.enter("env", "-C", dir, "timeout", "300", "sh", "-exc", script, "sh"), args...)...)
 }
 
-// publish lets the names of the containers resolve to their current addresses.
+// publish makes the containers' names resolve to their current addresses.
 func (n *network) publish() {
 	var text []byte
 	for _, c := range n.containers {
@@ -172,7 +172,7 @@ func (c *container) start() {
 func (c *container) stop(signal os.Signal) error {
 	cmd := c.process
 	c.process = nil
-	_ = cmd.Process.Signal(signal) // Wait reports an earlier end
+	_ = cmd.Process.Signal(signal) // Wait reports an earlier exit
 	return cmd.Wait()
 }
 

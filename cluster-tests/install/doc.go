@@ -1,3 +1,3 @@
-// Package install tests the packages of a release, the Dockerfile, the Compose file and the Helm chart, without a
-// container engine. make test-release runs it. It is a module of its own because it needs the types of Kubernetes.
+// Package install tests the release packages, the Dockerfile, the Compose file and the Helm chart without a container engine.
+// make test-release runs it. It is a separate module because it needs the Kubernetes API types.
 package install

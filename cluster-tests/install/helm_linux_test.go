@@ -35,7 +35,7 @@ type manifests struct {
 	}
 }
 
-// render lints the chart and decodes its objects as the API server does, which refuses unknown and repeated fields.
+// render lints the chart and decodes its objects like the API server, which rejects unknown and duplicate fields.
 func render(t *testing.T, values ...string) *manifests {
 	need(t, "helm")
 	flags := []string{chart, "--namespace=default", "--kube-version=1.30.0", "--set", strings.Join(append(values, "image.repository=holdfast"), ",")}
@@ -167,7 +167,7 @@ func addPods(n *network, set *apps.StatefulSet, secrets string) {
 	}
 }
 
-// probe waits until a probe gets a status.
+// probe waits until a probe returns the given status.
 func (c *container) probe(p *core.Probe, want string) {
 	c.network.t.Helper()
 	url := fmt.Sprintf("%s://%s:%s%s", p.HTTPGet.Scheme, c.ip, &p.HTTPGet.Port, p.HTTPGet.Path)

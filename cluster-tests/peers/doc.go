@@ -1,3 +1,3 @@
-// Package peers tests Holdfast against the libraries and clients of other projects. It is a module of its own, so that
-// users of Holdfast do not depend on them.
+// Package peers tests Holdfast against other projects' libraries and clients. It is a separate module so that users of Holdfast
+// do not depend on them.
 package peers

@@ -28,7 +28,7 @@ func startDev(t *testing.T, program, dir string) (addr string, stop func()) {
 	out, err := cmd.StdoutPipe()
 	must(t, err)
 	must(t, cmd.Start())
-	t.Cleanup(func() { _ = cmd.Wait() }) // the context has killed it
+	t.Cleanup(func() { _ = cmd.Wait() }) // canceling the context has killed the process
 
 	line, err := bufio.NewReader(out).ReadString('\n')
 	_, addr, found := strings.Cut(strings.TrimSpace(line), " beanstalk=")

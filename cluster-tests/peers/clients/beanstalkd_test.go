@@ -39,7 +39,7 @@ func startBeanstalkd(t *testing.T) (addr string) {
 	out, err := cmd.StdoutPipe()
 	must(t, err)
 	must(t, cmd.Start())
-	t.Cleanup(func() { _ = cmd.Wait() }) // the context has killed it
+	t.Cleanup(func() { _ = cmd.Wait() }) // canceling the context has killed the process
 
 	for lines := bufio.NewScanner(out); lines.Scan(); {
 		if words := strings.Fields(lines.Text()); len(words) == 3 && words[0] == "bind" {
@@ -72,7 +72,7 @@ func (s *side) connect(i int) {
 	s.send(i, "watch "+s.tube)
 }
 
-// hangUp waits until the server has noticed.
+// hangUp closes a connection and waits until the server has noticed.
 func (s *side) hangUp(i int) {
 	must(s.t, s.conns[i].SetDeadline(time.Now().Add(time.Minute)))
 	must(s.t, s.conns[i].CloseWrite())
@@ -132,7 +132,7 @@ func (s *side) readYAML(in io.Reader, size int) string {
 	return strings.Join(lines, "")
 }
 
-// commander draws commands whose replies do not depend on timing: no reserve waits, and no time runs out.
+// commander generates random commands whose replies do not depend on timing: no reserve blocks, and no timeout expires.
 type commander struct {
 	*rand.Rand
 	tube     string

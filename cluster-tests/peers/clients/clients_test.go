@@ -14,7 +14,7 @@ import (
 	"time"
 )
 
-// expect returns an error for each client with another answer.
+// expect returns an error for each client whose result differs from the expected one.
 func expect(clients []client, flag, user string, fallback any, want answer) (err error) {
 	for _, c := range clients {
 		if got := c.ask(flag, user, fallback); got != want {
@@ -132,18 +132,18 @@ func checkValues(t *testing.T, clients []client) {
 		expect(clients, "beta", "ann", "text", answer{`"text"`, "TYPE_MISMATCH"}),
 	)
 
-	// A disabled flag gives the caller's default, and is not an error (open-feature/java-sdk-contrib#1850).
+	// A disabled flag returns the application's default, and is not an error (open-feature/java-sdk-contrib#1850).
 	for _, fallback := range []bool{true, false} {
 		for _, c := range clients {
 			want := answer{Value: strconv.FormatBool(fallback)}
-			if c.name == "Node ofrep" { // this version knows no answers without a value
+			if c.name == "Node ofrep" { // this version does not support responses without a value
 				want.Code = "GENERAL"
 			}
 			err = errors.Join(err, expect([]client{c}, "paused", "ann", fallback, want))
 		}
 	}
 
-	// In its own process, the provider for Node.js has the split of flagd 0.15.
+	// In in-process mode, the Node.js provider uses the fractional split of flagd 0.15.
 	for i := range 10 {
 		user := "user" + strconv.Itoa(i)
 		want := answer{Value: clients[0].ask("split", user, "").Value}

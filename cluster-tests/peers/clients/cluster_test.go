@@ -29,7 +29,7 @@ type node struct {
 }
 
 func (n *node) kill() {
-	_ = n.cmd.Process.Kill() // it may have ended
+	_ = n.cmd.Process.Kill() // the process may have exited
 	_ = n.cmd.Wait()
 }
 
@@ -53,7 +53,7 @@ func run(t *testing.T, dir, program string, args ...string) {
 	}
 }
 
-// programDir is shared by all tests, so that go build links the program only once.
+// programDir is shared by all tests, so that go build links the binary only once.
 var programDir string
 
 func TestMain(m *testing.M) {
@@ -110,7 +110,7 @@ func (n *node) address(t *testing.T, listener string) string {
 	return string(found[1])
 }
 
-// restart stops a node gracefully, and starts it again with further flags and the same addresses for HTTP and gossip.
+// restart stops a node gracefully, and starts it again with extra flags and the same HTTP and gossip addresses.
 func (n *node) restart(t *testing.T, flags ...string) {
 	must(t, n.cmd.Process.Signal(os.Interrupt))
 	must(t, n.cmd.Wait())

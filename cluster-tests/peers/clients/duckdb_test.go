@@ -17,13 +17,13 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-// firstEvent is two days before the clocks of Berlin change.
+// firstEvent is two days before a daylight saving time change in Berlin.
 var firstEvent = time.Date(2025, 10, 24, 0, 0, 0, 0, time.UTC)
 
 func oneOf[T any](rng *rand.Rand, choices ...T) T { return choices[rng.IntN(len(choices))] }
 
-// randomEvents returns visits of 150 devices, some with a login. Times are whole minutes, so that many are equal or exactly a
-// session's pause apart.
+// randomEvents returns visits from 150 devices, some with a login. Timestamps are whole minutes, so that many are equal or
+// exactly one session timeout apart.
 func randomEvents(rng *rand.Rand) (lines []string) {
 	for range 900 {
 		device := fmt.Sprint("d", rng.IntN(150))
@@ -47,7 +47,7 @@ func randomEvents(rng *rand.Rand) (lines []string) {
 	return lines
 }
 
-// question is the same question for Holdfast and for DuckDB.
+// question is one query, expressed both for Holdfast and for DuckDB.
 type question struct {
 	*activity.Question
 	sql string
@@ -145,7 +145,7 @@ func duckDB(t *testing.T, dir, sql string) string {
 	return string(out)
 }
 
-// The answers are given while copies are open and deletions are pending, and again after a split and after a restore.
+// The queries run while copies are open and deletions are pending, and again after a split and after a restore.
 func TestRandomQuestionsAgreeWithDuckDBOnTheExport(t *testing.T) {
 	inBothStores(t, func(t *testing.T, flags []string) {
 		rng := rand.New(rand.NewPCG(uint64(len(flags)), 1))

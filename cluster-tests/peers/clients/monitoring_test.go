@@ -145,7 +145,7 @@ func startLoadedNode(t *testing.T, program string) (*node, *sdk.Client) {
 	task := n.post(t, "/api/v1/queues/mail/lease", `{}`)["tasks"].([]any)[0].(map[string]any)
 	n.post(t, fmt.Sprintf("/api/v1/tasks/%s/complete", task["task_id"]), fmt.Sprintf(`{"lease_token": %q}`, task["lease_token"]))
 
-	cli("notify provider put hook --kind webhook --url https://hooks.example.com/") // it gets nothing
+	cli("notify provider put hook --kind webhook --url https://hooks.example.com/") // never receives anything
 	cli("notify template put welcome --channel in_app --body Hello")
 	cli("notify send welcome --user ann")
 
@@ -172,7 +172,7 @@ func (n *node) post(t *testing.T, path, body string) (answer map[string]any) {
 	return answer
 }
 
-// scrape is an answer to GET /metrics.
+// scrape is a response to GET /metrics.
 type scrape struct {
 	text     []byte
 	families map[string]*dto.MetricFamily
@@ -250,7 +250,7 @@ func checkCounts(t *testing.T, n *node, c *sdk.Client) {
 		}
 	}
 
-	// These come from startLoadedNode, where the SDK may have repeated a request.
+	// These come from startLoadedNode, where the SDK may have retried a request.
 	for name, label := range map[string]string{"holdfast_requests_total": "links", "holdfast_flag_evaluations_total": "sdk"} {
 		if after.count(name, label) == 0 {
 			t.Errorf("%s of %s is 0, want more", name, label)

@@ -64,7 +64,7 @@ func (n *node) push(text string) (int, error) {
 	return r.StatusCode, errors.Join(err, r.Body.Close())
 }
 
-// hasValue returns an error unless an expression has one result, which is the wanted one.
+// hasValue returns an error unless an expression has exactly one result, with the wanted value.
 func (n *node) hasValue(expr string, want float64) error {
 	var answer struct{ Data struct{ Result model.Vector } }
 	if err := n.call(http.MethodGet, "/api/v1/query?query="+url.QueryEscape(expr), nil, &answer); err != nil {
@@ -77,7 +77,7 @@ func (n *node) hasValue(expr string, want float64) error {
 	return nil
 }
 
-// fold folds metrics, several at a time.
+// fold compacts metrics, several at a time.
 func (n *node) fold(names []string) error {
 	var calls errgroup.Group
 	calls.SetLimit(16)

@@ -19,10 +19,10 @@ import (
 
 const selector = "flagSetId=shop/prod"
 
-// answer has a value in JSON, and OpenFeature's error code.
+// answer is an evaluation result: a value in JSON and OpenFeature's error code.
 type answer struct{ Value, Code string }
 
-// client is an OpenFeature SDK with a provider. The type of fallback, the caller's default, is the type that it asks for.
+// client is an OpenFeature SDK with a provider. It requests the type of fallback, which is the application's default value.
 type client struct {
 	name string
 	ask  func(flag, user string, fallback any) answer
@@ -111,7 +111,7 @@ func nodeClients(t *testing.T, dir string, at *node) (clients []client) {
 		t.Fatal(err)
 	}
 
-	t.Cleanup(func() { _ = cmd.Wait() }) // the context has killed it
+	t.Cleanup(func() { _ = cmd.Wait() }) // canceling the context has killed the process
 	questions := json.NewEncoder(in)
 	answers := json.NewDecoder(out)
 	for _, mode := range []string{"ofrep", "rpc", "in-process"} {

@@ -66,8 +66,8 @@ func leaderFirst(t *testing.T, nodes []*node) []*node {
 	return slices.Concat(nodes[i:], nodes[:i])
 }
 
-// startLoser starts a balancer and returns its URL. It uses the first node until that has stored a third request. Then it kills the
-// node, and loses the answer.
+// startLoser starts a load balancer and returns its URL. The balancer uses the first node until that node has stored the third
+// request. It then kills the node and drops the response.
 func startLoser(t *testing.T, nodes []*node) (url string, hasKilled func() bool) {
 	const fatal = 3
 	var stored atomic.Int32
@@ -95,7 +95,7 @@ func startLoser(t *testing.T, nodes []*node) (url string, hasKilled func() bool)
 func sendWithGo(t *testing.T, url, writeKey string, people int) {
 	c, err := analytics.NewWithConfig(writeKey, analytics.Config{Endpoint: url, BatchSize: 20, Interval: 100 * time.Millisecond})
 	must(t, err)
-	t.Cleanup(func() { _ = c.Close() }) // not earlier, because that ends its retries
+	t.Cleanup(func() { _ = c.Close() }) // not earlier, because closing stops its retries
 
 	for i := range people {
 		device := fmt.Sprint("device-", i)

@@ -104,7 +104,8 @@ func (s *seen) watch(t *testing.T, dir string, args ...string) io.Writer {
 	return in
 }
 
-// workInGo sends each line that is written to its result, and notes what it receives. The SDK checks the digests of the bodies.
+// workInGo sends each line written to the returned writer, and records the messages it receives. The SDK verifies the body
+// digests.
 func (s *seen) workInGo(t *testing.T, client *sqs.Client) io.Writer {
 	ctx := t.Context()
 	queue, err := client.CreateQueue(ctx, &sqs.CreateQueueInput{QueueName: aws.String("go"), Attributes: map[string]string{"VisibilityTimeout": "5"}})
@@ -135,7 +136,7 @@ func (s *seen) workInGo(t *testing.T, client *sqs.Client) io.Writer {
 				s.add("done " + *m.Body)
 				done.Entries = append(done.Entries, types.DeleteMessageBatchRequestEntry{Id: m.MessageId, ReceiptHandle: m.ReceiptHandle})
 			}
-			_, _ = client.DeleteMessageBatch(ctx, done) // otherwise they come again
+			_, _ = client.DeleteMessageBatch(ctx, done) // on failure they are redelivered
 		}
 	})
 
@@ -180,7 +181,7 @@ func TestFourClientsOfSQSLoseNoTaskInARollingRestart(t *testing.T) {
 		}
 	}
 
-	// A tenth shows that all clients are at work. The rest is sent while the nodes restart.
+	// The first tenth shows that all clients are working. The rest is sent while the nodes restart.
 	produce(0, tasks/10)
 	awaitAll(tasks / 10)
 
@@ -200,7 +201,7 @@ func TestFourClientsOfSQSLoseNoTaskInARollingRestart(t *testing.T) {
 				return err
 			}
 
-			// Only a FIFO queue recognizes a message that the SDK has sent again.
+			// Only a FIFO queue deduplicates a message that the SDK has resent.
 			isExact := q.Depth["completed"] == tasks || !strings.HasSuffix(queue, ".fifo")
 			if q.Depth["completed"] < tasks || !isExact || q.Depth["ready"]+q.Depth["running"]+q.Depth["dead"] > 0 {
 				return fmt.Errorf("got %v", q.Depth)

@@ -41,7 +41,7 @@ func (p processing) upload(data []byte) (id string) {
 	return f.FileId
 }
 
-// await returns a file when its steps have ended.
+// await returns a file once its processing steps have finished.
 func (p processing) await(id string) (f *files.File) {
 	p.t.Helper()
 	eventually(p.t, "the steps", func() (err error) {

@@ -43,7 +43,7 @@ func startProgram(t *testing.T, program string, args ...string) (stop func()) {
 	must(t, cmd.Start())
 
 	stop = sync.OnceFunc(func() {
-		_ = syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) // it may have ended
+		_ = syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) // the process may have exited
 		_ = cmd.Wait()
 	})
 	t.Cleanup(stop)
@@ -123,7 +123,7 @@ func download(t *testing.T, api *files.Files, id string, options ...files.OpenOp
 	return data
 }
 
-// killer is a balancer. It uses the first node, and kills it when a number of bytes have passed.
+// killer is a load balancer that uses the first node, and kills it after a given number of bytes.
 type killer struct {
 	nodes  []*node
 	after  int64
@@ -164,7 +164,7 @@ func install(t *testing.T, source string) (dir string) {
 	return dir
 }
 
-// uploadInChromium returns what the page reports. The page has another origin than the nodes.
+// uploadInChromium returns what the page reports. The page has a different origin from the nodes.
 func uploadInChromium(t *testing.T, dir, base, ticket string) string {
 	reports := make(chan string, 1)
 	mux := http.NewServeMux()

@@ -62,7 +62,7 @@ type answer struct {
 	value                 any
 }
 
-// ask returns the answers of both evaluators.
+// ask returns the results of both evaluators.
 func ask(t *testing.T, set *eval.Set, flagd *evaluator.JSON, key, contextJSON string) (ours, theirs answer) {
 	attributes, err := eval.ParseContext([]byte(contextJSON))
 	check(t, err)

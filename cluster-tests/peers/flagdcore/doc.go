@@ -1,2 +1,2 @@
-// Package flagdcore compares Holdfast's flag evaluator with that of flagd, for answers and for speed.
+// Package flagdcore compares the results and the speed of Holdfast's flag evaluator with flagd's.
 package flagdcore

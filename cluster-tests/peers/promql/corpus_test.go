@@ -1,4 +1,4 @@
-// Package promql runs Prometheus' own tests of PromQL on the storage of metrics.
+// Package promql runs Prometheus' own PromQL tests against Holdfast's metrics storage.
 package promql
 
 import (
@@ -53,7 +53,7 @@ func (t withoutStartTimes) Run(name string, f func(*testing.T)) bool {
 	return strings.HasSuffix(name, "/start_timestamps.test") || t.T.Run(name, f)
 }
 
-// cluster is a cluster in memory, with the parts of the service that write and read samples.
+// cluster is an in-memory cluster, with the parts of the service that write and read samples.
 type cluster struct {
 	api       pb.MetricsClient
 	databases *database.Set
@@ -167,7 +167,7 @@ type iterator struct {
 	zero int64
 }
 
-// millis keeps go vet from taking Seek for the method of io.Seeker.
+// millis keeps go vet from mistaking Seek for the method of io.Seeker.
 type millis = int64
 
 func (it iterator) Seek(t millis) chunkenc.ValueType { return it.Iterator.Seek(it.zero + t) }
