@@ -41,8 +41,8 @@ type attack struct {
 	run  func(context.Context, target)
 }
 
-// storeLargeAnswers stores data that makes list responses as large as possible.
-func storeLargeAnswers(t *testing.T, shop target) {
+// seedLargeResponses stores data that makes list responses as large as possible.
+func seedLargeResponses(t *testing.T, shop target) {
 	for range 30 {
 		payload := make([]byte, 190_000)
 		_, _ = rand.Read(payload) // never fails

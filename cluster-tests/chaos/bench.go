@@ -18,8 +18,8 @@ const (
 	benched   = "benched"
 )
 
-// readyBench creates the rate-limit policy for benched. The policy never denies, so its counters include every check.
-func readyBench(cl *client.Client) error {
+// prepareBench creates the rate-limit policy for benched. The policy never denies, so its counters include every check.
+func prepareBench(cl *client.Client) error {
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
 	_, err := limits.MakePolicy(ctx, cl, &limitspb.CreatePolicyRequest{Name: benched, Algorithm: "fixed_window", RateLimit: 10_000_000, TimeWindow: 360 * 24 * 3600})
@@ -59,7 +59,7 @@ func (r *run) bench() {
 
 	r.t.Logf("holdfast bench: %d operations, %d of unknown outcome, %d failed; %d counted", said.Ops, said.Unknown, said.Errors, counted)
 	if said.Ops == 0 {
-		r.lack("holdfast bench reports no operation")
+		r.recordShortfall("holdfast bench reports no operation")
 	}
 	if said.Errors > 0 || counted < said.Ops || counted > said.Ops+said.Unknown {
 		r.violate("holdfast bench reports %d operations, %d of unknown outcome and %d failed, but the counters have %d", said.Ops, said.Unknown, said.Errors, counted)

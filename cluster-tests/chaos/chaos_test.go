@@ -133,7 +133,7 @@ func (p *Plan) missing() error {
 // This is the one history that make test runs.
 func TestThreeProcessesServeAllDataTypesThroughAKill(t *testing.T) {
 	s := readSettings(t)
-	thoroughly(t, "kill", func(t *testing.T, tail int) *Result {
+	runUntilConclusive(t, "kill", func(t *testing.T, tail int) *Result {
 		return Run(t, Plan{
 			Name: "kill", Kinds: []string{"kill-leader"}, Each: true, Types: all.Types(),
 			Nodes: 3, Seed: s.seed, Dir: artefacts(t, s.dir, "kill"), Tail: tail,
@@ -147,7 +147,7 @@ func TestChaos(t *testing.T) {
 	testenv.Slow(t)
 	s := readSettings(t)
 	if s.minutes == 0 {
-		thoroughly(t, "short", func(t *testing.T, tail int) *Result {
+		runUntilConclusive(t, "short", func(t *testing.T, tail int) *Result {
 			return Run(t, Plan{
 				Name: "short", Kinds: []string{"kill-leader", "partition-leader", "kill-all"}, Each: true, Bench: true,
 				Nodes: cmp.Or(s.nodes, 3), Seed: s.seed, Heartbeat: lanTiming, Dir: artefacts(t, s.dir, "short"), Tail: tail,
@@ -185,7 +185,7 @@ func TestChaos(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			p.Dir = artefacts(t, s.dir, name)
 			res := Run(t, *p)
-			res.complain(t)
+			res.failOnViolations(t)
 			if sums[p.Name] == nil {
 				sums[p.Name] = newTally()
 			}
@@ -237,20 +237,20 @@ func catchUp(t *testing.T, shares models.Shares, history func(types []models.Typ
 	}
 }
 
-// thoroughly runs a history, and runs a longer one if the only violation was that a check had too little data. The test fails if
+// runUntilConclusive runs a history, and runs a longer one if the only violation was that a check had too little data. The test fails if
 // a check never gets enough data. Any other violation fails it immediately.
-func thoroughly(t *testing.T, name string, history func(t *testing.T, tail int) *Result) {
+func runUntilConclusive(t *testing.T, name string, history func(t *testing.T, tail int) *Result) {
 	t.Helper()
 	tails := []int{150, 600, 2400}
 	for i, again := 0, true; again; i++ {
 		again = false
 		t.Run(name, func(t *testing.T) {
 			res := history(t, tails[i])
-			if again = res.thin && i+1 < len(tails); again {
+			if again = res.inconclusive && i+1 < len(tails); again {
 				t.Logf("a longer history follows: %q", res.Violations)
 				return
 			}
-			res.complain(t)
+			res.failOnViolations(t)
 		})
 	}
 }

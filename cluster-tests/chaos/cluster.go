@@ -23,10 +23,10 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// binary builds the server once for all tests in this process. plantedBinary builds it with support for injected bugs.
+// binary builds the server once for all tests in this process. injectedBinary builds it with support for injected bugs.
 var (
-	binary        = sync.OnceValues(func() (string, error) { return build("holdfast") })
-	plantedBinary = sync.OnceValues(func() (string, error) { return build("holdfast-planted", "-tags", "planted") })
+	binary         = sync.OnceValues(func() (string, error) { return build("holdfast") })
+	injectedBinary = sync.OnceValues(func() (string, error) { return build("holdfast-planted", "-tags", "planted") })
 )
 
 // buildDir returns the directory that holds the binaries. TestMain deletes it.
@@ -82,8 +82,8 @@ type Options struct {
 const (
 	// checksumEvery is short so that every history includes checksum comparisons.
 	checksumEvery = 5 * time.Second
-	// checksumUsual is the server's default interval. Measurements finish before the first comparison.
-	checksumUsual = 5 * time.Minute
+	// defaultChecksumInterval is the server's default interval. Measurements finish before the first comparison.
+	defaultChecksumInterval = 5 * time.Minute
 )
 
 // Cluster is a set of processes with a network of their own.
@@ -110,12 +110,12 @@ type Node struct {
 	// shortLogs is set if the disk has been full, in which case the node may have truncated its logs.
 	shortLogs bool
 
-	mu       sync.Mutex
-	cmd      *exec.Cmd
-	finished chan struct{} // closed when the process has exited
-	doomed   bool          // the process is expected to exit
-	surprise []string      // unexpected exits
-	exit     error         // exit error of the last process, nil for a clean exit
+	mu              sync.Mutex
+	cmd             *exec.Cmd
+	finished        chan struct{} // closed when the process has exited
+	exitExpected    bool          // the process is expected to exit
+	unexpectedExits []string      // unexpected exits
+	exit            error         // exit error of the last process, nil for a clean exit
 }
 
 // Start starts a cluster and waits until every shard has its voters. The cluster stops at the end of the test. This
@@ -124,7 +124,7 @@ type Node struct {
 func Start(t testing.TB, opts Options) (*Cluster, error) {
 	program := binary
 	if opts.Bug != inject.None {
-		program = plantedBinary
+		program = injectedBinary
 	}
 
 	path, err := program()
@@ -392,7 +392,7 @@ func (n *Node) start(cmd *exec.Cmd) error {
 	n.mu.Lock()
 	n.cmd = cmd
 	n.finished = finished
-	n.doomed = false
+	n.exitExpected = false
 	n.mu.Unlock()
 
 	go func() {
@@ -401,9 +401,9 @@ func (n *Node) start(cmd *exec.Cmd) error {
 
 		n.mu.Lock()
 		n.exit = err
-		if !n.doomed {
+		if !n.exitExpected {
 			said, _ := os.ReadFile(n.log)
-			n.surprise = append(n.surprise, fmt.Sprintf("%s ended by itself: %v: %.500s", n.Name, err, tail(string(said), 1)))
+			n.unexpectedExits = append(n.unexpectedExits, fmt.Sprintf("%s ended by itself: %v: %.500s", n.Name, err, tail(string(said), 1)))
 		}
 
 		n.mu.Unlock()
@@ -469,12 +469,12 @@ func (n *Node) Pause() { n.signal(syscall.SIGSTOP) }
 // Resume continues a paused process.
 func (n *Node) Resume() { n.signal(syscall.SIGCONT) }
 
-// expectEnd marks the process as expected to exit. It returns a channel that is closed on exit.
-func (n *Node) expectEnd() <-chan struct{} {
+// expectExit marks the process as expected to exit. It returns a channel that is closed on exit.
+func (n *Node) expectExit() <-chan struct{} {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 
-	n.doomed = true
+	n.exitExpected = true
 	if n.finished == nil { // never started
 		ended := make(chan struct{})
 		close(ended)
@@ -489,7 +489,7 @@ func (n *Node) Stop(within time.Duration) error {
 		return nil
 	}
 
-	ended := n.expectEnd()
+	ended := n.expectExit()
 	n.signal(syscall.SIGTERM)
 
 	select {
@@ -524,11 +524,11 @@ func (n *Node) Running() bool {
 	}
 }
 
-// Surprises describes each unexpected exit of the node's process.
-func (n *Node) Surprises() []string {
+// UnexpectedExits describes each unexpected exit of the node's process.
+func (n *Node) UnexpectedExits() []string {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return slices.Clone(n.surprise)
+	return slices.Clone(n.unexpectedExits)
 }
 
 // Kill sends SIGKILL to the process and waits for it to exit.
@@ -536,7 +536,7 @@ func (n *Node) Kill() { <-n.killNow() }
 
 // killNow is Kill without the wait.
 func (n *Node) killNow() (ended <-chan struct{}) {
-	ended = n.expectEnd()
+	ended = n.expectExit()
 	n.signal(syscall.SIGKILL)
 	return ended
 }

@@ -120,8 +120,8 @@ func (r *run) dump(n *Node, shard uint32) (*replicaLog, error) {
 	return l, nil
 }
 
-// judge compares the logs with each other and with the history, and has porcupine check the history.
-func (r *run) judge(res *Result, ops []history.Op, logs []*replicaLog, settled map[uint32]uint64) {
+// checkHistory compares the logs with each other and with the history, and has porcupine check the history.
+func (r *run) checkHistory(res *Result, ops []history.Op, logs []*replicaLog, settled map[uint32]uint64) {
 	violate := func(list []check.Violation) {
 		for _, v := range list {
 			r.violate("%v", v)
@@ -173,11 +173,11 @@ func (r *run) judge(res *Result, ops []history.Op, logs []*replicaLog, settled m
 		res.ByType = replayed.ByType
 
 		if res.Replayed == 0 || res.Lent == 0 {
-			r.lack("too little was compared with the logs: %d answers and %d decisions from leases", res.Replayed, res.Lent)
+			r.recordShortfall("too little was compared with the logs: %d answers and %d decisions from leases", res.Replayed, res.Lent)
 		}
 
 		for _, name := range r.w.parts.Unchecked(res.ByType) {
-			r.lack("no answer about %s was compared with the model", name)
+			r.recordShortfall("no answer about %s was compared with the model", name)
 		}
 
 		unclear := r.w.parts.Unclear(ops, replayed.UnclearOps)
@@ -191,7 +191,7 @@ func (r *run) judge(res *Result, ops []history.Op, logs []*replicaLog, settled m
 		sampled := check.Porcupine(ops, check.Sampling{Sequences: sequences, Dir: r.c.opts.Dir})
 		violate(sampled.Violations)
 		if err := sampled.Enough(); err != nil {
-			r.lack("by porcupine: %v", err)
+			r.recordShortfall("by porcupine: %v", err)
 		}
 		res.Sampled += sampled.Operations
 		res.Unsampled += sampled.Left
@@ -199,7 +199,7 @@ func (r *run) judge(res *Result, ops []history.Op, logs []*replicaLog, settled m
 
 	violate(r.judged.Violations)
 	for _, what := range r.judged.Idle() {
-		r.lack("nothing was checked: there were no %s", what)
+		r.recordShortfall("nothing was checked: there were no %s", what)
 	}
 
 	res.Looked = r.judged.Looked

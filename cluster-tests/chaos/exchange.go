@@ -14,8 +14,8 @@ func (r *run) joins(n *Node) []string {
 	return []string{"--join", others[r.rng.IntN(len(others))].env.gossipAt}
 }
 
-// mostRemoving is the timeout for moving all replicas off a node.
-const mostRemoving = time.Minute
+// removeTimeout is the timeout for moving all replicas off a node.
+const removeTimeout = time.Minute
 
 // exchange replaces a live node by a new one, as operators do when they replace a machine: the new node joins, and the
 // old one is removed. In half of the cases, a third node is killed meanwhile.
@@ -33,7 +33,7 @@ func (r *run) exchange() (func() error, error) {
 	killed := make(chan error, 1)
 	if r.rng.IntN(2) == 0 {
 		r.note(third.Name + " is killed meanwhile")
-		pause, absence := time.Duration(r.rng.Int64N(int64(time.Second))), between(r.rng, time.Second)
+		pause, absence := time.Duration(r.rng.Int64N(int64(time.Second))), randomDuration(r.rng, time.Second)
 		go func() { // its result is awaited below
 			time.Sleep(pause)
 			third.Kill()
@@ -44,8 +44,8 @@ func (r *run) exchange() (func() error, error) {
 		killed <- nil
 	}
 
-	ended := old.expectEnd() // a removed node exits by itself
-	err := r.c.wait(mostRemoving, "removal of "+old.Name, func() error {
+	ended := old.expectExit() // a removed node exits by itself
+	err := r.c.wait(removeTimeout, "removal of "+old.Name, func() error {
 		out, err := r.c.command("cluster", "remove", old.Name).CombinedOutput()
 		if err != nil {
 			return fmt.Errorf("%w: %s", err, out)

@@ -12,7 +12,7 @@ import (
 )
 
 // A history that fails to start still has a result, which contains a violation.
-func TestAHistoryThatDoesNotBeginHasAResult(t *testing.T) {
+func TestHistoryThatFailsToStartHasAResult(t *testing.T) {
 	res := Run(t, Plan{Name: "none", Kinds: []string{"earthquake"}, Nodes: 3})
 	if len(res.Violations) != 1 || !strings.Contains(res.Violations[0], `no fault is named "earthquake"`) {
 		t.Errorf("got %q", res.Violations)
@@ -26,7 +26,7 @@ func TestAHistoryThatDoesNotBeginHasAResult(t *testing.T) {
 }
 
 // An aborted history is checked up to the point where it stopped.
-func TestAHistoryThatBreaksOffIsChecked(t *testing.T) {
+func TestAbortedHistoryIsChecked(t *testing.T) {
 	testenv.Slow(t)
 	r := &run{t: t, plan: Plan{Name: "broken off", Nodes: 3, Heartbeat: lanTiming, Length: time.Second}, rng: rand.New(rand.NewPCG(1, 0)), types: all.Types()}
 	if err := r.begin(); err != nil {

@@ -55,9 +55,9 @@ var nemeses = []nemesis{
 	{name: "slow-follower", hold: 4 * time.Second, serving: true, strike: onFollower((*run).slow)},
 	{name: "hot-shard", hold: 3 * time.Second, serving: true, strike: (*run).heatShard},
 	{name: "fd-limit", hold: 4 * time.Second, serving: true, strike: onLeader((*run).limitFiles)},
-	{name: "out-of-memory", hold: 2500 * time.Millisecond, serving: true, needs: missingForMemory, strike: onLeader((*run).starve)},
+	{name: "out-of-memory", hold: 2500 * time.Millisecond, serving: true, needs: missingForMemory, strike: onLeader((*run).starveMemory)},
 	{name: "wipe", hold: time.Second, serving: true, strike: (*run).wipe},
-	{name: "bit-rot", hold: time.Millisecond, serving: true, strike: (*run).rot},
+	{name: "bit-rot", hold: time.Millisecond, serving: true, strike: (*run).corruptState},
 	{name: "fall-behind", hold: time.Millisecond, serving: true, behind: true, strike: onFollower((*run).leaveBehind)},
 	{name: "replace", hold: time.Millisecond, serving: true, spare: true, strike: (*run).exchange},
 	{name: "join", hold: time.Millisecond, grows: true, strike: (*run).join},
@@ -276,7 +276,7 @@ func (r *run) fillDisk(n *Node) (func() error, error) {
 
 	n.shortLogs = true
 	r.describe("the disk of "+n.Name+" is full", n)
-	n.expectEnd()
+	n.expectExit()
 
 	return func() error {
 		if err := n.disk.free(); err != nil {
@@ -289,7 +289,7 @@ func (r *run) fillDisk(n *Node) (func() error, error) {
 // hangDisk blocks all disk writes of a leader. The node is allowed to exit.
 func (r *run) hangDisk(n *Node) (func() error, error) {
 	r.describe("the disk of "+n.Name+" hangs", n)
-	n.expectEnd()
+	n.expectExit()
 
 	return func() error {
 		if err := n.disk.thaw(); err != nil {
@@ -302,7 +302,7 @@ func (r *run) hangDisk(n *Node) (func() error, error) {
 // revive restarts the node's process if it has exited. From then on, the process is expected to keep running.
 func (n *Node) revive() error {
 	select {
-	case <-n.expectEnd():
+	case <-n.expectExit():
 	case <-time.After(2 * time.Second): // the process may be about to exit
 	}
 
@@ -312,7 +312,7 @@ func (n *Node) revive() error {
 
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.doomed = false
+	n.exitExpected = false
 	return nil
 }
 
@@ -371,7 +371,7 @@ func (r *run) leads() (leads map[*Node][]uint32, err error) {
 
 func (r *run) number(n *Node) int { return slices.Index(r.c.Nodes, n) }
 
-// between returns a random duration between d and 2d.
-func between(rng *rand.Rand, d time.Duration) time.Duration {
+// randomDuration returns a random duration between d and 2d.
+func randomDuration(rng *rand.Rand, d time.Duration) time.Duration {
 	return d + time.Duration(rng.Int64N(int64(d)+1))
 }

@@ -28,13 +28,13 @@ import (
 )
 
 const (
-	// hostileMemory is the default of --memory in a container with 1 GiB, in MiB. promisedMemory follows from it; see
+	// targetMemory is the default of --memory in a container with 1 GiB, in MiB. memoryBound follows from it; see
 	// docs/operations/capacity.md.
-	hostileMemory  = 256
-	promisedMemory = 2*hostileMemory + 384
+	targetMemory = 256
+	memoryBound  = 2*targetMemory + 384
 
-	hostileConnections = 64
-	attackTime         = 2 * time.Second
+	attackConnections = 64
+	attackTime        = 2 * time.Second
 )
 
 // One tenant sends the smallest requests that have the largest effect. The node must stay within its documented memory bound and
@@ -45,12 +45,12 @@ func TestAHostileCallerCannotEndANodeOrLockOthersOut(t *testing.T) {
 		t.Skip("needs Linux to read the memory of a process")
 	}
 	if order := os.Getenv(attackVariable); order != "" {
-		beAttacker(t, strings.SplitN(order, " ", 5))
+		runAttacker(t, strings.SplitN(order, " ", 5))
 		return
 	}
 	n := startTarget(t)
 	shop := n.as(t, "shop")
-	storeLargeAnswers(t, shop)
+	seedLargeResponses(t, shop)
 	shop.public = publishSite(t, n)
 	bank := newBystander(t, n)
 
@@ -83,8 +83,8 @@ func TestAHostileCallerCannotEndANodeOrLockOthersOut(t *testing.T) {
 		cancel()
 		peak := n.peakMemory(t)
 		t.Logf("%-48s peak so far %4d MiB, slowest call of the other tenant %v", a.name, peak, slowest.Round(time.Millisecond))
-		if peak > promisedMemory {
-			t.Fatalf("%s: the node has used %d MiB, want at most %d", a.name, peak, promisedMemory)
+		if peak > memoryBound {
+			t.Fatalf("%s: the node has used %d MiB, want at most %d", a.name, peak, memoryBound)
 		}
 	}
 	slices.Sort(times)
@@ -123,8 +123,8 @@ func startAttacker(t *testing.T, a attack, n target) *exec.Cmd {
 	return cmd
 }
 
-// beAttacker runs in the process that startAttacker starts.
-func beAttacker(t *testing.T, order []string) {
+// runAttacker runs in the process that startAttacker starts.
+func runAttacker(t *testing.T, order []string) {
 	n := target{http: order[0], grpc: order[1], beanstalk: order[2], key: order[3]}
 	if err := json.Unmarshal([]byte(os.Getenv(publicVariable)), &n.public); err != nil {
 		t.Fatal(err)
@@ -135,7 +135,7 @@ func beAttacker(t *testing.T, order []string) {
 	ctx, cancel := context.WithTimeout(t.Context(), attackTime)
 	defer cancel()
 	var running sync.WaitGroup
-	for range hostileConnections {
+	for range attackConnections {
 		running.Go(func() { a.run(ctx, n) })
 	}
 	running.Wait()
@@ -164,7 +164,7 @@ func startTarget(t *testing.T) target {
 	cmd := exec.CommandContext(t.Context(), program, "dev", "--data", filepath.Join(dir, "data"), "--http", "127.0.0.1:0", "--grpc", "127.0.0.1:0",
 		"--beanstalk", "127.0.0.1:0", "--beanstalk-key-file", keyFile,
 		"--public", "127.0.0.1:0", "--sqs", "127.0.0.1:0", "--trusted-proxies", "127.0.0.1",
-		"--auth", "--admin-key-file", keyFile, "--shards", "1", "--memory", fmt.Sprint(hostileMemory, "MiB"))
+		"--auth", "--admin-key-file", keyFile, "--shards", "1", "--memory", fmt.Sprint(targetMemory, "MiB"))
 
 	out, err := cmd.StdoutPipe()
 	if err == nil {
@@ -235,11 +235,11 @@ func (n target) send(ctx context.Context, c *http.Client, method, path string, b
 
 func (n target) must(t *testing.T, method, path, body string) []byte {
 	t.Helper()
-	answer, err := n.send(t.Context(), http.DefaultClient, method, path, []byte(body))
+	resp, err := n.send(t.Context(), http.DefaultClient, method, path, []byte(body))
 	if err != nil {
 		t.Fatal(err)
 	}
-	return answer
+	return resp
 }
 
 func (n target) sdk(t *testing.T) *client.Client {

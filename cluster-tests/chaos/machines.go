@@ -93,7 +93,7 @@ func (r *run) limitFiles(n *Node) (func() error, error) {
 	}
 
 	r.describe(fmt.Sprintf("%s has %d file descriptors and cannot open more", n.Name, len(open)), n)
-	n.expectEnd()
+	n.expectExit()
 
 	// Only the soft limit changes, because any process may raise that again.
 	limit := func(files string) error {
@@ -128,9 +128,9 @@ func (r *run) limitFiles(n *Node) (func() error, error) {
 // rotEvery is the distance between corrupted bytes in a file.
 const rotEvery = 4096
 
-// rot simulates bit rot in the stored state of a stopped node. The node must detect and report the corruption and exit, at the
+// corruptState simulates bit rot in the stored state of a stopped node. The node must detect and report the corruption and exit, at the
 // latest when replicas compare checksums. Its data is then deleted, and it rejoins as a new node.
-func (r *run) rot() (func() error, error) {
+func (r *run) corruptState() (func() error, error) {
 	n := r.c.Nodes[r.rng.IntN(len(r.c.Nodes))]
 	r.describe("bits rot on "+n.Name, n)
 
@@ -170,7 +170,7 @@ func (r *run) rot() (func() error, error) {
 		}
 
 		select {
-		case <-n.expectEnd():
+		case <-n.expectExit():
 		case <-time.After(4 * checksumEvery):
 			return fmt.Errorf("%s still runs with %d damaged tables", n.Name, len(files))
 		}
@@ -251,15 +251,15 @@ func (r *run) replace(n *Node) error {
 	for _, part := range r.w.parts {
 		by := r.w.process(fmt.Sprint("through replacement ", r.replaced), cl, rand.New(rand.NewPCG(r.plan.Seed, uint64(r.replaced))))
 		caller := part.Callers()[0]
-		err = errors.Join(err, awaitAnswer(func() error { return caller.Step(by) }))
+		err = errors.Join(err, awaitResponse(func() error { return caller.Step(by) }))
 	}
 	return err
 }
 
-// awaitAnswer runs random workload steps until a shard has responded to one, and returns an error if a step was not served. A
+// awaitResponse runs random workload steps until a shard has responded to one, and returns an error if a step was not served. A
 // rejection counts as a response, because a step may use an item that has expired or changed. The history's checks decide whether
 // the rejection was correct.
-func awaitAnswer(step func() error) error {
+func awaitResponse(step func() error) error {
 	const mostSteps = 10
 	err := step()
 
@@ -274,9 +274,9 @@ func awaitAnswer(step func() error) error {
 	return err
 }
 
-// mostJoining is the maximum delay before a joining node is killed. By then the node may be a member, hold replicas, or have
+// maxJoinKillDelay is the maximum delay before a joining node is killed. By then the node may be a member, hold replicas, or have
 // voted.
-const mostJoining = 3 * time.Second
+const maxJoinKillDelay = 3 * time.Second
 
 // join adds a node, kills it while it joins and starts it again.
 func (r *run) join() (func() error, error) {
@@ -288,7 +288,7 @@ func (r *run) join() (func() error, error) {
 
 	r.c.Nodes = append(r.c.Nodes, n)
 	r.c.later = r.c.later[1:]
-	time.Sleep(time.Duration(r.rng.Int64N(int64(mostJoining))))
+	time.Sleep(time.Duration(r.rng.Int64N(int64(maxJoinKillDelay))))
 	n.Kill()
 	return n.Start, nil
 }
@@ -298,14 +298,14 @@ const shortLog = 64
 
 // leaveBehind stops a node until the entries it needs next are truncated from all logs, so it must catch up from snapshots.
 func (r *run) leaveBehind(n *Node) (func() error, error) {
-	before := r.cuts(r.others(r.number(n)))
-	received := r.said("raft: Installed remote snapshot", r.number(n))
+	before := r.countTruncations(r.others(r.number(n)))
+	received := r.countInLogs("raft: Installed remote snapshot", r.number(n))
 	r.describe("kill -9 "+n.Name+" until the logs are cut", n)
 	n.Kill()
 
 	return func() error {
 		if err := r.c.wait(90*time.Second, "cut of all logs", func() error {
-			for log, count := range r.cuts(r.others(r.number(n))) {
+			for log, count := range r.countTruncations(r.others(r.number(n))) {
 				if count == before[log] {
 					return fmt.Errorf("%s has not cut its log of shard %d", r.c.Nodes[log.node].Name, log.shard)
 				}
@@ -320,7 +320,7 @@ func (r *run) leaveBehind(n *Node) (func() error, error) {
 		}
 
 		return r.c.wait(recovery, "complete transfer of states", func() error {
-			got := r.said("raft: Installed remote snapshot", r.number(n)) - received
+			got := r.countInLogs("raft: Installed remote snapshot", r.number(n)) - received
 			if got < r.c.opts.Shards {
 				return fmt.Errorf("%s has received %d states of %d shards", n.Name, got, r.c.opts.Shards)
 			}
@@ -333,20 +333,20 @@ func (r *run) leaveBehind(n *Node) (func() error, error) {
 // raftLog is one node's log of one shard.
 type raftLog struct{ node, shard int }
 
-// cuts counts the truncations of each log on the given nodes. A busy log may be truncated twice before another is truncated once.
-func (r *run) cuts(nodes []int) map[raftLog]int {
+// countTruncations counts the truncations of each log on the given nodes. A busy log may be truncated twice before another is truncated once.
+func (r *run) countTruncations(nodes []int) map[raftLog]int {
 	all := make(map[raftLog]int)
 	for _, i := range nodes {
 		for shard := 1; shard <= r.c.opts.Shards; shard++ {
 			text := fmt.Sprintf(`"raft: compacting logs","node":%q,"group":%d,`, r.c.Nodes[i].Name, shard)
-			all[raftLog{i, shard}] = r.said(text, i)
+			all[raftLog{i, shard}] = r.countInLogs(text, i)
 		}
 	}
 	return all
 }
 
-// said counts the occurrences of a string in the log output of the given nodes.
-func (r *run) said(text string, nodes ...int) (n int) {
+// countInLogs counts the occurrences of a string in the log output of the given nodes.
+func (r *run) countInLogs(text string, nodes ...int) (n int) {
 	for i, node := range r.c.Nodes {
 		if !slices.Contains(nodes, i) {
 			continue

@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 )
 
-func TestOnlyTheAnswerOfAShardShowsThatANodeServes(t *testing.T) {
+func TestAwaitResponseRequiresAResponseFromAShard(t *testing.T) {
 	for name, c := range map[string]struct{ first, later, want error }{
 		"success":                     {nil, client.ErrUnavailable, nil},
 		"an item has ended":           {client.ErrNotFound, client.ErrUnavailable, nil},
@@ -19,7 +19,7 @@ func TestOnlyTheAnswerOfAShardShowsThatANodeServes(t *testing.T) {
 		"no answer":                   {client.ErrOutcomeUnknown, nil, client.ErrOutcomeUnknown},
 	} {
 		next := c.first
-		got := awaitAnswer(func() error {
+		got := awaitResponse(func() error {
 			err := next
 			next = c.later
 			return err

@@ -94,16 +94,16 @@ func missingForMemory() error {
 	return g.close()
 }
 
-// starve limits a node to barely more memory than it already uses and waits for the OOM killer, which may stop the node at any
+// starveMemory limits a node to barely more memory than it already uses and waits for the OOM killer, which may stop the node at any
 // point.
-func (r *run) starve(n *Node) (func() error, error) {
+func (r *run) starveMemory(n *Node) (func() error, error) {
 	g, err := newCgroup(memoryLeft)
 	if err != nil {
 		return nil, err
 	}
 
 	r.describe(fmt.Sprintf("%s gets %d MiB more memory than it has", n.Name, memoryLeft>>20), n)
-	ended := n.expectEnd()
+	ended := n.expectExit()
 	if err := g.take(n.pid()); err != nil {
 		return nil, errors.Join(err, g.close())
 	}

@@ -14,8 +14,8 @@ import (
 	"syscall"
 )
 
-// lossShare is the packet loss rate of an impaired link.
-const lossShare = 0.15
+// packetLossRate is the packet loss rate of an impaired link.
+const packetLossRate = 0.15
 
 // namespaces gives each node a network namespace of its own with one interface. A bridge in one more namespace connects
 // them with each other and with this process. Rules that drop packets are in the receiver's raw table, before
@@ -55,16 +55,16 @@ func newNamespaces(nodes int, dir string) (_ *namespaces, err error) {
 		fmt.Fprintf(&hub, "link set p%d master br0\nlink set p%d up\n", i, i)
 	}
 
-	if err := feed(outside.String(), "ip", "-batch", "-"); err != nil {
+	if err := shellWithInput(outside.String(), "ip", "-batch", "-"); err != nil {
 		return nil, err
 	}
-	if err := feed(hub.String(), "ip", "-n", n.id+"h", "-batch", "-"); err != nil {
+	if err := shellWithInput(hub.String(), "ip", "-n", n.id+"h", "-batch", "-"); err != nil {
 		return nil, err
 	}
 
 	for i := range nodes {
 		inside := fmt.Sprintf("addr add %s/24 dev eth0\nlink set eth0 up\nlink set lo up\n", n.addr(i))
-		if err := feed(inside, "ip", "-n", n.name(i), "-batch", "-"); err != nil {
+		if err := shellWithInput(inside, "ip", "-n", n.name(i), "-batch", "-"); err != nil {
 			return nil, err
 		}
 	}
@@ -108,7 +108,7 @@ func (n *namespaces) addr(node int) string {
 func (n *namespaces) ownAddr() string { return n.addr(clients) }
 
 func (n *namespaces) String() string {
-	return fmt.Sprintf("network namespaces, bad links lose %.0f %% of the packets", 100*lossShare)
+	return fmt.Sprintf("network namespaces, bad links lose %.0f %% of the packets", 100*packetLossRate)
 }
 
 func (n *namespaces) environment(node int) environment {
@@ -135,7 +135,7 @@ func (n *namespaces) rule(from, to int, match ...string) error {
 func (n *namespaces) cut(from, to int) error { return n.rule(from, to) }
 
 func (n *namespaces) impair(from, to int) error {
-	return n.rule(from, to, "-m", "statistic", "--mode", "random", "--probability", fmt.Sprint(lossShare))
+	return n.rule(from, to, "-m", "statistic", "--mode", "random", "--probability", fmt.Sprint(packetLossRate))
 }
 
 func (n *namespaces) heal() error {

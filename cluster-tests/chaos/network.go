@@ -78,10 +78,10 @@ func missingForNamespaces() error {
 }
 
 // shell runs a command. If the command fails, the error includes its output.
-func shell(name string, args ...string) error { return feed("", name, args...) }
+func shell(name string, args ...string) error { return shellWithInput("", name, args...) }
 
-// feed is shell with a standard input.
-func feed(input, name string, args ...string) error {
+// shellWithInput is shell with a standard input.
+func shellWithInput(input, name string, args ...string) error {
 	cmd := exec.Command(name, args...)
 	cmd.Stdin = strings.NewReader(input)
 	if out, err := cmd.CombinedOutput(); err != nil {

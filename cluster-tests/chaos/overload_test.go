@@ -14,15 +14,15 @@ import (
 )
 
 const (
-	peakFrames     = 6                // in flight per shard at peak throughput
-	peakTime       = 30 * time.Second // long, because the speed of the machine varies
-	overloadFactor = 3
-	begunLeast     = 2.5 // multiple of the peak; any less is not an overload
-	overloadTime   = 60 * time.Second
-	goodputLeast   = 0.8 // of the mean of the peaks before and after
-	afterLeast     = 0.7 // of the peak before; otherwise a lasting slowdown would lower the goal
-	normalWithin   = 10 * time.Second
-	watched        = 2 * normalWithin
+	peakFrames        = 6                // in flight per shard at peak throughput
+	peakTime          = 30 * time.Second // long, because the speed of the machine varies
+	overloadFactor    = 3
+	minSentRatio      = 2.5 // multiple of the peak; any less is not an overload
+	overloadTime      = 60 * time.Second
+	minGoodputRatio   = 0.8 // of the mean of the peaks before and after
+	minRecoveredRatio = 0.7 // of the peak before; otherwise a lasting slowdown would lower the goal
+	normalWithin      = 10 * time.Second
+	watched           = 2 * normalWithin
 )
 
 // cpuTime returns the CPU time that this process has used.
@@ -51,7 +51,7 @@ func TestOverload(t *testing.T) {
 	var runs []overload
 	undecided := func() bool { return len(runs) < 2 || 2*len(slowRuns(runs)) == len(runs) }
 	for n := 0; n == len(runs) && (undecided() || time.Now().Before(end)); n++ { // not after a run that was aborted
-		t.Run(fmt.Sprint("run ", n+1), func(t *testing.T) { runs = append(runs, tooMuch(t, &s)) })
+		t.Run(fmt.Sprint("run ", n+1), func(t *testing.T) { runs = append(runs, runOverload(t, &s)) })
 	}
 
 	if slow := slowRuns(runs); 2*len(slow) > len(runs) {
@@ -68,18 +68,18 @@ func TestOverload(t *testing.T) {
 // slowRuns describes each run that missed a performance goal.
 func slowRuns(runs []overload) (reasons []string) {
 	for _, f := range runs {
-		if f.ofPeak() < goodputLeast {
-			reasons = append(reasons, fmt.Sprintf("goodput is %.0f %% of the mean of both peaks, want at least %.0f %%", 100*f.ofPeak(), 100*goodputLeast))
-		} else if f.after < afterLeast*f.peak {
+		if f.ofPeak() < minGoodputRatio {
+			reasons = append(reasons, fmt.Sprintf("goodput is %.0f %% of the mean of both peaks, want at least %.0f %%", 100*f.ofPeak(), 100*minGoodputRatio))
+		} else if f.after < minRecoveredRatio*f.peak {
 			reasons = append(reasons, fmt.Sprintf("the peak is %.0f/s after the overload, and was %.0f/s before", f.after, f.peak))
 		}
 	}
 	return reasons
 }
 
-// tooMuch offers a cluster more work than it can do.
-func tooMuch(t *testing.T, s *settings) overload {
-	c, err := Start(t, Options{Nodes: 3, Dir: artefacts(t, s.dir, "overload"), Checksum: checksumUsual})
+// runOverload offers a cluster more work than it can do.
+func runOverload(t *testing.T, s *settings) overload {
+	c, err := Start(t, Options{Nodes: 3, Dir: artefacts(t, s.dir, "overload"), Checksum: defaultChecksumInterval})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -87,7 +87,7 @@ func tooMuch(t *testing.T, s *settings) overload {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := readyBench(cl); err != nil {
+	if err := prepareBench(cl); err != nil {
 		t.Fatal(err)
 	}
 	w, err := newWire(t.Context(), cl, benched)
@@ -96,14 +96,14 @@ func tooMuch(t *testing.T, s *settings) overload {
 	}
 	defer w.close()
 	offer := func(perSecond float64, length time.Duration) *served {
-		o, err := w.offer(perSecond, length)
+		o, err := w.runOpenLoop(perSecond, length)
 		if err != nil {
 			t.Fatal(err)
 		}
 		return o
 	}
-	w.closed(peakFrames, 2*time.Second) // warm
-	peak := w.closed(peakFrames, peakTime)
+	w.runClosedLoop(peakFrames, 2*time.Second) // warm
+	peak := w.runClosedLoop(peakFrames, peakTime)
 	usual := quantile(offer(peak/2, 5*time.Second).took, 0.99)
 	t.Logf("peak %.0f/s; at half of that p99 %v", peak, usual)
 
@@ -111,7 +111,7 @@ func tooMuch(t *testing.T, s *settings) overload {
 	over := offer(overloadFactor*peak, overloadTime)
 	f := overload{
 		peak: peak, due: overloadFactor * peak, begun: float64(over.begun()) / overloadTime.Seconds(), good: float64(over.good) / over.length.Seconds(),
-		p99: quantile(over.took, 0.99), refused: over.refused, late: over.late, unbegun: over.unbegun, normal: -1,
+		p99: quantile(over.took, 0.99), rejected: over.rejected, late: over.late, unsent: over.unsent, normal: -1,
 		own: float64(cpuTime()-spent) / float64(overloadTime) / float64(runtime.NumCPU()),
 	}
 	for begin := time.Now(); f.normal < 0 && time.Since(begin) < watched; {
@@ -123,16 +123,16 @@ func tooMuch(t *testing.T, s *settings) overload {
 			f.normal = at
 		}
 	}
-	f.after = w.closed(peakFrames, peakTime)
+	f.after = w.runClosedLoop(peakFrames, peakTime)
 	t.Logf("\n%s", page([]overload{f}))
-	if f.begun < begunLeast*peak || f.refused == 0 {
-		t.Errorf("this was no overload: %.1f times the peak was sent, and the cluster refused %d", f.begun/peak, f.refused)
+	if f.begun < minSentRatio*peak || f.rejected == 0 {
+		t.Errorf("this was no overload: %.1f times the peak was sent, and the cluster refused %d", f.begun/peak, f.rejected)
 	}
 	if f.normal < 0 || f.normal > normalWithin {
 		t.Errorf("latency is not back to normal within %v", normalWithin)
 	}
 	for _, n := range c.Nodes {
-		for _, s := range n.Surprises() {
+		for _, s := range n.UnexpectedExits() {
 			t.Error(s)
 		}
 	}
@@ -144,7 +144,7 @@ type overload struct {
 	peak, after            float64 // peak throughput before and after the overload
 	due, begun, good       float64
 	p99                    time.Duration
-	refused, late, unbegun int
+	rejected, late, unsent int
 	normal                 time.Duration // how long it took until latency was normal again, -1 if it never was
 	own                    float64       // share of all CPUs that the load generator used
 }
@@ -162,16 +162,16 @@ func page(runs []overload) string {
 		fmt.Fprintf(&b, "| %s | %s |\n", what, fmt.Sprintf(figure, args...))
 	}
 
-	row(fmt.Sprintf("%d times the peak for %v, callers wait %v", overloadFactor, overloadTime, overloadPatient), "")
+	row(fmt.Sprintf("%d times the peak for %v, callers wait %v", overloadFactor, overloadTime, overloadTimeout), "")
 	row("---", "---")
 	row(fmt.Sprintf("peak before and after: checks with %d frames of %d in flight in each of four shards", peakFrames, frameOps), "%.0f/s; %.0f/s", f.peak, f.after)
 	row("offered", "%.0f/s", f.due)
 	row("sent", "%.0f/s, %.1f times the peak", f.begun, f.begun/f.peak)
-	row(fmt.Sprintf("served in time (goal: %.0f %% of the mean peak)", 100*goodputLeast), "%.0f/s, %.0f %%: %s", f.good, 100*f.ofPeak(), verdict(f.ofPeak() >= goodputLeast))
+	row(fmt.Sprintf("served in time (goal: %.0f %% of the mean peak)", 100*minGoodputRatio), "%.0f/s, %.0f %%: %s", f.good, 100*f.ofPeak(), verdict(f.ofPeak() >= minGoodputRatio))
 	row("p99 latency of these", "%v", f.p99.Round(time.Millisecond))
-	row("refused by the cluster", "%d", f.refused)
+	row("refused by the cluster", "%d", f.rejected)
 	row("failed or answered too late", "%d", f.late)
-	row(fmt.Sprintf("not sent, because %d frames were in flight in a shard", wireSenders), "%d", f.unbegun)
+	row(fmt.Sprintf("not sent, because %d frames were in flight in a shard", wireSenders), "%d", f.unsent)
 
 	normal := fmt.Sprintf("not within %v: missed", watched)
 	if f.normal >= 0 {
@@ -196,7 +196,7 @@ func page(runs []overload) string {
 
 // The page distinguishes rejected, timed-out and unsent requests, and shows missed goals.
 func TestOverloadPage(t *testing.T) {
-	f := overload{peak: 1100, after: 900, due: 3300, begun: 1650, good: 700, refused: 3, late: 4, unbegun: 5, normal: -1}
+	f := overload{peak: 1100, after: 900, due: 3300, begun: 1650, good: 700, rejected: 3, late: 4, unsent: 5, normal: -1}
 	for _, want := range []string{
 		"| 1100/s; 900/s |", "| offered | 3300/s |", "| sent | 1650/s, 1.5 times the peak |", "700/s, 70 %: missed", "| refused by the cluster | 3 |", "| failed or answered too late | 4 |",
 		"in a shard | 5 |", "| not within 20s: missed |",

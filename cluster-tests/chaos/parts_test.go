@@ -174,7 +174,7 @@ func TestOnlyFaultsWithoutAMajorityExcuseFailures(t *testing.T) {
 }
 
 // A node must exit cleanly when it is told to stop, and must not exit at any other time.
-func TestUnexpectedEndsOfNodesAreReported(t *testing.T) {
+func TestUnexpectedNodeExitsAreReported(t *testing.T) {
 	for name, test := range map[string]struct {
 		script    string
 		stops     bool // the test tells it to stop
@@ -202,7 +202,7 @@ func TestUnexpectedEndsOfNodesAreReported(t *testing.T) {
 			if err := n.Stop(10 * time.Second); (err == nil) != test.well {
 				t.Errorf("Stop: %v", err)
 			}
-			if got := n.Surprises(); len(got) != test.surprises {
+			if got := n.UnexpectedExits(); len(got) != test.surprises {
 				t.Errorf("got %d surprises: %v", len(got), got)
 			}
 		})

@@ -22,8 +22,8 @@ var (
 	byStates    = oracle{"comparison of states", "is not that of the other replicas"}
 )
 
-// plantedBugs lists the injected bugs, each with the checks that must all detect it.
-var plantedBugs = []struct {
+// injectedBugs lists the injected bugs, each with the checks that must all detect it.
+var injectedBugs = []struct {
 	bug   inject.Bug
 	name  string
 	kinds []string
@@ -34,21 +34,21 @@ var plantedBugs = []struct {
 	{inject.LocalClock, "a state machine reads the clock", []string{"kill-follower"}, []oracle{byStates}},
 }
 
-// plantedRuns is the maximum number of runs per bug. The counting checks detect a lost write in only some runs.
-const plantedRuns = 10
+// maxRunsPerBug is the maximum number of runs per bug. The counting checks detect a lost write in only some runs.
+const maxRunsPerBug = 10
 
 // A check that never fails proves nothing, so the checks must also detect bugs injected into real processes.
-func TestPlantedBugs(t *testing.T) {
+func TestInjectedBugsAreDetected(t *testing.T) {
 	s := readSettings(t)
 	if s.minutes == 0 || !s.wants(planted) {
-		t.Skip("builds the program again for each bug, four minutes: make chaos runs it, alone with CHAOS_KINDS=planted")
+		t.Skip("rebuilds the binary for each bug, four minutes: make chaos runs it, alone with CHAOS_KINDS=planted")
 	}
 
 	var page strings.Builder
 	line(&page, "bug", "faults", "violations", "found by (times)")
 	line(&page, "---", "---", "---", "---")
 
-	for i, b := range plantedBugs {
+	for i, b := range injectedBugs {
 		t.Run(strings.ReplaceAll(b.name, " ", "-"), func(t *testing.T) {
 			// A check that sees only some keys finds a bug only if a fault hits a request for one of them. So the faults are
 			// repeated until every check has had its chance.
@@ -57,11 +57,11 @@ func TestPlantedBugs(t *testing.T) {
 				return !slices.ContainsFunc(violations, func(v string) bool { return strings.Contains(v, o.says) })
 			}
 
-			for run := 0; run < plantedRuns && slices.ContainsFunc(b.by, isBlind); run++ {
+			for run := 0; run < maxRunsPerBug && slices.ContainsFunc(b.by, isBlind); run++ {
 				// A cluster stops when its test ends, which frees its network names for the next cluster.
 				t.Run(fmt.Sprint("run ", run+1), func(t *testing.T) {
 					res := Run(t, Plan{
-						Name: planted, Kinds: b.kinds, Each: true, Nodes: 3, Seed: s.seed + uint64(i+run*len(plantedBugs)), Heartbeat: lanTiming, Bug: b.bug,
+						Name: planted, Kinds: b.kinds, Each: true, Nodes: 3, Seed: s.seed + uint64(i+run*len(injectedBugs)), Heartbeat: lanTiming, Bug: b.bug,
 						Dir: artefacts(t, s.dir, fmt.Sprintf("planted-%d-%d", i, run)),
 					})
 					violations = append(violations, res.Violations...)

@@ -81,7 +81,7 @@ func TestWritesResumeSoonAfterALeaderIsKilled(t *testing.T) {
 		t.Skip("takes two minutes: make chaos runs it")
 	}
 
-	c, err := Start(t, Options{Nodes: 3, Shards: 2, Direct: true, Checksum: checksumUsual, Dir: artefacts(t, s.dir, "failover")})
+	c, err := Start(t, Options{Nodes: 3, Shards: 2, Direct: true, Checksum: defaultChecksumInterval, Dir: artefacts(t, s.dir, "failover")})
 	if err != nil {
 		t.Fatal(err)
 	}

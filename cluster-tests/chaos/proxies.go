@@ -34,11 +34,11 @@ type proxies struct {
 	mu      sync.Mutex
 	open    []net.Listener
 	conns   map[net.Conn]bool
-	ways    map[way]condition
+	ways    map[direction]condition
 	changed chan struct{} // closed, and replaced, when ways change
 }
 
-type way struct{ from, to int }
+type direction struct{ from, to int }
 
 type condition struct {
 	cut   bool
@@ -46,7 +46,7 @@ type condition struct {
 }
 
 func newProxies(nodes int, pid func(node int) int) (_ *proxies, err error) {
-	p := &proxies{pid: pid, conns: make(map[net.Conn]bool), ways: make(map[way]condition), changed: make(chan struct{})}
+	p := &proxies{pid: pid, conns: make(map[net.Conn]bool), ways: make(map[direction]condition), changed: make(chan struct{})}
 	p.ctx, p.stop = context.WithCancel(context.Background())
 	defer func() {
 		if err != nil {
@@ -140,15 +140,15 @@ func (p *proxies) serve(node int, peers bool) (behind, front string, err error) 
 			if err != nil {
 				return // closed
 			}
-			p.work.Go(func() { p.carry(c, node, behind, peers) })
+			p.work.Go(func() { p.forward(c, node, behind, peers) })
 		}
 	})
 
 	return behind, front, nil
 }
 
-// carry forwards a connection to a node until either side closes it.
-func (p *proxies) carry(caller net.Conn, to int, addr string, peers bool) {
+// forward forwards a connection to a node until either side closes it.
+func (p *proxies) forward(caller net.Conn, to int, addr string, peers bool) {
 	from := clients
 	if peers {
 		from = p.owner(caller.RemoteAddr().(*net.TCPAddr).Port)
@@ -158,7 +158,7 @@ func (p *proxies) carry(caller net.Conn, to int, addr string, peers bool) {
 	}
 
 	defer p.drop(caller)
-	if p.pass(way{from, to}, 0) != nil {
+	if p.pass(direction{from, to}, 0) != nil {
 		return
 	}
 
@@ -169,8 +169,8 @@ func (p *proxies) carry(caller net.Conn, to int, addr string, peers bool) {
 	defer p.drop(node)
 
 	var both sync.WaitGroup
-	both.Go(func() { p.copy(node, caller, way{from, to}) })
-	both.Go(func() { p.copy(caller, node, way{to, from}) })
+	both.Go(func() { p.copy(node, caller, direction{from, to}) })
+	both.Go(func() { p.copy(caller, node, direction{to, from}) })
 	both.Wait()
 }
 
@@ -181,7 +181,7 @@ type chunk struct {
 }
 
 // copy copies data in one direction. It keeps reading while earlier data is delayed.
-func (p *proxies) copy(dst, src net.Conn, w way) {
+func (p *proxies) copy(dst, src net.Conn, w direction) {
 	chunks := make(chan chunk, 64)
 	p.work.Go(func() {
 		defer close(chunks)
@@ -219,7 +219,7 @@ func (p *proxies) copy(dst, src net.Conn, w way) {
 }
 
 // pass waits until the link is open, and until data of the given age has been delayed long enough.
-func (p *proxies) pass(w way, age time.Duration) error {
+func (p *proxies) pass(w direction, age time.Duration) error {
 	for {
 		p.mu.Lock()
 		c := p.ways[w]
@@ -323,11 +323,11 @@ func (p *proxies) set(change func()) error {
 }
 
 func (p *proxies) cut(from, to int) error {
-	return p.set(func() { p.ways[way{from, to}] = condition{cut: true} })
+	return p.set(func() { p.ways[direction{from, to}] = condition{cut: true} })
 }
 
 func (p *proxies) impair(from, to int) error {
-	return p.set(func() { p.ways[way{from, to}] = condition{delay: impairDelay} })
+	return p.set(func() { p.ways[direction{from, to}] = condition{delay: impairDelay} })
 }
 
 func (p *proxies) heal() error { return p.set(func() { clear(p.ways) }) }

@@ -24,7 +24,7 @@ func TestBenchQueueLosesNoTaskInARollingRestart(t *testing.T) {
 		length = s.length
 	}
 
-	c, err := Start(t, Options{Nodes: 3, Shards: 2, Heartbeat: lanTiming, Checksum: checksumUsual})
+	c, err := Start(t, Options{Nodes: 3, Shards: 2, Heartbeat: lanTiming, Checksum: defaultChecksumInterval})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -82,7 +82,7 @@ func TestManyTasks(t *testing.T) {
 				Types: []models.Type{limits.Type(), queues.InBatches(500)},
 			})
 
-			res.complain(t)
+			res.failOnViolations(t)
 			sum.Add(models.Judged{Looked: res.Looked})
 			faults += len(res.Faults)
 		})

@@ -216,8 +216,8 @@ var goals = map[string]map[time.Duration]time.Duration{
 	"transfer":    {0: 250 * time.Millisecond, lanTiming: 250 * time.Millisecond},
 }
 
-// enough is how many samples a 99th percentile needs. With fewer, the longest pause is compared with the goal.
-const enough = 100
+// minP99Samples is how many samples a 99th percentile needs. With fewer, the longest pause is compared with the goal.
+const minP99Samples = 100
 
 func (f figures) gaps(b *strings.Builder) {
 	b.WriteString("\n")
@@ -239,7 +239,7 @@ func (f figures) gaps(b *strings.Builder) {
 
 			p99 := "too few"
 			judged := slices.Max(gaps)
-			if len(gaps) >= enough {
+			if len(gaps) >= minP99Samples {
 				judged = quantile(gaps, 0.99)
 				p99 = judged.Round(time.Millisecond).String()
 			}

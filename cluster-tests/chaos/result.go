@@ -60,8 +60,8 @@ type Result struct {
 	Moved  int `json:"moved,omitempty"`
 
 	Violations []string `json:"violations"`
-	// thin is set if there are violations, but all of them only say that too little was checked.
-	thin bool
+	// inconclusive is set if there are violations, but all of them only say that too little was checked.
+	inconclusive bool
 
 	// Lent counts the checked decisions that were made from leases. Looked counts what the data types' own checks examined.
 	Lent   int            `json:"lent"`
@@ -83,8 +83,8 @@ func (r *run) newResult() *Result {
 	}
 }
 
-// unbegun returns the result of a history that failed to start.
-func (r *run) unbegun(err error) *Result {
+// failedStartResult returns the result of a history that failed to start.
+func (r *run) failedStartResult(err error) *Result {
 	res := r.newResult()
 	res.Violations = []string{fmt.Sprintf("the history did not begin: %v", err)}
 	if r.c == nil {
@@ -94,14 +94,14 @@ func (r *run) unbegun(err error) *Result {
 	// A call fails as soon as its node closes the connection, which is before the process's exit is observed.
 	time.Sleep(time.Second)
 	for _, n := range r.c.Nodes {
-		res.Violations = append(res.Violations, n.Surprises()...)
+		res.Violations = append(res.Violations, n.UnexpectedExits()...)
 	}
 	return res
 }
 
 // finish checks the history and saves it.
 func (r *run) finish(within time.Duration) *Result {
-	settled := r.lastLook(within)
+	settled := r.checkFinalState(within)
 	ops := r.w.history.Ops()
 	res := r.newResult()
 	res.Network, res.Length, res.Faults, res.Notes, res.Received = r.c.net.String(), r.w.now(), r.faults, r.notes, r.received
@@ -140,19 +140,19 @@ func (r *run) finish(within time.Duration) *Result {
 		least = minDefinite
 	}
 	if res.Definite < least {
-		r.lack("only %d operations succeeded, a history needs %d", res.Definite, least)
+		r.recordShortfall("only %d operations succeeded, a history needs %d", res.Definite, least)
 	}
 	if n := res.Dropped - res.Excused; n > 0 {
 		r.violate("%d operations of patient clients did not succeed although a majority was available: %v", n, res.Errors)
 	}
 
 	for _, n := range r.c.Nodes {
-		for _, s := range n.Surprises() {
+		for _, s := range n.UnexpectedExits() {
 			r.violate("%s", s)
 		}
 	}
 
-	r.judge(res, ops, r.dumpLogs(), settled)
+	r.checkHistory(res, ops, r.dumpLogs(), settled)
 	changes, err := r.leaderChanges()
 	if err != nil {
 		r.violate("read the nodes' logs: %v", err)
@@ -160,8 +160,8 @@ func (r *run) finish(within time.Duration) *Result {
 
 	res.Elections = len(changes)
 	res.Violations = append([]string{}, r.violations...)
-	res.thin = r.shortfalls > 0 && r.shortfalls == len(r.violations)
-	if err := r.keep(res, ops, changes); err != nil {
+	res.inconclusive = r.shortfalls > 0 && r.shortfalls == len(r.violations)
+	if err := r.save(res, ops, changes); err != nil {
 		r.t.Errorf("save the history: %v", err)
 	}
 
@@ -175,19 +175,19 @@ func (r *run) finish(within time.Duration) *Result {
 	return res
 }
 
-// patience is how long the SDK retries an operation by default.
-const patience = 10 * time.Second
+// sdkTimeout is how long the SDK retries an operation by default.
+const sdkTimeout = 10 * time.Second
 
 // excused reports whether an operation overlaps a loss of quorum.
 func excused(o *history.Op, faults []Fault) bool {
-	end := min(o.Return, o.Call+patience+time.Second) // if the outcome is unknown, Return is the end of the history
+	end := min(o.Return, o.Call+sdkTimeout+time.Second) // if the outcome is unknown, Return is the end of the history
 	return slices.ContainsFunc(faults, func(f Fault) bool {
 		return !f.Serving && o.Call <= f.Recovered && end >= f.From
 	})
 }
 
-// complain fails the test if there are violations.
-func (res *Result) complain(t testing.TB) {
+// failOnViolations fails the test if there are violations.
+func (res *Result) failOnViolations(t testing.TB) {
 	t.Helper()
 	for i, v := range res.Violations {
 		if i == 20 {
@@ -198,9 +198,9 @@ func (res *Result) complain(t testing.TB) {
 	}
 }
 
-// lastLook checks the final state of each data type. It returns, for each log, the index that all replicas have applied. If the
+// checkFinalState checks the final state of each data type. It returns, for each log, the index that all replicas have applied. If the
 // cluster does not recover, it returns nil, and the history is checked without these indexes.
-func (r *run) lastLook(within time.Duration) (settled map[uint32]uint64) {
+func (r *run) checkFinalState(within time.Duration) (settled map[uint32]uint64) {
 	if err := r.recover(within); err != nil {
 		r.violate("at the end: %v", err)
 		return nil
@@ -297,8 +297,8 @@ func spread(all []time.Duration) string {
 // manyOps is the number of operations above which saving a history takes seconds.
 const manyOps = 200_000
 
-// keep saves the history in human-readable and machine-readable form.
-func (r *run) keep(res *Result, ops []history.Op, changes []leaderChange) error {
+// save saves the history in human-readable and machine-readable form.
+func (r *run) save(res *Result, ops []history.Op, changes []leaderChange) error {
 	b, err := json.MarshalIndent(res, "", "  ")
 	if err != nil {
 		return err

@@ -93,7 +93,7 @@ type run struct {
 
 	mu         sync.Mutex
 	violations []string
-	shortfalls int // violations that lack has recorded
+	shortfalls int // violations recorded by recordShortfall
 }
 
 // violate records a violation.
@@ -103,9 +103,9 @@ func (r *run) violate(format string, args ...any) {
 	r.violations = append(r.violations, fmt.Sprintf(format, args...))
 }
 
-// lack records that a check had too little to examine. Unlike other violations, that can be due to chance or to a slow
+// recordShortfall records that a check had too little to examine. Unlike other violations, that can be due to chance or to a slow
 // machine.
-func (r *run) lack(format string, args ...any) {
+func (r *run) recordShortfall(format string, args ...any) {
 	r.violate(format, args...)
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -122,7 +122,7 @@ func Run(t testing.TB, plan Plan) *Result {
 	}
 
 	if err := r.begin(); err != nil {
-		return r.unbegun(err)
+		return r.failedStartResult(err)
 	}
 	return r.history()
 }
@@ -178,7 +178,7 @@ func (r *run) begin() (err error) {
 	if r.w, err = newWorkload(r.c, r.types, r.plan.OldRules); err != nil || !r.plan.Bench {
 		return err
 	}
-	return readyBench(r.w.clients[0])
+	return prepareBench(r.w.clients[0])
 }
 
 // work injects the faults while the clients run.
@@ -216,7 +216,7 @@ func (r *run) work() error {
 
 // strike injects a fault, undoes it and waits for the cluster to recover.
 func (r *run) strike(n nemesis) error {
-	time.Sleep(between(r.rng, cmp.Or(r.plan.Pause, 700*time.Millisecond)))
+	time.Sleep(randomDuration(r.rng, cmp.Or(r.plan.Pause, 700*time.Millisecond)))
 	r.faults = append(r.faults, Fault{Kind: n.name, From: r.w.now(), Serving: n.serving})
 	f := &r.faults[len(r.faults)-1]
 	end, err := n.strike(r)
@@ -235,7 +235,7 @@ func (r *run) strike(n nemesis) error {
 		hold /= 2
 	}
 
-	time.Sleep(between(r.rng, hold))
+	time.Sleep(randomDuration(r.rng, hold))
 	if err := end(); err != nil {
 		return fmt.Errorf("end of %s: %w", n.name, err)
 	}

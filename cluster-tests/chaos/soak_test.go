@@ -29,7 +29,7 @@ func must(t *testing.T, what string, err error) {
 }
 
 func startUsual(t *testing.T) *Cluster {
-	c, err := Start(t, Options{Nodes: 3, Shards: 2, Direct: true, Checksum: checksumUsual})
+	c, err := Start(t, Options{Nodes: 3, Shards: 2, Direct: true, Checksum: defaultChecksumInterval})
 	must(t, "start the cluster", err)
 	return c
 }
@@ -118,8 +118,8 @@ func TestSoakNothingIsLostAndNothingGrows(t *testing.T) {
 	c.checkLevels(t, samples, &page)
 	checkRaftWAL(t, samples, &page)
 	for _, n := range c.Nodes {
-		for _, surprise := range n.Surprises() {
-			t.Error(surprise)
+		for _, exit := range n.UnexpectedExits() {
+			t.Error(exit)
 		}
 	}
 	outcome := "passed"

@@ -223,8 +223,8 @@ func (w writer) event(ctx context.Context, id string) (verify, error) {
 func (w writer) sample(ctx context.Context, _ string) (verify, error) {
 	at := time.Now().Truncate(time.Millisecond)
 	return func(ctx context.Context) error {
-		answer, err := w.Metrics().Query(ctx, soakName, at)
-		series := answer.GetSeries()
+		resp, err := w.Metrics().Query(ctx, soakName, at)
+		series := resp.GetSeries()
 		return found(len(series) == 1 && series[0].Values[0] == float64(at.UnixMilli()), err)
 	}, errorOf(w.Metrics().PushAt(ctx, fmt.Sprint(soakName, " ", at.UnixMilli()), at))
 }

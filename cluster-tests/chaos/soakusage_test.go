@@ -65,7 +65,7 @@ func (n *Node) plainMetrics(t *testing.T) (map[string]float64, error) {
 	}
 
 	if metrics["process_resident_memory_bytes"] == 0 {
-		return nil, fmt.Errorf("the answer has the status %s and no samples", r.Status)
+		return nil, fmt.Errorf("the response has status %s and no samples", r.Status)
 	}
 	return metrics, lines.Err()
 }

@@ -30,10 +30,10 @@ func (r *run) widest() (uint32, error) {
 func (r *run) split(shard uint32) (child int, took time.Duration, err error) {
 	begun := r.w.now()
 	err = r.c.wait(recovery, fmt.Sprint("split of shard ", shard), func() error {
-		ctx, cancel := context.WithTimeout(context.Background(), patience)
+		ctx, cancel := context.WithTimeout(context.Background(), sdkTimeout)
 		defer cancel()
-		answer, err := pb.NewClusterClient(r.w.clients[0].Conn()).SplitShard(ctx, &pb.SplitShardRequest{Shard: shard})
-		child, took = int(answer.GetNewShard()), r.w.now()-begun
+		resp, err := pb.NewClusterClient(r.w.clients[0].Conn()).SplitShard(ctx, &pb.SplitShardRequest{Shard: shard})
+		child, took = int(resp.GetNewShard()), r.w.now()-begun
 		return err
 	})
 	if err != nil {

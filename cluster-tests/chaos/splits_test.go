@@ -38,7 +38,7 @@ func TestManySplits(t *testing.T) {
 			p.Even = s.burst == 0
 			p.Think, p.Pause = 100*time.Millisecond, 2500*time.Millisecond // leaves the CPUs to the bursts
 			res := Run(t, *p)
-			res.complain(t)
+			res.failOnViolations(t)
 			splits += res.Splits
 			moved += res.Moved
 			shares.Add(res.Shares)

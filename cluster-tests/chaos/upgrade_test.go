@@ -99,7 +99,7 @@ func TestUpgradeKeepsAllPromises(t *testing.T) {
 	old := previous(t)
 	s := readSettings(t)
 	for i, name := range []string{"leaders-first", "followers-first"} {
-		thoroughly(t, name, func(t *testing.T, tail int) *Result {
+		runUntilConclusive(t, name, func(t *testing.T, tail int) *Result {
 			plan := Plan{
 				Name: name, Kinds: []string{"kill-leader", "partition-leader"}, Each: true, Nodes: 3, Seed: s.seed + uint64(i),
 				Dir: artefacts(t, s.dir, name), Release: old, Tail: tail, OldRules: levelOf(t, old) < fsm.RulesLevel,
@@ -107,7 +107,7 @@ func TestUpgradeKeepsAllPromises(t *testing.T) {
 
 			r := &run{t: t, plan: plan, rng: rand.New(rand.NewPCG(plan.Seed, 0)), types: typesOf(levelOf(t, old))}
 			if err := r.begin(); err != nil {
-				return r.unbegun(err)
+				return r.failedStartResult(err)
 			}
 
 			up := switching("upgrade", old, Release{}, i == 0)
@@ -218,7 +218,7 @@ func TestUpgradeShutsOutOnlyLowerLevels(t *testing.T) {
 	must(member.Stop(stopTime))
 	member.release = old
 	must(cmp.Or(member.Start(), says(member, "newer version")))
-	<-member.expectEnd()
+	<-member.expectExit()
 	must(cmp.Or(member.install(Release{}), c.waitUpgraded()))
 }
 

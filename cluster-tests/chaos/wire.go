@@ -55,7 +55,7 @@ type sender struct {
 const (
 	frameOps        = 512         // checks in a frame, the maximum
 	wireSenders     = 1024        // in each shard
-	overloadPatient = time.Second // how long each client waits for its response
+	overloadTimeout = time.Second // how long each client waits for its response
 	services        = 32          // simulated processes that call; each has a stream to each node
 	checkType       = 1           // see data.proto
 	checkMethod     = 1
@@ -108,7 +108,7 @@ func newWire(ctx context.Context, cl *client.Client, resource string) (*wire, er
 		for i := range wireSenders {
 			var id [16]byte
 			_, _ = rand.Read(id[:]) // never fails
-			q := &corepb.PackedFrame{Client: id[:], Shard: s.Shard, TimeoutMs: uint32(overloadPatient.Milliseconds())}
+			q := &corepb.PackedFrame{Client: id[:], Shard: s.Shard, TimeoutMs: uint32(overloadTimeout.Milliseconds())}
 			for j := range frameOps {
 				q.Ops = append(q.Ops, ops[s.Shard][(i*frameOps+j)%len(ops[s.Shard])])
 			}
@@ -268,22 +268,22 @@ func (s *wireStream) run(ctx context.Context, addr string) error {
 
 // served accumulates the results of frames. All counts are numbers of checks.
 type served struct {
-	mu                            sync.Mutex
-	due, unbegun                  int
-	good, refused, late, answered int
-	took                          []time.Duration // latency of the good ones
-	length                        time.Duration   // until the last response
+	mu                              sync.Mutex
+	due, unsent                     int
+	good, rejected, late, responded int
+	took                            []time.Duration // latency of the good ones
+	length                          time.Duration   // until the last response
 }
 
 func (o *served) note(r *corepb.FrameResponse, took time.Duration) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 
-	o.answered += frameOps
+	o.responded += frameOps
 	switch {
 	case r.GetError().GetReason() == corepb.FrameError_REASON_OVERLOADED:
-		o.refused += frameOps
-	case r == nil || r.Error != nil || len(r.Results) != frameOps || took > overloadPatient:
+		o.rejected += frameOps
+	case r == nil || r.Error != nil || len(r.Results) != frameOps || took > overloadTimeout:
 		o.late += frameOps
 	default:
 		for _, one := range r.Results {
@@ -298,10 +298,10 @@ func (o *served) note(r *corepb.FrameResponse, took time.Duration) {
 }
 
 // begun returns how many checks were sent.
-func (o *served) begun() int { return o.due - o.unbegun }
+func (o *served) begun() int { return o.due - o.unsent }
 
-// closed runs a closed loop with a fixed number of frames in flight per shard, and returns the checks served per second.
-func (w *wire) closed(depth int, length time.Duration) float64 {
+// runClosedLoop runs a closed loop with a fixed number of frames in flight per shard, and returns the checks served per second.
+func (w *wire) runClosedLoop(depth int, length time.Duration) float64 {
 	var o served
 	var running sync.WaitGroup
 	begin := time.Now()
@@ -323,8 +323,8 @@ func (w *wire) closed(depth int, length time.Duration) float64 {
 	return float64(o.good) / time.Since(begin).Seconds()
 }
 
-// offer runs an open loop: it sends checks at a fixed rate, regardless of responses, and returns when all have completed.
-func (w *wire) offer(perSecond float64, length time.Duration) (*served, error) {
+// runOpenLoop runs an open loop: it sends checks at a fixed rate, regardless of responses, and returns when all have completed.
+func (w *wire) runOpenLoop(perSecond float64, length time.Duration) (*served, error) {
 	o := &served{}
 	begin := time.Now()
 	tick := time.NewTicker(time.Millisecond)
@@ -333,14 +333,14 @@ func (w *wire) offer(perSecond float64, length time.Duration) (*served, error) {
 	for now := begin; now.Sub(begin) < length && w.ctx.Err() == nil; now = <-tick.C {
 		for due := int(now.Sub(begin).Seconds() * perSecond); o.due+frameOps <= due; o.due += frameOps {
 			if l := w.shards[o.due/frameOps%len(w.shards)]; !l.begin(o.note) {
-				o.unbegun += frameOps
+				o.unsent += frameOps
 			}
 		}
 	}
 
 	for end := time.Now(); time.Since(end) < 30*time.Second; time.Sleep(10 * time.Millisecond) {
 		o.mu.Lock()
-		all := o.answered == o.begun()
+		all := o.responded == o.begun()
 		o.mu.Unlock()
 
 		if all {

@@ -16,8 +16,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// usualThink is the time between two steps of a client, on average.
-const usualThink = 8 * time.Millisecond
+// defaultThinkTime is the time between two steps of a client, on average.
+const defaultThinkTime = 8 * time.Millisecond
 
 // workload is what clients do during a history, with all data types.
 type workload struct {
@@ -80,7 +80,7 @@ func (w *workload) await(n int) {
 	before := w.steps.Load()
 	end := w.now() + recovery
 	for w.steps.Load()-before < int64(n)*w.callers.Load() && w.now() < end {
-		time.Sleep(usualThink)
+		time.Sleep(defaultThinkTime)
 	}
 }
 
@@ -103,7 +103,7 @@ func (w *workload) run(ctx context.Context, plan *Plan) {
 				for ctx.Err() == nil {
 					_ = caller.Step(by) // the history records errors
 					w.steps.Add(1)
-					think := cmp.Or(plan.Think, usualThink)
+					think := cmp.Or(plan.Think, defaultThinkTime)
 					if plan.Even {
 						think = w.parts.Pace(number, w.history.Counts(), think)
 					}

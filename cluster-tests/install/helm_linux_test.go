@@ -114,7 +114,7 @@ func TestTheChartHasWhatFilesNeed(t *testing.T) {
 	}
 }
 
-func TestTheChartRefusesWrongValues(t *testing.T) {
+func TestChartRejectsInvalidValues(t *testing.T) {
 	t.Parallel()
 	need(t, "helm")
 

@@ -84,7 +84,7 @@ func glob(t *testing.T, pattern string) []string {
 	return files
 }
 
-func TestLinuxProgramsAreStatic(t *testing.T) {
+func TestLinuxBinariesAreStatic(t *testing.T) {
 	for _, path := range glob(t, released(t, "linux_*/holdfast")) {
 		f, err := elf.Open(path)
 		check(t, err)
@@ -102,7 +102,7 @@ func TestEveryPackageHasItsChecksum(t *testing.T) {
 	}
 }
 
-func TestArchivesHaveTheirProgramAndItsNotices(t *testing.T) {
+func TestArchivesContainTheBinaryAndNotices(t *testing.T) {
 	t.Parallel()
 	for _, archive := range glob(t, released(t, "*.tar.gz")) {
 		dir := t.TempDir()

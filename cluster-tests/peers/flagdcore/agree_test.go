@@ -141,7 +141,7 @@ func (g generator) extendedDocument() string {
 		"$killed":{"f%d":"a"},"flags":{%s}}`, staff, g.pick(`null`, `{"$ref":"staff"}`), g.IntN(10), strings.Join(flags, ","))
 }
 
-func TestFlagdGivesOurAnswersFromOurDocument(t *testing.T) {
+func TestFlagdReturnsTheSameResultsForOurDocument(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { // flagd reads the clock itself
 		g := generator{rand.New(rand.NewPCG(3, 4))}
 		flags := &plainStore{}
