@@ -11,8 +11,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-// A history that cannot begin still has a result, with a violation.
-func TestAHistoryThatDoesNotBeginHasAResult(t *testing.T) {
+// A history that fails to start still has a result, which contains a violation.
+func TestHistoryThatFailsToStartHasAResult(t *testing.T) {
 	res := Run(t, Plan{Name: "none", Kinds: []string{"earthquake"}, Nodes: 3})
 	if len(res.Violations) != 1 || !strings.Contains(res.Violations[0], `no fault is named "earthquake"`) {
 		t.Errorf("got %q", res.Violations)
@@ -25,8 +25,8 @@ func TestAHistoryThatDoesNotBeginHasAResult(t *testing.T) {
 	}
 }
 
-// A history that breaks off is checked as far as it went.
-func TestAHistoryThatBreaksOffIsChecked(t *testing.T) {
+// An aborted history is checked up to the point where it stopped.
+func TestAbortedHistoryIsChecked(t *testing.T) {
 	testenv.Slow(t)
 	r := &run{t: t, plan: Plan{Name: "broken off", Nodes: 3, Heartbeat: lanTiming, Length: time.Second}, rng: rand.New(rand.NewPCG(1, 0)), types: all.Types()}
 	if err := r.begin(); err != nil {

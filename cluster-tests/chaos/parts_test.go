@@ -136,7 +136,7 @@ func TestTheTimelineShowsEverything(t *testing.T) {
 	}
 }
 
-// Only entries with the result of a comparison count. The first one has none yet.
+// Only entries that carry the result of a checksum comparison count. The first entry has no result yet.
 func TestOnlyResultsOfComparisonsAreCounted(t *testing.T) {
 	sum := func(agreed uint64) check.Entry {
 		e := fsm.Entry{Kind: fsm.Checksum, Agreed: fsm.Sum{Index: agreed}}
@@ -173,8 +173,8 @@ func TestOnlyFaultsWithoutAMajorityExcuseFailures(t *testing.T) {
 	}
 }
 
-// A node must exit cleanly when it is told to stop, and must not end otherwise.
-func TestUnexpectedEndsOfNodesAreReported(t *testing.T) {
+// A node must exit cleanly when it is told to stop, and must not exit at any other time.
+func TestUnexpectedNodeExitsAreReported(t *testing.T) {
 	for name, test := range map[string]struct {
 		script    string
 		stops     bool // the test tells it to stop
@@ -202,7 +202,7 @@ func TestUnexpectedEndsOfNodesAreReported(t *testing.T) {
 			if err := n.Stop(10 * time.Second); (err == nil) != test.well {
 				t.Errorf("Stop: %v", err)
 			}
-			if got := n.Surprises(); len(got) != test.surprises {
+			if got := n.UnexpectedExits(); len(got) != test.surprises {
 				t.Errorf("got %d surprises: %v", len(got), got)
 			}
 		})

@@ -71,7 +71,7 @@ func TestTheCatalogKeepsItsWritesThroughPowerCutsOfARealFileSystem(t *testing.T)
 	}
 }
 
-// failoverKills is the number of kills of which the 99th percentile is the slowest.
+// failoverKills is the number of kills. With this many samples, the 99th percentile is the slowest failover.
 const failoverKills = 50
 
 // The goal is 500 ms at the 99th percentile, which depends on the machine. The test fails if elections wait for timeouts.
@@ -81,7 +81,7 @@ func TestWritesResumeSoonAfterALeaderIsKilled(t *testing.T) {
 		t.Skip("takes two minutes: make chaos runs it")
 	}
 
-	c, err := Start(t, Options{Nodes: 3, Shards: 2, Direct: true, Checksum: checksumUsual, Dir: artefacts(t, s.dir, "failover")})
+	c, err := Start(t, Options{Nodes: 3, Shards: 2, Direct: true, Checksum: defaultChecksumInterval, Dir: artefacts(t, s.dir, "failover")})
 	if err != nil {
 		t.Fatal(err)
 	}

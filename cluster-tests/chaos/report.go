@@ -20,10 +20,10 @@ import (
 // lanTiming is the heartbeat for clusters in one data centre.
 const lanTiming = 300 * time.Millisecond
 
-// figures are the results by kind of history: for each kind, the sums of its last run.
+// figures holds the totals of the latest run for each kind of history.
 type figures map[string]*tally
 
-// tally has the sums of several histories of one kind.
+// tally holds the totals of several histories of one kind.
 type tally struct {
 	Date, Commit, Machine, Network string
 
@@ -216,8 +216,8 @@ var goals = map[string]map[time.Duration]time.Duration{
 	"transfer":    {0: 250 * time.Millisecond, lanTiming: 250 * time.Millisecond},
 }
 
-// enough is how many samples a 99th percentile needs. With fewer, the longest pause is compared with the goal.
-const enough = 100
+// minP99Samples is how many samples a 99th percentile needs. With fewer, the longest pause is compared with the goal.
+const minP99Samples = 100
 
 func (f figures) gaps(b *strings.Builder) {
 	b.WriteString("\n")
@@ -239,7 +239,7 @@ func (f figures) gaps(b *strings.Builder) {
 
 			p99 := "too few"
 			judged := slices.Max(gaps)
-			if len(gaps) >= enough {
+			if len(gaps) >= minP99Samples {
 				judged = quantile(gaps, 0.99)
 				p99 = judged.Round(time.Millisecond).String()
 			}
@@ -285,7 +285,7 @@ func publish(page, kind string, y *tally) error {
 	return errors.Join(os.WriteFile(data, b.Bytes(), 0o644), results.Write(page, "chaos", all.page()))
 }
 
-// verdict returns the word for a goal that was met or missed.
+// verdict returns the label that says whether a goal was met.
 func verdict(met bool) string {
 	if met {
 		return "met"

@@ -48,13 +48,13 @@ func levelOf(t *testing.T, r Release) int {
 	return version.Level
 }
 
-// typesOf returns the data types that a cluster of a feature level serves. It refuses newer ones.
+// typesOf returns the data types that a cluster at the given feature level serves. The cluster rejects newer types.
 func typesOf(level int) []models.Type {
 	known := declared.Types.AtLevel(level).Parts()
 	return slices.DeleteFunc(all.Types(), func(t models.Type) bool { return t.ID != 0 && len(known.With([]uint8{t.ID})) == 0 })
 }
 
-// install restarts the node with another program, as docs/operations/upgrade.md says.
+// install restarts the node with another binary, as described in docs/operations/upgrade.md.
 func (n *Node) install(release Release) error {
 	if err := n.Stop(stopTime); err != nil {
 		return err
@@ -74,7 +74,7 @@ func (c *Cluster) waitUpgraded() error {
 	})
 }
 
-// switching replaces the program of one node that runs from: the one that leads the most shards, or the fewest.
+// switching replaces the binary on one of the nodes that run release from: the node that leads the most shards, or the fewest.
 func switching(name string, from, to Release, leader bool) nemesis {
 	return nemesis{name: name, hold: mixedFor, serving: true, strike: func(r *run) (func() error, error) {
 		leads, err := r.leads()
@@ -99,7 +99,7 @@ func TestUpgradeKeepsAllPromises(t *testing.T) {
 	old := previous(t)
 	s := readSettings(t)
 	for i, name := range []string{"leaders-first", "followers-first"} {
-		thoroughly(t, name, func(t *testing.T, tail int) *Result {
+		runUntilConclusive(t, name, func(t *testing.T, tail int) *Result {
 			plan := Plan{
 				Name: name, Kinds: []string{"kill-leader", "partition-leader"}, Each: true, Nodes: 3, Seed: s.seed + uint64(i),
 				Dir: artefacts(t, s.dir, name), Release: old, Tail: tail, OldRules: levelOf(t, old) < fsm.RulesLevel,
@@ -107,7 +107,7 @@ func TestUpgradeKeepsAllPromises(t *testing.T) {
 
 			r := &run{t: t, plan: plan, rng: rand.New(rand.NewPCG(plan.Seed, 0)), types: typesOf(levelOf(t, old))}
 			if err := r.begin(); err != nil {
-				return r.unbegun(err)
+				return r.failedStartResult(err)
 			}
 
 			up := switching("upgrade", old, Release{}, i == 0)
@@ -121,7 +121,7 @@ func TestUpgradeKeepsAllPromises(t *testing.T) {
 // benchFigures is the output of holdfast bench.
 type benchFigures struct{ Ops, Errors, Unknown, Enqueued, Completed int }
 
-// startBench runs a workload of a program's bench until stop is called. No call may fail.
+// startBench runs a bench workload with the given binary until stop is called. No call may fail.
 func startBench(t *testing.T, c *Cluster, program, workload string) (stop func() benchFigures) {
 	t.Helper()
 	var printed, complaints bytes.Buffer
@@ -218,7 +218,7 @@ func TestUpgradeShutsOutOnlyLowerLevels(t *testing.T) {
 	must(member.Stop(stopTime))
 	member.release = old
 	must(cmp.Or(member.Start(), says(member, "newer version")))
-	<-member.expectEnd()
+	<-member.expectExit()
 	must(cmp.Or(member.install(Release{}), c.waitUpgraded()))
 }
 
