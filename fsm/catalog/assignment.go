@@ -24,7 +24,7 @@ type Assign struct {
 	Blocked   bool   `json:",omitempty"`
 	Unlimited bool   `json:",omitempty"`
 
-	// ExpectedRank is the rank that the policy must have for an assignment, unless it is nil.
+	// ExpectedRank, if not nil, makes the command fail unless the policy has this rank.
 	ExpectedRank *Rank `json:",omitempty"`
 }
 
@@ -48,22 +48,22 @@ func clientKey(policy uint32, client string) []byte {
 	return append(numbered(prefixClients, policy), client...)
 }
 
-func assign(tx *fsm.Tx, q *Body[Assign]) (Body[uint32], error) {
+func assign(tx *fsm.Tx, req *Body[Assign]) (Body[uint32], error) {
 	e, err := begin(tx)
 	if err != nil {
 		return Body[uint32]{}, err
 	}
 
-	p, err := FindPolicy(tx, q.V.Policy)
+	p, err := FindPolicy(tx, req.V.Policy)
 	if err != nil {
 		return Body[uint32]{}, err
 	}
 
-	if want := q.V.ExpectedRank; want != nil && *want != p.Rank() {
+	if want := req.V.ExpectedRank; want != nil && *want != p.Rank() {
 		return Body[uint32]{}, errConcurrent(&p)
 	}
 
-	clients := distinct(q.V.Clients)
+	clients := distinct(req.V.Clients)
 	known, err := assignedAmong(tx, p.Number, clients)
 	if err != nil {
 		return Body[uint32]{}, err
@@ -74,13 +74,13 @@ func assign(tx *fsm.Tx, q *Body[Assign]) (Body[uint32], error) {
 	}
 
 	for _, client := range clients {
-		set(tx, assignmentKey(client, p.Number), q.V.Of(p.Number, client))
+		set(tx, assignmentKey(client, p.Number), req.V.Of(p.Number, client))
 		set(tx, clientKey(p.Number, client), Nothing{})
 		e.changed(Change{Client: client})
 	}
 
 	return Body[uint32]{uint32(len(clients))}, e.end(p.Number, Audit{
-		Actor: q.V.Actor, Action: "assign", Revision: p.Revision, Detail: summary(clients),
+		Actor: req.V.Actor, Action: "assign", Revision: p.Revision, Detail: summary(clients),
 	})
 }
 
@@ -90,18 +90,18 @@ func (e *edit) removeAssignment(policy uint32, client string) {
 	e.changed(Change{Client: client})
 }
 
-func unassign(tx *fsm.Tx, q *Body[Assign]) (Body[uint32], error) {
+func unassign(tx *fsm.Tx, req *Body[Assign]) (Body[uint32], error) {
 	e, err := begin(tx)
 	if err != nil {
 		return Body[uint32]{}, err
 	}
 
-	p, err := FindPolicy(tx, q.V.Policy)
+	p, err := FindPolicy(tx, req.V.Policy)
 	if err != nil {
 		return Body[uint32]{}, err
 	}
 
-	gone, err := assignedAmong(tx, p.Number, distinct(q.V.Clients))
+	gone, err := assignedAmong(tx, p.Number, distinct(req.V.Clients))
 	if err != nil {
 		return Body[uint32]{}, err
 	}
@@ -115,7 +115,7 @@ func unassign(tx *fsm.Tx, q *Body[Assign]) (Body[uint32], error) {
 	}
 
 	return Body[uint32]{uint32(len(gone))}, e.end(p.Number, Audit{
-		Actor: q.V.Actor, Action: "unassign", Revision: p.Revision, Detail: summary(gone),
+		Actor: req.V.Actor, Action: "unassign", Revision: p.Revision, Detail: summary(gone),
 	})
 }
 
@@ -171,7 +171,7 @@ func AssignmentsOf(r kv.Reader, client string) ([]Assignment, error) {
 	return list, err
 }
 
-// AnyAssigned reports whether a policy is assigned to any single client, as opposed to Everyone.
+// AnyAssigned reports whether any policy is assigned to an individual client, as opposed to Everyone.
 func AnyAssigned(r kv.Reader) (bool, error) {
 	everyone := []byte(prefixAssignment + Everyone + "\x00")
 	any := false

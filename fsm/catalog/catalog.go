@@ -1,9 +1,9 @@
 // Package catalog is the state machine of group 0, of which every node has a replica. It stores the members of the
 // cluster, the nodes of each shard, and the rate-limit policies with their assignments.
 //
-// Records are stored as JSON of the structs in this package. There are few of them, they change rarely, and newer
-// versions can add fields without a new format. A replica stops when it reads a field that it does not know, because
-// ignoring it would make its state differ.
+// Records are stored as the JSON encoding of the structs in this package. They are few and change rarely, and JSON lets
+// newer versions add fields without a new format. A replica stops when it reads an unknown field, because ignoring the
+// field would make its state diverge.
 package catalog
 
 import (

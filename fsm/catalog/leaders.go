@@ -7,14 +7,14 @@ import "github.com/holdfastdb/holdfast/fsm"
 // SetLeaderZone changes Cluster.LeaderZone.
 type SetLeaderZone struct{ Zone, Reason string }
 
-func setLeaderZone(tx *fsm.Tx, q *Body[SetLeaderZone]) (none Body[Nothing], _ error) {
+func setLeaderZone(tx *fsm.Tx, req *Body[SetLeaderZone]) (none Body[Nothing], _ error) {
 	c, err := cluster(tx)
-	if err != nil || c.LeaderZone == q.V.Zone {
+	if err != nil || c.LeaderZone == req.V.Zone {
 		return none, err
 	}
 
-	c.LeaderZone = q.V.Zone
-	putCluster(tx, c, Event{What: "settings changed", Reason: q.V.Reason})
+	c.LeaderZone = req.V.Zone
+	putCluster(tx, c, Event{What: "settings changed", Reason: req.V.Reason})
 	return none, nil
 }
 
@@ -25,30 +25,30 @@ type SetNoLeaders struct {
 	Reason    string
 }
 
-func setNoLeaders(tx *fsm.Tx, q *Body[SetNoLeaders]) (none Body[Nothing], _ error) {
+func setNoLeaders(tx *fsm.Tx, req *Body[SetNoLeaders]) (none Body[Nothing], _ error) {
 	c, err := cluster(tx)
 	if err != nil {
 		return none, err
 	}
 
-	n, found, err := get[Node](tx, []byte(prefixNode+q.V.Node))
+	n, found, err := get[Node](tx, []byte(prefixNode+req.V.Node))
 	switch {
 	case err != nil:
 		return none, err
 	case !found || n.State == Removed:
-		return none, fsm.Errorf(fsm.NotFound, "no node %s", q.V.Node)
-	case n.NoLeaders == q.V.NoLeaders:
+		return none, fsm.Errorf(fsm.NotFound, "no node %s", req.V.Node)
+	case n.NoLeaders == req.V.NoLeaders:
 		return none, nil
 	}
 
-	n.NoLeaders = q.V.NoLeaders
+	n.NoLeaders = req.V.NoLeaders
 	set(tx, []byte(prefixNode+n.ID), n)
 	what := "node may lead"
 	if n.NoLeaders {
 		what = "leaders drained"
 	}
 
-	putCluster(tx, c, Event{Node: n.ID, What: what, Reason: q.V.Reason})
+	putCluster(tx, c, Event{Node: n.ID, What: what, Reason: req.V.Reason})
 	return none, nil
 }
 
@@ -59,35 +59,35 @@ type PinLeader struct {
 	Reason string
 }
 
-func pinLeader(tx *fsm.Tx, q *Body[PinLeader]) (none Body[Nothing], _ error) {
+func pinLeader(tx *fsm.Tx, req *Body[PinLeader]) (none Body[Nothing], _ error) {
 	c, err := cluster(tx)
 	if err != nil {
 		return none, err
 	}
 
-	s, found, err := get[Shard](tx, numbered(prefixShard, q.V.Shard))
+	s, found, err := get[Shard](tx, numbered(prefixShard, req.V.Shard))
 	switch {
 	case err != nil:
 		return none, err
-	case q.V.Shard == 0:
-		c.CatalogLeader = q.V.Node
+	case req.V.Shard == 0:
+		c.CatalogLeader = req.V.Node
 	case !found:
-		return none, fsm.Errorf(fsm.NotFound, "no shard %d", q.V.Shard)
+		return none, fsm.Errorf(fsm.NotFound, "no shard %d", req.V.Shard)
 	default:
-		s.Leader = q.V.Node // the shard's epoch stays, because plans for its replicas are still valid
+		s.Leader = req.V.Node // the shard's epoch does not change, because planned replica changes are still valid
 		set(tx, numbered(prefixShard, s.ID), s)
 	}
 
 	what := "leader pinned"
-	if q.V.Node == "" {
+	if req.V.Node == "" {
 		what = "leader released"
 	}
 
-	putCluster(tx, c, Event{Shard: q.V.Shard, Node: q.V.Node, What: what, Reason: q.V.Reason})
+	putCluster(tx, c, Event{Shard: req.V.Shard, Node: req.V.Node, What: what, Reason: req.V.Reason})
 	return none, nil
 }
 
-// putCluster stores the cluster in its next epoch, with an event.
+// putCluster increments the cluster's epoch, records the event and stores the cluster record.
 func putCluster(tx *fsm.Tx, c Cluster, e Event) {
 	event(tx, &c, e)
 	c.Epoch++

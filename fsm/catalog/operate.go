@@ -14,28 +14,28 @@ type SetNode struct {
 	Reason string
 }
 
-func setNode(tx *fsm.Tx, q *Body[SetNode]) (Body[Node], error) {
+func setNode(tx *fsm.Tx, req *Body[SetNode]) (Body[Node], error) {
 	c, err := cluster(tx)
 	if err != nil {
 		return Body[Node]{}, err
 	}
 
-	n, found, err := get[Node](tx, []byte(prefixNode+q.V.Node))
+	n, found, err := get[Node](tx, []byte(prefixNode+req.V.Node))
 	switch {
 	case err != nil:
 		return Body[Node]{}, err
 	case !found:
-		return Body[Node]{}, fsm.Errorf(fsm.NotFound, "no node %s", q.V.Node)
-	case n.State == q.V.State:
+		return Body[Node]{}, fsm.Errorf(fsm.NotFound, "no node %s", req.V.Node)
+	case n.State == req.V.State:
 		return Body[Node]{n}, nil
 	case n.State == Removed:
 		return Body[Node]{}, fsm.Errorf(fsm.Conflict, "node %s was removed", n.ID)
-	case q.V.State != Active && q.V.State != Draining && q.V.State != Removed:
-		return Body[Node]{}, fsm.Errorf(fsm.Invalid, "a node cannot be made %+q", q.V.State)
+	case req.V.State != Active && req.V.State != Draining && req.V.State != Removed:
+		return Body[Node]{}, fsm.Errorf(fsm.Invalid, "a node cannot be made %+q", req.V.State)
 	}
 
 	if n.State == Active {
-		others, err := activeBeside(tx, n.ID)
+		others, err := hasOtherActiveNode(tx, n.ID)
 		if err != nil {
 			return Body[Node]{}, err
 		}
@@ -44,14 +44,14 @@ func setNode(tx *fsm.Tx, q *Body[SetNode]) (Body[Node], error) {
 		}
 	}
 
-	n.State = q.V.State
-	putCluster(tx, c, Event{Node: n.ID, What: "node " + string(n.State), Reason: q.V.Reason})
+	n.State = req.V.State
+	putCluster(tx, c, Event{Node: n.ID, What: "node " + string(n.State), Reason: req.V.Reason})
 	set(tx, []byte(prefixNode+n.ID), n)
 	return Body[Node]{n}, nil
 }
 
-// activeBeside reports whether there is an active node other than id.
-func activeBeside(tx *fsm.Tx, id string) (found bool, err error) {
+// hasOtherActiveNode reports whether there is an active node other than id.
+func hasOtherActiveNode(tx *fsm.Tx, id string) (found bool, err error) {
 	err = each(tx, []byte(prefixNode), after([]byte(prefixNode)), func(_ []byte, n Node) bool {
 		found = n.ID != id && n.State == Active
 		return !found
@@ -71,29 +71,29 @@ type SetCluster struct {
 // MaxReplicas is the maximum number of voters of a shard.
 const MaxReplicas = 9
 
-func setCluster(tx *fsm.Tx, q *Body[SetCluster]) (Body[Cluster], error) {
+func setCluster(tx *fsm.Tx, req *Body[SetCluster]) (Body[Cluster], error) {
 	c, err := cluster(tx)
 	if err != nil {
 		return Body[Cluster]{}, err
 	}
-	if q.V.Replicas < 0 || q.V.Replicas > MaxReplicas {
+	if req.V.Replicas < 0 || req.V.Replicas > MaxReplicas {
 		return Body[Cluster]{}, fsm.Errorf(fsm.Invalid, "a shard has 1 to %d replicas", MaxReplicas)
 	}
 
 	old := c
-	if q.V.Replicas != 0 {
-		c.Replicas = q.V.Replicas
+	if req.V.Replicas != 0 {
+		c.Replicas = req.V.Replicas
 	}
-	if q.V.RepairAfter != 0 {
-		c.RepairAfter = q.V.RepairAfter
+	if req.V.RepairAfter != 0 {
+		c.RepairAfter = req.V.RepairAfter
 	}
 
-	c.AutoSplit = c.AutoSplit.With(q.V.AutoSplit)
+	c.AutoSplit = c.AutoSplit.With(req.V.AutoSplit)
 	if c == old {
 		return Body[Cluster]{c}, nil
 	}
 
-	event(tx, &c, Event{What: "settings changed", Reason: q.V.Reason})
+	event(tx, &c, Event{What: "settings changed", Reason: req.V.Reason})
 	c.Epoch++
 	set(tx, []byte(keyCluster), c)
 	return Body[Cluster]{c}, nil
@@ -112,7 +112,7 @@ type Event struct {
 // EventsKept is the number of events that the catalog keeps.
 const EventsKept = 1000
 
-// event stores an event and increases the count in c, which the caller must store.
+// event stores an event and increments c.Events. The caller must store c.
 func event(tx *fsm.Tx, c *Cluster, e Event) {
 	c.Events++
 	e.Number, e.At = c.Events, tx.Now()
@@ -120,7 +120,7 @@ func event(tx *fsm.Tx, c *Cluster, e Event) {
 }
 
 // events returns the latest events, newest first.
-func events(v *fsm.View, q *Body[Page]) (Body[[]Event], error) {
+func events(v *fsm.View, req *Body[Page]) (Body[[]Event], error) {
 	list := []Event{}
 	err := each(v, []byte(prefixEvent), after([]byte(prefixEvent)), func(_ []byte, e Event) bool {
 		list = append(list, e)
@@ -128,5 +128,5 @@ func events(v *fsm.View, q *Body[Page]) (Body[[]Event], error) {
 	})
 
 	slices.SortFunc(list, func(a, b Event) int { return int(int64(b.Number) - int64(a.Number)) })
-	return Body[[]Event]{list[:min(len(list), q.V.size())]}, err
+	return Body[[]Event]{list[:min(len(list), req.V.size())]}, err
 }

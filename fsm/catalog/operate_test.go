@@ -26,7 +26,7 @@ func TestNewNodeIsJoiningUntilItIsActivated(t *testing.T) {
 		t.Errorf("a new node is %s, want joining", n.State)
 	}
 
-	refused(c, OpAddReplica, AddReplica{Shard: 1, Epoch: 1, Node: "n2"}, fsm.Conflict)
+	rejected(c, OpAddReplica, AddReplica{Shard: 1, Epoch: 1, Node: "n2"}, fsm.Conflict)
 	equal(t, "state", done[Node](c, OpSetNode, SetNode{Node: "n2", State: Active}).State, Active)
 	done[Shard](c, OpAddReplica, AddReplica{Shard: 1, Epoch: 1, Node: "n2"})
 }
@@ -38,10 +38,10 @@ func TestKeyOfAMemberCannotChange(t *testing.T) {
 	forged := joined("n2", "two")
 	forged.Key = "another"
 	forged.GRPC = "evil:1"
-	refused(c, OpPutNode, forged, fsm.Conflict)
+	rejected(c, OpPutNode, forged, fsm.Conflict)
 	forged.Key = ""
 
-	refused(c, OpPutNode, forged, fsm.Conflict)
+	rejected(c, OpPutNode, forged, fsm.Conflict)
 	if n, _ := ptr(c.topology()).Node("n2"); n.GRPC != "" {
 		t.Errorf("the forged address is stored: %+v", n)
 	}
@@ -50,7 +50,7 @@ func TestKeyOfAMemberCannotChange(t *testing.T) {
 func TestMembersHaveDifferentNames(t *testing.T) {
 	c := setUp(t, 1)
 	done[Cluster](c, OpPutNode, joined("n2", "two"))
-	refused(c, OpPutNode, joined("n3", "two"), fsm.Conflict)
+	rejected(c, OpPutNode, joined("n3", "two"), fsm.Conflict)
 	done[Node](c, OpSetNode, SetNode{Node: "n2", State: Removed})
 	done[Cluster](c, OpPutNode, joined("n3", "two"))
 }
@@ -59,21 +59,21 @@ func TestRemovedNodeCannotReturn(t *testing.T) {
 	c := setUp(t, 1)
 	done[Cluster](c, OpPutNode, joined("n2", "two"))
 	done[Node](c, OpSetNode, SetNode{Node: "n2", State: Removed})
-	refused(c, OpSetNode, SetNode{Node: "n2", State: Active}, fsm.Conflict)
-	refused(c, OpPutNode, joined("n2", "two"), fsm.Conflict)
+	rejected(c, OpSetNode, SetNode{Node: "n2", State: Active}, fsm.Conflict)
+	rejected(c, OpPutNode, joined("n2", "two"), fsm.Conflict)
 }
 
 func TestLastActiveNodeCannotLeave(t *testing.T) {
 	c := setUp(t, 1)
 	done[Cluster](c, OpPutNode, joined("n2", "two")) // a joining node does not count
-	refused(c, OpSetNode, SetNode{Node: "n1", State: Draining}, fsm.Conflict)
-	refused(c, OpSetNode, SetNode{Node: "n1", State: Removed}, fsm.Conflict)
+	rejected(c, OpSetNode, SetNode{Node: "n1", State: Draining}, fsm.Conflict)
+	rejected(c, OpSetNode, SetNode{Node: "n1", State: Removed}, fsm.Conflict)
 }
 
 func TestReplicaIsReplaced(t *testing.T) {
 	c := setUp(t, 1)
 	addActive(c, "n2")
-	refused(c, OpSetReplica, SetReplica{Shard: 1, Epoch: 1, Node: "n1", Role: Gone}, fsm.Conflict) // the only replica
+	rejected(c, OpSetReplica, SetReplica{Shard: 1, Epoch: 1, Node: "n1", Role: Gone}, fsm.Conflict) // the only replica
 	done[Shard](c, OpAddReplica, AddReplica{Shard: 1, Epoch: 1, Node: "n2", Instead: "n1"})
 	equal(t, "Instead of the new voter", done[Shard](c, OpSetReplica, SetReplica{Shard: 1, Epoch: 2, Node: "n2", Role: Voter}).Replicas[1].Instead, "")
 	done[Shard](c, OpSetReplica, SetReplica{Shard: 1, Epoch: 3, Node: "n1", Role: Leaving})

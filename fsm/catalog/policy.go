@@ -158,7 +158,7 @@ func HistoryRange(r kv.Reader, n uint32) (first, last uint32, _ error) {
 	return first, last, nil
 }
 
-// Rank has the fields of a policy that decide which other policies it displaces.
+// Rank contains the fields of a policy that determine which other policies it overrides.
 type Rank struct {
 	Scope, Resource string
 	Priority        int32
@@ -180,10 +180,10 @@ func (e *edit) putPolicy(p Policy) {
 // PolicyEdit creates or changes a policy. The state machine sets Number, Created, Updated and Revision.
 type PolicyEdit struct {
 	Policy Policy
-	// Expected is the revision that the caller has read, or 0 to change any revision.
+	// Expected is the revision that the client last read (compare-and-swap), or 0 to update unconditionally.
 	Expected uint32 `json:",omitempty"`
 	Actor    string
-	// ExpectedHistory is the last entry that the policy's history must have, unless it is nil.
+	// ExpectedHistory, if not nil, must be the number of the last entry in the policy's history.
 	ExpectedHistory *uint32 `json:",omitempty"`
 }
 
@@ -220,13 +220,13 @@ func (e *edit) checkName(name string, number uint32) error {
 	return nil
 }
 
-func createPolicy(tx *fsm.Tx, q *Body[PolicyEdit]) (Body[Policy], error) {
+func createPolicy(tx *fsm.Tx, req *Body[PolicyEdit]) (Body[Policy], error) {
 	e, err := begin(tx)
 	if err != nil {
 		return Body[Policy]{}, err
 	}
 
-	p := q.V.Policy
+	p := req.V.Policy
 	if err := e.checkName(p.Name, 0); err != nil {
 		return Body[Policy]{}, err
 	}
@@ -239,16 +239,16 @@ func createPolicy(tx *fsm.Tx, q *Body[PolicyEdit]) (Body[Policy], error) {
 	p.Number, p.Revision, p.Created, p.Updated = e.c.Policies, 1, tx.Now(), tx.Now()
 	set(tx, []byte(prefixName+p.Name), p.Number)
 	e.putPolicy(p)
-	return Body[Policy]{p}, e.end(p.Number, Audit{Actor: q.V.Actor, Action: "create", Revision: 1, Policy: &p})
+	return Body[Policy]{p}, e.end(p.Number, Audit{Actor: req.V.Actor, Action: "create", Revision: 1, Policy: &p})
 }
 
-func updatePolicy(tx *fsm.Tx, q *Body[PolicyEdit]) (Body[Policy], error) {
+func updatePolicy(tx *fsm.Tx, req *Body[PolicyEdit]) (Body[Policy], error) {
 	e, err := begin(tx)
 	if err != nil {
 		return Body[Policy]{}, err
 	}
 
-	p := q.V.Policy
+	p := req.V.Policy
 	old, found, err := get[Policy](tx, numbered(prefixPolicy, p.Number))
 	if err != nil {
 		return Body[Policy]{}, err
@@ -256,11 +256,11 @@ func updatePolicy(tx *fsm.Tx, q *Body[PolicyEdit]) (Body[Policy], error) {
 	if !found {
 		return Body[Policy]{}, fsm.Errorf(fsm.NotFound, "no policy %s", p.ID())
 	}
-	if q.V.Expected != 0 && q.V.Expected != old.Revision {
-		return Body[Policy]{}, fsm.Errorf(fsm.Conflict, "policy %s is at revision %d, not %d: read it again", p.ID(), old.Revision, q.V.Expected)
+	if req.V.Expected != 0 && req.V.Expected != old.Revision {
+		return Body[Policy]{}, fsm.Errorf(fsm.Conflict, "policy %s is at revision %d, not %d: read it again", p.ID(), old.Revision, req.V.Expected)
 	}
 
-	if want := q.V.ExpectedHistory; want != nil {
+	if want := req.V.ExpectedHistory; want != nil {
 		if _, last, err := HistoryRange(tx, p.Number); err != nil {
 			return Body[Policy]{}, err
 		} else if last != *want {
@@ -279,7 +279,7 @@ func updatePolicy(tx *fsm.Tx, q *Body[PolicyEdit]) (Body[Policy], error) {
 	}
 
 	e.putPolicy(p)
-	return Body[Policy]{p}, e.end(p.Number, Audit{Actor: q.V.Actor, Action: "update", Revision: p.Revision, Policy: &p})
+	return Body[Policy]{p}, e.end(p.Number, Audit{Actor: req.V.Actor, Action: "update", Revision: p.Revision, Policy: &p})
 }
 
 // PolicyRef identifies a policy by id or name.
@@ -288,26 +288,26 @@ type PolicyRef struct {
 	Actor  string
 }
 
-// deleteAtOnce is the maximum number of assignments that a policy may have when it is deleted.
-const deleteAtOnce = 10_000
+// maxAssignmentsOnDelete is the maximum number of assignments that a policy may have when it is deleted.
+const maxAssignmentsOnDelete = 10_000
 
-func deletePolicy(tx *fsm.Tx, q *Body[PolicyRef]) (Body[Nothing], error) {
+func deletePolicy(tx *fsm.Tx, req *Body[PolicyRef]) (Body[Nothing], error) {
 	e, err := begin(tx)
 	if err != nil {
 		return Body[Nothing]{}, err
 	}
 
-	p, err := FindPolicy(tx, q.V.Policy)
+	p, err := FindPolicy(tx, req.V.Policy)
 	if err != nil {
 		return Body[Nothing]{}, err
 	}
 
-	clients, more, err := ClientsOf(tx, p.Number, "", deleteAtOnce)
+	clients, more, err := ClientsOf(tx, p.Number, "", maxAssignmentsOnDelete)
 	if err != nil {
 		return Body[Nothing]{}, err
 	}
 	if more {
-		return Body[Nothing]{}, fsm.Errorf(fsm.Conflict, "policy %s has more than %d clients: unassign them first, or set active to false", p.ID(), deleteAtOnce)
+		return Body[Nothing]{}, fsm.Errorf(fsm.Conflict, "policy %s has more than %d clients: unassign them first, or set active to false", p.ID(), maxAssignmentsOnDelete)
 	}
 	if err := addToTotal(tx, List{}, -1); err != nil {
 		return Body[Nothing]{}, err
@@ -323,7 +323,7 @@ func deletePolicy(tx *fsm.Tx, q *Body[PolicyRef]) (Body[Nothing], error) {
 	tx.Delete(numbered(prefixPolicy, p.Number))
 	tx.Delete([]byte(prefixName + p.Name))
 	e.changed(Change{Policy: p.Number})
-	return Body[Nothing]{}, e.end(p.Number, Audit{Actor: q.V.Actor, Action: "delete", Revision: p.Revision + 1, Policy: &p})
+	return Body[Nothing]{}, e.end(p.Number, Audit{Actor: req.V.Actor, Action: "delete", Revision: p.Revision + 1, Policy: &p})
 }
 
 // Domain is the configuration of a domain of Envoy's rate limit service, in that service's YAML format. Putting one
@@ -335,18 +335,18 @@ type Domain struct {
 	Updated fsm.Time `json:",omitempty"` // set by the state machine
 }
 
-func putDomain(tx *fsm.Tx, q *Body[Domain]) (Body[Nothing], error) {
+func putDomain(tx *fsm.Tx, req *Body[Domain]) (Body[Nothing], error) {
 	e, err := begin(tx)
 	if err != nil {
 		return Body[Nothing]{}, err
 	}
 
-	_, found, err := get[Domain](tx, []byte(prefixDomain+q.V.Name))
+	_, found, err := get[Domain](tx, []byte(prefixDomain+req.V.Name))
 	switch {
 	case err != nil:
-	case found && q.V.YAML == "":
+	case found && req.V.YAML == "":
 		err = addToTotal(tx, List{Domains: true}, -1)
-	case !found && q.V.YAML != "":
+	case !found && req.V.YAML != "":
 		err = addToTotal(tx, List{Domains: true}, 1)
 	}
 
@@ -355,16 +355,16 @@ func putDomain(tx *fsm.Tx, q *Body[Domain]) (Body[Nothing], error) {
 	}
 
 	action := "import"
-	if q.V.YAML == "" {
+	if req.V.YAML == "" {
 		action = "delete"
-		tx.Delete([]byte(prefixDomain + q.V.Name))
+		tx.Delete([]byte(prefixDomain + req.V.Name))
 	} else {
-		q.V.Updated = tx.Now()
-		set(tx, []byte(prefixDomain+q.V.Name), q.V)
+		req.V.Updated = tx.Now()
+		set(tx, []byte(prefixDomain+req.V.Name), req.V)
 	}
 
-	e.changed(Change{Domain: q.V.Name})
-	return Body[Nothing]{}, e.end(domainNumber, Audit{Actor: q.V.Actor, Action: action, Detail: q.V.Name})
+	e.changed(Change{Domain: req.V.Name})
+	return Body[Nothing]{}, e.end(domainNumber, Audit{Actor: req.V.Actor, Action: action, Detail: req.V.Name})
 }
 
 // check verifies that both indexes of assignments and names agree; see fsm.Type.

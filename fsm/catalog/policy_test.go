@@ -34,7 +34,7 @@ func TestCreateAndUpdatePolicies(t *testing.T) {
 	want.Created = c.Now
 	want.Updated = c.Now
 	equal(t, "created", made, want)
-	refused(c, OpCreatePolicy, PolicyEdit{Policy: samplePolicy("a")}, fsm.Conflict)
+	rejected(c, OpCreatePolicy, PolicyEdit{Policy: samplePolicy("a")}, fsm.Conflict)
 	b := c.create("b")
 	equal(t, "number of the second", b.Number, 2)
 
@@ -48,14 +48,14 @@ func TestCreateAndUpdatePolicies(t *testing.T) {
 	for _, name := range []string{"a", "p1"} {
 		equal(t, "by "+name, asked[Policy](c, OpGetPolicy, PolicyRef{Policy: name}), want)
 	}
-	refused(c, OpUpdatePolicy, PolicyEdit{Policy: edit, Expected: 1}, fsm.Conflict)
-	refused(c, OpUpdatePolicy, PolicyEdit{Policy: edit, Expected: 3}, fsm.Conflict)
+	rejected(c, OpUpdatePolicy, PolicyEdit{Policy: edit, Expected: 1}, fsm.Conflict)
+	rejected(c, OpUpdatePolicy, PolicyEdit{Policy: edit, Expected: 3}, fsm.Conflict)
 	equal(t, "revision", done[Policy](c, OpUpdatePolicy, PolicyEdit{Policy: edit, Expected: 2}).Revision, 3)
-	refused(c, OpUpdatePolicy, PolicyEdit{Policy: Policy{Number: 3, Name: "c"}}, fsm.NotFound)
-	refused(c, OpUpdatePolicy, PolicyEdit{Policy: Policy{Name: "c"}}, fsm.NotFound)
+	rejected(c, OpUpdatePolicy, PolicyEdit{Policy: Policy{Number: 3, Name: "c"}}, fsm.NotFound)
+	rejected(c, OpUpdatePolicy, PolicyEdit{Policy: Policy{Name: "c"}}, fsm.NotFound)
 
 	edit.Name = "b"
-	refused(c, OpUpdatePolicy, PolicyEdit{Policy: edit}, fsm.Conflict)
+	rejected(c, OpUpdatePolicy, PolicyEdit{Policy: edit}, fsm.Conflict)
 	edit.Name = "c"
 	done[Policy](c, OpUpdatePolicy, PolicyEdit{Policy: edit})
 	if r := c.Query(Call(OpGetPolicy, PolicyRef{Policy: "a"})); r.Code != fsm.NotFound {
@@ -71,8 +71,8 @@ func TestDeletePolicyRemovesItsAssignments(t *testing.T) {
 	second := c.create("b")
 	c.assignMany("a", []string{"x", "y", Everyone})
 	c.assignMany("b", []string{"x"})
-	refused(c, OpDeletePolicy, PolicyRef{Policy: "p9"}, fsm.NotFound)
-	refused(c, OpDeletePolicy, PolicyRef{Policy: "nobody"}, fsm.NotFound)
+	rejected(c, OpDeletePolicy, PolicyRef{Policy: "p9"}, fsm.NotFound)
+	rejected(c, OpDeletePolicy, PolicyRef{Policy: "nobody"}, fsm.NotFound)
 	_, before, _ := c.changes(0)
 	done[Nothing](c, OpDeletePolicy, PolicyRef{Policy: "a", Actor: "me"})
 	equal(t, "remaining assignments of x", c.assignments("x"), []Assignment{{Policy: second.Number, Client: "x"}})
@@ -85,8 +85,8 @@ func TestDeletePolicyRemovesItsAssignments(t *testing.T) {
 		{Revision: before + 1, Client: Everyone}, {Revision: before + 2, Client: "x"},
 		{Revision: before + 3, Client: "y"}, {Revision: before + 4, Policy: 1},
 	})
-	refused(c, OpDeletePolicy, PolicyRef{Policy: "a"}, fsm.NotFound)
-	refused(c, OpAssign, Assign{Policy: "p1", Clients: []string{"x"}}, fsm.NotFound)
+	rejected(c, OpDeletePolicy, PolicyRef{Policy: "a"}, fsm.NotFound)
+	rejected(c, OpAssign, Assign{Policy: "p1", Clients: []string{"x"}}, fsm.NotFound)
 
 	// The history of a deleted policy is kept, and its number is not reused.
 	audit := asked[[]Audit](c, OpHistory, PolicyRef{Policy: first.ID()})
@@ -106,12 +106,12 @@ func TestPolicyWithTooManyClientsCannotBeDeleted(t *testing.T) {
 	c.OpenOnce = true
 	c.create("a")
 
-	clients := manyClients(deleteAtOnce + 1)
+	clients := manyClients(maxAssignmentsOnDelete + 1)
 	c.assignMany("a", clients)
-	refused(c, OpDeletePolicy, PolicyRef{Policy: "a"}, fsm.Conflict)
+	rejected(c, OpDeletePolicy, PolicyRef{Policy: "a"}, fsm.Conflict)
 	done[uint32](c, OpUnassign, Assign{Policy: "a", Clients: clients[:1]})
 	done[Nothing](c, OpDeletePolicy, PolicyRef{Policy: "a"})
-	equal(t, "the last one's", c.assignments(clients[deleteAtOnce]), []Assignment(nil))
+	equal(t, "the last one's", c.assignments(clients[maxAssignmentsOnDelete]), []Assignment(nil))
 	c.Check()
 }
 

@@ -94,9 +94,9 @@ type steps struct {
 
 func draw[T any](s *steps, name string, from ...T) T { return rapid.SampledFrom(from).Draw(s.t, name) }
 
-// same compares the result of a command with the model's. It returns the answer if the command was accepted.
+// same compares the result of a command with the model's. It returns the response if the command was accepted.
 func same[A any](s *steps, r fsm.Result, want fsm.Code) (a A, ok bool) {
-	a, code := answer[A](s.c, r)
+	a, code := decodeResult[A](s.c, r)
 	if code != want {
 		s.t.Fatalf("got %v %s, want %v", r.Code, r.Body, want)
 	}
@@ -336,12 +336,12 @@ func (s *steps) check(*rapid.T) {
 }
 
 // The catalog and the model must agree after any sequence of commands, many of which conflict with each other.
-// catalogtest.Shard also verifies that a refused command writes nothing, and that a machine that is opened again for
+// catalogtest.Shard also verifies that a rejected command writes nothing, and that a machine that is opened again for
 // each entry has the same state.
 func TestCatalogMatchesModel(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		s := &steps{t: t, c: newCat(t), m: newModel(), ids: make(map[string]string)}
-		if rapid.IntRange(0, 9).Draw(t, "set up") > 0 { // otherwise most commands would be refused
+		if rapid.IntRange(0, 9).Draw(t, "set up") > 0 { // otherwise most commands would be rejected
 			s.bootstrap(t)
 		}
 

@@ -16,8 +16,8 @@ var errBehind = errors.New("catalog: the requested changes are no longer kept")
 // IsBehind reports whether err means that a reader of changes must read all records again.
 func IsBehind(err error) bool { return errors.Is(err, errBehind) }
 
-// Changes returns the changes after revision since, in order, and the latest revision. r is a view of the catalog's
-// keys. If there were too many changes, IsBehind is true for the error.
+// Changes returns the changes after revision since, in order, and the latest revision. r is a view of the catalog's keys.
+// If the ring no longer holds all of those changes, the error satisfies IsBehind.
 func Changes(r kv.Reader, since uint64) (changes []Change, revision uint64, err error) {
 	c, found, err := get[Cluster](r, []byte(keyCluster))
 	if err != nil || !found {
@@ -68,8 +68,8 @@ func DomainsAfter(r kv.Reader, name string, f func(Domain) bool) error {
 	return each(r, begin, after([]byte(prefixDomain)), func(_ []byte, d Domain) bool { return f(d) })
 }
 
-func getPolicy(v *fsm.View, q *Body[PolicyRef]) (Body[Policy], error) {
-	p, err := FindPolicy(v, q.V.Policy)
+func getPolicy(v *fsm.View, req *Body[PolicyRef]) (Body[Policy], error) {
+	p, err := FindPolicy(v, req.V.Policy)
 	return Body[Policy]{p}, err
 }
 
@@ -91,15 +91,15 @@ type Policies struct {
 	More bool
 }
 
-func listPolicies(v *fsm.View, q *Body[Page]) (Body[Policies], error) {
-	n, _ := ParsePolicyID(q.V.After)
+func listPolicies(v *fsm.View, req *Body[Page]) (Body[Policies], error) {
+	n, _ := ParsePolicyID(req.V.After)
 	var page Policies
 	if n == math.MaxUint32 { // there is no higher number, and n+1 would overflow
 		return Body[Policies]{page}, nil
 	}
 
 	err := each(v, numbered(prefixPolicy, n+1), after([]byte(prefixPolicy)), func(_ []byte, p Policy) bool {
-		if page.More = len(page.List) == q.V.size(); page.More {
+		if page.More = len(page.List) == req.V.size(); page.More {
 			return false
 		}
 		page.List = append(page.List, p)
@@ -114,13 +114,13 @@ type Clients struct {
 	More bool
 }
 
-func listClients(v *fsm.View, q *Body[Page]) (Body[Clients], error) {
-	p, err := FindPolicy(v, q.V.Policy)
+func listClients(v *fsm.View, req *Body[Page]) (Body[Clients], error) {
+	p, err := FindPolicy(v, req.V.Policy)
 	if err != nil {
 		return Body[Clients]{}, err
 	}
 
-	clients, more, err := ClientsOf(v, p.Number, q.V.After, q.V.size())
+	clients, more, err := ClientsOf(v, p.Number, req.V.After, req.V.size())
 	if err != nil {
 		return Body[Clients]{}, err
 	}
@@ -151,11 +151,11 @@ func historyNumber(v *fsm.View, policy string) (uint32, error) {
 
 	n, isID := ParsePolicyID(policy)
 	p, err := FindPolicy(v, policy)
-	var refusal *fsm.Error
+	var rejection *fsm.Error
 	switch {
 	case err == nil:
 		return p.Number, nil
-	case !isID || n >= sessionPolicyNumber || !errors.As(err, &refusal): // higher numbers would overflow
+	case !isID || n >= sessionPolicyNumber || !errors.As(err, &rejection): // higher numbers would overflow
 		return 0, err
 	}
 
@@ -163,8 +163,8 @@ func historyNumber(v *fsm.View, policy string) (uint32, error) {
 }
 
 // history returns the audit entries of a policy, newest first.
-func history(v *fsm.View, q *Body[PolicyRef]) (Body[[]Audit], error) {
-	n, err := historyNumber(v, q.V.Policy)
+func history(v *fsm.View, req *Body[PolicyRef]) (Body[[]Audit], error) {
+	n, err := historyNumber(v, req.V.Policy)
 	if err != nil {
 		return Body[[]Audit]{}, err
 	}
@@ -178,7 +178,7 @@ func history(v *fsm.View, q *Body[PolicyRef]) (Body[[]Audit], error) {
 	}
 
 	if len(list) == 0 && n != domainNumber && n != sessionPolicyNumber {
-		return Body[[]Audit]{}, fsm.Errorf(fsm.NotFound, "no policy %+q", q.V.Policy)
+		return Body[[]Audit]{}, fsm.Errorf(fsm.NotFound, "no policy %+q", req.V.Policy)
 	}
 
 	slices.Reverse(list)

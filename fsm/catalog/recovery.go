@@ -23,11 +23,11 @@ type Recover struct {
 	Shards    []Shard  // replace the recorded ones
 }
 
-// A recovery skips values that lost entries may have used. SDKs prefer the map with the highest epoch, and shards keep
-// counters by the number of their policy.
+// A recovery skips the epochs and policy numbers that lost entries may have used. SDKs prefer the shard map with the
+// highest epoch, and shards key their counters by policy number.
 const skippedEpochs, skippedPolicies = 1 << 20, 1 << 16
 
-func recoverCluster(tx *fsm.Tx, q *Body[Recover]) (none Body[Nothing], _ error) {
+func recoverCluster(tx *fsm.Tx, req *Body[Recover]) (none Body[Nothing], _ error) {
 	t, _, err := ReadTopology(tx, nil)
 	if err != nil {
 		return none, err
@@ -35,7 +35,7 @@ func recoverCluster(tx *fsm.Tx, q *Body[Recover]) (none Body[Nothing], _ error) 
 
 	c := t.Cluster
 	for _, n := range t.Nodes {
-		if slices.Contains(q.V.Survivors, n.ID) {
+		if slices.Contains(req.V.Survivors, n.ID) {
 			n.State, n.Level = Active, tx.Level() // the recovery writes with the formats of this level
 		} else if n.State != Removed {
 			n.State = Removed
@@ -50,15 +50,15 @@ func recoverCluster(tx *fsm.Tx, q *Body[Recover]) (none Body[Nothing], _ error) 
 		tx.Delete(numbered(prefixShard, s.ID))
 	}
 
-	for _, s := range q.V.Shards {
+	for _, s := range req.V.Shards {
 		s.Epoch = old[s.ID].Epoch + 1
 		s.Gens = max(s.Gens, old[s.ID].Gens)
 		set(tx, numbered(prefixShard, s.ID), s)
 	}
 
-	c.Shards = uint32(len(q.V.Shards))
+	c.Shards = uint32(len(req.V.Shards))
 	event(tx, &c, Event{What: "cluster recovered", Reason: "cluster " + c.ID + " lost a majority"})
-	c.ID = q.V.ClusterID
+	c.ID = req.V.ClusterID
 	c.Epoch += skippedEpochs
 	c.Policies += skippedPolicies
 	set(tx, []byte(keyCluster), c)

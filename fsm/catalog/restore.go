@@ -16,13 +16,13 @@ const (
 	auditID    = 8
 )
 
-// SettingOwner says with which data type the settings of a kind are restored.
+// SettingOwner names the data type that owns a kind of setting. The settings are restored together with that type.
 type SettingOwner struct {
 	Kind   string
 	TypeID uint8
 }
 
-// Owners lists all kinds of settings. A backup with another kind cannot be restored.
+// Owners lists all kinds of settings. A backup that contains an unlisted kind cannot be restored.
 type Owners []SettingOwner
 
 func (owners Owners) of(kind string) uint8 {
@@ -56,13 +56,13 @@ func (owners Owners) shared() *fsm.Shared {
 	return &fsm.Shared{Spans: spans, Begin: checkNoSplit, Commit: owners.announce}
 }
 
-// of returns a command that is refused while its data type is being restored.
+// of wraps a command so that it is rejected while its data type is being restored.
 func of[Q, R any](typeID uint8, apply func(*fsm.Tx, *Q) (R, error)) func(*fsm.Tx, *Q) (R, error) {
-	return func(tx *fsm.Tx, q *Q) (none R, _ error) {
+	return func(tx *fsm.Tx, req *Q) (none R, _ error) {
 		if err := tx.Fence(typeID); err != nil {
 			return none, err
 		}
-		return apply(tx, q)
+		return apply(tx, req)
 	}
 }
 
@@ -93,7 +93,7 @@ func (owners Owners) RestoredWith(key []byte) uint8 {
 	return 0
 }
 
-// is reports whether a value is a T that passes the checks.
+// is reports whether value decodes as a T and passes all checks.
 func is[T any](value []byte, checks ...func(T) bool) bool {
 	v, err := Decode[T](value)
 	for _, check := range checks {
@@ -153,7 +153,7 @@ func (owners Owners) load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 // ClusterKey is the machine's key for the Cluster. Every restore loads it.
 const ClusterKey = string(rune(TypeID)) + keyCluster
 
-// loadCluster takes over what the restored types need from the record of their cluster.
+// loadCluster copies the fields that the restored data types need from the cluster record of the backup.
 func loadCluster(tx *fsm.Tx, value []byte) error {
 	source, err := Decode[Cluster](value)
 	if err != nil {
@@ -179,7 +179,7 @@ func loadCluster(tx *fsm.Tx, value []byte) error {
 	return nil
 }
 
-// announce raises revisions, so that nodes read the restored records.
+// announce increments revisions, so that nodes reload the restored records.
 func (owners Owners) announce(tx *fsm.Tx) error {
 	c, err := cluster(tx)
 	if err != nil {

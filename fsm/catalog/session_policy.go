@@ -36,15 +36,15 @@ const SessionPolicyHistory = "@session-policies"
 // sessionPolicyNumber is the number under which that history is stored. Policy numbers never get that high.
 const sessionPolicyNumber = math.MaxUint32 - 1
 
-// putSessionPolicy replaces the policy of a session type if its revision is the one in the request, or if that is 0.
-func putSessionPolicy(tx *fsm.Tx, q *Body[SessionPolicy]) (Body[SessionPolicy], error) {
-	key := []byte(prefixSessionPolicy + q.V.Type)
+// putSessionPolicy replaces the policy of a session type. A non-zero revision in the request must match the stored one.
+func putSessionPolicy(tx *fsm.Tx, req *Body[SessionPolicy]) (Body[SessionPolicy], error) {
+	key := []byte(prefixSessionPolicy + req.V.Type)
 	old, _, err := get[SessionPolicy](tx, key)
 	if err != nil {
 		return Body[SessionPolicy]{}, err
 	}
-	if q.V.Revision != 0 && q.V.Revision != old.Revision {
-		return Body[SessionPolicy]{}, fsm.Errorf(fsm.Conflict, "the policy of %s sessions has revision %d, not %d", q.V.Type, old.Revision, q.V.Revision)
+	if req.V.Revision != 0 && req.V.Revision != old.Revision {
+		return Body[SessionPolicy]{}, fsm.Errorf(fsm.Conflict, "the policy of %s sessions has revision %d, not %d", req.V.Type, old.Revision, req.V.Revision)
 	}
 
 	e, err := begin(tx)
@@ -52,11 +52,11 @@ func putSessionPolicy(tx *fsm.Tx, q *Body[SessionPolicy]) (Body[SessionPolicy], 
 		return Body[SessionPolicy]{}, err
 	}
 
-	q.V.Updated = tx.Now()
-	q.V.Revision = old.Revision + 1
-	set(tx, key, q.V)
-	e.changed(Change{Sessions: q.V.Type})
-	return Body[SessionPolicy]{q.V}, e.end(sessionPolicyNumber, Audit{Actor: q.V.Actor, Action: "update", Detail: q.V.Type})
+	req.V.Updated = tx.Now()
+	req.V.Revision = old.Revision + 1
+	set(tx, key, req.V)
+	e.changed(Change{Sessions: req.V.Type})
+	return Body[SessionPolicy]{req.V}, e.end(sessionPolicyNumber, Audit{Actor: req.V.Actor, Action: "update", Detail: req.V.Type})
 }
 
 // SessionPolicies returns all stored session policies, ordered by type. r is a view of the catalog's keys.

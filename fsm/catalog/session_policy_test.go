@@ -46,7 +46,7 @@ func TestSessionPolicyChangesOnlyFromTheGivenRevision(t *testing.T) {
 
 		q.Updated = 7 // ignored: the state machine sets it
 		if step.code != fsm.OK {
-			refused(c, OpPutSessionPolicy, q, step.code)
+			rejected(c, OpPutSessionPolicy, q, step.code)
 		} else {
 			got := done[SessionPolicy](c, OpPutSessionPolicy, q)
 			q.Updated = c.Now
@@ -90,5 +90,5 @@ func TestSessionPoliciesHaveTheirOwnHistory(t *testing.T) {
 }
 
 func TestSessionPoliciesNeedACluster(t *testing.T) {
-	refused(newCat(t), OpPutSessionPolicy, sampleSessions("web"), fsm.NotFound)
+	rejected(newCat(t), OpPutSessionPolicy, sampleSessions("web"), fsm.NotFound)
 }

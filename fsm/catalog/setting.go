@@ -13,8 +13,8 @@ type Setting struct {
 	Actor    string `json:",omitempty"`
 	Updated  fsm.Time
 	Revision uint64 // never repeated within a kind, not even after a deletion
-	// Rewound spans the rewinds of shard time since Value was stored. Readers pass the times in Value to its methods, so
-	// that what has expired stays so.
+	// Rewound accumulates the rewinds of shard time since Value was stored. Readers must convert the times in Value with
+	// its methods, so that expired items stay expired.
 	Rewound fsm.Rewind `json:",omitzero"`
 }
 
@@ -43,15 +43,15 @@ type settingKind struct {
 func settingKey(kind, name string) []byte { return []byte(prefixSetting + kind + "\x00" + name) }
 
 func (owners Owners) editSetting(tx *fsm.Tx, body *Body[SettingEdit]) (none Body[Setting], err error) {
-	q := &body.V
-	if owner := owners.of(q.Kind); owner != TypeID { // keys can be revoked at any time
+	req := &body.V
+	if owner := owners.of(req.Kind); owner != TypeID { // keys can be revoked at any time
 		if err := tx.Fence(owner); err != nil {
 			return none, err
 		}
 	}
 
-	key := settingKey(q.Kind, q.Name)
-	kindKey := []byte(prefixSettingKind + q.Kind)
+	key := settingKey(req.Kind, req.Name)
+	kindKey := []byte(prefixSettingKind + req.Kind)
 	old, found, err := get[Setting](tx, key)
 	if err != nil {
 		return none, err
@@ -61,25 +61,25 @@ func (owners Owners) editSetting(tx *fsm.Tx, body *Body[SettingEdit]) (none Body
 	switch {
 	case err != nil:
 		return none, err
-	case q.ExpectedKind != nil && *q.ExpectedKind != kind.Revision:
-		return none, fsm.Errorf(fsm.Conflict, "another %s was changed at the same time: try again", q.Kind)
-	case q.Delete && !found:
-		return none, fsm.Errorf(fsm.NotFound, "no %s %+q", q.Kind, q.Name)
-	case q.Expected != nil && *q.Expected == 0 && found:
-		return none, fsm.Errorf(fsm.Conflict, "the %s %+q already exists", q.Kind, q.Name)
-	case q.Expected != nil && *q.Expected != old.Revision:
-		return none, fsm.Errorf(fsm.Conflict, "the %s %+q has revision %d, not %d: read it again", q.Kind, q.Name, old.Revision, *q.Expected)
+	case req.ExpectedKind != nil && *req.ExpectedKind != kind.Revision:
+		return none, fsm.Errorf(fsm.Conflict, "another %s was changed at the same time: try again", req.Kind)
+	case req.Delete && !found:
+		return none, fsm.Errorf(fsm.NotFound, "no %s %+q", req.Kind, req.Name)
+	case req.Expected != nil && *req.Expected == 0 && found:
+		return none, fsm.Errorf(fsm.Conflict, "the %s %+q already exists", req.Kind, req.Name)
+	case req.Expected != nil && *req.Expected != old.Revision:
+		return none, fsm.Errorf(fsm.Conflict, "the %s %+q has revision %d, not %d: read it again", req.Kind, req.Name, old.Revision, *req.Expected)
 	case !found && kind.Count >= MaxSettings:
-		return none, fsm.Errorf(fsm.Exhausted, "cannot add a %s: the maximum is %d; delete one first", q.Kind, MaxSettings)
+		return none, fsm.Errorf(fsm.Exhausted, "cannot add a %s: the maximum is %d; delete one first", req.Kind, MaxSettings)
 	}
 
 	kind.Revision++
-	s := Setting{Kind: q.Kind, Name: q.Name, Value: q.Value, Actor: q.Actor, Updated: tx.Now(), Revision: kind.Revision}
+	s := Setting{Kind: req.Kind, Name: req.Name, Value: req.Value, Actor: req.Actor, Updated: tx.Now(), Revision: kind.Revision}
 	if !found {
 		kind.Count++
 	}
 
-	if q.Delete {
+	if req.Delete {
 		kind.Count--
 		tx.Delete(key)
 	} else {

@@ -10,13 +10,13 @@ import (
 func TestASettingChangesOnlyFromTheExpectedRevision(t *testing.T) {
 	c := setUp(t, 1)
 	at := func(revision uint64) SettingEdit { return SettingEdit{Kind: "k", Name: "a", Expected: &revision} }
-	refused(c, OpEditSetting, at(1), fsm.Conflict)
+	rejected(c, OpEditSetting, at(1), fsm.Conflict)
 	equal(t, "first revision", done[Setting](c, OpEditSetting, at(0)).Revision, 1)
-	refused(c, OpEditSetting, at(0), fsm.Conflict)
+	rejected(c, OpEditSetting, at(0), fsm.Conflict)
 	equal(t, "second revision", done[Setting](c, OpEditSetting, at(1)).Revision, 2)
-	refused(c, OpEditSetting, at(1), fsm.Conflict)
+	rejected(c, OpEditSetting, at(1), fsm.Conflict)
 	done[Setting](c, OpEditSetting, SettingEdit{Kind: "k", Name: "a", Delete: true})
-	refused(c, OpEditSetting, SettingEdit{Kind: "k", Name: "a", Delete: true}, fsm.NotFound)
+	rejected(c, OpEditSetting, SettingEdit{Kind: "k", Name: "a", Delete: true}, fsm.NotFound)
 	equal(t, "revision after a deletion", done[Setting](c, OpEditSetting, at(0)).Revision, 4)
 }
 
@@ -32,6 +32,6 @@ func TestKindsOfSettingsAreSeparate(t *testing.T) {
 func TestAnEditCanDependOnAllSettingsOfItsKind(t *testing.T) {
 	c := setUp(t, 1)
 	done[Setting](c, OpEditSetting, SettingEdit{Kind: "k", Name: "a", ExpectedKind: new(uint64(0))})
-	refused(c, OpEditSetting, SettingEdit{Kind: "k", Name: "b", ExpectedKind: new(uint64(0))}, fsm.Conflict)
+	rejected(c, OpEditSetting, SettingEdit{Kind: "k", Name: "b", ExpectedKind: new(uint64(0))}, fsm.Conflict)
 	done[Setting](c, OpEditSetting, SettingEdit{Kind: "k", Name: "b", ExpectedKind: new(uint64(1))})
 }

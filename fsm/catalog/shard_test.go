@@ -29,8 +29,8 @@ func done[A, Q any](c *cat, op uint8, q Q) A {
 	return must[A](c, c.Do(Call(op, q)))
 }
 
-// refused applies a command that must fail with the given code.
-func refused[Q any](c *cat, op uint8, q Q, want fsm.Code) {
+// rejected applies a command that must fail with the given code.
+func rejected[Q any](c *cat, op uint8, q Q, want fsm.Code) {
 	c.T.Helper()
 	if r := c.Do(Call(op, q)); r.Code != want {
 		c.T.Fatalf("command %d %+v: %v %s, want %v", op, q, r.Code, r.Body, want)
@@ -45,14 +45,14 @@ func asked[A, Q any](c *cat, op uint8, q Q) A {
 
 func must[A any](c *cat, r fsm.Result) A {
 	c.T.Helper()
-	a, code := answer[A](c, r)
+	a, code := decodeResult[A](c, r)
 	if code != fsm.OK {
-		c.T.Fatalf("refused: %v %s", r.Code, r.Body)
+		c.T.Fatalf("rejected: %v %s", r.Code, r.Body)
 	}
 	return a
 }
 
-func answer[A any](c *cat, r fsm.Result) (a A, code fsm.Code) {
+func decodeResult[A any](c *cat, r fsm.Result) (a A, code fsm.Code) {
 	c.T.Helper()
 	if r.Code != fsm.OK {
 		return a, r.Code
@@ -60,7 +60,7 @@ func answer[A any](c *cat, r fsm.Result) (a A, code fsm.Code) {
 
 	a, err := Decode[A](r.Body)
 	if err != nil {
-		c.T.Fatalf("answer: %v", err)
+		c.T.Fatalf("decode the result: %v", err)
 	}
 	return a, fsm.OK
 }

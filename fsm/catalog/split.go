@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// Split is a split that has begun. It cannot be cancelled, because its entry may already be in the shard's log.
+// Split is a split in progress. It cannot be cancelled, because its entry may already be in the shard's log.
 type Split struct {
 	Child uint32
 	// At is the child's first slot.
@@ -44,7 +44,8 @@ func (s *Shard) MaySplit() error {
 	return nil
 }
 
-// BeginSplit reserves a number for the upper half of a shard, and freezes its replicas. The answer is the Shard.
+// BeginSplit reserves a shard number for the upper half of a shard and blocks changes to the shard's replicas. The
+// response is the Shard.
 type BeginSplit struct {
 	Shard uint32
 	Epoch uint64
@@ -52,8 +53,8 @@ type BeginSplit struct {
 	Reason string `json:",omitempty"`
 }
 
-func beginSplit(tx *fsm.Tx, q *Body[BeginSplit]) (none Body[Shard], _ error) {
-	s, err := shardAt(tx, q.V.Shard, q.V.Epoch)
+func beginSplit(tx *fsm.Tx, req *Body[BeginSplit]) (none Body[Shard], _ error) {
+	s, err := shardAt(tx, req.V.Shard, req.V.Epoch)
 	if err != nil {
 		return none, err
 	}
@@ -80,24 +81,24 @@ func beginSplit(tx *fsm.Tx, q *Body[BeginSplit]) (none Body[Shard], _ error) {
 	}
 
 	s.Split = &Split{Child: highest + 1, At: s.Middle()}
-	return putShard(tx, s, Event{What: "split begun", Reason: q.V.Reason})
+	return putShard(tx, s, Event{What: "split begun", Reason: req.V.Reason})
 }
 
-// FinishSplit records both halves, after the child has committed an entry. The answer is the child's Shard.
+// FinishSplit records both halves, after the child has committed an entry. The response is the child's Shard.
 type FinishSplit struct{ Shard, Child uint32 }
 
-func finishSplit(tx *fsm.Tx, q *Body[FinishSplit]) (none Body[Shard], _ error) {
-	child, found, err := get[Shard](tx, numbered(prefixShard, q.V.Child))
-	if err != nil || (found && child.Parent == q.V.Shard) {
+func finishSplit(tx *fsm.Tx, req *Body[FinishSplit]) (none Body[Shard], _ error) {
+	child, found, err := get[Shard](tx, numbered(prefixShard, req.V.Child))
+	if err != nil || (found && child.Parent == req.V.Shard) {
 		return Body[Shard]{child}, err
 	}
 
-	s, _, err := get[Shard](tx, numbered(prefixShard, q.V.Shard))
+	s, _, err := get[Shard](tx, numbered(prefixShard, req.V.Shard))
 	if err != nil {
 		return none, err
 	}
-	if s.Split == nil || s.Split.Child != q.V.Child {
-		return none, fsm.Errorf(fsm.Conflict, "shard %d is not being split into shard %d", q.V.Shard, q.V.Child)
+	if s.Split == nil || s.Split.Child != req.V.Child {
+		return none, fsm.Errorf(fsm.Conflict, "shard %d is not being split into shard %d", req.V.Shard, req.V.Child)
 	}
 
 	c, err := cluster(tx)
@@ -116,18 +117,18 @@ func finishSplit(tx *fsm.Tx, q *Body[FinishSplit]) (none Body[Shard], _ error) {
 	return Body[Shard]{child}, nil
 }
 
-// checkNoSplit refuses a restore during a split, because a restore routes rows by one shard map.
-func checkNoSplit(tx *fsm.Tx) (refusal error) {
+// checkNoSplit rejects a restore during a split, because a restore routes all rows with a single shard map.
+func checkNoSplit(tx *fsm.Tx) (rejection error) {
 	err := each(tx, []byte(prefixShard), after([]byte(prefixShard)), func(_ []byte, s Shard) bool {
 		if s.Split != nil {
-			refusal = fsm.Errorf(fsm.Conflict, "shard %d is being split: try again when that has finished", s.ID)
+			rejection = fsm.Errorf(fsm.Conflict, "shard %d is being split: try again when that has finished", s.ID)
 		}
-		return refusal == nil
+		return rejection == nil
 	})
-	return cmp.Or(err, refusal)
+	return cmp.Or(err, rejection)
 }
 
-// AutoSplit has the settings for automatic splits. In each field, 0 means the default and a negative value never.
+// AutoSplit configures automatic splits. In each field, 0 selects the default and a negative value disables that trigger.
 type AutoSplit struct {
 	Bytes int64      `json:",omitempty"`
 	After fsm.Millis `json:",omitempty"`
@@ -138,10 +139,10 @@ const (
 	defaultSplitAfter = 10 * 60 * 1000
 )
 
-// Size returns the size in bytes from which a shard splits, or 0 for never.
+// Size returns the size threshold for a split in bytes, or 0 if splitting by size is disabled.
 func (a AutoSplit) Size() uint64 { return uint64(max(cmp.Or(a.Bytes, defaultSplitBytes), 0)) }
 
-// Busy returns how long a shard must be busy before it splits, or 0 for never.
+// Busy returns how long a shard must be busy before it splits, or 0 if splitting by load is disabled.
 func (a AutoSplit) Busy() fsm.Millis { return max(cmp.Or(a.After, defaultSplitAfter), 0) }
 
 // With returns a with the fields that are set in change.

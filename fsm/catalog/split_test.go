@@ -8,10 +8,10 @@ import (
 
 func TestSplitsFinishInAnyOrder(t *testing.T) {
 	c := setUp(t, 2)
-	refused(c, OpFinishSplit, FinishSplit{1, 3}, fsm.Conflict)
+	rejected(c, OpFinishSplit, FinishSplit{1, 3}, fsm.Conflict)
 	done[Shard](c, OpBeginSplit, BeginSplit{Shard: 1, Epoch: 1, Reason: "large"})
 	done[Shard](c, OpBeginSplit, BeginSplit{Shard: 2, Epoch: 1, Reason: "busy"})
-	refused(c, OpFinishSplit, FinishSplit{1, 4}, fsm.Conflict)
+	rejected(c, OpFinishSplit, FinishSplit{1, 4}, fsm.Conflict)
 
 	for _, q := range []FinishSplit{{2, 4}, {1, 3}, {2, 4}} {
 		done[Shard](c, OpFinishSplit, q)
@@ -31,15 +31,15 @@ func TestSplitsAndChangesOfReplicasExcludeEachOther(t *testing.T) {
 	c := setUp(t, 2)
 	addActive(c, "n2")
 	done[Shard](c, OpAddReplica, AddReplica{Shard: 1, Epoch: 1, Node: "n2"})
-	refused(c, OpBeginSplit, BeginSplit{Shard: 1, Epoch: 2}, fsm.Conflict)
+	rejected(c, OpBeginSplit, BeginSplit{Shard: 1, Epoch: 2}, fsm.Conflict)
 	done[Shard](c, OpBeginSplit, BeginSplit{Shard: 2, Epoch: 1})
-	refused(c, OpBeginSplit, BeginSplit{Shard: 2, Epoch: 2}, fsm.Conflict)
-	refused(c, OpAddReplica, AddReplica{Shard: 2, Epoch: 2, Node: "n2"}, fsm.Conflict)
-	refused(c, OpSetReplica, SetReplica{Shard: 2, Epoch: 2, Node: "n1", Role: Leaving}, fsm.Conflict)
+	rejected(c, OpBeginSplit, BeginSplit{Shard: 2, Epoch: 2}, fsm.Conflict)
+	rejected(c, OpAddReplica, AddReplica{Shard: 2, Epoch: 2, Node: "n2"}, fsm.Conflict)
+	rejected(c, OpSetReplica, SetReplica{Shard: 2, Epoch: 2, Node: "n1", Role: Leaving}, fsm.Conflict)
 }
 
 func TestSplitsAreLimited(t *testing.T) {
-	refused(setUp(t, MaxShards), OpBeginSplit, BeginSplit{Shard: 1, Epoch: 1}, fsm.Exhausted)
+	rejected(setUp(t, MaxShards), OpBeginSplit, BeginSplit{Shard: 1, Epoch: 1}, fsm.Exhausted)
 	c := setUp(t, 1)
 	s := c.topology().Shards[0]
 	for range 16 {
@@ -47,7 +47,7 @@ func TestSplitsAreLimited(t *testing.T) {
 		s = done[Shard](c, OpFinishSplit, FinishSplit{s.ID, s.Split.Child})
 	}
 
-	refused(c, OpBeginSplit, BeginSplit{Shard: s.ID, Epoch: s.Epoch}, fsm.Invalid)
+	rejected(c, OpBeginSplit, BeginSplit{Shard: s.ID, Epoch: s.Epoch}, fsm.Invalid)
 }
 
 func TestSplitsAndRestoresExcludeEachOther(t *testing.T) {
@@ -57,5 +57,5 @@ func TestSplitsAndRestoresExcludeEachOther(t *testing.T) {
 	equal(t, "a restore during a split", c.Do(restore).Code, fsm.Conflict)
 	done[Shard](c, OpFinishSplit, FinishSplit{1, 3})
 	equal(t, "a restore after a split", c.Do(restore).Code, fsm.OK)
-	refused(c, OpBeginSplit, BeginSplit{Shard: 2, Epoch: 1}, fsm.Conflict)
+	rejected(c, OpBeginSplit, BeginSplit{Shard: 2, Epoch: 1}, fsm.Conflict)
 }

@@ -21,8 +21,8 @@ type Cluster struct {
 	Revision uint64
 	// Policies is the highest policy number that was ever used.
 	Policies uint32
-	// RepairAfter is how long a node may be unreachable before its replicas are replaced, in milliseconds. 0 means the
-	// default, and a negative value never.
+	// RepairAfter is how long a node may be unreachable before its replicas are replaced, in milliseconds. 0 selects the
+	// default, and a negative value disables automatic repair.
 	RepairAfter fsm.Millis `json:",omitempty"`
 	// Events is the number of events so far, including those that are no longer kept.
 	Events uint64 `json:",omitempty"`
@@ -30,7 +30,7 @@ type Cluster struct {
 	RestoredSessions bool `json:",omitempty"`
 	// AuditOrigin is the id of the cluster that began a restored audit log.
 	AuditOrigin string `json:",omitempty"`
-	// AutoSplit says when shards split by themselves.
+	// AutoSplit configures when shards split automatically.
 	AutoSplit AutoSplit `json:",omitzero"`
 	// LeaderZone is the zone in which leaders should be, or "" for any.
 	LeaderZone string `json:",omitempty"`
@@ -84,14 +84,14 @@ const (
 	Gone Role = "gone"
 )
 
-// Replica is a copy of a shard. Gen is never reused in a shard, so that an old replica that comes back is not mistaken
-// for a newer one.
+// Replica is a copy of a shard. Its generation, Gen, is never reused within the shard, so an old replica that comes back
+// is not mistaken for a newer one.
 type Replica struct {
 	Node string
 	Gen  uint32
 	Role Role
-	// Instead is the dead node whose replica must leave the group before this one becomes a voter. Otherwise the group
-	// would have four voters, one of them dead, and could not lose another one.
+	// Instead is the dead node whose replica must leave the group before this replica becomes a voter. Otherwise a group
+	// of three would have four voters, one of them dead, and could not tolerate another failure.
 	Instead string `json:",omitempty"`
 }
 
@@ -105,7 +105,7 @@ func ReplicaID(node string, gen uint32) string { return fmt.Sprintf("%s/%d", nod
 type Shard struct {
 	ID          uint32
 	First, Last uint16
-	// Epoch grows with each change of the record. Each change names the epoch on which it is based.
+	// Epoch increases with each change of the record. A change must name the epoch that it is based on (compare-and-swap).
 	Epoch    uint64
 	Gens     uint32 // highest Gen that was ever used
 	Replicas []Replica
@@ -135,26 +135,26 @@ type Bootstrap struct {
 	Node      Node
 }
 
-func bootstrap(tx *fsm.Tx, q *Body[Bootstrap]) (Body[Cluster], error) {
+func bootstrap(tx *fsm.Tx, req *Body[Bootstrap]) (Body[Cluster], error) {
 	old, found, err := get[Cluster](tx, []byte(keyCluster))
 	if err != nil {
 		return Body[Cluster]{}, err
 	}
 
 	if found {
-		if old.ID == q.V.ClusterID {
+		if old.ID == req.V.ClusterID {
 			return Body[Cluster]{old}, nil
 		}
 		return Body[Cluster]{}, fsm.Errorf(fsm.Conflict, "this is cluster %s already", old.ID)
 	}
 
-	c := Cluster{ID: q.V.ClusterID, Shards: q.V.Shards, Replicas: q.V.Replicas, Created: tx.Now(), Epoch: 1}
-	if c.ID == "" || c.Shards < 1 || c.Shards > MaxShards || c.Replicas < 1 || q.V.Node.ID == "" {
+	c := Cluster{ID: req.V.ClusterID, Shards: req.V.Shards, Replicas: req.V.Replicas, Created: tx.Now(), Epoch: 1}
+	if c.ID == "" || c.Shards < 1 || c.Shards > MaxShards || c.Replicas < 1 || req.V.Node.ID == "" {
 		return Body[Cluster]{}, fsm.Errorf(fsm.Invalid, "a cluster needs an id, 1 to %d shards, replicas and a node", MaxShards)
 	}
 
 	set(tx, []byte(keyCluster), c)
-	node := q.V.Node
+	node := req.V.Node
 	node.State, node.Joined = Active, tx.Now()
 	set(tx, []byte(prefixNode+node.ID), node)
 
@@ -176,18 +176,18 @@ func cluster(tx *fsm.Tx) (Cluster, error) {
 }
 
 // putNode adds a node to the cluster or updates its addresses.
-func putNode(tx *fsm.Tx, q *Body[Node]) (Body[Cluster], error) {
+func putNode(tx *fsm.Tx, req *Body[Node]) (Body[Cluster], error) {
 	c, err := cluster(tx)
 	if err != nil {
 		return Body[Cluster]{}, err
 	}
 
-	n := q.V
+	n := req.V
 	if n.ID == "" || n.Peer == "" {
 		return Body[Cluster]{}, fsm.Errorf(fsm.Invalid, "a node needs an id and an address")
 	}
 
-	// The cluster's level must not fall: the node could not even apply this entry.
+	// The cluster's feature level must never decrease. A node below that level could not even apply this entry.
 	if err := n.CheckLevel(tx.Level()); err != nil {
 		return Body[Cluster]{}, err
 	}
@@ -253,26 +253,26 @@ type AddReplica struct {
 	Reason string `json:",omitempty"`
 }
 
-func addReplica(tx *fsm.Tx, q *Body[AddReplica]) (Body[Shard], error) {
-	s, err := shardAt(tx, q.V.Shard, q.V.Epoch)
+func addReplica(tx *fsm.Tx, req *Body[AddReplica]) (Body[Shard], error) {
+	s, err := shardAt(tx, req.V.Shard, req.V.Epoch)
 	if err != nil {
 		return Body[Shard]{}, err
 	}
 
-	n, found, err := get[Node](tx, []byte(prefixNode+q.V.Node))
+	n, found, err := get[Node](tx, []byte(prefixNode+req.V.Node))
 	if err != nil {
 		return Body[Shard]{}, err
 	}
 	if !found || n.State != Active {
-		return Body[Shard]{}, fsm.Errorf(fsm.Conflict, "node %s takes no replicas", q.V.Node)
+		return Body[Shard]{}, fsm.Errorf(fsm.Conflict, "node %s takes no replicas", req.V.Node)
 	}
 	if slices.ContainsFunc(s.Replicas, func(r Replica) bool { return r.Node == n.ID }) {
 		return Body[Shard]{}, fsm.Errorf(fsm.Conflict, "node %s has a replica of shard %d already", n.ID, s.ID)
 	}
 
 	s.Gens++
-	s.Replicas = append(s.Replicas, Replica{Node: n.ID, Gen: s.Gens, Role: Learner, Instead: q.V.Instead})
-	return putShard(tx, s, Event{Node: n.ID, What: "replica added", Reason: q.V.Reason})
+	s.Replicas = append(s.Replicas, Replica{Node: n.ID, Gen: s.Gens, Role: Learner, Instead: req.V.Instead})
+	return putShard(tx, s, Event{Node: n.ID, What: "replica added", Reason: req.V.Reason})
 }
 
 // SetReplica records the current or intended role of a replica in its Raft group.
@@ -285,34 +285,34 @@ type SetReplica struct {
 	Reason string `json:",omitempty"`
 }
 
-func setReplica(tx *fsm.Tx, q *Body[SetReplica]) (Body[Shard], error) {
-	s, err := shardAt(tx, q.V.Shard, q.V.Epoch)
+func setReplica(tx *fsm.Tx, req *Body[SetReplica]) (Body[Shard], error) {
+	s, err := shardAt(tx, req.V.Shard, req.V.Epoch)
 	if err != nil {
 		return Body[Shard]{}, err
 	}
 
-	i := slices.IndexFunc(s.Replicas, func(r Replica) bool { return r.Node == q.V.Node })
+	i := slices.IndexFunc(s.Replicas, func(r Replica) bool { return r.Node == req.V.Node })
 	if i < 0 {
-		return Body[Shard]{}, fsm.Errorf(fsm.NotFound, "shard %d has no replica on node %s", s.ID, q.V.Node)
+		return Body[Shard]{}, fsm.Errorf(fsm.NotFound, "shard %d has no replica on node %s", s.ID, req.V.Node)
 	}
 
-	switch q.V.Role {
+	switch req.V.Role {
 	case Voter, Learner, Leaving:
-		s.Replicas[i].Role = q.V.Role
+		s.Replicas[i].Role = req.V.Role
 		s.Replicas[i].Instead = ""
 	case Gone:
 		if len(s.Replicas) == 1 {
-			return Body[Shard]{}, fsm.Errorf(fsm.Conflict, "node %s has the only replica of shard %d", q.V.Node, s.ID)
+			return Body[Shard]{}, fsm.Errorf(fsm.Conflict, "node %s has the only replica of shard %d", req.V.Node, s.ID)
 		}
 		s.Replicas = slices.Delete(s.Replicas, i, i+1)
-		if s.Leader == q.V.Node {
+		if s.Leader == req.V.Node {
 			s.Leader = ""
 		}
 	default:
-		return Body[Shard]{}, fsm.Errorf(fsm.Invalid, "a replica cannot be %+q", q.V.Role)
+		return Body[Shard]{}, fsm.Errorf(fsm.Invalid, "a replica cannot be %+q", req.V.Role)
 	}
 
-	return putShard(tx, s, Event{Node: q.V.Node, What: "replica " + string(q.V.Role), Reason: q.V.Reason})
+	return putShard(tx, s, Event{Node: req.V.Node, What: "replica " + string(req.V.Role), Reason: req.V.Reason})
 }
 
 func shardAt(tx *fsm.Tx, id uint32, epoch uint64) (Shard, error) {
@@ -349,8 +349,8 @@ func putShard(tx *fsm.Tx, s Shard, e Event) (Body[Shard], error) {
 	return Body[Shard]{s}, nil
 }
 
-// Topology is the cluster with its nodes, ordered by id, and its shards, ordered by number. After a split, that is
-// not the order of their slots, and numbers can be missing for a while.
+// Topology is the cluster with its nodes, ordered by id, and its shards, ordered by number. After a split, the shards are
+// no longer in slot order, and their numbers can have temporary gaps.
 type Topology struct {
 	Cluster Cluster
 	Nodes   []Node

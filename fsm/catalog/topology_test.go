@@ -23,7 +23,7 @@ func TestBootstrapCreatesAClusterOnce(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			q := valid
 			spoil(&q)
-			refused(c, OpBootstrap, q, fsm.Invalid)
+			rejected(c, OpBootstrap, q, fsm.Invalid)
 		})
 	}
 	q := valid
@@ -46,23 +46,23 @@ func TestBootstrapCreatesAClusterOnce(t *testing.T) {
 	q.Node.ID = "n9"
 	equal(t, "the second bootstrap", done[Cluster](c, OpBootstrap, q), made)
 	q.ClusterID = "c2"
-	refused(c, OpBootstrap, q, fsm.Conflict)
+	rejected(c, OpBootstrap, q, fsm.Conflict)
 	equal(t, "topology", c.topology(), want)
 }
 
-// Before the bootstrap, all other commands are refused.
+// Before the bootstrap, all other commands are rejected.
 func TestCommandsNeedACluster(t *testing.T) {
 	c := newCat(t)
-	refused(c, OpPutNode, firstNode, fsm.NotFound)
-	refused(c, OpAddReplica, AddReplica{Shard: 1, Epoch: 1, Node: "n1"}, fsm.NotFound)
-	refused(c, OpSetReplica, SetReplica{Shard: 1, Epoch: 1, Node: "n1", Role: Voter}, fsm.NotFound)
-	refused(c, OpCreatePolicy, PolicyEdit{Policy: samplePolicy("a")}, fsm.NotFound)
-	refused(c, OpUpdatePolicy, PolicyEdit{Policy: Policy{Number: 1}}, fsm.NotFound)
-	refused(c, OpDeletePolicy, PolicyRef{Policy: "p1"}, fsm.NotFound)
-	refused(c, OpAssign, Assign{Policy: "p1", Clients: []string{"a"}}, fsm.NotFound)
-	refused(c, OpUnassign, Assign{Policy: "p1", Clients: []string{"a"}}, fsm.NotFound)
+	rejected(c, OpPutNode, firstNode, fsm.NotFound)
+	rejected(c, OpAddReplica, AddReplica{Shard: 1, Epoch: 1, Node: "n1"}, fsm.NotFound)
+	rejected(c, OpSetReplica, SetReplica{Shard: 1, Epoch: 1, Node: "n1", Role: Voter}, fsm.NotFound)
+	rejected(c, OpCreatePolicy, PolicyEdit{Policy: samplePolicy("a")}, fsm.NotFound)
+	rejected(c, OpUpdatePolicy, PolicyEdit{Policy: Policy{Number: 1}}, fsm.NotFound)
+	rejected(c, OpDeletePolicy, PolicyRef{Policy: "p1"}, fsm.NotFound)
+	rejected(c, OpAssign, Assign{Policy: "p1", Clients: []string{"a"}}, fsm.NotFound)
+	rejected(c, OpUnassign, Assign{Policy: "p1", Clients: []string{"a"}}, fsm.NotFound)
 
-	refused(c, OpPutDomain, Domain{Name: "d", YAML: "y"}, fsm.NotFound)
+	rejected(c, OpPutDomain, Domain{Name: "d", YAML: "y"}, fsm.NotFound)
 	if list, revision, err := c.changes(5); list != nil || revision != 5 || err != nil {
 		t.Errorf("changes before the bootstrap: %v %d %v", list, revision, err)
 	}
@@ -88,8 +88,8 @@ func TestSplitSlotsCoversAllSlotsEvenly(t *testing.T) {
 
 func TestPutNodeAddsOrUpdatesANode(t *testing.T) {
 	c := setUp(t, 1)
-	refused(c, OpPutNode, Node{Peer: "h:1"}, fsm.Invalid)
-	refused(c, OpPutNode, Node{ID: "n2"}, fsm.Invalid)
+	rejected(c, OpPutNode, Node{Peer: "h:1"}, fsm.Invalid)
+	rejected(c, OpPutNode, Node{ID: "n2"}, fsm.Invalid)
 
 	c.Now += 10
 	joined := c.Now
@@ -116,7 +116,7 @@ func TestPutNodeAddsOrUpdatesANode(t *testing.T) {
 
 	gone := Node{ID: "gone", Peer: "h", State: Removed}
 	withRecord(c, []byte(prefixNode+"gone"), gone)
-	refused(c, OpPutNode, Node{ID: "gone", Peer: "h2", Level: fsm.Level}, fsm.Conflict)
+	rejected(c, OpPutNode, Node{ID: "gone", Peer: "h2", Level: fsm.Level}, fsm.Conflict)
 }
 
 func ptr[T any](v T) *T { return &v }
@@ -142,22 +142,22 @@ func TestReplicasChangeOnlyFromTheCurrentEpoch(t *testing.T) {
 		"unknown node":  {Shard: 1, Epoch: 1, Node: "n9"},
 		"draining node": {Shard: 1, Epoch: 1, Node: "drain"},
 	} {
-		t.Run(name, func(t *testing.T) { refused(c, OpAddReplica, q, fsm.Conflict) })
+		t.Run(name, func(t *testing.T) { rejected(c, OpAddReplica, q, fsm.Conflict) })
 	}
-	refused(c, OpAddReplica, AddReplica{Shard: 3, Epoch: 1, Node: "n2"}, fsm.NotFound)
-	refused(c, OpAddReplica, AddReplica{Shard: 0, Epoch: 1, Node: "n2"}, fsm.NotFound)
+	rejected(c, OpAddReplica, AddReplica{Shard: 3, Epoch: 1, Node: "n2"}, fsm.NotFound)
+	rejected(c, OpAddReplica, AddReplica{Shard: 0, Epoch: 1, Node: "n2"}, fsm.NotFound)
 
 	s := done[Shard](c, OpAddReplica, AddReplica{Shard: 1, Epoch: 1, Node: "n2"})
 	equal(t, "after an addition", s, Shard{
 		ID: 1, First: 0, Last: 32767, Epoch: 2, Gens: 2, Replicas: []Replica{{Node: "n1", Gen: 1, Role: Voter}, {Node: "n2", Gen: 2, Role: Learner}},
 	})
 	equal(t, "id", s.Replicas[1].ID(), "n2/2")
-	refused(c, OpAddReplica, AddReplica{Shard: 1, Epoch: 1, Node: "n3"}, fsm.Conflict)
+	rejected(c, OpAddReplica, AddReplica{Shard: 1, Epoch: 1, Node: "n3"}, fsm.Conflict)
 
-	refused(c, OpSetReplica, SetReplica{Shard: 1, Epoch: 1, Node: "n2", Role: Voter}, fsm.Conflict)
-	refused(c, OpSetReplica, SetReplica{Shard: 1, Epoch: 2, Node: "n3", Role: Voter}, fsm.NotFound)
-	refused(c, OpSetReplica, SetReplica{Shard: 1, Epoch: 2, Node: "n2", Role: "king"}, fsm.Invalid)
-	refused(c, OpSetReplica, SetReplica{Shard: 9, Epoch: 2, Node: "n2", Role: Voter}, fsm.NotFound)
+	rejected(c, OpSetReplica, SetReplica{Shard: 1, Epoch: 1, Node: "n2", Role: Voter}, fsm.Conflict)
+	rejected(c, OpSetReplica, SetReplica{Shard: 1, Epoch: 2, Node: "n3", Role: Voter}, fsm.NotFound)
+	rejected(c, OpSetReplica, SetReplica{Shard: 1, Epoch: 2, Node: "n2", Role: "king"}, fsm.Invalid)
+	rejected(c, OpSetReplica, SetReplica{Shard: 9, Epoch: 2, Node: "n2", Role: Voter}, fsm.NotFound)
 	s = done[Shard](c, OpSetReplica, SetReplica{Shard: 1, Epoch: 2, Node: "n2", Role: Voter})
 	equal(t, "after a promotion", s.Replicas, []Replica{{Node: "n1", Gen: 1, Role: Voter}, {Node: "n2", Gen: 2, Role: Voter}})
 	equal(t, "epoch of the shard", s.Epoch, 3)

@@ -7,7 +7,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// List identifies records that have a total. The zero value is the list of policies.
+// List identifies a list of records whose count (its total) is stored. The zero value is the list of policies.
 type List struct {
 	ClientsOf uint32 `json:",omitempty"` // number of a policy
 	Domains   bool   `json:",omitempty"`
@@ -68,7 +68,7 @@ func addToTotal(tx *fsm.Tx, l List, delta int) error {
 	return nil
 }
 
-// storeTotal stores the total of a list that has none. Only nodes of b01553cd propose it.
-func storeTotal(tx *fsm.Tx, q *Body[List]) (Body[Nothing], error) {
-	return Body[Nothing]{}, addToTotal(tx, q.V, 0)
+// storeTotal stores the total of a list that has none. Only nodes that run commit b01553cd propose this command.
+func storeTotal(tx *fsm.Tx, req *Body[List]) (Body[Nothing], error) {
+	return Body[Nothing]{}, addToTotal(tx, req.V, 0)
 }

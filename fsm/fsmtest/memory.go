@@ -1,4 +1,4 @@
-// Package fsmtest provides a store and checks of encodings for tests of state machines.
+// Package fsmtest provides an in-memory store and encoding checks for state machine tests.
 package fsmtest
 
 import (

@@ -7,10 +7,10 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// maxListed is the size of the rows from which a shard adds no more to a Listed.
+// maxListed is the size in bytes at which a shard stops adding rows to a Listed.
 const maxListed = 1 << 20
 
-// Range is the request of a Listing. It asks for the first Limit rows with a key from Lower up to, but not including, Upper.
+// Range is the request of a Listing. It selects the first Limit rows with keys in [Lower, Upper).
 type Range struct {
 	Lower, Upper string
 	Limit        int
@@ -31,7 +31,7 @@ func (r *Range) Decode(b []byte) error {
 	return d.End("range of keys")
 }
 
-// Listed is the answer of a Listing.
+// Listed is the response of a Listing.
 type Listed struct {
 	Rows []ListedRow
 	// More is true if the range has further rows in this shard.

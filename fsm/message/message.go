@@ -1,5 +1,5 @@
-// Package message lets state machines use protobuf messages as requests, responses and rows. The log then contains the
-// client's request as it is, and the client receives the state machine's response as it is.
+// Package message lets state machines use protobuf messages as requests, responses and rows. The client's request goes
+// into the log without conversion, and the state machine's response goes back to the client the same way.
 package message
 
 import (
@@ -66,8 +66,8 @@ func decode[T any, P Of[T]](raw []byte) (fsm.Row, error) {
 	return b, err
 }
 
-// allKnown reports whether an encoding has only fields that this build knows. It is much faster than HasUnknown, but also
-// sees fields that decoding drops, so HasUnknown has the last word.
+// allKnown reports whether an encoding contains only fields that this build knows. It is much faster than HasUnknown, but
+// it also sees fields that decoding drops, so a false result must be confirmed with HasUnknown.
 func allKnown(d protoreflect.MessageDescriptor, raw []byte) bool {
 	fields := d.Fields()
 	count := fields.Len()
@@ -157,17 +157,17 @@ func Command[Q, R any, PQ Of[Q], PR Of[R]](number uint8, name string, apply func
 	})
 }
 
-// Query declares a query that reads single rows, so that the machine can answer it from memory; see fsm.PointOp.
+// Query declares a point query, which reads individual rows and can be served from memory; see fsm.PointOp.
 func Query[Q, R any, PQ Of[Q], PR Of[R]](number uint8, name string, run func(*fsm.View, PQ) (PR, error)) fsm.Op {
-	return fsm.PointOp(number, name, answer(run))
+	return fsm.PointOp(number, name, wrapQuery(run))
 }
 
 // Scan declares a query that iterates over rows; see fsm.QueryOp.
 func Scan[Q, R any, PQ Of[Q], PR Of[R]](number uint8, name string, run func(*fsm.View, PQ) (PR, error)) fsm.Op {
-	return fsm.QueryOp(number, name, answer(run))
+	return fsm.QueryOp(number, name, wrapQuery(run))
 }
 
-func answer[Q, R any, PQ Of[Q], PR Of[R]](run func(*fsm.View, PQ) (PR, error)) func(*fsm.View, *body[Q, PQ]) (body[R, PR], error) {
+func wrapQuery[Q, R any, PQ Of[Q], PR Of[R]](run func(*fsm.View, PQ) (PR, error)) func(*fsm.View, *body[Q, PQ]) (body[R, PR], error) {
 	return func(v *fsm.View, q *body[Q, PQ]) (body[R, PR], error) {
 		r, err := run(v, q.m)
 		return body[R, PR]{r}, err

@@ -67,7 +67,7 @@ func (t Table[T, P]) Put(tx *fsm.Tx, k string, m P) {
 		old, err := tx.Row(key, decode[T, P])
 		if err == nil && old != nil {
 			before := t.until(old.(body[T, P]).m)
-			known = before != 0 && before <= at // then Sweep is already due by then, and schedules the later time
+			known = before != 0 && before <= at // a sweep is already scheduled by then, and will reschedule itself for the later time
 		}
 	}
 
@@ -99,8 +99,8 @@ func (t Table[T, P]) Preload(r Reader, keys []string) error {
 	return r.Preload(full, decode[T, P])
 }
 
-// Keep is like Put, but stores m itself and schedules no expiry. The operation may go on changing m until it ends or
-// iterates over rows.
+// Keep is like Put, but stores m without copying it and schedules no expiry. The operation may keep modifying m until it
+// returns or iterates over rows.
 func (t Table[T, P]) Keep(tx *fsm.Tx, k string, m P) { tx.PutRow(t.key(k), body[T, P]{m}) }
 
 // Delete deletes a row.
@@ -123,8 +123,8 @@ func (t Table[T, P]) Sweep(tx *fsm.Tx, key []byte) error {
 	return nil
 }
 
-// Rewind lets move change the row under a key, which includes the prefix; see fsm.Type.Rewind. It ignores the keys of other
-// tables.
+// Rewind calls move to adjust the times in the row under key, which includes the prefix; see fsm.Type.Rewind. It ignores
+// the keys of other tables.
 func (t Table[T, P]) Rewind(tx *fsm.Tx, key []byte, move func(P)) error {
 	if key[0] != t.Prefix {
 		return nil

@@ -20,7 +20,7 @@ func Millis(seconds float64) fsm.Millis {
 	return max(1, fsm.Millis(float64(seconds*1000)+0.5))
 }
 
-// Moved returns the new value of a stored Timestamp, which may be nil. method is a method of fsm.Rewind.
+// Moved applies method, a method of fsm.Rewind, to a stored Timestamp and returns the result. t may be nil.
 func Moved(method func(fsm.Time) fsm.Time, t *timestamppb.Timestamp) *timestamppb.Timestamp {
 	old := fsm.Time(t.GetSeconds()*1000 + int64(t.GetNanos())/1e6)
 	if moved := method(old); moved != old {

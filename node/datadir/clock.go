@@ -10,21 +10,21 @@ import (
 
 const clockFile = "clock.json"
 
-// clockVerdict is the content of the file: how far the right time was ahead of this node's clock.
-type clockVerdict struct {
+// clockOffset is the content of the clock file: the offset of the correct time from this node's clock.
+type clockOffset struct {
 	AheadMillis int64 `json:"right_time_ahead_ms"`
 }
 
-// KeepClock stores how far the right time was ahead of the node's clock.
+// KeepClock persists the node's clock offset, which is how far the correct time was ahead of the node's clock.
 func (d *Dir) KeepClock(ahead time.Duration) error {
-	b, err := json.Marshal(clockVerdict{AheadMillis: ahead.Milliseconds()})
+	b, err := json.Marshal(clockOffset{AheadMillis: ahead.Milliseconds()})
 	if err != nil {
 		return err
 	}
 	return replaceFile(d.disk, d.options.Path, clockFile, append(b, '\n'))
 }
 
-// KeptClock returns what KeepClock has stored. It is 0 if the clock was right or if nothing is stored.
+// KeptClock returns the persisted clock offset. It is 0 if the clock was correct or if no offset is stored.
 func (d *Dir) KeptClock() (ahead time.Duration, err error) {
 	path := d.path(clockFile)
 	b, err := readFile(d.disk, path)
@@ -35,7 +35,7 @@ func (d *Dir) KeptClock() (ahead time.Duration, err error) {
 		return 0, fmt.Errorf("read %s: %w", path, err)
 	}
 
-	var kept clockVerdict
+	var kept clockOffset
 	if err := json.Unmarshal(b, &kept); err != nil {
 		return 0, fmt.Errorf("%s is damaged: %w", path, err)
 	}

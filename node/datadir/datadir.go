@@ -36,7 +36,7 @@ type Options struct {
 	Encryption Encryption
 	// BoltLog stores the shards' Raft logs in BoltDB files.
 	BoltLog bool
-	// MayBeNew accepts a directory that belongs to no cluster yet.
+	// MayBeNew allows a directory that does not belong to a cluster yet.
 	MayBeNew bool
 	Logger   *slog.Logger
 }
@@ -50,9 +50,9 @@ type Dir struct {
 	keys         *crypt.Keys // nil if the directory is not encrypted
 	reloadFailed atomic.Bool
 
-	// identity is what the identity file contains. It is replaced only after the file was.
+	// identity caches the identity file. It is updated only after the file has been replaced.
 	identity atomic.Pointer[identity]
-	saving   sync.Mutex // one change of the identity at a time
+	saving   sync.Mutex // serializes changes to the identity
 }
 
 func newDir(o Options) *Dir {
@@ -66,8 +66,8 @@ func newDir(o Options) *Dir {
 	return d
 }
 
-// Open prepares a data directory for a node that starts. It creates the directory, the identity and the key if they
-// are new, and returns an error with advice if this program must not use the directory.
+// Open prepares a data directory at node startup. It creates the directory, the identity and the key if they do not exist
+// yet. If this binary must not use the directory, the error tells the operator what to do.
 func Open(ctx context.Context, o Options) (*Dir, error) {
 	d := newDir(o)
 	if o.BoltLog && o.FS != nil {
@@ -75,7 +75,7 @@ func Open(ctx context.Context, o Options) (*Dir, error) {
 	}
 
 	if err := makeDir(d.disk, o.Path); err != nil {
-		return nil, fmt.Errorf("make the data directory: %w", err)
+		return nil, fmt.Errorf("create the data directory: %w", err)
 	}
 
 	id, found, err := loadIdentity(d.disk, o.Path)
@@ -155,7 +155,7 @@ func (d *Dir) SetClusterID(clusterID string) error {
 	return d.change(func(id *identity) { id.ClusterID = clusterID })
 }
 
-// change stores a changed identity.
+// change applies edit to the identity and persists the result.
 func (d *Dir) change(edit func(*identity)) error {
 	d.saving.Lock()
 	defer d.saving.Unlock()

@@ -17,7 +17,7 @@ import (
 type Encryption struct {
 	// Ring loads the key ring.
 	Ring func(context.Context) (crypt.Ring, error)
-	// Reload is how often the ring is loaded again; 0 means never.
+	// Reload is the interval at which the key ring is reloaded; 0 disables reloading.
 	Reload time.Duration
 }
 
@@ -25,7 +25,7 @@ type Encryption struct {
 // readKeys checks it to tell whether anything is encrypted.
 var encryptedFiles = []string{keyFile, keyFile + ".new", secretFile, secretFile + ".new", stateDir, raftDir, catalogDir}
 
-// openKeys sets d.keys, and encrypts the data directory if it is still plain.
+// openKeys sets d.keys, and encrypts the data directory if it is still unencrypted.
 func (d *Dir) openKeys(ctx context.Context) (err error) {
 	disk := d.disk
 	dir := d.options.Path
@@ -41,7 +41,7 @@ func (d *Dir) openKeys(ctx context.Context) (err error) {
 
 	// A running node holds the lock of the state database.
 	if err := disk.MkdirAll(disk.PathJoin(dir, stateDir), 0o700); err != nil {
-		return fmt.Errorf("make the data directory: %w", err)
+		return fmt.Errorf("create the data directory: %w", err)
 	}
 
 	lock, err := disk.Lock(disk.PathJoin(dir, stateDir, "LOCK"))
@@ -69,7 +69,7 @@ func (d *Dir) openKeys(ctx context.Context) (err error) {
 	return err
 }
 
-// readKeys returns the keys of a data directory, or nil if it is plain. ring may be nil.
+// readKeys returns the data keys of a data directory, or nil if it is unencrypted. ring may be nil.
 func readKeys(disk vfs.FS, dir string, ring crypt.Ring) (*crypt.Keys, error) {
 	keys, err := crypt.Read(disk, dir, ring)
 	if keys == nil && err == nil {
@@ -78,7 +78,7 @@ func readKeys(disk vfs.FS, dir string, ring crypt.Ring) (*crypt.Keys, error) {
 	return keys, err
 }
 
-// FollowRing reloads the key ring until ctx ends. If a ring cannot be used, the node continues with its data keys.
+// FollowRing periodically reloads the key ring until ctx is done. If a reload fails, the node keeps using its data keys.
 func (d *Dir) FollowRing(ctx context.Context) {
 	if d.keys == nil || d.options.Encryption.Reload == 0 {
 		return

@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/durable"
 )
 
-// replaceFile replaces a file in dir. After a crash, the file has either the old or the new content.
+// replaceFile atomically replaces a file in dir. After a crash, the file has either the old or the new content.
 func replaceFile(filesystem vfs.FS, dir, name string, b []byte) error {
 	path := filesystem.PathJoin(dir, name)
 	if err := writeSynced(filesystem, path+".new", b); err != nil {
@@ -25,8 +25,7 @@ func replaceFile(filesystem vfs.FS, dir, name string, b []byte) error {
 	return durable.SyncDir(filesystem.OpenDir, dir)
 }
 
-// makeDir creates a directory that survives a power cut. Each new directory is an entry of its parent, so the parents
-// are synced, too.
+// makeDir durably creates a directory. Each new directory is an entry in its parent, so the parents are synced too.
 func makeDir(filesystem vfs.FS, dir string) error {
 	above := []string{filesystem.PathDir(dir)}
 	for {

@@ -21,7 +21,7 @@ type identity struct {
 	NodeID string `json:"node_id"`
 	// ClusterID is empty until the node belongs to a cluster.
 	ClusterID string `json:"cluster_id,omitempty"`
-	// Recovering is the code of the plan while a recovery changes the directory.
+	// Recovering is the confirmation code of the recovery plan while a recovery is modifying the directory.
 	Recovering string `json:"recovering,omitempty"`
 	// RaftLog is the format of the shards' Raft logs. With another format the node would find neither its logs nor its
 	// votes.
@@ -30,7 +30,7 @@ type identity struct {
 	Key string `json:"key,omitempty"`
 	// Level is the highest feature level at which this node has seen its cluster. For 0, see checkNotTooOld.
 	Level int `json:"level,omitempty"`
-	// MinLevel is the fsm.MinLevel of the last program that found nothing older in the directory.
+	// MinLevel is the fsm.MinLevel of the last binary that verified that the directory contains no older data.
 	MinLevel int `json:"min_level,omitempty"`
 }
 
@@ -40,8 +40,8 @@ const (
 	logBolt   = "boltdb"
 )
 
-// useLog returns an error if the directory has another log format. changed reports whether the identity must be saved,
-// because it did not have the format yet.
+// useLog returns an error if the directory uses a different log format. changed reports whether the format was recorded
+// for the first time, in which case the identity must be saved.
 func (id *identity) useLog(kind string) (changed bool, err error) {
 	switch id.RaftLog {
 	case kind:
@@ -57,7 +57,7 @@ func (id *identity) useLog(kind string) (changed bool, err error) {
 
 const identityFile = "node.json"
 
-// HasNode reports whether a node has used a directory of the operating system.
+// HasNode reports whether dir, on the real file system, has been used by a node.
 func HasNode(dir string) bool {
 	_, err := vfs.Default.Stat(vfs.Default.PathJoin(dir, identityFile))
 	return err == nil
@@ -96,9 +96,9 @@ func loadIdentity(filesystem vfs.FS, dir string) (id identity, found bool, err e
 	return id, true, nil
 }
 
-// sealed is the content of the identity file: the identity and its checksum. Without the checksum, a flipped bit could
-// turn the node into another one or move it to another cluster.
-type sealed struct {
+// identityWithChecksum is the content of the identity file. Without the checksum, a flipped bit could change the node's id
+// or its cluster id.
+type identityWithChecksum struct {
 	identity
 	Checksum string `json:"checksum,omitempty"`
 }
@@ -123,7 +123,7 @@ func checksumOf(b []byte) (string, error) {
 var errNoChecksum = errors.New("no checksum")
 
 func parseIdentity(b []byte) (identity, error) {
-	var file sealed
+	var file identityWithChecksum
 	if err := json.Unmarshal(b, &file); err != nil {
 		return identity{}, err
 	}
@@ -155,7 +155,7 @@ func (id identity) save(filesystem vfs.FS, dir string) error {
 		return fmt.Errorf("encode the node's identity: %w", err)
 	}
 
-	file := sealed{identity: id}
+	file := identityWithChecksum{identity: id}
 	if file.Checksum, err = checksumOf(b); err != nil {
 		return fmt.Errorf("encode the node's identity: %w", err)
 	}
@@ -169,7 +169,7 @@ func (id identity) save(filesystem vfs.FS, dir string) error {
 	return nil
 }
 
-// checkRecovered returns an error if a recovery has begun but not ended.
+// checkRecovered returns an error if a recovery was started but not completed.
 func (id *identity) checkRecovered() error {
 	if id.Recovering == "" {
 		return nil

@@ -38,7 +38,7 @@ func TestIdentityFileIsPinned(t *testing.T) {
 	}
 }
 
-func TestADamagedIdentityIsRefused(t *testing.T) {
+func TestADamagedIdentityIsRejected(t *testing.T) {
 	good, err := os.ReadFile("testdata/node.json.golden")
 	if err != nil {
 		t.Fatal(err)

@@ -108,13 +108,13 @@ func openStoredLogs(dir string, group uint32, keys *crypt.Keys) (raftlog.Provide
 	return raftlog.Open(raftlog.Options{Dir: dir, Keys: keys, ReadOnly: true, OnFatal: ExitUnreadable})
 }
 
-// ExitUnreadable ends the process, because the data that it should read cannot be read.
+// ExitUnreadable reports that the stored data cannot be read, and exits the process.
 func ExitUnreadable(err error) {
 	fmt.Fprintln(os.Stderr, "the stored data cannot be read:", err)
 	os.Exit(1)
 }
 
-// Entries calls f with each entry in order. It skips gaps, which received snapshots leave.
+// Entries calls f with each entry in order. It skips the gaps left by installed snapshots.
 func (s *StoredLog) Entries(f func(*raft.Log) error) error {
 	for index := s.First; index <= s.Last && index > 0; index++ {
 		var l raft.Log

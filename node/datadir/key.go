@@ -24,7 +24,7 @@ func (id *identity) openKey(filesystem vfs.FS, dir string) (key ed25519.PrivateK
 	text, err := readFile(filesystem, path)
 	switch {
 	case errors.Is(err, fs.ErrNotExist) && id.Key != "":
-		return nil, false, fmt.Errorf("%s is missing, but the other nodes accept this one only with it: %s", path, AdviceLost)
+		return nil, false, fmt.Errorf("%s is missing, and the node cannot authenticate to its peers without it: %s", path, AdviceLost)
 	case errors.Is(err, fs.ErrNotExist):
 		if key, err = makeKey(filesystem, dir); err != nil {
 			return nil, false, fmt.Errorf("create the node's key: %w", err)
@@ -39,7 +39,7 @@ func (id *identity) openKey(filesystem vfs.FS, dir string) (key ed25519.PrivateK
 
 	public := publicKey(key)
 	if id.Key != "" && id.Key != public {
-		return nil, false, fmt.Errorf("%s contains the key of another node than %s: %s", path, identityFile, AdviceLost)
+		return nil, false, fmt.Errorf("%s contains the key of another node, not the key recorded in %s: %s", path, identityFile, AdviceLost)
 	}
 
 	changed = id.Key == ""

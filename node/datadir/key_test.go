@@ -30,15 +30,15 @@ func TestTheKeyNeverChanges(t *testing.T) {
 	}
 }
 
-func TestAKeyThatIsNotTheNodesIsRefused(t *testing.T) {
+func TestAKeyThatIsNotTheNodesIsRejected(t *testing.T) {
 	disk := vfs.NewMem()
 	owner := identity{NodeID: NewID()}
 	if _, _, err := owner.openKey(disk, ""); err != nil {
 		t.Fatal(err)
 	}
 
-	stranger := identity{NodeID: NewID(), Key: "another"}
-	if _, _, err := stranger.openKey(disk, ""); err == nil || !strings.Contains(err.Error(), "another node") {
+	other := identity{NodeID: NewID(), Key: "another"}
+	if _, _, err := other.openKey(disk, ""); err == nil || !strings.Contains(err.Error(), "another node") {
 		t.Errorf("the key of another node: %v", err)
 	}
 

@@ -17,12 +17,12 @@ import (
 	"github.com/holdfastdb/holdfast/storage/raftlog/bolt"
 )
 
-// newerMark follows the format of the Raft logs in the identity file. It stops programs below fsm.MinLevel: they
-// refuse a format that they do not know, and print it. It is stored, so it never changes.
+// newerMark is appended to the Raft log format in the identity file. It locks out binaries below fsm.MinLevel, which
+// reject an unknown format and print it. The text is stored, so it must never change.
 const newerMark = " (upgraded: needs a newer version of Holdfast)"
 
-// KeepLevel records that the cluster has reached a feature level, so that older programs refuse the data directory.
-// Until then, the directory has nothing that the oldest member could not read, and the node can go back to its version.
+// KeepLevel records that the cluster has reached a feature level, so that older binaries reject the data directory. Until
+// then, the directory contains nothing that the oldest member cannot read, and the node can be downgraded to that version.
 func (d *Dir) KeepLevel(level int) error {
 	if level <= d.identity.Load().Level {
 		return nil
@@ -39,15 +39,15 @@ func errTooOld(dir string) error {
 	return fmt.Errorf("data directory %s has data from before feature level %d and was not changed: %s", dir, fsm.MinLevel, fsm.AdviceTooOld)
 }
 
-// checkNotTooOld returns an error if the directory has data that this program cannot use, because it is from before
-// fsm.MinLevel. It changes no file. proven reports whether later starts can skip the check.
+// checkNotTooOld returns an error if the directory contains data from before fsm.MinLevel, which this binary cannot use.
+// It modifies no file. proven reports whether later starts can skip the check.
 func (d *Dir) checkNotTooOld(ctx context.Context, id identity) (proven bool, _ error) {
 	if id.MinLevel >= fsm.MinLevel || id.ClusterID == "" {
 		return true, nil
 	}
 
-	// The identity's level proves little. b01553cd stores it only when it first reads the topology, and also in older
-	// directories that it upgrades.
+	// The level in the identity is not reliable. The build from commit b01553cd stores it only when it first reads the
+	// topology, and also stores it in older directories that it upgrades.
 	t, found, err := d.storedTopology(ctx)
 	switch {
 	case err != nil && id.Level < fsm.MinLevel:
@@ -60,7 +60,7 @@ func (d *Dir) checkNotTooOld(ctx context.Context, id identity) (proven bool, _ e
 		return false, errTooOld(d.options.Path)
 	}
 
-	// A node would stop at an old entry in its log, and so would each new replica to which it sends that entry.
+	// A node would stop at an old entry in its log, and so would every new replica that receives the entry from it.
 	hasOld, err := d.hasOldEntries(ctx, id, &t)
 	if hasOld {
 		return false, errTooOld(d.options.Path)
@@ -121,8 +121,8 @@ func (d *Dir) anyBeginsTooOld(where Part, keys *crypt.Keys, groups []uint32) (fo
 	return false, nil
 }
 
-// beginsTooOld reports whether the first entry of a log that has a level is from before fsm.MinLevel. From that level
-// on, the level of a cluster never falls, so later entries need not be read.
+// beginsTooOld reports whether the first log entry that carries a feature level is from before fsm.MinLevel. From that
+// level on, a cluster's level never decreases, so later entries need not be read.
 func beginsTooOld(group uint32, log raftlog.Log) (bool, error) {
 	first, firstErr := log.FirstIndex()
 	last, lastErr := log.LastIndex()
@@ -186,7 +186,7 @@ func (d *Dir) storedTopology(ctx context.Context) (t catalog.Topology, found boo
 	return t, found, errors.Join(err, view.Close(), state.Close())
 }
 
-// storedKeys returns the keys of the directory, or nil if it is plain. Unlike openKeys, it encrypts nothing.
+// storedKeys returns the data keys of the directory, or nil if it is unencrypted. Unlike openKeys, it encrypts nothing.
 func (d *Dir) storedKeys(ctx context.Context) (keys *crypt.Keys, err error) {
 	var ring crypt.Ring
 	if load := d.options.Encryption.Ring; load != nil {
@@ -197,7 +197,7 @@ func (d *Dir) storedKeys(ctx context.Context) (keys *crypt.Keys, err error) {
 	return readKeys(d.disk, d.options.Path, ring)
 }
 
-// unlocked is a file system that takes no locks. Taking one creates or truncates the lock file.
+// unlocked is a file system whose Lock is a no-op. A real lock would create or truncate the lock file.
 type unlocked struct{ vfs.FS }
 
 // Lock implements vfs.FS.

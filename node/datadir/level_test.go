@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage"
 )
 
-func TestOlderProgramsRefuseADirectoryOnceTheLevelHasRisen(t *testing.T) {
+func TestOlderBinariesRejectADirectoryOnceTheLevelHasRisen(t *testing.T) {
 	disk := vfs.NewMem()
 	d, err := Open(t.Context(), Options{Path: "data", FS: disk, MayBeNew: true})
 	if err != nil {
@@ -37,7 +37,7 @@ func TestOlderProgramsRefuseADirectoryOnceTheLevelHasRisen(t *testing.T) {
 			t.Errorf("%+v: got %+v (%v), want %+v", step, id, err, *d.identity.Load())
 		}
 		if !step.this && (err == nil || !strings.Contains(err.Error(), "start the newer version")) {
-			t.Errorf("%+v: got error %v, want a refusal with advice", step, err)
+			t.Errorf("%+v: got error %v, want a rejection with advice", step, err)
 		}
 	}
 }

@@ -12,7 +12,7 @@ import (
 // LineageFile is the name of the file with the lineage.Record.
 const LineageFile = "lineage.json"
 
-// KeepLineage stores the node's record of itself and of the others.
+// KeepLineage persists the node's lineage record: its own history and the last marks seen from its peers.
 func (d *Dir) KeepLineage(r lineage.Record) error {
 	b, err := json.Marshal(r)
 	if err != nil {
@@ -21,7 +21,7 @@ func (d *Dir) KeepLineage(r lineage.Record) error {
 	return replaceFile(d.disk, d.options.Path, LineageFile, append(b, '\n'))
 }
 
-// KeptLineage returns what KeepLineage has stored. It is zero if nothing is stored.
+// KeptLineage returns the persisted lineage record, or the zero value if there is none.
 func (d *Dir) KeptLineage() (r lineage.Record, _ error) {
 	path := d.path(LineageFile)
 	b, err := readFile(d.disk, path)
@@ -37,8 +37,8 @@ func (d *Dir) KeptLineage() (r lineage.Record, _ error) {
 	return r, nil
 }
 
-// CheckPresent returns an error if the directory, or a part of it, was deleted or moved. Writes to files that are open
-// would still succeed, and be lost at the next start.
+// CheckPresent returns an error if the directory, or a part of it, was deleted or moved. Writes to open files would still
+// succeed in that case, but would be lost at the next start.
 func (d *Dir) CheckPresent() error {
 	for _, name := range []string{identityFile, stateDir, raftDir, catalogDir} {
 		if _, err := d.disk.Stat(d.path(name)); errors.Is(err, fs.ErrNotExist) {

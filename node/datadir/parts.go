@@ -17,8 +17,8 @@ import (
 )
 
 // The parts of a data directory belong together: the logs hold the votes and entries that the node in the identity file
-// has promised to keep, and the state is computed from them. A missing part must not be created again under the same
-// identity. The node could vote twice in a term, and acknowledged entries could be lost although a majority of nodes is
+// has promised to keep, and the state is derived from the logs. A missing part must not be recreated under the same
+// identity. Otherwise the node could vote twice in a term, and acknowledged entries could be lost even though a quorum is
 // up.
 
 // Part is a database inside the data directory.
@@ -33,22 +33,22 @@ const stateDir, raftDir, catalogDir = "state", "raft", "catalog"
 // catalogGroup is the number of the catalog's Raft group.
 const catalogGroup = 0
 
-// State returns the place of the state of all groups.
+// State returns the location of the state database, which all groups share.
 func (d *Dir) State() Part { return Part{Path: d.path(stateDir)} }
 
-// ShardLogs returns the place of the shards' Raft logs.
+// ShardLogs returns the location of the shards' Raft logs.
 func (d *Dir) ShardLogs() Part { return Part{Path: d.path(raftDir), Bolt: d.options.BoltLog} }
 
-// CatalogLog returns the place of the catalog's Raft log. BoltDB needs real files, so with another file system it has
-// the same format as the logs of the shards.
+// CatalogLog returns the location of the catalog's Raft log. BoltDB needs real files, so on any other file system the log
+// has the same format as the shards' logs.
 func (d *Dir) CatalogLog() Part { return Part{Path: d.path(catalogDir), Bolt: d.options.FS == nil} }
 
 func boltFile(group uint32) string { return fmt.Sprintf("group-%d.db", group) }
 
-// AdviceLost ends errors about something that is missing from a data directory.
+// AdviceLost is the suffix of error messages about something that is missing from a data directory.
 const AdviceLost = "restore it; if it is lost, " + AdviceReplace
 
-// AdviceReplace ends errors about a data directory that the node cannot use any more.
+// AdviceReplace is the suffix of error messages about a data directory that the node can no longer use.
 const AdviceReplace = "move the whole data directory away and start with --join, so that the node joins the cluster as a new one. " +
 	"Keep the old directory until the cluster is healthy: it may have the only copy of some writes"
 
@@ -92,7 +92,7 @@ func (p Part) exists(filesystem vfs.FS) (bool, error) {
 		return false, nil
 	}
 	if err != nil {
-		return false, fmt.Errorf("look into %s: %w", path, err)
+		return false, fmt.Errorf("inspect %s: %w", path, err)
 	}
 	return found.Exists, nil
 }
@@ -105,7 +105,7 @@ func Explain(dir string, err error) error {
 	return fmt.Errorf("%w: the data directory %s is damaged: %s", err, dir, AdviceReplace)
 }
 
-// damaged reports whether an error means that data on disk is not what was written.
+// damaged reports whether err indicates on-disk corruption.
 func damaged(err error) bool {
 	if errors.Is(err, pebble.ErrCorruption) || errors.Is(err, raftlog.ErrCorrupt) || errors.Is(err, storage.ErrCorrupt) || errors.Is(err, manifest.ErrCorrupt) ||
 		errors.Is(err, crypt.ErrCorrupt) {
@@ -114,6 +114,6 @@ func damaged(err error) bool {
 	return err != nil && slices.ContainsFunc(damageWords, func(words string) bool { return strings.Contains(err.Error(), words) })
 }
 
-// damageWords identify damage for which Pebble has no error value. Pebble logs the first one when it finds damage
-// later, and returns the others when it opens a database.
+// damageWords identify corruption for which Pebble has no sentinel error. Pebble logs the first string when it detects
+// corruption while running, and returns the others when it opens a database.
 var damageWords = []string{"on-disk corruption", "malformed manifest", "object size mismatch", "unknown to the objstorage provider"}

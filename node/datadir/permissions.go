@@ -16,8 +16,8 @@ var ownFiles = []string{
 	reportFile, reportFile + ".new", LineageFile, LineageFile + ".new",
 }
 
-// protect denies other users access to an existing data directory. A directory with other files keeps its mode,
-// because it may be a home directory or the root of a disk.
+// protect denies other users access to an existing data directory. If the directory contains unrelated files, its mode is
+// left alone, because it may be a home directory or the root of a disk.
 func (d *Dir) protect() error {
 	dir := d.options.Path
 	info, err := os.Stat(dir)

@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// reportFile has the node's report from before its last recovery, so that a repetition arrives at the same plan.
+// reportFile holds the node's report from before its last recovery, so that a retry computes the same plan.
 const reportFile = "recovery.json"
 
 // OpenStopped opens the directory of a stopped member of a cluster, and changes nothing. It checks that the directory
@@ -64,10 +64,10 @@ func (d *Dir) LacksLog(shard uint32) bool {
 	return errors.Is(err, fs.ErrNotExist)
 }
 
-// Recovering returns the code of the plan whose recovery has begun but not ended, or "".
+// Recovering returns the confirmation code of an unfinished recovery, or "" if there is none.
 func (d *Dir) Recovering() string { return d.identity.Load().Recovering }
 
-// CheckRecovered returns an error with advice if a recovery has begun but not ended.
+// CheckRecovered returns an error with advice if a recovery was started but not completed.
 func (d *Dir) CheckRecovered() error { return d.identity.Load().checkRecovered() }
 
 // BeginRecovery stores the node's report as JSON and marks the directory, so that no node starts on it before EndRecovery.
@@ -82,7 +82,7 @@ func (d *Dir) BeginRecovery(code string, report any) error {
 
 	return d.change(func(id *identity) {
 		id.Recovering = code
-		id.Level = fsm.Level // the recovery writes with the formats of this program
+		id.Level = fsm.Level // the recovery writes with the formats of this binary
 	})
 }
 

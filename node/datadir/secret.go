@@ -26,8 +26,8 @@ func checkSecret(text string) error {
 // NewSecret returns a random join secret.
 func NewSecret() string { return NewID() + NewID() }
 
-// OpenSecret returns the join secret: the one that the node was given, the one in the directory, or a new one if the
-// node creates a cluster. It returns "" if a node that is about to join was given none.
+// OpenSecret returns the join secret: the given secret, the stored secret, or a new one if the node is creating a cluster.
+// It returns "" if the node is about to join and was given no secret.
 func (d *Dir) OpenSecret(given string, createsCluster bool) (string, error) {
 	given = strings.TrimSpace(given)
 	if given != "" {
@@ -72,7 +72,7 @@ func readSecret(filesystem vfs.FS, path string, encrypted bool) (string, error) 
 	return strings.TrimSpace(string(text)), nil
 }
 
-// KeepSecret stores the join secret, unless it is empty.
+// KeepSecret persists the join secret, unless it is empty.
 func (d *Dir) KeepSecret(secret string) error {
 	if secret == "" {
 		return nil

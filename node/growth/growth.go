@@ -1,7 +1,8 @@
-// Package growth decides when a shard splits by itself. It is pure: the shard's leader supplies the measurements.
+// Package growth decides when to split a shard automatically. It does no I/O: the shard's leader supplies the
+// measurements.
 //
-// Shards never merge, and each one makes the batches of the others smaller. So a shard splits only if both halves would
-// get a real part of its data or load.
+// Shards never merge, and every additional shard makes the write batches of the others smaller. A shard therefore splits
+// only if both halves would get a substantial part of its data or load.
 package growth
 
 import (
@@ -13,23 +14,24 @@ import (
 )
 
 const (
-	// busyShare is the part of the time that a busy shard spends in its state machine, which runs on one core.
+	// busyShare is the state machine utilization at which a shard counts as busy. A state machine runs on one core.
 	busyShare = 0.5
 	// coresPerReplica is what a busy replica needs: a core for its state machine, and one for its log and its clients.
 	coresPerReplica = 2
-	// smallerHalf is the part of the calls, or of the size limit, that each half must have.
+	// smallerHalf is the minimum fraction of the calls, or of the size limit, that each half must have.
 	smallerHalf = 0.25
-	// minCalls is the smallest sample that shows how the load is spread.
+	// minCalls is the minimum sample size for estimating how the load is distributed.
 	minCalls = 16
-	// firstWeighing leaves time for compactions after a split, and weighEvery limits the cost of a shard that cannot split.
-	firstWeighing = 10 * time.Minute
-	weighEvery    = 6 * time.Hour
-	// regrowth is the factor by which a shard must grow on disk to be weighed again sooner.
+	// firstMeasurement delays the first size measurement to leave time for compactions after a split. measureEvery limits
+	// the cost of measuring a shard that cannot split.
+	firstMeasurement = 10 * time.Minute
+	measureEvery     = 6 * time.Hour
+	// regrowth is the factor by which a shard must grow on disk to be measured again ahead of schedule.
 	regrowth = 1.25
 )
 
-// Allowed reports whether the cluster is in a state for an automatic split of s. fit reports whether a node is alive and
-// has disk space.
+// Allowed reports whether the state of the cluster allows an automatic split of s. fit reports whether a node is alive and
+// has free disk space.
 func Allowed(t *catalog.Topology, s *catalog.Shard, fit func(node string) bool) bool {
 	return len(t.Shards) < catalog.MaxShards &&
 		s.MaySplit() == nil && len(s.Replicas) <= t.Cluster.Replicas &&
@@ -40,21 +42,22 @@ func Allowed(t *catalog.Topology, s *catalog.Shard, fit func(node string) bool) 
 
 // History is what a leader remembers about a shard. The zero value is ready for use.
 type History struct {
-	slots   fsm.Slots
-	busy    time.Duration // without an interruption, and in both halves
-	weighIn time.Duration
-	// limit and onDisk are the size limit and the shard's size when it was last weighed, or 0.
+	slots     fsm.Slots
+	busy      time.Duration // how long the shard has been continuously busy, with load in both halves
+	measureIn time.Duration
+	// limit and onDisk are the size limit and the shard's size on disk at the last measurement, or 0.
 	limit, onDisk uint64
 }
 
-// Observe adds a period, of which the state machine worked for busy. calls has the slots of some of its calls.
+// Observe records a sampling period. busy is the time that the state machine spent working during the period, and calls
+// holds the slots of a sample of its calls.
 func (h *History) Observe(s *catalog.Shard, period, busy time.Duration, calls []fsm.Slots) {
 	if h.slots != s.Slots() { // the period began before a split, or under another leader
-		*h = History{slots: s.Slots(), weighIn: firstWeighing}
+		*h = History{slots: s.Slots(), measureIn: firstMeasurement}
 		return
 	}
 
-	h.weighIn -= period
+	h.measureIn -= period
 	h.busy += period
 	if float64(busy) < busyShare*float64(period) || !spread(calls, s.Middle()) {
 		h.busy = 0
@@ -89,23 +92,24 @@ func (h *History) Overloaded(t *catalog.Topology, cores int) bool {
 	return after > 0 && h.busy >= after && replicas*coresPerReplica <= nodes*cores
 }
 
-// ShouldWeigh reports whether to add up the rows of a shard with the given size on disk. That size alone decides
-// nothing: it includes deleted rows and, after a split, the rows of the other half.
+// ShouldWeigh reports whether it is time to measure the live rows of a shard with the given size on disk. The size on disk
+// is not enough to decide on a split, because it includes deleted rows and, after a split, the rows of the other half.
 func (h *History) ShouldWeigh(t *catalog.Topology, onDisk uint64) bool {
 	limit := t.Cluster.AutoSplit.Size()
 	outdated := h.limit > 0 && (limit != h.limit || float64(onDisk) >= regrowth*float64(h.onDisk))
-	return limit > 0 && onDisk >= limit && (h.weighIn <= 0 || outdated)
+	return limit > 0 && onDisk >= limit && (h.measureIn <= 0 || outdated)
 }
 
-// Postpone records that the shard was weighed and stays whole.
+// Postpone records that the shard was measured and will not be split yet.
 func (h *History) Postpone(t *catalog.Topology, onDisk uint64) {
-	h.weighIn, h.limit, h.onDisk = weighEvery, t.Cluster.AutoSplit.Size(), onDisk
+	h.measureIn, h.limit, h.onDisk = measureEvery, t.Cluster.AutoSplit.Size(), onDisk
 }
 
-// Weight has the bytes of the rows that a split would leave only in the lower half, and only in the upper half.
+// Weight is the size in bytes of the rows that a split would leave only in the lower half, and only in the upper half.
 type Weight struct{ Lower, Upper uint64 }
 
-// Oversized reports whether the shard should split because of its size. More rows never change true to false.
+// Oversized reports whether the shard should split because of its size. It is monotonic: once true, it stays true as more
+// rows are counted.
 func (w Weight) Oversized(t *catalog.Topology) bool {
 	limit := t.Cluster.AutoSplit.Size()
 	return limit > 0 && w.Lower+w.Upper >= limit && float64(min(w.Lower, w.Upper)) >= smallerHalf*float64(limit)

@@ -85,7 +85,7 @@ func TestOnlyLargeShardsAreWeighedAndRarely(t *testing.T) {
 	h.Postpone(c, 4<<30)
 
 	for range 2 {
-		h.Observe(&c.Shards[0], weighEvery/2, 0, nil)
+		h.Observe(&c.Shards[0], measureEvery/2, 0, nil)
 		got = append(got, h.ShouldWeigh(c, 4<<30))
 	}
 

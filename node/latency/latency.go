@@ -1,4 +1,4 @@
-// Package latency tells a disk that stays slow from one that is busy for a moment.
+// Package latency distinguishes a persistently slow disk from one that is briefly busy.
 package latency
 
 import (
@@ -8,22 +8,23 @@ import (
 )
 
 const (
-	// periods is how many seconds with syncs a Meter remembers.
+	// periods is the size of a Meter's window, in seconds. Seconds without a sync do not count.
 	periods = 9
-	// slow is the latency from which callers notice a disk, and factor how much faster another one must be to help them.
+	// slow is the sync latency at which clients notice a disk. factor is how many times faster another disk must be to
+	// count as better.
 	slow   = 50 * time.Millisecond
 	factor = 4
 )
 
-// Meter measures the usual duration of a disk's syncs. It is safe for concurrent use, and its zero value is ready.
+// Meter measures the typical sync latency of a disk. It is safe for concurrent use, and its zero value is ready to use.
 type Meter struct {
 	mu      sync.Mutex
-	fastest [periods]time.Duration // sync of each period
+	fastest [periods]time.Duration // the fastest sync of each period
 	current int
-	begun   time.Time // the current period
+	begun   time.Time // start of the current period
 }
 
-// Observe adds a sync that has just ended.
+// Observe records the duration of a sync that has just completed.
 func (m *Meter) Observe(took time.Duration) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -36,7 +37,7 @@ func (m *Meter) Observe(took time.Duration) {
 	m.fastest[m.current] = min(m.fastest[m.current], took)
 }
 
-// Usual returns a duration that no sync was faster than in most of the last seconds with syncs.
+// Usual returns the typical sync latency: in most periods of the window, even the fastest sync took at least this long.
 func (m *Meter) Usual() time.Duration {
 	m.mu.Lock()
 	sorted := m.fastest
@@ -45,5 +46,5 @@ func (m *Meter) Usual() time.Duration {
 	return sorted[periods/2]
 }
 
-// Slower reports whether a disk with the usual latency a makes a clearly worse leader than one with b.
+// Slower reports whether a node with the typical sync latency a is a clearly worse leader than a node with latency b.
 func Slower(a, b time.Duration) bool { return a >= slow && a >= factor*b }

@@ -10,19 +10,20 @@ import (
 	"time"
 )
 
-// Record is what a node stores.
+// Record is the lineage state that a node persists.
 type Record struct {
 	Own History `json:"own"`
-	// Seen has the last mark of other nodes, by their ids. It is only valid in the cluster with the id Cluster: a
-	// recovery, which changes that id, may use older copies on purpose.
+	// Seen holds the last mark seen from each peer, by node id. It is valid only for the cluster id in Cluster, because a
+	// recovery, which changes that id, may deliberately use stale copies.
 	Seen    map[string]Mark `json:"seen,omitempty"`
 	Cluster string          `json:"cluster,omitempty"`
 }
 
-// Every is how often a directory that changes gets a new mark. A copy that is less than twice as old may go unnoticed.
+// Every is the interval at which a directory that is being written to gets a new mark. A rollback by less than twice this
+// interval may go undetected.
 const Every = 5 * time.Second
 
-// Book keeps a node's record. It is safe for concurrent use. A nil Book accepts every node.
+// Book maintains a node's Record. It is safe for concurrent use. A nil Book accepts every node.
 type Book struct {
 	start   string
 	cluster func() string
@@ -31,13 +32,14 @@ type Book struct {
 	urgent  chan struct{} // another node has started
 
 	mu        sync.Mutex
-	record    Record // Own is stored already, so that no node sees a mark that a power cut could undo
+	record    Record // Own is always durable, so that no peer sees a mark that a power failure could undo
 	unsaved   bool   // the record has changed
 	retracted bool
 }
 
-// Open adds a start to a stored record. cluster returns the id of the node's cluster, and store makes a record durable.
-// If that fails, the node goes on with its previous mark, so that a full disk does not keep it from starting.
+// Open adds a mark for this process start to a stored record. cluster returns the id of the node's cluster, and store
+// persists a record. If store fails, the node keeps its previous mark, so that a full disk does not prevent it from
+// starting.
 func Open(r Record, cluster func() string, store func(Record) error) *Book {
 	if r.Cluster != cluster() || r.Seen == nil {
 		r.Seen = make(map[string]Mark)
@@ -69,9 +71,10 @@ func (b *Book) Seen(nodeID string) Mark {
 	return b.record.Seen[nodeID]
 }
 
-// Accept reports whether the history of another node includes what this node has seen of it, and if so records it.
+// Accept reports whether a peer's history includes the last mark seen from that peer. If so, it records the peer's latest
+// mark.
 func (b *Book) Accept(nodeID string, h History) bool {
-	if b == nil || len(h) == 0 { // a version without histories
+	if b == nil || len(h) == 0 { // older versions send no history
 		return true
 	}
 
@@ -80,7 +83,7 @@ func (b *Book) Accept(nodeID string, h History) bool {
 
 	seen, last := b.record.Seen[nodeID], h.Last()
 	switch {
-	case last.Start == seen.Start && last.Count <= seen.Count: // a request that the same process has begun earlier
+	case last.Start == seen.Start && last.Count <= seen.Count: // a delayed request from the same process
 		return true
 	case !h.Includes(seen):
 		return false
@@ -95,8 +98,8 @@ func (b *Book) Accept(nodeID string, h History) bool {
 	return true
 }
 
-// Retract takes this start out of the history, because another node has refused it. Otherwise a supervisor that restarts the
-// node again and again would make the missing mark look like one from long ago.
+// Retract removes this start from the history after a peer has rejected it. Otherwise a restart loop would fill the
+// history with new starts, until the missing mark looked old enough to be accepted.
 func (b *Book) Retract() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -113,7 +116,8 @@ func (b *Book) Retract() {
 // Written notes that the directory has changed. It does not block.
 func (b *Book) Written() { b.written.Store(true) }
 
-// Run stores the record until ctx ends. It calls announce after each new mark. Only Run waits for the disk.
+// Run persists the record in the background until ctx is done, so that other methods need not wait for the disk. It calls
+// announce after each new mark.
 func (b *Book) Run(ctx context.Context, announce func()) {
 	ticks := time.NewTicker(Every)
 	defer ticks.Stop()
@@ -134,7 +138,7 @@ func (b *Book) Run(ctx context.Context, announce func()) {
 	}
 }
 
-// save stores the record if it has changed, or with a new mark if advance is set. After a failure, the next call tries again.
+// save persists the record if it has changed, adding a new mark if advance is set. After a failure, the next call retries.
 func (b *Book) save(advance bool) {
 	b.mu.Lock()
 	r := Record{Own: b.record.Own, Seen: maps.Clone(b.record.Seen), Cluster: b.cluster()}
@@ -161,7 +165,7 @@ func (b *Book) save(advance bool) {
 		return
 	}
 
-	if !retracted { // until the process ends, other nodes must see the history that they have refused
+	if !retracted { // until the process exits, peers must keep seeing the history that they rejected
 		b.record.Own = r.Own
 	}
 }

@@ -1,8 +1,9 @@
-// Package lineage detects a data directory that was put back to an earlier state, for example from a snapshot of its disk.
-// Its node has forgotten votes and acknowledged entries, so it could make a majority lose writes.
+// Package lineage detects a data directory that was rolled back, for example by restoring a disk snapshot. Such a node has
+// forgotten votes and acknowledged entries, so a quorum that includes it could lose writes.
 //
-// A directory counts its progress. Other nodes remember the last Mark that they have seen, and a directory whose History
-// lacks that mark is an older copy. A counter alone would not do, because an older copy counts on when it runs.
+// Each directory records its progress as a History of marks. Peers remember the last Mark that they have seen, and a
+// directory whose History lacks that mark is a stale copy. A plain counter would not be enough, because a stale copy keeps
+// counting once it runs and would eventually catch up.
 package lineage
 
 import (
@@ -15,14 +16,14 @@ import (
 type Mark struct {
 	// Start is a random id of the process that used the directory. It has no comma.
 	Start string `json:"start"`
-	// Count grows with each start, and now and then while the directory changes.
+	// Count increases with each start, and periodically while the directory is being written to.
 	Count uint64 `json:"count"`
 }
 
 // History has the last mark of each of a directory's recent starts, oldest first.
 type History []Mark
 
-// maxStarts limits a History, which is sent with every request.
+// maxStarts limits the length of a History, which is sent with every request.
 const maxStarts = 16
 
 // Last returns the newest mark, which is zero for an empty history.
@@ -33,7 +34,7 @@ func (h History) Last() Mark {
 	return h[len(h)-1]
 }
 
-// Advance returns a copy of the history with the next mark of a start.
+// Advance returns a copy of the history with a new mark for the given start.
 func (h History) Advance(start string) History {
 	next := Mark{Start: start, Count: h.Last().Count + 1}
 	if h.Last().Start == start {
@@ -43,7 +44,8 @@ func (h History) Advance(start string) History {
 	return append(h[:len(h):len(h)], next)
 }
 
-// Includes reports whether the directory has passed a mark. A mark from before the recent starts counts as passed.
+// Includes reports whether the directory has reached the mark m. A mark that predates the retained starts counts as
+// reached.
 func (h History) Includes(m Mark) bool {
 	for _, own := range h {
 		if own.Start == m.Start {

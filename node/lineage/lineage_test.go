@@ -24,14 +24,14 @@ func (d *dir) open() *Book {
 	})
 }
 
-func TestAnOlderCopyIsRefusedHoweverOftenItStarts(t *testing.T) {
+func TestAnOlderCopyIsRejectedHoweverOftenItStarts(t *testing.T) {
 	var original dir
 	peer := new(dir).open()
 	original.open()
 
 	older := original
 	if !peer.Accept("n1", original.open().Own()) {
-		t.Fatal("the original was refused")
+		t.Fatal("the original was rejected")
 	}
 
 	for start := range 3 * maxStarts {
@@ -48,11 +48,11 @@ func TestAnOlderCopyIsRefusedHoweverOftenItStarts(t *testing.T) {
 	}
 
 	if !peer.Accept("n1", Parse(original.open().Own().String())) {
-		t.Error("the original was refused after many starts that the peer has missed")
+		t.Error("the original was rejected after many starts that the peer has missed")
 	}
 }
 
-func TestACopyOfARunningNodeIsRefusedOnceTheOriginalHasWritten(t *testing.T) {
+func TestACopyOfARunningNodeIsRejectedOnceTheOriginalHasWritten(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var original, other dir
 		book := original.open()
@@ -69,7 +69,7 @@ func TestACopyOfARunningNodeIsRefusedOnceTheOriginalHasWritten(t *testing.T) {
 		}
 
 		if other.cluster = "recovered"; !other.open().Accept("n1", older.open().Own()) {
-			t.Error("the copy was refused after a recovery")
+			t.Error("the copy was rejected after a recovery")
 		}
 	})
 }

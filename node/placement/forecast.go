@@ -7,8 +7,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 )
 
-// Forecast returns the steps that follow from a change of the topology if each of them succeeds. The change is applied
-// to a copy.
+// Forecast is a dry run: it applies change to a copy of the topology and returns the steps that would follow if all of
+// them succeeded.
 func Forecast(t *catalog.Topology, v View, change func(*catalog.Topology)) []Step {
 	next := *t
 	next.Nodes = slices.Clone(t.Nodes)
@@ -43,7 +43,7 @@ func Forecast(t *catalog.Topology, v View, change func(*catalog.Topology)) []Ste
 	return all
 }
 
-// maxForecast is more than the largest cluster needs.
+// maxForecast bounds the length of a forecast. It is more than the largest cluster needs.
 const maxForecast = 3 * catalog.MaxShards * catalog.MaxReplicas
 
 func apply(t *catalog.Topology, step Step) {
@@ -64,13 +64,13 @@ func apply(t *catalog.Topology, step Step) {
 	}
 }
 
-// MayRemove returns nil if a node can be removed without loss, or otherwise the reason why not. A live node must be
-// empty, because it stops when it is removed, and its votes would be lost. A dead node may have replicas if force is
-// set, unless a group would lose its majority.
+// MayRemove returns nil if a node can be removed safely, and otherwise an error that says why not. A live node must be
+// drained first, because it stops when it is removed and its votes would be lost. A dead node may still have replicas if
+// force is set, unless a group would be left without a quorum.
 func MayRemove(t *catalog.Topology, v View, node string, force bool) error {
 	n, ok := t.Node(node)
 	if !ok || n.State == catalog.Removed {
-		return nil // there is nothing to lose; the catalog answers the request
+		return nil // there is nothing to lose; the catalog responds to the request
 	}
 
 	replicas := Replicas(t, node)
@@ -85,20 +85,20 @@ func MayRemove(t *catalog.Topology, v View, node string, force bool) error {
 
 	// Each group needs a majority to remove the dead replica.
 	for i := range t.Shards {
-		if _, has := find(&t.Shards[i], node); has && !agrees(&t.Shards[i], v) {
+		if _, has := find(&t.Shards[i], node); has && !shardHasQuorum(&t.Shards[i], v) {
 			return fmt.Errorf("shard %d has no majority without %s: start that node, or others that hold the shard; if that is impossible, see holdfast cluster recover --help", t.Shards[i].ID, name(t, node))
 		}
 	}
 
-	if !majority(v) {
+	if !catalogHasQuorum(v) {
 		return fmt.Errorf("the catalog has no majority without %s: start that node, or others that are down; if that is impossible, see holdfast cluster recover --help", name(t, node))
 	}
 	return nil
 }
 
-// agrees reports whether a shard can certainly change its group: a majority of its voters is alive, even if all dead
-// replicas that are joining or leaving are counted as voters.
-func agrees(s *catalog.Shard, v View) bool {
+// shardHasQuorum reports whether a shard can certainly commit a membership change: a majority of its voters is alive, even
+// if all dead replicas that are joining or leaving are counted as voters.
+func shardHasQuorum(s *catalog.Shard, v View) bool {
 	voters := 0
 	alive := 0
 	for _, r := range s.Replicas {
@@ -113,8 +113,8 @@ func agrees(s *catalog.Shard, v View) bool {
 	return alive*2 > voters
 }
 
-// majority reports whether a majority of the catalog's voters is alive.
-func majority(v View) bool {
+// catalogHasQuorum reports whether a majority of the catalog's voters is alive.
+func catalogHasQuorum(v View) bool {
 	voters := 0
 	alive := 0
 	for node, votes := range v.Catalog {

@@ -7,7 +7,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 )
 
-// Action is the kind of the next change that a group's leader makes.
+// Action is a kind of change that the leader of a Raft group makes.
 type Action string
 
 // The actions.
@@ -37,8 +37,8 @@ type Group struct {
 	CaughtUp func(replica string) bool
 }
 
-// Next returns the next change that a shard's leader makes to match the group with the catalog. It returns false if
-// there is nothing to do.
+// Next returns the next change that a shard's leader must make to reconcile its Raft group with the catalog. It returns
+// false if there is nothing to do.
 func Next(s *catalog.Shard, g Group) (Change, bool) {
 	for _, r := range s.Replicas {
 		if c, ok := g.toward(s, r); ok {
@@ -53,7 +53,7 @@ func (g Group) toward(s *catalog.Shard, r catalog.Replica) (Change, bool) {
 	votes, member := g.Members[r.ID()]
 	switch {
 	case r.Role == catalog.Leaving, !member && replaced(s, r.Node):
-		return g.out(r)
+		return g.nextRemovalStep(r)
 	case !member:
 		return Change{Action: AddLearner, Replica: r.ID(), Node: r.Node}, true
 	case votes && r.Role == catalog.Learner:
@@ -63,7 +63,7 @@ func (g Group) toward(s *catalog.Shard, r catalog.Replica) (Change, bool) {
 	}
 
 	if dead, ok := find(s, r.Instead); ok && !g.Alive(dead.Node) {
-		return g.out(dead)
+		return g.nextRemovalStep(dead)
 	}
 	return Change{Action: Promote, Replica: r.ID(), Node: r.Node}, true
 }
@@ -73,9 +73,9 @@ func replaced(s *catalog.Shard, node string) bool {
 	return slices.ContainsFunc(s.Replicas, func(r catalog.Replica) bool { return r.Instead == node })
 }
 
-// out returns the next change for a replica that leaves. It loses its vote first, while it still receives the log and
-// learns of that, and then its membership.
-func (g Group) out(r catalog.Replica) (Change, bool) {
+// nextRemovalStep returns the next change for a leaving replica. The replica is demoted first, while it still receives the
+// log and can learn of the demotion, and is then removed from the group.
+func (g Group) nextRemovalStep(r catalog.Replica) (Change, bool) {
 	c := Change{Replica: r.ID(), Node: r.Node}
 	votes, member := g.Members[r.ID()]
 	switch {
@@ -110,8 +110,8 @@ func (g Group) keepsMajority(without string) bool {
 	return alive*2 > voters
 }
 
-// stray finds a member that is no longer in the catalog. A leader with an old copy of the catalog may have added it
-// again. A replica with a generation that this copy does not know yet is not a stray.
+// stray finds a group member that is no longer in the catalog. A leader with a stale catalog may have re-added it. A
+// replica whose generation is newer than this node's copy of the catalog is not a stray.
 func (g Group) stray(s *catalog.Shard) (Change, bool) {
 	for id := range g.Members {
 		known := id == g.Self
@@ -119,7 +119,7 @@ func (g Group) stray(s *catalog.Shard) (Change, bool) {
 			known = known || r.ID() == id
 		}
 		if !known && generation(id) <= s.Gens {
-			return g.out(catalog.Replica{Node: nodeOf(id), Gen: generation(id)})
+			return g.nextRemovalStep(catalog.Replica{Node: nodeOf(id), Gen: generation(id)})
 		}
 	}
 	return Change{}, false

@@ -8,12 +8,12 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 )
 
-// Rank says how much operators want a node to lead a group. Lower ranks are better.
+// Rank is the operators' preference for a node as the leader of a group. Lower ranks are better.
 type Rank int
 
 const (
 	pinned    Rank = iota // an operator has chosen the node
-	usual                 // the node is in the zone for leaders, or there is none
+	usual                 // the node is in the leader zone, or no leader zone is set
 	otherZone             // it is in another zone
 	unwanted              // it is drained, or not active
 )
@@ -57,8 +57,8 @@ func candidates(t *catalog.Topology) [][]string {
 	return all
 }
 
-// Leaders returns the preferred leader of each shard. It spreads the leaders over the nodes with the best rank. At one
-// feature level, all versions must compute the same result, or nodes would hand leadership back and forth.
+// Leaders returns the preferred leader of each shard. It spreads the leaders over the nodes with the best rank. At a given
+// feature level, all versions must compute the same result, or leadership would flap between nodes.
 func Leaders(t *catalog.Topology) map[uint32]string {
 	a := assignment{candidates: candidates(t), led: make(map[string][]int, len(t.Nodes))}
 	for shard, nodes := range a.candidates {
@@ -108,8 +108,8 @@ func (a *assignment) balance(nodes []catalog.Node) {
 	}
 }
 
-// relieve searches breadth-first for a chain of hand-overs from one of the given nodes to a node that leads at most few
-// shards. If it finds one, it makes them and returns true.
+// relieve searches breadth-first for a chain of leadership transfers from a node in queue to a node that leads no more
+// than few shards. If it finds a chain, it applies the transfers to the assignment and returns true.
 func (a *assignment) relieve(queue []string, few int) bool {
 	type handOver struct {
 		from  string
@@ -143,8 +143,8 @@ func (a *assignment) relieve(queue []string, few int) bool {
 	return false
 }
 
-// Leadership decides which shards a node hands to their preferred leaders. One moved replica can change the preferred
-// leaders of most shards, so a node hands over only if that improves the balance.
+// Leadership decides which shards a node transfers to their preferred leaders. Moving one replica can change the preferred
+// leaders of most shards, so a node transfers leadership only if that improves the balance.
 type Leadership struct {
 	t         *catalog.Topology
 	nodes     map[string]*catalog.Node
@@ -154,7 +154,7 @@ type Leadership struct {
 	leads     map[string]int // by node
 }
 
-// NewLeadership returns the decisions of the node self. leader returns the node that leads a shard now, or "".
+// NewLeadership returns the Leadership for the node self. leader returns the current leader of a shard, or "".
 func NewLeadership(t *catalog.Topology, self string, leader func(shard uint32) string) *Leadership {
 	l := &Leadership{t: t, nodes: nodesByID(t), self: self, preferred: Leaders(t), leads: make(map[string]int, len(t.Nodes))}
 	for shard, node := range l.preferred {
@@ -166,13 +166,13 @@ func NewLeadership(t *catalog.Topology, self string, leader func(shard uint32) s
 	return l
 }
 
-// Successors returns the voters to which this node should hand a group that it leads, the best one first. If sick is
+// Successors returns the voters to which this node should transfer the leadership of a group, best first. If unhealthy is
 // set, any other voter that is not drained is better than this node.
-func (l *Leadership) Successors(group uint32, voters []string, sick bool) []string {
+func (l *Leadership) Successors(group uint32, voters []string, unhealthy bool) []string {
 	pin := l.t.PinnedLeader(group)
 	rank := func(node string) Rank { return rankOf(&l.t.Cluster, l.nodes[node], pin) }
 	own := rank(l.self)
-	if sick {
+	if unhealthy {
 		own = unwanted
 	}
 
@@ -200,7 +200,7 @@ func (l *Leadership) improvesBalance(to string) bool {
 	return mine >= l.leads[to]+2 || mine > l.share+l.share/5
 }
 
-// HandedOver records that this node has handed a shard to another one.
+// HandedOver records that this node has transferred the leadership of a shard to another node.
 func (l *Leadership) HandedOver(to string) {
 	l.leads[l.self]--
 	l.leads[to]++

@@ -13,33 +13,33 @@ type Step struct {
 	Shard uint32
 	Epoch uint64 // of the shard when the step was planned
 	Node  string // id
-	// Leaves reports that the node gives up its replica; otherwise it gets one.
+	// Leaves is true if the node's replica is removed, and false if a replica is added to the node.
 	Leaves bool
 	// Instead is the dead node whose replica is replaced, if there is one.
 	Instead string
 	Reason  string
 }
 
-// planner is one round of planning.
+// planner holds the state of one planning round.
 type planner struct {
-	t        *catalog.Topology
-	v        View
-	fates    map[string]fate
-	load     map[string]int // replicas by node, without those that are leaving
-	nodes    map[string]*catalog.Node
-	incoming map[string]int      // learners by node
-	takers   map[string][]string // nodes that can get replicas, by zone
-	sorted   bool                // takers are ordered by load, then by id
-	steps    []Step
-	room     int  // how many more shards may begin to change
-	moving   int  // shards that are changing
-	calm     bool // all nodes with replicas are alive
+	t            *catalog.Topology
+	v            View
+	fates        map[string]fate
+	load         map[string]int // replicas by node, without those that are leaving
+	nodes        map[string]*catalog.Node
+	incoming     map[string]int      // learners by node
+	takers       map[string][]string // nodes that can get replicas, by zone
+	sorted       bool                // takers are ordered by load, then by id
+	steps        []Step
+	changeBudget int  // how many more shards may begin to change
+	moving       int  // shards that are changing
+	allAlive     bool // all nodes with replicas are alive
 }
 
 // Plan returns the next steps, at most one for each shard. A shard's next step waits until the previous one is
 // complete.
 func Plan(t *catalog.Topology, v View) []Step {
-	p := planner{t: t, v: v, fates: fates(t, v), load: make(map[string]int), calm: true}
+	p := planner{t: t, v: v, fates: fates(t, v), load: make(map[string]int), allAlive: true}
 	p.nodes = nodesByID(t)
 	p.incoming = make(map[string]int)
 
@@ -63,7 +63,7 @@ func Plan(t *catalog.Topology, v View) []Step {
 			}
 
 			busy = busy || r.Role != catalog.Voter
-			p.calm = p.calm && v.alive(r.Node)
+			p.allAlive = p.allAlive && v.alive(r.Node)
 		}
 
 		if busy {
@@ -71,12 +71,12 @@ func Plan(t *catalog.Topology, v View) []Step {
 		}
 	}
 
-	p.room = min(max(nodeChanges, takers), maxChanges) - p.moving
+	p.changeBudget = min(max(nodeChanges, takers), maxChanges) - p.moving
 	for i := range t.Shards {
 		p.shard(&t.Shards[i])
 	}
 
-	if p.calm && len(p.steps) == 0 {
+	if p.allAlive && len(p.steps) == 0 {
 		p.balance(takers)
 	}
 	return p.steps
@@ -103,7 +103,9 @@ func (p *planner) addLoad(node string, replicas int) {
 }
 
 // mayAdd reports whether a node may begin to receive another replica.
-func (p *planner) mayAdd(node string) bool { return p.room > 0 && p.incoming[node] < nodeChanges }
+func (p *planner) mayAdd(node string) bool {
+	return p.changeBudget > 0 && p.incoming[node] < nodeChanges
+}
 
 func (p *planner) leave(s *catalog.Shard, node, format string, args ...any) {
 	if !survives(s, p.v, node) {
@@ -114,7 +116,7 @@ func (p *planner) leave(s *catalog.Shard, node, format string, args ...any) {
 }
 
 func (p *planner) add(s *catalog.Shard, node, instead, format string, args ...any) {
-	p.room--
+	p.changeBudget--
 	p.incoming[node]++
 	p.addLoad(node, 1)
 	p.steps = append(p.steps, Step{Shard: s.ID, Epoch: s.Epoch, Node: node, Instead: instead, Reason: fmt.Sprintf(format, args...)})
@@ -145,8 +147,8 @@ func name(t *catalog.Topology, node string) string {
 	return node
 }
 
-// shard plans the next step of a shard: it gives up a learner that is gone, replaces a lost replica, adds a missing one
-// or removes a surplus one.
+// shard plans the next step for a shard. It removes an unreachable learner, replaces a lost replica, adds a missing
+// replica or removes a surplus one.
 func (p *planner) shard(s *catalog.Shard) {
 	if s.Split != nil {
 		return
@@ -187,8 +189,8 @@ func (p *planner) shard(s *catalog.Shard) {
 	}
 }
 
-// trim removes the replica that the shard needs least. It waits while a node is away for a short time, because the node
-// may be restarting.
+// trim removes the replica that the shard needs least. It waits while a node is briefly unreachable, because the node may
+// be restarting.
 func (p *planner) trim(s *catalog.Shard) {
 	victim := slices.MaxFunc(s.Replicas, p.spare(s))
 	if p.fates[victim.Node] == stays {
@@ -202,7 +204,7 @@ func (p *planner) trim(s *catalog.Shard) {
 	p.leave(s, victim.Node, "shard %d has %d replicas and needs %d", s.ID, len(s.Replicas), p.t.Cluster.Replicas)
 }
 
-// spare orders a shard's replicas by how well the shard can do without them. The last one is the first to go.
+// spare returns a comparison that orders a shard's replicas from most to least needed. The last one is removed first.
 func (p *planner) spare(s *catalog.Shard) func(a, b catalog.Replica) int {
 	zoneOf := func(node string) int { return p.inZone(s, p.zone(node), "") }
 	unpinned := func(node string) int {
@@ -221,8 +223,8 @@ func (p *planner) spare(s *catalog.Shard) func(a, b catalog.Replica) int {
 	}
 }
 
-// replace adds a replica for one whose node is lost or draining. If no other node is free, it only gives up replicas of
-// removed nodes.
+// replace adds a replacement for a replica whose node is lost or draining. If no other node is available, it drops the
+// replica without a replacement, but only if its node was removed.
 func (p *planner) replace(s *catalog.Shard, node string) {
 	n, _ := p.t.Node(node)
 	target, ok := p.target(s, node)
@@ -248,7 +250,7 @@ func (p *planner) why(n catalog.Node) string {
 	return fmt.Sprintf("is away for more than %v", RepairAfter(&p.t.Cluster))
 }
 
-// inZone returns the number of a shard's replicas in a zone, without the replica of one node.
+// inZone returns the number of a shard's replicas in a zone, not counting the replica on the node without.
 func (p *planner) inZone(s *catalog.Shard, zone, without string) (count int) {
 	for _, r := range s.Replicas {
 		if r.Node != without && p.zone(r.Node) == zone {
@@ -258,8 +260,8 @@ func (p *planner) inZone(s *catalog.Shard, zone, without string) (count int) {
 	return count
 }
 
-// target returns the node for a shard's next replica: a live one with free disk space, in a zone with the fewest
-// replicas of the shard, then with the fewest replicas overall, then with the smallest id.
+// target picks the node for a shard's next replica among the live nodes with free disk space. It prefers the zone with the
+// fewest replicas of the shard, then the node with the fewest replicas overall, then the smallest id.
 func (p *planner) target(s *catalog.Shard, without string) (string, bool) {
 	byLoad := func(a, b string) int { return cmp.Or(cmp.Compare(p.load[a], p.load[b]), cmp.Compare(a, b)) }
 	best := ""
@@ -303,7 +305,7 @@ func (p *planner) balance(takers int) {
 		}
 	}
 
-	// Nodes above the mean give first. Other nodes would have to get a replica back later.
+	// Take replicas from nodes above the mean first. Any other node would have to get a replica back later.
 	limit := min(max(nodeMoves, takers/2), maxChanges)
 	for _, keep := range []int{len(p.t.Shards) * want / max(takers, 1), 0} {
 		for _, s := range idle {
@@ -322,8 +324,8 @@ func hasRole(s *catalog.Shard, role catalog.Role) bool {
 	return slices.ContainsFunc(s.Replicas, func(r catalog.Replica) bool { return r.Role == role })
 }
 
-// move begins to move a replica of a shard if that improves the balance. A node with at most keep replicas gives one up
-// only for a better zone.
+// move starts to move a replica of a shard if that improves the balance. A node with no more than keep replicas gives one
+// up only to improve the spread over zones.
 func (p *planner) move(s *catalog.Shard, keep int) {
 	first := slices.MaxFunc(s.Replicas, p.spare(s)).Node
 	if to, ok := p.target(s, first); !ok || p.moveIfBetter(s, first, to, keep) {
@@ -340,7 +342,7 @@ func (p *planner) move(s *catalog.Shard, keep int) {
 	}
 }
 
-// moveIfBetter reports whether it has planned the move.
+// moveIfBetter plans a move between two nodes if it is an improvement, and reports whether it did.
 func (p *planner) moveIfBetter(s *catalog.Shard, from, to string, keep int) bool {
 	if p.incoming[to] >= nodeMoves {
 		return false

@@ -169,7 +169,7 @@ func TestTheNumberOfShardsThatChangeAtOnceIsLimited(t *testing.T) {
 	}
 }
 
-func TestRemovalIsRefusedWhereItWouldCostAMajority(t *testing.T) {
+func TestRemovalIsRejectedWhereItWouldCostAMajority(t *testing.T) {
 	topology := &catalog.Topology{Cluster: catalog.Cluster{Replicas: 3}, Nodes: nodes("a", "b", "c", "d"), Shards: shards("a b c")}
 	votes := map[string]bool{"a": true, "b": true, "c": true, "d": false}
 	for name, tt := range map[string]struct {

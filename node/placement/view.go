@@ -1,7 +1,7 @@
-// Package placement plans which node has which replica. It is pure: a plan depends only on the catalog and on which
-// nodes are alive. The leader of the catalog plans for the cluster (plan.go) and for the catalog's own group
-// (voters.go). The leader of each shard changes its Raft group until it matches the catalog (group.go). Every step can
-// be repeated, so a crash of any node between two steps does no harm.
+// Package placement decides which nodes host which replicas. It does no I/O: a plan depends only on the catalog and on a
+// View of the nodes. The catalog's leader plans for the shards (plan.go) and for the catalog's own group (voters.go). The
+// leader of each shard then reconciles its Raft group with the catalog (group.go). Every step is idempotent, so any node
+// may crash between two steps.
 package placement
 
 import (
@@ -12,22 +12,22 @@ import (
 )
 
 const (
-	// DefaultRepairAfter is how long a node may be away before its replicas are replaced.
+	// DefaultRepairAfter is how long a node may be unreachable before its replicas are replaced.
 	DefaultRepairAfter = 5 * time.Minute
-	// learnerAway is how long a node without a vote may be away before it is given up.
+	// learnerAway is how long a non-voting node may be unreachable before it is abandoned.
 	learnerAway = 30 * time.Second
-	// nodeChanges is how many replicas a node may receive at the same time, and nodeMoves how many of them only to
-	// balance. In small clusters, they are also the limits for the whole cluster.
+	// nodeChanges is how many replicas a node may receive concurrently, and nodeMoves is how many of those may be for
+	// rebalancing. In small clusters, these are also the cluster-wide limits.
 	nodeChanges = 8
 	nodeMoves   = 2
-	// maxChanges is how many shards may change at the same time in a cluster of any size. One node may lead them all,
-	// and its snapshots, which share one rate, must not stall.
+	// maxChanges is how many shards may change concurrently in a cluster of any size. One node may lead all of them, and
+	// its snapshot transfers, which share one rate limit, must not stall.
 	maxChanges = 64
 )
 
-// View is what a node knows about the others.
+// View is one node's view of the state of the other nodes.
 type View struct {
-	// Away is how long nodes have been away. It does not contain live nodes.
+	// Away is how long each unreachable node has been unreachable. It has no entries for live nodes.
 	Away map[string]time.Duration
 	// Full contains the nodes whose disks are nearly full.
 	Full map[string]bool
@@ -35,12 +35,12 @@ type View struct {
 	Catalog map[string]bool
 }
 
-// Abandoned reports whether a node that has not joined yet has been away for too long.
+// Abandoned reports whether a node that is still joining has been unreachable for too long.
 func Abandoned(v View, node string) bool { return v.Away[node] >= learnerAway }
 
 func (v View) alive(node string) bool { return v.Away[node] == 0 }
 
-// RepairAfter returns how long a node may be away before its replicas are replaced; 0 means forever.
+// RepairAfter returns how long a node may be unreachable before its replicas are replaced; 0 means forever.
 func RepairAfter(c *catalog.Cluster) time.Duration {
 	switch {
 	case c.RepairAfter < 0:
@@ -51,8 +51,8 @@ func RepairAfter(c *catalog.Cluster) time.Duration {
 	return time.Duration(c.RepairAfter) * time.Millisecond
 }
 
-// Partitioned reports whether more than a third of the nodes with replicas or votes are away. That may be a partition,
-// so no replicas are replaced until it ends.
+// Partitioned reports whether more than a third of the nodes with replicas or votes are unreachable. That may be a network
+// partition, so no replicas are replaced while it lasts.
 func Partitioned(t *catalog.Topology, v View) bool {
 	all := 0
 	away := 0
@@ -100,10 +100,10 @@ type fate int
 const (
 	stays fate = iota
 	moves      // the node is draining
-	lost       // the node was removed or has been away for too long
+	lost       // the node was removed or has been unreachable for too long
 )
 
-// fates returns the fate of each node whose replicas do not stay.
+// fates returns the fate of each node whose replicas must be moved or replaced.
 func fates(t *catalog.Topology, v View) map[string]fate {
 	after := RepairAfter(&t.Cluster)
 	if after > 0 && Partitioned(t, v) {

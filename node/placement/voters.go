@@ -8,12 +8,12 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 )
 
-// maxCatalogVoters limits the voters of the catalog, unless shards have more. More voters would only make it slower.
+// maxCatalogVoters limits the number of catalog voters, unless shards have more. Additional voters would only slow it
+// down.
 const maxCatalogVoters = 5
 
-// CatalogVoters returns how many voters the catalog's group has in a cluster of so many nodes. It is an odd number:
-// with two voters, the loss of either node would stop the cluster, so a second node gets no vote until there is a
-// third.
+// CatalogVoters returns the number of catalog voters for a cluster with the given number of nodes. The number is odd: with
+// two voters, the loss of either node would stop the cluster, so the second node gets no vote until there is a third.
 func CatalogVoters(nodes, replicas int) int {
 	return (min(nodes, max(maxCatalogVoters, replicas))-1)/2*2 + 1
 }
@@ -43,7 +43,8 @@ func VotersNeeded(t *catalog.Topology, v View) int {
 		return most
 	}
 
-	// Fewer voters are better if only they survive the loss of a zone, and if they tolerate as many failures as a shard.
+	// Prefer fewer voters if that is the only way to survive the loss of a zone, as long as they tolerate as many failures
+	// as a shard does.
 	for voters := most; tolerated(voters) >= max(tolerated(t.Cluster.Replicas), 1); voters -= 2 {
 		if surviveAZone(voters, zones) {
 			return voters
@@ -86,7 +87,7 @@ func Catalog(t *catalog.Topology, v View, g Group) (Change, bool) {
 		votes, member := g.Members[replica(n.ID)]
 		switch {
 		case n.State == catalog.Removed && member:
-			if c, ok := g.out(catalog.Replica{Node: n.ID, Gen: 1}); ok {
+			if c, ok := g.nextRemovalStep(catalog.Replica{Node: n.ID, Gen: 1}); ok {
 				return c, true
 			}
 		case n.State == catalog.Removed:
@@ -108,7 +109,8 @@ func Catalog(t *catalog.Topology, v View, g Group) (Change, bool) {
 
 	crowd := func(node string) int { return inZone[nodes[node].Zone] }
 
-	// The voter that the group needs least comes first: lost, then draining, then in a crowded zone, and the leader last.
+	// Sort the voters for demotion: lost nodes first, then draining nodes, then those in crowded zones, and the leader
+	// last.
 	slices.SortFunc(voters, func(a, b string) int {
 		return cmp.Or(cmp.Compare(judged[b], judged[a]), cmp.Compare(v.Away[b], v.Away[a]), cmp.Compare(crowd(b), crowd(a)),
 			cmp.Compare(leads(g, a), leads(g, b)), cmp.Compare(b, a))
@@ -126,8 +128,8 @@ func Catalog(t *catalog.Topology, v View, g Group) (Change, bool) {
 	next := slices.IndexFunc(learners, func(node string) bool { return g.CaughtUp(replica(node)) })
 	betterZone := next >= 0 && spare != "" && v.alive(spare) && crowd(spare) > crowd(learners[next])+1
 	switch {
-	case len(voters) > want, spare != "" && judged[spare] == lost && next >= 0: // a dead voter leaves before another one comes
-		return g.unvote(replica(spare))
+	case len(voters) > want, spare != "" && judged[spare] == lost && next >= 0: // demote a dead voter before promoting its replacement
+		return g.demote(replica(spare))
 	case next >= 0 && (len(voters) < want || judged[spare] == moves || betterZone):
 		return Change{Action: Promote, Replica: replica(learners[next]), Node: learners[next]}, true
 	}
@@ -142,8 +144,8 @@ func leads(g Group, node string) int {
 	return 0
 }
 
-// unvote takes the vote of a replica, which stays a member.
-func (g Group) unvote(id string) (Change, bool) {
+// demote returns the change that demotes a voter. The replica stays a member of the group.
+func (g Group) demote(id string) (Change, bool) {
 	c := Change{Action: Demote, Replica: id, Node: nodeOf(id)}
 	switch {
 	case !g.keepsMajority(id):

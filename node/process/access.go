@@ -16,8 +16,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// needsCredentials reports whether the callers of a listener need credentials. Their own address does not matter, because
-// it may be that of a proxy.
+// needsCredentials reports whether the clients of a listener must authenticate. The client's address is not considered,
+// because it may be a proxy's.
 func (c *Config) needsCredentials(l net.Listener) bool {
 	return c.Auth || !isLoopback(l)
 }
@@ -27,7 +27,7 @@ func isLoopback(l net.Listener) bool {
 	return err == nil && at.Addr().IsLoopback()
 }
 
-// auth returns which callers need credentials.
+// auth determines which listeners require credentials.
 func (c *Config) auth(grpc, http net.Listener, ports []*port) (rpc.Auth, error) {
 	for _, p := range ports {
 		if p.Foreign != nil && c.needsCredentials(p.socket) && p.Foreign.KeyFile == "" && len(c.Anonymous) == 0 {
@@ -41,11 +41,11 @@ func (c *Config) auth(grpc, http net.Listener, ports []*port) (rpc.Auth, error) 
 	return rpc.Auth{GRPC: c.needsCredentials(grpc), HTTP: c.needsCredentials(http), Anonymous: c.Anonymous}, nil
 }
 
-// NeedsCredentials reports whether callers of the gRPC or HTTP listener need credentials.
+// NeedsCredentials reports whether clients of the gRPC or HTTP listener need credentials.
 func (p *Process) NeedsCredentials() bool { return p.auth.GRPC || p.auth.HTTP }
 
-// lentPrincipal returns the function that finds the principal as which the callers of a foreign port act.
-func (p *Process) lentPrincipal(cfg *Config, at *port) func(context.Context) (*access.Principal, error) {
+// portPrincipal returns a function that looks up the principal that all clients of a foreign-protocol port act as.
+func (p *Process) portPrincipal(cfg *Config, at *port) func(context.Context) (*access.Principal, error) {
 	if at.Foreign.KeyFile != "" {
 		return (&keyFile{path: at.Foreign.KeyFile, server: p.server, log: p.log.With("flag", "--"+at.Name+"-key-file")}).principal
 	}
@@ -56,10 +56,10 @@ func (p *Process) lentPrincipal(cfg *Config, at *port) func(context.Context) (*a
 	}
 }
 
-// keyFileInterval is how long the contents of a key file are used before it is read again.
+// keyFileInterval is how long the contents of a key file are cached.
 const keyFileInterval = time.Second
 
-// keyFile is a file with an API key. It may be missing at the start, because keys are created in a running cluster.
+// keyFile is a file that contains an API key. It may be missing at startup, because keys are created in a running cluster.
 type keyFile struct {
 	path    string
 	server  *rpc.Server
@@ -92,7 +92,7 @@ func (f *keyFile) read() *keyReading {
 	return r
 }
 
-// principal returns the principal of the key. It is valid only while the file has that key.
+// principal returns the principal of the key. The principal is valid only while the file contains that key.
 func (f *keyFile) principal(ctx context.Context) (_ *access.Principal, err error) {
 	defer func() {
 		if !f.failing.Swap(err != nil) && err != nil {
@@ -106,7 +106,7 @@ func (f *keyFile) principal(ctx context.Context) (_ *access.Principal, err error
 	}
 
 	p, err := f.server.Identify(ctx, access.Credential{Token: r.key}, true)
-	if serve.KindOf(err) == serve.Exhausted { // the key has failed many times
+	if serve.KindOf(err) == serve.Exhausted { // rate-limited after too many failed attempts
 		err = serve.Errorf(serve.Unauthenticated, "%v", err)
 	}
 	if err != nil {

@@ -19,7 +19,7 @@ type adapter struct {
 	shared bool // other nodes run in this process
 }
 
-// MayRemove implements cluster.Node. A removed node ends its process, now and at every later start.
+// MayRemove implements cluster.Node. A removed node exits its process, immediately and at every later start.
 func (a adapter) MayRemove(id string, force bool) error {
 	if a.shared {
 		return fsm.Errorf(fsm.Conflict, "the nodes of holdfast dev share one process and cannot be removed: use holdfast start to try removals")

@@ -136,7 +136,7 @@ func (garbage) Unmarshal(b []byte, v any) error {
 }
 func (garbage) Name() string { return "proto" }
 
-func TestDataAfterBodyIsRefused(t *testing.T) {
+func TestDataAfterBodyIsRejected(t *testing.T) {
 	c := holdfasttest.Start(t, 1)
 	r := rest{t, c.URL(0)}
 	r.ok("POST", "/api/v1/policies", `{"name":"api","algorithm":"token_bucket","rate_limit":5,"time_window":3600}`)

@@ -26,12 +26,12 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Every planted secret and personal value contains one of these.
+// Every injected secret and personal value contains one of these.
 const canary, canaryIP, canaryNumber = "canary", "203.0.113.77", "770077007700"
 
-// planted are requests: method, path, body, and the beginning of the status if it is an error. $NAME is the last value of
+// canaryRequests are requests: method, path, body, and the beginning of the status if it is an error. $NAME is the last value of
 // that field in a response.
-const planted = `POST /api/v1/flags/shop/none/guard {"message":"canary"} 404
+const canaryRequests = `POST /api/v1/flags/shop/none/guard {"message":"canary"} 404
 PUT /api/v1/flag-webhooks/shop/chat {"url":"http://127.0.0.1:1/canary?token=canary","secret":"whsec_canarycanarycanarycanarycanaryAA"}
 PUT /api/v1/logout-receivers/chat {"url":"http://127.0.0.1:1/canary?token=canary"}
 POST /api/v1/keys {"name":"ci","grants":["read"]}
@@ -176,7 +176,7 @@ func plant(m protoreflect.Message, depth int) {
 	}
 }
 
-func (g *guarded) withCanaries(method, path, body, key string) (status int, answer string) {
+func (g *guarded) withCanaries(method, path, body, key string) (status int, respBody string) {
 	q, err := http.NewRequestWithContext(g.t.Context(), method, "http://"+g.HTTPAddr()+path, strings.NewReader(body))
 	if err != nil {
 		g.t.Fatal(err)
@@ -197,19 +197,19 @@ func (g *guarded) withCanaries(method, path, body, key string) (status int, answ
 	return r.StatusCode, string(text)
 }
 
-// plantOverHTTP sends the planted requests, also malformed and without the grant. It returns the secrets in the answers.
-func (g *guarded) plantOverHTTP(admin, tenant string) (secrets []string) {
+// sendCanariesOverHTTP sends the canary requests, also malformed and without the grant. It returns the secrets in the responses.
+func (g *guarded) sendCanariesOverHTTP(admin, tenant string) (secrets []string) {
 	form := regexp.MustCompile(`^(\S+) (\S+) ?(.*?)(?: (4\d*))?$`)
 	fields := regexp.MustCompile(`"(token|refresh_token|lease_token|secret|session_id|task_id|file_id)": ?"([^"]+)"`)
 	values := []string(nil)
-	for line := range strings.SplitSeq(planted, "\n") {
+	for line := range strings.SplitSeq(canaryRequests, "\n") {
 		q := form.FindStringSubmatch(strings.NewReplacer(values...).Replace(line))
-		status, answer := g.withCanaries(q[1], q[2], q[3], admin)
+		status, respBody := g.withCanaries(q[1], q[2], q[3], admin)
 		if want := cmp.Or(q[4], "2"); !strings.HasPrefix(fmt.Sprint(status), want) {
-			g.t.Errorf("%s: got %d %.300s, want a status that begins with %s", line, status, answer, want)
+			g.t.Errorf("%s: got %d %.300s, want a status that begins with %s", line, status, respBody, want)
 		}
 
-		for _, f := range fields.FindAllStringSubmatch(answer, -1) {
+		for _, f := range fields.FindAllStringSubmatch(respBody, -1) {
 			if values = slices.Insert(values, 0, "$"+f[1], f[2]); f[1] != "task_id" && f[1] != "file_id" {
 				secrets = append(secrets, f[2])
 			}
@@ -270,7 +270,7 @@ func TestSecretsAndPersonalValuesReachNoLogMetricSpanOrAuditRecord(t *testing.T)
 	admin := g.key("admin")
 	tenant := g.key("admin:*:other/*")
 	wrong := keys.Generate()
-	secrets := append(g.plantOverHTTP(admin, tenant), admin, tenant, wrong, canary, canaryIP, canaryNumber,
+	secrets := append(g.sendCanariesOverHTTP(admin, tenant), admin, tenant, wrong, canary, canaryIP, canaryNumber,
 		hex.EncodeToString([]byte(canary)), base64.StdEncoding.EncodeToString([]byte(canary)), base64.StdEncoding.EncodeToString([]byte(`"canar`)))
 
 	for _, command := range []string{"put 0 0 9 6\r\ncanary", "peek-ready", "pause-tube default 1", "put 0 0 9 2\r\ncanary", canary} {

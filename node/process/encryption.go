@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/node"
 )
 
-// encryptionMetrics reports the encryption of a node's data directory. It reports nothing for a plain directory.
+// encryptionMetrics reports the encryption status of a node's data directory, or nothing if the directory is unencrypted.
 type encryptionMetrics struct {
 	node        *node.Node
 	key, failed *prometheus.Desc

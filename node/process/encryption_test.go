@@ -23,7 +23,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/storagetest"
 )
 
-const plantedValue = "planted-Hf9rT1xNe5"
+const canaryValue = "planted-Hf9rT1xNe5"
 
 // encryptedNode is a node that is restarted with different key rings.
 type encryptedNode struct {
@@ -42,7 +42,7 @@ func (n *encryptedNode) run(ring storagetest.Ring, f func(*process.Process)) err
 	defer cancel()
 
 	cfg := process.Config{GRPC: "127.0.0.1:0", HTTP: "127.0.0.1:0", Peer: "127.0.0.1:0", Node: node.Config{
-		Name: "n1", Zone: plantedValue, Dir: n.dir, Gossip: "127.0.0.1:0", Shards: 1, Replicas: 1, Bootstrap: true, BoltLog: n.bolt,
+		Name: "n1", Zone: canaryValue, Dir: n.dir, Gossip: "127.0.0.1:0", Shards: 1, Replicas: 1, Bootstrap: true, BoltLog: n.bolt,
 		LogBytes: 64 << 10, Timing: shard.Timing{Heartbeat: 100 * time.Millisecond, Commit: 50 * time.Millisecond},
 	}}
 
@@ -72,7 +72,7 @@ func (n *encryptedNode) run(ring storagetest.Ring, f func(*process.Process)) err
 	defer func() { _ = cl.Close() }()
 
 	store := cl.Sessions().Saved()
-	value := strings.Repeat(plantedValue, 200)
+	value := strings.Repeat(canaryValue, 200)
 	for i := range n.saved.Load() {
 		if got, _, err := store.Find(ctx, fmt.Sprint(i)); err != nil || string(got) != value {
 			t.Fatalf("value %d: got %d bytes, %v; want %d bytes", i, len(got), err, len(value))
@@ -127,9 +127,9 @@ func TestADataDirectoryIsEncryptedAndRotatedUnderLoad(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			n := &encryptedNode{t: t, dir: t.TempDir(), bolt: bolt}
-			planted := map[string]string{"state": plantedValue, "raft": plantedValue, "catalog": plantedValue, "node-key.pem": "PRIVATE KEY"}
+			canaries := map[string]string{"state": canaryValue, "raft": canaryValue, "catalog": canaryValue, "node-key.pem": "PRIVATE KEY"}
 			err := n.run(nil, func(p *process.Process) {
-				planted["join-secret"] = p.Node.JoinSecret()
+				canaries["join-secret"] = p.Node.JoinSecret()
 				err := n.run(storagetest.Ring{1}, nil)
 				if _, missing := os.Stat(filepath.Join(n.dir, crypt.KeysFile)); err == nil || missing == nil {
 					t.Fatalf("a second node began to encrypt a directory that is in use: %v", err)
@@ -139,7 +139,7 @@ func TestADataDirectoryIsEncryptedAndRotatedUnderLoad(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			for part, text := range planted {
+			for part, text := range canaries {
 				if holders(t, filepath.Join(n.dir, part), []byte(text)) == nil {
 					t.Errorf("without encryption, the search finds nothing in %s", part)
 				}
@@ -155,7 +155,7 @@ func TestADataDirectoryIsEncryptedAndRotatedUnderLoad(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			for _, text := range planted {
+			for _, text := range canaries {
 				if files := holders(t, n.dir, []byte(text)); files != nil {
 					t.Errorf("%q is in %v", text, files)
 				}

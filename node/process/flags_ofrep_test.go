@@ -27,7 +27,7 @@ func (l deaf) Accept() (net.Conn, error) {
 	}
 }
 
-func TestNodeWithoutCatalogAnswersOFREP(t *testing.T) {
+func TestNodeWithoutCatalogServesOFREP(t *testing.T) {
 	c := holdfasttest.Start(t, 1)
 	flag := &pb.PutRequest{Project: "default", Key: "f", Definition: `{"state": "ENABLED", "variants": {"on": true}, "defaultVariant": "on"}`}
 	if _, err := pb.NewFlagsClient(dial(t, c)).Put(t.Context(), flag); err != nil {

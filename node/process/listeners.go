@@ -22,7 +22,7 @@ type TLS struct {
 	servertls.Config
 	// Optional also accepts gRPC and HTTP without TLS.
 	Optional bool
-	// Plaintext names listeners that stay without TLS, as in ListenError.
+	// Plaintext lists the listeners that do not use TLS, by the names in ListenError.Name.
 	Plaintext []string
 }
 
@@ -32,22 +32,22 @@ func (c *Config) Secures(listener string) bool {
 	return !slices.Contains(c.TLS.Plaintext, listener) && (c.TLS.Node.Cert != "" || hasOwn)
 }
 
-// The maximum number of connections of strangers on the public listener, and on each other one.
-const maxVisitors, maxStrangers = 4096, 1024
+// The maximum number of unauthenticated connections on the public listener, and on each other listener.
+const maxPublicPreauthConns, maxPreauthConns = 4096, 1024
 
 const useHTTPS = "HTTP/1.0 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: 42\r\n\r\nThis port uses TLS: connect with https://\n"
 
 // useTLS is an empty GOAWAY frame of HTTP/2 with the error INADEQUATE_SECURITY. The SDK recognizes it.
 const useTLS = "\x00\x00\x08\x07\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x0c"
 
-// guard puts limits and TLS in front of the servers.
+// guard wraps listeners with connection limits and TLS.
 type guard struct {
-	cfg      *Config
-	certs    *servertls.Certificates
-	refusals *prometheus.CounterVec
+	cfg        *Config
+	certs      *servertls.Certificates
+	rejections *prometheus.CounterVec
 }
 
-// newGuard reads the certificates, and adds to cfg what follows from them.
+// newGuard loads the TLS certificates and fills in the parts of cfg that depend on them.
 func newGuard(cfg *Config) (*guard, error) {
 	for _, l := range cfg.Listeners {
 		if l.Public == nil {
@@ -71,14 +71,14 @@ func newGuard(cfg *Config) (*guard, error) {
 	cfg.Node.CertificateExpiry = certs.Expiry
 	cfg.Limits.Proxies = cfg.TrustedProxies
 	cfg.Node.CertificateExpired = certs.NodeExpired
-	return &guard{cfg: cfg, certs: certs, refusals: prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "holdfast_listener_refusals_total", Help: "Connections and requests that a limit or a failed TLS handshake has ended.",
+	return &guard{cfg: cfg, certs: certs, rejections: prometheus.NewCounterVec(prometheus.CounterOpts{
+		Name: "holdfast_listener_refusals_total", Help: "Connections and requests rejected because of a limit or a failed TLS handshake.",
 	}, []string{"listener", "reason"})}, nil
 }
 
 // watch reloads the certificates until Close.
 func (p *Process) watch(g *guard, metrics *rpc.Metrics) {
-	for _, c := range append(g.certs.Metrics(), g.refusals) {
+	for _, c := range append(g.certs.Metrics(), g.rejections) {
 		metrics.Register(c)
 	}
 
@@ -92,17 +92,17 @@ func (p *Process) watch(g *guard, metrics *rpc.Metrics) {
 	p.work.Go(func() { g.certs.Run(ctx) })
 }
 
-// protect returns the listener for a gRPC or HTTP server that may use the given number of files.
+// protect wraps the listener of a gRPC or HTTP server that may use the given number of file descriptors.
 func (g *guard) protect(name string, l net.Listener, files int) net.Listener {
 	port := servertls.Port{Optional: g.cfg.TLS.Optional, Refusal: useHTTPS}
-	places := min(max(files/4, 1), maxStrangers)
+	maxConns := min(max(files/4, 1), maxPreauthConns)
 	bound := rpc.Bound
 	isSigned := slices.ContainsFunc(g.cfg.Listeners, func(l serve.Listener) bool { return l.Name == name && l.Signed != nil })
 	switch {
 	case isSigned:
 		port.Config = g.certs.Private(tls.NoClientCert, "http/1.1")
-	case name == "peer": // package raftnet has its own TLS and its own limits for strangers
-		places = 0
+	case name == "peer": // package raftnet has its own TLS and its own limits for unauthenticated clients
+		maxConns = 0
 	case name == "grpc":
 		port.Config = g.certs.Private(tls.VerifyClientCertIfGiven, "h2")
 		port.Refusal = useTLS
@@ -112,21 +112,21 @@ func (g *guard) protect(name string, l net.Listener, files int) net.Listener {
 		bound = rpc.BoundPublic
 		port.Config = g.publicConfig(name)
 		port.Optional = false
-		places = min(files, maxVisitors)
+		maxConns = min(files, maxPublicPreauthConns)
 
 		isForRoutes := func(l serve.Listener) bool { return l.Name == name && l.Public.Routes }
-		if slices.ContainsFunc(g.cfg.Listeners, isForRoutes) { // callers with a ticket or a write key need connections too
-			places = min(max(files/2, 1), maxVisitors)
+		if slices.ContainsFunc(g.cfg.Listeners, isForRoutes) { // clients with a ticket or a write key need connections too
+			maxConns = min(max(files/2, 1), maxPublicPreauthConns)
 		}
 	}
 	if name != "grpc" && name != "peer" { // the others serve HTTP/1.1, which has no flow control of its own
 		l = limitUnsent(l)
 	}
 
-	// A proxy on this machine exposes a listener on loopback.
+	// A local proxy can expose even a loopback listener to remote clients.
 	if g.cfg.needsCredentials(l) || len(g.cfg.TrustedProxies) > 0 {
-		l = g.limit(name, l, places)
-		files = max(files-places, 1)
+		l = g.limit(name, l, maxConns)
+		files = max(files-maxConns, 1)
 	}
 	l = bound(l, files)
 	if port.Config == nil || !g.cfg.Secures(name) {
@@ -142,22 +142,22 @@ func (g *guard) publicConfig(name string) *tls.Config {
 	return g.certs.Public(public.Certificates, public.UsesACME())
 }
 
-func (g *guard) limit(name string, l net.Listener, places int) net.Listener {
-	return preauth.Listen(l, places, g.cfg.Limits, func(reason string) { g.refusals.WithLabelValues(name, reason).Inc() })
+func (g *guard) limit(name string, l net.Listener, maxConns int) net.Listener {
+	return preauth.Listen(l, maxConns, g.cfg.Limits, func(reason string) { g.rejections.WithLabelValues(name, reason).Inc() })
 }
 
 func (g *guard) secure(name string, l net.Listener, port servertls.Port) net.Listener {
-	port.Failed = g.refusals.WithLabelValues(name, "handshake").Inc
+	port.Failed = g.rejections.WithLabelValues(name, "handshake").Inc
 	return g.certs.Listen(l, port)
 }
 
-// protectForeign returns the listener for the server of a foreign protocol, whose callers act as lent. They are strangers only
-// during the handshake.
-func (g *guard) protectForeign(p *port, files int, server *rpc.Server, lent func(context.Context) (*access.Principal, error)) net.Listener {
+// protectForeign wraps the listener of a foreign-protocol server, whose clients act as the principal that portPrincipal
+// returns. A connection counts as unauthenticated only during the handshake.
+func (g *guard) protectForeign(p *port, files int, server *rpc.Server, portPrincipal func(context.Context) (*access.Principal, error)) net.Listener {
 	name := p.Name
-	l := g.limit(name, p.socket, min(max(files/8, 1), maxStrangers))
+	l := g.limit(name, p.socket, min(max(files/8, 1), maxPreauthConns))
 	if !g.cfg.Secures(name) {
-		return trusting{l}
+		return trustedListener{l}
 	}
 
 	auth := tls.NoClientCert
@@ -167,15 +167,15 @@ func (g *guard) protectForeign(p *port, files int, server *rpc.Server, lent func
 
 	admit := func(ctx context.Context, raw net.Conn, state tls.ConnectionState) (valid func() bool, _ error) {
 		if auth != tls.NoClientCert {
-			from, _ := netip.ParseAddrPort(raw.RemoteAddr().String()) // other networks than TCP have no address
-			caller, err := server.Identify(ctx, access.Credential{Certificate: state.VerifiedChains[0][0], Addr: from.Addr().Unmap()}, true)
+			from, _ := netip.ParseAddrPort(raw.RemoteAddr().String()) // networks other than TCP have no address
+			client, err := server.Identify(ctx, access.Credential{Certificate: state.VerifiedChains[0][0], Addr: from.Addr().Unmap()}, true)
 			if err == nil {
-				err = mayBorrow(ctx, p.Foreign.Area, caller, lent)
+				err = checkNoEscalation(ctx, p.Foreign.Area, client, portPrincipal)
 			}
 			if err != nil {
 				return nil, err
 			}
-			valid = caller.Valid
+			valid = client.Valid
 		}
 
 		trust(raw)
@@ -185,9 +185,9 @@ func (g *guard) protectForeign(p *port, files int, server *rpc.Server, lent func
 	return g.secure(name, l, servertls.Port{Config: g.certs.Private(auth), Admit: admit})
 }
 
-// mayBorrow returns an error if a caller would gain rights in an area by acting as lent.
-func mayBorrow(ctx context.Context, area access.Area, caller *access.Principal, lent func(context.Context) (*access.Principal, error)) error {
-	key, err := lent(ctx)
+// checkNoEscalation returns an error if a client would gain privileges in an area by acting as the port's principal.
+func checkNoEscalation(ctx context.Context, area access.Area, client *access.Principal, portPrincipal func(context.Context) (*access.Principal, error)) error {
+	key, err := portPrincipal(ctx)
 	if err != nil {
 		return err
 	}
@@ -196,25 +196,25 @@ func mayBorrow(ctx context.Context, area access.Area, caller *access.Principal, 
 		if g.Area != area && g.Area != access.Everything {
 			continue
 		}
-		if g.Area = area; !caller.Covers(g) {
+		if g.Area = area; !client.Covers(g) {
 			return fmt.Errorf("the client certificate lacks the grant %v of the port's key", g)
 		}
 	}
 	return nil
 }
 
-// trusting is a listener whose callers need no credential.
-type trusting struct{ net.Listener }
+// trustedListener is a listener whose clients need no credentials.
+type trustedListener struct{ net.Listener }
 
 // Accept implements net.Listener.
-func (l trusting) Accept() (net.Conn, error) {
+func (l trustedListener) Accept() (net.Conn, error) {
 	c, err := l.Listener.Accept()
 	trust(c)
 	return c, err
 }
 
 func trust(c net.Conn) {
-	if stranger, ok := c.(*preauth.Conn); ok {
-		stranger.Trust()
+	if preauthConn, ok := c.(*preauth.Conn); ok {
+		preauthConn.Trust()
 	}
 }

@@ -25,8 +25,8 @@ func TestUndecodableRequestIsInvalid(t *testing.T) {
 		"/holdfast.v1.Limits/Check", "/holdfast.v1.Policies/GetPolicy", "/holdfast.v1.Cluster/Status", "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit",
 		"/grpc.health.v1.Health/Check",
 	} {
-		var answer []byte
-		err := conn.Invoke(t.Context(), method, []byte{0xff, 0xff, 0xff}, &answer, grpc.ForceCodec(rawBytes{}))
+		var resp []byte
+		err := conn.Invoke(t.Context(), method, []byte{0xff, 0xff, 0xff}, &resp, grpc.ForceCodec(rawBytes{}))
 		if status.Code(err) != codes.InvalidArgument {
 			t.Errorf("%s: got error %v, want INVALID_ARGUMENT", method, err)
 		}
@@ -47,8 +47,8 @@ func TestUndecodableStreamRequestIsInvalid(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		var answer []byte
-		if err := st.RecvMsg(&answer); status.Code(err) != codes.InvalidArgument {
+		var resp []byte
+		if err := st.RecvMsg(&resp); status.Code(err) != codes.InvalidArgument {
 			t.Errorf("%s: got error %v, want INVALID_ARGUMENT", method, err)
 		}
 	}
@@ -57,9 +57,9 @@ func TestUndecodableStreamRequestIsInvalid(t *testing.T) {
 func TestChecksWithoutUTF8CanHaveIdempotencyKey(t *testing.T) {
 	conn := dial(t, holdfasttest.Start(t, 1))
 	for _, key := range []string{"", "once", "once"} {
-		var answer []byte
+		var resp []byte
 		ctx := metadata.AppendToOutgoingContext(t.Context(), "idempotency-key", key)
-		if err := conn.Invoke(ctx, "/holdfast.v1.Limits/Check", []byte("\x0a\x02\xff\xfe"), &answer, grpc.ForceCodec(rawBytes{})); err != nil {
+		if err := conn.Invoke(ctx, "/holdfast.v1.Limits/Check", []byte("\x0a\x02\xff\xfe"), &resp, grpc.ForceCodec(rawBytes{})); err != nil {
 			t.Errorf("with key %q: %v", key, err)
 		}
 	}

@@ -8,18 +8,18 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// foreignGrace is how long the servers of foreign protocols may take to hand back what their connections hold.
+// foreignGrace is how long foreign-protocol servers may take at shutdown to release what their connections hold.
 const foreignGrace = 4 * time.Second
 
 // port is an open listener of a data type.
 type port struct {
 	serve.Listener
 	socket net.Listener
-	stop   func(context.Context) // ends the server of a foreign protocol; nil until that has started
+	stop   func(context.Context) // stops the foreign-protocol server; nil until the server has started
 }
 
 // openPorts opens the listeners of the data types. After an error, it also returns those that are open.
-func openPorts(ctx context.Context, cfg *Config, g *guard, files share) (ports []*port, _ error) {
+func openPorts(ctx context.Context, cfg *Config, g *guard, files fileBudget) (ports []*port, _ error) {
 	for _, l := range cfg.Listeners {
 		if l.Addr == "" {
 			continue
@@ -38,7 +38,7 @@ func openPorts(ctx context.Context, cfg *Config, g *guard, files share) (ports [
 	return ports, nil
 }
 
-// serveForeign starts the servers of foreign protocols, which share a number of connections. Close stops them.
+// serveForeign starts the foreign-protocol servers, which share one connection limit. Close stops them.
 func (p *Process) serveForeign(g *guard, connections int) error {
 	local, err := p.server.Local()
 	if err != nil {
@@ -53,7 +53,7 @@ func (p *Process) serveForeign(g *guard, connections int) error {
 	}
 
 	for _, at := range foreign {
-		share, lent := max(connections/len(foreign), 1), p.lentPrincipal(g.cfg, at)
+		share, lent := max(connections/len(foreign), 1), p.portPrincipal(g.cfg, at)
 		at.stop = at.Foreign.Serve(serve.ForeignEnv{
 			Listener: g.protectForeign(at, share, p.server, lent),
 			Node:     adapter{Node: p.Node}, Local: local, Log: p.log, Connections: share, Principal: lent,
@@ -84,7 +84,7 @@ func (p *Process) CloseForeign(ctx context.Context) {
 	}
 }
 
-// publicURL returns the base of links to public routes. Without --public-url, it leads to a port of this node.
+// publicURL returns the base URL of the public routes. Without --public-url, it points to a port of this node.
 func publicURL(cfg *Config, api net.Listener, ports []*port) (base string, given bool) {
 	for _, l := range cfg.Listeners {
 		if l.Public != nil && l.Public.URL != "" {

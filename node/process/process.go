@@ -1,5 +1,5 @@
-// Package process runs a node together with its gRPC and HTTP servers. It connects the packages node and rpc, which do
-// not know each other.
+// Package process runs a node together with its gRPC and HTTP servers. It wires together the packages node and rpc, which
+// do not import each other.
 package process
 
 import (
@@ -42,19 +42,19 @@ type Config struct {
 	Options []serve.Options
 	// Listeners are the ports of data types. Those without an address stay closed.
 	Listeners []serve.Listener
-	// Auth makes loopback listeners need credentials. All others always do.
+	// Auth requires credentials on loopback listeners too. All other listeners always require them.
 	Auth bool
-	// Anonymous are the grants of callers without a credential on listeners that need one.
+	// Anonymous are the grants of unauthenticated clients on listeners that require credentials.
 	Anonymous []access.Grant
 	// TLS secures the listeners for clients.
 	TLS TLS
-	// Limits apply to each address that connects. Start sets its Proxies.
+	// Limits apply per client address. Start sets Limits.Proxies.
 	Limits preauth.Limits
-	// TrustedProxies are the networks whose X-Forwarded-For header is believed.
+	// TrustedProxies are the networks whose X-Forwarded-For header is trusted.
 	TrustedProxies []netip.Prefix
 	// GeoIP is a MaxMind database with the countries of addresses. It is optional.
 	GeoIP string
-	// Advertise is the host at which others reach this node. Default: that of each address.
+	// Advertise is the host at which clients and peers reach this node. Default: the host of each listen address.
 	Advertise string
 	// PeerAdvertise replaces Advertise for traffic between nodes.
 	PeerAdvertise string
@@ -78,12 +78,13 @@ type Config struct {
 	Hosts []string
 	// Origins lists the origins of web pages that may evaluate feature flags. "*" allows all.
 	Origins []string
-	// Nodes is the number of nodes in this process. Several share its file descriptors, and cannot be removed. 0 means 1.
+	// Nodes is the number of nodes in this process; 0 means 1. Nodes that share a process also share its file descriptors,
+	// and cannot be removed from the cluster.
 	Nodes int
 }
 
-// readTimeout is the maximum time for reading a request. It is longer than the timeout of calls, because net/http
-// cancels a call that is still running then.
+// readTimeout is the maximum time for reading a request. It is longer than the call timeout, because net/http cancels a
+// call that is still running when the read timeout expires.
 const readTimeout = 15 * time.Second
 
 // reasonInterval is how often WaitReady logs why the node is not ready yet.
@@ -105,8 +106,8 @@ type Process struct {
 	err        error
 }
 
-// Start starts a node and its servers. It returns when the node has joined its cluster. Until then, only health checks
-// and metrics work. ctx is only for the start, not for the running process.
+// Start starts a node and its servers. It returns when the node has joined its cluster. Until then, only health checks and
+// metrics work. ctx covers only the startup; cancelling it later does not stop the process.
 func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 	var open []net.Listener
 	defer func() {
@@ -198,7 +199,7 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 		return nil, err
 	}
 
-	cfg.Node.DistrustLoopback = p.auth.GRPC && p.auth.HTTP // a member may do everything
+	cfg.Node.DistrustLoopback = p.auth.GRPC && p.auth.HTTP // a cluster member has full access
 	sources := monitor.Sources{Version: cfg.Node.Version, Metrics: metrics.Gatherer(), Slow: &monitor.SlowCalls{}}
 	metrics.SetObserver(sources.Slow.Observe)
 
@@ -356,8 +357,8 @@ func (p *Process) FirstAdminKey(ctx context.Context) (string, error) {
 	return keys.FirstAdminKey(ctx, local)
 }
 
-// Close shuts down: it accepts no more requests, hands leadership over, waits for requests in progress until ctx ends,
-// and stops the node.
+// Close shuts down gracefully: it stops accepting requests, transfers leadership, waits for in-flight requests until ctx
+// is done, and stops the node.
 func (p *Process) Close(ctx context.Context) error {
 	p.once.Do(func() {
 		p.CloseForeign(ctx)
@@ -370,7 +371,7 @@ func (p *Process) Close(ctx context.Context) error {
 			}
 		}
 
-		// Hand leadership over before closing the streams of SDKs, so that they move to the new leaders.
+		// Transfer leadership before closing the SDKs' streams, so that the SDKs move to the new leaders.
 		if p.Node != nil {
 			p.Node.HandOver(grace)
 		}

@@ -199,7 +199,7 @@ func TestRetryWithIdempotencyKeyHasNoFurtherEffect(t *testing.T) {
 	}
 
 	if used() != before {
-		t.Fatalf("after the refused requests: got %v tokens in use, want %v", used(), before)
+		t.Fatalf("after the rejected requests: got %v tokens in use, want %v", used(), before)
 	}
 
 	limits := limitspb.NewLimitsClient(dial(t, c))

@@ -13,29 +13,29 @@ import (
 	counterspb "github.com/holdfastdb/holdfast/api/pb/counters"
 )
 
-// refusals sends a frame of 500 queries, and then one request over each protocol. It returns how many of the latter were
-// refused as overloaded.
-func (g *guarded) refusals(key string) (n int) {
+// rejections sends a frame of 500 queries, and then one request over each protocol. It returns how many of the latter were
+// rejected as overloaded.
+func (g *guarded) rejections(key string) (n int) {
 	frame := &corepb.FrameRequest{Client: []byte(rand.Text()[:16]), Shard: 1, Query: true}
 	for range 500 {
 		frame.Ops = append(frame.Ops, &corepb.Op{Type: counterspb.TypeID, Method: counterspb.OpGet})
 	}
 
-	var answer corepb.FrameResponse
+	var resp corepb.FrameResponse
 	for range 2 {
-		if err := firstAnswer(g.t.Context(), g.conn, corepb.Data_Frames_FullMethodName, frame, &answer, "x-api-key", key); err != nil {
+		if err := firstResponse(g.t.Context(), g.conn, corepb.Data_Frames_FullMethodName, frame, &resp, "x-api-key", key); err != nil {
 			g.t.Fatal(err)
 		}
 	}
 
-	err := firstAnswer(g.t.Context(), g.conn, keyspb.Keys_WhoAmI_FullMethodName, new(keyspb.WhoAmIRequest), new(keyspb.Identity), "x-api-key", key)
+	err := firstResponse(g.t.Context(), g.conn, keyspb.Keys_WhoAmI_FullMethodName, new(keyspb.WhoAmIRequest), new(keyspb.Identity), "x-api-key", key)
 	r := g.send("GET /api/v1/whoami", "X-API-Key", key)
 	defer r.Body.Close()
 
-	for _, refused := range []bool{
-		answer.Error.GetReason() == corepb.FrameError_REASON_OVERLOADED, status.Code(err) == codes.ResourceExhausted, r.StatusCode == http.StatusTooManyRequests,
+	for _, rejected := range []bool{
+		resp.Error.GetReason() == corepb.FrameError_REASON_OVERLOADED, status.Code(err) == codes.ResourceExhausted, r.StatusCode == http.StatusTooManyRequests,
 	} {
-		if refused {
+		if rejected {
 			n++
 		}
 	}
@@ -55,8 +55,8 @@ func TestAQuotaAppliesToItsKeyOverAllProtocols(t *testing.T) {
 		if _, err := keyspb.NewKeysClient(g.local).SetKeyQuota(t.Context(), q); err != nil {
 			t.Fatal(err)
 		}
-		if got := g.refusals(tt.key); got != tt.want {
-			t.Errorf("%d a second for shop, key of shop: %v: got %d refusals, want %d", tt.perSecond, tt.key == shop, got, tt.want)
+		if got := g.rejections(tt.key); got != tt.want {
+			t.Errorf("%d a second for shop, key of shop: %v: got %d rejections, want %d", tt.perSecond, tt.key == shop, got, tt.want)
 		}
 	}
 }

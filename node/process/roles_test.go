@@ -115,8 +115,8 @@ func (g *guarded) key(grants ...string) string {
 	return g.keys[id]
 }
 
-// firstAnswer sends one message to a method of any kind, and receives one.
-func firstAnswer(ctx context.Context, conn *grpc.ClientConn, method string, q, r proto.Message, header ...string) error {
+// firstResponse sends one message to a method of any kind, and receives one.
+func firstResponse(ctx context.Context, conn *grpc.ClientConn, method string, q, r proto.Message, header ...string) error {
 	ctx, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(ctx, header...), time.Minute)
 	defer cancel()
 
@@ -134,7 +134,7 @@ func firstAnswer(ctx context.Context, conn *grpc.ClientConn, method string, q, r
 	return st.RecvMsg(r)
 }
 
-// admitted is the verdict for all answers but 401 and 403, because the requests are empty.
+// admitted is the verdict for all responses but 401 and 403, because the requests are empty.
 const admitted = "yes"
 
 func verdictOf(reason string) string {
@@ -142,7 +142,7 @@ func verdictOf(reason string) string {
 }
 
 func (g *guarded) overGRPC(method, key string, q, r proto.Message) string {
-	err := firstAnswer(g.t.Context(), g.conn, method, q, r, "authorization", "Bearer "+key)
+	err := firstResponse(g.t.Context(), g.conn, method, q, r, "authorization", "Bearer "+key)
 	if err == nil || errors.Is(err, io.EOF) {
 		return admitted
 	}
@@ -253,7 +253,7 @@ func routesOf(op serve.Info) (routes []string) {
 	return routes
 }
 
-// verdicts tries each way to an operation with each key. It returns the ways by their answers.
+// verdicts tries each way to an operation with each key. It returns the ways by their responses.
 func (g *guarded) verdicts(op serve.Info, keys ...string) map[string][]string {
 	ways := make(map[string][]string)
 	try := func(way string, call func(key string) string) {
@@ -283,7 +283,7 @@ const rolesHeader = `# Who may call what? Written by: go test ./node/process -ru
 none  other read  write admin area     ways in         operation
 `
 
-func TestEveryOperationAnswersEveryRoleAsListed(t *testing.T) {
+func TestEveryOperationRespondsToEveryRoleAsListed(t *testing.T) {
 	g := startGuarded(t, nil)
 	rows := make(map[access.Area]map[string]string)
 	for _, op := range g.operations() {
@@ -334,7 +334,7 @@ func compareRoles(t *testing.T, golden string, rows map[string]string) {
 
 	want, err := os.ReadFile(golden)
 	if err != nil || len(got) != len(want) {
-		t.Errorf("%s has %d bytes (error %v), the answers have %d: run with -update and review the difference", golden, len(want), err, len(got))
+		t.Errorf("%s has %d bytes (error %v), the responses have %d: run with -update and review the difference", golden, len(want), err, len(got))
 	}
 
 	for line := range strings.Lines(got) {
@@ -429,7 +429,7 @@ func TestStreamsEndWhenTheirKeyIsRevoked(t *testing.T) {
 	}
 }
 
-// firstLine sends text on a new connection and returns the first line of the answer.
+// firstLine sends text on a new connection and returns the first line of the response.
 func firstLine(t testing.TB, addr, text string) string {
 	c, err := new(net.Dialer).DialContext(t.Context(), "tcp", onLoopback(addr))
 	if err != nil {
@@ -457,7 +457,7 @@ func TestBeanstalkFollowsItsKeyFile(t *testing.T) {
 
 		for end := time.Now().Add(time.Minute); !strings.HasPrefix(firstLine(t, g.Addr("beanstalk"), "put 0 0 1 1\r\nx\r\n"), step[1]); time.Sleep(100 * time.Millisecond) {
 			if time.Now().After(end) {
-				t.Fatalf("put was never answered with %s", step[1])
+				t.Fatalf("put never got the response %s", step[1])
 			}
 		}
 	}
@@ -474,7 +474,7 @@ func TestARequestThatIsHeldBackDoesNotOutliveItsKey(t *testing.T) {
 
 	type held struct {
 		net.Conn
-		answers *bufio.Reader
+		responses *bufio.Reader
 	}
 
 	requests := make(map[string]held)
@@ -487,7 +487,7 @@ func TestARequestThatIsHeldBackDoesNotOutliveItsKey(t *testing.T) {
 
 		requests[path] = held{c, bufio.NewReader(c)}
 		_, _ = fmt.Fprintf(c, "POST %s HTTP/1.1\r\nHost: localhost\r\nX-API-Key: %s\r\nExpect: 100-continue\r\nConnection: close\r\nContent-Length: 2\r\n\r\n", path, key)
-		if line, err := requests[path].answers.ReadString('\n'); !strings.Contains(line, "100 Continue") {
+		if line, err := requests[path].responses.ReadString('\n'); !strings.Contains(line, "100 Continue") {
 			t.Fatalf("%s: got %q, %v, want a request for the body", path, line, err)
 		}
 	}
@@ -501,8 +501,8 @@ func TestARequestThatIsHeldBackDoesNotOutliveItsKey(t *testing.T) {
 	g.want(admitted, "DELETE /api/v1/keys/k0", g.key("admin"))
 	for path, c := range requests {
 		_, _ = io.WriteString(c, "{}")
-		if answer, _ := io.ReadAll(c.answers); !strings.Contains(string(answer), "revoked") {
-			t.Errorf("%s: got %s, want the end of the credential", path, answer)
+		if resp, _ := io.ReadAll(c.responses); !strings.Contains(string(resp), "revoked") {
+			t.Errorf("%s: got %s, want the end of the credential", path, resp)
 		}
 	}
 

@@ -22,9 +22,9 @@ import (
 	"github.com/holdfastdb/holdfast/node/process"
 )
 
-// The node cannot join its cluster. It answers health checks and metrics, and refuses all other requests with the
+// The node cannot join its cluster. It serves health checks and metrics, and rejects all other requests with the
 // reason.
-func TestWaitingNodeAnswersHealthChecks(t *testing.T) {
+func TestWaitingNodeServesHealthChecks(t *testing.T) {
 	ctx, stop := context.WithCancel(t.Context())
 	listening := make(chan string, 3)
 	ended := make(chan error, 1)

@@ -195,7 +195,7 @@ func (g *guarded) enqueueTraced(header ...string) (traceparent, id string) {
 	var r queuespb.EnqueueResponse
 
 	header = append(header, "traceparent", traceparent)
-	if err := firstAnswer(g.t.Context(), g.conn, queuespb.Tasks_Enqueue_FullMethodName, &queuespb.NewTask{Queue: "other"}, &r, header...); err != nil {
+	if err := firstResponse(g.t.Context(), g.conn, queuespb.Tasks_Enqueue_FullMethodName, &queuespb.NewTask{Queue: "other"}, &r, header...); err != nil {
 		g.t.Fatal(err)
 	}
 	return traceparent, r.TaskId

@@ -1,8 +1,8 @@
-// Package recovery continues a cluster that has lost the majority of a Raft group for good.
+// Package recovery implements disaster recovery for a cluster that has permanently lost the quorum of a Raft group.
 //
-// Each stopped survivor describes its replicas in a Report. The Plan depends only on the reports, so all machines compute
-// the same one without a network. It makes the most advanced replica of each group the only voter. The running cluster
-// then adds the other replicas, as it does when it grows.
+// Each surviving node is stopped and describes its replicas in a Report. The Plan depends only on the reports, so all
+// machines compute the same plan without communicating. The plan makes the most up-to-date replica of each group its only
+// voter. Once the cluster runs again, it adds the other replicas in the usual way.
 package recovery
 
 import (
@@ -22,7 +22,7 @@ import (
 
 // Report describes the data directory of a survivor. It contains no secrets and no user data.
 type Report struct {
-	Level   int    `json:"level"` // of the program that wrote the report
+	Level   int    `json:"level"` // of the binary that wrote the report
 	Cluster string `json:"cluster_id"`
 	Node    string `json:"node_id"`
 	// ClusterLevel, Epoch, Members, Shards and Splits come from the node's catalog. Members has names by node id.
@@ -41,7 +41,8 @@ type Replica struct {
 	Term   uint64   `json:"term"`
 	Time   fsm.Time `json:"time_ms"`
 	Voters []string `json:"voters"` // replica ids
-	// Splits has the last split in the state and all later ones in the log. LastChild is the child of the former.
+	// Splits holds the last split in the applied state, and all later splits in the log. LastChild is the child created by
+	// the split in the state.
 	Splits    []fsm.Division `json:"splits,omitempty"`
 	LastChild uint32         `json:"last_child,omitempty"`
 }
@@ -56,9 +57,9 @@ const (
 	Everything Loss = "everything" // no replica survived, and the shard starts empty
 )
 
-// Plan says how the cluster continues.
+// Plan describes the cluster after the recovery.
 type Plan struct {
-	// Code is a hash of the reports. It is part of Cluster, so nodes with different plans refuse each other.
+	// Code is a hash of the reports. It is part of Cluster, so nodes with different plans reject each other.
 	Code      string   `json:"code"`
 	Cluster   string   `json:"new_cluster_id"`
 	Survivors []string `json:"survivors"` // names
@@ -68,7 +69,7 @@ type Plan struct {
 	EndsLevel int `json:"ends_level,omitempty"`
 	// Skipped describes the commands that Rewrite could not apply.
 	Skipped []string `json:"skipped,omitempty"`
-	// SkipFailing lets Rewrite leave out commands although another survivor may be able to apply them.
+	// SkipFailing lets Rewrite skip failing commands even if another survivor may be able to apply them.
 	SkipFailing bool `json:"-"`
 
 	reports []Report
@@ -90,7 +91,7 @@ type Group struct {
 	term   uint64
 	parent uint32
 	slots  fsm.Slots
-	splits []fsm.Division // in which it is the parent
+	splits []fsm.Division // the splits in which this group is the parent
 }
 
 // ReplicaID returns the id of the group's only voter.

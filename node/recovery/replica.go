@@ -12,15 +12,15 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/clusterid"
 )
 
-// tail calls f with the entries that continue a state, in order.
+// tail calls f, in order, with the log entries that follow the applied state.
 func tail(ctx context.Context, log raft.LogStore, state fsm.Applied, f func(*raft.Log) error) error {
 	last, found, err := entryAt(log, state.Index)
 	if err != nil {
 		return err
 	}
 
-	// A log from before a received snapshot can have another entry at the state's index. Its later entries then belong
-	// to a history that was overwritten.
+	// A log that predates an installed snapshot can have a different entry at the applied index. The entries after it then
+	// belong to a history that was overwritten.
 	if found && last.Term != state.Term {
 		return nil
 	}
@@ -91,7 +91,7 @@ func Describe(ctx context.Context, state fsm.Store, log raft.LogStore) (Replica,
 	return replica, nil
 }
 
-// addCommand notes the time of an entry that the state does not include yet, and the split if it is one.
+// addCommand records the time of an entry that has not been applied yet. If the entry is a split, it records that too.
 func (r *Replica) addCommand(data []byte) error {
 	entry, err := fsm.DecodeEntry(data)
 	if err != nil {
@@ -120,8 +120,9 @@ func votersOf(configuration []byte) (voters []string) {
 }
 
 // Rewrite applies a replica's whole log, because any entry may have been acknowledged, and makes the replica the only
-// voter. It can be repeated. The caller must then sync the state, empty the log and store the returned term. A command that
-// cannot be applied is left out and added to Plan.Skipped, if no other replica is left that could apply it or with SkipFailing.
+// voter. It is idempotent. The caller must then sync the state, empty the log and store the returned term. A command that
+// cannot be applied is skipped and added to Plan.Skipped if SkipFailing is set or no other surviving replica could apply
+// it.
 func (p *Plan) Rewrite(ctx context.Context, g *Group, types *fsm.Registry, state Store, log raft.LogStore) (term uint64, err error) {
 	m, err := fsm.Open(types, parentStore{state, p, g.Node})
 	if err != nil {
@@ -142,14 +143,14 @@ func (p *Plan) Rewrite(ctx context.Context, g *Group, types *fsm.Registry, state
 		return 0, err
 	}
 
-	// In a repetition the state already includes these indexes, so the machine skips both entries.
+	// On a retry the state already includes these indexes, so the state machine skips both entries.
 	if _, err := m.Apply(p.firstEntries(g)); err != nil {
 		return 0, err
 	}
 	return g.term, m.Flush()
 }
 
-// applyTail applies the commands that continue the state of m. It returns the faults that it had to skip.
+// applyTail applies the commands in the log that m has not applied yet. It returns the faults that it had to skip.
 func applyTail(ctx context.Context, m *fsm.Machine, log raft.LogStore, maySkip bool) (faults []*fsm.Fault, _ error) {
 	eachCommand := func(f func(fsm.LogEntry) error) error {
 		return tail(ctx, log, m.Applied(), func(entry *raft.Log) error {
@@ -210,9 +211,9 @@ func (p *Plan) firstEntries(g *Group) []fsm.LogEntry {
 
 // firstIndex returns the log index at which a group continues.
 //
-// Lost replicas may have had entries beyond the survivor's last one, and callers may hold ids that were made of their
-// indexes. So the log is divided into strides of fsm.RecoveryStride, more than a group can fill, and the group continues
-// at the start of a stride that no replica can have reached.
+// Lost replicas may have had entries beyond the survivor's last one, and clients may hold ids derived from those indexes.
+// The index space is therefore divided into strides of fsm.RecoveryStride, each larger than a group can fill, and the
+// group continues at the start of a stride that no replica can have reached.
 func (p *Plan) firstIndex(g *Group) uint64 {
 	// Usually, the cluster's nth recovery uses the nth stride. That holds even if this survivor has missed an earlier one.
 	byCluster := clusterid.Parse(p.Cluster).Recoveries

@@ -10,8 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// Survivors can be on different sides of a split. A recovery completes each split that a catalog has finished or that a
-// replica has in its log or state. It cancels the others.
+// A split may have reached only some of the survivors. A recovery completes every split that a survivor's catalog records
+// as finished or that a replica has in its log or state. It cancels all other splits.
 
 // Splits returns the finished splits that have led to a topology.
 func Splits(t *catalog.Topology) (splits []fsm.Division) {
@@ -99,7 +99,7 @@ func (g *Group) completeSplits(m *fsm.Machine) error {
 	for _, d := range g.splits {
 		if a := m.Applied(); a.Half.Slots().Covers(d.Whole) {
 			e := fsm.Entry{Kind: fsm.Split, Division: d}
-			// With the new term, a repetition does not take entries of the old log for a continuation.
+			// Use the new term, so that a retry does not mistake entries of the old log for ones that follow this entry.
 			if _, err := m.Apply([]fsm.LogEntry{{Index: a.Index + 1, Term: g.term, Data: e.Append(nil)}}); err != nil {
 				return err
 			}

@@ -1,5 +1,5 @@
-// Package watchers tells the services of a node about changes of the catalog. Each watcher has a goroutine of its own, so
-// that a large import for one data type cannot delay the revocation of a key.
+// Package watchers notifies the services of a node about catalog changes. Each watcher has its own goroutine, so that a
+// large import for one data type cannot delay the revocation of a key.
 package watchers
 
 import (
@@ -9,33 +9,34 @@ import (
 	"sync"
 )
 
-// Set has the watchers of a node. The zero value is empty. It is safe for concurrent use.
+// Set holds the watchers of a node. The zero value is empty. It is safe for concurrent use.
 type Set struct {
 	mu   sync.Mutex
-	next map[*watcher]chan struct{} // closed after the next call of the watcher that has not begun yet
+	next map[*watcher]chan struct{} // closed when the watcher's next call, which has not started yet, returns
 }
 
 type watcher struct {
-	news  chan struct{}
+	wake  chan struct{}
 	ended chan struct{}
 }
 
-// Add starts a watcher in a group of goroutines. It ends with ctx or stop, which waits for a call in progress.
-func (all *Set) Add(ctx context.Context, group *sync.WaitGroup, f func()) (stop func()) {
+// Add starts a goroutine in group that calls f on each notification. The watcher runs until ctx is done or stop is called.
+// stop waits for a call in progress.
+func (s *Set) Add(ctx context.Context, group *sync.WaitGroup, f func()) (stop func()) {
 	ctx, cancel := context.WithCancel(ctx)
-	w := &watcher{news: make(chan struct{}, 1), ended: make(chan struct{})}
-	all.beginCall(w)
+	w := &watcher{wake: make(chan struct{}, 1), ended: make(chan struct{})}
+	s.beginCall(w)
 
 	group.Go(func() {
-		defer all.remove(w)
+		defer s.remove(w)
 		for {
 			select {
 			case <-ctx.Done():
 				return
-			case <-w.news:
+			case <-w.wake:
 			}
 
-			called := all.beginCall(w)
+			called := s.beginCall(w)
 			f()
 			close(called)
 		}
@@ -48,44 +49,44 @@ func (all *Set) Add(ctx context.Context, group *sync.WaitGroup, f func()) (stop 
 }
 
 // beginCall returns the channel for the call that begins now, and creates the channel for the next call.
-func (all *Set) beginCall(w *watcher) chan struct{} {
-	all.mu.Lock()
-	defer all.mu.Unlock()
+func (s *Set) beginCall(w *watcher) chan struct{} {
+	s.mu.Lock()
+	defer s.mu.Unlock()
 
-	if all.next == nil {
-		all.next = make(map[*watcher]chan struct{})
+	if s.next == nil {
+		s.next = make(map[*watcher]chan struct{})
 	}
 
-	called := all.next[w]
-	all.next[w] = make(chan struct{})
+	called := s.next[w]
+	s.next[w] = make(chan struct{})
 	return called
 }
 
-func (all *Set) remove(w *watcher) {
-	all.mu.Lock()
-	defer all.mu.Unlock()
-	close(all.next[w])
-	delete(all.next, w)
+func (s *Set) remove(w *watcher) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	close(s.next[w])
+	delete(s.next, w)
 	close(w.ended)
 }
 
 // Notify wakes all watchers. It returns channels that are closed when they have seen the catalog as it is now.
-func (all *Set) Notify() []chan struct{} {
-	all.mu.Lock()
-	defer all.mu.Unlock()
+func (s *Set) Notify() []chan struct{} {
+	s.mu.Lock()
+	defer s.mu.Unlock()
 
-	for w := range all.next {
+	for w := range s.next {
 		select {
-		case w.news <- struct{}{}:
+		case w.wake <- struct{}{}:
 		default:
 		}
 	}
-	return slices.Collect(maps.Values(all.next))
+	return slices.Collect(maps.Values(s.next))
 }
 
 // NotifyAndWait returns when all watchers have seen the catalog as it is now, or when ctx ends.
-func (all *Set) NotifyAndWait(ctx context.Context) error {
-	for _, called := range all.Notify() {
+func (s *Set) NotifyAndWait(ctx context.Context) error {
+	for _, called := range s.Notify() {
 		select {
 		case <-called:
 		case <-ctx.Done():

@@ -1,5 +1,5 @@
-// Package catalogtest provides a store and a shard in memory for tests of the catalog and of its readers. Views of the
-// store cost nothing, and the shard runs additional checks.
+// Package catalogtest provides an in-memory store and shard for tests of the catalog and its readers. Views of the store
+// are cheap, and the shard runs additional consistency checks.
 package catalogtest
 
 import (
@@ -227,7 +227,7 @@ func (v *view) Iter(lower, upper []byte) (kv.Iterator, error) {
 	return it, nil
 }
 
-// iterator holds the nodes that are still to be visited and whose left subtrees are done, the next one last.
+// iterator is an in-order traversal. It holds a stack of the unvisited nodes whose left subtrees are done.
 type iterator struct {
 	upper []byte
 	path  []*node

@@ -13,15 +13,15 @@ type Failer interface {
 	Fatalf(format string, args ...any)
 }
 
-// Shard applies the same log to two machines. One stays open, and the other is opened again for each entry. If the data
-// type remembers anything that it does not store, their states differ. Shard also verifies that refused commands write
-// nothing.
+// Shard applies the same log to two state machines. One stays open, and the other is reopened for each entry, so their
+// states diverge if the data type depends on in-memory state that it does not persist. Shard also verifies that rejected
+// commands write nothing.
 type Shard struct {
 	T   Failer
 	Now fsm.Time
 	// Level is the feature level of the entries, by default fsm.Level.
 	Level int
-	// OpenOnce disables the second machine, for tests with many steps and a different subject.
+	// OpenOnce disables the second state machine, to speed up long tests that do not need the comparison.
 	OpenOnce bool
 
 	reg          *fsm.Registry
@@ -87,7 +87,7 @@ func (s *Shard) Propose(f *fsm.Frame) fsm.FrameOutcome {
 	frame := &outs[0].Frames[0]
 	for i, r := range frame.Results {
 		if call := f.Calls[i]; r.Code != fsm.OK && s.kept.Writes != before && call.Type != 0 { // a restore records its failure
-			s.T.Fatalf("command %d was refused but wrote %d times: %v %s", call.Op, s.kept.Writes-before, r.Code, r.Body)
+			s.T.Fatalf("command %d was rejected but wrote %d times: %v %s", call.Op, s.kept.Writes-before, r.Code, r.Body)
 		}
 	}
 

@@ -115,8 +115,9 @@ func (c Cluster) Restore(n int) Cluster {
 	return targets
 }
 
-// Moves calls round for a cluster whose rows move between the calls. One series begins with inherited rows,
-// which are divided and merged. The other has splits too. begin starts a series and returns its round.
+// Moves tests that a data type keeps working when its rows move between shards. It runs two series of rounds and moves the
+// rows between rounds. One series starts with inherited rows and restores them into clusters of different sizes; the other
+// also splits shards. begin is called at the start of each series and returns the function to run in each round.
 func Moves(t *testing.T, typ fsm.Type, begin func(t *testing.T) (round func(Cluster))) {
 	const split = 0
 	for name, series := range map[string]struct {
@@ -149,8 +150,8 @@ func Moves(t *testing.T, typ fsm.Type, begin func(t *testing.T) (round func(Clus
 	}
 }
 
-// checkRewind sets the time of a copy of the shard back by ten years. Its rows must stay valid, and expire as they do in a
-// copy whose time goes on.
+// checkRewind rewinds the time of a copy of the shard by ten years. The rows must stay valid, and must expire as they do
+// in a copy that was not rewound.
 func (s *Shard) checkRewind() {
 	const year = 365 * 24 * 3600 * 1000
 	rewound := s.over(s.Store())
@@ -169,9 +170,9 @@ func (s *Shard) checkRewind() {
 	}
 }
 
-// loadDamaged passes damaged copies of all rows to Slot and Load, which must not panic, and must refuse some.
+// loadDamaged passes corrupted copies of all rows to Slot and Load, which must not panic and must reject at least one.
 func (s *Shard) loadDamaged() {
-	refused := 0
+	rejected := 0
 	unchecked := *s
 	unchecked.typ.Check = nil
 
@@ -179,7 +180,7 @@ func (s *Shard) loadDamaged() {
 		load := func(key string, value []byte) {
 			s.typ.Slot([]byte(key), value)
 			if err := s.typ.Load(tx, fsm.Origin{Heir: true}, []byte(key), value); errors.Is(err, fsm.ErrCorrupt) {
-				refused++
+				rejected++
 			} else if err != nil {
 				s.t.Errorf("load %q: got %v, want ErrCorrupt", key, err)
 			}
@@ -198,7 +199,7 @@ func (s *Shard) loadDamaged() {
 		}
 	})
 
-	if refused == 0 {
+	if rejected == 0 {
 		s.t.Error("all damaged rows were loaded")
 	}
 }

@@ -1,4 +1,4 @@
-// Package messagetest runs a data type of package message in a shard in memory, for the data type's tests.
+// Package messagetest runs a data type built on package message in an in-memory shard, for the data type's tests.
 package messagetest
 
 import (
@@ -20,16 +20,16 @@ import (
 // firstQuery is the lowest number of a query; commands have lower numbers.
 const firstQuery = 64
 
-// Shard is a shard with one data type and a clock that the test sets. It applies each entry to two machines: one that
-// stays open, and one that is opened again for each entry. If the data type remembers anything that it does not store,
-// their states differ.
+// Shard is a shard with one data type and a fake clock. It applies each entry to two state machines. One stays open, and
+// the other is reopened for each entry, so their states diverge if the data type depends on in-memory state that it does
+// not persist.
 type Shard struct {
 	Now fsm.Time
 	// Level is the feature level of the next entries, by default fsm.Level.
 	Level int
 	// Inherited is set in a round of Moves that should store rows without their slot, if the type can read such rows.
 	Inherited bool
-	// Dated is set if some rows belong to a date of the calendar. They stay until that date when shard time is set back,
+	// Dated is set if some rows are tied to a calendar date. They are kept until that date even if shard time is rewound,
 	// so Moves only checks that they expire then.
 	Dated bool
 	// Recoveries is what fsm.Tx.Recoveries returns for the next entries. It can only grow.
@@ -112,7 +112,7 @@ func (s *Shard) Sweep() {
 	}
 }
 
-// Outage lets some milliseconds pass without a leader.
+// Outage simulates ms milliseconds without a leader.
 func (s *Shard) Outage(ms fsm.Time) {
 	s.t.Helper()
 	s.apply(fsm.Entry{Kind: fsm.NoopEntry})
@@ -143,7 +143,7 @@ func (s *Shard) Rows() (n int) {
 // Store returns a copy of the shard's store.
 func (s *Shard) Store() *fsmtest.Memory { return s.kept.Clone() }
 
-// Put stores a row of the type that no command writes.
+// Put stores a row directly, for rows that no command would write.
 func (s *Shard) Put(key string, value []byte) {
 	stored := string([]byte{s.typ.ID}) + key
 	s.kept.Keys[stored], s.stored.Keys[stored] = value, value

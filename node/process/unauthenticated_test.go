@@ -71,7 +71,7 @@ func disguises(route string) (requests []string) {
 	return requests
 }
 
-// wantNothing fails unless a request is refused, or redirected to its clean path.
+// wantNothing fails unless a request is rejected, or redirected to its clean path.
 func wantNothing(t *testing.T, h http.Handler, request string) {
 	r, err := http.ReadRequest(bufio.NewReader(strings.NewReader(request)))
 	if err != nil {
@@ -81,14 +81,14 @@ func wantNothing(t *testing.T, h http.Handler, request string) {
 	w := httptest.NewRecorder()
 	r.RemoteAddr = "127.0.0.1:1"
 	h.ServeHTTP(w, r)
-	var answer struct{ Reason, ErrorCode string }
-	_ = json.Unmarshal(w.Body.Bytes(), &answer) // the pages for visitors of links are not JSON
+	var resp struct{ Reason, ErrorCode string }
+	_ = json.Unmarshal(w.Body.Bytes(), &resp) // the pages for visitors of links are not JSON
 
 	switch w.Code {
 	case http.StatusUnauthorized, http.StatusForbidden, http.StatusMisdirectedRequest, http.StatusTooManyRequests, http.StatusTemporaryRedirect:
 		return
 	case http.StatusBadRequest, http.StatusNotFound, http.StatusMethodNotAllowed:
-		if answer.Reason+answer.ErrorCode == "" || slices.Contains(publicPaths, r.URL.Path) ||
+		if resp.Reason+resp.ErrorCode == "" || slices.Contains(publicPaths, r.URL.Path) ||
 			strings.Contains(w.Body.String(), "failed logins") || strings.Contains(w.Body.String(), "escape the whole name") {
 			return
 		}
@@ -109,10 +109,10 @@ func wantNothing(t *testing.T, h http.Handler, request string) {
 		}
 	}
 
-	t.Errorf("%q: got %d %.200q, want a refusal", request, w.Code, w.Body)
+	t.Errorf("%q: got %d %.200q, want a rejection", request, w.Code, w.Body)
 }
 
-func TestAStrangerGetsNothingFromAnyPort(t *testing.T) {
+func TestAnUnauthenticatedClientGetsNothingFromAnyPort(t *testing.T) {
 	g := startGuarded(t, func(c *process.Config) {
 		const all = "0.0.0.0:0"
 		c.GRPC = all
@@ -148,7 +148,7 @@ func TestAStrangerGetsNothingFromAnyPort(t *testing.T) {
 			}
 
 			if _, err := list.Join([]string{g.Node.GossipAddr()}); err == nil || list.NumMembers() != 1 {
-				t.Errorf("got the members %v and error %v, want a refusal", list.Members(), err)
+				t.Errorf("got the members %v and error %v, want a rejection", list.Members(), err)
 			}
 			_ = list.Shutdown()
 		}
@@ -257,20 +257,20 @@ func (g *guarded) tryMethods(t *testing.T) {
 			continue
 		}
 
-		if err := firstAnswer(t.Context(), g.conn, m, nil, new(emptypb.Empty)); status.Code(err) != codes.Unauthenticated {
+		if err := firstResponse(t.Context(), g.conn, m, nil, new(emptypb.Empty)); status.Code(err) != codes.Unauthenticated {
 			t.Errorf("%s: got %v, want UNAUTHENTICATED before the request is sent", m, err)
 		}
 
 		for _, disguised := range []string{m[1:], "/" + m, publicService + ".." + m, m + publicService + "Watch"} {
-			g.wantNoAnswer(t, disguised, "")
+			g.wantRejected(t, disguised, "")
 		}
 	}
 }
 
-func (g *guarded) wantNoAnswer(t *testing.T, method, authorization string) {
-	err := firstAnswer(t.Context(), g.conn, method, new(emptypb.Empty), new(emptypb.Empty), "authorization", authorization)
+func (g *guarded) wantRejected(t *testing.T, method, authorization string) {
+	err := firstResponse(t.Context(), g.conn, method, new(emptypb.Empty), new(emptypb.Empty), "authorization", authorization)
 	if !slices.Contains([]codes.Code{codes.Unauthenticated, codes.Unimplemented, codes.ResourceExhausted}, status.Code(err)) {
-		t.Errorf("%q with %q: got %v, want a refusal", method, authorization, err)
+		t.Errorf("%q with %q: got %v, want a rejection", method, authorization, err)
 	}
 }
 
@@ -303,10 +303,10 @@ func (g *guarded) tryPeer(t *testing.T) {
 		}
 
 		creds := credentials.NewTLS(&tls.Config{InsecureSkipVerify: true, Certificates: []tls.Certificate{{Certificate: [][]byte{der}, PrivateKey: key}}})
-		for methods := range slices.Chunk(slices.Collect(maps.Keys(want)), 20) { // the connection of a stranger may carry few bytes
+		for methods := range slices.Chunk(slices.Collect(maps.Keys(want)), 20) { // an unauthenticated connection may carry only a few bytes
 			conn := connectTo(t, topology.Nodes[0].Peer, creds)
 			for _, method := range methods {
-				err := firstAnswer(t.Context(), conn, method, nil, new(emptypb.Empty),
+				err := firstResponse(t.Context(), conn, method, nil, new(emptypb.Empty),
 					"holdfast-node", topology.Nodes[0].ID, "holdfast-cluster", topology.Cluster.ID, "x-api-key", g.key("admin"))
 				if status.Code(err) != want[method] {
 					t.Errorf("%s: got %v, want %v", method, err, want[method])
@@ -317,12 +317,12 @@ func (g *guarded) tryPeer(t *testing.T) {
 	}
 }
 
-func TestAStrangerOnTheSameMachineCannotJoin(t *testing.T) {
-	ctx, refused := context.WithCancel(t.Context())
-	defer refused()
+func TestAnUnauthenticatedClientOnTheSameMachineCannotJoin(t *testing.T) {
+	ctx, rejected := context.WithCancel(t.Context())
+	defer rejected()
 
 	g := startGuarded(t, func(c *process.Config) {
-		c.Node.Logger = slog.New(slog.NewJSONHandler(lines{"no proof of the join secret", refused}, nil))
+		c.Node.Logger = slog.New(slog.NewJSONHandler(lines{"no proof of the join secret", rejected}, nil))
 	})
 
 	p, err := process.Start(ctx, process.Config{
@@ -333,11 +333,11 @@ func TestAStrangerOnTheSameMachineCannotJoin(t *testing.T) {
 		_ = p.Close(ctx)
 	}
 	if ctx.Err() == nil || len(g.Node.Topology().Nodes) != 1 {
-		t.Errorf("got error %v and %d members, want a refusal", err, len(g.Node.Topology().Nodes))
+		t.Errorf("got error %v and %d members, want a rejection", err, len(g.Node.Topology().Nodes))
 	}
 }
 
-func FuzzHTTPOfAStranger(f *testing.F) {
+func FuzzUnauthenticatedHTTP(f *testing.F) {
 	g := startGuarded(f, nil)
 	for _, request := range disguises("GET /api/v1/policies") {
 		f.Add(request)
@@ -353,7 +353,7 @@ func FuzzHTTPOfAStranger(f *testing.F) {
 	})
 }
 
-func FuzzGRPCOfAStranger(f *testing.F) {
+func FuzzUnauthenticatedGRPC(f *testing.F) {
 	g := startGuarded(f, nil)
 	f.Add("/holdfast.v1.Data/ClusterMap", "Bearer "+keys.Generate())
 	f.Add("/holdfast.v1.Data/Frames", "bearer e30.e30.")
@@ -362,7 +362,7 @@ func FuzzGRPCOfAStranger(f *testing.F) {
 		both := method + authorization
 		sendable := len(both) < 4096 && !strings.ContainsFunc(both, func(r rune) bool { return r < ' ' || r > '~' })
 		if sendable && !strings.HasPrefix(method, publicService) {
-			g.wantNoAnswer(t, method, authorization)
+			g.wantRejected(t, method, authorization)
 		}
 	})
 }
