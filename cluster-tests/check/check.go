@@ -1,10 +1,9 @@
-// Package check compares what a cluster did with what it promises: the history of its clients with the logs of its
-// shards.
+// Package check verifies a cluster's guarantees by comparing the history of its clients with the logs of its shards.
 //
-// Replay checks every operation in linear time. The log gives the order in which commands were executed, so each answer
-// can be compared with a model's, and the order itself with real time. Replay trusts the position in an answer only if
-// the log has the operation there. Porcupine trusts no positions at all, and is therefore so slow that it can only
-// check samples.
+// Replay checks every operation in linear time. The log gives the order in which commands were executed, so each response
+// can be compared with the reference model's result, and the order itself with real time. Replay trusts the log position
+// reported in a response only if the log has the operation there. Porcupine checks linearizability without any log
+// positions, which is so expensive that it can only check samples.
 package check
 
 import (
@@ -26,18 +25,18 @@ type Entry struct {
 	// Type is the type of the entry in Raft, a command by default.
 	Type raft.LogType
 	Data []byte
-	// Told is the time by which the entry was surely committed, on the clock of the history. It is before any answer.
-	// Without it, leases cannot be checked; see Stamped.
+	// Told is a time by which the entry had certainly been committed, on the history's clock. It precedes every response to
+	// the entry. Leases cannot be checked without it; see Stamped.
 	Told time.Duration
 }
 
 // The kinds of violations.
 const (
-	KindResult    = "result"    // an answer differs from the model's, or is wrong in any state
+	KindResult    = "result"    // a response differs from the model's, or is wrong in any state
 	KindLost      = "lost"      // an acknowledged operation is not in the log
 	KindEffect    = "effect"    // a failed operation was executed
 	KindOrder     = "order"     // the order of the log contradicts real time
-	KindTime      = "time"      // an answer has another time than the log, or shard time is not the true time
+	KindTime      = "time"      // a response's timestamp differs from the log's, or shard time deviates from the true time
 	KindLog       = "log"       // a log cannot be executed
 	KindInvariant = "invariant" // the model itself admitted more than the limits promise, or a frame was executed twice
 	KindPromise   = models.BrokenPromise
@@ -54,29 +53,29 @@ const (
 	KindHealth    = "health"          // a cluster without faults does not recover
 	KindService   = "service"         // operations failed although a majority was available
 	KindNode      = "node"            // a node cannot start, go on or stop
-	KindSequence  = "linearizability" // no order of the operations explains what callers saw
+	KindSequence  = "linearizability" // the history is not linearizable
 )
 
-// Violation is a broken promise.
+// Violation describes a violated guarantee.
 type Violation = models.Violation
 
 // Report is the result of Replay.
 type Report struct {
 	Violations []Violation
-	// Checked is how many answers were compared with the model's. Definite, Failed and Unknown count all operations by
+	// Checked is how many responses were compared with the model's. Definite, Failed and Unknown count all operations by
 	// outcome.
 	Checked, Definite, Failed, Unknown int
 	// Executed is how many operations of unknown outcome are in the logs.
 	Executed int
-	// Local is how many operations no shard received, Lent how many of these were checked against leases, caches or
-	// events, and Queries how many were answered by a shard without a log entry.
+	// Local counts the operations that no shard received, and Lent those of them that were checked against leases, caches or
+	// events. Queries counts the operations that a shard served without a log entry.
 	Local, Lent, Queries int
-	// Splits is how many shards split, and Moved how many operations a shard refused as moved.
+	// Splits is how many shards split, and Moved how many operations a shard rejected as moved.
 	Splits, Moved int
 	// ByType counts the operations of Checked and Lent by data type.
 	ByType map[string]int
-	// Unclear is how many queries the model could not answer, because it did not know which limits applied: the client
-	// was never checked before, or its policies had changed. UnclearOps are these queries.
+	// Unclear counts the queries that the model could not evaluate because it did not know which limits applied: the client
+	// had never been checked before, or its policies had changed. UnclearOps lists those queries.
 	Unclear    int
 	UnclearOps []*history.Op
 	// Rows has the number of rows of each shard at the end of its log, by data type.
@@ -89,14 +88,14 @@ func (r *Report) add(kind string, op *history.Op, format string, args ...any) {
 	r.Violations = append(r.Violations, Violation{Kind: kind, Detail: fmt.Sprintf(format, args...), Op: op})
 }
 
-// replay has the state of the shards while their logs are executed, and the positions of the operations.
+// replay holds the state of the shards while their logs are replayed, and the log position of each operation.
 type replay struct {
 	Report
 	types     []models.Type
 	shards    map[uint32]*models.Shard
 	positions []position
 	oneShots  map[[16]byte][]models.Execution // of all shards
-	alone     *models.Shard                   // an empty shard, to check answers by themselves
+	alone     *models.Shard                   // an empty shard, for checks of a response that need no state
 	told      bool                            // entries have the time at which they were committed
 }
 
@@ -142,7 +141,7 @@ func Replay(types []models.Type, logs map[uint32][]Entry, ops []history.Op) *Rep
 		}
 
 		s := r.shards[id]
-		r.answered(s, spots[spot{id, s.Born}])
+		r.observeAndQuery(s, spots[spot{id, s.Born}])
 
 		for _, e := range logs[id] {
 			data := e.Data
@@ -158,7 +157,7 @@ func Replay(types []models.Type, logs map[uint32][]Entry, ops []history.Op) *Rep
 				r.add(KindLog, nil, "shard %d: %v", id, err)
 				break
 			}
-			r.answered(s, spots[spot{id, e.Index}])
+			r.observeAndQuery(s, spots[spot{id, e.Index}])
 		}
 
 		r.adopt(s, logs)
@@ -190,8 +189,8 @@ func sortedKeys[V any](m map[uint32]V) []uint32 {
 	return keys
 }
 
-// answered passes the operations that were answered at the last entry to their models, and checks the queries among them.
-func (r *replay) answered(s *models.Shard, ops []*history.Op) {
+// observeAndQuery passes the operations that were served at the last entry to their models, and checks the queries among them.
+func (r *replay) observeAndQuery(s *models.Shard, ops []*history.Op) {
 	for _, op := range ops {
 		observer, ok := s.Of(op).(models.Observer)
 		if !ok || op.Trace.Query {
@@ -353,7 +352,7 @@ func (r *replay) judge(op *history.Op) {
 
 		r.checkTime(op, own.Time)
 		r.checked(op)
-		if _, refused := op.Output.(models.Refusal); !refused && len(done) == 1 && done[0].Result.Code != fsm.OK {
+		if _, rejected := op.Output.(models.Refusal); !rejected && len(done) == 1 && done[0].Result.Code != fsm.OK {
 			r.add(KindResult, op, "it succeeded, but the model refuses it: %s", done[0].Result.Code)
 			return
 		}
@@ -364,7 +363,7 @@ func (r *replay) judge(op *history.Op) {
 	}
 }
 
-// judgeLocal checks the answers that clients got without asking a shard, from leases, caches and events.
+// judgeLocal checks the results that the SDK served locally, from leases, caches and events.
 func (r *replay) judgeLocal(ops []history.Op) {
 	if !r.told {
 		return
@@ -404,8 +403,9 @@ func (r *replay) judgeLocal(ops []history.Op) {
 	}
 }
 
-// carriedOut returns the commands of an operation. That is its own command in the frame. If that is only a placeholder
-// or has moved, it is the steps that a node executed for it in other frames. A models.Stepper chooses from both.
+// carriedOut returns the commands that were executed for an operation. Normally this is the operation's own command in its
+// frame. If that command is a placeholder or was rejected as moved, the result is the steps that a node executed for the
+// operation in other frames. A models.Stepper chooses from both.
 func (r *replay) carriedOut(op *history.Op, own models.Execution, steps []models.Execution) []models.Execution {
 	stepper, stepped := r.alone.Of(op).(models.Stepper)
 	var done []models.Execution
@@ -423,7 +423,7 @@ func (r *replay) carriedOut(op *history.Op, own models.Execution, steps []models
 	return done
 }
 
-// checkRealTime checks that an operation that was called after another had returned comes after it in the log.
+// checkRealTime checks real-time order: if one operation returned before another was called, it must come first in the log.
 func (r *replay) checkRealTime() {
 	byShard := make(map[uint32][]position)
 	for _, p := range r.positions {

@@ -24,7 +24,7 @@ func mixed(t *testing.T) *world {
 		w.peek("b")
 	}
 
-	lost := w.check("c") // it was executed, but its answer is lost
+	lost := w.check("c") // it was executed, but its response is lost
 	lost.Outcome = history.Unknown
 	lost.Output = nil
 	lost.Return = time.Hour
@@ -57,7 +57,7 @@ func TestAHistoryWithoutFaultsHasNoViolations(t *testing.T) {
 	}
 }
 
-// Each kind of violation is found and gets the right name.
+// Each kind of violation is detected and reported with the right kind.
 func TestReplayFindsViolations(t *testing.T) {
 	for _, test := range []struct {
 		name, kind string
@@ -113,8 +113,7 @@ func TestReplayFindsViolations(t *testing.T) {
 			w.limited()
 		}},
 		{"a repeated frame that was executed again", "result", func(w *world) {
-			// Without its client, the frame is not recognized as repeated. So it counts again, and later answers
-			// include it.
+			// Without its client's record, the frame is not recognized as a retry. It is counted again, and later responses include it.
 			f := fsm.Frame{Client: [16]byte{2}, Seq: 1, Deadline: w.now + 10_000, Calls: []fsm.Call{takeCall("d", 1)}}
 			w.entry(fsm.Entry{Frames: []fsm.Frame{f}})
 			again := f

@@ -7,8 +7,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// Follower records the changes of policies that one node sees, in the way in which the node reads them. Each process of
-// a node needs a new one. It is not safe for concurrent use.
+// Follower records the policy changes that one node sees, reading them the same way the node does. Use a new Follower each
+// time the node restarts. It is not safe for concurrent use.
 type Follower struct {
 	at   uint64
 	seen []Change

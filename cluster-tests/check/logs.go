@@ -17,8 +17,8 @@ func Agreement(shard uint32, replicas map[string][]Entry) []Violation {
 	return violations
 }
 
-// Merge combines the logs of a shard's replicas into one and reports where they differ. Each replica may lack the
-// beginning or the end.
+// Merge combines the logs of a shard's replicas into one and reports where they differ. A replica's log may be missing a
+// prefix or a suffix.
 func Merge(shard uint32, replicas map[string][]Entry) (log []Entry, violations []Violation) {
 	type held struct {
 		Entry
@@ -53,8 +53,8 @@ func Merge(shard uint32, replicas map[string][]Entry) (log []Entry, violations [
 	return log, violations
 }
 
-// Stamped sets the time of commitment of each entry to its timestamp. This is only right if the clocks of all leaders
-// and the history agree. The history began at begin.
+// Stamped sets each entry's commit time from its timestamp, relative to begin, the start of the history. The result is
+// only correct if the clocks of all leaders agree with the history's clock.
 func Stamped(log []Entry, begin time.Time) []Entry {
 	log = slices.Clone(log)
 	for i := range log {
@@ -82,12 +82,12 @@ type Change struct {
 	Revision uint64
 	// Value describes the change. It is comparable with ==.
 	Value any
-	// Whole is set if the follower read the complete state as of Revision instead, which includes all changes before.
+	// Whole is set if the follower read a full snapshot as of Revision instead, which includes all earlier changes.
 	Whole bool
 }
 
-// Watches checks the changes that the followers of a feed received. Each must get every change once and in order, and
-// all must get the same.
+// Watches checks the changes that the followers of a feed received. Every follower must receive the same changes, exactly
+// once and in order.
 func Watches(followers map[string][]Change) (violations []Violation) {
 	add := func(format string, args ...any) {
 		violations = append(violations, Violation{Kind: KindWatch, Detail: fmt.Sprintf(format, args...)})

@@ -116,7 +116,7 @@ func (registerLoad) Callers() []models.Caller {
 	}}}
 }
 
-// setRegister takes the place of a method of the SDK. It asks no cluster.
+// setRegister stands in for an SDK method. It does not contact a cluster.
 func setRegister(_ context.Context, n *wrapperspb.UInt32Value) (*wrapperspb.UInt32Value, error) {
 	return n, nil
 }
@@ -151,7 +151,7 @@ func withRegister() []models.Type {
 	return append(all.Types(), models.Type{Name: "register", ID: registerID, Model: newRegister, Sim: load, Chaos: load})
 }
 
-func TestAModelAnswersAsItsStateMachineDoes(t *testing.T) {
+func TestAModelReturnsWhatItsStateMachineDoes(t *testing.T) {
 	modelstest.Messages(t, registerMachine(), withRegister()[len(all.Types())], func(t *rapid.T) (uint8, proto.Message) {
 		if rapid.Bool().Draw(t, "reads") {
 			return registerGet, &emptypb.Empty{}
@@ -167,7 +167,7 @@ func (w *world) set(n uint32) {
 	op.Input = models.Request{Type: "register", Op: registerSet, Message: wrapperspb.UInt32(n)}
 	f := w.frame(fsm.Call{Type: registerID, Op: registerSet, Body: (&number{wrapperspb.UInt32Value{Value: n}}).Append(nil)})
 	out := w.entry(fsm.Entry{Frames: []fsm.Frame{f}}).Frames[0]
-	op.Trace, op.Output = trace(out.Index, out.Time), w.answer(out.Results[0])
+	op.Trace, op.Output = trace(out.Index, out.Time), w.response(out.Results[0])
 	op.Trace.Seq = f.Seq
 	w.ops = append(w.ops, op)
 }
@@ -181,13 +181,13 @@ func (w *world) get() {
 		w.t.Fatal(err)
 	}
 
-	op.Trace, op.Output = trace(at.Index, at.Time), w.answer(results[0])
+	op.Trace, op.Output = trace(at.Index, at.Time), w.response(results[0])
 	op.Trace.Query = true
 	w.ops = append(w.ops, op)
 }
 
-// answer returns what models.Send would record for a result.
-func (w *world) answer(r fsm.Result) any {
+// response returns what models.Send would record for a result.
+func (w *world) response(r fsm.Result) any {
 	if r.Code != fsm.OK {
 		return models.Refusal{Code: r.Code}
 	}
@@ -199,7 +199,7 @@ func (w *world) answer(r fsm.Result) any {
 	return n
 }
 
-// both returns a history with operations of two data types in one log. The first and the last operation are refused.
+// both returns a history with operations of two data types in one log. The first and the last operation are rejected.
 func both(t *testing.T) *world {
 	w := newWorld(t, registerMachine())
 	w.get()
@@ -281,11 +281,11 @@ func TestAHistoryHasOperationsOfAnyDataType(t *testing.T) {
 		t.Errorf("a caller that does not wait got %v, want %v", err, context.DeadlineExceeded)
 	}
 
-	refused := func(context.Context, *wrapperspb.UInt32Value) (*wrapperspb.UInt32Value, error) {
+	rejected := func(context.Context, *wrapperspb.UInt32Value) (*wrapperspb.UInt32Value, error) {
 		return nil, fmt.Errorf("it is 7: %w", client.ErrConflict)
 	}
-	if err := models.Send(impatient, "register", registerSet, wrapperspb.UInt32(1), refused); err != nil {
-		t.Errorf("got %v for a refusal, want an answer", err)
+	if err := models.Send(impatient, "register", registerSet, wrapperspb.UInt32(1), rejected); err != nil {
+		t.Errorf("got %v for a rejection, want a response", err)
 	}
 
 	ops := h.Ops()

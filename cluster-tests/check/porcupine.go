@@ -23,7 +23,7 @@ type Sampling struct {
 	Keys int
 	// Timeout is the time limit for one key, a minute by default.
 	Timeout time.Duration
-	// Dir is where drawings of histories that are not linearizable are written. With Draw, all are drawn.
+	// Dir is the directory for visualizations of non-linearizable histories. If Draw is set, every history is visualized.
 	Dir  string
 	Draw bool
 }
@@ -46,19 +46,19 @@ type Sampled struct {
 	Keys, Operations, Skipped, Left int
 }
 
-// mostLeft is how many percent of the operations may be left out.
-const mostLeft = 5
+// maxSkippedPercent is the percentage of operations that may go unchecked.
+const maxSkippedPercent = 5
 
 // Enough returns an error if too many operations were left out.
 func (r *Sampled) Enough() error {
-	if all := r.Operations + r.Left; r.Left*100 > all*mostLeft || r.Operations == 0 {
-		return fmt.Errorf("%d of %d operations and %d keys were not checked; at most %d %% of the operations may be left out", r.Left, all, r.Skipped, mostLeft)
+	if all := r.Operations + r.Left; r.Left*100 > all*maxSkippedPercent || r.Operations == 0 {
+		return fmt.Errorf("%d of %d operations and %d keys were not checked; at most %d %% of the operations may be left out", r.Left, all, r.Skipped, maxSkippedPercent)
 	}
 	return nil
 }
 
-// Porcupine checks whether samples of a history are linearizable, using only what clients saw. Call it outside of
-// virtual time, where time-outs would mean nothing.
+// Porcupine checks whether samples of a history are linearizable, using only what clients observed. Call it outside
+// virtual time, because its timeouts need a real clock.
 func Porcupine(ops []history.Op, s Sampling) Sampled {
 	var r Sampled
 	byKey := make(map[string][]*history.Op)
@@ -107,9 +107,9 @@ func Porcupine(ops []history.Op, s Sampling) Sampled {
 	return r
 }
 
-// before returns the operations of a key, in the order of their calls, up to the first one after which nothing can be
-// checked. It ends at the last moment before that at which no operation was running: so nothing that is returned can
-// depend on what follows.
+// before returns a prefix of a key's operations, in call order, that excludes the first operation for which until is true.
+// The prefix ends at the last earlier moment when no operation was in flight, so none of its operations can depend on
+// later ones.
 func before(ops []*history.Op, until func(op *history.Op) bool) []*history.Op {
 	sorted := slices.SortedStableFunc(slices.Values(ops), func(a, b *history.Op) int { return cmp.Compare(a.Call, b.Call) })
 	if until == nil {
@@ -131,8 +131,8 @@ func before(ops []*history.Op, until func(op *history.Op) bool) []*history.Op {
 	return sorted
 }
 
-// cut returns the first maxKeyOps operations of a key, in the order of their calls, and when the last of all returned.
-// Operations that overlap the removed ones may have seen their effects, so their outcome is changed to unknown.
+// cut returns the first maxKeyOps operations of a key, in call order, and the latest return time. Operations that overlap
+// the removed ones may have observed their effects, so their outcome is changed to unknown.
 func cut(ops []*history.Op) ([]*history.Op, time.Duration) {
 	part := before(ops, nil)
 	var last time.Duration
@@ -208,7 +208,7 @@ func (s *Sampling) check(key string, model porcupine.Model, ops []*history.Op, l
 	}
 }
 
-// draw writes a page that shows the history, and returns a remark that says where.
+// draw writes an HTML visualization of the history and returns a note with its location.
 func (s *Sampling) draw(key string, model porcupine.Model, info porcupine.LinearizationInfo) string {
 	name := strings.Map(func(r rune) rune {
 		if (r >= '0' && r <= '9') || (r >= 'A' && r <= 'Z') || (r >= 'a' && r <= 'z') || r == '-' {

@@ -47,8 +47,8 @@ func TestPorcupineAcceptsAHistoryWithoutFaults(t *testing.T) {
 	}
 }
 
-// If the first operations of a counter have an unknown outcome, so has their time. They count in the window of the
-// first answer.
+// If a counter's first operations have an unknown outcome, their time is unknown too. They count toward the window of the
+// first response.
 func TestOperationsOfUnknownOutcomeMayComeFirst(t *testing.T) {
 	w := mixed(t)
 	lost := []*history.Op{w.check("new"), w.check("new")}
@@ -65,13 +65,13 @@ func TestOperationsOfUnknownOutcomeMayComeFirst(t *testing.T) {
 		t.Errorf("%+v", r)
 	}
 
-	// More operations than there were cannot count.
+	// The count cannot exceed the number of operations.
 	if r := Porcupine(ops[1:], byClient(rules)); len(r.Violations) != 1 {
 		t.Errorf("%+v", r)
 	}
 }
 
-// Porcupine ignores the positions in answers. What clients saw is enough.
+// Porcupine ignores the positions in responses. What clients saw is enough.
 func TestPorcupineFindsViolations(t *testing.T) {
 	for name, breaks := range map[string]func(w *world){
 		"a token granted twice": func(w *world) { w.ops[5].Output = w.ops[1].Output },
@@ -104,7 +104,7 @@ func TestPorcupineFindsViolations(t *testing.T) {
 	}
 }
 
-// Operations after one that makes checks impossible are left out and counted, and so are those that overlap it.
+// Operations after one that prevents further checking are skipped and counted, as are the operations that overlap it.
 func TestOperationsThatAreLeftOutAreCounted(t *testing.T) {
 	w := mixed(t)
 	ops := w.ops[:len(w.ops)-1]
@@ -137,8 +137,8 @@ func TestOperationsThatAreLeftOutAreCounted(t *testing.T) {
 	}
 }
 
-// An answer without the limit that applies is wrong in any order.
-func TestPorcupineFindsAnAnswerWithoutALimit(t *testing.T) {
+// A response without the limit that applies is wrong in any order.
+func TestPorcupineFindsAResponseWithoutALimit(t *testing.T) {
 	w := mixed(t)
 	w.ops = w.ops[:len(w.ops)-1]
 	w.ops[4].Output = sdklimits.Decision{Allowed: true}
@@ -215,7 +215,7 @@ func TestALongHistoryIsCutSafely(t *testing.T) {
 	}
 }
 
-// The answers of a real node are linearizable, for two algorithms.
+// The responses of a real node are linearizable, for two algorithms.
 func TestARealNodeIsLinearizable(t *testing.T) {
 	h := history.New()
 	runOne(t, func(ctx context.Context, c *client.Client) {

@@ -16,7 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 )
 
-// visits makes a history of sessions: few users, whose callers use any of the tokens that they got.
+// visits generates a session history for a few users, whose clients use any token that they have ever received.
 type visits struct {
 	*world
 	rand    *rand.Rand
@@ -50,7 +50,7 @@ func (p *visit) token(kind sessiontoken.Kind, s sessiontoken.Secret) string {
 }
 
 // do executes a command for a caller and decodes its result.
-func (v *visits) do(in sessions.Op, op uint8, q interface{ Append([]byte) []byte }, r interface{ Decode([]byte) error }, answer func() sessions.Answer) bool {
+func (v *visits) do(in sessions.Op, op uint8, q interface{ Append([]byte) []byte }, r interface{ Decode([]byte) error }, response func() sessions.Answer) bool {
 	v.t.Helper()
 	o := v.begin("", "")
 	o.Input = in
@@ -69,12 +69,12 @@ func (v *visits) do(in sessions.Op, op uint8, q interface{ Append([]byte) []byte
 		v.t.Fatal(err)
 	}
 
-	o.Output = answer()
+	o.Output = response()
 	v.ops = append(v.ops, o)
 	return true
 }
 
-func (v *visits) ask(in sessions.Op, op uint8, q interface{ Append([]byte) []byte }, r interface{ Decode([]byte) error }, answer func() sessions.Answer) {
+func (v *visits) ask(in sessions.Op, op uint8, q interface{ Append([]byte) []byte }, r interface{ Decode([]byte) error }, response func() sessions.Answer) {
 	v.t.Helper()
 	o := v.begin("", "")
 	o.Input = in
@@ -88,7 +88,7 @@ func (v *visits) ask(in sessions.Op, op uint8, q interface{ Append([]byte) []byt
 
 	o.Trace = trace(at.Index, at.Time)
 	o.Trace.Query = true
-	o.Output = answer()
+	o.Output = response()
 	v.ops = append(v.ops, o)
 }
 
@@ -97,7 +97,7 @@ var verdictTexts = map[fsmsessions.Verdict]string{
 	fsmsessions.StepUp: "step_up_required", fsmsessions.ReusedToken: "refresh_reuse",
 }
 
-// of returns one of the elements, mostly the last.
+// of returns a random element, usually the last.
 func of[T any](r *rand.Rand, list []T) T {
 	if r.IntN(3) > 0 {
 		return list[len(list)-1]
@@ -358,8 +358,8 @@ func visited(t *testing.T, seed uint64, steps int) *visits {
 	return v
 }
 
-// The model gives the same answers as the state machine, whichever tokens callers use, and has the same number of rows.
-func TestTheModelOfSessionsAnswersAsTheStateMachineDoes(t *testing.T) {
+// The model gives the same responses as the state machine, whichever tokens callers use, and has the same number of rows.
+func TestTheModelOfSessionsReturnsWhatTheStateMachineDoes(t *testing.T) {
 	for seed := range uint64(8) {
 		v := visited(t, seed, 500)
 		r := v.replay()
@@ -386,8 +386,8 @@ func TestTheModelOfSessionsAnswersAsTheStateMachineDoes(t *testing.T) {
 	}
 }
 
-// Every wrong answer about sessions is found.
-func TestAWrongAnswerAboutSessionsIsFound(t *testing.T) {
+// Every wrong response about sessions is found.
+func TestAWrongResponseAboutSessionsIsFound(t *testing.T) {
 	for _, test := range []struct {
 		name, kind string // of operation
 		breaks     func(o *sessions.Answer)
@@ -429,7 +429,7 @@ func TestAWrongAnswerAboutSessionsIsFound(t *testing.T) {
 	}
 }
 
-// Answers from an SDK's cache may be as old as the caller allows, but not older.
+// Responses from an SDK's cache may be as old as the caller allows, but not older.
 func TestCachedSessionsMayOnlyBeAsOldAsAllowed(t *testing.T) {
 	for _, test := range []struct {
 		name   string
@@ -458,7 +458,7 @@ func TestCachedSessionsMayOnlyBeAsOldAsAllowed(t *testing.T) {
 
 			r := Replay(all.Types(), map[uint32][]Entry{theShard: Stamped(v.log, time.UnixMilli(0))}, v.ops)
 			if r.Lent != 1 || (len(r.Violations) > 0) != test.broken {
-				t.Errorf("%d cached answers were checked, want 1; violations: %v", r.Lent, r.Violations)
+				t.Errorf("%d cached responses were checked, want 1; violations: %v", r.Lent, r.Violations)
 			}
 			if test.broken {
 				finds(t, r.Violations, KindLease)

@@ -48,9 +48,9 @@ func (r *replay) frameOf(op *history.Op) []models.Execution {
 // unmodeled reports whether a command is of a type without a model, so that its slots and result are unknown.
 func unmodeled(x models.Execution) bool { return x.Result.Code == fsm.Skipped && x.Call.Type != 0 }
 
-// forwarded returns the executions of a moved command in other shards. There is none if the node failed, or divided the
-// operation into other commands. The moved commands of a frame that have the same slots are forwarded as one frame,
-// which is named after the first of them.
+// forwarded returns the executions of a moved command in other shards. There are none if the node failed or divided the
+// operation into other commands. Moved commands that share a frame and the same slots are forwarded together as one frame,
+// whose ID is derived from the first command.
 func (r *replay) forwarded(op *history.Op, frame []models.Execution) (found []models.Execution) {
 	own := frame[op.Trace.Op]
 	if own.Result.Code != fsm.Moved {
@@ -104,8 +104,8 @@ func (r *replay) checkOnce(op *history.Op, own models.Execution, steps []models.
 	}
 }
 
-// addSplits adds the first operation that each child answered to the positions of its parent, at the split. Whatever is
-// called after that answer must come after the split.
+// addSplits adds each child's first completed operation to the parent's positions, at the split entry. Any operation
+// called after that response must be ordered after the split.
 func (r *replay) addSplits(byShard map[uint32][]position) {
 	for _, id := range slices.Backward(sortedKeys(r.shards)) {
 		s := r.shards[id]
@@ -121,8 +121,8 @@ func (r *replay) addSplits(byShard map[uint32][]position) {
 		}
 
 		if first != nil {
-			answer := &history.Op{Process: first.Process, Return: first.Return, Outcome: history.Definite} // Call is 0: nothing must precede it
-			byShard[s.Parent.ID] = append(byShard[s.Parent.ID], position{answer, s.Parent.ID, s.Born, 0})
+			resp := &history.Op{Process: first.Process, Return: first.Return, Outcome: history.Definite} // Call is 0: nothing must precede it
+			byShard[s.Parent.ID] = append(byShard[s.Parent.ID], position{resp, s.Parent.ID, s.Born, 0})
 		}
 	}
 }

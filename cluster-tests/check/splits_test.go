@@ -60,7 +60,7 @@ func TestReplayFindsACommandThatTwoShardsExecuted(t *testing.T) {
 	}
 }
 
-func TestOnlyTheMarkOfASingleReservationMayFollowTheAnswer(t *testing.T) {
+func TestOnlyTheMarkOfASingleReservationMayFollowTheResponse(t *testing.T) {
 	reserve := func(all ...fsmlimits.Limit) fsm.Call {
 		q := fsmlimits.ReserveRequest{ID: 7, TTL: 60_000, TakeRequest: fsmlimits.TakeRequest{Weight: 1, Limits: all}}
 		return fsm.Call{Type: fsmlimits.TypeID, Op: fsmlimits.OpReserve, Body: q.Append(nil)}

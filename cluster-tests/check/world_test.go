@@ -15,8 +15,8 @@ import (
 	fsmlimits "github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
-// world makes the log of one shard and the history of its clients, as in a cluster without faults. The real state
-// machine gives the answers. Tests then falsify some of them.
+// world generates the log of one shard and the history of its clients, as in a cluster without faults. The real state
+// machine produces the responses, and tests then corrupt some of them.
 type world struct {
 	t       *testing.T
 	reg     *fsm.Registry

@@ -1,4 +1,4 @@
-// Package history records the operations of a cluster's clients and the answers that they got.
+// Package history records the operations of a cluster's clients and the responses that they received.
 package history
 
 import (
@@ -17,13 +17,13 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 )
 
-// Outcome is what the caller knows about the effect of its operation.
+// Outcome is what the client knows about the effect of its operation.
 type Outcome uint8
 
 const (
 	// Unknown: it was executed once or not at all. This includes operations that have not returned.
 	Unknown Outcome = iota
-	// Definite: it was executed once, and Output is its answer.
+	// Definite: it was executed once, and Output is its response.
 	Definite
 	// Failed: it had no effect and will have none.
 	Failed
@@ -37,13 +37,13 @@ func (o Outcome) String() string { return outcomeNames[o] }
 type Input interface {
 	// DataType returns the name of the data type. A history may have operations of several.
 	DataType() string
-	// Describe describes the request in a few words for people.
+	// Describe returns a short human-readable description of the request.
 	Describe() string
 }
 
 // Op is one operation of one client.
 type Op struct {
-	// Process is the name of the caller. It calls one operation after another.
+	// Process names the logical client, which issues one operation at a time.
 	Process string
 	// Call and Return are on one monotonic clock that starts with the history. If the outcome is unknown, Return is the
 	// end of the history, because the operation may take effect until then.
@@ -57,7 +57,7 @@ type Op struct {
 	Error   string
 }
 
-// Shard returns the shard that answered, to which Trace.Index and Trace.Time refer.
+// Shard returns the shard that served the operation. Trace.Index and Trace.Time refer to this shard.
 func (op *Op) Shard() uint32 { return cmp.Or(op.Trace.MovedTo, op.Trace.Shard) }
 
 // History collects operations. Its methods are safe for concurrent use.
@@ -99,7 +99,7 @@ func (h *History) Counts() map[string]int {
 	return maps.Clone(h.counts)
 }
 
-// End records the answer of the SDK.
+// End records the result that the SDK returned.
 func (p *Pending) End(output any, trace client.Trace, err error) {
 	p.h.mu.Lock()
 	defer p.h.mu.Unlock()
@@ -158,7 +158,7 @@ type line struct {
 	Error   string     `json:"error,omitempty"`
 }
 
-// Save writes the operations to a file in the directory, for people and their tools.
+// Save writes the operations to File in dir, one JSON object per line, for debugging.
 func Save(dir string, ops []Op) (err error) {
 	f, err := os.Create(filepath.Join(dir, File))
 	if err != nil {

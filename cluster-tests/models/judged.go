@@ -8,14 +8,14 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 )
 
-// Judged is the result of a check. Looked has how many things the check examined, by description. A count of 0 means
-// that the check proved nothing.
+// Judged is the result of a check. Looked counts the items that the check examined, by description. A count of 0 means
+// that the check was vacuous.
 type Judged struct {
 	Violations []Violation
 	Looked     map[string]int
 }
 
-// Add adds what another check found.
+// Add merges in the result of another check.
 func (j *Judged) Add(other Judged) {
 	j.Violations = append(j.Violations, other.Violations...)
 	if j.Looked == nil {
@@ -37,7 +37,7 @@ func (j *Judged) Idle() (what []string) {
 	return what
 }
 
-// Violation is a broken promise.
+// Violation describes a violated guarantee.
 type Violation struct {
 	Kind   string // see package check
 	Detail string
@@ -55,9 +55,9 @@ func (v Violation) String() string {
 // The kinds of violations that loads report. Package check defines the others.
 const (
 	BrokenSum     = "sum"     // a counter does not match the acknowledged operations
-	BrokenPromise = "promise" // callers were allowed more than the limit promises
+	BrokenPromise = "promise" // a limit admitted more than it guarantees
 	BrokenPolicy  = "policy"  // an acknowledged change of a policy is missing
-	BrokenSession = "session" // an ended session is valid, or a valid one is refused
+	BrokenSession = "session" // a revoked or expired session is accepted, or a valid one is rejected
 	BrokenLink    = "link"    // a link is lost or stale, has two codes, or shares its code
 	BrokenFlag    = "flag"    // the flags of an SDK or node differ from the writes up to their revision, or go back
 	BrokenLease   = "lease"   // a holder spent tokens that it did not have, or no longer had
@@ -69,8 +69,8 @@ func Violationf(kind, format string, args ...any) Violation {
 	return Violation{Kind: kind, Detail: fmt.Sprintf(format, args...)}
 }
 
-// Bounds is the range in which a sum must be. Acknowledged operations raise both bounds, those of unknown outcome only
-// Most.
+// Bounds is the allowed range of a sum. An acknowledged operation raises both bounds; an operation with an unknown outcome
+// raises only Most.
 type Bounds struct{ Least, Most uint64 }
 
 // Allow reports whether n is in the range.

@@ -16,63 +16,62 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// Load is what test clients do with one data type in one history. Types that need more also implement Preparer,
-// Refuser, Presser, Finisher, Judge, Excuser or Sequencer. The methods of these interfaces get the operations of all
-// types.
+// Load is the workload of one data type in one history. A Load may also implement Preparer, FailureAllower, Overloader,
+// Finisher, Judge, Excuser or Sequencer. The methods of those interfaces receive the operations of all data types.
 type Load interface {
-	// Callers returns the callers. They work concurrently until the history ends. The steps of the first one must
-	// succeed while a majority is available.
+	// Callers returns the workload's clients, which run concurrently until the history ends. The first client's steps must
+	// succeed whenever a quorum is available.
 	Callers() []Caller
 }
 
-// RealCallers is how many callers a load needs with real processes. There, each step waits for disks, and fewer callers
-// could not keep up with the other loads.
+// RealCallers is the number of clients that a workload needs against real processes. Each step then waits for real disks,
+// and fewer clients could not keep up with the other workloads.
 const RealCallers = 4
 
-// Caller is a client that does one step after another.
+// Caller is a test client that runs one step at a time.
 type Caller struct {
-	// Reads is set if the caller changes nothing.
+	// Reads is set if the client is read-only.
 	Reads bool
 	// Step does one operation, or several that belong together, and returns the error of the last one.
 	Step func(by *Process) error
 }
 
-// Preparer is for loads that need something in the cluster before the callers start, such as policies.
+// Preparer is implemented by workloads that must set something up, such as policies, before their clients start.
 type Preparer interface {
 	Prepare(ctx context.Context, by *Process) error
 }
 
-// Refuser is for loads with operations that may fail even though a majority is available and the client waits long
-// enough.
-type Refuser interface {
+// FailureAllower is implemented by workloads whose operations may fail even though a quorum is available and the client
+// waits long enough.
+type FailureAllower interface {
 	MayFail(op *history.Op) bool
 }
 
-// Presser is for loads that can overload a shard.
+// Presser is implemented by workloads that can overload a shard.
 type Presser interface {
-	// Press does one operation on a key of the shard. All callers of Press share that key. The history does not record
-	// it.
+	// Press runs one operation on a hot key of the shard, which all callers of Press share. The operation is not recorded in
+	// the history.
 	Press(ctx context.Context, cl *client.Client, shard uint32)
 }
 
-// Finisher is for loads that compare the cluster's final state with the history, such as the sums of counters.
+// Finisher is implemented by workloads that compare the cluster's final state, such as counter totals, with the history.
 type Finisher interface {
-	// Finish is called when the cluster is healthy again and all callers have ended.
+	// Finish is called once the cluster is healthy again and all clients have stopped.
 	Finish(ctx context.Context, by *Process) Judged
 }
 
-// Judge is for types whose answers can be checked without the logs, from the history alone.
+// Judge is implemented by workloads whose responses can be checked from the history alone, without the logs.
 type Judge interface {
 	Judge(ops []history.Op, at ShardTimes) Judged
 }
 
-// Excuser is for types whose models cannot answer every query; see Model.Query.
+// Excuser is implemented by workloads whose model cannot evaluate every query; see Model.Query.
 type Excuser interface {
-	// Unclear returns how many of the queries in unclear the model should have been able to answer.
+	// Unclear returns how many of the queries in unclear the model should have been able to evaluate.
 	Unclear(ops []history.Op, unclear []*history.Op) int
 }
 
-// Sequencer is for types that porcupine can check for linearizability, one key at a time.
+// Sequencer is implemented by workloads that porcupine can check for linearizability, one key at a time.
 type Sequencer interface {
 	Sequences() Sequences
 }
@@ -91,13 +90,13 @@ type Sequences struct {
 	Until func(op *history.Op) bool
 }
 
-// Process is one caller in the history. It does one operation at a time.
+// Process is one logical client in the history. It has at most one operation in flight.
 type Process struct {
 	Name    string
 	Client  *client.Client
 	Rand    *rand.Rand
 	History *history.History
-	// Patience draws how long to wait for an answer. If it is nil, the SDK decides.
+	// Patience returns a random timeout for a call. If it is nil, the SDK's default applies.
 	Patience func(*rand.Rand) time.Duration
 	// OldRules means that the cluster begins below fsm.RulesLevel. Checks without the log must then allow the rules of both levels.
 	OldRules bool

@@ -33,10 +33,10 @@ func (l *Loads) Start(ctx context.Context, by *Process, t Type, newLoad func() L
 	return nil
 }
 
-// MayFail reports whether a load allows that the operation fails.
+// MayFail reports whether any workload allows the operation to fail.
 func (l Loads) MayFail(op *history.Op) bool {
 	return slices.ContainsFunc(l, func(one typedLoad) bool {
-		r, ok := one.Load.(Refuser)
+		r, ok := one.Load.(FailureAllower)
 		return ok && r.MayFail(op)
 	})
 }
@@ -71,7 +71,7 @@ func (l Loads) Judge(ops []history.Op, at ShardTimes) (j Judged) {
 	return j
 }
 
-// Unclear implements Excuser. If a load does not implement it, the model should have answered every query of its type.
+// Unclear implements Excuser. If a workload is not an Excuser, its model is expected to evaluate every query.
 func (l Loads) Unclear(ops []history.Op, unclear []*history.Op) (n int) {
 	for _, one := range l {
 		if e, ok := one.Load.(Excuser); ok {
@@ -98,8 +98,8 @@ func (l Loads) Sequences() (all []Sequences) {
 	return all
 }
 
-// Unchecked returns the types that have a model but no answer that was compared with it. checked has the number of
-// compared answers by type.
+// Unchecked returns the types that have a model but for which no response was compared with it. checked counts the
+// compared responses by type.
 func (l Loads) Unchecked(checked map[string]int) (names []string) {
 	for _, one := range l {
 		if one.of.Model != nil && checked[one.of.Name] == 0 {

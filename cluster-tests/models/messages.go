@@ -24,8 +24,8 @@ type Message[T any] interface {
 	proto.Message
 }
 
-// On returns the entry of Messages for a function that executes a command or answers a query. To refuse a request, the
-// function returns an error of fsm.Errorf, as the state machine does.
+// On adapts a function that executes a command or query into an entry of Messages. To reject a request, the function
+// returns an error made by fsm.Errorf, as the state machine does.
 func On[Q any, PQ Message[Q], R proto.Message](execute func(m *Moment, q PQ) (R, error)) func(*Moment, []byte) (fsm.Result, error) {
 	return func(m *Moment, request []byte) (fsm.Result, error) {
 		q := PQ(new(Q))
@@ -34,9 +34,9 @@ func On[Q any, PQ Message[Q], R proto.Message](execute func(m *Moment, q PQ) (R,
 		}
 
 		r, err := execute(m, q)
-		var refusal *fsm.Error
-		if errors.As(err, &refusal) {
-			return fsm.Result{Code: refusal.Code}, nil
+		var rejection *fsm.Error
+		if errors.As(err, &rejection) {
+			return fsm.Result{Code: rejection.Code}, nil
 		}
 		return fsm.Result{Body: encode(r)}, err
 	}
@@ -66,7 +66,7 @@ func (all Messages) Query(now fsm.Time, op *history.Op) (fsm.Result, bool) {
 	return r, err == nil
 }
 
-// Compare implements Model. The answer must be the model's result, byte for byte, or the same refusal.
+// Compare implements Model. The response must equal the model's result byte for byte, or be the same rejection.
 func (Messages) Compare(op *history.Op, done []Execution) error {
 	if len(done) != 1 {
 		return fmt.Errorf("acknowledged, but the logs have %d commands for it, want 1", len(done))
@@ -97,7 +97,7 @@ func (Messages) Compare(op *history.Op, done []Execution) error {
 	return nil
 }
 
-// Request is the Input of operations whose requests are protobuf messages. The Output is the response, or a Refusal.
+// Request is the Input of operations whose requests are protobuf messages. The Output is the response, or a Rejection.
 type Request struct {
 	Type    string        `json:"-"` // see Type.Name
 	Op      uint8         `json:"op"`
@@ -112,21 +112,21 @@ func (r Request) Describe() string {
 	return fmt.Sprintf("%s {%v}", r.Message.ProtoReflect().Descriptor().Name(), r.Message)
 }
 
-// Refusal is the answer of a shard that refuses a request because of its state.
+// Refusal is the recorded output of a request that a shard rejected because of its state.
 type Refusal struct {
 	Code fsm.Code `json:"refused"`
 }
 
-// refusals are the errors of the SDK that only a shard's state can cause. All others are failures, including
-// client.ErrInvalid and client.ErrExhausted, which the SDK may return without asking a shard.
-var refusals = map[error]fsm.Code{client.ErrNotFound: fsm.NotFound, client.ErrConflict: fsm.Conflict}
+// rejections are the SDK errors that only a shard's state can cause. All other errors count as failures, including
+// client.ErrInvalid and client.ErrExhausted, which the SDK may return without contacting a shard.
+var rejections = map[error]fsm.Code{client.ErrNotFound: fsm.NotFound, client.ErrConflict: fsm.Conflict}
 
-// Send calls a method of the SDK and records the operation in the history. A refusal is recorded as an answer, not as
-// an error: the model must refuse the request too.
+// Send calls an SDK method and records the operation in the history. A rejection is recorded as a result rather than an
+// error, so the model must reject the request too.
 func Send[Q, R proto.Message](by *Process, typ string, op uint8, q Q, call func(context.Context, Q) (R, error)) error {
 	return by.Do(Request{typ, op, q}, func(ctx context.Context) (any, error) {
 		r, err := call(ctx, q)
-		for cause, code := range refusals {
+		for cause, code := range rejections {
 			if errors.Is(err, cause) {
 				return Refusal{code}, nil
 			}

@@ -1,8 +1,8 @@
-// Package models describes the data types to the tests of whole clusters. Each type has a reference model, which says
-// what a shard must answer, and a load, which is what test clients do.
+// Package models describes the data types to the cluster tests. Each type has a reference model, which computes the
+// results that a shard must return, and a workload (Load), which generates client operations.
 //
-// Each type has a folder of its own, and package all lists them. A model is plain code without storage, caches or
-// encodings of its state. It shares with the state machine only the encoding of requests and results.
+// Each type has its own subpackage, and package all lists them. A model is simple code with no storage, caches or state
+// encoding. The only code it shares with the state machine is the encoding of requests and results.
 package models
 
 import (
@@ -14,29 +14,29 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// Type is a data type.
+// Type describes a data type to the cluster tests.
 type Type struct {
 	// Name is what history.Input.DataType returns for operations of the type.
 	Name string
-	// ID is the number of the type's state machine. Model makes the reference model of one shard. Without a model, only
-	// the load checks the answers.
+	// ID is the type ID of the state machine. Model creates the reference model for one shard. If Model is nil, only the
+	// workload checks the responses.
 	ID    uint8
 	Model func() Model
-	// Machine is required for a type with an ID and no model. It only tells which commands a split has moved: their
-	// repetitions count among the commands of an entry, and so change the ids that other types make.
+	// Machine is required for a type that has an ID but no model. It is only used to tell which commands a split has moved.
+	// Retries of those commands take up positions in an entry, which changes the IDs that other types generate.
 	Machine func() fsm.Type
-	// Sim and Chaos make the load for simulated clusters and for real processes; nil for none. They may be the same.
-	// Two different ones pay off if waiting matters: it costs nothing in a simulation, but real processes have only a
-	// minute.
+	// Sim and Chaos create the workload for simulated clusters and for real processes; nil means none. They may be the same.
+	// Separate workloads are useful when a type needs long waits, which are free in virtual time, whereas a run against real
+	// processes lasts only a minute.
 	Sim, Chaos func() Load
 }
 
 // Round is how many consecutive seeds Pick needs to use every load. The first seed of a round is a multiple of it.
 const Round = 3
 
-// Pick returns the types for the run of a seed. Only some keep their loads, because more would leave too few operations
-// for each: the first one, whose leases and policies every run checks, and a third of the others. Each of the others has
-// one run in every Round, in changing company.
+// Pick returns the types for a seed's run. Running every workload would leave too few operations for each, so only some
+// types keep theirs: the first type, whose leases and policies every run checks, and a third of the others. Each of the
+// others runs once per Round, in a different random combination each time.
 func Pick(types []Type, seed uint64) []Type {
 	others := loaded(types)[1:]
 	rng := rand.New(rand.NewPCG(seed/Round, 0))
@@ -49,8 +49,8 @@ func Pick(types []Type, seed uint64) []Type {
 	return Only(types, names)
 }
 
-// Only returns all types, but only the first one and the named ones keep their loads. The others stay in the list, because
-// nodes send commands of their own: the steps of a file are tasks.
+// Only returns all types, but removes the workload from all except the first type and the named ones. The others stay in
+// the list because nodes issue commands of their own; for example, a file's processing steps are queue tasks.
 func Only(types []Type, names []string) []Type {
 	kept := slices.Clone(types)
 	for i, t := range kept {
@@ -73,15 +73,15 @@ func loaded(types []Type) (names []string) {
 	return names
 }
 
-// Model is the reference model of one data type in one shard. It only gets commands and operations of its type. Types
-// that need more also implement Divider, Sweeper, Observer, Stepper, Marker, AnswerChecker, LocalJudge or InvariantChecker.
+// Model is the reference model of one data type in one shard. It receives only commands and operations of its type. A
+// Model may also implement Divider, Sweeper, Observer, Stepper, Marker, ResponseChecker, LocalJudge or InvariantChecker.
 type Model interface {
 	// Apply executes a command.
 	Apply(m *Moment, call fsm.Call) (fsm.Result, error)
-	// Query answers an operation that only reads, from the current state. It returns false if the model does not know
-	// enough, such as which limits the server applied.
+	// Query evaluates a read-only operation against the current state. It returns false if the model lacks information, such
+	// as which limits the server applied.
 	Query(now fsm.Time, op *history.Op) (fsm.Result, bool)
-	// Compare returns an error if a client's answer does not follow from the results of its commands, or of its query.
+	// Compare returns an error if a client's response does not follow from the results of its commands, or of its query.
 	Compare(op *history.Op, done []Execution) error
 	// Rows returns how many rows the shard stores.
 	Rows() int
@@ -99,39 +99,38 @@ type Observer interface {
 	Observe(op *history.Op, done []Execution)
 }
 
-// Stepper is for types whose operations take several commands, of which some only prepare or find the way.
+// Stepper is for types whose operations take several commands, some of which are only preparation or lookups.
 type Stepper interface {
 	// Decisive returns the commands that decide the outcome of an operation. Model.Compare gets only these.
 	Decisive(op *history.Op, steps []Execution) []Execution
 }
 
-// Marker is for types with marks: commands that only use up the number of a step. An abandoned attempt may send one
-// after a retry has been answered.
+// Marker is for types with marks, which are commands that only consume a step number. An abandoned attempt may send a mark
+// after a retry has already returned.
 type Marker interface {
 	// EndsWithOptionalMark reports whether the last command of an operation is a mark that changed no row and that the
-	// answer does not wait for. Its order is not checked.
+	// response does not wait for. Its order is not checked.
 	EndsWithOptionalMark(done []Execution) bool
 }
 
-// AnswerChecker is for types with answers that are wrong in any state.
+// AnswerChecker is for types with responses that can be recognized as wrong in any state.
 type AnswerChecker interface {
-	// CheckAnswer checks an answer by itself. The model that it is called on is empty.
+	// CheckAnswer checks a response in isolation. It is called on an empty model.
 	CheckAnswer(op *history.Op) error
 }
 
-// LocalJudge is for types whose clients get some answers without asking a shard: from leases, caches or events.
+// LocalJudge is for types whose SDK serves some results locally, from leases, caches or events.
 type LocalJudge interface {
-	// IsLocal reports whether a client may have got this answer without asking a shard. All other answers must be in a log.
+	// IsLocal reports whether the SDK may have served this result without contacting a shard. All other results must be in a log.
 	IsLocal(op *history.Op) bool
-	// JudgeLocal checks such answers at the end of a shard's log and returns how many it could check. holder returns
-	// the SDK client that made an operation, and false if that is unknown.
+	// JudgeLocal checks the locally served results at the end of a shard's log and returns how many it could check. holder
+	// returns the SDK client that issued an operation, or false if the client is unknown.
 	JudgeLocal(shard uint32, ops []*history.Op, holder func(op *history.Op) (client [16]byte, ok bool)) (judged int, broken []Violation)
 }
 
-// InvariantChecker is for types that promise more than correct answers, such as never to admit more than a limit
-// allows.
+// InvariantChecker is for types with guarantees beyond correct responses, such as never admitting more than a limit allows.
 type InvariantChecker interface {
-	// BrokenInvariants describes the broken promises of the whole log.
+	// BrokenInvariants describes every invariant violation in the log.
 	BrokenInvariants() []string
 }
 

@@ -10,8 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// Shard is the reference model of one shard: exactly-once, expiry and time, with the models of the data types. It
-// remembers everything that ever happened, so that any operation of a history can be looked up.
+// Shard is the reference model of one shard. It models exactly-once execution, expiry and shard time, and delegates
+// commands to the models of the data types. It never discards anything, so any operation in a history can be looked up.
 type Shard struct {
 	ID        uint32
 	Models    map[uint8]Model
@@ -31,7 +31,7 @@ type Shard struct {
 	Children []*Shard
 	// OneShots has the executed commands of each one-shot client, without placeholders and moved ones.
 	OneShots map[[16]byte][]Execution
-	// Moved has the positions of the commands in each frame that were refused as moved.
+	// Moved has the positions of the commands in each frame that were rejected as moved.
 	Moved map[FrameID][]int
 	// Senders has the original senders of forwarded frames, by the client id under which they travel.
 	Senders map[[16]byte][16]byte
@@ -150,7 +150,7 @@ func (s *Shard) Apply(index uint64, data []byte) error {
 	return nil
 }
 
-// admit reports whether a frame is executed. Otherwise it is refused, or answered from the stored results.
+// admit reports whether a frame should be executed. If not, the frame is rejected or served from the stored results.
 func (s *Shard) admit(f *fsm.Frame) bool {
 	if f.Client == [16]byte{} {
 		return f.Deadline == 0 || s.Now <= f.Deadline
@@ -211,7 +211,7 @@ func (s *Shard) execute(f *fsm.Frame, first, place int) error {
 
 	if isOneShot(f.Client) {
 		if len(done) == 1 && len(moved) == 1 {
-			return nil // its number can be used again
+			return nil // the sequence number can be reused
 		}
 
 		for _, x := range done {
@@ -256,7 +256,7 @@ func (s *Shard) moment(typeID uint8, op int, client [16]byte) *Moment {
 	}
 }
 
-// dueRow says that a sweep must look at a key at a time.
+// dueRow schedules a key for the expiry sweep.
 type dueRow struct {
 	at     fsm.Time
 	typeID uint8

@@ -9,8 +9,8 @@ import (
 	"time"
 )
 
-// leastShare is the smallest part of the operations that a data type may have in a long test.
-const leastShare = 1.0 / 20
+// minShare is the smallest fraction of the operations that a data type may have in a long test.
+const minShare = 1.0 / 20
 
 // Shares counts operations by data type.
 type Shares map[string]int
@@ -30,14 +30,14 @@ func (s Shares) Total() (sum int) {
 	return sum
 }
 
-// of returns the part of the operations that a type has, from 0 to 1.
+// of returns a type's fraction of the operations, from 0 to 1.
 func (s Shares) of(name string) float64 {
 	return float64(s[name]) / float64(max(s.Total(), 1))
 }
 
 // Lacking returns the names of the types that have a load, but less than a twentieth of the operations.
 func (s Shares) Lacking(types []Type) []string {
-	return slices.DeleteFunc(loaded(types), func(name string) bool { return s.of(name) >= leastShare })
+	return slices.DeleteFunc(loaded(types), func(name string) bool { return s.of(name) >= minShare })
 }
 
 // Table returns the shares as a table in Markdown.
@@ -50,13 +50,13 @@ func (s Shares) Table() string {
 	return b.String()
 }
 
-// Pace divides or multiplies a wait by at most these factors. A type that is ahead still has to meet the faults.
-const mostHaste, mostDelay = 32, 64
+// Pace shortens or lengthens a wait by at most these factors. Even a type that is ahead must keep running during faults.
+const maxSpeedup, maxSlowdown = 32, 64
 
-// Pace returns how long a caller of one load should wait between two steps, so that the types of all loads get about the
-// same number of operations. With the average number so far, it waits for think. With a tenth more, it waits twice as long.
+// Pace returns how long a workload's client should wait between steps so that all data types get about the same number of
+// operations. A type with the average count so far waits for think; one that is 10% ahead waits about twice as long.
 func (l Loads) Pace(load int, sofar Shares, think time.Duration) time.Duration {
-	// The first few operations say little, so each type begins with some.
+	// Pad every count so that the first few operations do not skew the ratio.
 	const headStart = 20
 	sum := 0
 	for _, one := range l {
@@ -65,6 +65,6 @@ func (l Loads) Pace(load int, sofar Shares, think time.Duration) time.Duration {
 
 	average := float64(sum) / float64(len(l))
 	lead := float64(sofar[l[load].of.Name]+headStart) / average
-	factor := min(max(math.Pow(lead, 8), 1.0/mostHaste), mostDelay)
+	factor := min(max(math.Pow(lead, 8), 1.0/maxSpeedup), maxSlowdown)
 	return time.Duration(factor * float64(think))
 }

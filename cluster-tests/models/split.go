@@ -18,7 +18,7 @@ type Divider interface {
 	Divide(at uint16) (child Model, moved func(key string) bool)
 	// CommandSlots returns the slots that a shard must have to execute a command.
 	CommandSlots(call fsm.Call) []uint16
-	// QuerySlots returns the slots that a shard must have to answer a query.
+	// QuerySlots returns the slots that a shard must have to serve a query.
 	QuerySlots(op *history.Op) []uint16
 }
 
@@ -51,7 +51,7 @@ func (s *Shard) split(d fsm.Division) error {
 	s.slots, child.slots = fsm.Slots{First: d.Whole.First, Last: d.At - 1}, fsm.Slots{First: d.At, Last: d.Whole.Last}
 
 	for id, w := range s.clients {
-		if isOneShot(id) { // other clients number their frames for each shard, and repeat them there
+		if isOneShot(id) { // other clients number their frames per shard, and retry them on the same shard
 			child.clients[id] = new(*w)
 		}
 	}
@@ -90,7 +90,7 @@ func (s *Shard) split(d fsm.Division) error {
 	return nil
 }
 
-// MayAnswer reports whether the shard has the slots of a query.
+// MayAnswer reports whether the shard owns the slots that a query needs.
 func (s *Shard) MayAnswer(op *history.Op) bool {
 	return s.slots == AllSlots() || s.has(s.Of(op).(Divider).QuerySlots(op))
 }

@@ -1,5 +1,5 @@
-// Package planted tests the checks. It plants one bug after another into the nodes of simulated clusters and fails
-// unless the simulation reports a violation. The same seeds without a bug must report none.
+// Package planted tests the checkers by mutation testing. It injects one bug at a time into the nodes of simulated
+// clusters and fails unless the simulation reports a violation. Without a bug, the same seeds must report none.
 package planted
 
 import (
@@ -29,8 +29,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// trouble is a mix of faults under which certain bugs show. It has few others, so that runs can be short.
-type trouble struct {
+// scenario is a mix of faults that exposes certain bugs. It includes few other faults, so that runs can be short.
+type scenario struct {
 	name   string
 	faults []string
 	// trailing is how many entries the logs keep after a snapshot.
@@ -40,52 +40,52 @@ type trouble struct {
 }
 
 var (
-	// retries: answers are lost and replicas restart.
-	retries = trouble{"retries", []string{"connections reset on a slow network", "kill"}, 4096, []uint64{1, 2, 3, 4}, 0}
+	// retries: responses are lost and replicas restart.
+	retries = scenario{"retries", []string{"connections reset on a slow network", "kill"}, 4096, []uint64{1, 2, 3, 4}, 0}
 	// queued: the same, while clients use task queues.
-	queued = trouble{"queued", retries.faults, 4096, retries.seeds, time.Minute}
+	queued = scenario{"queued", retries.faults, 4096, retries.seeds, time.Minute}
 	// notified: the same, while clients send notifications.
-	notified = trouble{"notified", retries.faults, 4096, retries.seeds, time.Minute}
+	notified = scenario{"notified", retries.faults, 4096, retries.seeds, time.Minute}
 	// uploaded: the same, while clients upload files.
-	uploaded = trouble{"uploaded", retries.faults, 4096, []uint64{1, 2}, time.Minute}
-	// tracked: the same, while clients send activity events and erase people.
-	tracked = trouble{"tracked", retries.faults, 4096, []uint64{1, 2}, time.Minute}
+	uploaded = scenario{"uploaded", retries.faults, 4096, []uint64{1, 2}, time.Minute}
+	// tracked: the same, while clients send activity events and erase users.
+	tracked = scenario{"tracked", retries.faults, 4096, []uint64{1, 2}, time.Minute}
 	// measured: the same, while clients send and query samples.
-	measured = trouble{"measured", retries.faults, 4096, []uint64{1, 2}, time.Minute}
+	measured = scenario{"measured", retries.faults, 4096, []uint64{1, 2}, time.Minute}
 	// typed: the same, while clients import, ban and delete phrases, and report searches.
-	typed = trouble{"typed", retries.faults, 4096, []uint64{1, 2}, time.Minute}
-	// unanswered: clients of limits and task queues repeat many frames that were executed. Under retries, only a few are.
-	unanswered = trouble{"unanswered", []string{"answers lost"}, 4096, []uint64{1, 2}, time.Minute}
+	typed = scenario{"typed", retries.faults, 4096, []uint64{1, 2}, time.Minute}
+	// unanswered: clients of limits and task queues retry many frames that were already executed. The retries scenario has
+	// only a few such frames.
+	unanswered = scenario{"unanswered", []string{"answers lost"}, 4096, []uint64{1, 2}, time.Minute}
 	// deposed: leaders are replaced without noticing.
-	deposed = trouble{"deposed", []string{"leader replaced without noticing"}, 4096, []uint64{1, 2, 3, 4, 5, 6}, 0}
+	deposed = scenario{"deposed", []string{"leader replaced without noticing"}, 4096, []uint64{1, 2, 3, 4, 5, 6}, 0}
 	// divided: leaders are cut off from the others.
-	divided = trouble{"divided", []string{"partition", "leader replaced without noticing"}, 4096, []uint64{1, 2, 3, 4}, 0}
+	divided = scenario{"divided", []string{"partition", "leader replaced without noticing"}, 4096, []uint64{1, 2, 3, 4}, 0}
 	// flagged: the same, while clients also use feature flags.
-	flagged = trouble{"flagged", divided.faults, 4096, divided.seeds, 0}
+	flagged = scenario{"flagged", divided.faults, 4096, divided.seeds, 0}
 	// moved: leaders become followers that lag behind.
-	moved = trouble{"moved", []string{"leadership transfers on a slow network"}, 4096, []uint64{1, 2, 3}, 0}
+	moved = scenario{"moved", []string{"leadership transfers on a slow network"}, 4096, []uint64{1, 2, 3}, 0}
 	// hurried: the same, with many calls on few keys. Porcupine sees a stale read only right after a write of the same key.
-	hurried = trouble{"hurried", moved.faults, 4096, moved.seeds, 0}
+	hurried = scenario{"hurried", moved.faults, 4096, moved.seeds, 0}
 	// behind: replicas restart after the log has lost old entries. States are rarely compared, because a comparison
 	// writes them to disk.
-	behind = trouble{"behind", []string{"kill"}, 16, []uint64{2, 3, 4, 5, 6, 7, 8}, time.Minute}
-	// outrun: replicas fall so far behind that they need the whole state. States are written often, and then the logs
-	// are cut.
-	outrun = trouble{"outrun", []string{"kill"}, 16, []uint64{2, 3, 4}, 2 * time.Second}
+	behind = scenario{"behind", []string{"kill"}, 16, []uint64{2, 3, 4, 5, 6, 7, 8}, time.Minute}
+	// outrun: replicas fall so far behind that they need a snapshot. States are written often, and each write compacts the log.
+	outrun = scenario{"outrun", []string{"kill"}, 16, []uint64{2, 3, 4}, 2 * time.Second}
 	// cuts: the power fails right after a write.
-	cuts = trouble{"cuts", []string{"power cut at an entry", "power cut at a vote"}, 4096, []uint64{1, 2}, 0}
-	// halved: shards split, and clients repeat frames from before.
-	halved = trouble{"halved", []string{"split while answers are lost"}, 4096, []uint64{1, 2}, time.Minute}
+	cuts = scenario{"cuts", []string{"power cut at an entry", "power cut at a vote"}, 4096, []uint64{1, 2}, 0}
+	// halved: shards split, and clients retry frames from before the split.
+	halved = scenario{"halved", []string{"split while answers are lost"}, 4096, []uint64{1, 2}, time.Minute}
 	// anything: all faults, as in the simulation itself.
-	anything = trouble{"anything", nil, 64, []uint64{1, 2, 3}, 0}
+	anything = scenario{"anything", nil, 64, []uint64{1, 2, 3}, 0}
 )
 
-// bugs has, for each bug, the faults under which it shows, and the checks of which one must find it. Porcupine uses
-// only what callers saw.
+// bugs lists, for each bug, the scenario that exposes it and the checks of which at least one must detect it. Porcupine
+// uses only what clients observed.
 var bugs = []struct {
 	bug    inject.Bug
 	name   string
-	by     trouble
+	by     scenario
 	checks []string
 }{
 	{inject.SkipDedup, "skip dedup", retries, []string{check.KindSum, check.KindResult}},
@@ -157,8 +157,8 @@ var bugs = []struct {
 	{inject.KeepMoved, "splits: the parent keeps moved rows", halved, []string{check.KindRows}},
 }
 
-// tried returns the seeds to run: those of the trouble, or the one in PLANTED_SEED.
-func (by trouble) tried(t *testing.T) []uint64 {
+// seedsToRun returns the scenario's seeds, or the one in PLANTED_SEED.
+func (by scenario) seedsToRun(t *testing.T) []uint64 {
 	text := os.Getenv("PLANTED_SEED")
 	if text == "" {
 		return by.seeds
@@ -171,8 +171,8 @@ func (by trouble) tried(t *testing.T) []uint64 {
 	return []uint64{seed}
 }
 
-// options returns how a seed is simulated under this trouble.
-func (by trouble) options(seed uint64) sim.Options {
+// options returns the simulation options for a seed in this scenario.
+func (by scenario) options(seed uint64) sim.Options {
 	opts := sim.Options{
 		Seed: seed, Nodes: 3, Shards: 1, Duration: 2 * time.Minute, Think: 150 * time.Millisecond, TrailingEntries: by.trailing,
 		Faults: by.faults, Pause: 5 * time.Second, Checksum: by.checksum, Logger: slog.New(slog.DiscardHandler),
@@ -248,16 +248,16 @@ func byCheck(report *sim.Report) map[string]int {
 	return found
 }
 
-// possible skips a test if the build cannot plant bugs.
-func possible(t *testing.T) {
+// requireInjection skips the test if this build cannot inject bugs.
+func requireInjection(t *testing.T) {
 	t.Helper()
 	if !inject.Possible {
 		t.Skip("needs a build with the tag planted: run make planted")
 	}
 }
 
-func TestEveryPlantedBugIsFound(t *testing.T) {
-	possible(t)
+func TestEveryInjectedBugIsFound(t *testing.T) {
+	requireInjection(t)
 	type setup struct {
 		bug     inject.Bug
 		trouble string
@@ -272,7 +272,7 @@ func TestEveryPlantedBugIsFound(t *testing.T) {
 			inject.Set(test.bug)
 			defer inject.Set(inject.None)
 
-			for _, seed := range test.by.tried(t) {
+			for _, seed := range test.by.seedsToRun(t) {
 				if next := (setup{test.bug, test.by.name, seed}); next != last {
 					report, _ = run(t, test.by.options(seed)) // the error repeats the violations
 					last = next
@@ -312,11 +312,11 @@ func counts(found map[string]int) string {
 
 // Without a bug, the same seeds find nothing.
 func TestNothingIsFoundWithoutABug(t *testing.T) {
-	possible(t)
-	for _, by := range []trouble{retries, queued, notified, uploaded, tracked, measured, typed, unanswered, deposed, divided, flagged, moved, hurried, behind, outrun, cuts, halved, anything} {
-		for _, seed := range by.tried(t) {
+	requireInjection(t)
+	for _, by := range []scenario{retries, queued, notified, uploaded, tracked, measured, typed, unanswered, deposed, divided, flagged, moved, hurried, behind, outrun, cuts, halved, anything} {
+		for _, seed := range by.seedsToRun(t) {
 			t.Run(fmt.Sprintf("%s/seed %d", by.name, seed), func(t *testing.T) {
-				t.Parallel() // only planted bugs are global
+				t.Parallel() // only injected bugs are global
 				opts := by.options(seed)
 
 				report, err := run(t, opts)

@@ -16,7 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
 )
 
-func TestANodeAtTheAddressOfAMemberRefusesTheCallsOfAnotherCluster(t *testing.T) {
+func TestANodeAtTheAddressOfAMemberRejectsTheCallsOfAnotherCluster(t *testing.T) {
 	foreign := holdfasttest.Start(t, 1)
 	// The configured address leads to the right cluster, and those in its map lead to the foreign one.
 	const configured = "configured:7400"
@@ -36,13 +36,13 @@ func TestANodeAtTheAddressOfAMemberRefusesTheCallsOfAnotherCluster(t *testing.T)
 
 	_, err = pb.NewFlagsClient(c.Conn()).Put(t.Context(), &pb.PutRequest{})
 	if status.Code(err) != codes.Unavailable {
-		t.Errorf("a single call: got %v, want a refusal", err)
+		t.Errorf("a single call: got %v, want a rejection", err)
 	}
 	if _, err := c.Counters().Add(t.Context(), t.Name(), 1); err == nil {
 		t.Error("a frame was executed")
 	}
 	_, err = c.Files().Upload(t.Context(), "none", strings.NewReader("x"), 1, files.UploadOptions{})
 	if err == nil || !strings.Contains(err.Error(), "another cluster") {
-		t.Errorf("an upload: got %v, want a refusal", err)
+		t.Errorf("an upload: got %v, want a rejection", err)
 	}
 }

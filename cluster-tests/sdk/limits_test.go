@@ -184,7 +184,7 @@ func TestNamedPoliciesApplyInsteadOfThoseThatMatch(t *testing.T) {
 	}
 }
 
-func TestInvalidRequestsAreRefused(t *testing.T) {
+func TestInvalidRequestsAreRejected(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	for name, tt := range map[string]struct {
 		q    limits.Request

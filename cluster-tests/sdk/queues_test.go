@@ -52,11 +52,11 @@ func TestQueuesSplitABatchAndKeepItsOrder(t *testing.T) {
 		t.Errorf("got %v, want the first error, ErrInvalid", err)
 	}
 
-	refused := map[int]error{2: client.ErrInvalid, 3: client.ErrInvalid, 650: queues.ErrDuplicate}
+	rejected := map[int]error{2: client.ErrInvalid, 3: client.ErrInvalid, 650: queues.ErrDuplicate}
 	var got, want []string
 	for i, r := range results {
-		if !errors.Is(r.Err, refused[i]) {
-			t.Fatalf("task %d: got %v, want %v", i, r.Err, refused[i])
+		if !errors.Is(r.Err, rejected[i]) {
+			t.Fatalf("task %d: got %v, want %v", i, r.Err, rejected[i])
 		}
 		if r.Err == nil {
 			want = append(want, r.ID)

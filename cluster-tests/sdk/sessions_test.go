@@ -39,7 +39,7 @@ func TestCachedValidationsAreFreshAndSeeRevocations(t *testing.T) {
 	login := beginSession(t, other)
 
 	const bound = 200 * time.Millisecond
-	reached := time.Now() // when the cluster last answered
+	reached := time.Now() // when the cluster last responded
 	eventually(t, "a cached answer that only a ping can have kept fresh", func() bool {
 		var trace conn.Trace
 		asked := time.Now()
@@ -183,7 +183,7 @@ func TestChangesOfDifferentAttributesAllSucceed(t *testing.T) {
 	}
 }
 
-func TestIntegersThatWouldLosePrecisionAreRefused(t *testing.T) {
+func TestIntegersThatWouldLosePrecisionAreRejected(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	odd := map[string]any{"order": int64(1<<53 + 1)}
 	if _, err := c.Sessions().Create(t.Context(), sessions.Login{UserID: t.Name(), Attributes: odd}); !errors.Is(err, client.ErrInvalid) {

@@ -7,8 +7,8 @@ import (
 	"time"
 )
 
-// After a restart at new addresses, the nodes know only old addresses from the catalog. They must keep calling the
-// addresses in --join until one answers, not only at the start.
+// After a restart at new addresses, the nodes know only the old addresses from the catalog. They must keep trying the
+// addresses in --join until one responds, not only at startup.
 func TestNodesAtNewAddressesMeetInAnyOrder(t *testing.T) {
 	scene(t, 3, func(t *testing.T, _ context.Context, c *Cluster) {
 		for i, s := range c.list() {

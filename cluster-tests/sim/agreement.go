@@ -46,8 +46,7 @@ func (c *Cluster) checkAgreement(ctx context.Context) (map[uint32]*state, error)
 	return agreed, errors.Join(errs...)
 }
 
-// compare compares the replicas of a group. again is set if they may still agree, for example because one of them lags
-// behind.
+// compare compares the replicas of a group. again is set if they may still converge, for example because one is lagging.
 func (c *Cluster) compare(group uint32) (first *state, again bool, err error) {
 	count := 0
 	for _, s := range c.list() {
@@ -150,7 +149,7 @@ func checkRows(id uint32, g *shard.Group) error {
 	return nil
 }
 
-// checkRestore compares the cluster with its backup, and that with a restored cluster.
+// checkRestore compares the cluster with its backup, and the backup with a cluster restored from it.
 func (c *Cluster) checkRestore(l *load, r *Report) error {
 	ctx, cancel := context.WithTimeout(context.Background(), startTimeout)
 	defer cancel()

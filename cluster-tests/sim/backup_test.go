@@ -213,7 +213,7 @@ func TestAnEncryptedClusterGivesAPlainBackupOnlyOnRequest(t *testing.T) {
 	withChain(t, true, func(t *testing.T, c *chain) {
 		c.extend(0)
 		if _, err := c.backUp(backup.Options{}); err == nil || !strings.Contains(err.Error(), "encrypted at rest") {
-			t.Errorf("got %v, want a refusal", err)
+			t.Errorf("got %v, want a rejection", err)
 		}
 
 		if _, err := c.backUp(backup.Options{Plain: true}); err != nil {
@@ -222,7 +222,7 @@ func TestAnEncryptedClusterGivesAPlainBackupOnlyOnRequest(t *testing.T) {
 	})
 }
 
-func TestABackupIsRefusedDuringARestore(t *testing.T) {
+func TestABackupIsRejectedDuringARestore(t *testing.T) {
 	withChain(t, false, func(t *testing.T, c *chain) {
 		api := restorepb.NewRestoreClient(c.sdk.Conn())
 		q := &restorepb.BeginRestoreRequest{BackupId: "old", Types: []string{"links"}, ClientLevel: fsm.Level}
@@ -235,7 +235,7 @@ func TestABackupIsRefusedDuringARestore(t *testing.T) {
 		}
 
 		if _, err := c.backUp(backup.Options{}); err == nil || !strings.Contains(err.Error(), "a restore is unfinished") {
-			t.Errorf("got %v, want a refusal", err)
+			t.Errorf("got %v, want a rejection", err)
 		}
 	})
 }

@@ -17,7 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions"
 )
 
-// price is what one operation costs three nodes and the SDK together. None of it depends on the speed of the machine.
+// price is the cost of one operation across three nodes and the SDK. None of it depends on the speed of the machine.
 type price struct {
 	// Measured with many callers, whose operations share entries.
 	allocations float64
@@ -29,7 +29,7 @@ type price struct {
 	messages float64 // between nodes
 }
 
-// A budgeted operation gets a number that no earlier call of it had.
+// A budgeted operation receives a number that is unique among its calls.
 type budgeted struct {
 	name   string
 	most   price
@@ -121,7 +121,7 @@ const budgetCallers = 128
 func TestMainOperationsStayWithinTheirBudgets(t *testing.T) {
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1)) // with more processors, fewer operations share an entry
 	operate(t, Options{Nodes: 3, Shards: 1, Checksum: time.Hour, Unwatched: true}, func(o *operator) {
-		time.Sleep(10 * time.Second) // until the leaders stay
+		time.Sleep(10 * time.Second) // until leadership is stable
 		for _, op := range o.budgets() {
 			callers := budgetCallers
 			if op.single {

@@ -13,8 +13,8 @@ import (
 	"github.com/holdfastdb/holdfast/node/process"
 )
 
-// churn makes nodes join, drain, leave and be replaced all the time, and kills others meanwhile. At most one server is
-// down at a time, so callers may notice nothing worse than an election.
+// churn continuously adds, drains, removes and replaces nodes, and kills other nodes during those changes. At most one
+// server is down at a time, so clients must see nothing worse than a leader election.
 type churn struct {
 	c    *Cluster
 	n    *nemesis
@@ -48,7 +48,7 @@ func (c *Cluster) churn(ctx context.Context, n *nemesis) {
 		}
 
 		bounded, cancel := context.WithTimeout(context.WithoutCancel(ctx), changeTime) // a change is finished even if the time is up
-		err := h.whole(bounded)
+		err := h.waitReplicated(bounded)
 		begin := time.Now()
 
 		if err == nil {
@@ -65,11 +65,11 @@ func (c *Cluster) churn(ctx context.Context, n *nemesis) {
 		}
 
 		n.count(what)
-		n.over(what, begin, true)
+		n.recordSpan(what, begin, true)
 	}
 }
 
-// any returns a process that is ready, other than that of but.
+// any returns a ready process on any server except but.
 func (h *churn) any(but *server) *process.Process {
 	list := h.c.list()
 	for _, i := range h.rng.Perm(len(list)) {
@@ -99,8 +99,8 @@ func (h *churn) until(ctx context.Context, but *server, f func(ctx context.Conte
 	}
 }
 
-// whole waits until every shard has all its replicas. Losing machines faster than they can be replaced would lose data.
-func (h *churn) whole(ctx context.Context) error {
+// waitReplicated waits until every shard has all its replicas. Losing machines faster than they are replaced would lose data.
+func (h *churn) waitReplicated(ctx context.Context) error {
 	return h.until(ctx, nil, func(_ context.Context, p *process.Process) error { return spread(p, len(h.c.list())) })
 }
 
@@ -130,7 +130,7 @@ func (h *churn) disturb(but *server) {
 			time.Sleep(100 * time.Millisecond)
 		}
 
-		h.n.over("kill during a change of nodes", begin, true)
+		h.n.recordSpan("kill during a change of nodes", begin, true)
 	})
 }
 
@@ -157,7 +157,7 @@ func (h *churn) join(ctx context.Context) error {
 	return h.active(ctx, s)
 }
 
-// drain moves everything off a node and removes it. Its process then ends by itself.
+// drain moves all replicas off a node and removes it. The node's process then exits by itself.
 func (h *churn) drain(ctx context.Context) error {
 	list := h.c.list()
 	s := list[h.rng.IntN(len(list))]
@@ -187,8 +187,8 @@ func (h *churn) drain(ctx context.Context) error {
 	return nil
 }
 
-// replace loses a machine with its disk. Another machine takes its place. Either it has the same name, which is enough,
-// or it has a new name and the old node is removed.
+// replace destroys a machine and its disk, and starts a replacement. The replacement either reuses the name, which needs
+// no further action, or has a new name, in which case the old node is removed explicitly.
 func (h *churn) replace(ctx context.Context) error {
 	list := h.c.list()
 	s := list[h.rng.IntN(len(list))]
@@ -219,7 +219,7 @@ func (h *churn) replace(ctx context.Context) error {
 	if err := h.active(ctx, next); err != nil {
 		return err
 	}
-	return h.whole(ctx)
+	return h.waitReplicated(ctx)
 }
 
 func (h *churn) set(ctx context.Context, s *server, id string, state catalog.NodeState, force bool) error {

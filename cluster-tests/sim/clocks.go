@@ -67,9 +67,9 @@ func (h *clockHandler) WithGroup(name string) slog.Handler {
 	return &clockHandler{h.Handler.WithGroup(name), h.c}
 }
 
-// judgeClocks compares the shard time of each answer with the true time. A command gets its time between its call and
-// its answer; a query returns the time of the last command before it. It returns how many answers it checked, and how
-// many of them were wrong only because a leader had said that its clock is wrong.
+// judgeClocks compares the shard time in each response with the true time. A command is timestamped between its call and
+// its response; a query returns the time of the preceding command. judged counts the responses checked, and excused those
+// whose wrong time is explained by a leader that had logged that its clock is wrong.
 func judgeClocks(ops []history.Op, begin time.Time, leads []wrongLead) (judged, excused int, violations []check.Violation) {
 	for i := range ops {
 		op := &ops[i]
@@ -109,7 +109,7 @@ func judgeClocks(ops []history.Op, begin time.Time, leads []wrongLead) (judged, 
 	return judged, excused, violations
 }
 
-// shardTimes returns between which shard times a moment of the history was, or nil if a node with a wrong clock led.
+// shardTimes returns a function that bounds the shard time at any moment of the history, or nil if a node led with a wrong clock.
 func (c *Cluster) shardTimes(begin time.Time) models.ShardTimes {
 	c.wrong.mu.Lock()
 	defer c.wrong.mu.Unlock()

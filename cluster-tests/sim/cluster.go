@@ -1,8 +1,8 @@
 // Package sim runs whole clusters in virtual time: the SDK and the nodes with their real Raft, storage and services, on
 // a simulated network and simulated disks. It runs inside testing/synctest, where an hour takes seconds.
 //
-// A seed decides which faults happen when, and what clients request. It does not decide in which order goroutines run.
-// So the same seed gives the same faults, but not always the same failure.
+// The seed determines the fault schedule and the clients' requests, but not goroutine scheduling. Rerunning a seed
+// therefore injects the same faults but does not always reproduce a failure.
 package sim
 
 import (
@@ -37,7 +37,7 @@ type Options struct {
 	SplitTo uint32
 	// Duration is how long faults and load last.
 	Duration time.Duration
-	// Think is how long each caller waits between two steps, on average.
+	// Think is the mean think time of a client between two steps.
 	Think time.Duration
 	// Even varies that wait, so that all Types get about the same number of operations.
 	Even bool
@@ -103,7 +103,7 @@ type Cluster struct {
 	record  *record
 	frames  atomic.Pointer[Frames]
 	frame   frameStats
-	wake    atomic.Pointer[chan struct{}] // see hurry
+	wake    atomic.Pointer[chan struct{}] // see wakeClients
 
 	watch watched
 	wrong wrongClocks
@@ -241,7 +241,7 @@ func (c *Cluster) unhealthy() error {
 	return nil
 }
 
-// spread returns an error until the given number of nodes is active and has all shards, according to one node.
+// spread returns an error unless, in p's view, the given number of nodes is active and every shard has all its voters.
 func spread(p *process.Process, nodes int) error {
 	t := p.Node.Topology()
 	members := 0
@@ -295,12 +295,12 @@ func (c *Cluster) grow(ctx context.Context, n *nemesis, at []time.Duration) {
 		}
 	}
 
-	n.over("the cluster grows", begin, true) // another fault in this time may stop the cluster: with two voters, both are needed
+	n.recordSpan("the cluster grows", begin, true) // another fault in this time may stop the cluster: with two voters, both are needed
 }
 
 // Dial connects an SDK that runs on a machine of its own.
 func (c *Cluster) Dial(ctx context.Context, ip string) (*client.Client, error) {
-	// The loads provoke warnings on purpose, and a log of them would hide the failures of a test.
+	// The workloads provoke warnings on purpose, and logging them would bury the test's failures.
 	cfg := client.Config{Dial: c.net.Host(ip).Dial, OnWarning: func(context.Context, string) {}}
 	for _, s := range c.list() {
 		cfg.Addrs = append(cfg.Addrs, fmt.Sprintf("%s:%d", s.ip, grpcPort))

@@ -65,11 +65,11 @@ func TestStockIsSoldExactlyOnceWhileLeadersAreKilledAndItsShardSplits(t *testing
 				time.Sleep(time.Millisecond)
 			}
 		}
-		// The leader executes calls whose answers never arrive, so their retries must be recognized by the next leader.
+		// The leader executes calls whose responses never arrive, so their retries must be recognized by the next leader.
 		killLeader := func() {
 			shard, _ := s.list()[0].running().Node.ShardOf(key)
 			leader := s.leader(shard)
-			end := s.loseAnswers()
+			end := s.dropResponses()
 			time.Sleep(200 * time.Millisecond)
 			leader.kill()
 			end()

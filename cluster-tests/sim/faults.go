@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
 )
 
-// faults are all kinds of faults, with how often they happen and whether at most one server is affected at a time.
+// faults lists every kind of fault, with its weight and whether it affects at most one server at a time.
 var faults = []fault{
 	{"kill", 6, true, func(n *nemesis) func(context.Context) bool {
 		return crash(n.server(), (*server).kill, n.between(200*time.Millisecond, 20*time.Second))
@@ -29,7 +29,7 @@ var faults = []fault{
 	{"lossy network", 5, false, lossyNetwork},
 	{"connections reset", 3, true, resets},
 	{"connections reset on a slow network", 3, false, together(slowNetwork, resets)},
-	{"answers lost", 3, false, answersLost},
+	{"answers lost", 3, false, responsesLost},
 	{"slow disk", 3, true, slowDisk},
 	{"stalled disk", 3, true, stalledDisk},
 	{"disk errors", 2, true, failingDisk(disk.EIO)},
@@ -40,7 +40,7 @@ var faults = []fault{
 	{"clock jump", 2, true, clockSkew(30 * time.Second)},
 	{"power cut at an entry", 2, true, powerCutAt(disk.Entries, 20)},
 	{"power cut at a vote", 2, true, powerCutAt(disk.Votes, 4)},
-	{"leader replaced without noticing", 3, true, deposedUnheard},
+	{"leader replaced without noticing", 3, true, staleLeader},
 	{"clock wrong by hours", 2, true, clockSkew(2 * time.Hour)},
 }
 
@@ -104,7 +104,7 @@ func rollingRestart(n *nemesis) func(context.Context) bool {
 	}
 }
 
-// cut cuts links for a while. The result reports whether that stopped anything.
+// cut returns a fault that cuts links for d. The fault reports whether it blocked any traffic.
 func cut(n *nemesis, links []network.Link, d time.Duration) func(context.Context) bool {
 	return func(ctx context.Context) bool {
 		before := n.stopped(links)
@@ -127,7 +127,7 @@ func (n *nemesis) stopped(links []network.Link) (sum int) {
 	return sum
 }
 
-// partition cuts a server off from the others, and sometimes from the clients.
+// partition isolates a server from the other servers, and sometimes from the clients too.
 func partition(incoming, outgoing bool) func(*nemesis) func(context.Context) bool {
 	return func(n *nemesis) func(context.Context) bool {
 		s := n.server()
@@ -161,8 +161,8 @@ func partitionOfTwo(n *nemesis) func(context.Context) bool {
 	return cut(n, []network.Link{{From: a.ip, To: b.ip}, {From: b.ip, To: a.ip}}, n.between(time.Second, 25*time.Second))
 }
 
-// every sets the quality of all links between servers. The returned function restores it.
-func every(c *Cluster, q network.Quality) (back func()) {
+// setAllLinks sets the quality of all links between servers. The returned function restores it.
+func setAllLinks(c *Cluster, q network.Quality) (back func()) {
 	var links []network.Link
 	for _, a := range c.list() {
 		for _, b := range c.list() {
@@ -186,7 +186,7 @@ func slowNetwork(n *nemesis) func(context.Context) bool {
 	q := network.Quality{Latency: n.between(5*time.Millisecond, 150*time.Millisecond), Jitter: n.between(time.Millisecond, 300*time.Millisecond)}
 	d := n.between(5*time.Second, 30*time.Second)
 	return func(ctx context.Context) bool {
-		back := every(n.c, q)
+		back := setAllLinks(n.c, q)
 		held := hold(ctx, d)
 		back()
 		return held
@@ -201,7 +201,7 @@ func lossyNetwork(n *nemesis) func(context.Context) bool {
 	longest := n.between(10*time.Millisecond, 500*time.Millisecond)
 	d := n.between(5*time.Second, 30*time.Second)
 	return func(ctx context.Context) bool {
-		back := every(n.c, network.Quality{Latency: time.Millisecond, Jitter: 20 * time.Millisecond, Loss: loss, Repeat: repeat})
+		back := setAllLinks(n.c, network.Quality{Latency: time.Millisecond, Jitter: 20 * time.Millisecond, Loss: loss, Repeat: repeat})
 		before := n.c.frame.lost.Load() + n.c.frame.repeated.Load() + n.c.frame.late.Load()
 		n.c.frames.Store(&Frames{Loss: loss, Repeat: repeat, Late: late, MaxDelay: longest})
 		hold(ctx, d)
@@ -228,19 +228,19 @@ func resets(n *nemesis) func(context.Context) bool {
 	}
 }
 
-// answersLost makes clients repeat frames that were executed. A reset alone rarely does: it must hit the connection to
-// the leader in the moment between a request and its answer.
-func answersLost(n *nemesis) func(context.Context) bool {
+// responsesLost makes clients retry frames that were already executed. A connection reset alone rarely does so, because it
+// must hit the connection to the leader between a request and its response.
+func responsesLost(n *nemesis) func(context.Context) bool {
 	d := n.between(100*time.Millisecond, 1500*time.Millisecond)
 	return func(ctx context.Context) bool {
-		defer n.c.loseAnswers()()
+		defer n.c.dropResponses()()
 		return hold(ctx, d)
 	}
 }
 
-// loseAnswers stops everything that servers send to clients, and wakes all callers. The returned function resets these
-// connections, so that the answers never arrive.
-func (c *Cluster) loseAnswers() (end func()) {
+// dropResponses blocks all traffic from servers to clients and wakes all clients. The returned function resets those
+// connections, so the responses never arrive.
+func (c *Cluster) dropResponses() (end func()) {
 	var links []network.Link
 	for _, s := range c.list() {
 		for _, ip := range clientIPs {
@@ -252,7 +252,7 @@ func (c *Cluster) loseAnswers() (end func()) {
 		c.net.Cut(l)
 	}
 
-	c.hurry()
+	c.wakeClients()
 	return func() {
 		for _, l := range links {
 			c.net.Reset(l.From, l.To)
@@ -313,7 +313,7 @@ func stalledDisk(n *nemesis) func(context.Context) bool {
 	}
 }
 
-// failingDisk makes writes fail for a while, which may end the process. It is started again after the disk is repaired.
+// failingDisk makes writes fail for a while, which may crash the process. The process is restarted once the disk is repaired.
 func failingDisk(err error) func(*nemesis) func(context.Context) bool {
 	return func(n *nemesis) func(context.Context) bool {
 		s := n.server()
@@ -426,9 +426,9 @@ func powerCutAt(what disk.Write, most int) func(*nemesis) func(context.Context) 
 	}
 }
 
-// deposedUnheard delays everything that a leader receives, but nothing that it sends, and moves its leadership. So the
-// next leader is at work while the old one still believes that it leads.
-func deposedUnheard(n *nemesis) func(context.Context) bool {
+// staleLeader delays a leader's incoming traffic, but not its outgoing traffic, and transfers its leadership. The new
+// leader is then active while the old one still believes that it is the leader.
+func staleLeader(n *nemesis) func(context.Context) bool {
 	s := n.server()
 	late := n.between(400*time.Millisecond, 800*time.Millisecond)
 	return func(ctx context.Context) bool {

@@ -43,7 +43,7 @@ func withBrowser(t *testing.T, scene func(b *browser)) {
 	})
 }
 
-// send returns a status of 0 if there is no complete answer.
+// send returns a status of 0 if there is no complete response.
 func (b *browser) send(to *server, method, target string, body []byte, header ...string) (status int, _ http.Header) {
 	u, _ := url.Parse(target) // it comes from a node
 	q, _ := http.NewRequestWithContext(b.t.Context(), method, fmt.Sprintf("http://%s:%d%s", to.ip, httpPort, u.Path), bytes.NewReader(body))
@@ -65,7 +65,7 @@ func (b *browser) send(to *server, method, target string, body []byte, header ..
 	return r.StatusCode, r.Header
 }
 
-func TestNoAnsweredOffsetGoesBackThroughKillsAndPowerCuts(t *testing.T) {
+func TestNoAcknowledgedOffsetGoesBackThroughKillsAndPowerCuts(t *testing.T) {
 	testenv.Slow(t)
 	withBrowser(t, func(b *browser) {
 		const piece = 20_000
@@ -74,11 +74,11 @@ func TestNoAnsweredOffsetGoesBackThroughKillsAndPowerCuts(t *testing.T) {
 		_, created := b.send(b.list()[0], "POST", "/api/v1/spaces/s/uploads", nil, "Upload-Length", fmt.Sprint(len(data)))
 
 		var uploading sync.WaitGroup
-		var answered atomic.Int64
+		var acked atomic.Int64
 		uploading.Go(func() {
-			for i := 0; answered.Load() < int64(len(data)) && !b.t.Failed(); i++ {
+			for i := 0; acked.Load() < int64(len(data)) && !b.t.Failed(); i++ {
 				time.Sleep(50 * time.Millisecond)
-				to, at := b.list()[i%3], answered.Load()
+				to, at := b.list()[i%3], acked.Load()
 
 				status, header := b.send(to, "PATCH", created.Get("Location"), data[at:min(at+piece, int64(len(data)))],
 					"Content-Type", "application/offset+octet-stream", "Upload-Offset", fmt.Sprint(at))
@@ -88,7 +88,7 @@ func TestNoAnsweredOffsetGoesBackThroughKillsAndPowerCuts(t *testing.T) {
 
 				switch offset, _ := strconv.ParseInt(header.Get("Upload-Offset"), 10, 64); {
 				case status/100 == 2 && offset >= at:
-					answered.Store(offset)
+					acked.Store(offset)
 				case status != 0 && status != http.StatusServiceUnavailable:
 					b.t.Errorf("got status %d and offset %d after the offset %d", status, offset, at)
 				}
@@ -96,7 +96,7 @@ func TestNoAnsweredOffsetGoesBackThroughKillsAndPowerCuts(t *testing.T) {
 		})
 
 		for round := range 6 {
-			for answered.Load() < int64(round+1)*40*piece && !b.t.Failed() {
+			for acked.Load() < int64(round+1)*40*piece && !b.t.Failed() {
 				time.Sleep(7 * time.Millisecond)
 			}
 
@@ -160,11 +160,11 @@ func TestARequestThatTheNetworkHasDelayedDoesNotBringADeletedFileBack(t *testing
 		defer late.Close()
 		_, err = delayed.WriteTo(late)
 		b.must(err)
-		answer, err := http.ReadResponse(bufio.NewReader(late), nil)
+		resp, err := http.ReadResponse(bufio.NewReader(late), nil)
 		b.must(err)
-		defer answer.Body.Close()
-		if answer.StatusCode != http.StatusPreconditionFailed {
-			b.t.Errorf("the late request got the status %d, want 412", answer.StatusCode)
+		defer resp.Body.Close()
+		if resp.StatusCode != http.StatusPreconditionFailed {
+			b.t.Errorf("the late request got the status %d, want 412", resp.StatusCode)
 		}
 		uploadAndDelete() // a new call can use the key at once
 	})
@@ -190,7 +190,7 @@ func TestAShareAllowsThreeDownloadsWhileLeadersAreKilled(t *testing.T) {
 				time.Sleep(time.Duration(i) * 200 * time.Microsecond)
 				status := 0
 				for try := 0; try < 30 && (status == 0 || status == http.StatusServiceUnavailable); try++ {
-					time.Sleep(time.Duration(try*(i+1)) * 10 * time.Millisecond) // a node takes few connections of one stranger
+					time.Sleep(time.Duration(try*(i+1)) * 10 * time.Millisecond) // a node limits the connections of one unauthenticated client
 					status, _ = b.send(b.list()[(i+try)%3], "GET", share.Url, nil)
 				}
 

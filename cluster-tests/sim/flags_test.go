@@ -56,7 +56,7 @@ func withFlags(t *testing.T, scene func(w *flagSite, nodes []*server)) {
 // put defines the flag, and waits until the SDK has it.
 func (w *flagSite) put(members string) {
 	w.t.Helper()
-	ctx, cancel := context.WithTimeout(w.t.Context(), mostCalm)
+	ctx, cancel := context.WithTimeout(w.t.Context(), maxWait)
 	defer cancel()
 
 	item, err := w.sdk.Put(ctx, &flags.PutRequest{Key: "ramp", Definition: `{"state": "ENABLED", "variants": {"on": true, "off": false}, ` + members + `}`})
@@ -68,10 +68,10 @@ func (w *flagSite) put(members string) {
 	}
 }
 
-// ofrep evaluates the flag on a node, which must answer at once.
+// ofrep evaluates the flag on a node, which must respond immediately.
 func (w *flagSite) ofrep(s *server, user string) (on bool, etag string) {
 	w.t.Helper()
-	ctx, cancel := context.WithTimeout(w.t.Context(), mostHaste)
+	ctx, cancel := context.WithTimeout(w.t.Context(), maxShortTimeout)
 	defer cancel()
 
 	url := fmt.Sprint("http://", s.ip, ":", httpPort, "/ofrep/v1/evaluate/flags")
@@ -84,11 +84,11 @@ func (w *flagSite) ofrep(s *server, user string) (on bool, etag string) {
 	}
 	defer r.Body.Close()
 
-	var answer struct{ Flags []struct{ Value *bool } }
-	if err := json.NewDecoder(r.Body).Decode(&answer); err != nil || r.StatusCode != http.StatusOK || len(answer.Flags) != 1 || answer.Flags[0].Value == nil {
-		w.t.Fatalf("OFREP on %s: got %d %v, %v, want 200 and one value", s.name, r.StatusCode, answer, err)
+	var resp struct{ Flags []struct{ Value *bool } }
+	if err := json.NewDecoder(r.Body).Decode(&resp); err != nil || r.StatusCode != http.StatusOK || len(resp.Flags) != 1 || resp.Flags[0].Value == nil {
+		w.t.Fatalf("OFREP on %s: got %d %v, %v, want 200 and one value", s.name, r.StatusCode, resp, err)
 	}
-	return *answer.Flags[0].Value, r.Header.Get("ETag")
+	return *resp.Flags[0].Value, r.Header.Get("ETag")
 }
 
 // agree checks that nodes serve a value with the same ETag, which it returns.
@@ -127,7 +127,7 @@ func TestANodeThatIsCutOffServesItsLastFlags(t *testing.T) {
 				w.agree(true, lonely)
 				w.net.HealAll()
 
-				time.Sleep(mostCalm)
+				time.Sleep(maxWait)
 				if after := w.agree(false, nodes...); after == before {
 					w.t.Errorf("got ETag %s after a change, want a new one", after)
 				}
@@ -229,7 +229,7 @@ func TestARolloutOfFlagsStopsAtItsEnd(t *testing.T) {
 			s.skew.Store(int64(late - time.Since(begin)))
 		}
 
-		time.Sleep(mostCalm)
+		time.Sleep(maxWait)
 		if got := time.UnixMilli(int64(nodes[0].running().Node.Now(0))).Sub(begin); got < late {
 			w.t.Fatalf("the shard time is %v after the start, want %v", got, late)
 		}

@@ -5,10 +5,10 @@ import (
 	"time"
 )
 
-// Frames describes what happens to the Raft messages of all nodes. Connections keep their bytes in order, so this is
-// the way to lose, repeat and reorder single messages.
+// Frames configures faults for the Raft messages of all nodes. Connections deliver bytes in order, so individual messages
+// can only be dropped, duplicated and reordered at this level.
 type Frames struct {
-	// Loss, Repeat and Late are how many percent of the messages are lost, arrive twice, or arrive up to MaxDelay late.
+	// Loss, Repeat and Late are the percentages of messages that are dropped, duplicated, and delayed by up to MaxDelay.
 	Loss, Repeat, Late int
 	MaxDelay           time.Duration
 }

@@ -20,7 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// ailments are faults that last until they are cured.
+// ailments are faults that last until they are reverted.
 var ailments = []struct {
 	name  string
 	cause func(o *operator, s, other *server) (cure func())
@@ -85,7 +85,7 @@ func TestWhatHealthSaysMayFailMayFail(t *testing.T) {
 	}
 }
 
-// tryPromise causes some faults, and stops what health then says may fail. It returns 1 if there was anything.
+// tryPromise injects some faults and then stops the nodes that the health report says may fail. It returns 1 if it stopped any.
 func (o *operator) tryPromise(rng *rand.Rand, faults int) (promises int) {
 	servers := slices.Clone(o.list())
 	shuffle := func() { rng.Shuffle(len(servers), func(i, j int) { servers[i], servers[j] = servers[j], servers[i] }) }
@@ -219,8 +219,8 @@ func TestOnlyANodeThatMayBeCutOffIsNotReady(t *testing.T) {
 	})
 }
 
-// The SDK repeats a costly read only if the first node fails a health check. A node that is cut off stays ready for a while.
-func TestACostlyReadSucceedsAlthoughItsNodeIsCutOffFromTheOthers(t *testing.T) {
+// The SDK retries an expensive read only if the first node fails a health check. A partitioned node stays ready for a while.
+func TestAnExpensiveReadSucceedsAlthoughItsNodeIsCutOffFromTheOthers(t *testing.T) {
 	testenv.Slow(t)
 	const patience = 8 * time.Second // enough for an election with a split vote, and less than a node stays ready
 
@@ -241,7 +241,7 @@ func TestACostlyReadSucceedsAlthoughItsNodeIsCutOffFromTheOthers(t *testing.T) {
 					}
 
 					o.must(leader.Transfer(o.t.Context(), serve.CatalogGroup, leader.ID()))
-					o.passesAThoroughCheck() // or else the SDK would repeat every late call
+					o.passesAThoroughCheck() // otherwise the SDK would retry every slow call
 					defer o.cutOff(first, p.incoming, p.outgoing)()
 
 					ctx, cancel := context.WithTimeout(o.t.Context(), patience)

@@ -58,7 +58,7 @@ func TestWrongShardTimesAreFound(t *testing.T) {
 // While at most one server has a fault, no caller waits for long.
 func TestLongWaitsWithAMajorityAreFound(t *testing.T) {
 	begin := time.Unix(1_700_000_000, 0)
-	trouble := func(from, to time.Duration, few bool) span {
+	faultSpan := func(from, to time.Duration, few bool) span {
 		return span{"x", begin.Add(from * time.Second), begin.Add(to * time.Second), few}
 	}
 
@@ -75,23 +75,23 @@ func TestLongWaitsWithAMajorityAreFound(t *testing.T) {
 	}{
 		{"no fault", waits(10, 31), nil, 21},
 		{"not long", waits(10, 29), nil, 19},
-		{"one server", waits(10, 40), []span{trouble(5, 50, true)}, 30},
-		{"all servers", waits(10, 40), []span{trouble(5, 50, false)}, 0},
-		{"before and after", waits(10, 40), []span{trouble(18, 25, false)}, 15},
-		{"two faults at once", waits(10, 40), []span{trouble(5, 50, true), trouble(15, 36, true)}, 5},
-		{"two faults, one after the other", waits(10, 40), []span{trouble(5, 20, true), trouble(20, 50, true)}, 30},
-		{"another one later", waits(10, 40), []span{trouble(50, 60, false)}, 30},
+		{"one server", waits(10, 40), []span{faultSpan(5, 50, true)}, 30},
+		{"all servers", waits(10, 40), []span{faultSpan(5, 50, false)}, 0},
+		{"before and after", waits(10, 40), []span{faultSpan(18, 25, false)}, 15},
+		{"two faults at once", waits(10, 40), []span{faultSpan(5, 50, true), faultSpan(15, 36, true)}, 5},
+		{"two faults, one after the other", waits(10, 40), []span{faultSpan(5, 20, true), faultSpan(20, 50, true)}, 30},
+		{"another one later", waits(10, 40), []span{faultSpan(50, 60, false)}, 30},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			longest, found := judgeService([]history.Op{test.op}, begin, test.spans, nothing)
-			if longest != test.calm*time.Second || (len(found) > 0) != (longest > mostCalm) {
+			if longest != test.calm*time.Second || (len(found) > 0) != (longest > maxWait) {
 				t.Errorf("it waited for %v, want %v; found %v", longest, test.calm*time.Second, found)
 			}
 		})
 	}
 }
 
-// When at most one server has had a fault for a while, operations of patient callers must succeed.
+// Once at most one server has had a fault for a while, operations with long timeouts must succeed.
 func TestFailuresWithAMajorityAreFound(t *testing.T) {
 	begin := time.Unix(1_700_000_000, 0)
 	fails := func(outcome history.Outcome, took time.Duration) history.Op {
@@ -110,7 +110,7 @@ func TestFailuresWithAMajorityAreFound(t *testing.T) {
 		{"unknown", fails(history.Unknown, time.Second), nil, false, true},
 		{"done", fails(history.Definite, time.Second), nil, false, false},
 		{"refused, which is allowed", fails(history.Failed, time.Second), nil, true, false},
-		{"its caller gave up early", fails(history.Failed, mostHaste), nil, false, false},
+		{"its caller gave up early", fails(history.Failed, maxShortTimeout), nil, false, false},
 		{"one server", fails(history.Failed, time.Second), []span{{"x", begin, begin.Add(time.Hour), true}}, false, true},
 		{"all servers", fails(history.Failed, time.Second), storm(0, time.Hour), false, false},
 		{"all servers until not long ago", fails(history.Failed, time.Second), storm(0, 50*time.Second), false, false},
@@ -126,11 +126,11 @@ func TestFailuresWithAMajorityAreFound(t *testing.T) {
 	}
 }
 
-// Errors that stop a node are excused only if its disk has refused writes.
+// Errors that stop a node are excused only if its disk has rejected writes.
 func TestOnlyErrorsOfTheDiskAreExcused(t *testing.T) {
 	l := &processRun{disk: disk.New().Reopen(nil)}
 	if l.excuses(disk.EIO) {
-		t.Error("the disk has refused nothing, but its error is excused")
+		t.Error("the disk has rejected nothing, but its error is excused")
 	}
 
 	l.disk.Fail(disk.EIO)

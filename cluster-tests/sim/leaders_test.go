@@ -40,7 +40,7 @@ func TestLeadershipAvoidsASlowDisk(t *testing.T) {
 		slow.currentDisk().Slow(200 * time.Millisecond)
 		o.busy(20*time.Second, func() {})
 		o.busy(40*time.Second, o.leadsNothing(slow))
-		if h := o.awaitFinding("disk_slow"); !h.Healthy {
+		if h := o.awaitIssue("disk_slow"); !h.Healthy {
 			t.Errorf("got %v, want only a warning", h)
 		}
 		slow.currentDisk().Slow(0)

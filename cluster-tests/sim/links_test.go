@@ -82,7 +82,7 @@ func (w *site) expect(status int, location string, on ...*server) {
 	}
 }
 
-// warm visits the link again, which makes nodes confirm their copies and answer from memory.
+// warm visits the link again, so that the nodes revalidate their cached copies and serve it from memory.
 func (w *site) warm(nodes ...*server) {
 	w.t.Helper()
 	w.expect(http.StatusFound, oldTarget, nodes...)
@@ -152,7 +152,7 @@ func TestANodeThatIsCutOffStopsRedirectingAfterATakedown(t *testing.T) {
 				visiting.Wait()
 
 				w.net.HealAll()
-				time.Sleep(mostCalm)
+				time.Sleep(maxWait)
 				w.expect(http.StatusGone, "", nodes...)
 			})
 		})

@@ -13,8 +13,8 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
 
-// clientIPs are the machines of the SDKs. The last one is for callers that only read: an SDK that also writes soon
-// learns of a new leader.
+// clientIPs are the addresses of the SDK hosts. The last is reserved for read-only clients, because an SDK that also
+// writes learns of a new leader too quickly to expose stale reads.
 var clientIPs = []string{"10.0.1.1", "10.0.1.2", "10.0.1.3", "10.0.1.4"}
 
 // sinkIP is the machine that receives notifications.
@@ -56,13 +56,13 @@ func (l *load) process(name string, cl *client.Client, rng *rand.Rand) *models.P
 	return &models.Process{Name: name, Client: cl, Rand: rng, History: l.history, Patience: patience}
 }
 
-// mostHaste is the longest time that impatient callers wait.
-const mostHaste = 500 * time.Millisecond
+// maxShortTimeout is the longest timeout of an impatient call.
+const maxShortTimeout = 500 * time.Millisecond
 
-// patience returns how long a caller waits. One of twenty is impatient.
+// patience returns a random timeout for a call. One call in twenty gets a short one.
 func patience(rng *rand.Rand) time.Duration {
 	if rng.IntN(20) == 0 {
-		return time.Duration(rng.Int64N(int64(mostHaste)))
+		return time.Duration(rng.Int64N(int64(maxShortTimeout)))
 	}
 	return 30 * time.Second
 }
@@ -106,13 +106,13 @@ func (l *load) run(ctx context.Context) {
 	working.Wait()
 }
 
-// hurriedSteps is how many steps callers make in quick succession after hurry.
+// hurriedSteps is how many steps clients run in quick succession after wakeClients.
 const hurriedSteps = 4
 
-// hurry wakes all callers. Otherwise few operations would meet an event that takes milliseconds.
-func (c *Cluster) hurry() { close(*c.wake.Swap(new(make(chan struct{})))) }
+// wakeClients wakes all clients. Without it, few operations would overlap an event that lasts only milliseconds.
+func (c *Cluster) wakeClients() { close(*c.wake.Swap(new(make(chan struct{})))) }
 
-// alarm returns a channel that the next hurry closes.
+// alarm returns a channel that the next call of wakeClients closes.
 func (c *Cluster) alarm() <-chan struct{} { return *c.wake.Load() }
 
 func (l *load) close() error {

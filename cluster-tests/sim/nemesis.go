@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// nemesis applies one fault after another, sometimes two at a time, as the seed decides.
+// nemesis injects faults one after another, sometimes two at a time, on a schedule determined by the seed.
 type nemesis struct {
 	c   *Cluster
 	rng *rand.Rand // only used by the goroutine that plans
@@ -32,10 +32,10 @@ type span struct {
 type fault struct {
 	name   string
 	weight int
-	// few is set if the fault stops at most one server at a time, so that the others must go on.
+	// few is set if the fault stops at most one server at a time, so the cluster must remain available.
 	few bool
-	// plan draws everything random that the fault needs. The function that it returns applies the fault, waits and
-	// undoes it, and reports whether it had an effect.
+	// plan makes all of the fault's random choices up front. The returned function injects the fault, waits, reverts it, and
+	// reports whether it had an effect.
 	plan func(n *nemesis) func(ctx context.Context) bool
 }
 
@@ -92,7 +92,7 @@ func (n *nemesis) run(ctx context.Context) {
 				n.count(f.name)
 			}
 
-			n.over(f.name, begin, f.few)
+			n.recordSpan(f.name, begin, f.few)
 			n.c.opts.Logger.Info("fault is over", "kind", f.name)
 		})
 
@@ -102,8 +102,8 @@ func (n *nemesis) run(ctx context.Context) {
 	}
 }
 
-// over records the time of a fault that has just ended.
-func (n *nemesis) over(kind string, begin time.Time, few bool) {
+// recordSpan records the time span of a fault that has just ended.
+func (n *nemesis) recordSpan(kind string, begin time.Time, few bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.spans = append(n.spans, span{kind, begin, time.Now(), few})

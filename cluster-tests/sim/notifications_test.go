@@ -29,11 +29,11 @@ func (s *workerScene) putInboxTemplate() *notifications.Notifications {
 	return api
 }
 
-// killLeaderOf kills the leader of a key while its answers are lost, and starts it again.
+// killLeaderOf kills the leader of a key while its responses are lost, and starts it again.
 func (s *workerScene) killLeaderOf(key string) {
 	shard, _ := s.list()[0].running().Node.ShardOf(key)
 	leader := s.leader(shard)
-	end := s.loseAnswers()
+	end := s.dropResponses()
 	time.Sleep(50 * time.Millisecond)
 	leader.kill()
 	end()

@@ -75,7 +75,7 @@ func (o *operator) ok(_ any, err error) {
 	o.must(err)
 }
 
-// health returns the cluster's health, or nil if no node answers.
+// health returns the cluster's health, or nil if no node responds.
 func (o *operator) health() *pb.ClusterHealth {
 	h, _ := o.api.Health(o.t.Context(), &pb.ClusterHealthRequest{})
 	return h
@@ -107,8 +107,8 @@ func (o *operator) awaitReady() {
 	}
 }
 
-// awaitFinding waits until the cluster's health has a finding, and returns the health.
-func (o *operator) awaitFinding(kind string) (h *pb.ClusterHealth) {
+// awaitIssue waits until the cluster reports a health issue, and returns the health.
+func (o *operator) awaitIssue(kind string) (h *pb.ClusterHealth) {
 	o.t.Helper()
 	o.await("health has the finding "+kind, func() bool {
 		h = o.health()

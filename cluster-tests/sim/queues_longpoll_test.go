@@ -46,13 +46,13 @@ func TestALongPollWorksAtANodeWithoutAReplica(t *testing.T) {
 			return !has
 		})]
 		poll := func(name, want string, within time.Duration, meanwhile func()) {
-			answer := make(chan string, 1)
-			go func() { answer <- post(outsider, "lease", `{"wait_seconds":60,"lease_seconds":3600}`) }()
+			resp := make(chan string, 1)
+			go func() { resp <- post(outsider, "lease", `{"wait_seconds":60,"lease_seconds":3600}`) }()
 			time.Sleep(time.Second)
 			meanwhile()
 
 			begin := time.Now()
-			if got := <-answer; !strings.Contains(got, want) || time.Since(begin) > within {
+			if got := <-resp; !strings.Contains(got, want) || time.Since(begin) > within {
 				t.Errorf("%s: got %s after %v, want %s within %v", name, got, time.Since(begin), want, within)
 			}
 		}

@@ -76,7 +76,7 @@ func TestEitherCompletionOrExpiryOfALeaseWinsForGood(t *testing.T) {
 		var (
 			mu               sync.Mutex
 			leased, accepted = make(map[string]int), make(map[string]int) // the last attempt, by task
-			refused          int
+			rejected         int
 			working          sync.WaitGroup
 		)
 
@@ -88,7 +88,7 @@ func TestEitherCompletionOrExpiryOfALeaseWinsForGood(t *testing.T) {
 			leased[task.ID] = max(leased[task.ID], task.Attempt)
 			switch {
 			case errors.Is(err, queues.ErrLeaseLost) && strings.Contains(err.Error(), "lease was lost"):
-				refused++
+				rejected++
 			case err != nil || accepted[task.ID] != 0:
 				t.Errorf("task %s, attempt %d: got %v after attempt %d was accepted", task.ID, task.Attempt, err, accepted[task.ID])
 			default:
@@ -125,8 +125,8 @@ func TestEitherCompletionOrExpiryOfALeaseWinsForGood(t *testing.T) {
 		}
 		working.Wait()
 
-		if len(accepted) != total || refused < total/10 {
-			t.Errorf("%d completions were accepted and %d refused, want %d and at least %d", len(accepted), refused, total, total/10)
+		if len(accepted) != total || rejected < total/10 {
+			t.Errorf("%d completions were accepted and %d rejected, want %d and at least %d", len(accepted), rejected, total, total/10)
 		}
 
 		for id, attempt := range accepted {

@@ -43,8 +43,8 @@ func newRecord() *record {
 	return &record{groups: make(map[uint32]map[uint64]*raft.Log), first: make(map[*raft.Log]time.Time), last: make(map[replica]uint64)}
 }
 
-// gap is the smallest number of skipped entries that means that a replica has received a whole state. It may skip
-// fewer: those that Raft itself writes when a term begins.
+// gap is the smallest number of skipped entries that indicates a snapshot install. A replica may skip fewer entries
+// without one: those that Raft itself writes at the start of a term.
 const gap = 8
 
 func (r *record) committed(l *processRun, group uint32, entries []*raft.Log) {

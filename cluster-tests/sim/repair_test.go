@@ -69,8 +69,7 @@ func TestWipedNodesAreReplacedUnderTheirNames(t *testing.T) {
 	})
 }
 
-// Callers notice nothing worse than an election while nodes join, drain, leave and are replaced, and others are killed
-// meanwhile.
+// Clients see nothing worse than an election while nodes join, drain, leave and are replaced, and other nodes are killed meanwhile.
 func TestNoCallFailsWhileNodesComeAndGo(t *testing.T) {
 	testenv.Slow(t)
 	scene(t, 3, func(t *testing.T, ctx context.Context, c *Cluster) {

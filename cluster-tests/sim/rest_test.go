@@ -43,7 +43,7 @@ func withREST(t *testing.T, scene func(ctx context.Context, s restShop)) {
 
 func (s *server) url(path string) string { return fmt.Sprint("http://", s.ip, ":", httpPort, path) }
 
-// request sends JSON to a node, and checks the status of the answer. header has names and values in turns.
+// request sends JSON to a node and checks the response status. header holds alternating names and values.
 func (s restShop) request(want int, to *server, method, path, body string, header ...string) {
 	s.t.Helper()
 	q, _ := http.NewRequestWithContext(s.t.Context(), method, to.url(path), strings.NewReader(body))
@@ -60,8 +60,8 @@ func (s restShop) request(want int, to *server, method, path, body string, heade
 	}
 	defer r.Body.Close()
 
-	if answer, err := io.ReadAll(r.Body); err != nil || r.StatusCode != want {
-		s.t.Errorf("%s %s on %s: got %d %.300s, %v; want %d", method, path, to.name, r.StatusCode, answer, err, want)
+	if resp, err := io.ReadAll(r.Body); err != nil || r.StatusCode != want {
+		s.t.Errorf("%s %s on %s: got %d %.300s, %v; want %d", method, path, to.name, r.StatusCode, resp, err, want)
 	}
 }
 

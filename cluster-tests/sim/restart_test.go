@@ -18,7 +18,7 @@ func TestRollingRestartsInterruptWritesOnlyBriefly(t *testing.T) {
 	testenv.Slow(t)
 	for name, tc := range map[string]struct {
 		end func(*server) error
-		gap time.Duration // the longest time without an answer that a caller may see
+		gap time.Duration // the longest time without a response that a caller may see
 	}{
 		"stopped": {(*server).stop, 1500 * time.Millisecond},
 		"killed":  {func(s *server) error { s.kill(); return nil }, 5 * time.Second}, // with an election
@@ -69,7 +69,7 @@ func TestOpenStreamsDoNotDelayAStop(t *testing.T) {
 	})
 }
 
-// steadyLoad starts callers that write until end is called. Each must get an answer within the gap, and no call may
+// steadyLoad starts callers that write until end is called. Each must get a response within the gap, and no call may
 // fail.
 func steadyLoad(ctx context.Context, t *testing.T, c *Cluster, gap time.Duration) (end func()) {
 	cl, err := c.Dial(ctx, "10.0.2.1")
@@ -88,7 +88,7 @@ func steadyLoad(ctx context.Context, t *testing.T, c *Cluster, gap time.Duration
 
 				now := time.Now()
 				if took := now.Sub(last); err != nil || took > gap {
-					t.Errorf("caller %d: %v without an answer, %v", i, took, err)
+					t.Errorf("caller %d: %v without a response, %v", i, took, err)
 				}
 				last = now
 			}

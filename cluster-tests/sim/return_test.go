@@ -8,9 +8,9 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-// After failed appends, Raft's replication pauses, twice as long each time and up to ten seconds (hashicorp/raft,
-// replication.go). A follower that comes back must not have to wait for the end of such a pause: if the other follower
-// dies then, the shard takes no writes although a majority of its replicas is alive.
+// After failed appends, Raft's replication backs off exponentially, up to ten seconds (hashicorp/raft, replication.go). A
+// returning follower must not have to wait out this backoff. Otherwise, if the other follower dies in the meantime, the
+// shard accepts no writes although a majority of its replicas is alive.
 func TestAFollowerThatComesBackGetsEntriesAtOnce(t *testing.T) {
 	testenv.Slow(t)
 	underLoad(t, func(ctx context.Context, c *Cluster) {

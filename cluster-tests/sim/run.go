@@ -17,28 +17,28 @@ import (
 
 // Report is the result of a run.
 type Report struct {
-	Seed     uint64
-	Faulted  time.Duration // virtual time under faults and load
-	Calm     time.Duration // longest wait of an operation while at most one server had a fault
-	Healed   time.Duration // how long the cluster took to recover after the last fault
-	Faults   map[string]int
-	Ops      map[history.Outcome]int
-	Shares   models.Shares
-	Refusals map[string]int // why operations had no effect
-	Terms    int            // elections that led to a leader, over all groups
-	Installs int            // whole states sent to replicas that were too far behind
-	Entries  int
-	Splits   int
-	Moved    int            // operations that a shard refused as moved
-	Checked  int            // answers compared with the models
-	Lent     int            // decisions from leases that were compared with the leases
-	ByType   map[string]int // of Checked and Lent, by data type
-	Looked   map[string]int // what the data types' own checks examined
-	Timed    int            // answers whose shard time was compared with the true time
-	// Excused are answers whose time was wrong because a leader had said that its clock is wrong.
+	Seed           uint64
+	Faulted        time.Duration // virtual time under faults and load
+	Calm           time.Duration // longest wait of an operation while at most one server had a fault
+	Healed         time.Duration // how long the cluster took to recover after the last fault
+	Faults         map[string]int
+	Ops            map[history.Outcome]int
+	Shares         models.Shares
+	FailureReasons map[string]int // why operations had no effect
+	Terms          int            // elections that led to a leader, over all groups
+	Installs       int            // snapshots sent to replicas that were too far behind
+	Entries        int
+	Splits         int
+	Moved          int            // operations that a shard rejected as moved
+	Checked        int            // responses compared with the models
+	Lent           int            // decisions from leases that were compared with the leases
+	ByType         map[string]int // of Checked and Lent, by data type
+	Looked         map[string]int // what the data types' own checks examined
+	Timed          int            // responses whose shard time was compared with the true time
+	// Excused are responses whose time was wrong because a leader had said that its clock is wrong.
 	Excused int
-	Queries int // answers from a shard without a log entry
-	Unclear int // queries that the models could not answer although they should
+	Queries int // responses from a shard without a log entry
+	Unclear int // queries that the models should have been able to evaluate but could not
 	Watched int // changes of the catalog that nodes saw
 	Sums    int // hashes of states that were compared with another replica's
 	// Restored is the number of rows that were compared after the final backup and restore.
@@ -47,7 +47,7 @@ type Report struct {
 	Messages uint64
 	history  []history.Op // for Sample
 	parts    models.Loads // for Sample
-	// Violations are the broken promises, by the name of the check.
+	// Violations lists the violated guarantees. Each names the check that found it.
 	Violations []check.Violation
 }
 
@@ -63,11 +63,11 @@ func (r *Report) found(kind string, errs ...error) {
 // err returns the violations as an error that describes the first ones.
 func (r *Report) err() error {
 	var errs []error
-	for _, v := range r.Violations[:min(mostViolations, len(r.Violations))] {
+	for _, v := range r.Violations[:min(maxReportedViolations, len(r.Violations))] {
 		errs = append(errs, errors.New(v.String()))
 	}
 
-	if more := len(r.Violations) - mostViolations; more > 0 {
+	if more := len(r.Violations) - maxReportedViolations; more > 0 {
 		errs = append(errs, fmt.Errorf("and %d more violations", more))
 	}
 	return errors.Join(errs...)
@@ -102,13 +102,13 @@ func (r *Report) String() string {
 		fmt.Fprintf(&b, "  %4d  %s\n", r.Faults[kind], kind)
 	}
 
-	for _, why := range slices.Sorted(maps.Keys(r.Refusals)) {
-		fmt.Fprintf(&b, "  %4d  failed: %s\n", r.Refusals[why], why)
+	for _, why := range slices.Sorted(maps.Keys(r.FailureReasons)) {
+		fmt.Fprintf(&b, "  %4d  failed: %s\n", r.FailureReasons[why], why)
 	}
 	return b.String()
 }
 
-// shorten returns the beginning of a text, without the parts that differ each time.
+// shorten truncates an error message to the start of its first line, to drop the details that vary.
 func shorten(text string) string {
 	line, _, _ := strings.Cut(text, "\n")
 	return line[:min(len(line), 90)]
@@ -117,8 +117,8 @@ func shorten(text string) string {
 const (
 	// startTimeout is how long a cluster may take to become healthy at the start.
 	startTimeout = 5 * time.Minute
-	// mostHealing is how long it may take to recover after the last fault.
-	mostHealing = time.Minute
+	// maxRecoveryTime is how long the cluster may take to recover after the last fault.
+	maxRecoveryTime = time.Minute
 	// settle is longer than any reservation or lease lasts.
 	settle = 2 * time.Minute
 )
@@ -143,7 +143,7 @@ func Run(opts Options) (*Report, error) {
 	return r, errors.Join(r.err(), r.enough())
 }
 
-// damage returns what the servers and their disks recorded. Call it when all have stopped.
+// damage returns the violations that the servers and their disks recorded. Call it after all servers have stopped.
 func (c *Cluster) damage() []check.Violation {
 	var r Report
 	r.found(check.KindAgreement, c.record.conflicts...)
@@ -203,7 +203,7 @@ func (c *Cluster) simulate(r *Report) error {
 		return errors.Join(err, l.close())
 	}
 
-	trouble, cancel := context.WithTimeout(context.Background(), c.opts.Duration)
+	faultCtx, cancel := context.WithTimeout(context.Background(), c.opts.Duration)
 	defer cancel()
 
 	n := newNemesis(c)
@@ -215,17 +215,17 @@ func (c *Cluster) simulate(r *Report) error {
 	}
 
 	slices.Sort(joins)
-	running.Go(func() { c.grow(trouble, n, joins) })
+	running.Go(func() { c.grow(faultCtx, n, joins) })
 
 	running.Go(func() {
 		if c.opts.Churn {
-			c.churn(trouble, n)
+			c.churn(faultCtx, n)
 		} else {
-			n.run(trouble)
+			n.run(faultCtx)
 		}
 	})
 
-	running.Go(func() { l.run(trouble) })
+	running.Go(func() { l.run(faultCtx) })
 	running.Wait()
 	r.Faulted = c.opts.Duration
 	var found []check.Violation
@@ -236,11 +236,11 @@ func (c *Cluster) simulate(r *Report) error {
 	r.Faults = n.applied
 
 	r.Ops = make(map[history.Outcome]int)
-	r.Refusals = make(map[string]int)
+	r.FailureReasons = make(map[string]int)
 	for _, op := range ops {
 		r.Ops[op.Outcome]++
 		if op.Outcome == history.Failed {
-			r.Refusals[shorten(op.Error)]++
+			r.FailureReasons[shorten(op.Error)]++
 		}
 	}
 	return errors.Join(c.judge(l, r), l.close())
@@ -261,7 +261,7 @@ func (c *Cluster) judge(l *load, r *Report) error {
 		return err
 	}
 
-	if r.Healed = time.Since(begin); r.Healed > mostHealing {
+	if r.Healed = time.Since(begin); r.Healed > maxRecoveryTime {
 		c.violate(check.KindHealth, "recovery after the last fault took %v", r.Healed)
 	}
 
@@ -277,11 +277,11 @@ func (c *Cluster) judge(l *load, r *Report) error {
 	return nil
 }
 
-// mostViolations is how many violations an error describes.
-const mostViolations = 10
+// maxReportedViolations is how many violations an error describes in full.
+const maxReportedViolations = 10
 
-// replay checks every operation against the shards' logs and without them, and compares the number of rows with the
-// models.
+// replay checks every operation, both against the shards' logs and from the history alone, and compares each shard's row
+// counts with the models'.
 func (c *Cluster) replay(l *load, agreed map[uint32]*state, r *Report, own *models.Judged) {
 	begin := l.history.Start()
 	ops := l.history.Ops()

@@ -5,8 +5,8 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 )
 
-// Sample has porcupine check the operations of a run. Call it after the run, outside of virtual time. Histories that
-// are not linearizable are drawn into the directory, if there is one; with draw, all are.
+// Sample checks a run's operations with porcupine. Call it after the run, outside virtual time. If dir is set,
+// visualizations of non-linearizable histories are written there, or of all histories if draw is set.
 func (r *Report) Sample(dir string, draw bool) (all check.Sampled) {
 	for _, sequences := range r.parts.Sequences() {
 		s := check.Porcupine(r.history, check.Sampling{Sequences: sequences, Dir: dir, Draw: draw})

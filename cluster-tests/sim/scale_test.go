@@ -18,7 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-// A quantity is something that a cluster uses up.
+// A quantity is a resource that a cluster consumes.
 type quantity int
 
 const (
@@ -286,7 +286,7 @@ func (r *scaleRun) requests(m meter) {
 	r.mapBytes = proto.Size(routes)
 }
 
-// The budgets leave room, because the order of goroutines differs from run to run.
+// The budgets have headroom, because goroutine scheduling differs from run to run.
 func TestASmallClusterStaysWithinItsBudget(t *testing.T) {
 	testenv.Slow(t)
 	r := measureScale(t, 4, 10)

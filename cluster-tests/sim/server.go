@@ -40,7 +40,7 @@ const replicas = 3
 // joinSecret is the cluster's join secret. The nodes need it because they run on different machines.
 var joinSecret = strings.Repeat("5ec7e7", 11)[:64]
 
-// logBytes makes write-ahead logs so small that they are cut and reused all the time.
+// logBytes is small so that write-ahead logs are constantly rotated and recycled.
 const logBytes = 256 << 10
 
 // largeValueBytes makes the state keep many of its rows in blob files.
@@ -129,7 +129,7 @@ func (p *processRun) run(ctx context.Context) {
 				p.disk.Applied(group, entries[len(entries)-1].Index)
 
 				// A killed process may still commit entries by itself if it is the only voter. One that is stopping still
-				// answers callers, so the record needs its entries now, and not when a follower applies them.
+				// serves clients, so the record needs its entries now, and not when a follower applies them.
 				if !p.killed.Load() {
 					s.c.record.committed(p, group, entries)
 				}
@@ -167,14 +167,13 @@ func (p *processRun) run(ctx context.Context) {
 	}
 }
 
-// broken is called by the disk when a write fails that no process survives.
+// broken is called by the disk on a write error that is fatal to the process.
 func (p *processRun) broken(err error) {
 	p.s.log.Info("the process ends because of its disk", "error", err)
 	p.s.c.work.Go(p.die)
 }
 
-// fatal is called by a node that cannot go on, in place of ending the process. It is a violation unless there is a
-// reason.
+// fatal is called instead of exiting when a node hits a fatal error. It records a violation unless the error is expected.
 func (p *processRun) fatal(err error) {
 	if !p.alive() {
 		return // the goroutines of a killed process still notice that their network is gone
@@ -192,8 +191,8 @@ func (p *processRun) fatal(err error) {
 	p.s.c.work.Go(p.die)
 }
 
-// excuses reports whether an error is a consequence of writes that the disk has refused. That includes a hanging log,
-// because storage that cannot write its tables stops all writes.
+// excuses reports whether an error is a consequence of injected write failures. This includes a stalled log, because
+// storage that cannot write its tables blocks all writes.
 func (p *processRun) excuses(err error) bool {
 	return p.disk.Failures() > 0 && (errors.Is(err, disk.EIO) || errors.Is(err, disk.ENOSPC) || errors.Is(err, node.ErrDiskHangs))
 }
@@ -263,12 +262,12 @@ func (s *server) crash(survives int, silent bool) bool {
 	p.host.Down(silent)
 	s.disk = p.disk.Crash(survives, s.c.random())
 	s.mu.Unlock()
-	s.c.work.Go(p.bury)
+	s.c.work.Go(p.cleanUp)
 	return true
 }
 
-// bury ends the goroutines of a killed process. They cannot reach any other node, and what they write is never read.
-func (p *processRun) bury() {
+// cleanUp stops the goroutines of a killed process. They cannot reach any other node, and their writes are never read.
+func (p *processRun) cleanUp() {
 	p.end()
 	p.disk.Release()
 	<-p.started
@@ -284,7 +283,7 @@ func (p *processRun) bury() {
 	}
 }
 
-// stop stops the process in an orderly way.
+// stop shuts the process down gracefully.
 func (s *server) stop() error {
 	s.mu.Lock()
 	p := s.current
@@ -317,7 +316,7 @@ func (s *server) stop() error {
 	return nil
 }
 
-// rotatingRing returns a ring of two keys that take turns as the primary key every 20 seconds.
+// rotatingRing returns a key ring whose primary key alternates between two keys every 20 seconds.
 func rotatingRing(context.Context) (crypt.Ring, error) {
 	turn := uint32(time.Now().Unix() / 20 % 2)
 	return storagetest.Ring{1 + turn, 2 - turn}, nil

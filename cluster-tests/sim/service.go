@@ -8,12 +8,12 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 )
 
-// mostCalm is how long an operation may wait while at most one server has a fault. That is enough for servers to come
-// back from earlier faults, for an election or two, and for clients to learn of the new leader.
-const mostCalm = 20 * time.Second
+// maxWait is how long an operation may wait while at most one server has a fault. It allows for servers to recover from
+// earlier faults, for an election or two, and for clients to discover the new leader.
+const maxWait = 20 * time.Second
 
-// judgeService finds operations that waited longer than mostCalm while at most one server had a fault, and operations
-// that failed although there had been no worse fault since mostCalm before. It returns the longest such wait.
+// judgeService checks availability. While at most one server has a fault, no operation may wait longer than maxWait, and
+// none may fail unless there was a worse fault in the preceding maxWait. It also returns the longest such wait.
 func judgeService(ops []history.Op, begin time.Time, spans []span, mayFail func(*history.Op) bool) (longest time.Duration, violations []check.Violation) {
 	var storms [][2]time.Duration // times in which more than one server may have a fault
 	for i, a := range spans {
@@ -45,11 +45,11 @@ func judgeService(ops []history.Op, begin time.Time, spans []span, mayFail func(
 			if s[0] < end {
 				calm = max(calm, s[0]-at)
 				at = max(at, s[1])
-				peace = peace && s[1]+mostCalm < op.Call
+				peace = peace && s[1]+maxWait < op.Call
 			}
 		}
 
-		if peace && op.Outcome != history.Definite && end-op.Call > mostHaste && !mayFail(op) {
+		if peace && op.Outcome != history.Definite && end-op.Call > maxShortTimeout && !mayFail(op) {
 			violations = append(violations, check.Violation{
 				Kind: check.KindService, Op: op, Detail: "it did not succeed although at most one server had a fault: " + op.Error,
 			})
@@ -58,7 +58,7 @@ func judgeService(ops []history.Op, begin time.Time, spans []span, mayFail func(
 		calm = max(calm, end-at)
 		longest = max(longest, calm)
 
-		if calm > mostCalm {
+		if calm > maxWait {
 			violations = append(violations, check.Violation{
 				Kind: check.KindService, Op: op, Detail: "it waited for " + calm.String() + " although at most one server had a fault",
 			})

@@ -201,7 +201,7 @@ func TestSimulation(t *testing.T) {
 		t.Error("less than 30 minutes and 40 faults were simulated")
 	}
 
-	// In a few rounds, the company of a type decides too much.
+	// Over only a few rounds, a type's share depends too much on which other types run with it.
 	if seeds >= 6*models.Round {
 		sum.wantEveryType(t)
 	}

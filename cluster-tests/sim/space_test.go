@@ -16,8 +16,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
-// With two full disks, the third node leads and refuses on behalf of its followers.
-func TestFullDisksRefuseNewDataAndAcceptDeletes(t *testing.T) {
+// With two full disks, the third node leads and rejects writes on behalf of its followers.
+func TestFullDisksRejectNewDataAndAcceptDeletes(t *testing.T) {
 	for _, full := range []int{2, 3} {
 		t.Run(fmt.Sprint(full), func(t *testing.T) {
 			withWorker(t, 3, func(s *workerScene) { fullDisks(s, s.list()[:full]) })
@@ -28,7 +28,7 @@ func TestFullDisksRefuseNewDataAndAcceptDeletes(t *testing.T) {
 func fullDisks(s *workerScene, nodes []*server) {
 	t, ctx, c := s.t, s.t.Context(), s.consumer
 	must := func(_ any, err error) { t.Helper(); s.must(err) }
-	refused := func(_ any, err error) {
+	rejected := func(_ any, err error) {
 		t.Helper()
 		if r, ok := errors.AsType[*conn.RejectedError](err); !ok || r.Reason != "DISK_FULL" || !errors.Is(err, client.ErrExhausted) {
 			t.Errorf("got %v, want ErrExhausted with the reason DISK_FULL", err)
@@ -58,8 +58,8 @@ func fullDisks(s *workerScene, nodes []*server) {
 	purged := s.fill("purged", 20)
 
 	fill(true)
-	refused(c.Sessions().Create(ctx, user))
-	refused(c.Links().Create(ctx, newLink))
+	rejected(c.Sessions().Create(ctx, user))
+	rejected(c.Links().Create(ctx, newLink))
 	if v, err := c.Sessions().Validate(ctx, login.Token); err != nil || !v.Valid {
 		t.Errorf("got %+v and %v, want a valid session", v, err)
 	}
@@ -80,7 +80,7 @@ func fullDisks(s *workerScene, nodes []*server) {
 	}
 	var calls sync.WaitGroup // concurrent calls share frames
 	for _, task := range tasks {
-		calls.Go(func() { refused(c.Queues().Enqueue(ctx, queues.NewTask{Queue: "q"})) })
+		calls.Go(func() { rejected(c.Queues().Enqueue(ctx, queues.NewTask{Queue: "q"})) })
 		calls.Go(func() {
 			if _, err := c.Queues().Complete(ctx, task); err != nil {
 				t.Error(err)

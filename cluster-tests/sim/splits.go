@@ -24,7 +24,7 @@ func splitFaults() []fault {
 		{"split on a lossy network", 10, false, together(brief(lossyNetwork), split)},
 		{"split during leadership transfers", 10, true, together(brief(transfers), split)},
 		{"split with a stalled disk", 10, true, together(stalledDisk, split)},
-		{"split while answers are lost", 20, false, splitUnanswered},
+		{"split while answers are lost", 20, false, splitWithLostResponses},
 		{"splits during a short absence", 15, true, splitWithout(0)},
 		{"splits during a long absence", 15, true, splitWithout(30 * time.Second)},
 	}
@@ -60,7 +60,7 @@ func brief(plan func(*nemesis) func(context.Context) bool) func(*nemesis) func(c
 	}
 }
 
-// splitTime is how long a request for a split is repeated.
+// splitTime is how long a split request is retried.
 const splitTime = 20 * time.Second
 
 // splitting is a split under way.
@@ -70,8 +70,8 @@ type splitting struct {
 	done    chan struct{} // closed when the request has ended
 }
 
-// beginSplit asks for the split of one of the widest shards, so that all have their turn. It returns nil if no server
-// runs, or if there are enough shards.
+// beginSplit requests the split of one of the widest shards, so that every shard is split eventually. It returns nil if no
+// server is running or there are already enough shards.
 func (n *nemesis) beginSplit(ctx context.Context, rng *rand.Rand) *splitting {
 	var shards []catalog.Shard
 	for _, s := range n.c.list() {
@@ -112,7 +112,7 @@ func (n *nemesis) beginSplit(ctx context.Context, rng *rand.Rand) *splitting {
 		}
 
 		if step <= 1 {
-			n.c.hurry()
+			n.c.wakeClients()
 		}
 
 		close(sp.reached[step])
@@ -204,8 +204,8 @@ func isolate(n *nemesis, s *server) func(context.Context) bool {
 	return cut(n, links, n.between(time.Second, 8*time.Second))
 }
 
-// splitWithout splits two shards while a server is down. The longer it stays away, the more likely it is that the logs no
-// longer have the splits, and that it needs whole states.
+// splitWithout splits two shards while a server is down. The longer the absence, the more likely it is that the split
+// entries have been compacted out of the logs and the server needs snapshots.
 func splitWithout(absence time.Duration) func(*nemesis) func(context.Context) bool {
 	return func(n *nemesis) func(context.Context) bool {
 		s := n.server()
@@ -223,18 +223,18 @@ func splitWithout(absence time.Duration) func(*nemesis) func(context.Context) bo
 	}
 }
 
-// splitUnanswered makes clients repeat, after a split, frames that were executed before it.
-func splitUnanswered(n *nemesis) func(context.Context) bool {
+// splitWithLostResponses makes clients retry, after a split, frames that were executed before it.
+func splitWithLostResponses(n *nemesis) func(context.Context) bool {
 	one := split(n)
 	before := n.between(300*time.Millisecond, 1500*time.Millisecond)
 	return func(ctx context.Context) bool {
-		defer n.c.loseAnswers()()
+		defer n.c.dropResponses()()
 		hold(ctx, before)
 		return one(ctx)
 	}
 }
 
-// splitMeanwhile makes the next change of nodes begin at a step of a split, or a split begin during the change.
+// splitMeanwhile overlaps a split with the next membership change: either one may begin while the other is in progress.
 func (h *churn) splitMeanwhile(ctx context.Context, change string) {
 	rng := h.n.fork()
 	if rng.IntN(3) > 0 {

@@ -70,7 +70,7 @@ func TestOneWrongClockAtBootDoesNoLastingHarm(t *testing.T) {
 			o.reboot(ahead, all[2])
 
 			all[0].start()
-			if h := o.awaitFinding("clock_wrong"); h.Healthy {
+			if h := o.awaitIssue("clock_wrong"); h.Healthy {
 				t.Errorf("got %v, want it unhealthy", h)
 			}
 
@@ -140,7 +140,7 @@ func TestShardTimeCanBeSetBackAfterAllClocksWereAhead(t *testing.T) {
 		once()
 
 		o.reboot(0, o.list()...)
-		if h := o.awaitFinding("shard_time"); h.Healthy {
+		if h := o.awaitIssue("shard_time"); h.Healthy {
 			t.Fatalf("got %v, want it unhealthy", h)
 		}
 		stop := o.keepAdding("during")

@@ -1,5 +1,6 @@
-// Package roundtrip backs up a cluster, restores the backup into a new one, and compares the two row by row. Simulation, chaos
-// and the malicious-client test end with it, so whatever they got a cluster to accept must also be restorable.
+// Package roundtrip backs up a cluster, restores the backup into a new cluster, and compares the two row by row. The
+// simulation, chaos and malicious-client tests all end with this check, so any data that they got a cluster to accept must
+// also be restorable.
 package roundtrip
 
 import (
@@ -31,7 +32,7 @@ import (
 	stored "github.com/holdfastdb/holdfast/storage/backup"
 )
 
-// copyShards differs from the number of shards that tests begin with, so that rows are divided anew.
+// copyShards differs from the tests' initial shard count, so that the restore has to redistribute rows.
 const copyShards = 5
 
 // Check backs up the cluster behind conn, which needs the grant admin, and restores it. It returns the rows of the backup, and an
@@ -123,7 +124,7 @@ func startCopy(ctx context.Context, host *network.Host, b *stored.Backup) (*proc
 		return nil, err
 	}
 
-	// Faults of clocks can leave shard time ahead, and a cluster rejects a backup from its future.
+	// Clock faults can leave shard time ahead of the true time, and a cluster rejects a backup dated in the future.
 	var ahead time.Duration
 	for _, group := range b.Shards {
 		ahead = max(ahead, time.Until(time.UnixMilli(group.Time)))

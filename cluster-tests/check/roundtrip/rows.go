@@ -32,8 +32,8 @@ type Row struct {
 	Key    string
 }
 
-// Rows has the hashes of the rows of a whole cluster, whichever shard they are in. It leaves out what a restore merges or
-// computes anew: the cluster's own records, the audit log, and shard-wide rows.
+// Rows holds the hash of every row in a cluster, regardless of shard. It omits what a restore merges or recomputes: the
+// cluster's own records, the audit log, and shard-wide rows.
 type Rows map[Row]uint64
 
 // AddGroup adds the current rows of a replica.
@@ -166,8 +166,9 @@ func edited[T any, P message[T]](value []byte, edit func(P)) ([]byte, error) {
 	return m.MarshalVT()
 }
 
-// Between returns an error unless r could be the state of a cluster at some moment between two others: a row that is the same
-// in both, or absent from both, must be so in r too. If the two are equal, r must equal them.
+// Between returns an error unless r could be the state of the cluster at some moment between before and after. A row that
+// is identical in both, or absent from both, must be so in r too. In particular, if before equals after, r must equal
+// them.
 func (r Rows) Between(before, after Rows) error {
 	var wrong []Row
 	for row, hash := range before {

@@ -1,4 +1,4 @@
-// Package all lists the data types that the tests of whole clusters use.
+// Package all lists the data types that cluster tests use.
 package all
 
 import (
@@ -18,7 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/suggest"
 )
 
-// plain returns the types that have a single load, and whose commands a model replays. A new type is added here.
+// plain returns the types that have a single workload and whose commands a model replays. Add a new type here.
 func plain() []models.Type {
 	return []models.Type{
 		links.Type(),
@@ -37,11 +37,11 @@ func WithoutFlags() []models.Type {
 	return append([]models.Type{limits.Type(), limits.Policies(), sessions.Type()}, plain()...)
 }
 
-// SmallBurst is a size for InBursts with which the other data types can keep up with the checks of limits.
+// SmallBurst is a size for InBursts at which the other data types can keep up with the rate limit checks.
 const SmallBurst = 8
 
-// InBursts returns all data types, with loads that spread over all slots and make many calls at once. size is the number
-// of concurrent checks of limits. Other operations cost more, so there are fewer of them.
+// InBursts returns all data types, with workloads that spread over all slots and make many concurrent calls. size is the
+// number of concurrent rate limit checks. Other operations are more expensive, so their bursts are smaller.
 func InBursts(size int) []models.Type {
 	return slices.Concat(
 		[]models.Type{limits.Type(), limits.Policies(), limits.Bursts(size), sessions.InBursts(min(size, 16) + size/64)},

@@ -1,5 +1,5 @@
-// Package modelstest compares the state machine of a data type with its reference model. Both execute the same log and
-// must give the same answers.
+// Package modelstest runs differential tests of a data type's state machine against its reference model. Both execute the
+// same log and must return the same results.
 package modelstest
 
 import (
@@ -63,7 +63,7 @@ func New(t Fatal, machine fsm.Type, model models.Type) *Pair {
 	return p
 }
 
-// Apply executes an entry and compares the results. It returns the commands of the frames that were not refused.
+// Apply executes an entry and compares the results. It returns the commands of the frames that were not rejected.
 func (p *Pair) Apply(e fsm.Entry) (done []models.Execution) {
 	e.Time = p.Now
 	if e.Kind == fsm.Commands || e.Kind == fsm.Sweep {
@@ -118,7 +118,7 @@ func (p *Pair) Do(op uint8, body []byte) fsm.Result {
 	}}})[0].Result
 }
 
-// Read executes a query. The answers from memory and from the store must be equal.
+// Read executes a query. The responses from memory and from the store must be equal.
 func (p *Pair) Read(op uint8, body []byte) fsm.Result {
 	calls := []fsm.Call{{Type: p.of.ID, Op: op, Body: body}}
 	want, _, err := p.reg.Query(p.copy.View(), calls)
@@ -126,7 +126,7 @@ func (p *Pair) Read(op uint8, body []byte) fsm.Result {
 		p.t.Fatalf("query: %v", err)
 	}
 
-	for range 2 { // the first answer may come from the store, the second one comes from memory
+	for range 2 { // the first response may come from the store, the second one comes from memory
 		if !p.reg.Point(calls) {
 			break
 		}
@@ -182,7 +182,7 @@ func (p *Pair) compare(f *fsm.Frame, out *fsm.FrameOutcome) []models.Execution {
 	done := p.Model.Done(models.FrameID{Client: f.Client, Seq: f.Seq})
 	if out.Code != fsm.OK {
 		if len(done) > 0 && done[0].Index == p.Model.Index {
-			p.t.Fatalf("frame %d: refused with %s, executed by the model", f.Seq, out.Code)
+			p.t.Fatalf("frame %d: rejected with %s, executed by the model", f.Seq, out.Code)
 		}
 		return nil
 	}
@@ -214,14 +214,14 @@ func (p *Pair) same(call fsm.Call, got, want fsm.Result) {
 		got.Code, describe(call.Op, got.Body), want.Code, describe(call.Op, want.Body))
 }
 
-// query compares the answers to a query.
+// query compares the responses to a query.
 func (p *Pair) query(op uint8, body []byte, request proto.Message) {
 	result := p.Read(op, body)
 	in := &history.Op{Input: models.Request{Type: p.of.Name, Op: op, Message: request}}
 
 	want, ok := p.Model.Of(in).Query(p.Model.Now, in)
 	if !ok {
-		p.t.Fatalf("the model cannot answer query %d", op)
+		p.t.Fatalf("the model cannot evaluate query %d", op)
 	}
 
 	p.same(fsm.Call{Type: p.of.ID, Op: op}, result, want)

@@ -1,4 +1,4 @@
-// Package disk is a simulated disk in memory. It can lose what was not synced, return errors, be full and be slow.
+// Package disk simulates a disk in memory. It can lose unsynced data, return errors, fill up and be slow.
 package disk
 
 import (
@@ -21,7 +21,7 @@ type Disk struct {
 	mu       sync.Mutex
 	fault    error         // returned by writes
 	full     bool          // no space is left
-	end      func(error)   // called when a write fails that no process survives
+	end      func(error)   // called on a write error that is fatal to the process
 	released chan struct{} // closed when the process is gone
 	stalled  chan struct{} // if not nil, closed at the end of the stall
 	slow     time.Duration
@@ -47,20 +47,20 @@ func on(mem *vfs.MemFS, p *promises, end func(error)) *Disk {
 	return &Disk{FS: mem, mem: mem, promises: p, end: end, released: make(chan struct{})}
 }
 
-// Crash returns the disk as the next process finds it. survives is how many percent of the data that was not synced are
-// still there: 100 after a kill, fewer after a power cut.
+// Crash returns the disk as the next process will find it. survives is the percentage of unsynced data that is kept: 100
+// after a kill, less after a power cut.
 func (d *Disk) Crash(survives int, rng *rand.Rand) *Disk {
 	var left *vfs.MemFS
 	p := d.promises.copy(func() { left = d.mem.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: survives, RNG: rng}) })
 	return on(left, p, nil)
 }
 
-// Reopen returns the disk for the next process. end is called when a write fails that no process survives. It is called
-// by the goroutine that writes, which then waits for Release.
+// Reopen returns the disk for the next process. end is called on a write error that is fatal to the process. It runs on
+// the writing goroutine, which then blocks until Release.
 func (d *Disk) Reopen(end func(error)) *Disk { return on(d.mem, d.promises, end) }
 
-// Fail makes writes return err until it is called with nil. A failed write to a write-ahead log or a manifest ends the
-// process, because it cannot know what is on the disk. In that case, half of the write is there.
+// Fail makes writes return err until it is called with nil. A failed write to a write-ahead log or a manifest crashes the
+// process, which can no longer know what is on disk. Such a write is torn: half of it is stored.
 func (d *Disk) Fail(err error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -47,7 +47,7 @@ func content(t *testing.T, d *Disk, name string) string {
 	return string(b)
 }
 
-func TestAFailingDiskRefusesTablesAndEndsTheProcessAtItsLog(t *testing.T) {
+func TestAFailingDiskRejectsTablesAndEndsTheProcessAtItsLog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ended := make(chan error, 1)
 		d := New().Reopen(func(err error) { ended <- err })

@@ -70,7 +70,7 @@ func (d *Disk) Wait() {
 	}
 }
 
-// Logs wraps the Raft logs on this disk, to record what they promise.
+// Logs wraps the Raft logs on this disk to record what they report as durable.
 func (d *Disk) Logs(p raftlog.Provider) raftlog.Provider { return &logs{Provider: p, d: d} }
 
 type logs struct {
@@ -91,7 +91,7 @@ func (l *logs) Open(group uint32) (raftlog.Log, error) {
 	return &raftLog{Log: inner, logs: l, group: group}, nil
 }
 
-// raftLog is the log of one group. The disk remembers what it has promised.
+// raftLog is the log of one group. Whatever it reports as durable is recorded in the disk's promises.
 type raftLog struct {
 	raftlog.Log
 	logs       *logs

@@ -10,8 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/raftlog"
 )
 
-// promises are what the Raft logs on a disk have reported as durable. The next process must find it, whatever happened
-// to the previous one. A write may be there from its beginning and must be there from its end.
+// promises records what the Raft logs on a disk have reported as durable. The next process must find all of it, however
+// the previous one ended. A write may be visible once it has started, and must be visible once it has completed.
 type promises struct {
 	mu     sync.Mutex
 	groups map[uint32]promise
@@ -111,8 +111,8 @@ const (
 	Votes         // each half of a vote is a write
 )
 
-// CutAt calls cut once, right after a Raft log has reported for the nth time from now on that such a write is stored.
-// cut should cut the power. A cut of nil cancels it.
+// CutAt calls cut once, immediately after the nth write of the given kind from now is reported as stored. cut is expected
+// to cut the power. A nil cut cancels the trigger.
 func (d *Disk) CutAt(what Write, n int, cut func()) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -47,8 +47,8 @@ func fill(t *testing.T, l raftlog.Log) {
 	}
 }
 
-// After a restart, the disk finds what logs had reported as stored and is missing. It does not expect deleted entries
-// or half a vote.
+// After a restart, the disk detects data that a log reported as stored but that is missing. It does not expect deleted
+// entries or a half-written vote.
 func TestABrokenPromiseIsFound(t *testing.T) {
 	d := New()
 	l, end := openLog(t, d, d)

@@ -1,7 +1,6 @@
-// Package network is a simulated network in memory. It uses the time of package time, which is virtual inside a
-// testing/synctest bubble. Data needs time to arrive, links can be cut in one direction or both, packets are lost,
-// repeated and reordered, connections stall and are reset, and machines lose power. All waiting is on channels, never
-// on sockets.
+// Package network simulates a network in memory. It uses package time, whose clock is virtual inside a testing/synctest
+// bubble. Links have latency and can be cut in one or both directions; packets are dropped, duplicated and reordered;
+// connections stall and are reset; and machines lose power. All blocking is on channels, never on sockets.
 package network
 
 import (
@@ -28,12 +27,12 @@ type Network struct {
 // Link is one direction between two hosts, given by their IP addresses.
 type Link struct{ From, To string }
 
-// Quality is how good a link is. Bytes of connections are never lost, repeated or reordered; lost packets only delay
-// them.
+// Quality describes a link's latency and loss. A connection's bytes are never lost, duplicated or reordered; packet loss
+// only delays them.
 type Quality struct {
 	// Latency is the shortest delay, and Jitter how much longer it may be.
 	Latency, Jitter time.Duration
-	// Loss and Repeat are how many percent of the packets are lost, and arrive twice.
+	// Loss and Repeat are the percentages of packets that are dropped and duplicated.
 	Loss, Repeat int
 }
 
@@ -46,8 +45,8 @@ type state struct {
 	quality Quality
 	cuts    int       // number of faults that cut the link at this moment
 	since   time.Time // when the first of them began
-	refuses bool      // new connections
-	stopped int       // how much the cuts have stopped
+	refuses bool      // new connections are refused
+	stopped int       // how many attempts the cuts have blocked
 }
 
 // Default is the quality of a local network.
@@ -192,8 +191,7 @@ func (n *Network) Heal(l Link) {
 	}
 }
 
-// Stopped returns how much the cuts of a link have stopped so far: packets, new connections and reads, counted at each
-// attempt.
+// Stopped returns how many packets, dials and reads the cuts of a link have blocked so far. Every attempt counts.
 func (n *Network) Stopped(l Link) int {
 	n.mu.Lock()
 	defer n.mu.Unlock()

@@ -186,7 +186,7 @@ func (l *chaosLoad) Press(ctx context.Context, cl *client.Client, shard uint32) 
 	_, _ = cl.Limits().Check(ctx, sdklimits.Request{Client: l.keys[shard][0], Resource: crowded})
 }
 
-// MayFail implements models.Refuser: the SDK waits only two seconds for a lease, and has no fallback before the first
+// MayFail implements models.FailureAllower: the SDK waits only two seconds for a lease, and has no fallback before the first
 // one.
 func (l *chaosLoad) MayFail(op *history.Op) bool {
 	in, ok := op.Input.(Op)

@@ -207,7 +207,7 @@ func (l *simLoad) Press(ctx context.Context, cl *client.Client, _ uint32) {
 // receive waits for the end of that fault.
 const plainCallTimeout = 10 * time.Second
 
-// MayFail implements models.Refuser. The SDK waits only two seconds for a lease, and has no fallback before the first
+// MayFail implements models.FailureAllower. The SDK waits only two seconds for a lease, and has no fallback before the first
 // one. A change of a policy is a plain call to one node, which fails if the node dies or is cut off.
 func (l *simLoad) MayFail(op *history.Op) bool {
 	switch in := op.Input.(type) {

@@ -408,7 +408,7 @@ func (l *load) users() (names []string) {
 	return names
 }
 
-// MayFail implements models.Refuser: the user has too many sessions, another client changed the attributes first, the
+// MayFail implements models.FailureAllower: the user has too many sessions, another client changed the attributes first, the
 // saved session was deleted, or a session that was ended tries to end others.
 func (l *load) MayFail(op *history.Op) bool {
 	in, ok := op.Input.(Op)

@@ -245,7 +245,7 @@ func broken(t *testing.T) *limits.Limits {
 	return c.Limits()
 }
 
-func TestACallWithAnInvalidKeyIsRefused(t *testing.T) {
+func TestACallWithAnInvalidKeyIsRejected(t *testing.T) {
 	both(t, func(t *testing.T, _ string, call func(*caller, string) outcome, _ int) {
 		c := serve(t, grpclimit.New(sdk.Limits(), func(context.Context, string) (limits.Request, bool) { return limits.Request{IP: "somewhere"}, true }))
 		if o := call(c, ""); status.Code(o.err) != codes.InvalidArgument || c.at.calls.Load() != 0 {
@@ -298,7 +298,7 @@ func TestASlotIsFreedWhenTheCallEnds(t *testing.T) {
 	})
 }
 
-func TestAnErrorThatIsNoOutageRefusesTheCall(t *testing.T) {
+func TestAnErrorThatIsNoOutageRejectsTheCall(t *testing.T) {
 	both(t, func(t *testing.T, _ string, call func(*caller, string) outcome, _ int) {
 		c := serve(t, grpclimit.New(sdk.Limits(), func(context.Context, string) (limits.Request, bool) {
 			return limits.Request{Client: "ann", Policies: []string{"typo"}}, true

@@ -57,7 +57,7 @@ func numbers(t *testing.T, value, name string) (a, b int) {
 	return a, b
 }
 
-func TestRequestsPassUntilTheLimitAndAreThenAnsweredWith429(t *testing.T) {
+func TestRequestsPassUntilTheLimitAndThenGet429(t *testing.T) {
 	defer cluster.Quota("http", "client", "key-of-http", 2)()
 	next := &served{}
 
@@ -166,7 +166,7 @@ func TestUnusualRequestsDoNotBypassALimit(t *testing.T) {
 	}
 }
 
-func TestARequestWithAnInvalidKeyIsRefused(t *testing.T) {
+func TestARequestWithAnInvalidKeyIsRejected(t *testing.T) {
 	next := &served{}
 	h := httplimit.New(sdk.Limits(), func(*http.Request) (limits.Request, bool) { return limits.Request{IP: "somewhere"}, true }).Wrap(next)
 	if w := get(h, ""); w.Code != http.StatusBadRequest || next.n != 0 || !strings.Contains(w.Body.String(), "is not an IP address") {
@@ -269,7 +269,7 @@ func TestOnErrorDecidesWithoutADecision(t *testing.T) {
 
 	h := l.Wrap(next)
 	if w := get(h, "stranger"); w.Code != http.StatusServiceUnavailable || next.n != 0 {
-		t.Errorf("refused by the hook: %d, served %d", w.Code, next.n)
+		t.Errorf("rejected by the hook: %d, served %d", w.Code, next.n)
 	}
 
 	if w := get(h, "trusted"); w.Code != http.StatusOK || next.n != 1 {
@@ -314,7 +314,7 @@ func TestASlotIsFreedWhenTheHandlerReturnsOrPanics(t *testing.T) {
 	}
 }
 
-func TestAnErrorThatIsNoOutageRefusesTheRequest(t *testing.T) {
+func TestAnErrorThatIsNoOutageRejectsTheRequest(t *testing.T) {
 	next := &served{}
 	var log bytes.Buffer
 	l := httplimit.New(sdk.Limits(), func(*http.Request) (limits.Request, bool) {

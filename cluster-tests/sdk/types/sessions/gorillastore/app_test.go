@@ -12,8 +12,8 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions/gorillastore"
 )
 
-// app is a web application with logins. It answers errors of its store with status 500. A request to /slow loads its
-// session and saves it only when the test sends to goOn.
+// app is a web application with logins. It returns status 500 for store errors. A request to /slow loads its session and
+// saves it only when the test sends to goOn.
 type app struct {
 	*httptest.Server
 	inside, goOn chan struct{}
@@ -72,19 +72,19 @@ func (a *app) browser(t *testing.T) *http.Client {
 	return &http.Client{Jar: jar, Transport: a.Client().Transport}
 }
 
-// answer is a response of the application. The body is the name of the user who is logged in.
-type answer struct {
+// response is what the application returned. The body is the name of the user who is logged in.
+type response struct {
 	status  int
 	cookies []*http.Cookie
 	user    string
 }
 
-func (a *app) get(t *testing.T, b *http.Client, path string) answer {
+func (a *app) get(t *testing.T, b *http.Client, path string) response {
 	t.Helper()
 	r, err := b.Get(a.URL + path)
 	if err != nil {
 		t.Error(err)
-		return answer{}
+		return response{}
 	}
 	defer r.Body.Close()
 
@@ -92,7 +92,7 @@ func (a *app) get(t *testing.T, b *http.Client, path string) answer {
 	if err != nil {
 		t.Error(err)
 	}
-	return answer{r.StatusCode, r.Cookies(), string(user)}
+	return response{r.StatusCode, r.Cookies(), string(user)}
 }
 
 const nobody = "<nil>"
@@ -112,7 +112,7 @@ func TestOlderRequestsDoNotUndoALogoutOrALogin(t *testing.T) {
 			for range requests {
 				late.Go(func() {
 					if got := a.get(t, b, "/slow"); got.status != http.StatusOK || len(got.cookies) != 0 {
-						t.Errorf("a late request is answered with %d and cookies %v, want 200 and none", got.status, got.cookies)
+						t.Errorf("a late request got %d and cookies %v, want 200 and none", got.status, got.cookies)
 					}
 				})
 			}

@@ -44,18 +44,18 @@ func newApp(t *testing.T, guard *httpsession.Guard) *httptest.Server {
 // get returns the status and the body of a response.
 func get(t *testing.T, b *http.Client, url string) (int, string) {
 	t.Helper()
-	answer, err := b.Get(url)
+	resp, err := b.Get(url)
 	if err != nil {
 		t.Error(err)
 		return 0, ""
 	}
-	defer answer.Body.Close()
+	defer resp.Body.Close()
 
-	text, err := io.ReadAll(answer.Body)
+	text, err := io.ReadAll(resp.Body)
 	if err != nil {
 		t.Error(err)
 	}
-	return answer.StatusCode, string(text)
+	return resp.StatusCode, string(text)
 }
 
 func browser(a *httptest.Server, cookies []*http.Cookie) *http.Client {
@@ -81,7 +81,7 @@ func TestNoRequestIsAcceptedAfterALogout(t *testing.T) {
 				for range 8 {
 					requests.Go(func() {
 						if code, who := get(t, b, a.URL); code != want || (code == http.StatusOK && who != user) {
-							t.Errorf("%s is answered with %d %s, want %d", user, code, who, want)
+							t.Errorf("%s got %d %s, want %d", user, code, who, want)
 						}
 					})
 				}
@@ -124,7 +124,7 @@ func TestTabsStayLoggedInWhenTheAccessTokenHasExpired(t *testing.T) {
 			tabs.Go(func() {
 				url := []string{one.URL, two.URL}[i%2] // a cookie is valid for all ports of a host
 				if code, who := get(t, b, url); code != http.StatusOK || who != "alice" {
-					t.Errorf("tab %d is answered with %d %s, want 200 alice", i, code, who)
+					t.Errorf("tab %d got %d %s, want 200 alice", i, code, who)
 				}
 			})
 		}
@@ -138,6 +138,6 @@ func TestTabsStayLoggedInWhenTheAccessTokenHasExpired(t *testing.T) {
 	}
 
 	if code, _ := get(t, thief, one.URL); code != http.StatusUnauthorized {
-		t.Errorf("after the logout the old cookies are answered with %d, want 401", code)
+		t.Errorf("after the logout the old cookies got %d, want 401", code)
 	}
 }

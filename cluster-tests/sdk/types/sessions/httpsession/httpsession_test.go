@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions/httpsession"
 )
 
-// whoami answers with the name of the user.
+// whoami responds with the user's name.
 var whoami = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 	if s, ok := httpsession.FromContext(r.Context()); ok {
 		_, _ = io.WriteString(w, s.UserID)

@@ -39,13 +39,13 @@ func TestUnusualHeadersDoNotCauseErrors(t *testing.T) {
 			r.AddCookie(&http.Cookie{Name: guard.Cookie, Value: tokens.Token})
 			w := httptest.NewRecorder()
 			if guard.Wrap(whoami).ServeHTTP(w, r); w.Code != http.StatusOK || w.Body.String() != "alice" {
-				t.Errorf("answered with %d %s", w.Code, w.Body)
+				t.Errorf("got %d %s", w.Code, w.Body)
 			}
 		})
 	}
 }
 
-func TestInvalidTokensAreRefused(t *testing.T) {
+func TestInvalidTokensAreRejected(t *testing.T) {
 	guard := httpsession.New(sdk.Sessions())
 	for name, value := range map[string]string{
 		"a text": "hello", "a long text": strings.Repeat("x", 100_000), "invalid UTF-8": "hfs_\xef\x00", "quotes": `"`,
@@ -56,7 +56,7 @@ func TestInvalidTokensAreRefused(t *testing.T) {
 			r.Header[header] = []string{map[string]string{"Cookie": "session=", "Authorization": "Bearer "}[header] + value}
 			w := httptest.NewRecorder()
 			if guard.Wrap(whoami).ServeHTTP(w, r); w.Code != http.StatusUnauthorized {
-				t.Errorf("%s in %s: answered with %d, want 401", name, header, w.Code)
+				t.Errorf("%s in %s: got %d, want 401", name, header, w.Code)
 			}
 		}
 	}

@@ -107,18 +107,18 @@ func get(t *testing.T, c *http.Client, url string) (int, string) {
 	return a.StatusCode, string(b)
 }
 
-// answer is the response to a late request.
-type answer struct {
+// response is the result of a late request.
+type response struct {
 	status  int
 	cookies []*http.Cookie
 }
 
 // slowly starts requests to /slow. finish lets them continue and returns their responses.
-func (a *app) slowly(t *testing.T, b *http.Client, requests int) (finish func() []answer) {
+func (a *app) slowly(t *testing.T, b *http.Client, requests int) (finish func() []response) {
 	t.Helper()
-	answers := make([]answer, requests)
+	responses := make([]response, requests)
 	var all sync.WaitGroup
-	for i := range answers {
+	for i := range responses {
 		all.Go(func() {
 			r, err := b.Get(a.URL + "/slow")
 			if err != nil {
@@ -126,20 +126,20 @@ func (a *app) slowly(t *testing.T, b *http.Client, requests int) (finish func() 
 				return
 			}
 			defer r.Body.Close()
-			answers[i] = answer{r.StatusCode, r.Cookies()}
+			responses[i] = response{r.StatusCode, r.Cookies()}
 		})
 	}
 
-	for range answers {
+	for range responses {
 		<-a.inside
 	}
 
-	return func() []answer {
-		for range answers {
+	return func() []response {
+		for range responses {
 			a.goOn <- struct{}{}
 		}
 		all.Wait()
-		return answers
+		return responses
 	}
 }
 
@@ -161,7 +161,7 @@ func TestOlderRequestsDoNotUndoALogoutOrALogin(t *testing.T) {
 
 			for _, late := range finish() {
 				if late.status != http.StatusOK || len(late.cookies) != 0 {
-					t.Errorf("a late request is answered with %d and cookies %v, want 200 and none", late.status, late.cookies)
+					t.Errorf("a late request got %d and cookies %v, want 200 and none", late.status, late.cookies)
 				}
 			}
 
@@ -192,7 +192,7 @@ func TestOlderRequestsDoNotRestoreAnExpiredSession(t *testing.T) {
 
 	for _, late := range finish() {
 		if late.status != http.StatusOK || len(late.cookies) != 0 {
-			t.Errorf("a late request is answered with %d and cookies %v, want 200 and none", late.status, late.cookies)
+			t.Errorf("a late request got %d and cookies %v, want 200 and none", late.status, late.cookies)
 		}
 	}
 
@@ -223,16 +223,16 @@ func TestApplicationsOnOneClusterAreIsolated(t *testing.T) {
 				for range 4 {
 					requests.Go(func() {
 						if status, who := get(t, b, a.URL+"/whoami"); status != http.StatusOK || who != user {
-							t.Errorf("%s is answered with %d as %q", user, status, who)
+							t.Errorf("%s got %d as %q", user, status, who)
 						}
 					})
 				}
 				requests.Wait()
 
 				for other, there := range apps {
-					stranger := browser(t)
-					stranger.Jar.SetCookies(mustURL(t, there.URL), b.Jar.Cookies(mustURL(t, a.URL)))
-					if _, who := get(t, stranger, there.URL+"/whoami"); other != name && who != "" {
+					otherBrowser := browser(t)
+					otherBrowser.Jar.SetCookies(mustURL(t, there.URL), b.Jar.Cookies(mustURL(t, a.URL)))
+					if _, who := get(t, otherBrowser, there.URL+"/whoami"); other != name && who != "" {
 						t.Errorf("%s is %q in the application %s", user, who, other)
 					}
 				}

@@ -39,7 +39,7 @@ func TestAWebApplicationSurvivesTheLossOfItsLeader(t *testing.T) {
 		}
 
 		if status, text := get(t, alice, one.URL+"/count"); status != http.StatusOK || text != strconv.Itoa(n) {
-			t.Fatalf("request %d is answered with %d %q", n, status, text)
+			t.Fatalf("request %d got %d %q", n, status, text)
 		}
 
 		if n > 100 {
@@ -67,7 +67,7 @@ func TestAWebApplicationSurvivesTheLossOfItsLeader(t *testing.T) {
 	get(t, there, two.URL+"/logout")
 	cluster.StartNode(leader)
 	if late := finish()[0]; late.status != http.StatusOK || len(late.cookies) != 0 {
-		t.Errorf("the late request is answered with %d and cookies %v", late.status, late.cookies)
+		t.Errorf("the late request got %d and cookies %v", late.status, late.cookies)
 	}
 	again := browser(t)
 	again.Jar.SetCookies(mustURL(t, one.URL), cookies)

@@ -41,7 +41,7 @@ func TestAUserIsLoggedOutEverywhere(t *testing.T) {
 			}
 			for _, late := range finish() {
 				if late.status != http.StatusOK || len(late.cookies) != 0 {
-					t.Errorf("a late request is answered with %d and cookies %v, want 200 and none", late.status, late.cookies)
+					t.Errorf("a late request got %d and cookies %v, want 200 and none", late.status, late.cookies)
 				}
 			}
 			for b, want := range map[*http.Client]string{laptop: "", phone: "", other: bob} {
@@ -86,7 +86,7 @@ func TestTheListOfAUserFollowsLoginsAndLogouts(t *testing.T) {
 				for range 8 {
 					page.Go(func() {
 						if status, who := get(t, b, a.URL+"/whoami"); status != http.StatusOK || who != user {
-							t.Errorf("%s is answered with %d as %q", user, status, who)
+							t.Errorf("%s got %d as %q", user, status, who)
 						}
 					})
 				}
@@ -129,7 +129,7 @@ func TestConcurrentRequestsCreateOneSessionOfTheUser(t *testing.T) {
 	for range 2 {
 		for _, late := range now.slowly(t, b, 16)() {
 			if late.status != http.StatusOK || len(late.cookies) != 1 {
-				t.Errorf("answered with %d and cookies %v, want 200 and one", late.status, late.cookies)
+				t.Errorf("got %d and cookies %v, want 200 and one", late.status, late.cookies)
 			}
 		}
 
