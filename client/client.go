@@ -8,13 +8,13 @@
 //
 // # Retries
 //
-// The client retries an operation until it has a result or Config.Timeout has passed. The cluster recognizes retries,
-// so no operation takes effect twice. If the client cannot find out whether an operation took effect, the error is an
-// ErrOutcomeUnknown. If a read is late and its node fails a health check, the client also asks another node.
+// The client retries an operation until it has a result or Config.Timeout has passed. The cluster deduplicates retries, so no
+// operation takes effect twice. If the client cannot find out whether an operation took effect, the error is an ErrOutcomeUnknown.
+// If a read is slow and its node fails a health check, the client hedges the read by also sending it to another node.
 //
 // # Performance
 //
-// The client sends operations directly to the leader of their shard. Concurrent operations for the same shard share one
+// The client sends operations directly to the leader of their shard. Concurrent operations for the same shard are batched into one
 // message, so it is efficient to call the client from many goroutines.
 package client
 
@@ -46,25 +46,24 @@ import (
 
 // Config configures a Client. Only Addrs is required.
 type Config struct {
-	// Addrs are the gRPC addresses of one or more nodes. The client discovers the other nodes. Even when it is idle, one
-	// node tells it when others join, move or leave. It also refreshes its list of nodes every 15 to 19 seconds.
-	// It must be able to reach all nodes, because it sends operations straight to their leaders.
+	// Addrs are the gRPC addresses of one or more nodes. The client discovers the other nodes. Even when it is idle, it watches
+	// one node for membership and address changes. It also refreshes its list of nodes every 15 to 19 seconds. It must be able to
+	// reach all nodes, because it sends operations straight to their leaders.
 	//
-	// The client stays with the cluster that it finds first. It moves to another cluster at these addresses only if no node of
-	// its own answers, and if it has never seen both run at the same time.
+	// The client sticks to the first cluster that it reaches. It switches to a different cluster at these addresses only if no
+	// node of the first one responds and it has never seen both clusters running at the same time.
 	Addrs []string
-	// HTTPURLs are the base URLs for the bytes of files, such as https://holdfast.example.com. By default, the client uses the
-	// HTTP ports that the nodes advertise, with TLS if its gRPC connections have it. Creds does not apply to them.
+	// HTTPURLs are the base URLs for uploading and downloading files, such as https://holdfast.example.com. By default, the client
+	// uses the HTTP ports that the nodes advertise, with TLS if its gRPC connections have it. Creds does not apply to them.
 	HTTPURLs []string
 	// Timeout is how long the client tries an operation, unless the context ends earlier. The default is 10 seconds, the
 	// maximum 60.
 	Timeout time.Duration
-	// DialTimeout is how long Dial waits for a node to answer, unless the context ends earlier. 0 means the context's
-	// deadline, or 10 seconds if it has none. A negative value means no limit, for programs that may start before their
-	// cluster.
+	// DialTimeout is how long Dial waits for a node to respond, unless the context ends earlier. 0 means the context's deadline,
+	// or 10 seconds if it has none. A negative value means no limit, for programs that may start before their cluster.
 	DialTimeout time.Duration
-	// AllowOffline lets Dial succeed although no node has answered within DialTimeout, whose default is then one second.
-	// The client keeps trying. Until a node answers, flags come from flags.File, and operations fail with ErrUnavailable.
+	// AllowOffline lets Dial succeed even if no node has responded within DialTimeout, whose default is then one second. The
+	// client keeps trying. Until a node responds, flags come from flags.File, and operations fail with ErrUnavailable.
 	AllowOffline bool
 	// APIKey is the key with which the client authenticates.
 	APIKey string
@@ -85,8 +84,9 @@ type Config struct {
 	Dial func(ctx context.Context, addr string) (net.Conn, error)
 	// Tracer traces calls, and passes their trace to the cluster and to enqueued tasks. It is optional.
 	Tracer Tracer
-	// OnWarning is called before a call returns that has succeeded, but will not do what its caller probably expects. It gets
-	// the context of the call, and may be called concurrently. By default, warnings go to slog.Default().
+	// OnWarning is called when an operation succeeds but probably will not do what the caller expects. It runs before the
+	// operation returns, receives the operation's context, and may be called concurrently. By default, warnings are logged to
+	// slog.Default().
 	OnWarning func(ctx context.Context, warning string)
 }
 
@@ -121,12 +121,11 @@ var (
 	ErrUnauthenticated = conn.ErrUnauthenticated
 	// ErrPermission means that the client's credential lacks a grant, which the message names. The operation is not retried.
 	ErrPermission = conn.ErrPermission
-	// ErrHandshake comes with an ErrUnavailable if the client's TLS settings do not match a node's.
+	// ErrHandshake is wrapped together with ErrUnavailable if the client's TLS settings do not match a node's.
 	ErrHandshake = conn.ErrHandshake
 )
 
-// Client is a connection to a cluster. It is safe for concurrent use. A program needs only one, which it closes at the
-// end.
+// Client is a connection to a cluster. It is safe for concurrent use. Create one Client per process and close it on shutdown.
 type Client struct {
 	conn     *conn.Conn
 	limits   *limits.Limits
@@ -134,9 +133,9 @@ type Client struct {
 	flags    *flags.Sets
 }
 
-// Dial connects to a cluster and waits until a node answers. If no node answers within Config.DialTimeout, the error is
-// an ErrUnavailable that lists the error of every address. If a node refuses the credential, Dial returns an
-// ErrUnauthenticated at once, even with AllowOffline.
+// Dial connects to a cluster and waits until a node responds. If no node responds within Config.DialTimeout, the error is an
+// ErrUnavailable that lists the error of every address. If a node rejects the credential, Dial returns an ErrUnauthenticated at
+// once, even with AllowOffline.
 func Dial(ctx context.Context, cfg Config) (*Client, error) {
 	c, err := conn.Dial(ctx, conn.Config{
 		Addrs: cfg.Addrs, Timeout: cfg.Timeout, DialTimeout: cfg.DialTimeout, AllowOffline: cfg.AllowOffline, Creds: cfg.Creds, Dial: cfg.Dial,
@@ -173,10 +172,11 @@ func (c *Client) Files() *files.Files { return files.New(c.conn) }
 // Activity returns the API for the activity events of a project.
 func (c *Client) Activity(project string) *activity.Activity { return activity.New(c.conn, project) }
 
-// Metrics returns the API of time series, for the only database that the credential may use, or for "default"; see metrics.Metrics.In.
+// Metrics returns the time series API. It uses the credential's database if the credential is limited to one, and "default"
+// otherwise. Use metrics.Metrics.In to select another database.
 func (c *Client) Metrics() *metrics.Metrics { return metrics.New(c.conn) }
 
-// Suggest returns the API for an index of autocomplete.
+// Suggest returns the API for an autocomplete index.
 func (c *Client) Suggest(index string) *suggest.Index { return suggest.New(c.conn, index) }
 
 // Keys returns the API that manages API keys.

@@ -11,7 +11,8 @@ import (
 // TLSFiles names PEM files. The client reads them again every second, so they can be replaced while it runs. While they
 // are missing or invalid, it keeps their last valid contents.
 type TLSFiles struct {
-	// CA has the authorities that may issue the certificates of nodes. If it is empty, Config.TLS or the system decides.
+	// CA is the file with the certificate authorities that are trusted to issue node certificates. If it is empty, the roots of
+	// Config.TLS or of the system are used.
 	CA string
 	// Cert and Key are an optional client certificate and its private key.
 	Cert, Key string

@@ -27,7 +27,7 @@ type Cluster struct {
 	nodes []*process.Process // nil for stopped nodes
 }
 
-// timing makes elections fast, and lets replicas compare their states every second.
+// timing shortens elections and makes replicas compare state checksums every second.
 var timing = shard.Timing{Heartbeat: 250 * time.Millisecond, Commit: 50 * time.Millisecond, Checksum: time.Second}
 
 const startTimeout = 2 * time.Minute

@@ -26,7 +26,7 @@ func Main(m *testing.M, nodes int, started func(*Cluster)) (code int) {
 	return m.Run()
 }
 
-// wholeRun is a testing.TB that ends after all tests of the package. It only has the methods that Cluster uses.
+// wholeRun is a testing.TB whose lifetime spans all tests of the package. It implements only the methods that Cluster uses.
 type wholeRun struct {
 	testing.TB
 	cleanups []func()

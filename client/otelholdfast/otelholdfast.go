@@ -6,7 +6,7 @@
 //	...
 //	worker.Use(tracer.Middleware)
 //
-// Spans have no keys, payloads or error messages.
+// Spans never contain keys, payloads or error messages.
 package otelholdfast
 
 import (
@@ -28,7 +28,7 @@ func New(provider trace.TracerProvider) *Tracer {
 	return &Tracer{provider.Tracer("github.com/holdfastdb/holdfast/client/otelholdfast")}
 }
 
-// Start starts the span of a call, but only within a trace. So the client's background calls create no spans.
+// Start starts a span for a call if ctx is already part of a trace. The client's background calls therefore create no spans.
 func (t *Tracer) Start(ctx context.Context, name string) (_ context.Context, end func(error)) {
 	if !trace.SpanContextFromContext(ctx).IsValid() {
 		return ctx, func(error) {}

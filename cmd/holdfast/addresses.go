@@ -75,7 +75,7 @@ func (c *serverConfig) checkAddresses() error {
 	return checkOrigins(c.origins)
 }
 
-// checkOrigins refuses origins that no browser sends.
+// checkOrigins rejects origins that a browser would never send.
 func checkOrigins(origins []string) error {
 	for _, origin := range origins {
 		scheme, host, _ := strings.Cut(origin, "://")
@@ -106,7 +106,7 @@ func overlap(a, b string) bool {
 	return portA == portB && portA != "0" && (name(hostA) == name(hostB) || isWildcard(hostA) || isWildcard(hostB))
 }
 
-// startError replaces common errors at the start of a node by messages that name the flag and a solution.
+// startError translates common startup errors into messages that name the relevant flag and suggest a fix.
 func (c *serverConfig) startError(err error) error {
 	if strings.Contains(err.Error(), "resource temporarily unavailable") || strings.Contains(err.Error(), "lock held") {
 		return fmt.Errorf("data directory %s is in use by another process: stop that process or choose another --data: %w", c.data, err)

@@ -236,7 +236,7 @@ func resultTable(name string, r *benchRun, got load.Result) *cli.Table {
 	return t
 }
 
-// benchMixed lets each caller use all data types in turns.
+// benchMixed makes each client cycle through the workloads.
 func benchMixed(ctx context.Context, cl *client.Client, r *benchRun) (load.Work, func(context.Context) error, error) {
 	r.tasks = newQueueBench(cl, min(r.keys, benchQueues), r.stderr)
 	works := []load.Work{r.tasks.lifecycle}
@@ -292,7 +292,7 @@ func benchPolicy(ctx context.Context, cl *client.Client, given string) (resource
 	return resource, cleanup, nil
 }
 
-// keyNames returns the names of n clients. They are made in advance, so that the measurement does not include it.
+// keyNames returns the names of n clients. They are generated in advance to keep formatting out of the measurement.
 func keyNames(n int) []string {
 	names := make([]string, n)
 	for i := range names {

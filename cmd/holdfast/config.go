@@ -108,7 +108,7 @@ func (c *serverConfig) devFlags(f *pflag.FlagSet) {
 	f.StringSliceVar(&c.hosts, "host", nil, "host names to accept in HTTP requests, besides localhost, IP addresses and --advertise")
 	f.StringSliceVar(&c.origins, "ofrep-origins", nil, "origins of web pages that may evaluate feature flags (CORS), such as https://app.example.com; * for all")
 
-	// These decide what a client may do, which must not depend on the node that it reaches.
+	// These flags affect what a client may do, so they must be the same on all nodes.
 	serve.MustAgree(f, "oidc-issuer", "oidc-audience", "oidc-jwks", "oidc-grant", "oidc-claim", "oidc-person-claim", "oidc-client-id")
 	serve.MustAgree(f, "auth", "anonymous", "trusted-proxies", "ofrep-origins")
 	f.IntVar(&c.shards, "shards", 2, "number of shards of a new cluster; they split as it grows")
@@ -207,7 +207,7 @@ func (c *serverConfig) load(cmd *cobra.Command, lookupEnv func(string) (string, 
 	return nil
 }
 
-// canonical returns the text by which nodes compare a flag, given the text that may be shown. The order of a list has no effect.
+// canonical normalizes a flag's displayable value for comparison between nodes. The order of list elements is ignored.
 func canonical(f *pflag.Flag, shown string) string {
 	var items []string
 	switch list := f.Value.(type) {

@@ -48,7 +48,7 @@ func runDemo(ctx context.Context, c *cli.CLI, cfg *serverConfig, p *process.Proc
 		return cli.UsageErrorf("%w", errDemoIsOpen)
 	}
 
-	// The demo has no receiver for its alerts, for example. That is no news to its user.
+	// Some warnings are expected in the demo. For example, its alerts have no receiver.
 	quietly := func(_ context.Context, warning string) {
 		logger.Debug("a call of the demo has a warning", "warning", warning)
 	}

@@ -17,7 +17,7 @@ import (
 
 type programKey struct{}
 
-// withProgram records that the process is holdfast itself, and so can start another one. Tests that call run are not.
+// withProgram marks the process as the real holdfast binary, which can re-execute itself. Tests that call run do not set the mark.
 func withProgram(ctx context.Context) context.Context {
 	path, err := os.Executable()
 	if err != nil {
@@ -26,8 +26,8 @@ func withProgram(ctx context.Context) context.Context {
 	return context.WithValue(ctx, programKey{}, path)
 }
 
-// startFileWorker runs holdfast file worker for dev, once the node has a space. It is another process, because a crafted file may
-// end it.
+// startFileWorker runs holdfast file worker for dev, once the node has a space. The worker is a separate process, because a
+// malicious file could crash it.
 func startFileWorker(ctx context.Context, c *cli.CLI, cfg *serverConfig, p *process.Process, clamd string, log *slog.Logger) (stop func()) {
 	program, isKnown := ctx.Value(programKey{}).(string)
 	ctx, cancel := context.WithCancel(ctx)

@@ -16,7 +16,7 @@ import (
 // origins says where each setting came from, by the name of its flag.
 type origins map[string]string
 
-// note gives an origin to the flags that were set since the last call.
+// note records the origin of the flags that were set since the last call.
 func (o origins) note(flags *pflag.FlagSet, origin string) {
 	flags.Visit(func(f *pflag.Flag) { o[f.Name] = cmp.Or(o[f.Name], origin) })
 }

@@ -65,8 +65,8 @@ func names() []cli.Names {
 // topic is a heading for the flags whose names match one of some patterns, which are separated by spaces.
 type topic struct{ title, patterns string }
 
-// topics returns the headings for the flags of dev and start. A flag is below the first one that matches, so the flags of a new
-// data type are below the last.
+// topics returns the help headings for the flags of dev and start. A flag is listed under the first heading that matches, so the
+// flags of a new data type fall under the last one.
 func topics() []topic {
 	return []topic{
 		{"Node", "name data config demo nodes help"},

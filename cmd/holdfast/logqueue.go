@@ -8,14 +8,14 @@ import (
 )
 
 const (
-	// logPatience is how long a goroutine waits for its line to be written.
+	// logPatience is how long Write waits for its line to be written.
 	logPatience = 100 * time.Millisecond
-	// maxQueuedLog is how many bytes wait for an output that is blocked.
+	// maxQueuedLog is the maximum number of bytes to buffer while the output is blocked.
 	maxQueuedLog = 1 << 20
 )
 
-// logQueue keeps a blocked output from stopping the goroutines that log. Usually Write returns after the line is written, so
-// that it is not lost if the process ends. While the output is blocked, lines are queued, and beyond a limit dropped.
+// logQueue keeps a blocked log output from blocking the goroutines that log. Write normally returns after the line is written, so
+// that a crash does not lose it. While the output is blocked, lines are buffered up to a limit and then dropped.
 type logQueue struct {
 	out io.Writer
 	// dropped is called with the number of dropped lines when the output works again. It may write to out.

@@ -19,7 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// unknownMemory is assumed where the system does not say how much memory there is.
+// unknownMemory is the memory size to assume if the system does not report one.
 const unknownMemory = 4 << 30
 
 // memoryShare is the part of the machine's or container's memory that a node takes without --memory.
@@ -43,7 +43,7 @@ func machineMemory() int {
 // fixedMemory is what a process may use beyond twice the value of --memory.
 const fixedMemory = 256 << 20
 
-// limitMemory makes the garbage collector keep the process within what --memory promises, unless GOMEMLIMIT is set.
+// limitMemory sets the Go runtime's soft memory limit based on --memory, unless GOMEMLIMIT is set.
 func (c *serverConfig) limitMemory() (restore func()) {
 	if os.Getenv("GOMEMLIMIT") != "" {
 		return func() {}
@@ -61,14 +61,14 @@ func (c *serverConfig) limitMemory() (restore func()) {
 
 const maxBallast = 64 << 20
 
-// holdBallast makes garbage collections rarer. Go collects whenever the heap has doubled, which a small one does many times
-// a second. The ballast counts as heap, but is never touched and so takes no memory itself.
+// holdBallast allocates a heap ballast to reduce GC frequency. Go collects whenever the heap has doubled, which happens many times
+// per second with a small heap. The ballast counts toward the heap size, but is never touched and so uses no physical memory.
 func holdBallast(bytes int) (release func()) {
 	ballast := make([]byte, bytes)
 	return func() { runtime.KeepAlive(ballast) }
 }
 
-// heapUsage has the bytes that the process has allocated since its start, and those that the last garbage collection kept.
+// heapUsage holds the total bytes allocated since the process started and the live heap size after the last garbage collection.
 type heapUsage struct{ allocated, live uint64 }
 
 func readHeap() heapUsage {

@@ -200,7 +200,7 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, dev devFlags, lo
 	return nil
 }
 
-// addrFlag returns what commands need to reach a node, with a space in front, or "".
+// addrFlag returns the flag that commands need to reach a node, with a leading space, or "" if they need none.
 func addrFlag(p *process.Process) string {
 	if p.GRPCAddr() == "127.0.0.1:7400" {
 		return ""
@@ -208,7 +208,7 @@ func addrFlag(p *process.Process) string {
 	return " --addr " + p.GRPCAddr()
 }
 
-// devFooter is a format for the data directory.
+// devFooter is a format string whose argument is the data directory.
 const devFooter = `(In a source tree, holdfast stands for: go run ./cmd/holdfast, or bin/holdfast after make build.)
 Data: %s. Stop with Ctrl-C.
 `
@@ -385,7 +385,7 @@ func runStart(ctx context.Context, c *cli.CLI, cfg *serverConfig, logger *slog.L
 	return nil
 }
 
-// surviveSignals keeps the process running after SIGHUP, and when the reader of its log has gone.
+// surviveSignals keeps the process running after SIGHUP, and when its log pipe is closed.
 func surviveSignals(logger *slog.Logger) (stop func()) {
 	// signal.Ignore would also apply to the commands that the node starts.
 	hangUps := make(chan os.Signal, 1)

@@ -20,7 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Lower limits would refuse ordinary clients.
+// Lower limits would reject ordinary clients.
 const minAddressConnections, minAddressRate = 16, 10
 
 // tlsFlags are the settings that protect the listeners of a node.
@@ -55,7 +55,7 @@ func namesOf(listeners []serve.Listener) (names []string) {
 	return names
 }
 
-// check gets the names of the listeners that may stay without TLS.
+// check validates the flags. It receives the names of the listeners that are allowed to serve plaintext.
 func (t *tlsFlags) check(names []string) error {
 	enabled := t.dir != "" || t.cert != ""
 	switch {
@@ -97,7 +97,8 @@ func (t *tlsFlags) addACME(listeners []serve.Listener) {
 			continue
 		}
 
-		// If the domains can be meant for --redirect alone, a --public that may serve plain text does so: a proxy expects that.
+		// If the domains could be meant for --redirect alone, --public stays plaintext where that is allowed, because a proxy in
+		// front of it expects plaintext.
 		mayBePlain := !exposed(l.Addr) || t.insecure
 		if l.Public.Routes && hasRedirect && mayBePlain {
 			continue
@@ -123,7 +124,7 @@ func exposed(addr string) bool {
 	return addr != "" && host != "localhost" && !net.ParseIP(host).IsLoopback()
 }
 
-// checkTLS returns an error if a listener would be unprotected although no flag says so.
+// checkTLS returns an error if a listener would serve plaintext without a flag that explicitly allows it.
 func (c *serverConfig) checkTLS() error {
 	if err := c.tls.check(namesOf(c.listeners())); err != nil {
 		return err

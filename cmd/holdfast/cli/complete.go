@@ -14,7 +14,7 @@ import (
 // completeTimeout is how long a shell waits for names.
 const completeTimeout = 2 * time.Second
 
-// Names says where a shell gets the names for the first argument of some commands, and for some flags.
+// Names tells shell completion how to list the names for the first argument of some commands, and for some flags.
 type Names struct {
 	// Below is the parent of the commands, such as "queue schedule". Placeholder is the argument in their usage lines.
 	Below, Placeholder string

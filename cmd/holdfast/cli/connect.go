@@ -78,7 +78,7 @@ func (c *CLI) Dial(ctx context.Context) (*client.Client, error) {
 	return cl, nil
 }
 
-// Warnf tells the user that a command has worked, but will not do what they probably expect. The exit code stays 0.
+// Warnf warns that a command succeeded but probably will not do what the user expects. The exit code stays 0.
 func (c *CLI) Warnf(format string, args ...any) {
 	fmt.Fprintln(c.Stderr, "warning:", printable(plain(fmt.Sprintf(format, args...))))
 }

@@ -20,14 +20,14 @@ func AllowEmpty(cmd *cobra.Command, names ...string) {
 	}
 }
 
-// refuseEmpty returns an error if a flag was given as "", which would mean the same as leaving it out. A shell variable without a value
-// could otherwise make a command change more than was meant.
+// refuseEmpty returns an error if a flag was set to "", which would otherwise be treated as omitting the flag. This keeps an unset
+// shell variable from making a command change more than intended.
 func refuseEmpty(cmd *cobra.Command) (err error) {
 	if cmd.Parent() == cmd.Root() { // servers check their own flags
 		return nil
 	}
 
-	// Loops over pages begin with an empty token, and the other flags select nothing to change.
+	// Pagination loops start with an empty token, and the other exempt flags do not select what a command changes.
 	harmless := []string{"page-token", "next", "reason", "description"}
 	cmd.Flags().Visit(func(f *pflag.Flag) {
 		isShared := cmd.Root().PersistentFlags().Lookup(f.Name) == f

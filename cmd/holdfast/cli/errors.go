@@ -103,7 +103,7 @@ func WithExitCode(err error) error {
 	return &ExitError{Code: code, Err: errors.New(s.Message()), answered: s.Code() != codes.Unavailable || len(s.Details()) > 0}
 }
 
-// sdkWording matches the beginning of an error of the SDK, with the kinds that say no more than the rest of the message.
+// sdkWording matches the prefix of an SDK error, including the error kinds that add nothing to the rest of the message.
 var sdkWording = regexp.MustCompile(`(^|: )holdfast: (not found: |invalid request: )?`)
 
 // plain removes the SDK's wording from a message, so that all commands report the same error in the same way.

@@ -147,8 +147,8 @@ func (c *CLI) PrintTable(t *Table) error {
 	return nil
 }
 
-// printable quotes a text that has control characters. Clients choose their names and devices, and must not control
-// the terminal.
+// printable quotes text that contains control characters. Values such as names and devices come from clients, which must not be
+// able to inject terminal escape sequences.
 func printable(s string) string {
 	if strings.ContainsFunc(s, func(r rune) bool { return !strconv.IsPrint(r) }) {
 		return strconv.Quote(s)

@@ -12,8 +12,8 @@ import (
 // usualPageSize is the number of rows of a list without --page-size.
 const usualPageSize = 100
 
-// fillPage adds further pages to the response of a list until it has as many rows as were asked for. A node examines only
-// some thousand rows for one page, so a page with a filter can be short or empty.
+// fillPage fetches further pages of a list until the response has the requested number of rows. A node scans only a few thousand
+// rows per page, so a filtered page can be short or empty.
 func fillPage(ctx context.Context, conn grpc.ClientConnInterface, method string, request, response protoreflect.Message) error {
 	in := request.Descriptor().Fields()
 	out := response.Descriptor().Fields()

@@ -8,7 +8,8 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// SecretsFromFiles makes the subcommands of parent read the named flags from files. Each may have one of them.
+// SecretsFromFiles makes the subcommands of parent read the named flags from files. A subcommand may have at most one of these
+// flags.
 func SecretsFromFiles(parent *cobra.Command, names ...string) {
 	for _, verb := range parent.Commands() {
 		for _, name := range names {

@@ -8,7 +8,7 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// AlsoAs lets a command accept other names for some of its flags. It maps each other name to the flag's own.
+// AlsoAs adds aliases for some of a command's flags. The map goes from each alias to the flag's real name.
 func AlsoAs(cmd *cobra.Command, names map[string]string) {
 	previous := cmd.Flags().GetNormalizeFunc()
 	cmd.Flags().SetNormalizeFunc(func(f *pflag.FlagSet, name string) pflag.NormalizedName {
@@ -16,8 +16,8 @@ func AlsoAs(cmd *cobra.Command, names map[string]string) {
 	})
 }
 
-// acceptSynonyms covers the flags that are named after fields of the API, where the data types differ. If a command has one flag
-// of a group, it accepts all its names.
+// acceptSynonyms adds aliases for flags whose API fields are named differently across data types. If a command has one flag of a
+// synonym group, it accepts every name in the group.
 func acceptSynonyms(cmd *cobra.Command) {
 	for _, group := range [][]string{
 		{"zone", "time-zone", "timezone"}, {"revision", "expected-revision"}, {"ttl", "expires-in"}, {"from", "start", "since"}, {"to", "end", "until"},

@@ -16,8 +16,8 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 )
 
-// Verb describes a command that makes one gRPC call. Methods and fields are named as in the .proto file, whose
-// generated code must be linked into the program. CLI.Parent panics if a name does not exist.
+// Verb describes a command that makes one gRPC call. Methods and fields are named as in the .proto file, whose generated code must
+// be linked into the binary. CLI.Parent panics if a name does not exist.
 type Verb struct {
 	Use, Short, Example string
 	// Method is the full name of a unary method, such as holdfast.links.v1.Links/Create.
@@ -43,7 +43,7 @@ type Verb struct {
 	Rewrite func(response proto.Message, usual []byte) ([]byte, error)
 	// Table replaces Columns.
 	Table func(response proto.Message) *Table
-	// Refused reports whether a response means no. The exit code is then 1. It may be nil.
+	// Refused reports whether a response is a negative result, which sets the exit code to 1. It may be nil.
 	Refused func(response proto.Message) bool
 	// Wait is how long the method may block, in addition to CallTimeout.
 	Wait time.Duration

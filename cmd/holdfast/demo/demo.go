@@ -29,8 +29,8 @@ type Shop struct {
 	Log *slog.Logger
 }
 
-// Fill creates settings and a past for all data types, one part after the other. When ctx ends, it finishes the current part and
-// returns nil. A later call goes on with the next one.
+// Fill seeds all data types with settings and historical data, one part at a time. If ctx is canceled, it finishes the current
+// part and returns nil. A later call resumes with the next part.
 func (s *Shop) Fill(ctx context.Context) error {
 	calls := context.WithoutCancel(ctx)
 	filled, err := s.Client.Counters().Get(calls, filledKey)
@@ -61,7 +61,7 @@ func (s *Shop) Fill(ctx context.Context) error {
 	return nil
 }
 
-// Run lets customers visit the shop, and works on its tasks, until ctx ends.
+// Run simulates customer visits and processes the shop's tasks until ctx is canceled.
 func (s *Shop) Run(ctx context.Context) {
 	var work sync.WaitGroup
 	defer work.Wait()

@@ -195,7 +195,8 @@ func (s *Shop) fillMetrics(ctx context.Context) error {
 	return errors.Join(errorOf(m.Push(ctx, lines.String())), errorOf(m.PutRules(ctx, name, rules)))
 }
 
-// samples returns the shop's metrics at a time. They depend on nothing else, so they go on after a restart.
+// samples returns the shop's metrics at a given time. The values depend only on that time, so the series stay continuous across
+// restarts.
 func samples(at time.Time) string {
 	var lines strings.Builder
 	for i, region := range []string{"eu", "us", "asia"} {
@@ -225,7 +226,7 @@ func (s *Shop) fillSuggestions(ctx context.Context) error {
 	)
 }
 
-// fillAccess adds keys, whose secrets it drops.
+// fillAccess creates API keys and discards their secrets.
 func (s *Shop) fillAccess(ctx context.Context) error {
 	k := s.Client.Keys()
 	return errors.Join(
@@ -263,7 +264,7 @@ func (s *Shop) fillApprovals(ctx context.Context) error {
 	return nil
 }
 
-// splitShard gives the cluster a past of its own.
+// splitShard splits a shard so that the cluster's event history is not empty.
 func (s *Shop) splitShard(ctx context.Context) error {
 	return errorOf(core.NewClusterClient(s.Client.Conn()).SplitShard(ctx, &core.SplitShardRequest{Shard: 1}))
 }

@@ -1,4 +1,4 @@
-// Package backup copies a running cluster: to a caller, or on a schedule to a directory of the node.
+// Package backup backs up a running cluster, either by streaming to a client or on a schedule to a local directory.
 package backup
 
 import (
@@ -33,9 +33,9 @@ type Node interface {
 	serve.Node
 	ID() string
 	EncryptionKey() (id uint32, ok bool)
-	// Ask is like Gather, for one member.
+	// Ask is like Gather, but calls a single member.
 	Ask(ctx context.Context, nodeID, topic string, request []byte) ([]byte, error)
-	// Pause makes new commands wait briefly. The node must lead the group.
+	// Pause briefly blocks new commands. This node must be the group's leader.
 	Pause(group uint32) (Pause, error)
 }
 
@@ -47,7 +47,7 @@ type Pause interface {
 
 // Options configures the service.
 type Options struct {
-	// Version is the version of the program.
+	// Version is the version of the binary.
 	Version  string
 	Schedule Schedule
 }
@@ -113,7 +113,7 @@ func (s *service) serve(st grpc.BidiStreamingServer[pb.BackupRequest, pb.BackupP
 		return err
 	}
 
-	// The schedule needs no place here, so callers that have stopped reading cannot block it once their pins expire.
+	// Scheduled backups do not take a concurrency slot, so stalled clients cannot block them once their pins have expired.
 	select {
 	case s.running <- struct{}{}:
 		defer func() { <-s.running }()
@@ -123,7 +123,7 @@ func (s *service) serve(st grpc.BidiStreamingServer[pb.BackupRequest, pb.BackupP
 	return s.copy(st.Context(), q, st.Send)
 }
 
-// copy makes a cut and sends its header and rows.
+// copy takes a consistent cut of the cluster and sends its header and rows.
 func (s *service) copy(ctx context.Context, q *pb.BackupRequest, send func(*pb.BackupPart) error) error {
 	rate := cmp.Or(q.BytesPerSecond, DefaultRate)
 	switch {
@@ -175,8 +175,8 @@ func (s *service) copy(ctx context.Context, q *pb.BackupRequest, send func(*pb.B
 	return nil
 }
 
-// page returns the next rows of the i-th shard, or none at its end. Only progress renews the pins, so that a caller that
-// stops reading cannot keep old data on the nodes' disks.
+// page returns the next rows of the i-th shard, or none at its end. Only progress renews the pins, so that a client that stops
+// reading cannot keep old data on the nodes' disks.
 func (s *service) page(ctx context.Context, c *cut, i int, from []byte) ([]byte, error) {
 	for attempt := 1; ; attempt++ {
 		if time.Since(c.renewed) > pinTTL/6 {

@@ -19,7 +19,7 @@ import (
 
 const (
 	attempts = 5
-	// retryPause is longer than a Pause, so that failing attempts leave most of the time to commands.
+	// retryPause is longer than a Pause, so that commands can run most of the time even if attempts keep failing.
 	retryPause  = 2 * time.Second
 	stepTimeout = 5 * time.Second
 )
@@ -31,11 +31,13 @@ var (
 	errRestoring = serve.Errorf(serve.Conflict, "a restore is unfinished: wait for it, run it again, or undo it with holdfast backup abort")
 )
 
-// cut is a pinned view of each group, such that no view has the effect of a command that another view lacks.
+// cut is a causally consistent snapshot of the cluster: one pinned view per group, such that no view contains the effect of a
+// command that is missing from another view.
 //
-// First all leaders pause new commands. Call the moment at which all have done so T. Then each pins a view and goes on.
-// Every command in a view arrived before T, so its causes were committed before T. And every view is a linearizable read
-// after T, so it has these causes. No clock is involved: a leader refuses to pin if its pause or its term has ended.
+// First, all leaders pause new commands. Let T be the moment at which all of them have paused. Each leader then pins a view and
+// resumes. Every command in a view arrived before T, so its causes were committed before T. Every view is a linearizable read
+// after T, so it includes those causes. The protocol does not compare clocks: a leader rejects the pin request if its pause or its
+// term has ended.
 type cut struct {
 	node    Node
 	id      string
@@ -147,7 +149,7 @@ func (c *cut) ask(ctx context.Context, i int, q request) ([]byte, error) {
 	return c.node.Ask(ctx, c.leaders[i].Node, topic, q.encode())
 }
 
-// tell sends a step for all groups. The pins of a node that misses it expire.
+// tell sends a step that applies to all groups. Delivery is best effort: if a node misses the message, its pins expire.
 func (c *cut) tell(ctx context.Context, step string) {
 	c.node.Broadcast(ctx, topic, request{Cut: c.id, Step: step}.encode())
 }

@@ -16,12 +16,12 @@ import (
 
 const (
 	topic = "backup/cut"
-	// pinTTL is how long a pin lasts unless it is renewed. It keeps overwritten rows on disk.
+	// pinTTL is how long a pin lasts unless it is renewed. A pin keeps overwritten rows on disk.
 	pinTTL    = 2 * time.Minute
 	pageBytes = 512 << 10
 )
 
-// The steps of a cut. The last two are for all of its groups.
+// The steps of taking a cut. The last two apply to all groups of the cut at once.
 const stepPause, stepPin, stepRead, stepDone, stepRenew, stepRelease = "pause", "pin", "read", "done", "renew", "release"
 
 var errNoPin = errors.New("the node has restarted, or the backup made no progress for two minutes")
@@ -51,7 +51,7 @@ func (q request) encode() []byte {
 	return b
 }
 
-// pins are this node's parts of all cuts.
+// pins tracks the views that this node has pinned for all cuts in progress.
 type pins struct {
 	ctx  context.Context
 	node Node
@@ -61,7 +61,7 @@ type pins struct {
 	byGroup map[uint32]map[string]*pin
 }
 
-// pin is one group in one cut.
+// pin is the state of one group in one cut.
 type pin struct {
 	ctx    context.Context
 	end    context.CancelFunc

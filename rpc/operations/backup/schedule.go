@@ -21,8 +21,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/backup/save"
 )
 
-// Schedule makes a node write backups of the whole cluster. Its only state is the directory, so a restart changes
-// nothing, and nodes that share the directory stand in for each other.
+// Schedule makes a node write backups of the whole cluster. Its only state is the directory, so the schedule survives restarts,
+// and nodes that share the directory provide failover for each other.
 type Schedule struct {
 	// Dir is empty if the node makes no backups.
 	Dir   string
@@ -38,7 +38,7 @@ type Schedule struct {
 const (
 	// firstCheck gives a node that has just started time to find the leaders.
 	firstCheck = 10 * time.Second
-	// recheck is the longest time between two looks at the directory, and between attempts that fail.
+	// recheck is the maximum interval between checks of the directory, and between failed attempts.
 	recheck = 5 * time.Minute
 )
 
@@ -161,7 +161,7 @@ func (j *job) backUpIfDue(ctx context.Context) error {
 		j.log.Info("scheduled backup complete", "id", r.ID, "written", r.Written, "took", time.Since(begin))
 	}
 
-	// Also after a failure, whose chunks would otherwise fill the disk.
+	// Prune after a failed backup too, because its leftover chunks would otherwise fill the disk.
 	if m := format.Newest(j.Dir); !errors.Is(err, format.ErrMixed) && (m == nil || j.ours(m)) {
 		_, failed := format.Prune(ctx, j.Dir, j.Keep, false)
 		if err == nil && failed != nil && !errors.Is(failed, format.ErrBusy) {

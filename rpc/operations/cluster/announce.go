@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// announcer tells SDKs the addresses of the nodes. Other changes of the catalog do not wake their streams.
+// announcer streams the nodes' addresses to SDKs. Catalog changes that do not affect the addresses do not wake the streams.
 type announcer struct {
 	topology func() *catalog.Topology
 	closing  <-chan struct{} // closed when streams must end

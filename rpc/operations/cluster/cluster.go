@@ -1,5 +1,5 @@
-// Package cluster is the service with which operators look at a cluster and change it: status, health, drains, removals
-// and splits. It also gives SDKs the cluster map. The interfaces in node.go describe what it needs from a node.
+// Package cluster is the service that operators use to inspect and manage a cluster: status, health, drains, removals and splits.
+// It also gives SDKs the cluster map. The interfaces in node.go describe what it needs from a node.
 package cluster
 
 import (

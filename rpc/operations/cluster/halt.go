@@ -64,7 +64,7 @@ func (g *groupSurvey) firstFault() (first *fsm.Fault) {
 	return first
 }
 
-// whyNotSkip returns what is in the way of a skip and what to do about it, or "" if there is nothing.
+// whyNotSkip explains what prevents a skip and how to resolve it. It returns "" if the skip is allowed.
 func (s *survey) whyNotSkip(g *groupSurvey, fault *fsm.Fault, gone []string) (why string) {
 	if g.leader == "" {
 		why = "wait until the shard has elected a leader"
@@ -90,7 +90,7 @@ func (s *survey) whyNotSkip(g *groupSurvey, fault *fsm.Fault, gone []string) (wh
 	return why
 }
 
-// lastResort says how to go on without a node.
+// lastResort returns advice on how to proceed if a node cannot be brought back.
 func (g *groupSurvey) lastResort(node string) string {
 	if g.id == serve.CatalogGroup { // a removal is a command of the catalog
 		return "add --gone " + node + " to holdfast cluster skip"

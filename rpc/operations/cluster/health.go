@@ -46,7 +46,8 @@ func (s *survey) health(warnings []serve.HealthIssue) *pb.ClusterHealth {
 		}
 	}
 
-	// These explain why groups are not healthy. If all are, they are about nodes that the cluster does not need.
+	// These issues explain why groups are unhealthy. If all groups are healthy, the issues only concern nodes that the cluster
+	// does not depend on.
 	unneeded := h.State == stateHealthy
 	add("halted", unneeded, s.halts())
 	add("no_majority", unneeded, s.lostMajorities())
@@ -113,7 +114,7 @@ func (s *survey) lostMajorities() []string {
 	return []string{fmt.Sprintf("no majority of voters in %s: start %s again; if that is impossible, see holdfast cluster recover --help", groupNames(groups), listed(slices.Compact(missing)))}
 }
 
-// silent returns the names of nodes that have a voter of the group and do not answer.
+// silent returns the names of nodes that have a voter of the group and do not respond.
 func (s *survey) silent(g *groupSurvey) (names []string) {
 	for _, r := range g.replicas {
 		if r.role == "voter" && !s.up(r.node) {
@@ -123,7 +124,7 @@ func (s *survey) silent(g *groupSurvey) (names []string) {
 	return names
 }
 
-// lost reports whether the group has no majority if the given number of its voters do not answer.
+// lost reports whether the group loses its quorum if the given number of voters are unreachable.
 func (g *groupSurvey) lost(silent int) bool {
 	return g.voters > 0 && g.voters-silent < majority(g.voters)
 }
@@ -191,7 +192,7 @@ func (s *survey) fate(n *catalog.Node, away time.Duration) string {
 	return "its replicas are being replaced"
 }
 
-// neededForMajority reports whether the named node is a silent voter of a group that has lost its majority.
+// neededForMajority reports whether the named node is an unreachable voter of a group that has lost its quorum.
 func (s *survey) neededForMajority(name string) bool {
 	for i := range s.groups {
 		if silent := s.silent(&s.groups[i]); s.groups[i].lost(len(silent)) && slices.Contains(silent, name) {
@@ -201,7 +202,7 @@ func (s *survey) neededForMajority(name string) bool {
 	return false
 }
 
-// unseenNodes returns advice about nodes that answer although gossip considers them dead.
+// unseenNodes returns advice about nodes that respond although gossip considers them dead.
 func (s *survey) unseenNodes() []string {
 	var list []string
 	for i := range s.t.Nodes {
@@ -221,7 +222,7 @@ func (s *survey) hasReplicas(node string) bool {
 	})
 }
 
-// takers returns the number of nodes that answer and have replicas or can get some.
+// takers returns the number of reachable nodes that have replicas or are eligible for them.
 func (s *survey) takers() int {
 	count := 0
 	for i := range s.t.Nodes {
@@ -279,8 +280,8 @@ func (s *survey) heldDeliveries() []string {
 	return []string{"deliveries are paused after a restore: holdfast backup status lists them; when the old cluster has stopped, run holdfast backup resume"}
 }
 
-// spareForClients returns how many nodes may fail until clients can connect to none. Nodes whose certificates have expired still
-// vote, so the majorities do not show that.
+// spareForClients returns how many nodes can fail while clients can still connect to at least one. Quorum sizes do not reflect
+// this, because nodes with expired certificates still vote.
 func (s *survey) spareForClients() int {
 	usable := 0
 	for _, status := range s.answers {
@@ -299,7 +300,7 @@ func (s *survey) expiringCertificates() []string {
 	return s.certificateAdvice("expires", func(left time.Duration) bool { return left >= 0 && left < certs.ExpiryWarning })
 }
 
-// certificateAdvice returns advice about each node for whose first certificate to expire the time that is left matches.
+// certificateAdvice returns advice for each node where the time until its earliest certificate expiry satisfies the predicate.
 func (s *survey) certificateAdvice(verb string, matches func(left time.Duration) bool) []string {
 	var list []string
 	for i := range s.t.Nodes {
@@ -311,7 +312,7 @@ func (s *survey) certificateAdvice(verb string, matches func(left time.Duration)
 	return list
 }
 
-// behind returns advice about nodes whose voters have not applied enough of the log.
+// behind returns advice about nodes whose voters lag too far behind the leader.
 func (s *survey) behind() []string {
 	lags := make(map[string][]uint64) // by node id
 	for _, g := range s.groups {
@@ -331,7 +332,7 @@ func (s *survey) behind() []string {
 	return list
 }
 
-// incomplete returns advice about groups that still get replicas.
+// incomplete returns advice about groups that are still receiving replicas.
 func (s *survey) incomplete() []string {
 	var groups []uint32
 	for i := range s.groups {

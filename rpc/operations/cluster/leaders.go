@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// This file has the operations with which operators say where leaders should be.
+// This file implements the operations that control leader placement.
 
 // TransferLeader implements the service.
 func (s *service) TransferLeader(ctx context.Context, q *pb.TransferLeaderRequest) (*pb.TransferLeaderResponse, error) {
@@ -54,7 +54,7 @@ func (s *service) pin(ctx context.Context, group uint32, nodeID string) error {
 	return s.placeLeaders(ctx, call, func(t *catalog.Topology) bool { return t.PinnedLeader(group) == nodeID })
 }
 
-// placeLeaders executes a command of the catalog, and waits until made is true for this node's topology.
+// placeLeaders executes a catalog command and waits until made returns true for this node's copy of the topology.
 func (s *service) placeLeaders(ctx context.Context, call fsm.Call, made func(*catalog.Topology) bool) error {
 	if !serve.AllHaveLevel(s.node, fsm.HealthLevel) {
 		return fmt.Errorf("%w: the placement of leaders", fsm.ErrTooNew)

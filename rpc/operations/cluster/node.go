@@ -12,18 +12,18 @@ import (
 // Node is the node on which the services run. Group 0 is the catalog, and the others are shards.
 type Node interface {
 	serve.Node
-	// Serving returns an error if another node could serve requests better.
+	// Serving returns an error if clients should prefer another node.
 	Serving() error
-	// Silent says for how long other nodes have not answered this one, by their ids.
+	// Silent returns, by node id, how long each unresponsive peer has failed to respond to this node.
 	Silent() map[string]time.Duration
 	Alive(nodeID string) bool
-	// Statuses asks all nodes for their status. Nodes that do not answer are missing in the result.
+	// Statuses asks all nodes for their status. Nodes that do not respond are missing in the result.
 	Statuses(ctx context.Context) map[string]NodeStatus
 	// LocalReplicas returns the status of the replicas on this node.
 	LocalReplicas() []ReplicaStatus
 	// Transfer makes a node the leader of a group.
 	Transfer(ctx context.Context, group uint32, nodeID string) error
-	// Skip makes a group go on without the command at which all its replicas have halted. leader is the id of a node.
+	// Skip resumes a group by skipping the command at which all its replicas have halted. leader is a node id.
 	Skip(ctx context.Context, leader string, group uint32, index uint64, gone []string) error
 	// ResetTime sets the time of a group to the clock of its leader, which is the id of a node.
 	ResetTime(ctx context.Context, leader string, group uint32) error
@@ -99,7 +99,7 @@ type NodeStatus struct {
 	Version            string
 	// Level is the feature level of its build, or 0 if the node does not report it.
 	Level int
-	// DiskHangs is true while a write has not returned for seconds.
+	// DiskHangs is true while a disk write has been stalled for several seconds.
 	DiskHangs bool
 	// SlowSync is the usual duration of a write to its disk if that is slow, and otherwise 0.
 	SlowSync time.Duration
@@ -115,7 +115,7 @@ type NodeStatus struct {
 // Setting is a setting on which all nodes must agree.
 type Setting struct {
 	Name, Value string
-	// Accepts has other values that other nodes may have.
+	// Accepts lists other values that are compatible with this node's value.
 	Accepts []string
 }
 

@@ -13,8 +13,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// This file has the operations with which operators change the cluster. A call returns when the change is stored in the
-// catalog, with the steps that will follow.
+// This file implements the operations that change the cluster. A call returns once the change is stored in the catalog. Its
+// response lists the steps that will follow.
 
 // member finds a node by its id or name. Removed nodes are only found by id.
 func member(t *catalog.Topology, nameOrID string) (catalog.Node, error) {
@@ -112,7 +112,7 @@ func (s *service) RemoveNode(ctx context.Context, q *pb.RemoveNodeRequest) (*pb.
 	}, nil)
 }
 
-// setNode changes the state of a node, unless check refuses the steps that would follow.
+// setNode changes the state of a node, unless check rejects the steps that would follow.
 func (s *service) setNode(ctx context.Context, node string, to catalog.NodeState, dryRun bool, check func(*catalog.Topology, catalog.Node, []Step) error) (*pb.PlacementPlan, error) {
 	var n catalog.Node
 	return s.change(ctx, dryRun, func(t *catalog.Topology) (_ operation, err error) {
@@ -154,9 +154,9 @@ func (s *service) nodeChange(id string, to catalog.NodeState, force bool) operat
 	}
 }
 
-// change makes a change, unless dryRun is true, and returns the steps that follow. check can refuse them. It is called
-// again after the change, because another operator may have made a conflicting change at the same time. Then at least
-// one of the two is undone.
+// change makes a change, unless dryRun is true, and returns the steps that follow. check can reject the steps. It is called again
+// after the change, because another operator may have made a conflicting change at the same time. Then at least one of the two is
+// undone.
 func (s *service) change(ctx context.Context, dryRun bool, prepare func(*catalog.Topology) (operation, error), check func(*catalog.Topology, []Step) error) (*pb.PlacementPlan, error) {
 	t := s.node.Topology()
 	if t == nil {
@@ -198,7 +198,7 @@ const (
 	changeTimeout  = 5 * time.Second
 )
 
-// waitForChange waits until this node knows a change of the catalog, so that its next answers include it.
+// waitForChange waits until this node has seen a catalog change, so that its later responses reflect the change.
 func (s *service) waitForChange(ctx context.Context, made func(*catalog.Topology) bool) {
 	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
 	defer cancel()

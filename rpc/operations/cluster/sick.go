@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 )
 
-// This file has the findings about nodes that run, but not as they should.
+// This file detects health issues of nodes that are running but degraded.
 
 // gossipNotices is how long gossip may take to notice that a node has stopped.
 const gossipNotices = 10 * time.Second
@@ -104,7 +104,7 @@ func (s *survey) zones() (zones []string) {
 	return slices.Compact(zones)
 }
 
-// needing returns the groups that have no majority without the nodes of a zone.
+// needing returns the groups that would lose their quorum if a zone failed.
 func (s *survey) needing(zone string) (groups []uint32) {
 	for i := range s.groups {
 		g := &s.groups[i]

@@ -19,7 +19,7 @@ func (s *service) SplitShard(ctx context.Context, q *pb.SplitShardRequest) (*pb.
 		return nil, serve.ErrNoTopology
 	}
 
-	// The caller expects that a retry is safe, but only last_slot makes it so.
+	// Clients expect retries to be safe, but the request is idempotent only if it sets last_slot.
 	if !q.DryRun && q.LastSlot == nil && serve.IdempotencyKey(ctx) != "" {
 		return nil, serve.Invalidf("an idempotency key does not keep a retry from splitting the shard again: also send last_slot, which dry_run returns")
 	}

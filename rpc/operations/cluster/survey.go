@@ -16,7 +16,7 @@ import (
 // messages, so the voter can soon replace another one that is restarted.
 const maxLag = 1000
 
-// survey is the state of the whole cluster at one time, according to all nodes.
+// survey is a point-in-time view of the cluster, assembled from the status that each node reports.
 type survey struct {
 	t       *catalog.Topology
 	outlook Outlook
@@ -24,7 +24,7 @@ type survey struct {
 	answers map[string]NodeStatus // by node id
 	unseen  map[string]bool       // nodes that gossip considers dead, by node id
 	groups  []groupSurvey         // the catalog, then the shards
-	// cutOff has the names of the nodes that get no answer from a node that gossip sees alive, by its id.
+	// cutOff maps the id of a node that gossip considers alive to the names of the nodes that cannot reach it.
 	cutOff map[string][]string
 }
 
@@ -43,7 +43,7 @@ type groupSurvey struct {
 	rewinding bool
 }
 
-// replicaSurvey is the state of a replica. If its node did not answer, the embedded status is empty.
+// replicaSurvey is the state of a replica. If its node did not respond, the embedded status is empty.
 type replicaSurvey struct {
 	ReplicaStatus
 	id, node string
@@ -77,7 +77,8 @@ func look(ctx context.Context, n Node) *survey {
 	return s
 }
 
-// cutOffAfter is how long a node must get no answer before it blames the network. A single timeout can come from load.
+// cutOffAfter is how long a peer must be unresponsive before a network problem is reported. A single timeout can be caused by
+// load.
 const cutOffAfter = 2 * time.Second
 
 func (s *survey) findCutOff() {
@@ -165,7 +166,7 @@ func (s *survey) group(id uint32, want int, placed []catalog.Replica, reports []
 	return g
 }
 
-// add adds a replica, with its status if its node answered.
+// add adds a replica, with its status if its node responded.
 func (g *groupSurvey) add(replicaID, role string, said map[string]ReplicaStatus, lead ReplicaStatus) *replicaSurvey {
 	r := replicaSurvey{id: replicaID, node: nodeOf(replicaID), role: role}
 	if r.ReplicaStatus, r.answered = said[replicaID]; r.answered && lead.Commit > r.Applied {
@@ -187,7 +188,7 @@ func (g *groupSurvey) healthy() bool {
 
 func majority(voters int) int { return voters/2 + 1 }
 
-// up reports whether a node answered.
+// up reports whether a node responded.
 func (s *survey) up(node string) bool {
 	_, ok := s.answers[node]
 	return ok

@@ -20,7 +20,7 @@ import (
 
 const (
 	topicWarnings = "cluster/warnings"
-	// warningsWait is longer than a node waits for the answers of others.
+	// warningsWait is longer than the time that a node waits for its peers to respond.
 	warningsWait = 3 * time.Second
 )
 
@@ -135,7 +135,8 @@ func (w *watcher) Collect(ch chan<- prometheus.Metric) {
 	ch <- prometheus.MustNewConstMetric(w.healthy, prometheus.GaugeValue, healthy)
 	ch <- prometheus.MustNewConstMetric(w.mayFail, prometheus.GaugeValue, float64(h.MayFail))
 
-	// By labels. Each level always has a series, so that a healthy cluster can be told from a metric that is not collected.
+	// The counts are keyed by label values. Each level always has a series, so that a healthy cluster can be distinguished from a
+	// missing metric.
 	counts := map[[2]string]float64{{"disk_full", "error"}: 0, {"work_paused", "warning"}: 0}
 	for _, f := range h.Findings {
 		level := "error"

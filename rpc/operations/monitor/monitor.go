@@ -20,7 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// patience is how long a call waits for other nodes. It leaves time to answer within 500 ms.
+// patience is how long a call waits for other nodes. It leaves enough time to respond within 500 ms.
 const patience = 400 * time.Millisecond
 
 // Topics of the calls between nodes.
@@ -112,7 +112,7 @@ func (s *service) sample(ctx context.Context) {
 	}
 }
 
-// gather asks all members, and calls take with each answer. It returns the names of members without a usable answer.
+// gather calls all members and passes each response to take. It returns the names of the members that sent no usable response.
 func (s *service) gather(ctx context.Context, topic string, request []byte, take func(node string, answer []byte) error) (silent []string, err error) {
 	t := s.node.Topology()
 	if t == nil {

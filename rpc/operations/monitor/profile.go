@@ -29,7 +29,7 @@ type asker interface {
 	Ask(ctx context.Context, nodeID, topic string, request []byte) ([]byte, error)
 }
 
-// profile is the answer of a node, sent as gob.
+// profile is a node's gob-encoded response to a profile request.
 type profile struct {
 	Data    []byte
 	Refusal string

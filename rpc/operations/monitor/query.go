@@ -29,19 +29,19 @@ const (
 	defaultLimit  = 10
 )
 
-// nodeLabel is the label that the asking node adds to all series.
+// nodeLabel is the label that the coordinating node adds to all series.
 const nodeLabel = "node"
 
-// query is what nodes are asked. It is sent as gob, like part, so the names of fields must not change.
+// query is the request that is sent to each node. Like part, it is gob-encoded, so its field names must not change.
 type query struct {
 	history.Query
 	Where map[string][]string
-	// Owner is the label whose value must match Patterns. It is empty if the caller may see all series.
+	// Owner is the label whose value must match Patterns. It is empty if the client may see all series.
 	Owner    string
 	Patterns []string
 }
 
-// part is the answer of a node to a query.
+// part is one node's response to a query.
 type part struct {
 	Lines      []history.Line
 	Incomplete bool

@@ -8,9 +8,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// owner is the engine of a data type in which the nodes store rows of their own, all in one shard.
+// owner is implemented by the engine of a data type in which the nodes store internal rows, all in one shard.
 type owner interface {
-	// HasOnlyOwn reports whether the engine has the type, and finds no items of callers in that shard.
+	// HasOnlyOwn reports whether the engine has the type, and finds no client data in that shard.
 	HasOnlyOwn(ctx context.Context, typeID uint8) (bool, error)
 	EraseOwn(context.Context) error
 }
@@ -23,7 +23,8 @@ func occupiedIn(states []fsm.Restore) (types []uint8) {
 	return types
 }
 
-// ensureEmpty fails if types of a restore have data. It erases the nodes' own rows if nothing else is in the way.
+// ensureEmpty returns an error if any of the types to restore has data. If the only data is the nodes' internal rows, it deletes
+// them instead.
 func (s *service) ensureEmpty(ctx context.Context, next fsm.Restore, inCatalog, inShards []uint8) error {
 	var owners []owner
 	for _, other := range s.Table.Services() {

@@ -15,12 +15,12 @@ import (
 // maxListed is the number of entries that GetRestore returns for each data type.
 const maxListed = 100
 
-// delivers reports whether a data type calls other services, and waits for ResumeDeliveries before it does.
+// delivers reports whether a data type makes outbound deliveries, which a restore pauses until ResumeDeliveries.
 func (s *service) delivers(t *serve.Type) bool {
 	return s.Table.ServiceOf(t.Area).HeldWork != nil && !t.PausedByLoad
 }
 
-// heldWork lists what waits in the data types that a restore has paused.
+// heldWork lists the pending work of the data types that a restore has paused.
 func (s *service) heldWork(ctx context.Context, state *fsm.Restore) (held []*pb.HeldType) {
 	for _, t := range s.Types.Data() {
 		list := s.Table.ServiceOf(t.Area).HeldWork

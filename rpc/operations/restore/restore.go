@@ -264,7 +264,7 @@ func (s *service) finish(ctx context.Context, q *pb.FinishRestoreRequest) (*pb.R
 		}
 	}
 
-	// Without the restored catalog.Cluster, this node refuses old session tokens. That is no reason to fail.
+	// Until this node has the restored catalog.Cluster, it rejects old session tokens. That does not justify failing the restore.
 	_ = s.awaitTopology(ctx, func(own, latest *catalog.Topology) bool { return own.Cluster.Epoch < latest.Cluster.Epoch })
 	commit, err := s.commitOf(q)
 	if err != nil {

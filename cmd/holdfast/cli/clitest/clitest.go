@@ -24,10 +24,10 @@ type Shell struct {
 	root func(stdout, stderr io.Writer) *cobra.Command
 }
 
-// New returns a shell for a program with the given root command.
+// New returns a shell for a binary with the given root command.
 func New(root func(stdout, stderr io.Writer) *cobra.Command) *Shell { return &Shell{root: root} }
 
-// NewFor returns a shell for a program that has only the given commands.
+// NewFor returns a shell for a binary that has only the given commands.
 func NewFor(commands ...func(*cli.CLI) *cobra.Command) *Shell {
 	return New(func(stdout, stderr io.Writer) *cobra.Command {
 		return cli.Root(&cobra.Command{Use: "holdfast"}, stdout, stderr, commands...)

@@ -122,7 +122,7 @@ func (w *writer) value(n *yaml.Node, depth int) error {
 	return nil
 }
 
-// pairs returns the keys and values of a mapping in turn, including those merged with <<. All keys are strings.
+// pairs returns the keys and values of a mapping as an alternating list, including those merged with <<. All keys are strings.
 func (w *writer) pairs(n *yaml.Node, depth int) (pairs []*yaml.Node, err error) {
 	if n, err = w.visit(n, depth); err != nil {
 		return nil, err
@@ -210,7 +210,8 @@ func ToYAML(text []byte) ([]byte, error) {
 // values, and all that begins like a number or a date.
 var ambiguous = regexp.MustCompile(`^(?i:y|n|yes|no|on|off|<<|=)$|^[-+]?\.?[0-9_]`)
 
-// portableNumber gives a number with an exponent the point and the sign without which YAML 1.1 reads a string.
+// portableNumber adds a decimal point and an exponent sign to a number in scientific notation. Without them, YAML 1.1 parses the
+// number as a string.
 func portableNumber(number string) string {
 	digits, exponent, found := strings.Cut(strings.ToLower(number), "e")
 	if !found {

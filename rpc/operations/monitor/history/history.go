@@ -19,7 +19,7 @@ const (
 	LongSpan  = 24 * time.Hour
 )
 
-// maxPause is the longest time that one sample stands for. A busy node takes its samples late, and skips some.
+// maxPause is the longest interval that one sample may cover. A busy node samples late and skips some samples.
 const maxPause = 30 * time.Second
 
 // A ring has spare slots, because a query ends before the slot that is being filled.
@@ -28,8 +28,8 @@ const (
 	longSlots  = int64(LongSpan/time.Minute) + 4
 )
 
-// Limits on the number of series. Each bucket of a histogram is one. A metric always gets its reserve, so that names
-// chosen by users cannot displace the metrics of the node.
+// Cardinality limits. Each histogram bucket counts as one series. Every metric has a reserved number of series, so that
+// user-chosen label values cannot displace the node's own metrics.
 const (
 	maxSeries       = 4096
 	maxMetricSeries = 1024
@@ -74,7 +74,7 @@ type series struct {
 // for other metrics.
 type Bucket struct{ From, To float64 }
 
-// kept reports whether a metric has a history. Positions in logs mean nothing once the shards are added up.
+// kept reports whether a metric is recorded in the history. Log indexes are excluded because their sum over shards is meaningless.
 func kept(name string) bool {
 	switch name {
 	case "process_cpu_seconds_total", "process_resident_memory_bytes", "go_goroutines":
@@ -83,7 +83,7 @@ func kept(name string) bool {
 	return strings.HasPrefix(name, "holdfast_") && !strings.HasSuffix(name, "_index") && name != "holdfast_shard_term"
 }
 
-// Add records a sample. The first one only sets the base for rates.
+// Add records a sample. The first sample only sets the baseline for rates.
 func (h *History) Add(at time.Time, families []*dto.MetricFamily) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -183,7 +183,7 @@ func (s *sample) add(name string, m *dto.Metric) {
 
 // count records the rate of a counter.
 func (s *sample) count(name string, labels []*dto.LabelPair, b Bucket, total float64) {
-	// The totals of shards and queues are stored. They appear on a node when it becomes their leader.
+	// The counters of shards and queues are persistent, so they appear with their full value when a node becomes the leader.
 	stored := valueOf(labels, "shard") != "" || valueOf(labels, "queue") != ""
 	if total == 0 && !stored {
 		return
@@ -210,7 +210,8 @@ func (s *sample) put(name string, labels []*dto.LabelPair, b Bucket, value float
 			return
 		}
 
-		// The largest queues change all the time, and their names fill the history. The sum must stay right.
+		// The set of largest queues changes constantly, so their names use up the series limit. The sum over all queues must still
+		// be correct.
 		labels = []*dto.LabelPair{{Name: new("queue"), Value: new("other")}, {Name: new("state"), Value: new(valueOf(labels, "state"))}}
 		key = keyOf(labels, b)
 	}

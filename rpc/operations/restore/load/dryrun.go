@@ -19,8 +19,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// dryRun executes a restore in this process, with the state machines of a catalog and of one shard. So a backup is checked by
-// the code that later loads it, and the two cannot disagree.
+// dryRun executes a restore in this process, with the state machines of a catalog and of one shard. A backup is thus validated by
+// the same code that later loads it.
 type dryRun struct {
 	level int
 	now   fsm.Time
@@ -106,7 +106,7 @@ func (r *dryRun) apply(group uint32, call fsm.Call) error {
 		_, err = serve.Only(outcomes[0].Frames[0])
 	}
 	if err != nil {
-		// The cause is left out of the chain, so that insist does not take it for a temporary failure.
+		// The cause is not wrapped, so that insist does not treat it as a transient error.
 		return fmt.Errorf("%w: %s", backup.ErrCorrupt, err.Error())
 	}
 	return nil

@@ -27,11 +27,11 @@ import (
 )
 
 const (
-	// patience is how long a step is repeated while the cluster is unavailable.
+	// patience is how long a step is retried while the cluster is unavailable.
 	patience    = time.Minute
 	retryPause  = 250 * time.Millisecond
 	callTimeout = 15 * time.Second
-	// parallel limits the requests under way.
+	// parallel is the maximum number of requests in flight.
 	parallel = 8
 )
 
@@ -139,7 +139,7 @@ func (s *source) prepare(ctx context.Context, api pb.RestoreClient) error {
 		return nil
 	}
 
-	// The node reads the objects, because its credentials and keys are those that count.
+	// The node checks the objects, because it is the node's credentials and keys that must be able to read them.
 	check := func(ctx context.Context, dir blobs.Dir, objects []*pb.StoredObject) ([]string, error) {
 		req := &pb.CheckObjectsRequest{Type: dir.Type, Source: &pb.ObjectSource{Folder: dir.Folder, Bucket: dir.Bucket}, Objects: objects}
 		resp, err := insist(ctx, api.CheckObjects, req)
@@ -204,7 +204,7 @@ func ResumeDeliveries(ctx context.Context, conn grpc.ClientConnInterface, req *p
 	return err
 }
 
-// complete takes an attempt to its end.
+// complete runs the remaining steps of an attempt.
 func complete(ctx context.Context, api pb.RestoreClient, attempt *pb.RestoreAttempt, src *source) (*pb.RestoreStatus, error) {
 	if attempt.Finished {
 		return insist(ctx, api.GetRestore, &pb.GetRestoreRequest{})
@@ -237,7 +237,7 @@ func clearAll(ctx context.Context, api pb.RestoreClient, attempt *pb.RestoreAtte
 	return g.Wait()
 }
 
-// insist repeats a call while its failure may be temporary.
+// insist retries a call while it fails with a transient error.
 func insist[Q, R any](ctx context.Context, call func(context.Context, Q, ...grpc.CallOption) (R, error), q Q) (R, error) {
 	for start := time.Now(); ; {
 		once, cancel := context.WithTimeout(ctx, callTimeout)

@@ -18,7 +18,7 @@ import (
 // ErrMissing is wrapped by the error for a backup whose objects or keys are not available.
 var ErrMissing = errors.New("the backup depends on something that is missing")
 
-// samplesPerFolder is the number of objects that decide in which bucket a folder is.
+// samplesPerFolder is the number of objects that are probed to determine which bucket holds a folder.
 const samplesPerFolder = 8
 
 // checkFunc returns the URLs of the objects that are missing or damaged; see blobs.Buckets.Check.
@@ -27,7 +27,7 @@ type checkFunc func(ctx context.Context, dir blobs.Dir, objects []*pb.StoredObje
 // folder describes the objects that one cluster has written for one data type.
 type folder struct {
 	typeID uint8
-	// dir.Bucket is set by locate. alternatives are the other buckets that may have the objects, beginning with the best.
+	// dir.Bucket is set by locate. alternatives are the other buckets that may have the objects, best candidate first.
 	dir          blobs.Dir
 	alternatives []string
 	// needed counts the objects that the backup depends on, of which samples has the first ones.
@@ -151,7 +151,8 @@ func (s *source) locate(ctx context.Context, check checkFunc) {
 
 // checkObjects returns an error unless each object that the backup depends on is in its bucket. Call locate first.
 //
-// The samples do not show that a replica lags behind. So a folder that lacks objects moves on to its next alternative.
+// Sampling cannot detect a lagging bucket replica, so a folder with missing objects is checked again in its next alternative
+// bucket.
 func (s *source) checkObjects(ctx context.Context, check checkFunc) error {
 	incomplete, firstErr := s.checkFolders(ctx, check)
 	for err := firstErr; err != nil; incomplete, err = s.checkFolders(ctx, check) {

@@ -19,7 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/backup"
 )
 
-// lane collects the rows for one group, and sends them in order.
+// lane batches the rows for one group and sends the batches in order.
 type lane struct {
 	group  uint32
 	rows   []byte
@@ -122,7 +122,7 @@ func (s *sender) lanesFor(from *backup.Shard, typeID uint8, key, value []byte) (
 	return s.lanes[at(first) : at(max(first, last))+1], nil
 }
 
-// flush starts to send the rows of a lane. A failure ends ctx.
+// flush starts sending the rows of a lane. A failure cancels ctx.
 func (s *sender) flush(ctx context.Context, l *lane, from *backup.Shard) {
 	rest := len(l.rows)
 	for piece := range slices.Chunk(l.rows, fsm.MaxLoad) {

@@ -175,7 +175,7 @@ func (s *source) examineSetting(typeID uint8, name string, record []byte) error 
 	})
 }
 
-// requireKey notes the key of sealed data, unless the data is plain.
+// requireKey records the key that is needed to decrypt the data. It ignores unencrypted data.
 func (s *source) requireKey(sealed []byte, usedBy string) {
 	id, encrypted := fieldcrypt.KeyOf(sealed)
 	isKnown := func(key *pb.RequiredKey) bool { return key.Id == id }
@@ -184,8 +184,8 @@ func (s *source) requireKey(sealed []byte, usedBy string) {
 	}
 }
 
-// sampleSession keeps one encrypted text for each key. The node must decrypt these even with Options.AcceptMissing, because
-// sessions are of no use without their key.
+// sampleSession keeps one ciphertext for each key. The node must decrypt these even with Options.AcceptMissing, because sessions
+// are of no use without their key.
 func (s *source) sampleSession(sealed, place []byte) {
 	id, encrypted := fieldcrypt.KeyOf(sealed)
 	isKnown := func(sample *pb.SealedSample) bool {

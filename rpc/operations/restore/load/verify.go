@@ -17,7 +17,7 @@ import (
 type VerifyOptions struct {
 	// Bucket is a value like that of --bucket. Objects are looked for there, and then in the bucket that the backup names.
 	Bucket string
-	// SkipObjects leaves the bucket unread.
+	// SkipObjects skips the checks of objects in the bucket.
 	SkipObjects bool
 	// SessionKeys are the keys with which the backup would be restored.
 	SessionKeys fieldcrypt.AEAD
@@ -27,7 +27,7 @@ type VerifyOptions struct {
 	Dial blobs.Dial
 }
 
-// Unchecked is what a backup depends on, and what Verify had no means to check.
+// Unchecked lists the dependencies of a backup that Verify was unable to check.
 type Unchecked struct {
 	// Objects is the number of its objects in a bucket.
 	Objects int64 `json:"objects,omitempty"`

@@ -16,8 +16,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/backup"
 )
 
-// keys says where the key ring comes from. It is never the ring of the data directory by default, because old keys are
-// removed from that one after a rotation.
+// keys holds the flags that locate the backup key ring. It never defaults to the data directory's key ring, because old keys are
+// removed from that ring after a rotation while old backups still need them.
 type keys struct{ prefix, file, command string }
 
 func (k *keys) add(f *pflag.FlagSet, prefix string) {

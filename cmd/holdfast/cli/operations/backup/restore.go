@@ -17,7 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/backup"
 )
 
-// restoreCommands returns restore, and the commands for the time after it.
+// restoreCommands returns the restore command and the commands that follow up on a restore.
 func restoreCommands(c *cli.CLI) []*cobra.Command {
 	return []*cobra.Command{newRestore(c), newStatus(c), newAbort(c), newResume(c), newTakeOver(c)}
 }

@@ -21,7 +21,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-// stepsQueue has the steps of files. They store their results in the cluster, so the original's work is lost and must be repeated.
+// stepsQueue is the queue of file processing steps. Steps store their results in the cluster, so work that the original cluster
+// did after the backup is lost and must be repeated.
 const stepsQueue = "files"
 
 func newStatus(c *cli.CLI) *cobra.Command {

@@ -149,7 +149,7 @@ func (v *verifier) verify(ctx context.Context, c *cli.CLI, dir, id string) (verd
 	return result, err
 }
 
-// warnUnchecked says once how to check what was left out.
+// warnUnchecked prints a single hint on how to run the checks that were skipped.
 func (v *verifier) warnUnchecked(c *cli.CLI, verdicts []verdict) {
 	var hasObjects bool
 	var keys []uint32

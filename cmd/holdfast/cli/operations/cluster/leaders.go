@@ -48,7 +48,7 @@ func newTransfer(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-// drainLeaders waits until a node whose leadership is drained leads nothing.
+// drainLeaders waits until a node whose leadership is drained no longer leads any group.
 func (o *operation) drainLeaders(ctx context.Context, node string, plan *pb.PlacementPlan) error {
 	o.interruptedHint = fmt.Sprintf("%[1]s keeps handing over; to stop that, run holdfast cluster undrain %[1]s", node)
 	err := o.settle(ctx, "drain "+node, func(r *pb.ClusterStatusResponse, _ *pb.PlacementPlan) (left int) {

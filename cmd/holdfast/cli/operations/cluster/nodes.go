@@ -44,7 +44,7 @@ only stops leading, which also works with three nodes. To put the node back into
 	return cmd
 }
 
-// lateNode is how long a node may still return an old status after another node has confirmed a change.
+// lateNode is how long a node may return a stale status after another node has confirmed a change.
 const lateNode = 2 * time.Second
 
 // empty waits until a draining node has no replicas.

@@ -60,7 +60,7 @@ func newShards(c *cli.CLI) *cobra.Command {
 	}
 }
 
-// ignorable has the kinds of findings with which a node can still be restarted.
+// ignorable lists the kinds of health issue that do not make it unsafe to restart a node.
 var ignorable = []string{"settings_differ", "clock_wrong", "shard_time", "zone_at_risk"}
 
 // unhealthy returns ErrDenied if the cluster is known to be unhealthy, unless all reasons are ignored. h may be nil.
@@ -216,7 +216,7 @@ func statusTable(r *pb.ClusterStatusResponse) *cli.Table {
 	return t
 }
 
-// addLeaderRules adds a line for each wish of operators about leaders.
+// addLeaderRules adds a line for each leader placement rule that an operator has set.
 func addLeaderRules(t *cli.Table, r *pb.ClusterStatusResponse) {
 	if zone := r.Settings.GetLeaderZone(); zone != "" {
 		t.Add("leaders prefer zone " + zone)
