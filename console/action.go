@@ -38,15 +38,15 @@ func readForm(w http.ResponseWriter, r *http.Request, limit int64) error {
 	return checkText(r.Form)
 }
 
-// act answers a form.
-func (h *handler) act(w http.ResponseWriter, r *http.Request, a *action) {
+// handleAction handles a form submission: it confirms the action's plan if there is one, runs the action and responds with the outcome.
+func (h *handler) handleAction(w http.ResponseWriter, r *http.Request, a *action) {
 	limit := int64(maxForm)
 	if a.Public {
 		limit = maxPublicForm
 	}
 
 	if err := readForm(w, r, limit); err != nil {
-		h.refuse(w, r, err)
+		h.showError(w, r, err)
 		return
 	}
 
@@ -57,12 +57,12 @@ func (h *handler) act(w http.ResponseWriter, r *http.Request, a *action) {
 		return
 	}
 
-	q, calls := h.request(w, r, r.Form)
-	if q.Get(page.FieldOnce) != "" && !a.Public {
-		calls.once = fmt.Sprintf("%x", sha256.Sum256([]byte(a.Path+"?"+r.Form.Encode())))
+	req, calls := h.request(w, r, r.Form)
+	if req.Get(page.FieldOnce) != "" && !a.Public {
+		calls.idempotencyPrefix = fmt.Sprintf("%x", sha256.Sum256([]byte(a.Path+"?"+r.Form.Encode())))
 	}
 
-	done, err := a.Do(q)
+	done, err := a.Do(req)
 	calls.mu.Lock()
 	done.Warnings = append(done.Warnings, calls.warnings...)
 	calls.mu.Unlock()
@@ -72,24 +72,24 @@ func (h *handler) act(w http.ResponseWriter, r *http.Request, a *action) {
 		err = nil
 	}
 
-	posted, next := page.Form{Path: a.Path, Values: r.Form}, cmp.Or(done.To, q.Back())
+	posted, next := page.Form{Path: a.Path, Values: r.Form}, cmp.Or(done.To, req.Back())
 	switch {
 	case err != nil:
-		h.answer(w, r, a, q.Back(), outcome{err: err, posted: posted})
-	case notAPage(done.Show) != nil:
-		notAPage(done.Show).send(w, r)
+		h.showOutcome(w, r, a, req.Back(), outcome{err: err, posted: posted})
+	case rawResponse(done.Show) != nil:
+		rawResponse(done.Show).send(w, r)
 	case done.Show != nil:
-		h.answer(w, r, a, next, outcome{done: done, posted: posted})
+		h.showOutcome(w, r, a, next, outcome{done: done, posted: posted})
 	case done.Secret != "":
-		h.answer(w, r, a, next, outcome{done: done})
+		h.showOutcome(w, r, a, next, outcome{done: done})
 	default:
-		h.messages.leave(w, r, done)
+		h.messages.store(w, r, done)
 		redirect(w, page.Local(next))
 	}
 }
 
-// answer shows the page at a URL with the outcome of an action.
-func (h *handler) answer(w http.ResponseWriter, r *http.Request, a *action, at string, o outcome) {
+// showOutcome responds with the page at the given URL, including the outcome of an action.
+func (h *handler) showOutcome(w http.ResponseWriter, r *http.Request, a *action, at string, o outcome) {
 	at, _, _ = strings.Cut(at, "#")
 	path, query, _ := strings.Cut(strings.TrimPrefix(at, "./"), "?")
 	values, _ := url.ParseQuery(query) // it keeps the valid parameters
@@ -102,24 +102,25 @@ func (h *handler) answer(w http.ResponseWriter, r *http.Request, a *action, at s
 	h.show(w, r, v, values, o).send(w, r)
 }
 
-// confirmed reports whether the user has confirmed the plan of an action. Otherwise it answers the request.
+// confirmed reports whether the user has confirmed the plan of an action. If not, it has already written the response: the
+// confirmation page, a redirect to the login, or an error.
 func (h *handler) confirmed(w http.ResponseWriter, r *http.Request, a *action) bool {
-	q, _ := h.request(w, r, r.Form)
-	plan, err := a.Plan(q)
+	req, _ := h.request(w, r, r.Form)
+	plan, err := a.Plan(req)
 	if err != nil {
-		h.answer(w, r, a, q.Back(), outcome{err: err, posted: page.Form{Path: a.Path, Values: r.Form}})
+		h.showOutcome(w, r, a, req.Back(), outcome{err: err, posted: page.Form{Path: a.Path, Values: r.Form}})
 		return false
 	}
 
 	if plan.Name != "" {
-		if to := h.login.StepUp(q); to != "" {
+		if to := h.login.StepUp(req); to != "" {
 			redirect(w, to)
 			return false
 		}
 	}
 
-	if q.Get(fieldConfirmed) != "" {
-		if plan.Name == "" || q.Get(fieldName) == strings.TrimSpace(plan.Name) {
+	if req.Get(fieldConfirmed) != "" {
+		if plan.Name == "" || req.Get(fieldName) == strings.TrimSpace(plan.Name) {
 			return true
 		}
 		err = page.Invalidf("the name does not match: type %s to confirm", plan.Name)
@@ -135,6 +136,6 @@ func (h *handler) confirmed(w http.ResponseWriter, r *http.Request, a *action) b
 	values.Del(page.FieldOnce)
 	plan.Values = values
 	v := page.View{Path: a.Path, Title: plan.Title, Template: "layout-plan", Load: func(*page.Request) (any, error) { return plan, nil }}
-	h.show(w, r, &view{v, a.section}, url.Values{page.FieldBack: {q.Back()}}, outcome{err: err}).send(w, r)
+	h.show(w, r, &view{v, a.section}, url.Values{page.FieldBack: {req.Back()}}, outcome{err: err}).send(w, r)
 	return false
 }

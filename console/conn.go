@@ -19,18 +19,18 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// conn makes the calls of one request.
+// conn is the in-process gRPC connection through which one HTTP request calls the node's services.
 type conn struct {
 	serve.Local
 	origin  metadata.MD
 	audited map[string]bool
-	// recorded is set when a call goes into the audit log, and denied when one is denied.
+	// recorded is set if any call was written to the audit log, and denied if any call was denied.
 	recorded, denied atomic.Bool
-	// once begins the idempotency keys of the calls. If it is empty, they have none.
-	once  string
-	mu    sync.Mutex
-	calls map[string]int // by method
-	// warnings are those of the calls that have succeeded.
+	// idempotencyPrefix is the prefix of the calls' idempotency keys. If it is empty, the calls have no keys.
+	idempotencyPrefix string
+	mu                sync.Mutex
+	calls             map[string]int // by method
+	// warnings collects the warnings of successful calls.
 	warnings []string
 }
 
@@ -61,21 +61,21 @@ func (h *handler) request(w http.ResponseWriter, r *http.Request, values url.Val
 }
 
 // Invoke implements grpc.ClientConnInterface.
-func (c *conn) Invoke(ctx context.Context, method string, q, r any, _ ...grpc.CallOption) error {
+func (c *conn) Invoke(ctx context.Context, method string, req, resp any, _ ...grpc.CallOption) error {
 	own, _ := metadata.FromOutgoingContext(ctx)
 	md := metadata.Join(own, c.origin)
 
-	if c.once != "" {
+	if c.idempotencyPrefix != "" {
 		c.mu.Lock()
 		c.calls[method]++
-		md.Append(serve.HeaderIdempotency, fmt.Sprint(c.once, method, c.calls[method]))
+		md.Append(serve.HeaderIdempotency, fmt.Sprint(c.idempotencyPrefix, method, c.calls[method]))
 		c.mu.Unlock()
 	}
 
-	// Services own their requests and may normalize them, while the view still reads its own.
-	request := proto.Clone(q.(proto.Message))
+	// Clone the request: a service may modify it while the view is still reading the original.
+	request := proto.Clone(req.(proto.Message))
 	ctx = serve.WithWarnings(ctx)
-	err := c.Local.Invoke(metadata.NewOutgoingContext(ctx, md), method, request, r)
+	err := c.Local.Invoke(metadata.NewOutgoingContext(ctx, md), method, request, resp)
 	if err == nil {
 		c.mu.Lock()
 		c.warnings = append(c.warnings, serve.Warnings(ctx)...)

@@ -43,7 +43,8 @@ func ValidPath(path string) bool { return validPath.MatchString(path) }
 
 type section struct {
 	page.Section
-	// templates parses them at its first call. All sections together would take megabytes of a node that shows no page.
+	// templates parses the section's templates on first use. Parsing all sections at startup would cost megabytes of memory on
+	// nodes that never serve a page.
 	templates func() (*template.Template, error)
 }
 
@@ -82,7 +83,7 @@ type handler struct {
 	env      serve.ConsoleEnv
 	path     string
 	login    *login.Login
-	messages messages
+	messages flashMessages
 	layout   *template.Template
 	sections []*section
 	views    map[string]*view
@@ -103,7 +104,7 @@ func New(env serve.ConsoleEnv, o Options) (_ serve.Console, err error) {
 		return nil, err
 	}
 
-	h.messages = messages{env.Node, rand.Text()}
+	h.messages = flashMessages{env.Node, rand.Text()}
 	if h.assets, err = loadAssets(); err != nil {
 		return nil, err
 	}
@@ -162,13 +163,13 @@ func (h *handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		http.NotFound(w, r)
 	case r.Method == http.MethodPost && a != nil:
 		if r, ok := h.identify(w, r, a.Public); ok {
-			h.act(w, r, a)
+			h.handleAction(w, r, a)
 		}
 	case r.Method == http.MethodGet || r.Method == http.MethodHead:
 		h.get(w, r, name)
 	default:
 		w.Header().Set("Allow", "GET, HEAD")
-		http.Error(w, "This address takes no such request.", http.StatusMethodNotAllowed)
+		http.Error(w, "This URL does not support the request method.", http.StatusMethodNotAllowed)
 	}
 }
 
@@ -193,14 +194,15 @@ func (h *handler) get(w http.ResponseWriter, r *http.Request, name string) {
 		h.refresh(w, r, v).send(w, r)
 	case v != nil:
 		h.show(w, r, v, r.URL.Query(), outcome{}).send(w, r)
-	case h.actions[name] != nil: // the address of a form's answer was opened again
+	case h.actions[name] != nil: // the address of a form's response was opened again
 		redirect(w, h.actions[name].section.url())
 	default:
-		h.refuse(w, r, serve.Errorf(serve.NotFound, "the console has no such page"))
+		h.showError(w, r, serve.Errorf(serve.NotFound, "the console has no such page"))
 	}
 }
 
-// identify adds the viewer to a request, or answers it and reports false.
+// identify authenticates the viewer and returns a request that carries the principal. On failure it writes the response and
+// returns false.
 func (h *handler) identify(w http.ResponseWriter, r *http.Request, public bool) (*http.Request, bool) {
 	if public {
 		return r, true
@@ -211,7 +213,7 @@ func (h *handler) identify(w http.ResponseWriter, r *http.Request, public bool) 
 	case err == nil:
 		return known, true
 	case statusOf(err) != http.StatusUnauthorized || page.Background(r):
-		h.refuse(w, r, err)
+		h.showError(w, r, err)
 	case r.Method == http.MethodPost:
 		_ = readForm(w, r, maxPublicForm) // without the form, the login leads to the first page
 		redirect(w, page.URL("login", "next", page.Local(r.PostForm.Get(page.FieldBack))))

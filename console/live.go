@@ -16,7 +16,7 @@ import (
 const (
 	streamPath = "live"
 	maxStreams = 1000
-	// maxOwnStreams is per principal, so that one of them cannot stop the updates of all others.
+	// maxOwnStreams is the limit per principal, so that one principal cannot use up all streams.
 	maxOwnStreams = 250
 	// checkInterval is how often a stream checks the viewer's login.
 	checkInterval = 250 * time.Millisecond
@@ -33,7 +33,7 @@ type streams struct {
 	own map[string]int // by principal
 }
 
-// add returns the new counts.
+// add adjusts the principal's stream count by n and returns the new per-principal and total counts.
 func (s *streams) add(principal string, n int) (own, all int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -54,14 +54,14 @@ func (h *handler) IsStream(r *http.Request) bool {
 	return r.Method == http.MethodGet && r.URL.Path == h.path+streamPath
 }
 
-// stream sends topics with their versions, and no data. All streams send at the beginning of a second, so that the
-// refreshes of their pages meet in the cache.
+// stream sends server-sent events with the current version of each topic, but no data. All streams send at the start of each
+// second, so that the resulting page refreshes can share a cache entry.
 func (h *handler) stream(w http.ResponseWriter, r *http.Request) {
 	viewer := access.From(r.Context()).Name
 	defer h.streams.add(viewer, -1)
 
 	if own, all := h.streams.add(viewer, 1); own > maxOwnStreams || all > maxStreams {
-		h.refuse(w, r, serve.Errorf(serve.Overloaded, "a node serves %d viewers, and %d with the same credential: use another node", maxStreams, maxOwnStreams))
+		h.showError(w, r, serve.Errorf(serve.Overloaded, "a node serves %d viewers, and %d with the same credential: use another node", maxStreams, maxOwnStreams))
 		return
 	}
 
@@ -94,7 +94,7 @@ func (h *handler) stream(w http.ResponseWriter, r *http.Request) {
 	_, _ = io.WriteString(w, "event: ended\ndata: {\"ended\":true}\n\n")
 }
 
-// refresh answers a page that reads itself again. Only refreshes use the cache, so users always see their own changes.
+// refresh renders a page for a background refresh. Only refreshes use the cache, so users always see their own changes.
 func (h *handler) refresh(w http.ResponseWriter, r *http.Request, v *view) *response {
 	r = r.WithContext(audit.WithRefresh(r.Context()))
 	load := func() *response { return h.show(w, r, v, r.URL.Query(), outcome{}) }
@@ -118,14 +118,14 @@ func (h *handler) refresh(w http.ResponseWriter, r *http.Request, v *view) *resp
 	}
 
 	defer close(e.loaded)
-	answer := load()
-	if answer.reusable && len(answer.body) <= maxCachedBytes && r.Context().Err() == nil {
-		e.response = answer
+	resp := load()
+	if resp.reusable && len(resp.body) <= maxCachedBytes && r.Context().Err() == nil {
+		e.response = resp
 	}
-	return answer
+	return resp
 }
 
-// cache has the refreshes of the current second.
+// cache holds the refresh responses of the current second. Concurrent identical refreshes share one load (singleflight).
 type cache struct {
 	mu      sync.Mutex
 	second  int64

@@ -16,18 +16,20 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// maxMessage is in bytes, before base64. Proxies often allow only 4 KiB for all headers.
+// maxMessage is the maximum size of a flash message in bytes, before base64 encoding. Proxies often allow only 4 KiB for all
+// headers.
 const maxMessage = 2200
 
-// messages carries the outcome of an action to the next page, which another node may serve. Any port of the host can set
-// the cookie, so it is signed for one viewer: a forged outcome could show any command, and put any action behind Undo.
-type messages struct {
+// flashMessages implements flash messages: a cookie carries the outcome of an action to the next page, which another node may serve. A
+// server on any port of the same host can set the cookie, so it is signed and bound to one viewer. Otherwise a forged outcome
+// could display any command and put any action behind the Undo button.
+type flashMessages struct {
 	node serve.Node
-	// fallback is a random secret. In a cluster without a join secret, each node shows only its own messages.
+	// fallback is a random secret that is used if the cluster has no join secret. Each node then accepts only its own messages.
 	fallback string
 }
 
-func (m messages) key() []byte {
+func (m flashMessages) key() []byte {
 	var secret string
 	if m.node.Topology() != nil { // joining may set the secret
 		secret = m.node.JoinSecret()
@@ -45,8 +47,8 @@ func messageCookie(r *http.Request) *http.Cookie {
 	return c
 }
 
-// signed returns the value of the cookie that has a text for the viewer of r.
-func (m messages) signed(r *http.Request, text []byte) string {
+// signed returns the cookie value for text, signed for the viewer of r.
+func (m flashMessages) signed(r *http.Request, text []byte) string {
 	var viewer string // empty on public pages
 	if p := access.From(r.Context()); p != nil {
 		viewer = p.Name
@@ -57,8 +59,8 @@ func (m messages) signed(r *http.Request, text []byte) string {
 	return base64.RawURLEncoding.EncodeToString(text) + "." + base64.RawURLEncoding.EncodeToString(mac.Sum(nil))
 }
 
-// leave stores as much of an outcome as fits into the cookie.
-func (m messages) leave(w http.ResponseWriter, r *http.Request, d page.Done) {
+// store stores as much of an outcome as fits into the cookie.
+func (m flashMessages) store(w http.ResponseWriter, r *http.Request, d page.Done) {
 	if d.Message == "" {
 		return
 	}
@@ -74,8 +76,8 @@ func (m messages) leave(w http.ResponseWriter, r *http.Request, d page.Done) {
 	}
 }
 
-// take returns what leave has stored, and deletes the cookie.
-func (m messages) take(w http.ResponseWriter, r *http.Request) (d page.Done) {
+// take returns the outcome stored in the cookie, and deletes the cookie. It returns the zero value if the signature is invalid.
+func (m flashMessages) take(w http.ResponseWriter, r *http.Request) (d page.Done) {
 	c := messageCookie(r)
 	sent, err := r.Cookie(c.Name)
 	if err != nil {

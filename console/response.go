@@ -11,7 +11,7 @@ import (
 	"github.com/klauspost/compress/gzip"
 )
 
-// response is an answer that can be sent more than once.
+// response is a buffered HTTP response that can be sent more than once.
 type response struct {
 	status     int
 	header     map[string]string
@@ -40,7 +40,7 @@ func (a *response) send(w http.ResponseWriter, r *http.Request) {
 
 	body := a.body
 
-	// Another site could guess the contents of a page from its compressed size (BREACH).
+	// Do not compress cross-site responses: another site could infer a page's contents from its compressed size (BREACH).
 	foreign := strings.HasSuffix(r.Header.Get("Sec-Fetch-Site"), "-site")
 	if a.compressed != nil && !foreign && strings.Contains(r.Header.Get("Accept-Encoding"), "gzip") {
 		w.Header().Set("Content-Encoding", "gzip")

@@ -10,15 +10,15 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 )
 
-// A page that is still loading after probeAfter asks all nodes for a sign of life, and waits probeFor.
+// A page that is still loading after probeAfter probes all nodes, with a timeout of probeFor.
 const (
 	probeAfter = 150 * time.Millisecond
 	probeFor   = 300 * time.Millisecond
 )
 
-// findSilent makes a page name the nodes that do not answer, until the page calls stop. Gossip needs seconds to notice
-// them, so a slow page also asks.
-func (h *handler) findSilent(r *page.Request) (stop func()) {
+// watchUnresponsive records unresponsive nodes in r until stop is called, so that the page can list them. Gossip takes seconds to detect
+// a failure, so a slow page also probes the nodes directly.
+func (h *handler) watchUnresponsive(r *page.Request) (stop func()) {
 	if r.Principal == nil {
 		return func() {}
 	}
@@ -44,8 +44,8 @@ func (h *handler) findSilent(r *page.Request) (stop func()) {
 		ctx, cancel := context.WithTimeout(loading, probeFor)
 		defer cancel()
 
-		if answer, _ := pb.NewMonitorClient(h.env.API).QueryMetrics(ctx, &pb.QueryMetricsRequest{}); loading.Err() == nil {
-			r.Silent(answer.GetSilent()...)
+		if resp, _ := pb.NewMonitorClient(h.env.API).QueryMetrics(ctx, &pb.QueryMetricsRequest{}); loading.Err() == nil {
+			r.Silent(resp.GetSilent()...)
 		}
 	})
 

@@ -19,8 +19,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// costlyPause is the least time between refreshes of a costly page.
-const costlyPause = 30 * time.Second
+// expensiveRefreshInterval is the minimum interval between refreshes of an expensive page.
+const expensiveRefreshInterval = 30 * time.Second
 
 // outcome is what an action adds to a page.
 type outcome struct {
@@ -29,7 +29,7 @@ type outcome struct {
 	posted page.Form
 }
 
-// frame is the value with which the layout is executed.
+// frame is the data that is passed to the layout template.
 type frame struct {
 	*page.Page
 	Body        template.HTML
@@ -62,13 +62,13 @@ func checkText(values url.Values) error {
 	return nil
 }
 
-// show loads a view and draws it.
+// show loads a view and renders it.
 func (h *handler) show(w http.ResponseWriter, r *http.Request, v *view, query url.Values, o outcome) *response {
-	q, calls := h.request(w, r, query)
-	q.Title = v.Title
-	q.Live = v.Live
+	req, calls := h.request(w, r, query)
+	req.Title = v.Title
+	req.Live = v.Live
 	f := &frame{Done: o.done, Changes: h.changes.Load(), Refusal: page.Message(o.err)}
-	f.Page = &page.Page{Request: q, Path: v.Path, Result: o.done.Show, Posted: o.posted, Once: rand.Text()}
+	f.Page = &page.Page{Request: req, Path: v.Path, Result: o.done.Show, Posted: o.posted, Once: rand.Text()}
 
 	if serve.KindOf(o.err) == serve.OutcomeUnknown { // sending the form again must not act twice
 		f.Once = o.posted.Values.Get(page.FieldOnce)
@@ -76,16 +76,16 @@ func (h *handler) show(w http.ResponseWriter, r *http.Request, v *view, query ur
 
 	err := checkText(query)
 	if err == nil && v.Load != nil {
-		stop := h.findSilent(q)
-		f.Data, err = v.Load(q)
-		_ = q.Wait() // Load may have returned early
+		stop := h.watchUnresponsive(req)
+		f.Data, err = v.Load(req)
+		_ = req.Wait() // Load may have returned early
 		stop()
 	}
 
-	other := notAPage(f.Data)
+	other := rawResponse(f.Data)
 	switch {
 	case r.Method == http.MethodPost:
-		q.Live = "" // a refresh would lose the outcome
+		req.Live = "" // a refresh would lose the outcome
 	case other != nil && err == nil:
 		return other
 	case !page.Background(r):
@@ -105,20 +105,20 @@ func (h *handler) show(w http.ResponseWriter, r *http.Request, v *view, query ur
 	if text := page.Message(err); text != f.Refusal {
 		f.Failure = text
 	}
-	if q.Live != "" && (len(q.Missing()) > 0 || statusOf(err) >= http.StatusTooManyRequests) {
-		q.Live = page.Numbers // try again, even if nothing changes
+	if req.Live != "" && (len(req.Missing()) > 0 || statusOf(err) >= http.StatusTooManyRequests) {
+		req.Live = page.Numbers // try again, even if nothing changes
 	}
-	if q.Costly || calls.denied.Load() { // each denial gets an audit record
-		f.Pause = costlyPause
+	if req.Costly || calls.denied.Load() { // each denial gets an audit record
+		f.Pause = expensiveRefreshInterval
 	}
 
-	answer := h.draw(f, v, statusOf(cmp.Or(o.err, err)))
-	answer.reusable = answer.status == http.StatusOK && q.Live != "" && !calls.recorded.Load()
-	return answer
+	resp := h.draw(f, v, statusOf(cmp.Or(o.err, err)))
+	resp.reusable = resp.status == http.StatusOK && req.Live != "" && !calls.recorded.Load()
+	return resp
 }
 
-// notAPage returns the response for a file or a redirect, and nil for other data.
-func notAPage(data any) *response {
+// rawResponse returns the response for a file or a redirect, and nil for other data.
+func rawResponse(data any) *response {
 	switch d := data.(type) {
 	case page.Redirect:
 		return &response{status: http.StatusSeeOther, header: map[string]string{"Location": string(d)}}
@@ -132,7 +132,7 @@ func notAPage(data any) *response {
 	return nil
 }
 
-// draw puts the layout around a page. Refreshes get only the main part, which does not name the viewer.
+// draw renders the layout around a page. Refreshes get only the main element, which does not contain the viewer's name.
 func (h *handler) draw(f *frame, v *view, code int) *response {
 	h.navigate(f, v)
 	f.CSS = h.assets["console.css"].version
@@ -151,8 +151,8 @@ func (h *handler) draw(f *frame, v *view, code int) *response {
 	return textResponse(code, "text/html", b.Bytes())
 }
 
-// refuse answers with a page that has only an error.
-func (h *handler) refuse(w http.ResponseWriter, r *http.Request, err error) {
+// showError responds with an error page.
+func (h *handler) showError(w http.ResponseWriter, r *http.Request, err error) {
 	v := &view{page.View{Title: http.StatusText(statusOf(err))}, &section{}}
 	h.show(w, r, v, nil, outcome{err: err}).send(w, r)
 }
@@ -178,7 +178,7 @@ func (h *handler) firstSection(r *http.Request) *section {
 	return nil
 }
 
-// navigate adds the links to other pages.
+// navigate adds the navigation, tab and parent links to f.
 func (h *handler) navigate(f *frame, v *view) {
 	for _, s := range h.sections {
 		if s.listedFor(f.Principal) {

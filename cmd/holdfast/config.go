@@ -100,7 +100,7 @@ func (c *serverConfig) devFlags(f *pflag.FlagSet) {
 		}
 	}
 
-	f.Var(&c.trustedProxies, "trusted-proxies", "addresses or networks of the proxies whose X-Forwarded-For names the client")
+	f.Var(&c.trustedProxies, "trusted-proxies", "addresses or networks of the proxies whose X-Forwarded-For header is trusted")
 	f.StringVar(&c.geoip, "geoip", "", "MaxMind database (.mmdb) with the countries of visitors, for rules and statistics")
 	c.credentials.add(f)
 	f.BoolVar(&c.auth, "auth", false, "require credentials on loopback addresses too; use it behind a proxy on this machine")
@@ -146,7 +146,7 @@ func (c *serverConfig) flags(f *pflag.FlagSet) {
 	c.backup.Add(f)
 	c.snapshotRate = 32 << 20
 	f.Var(&c.snapshotRate, "snapshot-rate", "bytes per second for sending snapshots to new or outdated replicas, such as 32MiB; 0 for unlimited")
-	f.BoolVar(&c.holdUpgrade, "hold-upgrade", false, "keep the cluster's feature level until holdfast cluster finalize, so that all nodes can run a new version and still go back")
+	f.BoolVar(&c.holdUpgrade, "hold-upgrade", false, "keep the cluster's feature level until holdfast cluster finalize, so that all nodes can run a new version and still be rolled back")
 	f.StringVar(&c.zone, "zone", "", "failure domain of the node, such as a rack or data center; replicas are spread over zones")
 	f.StringVar(&c.joinSecretFile, "join-secret-file", "", "file with the cluster's join secret; needed to join from another machine")
 }

@@ -23,12 +23,12 @@ type credentialFlags struct {
 func (c *credentialFlags) add(f *pflag.FlagSet) {
 	f.StringVar(&c.adminKeyFile, "admin-key-file", "", "file with an API key to store as an admin key, instead of printing one; also recovers from a lost key")
 	f.StringVar(&c.OIDC.Issuer, "oidc-issuer", "", "URL of the OpenID Connect provider whose tokens are accepted")
-	f.StringVar(&c.OIDC.Audience, "oidc-audience", "", "value that the claim aud of tokens must have")
+	f.StringVar(&c.OIDC.Audience, "oidc-audience", "", "required value of the aud claim in tokens")
 	f.StringSliceVar(&c.OIDC.Grants, "oidc-grant", nil, "`VALUE=GRANT` for tokens whose --oidc-claim has the value, such as developers=write:flags; repeatable")
 	f.StringVar(&c.OIDC.Claim, "oidc-claim", "groups", "claim for --oidc-grant, such as sub, scope or realm_access.roles")
 	f.StringVar(&c.OIDC.PersonClaim, "oidc-person-claim", "sub", "claim that names the person, such as email")
 	f.StringVar(&c.OIDC.JWKS, "oidc-jwks", "", "URL of the provider's signing keys (default: discovered from --oidc-issuer)")
-	f.StringVar(&c.OIDC.ClientID, "oidc-client-id", "", "id of the console at the provider; lets people log in there")
+	f.StringVar(&c.OIDC.ClientID, "oidc-client-id", "", "OAuth client id of the console; enables single sign-on")
 	f.StringVar(&c.clientSecretFile, "oidc-client-secret-file", "", "file with the secret of --oidc-client-id (default: a public client)")
 	f.StringSliceVar(&c.OIDC.Scopes, "oidc-scope", nil, "scope that the console requests in addition to openid, such as email or groups; repeatable")
 }

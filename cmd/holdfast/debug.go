@@ -80,7 +80,7 @@ func newDebugJoinSecret(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "join-secret",
 		Short:   "Print the secret that other machines need to join the cluster",
-		Long:    "join-secret reads the secret from a data directory, also from an encrypted one. The node may be running.",
+		Long:    "join-secret reads the secret from a data directory, even an encrypted one. The node may be running.",
 		Example: "  holdfast debug join-secret --data /var/lib/holdfast --encryption-keys keys.json",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {

@@ -50,7 +50,7 @@ func runDemo(ctx context.Context, c *cli.CLI, cfg *serverConfig, p *process.Proc
 
 	// Some warnings are expected in the demo. For example, its alerts have no receiver.
 	quietly := func(_ context.Context, warning string) {
-		logger.Debug("a call of the demo has a warning", "warning", warning)
+		logger.Debug("a demo call returned a warning", "warning", warning)
 	}
 
 	cl, err := client.Dial(context.WithoutCancel(ctx), client.Config{Addrs: []string{p.GRPCAddr()}, OnWarning: quietly})

@@ -15,26 +15,26 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/files/secret"
 )
 
-type programKey struct{}
+type realBinaryKey struct{}
 
-// withProgram marks the process as the real holdfast binary, which can re-execute itself. Tests that call run do not set the mark.
-func withProgram(ctx context.Context) context.Context {
+// withRealBinary marks the process as the real holdfast binary, which can re-execute itself. Tests that call run do not set the mark.
+func withRealBinary(ctx context.Context) context.Context {
 	path, err := os.Executable()
 	if err != nil {
 		return ctx
 	}
-	return context.WithValue(ctx, programKey{}, path)
+	return context.WithValue(ctx, realBinaryKey{}, path)
 }
 
 // startFileWorker runs holdfast file worker for dev, once the node has a space. The worker is a separate process, because a
 // malicious file could crash it.
 func startFileWorker(ctx context.Context, c *cli.CLI, cfg *serverConfig, p *process.Process, clamd string, log *slog.Logger) (stop func()) {
-	program, isKnown := ctx.Value(programKey{}).(string)
+	program, isKnown := ctx.Value(realBinaryKey{}).(string)
 	ctx, cancel := context.WithCancel(ctx)
 	var running sync.WaitGroup
 	stopWatch := leaderjob.WhenUsed(p.Node, secret.Settings.Name, func() {
 		if !isKnown || p.NeedsCredentials() || cfg.secures("grpc") || cfg.secures("http") {
-			log.Warn("dev starts no worker for the steps of files if it has TLS or needs credentials: run holdfast file worker")
+			log.Warn("dev does not start a file worker if TLS or authentication is enabled: run holdfast file worker")
 			return
 		}
 
@@ -42,7 +42,7 @@ func startFileWorker(ctx context.Context, c *cli.CLI, cfg *serverConfig, p *proc
 			for ctx.Err() == nil {
 				err := runFileWorker(ctx, c, program, "file", "worker", "--addr", p.GRPCAddr(), "--clamd", clamd, "--until-input-ends")
 				if sleep.For(ctx, time.Second) == nil {
-					log.Warn("the worker for the steps of files has ended; it is started again", "error", err)
+					log.Warn("the file worker exited; restarting it", "error", err)
 				}
 			}
 		})

@@ -70,7 +70,7 @@ func newLogger(c *cli.CLI, cfg *serverConfig) (*slog.Logger, error) {
 	}
 
 	logger, err := cfg.logger(&logQueue{out: c.Stderr, dropped: func(lines int) {
-		direct.Warn("lines of the log were dropped, because its reader was too slow", "lines", lines)
+		direct.Warn("log lines were dropped because the log output was blocked", "lines", lines)
 	}})
 	if err == nil && c.Stderr == os.Stderr {
 		slog.SetDefault(logger)

@@ -8,8 +8,8 @@ import (
 )
 
 const (
-	// logPatience is how long Write waits for its line to be written.
-	logPatience = 100 * time.Millisecond
+	// logWriteTimeout is how long Write waits for its line to be written.
+	logWriteTimeout = 100 * time.Millisecond
 	// maxQueuedLog is the maximum number of bytes to buffer while the output is blocked.
 	maxQueuedLog = 1 << 20
 )
@@ -51,7 +51,7 @@ func (q *logQueue) Write(line []byte) (int, error) {
 		}
 	}()
 
-	late := time.NewTimer(logPatience)
+	late := time.NewTimer(logWriteTimeout)
 	defer late.Stop()
 
 	select {

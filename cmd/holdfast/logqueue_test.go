@@ -20,7 +20,7 @@ func TestABlockedLogStopsNoGoroutineAndCountsWhatItDrops(t *testing.T) {
 			_, _ = io.WriteString(q, line)
 		}
 
-		if took := time.Since(begin); took > logPatience {
+		if took := time.Since(begin); took > logWriteTimeout {
 			t.Errorf("logging took %v", took)
 		}
 

@@ -30,7 +30,7 @@ func (c *serverConfig) warnMistakes(flags *pflag.FlagSet, environ []string, logg
 		name, _, _ := strings.Cut(pair, "=")
 		rest, ours := strings.CutPrefix(name, envPrefix)
 		if ours && !known[name] && !slices.Contains(otherVariables, rest) && !serviceLink.MatchString(name) {
-			logger.Warn("an environment variable is no setting and has no effect: compare it with the flags in --help", "variable", name)
+			logger.Warn("unknown environment variable has no effect: compare it with the flags in --help", "variable", name)
 		}
 	}
 

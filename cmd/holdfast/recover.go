@@ -33,7 +33,7 @@ func newRecover(c *cli.CLI) *cobra.Command {
 	var confirm string
 	cmd := &cobra.Command{
 		Use:   "recover [REPORT...]",
-		Short: "Continue with the surviving nodes after a majority is lost for good",
+		Short: "Recover the cluster from the surviving nodes after a permanent loss of quorum",
 		Long: `recover rewrites the data directories of stopped nodes, so that they continue without all other nodes. Acknowledged
 writes may be lost. If the other nodes or their disks can come back, start them instead.
 
@@ -70,7 +70,7 @@ See docs/operations/recovery.md.`,
 	cmd.Flags().StringVar(&cfg.Dir, "data", "./holdfast-data", "data directory of the stopped node")
 	cmd.Flags().BoolVar(&report, "report", false, "print a description of this node's replicas as JSON, for the other survivors")
 	cmd.Flags().StringVar(&confirm, "confirm", "", "apply the plan with this code, and accept its losses")
-	cmd.Flags().BoolVar(&skipFailing, "skip-failing", false, "leave out commands that this node cannot apply, although another survivor has a replica")
+	cmd.Flags().BoolVar(&skipFailing, "skip-failing", false, "skip commands that this node cannot apply, even if another survivor has a replica")
 	source.add(cmd.Flags())
 	return cmd
 }
@@ -155,7 +155,7 @@ func planTable(p *recovery.Plan) *cli.Table {
 	t.Add("Survivors: " + strings.Join(p.Survivors, ", "))
 	t.Add("Removed for good: " + strings.Join(p.Removed, ", "))
 	if p.EndsLevel != 0 {
-		t.Add(fmt.Sprintf("This makes the upgrade final: the feature level rises from %d to %d. To keep the way back, recover with the old version.", p.EndsLevel, fsm.Level))
+		t.Add(fmt.Sprintf("This makes the upgrade final: the feature level rises from %d to %d. To keep the option to roll back, recover with the old version.", p.EndsLevel, fsm.Level))
 	}
 	return t
 }

@@ -47,7 +47,7 @@ func newDev(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "dev",
 		Short: "Run a node, or a whole cluster in one process, for development",
-		Long: `dev runs a complete node on this machine, with Raft, storage and all APIs. The next start finds the data of this one
+		Long: `dev runs a complete node on this machine, with Raft, storage and all APIs. Data persists across restarts
 in the data directory. Stop the node with Ctrl-C.`,
 		Example: `  holdfast dev
   holdfast dev --demo                                    # with the data and the load of a made-up shop
@@ -91,8 +91,8 @@ in the data directory. Stop the node with Ctrl-C.`,
 
 	cfg.devFlags(cmd.Flags())
 	cmd.Flags().IntVar(&dev.nodes, "nodes", 1, "number of nodes to run in this process")
-	cmd.Flags().BoolVar(&dev.demo, "demo", false, "fill the node with the data of a made-up shop, and keep a light load on it; the default of --data is then "+demoData)
-	cmd.Flags().StringVar(&dev.clamd, "clamd", "", "address of clamd for the worker of files that dev starts, as HOST:PORT or the path of a socket")
+	cmd.Flags().BoolVar(&dev.demo, "demo", false, "fill the node with sample data for a fictional shop, and generate light traffic; the default of --data is then "+demoData)
+	cmd.Flags().StringVar(&dev.clamd, "clamd", "", "address of clamd for the file worker that dev starts, as HOST:PORT or the path of a socket")
 	groupFlags(cmd)
 	return cmd
 }
@@ -327,7 +327,7 @@ func runStart(ctx context.Context, c *cli.CLI, cfg *serverConfig, logger *slog.L
 	}
 	defer stopRecorder()
 	defer cfg.limitMemory()()
-	defer surviveSignals(logger)()
+	defer ignoreHangups(logger)()
 
 	pc := cfg.process(logger)
 	if pc.Node.JoinSecret, err = cfg.joinSecret(); err != nil {
@@ -385,8 +385,8 @@ func runStart(ctx context.Context, c *cli.CLI, cfg *serverConfig, logger *slog.L
 	return nil
 }
 
-// surviveSignals keeps the process running after SIGHUP, and when its log pipe is closed.
-func surviveSignals(logger *slog.Logger) (stop func()) {
+// ignoreHangups keeps the process running after SIGHUP, and when its log pipe is closed.
+func ignoreHangups(logger *slog.Logger) (stop func()) {
 	// signal.Ignore would also apply to the commands that the node starts.
 	hangUps := make(chan os.Signal, 1)
 	brokenPipes := make(chan os.Signal, 1)

@@ -44,8 +44,8 @@ func (t *tlsFlags) add(f *pflag.FlagSet, listeners []serve.Listener) {
 	f.StringVar(&t.acme.Cache, "acme-cache", "", "directory for the keys and certificates of --acme-domains, shared by the nodes that serve them")
 	f.StringVar(&t.acme.Email, "acme-email", "", "contact address for the ACME account")
 	f.StringVar(&t.acme.Directory, "acme-directory", "", "URL of the ACME directory (default Let's Encrypt)")
-	f.IntVar(&t.limits.Connections, "address-connections", preauth.DefaultConnections, "connections of one IP address to a port; a quarter of them without a credential")
-	f.IntVar(&t.limits.Rate, "address-rate", preauth.DefaultRate, "requests per second without a credential from one IP address to a port")
+	f.IntVar(&t.limits.Connections, "address-connections", preauth.DefaultConnections, "maximum connections per IP address and port; a quarter of them may be unauthenticated")
+	f.IntVar(&t.limits.Rate, "address-rate", preauth.DefaultRate, "maximum unauthenticated requests per second per IP address and port")
 }
 
 func namesOf(listeners []serve.Listener) (names []string) {
@@ -165,7 +165,7 @@ func (c *serverConfig) checkPublic(l serve.Listener) error {
 	case own && l.Addr == "":
 		return cli.UsageErrorf("--%[1]s-cert is for a public listener: add --%[1]s", l.Name)
 	}
-	return c.checkSecured(l.Name, l.Addr, fmt.Sprintf("--%[1]s-cert, --acme-domains, or --plaintext %[1]s if a proxy ends TLS", l.Name))
+	return c.checkSecured(l.Name, l.Addr, fmt.Sprintf("--%[1]s-cert, --acme-domains, or --plaintext %[1]s if a proxy terminates TLS", l.Name))
 }
 
 func (c *serverConfig) checkForeign(l serve.Listener) error {

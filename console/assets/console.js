@@ -1,4 +1,4 @@
-// Live updates, search and keys. Every page works without this script.
+// Live updates, search and keyboard shortcuts. Every page works without this script.
 // The file is also the shared worker, so that the first view needs only one script.
 
 const background = { 'Holdfast-Live': '1' };
@@ -67,12 +67,12 @@ function listenWhileVisible(report) {
   follow();
 }
 
-// Reading a page again
+// Page refresh
 
 const policy = (name, rules) => globalThis.trustedTypes?.createPolicy(name, rules) ?? rules;
 const ownPages = policy('page', { createHTML: (text) => text });
 
-// load returns the status and the main element of a page. The status is 0 if there was no answer.
+// load returns the status and the main element of a page. The status is 0 if there was no response.
 async function load(url) {
   try {
     const response = await fetch(url, { headers: background, signal: AbortSignal.timeout(15000) });
@@ -173,7 +173,7 @@ function startLive() {
     reachTables();
   };
   subscribe(async (event) => {
-    if (Date.now() - submittedAt < 2000) return; // do not disturb a form on its way, such as the logout
+    if (Date.now() - submittedAt < 2000) return; // do not disturb a form being submitted, such as the logout
     if (event.ended || (event.denied && (await load('search')).status === 401)) return askForLogin();
     if (event.numbers) $('#ended').hidden = true;
     showState(!event.numbers);
@@ -193,7 +193,7 @@ function startLive() {
   showState();
 }
 
-// Search and keys
+// Search and keyboard shortcuts
 
 // step moves the focus to a neighbor of the item that has it.
 function step(items, by) {
@@ -235,7 +235,7 @@ function startSearch() {
   });
 }
 
-// answerAsYouType fills the element that a form names with its answer, after each change.
+// answerAsYouType fills the element that a form names with the response, after each change.
 function answerAsYouType(form) {
   const selector = `#${form.dataset.asYouType}`;
   const url = () => `${form.getAttribute('action')}?${new URLSearchParams(new FormData(form))}`;

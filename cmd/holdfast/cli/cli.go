@@ -38,7 +38,7 @@ func Root(root *cobra.Command, stdout, stderr io.Writer, commands ...func(*CLI) 
 		if !slices.Contains(formats, c.Format) {
 			return UsageErrorf("-o %q: use table, json or yaml", c.Format)
 		}
-		return refuseEmpty(cmd)
+		return rejectEmpty(cmd)
 	}
 
 	root.SetOut(stdout)
@@ -152,7 +152,7 @@ func Run(ctx context.Context, root *cobra.Command, args []string) int {
 				fmt.Fprintln(stderr, "Pass a valid API key with --api-key-file or $HOLDFAST_API_KEY.")
 			}
 		case ExitUnreachable:
-			if answered(err) {
+			if reachedNode(err) {
 				break
 			}
 			fmt.Fprintln(stderr, "Is a node running? Start one with holdfast dev, or choose another address with --addr or $HOLDFAST_ADDR.")

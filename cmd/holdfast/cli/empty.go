@@ -20,9 +20,9 @@ func AllowEmpty(cmd *cobra.Command, names ...string) {
 	}
 }
 
-// refuseEmpty returns an error if a flag was set to "", which would otherwise be treated as omitting the flag. This keeps an unset
+// rejectEmpty returns an error if a flag was set to "", which would otherwise be treated as omitting the flag. This keeps an unset
 // shell variable from making a command change more than intended.
-func refuseEmpty(cmd *cobra.Command) (err error) {
+func rejectEmpty(cmd *cobra.Command) (err error) {
 	if cmd.Parent() == cmd.Root() { // servers check their own flags
 		return nil
 	}

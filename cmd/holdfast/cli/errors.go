@@ -35,8 +35,8 @@ func (e *ExitError) Unwrap() error { return e.Err }
 // negative result, for example a denied check.
 var ErrDenied = &ExitError{Code: ExitRefused}
 
-// answered reports whether a node was reached. If not, Run also prints how to start one.
-func answered(err error) bool {
+// reachedNode reports whether a node was reached. If not, Run also prints how to start one.
+func reachedNode(err error) bool {
 	var exit *ExitError
 	return (errors.As(err, &exit) && exit.answered) || errors.Is(err, client.ErrOutcomeUnknown) || errors.Is(err, client.ErrHandshake)
 }

@@ -9,8 +9,8 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// usualPageSize is the number of rows of a list without --page-size.
-const usualPageSize = 100
+// defaultPageSize is the number of rows of a list without --page-size.
+const defaultPageSize = 100
 
 // fillPage fetches further pages of a list until the response has the requested number of rows. A node scans only a few thousand
 // rows per page, so a filtered page can be short or empty.
@@ -26,7 +26,7 @@ func fillPage(ctx context.Context, conn grpc.ClientConnInterface, method string,
 	}
 
 	rows := func() uint32 { return uint32(response.Get(out.Get(0)).List().Len()) }
-	want := cmp.Or(uint32(request.Get(size).Uint()), usualPageSize)
+	want := cmp.Or(uint32(request.Get(size).Uint()), defaultPageSize)
 	request = proto.Clone(request.Interface()).ProtoReflect()
 	for response.Has(next) && rows() < want {
 		request.Set(token, response.Get(next))

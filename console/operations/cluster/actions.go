@@ -15,13 +15,13 @@ const maxSteps = 20
 
 func actions() []page.Action {
 	return []page.Action{
-		placing("node-drain", drain), placing("node-undrain", undrain), placing("node-remove", remove), placing("cluster-replicas", setReplicas),
+		placementAction("node-drain", drain), placementAction("node-undrain", undrain), placementAction("node-remove", remove), placementAction("cluster-replicas", setReplicas),
 		{Path: "shard-transfer", Plan: planTransfer, Do: transfer},
 		{Path: "shard-split", Plan: planSplit, Do: split},
 	}
 }
 
-// change describes a call after which replicas move.
+// change describes a call that causes replicas to move.
 type change struct {
 	page.Plan
 	steps   *pb.PlacementPlan
@@ -29,13 +29,13 @@ type change struct {
 	undo    *page.Form
 }
 
-// placing returns an action whose plan is the dry run of a call.
-func placing(path string, call func(r *page.Request, dryRun bool) (change, error)) page.Action {
+// placementAction returns an action for a placement change. Its confirmation page shows a dry run of the call.
+func placementAction(path string, call func(r *page.Request, dryRun bool) (change, error)) page.Action {
 	return page.Action{
 		Path: path,
 		Plan: func(r *page.Request) (page.Plan, error) {
 			c, err := call(r, true)
-			c.Steps = append(c.Steps, sentences(c.steps.GetSteps())...)
+			c.Steps = append(c.Steps, describeSteps(c.steps.GetSteps())...)
 			return c.Plan, err
 		},
 		Do: func(r *page.Request) (page.Done, error) {
@@ -45,7 +45,7 @@ func placing(path string, call func(r *page.Request, dryRun bool) (change, error
 	}
 }
 
-func sentences(steps []*pb.PlacementStep) (list []string) {
+func describeSteps(steps []*pb.PlacementStep) (list []string) {
 	if len(steps) == 0 {
 		return []string{"No replica of a shard has to move."}
 	}
@@ -112,7 +112,8 @@ func setReplicas(r *page.Request, dryRun bool) (c change, err error) {
 	return c, err
 }
 
-// number returns a required value. Unlike Request.Uint, it does not turn a missing shard into the catalog.
+// number parses a required numeric form value. Unlike Request.Uint, it rejects an empty value, so that a missing shard is not
+// mistaken for shard 0, the catalog.
 func number(r *page.Request, name string) (uint32, error) {
 	n, err := strconv.ParseUint(r.Get(name), 10, 32)
 	if err != nil {
@@ -144,7 +145,7 @@ func transfer(r *page.Request) (page.Done, error) {
 	return page.Done{Message: fmt.Sprintf("%s leads %s.", r.Get("node"), shardName(id)), Command: transferCommand(r)}, err
 }
 
-// callSplit names the last slot that the user saw, so that a form sent twice splits once.
+// callSplit passes the last slot that the user saw, so that submitting the form twice splits the shard only once.
 func callSplit(ctx context.Context, r *page.Request, dryRun bool) (*pb.SplitShardResponse, error) {
 	id, err := number(r, "shard")
 	if err != nil {
@@ -159,7 +160,7 @@ func callSplit(ctx context.Context, r *page.Request, dryRun bool) (*pb.SplitShar
 }
 
 func planSplit(r *page.Request) (page.Plan, error) {
-	ctx, cancel := context.WithTimeout(r.Context(), patience)
+	ctx, cancel := context.WithTimeout(r.Context(), statusTimeout)
 	defer cancel()
 
 	s, err := callSplit(ctx, r, true)

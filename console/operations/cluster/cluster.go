@@ -20,7 +20,7 @@ import (
 //go:embed *.html
 var templates embed.FS
 
-// Numbers of rows.
+// Row limits for tables.
 const (
 	pageSize    = 50
 	summarySize = 9
@@ -88,8 +88,8 @@ func pageOf[T any](r *page.Request, list []T) (rows []T, next string) {
 // loadEvents loads the newest events in the background.
 func (s *state) loadEvents(r *page.Request, limit uint32) {
 	r.Go("the events", func(ctx context.Context) error {
-		answer, err := pb.NewClusterClient(r.Conn).Events(ctx, &pb.ClusterEventsRequest{Limit: limit})
-		s.Events = answer.GetEvents()
+		resp, err := pb.NewClusterClient(r.Conn).Events(ctx, &pb.ClusterEventsRequest{Limit: limit})
+		s.Events = resp.GetEvents()
 		return err
 	})
 }

@@ -72,26 +72,26 @@ func (s *state) findSlowDisks() {
 	}
 }
 
-// verdict says whether all is well, and what to do otherwise.
+// verdict is the health summary at the top of a page, with advice if something is wrong.
 type verdict struct {
 	Class, Sentence string
-	Findings        []finding
+	Findings        []healthIssue
 	More            int // findings that are not listed
 }
 
-// finding is a piece of advice. Node is optional.
-type finding struct{ Text, Node string }
+// healthIssue is one health issue with its advice. Node is optional.
+type healthIssue struct{ Text, Node string }
 
 // Verdict combines the cluster's own advice with what the metrics show.
 func (s *state) Verdict(r *page.Request) verdict {
-	var all []finding
+	var all []healthIssue
 	for _, text := range s.Status.Health.Advice {
-		all = append(all, finding{Text: text})
+		all = append(all, healthIssue{Text: text})
 	}
 
 	for _, n := range sorted(s.Nodes, "sync") {
 		for _, text := range n.Findings() {
-			all = append(all, finding{text, n.Name})
+			all = append(all, healthIssue{text, n.Name})
 		}
 	}
 
@@ -146,7 +146,7 @@ type backup struct {
 	At   time.Time
 }
 
-// Backup returns nil if no node that answered has a schedule.
+// Backup returns the newest scheduled backup, or nil if no responding node has a backup schedule.
 func (s *state) Backup() *backup {
 	n := slices.MaxFunc(s.Nodes, func(a, b *node) int { return cmp.Compare(a.Backup, b.Backup) }) // NaN is the least
 	switch {

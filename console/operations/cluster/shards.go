@@ -11,8 +11,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// maxColumns is the most nodes that get a column each. A wider grid would be nearly empty, so its rows list their
-// replicas instead.
+// maxColumns is the largest cluster size for which each node gets its own column. A wider grid would be nearly empty, so in larger
+// clusters each row lists its replicas instead.
 const maxColumns = 9
 
 func listShards(r *page.Request) (any, error) {
@@ -87,7 +87,7 @@ func showShard(r *page.Request) (_ any, err error) {
 	return &d, nil
 }
 
-// move is a change of a shard that has begun.
+// move is a replica move or a split that is in progress.
 type move struct {
 	Shard   *shard
 	Replica *replica         // nil for a split
@@ -121,7 +121,7 @@ func listMoves(r *page.Request) (any, error) {
 		d.Moves = append(d.Moves, m)
 	}
 
-	for _, x := range d.Shards[1:] { // most nodes are learners of the catalog for good
+	for _, x := range d.Shards[1:] { // most nodes are permanent learners of the catalog
 		if x.Splitting {
 			add(x, nil, "")
 		}

@@ -16,13 +16,13 @@ import (
 )
 
 const (
-	// patience is how long a page waits for the status of other nodes.
-	patience = page.Patience - 100*time.Millisecond
+	// statusTimeout is how long a page waits for the status of other nodes.
+	statusTimeout = page.Patience - 100*time.Millisecond
 	// maxLag is the number of entries above which a voter no longer counts for the cluster's health.
 	maxLag = 1000
 )
 
-// state is the cluster as one request sees it.
+// state is the snapshot of the cluster from which one page is rendered.
 type state struct {
 	Status *pb.ClusterStatusResponse
 	Nodes  []*node
@@ -43,7 +43,7 @@ type node struct {
 	Sync, MedianSync, Requests, CPU, Memory, Free, Clock, Overloaded, Diverged, Backup, BackupFailure float64
 }
 
-// Down reports whether the node did not answer.
+// Down reports whether the node did not respond.
 func (n *node) Down() bool { return n.State == "down" }
 
 type shard struct {
@@ -73,7 +73,7 @@ func shardName(id uint32) string {
 // load asks for the status, and waits for all parts of the page.
 func (s *state) load(r *page.Request) error {
 	r.Need(func(ctx context.Context) (err error) {
-		ctx, cancel := context.WithTimeout(ctx, patience)
+		ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 		defer cancel()
 		s.Status, err = pb.NewClusterClient(r.Conn).Status(ctx, &pb.ClusterStatusRequest{})
 		return err
@@ -200,7 +200,8 @@ const (
 	metricFree     = "holdfast_disk_free_bytes"
 )
 
-// measures are the numbers of a node. Each is taken over some seconds, or without them, is the newest sample.
+// measures lists the per-node metrics. Each is averaged over the given number of seconds. If seconds is 0, the latest sample is
+// used.
 var measures = []struct {
 	metric   string
 	where    []string

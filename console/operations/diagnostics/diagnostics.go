@@ -50,9 +50,9 @@ type reports struct {
 func load(r *page.Request) (any, error) {
 	d := &reports{}
 	r.Need(func(ctx context.Context) error {
-		answer, err := pb.NewMonitorClient(r.Conn).Inspect(ctx, &pb.InspectRequest{})
-		r.Silent(answer.GetSilent()...)
-		d.All = answer.GetNodes()
+		resp, err := pb.NewMonitorClient(r.Conn).Inspect(ctx, &pb.InspectRequest{})
+		r.Silent(resp.GetSilent()...)
+		d.All = resp.GetNodes()
 		d.chosen = slices.DeleteFunc(slices.Clone(d.All), func(n *pb.NodeReport) bool { return cmp.Or(r.Get("node"), n.Name) != n.Name })
 		return err
 	})
@@ -83,7 +83,7 @@ func (d *reports) Calls(text, order string) (calls []call) {
 	return calls[:min(len(calls), maxCalls)]
 }
 
-// setting is a value that some nodes have from the same origin.
+// setting is a combination of name, value and origin that one or more nodes report.
 type setting struct {
 	Name, Value, Origin string
 }
@@ -94,7 +94,7 @@ type settingRow struct {
 	More  int // values of the setting that are not listed; only in its last row
 }
 
-// Settings returns the settings whose names contain text. Settings that any node was given come first.
+// Settings returns the settings whose names contain text. Settings that are set explicitly on any node come first.
 func (d *reports) Settings(text string) (rows []settingRow) {
 	nodes := make(map[setting][]string)
 	values := make(map[string][]setting)

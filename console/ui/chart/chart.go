@@ -60,7 +60,7 @@ type plot struct {
 	low, high float64
 }
 
-// plot reports false if the chart has no values.
+// plot returns the range of the chart, or false if the chart has no values.
 func (c Lines) plot() (p plot, ok bool) {
 	for _, s := range c.Series {
 		for _, point := range s.Points {
@@ -80,7 +80,7 @@ func (c Lines) plot() (p plot, ok bool) {
 	return p, ok
 }
 
-// roundUp returns an end for an axis whose half is a round number too.
+// roundUp returns a round upper bound for an axis, chosen so that the axis midpoint is also a round number.
 func roundUp(v float64) float64 {
 	if v == 0 {
 		return 1

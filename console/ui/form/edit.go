@@ -12,7 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// seen begins the name of the hidden input with the digest of the value that the user saw.
+// seen is the name prefix of the hidden inputs that hold a digest of the value that the user saw.
 const seen = "_seen."
 
 func digest(text string) string { return fmt.Sprintf("%.8x", sha256.Sum256([]byte(text))) }

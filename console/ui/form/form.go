@@ -1,7 +1,6 @@
-// Package form connects the inputs of a form with the fields of a request, and with the flags of the command that does
-// the same.
+// Package form connects the inputs of a form with the fields of a request, and with the flags of the command that does the same.
 //
-// Values turns a message into texts, and Inputs draws them. Changed selects what the user has entered, Fill puts it into a
+// Values converts a message to strings, and Inputs renders them. Changed selects what the user has entered, Fill puts it into a
 // request, and Flags describes that request. For messages without a revision, Editor and Edit detect conflicts by field.
 package form
 
@@ -31,9 +30,9 @@ type Field struct {
 	Name, Label, Help string
 	// Flag defaults to the name, with hyphens.
 	Flag string
-	// Seconds makes a number a duration. Long gives an input several lines, and Time a calendar.
+	// Seconds treats a numeric field as a duration. Long renders a multi-line input, and Time a date and time picker.
 	Seconds, Long, Time bool
-	// Choices lists the valid texts. It is optional.
+	// Choices lists the valid values. It is optional.
 	Choices []string
 	// Required inputs must not be empty.
 	Required bool
@@ -50,7 +49,7 @@ func (fields Fields) Only(names ...string) Fields {
 	return slices.DeleteFunc(slices.Clone(fields), func(f Field) bool { return !slices.Contains(names, f.Name) })
 }
 
-// Values returns the texts of the fields of a message.
+// Values returns the fields of a message as strings.
 func (fields Fields) Values(m proto.Message) url.Values {
 	values := url.Values{}
 	for _, f := range fields {
@@ -70,7 +69,7 @@ func (fields Fields) Changed(old, input url.Values) url.Values {
 	return changed
 }
 
-// Fill sets the fields of a request that are in values. Only texts may be empty.
+// Fill sets the fields of a request that are in values. Only string fields may be empty.
 func (fields Fields) Fill(request proto.Message, values url.Values) error {
 	for _, f := range fields {
 		if !values.Has(f.Name) {

@@ -138,7 +138,7 @@ func (f Field) add(to protoreflect.Value, line string) error {
 	return err
 }
 
-// parse returns a value of the same type as zero, also with an error.
+// parse returns a value of the same type as zero, even if it also returns an error.
 func (f Field) parse(zero protoreflect.Value, text string) (protoreflect.Value, error) {
 	switch z := zero.Interface().(type) {
 	case bool:
@@ -170,7 +170,7 @@ func (f Field) parse(zero protoreflect.Value, text string) (protoreflect.Value, 
 	return protoreflect.ValueOf(text), nil
 }
 
-// setPairs fills a message that has only texts. As on the command line, its last field takes the rest of the line.
+// setPairs fills a message that has only string fields. As on the command line, its last field takes the rest of the line.
 func setPairs(m protoreflect.Message, line string) bool {
 	for fields := m.Descriptor().Fields(); line != ""; {
 		name, value, ok := strings.Cut(line, "=")

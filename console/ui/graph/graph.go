@@ -81,7 +81,7 @@ func Draw(r *page.Request, charts ...Chart) *Charts {
 	return c
 }
 
-// trim removes the time before the first value, so that the lines of a young cluster fill their charts.
+// trim removes the time before the first value, so that the lines of a new cluster fill their charts.
 func trim(results []*pb.MetricResult) {
 	var all []*pb.MetricSeries
 	for _, r := range results {
@@ -100,11 +100,11 @@ func trim(results []*pb.MetricResult) {
 	}
 }
 
-// Load returns a result for each query, and makes the page name the silent nodes.
+// Load returns a result for each query, and records the nodes that did not respond so that the page lists them.
 func Load(ctx context.Context, r *page.Request, queries ...*Query) ([]*pb.MetricResult, error) {
-	answer, err := pb.NewMonitorClient(r.Conn).QueryMetrics(ctx, &pb.QueryMetricsRequest{Queries: queries})
-	r.Silent(answer.GetSilent()...)
-	return answer.GetResults(), err
+	resp, err := pb.NewMonitorClient(r.Conn).QueryMetrics(ctx, &pb.QueryMetricsRequest{Queries: queries})
+	r.Silent(resp.GetSilent()...)
+	return resp.GetResults(), err
 }
 
 func (c Chart) lines(r *pb.MetricResult) chart.Lines {

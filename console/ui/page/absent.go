@@ -5,7 +5,7 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// UnlessAbsent returns the error of a call, or nil if it means that nothing has or can have the requested name.
+// UnlessAbsent returns err, or nil if err only means that the requested name does not exist or is not a valid name.
 func UnlessAbsent(err error) error {
 	if code := status.Code(err); code == codes.NotFound || code == codes.InvalidArgument {
 		return nil

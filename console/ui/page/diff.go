@@ -5,7 +5,7 @@ import (
 	"strings"
 )
 
-// Line is a line of a difference.
+// Line is one line of a diff.
 type Line struct {
 	Sign string // "+", "-", " ", or "…" for omitted lines
 	Text string
@@ -17,7 +17,7 @@ const (
 	maxPairs = 1 << 20
 )
 
-// Diff returns the changed lines of a text with their surroundings, for the template "diff".
+// Diff returns the changed lines of a text with surrounding context, for the template "diff".
 func Diff(before, after string) (shown []Line) {
 	if before == after {
 		return nil

@@ -15,7 +15,7 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// none stands for a value that does not exist.
+// none is the placeholder for a missing value.
 const none = "–"
 
 // Funcs returns the functions that all templates have.

@@ -30,7 +30,7 @@ type Page struct {
 	Path string
 	// Data is the result of View.Load, and Result is Done.Show.
 	Data, Result any
-	// Posted is the form to which this page is the answer, if it keeps its input.
+	// Posted is the submitted form that this page responds to, if its input should be shown again.
 	Posted Form
 	// Once is the value of FieldOnce.
 	Once string
@@ -73,7 +73,7 @@ func Local(target string) string {
 // Self returns the URL of the page.
 func (p *Page) Self() string { return join(p.Path, p.Values) }
 
-// With returns the URL of the page with some parameters replaced, at the beginning of its list.
+// With returns the URL of the page with some parameters replaced and the pagination cursor reset.
 func (p *Page) With(pairs ...any) string {
 	query := url.Values{}
 	maps.Copy(query, p.Values)
@@ -81,7 +81,8 @@ func (p *Page) With(pairs ...any) string {
 	return join(p.Path, set(query, pairs))
 }
 
-// May reports whether the viewer has a role for a name, or without one, for some name of an area.
+// May reports whether the viewer has a role for the given name. If no name is given, it reports whether the viewer has the role
+// for any name in the area.
 func (p *Page) May(role string, area access.Area, name ...string) (bool, error) {
 	r, err := access.ParseRole(role)
 	if len(name) == 0 {
@@ -105,7 +106,7 @@ func markup(format string, texts ...string) template.HTML {
 	return template.HTML(fmt.Sprintf(format, args...)) // escaped above
 }
 
-// Sent reports whether the page shows the input for an action again.
+// Sent reports whether the page redisplays the submitted input of an action.
 func (p *Page) Sent(action string) bool { return p.Posted.Path == action }
 
 // Input returns what the user entered in a field of an action. If the form was not sent, it returns the initial value.

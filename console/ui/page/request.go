@@ -21,9 +21,9 @@ import (
 )
 
 const (
-	// Patience is how long a page waits for its calls.
+	// Patience is how long a page waits for its service calls.
 	Patience = 500 * time.Millisecond
-	// grace is the least time of a call. It is for calls that had to wait for the results of others.
+	// grace is the minimum timeout of a call. It applies to calls that start late because they depend on the results of others.
 	grace = 80 * time.Millisecond
 )
 
@@ -43,7 +43,7 @@ type Request struct {
 	// Title and Live come from the view. Load may change them.
 	Title string
 	Live  Topic
-	// Costly is set by Load if the page is too much work for every second. It is then refreshed twice a minute.
+	// Costly is set by Load if the page is too expensive to refresh every second. It is then refreshed every 30 seconds.
 	Costly bool
 
 	calls   sync.WaitGroup
@@ -108,8 +108,8 @@ func (r *Request) Matches(text string) bool {
 // Back returns the URL of the page from which a form was sent.
 func (r *Request) Back() string { return Local(r.Get(FieldBack)) }
 
-// Go loads a part of the page in parallel with others. If it fails, the page says that it is missing. The caller must
-// call Wait.
+// Go loads a part of the page in parallel with others. If it fails, the page reports that part as missing. The caller must call
+// Wait.
 func (r *Request) Go(what string, load func(context.Context) error) {
 	r.calls.Go(func() {
 		if err := r.patiently(load); err != nil {
@@ -118,7 +118,7 @@ func (r *Request) Go(what string, load func(context.Context) error) {
 	})
 }
 
-// Need is like Go, for a part without which there is no page.
+// Need is like Go, for a required part: if it fails, the whole page fails.
 func (r *Request) Need(load func(context.Context) error) {
 	r.calls.Go(func() {
 		err := r.patiently(load)
@@ -149,7 +149,7 @@ func (r *Request) Wait() error {
 	return r.failed
 }
 
-// Miss makes the page say that a part is missing.
+// Miss records that a part of the page could not be loaded.
 func (r *Request) Miss(what, why string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -163,12 +163,12 @@ func (r *Request) Missing() []string {
 	return slices.Sorted(slices.Values(r.missing))
 }
 
-// Lacks reports whether a part is missing. An empty list then does not mean that there is nothing.
+// Lacks reports whether a part failed to load, so that templates can distinguish a failure from an empty list.
 func (r *Request) Lacks(what string) bool {
 	return slices.ContainsFunc(r.Missing(), func(part string) bool { return strings.HasPrefix(part, what+": ") })
 }
 
-// Silent makes the page name nodes that do not answer.
+// Silent records nodes that did not respond. The page lists them in a warning.
 func (r *Request) Silent(nodes ...string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -188,12 +188,12 @@ func Invalidf(format string, args ...any) error { return serve.Invalidf(format, 
 // Message returns the text of an error for users.
 func Message(err error) string { return status.Convert(err).Message() }
 
-// Load makes the call without which there is no page, and waits for all calls of the request.
-func Load[Q, R any](r *Request, call func(context.Context, Q, ...grpc.CallOption) (R, error), q Q) (answer R, _ error) {
+// Load makes the page's required call and then waits for all other calls of the request.
+func Load[Q, R any](r *Request, call func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (resp R, _ error) {
 	r.Need(func(ctx context.Context) (err error) {
-		answer, err = call(ctx, q)
+		resp, err = call(ctx, req)
 		return err
 	})
 	err := r.Wait()
-	return answer, err
+	return resp, err
 }

@@ -1,7 +1,7 @@
-// Package page has what a section of the console is made of: views, actions, and the functions of their templates.
+// Package page provides the building blocks of a console section: views, actions, and the functions of their templates.
 //
-// Every path is a single segment, and names go into the query, as in "link?code=docs". So all links are relative, work
-// below any path of a proxy, and can carry names such as "..".
+// Every path is a single segment, and names go into the query, as in "link?code=docs". All links are therefore relative, work
+// under any proxy path prefix, and can carry names such as "..".
 package page
 
 import (
@@ -17,7 +17,8 @@ import (
 type Section struct {
 	// Title is empty for a section without an entry.
 	Title string
-	// Area hides the entry from viewers who may read nothing there. It is optional, and protects nothing: services do.
+	// Area hides the navigation entry from viewers who have no read access in that area. It is optional, and it is not access
+	// control: the services enforce permissions.
 	Area access.Area
 	// Role is optional. It hides the entry from viewers with a lower role in the area.
 	Role access.Role
@@ -25,7 +26,7 @@ type Section struct {
 	Templates fs.FS
 	// Funcs adds to the functions that all templates have.
 	Funcs template.FuncMap
-	// Views begins with the page to which the entry leads.
+	// Views lists the section's pages. The navigation entry links to the first one.
 	Views   []View
 	Actions []Action
 	// Search finds things by id, name or user. It is optional. Its context ends after Patience.
@@ -35,11 +36,11 @@ type Section struct {
 // Hit is a result of a search.
 type Hit struct {
 	Kind, Title, URL string
-	// Guess means that the thing may not exist. Guesses come after other hits.
+	// Guess marks a hit whose target may not exist. Guesses are listed after other hits.
 	Guess bool
 }
 
-// Topic is a kind of change after which a page reads itself again.
+// Topic is a kind of change that triggers a page refresh.
 type Topic string
 
 // The topics.
@@ -48,14 +49,15 @@ const (
 	Numbers Topic = "numbers" // everything that changes all the time: once a second
 )
 
-// View answers GET requests. It must not change anything.
+// View handles GET requests. It must not change anything.
 type View struct {
 	Path, Title string
 	// Template is executed with a *Page, below the title and the messages.
 	Template string
 	// Tab lists the view in the tabs of its section.
 	Tab bool
-	// Live is optional. Refreshes share audit records only if their requests are identical, so these must not contain the time.
+	// Live is the optional topic that triggers a refresh. Refreshes share audit records only if their requests are identical, so
+	// the requests must not contain the current time.
 	Live Topic
 	// Shared lets viewers with the same grants share refreshes. The page must not depend on the viewer's name.
 	Shared bool
@@ -75,7 +77,7 @@ type File struct {
 // Redirect is a URL to which the browser is sent. It is not checked: see Local.
 type Redirect string
 
-// Action answers a form. After an error, the form's page is shown again with the message and the user's input.
+// Action handles a form submission. After an error, the form's page is shown again with the message and the user's input.
 type Action struct {
 	Path string
 	// Public actions need no login.
@@ -90,9 +92,9 @@ type Action struct {
 type Plan struct {
 	Title string
 	Steps []string
-	// Before and After are shown as a difference.
+	// Before and After are shown as a diff.
 	Before, After string
-	// Command does the same on the command line.
+	// Command is the equivalent CLI command.
 	Command string
 	Button  string
 	// Name marks the action as dangerous: the user must type it, and needs a recent login.
@@ -106,15 +108,15 @@ type Done struct {
 	Message string
 	// Warnings say why the change may not do what the user expects. The console adds those of the action's calls.
 	Warnings []string `json:",omitempty"`
-	// Command does the same on the command line.
+	// Command is the equivalent CLI command.
 	Command string
 	// Undo is optional.
 	Undo *Form
-	// Held means that the change waits for approval.
+	// Held is true if the change is pending approval.
 	Held bool `json:",omitempty"`
 	// To is the next page. The default is the form's page.
 	To string `json:"-"`
-	// Secret is shown once, in the answer to the form, and is not stored in the browser.
+	// Secret is shown once, in the response to the form, and is not stored in the browser.
 	Secret string `json:"-"`
 	// Show becomes Page.Result of the form's page, which keeps the user's input. A File or a Redirect replaces the page.
 	Show any `json:"-"`
@@ -126,5 +128,5 @@ type Form struct {
 	Values url.Values
 }
 
-// Background reports whether a script made a request without the user doing anything.
+// Background reports whether a request was made by the console's script rather than by a user action.
 func Background(r *http.Request) bool { return r.Header.Get("Holdfast-Live") != "" }

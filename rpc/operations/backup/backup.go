@@ -95,7 +95,7 @@ func open(env serve.Env, o Options, names []string) *serve.Service {
 		j := newJob(o.Schedule, env.Log, s.node.Topology, s.copy)
 		j.checkRetention(bucket)
 		out.Metrics = j.metrics()
-		out.HealthIssues = j.findings
+		out.HealthIssues = j.healthIssues
 		work.Go(func() { j.run(ctx) })
 	}
 
@@ -108,7 +108,7 @@ func open(env serve.Env, o Options, names []string) *serve.Service {
 }
 
 func (s *service) serve(st grpc.BidiStreamingServer[pb.BackupRequest, pb.BackupPart]) error {
-	q, err := st.Recv()
+	req, err := st.Recv()
 	if err != nil {
 		return err
 	}
@@ -120,12 +120,12 @@ func (s *service) serve(st grpc.BidiStreamingServer[pb.BackupRequest, pb.BackupP
 	default:
 		return errTooMany
 	}
-	return s.copy(st.Context(), q, st.Send)
+	return s.copy(st.Context(), req, st.Send)
 }
 
 // copy takes a consistent cut of the cluster and sends its header and rows.
-func (s *service) copy(ctx context.Context, q *pb.BackupRequest, send func(*pb.BackupPart) error) error {
-	rate := cmp.Or(q.BytesPerSecond, DefaultRate)
+func (s *service) copy(ctx context.Context, req *pb.BackupRequest, send func(*pb.BackupPart) error) error {
+	rate := cmp.Or(req.BytesPerSecond, DefaultRate)
 	switch {
 	case rate < MinRate:
 		return serve.Invalidf("the rate must be at least %d bytes per second", MinRate)
@@ -133,7 +133,7 @@ func (s *service) copy(ctx context.Context, q *pb.BackupRequest, send func(*pb.B
 		return serve.ErrNoTopology
 	}
 
-	c, err := s.cut(ctx, q.EncryptionDecided)
+	c, err := s.cut(ctx, req.EncryptionDecided)
 	if err != nil {
 		return err
 	}
@@ -169,7 +169,7 @@ func (s *service) copy(ctx context.Context, q *pb.BackupRequest, send func(*pb.B
 				return err
 			}
 		}
-		_, _ = c.ask(ctx, i, request{Step: stepDone}) // otherwise the pin lasts until the end
+		_, _ = c.callLeader(ctx, i, request{Step: stepDone}) // otherwise the pin lasts until the end
 	}
 
 	return nil
@@ -181,10 +181,10 @@ func (s *service) page(ctx context.Context, c *cut, i int, from []byte) ([]byte,
 	for attempt := 1; ; attempt++ {
 		if time.Since(c.renewed) > pinTTL/6 {
 			c.renewed = time.Now()
-			c.tell(ctx, stepRenew)
+			c.broadcast(ctx, stepRenew)
 		}
 
-		rows, err := c.ask(ctx, i, request{Step: stepRead, From: from})
+		rows, err := c.callLeader(ctx, i, request{Step: stepRead, From: from})
 		if err == nil {
 			return rows, nil
 		}

@@ -58,7 +58,7 @@ func (s *service) cut(ctx context.Context, encryptionDecided bool) (*cut, error)
 		if errors.Is(err, errPlain) || errors.Is(err, errRestoring) {
 			return nil, err
 		}
-		if attempt == attempts || errors.Is(err, fsm.ErrHalted) { // a halt waits for an operator
+		if attempt == attempts || errors.Is(err, fsm.ErrHalted) { // retrying cannot help: a halt needs an operator
 			return nil, serve.Errorf(serve.Unavailable, "the backup could not start; check the cluster's health and try again: %v", err)
 		}
 		if err := s.sleep(ctx, retryPause); err != nil {
@@ -78,11 +78,11 @@ func (c *cut) take(ctx context.Context, encryptionDecided bool) error {
 
 	// Leaders are found first, so that a shard without one does not pause the others.
 	if err := c.each(ctx, func(ctx context.Context, i int) error {
-		answer, err := c.node.AskLeader(ctx, shards[i].Id, topic, nil, false)
+		resp, err := c.node.AskLeader(ctx, shards[i].Id, topic, nil, false)
 		if err != nil {
 			return err
 		}
-		return json.Unmarshal(answer, &c.leaders[i])
+		return json.Unmarshal(resp, &c.leaders[i])
 	}); err != nil {
 		return err
 	}
@@ -91,19 +91,19 @@ func (c *cut) take(ctx context.Context, encryptionDecided bool) error {
 		return errPlain
 	}
 	if err := c.each(ctx, func(ctx context.Context, i int) error {
-		_, err := c.ask(ctx, i, request{Step: stepPause})
+		_, err := c.callLeader(ctx, i, request{Step: stepPause})
 		return err
 	}); err != nil {
 		return err
 	}
 	return c.each(ctx, func(ctx context.Context, i int) error {
-		answer, err := c.ask(ctx, i, request{Step: stepPin})
+		resp, err := c.callLeader(ctx, i, request{Step: stepPin})
 		if err != nil {
 			return err
 		}
 
 		var p pinned
-		if err := json.Unmarshal(answer, &p); err != nil {
+		if err := json.Unmarshal(resp, &p); err != nil {
 			return err
 		}
 		if p.Restoring {
@@ -140,18 +140,18 @@ func (c *cut) each(ctx context.Context, step func(ctx context.Context, i int) er
 	return all.Wait()
 }
 
-// ask sends a request to the node that led the i-th group when the cut began.
-func (c *cut) ask(ctx context.Context, i int, q request) ([]byte, error) {
+// callLeader sends a request to the node that led the i-th group when the cut began.
+func (c *cut) callLeader(ctx context.Context, i int, req request) ([]byte, error) {
 	ctx, cancel := context.WithTimeout(ctx, stepTimeout)
 	defer cancel()
-	q.Cut = c.id
-	q.Group = c.header.Shards[i].Id
-	return c.node.Ask(ctx, c.leaders[i].Node, topic, q.encode())
+	req.Cut = c.id
+	req.Group = c.header.Shards[i].Id
+	return c.node.Ask(ctx, c.leaders[i].Node, topic, req.encode())
 }
 
-// tell sends a step that applies to all groups. Delivery is best effort: if a node misses the message, its pins expire.
-func (c *cut) tell(ctx context.Context, step string) {
+// broadcast sends a step that applies to all groups. Delivery is best effort: if a node misses the message, its pins expire.
+func (c *cut) broadcast(ctx context.Context, step string) {
 	c.node.Broadcast(ctx, topic, request{Cut: c.id, Step: step}.encode())
 }
 
-func (c *cut) release(ctx context.Context) { c.tell(context.WithoutCancel(ctx), stepRelease) }
+func (c *cut) release(ctx context.Context) { c.broadcast(context.WithoutCancel(ctx), stepRelease) }

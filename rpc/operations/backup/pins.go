@@ -46,8 +46,8 @@ type (
 	}
 )
 
-func (q request) encode() []byte {
-	b, _ := json.Marshal(q) // cannot fail for these fields
+func (req request) encode() []byte {
+	b, _ := json.Marshal(req) // cannot fail for these fields
 	return b
 }
 
@@ -67,14 +67,14 @@ type pin struct {
 	end    context.CancelFunc
 	expiry *time.Timer
 	pause  Pause
-	turn   chan struct{} // semaphore for view
+	sem    chan struct{} // semaphore for view
 	view   kv.View
 }
 
 func newPins(ctx context.Context, n Node) *pins {
 	p := &pins{ctx: ctx, node: n, byGroup: make(map[uint32]map[string]*pin)}
 	n.HandleLeader(topic, p.leader)
-	n.HandleGather(topic, p.answer)
+	n.HandleGather(topic, p.handleStep)
 	return p
 }
 
@@ -100,25 +100,25 @@ func (p *pins) leader(ctx context.Context, group uint32, _ []byte) ([]byte, erro
 	return json.Marshal(leader{Node: p.node.ID(), Encrypted: encrypted})
 }
 
-func (p *pins) answer(body []byte) ([]byte, error) {
-	var q request
-	if err := json.Unmarshal(body, &q); err != nil {
+func (p *pins) handleStep(body []byte) ([]byte, error) {
+	var req request
+	if err := json.Unmarshal(body, &req); err != nil {
 		return nil, err
 	}
 
-	switch q.Step {
+	switch req.Step {
 	case stepPause:
-		return nil, p.add(q)
+		return nil, p.add(req)
 	case stepRenew:
-		p.each(q.Cut, func(x *pin) { x.expiry.Reset(pinTTL) })
+		p.each(req.Cut, func(x *pin) { x.expiry.Reset(pinTTL) })
 		return nil, nil
 	case stepRelease:
-		p.each(q.Cut, func(x *pin) { x.end() })
+		p.each(req.Cut, func(x *pin) { x.end() })
 		return nil, nil
 	}
 
 	p.mu.Lock()
-	x := p.byGroup[q.Group][q.Cut]
+	x := p.byGroup[req.Group][req.Cut]
 	p.mu.Unlock()
 
 	if x == nil {
@@ -126,18 +126,18 @@ func (p *pins) answer(body []byte) ([]byte, error) {
 	}
 
 	select {
-	case x.turn <- struct{}{}:
-		defer func() { <-x.turn }()
+	case x.sem <- struct{}{}:
+		defer func() { <-x.sem }()
 	case <-x.ctx.Done():
 		return nil, errNoPin
 	}
 
 	switch {
-	case q.Step == stepPin && x.view == nil:
-		return x.take(q.Group)
-	case q.Step == stepRead && x.view != nil:
-		return x.read(q.From)
-	case q.Step == stepDone:
+	case req.Step == stepPin && x.view == nil:
+		return x.take(req.Group)
+	case req.Step == stepRead && x.view != nil:
+		return x.read(req.From)
+	case req.Step == stepDone:
 		x.end()
 		return nil, nil
 	}
@@ -156,40 +156,40 @@ func (p *pins) each(cut string, f func(*pin)) {
 	}
 }
 
-func (p *pins) add(q request) error {
+func (p *pins) add(req request) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
-	switch cuts := p.byGroup[q.Group]; {
+	switch cuts := p.byGroup[req.Group]; {
 	case p.ctx.Err() != nil:
 		return fsm.ErrClosed
-	case cuts[q.Cut] != nil:
+	case cuts[req.Cut] != nil:
 		return nil
 	case len(cuts) >= maxBackups:
 		return errTooMany
 	case cuts == nil:
-		p.byGroup[q.Group] = make(map[string]*pin)
+		p.byGroup[req.Group] = make(map[string]*pin)
 	}
 
-	pause, err := p.node.Pause(q.Group)
+	pause, err := p.node.Pause(req.Group)
 	if err != nil {
 		return err
 	}
 
-	x := &pin{pause: pause, turn: make(chan struct{}, 1)}
+	x := &pin{pause: pause, sem: make(chan struct{}, 1)}
 	x.ctx, x.end = context.WithCancel(p.ctx)
 	x.expiry = time.AfterFunc(stepTimeout, x.end)
-	p.byGroup[q.Group][q.Cut] = x
+	p.byGroup[req.Group][req.Cut] = x
 
 	p.work.Go(func() {
 		<-x.ctx.Done()
 		pause.End()
 
 		p.mu.Lock()
-		delete(p.byGroup[q.Group], q.Cut)
+		delete(p.byGroup[req.Group], req.Cut)
 		p.mu.Unlock()
 
-		x.turn <- struct{}{}
+		x.sem <- struct{}{}
 		x.expiry.Stop()
 		if x.view != nil {
 			_ = x.view.Close() // it has written nothing
@@ -215,15 +215,15 @@ func (x *pin) take(group uint32) (_ []byte, err error) {
 		return nil, err
 	}
 
-	answer := pinned{Index: at.Index, Term: at.Term, Time: int64(at.Time), Restoring: restore.Phase != fsm.Idle, Slots: at.Half.Slots()}
+	resp := pinned{Index: at.Index, Term: at.Term, Time: int64(at.Time), Restoring: restore.Phase != fsm.Idle, Slots: at.Half.Slots()}
 	if group == serve.CatalogGroup {
 		t, _, err := catalog.ReadTopology(catalog.View(x.view), nil)
 		if err != nil {
 			return nil, err
 		}
-		answer.Level = t.Level()
+		resp.Level = t.Level()
 	}
-	return json.Marshal(answer)
+	return json.Marshal(resp)
 }
 
 func (x *pin) read(from []byte) (rows []byte, err error) {

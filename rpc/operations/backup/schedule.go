@@ -49,7 +49,7 @@ type job struct {
 	source                     save.Source
 	success, failure, duration prometheus.Gauge
 	failing                    atomic.Bool // the last attempt has failed
-	// neededKeep is 0, or the --bucket-keep that the oldest backup needs if the node has less.
+	// neededKeep is the --bucket-keep that the oldest backup needs, or 0 if the node's setting is already long enough.
 	neededKeep time.Duration
 }
 
@@ -70,23 +70,23 @@ func (j *job) metrics() []prometheus.Collector {
 	return []prometheus.Collector{j.success, j.failure, j.duration}
 }
 
-// oldest returns how old a backup can become before it is pruned, if none is missed.
-func (s *Schedule) oldest() time.Duration {
+// maxAge returns the maximum age that a backup reaches before it is pruned, assuming that no scheduled backup is missed.
+func (s *Schedule) maxAge() time.Duration {
 	const day = 24 * time.Hour
 	return max(time.Duration(s.Keep.Last)*s.Every, time.Duration(s.Keep.Daily)*max(day, s.Every))
 }
 
 // checkRetention warns if backups are kept for longer than the objects that they refer to. Call it before run.
 func (j *job) checkRetention(bucket *blobs.Flags) {
-	if bucket.Bucket == "" || j.oldest() <= bucket.Keep {
+	if bucket.Bucket == "" || j.maxAge() <= bucket.Keep {
 		return
 	}
-	j.neededKeep = j.oldest()
+	j.neededKeep = j.maxAge()
 	j.log.Warn("backups are kept for longer than deleted objects, so the older ones cannot be restored completely: raise --bucket-keep",
 		"bucket_keep", bucket.Keep, "oldest_backup", j.neededKeep)
 }
 
-func (j *job) findings() (list []serve.HealthIssue) {
+func (j *job) healthIssues() (list []serve.HealthIssue) {
 	if j.failing.Load() {
 		list = append(list, serve.HealthIssue{Kind: "backup_failing", Advice: "scheduled backups fail on " + serve.ThisNode +
 			": the log has the reason, such as a lack of space or permissions in --backup-dir"})
@@ -125,7 +125,7 @@ func (j *job) ours(m *format.Manifest) bool {
 	return t != nil && m != nil && m.ClusterID == t.Cluster.ID
 }
 
-// untilDue returns the time until the next backup, and updates the metric of the last one.
+// untilDue returns the time until the next backup, and updates the last-success metric.
 func (j *job) untilDue() time.Duration {
 	m := format.Newest(j.Dir)
 	if !j.ours(m) || time.Until(m.Created) > format.MaxSkew {
@@ -142,10 +142,10 @@ func (j *job) backUpIfDue(ctx context.Context) error {
 		return err
 	}
 
-	turn := flock.New(filepath.Join(j.Dir, "schedule.lock"), flock.SetFlag(os.O_RDWR|os.O_CREATE))
-	defer turn.Close()
+	lock := flock.New(filepath.Join(j.Dir, "schedule.lock"), flock.SetFlag(os.O_RDWR|os.O_CREATE))
+	defer lock.Close()
 
-	if mine, err := turn.TryLock(); !mine || j.untilDue() > 0 {
+	if locked, err := lock.TryLock(); !locked || j.untilDue() > 0 {
 		return err
 	}
 

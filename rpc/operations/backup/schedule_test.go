@@ -153,7 +153,7 @@ func TestBackupsThatOutliveTheirObjectsAreReported(t *testing.T) {
 		j := newJob(Schedule{Every: test.every, Keep: test.keep}, slog.New(slog.DiscardHandler), nil, nil)
 		j.checkRetention(&test.bucket)
 
-		got := j.findings()
+		got := j.healthIssues()
 		if (len(got) > 0) != (test.want != "") || !strings.Contains(fmt.Sprint(got), test.want) {
 			t.Errorf("%s: got the health issues %v, want %q", name, got, test.want)
 		}

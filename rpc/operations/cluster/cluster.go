@@ -66,18 +66,18 @@ func (s *service) Status(ctx context.Context, _ *pb.ClusterStatusRequest) (*pb.C
 		return nil, serve.ErrNoTopology
 	}
 
-	found, health := s.examine(ctx)
-	t := found.t
-	r := &pb.ClusterStatusResponse{
+	state, health := s.checkHealth(ctx)
+	t := state.t
+	resp := &pb.ClusterStatusResponse{
 		ClusterId: t.Cluster.ID, Epoch: uint32(t.Cluster.Epoch), Health: health,
 		Settings: &pb.ClusterSettings{
-			Replicas: uint32(t.Cluster.Replicas), RepairAfter: found.outlook.RepairAfter.Seconds(),
+			Replicas: uint32(t.Cluster.Replicas), RepairAfter: state.outlook.RepairAfter.Seconds(),
 			SplitBytes: float64(t.Cluster.AutoSplit.Size()), SplitAfter: float64(t.Cluster.AutoSplit.Busy()) / 1000,
 			LeaderZone: t.Cluster.LeaderZone,
 		},
 	}
 
-	r.Healthy = r.Health.Healthy
+	resp.Healthy = resp.Health.Healthy
 	for i := range t.Nodes {
 		n := &t.Nodes[i]
 		if n.State == catalog.Removed {
@@ -86,28 +86,28 @@ func (s *service) Status(ctx context.Context, _ *pb.ClusterStatusRequest) (*pb.C
 
 		info := nodeInfo(s.node, n)
 		switch {
-		case !found.up(n.ID):
+		case !state.up(n.ID):
 			info.State = "down"
-		case info.State == "down": // it answers, but gossip has not noticed yet
+		case info.State == "down": // it responds, but gossip has not noticed yet
 			info.State = "up"
 		}
 
-		info.Version = found.answers[n.ID].Version
-		if expiry := found.answers[n.ID].CertificateExpiry; !expiry.IsZero() {
+		info.Version = state.statuses[n.ID].Version
+		if expiry := state.statuses[n.ID].CertificateExpiry; !expiry.IsZero() {
 			info.CertificateExpiresAt = expiry.UTC().Format(time.RFC3339)
 		}
-		r.Nodes = append(r.Nodes, info)
+		resp.Nodes = append(resp.Nodes, info)
 	}
 
-	slices.SortFunc(r.Nodes, func(a, b *pb.NodeInfo) int {
+	slices.SortFunc(resp.Nodes, func(a, b *pb.NodeInfo) int {
 		return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.NodeId, b.NodeId))
 	})
 
-	for i := range found.groups {
-		g := &found.groups[i]
+	for i := range state.groups {
+		g := &state.groups[i]
 		status := g.status()
 		if status.PinnedLeader = t.PinnedLeader(g.id); g.leader != "" {
-			status.TimeOffset = new(found.timeOffset(g).Seconds())
+			status.TimeOffset = new(state.timeOffset(g).Seconds())
 		}
 
 		if i > 0 { // the catalog comes first
@@ -116,10 +116,10 @@ func (s *service) Status(ctx context.Context, _ *pb.ClusterStatusRequest) (*pb.C
 			status.Parent = t.Shards[i-1].Parent
 			status.Splitting = t.Shards[i-1].Split != nil
 		}
-		r.Shards = append(r.Shards, status)
+		resp.Shards = append(resp.Shards, status)
 	}
 
-	return r, nil
+	return resp, nil
 }
 
 // status returns the group's status for the API.
@@ -127,7 +127,7 @@ func (g *groupSurvey) status() *pb.ShardStatus {
 	r := &pb.ShardStatus{Info: &pb.ShardInfo{Shard: g.id, Leader: g.leader, Term: g.term}}
 	for _, x := range g.replicas {
 		m := &pb.ReplicaStatus{NodeId: x.node, Role: x.role, State: "unreachable"}
-		if x.answered {
+		if x.responded {
 			m.State = x.State
 			m.Term = new(uint32(x.Term))
 			m.CommitIndex = new(float64(x.Commit))
@@ -154,7 +154,7 @@ func (s *service) Health(ctx context.Context, _ *pb.ClusterHealthRequest) (*pb.C
 	if s.node.Topology() == nil {
 		return nil, serve.ErrNoTopology
 	}
-	_, health := s.examine(ctx)
+	_, health := s.checkHealth(ctx)
 	return health, nil
 }
 
@@ -162,13 +162,13 @@ func (s *service) Health(ctx context.Context, _ *pb.ClusterHealthRequest) (*pb.C
 const eventsListed = 100
 
 // Events implements the service.
-func (s *service) Events(ctx context.Context, q *pb.ClusterEventsRequest) (*pb.ClusterEventsResponse, error) {
+func (s *service) Events(ctx context.Context, req *pb.ClusterEventsRequest) (*pb.ClusterEventsResponse, error) {
 	t := s.node.Topology()
 	if t == nil {
 		return nil, serve.ErrNoTopology
 	}
 
-	limit := int(q.Limit)
+	limit := int(req.Limit)
 	switch {
 	case limit == 0:
 		limit = eventsListed
@@ -181,13 +181,13 @@ func (s *service) Events(ctx context.Context, q *pb.ClusterEventsRequest) (*pb.C
 		return nil, err
 	}
 
-	r := &pb.ClusterEventsResponse{}
+	resp := &pb.ClusterEventsResponse{}
 	for _, e := range list {
 		x := &pb.ClusterEvent{Number: uint32(e.Number), At: serve.Timestamp(e.At), Shard: e.Shard, NodeId: e.Node, What: e.What, Reason: e.Reason}
 		if e.Node != "" {
 			x.Node = nodeName(t, e.Node)
 		}
-		r.Events = append(r.Events, x)
+		resp.Events = append(resp.Events, x)
 	}
-	return r, nil
+	return resp, nil
 }

@@ -13,40 +13,40 @@ import (
 )
 
 // SkipEntry implements the service.
-func (s *service) SkipEntry(ctx context.Context, q *pb.SkipEntryRequest) (*pb.SkipEntryResponse, error) {
+func (s *service) SkipEntry(ctx context.Context, req *pb.SkipEntryRequest) (*pb.SkipEntryResponse, error) {
 	if s.node.Topology() == nil {
 		return nil, serve.ErrNoTopology
 	}
 
-	found := look(ctx, s.node)
-	i := slices.IndexFunc(found.groups, func(g groupSurvey) bool { return g.id == q.Shard })
+	state := takeSurvey(ctx, s.node)
+	i := slices.IndexFunc(state.groups, func(g groupSurvey) bool { return g.id == req.Shard })
 	if i < 0 {
-		return nil, fsm.Errorf(fsm.NotFound, "no shard %d: see holdfast cluster shards", q.Shard)
+		return nil, fsm.Errorf(fsm.NotFound, "no shard %d: see holdfast cluster shards", req.Shard)
 	}
 
-	g := &found.groups[i]
+	g := &state.groups[i]
 	fault := g.firstFault()
 	switch {
 	case fault == nil:
 		return nil, fsm.Errorf(fsm.Conflict, "no replica of %s has halted, so there is nothing to skip", groupName(g.id))
-	case fault.Index != q.Entry:
-		return nil, fsm.Errorf(fsm.Conflict, "%s has halted at entry %d, not %d", groupName(g.id), fault.Index, q.Entry)
+	case fault.Index != req.Entry:
+		return nil, fsm.Errorf(fsm.Conflict, "%s has halted at entry %d, not %d", groupName(g.id), fault.Index, req.Entry)
 	}
 
-	if why := found.whyNotSkip(g, fault, q.Gone); why != "" {
-		return nil, fsm.Errorf(fsm.Conflict, "entry %d cannot be skipped: %s", q.Entry, why)
+	if why := state.whyNotSkip(g, fault, req.Gone); why != "" {
+		return nil, fsm.Errorf(fsm.Conflict, "entry %d cannot be skipped: %s", req.Entry, why)
 	}
 
 	var gone []string
-	for _, name := range q.Gone {
-		i := slices.IndexFunc(g.replicas, func(r replicaSurvey) bool { return !r.answered && found.name(r.node) == name })
+	for _, name := range req.Gone {
+		i := slices.IndexFunc(g.replicas, func(r replicaSurvey) bool { return !r.responded && state.name(r.node) == name })
 		if i < 0 {
-			return nil, serve.Invalidf("%.64q is not a node with a silent replica of %s", name, groupName(g.id))
+			return nil, serve.Invalidf("%.64q is not a node with an unreachable replica of %s", name, groupName(g.id))
 		}
 		gone = append(gone, g.replicas[i].node)
 	}
 
-	if !q.DryRun {
+	if !req.DryRun {
 		if err := s.node.Skip(ctx, g.leader, g.id, fault.Index, gone); err != nil {
 			return nil, err
 		}
@@ -75,9 +75,9 @@ func (s *survey) whyNotSkip(g *groupSurvey, fault *fsm.Fault, gone []string) (wh
 		isMember := r.role == "voter" || r.role == "learner"
 		switch {
 		case !isMember || node.State == catalog.Removed:
-		case !r.answered && slices.Contains(gone, node.Name):
-		case !r.answered:
-			why = fmt.Sprintf("%s does not respond and may have applied it: start that node or, if it is gone for good, %s", node.Name, g.lastResort(node.Name))
+		case !r.responded && slices.Contains(gone, node.Name):
+		case !r.responded:
+			why = fmt.Sprintf("%s does not respond and may have applied it: start that node or, if it is gone for good, %s", node.Name, g.lostNodeAdvice(node.Name))
 		case r.Applied >= fault.Index:
 			return node.Name + " has applied it, and halted replicas are being rebuilt from a replica that has"
 		case r.Halted == nil:
@@ -90,8 +90,8 @@ func (s *survey) whyNotSkip(g *groupSurvey, fault *fsm.Fault, gone []string) (wh
 	return why
 }
 
-// lastResort returns advice on how to proceed if a node cannot be brought back.
-func (g *groupSurvey) lastResort(node string) string {
+// lostNodeAdvice returns advice on how to proceed if a node cannot be brought back.
+func (g *groupSurvey) lostNodeAdvice(node string) string {
 	if g.id == serve.CatalogGroup { // a removal is a command of the catalog
 		return "add --gone " + node + " to holdfast cluster skip"
 	}
@@ -116,7 +116,7 @@ func (s *survey) halts() (list []string) {
 
 		advice := cmp.Or(s.whyNotSkip(g, fault, nil), fmt.Sprintf("to go on without it, run holdfast cluster skip %d %d", g.id, fault.Index))
 		list = append(list, fmt.Sprintf("%s has halted at entry %d on %s, because %s failed (%s): %s",
-			groupName(g.id), fault.Index, listed(names), fault.Command, fault.Reason, advice))
+			groupName(g.id), fault.Index, joinNames(names), fault.Command, fault.Reason, advice))
 	}
 
 	return list

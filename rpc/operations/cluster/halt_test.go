@@ -13,9 +13,9 @@ func TestOnlyASilentNodeCanBeDeclaredGoneForASkip(t *testing.T) {
 	fault := &fsm.Fault{}
 	fault.Index = 7
 	s := &survey{t: &catalog.Topology{Nodes: []catalog.Node{{ID: "1", Name: "n1"}, {ID: "2", Name: "n2"}}}}
-	halted := replicaSurvey{node: "1", role: "voter", answered: true, ReplicaStatus: ReplicaStatus{Halted: fault}}
+	halted := replicaSurvey{node: "1", role: "voter", responded: true, ReplicaStatus: ReplicaStatus{Halted: fault}}
 	silent := replicaSurvey{node: "2", role: "voter"}
-	ahead := replicaSurvey{node: "2", role: "voter", answered: true}
+	ahead := replicaSurvey{node: "2", role: "voter", responded: true}
 	ahead.Applied = fault.Index
 
 	for _, c := range []struct {

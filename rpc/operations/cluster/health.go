@@ -60,7 +60,7 @@ func (s *survey) health(warnings []serve.HealthIssue) *pb.ClusterHealth {
 	add("peer_unreachable", false, s.cutOffNodes())
 	add("disk_full", unneeded, s.fullDisks())
 	add("disk_hangs", unneeded, s.hangingDisks())
-	add("replica_behind", unneeded, s.behind())
+	add("replica_behind", unneeded, s.laggingNodes())
 
 	if len(h.Findings) == 0 && !unneeded {
 		add("replicas_missing", false, s.incomplete())
@@ -71,7 +71,7 @@ func (s *survey) health(warnings []serve.HealthIssue) *pb.ClusterHealth {
 	add("certificate_expired", false, s.expiredCertificates())
 	add("settings_differ", false, s.differentSettings())
 
-	if unneeded { // otherwise it is plain why a zone may not fail
+	if unneeded { // otherwise the issues above already explain the risk
 		add("zone_at_risk", !s.outlook.ZonesSuffice, s.zoneAtRisk())
 	}
 
@@ -100,7 +100,7 @@ func (s *survey) lostMajorities() []string {
 	var groups []uint32
 	var missing []string
 	for i := range s.groups {
-		if silent := s.silent(&s.groups[i]); s.groups[i].lost(len(silent)) {
+		if silent := s.unreachableVoters(&s.groups[i]); s.groups[i].losesQuorum(len(silent)) {
 			groups = append(groups, s.groups[i].id)
 			missing = append(missing, silent...)
 		}
@@ -111,11 +111,11 @@ func (s *survey) lostMajorities() []string {
 	}
 
 	slices.Sort(missing)
-	return []string{fmt.Sprintf("no majority of voters in %s: start %s again; if that is impossible, see holdfast cluster recover --help", groupNames(groups), listed(slices.Compact(missing)))}
+	return []string{fmt.Sprintf("no majority of voters in %s: start %s again; if that is impossible, see holdfast cluster recover --help", groupNames(groups), joinNames(slices.Compact(missing)))}
 }
 
-// silent returns the names of nodes that have a voter of the group and do not respond.
-func (s *survey) silent(g *groupSurvey) (names []string) {
+// unreachableVoters returns the names of nodes that have a voter of the group and do not respond.
+func (s *survey) unreachableVoters(g *groupSurvey) (names []string) {
 	for _, r := range g.replicas {
 		if r.role == "voter" && !s.up(r.node) {
 			names = append(names, s.name(r.node))
@@ -124,8 +124,8 @@ func (s *survey) silent(g *groupSurvey) (names []string) {
 	return names
 }
 
-// lost reports whether the group loses its quorum if the given number of voters are unreachable.
-func (g *groupSurvey) lost(silent int) bool {
+// losesQuorum reports whether the group loses its quorum if the given number of voters are unreachable.
+func (g *groupSurvey) losesQuorum(silent int) bool {
 	return g.voters > 0 && g.voters-silent < majority(g.voters)
 }
 
@@ -133,7 +133,7 @@ func (g *groupSurvey) lost(silent int) bool {
 func (s *survey) elections() []string {
 	var groups []uint32
 	for i := range s.groups {
-		if g := &s.groups[i]; g.leader == "" && !g.lost(len(s.silent(g))) {
+		if g := &s.groups[i]; g.leader == "" && !g.losesQuorum(len(s.unreachableVoters(g))) {
 			groups = append(groups, g.id)
 		}
 	}
@@ -159,7 +159,7 @@ func (s *survey) downNodes() []string {
 			since = "has been down for " + rounded(away)
 		}
 
-		advice := fmt.Sprintf("%s %s: %s", n.Name, since, s.fate(n, away))
+		advice := fmt.Sprintf("%s %s: %s", n.Name, since, s.downNodeAdvice(n, away))
 		if !s.unseen[n.ID] {
 			advice += fmt.Sprintf(". If it is running, check that its --peer %s can be reached", n.Peer)
 		}
@@ -169,15 +169,15 @@ func (s *survey) downNodes() []string {
 	return list
 }
 
-// fate says what will happen to the replicas of a node that is down, and what to do.
-func (s *survey) fate(n *catalog.Node, away time.Duration) string {
+// downNodeAdvice describes what will happen to the replicas of a node that is down, and what the operator should do.
+func (s *survey) downNodeAdvice(n *catalog.Node, away time.Duration) string {
 	remove := "holdfast cluster remove " + n.Name
 	switch {
 	case !s.hasReplicas(n.ID):
 		return "the cluster does not need its data; start it again or remove it with " + remove
 	case s.neededForMajority(n.Name):
 		return "start it again with its data; a node with an empty data directory cannot restore a majority"
-	case s.takers() < s.t.Cluster.Replicas:
+	case s.eligibleNodes() < s.t.Cluster.Replicas:
 		return "no other node can take its replicas; start it again. If its data is gone, start it with --join, its name and an empty data directory"
 	case n.State == catalog.Draining:
 		return "its replicas are being replaced"
@@ -195,7 +195,7 @@ func (s *survey) fate(n *catalog.Node, away time.Duration) string {
 // neededForMajority reports whether the named node is an unreachable voter of a group that has lost its quorum.
 func (s *survey) neededForMajority(name string) bool {
 	for i := range s.groups {
-		if silent := s.silent(&s.groups[i]); s.groups[i].lost(len(silent)) && slices.Contains(silent, name) {
+		if silent := s.unreachableVoters(&s.groups[i]); s.groups[i].losesQuorum(len(silent)) && slices.Contains(silent, name) {
 			return true
 		}
 	}
@@ -222,11 +222,11 @@ func (s *survey) hasReplicas(node string) bool {
 	})
 }
 
-// takers returns the number of reachable nodes that have replicas or are eligible for them.
-func (s *survey) takers() int {
+// eligibleNodes returns the number of reachable nodes that have replicas or are eligible for them.
+func (s *survey) eligibleNodes() int {
 	count := 0
 	for i := range s.t.Nodes {
-		if n := &s.t.Nodes[i]; n.State == catalog.Active && s.up(n.ID) && (!s.answers[n.ID].DiskFull || s.hasReplicas(n.ID)) {
+		if n := &s.t.Nodes[i]; n.State == catalog.Active && s.up(n.ID) && (!s.statuses[n.ID].DiskFull || s.hasReplicas(n.ID)) {
 			count++
 		}
 	}
@@ -254,11 +254,11 @@ func (s *survey) tooFewNodes() []string {
 func (s *survey) fullDisks() []string {
 	var list []string
 	for i := range s.t.Nodes {
-		if n := &s.t.Nodes[i]; s.answers[n.ID].DiskFull {
+		if n := &s.t.Nodes[i]; s.statuses[n.ID].DiskFull {
 			list = append(list, fmt.Sprintf("the disk of %s is nearly full, so new data may be rejected: delete data or add disk space", n.Name))
-		} else if s.answers[n.ID].DiskLow {
+		} else if s.statuses[n.ID].DiskLow {
 			list = append(list, fmt.Sprintf("the disk of %s is low on space, so tasks, links and other bulk data may be rejected: delete data or add disk space", n.Name))
-		} else if s.answers[n.ID].DiskTight {
+		} else if s.statuses[n.ID].DiskTight {
 			list = append(list, fmt.Sprintf("the disk of %s is filling up, so events and uploads without an API key may be rejected: delete data or add disk space", n.Name))
 		}
 	}
@@ -284,7 +284,7 @@ func (s *survey) heldDeliveries() []string {
 // this, because nodes with expired certificates still vote.
 func (s *survey) spareForClients() int {
 	usable := 0
-	for _, status := range s.answers {
+	for _, status := range s.statuses {
 		if !status.CertificateExpired {
 			usable++
 		}
@@ -305,15 +305,15 @@ func (s *survey) certificateAdvice(verb string, matches func(left time.Duration)
 	var list []string
 	for i := range s.t.Nodes {
 		n := &s.t.Nodes[i]
-		if expiry := s.answers[n.ID].CertificateExpiry; !expiry.IsZero() && matches(time.Until(expiry)) {
+		if expiry := s.statuses[n.ID].CertificateExpiry; !expiry.IsZero() && matches(time.Until(expiry)) {
 			list = append(list, fmt.Sprintf("a certificate of %s %s at %s: replace the file that its log names", n.Name, verb, expiry.UTC().Format(time.RFC3339)))
 		}
 	}
 	return list
 }
 
-// behind returns advice about nodes whose voters lag too far behind the leader.
-func (s *survey) behind() []string {
+// laggingNodes returns advice about nodes whose voters lag too far behind the leader.
+func (s *survey) laggingNodes() []string {
 	lags := make(map[string][]uint64) // by node id
 	for _, g := range s.groups {
 		for _, r := range g.replicas {
@@ -359,13 +359,13 @@ func groupNames(ids []uint32) string {
 	case 1:
 		parts = append(parts, "shard "+shards[0])
 	default:
-		parts = append(parts, "shards "+listed(shards))
+		parts = append(parts, "shards "+joinNames(shards))
 	}
 	return strings.Join(parts, " and ")
 }
 
-// listed joins names for use in a sentence. If there are more than four, it returns three and the number of the others.
-func listed(names []string) string {
+// joinNames joins names for use in a sentence. If there are more than four, it returns three and the number of the others.
+func joinNames(names []string) string {
 	const most = 4
 	if len(names) > most {
 		names = append(slices.Clone(names[:most-1]), fmt.Sprintf("%d more", len(names)-most+1))

@@ -14,20 +14,20 @@ import (
 // This file implements the operations that control leader placement.
 
 // TransferLeader implements the service.
-func (s *service) TransferLeader(ctx context.Context, q *pb.TransferLeaderRequest) (*pb.TransferLeaderResponse, error) {
+func (s *service) TransferLeader(ctx context.Context, req *pb.TransferLeaderRequest) (*pb.TransferLeaderResponse, error) {
 	t := s.node.Topology()
 	switch {
 	case t == nil:
 		return nil, serve.ErrNoTopology
-	case q.Shard != serve.CatalogGroup && !serve.HasShard(t, q.Shard):
-		return nil, fsm.Errorf(fsm.NotFound, "no shard %d", q.Shard)
-	case q.Release && q.Node != "":
+	case req.Shard != serve.CatalogGroup && !serve.HasShard(t, req.Shard):
+		return nil, fsm.Errorf(fsm.NotFound, "no shard %d", req.Shard)
+	case req.Release && req.Node != "":
 		return nil, serve.Invalidf("release cannot be combined with a node")
-	case q.Release:
-		return &pb.TransferLeaderResponse{}, s.pin(ctx, q.Shard, "")
+	case req.Release:
+		return &pb.TransferLeaderResponse{}, s.pin(ctx, req.Shard, "")
 	}
 
-	n, err := member(t, q.Node)
+	n, err := member(t, req.Node)
 	if err != nil {
 		return nil, err
 	}
@@ -35,12 +35,12 @@ func (s *service) TransferLeader(ctx context.Context, q *pb.TransferLeaderReques
 		return nil, fsm.Errorf(fsm.Conflict, "%[1]s is drained: run holdfast cluster undrain %[1]s first", n.Name)
 	}
 
-	err = s.node.Transfer(ctx, q.Shard, n.ID)
-	if err != nil && serve.KindOf(err) == serve.Internal { // the leader refused and says why
+	err = s.node.Transfer(ctx, req.Shard, n.ID)
+	if err != nil && serve.KindOf(err) == serve.Internal { // the leader rejected the transfer and gave a reason
 		err = fsm.Errorf(fsm.Conflict, "%v", err)
 	}
-	if err == nil && t.Level() >= fsm.HealthLevel { // a new leader waits some seconds before it hands over, so this is in time
-		err = s.pin(ctx, q.Shard, n.ID)
+	if err == nil && t.Level() >= fsm.HealthLevel { // a new leader waits some seconds before it hands over, so the pin takes effect first
+		err = s.pin(ctx, req.Shard, n.ID)
 	}
 	if err != nil {
 		return nil, err
@@ -71,13 +71,13 @@ func (s *service) placeLeaders(ctx context.Context, call fsm.Call, made func(*ca
 }
 
 // drainLeaders keeps a node from leading. No replica moves, so the plan has no steps for it.
-func (s *service) drainLeaders(ctx context.Context, q *pb.DrainRequest) (*pb.PlacementPlan, error) {
+func (s *service) drainLeaders(ctx context.Context, req *pb.DrainRequest) (*pb.PlacementPlan, error) {
 	t := s.node.Topology()
 	if t == nil {
 		return nil, serve.ErrNoTopology
 	}
 
-	n, err := member(t, q.Node)
+	n, err := member(t, req.Node)
 	if err != nil {
 		return nil, err
 	}
@@ -88,12 +88,12 @@ func (s *service) drainLeaders(ctx context.Context, q *pb.DrainRequest) (*pb.Pla
 	}
 
 	for i := range t.Shards {
-		if x := &t.Shards[i]; has(x, n.ID) && !slices.ContainsFunc(x.Replicas, mayLead) {
+		if x := &t.Shards[i]; hasReplicaOn(x, n.ID) && !slices.ContainsFunc(x.Replicas, mayLead) {
 			return nil, fsm.Errorf(fsm.Conflict, "no other node may lead shard %d: undrain one, or add replicas first", x.ID)
 		}
 	}
 
-	if !q.DryRun {
+	if !req.DryRun {
 		err = s.setNoLeaders(ctx, n.ID, true)
 	}
 	return &pb.PlacementPlan{}, err
@@ -107,22 +107,22 @@ func (s *service) setNoLeaders(ctx context.Context, nodeID string, drained bool)
 	})
 }
 
-func (s *service) setLeaderZone(ctx context.Context, q *pb.ConfigureRequest) (*pb.PlacementPlan, error) {
+func (s *service) setLeaderZone(ctx context.Context, req *pb.ConfigureRequest) (*pb.PlacementPlan, error) {
 	t := s.node.Topology()
-	zone := q.GetLeaderZone()
+	zone := req.GetLeaderZone()
 	switch {
 	case t == nil:
 		return nil, serve.ErrNoTopology
-	case q.Replicas != nil || q.RepairAfter != nil || q.SplitBytes != nil || q.SplitAfter != nil:
+	case req.Replicas != nil || req.RepairAfter != nil || req.SplitBytes != nil || req.SplitAfter != nil:
 		return nil, serve.Invalidf("leader_zone cannot be combined with other settings")
 	case zone != "" && !slices.ContainsFunc(t.Nodes, func(n catalog.Node) bool { return n.Zone == zone && n.State != catalog.Removed }):
 		return nil, fsm.Errorf(fsm.NotFound, "no node has the zone %.64q: see holdfast cluster nodes", zone)
 	}
 
-	if groups := look(ctx, s.node).unableToLeadIn(zone); zone != "" && len(groups) > 0 {
+	if groups := takeSurvey(ctx, s.node).unableToLeadIn(zone); zone != "" && len(groups) > 0 {
 		serve.Warnf(ctx, "zone %q has no voter that may lead %s, so other zones do: give the cluster as many replicas as it has zones, and undrain its nodes", zone, groupNames(groups))
 	}
-	if q.DryRun {
+	if req.DryRun {
 		return &pb.PlacementPlan{}, nil
 	}
 
@@ -135,7 +135,7 @@ func (s *service) setLeaderZone(ctx context.Context, q *pb.ConfigureRequest) (*p
 	return &pb.PlacementPlan{}, s.placeLeaders(ctx, call, func(t *catalog.Topology) bool { return t.Cluster.LeaderZone == zone })
 }
 
-// unableToLeadIn returns the groups that have no voter in a zone that may lead.
+// unableToLeadIn returns the groups that have no voter in the zone that is eligible to lead.
 func (s *survey) unableToLeadIn(zone string) (groups []uint32) {
 	mayLead := func(r replicaSurvey) bool {
 		n, _ := s.t.Node(r.node)

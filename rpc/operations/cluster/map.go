@@ -15,17 +15,17 @@ func (s *service) ClusterMap(context.Context, *pb.ClusterMapRequest) (*pb.Cluste
 		return nil, serve.ErrNoTopology
 	}
 
-	r := &pb.ClusterMapResponse{ClusterId: t.Cluster.ID, Epoch: t.Cluster.Epoch}
+	resp := &pb.ClusterMapResponse{ClusterId: t.Cluster.ID, Epoch: t.Cluster.Epoch}
 	for i := range t.Nodes {
 		if t.Nodes[i].State != catalog.Removed {
-			r.Nodes = append(r.Nodes, nodeInfo(s.node, &t.Nodes[i]))
+			resp.Nodes = append(resp.Nodes, nodeInfo(s.node, &t.Nodes[i]))
 		}
 	}
 
 	for i := range t.Shards {
-		r.Shards = append(r.Shards, shardInfo(s.node, &t.Shards[i]))
+		resp.Shards = append(resp.Shards, shardInfo(s.node, &t.Shards[i]))
 	}
-	return r, nil
+	return resp, nil
 }
 
 func nodeInfo(n Node, c *catalog.Node) *pb.NodeInfo {

@@ -25,7 +25,7 @@ type Node interface {
 	Transfer(ctx context.Context, group uint32, nodeID string) error
 	// Skip resumes a group by skipping the command at which all its replicas have halted. leader is a node id.
 	Skip(ctx context.Context, leader string, group uint32, index uint64, gone []string) error
-	// ResetTime sets the time of a group to the clock of its leader, which is the id of a node.
+	// ResetTime sets the time of a group to its leader's clock. leader is a node id.
 	ResetTime(ctx context.Context, leader string, group uint32) error
 	Placement
 	Machine
@@ -69,9 +69,9 @@ type Step struct {
 	Reason  string
 }
 
-// Outlook says which nodes are down, and whether they will be replaced.
+// Outlook describes which nodes are down, and whether they will be replaced.
 type Outlook struct {
-	// Away is how long each dead node has not been seen, by node id. Nodes that are alive are missing.
+	// Away maps the id of each dead node to the time since it was last seen.
 	Away map[string]time.Duration
 	// RepairAfter is how long a node may be down before its replicas are replaced. 0 means that they are never
 	// replaced.
@@ -101,10 +101,10 @@ type NodeStatus struct {
 	Level int
 	// DiskHangs is true while a disk write has been stalled for several seconds.
 	DiskHangs bool
-	// SlowSync is the usual duration of a write to its disk if that is slow, and otherwise 0.
+	// SlowSync is the typical latency of a disk write if the disk is slow, and 0 otherwise.
 	SlowSync time.Duration
-	// ClockAhead is how far its clock is ahead of a majority's, or 0 if it is right. ClockDisputed is true if it differs from
-	// others and there is no such majority.
+	// ClockAhead is how far the node's clock is ahead of the majority's clocks, or 0 if it agrees with them. ClockDisputed is true
+	// if the clock differs from others and no majority agrees on the time.
 	ClockAhead    time.Duration
 	ClockDisputed bool
 	// Silent is the result of Node.Silent.

@@ -44,26 +44,26 @@ func member(t *catalog.Topology, nameOrID string) (catalog.Node, error) {
 }
 
 // Drain implements the service.
-func (s *service) Drain(ctx context.Context, q *pb.DrainRequest) (*pb.PlacementPlan, error) {
-	if q.Leaders {
-		return s.drainLeaders(ctx, q)
+func (s *service) Drain(ctx context.Context, req *pb.DrainRequest) (*pb.PlacementPlan, error) {
+	if req.Leaders {
+		return s.drainLeaders(ctx, req)
 	}
 
 	if s.node.Topology() != nil { // a script may drain a node right after it was started, while it is still joining
 		s.waitForChange(ctx, func(t *catalog.Topology) bool {
-			n, err := member(t, q.Node)
+			n, err := member(t, req.Node)
 			return err != nil || n.State != catalog.Joining
 		})
 	}
 
-	return s.setNode(ctx, q.Node, catalog.Draining, q.DryRun, func(t *catalog.Topology, n catalog.Node, steps []Step) error {
+	return s.setNode(ctx, req.Node, catalog.Draining, req.DryRun, func(t *catalog.Topology, n catalog.Node, steps []Step) error {
 		if n.State == catalog.Joining { // the catalog's leader is about to make it active, which would undo this
 			return fsm.Errorf(fsm.Conflict, "%s is still joining: try again in a few seconds", n.Name)
 		}
 
 		left := 0
 		for i := range t.Shards {
-			if has(&t.Shards[i], n.ID) && !slices.ContainsFunc(steps, func(x Step) bool {
+			if hasReplicaOn(&t.Shards[i], n.ID) && !slices.ContainsFunc(steps, func(x Step) bool {
 				return x.Shard == t.Shards[i].ID && ((x.Remove && x.Node == n.ID) || x.Instead == n.ID)
 			}) {
 				left++
@@ -79,21 +79,21 @@ func (s *service) Drain(ctx context.Context, q *pb.DrainRequest) (*pb.PlacementP
 	})
 }
 
-func has(s *catalog.Shard, node string) bool {
+func hasReplicaOn(s *catalog.Shard, node string) bool {
 	return slices.ContainsFunc(s.Replicas, func(r catalog.Replica) bool { return r.Node == node && r.Role != catalog.Leaving })
 }
 
 // Undrain implements the service.
-func (s *service) Undrain(ctx context.Context, q *pb.UndrainRequest) (*pb.PlacementPlan, error) {
-	if t := s.node.Topology(); t != nil && !q.DryRun {
-		if n, err := member(t, q.Node); err == nil && n.NoLeaders {
+func (s *service) Undrain(ctx context.Context, req *pb.UndrainRequest) (*pb.PlacementPlan, error) {
+	if t := s.node.Topology(); t != nil && !req.DryRun {
+		if n, err := member(t, req.Node); err == nil && n.NoLeaders {
 			if err := s.setNoLeaders(ctx, n.ID, false); err != nil {
 				return nil, err
 			}
 		}
 	}
 
-	return s.setNode(ctx, q.Node, catalog.Active, q.DryRun, func(_ *catalog.Topology, n catalog.Node, _ []Step) error {
+	return s.setNode(ctx, req.Node, catalog.Active, req.DryRun, func(_ *catalog.Topology, n catalog.Node, _ []Step) error {
 		if n.State == catalog.Joining {
 			return fsm.Errorf(fsm.Conflict, "%s is still joining: it can get replicas when it has the catalog", n.Name)
 		}
@@ -102,13 +102,13 @@ func (s *service) Undrain(ctx context.Context, q *pb.UndrainRequest) (*pb.Placem
 }
 
 // RemoveNode implements the service.
-func (s *service) RemoveNode(ctx context.Context, q *pb.RemoveNodeRequest) (*pb.PlacementPlan, error) {
-	return s.change(ctx, q.DryRun, func(t *catalog.Topology) (operation, error) {
-		n, err := member(t, q.Node)
+func (s *service) RemoveNode(ctx context.Context, req *pb.RemoveNodeRequest) (*pb.PlacementPlan, error) {
+	return s.change(ctx, req.DryRun, func(t *catalog.Topology) (operation, error) {
+		n, err := member(t, req.Node)
 		if err == nil {
-			err = s.node.MayRemove(n.ID, q.Force)
+			err = s.node.MayRemove(n.ID, req.Force)
 		}
-		return s.nodeChange(n.ID, catalog.Removed, q.Force), err
+		return s.nodeChange(n.ID, catalog.Removed, req.Force), err
 	}, nil)
 }
 
@@ -120,24 +120,24 @@ func (s *service) setNode(ctx context.Context, node string, to catalog.NodeState
 			err = fsm.Errorf(fsm.NotFound, "no node %q: it was removed", node)
 		}
 		c := s.nodeChange(n.ID, to, false)
-		c.undo = func(ctx context.Context) error { return s.node.SetNode(ctx, n.ID, n.State, false, together) }
+		c.undo = func(ctx context.Context) error { return s.node.SetNode(ctx, n.ID, n.State, false, reasonConflict) }
 		return c, err
 	}, func(t *catalog.Topology, steps []Step) error { return check(t, n, steps) })
 }
 
 // operation is a change of the cluster.
 type operation struct {
-	on   func(*catalog.Topology)      // makes the change in a copy of the topology
-	made func(*catalog.Topology) bool // reports whether a topology has the change
-	do   func(context.Context) error
-	undo func(context.Context) error
+	simulate func(*catalog.Topology)      // makes the change in a copy of the topology
+	made     func(*catalog.Topology) bool // reports whether a topology has the change
+	do       func(context.Context) error
+	undo     func(context.Context) error
 }
 
-const together = "it conflicts with a change that another operator made at the same time"
+const reasonConflict = "it conflicts with a change that another operator made at the same time"
 
 func (s *service) nodeChange(id string, to catalog.NodeState, force bool) operation {
 	return operation{
-		on: func(t *catalog.Topology) {
+		simulate: func(t *catalog.Topology) {
 			for i := range t.Nodes {
 				if t.Nodes[i].ID == id {
 					t.Nodes[i].State = to
@@ -168,7 +168,7 @@ func (s *service) change(ctx context.Context, dryRun bool, prepare func(*catalog
 		return nil, err
 	}
 
-	steps := s.node.Forecast(c.on)
+	steps := s.node.Forecast(c.simulate)
 	if check != nil {
 		if err := check(t, steps); err != nil {
 			return nil, err
@@ -182,8 +182,8 @@ func (s *service) change(ctx context.Context, dryRun bool, prepare func(*catalog
 
 		s.waitForChange(ctx, c.made)
 		if check != nil {
-			if refused := check(s.node.Topology(), s.node.Forecast(nil)); refused != nil {
-				return nil, cmp.Or(c.undo(ctx), refused)
+			if rejected := check(s.node.Topology(), s.node.Forecast(nil)); rejected != nil {
+				return nil, cmp.Or(c.undo(ctx), rejected)
 			}
 		}
 	}
@@ -249,14 +249,14 @@ func (s *service) Plan(context.Context, *pb.PlanRequest) (*pb.PlacementPlan, err
 const maxRepairAfter = 366 * 24 * 60 * 60
 
 // Configure implements the service.
-func (s *service) Configure(ctx context.Context, q *pb.ConfigureRequest) (*pb.PlacementPlan, error) {
-	if q.LeaderZone != nil {
-		return s.setLeaderZone(ctx, q)
+func (s *service) Configure(ctx context.Context, req *pb.ConfigureRequest) (*pb.PlacementPlan, error) {
+	if req.LeaderZone != nil {
+		return s.setLeaderZone(ctx, req)
 	}
 
-	return s.change(ctx, q.DryRun, func(t *catalog.Topology) (operation, error) {
-		settings, err := settingsOf(t, q)
-		before := catalog.SetCluster{Replicas: t.Cluster.Replicas, RepairAfter: t.Cluster.RepairAfter, AutoSplit: t.Cluster.AutoSplit, Reason: together}
+	return s.change(ctx, req.DryRun, func(t *catalog.Topology) (operation, error) {
+		settings, err := settingsOf(t, req)
+		before := catalog.SetCluster{Replicas: t.Cluster.Replicas, RepairAfter: t.Cluster.RepairAfter, AutoSplit: t.Cluster.AutoSplit, Reason: reasonConflict}
 
 		on := func(t *catalog.Topology) {
 			if settings.Replicas != 0 {
@@ -270,7 +270,7 @@ func (s *service) Configure(ctx context.Context, q *pb.ConfigureRequest) (*pb.Pl
 		}
 
 		return operation{
-			on: on,
+			simulate: on,
 			made: func(t *catalog.Topology) bool {
 				next := *t
 				on(&next)
@@ -283,15 +283,15 @@ func (s *service) Configure(ctx context.Context, q *pb.ConfigureRequest) (*pb.Pl
 			undo: func(ctx context.Context) error { return s.node.Configure(ctx, before) },
 		}, err
 	}, func(t *catalog.Topology, _ []Step) error {
-		if q.Replicas == nil {
+		if req.Replicas == nil {
 			return nil
 		}
-		return roomFor(t, int(*q.Replicas))
+		return checkEnoughNodes(t, int(*req.Replicas))
 	})
 }
 
-// roomFor returns an error if there are fewer nodes than replicas.
-func roomFor(t *catalog.Topology, replicas int) error {
+// checkEnoughNodes returns an error if there are fewer nodes than replicas.
+func checkEnoughNodes(t *catalog.Topology, replicas int) error {
 	nodes := 0
 	for _, n := range t.Nodes {
 		if n.State == catalog.Active {
@@ -306,18 +306,18 @@ func roomFor(t *catalog.Topology, replicas int) error {
 }
 
 // settingsOf validates new settings and describes the change in their Reason.
-func settingsOf(t *catalog.Topology, q *pb.ConfigureRequest) (catalog.SetCluster, error) {
+func settingsOf(t *catalog.Topology, req *pb.ConfigureRequest) (catalog.SetCluster, error) {
 	var c catalog.SetCluster
-	if q.Replicas != nil {
-		c.Replicas = int(*q.Replicas)
+	if req.Replicas != nil {
+		c.Replicas = int(*req.Replicas)
 		if c.Replicas < 1 || c.Replicas > catalog.MaxReplicas {
 			return c, serve.Invalidf("replicas is %d: use 1 to %d", c.Replicas, catalog.MaxReplicas)
 		}
 		c.Reason = fmt.Sprintf("%s instead of %d", plural(c.Replicas, "replica", "replicas"), t.Cluster.Replicas)
 	}
 
-	if q.RepairAfter != nil {
-		seconds := *q.RepairAfter
+	if req.RepairAfter != nil {
+		seconds := *req.RepairAfter
 		switch {
 		case !(seconds == 0 || (seconds >= 1 && seconds <= maxRepairAfter)): // NaN is neither
 			return c, serve.Invalidf("repair_after is %v: use 0 for never, or 1 to %d seconds", seconds, maxRepairAfter)
@@ -337,7 +337,7 @@ func settingsOf(t *catalog.Topology, q *pb.ConfigureRequest) (catalog.SetCluster
 		c.Reason += reason
 	}
 
-	if err := addSplitSettings(&c, q); err != nil {
+	if err := addSplitSettings(&c, req); err != nil {
 		return c, err
 	}
 	if c.Reason == "" {

@@ -14,42 +14,42 @@ import (
 )
 
 // SplitShard implements the service.
-func (s *service) SplitShard(ctx context.Context, q *pb.SplitShardRequest) (*pb.SplitShardResponse, error) {
+func (s *service) SplitShard(ctx context.Context, req *pb.SplitShardRequest) (*pb.SplitShardResponse, error) {
 	if s.node.Topology() == nil {
 		return nil, serve.ErrNoTopology
 	}
 
 	// Clients expect retries to be safe, but the request is idempotent only if it sets last_slot.
-	if !q.DryRun && q.LastSlot == nil && serve.IdempotencyKey(ctx) != "" {
+	if !req.DryRun && req.LastSlot == nil && serve.IdempotencyKey(ctx) != "" {
 		return nil, serve.Invalidf("an idempotency key does not keep a retry from splitting the shard again: also send last_slot, which dry_run returns")
 	}
 
-	found := look(ctx, s.node)
-	shard, err := found.splittable(q)
-	if err != nil && s.catchUp(ctx, found.t.Cluster.Epoch) { // the refusal may come from an old copy of the catalog
-		shard, err = look(ctx, s.node).splittable(q)
+	state := takeSurvey(ctx, s.node)
+	shard, err := state.splittable(req)
+	if err != nil && s.catchUp(ctx, state.t.Cluster.Epoch) { // the error may come from a stale copy of the catalog
+		shard, err = takeSurvey(ctx, s.node).splittable(req)
 	}
 	if err != nil {
 		return nil, err
 	}
 
-	r := &pb.SplitShardResponse{Shard: shard.ID, FirstSlot: uint32(shard.First), SplitSlot: uint32(shard.Middle()), LastSlot: uint32(shard.Last)}
-	if q.DryRun {
-		return r, nil
+	resp := &pb.SplitShardResponse{Shard: shard.ID, FirstSlot: uint32(shard.First), SplitSlot: uint32(shard.Middle()), LastSlot: uint32(shard.Last)}
+	if req.DryRun {
+		return resp, nil
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
 	defer cancel()
 
-	if r.NewShard, err = s.node.SplitSlots(ctx, shard.ID, shard.Slots(), "asked by "+serve.Actor(ctx)); r.NewShard == 0 {
+	if resp.NewShard, err = s.node.SplitSlots(ctx, shard.ID, shard.Slots(), "asked by "+serve.Actor(ctx)); resp.NewShard == 0 {
 		return nil, err
 	}
 
-	r.Finished = err == nil
-	return r, nil
+	resp.Finished = err == nil
+	return resp, nil
 }
 
-// catchUp waits until this node knows all changes of the topology so far, and reports whether there are any after an epoch.
+// catchUp waits until this node's topology is up to date, and reports whether it is newer than the known epoch.
 func (s *service) catchUp(ctx context.Context, known uint64) bool {
 	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
 	defer cancel()
@@ -64,36 +64,36 @@ func (s *service) catchUp(ctx context.Context, known uint64) bool {
 }
 
 // splittable returns the requested shard, or the reason why it cannot split now.
-func (s *survey) splittable(q *pb.SplitShardRequest) (*catalog.Shard, error) {
-	i := slices.IndexFunc(s.t.Shards, func(x catalog.Shard) bool { return x.ID == q.Shard })
+func (s *survey) splittable(req *pb.SplitShardRequest) (*catalog.Shard, error) {
+	i := slices.IndexFunc(s.t.Shards, func(x catalog.Shard) bool { return x.ID == req.Shard })
 	switch {
-	case q.Shard == serve.CatalogGroup:
+	case req.Shard == serve.CatalogGroup:
 		return nil, serve.Invalidf("shard 0 is the catalog, which cannot split")
 	case i < 0:
-		return nil, fsm.Errorf(fsm.NotFound, "no shard %d: see holdfast cluster shards", q.Shard)
-	case q.LastSlot != nil && *q.LastSlot != uint32(s.t.Shards[i].Last):
-		return nil, fsm.Errorf(fsm.Conflict, "the last slot of shard %d is %d, not %d: it may have been split already", q.Shard, s.t.Shards[i].Last, *q.LastSlot)
+		return nil, fsm.Errorf(fsm.NotFound, "no shard %d: see holdfast cluster shards", req.Shard)
+	case req.LastSlot != nil && *req.LastSlot != uint32(s.t.Shards[i].Last):
+		return nil, fsm.Errorf(fsm.Conflict, "the last slot of shard %d is %d, not %d: it may have been split already", req.Shard, s.t.Shards[i].Last, *req.LastSlot)
 	case len(s.t.Shards) >= catalog.MaxShards:
 		return nil, fsm.Errorf(fsm.Conflict, "a cluster has at most %d shards", catalog.MaxShards)
 	case s.restore.Phase != fsm.Idle:
 		return nil, fsm.Errorf(fsm.Conflict, "a restore is unfinished: wait for it, run it again, or undo it with holdfast backup abort")
 	}
 
-	if g := &s.groups[i+1]; g.lost(len(s.silent(g))) {
-		return nil, fsm.Errorf(fsm.Conflict, "shard %d has no majority: see holdfast cluster health", q.Shard)
+	if g := &s.groups[i+1]; g.losesQuorum(len(s.unreachableVoters(g))) {
+		return nil, fsm.Errorf(fsm.Conflict, "shard %d has no majority: see holdfast cluster health", req.Shard)
 	}
 
 	shard := &s.t.Shards[i]
 	for _, r := range shard.Replicas {
-		if s.answers[r.Node].DiskFull {
+		if s.statuses[r.Node].DiskFull {
 			return nil, fsm.Errorf(fsm.Conflict, "the disk of %s is nearly full, and a split rewrites half of the shard: add disk space first", s.name(r.Node))
 		}
 	}
 
 	for _, r := range s.groups[i+1].replicas {
 		// All rows may be in the upper half, and their old copies remain until compactions remove them.
-		if spare := s.answers[r.node].DiskSpare; spare != nil && *spare < r.SizeBytes {
-			return nil, fsm.Errorf(fsm.Conflict, "the disk of %s has too little free space for a copy of shard %d: add at least %d MiB first", s.name(r.node), q.Shard, (r.SizeBytes-*spare)>>20+1)
+		if spare := s.statuses[r.node].DiskSpare; spare != nil && *spare < r.SizeBytes {
+			return nil, fsm.Errorf(fsm.Conflict, "the disk of %s has too little free space for a copy of shard %d: add at least %d MiB first", s.name(r.node), req.Shard, (r.SizeBytes-*spare)>>20+1)
 		}
 	}
 	return shard, shard.MaySplit()
@@ -109,16 +109,16 @@ func unfinishedSplits(t *catalog.Topology) (list []string) {
 	return list
 }
 
-// Bounds of the settings for automatic splits. The minimums keep a forgotten unit from creating hundreds of shards.
+// Bounds of the settings for automatic splits. The minimums keep a value without a unit from creating hundreds of shards.
 const (
 	minSplitBytes, maxSplitBytes = 64 << 20, 1 << 50
 	minSplitAfter, maxSplitAfter = 60, 24 * 60 * 60
 )
 
 // addSplitSettings validates the settings for automatic splits and adds them to c.
-func addSplitSettings(c *catalog.SetCluster, q *pb.ConfigureRequest) error {
-	switch size := q.GetSplitBytes(); {
-	case q.SplitBytes == nil:
+func addSplitSettings(c *catalog.SetCluster, req *pb.ConfigureRequest) error {
+	switch size := req.GetSplitBytes(); {
+	case req.SplitBytes == nil:
 	case size == 0:
 		c.AutoSplit.Bytes = -1
 		c.Reason += ", splits by size off"
@@ -129,8 +129,8 @@ func addSplitSettings(c *catalog.SetCluster, q *pb.ConfigureRequest) error {
 		return serve.Invalidf("split_bytes is %.0f: use 0 for never, or 64 MiB to 1 PiB", size)
 	}
 
-	switch seconds := q.GetSplitAfter(); {
-	case q.SplitAfter == nil:
+	switch seconds := req.GetSplitAfter(); {
+	case req.SplitAfter == nil:
 	case seconds == 0:
 		c.AutoSplit.After = -1
 		c.Reason += ", splits by load off"

@@ -18,12 +18,12 @@ const maxLag = 1000
 
 // survey is a point-in-time view of the cluster, assembled from the status that each node reports.
 type survey struct {
-	t       *catalog.Topology
-	outlook Outlook
-	restore fsm.Restore           // according to this node's catalog
-	answers map[string]NodeStatus // by node id
-	unseen  map[string]bool       // nodes that gossip considers dead, by node id
-	groups  []groupSurvey         // the catalog, then the shards
+	t        *catalog.Topology
+	outlook  Outlook
+	restore  fsm.Restore           // according to this node's catalog
+	statuses map[string]NodeStatus // by node id
+	unseen   map[string]bool       // nodes that gossip considers dead, by node id
+	groups   []groupSurvey         // the catalog, then the shards
 	// cutOff maps the id of a node that gossip considers alive to the names of the nodes that cannot reach it.
 	cutOff map[string][]string
 }
@@ -46,23 +46,23 @@ type groupSurvey struct {
 // replicaSurvey is the state of a replica. If its node did not respond, the embedded status is empty.
 type replicaSurvey struct {
 	ReplicaStatus
-	id, node string
-	role     string
-	answered bool
-	live     bool   // see groupSurvey.live
-	lag      uint64 // entries behind the leader's commit index; 0 without a leader
+	id, node  string
+	role      string
+	responded bool
+	live      bool   // see groupSurvey.live
+	lag       uint64 // entries behind the leader's commit index; 0 without a leader
 }
 
-// look asks all nodes for their status. The node must know the topology.
-func look(ctx context.Context, n Node) *survey {
-	s := &survey{t: n.Topology(), outlook: n.Outlook(), answers: n.Statuses(ctx), unseen: make(map[string]bool)}
+// takeSurvey collects the status of all nodes. The node must know the topology.
+func takeSurvey(ctx context.Context, n Node) *survey {
+	s := &survey{t: n.Topology(), outlook: n.Outlook(), statuses: n.Statuses(ctx), unseen: make(map[string]bool)}
 	view := n.CatalogView()
 	s.restore, _ = fsm.ReadRestore(view) // the rest of the survey is useful without it
 	_ = view.Close()
 
 	reports := make(map[uint32][]ReplicaStatus) // by group
 	for i := range s.t.Nodes {
-		for _, r := range s.answers[s.t.Nodes[i].ID].Replicas {
+		for _, r := range s.statuses[s.t.Nodes[i].ID].Replicas {
 			reports[r.Group] = append(reports[r.Group], r)
 		}
 		s.unseen[s.t.Nodes[i].ID] = !n.Alive(s.t.Nodes[i].ID)
@@ -84,7 +84,7 @@ const cutOffAfter = 2 * time.Second
 func (s *survey) findCutOff() {
 	s.cutOff = make(map[string][]string)
 	for i := range s.t.Nodes {
-		for id, silent := range s.answers[s.t.Nodes[i].ID].Silent {
+		for id, silent := range s.statuses[s.t.Nodes[i].ID].Silent {
 			if n, _ := s.t.Node(id); silent >= cutOffAfter && n.State == catalog.Active && !s.unseen[id] {
 				s.cutOff[id] = append(s.cutOff[id], s.t.Nodes[i].Name)
 			}
@@ -92,13 +92,13 @@ func (s *survey) findCutOff() {
 	}
 }
 
-// group combines the status of a group's replicas with their places according to the catalog.
+// group combines the status of a group's replicas with their placement in the catalog.
 func (s *survey) group(id uint32, want int, placed []catalog.Replica, reports []ReplicaStatus) groupSurvey {
 	g := groupSurvey{id: id, want: want}
-	said := make(map[string]ReplicaStatus) // by replica id
+	reported := make(map[string]ReplicaStatus) // by replica id
 	var lead, newest ReplicaStatus
 	for _, r := range reports {
-		said[r.ReplicaID] = r
+		reported[r.ReplicaID] = r
 		if r.State == "leader" && r.Term >= lead.Term { // an earlier leader may not know yet that it was replaced
 			lead = r
 		}
@@ -124,7 +124,7 @@ func (s *survey) group(id uint32, want int, placed []catalog.Replica, reports []
 			roles[m.ReplicaID] = "voter"
 		}
 
-		r := g.add(m.ReplicaID, roles[m.ReplicaID], said, lead)
+		r := g.add(m.ReplicaID, roles[m.ReplicaID], reported, lead)
 		if !m.Voter {
 			continue
 		}
@@ -133,11 +133,11 @@ func (s *survey) group(id uint32, want int, placed []catalog.Replica, reports []
 
 		// A node that shuts down does not hand leadership over to a node that gossip considers dead.
 		follows := g.leader != "" && r.Term == g.term && (r.State == "follower" || r.State == "leader")
-		status := s.answers[r.node]
+		status := s.statuses[r.node]
 		cutFrom := s.cutOff[r.node]
 		writes := !status.DiskFull && !status.DiskLow && !status.DiskHangs && r.Halted == nil
 
-		serves := r.answered && follows && writes && r.lag <= maxLag && !s.unseen[r.node] && !slices.Contains(cutFrom, s.name(g.leader))
+		serves := r.responded && follows && writes && r.lag <= maxLag && !s.unseen[r.node] && !slices.Contains(cutFrom, s.name(g.leader))
 		if serves {
 			g.serving++
 		}
@@ -150,15 +150,15 @@ func (s *survey) group(id uint32, want int, placed []catalog.Replica, reports []
 	for _, r := range placed {
 		switch {
 		case roles[r.ID()] != "":
-		case len(members) == 0: // no replica answers, so the catalog is the only source
-			g.add(r.ID(), string(r.Role), said, lead)
+		case len(members) == 0: // no replica responded, so the catalog is the only source
+			g.add(r.ID(), string(r.Role), reported, lead)
 			if r.Role == catalog.Voter {
 				g.voters++
 			}
 		case r.Role == catalog.Leaving:
-			g.add(r.ID(), "leaving", said, lead)
+			g.add(r.ID(), "leaving", reported, lead)
 		default:
-			g.add(r.ID(), "joining", said, lead)
+			g.add(r.ID(), "joining", reported, lead)
 		}
 	}
 
@@ -167,9 +167,9 @@ func (s *survey) group(id uint32, want int, placed []catalog.Replica, reports []
 }
 
 // add adds a replica, with its status if its node responded.
-func (g *groupSurvey) add(replicaID, role string, said map[string]ReplicaStatus, lead ReplicaStatus) *replicaSurvey {
+func (g *groupSurvey) add(replicaID, role string, reported map[string]ReplicaStatus, lead ReplicaStatus) *replicaSurvey {
 	r := replicaSurvey{id: replicaID, node: nodeOf(replicaID), role: role}
-	if r.ReplicaStatus, r.answered = said[replicaID]; r.answered && lead.Commit > r.Applied {
+	if r.ReplicaStatus, r.responded = reported[replicaID]; r.responded && lead.Commit > r.Applied {
 		r.lag = lead.Commit - r.Applied
 	}
 	g.replicas = append(g.replicas, r)
@@ -190,7 +190,7 @@ func majority(voters int) int { return voters/2 + 1 }
 
 // up reports whether a node responded.
 func (s *survey) up(node string) bool {
-	_, ok := s.answers[node]
+	_, ok := s.statuses[node]
 	return ok
 }
 

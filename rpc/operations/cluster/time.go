@@ -34,22 +34,22 @@ func (s *survey) wrongClocks() (list []string) {
 	var disputed []string
 	for i := range s.t.Nodes {
 		n := &s.t.Nodes[i]
-		if ahead := s.answers[n.ID].ClockAhead; ahead != 0 {
+		if ahead := s.statuses[n.ID].ClockAhead; ahead != 0 {
 			list = append(list, fmt.Sprintf("the clock of %s is %s the others, so it does not lead: correct it; the node needs no restart", n.Name, aheadOrBehind(ahead)))
-		} else if s.answers[n.ID].ClockDisputed {
+		} else if s.statuses[n.ID].ClockDisputed {
 			disputed = append(disputed, n.Name)
 		}
 	}
 
 	if len(list) == 0 && len(disputed) > 0 {
-		list = append(list, "the clocks of the nodes differ, and no majority says which is right: compare "+listed(disputed)+" with the true time")
+		list = append(list, "the clocks of the nodes differ, and no majority says which is right: compare "+joinNames(disputed)+" with the true time")
 	}
 	return list
 }
 
-// timeOffset returns shard time minus the true time. The true time is what most clocks say.
+// timeOffset returns shard time minus the true time. The true time is that of the majority of the nodes' clocks.
 func (s *survey) timeOffset(g *groupSurvey) time.Duration {
-	return g.ahead + s.answers[g.leader].ClockAhead
+	return g.ahead + s.statuses[g.leader].ClockAhead
 }
 
 func (s *survey) wrongShardTimes() []string {
@@ -102,26 +102,26 @@ func (s *survey) mayResetTime() error {
 }
 
 // ResetTime implements the service.
-func (s *service) ResetTime(ctx context.Context, q *pb.ResetTimeRequest) (*pb.ResetTimeResponse, error) {
+func (s *service) ResetTime(ctx context.Context, req *pb.ResetTimeRequest) (*pb.ResetTimeResponse, error) {
 	if s.node.Topology() == nil {
 		return nil, serve.ErrNoTopology
 	}
 
-	found := look(ctx, s.node)
-	if err := found.mayResetTime(); err != nil {
+	state := takeSurvey(ctx, s.node)
+	if err := state.mayResetTime(); err != nil {
 		return nil, err
 	}
 
-	r := &pb.ResetTimeResponse{Now: serve.Timestamp(fsm.Time(s.node.WallClock().UnixMilli()))}
+	resp := &pb.ResetTimeResponse{Now: serve.Timestamp(fsm.Time(s.node.WallClock().UnixMilli()))}
 	var resets errgroup.Group
-	for i := range found.groups {
-		g := &found.groups[i]
+	for i := range state.groups {
+		g := &state.groups[i]
 		if g.ahead.Abs() < minReset || g.rewinding {
 			continue
 		}
 
-		r.Shards = append(r.Shards, &pb.ShardTime{Shard: g.id, Offset: g.ahead.Seconds()})
-		if !q.DryRun {
+		resp.Shards = append(resp.Shards, &pb.ShardTime{Shard: g.id, Offset: g.ahead.Seconds()})
+		if !req.DryRun {
 			resets.Go(func() error { return s.node.ResetTime(ctx, g.leader, g.id) })
 		}
 	}
@@ -129,5 +129,5 @@ func (s *service) ResetTime(ctx context.Context, q *pb.ResetTimeRequest) (*pb.Re
 	if err := resets.Wait(); err != nil {
 		return nil, serve.Errorf(serve.OutcomeUnknown, "not all shards have confirmed their new time: repeat the request: %v", err)
 	}
-	return r, nil
+	return resp, nil
 }

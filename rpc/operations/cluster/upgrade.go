@@ -46,7 +46,7 @@ func members(t *catalog.Topology) []catalog.Node {
 }
 
 // buildLevel returns the feature level of a member's binary. The catalog has a lower one while the node holds an upgrade.
-func (s *survey) buildLevel(n catalog.Node) int { return max(n.Level, s.answers[n.ID].Level) }
+func (s *survey) buildLevel(n catalog.Node) int { return max(n.Level, s.statuses[n.ID].Level) }
 
 func (s *survey) newestLevel() (level int) {
 	for _, n := range members(s.t) {
@@ -68,7 +68,7 @@ func (s *survey) olderNodes() []string {
 	if len(names) == 0 {
 		return nil
 	}
-	return []string{"new features are off until all nodes have the new version: upgrade " + listed(names)}
+	return []string{"new features are off until all nodes have the new version: upgrade " + joinNames(names)}
 }
 
 // heldUpgrade returns advice if all nodes run the new version, but the cluster still has the old feature level.

@@ -37,26 +37,26 @@ func shareWarnings(n Node, services []*serve.Service) {
 	})
 }
 
-// examine asks all nodes for their status and their warnings. The node must know the topology.
-func (s *service) examine(ctx context.Context) (*survey, *pb.ClusterHealth) {
+// checkHealth collects the status and warnings of all nodes and computes the cluster's health. The node must know the topology.
+func (s *service) checkHealth(ctx context.Context) (*survey, *pb.ClusterHealth) {
 	gathered := make(chan map[string][]byte, 1)
-	go func() { gathered <- s.node.Gather(ctx, topicWarnings, nil) }() // ends when this node's services have answered
+	go func() { gathered <- s.node.Gather(ctx, topicWarnings, nil) }() // ends when this node's services have responded
 	late := time.NewTimer(warningsWait)
 	defer late.Stop()
 
-	found := look(ctx, s.node)
-	var answers map[string][]byte
+	state := takeSurvey(ctx, s.node)
+	var responses map[string][]byte
 	select {
-	case answers = <-gathered:
+	case responses = <-gathered:
 	case <-late.C: // a service may wait for a disk that hangs
 	}
 
 	nodes := make(map[serve.HealthIssue][]string) // names
-	for id, answer := range answers {
+	for id, resp := range responses {
 		var list []serve.HealthIssue
-		_ = json.Unmarshal(answer, &list) // the rest is useful without it
+		_ = json.Unmarshal(resp, &list) // the rest is useful without it
 		for _, w := range list {
-			nodes[w] = append(nodes[w], found.name(id))
+			nodes[w] = append(nodes[w], state.name(id))
 		}
 	}
 
@@ -65,9 +65,9 @@ func (s *service) examine(ctx context.Context) (*survey, *pb.ClusterHealth) {
 		// Several services of one node can report the same issue.
 		slices.Sort(nodes[w])
 		nodes[w] = slices.Compact(nodes[w])
-		warnings = append(warnings, serve.HealthIssue{Kind: w.Kind, Advice: strings.ReplaceAll(w.Advice, serve.ThisNode, listed(nodes[w]))})
+		warnings = append(warnings, serve.HealthIssue{Kind: w.Kind, Advice: strings.ReplaceAll(w.Advice, serve.ThisNode, joinNames(nodes[w]))})
 	}
-	return found, found.health(warnings)
+	return state, state.health(warnings)
 }
 
 // watchEvery is how often the leader of the catalog examines the cluster for metrics. A scrape must not wait for other nodes.
@@ -75,18 +75,18 @@ const watchEvery = 15 * time.Second
 
 // watcher is a prometheus.Collector for the cluster's health.
 type watcher struct {
-	last                       atomic.Pointer[pb.ClusterHealth]
-	healthy, mayFail, findings *prometheus.Desc
-	close                      func()
+	last                     atomic.Pointer[pb.ClusterHealth]
+	healthy, mayFail, issues *prometheus.Desc
+	close                    func()
 }
 
 func (s *service) watch() *watcher {
 	ctx, stop := context.WithCancel(context.Background())
 	var work sync.WaitGroup
 	w := &watcher{
-		healthy:  prometheus.NewDesc("holdfast_cluster_healthy", "1 if the cluster is healthy. Only on the leader of the catalog, if it has one.", nil, nil),
-		mayFail:  prometheus.NewDesc("holdfast_cluster_may_fail", "How many more nodes may fail without an outage. Only on the leader of the catalog, if it has one.", nil, nil),
-		findings: prometheus.NewDesc("holdfast_cluster_findings", "Health issues of the cluster. Only on the leader of the catalog, if it has one.", []string{"kind", "level"}, nil),
+		healthy: prometheus.NewDesc("holdfast_cluster_healthy", "1 if the cluster is healthy. Only on the leader of the catalog, if it has one.", nil, nil),
+		mayFail: prometheus.NewDesc("holdfast_cluster_may_fail", "How many more nodes may fail without an outage. Only on the leader of the catalog, if it has one.", nil, nil),
+		issues:  prometheus.NewDesc("holdfast_cluster_findings", "Health issues of the cluster. Only on the leader of the catalog, if it has one.", []string{"kind", "level"}, nil),
 		close: func() {
 			stop()
 			work.Wait()
@@ -97,7 +97,7 @@ func (s *service) watch() *watcher {
 		for sleep.For(ctx, watchEvery) == nil {
 			var health *pb.ClusterHealth
 			if s.reportsHealth() {
-				_, health = s.examine(ctx)
+				_, health = s.checkHealth(ctx)
 			}
 			w.last.Store(health)
 		}
@@ -117,7 +117,7 @@ func (s *service) reportsHealth() bool {
 func (w *watcher) Describe(ch chan<- *prometheus.Desc) {
 	ch <- w.healthy
 	ch <- w.mayFail
-	ch <- w.findings
+	ch <- w.issues
 }
 
 // Collect implements prometheus.Collector.
@@ -147,6 +147,6 @@ func (w *watcher) Collect(ch chan<- prometheus.Metric) {
 	}
 
 	for labels, count := range counts {
-		ch <- prometheus.MustNewConstMetric(w.findings, prometheus.GaugeValue, count, labels[:]...)
+		ch <- prometheus.MustNewConstMetric(w.issues, prometheus.GaugeValue, count, labels[:]...)
 	}
 }

@@ -17,23 +17,23 @@ import (
 
 // Inspect implements the service.
 func (s *service) Inspect(ctx context.Context, _ *pb.InspectRequest) (_ *pb.InspectResponse, err error) {
-	r := &pb.InspectResponse{}
-	r.Silent, err = s.gather(ctx, topicInspect, nil, func(node string, answer []byte) error {
+	resp := &pb.InspectResponse{}
+	resp.Silent, err = s.gather(ctx, topicInspect, nil, func(node string, answer []byte) error {
 		report := &pb.NodeReport{}
 		if err := proto.Unmarshal(answer, report); err != nil {
 			return err
 		}
 
 		report.Name = node
-		r.Nodes = append(r.Nodes, report)
+		resp.Nodes = append(resp.Nodes, report)
 		return nil
 	})
 
-	slices.SortFunc(r.Nodes, func(a, b *pb.NodeReport) int { return cmp.Compare(a.Name, b.Name) })
-	return r, err
+	slices.SortFunc(resp.Nodes, func(a, b *pb.NodeReport) int { return cmp.Compare(a.Name, b.Name) })
+	return resp, err
 }
 
-func (s *service) answerInspect([]byte) ([]byte, error) {
+func (s *service) handleInspect([]byte) ([]byte, error) {
 	return proto.Marshal(&pb.NodeReport{
 		Version: s.from.Version, Level: fsm.Level, GoVersion: runtime.Version(), Platform: runtime.GOOS + "/" + runtime.GOARCH,
 		Cores: uint32(runtime.GOMAXPROCS(0)), Started: float64(s.started.Unix()), FlightRecorder: s.options.Recorder != nil,
@@ -46,8 +46,8 @@ const (
 	maxSlowCalls = 200
 )
 
-// SlowCalls remembers the last slow calls of a node, without any user data. Equal calls within a minute share an entry,
-// so that one stall does not displace all earlier ones. The zero value is ready to use.
+// SlowCalls remembers the last slow calls of a node, without any user data. Calls of the same operation and shard within a minute
+// share an entry, so that one stall does not displace all earlier ones. The zero value is ready to use.
 type SlowCalls struct {
 	mu    sync.Mutex
 	calls []*pb.SlowCall // the oldest first

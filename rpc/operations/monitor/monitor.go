@@ -1,5 +1,5 @@
-// Package monitor serves what the nodes keep in memory about themselves: recent metrics, slow calls, settings and
-// profiles. None of it needs a leader, so it works while the cluster does not.
+// Package monitor serves the diagnostic data that nodes keep in memory: recent metrics, slow calls, settings and profiles. None of
+// it needs a leader, so it works even while the cluster is unavailable.
 package monitor
 
 import (
@@ -20,8 +20,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// patience is how long a call waits for other nodes. It leaves enough time to respond within 500 ms.
-const patience = 400 * time.Millisecond
+// gatherTimeout is how long a call waits for other nodes. It leaves enough time to respond within 500 ms.
+const gatherTimeout = 400 * time.Millisecond
 
 // Topics of the calls between nodes.
 const (
@@ -70,9 +70,9 @@ type service struct {
 
 func open(env serve.Env, o Options, from Sources) *serve.Service {
 	s := &service{node: env.Node, types: env.Types, options: o, from: from, started: time.Now(), draining: env.Draining}
-	s.node.HandleGather(topicMetrics, s.answerMetrics)
-	s.node.HandleGather(topicInspect, s.answerInspect)
-	s.node.HandleGather(topicProfile, s.answerProfile)
+	s.node.HandleGather(topicMetrics, s.handleMetrics)
+	s.node.HandleGather(topicInspect, s.handleInspect)
+	s.node.HandleGather(topicProfile, s.handleProfile)
 
 	ctx, cancel := context.WithCancel(context.Background())
 	var work sync.WaitGroup
@@ -113,19 +113,19 @@ func (s *service) sample(ctx context.Context) {
 }
 
 // gather calls all members and passes each response to take. It returns the names of the members that sent no usable response.
-func (s *service) gather(ctx context.Context, topic string, request []byte, take func(node string, answer []byte) error) (silent []string, err error) {
+func (s *service) gather(ctx context.Context, topic string, request []byte, take func(node string, resp []byte) error) (silent []string, err error) {
 	t := s.node.Topology()
 	if t == nil {
 		return nil, serve.ErrNoTopology
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, patience)
+	ctx, cancel := context.WithTimeout(ctx, gatherTimeout)
 	defer cancel()
 
-	answers := s.node.Gather(ctx, topic, request)
+	responses := s.node.Gather(ctx, topic, request)
 	for i := range t.Nodes {
 		if n := &t.Nodes[i]; n.State != catalog.Removed {
-			if answer, ok := answers[n.ID]; !ok || take(n.Name, answer) != nil {
+			if resp, ok := responses[n.ID]; !ok || take(n.Name, resp) != nil {
 				silent = append(silent, n.Name)
 			}
 		}

@@ -24,8 +24,8 @@ const (
 	maxProfileBytes = 24 << 20
 )
 
-// asker is a node that can call a single member.
-type asker interface {
+// peerCaller is a node that can call a single member.
+type peerCaller interface {
 	Ask(ctx context.Context, nodeID, topic string, request []byte) ([]byte, error)
 }
 
@@ -46,24 +46,26 @@ func (p *profile) Write(b []byte) (int, error) {
 }
 
 // Profile implements the service.
-func (s *service) Profile(ctx context.Context, q *pb.ProfileRequest) (*pb.ProfileResponse, error) {
+func (s *service) Profile(ctx context.Context, req *pb.ProfileRequest) (*pb.ProfileResponse, error) {
 	t := s.node.Topology()
-	peers, ok := s.node.(asker)
+	peers, ok := s.node.(peerCaller)
 	switch {
-	case !slices.Contains([]string{"heap", "allocs", "goroutine", "cpu", "trace", "flight"}, q.Kind):
-		return nil, serve.Invalidf("unknown kind %.80q: use heap, allocs, goroutine, cpu, trace or flight", q.Kind)
-	case q.Seconds > maxProfileSeconds:
-		return nil, serve.Invalidf("seconds is %d: use at most %d", q.Seconds, maxProfileSeconds)
+	case !slices.Contains([]string{"heap", "allocs", "goroutine", "cpu", "trace", "flight"}, req.Kind):
+		return nil, serve.Invalidf("unknown kind %.80q: use heap, allocs, goroutine, cpu, trace or flight", req.Kind)
+	case req.Seconds > maxProfileSeconds:
+		return nil, serve.Invalidf("seconds is %d: use at most %d", req.Seconds, maxProfileSeconds)
 	case t == nil || !ok:
 		return nil, serve.ErrNoTopology
 	}
 
-	i := slices.IndexFunc(t.Nodes, func(n catalog.Node) bool { return n.State != catalog.Removed && (n.Name == q.Node || n.ID == q.Node) })
+	i := slices.IndexFunc(t.Nodes, func(n catalog.Node) bool {
+		return n.State != catalog.Removed && (n.Name == req.Node || n.ID == req.Node)
+	})
 	if i < 0 {
-		return nil, serve.Errorf(serve.NotFound, "no node %.80q", q.Node)
+		return nil, serve.Errorf(serve.NotFound, "no node %.80q", req.Node)
 	}
 
-	request, err := proto.Marshal(q)
+	request, err := proto.Marshal(req)
 	if err != nil {
 		return nil, err
 	}
@@ -71,29 +73,29 @@ func (s *service) Profile(ctx context.Context, q *pb.ProfileRequest) (*pb.Profil
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
 
-	answer, err := peers.Ask(ctx, t.Nodes[i].ID, topicProfile, request)
+	resp, err := peers.Ask(ctx, t.Nodes[i].ID, topicProfile, request)
 	if err != nil {
-		return nil, serve.Errorf(serve.Unavailable, "%s does not respond: %v", q.Node, err)
+		return nil, serve.Errorf(serve.Unavailable, "%s does not respond: %v", req.Node, err)
 	}
 
 	var p profile
-	if err := decode(answer, &p); err != nil {
+	if err := decode(resp, &p); err != nil {
 		return nil, err
 	}
 	if p.Refusal != "" {
-		return nil, serve.Errorf(serve.Conflict, "%s cannot make the profile: %s", q.Node, p.Refusal)
+		return nil, serve.Errorf(serve.Conflict, "%s cannot make the profile: %s", req.Node, p.Refusal)
 	}
 	return &pb.ProfileResponse{ContentType: "application/octet-stream", Data: p.Data}, nil
 }
 
-func (s *service) answerProfile(request []byte) ([]byte, error) {
-	var q pb.ProfileRequest
-	if err := proto.Unmarshal(request, &q); err != nil {
+func (s *service) handleProfile(request []byte) ([]byte, error) {
+	var req pb.ProfileRequest
+	if err := proto.Unmarshal(request, &req); err != nil {
 		return nil, err
 	}
 
 	var p profile
-	if err := s.writeProfile(&p, &q); err != nil {
+	if err := s.writeProfile(&p, &req); err != nil {
 		p.Refusal = err.Error()
 	}
 	if p.Refusal != "" {
@@ -102,7 +104,7 @@ func (s *service) answerProfile(request []byte) ([]byte, error) {
 	return encode(p)
 }
 
-func (s *service) writeProfile(w io.Writer, q *pb.ProfileRequest) error {
+func (s *service) writeProfile(w io.Writer, req *pb.ProfileRequest) error {
 	if !s.profiling.CompareAndSwap(false, true) {
 		return errors.New("it is making another one: try again in a few seconds")
 	}
@@ -115,15 +117,15 @@ func (s *service) writeProfile(w io.Writer, q *pb.ProfileRequest) error {
 
 		defer stop()
 		select {
-		case <-time.After(time.Duration(cmp.Or(q.Seconds, maxProfileSeconds)) * time.Second):
+		case <-time.After(time.Duration(cmp.Or(req.Seconds, maxProfileSeconds)) * time.Second):
 		case <-s.draining:
 		}
 		return nil
 	}
 
-	switch q.Kind {
+	switch req.Kind {
 	case "heap", "allocs", "goroutine":
-		return pprof.Lookup(q.Kind).WriteTo(w, 0)
+		return pprof.Lookup(req.Kind).WriteTo(w, 0)
 	case "cpu":
 		return record(pprof.StartCPUProfile, pprof.StopCPUProfile)
 	case "trace":

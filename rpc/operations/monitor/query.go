@@ -48,15 +48,15 @@ type part struct {
 }
 
 // QueryMetrics implements the service.
-func (s *service) QueryMetrics(ctx context.Context, q *pb.QueryMetricsRequest) (*pb.QueryMetricsResponse, error) {
-	if len(q.Queries) > maxQueries || proto.Size(q) > maxQueryBytes {
+func (s *service) QueryMetrics(ctx context.Context, req *pb.QueryMetricsRequest) (*pb.QueryMetricsResponse, error) {
+	if len(req.Queries) > maxQueries || proto.Size(req) > maxQueryBytes {
 		return nil, serve.Invalidf("the request is too large: send at most %d queries and %d bytes", maxQueries, maxQueryBytes)
 	}
 
 	now := time.Now()
-	r := &pb.QueryMetricsResponse{}
-	queries := make([]query, len(q.Queries))
-	for i, m := range q.Queries {
+	resp := &pb.QueryMetricsResponse{}
+	queries := make([]query, len(req.Queries))
+	for i, m := range req.Queries {
 		x := &queries[i]
 		if err := x.parse(now, m); err != nil {
 			return nil, err
@@ -66,7 +66,7 @@ func (s *service) QueryMetrics(ctx context.Context, q *pb.QueryMetricsRequest) (
 		if hidden {
 			x.Metric = ""
 		}
-		r.Results = append(r.Results, &pb.MetricResult{End: float64(now.Add(-x.Age).Unix()), Step: uint32(x.Step.Seconds()), Hidden: hidden})
+		resp.Results = append(resp.Results, &pb.MetricResult{End: float64(now.Add(-x.Age).Unix()), Step: uint32(x.Step.Seconds()), Hidden: hidden})
 	}
 
 	request, err := encode(queries)
@@ -75,7 +75,7 @@ func (s *service) QueryMetrics(ctx context.Context, q *pb.QueryMetricsRequest) (
 	}
 
 	lines := make([][]history.Line, len(queries))
-	r.Silent, err = s.gather(ctx, topicMetrics, request, func(node string, answer []byte) error {
+	resp.Silent, err = s.gather(ctx, topicMetrics, request, func(node string, answer []byte) error {
 		var parts []part
 		if err := decode(answer, &parts); err != nil {
 			return err
@@ -86,7 +86,7 @@ func (s *service) QueryMetrics(ctx context.Context, q *pb.QueryMetricsRequest) (
 				continue
 			}
 
-			r.Results[i].Incomplete = r.Results[i].Incomplete || p.Incomplete
+			resp.Results[i].Incomplete = resp.Results[i].Incomplete || p.Incomplete
 			for _, l := range p.Lines {
 				if queries[i].By == nodeLabel {
 					l.Name = node
@@ -101,9 +101,9 @@ func (s *service) QueryMetrics(ctx context.Context, q *pb.QueryMetricsRequest) (
 		return nil, err
 	}
 
-	for i, result := range r.Results {
+	for i, result := range resp.Results {
 		merged := history.Merge(&queries[i].Query, lines[i])
-		if limit := int(cmp.Or(q.Queries[i].Limit, defaultLimit)); len(merged) > limit {
+		if limit := int(cmp.Or(req.Queries[i].Limit, defaultLimit)); len(merged) > limit {
 			merged = merged[:limit]
 			result.Incomplete = true
 		}
@@ -113,7 +113,7 @@ func (s *service) QueryMetrics(ctx context.Context, q *pb.QueryMetricsRequest) (
 		}
 	}
 
-	return r, nil
+	return resp, nil
 }
 
 func (q *query) parse(now time.Time, m *pb.MetricQuery) error {
@@ -180,7 +180,7 @@ func (q *query) matches(family serve.MetricFamily, label func(string) string) bo
 	return !isShared && pattern.Allows(q.Patterns, name)
 }
 
-func (s *service) answerMetrics(request []byte) ([]byte, error) {
+func (s *service) handleMetrics(request []byte) ([]byte, error) {
 	var queries []query
 	if err := decode(request, &queries); err != nil {
 		return nil, err

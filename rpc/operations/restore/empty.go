@@ -15,7 +15,7 @@ type owner interface {
 	EraseOwn(context.Context) error
 }
 
-// occupiedIn lists a type once for each shard that has its data.
+// occupiedIn returns the types that have data. A type appears once for each shard that has rows of it.
 func occupiedIn(states []fsm.Restore) (types []uint8) {
 	for _, state := range states {
 		types = append(types, state.Occupied...)
@@ -47,7 +47,7 @@ func (s *service) ensureEmpty(ctx context.Context, next fsm.Restore, inCatalog, 
 		}
 	}
 
-	if err := s.refuse(slices.Concat(inShards, inCatalog)); err != nil || len(owners) == 0 {
+	if err := s.rejectOccupied(slices.Concat(inShards, inCatalog)); err != nil || len(owners) == 0 {
 		return err
 	}
 
@@ -61,11 +61,11 @@ func (s *service) ensureEmpty(ctx context.Context, next fsm.Restore, inCatalog, 
 	if err != nil {
 		return err
 	}
-	return s.refuse(occupiedIn(states))
+	return s.rejectOccupied(occupiedIn(states))
 }
 
-// refuse returns an error if there are occupied types.
-func (s *service) refuse(occupied []uint8) error {
+// rejectOccupied returns a conflict error if any type already has data.
+func (s *service) rejectOccupied(occupied []uint8) error {
 	if len(occupied) == 0 {
 		return nil
 	}

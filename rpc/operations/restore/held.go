@@ -77,7 +77,7 @@ func (s *service) resume(ctx context.Context, req *pb.ResumeDeliveriesRequest) (
 		return nil, fmt.Errorf("%w: resuming single types, and dropping what was due", fsm.ErrTooNew)
 	}
 
-	// A type that is already running keeps its entry, so a repeated call drops nothing that was sent to this cluster since.
+	// A type that was already resumed keeps its entry, so that a repeated call does not drop work that has arrived since.
 	for _, part := range s.Types.Parts() {
 		entry, _ := state.Of(part.ID)
 		isChosen := len(chosen) == 0 || slices.Contains(chosen, part.ID)

@@ -79,7 +79,7 @@ func (s *service) step(ctx context.Context, group uint32, op uint8, q fsm.Restor
 	return r, err
 }
 
-// inShards runs an operation in all shards. None can split once the catalog has begun the restore.
+// inShards runs an operation in all shards. No shard can split once the catalog has begun the restore.
 func (s *service) inShards(ctx context.Context, op uint8, q fsm.Restore) ([]fsm.Restore, error) {
 	if err := s.awaitTopology(ctx, lacksShards); err != nil {
 		return nil, err
@@ -100,35 +100,35 @@ func (s *service) inShards(ctx context.Context, op uint8, q fsm.Restore) ([]fsm.
 }
 
 // checkBackup returns an error if this cluster cannot use the backup.
-func (s *service) checkBackup(ctx context.Context, q *pb.BeginRestoreRequest) error {
-	if level := s.Node.Topology().Level(); int64(q.Level) > int64(level) {
-		return serve.Invalidf("the backup has feature level %d and the cluster has %d: upgrade all nodes first", q.Level, level)
+func (s *service) checkBackup(ctx context.Context, req *pb.BeginRestoreRequest) error {
+	if level := s.Node.Topology().Level(); int64(req.Level) > int64(level) {
+		return serve.Invalidf("the backup has feature level %d and the cluster has %d: upgrade all nodes first", req.Level, level)
 	}
-	if q.BackupId != "" && q.ClientLevel < fsm.IsolationLevel && serve.AllHaveLevel(s.Node, fsm.IsolationLevel) {
+	if req.BackupId != "" && req.ClientLevel < fsm.IsolationLevel && serve.AllHaveLevel(s.Node, fsm.IsolationLevel) {
 		return serve.Invalidf("this command line is too old to give the restored cluster its own keys and objects: use the version of the nodes")
 	}
 
-	for _, key := range q.Keys {
+	for _, key := range req.Keys {
 		if !s.Cipher.HasKey(key.Id) {
 			return serve.Invalidf("the backup has %.64s, encrypted with a key that this cluster lacks (id %d): start all nodes with "+
 				"the --session-keys of the old cluster, restore the other types with --type, or pass --accept-missing", key.UsedBy, key.Id)
 		}
 	}
 
-	for _, sample := range q.Samples {
+	for _, sample := range req.Samples {
 		if _, err := s.Cipher.Decrypt(sample.Sealed, sample.Place); err != nil {
 			return serve.Invalidf("sessions in the backup are encrypted with a key that this cluster lacks: " +
 				"start all nodes with the session keys of the old cluster, or restore the other types with --type")
 		}
 	}
 
-	ahead := time.UnixMilli(q.TimeMs).Sub(time.UnixMilli(int64(s.Node.Now(serve.CatalogGroup))))
+	ahead := time.UnixMilli(req.TimeMs).Sub(time.UnixMilli(int64(s.Node.Now(serve.CatalogGroup))))
 	if ahead > maxSkew {
 		return serve.Errorf(serve.Conflict, "the backup is %v ahead of this cluster's time: correct the clocks, or wait. "+
 			"If the old cluster's time was wrong, run holdfast cluster reset-time there and make a new backup", ahead.Round(time.Second))
 	}
 
-	if err := serve.CheckText("backup_id", q.BackupId); err != nil || ahead <= 0 {
+	if err := serve.CheckText("backup_id", req.BackupId); err != nil || ahead <= 0 {
 		return err
 	}
 	return sleep.For(ctx, ahead)
@@ -138,28 +138,28 @@ func (s *service) names(types []uint8) []string { return s.Types.Parts().With(ty
 
 func (s *service) list(types []uint8) string { return strings.Join(s.names(types), ", ") }
 
-func (s *service) begin(ctx context.Context, q *pb.BeginRestoreRequest) (*pb.RestoreAttempt, error) {
-	types, err := s.Types.Parts().IDs(q.Types)
+func (s *service) begin(ctx context.Context, req *pb.BeginRestoreRequest) (*pb.RestoreAttempt, error) {
+	types, err := s.Types.Parts().IDs(req.Types)
 	if err != nil {
 		return nil, serve.Invalidf("%v", err)
 	}
 
-	if err := s.checkBackup(ctx, q); err != nil {
+	if err := s.checkBackup(ctx, req); err != nil {
 		return nil, err
 	}
 
-	next := fsm.Restore{Backup: q.BackupId, Types: types, Base: q.Index}
+	next := fsm.Restore{Backup: req.BackupId, Types: types, Base: req.Index}
 	last, err := s.step(ctx, serve.CatalogGroup, fsm.OpInspect, next)
 	if err != nil {
 		return nil, err
 	}
 
 	if last.Phase == fsm.Committed {
-		// The catalog has the state of the types since its commit.
+		// The per-type state need not be sent again: the catalog stored it when it committed.
 		if _, err := s.finish(ctx, &pb.FinishRestoreRequest{Attempt: last.Attempt}); err != nil {
 			return nil, err
 		}
-		if last.Backup == q.BackupId && (q.BackupId == "" || slices.Equal(last.Types, types)) {
+		if last.Backup == req.BackupId && (req.BackupId == "" || slices.Equal(last.Types, types)) {
 			return &pb.RestoreAttempt{Attempt: last.Attempt, Finished: true}, nil
 		}
 		last.Phase = fsm.Idle
@@ -222,51 +222,51 @@ func (s *service) checkGroup(ctx context.Context, group uint32) error {
 	return nil
 }
 
-func (s *service) clear(ctx context.Context, q *pb.ClearGroupRequest) (*pb.ClearGroupResponse, error) {
-	if err := s.checkGroup(ctx, q.Group); err != nil {
+func (s *service) clear(ctx context.Context, req *pb.ClearGroupRequest) (*pb.ClearGroupResponse, error) {
+	if err := s.checkGroup(ctx, req.Group); err != nil {
 		return nil, err
 	}
-	state, err := s.step(ctx, q.Group, fsm.OpClear, fsm.Restore{Attempt: q.Attempt})
+	state, err := s.step(ctx, req.Group, fsm.OpClear, fsm.Restore{Attempt: req.Attempt})
 	return &pb.ClearGroupResponse{Done: state.Phase == fsm.Loading}, err
 }
 
-func (s *service) load(ctx context.Context, q *pb.LoadRowsRequest) (*pb.LoadRowsResponse, error) {
-	if err := s.checkGroup(ctx, q.Group); err != nil {
+func (s *service) load(ctx context.Context, req *pb.LoadRowsRequest) (*pb.LoadRowsResponse, error) {
+	if err := s.checkGroup(ctx, req.Group); err != nil {
 		return nil, err
 	}
-	if len(q.Rows) > fsm.MaxLoad || q.SourceSlot > math.MaxUint16 {
+	if len(req.Rows) > fsm.MaxLoad || req.SourceSlot > math.MaxUint16 {
 		return nil, serve.Invalidf("rows may have %d bytes, and the last slot is %d", fsm.MaxLoad, math.MaxUint16)
 	}
 
-	heir, err := serve.ShardAt(s.Node, uint16(q.SourceSlot))
+	heir, err := serve.ShardAt(s.Node, uint16(req.SourceSlot))
 	if err != nil {
 		return nil, err
 	}
 
-	l := fsm.Load{Attempt: q.Attempt, Number: q.Number, More: q.More, Rows: q.Rows, From: fsm.Origin{First: uint16(q.SourceSlot), Heir: heir == q.Group}}
-	out, err := s.Node.Do(ctx, q.Group, []fsm.Call{l.Call()})
+	l := fsm.Load{Attempt: req.Attempt, Number: req.Number, More: req.More, Rows: req.Rows, From: fsm.Origin{First: uint16(req.SourceSlot), Heir: heir == req.Group}}
+	out, err := s.Node.Do(ctx, req.Group, []fsm.Call{l.Call()})
 	if err == nil {
 		_, err = serve.Only(out)
 	}
 	return &pb.LoadRowsResponse{}, err
 }
 
-func (s *service) finish(ctx context.Context, q *pb.FinishRestoreRequest) (*pb.RestoreStatus, error) {
-	attempt := fsm.Restore{Attempt: q.Attempt}
+func (s *service) finish(ctx context.Context, req *pb.FinishRestoreRequest) (*pb.RestoreStatus, error) {
+	attempt := fsm.Restore{Attempt: req.Attempt}
 	states, err := s.inShards(ctx, fsm.OpInspect, attempt)
 	if err != nil {
 		return nil, err
 	}
 
 	for i := range states { // after the catalog's commit, there is no way back
-		if err := states[i].Expect(q.Attempt, fsm.Loading, fsm.Idle); err != nil {
+		if err := states[i].Expect(req.Attempt, fsm.Loading, fsm.Idle); err != nil {
 			return nil, err
 		}
 	}
 
 	// Until this node has the restored catalog.Cluster, it rejects old session tokens. That does not justify failing the restore.
 	_ = s.awaitTopology(ctx, func(own, latest *catalog.Topology) bool { return own.Cluster.Epoch < latest.Cluster.Epoch })
-	commit, err := s.commitOf(q)
+	commit, err := s.commitOf(req)
 	if err != nil {
 		return nil, err
 	}

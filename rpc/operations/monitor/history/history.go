@@ -36,7 +36,7 @@ const (
 	reservedSeries  = 64
 )
 
-// ring is a range of the slots of each series. Tick n covers the step that ends n steps after 1970.
+// ring is a range of the slots of each series. Tick n covers the step that ends n steps after the Unix epoch.
 type ring struct {
 	step         time.Duration
 	first, slots int64
@@ -59,7 +59,7 @@ type History struct {
 
 type metric struct {
 	series  map[string]*series
-	dropped time.Time // when a value last found no room
+	dropped time.Time // when a value was last dropped because of a limit
 }
 
 type series struct {
@@ -74,8 +74,8 @@ type series struct {
 // for other metrics.
 type Bucket struct{ From, To float64 }
 
-// kept reports whether a metric is recorded in the history. Log indexes are excluded because their sum over shards is meaningless.
-func kept(name string) bool {
+// isRecorded reports whether a metric is recorded in the history. Log indexes are excluded because their sum over shards is meaningless.
+func isRecorded(name string) bool {
 	switch name {
 	case "process_cpu_seconds_total", "process_resident_memory_bytes", "go_goroutines":
 		return true
@@ -118,7 +118,7 @@ func (h *History) Add(at time.Time, families []*dto.MetricFamily) {
 	}
 
 	for _, f := range families {
-		if kept(f.GetName()) {
+		if isRecorded(f.GetName()) {
 			for _, m := range f.Metric {
 				s.add(f.GetName(), m)
 			}

@@ -10,7 +10,7 @@ import (
 
 // Window is a number of equal steps.
 type Window struct {
-	// Age is how long ago the last step ended. It is not a time, because the clocks of nodes may differ.
+	// Age is how long ago the last step ended. It is a duration rather than a timestamp, because the clocks of nodes may differ.
 	Age, Step time.Duration
 	Points    int
 }

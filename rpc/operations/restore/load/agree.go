@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/backup"
 )
 
-// ErrDisagree is wrapped by the error for a backup whose rows contradict each other. Such rows would halt a shard.
+// ErrDisagree is wrapped by the error for a backup whose rows are inconsistent with each other. Such rows would halt a shard.
 var ErrDisagree = errors.New("the rows of the backup do not agree")
 
 // checkRows checks that the rows of each data type agree with each other, such as a queue and its tasks. It checks the

@@ -29,8 +29,8 @@ type dryRun struct {
 	groups [2]*fsm.Machine // the catalog and the shard
 }
 
-// rehearse returns the error that a cluster of a feature level would return while it loads the backup.
-func (s *source) rehearse(ctx context.Context, level int) error {
+// loadDryRun loads the backup in a dry run and returns the error that a cluster at the given feature level would return.
+func (s *source) loadDryRun(ctx context.Context, level int) error {
 	run := &dryRun{level: level, now: fsm.Time(s.begin.TimeMs)}
 	if err := run.open(); err != nil {
 		return err
@@ -106,7 +106,7 @@ func (r *dryRun) apply(group uint32, call fsm.Call) error {
 		_, err = serve.Only(outcomes[0].Frames[0])
 	}
 	if err != nil {
-		// The cause is not wrapped, so that insist does not treat it as a transient error.
+		// The cause is not wrapped, so that withRetry does not treat it as a transient error.
 		return fmt.Errorf("%w: %s", backup.ErrCorrupt, err.Error())
 	}
 	return nil

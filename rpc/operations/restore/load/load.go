@@ -27,10 +27,10 @@ import (
 )
 
 const (
-	// patience is how long a step is retried while the cluster is unavailable.
-	patience    = time.Minute
-	retryPause  = 250 * time.Millisecond
-	callTimeout = 15 * time.Second
+	// retryTimeout is how long a step is retried while the cluster is unavailable.
+	retryTimeout = time.Minute
+	retryPause   = 250 * time.Millisecond
+	callTimeout  = 15 * time.Second
 	// parallel is the maximum number of requests in flight.
 	parallel = 8
 )
@@ -58,7 +58,7 @@ type Options struct {
 	// Bucket is a value like that of --bucket. Objects that the cluster's own bucket lacks are looked for there, and then in the
 	// bucket that the backup names.
 	Bucket string
-	// AcceptDamaged restores rows although they do not agree; see ErrDisagree.
+	// AcceptDamaged restores rows even if they are inconsistent; see ErrDisagree.
 	AcceptDamaged bool
 	// AcceptMissing skips the checks of objects in the bucket, and of the keys of objects and secrets.
 	AcceptMissing bool
@@ -71,7 +71,7 @@ type Options struct {
 type Result struct {
 	Backup string `json:"backup"`
 	Types  []Size `json:"types"`
-	// DeliveriesHeld is true if some data type calls no other service until ResumeDeliveries.
+	// DeliveriesHeld is true if the outbound deliveries of any data type are paused until ResumeDeliveries.
 	DeliveriesHeld bool `json:"deliveriesHeld"`
 	// Objects is the number of objects in a bucket that the cluster has inherited.
 	Objects int64 `json:"objects"`
@@ -79,7 +79,7 @@ type Result struct {
 	OlderCluster bool `json:"olderCluster,omitempty"`
 }
 
-// Size is what a backup has of a data type, including its entries in the expiry index.
+// Size is the amount of data that a backup holds for a data type, including its entries in the expiry index.
 type Size struct {
 	Type  string `json:"type"`
 	Rows  int64  `json:"rows"`
@@ -94,7 +94,7 @@ func Run(ctx context.Context, conn grpc.ClientConnInterface, b *backup.Backup, o
 		return Result{}, err
 	}
 
-	attempt, err := insist(ctx, api.BeginRestore, &src.begin)
+	attempt, err := withRetry(ctx, api.BeginRestore, &src.begin)
 	if temporary(err) || status.Code(err) == codes.Canceled { // some groups may have begun
 		return Result{}, &UnfinishedError{err}
 	}
@@ -118,7 +118,7 @@ func (s *source) prepare(ctx context.Context, api pb.RestoreClient) error {
 	if err := s.scan(ctx); err != nil {
 		return err
 	}
-	cluster, err := insist(ctx, api.GetRestore, &pb.GetRestoreRequest{})
+	cluster, err := withRetry(ctx, api.GetRestore, &pb.GetRestoreRequest{})
 	if err != nil {
 		return err
 	}
@@ -142,7 +142,7 @@ func (s *source) prepare(ctx context.Context, api pb.RestoreClient) error {
 	// The node checks the objects, because it is the node's credentials and keys that must be able to read them.
 	check := func(ctx context.Context, dir blobs.Dir, objects []*pb.StoredObject) ([]string, error) {
 		req := &pb.CheckObjectsRequest{Type: dir.Type, Source: &pb.ObjectSource{Folder: dir.Folder, Bucket: dir.Bucket}, Objects: objects}
-		resp, err := insist(ctx, api.CheckObjects, req)
+		resp, err := withRetry(ctx, api.CheckObjects, req)
 		if err != nil {
 			return nil, errors.New(status.Convert(err).Message())
 		}
@@ -155,11 +155,11 @@ func (s *source) prepare(ctx context.Context, api pb.RestoreClient) error {
 	return s.checkObjects(ctx, check)
 }
 
-// finishing returns the request that ends an attempt.
-func (s *source) finishing(attempt *pb.RestoreAttempt) *pb.FinishRestoreRequest {
+// finishRequest returns the request that ends an attempt.
+func (s *source) finishRequest(attempt *pb.RestoreAttempt) *pb.FinishRestoreRequest {
 	req := &pb.FinishRestoreRequest{Attempt: attempt.Attempt}
 
-	// An older cluster has one switch for everything, which also keeps it from deleting the objects of the original.
+	// An older cluster has a single hold flag for all types, which also keeps it from deleting the original cluster's objects.
 	if attempt.Level < fsm.IsolationLevel {
 		req.HoldDeliveries = slices.Contains(s.delivers[:], true) || len(s.objects.folders) > 0
 		return req
@@ -186,7 +186,7 @@ func (s *source) finishing(attempt *pb.RestoreAttempt) *pb.FinishRestoreRequest 
 // Abort undoes an unfinished restore. API keys and audit records that it has loaded stay.
 func Abort(ctx context.Context, conn grpc.ClientConnInterface) (*pb.RestoreStatus, error) {
 	api := pb.NewRestoreClient(conn)
-	attempt, err := insist(ctx, api.BeginRestore, &pb.BeginRestoreRequest{})
+	attempt, err := withRetry(ctx, api.BeginRestore, &pb.BeginRestoreRequest{})
 	if err != nil {
 		return nil, err
 	}
@@ -195,19 +195,19 @@ func Abort(ctx context.Context, conn grpc.ClientConnInterface) (*pb.RestoreStatu
 
 // Status returns the state of the cluster's last restore.
 func Status(ctx context.Context, conn grpc.ClientConnInterface) (*pb.RestoreStatus, error) {
-	return insist(ctx, pb.NewRestoreClient(conn).GetRestore, &pb.GetRestoreRequest{})
+	return withRetry(ctx, pb.NewRestoreClient(conn).GetRestore, &pb.GetRestoreRequest{})
 }
 
 // ResumeDeliveries lets restored data types call other services. req may be nil to resume all of them and drop nothing.
 func ResumeDeliveries(ctx context.Context, conn grpc.ClientConnInterface, req *pb.ResumeDeliveriesRequest) error {
-	_, err := insist(ctx, pb.NewRestoreClient(conn).ResumeDeliveries, cmp.Or(req, &pb.ResumeDeliveriesRequest{}))
+	_, err := withRetry(ctx, pb.NewRestoreClient(conn).ResumeDeliveries, cmp.Or(req, &pb.ResumeDeliveriesRequest{}))
 	return err
 }
 
 // complete runs the remaining steps of an attempt.
 func complete(ctx context.Context, api pb.RestoreClient, attempt *pb.RestoreAttempt, src *source) (*pb.RestoreStatus, error) {
 	if attempt.Finished {
-		return insist(ctx, api.GetRestore, &pb.GetRestoreRequest{})
+		return withRetry(ctx, api.GetRestore, &pb.GetRestoreRequest{})
 	}
 	if err := clearAll(ctx, api, attempt); err != nil {
 		return nil, err
@@ -217,7 +217,7 @@ func complete(ctx context.Context, api pb.RestoreClient, attempt *pb.RestoreAtte
 	if err := sendAll(ctx, api, attempt, src); err != nil {
 		return nil, err
 	}
-	return insist(ctx, api.FinishRestore, src.finishing(attempt))
+	return withRetry(ctx, api.FinishRestore, src.finishRequest(attempt))
 }
 
 func clearAll(ctx context.Context, api pb.RestoreClient, attempt *pb.RestoreAttempt) error {
@@ -227,7 +227,7 @@ func clearAll(ctx context.Context, api pb.RestoreClient, attempt *pb.RestoreAtte
 	for _, group := range append([]*pb.RestoreShard{{Id: serve.CatalogGroup}}, attempt.Shards...) {
 		g.Go(func() error {
 			for {
-				r, err := insist(ctx, api.ClearGroup, &pb.ClearGroupRequest{Attempt: attempt.Attempt, Group: group.Id})
+				r, err := withRetry(ctx, api.ClearGroup, &pb.ClearGroupRequest{Attempt: attempt.Attempt, Group: group.Id})
 				if err != nil || r.Done {
 					return err
 				}
@@ -237,13 +237,13 @@ func clearAll(ctx context.Context, api pb.RestoreClient, attempt *pb.RestoreAtte
 	return g.Wait()
 }
 
-// insist retries a call while it fails with a transient error.
-func insist[Q, R any](ctx context.Context, call func(context.Context, Q, ...grpc.CallOption) (R, error), q Q) (R, error) {
+// withRetry retries a call while it fails with a transient error.
+func withRetry[Q, R any](ctx context.Context, call func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (R, error) {
 	for start := time.Now(); ; {
 		once, cancel := context.WithTimeout(ctx, callTimeout)
-		r, err := call(once, q)
+		r, err := call(once, req)
 		cancel()
-		if !temporary(err) || time.Since(start) > patience || sleep.For(ctx, retryPause) != nil {
+		if !temporary(err) || time.Since(start) > retryTimeout || sleep.For(ctx, retryPause) != nil {
 			return r, err
 		}
 	}

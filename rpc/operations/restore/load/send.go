@@ -19,8 +19,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/backup"
 )
 
-// lane batches the rows for one group and sends the batches in order.
-type lane struct {
+// batcher batches the rows for one group and sends the batches in order.
+type batcher struct {
 	group  uint32
 	rows   []byte
 	number uint64        // of the last request
@@ -38,7 +38,7 @@ type sender struct {
 	attempt  *pb.RestoreAttempt
 	requests *errgroup.Group
 	slots    map[uint8]func(key, value []byte) (uint16, bool)
-	lanes    []lane // one for each shard of the attempt, and then one for the catalog
+	batchers []batcher // one for each shard of the attempt, and then one for the catalog
 }
 
 func sendAll(ctx context.Context, api loader, attempt *pb.RestoreAttempt, src *source) (err error) {
@@ -52,10 +52,10 @@ func sendAll(ctx context.Context, api loader, attempt *pb.RestoreAttempt, src *s
 	}
 
 	for _, shard := range attempt.Shards {
-		s.lanes = append(s.lanes, lane{group: shard.Id})
+		s.batchers = append(s.batchers, batcher{group: shard.Id})
 	}
 
-	s.lanes = append(s.lanes, lane{group: serve.CatalogGroup})
+	s.batchers = append(s.batchers, batcher{group: serve.CatalogGroup})
 	for i := 0; i < len(src.Shards) && err == nil; i++ {
 		err = s.sendShard(ctx, src, &src.Shards[i])
 	}
@@ -73,7 +73,7 @@ func (s *sender) sendShard(ctx context.Context, src *source, from *backup.Shard)
 			value = nil
 		}
 
-		// Nodes of older versions would sign with one key and verify with another.
+		// Renew signing keys only if all nodes support it. Older nodes would sign with one key and verify with another.
 		if s.attempt.Level >= fsm.IsolationLevel {
 			var err error
 			if value, err = renewed(stored, value); err != nil {
@@ -81,9 +81,9 @@ func (s *sender) sendShard(ctx context.Context, src *source, from *backup.Shard)
 			}
 		}
 
-		lanes, err := s.lanesFor(from, typeID, key, value)
-		for i := range lanes {
-			l := &lanes[i]
+		batchers, err := s.batchersFor(from, typeID, key, value)
+		for i := range batchers {
+			l := &batchers[i]
 			const lengths = 10
 			if len(l.rows)+len(stored)+len(value)+lengths > fsm.MaxLoad {
 				s.flush(ctx, l, from)
@@ -93,17 +93,17 @@ func (s *sender) sendShard(ctx context.Context, src *source, from *backup.Shard)
 		return cmp.Or(err, ctx.Err())
 	})
 
-	for i := 0; i < len(s.lanes) && err == nil; i++ {
-		s.flush(ctx, &s.lanes[i], from)
+	for i := 0; i < len(s.batchers) && err == nil; i++ {
+		s.flush(ctx, &s.batchers[i], from)
 	}
 	return err
 }
 
-// lanesFor returns the groups that get a row; see fsm.Type.Slot.
-func (s *sender) lanesFor(from *backup.Shard, typeID uint8, key, value []byte) ([]lane, error) {
+// batchersFor returns the batchers of the groups that must receive a row; see fsm.Type.Slot.
+func (s *sender) batchersFor(from *backup.Shard, typeID uint8, key, value []byte) ([]batcher, error) {
 	shards := s.attempt.Shards
 	if from.ID == serve.CatalogGroup {
-		return s.lanes[len(shards):], nil
+		return s.batchers[len(shards):], nil
 	}
 	if s.slots[typeID] == nil {
 		return nil, fmt.Errorf("shard %d has rows of data type %d, which cannot be restored into shards", from.ID, typeID)
@@ -119,16 +119,16 @@ func (s *sender) lanesFor(from *backup.Shard, typeID uint8, key, value []byte) (
 	at := func(slot uint16) int {
 		return sort.Search(len(shards)-1, func(i int) bool { return shards[i].LastSlot >= uint32(slot) })
 	}
-	return s.lanes[at(first) : at(max(first, last))+1], nil
+	return s.batchers[at(first) : at(max(first, last))+1], nil
 }
 
-// flush starts sending the rows of a lane. A failure cancels ctx.
-func (s *sender) flush(ctx context.Context, l *lane, from *backup.Shard) {
+// flush starts sending the rows of a batcher. A failure cancels ctx.
+func (s *sender) flush(ctx context.Context, l *batcher, from *backup.Shard) {
 	rest := len(l.rows)
 	for piece := range slices.Chunk(l.rows, fsm.MaxLoad) {
 		rest -= len(piece)
 		l.number++
-		q := &pb.LoadRowsRequest{Attempt: s.attempt.Attempt, Group: l.group, Number: l.number, Rows: piece, More: rest > 0, SourceSlot: uint32(from.First)}
+		req := &pb.LoadRowsRequest{Attempt: s.attempt.Attempt, Group: l.group, Number: l.number, Rows: piece, More: rest > 0, SourceSlot: uint32(from.First)}
 		previous := l.sent
 
 		sent := make(chan struct{})
@@ -142,7 +142,7 @@ func (s *sender) flush(ctx context.Context, l *lane, from *backup.Shard) {
 				}
 			}
 
-			_, err := insist(ctx, s.api.LoadRows, q)
+			_, err := withRetry(ctx, s.api.LoadRows, req)
 			if err == nil {
 				close(sent)
 			}

@@ -35,7 +35,7 @@ type source struct {
 	sizes  [256]Size
 	// delivers is true for the types with a setting that makes the cluster call other services.
 	delivers [256]bool
-	// restored is the catalog's record of the restores that the cluster of the backup had gone through.
+	// restored is the source cluster's own restore record, in case that cluster was itself restored from a backup.
 	restored fsm.Restore
 	objects  inventory
 
@@ -204,7 +204,7 @@ func renewed(stored, value []byte) ([]byte, error) {
 		return value, nil
 	}
 
-	// scan has accepted the setting.
+	// scan has already validated the setting.
 	setting, err := catalog.Decode[catalog.Setting](value)
 	if err != nil {
 		return nil, err

@@ -77,7 +77,7 @@ func Verify(ctx context.Context, b *backup.Backup, o VerifyOptions) (unchecked U
 
 // check returns an error unless a cluster of a feature level can load the rows and work with them. Call scan first.
 func (s *source) check(ctx context.Context, level int) error {
-	if err := s.rehearse(ctx, level); err != nil {
+	if err := s.loadDryRun(ctx, level); err != nil {
 		return err
 	}
 	if s.AcceptDamaged {

@@ -21,7 +21,7 @@ func New(c *cli.CLI) *cobra.Command {
 		Use:   "backup",
 		Short: "Manage backups of a cluster",
 		Long: `A backup is a consistent copy of all data of a running cluster, in a directory on this machine. A directory holds many
-backups of one cluster, and stores what they have in common only once. Nodes make backups by themselves with
+backups of one cluster, and deduplicates the data that they share. To schedule backups, use
 holdfast start --backup-dir.`,
 		Example: "  holdfast backup create ./backups\n  holdfast backup verify ./backups",
 	}
@@ -83,7 +83,7 @@ func newCreate(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "create DIR",
 		Short: "Add a backup of the running cluster to a directory",
-		Long: `create copies all shards and the catalog as they were at one moment. The cluster goes on serving requests. It needs the
+		Long: `create copies all shards and the catalog as one consistent snapshot. The cluster keeps serving requests. It needs the
 grant admin:*. If create is interrupted, earlier backups stay intact.`,
 		Example: "  holdfast backup create ./backups\n  holdfast backup create ./encrypted --keys backup-keys.json --rate 8MiB",
 		Args:    cobra.ExactArgs(1),

@@ -81,7 +81,7 @@ func (t *target) add(f *pflag.FlagSet, prefix string) {
 	t.keys.add(f, prefix)
 	f.BoolVar(&t.plain, prefix+"plain", false, "allow unencrypted backups of a cluster that is encrypted at rest")
 	t.rate = service.DefaultRate
-	f.Var(&t.rate, prefix+"rate", "bytes per second that a backup reads at most")
+	f.Var(&t.rate, prefix+"rate", "maximum rate at which a backup reads data, in bytes per second")
 }
 
 func (t *target) check() error {

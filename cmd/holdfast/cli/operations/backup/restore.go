@@ -42,7 +42,7 @@ The cluster reads the original's objects in the bucket, but deletes none of them
 	from.add(cmd)
 	cmd.Flags().StringSliceVar(&o.Types, "type", nil, "restore only "+serve.Enumerate(all.Types.Parts().Names(), "or")+" (default all)")
 	cmd.Flags().StringVar(&o.Bucket, "bucket", "", "another bucket that may have the objects, such as that of a backup below feature level 14")
-	cmd.Flags().BoolVar(&o.AcceptDamaged, "accept-damaged", false, "restore rows that do not agree with each other, although they can halt a shard")
+	cmd.Flags().BoolVar(&o.AcceptDamaged, "accept-damaged", false, "restore inconsistent rows, even though they can halt a shard")
 	cmd.Flags().BoolVar(&o.AcceptMissing, "accept-missing", false, "restore without checking that the objects in the bucket, and the keys of objects and secrets, are available")
 	return cmd
 }
@@ -175,7 +175,7 @@ func newTakeOver(c *cli.CLI) *cobra.Command {
 		Use:   "take-over",
 		Short: "Make a restored cluster the owner of the objects that it has inherited",
 		Long: `A restored cluster reads the objects of the original, but deletes none of them. After take-over it deletes those that
-it no longer needs, and the original deletes none. Use it when the restored cluster has replaced the original for good.
+it no longer needs, and the original deletes none. Use it when the restored cluster has replaced the original permanently.
 It takes only what the cluster of the backup wrote or still owns. Without --yes, take-over only shows what it would do.`,
 		Example: "  holdfast backup take-over\n  holdfast backup take-over --yes",
 		Args:    cobra.NoArgs,

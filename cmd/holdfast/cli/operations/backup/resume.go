@@ -28,7 +28,7 @@ const stepsQueue = "files"
 func newStatus(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
 		Use:     "status",
-		Short:   "Show the state of the cluster's last restore, and the work that waits for backup resume",
+		Short:   "Show the state of the cluster's last restore, and the work that is paused until backup resume",
 		Example: "  holdfast backup status",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {

@@ -12,7 +12,7 @@ import (
 
 func newFinalize(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
-		Use: "finalize", Short: "Make an upgrade final that the nodes hold with --hold-upgrade",
+		Use: "finalize", Short: "Finalize an upgrade that is held by --hold-upgrade",
 		Long: `finalize raises the cluster's feature level to that of the new version, which turns on its new features. All nodes must
 be up and run that version. This cannot be undone: afterwards, the previous version cannot start on the data.`,
 		Example: "  holdfast cluster finalize", Args: cobra.NoArgs,

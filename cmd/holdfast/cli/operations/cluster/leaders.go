@@ -14,8 +14,8 @@ import (
 func newTransfer(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "transfer SHARD [NODE]", Short: "Make a node the leader of a shard, and keep it there; shard 0 is the catalog",
-		Long: `transfer moves the leadership of a shard to a node. It stays there, and returns there after a failure, until you use
---release. A node that is unhealthy or drained still gives it up.`,
+		Long: `transfer moves the leadership of a shard to a node. Leadership is pinned to that node, and returns to it after a failure,
+until you use --release. An unhealthy or drained node still gives up leadership.`,
 		Example: "  holdfast cluster transfer 2 n2\n  holdfast cluster transfer 2 --release", Args: cobra.RangeArgs(1, 2), ValidArgsFunction: completeNode(c, 1),
 	}
 

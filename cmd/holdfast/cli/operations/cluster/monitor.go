@@ -23,9 +23,9 @@ func newMetric(c *cli.CLI) *cobra.Command {
 	}
 
 	q := &pb.MetricQuery{Limit: 1000}
-	cmd.Flags().StringVar(&q.By, "by", "node", "label whose values get a row each")
+	cmd.Flags().StringVar(&q.By, "by", "node", "label to group by; each value gets a row")
 	cmd.Flags().Float64Var(&q.Quantile, "quantile", 0, "quantile of a histogram, such as 0.99")
-	cmd.Flags().Uint32Var(&q.Points, "points", 1, "values in a row, the oldest first")
+	cmd.Flags().Uint32Var(&q.Points, "points", 1, "number of values per row, oldest first")
 
 	last := cmd.Flags().Duration("last", time.Minute, "how far to look back")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {

@@ -44,8 +44,8 @@ only stops leading, which also works with three nodes. To put the node back into
 	return cmd
 }
 
-// lateNode is how long a node may return a stale status after another node has confirmed a change.
-const lateNode = 2 * time.Second
+// maxStatusDelay is how long a node may return a stale status after another node has confirmed a change.
+const maxStatusDelay = 2 * time.Second
 
 // empty waits until a draining node has no replicas.
 func (o *operation) empty(ctx context.Context, node string) error {
@@ -58,7 +58,7 @@ func (o *operation) empty(ctx context.Context, node string) error {
 			return 0 // the node was removed in the meantime
 		}
 
-		if undrained = n.State == "up" && time.Since(begun) > lateNode; undrained {
+		if undrained = n.State == "up" && time.Since(begun) > maxStatusDelay; undrained {
 			return 0
 		}
 		return replicasOn(r, n.NodeId, false)
@@ -84,7 +84,7 @@ func newUndrain(c *cli.CLI) *cobra.Command {
 				return o.printPlan(plan, err)
 			}
 
-			o.interruptedHint = replicasGoOn
+			o.interruptedHint = hintReplicasMoving
 			if err := o.settle(ctx, "undrain "+args[0], planLeft); err != nil {
 				return err
 			}

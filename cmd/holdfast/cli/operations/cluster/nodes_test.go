@@ -33,8 +33,8 @@ func TestDrainFailsSoonAfterAnUndrain(t *testing.T) {
 		o := &operation{CLI: &cli.CLI{Stdout: io.Discard, Stderr: io.Discard}, cluster: undrained{}}
 		begin := time.Now()
 		err := o.empty(t.Context(), "n3")
-		if took := time.Since(begin); err == nil || !strings.Contains(err.Error(), "no longer draining") || took > 2*lateNode {
-			t.Errorf("got %v after %v, want an error about undrain within %v", err, took, 2*lateNode)
+		if took := time.Since(begin); err == nil || !strings.Contains(err.Error(), "no longer draining") || took > 2*maxStatusDelay {
+			t.Errorf("got %v after %v, want an error about undrain within %v", err, took, 2*maxStatusDelay)
 		}
 	})
 }

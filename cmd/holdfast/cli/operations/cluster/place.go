@@ -20,8 +20,8 @@ import (
 
 const (
 	settleEvery = 300 * time.Millisecond
-	// settlePatience is how long a command waits without progress or without a response.
-	settlePatience = 30 * time.Second
+	// settleTimeout is how long a command waits without progress or without a response.
+	settleTimeout = 30 * time.Second
 )
 
 // operation is a command that waits for the cluster.
@@ -32,7 +32,7 @@ type operation struct {
 	interruptedHint string
 }
 
-const replicasGoOn = "the cluster keeps moving replicas"
+const hintReplicasMoving = "the cluster keeps moving replicas"
 
 // operate connects and calls do, without a time limit.
 func operate(c *cli.CLI, cmd *cobra.Command, do func(context.Context, *operation) error) error {
@@ -85,7 +85,7 @@ func (o *operation) settle(ctx context.Context, what string, left func(*pb.Clust
 			bar.Set(int64(most-n), int64(most))
 		}
 
-		if time.Since(moved) > settlePatience {
+		if time.Since(moved) > settleTimeout {
 			if err != nil {
 				return err
 			}
@@ -100,7 +100,7 @@ func (o *operation) settle(ctx context.Context, what string, left func(*pb.Clust
 
 // stuck returns the error for an operation without progress.
 func stuck(what string, h *pb.ClusterHealth) error {
-	err := fmt.Errorf("%s: no progress for %v; the cluster continues when it can", what, settlePatience)
+	err := fmt.Errorf("%s: no progress for %v; the cluster continues when it can", what, settleTimeout)
 	for _, line := range h.Advice {
 		err = fmt.Errorf("%w\n%s", err, line)
 	}
@@ -161,7 +161,7 @@ rebalance waits until no replica needs to move.`,
 				return o.printPlan(plan, err)
 			}
 
-			o.interruptedHint = replicasGoOn
+			o.interruptedHint = hintReplicasMoving
 			if err := o.settle(ctx, "rebalance", planLeft); err != nil {
 				return err
 			}
@@ -211,7 +211,7 @@ tolerates two. The cluster needs at least that many nodes.`,
 				return o.printPlan(plan, err)
 			}
 
-			o.interruptedHint = replicasGoOn
+			o.interruptedHint = hintReplicasMoving
 			err = o.settle(ctx, "replicas", func(s *pb.ClusterStatusResponse, p *pb.PlacementPlan) int {
 				left := planLeft(s, p)
 				if left == 0 && !s.Healthy {

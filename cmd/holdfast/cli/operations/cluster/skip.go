@@ -13,16 +13,16 @@ import (
 
 func newSkip(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "skip SHARD ENTRY", Short: "Let a halted shard go on without the command that it cannot apply",
+		Use: "skip SHARD ENTRY", Short: "Resume a halted shard by skipping the command that it cannot apply",
 		Long: `A shard halts if none of its replicas can apply a log entry. holdfast cluster health then names the shard and the entry.
-skip leaves out the command that failed, which has no effect, and failing repetitions of it that are already in the log.
+skip discards the failed command, and any retries of it that are already in the log and also fail. They have no effect.
 For five minutes, the shard then rejects that command for the same queue or key. skip does not repair the cause, so use
-that time to pause the queue or stop the clients. Without --yes, skip only shows what it would leave out.`,
+that time to pause the queue or stop the clients. Without --yes, skip only shows what it would skip.`,
 		Example: "  holdfast cluster skip 2 1407\n  holdfast cluster skip 2 1407 --yes", Args: cobra.ExactArgs(2),
 	}
 
 	yes := cmd.Flags().Bool("yes", false, "skip the command")
-	gone := cmd.Flags().StringSlice("gone", nil, "a node that is gone for good; if it has applied the command, that effect is lost")
+	gone := cmd.Flags().StringSlice("gone", nil, "a node that is permanently lost; if it has applied the command, that effect is lost")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		shard, err := strconv.ParseUint(args[0], 10, 32)
 		if err != nil {

@@ -16,7 +16,7 @@ import (
 
 func newSplit(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "split SHARD", Short: "Split a shard in two while it serves, and wait until that has finished",
+		Use: "split SHARD", Short: "Split a shard in two without downtime, and wait for the split to finish",
 		Long: `split moves the upper half of a shard's slots to a new shard with the same replicas. The cluster then spreads both
 over its nodes. Shards never merge, and more shards only add throughput if there are idle cores or nodes for them.`,
 		Example: "  holdfast cluster split 2 --dry-run\n  holdfast cluster split 2", Args: cobra.ExactArgs(1),
@@ -81,7 +81,7 @@ func newAutoSplit(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "auto-split [off]", Short: "Show or set when shards split automatically",
 		Long: `A shard splits when it is large, or when it has been busy for a long time and the cluster has cores for another shard.
-It stays whole if nearly all of its data or load would end up in one half. New clusters use --size 4GiB --busy 10m.`,
+It is not split if nearly all of its data or load would end up in one half. New clusters use --size 4GiB --busy 10m.`,
 		Example:   "  holdfast cluster auto-split\n  holdfast cluster auto-split --size 16GiB --busy 0\n  holdfast cluster auto-split off",
 		ValidArgs: []string{"off"}, Args: cobra.MaximumNArgs(1),
 	}

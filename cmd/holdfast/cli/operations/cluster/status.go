@@ -127,15 +127,15 @@ func waitHealthy(ctx context.Context, c *cli.CLI, wait time.Duration, ignored []
 			return h, err
 		}
 
-		bar.Say(lacking(h, err))
+		bar.Say(unhealthyReason(h, err))
 		if sleep.For(ctx, healthEvery) != nil {
 			return h, err
 		}
 	}
 }
 
-// lacking returns a short reason why the cluster is not healthy.
-func lacking(h *pb.ClusterHealth, err error) string {
+// unhealthyReason returns a short reason why the cluster is not healthy.
+func unhealthyReason(h *pb.ClusterHealth, err error) string {
 	switch {
 	case err != nil:
 		return "no node responds"
@@ -242,7 +242,7 @@ func addLeaderRules(t *cli.Table, r *pb.ClusterStatusResponse) {
 func nodesTable(r *pb.ClusterStatusResponse) *cli.Table {
 	t := &cli.Table{Header: []string{"name", "id", "state", "version", "level", "grpc", "http", "zone"}}
 	for _, n := range r.Nodes {
-		t.Add(n.Name, n.NodeId, n.State, cmp.Or(n.Version, "-"), figure(&n.Level), n.GrpcAddr, n.HttpAddr, n.Zone)
+		t.Add(n.Name, n.NodeId, n.State, cmp.Or(n.Version, "-"), formatCount(&n.Level), n.GrpcAddr, n.HttpAddr, n.Zone)
 	}
 	return t
 }
@@ -268,15 +268,15 @@ func shardsTable(r *pb.ClusterStatusResponse) *cli.Table {
 			if name == "" { // the node was removed, but is still a member of the Raft group
 				name = x.NodeId
 			}
-			t.Add(shard, slots, name, x.Role, x.State, figure(x.Term), figure(x.AppliedIndex), figure(x.Lag), cli.BytesText(x.GetSizeBytes()), split)
+			t.Add(shard, slots, name, x.Role, x.State, formatCount(x.Term), formatCount(x.AppliedIndex), formatCount(x.Lag), cli.BytesText(x.GetSizeBytes()), split)
 		}
 	}
 
 	return t
 }
 
-// figure formats a whole number. An unknown number (nil) becomes a dash.
-func figure[N uint32 | float64](n *N) string {
+// formatCount formats a whole number. An unknown number (nil) becomes a dash.
+func formatCount[N uint32 | float64](n *N) string {
 	if n == nil {
 		return "-"
 	}

@@ -17,9 +17,9 @@ import (
 
 func newResetTime(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "reset-time", Short: "Set the time of all shards to the nodes' clocks, after these were wrong",
-		Long: `Shard time never goes back by itself. If all clocks were ahead, it stands still after they are corrected: limits do not
-refill, and sessions and delays do not end. reset-time sets it back. What has expired stays expired, no schedule fires twice,
+		Use: "reset-time", Short: "Reset the time of all shards after the nodes' clocks have been corrected",
+		Long: `Shard time never moves backwards on its own. If all clocks were ahead, it stands still after they are corrected: limits do not
+refill, and sessions and delays do not expire. reset-time sets it back. What has expired stays expired, no schedule fires twice,
 and retries still take effect once. Each shard pauses while it changes its rows.
 
 Correct the clocks first. Without --yes, reset-time only shows what it would do.`,
@@ -53,7 +53,7 @@ func (o *operation) resetTime(ctx context.Context, yes bool) error {
 		return errors.Join(o.Print(r, t), fmt.Errorf("nothing was changed: if it is %s now, as the nodes' clocks say, repeat this with --yes", now))
 	}
 
-	o.interruptedHint = "the shards go on by themselves"
+	o.interruptedHint = "the shards continue in the background"
 	if err := o.awaitRewinds(ctx); err != nil {
 		return err
 	}

@@ -12,17 +12,17 @@ import (
 
 // This file detects health issues of nodes that are running but degraded.
 
-// gossipNotices is how long gossip may take to notice that a node has stopped.
-const gossipNotices = 10 * time.Second
+// gossipDetectionTime is how long gossip may take to notice that a node has stopped.
+const gossipDetectionTime = 10 * time.Second
 
-// isCutOff reports whether a node is certainly running although other nodes do not reach it.
+// isCutOff reports whether a node is known to be running but is unreachable from other nodes.
 func (s *survey) isCutOff(id string) bool {
 	if s.up(id) || len(s.cutOff[id]) == 0 {
 		return len(s.cutOff[id]) > 0
 	}
 
-	for _, other := range s.answers {
-		if other.Silent[id] > gossipNotices {
+	for _, other := range s.statuses {
+		if other.Silent[id] > gossipDetectionTime {
 			return true
 		}
 	}
@@ -34,7 +34,7 @@ func (s *survey) cutOffNodes() (list []string) {
 		if n := &s.t.Nodes[i]; s.isCutOff(n.ID) {
 			slices.Sort(s.cutOff[n.ID])
 			list = append(list, fmt.Sprintf("%s is alive, but its --peer %s cannot be reached from %s: check the firewall and the network, and that the address is right",
-				n.Name, n.Peer, listed(s.cutOff[n.ID])))
+				n.Name, n.Peer, joinNames(s.cutOff[n.ID])))
 		}
 	}
 	return list
@@ -42,7 +42,7 @@ func (s *survey) cutOffNodes() (list []string) {
 
 func (s *survey) hangingDisks() (list []string) {
 	for i := range s.t.Nodes {
-		if n := &s.t.Nodes[i]; s.answers[n.ID].DiskHangs {
+		if n := &s.t.Nodes[i]; s.statuses[n.ID].DiskHangs {
 			list = append(list, fmt.Sprintf("the disk of %s has not finished a write for seconds: check its volume; the node stops if that goes on", n.Name))
 		}
 	}
@@ -51,9 +51,9 @@ func (s *survey) hangingDisks() (list []string) {
 
 func (s *survey) slowDisks() (list []string) {
 	for i := range s.t.Nodes {
-		if n := &s.t.Nodes[i]; s.answers[n.ID].SlowSync > 0 {
+		if n := &s.t.Nodes[i]; s.statuses[n.ID].SlowSync > 0 {
 			list = append(list, fmt.Sprintf("the disk of %s takes %v for a write, so faster nodes lead if they can: find what else uses it, or replace it",
-				n.Name, s.answers[n.ID].SlowSync.Round(time.Millisecond)))
+				n.Name, s.statuses[n.ID].SlowSync.Round(time.Millisecond)))
 		}
 	}
 	return list
@@ -64,7 +64,7 @@ func (s *survey) differentSettings() (list []string) {
 	nodes := make(map[string]map[string][]string) // names, by setting and value
 	var all []Setting
 	for i := range s.t.Nodes {
-		for _, setting := range s.answers[s.t.Nodes[i].ID].Settings {
+		for _, setting := range s.statuses[s.t.Nodes[i].ID].Settings {
 			if nodes[setting.Name] == nil {
 				nodes[setting.Name] = make(map[string][]string)
 			}
@@ -75,16 +75,16 @@ func (s *survey) differentSettings() (list []string) {
 
 	for _, name := range slices.Sorted(maps.Keys(nodes)) {
 		var values []string
-		refused := false
+		rejected := false
 		for _, value := range slices.Sorted(maps.Keys(nodes[name])) {
 			slices.Sort(nodes[name][value])
-			values = append(values, value+" on "+listed(nodes[name][value]))
-			refused = refused || slices.ContainsFunc(all, func(other Setting) bool {
+			values = append(values, value+" on "+joinNames(nodes[name][value]))
+			rejected = rejected || slices.ContainsFunc(all, func(other Setting) bool {
 				return other.Name == name && other.Value != value && !slices.Contains(other.Accepts, value)
 			})
 		}
 
-		if refused {
+		if rejected {
 			list = append(list, fmt.Sprintf("--%s must be the same on all nodes, but is %s: restart the nodes that differ with the right value", name, strings.Join(values, "; ")))
 		}
 	}
@@ -104,8 +104,8 @@ func (s *survey) zones() (zones []string) {
 	return slices.Compact(zones)
 }
 
-// needing returns the groups that would lose their quorum if a zone failed.
-func (s *survey) needing(zone string) (groups []uint32) {
+// groupsDependingOn returns the groups that would lose their quorum if a zone failed.
+func (s *survey) groupsDependingOn(zone string) (groups []uint32) {
 	for i := range s.groups {
 		g := &s.groups[i]
 		elsewhere := 0
@@ -128,7 +128,7 @@ func (s *survey) zoneMayFail() *bool {
 	if len(zones) < 2 {
 		return nil
 	}
-	return new(!slices.ContainsFunc(zones, func(zone string) bool { return len(s.needing(zone)) > 0 }))
+	return new(!slices.ContainsFunc(zones, func(zone string) bool { return len(s.groupsDependingOn(zone)) > 0 }))
 }
 
 func (s *survey) zoneAtRisk() (list []string) {
@@ -143,7 +143,7 @@ func (s *survey) zoneAtRisk() (list []string) {
 	}
 
 	for _, zone := range zones {
-		if groups := s.needing(zone); len(groups) > 0 {
+		if groups := s.groupsDependingOn(zone); len(groups) > 0 {
 			list = append(list, fmt.Sprintf("the loss of zone %q would stop %s: %s", zone, groupNames(groups), advice))
 		}
 	}
