@@ -65,7 +65,7 @@ func TestASecondPersonApprovesAChange(t *testing.T) {
 	}, needLogin)
 }
 
-func TestAViewerIsRefusedEachFormOfAccessAndRecorded(t *testing.T) {
+func TestAViewerIsRejectedEachFormOfAccessAndRecorded(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		viewer := c.loggedIn("vera", "read")
 		c.loggedIn("audit", "read") // its name confirms all plans

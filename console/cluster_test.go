@@ -103,7 +103,7 @@ func TestANodeIsDrainedAndRemovedAfterItsPlan(t *testing.T) {
 		c.awaitText("node?name=n2", "Remove…").submit("node-remove").submit("node-remove", "_name", "n2").has("Removed n2.")
 		c.get("node?name=n2").status(http.StatusNotFound)
 		c.get("cluster-events?node=n2&q=asked").has("asked by").lacks(">n1<")
-	}, func(cfg *process.Config) { cfg.Node.OnFatal = func(error) {} }) // by default, a removed node ends the process
+	}, func(cfg *process.Config) { cfg.Node.OnFatal = func(error) {} }) // by default, a removed node exits
 }
 
 func TestASplitThatIsSentTwiceSplitsOnce(t *testing.T) {
@@ -170,7 +170,7 @@ func TestDiagnosticsAndChangesOfTheClusterAreForAdmins(t *testing.T) {
 	})
 }
 
-// madeUpCluster answers the calls of the cluster's pages. The last node has a slow disk and the last shard gets a replica.
+// madeUpCluster serves the calls of the cluster's pages. The last node has a slow disk and the last shard gets a replica.
 type madeUpCluster struct {
 	grpc.ClientConnInterface
 	nodes, shards int
@@ -265,7 +265,7 @@ func TestNodesThatShareAProcessCannotBeRemoved(t *testing.T) {
 		c.awaitText("./", "All is well.")
 		_, err := corepb.NewClusterClient(c.conn).RemoveNode(t.Context(), &corepb.RemoveNodeRequest{Node: "n2", Force: true})
 		if err == nil || !strings.Contains(err.Error(), "share one process") {
-			t.Errorf("got error %v, want a refusal", err)
+			t.Errorf("got error %v, want an error", err)
 		}
 	}, func(cfg *process.Config) { cfg.Nodes = 2 })
 }

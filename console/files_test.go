@@ -10,7 +10,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/files"
 )
 
-// upload sends bytes to a path of the API, and returns the id of the file in the answer.
+// upload sends bytes to a path of the API, and returns the id of the file in the response.
 func (c *site) upload(method, path, body string) string {
 	base, _, _ := strings.Cut(c.base, "/console")
 	r, err := c.client.Do(must(http.NewRequestWithContext(c.t.Context(), method, base+"/api/v1/"+path, strings.NewReader(body))))

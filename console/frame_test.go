@@ -130,7 +130,7 @@ func TestOutcomesAreShownOnceOnThePageOfTheForm(t *testing.T) {
 		}
 
 		if cookie := done.submit("toy-secret").has("s3cret").header.Get("Set-Cookie"); cookie != "" {
-			t.Errorf("the answer with the secret set the cookie %s", cookie)
+			t.Errorf("the response with the secret set the cookie %s", cookie)
 		}
 
 		c.get("toy").lacks("Added", "s3cret")
@@ -165,7 +165,7 @@ func TestADangerousActionNeedsItsName(t *testing.T) {
 	}, withToy)
 }
 
-func TestBadRequestsAreRefused(t *testing.T) {
+func TestBadRequestsAreRejected(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		c.with("Sec-Fetch-Site", "cross-site").post("toy-secret").status(403)
 		c.with("Host", "evil.example").get("toy").status(421)

@@ -29,8 +29,8 @@ import (
 
 func needLogin(c *process.Config) { c.Auth = true }
 
-// stranger returns a browser without cookies.
-func (c *site) stranger() *site {
+// withoutCookies returns a browser without cookies.
+func (c *site) withoutCookies() *site {
 	other := *c
 	other.client = &http.Client{Transport: c.client.Transport, Jar: must(cookiejar.New(nil))}
 	return &other
@@ -48,14 +48,14 @@ func (c *site) staying() *site {
 // loggedIn returns a browser that has logged in with the new key of a person.
 func (c *site) loggedIn(person string, grants ...string) *site {
 	key := must(keyspb.NewKeysClient(c.conn).CreateKey(c.t.Context(), &keyspb.CreateKeyRequest{Name: person, Owner: person, Grants: grants}))
-	return c.stranger().get("roles").submit("login", "key", key.Secret).status(200).site
+	return c.withoutCookies().get("roles").submit("login", "key", key.Secret).status(200).site
 }
 
 // thief returns a browser with a copy of the login cookie, which it sends to any node.
 func (c *site) thief() *site {
 	for _, cookie := range c.client.Jar.Cookies(must(url.Parse(c.base))) {
 		if cookie.Name == "holdfast" {
-			return c.stranger().with("Cookie", cookie.String())
+			return c.withoutCookies().with("Cookie", cookie.String())
 		}
 	}
 	panic("the browser has no login")
@@ -99,13 +99,13 @@ func TestALoginLeadsBackAndOnlyIntoTheConsole(t *testing.T) {
 func TestTheCookieIsSecureIfTheBrowserUsesHTTPS(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		for header, value := range map[string]string{"X-Forwarded-Proto": "https", "Origin": "https://127.0.0.1:7480", "Accept": "*/*"} {
-			got := must(http.ParseSetCookie(c.stranger().staying().with(header, value).post("login", "key", c.adminKey).header.Get("Set-Cookie")))
+			got := must(http.ParseSetCookie(c.withoutCookies().staying().with(header, value).post("login", "key", c.adminKey).header.Get("Set-Cookie")))
 			want := "__Host-holdfast=; Path=/; HttpOnly; Secure; SameSite=Lax"
 			if header == "Accept" {
 				want = "holdfast=; Path=/; HttpOnly; SameSite=Lax"
 			}
 
-			c.stranger().with("Cookie", got.Name+"="+got.Value).get("roles").leadsTo("roles")
+			c.withoutCookies().with("Cookie", got.Name+"="+got.Value).get("roles").leadsTo("roles")
 			if got.Value = ""; got.String() != want {
 				t.Errorf("with %s: got %q, want %q", header, got, want)
 			}
@@ -193,7 +193,7 @@ func TestTheAPIOfSessionsNeitherMakesNorEndsALogin(t *testing.T) {
 
 		for _, user := range []string{"holdfast console", "key:admin"} {
 			made := must(api.Create(t.Context(), &sessionspb.CreateSessionRequest{UserId: user}))
-			c.stranger().with("Cookie", "holdfast="+made.Token).get("roles").leadsTo(loginForRoles)
+			c.withoutCookies().with("Cookie", "holdfast="+made.Token).get("roles").leadsTo(loginForRoles)
 		}
 
 		must(api.PutPolicy(t.Context(), &sessionspb.PutSessionPolicyRequest{Type: "web", MaxSessions: new(uint32(1)), OnLimit: "refuse"}))
@@ -316,7 +316,7 @@ func TestALoginThroughOIDCOutlastsItsTokenAndStepsUpAtTheProvider(t *testing.T) 
 	})
 }
 
-func TestOIDCRefusesTheCodesAndTokensOfOthers(t *testing.T) {
+func TestOIDCRejectsTheCodesAndTokensOfOthers(t *testing.T) {
 	runWithProvider(t, func(t *testing.T, c *site, p *identityProvider) {
 		for _, changes := range []idClaims{{"nonce": "other"}, {"nonce": nil}, {"aud": "api"}, {"azp": "wiki"}, {"iss": "x"}, {"exp": 1}, {"groups": "guests"}} {
 			_, back := p.authorize(c, "", p.key, changes)
@@ -326,7 +326,7 @@ func TestOIDCRefusesTheCodesAndTokensOfOthers(t *testing.T) {
 		_, back := p.authorize(c, "", forged, nil)
 		c.get(back).has("not signed by the OIDC provider")
 
-		victim, stolen := p.authorize(c.stranger(), "", p.key, nil)
+		victim, stolen := p.authorize(c.withoutCookies(), "", p.key, nil)
 		c.get(stolen).has("another browser")
 		own, _ := p.authorize(c, "", p.key, nil)
 		c.get(stolen).has("another browser")
@@ -339,7 +339,7 @@ func TestOIDCRefusesTheCodesAndTokensOfOthers(t *testing.T) {
 			if answer = c.get("login-callback?code=guess&state=" + own.Get("state")).body; n == 80 {
 				t.Fatal("80 wrong codes were not limited")
 			}
-			time.Sleep(100 * time.Millisecond) // strangers also have a limit of requests
+			time.Sleep(100 * time.Millisecond) // unauthenticated clients are also rate limited
 		}
 	})
 }

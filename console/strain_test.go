@@ -23,7 +23,7 @@ func TestAHugeURLInAFormIsNotRepeated(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		r := c.as("read").post("queue-pause", "queue", "q", "_back", "cluster?x="+strings.Repeat("a", 100_000)).status(http.StatusForbidden)
 		if len(r.body) > 100_000 {
-			t.Errorf("the answer has %d bytes, more than the request", len(r.body))
+			t.Errorf("the response has %d bytes, more than the request", len(r.body))
 		}
 	})
 }

@@ -36,7 +36,7 @@ type frame struct {
 	Nav, Tabs   []link
 	Parent      *link
 	Done        page.Done
-	Refusal     string // the error of an action
+	ActionError string // the error of an action
 	Failure     string // the error of the view
 	Pause       time.Duration
 	Changes     uint64 // of the catalog, before the page was loaded
@@ -67,7 +67,7 @@ func (h *handler) show(w http.ResponseWriter, r *http.Request, v *view, query ur
 	req, calls := h.request(w, r, query)
 	req.Title = v.Title
 	req.Live = v.Live
-	f := &frame{Done: o.done, Changes: h.changes.Load(), Refusal: page.Message(o.err)}
+	f := &frame{Done: o.done, Changes: h.changes.Load(), ActionError: page.Message(o.err)}
 	f.Page = &page.Page{Request: req, Path: v.Path, Result: o.done.Show, Posted: o.posted, Once: rand.Text()}
 
 	if serve.KindOf(o.err) == serve.OutcomeUnknown { // sending the form again must not act twice
@@ -102,7 +102,7 @@ func (h *handler) show(w http.ResponseWriter, r *http.Request, v *view, query ur
 	if statusOf(err) == http.StatusInternalServerError {
 		h.env.Log.Error("a page of the console failed", "page", v.Path) // the error may quote user data; the page shows it
 	}
-	if text := page.Message(err); text != f.Refusal {
+	if text := page.Message(err); text != f.ActionError {
 		f.Failure = text
 	}
 	if req.Live != "" && (len(req.Missing()) > 0 || statusOf(err) >= http.StatusTooManyRequests) {

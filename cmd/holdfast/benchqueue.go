@@ -57,7 +57,7 @@ type queueBench struct {
 
 	mu      sync.Mutex
 	records []taskRecord   // by serial number
-	unsure  []*queues.Task // leases whose completion has no answer yet
+	unsure  []*queues.Task // leases whose completion has no response yet
 }
 
 type taskRecord struct{ acknowledged, completed, duplicate bool }

@@ -42,7 +42,7 @@ func TestBenchNoticesLostAndDuplicatedTasks(t *testing.T) {
 		}
 	}
 
-	// Task 0 is completed without an answer, which is no violation. Task 1 is duplicated, and task 2 is lost.
+	// Task 0 is completed without a response, which is no violation. Task 1 is duplicated, and task 2 is lost.
 	if b.unsure, err = b.api.Lease(ctx, queues.LeaseRequest{Queue: "faulty"}); err != nil {
 		t.Fatal(err)
 	}

@@ -62,7 +62,7 @@ func TestThePrintedAdminKeyManagesKeysAndCanBeReplaced(t *testing.T) {
 	as(admin, "key whoami", "not accepted")
 }
 
-func TestIncompleteCredentialFlagsAreRefused(t *testing.T) {
+func TestIncompleteCredentialFlagsAreRejected(t *testing.T) {
 	shell.CheckExit(t, cli.ExitUsage, map[string]string{
 		"key create a":                                                     "--grant",
 		"key create a --scope flags":                                       "--role",

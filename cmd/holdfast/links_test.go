@@ -40,7 +40,7 @@ func TestDevServesOnlyLinksOnThePublicListener(t *testing.T) {
 	addr, public, _ := strings.Cut(rest, " redirect=")
 	go discard(stdout)
 	if _, errs, _ := shell.RunAt(t.Context(), addr, "link", "create", "http://"+public+"/docs"); !strings.Contains(errs, "leads back") {
-		t.Errorf("a link to the listener: got %q, want a refusal", errs)
+		t.Errorf("a link to the listener: got %q, want an error", errs)
 	}
 
 	if _, errs, code := shell.RunAt(t.Context(), addr, "link", "create", "https://example.com/", "--alias", "docs"); code != cli.ExitDone {

@@ -33,7 +33,7 @@ func TestSettingsThatAreProbablyMistakesGetAWarning(t *testing.T) {
 	}
 }
 
-func TestASecondYAMLDocumentIsRefused(t *testing.T) {
+func TestASecondYAMLDocumentIsRejected(t *testing.T) {
 	for text, valid := range map[string]bool{"": true, "---\nzone: a\n": true, "zone: a\n---\n": true, "zone: a\n---\nauth: true\n": false} {
 		flags := pflag.NewFlagSet("", pflag.ContinueOnError)
 		new(serverConfig).flags(flags)

@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-func TestInvalidBeanstalkSettingsAreRefused(t *testing.T) {
+func TestInvalidBeanstalkSettingsAreRejected(t *testing.T) {
 	for setting, want := range map[string]string{
 		"beanstalk: 0.0.0.0:11300":   "--insecure",
 		"beanstalk: 127.0.0.1:7480":  "same port",

@@ -106,7 +106,7 @@ func TestIdleConnectionsDoNotBlockRequests(t *testing.T) {
 
 			_ = r.Body.Close()
 			if r.StatusCode != http.StatusOK {
-				t.Errorf("%s: %s answers %d", name, path, r.StatusCode)
+				t.Errorf("%s: %s returns %d", name, path, r.StatusCode)
 			}
 		}
 

@@ -50,7 +50,7 @@ func TestRecoverAnEncryptedDirectoryWithBoltLogs(t *testing.T) {
 	}
 	plain := "cluster recover --data " + filepath.Join(dir, "a")
 	command := plain + " --encryption-keys " + ring.file
-	refused := func(line, want string) {
+	wantError := func(line, want string) {
 		t.Helper()
 		if _, stderr, code := shell.Run(t, strings.Fields(line)...); code == cli.ExitDone || !strings.Contains(stderr, want) {
 			t.Errorf("%s: got code %d and %q, want %q", line, code, stderr, want)
@@ -58,12 +58,12 @@ func TestRecoverAnEncryptedDirectoryWithBoltLogs(t *testing.T) {
 	}
 	a := start("a", 1)
 	b := start("b", 2, a.Node.GossipAddr())
-	refused(command, "stop the node first")
+	wantError(command, "stop the node first")
 	must(errors.Join(b.Close(ctx), a.Close(ctx)))
-	refused(plain, "encrypted")
-	refused("cluster recover --data "+dir, "check --data")
-	refused(command+" --confirm yes", "not the code")
-	refused(command+" "+ring.file, "not the output")
+	wantError(plain, "encrypted")
+	wantError("cluster recover --data "+dir, "check --data")
+	wantError(command+" --confirm yes", "not the code")
+	wantError(command+" "+ring.file, "not the output")
 
 	run := func(flags string) string { return shell.Must(t, strings.Fields(command+flags)...) }
 	must(os.WriteFile(report, []byte(run(" --report")), 0o600))

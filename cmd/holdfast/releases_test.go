@@ -28,7 +28,7 @@ import (
 )
 
 // samples are the commands that fill the data directory of a release, and that read it. $name differs between two
-// rounds. Other variables are fields of earlier answers.
+// rounds. Other variables are fields of earlier responses.
 var samples = []struct{ writes, reads []string }{
 	{
 		[]string{"policy create --name $name --algorithm fixed_window --rate 100 --calendar month", "policy assign $name $name", "limit check $name --weight 7"},
@@ -68,10 +68,10 @@ var samples = []struct{ writes, reads []string }{
 
 func sampleFile(name string) string { return filepath.Join("testdata", "releases", "samples", name) }
 
-// volatile are the fields of answers that change with the port, or when a key or a session is used.
+// volatile are the fields of responses that change with the port, or when a key or a session is used.
 var volatile = []string{"short_url", "last_used_at", "last_seen_at", "expires_at", "url"}
 
-// recording is what a release answered about its data.
+// recording is what a release returned about its data.
 type recording struct {
 	Time    time.Time
 	Answers map[string]any // by command line
@@ -216,7 +216,7 @@ func eachRelease(t *testing.T, test func(t *testing.T, dir string, recorded reco
 	}
 }
 
-// askAt runs a command line that has to succeed, and returns its answer.
+// askAt runs a command line that has to succeed, and returns its response.
 func askAt(t *testing.T, addr, line string) (answer any) {
 	t.Helper()
 	out, errs, code := shell.RunAt(t.Context(), addr, strings.Fields(line+" -o json")...)
@@ -239,7 +239,7 @@ func TestDataOfEveryReleaseGivesTheSameAnswers(t *testing.T) {
 	})
 }
 
-func TestBackupOfEveryReleaseGivesTheSameAnswers(t *testing.T) {
+func TestBackupOfEveryReleaseGivesTheSameResults(t *testing.T) {
 	testenv.Slow(t)
 	eachRelease(t, func(t *testing.T, dir string, recorded recording) {
 		addr := startAt(t, t.TempDir(), recorded.Time)
@@ -277,17 +277,17 @@ func describeFiles(t *testing.T, dir string) map[string]string {
 	return files
 }
 
-func TestDataThatIsTooOldIsRefusedUntouched(t *testing.T) {
+func TestDataThatIsTooOldIsRejectedUntouched(t *testing.T) {
 	t.Run("feature level 3", func(t *testing.T) {
-		checkRefusedUntouched(t, func() string { return unpack(t, "too-old") })
+		checkRejectedUntouched(t, func() string { return unpack(t, "too-old") })
 	})
 	t.Run("old entries in the logs", func(t *testing.T) {
-		checkRefusedUntouched(t, func() string { return filepath.Join(unpack(t, inherited), "data") })
+		checkRejectedUntouched(t, func() string { return filepath.Join(unpack(t, inherited), "data") })
 	})
 }
 
-// checkRefusedUntouched tries each command that opens a data directory, on a new copy.
-func checkRefusedUntouched(t *testing.T, newCopy func() (dir string)) {
+// checkRejectedUntouched tries each command that opens a data directory, on a new copy.
+func checkRejectedUntouched(t *testing.T, newCopy func() (dir string)) {
 	ring := filepath.Join(t.TempDir(), "ring.json")
 	shell.Must(t, "encryption", "create", ring)
 
@@ -304,7 +304,7 @@ func checkRefusedUntouched(t *testing.T, newCopy func() (dir string)) {
 
 		cancel()
 		if code == 0 || !strings.Contains(errs, fsm.AdviceTooOld) {
-			t.Errorf("%s: got exit code %d and %q, want a refusal with advice", line, code, errs)
+			t.Errorf("%s: got exit code %d and %q, want an error with advice", line, code, errs)
 		}
 
 		if after := describeFiles(t, dir); !maps.Equal(before, after) {

@@ -212,8 +212,8 @@ func TestKeysAndCertificatesRotateUnderLoadWithoutAFailedCall(t *testing.T) {
 	})
 	c.cert("retire-ca")
 	old.RootCAs = c.config("").RootCAs
-	c.awaitAllNodes("the old CA is refused", old, "401")
-	c.await("the old key is refused", func() bool {
+	c.awaitAllNodes("the old CA is rejected", old, "401")
+	c.await("the old key is rejected", func() bool {
 		_, err := stale.Limits().Check(ctx, limits.Request{Client: "stale"})
 		return errors.Is(err, client.ErrUnauthenticated)
 	})
@@ -237,7 +237,7 @@ func TestAllListenersUseTLS(t *testing.T) {
 	expect("short URL", c.admin("link create https://example.com"), "https://"+n["http"])
 	expect("bench", c.admin("bench link-redirect --keys 1 --clients 1 --warmup 0s --duration 100ms -o json"), `"errors": 0`)
 	expect("metrics", fetchTLS(c.config("reader"), "https://"+n["http"]+"/metrics"), "holdfast_certificate_expiry_timestamp_seconds{")
-	expect("metrics for a stranger", fetchTLS(c.config(""), "https://"+n["http"]+"/metrics"), "401")
+	expect("metrics for an unauthenticated client", fetchTLS(c.config(""), "https://"+n["http"]+"/metrics"), "401")
 	expect("public listener", fetchTLS(c.config(""), "https://"+n["redirect"]+"/none"), "404")
 	expect("plain HTTP", fetchTLS(nil, "http://"+n["http"]+"/healthz"), "uses TLS")
 	secret, err := os.ReadFile(filepath.Join(c.dir, "join-secret"))

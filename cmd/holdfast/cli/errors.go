@@ -15,9 +15,9 @@ import (
 // Scripts depend on the exit codes.
 const (
 	ExitDone        = 0
-	ExitRefused     = 1 // refused, denied or failed
+	ExitRefused     = 1 // rejected, denied or failed
 	ExitUsage       = 2 // the command line is wrong
-	ExitUnreachable = 3 // the cluster did not answer in time; the command may have taken effect
+	ExitUnreachable = 3 // the cluster did not respond in time; the command may have taken effect
 )
 
 // ExitError is an error with an exit code.
@@ -25,7 +25,7 @@ type ExitError struct {
 	Code     int
 	Err      error
 	Logged   bool // already written to the log: Run does not print it
-	answered bool // a node returned this error, so the cluster is reachable
+	fromNode bool // a node returned this error, so the cluster is reachable
 }
 
 func (e *ExitError) Error() string { return e.Err.Error() }
@@ -38,7 +38,7 @@ var ErrDenied = &ExitError{Code: ExitRefused}
 // reachedNode reports whether a node was reached. If not, Run also prints how to start one.
 func reachedNode(err error) bool {
 	var exit *ExitError
-	return (errors.As(err, &exit) && exit.answered) || errors.Is(err, client.ErrOutcomeUnknown) || errors.Is(err, client.ErrHandshake)
+	return (errors.As(err, &exit) && exit.fromNode) || errors.Is(err, client.ErrOutcomeUnknown) || errors.Is(err, client.ErrHandshake)
 }
 
 // UsageErrorf returns an error for an invalid command line.
@@ -100,7 +100,7 @@ func WithExitCode(err error) error {
 	case codes.Unimplemented:
 		s = status.Newf(s.Code(), "the cluster is too old for this command (%s): upgrade all nodes first; holdfast cluster nodes lists them", s.Message())
 	}
-	return &ExitError{Code: code, Err: errors.New(s.Message()), answered: s.Code() != codes.Unavailable || len(s.Details()) > 0}
+	return &ExitError{Code: code, Err: errors.New(s.Message()), fromNode: s.Code() != codes.Unavailable || len(s.Details()) > 0}
 }
 
 // sdkWording matches the prefix of an SDK error, including the error kinds that add nothing to the rest of the message.

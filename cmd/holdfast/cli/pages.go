@@ -35,7 +35,7 @@ func fillPage(ctx context.Context, conn grpc.ClientConnInterface, method string,
 		page := response.New()
 		if err := conn.Invoke(ctx, method, request.Interface(), page.Interface()); err != nil {
 			if ctx.Err() != nil { // the table says how to go on
-				return nil //nolint:nilerr // the rows so far are a valid answer
+				return nil //nolint:nilerr // the rows so far are a valid result
 			}
 			return err
 		}

@@ -74,7 +74,7 @@ func (s *Shop) Run(ctx context.Context) {
 // report logs a failure. The load goes on, because users of the demo may delete or pause what it uses.
 func (s *Shop) report(ctx context.Context, err error) {
 	if err != nil && ctx.Err() == nil {
-		s.Log.Info("a call of the demo has failed", "error", err)
+		s.Log.Info("a demo call failed", "error", err)
 	}
 }
 

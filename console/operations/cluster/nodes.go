@@ -42,7 +42,7 @@ func sorted(nodes []*node, key string) []*node {
 		switch {
 		case n.Down():
 			return 2
-		case n.State != "up" || len(n.Findings()) > 0:
+		case n.State != "up" || len(n.Issues()) > 0:
 			return 1
 		}
 		return 0

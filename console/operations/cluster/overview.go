@@ -75,8 +75,8 @@ func (s *state) findSlowDisks() {
 // verdict is the health summary at the top of a page, with advice if something is wrong.
 type verdict struct {
 	Class, Sentence string
-	Findings        []healthIssue
-	More            int // findings that are not listed
+	Issues          []healthIssue
+	More            int // issues that are not listed
 }
 
 // healthIssue is one health issue with its advice. Node is optional.
@@ -90,12 +90,12 @@ func (s *state) Verdict(r *page.Request) verdict {
 	}
 
 	for _, n := range sorted(s.Nodes, "sync") {
-		for _, text := range n.Findings() {
+		for _, text := range n.Issues() {
 			all = append(all, healthIssue{text, n.Name})
 		}
 	}
 
-	v := verdict{Class: "warn", Findings: first(all, summarySize), More: max(len(all)-summarySize, 0)}
+	v := verdict{Class: "warn", Issues: first(all, summarySize), More: max(len(all)-summarySize, 0)}
 	switch h := s.Status.Health; {
 	case h.State == "unavailable":
 		v.Class = "bad"
@@ -117,8 +117,8 @@ func (s *state) Verdict(r *page.Request) verdict {
 	return v
 }
 
-// Findings returns advice that follows from the node's metrics.
-func (n *node) Findings() (list []string) {
+// Issues returns advice that follows from the node's metrics.
+func (n *node) Issues() (list []string) {
 	if n.SlowDisk {
 		took := graph.Seconds(n.Sync) + " at p99"
 		if n.MedianSync > 0 {

@@ -103,7 +103,7 @@ func (leaderless) Broadcast(context.Context, string, []byte) bool { return true 
 
 func TestStalledCallersDoNotKeepAScheduledBackupFromStarting(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := &service{node: leaderless{}, running: make(chan struct{})} // no room for callers
+		s := &service{node: leaderless{}, running: make(chan struct{})} // no concurrency slots for clients
 		if err := s.copy(t.Context(), &pb.BackupRequest{}, nil); err == nil || !strings.Contains(err.Error(), "no leader") {
 			t.Errorf("got %v, want the error of an attempt to find the leaders", err)
 		}

@@ -26,7 +26,7 @@ type scene struct {
 	t        catalog.Topology
 	outlook  Outlook
 	restore  fsm.Restore
-	answers  map[string]NodeStatus
+	statuses map[string]NodeStatus
 	warnings map[string][]byte
 	latest   *catalog.Topology // the leader's, if this node is behind
 	changes  []string          // changes made by operators
@@ -35,7 +35,7 @@ type scene struct {
 }
 
 func newScene(nodes, replicas int) *scene {
-	c := &scene{answers: make(map[string]NodeStatus), outlook: Outlook{
+	c := &scene{statuses: make(map[string]NodeStatus), outlook: Outlook{
 		Away: make(map[string]time.Duration), RepairAfter: 5 * time.Minute, CatalogVoters: placement.CatalogVoters(nodes, replicas),
 	}}
 	c.t.Cluster = catalog.Cluster{ID: "c", Shards: 2, Replicas: replicas}
@@ -43,7 +43,7 @@ func newScene(nodes, replicas int) *scene {
 	for i := range nodes {
 		name := fmt.Sprintf("n%d", i+1)
 		c.t.Nodes = append(c.t.Nodes, catalog.Node{ID: "id-" + name, Name: name, Peer: name + ":7401", State: catalog.Active})
-		c.answers["id-"+name] = NodeStatus{}
+		c.statuses["id-"+name] = NodeStatus{}
 	}
 
 	c.place(serve.CatalogGroup, c.outlook.CatalogVoters)
@@ -71,7 +71,7 @@ func (c *scene) place(group uint32, voters int) {
 			c.t.Shards[group-1].Replicas = append(c.t.Shards[group-1].Replicas, catalog.Replica{Node: id, Gen: 1, Role: catalog.Voter})
 		}
 
-		c.answers[id] = NodeStatus{Replicas: append(c.answers[id].Replicas, ReplicaStatus{
+		c.statuses[id] = NodeStatus{Replicas: append(c.statuses[id].Replicas, ReplicaStatus{
 			Group: group, ReplicaID: members[i].ReplicaID, Members: members, State: state, Term: 5, Commit: 9000, Applied: 9000, SizeBytes: 77,
 		})}
 	}
@@ -80,16 +80,16 @@ func (c *scene) place(group uint32, voters int) {
 // expire gives nodes a certificate that expires after some time.
 func (c *scene) expire(after time.Duration, names ...string) {
 	for _, name := range names {
-		status := c.answers["id-"+name]
+		status := c.statuses["id-"+name]
 		status.CertificateExpiry = time.Now().Add(after)
 		status.CertificateExpired = after < 0
-		c.answers["id-"+name] = status
+		c.statuses["id-"+name] = status
 	}
 }
 
-// down makes a node not answer. away is how long gossip has not seen it.
+// down makes a node unresponsive. away is how long gossip has not seen it.
 func (c *scene) down(name string, away time.Duration) {
-	delete(c.answers, "id-"+name)
+	delete(c.statuses, "id-"+name)
 	if away > 0 {
 		c.outlook.Away["id-"+name] = away
 	}
@@ -97,7 +97,7 @@ func (c *scene) down(name string, away time.Duration) {
 
 // replica returns the status that a node reports for its replica of a group.
 func (c *scene) replica(name string, group uint32) *ReplicaStatus {
-	list := c.answers["id-"+name].Replicas
+	list := c.statuses["id-"+name].Replicas
 	return &list[slices.IndexFunc(list, func(r ReplicaStatus) bool { return r.Group == group })]
 }
 
@@ -123,15 +123,15 @@ func (oneValue) Close() error { return nil }
 
 func (c *scene) Outlook() Outlook { return c.outlook }
 
-func (c *scene) Statuses(context.Context) map[string]NodeStatus { return c.answers }
+func (c *scene) Statuses(context.Context) map[string]NodeStatus { return c.statuses }
 
 func (c *scene) Alive(id string) bool { return c.outlook.Away[id] == 0 }
 
 func (c *scene) Gather(context.Context, string, []byte) map[string][]byte { return c.warnings }
 
-func (c *scene) Silent() map[string]time.Duration { return c.answers["id-n1"].Silent }
+func (c *scene) Silent() map[string]time.Duration { return c.statuses["id-n1"].Silent }
 
-// Query answers the question for the topology.
+// Query serves the topology query.
 func (c *scene) Query(context.Context, uint32, []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	if c.latest != nil {
 		c.t = *c.latest
@@ -141,9 +141,9 @@ func (c *scene) Query(context.Context, uint32, []fsm.Call) ([]fsm.Result, fsm.Ap
 
 // report changes what a node says about itself.
 func (c *scene) report(name string, change func(*NodeStatus)) {
-	s := c.answers["id-"+name]
+	s := c.statuses["id-"+name]
 	change(&s)
-	c.answers["id-"+name] = s
+	c.statuses["id-"+name] = s
 }
 
 // inZones puts the nodes into the zones with the given letters.
@@ -194,14 +194,14 @@ func TestHealth(t *testing.T) {
 		"deposed leader":                     {3, 3, func(c *scene) { r := c.replica("n2", 1); r.State, r.Term = "leader", 4 }, stateUnderReplicated, 0, "replicas are missing in shard 1"},
 		"learner instead of a voter":         {3, 3, func(c *scene) { c.members(1, func(m []Member) []Member { m[2].Voter = false; return m }) }, stateUnderReplicated, 0, "replicas are missing in shard 1"},
 		"catalog with too few voters":        {3, 3, func(c *scene) { c.members(0, func(m []Member) []Member { return m[:2] }) }, stateUnderReplicated, 0, "replicas are missing in the catalog"},
-		"node without open replicas":         {3, 3, func(c *scene) { c.answers["id-n3"] = NodeStatus{} }, stateUnderReplicated, 0, "replicas are missing in the catalog and shards 1 and 2"},
+		"node without open replicas":         {3, 3, func(c *scene) { c.statuses["id-n3"] = NodeStatus{} }, stateUnderReplicated, 0, "replicas are missing in the catalog and shards 1 and 2"},
 		"four voters with one dead": {4, 3, func(c *scene) { // the other three are alive, but none of them may fail
 			c.members(1, func(m []Member) []Member { return append(m, Member{"id-n4/2", true}) })
 			c.down("n4", 0)
 		}, stateUnderReplicated, 0, "n4 does not respond"},
 		"node that gossip considers dead": {3, 3, func(c *scene) { c.outlook.Away["id-n2"] = time.Second }, stateUnderReplicated, 0, "n2 responds, but gossip has not found it yet"},
 		"full disk": {3, 3, func(c *scene) {
-			c.answers["id-n2"] = NodeStatus{DiskFull: true, Replicas: c.answers["id-n2"].Replicas}
+			c.statuses["id-n2"] = NodeStatus{DiskFull: true, Replicas: c.statuses["id-n2"].Replicas}
 		}, stateUnderReplicated, 0, "the disk of n2 is nearly full"},
 		"full disks in a majority": {3, 3, func(c *scene) {
 			c.report("n2", func(s *NodeStatus) { s.DiskFull = true })
@@ -221,7 +221,7 @@ func TestHealth(t *testing.T) {
 			c.report("n3", func(s *NodeStatus) { s.Silent = map[string]time.Duration{"id-n2": time.Minute} })
 		}, stateUnderReplicated, 0, "cannot be reached from n3"},
 		"hanging disk": {3, 3, func(c *scene) { c.report("n2", func(s *NodeStatus) { s.DiskHangs = true }) }, stateUnderReplicated, 0, "the disk of n2 has not finished"},
-		"one late answer": {3, 3, func(c *scene) {
+		"one slow response": {3, 3, func(c *scene) {
 			c.report("n2", func(s *NodeStatus) { s.Silent = map[string]time.Duration{"id-n3": time.Second} })
 		}, stateHealthy, 1, ""},
 		"wrong clock":      {3, 3, func(c *scene) { c.report("n2", func(s *NodeStatus) { s.ClockAhead = -time.Hour }) }, stateDegraded, 1, "the clock of n2 is 1h0m0s behind"},
@@ -245,7 +245,7 @@ func TestHealth(t *testing.T) {
 		"zone that has just joined": {4, 3, func(c *scene) { c.inZones("aabc"); c.outlook.ZonesSuffice = true }, stateDegraded, 1, "wait until replicas and votes have moved"},
 		"dead node and only a full replacement": {4, 3, func(c *scene) {
 			c.down("n3", 40*time.Second)
-			c.answers["id-n4"] = NodeStatus{DiskFull: true}
+			c.statuses["id-n4"] = NodeStatus{DiskFull: true}
 		}, stateUnderReplicated, 0, "no other node can take its replicas"},
 	} {
 		c := newScene(tt.nodes, tt.replicas)

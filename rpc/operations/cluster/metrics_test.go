@@ -11,7 +11,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 )
 
-func (c *scene) LocalReplicas() []ReplicaStatus { return c.answers["id-n1"].Replicas }
+func (c *scene) LocalReplicas() []ReplicaStatus { return c.statuses["id-n1"].Replicas }
 
 func (c *scene) DiskFree() (uint64, bool) { return 5000, true }
 

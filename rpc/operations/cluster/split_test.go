@@ -22,18 +22,18 @@ func (c *scene) SplitSlots(_ context.Context, shard uint32, _ fsm.Slots, _ strin
 	return 3, context.DeadlineExceeded
 }
 
-func TestRefusedSplitsSayWhy(t *testing.T) {
+func TestRejectedSplitsSayWhy(t *testing.T) {
 	for want, change := range map[string]func(*scene){
 		"may have been split already": func(c *scene) { c.t.Shards[0].Last = 499 },
 		"is being split already":      func(c *scene) { c.t.Shards[0].Split = new(catalog.Split) },
 		"only one slot":               func(c *scene) { c.t.Shards[0].First = 999 },
 		"are changing":                func(c *scene) { c.t.Shards[0].Replicas[2].Role = catalog.Leaving },
 		"a restore is unfinished":     func(c *scene) { c.restore.Phase = fsm.Loading },
-		"disk of n2 is nearly full":   func(c *scene) { c.answers["id-n2"] = NodeStatus{DiskFull: true} },
+		"disk of n2 is nearly full":   func(c *scene) { c.statuses["id-n2"] = NodeStatus{DiskFull: true} },
 		"has no majority":             func(c *scene) { c.down("n2", 0); c.down("n3", 0) },
 		"disk of n3 has too little free space": func(c *scene) {
-			c.answers["id-n2"] = NodeStatus{DiskSpare: new(uint64(77)), Replicas: c.answers["id-n2"].Replicas} // just enough
-			c.answers["id-n3"] = NodeStatus{DiskSpare: new(uint64(76)), Replicas: c.answers["id-n3"].Replicas}
+			c.statuses["id-n2"] = NodeStatus{DiskSpare: new(uint64(77)), Replicas: c.statuses["id-n2"].Replicas} // just enough
+			c.statuses["id-n3"] = NodeStatus{DiskSpare: new(uint64(76)), Replicas: c.statuses["id-n3"].Replicas}
 		},
 	} {
 		c := newScene(3, 3)
@@ -51,7 +51,7 @@ func TestASplitWithAnIdempotencyKeyNeedsTheLastSlot(t *testing.T) {
 
 	s := &service{c}
 	if _, err := s.SplitShard(ctx, &pb.SplitShardRequest{Shard: 1}); !strings.Contains(fmt.Sprint(err), "send last_slot") || len(c.changes) > 0 {
-		t.Fatalf("got %v, %v, want a refusal and no change", err, c.changes)
+		t.Fatalf("got %v, %v, want an error and no change", err, c.changes)
 	}
 
 	r, err := s.SplitShard(ctx, &pb.SplitShardRequest{Shard: 1, DryRun: true})
@@ -77,7 +77,7 @@ func TestAnUnfinishedSplitIsShown(t *testing.T) {
 	}
 }
 
-func TestBadSplitSettingsAreRefused(t *testing.T) {
+func TestBadSplitSettingsAreRejected(t *testing.T) {
 	c := newScene(1, 1)
 	for _, bad := range []float64{-1, 4, math.NaN(), math.Inf(1)} {
 		for _, q := range []*pb.ConfigureRequest{{SplitBytes: &bad}, {SplitAfter: &bad}} {
@@ -88,7 +88,7 @@ func TestBadSplitSettingsAreRefused(t *testing.T) {
 	}
 }
 
-func TestASplitIsNotRefusedFromAnOldCopyOfTheCatalog(t *testing.T) {
+func TestASplitIsNotRejectedFromAnOldCopyOfTheCatalog(t *testing.T) {
 	c := newScene(3, 3)
 	c.latest = &newScene(3, 3).t
 	c.latest.Cluster.Epoch++

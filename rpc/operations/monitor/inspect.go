@@ -18,9 +18,9 @@ import (
 // Inspect implements the service.
 func (s *service) Inspect(ctx context.Context, _ *pb.InspectRequest) (_ *pb.InspectResponse, err error) {
 	resp := &pb.InspectResponse{}
-	resp.Silent, err = s.gather(ctx, topicInspect, nil, func(node string, answer []byte) error {
+	resp.Silent, err = s.gather(ctx, topicInspect, nil, func(node string, body []byte) error {
 		report := &pb.NodeReport{}
-		if err := proto.Unmarshal(answer, report); err != nil {
+		if err := proto.Unmarshal(body, report); err != nil {
 			return err
 		}
 

@@ -274,7 +274,7 @@ func TestTenantsSeeOnlyTheirNames(t *testing.T) {
 	})
 }
 
-func TestInvalidQueriesAreRefused(t *testing.T) {
+func TestInvalidQueriesAreRejected(t *testing.T) {
 	c := start(t, Options{})
 	for _, queries := range [][]*pb.MetricQuery{
 		{nil}, {{Metric: "m", Seconds: math.MaxUint32}}, {{Metric: "m", Points: 181}}, {{Metric: "m", Quantile: math.NaN()}},

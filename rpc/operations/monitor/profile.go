@@ -32,7 +32,7 @@ type peerCaller interface {
 // profile is a node's gob-encoded response to a profile request.
 type profile struct {
 	Data    []byte
-	Refusal string
+	Refusal string // the error message, or empty on success
 }
 
 // Write implements io.Writer. It keeps its error, because the runtime's recorders ignore it.

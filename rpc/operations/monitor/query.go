@@ -75,9 +75,9 @@ func (s *service) QueryMetrics(ctx context.Context, req *pb.QueryMetricsRequest)
 	}
 
 	lines := make([][]history.Line, len(queries))
-	resp.Silent, err = s.gather(ctx, topicMetrics, request, func(node string, answer []byte) error {
+	resp.Silent, err = s.gather(ctx, topicMetrics, request, func(node string, body []byte) error {
 		var parts []part
-		if err := decode(answer, &parts); err != nil {
+		if err := decode(body, &parts); err != nil {
 			return err
 		}
 

@@ -20,7 +20,7 @@ func TestValuesKeepTheirLinesAndMeaning(t *testing.T) {
 	}
 }
 
-func TestWhatJSONCannotHoldIsRefused(t *testing.T) {
+func TestWhatJSONCannotHoldIsRejected(t *testing.T) {
 	bomb := "- &a0 [xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx]\n"
 	for i := range 40 {
 		bomb += fmt.Sprintf("- &a%d [*a%d, *a%d]\n", i+1, i, i)

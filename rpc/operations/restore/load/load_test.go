@@ -84,14 +84,14 @@ func must(t *testing.T, err error) {
 	}
 }
 
-func refused(t *testing.T, err error, want string) {
+func wantError(t *testing.T, err error, want string) {
 	t.Helper()
 	if err == nil || !strings.Contains(err.Error(), want) {
 		t.Fatalf("got error %v, want %q", err, want)
 	}
 }
 
-// rest sends "METHOD PATH BODY", and checks that the status and body of the answer contain want.
+// rest sends "METHOD PATH BODY", and checks that the status and body of the response contain want.
 func (c cluster) rest(request, want string) string {
 	c.t.Helper()
 	synctest.Wait()
@@ -185,7 +185,7 @@ func (c cluster) equals(old cluster) {
 // beginCall is the number of the call that begins a restore. The one before it only reads the status.
 const beginCall = 2
 
-// faulty replaces the answer to one call.
+// faulty replaces the response to one call.
 type faulty struct {
 	grpc.ClientConnInterface
 	at    int32
@@ -212,11 +212,11 @@ func TestARestoreSurvivesAFaultAtEveryStep(t *testing.T) {
 			c := start(t, nil)
 			if step < counter.calls.Load() {
 				_, err = Run(t.Context(), &faulty{ClientConnInterface: c.Conn, at: step, err: errors.New("killed")}, b, Options{})
-				refused(t, err, "killed")
+				wantError(t, err, "killed")
 				for _, request := range []string{newSession, newFlag, newPolicy("early"), "GET links", "GET flags/shop/sale"} {
 					c.rest(request, "status 503")
 				}
-				refused(t, c.restore(b, "links"), "is unfinished")
+				wantError(t, c.restore(b, "links"), "is unfinished")
 			}
 
 			_, err = Run(t.Context(), &faulty{ClientConnInterface: c.Conn, at: step, err: status.Error(codes.Unavailable, "lost")}, b, Options{})
@@ -238,7 +238,7 @@ func TestARestoreThatTheCatalogHasCommittedOnlyFinishes(t *testing.T) {
 		must(t, err)
 		must(t, clearAll(t.Context(), api, attempt))
 		must(t, sendAll(t.Context(), api, attempt, src))
-		refused(t, start(t, nil).restore(c.backup(nil)), "made during a restore")
+		wantError(t, start(t, nil).restore(c.backup(nil)), "made during a restore")
 		_, err = c.Catalog(t.Context(), fsm.Call{Op: fsm.OpCommitRestore, Body: fsm.Restore{Attempt: attempt.Attempt, Phase: fsm.Committed}.Append(nil)})
 		must(t, err)
 		must(t, c.restore(src.Backup))
@@ -252,7 +252,7 @@ func TestAnInterruptedRestoreSaysWhatToDo(t *testing.T) {
 		c := start(t, nil)
 		b := old.backup(nil)
 		_, err := Run(t.Context(), &faulty{ClientConnInterface: c.Conn, at: beginCall, err: status.Error(codes.Canceled, "interrupted")}, b, Options{})
-		refused(t, err, "the restore is unfinished")
+		wantError(t, err, "the restore is unfinished")
 
 		overtaken := false
 		_, err = Run(t.Context(), c.Conn, b, Options{Progress: func(step string, _, _ int64) {
@@ -262,7 +262,7 @@ func TestAnInterruptedRestoreSaysWhatToDo(t *testing.T) {
 			}
 		}})
 
-		refused(t, err, "has taken over: see holdfast backup status")
+		wantError(t, err, "has taken over: see holdfast backup status")
 		c.equals(old)
 	})
 }
@@ -276,14 +276,14 @@ func TestTypesAreRestoredOneByOneAndKeepWhatTheClusterHas(t *testing.T) {
 
 		policies := c.rest("GET policies", ok)
 		keys := c.rest("GET keys", ok)
-		refused(t, c.restore(b), "already has data of limits:")
+		wantError(t, c.restore(b), "already has data of limits:")
 		must(t, c.restore(b, "links", "keys", "audit"))
 		c.rest("GET flags/shop/sale", "status 404")
 		must(t, c.restore(b, "flags"))
-		refused(t, c.restore(b, "links", "flags"), "already has data of links, flags:")
+		wantError(t, c.restore(b, "links", "flags"), "already has data of links, flags:")
 
 		_, err := Abort(t.Context(), c.Conn)
-		refused(t, err, "nothing to undo")
+		wantError(t, err, "nothing to undo")
 		c.rest("GET flags/shop/sale", ok)
 		c.rest("GET links", "example.org/a")
 		c.rest("GET policies", policies)
@@ -307,9 +307,9 @@ func TestAMalformedRowFailsVerifyAndRestoreAlike(t *testing.T) {
 				return value
 			})
 			_, err := Verify(t.Context(), malformed, VerifyOptions{})
-			refused(t, err, "malformed row")
+			wantError(t, err, "malformed row")
 			_, err = Run(t.Context(), c.Conn, malformed, Options{AcceptDamaged: true})
-			refused(t, err, "malformed row")
+			wantError(t, err, "malformed row")
 			c.rest("GET restore", `"unfinished":false`)
 
 			// The nodes reject the row too, and the restore can then be undone.
@@ -318,7 +318,7 @@ func TestAMalformedRowFailsVerifyAndRestoreAlike(t *testing.T) {
 			attempt, err := api.BeginRestore(t.Context(), &src.begin)
 			must(t, err)
 			_, err = complete(t.Context(), api, attempt, src)
-			refused(t, err, "malformed row")
+			wantError(t, err, "malformed row")
 			_, err = Abort(t.Context(), c.Conn)
 			must(t, err)
 			c.rest("GET policies", `"policies":[]`)
@@ -398,13 +398,13 @@ func TestABackupThatTheClusterCannotUseChangesNothing(t *testing.T) {
 		b := start(t, ring).fill().backup(nil)
 		c := start(t, nil)
 		must(t, start(t, ring).restore(b))
-		refused(t, c.restore(b), "a key that this cluster lacks")
+		wantError(t, c.restore(b), "a key that this cluster lacks")
 		b.Shards[1].Time = time.Now().Add(time.Hour).UnixMilli()
-		refused(t, c.restore(b, "links"), "ahead of this cluster's time")
+		wantError(t, c.restore(b, "links"), "ahead of this cluster's time")
 		b.Level++
-		refused(t, c.restore(b), "feature level")
+		wantError(t, c.restore(b), "feature level")
 		_, err = pb.NewRestoreClient(c.Conn).BeginRestore(t.Context(), &pb.BeginRestoreRequest{Level: fsm.Level + 1})
-		refused(t, err, "upgrade all nodes")
+		wantError(t, err, "upgrade all nodes")
 		c.rest("GET restore", `"unfinished":false`)
 	})
 }
@@ -481,7 +481,7 @@ func TestLoginsOfTheConsoleDoNotPreventARestore(t *testing.T) {
 	})
 }
 
-func TestARefusedRestoreKeepsTheLogins(t *testing.T) {
+func TestARejectedRestoreKeepsTheLogins(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := start(t, nil).fill().backup(nil)
 		obstacles := map[string]string{newFlag: "flags"}
@@ -499,7 +499,7 @@ func TestARefusedRestoreKeepsTheLogins(t *testing.T) {
 		for request, name := range obstacles {
 			c := start(t, nil).logIn()
 			c.rest(request, ok)
-			refused(t, c.restore(b), "has data of "+name+":")
+			wantError(t, c.restore(b), "has data of "+name+":")
 			list, err := keyspb.NewKeysClient(c.Conn).ListLogins(t.Context(), &keyspb.ListLoginsRequest{})
 			if len(list.GetLogins()) != 1 {
 				t.Errorf("after %s: got %v, %v, want one login", request, list, err)
@@ -513,7 +513,7 @@ func TestLimitsAreNotOpenDuringARestore(t *testing.T) {
 		b := start(t, nil).fill().backup(nil)
 		c := start(t, nil)
 		_, err := Run(t.Context(), &faulty{ClientConnInterface: c.Conn, at: beginCall, err: status.Error(codes.Canceled, "interrupted")}, b, Options{})
-		refused(t, err, "the restore is unfinished")
+		wantError(t, err, "the restore is unfinished")
 		_, err = limitspb.NewLimitsClient(c.Conn).Check(t.Context(), &limitspb.CheckRequest{ClientId: "ann"})
 		if status.Code(err) != codes.Unavailable {
 			t.Errorf("got %v, want UNAVAILABLE", err)

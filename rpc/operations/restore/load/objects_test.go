@@ -169,7 +169,7 @@ func TestAMissingOrDamagedObjectFailsVerifyAndRestore(t *testing.T) {
 				last := slices.Max(w.objects(""))
 				damage(w, last)
 				_, err = Verify(t.Context(), b, VerifyOptions{Dial: w.dial})
-				refused(t, err, "1 of its 16 objects in the bucket are missing or damaged, such as s3://bytes/"+last)
+				wantError(t, err, "1 of its 16 objects in the bucket are missing or damaged, such as s3://bytes/"+last)
 
 				c := w.start("new", nil)
 				if err := c.restore(b); !errors.Is(err, ErrMissing) {
@@ -236,9 +236,9 @@ func TestEveryKindOfSecretNeedsItsKeyInARestore(t *testing.T) {
 				b := old.backup(nil)
 
 				_, err := Verify(t.Context(), b, VerifyOptions{SessionKeys: other, Dial: w.dial})
-				refused(t, err, "which the session keys lack")
-				refused(t, w.start("prod", other).restore(b), "a key that this cluster lacks")
-				refused(t, w.start("prod", nil).restore(b), "a key that this cluster lacks")
+				wantError(t, err, "which the session keys lack")
+				wantError(t, w.start("prod", other).restore(b), "a key that this cluster lacks")
+				wantError(t, w.start("prod", nil).restore(b), "a key that this cluster lacks")
 				must(t, w.start("prod", ring).restore(b))
 			})
 		})
@@ -365,7 +365,7 @@ func TestAnOptionNamesTheBucketOfAnOlderBackup(t *testing.T) {
 		b.Bucket = ""
 
 		c := w.start("staging", nil)
-		refused(t, c.restore(b), "missing or damaged")
+		wantError(t, c.restore(b), "missing or damaged")
 		_, err := Run(t.Context(), c.Conn, b, Options{Bucket: bucketAt("prod")})
 		must(t, err)
 		c.expectContent(file, "hello")

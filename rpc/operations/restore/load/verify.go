@@ -46,15 +46,15 @@ func Verify(ctx context.Context, b *backup.Backup, o VerifyOptions) (unchecked U
 		return unchecked, err
 	}
 
-	sealer := fieldcrypt.New(o.SessionKeys)
+	cipher := fieldcrypt.New(o.SessionKeys)
 	for _, sample := range src.begin.Samples {
 		src.requireKey(sample.Sealed, "sessions")
 	}
 	for _, key := range src.begin.Keys {
 		switch {
-		case !sealer.Encrypts():
+		case !cipher.Encrypts():
 			unchecked.SessionKeys = append(unchecked.SessionKeys, key.Id)
-		case !sealer.HasKey(key.Id):
+		case !cipher.HasKey(key.Id):
 			return unchecked, fmt.Errorf("%w: it has %s, encrypted with the key %d, which the session keys lack", ErrMissing, key.UsedBy, key.Id)
 		}
 	}
@@ -69,7 +69,7 @@ func Verify(ctx context.Context, b *backup.Backup, o VerifyOptions) (unchecked U
 	buckets := blobs.NewBuckets(cmp.Or(o.Bucket, b.Bucket), o.Dial)
 	defer buckets.Close()
 	check := func(ctx context.Context, dir blobs.Dir, objects []*pb.StoredObject) ([]string, error) {
-		return buckets.Check(ctx, dir, objects, sealer)
+		return buckets.Check(ctx, dir, objects, cipher)
 	}
 	src.locate(ctx, check)
 	return unchecked, src.checkObjects(ctx, check)

@@ -72,7 +72,7 @@ func on(ctx context.Context, c *holdfasttest.Cluster, line string) (stdout, stde
 func TestInterruptedCommandSaysWhatTheClusterDoesNext(t *testing.T) {
 	c := holdfasttest.Start(t, 2)
 	c.StopNode(1)                                  // without a quorum, the command has to wait
-	ctx, cancel := context.WithCancel(t.Context()) // not a deadline: the server would see it and answer first
+	ctx, cancel := context.WithCancel(t.Context()) // not a deadline: the server would see it and respond first
 	defer time.AfterFunc(2*time.Second, cancel).Stop()
 
 	_, errs, code := on(ctx, c, "cluster replicas 1")

@@ -124,7 +124,7 @@ func (o *operation) autoSplit(ctx context.Context, q *pb.ConfigureRequest) error
 	}
 
 	s := status.Settings
-	if q.SplitBytes != nil { // another node may have answered, which can be behind
+	if q.SplitBytes != nil { // the response may come from another node with a stale catalog
 		s.SplitBytes = *q.SplitBytes
 	}
 	if q.SplitAfter != nil {
