@@ -100,7 +100,7 @@ func (c *serverConfig) devFlags(f *pflag.FlagSet) {
 		}
 	}
 
-	f.Var(&c.trustedProxies, "trusted-proxies", "addresses or networks of the proxies whose X-Forwarded-For names the client")
+	f.Var(&c.trustedProxies, "trusted-proxies", "addresses or networks of the proxies whose X-Forwarded-For header is trusted")
 	f.StringVar(&c.geoip, "geoip", "", "MaxMind database (.mmdb) with the countries of visitors, for rules and statistics")
 	c.credentials.add(f)
 	f.BoolVar(&c.auth, "auth", false, "require credentials on loopback addresses too; use it behind a proxy on this machine")
@@ -108,7 +108,7 @@ func (c *serverConfig) devFlags(f *pflag.FlagSet) {
 	f.StringSliceVar(&c.hosts, "host", nil, "host names to accept in HTTP requests, besides localhost, IP addresses and --advertise")
 	f.StringSliceVar(&c.origins, "ofrep-origins", nil, "origins of web pages that may evaluate feature flags (CORS), such as https://app.example.com; * for all")
 
-	// These decide what a client may do, which must not depend on the node that it reaches.
+	// These flags affect what a client may do, so they must be the same on all nodes.
 	serve.MustAgree(f, "oidc-issuer", "oidc-audience", "oidc-jwks", "oidc-grant", "oidc-claim", "oidc-person-claim", "oidc-client-id")
 	serve.MustAgree(f, "auth", "anonymous", "trusted-proxies", "ofrep-origins")
 	f.IntVar(&c.shards, "shards", 2, "number of shards of a new cluster; they split as it grows")
@@ -146,7 +146,7 @@ func (c *serverConfig) flags(f *pflag.FlagSet) {
 	c.backup.Add(f)
 	c.snapshotRate = 32 << 20
 	f.Var(&c.snapshotRate, "snapshot-rate", "bytes per second for sending snapshots to new or outdated replicas, such as 32MiB; 0 for unlimited")
-	f.BoolVar(&c.holdUpgrade, "hold-upgrade", false, "keep the cluster's feature level until holdfast cluster finalize, so that all nodes can run a new version and still go back")
+	f.BoolVar(&c.holdUpgrade, "hold-upgrade", false, "keep the cluster's feature level until holdfast cluster finalize, so that all nodes can run a new version and still be rolled back")
 	f.StringVar(&c.zone, "zone", "", "failure domain of the node, such as a rack or data center; replicas are spread over zones")
 	f.StringVar(&c.joinSecretFile, "join-secret-file", "", "file with the cluster's join secret; needed to join from another machine")
 }
@@ -207,7 +207,7 @@ func (c *serverConfig) load(cmd *cobra.Command, lookupEnv func(string) (string, 
 	return nil
 }
 
-// canonical returns the text by which nodes compare a flag, given the text that may be shown. The order of a list has no effect.
+// canonical normalizes a flag's displayable value for comparison between nodes. The order of list elements is ignored.
 func canonical(f *pflag.Flag, shown string) string {
 	var items []string
 	switch list := f.Value.(type) {

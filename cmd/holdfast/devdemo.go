@@ -48,9 +48,9 @@ func runDemo(ctx context.Context, c *cli.CLI, cfg *serverConfig, p *process.Proc
 		return cli.UsageErrorf("%w", errDemoIsOpen)
 	}
 
-	// The demo has no receiver for its alerts, for example. That is no news to its user.
+	// Some warnings are expected in the demo. For example, its alerts have no receiver.
 	quietly := func(_ context.Context, warning string) {
-		logger.Debug("a call of the demo has a warning", "warning", warning)
+		logger.Debug("a demo call returned a warning", "warning", warning)
 	}
 
 	cl, err := client.Dial(context.WithoutCancel(ctx), client.Config{Addrs: []string{p.GRPCAddr()}, OnWarning: quietly})

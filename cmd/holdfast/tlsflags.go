@@ -20,7 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Lower limits would refuse ordinary clients.
+// Lower limits would reject ordinary clients.
 const minAddressConnections, minAddressRate = 16, 10
 
 // tlsFlags are the settings that protect the listeners of a node.
@@ -44,8 +44,8 @@ func (t *tlsFlags) add(f *pflag.FlagSet, listeners []serve.Listener) {
 	f.StringVar(&t.acme.Cache, "acme-cache", "", "directory for the keys and certificates of --acme-domains, shared by the nodes that serve them")
 	f.StringVar(&t.acme.Email, "acme-email", "", "contact address for the ACME account")
 	f.StringVar(&t.acme.Directory, "acme-directory", "", "URL of the ACME directory (default Let's Encrypt)")
-	f.IntVar(&t.limits.Connections, "address-connections", preauth.DefaultConnections, "connections of one IP address to a port; a quarter of them without a credential")
-	f.IntVar(&t.limits.Rate, "address-rate", preauth.DefaultRate, "requests per second without a credential from one IP address to a port")
+	f.IntVar(&t.limits.Connections, "address-connections", preauth.DefaultConnections, "maximum connections per IP address and port; a quarter of them may be unauthenticated")
+	f.IntVar(&t.limits.Rate, "address-rate", preauth.DefaultRate, "maximum unauthenticated requests per second per IP address and port")
 }
 
 func namesOf(listeners []serve.Listener) (names []string) {
@@ -55,7 +55,7 @@ func namesOf(listeners []serve.Listener) (names []string) {
 	return names
 }
 
-// check gets the names of the listeners that may stay without TLS.
+// check validates the flags. It receives the names of the listeners that are allowed to serve plaintext.
 func (t *tlsFlags) check(names []string) error {
 	enabled := t.dir != "" || t.cert != ""
 	switch {
@@ -97,7 +97,8 @@ func (t *tlsFlags) addACME(listeners []serve.Listener) {
 			continue
 		}
 
-		// If the domains can be meant for --redirect alone, a --public that may serve plain text does so: a proxy expects that.
+		// If the domains could be meant for --redirect alone, --public stays plaintext where that is allowed, because a proxy in
+		// front of it expects plaintext.
 		mayBePlain := !exposed(l.Addr) || t.insecure
 		if l.Public.Routes && hasRedirect && mayBePlain {
 			continue
@@ -123,7 +124,7 @@ func exposed(addr string) bool {
 	return addr != "" && host != "localhost" && !net.ParseIP(host).IsLoopback()
 }
 
-// checkTLS returns an error if a listener would be unprotected although no flag says so.
+// checkTLS returns an error if a listener would serve plaintext without a flag that explicitly allows it.
 func (c *serverConfig) checkTLS() error {
 	if err := c.tls.check(namesOf(c.listeners())); err != nil {
 		return err
@@ -164,7 +165,7 @@ func (c *serverConfig) checkPublic(l serve.Listener) error {
 	case own && l.Addr == "":
 		return cli.UsageErrorf("--%[1]s-cert is for a public listener: add --%[1]s", l.Name)
 	}
-	return c.checkSecured(l.Name, l.Addr, fmt.Sprintf("--%[1]s-cert, --acme-domains, or --plaintext %[1]s if a proxy ends TLS", l.Name))
+	return c.checkSecured(l.Name, l.Addr, fmt.Sprintf("--%[1]s-cert, --acme-domains, or --plaintext %[1]s if a proxy terminates TLS", l.Name))
 }
 
 func (c *serverConfig) checkForeign(l serve.Listener) error {

@@ -9,11 +9,11 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// usualPageSize is the number of rows of a list without --page-size.
-const usualPageSize = 100
+// defaultPageSize is the number of rows of a list without --page-size.
+const defaultPageSize = 100
 
-// fillPage adds further pages to the response of a list until it has as many rows as were asked for. A node examines only
-// some thousand rows for one page, so a page with a filter can be short or empty.
+// fillPage fetches further pages of a list until the response has the requested number of rows. A node scans only a few thousand
+// rows per page, so a filtered page can be short or empty.
 func fillPage(ctx context.Context, conn grpc.ClientConnInterface, method string, request, response protoreflect.Message) error {
 	in := request.Descriptor().Fields()
 	out := response.Descriptor().Fields()
@@ -26,7 +26,7 @@ func fillPage(ctx context.Context, conn grpc.ClientConnInterface, method string,
 	}
 
 	rows := func() uint32 { return uint32(response.Get(out.Get(0)).List().Len()) }
-	want := cmp.Or(uint32(request.Get(size).Uint()), usualPageSize)
+	want := cmp.Or(uint32(request.Get(size).Uint()), defaultPageSize)
 	request = proto.Clone(request.Interface()).ProtoReflect()
 	for response.Has(next) && rows() < want {
 		request.Set(token, response.Get(next))
@@ -35,7 +35,7 @@ func fillPage(ctx context.Context, conn grpc.ClientConnInterface, method string,
 		page := response.New()
 		if err := conn.Invoke(ctx, method, request.Interface(), page.Interface()); err != nil {
 			if ctx.Err() != nil { // the table says how to go on
-				return nil //nolint:nilerr // the rows so far are a valid answer
+				return nil //nolint:nilerr // the rows so far are a valid result
 			}
 			return err
 		}

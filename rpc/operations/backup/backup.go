@@ -1,4 +1,4 @@
-// Package backup copies a running cluster: to a caller, or on a schedule to a directory of the node.
+// Package backup backs up a running cluster, either by streaming to a client or on a schedule to a local directory.
 package backup
 
 import (
@@ -33,9 +33,9 @@ type Node interface {
 	serve.Node
 	ID() string
 	EncryptionKey() (id uint32, ok bool)
-	// Ask is like Gather, for one member.
+	// Ask is like Gather, but calls a single member.
 	Ask(ctx context.Context, nodeID, topic string, request []byte) ([]byte, error)
-	// Pause makes new commands wait briefly. The node must lead the group.
+	// Pause briefly blocks new commands. This node must be the group's leader.
 	Pause(group uint32) (Pause, error)
 }
 
@@ -47,7 +47,7 @@ type Pause interface {
 
 // Options configures the service.
 type Options struct {
-	// Version is the version of the program.
+	// Version is the version of the binary.
 	Version  string
 	Schedule Schedule
 }
@@ -95,7 +95,7 @@ func open(env serve.Env, o Options, names []string) *serve.Service {
 		j := newJob(o.Schedule, env.Log, s.node.Topology, s.copy)
 		j.checkRetention(bucket)
 		out.Metrics = j.metrics()
-		out.HealthIssues = j.findings
+		out.HealthIssues = j.healthIssues
 		work.Go(func() { j.run(ctx) })
 	}
 
@@ -108,24 +108,24 @@ func open(env serve.Env, o Options, names []string) *serve.Service {
 }
 
 func (s *service) serve(st grpc.BidiStreamingServer[pb.BackupRequest, pb.BackupPart]) error {
-	q, err := st.Recv()
+	req, err := st.Recv()
 	if err != nil {
 		return err
 	}
 
-	// The schedule needs no place here, so callers that have stopped reading cannot block it once their pins expire.
+	// Scheduled backups do not take a concurrency slot, so stalled clients cannot block them once their pins have expired.
 	select {
 	case s.running <- struct{}{}:
 		defer func() { <-s.running }()
 	default:
 		return errTooMany
 	}
-	return s.copy(st.Context(), q, st.Send)
+	return s.copy(st.Context(), req, st.Send)
 }
 
-// copy makes a cut and sends its header and rows.
-func (s *service) copy(ctx context.Context, q *pb.BackupRequest, send func(*pb.BackupPart) error) error {
-	rate := cmp.Or(q.BytesPerSecond, DefaultRate)
+// copy takes a consistent cut of the cluster and sends its header and rows.
+func (s *service) copy(ctx context.Context, req *pb.BackupRequest, send func(*pb.BackupPart) error) error {
+	rate := cmp.Or(req.BytesPerSecond, DefaultRate)
 	switch {
 	case rate < MinRate:
 		return serve.Invalidf("the rate must be at least %d bytes per second", MinRate)
@@ -133,7 +133,7 @@ func (s *service) copy(ctx context.Context, q *pb.BackupRequest, send func(*pb.B
 		return serve.ErrNoTopology
 	}
 
-	c, err := s.cut(ctx, q.EncryptionDecided)
+	c, err := s.cut(ctx, req.EncryptionDecided)
 	if err != nil {
 		return err
 	}
@@ -169,22 +169,22 @@ func (s *service) copy(ctx context.Context, q *pb.BackupRequest, send func(*pb.B
 				return err
 			}
 		}
-		_, _ = c.ask(ctx, i, request{Step: stepDone}) // otherwise the pin lasts until the end
+		_, _ = c.callLeader(ctx, i, request{Step: stepDone}) // otherwise the pin lasts until the end
 	}
 
 	return nil
 }
 
-// page returns the next rows of the i-th shard, or none at its end. Only progress renews the pins, so that a caller that
-// stops reading cannot keep old data on the nodes' disks.
+// page returns the next rows of the i-th shard, or none at its end. Only progress renews the pins, so that a client that stops
+// reading cannot keep old data on the nodes' disks.
 func (s *service) page(ctx context.Context, c *cut, i int, from []byte) ([]byte, error) {
 	for attempt := 1; ; attempt++ {
 		if time.Since(c.renewed) > pinTTL/6 {
 			c.renewed = time.Now()
-			c.tell(ctx, stepRenew)
+			c.broadcast(ctx, stepRenew)
 		}
 
-		rows, err := c.ask(ctx, i, request{Step: stepRead, From: from})
+		rows, err := c.callLeader(ctx, i, request{Step: stepRead, From: from})
 		if err == nil {
 			return rows, nil
 		}

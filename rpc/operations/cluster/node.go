@@ -12,20 +12,20 @@ import (
 // Node is the node on which the services run. Group 0 is the catalog, and the others are shards.
 type Node interface {
 	serve.Node
-	// Serving returns an error if another node could serve requests better.
+	// Serving returns an error if clients should prefer another node.
 	Serving() error
-	// Silent says for how long other nodes have not answered this one, by their ids.
+	// Silent returns, by node id, how long each unresponsive peer has failed to respond to this node.
 	Silent() map[string]time.Duration
 	Alive(nodeID string) bool
-	// Statuses asks all nodes for their status. Nodes that do not answer are missing in the result.
+	// Statuses asks all nodes for their status. Nodes that do not respond are missing in the result.
 	Statuses(ctx context.Context) map[string]NodeStatus
 	// LocalReplicas returns the status of the replicas on this node.
 	LocalReplicas() []ReplicaStatus
 	// Transfer makes a node the leader of a group.
 	Transfer(ctx context.Context, group uint32, nodeID string) error
-	// Skip makes a group go on without the command at which all its replicas have halted. leader is the id of a node.
+	// Skip resumes a group by skipping the command at which all its replicas have halted. leader is a node id.
 	Skip(ctx context.Context, leader string, group uint32, index uint64, gone []string) error
-	// ResetTime sets the time of a group to the clock of its leader, which is the id of a node.
+	// ResetTime sets the time of a group to its leader's clock. leader is a node id.
 	ResetTime(ctx context.Context, leader string, group uint32) error
 	Placement
 	Machine
@@ -69,9 +69,9 @@ type Step struct {
 	Reason  string
 }
 
-// Outlook says which nodes are down, and whether they will be replaced.
+// Outlook describes which nodes are down, and whether they will be replaced.
 type Outlook struct {
-	// Away is how long each dead node has not been seen, by node id. Nodes that are alive are missing.
+	// Away maps the id of each dead node to the time since it was last seen.
 	Away map[string]time.Duration
 	// RepairAfter is how long a node may be down before its replicas are replaced. 0 means that they are never
 	// replaced.
@@ -99,12 +99,12 @@ type NodeStatus struct {
 	Version            string
 	// Level is the feature level of its build, or 0 if the node does not report it.
 	Level int
-	// DiskHangs is true while a write has not returned for seconds.
+	// DiskHangs is true while a disk write has been stalled for several seconds.
 	DiskHangs bool
-	// SlowSync is the usual duration of a write to its disk if that is slow, and otherwise 0.
+	// SlowSync is the typical latency of a disk write if the disk is slow, and 0 otherwise.
 	SlowSync time.Duration
-	// ClockAhead is how far its clock is ahead of a majority's, or 0 if it is right. ClockDisputed is true if it differs from
-	// others and there is no such majority.
+	// ClockAhead is how far the node's clock is ahead of the majority's clocks, or 0 if it agrees with them. ClockDisputed is true
+	// if the clock differs from others and no majority agrees on the time.
 	ClockAhead    time.Duration
 	ClockDisputed bool
 	// Silent is the result of Node.Silent.
@@ -115,7 +115,7 @@ type NodeStatus struct {
 // Setting is a setting on which all nodes must agree.
 type Setting struct {
 	Name, Value string
-	// Accepts has other values that other nodes may have.
+	// Accepts lists other values that are compatible with this node's value.
 	Accepts []string
 }
 

@@ -8,14 +8,14 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// owner is the engine of a data type in which the nodes store rows of their own, all in one shard.
+// owner is implemented by the engine of a data type in which the nodes store internal rows, all in one shard.
 type owner interface {
-	// HasOnlyOwn reports whether the engine has the type, and finds no items of callers in that shard.
+	// HasOnlyOwn reports whether the engine has the type, and finds no client data in that shard.
 	HasOnlyOwn(ctx context.Context, typeID uint8) (bool, error)
 	EraseOwn(context.Context) error
 }
 
-// occupiedIn lists a type once for each shard that has its data.
+// occupiedIn returns the types that have data. A type appears once for each shard that has rows of it.
 func occupiedIn(states []fsm.Restore) (types []uint8) {
 	for _, state := range states {
 		types = append(types, state.Occupied...)
@@ -23,7 +23,8 @@ func occupiedIn(states []fsm.Restore) (types []uint8) {
 	return types
 }
 
-// ensureEmpty fails if types of a restore have data. It erases the nodes' own rows if nothing else is in the way.
+// ensureEmpty returns an error if any of the types to restore has data. If the only data is the nodes' internal rows, it deletes
+// them instead.
 func (s *service) ensureEmpty(ctx context.Context, next fsm.Restore, inCatalog, inShards []uint8) error {
 	var owners []owner
 	for _, other := range s.Table.Services() {
@@ -46,7 +47,7 @@ func (s *service) ensureEmpty(ctx context.Context, next fsm.Restore, inCatalog, 
 		}
 	}
 
-	if err := s.refuse(slices.Concat(inShards, inCatalog)); err != nil || len(owners) == 0 {
+	if err := s.rejectOccupied(slices.Concat(inShards, inCatalog)); err != nil || len(owners) == 0 {
 		return err
 	}
 
@@ -60,11 +61,11 @@ func (s *service) ensureEmpty(ctx context.Context, next fsm.Restore, inCatalog, 
 	if err != nil {
 		return err
 	}
-	return s.refuse(occupiedIn(states))
+	return s.rejectOccupied(occupiedIn(states))
 }
 
-// refuse returns an error if there are occupied types.
-func (s *service) refuse(occupied []uint8) error {
+// rejectOccupied returns a conflict error if any type already has data.
+func (s *service) rejectOccupied(occupied []uint8) error {
 	if len(occupied) == 0 {
 		return nil
 	}

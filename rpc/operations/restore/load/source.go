@@ -35,7 +35,7 @@ type source struct {
 	sizes  [256]Size
 	// delivers is true for the types with a setting that makes the cluster call other services.
 	delivers [256]bool
-	// restored is the catalog's record of the restores that the cluster of the backup had gone through.
+	// restored is the source cluster's own restore record, in case that cluster was itself restored from a backup.
 	restored fsm.Restore
 	objects  inventory
 
@@ -175,7 +175,7 @@ func (s *source) examineSetting(typeID uint8, name string, record []byte) error 
 	})
 }
 
-// requireKey notes the key of sealed data, unless the data is plain.
+// requireKey records the key that is needed to decrypt the data. It ignores unencrypted data.
 func (s *source) requireKey(sealed []byte, usedBy string) {
 	id, encrypted := fieldcrypt.KeyOf(sealed)
 	isKnown := func(key *pb.RequiredKey) bool { return key.Id == id }
@@ -184,8 +184,8 @@ func (s *source) requireKey(sealed []byte, usedBy string) {
 	}
 }
 
-// sampleSession keeps one encrypted text for each key. The node must decrypt these even with Options.AcceptMissing, because
-// sessions are of no use without their key.
+// sampleSession keeps one ciphertext for each key. The node must decrypt these even with Options.AcceptMissing, because sessions
+// are of no use without their key.
 func (s *source) sampleSession(sealed, place []byte) {
 	id, encrypted := fieldcrypt.KeyOf(sealed)
 	isKnown := func(sample *pb.SealedSample) bool {
@@ -204,7 +204,7 @@ func renewed(stored, value []byte) ([]byte, error) {
 		return value, nil
 	}
 
-	// scan has accepted the setting.
+	// scan has already validated the setting.
 	setting, err := catalog.Decode[catalog.Setting](value)
 	if err != nil {
 		return nil, err

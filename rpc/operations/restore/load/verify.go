@@ -17,7 +17,7 @@ import (
 type VerifyOptions struct {
 	// Bucket is a value like that of --bucket. Objects are looked for there, and then in the bucket that the backup names.
 	Bucket string
-	// SkipObjects leaves the bucket unread.
+	// SkipObjects skips the checks of objects in the bucket.
 	SkipObjects bool
 	// SessionKeys are the keys with which the backup would be restored.
 	SessionKeys fieldcrypt.AEAD
@@ -27,7 +27,7 @@ type VerifyOptions struct {
 	Dial blobs.Dial
 }
 
-// Unchecked is what a backup depends on, and what Verify had no means to check.
+// Unchecked lists the dependencies of a backup that Verify was unable to check.
 type Unchecked struct {
 	// Objects is the number of its objects in a bucket.
 	Objects int64 `json:"objects,omitempty"`
@@ -46,15 +46,15 @@ func Verify(ctx context.Context, b *backup.Backup, o VerifyOptions) (unchecked U
 		return unchecked, err
 	}
 
-	sealer := fieldcrypt.New(o.SessionKeys)
+	cipher := fieldcrypt.New(o.SessionKeys)
 	for _, sample := range src.begin.Samples {
 		src.requireKey(sample.Sealed, "sessions")
 	}
 	for _, key := range src.begin.Keys {
 		switch {
-		case !sealer.Encrypts():
+		case !cipher.Encrypts():
 			unchecked.SessionKeys = append(unchecked.SessionKeys, key.Id)
-		case !sealer.HasKey(key.Id):
+		case !cipher.HasKey(key.Id):
 			return unchecked, fmt.Errorf("%w: it has %s, encrypted with the key %d, which the session keys lack", ErrMissing, key.UsedBy, key.Id)
 		}
 	}
@@ -69,7 +69,7 @@ func Verify(ctx context.Context, b *backup.Backup, o VerifyOptions) (unchecked U
 	buckets := blobs.NewBuckets(cmp.Or(o.Bucket, b.Bucket), o.Dial)
 	defer buckets.Close()
 	check := func(ctx context.Context, dir blobs.Dir, objects []*pb.StoredObject) ([]string, error) {
-		return buckets.Check(ctx, dir, objects, sealer)
+		return buckets.Check(ctx, dir, objects, cipher)
 	}
 	src.locate(ctx, check)
 	return unchecked, src.checkObjects(ctx, check)
@@ -77,7 +77,7 @@ func Verify(ctx context.Context, b *backup.Backup, o VerifyOptions) (unchecked U
 
 // check returns an error unless a cluster of a feature level can load the rows and work with them. Call scan first.
 func (s *source) check(ctx context.Context, level int) error {
-	if err := s.rehearse(ctx, level); err != nil {
+	if err := s.loadDryRun(ctx, level); err != nil {
 		return err
 	}
 	if s.AcceptDamaged {

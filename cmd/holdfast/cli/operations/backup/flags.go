@@ -16,8 +16,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/backup"
 )
 
-// keys says where the key ring comes from. It is never the ring of the data directory by default, because old keys are
-// removed from that one after a rotation.
+// keys holds the flags that locate the backup key ring. It never defaults to the data directory's key ring, because old keys are
+// removed from that ring after a rotation while old backups still need them.
 type keys struct{ prefix, file, command string }
 
 func (k *keys) add(f *pflag.FlagSet, prefix string) {
@@ -81,7 +81,7 @@ func (t *target) add(f *pflag.FlagSet, prefix string) {
 	t.keys.add(f, prefix)
 	f.BoolVar(&t.plain, prefix+"plain", false, "allow unencrypted backups of a cluster that is encrypted at rest")
 	t.rate = service.DefaultRate
-	f.Var(&t.rate, prefix+"rate", "bytes per second that a backup reads at most")
+	f.Var(&t.rate, prefix+"rate", "maximum rate at which a backup reads data, in bytes per second")
 }
 
 func (t *target) check() error {

@@ -21,13 +21,14 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-// stepsQueue has the steps of files. They store their results in the cluster, so the original's work is lost and must be repeated.
+// stepsQueue is the queue of file processing steps. Steps store their results in the cluster, so work that the original cluster
+// did after the backup is lost and must be repeated.
 const stepsQueue = "files"
 
 func newStatus(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
 		Use:     "status",
-		Short:   "Show the state of the cluster's last restore, and the work that waits for backup resume",
+		Short:   "Show the state of the cluster's last restore, and the work that is paused until backup resume",
 		Example: "  holdfast backup status",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {

@@ -14,8 +14,8 @@ import (
 func newTransfer(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "transfer SHARD [NODE]", Short: "Make a node the leader of a shard, and keep it there; shard 0 is the catalog",
-		Long: `transfer moves the leadership of a shard to a node. It stays there, and returns there after a failure, until you use
---release. A node that is unhealthy or drained still gives it up.`,
+		Long: `transfer moves the leadership of a shard to a node. Leadership is pinned to that node, and returns to it after a failure,
+until you use --release. An unhealthy or drained node still gives up leadership.`,
 		Example: "  holdfast cluster transfer 2 n2\n  holdfast cluster transfer 2 --release", Args: cobra.RangeArgs(1, 2), ValidArgsFunction: completeNode(c, 1),
 	}
 
@@ -48,7 +48,7 @@ func newTransfer(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-// drainLeaders waits until a node whose leadership is drained leads nothing.
+// drainLeaders waits until a node whose leadership is drained no longer leads any group.
 func (o *operation) drainLeaders(ctx context.Context, node string, plan *pb.PlacementPlan) error {
 	o.interruptedHint = fmt.Sprintf("%[1]s keeps handing over; to stop that, run holdfast cluster undrain %[1]s", node)
 	err := o.settle(ctx, "drain "+node, func(r *pb.ClusterStatusResponse, _ *pb.PlacementPlan) (left int) {
