@@ -11,6 +11,6 @@
 //	internal       small leaf packages shared by several layers
 //	api            the API definition: protobuf and OpenAPI
 //
-// Only client and api are public APIs. Read ARCHITECTURE.md first, then fsm/doc.go, node/shard/group.go and
+// Only client and api are public APIs. Read ARCHITECTURE.md first, then fsm/doc.go, node/shard/doc.go and
 // client/client.go.
 package holdfast

@@ -108,7 +108,7 @@ func (h *handler) show(w http.ResponseWriter, r *http.Request, v *view, query ur
 	if req.Live != "" && (len(req.Missing()) > 0 || statusOf(err) >= http.StatusTooManyRequests) {
 		req.Live = page.Numbers // try again, even if nothing changes
 	}
-	if req.Costly || calls.denied.Load() { // each denial gets an audit record
+	if req.Expensive || calls.denied.Load() { // each denial gets an audit record
 		f.Pause = expensiveRefreshInterval
 	}
 

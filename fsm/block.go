@@ -25,10 +25,10 @@ func (r *Registry) TargetOf(c Call) (_ Target, ok bool) {
 // has no routing key, or if the Fault was reported by another node.
 func (f *Fault) Target() (_ Target, ok bool) { return f.target, f.hasTarget }
 
-// Without returns a copy of f to propose while some targets are blocked. Commands with a blocked target are replaced by
+// WithoutBlocked returns a copy of f to propose while some targets are blocked. Commands with a blocked target are replaced by
 // placeholders whose result is Unapplied. The frame still goes through the log, so that a retry of an executed frame gets
 // its stored results. All members must have IsolationLevel.
-func (r *Registry) Without(f *Frame, blocked []Target) *Frame {
+func (r *Registry) WithoutBlocked(f *Frame, blocked []Target) *Frame {
 	reduced := *f
 	reduced.Calls = slices.Clone(f.Calls)
 	for i, c := range f.Calls {

@@ -43,7 +43,7 @@
 // Queries do not enter the log. Package node/shard first confirms that the node is still the leader and waits until the
 // machine has applied the read index. This package then runs the query on a state that includes every applied entry,
 // although recent changes may exist only in memory. Point queries read through the row cache and the pending batch
-// ([Machine.Query]). Other queries read a view of the store ([Registry.Scan]), after a flush if [Machine.Unstored]
+// ([Machine.Query]). Other queries read a view of the store ([Registry.Scan]), after a flush if [Machine.NeedsFlush]
 // reports that the store is missing a relevant change.
 //
 // # What happens in a split

@@ -22,9 +22,9 @@ type Budget struct {
 	Memory int
 	// Weights divides the memory for rows among the data types, by Type.Name. The default weight is 1.
 	Weights map[string]int
-	// Unstored limits the total size of the log entries whose effects have not been flushed to the store, in bytes; 0
+	// MaxUnflushed limits the total size of the log entries whose effects have not been flushed to the store, in bytes; 0
 	// means 16 MiB.
-	Unstored int
+	MaxUnflushed int
 }
 
 // SetBudget changes the machine's budget. It must not run concurrently with Apply. The row cache normally shrinks as it
@@ -104,6 +104,6 @@ func divideBudget(b Budget, types []Type) memoryLimits {
 		rows:    rows,
 		clients: bytes / 16,
 		changes: min(bytes/1024, maxChanges),
-		log:     min(bytes/16, maxUnflushed, cmp.Or(b.Unstored, maxUnflushed)),
+		log:     min(bytes/16, maxUnflushed, cmp.Or(b.MaxUnflushed, maxUnflushed)),
 	}
 }

@@ -122,7 +122,7 @@ func TestADataTypeBorrowsMemoryButEvictsNothingWithinOtherShares(t *testing.T) {
 func TestBudgetsChangeNoOutcome(t *testing.T) {
 	large := newTold(t, defaultMemory)
 	small := newTold(t, 0)
-	small.reg = small.reg.WithBudget(Budget{Memory: memoryFor(16), Weights: map[string]int{told().Name: 3}, Unstored: 300})
+	small.reg = small.reg.WithBudget(Budget{Memory: memoryFor(16), Weights: map[string]int{told().Name: 3}, MaxUnflushed: 300})
 	small.reopen()
 
 	for i := range 2000 {

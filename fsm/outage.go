@@ -1,7 +1,7 @@
 package fsm
 
 // Outage is a period of shard time in which a shard may have had no leader: it committed no entry and then started a new
-// term. Lease holders could not renew or complete their leases during it, so data types extend those leases; see Outage.Prolong.
+// term. Lease holders could not renew or complete their leases during it, so data types extend those leases; see Outage.ExtendLease.
 type Outage struct {
 	From, To Time
 	// If several outages were merged, CalmFrom to CalmTo is a period between two of them in which the shard was
@@ -16,9 +16,9 @@ const (
 	OutageGrace = 10_000
 )
 
-// Prolong returns the effective end of a lease that runs from start to end. A lease that overlaps the outage lasts at
+// ExtendLease returns the effective end of a lease that runs from start to end. A lease that overlaps the outage lasts at
 // least until the end of the grace period.
-func (o Outage) Prolong(start, end Time) Time {
+func (o Outage) ExtendLease(start, end Time) Time {
 	overlaps := start < o.To && end > o.From
 	withinCalm := start >= o.CalmFrom && end <= o.CalmTo
 	if !overlaps || withinCalm {

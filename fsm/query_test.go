@@ -81,7 +81,7 @@ func newTold(t *testing.T, memory int) *rig {
 		t.Fatal(err)
 	}
 
-	r := &rig{t: t, reg: reg.Within(memory), store: fsmtest.NewMemory(), now: epoch}
+	r := &rig{t: t, reg: reg.WithMemory(memory), store: fsmtest.NewMemory(), now: epoch}
 	r.reopen()
 	return r
 }

@@ -15,9 +15,9 @@ type Registry struct {
 	memory memoryLimits // for each machine
 }
 
-// Within returns a copy of the registry whose machines each use about the given number of bytes. The limit does not
+// WithMemory returns a copy of the registry whose machines each use about the given number of bytes. The limit does not
 // affect any outcome.
-func (r *Registry) Within(bytes int) *Registry { return r.WithBudget(Budget{Memory: bytes}) }
+func (r *Registry) WithMemory(bytes int) *Registry { return r.WithBudget(Budget{Memory: bytes}) }
 
 // WithBudget returns a copy of the registry whose machines have the given budget each.
 func (r *Registry) WithBudget(b Budget) *Registry {

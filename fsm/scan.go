@@ -5,7 +5,7 @@ import "github.com/holdfastdb/holdfast/storage/kv"
 // typeSet is a set of data types, indexed by Type.ID.
 type typeSet [256]bool
 
-// touch records that the batch changes a key, for Machine.Unstored. Changes to the machine's own keys are ignored, except for the
+// touch records that the batch changes a key, for Machine.NeedsFlush. Changes to the machine's own keys are ignored, except for the
 // restore state, which affects every query.
 func (m *Machine) touch(key []byte) {
 	if key[0] != 0 || string(key) == KeyRestore {
@@ -13,9 +13,9 @@ func (m *Machine) touch(key []byte) {
 	}
 }
 
-// Unstored reports whether the queries could depend on a change whose commit to the store has not started. If not, they
+// NeedsFlush reports whether the queries could depend on a change whose commit to the store has not started. If not, they
 // need no flush, and Registry.Scan can serve them from the store. It must not run concurrently with Apply.
-func (m *Machine) Unstored(calls []Call) bool {
+func (m *Machine) NeedsFlush(calls []Call) bool {
 	changed := func(typeID uint8) bool { return m.touched[typeID] || (m.frozenBatch != nil && m.frozenTouched[typeID]) }
 	for _, call := range calls {
 		// Built-in queries may read any type, unless they are point queries.
@@ -32,7 +32,7 @@ func (r *Registry) Query(reader kv.Reader, calls []Call) ([]Result, Applied, err
 }
 
 // Scan is like Query, for a view that may lag behind the position at. The entries in between must not have changed
-// anything that the calls read; see Machine.Unstored. The calls run at the later of the two positions, which Scan
+// anything that the calls read; see Machine.NeedsFlush. The calls run at the later of the two positions, which Scan
 // returns.
 func (r *Registry) Scan(reader kv.Reader, at Applied, calls []Call) ([]Result, Applied, error) {
 	applied, err := ReadApplied(reader)

@@ -7,7 +7,7 @@ import (
 	"pgregory.net/rapid"
 )
 
-// A result from the store, without a flush, must equal the one from memory whenever Machine.Unstored allows it. The memory is so small
+// A result from the store, without a flush, must equal the one from memory whenever Machine.NeedsFlush allows it. The memory is so small
 // that rows are evicted, so this also shows that the cache never reports a stored row as absent.
 func TestAScanNeedsAFlushOnlyAfterChangesOfItsOwnType(t *testing.T) {
 	// This case shows that the property below does not hold merely because every scan asks for a flush.
@@ -15,7 +15,7 @@ func TestAScanNeedsAFlushOnlyAfterChangesOfItsOwnType(t *testing.T) {
 	r.frame(Frame{Calls: []Call{tell(opTell, "a", 1)}})
 	r.flush()
 	r.frame(Frame{Calls: []Call{call(opAppendRow, "other", 1)}})
-	if r.m.unflushedBytes == 0 || r.m.Unstored([]Call{tell(opAsk, "a", 0)}) {
+	if r.m.unflushedBytes == 0 || r.m.NeedsFlush([]Call{tell(opAsk, "a", 0)}) {
 		t.Error("a scan needs a flush after a change of another type")
 	}
 
@@ -49,7 +49,7 @@ func TestAScanNeedsAFlushOnlyAfterChangesOfItsOwnType(t *testing.T) {
 				}
 
 				calls := []Call{tell(opAsk, k, 0)}
-				if r.m.Unstored(calls) {
+				if r.m.NeedsFlush(calls) {
 					return
 				}
 

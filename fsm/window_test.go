@@ -274,7 +274,7 @@ type sender struct {
 func TestFramesAreExecutedExactlyOnce(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		r := newRig(t)
-		r.reg = r.reg.Within(rapid.SampledFrom([]int{defaultMemory, 1}).Draw(rt, "memory"))
+		r.reg = r.reg.WithMemory(rapid.SampledFrom([]int{defaultMemory, 1}).Draw(rt, "memory"))
 		r.reopen()
 
 		var clients []*sender
@@ -369,7 +369,7 @@ func (s *sender) send(rt *rapid.T, r *rig, f Frame, number uint64, effects numbe
 func checkBatchingIndependence(rt *rapid.T, r *rig) {
 	r.flush()
 	other := newRig(r.t)
-	other.reg = other.reg.Within(rapid.SampledFrom([]int{defaultMemory, 1}).Draw(rt, "other memory"))
+	other.reg = other.reg.WithMemory(rapid.SampledFrom([]int{defaultMemory, 1}).Draw(rt, "other memory"))
 	other.reopen()
 
 	for rest := r.log; len(rest) > 0; {

@@ -68,7 +68,7 @@ type admission struct {
 }
 
 // serveJoin handles callJoin. An unauthorized sender learns nothing about the cluster.
-func (ad *admission) serveJoin(ctx context.Context, from raftnet.Caller, request []byte) ([]byte, error) {
+func (ad *admission) serveJoin(ctx context.Context, from raftnet.PeerInfo, request []byte) ([]byte, error) {
 	var req joinRequest
 	if err := json.Unmarshal(request, &req); err != nil {
 		return nil, fmt.Errorf("%w: malformed request to join: %w", raftnet.ErrRejected, err)
@@ -131,7 +131,7 @@ func (ad *admission) serveJoin(ctx context.Context, from raftnet.Caller, request
 
 // authorize verifies the sender's proof that it knows the join secret. A sender on a loopback address may omit the proof, unless
 // Config.DistrustLoopback is set. A wrong proof is always rejected.
-func (ad *admission) authorize(from raftnet.Caller, proof []byte) error {
+func (ad *admission) authorize(from raftnet.PeerInfo, proof []byte) error {
 	switch {
 	case len(proof) == 0 && isLoopback(from.Addr) && !ad.distrustLoopback:
 		return nil

@@ -155,7 +155,7 @@ func (m *clockMonitor) confirm(origins []time.Time) {
 	}
 }
 
-// confirmedTime implements shard.Config.Vouched. While the peers are down, the confirmed time advances with the monotonic clock.
+// confirmedTime implements shard.Config.ConfirmedTime. While the peers are down, the confirmed time advances with the monotonic clock.
 func (m *clockMonitor) confirmedTime(ask bool) (time.Time, bool) {
 	origin := m.confirmedOrigin.Load()
 	if ask && (origin == nil || aheadOf(time.Unix(0, *origin), m.clock.origin()).Abs() > maxClockOffset) {

@@ -101,5 +101,5 @@ func (r *replicaSet) lendState(request []byte, w io.Writer) error {
 	if !ok {
 		return fmt.Errorf("this node has no replica of shard %d", req.Group)
 	}
-	return g.LendState(req, w)
+	return g.SendState(req, w)
 }

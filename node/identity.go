@@ -55,7 +55,7 @@ func (i *identity) setSecret(secret string) error {
 
 // expelled stops this node because a peer has rejected it for the given reason.
 func (i *identity) expelled(reason error) {
-	var twin *raftnet.TwinError
+	var twin *raftnet.DuplicateNodeError
 	switch {
 	case errors.Is(reason, raftnet.ErrRemoved):
 		reason = ErrRemoved
@@ -74,7 +74,7 @@ func (i *identity) expelled(reason error) {
 
 // checkMissed handles a message that another cluster misses a member at this node's address. If this node has that member's name and
 // is alone in a cluster of its own, it has probably bootstrapped on an empty disk by mistake, and stops.
-func (i *identity) checkMissed(m gossip.Missed) {
+func (i *identity) checkMissed(m gossip.MissingMember) {
 	t := i.topology()
 	alone := t != nil && len(t.Nodes) <= 1
 	if !alone || m.ClusterID == t.Cluster.ID || m.Name != i.name {

@@ -222,13 +222,13 @@ func TestOtherMachinesNeedTheJoinSecret(t *testing.T) {
 		{"another secret", remote, joinProof("x", proofOfRequest, "joiner", member), false},
 		{"an address that is none", nil, nil, false},
 	} {
-		if err := n.authorize(raftnet.Caller{Key: "joiner", Addr: tt.addr}, tt.proof); (err == nil) != tt.ok {
+		if err := n.authorize(raftnet.PeerInfo{Key: "joiner", Addr: tt.addr}, tt.proof); (err == nil) != tt.ok {
 			t.Errorf("%s: %v", tt.name, err)
 		}
 	}
 
 	old := &admission{publicKey: member, secret: func() string { return "" }} // a member of a cluster without a secret
-	if old.authorize(raftnet.Caller{Key: "joiner", Addr: remote}, joinProof("", proofOfRequest, "joiner", member)) == nil {
+	if old.authorize(raftnet.PeerInfo{Key: "joiner", Addr: remote}, joinProof("", proofOfRequest, "joiner", member)) == nil {
 		t.Error("a proof without a secret was accepted")
 	}
 }

@@ -77,7 +77,7 @@ func (b *leaderBalancer) nextLeader(g *shard.Group, leadership *placement.Leader
 			}
 			return latency.Slower(own, theirs) || (slices.Contains(preferred, to) && !latency.Slower(theirs, own))
 		}
-		eligible := replicas[to] != "" && !b.wasAway(to) && !g.Tried(replicas[to])
+		eligible := replicas[to] != "" && !b.wasAway(to) && !g.TransferAttempted(replicas[to])
 		if !eligible || !slow.check(to, better) {
 			continue
 		}
@@ -91,7 +91,7 @@ func (b *leaderBalancer) nextLeader(g *shard.Group, leadership *placement.Leader
 	return "", false
 }
 
-// canLead implements shard.Config.Fit.
+// canLead implements shard.Config.CanLead.
 func (b *leaderBalancer) canLead(ctx context.Context, group uint32, replicaID string) bool {
 	g, ok := b.group(group)
 	if !ok {
@@ -148,7 +148,7 @@ func (b *leaderBalancer) sortByRank(group uint32, replicaIDs []string) {
 	})
 }
 
-// preferLeaders implements shard.Config.Prefer. Nodes that were recently unreachable come last.
+// preferLeaders implements shard.Config.RankLeaders. Nodes that were recently unreachable come last.
 func (b *leaderBalancer) preferLeaders(group uint32, replicaIDs []string) {
 	b.sortByRank(group, replicaIDs)
 	var steady, away []string

@@ -35,7 +35,7 @@ type memberGossip interface {
 	Members() []gossip.Member
 	Leader(group uint32) (gossip.Lead, bool)
 	SetKnown(addrs []string)
-	Miss(addr string, m gossip.Missed)
+	SendMissingMember(addr string, m gossip.MissingMember)
 }
 
 // Alive reports whether a node is alive according to gossip.
@@ -231,7 +231,7 @@ func (ms *membership) announceLineage(filter func(nodeID string) bool) {
 	greeting.Wait()
 }
 
-// notifyAbsent sends a gossip.Missed message to the address of each absent member. A process there that has bootstrapped a new cluster
+// notifyAbsent sends a gossip.MissingMember message to the address of each absent member. A process there that has bootstrapped a new cluster
 // by mistake then stops; see identity.checkMissed.
 func (ms *membership) notifyAbsent(t *catalog.Topology) {
 	// In a large cluster, it is enough that the catalog's voters send these messages.
@@ -243,7 +243,7 @@ func (ms *membership) notifyAbsent(t *catalog.Topology) {
 	for _, node := range t.Nodes {
 		if node.State != catalog.Removed && !ms.alive(node.ID) {
 			proof := joinProof(ms.secret(), proofOfMissing, t.Cluster.ID, node.Name)
-			ms.gossip.Miss(node.Gossip, gossip.Missed{ClusterID: t.Cluster.ID, Name: node.Name, Proof: proof})
+			ms.gossip.SendMissingMember(node.Gossip, gossip.MissingMember{ClusterID: t.Cluster.ID, Name: node.Name, Proof: proof})
 		}
 	}
 }

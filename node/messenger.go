@@ -128,7 +128,7 @@ func (m *messenger) nodeStatus(ctx context.Context, nodeID string, group uint32)
 	return s, nil
 }
 
-// replicaStatuses implements shard.Config.Ask.
+// replicaStatuses implements shard.Config.FetchStatus.
 func (m *messenger) replicaStatuses(ctx context.Context, group uint32, replicaIDs []string) map[string]shard.Status {
 	var mu sync.Mutex
 	var calls sync.WaitGroup
@@ -172,7 +172,7 @@ func (m *messenger) caughtUp(ctx context.Context, g *shard.Group, replicaID stri
 	return false
 }
 
-// fetchState implements shard.Config.Fetch.
+// fetchState implements shard.Config.FetchState.
 func (m *messenger) fetchState(ctx context.Context, replicaID string, req shard.StateRequest, w io.Writer) error {
 	request, err := json.Marshal(req)
 	if err != nil {

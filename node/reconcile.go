@@ -129,7 +129,7 @@ func (r *reconciler) reconcileGroups(t *catalog.Topology, ledSince map[uint32]ti
 		}
 
 		// Acting on an unsettled configuration could make the catalog forget a replica that still has a vote.
-		if !m.Settled() {
+		if !m.ConfigCommitted() {
 			continue
 		}
 
@@ -226,7 +226,7 @@ func (r *reconciler) reconcileSplit(g *shard.Group, s *catalog.Shard) {
 	ctx, cancel := context.WithTimeout(r.ctx, changeTimeout)
 	defer cancel()
 
-	if err := g.Split(ctx, d); err != nil && !errors.Is(err, shard.ErrSplitLater) {
+	if err := g.Split(ctx, d); err != nil && !errors.Is(err, shard.ErrSplitBlocked) {
 		r.log.Info("a split failed and will be tried again", "shard", s.ID, "error", err)
 	}
 }

@@ -138,7 +138,7 @@ type children struct {
 	parent, gen uint32
 }
 
-func (c children) Saw(h fsm.Half) { c.set.observeSplit(h) }
+func (c children) OnSplit(h fsm.Half) { c.set.observeSplit(h) }
 
 func (c children) Replicated(h fsm.Half) bool {
 	g, ok := c.set.group(h.Child)

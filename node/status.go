@@ -107,4 +107,4 @@ func (n *Node) ClusterStatus(ctx context.Context) map[string]Status {
 }
 
 // Silent maps the IDs of unresponsive peers to how long they have not responded to this node.
-func (n *Node) Silent() map[string]time.Duration { return n.net.Silent() }
+func (n *Node) Silent() map[string]time.Duration { return n.net.Unresponsive() }

@@ -91,7 +91,7 @@ func wireReplicas(n *Node) {
 		ctx: n.ctx, log: n.log, heartbeat: n.cfg.heartbeat(), spawn: n.work.Go,
 		topology: n.topology.current, group: n.replicas.group, replicas: n.replicas.all,
 		alive: n.members.alive, leader: n.members.leader, voters: n.members.voters,
-		call: n.net.Call, awayWithin: n.net.WasAway, nodeStatus: n.messenger.nodeStatus, caughtUp: n.messenger.caughtUp,
+		call: n.net.Call, awayWithin: n.net.WasUnresponsive, nodeStatus: n.messenger.nodeStatus, caughtUp: n.messenger.caughtUp,
 		clockFits: n.clockMonitor.peerClockOK, syncTime: n.syncs.Usual,
 	}
 	n.splitter = splitter{query: n.Query, execute: n.catalog.execute, recorded: n.topology.recorded, awaitTopology: n.topology.await}
@@ -106,7 +106,7 @@ func wireHealth(n *Node) {
 	n.readiness = readiness{
 		ctx: n.ctx, self: n.ID(), heartbeat: n.cfg.heartbeat(), certificateExpired: n.cfg.certificateExpired,
 		topology: n.topology.current, group: n.replicas.group,
-		alive: n.members.alive, withoutMajority: n.members.withoutMajority, refusesConnections: n.net.Refuses,
+		alive: n.members.alive, withoutMajority: n.members.withoutMajority, refusesConnections: n.net.ConnectionRefused,
 	}
 }
 
@@ -190,7 +190,7 @@ func newReclaimer(n *Node) *reclaimer {
 
 // budget returns one shard's share of the node's memory, in a cluster with the given number of shards.
 func (n *Node) budget(shards int) fsm.Budget {
-	return fsm.Budget{Memory: n.memory.machines / shards, Weights: n.cfg.MemoryWeights, Unstored: n.disk.unstored() / shards}
+	return fsm.Budget{Memory: n.memory.machines / shards, Weights: n.cfg.MemoryWeights, MaxUnflushed: n.disk.unstored() / shards}
 }
 
 // shardCommit is Raft's commit timeout for shards, which bounds how far a follower of an idle shard lags. It can be long because,
@@ -202,9 +202,9 @@ func (n *Node) startGroup(spec replicaSpec) (*shard.Group, error) {
 	group := spec.group
 	durability := spec.log.Defer()
 	transport := n.net.Group(group, spec.id, durability)
-	transport.NewEntry = func() {
+	transport.ProposeNoop = func() {
 		if g, ok := n.Group(group); ok {
-			g.NewEntry()
+			g.ProposeNoop()
 		}
 	}
 
@@ -215,19 +215,19 @@ func (n *Node) startGroup(spec replicaSpec) (*shard.Group, error) {
 		Logger: n.log, Tracer: n.cfg.Tracer, CPUTime: n.cfg.CPUTime, OnFatal: n.cfg.OnFatal,
 
 		// Peers.
-		Transport: transport, Inject: transport.Inject, Confirm: n.confirmer.confirm, Fetch: n.messenger.fetchState,
+		Transport: transport, DeliverLocal: transport.Inject, ConfirmTerm: n.confirmer.confirm, FetchState: n.messenger.fetchState,
 		Attach: func(r *shard.Raft) { transport.Attach(r) },
-		Ask: func(ctx context.Context, replicaIDs []string) map[string]shard.Status {
+		FetchStatus: func(ctx context.Context, replicaIDs []string) map[string]shard.Status {
 			return n.messenger.replicaStatuses(ctx, group, replicaIDs)
 		},
 
 		// Clock and disk.
-		Clock: n.cfg.Clock, ClockWrong: n.clock.wrong, Vouched: n.clockMonitor.confirmedTime, DiskFull: n.space.full.Load,
+		Clock: n.cfg.Clock, ClockWrong: n.clock.wrong, ConfirmedTime: n.clockMonitor.confirmedTime, DiskFull: n.space.full.Load,
 		LowSpace: func() bool { return n.space.lowSpace(group) },
 
 		// Leadership.
-		Fit:    func(ctx context.Context, replicaID string) bool { return n.balancer.canLead(ctx, group, replicaID) },
-		Prefer: func(replicaIDs []string) { n.balancer.preferLeaders(group, replicaIDs) },
+		CanLead:     func(ctx context.Context, replicaID string) bool { return n.balancer.canLead(ctx, group, replicaID) },
+		RankLeaders: func(replicaIDs []string) { n.balancer.preferLeaders(group, replicaIDs) },
 		OnLead: func(leading bool, term uint64) {
 			if leading {
 				n.gossip.Announce(group, term)

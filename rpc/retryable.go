@@ -7,12 +7,12 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// withRetryableStatus turns status 429 into 503 for the ingestion endpoints in serve.Type.Intakes. Their clients drop the
+// withRetryableStatus turns status 429 into 503 for the ingestion endpoints in serve.Type.IngestEndpoints. Their clients drop the
 // data after a 429, but retry after a 503.
 func withRetryableStatus(types []serve.Type, next http.Handler) http.Handler {
 	var patterns []string
 	for i := range types {
-		patterns = append(patterns, types[i].Intakes...)
+		patterns = append(patterns, types[i].IngestEndpoints...)
 	}
 
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

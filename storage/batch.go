@@ -189,9 +189,9 @@ func (b *batch) Commit() {
 	}()
 }
 
-// Written blocks until every batch whose Commit has been called is visible in the database, and returns the
+// WaitForCommits blocks until every batch whose Commit has been called is visible in the database, and returns the
 // error of a failed commit. It does not sync. Unlike kv.Batch.Wait, it may be called from any goroutine.
-func (s *Shard) Written() error {
+func (s *Shard) WaitForCommits() error {
 	b := s.lastCommit.Load()
 	if b == nil {
 		return nil

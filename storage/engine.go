@@ -273,9 +273,9 @@ type Shard struct {
 
 func (s *Shard) span() pebble.KeyRange { return pebble.KeyRange{Start: s.prefix, End: s.end} }
 
-// Use returns the number of database reads (point lookups and iterators) and of written keys. The counts cover only
+// OpCounts returns the number of database reads (point lookups and iterators) and of written keys. The counts cover only
 // this Shard value, not others for the same group.
-func (s *Shard) Use() (reads, writes uint64) { return s.reads.Load(), s.writes.Load() }
+func (s *Shard) OpCounts() (reads, writes uint64) { return s.reads.Load(), s.writes.Load() }
 
 // Size estimates how many bytes the shard takes on disk.
 func (s *Shard) Size() (uint64, error) {

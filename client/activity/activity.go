@@ -28,10 +28,10 @@ type (
 	Project = pb.ActivityProject
 	// Usage has the stored bytes of a project, and its quota.
 	Usage = pb.ActivityUsage
-	// Question describes a trend, funnel, paths, experiment or schema query.
-	Question = pb.ActivityQuestion
-	// Answer holds the rows that a query returned, in the field for the query's kind.
-	Answer = pb.ActivityAnswer
+	// Query describes a trend, funnel, paths, experiment or schema query.
+	Query = pb.ActivityQuestion
+	// Result holds the rows that a query returned, in the field for the query's kind.
+	Result = pb.ActivityAnswer
 	// Filter is a condition on an event; see Where.
 	Filter = pb.ActivityFilter
 	// Step selects events.
@@ -124,8 +124,8 @@ func (a *Activity) Delete(ctx context.Context) error {
 }
 
 // Query runs a query. It may take up to 90 seconds longer than client.Config.Timeout.
-func (a *Activity) Query(ctx context.Context, query *Question) (*Answer, error) {
-	req := &Question{}
+func (a *Activity) Query(ctx context.Context, query *Query) (*Result, error) {
+	req := &Query{}
 	proto.Merge(req, query)
 	req.Project = a.project
 	return conn.LongCall(ctx, a.c, longestWork, conn.ReadOnly, a.api.Query, req)

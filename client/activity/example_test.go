@@ -25,7 +25,7 @@ func Example() {
 	}
 	fmt.Println("give Segment's client the write key", project.WriteKey)
 
-	resp, err := shop.Query(ctx, &activity.Question{Kind: activity.Funnel, Steps: []*activity.Step{
+	resp, err := shop.Query(ctx, &activity.Query{Kind: activity.Funnel, Steps: []*activity.Step{
 		{Event: "Signed Up"},
 		{Event: "Order Completed", Filters: []*activity.Filter{activity.Where("properties.total", "gt", "20")}},
 	}})

@@ -16,9 +16,9 @@ func TestUsageIsReportedAgainOnlyIfItWasNotCounted(t *testing.T) {
 				for name := range c.Nodes {
 					switch outcome {
 					case "unknown":
-						c.On(name, fake.Always(fake.Silence))
+						c.On(name, fake.Always(fake.NoResponse))
 					case "rejected":
-						c.On(name, fake.Refuse(corepb.FrameError_REASON_NOT_LEADER, ""))
+						c.On(name, fake.Reject(corepb.FrameError_REASON_NOT_LEADER, ""))
 					}
 				}
 

@@ -22,7 +22,7 @@ func TestAsyncDecidesFromALeaseWithoutTheCluster(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		f.On("n1", fake.Always(fake.Reaction{Answers: []*corepb.FrameResponse{{Results: []*corepb.OpResult{{Response: lease}}}}}))
+		f.On("n1", fake.Always(fake.Reaction{Responses: []*corepb.FrameResponse{{Results: []*corepb.OpResult{{Response: lease}}}}}))
 		l := fakeclient.Dial(f, 0).Limits()
 
 		q := limits.Request{Client: "alice"}
@@ -30,7 +30,7 @@ func TestAsyncDecidesFromALeaseWithoutTheCluster(t *testing.T) {
 			t.Fatalf("got %+v, %v; want 15 remaining", d, err)
 		}
 
-		f.On("n1", fake.Always(fake.Silence))
+		f.On("n1", fake.Always(fake.NoResponse))
 		begin := time.Now()
 
 		d, err := l.Async(t.Context(), q)

@@ -22,8 +22,8 @@ import (
 type (
 	// Usage holds the stored bytes of a database, and its quota.
 	Usage = pb.MetricUsage
-	// Answer holds the series that a query returned, and its warnings.
-	Answer = pb.MetricAnswer
+	// Result holds the series that a query returned, and its warnings.
+	Result = pb.MetricAnswer
 	// Series has labels, and values with their times in milliseconds since 1970.
 	Series = pb.MetricSeries
 	// Summary describes a metric.
@@ -79,7 +79,7 @@ func (m *Metrics) PushAt(ctx context.Context, text string, at time.Time) (int, e
 
 // Query evaluates an expression in PromQL at a time. The zero time means now. It may take 90 seconds longer than
 // client.Config.Timeout.
-func (m *Metrics) Query(ctx context.Context, expr string, at time.Time) (*Answer, error) {
+func (m *Metrics) Query(ctx context.Context, expr string, at time.Time) (*Result, error) {
 	return m.QueryRange(ctx, expr, Range{End: at})
 }
 
@@ -103,22 +103,22 @@ func timestamp(t time.Time) *timestamppb.Timestamp {
 }
 
 // QueryRange is like Query, for each step of a range.
-func (m *Metrics) QueryRange(ctx context.Context, expr string, r Range) (*Answer, error) {
+func (m *Metrics) QueryRange(ctx context.Context, expr string, r Range) (*Result, error) {
 	return m.query(ctx, &pb.MetricQuery{
 		Database: m.database, Query: expr, Start: timestamp(r.Start), End: timestamp(r.End),
 		StepSeconds: r.Step.Seconds(), MaxSourceResolutionSeconds: r.Resolution.Seconds(), PageSize: r.MaxSeries,
 	})
 }
 
-func (m *Metrics) query(ctx context.Context, req *pb.MetricQuery) (*Answer, error) {
+func (m *Metrics) query(ctx context.Context, req *pb.MetricQuery) (*Result, error) {
 	return conn.LongCall(ctx, m.c, maxQueryTime, conn.ReadOnly, m.api.Query, req)
 }
 
 // Export yields the samples that match selector in (start, end], split into consecutive time ranges. It stops after an error. If
 // resolution is 0, it yields raw samples, with a note if some have expired. Otherwise it yields rollups.
-func (m *Metrics) Export(ctx context.Context, selector string, start, end time.Time, resolution time.Duration) iter.Seq2[*Answer, error] {
+func (m *Metrics) Export(ctx context.Context, selector string, start, end time.Time, resolution time.Duration) iter.Seq2[*Result, error] {
 	const shortest, shortestWithPages, longest, smallResponse = 1000, 60 * 1000, 24 * 3600 * 1000, 1 << 20 // milliseconds and bytes
-	return func(yield func(*Answer, error) bool) {
+	return func(yield func(*Result, error) bool) {
 		length := int64(longest / 32)
 		token := ""
 		for after, last := start.UnixMilli(), end.UnixMilli(); after < last; {
@@ -167,8 +167,8 @@ func (m *Metrics) Delete(ctx context.Context, metric string) error {
 	return err
 }
 
-// Fold compacts and downsamples a metric and applies its retention immediately. Shard leaders also do this in the background.
-func (m *Metrics) Fold(ctx context.Context, metric string) (*Sizes, error) {
+// Compact compacts and downsamples a metric and applies its retention immediately. Shard leaders also do this in the background.
+func (m *Metrics) Compact(ctx context.Context, metric string) (*Sizes, error) {
 	return conn.LongCall(ctx, m.c, maxQueryTime, conn.ExpensiveLasting, m.api.Fold, &pb.MetricRequest{Database: m.database, Metric: metric})
 }
 

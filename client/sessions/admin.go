@@ -124,15 +124,15 @@ func countsOf[K ~string](m map[string]float64) map[K]int {
 	return counts
 }
 
-// SignAct is the action to take when a session raises a risk signal; see Policy.
-type SignAct string
+// RiskAction is the action to take when a session raises a risk signal; see Policy.
+type RiskAction string
 
 // The actions for a risk signal.
 const (
-	SignIgnore SignAct = "ignore"
-	SignFlag   SignAct = "flag"    // set Session.Flagged
-	SignStepUp SignAct = "step_up" // reject the token until a rotation with step_up_done confirms that the user authenticated again
-	SignRevoke SignAct = "revoke"  // end the session
+	RiskIgnore RiskAction = "ignore"
+	RiskFlag   RiskAction = "flag"    // set Session.Flagged
+	RiskStepUp RiskAction = "step_up" // reject the token until a rotation with step_up_done confirms that the user authenticated again
+	RiskRevoke RiskAction = "revoke"  // end the session
 )
 
 // Policy holds the defaults for one session type and the action for each risk signal. A Login can override the defaults.
@@ -152,7 +152,7 @@ type Policy struct {
 	//   - OnTwoNetworks: from two networks alternately within ten seconds,
 	//   - OnDeviceChange: on another device,
 	//   - OnBurst: more than Burst times in ten seconds. Burst may be NoLimit.
-	OnNetworkChange, OnTwoNetworks, OnDeviceChange, OnBurst SignAct
+	OnNetworkChange, OnTwoNetworks, OnDeviceChange, OnBurst RiskAction
 	Burst                                                   int
 	// Revision is the number of changes. It is 0 while the policy has its default values.
 	Revision  uint32
@@ -230,8 +230,8 @@ func policyOf(m *pb.SessionPolicy) Policy {
 	p := Policy{
 		Type: Type(m.Type), IdleTimeout: duration(m.IdleTimeout), AbsoluteTimeout: duration(m.AbsoluteTimeout),
 		RefreshTimeout: duration(m.RefreshTimeout), RefreshGrace: duration(m.RefreshGrace), MaxSessions: bound(m.MaxSessions), MaxDevices: bound(m.MaxDevices),
-		OnLimit: OnLimit(m.OnLimit), IPBinding: IPBinding(m.IpBinding), OnNetworkChange: SignAct(m.OnNetworkChange),
-		OnTwoNetworks: SignAct(m.OnTwoNetworks), OnDeviceChange: SignAct(m.OnDeviceChange), OnBurst: SignAct(m.OnBurst), Burst: bound(m.Burst), Revision: m.Revision,
+		OnLimit: OnLimit(m.OnLimit), IPBinding: IPBinding(m.IpBinding), OnNetworkChange: RiskAction(m.OnNetworkChange),
+		OnTwoNetworks: RiskAction(m.OnTwoNetworks), OnDeviceChange: RiskAction(m.OnDeviceChange), OnBurst: RiskAction(m.OnBurst), Burst: bound(m.Burst), Revision: m.Revision,
 		UpdatedAt: timeOf(m.UpdatedAt),
 	}
 	if p.IdleTimeout == 0 {

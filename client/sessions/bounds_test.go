@@ -85,7 +85,7 @@ func TestTooLargeValuesAreRejectedByTheSDK(t *testing.T) {
 		"sweep: addresses": {512, sweep(sessions.Filter{IPRange: large})},
 		"sweep: from":      {512, sweep(sessions.Filter{Type: sessions.Web, From: large})},
 		"policy": {512, func() error {
-			_, err := s.PutPolicy(ctx, sessions.Policy{OnBurst: sessions.SignAct(large)})
+			_, err := s.PutPolicy(ctx, sessions.Policy{OnBurst: sessions.RiskAction(large)})
 			return err
 		}},
 		"save": {65280, func() error {

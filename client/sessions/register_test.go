@@ -159,7 +159,7 @@ func (r *register) serve(q *corepb.FrameRequest) fake.Reaction {
 	if hold != nil {
 		<-hold
 	}
-	return fake.Reaction{Answers: []*corepb.FrameResponse{a}}
+	return fake.Reaction{Responses: []*corepb.FrameResponse{a}}
 }
 
 func (r *register) validate(token string) (*pb.HeldValidation, chan struct{}) {

@@ -38,7 +38,7 @@ type OnLimit string
 
 // The values of OnLimit.
 const (
-	RefuseLogin OnLimit = "refuse"       // the login fails with an ErrExhausted
+	RejectLogin OnLimit = "refuse"       // the login fails with an ErrExhausted
 	EvictOldest OnLimit = "evict_oldest" // the user's oldest sessions end
 )
 

@@ -36,7 +36,7 @@ func respondWith(t *testing.T, m proto.Message) func(*corepb.FrameRequest) fake.
 	if err != nil {
 		t.Fatal(err)
 	}
-	return fake.Always(fake.Reaction{Answers: []*corepb.FrameResponse{{Results: []*corepb.OpResult{{Response: b}}}}})
+	return fake.Always(fake.Reaction{Responses: []*corepb.FrameResponse{{Results: []*corepb.OpResult{{Response: b}}}}})
 }
 
 // sent decodes the only operation that reached the cluster into m, and returns its frame.
@@ -157,7 +157,7 @@ func TestCreateSendsAllFieldsOfTheLogin(t *testing.T) {
 func TestSetAttributesWithAnotherVersionIsAConflict(t *testing.T) {
 	f := fake.New(t, "n1")
 	_, id := newRegister(f).login("alice", nil)
-	f.On("n1", fake.Always(fake.Reaction{Answers: []*corepb.FrameResponse{{Results: []*corepb.OpResult{
+	f.On("n1", fake.Always(fake.Reaction{Responses: []*corepb.FrameResponse{{Results: []*corepb.OpResult{
 		{Code: uint32(codes.Aborted), Message: "the attributes are at version 8, not 7"},
 	}}}}))
 
@@ -220,7 +220,7 @@ func TestTheClusterDecidesWhetherATokenIsForeign(t *testing.T) {
 func TestRejectedTokenIsAnErrToken(t *testing.T) {
 	f := fake.New(t, "n1")
 	token, _ := newRegister(f).login("alice", nil)
-	f.On("n1", fake.Always(fake.Reaction{Answers: []*corepb.FrameResponse{{Results: []*corepb.OpResult{
+	f.On("n1", fake.Always(fake.Reaction{Responses: []*corepb.FrameResponse{{Results: []*corepb.OpResult{
 		{Code: uint32(codes.Unauthenticated), Message: "token not accepted: rotated"},
 	}}}}))
 

@@ -7,11 +7,11 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
-// SignList is a list of risk signals. See suspicion.proto for its fields.
-type SignList = pb.ListSignsResponse
+// RiskSignalList is a list of risk signals. See suspicion.proto for its fields.
+type RiskSignalList = pb.ListSignsResponse
 
-// Signs returns the cluster's last 100 risk signals, newest first.
-func (s *Sessions) Signs(ctx context.Context) (list *SignList, err error) {
+// RiskSignals returns the cluster's last 100 risk signals, newest first.
+func (s *Sessions) RiskSignals(ctx context.Context) (list *RiskSignalList, err error) {
 	return conn.Call(ctx, s.c, conn.ReadOnly, pb.NewSuspiciousSessionsClient(s.c).ListSigns, &pb.ListSignsRequest{})
 }
 

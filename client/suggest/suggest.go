@@ -24,8 +24,8 @@ type (
 	Imported = pb.StoredSuggestPhrases
 	// Query is what a user has typed or said.
 	Query = pb.SuggestQuery
-	// Answer holds the suggestions for a query, best first.
-	Answer = pb.Suggestions
+	// Result holds the suggestions for a query, best first.
+	Result = pb.Suggestions
 	// Suggestion is a single suggested phrase.
 	Suggestion = pb.Suggestion
 	// Event is something that a user has done with a phrase.
@@ -96,7 +96,7 @@ func (x *Index) Complete(ctx context.Context, text string) ([]*Suggestion, error
 }
 
 // Query is like Complete, but also accepts a user, a limit and alternative transcriptions.
-func (x *Index) Query(ctx context.Context, query *Query) (*Answer, error) {
+func (x *Index) Query(ctx context.Context, query *Query) (*Result, error) {
 	q := &Query{}
 	proto.Merge(q, query)
 	q.Index = x.name

@@ -244,12 +244,12 @@ func (b *activityBench) compareQuestions(ctx context.Context) error {
 	b.note("%d events are sealed in %d files, with %.1f bytes for each.", events, len(export.Files)-1, float64(size)/float64(events))
 	steps := []*activity.Step{{Event: "Product Viewed"}, {Event: "Product Added"}, {Event: "Order Completed"}}
 	return errors.Join(
-		b.compareQuestion(ctx, dir, &activity.Question{Kind: activity.Trend}, trendSQL),
-		b.compareQuestion(ctx, dir, &activity.Question{Kind: activity.Funnel, Steps: steps}, funnelSQL),
+		b.compareQuestion(ctx, dir, &activity.Query{Kind: activity.Trend}, trendSQL),
+		b.compareQuestion(ctx, dir, &activity.Query{Kind: activity.Funnel, Steps: steps}, funnelSQL),
 	)
 }
 
-func (b *activityBench) compareQuestion(ctx context.Context, dir string, q *activity.Question, sql string) error {
+func (b *activityBench) compareQuestion(ctx context.Context, dir string, q *activity.Query, sql string) error {
 	var seconds [2][]float64
 	for range b.rounds {
 		began := time.Now()
@@ -279,7 +279,7 @@ func (b *activityBench) compareQuestion(ctx context.Context, dir string, q *acti
 	return nil
 }
 
-func figuresOf(a *activity.Answer) string {
+func figuresOf(a *activity.Result) string {
 	if len(a.Trend) > 0 {
 		return fmt.Sprintln(a.Trend[0].Events, a.Trend[0].People, a.Trend[0].Sessions)
 	}

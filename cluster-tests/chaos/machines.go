@@ -54,7 +54,7 @@ func (r *run) heatShard() (func() error, error) {
 	begun := r.w.now()
 
 	var calling sync.WaitGroup
-	pressers := r.w.parts.Pressers()
+	pressers := r.w.parts.Overloaders()
 	for i := range hotCallers {
 		part := pressers[i%len(pressers)]
 		calling.Go(func() {

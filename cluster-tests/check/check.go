@@ -217,7 +217,7 @@ func (r *replay) observeAndQuery(s *models.Shard, ops []*history.Op) {
 		r.positions = append(r.positions, position{op, s.ID, s.Index, afterEntry})
 		r.checkTime(op, s.Now)
 		r.Queries++
-		if !s.MayAnswer(op) {
+		if !s.CanServe(op) {
 			r.add(KindResult, op, "shard %d answered a query at entry %d, when it did not have the slot", s.ID, s.Index)
 			continue
 		}
@@ -268,8 +268,8 @@ func (r *replay) judge(op *history.Op) {
 	}
 
 	var err error
-	if checker, ok := m.(models.AnswerChecker); ok {
-		err = checker.CheckAnswer(op)
+	if checker, ok := m.(models.ResponseChecker); ok {
+		err = checker.CheckResponse(op)
 	}
 	if err != nil {
 		r.add(KindResult, op, "%v", err)
@@ -352,7 +352,7 @@ func (r *replay) judge(op *history.Op) {
 
 		r.checkTime(op, own.Time)
 		r.checked(op)
-		if _, rejected := op.Output.(models.Refusal); !rejected && len(done) == 1 && done[0].Result.Code != fsm.OK {
+		if _, rejected := op.Output.(models.Rejection); !rejected && len(done) == 1 && done[0].Result.Code != fsm.OK {
 			r.add(KindResult, op, "it succeeded, but the model refuses it: %s", done[0].Result.Code)
 			return
 		}

@@ -189,7 +189,7 @@ func (w *world) get() {
 // response returns what models.Send would record for a result.
 func (w *world) response(r fsm.Result) any {
 	if r.Code != fsm.OK {
-		return models.Refusal{Code: r.Code}
+		return models.Rejection{Code: r.Code}
 	}
 
 	n := &wrapperspb.UInt32Value{}
@@ -236,9 +236,9 @@ func TestAllChecksWorkForANewDataType(t *testing.T) {
 		sequence   bool // porcupine finds it too
 	}{
 		{"a stale answer", KindResult, func(w *world) { w.ops[11].Output = wrapperspb.UInt32(1) }, true},
-		{"a query refused wrongly", KindResult, func(w *world) { w.ops[11].Output = models.Refusal{Code: fsm.NotFound} }, true},
-		{"a command refused wrongly", KindResult, func(w *world) { w.ops[9].Output = models.Refusal{Code: fsm.Conflict} }, true},
-		{"a refusal for another reason", KindResult, func(w *world) { w.ops[17].Output = models.Refusal{Code: fsm.NotFound} }, false},
+		{"a query refused wrongly", KindResult, func(w *world) { w.ops[11].Output = models.Rejection{Code: fsm.NotFound} }, true},
+		{"a command refused wrongly", KindResult, func(w *world) { w.ops[9].Output = models.Rejection{Code: fsm.Conflict} }, true},
+		{"a refusal for another reason", KindResult, func(w *world) { w.ops[17].Output = models.Rejection{Code: fsm.NotFound} }, false},
 		{"an answer in place of a refusal", KindResult, func(w *world) { w.ops[17].Output = wrapperspb.UInt32(1) }, true},
 		{"an answer of another type", KindResult, func(w *world) { w.ops[9].Output = 3 }, true},
 		{"an acknowledged operation that is not in the log", KindLost, func(w *world) { w.ops[9].Trace.Seq = 500 }, false},
@@ -289,7 +289,7 @@ func TestAHistoryHasOperationsOfAnyDataType(t *testing.T) {
 	}
 
 	ops := h.Ops()
-	if len(ops) != 3 || ops[0].Outcome != history.Definite || ops[1].Outcome != history.Failed || ops[2].Output != (models.Refusal{Code: fsm.Conflict}) {
+	if len(ops) != 3 || ops[0].Outcome != history.Definite || ops[1].Outcome != history.Failed || ops[2].Output != (models.Rejection{Code: fsm.Conflict}) {
 		t.Errorf("%+v", ops)
 	}
 

@@ -295,7 +295,7 @@ func (v *visits) aside(p *visit) {
 		op = fsmsessions.OpAmend
 		q = &fsmsessions.AmendRequest{Session: p.key, Unflag: true}
 	default:
-		op, q = fsmsessions.OpMark, &fsmsessions.MarkRequest{Session: p.key, Sign: fsmsessions.Burst, Act: fsmsessions.Act(1 + v.rand.IntN(3))}
+		op, q = fsmsessions.OpMark, &fsmsessions.MarkRequest{Session: p.key, Signal: fsmsessions.Burst, Action: fsmsessions.RiskAction(1 + v.rand.IntN(3))}
 	}
 
 	v.entry(fsm.Entry{Frames: []fsm.Frame{{Calls: []fsm.Call{{Type: fsmsessions.TypeID, Op: op, Body: q.Append(nil)}}}}})

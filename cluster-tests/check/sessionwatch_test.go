@@ -18,7 +18,7 @@ var eventKinds = map[fsmsessions.EventKind]sdksessions.EventKind{
 	fsmsessions.EventMarked: sdksessions.EventSuspicious,
 }
 
-var signTexts = map[fsmsessions.Sign]string{fsmsessions.Burst: "validation_burst"}
+var signTexts = map[fsmsessions.RiskSignal]string{fsmsessions.Burst: "validation_burst"}
 
 // followed returns a watch that received every event of the state machine.
 func (v *visits) followed() []sessions.WatchedEvent {

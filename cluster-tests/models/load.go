@@ -47,8 +47,8 @@ type FailureAllower interface {
 	MayFail(op *history.Op) bool
 }
 
-// Presser is implemented by workloads that can overload a shard.
-type Presser interface {
+// Overloader is implemented by workloads that can overload a shard.
+type Overloader interface {
 	// Press runs one operation on a hot key of the shard, which all callers of Press share. The operation is not recorded in
 	// the history.
 	Press(ctx context.Context, cl *client.Client, shard uint32)

@@ -41,10 +41,10 @@ func (l Loads) MayFail(op *history.Op) bool {
 	})
 }
 
-// Pressers returns the loads that can overload a shard.
-func (l Loads) Pressers() (all []Presser) {
+// Overloaders returns the loads that can overload a shard.
+func (l Loads) Overloaders() (all []Overloader) {
 	for _, one := range l {
-		if p, ok := one.Load.(Presser); ok {
+		if p, ok := one.Load.(Overloader); ok {
 			all = append(all, p)
 		}
 	}

@@ -74,7 +74,7 @@ func (Messages) Compare(op *history.Op, done []Execution) error {
 
 	want := done[0].Result
 	switch out := op.Output.(type) {
-	case Refusal:
+	case Rejection:
 		if want.Code != out.Code {
 			return fmt.Errorf("the answer is %s, the model says %s", out.Code, want.Code)
 		}
@@ -112,8 +112,8 @@ func (r Request) Describe() string {
 	return fmt.Sprintf("%s {%v}", r.Message.ProtoReflect().Descriptor().Name(), r.Message)
 }
 
-// Refusal is the recorded output of a request that a shard rejected because of its state.
-type Refusal struct {
+// Rejection is the recorded output of a request that a shard rejected because of its state.
+type Rejection struct {
 	Code fsm.Code `json:"refused"`
 }
 
@@ -128,7 +128,7 @@ func Send[Q, R proto.Message](by *Process, typ string, op uint8, q Q, call func(
 		r, err := call(ctx, q)
 		for cause, code := range rejections {
 			if errors.Is(err, cause) {
-				return Refusal{code}, nil
+				return Rejection{code}, nil
 			}
 		}
 		return r, err

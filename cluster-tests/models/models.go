@@ -113,10 +113,10 @@ type Marker interface {
 	EndsWithOptionalMark(done []Execution) bool
 }
 
-// AnswerChecker is for types with responses that can be recognized as wrong in any state.
-type AnswerChecker interface {
-	// CheckAnswer checks a response in isolation. It is called on an empty model.
-	CheckAnswer(op *history.Op) error
+// ResponseChecker is for types with responses that can be recognized as wrong in any state.
+type ResponseChecker interface {
+	// CheckResponse checks a response in isolation. It is called on an empty model.
+	CheckResponse(op *history.Op) error
 }
 
 // LocalJudge is for types whose SDK serves some results locally, from leases, caches or events.

@@ -90,8 +90,8 @@ func (s *Shard) split(d fsm.Division) error {
 	return nil
 }
 
-// MayAnswer reports whether the shard owns the slots that a query needs.
-func (s *Shard) MayAnswer(op *history.Op) bool {
+// CanServe reports whether the shard owns the slots that a query needs.
+func (s *Shard) CanServe(op *history.Op) bool {
 	return s.slots == AllSlots() || s.has(s.Of(op).(Divider).QuerySlots(op))
 }
 

@@ -252,22 +252,22 @@ func TestSessionPoliciesAreReadAndChanged(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	s := c.Sessions()
 	p, err := s.Policy(t.Context(), sessions.Mobile)
-	if err != nil || p.AbsoluteTimeout != 7*24*time.Hour || p.MaxSessions != sessions.NoLimit || p.OnDeviceChange != sessions.SignStepUp {
+	if err != nil || p.AbsoluteTimeout != 7*24*time.Hour || p.MaxSessions != sessions.NoLimit || p.OnDeviceChange != sessions.RiskStepUp {
 		t.Fatalf("%+v, %v", p, err)
 	}
 
 	before := p.Revision
 	put, err := s.PutPolicy(t.Context(), sessions.Policy{
 		Type: sessions.Mobile, IdleTimeout: sessions.NoIdleTimeout, MaxDevices: 5, OnLimit: sessions.EvictOldest,
-		OnTwoNetworks: sessions.SignFlag, Revision: before,
+		OnTwoNetworks: sessions.RiskFlag, Revision: before,
 	})
-	if err != nil || put.OnTwoNetworks != sessions.SignFlag || put.OnNetworkChange != sessions.SignIgnore || put.Revision != before+1 || put.IdleTimeout != sessions.NoIdleTimeout || put.MaxDevices != 5 || put.AbsoluteTimeout != p.AbsoluteTimeout {
+	if err != nil || put.OnTwoNetworks != sessions.RiskFlag || put.OnNetworkChange != sessions.RiskIgnore || put.Revision != before+1 || put.IdleTimeout != sessions.NoIdleTimeout || put.MaxDevices != 5 || put.AbsoluteTimeout != p.AbsoluteTimeout {
 		t.Fatalf("%+v, %v", put, err)
 	}
 
 	put.IdleTimeout = 24 * time.Hour
 	put.MaxDevices = sessions.NoLimit
-	put.OnTwoNetworks = sessions.SignIgnore
+	put.OnTwoNetworks = sessions.RiskIgnore
 	if put, err = s.PutPolicy(t.Context(), put); err != nil || put.MaxDevices != sessions.NoLimit || put.IdleTimeout != 24*time.Hour {
 		t.Errorf("read, changed and written back: %+v, %v", put, err)
 	}

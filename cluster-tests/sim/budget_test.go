@@ -194,7 +194,7 @@ func (o *operator) priceOf(op budgeted, next *int, callers, each int) price {
 func (o *operator) storeStates() {
 	leader, _ := o.leader(1).running().Node.Group(1)
 	last := leader.Applied().Index
-	leader.NewEntry() // it tells the followers what is committed
+	leader.ProposeNoop() // it tells the followers what is committed
 
 	for _, s := range o.list() {
 		g, _ := s.running().Node.Group(1)

@@ -28,11 +28,11 @@ not an event
 {"type":"track","event":"Paid","userId":"ann","timestamp":"2020-01-02T09:00:00Z","properties":{"total":25}}
 {"type":"page","userId":"bob","timestamp":"2020-01-01T11:00:00Z","properties":{"path":"/blog/b"}}`), 0o600))
 
-	expect("trend shop", "holdfast activity create", cli.ExitRefused)
+	expect("trend shop", "holdfast activity create", cli.ExitRejected)
 	expect("create shop --retention-days 0", "hfw_", cli.ExitDone)
 
 	for range 2 {
-		expect("import shop "+source, "line 3 is rejected", cli.ExitRefused)
+		expect("import shop "+source, "line 3 is rejected", cli.ExitRejected)
 	}
 
 	expect("rejected shop", "not an object in JSON", cli.ExitDone)

@@ -56,7 +56,7 @@ func TestBenchNoticesLostAndDuplicatedTasks(t *testing.T) {
 		t.Fatalf("got %+v, %v, want %+v", got, err, want)
 	}
 
-	if err := got.violation(); err == nil || cli.ExitCode(err) != cli.ExitRefused {
+	if err := got.violation(); err == nil || cli.ExitCode(err) != cli.ExitRejected {
 		t.Errorf("got %v, want an error with exit code 1", err)
 	}
 }

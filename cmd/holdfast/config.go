@@ -164,7 +164,7 @@ func (c *serverConfig) load(cmd *cobra.Command, lookupEnv func(string) (string, 
 	defer func() {
 		c.monitor = monitor.Options{History: true, Settings: from.settings(cmd.LocalFlags())}
 		for _, s := range c.monitor.Settings {
-			if f := flags.Lookup(s.Name); serve.Agreed(f) {
+			if f := flags.Lookup(s.Name); serve.IsMustAgree(f) {
 				c.agreed = append(c.agreed, node.Setting{Name: s.Name, Value: cmp.Or(canonical(f, s.Value), notSet)})
 			}
 		}

@@ -16,10 +16,10 @@ func TestCountersOnTheCommandLineAndInTheSDK(t *testing.T) {
 	}{
 		{"set stock/lamp 1", "1 true", cli.ExitDone},
 		{"add stock/lamp --delta -1 --min 0", "0 true", cli.ExitDone},
-		{"add stock/lamp --delta -1 --min 0", "0 false", cli.ExitRefused},
-		{"set stock/lamp 5 --if-value 1", "0 false", cli.ExitRefused},
+		{"add stock/lamp --delta -1 --min 0", "0 false", cli.ExitRejected},
+		{"set stock/lamp 5 --if-value 1", "0 false", cli.ExitRejected},
 		{"add -o json stock/desk --delta -9223372036854775808", `"value": "-9223372036854775808"`, cli.ExitDone},
-		{"add stock/desk --delta -1", "does not fit into 64 bits", cli.ExitRefused},
+		{"add stock/desk --delta -1", "does not fit into 64 bits", cli.ExitRejected},
 		{"add attempts --ttl 1h", "1 true 20", cli.ExitDone},
 		{"get attempts", "attempts 1 20", cli.ExitDone},
 		{"list --prefix stock/", "stock/desk -9223372036854775808 stock/lamp 0", cli.ExitDone},

@@ -44,7 +44,7 @@ func TestDebugLogPrintsAllEntriesOfAStoppedNode(t *testing.T) {
 	for name, boltLog := range map[string]bool{"pebble": false, "boltdb": true} {
 		t.Run(name, func(t *testing.T) {
 			dir := stoppedNode(t, boltLog, func(dir string) {
-				if _, errs, code := runDebug(t, "log", "--data", dir); code != cli.ExitRefused || !strings.Contains(errs, "stop the node first") {
+				if _, errs, code := runDebug(t, "log", "--data", dir); code != cli.ExitRejected || !strings.Contains(errs, "stop the node first") {
 					t.Errorf("while the node runs: exit code %d, want an error\n%s", code, errs)
 				}
 			})
@@ -93,7 +93,7 @@ func TestDebugLogPrintsAllEntriesOfAStoppedNode(t *testing.T) {
 }
 
 func TestDebugLogFailsWithoutData(t *testing.T) {
-	if _, errs, code := runDebug(t, "log", "--data", t.TempDir()); code != cli.ExitRefused || !strings.Contains(errs, "node.json") {
+	if _, errs, code := runDebug(t, "log", "--data", t.TempDir()); code != cli.ExitRejected || !strings.Contains(errs, "node.json") {
 		t.Errorf("exit code %d, %s", code, errs)
 	}
 }

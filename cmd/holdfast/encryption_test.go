@@ -41,10 +41,10 @@ func TestEncryptionFromTheFirstKeyToItsRemoval(t *testing.T) {
 
 	shell.CheckFormats(t, "encryption status"+data)
 	remove := "encryption remove " + keys + " " + first
-	shell.CheckExit(t, cli.ExitRefused, map[string]string{remove + " --force": "rotate first"})
+	shell.CheckExit(t, cli.ExitRejected, map[string]string{remove + " --force": "rotate first"})
 	shell.Must(t, "encryption", "rotate", keys)
 
-	shell.CheckExit(t, cli.ExitRefused, map[string]string{
+	shell.CheckExit(t, cli.ExitRejected, map[string]string{
 		remove + data:                            "still needs key " + first,
 		dev:                                      "pass the key ring with --encryption-keys",
 		"debug log" + data:                       "pass the key ring with --encryption-keys",

@@ -115,5 +115,5 @@ func (l grpcLog) V(int) bool                          { return false }
 
 func (l grpcLog) fatal(text string) {
 	l.log.Error("fatal error in gRPC, stopping the process", "error", strings.TrimSpace(text))
-	os.Exit(cli.ExitRefused)
+	os.Exit(cli.ExitRejected)
 }

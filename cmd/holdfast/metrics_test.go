@@ -26,7 +26,7 @@ func TestMetricsOnTheCommandLine(t *testing.T) {
 	}
 	at := time.Now().Unix() - 120
 	samples := file("samples.txt", fmt.Sprintf("heat{room=\"a\"} 20 %d500\nheat{room=\"a\"} 1e300 %d000\nnot a sample\nheat{room=\"b\"} -Inf", at, at+60))
-	expect("push "+samples, `"line 3"`, cli.ExitRefused)
+	expect("push "+samples, `"line 3"`, cli.ExitRejected)
 	expect("push "+file("cold.txt", "cold 1"), "SAMPLES 1", cli.ExitDone)
 	expect("list", "cold 1", cli.ExitDone)
 	expect("query heat", `heat{room="b"}`, cli.ExitDone)

@@ -54,5 +54,5 @@ func TestNotificationsOnTheCommandLine(t *testing.T) {
 	expect("provider put hook --kind webhook --url https://example.com/hook", "whsec_", cli.ExitDone)
 	expect("provider delete hook", "done", cli.ExitDone)
 	expect("erase ann", "done", cli.ExitDone)
-	expect("profile get ann", "no profile", cli.ExitRefused)
+	expect("profile get ann", "no profile", cli.ExitRejected)
 }

@@ -49,7 +49,7 @@ func TestQueueCommandsFollowATask(t *testing.T) {
 	id, lease := leaseTask(t, "mail")
 	wantQueue(t, "extend "+lease+" --lease 600", " 600 ")
 	wantQueue(t, "release "+lease+" --delay 1d", "scheduled")
-	shell.CheckExit(t, cli.ExitRefused, map[string]string{"queue complete " + lease: "lease was lost"})
+	shell.CheckExit(t, cli.ExitRejected, map[string]string{"queue complete " + lease: "lease was lost"})
 	wantQueue(t, "retry "+id, "ready")
 	_, lease = leaseTask(t, "mail")
 	wantQueue(t, "fail "+lease+" --error bounced --permanent", "dead")
@@ -69,7 +69,7 @@ func TestQueueCommandsControlAQueue(t *testing.T) {
 	wantQueue(t, "configure bulk --max-running 3 --max-running-by-type a=2 --retention 7d", "max running 3", "a=2", "retention 7d")
 	wantQueue(t, "pause bulk", "paused true")
 	wantQueue(t, "resume bulk", "paused false")
-	shell.CheckExit(t, cli.ExitRefused, map[string]string{"queue batch bulk " + fileWith(t, "[{unique_key: a}, {unique_key: a}]"): "1 of 2 tasks"})
+	shell.CheckExit(t, cli.ExitRejected, map[string]string{"queue batch bulk " + fileWith(t, "[{unique_key: a}, {unique_key: a}]"): "1 of 2 tasks"})
 
 	shell.CheckExit(t, cli.ExitUsage, map[string]string{
 		"queue batch bulk " + fileWith(t, "[{typo: a}]"): "typo",
@@ -103,7 +103,7 @@ func TestQueueCronStoresASchedule(t *testing.T) {
 	wantQueue(t, "schedule pause report", "true")
 	wantQueue(t, "schedule resume report", "false")
 	wantQueue(t, "schedule delete report", "done")
-	shell.CheckExit(t, cli.ExitRefused, map[string]string{"queue schedule get report": "schedule"})
+	shell.CheckExit(t, cli.ExitRejected, map[string]string{"queue schedule get report": "schedule"})
 }
 
 func TestQueueCronDryRunNeedsNoCluster(t *testing.T) {

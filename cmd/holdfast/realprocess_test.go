@@ -183,7 +183,7 @@ func TestJSONLogLinesAreObjects(t *testing.T) {
 	for _, test := range []struct {
 		flag, value string
 		code        int
-	}{{"--grpc", s.grpc, cli.ExitRefused}, {"--shards", "0", cli.ExitUsage}} {
+	}{{"--grpc", s.grpc, cli.ExitRejected}, {"--shards", "0", cli.ExitUsage}} {
 		second := exec.Command(os.Args[0], "start", "--data", dir, "--http", "127.0.0.1:0", "--log-format", "json", test.flag, test.value)
 		second.Env = append(os.Environ(), asProgram+"=1")
 		out, err := second.CombinedOutput()

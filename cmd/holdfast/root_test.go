@@ -99,7 +99,7 @@ func TestMistypedCommandsSayWhatToDo(t *testing.T) {
 	shell.CheckExit(t, cli.ExitUsage, map[string]string{
 		"queue lis": "did you mean list", "help queue nope": `unknown command "nope"`, "counter set c -5": "write -- before a negative number",
 	})
-	shell.CheckExit(t, cli.ExitRefused, map[string]string{"flag export --project mistyped": "there is no flag set mistyped/default"})
+	shell.CheckExit(t, cli.ExitRejected, map[string]string{"flag export --project mistyped": "there is no flag set mistyped/default"})
 }
 
 func TestShellCompletionOfOutputFormats(t *testing.T) {

@@ -19,8 +19,8 @@ func TestListenErrorsNameTheFlag(t *testing.T) {
 		says       string
 	}{
 		{"--grpc", "192.0.2.1:0", cli.ExitUsage, "no such address"},
-		{"--http", taken, cli.ExitRefused, "the address is already in use"},
-		{"--gossip", taken, cli.ExitRefused, "the address is already in use"},
+		{"--http", taken, cli.ExitRejected, "the address is already in use"},
+		{"--gossip", taken, cli.ExitRejected, "the address is already in use"},
 	} {
 		out, errs, code := shell.Run(t, "start", "--bootstrap", "--insecure", "--data", t.TempDir(), "--grpc", "127.0.0.1:0", "--http", "127.0.0.1:0",
 			"--peer", "127.0.0.1:0", "--gossip", "127.0.0.1:0", tt.flag, tt.addr)
@@ -75,7 +75,7 @@ func TestDevAdjustsReplicasOfExistingData(t *testing.T) {
 		line, wait string
 		code       int
 	}{
-		{"start --peer 127.0.0.1:0 --gossip 127.0.0.1:0 --bootstrap", "0s", cli.ExitRefused},
+		{"start --peer 127.0.0.1:0 --gossip 127.0.0.1:0 --bootstrap", "0s", cli.ExitRejected},
 		{"dev", "10s", cli.ExitDone},
 	} {
 		stdout, stderr, stop := shell.Start(t, append(strings.Fields(tt.line), "--grpc", "127.0.0.1:0", "--http", "127.0.0.1:0", "--data", data)...)

@@ -304,7 +304,7 @@ func TestCertKeepsHostsAndSecrets(t *testing.T) {
 		return err
 	}))
 
-	shell.CheckExit(t, cli.ExitRefused, map[string]string{"cert init --dir " + c.dir: "exists already", "cert node n1 --dir " + t.TempDir(): "cert init"})
+	shell.CheckExit(t, cli.ExitRejected, map[string]string{"cert init --dir " + c.dir: "exists already", "cert node n1 --dir " + t.TempDir(): "cert init"})
 }
 
 func TestUnprotectedListenersNeedAFlag(t *testing.T) {

@@ -240,7 +240,7 @@ func startLarge(t *testing.T, c *client.Client) []*started {
 func TestLargeFramesDoNotWaitForThePreviousFrame(t *testing.T) {
 	f := fake.New(t, "n1")
 	c := connect(f, 0)
-	f.On("n1", fake.Always(fake.Silence))
+	f.On("n1", fake.Always(fake.NoResponse))
 
 	first := startCheck(t.Context(), c, subject(1))
 	f.Await("the first frame", func() bool { return len(f.Log()) == 1 })
@@ -280,7 +280,7 @@ func TestLargeFramesUseOnlyHalfOfTheWindow(t *testing.T) {
 
 		f.On("n1", func(req *pb.FrameRequest) fake.Reaction {
 			if req.Seq == 1 {
-				return fake.Silence
+				return fake.NoResponse
 			}
 			return f.Execute(req)
 		})
@@ -381,7 +381,7 @@ func TestErrorCodesBecomeErrorsOfTheSDK(t *testing.T) {
 	} {
 		t.Run(code.String(), func(t *testing.T) {
 			f := fake.New(t, "n1")
-			f.On("n1", fake.Always(fake.Reaction{Answers: []*pb.FrameResponse{{Results: []*pb.OpResult{{Code: uint32(code), Message: "the reason"}}}}}))
+			f.On("n1", fake.Always(fake.Reaction{Responses: []*pb.FrameResponse{{Results: []*pb.OpResult{{Code: uint32(code), Message: "the reason"}}}}}))
 			_, err := connect(f, 0).Limits().Check(t.Context(), subject(1))
 			if err == nil || (want != nil && !errors.Is(err, want)) || !bytes.Contains([]byte(err.Error()), []byte("the reason")) {
 				t.Errorf("got %v, want %v", err, want)
@@ -402,7 +402,7 @@ func TestInvalidResponsesFailTheCall(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			f := fake.New(t, "n1")
-			f.On("n1", f.First(fake.Always(fake.Reaction{Answers: []*pb.FrameResponse{response}})))
+			f.On("n1", f.First(fake.Always(fake.Reaction{Responses: []*pb.FrameResponse{response}})))
 
 			c := connect(f, 0)
 			if d, err := c.Limits().Check(t.Context(), subject(1)); err == nil {
@@ -426,7 +426,7 @@ func TestResponsesMayArriveInAnyOrder(t *testing.T) {
 	f.On("n1", f.First(
 		func(req *pb.FrameRequest) fake.Reaction {
 			one = &pb.FrameResponse{Id: req.Id, Results: []*pb.OpResult{fake.Checked(t, 11)}}
-			return fake.Silence
+			return fake.NoResponse
 		},
 		func(req *pb.FrameRequest) fake.Reaction {
 			two = &pb.FrameResponse{Id: req.Id}
@@ -434,7 +434,7 @@ func TestResponsesMayArriveInAnyOrder(t *testing.T) {
 				two.Results = append(two.Results, fake.Checked(t, 22))
 			}
 			again := proto.Clone(one).(*pb.FrameResponse)
-			return fake.Reaction{Answers: []*pb.FrameResponse{{Id: 1 << 40}, two, one, again}}
+			return fake.Reaction{Responses: []*pb.FrameResponse{{Id: 1 << 40}, two, one, again}}
 		},
 	))
 

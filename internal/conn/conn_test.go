@@ -34,7 +34,7 @@ func TestResponsesMayExceed4MiB(t *testing.T) {
 		if err != nil {
 			t.Error(err)
 		}
-		return fake.Reaction{Answers: []*corepb.FrameResponse{{Results: []*corepb.OpResult{{Response: b}}}}}
+		return fake.Reaction{Responses: []*corepb.FrameResponse{{Results: []*corepb.OpResult{{Response: b}}}}}
 	})
 
 	if _, err := connect(f, 5*time.Second).Limits().Check(t.Context(), subject(1)); err != nil {
@@ -72,7 +72,7 @@ func TestDialWaitsForANodeThatIsStarting(t *testing.T) {
 		done <- err
 	}()
 
-	f.Await("a second request for the cluster map", func() bool { return f.Asked() >= 2 })
+	f.Await("a second request for the cluster map", func() bool { return f.MapRequests() >= 2 })
 	select {
 	case err := <-done:
 		t.Fatalf("Dial did not wait: %v", err)
@@ -215,8 +215,8 @@ func TestCloseEndsAllGoroutinesAndFailsPendingCalls(t *testing.T) {
 			}
 		}
 
-		f.On("n1", fake.Always(fake.Silence))
-		f.On("n2", fake.Always(fake.Cut)) // most of the time, its frame is between two attempts
+		f.On("n1", fake.Always(fake.NoResponse))
+		f.On("n2", fake.Always(fake.CloseStream)) // most of the time, its frame is between two attempts
 		base := len(f.Log())
 		first := startCheck(t.Context(), c, subject(1))
 		f.Await("the first frame", func() bool { return len(f.Log()) == base+1 })
@@ -254,7 +254,7 @@ func TestCloseEndsTheSearchForALeader(t *testing.T) {
 	c := connect(f, 0)
 	s := startCheck(t.Context(), c, subject(1))
 
-	f.Await("the client looks for a leader", func() bool { return f.Asked() >= 2 })
+	f.Await("the client looks for a leader", func() bool { return f.MapRequests() >= 2 })
 	if err := c.Close(); err != nil {
 		t.Errorf("close: %v", err)
 	}
@@ -273,7 +273,7 @@ func TestCallsAfterCloseFail(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	f.On("n1", fake.Always(fake.Reaction{Answers: []*corepb.FrameResponse{{Results: []*corepb.OpResult{{Response: reserved}}}}}))
+	f.On("n1", fake.Always(fake.Reaction{Responses: []*corepb.FrameResponse{{Results: []*corepb.OpResult{{Response: reserved}}}}}))
 	c := connect(f, 0)
 	r, err := c.Limits().Reserve(t.Context(), subject(1), 0)
 	if err != nil {

@@ -127,11 +127,11 @@ func TestAClientThatHasTriedAllNodesForAStreamFetchesTheMap(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
 		c := connect(f, 0).Conn().(*conn.Conn)
-		before := f.Asked()
+		before := f.MapRequests()
 		_ = slices.Collect(c.Nodes())
 
 		time.Sleep(time.Second)
-		if got := f.Asked() - before; got != 1 {
+		if got := f.MapRequests() - before; got != 1 {
 			t.Errorf("got %d fetches, want 1", got)
 		}
 	})

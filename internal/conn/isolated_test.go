@@ -56,7 +56,7 @@ func TestTheMapOfAnIsolatedNodeIsIgnored(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				f := isolated(t, believes, false)
-				f.On("n1", fake.Refuse(corepb.FrameError_REASON_NOT_LEADER, ""))
+				f.On("n1", fake.Reject(corepb.FrameError_REASON_NOT_LEADER, ""))
 
 				f.Mu.Lock()
 				f.Nodes["n1"].Slow = 10 * time.Millisecond // so its map arrives last
@@ -134,7 +134,7 @@ func TestClientsDiscoverNewNodes(t *testing.T) {
 		f.Lead(1, "n2")
 		f.Lead(2, "n2")
 
-		f.On("n1", fake.Always(fake.Death))
+		f.On("n1", fake.Always(fake.Crash))
 		if err := check(); err != nil {
 			t.Errorf("after the configured node has failed: %v", err)
 		}
@@ -146,7 +146,7 @@ func TestTheNewLeaderIsFoundAlthoughAnIsolatedNodeRespondsMuchSooner(t *testing.
 		for _, delay := range []time.Duration{60 * time.Millisecond, 300 * time.Millisecond, 1500 * time.Millisecond} {
 			synctest.Test(t, func(t *testing.T) {
 				f := isolated(t, believes, true)
-				f.On("n1", fake.Always(fake.Silence))
+				f.On("n1", fake.Always(fake.NoResponse))
 				slowDown(f, delay, "n2", "n3")
 
 				c := connect(f, 0)

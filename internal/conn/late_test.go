@@ -16,7 +16,7 @@ import (
 func TestCallsToASilentNodeEndAfterTheTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
-		f.On("n1", fake.Always(fake.Silence))
+		f.On("n1", fake.Always(fake.NoResponse))
 
 		c := connect(f, 300*time.Millisecond)
 		for name, tt := range map[string]struct {
@@ -48,7 +48,7 @@ func TestCallsToASilentNodeEndAfterTheTimeout(t *testing.T) {
 func TestALateResponseDoesNotBlockLaterCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
-		f.On("n1", f.First(fake.Always(fake.Silence)))
+		f.On("n1", f.First(fake.Always(fake.NoResponse)))
 		c := connect(f, 0)
 		late := startCheck(t.Context(), c, subject(1))
 		f.Await("the first frame", func() bool { return len(f.Log()) == 1 })
@@ -76,8 +76,8 @@ func TestRetriesRespectRetryAfter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
 		f.On("n1", f.First(func(*pb.FrameRequest) fake.Reaction {
-			r := fake.Refusal(pb.FrameError_REASON_OVERLOADED, "")
-			r.Answers[0].Error.RetryAfterMs = 400
+			r := fake.Rejection(pb.FrameError_REASON_OVERLOADED, "")
+			r.Responses[0].Error.RetryAfterMs = 400
 			return r
 		}))
 
@@ -120,7 +120,7 @@ func TestFramesHaveTheLastDeadlineOfTheirCallers(t *testing.T) {
 			}
 		}
 
-		f.On("n1", fake.Always(fake.Refusal(pb.FrameError_REASON_OVERLOADED, "")))
+		f.On("n1", fake.Always(fake.Rejection(pb.FrameError_REASON_OVERLOADED, "")))
 		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 		defer cancel()
 
@@ -143,7 +143,7 @@ func TestFramesGoToTheNewLeaderIfTheOldOneIsSilent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, query := range []bool{false, true} {
 			f := fake.New(t, "n1", "n2")
-			f.On("n1", fake.Always(fake.Silence))
+			f.On("n1", fake.Always(fake.NoResponse))
 			c := connect(f, 0)
 			begin := time.Now()
 
@@ -155,8 +155,8 @@ func TestFramesGoToTheNewLeaderIfTheOldOneIsSilent(t *testing.T) {
 			})
 
 			f.Await("a frame at the old leader", func() bool { return len(f.Log()) == 1 })
-			asked := f.Asked()
-			f.Await("a request for the cluster map", func() bool { return f.Asked() > asked })
+			asked := f.MapRequests()
+			f.Await("a request for the cluster map", func() bool { return f.MapRequests() > asked })
 			if n := len(f.Log()); n != 1 {
 				t.Errorf("without a new leader, the frame was sent %d times, want once", n)
 			}
@@ -183,7 +183,7 @@ func TestFramesGoToTheNewLeaderIfTheOldOneIsSilent(t *testing.T) {
 func TestCallersWithShortDeadlinesReachTheNewLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1", "n2")
-		f.On("n1", fake.Always(fake.Silence))
+		f.On("n1", fake.Always(fake.NoResponse))
 
 		c := connect(f, 0)
 		try := func() error {
@@ -217,7 +217,7 @@ func TestAnElectionDoesNotCauseLaterCallsToBeDropped(t *testing.T) {
 		begin := time.Now()
 		f.On("n1", func(req *pb.FrameRequest) fake.Reaction {
 			if time.Since(begin) < 3*time.Second {
-				return fake.Refusal(pb.FrameError_REASON_NOT_LEADER, "")
+				return fake.Rejection(pb.FrameError_REASON_NOT_LEADER, "")
 			}
 			return f.Execute(req)
 		})
@@ -253,7 +253,7 @@ func TestALateResponseOfTheOldLeaderIsIgnored(t *testing.T) {
 		late := make(chan struct{})
 		f.On("n1", func(*pb.FrameRequest) fake.Reaction {
 			<-late
-			return fake.Refusal(pb.FrameError_REASON_INVALID, "")
+			return fake.Rejection(pb.FrameError_REASON_INVALID, "")
 		})
 
 		f.On("n2", func(req *pb.FrameRequest) fake.Reaction {
@@ -277,7 +277,7 @@ func TestALateResponseOfTheOldLeaderIsIgnored(t *testing.T) {
 func TestCallsEndAfterTheTimeoutWithoutANewLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
-		f.On("n1", fake.Always(fake.Silence))
+		f.On("n1", fake.Always(fake.NoResponse))
 		begin := time.Now()
 		_, err := connect(f, time.Second).Limits().Check(t.Context(), subject(1))
 		if !errors.Is(err, client.ErrOutcomeUnknown) || time.Since(begin) > 4*time.Second {

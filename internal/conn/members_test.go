@@ -38,9 +38,9 @@ func TestOnlyAnAnnouncementOfOtherAddressesCausesAFetchOfTheMap(t *testing.T) {
 				return err
 			})
 
-			before := f.Asked()
+			before := f.MapRequests()
 			time.Sleep(10 * time.Second)
-			if got := f.Asked() - before; got != test.fetches {
+			if got := f.MapRequests() - before; got != test.fetches {
 				t.Errorf("%v: got %d fetches, want %d", test.addrs, got, test.fetches)
 			}
 		})

@@ -61,7 +61,7 @@ func TestDoExecutesACommandOnceIfTheResponseIsLost(t *testing.T) {
 	f := fake.New(t, "n1")
 	f.On("n1", f.First(func(req *corepb.FrameRequest) fake.Reaction {
 		f.Execute(req)
-		return fake.Cut
+		return fake.CloseStream
 	}))
 
 	req := routed{&limitspb.CheckRequest{ClientId: subject(1).Client}}
@@ -73,7 +73,7 @@ func TestDoExecutesACommandOnceIfTheResponseIsLost(t *testing.T) {
 
 func TestDoReturnsTheErrorOfTheOperation(t *testing.T) {
 	f := fake.New(t, "n1")
-	f.On("n1", fake.Always(fake.Reaction{Answers: []*corepb.FrameResponse{{Results: []*corepb.OpResult{{Code: uint32(codes.Aborted), Message: "taken"}}}}}))
+	f.On("n1", fake.Always(fake.Reaction{Responses: []*corepb.FrameResponse{{Results: []*corepb.OpResult{{Code: uint32(codes.Aborted), Message: "taken"}}}}}))
 	r, err := conn.Do[limitspb.CheckResponse](t.Context(), dial(t, f), conn.Op{Type: 9, Number: 1}, routed{&limitspb.CheckRequest{}})
 	if r != nil || !errors.Is(err, conn.ErrConflict) {
 		t.Errorf("got %v, %v, want an ErrConflict", r, err)

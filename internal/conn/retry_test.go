@@ -17,7 +17,7 @@ func TestAFrameIsExecutedOnceIfItsResponseIsLost(t *testing.T) {
 	f := fake.New(t, "n1")
 	executeAndCut := func(req *pb.FrameRequest) fake.Reaction {
 		f.Execute(req)
-		return fake.Cut
+		return fake.CloseStream
 	}
 
 	f.On("n1", f.First(executeAndCut, executeAndCut))
@@ -64,7 +64,7 @@ func TestEveryCallerOfARetriedFrameGetsItsOwnResult(t *testing.T) {
 	f.Await("a frame", func() bool { return len(f.Log()) > 0 })
 	f.On("n1", f.First(func(req *pb.FrameRequest) fake.Reaction {
 		f.Execute(req)
-		return fake.Cut
+		return fake.CloseStream
 	}))
 
 	release()
@@ -87,10 +87,10 @@ func TestEveryCallerOfARetriedFrameGetsItsOwnResult(t *testing.T) {
 func TestRetriesKeepTheDeadlineFromTheFirstNode(t *testing.T) {
 	f := fake.New(t, "n1")
 	f.On("n1", f.First(func(*pb.FrameRequest) fake.Reaction {
-		r := fake.Refusal(pb.FrameError_REASON_UNKNOWN_OUTCOME, "")
-		r.Answers[0].DeadlineMs = 123_456
+		r := fake.Rejection(pb.FrameError_REASON_UNKNOWN_OUTCOME, "")
+		r.Responses[0].DeadlineMs = 123_456
 		return r
-	}, fake.Always(fake.Cut)))
+	}, fake.Always(fake.CloseStream)))
 
 	if _, err := connect(f, 4*time.Second).Limits().Check(t.Context(), subject(1)); err != nil {
 		t.Fatal(err)
@@ -112,7 +112,7 @@ func TestTemporaryErrorsAreRetriedWithTheSameNumber(t *testing.T) {
 	} {
 		t.Run(reason.String(), func(t *testing.T) {
 			f := fake.New(t, "n1")
-			f.On("n1", f.First(fake.Refuse(reason, ""), fake.Refuse(reason, "")))
+			f.On("n1", f.First(fake.Reject(reason, ""), fake.Reject(reason, "")))
 			d, err := connect(f, 0).Limits().Check(t.Context(), subject(1))
 			if err != nil || d.Remaining != 1 {
 				t.Fatalf("%+v, %v", d, err)
@@ -140,7 +140,7 @@ func TestPermanentErrorsAreNotRetried(t *testing.T) {
 	} {
 		t.Run(reason.String(), func(t *testing.T) {
 			f := fake.New(t, "n1")
-			f.On("n1", fake.Refuse(reason, ""))
+			f.On("n1", fake.Reject(reason, ""))
 			_, err := connect(f, 0).Limits().Check(t.Context(), subject(1))
 			if !errors.Is(err, want) {
 				t.Errorf("got %v, want %v", err, want)
@@ -156,7 +156,7 @@ func TestPermanentErrorsAreNotRetried(t *testing.T) {
 func TestOverloadEndsInErrUnavailableAfterTheTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
-		f.On("n1", fake.Refuse(pb.FrameError_REASON_OVERLOADED, ""))
+		f.On("n1", fake.Reject(pb.FrameError_REASON_OVERLOADED, ""))
 		began := time.Now()
 		_, err := connect(f, 300*time.Millisecond).Limits().Check(t.Context(), subject(1))
 		if !errors.Is(err, client.ErrUnavailable) || errors.Is(err, client.ErrOutcomeUnknown) {
@@ -174,7 +174,7 @@ func TestOverloadEndsInErrUnavailableAfterTheTimeout(t *testing.T) {
 
 func TestLeaderHintsAreUsedForLaterFrames(t *testing.T) {
 	f := fake.New(t, "n1", "n2")
-	f.On("n1", fake.Refuse(pb.FrameError_REASON_NOT_LEADER, "n2"))
+	f.On("n1", fake.Reject(pb.FrameError_REASON_NOT_LEADER, "n2"))
 
 	c := connect(f, 0)
 	for range 3 {
@@ -206,7 +206,7 @@ func TestLeaderHintsMayNameNodesOutsideTheMap(t *testing.T) {
 	c := connect(f, 0)
 	f.Add("n2")
 
-	f.On("n1", fake.Refuse(pb.FrameError_REASON_NOT_LEADER, "n2"))
+	f.On("n1", fake.Reject(pb.FrameError_REASON_NOT_LEADER, "n2"))
 	if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
 		t.Fatal(err)
 	}
@@ -225,7 +225,7 @@ func TestNotLeaderWithoutAHintRefreshesTheMap(t *testing.T) {
 
 	f.Add("n2") // joins after the client has connected
 	f.Lead(1, "n2")
-	f.On("n1", fake.Refuse(pb.FrameError_REASON_NOT_LEADER, ""))
+	f.On("n1", fake.Reject(pb.FrameError_REASON_NOT_LEADER, ""))
 
 	for range 2 {
 		if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
@@ -249,7 +249,7 @@ func TestCallsWaitForALeader(t *testing.T) {
 	c := connect(f, 0)
 	s := startCheck(t.Context(), c, subject(1))
 
-	f.Await("the client looks for a leader", func() bool { return f.Asked() >= 3 })
+	f.Await("the client looks for a leader", func() bool { return f.MapRequests() >= 3 })
 	if n := len(f.Log()); n != 0 {
 		t.Errorf("%d frames were sent without a leader", n)
 	}
@@ -267,7 +267,7 @@ func TestAFrameIsExecutedOnceIfTheLeaderDies(t *testing.T) {
 	f.On("n1", func(req *pb.FrameRequest) fake.Reaction {
 		f.Execute(req) // replicated before the node dies, so the new leader has the result
 		f.Lead(1, "n2")
-		return fake.Death
+		return fake.Crash
 	})
 
 	d, err := c.Limits().Check(t.Context(), subject(1))
@@ -288,7 +288,7 @@ func TestAFrameIsExecutedOnceIfTheLeaderDies(t *testing.T) {
 func TestACommandSentToADyingNodeHasAnUnknownOutcome(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
-		f.On("n1", fake.Always(fake.Death))
+		f.On("n1", fake.Always(fake.Crash))
 		c := connect(f, 500*time.Millisecond)
 		_, err := start(func() (limits.Decision, error) { return c.Limits().Check(t.Context(), subject(1)) }).wait(t)
 		if !errors.Is(err, client.ErrOutcomeUnknown) || errors.Is(err, client.ErrUnavailable) {
@@ -323,7 +323,7 @@ func TestACommandThatWasNeverSentIsUnavailable(t *testing.T) {
 func TestQueriesNeverHaveAnUnknownOutcome(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
-		f.On("n1", fake.Always(fake.Death))
+		f.On("n1", fake.Always(fake.Crash))
 		c := connect(f, 500*time.Millisecond)
 		_, err := start(func() (limits.Decision, error) { return c.Limits().Peek(t.Context(), subject(1)) }).wait(t)
 		if !errors.Is(err, client.ErrUnavailable) || errors.Is(err, client.ErrOutcomeUnknown) {
@@ -357,7 +357,7 @@ func TestCallsEndWithTheirContext(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				f := fake.New(t, "n1")
-				f.On("n1", fake.Always(fake.Silence))
+				f.On("n1", fake.Always(fake.NoResponse))
 				c := connect(f, 0)
 
 				// The first command is sent and may be executed. The second one waits in the queue. The query has no effect

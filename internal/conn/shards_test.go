@@ -47,7 +47,7 @@ func TestForwardedResponseLeadsToTheNewShard(t *testing.T) {
 		showSplit(f, 1, 3)
 		f.On("n1", func(*corepb.FrameRequest) fake.Reaction {
 			result := &corepb.OpResult{Forwarded: &corepb.Forwarded{Shard: 3, Index: 9, ShardTimeMs: 90, Position: 2}}
-			return fake.Reaction{Answers: []*corepb.FrameResponse{{Shards: 3, Index: 5, ShardTimeMs: 50, Results: []*corepb.OpResult{result}}}}
+			return fake.Reaction{Responses: []*corepb.FrameResponse{{Shards: 3, Index: 5, ShardTimeMs: 50, Results: []*corepb.OpResult{result}}}}
 		})
 
 		for _, shard := range []uint32{1, 3} {

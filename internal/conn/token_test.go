@@ -86,7 +86,7 @@ func TestFramesWhenTheKeyStopsBeingValid(t *testing.T) {
 					if test.replaced {
 						k.presented.Store("new")
 					}
-					return fake.Cut
+					return fake.CloseStream
 				}))
 
 				_, err = c.Limits().Check(t.Context(), limits.Request{Client: "alice"})

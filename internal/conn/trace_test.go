@@ -18,7 +18,7 @@ func TestTraceOfAnUnknownOutcomeIdentifiesTheFrame(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "a")
 		c := connect(f, time.Second)
-		f.On("a", fake.Always(fake.Silence))
+		f.On("a", fake.Always(fake.NoResponse))
 
 		ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 		defer cancel()
@@ -40,7 +40,7 @@ func TestTraceOfAnUnsentOperationIsZero(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "a")
 		c := connect(f, time.Second)
-		f.On("a", func(*pb.FrameRequest) fake.Reaction { return fake.Silence })
+		f.On("a", func(*pb.FrameRequest) fake.Reaction { return fake.NoResponse })
 
 		blocked, stop := context.WithCancel(t.Context())
 		first := startCheck(blocked, c, subject(1)) // the next call waits for its response

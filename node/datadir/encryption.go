@@ -89,7 +89,7 @@ func (d *Dir) FollowRing(ctx context.Context) {
 		before := d.keys.RingKey()
 		ring, err := d.options.Encryption.Ring(ctx)
 		if err == nil {
-			err = d.keys.Use(ring)
+			err = d.keys.Rotate(ring)
 		}
 
 		switch {

@@ -56,10 +56,10 @@ type Config struct {
 	// OnChange is called after a node joins, leaves or changes its metadata. Calls are coalesced and made from a single
 	// goroutine, with no locks held.
 	OnChange func()
-	// OnMissed is called when a cluster reports that it expects one of its missing members at this address. It
+	// OnMissingMember is called when a cluster reports that it expects one of its missing members at this address. It
 	// must not block.
-	OnMissed func(Missed)
-	Logger   *slog.Logger
+	OnMissingMember func(MissingMember)
+	Logger          *slog.Logger
 }
 
 // Gossip is this node's participant in the gossip protocol. Its methods are safe for concurrent use.
@@ -500,8 +500,8 @@ func (d *delegate) NotifyMsg(b []byte) {
 	var m message
 	switch err := json.Unmarshal(b, &m); {
 	case err != nil:
-	case m.Missed != nil && d.cfg.OnMissed != nil:
-		d.cfg.OnMissed(*m.Missed)
+	case m.Missed != nil && d.cfg.OnMissingMember != nil:
+		d.cfg.OnMissingMember(*m.Missed)
 	case (*Gossip)(d).acceptLead(m.Lead):
 		(*Gossip)(d).broadcast(m.Lead)
 	}

@@ -8,9 +8,9 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/clusterid"
 )
 
-// Missed is the message that a cluster sends to the gossip address of a member that is down. If the member lost its data
+// MissingMember is the message that a cluster sends to the gossip address of a member that is down. If the member lost its data
 // and was bootstrapped again as a new cluster, the message lets that process detect the mistake.
-type Missed struct {
+type MissingMember struct {
 	ClusterID string `json:"c"` // the sender's cluster
 	Name      string `json:"n"` // name of the missing member
 	Proof     []byte `json:"p"` // proves that the sender knows the join secret
@@ -20,11 +20,11 @@ type Missed struct {
 // as a Lead of term 0 and ignore it.
 type message struct {
 	Lead
-	Missed *Missed `json:"missed,omitempty"`
+	Missed *MissingMember `json:"missed,omitempty"`
 }
 
-// Miss sends m to a gossip address in a single UDP packet. Delivery is best effort.
-func (g *Gossip) Miss(addr string, m Missed) {
+// SendMissingMember sends m to a gossip address in a single UDP packet. Delivery is best effort.
+func (g *Gossip) SendMissingMember(addr string, m MissingMember) {
 	if b, err := json.Marshal(message{Missed: &m}); err == nil {
 		_ = g.list.SendToAddress(memberlist.Address{Addr: addr}, b) // the caller resends periodically
 	}

@@ -94,7 +94,7 @@ func (p *Process) watch(g *guard, metrics *rpc.Metrics) {
 
 // protect wraps the listener of a gRPC or HTTP server that may use the given number of file descriptors.
 func (g *guard) protect(name string, l net.Listener, files int) net.Listener {
-	port := servertls.Port{Optional: g.cfg.TLS.Optional, Refusal: useHTTPS}
+	port := servertls.Port{Optional: g.cfg.TLS.Optional, PlaintextResponse: useHTTPS}
 	maxConns := min(max(files/4, 1), maxPreauthConns)
 	bound := rpc.Bound
 	isSigned := slices.ContainsFunc(g.cfg.Listeners, func(l serve.Listener) bool { return l.Name == name && l.Signed != nil })
@@ -105,7 +105,7 @@ func (g *guard) protect(name string, l net.Listener, files int) net.Listener {
 		maxConns = 0
 	case name == "grpc":
 		port.Config = g.certs.Private(tls.VerifyClientCertIfGiven, "h2")
-		port.Refusal = useTLS
+		port.PlaintextResponse = useTLS
 	case name == "http":
 		port.Config = g.certs.Private(tls.VerifyClientCertIfGiven, "http/1.1")
 	default: // a serve.PublicPort

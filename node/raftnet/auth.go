@@ -41,8 +41,8 @@ func (n *Net) withIdentity(ctx context.Context, to string) context.Context {
 	)
 }
 
-// Caller identifies the node that sent a request.
-type Caller struct {
+// PeerInfo identifies the node that sent a request.
+type PeerInfo struct {
 	NodeID string // as claimed by the node; verified only for members
 	Key    string // public key, verified by the TLS handshake
 	Addr   net.Addr
@@ -61,7 +61,7 @@ var (
 // authenticate identifies the sender of an incoming call or stream, and reports whether it is a member of this node's
 // cluster. A node that has not joined any cluster is accepted with member set to false, and may call only the methods
 // registered with HandleOpen. All other non-members get a gRPC status error.
-func (n *Net) authenticate(ctx context.Context) (from Caller, member bool, err error) {
+func (n *Net) authenticate(ctx context.Context) (from PeerInfo, member bool, err error) {
 	md, _ := metadata.FromIncomingContext(ctx)
 	header := func(key string) string {
 		if v := md.Get(key); len(v) > 0 {
@@ -184,7 +184,7 @@ func (n *Net) checkExpelled(err error) {
 	case codes.DataLoss:
 		reason = ErrOlderCopy
 	case codes.AlreadyExists:
-		reason = &TwinError{s.Message()}
+		reason = &DuplicateNodeError{s.Message()}
 	}
 
 	if reason != nil && n.cfg.OnExpelled != nil {

@@ -20,8 +20,8 @@ import (
 
 func inCluster(id string) Config { return Config{ClusterID: func() string { return id }} }
 
-func echoTo(_ context.Context, _ string, q []byte) ([]byte, error)   { return q, nil }
-func echoOpen(_ context.Context, _ Caller, q []byte) ([]byte, error) { return q, nil }
+func echoTo(_ context.Context, _ string, q []byte) ([]byte, error)     { return q, nil }
+func echoOpen(_ context.Context, _ PeerInfo, q []byte) ([]byte, error) { return q, nil }
 
 // oneOfEach sends a request of each kind and returns their errors.
 func oneOfEach(t *testing.T, from *node, to string) map[string]error {

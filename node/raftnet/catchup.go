@@ -22,10 +22,10 @@ func (g *GroupTransport) hasBacklog(req *raft.AppendEntriesRequest) bool {
 // resumeReplication proposes a no-op entry after a request in the given term has failed. prev is the index preceding the
 // request's entries. It does nothing if the log ends at prev, or if this replica no longer leads in that term.
 func (g *GroupTransport) resumeReplication(term, prev uint64) {
-	if g.NewEntry == nil || g.deposed(term) {
+	if g.ProposeNoop == nil || g.deposed(term) {
 		return
 	}
 	if state := g.state(); state != nil && state.LastIndex() > prev {
-		g.NewEntry()
+		g.ProposeNoop()
 	}
 }

@@ -115,7 +115,7 @@ func TestPipelineEndsIfRequestIsFull(t *testing.T) {
 	}
 
 	asked := 0
-	g.NewEntry = func() { asked++ }
+	g.ProposeNoop = func() { asked++ }
 
 	for _, tc := range []struct {
 		last uint64

@@ -55,8 +55,8 @@ func (n *Net) resetContact(nodeID string) {
 	n.contacts[nodeID] = contact{lastAbsence: c.lastAbsence, responded: c.responded}
 }
 
-// Silent returns the peers that are currently unresponsive, as a map from node id to the duration of the outage.
-func (n *Net) Silent() map[string]time.Duration {
+// Unresponsive returns the peers that are currently unresponsive, as a map from node id to the duration of the outage.
+func (n *Net) Unresponsive() map[string]time.Duration {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 
@@ -69,8 +69,8 @@ func (n *Net) Silent() map[string]time.Duration {
 	return silent
 }
 
-// WasAway reports whether a peer that had responded before has been unresponsive at any point in the given past period.
-func (n *Net) WasAway(nodeID string, within time.Duration) bool {
+// WasUnresponsive reports whether a peer that had responded before has been unresponsive at any point in the given past period.
+func (n *Net) WasUnresponsive(nodeID string, within time.Duration) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return time.Since(n.contacts[nodeID].lastAbsence) < within
@@ -79,9 +79,9 @@ func (n *Net) WasAway(nodeID string, within time.Duration) bool {
 // probeTimeout bounds a connection attempt that only checks whether a peer is listening.
 const probeTimeout = 500 * time.Millisecond
 
-// Refuses reports whether connecting to a peer fails with ECONNREFUSED. That means that the peer's process is not
+// ConnectionRefused reports whether connecting to a peer fails with ECONNREFUSED. That means that the peer's process is not
 // running, or that a firewall rejects the connection.
-func (n *Net) Refuses(ctx context.Context, nodeID string) bool {
+func (n *Net) ConnectionRefused(ctx context.Context, nodeID string) bool {
 	addr, ok := n.locate(nodeID)
 	if !ok {
 		return false
@@ -104,7 +104,7 @@ func (n *Net) Refuses(ctx context.Context, nodeID string) bool {
 	return errors.Is(err, syscall.ECONNREFUSED)
 }
 
-// probe checks in the background whether a peer whose stream has broken refuses connections, and calls Config.OnGone if
+// probe checks in the background whether a peer whose stream has broken refuses connections, and calls Config.OnPeerExit if
 // it does. It makes several attempts, because an exiting process may close its listener last.
 func (n *Net) probe(nodeID string) {
 	n.mu.Lock()
@@ -112,7 +112,7 @@ func (n *Net) probe(nodeID string) {
 	n.probing[nodeID] = true
 	n.mu.Unlock()
 
-	if running || n.cfg.OnGone == nil {
+	if running || n.cfg.OnPeerExit == nil {
 		return
 	}
 
@@ -124,9 +124,9 @@ func (n *Net) probe(nodeID string) {
 		}()
 
 		for _, delay := range []time.Duration{0, 10 * time.Millisecond, 40 * time.Millisecond, 150 * time.Millisecond} {
-			if sleep.For(n.ctx, delay) == nil && n.Refuses(n.ctx, nodeID) {
+			if sleep.For(n.ctx, delay) == nil && n.ConnectionRefused(n.ctx, nodeID) {
 				n.recordContact(nodeID, errStreamEnded)
-				n.cfg.OnGone(nodeID)
+				n.cfg.OnPeerExit(nodeID)
 				return
 			}
 		}

@@ -39,13 +39,13 @@ type Config struct {
 	// Addr is the address that this node advertises to its peers.
 	Addr string
 	// OnExpelled is called at most once, when a peer reports that this process must stop. reason is ErrRemoved,
-	// ErrOlderCopy or a *raftnet.TwinError. It must not block, and may be nil.
+	// ErrOlderCopy or a *raftnet.DuplicateNodeError. It must not block, and may be nil.
 	OnExpelled func(reason error)
 	// Lineage detects nodes that run on an outdated copy of their data directory. It may be nil.
 	Lineage *lineage.Book
-	// OnGone is called when a peer's stream has broken and connecting to the peer fails with ECONNREFUSED, which
+	// OnPeerExit is called when a peer's stream has broken and connecting to the peer fails with ECONNREFUSED, which
 	// usually means that its process has exited. It must not block, and may be nil.
-	OnGone func(nodeID string)
+	OnPeerExit func(nodeID string)
 	// DiskStalled reports whether a sync of the Raft log is stalled. While it is, the node sends neither appends nor
 	// heartbeats, so that its followers elect a new leader (hashicorp/raft #503). It may be nil.
 	DiskStalled func() bool
@@ -74,7 +74,7 @@ type Handler func(ctx context.Context, from string, req []byte) ([]byte, error)
 
 // OpenHandler handles a call from a node that has not joined a cluster. If the returned error wraps ErrRejected, its
 // text is logged but not sent to that node.
-type OpenHandler func(ctx context.Context, from Caller, req []byte) ([]byte, error)
+type OpenHandler func(ctx context.Context, from PeerInfo, req []byte) ([]byte, error)
 
 // Net is a node's endpoint for all traffic to and from its peers. Its methods are safe for concurrent use.
 type Net struct {
@@ -247,7 +247,7 @@ func (n *Net) handler(method string, member bool) (OpenHandler, bool) {
 	}
 
 	h, ok := n.handlers[method]
-	return func(ctx context.Context, from Caller, req []byte) ([]byte, error) {
+	return func(ctx context.Context, from PeerInfo, req []byte) ([]byte, error) {
 		return h(ctx, from.NodeID, req)
 	}, ok
 }
@@ -285,7 +285,7 @@ func (n *Net) Call(ctx context.Context, nodeID, method string, req []byte) ([]by
 		if !ok {
 			return nil, fmt.Errorf("%w: %q", ErrNoMethod, method)
 		}
-		return h(ctx, Caller{NodeID: nodeID}, req)
+		return h(ctx, PeerInfo{NodeID: nodeID}, req)
 	}
 
 	p, err := n.peer(nodeID)

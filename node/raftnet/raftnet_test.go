@@ -232,7 +232,7 @@ func (n *node) startRaft(t *testing.T, bootstrap ...string) {
 	c.SnapshotThreshold = 1 << 40
 	tr := n.Group(group, replica, nil)
 
-	tr.NewEntry = func() { tr.state().(*raft.Raft).Barrier(0) }
+	tr.ProposeNoop = func() { tr.state().(*raft.Raft).Barrier(0) }
 	if len(bootstrap) > 0 {
 		var servers []raft.Server
 		for _, id := range bootstrap {

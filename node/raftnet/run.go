@@ -28,11 +28,11 @@ type run struct {
 	duplicateAddr string // address of another live process with the same identity, or ""
 }
 
-// TwinError means that this process must stop because another process is running with the same node identity. Addr is
+// DuplicateNodeError means that this process must stop because another process is running with the same node identity. Addr is
 // the address of the other process.
-type TwinError struct{ Addr string }
+type DuplicateNodeError struct{ Addr string }
 
-func (e *TwinError) Error() string {
+func (e *DuplicateNodeError) Error() string {
 	return fmt.Sprintf("raftnet: another process with the identity of this node runs at %s", e.Addr)
 }
 
@@ -62,7 +62,7 @@ func (n *Net) checkRun(ctx context.Context, nodeID, id, addr string) error {
 	}
 
 	if r.duplicateAddr != "" {
-		n.logRejection(nodeID, &TwinError{r.duplicateAddr})
+		n.logRejection(nodeID, &DuplicateNodeError{r.duplicateAddr})
 		return status.Error(codes.AlreadyExists, r.duplicateAddr)
 	}
 	return nil

@@ -37,7 +37,7 @@ func TestSecondProcessWithSameIdentityIsRejected(t *testing.T) {
 			t.Errorf("%s: the second process is accepted", by)
 		}
 
-		var twin *TwinError
+		var twin *DuplicateNodeError
 		if reason := <-reasons; !errors.As(reason, &twin) || twin.Addr != at {
 			t.Errorf("%s: the second process got reason %v, want a TwinError with %s", by, reason, at)
 		}

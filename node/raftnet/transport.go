@@ -30,9 +30,9 @@ type Durability interface {
 
 // GroupTransport is the raft.Transport of a replica. Addresses are replica ids of the form "<node id>/<generation>".
 type GroupTransport struct {
-	// NewEntry proposes a no-op entry without waiting for it to commit; see catchup.go. It may be nil, and must not be
+	// ProposeNoop proposes a no-op entry without waiting for it to commit; see catchup.go. It may be nil, and must not be
 	// changed after Raft has started.
-	NewEntry func()
+	ProposeNoop func()
 
 	net         *Net
 	group       uint32

@@ -46,5 +46,5 @@ func (g *Group) withoutBlocked(f *fsm.Frame) *fsm.Frame {
 	if len(targets) == 0 || g.cfg.Level() < fsm.IsolationLevel {
 		return f
 	}
-	return g.cfg.Registry.Without(f, targets)
+	return g.cfg.Registry.WithoutBlocked(f, targets)
 }

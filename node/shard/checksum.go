@@ -247,7 +247,7 @@ func (g *Group) majoritySum(own fsm.Sum) (agreed fsm.Sum, differ uint64) {
 
 	if len(others) > 0 {
 		ctx, cancel := context.WithTimeout(g.ctx, statusTimeout)
-		statuses := g.cfg.Ask(ctx, others)
+		statuses := g.cfg.FetchStatus(ctx, others)
 		cancel()
 
 		for id, status := range statuses {

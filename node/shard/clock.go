@@ -78,11 +78,11 @@ func (g *Group) Now() fsm.Time { return max(g.clock.now(), g.machine.Applied().T
 // true, it may wait briefly for other nodes.
 func (g *Group) trustedTime(ask bool) fsm.Time {
 	state := g.machine.Applied().Time
-	if g.cfg.Vouched == nil {
+	if g.cfg.ConfirmedTime == nil {
 		return fsm.Time(g.cfg.Clock().UnixMilli())
 	}
 
-	vouched, ok := g.cfg.Vouched(ask)
+	vouched, ok := g.cfg.ConfirmedTime(ask)
 	switch {
 	case ok:
 		return max(state, fsm.Time(vouched.UnixMilli()))

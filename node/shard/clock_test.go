@@ -35,7 +35,7 @@ func TestAReplicaWithAWrongClockDoesNotBeginATerm(t *testing.T) {
 
 			for range 3 { // it can win any election
 				l := c.leader(c.replicas...)
-				if l != wrong && !l.Tried(string(wrong.id)) {
+				if l != wrong && !l.TransferAttempted(string(wrong.id)) {
 					_ = l.TransferLeadership(t.Context(), string(wrong.id))
 				}
 				time.Sleep(5 * time.Second)

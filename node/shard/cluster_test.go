@@ -301,17 +301,17 @@ func (r *replica) start() {
 	r.Group, err = Open(Config{
 		Group: 1, ReplicaID: string(r.id), Registry: registry, State: r.engine.Shard(1), Sync: r.engine.Sync, Log: slowLog{r.log, r},
 		Transport: r.link, Timing: r.timing, TrailingEntries: r.c.trailing, Bootstrap: r.id == "r1", Logger: slog.New(slog.DiscardHandler), OnFatal: fatal,
-		Attach:     func(*raft.Raft) { r.attached.Add(1) },
-		Clock:      func() time.Time { return time.Now().Add(time.Duration(r.skew.Load())) },
-		ClockWrong: func() bool { return r.skew.Load() != 0 },
-		DiskFull:   r.full.Load,
-		NoSpace:    func() bool { return false },
-		Ask:        func(_ context.Context, ids []string) map[string]Status { return r.c.ask(ids) },
-		Fit: func(_ context.Context, id string) bool {
+		Attach:      func(*raft.Raft) { r.attached.Add(1) },
+		Clock:       func() time.Time { return time.Now().Add(time.Duration(r.skew.Load())) },
+		ClockWrong:  func() bool { return r.skew.Load() != 0 },
+		DiskFull:    r.full.Load,
+		NoSpace:     func() bool { return false },
+		FetchStatus: func(_ context.Context, ids []string) map[string]Status { return r.c.ask(ids) },
+		CanLead: func(_ context.Context, id string) bool {
 			status, responded := r.c.ask([]string{id})[id]
 			return status.Halted == nil && (responded || r.Halted() == nil) // other tests try transfers to silent replicas
 		},
-		Fetch: func(_ context.Context, id string, q StateRequest, w io.Writer) error {
+		FetchState: func(_ context.Context, id string, q StateRequest, w io.Writer) error {
 			i := slices.IndexFunc(r.c.replicas, func(other *replica) bool { return string(other.id) == id })
 			source := r.c.replicas[i]
 
@@ -321,9 +321,9 @@ func (r *replica) start() {
 			if source.stopped {
 				return errCut
 			}
-			return source.LendState(q, w)
+			return source.SendState(q, w)
 		},
-		Confirm: func(ctx context.Context, check TermCheck) error {
+		ConfirmTerm: func(ctx context.Context, check TermCheck) error {
 			if r.c.confirm != nil {
 				return r.c.confirm(r, ctx, check)
 			}

@@ -34,7 +34,7 @@ func (g *Group) LeaderGone(replicaID string, order []string) {
 	defer cancel()
 
 	anonymous := raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}
-	if err := g.cfg.Inject(ctx, &raft.AppendEntriesRequest{RPCHeader: anonymous, Term: term}); err != nil {
+	if err := g.cfg.DeliverLocal(ctx, &raft.AppendEntriesRequest{RPCHeader: anonymous, Term: term}); err != nil {
 		return
 	}
 
@@ -57,7 +57,7 @@ func (g *Group) LeaderGone(replicaID string, order []string) {
 		if g.preVote(ctx, term+1, order) && undecided() {
 			g.log.Info("the leader's process has exited: starting an election", "leader", replicaID, "term", term+1)
 			g.earlyTerm.Store(term + 1)
-			_ = g.cfg.Inject(ctx, &raft.TimeoutNowRequest{RPCHeader: anonymous}) // otherwise the usual timeout starts one
+			_ = g.cfg.DeliverLocal(ctx, &raft.TimeoutNowRequest{RPCHeader: anonymous}) // otherwise the usual timeout starts one
 			return
 		}
 	}

@@ -67,18 +67,18 @@ type Config struct {
 	// Durability may be nil if entries are on disk when Log returns. Otherwise Transport must also wait for it.
 	Durability Durability
 	Transport  Transport
-	// Inject delivers a Raft request to this replica as if it had arrived through Transport. Only LeaderGone uses it.
-	Inject func(ctx context.Context, request any) error
+	// DeliverLocal delivers a Raft request to this replica as if it had arrived through Transport. Only LeaderGone uses it.
+	DeliverLocal func(ctx context.Context, request any) error
 	// Attach is called with each Raft instance that uses Transport.
 	Attach func(*raft.Raft)
-	// Confirm returns nil if a majority of the voters knows no newer term. It must count only responses to requests that were
+	// ConfirmTerm returns nil if a majority of the voters knows no newer term. It must count only responses to requests that were
 	// sent after the call began; see reader.go.
-	Confirm func(ctx context.Context, check TermCheck) error
-	// Ask requests the status of other replicas. Replicas that do not respond are missing from the result.
-	Ask func(ctx context.Context, replicaIDs []string) map[string]Status
-	// Fetch streams another replica's state into w. The other replica serves the request with Group.LendState.
-	Fetch  func(ctx context.Context, replicaID string, req StateRequest, w io.Writer) error
-	Timing Timing
+	ConfirmTerm func(ctx context.Context, check TermCheck) error
+	// FetchStatus requests the status of other replicas. Replicas that do not respond are missing from the result.
+	FetchStatus func(ctx context.Context, replicaIDs []string) map[string]Status
+	// FetchState streams another replica's state into w. The other replica serves the request with Group.SendState.
+	FetchState func(ctx context.Context, replicaID string, req StateRequest, w io.Writer) error
+	Timing     Timing
 	// TrailingEntries is how many entries the log retains after a compaction, so that a replica that was briefly offline can
 	// catch up without a snapshot. The default is 4096.
 	TrailingEntries uint64
@@ -93,9 +93,9 @@ type Config struct {
 	// ClockWrong reports whether this node's clock disagrees with most other nodes; nil means never. Such a replica leads only
 	// if no other one can, because shard time would jump or stand still.
 	ClockWrong func() bool
-	// Vouched returns a time that another node confirms has been reached, or false if there is none. If ask is true, it may
+	// ConfirmedTime returns a time that another node confirms has been reached, or false if there is none. If ask is true, it may
 	// wait briefly for other nodes. If the function is nil, Clock is trusted.
-	Vouched func(ask bool) (_ time.Time, ok bool)
+	ConfirmedTime func(ask bool) (_ time.Time, ok bool)
 	// CPUTime returns the CPU time of the calling thread. If it is nil, load is measured as elapsed time.
 	CPUTime func() time.Duration
 	// DiskFull reports whether the disk is nearly full; nil means never. Such a replica hands over leadership.
@@ -105,11 +105,11 @@ type Config struct {
 	NoSpace func() bool
 	// LowSpace is like NoSpace, but applies the larger reserve that bulk data must leave free. It may be nil.
 	LowSpace func() bool
-	// Fit reports whether another replica is able to lead: its node is alive, its clock is correct and its log is up to date.
+	// CanLead reports whether another replica is able to lead: its node is alive, its clock is correct and its log is up to date.
 	// If the function is nil, every replica qualifies.
-	Fit func(ctx context.Context, replicaID string) bool
-	// Prefer sorts replicas in place, the best candidate for leader first. It may be nil.
-	Prefer func(replicaIDs []string)
+	CanLead func(ctx context.Context, replicaID string) bool
+	// RankLeaders sorts replicas in place, the best candidate for leader first. It may be nil.
+	RankLeaders func(replicaIDs []string)
 	// Level returns the feature level that all members of the cluster support; nil means this build's.
 	Level func() int
 	// OnLead is called when this replica starts or stops serving as the leader of a term. It runs on a goroutine of the group

@@ -191,7 +191,7 @@ func (g *Group) skipOne(ctx context.Context, index uint64, gone func(replicaID s
 	}
 
 	others := slices.DeleteFunc(g.otherReplicas(), gone)
-	statuses := g.cfg.Ask(ctx, others)
+	statuses := g.cfg.FetchStatus(ctx, others)
 	for _, id := range others {
 		if s := statuses[id]; s.Halted == nil || s.Halted.Place != fault.Place {
 			return fmt.Errorf("replica %s %w", id, errNotHalted)

@@ -166,9 +166,9 @@ func (p entryFuture) Error() error {
 	return err
 }
 
-// NewEntry proposes a no-op entry without waiting for it. This prompts Raft to send the followers any entries that they lack,
+// ProposeNoop proposes a no-op entry without waiting for it. This prompts Raft to send the followers any entries that they lack,
 // along with the commit index.
-func (g *Group) NewEntry() {
+func (g *Group) ProposeNoop() {
 	in := g.current.Load()
 	if !in.acquire() {
 		return

@@ -256,7 +256,7 @@ type Status struct {
 
 	Caches []fsm.CacheUse `json:"-"` // not sent to other nodes
 	Busy   time.Duration  `json:"-"` // see Group.Busy
-	// First is the index of the oldest entry in the log. For Reads and Writes, see storage.Shard.Use.
+	// First is the index of the oldest entry in the log. For Reads and Writes, see storage.Shard.OpCounts.
 	First, Reads, Writes uint64 `json:"-"`
 }
 
@@ -273,7 +273,7 @@ func (g *Group) Status() Status {
 	queued := g.queue.queuedOps()
 	entries, frames, commands := g.stats.totals()
 	first, _ := g.cfg.Log.FirstIndex() // 0 if it is unknown
-	reads, writes := g.cfg.State.Use()
+	reads, writes := g.cfg.State.OpCounts()
 	var ahead time.Duration
 	if g.IsLeader() {
 		ahead = time.UnixMilli(int64(g.Now())).Sub(g.cfg.Clock())

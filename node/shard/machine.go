@@ -278,13 +278,13 @@ func (m *machine) flush() error {
 func (m *machine) flushFor(calls []fsm.Call) (fsm.Applied, error) {
 	m.stateMu.Lock()
 	at := m.Applied()
-	unstored := m.Unstored(calls)
+	unstored := m.NeedsFlush(calls)
 	m.stateMu.Unlock()
 
 	if unstored {
 		return fsm.Applied{}, m.flushInSteps()
 	}
-	return at, m.state.Written()
+	return at, m.state.WaitForCommits()
 }
 
 // view returns a view of the state database. It fails after close, because the state may have been deleted by then.
@@ -378,7 +378,7 @@ func (m *machine) flushInSteps() error {
 		}
 		runtime.Gosched()
 	}
-	return m.state.Written()
+	return m.state.WaitForCommits()
 }
 
 func (m *machine) flushSome(begin bool) (more bool, err error) {

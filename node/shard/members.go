@@ -25,9 +25,9 @@ func (g *Group) Members() []Member {
 	return members
 }
 
-// Settled reports whether the configuration that Members returns is committed and applied. Until then a later leader may not
+// ConfigCommitted reports whether the configuration that Members returns is committed and applied. Until then a later leader may not
 // have it, and a removed replica may become a voter again.
-func (g *Group) Settled() bool {
+func (g *Group) ConfigCommitted() bool {
 	applied := g.machine.Applied().Configuration
 	return len(applied) > 0 &&
 		slices.Equal(raft.DecodeConfiguration(applied).Servers, g.raft().GetConfiguration().Configuration().Servers)
@@ -93,7 +93,7 @@ func (g *Group) changeMembers(ctx context.Context, what string, start func(*raft
 	future := start(in.raft)
 	err := in.wait(ctx, future)
 	if err == nil {
-		err = g.WaitApplied(ctx, future.Index()) // so that Group.Settled reports the change
+		err = g.WaitApplied(ctx, future.Index()) // so that Group.ConfigCommitted reports the change
 	}
 	if err != nil {
 		return fmt.Errorf("%s: %w", what, err)

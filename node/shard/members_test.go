@@ -82,7 +82,7 @@ func TestAChangeIsSettledWhenItIsCommitted(t *testing.T) {
 		defer c.stop()
 
 		leader := c.leader(c.replicas[0])
-		if !leader.Settled() {
+		if !leader.ConfigCommitted() {
 			t.Error("not settled before the change")
 		}
 
@@ -100,11 +100,11 @@ func TestAChangeIsSettledWhenItIsCommitted(t *testing.T) {
 		if !leader.IsLeader() || len(leader.Members()) != 2 {
 			t.Fatalf("the test needs a leader that knows more than the others: members %v", leader.Members())
 		}
-		if leader.Settled() {
+		if leader.ConfigCommitted() {
 			t.Error("settled before the others have the change")
 		}
 
 		close(late)
-		c.eventually("the change is committed", leader.Settled)
+		c.eventually("the change is committed", leader.ConfigCommitted)
 	})
 }

@@ -29,7 +29,7 @@ import (
 // were concurrent with the read.
 //
 // Step 3 must count only responses to requests that were sent after the read began. raft.VerifyLeader also counts responses to
-// earlier requests, so the node provides Config.Confirm instead.
+// earlier requests, so the node provides Config.ConfirmTerm instead.
 //
 // On an idle shard, a no-op entry replaces steps 2 to 4. The entry is proposed after the read began, so committing it proves
 // leadership, and applying it implies that all earlier entries are applied. It also advances shard time; see maxLag.
@@ -113,7 +113,7 @@ func (g *Group) readBarrier(ctx context.Context) error {
 	// Steps 2 and 3: record the read index, and then confirm the term.
 	readIndex := r.CommitIndex()
 	check := TermCheck{Group: g.cfg.Group, Term: term, Self: g.cfg.ReplicaID, Voters: g.voters(r)}
-	if err := g.cfg.Confirm(ctx, check); err != nil {
+	if err := g.cfg.ConfirmTerm(ctx, check); err != nil {
 		return fmt.Errorf("%w: %w", fsm.ErrNotLeader, err)
 	}
 

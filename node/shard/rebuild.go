@@ -58,7 +58,7 @@ func (g *Group) handleHalt(fault *fsm.Fault) {
 func (g *Group) fetchState(fault *fsm.Fault) error {
 	ctx, cancel := context.WithTimeout(g.ctx, statusTimeout)
 	others := g.otherReplicas()
-	statuses := g.cfg.Ask(ctx, others)
+	statuses := g.cfg.FetchStatus(ctx, others)
 	cancel()
 
 	// Prefer a healthy source. One that halted at a later entry also helps, because a skip requires all replicas to have
@@ -76,7 +76,7 @@ func (g *Group) fetchState(fault *fsm.Fault) error {
 		return err
 	}
 
-	err = g.cfg.Fetch(g.ctx, others[source], StateRequest{Group: g.cfg.Group, Index: fault.Index, Term: g.raft().CurrentTerm()}, state)
+	err = g.cfg.FetchState(g.ctx, others[source], StateRequest{Group: g.cfg.Group, Index: fault.Index, Term: g.raft().CurrentTerm()}, state)
 	if err == nil {
 		err = state.Finish()
 	}
@@ -92,9 +92,9 @@ func (g *Group) fetchState(fault *fsm.Fault) error {
 	}
 }
 
-// LendState writes this replica's state to w; it is the serving side of Config.Fetch. It fails if another transfer of this
+// SendState writes this replica's state to w; it is the serving side of Config.FetchState. It fails if another transfer of this
 // kind is running, or if the state does not satisfy req.
-func (g *Group) LendState(req StateRequest, w io.Writer) (err error) {
+func (g *Group) SendState(req StateRequest, w io.Writer) (err error) {
 	if g.sendingState.Swap(true) {
 		return errSendingState
 	}

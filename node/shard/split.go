@@ -35,15 +35,15 @@ type Children interface {
 	// Reserve is called before a member of the group applies a split. It returns a nil release if the node does not need the
 	// child's state. Otherwise the node must keep the child empty and closed until release is called. release must not block.
 	Reserve(child uint32) (release func(), err error)
-	// Saw is called with the latest split after a split entry or a snapshot was applied, before watchers are notified. It must
+	// OnSplit is called with the latest split after a split entry or a snapshot was applied, before watchers are notified. It must
 	// not block.
-	Saw(fsm.Half)
+	OnSplit(fsm.Half)
 	// Replicated reports whether a majority is known to have the child's state.
 	Replicated(fsm.Half) bool
 }
 
-// ErrSplitLater means that the shard cannot split right now. The caller should retry later.
-var ErrSplitLater = errors.New("a backup, a restore or the previous split is still in progress")
+// ErrSplitBlocked means that the shard cannot split right now. The caller should retry later.
+var ErrSplitBlocked = errors.New("a backup, a restore or the previous split is still in progress")
 
 var errChildFirst = errors.New("the new shard of the last split must be replicated first")
 
@@ -63,7 +63,7 @@ func (g *Group) Split(ctx context.Context, d fsm.Division) error {
 		return fsm.ErrNotLeader
 	}
 	if g.cfg.State.Moving() || g.queue.paused() || g.machine.restoring() {
-		return ErrSplitLater
+		return ErrSplitBlocked
 	}
 
 	in := g.current.Load()
@@ -77,7 +77,7 @@ func (g *Group) Split(ctx context.Context, d fsm.Division) error {
 
 	// If the shard still owns all its slots, the entry had no effect, because a restore began just before it.
 	if g.Applied().Half.Slots().Covers(d.Whole) {
-		return ErrSplitLater
+		return ErrSplitBlocked
 	}
 	return nil
 }
@@ -137,7 +137,7 @@ func (g *Group) reserveChild(l *raft.Log) (release func(), _ error) {
 
 	// Followers learn the commit index from the next append. Send one now, so that they open the child without delay.
 	if g.servingTerm.Load() != 0 {
-		g.NewEntry()
+		g.ProposeNoop()
 	}
 
 	return g.cfg.Children.Reserve(e.Division.Child)

@@ -58,8 +58,8 @@ func (g *Group) TransferLeadership(ctx context.Context, replicaID string) error 
 	return g.transfer(ctx, replicaID)
 }
 
-// Tried reports whether a transfer to the replica was already attempted in this term, which rules out another attempt.
-func (g *Group) Tried(replicaID string) bool {
+// TransferAttempted reports whether a transfer to the replica was already attempted in this term, which rules out another attempt.
+func (g *Group) TransferAttempted(replicaID string) bool {
 	return g.transfers.has(g.raft().CurrentTerm(), replicaID)
 }
 
@@ -100,8 +100,8 @@ func (g *Group) HandOver(ctx context.Context) (alreadyTried bool) {
 
 	defer g.unlockMembers()
 	voters := g.voters(g.raft())
-	if g.cfg.Prefer != nil {
-		g.cfg.Prefer(voters)
+	if g.cfg.RankLeaders != nil {
+		g.cfg.RankLeaders(voters)
 	}
 
 	for _, id := range voters {
@@ -109,7 +109,7 @@ func (g *Group) HandOver(ctx context.Context) (alreadyTried bool) {
 		if r.State() != raft.Leader || ctx.Err() != nil {
 			return false
 		}
-		if id == g.cfg.ReplicaID || (g.cfg.Fit != nil && !g.cfg.Fit(ctx, id)) {
+		if id == g.cfg.ReplicaID || (g.cfg.CanLead != nil && !g.cfg.CanLead(ctx, id)) {
 			continue
 		}
 

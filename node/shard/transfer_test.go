@@ -93,7 +93,7 @@ func TestLeadershipIsOfferedToAReplicaOnceInATerm(t *testing.T) {
 		}
 
 		deaf.link.setCut(false)
-		if !l.Tried(string(deaf.id)) {
+		if !l.TransferAttempted(string(deaf.id)) {
 			t.Error("the attempt was forgotten")
 		}
 

@@ -64,7 +64,7 @@ func (g *Group) appliedEverywhere() (index uint64, ok bool) {
 	defer cancel()
 
 	others := g.otherReplicas()
-	statuses := g.cfg.Ask(ctx, others)
+	statuses := g.cfg.FetchStatus(ctx, others)
 	index = g.Applied().Index
 	for _, s := range statuses {
 		index = min(index, s.Applied)

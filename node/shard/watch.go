@@ -37,7 +37,7 @@ func (g *Group) Watch(f func(index uint64, at fsm.Time, events []fsm.Event)) (st
 func (m *machine) notifyGap() {
 	a := m.Applied()
 	if a.Half.Index != 0 {
-		m.children.Saw(a.Half)
+		m.children.OnSplit(a.Half)
 	}
 
 	for _, w := range m.watchers {

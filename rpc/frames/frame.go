@@ -192,7 +192,7 @@ func (s *stream) handleOutcome(req *pb.PackedFrame, w *work, out fsm.FrameOutcom
 		return
 	}
 
-	if req.Seq%32 == 0 && inject.On(inject.RefuseDone) {
+	if req.Seq%32 == 0 && inject.On(inject.RejectExecuted) {
 		out.Code = fsm.Expired
 	}
 

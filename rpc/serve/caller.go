@@ -38,12 +38,12 @@ const (
 // Caller proposes the commands of one request under an identity that is the same for all attempts of the request, so
 // that each command takes effect once. Obtain it from CallerOf. The package comment explains the mechanism.
 type Caller struct {
-	// ID identifies the request, for example in the reservations that it makes. It is stable across retries if Caller.Named is
+	// ID identifies the request, for example in the reservations that it makes. It is stable across retries if Caller.Idempotent is
 	// true, and random otherwise.
 	ID uint64
-	// Named reports whether the request has a stable identity, from a frame or an idempotency key. If it does, Propose
+	// Idempotent reports whether the request has a stable identity, from a frame or an idempotency key. If it does, Propose
 	// returns the stored result of a call that an earlier attempt has executed.
-	Named bool
+	Idempotent bool
 	// Repeated reports whether the idempotency key has been seen before. It can be a false positive if the key's shard
 	// split during the first attempt. It is always false for an operation in a frame, and in the result of Part.
 	Repeated bool
@@ -63,7 +63,7 @@ func (c Caller) Part(n Node, i int) Caller {
 		return Anonymous(n)
 	}
 	hash := xxh3.HashString128(fmt.Sprint(c.key, "\x00", i)) // keys contain no NUL
-	return Caller{ID: hash.Lo, Named: true, Propose: keyedProposer(n, c.owner, c.key, hash, 0)}
+	return Caller{ID: hash.Lo, Idempotent: true, Propose: keyedProposer(n, c.owner, c.key, hash, 0)}
 }
 
 // CallID identifies a call among those that one request sends to one group.
@@ -206,12 +206,12 @@ func CallerOf(ctx context.Context, n Node, req proto.Message) (Caller, error) {
 
 	hash := xxh3.HashString128(key)
 	return Caller{
-		ID:       hash.Lo,
-		Named:    true,
-		Repeated: out.Replayed,
-		Propose:  keyedProposer(n, owner, key, hash, fingerprint),
-		key:      key,
-		owner:    owner,
+		ID:         hash.Lo,
+		Idempotent: true,
+		Repeated:   out.Replayed,
+		Propose:    keyedProposer(n, owner, key, hash, fingerprint),
+		key:        key,
+		owner:      owner,
 	}, nil
 }
 
@@ -331,7 +331,7 @@ func Framed(n Node, w Who) Caller {
 	hash := operationHash([16]byte(frame.Client), frame.Shard, frame.Seq, w.Index)
 	client := fsm.OneShot(hash.Bytes())
 
-	return Caller{ID: hash.Lo, Named: true, Propose: func(ctx context.Context, group uint32, id CallID, call fsm.Call) (fsm.FrameOutcome, error) {
+	return Caller{ID: hash.Lo, Idempotent: true, Propose: func(ctx context.Context, group uint32, id CallID, call fsm.Call) (fsm.FrameOutcome, error) {
 		// A call with a Choice concludes work that started in time, so it may run after the frame's deadline.
 		deadline := fsm.Time(frame.DeadlineMs)
 		if id.Choice != 0 {

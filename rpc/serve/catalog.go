@@ -59,8 +59,8 @@ func ChangeCatalog[R any](ctx context.Context, n Node, call fsm.Call) (R, error)
 	return catalog.Decode[R](body)
 }
 
-// AskCatalog runs a linearizable catalog query and decodes its result.
-func AskCatalog[R any](ctx context.Context, n Node, call fsm.Call) (R, error) {
+// QueryCatalog runs a linearizable catalog query and decodes its result.
+func QueryCatalog[R any](ctx context.Context, n Node, call fsm.Call) (R, error) {
 	var none R
 	results, _, err := n.Query(ctx, CatalogGroup, []fsm.Call{call})
 	if err != nil {

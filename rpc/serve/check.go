@@ -30,8 +30,8 @@ func CheckLongText(name, value string, maxBytes int) error {
 	return nil
 }
 
-// LastMoment is the latest time that a protobuf Timestamp can hold, the end of the year 9999, in Unix milliseconds.
-const LastMoment = 253_402_300_799_999
+// MaxTimestampMillis is the latest time that a protobuf Timestamp can hold, the end of the year 9999, in Unix milliseconds.
+const MaxTimestampMillis = 253_402_300_799_999
 
 // never is the duration that tells a client that waiting will not help, for example because its request exceeds the
 // limit itself.

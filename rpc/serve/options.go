@@ -149,8 +149,8 @@ func MustAgree(flags *pflag.FlagSet, names ...string) {
 	}
 }
 
-// Agreed reports whether a flag was passed to MustAgree.
-func Agreed(f *pflag.Flag) bool {
+// IsMustAgree reports whether a flag was passed to MustAgree.
+func IsMustAgree(f *pflag.Flag) bool {
 	_, marked := f.Annotations[mustAgree]
 	return marked
 }

@@ -44,9 +44,9 @@ type Type struct {
 	// Transfers lists the patterns of HTTP operations whose request or response bodies are unlimited in size. They have
 	// an idle timeout of one minute instead of a deadline, and must reserve the memory for their buffers themselves.
 	Transfers []string
-	// Intakes lists the patterns, without wildcards, of POST ingestion endpoints whose clients drop their data on
+	// IngestEndpoints lists the patterns, without wildcards, of POST ingestion endpoints whose clients drop their data on
 	// status 429. The node responds to these with 503 instead, so that the clients retry.
-	Intakes []string
+	IngestEndpoints []string
 	// Settings are the kinds of settings that the type stores in the catalog.
 	Settings []AnySettingKind
 	// PausedByLoad is true if State.Load pauses restored work, in which case the type does not need AwaitDeliveries.

@@ -102,8 +102,8 @@ func TestReadersCannotUseUpTheClientsOfAShard(t *testing.T) {
 		wantReasons(t, c, servetest.Principal(t, "writer", "write"), ops, "")
 
 		ctx := metadata.NewIncomingContext(access.With(t.Context(), reader), metadata.Pairs(serve.HeaderIdempotency, "k"))
-		if caller, err := serve.CallerOf(ctx, c, &limitspb.CheckRequest{}); err != nil || caller.Named {
-			t.Errorf("got named %t, %v, want no record of a reader's idempotency key", caller.Named, err)
+		if caller, err := serve.CallerOf(ctx, c, &limitspb.CheckRequest{}); err != nil || caller.Idempotent {
+			t.Errorf("got named %t, %v, want no record of a reader's idempotency key", caller.Idempotent, err)
 		}
 	})
 }

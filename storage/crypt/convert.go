@@ -62,7 +62,7 @@ func Open(ctx context.Context, o Options) (*Keys, error) {
 		if err := durable.SyncDir(o.FS.OpenDir, o.Dir); err != nil {
 			return nil, err
 		}
-		if err := k.Use(o.Ring); err != nil {
+		if err := k.Rotate(o.Ring); err != nil {
 			return nil, err
 		}
 	}

@@ -85,7 +85,7 @@ func TestConversionAndRotationSurviveAPowerCutAtEveryStep(t *testing.T) {
 		return nil
 	}))
 
-	check(must(open(t, disk, ring{1})).Use(ring{2, 1}))
+	check(must(open(t, disk, ring{1})).Rotate(ring{2, 1}))
 	for i, left := range append(cuts, mem) {
 		keys := must(open(t, left, ring{2, 1}))
 		for path, want := range files {
@@ -106,11 +106,11 @@ func TestAfterARotationOnlyTheNewKeyIsNeeded(t *testing.T) {
 	stolen := must(crypt.Read(disk, "/", ring{1}))
 
 	write(keys.FS(disk), "/old", "old")
-	if err := keys.Use(ring{2}); !errors.Is(err, crypt.ErrMissingKey) || keys.RingKey() != 1 {
+	if err := keys.Rotate(ring{2}); !errors.Is(err, crypt.ErrMissingKey) || keys.RingKey() != 1 {
 		t.Errorf("a ring without the old key: got %v and key %d, want ErrMissingKey and key 1", err, keys.RingKey())
 	}
 
-	check(keys.Use(ring{2, 1}))
+	check(keys.Rotate(ring{2, 1}))
 	write(keys.FS(disk), "/new", "new")
 
 	left := disk.CrashClone(vfs.CrashCloneCfg{})
@@ -139,12 +139,12 @@ func TestAFailedRotationCanBeRolledBack(t *testing.T) {
 
 	keys := must(open(t, errorfs.Wrap(mem, breaks), ring{1}))
 	breaks.On()
-	if err := keys.Use(ring{2, 1}); err == nil {
+	if err := keys.Rotate(ring{2, 1}); err == nil {
 		t.Fatal("the failure was not reported")
 	}
 
 	breaks.Off()
-	check(keys.Use(ring{1}))
+	check(keys.Rotate(ring{1}))
 	if _, err := crypt.Read(mem, "/", ring{1}); err != nil {
 		t.Error(err)
 	}
@@ -228,7 +228,7 @@ func TestAcknowledgedEntriesSurvivePowerCuts(t *testing.T) {
 
 	log := must(store.Open(1))
 	for i := uint64(1); i <= 40; i++ {
-		check(log.StoreLog(entry(i)), keys.Use(ring{1 + uint32(i%2), 1, 2}))
+		check(log.StoreLog(entry(i)), keys.Rotate(ring{1 + uint32(i%2), 1, 2}))
 		disk.mu.Lock()
 		acknowledged = i
 		disk.mu.Unlock()

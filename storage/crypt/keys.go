@@ -165,9 +165,9 @@ func read(disk vfs.FS, dir string, ring Ring) (*Keys, error) {
 // RingKey returns the ID of the one ring key that is needed to open the directory.
 func (k *Keys) RingKey() uint32 { return k.current.Load().RingKey }
 
-// Use adds a data key and re-encrypts KeysFile with the primary key of ring. It is a no-op if the directory already
+// Rotate adds a data key and re-encrypts KeysFile with the primary key of ring. It is a no-op if the directory already
 // uses that key. It returns an error if ring cannot decrypt the current KeysFile.
-func (k *Keys) Use(ring Ring) error {
+func (k *Keys) Rotate(ring Ring) error {
 	current := k.current.Load()
 	if _, err := current.decrypt(ring, k.dir); err != nil {
 		return err

@@ -39,8 +39,9 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Activity answers questions about what users have done. Grants name projects. Programs send events with Segment's tracking
-// API; docs/types/activity.md has those routes. A range of time includes from and excludes to, and either may be absent.
+// Activity runs analytics queries over user events. Grants refer to projects by name. Applications send events with Segment's
+// tracking API, whose routes are described in docs/types/activity.md. Time ranges include from and exclude to, and either bound may
+// be omitted.
 type ActivityClient interface {
 	// PutProject creates a project, or changes the given settings.
 	PutProject(ctx context.Context, in *ActivityProject, opts ...grpc.CallOption) (*ActivityProject, error)
@@ -48,28 +49,29 @@ type ActivityClient interface {
 	GetProject(ctx context.Context, in *ActivityRequest, opts ...grpc.CallOption) (*ActivityProject, error)
 	// GetUsage returns how much of its quota a project uses.
 	GetUsage(ctx context.Context, in *ActivityRequest, opts ...grpc.CallOption) (*ActivityUsage, error)
-	// DeleteProject deletes a project with all its events. After an error, it must be repeated.
+	// DeleteProject deletes a project and all its events. If it fails, the client must retry it.
 	DeleteProject(ctx context.Context, in *ActivityRequest, opts ...grpc.CallOption) (*DeletedActivityProject, error)
-	// ListProjects lists the projects that the caller may read, by name.
+	// ListProjects lists the projects that the client may read, sorted by name.
 	ListProjects(ctx context.Context, in *ListActivityProjectsRequest, opts ...grpc.CallOption) (*ListActivityProjectsResponse, error)
-	// Import stores events with the times that they have. Repeating it counts no event twice.
+	// Import stores events with their original timestamps. It is idempotent for events that have a timestamp.
 	Import(ctx context.Context, in *ActivityImportRequest, opts ...grpc.CallOption) (*ActivityImportResponse, error)
-	// Query answers a question within a minute. It sees every event that was acknowledged before.
+	// Query runs a query, with a time limit of one minute. The result includes every event that was acknowledged before the call.
 	Query(ctx context.Context, in *ActivityQuestion, opts ...grpc.CallOption) (*ActivityAnswer, error)
 	// GetPerson returns the events of a person, oldest first.
 	GetPerson(ctx context.Context, in *ActivityPersonRequest, opts ...grpc.CallOption) (*ActivityPerson, error)
-	// ErasePerson erases or anonymizes the events that a person has had so far, even if they arrive later. After an error, it
-	// must be repeated.
+	// ErasePerson erases or anonymizes all of a person's past events, including those that arrive late (GDPR user erasure). If it
+	// fails, the client must retry it.
 	ErasePerson(ctx context.Context, in *EraseActivityPersonRequest, opts ...grpc.CallOption) (*ActivityDeletions, error)
-	// GetDeletions reports how far the files are with deletions.
+	// GetDeletions reports how many erasures have not been applied to the Parquet files yet.
 	GetDeletions(ctx context.Context, in *ActivityRequest, opts ...grpc.CallOption) (*ActivityDeletions, error)
 	// Stream returns events in the order of their arrival, at least once. It fails with GONE if the cursor is too old.
 	Stream(ctx context.Context, in *ActivityStreamRequest, opts ...grpc.CallOption) (*ActivityStreamResponse, error)
-	// ListRejected returns the last 1,000 events that were set aside, newest first.
+	// ListRejected returns the last 1,000 rejected events, newest first.
 	ListRejected(ctx context.Context, in *ActivityRequest, opts ...grpc.CallOption) (*ActivityRejections, error)
-	// Export waits until the files have all events and deletions so far, and lists the ones with events in a range.
+	// Export waits until all earlier events and erasures have reached the Parquet files, and lists the files that have events in a
+	// time range.
 	Export(ctx context.Context, in *ActivityExportRequest, opts ...grpc.CallOption) (*ActivityExport, error)
-	// DropFile gives up a file with its events. It is for a file whose bytes are lost, which fails questions and deletions.
+	// DropFile permanently removes a file and its events. Use it when a file's data is lost, which makes queries and erasures fail.
 	DropFile(ctx context.Context, in *ActivityFileRequest, opts ...grpc.CallOption) (*ActivityFile, error)
 }
 
@@ -225,8 +227,9 @@ func (c *activityClient) DropFile(ctx context.Context, in *ActivityFileRequest, 
 // All implementations must embed UnimplementedActivityServer
 // for forward compatibility.
 //
-// Activity answers questions about what users have done. Grants name projects. Programs send events with Segment's tracking
-// API; docs/types/activity.md has those routes. A range of time includes from and excludes to, and either may be absent.
+// Activity runs analytics queries over user events. Grants refer to projects by name. Applications send events with Segment's
+// tracking API, whose routes are described in docs/types/activity.md. Time ranges include from and exclude to, and either bound may
+// be omitted.
 type ActivityServer interface {
 	// PutProject creates a project, or changes the given settings.
 	PutProject(context.Context, *ActivityProject) (*ActivityProject, error)
@@ -234,28 +237,29 @@ type ActivityServer interface {
 	GetProject(context.Context, *ActivityRequest) (*ActivityProject, error)
 	// GetUsage returns how much of its quota a project uses.
 	GetUsage(context.Context, *ActivityRequest) (*ActivityUsage, error)
-	// DeleteProject deletes a project with all its events. After an error, it must be repeated.
+	// DeleteProject deletes a project and all its events. If it fails, the client must retry it.
 	DeleteProject(context.Context, *ActivityRequest) (*DeletedActivityProject, error)
-	// ListProjects lists the projects that the caller may read, by name.
+	// ListProjects lists the projects that the client may read, sorted by name.
 	ListProjects(context.Context, *ListActivityProjectsRequest) (*ListActivityProjectsResponse, error)
-	// Import stores events with the times that they have. Repeating it counts no event twice.
+	// Import stores events with their original timestamps. It is idempotent for events that have a timestamp.
 	Import(context.Context, *ActivityImportRequest) (*ActivityImportResponse, error)
-	// Query answers a question within a minute. It sees every event that was acknowledged before.
+	// Query runs a query, with a time limit of one minute. The result includes every event that was acknowledged before the call.
 	Query(context.Context, *ActivityQuestion) (*ActivityAnswer, error)
 	// GetPerson returns the events of a person, oldest first.
 	GetPerson(context.Context, *ActivityPersonRequest) (*ActivityPerson, error)
-	// ErasePerson erases or anonymizes the events that a person has had so far, even if they arrive later. After an error, it
-	// must be repeated.
+	// ErasePerson erases or anonymizes all of a person's past events, including those that arrive late (GDPR user erasure). If it
+	// fails, the client must retry it.
 	ErasePerson(context.Context, *EraseActivityPersonRequest) (*ActivityDeletions, error)
-	// GetDeletions reports how far the files are with deletions.
+	// GetDeletions reports how many erasures have not been applied to the Parquet files yet.
 	GetDeletions(context.Context, *ActivityRequest) (*ActivityDeletions, error)
 	// Stream returns events in the order of their arrival, at least once. It fails with GONE if the cursor is too old.
 	Stream(context.Context, *ActivityStreamRequest) (*ActivityStreamResponse, error)
-	// ListRejected returns the last 1,000 events that were set aside, newest first.
+	// ListRejected returns the last 1,000 rejected events, newest first.
 	ListRejected(context.Context, *ActivityRequest) (*ActivityRejections, error)
-	// Export waits until the files have all events and deletions so far, and lists the ones with events in a range.
+	// Export waits until all earlier events and erasures have reached the Parquet files, and lists the files that have events in a
+	// time range.
 	Export(context.Context, *ActivityExportRequest) (*ActivityExport, error)
-	// DropFile gives up a file with its events. It is for a file whose bytes are lost, which fails questions and deletions.
+	// DropFile permanently removes a file and its events. Use it when a file's data is lost, which makes queries and erasures fail.
 	DropFile(context.Context, *ActivityFileRequest) (*ActivityFile, error)
 	mustEmbedUnimplementedActivityServer()
 }

@@ -274,18 +274,19 @@ func (*ClusterHealthRequest) Descriptor() ([]byte, []int) {
 
 type ClusterHealth struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// True if requests are served, and all findings are warnings. Every shard and the catalog then have a leader and all the
-	// voters that the settings require. A voter counts only if other nodes reach it, it has disk space, follows the leader and
-	// is at most 1000 log entries behind. With 3 or more replicas, any one node of a healthy cluster can be restarted
-	// without an outage.
+	// True if requests are served, and all health issues are warnings. Every shard and the catalog then have a leader and
+	// all the voters that the settings require. A voter counts only if other nodes reach it, it has disk space, follows the
+	// leader and is at most 1000 log entries behind. With 3 or more replicas, any one node of a healthy cluster can be
+	// restarted without an outage.
 	Healthy bool `protobuf:"varint,1,opt,name=healthy,proto3" json:"healthy,omitempty"`
-	// healthy; unavailable, if some requests fail; under_replicated, if voters are missing; or degraded for other findings.
+	// healthy; unavailable, if some requests fail; under_replicated, if voters are missing; or degraded for other health
+	// issues.
 	State string `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
 	// How many more nodes can fail without an outage, whichever they are.
 	MayFail uint32 `protobuf:"varint,3,opt,name=may_fail,json=mayFail,proto3" json:"may_fail,omitempty"`
-	// The advice of all findings.
+	// The advice of all health issues.
 	Advice []string `protobuf:"bytes,4,rep,name=advice,proto3" json:"advice,omitempty"`
-	// What is wrong. The most urgent finding is first. A healthy cluster can have warnings.
+	// The health issues, most urgent first. A healthy cluster can have warnings.
 	Findings []*HealthFinding `protobuf:"bytes,5,rep,name=findings,proto3" json:"findings,omitempty"`
 	// Whether all nodes of any one zone can fail without an outage. Absent if the cluster has fewer than two zones.
 	ZoneMayFail   *bool `protobuf:"varint,6,opt,name=zone_may_fail,json=zoneMayFail,proto3,oneof" json:"zone_may_fail,omitempty"`
@@ -369,7 +370,7 @@ type HealthFinding struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A stable name, such as disk_full. The page about health lists them.
 	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
-	// True if the cluster can be healthy nevertheless.
+	// True if this issue alone does not make the cluster unhealthy.
 	Warning bool `protobuf:"varint,2,opt,name=warning,proto3" json:"warning,omitempty"`
 	// What is wrong, whether it is being repaired, and what to do.
 	Advice        string `protobuf:"bytes,3,opt,name=advice,proto3" json:"advice,omitempty"`
@@ -516,7 +517,7 @@ func (x *ShardStatus) GetPinnedLeader() string {
 	return ""
 }
 
-// ReplicaStatus is the state of a replica. If its node does not answer, the optional fields are absent.
+// ReplicaStatus is the state of a replica. If its node does not respond, the optional fields are absent.
 type ReplicaStatus struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	NodeId string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
@@ -1355,7 +1356,7 @@ type SkipEntryRequest struct {
 	Entry uint64 `protobuf:"varint,2,opt,name=entry,proto3" json:"entry,omitempty"`
 	// Only check the request and describe the command, without changing anything.
 	DryRun bool `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
-	// Names of nodes that are gone for good, and so need not confirm that they have not applied the command.
+	// Names of permanently lost nodes. They are exempt from confirming that they have not applied the command.
 	Gone          []string `protobuf:"bytes,4,rep,name=gone,proto3" json:"gone,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1477,7 +1478,7 @@ type SplitShardRequest struct {
 	Shard uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
 	// Only check the request and return the halves, without changing anything.
 	DryRun bool `protobuf:"varint,2,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
-	// If set, the split is refused unless this is still the shard's last slot. Then a retry cannot split twice.
+	// If set, the split is rejected unless this is still the shard's last slot. This makes the request idempotent.
 	LastSlot      *uint32 `protobuf:"varint,3,opt,name=last_slot,json=lastSlot,proto3,oneof" json:"last_slot,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -44,7 +44,7 @@ const (
 type ClusterClient interface {
 	// Status returns the state of all nodes and shards.
 	//
-	// A node that does not answer within two seconds is reported as down.
+	// A node that does not respond within two seconds is reported as down.
 	Status(ctx context.Context, in *ClusterStatusRequest, opts ...grpc.CallOption) (*ClusterStatusResponse, error)
 	// Health returns only the health of the cluster, as in Status.
 	Health(ctx context.Context, in *ClusterHealthRequest, opts ...grpc.CallOption) (*ClusterHealth, error)
@@ -52,14 +52,14 @@ type ClusterClient interface {
 	Events(ctx context.Context, in *ClusterEventsRequest, opts ...grpc.CallOption) (*ClusterEventsResponse, error)
 	// Drain moves all replicas of a node, and its vote in the catalog, to other nodes; or only its leadership.
 	//
-	// It is refused if the other nodes have no room for them.
+	// The request is rejected if the other nodes cannot take the replicas.
 	Drain(ctx context.Context, in *DrainRequest, opts ...grpc.CallOption) (*PlacementPlan, error)
 	// Undrain allows a drained node to get replicas and leadership again.
 	Undrain(ctx context.Context, in *UndrainRequest, opts ...grpc.CallOption) (*PlacementPlan, error)
-	// RemoveNode removes a node from the cluster for good.
+	// RemoveNode removes a node from the cluster permanently.
 	//
-	// The node must have no replicas, unless force is set. It is refused if a shard or the catalog would lose its
-	// majority.
+	// The node must have no replicas, unless force is set. The request is rejected if a shard or the catalog would lose its
+	// quorum.
 	RemoveNode(ctx context.Context, in *RemoveNodeRequest, opts ...grpc.CallOption) (*PlacementPlan, error)
 	// Plan lists the remaining steps until every replica is in its place and the load is balanced.
 	Plan(ctx context.Context, in *PlanRequest, opts ...grpc.CallOption) (*PlacementPlan, error)
@@ -67,26 +67,29 @@ type ClusterClient interface {
 	Configure(ctx context.Context, in *ConfigureRequest, opts ...grpc.CallOption) (*PlacementPlan, error)
 	// TransferLeader makes a node the leader of a shard. Shard 0 is the catalog.
 	//
-	// The shard stays there, and returns there after a failure, until a call with release. A node that is sick or drained
-	// still gives it up.
+	// Leadership is pinned to that node, and returns to it after a failure, until a call sets release. An unhealthy or
+	// drained node still gives up leadership.
 	TransferLeader(ctx context.Context, in *TransferLeaderRequest, opts ...grpc.CallOption) (*TransferLeaderResponse, error)
 	// SplitShard moves the upper half of a shard's slots to a new shard with the same replicas. Shards never merge.
 	//
-	// It waits up to five seconds for the split to finish. It is refused while the shard's replicas are changing, during
-	// a restore or an upgrade, and if a replica's disk is nearly full.
+	// It waits up to five seconds for the split to finish. The request is rejected while the shard's replicas are changing,
+	// during a restore or an upgrade, and if a replica's disk is nearly full.
 	SplitShard(ctx context.Context, in *SplitShardRequest, opts ...grpc.CallOption) (*SplitShardResponse, error)
-	// SkipEntry makes a halted shard go on without the command that none of its replicas can apply. That command has no
-	// effect. The other commands of its entry are executed.
+	// SkipEntry resumes a halted shard by skipping the command that none of its replicas can apply. The skipped command has
+	// no effect. The other commands in the same log entry are executed.
 	//
-	// It is refused unless all replicas answer and have halted at that command. Health names the shard and the entry.
+	// The request is rejected unless all replicas respond and have halted at that command. Health reports the shard and the
+	// entry.
 	SkipEntry(ctx context.Context, in *SkipEntryRequest, opts ...grpc.CallOption) (*SkipEntryResponse, error)
-	// ResetTime sets the time of all shards to the clocks of the nodes, after these clocks were wrong and have been corrected.
+	// ResetTime sets the time of all shards to the clocks of the nodes, after these clocks were wrong and have been
+	// corrected.
 	//
-	// What has expired stays expired, and no schedule fires twice. A shard whose time goes back serves no requests until it has
-	// changed its rows; Health shows that. It is refused while clocks differ or a shard has no leader, and can be repeated.
+	// What has expired stays expired, and no schedule fires twice. A shard whose time goes back serves no requests until it
+	// has changed its rows; Health shows that. The request is rejected while the clocks disagree or a shard has no leader.
+	// It is safe to retry.
 	ResetTime(ctx context.Context, in *ResetTimeRequest, opts ...grpc.CallOption) (*ResetTimeResponse, error)
 	// FinalizeUpgrade raises the feature level of a cluster whose nodes run with --hold-upgrade. Afterwards, older versions
-	// cannot use its data. It fails unless all members are up and run the new version, and can be repeated.
+	// cannot use its data. It fails unless all members are up and run the new version. It is safe to retry.
 	FinalizeUpgrade(ctx context.Context, in *FinalizeUpgradeRequest, opts ...grpc.CallOption) (*FinalizeUpgradeResponse, error)
 }
 
@@ -238,7 +241,7 @@ func (c *clusterClient) FinalizeUpgrade(ctx context.Context, in *FinalizeUpgrade
 type ClusterServer interface {
 	// Status returns the state of all nodes and shards.
 	//
-	// A node that does not answer within two seconds is reported as down.
+	// A node that does not respond within two seconds is reported as down.
 	Status(context.Context, *ClusterStatusRequest) (*ClusterStatusResponse, error)
 	// Health returns only the health of the cluster, as in Status.
 	Health(context.Context, *ClusterHealthRequest) (*ClusterHealth, error)
@@ -246,14 +249,14 @@ type ClusterServer interface {
 	Events(context.Context, *ClusterEventsRequest) (*ClusterEventsResponse, error)
 	// Drain moves all replicas of a node, and its vote in the catalog, to other nodes; or only its leadership.
 	//
-	// It is refused if the other nodes have no room for them.
+	// The request is rejected if the other nodes cannot take the replicas.
 	Drain(context.Context, *DrainRequest) (*PlacementPlan, error)
 	// Undrain allows a drained node to get replicas and leadership again.
 	Undrain(context.Context, *UndrainRequest) (*PlacementPlan, error)
-	// RemoveNode removes a node from the cluster for good.
+	// RemoveNode removes a node from the cluster permanently.
 	//
-	// The node must have no replicas, unless force is set. It is refused if a shard or the catalog would lose its
-	// majority.
+	// The node must have no replicas, unless force is set. The request is rejected if a shard or the catalog would lose its
+	// quorum.
 	RemoveNode(context.Context, *RemoveNodeRequest) (*PlacementPlan, error)
 	// Plan lists the remaining steps until every replica is in its place and the load is balanced.
 	Plan(context.Context, *PlanRequest) (*PlacementPlan, error)
@@ -261,26 +264,29 @@ type ClusterServer interface {
 	Configure(context.Context, *ConfigureRequest) (*PlacementPlan, error)
 	// TransferLeader makes a node the leader of a shard. Shard 0 is the catalog.
 	//
-	// The shard stays there, and returns there after a failure, until a call with release. A node that is sick or drained
-	// still gives it up.
+	// Leadership is pinned to that node, and returns to it after a failure, until a call sets release. An unhealthy or
+	// drained node still gives up leadership.
 	TransferLeader(context.Context, *TransferLeaderRequest) (*TransferLeaderResponse, error)
 	// SplitShard moves the upper half of a shard's slots to a new shard with the same replicas. Shards never merge.
 	//
-	// It waits up to five seconds for the split to finish. It is refused while the shard's replicas are changing, during
-	// a restore or an upgrade, and if a replica's disk is nearly full.
+	// It waits up to five seconds for the split to finish. The request is rejected while the shard's replicas are changing,
+	// during a restore or an upgrade, and if a replica's disk is nearly full.
 	SplitShard(context.Context, *SplitShardRequest) (*SplitShardResponse, error)
-	// SkipEntry makes a halted shard go on without the command that none of its replicas can apply. That command has no
-	// effect. The other commands of its entry are executed.
+	// SkipEntry resumes a halted shard by skipping the command that none of its replicas can apply. The skipped command has
+	// no effect. The other commands in the same log entry are executed.
 	//
-	// It is refused unless all replicas answer and have halted at that command. Health names the shard and the entry.
+	// The request is rejected unless all replicas respond and have halted at that command. Health reports the shard and the
+	// entry.
 	SkipEntry(context.Context, *SkipEntryRequest) (*SkipEntryResponse, error)
-	// ResetTime sets the time of all shards to the clocks of the nodes, after these clocks were wrong and have been corrected.
+	// ResetTime sets the time of all shards to the clocks of the nodes, after these clocks were wrong and have been
+	// corrected.
 	//
-	// What has expired stays expired, and no schedule fires twice. A shard whose time goes back serves no requests until it has
-	// changed its rows; Health shows that. It is refused while clocks differ or a shard has no leader, and can be repeated.
+	// What has expired stays expired, and no schedule fires twice. A shard whose time goes back serves no requests until it
+	// has changed its rows; Health shows that. The request is rejected while the clocks disagree or a shard has no leader.
+	// It is safe to retry.
 	ResetTime(context.Context, *ResetTimeRequest) (*ResetTimeResponse, error)
 	// FinalizeUpgrade raises the feature level of a cluster whose nodes run with --hold-upgrade. Afterwards, older versions
-	// cannot use its data. It fails unless all members are up and run the new version, and can be repeated.
+	// cannot use its data. It fails unless all members are up and run the new version. It is safe to retry.
 	FinalizeUpgrade(context.Context, *FinalizeUpgradeRequest) (*FinalizeUpgradeResponse, error)
 	mustEmbedUnimplementedClusterServer()
 }

@@ -27,7 +27,7 @@ const (
 	FrameError_REASON_UNSPECIFIED FrameError_Reason = 0
 	// This node does not lead the shard. Nothing was done. Send the frame to leader_hint, if it is set.
 	FrameError_REASON_NOT_LEADER FrameError_Reason = 1
-	// The shard has too much work. Nothing was done. Retry after retry_after_ms.
+	// The shard is overloaded. Nothing was done. Retry after retry_after_ms.
 	FrameError_REASON_OVERLOADED FrameError_Reason = 3
 	// The frame may have been executed. Send the same frame again to get its results.
 	FrameError_REASON_UNKNOWN_OUTCOME FrameError_Reason = 4
@@ -35,7 +35,7 @@ const (
 	FrameError_REASON_EXPIRED FrameError_Reason = 5
 	// The frame is invalid. Do not retry.
 	FrameError_REASON_INVALID FrameError_Reason = 6
-	// Too many frames of this client have no response yet. Nothing was done. Wait for the responses.
+	// The client has too many frames in flight. Nothing was done. Wait for their responses.
 	FrameError_REASON_WINDOW_FULL FrameError_Reason = 7
 	// The client has already acknowledged this frame, so its results were deleted.
 	FrameError_REASON_STALE FrameError_Reason = 8
@@ -105,16 +105,16 @@ type FrameRequest struct {
 	Shard  uint32 `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"`
 	// Number of the frame, counted from 1 for each shard.
 	Seq uint64 `protobuf:"varint,3,opt,name=seq,proto3" json:"seq,omitempty"`
-	// The client has the responses to all frames up to this number, so their results can be deleted.
+	// Acknowledges all frames up to this sequence number, so that the shard can delete their stored results.
 	AckUpTo uint64 `protobuf:"varint,4,opt,name=ack_up_to,json=ackUpTo,proto3" json:"ack_up_to,omitempty"`
-	// Time of the cluster, in milliseconds, from which the frame is refused. 0 in the first attempt.
+	// Cluster time, in milliseconds, from which the frame is rejected as expired. 0 in the first attempt.
 	DeadlineMs int64 `protobuf:"varint,5,opt,name=deadline_ms,json=deadlineMs,proto3" json:"deadline_ms,omitempty"`
 	Ops        []*Op `protobuf:"bytes,6,rep,name=ops,proto3" json:"ops,omitempty"`
 	// Whether the operations are queries. Such frames have no seq and are not written to the log.
 	Query bool `protobuf:"varint,7,opt,name=query,proto3" json:"query,omitempty"`
 	// Repeated in the response, to match it to the request.
 	Id uint64 `protobuf:"varint,8,opt,name=id,proto3" json:"id,omitempty"`
-	// How long the caller waits, in milliseconds, at most 60,000. The first node computes deadline_ms from it.
+	// How long the client waits, in milliseconds, at most 60,000. The first node computes deadline_ms from it.
 	TimeoutMs     uint32 `protobuf:"varint,9,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -228,7 +228,7 @@ type Op struct {
 	Method uint32 `protobuf:"varint,2,opt,name=method,proto3" json:"method,omitempty"`
 	// The request message of the method.
 	Request []byte `protobuf:"bytes,3,opt,name=request,proto3" json:"request,omitempty"`
-	// The span of the caller in the format of W3C Trace Context, if the operation is to be traced. Retries must not change it.
+	// The client's span in W3C Trace Context format, if the operation is to be traced. Retries must not change it.
 	Traceparent   string `protobuf:"bytes,4,opt,name=traceparent,proto3" json:"traceparent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -295,7 +295,7 @@ func (x *Op) GetTraceparent() string {
 type FrameResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
-	// Set if the whole frame was refused. There are no results then.
+	// Set if the whole frame was rejected, in which case results is empty.
 	Error *FrameError `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`
 	// The results, in the order of the operations.
 	Results []*OpResult `protobuf:"bytes,3,rep,name=results,proto3" json:"results,omitempty"`
@@ -733,13 +733,13 @@ type NodeInfo struct {
 	GrpcAddr string                 `protobuf:"bytes,3,opt,name=grpc_addr,json=grpcAddr,proto3" json:"grpc_addr,omitempty"`
 	HttpAddr string                 `protobuf:"bytes,4,opt,name=http_addr,json=httpAddr,proto3" json:"http_addr,omitempty"`
 	Zone     string                 `protobuf:"bytes,5,opt,name=zone,proto3" json:"zone,omitempty"`
-	// joining, up, draining, or down if the node does not answer.
+	// joining, up, draining, or down if the node does not respond.
 	State string `protobuf:"bytes,6,opt,name=state,proto3" json:"state,omitempty"`
 	// When the first of the node's TLS certificates and CAs expires, in RFC 3339. Only in the cluster status, and empty without TLS.
 	CertificateExpiresAt string `protobuf:"bytes,7,opt,name=certificate_expires_at,json=certificateExpiresAt,proto3" json:"certificate_expires_at,omitempty"`
-	// Version of the node's program. Only in the cluster status, and empty if the node is down.
+	// Version of the node's binary. Only in the cluster status, and empty if the node is down.
 	Version string `protobuf:"bytes,8,opt,name=version,proto3" json:"version,omitempty"`
-	// Feature level of the node's program. The cluster works at the lowest level of its nodes.
+	// Feature level of the node's binary. The cluster works at the lowest level of its nodes.
 	Level uint32 `protobuf:"varint,9,opt,name=level,proto3" json:"level,omitempty"`
 	// True if the node's leadership is drained.
 	NoLeaders     bool `protobuf:"varint,10,opt,name=no_leaders,json=noLeaders,proto3" json:"no_leaders,omitempty"`

@@ -21,7 +21,7 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// PackedFrame has the same encoding as FrameRequest, but its operations are not decoded. Nodes use it to refuse frames
+// PackedFrame has the same encoding as FrameRequest, but its operations are not decoded. Nodes use it to reject frames
 // cheaply when they are overloaded.
 type PackedFrame struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`

@@ -89,7 +89,7 @@ func (x *Counter) GetExpiresAt() *timestamppb.Timestamp {
 type Change struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Value int64                  `protobuf:"varint,1,opt,name=value,proto3" json:"value,omitempty"`
-	// False if a condition of the request did not hold. Nothing has changed then.
+	// False if a condition in the request was not met, in which case the counter is unchanged.
 	Applied bool `protobuf:"varint,2,opt,name=applied,proto3" json:"applied,omitempty"`
 	// Absent if the counter does not expire.
 	ExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
@@ -153,7 +153,7 @@ type AddRequest struct {
 	Key   string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// The amount, which may be negative. The default is 1.
 	Delta *int64 `protobuf:"varint,2,opt,name=delta,proto3,oneof" json:"delta,omitempty"`
-	// If this call creates the counter: the seconds after which it expires. 0 means never.
+	// TTL in seconds, applied only if this call creates the counter. 0 means no expiry.
 	Ttl float64 `protobuf:"fixed64,3,opt,name=ttl,proto3" json:"ttl,omitempty"`
 	// The amount is only added if the sum is at least min and at most max.
 	Min           *int64 `protobuf:"varint,4,opt,name=min,proto3,oneof" json:"min,omitempty"`
@@ -276,7 +276,7 @@ type SetRequest struct {
 	Key   string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// Required.
 	Value *int64 `protobuf:"varint,2,opt,name=value,proto3,oneof" json:"value,omitempty"`
-	// The seconds after which the counter expires. 0 means never.
+	// TTL in seconds. 0 means no expiry.
 	Ttl float64 `protobuf:"fixed64,3,opt,name=ttl,proto3" json:"ttl,omitempty"`
 	// The counter is only set if it has this value. 0 also matches a counter that does not exist.
 	IfValue       *int64 `protobuf:"varint,4,opt,name=if_value,json=ifValue,proto3,oneof" json:"if_value,omitempty"`
@@ -551,7 +551,7 @@ func (x *ListResponse) GetNextPageToken() string {
 type StoredCounter struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Value int64                  `protobuf:"zigzag64,1,opt,name=value,proto3" json:"value,omitempty"`
-	// Milliseconds since 1970, or 0 for never.
+	// Unix time in milliseconds, or 0 for no expiry.
 	ExpiresAtMs   int64 `protobuf:"varint,2,opt,name=expires_at_ms,json=expiresAtMs,proto3" json:"expires_at_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -30,23 +30,22 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Counters keeps signed 64-bit numbers under keys. A counter that does not exist has the value 0.
+// Counters stores signed 64-bit integers by key. A counter that does not exist has the value 0.
 //
 // A key has 1 to 512 bytes of UTF-8 without control characters, and may contain "/". In JSON, values are returned as
 // strings, because JavaScript would round large numbers. Requests may have strings or numbers.
 type CountersClient interface {
-	// Add adds an amount to a counter, and creates the counter if there is none. A sum that does not fit into 64 bits is
-	// refused with CONFLICT.
+	// Add atomically adds delta to a counter, creating the counter if necessary. Overflow is rejected with CONFLICT.
 	Add(ctx context.Context, in *AddRequest, opts ...grpc.CallOption) (*Change, error)
 	// Get returns a counter.
 	Get(ctx context.Context, in *GetRequest, opts ...grpc.CallOption) (*Counter, error)
-	// Set replaces a counter with a new one. The expiry of the old one no longer applies.
+	// Set replaces a counter, including its TTL.
 	Set(ctx context.Context, in *SetRequest, opts ...grpc.CallOption) (*Change, error)
 	// Delete deletes a counter. It also succeeds if there is none.
 	Delete(ctx context.Context, in *DeleteRequest, opts ...grpc.CallOption) (*DeleteResponse, error)
-	// List lists the counters that the caller may read, in the order of the bytes of their keys.
+	// List returns the counters that the client may read, sorted bytewise by key.
 	//
-	// It is declared after Get, whose path would otherwise take its requests.
+	// It must be declared after Get, whose path pattern would otherwise match its requests.
 	List(ctx context.Context, in *ListRequest, opts ...grpc.CallOption) (*ListResponse, error)
 }
 
@@ -112,23 +111,22 @@ func (c *countersClient) List(ctx context.Context, in *ListRequest, opts ...grpc
 // All implementations must embed UnimplementedCountersServer
 // for forward compatibility.
 //
-// Counters keeps signed 64-bit numbers under keys. A counter that does not exist has the value 0.
+// Counters stores signed 64-bit integers by key. A counter that does not exist has the value 0.
 //
 // A key has 1 to 512 bytes of UTF-8 without control characters, and may contain "/". In JSON, values are returned as
 // strings, because JavaScript would round large numbers. Requests may have strings or numbers.
 type CountersServer interface {
-	// Add adds an amount to a counter, and creates the counter if there is none. A sum that does not fit into 64 bits is
-	// refused with CONFLICT.
+	// Add atomically adds delta to a counter, creating the counter if necessary. Overflow is rejected with CONFLICT.
 	Add(context.Context, *AddRequest) (*Change, error)
 	// Get returns a counter.
 	Get(context.Context, *GetRequest) (*Counter, error)
-	// Set replaces a counter with a new one. The expiry of the old one no longer applies.
+	// Set replaces a counter, including its TTL.
 	Set(context.Context, *SetRequest) (*Change, error)
 	// Delete deletes a counter. It also succeeds if there is none.
 	Delete(context.Context, *DeleteRequest) (*DeleteResponse, error)
-	// List lists the counters that the caller may read, in the order of the bytes of their keys.
+	// List returns the counters that the client may read, sorted bytewise by key.
 	//
-	// It is declared after Get, whose path would otherwise take its requests.
+	// It must be declared after Get, whose path pattern would otherwise match its requests.
 	List(context.Context, *ListRequest) (*ListResponse, error)
 	mustEmbedUnimplementedCountersServer()
 }

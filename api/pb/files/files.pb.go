@@ -27,16 +27,16 @@ const (
 type FileSpace struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Space string                 `protobuf:"bytes,1,opt,name=space,proto3" json:"space,omitempty"`
-	// The largest file. The default is 10 GiB.
+	// The maximum file size. The default is 10 GiB.
 	MaxBytes int64 `protobuf:"varint,2,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
-	// The sum of all files and declared lengths. The default is 20 GiB, or 1 TiB if the nodes have a bucket. With a bucket, a
-	// space from before feature level 14 has no default.
+	// The maximum total size of all files and of the declared lengths of unfinished uploads. The default is 20 GiB, or 1 TiB if the
+	// nodes have a bucket. With a bucket, a space created before feature level 14 has no default quota.
 	QuotaBytes int64 `protobuf:"varint,3,opt,name=quota_bytes,json=quotaBytes,proto3" json:"quota_bytes,omitempty"`
 	// The allowed types, such as application/pdf or image/*. None means all.
 	Types []string `protobuf:"bytes,4,rep,name=types,proto3" json:"types,omitempty"`
-	// What happens to each new file: scan, image, video, text, or names for workers of your own.
+	// The processing steps for each new file: scan, image, video, text, or custom steps that your own workers run.
 	Steps []string `protobuf:"bytes,5,rep,name=steps,proto3" json:"steps,omitempty"`
-	// The sizes that the step image makes, besides thumbnail.jpg.
+	// The images that the image step generates in addition to thumbnail.jpg.
 	Images []*ImageSize `protobuf:"bytes,6,rep,name=images,proto3" json:"images,omitempty"`
 	// Serves files that the scanner could not check.
 	ServeUnscanned bool `protobuf:"varint,7,opt,name=serve_unscanned,json=serveUnscanned,proto3" json:"serve_unscanned,omitempty"`
@@ -48,9 +48,10 @@ type FileSpace struct {
 	StorageClass string `protobuf:"bytes,10,opt,name=storage_class,json=storageClass,proto3" json:"storage_class,omitempty"`
 	// New files expire after this many days. 0 means never.
 	ExpireDays uint32 `protobuf:"varint,11,opt,name=expire_days,json=expireDays,proto3" json:"expire_days,omitempty"`
-	// Gets the events file.ready and file.deleted. Only callers with the whole area may set or see it.
+	// Receives the events file.ready and file.deleted. Only an admin of all spaces may set or see it.
 	WebhookUrl string `protobuf:"bytes,12,opt,name=webhook_url,json=webhookUrl,proto3" json:"webhook_url,omitempty"`
-	// Signs these events: whsec_ and 24 to 64 bytes in base64. It is never returned, and stays if it is left out.
+	// The secret that signs webhook events: whsec_ followed by 24 to 64 bytes in base64. It is never returned. If omitted, the stored
+	// secret is kept.
 	WebhookSecret string `protobuf:"bytes,13,opt,name=webhook_secret,json=webhookSecret,proto3" json:"webhook_secret,omitempty"`
 	// Output only: key revoke --pause has paused the webhook. Its events wait until the space is stored again.
 	WebhookPaused bool `protobuf:"varint,20,opt,name=webhook_paused,json=webhookPaused,proto3" json:"webhook_paused,omitempty"`
@@ -447,10 +448,10 @@ func (*FileDeletion) Descriptor() ([]byte, []int) {
 
 type FileUsage struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The files that have all their bytes.
+	// The number of completely uploaded files.
 	Files int64 `protobuf:"varint,1,opt,name=files,proto3" json:"files,omitempty"`
 	Bytes int64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	// The same by type, largest first.
+	// The file count and size by content type, largest first.
 	Types []*FileTypeUsage `protobuf:"bytes,3,rep,name=types,proto3" json:"types,omitempty"`
 	// The days with uploads, oldest first.
 	Days []*FileDay `protobuf:"bytes,4,rep,name=days,proto3" json:"days,omitempty"`
@@ -460,8 +461,8 @@ type FileUsage struct {
 	UsedBytes int64 `protobuf:"varint,6,opt,name=used_bytes,json=usedBytes,proto3" json:"used_bytes,omitempty"`
 	// 0 means no limit.
 	QuotaBytes int64 `protobuf:"varint,7,opt,name=quota_bytes,json=quotaBytes,proto3" json:"quota_bytes,omitempty"`
-	// Deleted files that are still stored, for their readers or for backups. With used_bytes, they may be three times the quota,
-	// or twice the quota for uploads without an API key.
+	// The size of deleted files that are still stored for downloads in progress or for backups. This plus used_bytes is limited to
+	// three times the quota, or to twice the quota for uploads without an API key.
 	PendingDeletionBytes int64 `protobuf:"varint,8,opt,name=pending_deletion_bytes,json=pendingDeletionBytes,proto3" json:"pending_deletion_bytes,omitempty"`
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
@@ -687,9 +688,9 @@ type FileTicketRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Space  string                 `protobuf:"bytes,1,opt,name=space,proto3" json:"space,omitempty"`
 	UserId string                 `protobuf:"bytes,2,opt,name=user_id,json=userId,proto3" json:"user_id,omitempty"`
-	// Seconds, up to 7 days. The default is an hour. Uploads that have begun can go on afterwards.
+	// The lifetime in seconds, up to 7 days. The default is an hour. Uploads in progress can continue after the ticket expires.
 	ExpiresIn float64 `protobuf:"fixed64,3,opt,name=expires_in,json=expiresIn,proto3" json:"expires_in,omitempty"`
-	// The largest file, if that is less than the space allows.
+	// The maximum file size. It applies if it is lower than the limit of the space.
 	MaxBytes      int64 `protobuf:"varint,4,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -813,7 +814,7 @@ type ListFilesRequest struct {
 	// A type such as image/png or image/*.
 	Type   string `protobuf:"bytes,4,opt,name=type,proto3" json:"type,omitempty"`
 	Sha256 string `protobuf:"bytes,5,opt,name=sha256,proto3" json:"sha256,omitempty"`
-	// A word that the step text has found.
+	// A word that the text step has extracted.
 	Word string `protobuf:"bytes,6,opt,name=word,proto3" json:"word,omitempty"`
 	// The default is 100, the maximum 1000.
 	PageSize uint32 `protobuf:"varint,7,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
@@ -1014,31 +1015,31 @@ type FileInfo struct {
 	Owner  string                 `protobuf:"bytes,4,opt,name=owner,proto3" json:"owner,omitempty"`
 	// 0 while the length is deferred.
 	Size int64 `protobuf:"varint,5,opt,name=size,proto3" json:"size,omitempty"`
-	// The bytes that have arrived.
+	// The number of bytes received so far.
 	Offset int64 `protobuf:"varint,6,opt,name=offset,proto3" json:"offset,omitempty"`
 	// In hex. For a joined file, it is empty until a worker has computed it.
 	Sha256 string `protobuf:"bytes,7,opt,name=sha256,proto3" json:"sha256,omitempty"`
-	// Found from the first bytes.
+	// Detected from the first bytes of the content.
 	ContentType string `protobuf:"bytes,8,opt,name=content_type,json=contentType,proto3" json:"content_type,omitempty"`
 	// uploading, processing, ready or refused.
 	State string `protobuf:"bytes,9,opt,name=state,proto3" json:"state,omitempty"`
-	// Why it was refused.
+	// The reason for the rejection, if the state is refused.
 	Reason string `protobuf:"bytes,10,opt,name=reason,proto3" json:"reason,omitempty"`
 	// waiting, clean, infected or unscanned. Empty if the file has no step scan.
 	Scan    string         `protobuf:"bytes,11,opt,name=scan,proto3" json:"scan,omitempty"`
 	Steps   []*FileStep    `protobuf:"bytes,12,rep,name=steps,proto3" json:"steps,omitempty"`
 	Derived []*DerivedFile `protobuf:"bytes,13,rep,name=derived,proto3" json:"derived,omitempty"`
-	// What the uploader has given, and what steps have found. The latter wins.
+	// Metadata from the uploader, merged with metadata reported by steps. Steps take precedence.
 	Metadata map[string]string `protobuf:"bytes,14,rep,name=metadata,proto3" json:"metadata,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	Tags     []string          `protobuf:"bytes,15,rep,name=tags,proto3" json:"tags,omitempty"`
 	// The users who may read it with their tickets.
 	Readers []string `protobuf:"bytes,16,rep,name=readers,proto3" json:"readers,omitempty"`
 	// The shares that can still be used, without their URLs.
 	Shares []*FileShare `protobuf:"bytes,17,rep,name=shares,proto3" json:"shares,omitempty"`
-	// Where the content is.
+	// The download URL.
 	Url       string                 `protobuf:"bytes,18,opt,name=url,proto3" json:"url,omitempty"`
 	CreatedAt *timestamppb.Timestamp `protobuf:"bytes,19,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
-	// When it is deleted, also if it is an unfinished upload.
+	// When the file will be deleted. Also set for unfinished uploads.
 	ExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,20,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
 	RetainUntil   *timestamppb.Timestamp `protobuf:"bytes,21,opt,name=retain_until,json=retainUntil,proto3" json:"retain_until,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1512,7 +1513,7 @@ type CreateFileShareRequest struct {
 	FileId string                 `protobuf:"bytes,1,opt,name=file_id,json=fileId,proto3" json:"file_id,omitempty"`
 	// Seconds. The default is a day.
 	ExpiresIn float64 `protobuf:"fixed64,2,opt,name=expires_in,json=expiresIn,proto3" json:"expires_in,omitempty"`
-	// Each GET counts, also one for a range. 0 means no limit.
+	// Every GET counts as a download, including range requests. 0 means no limit.
 	MaxDownloads  uint32 `protobuf:"varint,3,opt,name=max_downloads,json=maxDownloads,proto3" json:"max_downloads,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1707,7 +1708,7 @@ type FileStepReport struct {
 	State    string            `protobuf:"bytes,3,opt,name=state,proto3" json:"state,omitempty"`
 	Reason   string            `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
 	Metadata map[string]string `protobuf:"bytes,5,rep,name=metadata,proto3" json:"metadata,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// Words under which ListFiles finds the file: at most 200, and 400 from all steps.
+	// Search terms for ListFiles: at most 200 per step, and 400 per file.
 	Words []string `protobuf:"bytes,6,rep,name=words,proto3" json:"words,omitempty"`
 	// Only for the step digest, in hex.
 	Sha256        string `protobuf:"bytes,7,opt,name=sha256,proto3" json:"sha256,omitempty"`
@@ -1801,7 +1802,8 @@ type StoredFileSpace struct {
 	SealedSecret []byte                 `protobuf:"bytes,2,opt,name=sealed_secret,json=sealedSecret,proto3" json:"sealed_secret,omitempty"`
 	// The principal that has set the webhook.
 	Author string `protobuf:"bytes,3,opt,name=author,proto3" json:"author,omitempty"`
-	// Random; it stays until the space is deleted. Tickets contain it.
+	// A random value that is fixed until the space is deleted. Tickets contain it, so they are invalid for a new space of the same
+	// name.
 	Epoch string `protobuf:"bytes,4,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	// It was created at feature level 14 or later, and so has a default quota with a bucket too.
 	HasDefaultQuota bool `protobuf:"varint,5,opt,name=has_default_quota,json=hasDefaultQuota,proto3" json:"has_default_quota,omitempty"`

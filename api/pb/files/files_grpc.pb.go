@@ -39,20 +39,20 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Files manages spaces and the files in them. Grants name spaces. Bytes travel only over HTTP; docs/types/files.md has those
-// routes. Sizes are bytes, which JSON returns as strings.
+// Files manages spaces and the files in them. Grants refer to spaces by name. Content is uploaded and downloaded over HTTP only; see
+// docs/types/files.md for those routes. Sizes are in bytes, and JSON encodes them as strings.
 type FilesClient interface {
-	// PutSpace stores a space, or replaces it as a whole.
+	// PutSpace creates a space, or replaces all of its settings.
 	PutSpace(ctx context.Context, in *FileSpace, opts ...grpc.CallOption) (*FileSpace, error)
 	// GetSpace returns a space.
 	GetSpace(ctx context.Context, in *FileSpaceRequest, opts ...grpc.CallOption) (*FileSpace, error)
 	// DeleteSpace deletes a space that has no files.
 	DeleteSpace(ctx context.Context, in *FileSpaceRequest, opts ...grpc.CallOption) (*FileDeletion, error)
-	// ListSpaces lists the spaces that the caller may read, by name.
+	// ListSpaces lists the spaces that the client may read, sorted by name.
 	ListSpaces(ctx context.Context, in *ListFileSpacesRequest, opts ...grpc.CallOption) (*ListFileSpacesResponse, error)
 	// GetUsage returns what a space stores, and its uploads of the last 30 days.
 	GetUsage(ctx context.Context, in *FileSpaceRequest, opts ...grpc.CallOption) (*FileUsage, error)
-	// CreateTicket returns a credential with which one user can upload to a space, and manage their own files there.
+	// CreateTicket returns a short-lived signed token that lets one user upload to a space and manage their own files there.
 	CreateTicket(ctx context.Context, in *FileTicketRequest, opts ...grpc.CallOption) (*FileTicket, error)
 	// ListFiles lists the files of a space that match all given filters, newest first.
 	ListFiles(ctx context.Context, in *ListFilesRequest, opts ...grpc.CallOption) (*ListFilesResponse, error)
@@ -64,7 +64,7 @@ type FilesClient interface {
 	UpdateFile(ctx context.Context, in *UpdateFileRequest, opts ...grpc.CallOption) (*FileInfo, error)
 	// DeleteFile deletes a file with its shares and derived files. Before retain_until, it fails with CONFLICT.
 	DeleteFile(ctx context.Context, in *FileRequest, opts ...grpc.CallOption) (*FileDeletion, error)
-	// CreateShare returns a secret URL for the content of a file.
+	// CreateShare returns a secret download URL for a file, similar to a presigned URL.
 	CreateShare(ctx context.Context, in *CreateFileShareRequest, opts ...grpc.CallOption) (*FileShare, error)
 	// DeleteShare revokes a share. No download begins after it has returned.
 	DeleteShare(ctx context.Context, in *FileShareRequest, opts ...grpc.CallOption) (*FileDeletion, error)
@@ -224,20 +224,20 @@ func (c *filesClient) ReportStep(ctx context.Context, in *FileStepReport, opts .
 // All implementations must embed UnimplementedFilesServer
 // for forward compatibility.
 //
-// Files manages spaces and the files in them. Grants name spaces. Bytes travel only over HTTP; docs/types/files.md has those
-// routes. Sizes are bytes, which JSON returns as strings.
+// Files manages spaces and the files in them. Grants refer to spaces by name. Content is uploaded and downloaded over HTTP only; see
+// docs/types/files.md for those routes. Sizes are in bytes, and JSON encodes them as strings.
 type FilesServer interface {
-	// PutSpace stores a space, or replaces it as a whole.
+	// PutSpace creates a space, or replaces all of its settings.
 	PutSpace(context.Context, *FileSpace) (*FileSpace, error)
 	// GetSpace returns a space.
 	GetSpace(context.Context, *FileSpaceRequest) (*FileSpace, error)
 	// DeleteSpace deletes a space that has no files.
 	DeleteSpace(context.Context, *FileSpaceRequest) (*FileDeletion, error)
-	// ListSpaces lists the spaces that the caller may read, by name.
+	// ListSpaces lists the spaces that the client may read, sorted by name.
 	ListSpaces(context.Context, *ListFileSpacesRequest) (*ListFileSpacesResponse, error)
 	// GetUsage returns what a space stores, and its uploads of the last 30 days.
 	GetUsage(context.Context, *FileSpaceRequest) (*FileUsage, error)
-	// CreateTicket returns a credential with which one user can upload to a space, and manage their own files there.
+	// CreateTicket returns a short-lived signed token that lets one user upload to a space and manage their own files there.
 	CreateTicket(context.Context, *FileTicketRequest) (*FileTicket, error)
 	// ListFiles lists the files of a space that match all given filters, newest first.
 	ListFiles(context.Context, *ListFilesRequest) (*ListFilesResponse, error)
@@ -249,7 +249,7 @@ type FilesServer interface {
 	UpdateFile(context.Context, *UpdateFileRequest) (*FileInfo, error)
 	// DeleteFile deletes a file with its shares and derived files. Before retain_until, it fails with CONFLICT.
 	DeleteFile(context.Context, *FileRequest) (*FileDeletion, error)
-	// CreateShare returns a secret URL for the content of a file.
+	// CreateShare returns a secret download URL for a file, similar to a presigned URL.
 	CreateShare(context.Context, *CreateFileShareRequest) (*FileShare, error)
 	// DeleteShare revokes a share. No download begins after it has returned.
 	DeleteShare(context.Context, *FileShareRequest) (*FileDeletion, error)

@@ -24,15 +24,15 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Isolation says which commits after its base make a commit stale.
+// Isolation says which commits after a commit's base revision conflict with it, and so make it stale.
 type Isolation int32
 
 const (
-	// Those to its items, and those with ISOLATION_SET.
+	// Commits to the same items, and commits with ISOLATION_SET.
 	Isolation_ISOLATION_ITEMS Isolation = 0
 	// All commits to the set.
 	Isolation_ISOLATION_SET Isolation = 1
-	// Only those to its items. The edits keep the stored definitions, and do not wait for the turn of another writer.
+	// Only commits to the same items. The edits keep the stored definitions, and ignore another writer's reservation.
 	Isolation_ISOLATION_KILL Isolation = 2
 )
 
@@ -77,7 +77,7 @@ func (Isolation) EnumDescriptor() ([]byte, []int) {
 	return file_holdfast_flags_v1_catalog_proto_rawDescGZIP(), []int{0}
 }
 
-// Commit writes items of one set, all or none. Without edits, it makes no revision.
+// Commit atomically writes items of one set. A commit without edits creates no revision.
 type Commit struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Set   string                 `protobuf:"bytes,1,opt,name=set,proto3" json:"set,omitempty"`
@@ -90,15 +90,15 @@ type Commit struct {
 	Chunks uint32 `protobuf:"varint,6,opt,name=chunks,proto3" json:"chunks,omitempty"`
 	Actor  string `protobuf:"bytes,7,opt,name=actor,proto3" json:"actor,omitempty"`
 	Reason string `protobuf:"bytes,8,opt,name=reason,proto3" json:"reason,omitempty"`
-	// Identifies a request that may be repeated.
+	// The ID under which the idempotency record is stored. Empty if the request has no idempotency key.
 	Request string `protobuf:"bytes,9,opt,name=request,proto3" json:"request,omitempty"`
-	// If this is not 0 and the commit is stale, the next turn to write the set is reserved for this writer.
+	// If this is not 0 and the commit is stale, the set is reserved for this writer's next attempt.
 	Writer uint64 `protobuf:"fixed64,10,opt,name=writer,proto3" json:"writer,omitempty"`
 	// Another set that must still have the given revision.
 	Parent         string    `protobuf:"bytes,11,opt,name=parent,proto3" json:"parent,omitempty"`
 	ParentRevision uint32    `protobuf:"varint,12,opt,name=parent_revision,json=parentRevision,proto3" json:"parent_revision,omitempty"`
 	Capacity       *Capacity `protobuf:"bytes,13,opt,name=capacity,proto3" json:"capacity,omitempty"`
-	// Set in place of edits if the node has refused the request.
+	// Set instead of edits if the node has rejected the request.
 	Refusal       *Refusal `protobuf:"bytes,14,opt,name=refusal,proto3" json:"refusal,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -232,7 +232,7 @@ func (x *Commit) GetRefusal() *Refusal {
 	return nil
 }
 
-// Refusal is the error with which a request was answered.
+// Refusal is the error with which a request was rejected. It is stored so that a retry gets the same error.
 type Refusal struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A result code of package fsm.
@@ -356,7 +356,7 @@ func (x *Edit) GetAction() string {
 	return ""
 }
 
-// Capacity is an amount of data in all sets together, or a limit to it.
+// Capacity is the amount of data in all sets together, or a limit on that amount.
 type Capacity struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Sets  int64                  `protobuf:"varint,1,opt,name=sets,proto3" json:"sets,omitempty"`
@@ -427,15 +427,15 @@ func (x *Capacity) GetHistoryBytes() int64 {
 	return 0
 }
 
-// Receipt is the result of a commit, and the row that a repeated request finds.
+// Receipt is the result of a commit. It is also stored as the idempotency record, which a retry of the request finds.
 type Receipt struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Nothing was written. The node has to validate again.
+	// The commit conflicted and nothing was written. The node must validate the write again.
 	Stale bool `protobuf:"varint,1,opt,name=stale,proto3" json:"stale,omitempty"`
 	// The revision of the set after the commit.
 	Revision uint32 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
 	Edits    uint32 `protobuf:"varint,3,opt,name=edits,proto3" json:"edits,omitempty"`
-	// A node has the commit when its copy has this sequence number.
+	// A node serves the commit once its copy has reached this sequence number.
 	Sequence      uint64   `protobuf:"varint,4,opt,name=sequence,proto3" json:"sequence,omitempty"`
 	Until         int64    `protobuf:"varint,5,opt,name=until,proto3" json:"until,omitempty"`
 	Refusal       *Refusal `protobuf:"bytes,6,opt,name=refusal,proto3" json:"refusal,omitempty"`
@@ -522,7 +522,7 @@ type Chunk struct {
 	Index  uint32                 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"`
 	Data   []byte                 `protobuf:"bytes,3,opt,name=data,proto3" json:"data,omitempty"`
 	Until  int64                  `protobuf:"varint,4,opt,name=until,proto3" json:"until,omitempty"`
-	// Whose share it uses; see fsm.Frame.Owner.
+	// The owner whose fair share the chunk counts against; see fsm.Frame.Owner.
 	Owner         uint64 `protobuf:"fixed64,5,opt,name=owner,proto3" json:"owner,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -765,15 +765,15 @@ type SetRow struct {
 	Revision uint32                 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
 	// The last revision with ISOLATION_SET.
 	Barrier uint32 `protobuf:"varint,2,opt,name=barrier,proto3" json:"barrier,omitempty"`
-	// The last revision that deleted an item which is now forgotten.
+	// The last revision that deleted an item whose tombstone has expired. Readers with an older revision need a snapshot.
 	Forgotten uint32 `protobuf:"varint,3,opt,name=forgotten,proto3" json:"forgotten,omitempty"`
 	Sequence  uint64 `protobuf:"varint,4,opt,name=sequence,proto3" json:"sequence,omitempty"`
-	// The writer whose turn it is.
+	// The writer for which the set is reserved.
 	Writer      uint64 `protobuf:"fixed64,5,opt,name=writer,proto3" json:"writer,omitempty"`
 	WriterUntil int64  `protobuf:"varint,6,opt,name=writer_until,json=writerUntil,proto3" json:"writer_until,omitempty"`
-	// The size of its versions, without those written before feature level 6.
+	// The size of the set's versions in bytes, excluding those written before feature level 6.
 	HistoryBytes int64 `protobuf:"varint,7,opt,name=history_bytes,json=historyBytes,proto3" json:"history_bytes,omitempty"`
-	// All its items are forgotten, so the set does not count.
+	// All items of the set were deleted and have expired, so the set does not count against the limit on sets.
 	Retired       bool `protobuf:"varint,8,opt,name=retired,proto3" json:"retired,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -870,7 +870,7 @@ type ItemRow struct {
 	// The revisions and sizes of the stored versions, oldest first.
 	Revisions []uint32 `protobuf:"varint,1,rep,packed,name=revisions,proto3" json:"revisions,omitempty"`
 	Sizes     []uint32 `protobuf:"varint,2,rep,packed,name=sizes,proto3" json:"sizes,omitempty"`
-	// When a deleted item is forgotten.
+	// When the tombstone of a deleted item expires. 0 if the item exists.
 	Until         int64 `protobuf:"varint,3,opt,name=until,proto3" json:"until,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -927,7 +927,7 @@ func (x *ItemRow) GetUntil() int64 {
 	return 0
 }
 
-// Version is an item as one commit left it.
+// Version is the state of an item after one commit.
 type Version struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Revision      uint32                 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`

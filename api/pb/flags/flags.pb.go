@@ -30,7 +30,7 @@ type Item struct {
 	// flag, segment or settings.
 	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
 	Key  string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	// JSON. Empty if the item was deleted. REST has the fields of the definition, in snake case, in place of this one.
+	// JSON. Empty if the item was deleted. REST responses have the definition's fields, in snake case, instead of this field.
 	Definition string `protobuf:"bytes,3,opt,name=definition,proto3" json:"definition,omitempty"`
 	// The revision of the set in which the item was last written.
 	Revision uint32 `protobuf:"varint,4,opt,name=revision,proto3" json:"revision,omitempty"`
@@ -135,7 +135,7 @@ type PutRequest struct {
 	Project string                 `protobuf:"bytes,1,opt,name=project,proto3" json:"project,omitempty"`
 	Env     string                 `protobuf:"bytes,2,opt,name=env,proto3" json:"env,omitempty"`
 	Key     string                 `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
-	// JSON. In REST, the fields of the definition may also stand in place of this one.
+	// JSON. A REST request may have the definition's fields at the top level instead of this field.
 	Definition string `protobuf:"bytes,4,opt,name=definition,proto3" json:"definition,omitempty"`
 	// If this is set, the write fails with CONFLICT unless the item has this revision. 0 means that it must not exist.
 	Revision *uint32 `protobuf:"varint,5,opt,name=revision,proto3,oneof" json:"revision,omitempty"`
@@ -293,7 +293,7 @@ type DeleteRequest struct {
 	Key      string                 `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
 	Revision *uint32                `protobuf:"varint,4,opt,name=revision,proto3,oneof" json:"revision,omitempty"`
 	Reason   string                 `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
-	// Needed for a killed flag, because deleting it ends the kill.
+	// Required to delete a killed flag, because deleting it ends the kill.
 	Lift          bool `protobuf:"varint,6,opt,name=lift,proto3" json:"lift,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -374,10 +374,10 @@ func (x *DeleteRequest) GetLift() bool {
 type DeleteSetRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Project string                 `protobuf:"bytes,1,opt,name=project,proto3" json:"project,omitempty"`
-	// Required, also for the environment default.
+	// Required, even for the environment "default".
 	Env    string `protobuf:"bytes,2,opt,name=env,proto3" json:"env,omitempty"`
 	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
-	// Needed if a flag is killed, because deleting it ends the kill.
+	// Required if any flag is killed, because deleting it ends the kill.
 	Lift          bool `protobuf:"varint,4,opt,name=lift,proto3" json:"lift,omitempty"`
 	DryRun        bool `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -870,7 +870,7 @@ type ApplyRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Project string                 `protobuf:"bytes,1,opt,name=project,proto3" json:"project,omitempty"`
 	Env     string                 `protobuf:"bytes,2,opt,name=env,proto3" json:"env,omitempty"`
-	// JSON. In REST, the fields of the document may also stand in place of this one. Its $killed only applies to new flags.
+	// JSON. A REST request may have the document's fields at the top level instead of this field. $killed applies only to new flags.
 	Document string `protobuf:"bytes,3,opt,name=document,proto3" json:"document,omitempty"`
 	// Deletes the flags and segments that the document does not have.
 	Prune  bool `protobuf:"varint,4,opt,name=prune,proto3" json:"prune,omitempty"`
@@ -965,9 +965,9 @@ type WriteResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The revision of the set after the write.
 	Revision uint32 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
-	// What was changed, or would be. A very long list is cut.
+	// What was changed or, in a dry run, would be changed. A very long list is truncated.
 	Changes []*Change `protobuf:"bytes,2,rep,name=changes,proto3" json:"changes,omitempty"`
-	// The number of all changes.
+	// The total number of changes, including truncated ones.
 	Total         uint32 `protobuf:"varint,3,opt,name=total,proto3" json:"total,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1130,7 +1130,7 @@ type Difference struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A JSON pointer into the definition, or /killed_variant.
 	Path string `protobuf:"bytes,1,opt,name=path,proto3" json:"path,omitempty"`
-	// JSON. Empty if there was no value, or is none. A value of more than 4 KiB is replaced by a text with its size.
+	// JSON. Empty if the value did not exist before, or does not exist after. A value over 4 KiB is replaced by a text with its size.
 	Before        string `protobuf:"bytes,2,opt,name=before,proto3" json:"before,omitempty"`
 	After         string `protobuf:"bytes,3,opt,name=after,proto3" json:"after,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1569,7 +1569,7 @@ func (x *ExplainRequest) GetAt() *timestamppb.Timestamp {
 type ExplainResponse struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Variant string                 `protobuf:"bytes,1,opt,name=variant,proto3" json:"variant,omitempty"`
-	// JSON. Empty if callers use their own default.
+	// JSON. Empty if the client uses its own default.
 	Value     string   `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
 	Reason    string   `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
 	ErrorCode string   `protobuf:"bytes,4,opt,name=error_code,json=errorCode,proto3" json:"error_code,omitempty"`
@@ -1878,11 +1878,11 @@ func (x *ListCopiesRequest) GetEnv() string {
 
 type ListCopiesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The newest revision on the nodes that answered.
+	// The newest revision among the nodes that responded.
 	Revision uint32 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
-	// By name.
+	// Sorted by name.
 	Nodes []*NodeCopy `protobuf:"bytes,2,rep,name=nodes,proto3" json:"nodes,omitempty"`
-	// The names of the nodes that did not answer within 400 ms.
+	// The names of the nodes that did not respond within 400 ms.
 	Silent        []string `protobuf:"bytes,3,rep,name=silent,proto3" json:"silent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1947,7 +1947,7 @@ type NodeCopy struct {
 	Isolated bool `protobuf:"varint,3,opt,name=isolated,proto3" json:"isolated,omitempty"`
 	// The number of open watches.
 	Watching uint32 `protobuf:"varint,4,opt,name=watching,proto3" json:"watching,omitempty"`
-	// Up to 20 open watches, the lowest revision first. Then up to 10 that ended in the last day, the latest first.
+	// Up to 20 open watches, lowest revision first, followed by up to 10 that closed in the last day, most recent first.
 	Watchers      []*Watcher `protobuf:"bytes,5,rep,name=watchers,proto3" json:"watchers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2018,15 +2018,15 @@ func (x *NodeCopy) GetWatchers() []*Watcher {
 	return nil
 }
 
-// Watcher is a stream to an SDK, or to a provider of flagd that evaluates in its own process.
+// Watcher is a stream to an SDK or to an in-process flagd provider.
 type Watcher struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The principal and its address. Only callers that may write the set see them.
+	// The principal and its address. Only clients with write access to the set see them.
 	Client  string `protobuf:"bytes,1,opt,name=client,proto3" json:"client,omitempty"`
 	Address string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
 	// holdfast or flagd.
 	Protocol string `protobuf:"bytes,3,opt,name=protocol,proto3" json:"protocol,omitempty"`
-	// The last revision that the connection accepted. Watchers do not confirm that they use it.
+	// The last revision that was sent. Watchers do not acknowledge that they have applied it.
 	Revision      uint32                 `protobuf:"varint,4,opt,name=revision,proto3" json:"revision,omitempty"`
 	StartedAt     *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=started_at,json=startedAt,proto3" json:"started_at,omitempty"`
 	EndedAt       *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=ended_at,json=endedAt,proto3" json:"ended_at,omitempty"`
@@ -2508,8 +2508,8 @@ type WatchRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Project string                 `protobuf:"bytes,1,opt,name=project,proto3" json:"project,omitempty"`
 	Env     string                 `protobuf:"bytes,2,opt,name=env,proto3" json:"env,omitempty"`
-	// The revision that the caller has, and the cluster from which it came. If the node is behind that revision, it waits
-	// briefly, and then fails with UNAVAILABLE. A revision of another cluster is ignored.
+	// The revision that the client has, and the cluster that it came from. If the node is behind that revision, it waits
+	// briefly and then fails with UNAVAILABLE. A revision from a different cluster is ignored.
 	Revision      uint32 `protobuf:"varint,3,opt,name=revision,proto3" json:"revision,omitempty"`
 	ClusterId     string `protobuf:"bytes,4,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2574,8 +2574,8 @@ func (x *WatchRequest) GetClusterId() string {
 	return ""
 }
 
-// Update brings a copy of a set from one revision to another. The first one is sent at once, and then at least one every
-// five seconds, even if nothing has changed.
+// Update brings a client's copy of a set from one revision to another. The first update is sent immediately. After that,
+// one is sent at least every five seconds, as a heartbeat if nothing has changed.
 type Update struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The revision to which the items apply. It is 0 for a snapshot.
@@ -2583,14 +2583,14 @@ type Update struct {
 	Revision     uint32 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
 	// The items replace the whole set.
 	Snapshot bool `protobuf:"varint,3,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
-	// The items have no times. A deleted item may be one that the caller does not have.
+	// The items have no timestamps. They may include deletions of items that the client does not have.
 	Items []*Item `protobuf:"bytes,4,rep,name=items,proto3" json:"items,omitempty"`
 	// The update continues in the next message, and must not be used before it is complete.
 	More bool `protobuf:"varint,5,opt,name=more,proto3" json:"more,omitempty"`
 	// The catalog's shard time, in milliseconds since 1970.
 	TimeMs    int64  `protobuf:"varint,6,opt,name=time_ms,json=timeMs,proto3" json:"time_ms,omitempty"`
 	ClusterId string `protobuf:"bytes,7,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	// The node knows no leader of the catalog, so its copy may be old: try another node.
+	// The node knows no leader of the catalog, so its copy may be stale. The client should try another node.
 	Isolated      bool `protobuf:"varint,8,opt,name=isolated,proto3" json:"isolated,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -60,11 +60,11 @@ type FlagsClient interface {
 	Put(ctx context.Context, in *PutRequest, opts ...grpc.CallOption) (*Item, error)
 	// Get returns a flag.
 	Get(ctx context.Context, in *GetRequest, opts ...grpc.CallOption) (*Item, error)
-	// Delete deletes a flag that no other flag needs. Revert brings it back.
+	// Delete deletes a flag that is not a prerequisite of another flag. Revert restores it.
 	Delete(ctx context.Context, in *DeleteRequest, opts ...grpc.CallOption) (*WriteResponse, error)
 	// List lists flags by key.
 	List(ctx context.Context, in *ListRequest, opts ...grpc.CallOption) (*ListResponse, error)
-	// Kill makes a flag serve its off variant to all callers, until the kill is lifted.
+	// Kill is the kill switch: it makes a flag serve its off variant to all clients until the kill is lifted.
 	Kill(ctx context.Context, in *KillRequest, opts ...grpc.CallOption) (*Item, error)
 	// On makes a boolean flag without targeting serve true. It does not lift a kill.
 	On(ctx context.Context, in *SwitchRequest, opts ...grpc.CallOption) (*Item, error)
@@ -90,23 +90,23 @@ type FlagsClient interface {
 	SegmentHistory(ctx context.Context, in *HistoryRequest, opts ...grpc.CallOption) (*HistoryResponse, error)
 	// RevertSegment is Revert for a segment.
 	RevertSegment(ctx context.Context, in *RevertRequest, opts ...grpc.CallOption) (*Item, error)
-	// Apply writes the flags and segments of a document in flagd's format, all or none.
+	// Apply atomically writes the flags and segments of a document in flagd's format.
 	Apply(ctx context.Context, in *ApplyRequest, opts ...grpc.CallOption) (*WriteResponse, error)
 	// Export returns a flag set as a document that Apply accepts.
 	Export(ctx context.Context, in *ExportRequest, opts ...grpc.CallOption) (*ExportResponse, error)
-	// ExplainAll evaluates the flags of a set, by key. It leaves out the steps.
+	// ExplainAll evaluates the flags of a set in key order. Unlike Explain, it omits the steps.
 	ExplainAll(ctx context.Context, in *ExplainAllRequest, opts ...grpc.CallOption) (*ExplainAllResponse, error)
 	// ListCopies reports which revision of a set each node has, and has sent to its watchers. It needs no leader.
 	ListCopies(ctx context.Context, in *ListCopiesRequest, opts ...grpc.CallOption) (*ListCopiesResponse, error)
 	// SetHistory lists the changes of all flags and segments of a set, newest first.
 	SetHistory(ctx context.Context, in *SetHistoryRequest, opts ...grpc.CallOption) (*HistoryResponse, error)
-	// DeleteSet deletes all flags and segments of a set, in one revision. Revert brings each of them back.
+	// DeleteSet deletes all flags and segments of a set in one revision. Revert can restore each of them.
 	DeleteSet(ctx context.Context, in *DeleteSetRequest, opts ...grpc.CallOption) (*WriteResponse, error)
 	// ListSets lists the sets that have a flag or a segment, by project and environment.
 	ListSets(ctx context.Context, in *ListSetsRequest, opts ...grpc.CallOption) (*ListSetsResponse, error)
-	// SetSplit chooses the percentage split of all environments of a project, including later ones.
+	// SetSplit sets the hashing scheme for percentage splits in all environments of a project, including future ones.
 	SetSplit(ctx context.Context, in *SetSplitRequest, opts ...grpc.CallOption) (*ListSetsResponse, error)
-	// Watch sends a flag set, and then its changes, from the copy of the node. A set that does not exist is empty and has
+	// Watch streams a flag set and then its changes from the node's own copy. A set that does not exist is empty and has
 	// revision 0.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[Update], error)
 }
@@ -401,11 +401,11 @@ type FlagsServer interface {
 	Put(context.Context, *PutRequest) (*Item, error)
 	// Get returns a flag.
 	Get(context.Context, *GetRequest) (*Item, error)
-	// Delete deletes a flag that no other flag needs. Revert brings it back.
+	// Delete deletes a flag that is not a prerequisite of another flag. Revert restores it.
 	Delete(context.Context, *DeleteRequest) (*WriteResponse, error)
 	// List lists flags by key.
 	List(context.Context, *ListRequest) (*ListResponse, error)
-	// Kill makes a flag serve its off variant to all callers, until the kill is lifted.
+	// Kill is the kill switch: it makes a flag serve its off variant to all clients until the kill is lifted.
 	Kill(context.Context, *KillRequest) (*Item, error)
 	// On makes a boolean flag without targeting serve true. It does not lift a kill.
 	On(context.Context, *SwitchRequest) (*Item, error)
@@ -431,23 +431,23 @@ type FlagsServer interface {
 	SegmentHistory(context.Context, *HistoryRequest) (*HistoryResponse, error)
 	// RevertSegment is Revert for a segment.
 	RevertSegment(context.Context, *RevertRequest) (*Item, error)
-	// Apply writes the flags and segments of a document in flagd's format, all or none.
+	// Apply atomically writes the flags and segments of a document in flagd's format.
 	Apply(context.Context, *ApplyRequest) (*WriteResponse, error)
 	// Export returns a flag set as a document that Apply accepts.
 	Export(context.Context, *ExportRequest) (*ExportResponse, error)
-	// ExplainAll evaluates the flags of a set, by key. It leaves out the steps.
+	// ExplainAll evaluates the flags of a set in key order. Unlike Explain, it omits the steps.
 	ExplainAll(context.Context, *ExplainAllRequest) (*ExplainAllResponse, error)
 	// ListCopies reports which revision of a set each node has, and has sent to its watchers. It needs no leader.
 	ListCopies(context.Context, *ListCopiesRequest) (*ListCopiesResponse, error)
 	// SetHistory lists the changes of all flags and segments of a set, newest first.
 	SetHistory(context.Context, *SetHistoryRequest) (*HistoryResponse, error)
-	// DeleteSet deletes all flags and segments of a set, in one revision. Revert brings each of them back.
+	// DeleteSet deletes all flags and segments of a set in one revision. Revert can restore each of them.
 	DeleteSet(context.Context, *DeleteSetRequest) (*WriteResponse, error)
 	// ListSets lists the sets that have a flag or a segment, by project and environment.
 	ListSets(context.Context, *ListSetsRequest) (*ListSetsResponse, error)
-	// SetSplit chooses the percentage split of all environments of a project, including later ones.
+	// SetSplit sets the hashing scheme for percentage splits in all environments of a project, including future ones.
 	SetSplit(context.Context, *SetSplitRequest) (*ListSetsResponse, error)
-	// Watch sends a flag set, and then its changes, from the copy of the node. A set that does not exist is empty and has
+	// Watch streams a flag set and then its changes from the node's own copy. A set that does not exist is empty and has
 	// revision 0.
 	Watch(*WatchRequest, grpc.ServerStreamingServer[Update]) error
 	mustEmbedUnimplementedFlagsServer()

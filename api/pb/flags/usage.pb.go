@@ -124,7 +124,7 @@ func (x *UsageReport) GetServed() []*Served {
 type Served struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Key   string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// Empty if the caller used its own default.
+	// Empty if the client used its own default.
 	Variant       string `protobuf:"bytes,2,opt,name=variant,proto3" json:"variant,omitempty"`
 	Count         uint64 `protobuf:"varint,3,opt,name=count,proto3" json:"count,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -251,7 +251,7 @@ func (x *UsageRequest) GetDays() uint32 {
 	return 0
 }
 
-// Usage has counts that are whole numbers. They are doubles so that JSON has numbers beyond 32 bits.
+// Usage has the evaluation counts of a flag. They are whole numbers, typed as doubles because JSON encodes 64-bit integers as strings.
 type Usage struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Variants      []*VariantUsage        `protobuf:"bytes,1,rep,name=variants,proto3" json:"variants,omitempty"`
@@ -298,7 +298,7 @@ func (x *Usage) GetVariants() []*VariantUsage {
 
 type VariantUsage struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Empty if callers used their own default.
+	// Empty if clients used their own default.
 	Variant        string                 `protobuf:"bytes,1,opt,name=variant,proto3" json:"variant,omitempty"`
 	Count          float64                `protobuf:"fixed64,2,opt,name=count,proto3" json:"count,omitempty"`
 	LastReportedAt *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=last_reported_at,json=lastReportedAt,proto3" json:"last_reported_at,omitempty"`
@@ -563,7 +563,7 @@ type StaleFlag struct {
 	Key   string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// unused or one_variant.
 	Reason string `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
-	// For one_variant: the variant, or empty if callers used their own default.
+	// For one_variant: the variant, or empty if clients used their own default.
 	Variant        string                 `protobuf:"bytes,3,opt,name=variant,proto3" json:"variant,omitempty"`
 	LastReportedAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=last_reported_at,json=lastReportedAt,proto3" json:"last_reported_at,omitempty"`
 	Owners         []string               `protobuf:"bytes,5,rep,name=owners,proto3" json:"owners,omitempty"`
@@ -719,7 +719,7 @@ type StartExperimentRequest struct {
 	Key     string                 `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
 	// The variant with which the others are compared.
 	Control string `protobuf:"bytes,4,opt,name=control,proto3" json:"control,omitempty"`
-	// 1 to 32 names of goals. Changing them needs a restart.
+	// The names of 1 to 32 goals. Changing them requires restart.
 	Metrics []string `protobuf:"bytes,5,rep,name=metrics,proto3" json:"metrics,omitempty"`
 	// Discards all exposures and conversions.
 	Restart       bool `protobuf:"varint,6,opt,name=restart,proto3" json:"restart,omitempty"`
@@ -1142,7 +1142,7 @@ func (x *ConvertRequest) GetMetric() string {
 
 type Recorded struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// False for a repetition, for a conversion without an exposure, for an exposure while the flag is killed or disabled,
+	// False for a duplicate, for a conversion without an exposure, for an exposure while the flag is killed or disabled,
 	// and while the experiment is stopped.
 	Counted       bool `protobuf:"varint,1,opt,name=counted,proto3" json:"counted,omitempty"`
 	unknownFields protoimpl.UnknownFields

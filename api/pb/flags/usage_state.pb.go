@@ -141,7 +141,7 @@ type UsageQuery struct {
 	Project string                 `protobuf:"bytes,1,opt,name=project,proto3" json:"project,omitempty"`
 	Env     string                 `protobuf:"bytes,2,opt,name=env,proto3" json:"env,omitempty"`
 	Keys    []string               `protobuf:"bytes,3,rep,name=keys,proto3" json:"keys,omitempty"`
-	// Asks for the last two variants only, without days.
+	// Requests only the two most recently reported variants, without daily counts.
 	Brief         bool `protobuf:"varint,4,opt,name=brief,proto3" json:"brief,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -261,7 +261,7 @@ func (x *UsageRows) GetNowMs() int64 {
 type StoredExperiment struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
 	Experiment *Experiment            `protobuf:"bytes,1,opt,name=experiment,proto3" json:"experiment,omitempty"`
-	// A random id for the rows in shards. A restart changes it.
+	// The random ID of the current run, which keys the experiment's rows in shards. A restart changes it.
 	Run uint64 `protobuf:"fixed64,2,opt,name=run,proto3" json:"run,omitempty"`
 	// Shards may have dropped the run.
 	Discarded bool `protobuf:"varint,3,opt,name=discarded,proto3" json:"discarded,omitempty"`
@@ -520,7 +520,7 @@ type UnitRow struct {
 	// A bit for each metric.
 	Converted uint32 `protobuf:"varint,2,opt,name=converted,proto3" json:"converted,omitempty"`
 	Crossed   bool   `protobuf:"varint,3,opt,name=crossed,proto3" json:"crossed,omitempty"`
-	// A unit has what it needs to move to another shard.
+	// These fields make the row self-contained, so that it can move to another shard.
 	Slot          *uint32 `protobuf:"varint,4,opt,name=slot,proto3,oneof" json:"slot,omitempty"`
 	Variant       *string `protobuf:"bytes,5,opt,name=variant,proto3,oneof" json:"variant,omitempty"`
 	unknownFields protoimpl.UnknownFields

@@ -252,9 +252,9 @@ type Webhook struct {
 	Backlog uint32 `protobuf:"varint,4,opt,name=backlog,proto3" json:"backlog,omitempty"`
 	// Why deliveries began to fail. Empty after a success.
 	Error string `protobuf:"bytes,5,opt,name=error,proto3" json:"error,omitempty"`
-	// The principal that last put it, such as key:ops.
+	// The principal that last put the webhook, such as key:ops.
 	Author string `protobuf:"bytes,6,opt,name=author,proto3" json:"author,omitempty"`
-	// Nothing is sent, because the key of its author was revoked. Put it again to resume.
+	// Delivery is paused because the author's key was revoked. Put the webhook again to resume.
 	Paused        bool `protobuf:"varint,7,opt,name=paused,proto3" json:"paused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -533,7 +533,7 @@ func (x *ChangedFlags) GetMore() bool {
 // StoredWebhook is a record in the catalog. It is not part of the API.
 type StoredWebhook struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Random. It tells a webhook from a deleted one of the same name.
+	// A random ID, which distinguishes a webhook from a deleted one with the same name.
 	Id            uint64             `protobuf:"fixed64,1,opt,name=id,proto3" json:"id,omitempty"`
 	Project       string             `protobuf:"bytes,2,opt,name=project,proto3" json:"project,omitempty"`
 	Webhook       *Webhook           `protobuf:"bytes,3,opt,name=webhook,proto3" json:"webhook,omitempty"`

@@ -28,9 +28,9 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// FlagWebhooks manages the services that are told about changes of flags and segments.
+// FlagWebhooks manages the webhooks that are notified of changes to flags and segments.
 type FlagWebhooksClient interface {
-	// PutWebhook creates or replaces a webhook. A new one gets the changes from now on.
+	// PutWebhook creates or replaces a webhook. A new webhook receives only changes that are made after its creation.
 	PutWebhook(ctx context.Context, in *PutWebhookRequest, opts ...grpc.CallOption) (*PutWebhookResponse, error)
 	// ListWebhooks lists the webhooks of a project by name.
 	ListWebhooks(ctx context.Context, in *ListWebhooksRequest, opts ...grpc.CallOption) (*ListWebhooksResponse, error)
@@ -80,9 +80,9 @@ func (c *flagWebhooksClient) DeleteWebhook(ctx context.Context, in *DeleteWebhoo
 // All implementations must embed UnimplementedFlagWebhooksServer
 // for forward compatibility.
 //
-// FlagWebhooks manages the services that are told about changes of flags and segments.
+// FlagWebhooks manages the webhooks that are notified of changes to flags and segments.
 type FlagWebhooksServer interface {
-	// PutWebhook creates or replaces a webhook. A new one gets the changes from now on.
+	// PutWebhook creates or replaces a webhook. A new webhook receives only changes that are made after its creation.
 	PutWebhook(context.Context, *PutWebhookRequest) (*PutWebhookResponse, error)
 	// ListWebhooks lists the webhooks of a project by name.
 	ListWebhooks(context.Context, *ListWebhooksRequest) (*ListWebhooksResponse, error)

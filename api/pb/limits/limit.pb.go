@@ -29,9 +29,9 @@ type OnUnavailable int32
 
 const (
 	OnUnavailable_ON_UNAVAILABLE_UNSPECIFIED OnUnavailable = 0
-	// Allow all requests.
+	// Allow all requests (fail open).
 	OnUnavailable_ON_UNAVAILABLE_ALLOW OnUnavailable = 1
-	// Deny all requests.
+	// Deny all requests (fail closed).
 	OnUnavailable_ON_UNAVAILABLE_DENY OnUnavailable = 2
 	// Apply the last known rate locally.
 	OnUnavailable_ON_UNAVAILABLE_LOCAL OnUnavailable = 3
@@ -309,8 +309,8 @@ type LimitState struct {
 	CurrentUsage uint32 `protobuf:"varint,11,opt,name=current_usage,json=currentUsage,proto3" json:"current_usage,omitempty"`
 	// minute, hour, day, week, month or year, if windows follow the calendar in the policy's time zone.
 	Calendar string `protobuf:"bytes,12,opt,name=calendar,proto3" json:"calendar,omitempty"`
-	// Whether limit is the number of requests at the same time. Each holds its slot until it is released, at most for the
-	// length of the window.
+	// Whether limit is a number of concurrent requests. Each request holds a slot until it is released or the window has
+	// passed.
 	Concurrency   bool `protobuf:"varint,13,opt,name=concurrency,proto3" json:"concurrency,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -667,12 +667,12 @@ type LimitTopResponse struct {
 	TotalDenied float64 `protobuf:"fixed64,3,opt,name=total_denied,json=totalDenied,proto3" json:"total_denied,omitempty"`
 	// The same for shadow policies.
 	TotalShadowDenied float64 `protobuf:"fixed64,4,opt,name=total_shadow_denied,json=totalShadowDenied,proto3" json:"total_shadow_denied,omitempty"`
-	// The counts of a client are never too high, and together at most this much too low. A client that is on no page has
-	// at most this many denials. 0 means that the list is exact.
+	// Error bound. A client's counts are never too high, and their sum is at most this much too low. A client that is not
+	// listed has at most this many denials. 0 means that the list is exact.
 	MaxError float64 `protobuf:"fixed64,5,opt,name=max_error,json=maxError,proto3" json:"max_error,omitempty"`
 	// Start of the first minute that is included.
 	Since *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=since,proto3" json:"since,omitempty"`
-	// Names of the nodes that did not answer. Their denials are in none of the numbers.
+	// Names of the nodes that did not respond. Their denials are not included in any count.
 	MissingNodes  []string `protobuf:"bytes,7,rep,name=missing_nodes,json=missingNodes,proto3" json:"missing_nodes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1502,7 +1502,7 @@ func (x *ReleaseResponse) GetReleased() bool {
 	return false
 }
 
-// LeaseRequest leases tokens, from which an SDK then decides on requests by itself. SDKs send it in frames.
+// LeaseRequest leases tokens, from which an SDK then decides on requests locally. It is only sent in frames.
 type LeaseRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The requests for which the tokens are used. The weight is ignored.
@@ -1632,8 +1632,8 @@ type LeaseResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Number of tokens leased, at most the number wanted. If it is 0 and leasable is true, requests are denied for now.
 	Granted uint32 `protobuf:"varint,1,opt,name=granted,proto3" json:"granted,omitempty"`
-	// Duration of the lease in milliseconds, counted from when the request was sent. So the holder stops before the shard
-	// does.
+	// Duration of the lease in milliseconds, measured from when the request was sent, so that the holder stops using the lease
+	// before the shard expires it.
 	ValidMs uint32 `protobuf:"varint,2,opt,name=valid_ms,json=validMs,proto3" json:"valid_ms,omitempty"`
 	// False if the limits cannot be leased, because they are in several shards or limit concurrency. Use Check then.
 	Leasable bool `protobuf:"varint,3,opt,name=leasable,proto3" json:"leasable,omitempty"`

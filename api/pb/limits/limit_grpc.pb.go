@@ -36,7 +36,7 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
 // Limits decides whether requests are allowed. When a call returns, its effect is stored on a majority of the shard's
-// nodes and visible everywhere. Retries have no further effect if they have the same idempotency-key header.
+// nodes and visible everywhere. A request with an idempotency-key header is idempotent.
 type LimitsClient interface {
 	// Check takes weight tokens from every limit that applies to the request, or from none.
 	Check(ctx context.Context, in *CheckRequest, opts ...grpc.CallOption) (*CheckResponse, error)
@@ -46,7 +46,7 @@ type LimitsClient interface {
 	Status(ctx context.Context, in *LimitStatusRequest, opts ...grpc.CallOption) (*LimitStatusResponse, error)
 	// Top lists the clients that were denied most often in the last minutes, in the whole cluster.
 	//
-	// The counts are in the memory of the nodes. A node loses its share when it restarts.
+	// The counts are in the memory of the nodes. A node loses its counts when it restarts.
 	Top(ctx context.Context, in *LimitTopRequest, opts ...grpc.CallOption) (*LimitTopResponse, error)
 	// Reset restores the full quota of all limits that apply and ends their reservations. Leased tokens stay in use.
 	Reset(ctx context.Context, in *LimitResetRequest, opts ...grpc.CallOption) (*LimitResetResponse, error)
@@ -180,7 +180,7 @@ func (c *limitsClient) Release(ctx context.Context, in *ReleaseRequest, opts ...
 // for forward compatibility.
 //
 // Limits decides whether requests are allowed. When a call returns, its effect is stored on a majority of the shard's
-// nodes and visible everywhere. Retries have no further effect if they have the same idempotency-key header.
+// nodes and visible everywhere. A request with an idempotency-key header is idempotent.
 type LimitsServer interface {
 	// Check takes weight tokens from every limit that applies to the request, or from none.
 	Check(context.Context, *CheckRequest) (*CheckResponse, error)
@@ -190,7 +190,7 @@ type LimitsServer interface {
 	Status(context.Context, *LimitStatusRequest) (*LimitStatusResponse, error)
 	// Top lists the clients that were denied most often in the last minutes, in the whole cluster.
 	//
-	// The counts are in the memory of the nodes. A node loses its share when it restarts.
+	// The counts are in the memory of the nodes. A node loses its counts when it restarts.
 	Top(context.Context, *LimitTopRequest) (*LimitTopResponse, error)
 	// Reset restores the full quota of all limits that apply and ends their reservations. Leased tokens stay in use.
 	Reset(context.Context, *LimitResetRequest) (*LimitResetResponse, error)

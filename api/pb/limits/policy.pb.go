@@ -31,7 +31,7 @@ type Policy struct {
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	// token_bucket, sliding_window, sliding_log, fixed_window, leaky_bucket or concurrency.
 	Algorithm string `protobuf:"bytes,3,opt,name=algorithm,proto3" json:"algorithm,omitempty"`
-	// Tokens per window, 1 to 1,000,000,000. For concurrency, the number of requests at the same time. The maximum is
+	// Tokens per window, 1 to 1,000,000,000. For concurrency, the number of concurrent requests. The maximum is
 	// 10,000 for sliding_log and concurrency.
 	//
 	// For token_bucket and leaky_bucket, the larger of rate_limit and burst_capacity, multiplied by time_window, must be
@@ -43,16 +43,16 @@ type Policy struct {
 	// Tokens that can be taken at once. Only for token_bucket, where the default is rate_limit, and leaky_bucket, where
 	// it is 1.
 	BurstCapacity uint32 `protobuf:"varint,6,opt,name=burst_capacity,json=burstCapacity,proto3" json:"burst_capacity,omitempty"`
-	// Whether the policy is used.
+	// Whether the policy is enabled.
 	Active bool `protobuf:"varint,7,opt,name=active,proto3" json:"active,omitempty"`
-	// Only count and report, never deny.
+	// Shadow mode: count and report requests, but never deny them.
 	Shadow bool `protobuf:"varint,8,opt,name=shadow,proto3" json:"shadow,omitempty"`
-	// Percentage of clients to which the policy applies, 0 to 100. They are chosen by a hash, so a client stays in or
-	// out. If the scope has no client, the percentage refers to the first field of the scope.
+	// Percentage of clients to which the policy applies, 0 to 100. Clients are selected by a hash, so the selection is stable.
+	// If the scope does not include the client, the percentage refers to the first field of the scope.
 	RolloutPercent uint32 `protobuf:"varint,9,opt,name=rollout_percent,json=rolloutPercent,proto3" json:"rollout_percent,omitempty"`
 	// If several policies with the same scope match, those with the highest priority apply, and among these the ones with
 	// the most specific resource. If several are left, all of them apply, with one exception: if the client is assigned to
-	// a policy that is not assigned to "*", only policies with an assignment of its own apply. Shadow policies are selected
+	// a policy that is not assigned to "*", only the client's own assignments apply. Shadow policies are selected
 	// separately, so they do not replace others.
 	Priority int32 `protobuf:"varint,10,opt,name=priority,proto3" json:"priority,omitempty"`
 	// What is counted: client, api_key, ip, region or resource, or several joined with +, such as client+resource.
@@ -448,7 +448,7 @@ func (x *GetPolicyRequest) GetPolicyId() string {
 	return ""
 }
 
-// ListPoliciesRequest asks for a page of policies. Filters apply to that page, so it can be empty although more follow.
+// ListPoliciesRequest requests a page of policies. Filters apply per page, so a page can be empty even if more follow.
 type ListPoliciesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Only policies whose name contains this text.
@@ -1101,7 +1101,7 @@ func (x *UnassignClientsResponse) GetUnassigned() uint32 {
 	return 0
 }
 
-// ListClientsRequest asks for a page of assignments. Filters apply to that page, so it can be empty although more follow.
+// ListClientsRequest requests a page of assignments. Filters apply per page, so a page can be empty even if more follow.
 type ListClientsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Only clients whose id contains this text.
@@ -1403,7 +1403,7 @@ func (x *PolicyHistoryRequest) GetPolicyId() string {
 type PolicyChange struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	At    *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=at,proto3" json:"at,omitempty"`
-	// Who made the change: the holdfast-actor header and the address of the caller.
+	// Who made the change: the holdfast-actor header and the address of the client.
 	Actor string `protobuf:"bytes,2,opt,name=actor,proto3" json:"actor,omitempty"`
 	// create, update, delete, assign or unassign; for Envoy domains import or delete.
 	Action   string `protobuf:"bytes,3,opt,name=action,proto3" json:"action,omitempty"`
@@ -1594,7 +1594,7 @@ func (x *ApplyPoliciesRequest) GetPrune() bool {
 	return false
 }
 
-// PolicySpec has the fields of CreatePolicyRequest, with the same defaults. A policy is recognized by its name.
+// PolicySpec has the fields of CreatePolicyRequest, with the same defaults. A policy is identified by its name.
 type PolicySpec struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Name           string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`

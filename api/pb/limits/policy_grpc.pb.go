@@ -61,7 +61,7 @@ type PoliciesClient interface {
 	PolicyHistory(ctx context.Context, in *PolicyHistoryRequest, opts ...grpc.CallOption) (*PolicyHistoryResponse, error)
 	// ApplyPolicies creates and changes policies and assignments so that they match the request.
 	//
-	// It checks the whole request before it changes anything. Repeating the request changes nothing.
+	// It validates the whole request before it changes anything, and it is idempotent.
 	ApplyPolicies(ctx context.Context, in *ApplyPoliciesRequest, opts ...grpc.CallOption) (*ApplyPoliciesResponse, error)
 	// ImportEnvoy imports a domain from a YAML file in the format of Envoy's rate limit service.
 	//
@@ -238,7 +238,7 @@ type PoliciesServer interface {
 	PolicyHistory(context.Context, *PolicyHistoryRequest) (*PolicyHistoryResponse, error)
 	// ApplyPolicies creates and changes policies and assignments so that they match the request.
 	//
-	// It checks the whole request before it changes anything. Repeating the request changes nothing.
+	// It validates the whole request before it changes anything, and it is idempotent.
 	ApplyPolicies(context.Context, *ApplyPoliciesRequest) (*ApplyPoliciesResponse, error)
 	// ImportEnvoy imports a domain from a YAML file in the format of Envoy's rate limit service.
 	//

@@ -4,7 +4,8 @@
 // 	protoc        v3.21.12
 // source: holdfast/links/v1/clicks.proto
 
-// This file has the commands, queries and rows for clicks. Clients never see them. Hours are counted from 1970 in UTC.
+// This file defines the commands, queries and rows for click statistics. Clients never see them. Hours are counted from
+// the Unix epoch.
 
 package links
 
@@ -191,7 +192,7 @@ type Visit struct {
 	Bot    bool                   `protobuf:"varint,3,opt,name=bot,proto3" json:"bot,omitempty"`
 	// Country, device, browser, system, referrer and language. Unknown values are empty.
 	Values []string `protobuf:"bytes,4,rep,name=values,proto3" json:"values,omitempty"`
-	// See Sketch.
+	// The visitors, in the format of Sketch.marks.
 	Marks         []uint32 `protobuf:"varint,5,rep,packed,name=marks,proto3" json:"marks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -262,11 +263,11 @@ func (x *Visit) GetMarks() []uint32 {
 	return nil
 }
 
-// Period is the row with the clicks of a link in an hour, in a day, or in all time.
+// Period is the row that holds a link's clicks for one hour, one day, or all time.
 type Period struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	FirstHour uint32                 `protobuf:"varint,1,opt,name=first_hour,json=firstHour,proto3" json:"first_hour,omitempty"`
-	// 1, 24, or 0 for all time.
+	// The length of the period: 1, 24, or 0 for all time.
 	Hours         uint32 `protobuf:"varint,2,opt,name=hours,proto3" json:"hours,omitempty"`
 	People        *Tally `protobuf:"bytes,3,opt,name=people,proto3" json:"people,omitempty"`
 	Bots          *Tally `protobuf:"bytes,4,opt,name=bots,proto3" json:"bots,omitempty"`
@@ -397,9 +398,9 @@ type Breakdown struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Sorted.
 	Values []string `protobuf:"bytes,1,rep,name=values,proto3" json:"values,omitempty"`
-	// For each value.
+	// The number of clicks for each element of values.
 	Clicks []uint32 `protobuf:"varint,2,rep,packed,name=clicks,proto3" json:"clicks,omitempty"`
-	// The clicks of values that did not fit.
+	// The clicks for values beyond the cardinality limit.
 	Other         uint32 `protobuf:"varint,3,opt,name=other,proto3" json:"other,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -459,7 +460,7 @@ func (x *Breakdown) GetOther() uint32 {
 // Sketch is a HyperLogLog with 16,384 registers. At most one field is set.
 type Sketch struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The registers that are not 0, as 16 * index + value, sorted.
+	// The sparse encoding: the nonzero registers, each as 16 * index + value, sorted.
 	Marks         []uint32 `protobuf:"varint,1,rep,packed,name=marks,proto3" json:"marks,omitempty"`
 	Registers     []byte   `protobuf:"bytes,2,opt,name=registers,proto3" json:"registers,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -516,7 +517,7 @@ type PeriodsQuery struct {
 	Ref      *Ref                   `protobuf:"bytes,1,opt,name=ref,proto3" json:"ref,omitempty"`
 	FromHour uint32                 `protobuf:"varint,2,opt,name=from_hour,json=fromHour,proto3" json:"from_hour,omitempty"`
 	ToHour   uint32                 `protobuf:"varint,3,opt,name=to_hour,json=toHour,proto3" json:"to_hour,omitempty"`
-	// Asks for hours in place of days where they are still kept.
+	// Requests hourly instead of daily periods, where they are still retained.
 	Hourly        bool `protobuf:"varint,4,opt,name=hourly,proto3" json:"hourly,omitempty"`
 	AllTime       bool `protobuf:"varint,5,opt,name=all_time,json=allTime,proto3" json:"all_time,omitempty"`
 	unknownFields protoimpl.UnknownFields

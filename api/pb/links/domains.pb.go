@@ -158,7 +158,7 @@ func (x *Domain) GetMaxAliasLength() uint32 {
 	return 0
 }
 
-// An empty text or 0 restores the default of a field.
+// An empty string or 0 restores the default of a field.
 type DomainRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A host name without a port.
@@ -166,7 +166,7 @@ type DomainRequest struct {
 	// Makes this the name of the default domain, which has the links that were created without a domain. It can only be
 	// set when the domain is added.
 	Default bool `protobuf:"varint,2,opt,name=default,proto3" json:"default,omitempty"`
-	// What short URLs begin with. The default is https:// and the name.
+	// The prefix of short URLs. The default is https:// followed by the name.
 	BaseUrl *string `protobuf:"bytes,3,opt,name=base_url,json=baseUrl,proto3,oneof" json:"base_url,omitempty"`
 	// Where visitors of / are sent. By default, they are treated like visitors of an unknown code.
 	RootUrl *string `protobuf:"bytes,4,opt,name=root_url,json=rootUrl,proto3,oneof" json:"root_url,omitempty"`
@@ -322,7 +322,7 @@ func (x *DomainName) GetName() string {
 
 type ListDomainsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Part of the name.
+	// A substring of the name.
 	Text string `protobuf:"bytes,1,opt,name=text,proto3" json:"text,omitempty"`
 	// 1 to 1,000. The default is 100.
 	PageSize      uint32 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`

@@ -34,7 +34,7 @@ const (
 //
 // Domains manages the domains of short links. Each domain has its own short codes.
 type DomainsClient interface {
-	// AddDomain adds a domain that can be used at once. It is for administrators, and replaces an unverified claim.
+	// AddDomain adds a domain that is usable immediately, replacing any unverified claim. It is for administrators.
 	AddDomain(ctx context.Context, in *DomainRequest, opts ...grpc.CallOption) (*Domain, error)
 	// ClaimDomain adds a domain that can be used after VerifyDomain.
 	ClaimDomain(ctx context.Context, in *DomainName, opts ...grpc.CallOption) (*Domain, error)
@@ -134,7 +134,7 @@ func (c *domainsClient) DeleteDomain(ctx context.Context, in *DomainName, opts .
 //
 // Domains manages the domains of short links. Each domain has its own short codes.
 type DomainsServer interface {
-	// AddDomain adds a domain that can be used at once. It is for administrators, and replaces an unverified claim.
+	// AddDomain adds a domain that is usable immediately, replacing any unverified claim. It is for administrators.
 	AddDomain(context.Context, *DomainRequest) (*Domain, error)
 	// ClaimDomain adds a domain that can be used after VerifyDomain.
 	ClaimDomain(context.Context, *DomainName) (*Domain, error)

@@ -27,7 +27,7 @@ const (
 type Link struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	ShortCode string                 `protobuf:"bytes,1,opt,name=short_code,json=shortCode,proto3" json:"short_code,omitempty"`
-	// The target, in the form that the WHATWG URL Standard gives it.
+	// The target, normalized according to the WHATWG URL Standard.
 	LongUrl   string                 `protobuf:"bytes,2,opt,name=long_url,json=longUrl,proto3" json:"long_url,omitempty"`
 	CreatedAt *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
 	UpdatedAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=updated_at,json=updatedAt,proto3" json:"updated_at,omitempty"`
@@ -35,8 +35,8 @@ type Link struct {
 	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
 	// Whether expires_at or max_clicks is reached.
 	Expired bool `protobuf:"varint,6,opt,name=expired,proto3" json:"expired,omitempty"`
-	// The address to share. While the default domain has no name, its links have the host of the proxy that passed on
-	// the REST request, or else the HTTP address of the first node.
+	// The URL to share. While the default domain has no name, its links use the host of the proxy that forwarded the REST
+	// request, or else the HTTP address of the first node.
 	ShortUrl string `protobuf:"bytes,7,opt,name=short_url,json=shortUrl,proto3" json:"short_url,omitempty"`
 	// Empty for the default domain while it has no name.
 	Domain string   `protobuf:"bytes,8,opt,name=domain,proto3" json:"domain,omitempty"`
@@ -59,8 +59,8 @@ type Link struct {
 	TakedownReason string `protobuf:"bytes,20,opt,name=takedown_reason,json=takedownReason,proto3" json:"takedown_reason,omitempty"`
 	// Never present in responses.
 	Private *Private `protobuf:"bytes,21,opt,name=private,proto3,oneof" json:"private,omitempty"`
-	// Why visitors are refused although the link is active: one of its targets is on the block list, or leads back to the
-	// service. Empty if they are not.
+	// Why visitors are rejected although the link is active: one of its targets is on the block list, or leads back to the
+	// service. Empty if the link is not blocked.
 	Blocked       string `protobuf:"bytes,22,opt,name=blocked,proto3" json:"blocked,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -250,8 +250,9 @@ func (x *Link) GetBlocked() string {
 	return ""
 }
 
-// Rule sends visitors to another target if they meet all of its conditions. It needs at least one. The first rule that
-// matches applies. Of the matching rules with a language, only those for the language that the visitor prefers count.
+// Rule sends visitors to another target if they meet all of its conditions, of which it needs at least one. The first
+// matching rule applies. Among matching rules with a language, only those for the visitor's most preferred language
+// count.
 type Rule struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// ios, android, mobile (all phones and tablets) or desktop.
@@ -323,7 +324,8 @@ func (x *Rule) GetLongUrl() string {
 	return ""
 }
 
-// UTM has parameters that are added to the target as utm_source and so on. They replace those of the same name.
+// UTM holds parameters that are added to the target as utm_source and so on. They replace the target's parameters of the
+// same name.
 type UTM struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Source        string                 `protobuf:"bytes,1,opt,name=source,proto3" json:"source,omitempty"`
@@ -407,18 +409,18 @@ type Private struct {
 	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	// The code with which the link was created, if it was renamed.
 	FirstCode string `protobuf:"bytes,2,opt,name=first_code,json=firstCode,proto3" json:"first_code,omitempty"`
-	// Grows with each rename that is committed or aborted.
+	// The fencing token for renames. It is incremented by each rename that commits or is aborted.
 	Epoch        uint32 `protobuf:"varint,3,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	PasswordHash string `protobuf:"bytes,4,opt,name=password_hash,json=passwordHash,proto3" json:"password_hash,omitempty"`
 	// long_url is inherited and may not be canonical.
 	RawUrl bool `protobuf:"varint,5,opt,name=raw_url,json=rawUrl,proto3" json:"raw_url,omitempty"`
-	// If this is set, the row is not a link and has no other field.
+	// If this is set, the row is a pointer instead of a link, and has no other field.
 	Pointer *Pointer `protobuf:"bytes,6,opt,name=pointer,proto3" json:"pointer,omitempty"`
-	// An encoded Visits with the clicks that are not in the link's periods yet.
+	// An encoded Visits with the clicks that have not been rolled up into the link's periods yet.
 	RecentVisits []byte `protobuf:"bytes,7,opt,name=recent_visits,json=recentVisits,proto3" json:"recent_visits,omitempty"`
-	// A sweep is scheduled that moves recent_visits to the periods.
+	// Whether a sweep is scheduled that rolls up recent_visits.
 	FoldScheduled bool `protobuf:"varint,8,opt,name=fold_scheduled,json=foldScheduled,proto3" json:"fold_scheduled,omitempty"`
-	// The number under which the periods are stored, or 0 if there are none. It is never used again.
+	// The id under which the periods are stored, or 0 if there are none. Ids are never reused.
 	StatsId       uint64 `protobuf:"varint,9,opt,name=stats_id,json=statsId,proto3" json:"stats_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -662,8 +664,8 @@ type CreateRequest struct {
 	// Adds the query of the short URL to the target.
 	ForwardQuery bool `protobuf:"varint,13,opt,name=forward_query,json=forwardQuery,proto3" json:"forward_query,omitempty"`
 	Utm          *UTM `protobuf:"bytes,14,opt,name=utm,proto3" json:"utm,omitempty"`
-	// Returns the owner's existing link if it differs at most in title and tags. Links with a password or max_clicks are
-	// never reused.
+	// Returns the owner's existing link if it is identical apart from title and tags. Links with a password or max_clicks
+	// are never reused.
 	Reuse bool `protobuf:"varint,15,opt,name=reuse,proto3" json:"reuse,omitempty"`
 	// The length of a random code, 2 to 20. The default is a setting of the domain, usually 7.
 	CodeLength uint32 `protobuf:"varint,16,opt,name=code_length,json=codeLength,proto3" json:"code_length,omitempty"`
@@ -831,7 +833,7 @@ func (x *CreateRequest) GetUnreadable() string {
 	return ""
 }
 
-// Imported is the past of an imported link. All fields are optional.
+// Imported carries over the history of an imported link. All fields are optional.
 type Imported struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	CreatedAt *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
@@ -1336,7 +1338,7 @@ type UpdateRequest struct {
 	ForwardQuery *bool   `protobuf:"varint,15,opt,name=forward_query,json=forwardQuery,proto3,oneof" json:"forward_query,omitempty"`
 	Utm          *UTM    `protobuf:"bytes,16,opt,name=utm,proto3" json:"utm,omitempty"`
 	// The fields to remove: expires_at, max_clicks, password, rules, tags, title, user_id, utm. Over REST, setting a field
-	// to null does the same.
+	// to null has the same effect.
 	Clear         []string `protobuf:"bytes,17,rep,name=clear,proto3" json:"clear,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1497,7 +1499,7 @@ type TakeDownRequest struct {
 	Domain    string                 `protobuf:"bytes,2,opt,name=domain,proto3" json:"domain,omitempty"`
 	// Visitors do not see it.
 	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
-	// Ends the takedown.
+	// Lifts the takedown.
 	Lift          bool `protobuf:"varint,4,opt,name=lift,proto3" json:"lift,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1656,8 +1658,8 @@ type SearchRequest struct {
 	Tag []string `protobuf:"bytes,2,rep,name=tag,proto3" json:"tag,omitempty"`
 	// By default, links of all domains are listed.
 	Domain string `protobuf:"bytes,3,opt,name=domain,proto3" json:"domain,omitempty"`
-	// Part of the short code, a target, the title or a tag; or a short URL, or its domain. Case is ignored in parts.
-	// At most 128 bytes, unless it is a URL.
+	// A case-insensitive substring of the short code, a target, the title or a tag; or a short URL, or its domain. At most
+	// 128 bytes, unless it is a URL.
 	Text string `protobuf:"bytes,4,opt,name=text,proto3" json:"text,omitempty"`
 	// Inclusive.
 	CreatedAfter *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=created_after,json=createdAfter,proto3" json:"created_after,omitempty"`
@@ -1819,7 +1821,7 @@ func (x *SearchResponse) GetTotal() uint32 {
 	return 0
 }
 
-// Summary adds up the clicks of all time.
+// Summary holds all-time click totals.
 type Summary struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Links  uint32                 `protobuf:"varint,1,opt,name=links,proto3" json:"links,omitempty"`
@@ -1828,7 +1830,7 @@ type Summary struct {
 	MostVisited []*VisitedLink `protobuf:"bytes,3,rep,name=most_visited,json=mostVisited,proto3" json:"most_visited,omitempty"`
 	Tags        []*Sum         `protobuf:"bytes,4,rep,name=tags,proto3" json:"tags,omitempty"`
 	Domains     []*Sum         `protobuf:"bytes,5,rep,name=domains,proto3" json:"domains,omitempty"`
-	// If this is not empty, the summary covers only a part of the links. Add up the pages for all of them.
+	// If this is not empty, the summary covers only some of the links. Sum all pages to get the totals.
 	NextPageToken string `protobuf:"bytes,6,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1982,7 +1984,7 @@ func (x *VisitedLink) GetClicks() uint32 {
 	return 0
 }
 
-// Sum is about the links of one tag or domain.
+// Sum holds the totals for the links of one tag or domain.
 type Sum struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`

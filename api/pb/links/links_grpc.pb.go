@@ -38,22 +38,22 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Links manages short links. GET /{short_code} on any node redirects to the long URL. In requests for one link, an
-// empty domain means the default domain. A change returns when it applies on all live nodes.
+// Links manages short links. GET /{short_code} on any node redirects to the long URL. In requests for one link, an empty
+// domain means the default domain. A change returns once it has taken effect on all live nodes.
 type LinksClient interface {
 	// Create creates a short link.
 	Create(ctx context.Context, in *CreateRequest, opts ...grpc.CallOption) (*Link, error)
-	// CreateBatch creates up to 10,000 links. Each succeeds or fails by itself.
+	// CreateBatch creates up to 10,000 links. Each link succeeds or fails independently.
 	CreateBatch(ctx context.Context, in *CreateBatchRequest, opts ...grpc.CallOption) (*CreateBatchResponse, error)
 	// CheckBatch returns the errors that CreateBatch would return, and creates nothing.
 	CheckBatch(ctx context.Context, in *CreateBatchRequest, opts ...grpc.CallOption) (*CreateBatchResponse, error)
-	// Resolve returns a link. Expired links are found for 30 more days.
+	// Resolve returns a link. An expired link remains readable for 30 days.
 	Resolve(ctx context.Context, in *ResolveRequest, opts ...grpc.CallOption) (*Link, error)
 	// QRCode draws the short URL of a link as a QR code. Over REST, the response is the image itself, not JSON.
 	QRCode(ctx context.Context, in *QRCodeRequest, opts ...grpc.CallOption) (*Image, error)
-	// Update changes the fields that are set, all or none.
+	// Update atomically changes the fields that are set.
 	Update(ctx context.Context, in *UpdateRequest, opts ...grpc.CallOption) (*Link, error)
-	// TakeDown stops a link in a way that Update cannot undo. Its short code stays taken.
+	// TakeDown disables a link in a way that Update cannot undo. Its short code stays taken.
 	TakeDown(ctx context.Context, in *TakeDownRequest, opts ...grpc.CallOption) (*Link, error)
 	// Delete deletes a link and its statistics. Its short code can be used again.
 	Delete(ctx context.Context, in *DeleteRequest, opts ...grpc.CallOption) (*DeleteResponse, error)
@@ -61,11 +61,11 @@ type LinksClient interface {
 	Search(ctx context.Context, in *SearchRequest, opts ...grpc.CallOption) (*SearchResponse, error)
 	// ListUser is Search for the links of one user.
 	ListUser(ctx context.Context, in *SearchRequest, opts ...grpc.CallOption) (*SearchResponse, error)
-	// Summarize returns the most visited of the links that Search finds, and their clicks by tag and domain. page_size is
-	// the number of the most visited links: 1 to 100, by default 10.
+	// Summarize returns the most visited links among those that Search finds, and click totals by tag and domain. page_size
+	// is the number of most visited links to return: 1 to 100, by default 10.
 	Summarize(ctx context.Context, in *SearchRequest, opts ...grpc.CallOption) (*Summary, error)
-	// Export is like Search, but returns requests with which CreateBatch makes the same links again. They contain the
-	// hashes of passwords.
+	// Export is like Search, but returns requests that recreate the links when passed to CreateBatch. The requests contain
+	// password hashes.
 	Export(ctx context.Context, in *SearchRequest, opts ...grpc.CallOption) (*ExportResponse, error)
 	// EraseUser deletes the links of a user and their statistics.
 	EraseUser(ctx context.Context, in *EraseUserRequest, opts ...grpc.CallOption) (*EraseUserResponse, error)
@@ -213,22 +213,22 @@ func (c *linksClient) EraseUser(ctx context.Context, in *EraseUserRequest, opts 
 // All implementations must embed UnimplementedLinksServer
 // for forward compatibility.
 //
-// Links manages short links. GET /{short_code} on any node redirects to the long URL. In requests for one link, an
-// empty domain means the default domain. A change returns when it applies on all live nodes.
+// Links manages short links. GET /{short_code} on any node redirects to the long URL. In requests for one link, an empty
+// domain means the default domain. A change returns once it has taken effect on all live nodes.
 type LinksServer interface {
 	// Create creates a short link.
 	Create(context.Context, *CreateRequest) (*Link, error)
-	// CreateBatch creates up to 10,000 links. Each succeeds or fails by itself.
+	// CreateBatch creates up to 10,000 links. Each link succeeds or fails independently.
 	CreateBatch(context.Context, *CreateBatchRequest) (*CreateBatchResponse, error)
 	// CheckBatch returns the errors that CreateBatch would return, and creates nothing.
 	CheckBatch(context.Context, *CreateBatchRequest) (*CreateBatchResponse, error)
-	// Resolve returns a link. Expired links are found for 30 more days.
+	// Resolve returns a link. An expired link remains readable for 30 days.
 	Resolve(context.Context, *ResolveRequest) (*Link, error)
 	// QRCode draws the short URL of a link as a QR code. Over REST, the response is the image itself, not JSON.
 	QRCode(context.Context, *QRCodeRequest) (*Image, error)
-	// Update changes the fields that are set, all or none.
+	// Update atomically changes the fields that are set.
 	Update(context.Context, *UpdateRequest) (*Link, error)
-	// TakeDown stops a link in a way that Update cannot undo. Its short code stays taken.
+	// TakeDown disables a link in a way that Update cannot undo. Its short code stays taken.
 	TakeDown(context.Context, *TakeDownRequest) (*Link, error)
 	// Delete deletes a link and its statistics. Its short code can be used again.
 	Delete(context.Context, *DeleteRequest) (*DeleteResponse, error)
@@ -236,11 +236,11 @@ type LinksServer interface {
 	Search(context.Context, *SearchRequest) (*SearchResponse, error)
 	// ListUser is Search for the links of one user.
 	ListUser(context.Context, *SearchRequest) (*SearchResponse, error)
-	// Summarize returns the most visited of the links that Search finds, and their clicks by tag and domain. page_size is
-	// the number of the most visited links: 1 to 100, by default 10.
+	// Summarize returns the most visited links among those that Search finds, and click totals by tag and domain. page_size
+	// is the number of most visited links to return: 1 to 100, by default 10.
 	Summarize(context.Context, *SearchRequest) (*Summary, error)
-	// Export is like Search, but returns requests with which CreateBatch makes the same links again. They contain the
-	// hashes of passwords.
+	// Export is like Search, but returns requests that recreate the links when passed to CreateBatch. The requests contain
+	// password hashes.
 	Export(context.Context, *SearchRequest) (*ExportResponse, error)
 	// EraseUser deletes the links of a user and their statistics.
 	EraseUser(context.Context, *EraseUserRequest) (*EraseUserResponse, error)

@@ -4,8 +4,8 @@
 // 	protoc        v3.21.12
 // source: holdfast/links/v1/shard.proto
 
-// This file has the commands, queries and rows of shards. Clients never see them. Here, the default domain is always
-// the empty text.
+// This file defines the commands, queries and rows of shards. Clients never see them. In these messages, the default
+// domain is always the empty string.
 
 package links
 
@@ -24,16 +24,16 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Address names the link that has a code now.
+// Address identifies a link by its current code.
 type Address struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Domain string                 `protobuf:"bytes,1,opt,name=domain,proto3" json:"domain,omitempty"`
 	Code   string                 `protobuf:"bytes,2,opt,name=code,proto3" json:"code,omitempty"`
 	// If this is set, the request goes to the shard of that link, and fails unless the link has the code.
 	Ref *Ref `protobuf:"bytes,3,opt,name=ref,proto3" json:"ref,omitempty"`
-	// Links of other owners are not found; see package fsm/security/pattern.
+	// Patterns for the permitted owners. Links of other owners are reported as not found; see package fsm/security/pattern.
 	Owners []string `protobuf:"bytes,4,rep,name=owners,proto3" json:"owners,omitempty"`
-	// Refuses changes that would free the code of a link that is taken down.
+	// Rejects changes that would free the code of a link that is taken down.
 	KeepTakenDown bool `protobuf:"varint,5,opt,name=keep_taken_down,json=keepTakenDown,proto3" json:"keep_taken_down,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -109,11 +109,11 @@ type Outcome struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The stored link, with the field expired set.
 	Link *Link `protobuf:"bytes,1,opt,name=link,proto3" json:"link,omitempty"`
-	// Set in place of link if the code has a pointer. Then nothing was done.
+	// Set instead of link if the code holds a pointer. In that case the operation had no effect.
 	Pointer *Pointer `protobuf:"bytes,2,opt,name=pointer,proto3" json:"pointer,omitempty"`
 	// Only for lookups: the revision of the shard, see Changes.
 	Revision uint64 `protobuf:"varint,3,opt,name=revision,proto3" json:"revision,omitempty"`
-	// Only for clicks: the click was counted, and the visitor may pass.
+	// Only for Admit: the click was counted, and the visitor may be redirected.
 	Counted       bool `protobuf:"varint,4,opt,name=counted,proto3" json:"counted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -184,7 +184,7 @@ type Insert struct {
 	Link  *Link    `protobuf:"bytes,1,opt,name=link,proto3" json:"link,omitempty"`
 	Drawn []string `protobuf:"bytes,2,rep,name=drawn,proto3" json:"drawn,omitempty"`
 	Reuse bool     `protobuf:"varint,3,opt,name=reuse,proto3" json:"reuse,omitempty"`
-	// A link of any shard that the request reuses. The command only returns it, so that a repeated request gets it too.
+	// A link, from any shard, that the request reuses. The command only returns it, so that a retry gets the same link.
 	Found *Link `protobuf:"bytes,4,opt,name=found,proto3" json:"found,omitempty"`
 	// The slots of the shard for which the codes were drawn. After a split, no shard accepts the command.
 	Slots         *SlotRange `protobuf:"bytes,5,opt,name=slots,proto3" json:"slots,omitempty"`
@@ -610,7 +610,7 @@ func (x *Erased) GetRenamed() []*Address {
 	return nil
 }
 
-// Head is the row that describes the links of a shard.
+// Head is the row with the shard's metadata about links.
 type Head struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	LastId uint64                 `protobuf:"varint,1,opt,name=last_id,json=lastId,proto3" json:"last_id,omitempty"`
@@ -690,10 +690,10 @@ func (x *Head) GetRetentionDays() uint32 {
 	return 0
 }
 
-// Backfill continues to index inherited links.
+// Backfill indexes the next batch of inherited links.
 type Backfill struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// If set, it continues to count the links of this term instead.
+	// If set, the command continues to recount the links of this term instead.
 	Term          []byte `protobuf:"bytes,1,opt,name=term,proto3" json:"term,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -736,14 +736,14 @@ func (x *Backfill) GetTerm() []byte {
 	return nil
 }
 
-// Count is the row with the number of links of a term of the index.
+// Count is the row that holds the number of links for one index term.
 type Count struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// After a split, this is an upper bound until the term has been counted again.
 	Links uint32 `protobuf:"varint,1,opt,name=links,proto3" json:"links,omitempty"`
-	// The number of slots that the shard refused when it began to count. Each split raises that number.
+	// The number of slots that the shard did not own when it began to count. Each split raises that number.
 	ForeignSlots uint32 `protobuf:"varint,2,opt,name=foreign_slots,json=foreignSlots,proto3" json:"foreign_slots,omitempty"`
-	// While the term is counted again: the last position so far, and the number of links up to it.
+	// The progress of a recount: the last position reached, and the number of links up to it.
 	CountedTo     []byte `protobuf:"bytes,3,opt,name=counted_to,json=countedTo,proto3" json:"counted_to,omitempty"`
 	Counted       uint32 `protobuf:"varint,4,opt,name=counted,proto3" json:"counted,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -915,11 +915,11 @@ func (x *Changes) GetLost() bool {
 	return false
 }
 
-// Terms has terms of the index for reuse, in ascending order.
+// Terms lists reuse terms of the index, in ascending order.
 type Terms struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Terms [][]byte               `protobuf:"bytes,1,rep,name=terms,proto3" json:"terms,omitempty"`
-	// In an answer, the link to reuse for each term. It has only its address and what determines its position.
+	// In a response, the link to reuse for each term. Only its address and the fields that determine its position are set.
 	Links         []*Link `protobuf:"bytes,2,rep,name=links,proto3" json:"links,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -983,8 +983,8 @@ type Scan struct {
 	// The position after which the scan begins.
 	After []byte `protobuf:"bytes,7,opt,name=after,proto3" json:"after,omitempty"`
 	Limit uint32 `protobuf:"varint,8,opt,name=limit,proto3" json:"limit,omitempty"`
-	// Other readings of the text. A link must match one of text, target and short_url, if any is set.
-	// target is a part of a canonical URL. short_url stands for its whole domain if it has no code.
+	// Alternative interpretations of the search text. If any of text, target and short_url is set, a link must match one of
+	// them. target is a substring of a canonical URL. A short_url without a code matches its whole domain.
 	Target   string   `protobuf:"bytes,9,opt,name=target,proto3" json:"target,omitempty"`
 	ShortUrl *Address `protobuf:"bytes,10,opt,name=short_url,json=shortUrl,proto3" json:"short_url,omitempty"`
 	// See Address.

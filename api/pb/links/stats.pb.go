@@ -123,11 +123,11 @@ type StatsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The clicks in the range. Each breakdown adds up to this number.
 	Clicks uint32 `protobuf:"varint,1,opt,name=clicks,proto3" json:"clicks,omitempty"`
-	// An estimate of the number of different pairs of address and user agent.
+	// The estimated number of distinct pairs of IP address and user agent.
 	UniqueVisitors uint32 `protobuf:"varint,2,opt,name=unique_visitors,json=uniqueVisitors,proto3" json:"unique_visitors,omitempty"`
 	// The part of clicks that came from bots.
 	BotClicks uint32 `protobuf:"varint,3,opt,name=bot_clicks,json=botClicks,proto3" json:"bot_clicks,omitempty"`
-	// The field clicks of the link, whatever the request selects. It includes imported clicks.
+	// The link's own click counter, regardless of the request's filters. It includes imported clicks.
 	LinkClicks uint32 `protobuf:"varint,4,opt,name=link_clicks,json=linkClicks,proto3" json:"link_clicks,omitempty"`
 	Interval   string `protobuf:"bytes,5,opt,name=interval,proto3" json:"interval,omitempty"`
 	TimeZone   string `protobuf:"bytes,6,opt,name=time_zone,json=timeZone,proto3" json:"time_zone,omitempty"`
@@ -140,9 +140,9 @@ type StatsResponse struct {
 	Systems   []*StatsValue `protobuf:"bytes,11,rep,name=systems,proto3" json:"systems,omitempty"`
 	Referrers []*StatsValue `protobuf:"bytes,12,rep,name=referrers,proto3" json:"referrers,omitempty"`
 	Languages []*StatsValue `protobuf:"bytes,13,rep,name=languages,proto3" json:"languages,omitempty"`
-	// A stored hour or day with clicks crosses a boundary of the range or of an interval. It is counted as a whole.
+	// Whether a stored hour or day with clicks crosses a boundary of the range or of an interval, and was counted as a whole.
 	Approximate bool `protobuf:"varint,14,opt,name=approximate,proto3" json:"approximate,omitempty"`
-	// Clicks before this time are only in the totals of all time. Empty if the link is newer.
+	// Clicks before this time are included only in the all-time totals. Empty if the link was created later.
 	KeptFrom      string `protobuf:"bytes,15,opt,name=kept_from,json=keptFrom,proto3" json:"kept_from,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

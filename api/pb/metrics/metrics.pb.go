@@ -80,7 +80,7 @@ func (x *MetricDatabase) GetQuotaBytes() int64 {
 
 type MetricUsage struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The size of its series, samples and roll-ups.
+	// The size of its series, samples and rollups.
 	UsedBytes int64 `protobuf:"varint,1,opt,name=used_bytes,json=usedBytes,proto3" json:"used_bytes,omitempty"`
 	// 0 means no limit.
 	QuotaBytes    int64 `protobuf:"varint,2,opt,name=quota_bytes,json=quotaBytes,proto3" json:"quota_bytes,omitempty"`
@@ -321,7 +321,7 @@ type PushMetricsRequest struct {
 	Database string                 `protobuf:"bytes,1,opt,name=database,proto3" json:"database,omitempty"`
 	// Lines such as `name{label="value"} 1.5`, each with an optional time in milliseconds since 1970.
 	Text string `protobuf:"bytes,2,opt,name=text,proto3" json:"text,omitempty"`
-	// For lines without a time. The default is now; with this field, a retry stores nothing twice.
+	// The timestamp for lines without one. The default is now. Setting it makes retries idempotent.
 	Time          *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=time,proto3" json:"time,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -426,17 +426,17 @@ type MetricQuery struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Database string                 `protobuf:"bytes,1,opt,name=database,proto3" json:"database,omitempty"`
 	Query    string                 `protobuf:"bytes,2,opt,name=query,proto3" json:"query,omitempty"`
-	// Without it, the expression is evaluated only at end.
+	// If unset, this is an instant query at end.
 	Start *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=start,proto3" json:"start,omitempty"`
 	// The default is now.
 	End *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=end,proto3" json:"end,omitempty"`
-	// Only with start. The default gives about 250 steps.
+	// Requires start. The default gives about 250 steps.
 	StepSeconds float64 `protobuf:"fixed64,5,opt,name=step_seconds,json=stepSeconds,proto3" json:"step_seconds,omitempty"`
-	// Reads the coarsest roll-ups up to this resolution.
+	// Reads the coarsest rollups up to this resolution.
 	MaxSourceResolutionSeconds float64 `protobuf:"fixed64,6,opt,name=max_source_resolution_seconds,json=maxSourceResolutionSeconds,proto3" json:"max_source_resolution_seconds,omitempty"`
-	// Leaves out the samples that are only in roll-ups, with a note.
+	// Reads only raw samples. If some have expired, the result has a note.
 	OnlyRaw bool `protobuf:"varint,7,opt,name=only_raw,json=onlyRaw,proto3" json:"only_raw,omitempty"`
-	// With it, series are ordered by their labels, and an answer has at most so many. Each page evaluates the expression again.
+	// The maximum number of series per response. If set, series are sorted by labels. Each page evaluates the expression again.
 	PageSize uint32 `protobuf:"varint,8,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	// The next_page_token of the previous page.
 	PageToken     string `protobuf:"bytes,9,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
@@ -537,7 +537,7 @@ func (x *MetricQuery) GetPageToken() string {
 	return ""
 }
 
-// MetricAnswer has at most 3 MiB. A scalar is one series without labels.
+// MetricAnswer is a query result of at most 3 MiB. A scalar is returned as one series without labels.
 type MetricAnswer struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Series []*MetricSeries        `protobuf:"bytes,1,rep,name=series,proto3" json:"series,omitempty"`
@@ -1012,10 +1012,10 @@ func (x *MetricSummary) GetLastHour() *timestamppb.Timestamp {
 	return nil
 }
 
-// FoldedMetric describes all segments of a metric.
+// FoldedMetric reports the total size of a metric's segments after compaction.
 type FoldedMetric struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Their sizes after compression.
+	// Compressed sizes.
 	RawBytes      uint64 `protobuf:"varint,1,opt,name=raw_bytes,json=rawBytes,proto3" json:"raw_bytes,omitempty"`
 	RollupBytes   uint64 `protobuf:"varint,2,opt,name=rollup_bytes,json=rollupBytes,proto3" json:"rollup_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1143,16 +1143,16 @@ func (x *MetricMetadata) GetUnit() string {
 	return ""
 }
 
-// MetricClass has the limits and the retention of some metrics of a database.
+// MetricClass holds the limits and the retention of some metrics of a database.
 type MetricClass struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Database string                 `protobuf:"bytes,1,opt,name=database,proto3" json:"database,omitempty"`
 	Name     string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	// Names, or prefixes that end with *. Of all classes, the longest entry that matches wins.
 	Match []string `protobuf:"bytes,3,rep,name=match,proto3" json:"match,omitempty"`
-	// normal, the default, or low. In a burst, series of low priority keep only one sample a minute.
+	// normal (the default) or low. Under load, low-priority series keep only one sample per minute.
 	Priority string `protobuf:"bytes,4,opt,name=priority,proto3" json:"priority,omitempty"`
-	// The number of active series that each metric may have. The default is 100,000, the maximum 1,000,000.
+	// The cardinality limit: active series per metric. The default is 100,000, the maximum 1,000,000.
 	MaxSeries     uint32           `protobuf:"varint,5,opt,name=max_series,json=maxSeries,proto3" json:"max_series,omitempty"`
 	KeepDays      *MetricRetention `protobuf:"bytes,6,opt,name=keep_days,json=keepDays,proto3" json:"keep_days,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1231,7 +1231,7 @@ func (x *MetricClass) GetKeepDays() *MetricRetention {
 	return nil
 }
 
-// MetricRetention has the days for which each resolution is kept, up to 36,500. With 0, queries do not use the resolution.
+// MetricRetention holds the days for which each resolution is kept, up to 36,500. With 0, queries do not use the resolution.
 type MetricRetention struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The default is 15.
@@ -1363,7 +1363,7 @@ type MetricRuleFile struct {
 	Name     string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	// A rule file of Prometheus, of at most 120 KiB.
 	Yaml string `protobuf:"bytes,3,opt,name=yaml,proto3" json:"yaml,omitempty"`
-	// Only in answers: the names of its groups.
+	// Output only: the names of the file's groups.
 	Groups        []string `protobuf:"bytes,4,rep,name=groups,proto3" json:"groups,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1523,10 +1523,10 @@ type MetricRuleState struct {
 	Query string                 `protobuf:"bytes,4,opt,name=query,proto3" json:"query,omitempty"`
 	// recording, inactive, pending or firing.
 	State string `protobuf:"bytes,5,opt,name=state,proto3" json:"state,omitempty"`
-	// Why its last evaluation has failed.
+	// The error of the last evaluation, if any.
 	Error       string                 `protobuf:"bytes,6,opt,name=error,proto3" json:"error,omitempty"`
 	EvaluatedAt *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=evaluated_at,json=evaluatedAt,proto3" json:"evaluated_at,omitempty"`
-	// The first hundred alerts that are pending or firing, and the number of all.
+	// The first 100 pending or firing alerts, and their total number.
 	Alerts        []*MetricAlert `protobuf:"bytes,8,rep,name=alerts,proto3" json:"alerts,omitempty"`
 	AlertCount    uint32         `protobuf:"varint,9,opt,name=alert_count,json=alertCount,proto3" json:"alert_count,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1714,7 +1714,7 @@ type MetricReceiver struct {
 	Url string `protobuf:"bytes,4,opt,name=url,proto3" json:"url,omitempty"`
 	// Up to 16 labels that each alert gets, for example to tell databases apart.
 	Labels map[string]string `protobuf:"bytes,5,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// Only in answers: the principal that has put it last.
+	// Output only: the principal that last stored the receiver.
 	Author string `protobuf:"bytes,6,opt,name=author,proto3" json:"author,omitempty"`
 	// Output only: key revoke --pause has paused the receiver. It gets no alerts until it is stored again.
 	Paused        bool `protobuf:"varint,7,opt,name=paused,proto3" json:"paused,omitempty"`
@@ -1925,10 +1925,10 @@ func (x *MetricReceivers) GetReceivers() []*MetricReceiver {
 	return nil
 }
 
-// StoredMetricDatabase is a database in the catalog. It is not a part of the API.
+// StoredMetricDatabase is a database in the catalog. It is not part of the API.
 type StoredMetricDatabase struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// It is secret, so that no caller can choose names with the same hash.
+	// The ID is secret, so that clients cannot construct hash collisions.
 	Id []byte `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	// Absent or 0 for no limit. From feature level 14 on.
 	QuotaBytes    *int64 `protobuf:"varint,2,opt,name=quota_bytes,json=quotaBytes,proto3,oneof" json:"quota_bytes,omitempty"`
@@ -1980,16 +1980,16 @@ func (x *StoredMetricDatabase) GetQuotaBytes() int64 {
 	return 0
 }
 
-// StoredMetricRuleFile is a rule file in the catalog. It is not a part of the API.
+// StoredMetricRuleFile is a rule file in the catalog. It is not part of the API.
 type StoredMetricRuleFile struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	File  *MetricRuleFile        `protobuf:"bytes,1,opt,name=file,proto3" json:"file,omitempty"`
-	// A later file of the same name has another one.
+	// Distinguishes this file from a later one with the same name.
 	Id []byte `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
-	// The principal that has put it last, and the name of its share of what all tenants use.
+	// The principal that last stored the file, and the fair share that its evaluations are charged to.
 	By    string `protobuf:"bytes,3,opt,name=by,proto3" json:"by,omitempty"`
 	Share string `protobuf:"bytes,4,opt,name=share,proto3" json:"share,omitempty"`
-	// Its groups rest until it is put again.
+	// The file's groups are not evaluated until it is stored again.
 	Paused        bool `protobuf:"varint,5,opt,name=paused,proto3" json:"paused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -49,17 +49,17 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Metrics manages time series. Programs write and query them with the protocols of Prometheus and OpenTelemetry;
-// docs/types/metrics.md has those routes. Grants name databases. If a request names none, it is for the one in the header
-// X-Scope-OrgID, for the only one that the caller may use, or for "default".
+// Metrics manages time series. Applications write and query them with the Prometheus and OpenTelemetry protocols, whose routes are
+// in docs/types/metrics.md. Grants apply to databases. A request without a database uses the one in the X-Scope-OrgID header, else
+// the only one that the client can access, else "default".
 type MetricsClient interface {
-	// Push stores samples in Prometheus' text format. If some are refused, it fails with INVALID and stores the others.
+	// Push stores samples given in the Prometheus text format. If some are rejected, it stores the rest and fails with INVALID.
 	Push(ctx context.Context, in *PushMetricsRequest, opts ...grpc.CallOption) (*PushedMetrics, error)
 	// Query evaluates an expression in PromQL. It sees every sample that was acknowledged before.
 	Query(ctx context.Context, in *MetricQuery, opts ...grpc.CallOption) (*MetricAnswer, error)
 	// ListAlerts lists the rules of a database with their alerts.
 	ListAlerts(ctx context.Context, in *MetricDatabaseRequest, opts ...grpc.CallOption) (*MetricRuleStates, error)
-	// ListDatabases lists the databases that the caller may read, by name.
+	// ListDatabases lists the databases that the client may read, by name.
 	ListDatabases(ctx context.Context, in *ListMetricDatabasesRequest, opts ...grpc.CallOption) (*MetricDatabases, error)
 	// PutDatabase sets the quota of a database, and creates it if it does not exist. A write creates a database too.
 	PutDatabase(ctx context.Context, in *MetricDatabase, opts ...grpc.CallOption) (*MetricDatabase, error)
@@ -67,15 +67,15 @@ type MetricsClient interface {
 	GetDatabase(ctx context.Context, in *MetricDatabaseRequest, opts ...grpc.CallOption) (*MetricDatabase, error)
 	// GetUsage returns how much of its quota a database uses.
 	GetUsage(ctx context.Context, in *MetricDatabaseRequest, opts ...grpc.CallOption) (*MetricUsage, error)
-	// DeleteDatabase deletes a database with its samples, rules and classes. After an error, it must be repeated.
+	// DeleteDatabase deletes a database with its samples, rules and classes. Retry it after an error.
 	DeleteDatabase(ctx context.Context, in *MetricDatabaseRequest, opts ...grpc.CallOption) (*DeletedMetricItem, error)
 	// ListMetrics lists the metrics of a database, by name.
 	ListMetrics(ctx context.Context, in *ListMetricsRequest, opts ...grpc.CallOption) (*MetricList, error)
 	// DeleteMetric deletes all samples that a metric has had so far.
 	DeleteMetric(ctx context.Context, in *MetricRequest, opts ...grpc.CallOption) (*DeletedMetricItem, error)
-	// Fold compresses the new samples of a metric, makes its roll-ups and applies its retention now.
+	// Fold compacts a metric's new samples, downsamples it and applies its retention immediately.
 	Fold(ctx context.Context, in *MetricRequest, opts ...grpc.CallOption) (*FoldedMetric, error)
-	// PutMetadata overrides what senders say about a metric. With only empty fields, it ends the override.
+	// PutMetadata overrides the metadata that senders report for a metric. If all fields are empty, it removes the override.
 	PutMetadata(ctx context.Context, in *MetricMetadata, opts ...grpc.CallOption) (*MetricMetadata, error)
 	// PutClass creates or replaces a class.
 	PutClass(ctx context.Context, in *MetricClass, opts ...grpc.CallOption) (*MetricClass, error)
@@ -85,7 +85,7 @@ type MetricsClient interface {
 	DeleteClass(ctx context.Context, in *MetricSettingRequest, opts ...grpc.CallOption) (*DeletedMetricItem, error)
 	// ListClasses lists the classes of a database, by name.
 	ListClasses(ctx context.Context, in *MetricDatabaseRequest, opts ...grpc.CallOption) (*MetricClasses, error)
-	// PutRules creates or replaces a rule file. Alerts of rules that keep their group, name and labels go on.
+	// PutRules creates or replaces a rule file. A rule keeps its alerts if its group, name and labels are unchanged.
 	PutRules(ctx context.Context, in *MetricRuleFile, opts ...grpc.CallOption) (*MetricRuleFile, error)
 	// GetRules returns a rule file.
 	GetRules(ctx context.Context, in *MetricSettingRequest, opts ...grpc.CallOption) (*MetricRuleFile, error)
@@ -93,7 +93,7 @@ type MetricsClient interface {
 	DeleteRules(ctx context.Context, in *MetricSettingRequest, opts ...grpc.CallOption) (*DeletedMetricItem, error)
 	// ListRules lists the rule files of a database by name, without their YAML.
 	ListRules(ctx context.Context, in *MetricDatabaseRequest, opts ...grpc.CallOption) (*MetricRuleFiles, error)
-	// PutReceiver creates or replaces a receiver. Receivers need the whole area, because nodes call their URLs.
+	// PutReceiver creates or replaces a receiver. Receivers require a grant for all databases, because nodes call their URLs.
 	PutReceiver(ctx context.Context, in *MetricReceiver, opts ...grpc.CallOption) (*MetricReceiver, error)
 	// GetReceiver returns a receiver.
 	GetReceiver(ctx context.Context, in *MetricReceiverRequest, opts ...grpc.CallOption) (*MetricReceiver, error)
@@ -355,17 +355,17 @@ func (c *metricsClient) ListReceivers(ctx context.Context, in *ListMetricReceive
 // All implementations must embed UnimplementedMetricsServer
 // for forward compatibility.
 //
-// Metrics manages time series. Programs write and query them with the protocols of Prometheus and OpenTelemetry;
-// docs/types/metrics.md has those routes. Grants name databases. If a request names none, it is for the one in the header
-// X-Scope-OrgID, for the only one that the caller may use, or for "default".
+// Metrics manages time series. Applications write and query them with the Prometheus and OpenTelemetry protocols, whose routes are
+// in docs/types/metrics.md. Grants apply to databases. A request without a database uses the one in the X-Scope-OrgID header, else
+// the only one that the client can access, else "default".
 type MetricsServer interface {
-	// Push stores samples in Prometheus' text format. If some are refused, it fails with INVALID and stores the others.
+	// Push stores samples given in the Prometheus text format. If some are rejected, it stores the rest and fails with INVALID.
 	Push(context.Context, *PushMetricsRequest) (*PushedMetrics, error)
 	// Query evaluates an expression in PromQL. It sees every sample that was acknowledged before.
 	Query(context.Context, *MetricQuery) (*MetricAnswer, error)
 	// ListAlerts lists the rules of a database with their alerts.
 	ListAlerts(context.Context, *MetricDatabaseRequest) (*MetricRuleStates, error)
-	// ListDatabases lists the databases that the caller may read, by name.
+	// ListDatabases lists the databases that the client may read, by name.
 	ListDatabases(context.Context, *ListMetricDatabasesRequest) (*MetricDatabases, error)
 	// PutDatabase sets the quota of a database, and creates it if it does not exist. A write creates a database too.
 	PutDatabase(context.Context, *MetricDatabase) (*MetricDatabase, error)
@@ -373,15 +373,15 @@ type MetricsServer interface {
 	GetDatabase(context.Context, *MetricDatabaseRequest) (*MetricDatabase, error)
 	// GetUsage returns how much of its quota a database uses.
 	GetUsage(context.Context, *MetricDatabaseRequest) (*MetricUsage, error)
-	// DeleteDatabase deletes a database with its samples, rules and classes. After an error, it must be repeated.
+	// DeleteDatabase deletes a database with its samples, rules and classes. Retry it after an error.
 	DeleteDatabase(context.Context, *MetricDatabaseRequest) (*DeletedMetricItem, error)
 	// ListMetrics lists the metrics of a database, by name.
 	ListMetrics(context.Context, *ListMetricsRequest) (*MetricList, error)
 	// DeleteMetric deletes all samples that a metric has had so far.
 	DeleteMetric(context.Context, *MetricRequest) (*DeletedMetricItem, error)
-	// Fold compresses the new samples of a metric, makes its roll-ups and applies its retention now.
+	// Fold compacts a metric's new samples, downsamples it and applies its retention immediately.
 	Fold(context.Context, *MetricRequest) (*FoldedMetric, error)
-	// PutMetadata overrides what senders say about a metric. With only empty fields, it ends the override.
+	// PutMetadata overrides the metadata that senders report for a metric. If all fields are empty, it removes the override.
 	PutMetadata(context.Context, *MetricMetadata) (*MetricMetadata, error)
 	// PutClass creates or replaces a class.
 	PutClass(context.Context, *MetricClass) (*MetricClass, error)
@@ -391,7 +391,7 @@ type MetricsServer interface {
 	DeleteClass(context.Context, *MetricSettingRequest) (*DeletedMetricItem, error)
 	// ListClasses lists the classes of a database, by name.
 	ListClasses(context.Context, *MetricDatabaseRequest) (*MetricClasses, error)
-	// PutRules creates or replaces a rule file. Alerts of rules that keep their group, name and labels go on.
+	// PutRules creates or replaces a rule file. A rule keeps its alerts if its group, name and labels are unchanged.
 	PutRules(context.Context, *MetricRuleFile) (*MetricRuleFile, error)
 	// GetRules returns a rule file.
 	GetRules(context.Context, *MetricSettingRequest) (*MetricRuleFile, error)
@@ -399,7 +399,7 @@ type MetricsServer interface {
 	DeleteRules(context.Context, *MetricSettingRequest) (*DeletedMetricItem, error)
 	// ListRules lists the rule files of a database by name, without their YAML.
 	ListRules(context.Context, *MetricDatabaseRequest) (*MetricRuleFiles, error)
-	// PutReceiver creates or replaces a receiver. Receivers need the whole area, because nodes call their URLs.
+	// PutReceiver creates or replaces a receiver. Receivers require a grant for all databases, because nodes call their URLs.
 	PutReceiver(context.Context, *MetricReceiver) (*MetricReceiver, error)
 	// GetReceiver returns a receiver.
 	GetReceiver(context.Context, *MetricReceiverRequest) (*MetricReceiver, error)

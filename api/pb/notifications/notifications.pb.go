@@ -25,7 +25,7 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Accepted is the answer of a call that has nothing to return.
+// Accepted is the empty response of a call that has nothing to return.
 type Accepted struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -65,14 +65,14 @@ func (*Accepted) Descriptor() ([]byte, []int) {
 type SendRequest struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
 	TemplateId string                 `protobuf:"bytes,1,opt,name=template_id,json=templateId,proto3" json:"template_id,omitempty"`
-	// Up to 100,000. Ids that are not valid are left out, and listed in the response.
+	// Up to 100,000. Invalid ids are skipped and listed in the response.
 	UserIds []string `protobuf:"bytes,2,rep,name=user_ids,json=userIds,proto3" json:"user_ids,omitempty"`
-	// Up to 32 KiB as JSON. A variable that the template needs must be present.
+	// Up to 32 KiB as JSON. Every variable that the template needs must be present.
 	Variables *structpb.Struct `protobuf:"bytes,3,opt,name=variables,proto3" json:"variables,omitempty"`
-	// These two replace the values of the template.
+	// If set, priority and channels override the template's values.
 	Priority uint32   `protobuf:"varint,4,opt,name=priority,proto3" json:"priority,omitempty"`
 	Channels []string `protobuf:"bytes,5,rep,name=channels,proto3" json:"channels,omitempty"`
-	// At most one of scheduled_at, local_time and cron. Without them, the job begins at once.
+	// Set at most one of scheduled_at, local_time and cron. If none is set, the job starts immediately.
 	ScheduledAt *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=scheduled_at,json=scheduledAt,proto3" json:"scheduled_at,omitempty"`
 	// A time such as "2027-03-28T09:00" in the zone of each recipient.
 	LocalTime string `protobuf:"bytes,7,opt,name=local_time,json=localTime,proto3" json:"local_time,omitempty"`
@@ -80,7 +80,7 @@ type SendRequest struct {
 	Cron string `protobuf:"bytes,8,opt,name=cron,proto3" json:"cron,omitempty"`
 	// The time zone of cron, or of local_time for recipients without one. The default is UTC.
 	Zone string `protobuf:"bytes,9,opt,name=zone,proto3" json:"zone,omitempty"`
-	// The seconds after its time from which a notification is no longer sent. The default is a day.
+	// The TTL in seconds, counted from the scheduled time. An expired notification is not sent. The default is a day.
 	ExpiresIn     float64 `protobuf:"fixed64,10,opt,name=expires_in,json=expiresIn,proto3" json:"expires_in,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -189,9 +189,9 @@ func (x *SendRequest) GetExpiresIn() float64 {
 type SendResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	JobId string                 `protobuf:"bytes,1,opt,name=job_id,json=jobId,proto3" json:"job_id,omitempty"`
-	// Always "pending". Ask Status for the progress.
+	// Always "pending". Call Status to follow the progress.
 	Status string `protobuf:"bytes,2,opt,name=status,proto3" json:"status,omitempty"`
-	// When the job begins. Quiet hours, digests and the zones of recipients can make a delivery later.
+	// When the job starts. Quiet hours, digests and recipients' time zones can delay individual deliveries.
 	EstimatedDelivery *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=estimated_delivery,json=estimatedDelivery,proto3" json:"estimated_delivery,omitempty"`
 	Rejected          []*RejectedUser        `protobuf:"bytes,4,rep,name=rejected,proto3" json:"rejected,omitempty"`
 	unknownFields     protoimpl.UnknownFields
@@ -256,10 +256,10 @@ func (x *SendResponse) GetRejected() []*RejectedUser {
 	return nil
 }
 
-// RejectedUser describes a user id that was left out. A response has at most 100.
+// RejectedUser describes an invalid user id that was skipped. A response lists at most 100.
 type RejectedUser struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its position in the request, from 0.
+	// The zero-based index of the id in the request.
 	Index         uint32 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
 	Reason        string `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
 	Detail        string `protobuf:"bytes,3,opt,name=detail,proto3" json:"detail,omitempty"`
@@ -437,10 +437,11 @@ func (x *BulkRequest) GetExpiresIn() float64 {
 
 type UserSegment struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// "all_users", "user_list" or "criteria". Users are those with a profile, a device or more than opt-outs.
+	// "all_users", "user_list" or "criteria". A user is known if they have a profile, a device or a preference other than an
+	// opt-out.
 	FilterType string   `protobuf:"bytes,1,opt,name=filter_type,json=filterType,proto3" json:"filter_type,omitempty"`
 	UserList   []string `protobuf:"bytes,2,rep,name=user_list,json=userList,proto3" json:"user_list,omitempty"`
-	// For each attribute, a list of texts. A user must have one of them in every named attribute.
+	// Maps attribute names to lists of strings. A user matches if every named attribute has one of the listed values.
 	Criteria      map[string]*structpb.ListValue `protobuf:"bytes,3,rep,name=criteria,proto3" json:"criteria,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -500,7 +501,7 @@ func (x *UserSegment) GetCriteria() map[string]*structpb.ListValue {
 type BulkResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	JobId string                 `protobuf:"bytes,1,opt,name=job_id,json=jobId,proto3" json:"job_id,omitempty"`
-	// Exact for a list and for small clusters, and otherwise from a sample.
+	// Exact for a user list and for small clusters; otherwise extrapolated from a sample.
 	EstimatedUsers uint32 `protobuf:"varint,2,opt,name=estimated_users,json=estimatedUsers,proto3" json:"estimated_users,omitempty"`
 	// Always "pending".
 	Status        string          `protobuf:"bytes,3,opt,name=status,proto3" json:"status,omitempty"`
@@ -573,7 +574,7 @@ type NotificationPreviewRequest struct {
 	// Optional. Without it, the preview is for a user without a profile.
 	UserId    string           `protobuf:"bytes,2,opt,name=user_id,json=userId,proto3" json:"user_id,omitempty"`
 	Variables *structpb.Struct `protobuf:"bytes,3,opt,name=variables,proto3" json:"variables,omitempty"`
-	// The time of the imagined send. The default is now.
+	// The time of the simulated send. The default is now.
 	At            *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=at,proto3" json:"at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -704,7 +705,7 @@ type PreviewDelivery struct {
 	Title   string                 `protobuf:"bytes,3,opt,name=title,proto3" json:"title,omitempty"`
 	Body    string                 `protobuf:"bytes,4,opt,name=body,proto3" json:"body,omitempty"`
 	Html    string                 `protobuf:"bytes,5,opt,name=html,proto3" json:"html,omitempty"`
-	// Why it would not be sent now: opted_out, no_address, suppressed or no_provider. Caps are not considered.
+	// Why the delivery would be skipped: opted_out, no_address, suppressed or no_provider. Frequency caps are not considered.
 	Skipped       string `protobuf:"bytes,6,opt,name=skipped,proto3" json:"skipped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -929,8 +930,8 @@ func (x *JobStatus) GetNextRunAt() *timestamppb.Timestamp {
 	return nil
 }
 
-// ChannelCounts counts deliveries. Each is in exactly one of pending, sent, failed, skipped and unknown. The other three
-// are parts of sent.
+// ChannelCounts counts the deliveries on one channel. Each delivery is in exactly one of pending, sent, failed, skipped and
+// unknown. delivered, read and clicked are subsets of sent.
 type ChannelCounts struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Channel       string                 `protobuf:"bytes,1,opt,name=channel,proto3" json:"channel,omitempty"`
@@ -1094,7 +1095,7 @@ func (x *ListOpenJobsRequest) GetPageToken() string {
 
 type ListOpenJobsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Without counts.
+	// The jobs, without delivery counts.
 	Jobs          []*JobStatus `protobuf:"bytes,1,rep,name=jobs,proto3" json:"jobs,omitempty"`
 	NextPageToken string       `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1263,7 +1264,7 @@ type ListTemplatesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Only templates of this category.
 	Category string `protobuf:"bytes,1,opt,name=category,proto3" json:"category,omitempty"`
-	// Only ids that begin with this text.
+	// Only ids with this prefix.
 	Prefix string `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// The default is 100, the maximum 1000. With a category, pages can be shorter.
 	PageSize      uint32 `protobuf:"varint,3,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
@@ -1440,7 +1441,7 @@ type TemplateStats struct {
 	// The days with notifications, oldest first.
 	Days     []*TemplateDay   `protobuf:"bytes,1,rep,name=days,proto3" json:"days,omitempty"`
 	Variants []*VariantCounts `protobuf:"bytes,2,rep,name=variants,proto3" json:"variants,omitempty"`
-	// What p_value compares: "clicked", or "read" if nothing was clicked.
+	// The conversion event that p_value compares: "clicked", or "read" if nothing was clicked.
 	Compared      string `protobuf:"bytes,3,opt,name=compared,proto3" json:"compared,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1497,7 +1498,8 @@ func (x *TemplateStats) GetCompared() string {
 	return ""
 }
 
-// TemplateDay counts the deliveries of the notifications that were for one day in UTC, whenever they were read.
+// TemplateDay counts the deliveries of the notifications scheduled for one UTC day. Later reads and clicks count toward that
+// day.
 type TemplateDay struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Such as "2027-03-28".
@@ -1557,8 +1559,8 @@ type VariantCounts struct {
 	Sent    uint32                 `protobuf:"varint,2,opt,name=sent,proto3" json:"sent,omitempty"`
 	Read    uint32                 `protobuf:"varint,3,opt,name=read,proto3" json:"read,omitempty"`
 	Clicked uint32                 `protobuf:"varint,4,opt,name=clicked,proto3" json:"clicked,omitempty"`
-	// The chance of such a difference to the first variant if both were equally good. Absent for the first variant, and
-	// while there is too little data.
+	// The probability of a difference at least this large from the first variant if both performed equally well. Absent for the
+	// first variant, and while there is too little data.
 	PValue        *float64 `protobuf:"fixed64,5,opt,name=p_value,json=pValue,proto3,oneof" json:"p_value,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1645,7 +1647,7 @@ type Recipient struct {
 	Suppressed []string `protobuf:"bytes,7,rep,name=suppressed,proto3" json:"suppressed,omitempty"`
 	// Set by the server, without tokens and subscriptions.
 	Devices []*PushDevice `protobuf:"bytes,8,rep,name=devices,proto3" json:"devices,omitempty"`
-	// The number for calls, if it is not phone. A phone that takes no SMS is moved here.
+	// The number for voice calls, if it differs from phone. A phone number that cannot receive SMS is moved here.
 	VoicePhone    string `protobuf:"bytes,9,opt,name=voice_phone,json=voicePhone,proto3" json:"voice_phone,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1794,8 +1796,8 @@ type PushDevice struct {
 	DeviceId string                 `protobuf:"bytes,2,opt,name=device_id,json=deviceId,proto3" json:"device_id,omitempty"`
 	// "ios", "android" or "web".
 	Platform string `protobuf:"bytes,3,opt,name=platform,proto3" json:"platform,omitempty"`
-	// The name of a provider. The default is the first of the kind apns for ios, fcm for a token of another platform, and
-	// webpush for a subscription.
+	// The name of a provider. The default is the first provider of the matching kind: apns for an ios token, fcm for other tokens,
+	// and webpush for a subscription.
 	Provider string `protobuf:"bytes,4,opt,name=provider,proto3" json:"provider,omitempty"`
 	// Exactly one of token and subscription.
 	Token         string            `protobuf:"bytes,5,opt,name=token,proto3" json:"token,omitempty"`
@@ -1881,7 +1883,7 @@ type PushSubscription struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Endpoint string                 `protobuf:"bytes,1,opt,name=endpoint,proto3" json:"endpoint,omitempty"`
 	Keys     *PushKeys              `protobuf:"bytes,2,opt,name=keys,proto3" json:"keys,omitempty"`
-	// Milliseconds since 1970. It is not used: the push service reports the end of a subscription.
+	// Unix time in milliseconds. Ignored, because the push service reports when a subscription has expired.
 	ExpirationTime *float64 `protobuf:"fixed64,3,opt,name=expiration_time,json=expirationTime,proto3,oneof" json:"expiration_time,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -2461,13 +2463,13 @@ type LoggedDelivery struct {
 	Channel string                 `protobuf:"bytes,1,opt,name=channel,proto3" json:"channel,omitempty"`
 	// "pending", "sending", "sent", "delivered", "read", "clicked", "failed", "skipped" or "unknown".
 	State string `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
-	// A stable word for why it waits or was not sent, such as "quiet_hours", "capped" or "expired".
+	// A stable code for why the delivery is waiting or was not sent, such as "quiet_hours", "capped" or "expired".
 	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
-	// For people: the last answer of a provider, or the error of a template.
+	// Human-readable: the provider's last response, or the template error.
 	Detail   string `protobuf:"bytes,4,opt,name=detail,proto3" json:"detail,omitempty"`
 	Provider string `protobuf:"bytes,5,opt,name=provider,proto3" json:"provider,omitempty"`
 	Attempts uint32 `protobuf:"varint,6,opt,name=attempts,proto3" json:"attempts,omitempty"`
-	// When a pending delivery is looked at next.
+	// When a pending delivery is next processed.
 	DueAt         *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=due_at,json=dueAt,proto3" json:"due_at,omitempty"`
 	UpdatedAt     *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=updated_at,json=updatedAt,proto3" json:"updated_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2862,7 +2864,7 @@ func (x *InboxTicket) GetExpiresAt() *timestamppb.Timestamp {
 	return nil
 }
 
-// Provider is a service that carries messages. docs/types/notifications.md describes the fields for each kind.
+// Provider is an external service that delivers messages. docs/types/notifications.md describes the fields for each kind.
 type Provider struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -2870,15 +2872,16 @@ type Provider struct {
 	Kind string `protobuf:"bytes,2,opt,name=kind,proto3" json:"kind,omitempty"`
 	Url  string `protobuf:"bytes,3,opt,name=url,proto3" json:"url,omitempty"`
 	From string `protobuf:"bytes,4,opt,name=from,proto3" json:"from,omitempty"`
-	// It is only returned by the call that has generated it, for a webhook.
+	// Write-only, except that a generated webhook secret is returned once, by the call that generated it.
 	Secret string `protobuf:"bytes,5,opt,name=secret,proto3" json:"secret,omitempty"`
 	// The name of a rate limit policy. Each message takes a token.
 	RatePolicy string `protobuf:"bytes,6,opt,name=rate_policy,json=ratePolicy,proto3" json:"rate_policy,omitempty"`
-	// For webpush: the hosts to which subscriptions may lead, such as "*.push.example.com".
+	// For webpush: the allowlist of subscription hosts, such as "*.push.example.com".
 	Hosts []string `protobuf:"bytes,7,rep,name=hosts,proto3" json:"hosts,omitempty"`
 	// Set by the server, for webpush: the applicationServerKey for browsers.
 	PublicKey string `protobuf:"bytes,8,opt,name=public_key,json=publicKey,proto3" json:"public_key,omitempty"`
-	// Output only: key revoke --pause has paused the provider. It gets no messages until it is stored again.
+	// Output only: true if `key revoke --pause` has paused the provider. It gets no messages until it is stored again. This is
+	// separate from the circuit breaker.
 	Paused        bool `protobuf:"varint,9,opt,name=paused,proto3" json:"paused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -53,26 +53,28 @@ const (
 //
 // Notifications sends messages to users by push, e-mail, SMS, voice, an inbox and webhooks.
 //
-// Grants name user ids and template ids. A job belongs to its template.
+// Grants apply to user ids and template ids. Access to a job is controlled by the grants for its template.
 type NotificationsClient interface {
-	// Send starts a job for some users. With an idempotency key, a repetition returns the same job while that is kept.
+	// Send starts a job for a list of users. A retry with the same idempotency key returns the same job, for as long as the job is
+	// retained.
 	Send(ctx context.Context, in *SendRequest, opts ...grpc.CallOption) (*SendResponse, error)
-	// Bulk starts a job for a segment of the caller's users.
+	// Bulk starts a job for a segment of the users that the client has access to.
 	Bulk(ctx context.Context, in *BulkRequest, opts ...grpc.CallOption) (*BulkResponse, error)
-	// Preview shows what a user would get, and when. It sends nothing.
+	// Preview shows what a user would receive, and when. It sends nothing.
 	Preview(ctx context.Context, in *NotificationPreviewRequest, opts ...grpc.CallOption) (*NotificationPreview, error)
 	// Status returns the progress of a job.
 	Status(ctx context.Context, in *NotificationJobRequest, opts ...grpc.CallOption) (*JobStatus, error)
-	// CancelNotifications stops a job. After it has returned, none of the job's deliveries begins.
+	// CancelNotifications cancels a job. Once it has returned, none of the job's deliveries starts.
 	CancelNotifications(ctx context.Context, in *NotificationJobRequest, opts ...grpc.CallOption) (*JobStatus, error)
-	// ListOpenJobs lists the jobs that recur, or that have not reached all of their several recipients yet.
+	// ListOpenJobs lists recurring jobs, and multi-user jobs that have not yet created all their notifications.
 	ListOpenJobs(ctx context.Context, in *ListOpenJobsRequest, opts ...grpc.CallOption) (*ListOpenJobsResponse, error)
-	// RecordEvent records what became of a delivery. For a recurring job, it refers to the user's newest notification.
+	// RecordEvent records a delivery receipt, such as a read or a bounce. For a recurring job, the event applies to the user's
+	// newest notification.
 	RecordEvent(ctx context.Context, in *ReceiptRequest, opts ...grpc.CallOption) (*Accepted, error)
-	// PutTemplate stores a template. One that cannot be rendered is refused, with the line.
+	// PutTemplate stores a template. A template that cannot be rendered is rejected, and the error gives the line number.
 	PutTemplate(ctx context.Context, in *Template, opts ...grpc.CallOption) (*Template, error)
 	GetTemplate(ctx context.Context, in *TemplateRequest, opts ...grpc.CallOption) (*Template, error)
-	// DeleteTemplate prevents new jobs with a template. Existing jobs go on.
+	// DeleteTemplate deletes a template, so that new jobs cannot use it. Existing jobs are not affected.
 	DeleteTemplate(ctx context.Context, in *TemplateRequest, opts ...grpc.CallOption) (*Accepted, error)
 	ListTemplates(ctx context.Context, in *ListTemplatesRequest, opts ...grpc.CallOption) (*ListTemplatesResponse, error)
 	// Stats returns the daily counts of a template, and compares its variants.
@@ -80,23 +82,24 @@ type NotificationsClient interface {
 	// PutProfile replaces the addresses, time zone, language and attributes of a user.
 	PutProfile(ctx context.Context, in *Recipient, opts ...grpc.CallOption) (*Recipient, error)
 	GetProfile(ctx context.Context, in *RecipientRequest, opts ...grpc.CallOption) (*Recipient, error)
-	// PutDevice registers a device for push messages. If another user has its token, that user loses it.
+	// PutDevice registers a device for push messages. If its token is registered to another user, it is removed from that user.
 	PutDevice(ctx context.Context, in *PushDevice, opts ...grpc.CallOption) (*Accepted, error)
 	DeleteDevice(ctx context.Context, in *PushDeviceRequest, opts ...grpc.CallOption) (*Accepted, error)
-	// PutPreferences replaces the preferences with the given categories and channels, and keeps all others. One with
-	// neither enabled nor settings is removed. After it has returned, no delivery that it forbids begins.
+	// PutPreferences replaces the preferences with the given categories and channels, and keeps all others. A preference with
+	// neither enabled nor settings is removed. Once the call has returned, no delivery that the new preferences forbid starts.
 	PutPreferences(ctx context.Context, in *PutPreferencesRequest, opts ...grpc.CallOption) (*Preferences, error)
 	GetPreferences(ctx context.Context, in *RecipientRequest, opts ...grpc.CallOption) (*Preferences, error)
-	// Log lists the notifications of a user from the last 30 days, newest first, with what happened and why.
+	// Log lists a user's notifications from the last 30 days, newest first, with the state of each delivery and its reason.
 	Log(ctx context.Context, in *RecipientPageRequest, opts ...grpc.CallOption) (*NotificationLog, error)
-	// Erase deletes a user's profile, devices, preferences, notifications and inbox.
+	// Erase deletes a user's profile, devices, preferences, notifications and inbox (GDPR's right to erasure).
 	Erase(ctx context.Context, in *RecipientRequest, opts ...grpc.CallOption) (*Accepted, error)
 	// GetInbox lists the items of the channel in_app, newest first.
 	GetInbox(ctx context.Context, in *RecipientPageRequest, opts ...grpc.CallOption) (*Inbox, error)
 	MarkRead(ctx context.Context, in *MarkReadRequest, opts ...grpc.CallOption) (*MarkReadResponse, error)
-	// IssueTicket returns a credential for the user's browser. For an hour, it allows that user's inbox and events.
+	// IssueTicket returns a short-lived signed token for the user's browser. For an hour, it grants access to that user's inbox
+	// and allows recording events.
 	IssueTicket(ctx context.Context, in *RecipientRequest, opts ...grpc.CallOption) (*InboxTicket, error)
-	// PutProvider stores a provider. The providers of a channel are tried in the order of their names.
+	// PutProvider creates or replaces a provider. A channel's providers are tried in name order.
 	PutProvider(ctx context.Context, in *Provider, opts ...grpc.CallOption) (*Provider, error)
 	ListProviders(ctx context.Context, in *ListProvidersRequest, opts ...grpc.CallOption) (*ListProvidersResponse, error)
 	DeleteProvider(ctx context.Context, in *ProviderRequest, opts ...grpc.CallOption) (*Accepted, error)
@@ -376,26 +379,28 @@ func (c *notificationsClient) DeleteProvider(ctx context.Context, in *ProviderRe
 //
 // Notifications sends messages to users by push, e-mail, SMS, voice, an inbox and webhooks.
 //
-// Grants name user ids and template ids. A job belongs to its template.
+// Grants apply to user ids and template ids. Access to a job is controlled by the grants for its template.
 type NotificationsServer interface {
-	// Send starts a job for some users. With an idempotency key, a repetition returns the same job while that is kept.
+	// Send starts a job for a list of users. A retry with the same idempotency key returns the same job, for as long as the job is
+	// retained.
 	Send(context.Context, *SendRequest) (*SendResponse, error)
-	// Bulk starts a job for a segment of the caller's users.
+	// Bulk starts a job for a segment of the users that the client has access to.
 	Bulk(context.Context, *BulkRequest) (*BulkResponse, error)
-	// Preview shows what a user would get, and when. It sends nothing.
+	// Preview shows what a user would receive, and when. It sends nothing.
 	Preview(context.Context, *NotificationPreviewRequest) (*NotificationPreview, error)
 	// Status returns the progress of a job.
 	Status(context.Context, *NotificationJobRequest) (*JobStatus, error)
-	// CancelNotifications stops a job. After it has returned, none of the job's deliveries begins.
+	// CancelNotifications cancels a job. Once it has returned, none of the job's deliveries starts.
 	CancelNotifications(context.Context, *NotificationJobRequest) (*JobStatus, error)
-	// ListOpenJobs lists the jobs that recur, or that have not reached all of their several recipients yet.
+	// ListOpenJobs lists recurring jobs, and multi-user jobs that have not yet created all their notifications.
 	ListOpenJobs(context.Context, *ListOpenJobsRequest) (*ListOpenJobsResponse, error)
-	// RecordEvent records what became of a delivery. For a recurring job, it refers to the user's newest notification.
+	// RecordEvent records a delivery receipt, such as a read or a bounce. For a recurring job, the event applies to the user's
+	// newest notification.
 	RecordEvent(context.Context, *ReceiptRequest) (*Accepted, error)
-	// PutTemplate stores a template. One that cannot be rendered is refused, with the line.
+	// PutTemplate stores a template. A template that cannot be rendered is rejected, and the error gives the line number.
 	PutTemplate(context.Context, *Template) (*Template, error)
 	GetTemplate(context.Context, *TemplateRequest) (*Template, error)
-	// DeleteTemplate prevents new jobs with a template. Existing jobs go on.
+	// DeleteTemplate deletes a template, so that new jobs cannot use it. Existing jobs are not affected.
 	DeleteTemplate(context.Context, *TemplateRequest) (*Accepted, error)
 	ListTemplates(context.Context, *ListTemplatesRequest) (*ListTemplatesResponse, error)
 	// Stats returns the daily counts of a template, and compares its variants.
@@ -403,23 +408,24 @@ type NotificationsServer interface {
 	// PutProfile replaces the addresses, time zone, language and attributes of a user.
 	PutProfile(context.Context, *Recipient) (*Recipient, error)
 	GetProfile(context.Context, *RecipientRequest) (*Recipient, error)
-	// PutDevice registers a device for push messages. If another user has its token, that user loses it.
+	// PutDevice registers a device for push messages. If its token is registered to another user, it is removed from that user.
 	PutDevice(context.Context, *PushDevice) (*Accepted, error)
 	DeleteDevice(context.Context, *PushDeviceRequest) (*Accepted, error)
-	// PutPreferences replaces the preferences with the given categories and channels, and keeps all others. One with
-	// neither enabled nor settings is removed. After it has returned, no delivery that it forbids begins.
+	// PutPreferences replaces the preferences with the given categories and channels, and keeps all others. A preference with
+	// neither enabled nor settings is removed. Once the call has returned, no delivery that the new preferences forbid starts.
 	PutPreferences(context.Context, *PutPreferencesRequest) (*Preferences, error)
 	GetPreferences(context.Context, *RecipientRequest) (*Preferences, error)
-	// Log lists the notifications of a user from the last 30 days, newest first, with what happened and why.
+	// Log lists a user's notifications from the last 30 days, newest first, with the state of each delivery and its reason.
 	Log(context.Context, *RecipientPageRequest) (*NotificationLog, error)
-	// Erase deletes a user's profile, devices, preferences, notifications and inbox.
+	// Erase deletes a user's profile, devices, preferences, notifications and inbox (GDPR's right to erasure).
 	Erase(context.Context, *RecipientRequest) (*Accepted, error)
 	// GetInbox lists the items of the channel in_app, newest first.
 	GetInbox(context.Context, *RecipientPageRequest) (*Inbox, error)
 	MarkRead(context.Context, *MarkReadRequest) (*MarkReadResponse, error)
-	// IssueTicket returns a credential for the user's browser. For an hour, it allows that user's inbox and events.
+	// IssueTicket returns a short-lived signed token for the user's browser. For an hour, it grants access to that user's inbox
+	// and allows recording events.
 	IssueTicket(context.Context, *RecipientRequest) (*InboxTicket, error)
-	// PutProvider stores a provider. The providers of a channel are tried in the order of their names.
+	// PutProvider creates or replaces a provider. A channel's providers are tried in name order.
 	PutProvider(context.Context, *Provider) (*Provider, error)
 	ListProviders(context.Context, *ListProvidersRequest) (*ListProvidersResponse, error)
 	DeleteProvider(context.Context, *ProviderRequest) (*Accepted, error)

@@ -22,12 +22,12 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Template says what a notification contains, and how it reaches its recipient.
+// Template defines the content of a notification and how it is routed to its recipient.
 type Template struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// 1 to 256 bytes.
 	TemplateId string `protobuf:"bytes,1,opt,name=template_id,json=templateId,proto3" json:"template_id,omitempty"`
-	// What preferences refer to, such as "offers". The default is "general".
+	// The category that user preferences apply to, such as "offers". The default is "general".
 	Category string `protobuf:"bytes,2,opt,name=category,proto3" json:"category,omitempty"`
 	// Some of push, email, sms, voice, in_app and webhook, in the order in which they are tried.
 	Channels []string `protobuf:"bytes,3,rep,name=channels,proto3" json:"channels,omitempty"`
@@ -37,13 +37,13 @@ type Template struct {
 	Mandatory bool `protobuf:"varint,5,opt,name=mandatory,proto3" json:"mandatory,omitempty"`
 	// "all", the default, uses every channel. "first" stops at the first one that succeeds.
 	Route string `protobuf:"bytes,6,opt,name=route,proto3" json:"route,omitempty"`
-	// Notifications for one user within this time become one message, whose variables are in .items.
+	// The digest window. A user's notifications within the window are combined into one message, with their variables in .items.
 	DigestSeconds float64 `protobuf:"fixed64,7,opt,name=digest_seconds,json=digestSeconds,proto3" json:"digest_seconds,omitempty"`
 	// With priority 5: the time after which the next channel is tried. The default is 60.
 	EscalateSeconds float64 `protobuf:"fixed64,8,opt,name=escalate_seconds,json=escalateSeconds,proto3" json:"escalate_seconds,omitempty"`
 	// One entry for each language. The first is the default.
 	Content []*Content `protobuf:"bytes,9,rep,name=content,proto3" json:"content,omitempty"`
-	// Alternatives to compare. Each user always gets the same one.
+	// Alternatives for A/B testing. A given user always gets the same variant.
 	Variants []*TemplateVariant `protobuf:"bytes,10,rep,name=variants,proto3" json:"variants,omitempty"`
 	// Set by the server: a hash of the other fields. A job keeps the version with which it was sent.
 	Version       string `protobuf:"bytes,11,opt,name=version,proto3" json:"version,omitempty"`
@@ -233,11 +233,11 @@ func (x *Content) GetHtml() string {
 type TemplateVariant struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Its share of the users, in relation to the other weights. The default is 1.
+	// The variant's share of users, relative to the other weights. The default is 1.
 	Weight *uint32 `protobuf:"varint,2,opt,name=weight,proto3,oneof" json:"weight,omitempty"`
 	// Replaces the content of the template, unless it is empty.
 	Content []*Content `protobuf:"bytes,3,rep,name=content,proto3" json:"content,omitempty"`
-	// How much later its notifications are sent.
+	// The additional delay before the variant's notifications are sent.
 	DelaySeconds  float64 `protobuf:"fixed64,4,opt,name=delay_seconds,json=delaySeconds,proto3" json:"delay_seconds,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -301,13 +301,13 @@ func (x *TemplateVariant) GetDelaySeconds() float64 {
 	return 0
 }
 
-// Preference is a user's wish for a category and a channel. Either may be "*". Each setting comes from the most specific
-// preference that has it: category and channel, then category, then channel, then neither.
+// Preference holds a user's settings for a category and a channel. Either may be "*". Each setting comes from the most specific
+// preference that sets it: category and channel, then category, then channel, then "*" for both.
 type Preference struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Category string                 `protobuf:"bytes,1,opt,name=category,proto3" json:"category,omitempty"`
 	Channel  string                 `protobuf:"bytes,2,opt,name=channel,proto3" json:"channel,omitempty"`
-	// If no preference has it, the channel is enabled.
+	// If no preference sets this field, the channel is enabled.
 	Enabled       *bool               `protobuf:"varint,3,opt,name=enabled,proto3,oneof" json:"enabled,omitempty"`
 	Settings      *PreferenceSettings `protobuf:"bytes,4,opt,name=settings,proto3" json:"settings,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -378,7 +378,7 @@ type PreferenceSettings struct {
 	// no quiet hours.
 	QuietHoursStart string `protobuf:"bytes,1,opt,name=quiet_hours_start,json=quietHoursStart,proto3" json:"quiet_hours_start,omitempty"`
 	QuietHoursEnd   string `protobuf:"bytes,2,opt,name=quiet_hours_end,json=quietHoursEnd,proto3" json:"quiet_hours_end,omitempty"`
-	// The most messages in any 24 hours, up to 1000. 0 means that this preference sets no cap.
+	// The maximum number of messages in any 24 hours, up to 1000. 0 means that this preference sets no cap.
 	FrequencyCap  uint32 `protobuf:"varint,3,opt,name=frequency_cap,json=frequencyCap,proto3" json:"frequency_cap,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

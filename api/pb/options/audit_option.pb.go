@@ -22,12 +22,12 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// AuditMark says what the audit log shows of a field. Booleans are always shown. A field with a message needs no mark:
-// the marks of the message's own fields apply.
+// AuditMark controls how a field appears in the audit log. Booleans are always shown. A message-typed field needs no mark,
+// because the marks of its own fields apply.
 type AuditMark int32
 
 const (
-	// Nothing. This is the default, so that a new field cannot leak.
+	// The value is redacted. This is the default, so that a new field cannot leak.
 	AuditMark_HIDDEN AuditMark = 0
 	// The value. For names, settings and reasons that administrators choose.
 	AuditMark_SHOWN AuditMark = 1
@@ -41,7 +41,7 @@ const (
 	AuditMark_HOST AuditMark = 5
 	// Like TARGET, for a part that comes first because it says where the target is, such as the queue of a task.
 	AuditMark_SCOPE AuditMark = 6
-	// Nothing, not even that it has changed. For values that change by themselves.
+	// Omitted, even from diffs. For values that change without a request, such as usage counts.
 	AuditMark_STATISTIC AuditMark = 7
 )
 

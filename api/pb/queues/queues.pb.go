@@ -24,7 +24,7 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Quota limits each queue; see ConfigureRequest. 0 means no limit, and a field that is not set stays as it is.
+// Quota limits each queue; see ConfigureRequest. 0 means no limit, and an unset field keeps its value.
 type Quota struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	MaxTasks      *uint32                `protobuf:"varint,1,opt,name=max_tasks,json=maxTasks,proto3,oneof" json:"max_tasks,omitempty"`
@@ -160,8 +160,8 @@ func (x *QueueRequest) GetQueue() string {
 type DeleteQueueRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Queue string                 `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// Deletes the tasks first, also running ones. With more than 1,000, that goes on after the call as a job. If the queue gets new
-	// tasks or settings meanwhile, it stays.
+	// Deletes the tasks first, including running ones. With more than 1,000 tasks, deletion continues in the background as a job.
+	// The queue is kept if it receives new tasks or settings in the meantime.
 	Force         bool `protobuf:"varint,2,opt,name=force,proto3" json:"force,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -255,9 +255,9 @@ type ConfigureRequest struct {
 	MaxAttempts *uint32  `protobuf:"varint,2,opt,name=max_attempts,json=maxAttempts,proto3,oneof" json:"max_attempts,omitempty"`
 	Backoff     *Backoff `protobuf:"bytes,3,opt,name=backoff,proto3" json:"backoff,omitempty"`
 	Timeout     *float64 `protobuf:"fixed64,4,opt,name=timeout,proto3,oneof" json:"timeout,omitempty"`
-	// Limit on running tasks, of all workers together. 0 means none.
+	// Maximum number of running tasks across all workers. 0 means no limit.
 	MaxRunning *uint32 `protobuf:"varint,5,opt,name=max_running,json=maxRunning,proto3,oneof" json:"max_running,omitempty"`
-	// The same for single types. Other types keep their limit.
+	// Maximum number of running tasks per task type. Types that are not listed keep their limit.
 	MaxRunningByType map[string]uint32 `protobuf:"bytes,6,rep,name=max_running_by_type,json=maxRunningByType,proto3" json:"max_running_by_type,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// Name of a rate-limit policy. Each leased task takes one token. Empty means none.
 	RatePolicy *string `protobuf:"bytes,7,opt,name=rate_policy,json=ratePolicy,proto3,oneof" json:"rate_policy,omitempty"`
@@ -274,7 +274,7 @@ type ConfigureRequest struct {
 	// Limit on the running tasks of each fairness key. 0 means none. It does not apply to tasks without a key.
 	MaxRunningPerKey *uint32      `protobuf:"varint,13,opt,name=max_running_per_key,json=maxRunningPerKey,proto3,oneof" json:"max_running_per_key,omitempty"`
 	Sqs              *SQSSettings `protobuf:"bytes,14,opt,name=sqs,proto3" json:"sqs,omitempty"`
-	// Applies sqs only if the queue has no such settings yet.
+	// Applies the sqs field only if the queue has no SQS settings yet.
 	KeepSqs       bool `protobuf:"varint,15,opt,name=keep_sqs,json=keepSqs,proto3" json:"keep_sqs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -539,11 +539,11 @@ type Queue struct {
 	Settings *ConfigureRequest      `protobuf:"bytes,3,opt,name=settings,proto3" json:"settings,omitempty"`
 	// Tasks by state.
 	Depth *Counts `protobuf:"bytes,4,opt,name=depth,proto3" json:"depth,omitempty"`
-	// Tasks that are running, or that could be despite pauses and max_running: the figure by which to scale workers.
+	// Running tasks, plus the ready tasks that pauses and max_running would allow to start. Use it to autoscale workers.
 	Backlog uint32 `protobuf:"varint,5,opt,name=backlog,proto3" json:"backlog,omitempty"`
 	// Ready tasks by priority. Priorities from the beanstalk protocol are counted at the nearest of 1 to 10.
 	ReadyByPriority map[uint32]uint32 `protobuf:"bytes,6,rep,name=ready_by_priority,json=readyByPriority,proto3" json:"ready_by_priority,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
-	// How long the task that has been ready the longest has waited.
+	// How long the oldest ready task has been ready.
 	OldestReadySeconds float64      `protobuf:"fixed64,7,opt,name=oldest_ready_seconds,json=oldestReadySeconds,proto3" json:"oldest_ready_seconds,omitempty"`
 	Types              []*TypeStats `protobuf:"bytes,8,rep,name=types,proto3" json:"types,omitempty"`
 	// Events since the queue was created, and per second in the last minute.
@@ -558,7 +558,7 @@ type Queue struct {
 	JobIds []string `protobuf:"bytes,14,rep,name=job_ids,json=jobIds,proto3" json:"job_ids,omitempty"`
 	// Bytes of all stored tasks, for the quota.
 	Bytes float64 `protobuf:"fixed64,15,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	// Follow-ups and notices on their way from this queue to others.
+	// Follow-ups and dependency notifications in transit from this queue to other queues.
 	Outbox        uint32 `protobuf:"varint,16,opt,name=outbox,proto3" json:"outbox,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1107,7 +1107,7 @@ func (x *ListQueuesRequest) GetPageToken() string {
 
 type ListQueuesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Without their types.
+	// Per-type statistics are omitted.
 	Queues        []*Queue `protobuf:"bytes,1,rep,name=queues,proto3" json:"queues,omitempty"`
 	NextPageToken string   `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1343,7 +1343,7 @@ type ListTasksResponse struct {
 	Tasks []*Task                `protobuf:"bytes,1,rep,name=tasks,proto3" json:"tasks,omitempty"`
 	// Empty after the last page. Earlier pages can be short or empty if few tasks match.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	// Number of matching tasks. It is set if there are no other filters than state and type.
+	// Number of matching tasks. It is only set if the request filters by nothing but state and type.
 	Total         *uint32 `protobuf:"varint,3,opt,name=total,proto3,oneof" json:"total,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1599,7 +1599,7 @@ func (x *GetJobRequest) GetJobId() string {
 	return ""
 }
 
-// Job is an action on many tasks.
+// Job is a bulk operation on the tasks of a queue.
 type Job struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Queue   string                 `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`

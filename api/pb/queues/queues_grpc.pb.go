@@ -56,16 +56,16 @@ type QueuesClient interface {
 	Resume(ctx context.Context, in *PauseRequest, opts ...grpc.CallOption) (*Queue, error)
 	// ListTasks lists tasks, oldest first.
 	ListTasks(ctx context.Context, in *ListTasksRequest, opts ...grpc.CallOption) (*ListTasksResponse, error)
-	// ListDead is ListTasks for the state dead.
+	// ListDead lists dead-letter tasks. It is ListTasks filtered by the state dead.
 	ListDead(ctx context.Context, in *ListTasksRequest, opts ...grpc.CallOption) (*ListTasksResponse, error)
-	// StartJob applies an action to all matching tasks that exist now. Small jobs are done when it returns. Others go on
-	// in the cluster, also if nodes fail.
+	// StartJob starts a bulk operation that applies an action to all matching tasks that exist now. A small job is done when the
+	// call returns. A larger job continues in the background, even if nodes fail.
 	StartJob(ctx context.Context, in *JobRequest, opts ...grpc.CallOption) (*Job, error)
-	// Redrive is StartJob with the action retry for the state dead.
+	// Redrive retries dead-letter tasks. It is StartJob with the action retry and the state dead.
 	Redrive(ctx context.Context, in *JobRequest, opts ...grpc.CallOption) (*Job, error)
-	// Discard is StartJob with the action delete for the state dead.
+	// Discard deletes dead-letter tasks. It is StartJob with the action delete and the state dead.
 	Discard(ctx context.Context, in *JobRequest, opts ...grpc.CallOption) (*Job, error)
-	// GetJob returns the progress of a job, until a day after its end.
+	// GetJob returns the progress of a job. A finished job is kept for a day.
 	GetJob(ctx context.Context, in *GetJobRequest, opts ...grpc.CallOption) (*Job, error)
 	// StopJob ends a job early.
 	StopJob(ctx context.Context, in *GetJobRequest, opts ...grpc.CallOption) (*Job, error)
@@ -254,16 +254,16 @@ type QueuesServer interface {
 	Resume(context.Context, *PauseRequest) (*Queue, error)
 	// ListTasks lists tasks, oldest first.
 	ListTasks(context.Context, *ListTasksRequest) (*ListTasksResponse, error)
-	// ListDead is ListTasks for the state dead.
+	// ListDead lists dead-letter tasks. It is ListTasks filtered by the state dead.
 	ListDead(context.Context, *ListTasksRequest) (*ListTasksResponse, error)
-	// StartJob applies an action to all matching tasks that exist now. Small jobs are done when it returns. Others go on
-	// in the cluster, also if nodes fail.
+	// StartJob starts a bulk operation that applies an action to all matching tasks that exist now. A small job is done when the
+	// call returns. A larger job continues in the background, even if nodes fail.
 	StartJob(context.Context, *JobRequest) (*Job, error)
-	// Redrive is StartJob with the action retry for the state dead.
+	// Redrive retries dead-letter tasks. It is StartJob with the action retry and the state dead.
 	Redrive(context.Context, *JobRequest) (*Job, error)
-	// Discard is StartJob with the action delete for the state dead.
+	// Discard deletes dead-letter tasks. It is StartJob with the action delete and the state dead.
 	Discard(context.Context, *JobRequest) (*Job, error)
-	// GetJob returns the progress of a job, until a day after its end.
+	// GetJob returns the progress of a job. A finished job is kept for a day.
 	GetJob(context.Context, *GetJobRequest) (*Job, error)
 	// StopJob ends a job early.
 	StopJob(context.Context, *GetJobRequest) (*Job, error)

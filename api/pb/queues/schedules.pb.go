@@ -33,8 +33,8 @@ type PutScheduleRequest struct {
 	Zone string `protobuf:"bytes,3,opt,name=zone,proto3" json:"zone,omitempty"`
 	// The task to enqueue. Its queue defaults to "default", and its type to the name of the schedule.
 	Task *NewTask `protobuf:"bytes,4,opt,name=task,proto3" json:"task,omitempty"`
-	// Of the times that passed while the cluster was down, this many of the latest still get a task. The default is 1.
-	// Times that are less than a minute late always get one.
+	// How many of the most recent occurrences that were missed during an outage are still enqueued. The default is 1. Occurrences
+	// that are less than a minute late are always enqueued.
 	CatchUp *uint32 `protobuf:"varint,5,opt,name=catch_up,json=catchUp,proto3,oneof" json:"catch_up,omitempty"`
 	// Short for task.queue, task.type and task.payload.
 	Queue   string `protobuf:"bytes,6,opt,name=queue,proto3" json:"queue,omitempty"`
@@ -154,7 +154,8 @@ type Schedule struct {
 	Restored bool `protobuf:"varint,10,opt,name=restored,proto3" json:"restored,omitempty"`
 	// The principal that last put it, such as key:shop.
 	Author string `protobuf:"bytes,11,opt,name=author,proto3" json:"author,omitempty"`
-	// The times that got no task, because its unique key was taken or they were beyond catch_up, and the latest of them.
+	// The number of occurrences that were skipped because the unique key was taken or they were beyond catch_up, and the latest of
+	// them.
 	SkippedRuns   float64                `protobuf:"fixed64,12,opt,name=skipped_runs,json=skippedRuns,proto3" json:"skipped_runs,omitempty"`
 	LastSkippedAt *timestamppb.Timestamp `protobuf:"bytes,13,opt,name=last_skipped_at,json=lastSkippedAt,proto3" json:"last_skipped_at,omitempty"`
 	unknownFields protoimpl.UnknownFields

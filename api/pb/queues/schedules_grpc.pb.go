@@ -33,9 +33,10 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Schedules is the service for recurring tasks. The cluster enqueues one task for each time of a schedule.
+// Schedules is the service for recurring tasks (cron jobs). The cluster enqueues one task for each occurrence of a schedule.
 type SchedulesClient interface {
-	// PutSchedule creates or replaces a schedule. It keeps a pause, and the next time if cron and zone are unchanged.
+	// PutSchedule creates or replaces a schedule. A paused schedule stays paused, and the next run time is kept if cron and zone are
+	// unchanged.
 	PutSchedule(ctx context.Context, in *PutScheduleRequest, opts ...grpc.CallOption) (*Schedule, error)
 	// GetSchedule returns a schedule.
 	GetSchedule(ctx context.Context, in *ScheduleRequest, opts ...grpc.CallOption) (*Schedule, error)
@@ -43,13 +44,13 @@ type SchedulesClient interface {
 	DeleteSchedule(ctx context.Context, in *ScheduleRequest, opts ...grpc.CallOption) (*Deleted, error)
 	// PauseSchedule stops a schedule.
 	PauseSchedule(ctx context.Context, in *ScheduleRequest, opts ...grpc.CallOption) (*Schedule, error)
-	// ResumeSchedule continues a schedule with its next time. Times during the pause are left out.
+	// ResumeSchedule resumes a schedule at its next occurrence. Occurrences during the pause are skipped.
 	ResumeSchedule(ctx context.Context, in *ScheduleRequest, opts ...grpc.CallOption) (*Schedule, error)
-	// RunSchedule enqueues the task of a schedule now, also if it is paused. The schedule's times stay as they are.
+	// RunSchedule enqueues the task of a schedule now, even if the schedule is paused. The scheduled times do not change.
 	RunSchedule(ctx context.Context, in *ScheduleRequest, opts ...grpc.CallOption) (*EnqueueResponse, error)
 	// ListSchedules lists schedules by name.
 	ListSchedules(ctx context.Context, in *ListSchedulesRequest, opts ...grpc.CallOption) (*ListSchedulesResponse, error)
-	// Preview returns the next times of an expression.
+	// Preview returns the next occurrences of a cron expression.
 	Preview(ctx context.Context, in *PreviewRequest, opts ...grpc.CallOption) (*PreviewResponse, error)
 }
 
@@ -145,9 +146,10 @@ func (c *schedulesClient) Preview(ctx context.Context, in *PreviewRequest, opts 
 // All implementations must embed UnimplementedSchedulesServer
 // for forward compatibility.
 //
-// Schedules is the service for recurring tasks. The cluster enqueues one task for each time of a schedule.
+// Schedules is the service for recurring tasks (cron jobs). The cluster enqueues one task for each occurrence of a schedule.
 type SchedulesServer interface {
-	// PutSchedule creates or replaces a schedule. It keeps a pause, and the next time if cron and zone are unchanged.
+	// PutSchedule creates or replaces a schedule. A paused schedule stays paused, and the next run time is kept if cron and zone are
+	// unchanged.
 	PutSchedule(context.Context, *PutScheduleRequest) (*Schedule, error)
 	// GetSchedule returns a schedule.
 	GetSchedule(context.Context, *ScheduleRequest) (*Schedule, error)
@@ -155,13 +157,13 @@ type SchedulesServer interface {
 	DeleteSchedule(context.Context, *ScheduleRequest) (*Deleted, error)
 	// PauseSchedule stops a schedule.
 	PauseSchedule(context.Context, *ScheduleRequest) (*Schedule, error)
-	// ResumeSchedule continues a schedule with its next time. Times during the pause are left out.
+	// ResumeSchedule resumes a schedule at its next occurrence. Occurrences during the pause are skipped.
 	ResumeSchedule(context.Context, *ScheduleRequest) (*Schedule, error)
-	// RunSchedule enqueues the task of a schedule now, also if it is paused. The schedule's times stay as they are.
+	// RunSchedule enqueues the task of a schedule now, even if the schedule is paused. The scheduled times do not change.
 	RunSchedule(context.Context, *ScheduleRequest) (*EnqueueResponse, error)
 	// ListSchedules lists schedules by name.
 	ListSchedules(context.Context, *ListSchedulesRequest) (*ListSchedulesResponse, error)
-	// Preview returns the next times of an expression.
+	// Preview returns the next occurrences of a cron expression.
 	Preview(context.Context, *PreviewRequest) (*PreviewResponse, error)
 	mustEmbedUnimplementedSchedulesServer()
 }

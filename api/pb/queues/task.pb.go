@@ -42,18 +42,18 @@ type NewTask struct {
 	MaxAttempts *uint32 `protobuf:"varint,7,opt,name=max_attempts,json=maxAttempts,proto3,oneof" json:"max_attempts,omitempty"`
 	// The default is the queue's setting.
 	Backoff *Backoff `protobuf:"bytes,8,opt,name=backoff,proto3" json:"backoff,omitempty"`
-	// Longest time of one attempt, heartbeats included, from 1 second to 24 hours. The default is the queue's setting, or
-	// 24 hours.
+	// Maximum duration of one attempt, from 1 second to 24 hours. Heartbeats do not extend it. The default is the queue's setting,
+	// or 24 hours.
 	Timeout *float64 `protobuf:"fixed64,9,opt,name=timeout,proto3,oneof" json:"timeout,omitempty"`
 	// Tasks of any queue that must finish first, at most 1,000: their ids, or in a workflow also their names.
 	DependsOn []string `protobuf:"bytes,10,rep,name=depends_on,json=dependsOn,proto3" json:"depends_on,omitempty"`
-	// What happens if one of them ends without being completed: fail (the default), skip or continue.
+	// What happens if a dependency finishes without being completed: fail (the default), skip or continue.
 	OnFailure string `protobuf:"bytes,11,opt,name=on_failure,json=onFailure,proto3" json:"on_failure,omitempty"`
-	// What happens if one of them does not exist: fail (the default), skip or continue.
+	// What happens if a dependency does not exist: fail (the default), skip or continue.
 	OnUnknown string `protobuf:"bytes,12,opt,name=on_unknown,json=onUnknown,proto3" json:"on_unknown,omitempty"`
 	// Tasks of a queue with the same group run one at a time, in the order in which they were enqueued.
 	Group string `protobuf:"bytes,13,opt,name=group,proto3" json:"group,omitempty"`
-	// The queue refuses other tasks with this key while this one is unfinished.
+	// Deduplication key. The queue rejects other tasks with this key while this task is unfinished.
 	UniqueKey string `protobuf:"bytes,14,opt,name=unique_key,json=uniqueKey,proto3" json:"unique_key,omitempty"`
 	// The key also stays taken after completion, until this long after the task was enqueued.
 	UniqueWindow float64 `protobuf:"fixed64,15,opt,name=unique_window,json=uniqueWindow,proto3" json:"unique_window,omitempty"`
@@ -66,11 +66,12 @@ type NewTask struct {
 	TraceContext map[string]string `protobuf:"bytes,19,rep,name=trace_context,json=traceContext,proto3" json:"trace_context,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Name of the task in its workflow.
 	Name string `protobuf:"bytes,20,opt,name=name,proto3" json:"name,omitempty"`
-	// Usually a customer. Within a priority, leases take turns among the keys of a queue. Tasks without a key share one turn.
+	// Usually identifies a customer. Within a priority, leases go round-robin over the keys of a queue. All tasks without a key
+	// count as one key.
 	FairnessKey string `protobuf:"bytes,21,opt,name=fairness_key,json=fairnessKey,proto3" json:"fairness_key,omitempty"`
-	// If a task that is not running holds the unique key, it gets this task's contents, settings and time, and keeps its id. If the
-	// holder is running, this task is added and takes over the key, and the holder gets no further attempt. With a delay, this
-	// debounces a task.
+	// If a task that is not running holds the unique key, it gets this task's contents, settings and start time, and keeps its id.
+	// If the holder is running, this task is added and takes over the key, and the holder is not retried. Combine it with a delay to
+	// debounce a task.
 	Replace bool `protobuf:"varint,22,opt,name=replace,proto3" json:"replace,omitempty"`
 	// Passed to the worker; they are the message attributes of SQS. At most 16, and they count towards the size of the payload.
 	Attributes    map[string]*Attribute `protobuf:"bytes,23,rep,name=attributes,proto3" json:"attributes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -269,10 +270,10 @@ func (x *NewTask) GetAttributes() map[string]*Attribute {
 	return nil
 }
 
-// Attribute is a named value beside the payload of a task.
+// Attribute is a named metadata value that accompanies the payload of a task.
 type Attribute struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// String (the default), Number or Binary, optionally followed by a dot and a label of the caller's.
+	// String (the default), Number or Binary, optionally followed by a dot and a custom label.
 	Type string `protobuf:"bytes,1,opt,name=type,proto3" json:"type,omitempty"`
 	// Not empty. In base64 if the type is Binary.
 	Value         string `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
@@ -386,7 +387,8 @@ func (x *Progress) GetAt() *timestamppb.Timestamp {
 	return nil
 }
 
-// Backoff is the delay after a failure or an expired lease: initial × multiplier^(attempt - 1) seconds, at most max.
+// Backoff is the exponential backoff after a failure or an expired lease: initial × multiplier^(attempt - 1) seconds, capped at
+// max.
 type Backoff struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The default is 1. With 0, tasks are retried at once.
@@ -395,7 +397,8 @@ type Backoff struct {
 	Multiplier *float64 `protobuf:"fixed64,2,opt,name=multiplier,proto3,oneof" json:"multiplier,omitempty"`
 	// The default is 3,600, or initial if that is larger.
 	Max *float64 `protobuf:"fixed64,3,opt,name=max,proto3,oneof" json:"max,omitempty"`
-	// The delay grows by a random part of up to this share, from 0 to 1. Near max, it begins that much lower. The default is 0.2.
+	// The largest fraction of the delay that is added at random, from 0 to 1. Near max, the base delay is lowered so that the jitter
+	// still fits. The default is 0.2.
 	Jitter        *float64 `protobuf:"fixed64,4,opt,name=jitter,proto3,oneof" json:"jitter,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -475,11 +478,12 @@ type Task struct {
 	Attempt uint32 `protobuf:"varint,7,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	// 0 for jobs from the beanstalk protocol, which have no limit.
 	MaxAttempts uint32 `protobuf:"varint,8,opt,name=max_attempts,json=maxAttempts,proto3" json:"max_attempts,omitempty"`
-	// Proves the lease to Complete, Fail, Extend and Release. Only Lease returns it.
+	// Identifies the lease in calls to Complete, Fail, Extend and Release. Only Lease returns it.
 	LeaseToken string `protobuf:"bytes,9,opt,name=lease_token,json=leaseToken,proto3" json:"lease_token,omitempty"`
-	// Grows with each lease of the task. Other systems can use it to refuse the writes of an earlier worker.
+	// Fencing token that increases with each lease of the task. Other systems can use it to reject writes from an earlier worker.
 	Fence uint32 `protobuf:"varint,10,opt,name=fence,proto3" json:"fence,omitempty"`
-	// The time that is left of the lease and of the attempt's timeout. Workers can rely on them even if their clock is wrong.
+	// Time remaining on the lease and on the attempt's timeout. The values are relative, so they do not depend on the worker's
+	// clock.
 	LeaseSeconds       float64                `protobuf:"fixed64,11,opt,name=lease_seconds,json=leaseSeconds,proto3" json:"lease_seconds,omitempty"`
 	TimeoutSecondsLeft float64                `protobuf:"fixed64,12,opt,name=timeout_seconds_left,json=timeoutSecondsLeft,proto3" json:"timeout_seconds_left,omitempty"`
 	LeaseExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,13,opt,name=lease_expires_at,json=leaseExpiresAt,proto3" json:"lease_expires_at,omitempty"`
@@ -501,7 +505,7 @@ type Task struct {
 	Dependencies    []*Dependency `protobuf:"bytes,27,rep,name=dependencies,proto3" json:"dependencies,omitempty"`
 	WorkflowId      string        `protobuf:"bytes,28,opt,name=workflow_id,json=workflowId,proto3" json:"workflow_id,omitempty"`
 	Name            string        `protobuf:"bytes,29,opt,name=name,proto3" json:"name,omitempty"`
-	// The schedule that enqueued the task, and the time for which it did.
+	// The schedule that enqueued the task, and the scheduled time of that occurrence.
 	Schedule   string                 `protobuf:"bytes,30,opt,name=schedule,proto3" json:"schedule,omitempty"`
 	Occurrence *timestamppb.Timestamp `protobuf:"bytes,31,opt,name=occurrence,proto3" json:"occurrence,omitempty"`
 	// The first transition and the latest ones. Lease leaves it out.
@@ -510,7 +514,7 @@ type Task struct {
 	Dependents  []string              `protobuf:"bytes,33,rep,name=dependents,proto3" json:"dependents,omitempty"`
 	FairnessKey string                `protobuf:"bytes,34,opt,name=fairness_key,json=fairnessKey,proto3" json:"fairness_key,omitempty"`
 	Attributes  map[string]*Attribute `protobuf:"bytes,35,rep,name=attributes,proto3" json:"attributes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// The last report of the latest attempt.
+	// The most recent progress report of the latest attempt.
 	Progress *Progress `protobuf:"bytes,36,opt,name=progress,proto3" json:"progress,omitempty"`
 	// When a client of SQS first received the task.
 	FirstReceivedAt *timestamppb.Timestamp `protobuf:"bytes,37,opt,name=first_received_at,json=firstReceivedAt,proto3" json:"first_received_at,omitempty"`
@@ -902,7 +906,7 @@ type Transition struct {
 	Event string `protobuf:"bytes,2,opt,name=event,proto3" json:"event,omitempty"`
 	// The state afterwards.
 	State string `protobuf:"bytes,3,opt,name=state,proto3" json:"state,omitempty"`
-	// The worker or caller. Empty if time caused the event.
+	// The worker or client that caused the event. Empty if a timer caused it.
 	By            string `protobuf:"bytes,4,opt,name=by,proto3" json:"by,omitempty"`
 	Attempt       uint32 `protobuf:"varint,5,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	Error         string `protobuf:"bytes,6,opt,name=error,proto3" json:"error,omitempty"`

@@ -200,7 +200,7 @@ func (x *EnqueueBatchResponse) GetFailed() uint32 {
 
 type EnqueueResult struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Empty if the task was refused.
+	// Empty if the task was rejected.
 	TaskId string `protobuf:"bytes,1,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
 	// The reason and the message of an error.
 	Reason string `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
@@ -280,7 +280,7 @@ func (x *EnqueueResult) GetReplaced() bool {
 
 type LeaseRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// At most 100 queues. They take turns, unless strict_order is set.
+	// At most 100 queues. They are served round-robin, unless strict_order is set.
 	Queues []string `protobuf:"bytes,1,rep,name=queues,proto3" json:"queues,omitempty"`
 	// A single queue, instead of queues.
 	Queue string `protobuf:"bytes,2,opt,name=queue,proto3" json:"queue,omitempty"`
@@ -489,7 +489,8 @@ type TaskRequest struct {
 	Queue string `protobuf:"bytes,2,opt,name=queue,proto3" json:"queue,omitempty"`
 	// Makes GetTask leave out the payload, results and the trace context.
 	OmitPayload bool `protobuf:"varint,3,opt,name=omit_payload,json=omitPayload,proto3" json:"omit_payload,omitempty"`
-	// Makes Cancel, Retry and DeleteTask end the task's lease first, for a worker that is known to be dead. It needs the role admin.
+	// Makes Cancel, Retry and DeleteTask revoke the task's lease first. Use it when the worker is known to be dead. It requires the
+	// role admin.
 	Force         bool `protobuf:"varint,4,opt,name=force,proto3" json:"force,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1013,7 +1014,7 @@ func (x *ExtendRequest) GetLeaseSeconds() float64 {
 type ExtendResponse struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	LeaseExpiresAt *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=lease_expires_at,json=leaseExpiresAt,proto3" json:"lease_expires_at,omitempty"`
-	// The time that is left. It is less than requested if the task's timeout comes first.
+	// Time remaining on the lease. It is less than requested if the task's timeout comes first.
 	LeaseSeconds float64 `protobuf:"fixed64,2,opt,name=lease_seconds,json=leaseSeconds,proto3" json:"lease_seconds,omitempty"`
 	// The task was cancelled and the lease was not renewed. Stop the work and call Release.
 	Cancelled     bool `protobuf:"varint,3,opt,name=cancelled,proto3" json:"cancelled,omitempty"`
@@ -1146,7 +1147,7 @@ func (x *ReleaseRequest) GetDelay() float64 {
 type Outcome struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	TaskId string                 `protobuf:"bytes,1,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
-	// See Task. It is deleted after DeleteTask.
+	// See Task.state. After DeleteTask, the value is "deleted".
 	State string `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
 	// When the task is due again.
 	RunAt *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=run_at,json=runAt,proto3" json:"run_at,omitempty"`

@@ -45,28 +45,28 @@ const (
 type TasksClient interface {
 	// Enqueue adds a task. If its unique key is taken, it fails with the reason DUPLICATE and names the holder.
 	Enqueue(ctx context.Context, in *NewTask, opts ...grpc.CallOption) (*EnqueueResponse, error)
-	// EnqueueBatch adds up to 10,000 tasks to a queue, in order. Each succeeds or fails by itself.
+	// EnqueueBatch adds up to 10,000 tasks to a queue, in order. Each task succeeds or fails independently.
 	EnqueueBatch(ctx context.Context, in *EnqueueBatchRequest, opts ...grpc.CallOption) (*EnqueueBatchResponse, error)
-	// Lease lends ready tasks to a worker. Within a queue, the most urgent come first. Among these, fairness keys take turns, each
-	// with its oldest task.
+	// Lease leases ready tasks to a worker. Within a queue, the highest priority comes first. Within a priority, fairness keys are
+	// served round-robin, oldest task first.
 	Lease(ctx context.Context, in *LeaseRequest, opts ...grpc.CallOption) (*LeaseResponse, error)
 	// Wait returns when Lease would find a task, or after wait_seconds. It leases nothing.
 	Wait(ctx context.Context, in *LeaseRequest, opts ...grpc.CallOption) (*WaitResponse, error)
-	// Complete finishes a task, stores its result and enqueues its follow-ups, all in one step.
+	// Complete atomically finishes a task, stores its result and enqueues its follow-ups.
 	Complete(ctx context.Context, in *CompleteRequest, opts ...grpc.CallOption) (*Outcome, error)
 	// Fail uses up an attempt. The task is retried after its backoff, or is dead if no attempt is left. After the lease has
 	// expired, the call fails with LEASE_LOST, but still stores the error.
 	Fail(ctx context.Context, in *FailRequest, opts ...grpc.CallOption) (*Outcome, error)
 	// Extend renews a lease. It is the heartbeat of a worker.
 	Extend(ctx context.Context, in *ExtendRequest, opts ...grpc.CallOption) (*ExtendResponse, error)
-	// ReportProgress stores how far a running task has come. It does not renew the lease.
+	// ReportProgress records the progress of a running task. It does not renew the lease.
 	ReportProgress(ctx context.Context, in *ProgressRequest, opts ...grpc.CallOption) (*Outcome, error)
-	// Release gives a task back without using up an attempt.
+	// Release returns a leased task to its queue without using up an attempt.
 	Release(ctx context.Context, in *ReleaseRequest, opts ...grpc.CallOption) (*Outcome, error)
 	// Cancel ends an unfinished task. A running task can no longer be completed; its worker learns this from Extend.
 	Cancel(ctx context.Context, in *TaskRequest, opts ...grpc.CallOption) (*Outcome, error)
-	// Retry makes a task due now. A finished task gets all its attempts again, and a deadline that has passed is lifted.
-	// Running and completed tasks are refused, and so are the tasks of a cancelled workflow.
+	// Retry makes a task due now. For a finished task, it resets the attempts and removes a deadline that has passed. Running tasks,
+	// completed tasks and the tasks of a cancelled workflow are rejected.
 	Retry(ctx context.Context, in *TaskRequest, opts ...grpc.CallOption) (*Outcome, error)
 	// UpdateTask changes the priority or the time of an unfinished task that is not running.
 	UpdateTask(ctx context.Context, in *UpdateTaskRequest, opts ...grpc.CallOption) (*Outcome, error)
@@ -245,28 +245,28 @@ func (c *tasksClient) AwaitTask(ctx context.Context, in *AwaitTaskRequest, opts 
 type TasksServer interface {
 	// Enqueue adds a task. If its unique key is taken, it fails with the reason DUPLICATE and names the holder.
 	Enqueue(context.Context, *NewTask) (*EnqueueResponse, error)
-	// EnqueueBatch adds up to 10,000 tasks to a queue, in order. Each succeeds or fails by itself.
+	// EnqueueBatch adds up to 10,000 tasks to a queue, in order. Each task succeeds or fails independently.
 	EnqueueBatch(context.Context, *EnqueueBatchRequest) (*EnqueueBatchResponse, error)
-	// Lease lends ready tasks to a worker. Within a queue, the most urgent come first. Among these, fairness keys take turns, each
-	// with its oldest task.
+	// Lease leases ready tasks to a worker. Within a queue, the highest priority comes first. Within a priority, fairness keys are
+	// served round-robin, oldest task first.
 	Lease(context.Context, *LeaseRequest) (*LeaseResponse, error)
 	// Wait returns when Lease would find a task, or after wait_seconds. It leases nothing.
 	Wait(context.Context, *LeaseRequest) (*WaitResponse, error)
-	// Complete finishes a task, stores its result and enqueues its follow-ups, all in one step.
+	// Complete atomically finishes a task, stores its result and enqueues its follow-ups.
 	Complete(context.Context, *CompleteRequest) (*Outcome, error)
 	// Fail uses up an attempt. The task is retried after its backoff, or is dead if no attempt is left. After the lease has
 	// expired, the call fails with LEASE_LOST, but still stores the error.
 	Fail(context.Context, *FailRequest) (*Outcome, error)
 	// Extend renews a lease. It is the heartbeat of a worker.
 	Extend(context.Context, *ExtendRequest) (*ExtendResponse, error)
-	// ReportProgress stores how far a running task has come. It does not renew the lease.
+	// ReportProgress records the progress of a running task. It does not renew the lease.
 	ReportProgress(context.Context, *ProgressRequest) (*Outcome, error)
-	// Release gives a task back without using up an attempt.
+	// Release returns a leased task to its queue without using up an attempt.
 	Release(context.Context, *ReleaseRequest) (*Outcome, error)
 	// Cancel ends an unfinished task. A running task can no longer be completed; its worker learns this from Extend.
 	Cancel(context.Context, *TaskRequest) (*Outcome, error)
-	// Retry makes a task due now. A finished task gets all its attempts again, and a deadline that has passed is lifted.
-	// Running and completed tasks are refused, and so are the tasks of a cancelled workflow.
+	// Retry makes a task due now. For a finished task, it resets the attempts and removes a deadline that has passed. Running tasks,
+	// completed tasks and the tasks of a cancelled workflow are rejected.
 	Retry(context.Context, *TaskRequest) (*Outcome, error)
 	// UpdateTask changes the priority or the time of an unfinished task that is not running.
 	UpdateTask(context.Context, *UpdateTaskRequest) (*Outcome, error)

@@ -26,7 +26,7 @@ const (
 
 type SubmitRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Chosen by the caller, at most 200 bytes.
+	// Chosen by the client, at most 200 bytes.
 	WorkflowId string `protobuf:"bytes,1,opt,name=workflow_id,json=workflowId,proto3" json:"workflow_id,omitempty"`
 	// At most 1,000 tasks and 200,000 bytes, in any order. Each needs a name and a queue.
 	Tasks         []*NewTask `protobuf:"bytes,2,rep,name=tasks,proto3" json:"tasks,omitempty"`
@@ -124,7 +124,7 @@ func (x *WorkflowRequest) GetWorkflowId() string {
 
 type ListWorkflowsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The beginning of their ids.
+	// Only workflows whose ids have this prefix.
 	Prefix string `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// See Workflow. Empty means any.
 	State         string `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
@@ -252,7 +252,7 @@ type WorkflowSummary struct {
 	WorkflowId string                 `protobuf:"bytes,1,opt,name=workflow_id,json=workflowId,proto3" json:"workflow_id,omitempty"`
 	State      string                 `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
 	CreatedAt  *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
-	// The numbers of all its tasks and of the completed ones.
+	// The total number of tasks, and the number of completed tasks.
 	Tasks         uint32 `protobuf:"varint,4,opt,name=tasks,proto3" json:"tasks,omitempty"`
 	Completed     uint32 `protobuf:"varint,5,opt,name=completed,proto3" json:"completed,omitempty"`
 	unknownFields protoimpl.UnknownFields

@@ -36,7 +36,8 @@ type WorkflowsClient interface {
 	Submit(ctx context.Context, in *SubmitRequest, opts ...grpc.CallOption) (*Workflow, error)
 	// GetWorkflow returns a workflow with the states of its tasks.
 	GetWorkflow(ctx context.Context, in *WorkflowRequest, opts ...grpc.CallOption) (*Workflow, error)
-	// ListWorkflows lists workflows until a week after their end. Each page is sorted by id, but the pages are in no such order.
+	// ListWorkflows lists workflows, which are kept for a week after they finish. Each page is sorted by id, but there is no order
+	// across pages.
 	ListWorkflows(ctx context.Context, in *ListWorkflowsRequest, opts ...grpc.CallOption) (*ListWorkflowsResponse, error)
 	// CancelWorkflow cancels the unfinished tasks of a workflow. None of its tasks can be retried afterwards.
 	CancelWorkflow(ctx context.Context, in *WorkflowRequest, opts ...grpc.CallOption) (*Workflow, error)
@@ -112,7 +113,8 @@ type WorkflowsServer interface {
 	Submit(context.Context, *SubmitRequest) (*Workflow, error)
 	// GetWorkflow returns a workflow with the states of its tasks.
 	GetWorkflow(context.Context, *WorkflowRequest) (*Workflow, error)
-	// ListWorkflows lists workflows until a week after their end. Each page is sorted by id, but the pages are in no such order.
+	// ListWorkflows lists workflows, which are kept for a week after they finish. Each page is sorted by id, but there is no order
+	// across pages.
 	ListWorkflows(context.Context, *ListWorkflowsRequest) (*ListWorkflowsResponse, error)
 	// CancelWorkflow cancels the unfinished tasks of a workflow. None of its tasks can be retried afterwards.
 	CancelWorkflow(context.Context, *WorkflowRequest) (*Workflow, error)

@@ -36,11 +36,12 @@ type PutReceiverRequest struct {
 	Reasons []string `protobuf:"bytes,4,rep,name=reasons,proto3" json:"reasons,omitempty"`
 	// Only notify of sessions with this service. Empty means all.
 	Service string `protobuf:"bytes,5,opt,name=service,proto3" json:"service,omitempty"`
-	// For oidc: the claim iss.
+	// For oidc: the iss claim.
 	Issuer string `protobuf:"bytes,6,opt,name=issuer,proto3" json:"issuer,omitempty"`
-	// For oidc: the claim aud, which is the receiver's client id.
+	// For oidc: the aud claim, which is the receiver's client id.
 	Audience string `protobuf:"bytes,7,opt,name=audience,proto3" json:"audience,omitempty"`
-	// Notices that may wait in each shard: 100,000 by default, at most 10,000,000. Beyond that, old ones are dropped.
+	// Maximum number of pending notices per shard: 100,000 by default, at most 10,000,000. When the backlog is full, old notices are
+	// dropped.
 	MaxBacklog uint32 `protobuf:"varint,8,opt,name=max_backlog,json=maxBacklog,proto3" json:"max_backlog,omitempty"`
 	// For webhook: whsec_ and 24 to 64 bytes in base64. If it is empty, the receiver keeps its secret or gets a random one.
 	Secret        string `protobuf:"bytes,9,opt,name=secret,proto3" json:"secret,omitempty"`
@@ -295,19 +296,19 @@ type Receiver struct {
 	Issuer     string                 `protobuf:"bytes,6,opt,name=issuer,proto3" json:"issuer,omitempty"`
 	Audience   string                 `protobuf:"bytes,7,opt,name=audience,proto3" json:"audience,omitempty"`
 	MaxBacklog uint32                 `protobuf:"varint,8,opt,name=max_backlog,json=maxBacklog,proto3" json:"max_backlog,omitempty"`
-	// Notices that wait for delivery.
+	// Number of pending notices.
 	Backlog   uint64 `protobuf:"varint,9,opt,name=backlog,proto3" json:"backlog,omitempty"`
 	Delivered uint64 `protobuf:"varint,10,opt,name=delivered,proto3" json:"delivered,omitempty"`
-	// Notices that were given up, because they were too old or the backlog was full.
+	// Number of notices dropped because they were too old or the backlog was full.
 	Dropped uint64 `protobuf:"varint,11,opt,name=dropped,proto3" json:"dropped,omitempty"`
-	// Why the last failed attempt failed. It is empty again when the backlog is delivered.
+	// The error of the last failed attempt. Cleared when the backlog has been delivered.
 	LastError   string                 `protobuf:"bytes,12,opt,name=last_error,json=lastError,proto3" json:"last_error,omitempty"`
 	LastErrorAt *timestamppb.Timestamp `protobuf:"bytes,13,opt,name=last_error_at,json=lastErrorAt,proto3" json:"last_error_at,omitempty"`
-	// Shards that are missing in the status, because they did not answer or do not know the receiver yet.
+	// Number of shards that the status omits because they did not respond or do not know the receiver yet.
 	MissingShards uint32 `protobuf:"varint,14,opt,name=missing_shards,json=missingShards,proto3" json:"missing_shards,omitempty"`
-	// The principal that last put it, such as key:ops.
+	// The principal that last created or replaced the receiver, such as key:ops.
 	Author string `protobuf:"bytes,15,opt,name=author,proto3" json:"author,omitempty"`
-	// Nothing is sent, because the key of its author was revoked. Put it again to resume.
+	// Delivery is paused because the author's key was revoked. Call PutReceiver again to resume.
 	Paused        bool `protobuf:"varint,16,opt,name=paused,proto3" json:"paused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -541,7 +542,7 @@ type SetLogoutKeyRequest struct {
 	PrivateKey string `protobuf:"bytes,1,opt,name=private_key,json=privateKey,proto3" json:"private_key,omitempty"`
 	// Generate an RSA key, instead of private_key.
 	Generate bool `protobuf:"varint,2,opt,name=generate,proto3" json:"generate,omitempty"`
-	// The header kid of tokens. The default is the key's thumbprint (RFC 7638).
+	// The kid header of logout tokens. The default is the key's thumbprint (RFC 7638).
 	KeyId         string `protobuf:"bytes,3,opt,name=key_id,json=keyId,proto3" json:"key_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

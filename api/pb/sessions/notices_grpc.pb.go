@@ -29,7 +29,8 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// LogoutNotices manages receivers: services that get an HTTP request when a session ends.
+// LogoutNotices manages back-channel logout. A receiver is a service that gets an HTTP request, called a notice, when a session
+// ends.
 type LogoutNoticesClient interface {
 	// PutReceiver creates or replaces a receiver. It is notified of sessions that end after the call has returned.
 	// A replaced receiver keeps its backlog.
@@ -95,7 +96,8 @@ func (c *logoutNoticesClient) SetLogoutKey(ctx context.Context, in *SetLogoutKey
 // All implementations must embed UnimplementedLogoutNoticesServer
 // for forward compatibility.
 //
-// LogoutNotices manages receivers: services that get an HTTP request when a session ends.
+// LogoutNotices manages back-channel logout. A receiver is a service that gets an HTTP request, called a notice, when a session
+// ends.
 type LogoutNoticesServer interface {
 	// PutReceiver creates or replaces a receiver. It is notified of sessions that end after the call has returned.
 	// A replaced receiver keeps its backlog.

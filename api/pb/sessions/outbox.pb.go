@@ -4,7 +4,7 @@
 // 	protoc        v3.21.12
 // source: holdfast/sessions/v1/outbox.proto
 
-// The stored records and the commands behind logout notices. They are not part of the API.
+// Stored records and commands for back-channel logout. They are not part of the API.
 
 package sessions
 
@@ -371,7 +371,7 @@ func (x *Outboxes) GetList() []*Outbox {
 type Outbox struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Subscription  *Subscription          `protobuf:"bytes,1,opt,name=subscription,proto3" json:"subscription,omitempty"`
-	Fresh         *NoticeQueue           `protobuf:"bytes,2,opt,name=fresh,proto3" json:"fresh,omitempty"` // notices without an attempt
+	Fresh         *NoticeQueue           `protobuf:"bytes,2,opt,name=fresh,proto3" json:"fresh,omitempty"` // notices that have not been attempted yet
 	Retries       *NoticeQueue           `protobuf:"bytes,3,opt,name=retries,proto3" json:"retries,omitempty"`
 	Delivered     uint64                 `protobuf:"varint,4,opt,name=delivered,proto3" json:"delivered,omitempty"`
 	Failures      uint64                 `protobuf:"varint,5,opt,name=failures,proto3" json:"failures,omitempty"`
@@ -651,7 +651,7 @@ func (x *QueueName) GetRetries() bool {
 	return false
 }
 
-// NoticeBatch is the beginning of a queue.
+// NoticeBatch holds the notices at the head of a queue.
 type NoticeBatch struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	First         uint64                 `protobuf:"varint,1,opt,name=first,proto3" json:"first,omitempty"` // position
@@ -704,7 +704,7 @@ func (x *NoticeBatch) GetNotices() []*Notice {
 	return nil
 }
 
-// Attempts is the command that records what became of a NoticeBatch.
+// Attempts is the command that records the delivery outcomes of a NoticeBatch.
 type Attempts struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Queue         *QueueName             `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`

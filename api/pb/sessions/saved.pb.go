@@ -26,7 +26,8 @@ const (
 
 type SavedSessionRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Names the application, in at most 200 bytes. It is the name in grants; without one, callers need the whole area.
+	// Identifies the application, in at most 200 bytes. Grants match on this name; without a namespace, the client needs a grant for
+	// the whole area.
 	Namespace string `protobuf:"bytes,1,opt,name=namespace,proto3" json:"namespace,omitempty"`
 	// The framework's id of the session, at most 512 bytes. Only a hash of it is stored.
 	Token         string `protobuf:"bytes,2,opt,name=token,proto3" json:"token,omitempty"`
@@ -87,7 +88,7 @@ type SaveSessionRequest struct {
 	Data []byte `protobuf:"bytes,3,opt,name=data,proto3" json:"data,omitempty"`
 	// Seconds from now, more than 0.
 	ExpiresIn float64 `protobuf:"fixed64,4,opt,name=expires_in,json=expiresIn,proto3" json:"expires_in,omitempty"`
-	// scs or gorilla, if the stores of the Go SDK are to read the session. The data must then be in their encoding.
+	// Set to scs or gorilla to let the corresponding Go SDK store read the session. The data must then be in that store's encoding.
 	Framework     string `protobuf:"bytes,5,opt,name=framework,proto3" json:"framework,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -29,15 +29,16 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// SavedSessions is the storage for web frameworks that create their own tokens and save whole sessions, such as express-session.
-// The stores for scs and gorilla/sessions keep theirs in the same place. Tokens are in the bodies of requests, because proxies log URLs.
+// SavedSessions is a session store for web frameworks that create their own tokens and save whole sessions, such as
+// express-session. The scs and gorilla/sessions stores use the same storage. Tokens are sent in request bodies because proxies log
+// URLs.
 type SavedSessionsClient interface {
-	// SaveSession stores the data of a session, in place of earlier data.
+	// SaveSession stores a session's data, replacing any earlier data.
 	//
-	// For at least an hour after a session was dropped or has expired, it fails with CONFLICT. So a request that loaded the session
-	// before a logout cannot bring it back.
+	// It fails with CONFLICT for at least an hour after the session was dropped or has expired, so a request that loaded the session
+	// before a logout cannot resurrect it.
 	SaveSession(ctx context.Context, in *SaveSessionRequest, opts ...grpc.CallOption) (*SavedSessionResult, error)
-	// FindSession returns the data of a session. It is no error if there is none.
+	// FindSession returns a session's data. A missing session is not an error.
 	FindSession(ctx context.Context, in *SavedSessionRequest, opts ...grpc.CallOption) (*FoundSession, error)
 	// TouchSession changes only the expiry of a session, so it cannot undo what another request has saved.
 	TouchSession(ctx context.Context, in *TouchSessionRequest, opts ...grpc.CallOption) (*SavedSessionResult, error)
@@ -97,15 +98,16 @@ func (c *savedSessionsClient) DropSession(ctx context.Context, in *SavedSessionR
 // All implementations must embed UnimplementedSavedSessionsServer
 // for forward compatibility.
 //
-// SavedSessions is the storage for web frameworks that create their own tokens and save whole sessions, such as express-session.
-// The stores for scs and gorilla/sessions keep theirs in the same place. Tokens are in the bodies of requests, because proxies log URLs.
+// SavedSessions is a session store for web frameworks that create their own tokens and save whole sessions, such as
+// express-session. The scs and gorilla/sessions stores use the same storage. Tokens are sent in request bodies because proxies log
+// URLs.
 type SavedSessionsServer interface {
-	// SaveSession stores the data of a session, in place of earlier data.
+	// SaveSession stores a session's data, replacing any earlier data.
 	//
-	// For at least an hour after a session was dropped or has expired, it fails with CONFLICT. So a request that loaded the session
-	// before a logout cannot bring it back.
+	// It fails with CONFLICT for at least an hour after the session was dropped or has expired, so a request that loaded the session
+	// before a logout cannot resurrect it.
 	SaveSession(context.Context, *SaveSessionRequest) (*SavedSessionResult, error)
-	// FindSession returns the data of a session. It is no error if there is none.
+	// FindSession returns a session's data. A missing session is not an error.
 	FindSession(context.Context, *SavedSessionRequest) (*FoundSession, error)
 	// TouchSession changes only the expiry of a session, so it cannot undo what another request has saved.
 	TouchSession(context.Context, *TouchSessionRequest) (*SavedSessionResult, error)

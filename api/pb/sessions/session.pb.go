@@ -28,7 +28,7 @@ const (
 // CreateSessionRequest describes a login. Timeouts, limits and ip_binding default to the session policy of the type.
 type CreateSessionRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Your id of the user. Required.
+	// The user's id in your application. Required.
 	UserId string `protobuf:"bytes,1,opt,name=user_id,json=userId,proto3" json:"user_id,omitempty"`
 	// web (default), mobile or api.
 	Type string `protobuf:"bytes,2,opt,name=type,proto3" json:"type,omitempty"`
@@ -39,13 +39,13 @@ type CreateSessionRequest struct {
 	Ip string `protobuf:"bytes,4,opt,name=ip,proto3" json:"ip,omitempty"`
 	// Also return a refresh token, which is valid longer than the access token.
 	RememberMe bool `protobuf:"varint,5,opt,name=remember_me,json=rememberMe,proto3" json:"remember_me,omitempty"`
-	// Seconds without use after which the access token expires. 0 means never.
+	// Seconds of inactivity after which the access token expires. 0 means never.
 	IdleTimeout *float64 `protobuf:"fixed64,6,opt,name=idle_timeout,json=idleTimeout,proto3,oneof" json:"idle_timeout,omitempty"`
-	// Seconds after which the access token expires in any case.
+	// Seconds after which the access token expires regardless of activity.
 	AbsoluteTimeout *float64 `protobuf:"fixed64,7,opt,name=absolute_timeout,json=absoluteTimeout,proto3,oneof" json:"absolute_timeout,omitempty"`
-	// Your own data.
+	// Application-defined data.
 	Attributes *structpb.Struct `protobuf:"bytes,8,opt,name=attributes,proto3" json:"attributes,omitempty"`
-	// From which addresses the session is valid: any (off), the network of ip (subnet), or only ip (exact).
+	// Restricts where the session is valid: any address (off), the network of ip (subnet), or only ip (exact).
 	IpBinding string `protobuf:"bytes,9,opt,name=ip_binding,json=ipBinding,proto3" json:"ip_binding,omitempty"`
 	// Whether the session is valid only on this device.
 	DeviceBinding bool `protobuf:"varint,10,opt,name=device_binding,json=deviceBinding,proto3" json:"device_binding,omitempty"`
@@ -53,16 +53,16 @@ type CreateSessionRequest struct {
 	Login string `protobuf:"bytes,11,opt,name=login,proto3" json:"login,omitempty"`
 	// Name of the service to which this session of the single sign-on belongs.
 	Service string `protobuf:"bytes,12,opt,name=service,proto3" json:"service,omitempty"`
-	// Who acts as the user, for example a support agent.
+	// Who is impersonating the user, for example a support agent.
 	Impersonator string `protobuf:"bytes,13,opt,name=impersonator,proto3" json:"impersonator,omitempty"`
 	// Seconds after which the refresh token expires. Only with remember_me.
 	RefreshTimeout *float64 `protobuf:"fixed64,14,opt,name=refresh_timeout,json=refreshTimeout,proto3,oneof" json:"refresh_timeout,omitempty"`
-	// How many sessions the user can have, including this one. 0 means no limit except that of the system. Limits of a policy
-	// count only its type. Sessions with an impersonator are neither limited nor counted.
+	// Maximum number of sessions for the user, including this one. With 0, only the built-in maximum applies. A limit from a policy
+	// counts only sessions of the policy's type. Sessions with an impersonator are neither limited nor counted.
 	MaxSessions *uint32 `protobuf:"varint,15,opt,name=max_sessions,json=maxSessions,proto3,oneof" json:"max_sessions,omitempty"`
 	// How many devices the user can have, including this one. 0 means no limit.
 	MaxDevices *uint32 `protobuf:"varint,16,opt,name=max_devices,json=maxDevices,proto3,oneof" json:"max_devices,omitempty"`
-	// What happens when a limit would be exceeded: refuse the login, or evict_oldest to end the oldest sessions.
+	// What to do if a limit would be exceeded: "refuse" rejects the login, and "evict_oldest" evicts the oldest sessions.
 	OnLimit       string `protobuf:"bytes,17,opt,name=on_limit,json=onLimit,proto3" json:"on_limit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -443,7 +443,7 @@ func (x *ValidateSessionResponse) GetSession() *Session {
 type RefreshSessionRequest struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
 	RefreshToken string                 `protobuf:"bytes,1,opt,name=refresh_token,json=refreshToken,proto3" json:"refresh_token,omitempty"`
-	// Where the token was presented. If a binding of the session refuses one of these, nothing is exchanged.
+	// The address and device that presented the token. If either violates the session's binding, the refresh is rejected.
 	Ip            string           `protobuf:"bytes,2,opt,name=ip,proto3" json:"ip,omitempty"`
 	Device        *structpb.Struct `protobuf:"bytes,3,opt,name=device,proto3" json:"device,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -505,7 +505,7 @@ type RotateSessionRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The access token.
 	Token string `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`
-	// The user has authenticated again. This completes a required step-up and removes the mark of suspicious use.
+	// The user has authenticated again. This completes a required step-up and clears the session's flag.
 	StepUpDone bool `protobuf:"varint,2,opt,name=step_up_done,json=stepUpDone,proto3" json:"step_up_done,omitempty"`
 	// Where the token was presented, as for Refresh. With step_up_done, these become the session's address and device.
 	Ip            string           `protobuf:"bytes,3,opt,name=ip,proto3" json:"ip,omitempty"`
@@ -572,7 +572,7 @@ func (x *RotateSessionRequest) GetDevice() *structpb.Struct {
 	return nil
 }
 
-// LogoutRequest has one token of the session, or both.
+// LogoutRequest identifies the session by its access token, its refresh token, or both.
 type LogoutRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// An access or refresh token.
@@ -864,9 +864,9 @@ type Session struct {
 	UserId    string                 `protobuf:"bytes,2,opt,name=user_id,json=userId,proto3" json:"user_id,omitempty"`
 	Type      string                 `protobuf:"bytes,3,opt,name=type,proto3" json:"type,omitempty"`
 	CreatedAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
-	// Last stored use. Not every use is stored, so the last one may have been later.
+	// Last recorded activity. Not every use is recorded, so the actual last use may be later.
 	LastSeenAt *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=last_seen_at,json=lastSeenAt,proto3" json:"last_seen_at,omitempty"`
-	// When the access token expires if it is not used before. Absent for an ended session.
+	// When the access token expires if there is no further activity. Absent for an ended session.
 	ExpiresAt        *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
 	RefreshExpiresAt *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=refresh_expires_at,json=refreshExpiresAt,proto3" json:"refresh_expires_at,omitempty"`
 	Device           *structpb.Struct       `protobuf:"bytes,8,opt,name=device,proto3" json:"device,omitempty"`
@@ -876,7 +876,7 @@ type Session struct {
 	Login            string                 `protobuf:"bytes,12,opt,name=login,proto3" json:"login,omitempty"`
 	Service          string                 `protobuf:"bytes,13,opt,name=service,proto3" json:"service,omitempty"`
 	Impersonator     string                 `protobuf:"bytes,14,opt,name=impersonator,proto3" json:"impersonator,omitempty"`
-	// Whether the session is marked because of suspicious use.
+	// Whether a risk signal has flagged the session.
 	Flagged bool `protobuf:"varint,15,opt,name=flagged,proto3" json:"flagged,omitempty"`
 	// Whether the user must authenticate again before tokens are valid. See Rotate.
 	StepUpRequired bool             `protobuf:"varint,16,opt,name=step_up_required,json=stepUpRequired,proto3" json:"step_up_required,omitempty"`
@@ -890,7 +890,7 @@ type Session struct {
 	EndedAt *timestamppb.Timestamp `protobuf:"bytes,21,opt,name=ended_at,json=endedAt,proto3" json:"ended_at,omitempty"`
 	// The user's address of the other family: IPv6 if ip is an IPv4 address, and vice versa.
 	OtherIp string `protobuf:"bytes,22,opt,name=other_ip,json=otherIp,proto3" json:"other_ip,omitempty"`
-	// Address and device of the login, if the session has moved to others since.
+	// Address and device at login. Set only if the session's address or device has since changed.
 	LoginIp       string           `protobuf:"bytes,23,opt,name=login_ip,json=loginIp,proto3" json:"login_ip,omitempty"`
 	LoginDevice   *structpb.Struct `protobuf:"bytes,24,opt,name=login_device,json=loginDevice,proto3" json:"login_device,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1311,7 +1311,7 @@ func (x *ListSessionsResponse) GetSessions() []*Session {
 type RevokeUserRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	UserId string                 `protobuf:"bytes,1,opt,name=user_id,json=userId,proto3" json:"user_id,omitempty"`
-	// Id of a session that does not end.
+	// Id of a session to keep.
 	Except string `protobuf:"bytes,2,opt,name=except,proto3" json:"except,omitempty"`
 	// Only end sessions with this login.
 	Login         string `protobuf:"bytes,3,opt,name=login,proto3" json:"login,omitempty"`
@@ -1548,7 +1548,7 @@ func (x *SearchSessionsRequest) GetPageToken() string {
 type SearchSessionsResponse struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Sessions []*Session             `protobuf:"bytes,1,rep,name=sessions,proto3" json:"sessions,omitempty"`
-	// Empty on the last page. The work of a call is bounded, so earlier pages can be short or empty.
+	// Empty on the last page. Each call scans a limited number of sessions, so earlier pages can be short or empty.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	// Number of sessions that could not be checked, because the node does not have the key that encrypts their data.
 	Unreadable uint32 `protobuf:"varint,3,opt,name=unreadable,proto3" json:"unreadable,omitempty"`
@@ -1621,12 +1621,12 @@ func (x *SearchSessionsResponse) GetTotal() float64 {
 type RevokeMatchingRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Type  string                 `protobuf:"bytes,1,opt,name=type,proto3" json:"type,omitempty"`
-	// Text that occurs in a value of the device.
+	// Substring of any value in the device object.
 	Device        string                 `protobuf:"bytes,2,opt,name=device,proto3" json:"device,omitempty"`
 	CreatedBefore *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=created_before,json=createdBefore,proto3" json:"created_before,omitempty"`
 	// IP address or prefix, such as 192.0.2.0/24.
 	IpRange string `protobuf:"bytes,4,opt,name=ip_range,json=ipRange,proto3" json:"ip_range,omitempty"`
-	// next of the previous response. Empty in the first call.
+	// The cursor from the previous response. Empty in the first call.
 	Next string `protobuf:"bytes,5,opt,name=next,proto3" json:"next,omitempty"`
 	// Only count the sessions, without ending them.
 	DryRun        bool `protobuf:"varint,6,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
@@ -1712,9 +1712,9 @@ type RevokeMatchingResponse struct {
 	Scanned uint32 `protobuf:"varint,1,opt,name=scanned,proto3" json:"scanned,omitempty"`
 	// Number of sessions that this call has ended, or would have ended without dry_run.
 	Revoked uint32 `protobuf:"varint,2,opt,name=revoked,proto3" json:"revoked,omitempty"`
-	// Pass it to the next call. Empty when all sessions are checked.
+	// Cursor for the next call. Empty when the scan is complete.
 	Next string `protobuf:"bytes,3,opt,name=next,proto3" json:"next,omitempty"`
-	// Progress of all calls together, in percent.
+	// Overall progress of the scan, in percent.
 	Percent float64 `protobuf:"fixed64,4,opt,name=percent,proto3" json:"percent,omitempty"`
 	// Number of sessions that could not be checked, because the node does not have the key that encrypts their data. They
 	// are not ended.
@@ -1967,8 +1967,8 @@ func (x *ListSessionPoliciesResponse) GetPolicies() []*SessionPolicy {
 	return nil
 }
 
-// SessionPolicy has the defaults for sessions of a type, and what happens when their use is suspicious. Fields without
-// a comment have the same meaning as in CreateSessionRequest.
+// SessionPolicy holds the defaults for one session type and the action for each risk signal. Fields without a comment have the
+// same meaning as in CreateSessionRequest.
 type SessionPolicy struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// web, mobile or api.
@@ -1987,7 +1987,7 @@ type SessionPolicy struct {
 	// What happens when a session is validated more than burst times in 10 seconds: ignore, flag, step_up or revoke.
 	OnBurst string `protobuf:"bytes,11,opt,name=on_burst,json=onBurst,proto3" json:"on_burst,omitempty"`
 	Burst   uint32 `protobuf:"varint,12,opt,name=burst,proto3" json:"burst,omitempty"`
-	// Number of the last change. 0 if the policy has never been changed.
+	// Incremented by every update. 0 if the policy has never been changed.
 	Revision  uint32                 `protobuf:"varint,13,opt,name=revision,proto3" json:"revision,omitempty"`
 	UpdatedAt *timestamppb.Timestamp `protobuf:"bytes,14,opt,name=updated_at,json=updatedAt,proto3" json:"updated_at,omitempty"`
 	// What happens when a session is used alternately from two networks within 10 seconds: ignore, flag, step_up or
@@ -2304,12 +2304,12 @@ type FollowRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The shard to follow. Only used in the first request.
 	Shard uint32 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
-	// Number that is repeated in the response to this ping.
+	// Sequence number of the ping, which the server echoes in pong.
 	Ping uint64 `protobuf:"varint,2,opt,name=ping,proto3" json:"ping,omitempty"`
 	// Set user_id in events. Only used in the first request.
 	WithUserIds bool `protobuf:"varint,3,opt,name=with_user_ids,json=withUserIds,proto3" json:"with_user_ids,omitempty"`
-	// The shard's last slot plus 1, according to the caller's cluster map. If it is set and the shard has split since, the
-	// stream is refused. Only used in the first request.
+	// The exclusive end of the shard's slot range in the client's cluster map. If it is set and the shard has since split, the
+	// stream is rejected. Only used in the first request.
 	EndSlot       uint32 `protobuf:"varint,4,opt,name=end_slot,json=endSlot,proto3" json:"end_slot,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2376,7 +2376,7 @@ func (x *FollowRequest) GetEndSlot() uint32 {
 type FollowResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Events []*SessionEvent        `protobuf:"bytes,1,rep,name=events,proto3" json:"events,omitempty"`
-	// ping of the request that is answered, or 0 if the response only has events.
+	// The ping that this response acknowledges, or 0 if the response only carries events.
 	Pong          uint64 `protobuf:"varint,2,opt,name=pong,proto3" json:"pong,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2431,8 +2431,8 @@ type SessionEvent struct {
 	SessionId string                 `protobuf:"bytes,1,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`
 	// created, ended, changed or suspicious.
 	Event string `protobuf:"bytes,2,opt,name=event,proto3" json:"event,omitempty"`
-	// For ended, the reason as in Session.ended. For suspicious, the sign: network_changed, two_networks, device_changed
-	// or validation_burst.
+	// For ended, the reason as in Session.ended. For suspicious, the risk signal: network_changed, two_networks, device_changed or
+	// validation_burst.
 	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
 	// Index of the log entry that caused the event. It is 0 in a changed event that only tells caches that the session is
 	// now in another shard. Streams with user ids have no such events.

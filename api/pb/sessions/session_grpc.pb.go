@@ -44,47 +44,48 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Sessions keeps users logged in. When a call that ends a session has returned, the session's tokens are invalid on all
-// nodes.
+// Sessions issues, validates and revokes session tokens. Once a call that revokes a session has returned, the session's tokens are
+// invalid on all nodes.
 type SessionsClient interface {
 	// Create starts a session and returns its tokens. Only their hashes are stored, so they cannot be read again.
 	Create(ctx context.Context, in *CreateSessionRequest, opts ...grpc.CallOption) (*SessionTokens, error)
-	// Validate reports whether an access token is valid, and returns its session. It counts as use of the session.
+	// Validate reports whether an access token is valid, and returns its session. A successful validation resets the idle timeout.
 	Validate(ctx context.Context, in *ValidateSessionRequest, opts ...grpc.CallOption) (*ValidateSessionResponse, error)
 	// Refresh exchanges a refresh token for a new pair of tokens.
 	//
-	// The old tokens stay valid for refresh_grace of the session policy. If a refresh token is used after that, it was
-	// probably stolen, and the session ends.
+	// The old tokens stay valid for the policy's refresh_grace. A refresh token that is reused after that is assumed to be stolen,
+	// and the session is revoked.
 	Refresh(ctx context.Context, in *RefreshSessionRequest, opts ...grpc.CallOption) (*SessionTokens, error)
 	// Rotate exchanges an access token for a new one, and with remember_me also for a new refresh token.
 	//
-	// All earlier tokens of the session are invalid at once. Call it whenever the user's permissions change.
+	// All earlier tokens of the session become invalid immediately. Call it whenever the user's permissions change.
 	Rotate(ctx context.Context, in *RotateSessionRequest, opts ...grpc.CallOption) (*SessionTokens, error)
 	// Logout ends the session of an access or refresh token, even if the token has expired or was replaced.
 	//
 	// It is not an error if the session has already ended.
 	Logout(ctx context.Context, in *LogoutRequest, opts ...grpc.CallOption) (*RevokedSessions, error)
-	// Get returns a session. Ended sessions are found for up to 30 days.
+	// Get returns a session. Ended sessions remain available for up to 30 days.
 	Get(ctx context.Context, in *GetSessionRequest, opts ...grpc.CallOption) (*Session, error)
 	// Revoke ends a session.
 	Revoke(ctx context.Context, in *RevokeSessionRequest, opts ...grpc.CallOption) (*RevokedSessions, error)
-	// ClearFlag removes the mark of suspicious use from a session. A step-up also removes it.
+	// ClearFlag clears the flag that a risk signal set on a session. A step-up also clears it.
 	ClearFlag(ctx context.Context, in *ClearSessionFlagRequest, opts ...grpc.CallOption) (*ClearSessionFlagResponse, error)
 	// SetAttributes changes some attributes of a session.
 	SetAttributes(ctx context.Context, in *SetAttributesRequest, opts ...grpc.CallOption) (*SetAttributesResponse, error)
 	// List returns the active sessions of a user.
 	List(ctx context.Context, in *ListSessionsRequest, opts ...grpc.CallOption) (*ListSessionsResponse, error)
-	// History returns the ended sessions of a user and why they ended: those of the last 30 days, at most 100.
+	// History returns up to 100 of a user's sessions that ended in the last 30 days, and why they ended.
 	History(ctx context.Context, in *ListSessionsRequest, opts ...grpc.CallOption) (*ListSessionsResponse, error)
-	// RevokeUser ends sessions of a user: all, all but one, or those of one login.
+	// RevokeUser revokes all of a user's sessions, all but one, or those of one single sign-on.
 	RevokeUser(ctx context.Context, in *RevokeUserRequest, opts ...grpc.CallOption) (*RevokedSessions, error)
-	// EraseUser ends all sessions of a user and deletes all data about them, including the history.
+	// EraseUser performs user erasure (the GDPR's right to erasure). It revokes all of a user's sessions and deletes their data,
+	// including the history.
 	EraseUser(ctx context.Context, in *EraseUserRequest, opts ...grpc.CallOption) (*RevokedSessions, error)
 	// Search returns a page of the cluster's active sessions that match a filter, without their attributes.
 	Search(ctx context.Context, in *SearchSessionsRequest, opts ...grpc.CallOption) (*SearchSessionsResponse, error)
 	// RevokeMatching ends all sessions of the cluster that match a filter.
 	//
-	// Each call processes a part of them. Repeat it with next from the response until next is empty.
+	// Each call processes one batch. Repeat the call with next from the response until next is empty.
 	RevokeMatching(ctx context.Context, in *RevokeMatchingRequest, opts ...grpc.CallOption) (*RevokeMatchingResponse, error)
 	// Stats returns the numbers of active, created and ended sessions in the cluster.
 	Stats(ctx context.Context, in *SessionStatsRequest, opts ...grpc.CallOption) (*SessionStats, error)
@@ -92,8 +93,8 @@ type SessionsClient interface {
 	ListPolicies(ctx context.Context, in *ListSessionPoliciesRequest, opts ...grpc.CallOption) (*ListSessionPoliciesResponse, error)
 	// PutPolicy changes the fields of a session policy that are set.
 	//
-	// New timeouts, limits and bindings apply to sessions that are created afterwards. Changes of refresh_grace, burst
-	// and the on_ fields for suspicious use apply to all sessions.
+	// New timeouts, limits and bindings apply only to sessions created afterwards. Changes to refresh_grace, burst and the actions
+	// for risk signals (the on_ fields other than on_limit) also apply to existing sessions.
 	PutPolicy(ctx context.Context, in *PutSessionPolicyRequest, opts ...grpc.CallOption) (*SessionPolicy, error)
 	// Follow streams the events of a shard's sessions, in order.
 	//
@@ -307,47 +308,48 @@ type Sessions_FollowClient = grpc.BidiStreamingClient[FollowRequest, FollowRespo
 // All implementations must embed UnimplementedSessionsServer
 // for forward compatibility.
 //
-// Sessions keeps users logged in. When a call that ends a session has returned, the session's tokens are invalid on all
-// nodes.
+// Sessions issues, validates and revokes session tokens. Once a call that revokes a session has returned, the session's tokens are
+// invalid on all nodes.
 type SessionsServer interface {
 	// Create starts a session and returns its tokens. Only their hashes are stored, so they cannot be read again.
 	Create(context.Context, *CreateSessionRequest) (*SessionTokens, error)
-	// Validate reports whether an access token is valid, and returns its session. It counts as use of the session.
+	// Validate reports whether an access token is valid, and returns its session. A successful validation resets the idle timeout.
 	Validate(context.Context, *ValidateSessionRequest) (*ValidateSessionResponse, error)
 	// Refresh exchanges a refresh token for a new pair of tokens.
 	//
-	// The old tokens stay valid for refresh_grace of the session policy. If a refresh token is used after that, it was
-	// probably stolen, and the session ends.
+	// The old tokens stay valid for the policy's refresh_grace. A refresh token that is reused after that is assumed to be stolen,
+	// and the session is revoked.
 	Refresh(context.Context, *RefreshSessionRequest) (*SessionTokens, error)
 	// Rotate exchanges an access token for a new one, and with remember_me also for a new refresh token.
 	//
-	// All earlier tokens of the session are invalid at once. Call it whenever the user's permissions change.
+	// All earlier tokens of the session become invalid immediately. Call it whenever the user's permissions change.
 	Rotate(context.Context, *RotateSessionRequest) (*SessionTokens, error)
 	// Logout ends the session of an access or refresh token, even if the token has expired or was replaced.
 	//
 	// It is not an error if the session has already ended.
 	Logout(context.Context, *LogoutRequest) (*RevokedSessions, error)
-	// Get returns a session. Ended sessions are found for up to 30 days.
+	// Get returns a session. Ended sessions remain available for up to 30 days.
 	Get(context.Context, *GetSessionRequest) (*Session, error)
 	// Revoke ends a session.
 	Revoke(context.Context, *RevokeSessionRequest) (*RevokedSessions, error)
-	// ClearFlag removes the mark of suspicious use from a session. A step-up also removes it.
+	// ClearFlag clears the flag that a risk signal set on a session. A step-up also clears it.
 	ClearFlag(context.Context, *ClearSessionFlagRequest) (*ClearSessionFlagResponse, error)
 	// SetAttributes changes some attributes of a session.
 	SetAttributes(context.Context, *SetAttributesRequest) (*SetAttributesResponse, error)
 	// List returns the active sessions of a user.
 	List(context.Context, *ListSessionsRequest) (*ListSessionsResponse, error)
-	// History returns the ended sessions of a user and why they ended: those of the last 30 days, at most 100.
+	// History returns up to 100 of a user's sessions that ended in the last 30 days, and why they ended.
 	History(context.Context, *ListSessionsRequest) (*ListSessionsResponse, error)
-	// RevokeUser ends sessions of a user: all, all but one, or those of one login.
+	// RevokeUser revokes all of a user's sessions, all but one, or those of one single sign-on.
 	RevokeUser(context.Context, *RevokeUserRequest) (*RevokedSessions, error)
-	// EraseUser ends all sessions of a user and deletes all data about them, including the history.
+	// EraseUser performs user erasure (the GDPR's right to erasure). It revokes all of a user's sessions and deletes their data,
+	// including the history.
 	EraseUser(context.Context, *EraseUserRequest) (*RevokedSessions, error)
 	// Search returns a page of the cluster's active sessions that match a filter, without their attributes.
 	Search(context.Context, *SearchSessionsRequest) (*SearchSessionsResponse, error)
 	// RevokeMatching ends all sessions of the cluster that match a filter.
 	//
-	// Each call processes a part of them. Repeat it with next from the response until next is empty.
+	// Each call processes one batch. Repeat the call with next from the response until next is empty.
 	RevokeMatching(context.Context, *RevokeMatchingRequest) (*RevokeMatchingResponse, error)
 	// Stats returns the numbers of active, created and ended sessions in the cluster.
 	Stats(context.Context, *SessionStatsRequest) (*SessionStats, error)
@@ -355,8 +357,8 @@ type SessionsServer interface {
 	ListPolicies(context.Context, *ListSessionPoliciesRequest) (*ListSessionPoliciesResponse, error)
 	// PutPolicy changes the fields of a session policy that are set.
 	//
-	// New timeouts, limits and bindings apply to sessions that are created afterwards. Changes of refresh_grace, burst
-	// and the on_ fields for suspicious use apply to all sessions.
+	// New timeouts, limits and bindings apply only to sessions created afterwards. Changes to refresh_grace, burst and the actions
+	// for risk signals (the on_ fields other than on_limit) also apply to existing sessions.
 	PutPolicy(context.Context, *PutSessionPolicyRequest) (*SessionPolicy, error)
 	// Follow streams the events of a shard's sessions, in order.
 	//

@@ -21,7 +21,7 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// SessionProfile is what a session contains about its user. It is stored encrypted, if the nodes have keys.
+// SessionProfile holds a session's personal data. It is stored encrypted if the nodes have keys.
 type SessionProfile struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	UserId        string                 `protobuf:"bytes,1,opt,name=user_id,json=userId,proto3" json:"user_id,omitempty"`
@@ -551,10 +551,10 @@ func (x *SavedSession) GetFound() bool {
 type ScanSavedRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Shard uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
-	// next of the previous response.
+	// The cursor from the previous response.
 	After []byte `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`
-	// The shard's last slot plus 1, according to the caller's cluster map. If it is set, the scan goes on to that slot even
-	// if the shard splits.
+	// The exclusive end of the shard's slot range in the client's cluster map. If it is set, the scan covers the whole range even if
+	// the shard splits.
 	EndSlot       uint32 `protobuf:"varint,3,opt,name=end_slot,json=endSlot,proto3" json:"end_slot,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -63,7 +63,7 @@ func (*ListSignsRequest) Descriptor() ([]byte, []int) {
 type ListSignsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Signs []*SessionSign         `protobuf:"bytes,1,rep,name=signs,proto3" json:"signs,omitempty"`
-	// Names of the nodes that did not answer.
+	// Names of the nodes that did not respond.
 	MissingNodes  []string `protobuf:"bytes,2,rep,name=missing_nodes,json=missingNodes,proto3" json:"missing_nodes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -113,13 +113,13 @@ func (x *ListSignsResponse) GetMissingNodes() []string {
 	return nil
 }
 
-// SessionSign is the last time that a session showed a sign.
+// SessionSign is the most recent occurrence of a risk signal for a session.
 type SessionSign struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	SessionId string                 `protobuf:"bytes,1,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`
 	// network_changed, two_networks, device_changed or validation_burst.
 	Sign string `protobuf:"bytes,2,opt,name=sign,proto3" json:"sign,omitempty"`
-	// The reaction of the session policy: flag, step_up or revoke.
+	// The action that the session policy took: flag, step_up or revoke.
 	Action        string                 `protobuf:"bytes,3,opt,name=action,proto3" json:"action,omitempty"`
 	At            *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=at,proto3" json:"at,omitempty"`
 	unknownFields protoimpl.UnknownFields

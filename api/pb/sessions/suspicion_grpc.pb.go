@@ -27,11 +27,11 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// SuspiciousSessions is for operators who look into sessions that may be stolen.
+// SuspiciousSessions lets operators investigate sessions that may have been stolen. This API calls a risk signal a "sign".
 type SuspiciousSessionsClient interface {
-	// ListSigns returns the last 100 signs of suspicious use in the cluster, newest first.
+	// ListSigns returns the cluster's last 100 risk signals, newest first.
 	//
-	// The signs are in the memory of the nodes. A node loses its share when it restarts.
+	// Each node keeps the signals that it detected in memory, and loses them when it restarts.
 	ListSigns(ctx context.Context, in *ListSignsRequest, opts ...grpc.CallOption) (*ListSignsResponse, error)
 	// RequireStepUp makes a session invalid until its user has authenticated again. See Sessions.Rotate.
 	RequireStepUp(ctx context.Context, in *RequireStepUpRequest, opts ...grpc.CallOption) (*RequireStepUpResponse, error)
@@ -69,11 +69,11 @@ func (c *suspiciousSessionsClient) RequireStepUp(ctx context.Context, in *Requir
 // All implementations must embed UnimplementedSuspiciousSessionsServer
 // for forward compatibility.
 //
-// SuspiciousSessions is for operators who look into sessions that may be stolen.
+// SuspiciousSessions lets operators investigate sessions that may have been stolen. This API calls a risk signal a "sign".
 type SuspiciousSessionsServer interface {
-	// ListSigns returns the last 100 signs of suspicious use in the cluster, newest first.
+	// ListSigns returns the cluster's last 100 risk signals, newest first.
 	//
-	// The signs are in the memory of the nodes. A node loses its share when it restarts.
+	// Each node keeps the signals that it detected in memory, and loses them when it restarts.
 	ListSigns(context.Context, *ListSignsRequest) (*ListSignsResponse, error)
 	// RequireStepUp makes a session invalid until its user has authenticated again. See Sessions.Rotate.
 	RequireStepUp(context.Context, *RequireStepUpRequest) (*RequireStepUpResponse, error)

@@ -63,17 +63,17 @@ func (*SuggestDone) Descriptor() ([]byte, []int) {
 type SuggestQuery struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Index string                 `protobuf:"bytes,1,opt,name=index,proto3" json:"index,omitempty"`
-	// What was typed, at most 256 characters. If it is empty, the answer has recent and trending phrases.
+	// The text typed so far, at most 256 characters. If it is empty, the response has recent and trending phrases.
 	Q string `protobuf:"bytes,2,opt,name=q,proto3" json:"q,omitempty"`
 	// The default is 10, the maximum 50.
 	Limit uint32 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
-	// Adds the user's searches, lifts their categories and chooses their profile.
+	// Personalizes the results: adds the user's recent searches, boosts their categories and selects their profile.
 	User string `protobuf:"bytes,4,opt,name=user,proto3" json:"user,omitempty"`
 	// text, the default, or voice, which also finds English phrases by their sound.
 	Input string `protobuf:"bytes,5,opt,name=input,proto3" json:"input,omitempty"`
-	// Up to eight other things that a recognizer of speech may have heard.
+	// Up to eight alternative transcriptions from a speech recognizer.
 	Alt []string `protobuf:"bytes,6,rep,name=alt,proto3" json:"alt,omitempty"`
-	// Sets the field why.
+	// Requests an explanation in each suggestion's why field.
 	Explain       bool `protobuf:"varint,7,opt,name=explain,proto3" json:"explain,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -161,11 +161,11 @@ func (x *SuggestQuery) GetExplain() bool {
 type Suggestions struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	Suggestions []*Suggestion          `protobuf:"bytes,1,rep,name=suggestions,proto3" json:"suggestions,omitempty"`
-	// The name of the profile that has ranked them.
+	// The name of the ranking profile that was used.
 	Profile string `protobuf:"bytes,2,opt,name=profile,proto3" json:"profile,omitempty"`
-	// The search has stopped at its limit of work, so better suggestions may exist.
+	// Set if the search exhausted its work budget, so better suggestions may exist.
 	Partial bool `protobuf:"varint,3,opt,name=partial,proto3" json:"partial,omitempty"`
-	// How long ago the node has last confirmed its copy of the index.
+	// How long ago the node last confirmed that its copy of the index is current.
 	AgeMs         uint32 `protobuf:"varint,4,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -237,7 +237,7 @@ type Suggestion struct {
 	// The number of typos. A match by sound counts as one.
 	Edits    uint32 `protobuf:"varint,3,opt,name=edits,proto3" json:"edits,omitempty"`
 	Category string `protobuf:"bytes,4,opt,name=category,proto3" json:"category,omitempty"`
-	// What its place is made of, for people.
+	// A human-readable explanation of the ranking.
 	Why           string `protobuf:"bytes,5,opt,name=why,proto3" json:"why,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -355,20 +355,20 @@ func (x *SuggestIndexRequest) GetIndex() string {
 type SuggestIndex struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Index string                 `protobuf:"bytes,1,opt,name=index,proto3" json:"index,omitempty"`
-	// A tag such as de or de-AT. The default is the language that the index has, or en.
+	// A language tag such as de or de-AT. The default is the index's current language, or en for a new index.
 	Language string `protobuf:"bytes,2,opt,name=language,proto3" json:"language,omitempty"`
-	// Anyone may get suggestions, from pages of any origin.
+	// Lets unauthenticated clients get suggestions, from any origin (CORS).
 	Public bool `protobuf:"varint,3,opt,name=public,proto3" json:"public,omitempty"`
 	// How many users must search for a phrase within 30 days before others see it. The default is 20, the maximum 1,000.
 	MinUsers uint32 `protobuf:"varint,4,opt,name=min_users,json=minUsers,proto3" json:"min_users,omitempty"`
-	// For how many seconds a node answers from a copy that it cannot confirm: 1 to 86,400. The default is 10.
+	// How many seconds a node may serve its copy without confirming that it is current: 1 to 86,400. The default is 10.
 	MaxStale float64 `protobuf:"fixed64,5,opt,name=max_stale,json=maxStale,proto3" json:"max_stale,omitempty"`
-	// Up to eight. A change begins a new experiment. Requests without a user get the first one.
+	// Up to eight ranking profiles. Changing them starts a new experiment. Requests without a user get the first profile.
 	Profiles []*SuggestProfile `protobuf:"bytes,6,rep,name=profiles,proto3" json:"profiles,omitempty"`
-	// The page with the results of your site, with {searchTerms} in place of the query. Browsers need it in the description for OpenSearch.
+	// The URL of your site's results page, with {searchTerms} in place of the query. The OpenSearch description requires it.
 	SearchUrl string `protobuf:"bytes,7,opt,name=search_url,json=searchUrl,proto3" json:"search_url,omitempty"`
-	// The most bytes that the phrases and users of the index may have; 0 means no limit. The default is the quota that the index has,
-	// or 20 GiB for a new one.
+	// The storage quota for the index's phrases and users; 0 means no limit. The default is the current quota, or 20 GiB for a new
+	// index.
 	QuotaBytes    *int64 `protobuf:"varint,8,opt,name=quota_bytes,json=quotaBytes,proto3,oneof" json:"quota_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -464,7 +464,7 @@ func (x *SuggestIndex) GetQuotaBytes() int64 {
 type SuggestProfile struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Its part of the users, in proportion to the shares of the others. The default is 1.
+	// The profile's share of the users, relative to the other profiles. The default is 1.
 	Share         *float64 `protobuf:"fixed64,2,opt,name=share,proto3,oneof" json:"share,omitempty"`
 	Trending      *float64 `protobuf:"fixed64,3,opt,name=trending,proto3,oneof" json:"trending,omitempty"`
 	Personal      *float64 `protobuf:"fixed64,4,opt,name=personal,proto3,oneof" json:"personal,omitempty"`
@@ -692,13 +692,13 @@ func (x *SuggestPhrases) GetPhrases() []*SuggestPhrase {
 
 type SuggestPhrase struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// At most 256 characters. It is shown as it is.
+	// At most 256 characters. It is displayed as given.
 	Text string `protobuf:"bytes,1,opt,name=text,proto3" json:"text,omitempty"`
-	// It counts as so many searches, up to 1e12. With 0, it counts as one.
+	// The number of searches that the phrase starts with, up to 1e12. 0 counts as 1.
 	Weight float64 `protobuf:"fixed64,2,opt,name=weight,proto3" json:"weight,omitempty"`
 	// At most 64 bytes.
 	Category string `protobuf:"bytes,3,opt,name=category,proto3" json:"category,omitempty"`
-	// Up to eight other texts that find it.
+	// Up to eight other texts that match this phrase.
 	Aliases       []string `protobuf:"bytes,4,rep,name=aliases,proto3" json:"aliases,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -816,7 +816,7 @@ func (x *StoredSuggestPhrases) GetRejected() []*RejectedSuggestPhrase {
 
 type RejectedSuggestPhrase struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its place in the request, from 1.
+	// The phrase's position in the request, starting at 1.
 	Number        uint32 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
 	Reason        string `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -870,7 +870,7 @@ func (x *RejectedSuggestPhrase) GetReason() string {
 type DeleteSuggestPhrasesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Index string                 `protobuf:"bytes,1,opt,name=index,proto3" json:"index,omitempty"`
-	// 1 to 10,000. Unknown ones are no error.
+	// 1 to 10,000 phrases. Unknown phrases are ignored.
 	Texts         []string `protobuf:"bytes,2,rep,name=texts,proto3" json:"texts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -978,9 +978,9 @@ type SuggestEvent struct {
 	// searched, shown, clicked or converted. A click is also a search.
 	Type string `protobuf:"bytes,1,opt,name=type,proto3" json:"type,omitempty"`
 	Text string `protobuf:"bytes,2,opt,name=text,proto3" json:"text,omitempty"`
-	// All events without a user count as one user's, and enter no history.
+	// All events without a user count as coming from a single user, and are not added to any history.
 	User string `protobuf:"bytes,3,opt,name=user,proto3" json:"user,omitempty"`
-	// The place in the list, from 1, or 0 if that is unknown. Clicks are counted by it.
+	// The position in the list of suggestions, starting at 1, or 0 if unknown. Clicks are counted per position.
 	Position      uint32 `protobuf:"varint,4,opt,name=position,proto3" json:"position,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1047,7 +1047,7 @@ func (x *SuggestEvent) GetPosition() uint32 {
 type SuggestStatsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Index string                 `protobuf:"bytes,1,opt,name=index,proto3" json:"index,omitempty"`
-	// Asks for the totals of one phrase.
+	// If set, requests the totals of this phrase.
 	Text string `protobuf:"bytes,2,opt,name=text,proto3" json:"text,omitempty"`
 	// The number of days in UTC, including today, for an index: up to 90. The default is 30.
 	Days          uint32 `protobuf:"varint,3,opt,name=days,proto3" json:"days,omitempty"`
@@ -1116,16 +1116,16 @@ type SuggestStats struct {
 	// clicked / shown and converted / clicked, or 0.
 	ClickRate      float64 `protobuf:"fixed64,5,opt,name=click_rate,json=clickRate,proto3" json:"click_rate,omitempty"`
 	ConversionRate float64 `protobuf:"fixed64,6,opt,name=conversion_rate,json=conversionRate,proto3" json:"conversion_rate,omitempty"`
-	// The clicks on each of the first ten places.
+	// The clicks on each of the first ten positions.
 	Positions []float64 `protobuf:"fixed64,7,rep,packed,name=positions,proto3" json:"positions,omitempty"`
-	// The fields below are only for an index. top has the 20 phrases with the most searches of all time, apart from banned ones.
+	// The fields from here on are set only for an index. top lists the 20 most searched phrases of all time, excluding banned ones.
 	Top []*SuggestTop `protobuf:"bytes,8,rep,name=top,proto3" json:"top,omitempty"`
-	// The counts since the profiles have last changed.
+	// The counts since the profiles last changed.
 	Profiles []*SuggestProfileStats `protobuf:"bytes,9,rep,name=profiles,proto3" json:"profiles,omitempty"`
 	// The number of phrases that all users see, and about how much memory a node needs for them.
 	Phrases     float64 `protobuf:"fixed64,10,opt,name=phrases,proto3" json:"phrases,omitempty"`
 	MemoryBytes float64 `protobuf:"fixed64,11,opt,name=memory_bytes,json=memoryBytes,proto3" json:"memory_bytes,omitempty"`
-	// The number of phrases that too few users have searched for so far. At a million, no further ones are learned.
+	// The number of candidate phrases that too few users have searched for so far. At a million, no new candidates are added.
 	Learning float64 `protobuf:"fixed64,12,opt,name=learning,proto3" json:"learning,omitempty"`
 	// What counts against quota_bytes: phrases, including those that are being learned, and the searches and categories of users.
 	UsedBytes     float64 `protobuf:"fixed64,13,opt,name=used_bytes,json=usedBytes,proto3" json:"used_bytes,omitempty"`
@@ -1313,7 +1313,7 @@ type SuggestProfileStats struct {
 	Users     float64 `protobuf:"fixed64,2,opt,name=users,proto3" json:"users,omitempty"`
 	Clicked   float64 `protobuf:"fixed64,3,opt,name=clicked,proto3" json:"clicked,omitempty"`
 	Converted float64 `protobuf:"fixed64,4,opt,name=converted,proto3" json:"converted,omitempty"`
-	// For the share of users with a click, and with a conversion, against the first profile. They are 1 while there are too few.
+	// The p-values for the click and conversion rates, compared with the first profile. They are 1 while there is too little data.
 	PValue           float64 `protobuf:"fixed64,5,opt,name=p_value,json=pValue,proto3" json:"p_value,omitempty"`
 	ConversionPValue float64 `protobuf:"fixed64,6,opt,name=conversion_p_value,json=conversionPValue,proto3" json:"conversion_p_value,omitempty"`
 	unknownFields    protoimpl.UnknownFields
@@ -1659,7 +1659,7 @@ type SuggestUser struct {
 	User  string                 `protobuf:"bytes,2,opt,name=user,proto3" json:"user,omitempty"`
 	// At most 32.
 	Categories []string `protobuf:"bytes,3,rep,name=categories,proto3" json:"categories,omitempty"`
-	// Only in answers of GetUser: the last 50 different searches, newest first, apart from banned ones.
+	// Only in GetUser responses: the last 50 distinct searches, newest first, excluding banned ones.
 	Recent        []string `protobuf:"bytes,4,rep,name=recent,proto3" json:"recent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1840,14 +1840,14 @@ func (x *SuggestTicket) GetExpiresAt() *timestamppb.Timestamp {
 type StoredSuggestIndex struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Index *SuggestIndex          `protobuf:"bytes,1,opt,name=index,proto3" json:"index,omitempty"`
-	// A later index of the same name has another one.
+	// A later index with the same name gets a different id.
 	Id []byte `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
 	// The key for its hashes.
 	Secret []byte `protobuf:"bytes,3,opt,name=secret,proto3" json:"secret,omitempty"`
-	// It grows with each change of the profiles.
+	// Incremented whenever the profiles change.
 	Experiment uint32 `protobuf:"varint,4,opt,name=experiment,proto3" json:"experiment,omitempty"`
 	Deleting   bool   `protobuf:"varint,5,opt,name=deleting,proto3" json:"deleting,omitempty"`
-	// Whose share of the memory of nodes it uses.
+	// The tenant whose fair share of node memory the index counts against.
 	Share         string `protobuf:"bytes,6,opt,name=share,proto3" json:"share,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -42,27 +42,28 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Suggest completes what people type. Grants name indexes. docs/types/autocomplete.md has the routes for browsers.
+// Suggest is the autocomplete service. Grants refer to indexes by name. The routes for browsers are described in
+// docs/types/autocomplete.md.
 type SuggestClient interface {
-	// Complete returns suggestions from the memory of the node. Over HTTP, it is GET /api/v1/suggest/{index}.
+	// Complete returns suggestions from the node's in-memory copy of the index. Over HTTP, it is GET /api/v1/suggest/{index}.
 	Complete(ctx context.Context, in *SuggestQuery, opts ...grpc.CallOption) (*Suggestions, error)
 	// PutIndex creates an index, or replaces its settings.
 	PutIndex(ctx context.Context, in *SuggestIndex, opts ...grpc.CallOption) (*SuggestIndex, error)
 	// GetIndex returns the settings of an index.
 	GetIndex(ctx context.Context, in *SuggestIndexRequest, opts ...grpc.CallOption) (*SuggestIndex, error)
-	// DeleteIndex deletes an index with its phrases, rules and users. After an error, it must be repeated.
+	// DeleteIndex deletes an index with its phrases, rules and users. If it fails, the client must retry it.
 	DeleteIndex(ctx context.Context, in *SuggestIndexRequest, opts ...grpc.CallOption) (*SuggestDone, error)
-	// ListIndexes lists the indexes that the caller may read, by name.
+	// ListIndexes lists the indexes that the client may read, sorted by name.
 	ListIndexes(ctx context.Context, in *ListSuggestIndexesRequest, opts ...grpc.CallOption) (*SuggestIndexes, error)
-	// PutPhrases adds or replaces phrases, and keeps their searches. A bad phrase costs the others nothing.
+	// PutPhrases adds or replaces phrases, keeping their search counts. Invalid phrases are skipped and listed in rejected.
 	PutPhrases(ctx context.Context, in *SuggestPhrases, opts ...grpc.CallOption) (*StoredSuggestPhrases, error)
-	// DeletePhrases returns when no live node suggests the phrases any more, or with a warning.
+	// DeletePhrases deletes phrases. It returns once no live node suggests them, or with a warning if a node does not respond.
 	DeletePhrases(ctx context.Context, in *DeleteSuggestPhrasesRequest, opts ...grpc.CallOption) (*SuggestDone, error)
-	// Report counts what users did. A repetition with the same idempotency key counts once, within an hour.
+	// Report records user events. A retry with the same idempotency key within an hour counts once.
 	Report(ctx context.Context, in *SuggestEvents, opts ...grpc.CallOption) (*SuggestDone, error)
 	// GetStats returns the counts of an index or of one phrase.
 	GetStats(ctx context.Context, in *SuggestStatsRequest, opts ...grpc.CallOption) (*SuggestStats, error)
-	// PutRule creates or replaces a rule. It returns when all live nodes apply it, or with a warning.
+	// PutRule creates or replaces a rule. It returns once all live nodes apply it, or with a warning if a node does not respond.
 	PutRule(ctx context.Context, in *SuggestRule, opts ...grpc.CallOption) (*SuggestRule, error)
 	// GetRule returns a rule.
 	GetRule(ctx context.Context, in *SuggestRuleRequest, opts ...grpc.CallOption) (*SuggestRule, error)
@@ -76,7 +77,7 @@ type SuggestClient interface {
 	GetUser(ctx context.Context, in *SuggestUserRequest, opts ...grpc.CallOption) (*SuggestUser, error)
 	// DeleteUser deletes a user's categories and searches.
 	DeleteUser(ctx context.Context, in *SuggestUserRequest, opts ...grpc.CallOption) (*SuggestDone, error)
-	// CreateTicket lets a browser get suggestions and report events as one user.
+	// CreateTicket issues a ticket: a short-lived signed token that lets a browser get suggestions and report events as one user.
 	CreateTicket(ctx context.Context, in *SuggestTicketRequest, opts ...grpc.CallOption) (*SuggestTicket, error)
 }
 
@@ -262,27 +263,28 @@ func (c *suggestClient) CreateTicket(ctx context.Context, in *SuggestTicketReque
 // All implementations must embed UnimplementedSuggestServer
 // for forward compatibility.
 //
-// Suggest completes what people type. Grants name indexes. docs/types/autocomplete.md has the routes for browsers.
+// Suggest is the autocomplete service. Grants refer to indexes by name. The routes for browsers are described in
+// docs/types/autocomplete.md.
 type SuggestServer interface {
-	// Complete returns suggestions from the memory of the node. Over HTTP, it is GET /api/v1/suggest/{index}.
+	// Complete returns suggestions from the node's in-memory copy of the index. Over HTTP, it is GET /api/v1/suggest/{index}.
 	Complete(context.Context, *SuggestQuery) (*Suggestions, error)
 	// PutIndex creates an index, or replaces its settings.
 	PutIndex(context.Context, *SuggestIndex) (*SuggestIndex, error)
 	// GetIndex returns the settings of an index.
 	GetIndex(context.Context, *SuggestIndexRequest) (*SuggestIndex, error)
-	// DeleteIndex deletes an index with its phrases, rules and users. After an error, it must be repeated.
+	// DeleteIndex deletes an index with its phrases, rules and users. If it fails, the client must retry it.
 	DeleteIndex(context.Context, *SuggestIndexRequest) (*SuggestDone, error)
-	// ListIndexes lists the indexes that the caller may read, by name.
+	// ListIndexes lists the indexes that the client may read, sorted by name.
 	ListIndexes(context.Context, *ListSuggestIndexesRequest) (*SuggestIndexes, error)
-	// PutPhrases adds or replaces phrases, and keeps their searches. A bad phrase costs the others nothing.
+	// PutPhrases adds or replaces phrases, keeping their search counts. Invalid phrases are skipped and listed in rejected.
 	PutPhrases(context.Context, *SuggestPhrases) (*StoredSuggestPhrases, error)
-	// DeletePhrases returns when no live node suggests the phrases any more, or with a warning.
+	// DeletePhrases deletes phrases. It returns once no live node suggests them, or with a warning if a node does not respond.
 	DeletePhrases(context.Context, *DeleteSuggestPhrasesRequest) (*SuggestDone, error)
-	// Report counts what users did. A repetition with the same idempotency key counts once, within an hour.
+	// Report records user events. A retry with the same idempotency key within an hour counts once.
 	Report(context.Context, *SuggestEvents) (*SuggestDone, error)
 	// GetStats returns the counts of an index or of one phrase.
 	GetStats(context.Context, *SuggestStatsRequest) (*SuggestStats, error)
-	// PutRule creates or replaces a rule. It returns when all live nodes apply it, or with a warning.
+	// PutRule creates or replaces a rule. It returns once all live nodes apply it, or with a warning if a node does not respond.
 	PutRule(context.Context, *SuggestRule) (*SuggestRule, error)
 	// GetRule returns a rule.
 	GetRule(context.Context, *SuggestRuleRequest) (*SuggestRule, error)
@@ -296,7 +298,7 @@ type SuggestServer interface {
 	GetUser(context.Context, *SuggestUserRequest) (*SuggestUser, error)
 	// DeleteUser deletes a user's categories and searches.
 	DeleteUser(context.Context, *SuggestUserRequest) (*SuggestDone, error)
-	// CreateTicket lets a browser get suggestions and report events as one user.
+	// CreateTicket issues a ticket: a short-lived signed token that lets a browser get suggestions and report events as one user.
 	CreateTicket(context.Context, *SuggestTicketRequest) (*SuggestTicket, error)
 	mustEmbedUnimplementedSuggestServer()
 }

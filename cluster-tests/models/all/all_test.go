@@ -10,9 +10,9 @@ import (
 // A method with the name of an optional interface's method, but another signature, would never be called.
 func TestOptionalInterfacesAreImplementedCompletely(t *testing.T) {
 	optional := []reflect.Type{
-		reflect.TypeFor[models.Sweeper](), reflect.TypeFor[models.Observer](), reflect.TypeFor[models.AnswerChecker](),
+		reflect.TypeFor[models.Sweeper](), reflect.TypeFor[models.Observer](), reflect.TypeFor[models.ResponseChecker](),
 		reflect.TypeFor[models.LocalJudge](), reflect.TypeFor[models.InvariantChecker](), reflect.TypeFor[models.Preparer](),
-		reflect.TypeFor[models.FailureAllower](), reflect.TypeFor[models.Presser](), reflect.TypeFor[models.Finisher](),
+		reflect.TypeFor[models.FailureAllower](), reflect.TypeFor[models.Overloader](), reflect.TypeFor[models.Finisher](),
 		reflect.TypeFor[models.Judge](), reflect.TypeFor[models.Excuser](), reflect.TypeFor[models.Sequencer](),
 		reflect.TypeFor[models.Stepper](),
 		reflect.TypeFor[models.Marker](),

@@ -56,7 +56,7 @@ func New(t Fatal, machine fsm.Type, model models.Type) *Pair {
 		t.Fatal(err)
 	}
 
-	p.small = p.reg.Within(1)
+	p.small = p.reg.WithMemory(1)
 	if p.machine, err = fsm.Open(p.reg, p.store); err != nil {
 		t.Fatal(err)
 	}

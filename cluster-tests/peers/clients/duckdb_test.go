@@ -49,7 +49,7 @@ func randomEvents(rng *rand.Rand) (lines []string) {
 
 // question is one query, expressed both for Holdfast and for DuckDB.
 type question struct {
-	*activity.Question
+	*activity.Query
 	sql string
 }
 
@@ -70,7 +70,7 @@ func randomFilters(rng *rand.Rand) (filters []*activity.Filter, sql string) {
 func randomQuestion(rng *rand.Rand) question {
 	from := firstEvent.Add(time.Duration(rng.IntN(48*60)) * time.Minute)
 	to := from.Add(time.Duration(60+rng.IntN(72*60)) * time.Minute)
-	q := &activity.Question{From: timestamppb.New(from), To: timestamppb.New(to), IncludeBots: rng.IntN(2) == 0}
+	q := &activity.Query{From: timestamppb.New(from), To: timestamppb.New(to), IncludeBots: rng.IntN(2) == 0}
 	var where string
 	q.Filters, where = randomFilters(rng)
 
@@ -85,7 +85,7 @@ func randomQuestion(rng *rand.Rand) question {
 	return question{q, events + randomFunnel(rng, q, where)}
 }
 
-func randomTrend(rng *rand.Rand, q *activity.Question, where string) (sql string) {
+func randomTrend(rng *rand.Rand, q *activity.Query, where string) (sql string) {
 	group := oneOf(rng, [2]string{"", "''"}, [2]string{"event", "event"}, [2]string{"properties.plan", "coalesce(properties->>'plan', '')"})
 	q.Kind, q.Event, q.Sum, q.GroupBy = activity.Trend, oneOf(rng, "", "A", "page"), "n", group[0]
 
@@ -103,7 +103,7 @@ func randomTrend(rng *rand.Rand, q *activity.Question, where string) (sql string
 }
 
 // randomFunnel joins three steps in every possible way.
-func randomFunnel(rng *rand.Rand, q *activity.Question, where string) (sql string) {
+func randomFunnel(rng *rand.Rand, q *activity.Query, where string) (sql string) {
 	q.Kind, q.WindowSeconds = activity.Funnel, oneOf(rng, 60.0, 1800, 86400)
 	for i := range 3 {
 		filters, condition := randomFilters(rng)
@@ -118,7 +118,7 @@ func randomFunnel(rng *rand.Rand, q *activity.Question, where string) (sql strin
 
 func answers(t *testing.T, api *activity.Activity, questions []question) (texts []string) {
 	for _, q := range questions {
-		answer, err := api.Query(t.Context(), q.Question)
+		answer, err := api.Query(t.Context(), q.Query)
 		must(t, err)
 
 		var text strings.Builder
@@ -172,7 +172,7 @@ func TestRandomQuestionsAgreeWithDuckDBOnTheExport(t *testing.T) {
 		run(t, dir, build(t), "activity", "export", "shop", "events", "--addr", n.GRPC)
 		for i, want := range strings.Split(duckDB(t, dir+"/events", script), "end\n")[:len(questions)] {
 			if got[i] != want {
-				t.Fatalf("{%v}\ngot:\n%s\nDuckDB has:\n%s", questions[i].Question, got[i], want)
+				t.Fatalf("{%v}\ngot:\n%s\nDuckDB has:\n%s", questions[i].Query, got[i], want)
 			}
 		}
 		if different := len(slices.Compact(slices.Sorted(slices.Values(got)))); different < len(questions)/2 {

@@ -161,7 +161,7 @@ func startLoadedNode(t *testing.T, program string) (*node, *sdk.Client) {
 	cli("suggest create shop")
 	cli("suggest try shop mac")
 	cli("metric push samples.txt")
-	_, err = c.Metrics().Fold(ctx, "heat")
+	_, err = c.Metrics().Compact(ctx, "heat")
 	must(t, err)
 	return n, c
 }

@@ -153,10 +153,10 @@ func TestFourClientsLoseAndDoubleNothingThroughAKilledLeader(t *testing.T) {
 }
 
 func totals(t *testing.T, api *activity.Activity) string {
-	all, err := api.Query(t.Context(), &activity.Question{Kind: activity.Trend, Sum: "total", IncludeBots: true})
+	all, err := api.Query(t.Context(), &activity.Query{Kind: activity.Trend, Sum: "total", IncludeBots: true})
 	must(t, err)
 	withPlan := []*activity.Filter{activity.Where("properties.plan", "eq", "pro")}
-	logins, err := api.Query(t.Context(), &activity.Question{Kind: activity.Trend, Event: "identify", Filters: withPlan, IncludeBots: true})
+	logins, err := api.Query(t.Context(), &activity.Query{Kind: activity.Trend, Event: "identify", Filters: withPlan, IncludeBots: true})
 
 	must(t, err)
 	if len(logins.Trend) == 0 || len(all.Trend) == 0 {

@@ -147,7 +147,7 @@ func Run(ctx context.Context, root *cobra.Command, args []string) int {
 		switch code {
 		case ExitUsage:
 			fmt.Fprintf(stderr, "See: %s --help\n", cmd.CommandPath())
-		case ExitRefused:
+		case ExitRejected:
 			if errors.Is(err, client.ErrUnauthenticated) {
 				fmt.Fprintln(stderr, "Pass a valid API key with --api-key-file or $HOLDFAST_API_KEY.")
 			}

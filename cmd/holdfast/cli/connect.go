@@ -70,7 +70,7 @@ func (c *CLI) Dial(ctx context.Context) (*client.Client, error) {
 	case errors.Is(err, client.ErrInvalid):
 		return nil, &ExitError{Code: ExitUsage, Err: err}
 	case errors.Is(err, client.ErrUnauthenticated), errors.Is(err, client.ErrPermission):
-		return nil, &ExitError{Code: ExitRefused, Err: err}
+		return nil, &ExitError{Code: ExitRejected, Err: err}
 	case err != nil:
 		return nil, &ExitError{Code: ExitUnreachable, Err: err}
 	}

@@ -18,12 +18,12 @@ func TestExitCodesOfServiceErrors(t *testing.T) {
 		err  error
 		code int
 	}{
-		"refused":           {status.Error(codes.NotFound, "no such policy"), ExitRefused},
+		"refused":           {status.Error(codes.NotFound, "no such policy"), ExitRejected},
 		"invalid":           {status.Error(codes.InvalidArgument, "no"), ExitUsage},
 		"unavailable":       {status.Error(codes.Unavailable, "no leader"), ExitUnreachable},
 		"unknown outcome":   {status.Error(codes.DeadlineExceeded, "outcome unknown"), ExitUnreachable},
 		"unknown, from SDK": {client.ErrOutcomeUnknown, ExitUnreachable},
-		"another failure":   {errors.New("full"), ExitRefused},
+		"another failure":   {errors.New("full"), ExitRejected},
 	} {
 		if code := ExitCode(WithExitCode(fmt.Errorf("check: %w", tt.err))); code != tt.code {
 			t.Errorf("%s: exit code %d, want %d", name, code, tt.code)

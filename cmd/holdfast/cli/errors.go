@@ -15,7 +15,7 @@ import (
 // Scripts depend on the exit codes.
 const (
 	ExitDone        = 0
-	ExitRefused     = 1 // rejected, denied or failed
+	ExitRejected    = 1 // rejected, denied or failed
 	ExitUsage       = 2 // the command line is wrong
 	ExitUnreachable = 3 // the cluster did not respond in time; the command may have taken effect
 )
@@ -33,7 +33,7 @@ func (e *ExitError) Unwrap() error { return e.Err }
 
 // ErrDenied ends a command with exit code 1 without an error message. Commands return it after they have printed a
 // negative result, for example a denied check.
-var ErrDenied = &ExitError{Code: ExitRefused}
+var ErrDenied = &ExitError{Code: ExitRejected}
 
 // reachedNode reports whether a node was reached. If not, Run also prints how to start one.
 func reachedNode(err error) bool {
@@ -67,7 +67,7 @@ func ExitCode(err error) int {
 			return ExitUsage
 		}
 	}
-	return ExitRefused
+	return ExitRejected
 }
 
 // WithExitCode removes the gRPC wording from an error and sets its exit code.
@@ -90,7 +90,7 @@ func WithExitCode(err error) error {
 	}
 
 	s := carrier.GRPCStatus()
-	code := ExitRefused
+	code := ExitRejected
 
 	switch s.Code() {
 	case codes.Unavailable, codes.DeadlineExceeded:

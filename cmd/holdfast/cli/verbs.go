@@ -43,8 +43,8 @@ type Verb struct {
 	Rewrite func(response proto.Message, usual []byte) ([]byte, error)
 	// Table replaces Columns.
 	Table func(response proto.Message) *Table
-	// Refused reports whether a response is a negative result, which sets the exit code to 1. It may be nil.
-	Refused func(response proto.Message) bool
+	// Rejected reports whether a response is a negative result, which sets the exit code to 1. It may be nil.
+	Rejected func(response proto.Message) bool
 	// Wait is how long the method may block, in addition to CallTimeout.
 	Wait time.Duration
 }
@@ -110,7 +110,7 @@ func (c *CLI) command(v Verb) *cobra.Command {
 				if err := c.printResponse(&v, response, list); err != nil {
 					return err
 				}
-				if v.Refused != nil && v.Refused(response) {
+				if v.Rejected != nil && v.Rejected(response) {
 					return ErrDenied
 				}
 

@@ -79,7 +79,7 @@ func TestVerbsCallTheirMethods(t *testing.T) {
 }
 
 func TestVerbsHaveTheExitCodesOfOtherCommands(t *testing.T) {
-	shell.CheckExit(t, cli.ExitRefused, map[string]string{
+	shell.CheckExit(t, cli.ExitRejected, map[string]string{
 		"rules get nope": `no policy "nope"`,
 	})
 

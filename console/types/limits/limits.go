@@ -161,7 +161,7 @@ func list(r *page.Request) (any, error) {
 
 	r.Need(func(ctx context.Context) (err error) {
 		d.Policies, err = findPolicies(ctx, r, r.Get("q"), r.Get("cursor"))
-		r.Costly = r.Get("q") != "" && (d.Policies.Total > scanSize || r.Get("cursor") != "")
+		r.Expensive = r.Get("q") != "" && (d.Policies.Total > scanSize || r.Get("cursor") != "")
 		return err
 	})
 	return d, r.Wait()

@@ -103,7 +103,7 @@ func list(r *page.Request) (any, error) {
 	d := &linkList{Filtered: req.Text != "" || req.PageToken != "" || len(filter.Flags(req)) > 0}
 	r.Go("the links", func(ctx context.Context) (err error) { // so that a bad filter can be corrected
 		d.SearchResponse, err = pb.NewLinksClient(r.Conn).Search(ctx, req)
-		r.Costly = req.Text != "" || (len(d.GetLinks()) < pageSize && d.GetNextPageToken() != "") // a scan
+		r.Expensive = req.Text != "" || (len(d.GetLinks()) < pageSize && d.GetNextPageToken() != "") // a scan
 		return err
 	})
 

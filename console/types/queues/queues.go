@@ -61,7 +61,7 @@ func listQueues(r *page.Request) (any, error) {
 	slices.SortStableFunc(d.Queues, func(a, b *pb.Queue) int { return cmp.Compare(rank(b), rank(a)) })
 	d.Ranked = len(d.Queues)
 	d.Queues = d.Queues[:min(len(d.Queues), pageSize)]
-	r.Costly = d.Ranked > pageSize
+	r.Expensive = d.Ranked > pageSize
 	return d, nil
 }
 

@@ -58,7 +58,7 @@ func listTasks(r *page.Request) (any, error) {
 
 			d.ListTasksResponse = list
 			req.PageToken = list.NextPageToken
-			r.Costly = r.Costly || (len(list.Tasks) < pageSize && req.PageToken != "") // the call reached its scan limit
+			r.Expensive = r.Expensive || (len(list.Tasks) < pageSize && req.PageToken != "") // the call reached its scan limit
 			if len(list.Tasks) > 0 || req.PageToken == "" || time.Since(r.Now) > page.Patience/2 {
 				break
 			}
@@ -113,7 +113,7 @@ func showWorkers(r *page.Request) (any, error) {
 
 	r.Need(func(ctx context.Context) error {
 		list, err := pb.NewQueuesClient(r.Conn).ListTasks(ctx, &pb.ListTasksRequest{Queue: r.Text("queue"), State: "running", PageSize: sampleSize, OmitPayload: true})
-		r.Costly = len(list.GetTasks()) > maxWorkers
+		r.Expensive = len(list.GetTasks()) > maxWorkers
 		all := workersOf(list.GetTasks())
 		d.Workers, d.Partial = all[:min(len(all), maxWorkers)], len(all) > maxWorkers || list.GetNextPageToken() != ""
 		return err

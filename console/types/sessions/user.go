@@ -77,7 +77,7 @@ func user(r *page.Request) (any, error) {
 
 	d.addSigns(r)
 	err = r.Wait()
-	r.Costly = d.Total > pageSize // each page reads all sessions
+	r.Expensive = d.Total > pageSize // each page reads all sessions
 	slices.SortStableFunc(d.Sessions, func(a, b *pb.Session) int { return b.CreatedAt.AsTime().Compare(a.CreatedAt.AsTime()) })
 	slices.SortStableFunc(d.Ended, func(a, b *pb.Session) int { return b.EndedAt.AsTime().Compare(a.EndedAt.AsTime()) })
 

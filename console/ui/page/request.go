@@ -43,8 +43,8 @@ type Request struct {
 	// Title and Live come from the view. Load may change them.
 	Title string
 	Live  Topic
-	// Costly is set by Load if the page is too expensive to refresh every second. It is then refreshed every 30 seconds.
-	Costly bool
+	// Expensive is set by Load if the page is too expensive to refresh every second. It is then refreshed every 30 seconds.
+	Expensive bool
 
 	calls   sync.WaitGroup
 	mu      sync.Mutex

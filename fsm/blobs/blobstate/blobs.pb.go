@@ -26,7 +26,7 @@ const (
 type Record_Phase int32
 
 const (
-	// It is being stored, or waits for the command of its owner.
+	// The blob is being written, or is waiting for its owner's command to keep it.
 	Record_STAGED  Record_Phase = 0
 	Record_KEPT    Record_Phase = 1
 	Record_DROPPED Record_Phase = 2
@@ -80,10 +80,10 @@ type Record struct {
 	// The CRC-32C of each block.
 	Checksums []uint32 `protobuf:"fixed32,2,rep,packed,name=checksums,proto3" json:"checksums,omitempty"`
 	InBucket  bool     `protobuf:"varint,3,opt,name=in_bucket,json=inBucket,proto3" json:"in_bucket,omitempty"`
-	// It was kept once, so a backup may refer to its object.
+	// The blob has been in phase KEPT, so a backup may refer to its object.
 	WasKept bool         `protobuf:"varint,4,opt,name=was_kept,json=wasKept,proto3" json:"was_kept,omitempty"`
 	Phase   Record_Phase `protobuf:"varint,5,opt,name=phase,proto3,enum=holdfast.blobstate.v1.Record_Phase" json:"phase,omitempty"`
-	// When it is deleted; 0 while it is kept.
+	// When the blob expires. 0 in phase KEPT.
 	Until int64 `protobuf:"varint,6,opt,name=until,proto3" json:"until,omitempty"`
 	// The number of blocks that the shard has.
 	Blocks uint32 `protobuf:"varint,7,opt,name=blocks,proto3" json:"blocks,omitempty"`
@@ -91,7 +91,7 @@ type Record struct {
 	Folder string `protobuf:"bytes,8,opt,name=folder,proto3" json:"folder,omitempty"`
 	// The key that encrypts the object, itself encrypted by package fieldcrypt. It is empty for a plain object.
 	SealedKey []byte `protobuf:"bytes,9,opt,name=sealed_key,json=sealedKey,proto3" json:"sealed_key,omitempty"`
-	// Whose deleted bytes it counts as, from feature level 14 on; see DropFor. Only set in the phase DROPPED.
+	// The account whose pending deletions include this blob; see DropFor. Only set in phase DROPPED, from feature level 14 on.
 	Account       string `protobuf:"bytes,10,opt,name=account,proto3" json:"account,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -197,7 +197,7 @@ func (x *Record) GetAccount() string {
 	return ""
 }
 
-// Write stores a block. The first one also has the record. For a blob in a bucket, there is only the record.
+// Write stores a block. The first write of a blob also carries the record. For a blob in a bucket, only the record is written.
 type Write struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Blob          []byte                 `protobuf:"bytes,1,opt,name=blob,proto3" json:"blob,omitempty"`
@@ -383,7 +383,7 @@ func (x *Blocks) GetData() []byte {
 type Object struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Blob  []byte                 `protobuf:"bytes,1,opt,name=blob,proto3" json:"blob,omitempty"`
-	// Since when; 0 if no backup refers to it.
+	// When the object entered the trash, or 0 if no backup can refer to it.
 	Since int64 `protobuf:"varint,2,opt,name=since,proto3" json:"since,omitempty"`
 	// Record.folder.
 	Folder        string `protobuf:"bytes,3,opt,name=folder,proto3" json:"folder,omitempty"`
@@ -442,7 +442,7 @@ func (x *Object) GetFolder() string {
 	return ""
 }
 
-// Discarded is a row of the trash. Its key has the rest of the Object.
+// Discarded is a row of the trash, the list of objects to delete from the bucket. Its key holds the other fields of Object.
 type Discarded struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Folder string                 `protobuf:"bytes,1,opt,name=folder,proto3" json:"folder,omitempty"`
@@ -607,7 +607,7 @@ func (x *ReadTrash) GetAfter() *Object {
 type Trash struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Objects []*Object              `protobuf:"bytes,1,rep,name=objects,proto3" json:"objects,omitempty"`
-	// The milliseconds until there are more. Absent if the trash has no others.
+	// The time in milliseconds until the next object is due. Absent if the trash has no further objects.
 	Wait          *int64 `protobuf:"varint,2,opt,name=wait,proto3,oneof" json:"wait,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -28,9 +28,9 @@ type Head struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The pages with lower numbers were trimmed.
 	First uint64 `protobuf:"varint,1,opt,name=first,proto3" json:"first,omitempty"`
-	// All pages have lower numbers.
+	// One more than the highest page number.
 	Next uint64 `protobuf:"varint,2,opt,name=next,proto3" json:"next,omitempty"`
-	// Numbers from another era mean other pages. It changes with each restore, and is never 0.
+	// The epoch of the page numbers, which are comparable only within one era. It changes with each restore, and is never 0.
 	Era           uint64 `protobuf:"varint,3,opt,name=era,proto3" json:"era,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -92,7 +92,7 @@ type Read struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Partition []byte                 `protobuf:"bytes,1,opt,name=partition,proto3" json:"partition,omitempty"`
 	From      uint64                 `protobuf:"varint,2,opt,name=from,proto3" json:"from,omitempty"`
-	// The size from which the answer gets no more pages. With 0, it has only the head.
+	// No more pages are added once the result reaches this size. With 0, the result contains only the head.
 	MaxBytes      uint32 `protobuf:"varint,3,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -155,7 +155,7 @@ func advanceFlushed(tx *fsm.Tx, p *state.Partition, req *state.Replace) error {
 	}
 
 	p.Sealed = min(req.Sealed, head.GetNext())
-	if inject.On(inject.SealUnread) {
+	if inject.On(inject.FlushUnread) {
 		p.Sealed = min(p.Sealed+1, head.GetNext())
 	}
 

@@ -145,7 +145,7 @@ func markCompacted(tx *fsm.Tx, m *state.Metric, req *state.Change) error {
 	}
 
 	m.Folded = min(req.Folded, head.GetNext())
-	if inject.On(inject.FoldUnread) {
+	if inject.On(inject.CompactUnread) {
 		m.Folded = min(m.Folded+1, head.GetNext())
 	}
 

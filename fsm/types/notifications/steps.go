@@ -40,7 +40,7 @@ func Obstacle(u *state.User, plan *state.Plan, channel string) string {
 
 // forbiddenReason returns the reason why a delivery must not start, or "" if it may. It does not check the frequency cap.
 func forbiddenReason(r message.Reader, u *state.User, n *state.Notification, channel string, now int64) (reason string, _ error) {
-	if !n.Single && !inject.On(inject.IgnoreMarker) {
+	if !n.Single && !inject.On(inject.IgnoreJobCancel) {
 		if tombstone, err := tombstones.Borrow(r, string(JobOf(n.Id))); err != nil || tombstone != nil {
 			return ReasonCancelled, err
 		}

@@ -237,7 +237,7 @@ func (h *head) offersWithoutKey() bool { return h.lane.Ready > h.lane.Keyed && h
 func (q *queue) heads(s *state.Selector) (heads []head) {
 	for _, typ := range q.typesFor(s) {
 		for _, lane := range typ.Lanes {
-			if inject.On(inject.MissLane) && len(lane.Requires) > 0 && len(heads) > 0 {
+			if inject.On(inject.SkipLabeledTasks) && len(lane.Requires) > 0 && len(heads) > 0 {
 				continue
 			}
 			if lane.Ready > 0 && qualifies(s, lane) {

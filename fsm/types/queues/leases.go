@@ -98,7 +98,7 @@ func (q *queue) leaseEnd(t *state.Task) int64 {
 	if q.tx == nil || !leased(t) {
 		return t.Lease.GetExpiresAt()
 	}
-	return int64(q.tx.LastOutage().Prolong(fsm.Time(t.Lease.StartedAt), fsm.Time(t.Lease.ExpiresAt)))
+	return int64(q.tx.LastOutage().ExtendLease(fsm.Time(t.Lease.StartedAt), fsm.Time(t.Lease.ExpiresAt)))
 }
 
 // leaseDue handles the timer of a lease.

@@ -288,34 +288,34 @@ var errEnded = fsm.Errorf(fsm.NotFound, "there is no such session, or it has end
 // MarkRequest records a risk signal and applies the policy's action.
 type MarkRequest struct {
 	Session Key
-	Sign    Sign
-	Act     Act
+	Signal  RiskSignal
+	Action  RiskAction
 	// Profile replaces the session's profile unless it is empty, so that the next request from the same address or device does not
 	// raise the signal again.
 	Profile []byte
 }
 
-// Act is the action taken for a risk signal. The values are stored and must not change.
-type Act uint8
+// RiskAction is the action taken for a risk signal. The values are stored and must not change.
+type RiskAction uint8
 
 // Actions, from weakest to strongest.
 const (
-	Flag       Act = 1 // the session is flagged but stays valid
-	AskAgain   Act = 2 // the session is not valid until its user has authenticated again
-	EndSession Act = 3
+	Flag          RiskAction = 1 // the session is flagged but stays valid
+	RequireStepUp RiskAction = 2 // the session is not valid until its user has authenticated again
+	EndSession    RiskAction = 3
 )
 
 // Append appends the encoding.
 func (req *MarkRequest) Append(dst []byte) []byte {
-	return appendCiphertext(append(req.Session.Append(dst), byte(req.Sign), byte(req.Act)), req.Profile)
+	return appendCiphertext(append(req.Session.Append(dst), byte(req.Signal), byte(req.Action)), req.Profile)
 }
 
 // Decode decodes what Append encoded.
 func (req *MarkRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	req.Session, req.Sign, req.Act = decodeKey(&d), Sign(d.Byte()), Act(d.Byte())
+	req.Session, req.Signal, req.Action = decodeKey(&d), RiskSignal(d.Byte()), RiskAction(d.Byte())
 	req.Profile = decodeCiphertext(&d, MaxProfile)
-	if req.Sign < NetworkChanged || req.Sign > TwoNetworks || req.Act < Flag || req.Act > EndSession {
+	if req.Signal < NetworkChanged || req.Signal > TwoNetworks || req.Action < Flag || req.Action > EndSession {
 		d.Fail()
 	}
 	return d.End("mark session")
@@ -327,13 +327,13 @@ func mark(tx *fsm.Tx, req *MarkRequest) (*Done, error) {
 		return &Done{}, err
 	}
 
-	r.emit(tx, Event{Kind: EventMarked, Session: req.Session, Mark: req.Sign})
-	if req.Act == EndSession {
+	r.emit(tx, Event{Kind: EventMarked, Session: req.Session, Mark: req.Signal})
+	if req.Action == EndSession {
 		return &Done{true}, end(tx, req.Session, r, Suspicious)
 	}
 
 	r.flagged = true
-	r.stepUp = r.stepUp || req.Act == AskAgain
+	r.stepUp = r.stepUp || req.Action == RequireStepUp
 	if len(req.Profile) > 0 {
 		r.profile = append([]byte(nil), req.Profile...)
 	}

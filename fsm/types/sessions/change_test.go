@@ -62,10 +62,10 @@ func TestAttributesOfExpiredSessionCannotBeChanged(t *testing.T) {
 func TestMarkFlagsStepsUpOrEndsASession(t *testing.T) {
 	s := newShard(t)
 	l := s.create("ada", remembered)
-	mark := func(signal Sign, act Act, profile string) bool {
+	mark := func(signal RiskSignal, act RiskAction, profile string) bool {
 		return into[Done](s, s.do(OpMark, &MarkRequest{l.Key, signal, act, []byte(profile)})).Found
 	}
-	marked := func(signal Sign) Event { return Event{Kind: EventMarked, Session: l.Key, Mark: signal} }
+	marked := func(signal RiskSignal) Event { return Event{Kind: EventMarked, Session: l.Key, Mark: signal} }
 	changed := Event{Kind: EventChanged, Session: l.Key}
 
 	if !mark(NetworkChanged, Flag, "") {
@@ -76,7 +76,7 @@ func TestMarkFlagsStepsUpOrEndsASession(t *testing.T) {
 		t.Errorf("flagged: %+v", i)
 	}
 
-	mark(DeviceChanged, AskAgain, "elsewhere")
+	mark(DeviceChanged, RequireStepUp, "elsewhere")
 	s.emitted(marked(DeviceChanged), changed)
 	if i := s.validate(l.Key, l.access); i.Verdict != StepUp || !i.StepUp || string(i.Profile) != "elsewhere" {
 		t.Errorf("after a required step-up: %+v", i)
@@ -120,7 +120,7 @@ func TestAmendRemovesTheFlagButNotTheStepUp(t *testing.T) {
 		return into[Done](s, s.do(OpAmend, &q)).Found
 	}
 
-	s.do(OpMark, &MarkRequest{Session: l.Key, Sign: DeviceChanged, Act: AskAgain, Profile: []byte("elsewhere")})
+	s.do(OpMark, &MarkRequest{Session: l.Key, Signal: DeviceChanged, Action: RequireStepUp, Profile: []byte("elsewhere")})
 	if !amend(AmendRequest{Profile: []byte("two addresses")}) {
 		t.Error("not found")
 	}

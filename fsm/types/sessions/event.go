@@ -23,7 +23,7 @@ type Event struct {
 	Kind    EventKind
 	Session Key
 	Reason  Reason
-	Mark    Sign
+	Mark    RiskSignal
 	Profile string // encrypted; only set by DecodeEvent
 }
 
@@ -60,7 +60,7 @@ func DecodeEvent(b []byte) (e Event, err error) {
 	d := wire.NewDecoder(b)
 	e.Kind, e.Session = EventKind(d.Byte()), decodeKey(&d)
 
-	e.Reason, e.Mark = Reason(d.Byte()), Sign(d.Byte())
+	e.Reason, e.Mark = Reason(d.Byte()), RiskSignal(d.Byte())
 	if e.Mark&eventProfile != 0 {
 		e.Mark &^= eventProfile
 		if e.Profile = string(decodeCiphertext(&d, MaxProfile)); e.Profile == "" {
@@ -70,15 +70,15 @@ func DecodeEvent(b []byte) (e Event, err error) {
 	return e, d.End("session event")
 }
 
-// Sign is a risk signal: an indication that a session's token may have been stolen. The values are stored and must not change.
-type Sign uint8
+// RiskSignal is a risk signal: an indication that a session's token may have been stolen. The values are stored and must not change.
+type RiskSignal uint8
 
 // Risk signals.
 const (
-	NetworkChanged Sign = 1
-	DeviceChanged  Sign = 2
-	Burst          Sign = 3 // validated more often than the policy expects
-	TwoNetworks    Sign = 4 // used alternately from two networks, faster than anyone can travel
+	NetworkChanged RiskSignal = 1
+	DeviceChanged  RiskSignal = 2
+	Burst          RiskSignal = 3 // validated more often than the policy expects
+	TwoNetworks    RiskSignal = 4 // used alternately from two networks, faster than anyone can travel
 )
 
 func appendMillis(dst []byte, m fsm.Millis) []byte { return binary.AppendUvarint(dst, uint64(m)) }

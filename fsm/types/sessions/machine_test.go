@@ -48,7 +48,7 @@ func newShard(t failer) *shard {
 	}
 
 	s := &shard{
-		t: t, reg: reg, small: reg.Within(1), kept: fsmtest.NewMemory(), stored: fsmtest.NewMemory(), now: epoch,
+		t: t, reg: reg, small: reg.WithMemory(1), kept: fsmtest.NewMemory(), stored: fsmtest.NewMemory(), now: epoch,
 		over: make(map[Key]bool),
 	}
 

@@ -80,7 +80,7 @@ func TestCountsByKindAndReason(t *testing.T) {
 	s.create("bob", kind(API))
 	s.create("ada", kind(API))
 	s.revoke(LoggedOut, web)
-	s.do(OpMark, &MarkRequest{Session: mobile.Key, Sign: Burst, Act: EndSession})
+	s.do(OpMark, &MarkRequest{Session: mobile.Key, Signal: Burst, Action: EndSession})
 	s.do(OpPurgeUser, &PurgeUserRequest{keyOf("ada")})
 
 	s.now += fsm.Time(30 * minute)

@@ -17,7 +17,7 @@ func TestEveryOperationNamesItsSlots(t *testing.T) {
 		OpCreate: &CreateRequest{User: user, Kind: Web, Life: 1}, OpReissue: &ReissueRequest{Session: k},
 		OpRefresh: &RefreshRequest{Session: k}, OpRotate: &RotateRequest{Session: k}, OpLogout: &LogoutRequest{Session: k},
 		OpRevokeUser: &RevokeUserRequest{User: user, Reason: Revoked}, OpPurgeUser: &PurgeUserRequest{user},
-		OpSetAttributes: &SetAttributesRequest{Session: k}, OpMark: &MarkRequest{Session: k, Sign: Burst, Act: Flag},
+		OpSetAttributes: &SetAttributesRequest{Session: k}, OpMark: &MarkRequest{Session: k, Signal: Burst, Action: Flag},
 		OpAmend: &AmendRequest{Session: k}, OpValidate: &ValidateRequest{Session: k}, OpGet: &GetRequest{k}, OpRequireStepUp: &GetRequest{k},
 		OpList: &ListRequest{user}, OpHistory: &ListRequest{user},
 		OpSave: &SaveRequest{Token: saved}, OpTouchSaved: &SaveRequest{Token: saved}, OpDrop: &DropRequest{saved}, OpFindSaved: &DropRequest{saved},

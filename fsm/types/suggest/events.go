@@ -38,7 +38,7 @@ func count(tx *fsm.Tx, req *state.Count) (*state.Empty, error) {
 }
 
 func (c *change) report(r *state.Report) error {
-	if len(r.Id) > 0 && !inject.On(inject.NoReceipts) {
+	if len(r.Id) > 0 && !inject.On(inject.SkipReportDedup) {
 		if seen, err := idempotencyRecords.Get(c.tx, c.id+string(r.Id)); seen != nil || err != nil {
 			return err
 		}

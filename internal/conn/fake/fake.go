@@ -41,7 +41,7 @@ type Cluster struct {
 	members  []string                         // names of the nodes in the cluster map
 	Leaders  map[uint32]string                // names of the leaders by shard, in the cluster map
 	mapCalls int                              // number of requests for the cluster map
-	Answers  map[string]*corepb.FrameResponse // the window: responses to executed frames
+	Window   map[string]*corepb.FrameResponse // the window: responses to executed frames
 	executed int                              // number of executed commands
 	frames   []Frame                          // all frames that nodes have received
 	changed  chan struct{}                    // closed when a field above changes
@@ -77,19 +77,19 @@ type Node struct {
 
 // Reaction describes what a node does when it receives a frame.
 type Reaction struct {
-	Answers []*corepb.FrameResponse // sent in this order
-	cut     bool                    // afterwards the stream is closed
-	dies    bool                    // afterwards the node stops
+	Responses []*corepb.FrameResponse // sent in this order
+	cut       bool                    // afterwards the stream is closed
+	dies      bool                    // afterwards the node stops
 }
 
-// Silence sends no response.
-var Silence = Reaction{}
+// NoResponse sends no response.
+var NoResponse = Reaction{}
 
-// Cut closes the stream without a response.
-var Cut = Reaction{cut: true}
+// CloseStream closes the stream without a response.
+var CloseStream = Reaction{cut: true}
 
-// Death stops the node without a response.
-var Death = Reaction{dies: true}
+// Crash stops the node without a response.
+var Crash = Reaction{dies: true}
 
 // New starts a cluster with two shards: shard 1 has the lower half of the slots, shard 2 the upper half. The first node
 // leads both. By default, every node executes the frames that it receives.
@@ -97,7 +97,7 @@ func New(t testing.TB, names ...string) *Cluster {
 	t.Helper()
 	f := &Cluster{
 		T: t, Nodes: make(map[string]*Node), Leaders: map[uint32]string{1: names[0], 2: names[0]},
-		Answers: make(map[string]*corepb.FrameResponse), changed: make(chan struct{}),
+		Window: make(map[string]*corepb.FrameResponse), changed: make(chan struct{}),
 	}
 
 	for _, name := range names {
@@ -242,7 +242,7 @@ func (n *Node) Frames(st grpc.BidiStreamingServer[corepb.FrameRequest, corepb.Fr
 		}
 
 		r := n.f.got(n, req)
-		for _, resp := range r.Answers {
+		for _, resp := range r.Responses {
 			if resp.Id == 0 {
 				resp.Id = req.Id
 			}
@@ -320,8 +320,8 @@ func (f *Cluster) Execute(req *corepb.FrameRequest) Reaction {
 	defer f.Mu.Unlock()
 
 	key := fmt.Sprintf("%x/%d/%d", req.Client, req.Shard, req.Seq)
-	if resp := f.Answers[key]; resp != nil && !req.Query {
-		return Reaction{Answers: []*corepb.FrameResponse{proto.Clone(resp).(*corepb.FrameResponse)}}
+	if resp := f.Window[key]; resp != nil && !req.Query {
+		return Reaction{Responses: []*corepb.FrameResponse{proto.Clone(resp).(*corepb.FrameResponse)}}
 	}
 
 	resp := &corepb.FrameResponse{}
@@ -332,8 +332,8 @@ func (f *Cluster) Execute(req *corepb.FrameRequest) Reaction {
 		resp.Results = append(resp.Results, Checked(f.T, uint32(f.executed)))
 	}
 
-	f.Answers[key] = proto.Clone(resp).(*corepb.FrameResponse)
-	return Reaction{Answers: []*corepb.FrameResponse{resp}}
+	f.Window[key] = proto.Clone(resp).(*corepb.FrameResponse)
+	return Reaction{Responses: []*corepb.FrameResponse{resp}}
 }
 
 // Checked returns the result of an allowed check. Its remaining quota is number, so that tests can distinguish results.
@@ -345,10 +345,10 @@ func Checked(t testing.TB, number uint32) *corepb.OpResult {
 	return &corepb.OpResult{Response: b}
 }
 
-// Refusal rejects a frame with the given reason and leader hint.
-func Refusal(reason corepb.FrameError_Reason, hint string) Reaction {
+// Rejection rejects a frame with the given reason and leader hint.
+func Rejection(reason corepb.FrameError_Reason, hint string) Reaction {
 	e := &corepb.FrameError{Reason: reason, Message: "because", LeaderHint: hint}
-	return Reaction{Answers: []*corepb.FrameResponse{{Error: e}}}
+	return Reaction{Responses: []*corepb.FrameResponse{{Error: e}}}
 }
 
 // CallError returns the error with which a node rejects a unary call.
@@ -382,9 +382,9 @@ func Always(r Reaction) func(*corepb.FrameRequest) Reaction {
 	return func(*corepb.FrameRequest) Reaction { return r }
 }
 
-// Refuse returns a function that rejects every frame with the given reason and leader hint.
-func Refuse(reason corepb.FrameError_Reason, hint string) func(*corepb.FrameRequest) Reaction {
-	return func(*corepb.FrameRequest) Reaction { return Refusal(reason, hint) }
+// Reject returns a function that rejects every frame with the given reason and leader hint.
+func Reject(reason corepb.FrameError_Reason, hint string) func(*corepb.FrameRequest) Reaction {
+	return func(*corepb.FrameRequest) Reaction { return Rejection(reason, hint) }
 }
 
 // Log returns all frames that the nodes have received.
@@ -394,8 +394,8 @@ func (f *Cluster) Log() []Frame {
 	return slices.Clone(f.frames)
 }
 
-// Asked returns how often clients have requested the cluster map.
-func (f *Cluster) Asked() int {
+// MapRequests returns how often clients have requested the cluster map.
+func (f *Cluster) MapRequests() int {
 	f.Mu.Lock()
 	defer f.Mu.Unlock()
 	return f.mapCalls

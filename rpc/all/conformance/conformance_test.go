@@ -86,7 +86,7 @@ func checkRetry(r *run) {
 		}
 
 		// The first step only records the key.
-		r.BeforeStep(2, func(shard uint32) { r.Shard(shard).FailNext(servetest.Answered) })
+		r.BeforeStep(2, func(shard uint32) { r.Shard(shard).FailNext(servetest.ResponseLost) })
 		r.send(c)
 		r.BeforeStep(0, nil)
 

@@ -47,7 +47,7 @@ var (
 	}
 	badTimes = []badValue{
 		{"in the year 1", &timestamppb.Timestamp{Seconds: -62_135_596_800}, false},
-		{"in the year 9999", &timestamppb.Timestamp{Seconds: serve.LastMoment / 1000}, false},
+		{"in the year 9999", &timestamppb.Timestamp{Seconds: serve.MaxTimestampMillis / 1000}, false},
 		{"no time", &timestamppb.Timestamp{Seconds: math.MaxInt64, Nanos: -1}, true},
 	}
 	// sameValues maps the other encodings of integers to the kind with their values.

@@ -176,7 +176,7 @@ func (s *service) Events(ctx context.Context, req *pb.ClusterEventsRequest) (*pb
 		return nil, serve.Invalidf("limit is %d: use at most %d", limit, catalog.MaxPage)
 	}
 
-	list, err := serve.AskCatalog[[]catalog.Event](ctx, s.node, catalog.Call(catalog.OpEvents, catalog.Page{Size: limit}))
+	list, err := serve.QueryCatalog[[]catalog.Event](ctx, s.node, catalog.Call(catalog.OpEvents, catalog.Page{Size: limit}))
 	if err != nil {
 		return nil, err
 	}

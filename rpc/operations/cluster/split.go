@@ -54,7 +54,7 @@ func (s *service) catchUp(ctx context.Context, known uint64) bool {
 	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
 	defer cancel()
 
-	latest, err := serve.AskCatalog[catalog.Topology](ctx, s.node, catalog.Call(catalog.OpTopology, catalog.Nothing{}))
+	latest, err := serve.QueryCatalog[catalog.Topology](ctx, s.node, catalog.Call(catalog.OpTopology, catalog.Nothing{}))
 	if err != nil {
 		return false
 	}

@@ -14,7 +14,7 @@ import (
 // FinalizeUpgrade implements the service. It publishes the level that nodes with --hold-upgrade have withheld.
 func (s *service) FinalizeUpgrade(ctx context.Context, _ *pb.FinalizeUpgradeRequest) (*pb.FinalizeUpgradeResponse, error) {
 	statuses := s.node.Statuses(ctx)
-	t, err := serve.AskCatalog[catalog.Topology](ctx, s.node, catalog.Call(catalog.OpTopology, catalog.Nothing{}))
+	t, err := serve.QueryCatalog[catalog.Topology](ctx, s.node, catalog.Call(catalog.OpTopology, catalog.Nothing{}))
 	if err != nil {
 		return nil, err
 	}

@@ -332,7 +332,7 @@ func (s *service) awaitTopology(ctx context.Context, behind func(own, latest *ca
 	ctx, cancel := context.WithTimeout(ctx, catchUpTime)
 	defer cancel()
 
-	latest, err := serve.AskCatalog[catalog.Topology](ctx, s.Node, catalog.Call(catalog.OpTopology, catalog.Nothing{}))
+	latest, err := serve.QueryCatalog[catalog.Topology](ctx, s.Node, catalog.Call(catalog.OpTopology, catalog.Nothing{}))
 	for err == nil && behind(s.Node.Topology(), &latest) {
 		err = sleep.For(ctx, catchUpTime/100)
 	}

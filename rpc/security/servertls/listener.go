@@ -24,8 +24,8 @@ type Port struct {
 	Config *tls.Config
 	// Optional also accepts clients without TLS.
 	Optional bool
-	// Refusal is the message sent to plaintext clients if TLS is required.
-	Refusal string
+	// PlaintextResponse is the message sent to plaintext clients if TLS is required.
+	PlaintextResponse string
 	// Admit can reject a connection after its handshake. A connection with a client certificate is closed once valid returns false.
 	// Both Admit and valid may be nil.
 	Admit func(ctx context.Context, raw net.Conn, state tls.ConnectionState) (valid func() bool, _ error)
@@ -109,7 +109,7 @@ func (l *listener) handshake(ctx context.Context, raw *conn) (net.Conn, error) {
 		if l.port.Optional {
 			return raw, nil
 		}
-		_, _ = io.WriteString(raw, l.port.Refusal)
+		_, _ = io.WriteString(raw, l.port.PlaintextResponse)
 		linger(raw)
 		return nil, errors.New("the client does not use TLS")
 	}

@@ -88,5 +88,5 @@ func (c *Fields) TimeUp(what string, t *timestamppb.Timestamp) int64 {
 	if t.GetNanos()%1e6 == 0 {
 		return c.Time(what, t)
 	}
-	return min(c.Time(what, t)+1, serve.LastMoment)
+	return min(c.Time(what, t)+1, serve.MaxTimestampMillis)
 }

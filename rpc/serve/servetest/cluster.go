@@ -93,11 +93,11 @@ type Fault int
 
 // Faults.
 const (
-	None     Fault = iota
-	Refused        // not executed; the caller gets ErrOverloaded
-	Lost           // not executed; the caller gets ErrOutcomeUnknown
-	Answered       // executed; the caller gets ErrOutcomeUnknown
-	DiskFull       // not executed; the caller gets ErrDiskFull
+	None         Fault = iota
+	Rejected           // not executed; the caller gets ErrOverloaded
+	Lost               // not executed; the caller gets ErrOutcomeUnknown
+	ResponseLost       // executed; the caller gets ErrOutcomeUnknown
+	DiskFull           // not executed; the caller gets ErrDiskFull
 )
 
 // Shards is the number of shards of a cluster.
@@ -400,7 +400,7 @@ func (s *Shard) propose(f *fsm.Frame) (fsm.FrameOutcome, error) {
 	s.Fault = None
 
 	switch what {
-	case Refused:
+	case Rejected:
 		return fsm.FrameOutcome{}, fmt.Errorf("shard %d: %w", s.ID, fsm.ErrOverloaded)
 	case DiskFull:
 		return fsm.FrameOutcome{}, fmt.Errorf("shard %d: %w", s.ID, fsm.ErrDiskFull)
@@ -428,7 +428,7 @@ func (s *Shard) propose(f *fsm.Frame) (fsm.FrameOutcome, error) {
 	if len(out.Frames) == 0 {
 		return fsm.FrameOutcome{}, fsm.ErrClosed
 	}
-	if what == Answered {
+	if what == ResponseLost {
 		return fsm.FrameOutcome{}, fmt.Errorf("shard %d: %w", s.ID, fsm.ErrOutcomeUnknown)
 	}
 	return out.Frames[0], nil

@@ -109,14 +109,14 @@ func TestRetryFindsTheForwardedResultOrRulesItOut(t *testing.T) {
 		"other slots":     {func(w *world) { w.replan.Store(&raw{high + 1}) }, "UNAVAILABLE"},
 		"separated slots": {func(w *world) { w.Split(4) }, "UNAVAILABLE"},
 	} {
-		for _, fault := range []servetest.Fault{servetest.Lost, servetest.Answered} {
+		for _, fault := range []servetest.Fault{servetest.Lost, servetest.ResponseLost} {
 			t.Run(fmt.Sprint(name, fault), func(t *testing.T) {
 				inWorld(t, func(_ *testing.T, w *world) {
 					second := test.rejection
 					third := "UNAVAILABLE"
 
 					want := counts{}
-					if fault == servetest.Answered {
+					if fault == servetest.ResponseLost {
 						second = "[1 1]"
 						third = "[1 1]"
 						want = counts{high: 1, top: 1}

@@ -36,7 +36,7 @@ func TestCallsFollowTheirSlots(t *testing.T) {
 
 func TestPartlyExecutedCallsHaveAnUnknownOutcome(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
-		w.Shard(w.Split(1)).FailNext(servetest.Refused)
+		w.Shard(w.Split(1)).FailNext(servetest.Rejected)
 		if _, err := w.Do(t.Context(), 1, []fsm.Call{call(opAdd, low), call(opAdd, top)}); !errors.Is(err, fsm.ErrOutcomeUnknown) || fsm.Safe(err) {
 			t.Errorf("got %v, want an unknown outcome", err)
 		}

@@ -21,7 +21,7 @@ func TestABatchWhoseResponseWasLostCountsOnce(t *testing.T) {
 		}
 
 		for _, shard := range n.Shards {
-			shard.FailNext(servetest.Answered)
+			shard.FailNext(servetest.ResponseLost)
 		}
 
 		n.post("batch", batchOf(events...)).is(http.StatusServiceUnavailable, "Retry-After", "1")

@@ -318,7 +318,7 @@ func TestALostShardResponseLosesNoBytes(t *testing.T) {
 	withNode(t, func(n *node) {
 		data := random(300_000)
 		for step := 1; step <= 5; step++ {
-			for _, fault := range []servetest.Fault{servetest.Lost, servetest.Answered} {
+			for _, fault := range []servetest.Fault{servetest.Lost, servetest.ResponseLost} {
 				u := n.create(len(data))
 				n.BeforeStep(step, func(shard uint32) { n.Shard(shard).FailNext(fault) })
 				u.patch(0, data)

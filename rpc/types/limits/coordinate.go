@@ -239,11 +239,11 @@ func (r *round) keep(ctx context.Context) error {
 	// A Reserve call can skip the step if no other attempt could refund. Only attempts with several parts refund, but an
 	// earlier attempt may have had several, and so may a later one after a split.
 	alwaysOnePart := len(r.parts) == 1 && !r.replayed.Load() && !r.parts[0].divisible()
-	if r.ttl != 0 && (!r.Named || alwaysOnePart) {
+	if r.ttl != 0 && (!r.Idempotent || alwaysOnePart) {
 		return nil
 	}
 
-	err := r.deciderFirst(r.Named, func(pt *part) error {
+	err := r.deciderFirst(r.Idempotent, func(pt *part) error {
 		if len(pt.reservedKeys(false)) == 0 {
 			return nil
 		}
@@ -299,10 +299,10 @@ func (r *round) abort(ctx context.Context, err error) error {
 	// with a later deadline may be in progress.
 	code := serve.CodeOf(err)
 	neverExecuted := code == fsm.Expired || code == fsm.Conflict
-	refundIsFinal := r.refund(ctx, r.Named)
+	refundIsFinal := r.refund(ctx, r.Idempotent)
 
 	// Another attempt of the same request may have taken the tokens.
-	if r.Named && !neverExecuted && (!refundIsFinal || r.mayHaveTaken()) {
+	if r.Idempotent && !neverExecuted && (!refundIsFinal || r.mayHaveTaken()) {
 		return fmt.Errorf("%w: %w", fsm.ErrOutcomeUnknown, err)
 	}
 

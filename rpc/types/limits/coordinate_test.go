@@ -335,7 +335,7 @@ func TestReservationThatMayStillHappenHasUnknownOutcome(t *testing.T) {
 			g.calls = 0
 			_, err := coordinate(t.Context(), planOf(weight, limitIn(1), tt.limit), tt.ttl, c)
 			if k := serve.KindOf(err); (k == serve.OutcomeUnknown) != tt.unknown || (k != serve.OutcomeUnknown && k != serve.Unavailable) {
-				t.Errorf("%s, named %v: got error %v of kind %v, want outcome unknown %v", name, c.Named, err, k, tt.unknown)
+				t.Errorf("%s, named %v: got error %v of kind %v, want outcome unknown %v", name, c.Idempotent, err, k, tt.unknown)
 			}
 		}
 	}

@@ -132,7 +132,7 @@ func (p *plan) propose(ctx context.Context, c serve.Caller, pt *part, id serve.C
 	}
 
 	fromRecord := out.Replayed || out.Code == fsm.Conflict
-	if c.Named && fromRecord && pt.divisible() {
+	if c.Idempotent && fromRecord && pt.divisible() {
 		if err := p.node.CatchUp(ctx, pt.group); err != nil {
 			return nil, out, fmt.Errorf("%w: look for splits: %s", fsm.ErrOutcomeUnknown, err.Error())
 		}

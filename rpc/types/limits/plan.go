@@ -323,7 +323,7 @@ func longer(a, b float64) bool { return b >= 0 && (a < 0 || a > b) }
 
 // fill sets the fields of s from the result of one limit. reset is the storage for s.ResetTime.
 func (l *service) fill(s *pb.LimitState, reset *timestamppb.Timestamp, p *plan, r *limits.LimitResult, now fsm.Time) {
-	at := min(int64(now+fsm.Time(r.ResetIn)), serve.LastMoment)
+	at := min(int64(now+fsm.Time(r.ResetIn)), serve.MaxTimestampMillis)
 	*reset = timestamppb.Timestamp{Seconds: at / 1000, Nanos: int32(at%1000) * 1e6}
 	s.PolicyId = catalog.PolicyID(r.Policy)
 	s.RemainingQuota = r.Remaining

@@ -176,7 +176,7 @@ func (s *policies) get(ctx context.Context, idOrName string) (catalog.Policy, er
 		return catalog.Policy{}, serve.Invalidf("policy_id is missing")
 	}
 
-	p, err := serve.AskCatalog[catalog.Policy](ctx, s.node, catalog.Call(catalog.OpGetPolicy, catalog.PolicyRef{Policy: idOrName}))
+	p, err := serve.QueryCatalog[catalog.Policy](ctx, s.node, catalog.Call(catalog.OpGetPolicy, catalog.PolicyRef{Policy: idOrName}))
 	if err == nil && !namesOf(ctx, access.Read).Has(p.Name) {
 		return catalog.Policy{}, errNoPolicy(idOrName)
 	}
@@ -537,7 +537,7 @@ func (s *policies) ListClients(ctx context.Context, q *pb.ListClientsRequest) (*
 		return nil, err
 	}
 
-	page, err := serve.AskCatalog[catalog.Clients](ctx, s.node, catalog.Call(catalog.OpListClients, catalog.Page{Policy: ref, After: q.PageToken, Size: size}))
+	page, err := serve.QueryCatalog[catalog.Clients](ctx, s.node, catalog.Call(catalog.OpListClients, catalog.Page{Policy: ref, After: q.PageToken, Size: size}))
 	if err != nil {
 		return nil, err
 	}
@@ -585,7 +585,7 @@ func (s *policies) PolicyHistory(ctx context.Context, q *pb.PolicyHistoryRequest
 		return nil, err
 	}
 
-	list, err := serve.AskCatalog[[]catalog.Audit](ctx, s.node, catalog.Call(catalog.OpHistory, catalog.PolicyRef{Policy: ref}))
+	list, err := serve.QueryCatalog[[]catalog.Audit](ctx, s.node, catalog.Call(catalog.OpHistory, catalog.PolicyRef{Policy: ref}))
 	if err != nil {
 		return nil, err
 	}

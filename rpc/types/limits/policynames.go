@@ -96,7 +96,7 @@ func (s *policies) allowExclusive(own tenant.Names, p *catalog.Policy) error {
 func (s *policies) page(ctx context.Context, at catalog.Page) (page catalog.Policies, total *uint32, err error) {
 	own := namesOf(ctx, access.Read)
 	if own.All() {
-		page, err = serve.AskCatalog[catalog.Policies](ctx, s.node, catalog.Call(catalog.OpListPolicies, at))
+		page, err = serve.QueryCatalog[catalog.Policies](ctx, s.node, catalog.Call(catalog.OpListPolicies, at))
 		if err == nil && at.After == "" {
 			total, err = s.total(catalog.List{})
 		}

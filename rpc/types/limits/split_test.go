@@ -281,8 +281,8 @@ func TestFailedRetryAfterASplitDoesNotClaimThatNothingWasTaken(t *testing.T) {
 		}
 
 		r.must(check(r.t.Context()))
-		r.Shard(r.Split(1)).FailNext(servetest.Refused)
-		r.Shard(1).FailNext(servetest.Refused)
+		r.Shard(r.Split(1)).FailNext(servetest.Rejected)
+		r.Shard(1).FailNext(servetest.Rejected)
 
 		r.Publish()
 		if _, err := check(r.t.Context()); serve.KindOf(err) != serve.OutcomeUnknown {

@@ -81,7 +81,7 @@ func (s *service) createBatch(ctx context.Context, req *pb.CreateBatchRequest) (
 
 	// An earlier attempt may have created a link that failed here, so only a retry of the whole batch is safe.
 	for _, item := range resp.Results {
-		if caller.Named && item.Error.GetRetryable() {
+		if caller.Idempotent && item.Error.GetRetryable() {
 			item.Error.Detail += "; repeat the whole batch with the same idempotency key"
 		}
 	}

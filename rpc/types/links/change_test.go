@@ -64,7 +64,7 @@ func TestAnInterruptedRenameLeavesTheNewCodeFree(t *testing.T) {
 			code += "x"
 		}
 
-		c.Of(code).Fault = servetest.Answered // the pointer is stored, and the node does not go on
+		c.Of(code).Fault = servetest.ResponseLost // the pointer is stored, and the node does not go on
 		if _, err := client.Update(t.Context(), &pb.UpdateRequest{ShortCode: "old", Alias: &code}); err == nil {
 			t.Fatal("the rename was not interrupted")
 		}

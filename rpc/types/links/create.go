@@ -204,7 +204,7 @@ func (s *service) insertDrawn(ctx context.Context, r *shards.Request, cmd *pb.In
 
 			// A request that may be retried needs a command even if a link was found, to record the result. Otherwise a retry could
 			// find a different link, or the command of an earlier attempt could still create one.
-			if cmd.Found != nil && !r.Named {
+			if cmd.Found != nil && !r.Idempotent {
 				return cmd.Found, nil
 			}
 		}

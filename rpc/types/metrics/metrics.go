@@ -32,15 +32,15 @@ var ingestRoutes = []string{receive.WriteRoute, receive.OTLPRoute, receive.TextR
 
 // Type declares the data type.
 var Type = serve.Type{
-	Area:      Area,
-	Title:     "metrics",
-	State:     machine.Type(),
-	Services:  []protoreflect.FullName{"holdfast.metrics.v1.Metrics"},
-	REST:      []serve.Gateway{serve.REST(pb.RegisterMetricsHandlerClient, pb.NewMetricsClient)},
-	Transfers: slices.Concat(ingestRoutes, promapi.Patterns()),
-	Intakes:   ingestRoutes,
-	Settings:  []serve.AnySettingKind{database.Settings, database.Classes, rules.FileSettings, rules.ReceiverSettings},
-	Open:      open,
+	Area:            Area,
+	Title:           "metrics",
+	State:           machine.Type(),
+	Services:        []protoreflect.FullName{"holdfast.metrics.v1.Metrics"},
+	REST:            []serve.Gateway{serve.REST(pb.RegisterMetricsHandlerClient, pb.NewMetricsClient)},
+	Transfers:       slices.Concat(ingestRoutes, promapi.Patterns()),
+	IngestEndpoints: ingestRoutes,
+	Settings:        []serve.AnySettingKind{database.Settings, database.Classes, rules.FileSettings, rules.ReceiverSettings},
+	Open:            open,
 }
 
 // maxConcurrentQueries is the number of client queries that a node runs concurrently.

@@ -268,7 +268,7 @@ func TestOldSegmentsMoveIntoTheBucketAndLeaveItWithTheirMetric(t *testing.T) {
 func TestNoSampleIsLostOrDoubledWhereverACompactionIsInterrupted(t *testing.T) {
 	faults := map[string]func(*node, uint32){
 		"a lost command":  func(n *node, shard uint32) { n.Shard(shard).FailNext(servetest.Lost) },
-		"a lost response": func(n *node, shard uint32) { n.Shard(shard).FailNext(servetest.Answered) },
+		"a lost response": func(n *node, shard uint32) { n.Shard(shard).FailNext(servetest.ResponseLost) },
 		"a split":         func(n *node, shard uint32) { n.Split(shard) },
 	}
 

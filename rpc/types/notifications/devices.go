@@ -96,7 +96,7 @@ func deviceOf(req *pb.PushDevice) (*state.Device, error) {
 	default:
 		d.Address = req.Subscription.Endpoint
 		c.Add(check.Name("subscription.endpoint", d.Address, maxDeviceAddress))
-		c.Between("subscription.expiration_time", req.Subscription.GetExpirationTime(), 0, serve.LastMoment)
+		c.Between("subscription.expiration_time", req.Subscription.GetExpirationTime(), 0, serve.MaxTimestampMillis)
 		d.PublicKey, d.Auth = checkPushKeys(&c, req.Subscription.Keys)
 	}
 

@@ -138,7 +138,7 @@ func TestAnAttemptWhoseBeginningGotNoResponseIsMadeOnce(t *testing.T) {
 		n.template("sms", `"channels": ["sms"]`)
 		n.send("sms", "ann", "x", `"scheduled_at": "2000-01-01T00:00:10Z"`)
 		n.settle()
-		n.Of("ann").FailNext(servetest.Answered)
+		n.Of("ann").FailNext(servetest.ResponseLost)
 		n.pass(time.Minute)
 		n.wantStates("ann", "sms sent")
 		n.want("requests", twilio.count(), 1)

@@ -27,7 +27,7 @@ func (s *service) preview(ctx context.Context, req *pb.NotificationPreviewReques
 	variables := encodeVariables(&c, req.Variables)
 
 	at := cmp.Or(c.Time("at", req.At), time.Now().UnixMilli())
-	if at > serve.LastMoment-machine.Retention {
+	if at > serve.MaxTimestampMillis-machine.Retention {
 		c.Failf("at is too far in the future")
 	}
 	if c.Err != nil {

@@ -138,7 +138,7 @@ func (s *service) identify(ctx context.Context, req jobRequest, j *state.Job) (r
 		return nil, err
 	}
 
-	if key != "" || request.Caller.Named {
+	if key != "" || request.Caller.Idempotent {
 		text, err := proto.MarshalOptions{Deterministic: true}.Marshal(req)
 		if err != nil {
 			return nil, serve.Invalidf("the request cannot be encoded: %v", err)

@@ -110,7 +110,7 @@ func (e *Engine) lease(ctx context.Context, req *pb.LeaseRequest, d *leaseParams
 func (e *Engine) leaseAs(ctx context.Context, caller serve.Caller, d *leaseParams) (*pb.LeaseResponse, error) {
 	l := &leaseCall{Engine: e, leaseParams: d, sources: make(map[string]*source, len(d.queues))}
 	for i, queue := range d.queues {
-		l.sources[queue] = &source{Engine: e, command: d.command(queue), caller: caller.Part(e.node, i), keep: caller.Named}
+		l.sources[queue] = &source{Engine: e, command: d.command(queue), caller: caller.Part(e.node, i), keep: caller.Idempotent}
 	}
 
 	if caller.Repeated {

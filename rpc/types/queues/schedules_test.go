@@ -27,7 +27,7 @@ func TestAScheduleFiresOnTimeWithoutPolling(t *testing.T) {
 		asked := f.Asked.Load()
 		time.Sleep(8 * time.Minute)
 		f.equal("queries while idle", f.Asked.Load()-asked, 0)
-		f.Of(f.a).FailNext(servetest.Answered)
+		f.Of(f.a).FailNext(servetest.ResponseLost)
 		time.Sleep(3 * time.Minute)
 
 		got := f.take(f.b, 1)[0]
@@ -161,7 +161,7 @@ func TestRunsThatAScheduleSkipsAreCounted(t *testing.T) {
 func TestAWindowAsLongAsTheIntervalDropsNoRun(t *testing.T) {
 	withFlow(t, func(f *flow) {
 		f.ok(f.PutSchedule(f.t.Context(), &pb.PutScheduleRequest{Name: f.a, Cron: "* * * * *", Task: &pb.NewTask{Queue: f.b, UniqueKey: "k", UniqueWindow: 60}}))
-		f.Of(f.b).FailNext(servetest.Refused) // the first run arrives late
+		f.Of(f.b).FailNext(servetest.Rejected) // the first run arrives late
 		time.Sleep(10 * time.Second)
 
 		for range 3 {

@@ -69,7 +69,7 @@ func (e *Engine) planLease(req *pb.LeaseRequest, who serve.Who) (serve.Step, err
 func (s *source) slot() uint16 { return routing.Slot(s.command.Selector.Queue) }
 
 // spent reports whether the request has used all the commands whose results the shard can remember.
-func (s *source) spent() bool { return s.caller.Named && s.number == fsm.MaxWindow }
+func (s *source) spent() bool { return s.caller.Idempotent && s.number == fsm.MaxWindow }
 
 // needsTokens reports whether only the rate policy kept the latest command from leasing.
 func (s *source) needsTokens() bool {

@@ -23,7 +23,7 @@ var stateNames = [...]string{
 func stateName(s state.State) string { return stateNames[s] }
 
 func timestamp(at int64) *timestamppb.Timestamp {
-	return serve.Timestamp(fsm.Time(min(at, serve.LastMoment)))
+	return serve.Timestamp(fsm.Time(min(at, serve.MaxTimestampMillis)))
 }
 
 // seconds converts milliseconds. Negative values become 0.

@@ -246,7 +246,7 @@ func TestCancellingAWorkflowStartsNoTask(t *testing.T) {
 		f.submit(member("x", f.a), member("y", f.b, "x"), cleanup)
 		f.complete(f.take(f.a, 1)[0], "")
 		f.take(f.b, 1)
-		f.Of(f.c).FailNext(servetest.Refused) // the notice about y overtakes the cancellation of z
+		f.Of(f.c).FailNext(servetest.Rejected) // the notice about y overtakes the cancellation of z
 		f.ok(f.CancelWorkflow(f.t.Context(), &pb.WorkflowRequest{WorkflowId: f.a}))
 		f.states("cancelled: completed cancelled cancelled")
 		z := f.get(f.submit(member("x", f.a), member("y", f.b, "x"), cleanup).Tasks[2].TaskId)
@@ -350,7 +350,7 @@ func TestFanOutAndFanInPassLargeResults(t *testing.T) {
 }
 
 func TestFollowUpsAreEnqueuedOnceAndInOrder(t *testing.T) {
-	for _, fault := range []servetest.Fault{servetest.Refused, servetest.Lost, servetest.Answered} {
+	for _, fault := range []servetest.Fault{servetest.Rejected, servetest.Lost, servetest.ResponseLost} {
 		withFlow(t, func(f *flow) {
 			id := f.add(&pb.NewTask{Queue: f.a, UniqueKey: "k"})
 			followUps := []*pb.NewTask{{UniqueKey: "k", DependsOn: []string{id}}, {UniqueKey: "k"}}

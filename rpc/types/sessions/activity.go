@@ -96,7 +96,7 @@ func allowedLag(idle fsm.Millis) fsm.Millis {
 func (u *activityBatcher) recordUse(i *sessions.Info, now fsm.Time) {
 	policy := u.policies.of(i.Kind)
 	if u.burst.count(i.Session, policy, now) && !(i.Flagged && policy.onBurst == sessions.Flag) {
-		u.mark(sessions.MarkRequest{Session: i.Session, Sign: sessions.Burst, Act: policy.onBurst})
+		u.mark(sessions.MarkRequest{Session: i.Session, Signal: sessions.Burst, Action: policy.onBurst})
 	}
 	u.extend(i, now)
 }
@@ -117,12 +117,12 @@ func (u *activityBatcher) extend(i *sessions.Info, now fsm.Time) {
 // mark queues a risk signal. If a session has several, it keeps the one with the strongest action. For equal actions, TwoNetworks
 // replaces NetworkChanged.
 func (u *activityBatcher) mark(req sessions.MarkRequest) {
-	u.signalsTotal.WithLabelValues(signalNames[req.Sign]).Inc()
+	u.signalsTotal.WithLabelValues(signalNames[req.Signal]).Inc()
 	u.recent.add(req, u.node.Now(serve.CatalogGroup))
 
 	u.enqueue(req.Session, func(w *shardBatch) {
 		if old, waits := w.marks[req.Session]; len(w.marks) < maxPending &&
-			(!waits || req.Act > old.Act || (req.Act == old.Act && req.Sign == sessions.TwoNetworks && old.Sign == sessions.NetworkChanged)) {
+			(!waits || req.Action > old.Action || (req.Action == old.Action && req.Signal == sessions.TwoNetworks && old.Signal == sessions.NetworkChanged)) {
 			w.marks[req.Session] = req
 		}
 	})

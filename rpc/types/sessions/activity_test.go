@@ -136,7 +136,7 @@ func TestShardWithoutLeaderDoesNotDelayOthers(t *testing.T) {
 
 // The order of the signals does not matter.
 func TestStrongestReactionWins(t *testing.T) {
-	for _, order := range [][]sessions.Act{{sessions.Flag, sessions.EndSession}, {sessions.EndSession, sessions.Flag}, {sessions.EndSession, sessions.AskAgain, sessions.Flag}} {
+	for _, order := range [][]sessions.RiskAction{{sessions.Flag, sessions.EndSession}, {sessions.EndSession, sessions.Flag}, {sessions.EndSession, sessions.RequireStepUp, sessions.Flag}} {
 		synctest.Test(t, func(t *testing.T) {
 			c := newSmall(t, nil)
 			defer c.Close()
@@ -149,7 +149,7 @@ func TestStrongestReactionWins(t *testing.T) {
 
 			k := keyOfText(t, m.SessionId)
 			for _, act := range order {
-				c.sessions.activity.mark(sessions.MarkRequest{Session: k, Sign: sessions.NetworkChanged, Act: act})
+				c.sessions.activity.mark(sessions.MarkRequest{Session: k, Signal: sessions.NetworkChanged, Action: act})
 			}
 
 			time.Sleep(time.Second)

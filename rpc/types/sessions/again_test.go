@@ -41,14 +41,14 @@ func TestRetriedFrameChangesAttributesOnce(t *testing.T) {
 		}
 	}
 
-	shard.Fault = servetest.Answered
+	shard.Fault = servetest.ResponseLost
 	if _, err := change(1, "dark", nil); !errors.Is(err, fsm.ErrOutcomeUnknown) {
 		t.Fatalf("lost response: got error %v, want ErrOutcomeUnknown", err)
 	}
 
 	m, err := change(1, "dark", nil)
 	expect("retry", m, err, 1, "dark")
-	shard.Fault = servetest.Answered
+	shard.Fault = servetest.ResponseLost
 	if _, err := change(2, "light", new(uint32(1))); !errors.Is(err, fsm.ErrOutcomeUnknown) {
 		t.Fatalf("lost response with a version: got error %v, want ErrOutcomeUnknown", err)
 	}
@@ -134,7 +134,7 @@ func TestFailedReissueHasUnknownOutcome(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	shard.Fault = servetest.Refused
+	shard.Fault = servetest.Rejected
 	if _, err := step.Complete(t.Context(), serve.Done{Result: out.Results[0], At: out.Time, Replayed: true}); !errors.Is(err, fsm.ErrOutcomeUnknown) {
 		t.Errorf("overloaded shard: got error %v, want ErrOutcomeUnknown", err)
 	}

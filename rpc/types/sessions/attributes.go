@@ -50,7 +50,7 @@ func (s *service) SetAttributes(ctx context.Context, req *pb.SetAttributesReques
 		return nil, err
 	}
 
-	k, err := s.authorizeWrite(ctx, keyOf(id), c.Named)
+	k, err := s.authorizeWrite(ctx, keyOf(id), c.Idempotent)
 	if err != nil {
 		return nil, err
 	}
@@ -67,7 +67,7 @@ func (s *service) SetAttributes(ctx context.Context, req *pb.SetAttributesReques
 		if serve.CodeOf(err) != fsm.Conflict || req.Version != nil {
 			return m, err
 		}
-		if c.Named && try == maxIdempotentAttempts {
+		if c.Idempotent && try == maxIdempotentAttempts {
 			return nil, fsm.Errorf(fsm.Conflict, "the attributes were changed %d times by other requests: send this as a new request", try)
 		}
 		if err := sleep.For(ctx, rand.N(pause)); err != nil {
@@ -87,7 +87,7 @@ func (s *service) tryAttributes(ctx context.Context, k sessions.Key, req *pb.Set
 
 	i, err := s.attributesOf(ctx, k)
 	if err != nil {
-		if c.Named {
+		if c.Idempotent {
 			err = fmt.Errorf("%w: read the attributes: %w", fsm.ErrOutcomeUnknown, err)
 		}
 		return nil, err

@@ -65,14 +65,14 @@ const (
 )
 
 // actionsByName maps the API's names for risk actions to their values. 0 means ignore.
-var actionsByName = map[string]sessions.Act{"ignore": 0, "flag": sessions.Flag, "step_up": sessions.AskAgain, "revoke": sessions.EndSession}
+var actionsByName = map[string]sessions.RiskAction{"ignore": 0, "flag": sessions.Flag, "step_up": sessions.RequireStepUp, "revoke": sessions.EndSession}
 
 // policyTable has the policies by kind.
 type policyTable [len(kinds)]policy
 
 type policy struct {
 	catalog.SessionPolicy
-	onNetwork, onTwoNetworks, onDevice, onBurst sessions.Act
+	onNetwork, onTwoNetworks, onDevice, onBurst sessions.RiskAction
 }
 
 // policies caches the session policies and reloads them when the catalog changes.

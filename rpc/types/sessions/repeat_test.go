@@ -269,7 +269,7 @@ func TestLostResponseHasUnknownOutcome(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()
 
-	for what, want := range map[servetest.Fault]serve.Kind{servetest.Refused: serve.Overloaded, servetest.Lost: serve.OutcomeUnknown, servetest.Answered: serve.OutcomeUnknown} {
+	for what, want := range map[servetest.Fault]serve.Kind{servetest.Rejected: serve.Overloaded, servetest.Lost: serve.OutcomeUnknown, servetest.ResponseLost: serve.OutcomeUnknown} {
 		c.Of("alice").Fault = what
 		if _, err := c.Create(t.Context(), &pb.CreateSessionRequest{UserId: "alice"}); serve.KindOf(err) != want {
 			t.Errorf("fault %d: got error %v, want %v", what, err, want)

@@ -111,14 +111,14 @@ func network(a netip.Addr) netip.Prefix {
 
 // shouldRaise reports whether to raise a risk signal. A flagged session is not flagged again until its activity is due to be recorded;
 // otherwise a session that is used from two places would cause a write on every validation.
-func (s *service) shouldRaise(i *sessions.Info, act sessions.Act, now fsm.Time) bool {
+func (s *service) shouldRaise(i *sessions.Info, act sessions.RiskAction, now fsm.Time) bool {
 	again := i.Flagged && act == sessions.Flag
 	return act != 0 && !(again && (i.Idle == 0 || now < i.Seen+fsm.Time(allowedLag(i.Idle))))
 }
 
 // raiseSignal records a risk signal. It returns the reason for rejecting the token, or "" if the action leaves it valid.
-func (s *service) raiseSignal(i *sessions.Info, sign sessions.Sign, act sessions.Act, profile *pb.SessionProfile, p *presentation) string {
-	req := sessions.MarkRequest{Session: i.Session, Sign: sign, Act: act}
+func (s *service) raiseSignal(i *sessions.Info, sign sessions.RiskSignal, act sessions.RiskAction, profile *pb.SessionProfile, p *presentation) string {
+	req := sessions.MarkRequest{Session: i.Session, Signal: sign, Action: act}
 
 	// A flagged session adopts the new address or device, so that the next request does not raise the signal again. With a
 	// step-up, it adopts them only when the step-up is completed.
@@ -132,7 +132,7 @@ func (s *service) raiseSignal(i *sessions.Info, sign sessions.Sign, act sessions
 
 	s.activity.mark(req)
 	switch act {
-	case sessions.AskAgain:
+	case sessions.RequireStepUp:
 		return verdictReasons[sessions.StepUp]
 	case sessions.EndSession:
 		return verdictReasons[sessions.Ended]

@@ -56,7 +56,7 @@ func TestTokensDoNotLeak(t *testing.T) {
 		}
 
 		c.Of("alice").Silent.Store(true) // lost notes are logged
-		c.sessions.activity.mark(sessions.MarkRequest{Session: keyOfText(t, m.SessionId), Sign: sessions.Burst, Act: sessions.Flag})
+		c.sessions.activity.mark(sessions.MarkRequest{Session: keyOfText(t, m.SessionId), Signal: sessions.Burst, Action: sessions.Flag})
 		time.Sleep(time.Minute)
 		c.Of("alice").Silent.Store(false)
 

@@ -21,7 +21,7 @@ const (
 	maxRecentSignals = 100
 )
 
-var actionNames = [...]string{sessions.Flag: "flag", sessions.AskAgain: "step_up", sessions.EndSession: "revoke"}
+var actionNames = [...]string{sessions.Flag: "flag", sessions.RequireStepUp: "step_up", sessions.EndSession: "revoke"}
 
 // recentSignals holds the latest risk signals that this node detected. It keeps no data from session profiles.
 type recentSignals struct {
@@ -31,8 +31,8 @@ type recentSignals struct {
 
 type recentSignal struct {
 	session sessions.Key
-	signal  sessions.Sign
-	action  sessions.Act
+	signal  sessions.RiskSignal
+	action  sessions.RiskAction
 	at      fsm.Time
 }
 
@@ -42,12 +42,12 @@ func (r *recentSignals) add(req sessions.MarkRequest, at fsm.Time) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	r.list = slices.DeleteFunc(r.list, func(s recentSignal) bool { return s.session == req.Session && s.signal == req.Sign })
+	r.list = slices.DeleteFunc(r.list, func(s recentSignal) bool { return s.session == req.Session && s.signal == req.Signal })
 	if len(r.list) == maxRecentSignals {
 		r.list = slices.Delete(r.list, 0, 1)
 	}
 
-	r.list = append(r.list, recentSignal{req.Session, req.Sign, req.Act, at})
+	r.list = append(r.list, recentSignal{req.Session, req.Signal, req.Action, at})
 }
 
 // report handles topicRiskSignals.

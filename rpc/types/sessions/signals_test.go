@@ -11,7 +11,7 @@ func TestRecentSignsAreBoundedAndOneSessionCannotFillThem(t *testing.T) {
 	var r recentSignals
 	for i := range 4 * maxRecentSignals {
 		k := sessions.Key{User: userKey(string(rune(min(i, 2*maxRecentSignals))))}
-		r.add(sessions.MarkRequest{Session: k, Sign: sessions.Burst, Act: sessions.Flag}, fsm.Time(i))
+		r.add(sessions.MarkRequest{Session: k, Signal: sessions.Burst, Action: sessions.Flag}, fsm.Time(i))
 	}
 
 	if first, last := r.list[0].at, r.list[len(r.list)-1].at; len(r.list) != maxRecentSignals || first != maxRecentSignals+1 || last != 4*maxRecentSignals-1 {

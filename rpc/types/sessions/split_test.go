@@ -161,7 +161,7 @@ func TestWaitingUsesAndMarksReachBothHalves(t *testing.T) {
 
 			for _, m := range all {
 				if c.reason(m.Token); marks {
-					c.sessions.activity.mark(sessions.MarkRequest{Session: keyOfText(t, m.SessionId), Sign: sessions.Burst, Act: sessions.Flag})
+					c.sessions.activity.mark(sessions.MarkRequest{Session: keyOfText(t, m.SessionId), Signal: sessions.Burst, Action: sessions.Flag})
 				}
 			}
 

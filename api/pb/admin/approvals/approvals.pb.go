@@ -637,7 +637,7 @@ func (x *StoredApproval) GetChange() *HeldChange {
 	return nil
 }
 
-// HeldChange is the large part of a request.
+// HeldChange is the payload of an approval request: the change that is waiting to be applied.
 type HeldChange struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The request message, compressed with DEFLATE.

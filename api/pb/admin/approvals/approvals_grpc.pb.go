@@ -32,15 +32,16 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Approvals makes changes of protected flags and policies wait for a second person.
+// Approvals enforces the two-person rule: a change to a protected flag or policy waits until a second person approves it.
 type ApprovalsClient interface {
-	// Protect adds a protection. It needs the role admin for the names.
+	// Protect adds a protection. It needs the admin role for the names.
 	Protect(ctx context.Context, in *Protection, opts ...grpc.CallOption) (*Protection, error)
 	// Unprotect requests the removal of a protection. Like any protected change, it fails with APPROVAL_REQUIRED.
 	Unprotect(ctx context.Context, in *Protection, opts ...grpc.CallOption) (*Protection, error)
-	// ListProtections lists the protections of names that the caller may read.
+	// ListProtections lists the protections of names that the client may read.
 	ListProtections(ctx context.Context, in *ListProtectionsRequest, opts ...grpc.CallOption) (*Protections, error)
-	// ListApprovals lists the requests for names that the caller may read, newest first, without request and differences.
+	// ListApprovals lists the approval requests for names that the client may read, newest first. It omits the fields request and
+	// differences.
 	ListApprovals(ctx context.Context, in *ListApprovalsRequest, opts ...grpc.CallOption) (*ApprovalList, error)
 	// GetApproval returns a request with its differences.
 	GetApproval(ctx context.Context, in *ApprovalRef, opts ...grpc.CallOption) (*Approval, error)
@@ -132,15 +133,16 @@ func (c *approvalsClient) Reject(ctx context.Context, in *Decision, opts ...grpc
 // All implementations must embed UnimplementedApprovalsServer
 // for forward compatibility.
 //
-// Approvals makes changes of protected flags and policies wait for a second person.
+// Approvals enforces the two-person rule: a change to a protected flag or policy waits until a second person approves it.
 type ApprovalsServer interface {
-	// Protect adds a protection. It needs the role admin for the names.
+	// Protect adds a protection. It needs the admin role for the names.
 	Protect(context.Context, *Protection) (*Protection, error)
 	// Unprotect requests the removal of a protection. Like any protected change, it fails with APPROVAL_REQUIRED.
 	Unprotect(context.Context, *Protection) (*Protection, error)
-	// ListProtections lists the protections of names that the caller may read.
+	// ListProtections lists the protections of names that the client may read.
 	ListProtections(context.Context, *ListProtectionsRequest) (*Protections, error)
-	// ListApprovals lists the requests for names that the caller may read, newest first, without request and differences.
+	// ListApprovals lists the approval requests for names that the client may read, newest first. It omits the fields request and
+	// differences.
 	ListApprovals(context.Context, *ListApprovalsRequest) (*ApprovalList, error)
 	// GetApproval returns a request with its differences.
 	GetApproval(context.Context, *ApprovalRef) (*Approval, error)

@@ -33,7 +33,7 @@ type AuditRecord struct {
 	Kind      string `protobuf:"bytes,3,opt,name=kind,proto3" json:"kind,omitempty"`
 	Principal string `protobuf:"bytes,4,opt,name=principal,proto3" json:"principal,omitempty"`
 	Person    string `protobuf:"bytes,5,opt,name=person,proto3" json:"person,omitempty"`
-	// The address of the caller's connection.
+	// The address of the client's connection.
 	Address   string `protobuf:"bytes,6,opt,name=address,proto3" json:"address,omitempty"`
 	Area      string `protobuf:"bytes,7,opt,name=area,proto3" json:"area,omitempty"`
 	Operation string `protobuf:"bytes,8,opt,name=operation,proto3" json:"operation,omitempty"`
@@ -45,7 +45,7 @@ type AuditRecord struct {
 	Differences []*AuditDifference `protobuf:"bytes,12,rep,name=differences,proto3" json:"differences,omitempty"`
 	// Some of the request or of the differences is missing.
 	Incomplete bool `protobuf:"varint,13,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
-	// If not 0, the record stands for this many calls.
+	// If not 0, this is a summary record that counts this many calls.
 	Count uint32 `protobuf:"varint,14,opt,name=count,proto3" json:"count,omitempty"`
 	// The request for approval that the call created or applied.
 	ApprovalId    uint64 `protobuf:"varint,15,opt,name=approval_id,json=approvalId,proto3" json:"approval_id,omitempty"`
@@ -587,7 +587,7 @@ func (x *Retention) GetPartitions() []*Partition {
 	return nil
 }
 
-// Partition is a part of the log with its own limit of size.
+// Partition is a part of the audit log with its own size limit.
 type Partition struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The kind of its records, or "refused" for changes that had no effect.
@@ -596,7 +596,7 @@ type Partition struct {
 	Records  uint32 `protobuf:"varint,3,opt,name=records,proto3" json:"records,omitempty"`
 	Bytes    uint32 `protobuf:"varint,4,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	MaxBytes uint32 `protobuf:"varint,5,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
-	// The number of records that were deleted early, to make room.
+	// The number of records that were evicted before their retention ended because the partition was full.
 	Evicted uint64 `protobuf:"varint,6,opt,name=evicted,proto3" json:"evicted,omitempty"`
 	// No record of the partition has a lower id.
 	FirstId       uint64 `protobuf:"varint,7,opt,name=first_id,json=firstId,proto3" json:"first_id,omitempty"`
@@ -743,7 +743,7 @@ func (x *LogHead) GetSweepScheduled() bool {
 	return false
 }
 
-// LogShare is what one principal has in one partition.
+// LogShare tracks the records of one principal in one partition.
 type LogShare struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Bytes uint32                 `protobuf:"varint,1,opt,name=bytes,proto3" json:"bytes,omitempty"`

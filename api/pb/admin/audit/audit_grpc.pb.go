@@ -30,7 +30,7 @@ const (
 //
 // Audit is the log of changes, sensitive reads and denials.
 type AuditClient interface {
-	// ListRecords lists records, newest first. With filters, a page can be short or empty although more follow.
+	// ListRecords lists records, newest first. With filters, a page can be short or empty even though more pages follow.
 	ListRecords(ctx context.Context, in *ListRecordsRequest, opts ...grpc.CallOption) (*ListRecordsResponse, error)
 	// GetRetention returns how long records are kept, and how full the log is.
 	GetRetention(ctx context.Context, in *GetRetentionRequest, opts ...grpc.CallOption) (*Retention, error)
@@ -82,7 +82,7 @@ func (c *auditClient) SetRetention(ctx context.Context, in *SetRetentionRequest,
 //
 // Audit is the log of changes, sensitive reads and denials.
 type AuditServer interface {
-	// ListRecords lists records, newest first. With filters, a page can be short or empty although more follow.
+	// ListRecords lists records, newest first. With filters, a page can be short or empty even though more pages follow.
 	ListRecords(context.Context, *ListRecordsRequest) (*ListRecordsResponse, error)
 	// GetRetention returns how long records are kept, and how full the log is.
 	GetRetention(context.Context, *GetRetentionRequest) (*Retention, error)

@@ -26,7 +26,8 @@ type BackupRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Limits the rate of rows, before compression. 0 means 64 MiB; the minimum is 64 KiB.
 	BytesPerSecond int64 `protobuf:"varint,1,opt,name=bytes_per_second,json=bytesPerSecond,proto3" json:"bytes_per_second,omitempty"`
-	// The caller encrypts the rows, or was told explicitly not to. Required if the cluster is encrypted at rest.
+	// Confirms that the client encrypts the rows, or that its user explicitly chose not to. Required if the cluster is
+	// encrypted at rest.
 	EncryptionDecided bool `protobuf:"varint,2,opt,name=encryption_decided,json=encryptionDecided,proto3" json:"encryption_decided,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
@@ -81,7 +82,7 @@ type BackupPart struct {
 	// Only in the first part, which has no rows.
 	Header *BackupHeader `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
 	Shard  uint32        `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"`
-	// Keys and values in key order, each after its length as a varint.
+	// Keys and values in key order, each prefixed with its length as a varint.
 	Rows          []byte `protobuf:"bytes,3,opt,name=rows,proto3" json:"rows,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

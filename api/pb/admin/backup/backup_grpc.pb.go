@@ -28,8 +28,8 @@ const (
 //
 // Backups copies the data of a running cluster. It needs the grant admin:*.
 type BackupsClient interface {
-	// Backup sends a header, and then the rows of one shard after another, all from one consistent cut. The copy is complete
-	// only if the stream ends without an error.
+	// Backup sends a header, and then the rows of one shard after another, all from one consistent snapshot of the cluster.
+	// The copy is complete only if the stream ends without an error.
 	Backup(ctx context.Context, in *BackupRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BackupPart], error)
 }
 
@@ -66,8 +66,8 @@ type Backups_BackupClient = grpc.ServerStreamingClient[BackupPart]
 //
 // Backups copies the data of a running cluster. It needs the grant admin:*.
 type BackupsServer interface {
-	// Backup sends a header, and then the rows of one shard after another, all from one consistent cut. The copy is complete
-	// only if the stream ends without an error.
+	// Backup sends a header, and then the rows of one shard after another, all from one consistent snapshot of the cluster.
+	// The copy is complete only if the stream ends without an error.
 	Backup(*BackupRequest, grpc.ServerStreamingServer[BackupPart]) error
 	mustEmbedUnimplementedBackupsServer()
 }

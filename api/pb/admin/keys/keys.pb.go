@@ -32,12 +32,12 @@ type Key struct {
 	Grants      []string               `protobuf:"bytes,3,rep,name=grants,proto3" json:"grants,omitempty"`
 	// The person who is responsible for the key.
 	Owner string `protobuf:"bytes,4,opt,name=owner,proto3" json:"owner,omitempty"`
-	// The name of the caller that created it.
+	// The name of the client that created it.
 	CreatedBy string                 `protobuf:"bytes,5,opt,name=created_by,json=createdBy,proto3" json:"created_by,omitempty"`
 	CreatedAt *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
 	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
 	RotatedAt *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=rotated_at,json=rotatedAt,proto3" json:"rotated_at,omitempty"`
-	// When the secrets from before the last rotation end.
+	// When the secrets from before the last rotation expire.
 	OverlapEndsAt *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=overlap_ends_at,json=overlapEndsAt,proto3" json:"overlap_ends_at,omitempty"`
 	RevokedAt     *timestamppb.Timestamp `protobuf:"bytes,10,opt,name=revoked_at,json=revokedAt,proto3" json:"revoked_at,omitempty"`
 	// A node that restarts can forget the uses of the last day.
@@ -47,9 +47,9 @@ type Key struct {
 	// The quota on each node; see SetKeyQuotaRequest. A new key gets the quota of the key that creates it.
 	RequestsPerSecond  uint32 `protobuf:"varint,13,opt,name=requests_per_second,json=requestsPerSecond,proto3" json:"requests_per_second,omitempty"`
 	RequestsInProgress uint32 `protobuf:"varint,14,opt,name=requests_in_progress,json=requestsInProgress,proto3" json:"requests_in_progress,omitempty"`
-	// Set if a tenant has created the key, directly or through other keys: the name of that tenant. The key uses its shares.
+	// The tenant that created the key, directly or through other keys, if any. The key counts against that tenant's fair share.
 	Founder string `protobuf:"bytes,15,opt,name=founder,proto3" json:"founder,omitempty"`
-	// Only in the answer of RevokeKey.
+	// Only in the response of RevokeKey.
 	Effects *Effects `protobuf:"bytes,16,opt,name=effects,proto3" json:"effects,omitempty"`
 	// From the latest CreateAccessKey. Only that call returns the secret.
 	AccessKeyId     string `protobuf:"bytes,17,opt,name=access_key_id,json=accessKeyId,proto3" json:"access_key_id,omitempty"`
@@ -220,11 +220,11 @@ type CreateKeyRequest struct {
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// 1 to 32 grants of the form ROLE, ROLE:AREA or ROLE:AREA:PATTERN.
 	Grants []string `protobuf:"bytes,2,rep,name=grants,proto3" json:"grants,omitempty"`
-	// The default is the caller's person. Any other needs the grant admin.
+	// Defaults to the client's person. Any other owner requires the admin grant.
 	Owner string `protobuf:"bytes,3,opt,name=owner,proto3" json:"owner,omitempty"`
-	// The default and maximum is the expiry of the caller's own key, if it has one.
+	// The default and maximum is the expiry of the client's own key, if it has one.
 	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
-	// Create no secret, and give the grants to client certificates, in place of those that they had. Needs the grant admin.
+	// Create no secret, and give the grants to client certificates, in place of those that they had. Needs the admin grant.
 	Certificate   bool `protobuf:"varint,5,opt,name=certificate,proto3" json:"certificate,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -572,7 +572,7 @@ func (x *SetKeyQuotaRequest) GetRequestsInProgress() uint32 {
 type RevokeKeyRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// The name is that of client certificates. Needs the grant admin.
+	// The name is that of client certificates. Needs the admin grant.
 	Certificate bool `protobuf:"varint,2,opt,name=certificate,proto3" json:"certificate,omitempty"`
 	// Allow revoking the last admin key.
 	Force bool `protobuf:"varint,3,opt,name=force,proto3" json:"force,omitempty"`
@@ -704,9 +704,9 @@ type StopEffectsRequest struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	Name        string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Certificate bool                   `protobuf:"varint,2,opt,name=certificate,proto3" json:"certificate,omitempty"`
-	// Pause the schedules, webhooks and logout receivers for which the caller has the role admin.
+	// Pause the schedules, webhooks and logout receivers for which the client has the admin role.
 	Pause bool `protobuf:"varint,3,opt,name=pause,proto3" json:"pause,omitempty"`
-	// Give the room of its retry records back to the other callers. Needs the grant admin.
+	// Free the key's idempotency records, so that other clients can use their capacity. Requires the admin grant.
 	FreeRecords   bool `protobuf:"varint,4,opt,name=free_records,json=freeRecords,proto3" json:"free_records,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -770,10 +770,10 @@ func (x *StopEffectsRequest) GetFreeRecords() bool {
 	return false
 }
 
-// Effects is what goes on without a key.
+// Effects lists the resources that a key created and that stay active after it is revoked.
 type Effects struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The first 1,000 of those that the caller may read, and the number of all of them.
+	// list has the first 1,000 effects that the client may read, and total counts all of them.
 	List         []*Effect `protobuf:"bytes,1,rep,name=list,proto3" json:"list,omitempty"`
 	Total        uint32    `protobuf:"varint,2,opt,name=total,proto3" json:"total,omitempty"`
 	FreedRecords uint32    `protobuf:"varint,3,opt,name=freed_records,json=freedRecords,proto3" json:"freed_records,omitempty"`
@@ -1030,9 +1030,9 @@ func (x *RotateSigningKeysResponse) GetTypes() []string {
 // StoredSigningKeys has the signing keys of one data type. It is a setting in the catalog, and not a part of the API.
 type StoredSigningKeys struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The first key. It is the input of hashes that must stay stable, so it is never replaced.
+	// The original key. It is the input of hashes that must stay stable, so it is never replaced.
 	Secret []byte `protobuf:"bytes,1,opt,name=secret,proto3" json:"secret,omitempty"`
-	// The first one signs, and all of them verify. If the list is empty, secret does both.
+	// The first key signs, and all keys verify. If the list is empty, secret does both.
 	Keys          [][]byte `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1118,10 +1118,10 @@ func (*WhoAmIRequest) Descriptor() ([]byte, []int) {
 	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{15}
 }
 
-// Identity describes a caller.
+// Identity describes a client.
 type Identity struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// key:NAME, cert:NAME or oidc:SUBJECT for callers with a credential.
+	// key:NAME, cert:NAME or oidc:SUBJECT for clients with a credential.
 	Name          string   `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Person        string   `protobuf:"bytes,2,opt,name=person,proto3" json:"person,omitempty"`
 	Grants        []string `protobuf:"bytes,3,rep,name=grants,proto3" json:"grants,omitempty"`
@@ -1192,9 +1192,9 @@ type Login struct {
 	Address   string                 `protobuf:"bytes,5,opt,name=address,proto3" json:"address,omitempty"`
 	UserAgent string                 `protobuf:"bytes,6,opt,name=user_agent,json=userAgent,proto3" json:"user_agent,omitempty"`
 	CreatedAt *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
-	// It can be a minute too early.
+	// May lag behind the actual last use by up to a minute.
 	LastUsedAt *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=last_used_at,json=lastUsedAt,proto3" json:"last_used_at,omitempty"`
-	// When the login ends if it is not used before.
+	// When the login expires unless it is used again.
 	ExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

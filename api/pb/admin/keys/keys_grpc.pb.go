@@ -37,35 +37,35 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Keys manages API keys and the names of client certificates. Callers can only change keys whose grants they have.
+// Keys manages API keys and client certificate names. A client can only change a key if it holds all of that key's grants.
 type KeysClient interface {
 	// CreateKey creates an API key, or sets the grants of the client certificates with a name.
 	CreateKey(ctx context.Context, in *CreateKeyRequest, opts ...grpc.CallOption) (*Key, error)
 	// ListKeys returns certificate names and then API keys, each sorted by name. It omits those with grants for data that
-	// the caller cannot read.
+	// the client cannot read.
 	ListKeys(ctx context.Context, in *ListKeysRequest, opts ...grpc.CallOption) (*ListKeysResponse, error)
 	// RotateKey gives an API key a new secret. Earlier secrets stay valid during the overlap.
 	RotateKey(ctx context.Context, in *RotateKeyRequest, opts ...grpc.CallOption) (*Key, error)
-	// CreateAccessKey gives an API key an access key id and a secret for clients of SQS, in place of those that it had since its
-	// last rotation. They have the key's grants, and end with the key's present secret.
+	// CreateAccessKey issues an access key id and secret for SQS clients, replacing any issued since the API key's last rotation.
+	// The access key has the API key's grants and is valid as long as the API key's current secret.
 	CreateAccessKey(ctx context.Context, in *CreateAccessKeyRequest, opts ...grpc.CallOption) (*Key, error)
-	// RotateSigningKeys replaces the keys that sign tickets, share links and the links in notifications. It needs the grant admin.
+	// RotateSigningKeys replaces the keys that sign tickets, share links and the links in notifications. It needs the admin grant.
 	RotateSigningKeys(ctx context.Context, in *RotateSigningKeysRequest, opts ...grpc.CallOption) (*RotateSigningKeysResponse, error)
-	// SetKeyQuota replaces the quota of an API key. It needs the grant admin.
+	// SetKeyQuota replaces the quota of an API key. It needs the admin grant.
 	SetKeyQuota(ctx context.Context, in *SetKeyQuotaRequest, opts ...grpc.CallOption) (*Key, error)
-	// RevokeKey ends an API key, or all client certificates with a name. It cannot be undone. The answer lists what
-	// the key has set up.
+	// RevokeKey permanently revokes an API key, or all client certificates with a name. The response lists the resources that the
+	// key created.
 	RevokeKey(ctx context.Context, in *RevokeKeyRequest, opts ...grpc.CallOption) (*Key, error)
-	// ListEffects returns what a key, and the keys that it created, have set up. The key may have been revoked.
+	// ListEffects lists the resources created by a key and by the keys that it created. The key may have been revoked.
 	ListEffects(ctx context.Context, in *ListEffectsRequest, opts ...grpc.CallOption) (*Effects, error)
-	// StopEffects pauses what ListEffects returns, or frees the retry records of the key. It can be repeated.
+	// StopEffects pauses the resources that ListEffects returns, or frees the key's idempotency records. It is idempotent.
 	StopEffects(ctx context.Context, in *StopEffectsRequest, opts ...grpc.CallOption) (*Effects, error)
-	// WhoAmI describes the caller. It needs no grant.
+	// WhoAmI describes the client. It needs no grant.
 	WhoAmI(ctx context.Context, in *WhoAmIRequest, opts ...grpc.CallOption) (*Identity, error)
-	// ListLogins returns logins of the console, newest first: the caller's own, and with read:keys all whose grants are
-	// for data that the caller can read.
+	// ListLogins lists console logins, newest first. It returns the client's own logins and, with read:keys, all logins whose
+	// grants only cover data that the client can read.
 	ListLogins(ctx context.Context, in *ListLoginsRequest, opts ...grpc.CallOption) (*ListLoginsResponse, error)
-	// EndLogin ends a login of the console. For another principal's login, it needs admin:keys and the login's grants.
+	// EndLogin revokes a console login. Revoking another principal's login requires admin:keys and all of that login's grants.
 	EndLogin(ctx context.Context, in *EndLoginRequest, opts ...grpc.CallOption) (*Login, error)
 }
 
@@ -201,35 +201,35 @@ func (c *keysClient) EndLogin(ctx context.Context, in *EndLoginRequest, opts ...
 // All implementations must embed UnimplementedKeysServer
 // for forward compatibility.
 //
-// Keys manages API keys and the names of client certificates. Callers can only change keys whose grants they have.
+// Keys manages API keys and client certificate names. A client can only change a key if it holds all of that key's grants.
 type KeysServer interface {
 	// CreateKey creates an API key, or sets the grants of the client certificates with a name.
 	CreateKey(context.Context, *CreateKeyRequest) (*Key, error)
 	// ListKeys returns certificate names and then API keys, each sorted by name. It omits those with grants for data that
-	// the caller cannot read.
+	// the client cannot read.
 	ListKeys(context.Context, *ListKeysRequest) (*ListKeysResponse, error)
 	// RotateKey gives an API key a new secret. Earlier secrets stay valid during the overlap.
 	RotateKey(context.Context, *RotateKeyRequest) (*Key, error)
-	// CreateAccessKey gives an API key an access key id and a secret for clients of SQS, in place of those that it had since its
-	// last rotation. They have the key's grants, and end with the key's present secret.
+	// CreateAccessKey issues an access key id and secret for SQS clients, replacing any issued since the API key's last rotation.
+	// The access key has the API key's grants and is valid as long as the API key's current secret.
 	CreateAccessKey(context.Context, *CreateAccessKeyRequest) (*Key, error)
-	// RotateSigningKeys replaces the keys that sign tickets, share links and the links in notifications. It needs the grant admin.
+	// RotateSigningKeys replaces the keys that sign tickets, share links and the links in notifications. It needs the admin grant.
 	RotateSigningKeys(context.Context, *RotateSigningKeysRequest) (*RotateSigningKeysResponse, error)
-	// SetKeyQuota replaces the quota of an API key. It needs the grant admin.
+	// SetKeyQuota replaces the quota of an API key. It needs the admin grant.
 	SetKeyQuota(context.Context, *SetKeyQuotaRequest) (*Key, error)
-	// RevokeKey ends an API key, or all client certificates with a name. It cannot be undone. The answer lists what
-	// the key has set up.
+	// RevokeKey permanently revokes an API key, or all client certificates with a name. The response lists the resources that the
+	// key created.
 	RevokeKey(context.Context, *RevokeKeyRequest) (*Key, error)
-	// ListEffects returns what a key, and the keys that it created, have set up. The key may have been revoked.
+	// ListEffects lists the resources created by a key and by the keys that it created. The key may have been revoked.
 	ListEffects(context.Context, *ListEffectsRequest) (*Effects, error)
-	// StopEffects pauses what ListEffects returns, or frees the retry records of the key. It can be repeated.
+	// StopEffects pauses the resources that ListEffects returns, or frees the key's idempotency records. It is idempotent.
 	StopEffects(context.Context, *StopEffectsRequest) (*Effects, error)
-	// WhoAmI describes the caller. It needs no grant.
+	// WhoAmI describes the client. It needs no grant.
 	WhoAmI(context.Context, *WhoAmIRequest) (*Identity, error)
-	// ListLogins returns logins of the console, newest first: the caller's own, and with read:keys all whose grants are
-	// for data that the caller can read.
+	// ListLogins lists console logins, newest first. It returns the client's own logins and, with read:keys, all logins whose
+	// grants only cover data that the client can read.
 	ListLogins(context.Context, *ListLoginsRequest) (*ListLoginsResponse, error)
-	// EndLogin ends a login of the console. For another principal's login, it needs admin:keys and the login's grants.
+	// EndLogin revokes a console login. Revoking another principal's login requires admin:keys and all of that login's grants.
 	EndLogin(context.Context, *EndLoginRequest) (*Login, error)
 	mustEmbedUnimplementedKeysServer()
 }

@@ -76,7 +76,7 @@ type MetricQuery struct {
 	// Conditions of the form LABEL=VALUE. Conditions for the same label are alternatives. Every metric has the label node,
 	// and none has the label shard.
 	Where []string `protobuf:"bytes,2,rep,name=where,proto3" json:"where,omitempty"`
-	// The label whose values get a series each. If it is empty, the result has one series.
+	// The label to group by. If it is empty, the result has one series.
 	By string `protobuf:"bytes,3,opt,name=by,proto3" json:"by,omitempty"`
 	// For histograms, such as 0.99. With 0, they yield observations per second.
 	Quantile float64 `protobuf:"fixed64,4,opt,name=quantile,proto3" json:"quantile,omitempty"`
@@ -182,7 +182,7 @@ type QueryMetricsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// One for each query.
 	Results []*MetricResult `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
-	// Names of the nodes that did not answer. Their share is missing from all values.
+	// Names of the nodes that did not respond. The results do not include their data.
 	Silent        []string `protobuf:"bytes,2,rep,name=silent,proto3" json:"silent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -242,7 +242,7 @@ type MetricResult struct {
 	Step uint32 `protobuf:"varint,3,opt,name=step,proto3" json:"step,omitempty"`
 	// True if series were left out because of a limit.
 	Incomplete bool `protobuf:"varint,4,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
-	// True if the caller may see nothing of the metric.
+	// True if the client is not authorized to read any series of the metric.
 	Hidden        bool `protobuf:"varint,5,opt,name=hidden,proto3" json:"hidden,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -415,7 +415,7 @@ func (*InspectRequest) Descriptor() ([]byte, []int) {
 type InspectResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Nodes []*NodeReport          `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`
-	// Names of the nodes that did not answer.
+	// Names of the nodes that did not respond.
 	Silent        []string `protobuf:"bytes,2,rep,name=silent,proto3" json:"silent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -647,7 +647,7 @@ func (x *NodeSetting) GetOrigin() string {
 	return ""
 }
 
-// SlowCall stands for the calls of one operation that took 100 ms or more within one minute.
+// SlowCall aggregates the calls of one operation that took 100 ms or more within one minute.
 type SlowCall struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Unix time in seconds at which the slowest one ended, and its duration.

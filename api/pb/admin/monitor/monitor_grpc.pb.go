@@ -28,15 +28,16 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Monitor reports what the nodes keep in memory about themselves. It needs no leader.
+// Monitor serves the diagnostic data that each node keeps in memory. It works without a leader.
 type MonitorClient interface {
-	// QueryMetrics returns the recent values of metrics, combined over all nodes that answer within 500 ms.
+	// QueryMetrics returns the recent values of metrics, combined over all nodes that respond within 500 ms.
 	//
-	// Callers with read:cluster see everything. Others see the metrics of the data types, or of the names, that they may read.
+	// Clients with read:cluster see everything. Others see the metrics of the data types, or of the names, that they may
+	// read.
 	QueryMetrics(ctx context.Context, in *QueryMetricsRequest, opts ...grpc.CallOption) (*QueryMetricsResponse, error)
-	// Inspect returns the build, settings and slow calls of all nodes that answer within 500 ms.
+	// Inspect returns the build, settings and slow calls of all nodes that respond within 500 ms.
 	Inspect(ctx context.Context, in *InspectRequest, opts ...grpc.CallOption) (*InspectResponse, error)
-	// Profile returns a file for go tool pprof or go tool trace. A node makes one at a time.
+	// Profile returns a file for go tool pprof or go tool trace. A node records one profile at a time.
 	Profile(ctx context.Context, in *ProfileRequest, opts ...grpc.CallOption) (*ProfileResponse, error)
 }
 
@@ -82,15 +83,16 @@ func (c *monitorClient) Profile(ctx context.Context, in *ProfileRequest, opts ..
 // All implementations must embed UnimplementedMonitorServer
 // for forward compatibility.
 //
-// Monitor reports what the nodes keep in memory about themselves. It needs no leader.
+// Monitor serves the diagnostic data that each node keeps in memory. It works without a leader.
 type MonitorServer interface {
-	// QueryMetrics returns the recent values of metrics, combined over all nodes that answer within 500 ms.
+	// QueryMetrics returns the recent values of metrics, combined over all nodes that respond within 500 ms.
 	//
-	// Callers with read:cluster see everything. Others see the metrics of the data types, or of the names, that they may read.
+	// Clients with read:cluster see everything. Others see the metrics of the data types, or of the names, that they may
+	// read.
 	QueryMetrics(context.Context, *QueryMetricsRequest) (*QueryMetricsResponse, error)
-	// Inspect returns the build, settings and slow calls of all nodes that answer within 500 ms.
+	// Inspect returns the build, settings and slow calls of all nodes that respond within 500 ms.
 	Inspect(context.Context, *InspectRequest) (*InspectResponse, error)
-	// Profile returns a file for go tool pprof or go tool trace. A node makes one at a time.
+	// Profile returns a file for go tool pprof or go tool trace. A node records one profile at a time.
 	Profile(context.Context, *ProfileRequest) (*ProfileResponse, error)
 	mustEmbedUnimplementedMonitorServer()
 }

@@ -150,14 +150,14 @@ func (x *ObjectSource) GetVia() string {
 	return ""
 }
 
-// StoredObject is what a backup knows of an object.
+// StoredObject is the metadata that a backup records for an object.
 type StoredObject struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    []byte                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	// The size in bytes and the CRC-32C of the last block, both before encryption.
 	Size         uint32 `protobuf:"varint,2,opt,name=size,proto3" json:"size,omitempty"`
 	LastChecksum uint32 `protobuf:"fixed32,3,opt,name=last_checksum,json=lastChecksum,proto3" json:"last_checksum,omitempty"`
-	// Empty for a plain object.
+	// The object's encrypted key. Empty if the object is not encrypted.
 	SealedKey     []byte `protobuf:"bytes,4,opt,name=sealed_key,json=sealedKey,proto3" json:"sealed_key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -710,9 +710,9 @@ type LoadRowsRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Attempt uint64                 `protobuf:"varint,1,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	Group   uint32                 `protobuf:"varint,2,opt,name=group,proto3" json:"group,omitempty"`
-	// Counts the requests of an attempt for the group, from 1.
+	// Sequence number of the request within this attempt and group, starting at 1.
 	Number uint64 `protobuf:"varint,3,opt,name=number,proto3" json:"number,omitempty"`
-	// Keys and values, each after its length.
+	// Keys and values, each prefixed with its length.
 	Rows []byte `protobuf:"bytes,4,opt,name=rows,proto3" json:"rows,omitempty"`
 	// The last row continues in the next request.
 	More bool `protobuf:"varint,5,opt,name=more,proto3" json:"more,omitempty"`
@@ -895,9 +895,9 @@ func (x *FinishRestoreRequest) GetTypes() []*RestoredType {
 type RestoredType struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Type  string                 `protobuf:"bytes,1,opt,name=type,proto3" json:"type,omitempty"`
-	// It calls no other service until ResumeDeliveries.
+	// If true, the type's outbound deliveries are paused until ResumeDeliveries.
 	Held bool `protobuf:"varint,2,opt,name=held,proto3" json:"held,omitempty"`
-	// Where its inherited objects are.
+	// The locations of the objects that the type inherited from the backup.
 	Sources       []*ObjectSource `protobuf:"bytes,3,rep,name=sources,proto3" json:"sources,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1011,7 +1011,7 @@ func (x *ResumeDeliveriesRequest) GetDropDueBefore() *timestamppb.Timestamp {
 type HeldType struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Type  string                 `protobuf:"bytes,1,opt,name=type,proto3" json:"type,omitempty"`
-	// The first 100 entries, those that are due first, and the number of all.
+	// The first 100 entries, ordered by due time, and the total number of entries.
 	Work  []*HeldWork `protobuf:"bytes,2,rep,name=work,proto3" json:"work,omitempty"`
 	Total uint32      `protobuf:"varint,3,opt,name=total,proto3" json:"total,omitempty"`
 	// The sum of HeldWork.waiting over all entries.
@@ -1092,7 +1092,7 @@ type HeldWork struct {
 	// For example queue, schedule, webhook or notification job.
 	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	// The number of its tasks or messages that wait. Absent if they are not counted.
+	// The number of pending tasks or messages. Absent if they are not counted.
 	Waiting *uint32 `protobuf:"varint,3,opt,name=waiting,proto3,oneof" json:"waiting,omitempty"`
 	// When the first of them is due, if that is known.
 	DueAt         *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=due_at,json=dueAt,proto3" json:"due_at,omitempty"`
@@ -1268,7 +1268,7 @@ func (x *TakeOverObjectsResponse) GetSkipped() []string {
 
 type GetRestoreRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Also list the work that waits, which reads all shards.
+	// Also list the pending work. This reads all shards.
 	List          bool `protobuf:"varint,1,opt,name=list,proto3" json:"list,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1318,13 +1318,13 @@ type RestoreStatus struct {
 	// A restore is running or was interrupted.
 	Unfinished  bool     `protobuf:"varint,2,opt,name=unfinished,proto3" json:"unfinished,omitempty"`
 	FencedTypes []string `protobuf:"bytes,3,rep,name=fenced_types,json=fencedTypes,proto3" json:"fenced_types,omitempty"`
-	// Some data type is held.
+	// True if the deliveries of at least one data type are paused.
 	DeliveriesHeld bool `protobuf:"varint,4,opt,name=deliveries_held,json=deliveriesHeld,proto3" json:"deliveries_held,omitempty"`
-	// The data types that call no other service until ResumeDeliveries.
+	// The data types whose outbound deliveries are paused until ResumeDeliveries.
 	HeldTypes []string `protobuf:"bytes,5,rep,name=held_types,json=heldTypes,proto3" json:"held_types,omitempty"`
 	// The feature level of the cluster. Nodes below level 14 send 0.
 	Level uint32 `protobuf:"varint,6,opt,name=level,proto3" json:"level,omitempty"`
-	// The work that waits, if the request asked for it.
+	// The pending work, if the request set list.
 	Held          []*HeldType `protobuf:"bytes,7,rep,name=held,proto3" json:"held,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

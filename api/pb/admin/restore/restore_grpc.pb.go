@@ -33,13 +33,14 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Restore has the steps of "holdfast backup restore". All of them need the grant admin, and can be repeated.
+// Restore implements the steps of "holdfast backup restore". All methods require the admin grant and are safe to retry.
 type RestoreClient interface {
 	// CheckObjects reads the end of some objects in a bucket, and compares it with their records. It changes nothing.
 	CheckObjects(ctx context.Context, in *CheckObjectsRequest, opts ...grpc.CallOption) (*CheckObjectsResponse, error)
 	// BeginRestore fences data types that have no data, or takes over from an interrupted restore.
 	BeginRestore(ctx context.Context, in *BeginRestoreRequest, opts ...grpc.CallOption) (*RestoreAttempt, error)
-	// ClearGroup deletes some rows of earlier attempts. It must be called for each group until it is done.
+	// ClearGroup deletes a batch of rows left by earlier attempts. Call it repeatedly for each group until it reports that
+	// it is done.
 	ClearGroup(ctx context.Context, in *ClearGroupRequest, opts ...grpc.CallOption) (*ClearGroupResponse, error)
 	// LoadRows stores rows in a group.
 	LoadRows(ctx context.Context, in *LoadRowsRequest, opts ...grpc.CallOption) (*LoadRowsResponse, error)
@@ -50,8 +51,8 @@ type RestoreClient interface {
 	ResumeDeliveries(ctx context.Context, in *ResumeDeliveriesRequest, opts ...grpc.CallOption) (*RestoreStatus, error)
 	// GetRestore describes the last restore.
 	GetRestore(ctx context.Context, in *GetRestoreRequest, opts ...grpc.CallOption) (*RestoreStatus, error)
-	// TakeOverObjects makes this cluster the owner of the objects that it has inherited from a backup. From then on it deletes
-	// those that it no longer needs, and their previous owner deletes none.
+	// TakeOverObjects makes this cluster the owner of the objects that it has inherited from a backup. From then on it
+	// deletes those that it no longer needs, and the previous owner stops deleting them.
 	TakeOverObjects(ctx context.Context, in *TakeOverObjectsRequest, opts ...grpc.CallOption) (*TakeOverObjectsResponse, error)
 }
 
@@ -147,13 +148,14 @@ func (c *restoreClient) TakeOverObjects(ctx context.Context, in *TakeOverObjects
 // All implementations must embed UnimplementedRestoreServer
 // for forward compatibility.
 //
-// Restore has the steps of "holdfast backup restore". All of them need the grant admin, and can be repeated.
+// Restore implements the steps of "holdfast backup restore". All methods require the admin grant and are safe to retry.
 type RestoreServer interface {
 	// CheckObjects reads the end of some objects in a bucket, and compares it with their records. It changes nothing.
 	CheckObjects(context.Context, *CheckObjectsRequest) (*CheckObjectsResponse, error)
 	// BeginRestore fences data types that have no data, or takes over from an interrupted restore.
 	BeginRestore(context.Context, *BeginRestoreRequest) (*RestoreAttempt, error)
-	// ClearGroup deletes some rows of earlier attempts. It must be called for each group until it is done.
+	// ClearGroup deletes a batch of rows left by earlier attempts. Call it repeatedly for each group until it reports that
+	// it is done.
 	ClearGroup(context.Context, *ClearGroupRequest) (*ClearGroupResponse, error)
 	// LoadRows stores rows in a group.
 	LoadRows(context.Context, *LoadRowsRequest) (*LoadRowsResponse, error)
@@ -164,8 +166,8 @@ type RestoreServer interface {
 	ResumeDeliveries(context.Context, *ResumeDeliveriesRequest) (*RestoreStatus, error)
 	// GetRestore describes the last restore.
 	GetRestore(context.Context, *GetRestoreRequest) (*RestoreStatus, error)
-	// TakeOverObjects makes this cluster the owner of the objects that it has inherited from a backup. From then on it deletes
-	// those that it no longer needs, and their previous owner deletes none.
+	// TakeOverObjects makes this cluster the owner of the objects that it has inherited from a backup. From then on it
+	// deletes those that it no longer needs, and the previous owner stops deleting them.
 	TakeOverObjects(context.Context, *TakeOverObjectsRequest) (*TakeOverObjectsResponse, error)
 	mustEmbedUnimplementedRestoreServer()
 }

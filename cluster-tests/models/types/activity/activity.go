@@ -195,9 +195,9 @@ func (l *load) Finish(ctx context.Context, by *models.Process) models.Judged {
 			_, err = api.Export(ctx, time.Time{}, time.Time{})
 		}
 
-		var resp *sdk.Answer
+		var resp *sdk.Result
 		if err == nil {
-			resp, err = api.Query(ctx, &sdk.Question{Kind: sdk.Trend, GroupBy: "properties.of"})
+			resp, err = api.Query(ctx, &sdk.Query{Kind: sdk.Trend, GroupBy: "properties.of"})
 		}
 
 		if err != nil {

@@ -36,7 +36,7 @@ const (
 	lift   action = "lift"
 )
 
-// write is the Input of a change. The Output is its revision, or a models.Refusal.
+// write is the Input of a change. The Output is its revision, or a models.Rejection.
 type write struct {
 	Action action `json:"action"`
 	Flags  []int  `json:"flags"`

@@ -90,10 +90,10 @@ func (l *load) change(by *models.Process) error {
 	return by.Do(w, func(ctx context.Context) (any, error) {
 		resp, err := w.send(ctx, l.sdk(by))
 		if errors.Is(err, client.ErrNotFound) {
-			return models.Refusal{Code: fsm.NotFound}, nil
+			return models.Rejection{Code: fsm.NotFound}, nil
 		}
 		if errors.Is(err, client.ErrInvalid) && strings.Contains(err.Error(), "is killed") { // its value must not change
-			return models.Refusal{Code: fsm.Invalid}, nil
+			return models.Rejection{Code: fsm.Invalid}, nil
 		}
 		if err == nil {
 			l.acknowledged.Store(resp.GetRevision())

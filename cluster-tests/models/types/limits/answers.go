@@ -13,8 +13,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
-// CheckAnswer implements models.AnswerChecker: if limits apply to a request, the response must list them.
-func (l *model) CheckAnswer(op *history.Op) error {
+// CheckResponse implements models.ResponseChecker: if limits apply to a request, the response must list them.
+func (l *model) CheckResponse(op *history.Op) error {
 	in := op.Input.(Op)
 	if !in.Limited || op.Outcome != history.Definite {
 		return nil

@@ -181,7 +181,7 @@ func (l *chaosLoad) another(shard uint32, by *models.Process) uint32 {
 	return others[by.Rand.IntN(len(others))]
 }
 
-// Press implements models.Presser.
+// Press implements models.Overloader.
 func (l *chaosLoad) Press(ctx context.Context, cl *client.Client, shard uint32) {
 	_, _ = cl.Limits().Check(ctx, sdklimits.Request{Client: l.keys[shard][0], Resource: crowded})
 }

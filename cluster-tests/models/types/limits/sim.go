@@ -198,7 +198,7 @@ func (l *simLoad) slot(by *models.Process, q sdklimits.Request) error {
 	return release(by, q, d.ReleaseToken)
 }
 
-// Press implements models.Presser.
+// Press implements models.Overloader.
 func (l *simLoad) Press(ctx context.Context, cl *client.Client, _ uint32) {
 	_, _ = cl.Limits().Check(ctx, sdklimits.Request{Client: "all", Resource: resourceSum})
 }

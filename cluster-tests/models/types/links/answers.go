@@ -57,7 +57,7 @@ func (*model) Compare(op *history.Op, done []models.Execution) error {
 		return nil
 	}
 
-	if refusal, _ := op.Output.(models.Refusal); refusal.Code != done[0].Result.Code {
+	if refusal, _ := op.Output.(models.Rejection); refusal.Code != done[0].Result.Code {
 		return fmt.Errorf("the response is %s, the model says %s", refusal.Code, done[0].Result.Code)
 	}
 	if got == nil {
@@ -78,9 +78,9 @@ func (*model) Compare(op *history.Op, done []models.Execution) error {
 	return nil
 }
 
-// CheckAnswer implements models.AnswerChecker. The model sees only commands, so this checks that the node has copied the
+// CheckResponse implements models.ResponseChecker. The model sees only commands, so this checks that the node has copied the
 // whole request into them.
-func (*model) CheckAnswer(op *history.Op) error {
+func (*model) CheckResponse(op *history.Op) error {
 	got, ok := op.Output.(*pb.Link)
 	if !ok {
 		return nil

@@ -150,7 +150,7 @@ func (l *load) compactWhileSending(by *models.Process, metric int) error {
 }
 
 func compact(ctx context.Context, by *models.Process, metric int) error {
-	_, err := api(by).Fold(ctx, metricName(metric))
+	_, err := api(by).Compact(ctx, metricName(metric))
 	if errors.Is(err, client.ErrNotFound) { // it has had no sample yet
 		return nil
 	}

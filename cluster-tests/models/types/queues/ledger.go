@@ -56,7 +56,7 @@ func after(t int64, seconds float64) int64 { return t + int64(seconds*1000) }
 func byIndex(a, b *history.Op) int { return cmp.Compare(a.Trace.Index, b.Trace.Index) }
 
 func rejected(op *history.Op) bool {
-	_, is := op.Output.(models.Refusal)
+	_, is := op.Output.(models.Rejection)
 	return is
 }
 

@@ -322,8 +322,8 @@ func (s *model) given(k sessions.Key, out Answer) error {
 	return nil
 }
 
-// CheckAnswer implements models.AnswerChecker.
-func (s *model) CheckAnswer(op *history.Op) error {
+// CheckResponse implements models.ResponseChecker.
+func (s *model) CheckResponse(op *history.Op) error {
 	in := op.Input.(Op)
 	out, ok := op.Output.(Answer)
 	switch {

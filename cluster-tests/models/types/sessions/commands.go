@@ -443,13 +443,13 @@ func (s *model) mark(m *models.Moment, q *sessions.MarkRequest) result {
 		return &sessions.Done{}
 	}
 
-	s.happened(m, sdksessions.EventSuspicious, l.key, signals[q.Sign])
-	if q.Act == sessions.EndSession {
+	s.happened(m, sdksessions.EventSuspicious, l.key, signals[q.Signal])
+	if q.Action == sessions.EndSession {
 		s.end(m, l, sessions.Suspicious)
 	} else {
 		s.happened(m, sdksessions.EventChanged, l.key, "")
 		l.flagged = true
-		l.stepUp = l.stepUp || q.Act == sessions.AskAgain
+		l.stepUp = l.stepUp || q.Action == sessions.RequireStepUp
 	}
 	return &sessions.Done{Found: true}
 }

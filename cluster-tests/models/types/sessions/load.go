@@ -283,7 +283,7 @@ func (c *clientGroup) beginAt(by *models.Process, user, login string) (Answer, e
 	case refuseUser:
 		in.Most = mostSessions
 		q.MaxSessions = mostSessions
-		q.OnLimit = sessions.RefuseLogin
+		q.OnLimit = sessions.RejectLogin
 	case briefUser:
 		q.IdleTimeout, q.AbsoluteTimeout, q.RefreshTimeout, q.RememberMe = briefIdle, briefLife, 2*briefLife, by.Rand.IntN(2) == 0
 		if !q.RememberMe {
@@ -299,7 +299,7 @@ func (c *clientGroup) beginAt(by *models.Process, user, login string) (Answer, e
 		in.Evict = role == movingUser
 		q.Device = map[string]any{"id": in.Device}
 		q.MaxDevices = mostDevices
-		q.OnLimit = sessions.RefuseLogin
+		q.OnLimit = sessions.RejectLogin
 
 		if in.Evict {
 			q.OnLimit = sessions.EvictOldest

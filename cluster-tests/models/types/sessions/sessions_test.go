@@ -247,8 +247,8 @@ func (g *game) profile() []byte {
 
 func (g *game) mark() {
 	p := g.player()
-	act := rapid.SampledFrom([]sessions.Act{sessions.Flag, sessions.AskAgain, sessions.EndSession}).Draw(g.t, "act")
-	q := &sessions.MarkRequest{Session: p.Key, Sign: sessions.Burst, Act: act, Profile: g.profile()}
+	act := rapid.SampledFrom([]sessions.RiskAction{sessions.Flag, sessions.RequireStepUp, sessions.EndSession}).Draw(g.t, "act")
+	q := &sessions.MarkRequest{Session: p.Key, Signal: sessions.Burst, Action: act, Profile: g.profile()}
 	if into[sessions.Done](g, g.do(sessions.OpMark, q)).Found && len(q.Profile) > 0 {
 		p.profile = q.Profile
 	}

@@ -153,7 +153,7 @@ func (f *fates) judgeWatch(j *models.Judged, told []WatchedEvent, end time.Durat
 }
 
 // signals are the reasons of suspicious events, by sign.
-var signals = map[sessions.Sign]string{
+var signals = map[sessions.RiskSignal]string{
 	sessions.NetworkChanged: "network_changed", sessions.DeviceChanged: "device_changed", sessions.Burst: "validation_burst",
 	sessions.TwoNetworks: "two_networks",
 }

@@ -4,7 +4,8 @@
 // 	protoc        v3.21.12
 // source: holdfast/activitystate/v1/activity.proto
 
-// The rows, commands and queries of activity events. They are not a part of the API. Times are milliseconds since 1970.
+// The rows, commands and queries of the activity state machine. They are not part of the API. Times are Unix milliseconds. In field
+// names, "sealed" means flushed to Parquet files.
 
 package activitystate
 
@@ -26,29 +27,29 @@ const (
 // Partition is the row of a partition.
 type Partition struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// It grows with each Replace.
+	// Incremented by each Replace.
 	Version uint64 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
-	// The pages with lower numbers are in files. The others are open.
+	// Pages with lower numbers have been flushed to files. The others are open.
 	Sealed uint64 `protobuf:"varint,2,opt,name=sealed,proto3" json:"sealed,omitempty"`
 	// The sum of Append.weight of the open pages.
 	OpenWeight int64 `protobuf:"varint,3,opt,name=open_weight,json=openWeight,proto3" json:"open_weight,omitempty"`
-	// Since when it has had open pages; 0 if it has none.
+	// The time since which the partition has had open pages, or 0 if it has none.
 	OpenedAt int64 `protobuf:"varint,4,opt,name=opened_at,json=openedAt,proto3" json:"opened_at,omitempty"`
 	// The largest Append.latest so far.
 	Latest int64 `protobuf:"varint,5,opt,name=latest,proto3" json:"latest,omitempty"`
-	// How often markers have changed, and how many of these changes all files reflect.
+	// The number of changes to tombstones, and how many of those changes have been applied to all files.
 	Marked  uint64 `protobuf:"varint,6,opt,name=marked,proto3" json:"marked,omitempty"`
 	Applied uint64 `protobuf:"varint,7,opt,name=applied,proto3" json:"applied,omitempty"`
-	// How many flushes were asked for, and how many of them are done.
+	// The number of flushes that were requested, and how many of them have completed.
 	FlushesWanted uint64 `protobuf:"varint,8,opt,name=flushes_wanted,json=flushesWanted,proto3" json:"flushes_wanted,omitempty"`
 	FlushesDone   uint64 `protobuf:"varint,9,opt,name=flushes_done,json=flushesDone,proto3" json:"flushes_done,omitempty"`
 	// When small files were last merged, or when the row was created.
 	MergedAt int64 `protobuf:"varint,10,opt,name=merged_at,json=mergedAt,proto3" json:"merged_at,omitempty"`
 	// The number of rejected events so far.
 	Rejected uint64 `protobuf:"varint,11,opt,name=rejected,proto3" json:"rejected,omitempty"`
-	// Set once its project is deleted: until when the row stays to refuse late commands.
+	// Set once the project is deleted. The row is kept until this time in order to reject late commands.
 	DroppedUntil int64 `protobuf:"varint,12,opt,name=dropped_until,json=droppedUntil,proto3" json:"dropped_until,omitempty"`
-	// The size of its files and links. Absent if the row was created before feature level 14.
+	// The size of the partition's files and links. Absent if the row was created before feature level 14.
 	StoredBytes   *int64 `protobuf:"varint,13,opt,name=stored_bytes,json=storedBytes,proto3,oneof" json:"stored_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -277,7 +278,7 @@ func (x *File) GetMaxDeviceTime() int64 {
 	return 0
 }
 
-// Link says that a user has identified with an anonymous id. The row of an anonymous id has the earliest one.
+// Link records that a user identified with an anonymous id. Only the earliest link of each anonymous id is stored.
 type Link struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	AnonymousHash []byte                 `protobuf:"bytes,1,opt,name=anonymous_hash,json=anonymousHash,proto3" json:"anonymous_hash,omitempty"`
@@ -362,7 +363,7 @@ func (x *Link) GetDeviceTime() int64 {
 	return 0
 }
 
-// Marker is the row of a deleted id. A user id and an anonymous id with the same text have different hashes.
+// Marker is the tombstone of an erased id. A user id and an anonymous id with the same text have different hashes.
 type Marker struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Hash  []byte                 `protobuf:"bytes,1,opt,name=hash,proto3" json:"hash,omitempty"`
@@ -433,7 +434,7 @@ func (x *Marker) GetAlias() string {
 	return ""
 }
 
-// Rejection is the row of an event that was set aside.
+// Rejection is the row of a rejected event.
 type Rejection struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Number        uint64                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
@@ -588,9 +589,9 @@ type Append struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Partition []byte                 `protobuf:"bytes,1,opt,name=partition,proto3" json:"partition,omitempty"`
 	Page      []byte                 `protobuf:"bytes,2,opt,name=page,proto3" json:"page,omitempty"`
-	// What sealing the page costs, in bytes.
+	// The cost of flushing the page, in bytes.
 	Weight uint32 `protobuf:"varint,3,opt,name=weight,proto3" json:"weight,omitempty"`
-	// The time up to which a deletion must reach to cover its events and their copies.
+	// The time up to which a tombstone must extend to cover the page's events and their duplicates.
 	Latest        int64   `protobuf:"varint,4,opt,name=latest,proto3" json:"latest,omitempty"`
 	Links         []*Link `protobuf:"bytes,5,rep,name=links,proto3" json:"links,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -715,14 +716,14 @@ func (x *Reject) GetRejections() []*Rejection {
 	return nil
 }
 
-// Forget marks a user id as deleted, with some of its anonymous ids.
+// Forget writes tombstones for a user id and a batch of its anonymous ids.
 type Forget struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Partition []byte                 `protobuf:"bytes,1,opt,name=partition,proto3" json:"partition,omitempty"`
 	Hash      []byte                 `protobuf:"bytes,2,opt,name=hash,proto3" json:"hash,omitempty"`
 	// Empty to erase the events.
 	Alias string `protobuf:"bytes,3,opt,name=alias,proto3" json:"alias,omitempty"`
-	// The marker is stored already, and only further anonymous ids are left.
+	// Set if the user's tombstone is already stored and only more anonymous ids remain.
 	Continues bool `protobuf:"varint,4,opt,name=continues,proto3" json:"continues,omitempty"`
 	// The hash of the same text as an anonymous id, if its events would be in this partition.
 	AnonymousHash []byte `protobuf:"bytes,5,opt,name=anonymous_hash,json=anonymousHash,proto3" json:"anonymous_hash,omitempty"`
@@ -797,9 +798,9 @@ func (x *Forget) GetAnonymousHash() []byte {
 
 type Forgotten struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The alias in the marker, which an earlier deletion may have chosen.
+	// The alias in the tombstone, which may come from an earlier erasure.
 	Alias string `protobuf:"bytes,1,opt,name=alias,proto3" json:"alias,omitempty"`
-	// Anonymous ids are left.
+	// Set if more anonymous ids remain.
 	More          bool       `protobuf:"varint,2,opt,name=more,proto3" json:"more,omitempty"`
 	Partition     *Partition `protobuf:"bytes,3,opt,name=partition,proto3" json:"partition,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -857,7 +858,7 @@ func (x *Forgotten) GetPartition() *Partition {
 	return nil
 }
 
-// Replace changes the files of a partition if that has the version. Otherwise it only discards the new blobs.
+// Replace changes a partition's files if the partition has the given version. Otherwise it only discards the new blobs.
 type Replace struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Partition []byte                 `protobuf:"bytes,1,opt,name=partition,proto3" json:"partition,omitempty"`
@@ -866,11 +867,11 @@ type Replace struct {
 	Abandons bool     `protobuf:"varint,3,opt,name=abandons,proto3" json:"abandons,omitempty"`
 	Add      []*File  `protobuf:"bytes,4,rep,name=add,proto3" json:"add,omitempty"`
 	Drop     [][]byte `protobuf:"bytes,5,rep,name=drop,proto3" json:"drop,omitempty"`
-	// Lower values than those of the partition leave it as it is.
+	// Values lower than the partition's current ones are ignored.
 	Sealed      uint64 `protobuf:"varint,6,opt,name=sealed,proto3" json:"sealed,omitempty"`
 	Applied     uint64 `protobuf:"varint,7,opt,name=applied,proto3" json:"applied,omitempty"`
 	FlushesDone uint64 `protobuf:"varint,8,opt,name=flushes_done,json=flushesDone,proto3" json:"flushes_done,omitempty"`
-	// The weight of the pages that it seals.
+	// The total weight of the pages that this command flushes.
 	SealedWeight  int64 `protobuf:"varint,9,opt,name=sealed_weight,json=sealedWeight,proto3" json:"sealed_weight,omitempty"`
 	Merged        bool  `protobuf:"varint,10,opt,name=merged,proto3" json:"merged,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1033,9 +1034,10 @@ func (x *Replaced) GetPartition() *Partition {
 type List struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Partition []byte                 `protobuf:"bytes,1,opt,name=partition,proto3" json:"partition,omitempty"`
-	// The next of the previous answer.
+	// The value of next in the previous response.
 	After []byte `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`
-	// If it has any, only the markers with these hashes, the links of these users, or the files with these blobs.
+	// If not empty, restricts the result to the tombstones with these hashes, the links of these users, or the files with these
+	// blobs.
 	Only          [][]byte `protobuf:"bytes,3,rep,name=only,proto3" json:"only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1096,7 +1098,7 @@ func (x *List) GetOnly() [][]byte {
 type Listed struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Partition *Partition             `protobuf:"bytes,1,opt,name=partition,proto3" json:"partition,omitempty"`
-	// The number above all pages.
+	// One more than the highest page number.
 	End        uint64       `protobuf:"varint,2,opt,name=end,proto3" json:"end,omitempty"`
 	Files      []*File      `protobuf:"bytes,3,rep,name=files,proto3" json:"files,omitempty"`
 	Links      []*Link      `protobuf:"bytes,4,rep,name=links,proto3" json:"links,omitempty"`
@@ -1187,7 +1189,7 @@ func (x *Listed) GetNext() []byte {
 	return nil
 }
 
-// Ids are ids of partitions. In a request, it has the last one of the previous answer.
+// Ids is a list of partition ids. In a request, it holds the last id of the previous response.
 type Ids struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Ids           [][]byte               `protobuf:"bytes,1,rep,name=ids,proto3" json:"ids,omitempty"`

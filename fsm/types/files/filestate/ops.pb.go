@@ -23,11 +23,11 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Ref names a file for a caller. To others, the file does not exist.
+// Ref identifies a file and the client's access rights. A file that the client may not access is reported as not found.
 type Ref struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	File  []byte                 `protobuf:"bytes,1,opt,name=file,proto3" json:"file,omitempty"`
-	// The patterns of the caller's grants; none means all spaces.
+	// The space patterns of the client's grants. Empty means all spaces.
 	Spaces []string `protobuf:"bytes,2,rep,name=spaces,proto3" json:"spaces,omitempty"`
 	// The user of a ticket.
 	User          string `protobuf:"bytes,3,opt,name=user,proto3" json:"user,omitempty"`
@@ -86,13 +86,13 @@ func (x *Ref) GetUser() string {
 	return ""
 }
 
-// Create adds a file, or returns the one that has its key. Its id must be new.
+// Create adds a file, or returns the existing file with the same idempotency key. The file id must be new.
 type Create struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	File  *File                  `protobuf:"bytes,1,opt,name=file,proto3" json:"file,omitempty"`
-	// The partial uploads of which it is made.
+	// The partial uploads to concatenate.
 	Partials [][]byte `protobuf:"bytes,2,rep,name=partials,proto3" json:"partials,omitempty"`
-	// Set if it has all its bytes already.
+	// Set if the file is already complete.
 	Ending *Ending `protobuf:"bytes,3,opt,name=ending,proto3" json:"ending,omitempty"`
 	// The id of the deleted file that the node has found under the idempotency key. It needs feature level 13.
 	Replaces      []byte `protobuf:"bytes,4,opt,name=replaces,proto3" json:"replaces,omitempty"`
@@ -168,9 +168,9 @@ type Append struct {
 	HashState   []byte                 `protobuf:"bytes,5,opt,name=hash_state,json=hashState,proto3" json:"hash_state,omitempty"`
 	Head        []byte                 `protobuf:"bytes,6,opt,name=head,proto3" json:"head,omitempty"`
 	ContentType string                 `protobuf:"bytes,7,opt,name=content_type,json=contentType,proto3" json:"content_type,omitempty"`
-	// Refuses the file with this reason.
+	// If set, the file is rejected with this reason.
 	Refusal string `protobuf:"bytes,8,opt,name=refusal,proto3" json:"refusal,omitempty"`
-	// Set if the file has all its bytes afterwards.
+	// Set if this append completes the file.
 	Ending        *Ending `protobuf:"bytes,9,opt,name=ending,proto3" json:"ending,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -269,13 +269,13 @@ func (x *Append) GetEnding() *Ending {
 	return nil
 }
 
-// Ending is what happens when a file has all its bytes.
+// Ending describes what to do when an upload completes.
 type Ending struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Empty for a joined file.
 	Sha256 []byte  `protobuf:"bytes,1,opt,name=sha256,proto3" json:"sha256,omitempty"`
 	Steps  []*Step `protobuf:"bytes,2,rep,name=steps,proto3" json:"steps,omitempty"`
-	// The time until it expires, or 0.
+	// The file's TTL in milliseconds, or 0 for none.
 	Lifetime int64 `protobuf:"varint,3,opt,name=lifetime,proto3" json:"lifetime,omitempty"`
 	// The space has a webhook.
 	Announce      bool `protobuf:"varint,4,opt,name=announce,proto3" json:"announce,omitempty"`
@@ -341,7 +341,8 @@ func (x *Ending) GetAnnounce() bool {
 	return false
 }
 
-// Appended is also the answer to a query for a row. Then accepted says whether the file still exists for callers.
+// Appended is the result of Append. It is also the result of the row query, where accepted reports whether clients can still see the
+// file.
 type Appended struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Absent if there is no such file.
@@ -402,7 +403,7 @@ type Update struct {
 	// The names of the fields of changes that replace the stored ones.
 	Fields  []string `protobuf:"bytes,2,rep,name=fields,proto3" json:"fields,omitempty"`
 	Changes *File    `protobuf:"bytes,3,opt,name=changes,proto3" json:"changes,omitempty"`
-	// The spaces in which the caller may shorten a retention, in the form of Ref.spaces.
+	// The spaces in which the client may shorten a retention period, in the format of Ref.spaces.
 	AdminOf       []string `protobuf:"bytes,4,rep,name=admin_of,json=adminOf,proto3" json:"admin_of,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -668,9 +669,9 @@ type Checked struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	File     []byte                 `protobuf:"bytes,1,opt,name=file,proto3" json:"file,omitempty"`
 	Revision uint64                 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
-	// The steps that have got a task.
+	// The steps for which a task was enqueued.
 	Started []*Step `protobuf:"bytes,3,rep,name=started,proto3" json:"started,omitempty"`
-	// The notice that needs no further attempt.
+	// The webhook event that was delivered or dropped.
 	Noticed       string `protobuf:"bytes,4,opt,name=noticed,proto3" json:"noticed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -892,7 +893,7 @@ func (x *Search) GetLimit() uint32 {
 type Found struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Files []*File                `protobuf:"bytes,1,rep,name=files,proto3" json:"files,omitempty"`
-	// The cursor up to which the shard has looked. Empty if it has no more files.
+	// The cursor at which the shard stopped scanning. Empty if it has no more files.
 	Last          []byte `protobuf:"bytes,2,opt,name=last,proto3" json:"last,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -81,7 +81,7 @@ const (
 	Phase_FINISHED Phase = 1
 	// Its bytes are dropped.
 	Phase_REFUSED Phase = 2
-	// Callers no longer see it. It stays until its bytes are dropped and its notice is sent.
+	// Clients no longer see the file. The row remains until its blobs are dropped and its webhook event is sent.
 	Phase_DELETED Phase = 3
 )
 
@@ -137,7 +137,7 @@ type File struct {
 	// The file from which a derived one was made.
 	Parent []byte `protobuf:"bytes,5,opt,name=parent,proto3" json:"parent,omitempty"`
 	Phase  Phase  `protobuf:"varint,6,opt,name=phase,proto3,enum=holdfast.filestate.v1.Phase" json:"phase,omitempty"`
-	// Why it was refused.
+	// The reason for the rejection.
 	Reason   string   `protobuf:"bytes,7,opt,name=reason,proto3" json:"reason,omitempty"`
 	Name     string   `protobuf:"bytes,8,opt,name=name,proto3" json:"name,omitempty"`
 	Metadata []*Entry `protobuf:"bytes,9,rep,name=metadata,proto3" json:"metadata,omitempty"`
@@ -149,17 +149,17 @@ type File struct {
 	Size     int64 `protobuf:"varint,13,opt,name=size,proto3" json:"size,omitempty"`
 	Deferred bool  `protobuf:"varint,14,opt,name=deferred,proto3" json:"deferred,omitempty"`
 	Offset   int64 `protobuf:"varint,15,opt,name=offset,proto3" json:"offset,omitempty"`
-	// The largest size that it may get.
+	// The maximum size that the file may reach.
 	MaxSize  int64      `protobuf:"varint,16,opt,name=max_size,json=maxSize,proto3" json:"max_size,omitempty"`
 	Segments []*Segment `protobuf:"bytes,17,rep,name=segments,proto3" json:"segments,omitempty"`
-	// The state of SHA-256 at the offset, while it is uploaded.
+	// The intermediate SHA-256 state at offset, during the upload.
 	HashState []byte `protobuf:"bytes,18,opt,name=hash_state,json=hashState,proto3" json:"hash_state,omitempty"`
 	// The first bytes, until the type is known.
 	Head           []byte `protobuf:"bytes,19,opt,name=head,proto3" json:"head,omitempty"`
 	ContentType    string `protobuf:"bytes,20,opt,name=content_type,json=contentType,proto3" json:"content_type,omitempty"`
 	Sha256         []byte `protobuf:"bytes,21,opt,name=sha256,proto3" json:"sha256,omitempty"`
 	ExpectedSha256 []byte `protobuf:"bytes,22,opt,name=expected_sha256,json=expectedSha256,proto3" json:"expected_sha256,omitempty"`
-	// It is made of partial uploads. For a partial upload: a file was made of it.
+	// The file was concatenated from partial uploads. For a partial upload: it has been used in a concatenation.
 	Joined bool    `protobuf:"varint,23,opt,name=joined,proto3" json:"joined,omitempty"`
 	Steps  []*Step `protobuf:"bytes,24,rep,name=steps,proto3" json:"steps,omitempty"`
 	// The verdict of the step scan.
@@ -167,7 +167,7 @@ type File struct {
 	Derived   []*Derived `protobuf:"bytes,26,rep,name=derived,proto3" json:"derived,omitempty"`
 	Shares    []*Share   `protobuf:"bytes,27,rep,name=shares,proto3" json:"shares,omitempty"`
 	CreatedAt int64      `protobuf:"varint,28,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
-	// Its place in the indexes. It stays when shard time is set back.
+	// The file's sort position in the indexes. Unlike created_at, it does not change when shard time is reset.
 	Position   int64 `protobuf:"varint,29,opt,name=position,proto3" json:"position,omitempty"`
 	FinishedAt int64 `protobuf:"varint,30,opt,name=finished_at,json=finishedAt,proto3" json:"finished_at,omitempty"`
 	// When an unfinished, partial or refused upload is deleted.
@@ -175,19 +175,20 @@ type File struct {
 	ExpiresAt   int64 `protobuf:"varint,32,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
 	ExpirySetAt int64 `protobuf:"varint,33,opt,name=expiry_set_at,json=expirySetAt,proto3" json:"expiry_set_at,omitempty"`
 	RetainUntil int64 `protobuf:"varint,34,opt,name=retain_until,json=retainUntil,proto3" json:"retain_until,omitempty"`
-	// The event that the webhook of the space has yet to get, and since when.
+	// The pending webhook event, and when it occurred.
 	Notice      string `protobuf:"bytes,35,opt,name=notice,proto3" json:"notice,omitempty"`
 	NoticeSince int64  `protobuf:"varint,36,opt,name=notice_since,json=noticeSince,proto3" json:"notice_since,omitempty"`
-	// When the leader looks at the running tasks and at the notice again.
+	// When the leader next polls the running tasks and retries the webhook event.
 	CheckAt int64 `protobuf:"varint,37,opt,name=check_at,json=checkAt,proto3" json:"check_at,omitempty"`
-	// The leader has work to do. The revision grows whenever there is more.
+	// Whether the leader has work for this file. revision is incremented whenever work is added.
 	Todo     bool   `protobuf:"varint,38,opt,name=todo,proto3" json:"todo,omitempty"`
 	Revision uint64 `protobuf:"varint,39,opt,name=revision,proto3" json:"revision,omitempty"`
 	// The earliest entry in the expiry index.
 	SweepAt int64 `protobuf:"varint,40,opt,name=sweep_at,json=sweepAt,proto3" json:"sweep_at,omitempty"`
-	// It gets a notice when it is ready.
+	// Whether to send a webhook event when the file becomes ready.
 	Announce bool `protobuf:"varint,41,opt,name=announce,proto3" json:"announce,omitempty"`
-	// Stands for the idempotency key of its creation, and is in its slot. The fingerprint stands for the rest of that request.
+	// key is derived from the idempotency key of the create request, and is in the file's slot. fingerprint is a hash of the request's
+	// name, metadata and digest.
 	Key         []byte `protobuf:"bytes,42,opt,name=key,proto3" json:"key,omitempty"`
 	Fingerprint []byte `protobuf:"bytes,43,opt,name=fingerprint,proto3" json:"fingerprint,omitempty"`
 	// No client can resume its upload.
@@ -761,7 +762,7 @@ type Step struct {
 	Reason   string   `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
 	Metadata []*Entry `protobuf:"bytes,4,rep,name=metadata,proto3" json:"metadata,omitempty"`
 	Task     string   `protobuf:"bytes,5,opt,name=task,proto3" json:"task,omitempty"`
-	// It has failed because its task ended without a report. If the task is retried, its report counts.
+	// The step failed because its task finished without a report. If the task is retried, its report replaces this result.
 	Abandoned     bool `protobuf:"varint,6,opt,name=abandoned,proto3" json:"abandoned,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -976,14 +977,14 @@ func (x *Share) GetDownloads() uint32 {
 	return 0
 }
 
-// Usage is what a space has in a shard. After a split, only the sum over all shards has a meaning.
+// Usage is the usage of a space in one shard. After a split, only the sum over all shards is meaningful.
 type Usage struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Types []*TypeUsage           `protobuf:"bytes,1,rep,name=types,proto3" json:"types,omitempty"`
 	// The declared lengths of unfinished uploads, and derived files.
 	OtherBytes int64 `protobuf:"zigzag64,2,opt,name=other_bytes,json=otherBytes,proto3" json:"other_bytes,omitempty"`
 	Uploading  int64 `protobuf:"zigzag64,3,opt,name=uploading,proto3" json:"uploading,omitempty"`
-	// The events that the webhook has yet to get.
+	// The number of undelivered webhook events.
 	Notices       int64 `protobuf:"zigzag64,4,opt,name=notices,proto3" json:"notices,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1184,7 +1185,7 @@ func (x *Day) GetKeepUntil() int64 {
 	return 0
 }
 
-// Keyed names the file of an idempotency key.
+// Keyed maps an idempotency key to its file.
 type Keyed struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	File  []byte                 `protobuf:"bytes,1,opt,name=file,proto3" json:"file,omitempty"`

@@ -4,7 +4,7 @@
 // 	protoc        v3.21.12
 // source: holdfast/metricstate/v1/metrics.proto
 
-// The rows, commands and queries of metrics. They are not a part of the API. Times are milliseconds since 1970, and hours are
+// The rows, commands and queries of metrics. They are not part of the API. Times are milliseconds since 1970, and hours are
 // hours since 1970.
 
 package metricstate
@@ -24,20 +24,20 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Metric is the row of a metric. Lists by level begin with the raw samples.
+// Metric is the row of a metric. Lists indexed by level start with the raw samples. In field names, "fold" means compaction.
 type Metric struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Database []byte                 `protobuf:"bytes,1,opt,name=database,proto3" json:"database,omitempty"`
-	// It changes whenever series may have been lost, so that nodes declare them again. It is never 0.
+	// A fencing token that changes whenever series may have been lost, so that nodes declare them again. It is never 0.
 	Epoch uint64 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	// The keys of series and segments have it. It grows with each deletion.
+	// Part of the keys of series and segments. Each deletion increments it.
 	Generation uint32 `protobuf:"varint,3,opt,name=generation,proto3" json:"generation,omitempty"`
 	// The rows of this many earlier generations are deleted.
 	Swept uint32 `protobuf:"varint,4,opt,name=swept,proto3" json:"swept,omitempty"`
-	// It grows with each change of the segments, and series_version with each change of the series.
+	// version increases whenever the segments change, and series_version whenever the series change.
 	Version       uint64 `protobuf:"varint,5,opt,name=version,proto3" json:"version,omitempty"`
 	SeriesVersion uint64 `protobuf:"varint,6,opt,name=series_version,json=seriesVersion,proto3" json:"series_version,omitempty"`
-	// The pages with lower numbers are in segments. The others are open.
+	// Pages below this number have been compacted into segments. The others are open.
 	Folded uint64 `protobuf:"varint,7,opt,name=folded,proto3" json:"folded,omitempty"`
 	// The sum of the weights of the open pages.
 	OpenWeight int64 `protobuf:"varint,8,opt,name=open_weight,json=openWeight,proto3" json:"open_weight,omitempty"`
@@ -49,14 +49,14 @@ type Metric struct {
 	// The weights of the series that were last declared in active_hour, and in each of the two hours before.
 	Active     []uint32 `protobuf:"varint,12,rep,packed,name=active,proto3" json:"active,omitempty"`
 	ActiveHour int32    `protobuf:"varint,13,opt,name=active_hour,json=activeHour,proto3" json:"active_hour,omitempty"`
-	// Samples before this time are refused, so that roll-ups never have to be made again.
+	// Samples before this time are rejected, so that rollups never have to be made again.
 	Closed int64 `protobuf:"varint,14,opt,name=closed,proto3" json:"closed,omitempty"`
-	// By level: up to which time roll-ups are stored, and the latest time in a segment that has expired.
+	// By level: up to which time rollups are stored, and the latest time in a segment that has expired.
 	Rolled  []int64 `protobuf:"varint,15,rep,packed,name=rolled,proto3" json:"rolled,omitempty"`
 	Expired []int64 `protobuf:"varint,16,rep,packed,name=expired,proto3" json:"expired,omitempty"`
 	// The largest distance between the first and the last time of a raw segment.
 	Longest int64 `protobuf:"varint,17,opt,name=longest,proto3" json:"longest,omitempty"`
-	// When its roll-ups and its retention were last brought up to date, or when it was created.
+	// When downsampling and retention last ran, or when the metric was created.
 	TidiedAt int64 `protobuf:"varint,18,opt,name=tidied_at,json=tidiedAt,proto3" json:"tidied_at,omitempty"`
 	// The size of the series and segments of its generation. Absent if that began before feature level 14.
 	StoredBytes   *int64 `protobuf:"varint,19,opt,name=stored_bytes,json=storedBytes,proto3,oneof" json:"stored_bytes,omitempty"`
@@ -227,14 +227,14 @@ func (x *Metric) GetStoredBytes() int64 {
 	return 0
 }
 
-// Entry is the row by which a metric is found in its database.
+// Entry is the index row that lists a metric in its database.
 type Entry struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Name     string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Metadata *Metadata              `protobuf:"bytes,2,opt,name=metadata,proto3" json:"metadata,omitempty"`
-	// The metadata is not from a sender.
+	// The metadata was set by PutMetadata rather than by a sender.
 	Overridden bool `protobuf:"varint,3,opt,name=overridden,proto3" json:"overridden,omitempty"`
-	// While it is overridden: what senders have said.
+	// The metadata reported by senders, kept while an override is in place.
 	Sent          *Metadata `protobuf:"bytes,4,opt,name=sent,proto3" json:"sent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -362,7 +362,7 @@ func (x *Metadata) GetUnit() string {
 type Series struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    uint64                 `protobuf:"fixed64,1,opt,name=id,proto3" json:"id,omitempty"`
-	// The state machine only compares them.
+	// Encoded labels, which are opaque to the state machine.
 	Labels    []byte `protobuf:"bytes,2,opt,name=labels,proto3" json:"labels,omitempty"`
 	FirstHour int32  `protobuf:"varint,3,opt,name=first_hour,json=firstHour,proto3" json:"first_hour,omitempty"`
 	LastHour  int32  `protobuf:"varint,4,opt,name=last_hour,json=lastHour,proto3" json:"last_hour,omitempty"`
@@ -449,7 +449,7 @@ type Segment struct {
 	MaxTime  int64  `protobuf:"varint,6,opt,name=max_time,json=maxTime,proto3" json:"max_time,omitempty"`
 	MinId    uint64 `protobuf:"fixed64,7,opt,name=min_id,json=minId,proto3" json:"min_id,omitempty"`
 	MaxId    uint64 `protobuf:"fixed64,8,opt,name=max_id,json=maxId,proto3" json:"max_id,omitempty"`
-	// The number of the first page of its fold. Of two samples with the same time, the one with the lower number counts.
+	// The first page of the compaction that wrote the segment. Of two samples with the same timestamp, the lower page number wins.
 	FirstPage     uint64 `protobuf:"varint,9,opt,name=first_page,json=firstPage,proto3" json:"first_page,omitempty"`
 	InBucket      bool   `protobuf:"varint,10,opt,name=in_bucket,json=inBucket,proto3" json:"in_bucket,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -561,7 +561,7 @@ type Group struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The time of its last evaluation.
 	Tick int64 `protobuf:"varint,1,opt,name=tick,proto3" json:"tick,omitempty"`
-	// Its alerts, which the state machine does not look into.
+	// The group's alerts, which are opaque to the state machine.
 	State []byte `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
 	// The row expires unless the group is evaluated again.
 	Until         int64 `protobuf:"varint,3,opt,name=until,proto3" json:"until,omitempty"`
@@ -706,7 +706,7 @@ type Declare struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Partition []byte                 `protobuf:"bytes,1,opt,name=partition,proto3" json:"partition,omitempty"`
 	Database  []byte                 `protobuf:"bytes,2,opt,name=database,proto3" json:"database,omitempty"`
-	// Its metadata is absent if that stays as it is.
+	// If the entry has no metadata, the stored metadata is unchanged.
 	Entry     *Entry    `protobuf:"bytes,3,opt,name=entry,proto3" json:"entry,omitempty"`
 	Series    []*Series `protobuf:"bytes,4,rep,name=series,proto3" json:"series,omitempty"`
 	MaxSeries uint32    `protobuf:"varint,5,opt,name=max_series,json=maxSeries,proto3" json:"max_series,omitempty"`
@@ -791,9 +791,9 @@ func (x *Declare) GetOnlyIfUsed() bool {
 type Declared struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Epoch uint64                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	// The ids of the series for which there is no room.
+	// The IDs of series that exceed the cardinality limit.
 	Refused []uint64 `protobuf:"fixed64,2,rep,packed,name=refused,proto3" json:"refused,omitempty"`
-	// The ids that other labels have.
+	// The IDs that collide with a series that has different labels.
 	Taken         []uint64 `protobuf:"fixed64,3,rep,packed,name=taken,proto3" json:"taken,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -919,8 +919,8 @@ func (x *Append) GetMinTime() int64 {
 	return 0
 }
 
-// Change changes the segments of a metric if that has the version and the epoch. Otherwise it only discards the new blobs.
-// Lower values than the ones in the metric's row leave it as it is.
+// Change updates a metric's segments if version and epoch match (compare-and-set). Otherwise it only discards the new blobs.
+// Values lower than those in the metric's row are ignored.
 type Change struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Partition []byte                 `protobuf:"bytes,1,opt,name=partition,proto3" json:"partition,omitempty"`
@@ -933,7 +933,7 @@ type Change struct {
 	// The dropped segments are not replaced by others.
 	Expires bool   `protobuf:"varint,7,opt,name=expires,proto3" json:"expires,omitempty"`
 	Folded  uint64 `protobuf:"varint,8,opt,name=folded,proto3" json:"folded,omitempty"`
-	// The weight of the pages that it folds.
+	// The weight of the pages that it compacts.
 	FoldedWeight  int64   `protobuf:"varint,9,opt,name=folded_weight,json=foldedWeight,proto3" json:"folded_weight,omitempty"`
 	Closed        int64   `protobuf:"varint,10,opt,name=closed,proto3" json:"closed,omitempty"`
 	Rolled        []int64 `protobuf:"varint,11,rep,packed,name=rolled,proto3" json:"rolled,omitempty"`
@@ -1101,12 +1101,12 @@ func (x *Changed) GetMetric() *Metric {
 	return nil
 }
 
-// Prune deletes some series whose last hour is before an hour. It finally deletes a metric that has nothing left.
+// Prune deletes a batch of series whose last hour is before before_hour. The last batch also deletes the metric if it is empty.
 type Prune struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
 	Partition  []byte                 `protobuf:"bytes,1,opt,name=partition,proto3" json:"partition,omitempty"`
 	BeforeHour int32                  `protobuf:"varint,2,opt,name=before_hour,json=beforeHour,proto3" json:"before_hour,omitempty"`
-	// The next of the previous answer.
+	// The cursor from the previous response.
 	After         []byte `protobuf:"bytes,3,opt,name=after,proto3" json:"after,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1208,7 +1208,7 @@ func (x *Pruned) GetNext() []byte {
 	return nil
 }
 
-// Tick replaces the row of a group if that has the previous tick.
+// Tick replaces the row of a rule group if its stored tick equals previous (compare-and-set).
 type Tick struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Partition     []byte                 `protobuf:"bytes,1,opt,name=partition,proto3" json:"partition,omitempty"`
@@ -1278,9 +1278,9 @@ type List struct {
 	To   int64 `protobuf:"varint,3,opt,name=to,proto3" json:"to,omitempty"`
 	// The level of the segments.
 	Level uint32 `protobuf:"varint,4,opt,name=level,proto3" json:"level,omitempty"`
-	// Also lists the finer segments from which roll-ups of the level have yet to be made.
+	// Also lists the finer segments from which rollups of the level have yet to be made.
 	WithSources bool `protobuf:"varint,5,opt,name=with_sources,json=withSources,proto3" json:"with_sources,omitempty"`
-	// The next of the previous answer.
+	// The cursor from the previous response.
 	After         []byte `protobuf:"bytes,6,opt,name=after,proto3" json:"after,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1358,12 +1358,12 @@ func (x *List) GetAfter() []byte {
 	return nil
 }
 
-// Listed has a metric, unless that does not exist, and the requested kind of rows.
+// Listed holds the metric, if it exists, and the requested rows.
 type Listed struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Metric *Metric                `protobuf:"bytes,1,opt,name=metric,proto3" json:"metric,omitempty"`
 	Entry  *Entry                 `protobuf:"bytes,2,opt,name=entry,proto3" json:"entry,omitempty"`
-	// The number above all pages, and their era.
+	// The next page number, and the era of the pages.
 	End      uint64     `protobuf:"varint,3,opt,name=end,proto3" json:"end,omitempty"`
 	Era      uint64     `protobuf:"varint,4,opt,name=era,proto3" json:"era,omitempty"`
 	Segments []*Segment `protobuf:"bytes,5,rep,name=segments,proto3" json:"segments,omitempty"`
@@ -1457,7 +1457,7 @@ func (x *Listed) GetNext() []byte {
 type ListNames struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Database []byte                 `protobuf:"bytes,1,opt,name=database,proto3" json:"database,omitempty"`
-	// The next of the previous answer.
+	// The cursor from the previous response.
 	After []byte `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`
 	// Asks for Named.bytes. From feature level 14 on.
 	WithBytes     bool `protobuf:"varint,3,opt,name=with_bytes,json=withBytes,proto3" json:"with_bytes,omitempty"`

@@ -289,7 +289,7 @@ type PutPreferences struct {
 	state       protoimpl.MessageState      `protogen:"open.v1"`
 	User        string                      `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
 	Preferences []*notifications.Preference `protobuf:"bytes,2,rep,name=preferences,proto3" json:"preferences,omitempty"`
-	// Only switch these off, and keep their settings.
+	// Only disable these categories and channels, and keep their existing settings.
 	OptOut        bool `protobuf:"varint,3,opt,name=opt_out,json=optOut,proto3" json:"opt_out,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -346,7 +346,7 @@ func (x *PutPreferences) GetOptOut() bool {
 	return false
 }
 
-// StageDevice stores a device. Unless the user has its address already, it is not active yet.
+// StageDevice stores a device. The device stays inactive, unless the user already owns its address.
 type StageDevice struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	User          string                 `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
@@ -402,7 +402,7 @@ func (x *StageDevice) GetDevice() *Device {
 type Staged struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Active bool                   `protobuf:"varint,1,opt,name=active,proto3" json:"active,omitempty"`
-	// The devices whose addresses the user has given up.
+	// The devices that were replaced or evicted. The caller releases their addresses.
 	Dropped       []*Device `protobuf:"bytes,2,rep,name=dropped,proto3" json:"dropped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -452,7 +452,7 @@ func (x *Staged) GetDropped() []*Device {
 	return nil
 }
 
-// DeviceRef names a device by its claim, or else by its id.
+// DeviceRef identifies a device by its claim or, if that is 0, by its id.
 type DeviceRef struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	User          string                 `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
@@ -517,7 +517,7 @@ func (x *DeviceRef) GetClaim() uint64 {
 type Dropped struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Devices []*Device              `protobuf:"bytes,1,rep,name=devices,proto3" json:"devices,omitempty"`
-	// For an erasure: rows are left, so it must be repeated.
+	// For an erasure: more rows remain, so the command must be repeated.
 	More          bool `protobuf:"varint,2,opt,name=more,proto3" json:"more,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -567,8 +567,8 @@ func (x *Dropped) GetMore() bool {
 	return false
 }
 
-// Claim sets the owner of an address if its current claim is the expected one, or if it has none. The result is the
-// owner afterwards. Without an owner, it releases the address.
+// Claim is a compare-and-swap on the owner of a device address. It succeeds if the address is unowned or its current claim
+// equals expected. The result is the owner after the command. A Claim without an owner releases the address.
 type Claim struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A hash of the address.
@@ -675,7 +675,7 @@ func (x *CreateJob) GetJob() *Job {
 	return nil
 }
 
-// StorePages stores a part of the list for a job that is about to be created.
+// StorePages stores part of the user list of a job that is about to be created.
 type StorePages struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Job           []byte                 `protobuf:"bytes,1,opt,name=job,proto3" json:"job,omitempty"`
@@ -788,7 +788,7 @@ func (x *JobRef) GetJob() []byte {
 	return nil
 }
 
-// JobState is a job without its variables. For a job with one user, it has the totals too.
+// JobState is a job without its variables. For a single-user job, it also includes the totals.
 type JobState struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Job           *Job                   `protobuf:"bytes,1,opt,name=job,proto3" json:"job,omitempty"`
@@ -910,14 +910,15 @@ func (x *FanOut) GetUsers() []string {
 	return nil
 }
 
-// Advance records the progress of a job, if it has made the given number of steps.
+// Advance records a job's progress. It has no effect unless the job's step count equals steps.
 type Advance struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Job   []byte                 `protobuf:"bytes,1,opt,name=job,proto3" json:"job,omitempty"`
 	Steps uint64                 `protobuf:"varint,2,opt,name=steps,proto3" json:"steps,omitempty"`
 	// Absent if the run has ended.
 	Cursor *Cursor `protobuf:"bytes,3,opt,name=cursor,proto3" json:"cursor,omitempty"`
-	// The start of the current run, or of the next one if this one has ended. 0 keeps the start, or ends the job.
+	// The start time of the current run, or of the next run if this one has ended. 0 leaves the start unchanged or, without a
+	// cursor, ends the job.
 	Start         int64 `protobuf:"varint,4,opt,name=start,proto3" json:"start,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -981,7 +982,7 @@ func (x *Advance) GetStart() int64 {
 	return 0
 }
 
-// FindUsers looks at a number of users from a cursor on, and returns the ones in the audience.
+// FindUsers scans up to limit users from the cursor, and returns those in the audience.
 type FindUsers struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Audience      *Audience              `protobuf:"bytes,1,opt,name=audience,proto3" json:"audience,omitempty"`
@@ -1095,7 +1096,7 @@ func (x *FoundUsers) GetNext() *Cursor {
 	return nil
 }
 
-// FindWork returns the entries of a lane from a position on that are due at a time.
+// FindWork returns the entries of a lane (a queue ordered by due time) that are due by until, starting at the position from.
 type FindWork struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Lane          string                 `protobuf:"bytes,1,opt,name=lane,proto3" json:"lane,omitempty"`
@@ -1225,7 +1226,7 @@ func (x *FoundWork) GetNextDue() int64 {
 	return 0
 }
 
-// Work is a job with its next page, or a delivery with all that is needed to send it.
+// Work is either a job with its next page of users, or a delivery with everything needed to send it.
 type Work struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Position []byte                 `protobuf:"bytes,1,opt,name=position,proto3" json:"position,omitempty"`
@@ -1235,7 +1236,7 @@ type Work struct {
 	Notifications []*Notification `protobuf:"bytes,4,rep,name=notifications,proto3" json:"notifications,omitempty"`
 	Channel       string          `protobuf:"bytes,5,opt,name=channel,proto3" json:"channel,omitempty"`
 	User          *User           `protobuf:"bytes,6,opt,name=user,proto3" json:"user,omitempty"`
-	// A Step would skip it now: in any case, or because of a cap.
+	// Whether a Step would skip the delivery now, because it is forbidden or because of a frequency cap.
 	Forbidden     bool `protobuf:"varint,7,opt,name=forbidden,proto3" json:"forbidden,omitempty"`
 	Capped        bool `protobuf:"varint,8,opt,name=capped,proto3" json:"capped,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1437,7 +1438,7 @@ func (x *ListJobs) GetLimit() uint32 {
 type Jobs struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Jobs  []*Job                 `protobuf:"bytes,1,rep,name=jobs,proto3" json:"jobs,omitempty"`
-	// The last job that was looked at, if there may be more.
+	// The id of the last job scanned, if there may be more.
 	Last          []byte `protobuf:"bytes,2,opt,name=last,proto3" json:"last,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1591,7 +1592,7 @@ type WaitingJob struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
 	Id         []byte                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	Deliveries uint32                 `protobuf:"varint,2,opt,name=deliveries,proto3" json:"deliveries,omitempty"`
-	// When the first of them is due.
+	// The earliest due time of those deliveries.
 	Due int64 `protobuf:"varint,3,opt,name=due,proto3" json:"due,omitempty"`
 	// Without its large parts. Absent if another shard has the job.
 	Job           *Job `protobuf:"bytes,4,opt,name=job,proto3" json:"job,omitempty"`
@@ -1718,12 +1719,12 @@ func (x *Target) GetChannel() string {
 	return ""
 }
 
-// Step acts on a delivery that is due. If the delivery is forbidden, it is skipped instead. Without an action, that is
-// all that happens.
+// Step applies an action to a delivery that is due. A forbidden delivery is skipped instead. A Step without an action only
+// performs that check.
 type Step struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Target *Target                `protobuf:"bytes,1,opt,name=target,proto3" json:"target,omitempty"`
-	// The revision of the user from which the action was computed.
+	// The revision of the user row from which the action was computed. The action is not applied if the row has changed.
 	Revision uint64 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
 	// Types that are valid to be assigned to Action:
 	//
@@ -2102,7 +2103,7 @@ type Report struct {
 	Attempt uint64                 `protobuf:"fixed64,2,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	// SENT, FAILED or UNKNOWN.
 	End *End `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"`
-	// If it is not 0, the delivery is tried again after this time.
+	// If nonzero, the delivery is retried after this delay.
 	RetryAfter    int64    `protobuf:"varint,4,opt,name=retry_after,json=retryAfter,proto3" json:"retry_after,omitempty"`
 	Tried         []string `protobuf:"bytes,5,rep,name=tried,proto3" json:"tried,omitempty"`
 	Done          []string `protobuf:"bytes,6,rep,name=done,proto3" json:"done,omitempty"`
@@ -2202,7 +2203,7 @@ func (x *Report) GetGone() *Gone {
 type Gone struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Address string                 `protobuf:"bytes,1,opt,name=address,proto3" json:"address,omitempty"`
-	// If it is not 0, a device that was registered at this time or later is kept.
+	// If nonzero, a device that was registered at or after this time is kept.
 	Since         int64 `protobuf:"varint,2,opt,name=since,proto3" json:"since,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2252,7 +2253,7 @@ func (x *Gone) GetSince() int64 {
 	return 0
 }
 
-// Receipt records what became of a delivery.
+// Receipt records a delivery receipt or a user's reaction to a message.
 type Receipt struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	User  string                 `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
@@ -2261,7 +2262,7 @@ type Receipt struct {
 	Channel string       `protobuf:"bytes,3,opt,name=channel,proto3" json:"channel,omitempty"`
 	Type    Receipt_Type `protobuf:"varint,4,opt,name=type,proto3,enum=holdfast.notificationstate.v1.Receipt_Type" json:"type,omitempty"`
 	Detail  string       `protobuf:"bytes,5,opt,name=detail,proto3" json:"detail,omitempty"`
-	// If it is not 0, the receipt is only for this attempt.
+	// If nonzero, the receipt applies only to this attempt.
 	Attempt       uint64 `protobuf:"fixed64,6,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2452,8 +2453,8 @@ func (x *Log) GetNext() []byte {
 	return nil
 }
 
-// ReadInbox returns items: with newer, those after the id in ascending order; otherwise those before it, or the newest if it
-// is 0.
+// ReadInbox returns inbox items. If newer is set, it returns the items after id, oldest first. Otherwise it returns the items
+// before id, newest first; an id of 0 starts at the newest item.
 type ReadInbox struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	User          string                 `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
@@ -2582,7 +2583,7 @@ func (x *InboxPage) GetMore() bool {
 	return false
 }
 
-// MarkRead marks items as read: those with the ids, or else the oldest unread ones up to an id.
+// MarkRead marks items as read: those listed in ids, or the oldest unread items up to the id up_to.
 type MarkRead struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	User          string                 `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`

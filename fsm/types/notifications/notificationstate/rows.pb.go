@@ -29,7 +29,7 @@ const (
 type State int32
 
 const (
-	// It waits for an earlier channel.
+	// Waiting for an earlier channel.
 	State_STANDBY State = 0
 	State_WAITING State = 1
 	State_SENDING State = 2
@@ -88,7 +88,7 @@ func (State) EnumDescriptor() ([]byte, []int) {
 	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{0}
 }
 
-// Engagement is the most that is known of a sent delivery. Each value includes those before it.
+// Engagement is the furthest stage that a sent delivery is known to have reached. Each value implies the earlier ones.
 type Engagement int32
 
 const (
@@ -511,7 +511,7 @@ func (x *Device) GetActive() bool {
 	return false
 }
 
-// Owner says which user has the address of a device.
+// Owner records which user a device address is registered to.
 type Owner struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	User          string                 `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
@@ -579,12 +579,12 @@ type Plan struct {
 	Escalate int64 `protobuf:"varint,9,opt,name=escalate,proto3" json:"escalate,omitempty"`
 	// A JSON object.
 	Variables []byte `protobuf:"bytes,10,opt,name=variables,proto3" json:"variables,omitempty"`
-	// 0 means at once. With local, it is the reading of a clock, given as a time in UTC.
+	// 0 means immediately. If local is set, this is a wall-clock time, encoded as if it were in UTC.
 	Start int64 `protobuf:"varint,11,opt,name=start,proto3" json:"start,omitempty"`
 	Local bool  `protobuf:"varint,12,opt,name=local,proto3" json:"local,omitempty"`
 	// The zone for recipients without one.
 	Zone string `protobuf:"bytes,13,opt,name=zone,proto3" json:"zone,omitempty"`
-	// From the start to the expiry.
+	// The TTL: the time from start to expiry.
 	Lifetime      int64      `protobuf:"varint,14,opt,name=lifetime,proto3" json:"lifetime,omitempty"`
 	Variants      []*Variant `protobuf:"bytes,15,rep,name=variants,proto3" json:"variants,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -791,7 +791,7 @@ type Notification struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	User  string                 `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
 	Id    []byte                 `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
-	// Without channels and variants. It loses its variables when they can no longer be needed.
+	// Without channels and variants. The variables are cleared once no delivery can need them.
 	Plan       *Plan       `protobuf:"bytes,3,opt,name=plan,proto3" json:"plan,omitempty"`
 	Variant    *Variant    `protobuf:"bytes,4,opt,name=variant,proto3" json:"variant,omitempty"`
 	Deliveries []*Delivery `protobuf:"bytes,5,rep,name=deliveries,proto3" json:"deliveries,omitempty"`
@@ -803,10 +803,10 @@ type Notification struct {
 	Digest       []byte `protobuf:"bytes,9,opt,name=digest,proto3" json:"digest,omitempty"`
 	Acknowledged bool   `protobuf:"varint,10,opt,name=acknowledged,proto3" json:"acknowledged,omitempty"`
 	Cancelled    bool   `protobuf:"varint,11,opt,name=cancelled,proto3" json:"cancelled,omitempty"`
-	// These two name its day in the statistics and its place in the log. They stay when shard time is set back.
+	// The notification's day in the statistics, and its position in the user's log. Neither changes when shard time is set back.
 	Day      uint32 `protobuf:"varint,12,opt,name=day,proto3" json:"day,omitempty"`
 	Position uint64 `protobuf:"varint,13,opt,name=position,proto3" json:"position,omitempty"`
-	// Its job has no other notification.
+	// True if this is the only notification of its job.
 	Single        bool `protobuf:"varint,14,opt,name=single,proto3" json:"single,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -948,11 +948,11 @@ type Delivery struct {
 	Engagement Engagement             `protobuf:"varint,3,opt,name=engagement,proto3,enum=holdfast.notificationstate.v1.Engagement" json:"engagement,omitempty"`
 	Reason     string                 `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
 	Detail     string                 `protobuf:"bytes,5,opt,name=detail,proto3" json:"detail,omitempty"`
-	// When it is looked at next, if it is waiting or sending.
+	// When the delivery is next processed, if it is waiting or sending.
 	Due int64 `protobuf:"varint,6,opt,name=due,proto3" json:"due,omitempty"`
-	// The busy provider for which it waits.
+	// The name of the busy provider that the delivery is waiting for.
 	Parked string `protobuf:"bytes,7,opt,name=parked,proto3" json:"parked,omitempty"`
-	// Its turn has come at least once.
+	// True once the delivery has come due and been processed. This starts the escalation timer of the next channel.
 	ReachedTurn bool   `protobuf:"varint,8,opt,name=reached_turn,json=reachedTurn,proto3" json:"reached_turn,omitempty"`
 	Attempts    uint32 `protobuf:"varint,9,opt,name=attempts,proto3" json:"attempts,omitempty"`
 	// These three describe the last attempt.
@@ -961,12 +961,12 @@ type Delivery struct {
 	Address  string `protobuf:"bytes,12,opt,name=address,proto3" json:"address,omitempty"`
 	// The providers, or for push the devices, that have failed since the last backoff.
 	Tried []string `protobuf:"bytes,13,rep,name=tried,proto3" json:"tried,omitempty"`
-	// The providers or devices that get no further attempt, and whether a device has got the message.
+	// The providers or devices that get no further attempt, and whether the message was sent to at least one device.
 	Done       []string `protobuf:"bytes,14,rep,name=done,proto3" json:"done,omitempty"`
 	PartlySent bool     `protobuf:"varint,15,opt,name=partly_sent,json=partlySent,proto3" json:"partly_sent,omitempty"`
 	// The number of attempts with an unknown outcome.
 	Doubts uint32 `protobuf:"varint,16,opt,name=doubts,proto3" json:"doubts,omitempty"`
-	// When it was counted for caps, or 0.
+	// When the delivery was counted toward frequency caps, or 0.
 	CountedAt     int64  `protobuf:"varint,17,opt,name=counted_at,json=countedAt,proto3" json:"counted_at,omitempty"`
 	InboxId       uint64 `protobuf:"varint,18,opt,name=inbox_id,json=inboxId,proto3" json:"inbox_id,omitempty"`
 	UpdatedAt     int64  `protobuf:"varint,19,opt,name=updated_at,json=updatedAt,proto3" json:"updated_at,omitempty"`
@@ -1190,7 +1190,7 @@ func (x *Digest) GetKeepUntil() int64 {
 	return 0
 }
 
-// OpenDigest names the digest that further notifications join.
+// OpenDigest identifies the digest that new notifications join.
 type OpenDigest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Id       []byte                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -1252,7 +1252,8 @@ func (x *OpenDigest) GetBytes() uint32 {
 	return 0
 }
 
-// History has the times of a user's messages from the last 24 hours. The most recently used series is last.
+// History holds the send times of a user's messages in the last 24 hours, for frequency caps. The most recently used series is
+// last.
 type History struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Series        []*Series              `protobuf:"bytes,1,rep,name=series,proto3" json:"series,omitempty"`
@@ -1532,9 +1533,9 @@ func (x *InboxEntry) GetCreatedAt() int64 {
 type Job struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    []byte                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// A hash of the request, to tell a repetition from another request with the same idempotency key.
+	// A hash of the request, which distinguishes a retry from a different request with the same idempotency key.
 	Fingerprint uint64 `protobuf:"fixed64,2,opt,name=fingerprint,proto3" json:"fingerprint,omitempty"`
-	// For a job with one user, it has only the template. Otherwise it has the start of the current run.
+	// For a single-user job, only the template and channels are kept. Otherwise, start is that of the current run.
 	Plan *Plan `protobuf:"bytes,3,opt,name=plan,proto3" json:"plan,omitempty"`
 	// Set if the job has a single notification, which was added with it.
 	User      string    `protobuf:"bytes,4,opt,name=user,proto3" json:"user,omitempty"`
@@ -1542,15 +1543,15 @@ type Job struct {
 	Cron      string    `protobuf:"bytes,6,opt,name=cron,proto3" json:"cron,omitempty"`
 	Author    string    `protobuf:"bytes,7,opt,name=author,proto3" json:"author,omitempty"`
 	CreatedAt int64     `protobuf:"varint,8,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
-	// The answer to the request.
+	// The estimates returned in the response, kept for retries.
 	EstimatedStart int64  `protobuf:"varint,9,opt,name=estimated_start,json=estimatedStart,proto3" json:"estimated_start,omitempty"`
 	EstimatedUsers uint32 `protobuf:"varint,10,opt,name=estimated_users,json=estimatedUsers,proto3" json:"estimated_users,omitempty"`
-	// When the job goes on, or 0 if it has ended.
+	// When the job is next processed, or 0 if it has ended.
 	Due int64 `protobuf:"varint,11,opt,name=due,proto3" json:"due,omitempty"`
-	// Counts the runs from 0, and the steps of all runs.
+	// The zero-based number of the current run, and the number of steps across all runs.
 	Run   uint64 `protobuf:"varint,12,opt,name=run,proto3" json:"run,omitempty"`
 	Steps uint64 `protobuf:"varint,13,opt,name=steps,proto3" json:"steps,omitempty"`
-	// Where the current run goes on. It is absent before the run has begun.
+	// Where the current run continues. Absent before the run has started.
 	Cursor    *Cursor `protobuf:"bytes,14,opt,name=cursor,proto3" json:"cursor,omitempty"`
 	Cancelled bool    `protobuf:"varint,15,opt,name=cancelled,proto3" json:"cancelled,omitempty"`
 	// 0 while the job has not ended.
@@ -1701,7 +1702,7 @@ func (x *Job) GetKeepUntil() int64 {
 	return 0
 }
 
-// Audience selects the recipients of a job: those in its pages, or else all users who match.
+// Audience selects a job's recipients: the users in its pages or, if it has no pages, all users who match.
 type Audience struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Pages    uint32                 `protobuf:"varint,1,opt,name=pages,proto3" json:"pages,omitempty"`
@@ -1818,7 +1819,7 @@ func (x *Criterion) GetValues() []string {
 type Cursor struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Page  uint32                 `protobuf:"varint,1,opt,name=page,proto3" json:"page,omitempty"`
-	// The run goes on in this slot, behind this user.
+	// The run continues in this slot, after this user.
 	Slot          uint32 `protobuf:"varint,2,opt,name=slot,proto3" json:"slot,omitempty"`
 	User          string `protobuf:"bytes,3,opt,name=user,proto3" json:"user,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1921,7 +1922,8 @@ func (x *Page) GetUsers() []string {
 	return nil
 }
 
-// Totals are a shard's part of the counts of a job, or of a template on one day. After a split, a part can be negative.
+// Totals holds one shard's partial counts for a job, or for a template on one day. After a split, a partial count can be
+// negative.
 type Totals struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Recipients    int64                  `protobuf:"zigzag64,1,opt,name=recipients,proto3" json:"recipients,omitempty"`
@@ -2107,7 +2109,7 @@ func (x *Tally) GetClicked() int64 {
 	return 0
 }
 
-// Marker says that a job was cancelled. Every shard has it.
+// Marker is the tombstone of a cancelled job. Every shard stores a copy.
 type Marker struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	KeepUntil     int64                  `protobuf:"varint,1,opt,name=keep_until,json=keepUntil,proto3" json:"keep_until,omitempty"`

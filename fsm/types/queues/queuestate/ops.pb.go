@@ -366,10 +366,10 @@ func (x *EnqueueResults) GetResults() []*Enqueued {
 
 type Enqueued struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// 0 if the task was refused.
+	// 0 if the task was rejected.
 	Id    uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	State State  `protobuf:"varint,2,opt,name=state,proto3,enum=holdfast.queuestate.v1.State" json:"state,omitempty"`
-	// The fsm.Code and the message of a refusal.
+	// The fsm.Code and the message of a rejection.
 	Code  uint32 `protobuf:"varint,3,opt,name=code,proto3" json:"code,omitempty"`
 	Error string `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
 	// The id is an earlier task's, which now has the new contents.
@@ -610,7 +610,7 @@ func (x *LeaseTasks) GetSqs() bool {
 	return false
 }
 
-// Leased has no payloads, because results are stored in the client's window.
+// Leased has no payloads, because results are stored in the client's idempotency window.
 type Leased struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Grants []*Grant               `protobuf:"bytes,1,rep,name=grants,proto3" json:"grants,omitempty"`
@@ -896,7 +896,7 @@ type Complete struct {
 	Token     *Token                 `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`
 	Result    []byte                 `protobuf:"bytes,2,opt,name=result,proto3" json:"result,omitempty"`
 	FollowUps []*NewTask             `protobuf:"bytes,3,rep,name=follow_ups,json=followUps,proto3" json:"follow_ups,omitempty"`
-	// A queue of a follow-up that the node knows to be far beyond its quota, or two of them.
+	// One or two follow-up queues that the node knows to be far above their quota.
 	FullQueue     string `protobuf:"bytes,4,opt,name=full_queue,json=fullQueue,proto3" json:"full_queue,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1347,7 +1347,7 @@ type TaskRef struct {
 	By    string `protobuf:"bytes,3,opt,name=by,proto3" json:"by,omitempty"`
 	// The queues of the caller; see package fsm/security/pattern.
 	Within []string `protobuf:"bytes,4,rep,name=within,proto3" json:"within,omitempty"`
-	// Ends a valid lease instead of being refused.
+	// Revokes a valid lease instead of rejecting the command.
 	Force         bool `protobuf:"varint,5,opt,name=force,proto3" json:"force,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -4,8 +4,8 @@
 // 	protoc        v3.21.12
 // source: holdfast/queuestate/v1/rows.proto
 
-// The messages that the state machine of task queues stores and answers. They are not a public API. Fields that end in
-// _at or _until are shard times in milliseconds, where 0 means none.
+// The messages that the state machine of task queues stores and returns. They are not a public API. Fields that end in _at or
+// _until are shard times in milliseconds, where 0 means none.
 
 package queuestate
 
@@ -482,7 +482,7 @@ type Task struct {
 	Requires        []*Pair `protobuf:"bytes,24,rep,name=requires,proto3" json:"requires,omitempty"`
 	Error           string  `protobuf:"bytes,25,opt,name=error,proto3" json:"error,omitempty"`
 	CancelRequested bool    `protobuf:"varint,26,opt,name=cancel_requested,json=cancelRequested,proto3" json:"cancel_requested,omitempty"`
-	// Orders dead tasks: finished_at × 65,536, plus what it takes to follow the previous one.
+	// Orders dead tasks: finished_at × 65,536, increased if necessary to sort after the previous dead task.
 	DeadPosition uint64  `protobuf:"varint,27,opt,name=dead_position,json=deadPosition,proto3" json:"dead_position,omitempty"`
 	Origin       *Origin `protobuf:"bytes,28,opt,name=origin,proto3" json:"origin,omitempty"`
 	// The task waits for dependencies.
@@ -1314,7 +1314,7 @@ func (x *Result) GetResult() []byte {
 	return nil
 }
 
-// Counters has the last numbers that a slot has given out. It is never deleted, so ids are never used twice.
+// Counters has the last numbers that a slot has issued. It is never deleted, so ids are never reused.
 type Counters struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Task          uint64                 `protobuf:"varint,1,opt,name=task,proto3" json:"task,omitempty"`
@@ -1504,7 +1504,7 @@ type Queue struct {
 	Totals *Events     `protobuf:"bytes,11,opt,name=totals,proto3" json:"totals,omitempty"`
 	// The latest periods in which something happened, oldest first.
 	Periods []*Period `protobuf:"bytes,12,rep,name=periods,proto3" json:"periods,omitempty"`
-	// Jobs that are not done. They take turns.
+	// Unfinished jobs, served round-robin.
 	Jobs []uint64 `protobuf:"varint,13,rep,packed,name=jobs,proto3" json:"jobs,omitempty"`
 	// The time of the queue's entry in the expiry index.
 	SweepAt           int64  `protobuf:"varint,14,opt,name=sweep_at,json=sweepAt,proto3" json:"sweep_at,omitempty"`
@@ -1514,7 +1514,7 @@ type Queue struct {
 	Restored bool `protobuf:"varint,17,opt,name=restored,proto3" json:"restored,omitempty"`
 	// The sum of Task.counted_bytes.
 	Bytes uint64 `protobuf:"varint,18,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	// The last number that was given out as a turn. It is 0 until a task with a fairness key is ready.
+	// The last turn (round-robin position) that was issued. It is 0 until a task with a fairness key is ready.
 	LastTurn uint64 `protobuf:"varint,19,opt,name=last_turn,json=lastTurn,proto3" json:"last_turn,omitempty"`
 	// Set while a changed max_running_per_key has yet to be applied to the leases from this one on.
 	RecheckFrom *LeasePosition `protobuf:"bytes,20,opt,name=recheck_from,json=recheckFrom,proto3" json:"recheck_from,omitempty"`
@@ -1767,7 +1767,7 @@ type Share struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Key    string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	Leases uint32                 `protobuf:"varint,2,opt,name=leases,proto3" json:"leases,omitempty"`
-	// The key has reached max_running_per_key, so it gets no turns.
+	// The key has reached max_running_per_key, so it is left out of the rotation.
 	Held bool `protobuf:"varint,3,opt,name=held,proto3" json:"held,omitempty"`
 	// The lanes in which it has ready tasks, sorted by type and number.
 	Lanes         []*ShareLane `protobuf:"bytes,4,rep,name=lanes,proto3" json:"lanes,omitempty"`
@@ -1838,7 +1838,7 @@ type ShareLane struct {
 	Type   string                 `protobuf:"bytes,1,opt,name=type,proto3" json:"type,omitempty"`
 	Number uint32                 `protobuf:"varint,2,opt,name=number,proto3" json:"number,omitempty"`
 	Ready  uint32                 `protobuf:"varint,3,opt,name=ready,proto3" json:"ready,omitempty"`
-	// One for each priority. Within a priority, the lowest turn is served first.
+	// The key's round-robin position for each priority. Within a priority, the lowest turn is served first.
 	Turns []uint64 `protobuf:"varint,4,rep,packed,name=turns,proto3" json:"turns,omitempty"`
 	// Priority and id of the first ready task.
 	Priority      uint32 `protobuf:"varint,5,opt,name=priority,proto3" json:"priority,omitempty"`
@@ -2258,7 +2258,7 @@ func (x *TaskType) GetLanes() []*Lane {
 	return nil
 }
 
-// Lane counts the tasks of a type that require the same labels.
+// Lane is the partition of a queue for the tasks of one type that require the same labels. It holds their counts.
 type Lane struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Number   uint32                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`

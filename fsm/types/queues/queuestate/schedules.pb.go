@@ -51,7 +51,7 @@ type Schedule struct {
 	// The times that got no task, and the latest of them.
 	Skipped     uint64 `protobuf:"varint,18,opt,name=skipped,proto3" json:"skipped,omitempty"`
 	LastSkipped int64  `protobuf:"varint,19,opt,name=last_skipped,json=lastSkipped,proto3" json:"last_skipped,omitempty"`
-	// Only in the command that puts it: refuse to replace a schedule of another queue.
+	// Only set in the put command: do not replace a schedule of another queue.
 	KeepQueue bool `protobuf:"varint,20,opt,name=keep_queue,json=keepQueue,proto3" json:"keep_queue,omitempty"`
 	// No earlier time has had a task. 0 if none has had one, or if that is unknown.
 	First         int64 `protobuf:"varint,21,opt,name=first,proto3" json:"first,omitempty"`
@@ -288,8 +288,8 @@ func (x *ScheduleRef) GetName() string {
 	return ""
 }
 
-// MoveSchedule sets the next time of a schedule. It is refused unless cron, zone and from, which the new times were
-// computed from, are still the schedule's.
+// MoveSchedule is a compare-and-set of a schedule's next run time. It is rejected unless cron, zone and from, from which the new
+// times were computed, still match the schedule.
 type MoveSchedule struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Schedule *ScheduleRef           `protobuf:"bytes,1,opt,name=schedule,proto3" json:"schedule,omitempty"`

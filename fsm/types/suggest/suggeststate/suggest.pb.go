@@ -4,7 +4,7 @@
 // 	protoc        v3.21.12
 // source: holdfast/suggeststate/v1/suggest.proto
 
-// The rows, commands and queries of autocomplete. They are not a part of the API. Times are milliseconds since 1970.
+// The rows, commands and queries of the autocomplete state machine. They are not part of the API. Times are Unix milliseconds.
 
 package suggeststate
 
@@ -23,10 +23,10 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Sum is a sum of searches, in which later ones weigh more.
+// Sum is an exponentially decaying count of searches.
 type Sum struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A search at the beginning of the era has 4,096.
+	// A search at the start of the era is worth 4,096 units.
 	Units uint64 `protobuf:"varint,1,opt,name=units,proto3" json:"units,omitempty"`
 	// The number of half-lives since 1970.
 	Era           int64 `protobuf:"varint,2,opt,name=era,proto3" json:"era,omitempty"`
@@ -78,7 +78,7 @@ func (x *Sum) GetEra() int64 {
 	return 0
 }
 
-// Phrase is what nodes know of a phrase. The state machine only compares its texts.
+// Phrase is the form of a phrase that nodes load into memory. The state machine only compares its texts.
 type Phrase struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Normal string                 `protobuf:"bytes,1,opt,name=normal,proto3" json:"normal,omitempty"`
@@ -217,7 +217,7 @@ type Counts struct {
 	Shown     uint64                 `protobuf:"varint,2,opt,name=shown,proto3" json:"shown,omitempty"`
 	Clicked   uint64                 `protobuf:"varint,3,opt,name=clicked,proto3" json:"clicked,omitempty"`
 	Converted uint64                 `protobuf:"varint,4,opt,name=converted,proto3" json:"converted,omitempty"`
-	// Clicks by place. Places after the last click are left out.
+	// Clicks by position. Trailing positions without clicks are omitted.
 	Positions     []uint64 `protobuf:"varint,5,rep,packed,name=positions,proto3" json:"positions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -291,11 +291,12 @@ func (x *Counts) GetPositions() []uint64 {
 // Entry is the row of a phrase.
 type Entry struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What the last page has said, so that a node that loads gets the same. It is absent for a phrase that is being learned.
+	// The phrase as it was last published in a page, so that a node that loads the index matches one that followed the pages. Absent
+	// for a phrase that is being learned.
 	Published *Phrase `protobuf:"bytes,1,opt,name=published,proto3" json:"published,omitempty"`
 	// The memory that a node needs for it, in bytes.
 	Cost uint32 `protobuf:"varint,2,opt,name=cost,proto3" json:"cost,omitempty"`
-	// Its imported weight in units, and that as searches at the time of the import.
+	// The imported weight in units, and the same weight as a sum at the time of the import.
 	Weight   uint64  `protobuf:"varint,3,opt,name=weight,proto3" json:"weight,omitempty"`
 	Imported *Sum    `protobuf:"bytes,4,opt,name=imported,proto3" json:"imported,omitempty"`
 	Slow     *Sum    `protobuf:"bytes,5,opt,name=slow,proto3" json:"slow,omitempty"`
@@ -464,9 +465,9 @@ type Partition struct {
 	// The pages below trim_below are deleted at trim_at, which is 0 if there are none.
 	TrimBelow uint64 `protobuf:"varint,4,opt,name=trim_below,json=trimBelow,proto3" json:"trim_below,omitempty"`
 	TrimAt    int64  `protobuf:"varint,5,opt,name=trim_at,json=trimAt,proto3" json:"trim_at,omitempty"`
-	// It grows when phrases change without a page.
+	// Incremented when phrases change without a page being written.
 	Epoch uint64 `protobuf:"varint,6,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	// Set once the index is deleted: until when this row refuses late commands.
+	// Set once the index is deleted. The row is kept until this time in order to reject late commands.
 	DroppedUntil int64 `protobuf:"varint,7,opt,name=dropped_until,json=droppedUntil,proto3" json:"dropped_until,omitempty"`
 	// The sum of User.counted_bytes.
 	UserBytes     int64 `protobuf:"varint,8,opt,name=user_bytes,json=userBytes,proto3" json:"user_bytes,omitempty"`
@@ -569,7 +570,7 @@ type Stats struct {
 	Top        []*Top           `protobuf:"bytes,2,rep,name=top,proto3" json:"top,omitempty"`
 	Experiment uint32           `protobuf:"varint,3,opt,name=experiment,proto3" json:"experiment,omitempty"`
 	Profiles   []*ProfileCounts `protobuf:"bytes,4,rep,name=profiles,proto3" json:"profiles,omitempty"`
-	// A byte for each group of users with tickets: how many phrases they have begun to teach on the last day.
+	// One byte per group of ticket users: the number of new candidate phrases that the group introduced on the latest day.
 	Begun         []byte `protobuf:"bytes,5,opt,name=begun,proto3" json:"begun,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -820,7 +821,7 @@ type User struct {
 	Categories []string               `protobuf:"bytes,1,rep,name=categories,proto3" json:"categories,omitempty"`
 	// Newest first.
 	Recent []*Search `protobuf:"bytes,2,rep,name=recent,proto3" json:"recent,omitempty"`
-	// What is counted of the user in an experiment.
+	// The experiment in which the user was last counted.
 	Experiment uint32 `protobuf:"varint,3,opt,name=experiment,proto3" json:"experiment,omitempty"`
 	Clicked    bool   `protobuf:"varint,4,opt,name=clicked,proto3" json:"clicked,omitempty"`
 	Converted  bool   `protobuf:"varint,5,opt,name=converted,proto3" json:"converted,omitempty"`
@@ -963,7 +964,7 @@ func (x *Search) GetText() string {
 	return ""
 }
 
-// Receipt is the row of a report that may be repeated.
+// Receipt is the idempotency record of a report.
 type Receipt struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Until         int64                  `protobuf:"varint,1,opt,name=until,proto3" json:"until,omitempty"`
@@ -1238,7 +1239,7 @@ func (x *Import) GetCost() uint32 {
 
 type Stored struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The cost that the partition would have had, or 0 if the phrases are stored.
+	// If the command was rejected, the cost that the partition would have reached. 0 if the phrases were stored.
 	RefusedCost   int64 `protobuf:"varint,1,opt,name=refused_cost,json=refusedCost,proto3" json:"refused_cost,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1390,7 +1391,7 @@ func (x *Count) GetReports() []*Report {
 // Report has some events of one request.
 type Report struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Empty unless the request may be repeated.
+	// Empty unless the request has an idempotency key.
 	Id         []byte   `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	Tallies    []*Tally `protobuf:"bytes,2,rep,name=tallies,proto3" json:"tallies,omitempty"`
 	Visits     []*Visit `protobuf:"bytes,3,rep,name=visits,proto3" json:"visits,omitempty"`
@@ -1488,7 +1489,7 @@ type Tally struct {
 	Normal string                 `protobuf:"bytes,1,opt,name=normal,proto3" json:"normal,omitempty"`
 	Hash   []byte                 `protobuf:"bytes,2,opt,name=hash,proto3" json:"hash,omitempty"`
 	Counts *Counts                `protobuf:"bytes,3,opt,name=counts,proto3" json:"counts,omitempty"`
-	// These are for learning the phrase. It is never learned without voters.
+	// The following fields are for learning the phrase. A phrase without voters is never learned.
 	Text          string   `protobuf:"bytes,4,opt,name=text,proto3" json:"text,omitempty"`
 	Cost          uint32   `protobuf:"varint,5,opt,name=cost,proto3" json:"cost,omitempty"`
 	Voters        []uint64 `protobuf:"fixed64,6,rep,packed,name=voters,proto3" json:"voters,omitempty"`
@@ -1706,7 +1707,7 @@ func (x *PutUser) GetCategories() []string {
 	return nil
 }
 
-// Position says how far a partition has come.
+// Position is the current state of a partition and its page log.
 type Position struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Absent if nothing was stored yet.
@@ -1781,7 +1782,7 @@ func (x *Position) GetEra() uint64 {
 type List struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Partition []byte                 `protobuf:"bytes,1,opt,name=partition,proto3" json:"partition,omitempty"`
-	// The normal form of the last phrase of the previous answer.
+	// The normal form of the last phrase in the previous response.
 	After         string `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

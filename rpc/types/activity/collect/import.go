@@ -108,7 +108,7 @@ func readAccessLine(p *project.Project, a *segment.Arrival, line string) (_ *eve
 		return e, "it is not in the Combined Log Format"
 	}
 
-	e.DeviceTime = min(max(l.Time.UnixMilli(), 0), serve.LastMoment)
+	e.DeviceTime = min(max(l.Time.UnixMilli(), 0), serve.MaxTimestampMillis)
 	e.Time, e.AnonymousID, e.Path = min(e.DeviceTime, a.Received), shortHash(p, l.Address+"\x00"+l.UserAgent), segment.PathOf(l.Path)
 	address, _ := forwarded.Parse(l.Address) // a host name has no country
 	segment.Describe(e, a.Visitors, address, l.UserAgent)

@@ -101,13 +101,13 @@ var timeLayouts = [...]string{
 // parseTime returns milliseconds since 1970, within the years 1970 to 9999.
 func parseTime(value gjson.Result) (ms int64, ok bool) {
 	// Smaller numbers would be before 1973 in milliseconds, and are probably seconds.
-	if value.Type == gjson.Number && value.Num >= 1e11 && value.Num <= serve.LastMoment {
+	if value.Type == gjson.Number && value.Num >= 1e11 && value.Num <= serve.MaxTimestampMillis {
 		return int64(value.Num), true
 	}
 
 	for i := 0; value.Str != "" && i < len(timeLayouts); i++ {
 		if t, err := time.Parse(timeLayouts[i], value.Str); err == nil {
-			return min(max(t.UnixMilli(), 0), serve.LastMoment), true
+			return min(max(t.UnixMilli(), 0), serve.MaxTimestampMillis), true
 		}
 	}
 	return 0, false

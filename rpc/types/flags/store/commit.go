@@ -99,7 +99,7 @@ func execute[R any](ctx context.Context, s *Store, w write, respond func(*fsm.Vi
 	}
 
 	a := &attempts{Store: s, write: w}
-	if caller.Named {
+	if caller.Idempotent {
 		a.requestID = fmt.Sprintf("%x/%s", caller.ID, w.name.Kind)
 	}
 
@@ -153,7 +153,7 @@ func (s *Store) callerOf(ctx context.Context, request proto.Message) (serve.Call
 
 	caller, err := serve.CallerOf(ctx, s.node, request)
 	if k := serve.KindOf(err); k.Retryable || k == serve.OutcomeUnknown {
-		return serve.Caller{ID: xxh3.HashString128(serve.IdempotencyKey(ctx)).Lo, Named: true}, nil
+		return serve.Caller{ID: xxh3.HashString128(serve.IdempotencyKey(ctx)).Lo, Idempotent: true}, nil
 	}
 	return caller, err
 }

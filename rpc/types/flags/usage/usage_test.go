@@ -88,7 +88,7 @@ func TestUsageIsByVariantAndDay(t *testing.T) {
 }
 
 func TestANodeReportsItsEvaluationsOnce(t *testing.T) {
-	for _, fault := range []servetest.Fault{servetest.None, servetest.Refused, servetest.Answered} {
+	for _, fault := range []servetest.Fault{servetest.None, servetest.Rejected, servetest.ResponseLost} {
 		run(t, func(c cluster) {
 			c.put("f", "")
 			c.Of("p/default").Fault = fault

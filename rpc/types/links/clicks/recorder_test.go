@@ -101,7 +101,7 @@ func TestOnlyRejectedClicksAreSentAgain(t *testing.T) {
 	for fault, want := range map[servetest.Fault]struct {
 		clicks  uint32
 		dropped float64
-	}{servetest.Refused: {1, 0}, servetest.Lost: {0, 1}, servetest.Answered: {1, 1}} {
+	}{servetest.Rejected: {1, 0}, servetest.Lost: {0, 1}, servetest.ResponseLost: {1, 1}} {
 		withRecorder(t, func(f fixture) {
 			c := f.link("a")
 			f.cluster.Of("a").Fault = fault

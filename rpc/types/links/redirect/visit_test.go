@@ -208,7 +208,7 @@ func TestLimitCountsEarlierClicksAndThoseWithLostResponses(t *testing.T) {
 		s.create("docs")
 		s.warm("docs")
 		s.api("PATCH", "links/docs", `{"max_clicks": 4}`, 200)
-		s.Of("docs").Fault = servetest.Answered
+		s.Of("docs").Fault = servetest.ResponseLost
 		s.expect("GET /docs", 503, "")
 		s.expect("GET /docs", 302, shop)
 		s.expectClicks("docs", 4)

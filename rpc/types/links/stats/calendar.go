@@ -20,7 +20,7 @@ type calendar struct {
 }
 
 func calendarOf(req *pb.StatsRequest) (c calendar, err error) {
-	c = calendar{from: timeOf(0), to: time.UnixMilli(serve.LastMoment + 1), allTime: req.From+req.To == "", interval: cmp.Or(req.Interval, "day")}
+	c = calendar{from: timeOf(0), to: time.UnixMilli(serve.MaxTimestampMillis + 1), allTime: req.From+req.To == "", interval: cmp.Or(req.Interval, "day")}
 	if !slices.Contains([]string{"hour", "day", "month"}, c.interval) {
 		return c, serve.Invalidf("interval %.64q: use hour, day or month", req.Interval)
 	}

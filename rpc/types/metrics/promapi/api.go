@@ -146,7 +146,7 @@ func (c *call) time(name string, absent time.Time) time.Time {
 	}
 
 	seconds, err := strconv.ParseFloat(text, 64)
-	if err == nil && math.Abs(seconds) < serve.LastMoment/1000 {
+	if err == nil && math.Abs(seconds) < serve.MaxTimestampMillis/1000 {
 		return time.UnixMilli(int64(math.Round(seconds * 1000)))
 	}
 
@@ -163,12 +163,12 @@ func (c *call) bound(name string, absent int64) int64 {
 	given := append(c.unread[name], "")[0]
 	seconds, _ := strconv.ParseFloat(given, 64) // other texts are checked below
 	switch isFar := len(given) > 24; {
-	case isFar && strings.HasPrefix(given, "-"+farthest), seconds <= -serve.LastMoment/1000:
+	case isFar && strings.HasPrefix(given, "-"+farthest), seconds <= -serve.MaxTimestampMillis/1000:
 		c.all(name)
 		return -1
-	case isFar && strings.HasPrefix(given, farthest), seconds >= serve.LastMoment/1000:
+	case isFar && strings.HasPrefix(given, farthest), seconds >= serve.MaxTimestampMillis/1000:
 		c.all(name)
-		return serve.LastMoment
+		return serve.MaxTimestampMillis
 	}
 	return c.time(name, time.UnixMilli(absent)).UnixMilli()
 }

@@ -25,7 +25,7 @@ type search struct {
 }
 
 func searchOf(c *call) search {
-	s := search{c.all("match[]"), c.bound("start", 0), c.bound("end", serve.LastMoment), c.limit("limit")}
+	s := search{c.all("match[]"), c.bound("start", 0), c.bound("end", serve.MaxTimestampMillis), c.limit("limit")}
 	size := 0
 	for _, selector := range s.selectors {
 		size += len(selector)

@@ -103,8 +103,8 @@ func (s *Source) list(ctx context.Context, name string, from, to int64) (*state.
 
 // selectIn returns nil if a metric has neither series nor notes for a selector.
 func (s *Source) selectIn(ctx context.Context, name string, hints *storage.SelectHints, matchers []*labels.Matcher) (*selection, error) {
-	from := min(max(hints.Start, 0), serve.LastMoment)
-	to := min(max(hints.End, -1), serve.LastMoment)
+	from := min(max(hints.Start, 0), serve.MaxTimestampMillis)
+	to := min(max(hints.End, -1), serve.MaxTimestampMillis)
 
 	req, listed, err := s.list(ctx, name, from, to)
 	if listed == nil {

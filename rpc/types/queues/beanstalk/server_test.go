@@ -99,9 +99,9 @@ func TestCloseDoesNotWaitForClientsOrShardsThatHang(t *testing.T) {
 func TestRepliesSayWhetherAFailedCommandMayHaveHadAnEffect(t *testing.T) {
 	run(t, func(_ *testing.T, w *world) {
 		c := w.dial()
-		w.cluster.Of(defaultTube).FailNext(servetest.Refused)
+		w.cluster.Of(defaultTube).FailNext(servetest.Rejected)
 		c.do("put 1 0 1 1\r\nx", "OUT_OF_MEMORY")
-		w.cluster.Of(defaultTube).FailNext(servetest.Answered)
+		w.cluster.Of(defaultTube).FailNext(servetest.ResponseLost)
 		c.do("put 1 0 1 1\r\nx", "INTERNAL_ERROR")
 		c.has("stats-tube default", "total-jobs: 1")
 	})

@@ -53,7 +53,7 @@ func New(env serve.Env, indexes *index.Set, memory int64) *Set {
 	s.loads = prometheus.NewCounter(prometheus.CounterOpts{Name: "holdfast_suggest_loads_total", Help: "Indexes that this node has loaded as a whole."})
 
 	env.Node.HandleGather(topic, func(name []byte) ([]byte, error) {
-		if e := s.find(string(name)); e != nil && !inject.On(inject.DeafCopy) {
+		if e := s.find(string(name)); e != nil && !inject.On(inject.IgnoreAnnouncement) {
 			e.invalidate()
 		}
 		return []byte{1}, nil

@@ -27,7 +27,7 @@ func TestCreateListPruneAndVerify(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	shell.CheckExit(t, cli.ExitRefused, map[string]string{
+	shell.CheckExit(t, cli.ExitRejected, map[string]string{
 		"backup verify " + dir:           "is missing",
 		"backup verify --id ../x " + dir: "no backup found",
 		"backup verify " + t.TempDir():   "no backup found",
@@ -52,7 +52,7 @@ func TestAnEncryptedBackupNeedsItsKeys(t *testing.T) {
 
 	shell.Must(t, "backup", "create", dir, "--keys", file)
 	shell.Must(t, "backup", "verify", dir, "--keys-command", "cat "+file)
-	shell.CheckExit(t, cli.ExitRefused, map[string]string{"backup verify " + dir: "it is encrypted", "backup create " + dir: "has encrypted backups"})
+	shell.CheckExit(t, cli.ExitRejected, map[string]string{"backup verify " + dir: "it is encrypted", "backup create " + dir: "has encrypted backups"})
 }
 
 func TestABackupIsAudited(t *testing.T) {

@@ -33,7 +33,7 @@ func TestOldTokensAreValidAfterARestore(t *testing.T) {
 	}
 
 	target.CheckFormats(t, "backup restore --type keys "+dir, "backup status", "backup resume")
-	target.CheckExit(t, cli.ExitRefused, map[string]string{"backup restore " + dir: "already has data of", "backup abort": "nothing to undo"})
+	target.CheckExit(t, cli.ExitRejected, map[string]string{"backup restore " + dir: "already has data of", "backup abort": "nothing to undo"})
 	target.CheckExit(t, cli.ExitUsage, map[string]string{"backup restore --type cats " + dir: "no data type"})
 }
 

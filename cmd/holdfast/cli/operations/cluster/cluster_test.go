@@ -26,19 +26,19 @@ func TestCommandsThatMoveReplicas(t *testing.T) {
 		{"cluster drain n4 --dry-run", cli.ExitDone, "n4 is draining"},
 		{"cluster drain n4", cli.ExitDone, "n4 is empty"},
 		{"cluster status", cli.ExitDone, "draining"},
-		{"cluster replicas 4", cli.ExitRefused, "add nodes first"},
-		{"cluster drain n3", cli.ExitRefused, "no other node can take"},
+		{"cluster replicas 4", cli.ExitRejected, "add nodes first"},
+		{"cluster drain n3", cli.ExitRejected, "no other node can take"},
 		{"cluster undrain n4", cli.ExitDone, "n4 takes replicas"},
 		{"cluster repair-after off", cli.ExitDone, "not replaced"},
 		{"cluster repair-after 10m", cli.ExitDone, "replaced after 10m\n"},
 		{"cluster remove n4", cli.ExitDone, "n4 is removed"},
-		{"cluster remove n4", cli.ExitRefused, "it was removed"},
+		{"cluster remove n4", cli.ExitRejected, "it was removed"},
 		{"cluster events", cli.ExitDone, "node removed"},
 		{"cluster replicas 1", cli.ExitDone, "replicas of each shard: 1"},
 		{"cluster replicas 3", cli.ExitDone, "replicas of each shard: 3"},
 		{"stop", cli.ExitDone, ""},
-		{"cluster status", cli.ExitRefused, "n3 does not respond"},
-		{"cluster remove n3", cli.ExitRefused, "--force"},
+		{"cluster status", cli.ExitRejected, "n3 does not respond"},
+		{"cluster remove n3", cli.ExitRejected, "--force"},
 		{"start", cli.ExitDone, ""},
 		{"cluster health --wait 60s", cli.ExitDone, "healthy"},
 	} {
@@ -76,8 +76,8 @@ func TestInterruptedCommandSaysWhatTheClusterDoesNext(t *testing.T) {
 	defer time.AfterFunc(2*time.Second, cancel).Stop()
 
 	_, errs, code := on(ctx, c, "cluster replicas 1")
-	if code != cli.ExitRefused || !strings.Contains(errs, "interrupted: ") {
-		t.Errorf("exit code %d, want %d and a message about the interruption\n%s", code, cli.ExitRefused, errs)
+	if code != cli.ExitRejected || !strings.Contains(errs, "interrupted: ") {
+		t.Errorf("exit code %d, want %d and a message about the interruption\n%s", code, cli.ExitRejected, errs)
 	}
 }
 
@@ -88,7 +88,7 @@ func TestClusterExitCodes(t *testing.T) {
 		"cluster rebalance": "",
 	})
 
-	shell.CheckExit(t, cli.ExitRefused, map[string]string{
+	shell.CheckExit(t, cli.ExitRejected, map[string]string{
 		"cluster transfer 99 n1":  "no shard 99",
 		"cluster transfer 1 nope": "no node",
 		"cluster drain n1":        "no other node can take",

@@ -19,7 +19,7 @@ func TestCommandsThatInspectNodes(t *testing.T) {
 		says string
 	}{
 		{"cluster profile n1 heap " + file, cli.ExitDone, "wrote"},
-		{"cluster profile n9 heap " + file, cli.ExitRefused, "no node"},
+		{"cluster profile n9 heap " + file, cli.ExitRejected, "no node"},
 		{"cluster profile n1 disk " + file, cli.ExitUsage, "unknown kind"},
 		{"cluster diagnostics -o json", cli.ExitDone, "go1."},
 		{"cluster metric nothing", cli.ExitDone, "no values"},

@@ -64,7 +64,7 @@ func (o *operation) empty(ctx context.Context, node string) error {
 		return replicasOn(r, n.NodeId, false)
 	})
 	if err == nil && undrained {
-		return &cli.ExitError{Code: cli.ExitRefused, Err: fmt.Errorf("%s is no longer draining: another user ran holdfast cluster undrain", node)}
+		return &cli.ExitError{Code: cli.ExitRejected, Err: fmt.Errorf("%s is no longer draining: another user ran holdfast cluster undrain", node)}
 	}
 
 	return err
@@ -125,7 +125,7 @@ func (o *operation) remove(ctx context.Context, node string, force, dryRun bool)
 
 	if n != nil && !force && replicasOn(status, n.NodeId, false) > 0 {
 		if n.State == "down" {
-			return &cli.ExitError{Code: cli.ExitRefused, Err: fmt.Errorf("%[1]s is down and still has replicas: start it again or, if the machine is lost, run holdfast cluster remove %[1]s --force", node)}
+			return &cli.ExitError{Code: cli.ExitRejected, Err: fmt.Errorf("%[1]s is down and still has replicas: start it again or, if the machine is lost, run holdfast cluster remove %[1]s --force", node)}
 		}
 
 		drained, err = call(ctx, o.cluster.Drain, &pb.DrainRequest{Node: node, DryRun: dryRun})

@@ -45,7 +45,7 @@ func operate(c *cli.CLI, cmd *cobra.Command, do func(context.Context, *operation
 	o := &operation{CLI: c, cluster: pb.NewClusterClient(cl.Conn()), interruptedHint: "run holdfast cluster status to see what has changed"}
 	err = cli.WithExitCode(errors.Join(do(ctx, o), cl.Close()))
 	if err != nil && ctx.Err() != nil {
-		return &cli.ExitError{Code: cli.ExitRefused, Err: fmt.Errorf("interrupted: %s", o.interruptedHint)}
+		return &cli.ExitError{Code: cli.ExitRejected, Err: fmt.Errorf("interrupted: %s", o.interruptedHint)}
 	}
 	return err
 }
@@ -104,7 +104,7 @@ func stuck(what string, h *pb.ClusterHealth) error {
 	for _, line := range h.Advice {
 		err = fmt.Errorf("%w\n%s", err, line)
 	}
-	return &cli.ExitError{Code: cli.ExitRefused, Err: err}
+	return &cli.ExitError{Code: cli.ExitRejected, Err: err}
 }
 
 // planLeft returns the number of steps that are planned or under way. A joining node counts as one, because the plan does

@@ -22,7 +22,7 @@ func TestCommandsThatSplitShards(t *testing.T) {
 		{"cluster events", cli.ExitDone, "shard 6 serves slots 12288 to 16383"},
 		{"cluster split 0", cli.ExitUsage, "the catalog"},
 		{"cluster split one", cli.ExitUsage, "not a number"},
-		{"cluster split 7", cli.ExitRefused, "no shard 7"},
+		{"cluster split 7", cli.ExitRejected, "no shard 7"},
 		{"cluster auto-split", cli.ExitDone, "at 4GiB\nsplits by load: when busy for 10m"},
 		{"cluster auto-split off", cli.ExitDone, "size: off"},
 		{"cluster auto-split --size 1GiB", cli.ExitDone, "at 1GiB\nsplits by load: off"},

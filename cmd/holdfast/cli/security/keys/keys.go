@@ -32,18 +32,18 @@ func New(c *cli.CLI) *cobra.Command {
 				"pause":        pauseHelp,
 				"free_records": freeHelp,
 			},
-			Table: revokedTable, Refused: func(m proto.Message) bool { return m.(*pb.Key).Effects.GetIncomplete() },
+			Table: revokedTable, Rejected: func(m proto.Message) bool { return m.(*pb.Key).Effects.GetIncomplete() },
 		},
 		cli.Verb{
 			Use: "effects NAME", Short: "List the resources that a key created: schedules, webhooks, logout receivers and other keys",
 			Example: "  holdfast key effects shop", Method: service + "ListEffects", Args: []string{"name"},
-			Flags: map[string]string{"certificate": "NAME is the common name of client certificates"}, Table: effectsTable, Refused: incomplete,
+			Flags: map[string]string{"certificate": "NAME is the common name of client certificates"}, Table: effectsTable, Rejected: incomplete,
 		},
 		cli.Verb{
 			Use: "stop-effects NAME", Short: "Pause the resources that a key created, or free its idempotency records, even after revocation",
 			Example: "  holdfast key stop-effects shop --pause --free-records", Method: service + "StopEffects", Args: []string{"name"},
 			Flags: map[string]string{"certificate": "NAME is the common name of client certificates", "pause": pauseHelp, "free_records": freeHelp},
-			Table: effectsTable, Refused: incomplete,
+			Table: effectsTable, Rejected: incomplete,
 		},
 		cli.Verb{
 			Use: "rotate-signing", Short: "Replace the keys that sign tickets, share links and the links in notifications",

@@ -141,7 +141,7 @@ func (i *importer) report() error {
 	if err := i.c.PrintValue(map[string]int{"stored": i.stored, "rejected": i.rejected}, t); err != nil || i.rejected == 0 {
 		return err
 	}
-	return &cli.ExitError{Code: cli.ExitRefused, Err: fmt.Errorf("%d lines were rejected, and the others are stored", i.rejected)}
+	return &cli.ExitError{Code: cli.ExitRejected, Err: fmt.Errorf("%d lines were rejected, and the others are stored", i.rejected)}
 }
 
 func newExport(c *cli.CLI) *cobra.Command {

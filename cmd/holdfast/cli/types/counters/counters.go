@@ -23,7 +23,7 @@ func New(c *cli.CLI) *cobra.Command {
 		cli.Verb{
 			Use: "add KEY", Short: "Add to a counter; the exit code is 1 if the sum is out of bounds",
 			Example: "  holdfast counter add visits\n  holdfast counter add stock/lamp --delta -1 --min 0\n  holdfast counter add attempts/alice --ttl 15m --max 5",
-			Method:  service + "Add", Args: key, Columns: change, Refused: notApplied,
+			Method:  service + "Add", Args: key, Columns: change, Rejected: notApplied,
 			Flags: help{
 				"delta": "the amount, which may be negative (default 1)", "ttl in seconds": "if this creates the counter: when it expires, such as 15m",
 				"min": "add only if the sum is at least this", "max": "add only if the sum is at most this",
@@ -36,7 +36,7 @@ func New(c *cli.CLI) *cobra.Command {
 		cli.Verb{
 			Use: "set KEY VALUE", Short: "Replace a counter; the exit code is 1 if --if-value does not match",
 			Example: "  holdfast counter set stock/lamp 1000\n  holdfast counter set stock/lamp 50 --if-value 0\n  holdfast counter set -- balance -20",
-			Method:  service + "Set", Args: []string{"key", "value"}, Columns: change, Refused: notApplied,
+			Method:  service + "Set", Args: []string{"key", "value"}, Columns: change, Rejected: notApplied,
 			Flags: help{"ttl in seconds": "when the counter expires, such as 24h (default never)", "if_value": "set only if the counter has this value"},
 		},
 		cli.Verb{

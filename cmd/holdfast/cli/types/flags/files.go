@@ -95,7 +95,7 @@ func (s *scope) export() *cobra.Command {
 				return err
 			}
 			if resp.Revision == 0 { // an empty file would let apply --prune delete everything
-				return &cli.ExitError{Code: cli.ExitRefused, Err: fmt.Errorf("there is no flag set %s/%s: see holdfast flag sets", s.project, s.env)}
+				return &cli.ExitError{Code: cli.ExitRejected, Err: fmt.Errorf("there is no flag set %s/%s: see holdfast flag sets", s.project, s.env)}
 			}
 
 			for _, flag := range resp.LeftOut {

@@ -20,7 +20,7 @@ func TestCheckDeniesUntilReset(t *testing.T) {
 	}
 
 	out, errs, code := shell.Run(t, "limit", "check", "ann")
-	if code != cli.ExitRefused || !strings.Contains(strings.ToLower(out), "denied") || errs != "" {
+	if code != cli.ExitRejected || !strings.Contains(strings.ToLower(out), "denied") || errs != "" {
 		t.Errorf("beyond the limit: exit code %d, %q, %q", code, out, errs)
 	}
 
@@ -39,7 +39,7 @@ func TestRecordChargesBeyondTheLimit(t *testing.T) {
 		t.Errorf("got %s, want 25 used", out)
 	}
 
-	if out, _, code := shell.Run(t, "limit", "check", "rec"); code != cli.ExitRefused {
+	if out, _, code := shell.Run(t, "limit", "check", "rec"); code != cli.ExitRejected {
 		t.Errorf("check beyond the limit: exit code %d, %s", code, out)
 	}
 
@@ -62,7 +62,7 @@ func TestABlockedClientIsDenied(t *testing.T) {
 
 	for _, verb := range []string{"check", "status"} {
 		out, _, code := shell.Run(t, "limit", verb, "mallory")
-		if !strings.Contains(out, "blocked") || (verb == "check" && (code != cli.ExitRefused || !strings.Contains(out, "never"))) {
+		if !strings.Contains(out, "blocked") || (verb == "check" && (code != cli.ExitRejected || !strings.Contains(out, "never"))) {
 			t.Errorf("limit %s: exit code %d\n%s", verb, code, out)
 		}
 	}
@@ -76,7 +76,7 @@ func TestABlockedClientIsDenied(t *testing.T) {
 }
 
 func TestLimitExitCodes(t *testing.T) {
-	shell.CheckExit(t, cli.ExitRefused, map[string]string{
+	shell.CheckExit(t, cli.ExitRejected, map[string]string{
 		"limit check ann --policy nope":       "nope",
 		"policy get nope":                     "nope",
 		"limit replay limit_test.go --rate 1": "Combined Log Format",
@@ -155,7 +155,7 @@ func TestPolicyImport(t *testing.T) {
 	if out := shell.Must(t, "policy", "history", "@domains"); strings.Index(out, "delete") > strings.Index(out, "import") || !strings.Contains(out, "edge") {
 		t.Errorf("history of domains:\n%s", out)
 	}
-	if _, errs, code := shell.Run(t, "policy", "delete-domain", "edge"); code != cli.ExitRefused || !strings.Contains(errs, "no domain") {
+	if _, errs, code := shell.Run(t, "policy", "delete-domain", "edge"); code != cli.ExitRejected || !strings.Contains(errs, "no domain") {
 		t.Errorf("deleted twice: exit code %d, %s", code, errs)
 	}
 }

@@ -30,7 +30,7 @@ func TestLinks(t *testing.T) {
 	}
 
 	shell.CheckFormats(t, "link create https://example.com", "link get home", "link list", "link qr home", "link erase nobody", "link domain list")
-	shell.CheckExit(t, cli.ExitRefused, map[string]string{
+	shell.CheckExit(t, cli.ExitRejected, map[string]string{
 		"link create https://example.com --alias home": "taken",
 		"link get nowhere": "nowhere",
 	})
@@ -46,7 +46,7 @@ func TestLinks(t *testing.T) {
 	})
 
 	shell.Must(t, "link", "delete", "home")
-	shell.CheckExit(t, cli.ExitRefused, map[string]string{"link get home": "home"})
+	shell.CheckExit(t, cli.ExitRejected, map[string]string{"link get home": "home"})
 }
 
 // prints runs a command line that must succeed and print all the given texts.
@@ -107,7 +107,7 @@ func TestAnImportReportsBadLinesAndCanBeRepeated(t *testing.T) {
 	for _, want := range []string{"2 imported, 0 already there, 3 failed\n", "1 imported, 1 already there, 3 failed\n"} {
 		out, errs, code := shell.Run(t, "link", "import", file, "--user", "twice")
 		for _, says := range []string{`line 3, code "2": long_url leads back`, `line 4, code "1": the code is taken`, "line 5: a link"} {
-			if out != want || code != cli.ExitRefused || !strings.Contains(errs, says) {
+			if out != want || code != cli.ExitRejected || !strings.Contains(errs, says) {
 				t.Errorf("got exit code %d and\n%s%swant 1 and\n%s%s", code, out, errs, want, says)
 			}
 		}

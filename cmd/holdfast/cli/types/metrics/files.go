@@ -90,7 +90,7 @@ func (c *commands) push(ctx context.Context, api *metrics.Metrics, r *bufio.Read
 	progress.Done()
 	err := c.Print(&pb.PushedMetrics{Samples: uint32(stored)}, &cli.Table{Header: []string{"samples"}, Rows: [][]string{{fmt.Sprint(stored)}}})
 	if err == nil && isRejected {
-		return &cli.ExitError{Code: cli.ExitRefused, Err: fmt.Errorf("some lines were rejected, and %d samples are stored", stored)}
+		return &cli.ExitError{Code: cli.ExitRejected, Err: fmt.Errorf("some lines were rejected, and %d samples are stored", stored)}
 	}
 	return err
 }
@@ -127,7 +127,7 @@ func (c *commands) newExport() *cobra.Command {
 	return cmd
 }
 
-func (c *commands) export(parts iter.Seq2[*metrics.Answer, error]) error {
+func (c *commands) export(parts iter.Seq2[*metrics.Result, error]) error {
 	out := bufio.NewWriter(c.Stdout)
 	printed := make(map[string]bool)
 	progress := c.Progress("exporting samples", 0)

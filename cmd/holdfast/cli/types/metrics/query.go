@@ -74,7 +74,7 @@ func (c *commands) newQuery() *cobra.Command {
 }
 
 // warn prints the notes of a result that are not in printed yet.
-func (c *commands) warn(result *metrics.Answer, printed map[string]bool) {
+func (c *commands) warn(result *metrics.Result, printed map[string]bool) {
 	for _, note := range protocol.Notes(result) {
 		if !printed[note] {
 			printed[note] = true

@@ -77,8 +77,8 @@ func taskVerbs() []cli.Verb {
 		{
 			Use: "wait ID", Short: "Show a task when it is finished; the exit code is 1 unless it is completed", Example: "  holdfast queue wait 81234 --wait 1m",
 			Method: "Tasks/AwaitTask", Args: id, Vertical: true, Columns: details, Wait: time.Minute,
-			Flags:   flags{"wait_seconds in seconds as wait": "how long to wait, at most 1m (default 20s)"},
-			Refused: func(m proto.Message) bool { return m.(*pb.Task).State != "completed" },
+			Flags:    flags{"wait_seconds in seconds as wait": "how long to wait, at most 1m (default 20s)"},
+			Rejected: func(m proto.Message) bool { return m.(*pb.Task).State != "completed" },
 		},
 		{
 			Use: "update ID", Short: "Change the priority or the time of a task that is not running", Example: "  holdfast queue update 81234 --priority 1 --delay 0",

@@ -29,5 +29,5 @@ func TestReceiversAreManaged(t *testing.T) {
 	shell.CheckFormats(t, "session receiver list")
 	shell.CheckExit(t, cli.ExitUsage, map[string]string{put + " --reasons bored": "logged_out", "session receiver set-key --private-key-file " + file: "PEM"})
 	shell.Must(t, "session", "receiver", "delete", "chat")
-	shell.CheckExit(t, cli.ExitRefused, map[string]string{"session receiver delete chat": "no receiver"})
+	shell.CheckExit(t, cli.ExitRejected, map[string]string{"session receiver delete chat": "no receiver"})
 }

@@ -31,8 +31,8 @@ func showsToken(text string) bool { return cli.WithoutSecrets(text) != text }
 func rejected(t *testing.T, says string, args ...string) {
 	t.Helper()
 	out, errs, code := shell.Run(t, args...)
-	if code != cli.ExitRefused || !strings.Contains(out+errs, says) {
-		t.Errorf("holdfast %s: exit code %d, want %d and %q\n%s%s", strings.Join(args, " "), code, cli.ExitRefused, says, out, errs)
+	if code != cli.ExitRejected || !strings.Contains(out+errs, says) {
+		t.Errorf("holdfast %s: exit code %d, want %d and %q\n%s%s", strings.Join(args, " "), code, cli.ExitRejected, says, out, errs)
 	}
 	if showsToken(out + errs) {
 		t.Errorf("holdfast %s shows a token:\n%s%s", strings.Join(args, " "), out, errs)
@@ -168,11 +168,11 @@ func TestErrorsDoNotShowTokens(t *testing.T) {
 		args []string
 		code int
 	}{
-		{[]string{"session", "validate", l.Refresh}, cli.ExitRefused},
-		{[]string{"session", "validate", l.Token[:40]}, cli.ExitRefused},
-		{[]string{"session", "refresh", l.Token}, cli.ExitRefused},
-		{[]string{"session", "rotate", l.Token[:40]}, cli.ExitRefused},
-		{[]string{"session", "logout", l.Refresh[:40]}, cli.ExitRefused},
+		{[]string{"session", "validate", l.Refresh}, cli.ExitRejected},
+		{[]string{"session", "validate", l.Token[:40]}, cli.ExitRejected},
+		{[]string{"session", "refresh", l.Token}, cli.ExitRejected},
+		{[]string{"session", "rotate", l.Token[:40]}, cli.ExitRejected},
+		{[]string{"session", "logout", l.Refresh[:40]}, cli.ExitRejected},
 		{[]string{"session", l.Token}, cli.ExitUsage},
 		{[]string{"session", "get", l.Token}, cli.ExitUsage},
 		{[]string{"session", "revoke", l.Refresh}, cli.ExitUsage},

@@ -17,7 +17,7 @@ func newSigns(c *cli.CLI) *cobra.Command {
 		Use: "signs", Short: "List the latest risk signals, such as a session used from another network", Example: "  holdfast session signs -o json", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				r, err := cl.Sessions().Signs(ctx)
+				r, err := cl.Sessions().RiskSignals(ctx)
 				if err != nil {
 					return err
 				}

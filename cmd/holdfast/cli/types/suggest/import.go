@@ -158,5 +158,5 @@ func importAll(ctx context.Context, c *cli.CLI, cl *client.Client, index string,
 	if err := c.Print(done, t); err != nil || bad == 0 {
 		return err
 	}
-	return &cli.ExitError{Code: cli.ExitRefused, Err: fmt.Errorf("%d lines were rejected", bad)}
+	return &cli.ExitError{Code: cli.ExitRejected, Err: fmt.Errorf("%d lines were rejected", bad)}
 }
