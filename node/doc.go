@@ -28,16 +28,22 @@
 //
 // # Why a retried write takes effect once
 //
-// A frame carries a client ID and a sequence number. SDKs set their own (internal/conn, rpc/frames); the gateway sets them for all
-// other protocols. The router resends the same frame until it has a result, and after an unknown outcome only if the frame has a
-// client ID. The leader's replica (node/shard) appends the frame to the log, and package fsm returns the recorded result for a
-// sequence number that it has already executed.
+// A frame is a batch of commands, identified by a client ID and a sequence number. SDKs set the identity of their own frames
+// (internal/conn, rpc/frames). Package rpc/serve derives one from a request's idempotency key, or from an operation of an
+// SDK's frame. The gateway sets it for all other commands, which covers only this node's own retries, not those of the
+// client.
+//
+// The router resends the same frame until it has a result, its context ends, or the error is final (overload, a full disk, or
+// a feature level that the cluster has not reached). After an unknown outcome, it resends only frames that have a client ID.
+// The leader's replica (node/shard) appends the frame to the log, and package fsm returns the recorded result for a sequence
+// number that it has already executed.
 //
 // # Why a read is linearizable
 //
 // The router sends queries only to the leader. Before the leader responds, node/shard has the confirmer check that a quorum of
 // the voters is still in the leader's term. Only term checks sent after the query arrived count, so a deposed leader cannot
-// serve stale data. This is the read index method of section 6.4 of Ongaro's Raft dissertation.
+// serve stale data. This is the read index method of section 6.4 of Ongaro's Raft dissertation. On an idle shard, the leader
+// commits a no-op entry instead of checking the term, which also proves that it still leads.
 //
 // # What happens in a split
 //

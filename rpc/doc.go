@@ -25,7 +25,8 @@
 // This package stores no data and deduplicates nothing. An SDK numbers its frames (internal/conn), rpc/frames receives them,
 // and the state machine (fsm) returns the stored result for a frame that it has already executed. REST and plain gRPC
 // clients get the same protection by sending an idempotency key, which this package passes on to rpc/serve. Linearizable
-// reads are implemented in node/shard, and routing to the right shard, including after a split, in node.
+// reads are implemented in node/shard. Package node routes a call to a shard's leader, and rpc/serve and rpc/frames forward
+// calls that a split has moved to another shard.
 //
 // This package guarantees that a request that fails admission has not been executed, and is safe to retry.
 //

@@ -25,7 +25,8 @@
 //
 // Linearizable reads use a read index (section 6.4 of Ongaro's thesis, "Consensus: Bridging Theory and Practice").
 // Before package node/shard serves a read, it checks through ConfirmTerms that a quorum is still in the leader's term.
-// Responses are matched to requests by id, so a response to a query sent before the read arrived is never counted.
+// Responses are matched to requests by id, so a response to a query sent before the read arrived is never counted. On an idle
+// shard, the leader commits a no-op entry instead and does not call ConfirmTerms.
 //
 // A split needs no special support here. The new shard is another group, whose replicas register with Net.Group and
 // share the existing streams. Requests for a replica that is not registered yet fail, and Raft retries them.

@@ -17,7 +17,8 @@
 //
 // [Group.Query] is linearizable, and on a busy shard it does not write to the log. The leader records its commit index,
 // confirms with a quorum that no newer term exists, waits until it has applied that index, and reads its local state. This is
-// Raft's read index protocol; reader.go explains why it is correct.
+// Raft's read index protocol; reader.go explains why it is correct. On an idle shard, the leader commits a no-op entry
+// instead, which proves that it still leads and also advances shard time.
 //
 // # Splits
 //
@@ -34,7 +35,7 @@
 //
 // # Goroutines
 //
-// [Open] starts five goroutines, and [Group.Close] waits for them:
+// [Open] starts five goroutines:
 //
 //   - supervise reacts to leadership changes and deletes expired rows. Only this goroutine replaces the Raft instance.
 //   - proposer.run turns queued frames into entries.
@@ -42,8 +43,10 @@
 //   - checksumLoop proposes Checksum entries.
 //   - truncateLoop removes large entries from the log early.
 //
-// Close also waits for the temporary goroutines that hash the state or fetch another replica's state. Raft calls the
-// machine from one goroutine of its own, the apply goroutine. Queries run on their callers' goroutines.
+// [Group.Close] waits for them, and for the temporary goroutines that hash the state or fetch another replica's state. The
+// wait is limited (see stopTimeout): if they do not exit in time, for example because the disk hangs, Close returns an error.
+//
+// Raft calls the machine from one goroutine of its own, the apply goroutine. Queries run on their callers' goroutines.
 //
 // # Locking
 //

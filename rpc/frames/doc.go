@@ -32,8 +32,9 @@
 // Each stream has a reader and a writer goroutine, which Server.Wait waits for. Each frame of queries runs on a goroutine of its
 // own, which the reader waits for. The outcome of a frame of commands is handled in the shard's callback, which must not block,
 // so any remaining work moves to a goroutine that is bounded by serve.RequestTimeout (completeAsync). A frame's work and reply
-// belong to one of these goroutines at a time and need no lock. stream.mu guards the queue of responses, and is acquired before
-// the memory budget's lock.
+// belong to one of these goroutines at a time and need no lock. The owner may fan out to more goroutines, which work on
+// disjoint operations, and waits for them. stream.mu guards the queue of responses, and is acquired before the memory
+// budget's lock.
 //
 // # Files
 //

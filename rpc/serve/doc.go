@@ -34,10 +34,14 @@
 //   - A handled operation from an SDK may call other shards, so it has only a no-op placeholder in the SDK's frame. Its
 //     commands are proposed as separate frames, whose client ID is a hash of the SDK's client ID, the shard, the sequence
 //     number and the operation's position in the frame ([Framed]).
-//   - For a plain call with an Idempotency-Key header, the client ID is a hash of the key, scoped to the principal. The
-//     records are kept for 24 hours. Before any command is proposed, a fingerprint of the request is stored in the shard
-//     that the key hashes to, so that reusing the key for a different request fails with a conflict ([CallerOf]).
-//   - A plain call without a key has no identity. If the client sends it again, it is executed again ([Anonymous]).
+//   - For a plain call with an Idempotency-Key header, the client ID is a hash of the key. The key is scoped to the principal
+//     if the principal has a credential, and is ignored if the principal is read-only ([IdempotencyKey]). Before any command is
+//     proposed, a fingerprint of the request is stored in the shard that the key hashes to, so that reusing the key for a
+//     different request fails with a conflict ([CallerOf]). The records are kept for 24 hours, except that an essential command
+//     (see fsm.Op.IsEssential) that a shard admits beyond its limit on records gets only the default retention (see
+//     fsm.Frame.Retain).
+//   - A plain call without a key has no identity that outlasts the attempt. If the client sends it again, it is executed again
+//     ([Anonymous]).
 //
 // Direct and planned operations get all of this automatically. The function of a handled operation runs again on every
 // retry, and only its commands are deduplicated. It must therefore obtain a [Caller] from [CallerOf], send its commands
@@ -54,10 +58,13 @@
 // # Splits
 //
 // A shard can split at any time, so the node's topology may be stale. A shard that no longer owns the slots of a call returns
-// fsm.Moved without executing the call, and [Router] forwards it to the new owner. A retry finds its result even if the first
-// attempt was executed before the split: the records of hashed client IDs (see fsm.OneShot) are copied to both halves, and
-// those of an SDK's own frames stay in the original shard, where the SDK retries. The helpers in shards.go cover every slot
-// even if shards split while they run. The split itself is in packages node and fsm.
+// fsm.Moved without executing the call. [Router] forwards such a call to the new owner if it came from Node.Do or Node.Query,
+// or is the only call in a frame with a one-shot client ID (an ID hashed from one request; see fsm.OneShot). Operations in an
+// SDK's frame are forwarded by package rpc/frames instead.
+//
+// A retry finds its result even if the first attempt was executed before the split: the records of one-shot clients are
+// copied to both halves, and those of an SDK's own frames stay in the original shard, where the SDK retries. The helpers in
+// shards.go cover every slot even if shards split while they run. The split itself is in packages node and fsm.
 //
 // # Concurrency
 //

@@ -1,13 +1,14 @@
-// Package raftlog stores the Raft logs and votes of a node's groups in a single Pebble database, so that the groups share
-// one write-ahead log (WAL) and one fsync. It also defines the Log and Provider interfaces, which package bolt implements
-// with a file per group.
+// Package raftlog stores the Raft logs and votes of many groups in one Store, a Pebble database, so that the groups share one
+// write-ahead log (WAL) and one fsync. A node has one Store for its shards and another for the catalog. The package also
+// defines the Log and Provider interfaces, which package bolt implements with a file per group.
 //
 // # Write path
 //
 // StoreLogs appends a batch to the WAL without syncing it. One goroutine, the syncer, syncs the WAL on behalf of all
 // groups (group commit). By default StoreLogs waits for that sync. After Log.Defer it returns early for command entries,
-// and the caller must consult Durability before it acknowledges or applies them. Votes and other stable values are always
-// synced before Set returns. A failed write or sync exits the process, because the on-disk state is then unknown.
+// and the caller must consult Durability before it acknowledges or applies them. Stable values are synced before Set returns.
+// The exception is a vote's term, which is only staged in memory and then written atomically with the vote's candidate. A
+// failed write or sync exits the process, because the on-disk state is then unknown.
 //
 // The log is what makes an acknowledged write durable. The state database (package storage) does not sync its commits, and
 // must be synced before entries are compacted away.

@@ -12,8 +12,9 @@
 //     confirms or refunds them (coordinate.go), so that the check takes from all limits or from none.
 //  4. The per-limit results are merged into one response and counted in the metrics (plan.go, decisions.go).
 //
-// Checks from the SDK arrive in frames and enter through checks.go, which turns a single-shard check into a command of
-// the same frame. REST and plain gRPC checks enter through service.Check in limits.go.
+// The SDK sends its checks in frames, which are batches of operations for one shard. These checks enter through checks.go,
+// which turns a single-shard check into a command of the same frame. REST and plain gRPC checks enter through service.Check
+// in limits.go.
 //
 // # Retries, reads and splits
 //
@@ -29,9 +30,12 @@
 //
 // # Reservations and leases
 //
-// The node keeps no state for a reservation or a concurrency slot. The token that the client receives lists the holds
-// (token.go), so any node can settle them (settle.go). leaser.go grants leases to SDKs, and holds the node's own leases
-// for checks with "async".
+// A reservation sets capacity aside until the client settles it, and a concurrency slot is held until the client releases it.
+// The node keeps no state for either. Instead, the client receives an opaque handle (reservation_id or release_token, called
+// a token in token.go) that lists what is held in each shard, so any node can settle or release it (settle.go).
+//
+// A lease is a time-limited grant of rate-limit tokens, from which its holder decides checks locally. leaser.go grants leases
+// to SDKs, and holds the node's own leases for checks with "async".
 //
 // # Concurrency
 //
@@ -41,6 +45,6 @@
 //
 // # Other files
 //
-// policies.go, apply.go and domains.go implement the Policies service. names.go and policynames.go restrict tenants to
-// their own names. announce.go and displace.go describe changes for approvals and the audit log.
+// policies.go, apply.go and domains.go implement the Policies service. names.go and policynames.go enforce tenant namespaces.
+// announce.go and displace.go describe changes for approvals and the audit log.
 package limits
