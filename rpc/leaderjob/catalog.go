@@ -17,12 +17,12 @@ type Catalog interface {
 // data type runs no goroutines. start must not block, and is not called after stop returns.
 func WhenUsed(n Catalog, kind string, start func()) (stop func()) {
 	var mu sync.Mutex
-	over := false
-	look := func() {
+	done := false
+	startIfUsed := func() {
 		mu.Lock()
 		defer mu.Unlock()
 
-		if over {
+		if done {
 			return
 		}
 
@@ -31,18 +31,18 @@ func WhenUsed(n Catalog, kind string, start func()) (stop func()) {
 
 		// If the revision cannot be read, start anyway: starting unnecessarily is harmless.
 		if revision, err := catalog.SettingsRevision(catalog.View(view), kind); err != nil || revision != 0 {
-			over = true
+			done = true
 			start()
 		}
 	}
 
-	stopWatch := n.WatchCatalog(look)
-	look()
+	stopWatch := n.WatchCatalog(startIfUsed)
+	startIfUsed()
 
 	return func() {
 		stopWatch()
 		mu.Lock()
 		defer mu.Unlock()
-		over = true
+		done = true
 	}
 }

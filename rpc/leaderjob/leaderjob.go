@@ -28,11 +28,11 @@ type Options struct {
 	Wake <-chan struct{}
 }
 
-// tenure is one term in which this node leads a group.
-type tenure struct {
+// leadership is one Raft term in which this node leads a group. cancel stops the jobs that were started for it.
+type leadership struct {
 	replica serve.Replica
 	term    uint64
-	end     context.CancelFunc
+	cancel  context.CancelFunc
 }
 
 // WhileLeading runs the jobs for each group while this node leads it, and restarts them in each new term. It returns once ctx
@@ -49,25 +49,27 @@ func WhileLeading(ctx context.Context, n serve.Node, o Options, jobs ...Job) {
 		led = ledCatalog(n)
 	}
 
-	tenures := make(map[uint32]tenure)
+	leaderships := make(map[uint32]leadership)
 	for {
-		for group, t := range tenures {
-			if !t.replica.IsLeader() || termOf(n, group) != t.term {
-				t.end()
-				delete(tenures, group)
+		// Stop the jobs of groups that this node no longer leads, or leads in a newer term.
+		for group, l := range leaderships {
+			if !l.replica.IsLeader() || termOf(n, group) != l.term {
+				l.cancel()
+				delete(leaderships, group)
 			}
 		}
 
+		// Start the jobs of groups that this node leads and that have none running.
 		for group, r := range led {
-			if _, begun := tenures[group]; begun {
+			if _, started := leaderships[group]; started {
 				continue
 			}
 
-			leading, end := context.WithCancel(ctx)
-			tenures[group] = tenure{r, termOf(n, group), end}
+			jobCtx, cancel := context.WithCancel(ctx)
+			leaderships[group] = leadership{r, termOf(n, group), cancel}
 
 			for _, job := range jobs {
-				running.Go(func() { job(leading, group, r) })
+				running.Go(func() { job(jobCtx, group, r) })
 			}
 		}
 
@@ -96,7 +98,7 @@ func LedShards(n serve.Node) iter.Seq2[uint32, serve.Replica] {
 
 		for i := range t.Shards {
 			id := t.Shards[i].ID
-			if r, here := n.Replica(id); here && r.IsLeader() && !yield(id, r) {
+			if r, ok := n.Replica(id); ok && r.IsLeader() && !yield(id, r) {
 				return
 			}
 		}
@@ -105,7 +107,7 @@ func LedShards(n serve.Node) iter.Seq2[uint32, serve.Replica] {
 
 func ledCatalog(n serve.Node) iter.Seq2[uint32, serve.Replica] {
 	return func(yield func(uint32, serve.Replica) bool) {
-		if r, here := n.Replica(serve.CatalogGroup); here && r.IsLeader() {
+		if r, ok := n.Replica(serve.CatalogGroup); ok && r.IsLeader() {
 			yield(serve.CatalogGroup, r)
 		}
 	}

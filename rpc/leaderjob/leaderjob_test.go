@@ -13,20 +13,20 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-// elected is a node whose term the test sets.
-type elected struct {
+// fixedTermNode is a node whose term the test sets.
+type fixedTermNode struct {
 	serve.Node
 	term atomic.Uint64
 }
 
-func (n *elected) Leader(uint32) (string, uint64, bool) { return "n1", n.term.Load(), true }
+func (n *fixedTermNode) Leader(uint32) (string, uint64, bool) { return "n1", n.term.Load(), true }
 
-func TestADutyRunsOnceForEachTermInWhichTheNodeLeads(t *testing.T) {
+func TestJobRunsOncePerLeaderTerm(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := servetest.New(t, nil)
 		defer c.Close()
 
-		n := &elected{Node: c}
+		n := &fixedTermNode{Node: c}
 		var begun, active atomic.Int64
 
 		ctx, stop := context.WithCancel(t.Context())

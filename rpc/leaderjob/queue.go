@@ -11,9 +11,9 @@ import (
 const (
 	// Done is the delay to return for a key that needs no more work until it is added again.
 	Done time.Duration = -1
-	// Failed work is retried with exponential backoff from minRetry to maxRetry.
-	minRetry, maxRetry = 10 * time.Millisecond, time.Second
-	maxWorkers         = 128
+	// Failed work is retried with exponential backoff from minBackoff to maxBackoff.
+	minBackoff, maxBackoff = 10 * time.Millisecond, time.Second
+	maxWorkers             = 128
 )
 
 // Queue is a keyed work queue. It never processes the same key concurrently, and runs no goroutines while idle.
@@ -29,11 +29,12 @@ type Queue struct {
 	workers int
 }
 
+// item is the state of a key that is ready, being processed, or waiting for its timer.
 type item struct {
-	active bool // in ready, or being worked on
-	added  bool // Add was called after the current work began
-	retry  time.Duration
-	timer  *time.Timer
+	active  bool          // in ready, or being worked on
+	dirty   bool          // Add was called after the current work began
+	backoff time.Duration // current retry delay; 0 after a success
+	timer   *time.Timer
 }
 
 // NewQueue returns a queue that runs until ctx is done. Each call to work has a timeout of serve.RequestTimeout, and is
@@ -42,7 +43,8 @@ func NewQueue(ctx context.Context, work func(context.Context, string) (time.Dura
 	return &Queue{ctx: ctx, work: work, items: make(map[string]*item)}
 }
 
-// Add ensures that work on the key begins soon. It does not block.
+// Add schedules the key for immediate processing. If the key is being processed, it is processed again afterwards. Add does
+// not block.
 func (q *Queue) Add(key string) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -53,7 +55,7 @@ func (q *Queue) Add(key string) {
 		q.items[key] = it
 	}
 
-	it.added = true
+	it.dirty = true
 	if it.active || q.ctx.Err() != nil {
 		return
 	}
@@ -63,7 +65,7 @@ func (q *Queue) Add(key string) {
 	q.ready = append(q.ready, key)
 	if q.workers < maxWorkers {
 		q.workers++
-		q.wg.Go(q.drain)
+		q.wg.Go(q.runWorker)
 	}
 }
 
@@ -73,7 +75,8 @@ func (it *item) stopTimer() {
 	}
 }
 
-func (q *Queue) drain() {
+// runWorker processes ready keys, and exits when there are none.
+func (q *Queue) runWorker() {
 	for key, ok := q.take(); ok; key, ok = q.take() {
 		ctx, cancel := context.WithTimeout(q.ctx, serve.RequestTimeout)
 		delay, err := q.work(ctx, key)
@@ -94,24 +97,25 @@ func (q *Queue) take() (key string, ok bool) {
 
 	key = q.ready[0]
 	q.ready = q.ready[1:]
-	q.items[key].added = false
+	q.items[key].dirty = false
 	return key, true
 }
 
+// finish requeues a key, forgets it or sets its timer, depending on the result of work.
 func (q *Queue) finish(key string, delay time.Duration, err error) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 
 	it := q.items[key]
 	if err == nil {
-		it.retry = 0
+		it.backoff = 0
 	} else {
-		it.retry = min(max(2*it.retry, minRetry), maxRetry)
-		delay = it.retry
+		it.backoff = min(max(2*it.backoff, minBackoff), maxBackoff)
+		delay = it.backoff
 	}
 
 	switch {
-	case it.added || delay == 0:
+	case it.dirty || delay == 0:
 		q.ready = append(q.ready, key)
 	case delay == Done || q.ctx.Err() != nil:
 		delete(q.items, key)

@@ -21,7 +21,7 @@ import (
 )
 
 // HeaderIdempotency is the header that carries a request's idempotency key. A request that is retried with the same key
-// within 24 hours returns the original response and has no further effect.
+// within 24 hours returns the original response and has no further effect. The package comment lists the exceptions.
 const HeaderIdempotency = "idempotency-key"
 
 const (
@@ -88,8 +88,9 @@ func (id CallID) deadline(normal fsm.Time) fsm.Time {
 	return normal
 }
 
-// Who identifies a request and its principal. The identity is the same across retries, so secrets can be derived from
-// it. A request that has neither a Frame nor a Key cannot be recognized as a retry.
+// Who holds the identity of a request (its position in a frame, or its idempotency key) and the principal that sent it. The
+// identity is the same across retries, so secrets can be derived from it. A request that has neither a Frame nor a Key cannot
+// be recognized as a retry.
 type Who struct {
 	Frame *pb.PackedFrame // nil for plain calls
 	Index int             // index of the operation in its frame
@@ -252,7 +253,7 @@ func OwnerOf(n Node, p *access.Principal) uint64 {
 // request's own commands cannot detect reuse of the key, because two different requests may send their commands to
 // different shards. The fingerprint is stored by proposing a no-op, under a client ID that is used for nothing else.
 func recordKey(ctx context.Context, n Node, owner uint64, key string, fingerprint uint64) (fsm.FrameOutcome, error) {
-	home, ok := n.ShardOf(key)
+	shard, ok := n.ShardOf(key)
 	if !ok {
 		return fsm.FrameOutcome{}, fsm.ErrNotLeader
 	}
@@ -260,24 +261,24 @@ func recordKey(ctx context.Context, n Node, owner uint64, key string, fingerprin
 	propose := keyedProposer(n, owner, key, xxh3.HashString128Seed(key, 1), fingerprint)
 	slot := routing.Slot(key)
 	for {
-		out, err := propose(ctx, home, CallID{Number: 1}, fsm.Noop())
+		out, err := propose(ctx, shard, CallID{Number: 1}, fsm.Noop())
 		if err != nil {
 			return out, err
 		}
-		if hadSlot(n, home, slot, out.Index) {
+		if hadSlot(n, shard, slot, out.Index) {
 			return out, nil
 		}
 
 		// A no-op has no slot, so the shard accepts it even if a split has moved the key. In that case, record the key
 		// in its new shard too.
-		next, err := ShardAfter(ctx, n, home, slot)
+		next, err := ShardAfter(ctx, n, shard, slot)
 		if err != nil {
 			return out, err
 		}
-		if next == home {
+		if next == shard {
 			return out, nil
 		}
-		home = next
+		shard = next
 	}
 }
 
@@ -332,7 +333,7 @@ func Framed(n Node, w Who) Caller {
 	client := fsm.OneShot(hash.Bytes())
 
 	return Caller{ID: hash.Lo, Idempotent: true, Propose: func(ctx context.Context, group uint32, id CallID, call fsm.Call) (fsm.FrameOutcome, error) {
-		// A call with a Choice concludes work that started in time, so it may run after the frame's deadline.
+		// A call with a Choice confirms or cancels work that started before the frame's deadline, so it gets extra time.
 		deadline := fsm.Time(frame.DeadlineMs)
 		if id.Choice != 0 {
 			deadline += fsm.Time(RequestTimeout.Milliseconds())
@@ -362,6 +363,7 @@ func ForwardClient(client [16]byte, shard uint32, seq uint64, first int) [16]byt
 	return OperationClient(client, shard, seq, fsm.MaxOps+first)
 }
 
+// operationHash hashes the identity of a frame together with the position of an operation in it.
 func operationHash(client [16]byte, shard uint32, seq uint64, op int) xxh3.Uint128 {
 	b := append(make([]byte, 0, 32), client[:]...)
 	b = binary.BigEndian.AppendUint32(b, shard)

@@ -37,7 +37,7 @@ const MaxTimestampMillis = 253_402_300_799_999
 // limit itself.
 const never = -1
 
-// Seconds converts milliseconds to seconds. Negative values become -1.
+// Seconds converts milliseconds to seconds. A negative value becomes -1, which means "never" in the API.
 func Seconds(ms fsm.Millis) float64 {
 	if ms < 0 {
 		return never

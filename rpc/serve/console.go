@@ -23,5 +23,6 @@ type Console interface {
 	// IsStream reports whether the response to a request is an event stream. Such streams end when Env.Draining is
 	// closed.
 	IsStream(*http.Request) bool
+	// Close releases the console's resources.
 	Close()
 }

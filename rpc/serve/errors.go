@@ -18,6 +18,7 @@ import (
 
 // Kind classifies an error and determines how it is presented to clients.
 type Kind struct {
+	// Code is the gRPC status code.
 	Code codes.Code
 	// Reason is a stable, machine-readable name.
 	Reason string

@@ -21,20 +21,24 @@ type Hook interface {
 	Denied(ctx context.Context, c *Call, err error)
 }
 
-// Info describes an operation.
+// Info is the static description of an operation, as a Hook sees it.
 type Info struct {
 	Rule
-	// Name is Op.Method.
+	// Name is the operation's short name (Op.Method): the method name without its service, or an HTTP pattern.
 	Name string
 	// Method is the full gRPC name, /package.Service/Method. It is empty if the operation is only available in frames
 	// or over plain HTTP.
 	Method string
 	// Type and Number identify the operation in frames. Number is 0 if the operation is not available in frames.
 	Type, Number uint8
+	// Stream is true for a gRPC stream, and HTTP for a plain HTTP handler.
 	Stream, HTTP bool
-	Audit        AuditClass
-	Getter       Getter
-	// PlainNames is set by Op.WithPlainNames.
+	// Audit determines whether and how the audit log records the operation.
+	Audit AuditClass
+	// Getter names the method that reads the target of a change, for the audit diff. It is zero if there is none.
+	Getter Getter
+	// PlainNames is true if the operation's resource names are not personal data, so the audit log may show them; see
+	// Op.WithPlainNames.
 	PlainNames bool
 	// FramedRequest returns an empty message of the request type used in frames. It is nil unless the operation is
 	// executed there as a planned step.
@@ -115,7 +119,7 @@ func (o *operation) around(ctx context.Context, req any, next func(context.Conte
 	return next(ctx)
 }
 
-// Operations describes all operations.
+// Operations returns the Info of every operation in the table.
 func (t *Table) Operations() []Info {
 	list := make([]Info, len(t.all))
 	for i, o := range t.all {
@@ -135,8 +139,8 @@ func (t *Table) Observe(ctx context.Context, method, name string, req proto.Mess
 	return o.reportDenial(ctx, req, err)
 }
 
-// ObserveOwn calls run to make an administrative change that the node initiates itself. The Hook sees the change as a
-// ConfigChange operation with the request req.
+// ObserveOwn audits an administrative change that the node initiates itself. It calls run to make the change, through the
+// Hook, which sees a ConfigChange operation with the request req.
 func (t *Table) ObserveOwn(ctx context.Context, area access.Area, operation string, req proto.Message, run func() error) error {
 	if t.hook == nil {
 		return run()

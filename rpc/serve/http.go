@@ -23,7 +23,7 @@ func WithDenialStatus(ctx context.Context, wanted bool) context.Context {
 	return context.WithValue(ctx, denialKey{}, wanted)
 }
 
-// WantsDenialStatus returns the value set by WithDenialStatus.
+// WantsDenialStatus reports whether the REST client wants status 429 for a denied rate limit check; see WithDenialStatus.
 func WantsDenialStatus(ctx context.Context) bool {
 	wanted, _ := ctx.Value(denialKey{}).(bool)
 	return wanted

@@ -17,8 +17,8 @@ type ListRequest interface {
 	GetPageToken() string
 }
 
-// afterAll sorts after every valid UTF-8 string.
-const afterAll = "\xff"
+// maxKeySentinel sorts after every valid UTF-8 string.
+const maxKeySentinel = "\xff"
 
 // List reads one page of a table whose keys are resource names, merging the rows of all shards. It calls add for each
 // row in key order, and returns the next page token, or "" after the last page.
@@ -47,7 +47,7 @@ func List[T any, P message.Of[T]](ctx context.Context, n Node, query fsm.Call, r
 	}
 
 	var page message.Listed
-	for _, keys := range rangesOf(patterns, max(req.GetPrefix(), string(from)), req.GetPrefix()+afterAll) {
+	for _, keys := range rangesOf(patterns, max(req.GetPrefix(), string(from)), req.GetPrefix()+maxKeySentinel) {
 		keys.Limit = size - len(page.Rows)
 		part, err := listRange(ctx, n, query, keys)
 		if err != nil {
@@ -84,7 +84,7 @@ func rangesOf(patterns []string, lower, upper string) (ranges []message.Range) {
 	var allowed []message.Range
 	for _, pattern := range patterns {
 		if prefix, wild := strings.CutSuffix(pattern, "*"); wild {
-			allowed = append(allowed, message.Range{Lower: prefix, Upper: prefix + afterAll})
+			allowed = append(allowed, message.Range{Lower: prefix, Upper: prefix + maxKeySentinel})
 		} else {
 			allowed = append(allowed, message.Range{Lower: pattern, Upper: pattern + "\x00"})
 		}
@@ -105,37 +105,38 @@ func rangesOf(patterns []string, lower, upper string) (ranges []message.Range) {
 
 // listRange returns the first rows of a key range across all shards. It merges each shard's response as it arrives, so
 // the merge holds at most one page and one response.
-func listRange(ctx context.Context, n Node, query fsm.Call, keys message.Range) (first message.Listed, _ error) {
+func listRange(ctx context.Context, n Node, query fsm.Call, keys message.Range) (merged message.Listed, _ error) {
 	query.Body = keys.Append(nil)
 
-	// No row up to this key has been omitted, by a shard or by the merge. Returning rows beyond it would leave a gap.
-	complete := afterAll
+	// The merged rows are complete up to this key: neither a shard nor the merge has omitted an earlier row. Returning rows
+	// beyond it would leave a gap.
+	completeUpTo := maxKeySentinel
 	err := EachPage(ctx, n, query, func(c fsm.Call) fsm.Call { return c }, func(_ uint32, body []byte) (fsm.Call, bool, error) {
 		var l message.Listed
 		if err := l.Decode(body); err != nil {
 			return query, false, err
 		}
 		if l.More && len(l.Rows) > 0 {
-			complete = min(complete, l.Rows[len(l.Rows)-1].Key)
+			completeUpTo = min(completeUpTo, l.Rows[len(l.Rows)-1].Key)
 		}
 
-		rows := append(first.Rows, l.Rows...)
+		rows := append(merged.Rows, l.Rows...)
 		slices.SortFunc(rows, func(a, b message.ListedRow) int { return strings.Compare(a.Key, b.Key) })
 
 		kept := 0
 		size := 0
-		for kept < min(len(rows), keys.Limit) && rows[kept].Key <= complete && size < MaxPageBytes {
+		for kept < min(len(rows), keys.Limit) && rows[kept].Key <= completeUpTo && size < MaxPageBytes {
 			size += len(rows[kept].Key) + len(rows[kept].Value)
 			kept++
 		}
 
 		if kept < len(rows) && kept > 0 {
-			complete = rows[kept-1].Key
+			completeUpTo = rows[kept-1].Key
 		}
 
-		first = message.Listed{Rows: rows[:kept], More: first.More || l.More || kept < len(rows)}
+		merged = message.Listed{Rows: rows[:kept], More: merged.More || l.More || kept < len(rows)}
 		return query, false, nil
 	})
 
-	return first, err
+	return merged, err
 }

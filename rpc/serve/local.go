@@ -20,7 +20,8 @@ type Local struct {
 	Default *access.Principal
 }
 
-func (l Local) identify(ctx context.Context) context.Context {
+// withDefaultPrincipal attaches the Default principal to ctx, unless ctx already has one.
+func (l Local) withDefaultPrincipal(ctx context.Context) context.Context {
 	if access.From(ctx) == nil {
 		return access.With(ctx, l.Default)
 	}
@@ -29,12 +30,12 @@ func (l Local) identify(ctx context.Context) context.Context {
 
 // Call is like Table.Call, but falls back to the Default principal.
 func (l Local) Call(ctx context.Context, method string, req proto.Message) (proto.Message, error) {
-	return l.Table.Call(l.identify(ctx), method, req)
+	return l.Table.Call(l.withDefaultPrincipal(ctx), method, req)
 }
 
 // Stream is like Table.Stream, but falls back to the Default principal.
 func (l Local) Stream(method string, st grpc.ServerStream) error {
-	return l.Table.Stream(method, StreamWith(l.identify(st.Context()), st))
+	return l.Table.Stream(method, StreamWith(l.withDefaultPrincipal(st.Context()), st))
 }
 
 // Invoke implements grpc.ClientConnInterface.
@@ -60,13 +61,14 @@ func (Local) NewStream(context.Context, *grpc.StreamDesc, string, ...grpc.CallOp
 // API returns the value of Env.API for a table: an in-process connection whose calls run as the node, with all
 // permissions.
 func API(t *Table) grpc.ClientConnInterface {
-	return api{Local{t, access.Unrestricted(access.NodeName)}}
+	return nodeConn{Local{t, access.Unrestricted(access.NodeName)}}
 }
 
-type api struct{ Local }
+// nodeConn is the connection that API returns.
+type nodeConn struct{ Local }
 
 // Invoke implements grpc.ClientConnInterface.
-func (a api) Invoke(ctx context.Context, method string, req, reply any, _ ...grpc.CallOption) error {
+func (a nodeConn) Invoke(ctx context.Context, method string, req, reply any, _ ...grpc.CallOption) error {
 	// Services may modify their requests. Clone the request so that, as over a network, the caller does not see the
 	// changes.
 	resp, err := a.CallAs(ctx, a.Default, method, proto.Clone(req.(proto.Message)))

@@ -62,13 +62,14 @@ type Node interface {
 	// Replica returns this node's replica of a group, if it has one. Frames that an SDK sends directly to the leader
 	// are executed through it.
 	Replica(group uint32) (Replica, bool)
-	// Gather sends a request to all members, including this node, and returns their responses by node ID. It is for
-	// state that is not replicated. Members that fail, time out or have no handler for the topic are missing from the
+	// Gather sends a request to all members, including this node, and returns their responses by node ID (scatter-gather). It
+	// is for state that is not replicated. Members that fail, time out or have no handler for the topic are missing from the
 	// result.
 	Gather(ctx context.Context, topic string, request []byte) map[string][]byte
-	// Broadcast is like Gather, but skips members that are known to be dead. It reports whether all others responded.
+	// Broadcast sends a request on a topic to all members that are not known to be dead, and reports whether all of them
+	// responded.
 	Broadcast(ctx context.Context, topic string, request []byte) bool
-	// AskAny is like Gather, but returns the response of just one other member. It works before the topology is known.
+	// AskAny returns the response of any one other member to a request on a topic. It works before the topology is known.
 	AskAny(ctx context.Context, topic string, request []byte) (response []byte, ok bool)
 	// HandleGather registers the handler for Gather, Broadcast and AskAny requests on a topic. Topics start with the
 	// name of the data type.
@@ -150,8 +151,8 @@ func CheckPublicWrite(ctx context.Context, n Node) error {
 	return nil
 }
 
-// CheckPublicWrite is like the function CheckPublicWrite, for a command of this data type in a frame. No-ops and
-// essential commands are always allowed.
+// CheckPublicWrite returns fsm.ErrDiskFull for a public client's command in a frame, if the remaining disk space is reserved
+// for clients with an API key. No-ops and essential commands are always allowed.
 func (ops *Operations) CheckPublicWrite(ctx context.Context, c fsm.Call) error {
 	err := CheckPublicWrite(ctx, ops.table.node)
 	if err == nil {

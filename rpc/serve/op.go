@@ -19,8 +19,8 @@ const FirstQuery = 64
 
 // Op declares an operation of a data type. Create it with Direct, Planned, Handled, Stream or HTTP.
 //
-// By default, a client needs the role Access for the type's whole area. On, OnAll and methods such as Op.Filtered
-// change that.
+// By default, a client must have the role in Op.Access for all resources in the type's area. On, OnAll and methods such as
+// Op.Filtered relax that requirement.
 type Op struct {
 	// Method is the name of the method in one of the type's gRPC services. Operations that are only available in frames
 	// need a name too. For an HTTP operation, it is the pattern.
@@ -28,8 +28,10 @@ type Op struct {
 	// Number identifies the operation in frames, or is 0 if the operation is not available there. It is part of the
 	// wire protocol and must never change. See FirstQuery.
 	Number uint8
+	// Access is the role that a client needs.
 	Access Access
-	Audit  AuditClass
+	// Audit determines whether and how the audit log records the operation.
+	Audit AuditClass
 	// Level is the feature level that all members of the cluster must have before the operation is accepted.
 	Level int
 	// Repair is called with a request that cannot be decoded, and returns a corrected encoding. It is usually nil.
@@ -43,10 +45,12 @@ type Op struct {
 	newResponse     func() proto.Message // returns an empty response; set by Table.Add
 	http            Handler
 
+	// Authorization; see rule.go. area overrides the type's area, and names extracts the resource names from a request.
 	area  access.Area
 	scope Scope
 	names func(request any) []string
 
+	// Auditing; see audit.go.
 	getter     Getter
 	plainNames bool
 }
@@ -104,8 +108,9 @@ func DirectStep[Q any, P Request[Q]](number uint8, req P) (Step, error) {
 	return Step{Slot: routing.Slot(key), Call: fsm.Call{Op: number, Body: body}}, nil
 }
 
-// Ask executes a direct operation on behalf of code in the node, without authorization or the Hook. Like Run, it
-// proposes a command under the identity of the request in ctx, if there is one.
+// Ask sends req unchanged to the state machine of the shard that owns its routing key, and decodes the response. It is for
+// code inside the node, so it bypasses authorization and the Hook. A command is deduplicated under the identity of the
+// request in ctx, if there is one; see Run.
 func Ask[R any, PR messageOf[R], Q any, PQ Request[Q]](ctx context.Context, n Node, typeID, number uint8, req PQ) (PR, error) {
 	step, err := DirectStep(number, req)
 	if err != nil {
@@ -134,11 +139,13 @@ func Planned[Q any, P messageOf[Q]](method string, number uint8, role Access, cl
 	return planned(o, plan)
 }
 
+// messageOf constrains a type parameter to *T, where T is a generated protobuf struct.
 type messageOf[T any] interface {
 	*T
 	proto.Message
 }
 
+// planned returns o with plan as its planning function. It keeps the request type for gRPC and REST if o already has one.
 func planned[Q any, P messageOf[Q]](o Op, plan func(P, Who) (Step, error)) Op {
 	o.newFrameRequest = func() proto.Message { return P(new(Q)) }
 	o.plan = func(m proto.Message, w Who) (Step, error) { return plan(m.(P), w) }

@@ -41,10 +41,13 @@ type Listener struct {
 	// the line that the server prints when it is ready.
 	Name string
 	// Addr is the listen address, or empty if the port is disabled.
-	Addr    string
-	Public  *PublicPort
+	Addr string
+	// Public makes this an unauthenticated HTTP port for browsers.
+	Public *PublicPort
+	// Foreign makes this a port for a third-party protocol that has no authentication of its own.
 	Foreign *ForeignPort
-	Signed  *SignedPort
+	// Signed makes this a port for an HTTP protocol with signed requests, such as SQS.
+	Signed *SignedPort
 }
 
 // SignedPort serves an HTTP protocol whose requests are signed with an access key. As on the --http port, clients need
@@ -61,15 +64,17 @@ type SignedPort struct {
 	Reject func(http.ResponseWriter, error)
 }
 
-// PublicPort serves only the Site, without authentication. It uses the node's certificate unless it has its own.
+// PublicPort is an HTTP port for browsers. It requires no API key, and serves only the Site or only the routes. It uses the
+// node's certificate unless it has its own.
 type PublicPort struct {
-	// Routes makes the port serve the Type.Routes of all types instead of the Site. A non-empty URL then becomes
-	// Web.PublicURL.
+	// Routes makes the port serve the Type.Routes of all types instead of the Site.
 	Routes bool
-	URL    string
+	// URL is the external base URL of a port with Routes. If it is not empty, it becomes Web.PublicURL.
+	URL string
 
+	// Certificates are the port's own certificate and key files, if it has any.
 	Certificates []servertls.Pair
-	// ACME is shared by all ports that use it. It is set by the node, not by the data type.
+	// ACME configures automatic certificates. The node sets it, not the data type, and all ports that use it share it.
 	ACME servertls.ACME
 }
 
@@ -98,7 +103,7 @@ func (c *CertificateFlags) Check() error {
 	return nil
 }
 
-// Pairs returns the value for PublicPort.Certificates.
+// Pairs returns the certificate files, each paired with its key file, for PublicPort.Certificates.
 func (c *CertificateFlags) Pairs() (pairs []servertls.Pair) {
 	for i := range min(len(c.certs), len(c.keys)) {
 		pairs = append(pairs, servertls.Pair{Cert: c.certs[i], Key: c.keys[i]})
@@ -138,19 +143,19 @@ type ForeignEnv struct {
 	Principal func(context.Context) (*access.Principal, error)
 }
 
-// mustAgree is the flag annotation that MustAgree sets.
-const mustAgree = "holdfast-must-agree"
+// mustAgreeAnnotation is the key of the pflag annotation that MustAgree sets.
+const mustAgreeAnnotation = "holdfast-must-agree"
 
 // MustAgree marks flags that must have the same value on all nodes; a mismatch makes the cluster unhealthy. The values
 // are visible to anyone who may read the cluster's status.
 func MustAgree(flags *pflag.FlagSet, names ...string) {
 	for _, name := range names {
-		flags.Lookup(name).Annotations = map[string][]string{mustAgree: nil}
+		flags.Lookup(name).Annotations = map[string][]string{mustAgreeAnnotation: nil}
 	}
 }
 
 // IsMustAgree reports whether a flag was passed to MustAgree.
 func IsMustAgree(f *pflag.Flag) bool {
-	_, marked := f.Annotations[mustAgree]
+	_, marked := f.Annotations[mustAgreeAnnotation]
 	return marked
 }

@@ -39,7 +39,7 @@ func AwaitDeliveries(ctx context.Context, n Node, typeID uint8) (dropBefore fsm.
 
 // HeldWork describes work that is on hold after a restore until an operator resumes it.
 type HeldWork struct {
-	// Kind is a noun, such as "queue".
+	// Kind is the sort of resource that has the work, as a noun such as "queue". Name identifies the resource.
 	Kind, Name string
 	// Waiting is the number of pending tasks or messages, or nil if they are not counted.
 	Waiting *uint32

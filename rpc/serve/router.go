@@ -9,8 +9,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 )
 
-// Groups is the layer below Router. Its methods are like those of Node, but send calls only to the leader of the given
-// group and never forward them.
+// Groups sends calls to the leader of a given Raft group. Its methods correspond to those of Node, but do not handle splits:
+// a call whose slots have moved returns fsm.Moved. Router adds the forwarding.
 type Groups interface {
 	Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error)
 	Propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.FrameOutcome, error)

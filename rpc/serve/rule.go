@@ -25,15 +25,16 @@ type Scope uint8
 
 // The scopes.
 const (
-	WholeArea Scope = iota
-	Named           // see On and OnAll
-	Filtered        // see Op.Filtered
-	AnyArea         // see Op.InAnyArea
-	AnyCaller       // see Op.ForAnyCaller
-	Public          // see Op.Public
+	WholeArea Scope = iota // all names in the area; the default
+	Named                  // the names in the request; see On and OnAll
+	Filtered               // at least one name, and the operation checks the rest; see Op.Filtered
+	AnyArea                // any name in any area; see Op.InAnyArea
+	AnyCaller              // none, but the client must have a principal; see Op.ForAnyCaller
+	Public                 // none, and no credential is needed; see Op.Public
 )
 
-// Rule is the authorization requirement of an operation.
+// Rule is the authorization requirement of an operation: the client must have Role in Area, for the resource names that Scope
+// selects.
 type Rule struct {
 	Area  access.Area
 	Role  Access
@@ -50,15 +51,15 @@ func On[Q any](o Op, name func(*Q) string) Op {
 // OnAll is like On for a request with several names, all of which must be allowed. A request without names requires the
 // role for the whole area.
 func OnAll[Q any](o Op, names func(*Q) []string) Op {
-	others := o.names
+	previous := o.names
 	o.scope = max(o.scope, Named)
 
 	o.names = func(request any) []string {
 		if req, ok := request.(*Q); ok {
 			return names(req)
 		}
-		if others != nil {
-			return others(request)
+		if previous != nil {
+			return previous(request)
 		}
 		return nil
 	}
@@ -183,7 +184,8 @@ func Allow(ctx context.Context, name string) error {
 	return err
 }
 
-// Allow is like the function Allow, for planned steps.
+// Allow returns an error unless the principal has the current operation's role for the resource name. It is the equivalent of
+// the function Allow for the plan function of a Planned operation, which has no context.
 func (w Who) Allow(name string) error { return w.rule.allow(w.Principal, name) }
 
 // ErrNoCredential is the error for a request that needs a credential and has none.
@@ -243,9 +245,9 @@ func WhileValid(ctx context.Context) (context.Context, context.CancelFunc) {
 		}
 	}
 
-	first := time.AfterFunc(credentialCheckInterval, check)
+	timer := time.AfterFunc(credentialCheckInterval, check)
 	return ctx, func() {
-		first.Stop()
+		timer.Stop()
 		cancel(nil)
 	}
 }

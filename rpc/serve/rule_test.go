@@ -66,34 +66,34 @@ func opOn(typeID, method uint32, name string) *corepb.Op {
 	return &corepb.Op{Type: typeID, Method: method, Request: req}
 }
 
-// wantReasons sends the first frame of a client.
+// wantReasons sends ops as p, always under the same frame identity, and checks each result's error reason (empty for success).
 func wantReasons(t *testing.T, c *servetest.Cluster, p *access.Principal, ops []*corepb.Op, want ...string) {
 	t.Helper()
-	r := c.As(p).Frames(&corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: c.Of("a").ID, Seq: 1, Ops: servetest.Packed(ops...)})[0]
+	resp := c.As(p).Frames(&corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: c.Of("a").ID, Seq: 1, Ops: servetest.Packed(ops...)})[0]
 	var got []string
-	for _, result := range r.Results {
+	for _, result := range resp.Results {
 		got = append(got, result.Reason)
 	}
 
 	if !slices.Equal(got, want) {
-		t.Errorf("got %q, %v, want %q", got, r.Error, want)
+		t.Errorf("got %q, %v, want %q", got, resp.Error, want)
 	}
 }
 
 func wantRemaining(t *testing.T, c servetest.Caller, want float64, header ...string) {
 	t.Helper()
-	if _, r := c.REST("POST", "/api/v1/ratelimit/check", `{"client_id":"a"}`, header...); r["remaining_quota"] != want {
-		t.Errorf("got %v, want %v remaining", r, want)
+	if _, resp := c.REST("POST", "/api/v1/ratelimit/check", `{"client_id":"a"}`, header...); resp["remaining_quota"] != want {
+		t.Errorf("got %v, want %v remaining", resp, want)
 	}
 }
 
 func TestEachOperationOfAFrameIsAuthorizedSeparately(t *testing.T) {
 	withRules(t, func(t *testing.T, c *servetest.Cluster, executed *atomic.Int32) {
-		const no = "PERMISSION_DENIED"
+		const denied = "PERMISSION_DENIED"
 		wantReasons(t, c, servetest.Principal(t, "shop", "write:*:shop/*", "read"), []*corepb.Op{
 			opOn(9, wholeOp, "shop/a"), opOn(9, namedOp, "shop/a shop/b"), opOn(9, namedOp, "shop/a bank/a"), opOn(9, namedOp, ""),
 			opOn(9, filteredOp, "shop/a"), opOn(9, filteredOp, "bank/a"), opOn(1, 1, "a"),
-		}, no, "", no, no, "", no, no)
+		}, denied, "", denied, denied, "", denied, denied)
 
 		if executed.Load() != 2 {
 			t.Errorf("got %d executions, want 2", executed.Load())
@@ -141,7 +141,7 @@ func TestAnOperationWithoutARuleIsRejected(t *testing.T) {
 	for want, op := range map[string]serve.Op{
 		"has no Area":      serve.HTTP("GET /a", serve.Read, serve.Traffic, handle),
 		"has no Access":    serve.HTTP("GET /a", 0, serve.Traffic, handle).In(access.Links),
-		"cannot be public": serve.Handled("A", 0, serve.Read, serve.Traffic, frames).In(access.Links).Public(),
+		"cannot be public": serve.Handled("A", 0, serve.Read, serve.Traffic, stub).In(access.Links).Public(),
 	} {
 		_, err := serve.Open(serve.Env{}, serve.Type{Open: func(serve.Env) (*serve.Service, error) { return &serve.Service{Ops: []serve.Op{op}}, nil }})
 		if err == nil || !strings.Contains(err.Error(), want) {
@@ -150,7 +150,7 @@ func TestAnOperationWithoutARuleIsRejected(t *testing.T) {
 	}
 }
 
-func TestADenialAsksForTheWholeAreaOnlyIfItIsNeeded(t *testing.T) {
+func TestDenialSuggestsWildcardGrantOnlyIfRequired(t *testing.T) {
 	p := servetest.Principal(t, "ann", "read:links:shop/*")
 	for scope, want := range map[serve.Scope]string{
 		serve.WholeArea: `"write:links:*"`,

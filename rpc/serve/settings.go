@@ -33,10 +33,12 @@ type Settings[T any, P messageOf[T]] struct {
 
 // Setting is one element of Settings. Value is shared with other readers and must not be modified.
 type Setting[P any] struct {
-	Name     string
-	Value    P
+	Name  string
+	Value P
+	// Revision changes with every write. Pass it to Settings.Put for a compare-and-swap.
 	Revision uint64
-	Updated  fsm.Time
+	// Updated is the time of the last write.
+	Updated fsm.Time
 }
 
 // SettingKind declares a kind of settings. List it in Type.Settings, so that it is restored with its data type.
@@ -48,7 +50,8 @@ type SettingKind[T any, P messageOf[T]] struct {
 	// Valid validates each value before it is stored or restored. If it is nil, every value that can be decoded is
 	// accepted.
 	Valid func(P) bool
-	// Delivers reports whether a value makes the cluster call other services; see AwaitDeliveries. It may be nil.
+	// Delivers reports whether a value makes the cluster call external services, as a webhook does. A restore puts such calls
+	// on hold; see AwaitDeliveries. It may be nil.
 	Delivers func(P) bool
 	// Renew modifies a value as it is restored from a backup, so that the restored cluster does not share a secret with
 	// the original one. It may be nil.
@@ -57,11 +60,12 @@ type SettingKind[T any, P messageOf[T]] struct {
 
 // AnySettingKind is a SettingKind with its message type erased.
 type AnySettingKind interface {
-	// Kind returns the name.
+	// Kind returns SettingKind.Name.
 	Kind() string
-	// Inspect decodes a value, and applies Valid and Delivers. The message is nil if the value is invalid.
+	// Inspect decodes and validates a stored value, and reports whether it makes the cluster call external services (see
+	// SettingKind.Delivers). The message is nil if the value is invalid.
 	Inspect(value []byte) (_ proto.Message, delivers bool)
-	// Renewed applies Renew to a valid value.
+	// Renewed returns the encoding of a valid value after SettingKind.Renew has replaced its secrets.
 	Renewed(value []byte) ([]byte, error)
 }
 
@@ -266,8 +270,8 @@ func (s *Settings[T, P]) Update(ctx context.Context, name string, next func(old 
 	}
 }
 
-// Pause implements Effect.Pause for a setting that can be paused since fsm.IsolationLevel. mark receives a copy of the
-// value and must mark it as paused.
+// Pause implements Effect.Pause for a setting. mark receives a copy of the value and must mark it as paused. Pause returns
+// fsm.ErrTooNew until the cluster has reached fsm.IsolationLevel.
 func (s *Settings[T, P]) Pause(ctx context.Context, name string, mark func(P)) error {
 	// An older node would ignore the mark.
 	if !AllHaveLevel(s.node, fsm.IsolationLevel) {

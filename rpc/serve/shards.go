@@ -13,8 +13,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// parallelShards is the maximum number of shards that one fan-out calls concurrently.
-const parallelShards = 16
+// maxParallelShards is the maximum number of shards that one fan-out calls concurrently.
+const maxParallelShards = 16
 
 // SlotsOf returns the slots of a shard according to the node's topology.
 func SlotsOf(n Node, shard uint32) (slots fsm.Slots, ok bool) {
@@ -44,9 +44,9 @@ func HasSplit(n Node, shard uint32) bool {
 	return ok && replica.Applied().Half.Index != 0
 }
 
-// QueryShard runs a query on a shard as a whole. It returns the result and the slots that it covers, which are fewer
-// than the topology showed if the shard has split in the meantime. In that case, the topology reflects the split when
-// QueryShard returns.
+// QueryShard runs a query that covers a whole shard, such as a scan. It returns the result and the slots that the result
+// covers. If the shard has split in the meantime, that range is smaller than the topology showed, and QueryShard updates the
+// topology before it returns.
 func QueryShard(ctx context.Context, n Node, shard uint32, query fsm.Call) (body []byte, covered fsm.Slots, err error) {
 	covered, ok := SlotsOf(n, shard)
 	if !ok {
@@ -72,22 +72,22 @@ func QueryShard(ctx context.Context, n Node, shard uint32, query fsm.Call) (body
 	return results[0].Body, covered, err
 }
 
-// inShards calls visit concurrently for each shard in a range of slots. The range must start and end on shard
-// boundaries. A range that once did so always will, because boundaries are never removed and a shard never loses its
-// first slot.
-func inShards(n Node, slots fsm.Slots, visit func(shard uint32, own fsm.Slots) error) error {
+// visitShards calls visit concurrently for each shard in a range of slots. The range must start and end on shard boundaries.
+// Splits cannot invalidate such a range, because they only add boundaries, and a shard keeps its first slot.
+func visitShards(n Node, slots fsm.Slots, visit func(shard uint32, owned fsm.Slots) error) error {
 	t := n.Topology()
 	if t == nil {
 		return ErrNoTopology
 	}
 
 	var visits errgroup.Group
-	visits.SetLimit(parallelShards)
+	visits.SetLimit(maxParallelShards)
 
-	missing := int(slots.Last-slots.First) + 1
+	// Count down the slots that no shard covers, to detect a topology with gaps.
+	uncovered := int(slots.Last-slots.First) + 1
 	for i := range t.Shards {
 		if s := &t.Shards[i]; slots.Has(s.First) {
-			missing -= int(s.Last-s.First) + 1
+			uncovered -= int(s.Last-s.First) + 1
 			visits.Go(func() error { return visit(s.ID, fsm.Slots{First: s.First, Last: s.Last}) })
 		}
 	}
@@ -95,7 +95,7 @@ func inShards(n Node, slots fsm.Slots, visit func(shard uint32, own fsm.Slots) e
 	if err := visits.Wait(); err != nil {
 		return err
 	}
-	if missing != 0 {
+	if uncovered != 0 {
 		return fmt.Errorf("slots %d to %d: %w", slots.First, slots.Last, ErrNoTopology)
 	}
 	return nil
@@ -138,22 +138,22 @@ func EachPage[C any](ctx context.Context, n Node, first C, query func(C) fsm.Cal
 	defer cancel()
 
 	addSem := make(chan struct{}, 1) // serializes calls to add, which may block
-	var failed sync.Once
-	var cause error
+	var firstErrOnce sync.Once
+	var firstErr error
 
-	var read func(fsm.Slots, C) error
-	pages := func(shard uint32, own fsm.Slots, cursor C) error {
+	var readRange func(fsm.Slots, C) error
+	readPages := func(shard uint32, owned fsm.Slots, cursor C) error {
 		for more := true; more; {
 			body, covered, err := QueryShard(ctx, n, shard, query(cursor))
-			if err == nil && covered.Last < own.Last {
+			if err == nil && covered.Last < owned.Last {
 				// The shard has split. Read the slots that it gave away, from the same cursor.
-				err = read(fsm.Slots{First: covered.Last + 1, Last: own.Last}, cursor)
+				err = readRange(fsm.Slots{First: covered.Last + 1, Last: owned.Last}, cursor)
 			}
 			if err != nil {
 				return err
 			}
 
-			own = covered
+			owned = covered
 			addSem <- struct{}{}
 			cursor, more, err = add(shard, body)
 			<-addSem
@@ -166,41 +166,41 @@ func EachPage[C any](ctx context.Context, n Node, first C, query func(C) fsm.Cal
 		return nil
 	}
 
-	read = func(slots fsm.Slots, cursor C) error {
-		return inShards(n, slots, func(shard uint32, own fsm.Slots) error {
-			err := pages(shard, own, cursor)
+	readRange = func(slots fsm.Slots, cursor C) error {
+		return visitShards(n, slots, func(shard uint32, owned fsm.Slots) error {
+			err := readPages(shard, owned, cursor)
 			if err == nil {
 				return nil
 			}
 
-			failed.Do(func() { cause = err })
+			firstErrOnce.Do(func() { firstErr = err })
 			cancel()
-			return cause
+			return firstErr
 		})
 	}
 
-	return read(fsm.Slots{Last: math.MaxUint16}, first)
+	return readRange(fsm.Slots{Last: math.MaxUint16}, first)
 }
 
 // AllShards calls visit concurrently, once for each shard, and returns the first error after all calls have returned. A
 // shard that splits off before its parent's visit has finished is visited too. Its slots may then be covered twice, so
 // visit must be idempotent.
 func AllShards(ctx context.Context, n Node, visit func(ctx context.Context, shard uint32) error) error {
-	var cover func(uint32, fsm.Slots) error
-	cover = func(shard uint32, own fsm.Slots) error {
+	var visitWithChildren func(uint32, fsm.Slots) error
+	visitWithChildren = func(shard uint32, owned fsm.Slots) error {
 		if err := visit(ctx, shard); err != nil {
 			return err
 		}
 		if err := n.CatchUp(ctx, shard); err != nil {
 			return err
 		}
-		if kept, _ := SlotsOf(n, shard); kept.Last < own.Last {
-			return inShards(n, fsm.Slots{First: kept.Last + 1, Last: own.Last}, cover)
+		if kept, _ := SlotsOf(n, shard); kept.Last < owned.Last {
+			return visitShards(n, fsm.Slots{First: kept.Last + 1, Last: owned.Last}, visitWithChildren)
 		}
 		return nil
 	}
 
-	return inShards(n, fsm.Slots{Last: math.MaxUint16}, cover)
+	return visitShards(n, fsm.Slots{Last: math.MaxUint16}, visitWithChildren)
 }
 
 // BySlot partitions items by shard, preserving their order, and calls send concurrently for the parts. If send returns
@@ -217,11 +217,11 @@ func BySlot[T any](ctx context.Context, n Node, items []T, slot func(T) uint16, 
 		parts[shard] = append(parts[shard], item)
 	}
 
-	var sent errgroup.Group
-	sent.SetLimit(parallelShards)
+	var sends errgroup.Group
+	sends.SetLimit(maxParallelShards)
 
 	for shard, part := range parts {
-		sent.Go(func() error {
+		sends.Go(func() error {
 			err := send(ctx, shard, part)
 			if CodeOf(err) == fsm.Moved && len(n.Topology().Shards) > len(t.Shards) {
 				return BySlot(ctx, n, part, slot, send)
@@ -230,5 +230,5 @@ func BySlot[T any](ctx context.Context, n Node, items []T, slot func(T) uint16, 
 		})
 	}
 
-	return sent.Wait()
+	return sends.Wait()
 }

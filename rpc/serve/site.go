@@ -20,14 +20,14 @@ type Site interface {
 type Web struct {
 	// TrustedProxies are the networks whose X-Forwarded-For header is trusted.
 	TrustedProxies []netip.Prefix
-	// Visitors determines the device and country that a request comes from.
+	// Visitors determines the device and the country that a request comes from, from its User-Agent header and address.
 	Visitors *visitor.Reader
 	// Addresses lists every host:port on which the node serves HTTP.
 	Addresses []string
 	// TLS is true if the API listener uses TLS.
 	TLS bool
-	// PublicURL is the base URL for links to routes, without a trailing slash. PublicURLGiven reports whether it was
-	// configured; if not, it points to this node.
+	// PublicURL is the base URL, without a trailing slash, of generated links to a Route. PublicURLGiven is true if the
+	// operator has set it with --public-url. Otherwise it points to this node.
 	PublicURL      string
 	PublicURLGiven bool
 }

@@ -154,7 +154,8 @@ func (b *stepBatch) Prepare(i int, number uint32, request []byte, w Who) (_ fsm.
 	return call, nil
 }
 
-// Touched returns the slots of a call; see fsm.Type.Touched.
+// Touched returns the range of slots that a call reads or writes, and whether the data type can determine it; see
+// fsm.Type.Touched.
 func (ops *Operations) Touched(c fsm.Call) (fsm.Slots, bool) { return ops.state.Touched(c) }
 
 // shardChecksSlots reports whether the shard verifies by itself that it owns the slots of a call, and returns fsm.Moved

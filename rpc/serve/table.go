@@ -53,6 +53,7 @@ type operation struct {
 type Operations struct {
 	// Name is the label of the data type in metrics.
 	Name string
+	// Area is the data type's name in grants; see Type.Area.
 	Area access.Area
 
 	table       *Table
@@ -195,6 +196,7 @@ func (t *Table) Add(env Env, typ *Type) error {
 	return nil
 }
 
+// name identifies the type in error messages about its declaration.
 func (t *Type) name() string {
 	if len(t.Services) > 0 {
 		return string(t.Services[0])
@@ -216,6 +218,7 @@ func Methods(service protoreflect.FullName) (protoreflect.MethodDescriptors, err
 	return s.Methods(), nil
 }
 
+// newMessage returns a constructor for the protobuf message with the given name.
 func newMessage(name protoreflect.FullName) (func() proto.Message, error) {
 	t, err := protoregistry.GlobalTypes.FindMessageByName(name)
 	if err != nil {
@@ -253,7 +256,7 @@ func (t *Table) Services() []*Service { return t.services }
 // ServiceOf returns the service of a data type, or nil.
 func (t *Table) ServiceOf(area access.Area) *Service { return t.byArea[area] }
 
-// Caps returns the caps of all services.
+// Caps returns the shared capacity limits of all services.
 func (t *Table) Caps() (caps []Cap) {
 	for _, s := range t.services {
 		caps = append(caps, s.Caps...)
@@ -289,8 +292,8 @@ func (t *Table) AreaOf(method string) access.Area {
 
 func noMethod(method string) error { return fsm.Errorf(fsm.NotFound, "no method %s", method) }
 
-// Admit applies Rule.Admit to a method, so that a client can be rejected before its request is read. Errors have a gRPC
-// status.
+// Admit returns an error if the client could not be authorized for any request to the method, so that it can be rejected
+// before its request is read; see Rule.Admit. Errors have a gRPC status.
 func (t *Table) Admit(ctx context.Context, method string) error {
 	o := t.methods[method]
 	if o == nil {
@@ -369,8 +372,8 @@ func (o *operation) checkLevel() error {
 	return nil
 }
 
-// checkCommandLevel returns fsm.ErrTooNew if some member of the cluster does not support a command yet. The shard checks this too,
-// but it would reject the whole frame, including the other commands.
+// checkCommandLevel returns fsm.ErrTooNew if some member of the cluster does not support a command yet. The shard checks this
+// too, but it would reject the whole frame, including the other commands.
 func (ops *Operations) checkCommandLevel(c fsm.Call) error {
 	if level := ops.levels[c.Op]; level > 0 && c.Type == ops.id && !AllHaveLevel(ops.table.node, level) {
 		return fsm.ErrTooNew
@@ -418,7 +421,7 @@ func (t *Table) Redeem(ctx context.Context, area access.Area, ticket string) (*a
 
 // Run executes a step outside a frame and returns its response. A query is read linearizably. A command is proposed
 // through CallerOf(ctx, n, req) with CallID number 1, so a request must not run two commands in the same shard this
-// way: the second would be taken for a retry. step.Finish must not be nil.
+// way: the shard would treat the second as a retry of the first. step.Finish must not be nil.
 func Run(ctx context.Context, n Node, req proto.Message, step Step, typeID uint8) (proto.Message, error) {
 	group := step.Shard
 	if group == 0 {

@@ -14,32 +14,32 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-func frames(context.Context, *pb.ClusterMapRequest) (*pb.ClusterMapResponse, error) {
+func stub(context.Context, *pb.ClusterMapRequest) (*pb.ClusterMapResponse, error) {
 	return &pb.ClusterMapResponse{}, nil
 }
 
 // watchNodes is the method of the service that these tests do not vary.
-func watchNodes() serve.Op { return serve.Handled("WatchNodes", 3, serve.Read, serve.Traffic, frames) }
+func watchNodes() serve.Op { return serve.Handled("WatchNodes", 3, serve.Read, serve.Traffic, stub) }
 
-func opened(ops ...serve.Op) (*serve.Table, error) {
+func openTable(ops ...serve.Op) (*serve.Table, error) {
 	ops = append(ops, watchNodes())
-	return serve.Open(serve.Env{Node: members{}}, serve.Type{
+	return serve.Open(serve.Env{Node: upToDateNode{}}, serve.Type{
 		Area:  access.Limits,
 		State: fsm.Type{ID: 9, Name: "toy"}, Services: []protoreflect.FullName{"holdfast.v1.Data"},
 		Open: func(serve.Env) (*serve.Service, error) { return &serve.Service{Ops: ops}, nil },
 	})
 }
 
-// members is a node in a cluster whose members all have this build.
-type members struct{ serve.Node }
+// upToDateNode is a node in a cluster whose members all have this build.
+type upToDateNode struct{ serve.Node }
 
-func (members) Topology() *catalog.Topology {
+func (upToDateNode) Topology() *catalog.Topology {
 	return &catalog.Topology{Nodes: []catalog.Node{{ID: "n1", State: catalog.Active, Level: fsm.Level}}}
 }
 
 func TestInvalidTableOfOperationsIsRejected(t *testing.T) {
-	clusterMap := serve.Handled("ClusterMap", 1, serve.Read, serve.Traffic, frames)
-	stream := serve.Handled("Frames", 2, serve.Read, serve.Traffic, frames)
+	clusterMap := serve.Handled("ClusterMap", 1, serve.Read, serve.Traffic, stub)
+	stream := serve.Handled("Frames", 2, serve.Read, serve.Traffic, stub)
 
 	for name, tt := range map[string]struct {
 		ops  []serve.Op
@@ -47,22 +47,22 @@ func TestInvalidTableOfOperationsIsRejected(t *testing.T) {
 	}{
 		"a method without an operation": {[]serve.Op{clusterMap}, "no operation for the method holdfast.v1.Data.Frames"},
 		"an operation twice":            {[]serve.Op{clusterMap, clusterMap}, "two operations ClusterMap"},
-		"a number twice":                {[]serve.Op{clusterMap, serve.Handled("Frames", 1, serve.Read, serve.Traffic, frames)}, "have number 1"},
-		"no access":                     {[]serve.Op{clusterMap, serve.Handled("Frames", 2, 0, serve.Traffic, frames)}, "operation Frames has no Access"},
+		"a number twice":                {[]serve.Op{clusterMap, serve.Handled("Frames", 1, serve.Read, serve.Traffic, stub)}, "have number 1"},
+		"no access":                     {[]serve.Op{clusterMap, serve.Handled("Frames", 2, 0, serve.Traffic, stub)}, "operation Frames has no Access"},
 	} {
-		if _, err := opened(tt.ops...); err == nil || !strings.Contains(err.Error(), tt.want) {
+		if _, err := openTable(tt.ops...); err == nil || !strings.Contains(err.Error(), tt.want) {
 			t.Errorf("%s: got error %v, want %q", name, err, tt.want)
 		}
 	}
 
-	if _, err := opened(clusterMap, stream); err != nil {
+	if _, err := openTable(clusterMap, stream); err != nil {
 		t.Error(err)
 	}
 }
 
-func TestOperationIsUnavailableUntilAllMembersKnowIt(t *testing.T) {
+func TestOperationIsUnavailableBelowItsFeatureLevel(t *testing.T) {
 	for level, want := range map[int]bool{fsm.Level: true, fsm.Level + 1: false} {
-		table, err := opened(serve.Handled("ClusterMap", 1, serve.Read, serve.Traffic, frames).Since(level), serve.Handled("Frames", 2, serve.Read, serve.Traffic, frames))
+		table, err := openTable(serve.Handled("ClusterMap", 1, serve.Read, serve.Traffic, stub).Since(level), serve.Handled("Frames", 2, serve.Read, serve.Traffic, stub))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -75,13 +75,13 @@ func TestOperationIsUnavailableUntilAllMembersKnowIt(t *testing.T) {
 }
 
 // A shard rejects a frame as a whole, so an unsupported command must not be put into a frame with other commands.
-func TestUnknownCommandIsRejectedWithoutItsFrame(t *testing.T) {
+func TestTooNewCommandIsRejectedWithoutFailingItsFrame(t *testing.T) {
 	plan := func(*pb.ClusterMapRequest, serve.Who) (serve.Step, error) {
 		return serve.Step{Shard: 1, Call: fsm.Call{Op: 1}}, nil
 	}
 
 	for level, want := range map[int]bool{fsm.Level: true, fsm.Level + 1: false} {
-		table, err := serve.Open(serve.Env{Node: members{}}, serve.Type{
+		table, err := serve.Open(serve.Env{Node: upToDateNode{}}, serve.Type{
 			Area:  access.Limits,
 			State: fsm.Type{ID: 9, Name: "toy", Ops: []fsm.Op{fsm.Op{Number: 1}.Since(level)}},
 			Open: func(serve.Env) (*serve.Service, error) {
@@ -99,15 +99,15 @@ func TestUnknownCommandIsRejectedWithoutItsFrame(t *testing.T) {
 	}
 }
 
-// newcomer is a node that has no copy of the catalog yet.
-type newcomer struct{ serve.Node }
+// noTopologyNode is a node that has no copy of the catalog yet.
+type noTopologyNode struct{ serve.Node }
 
-func (newcomer) Topology() *catalog.Topology { return nil }
+func (noTopologyNode) Topology() *catalog.Topology { return nil }
 
-func TestOperationIsUnavailableUntilTheNodeKnowsTheCluster(t *testing.T) {
-	ops := []serve.Op{serve.Handled("ClusterMap", 1, serve.Read, serve.Traffic, frames), serve.Handled("Frames", 2, serve.Read, serve.Traffic, frames)}
+func TestOperationIsUnavailableWithoutTopology(t *testing.T) {
+	ops := []serve.Op{serve.Handled("ClusterMap", 1, serve.Read, serve.Traffic, stub), serve.Handled("Frames", 2, serve.Read, serve.Traffic, stub)}
 	ops = append(ops, watchNodes())
-	table, err := serve.Open(serve.Env{Node: newcomer{}}, serve.Type{
+	table, err := serve.Open(serve.Env{Node: noTopologyNode{}}, serve.Type{
 		Area:  access.Limits,
 		State: fsm.Type{ID: 9, Name: "toy"}, Services: []protoreflect.FullName{"holdfast.v1.Data"},
 		Open: func(serve.Env) (*serve.Service, error) { return &serve.Service{Ops: ops}, nil },

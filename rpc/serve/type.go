@@ -21,8 +21,9 @@ import (
 // Type declares a data type or an administrative service. Package rpc/all lists all declarations, and everything else
 // that the server knows about a data type is derived from them.
 type Type struct {
-	// Area is the area that grants must name to allow the type's operations. For a data type, it is also the name of
-	// its folders, and identifies it in backup restore --type, in --memory-shares and in the audit log.
+	// Area is the type's name in authorization, such as "flags": a client needs a grant of the form role:area:pattern to call
+	// its operations. For a data type, Area is also the name of its folders, and identifies it in backup restore --type, in
+	// --memory-shares and in the audit log.
 	Area access.Area
 	// Title is the data type's name in help texts, such as "short links".
 	Title string
@@ -33,11 +34,14 @@ type Type struct {
 	Services []protoreflect.FullName
 	// REST registers the handlers that grpc-gateway generated for these services.
 	REST []Gateway
-	// Respond can modify a REST response and its headers before they are sent. It may be nil.
+	// Respond is called before a successful REST response is written, and may modify the message, the headers and the status,
+	// for example to add rate limit headers. It is called for the responses of all types, so it must check the message's
+	// type. It may be nil.
 	Respond func(context.Context, http.ResponseWriter, proto.Message) error
 	// JSON customizes the REST encoding of the type's messages. It may be nil.
 	JSON JSON
-	// Protocol is optional. At most one data type may set it.
+	// Protocol declares an additional read-only HTTP protocol on the API listener, such as OFREP for flags. Its handler is
+	// Service.Protocol. It is nil for most types, and at most one type may set it.
 	Protocol *Protocol
 	// Routes are the HTTP routes that clients may use without an API key.
 	Routes []Route
@@ -49,10 +53,13 @@ type Type struct {
 	IngestEndpoints []string
 	// Settings are the kinds of settings that the type stores in the catalog.
 	Settings []AnySettingKind
-	// PausedByLoad is true if State.Load pauses restored work, in which case the type does not need AwaitDeliveries.
+	// PausedByLoad is true if the type pauses its own work when it is restored from a backup: State.Load marks the restored
+	// rows as paused, as it does for queues. Such a type does not need AwaitDeliveries to hold its calls to external
+	// services.
 	PausedByLoad bool
-	// Metrics must be set if the type has metrics whose names do not start with holdfast_AREA_, or series that tenants
-	// may see.
+	// Metrics assigns Prometheus metrics to the type, which determines the clients that may see them. Metrics whose names
+	// start with holdfast_AREA_ belong to the type by default. List a family if it has another prefix, or if tenants may see
+	// the series of their own resources.
 	Metrics []MetricFamily
 	// Options returns the default values of the type's flags and listeners. It is nil if the type has none.
 	Options func() Options
@@ -76,30 +83,32 @@ func States(types []Type) (shards, catalog []fsm.Type) {
 // JSON overrides the standard protobuf JSON encoding in the REST API. Its methods are called for the messages of all
 // types, not only the type that declares it.
 type JSON interface {
-	// Decoder returns a function that decodes a body into request, or nil if the request uses the standard encoding.
+	// Decoder returns a function that decodes an HTTP body into request, or nil if request uses the standard encoding.
 	Decoder(request proto.Message) func(body []byte) error
 	// Rewrite returns the body to send for a response, given its standard encoding.
 	Rewrite(response proto.Message, standard []byte) ([]byte, error)
 }
 
-// Protocol declares a read-only HTTP protocol that is served from memory and has its own error format. Its requests are
-// only subject to the API key's quota, not to admission control, so the handler must reserve memory for large bodies
-// itself. GET requests are event streams, whose context is canceled when the node shuts down.
+// Protocol declares a read-only HTTP protocol, such as OFREP, that a data type serves from memory and that has its own error
+// format. Its requests are subject to the API key's quota but not to admission control, so the handler must reserve memory
+// for large bodies itself. GET requests are event streams, whose context is canceled when the node shuts down.
 type Protocol struct {
 	// Name is the operation name under which the protocol's denials are reported to the Hook.
 	Name string
-	// PlainNames is like Op.WithPlainNames.
+	// PlainNames declares that the resource names in the protocol's requests are not personal data, so the audit log may show
+	// them when it records a denial. Op.WithPlainNames does the same for an operation.
 	PlainNames bool
 	// Prefix is the common prefix of the protocol's paths, such as "/ofrep/".
 	Prefix string
 	// NotReady writes the response to a request that timed out waiting for the node to start.
 	NotReady func(http.ResponseWriter, *http.Request, error)
-	// Deny writes the response for an error for which IsDenial is true.
+	// Deny writes the response to a request that failed authentication or authorization; see IsDenial.
 	Deny func(http.ResponseWriter, *http.Request, error)
 }
 
-// Route exposes an operation to browsers, mail clients and providers. Routes are served on the API listener, and on the
-// --public listener, which serves nothing else. Requests are limited to 64 KiB unless the pattern is in Type.Transfers.
+// Route exposes an operation to clients that have no API key, such as browsers, mail clients and the callbacks of delivery
+// providers. Routes are served on the API listener, and on the --public listener, which serves nothing else. Requests are
+// limited to 64 KiB unless the pattern is in Type.Transfers.
 type Route struct {
 	// Pattern is an http.ServeMux pattern whose path starts with /api/ or /v1/.
 	Pattern string
@@ -107,11 +116,12 @@ type Route struct {
 	// from web pages of any origin; see Service.Redeem. Otherwise the operation must be Public and verify its requests
 	// itself.
 	Ticket bool
-	// Optional, together with Ticket, also lets requests without any credential through. The operation must be Public.
+	// Optional makes the ticket optional on a route that has Ticket set: a request without any credential also reaches the
+	// operation, which must be Public and decide for itself what such a client may access.
 	Optional bool
-	// OwnIdempotency keeps the Idempotency-Key header of a request with a ticket. The header is normally removed,
-	// because shards would store a record for 24 hours. Set it only if the operation handles the key without creating
-	// such records.
+	// OwnIdempotency declares that the operation deduplicates requests itself, without storing idempotency records in shards.
+	// The Idempotency-Key header of a request with a ticket is then passed on. Otherwise it is removed, because ticket
+	// holders could fill shards with records that last 24 hours.
 	OwnIdempotency bool
 	// AnyOrigin allows cross-origin requests from any web page to a route without Ticket.
 	AnyOrigin bool
@@ -119,31 +129,33 @@ type Route struct {
 
 // Env is what a node provides to its data types.
 type Env struct {
+	// Node gives access to the cluster: its shards, its catalog and the other members.
 	Node Node
 	Log  *slog.Logger
 	// Tracer is nil if tracing is off.
 	Tracer *tracing.Tracer
 	// Cipher encrypts data that must not be readable on disk.
 	Cipher *fieldcrypt.Cipher
-	// Closing is closed when streams must end.
+	// Closing is closed during shutdown, when streaming handlers must return.
 	Closing <-chan struct{}
-	// Draining is closed before Closing, when long polls must end.
+	// Draining is closed earlier in the shutdown than Closing, when long polls must return.
 	Draining <-chan struct{}
 	// API is an in-process connection through which generated gRPC clients can call other data types. Each call is a
 	// new request with all permissions. It does not inherit the frame or idempotency key of the current request.
 	API grpc.ClientConnInterface
 	// Table has the operations of all types. It must not be used before the first request.
 	Table *Table
-	// Reserved reports whether a first path segment is used by the node's routes, or could be with other flags or in a
-	// later version. It must not be called before the first request.
+	// Reserved reports whether a URL's first path segment, such as "v1", is unavailable to a Site because the node's routes
+	// use it, or could use it with other flags or in a later version. It must not be called before the first request.
 	Reserved func(segment string) bool
-	// Types are all types of the node.
+	// Types are the declarations of all data types and administrative services on the node.
 	Types Types
 	// Options holds the options that the node was started with; see OptionsOf.
 	Options []Options
 	// Memory is the value of --memory in bytes, or 0 in tests.
 	Memory int
-	Web    Web
+	// Web is the configuration for serving browsers.
+	Web Web
 	// Dial overrides how connections to external services are made. It is nil except in tests.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 }
@@ -154,34 +166,41 @@ type Service struct {
 	// available in frames or over plain HTTP.
 	Ops []Op
 
-	// Batch optionally returns a specialized Batch that avoids per-operation allocations in a frame of n operations. It
-	// only receives operations that have passed their Rule. It may delegate any of them to fallback, the default batch,
+	// Batch, if set, replaces the default Batch for a frame of n operations, usually to avoid per-operation allocations. The
+	// batch only receives operations that have passed their Rule. It may delegate any of them to fallback, the default batch,
 	// and must delegate those that are Filtered or watched by the Hook.
 	Batch func(n int, fallback Batch) Batch
-	// Hook and Authenticate are optional, and each may be set by at most one type. Errors from Authenticate must have a
-	// Kind.
-	Hook         Hook
+	// Hook, if set, intercepts the requests of all types, for auditing and approvals. At most one type may set it.
+	Hook Hook
+	// Authenticate, if set, verifies the credentials of requests to all types. Its errors must have a Kind. At most one type
+	// may set it.
 	Authenticate access.Authenticate
 	// Redeem verifies a ticket and returns its principal, or an error with a Kind. It is required if a Route has Ticket
 	// set.
 	Redeem func(ctx context.Context, ticket string) (*access.Principal, error)
-	// Protocol serves Type.Protocol to clients that may read at least one name. It must check names with Allow.
+	// Protocol is the handler of the HTTP protocol that Type.Protocol declares. It is called for any client that may read at
+	// least one resource in the type's area, so it must authorize each resource name with Allow.
 	Protocol http.Handler
 	// Engine optionally exposes the type's implementation to other components in this process, such as the servers of
 	// third-party protocols.
 	Engine any
-	// Site is optional. At most one data type may set it.
-	Site    Site
+	// Site, if set, serves every HTTP path that is not one of the node's routes, such as the redirects of short links. At
+	// most one data type may set it.
+	Site Site
+	// Metrics are registered with the node's Prometheus registry.
 	Metrics []prometheus.Collector
-	// Caps optionally lists the type's shared capacity limits.
+	// Caps lists the type's capacity limits that all clients share, if it has any.
 	Caps []Cap
-	// Effects optionally lists the effects created by the principals for which by returns true. On error, it also
-	// returns the partial result.
+	// Effects, if set, lists the background activities, such as schedules and webhooks, whose creator's name satisfies by.
+	// Operators use it to find and stop what an API key has left running. On error, it also returns the partial result.
 	Effects func(ctx context.Context, by func(principal string) bool) ([]Effect, error)
-	// HeldWork lists the work that would continue if the type were resumed after a restore. On error, it also returns
-	// the partial result. It is required for types that call external services.
+	// HeldWork lists the pending outbound work, such as webhook deliveries, that a restore has put on hold, so that an
+	// operator can review it before resuming. On error, it also returns the partial result. Types that call external services
+	// must set it.
 	HeldWork func(context.Context) ([]HeldWork, error)
-	// RotateSigningKey is ticket.Keeper.Rotate, for types that sign tickets.
+	// RotateSigningKey switches to a new key for signing tickets. Earlier keys remain valid for verification unless
+	// revokePrevious is true. rotated is false if the type has no key yet. Types that sign tickets implement it with
+	// ticket.Keeper.Rotate, and the others leave it nil.
 	RotateSigningKey func(ctx context.Context, revokePrevious bool) (rotated bool, _ error)
 	// HealthIssues optionally returns this node's contribution to the cluster's health report. It must not wait for
 	// other nodes.
@@ -207,7 +226,7 @@ const ThisNode = "{node}"
 // Gateway registers the REST handlers of a gRPC service.
 type Gateway func(context.Context, *runtime.ServeMux, grpc.ClientConnInterface) error
 
-// REST returns a Gateway made of the two functions that are generated for each service.
+// REST builds a Gateway from a service's generated RegisterXHandlerClient and NewXClient functions.
 func REST[C any](register func(context.Context, *runtime.ServeMux, C) error, client func(grpc.ClientConnInterface) C) Gateway {
 	return func(ctx context.Context, mux *runtime.ServeMux, conn grpc.ClientConnInterface) error {
 		return register(ctx, mux, client(conn))
@@ -216,25 +235,29 @@ func REST[C any](register func(context.Context, *runtime.ServeMux, C) error, cli
 
 // Step is one command or query for one shard, together with the functions that convert its result into a response.
 type Step struct {
-	// Slot determines the shard, unless Shard is set.
-	Slot  uint16
+	// Slot is the hash slot of the routing key. The step goes to the shard that owns it, unless Shard is set.
+	Slot uint16
+	// Shard, if nonzero, is the ID of the shard to send the step to.
 	Shard uint32
 	// Call is the command or query. Its Type defaults to the operation's data type. It is fsm.Noop if Finish or
 	// Complete produces the response without calling the shard.
 	Call fsm.Call
-	// Finish converts the result into the response. If it is nil, the result body is the encoded response.
+	// Finish is the fast path for converting the shard's result into the response. It must not block, because for a frame it
+	// runs in the shard's callback. If it is nil, the result body is the encoded response.
 	Finish func(Done) (proto.Message, error)
-	// Complete is optional. It may block, and is called instead of Finish in two cases. The first is that the step was
-	// not executed (see Done.Executed), usually because the operation is slow or needs other shards and so has no Call.
-	// The second is that the result was replayed, which lets an operation build a new response if the lost one
-	// contained secrets.
+	// Complete, if set, is the slow path for producing the response, and may block. By default, it is called instead of
+	// Finish in two cases. The first is that the step was not executed (see Done.Executed), usually because the operation is
+	// slow or needs other shards and so has no Call. The second is that the result was replayed, which lets an operation
+	// build a new response if the lost one contained secrets.
 	Complete func(context.Context, Done) (proto.Message, error)
-	// Unfinished optionally overrides that rule: Complete is called if it returns true, and Finish otherwise. If Call
-	// touches several slots, it must handle fsm.Moved, which means that a split has separated them.
+	// Unfinished, if set, chooses between the two paths instead of the default rule. It reports whether the result needs more
+	// work: Complete is called if so, and Finish otherwise. If Call touches several slots, Unfinished must handle fsm.Moved,
+	// which means that a split has put them in different shards.
 	Unfinished func(Done) bool
 }
 
-// Done is the result of a step.
+// Done is the outcome of a Step: the result that the shard returned, and when and how it was produced. The step has not
+// necessarily succeeded or even been executed; see Err and Executed.
 type Done struct {
 	fsm.Result
 	// At is the shard time at which the step was executed.
@@ -268,43 +291,48 @@ func (s *Step) needsComplete(d Done) bool {
 	return s.Complete != nil && (d.Replayed || !d.Executed())
 }
 
-// Batch executes one data type's operations in a frame. Package rpc/frames calls Prepare for each operation, executes
-// the frame, and then calls Finish for each operation that was prepared successfully. Only Complete may be called
-// concurrently.
+// Batch converts one data type's operations in a frame into calls, and their results into responses. Package rpc/frames uses
+// it in this order: Prepare for each operation, then the frame is executed, then Finish for each operation that was prepared
+// successfully, then Complete for those that Finish deferred. Only Complete may be called concurrently.
 type Batch interface {
 	// Prepare decodes operation i of the frame and returns its call for the frame's shard. It returns fsm.Noop if the
 	// response is already known or the operation needs other shards. If HasSplit is true for the frame's shard, the
 	// call may touch slots of another shard; it is then forwarded before Finish is called.
 	Prepare(i int, number uint32, request []byte, w Who) (fsm.Call, error)
-	// Finish appends the encoded response of operation i to dst. If later is true, there is no response yet and
-	// Complete must be called.
+	// Finish appends the encoded response of operation i to dst. It must not block. If the response needs blocking work,
+	// Finish returns later = true instead, and the caller must call Complete.
 	Finish(dst []byte, i int, d Done) (response []byte, later bool, err error)
-	// Complete returns the response of an operation that is slow or needs other shards. It may block.
+	// Complete returns the response of an operation that Finish has deferred, for example because it is slow or needs other
+	// shards. It may block.
 	Complete(ctx context.Context, i int, d Done) (proto.Message, error)
-	// End releases the batch's memory for reuse. It is not called if Complete was called.
+	// End returns the batch to its pool, after which it must not be used. If Complete was called, End is not, and the batch
+	// is left to the garbage collector.
 	End()
 }
 
 // Cap describes a capacity limit that all clients share. The node exports its usage as metrics. Every cap must have a
 // row in docs/operations/caps.md.
 type Cap struct {
-	// Name is the label in metrics.
+	// Name identifies the cap, as a label value in metrics.
 	Name string
-	Max  int64
+	// Max is the limit, in the same unit as Used.
+	Max int64
 	// Used returns the current usage as far as this node knows it. It must not wait for other nodes.
 	Used func() int64
 }
 
-// Effect is something that a principal has created and that keeps running without it, such as a schedule.
+// Effect is a background activity, such as a schedule or a webhook, that a principal has created and that keeps running even
+// after the principal's credential is revoked.
 type Effect struct {
 	// Area and Scope are the area and resource name that grants are matched against. An empty Scope means the whole
 	// area.
 	Area  access.Area
 	Scope string
-	// Kind is a noun, such as "schedule".
+	// Kind is the sort of effect, as a noun such as "schedule". Name identifies the effect among those of its kind.
 	Kind, Name string
 	// By is the name of the principal that created the effect.
-	By     string
+	By string
+	// Paused is true if the effect is currently stopped.
 	Paused bool
 	// Pause stops the effect. It requires the Admin role.
 	Pause func(context.Context) error

@@ -12,10 +12,11 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-// Types is a list of declarations. Its methods derive what the rest of the server needs to know about them.
+// Types is a list of Type declarations. Its methods derive from them the areas, backup parts, settings and metric families.
 type Types []Type
 
-// ID returns the number under which the data of a type is stored, or 0 if it has none.
+// ID returns the type ID under which the type's data is stored: that of its state machine, or the catalog's if it has only
+// settings. It returns 0 if the type stores nothing.
 func (t *Type) ID() uint8 {
 	id := cmp.Or(t.State.ID, t.Catalog.ID)
 	if id == 0 && len(t.Settings) > 0 {
@@ -27,6 +28,7 @@ func (t *Type) ID() uint8 {
 // level returns the feature level in which a type was added.
 func (t *Type) level() int { return max(t.State.Level, t.Catalog.Level) }
 
+// isData reports whether t is a data type, as opposed to an administrative service.
 func (t *Type) isData() bool {
 	return t.Area != "" && t.Area != access.Everything && t.Area.HasNames()
 }
@@ -63,7 +65,7 @@ func (all Types) Titles() string {
 	return Enumerate(titles, "and")
 }
 
-// Enumerate returns a list such as "a, b or c".
+// Enumerate joins words into an English list such as "a, b or c", with conjunction before the last word.
 func Enumerate[S ~string](words []S, conjunction string) string {
 	var b strings.Builder
 	for i, word := range words {
@@ -90,6 +92,7 @@ func (all Types) ParseGrant(text string) (access.Grant, error) {
 
 // Part is a section of a backup that can be restored independently.
 type Part struct {
+	// Name selects the part in backup restore --type.
 	Name string
 	// ID is the type ID of the part's state machine. API keys use the catalog's ID.
 	ID uint8
@@ -153,7 +156,7 @@ func (all Types) SettingOwners() (owners catalog.Owners) {
 	return owners
 }
 
-// SettingKind returns the kind of settings with a name, or nil.
+// SettingKind returns the declaration of the named kind of settings, or nil if no type declares it.
 func (all Types) SettingKind(name string) AnySettingKind {
 	for _, t := range all {
 		for _, kind := range t.Settings {
@@ -183,7 +186,8 @@ type MetricFamily struct {
 	// Label optionally names a label whose values are resource names. A tenant may see the series for the names that
 	// its grants cover.
 	Label string
-	// Shared reports whether a value of Label stands for several names, such as "other". It may be nil.
+	// Shared reports whether a value of Label, such as "other", aggregates several resources instead of naming one. It may be
+	// nil.
 	Shared func(value string) bool
 }
 

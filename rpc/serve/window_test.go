@@ -78,7 +78,7 @@ func TestAForgedFrameCannotReachTheResultOfAnIdempotencyKey(t *testing.T) {
 	})
 }
 
-func TestReadersCannotUseUpTheClientsOfAShard(t *testing.T) {
+func TestReadOnlyPrincipalsCannotExhaustClientRecords(t *testing.T) {
 	withRules(t, func(t *testing.T, c *servetest.Cluster, _ *atomic.Int32) {
 		reader := servetest.Principal(t, "reader", "read")
 		ops := []*corepb.Op{opOn(1, 1, "a")}

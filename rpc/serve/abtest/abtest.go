@@ -1,4 +1,5 @@
-// Package abtest compares conversion rates.
+// Package abtest implements the statistics of A/B tests: confidence intervals for conversion rates, a significance test, and
+// a check for sample ratio mismatch. A unit is one subject of an experiment, such as a user.
 package abtest
 
 import "math"
@@ -51,8 +52,8 @@ func Verdict(variant, control Sample, confidence float64) string {
 	return "lower"
 }
 
-// Mismatch replaces the verdict if the p-value of RatioTest is below MismatchBelow. This conventional threshold is low because
-// results are checked repeatedly.
+// Mismatch is the verdict for a sample ratio mismatch. It replaces the result of Verdict if the p-value of RatioTest is below
+// MismatchBelow. This conventional threshold is low because results are checked repeatedly.
 const Mismatch, MismatchBelow = "sample_ratio_mismatch", 0.001
 
 // RatioTest is Pearson's chi-squared test of whether units were divided in proportion to positive weights. valid reports

@@ -6,7 +6,7 @@ import (
 )
 
 // The examples are from table II of Newcombe's paper. cluster-tests/peers/statistics compares with gonum.
-func TestDifferencesAreThoseOfNewcombe(t *testing.T) {
+func TestDifferenceMatchesNewcombeReferenceValues(t *testing.T) {
 	for _, test := range []struct {
 		a, b      Sample
 		low, high float64
@@ -23,7 +23,7 @@ func TestDifferencesAreThoseOfNewcombe(t *testing.T) {
 	}
 }
 
-func TestTheTestNeedsBothOutcomes(t *testing.T) {
+func TestZTestIsInvalidWithTooFewOfEitherOutcome(t *testing.T) {
 	for converted, want := range map[float64]bool{0: false, 4: false, 6: true, 96: false, 100: false} {
 		if z, p, valid := ZTest(Sample{100, converted}, Sample{100, converted}); z != 0 || p != 1 || valid != want {
 			t.Errorf("%v of 100: got %v, %v, %v, want 0, 1, %v", converted, z, p, valid, want)

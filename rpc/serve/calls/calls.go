@@ -1,4 +1,5 @@
-// Package calls sends commands and queries with internal messages, and decodes their results.
+// Package calls has typed helpers for calling a state machine: they encode a protobuf request as an fsm.Call, send it to a
+// shard, and decode the result.
 package calls
 
 import (
@@ -25,15 +26,16 @@ func New(typeID, op uint8, req proto.Message) fsm.Call {
 // Step returns a step of a planned operation. finish converts the state machine's result to the response.
 func Step[R any, P message.Of[R]](slot uint16, call fsm.Call, finish func(P) proto.Message) serve.Step {
 	return serve.Step{Slot: slot, Call: call, Finish: func(d serve.Done) (proto.Message, error) {
-		r, err := Decode[R, P](d.Body, d.Err())
+		result, err := Decode[R, P](d.Body, d.Err())
 		if err != nil {
 			return nil, err
 		}
-		return finish(r), nil
+		return finish(result), nil
 	}}
 }
 
-// At executes a query or an idempotent command on the shard that owns slot.
+// At executes a call on the shard that owns slot, and decodes the result. The call is not deduplicated across a client's
+// retries, so it must be a query or an idempotent command.
 func At[R any, P message.Of[R]](ctx context.Context, n serve.Node, slot uint16, call fsm.Call) (P, error) {
 	shard, err := serve.ShardAt(n, slot)
 	if err != nil {
@@ -42,7 +44,7 @@ func At[R any, P message.Of[R]](ctx context.Context, n serve.Node, slot uint16, 
 	return In[R, P](ctx, n, shard, call)
 }
 
-// In is like At, for a given shard.
+// In executes a query or an idempotent command on the given shard, and decodes the result.
 func In[R any, P message.Of[R]](ctx context.Context, n serve.Node, shard uint32, call fsm.Call) (_ P, err error) {
 	var out fsm.FrameOutcome
 	if call.Op >= serve.FirstQuery {
@@ -57,7 +59,7 @@ func In[R any, P message.Of[R]](ctx context.Context, n serve.Node, shard uint32,
 	return Decode[R, P](serve.Only(out))
 }
 
-// Ask sends a query to a replica. It fails unless the replica is the leader.
+// Ask runs a linearizable query on a local replica, and decodes the result. It fails unless the replica is the leader.
 func Ask[R any, P message.Of[R]](ctx context.Context, r serve.Replica, call fsm.Call) (P, error) {
 	results, _, err := r.Query(ctx, []fsm.Call{call})
 	if err != nil {
@@ -71,6 +73,6 @@ func Decode[R any, P message.Of[R]](body []byte, err error) (P, error) {
 	if err != nil {
 		return nil, err
 	}
-	r := P(new(R))
-	return r, r.UnmarshalVT(body)
+	result := P(new(R))
+	return result, result.UnmarshalVT(body)
 }

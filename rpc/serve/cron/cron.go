@@ -1,9 +1,9 @@
-// Package cron computes the times of recurring tasks.
+// Package cron parses cron expressions and computes their next run time.
 //
-// When the clocks of a zone change:
-//   - The runs that the change skips become one run, at the moment of the change.
-//   - A time that the clocks show twice has one run, the first.
-//   - An expression that allows all 24 hours runs in every real hour: also in a repeated one, and without making up for
+// Daylight saving time and other changes of a zone's UTC offset are handled as follows:
+//   - If the clock jumps forward over scheduled times, they are merged into one run at the moment of the jump.
+//   - If the clock falls back and a scheduled time occurs twice, only the first occurrence runs.
+//   - An expression that allows all 24 hours runs in every elapsed hour, including a repeated one, and does not make up for
 //     whole hours that are skipped.
 package cron
 
@@ -25,11 +25,11 @@ const allHours set = 1<<24 - 1
 
 func (s set) has(value int) bool { return s>>value&1 == 1 }
 
-// maxChange exceeds the largest offset transition of any time zone.
-const maxChange = 48 * time.Hour
+// maxOffsetChange exceeds the largest offset transition of any time zone.
+const maxOffsetChange = 48 * time.Hour
 
-// Next returns the first run that is later than after, in the schedule's zone. There always is one. For @every it is
-// after plus the interval.
+// Next returns the first run time that is later than after, in the schedule's zone. One always exists, because Parse rejects
+// expressions that never run. For @every, it is after plus the interval.
 func (s *Schedule) Next(after time.Time) time.Time {
 	after = after.In(s.zone)
 	if s.every != 0 {
@@ -39,18 +39,20 @@ func (s *Schedule) Next(after time.Time) time.Time {
 	hourly := s.hours == allHours
 
 	// Each iteration examines a period in which the zone's offset is constant. Wall-clock readings are represented as UTC times.
-	start := after.Add(-maxChange)
-	unseen := start.UTC().Add(offsetAt(start)) // the clocks have not yet shown this reading, or a later one
+	start := after.Add(-maxOffsetChange)
+	firstUnseen := start.UTC().Add(offsetAt(start)) // the earliest wall-clock reading that has not occurred yet
 	for {
 		offset := offsetAt(start)
 		end := periodEnd(start)
 
+		// If the period begins with a forward jump over a scheduled time, run at the moment of the jump.
 		from := start.UTC().Add(offset)
-		if gap := from.Sub(unseen); gap > 0 && start.After(after) && (!hourly || gap%time.Hour != 0) && s.match(unseen).Before(from) {
+		if gap := from.Sub(firstUnseen); gap > 0 && start.After(after) && (!hourly || gap%time.Hour != 0) && s.match(firstUnseen).Before(from) {
 			return start
 		}
+		// After the clock falls back, skip the readings that have already occurred.
 		if !hourly {
-			from = later(from, unseen)
+			from = later(from, firstUnseen)
 		}
 
 		run := s.match(later(from, after.UTC().Add(offset+time.Nanosecond))).Add(-offset)
@@ -59,12 +61,12 @@ func (s *Schedule) Next(after time.Time) time.Time {
 		}
 
 		// No offset transition can affect a match from here. Skip ahead, or each period would search for the same run again.
-		if near := run.Add(-maxChange); near.After(end) && end.Sub(later(start, after)) > maxChange {
+		if near := run.Add(-maxOffsetChange); near.After(end) && end.Sub(later(start, after)) > maxOffsetChange {
 			start = near.In(s.zone)
-			unseen = start.UTC().Add(offsetAt(start))
+			firstUnseen = start.UTC().Add(offsetAt(start))
 			continue
 		}
-		start, unseen = end, later(unseen, end.UTC().Add(offset))
+		start, firstUnseen = end, later(firstUnseen, end.UTC().Add(offset))
 	}
 }
 

@@ -59,12 +59,12 @@ func TestASkippedMidnightRunsAtOne(t *testing.T) {
 		"2026-09-06T01:00:00-03:00", "2026-09-07T00:00:00-03:00")
 }
 
-func TestEitherDayFieldWillDo(t *testing.T) {
+func TestDateMayMatchEitherRestrictedDayField(t *testing.T) {
 	wantRuns(t, "15 6 10 * 3", "UTC", "2026-09-01T00:00:00Z",
 		"2026-09-02T06:15:00Z", "2026-09-09T06:15:00Z", "2026-09-10T06:15:00Z", "2026-09-16T06:15:00Z")
 }
 
-func TestADayFieldWithAStarNarrowsTheOther(t *testing.T) {
+func TestDateMustMatchBothDayFieldsIfOneStartsWithStar(t *testing.T) {
 	wantRuns(t, "0 0 */2 * wed", "", "2026-09-01T00:00:00Z",
 		"2026-09-09T00:00:00Z", "2026-09-23T00:00:00Z")
 }
@@ -96,7 +96,7 @@ func TestIntervalsIgnoreClockChanges(t *testing.T) {
 		"2026-03-29T03:30:07+02:00", "2026-03-29T05:00:07+02:00")
 }
 
-func TestSpellingsOfOneSchedule(t *testing.T) {
+func TestEquivalentExpressionsGiveSameSchedule(t *testing.T) {
 	for a, b := range map[string]string{
 		"0 0 * * 7":         "@weekly",
 		"0 0 ? * FRI-sun":   "0 0 * * 0,5,6",
@@ -162,7 +162,7 @@ func watchClock(s *Schedule, after time.Time) time.Time {
 	}
 }
 
-func TestNextAgreesWithWatchingTheClock(t *testing.T) {
+func TestNextMatchesBruteForceSearch(t *testing.T) {
 	for _, zone := range []string{"Europe/Berlin", "America/Santiago", "America/Havana", "Australia/Lord_Howe", "Pacific/Chatham", "Antarctica/Troll"} {
 		rapid.Check(t, func(t *rapid.T) {
 			minutes := rapid.SampledFrom([]string{"0", "15", "30", "59", "*/20", "10,50"}).Draw(t, "minutes")

@@ -16,8 +16,8 @@ import (
 )
 
 const (
-	// maxWait is how long a query waits for a slot.
-	maxWait = 30 * time.Second
+	// slotWaitTimeout is how long a query waits for a slot.
+	slotWaitTimeout = 30 * time.Second
 	// abandonAfter is how long Run waits for a cancelled query before it returns without it.
 	abandonAfter = time.Second
 	// stuckAfter is how long an abandoned query keeps its slot.
@@ -33,7 +33,7 @@ var (
 type Config struct {
 	// Work is the plural noun for the queries in health issues, such as "PromQL queries".
 	Work string
-	// Slots is how many queries run at a time, and MaxPending how many can run or wait.
+	// Slots is the maximum number of queries that run concurrently. MaxPending is the maximum number that run or wait.
 	Slots      int
 	MaxPending int64
 	// Draining cancels all queries when it is closed.
@@ -43,8 +43,8 @@ type Config struct {
 // Limiter runs queries in FIFO order. An authenticated principal may use half of the concurrency slots (rounded up), so that it
 // cannot starve others. A Limiter is safe for concurrent use.
 type Limiter struct {
-	cfg    Config
-	places tenant.Semaphore
+	cfg     Config
+	pending tenant.Semaphore // counts the queries that run or wait, up to MaxPending
 
 	mu sync.Mutex
 	// Each query is in exactly one of these lists. Stuck queries have lost their slot but still use CPU.
@@ -59,53 +59,53 @@ type query struct {
 
 // New returns an idle Limiter.
 func New(cfg Config) *Limiter {
-	return &Limiter{cfg: cfg, places: tenant.Semaphore{Max: cfg.MaxPending}}
+	return &Limiter{cfg: cfg, pending: tenant.Semaphore{Max: cfg.MaxPending}}
 }
 
 // Cap returns the cap on the queries that run or wait.
-func (t *Limiter) Cap(name string) serve.Cap {
-	return serve.Cap{Name: name, Max: t.places.Max, Used: t.places.Used}
+func (l *Limiter) Cap(name string) serve.Cap {
+	return serve.Cap{Name: name, Max: l.pending.Max, Used: l.pending.Used}
 }
 
 // HealthIssues implements serve.Service.HealthIssues.
-func (t *Limiter) HealthIssues() []serve.HealthIssue {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if len(t.stuck) == 0 {
+func (l *Limiter) HealthIssues() []serve.HealthIssue {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if len(l.stuck) == 0 {
 		return nil
 	}
 
-	advice := t.cfg.Work + " on " + serve.ThisNode + " keep running long after they were cancelled: " +
+	advice := l.cfg.Work + " on " + serve.ThisNode + " keep running long after they were cancelled: " +
 		"save a goroutine profile for a bug report, and restart the node if this lasts"
 	return []serve.HealthIssue{{Kind: "work_stuck", Advice: advice}}
 }
 
-// Run waits for a slot and calls f. The context of f is cancelled after timeout, when the client disconnects, or when the node
-// drains. Run returns errTimeout in the first case, and a serve.Unavailable error in the other two. It returns a
-// serve.Overloaded error if no slot becomes free.
+// Run waits for a concurrency slot and calls f. The context of f is cancelled after timeout, when the client disconnects, or
+// when the node drains. Run returns errTimeout in the first case, and a serve.Unavailable error in the other two. It returns
+// a serve.Overloaded error if no slot becomes free.
 //
-// Run does not wait for an f that ignores its context. So after an error, f may still be running, and the caller must not read
-// what f writes.
-func (t *Limiter) Run(ctx context.Context, timeout time.Duration, errTimeout error, f func(context.Context) error) error {
-	ctx, endPoll := serve.LongPoll(ctx, maxWait+timeout)
+// If f ignores the cancellation, Run abandons it. After an error, f may therefore still be running, and the caller must not
+// read what f writes.
+func (l *Limiter) Run(ctx context.Context, timeout time.Duration, errTimeout error, f func(context.Context) error) error {
+	ctx, endPoll := serve.LongPoll(ctx, slotWaitTimeout+timeout)
 	defer endPoll()
-	ctx, stop := serve.UntilClosed(ctx, t.cfg.Draining)
+	ctx, stop := serve.UntilClosed(ctx, l.cfg.Draining)
 	defer stop()
 
-	leave, ok := t.places.Take(access.From(ctx))
+	releasePending, ok := l.pending.Take(access.From(ctx))
 	if !ok {
 		return errBusy
 	}
-	defer leave()
+	defer releasePending()
 
-	own, err := t.acquire(ctx)
+	q, err := l.acquire(ctx)
 	if err != nil {
 		return err
 	}
 
 	ctx, cancel := context.WithTimeoutCause(ctx, timeout, errTimeout)
 	defer cancel()
-	err = t.supervise(ctx, own, f)
+	err = l.supervise(ctx, q, f)
 	switch {
 	case err == nil || ctx.Err() == nil:
 		return err
@@ -115,7 +115,7 @@ func (t *Limiter) Run(ctx context.Context, timeout time.Duration, errTimeout err
 	return errInterrupted
 }
 
-// outcome is how a query has ended.
+// outcome is the result of a query's goroutine.
 type outcome struct {
 	err error
 	// panicked is the value and the stack of a panic, or empty.
@@ -124,7 +124,7 @@ type outcome struct {
 
 // supervise runs f in its own goroutine, which releases the slot. Go cannot kill a goroutine, so this is the only way to
 // respond and to shut down while a library is stuck in a loop.
-func (t *Limiter) supervise(ctx context.Context, own *query, f func(context.Context) error) error {
+func (l *Limiter) supervise(ctx context.Context, q *query, f func(context.Context) error) error {
 	done := make(chan outcome, 1)
 	go func() {
 		var result outcome
@@ -132,7 +132,7 @@ func (t *Limiter) supervise(ctx context.Context, own *query, f func(context.Cont
 			if value := recover(); value != nil {
 				result.panicked = fmt.Sprintf("%v\n\n%s", value, debug.Stack())
 			}
-			t.release(own)
+			l.release(q)
 			done <- result
 		}()
 		result.err = f(ctx)
@@ -145,7 +145,7 @@ func (t *Limiter) supervise(ctx context.Context, own *query, f func(context.Cont
 		select {
 		case result = <-done:
 		case <-time.After(abandonAfter):
-			time.AfterFunc(stuckAfter, func() { t.markStuck(own) })
+			time.AfterFunc(stuckAfter, func() { l.markStuck(q) })
 			return ctx.Err()
 		}
 	}
@@ -158,74 +158,77 @@ func (t *Limiter) supervise(ctx context.Context, own *query, f func(context.Cont
 }
 
 // acquire waits for a slot.
-func (t *Limiter) acquire(ctx context.Context) (*query, error) {
-	own := &query{granted: make(chan struct{})}
+func (l *Limiter) acquire(ctx context.Context) (*query, error) {
+	q := &query{granted: make(chan struct{})}
 	switch p := access.From(ctx); {
 	case p != nil && p.Public: // all public clients count as one principal
-		own.share = access.AnonymousName
+		q.share = access.AnonymousName
 	case p.HasCredential():
-		own.share = p.Share()
+		q.share = p.Share()
 	}
-	t.change(func() { t.waiting = append(t.waiting, own) })
+	l.updateAndDispatch(func() { l.waiting = append(l.waiting, q) })
 
 	select {
-	case <-own.granted:
-		return own, nil
-	case <-time.After(maxWait):
+	case <-q.granted:
+		return q, nil
+	case <-time.After(slotWaitTimeout):
 	case <-ctx.Done():
 	}
-	t.release(own)
+	l.release(q)
 	return nil, errBusy
 }
 
-func (t *Limiter) release(own *query) {
-	isOwn := func(other *query) bool { return other == own }
-	t.change(func() {
-		t.waiting = slices.DeleteFunc(t.waiting, isOwn)
-		t.running = slices.DeleteFunc(t.running, isOwn)
-		t.stuck = slices.DeleteFunc(t.stuck, isOwn)
+// release removes a query from whichever list it is in, which frees its slot if it has one.
+func (l *Limiter) release(q *query) {
+	isQuery := func(other *query) bool { return other == q }
+	l.updateAndDispatch(func() {
+		l.waiting = slices.DeleteFunc(l.waiting, isQuery)
+		l.running = slices.DeleteFunc(l.running, isQuery)
+		l.stuck = slices.DeleteFunc(l.stuck, isQuery)
 	})
 }
 
 // markStuck frees the slot of a query that is still running.
-func (t *Limiter) markStuck(own *query) {
-	t.change(func() {
-		if i := slices.Index(t.running, own); i >= 0 {
-			t.running = slices.Delete(t.running, i, i+1)
-			t.stuck = append(t.stuck, own)
+func (l *Limiter) markStuck(q *query) {
+	l.updateAndDispatch(func() {
+		if i := slices.Index(l.running, q); i >= 0 {
+			l.running = slices.Delete(l.running, i, i+1)
+			l.stuck = append(l.stuck, q)
 		}
 	})
 }
 
-// change calls f with the mutex held, and then starts the queries that may run.
-func (t *Limiter) change(f func()) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
+// updateAndDispatch calls f with the mutex held, and then grants slots to the waiting queries that may run.
+func (l *Limiter) updateAndDispatch(f func()) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
 	f()
 
-	t.waiting = slices.DeleteFunc(t.waiting, func(next *query) bool {
-		if !t.mayStart(next.share) {
+	l.waiting = slices.DeleteFunc(l.waiting, func(next *query) bool {
+		if !l.mayStart(next.share) {
 			return false
 		}
-		t.running = append(t.running, next)
+		l.running = append(l.running, next)
 		close(next.granted)
 		return true
 	})
 }
 
-func (t *Limiter) mayStart(share string) bool {
-	if len(t.running) == t.cfg.Slots {
+// mayStart reports whether a waiting query with the given fair-share key may take a slot. The caller holds the mutex.
+func (l *Limiter) mayStart(share string) bool {
+	if len(l.running) == l.cfg.Slots {
 		return false
 	}
 
-	// Otherwise a client that can make a query hang could start any number of them.
-	if countOf(t.stuck, share) >= t.cfg.Slots {
+	// Stuck queries hold no slot, so limit them separately. Otherwise a client that can make a query hang could start any
+	// number of them.
+	if countWithShare(l.stuck, share) >= l.cfg.Slots {
 		return false
 	}
-	return share == "" || 2*countOf(t.running, share) < t.cfg.Slots
+	return share == "" || 2*countWithShare(l.running, share) < l.cfg.Slots
 }
 
-func countOf(queries []*query, share string) (count int) {
+func countWithShare(queries []*query, share string) (count int) {
 	for _, q := range queries {
 		if q.share == share {
 			count++

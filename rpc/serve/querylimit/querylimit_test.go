@@ -14,21 +14,21 @@ import (
 
 var errTimeout = errors.New("timeout")
 
-func as(t *testing.T, name string) context.Context {
+func ctxWithKey(t *testing.T, name string) context.Context {
 	return access.With(t.Context(), &access.Principal{Name: "key:" + name})
 }
 
-// timed runs a query, and returns how long Run took.
-func timed(ctx context.Context, turns *Limiter, timeout time.Duration, f func(context.Context) error) (time.Duration, error) {
+// runTimed runs a query, and returns how long Run took.
+func runTimed(ctx context.Context, limiter *Limiter, timeout time.Duration, f func(context.Context) error) (time.Duration, error) {
 	began := time.Now()
-	err := turns.Run(ctx, timeout, errTimeout, f)
+	err := limiter.Run(ctx, timeout, errTimeout, f)
 	return time.Since(began), err
 }
 
-func quick(context.Context) error { return nil }
+func noopQuery(context.Context) error { return nil }
 
-// until returns a query that ignores its context.
-func until(end <-chan struct{}) func(context.Context) error {
+// blockUntil returns a query that ignores its context.
+func blockUntil(end <-chan struct{}) func(context.Context) error {
 	return func(context.Context) error {
 		<-end
 		return nil
@@ -37,26 +37,26 @@ func until(end <-chan struct{}) func(context.Context) error {
 
 func TestOneKeyCannotTakeBothSlots(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		turns := New(Config{Slots: 2, MaxPending: 128})
+		limiter := New(Config{Slots: 2, MaxPending: 128})
 		endA := make(chan struct{})
 		endB := make(chan struct{})
 		defer close(endB)
 		start := func(name string, end chan struct{}) {
-			go func() { _ = turns.Run(as(t, name), time.Hour, errTimeout, until(end)) }()
+			go func() { _ = limiter.Run(ctxWithKey(t, name), time.Hour, errTimeout, blockUntil(end)) }()
 			synctest.Wait()
 		}
 
 		start("a", endA)
-		if waited, err := timed(as(t, "a"), turns, time.Minute, quick); !errors.Is(err, errBusy) || waited != maxWait {
-			t.Errorf("a second query of the same key: got %v after %v, want it rejected after %v", err, waited, maxWait)
+		if waited, err := runTimed(ctxWithKey(t, "a"), limiter, time.Minute, noopQuery); !errors.Is(err, errBusy) || waited != slotWaitTimeout {
+			t.Errorf("a second query of the same key: got %v after %v, want it rejected after %v", err, waited, slotWaitTimeout)
 		}
-		if waited, err := timed(as(t, "b"), turns, time.Minute, quick); err != nil || waited != 0 {
+		if waited, err := runTimed(ctxWithKey(t, "b"), limiter, time.Minute, noopQuery); err != nil || waited != 0 {
 			t.Errorf("another key: got %v after %v, want a slot at once", err, waited)
 		}
 
 		start("b", endB)
 		time.AfterFunc(time.Second, func() { close(endA) })
-		if waited, err := timed(as(t, "c"), turns, time.Minute, quick); err != nil || waited != time.Second {
+		if waited, err := runTimed(ctxWithKey(t, "c"), limiter, time.Minute, noopQuery); err != nil || waited != time.Second {
 			t.Errorf("a third key: got %v after %v, want a slot when the first query ends", err, waited)
 		}
 	})
@@ -64,31 +64,31 @@ func TestOneKeyCannotTakeBothSlots(t *testing.T) {
 
 func TestAQueryThatIgnoresItsDeadlineLosesItsSlotAndIsReported(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		turns := New(Config{Work: "test queries", Slots: 2, MaxPending: 128})
+		limiter := New(Config{Work: "test queries", Slots: 2, MaxPending: 128})
 		end := make(chan struct{})
 
-		if took, err := timed(as(t, "a"), turns, time.Second, until(end)); !errors.Is(err, errTimeout) || took != time.Second+abandonAfter {
+		if took, err := runTimed(ctxWithKey(t, "a"), limiter, time.Second, blockUntil(end)); !errors.Is(err, errTimeout) || took != time.Second+abandonAfter {
 			t.Errorf("got %v after %v, want the timeout after %v", err, took, time.Second+abandonAfter)
 		}
-		if waited, err := timed(as(t, "a"), turns, time.Second, quick); err != nil || waited != stuckAfter {
+		if waited, err := runTimed(ctxWithKey(t, "a"), limiter, time.Second, noopQuery); err != nil || waited != stuckAfter {
 			t.Errorf("the next query of the key: got %v after %v, want a slot after %v", err, waited, stuckAfter)
 		}
-		if got := turns.HealthIssues(); len(got) != 1 || got[0].Kind != "work_stuck" {
+		if got := limiter.HealthIssues(); len(got) != 1 || got[0].Kind != "work_stuck" {
 			t.Errorf("got the health issues %v, want work_stuck", got)
 		}
 
 		// The key cannot pile up more stuck queries than there are slots, and other keys are not affected.
-		_, _ = timed(as(t, "a"), turns, time.Second, until(end))
-		if _, err := timed(as(t, "a"), turns, time.Second, quick); !errors.Is(err, errBusy) {
+		_, _ = runTimed(ctxWithKey(t, "a"), limiter, time.Second, blockUntil(end))
+		if _, err := runTimed(ctxWithKey(t, "a"), limiter, time.Second, noopQuery); !errors.Is(err, errBusy) {
 			t.Errorf("after two stuck queries: got %v, want the key rejected", err)
 		}
-		if waited, err := timed(as(t, "b"), turns, time.Second, quick); err != nil || waited != 0 {
+		if waited, err := runTimed(ctxWithKey(t, "b"), limiter, time.Second, noopQuery); err != nil || waited != 0 {
 			t.Errorf("another key: got %v after %v, want a slot at once", err, waited)
 		}
 
 		close(end)
 		synctest.Wait()
-		if got := turns.HealthIssues(); len(got) != 0 {
+		if got := limiter.HealthIssues(); len(got) != 0 {
 			t.Errorf("got the health issues %v after the queries have ended", got)
 		}
 	})
@@ -99,24 +99,24 @@ func TestAStuckQueryDoesNotBlockShutdown(t *testing.T) {
 		draining := make(chan struct{})
 		end := make(chan struct{})
 		defer close(end)
-		turns := New(Config{Slots: 2, MaxPending: 128, Draining: draining})
+		limiter := New(Config{Slots: 2, MaxPending: 128, Draining: draining})
 
 		time.AfterFunc(time.Second, func() { close(draining) })
-		if took, err := timed(as(t, "a"), turns, time.Minute, until(end)); !errors.Is(err, errInterrupted) || took != time.Second+abandonAfter {
+		if took, err := runTimed(ctxWithKey(t, "a"), limiter, time.Minute, blockUntil(end)); !errors.Is(err, errInterrupted) || took != time.Second+abandonAfter {
 			t.Errorf("got %v after %v, want an interruption after %v", err, took, time.Second+abandonAfter)
 		}
 	})
 }
 
 func TestAPanicReachesTheGoroutineOfTheRequest(t *testing.T) {
-	turns := New(Config{Slots: 1, MaxPending: 128})
+	limiter := New(Config{Slots: 1, MaxPending: 128})
 	defer func() {
 		if got := fmt.Sprint(recover()); !strings.HasPrefix(got, "broken") {
 			t.Errorf("got the panic %.50q, want that of the query", got)
 		}
-		if err := turns.Run(as(t, "a"), time.Minute, errTimeout, quick); err != nil {
+		if err := limiter.Run(ctxWithKey(t, "a"), time.Minute, errTimeout, noopQuery); err != nil {
 			t.Errorf("the next query: %v", err)
 		}
 	}()
-	_ = turns.Run(as(t, "a"), time.Minute, errTimeout, func(context.Context) error { panic("broken") })
+	_ = limiter.Run(ctxWithKey(t, "a"), time.Minute, errTimeout, func(context.Context) error { panic("broken") })
 }

@@ -48,14 +48,14 @@ type Cluster struct {
 	types  []serve.Type
 	topics sync.Map // functions of HandleGather and HandleLeader
 
-	shards     sync.Map // copy of Shards
-	topology   atomic.Pointer[catalog.Topology]
-	hook       atomic.Pointer[stepHook]
-	forgetting atomic.Bool
+	shards      sync.Map // copy of Shards
+	topology    atomic.Pointer[catalog.Topology]
+	hook        atomic.Pointer[stepHook]
+	hideCatalog atomic.Bool
 
-	mu      sync.Mutex
-	catalog *catalogtest.Shard
-	changed map[*func()]bool // callbacks of WatchCatalog
+	mu              sync.Mutex
+	catalog         *catalogtest.Shard
+	catalogWatchers map[*func()]bool // callbacks of WatchCatalog
 }
 
 // Shard is a shard of a Cluster. The cluster's mutex protects its fields.
@@ -68,27 +68,28 @@ type Shard struct {
 	Store    *catalogtest.Memory
 	Machine  *fsm.Machine
 	watchers map[*func(uint64, fsm.Time, []fsm.Event)]bool
-	// Fault is how the next command fails.
+	// Fault is the failure to inject into the next proposed frame. It is then reset to None.
 	Fault Fault
 	// Follower means that the node is not the leader of the shard.
 	Follower bool
-	// Silent means that the shard has no leader. Commands wait until their contexts end.
+	// Silent simulates a shard without a leader: commands block until their contexts are done.
 	Silent atomic.Bool
 	// Unreadable means that queries fail at once.
 	Unreadable atomic.Bool
 	// Entries is the number of log entries.
-	Entries int
-	did     map[uint8]int // number of commands, by operation
+	Entries       int
+	commandCounts map[uint8]int // number of commands, by operation
 }
 
-// FailNext sets Fault while other goroutines may send commands.
+// FailNext injects a failure into the next proposed frame. Unlike assigning to Fault, it is safe while other goroutines send
+// commands.
 func (s *Shard) FailNext(f Fault) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.Fault = f
 }
 
-// Fault is the way in which a command fails.
+// Fault is a failure that a test can inject into a proposal.
 type Fault int
 
 // Faults.
@@ -113,7 +114,7 @@ func New(t testing.TB, keys fieldcrypt.AEAD, types ...serve.Type) *Cluster {
 func WithShards(t testing.TB, shards uint32, keys fieldcrypt.AEAD, types ...serve.Type) *Cluster {
 	t.Helper()
 	states, inCatalog := serve.States(types)
-	c := &Cluster{t: t, types: types, catalog: catalogtest.New(t, append(inCatalog, catalog.Type(serve.Types(types).SettingOwners()...))...), changed: make(map[*func()]bool), Shards: make(map[uint32]*Shard)}
+	c := &Cluster{t: t, types: types, catalog: catalogtest.New(t, append(inCatalog, catalog.Type(serve.Types(types).SettingOwners()...))...), catalogWatchers: make(map[*func()]bool), Shards: make(map[uint32]*Shard)}
 	c.catalog.OpenOnce, c.catalog.Now = true, Now()
 
 	if r := c.catalog.Do(catalog.Call(catalog.OpBootstrap, catalog.Bootstrap{ClusterID: "small", Shards: shards, Replicas: 1, Node: catalog.Node{ID: "n1", Level: fsm.Level}})); r.Err() != nil {
@@ -160,7 +161,7 @@ func (c *Cluster) addShard(id uint32, slots fsm.Slots, registry *fsm.Registry, s
 
 	c.Shards[id] = &Shard{
 		Cluster: c, ID: id, slots: slots, registry: registry, Store: store, Machine: machine,
-		did: make(map[uint8]int), watchers: make(map[*func(uint64, fsm.Time, []fsm.Event)]bool),
+		commandCounts: make(map[uint8]int), watchers: make(map[*func(uint64, fsm.Time, []fsm.Event)]bool),
 	}
 
 	c.shards.Store(id, c.Shards[id])
@@ -237,7 +238,7 @@ func (c *Cluster) Now(uint32) fsm.Time { return Now() }
 func Now() fsm.Time { return fsm.Time(time.Now().UnixMilli()) }
 
 func (c *Cluster) CatalogView() kv.View {
-	if c.forgetting.Load() {
+	if c.hideCatalog.Load() {
 		return catalogtest.New(c.t).View()
 	}
 	return c.catalog.View()
@@ -246,8 +247,8 @@ func (c *Cluster) CatalogView() kv.View {
 // Forget clears the services' cached copies of the catalog until they next read it, as on a node that is lagging after a
 // crash.
 func (c *Cluster) Forget() {
-	c.forgetting.Store(true)
-	defer c.forgetting.Store(false)
+	c.hideCatalog.Store(true)
+	defer c.hideCatalog.Store(false)
 	c.notify()
 }
 
@@ -256,17 +257,17 @@ func (c *Cluster) SyncCatalog() error { return nil }
 // JoinSecret implements serve.Node.
 func (c *Cluster) JoinSecret() string { return "the secret of a cluster for tests" }
 
-func (c *Cluster) CatalogStatus() (complete, led bool) { return true, true }
+func (c *Cluster) CatalogStatus() (complete, hasLeader bool) { return true, true }
 
 func (c *Cluster) WatchCatalog(f func()) (stop func()) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	c.changed[&f] = true
+	c.catalogWatchers[&f] = true
 	return func() {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		delete(c.changed, &f)
+		delete(c.catalogWatchers, &f)
 	}
 }
 
@@ -291,13 +292,13 @@ func (c *Cluster) changeCatalog(f *fsm.Frame) fsm.FrameOutcome {
 // notify calls the watchers of the catalog.
 func (c *Cluster) notify() {
 	c.mu.Lock()
-	var told []func()
-	for f := range c.changed {
-		told = append(told, *f)
+	var watchers []func()
+	for f := range c.catalogWatchers {
+		watchers = append(watchers, *f)
 	}
 	c.mu.Unlock()
 
-	for _, f := range told {
+	for _, f := range watchers {
 		f()
 	}
 }
@@ -396,10 +397,10 @@ func (s *Shard) propose(f *fsm.Frame) (fsm.FrameOutcome, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	what := s.Fault
+	fault := s.Fault
 	s.Fault = None
 
-	switch what {
+	switch fault {
 	case Rejected:
 		return fsm.FrameOutcome{}, fmt.Errorf("shard %d: %w", s.ID, fsm.ErrOverloaded)
 	case DiskFull:
@@ -416,7 +417,7 @@ func (s *Shard) propose(f *fsm.Frame) (fsm.FrameOutcome, error) {
 	}
 
 	for _, call := range f.Calls {
-		s.did[call.Op]++
+		s.commandCounts[call.Op]++
 	}
 
 	s.Entries++
@@ -428,7 +429,7 @@ func (s *Shard) propose(f *fsm.Frame) (fsm.FrameOutcome, error) {
 	if len(out.Frames) == 0 {
 		return fsm.FrameOutcome{}, fsm.ErrClosed
 	}
-	if what == ResponseLost {
+	if fault == ResponseLost {
 		return fsm.FrameOutcome{}, fmt.Errorf("shard %d: %w", s.ID, fsm.ErrOutcomeUnknown)
 	}
 	return out.Frames[0], nil
@@ -475,9 +476,9 @@ func (s *Shard) read(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	return s.registry.Query(s.Store.View(), calls)
 }
 
-// Of returns the shard of a routing key.
-func (c *Cluster) Of(user string) *Shard {
-	group, _ := c.ShardOf(user)
+// Of returns the shard that owns a routing key.
+func (c *Cluster) Of(routingKey string) *Shard {
+	group, _ := c.ShardOf(routingKey)
 	return c.Shard(group)
 }
 
@@ -511,9 +512,9 @@ func (s *Shard) Elect() {
 	s.Follower = false
 }
 
-// Done returns the number of executed commands of an operation.
+// Done returns how many commands with the given operation number have been appended to the shard's log.
 func (s *Shard) Done(op uint8) int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.did[op]
+	return s.commandCounts[op]
 }

@@ -24,7 +24,8 @@ const (
 	opList      = 65 // returns up to request[0] pairs of key and counter, from the key request[1:]
 )
 
-// Keys of shard 1. After it is halved, low stays, and high and top move to shard 4. Halving that separates them.
+// Keys in shard 1. After its first split, low stays, and high and top move to shard 4. Splitting shard 4 separates high from
+// top.
 const low, high, top = 1, 50, 80
 
 type raw []byte
@@ -70,14 +71,14 @@ func counters() fsm.Type {
 				return counts, err
 			}),
 			fsm.PointOp(opGet, "get", func(v *fsm.View, keys *raw) (raw, error) { return read(v.Get, *keys) }),
-			fsm.QueryOp(opList, "list", func(v *fsm.View, q *raw) (page raw, err error) {
-				it, err := v.Iter((*q)[1:], nil)
+			fsm.QueryOp(opList, "list", func(v *fsm.View, req *raw) (page raw, err error) {
+				it, err := v.Iter((*req)[1:], nil)
 				if err != nil {
 					return nil, err
 				}
 				defer it.Close()
 
-				for len(page) < 2*int((*q)[0]) && it.Next() {
+				for len(page) < 2*int((*req)[0]) && it.Next() {
 					page = append(page, it.Key()[0], it.Value()[0])
 				}
 				return page, it.Err()
@@ -86,25 +87,26 @@ func counters() fsm.Type {
 	}
 }
 
-type world struct {
+type fixture struct {
 	*servetest.Cluster
 	t *testing.T
-	// replan replaces the keys of all operations in frames. An empty list gives a placeholder.
+	// replan, if set, replaces the keys of all operations in frames, to simulate a retry that is planned differently. An
+	// empty list makes each operation a no-op placeholder.
 	replan atomic.Pointer[raw]
 }
 
-func inWorld(t *testing.T, test func(*testing.T, *world)) {
+func withFixture(t *testing.T, test func(*testing.T, *fixture)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
-		w := &world{t: t}
-		plan := func(q *pb.Op, _ serve.Who) (serve.Step, error) {
+		w := &fixture{t: t}
+		plan := func(req *pb.Op, _ serve.Who) (serve.Step, error) {
 			if keys := w.replan.Load(); keys != nil {
-				q.Request = *keys
+				req.Request = *keys
 			}
-			if len(q.Request) == 0 {
+			if len(req.Request) == 0 {
 				return serve.Step{}, nil
 			}
-			return serve.Step{Slot: slotOf(q.Request[0]), Call: call(uint8(q.Method), q.Request...)}, nil
+			return serve.Step{Slot: slotOf(req.Request[0]), Call: call(uint8(req.Method), req.Request...)}, nil
 		}
 
 		w.Cluster = servetest.New(t, nil, serve.Type{Area: access.Limits, State: counters(), Open: func(serve.Env) (*serve.Service, error) {
@@ -115,7 +117,7 @@ func inWorld(t *testing.T, test func(*testing.T, *world)) {
 	})
 }
 
-func (w *world) add(ctx context.Context, shard uint32, keys []byte) error {
+func (w *fixture) add(ctx context.Context, shard uint32, keys []byte) error {
 	out, err := w.Do(ctx, shard, []fsm.Call{call(opAdd, keys...)})
 	if err == nil {
 		_, err = serve.Only(out)
@@ -133,7 +135,7 @@ func (c counts) add(_ uint32, page []byte) error {
 }
 
 // expect checks all counters of all shards.
-func (w *world) expect(want counts) {
+func (w *fixture) expect(want counts) {
 	w.t.Helper()
 	got := make(counts)
 	if err := serve.EachShard(w.t.Context(), w, call(opList, 255), got.add); err != nil || !maps.Equal(got, want) {

@@ -23,15 +23,15 @@ func (c *Cluster) Frames(frames ...*pb.PackedFrame) []*pb.FrameResponse {
 
 func (c *Cluster) frames(ctx context.Context, frames []*pb.PackedFrame) []*pb.FrameResponse {
 	c.t.Helper()
-	st := &exchange{ctx: ctx, frames: frames, done: make(chan struct{})}
+	st := &fakeStream{ctx: ctx, frames: frames, done: make(chan struct{})}
 	if err := c.Conn.Stream("/holdfast.v1.Data/Frames", st); err != nil {
 		c.t.Fatal(err)
 	}
 	return st.responses
 }
 
-// exchange is a fake SDK stream that sends frames and closes once each has a response.
-type exchange struct {
+// fakeStream is a fake SDK stream that sends frames and closes once each has a response.
+type fakeStream struct {
 	grpc.ServerStream
 	ctx       context.Context
 	frames    []*pb.PackedFrame
@@ -40,11 +40,11 @@ type exchange struct {
 	done      chan struct{}
 }
 
-func (e *exchange) Context() context.Context { return e.ctx }
+func (e *fakeStream) Context() context.Context { return e.ctx }
 
-func (*exchange) SendHeader(metadata.MD) error { return nil }
+func (*fakeStream) SendHeader(metadata.MD) error { return nil }
 
-func (e *exchange) RecvMsg(m any) error {
+func (e *fakeStream) RecvMsg(m any) error {
 	if e.sent == len(e.frames) {
 		<-e.done
 		return io.EOF
@@ -55,7 +55,7 @@ func (e *exchange) RecvMsg(m any) error {
 	return nil
 }
 
-func (e *exchange) SendMsg(r any) error {
+func (e *fakeStream) SendMsg(r any) error {
 	if e.responses = append(e.responses, proto.Clone(r.(*pb.FrameResponse)).(*pb.FrameResponse)); len(e.responses) == len(e.frames) {
 		close(e.done)
 	}
@@ -87,13 +87,13 @@ func (c *Cluster) rest(ctx context.Context, method, path, body string, headers [
 		r = strings.NewReader(body)
 	}
 
-	q := httptest.NewRequestWithContext(ctx, method, path, r)
+	req := httptest.NewRequestWithContext(ctx, method, path, r)
 	for i := 0; i < len(headers); i += 2 {
-		q.Header.Set(headers[i], headers[i+1])
+		req.Header.Set(headers[i], headers[i+1])
 	}
 
 	w := httptest.NewRecorder()
-	c.Server.HTTP.ServeHTTP(w, q)
+	c.Server.HTTP.ServeHTTP(w, req)
 
 	decoded := make(map[string]any)
 	if err := json.Unmarshal(w.Body.Bytes(), &decoded); err != nil {

@@ -16,8 +16,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-func TestCallsFollowTheirSlots(t *testing.T) {
-	inWorld(t, func(t *testing.T, w *world) {
+func TestCallsAreForwardedAfterSplit(t *testing.T) {
+	withFixture(t, func(t *testing.T, w *fixture) {
 		w.Split(w.Split(1))
 		if _, err := w.Do(t.Context(), 1, []fsm.Call{call(opAdd, top), call(opAdd, low), call(opAdd, top)}); err != nil {
 			t.Fatal(err)
@@ -35,7 +35,7 @@ func TestCallsFollowTheirSlots(t *testing.T) {
 }
 
 func TestPartlyExecutedCallsHaveAnUnknownOutcome(t *testing.T) {
-	inWorld(t, func(t *testing.T, w *world) {
+	withFixture(t, func(t *testing.T, w *fixture) {
 		w.Shard(w.Split(1)).FailNext(servetest.Rejected)
 		if _, err := w.Do(t.Context(), 1, []fsm.Call{call(opAdd, low), call(opAdd, top)}); !errors.Is(err, fsm.ErrOutcomeUnknown) || fsm.Safe(err) {
 			t.Errorf("got %v, want an unknown outcome", err)
@@ -44,7 +44,7 @@ func TestPartlyExecutedCallsHaveAnUnknownOutcome(t *testing.T) {
 }
 
 func TestLateRetryAtTheParentFindsTheResultOfSeparatedSlots(t *testing.T) {
-	inWorld(t, func(t *testing.T, w *world) {
+	withFixture(t, func(t *testing.T, w *fixture) {
 		child := w.Split(1)
 		f := &fsm.Frame{Client: fsm.OneShot([16]byte{}), Seq: 1, Deadline: servetest.Now(), Calls: []fsm.Call{call(opAdd, high, top)}}
 		if _, err := w.Propose(t.Context(), 1, f); err != nil {
@@ -71,7 +71,7 @@ func TestBatchesAndPagesCoverEachKeyOnceWheneverShardsSplit(t *testing.T) {
 	}
 
 	for step, reached := 1, true; reached && !t.Failed(); step++ {
-		inWorld(t, func(t *testing.T, w *world) {
+		withFixture(t, func(t *testing.T, w *fixture) {
 			fired := w.BeforeStep(step, func(uint32) {
 				w.SplitAll()
 				w.SplitBefore(3)
@@ -100,7 +100,7 @@ func TestBatchesAndPagesCoverEachKeyOnceWheneverShardsSplit(t *testing.T) {
 }
 
 func TestAllShardsVisitsShardsThatSplitOffMeanwhile(t *testing.T) {
-	inWorld(t, func(t *testing.T, w *world) {
+	withFixture(t, func(t *testing.T, w *fixture) {
 		var visits [7]int
 		err := serve.AllShards(t.Context(), w, func(_ context.Context, shard uint32) error {
 			if visits[shard]++; shard == 1 || shard == 4 {
@@ -115,7 +115,7 @@ func TestAllShardsVisitsShardsThatSplitOffMeanwhile(t *testing.T) {
 }
 
 func TestIdempotencyKeyIsRecordedInItsCurrentShard(t *testing.T) {
-	inWorld(t, func(t *testing.T, w *world) {
+	withFixture(t, func(t *testing.T, w *fixture) {
 		ctx := metadata.NewIncomingContext(servetest.Context(t), metadata.Pairs(serve.HeaderIdempotency, "key"))
 		w.SplitAt(w.Of("key").ID, routing.Slot("key"))
 

@@ -17,15 +17,15 @@ func (c *Cluster) Shard(id uint32) *Shard {
 	return shard
 }
 
-// Split halves a shard and returns the child's ID. The node's topology stays stale until a call runs into the split or the
-// test calls Publish.
+// Split splits a shard in the middle of its slots and returns the child's ID. The node's topology stays stale until a call
+// gets fsm.Moved and refreshes it, or the test calls Publish.
 func (c *Cluster) Split(shard uint32) (child uint32) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.Shards[shard].halve()
 }
 
-// SplitAt is like Split. The new shard gets the slots from at.
+// SplitAt is like Split, but the child gets the slots from at upwards.
 func (c *Cluster) SplitAt(shard uint32, at uint16) (child uint32) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -61,7 +61,7 @@ func (s *Shard) split(at uint16) (child uint32) {
 	return child
 }
 
-// Topology returns Map until the node learns of a split.
+// Topology returns the node's view of the topology, which is Map until the node learns of a split.
 func (c *Cluster) Topology() *catalog.Topology {
 	if t := c.topology.Load(); t != nil {
 		return t
@@ -86,10 +86,10 @@ func (c *Cluster) Publish() {
 
 	for i := range t.Shards {
 		s := &t.Shards[i]
-		now := c.Shards[s.ID]
-		s.First = now.slots.First
-		s.Last = now.slots.Last
-		s.Parent = now.parent
+		actual := c.Shards[s.ID]
+		s.First = actual.slots.First
+		s.Last = actual.slots.Last
+		s.Parent = actual.parent
 	}
 
 	c.topology.Store(&t)
@@ -107,17 +107,17 @@ func (c *Cluster) CatchUp(_ context.Context, group uint32) error {
 
 // stepHook is a pending call of BeforeStep.
 type stepHook struct {
-	left atomic.Int64
-	run  func(shard uint32)
+	remainingSteps atomic.Int64
+	run            func(shard uint32)
 }
 
 // BeforeStep calls f once, before the n-th next frame or linearizable query reaches its shard. n starts at 1. It
 // replaces the previous hook. fired reports whether that step was reached.
 func (c *Cluster) BeforeStep(n int, f func(shard uint32)) (fired func() bool) {
 	h := &stepHook{run: f}
-	h.left.Store(int64(n))
+	h.remainingSteps.Store(int64(n))
 	c.hook.Store(h)
-	return func() bool { return h.left.Load() <= 0 }
+	return func() bool { return h.remainingSteps.Load() <= 0 }
 }
 
 // SplitBefore calls SplitAll before the n-th next step; see BeforeStep.
@@ -126,12 +126,12 @@ func (c *Cluster) SplitBefore(n int) (fired func() bool) {
 }
 
 func (s *Shard) step() {
-	if h := s.hook.Load(); h != nil && h.left.Add(-1) == 0 {
+	if h := s.hook.Load(); h != nil && h.remainingSteps.Add(-1) == 0 {
 		h.run(s.ID)
 	}
 }
 
-// groups reaches the groups of a cluster without forwarding.
+// groups implements serve.Groups: it sends calls to a Cluster's groups without forwarding them after a split.
 type groups struct{ *Cluster }
 
 func (c *Cluster) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {

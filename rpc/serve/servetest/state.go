@@ -30,7 +30,7 @@ func (s *Shard) InstallSnapshot() {
 	s.Gap()
 }
 
-// SweepUntil moves the time of the shard ahead of the test's clock, and sweeps all rows that are due by then.
+// SweepUntil advances shard time to at, ahead of the test's clock, and deletes all rows that have expired by then.
 func (s *Shard) SweepUntil(at fsm.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -8,10 +8,10 @@ import (
 	"time"
 )
 
-// Heartbeat is the longest time for which a stream should be silent. Proxies close connections that are idle for longer.
+// Heartbeat is the maximum interval between two writes to a stream. Proxies close connections that are idle for longer.
 const Heartbeat = 20 * time.Second
 
-// writeTimeout closes the stream of a client that stops reading.
+// writeTimeout is how long a write may block before the stream of a client that has stopped reading is closed.
 const writeTimeout = 10 * time.Second
 
 // Stream is an HTTP response that carries server-sent events. Write errors are reported by Flush.
@@ -20,7 +20,7 @@ type Stream struct {
 	control *http.ResponseController
 }
 
-// Start begins a response, which may last longer than the server's timeouts.
+// Start begins an event stream on w. The stream is exempt from the server's read and write timeouts.
 func Start(w http.ResponseWriter) *Stream {
 	s := &Stream{w, http.NewResponseController(w)}
 	_ = s.control.SetReadDeadline(time.Time{}) // an error means that there are no deadlines
@@ -35,7 +35,7 @@ func (s *Stream) Send(id uint64, data string) {
 	s.write(fmt.Sprintf("id: %d\nevent: message\ndata: %s\n\n", id, data))
 }
 
-// Position sets the id from which the client resumes, without an event.
+// Position updates the client's last event ID, from which it resumes after reconnecting, without sending an event.
 func (s *Stream) Position(id uint64) { s.write(fmt.Sprintf("id: %d\n\n", id)) }
 
 // Beat writes a comment, which keeps the connection open.
@@ -46,5 +46,5 @@ func (s *Stream) write(text string) {
 	_, _ = io.WriteString(s.w, text)
 }
 
-// Flush sends what was written. After an error, the client is gone.
+// Flush sends the buffered events. An error means that the connection is no longer usable.
 func (s *Stream) Flush() error { return s.control.Flush() }

@@ -11,13 +11,15 @@ import (
 )
 
 const (
-	// grace is how long woken workers have to lease their tasks, before others are woken for them.
-	grace = 20 * time.Millisecond
-	// pause is the minimum interval between two calls to Look for the same queue and filter.
-	pause = time.Millisecond
-	// maxPlaces limits the total length of all wait lists. A waiter counts once for each queue that it waits on.
-	maxPlaces = 200_000
-	maxLines  = 20_000
+	// leaseGracePeriod is how long woken workers have to lease their tasks, before other workers are woken for the same
+	// tasks.
+	leaseGracePeriod = 20 * time.Millisecond
+	// minPollInterval is the minimum interval between two calls to Look for the same queue and filter.
+	minPollInterval = time.Millisecond
+	// maxEntries limits the total length of all wait lists. A waiter counts once for each queue that it waits on.
+	maxEntries = 200_000
+	// maxWaitLists limits the number of wait lists, each of which has a goroutine.
+	maxWaitLists = 20_000
 )
 
 // Errors of Wait.
@@ -26,38 +28,40 @@ var (
 	ErrFull   = errors.New("too many workers are waiting")
 )
 
-// Look returns how many tasks a worker with the given filter could lease from queue now. A non-zero again is the delay after
-// which that number may grow without a call to Changed.
+// Look is the callback with which a Room polls for work. It returns how many tasks a worker with the given filter could lease
+// from queue now. If again is nonzero, the Room polls again after that delay even without a call to Changed, for example
+// because a delayed task becomes due.
 type Look func(ctx context.Context, queue, filter string) (tasks int, again time.Duration)
 
-// Room holds the waiters of one shard.
+// Room holds the long polls that are waiting for tasks in one shard. It is safe for concurrent use.
 type Room struct {
 	look    Look
 	ctx     context.Context
 	cancel  context.CancelFunc
 	serving sync.WaitGroup
 
-	mu            sync.Mutex
-	queues        map[string]map[string]*line // by queue and filter
-	places, lines int
+	mu                   sync.Mutex
+	queues               map[string]map[string]*waitList // by queue and filter
+	numEntries, numLists int
 }
 
-// line is the FIFO wait list for one queue and filter. One goroutine serves it.
-type line struct {
+// waitList is the FIFO wait list for one queue and filter. One goroutine serves it.
+type waitList struct {
 	waiters list.List
 	changed chan struct{}
-	end     context.CancelFunc
+	cancel  context.CancelFunc
 }
 
+// waiter is one blocked call of Wait. It is in one wait list for each of its queues.
 type waiter struct {
-	want  int
+	want  int    // maximum number of tasks that the worker will lease
 	queue string // the queue for which the waiter was woken
 	woken chan struct{}
 }
 
 // New returns an empty room. The caller must call Close.
 func New(look Look) *Room {
-	r := &Room{look: look, queues: make(map[string]map[string]*line)}
+	r := &Room{look: look, queues: make(map[string]map[string]*waitList)}
 	r.ctx, r.cancel = context.WithCancel(context.Background())
 	return r
 }
@@ -105,6 +109,8 @@ func (r *Room) Wait(ctx context.Context, queues []string, filter string, want in
 	}
 }
 
+// join appends w to the wait list for a queue and filter, and starts the list's goroutine if the list is new. leave removes
+// w, and stops the goroutine if the list becomes empty.
 func (r *Room) join(queue, filter string, w *waiter) (leave func(), err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -113,45 +119,46 @@ func (r *Room) join(queue, filter string, w *waiter) (leave func(), err error) {
 	switch {
 	case r.ctx.Err() != nil:
 		return nil, ErrClosed
-	case r.places == maxPlaces, l == nil && r.lines == maxLines:
+	case r.numEntries == maxEntries, l == nil && r.numLists == maxWaitLists:
 		return nil, ErrFull
 	case l == nil:
-		ctx, end := context.WithCancel(r.ctx)
-		l = &line{changed: make(chan struct{}, 1), end: end}
+		ctx, cancel := context.WithCancel(r.ctx)
+		l = &waitList{changed: make(chan struct{}, 1), cancel: cancel}
 		if r.queues[queue] == nil {
-			r.queues[queue] = make(map[string]*line)
+			r.queues[queue] = make(map[string]*waitList)
 		}
 
 		r.queues[queue][filter] = l
-		r.lines++
+		r.numLists++
 		r.serving.Go(func() { r.serve(ctx, queue, filter, l) })
 	}
 
-	r.places++
-	place := l.waiters.PushBack(w)
+	r.numEntries++
+	elem := l.waiters.PushBack(w)
 	return func() {
 		r.mu.Lock()
 		defer r.mu.Unlock()
 
-		r.places--
-		if l.waiters.Remove(place); l.waiters.Len() > 0 {
+		r.numEntries--
+		if l.waiters.Remove(elem); l.waiters.Len() > 0 {
 			return
 		}
 
-		l.end()
-		r.lines--
+		l.cancel()
+		r.numLists--
 		if delete(r.queues[queue], filter); len(r.queues[queue]) == 0 {
 			delete(r.queues, queue)
 		}
 	}, nil
 }
 
-func (r *Room) serve(ctx context.Context, queue, filter string, l *line) {
+// serve polls for tasks on behalf of one wait list and wakes its waiters, until ctx is done.
+func (r *Room) serve(ctx context.Context, queue, filter string, l *waitList) {
 	for ctx.Err() == nil {
 		tasks, again := r.look(ctx, queue, filter)
 		if tasks > 0 {
 			r.wake(queue, l, tasks)
-			again = grace
+			again = leaseGracePeriod
 		}
 
 		var due <-chan time.Time
@@ -160,7 +167,7 @@ func (r *Room) serve(ctx context.Context, queue, filter string, l *line) {
 		}
 
 		select {
-		case <-time.After(pause):
+		case <-time.After(minPollInterval):
 		case <-ctx.Done():
 		}
 
@@ -172,12 +179,13 @@ func (r *Room) serve(ctx context.Context, queue, filter string, l *line) {
 	}
 }
 
-func (r *Room) wake(queue string, l *line, tasks int) {
+// wake wakes waiters in FIFO order until their combined demand covers the given number of tasks.
+func (r *Room) wake(queue string, l *waitList, tasks int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	for place := l.waiters.Front(); place != nil && tasks > 0; place = place.Next() {
-		if w := place.Value.(*waiter); w.queue == "" {
+	for elem := l.waiters.Front(); elem != nil && tasks > 0; elem = elem.Next() {
+		if w := elem.Value.(*waiter); w.queue == "" {
 			w.queue = queue
 			close(w.woken)
 			tasks -= w.want

@@ -23,15 +23,15 @@ import (
 )
 
 const (
-	secretPrefix    = "whsec_"
-	timeout         = 15 * time.Second
-	bodyTimeout     = 250 * time.Millisecond // short, because only the status matters
-	responseTimeout = 3 * time.Second        // used when the caller needs the response body
-	maxURL          = 1024
-	maxResponse     = 64 << 10 // read limit in bytes, for the header and the body separately
+	secretPrefix     = "whsec_"
+	requestTimeout   = 15 * time.Second
+	drainBodyTimeout = 250 * time.Millisecond // short, because only the status matters
+	readBodyTimeout  = 3 * time.Second        // used when the caller needs the response body
+	maxURLBytes      = 1024
+	maxResponseBytes = 64 << 10 // read limit in bytes, for the header and the body separately
 )
 
-var errTimeout = fmt.Errorf("the receiver did not respond within %v", timeout)
+var errTimeout = fmt.Errorf("the receiver did not respond within %v", requestTimeout)
 
 // NewSecret returns a random secret.
 func NewSecret() string {
@@ -40,7 +40,7 @@ func NewSecret() string {
 	return secretPrefix + base64.StdEncoding.EncodeToString(key[:])
 }
 
-// ParseSecret returns the key in a secret.
+// ParseSecret decodes a secret of the form whsec_BASE64 and returns the signing key.
 func ParseSecret(secret string) ([]byte, error) {
 	text, ok := strings.CutPrefix(secret, secretPrefix)
 	key, err := base64.StdEncoding.DecodeString(text)
@@ -54,8 +54,8 @@ func ParseSecret(secret string) ([]byte, error) {
 func CheckURL(target string) error {
 	u, err := url.Parse(target)
 	switch {
-	case len(target) > maxURL:
-		return fmt.Errorf("url has %d bytes, the maximum is %d", len(target), maxURL)
+	case len(target) > maxURLBytes:
+		return fmt.Errorf("url has %d bytes, the maximum is %d", len(target), maxURLBytes)
 	case err != nil || (u.Scheme != "http" && u.Scheme != "https") || u.Hostname() == "":
 		return errors.New("url must be an http or https URL")
 	case u.User != nil || u.Fragment != "":
@@ -80,13 +80,13 @@ type Dialer func(ctx context.Context, network, address string) (net.Conn, error)
 // NewClient returns a client. If dial is nil, the client uses the default dialer and the proxy configured in the environment.
 func NewClient(dial Dialer) *Client {
 	t := &http.Transport{
-		DialContext: dial, ForceAttemptHTTP2: true, TLSHandshakeTimeout: timeout, MaxResponseHeaderBytes: maxResponse,
+		DialContext: dial, ForceAttemptHTTP2: true, TLSHandshakeTimeout: requestTimeout, MaxResponseHeaderBytes: maxResponseBytes,
 		MaxIdleConnsPerHost: 128, IdleConnTimeout: time.Minute,
-		HTTP2: &http.HTTP2Config{SendPingTimeout: timeout}, // otherwise retries would reuse a dead connection
+		HTTP2: &http.HTTP2Config{SendPingTimeout: requestTimeout}, // otherwise retries would reuse a dead connection
 	}
 
 	if dial == nil {
-		t.DialContext = (&net.Dialer{Timeout: timeout}).DialContext
+		t.DialContext = (&net.Dialer{Timeout: requestTimeout}).DialContext
 		t.Proxy = http.ProxyFromEnvironment
 	}
 	return &Client{t}
@@ -102,7 +102,7 @@ func NewHTTP2Client(dial Dialer) *Client {
 }
 
 // RoundTrip implements http.RoundTripper, for libraries that send their own requests.
-func (c *Client) RoundTrip(q *http.Request) (*http.Response, error) { return c.transport.RoundTrip(q) }
+func (c *Client) RoundTrip(r *http.Request) (*http.Response, error) { return c.transport.RoundTrip(r) }
 
 // Close closes idle connections.
 func (c *Client) Close() { c.transport.CloseIdleConnections() }
@@ -112,7 +112,7 @@ func (c *Client) Send(ctx context.Context, target string, key []byte, id string,
 	return c.Post(ctx, target, Signed(key, id, body), body)
 }
 
-// Signed returns the header with which Send posts a body.
+// Signed returns the Standard Webhooks headers for a JSON body: its id, the current time and the HMAC signature.
 func Signed(key []byte, id string, body []byte) http.Header {
 	now := strconv.FormatInt(time.Now().Unix(), 10)
 	return http.Header{
@@ -133,7 +133,7 @@ func sign(key []byte, id, timestamp string, body []byte) string {
 // Post posts a body without signing it. It returns an error unless a status of 2xx arrives within 15 seconds. Errors
 // contain neither the path of the URL nor the body of the response.
 func (c *Client) Post(ctx context.Context, target string, header http.Header, body []byte) error {
-	resp, err := c.exchange(ctx, target, header, body, bodyTimeout)
+	resp, err := c.exchange(ctx, target, header, body, drainBodyTimeout)
 	if err == nil && resp.Status/100 != 2 {
 		return fmt.Errorf("the receiver responded with status %d", resp.Status)
 	}
@@ -153,32 +153,32 @@ type Response struct {
 func (c *Client) Exchange(ctx context.Context, target string, header http.Header, body []byte) (_ Response, sent bool, _ error) {
 	var wrote atomic.Bool
 	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{WroteHeaders: func() { wrote.Store(true) }})
-	resp, err := c.exchange(ctx, target, header, body, responseTimeout)
+	resp, err := c.exchange(ctx, target, header, body, readBodyTimeout)
 	return resp, wrote.Load(), err
 }
 
-func (c *Client) exchange(ctx context.Context, target string, header http.Header, body []byte, bodyWait time.Duration) (Response, error) {
-	ctx, cancel := context.WithTimeoutCause(ctx, timeout, errTimeout)
+func (c *Client) exchange(ctx context.Context, target string, header http.Header, body []byte, bodyTimeout time.Duration) (Response, error) {
+	ctx, cancel := context.WithTimeoutCause(ctx, requestTimeout, errTimeout)
 	defer cancel()
 
-	q, err := http.NewRequestWithContext(ctx, http.MethodPost, target, bytes.NewReader(body))
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, target, bytes.NewReader(body))
 	if err != nil {
 		return Response{}, errors.New("the URL is not valid")
 	}
 
-	q.Header = header
-	r, err := c.transport.RoundTrip(q)
+	req.Header = header
+	httpResp, err := c.transport.RoundTrip(req)
 	if err != nil {
 		return Response{}, err
 	}
-	defer r.Body.Close()
+	defer httpResp.Body.Close()
 
-	resp := Response{Status: r.StatusCode, Header: r.Header}
+	resp := Response{Status: httpResp.StatusCode, Header: httpResp.Header}
 
 	// Reading the body lets the connection be reused. After status 101, the body is the connection, which ignores ctx.
-	if r.StatusCode != http.StatusSwitchingProtocols && r.ContentLength != 0 {
-		defer time.AfterFunc(bodyWait, cancel).Stop()
-		resp.Body, _ = io.ReadAll(io.LimitReader(r.Body, maxResponse))
+	if httpResp.StatusCode != http.StatusSwitchingProtocols && httpResp.ContentLength != 0 {
+		defer time.AfterFunc(bodyTimeout, cancel).Stop()
+		resp.Body, _ = io.ReadAll(io.LimitReader(httpResp.Body, maxResponseBytes))
 	}
 	return resp, nil
 }
