@@ -20,7 +20,7 @@ func (c *serverConfig) addresses() []address {
 	return []address{{"grpc", c.grpc}, {"http", c.http}, {"peer", c.peer}, {"gossip", c.gossip}}
 }
 
-// listeners returns the ports of all data types, also those without an address.
+// listeners returns the listeners of all data types, including those that are disabled because they have no address.
 func (c *serverConfig) listeners() (list []serve.Listener) {
 	for _, o := range c.types {
 		list = append(list, o.Listeners()...)
@@ -50,20 +50,21 @@ func (c *serverConfig) checkAddresses() error {
 		}
 	}
 
-	own := 0
+	// Reject a --join list that names only this node. Other machines may use the same gossip port, so the host matters too.
+	selfJoins := 0
 	for _, addr := range c.join {
 		if err := checkPort(address{"join", addr}); err != nil {
 			return err
 		}
 
 		host, _, _ := net.SplitHostPort(addr)
-		here := addr == c.gossip || host == c.advertise || isWildcard(host) || !exposed(addr) // other machines use the same port
-		if here && overlap(addr, c.gossip) {
-			own++
+		isLocal := addr == c.gossip || host == c.advertise || isWildcard(host) || !exposed(addr)
+		if isLocal && overlap(addr, c.gossip) {
+			selfJoins++
 		}
 	}
 
-	if own > 0 && own == len(c.join) {
+	if selfJoins > 0 && selfJoins == len(c.join) {
 		return cli.UsageErrorf("--join %s is this node's own --gossip address: use the gossip address of another node", strings.Join(c.join, ","))
 	}
 
@@ -98,12 +99,12 @@ func checkPort(a address) error {
 	return nil
 }
 
-// overlap reports whether two listeners cannot use these addresses at the same time.
+// overlap reports whether listeners on the two addresses would conflict.
 func overlap(a, b string) bool {
 	hostA, portA, _ := net.SplitHostPort(a)
 	hostB, portB, _ := net.SplitHostPort(b)
-	name := func(host string) string { return strings.Replace(host, "localhost", "127.0.0.1", 1) }
-	return portA == portB && portA != "0" && (name(hostA) == name(hostB) || isWildcard(hostA) || isWildcard(hostB))
+	normalize := func(host string) string { return strings.Replace(host, "localhost", "127.0.0.1", 1) }
+	return portA == portB && portA != "0" && (normalize(hostA) == normalize(hostB) || isWildcard(hostA) || isWildcard(hostB))
 }
 
 // startError translates common startup errors into messages that name the relevant flag and suggest a fix.

@@ -22,13 +22,13 @@ import (
 	"github.com/holdfastdb/holdfast/internal/load"
 )
 
-// benchRun contains the flags of bench and the state of its run.
+// benchRun holds the flags and the state of one run of holdfast bench.
 type benchRun struct {
 	clients, keys    int
 	duration, warmup time.Duration
 	zipf, rate       float64
 	resource         string
-	cached           time.Duration
+	cached           time.Duration // maximum age of a cached session validation
 
 	stderr io.Writer
 	tls    *tls.Config // for visits of short links
@@ -103,7 +103,7 @@ Visits of short links have no credential, so the --address-rate of the nodes lim
 		Args:      cobra.ExactArgs(1),
 		ValidArgs: workloadNames(),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := r.complete(args[0], cmd.Flags().Changed("keys")); err != nil {
+			if err := r.resolveFlags(args[0], cmd.Flags().Changed("keys")); err != nil {
 				return err
 			}
 			return runBench(cmd.Context(), c, args[0], &r)
@@ -122,8 +122,8 @@ Visits of short links have no credential, so the --address-rate of the nodes lim
 	return cmd
 }
 
-// complete sets the workload's default for --keys, and checks the flags.
-func (r *benchRun) complete(name string, keysGiven bool) error {
+// resolveFlags sets the workload's default for --keys, and checks the flags.
+func (r *benchRun) resolveFlags(name string, keysGiven bool) error {
 	w, ok := workloads[name]
 	if !ok {
 		return cli.UsageErrorf("unknown workload %q: use %s", name, strings.Join(workloadNames(), ", "))
@@ -158,7 +158,7 @@ func (r *benchRun) complete(name string, keysGiven bool) error {
 func isAbove(x, bound float64) bool { return x > bound && !math.IsInf(x, 1) }
 
 func runBench(ctx context.Context, c *cli.CLI, name string, r *benchRun) (err error) {
-	defer holdBallast(maxBallast)() // like a real service, whose heap is not tiny
+	defer holdBallast(maxBallast)() // gives the benchmark the GC frequency of a service with a realistic heap
 	cl, err := c.Dial(ctx)
 	if err != nil {
 		return err
@@ -176,9 +176,9 @@ func runBench(ctx context.Context, c *cli.CLI, name string, r *benchRun) (err er
 	defer func() { err = errors.Join(err, cleanup(context.WithoutCancel(ctx))) }()
 
 	bar := c.Progress("measuring "+name, int64(r.warmup+r.duration))
-	ticking, stop := context.WithCancel(ctx)
+	progressCtx, stop := context.WithCancel(ctx)
 	go func() {
-		for ticking.Err() == nil {
+		for progressCtx.Err() == nil {
 			bar.Add(int64(100 * time.Millisecond))
 			time.Sleep(100 * time.Millisecond)
 		}
@@ -189,19 +189,20 @@ func runBench(ctx context.Context, c *cli.CLI, name string, r *benchRun) (err er
 		Unknown: func(err error) bool { return errors.Is(err, client.ErrOutcomeUnknown) },
 	}
 
+	// These operations run locally and are so fast that timing each one would distort the result.
 	if name == "limit-lease" || name == "flag-eval" || r.cached > 0 {
 		l.Sample = 64
 	}
 
-	got := l.Run(ctx, do)
+	measured := l.Run(ctx, do)
 	stop()
 	bar.Done()
-	if got.SampleError != nil {
-		fmt.Fprintln(c.Stderr, "example of an error:", got.SampleError)
+	if measured.SampleError != nil {
+		fmt.Fprintln(c.Stderr, "example of an error:", measured.SampleError)
 	}
 
-	result := resultOf(name, r, got)
-	table := resultTable(name, r, got)
+	result := resultOf(name, r, measured)
+	table := resultTable(name, r, measured)
 	if r.tasks == nil {
 		return c.PrintValue(result, table)
 	}
@@ -214,25 +215,25 @@ func runBench(ctx context.Context, c *cli.CLI, name string, r *benchRun) (err er
 	return errors.Join(c.PrintValue(result, table), result.violation())
 }
 
-func resultOf(name string, r *benchRun, got load.Result) benchResult {
-	us := func(d time.Duration) float64 { return math.Round(float64(d)/100) / 10 }
+func resultOf(name string, r *benchRun, measured load.Result) benchResult {
+	micros := func(d time.Duration) float64 { return math.Round(float64(d)/100) / 10 }
 	return benchResult{
-		Workload: name, Clients: r.clients, DurationS: got.Duration.Seconds(), Ops: got.Ops, OpsPerS: math.Round(got.PerSecond),
-		Errors: got.Errors, Unknown: got.Unknown, P50: us(got.P50), P95: us(got.P95), P99: us(got.P99), P999: us(got.P999),
+		Workload: name, Clients: r.clients, DurationS: measured.Duration.Seconds(), Ops: measured.Ops, OpsPerS: math.Round(measured.PerSecond),
+		Errors: measured.Errors, Unknown: measured.Unknown, P50: micros(measured.P50), P95: micros(measured.P95), P99: micros(measured.P99), P999: micros(measured.P999),
 	}
 }
 
-func resultTable(name string, r *benchRun, got load.Result) *cli.Table {
+func resultTable(name string, r *benchRun, measured load.Result) *cli.Table {
 	t := &cli.Table{Header: []string{"workload", "clients", "ops/s", "p50", "p95", "p99", "p99.9", "errors", "unknown"}}
-	short := func(d time.Duration) string {
+	formatLatency := func(d time.Duration) string {
 		if d < time.Millisecond {
 			return d.Round(time.Nanosecond).String()
 		}
 		return d.Round(10 * time.Microsecond).String()
 	}
 
-	t.Add(name, strconv.Itoa(r.clients), fmt.Sprintf("%.0f", got.PerSecond), short(got.P50), short(got.P95), short(got.P99),
-		short(got.P999), strconv.FormatUint(got.Errors, 10), strconv.FormatUint(got.Unknown, 10))
+	t.Add(name, strconv.Itoa(r.clients), fmt.Sprintf("%.0f", measured.PerSecond), formatLatency(measured.P50), formatLatency(measured.P95), formatLatency(measured.P99),
+		formatLatency(measured.P999), strconv.FormatUint(measured.Errors, 10), strconv.FormatUint(measured.Unknown, 10))
 	return t
 }
 
@@ -257,15 +258,16 @@ func benchMixed(ctx context.Context, cl *client.Client, r *benchRun) (load.Work,
 		works, cleanups = append(works, do), append(cleanups, cleanup)
 	}
 
-	turns := make([]int, r.clients)
+	opCounts := make([]int, r.clients)
 	return func(ctx context.Context, caller, key int) error {
-		do := works[(caller+turns[caller])%len(works)]
-		turns[caller]++
+		do := works[(caller+opCounts[caller])%len(works)]
+		opCounts[caller]++
 		return do(ctx, caller, key)
 	}, cleanupAll, nil
 }
 
-// benchPolicy creates a policy that never denies and returns its resource, unless a resource is given.
+// benchPolicy creates a policy that never denies and returns its resource. If given is not empty, it returns
+// that resource instead and creates nothing.
 func benchPolicy(ctx context.Context, cl *client.Client, given string) (resource string, cleanup func(context.Context) error, err error) {
 	if given != "" {
 		return given, func(context.Context) error { return nil }, nil

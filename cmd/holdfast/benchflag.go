@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/load"
 )
 
-// benchProject is the same for all runs, because a flag set stays after its last flag is deleted.
+// benchProject is the same for all runs, because a project's flag set persists after its last flag is deleted.
 const benchProject = "holdfast-bench"
 
 // benchFlagEval evaluates a flag with a rule and a percentage split. The keys of the workload are users.
@@ -30,10 +30,10 @@ func benchFlagEval(ctx context.Context, cl *client.Client, r *benchRun) (load.Wo
 		return err
 	}
 
-	waiting, cancel := context.WithTimeout(ctx, 30*time.Second)
+	waitCtx, cancel := context.WithTimeout(ctx, 30*time.Second)
 	defer cancel()
 
-	if err := f.WaitFor(waiting, item.Revision); err != nil {
+	if err := f.WaitFor(waitCtx, item.Revision); err != nil {
 		return nil, nil, errors.Join(err, cleanup(context.WithoutCancel(ctx)))
 	}
 

@@ -18,17 +18,17 @@ func benchLink(user string, key int) *pb.CreateRequest {
 
 func eraseLinks(ctx context.Context, cl *client.Client, user string) error {
 	for {
-		r, err := pb.NewLinksClient(cl.Conn()).EraseUser(ctx, &pb.EraseUserRequest{UserId: user})
+		resp, err := pb.NewLinksClient(cl.Conn()).EraseUser(ctx, &pb.EraseUserRequest{UserId: user})
 		if err != nil {
 			return fmt.Errorf("delete the benchmark's links, which belong to user %s: %w", user, err)
 		}
-		if !r.More {
+		if !resp.More {
 			return nil
 		}
 	}
 }
 
-// benchLinkCreate creates links with random codes. The keys of the workload are targets.
+// benchLinkCreate creates links with random codes. The workload's key selects the target URL.
 func benchLinkCreate(_ context.Context, cl *client.Client, _ *benchRun) (load.Work, func(context.Context) error, error) {
 	user, links := userNames(1)[0], cl.Links()
 	return func(ctx context.Context, _, key int) error {
@@ -57,7 +57,7 @@ func benchRedirect(ctx context.Context, cl *client.Client, r *benchRun) (load.Wo
 
 	user := userNames(1)[0]
 	codes := make([]string, r.keys)
-	err = each(ctx, r.keys, func(ctx context.Context, i int) error {
+	err = forEachConcurrently(ctx, r.keys, func(ctx context.Context, i int) error {
 		l, err := cl.Links().Create(ctx, benchLink(user, i))
 		codes[i] = l.GetShortCode()
 		return err

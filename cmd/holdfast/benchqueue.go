@@ -20,11 +20,11 @@ import (
 
 const (
 	benchQueues = 8
-	// benchTaskLease is also how long the verification waits for a task whose lease was granted but never arrived.
-	benchTaskLease = 10 * time.Second
-	verifyTimeout  = time.Minute
-	deleteTimeout  = 20 * time.Second
-	benchPoll      = 100 * time.Millisecond
+	// benchTaskLease is the lease duration. If a lease response is lost, the verification waits this long for the task to reappear.
+	benchTaskLease     = 10 * time.Second
+	verifyTimeout      = time.Minute
+	deleteTimeout      = 20 * time.Second
+	benchRetryInterval = 100 * time.Millisecond
 )
 
 // TaskCounts is the result of the verification of a run, including its warm-up.
@@ -47,17 +47,17 @@ func (n *TaskCounts) violation() error {
 	return fmt.Errorf("%d acknowledged tasks were lost, and %d were completed more than once", n.Lost, n.Duplicates)
 }
 
-// queueBench runs tasks and records what happens to each. It knows a task by the serial number in its payload, not by its
-// id, so it also notices an enqueue that took effect twice.
+// queueBench runs tasks and records what happens to each. It identifies a task by a serial number in its payload rather than by its
+// id, so that it also detects an enqueue that was applied twice.
 type queueBench struct {
-	api     *queues.Queues
-	names   []string
-	stderr  io.Writer
-	suspect bool // the verification failed, so the queues are kept
+	api        *queues.Queues
+	names      []string
+	stderr     io.Writer
+	keepQueues bool // the verification failed, so the queues are kept
 
-	mu      sync.Mutex
-	records []taskRecord   // by serial number
-	unsure  []*queues.Task // leases whose completion has no response yet
+	mu          sync.Mutex
+	records     []taskRecord   // by serial number
+	unconfirmed []*queues.Task // leased tasks whose Complete call has an unknown outcome
 }
 
 type taskRecord struct{ acknowledged, completed, duplicate bool }
@@ -96,6 +96,7 @@ func (b *queueBench) enqueue(ctx context.Context, queue string) (id string, err 
 	b.mu.Unlock()
 
 	id, err = b.api.Enqueue(ctx, queues.NewTask{Queue: queue, Type: "bench", Payload: []byte(strconv.Itoa(serial))})
+
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.records[serial].acknowledged = err == nil
@@ -109,7 +110,7 @@ func (b *queueBench) complete(ctx context.Context, t *queues.Task) error {
 
 	if err != nil {
 		if !errors.Is(err, queues.ErrLeaseLost) {
-			b.unsure = append(b.unsure, t)
+			b.unconfirmed = append(b.unconfirmed, t)
 		}
 		return err
 	}
@@ -130,7 +131,7 @@ func (b *queueBench) verify(ctx context.Context) (*TaskCounts, error) {
 	ctx, cancel := context.WithTimeout(ctx, verifyTimeout)
 	defer cancel()
 
-	b.suspect = true
+	b.keepQueues = true
 	if err := retry(ctx, func() error { return b.drain(ctx) }); err != nil {
 		return nil, err
 	}
@@ -152,20 +153,21 @@ func (b *queueBench) verify(ctx context.Context) (*TaskCounts, error) {
 		}
 	}
 
-	b.suspect = n.violation() != nil
+	b.keepQueues = n.violation() != nil
 	return &n, nil
 }
 
 // drain completes tasks. It returns nil if no task is unfinished and the outcome of every completion is known.
 func (b *queueBench) drain(ctx context.Context) error {
-	unsure := b.unsure
-	b.unsure = nil
-	if err := b.completeAll(ctx, unsure); err != nil {
+	// Retry the completions with an unknown outcome. Complete is idempotent, so one that did take effect succeeds again.
+	pending := b.unconfirmed
+	b.unconfirmed = nil
+	if err := b.completeAll(ctx, pending); err != nil {
 		return err
-	} // a completion that took effect is confirmed again
+	}
 
-	return each(ctx, len(b.names), func(_ context.Context, i int) error { // one queue's error must not interrupt other leases
-		tasks, err := b.api.Lease(ctx, queues.LeaseRequest{Queue: b.names[i], Max: preparers, Duration: benchTaskLease})
+	return forEachConcurrently(ctx, len(b.names), func(_ context.Context, i int) error { // one queue's error must not interrupt other leases
+		tasks, err := b.api.Lease(ctx, queues.LeaseRequest{Queue: b.names[i], Max: setupConcurrency, Duration: benchTaskLease})
 		if err != nil {
 			return err
 		}
@@ -185,7 +187,7 @@ func (b *queueBench) drain(ctx context.Context) error {
 // completeAll tries every task, even after an error.
 func (b *queueBench) completeAll(ctx context.Context, tasks []*queues.Task) error {
 	var g errgroup.Group
-	g.SetLimit(preparers)
+	g.SetLimit(setupConcurrency)
 	for _, t := range tasks {
 		g.Go(func() error { return b.complete(ctx, t) })
 	}
@@ -194,7 +196,7 @@ func (b *queueBench) completeAll(ctx context.Context, tasks []*queues.Task) erro
 
 // cleanup deletes the queues. A failure is only a warning, because exit code 1 stands for a failed verification.
 func (b *queueBench) cleanup(ctx context.Context) error {
-	if b.suspect {
+	if b.keepQueues {
 		fmt.Fprintf(b.stderr, "the benchmark's queues are kept for inspection; the first is %s\n", b.names[0])
 		return nil
 	}
@@ -202,7 +204,7 @@ func (b *queueBench) cleanup(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, deleteTimeout)
 	defer cancel()
 
-	if err := each(ctx, len(b.names), func(ctx context.Context, i int) error { return b.delete(ctx, b.names[i]) }); err != nil {
+	if err := forEachConcurrently(ctx, len(b.names), func(ctx context.Context, i int) error { return b.delete(ctx, b.names[i]) }); err != nil {
 		fmt.Fprintf(b.stderr, "the benchmark's queues are not deleted yet (%v); see holdfast queue list --prefix bench-\n", err)
 	}
 	return nil
@@ -228,7 +230,7 @@ func (b *queueBench) delete(ctx context.Context, queue string) error {
 // retry calls try until it succeeds. If ctx ends first, it returns the last error.
 func retry(ctx context.Context, try func() error) error {
 	for {
-		if err := try(); err == nil || sleep.For(ctx, benchPoll) != nil {
+		if err := try(); err == nil || sleep.For(ctx, benchRetryInterval) != nil {
 			return err
 		}
 	}

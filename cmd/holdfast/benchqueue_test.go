@@ -43,11 +43,11 @@ func TestBenchNoticesLostAndDuplicatedTasks(t *testing.T) {
 	}
 
 	// Task 0 is completed without a response, which is no violation. Task 1 is duplicated, and task 2 is lost.
-	if b.unsure, err = b.api.Lease(ctx, queues.LeaseRequest{Queue: "faulty"}); err != nil {
+	if b.unconfirmed, err = b.api.Lease(ctx, queues.LeaseRequest{Queue: "faulty"}); err != nil {
 		t.Fatal(err)
 	}
 
-	shell.Must(t, "queue", "complete", b.unsure[0].ID, b.unsure[0].LeaseToken)
+	shell.Must(t, "queue", "complete", b.unconfirmed[0].ID, b.unconfirmed[0].LeaseToken)
 	shell.Must(t, "queue", "enqueue", "faulty", "--payload", "1")
 	shell.Must(t, "queue", "delete", last)
 

@@ -23,18 +23,18 @@ func userNames(n int) []string {
 	return names
 }
 
-// preparers is the number of concurrent calls that create sessions or links before the measurement and delete them after it.
-const preparers = 256
+// setupConcurrency is the number of concurrent calls that create sessions or links before the measurement and delete them after it.
+const setupConcurrency = 256
 
-// each calls do concurrently for every i from 0 to n-1. It stops at the first error and returns it.
-func each(ctx context.Context, n int, do func(ctx context.Context, i int) error) error {
+// forEachConcurrently calls do concurrently for every i from 0 to n-1. It stops at the first error and returns it.
+func forEachConcurrently(ctx context.Context, n int, do func(ctx context.Context, i int) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 
 	var next atomic.Int64
-	var working sync.WaitGroup
-	for range min(preparers, n) {
-		working.Go(func() {
+	var wg sync.WaitGroup
+	for range min(setupConcurrency, n) {
+		wg.Go(func() {
 			for i := int(next.Add(1)) - 1; i < n && ctx.Err() == nil; i = int(next.Add(1)) - 1 {
 				if err := do(ctx, i); err != nil {
 					cancel(err)
@@ -42,7 +42,7 @@ func each(ctx context.Context, n int, do func(ctx context.Context, i int) error)
 			}
 		})
 	}
-	working.Wait()
+	wg.Wait()
 	return context.Cause(ctx)
 }
 
@@ -54,11 +54,11 @@ func benchLogin(user string) sessions.Login {
 	}
 }
 
-// eraser returns a function that deletes the sessions of all users for which made returns true.
-func eraser(api *sessions.Sessions, users []string, made func(i int) bool) func(context.Context) error {
+// sessionCleanup returns a function that deletes the sessions of all users for which hasSession returns true.
+func sessionCleanup(api *sessions.Sessions, users []string, hasSession func(i int) bool) func(context.Context) error {
 	return func(ctx context.Context) error {
-		return each(ctx, len(users), func(ctx context.Context, i int) error {
-			if !made(i) {
+		return forEachConcurrently(ctx, len(users), func(ctx context.Context, i int) error {
+			if !hasSession(i) {
 				return nil
 			}
 			if _, err := api.EraseUser(ctx, users[i]); err != nil {
@@ -74,9 +74,9 @@ func benchValidate(ctx context.Context, cl *client.Client, r *benchRun) (load.Wo
 	users := userNames(r.keys)
 	tokens := make([]string, r.keys)
 	api := cl.Sessions()
-	cleanup := eraser(api, users, func(i int) bool { return tokens[i] != "" })
+	cleanup := sessionCleanup(api, users, func(i int) bool { return tokens[i] != "" })
 
-	err := each(ctx, r.keys, func(ctx context.Context, i int) error {
+	err := forEachConcurrently(ctx, r.keys, func(ctx context.Context, i int) error {
 		t, err := api.Create(ctx, benchLogin(users[i]))
 		tokens[i] = t.Token
 		return err
@@ -103,11 +103,11 @@ func benchValidate(ctx context.Context, cl *client.Client, r *benchRun) (load.Wo
 // benchCreate creates sessions. The keys of the workload are users.
 func benchCreate(_ context.Context, cl *client.Client, r *benchRun) (load.Work, func(context.Context) error, error) {
 	users := userNames(r.keys)
-	made := make([]atomic.Bool, r.keys)
+	attempted := make([]atomic.Bool, r.keys)
 	api := cl.Sessions()
 	return func(ctx context.Context, _, key int) error {
-		made[key].Store(true)
+		attempted[key].Store(true)
 		_, err := api.Create(ctx, benchLogin(users[key]))
 		return err
-	}, eraser(api, users, func(i int) bool { return made[i].Load() }), nil
+	}, sessionCleanup(api, users, func(i int) bool { return attempted[i].Load() }), nil
 }

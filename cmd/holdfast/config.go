@@ -32,8 +32,8 @@ import (
 // envPrefix starts the environment variable of every flag: --raft-log is HOLDFAST_RAFT_LOG.
 const envPrefix = "HOLDFAST_"
 
-// Below the minimum, followers mistake a slow disk or a busy CPU for a dead leader. Above the maximum, elections take
-// longer than clients wait.
+// Bounds of --heartbeat. Below the minimum, followers mistake a slow disk or a busy CPU for a dead leader. Above the maximum,
+// elections take longer than clients wait.
 const minHeartbeat, maxHeartbeat = 50 * time.Millisecond, 30 * time.Second
 
 // minSnapshotRate catches a rate without a unit, as in --snapshot-rate 32.
@@ -42,48 +42,48 @@ const minSnapshotRate = 1 << 20
 // minMemory catches a size without a unit, as in --memory 2.
 const minMemory = 64 << 20
 
-// minChecksum is low enough for tests.
-const minChecksum = time.Second
+// minChecksumInterval is the minimum of --checksum-interval. It is this low for the benefit of tests.
+const minChecksumInterval = time.Second
 
 type byteSize = bytesize.Size
 
 // serverConfig is the configuration of a node. Every field can be set by a flag, an environment variable or a YAML key,
 // in this order of precedence.
 type serverConfig struct {
-	name, data               string
-	grpc, http, peer, gossip string
-	advertise                string
-	types                    []serve.Options // the flags of data types
-	trustedProxies           networks
-	geoip                    string
-	auth                     bool
-	anonymous                grantList
-	credentials              credentialFlags
-	bootstrap                bool
-	founder, peerAdvertise   string
-	join, hosts, origins     []string
-	shards, replicas         int
-	zone                     string
-	holdUpgrade              bool
-	raftLog                  string
-	trailingEntries          uint64
-	snapshotRate, memory     byteSize
-	memoryShares             memoryShares
-	heartbeat, checksum      time.Duration
-	joinSecretFile           string
-	ring                     ringSource
-	backup                   backup.ScheduleFlags
-	monitor                  monitor.Options
-	flightRecorder           bool
-	sessionKeys              string // a file
-	sessionKeyset            string // the contents of such a file; not a flag, because other users can see command lines
-	tls                      tlsFlags
-	console                  consoleFlags
-	pprof                    bool
-	logLevel, logFormat      string
-	config                   string
-	agreed                   []node.Setting         // the flags that must be the same on all nodes
-	given                    func(flag string) bool // whether a setting was given as a flag, variable or YAML key
+	name, data                  string
+	grpc, http, peer, gossip    string
+	advertise                   string
+	types                       []serve.Options // the flags of data types
+	trustedProxies              networks
+	geoip                       string
+	auth                        bool
+	anonymous                   grantList
+	credentials                 credentialFlags
+	bootstrap                   bool
+	founder, peerAdvertise      string
+	join, hosts, origins        []string
+	shards, replicas            int
+	zone                        string
+	holdUpgrade                 bool
+	raftLog                     string
+	trailingEntries             uint64
+	snapshotRate, memory        byteSize
+	memoryShares                memoryShares
+	heartbeat, checksumInterval time.Duration
+	joinSecretFile              string
+	ring                        ringSource
+	backup                      backup.ScheduleFlags
+	monitor                     monitor.Options
+	flightRecorder              bool
+	sessionKeys                 string // path of the key file
+	sessionKeyset               string // contents of a key file; not a flag, because other users can see command lines
+	tls                         tlsFlags
+	console                     consoleFlags
+	pprof                       bool
+	logLevel, logFormat         string
+	config                      string
+	sharedSettings              []node.Setting         // the flags that must be the same on all nodes
+	given                       func(flag string) bool // whether a setting was given as a flag, variable or YAML key
 }
 
 // devFlags adds the flags that dev and start share.
@@ -140,7 +140,7 @@ func (c *serverConfig) flags(f *pflag.FlagSet) {
 	f.StringVar(&c.founder, "founder", "", "name of the node that starts a new cluster if all nodes of --join respond and none belongs to one; --join must list every node")
 	f.StringVar(&c.peerAdvertise, "peer-advertise", "", "host name or IP address at which other nodes reach this node, if it differs from --advertise")
 	f.StringSliceVar(&c.join, "join", nil, "gossip addresses of one or more members of the cluster to join")
-	f.DurationVar(&c.checksum, "checksum-interval", 5*time.Minute, "how often the replicas of a shard compare checksums of their state, if it has changed; 0 for never")
+	f.DurationVar(&c.checksumInterval, "checksum-interval", 5*time.Minute, "how often the replicas of a shard compare checksums of their state, if it has changed; 0 for never")
 	f.DurationVar(&c.heartbeat, "heartbeat", time.Second, "how long a follower waits for its leader before it starts an election")
 	serve.MustAgree(f, "heartbeat")
 	c.backup.Add(f)
@@ -159,13 +159,15 @@ func (c *serverConfig) load(cmd *cobra.Command, lookupEnv func(string) (string, 
 		return cli.UsageErrorf("--tls and --tls-ca are for clients: a node needs --tls-dir, or --tls-cert and --tls-key")
 	}
 
-	from := make(origins)
-	from.note(flags, "flag")
+	sources := make(origins)
+	sources.record(flags, "flag")
+
+	// Once all sources are applied, record the final settings for diagnostics and for comparison with other nodes.
 	defer func() {
-		c.monitor = monitor.Options{History: true, Settings: from.settings(cmd.LocalFlags())}
+		c.monitor = monitor.Options{History: true, Settings: sources.settings(cmd.LocalFlags())}
 		for _, s := range c.monitor.Settings {
 			if f := flags.Lookup(s.Name); serve.IsMustAgree(f) {
-				c.agreed = append(c.agreed, node.Setting{Name: s.Name, Value: cmp.Or(canonical(f, s.Value), notSet)})
+				c.sharedSettings = append(c.sharedSettings, node.Setting{Name: s.Name, Value: cmp.Or(canonical(f, s.Value), notSet)})
 			}
 		}
 	}()
@@ -176,7 +178,7 @@ func (c *serverConfig) load(cmd *cobra.Command, lookupEnv func(string) (string, 
 			return
 		}
 
-		if v, ok := lookupEnv(variableOf(f.Name)); ok {
+		if v, ok := lookupEnv(envVarOf(f.Name)); ok {
 			if err := flags.Set(f.Name, v); err != nil {
 				errs = append(errs, fmt.Errorf("environment variable for --%s: %w", f.Name, err))
 			}
@@ -187,7 +189,7 @@ func (c *serverConfig) load(cmd *cobra.Command, lookupEnv func(string) (string, 
 		return &cli.ExitError{Code: cli.ExitUsage, Err: err}
 	}
 
-	from.note(flags, "environment")
+	sources.record(flags, "environment")
 	c.ring.keyset, _ = lookupEnv(keysetVariable)
 	c.sessionKeyset, _ = lookupEnv(envPrefix + "SESSION_KEYSET")
 	if c.config == "" {
@@ -203,7 +205,7 @@ func (c *serverConfig) load(cmd *cobra.Command, lookupEnv func(string) (string, 
 		return &cli.ExitError{Code: cli.ExitUsage, Err: fmt.Errorf("%s: %w", c.config, err)}
 	}
 
-	from.note(flags, "file")
+	sources.record(flags, "file")
 	return nil
 }
 
@@ -217,7 +219,7 @@ func canonical(f *pflag.Flag, shown string) string {
 		items = strings.Split(list.String(), ",")
 	}
 
-	if strings.Join(items, ",") != shown { // it is no list, or is hidden
+	if strings.Join(items, ",") != shown { // not a list, or redacted
 		return shown
 	}
 	return strings.Join(slices.Compact(slices.Sorted(slices.Values(items))), ",")
@@ -299,7 +301,8 @@ func (c *serverConfig) keys() (fieldcrypt.AEAD, error) {
 // notSet stands for an empty value in a node.Setting.
 const notSet = "not set"
 
-// keysSetting describes the session keys by their ids. Each node must be able to read what the others write.
+// keysSetting describes the session keys by their ids, for comparison between nodes. Each node must be able to decrypt what the
+// others write, so a node accepts another's primary key if it has that key in its ring.
 func (c *serverConfig) keysSetting() (node.Setting, error) {
 	s := node.Setting{Name: "session-keys", Value: notSet}
 	ring, err := c.sessionRing()
@@ -361,8 +364,8 @@ func (c *serverConfig) check() error {
 		return cli.UsageErrorf("--snapshot-rate must be 0 or at least 1MiB")
 	case c.memory != 0 && c.memory < minMemory:
 		return cli.UsageErrorf("--memory must be at least 64MiB")
-	case c.checksum != 0 && c.checksum < minChecksum:
-		return cli.UsageErrorf("--checksum-interval must be 0 or at least %v", minChecksum)
+	case c.checksumInterval != 0 && c.checksumInterval < minChecksumInterval:
+		return cli.UsageErrorf("--checksum-interval must be 0 or at least %v", minChecksumInterval)
 	case c.sessionKeys != "" && c.sessionKeyset != "":
 		return cli.UsageErrorf("session keys are set by --session-keys and by %sSESSION_KEYSET: use one of them", envPrefix)
 	case c.heartbeat < minHeartbeat || c.heartbeat > maxHeartbeat:

@@ -50,13 +50,13 @@ func TestFlagsOverrideTheEnvironmentWhichOverridesTheFile(t *testing.T) {
 	}
 }
 
-func TestNodesCompareTheSettingsThatDecideAboutAccess(t *testing.T) {
+func TestNodesCompareAccessControlSettings(t *testing.T) {
 	agreed := func(flags string) string {
 		c, err := loadConfig(t, strings.Fields(flags), nil, "")
 		if err != nil {
 			t.Fatal(err)
 		}
-		return fmt.Sprint(c.agreed)
+		return fmt.Sprint(c.sharedSettings)
 	}
 
 	for _, flags := range []string{
@@ -156,7 +156,7 @@ func TestFlagsWithoutEffectOnAnExistingClusterAreLogged(t *testing.T) {
 		}
 
 		var log bytes.Buffer
-		c.warnFixed(existing, slog.New(slog.NewTextHandler(&log, nil)))
+		c.warnBootstrapOnlyFlags(existing, slog.New(slog.NewTextHandler(&log, nil)))
 
 		for _, words := range tt.says {
 			if !strings.Contains(log.String(), words) {
@@ -220,7 +220,7 @@ func TestSessionKeysComeFromOneSource(t *testing.T) {
 	}
 }
 
-func TestOriginsMustBeAsBrowsersSendThem(t *testing.T) {
+func TestOriginsMustMatchBrowserFormat(t *testing.T) {
 	for origin, valid := range map[string]bool{
 		"*": true, "http://localhost:3000": true, "app.example": false, "https://app.example/": false, "https://*.example": false,
 	} {

@@ -4,5 +4,5 @@ package main
 
 import "time"
 
-// threadTime is nil, so load is measured as elapsed time.
+// threadTime is nil on systems without a per-thread CPU clock. Shard load is then measured in elapsed time.
 var threadTime func() time.Duration

@@ -11,6 +11,6 @@ import (
 // threadTime returns the CPU time of the calling thread.
 func threadTime() time.Duration {
 	var t unix.Timespec
-	_ = unix.ClockGettime(unix.CLOCK_THREAD_CPUTIME_ID, &t) // without this clock, no shard looks busy
+	_ = unix.ClockGettime(unix.CLOCK_THREAD_CPUTIME_ID, &t) // on error t stays zero, so no shard looks busy
 	return time.Duration(t.Nano())
 }

@@ -14,7 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/keys"
 )
 
-// credentialFlags are the settings of a node for the credentials that it accepts.
+// credentialFlags configures which credentials a node accepts.
 type credentialFlags struct {
 	keys.Options
 	adminKeyFile, clientSecretFile string

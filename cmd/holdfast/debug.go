@@ -46,7 +46,7 @@ noop or barrier) and data in base64.`,
 				return cli.UsageErrorf("-o yaml is not supported here: use table or json")
 			}
 
-			ring, err := source.offline(cmd.Context())
+			ring, err := source.loadOffline(cmd.Context())
 			if err != nil {
 				return err
 			}
@@ -84,7 +84,7 @@ func newDebugJoinSecret(c *cli.CLI) *cobra.Command {
 		Example: "  holdfast debug join-secret --data /var/lib/holdfast --encryption-keys keys.json",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			ring, err := source.offline(cmd.Context())
+			ring, err := source.loadOffline(cmd.Context())
 			if err != nil {
 				return err
 			}

@@ -15,45 +15,45 @@ import (
 	"github.com/holdfastdb/holdfast/node/process"
 )
 
-// demoData is the default of --data with --demo, so that made-up data does not mix with a developer's own.
-const demoData = "./holdfast-demo"
+// demoDataDir is the default of --data with --demo, so that sample data does not mix with a developer's own.
+const demoDataDir = "./holdfast-demo"
 
-// demoMark is the file that marks a data directory as the demo's.
-const demoMark = "demo"
+// demoMarkerFile is the file that marks a data directory as the demo's.
+const demoMarkerFile = "demo"
 
-var errDemoIsOpen = errors.New("--demo works only on loopback, and with neither TLS nor --auth")
+var errDemoNeedsOpenAccess = errors.New("--demo works only on loopback, and with neither TLS nor --auth")
 
 // checkDemo returns an error if the demo cannot run, or would overwrite a developer's own data.
 func checkDemo(cfg *serverConfig, dev devFlags) error {
 	if !dev.demo {
 		return nil
 	}
-	if cfg.auth || cfg.secures("grpc") || cfg.secures("http") {
-		return cli.UsageErrorf("%w", errDemoIsOpen)
+	if cfg.auth || cfg.usesTLS("grpc") || cfg.usesTLS("http") {
+		return cli.UsageErrorf("%w", errDemoNeedsOpenAccess)
 	}
 
 	isUsed := datadir.HasNode(cfg.data) || datadir.HasNode(filepath.Join(cfg.data, "n1"))
-	if _, err := os.Stat(filepath.Join(cfg.data, demoMark)); err != nil && isUsed {
+	if _, err := os.Stat(filepath.Join(cfg.data, demoMarkerFile)); err != nil && isUsed {
 		return cli.UsageErrorf("%s has data that the demo would overwrite: choose another --data", cfg.data)
 	}
 	return nil
 }
 
-// runDemo fills a node, says what to try, and keeps a load on the node until ctx ends.
+// runDemo fills a node with sample data, prints commands to try, and generates load until ctx is done.
 func runDemo(ctx context.Context, c *cli.CLI, cfg *serverConfig, p *process.Process, logger *slog.Logger) error {
-	if err := os.WriteFile(filepath.Join(cfg.data, demoMark), nil, 0o600); err != nil {
+	if err := os.WriteFile(filepath.Join(cfg.data, demoMarkerFile), nil, 0o600); err != nil {
 		return fmt.Errorf("mark the data of the demo: %w", err)
 	}
 	if p.NeedsCredentials() {
-		return cli.UsageErrorf("%w", errDemoIsOpen)
+		return cli.UsageErrorf("%w", errDemoNeedsOpenAccess)
 	}
 
 	// Some warnings are expected in the demo. For example, its alerts have no receiver.
-	quietly := func(_ context.Context, warning string) {
+	logAtDebug := func(_ context.Context, warning string) {
 		logger.Debug("a demo call returned a warning", "warning", warning)
 	}
 
-	cl, err := client.Dial(context.WithoutCancel(ctx), client.Config{Addrs: []string{p.GRPCAddr()}, OnWarning: quietly})
+	cl, err := client.Dial(context.WithoutCancel(ctx), client.Config{Addrs: []string{p.GRPCAddr()}, OnWarning: logAtDebug})
 	if err != nil {
 		return err
 	}
@@ -64,9 +64,9 @@ func runDemo(ctx context.Context, c *cli.CLI, cfg *serverConfig, p *process.Proc
 		return err
 	}
 
-	first := "holdfast queue list" + addrFlag(p)
+	firstStep := "holdfast queue list" + addrFlag(p)
 	if path := cfg.console.options().Path; path != "" {
-		first = "open " + shop.URL + path
+		firstStep = "open " + shop.URL + path
 	}
 
 	fmt.Fprintf(c.Stdout, `
@@ -74,7 +74,7 @@ A made-up shop now uses all data types. Three things to try:
   1. %[1]s
   2. holdfast suggest try shop 'esspreso m' --explain%[2]s
   3. holdfast activity funnel shop 'Product Viewed' 'Product Added' 'Order Completed'%[2]s
-`, first, addrFlag(p))
+`, firstStep, addrFlag(p))
 
 	fmt.Fprintf(c.Stdout, devFooter, cfg.data)
 	shop.Run(ctx)

@@ -26,21 +26,21 @@ func withRealBinary(ctx context.Context) context.Context {
 	return context.WithValue(ctx, realBinaryKey{}, path)
 }
 
-// startFileWorker runs holdfast file worker for dev, once the node has a space. The worker is a separate process, because a
-// malicious file could crash it.
+// startFileWorker runs holdfast file worker on behalf of holdfast dev, starting when the first file space is created. The worker is
+// a separate process, because a malicious file could crash it.
 func startFileWorker(ctx context.Context, c *cli.CLI, cfg *serverConfig, p *process.Process, clamd string, log *slog.Logger) (stop func()) {
-	program, isKnown := ctx.Value(realBinaryKey{}).(string)
+	binary, isRealBinary := ctx.Value(realBinaryKey{}).(string)
 	ctx, cancel := context.WithCancel(ctx)
 	var running sync.WaitGroup
 	stopWatch := leaderjob.WhenUsed(p.Node, secret.Settings.Name, func() {
-		if !isKnown || p.NeedsCredentials() || cfg.secures("grpc") || cfg.secures("http") {
+		if !isRealBinary || p.NeedsCredentials() || cfg.usesTLS("grpc") || cfg.usesTLS("http") {
 			log.Warn("dev does not start a file worker if TLS or authentication is enabled: run holdfast file worker")
 			return
 		}
 
 		running.Go(func() {
 			for ctx.Err() == nil {
-				err := runFileWorker(ctx, c, program, "file", "worker", "--addr", p.GRPCAddr(), "--clamd", clamd, "--until-input-ends")
+				err := runFileWorker(ctx, c, binary, "file", "worker", "--addr", p.GRPCAddr(), "--clamd", clamd, "--until-input-ends")
 				if sleep.For(ctx, time.Second) == nil {
 					log.Warn("the file worker exited; restarting it", "error", err)
 				}
@@ -55,10 +55,11 @@ func startFileWorker(ctx context.Context, c *cli.CLI, cfg *serverConfig, p *proc
 	}
 }
 
-// runFileWorker stops the worker by closing its input. That also happens if this process is killed.
-func runFileWorker(ctx context.Context, c *cli.CLI, program string, args ...string) error {
-	cmd := exec.CommandContext(ctx, program, args...)
-	cmd.Env = append(os.Environ(), "HOLDFAST_API_KEY=", "HOLDFAST_TLS_CA=") // these are for other clusters
+// runFileWorker runs the worker until it exits or ctx is done. The worker exits when its standard input is closed, which also
+// happens if this process is killed.
+func runFileWorker(ctx context.Context, c *cli.CLI, binary string, args ...string) error {
+	cmd := exec.CommandContext(ctx, binary, args...)
+	cmd.Env = append(os.Environ(), "HOLDFAST_API_KEY=", "HOLDFAST_TLS_CA=") // inherited credentials are meant for other clusters
 	input, err := cmd.StdinPipe()
 	if err != nil {
 		return err

@@ -13,15 +13,15 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/monitor"
 )
 
-// origins says where each setting came from, by the name of its flag.
+// origins maps a flag name to the source of its value: "flag", "environment" or "file".
 type origins map[string]string
 
-// note records the origin of the flags that were set since the last call.
-func (o origins) note(flags *pflag.FlagSet, origin string) {
+// record records the origin of the flags that were set since the last call.
+func (o origins) record(flags *pflag.FlagSet, origin string) {
 	flags.Visit(func(f *pflag.Flag) { o[f.Name] = cmp.Or(o[f.Name], origin) })
 }
 
-// settings lists the flags without their secrets.
+// settings lists the flags with their values and origins. Values that may be secret are redacted.
 func (o origins) settings(flags *pflag.FlagSet) (list []*pb.NodeSetting) {
 	flags.VisitAll(func(f *pflag.Flag) {
 		if f.Name == "help" {

@@ -8,7 +8,7 @@ import (
 	"github.com/spf13/cobra"
 )
 
-func TestSettingsHaveTheirOriginAndNoSecrets(t *testing.T) {
+func TestSettingsReportOriginAndRedactSecrets(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "holdfast.yaml")
 	if err := os.WriteFile(file, []byte("name: c\nzone: c\nshards: 7\noidc_jwks: https://ann:secret@example.com\n"), 0o600); err != nil {
 		t.Fatal(err)

@@ -17,8 +17,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/crypt"
 )
 
-// How often a node loads the key ring. A command runs less often, because it may call a paid service.
-const reloadKeyFile, reloadKeyCommand = 5 * time.Second, time.Minute
+// Intervals at which a node reloads the key ring. A command runs less often, because it may call a paid service.
+const keyFileReloadInterval, keyCommandReloadInterval = 5 * time.Second, time.Minute
 
 // keysetVariable holds the key ring itself. It is not a flag, because other users can see command lines.
 const keysetVariable = envPrefix + "ENCRYPTION_KEYSET"
@@ -35,13 +35,14 @@ func (s *ringSource) given() bool { return *s != ringSource{} }
 
 func (s *ringSource) load(ctx context.Context) (ring *keyring.Ring, err error) {
 	var name string
+	// Each case matches only if no other source is set.
 	switch *s {
 	case ringSource{file: s.file}:
 		name = "--encryption-keys"
 		ring, err = keyring.Read(s.file)
-		keyring.Sync(s.file) // a power cut must not lose a key that the data directory is about to need
+		keyring.Sync(s.file) // fsync, so that a power loss cannot lose a key that is about to encrypt data
 	case ringSource{command: s.command}:
-		if ring, err = keyring.Run(ctx, s.command); err != nil { // no usage error: the next attempt may succeed
+		if ring, err = keyring.Run(ctx, s.command); err != nil { // not a usage error: the next attempt may succeed
 			return nil, fmt.Errorf("--encryption-keys-command: %w", err)
 		}
 	case ringSource{keyset: s.keyset}:
@@ -57,8 +58,8 @@ func (s *ringSource) load(ctx context.Context) (ring *keyring.Ring, err error) {
 	return ring, nil
 }
 
-// offline returns the ring for a command that reads a data directory, or nil if neither flags nor environment name one.
-func (s *ringSource) offline(ctx context.Context) (crypt.Ring, error) {
+// loadOffline returns the ring for a command that reads a data directory, or nil if neither flags nor environment name one.
+func (s *ringSource) loadOffline(ctx context.Context) (crypt.Ring, error) {
 	if !s.given() {
 		*s = ringSource{os.Getenv(envPrefix + "ENCRYPTION_KEYS"), os.Getenv(envPrefix + "ENCRYPTION_KEYS_COMMAND"), os.Getenv(keysetVariable)}
 	}
@@ -74,12 +75,12 @@ func (c *serverConfig) encryption() (e datadir.Encryption) {
 	case !c.ring.given():
 		return e
 	case c.ring.file != "":
-		e.Reload = reloadKeyFile
+		e.Reload = keyFileReloadInterval
 	case c.ring.command != "":
-		e.Reload = reloadKeyCommand
+		e.Reload = keyCommandReloadInterval
 	}
 
-	sessions, _ := c.sessionRing() // keys reports the error
+	sessions, _ := c.sessionRing() // c.keys reports any error
 	e.Ring = func(ctx context.Context) (crypt.Ring, error) {
 		ring, err := c.ring.load(ctx)
 		if err != nil {

@@ -12,7 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt/keyring"
 )
 
-func TestEncryptionFromTheFirstKeyToItsRemoval(t *testing.T) {
+func TestEncryptionKeyLifecycle(t *testing.T) {
 	keys := filepath.Join(t.TempDir(), "keys.json")
 	dir := t.TempDir()
 	data := " --data " + dir

@@ -16,11 +16,11 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-// startDev runs holdfast dev until the test ends. It returns when the output has a line with a text.
+// startDev runs holdfast dev until the test ends. It returns once a line of the output contains text.
 func startDev(t *testing.T, text string, flags ...string) (http, grpc string) {
 	t.Helper()
 
-	// Only a process of its own starts the worker for files.
+	// dev starts the file worker only if it runs as a separate process.
 	cmd := exec.CommandContext(t.Context(), thisProgram(t), append([]string{"dev", "--grpc", "127.0.0.1:0", "--http", "127.0.0.1:0", "--data", t.TempDir()}, flags...)...)
 	cmd.Env, cmd.Stderr = append(os.Environ(), asProgram+"=1"), t.Output()
 	cmd.Cancel = func() error { return cmd.Process.Signal(os.Interrupt) }
@@ -28,7 +28,7 @@ func startDev(t *testing.T, text string, flags ...string) (http, grpc string) {
 	pipe, err := cmd.StdoutPipe()
 	noError(t, err)
 	noError(t, cmd.Start())
-	t.Cleanup(func() { _ = cmd.Wait() }) // it reports the end of the context
+	t.Cleanup(func() { _ = cmd.Wait() }) // the error only reports the cancelled context
 
 	stdout := bufio.NewScanner(pipe)
 	for stdout.Scan() {
@@ -105,7 +105,7 @@ func TestTheFirstExampleOfEachPageWorksAsPrinted(t *testing.T) {
 	}
 }
 
-// dirWithCat returns a folder with the picture that the page of files uploads.
+// dirWithCat returns a directory with the picture that the example in the files documentation uploads.
 func dirWithCat(t *testing.T) string {
 	dir := t.TempDir()
 	cat, err := os.Create(filepath.Join(dir, "cat.jpg"))

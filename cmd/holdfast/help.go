@@ -23,21 +23,21 @@ func withGroups(root *cobra.Command) *cobra.Command {
 	return root
 }
 
-// inGroup puts commands below a heading of withGroups, and lets shells complete their names.
+// inGroup assigns commands to one of the help headings that withGroups defines, and sets up shell completion for their arguments.
 func inGroup(id string, commands ...func(*cli.CLI) *cobra.Command) (grouped []func(*cli.CLI) *cobra.Command) {
 	for _, newCommand := range commands {
 		grouped = append(grouped, func(c *cli.CLI) *cobra.Command {
 			cmd := newCommand(c)
 			cmd.GroupID = id
-			c.Complete(cmd, names())
+			c.Complete(cmd, completionSources())
 			return cmd
 		})
 	}
 	return grouped
 }
 
-// names returns the lists from which shells complete arguments and the values of flags.
-func names() []cli.Names {
+// completionSources describes which list method supplies the shell completions for each kind of resource name.
+func completionSources() []cli.Names {
 	return []cli.Names{
 		{Below: "policy", Placeholder: "POLICY", Method: "holdfast.v1.Policies/ListPolicies", Field: "name", Flags: []string{"policy", "rate-policy"}},
 		{Below: "link", Placeholder: "CODE", Method: "holdfast.links.v1.Links/Search", Field: "short_code"},
@@ -62,7 +62,7 @@ func names() []cli.Names {
 	}
 }
 
-// topic is a heading for the flags whose names match one of some patterns, which are separated by spaces.
+// topic is a help heading for flags. patterns is a space-separated list of glob patterns for flag names.
 type topic struct{ title, patterns string }
 
 // topics returns the help headings for the flags of dev and start. A flag is listed under the first heading that matches, so the

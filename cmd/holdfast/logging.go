@@ -84,9 +84,9 @@ func newLogger(c *cli.CLI, cfg *serverConfig) (*slog.Logger, error) {
 	return logger, err
 }
 
-// logged handles the final error of a server. With --log-format json it writes the error to the log, so that standard
-// error contains only JSON.
-func (c *serverConfig) logged(logger *slog.Logger, err error) error {
+// logExitError handles the error with which a server exits. With --log-format json it logs the error and marks it as logged, so that
+// standard error contains only JSON.
+func (c *serverConfig) logExitError(logger *slog.Logger, err error) error {
 	if err == nil || c.logFormat != "json" {
 		return err
 	}

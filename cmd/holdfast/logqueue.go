@@ -10,8 +10,8 @@ import (
 const (
 	// logWriteTimeout is how long Write waits for its line to be written.
 	logWriteTimeout = 100 * time.Millisecond
-	// maxQueuedLog is the maximum number of bytes to buffer while the output is blocked.
-	maxQueuedLog = 1 << 20
+	// maxQueuedLogBytes is the maximum number of bytes to buffer while the output is blocked.
+	maxQueuedLogBytes = 1 << 20
 )
 
 // logQueue keeps a blocked log output from blocking the goroutines that log. Write normally returns after the line is written, so
@@ -31,32 +31,31 @@ type logQueue struct {
 func (q *logQueue) Write(line []byte) (int, error) {
 	q.mu.Lock()
 	busy := q.writing
-	if busy && len(q.queued)+len(line) > maxQueuedLog {
+	if busy && len(q.queued)+len(line) > maxQueuedLogBytes {
 		q.lost++
 	} else {
 		q.queued = append(q.queued, line...)
 		q.writing = true
 	}
-
 	q.mu.Unlock()
 
 	if busy {
 		return len(line), nil
 	}
 
-	empty := make(chan struct{})
+	drained := make(chan struct{})
 	go func() { // ends when the queue is empty
-		defer close(empty)
+		defer close(drained)
 		for q.writeSome() {
 		}
 	}()
 
-	late := time.NewTimer(logWriteTimeout)
-	defer late.Stop()
+	timeout := time.NewTimer(logWriteTimeout)
+	defer timeout.Stop()
 
 	select {
-	case <-empty:
-	case <-late.C:
+	case <-drained:
+	case <-timeout.C:
 	}
 	return len(line), nil
 }
@@ -69,8 +68,9 @@ func (q *logQueue) writeSome() bool {
 	q.queued, q.lost, q.writing = nil, 0, len(text) > 0 || lost > 0
 	q.mu.Unlock()
 
-	for line := range bytes.Lines(text) { // a pipe keeps only short writes apart from other processes' output
-		_, _ = q.out.Write(line) // there is no other place to report it
+	// Write line by line: only short writes to a pipe are atomic, and longer ones could interleave with other processes' output.
+	for line := range bytes.Lines(text) {
+		_, _ = q.out.Write(line) // there is nowhere to report a failure to log
 	}
 
 	if lost > 0 {

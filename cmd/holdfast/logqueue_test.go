@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-func TestABlockedLogStopsNoGoroutineAndCountsWhatItDrops(t *testing.T) {
+func TestBlockedLogDoesNotBlockWritersAndCountsDroppedLines(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r, w := io.Pipe()
 		dropped := 0
@@ -30,7 +30,7 @@ func TestABlockedLogStopsNoGoroutineAndCountsWhatItDrops(t *testing.T) {
 		_ = w.Close()
 		synctest.Wait()
 
-		if kept := strings.Count(read.String(), line); kept+dropped != lines || read.Len() > maxQueuedLog+len(line) || kept < 1000 {
+		if kept := strings.Count(read.String(), line); kept+dropped != lines || read.Len() > maxQueuedLogBytes+len(line) || kept < 1000 {
 			t.Errorf("%d lines were written and %d counted as dropped, of %d", kept, dropped, lines)
 		}
 	})

@@ -19,11 +19,11 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// unknownMemory is the memory size to assume if the system does not report one.
-const unknownMemory = 4 << 30
+// fallbackMemory is the memory size to assume if the system does not report one.
+const fallbackMemory = 4 << 30
 
-// memoryShare is the part of the machine's or container's memory that a node takes without --memory.
-const memoryShare = 4
+// defaultMemoryDivisor determines the default of --memory: the machine's or container's memory divided by this number.
+const defaultMemoryDivisor = 4
 
 // machineMemory returns how much memory the container has, or the machine if that is less.
 func machineMemory() int {
@@ -35,13 +35,13 @@ func machineMemory() int {
 	}
 
 	if least == 0 {
-		return unknownMemory
+		return fallbackMemory
 	}
 	return int(least)
 }
 
-// fixedMemory is what a process may use beyond twice the value of --memory.
-const fixedMemory = 256 << 20
+// memoryOverhead is the constant term of the soft memory limit, which is twice --memory plus this overhead.
+const memoryOverhead = 256 << 20
 
 // limitMemory sets the Go runtime's soft memory limit based on --memory, unless GOMEMLIMIT is set.
 func (c *serverConfig) limitMemory() (restore func()) {
@@ -49,7 +49,7 @@ func (c *serverConfig) limitMemory() (restore func()) {
 		return func() {}
 	}
 
-	before := debug.SetMemoryLimit(2*int64(c.nodeMemory()) + fixedMemory)
+	before := debug.SetMemoryLimit(2*int64(c.nodeMemory()) + memoryOverhead)
 	release := holdBallast(min(c.nodeMemory()/16, maxBallast))
 	stop := shrinkWhenIdle(readHeap, debug.FreeOSMemory)
 	return func() {
@@ -77,8 +77,9 @@ func readHeap() heapUsage {
 	return heapUsage{allocated: samples[0].Value.Uint64(), live: samples[1].Value.Uint64()}
 }
 
-// A process is idle if it allocates less than idleAllocations in idleInterval. Above smallHeap, a collection is too expensive to
-// repeat that often. Even a small one is a large part of an idle node's work, so the interval is long.
+// A process is idle if it allocates less than idleAllocations bytes in idleInterval. Garbage collection is forced only while the
+// live heap is below smallHeap, because it costs too much on a larger one. Even on a small heap it dominates an idle node's CPU
+// use, so the interval is long.
 const (
 	idleInterval    = 20 * time.Second
 	idleAllocations = 20 << 20
@@ -115,15 +116,15 @@ type memoryShares struct {
 
 // Set implements pflag.Value.
 func (s *memoryShares) Set(text string) error {
-	stored := make(map[string]string) // the names of the state machines, by area
+	stateNames := make(map[string]string) // the names of the state machines, by area
 	for _, t := range all.Types.Data() {
-		stored[string(t.Area)] = t.State.Name
+		stateNames[string(t.Area)] = t.State.Name
 	}
 
 	weights := make(map[string]int)
 	for _, pair := range strings.FieldsFunc(text, func(r rune) bool { return r == ',' }) {
 		name, number, _ := strings.Cut(strings.TrimSpace(pair), "=")
-		if stored[name] == "" {
+		if stateNames[name] == "" {
 			return fmt.Errorf("unknown data type %q: use %s", name, serve.Enumerate(all.Types.DataAreas(), "or"))
 		}
 
@@ -131,7 +132,7 @@ func (s *memoryShares) Set(text string) error {
 		if err != nil || weight < 1 || weight > 100 {
 			return fmt.Errorf("use a weight from 1 to 100, such as %s=4", name)
 		}
-		weights[stored[name]] = weight
+		weights[stateNames[name]] = weight
 	}
 
 	s.text = text

@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 )
 
-func TestMemorySharesNameDataTypesWithWeights(t *testing.T) {
+func TestMemorySharesFlagParsesWeights(t *testing.T) {
 	var s memoryShares
 	want := map[string]int{limits.Type().Name: 2, sessions.Type().Name: 100}
 	if err := s.Set("limits=2, sessions=100"); err != nil || !maps.Equal(s.weights, want) {

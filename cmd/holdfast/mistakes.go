@@ -10,8 +10,8 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// variableOf returns the environment variable of a flag.
-func variableOf(flag string) string {
+// envVarOf returns the environment variable of a flag.
+func envVarOf(flag string) string {
 	return envPrefix + strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))
 }
 
@@ -21,10 +21,11 @@ var otherVariables = []string{"SESSION_KEYSET", "ENCRYPTION_KEYSET", "API_KEY", 
 // serviceLink matches the variables that Kubernetes sets for a service whose name begins with holdfast.
 var serviceLink = regexp.MustCompile(`_(SERVICE_HOST|SERVICE_PORT|PORT)(_|$)`)
 
-// warnMistakes warns about settings that are valid, but probably not what the operator wants. environ is like os.Environ.
+// warnMistakes warns about settings that are valid, but probably not what the operator wants. environ holds NAME=VALUE
+// pairs, as returned by os.Environ.
 func (c *serverConfig) warnMistakes(flags *pflag.FlagSet, environ []string, logger *slog.Logger) {
 	known := make(map[string]bool)
-	flags.VisitAll(func(f *pflag.Flag) { known[variableOf(f.Name)] = true })
+	flags.VisitAll(func(f *pflag.Flag) { known[envVarOf(f.Name)] = true })
 
 	for _, pair := range environ {
 		name, _, _ := strings.Cut(pair, "=")

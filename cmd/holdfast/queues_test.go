@@ -128,7 +128,7 @@ func TestQueueCronChangesOnlyWhatWasGiven(t *testing.T) {
 	wantQueue(t, "schedule delete digest", "done")
 }
 
-func TestAListWithAFilterGoesOnUntilItsPageIsFull(t *testing.T) {
+func TestFilteredListPaginatesUntilPageIsFull(t *testing.T) {
 	wantQueue(t, "batch haystack "+fileWith(t, strings.Repeat("- type: hay\n", 5100)+"- {type: needle, group: found}\n"))
 	wantQueue(t, "tasks haystack --type needle -o json", `"group": "found"`, `"next_page_token": ""`)
 }

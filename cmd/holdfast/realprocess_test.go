@@ -213,7 +213,7 @@ func TestRestartWithAnotherNumberOfShardsWarns(t *testing.T) {
 	}
 }
 
-func TestSIGHUPDoesNotEndANode(t *testing.T) {
+func TestNodeSurvivesSIGHUP(t *testing.T) {
 	s := startServer(t, 1024, "--data", t.TempDir())
 	noError(t, s.cmd.Process.Signal(syscall.SIGHUP))
 	askAt(t, s.grpc, "counter add visits")

@@ -52,18 +52,18 @@ See docs/operations/recovery.md.`,
 				return cli.UsageErrorf("--report only describes this node: omit --confirm and the files")
 			}
 
-			cfg.Encryption.Ring = source.offline
+			cfg.Encryption.Ring = source.loadOffline
 			cfg.Types, cfg.CatalogTypes = serve.States(all.Types)
 			cfg.SettingOwners = all.Types.SettingOwners()
-			own, err := node.Report(cmd.Context(), cfg)
+			localReport, err := node.Report(cmd.Context(), cfg)
 			if err != nil {
 				return err
 			}
 			if report {
-				return json.NewEncoder(c.Stdout).Encode(own)
+				return json.NewEncoder(c.Stdout).Encode(localReport)
 			}
 
-			return runRecovery(cmd.Context(), c, cfg, own, files, confirm, skipFailing)
+			return runRecovery(cmd.Context(), c, cfg, localReport, files, confirm, skipFailing)
 		},
 	}
 
@@ -75,11 +75,11 @@ See docs/operations/recovery.md.`,
 	return cmd
 }
 
-func runRecovery(ctx context.Context, c *cli.CLI, cfg node.Config, own recovery.Report, files []string, confirm string, skipFailing bool) error {
-	if confirm != "" && confirm == clusterid.Parse(own.Cluster).Plan {
+func runRecovery(ctx context.Context, c *cli.CLI, cfg node.Config, localReport recovery.Report, files []string, confirm string, skipFailing bool) error {
+	if confirm != "" && confirm == clusterid.Parse(localReport.Cluster).Plan {
 		t := &cli.Table{}
 		t.Add("This plan is already applied to " + cfg.Dir + ".")
-		return c.PrintValue(map[string]any{"code": confirm, "new_cluster_id": own.Cluster, "applied": true}, t)
+		return c.PrintValue(map[string]any{"code": confirm, "new_cluster_id": localReport.Cluster, "applied": true}, t)
 	}
 
 	reports := make([]recovery.Report, len(files))
@@ -94,7 +94,7 @@ func runRecovery(ctx context.Context, c *cli.CLI, cfg node.Config, own recovery.
 	}
 
 	if len(files) == 0 {
-		reports = append(reports, own)
+		reports = append(reports, localReport)
 	}
 
 	plan, err := recovery.NewPlan(reports)
@@ -102,7 +102,7 @@ func runRecovery(ctx context.Context, c *cli.CLI, cfg node.Config, own recovery.
 		return err
 	}
 
-	if _, ok := plan.Report(own.Node); !ok {
+	if _, ok := plan.Report(localReport.Node); !ok {
 		return cli.UsageErrorf("no report describes %s: pass the reports of all survivors, including this one", cfg.Dir)
 	}
 

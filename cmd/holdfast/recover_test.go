@@ -36,7 +36,7 @@ func TestRecoverAnEncryptedDirectoryWithBoltLogs(t *testing.T) {
 		const addr = "127.0.0.1:0"
 		p, err := process.Start(ctx, process.Config{GRPC: addr, HTTP: addr, Peer: addr, Node: node.Config{
 			Name: name, Dir: filepath.Join(dir, name), Gossip: addr, Shards: 1, Replicas: 3, Bootstrap: join == nil, Join: join, BoltLog: true,
-			Timing: shard.Timing{Heartbeat: 300 * time.Millisecond}, Encryption: datadir.Encryption{Ring: ring.offline}, Logger: slog.New(slog.DiscardHandler),
+			Timing: shard.Timing{Heartbeat: 300 * time.Millisecond}, Encryption: datadir.Encryption{Ring: ring.loadOffline}, Logger: slog.New(slog.DiscardHandler),
 		}})
 
 		must(err)

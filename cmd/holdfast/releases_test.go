@@ -299,7 +299,7 @@ func checkRejectedUntouched(t *testing.T, newCopy func() (dir string)) {
 		dir := newCopy()
 		noError(t, os.Chmod(dir, 0o755))
 		before := describeFiles(t, dir)
-		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second) // ends a node that starts
+		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second) // stops the node if it unexpectedly starts
 		_, errs, code := shell.RunAt(ctx, "127.0.0.1:1", strings.Fields(line+" --data "+dir)...)
 
 		cancel()

@@ -25,7 +25,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/all"
 )
 
-// newRoot lists the commands.
+// newRoot returns the root command with all subcommands.
 func newRoot(stdout, stderr io.Writer) *cobra.Command {
 	return cli.Root(withGroups(&cobra.Command{
 		Use:   "holdfast",

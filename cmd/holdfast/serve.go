@@ -26,7 +26,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/operations/backup"
 )
 
-// devTiming makes elections fast. It needs the low latency between processes on one machine.
+// devTiming makes elections fast. It is only safe with the low latency between nodes on one machine.
 var devTiming = shard.Timing{Heartbeat: 250 * time.Millisecond, Commit: 100 * time.Millisecond}
 
 const (
@@ -65,7 +65,7 @@ in the data directory. Stop the node with Ctrl-C.`,
 			cfg.replicas = dev.nodes
 
 			if dev.demo && !cfg.given("data") {
-				cfg.data = demoData
+				cfg.data = demoDataDir
 			}
 
 			logger, err := newLogger(c, cfg)
@@ -85,20 +85,20 @@ in the data directory. Stop the node with Ctrl-C.`,
 				cfg.warnMistakes(cmd.Flags(), os.Environ(), logger)
 				err = runDev(cmd.Context(), c, cfg, dev, logger)
 			}
-			return cfg.logged(logger, err)
+			return cfg.logExitError(logger, err)
 		},
 	}
 
 	cfg.devFlags(cmd.Flags())
 	cmd.Flags().IntVar(&dev.nodes, "nodes", 1, "number of nodes to run in this process")
-	cmd.Flags().BoolVar(&dev.demo, "demo", false, "fill the node with sample data for a fictional shop, and generate light traffic; the default of --data is then "+demoData)
+	cmd.Flags().BoolVar(&dev.demo, "demo", false, "fill the node with sample data for a fictional shop, and generate light traffic; the default of --data is then "+demoDataDir)
 	cmd.Flags().StringVar(&dev.clamd, "clamd", "", "address of clamd for the file worker that dev starts, as HOST:PORT or the path of a socket")
 	groupFlags(cmd)
 	return cmd
 }
 
-// checkLayout returns an error if dev would overlook the data of an earlier start. A single node uses the directory itself, and
-// several nodes have a folder each.
+// checkLayout returns an error if --nodes does not match the layout of an existing data directory, in which case dev would ignore
+// the existing data. A single node uses the directory itself, whereas several nodes each use a subdirectory.
 func checkLayout(data string, nodes int) error {
 	switch {
 	case nodes > 1 && datadir.HasNode(data):
@@ -128,7 +128,7 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, dev devFlags, lo
 	spans := exportSpans(ctx, logger)
 	defer spans.Close()
 
-	start, cancel := context.WithTimeout(ctx, readyTimeout)
+	startCtx, cancel := context.WithTimeout(ctx, readyTimeout)
 	defer cancel()
 
 	var running []*process.Process
@@ -136,29 +136,29 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, dev devFlags, lo
 
 	var seed string
 	for i := range nodes {
-		pc := cfg.process(logger)
-		pc.Node.Name = fmt.Sprintf("n%d", i+1)
-		pc.Node.Unnamed = false
-		pc.Nodes = nodes
-		pc.Node.Timing = devTiming
-		pc.Keys = keys
-		pc.Node.Memory /= nodes
+		procCfg := cfg.process(logger)
+		procCfg.Node.Name = fmt.Sprintf("n%d", i+1)
+		procCfg.Node.Unnamed = false
+		procCfg.Nodes = nodes
+		procCfg.Node.Timing = devTiming
+		procCfg.Keys = keys
+		procCfg.Node.Memory /= nodes
 
 		if nodes > 1 {
-			pc.Node.Dir = filepath.Join(cfg.data, pc.Node.Name)
+			procCfg.Node.Dir = filepath.Join(cfg.data, procCfg.Node.Name)
 		}
 
 		if i == 0 {
-			pc.Node.Bootstrap = true
+			procCfg.Node.Bootstrap = true
 		} else {
-			pc.GRPC = "127.0.0.1:0"
-			pc.HTTP = "127.0.0.1:0"
-			pc.Listeners = nil
-			pc.Node.Join, pc.Node.JoinSecret = []string{seed}, running[0].Node.JoinSecret()
+			procCfg.GRPC = "127.0.0.1:0"
+			procCfg.HTTP = "127.0.0.1:0"
+			procCfg.Listeners = nil
+			procCfg.Node.Join, procCfg.Node.JoinSecret = []string{seed}, running[0].Node.JoinSecret()
 		}
 
-		pc.Node.Tracer = spans.Tracer(pc.Node.Name, pc.Node.Version)
-		p, err := process.Start(start, pc)
+		procCfg.Node.Tracer = spans.Tracer(procCfg.Node.Name, procCfg.Node.Version)
+		p, err := process.Start(startCtx, procCfg)
 		if err != nil {
 			return cfg.startError(err)
 		}
@@ -170,17 +170,17 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, dev devFlags, lo
 	}
 
 	for _, p := range running {
-		if err := p.WaitReady(start); err != nil {
+		if err := p.WaitReady(startCtx); err != nil {
 			return err
 		}
 	}
 
 	first := running[0]
-	if err := replicate(start, first.Node, nodes); err != nil {
+	if err := replicate(startCtx, first.Node, nodes); err != nil {
 		return err
 	}
 
-	cfg.warnFixed(first.Node.Topology(), logger)
+	cfg.warnBootstrapOnlyFlags(first.Node.Topology(), logger)
 	fmt.Fprintln(c.Stdout, cfg.readyLine(first))
 	if err := printAdminKey(ctx, c, first); err != nil {
 		return err
@@ -217,7 +217,7 @@ func printFirstSteps(c *cli.CLI, cfg *serverConfig, first *process.Process) {
 	addr := addrFlag(first)
 	url := "http://" + first.HTTPAddr()
 	curl := ""
-	if cfg.secures("http") {
+	if cfg.usesTLS("http") {
 		ca := cmp.Or(cfg.tlsConfig().ClientCA, "CA_FILE")
 		addr, curl, url = addr+" --tls-ca "+ca, "--cacert "+ca+" ", "https://"+first.HTTPAddr()
 	}
@@ -270,7 +270,7 @@ func stopAll(running []*process.Process) error {
 	defer cancel()
 
 	for _, p := range running {
-		p.CloseForeign(ctx) // while the shards still have a quorum
+		p.CloseForeign(ctx) // close third-party protocol listeners while the shards still have a quorum
 	}
 
 	var errs []error
@@ -311,7 +311,7 @@ Every flag can also be set in the YAML file or in the environment: --raft-log is
 				cfg.warnMistakes(cmd.Flags(), os.Environ(), logger)
 				err = runStart(cmd.Context(), c, cfg, logger)
 			}
-			return cfg.logged(logger, err)
+			return cfg.logExitError(logger, err)
 		},
 	}
 
@@ -329,12 +329,12 @@ func runStart(ctx context.Context, c *cli.CLI, cfg *serverConfig, logger *slog.L
 	defer cfg.limitMemory()()
 	defer ignoreHangups(logger)()
 
-	pc := cfg.process(logger)
-	if pc.Node.JoinSecret, err = cfg.joinSecret(); err != nil {
+	procCfg := cfg.process(logger)
+	if procCfg.Node.JoinSecret, err = cfg.joinSecret(); err != nil {
 		return err
 	}
 
-	if pc.Keys, err = cfg.keys(); err != nil {
+	if procCfg.Keys, err = cfg.keys(); err != nil {
 		return err
 	}
 
@@ -343,11 +343,11 @@ func runStart(ctx context.Context, c *cli.CLI, cfg *serverConfig, logger *slog.L
 		return err
 	}
 
-	pc.Node.Settings = append(cfg.agreed, keys)
-	if pc.Backup.Schedule, err = cfg.backup.Schedule(ctx, cfg.ring.given()); err != nil {
+	procCfg.Node.Settings = append(cfg.sharedSettings, keys)
+	if procCfg.Backup.Schedule, err = cfg.backup.Schedule(ctx, cfg.ring.given()); err != nil {
 		return err
 	}
-	if pc.Keys == nil && !cfg.ring.given() {
+	if procCfg.Keys == nil && !cfg.ring.given() {
 		logger.Warn("data is stored unencrypted: create a key file with holdfast encryption create and pass it with --encryption-keys")
 	}
 
@@ -355,8 +355,8 @@ func runStart(ctx context.Context, c *cli.CLI, cfg *serverConfig, logger *slog.L
 	spans := exportSpans(ctx, logger)
 	defer spans.Close()
 
-	pc.Node.Tracer = spans.Tracer(pc.Node.Name, pc.Node.Version)
-	p, err := process.Start(ctx, pc)
+	procCfg.Node.Tracer = spans.Tracer(procCfg.Node.Name, procCfg.Node.Version)
+	p, err := process.Start(ctx, procCfg)
 	if err != nil {
 		if ctx.Err() != nil {
 			return nil // stopped before it joined a cluster
@@ -374,7 +374,7 @@ func runStart(ctx context.Context, c *cli.CLI, cfg *serverConfig, logger *slog.L
 		return err
 	}
 
-	cfg.warnFixed(p.Node.Topology(), logger)
+	cfg.warnBootstrapOnlyFlags(p.Node.Topology(), logger)
 	fmt.Fprintln(c.Stdout, cfg.readyLine(p))
 	if err := printAdminKey(ctx, c, p); err != nil {
 		return err
@@ -393,7 +393,7 @@ func ignoreHangups(logger *slog.Logger) (stop func()) {
 	signal.Notify(hangUps, syscall.SIGHUP)
 	signal.Notify(brokenPipes, syscall.SIGPIPE)
 
-	go func() { // ends with stop
+	go func() { // exits when stop closes the channel
 		for range hangUps {
 			logger.Info("SIGHUP has no effect: certificates and key rings are reloaded when they change, and other settings need a restart")
 		}
@@ -406,7 +406,8 @@ func ignoreHangups(logger *slog.Logger) (stop func()) {
 	}
 }
 
-// exportSpans returns nil if tracing is off. Invalid variables do not stop a node, because platforms set them for all programs.
+// exportSpans starts the OTLP trace exporter, or returns nil if tracing is off. Invalid OTEL_ variables only cause a warning,
+// because platforms often set them for every process.
 func exportSpans(ctx context.Context, logger *slog.Logger) *otlp.Exporter {
 	e, err := otlp.Open(ctx, logger)
 	if err != nil {
@@ -437,8 +438,8 @@ func (c *serverConfig) joinSecret() (string, error) {
 }
 
 func (c *serverConfig) timing() shard.Timing {
-	t := shard.Timing{Heartbeat: c.heartbeat, Checksum: c.checksum}
-	if c.checksum == 0 {
+	t := shard.Timing{Heartbeat: c.heartbeat, Checksum: c.checksumInterval}
+	if c.checksumInterval == 0 {
 		t.Checksum = -1 // never
 	}
 	return t
@@ -447,7 +448,7 @@ func (c *serverConfig) timing() shard.Timing {
 // nodeMemory returns the value of --memory or its default.
 func (c *serverConfig) nodeMemory() int {
 	if c.memory == 0 {
-		return machineMemory() / memoryShare
+		return machineMemory() / defaultMemoryDivisor
 	}
 	return int(c.memory)
 }

@@ -96,7 +96,7 @@ func TestDevAdjustsReplicasOfExistingData(t *testing.T) {
 	}
 }
 
-func TestDevNeitherOverlooksNorOverwritesEarlierData(t *testing.T) {
+func TestDevDoesNotIgnoreOrOverwriteExistingData(t *testing.T) {
 	withNodeIn := func(folder string) string {
 		data := t.TempDir()
 		noError(t, os.MkdirAll(filepath.Join(data, folder), 0o700))

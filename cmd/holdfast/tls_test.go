@@ -345,7 +345,7 @@ func TestEachPublicListenerCanHaveCertificatesForBrowsers(t *testing.T) {
 			continue
 		}
 
-		secured := slices.DeleteFunc([]string{"redirect", "public"}, func(name string) bool { return !c.secures(name) })
+		secured := slices.DeleteFunc([]string{"redirect", "public"}, func(name string) bool { return !c.usesTLS(name) })
 		if got := strings.Join(secured, " "); got != want {
 			t.Errorf("%s: got TLS on %q, want %q", flags, got, want)
 		}

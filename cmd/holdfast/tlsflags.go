@@ -20,7 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Lower limits would reject ordinary clients.
+// Minimums of --address-connections and --address-rate. Lower limits would reject ordinary clients.
 const minAddressConnections, minAddressRate = 16, 10
 
 // tlsFlags are the settings that protect the listeners of a node.
@@ -85,7 +85,7 @@ func (t *tlsFlags) check(names []string) error {
 	return nil
 }
 
-// addACME gives the settings of ACME to the public listeners that use them.
+// addACME applies the ACME settings to the public listeners that should get their certificates through ACME.
 func (t *tlsFlags) addACME(listeners []serve.Listener) {
 	mayUse := func(l serve.Listener) bool {
 		return l.Public != nil && l.Addr != "" && !slices.Contains(t.plaintext, l.Name)
@@ -146,31 +146,33 @@ func (c *serverConfig) checkTLS() error {
 	return cmp.Or(errs...)
 }
 
-// secures reports whether a listener for clients uses TLS.
-func (c *serverConfig) secures(listener string) bool {
+// usesTLS reports whether a listener for clients uses TLS.
+func (c *serverConfig) usesTLS(listener string) bool {
 	return (&process.Config{TLS: c.tlsConfig(), Listeners: c.listeners()}).Secures(listener)
 }
 
 func (c *serverConfig) checkSecured(flag, addr, advice string) error {
-	if exposed(addr) && !c.secures(flag) && !c.tls.insecure && !slices.Contains(c.tls.plaintext, flag) {
+	if exposed(addr) && !c.usesTLS(flag) && !c.tls.insecure && !slices.Contains(c.tls.plaintext, flag) {
 		return cli.UsageErrorf("--%s %s would serve plain text to other machines: add --tls-dir (see holdfast cert), or %s", flag, addr, advice)
 	}
 	return nil
 }
 
 func (c *serverConfig) checkPublic(l serve.Listener) error {
-	switch own := l.Public.HasCertificates(); {
-	case own && slices.Contains(c.tls.plaintext, l.Name):
+	switch hasOwnCerts := l.Public.HasCertificates(); {
+	case hasOwnCerts && slices.Contains(c.tls.plaintext, l.Name):
 		return cli.UsageErrorf("--plaintext %[1]s contradicts --%[1]s-cert: remove one of them", l.Name)
-	case own && l.Addr == "":
+	case hasOwnCerts && l.Addr == "":
 		return cli.UsageErrorf("--%[1]s-cert is for a public listener: add --%[1]s", l.Name)
 	}
 	return c.checkSecured(l.Name, l.Addr, fmt.Sprintf("--%[1]s-cert, --acme-domains, or --plaintext %[1]s if a proxy terminates TLS", l.Name))
 }
 
+// checkForeign validates a listener for a third-party protocol whose clients send no credentials and instead act with the listener's
+// API key. If other machines can reach it, it must require client certificates, unless --NAME-open is set.
 func (c *serverConfig) checkForeign(l serve.Listener) error {
-	checksCallers := c.secures(l.Name) && c.tlsConfig().ClientCA != ""
-	if l.Foreign != nil && exposed(l.Addr) && !l.Foreign.Open && !checksCallers {
+	verifiesClients := c.usesTLS(l.Name) && c.tlsConfig().ClientCA != ""
+	if l.Foreign != nil && exposed(l.Addr) && !l.Foreign.Open && !verifiesClients {
 		return cli.UsageErrorf("--%[1]s %[2]s would lend its key to everyone who reaches it: "+
 			"use TLS with client certificates (--tls-dir or --tls-client-ca), or add --%[1]s-open if a firewall protects the port", l.Name, l.Addr)
 	}
@@ -201,9 +203,9 @@ func (t *tlsFlags) warn(log *slog.Logger, listeners []serve.Listener) {
 // an existing cluster can begin to use --tls-dir.
 func (c *serverConfig) joinSecretOfTLSDir() string {
 	path := filepath.Join(c.tls.dir, cert.JoinSecretFile)
-	_, offered := os.Stat(path)
-	_, kept := os.Stat(filepath.Join(c.data, cert.JoinSecretFile))
-	if c.tls.dir == "" || os.IsNotExist(offered) || kept == nil || (!c.bootstrap && len(c.join) == 0) {
+	_, tlsDirErr := os.Stat(path)
+	_, dataDirErr := os.Stat(filepath.Join(c.data, cert.JoinSecretFile))
+	if c.tls.dir == "" || os.IsNotExist(tlsDirErr) || dataDirErr == nil || (!c.bootstrap && len(c.join) == 0) {
 		return ""
 	}
 	return path

@@ -1,4 +1,5 @@
-// Package cli contains what all commands share: flags, connections, output and errors. Verb builds commands from a table.
+// Package cli contains what all commands share: flags, connections, output and errors. Most commands make a single gRPC call. They
+// are declared as a Verb, from which this package derives the arguments, flags and output table by protobuf reflection.
 package cli
 
 import (
@@ -20,7 +21,7 @@ import (
 type CLI struct {
 	Stdout, Stderr io.Writer
 	Addrs          []string // gRPC addresses of nodes
-	HTTPURLs       []string // for the bytes of files; empty for the addresses that the nodes advertise
+	HTTPURLs       []string // for file uploads and downloads; if empty, the nodes' advertised addresses are used
 	Format         string   // table, json or yaml
 	credentials    credentials
 }
@@ -51,7 +52,7 @@ func Root(root *cobra.Command, stdout, stderr io.Writer, commands ...func(*CLI) 
 
 	for _, command := range commands {
 		cmd := command(c)
-		if cmd.HasSubCommands() { // the flags of servers have other meanings
+		if cmd.HasSubCommands() { // excludes dev and start, where flags such as --zone mean something else
 			acceptSynonyms(cmd)
 		}
 		root.AddCommand(cmd)
@@ -142,7 +143,7 @@ func Run(ctx context.Context, root *cobra.Command, args []string) int {
 
 	if !errors.Is(err, ErrDenied) {
 		stderr := root.ErrOrStderr()
-		fmt.Fprintln(stderr, "holdfast:", WithoutSecrets(plain(err.Error())))
+		fmt.Fprintln(stderr, "holdfast:", WithoutSecrets(stripSDKPrefix(err.Error())))
 
 		switch code {
 		case ExitUsage:

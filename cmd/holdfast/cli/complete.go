@@ -18,14 +18,14 @@ const completeTimeout = 2 * time.Second
 type Names struct {
 	// Below is the parent of the commands, such as "queue schedule". Placeholder is the argument in their usage lines.
 	Below, Placeholder string
-	// Method is the full name of a method whose response begins with a list. Field holds the name in the list's messages, and is
-	// empty for a list of texts.
+	// Method is the full name of a list method, whose response must have the list as its first field. Field is the field of each
+	// list element that holds the name, or empty for a list of strings.
 	Method, Field string
-	// Flags also take these names, in all commands.
+	// Flags lists the flags, in any command, whose values are completed with the same names.
 	Flags []string
 }
 
-// Complete lets shells complete names for the commands below top. Of the entries for other commands, it uses only the flags.
+// Complete sets up shell completion for top and its subcommands. Entries whose Below is outside top contribute only their Flags.
 // Later entries override earlier ones. It panics if a command, a method or a field does not exist.
 func (c *CLI) Complete(top *cobra.Command, all []Names) {
 	for _, n := range all {
@@ -63,13 +63,13 @@ func completeBelow(parent *cobra.Command, placeholder string, complete cobra.Com
 			continue
 		}
 
-		later := cmd.ValidArgsFunction
+		completeRest := cmd.ValidArgsFunction
 		cmd.ValidArgsFunction = func(cmd *cobra.Command, args []string, typed string) ([]string, cobra.ShellCompDirective) {
 			switch {
 			case len(args) == 0:
 				return complete(cmd, args, typed)
-			case later != nil:
-				return later(cmd, args, typed)
+			case completeRest != nil:
+				return completeRest(cmd, args, typed)
 			}
 			return nil, cobra.ShellCompDirectiveDefault
 		}
@@ -109,7 +109,8 @@ func (c *CLI) completion(n Names) cobra.CompletionFunc {
 	}
 }
 
-// listRequest asks for the names that begin with a text, within the project or the database that the command line has chosen.
+// listRequest builds a request for the names with the typed prefix, scoped to the project, environment or database given on the
+// command line.
 func listRequest(method protoreflect.MethodDescriptor, cmd *cobra.Command, typed string) protoreflect.Message {
 	request := newMessage(method.Input())
 	values := map[string]string{"prefix": typed, "page_size": "1000"}
@@ -121,7 +122,7 @@ func listRequest(method protoreflect.MethodDescriptor, cmd *cobra.Command, typed
 
 	for name, value := range values {
 		if method.Input().Fields().ByName(protoreflect.Name(name)) != nil {
-			_ = newField(request, name).Set(value) // a text that is not UTF-8 begins no name
+			_ = newField(request, name).Set(value) // fails only for invalid UTF-8, which matches no name
 		}
 	}
 	return request

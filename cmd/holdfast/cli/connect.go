@@ -20,10 +20,10 @@ const CallTimeout = 30 * time.Second
 
 // With connects to the cluster, calls do, and closes the connection.
 func (c *CLI) With(ctx context.Context, do func(context.Context, *client.Client) error) error {
-	return c.within(ctx, CallTimeout, do)
+	return c.withTimeout(ctx, CallTimeout, do)
 }
 
-func (c *CLI) within(ctx context.Context, timeout time.Duration, do func(context.Context, *client.Client) error) error {
+func (c *CLI) withTimeout(ctx context.Context, timeout time.Duration, do func(context.Context, *client.Client) error) error {
 	cl, err := c.Dial(ctx)
 	if err != nil {
 		return err
@@ -80,5 +80,5 @@ func (c *CLI) Dial(ctx context.Context) (*client.Client, error) {
 
 // Warnf warns that a command succeeded but probably will not do what the user expects. The exit code stays 0.
 func (c *CLI) Warnf(format string, args ...any) {
-	fmt.Fprintln(c.Stderr, "warning:", printable(plain(fmt.Sprintf(format, args...))))
+	fmt.Fprintln(c.Stderr, "warning:", printable(stripSDKPrefix(fmt.Sprintf(format, args...))))
 }

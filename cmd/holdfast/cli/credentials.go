@@ -58,7 +58,7 @@ func (c *credentials) readEnvironment() error {
 	return nil
 }
 
-// config returns the settings of the flags and the environment.
+// config builds the client's TLS and credential settings from the flags and the environment.
 func (c *credentials) config(ctx context.Context) (client.Config, error) {
 	if err := c.readEnvironment(); err != nil {
 		return client.Config{}, err

@@ -6,9 +6,9 @@ import (
 	"time"
 )
 
-var errNoDuration = errors.New("use a duration such as 500ms, 24h or 7d, or a number of seconds")
+var errInvalidDuration = errors.New("use a duration such as 500ms, 24h or 7d, or a number of seconds")
 
-// Duration is the value of a flag that takes what ParseDuration reads, or a number of seconds.
+// Duration is a flag value that accepts the formats of ParseDuration or a plain number of seconds.
 type Duration time.Duration
 
 // Set implements pflag.Value.
@@ -19,7 +19,7 @@ func (d *Duration) Set(text string) error {
 
 	value, err := ParseDuration(text)
 	if err != nil {
-		return errNoDuration
+		return errInvalidDuration
 	}
 
 	*d = Duration(value)
@@ -36,7 +36,7 @@ func (d *Duration) String() string {
 // Type implements pflag.Value.
 func (*Duration) Type() string { return "duration" }
 
-// Seconds is like Duration, for a field that holds seconds.
+// Seconds is a flag value that accepts the same formats as Duration and stores the result in seconds.
 type Seconds float64
 
 // Set implements pflag.Value.

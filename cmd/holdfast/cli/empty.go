@@ -28,10 +28,10 @@ func rejectEmpty(cmd *cobra.Command) (err error) {
 	}
 
 	// Pagination loops start with an empty token, and the other exempt flags do not select what a command changes.
-	harmless := []string{"page-token", "next", "reason", "description"}
+	exempt := []string{"page-token", "next", "reason", "description"}
 	cmd.Flags().Visit(func(f *pflag.Flag) {
 		isShared := cmd.Root().PersistentFlags().Lookup(f.Name) == f
-		if isEmpty(f.Value) && !isShared && f.Annotations[mayBeEmpty] == nil && !slices.Contains(harmless, f.Name) {
+		if isEmpty(f.Value) && !isShared && f.Annotations[mayBeEmpty] == nil && !slices.Contains(exempt, f.Name) {
 			err = UsageErrorf("--%s is empty: give it a value, or leave it out", f.Name)
 		}
 	})

@@ -103,11 +103,11 @@ func WithExitCode(err error) error {
 	return &ExitError{Code: code, Err: errors.New(s.Message()), fromNode: s.Code() != codes.Unavailable || len(s.Details()) > 0}
 }
 
-// sdkWording matches the prefix of an SDK error, including the error kinds that add nothing to the rest of the message.
-var sdkWording = regexp.MustCompile(`(^|: )holdfast: (not found: |invalid request: )?`)
+// sdkPrefix matches the prefix of an SDK error, including the error kinds that add nothing to the rest of the message.
+var sdkPrefix = regexp.MustCompile(`(^|: )holdfast: (not found: |invalid request: )?`)
 
-// plain removes the SDK's wording from a message, so that all commands report the same error in the same way.
-func plain(message string) string { return sdkWording.ReplaceAllString(message, "$1") }
+// stripSDKPrefix removes the SDK's wording from a message, so that all commands report the same error in the same way.
+func stripSDKPrefix(message string) string { return sdkPrefix.ReplaceAllString(message, "$1") }
 
 // secrets matches session tokens and API keys, complete or truncated.
 var secrets = regexp.MustCompile(`\bhf[srk]_[\w-]+`)

@@ -89,7 +89,7 @@ func isSize(name string) bool { return name == "size" || strings.HasSuffix(name,
 // Set implements pflag.Value. It adds an element to a list or a map.
 func (f *field) Set(text string) error {
 	f.empty = text == ""
-	if f.Kind() != protoreflect.BytesKind && !utf8.ValidString(text) { // JSON would replace the bytes, and so merge different names
+	if f.Kind() != protoreflect.BytesKind && !utf8.ValidString(text) { // JSON would replace invalid bytes, making distinct names equal
 		return errors.New("not UTF-8")
 	}
 
@@ -98,6 +98,7 @@ func (f *field) Set(text string) error {
 		return err
 	}
 
+	// Round-trip through JSON, so that protojson does the type conversion for every kind of field.
 	b, err := json.Marshal(map[string]any{string(f.Name()): value})
 	if err != nil {
 		return err
@@ -128,7 +129,7 @@ func (f *field) value(text string) (any, error) {
 		}
 		return map[string]string{name: value}, nil
 	case "NAME=VALUE,...":
-		m, err := pairs(text, f.Message().Fields())
+		m, err := parsePairs(text, f.Message().Fields())
 		return []any{m}, err
 	case "bool":
 		return strconv.ParseBool(text)
@@ -142,13 +143,13 @@ func (f *field) value(text string) (any, error) {
 		err := size.Set(text)
 		return int(size), err
 	case "duration":
-		if _, err := strconv.ParseFloat(text, 64); err == nil && !f.seconds && text != "0" { // it could mean milliseconds, as in the API
+		if _, err := strconv.ParseFloat(text, 64); err == nil && !f.seconds && text != "0" { // ambiguous: the API uses milliseconds
 			return nil, errors.New("add a unit, as in 500ms or 24h")
 		}
 
 		var d Duration
 		if err := d.Set(text); err != nil || d < 0 {
-			return nil, errNoDuration
+			return nil, errInvalidDuration
 		}
 		if f.seconds {
 			return time.Duration(d).Seconds(), nil
@@ -163,7 +164,7 @@ func (f *field) value(text string) (any, error) {
 		return at.UnixMilli(), err
 	}
 
-	if f.IsList() && f.isFlag && text != "" { // as for the flags of package pflag
+	if f.IsList() && f.isFlag && text != "" { // comma-separated, like pflag's slice flags
 		return csv.NewReader(strings.NewReader(text)).Read()
 	}
 	if f.IsList() {
@@ -180,8 +181,8 @@ func ReadFile(path string) ([]byte, error) {
 	return os.ReadFile(path)
 }
 
-// pairs parses NAME=VALUE,NAME=VALUE. The last field of the message takes the rest of the text, so it may contain commas.
-func pairs(text string, fields protoreflect.FieldDescriptors) (map[string]string, error) {
+// parsePairs parses NAME=VALUE,NAME=VALUE. The last field of the message takes the rest of the text, so it may contain commas.
+func parsePairs(text string, fields protoreflect.FieldDescriptors) (map[string]string, error) {
 	var names []string
 	for i := range fields.Len() {
 		names = append(names, string(fields.Get(i).Name()))

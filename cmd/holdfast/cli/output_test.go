@@ -29,7 +29,7 @@ func TestNumbersArePrintedWithoutAnExponent(t *testing.T) {
 
 func TestLongProgressLineIsTruncatedAndErased(t *testing.T) {
 	var out strings.Builder
-	p := &Progress{w: &out, what: "waiting"}
+	p := &Progress{w: &out, label: "waiting"}
 	p.Say(strings.Repeat("ä", 100))
 
 	line := strings.TrimPrefix(out.String(), "\r")

@@ -18,7 +18,6 @@ func fillPage(ctx context.Context, conn grpc.ClientConnInterface, method string,
 	in := request.Descriptor().Fields()
 	out := response.Descriptor().Fields()
 	size := in.ByName("page_size")
-
 	token := in.ByName("page_token")
 	next := out.ByName("next_page_token")
 	if size == nil || token == nil || next == nil || !out.Get(0).IsList() {
@@ -34,7 +33,7 @@ func fillPage(ctx context.Context, conn grpc.ClientConnInterface, method string,
 
 		page := response.New()
 		if err := conn.Invoke(ctx, method, request.Interface(), page.Interface()); err != nil {
-			if ctx.Err() != nil { // the table says how to go on
+			if ctx.Err() != nil { // the output includes the token for the next page
 				return nil //nolint:nilerr // the rows so far are a valid result
 			}
 			return err
@@ -47,7 +46,7 @@ func fillPage(ctx context.Context, conn grpc.ClientConnInterface, method string,
 	return nil
 }
 
-// AddMore ends a list with the flag for its next page, if there is one.
+// AddMore appends a row that shows the --page-token for the next page, unless token is empty.
 func (t *Table) AddMore(token string) {
 	if token != "" {
 		t.Add("more: --page-token " + token)

@@ -10,31 +10,31 @@ import (
 	"unicode/utf8"
 )
 
-// Progress draws a progress bar if standard error is a terminal. The bar appears after progressAfter, so fast commands
+// Progress draws a progress bar if standard error is a terminal. The bar appears after progressDelay, so fast commands
 // show none.
 type Progress struct {
 	w     io.Writer
-	what  string
+	label string
 	total int64
 	begin time.Time
 
-	mu    sync.Mutex
-	n     int64
-	text  string // shown instead of a bar
-	drawn time.Time
-	width int // of the text on the terminal
+	mu      sync.Mutex
+	n       int64
+	text    string // shown instead of a bar
+	drawnAt time.Time
+	width   int // length of the line last drawn
 }
 
 const (
-	progressAfter = 300 * time.Millisecond
-	progressEvery = 100 * time.Millisecond
-	barWidth      = 30
-	textWidth     = 78 // a longer line would wrap and could not be overwritten
+	progressDelay  = 300 * time.Millisecond
+	redrawInterval = 100 * time.Millisecond
+	barWidth       = 30
+	textWidth      = 78 // a longer line would wrap and could not be overwritten
 )
 
 // Progress starts a progress bar. With a total of 0 it shows a number instead of a bar.
 func (c *CLI) Progress(what string, total int64) *Progress {
-	p := &Progress{what: what, total: total, begin: time.Now()}
+	p := &Progress{label: what, total: total, begin: time.Now()}
 	if IsTerminal(c.Stderr) {
 		p.w = c.Stderr
 	}
@@ -72,7 +72,7 @@ func (p *Progress) Set(n, total int64) {
 func (p *Progress) Say(text string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.text = p.what + ": " + text
+	p.text = p.label + ": " + text
 	p.draw()
 }
 
@@ -82,7 +82,7 @@ func (p *Progress) draw() {
 	}
 
 	now := time.Now()
-	if now.Sub(p.begin) < progressAfter || now.Sub(p.drawn) < progressEvery {
+	if now.Sub(p.begin) < progressDelay || now.Sub(p.drawnAt) < redrawInterval {
 		return
 	}
 
@@ -93,15 +93,15 @@ func (p *Progress) draw() {
 			line = string(runes[:textWidth-1]) + "…"
 		}
 	case p.total <= 0:
-		line = fmt.Sprintf("%s %d", p.what, p.n)
+		line = fmt.Sprintf("%s %d", p.label, p.n)
 	default:
-		share := min(float64(p.n)/float64(p.total), 1)
-		full := int(share * barWidth)
-		line = fmt.Sprintf("%s [%s%s] %3.0f %%", p.what, strings.Repeat("=", full), strings.Repeat(" ", barWidth-full), share*100)
+		fraction := min(float64(p.n)/float64(p.total), 1)
+		filled := int(fraction * barWidth)
+		line = fmt.Sprintf("%s [%s%s] %3.0f %%", p.label, strings.Repeat("=", filled), strings.Repeat(" ", barWidth-filled), fraction*100)
 	}
 
 	fmt.Fprintf(p.w, "\r%-*s", p.width, line)
-	p.drawn, p.width = now, utf8.RuneCountInString(line)
+	p.drawnAt, p.width = now, utf8.RuneCountInString(line)
 }
 
 // Done removes the bar.

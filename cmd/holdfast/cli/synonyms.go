@@ -22,20 +22,20 @@ func acceptSynonyms(cmd *cobra.Command) {
 	for _, group := range [][]string{
 		{"zone", "time-zone", "timezone"}, {"revision", "expected-revision"}, {"ttl", "expires-in"}, {"from", "start", "since"}, {"to", "end", "until"},
 	} {
-		var own []string
+		var defined []string
 		for _, name := range group {
 			if cmd.Flags().Lookup(name) != nil {
-				own = append(own, name)
+				defined = append(defined, name)
 			}
 		}
 
-		if len(own) != 1 {
+		if len(defined) != 1 {
 			continue
 		}
 
 		names := make(map[string]string)
 		for _, name := range group {
-			names[name] = own[0]
+			names[name] = defined[0]
 		}
 		AlsoAs(cmd, names)
 	}
@@ -45,7 +45,8 @@ func acceptSynonyms(cmd *cobra.Command) {
 	}
 }
 
-// ArgFor is the check for a command whose only argument can also be given as a flag. It sets that flag.
+// ArgFor returns an argument validator for a command whose only argument is an alternative to the named flag. If the argument is
+// given, the validator sets the flag to it.
 func ArgFor(flag string) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
 		switch {

@@ -25,13 +25,16 @@ type Verb struct {
 	// Args are the request fields that positional arguments set. A repeated field at the end takes all remaining
 	// arguments.
 	Args []string
-	// Flags maps request fields to help texts. The field long_url becomes --long-url. A field in milliseconds takes a
-	// duration: idle_timeout_ms becomes --idle-timeout 5m. A time takes a duration from now or RFC 3339: expires_at_ms
-	// becomes --expires-in 24h. For times that end in _after or _before, the duration counts backwards. The nested field
-	// utm.source becomes --utm-source, and the key "tags as tag" chooses the name --tag. Commas separate the texts of a list.
-	// A field that ends in _bytes takes a size, such as 2GiB. A list of messages takes
-	// NAME=VALUE,NAME=VALUE for each message. Bytes take text or @FILE. With the key "delay in seconds", a field in
-	// seconds also takes a duration.
+	// Flags maps request fields to help texts. Each flag's name and syntax are derived from its field:
+	//
+	//   - long_url becomes --long-url, and the nested field utm.source becomes --utm-source.
+	//   - The key "tags as tag" names the flag --tag.
+	//   - A field in milliseconds takes a duration: idle_timeout_ms becomes --idle-timeout 5m. With a key such as
+	//     "delay in seconds", so does a field in seconds.
+	//   - A time takes RFC 3339 or a duration from now: expires_at_ms becomes --expires-in 24h. If the name ends in _after or
+	//     _before, the duration counts backwards.
+	//   - A field that ends in _bytes takes a size, such as 2GiB. A field of type bytes takes text or @FILE.
+	//   - A list takes comma-separated values. A list of messages takes NAME=VALUE,NAME=VALUE for each message.
 	Flags map[string]string
 	// Inherited maps request fields to the values of flags that a parent command has.
 	Inherited map[string]*string
@@ -39,9 +42,9 @@ type Verb struct {
 	Columns []string
 	// Vertical prints a line for each column that is not empty. It is for a single message with many fields.
 	Vertical bool
-	// Rewrite changes the JSON of the response, from which the columns are also taken.
-	Rewrite func(response proto.Message, usual []byte) ([]byte, error)
-	// Table replaces Columns.
+	// Rewrite, if not nil, transforms the response's JSON before it is printed or the columns are extracted from it.
+	Rewrite func(response proto.Message, encoded []byte) ([]byte, error)
+	// Table, if not nil, builds the table instead of Columns.
 	Table func(response proto.Message) *Table
 	// Rejected reports whether a response is a negative result, which sets the exit code to 1. It may be nil.
 	Rejected func(response proto.Message) bool
@@ -96,11 +99,10 @@ func (c *CLI) command(v Verb) *cobra.Command {
 				}
 			}
 
-			return c.within(cmd.Context(), CallTimeout+v.Wait, func(ctx context.Context, cl *client.Client) error {
+			return c.withTimeout(cmd.Context(), CallTimeout+v.Wait, func(ctx context.Context, cl *client.Client) error {
 				response := newMessage(method.Output()).Interface()
 
-				// Conn never sends a call twice. If the response is lost, the error says that the call may have taken
-				// effect.
+				// Conn never sends a call twice. If the response is lost, the error says that the call may have taken effect.
 				if err := cl.Conn().Invoke(ctx, "/"+v.Method, request.Interface(), response); err != nil {
 					return err
 				}

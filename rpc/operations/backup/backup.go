@@ -1,4 +1,8 @@
 // Package backup backs up a running cluster, either by streaming to a client or on a schedule to a local directory.
+//
+// The node that runs a backup coordinates it. It takes a cut (a causally consistent snapshot of all groups; see cut.go), for which
+// each group's leader pins a read-only view of its store (pins.go). The coordinator then reads the views page by page at a limited
+// rate, while the cluster continues to accept writes.
 package backup
 
 import (
@@ -39,7 +43,8 @@ type Node interface {
 	Pause(group uint32) (Pause, error)
 }
 
-// Pause is described in package node/shard.
+// Pause is a short period during which a leader holds back new commands. Pin returns a view of the group's state, and End lets
+// commands proceed. Package node/shard implements it.
 type Pause interface {
 	Pin(context.Context) (kv.View, error)
 	End()
@@ -71,40 +76,40 @@ func Type(o Options, types []serve.Type) serve.Type {
 }
 
 type service struct {
-	node    Node // nil in clusters without Raft, which tests use
-	version string
-	bucket  string
-	names   []string
-	closing <-chan struct{}
-	running chan struct{} // semaphore
+	node      Node // nil in clusters without Raft, which tests use
+	version   string
+	bucket    string
+	typeNames []string // data type names, indexed by type ID
+	closing   <-chan struct{}
+	running   chan struct{} // semaphore that limits streamed backups to maxBackups
 }
 
 func open(env serve.Env, o Options, names []string) *serve.Service {
 	bucket := blobs.OptionsOf(env)
-	s := &service{version: o.Version, bucket: bucket.Bucket, names: names, closing: env.Closing, running: make(chan struct{}, maxBackups)}
-	out := &serve.Service{Ops: []serve.Op{serve.Stream("Backup", serve.Admin, serve.ConfigChange, s.serve)}}
+	s := &service{version: o.Version, bucket: bucket.Bucket, typeNames: names, closing: env.Closing, running: make(chan struct{}, maxBackups)}
+	svc := &serve.Service{Ops: []serve.Op{serve.Stream("Backup", serve.Admin, serve.ConfigChange, s.serve)}}
 	if s.node, _ = env.Node.(Node); s.node == nil {
-		return out
+		return svc
 	}
 
 	ctx, stop := context.WithCancel(context.Background())
 	pins := newPins(ctx, s.node)
-	var work sync.WaitGroup
+	var wg sync.WaitGroup
 
 	if o.Schedule.Dir != "" {
 		j := newJob(o.Schedule, env.Log, s.node.Topology, s.copy)
 		j.checkRetention(bucket)
-		out.Metrics = j.metrics()
-		out.HealthIssues = j.healthIssues
-		work.Go(func() { j.run(ctx) })
+		svc.Metrics = j.metrics()
+		svc.HealthIssues = j.healthIssues
+		wg.Go(func() { j.run(ctx) })
 	}
 
-	out.Close = func() {
+	svc.Close = func() {
 		stop()
-		work.Wait()
+		wg.Wait()
 		pins.wait()
 	}
-	return out
+	return svc
 }
 
 func (s *service) serve(st grpc.BidiStreamingServer[pb.BackupRequest, pb.BackupPart]) error {
@@ -118,7 +123,7 @@ func (s *service) serve(st grpc.BidiStreamingServer[pb.BackupRequest, pb.BackupP
 	case s.running <- struct{}{}:
 		defer func() { <-s.running }()
 	default:
-		return errTooMany
+		return errTooManyBackups
 	}
 	return s.copy(st.Context(), req, st.Send)
 }
@@ -140,7 +145,7 @@ func (s *service) copy(ctx context.Context, req *pb.BackupRequest, send func(*pb
 	defer c.release(ctx)
 
 	c.header.Version = s.version
-	c.header.TypeNames = s.names
+	c.header.TypeNames = s.typeNames
 	c.header.Bucket = s.bucket
 	if err := send(&pb.BackupPart{Header: c.header}); err != nil {
 		return err
@@ -149,7 +154,7 @@ func (s *service) copy(ctx context.Context, req *pb.BackupRequest, send func(*pb
 	for i, shard := range c.header.Shards {
 		for from := []byte(nil); ; {
 			begin := time.Now()
-			rows, err := s.page(ctx, c, i, from)
+			rows, err := s.readPage(ctx, c, i, from)
 			if err != nil {
 				return err
 			}
@@ -160,27 +165,29 @@ func (s *service) copy(ctx context.Context, req *pb.BackupRequest, send func(*pb
 				return err
 			}
 
+			// Appending a zero byte gives the smallest key after the last one read.
 			from = append(from[:len(from):len(from)], 0)
 			if err := send(&pb.BackupPart{Shard: shard.Id, Rows: rows}); err != nil {
 				return err
 			}
 
+			// Throttle to the requested rate.
 			if err := s.sleep(ctx, time.Duration(len(rows))*time.Second/time.Duration(rate)-time.Since(begin)); err != nil {
 				return err
 			}
 		}
-		_, _ = c.callLeader(ctx, i, request{Step: stepDone}) // otherwise the pin lasts until the end
+		_, _ = c.callLeader(ctx, i, request{Step: stepDone}) // best effort: c.release also frees the pin
 	}
 
 	return nil
 }
 
-// page returns the next rows of the i-th shard, or none at its end. Only progress renews the pins, so that a client that stops
+// readPage returns the next rows of the i-th shard, or none at its end. Only progress renews the pins, so that a client that stops
 // reading cannot keep old data on the nodes' disks.
-func (s *service) page(ctx context.Context, c *cut, i int, from []byte) ([]byte, error) {
+func (s *service) readPage(ctx context.Context, c *cut, i int, from []byte) ([]byte, error) {
 	for attempt := 1; ; attempt++ {
-		if time.Since(c.renewed) > pinTTL/6 {
-			c.renewed = time.Now()
+		if time.Since(c.renewedAt) > pinTTL/6 {
+			c.renewedAt = time.Now()
 			c.broadcast(ctx, stepRenew)
 		}
 
@@ -188,10 +195,10 @@ func (s *service) page(ctx context.Context, c *cut, i int, from []byte) ([]byte,
 		if err == nil {
 			return rows, nil
 		}
-		if attempt == attempts {
+		if attempt == maxAttempts {
 			return nil, serve.Errorf(serve.Unavailable, "the backup was interrupted; start it again: shard %d: %v", c.header.Shards[i].Id, err)
 		}
-		if err := s.sleep(ctx, retryPause); err != nil {
+		if err := s.sleep(ctx, retryInterval); err != nil {
 			return nil, err
 		}
 	}

@@ -18,16 +18,16 @@ import (
 )
 
 const (
-	attempts = 5
-	// retryPause is longer than a Pause, so that commands can run most of the time even if attempts keep failing.
-	retryPause  = 2 * time.Second
-	stepTimeout = 5 * time.Second
+	maxAttempts = 5
+	// retryInterval is longer than a Pause, so that commands can run most of the time even if attempts keep failing.
+	retryInterval = 2 * time.Second
+	stepTimeout   = 5 * time.Second
 )
 
 var (
-	errTooMany = serve.Errorf(serve.Exhausted, "%d backups are running already: wait for one to end", maxBackups)
-	errPlain   = serve.Invalidf("the cluster is encrypted at rest: give a key ring for the backup (--keys), or ask for an unencrypted backup (--plain)")
-	// Such a backup could not be restored, but would be the newest.
+	errTooManyBackups      = serve.Errorf(serve.Exhausted, "%d backups are running already: wait for one to end", maxBackups)
+	errEncryptionUndecided = serve.Invalidf("the cluster is encrypted at rest: give a key ring for the backup (--keys), or ask for an unencrypted backup (--plain)")
+	// A backup taken during a restore would be unusable, yet a later restore would choose it as the newest.
 	errRestoring = serve.Errorf(serve.Conflict, "a restore is unfinished: wait for it, run it again, or undo it with holdfast backup abort")
 )
 
@@ -39,34 +39,37 @@ var (
 // after T, so it includes those causes. The protocol does not compare clocks: a leader rejects the pin request if its pause or its
 // term has ended.
 type cut struct {
-	node    Node
-	id      string
-	header  *pb.BackupHeader
-	leaders []leader // of header.Shards
-	renewed time.Time
+	node      Node
+	id        string
+	header    *pb.BackupHeader
+	leaders   []leader  // parallel to header.Shards
+	renewedAt time.Time // when the pins were last renewed
 }
 
+// cut takes a cut, with retries. The caller must release it. encryptionDecided means that the client has chosen explicitly between
+// an encrypted and a plaintext backup.
 func (s *service) cut(ctx context.Context, encryptionDecided bool) (*cut, error) {
 	for attempt := 1; ; attempt++ {
-		c := &cut{node: s.node, id: rand.Text(), renewed: time.Now()}
+		c := &cut{node: s.node, id: rand.Text(), renewedAt: time.Now()}
 		err := c.take(ctx, encryptionDecided)
 		if err == nil {
 			return c, nil
 		}
 
 		c.release(ctx)
-		if errors.Is(err, errPlain) || errors.Is(err, errRestoring) {
+		if errors.Is(err, errEncryptionUndecided) || errors.Is(err, errRestoring) {
 			return nil, err
 		}
-		if attempt == attempts || errors.Is(err, fsm.ErrHalted) { // retrying cannot help: a halt needs an operator
+		if attempt == maxAttempts || errors.Is(err, fsm.ErrHalted) { // retrying cannot help: a halt needs an operator
 			return nil, serve.Errorf(serve.Unavailable, "the backup could not start; check the cluster's health and try again: %v", err)
 		}
-		if err := s.sleep(ctx, retryPause); err != nil {
+		if err := s.sleep(ctx, retryInterval); err != nil {
 			return nil, err
 		}
 	}
 }
 
+// take makes one attempt at the protocol: it finds all leaders, pauses them, and pins their views.
 func (c *cut) take(ctx context.Context, encryptionDecided bool) error {
 	t := c.node.Topology()
 	shards := []*pb.BackupShard{{Id: serve.CatalogGroup}}
@@ -86,16 +89,19 @@ func (c *cut) take(ctx context.Context, encryptionDecided bool) error {
 	}); err != nil {
 		return err
 	}
+
 	_, encrypted := c.node.EncryptionKey()
 	if !encryptionDecided && (encrypted || slices.ContainsFunc(c.leaders, func(l leader) bool { return l.Encrypted })) {
-		return errPlain
+		return errEncryptionUndecided
 	}
+
 	if err := c.each(ctx, func(ctx context.Context, i int) error {
 		_, err := c.callLeader(ctx, i, request{Step: stepPause})
 		return err
 	}); err != nil {
 		return err
 	}
+
 	return c.each(ctx, func(ctx context.Context, i int) error {
 		resp, err := c.callLeader(ctx, i, request{Step: stepPin})
 		if err != nil {
@@ -116,7 +122,7 @@ func (c *cut) take(ctx context.Context, encryptionDecided bool) error {
 
 		if shards[i].Id == serve.CatalogGroup {
 			c.header.Level, c.header.Created = uint32(p.Level), timestamppb.Now()
-		} else if !p.Slots.Covers(t.Shards[i-1].Slots()) { // the catalog may not know yet
+		} else if !p.Slots.Covers(t.Shards[i-1].Slots()) { // the topology predates a split
 			return errors.Join(errors.New("the shard has just split"), c.node.CatchUp(ctx, shards[i].Id))
 		}
 		return nil
@@ -128,7 +134,7 @@ func (c *cut) each(ctx context.Context, step func(ctx context.Context, i int) er
 	ctx, cancel := context.WithTimeout(ctx, stepTimeout)
 	defer cancel()
 
-	var all errgroup.Group // it cancels no step after an error: a cancelled pause could arrive after the release
+	var all errgroup.Group // no WithContext: a cancelled pause request could arrive after the release
 	for i, s := range c.header.Shards {
 		all.Go(func() error {
 			if err := step(ctx, i); err != nil {

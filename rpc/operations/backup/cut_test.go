@@ -32,17 +32,17 @@ func (*staleNode) AskLeader(context.Context, uint32, string, []byte, bool) ([]by
 }
 
 func (n *staleNode) Ask(_ context.Context, _, _ string, body []byte) ([]byte, error) {
-	var q request
-	if err := json.Unmarshal(body, &q); err != nil {
+	var req request
+	if err := json.Unmarshal(body, &req); err != nil {
 		return nil, err
 	}
-	if q.Group == 0 {
+	if req.Group == 0 {
 		return json.Marshal(pinned{Level: fsm.Level})
 	}
-	return json.Marshal(pinned{Slots: n.actual[q.Group-1].Slots()})
+	return json.Marshal(pinned{Slots: n.actual[req.Group-1].Slots()})
 }
 
-func TestACutIncludesAShardThatTheCatalogDoesNotKnowYet(t *testing.T) {
+func TestCutIncludesShardFromUnrecordedSplit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := service{node: &staleNode{
 			known:  []catalog.Shard{{ID: 1, Last: 99}},

@@ -55,7 +55,7 @@ func (req request) encode() []byte {
 type pins struct {
 	ctx  context.Context
 	node Node
-	work sync.WaitGroup
+	wg   sync.WaitGroup
 
 	mu      sync.Mutex
 	byGroup map[uint32]map[string]*pin
@@ -64,29 +64,30 @@ type pins struct {
 // pin is the state of one group in one cut.
 type pin struct {
 	ctx    context.Context
-	end    context.CancelFunc
+	cancel context.CancelFunc
 	expiry *time.Timer
 	pause  Pause
-	sem    chan struct{} // semaphore for view
+	sem    chan struct{} // guards view; a channel, so that waiters can give up when ctx is done
 	view   kv.View
 }
 
 func newPins(ctx context.Context, n Node) *pins {
 	p := &pins{ctx: ctx, node: n, byGroup: make(map[uint32]map[string]*pin)}
-	n.HandleLeader(topic, p.leader)
+	n.HandleLeader(topic, p.handleLeader)
 	n.HandleGather(topic, p.handleStep)
 	return p
 }
 
-// wait waits until all views are closed. The context of p must have ended.
+// wait blocks until all views are closed. p.ctx must already be cancelled.
 func (p *pins) wait() {
 	p.mu.Lock()
 	p.byGroup = nil
 	p.mu.Unlock()
-	p.work.Wait()
+	p.wg.Wait()
 }
 
-func (p *pins) leader(ctx context.Context, group uint32, _ []byte) ([]byte, error) {
+// handleLeader handles the coordinator's leader lookup. It returns this node's ID and whether the node encrypts data at rest.
+func (p *pins) handleLeader(ctx context.Context, group uint32, _ []byte) ([]byte, error) {
 	r, ok := p.node.Replica(group)
 	if !ok {
 		return nil, fsm.ErrNotLeader
@@ -110,35 +111,35 @@ func (p *pins) handleStep(body []byte) ([]byte, error) {
 	case stepPause:
 		return nil, p.add(req)
 	case stepRenew:
-		p.each(req.Cut, func(x *pin) { x.expiry.Reset(pinTTL) })
+		p.each(req.Cut, func(groupPin *pin) { groupPin.expiry.Reset(pinTTL) })
 		return nil, nil
 	case stepRelease:
-		p.each(req.Cut, func(x *pin) { x.end() })
+		p.each(req.Cut, func(groupPin *pin) { groupPin.cancel() })
 		return nil, nil
 	}
 
 	p.mu.Lock()
-	x := p.byGroup[req.Group][req.Cut]
+	groupPin := p.byGroup[req.Group][req.Cut]
 	p.mu.Unlock()
 
-	if x == nil {
+	if groupPin == nil {
 		return nil, errNoPin
 	}
 
 	select {
-	case x.sem <- struct{}{}:
-		defer func() { <-x.sem }()
-	case <-x.ctx.Done():
+	case groupPin.sem <- struct{}{}:
+		defer func() { <-groupPin.sem }()
+	case <-groupPin.ctx.Done():
 		return nil, errNoPin
 	}
 
 	switch {
-	case req.Step == stepPin && x.view == nil:
-		return x.take(req.Group)
-	case req.Step == stepRead && x.view != nil:
-		return x.read(req.From)
+	case req.Step == stepPin && groupPin.view == nil:
+		return groupPin.take(req.Group)
+	case req.Step == stepRead && groupPin.view != nil:
+		return groupPin.read(req.From)
 	case req.Step == stepDone:
-		x.end()
+		groupPin.cancel()
 		return nil, nil
 	}
 
@@ -150,12 +151,13 @@ func (p *pins) each(cut string, f func(*pin)) {
 	defer p.mu.Unlock()
 
 	for _, cuts := range p.byGroup {
-		if x := cuts[cut]; x != nil {
-			f(x)
+		if groupPin := cuts[cut]; groupPin != nil {
+			f(groupPin)
 		}
 	}
 }
 
+// add pauses a group and registers a pin for it. The pin expires after stepTimeout unless stepPin follows. add is idempotent.
 func (p *pins) add(req request) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -166,7 +168,7 @@ func (p *pins) add(req request) error {
 	case cuts[req.Cut] != nil:
 		return nil
 	case len(cuts) >= maxBackups:
-		return errTooMany
+		return errTooManyBackups
 	case cuts == nil:
 		p.byGroup[req.Group] = make(map[string]*pin)
 	}
@@ -176,48 +178,50 @@ func (p *pins) add(req request) error {
 		return err
 	}
 
-	x := &pin{pause: pause, sem: make(chan struct{}, 1)}
-	x.ctx, x.end = context.WithCancel(p.ctx)
-	x.expiry = time.AfterFunc(stepTimeout, x.end)
-	p.byGroup[req.Group][req.Cut] = x
+	groupPin := &pin{pause: pause, sem: make(chan struct{}, 1)}
+	groupPin.ctx, groupPin.cancel = context.WithCancel(p.ctx)
+	groupPin.expiry = time.AfterFunc(stepTimeout, groupPin.cancel)
+	p.byGroup[req.Group][req.Cut] = groupPin
 
-	p.work.Go(func() {
-		<-x.ctx.Done()
+	// Clean up once the pin is released or expires.
+	p.wg.Go(func() {
+		<-groupPin.ctx.Done()
 		pause.End()
 
 		p.mu.Lock()
 		delete(p.byGroup[req.Group], req.Cut)
 		p.mu.Unlock()
 
-		x.sem <- struct{}{}
-		x.expiry.Stop()
-		if x.view != nil {
-			_ = x.view.Close() // it has written nothing
+		groupPin.sem <- struct{}{}
+		groupPin.expiry.Stop()
+		if groupPin.view != nil {
+			_ = groupPin.view.Close() // it has written nothing
 		}
 	})
 
 	return nil
 }
 
-func (x *pin) take(group uint32) (_ []byte, err error) {
-	if x.view, err = x.pause.Pin(x.ctx); err != nil {
+// take pins the group's view and returns an encoded description of it for the backup header.
+func (p *pin) take(group uint32) (_ []byte, err error) {
+	if p.view, err = p.pause.Pin(p.ctx); err != nil {
 		return nil, err
 	}
 
-	x.expiry.Reset(pinTTL)
-	at, err := fsm.ReadApplied(x.view)
+	p.expiry.Reset(pinTTL)
+	applied, err := fsm.ReadApplied(p.view)
 	if err != nil {
 		return nil, err
 	}
 
-	restore, err := fsm.ReadRestore(x.view)
+	restore, err := fsm.ReadRestore(p.view)
 	if err != nil {
 		return nil, err
 	}
 
-	resp := pinned{Index: at.Index, Term: at.Term, Time: int64(at.Time), Restoring: restore.Phase != fsm.Idle, Slots: at.Half.Slots()}
+	resp := pinned{Index: applied.Index, Term: applied.Term, Time: int64(applied.Time), Restoring: restore.Phase != fsm.Idle, Slots: applied.Half.Slots()}
 	if group == serve.CatalogGroup {
-		t, _, err := catalog.ReadTopology(catalog.View(x.view), nil)
+		t, _, err := catalog.ReadTopology(catalog.View(p.view), nil)
 		if err != nil {
 			return nil, err
 		}
@@ -226,8 +230,9 @@ func (x *pin) take(group uint32) (_ []byte, err error) {
 	return json.Marshal(resp)
 }
 
-func (x *pin) read(from []byte) (rows []byte, err error) {
-	err = fsm.ScanBackup(x.view, from, func(key, value []byte) bool {
+// read returns about pageBytes of encoded rows, starting at the key from.
+func (p *pin) read(from []byte) (rows []byte, err error) {
+	err = fsm.ScanBackup(p.view, from, func(key, value []byte) bool {
 		rows = format.AppendRow(rows, key, value)
 		return len(rows) < pageBytes
 	})

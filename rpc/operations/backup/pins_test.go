@@ -12,25 +12,25 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// views is a node with empty shards, which counts its open views.
-type views struct {
+// viewCountingNode is a node with empty shards, which counts its open views.
+type viewCountingNode struct {
 	Node
 	kv.Reader
 	open atomic.Int32
 }
 
-func (v *views) Pause(uint32) (Pause, error)          { return v, nil }
-func (v *views) End()                                 {}
-func (v *views) Pin(context.Context) (kv.View, error) { v.open.Add(1); return v, nil }
-func (v *views) Get([]byte) ([]byte, error)           { return nil, kv.ErrNotFound }
-func (v *views) Close() error                         { v.open.Add(-1); return nil }
+func (v *viewCountingNode) Pause(uint32) (Pause, error)          { return v, nil }
+func (v *viewCountingNode) End()                                 {}
+func (v *viewCountingNode) Pin(context.Context) (kv.View, error) { v.open.Add(1); return v, nil }
+func (v *viewCountingNode) Get([]byte) ([]byte, error)           { return nil, kv.ErrNotFound }
+func (v *viewCountingNode) Close() error                         { v.open.Add(-1); return nil }
 
 func TestPinsAreBoundedAndAlwaysClosed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, stop := context.WithCancel(t.Context())
 		defer stop()
 
-		v := new(views)
+		v := new(viewCountingNode)
 		p := &pins{ctx: ctx, node: v, byGroup: make(map[uint32]map[string]*pin)}
 		do := func(cut int, step string, want error, open int) {
 			t.Helper()
@@ -46,7 +46,7 @@ func TestPinsAreBoundedAndAlwaysClosed(t *testing.T) {
 			do(cut, stepPin, nil, cut+1)
 		}
 
-		do(maxBackups, stepPause, errTooMany, maxBackups)
+		do(maxBackups, stepPause, errTooManyBackups, maxBackups)
 		do(0, stepRelease, nil, maxBackups-1)
 		time.Sleep(pinTTL - time.Second)
 		do(1, stepRenew, nil, maxBackups-1)

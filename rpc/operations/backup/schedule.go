@@ -28,20 +28,21 @@ type Schedule struct {
 	Dir   string
 	Every time.Duration
 	Keep  format.Retention
-	// Ring loads the keys before each backup. It returns nil for plain backups.
+	// Ring loads the key ring before each backup. It returns nil for unencrypted backups.
 	Ring func(context.Context) (format.Ring, error)
-	// Plain and Rate are described in save.Options.
+	// Plain requests unencrypted backups, and Rate limits the bytes read per second; see save.Options.
 	Plain bool
 	Rate  int64
 }
 
 const (
-	// firstCheck gives a node that has just started time to find the leaders.
-	firstCheck = 10 * time.Second
-	// recheck is the maximum interval between checks of the directory, and between failed attempts.
-	recheck = 5 * time.Minute
+	// firstCheckDelay gives a node that has just started time to find the leaders.
+	firstCheckDelay = 10 * time.Second
+	// maxCheckInterval is the maximum interval between checks of the directory, and between failed attempts.
+	maxCheckInterval = 5 * time.Minute
 )
 
+// job runs the scheduled backups of one node.
 type job struct {
 	Schedule
 	log                        *slog.Logger
@@ -100,12 +101,12 @@ func (j *job) healthIssues() (list []serve.HealthIssue) {
 }
 
 func (j *job) run(ctx context.Context) {
-	j.untilDue()
-	for wait := firstCheck; ; {
+	j.untilDue() // initializes the last-success metric
+	for wait := firstCheckDelay; ; {
 		select {
 		case <-ctx.Done():
 			return
-		case <-time.After(min(wait, recheck)):
+		case <-time.After(min(wait, maxCheckInterval)):
 		}
 
 		err := j.backUpIfDue(ctx)
@@ -120,7 +121,8 @@ func (j *job) run(ctx context.Context) {
 	}
 }
 
-func (j *job) ours(m *format.Manifest) bool {
+// isOwnBackup reports whether the manifest describes a backup of this cluster.
+func (j *job) isOwnBackup(m *format.Manifest) bool {
 	t := j.topology()
 	return t != nil && m != nil && m.ClusterID == t.Cluster.ID
 }
@@ -128,7 +130,7 @@ func (j *job) ours(m *format.Manifest) bool {
 // untilDue returns the time until the next backup, and updates the last-success metric.
 func (j *job) untilDue() time.Duration {
 	m := format.Newest(j.Dir)
-	if !j.ours(m) || time.Until(m.Created) > format.MaxSkew {
+	if !j.isOwnBackup(m) || time.Until(m.Created) > format.MaxSkew {
 		j.success.Set(0)
 		return 0
 	}
@@ -145,6 +147,8 @@ func (j *job) backUpIfDue(ctx context.Context) error {
 	lock := flock.New(filepath.Join(j.Dir, "schedule.lock"), flock.SetFlag(os.O_RDWR|os.O_CREATE))
 	defer lock.Close()
 
+	// The lock keeps nodes that share the directory from backing up at the same time. The due time is checked while holding it,
+	// because another node may just have finished a backup.
 	if locked, err := lock.TryLock(); !locked || j.untilDue() > 0 {
 		return err
 	}
@@ -155,17 +159,17 @@ func (j *job) backUpIfDue(ctx context.Context) error {
 	}
 
 	begin := time.Now()
-	r, err := save.To(ctx, j.Dir, j.source, save.Options{Ring: ring, Plain: j.Plain, Rate: j.Rate})
+	result, err := save.To(ctx, j.Dir, j.source, save.Options{Ring: ring, Plain: j.Plain, Rate: j.Rate})
 	if err == nil {
 		j.duration.Set(time.Since(begin).Seconds())
-		j.log.Info("scheduled backup complete", "id", r.ID, "written", r.Written, "took", time.Since(begin))
+		j.log.Info("scheduled backup complete", "id", result.ID, "written", result.Written, "took", time.Since(begin))
 	}
 
 	// Prune after a failed backup too, because its leftover chunks would otherwise fill the disk.
-	if m := format.Newest(j.Dir); !errors.Is(err, format.ErrMixed) && (m == nil || j.ours(m)) {
-		_, failed := format.Prune(ctx, j.Dir, j.Keep, false)
-		if err == nil && failed != nil && !errors.Is(failed, format.ErrBusy) {
-			err = fmt.Errorf("prune: %w", failed)
+	if m := format.Newest(j.Dir); !errors.Is(err, format.ErrMixed) && (m == nil || j.isOwnBackup(m)) {
+		_, pruneErr := format.Prune(ctx, j.Dir, j.Keep, false)
+		if err == nil && pruneErr != nil && !errors.Is(pruneErr, format.ErrBusy) {
+			err = fmt.Errorf("prune: %w", pruneErr)
 		}
 	}
 	return err

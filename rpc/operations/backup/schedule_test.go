@@ -21,28 +21,28 @@ import (
 	format "github.com/holdfastdb/holdfast/storage/backup"
 )
 
-// hourly is a cluster whose backups take a minute.
-type hourly struct {
+// hourlyCluster is a fake cluster that is backed up every hour. Each backup takes a minute.
+type hourlyCluster struct {
 	id, dir string
 	keep    int
-	broken  atomic.Bool
+	failing atomic.Bool
 	started atomic.Int32
 }
 
-func (c *hourly) source(_ context.Context, _ *pb.BackupRequest, send func(*pb.BackupPart) error) error {
+func (c *hourlyCluster) source(_ context.Context, _ *pb.BackupRequest, send func(*pb.BackupPart) error) error {
 	c.started.Add(1)
 	shards := []*pb.BackupShard{{}, {Id: 1, LastSlot: catalog.Slots - 1}}
 	err := send(&pb.BackupPart{Header: &pb.BackupHeader{ClusterId: c.id, Created: timestamppb.Now(), Shards: shards}})
 
 	time.Sleep(time.Minute)
-	if c.broken.Load() {
+	if c.failing.Load() {
 		return errors.New("broken")
 	}
 	return err
 }
 
-// run runs the schedule on some nodes for a time, and returns the job of one.
-func (c *hourly) run(t *testing.T, nodes int, d time.Duration) (j *job) {
+// run runs the schedule on the given number of nodes for d, and returns the last node's job.
+func (c *hourlyCluster) run(t *testing.T, nodes int, d time.Duration) (j *job) {
 	ctx, cancel := context.WithTimeout(t.Context(), d)
 	defer cancel()
 
@@ -57,7 +57,7 @@ func (c *hourly) run(t *testing.T, nodes int, d time.Duration) (j *job) {
 	return j
 }
 
-func (c *hourly) check(t *testing.T, started, stored int) {
+func (c *hourlyCluster) check(t *testing.T, started, stored int) {
 	t.Helper()
 	if ids, _ := format.IDs(c.dir); int(c.started.Load()) != started || len(ids) != stored {
 		t.Errorf("%d backups were started and %d are stored, want %d and %d", c.started.Load(), len(ids), started, stored)
@@ -76,7 +76,7 @@ func age(t *testing.T, g prometheus.Gauge) time.Duration {
 
 func TestNodesThatShareADirectoryMakeOneBackupPerInterval(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := &hourly{id: "c", dir: t.TempDir(), keep: 2}
+		c := &hourlyCluster{id: "c", dir: t.TempDir(), keep: 2}
 		c.run(t, 3, 210*time.Minute)
 		c.check(t, 4, 2)
 
@@ -101,7 +101,7 @@ func (leaderless) AskLeader(context.Context, uint32, string, []byte, bool) ([]by
 
 func (leaderless) Broadcast(context.Context, string, []byte) bool { return true }
 
-func TestStalledCallersDoNotKeepAScheduledBackupFromStarting(t *testing.T) {
+func TestStalledClientsDoNotBlockScheduledBackup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &service{node: leaderless{}, running: make(chan struct{})} // no concurrency slots for clients
 		if err := s.copy(t.Context(), &pb.BackupRequest{}, nil); err == nil || !strings.Contains(err.Error(), "no leader") {
@@ -110,11 +110,11 @@ func TestStalledCallersDoNotKeepAScheduledBackupFromStarting(t *testing.T) {
 	})
 }
 
-func TestAFailedBackupIsReportedAndRepeated(t *testing.T) {
+func TestFailedBackupIsReportedAndRetried(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := &hourly{id: "c", dir: t.TempDir(), keep: 2}
-		c.broken.Store(true)
-		time.AfterFunc(3*time.Minute, func() { c.broken.Store(false) })
+		c := &hourlyCluster{id: "c", dir: t.TempDir(), keep: 2}
+		c.failing.Store(true)
+		time.AfterFunc(3*time.Minute, func() { c.failing.Store(false) })
 
 		j := c.run(t, 1, 10*time.Minute)
 		c.check(t, 2, 1)
@@ -126,9 +126,9 @@ func TestAFailedBackupIsReportedAndRepeated(t *testing.T) {
 
 func TestAScheduleLeavesTheBackupsOfAnotherClusterAlone(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		lost := &hourly{id: "lost", dir: t.TempDir(), keep: 2}
+		lost := &hourlyCluster{id: "lost", dir: t.TempDir(), keep: 2}
 		lost.run(t, 1, 90*time.Minute)
-		j := (&hourly{id: "new", dir: lost.dir, keep: 1}).run(t, 1, 3*time.Minute)
+		j := (&hourlyCluster{id: "new", dir: lost.dir, keep: 1}).run(t, 1, 3*time.Minute)
 
 		lost.check(t, 2, 2)
 		if failure, success := age(t, j.failure), age(t, j.success); failure > time.Hour || success < 24*time.Hour {

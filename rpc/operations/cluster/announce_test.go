@@ -28,7 +28,7 @@ func (a *announcements) Send(r *pb.WatchNodesResponse) error {
 	return nil
 }
 
-func TestSortedAddressesAreAnnouncedWhenTheyChangeUntilTheNodeStops(t *testing.T) {
+func TestWatchNodesStreamsAddressChangesUntilShutdown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := []catalog.Node{{GRPC: "b", State: catalog.Active}, {GRPC: "a", State: catalog.Active}}
 		closing := make(chan struct{})

@@ -1,5 +1,8 @@
-// Package cluster is the service that operators use to inspect and manage a cluster: status, health, drains, removals and splits.
-// It also gives SDKs the cluster map. The interfaces in node.go describe what it needs from a node.
+// Package cluster is the service that operators use to inspect and manage a cluster: status, health, drains, removals and splits. It
+// also gives SDKs the cluster map. The interfaces in node.go describe what it needs from a node.
+//
+// Status and health are computed from a survey (survey.go), a point-in-time view assembled from the status that each node reports.
+// Each health check is a method of survey that returns advice: messages that tell the operator what is wrong and what to do.
 package cluster
 
 import (
@@ -30,16 +33,16 @@ func Type(n Node, f *frames.Server) *serve.Type {
 	s := &service{n}
 	return &serve.Type{Area: access.Cluster, Services: Services, Open: func(env serve.Env) (*serve.Service, error) {
 		shareWarnings(n, env.Table.Services())
-		w := s.watch()
-		a := newAnnouncer(n.Topology, env.Closing)
+		healthWatcher := s.watch()
+		addrAnnouncer := newAnnouncer(n.Topology, env.Closing)
 
-		stopAnnouncing := n.WatchCatalog(a.update)
+		stopAnnouncing := n.WatchCatalog(addrAnnouncer.update)
 		stop := func() {
 			stopAnnouncing()
-			w.close()
+			healthWatcher.close()
 		}
 
-		return &serve.Service{Metrics: []prometheus.Collector{w}, Close: stop, Ops: []serve.Op{
+		return &serve.Service{Metrics: []prometheus.Collector{healthWatcher}, Close: stop, Ops: []serve.Op{
 			serve.Handled("Status", 0, serve.Read, serve.Traffic, s.Status),
 			serve.Handled("Health", 0, serve.Read, serve.Traffic, s.Health),
 			serve.Handled("Events", 0, serve.Read, serve.Traffic, s.Events),
@@ -54,7 +57,7 @@ func Type(n Node, f *frames.Server) *serve.Type {
 			serve.Handled("ResetTime", 0, serve.Admin, serve.ConfigChange, s.ResetTime),
 			serve.Handled("FinalizeUpgrade", 0, serve.Admin, serve.ConfigChange, s.FinalizeUpgrade),
 			serve.Handled("ClusterMap", 0, serve.Read, serve.Traffic, s.ClusterMap).ForAnyCaller(),
-			serve.Stream("WatchNodes", serve.Read, serve.Traffic, a.WatchNodes).ForAnyCaller(),
+			serve.Stream("WatchNodes", serve.Read, serve.Traffic, addrAnnouncer.WatchNodes).ForAnyCaller(),
 			serve.Stream("Frames", serve.Read, serve.Traffic, f.Frames).ForAnyCaller(),
 		}}, nil
 	}}
@@ -67,7 +70,7 @@ func (s *service) Status(ctx context.Context, _ *pb.ClusterStatusRequest) (*pb.C
 	}
 
 	state, health := s.checkHealth(ctx)
-	t := state.t
+	t := state.topology
 	resp := &pb.ClusterStatusResponse{
 		ClusterId: t.Cluster.ID, Epoch: uint32(t.Cluster.Epoch), Health: health,
 		Settings: &pb.ClusterSettings{
@@ -124,29 +127,29 @@ func (s *service) Status(ctx context.Context, _ *pb.ClusterStatusRequest) (*pb.C
 
 // status returns the group's status for the API.
 func (g *groupSurvey) status() *pb.ShardStatus {
-	r := &pb.ShardStatus{Info: &pb.ShardInfo{Shard: g.id, Leader: g.leader, Term: g.term}}
-	for _, x := range g.replicas {
-		m := &pb.ReplicaStatus{NodeId: x.node, Role: x.role, State: "unreachable"}
-		if x.responded {
-			m.State = x.State
-			m.Term = new(uint32(x.Term))
-			m.CommitIndex = new(float64(x.Commit))
-			m.AppliedIndex = new(float64(x.Applied))
-			m.SizeBytes = new(float64(x.SizeBytes))
+	status := &pb.ShardStatus{Info: &pb.ShardInfo{Shard: g.id, Leader: g.leader, Term: g.term}}
+	for _, replica := range g.replicas {
+		replicaStatus := &pb.ReplicaStatus{NodeId: replica.node, Role: replica.role, State: "unreachable"}
+		if replica.responded {
+			replicaStatus.State = replica.State
+			replicaStatus.Term = new(uint32(replica.Term))
+			replicaStatus.CommitIndex = new(float64(replica.Commit))
+			replicaStatus.AppliedIndex = new(float64(replica.Applied))
+			replicaStatus.SizeBytes = new(float64(replica.SizeBytes))
 
-			if x.Halted != nil {
-				m.State = "halted"
+			if replica.Halted != nil {
+				replicaStatus.State = "halted"
 			}
 			if g.leader != "" {
-				m.Lag = new(float64(x.lag))
+				replicaStatus.Lag = new(float64(replica.lag))
 			}
 		}
 
-		r.Replicas = append(r.Replicas, m)
-		r.Info.Replicas = append(r.Info.Replicas, &pb.ReplicaInfo{NodeId: x.node, ReplicaId: x.id, Role: x.role})
+		status.Replicas = append(status.Replicas, replicaStatus)
+		status.Info.Replicas = append(status.Info.Replicas, &pb.ReplicaInfo{NodeId: replica.node, ReplicaId: replica.id, Role: replica.role})
 	}
 
-	return r
+	return status
 }
 
 // Health implements the service.
@@ -158,8 +161,8 @@ func (s *service) Health(ctx context.Context, _ *pb.ClusterHealthRequest) (*pb.C
 	return health, nil
 }
 
-// eventsListed is the default number of events in a response.
-const eventsListed = 100
+// defaultEventLimit is the default number of events in a response.
+const defaultEventLimit = 100
 
 // Events implements the service.
 func (s *service) Events(ctx context.Context, req *pb.ClusterEventsRequest) (*pb.ClusterEventsResponse, error) {
@@ -171,7 +174,7 @@ func (s *service) Events(ctx context.Context, req *pb.ClusterEventsRequest) (*pb
 	limit := int(req.Limit)
 	switch {
 	case limit == 0:
-		limit = eventsListed
+		limit = defaultEventLimit
 	case limit > catalog.MaxPage:
 		return nil, serve.Invalidf("limit is %d: use at most %d", limit, catalog.MaxPage)
 	}
@@ -183,11 +186,11 @@ func (s *service) Events(ctx context.Context, req *pb.ClusterEventsRequest) (*pb
 
 	resp := &pb.ClusterEventsResponse{}
 	for _, e := range list {
-		x := &pb.ClusterEvent{Number: uint32(e.Number), At: serve.Timestamp(e.At), Shard: e.Shard, NodeId: e.Node, What: e.What, Reason: e.Reason}
+		event := &pb.ClusterEvent{Number: uint32(e.Number), At: serve.Timestamp(e.At), Shard: e.Shard, NodeId: e.Node, What: e.What, Reason: e.Reason}
 		if e.Node != "" {
-			x.Node = nodeName(t, e.Node)
+			event.Node = nodeName(t, e.Node)
 		}
-		resp.Events = append(resp.Events, x)
+		resp.Events = append(resp.Events, event)
 	}
 	return resp, nil
 }

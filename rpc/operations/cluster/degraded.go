@@ -21,6 +21,7 @@ func (s *survey) isCutOff(id string) bool {
 		return len(s.cutOff[id]) > 0
 	}
 
+	// The node does not respond, but gossip considers it alive. It may have just stopped, so wait until gossip would have noticed.
 	for _, other := range s.statuses {
 		if other.Silent[id] > gossipDetectionTime {
 			return true
@@ -30,8 +31,8 @@ func (s *survey) isCutOff(id string) bool {
 }
 
 func (s *survey) cutOffNodes() (list []string) {
-	for i := range s.t.Nodes {
-		if n := &s.t.Nodes[i]; s.isCutOff(n.ID) {
+	for i := range s.topology.Nodes {
+		if n := &s.topology.Nodes[i]; s.isCutOff(n.ID) {
 			slices.Sort(s.cutOff[n.ID])
 			list = append(list, fmt.Sprintf("%s is alive, but its --peer %s cannot be reached from %s: check the firewall and the network, and that the address is right",
 				n.Name, n.Peer, joinNames(s.cutOff[n.ID])))
@@ -41,8 +42,8 @@ func (s *survey) cutOffNodes() (list []string) {
 }
 
 func (s *survey) hangingDisks() (list []string) {
-	for i := range s.t.Nodes {
-		if n := &s.t.Nodes[i]; s.statuses[n.ID].DiskHangs {
+	for i := range s.topology.Nodes {
+		if n := &s.topology.Nodes[i]; s.statuses[n.ID].DiskHangs {
 			list = append(list, fmt.Sprintf("the disk of %s has not finished a write for seconds: check its volume; the node stops if that goes on", n.Name))
 		}
 	}
@@ -50,8 +51,8 @@ func (s *survey) hangingDisks() (list []string) {
 }
 
 func (s *survey) slowDisks() (list []string) {
-	for i := range s.t.Nodes {
-		if n := &s.t.Nodes[i]; s.statuses[n.ID].SlowSync > 0 {
+	for i := range s.topology.Nodes {
+		if n := &s.topology.Nodes[i]; s.statuses[n.ID].SlowSync > 0 {
 			list = append(list, fmt.Sprintf("the disk of %s takes %v for a write, so faster nodes lead if they can: find what else uses it, or replace it",
 				n.Name, s.statuses[n.ID].SlowSync.Round(time.Millisecond)))
 		}
@@ -59,32 +60,32 @@ func (s *survey) slowDisks() (list []string) {
 	return list
 }
 
-// differentSettings returns advice about each setting for which a node has a value that another one does not accept.
+// differentSettings returns advice about each setting whose values on different nodes are incompatible.
 func (s *survey) differentSettings() (list []string) {
-	nodes := make(map[string]map[string][]string) // names, by setting and value
+	nodes := make(map[string]map[string][]string) // setting -> value -> node names
 	var all []Setting
-	for i := range s.t.Nodes {
-		for _, setting := range s.statuses[s.t.Nodes[i].ID].Settings {
+	for i := range s.topology.Nodes {
+		for _, setting := range s.statuses[s.topology.Nodes[i].ID].Settings {
 			if nodes[setting.Name] == nil {
 				nodes[setting.Name] = make(map[string][]string)
 			}
-			nodes[setting.Name][setting.Value] = append(nodes[setting.Name][setting.Value], s.t.Nodes[i].Name)
+			nodes[setting.Name][setting.Value] = append(nodes[setting.Name][setting.Value], s.topology.Nodes[i].Name)
 			all = append(all, setting)
 		}
 	}
 
 	for _, name := range slices.Sorted(maps.Keys(nodes)) {
 		var values []string
-		rejected := false
+		incompatible := false
 		for _, value := range slices.Sorted(maps.Keys(nodes[name])) {
 			slices.Sort(nodes[name][value])
 			values = append(values, value+" on "+joinNames(nodes[name][value]))
-			rejected = rejected || slices.ContainsFunc(all, func(other Setting) bool {
+			incompatible = incompatible || slices.ContainsFunc(all, func(other Setting) bool {
 				return other.Name == name && other.Value != value && !slices.Contains(other.Accepts, value)
 			})
 		}
 
-		if rejected {
+		if incompatible {
 			list = append(list, fmt.Sprintf("--%s must be the same on all nodes, but is %s: restart the nodes that differ with the right value", name, strings.Join(values, "; ")))
 		}
 	}
@@ -92,11 +93,11 @@ func (s *survey) differentSettings() (list []string) {
 	return list
 }
 
-// zones returns the zones of all members, without repetitions.
+// zones returns the distinct zones of all members, sorted.
 func (s *survey) zones() (zones []string) {
-	for i := range s.t.Nodes {
-		if s.t.Nodes[i].State != catalog.Removed {
-			zones = append(zones, s.t.Nodes[i].Zone)
+	for i := range s.topology.Nodes {
+		if s.topology.Nodes[i].State != catalog.Removed {
+			zones = append(zones, s.topology.Nodes[i].Zone)
 		}
 	}
 
@@ -108,21 +109,21 @@ func (s *survey) zones() (zones []string) {
 func (s *survey) groupsDependingOn(zone string) (groups []uint32) {
 	for i := range s.groups {
 		g := &s.groups[i]
-		elsewhere := 0
+		liveVotersElsewhere := 0
 		for _, r := range g.replicas {
-			if n, _ := s.t.Node(r.node); r.live && n.Zone != zone {
-				elsewhere++
+			if n, _ := s.topology.Node(r.node); r.live && n.Zone != zone {
+				liveVotersElsewhere++
 			}
 		}
 
-		if elsewhere < majority(g.voters) {
+		if liveVotersElsewhere < majority(g.voters) {
 			groups = append(groups, g.id)
 		}
 	}
 	return groups
 }
 
-// zoneMayFail reports whether any one zone can fail without an outage. It returns nil if there are no zones.
+// zoneMayFail reports whether any one zone can fail without an outage. It returns nil with fewer than two zones.
 func (s *survey) zoneMayFail() *bool {
 	zones := s.zones()
 	if len(zones) < 2 {

@@ -33,21 +33,21 @@ func (s *service) SkipEntry(ctx context.Context, req *pb.SkipEntryRequest) (*pb.
 		return nil, fsm.Errorf(fsm.Conflict, "%s has halted at entry %d, not %d", groupName(g.id), fault.Index, req.Entry)
 	}
 
-	if why := state.whyNotSkip(g, fault, req.Gone); why != "" {
+	if why := state.skipBlocker(g, fault, req.Gone); why != "" {
 		return nil, fsm.Errorf(fsm.Conflict, "entry %d cannot be skipped: %s", req.Entry, why)
 	}
 
-	var gone []string
+	var goneIDs []string
 	for _, name := range req.Gone {
 		i := slices.IndexFunc(g.replicas, func(r replicaSurvey) bool { return !r.responded && state.name(r.node) == name })
 		if i < 0 {
 			return nil, serve.Invalidf("%.64q is not a node with an unreachable replica of %s", name, groupName(g.id))
 		}
-		gone = append(gone, g.replicas[i].node)
+		goneIDs = append(goneIDs, g.replicas[i].node)
 	}
 
 	if !req.DryRun {
-		if err := s.node.Skip(ctx, g.leader, g.id, fault.Index, gone); err != nil {
+		if err := s.node.Skip(ctx, g.leader, g.id, fault.Index, goneIDs); err != nil {
 			return nil, err
 		}
 	}
@@ -64,14 +64,16 @@ func (g *groupSurvey) firstFault() (first *fsm.Fault) {
 	return first
 }
 
-// whyNotSkip explains what prevents a skip and how to resolve it. It returns "" if the skip is allowed.
-func (s *survey) whyNotSkip(g *groupSurvey, fault *fsm.Fault, gone []string) (why string) {
+// skipBlocker explains what prevents a skip and how to resolve it. It returns "" if the skip is allowed. An entry may be
+// skipped only if no replica has applied it, since replicas would otherwise diverge. gone names the nodes that the operator has
+// declared permanently lost.
+func (s *survey) skipBlocker(g *groupSurvey, fault *fsm.Fault, gone []string) (why string) {
 	if g.leader == "" {
 		why = "wait until the shard has elected a leader"
 	}
 
 	for _, r := range g.replicas {
-		node, _ := s.t.Node(r.node)
+		node, _ := s.topology.Node(r.node)
 		isMember := r.role == "voter" || r.role == "learner"
 		switch {
 		case !isMember || node.State == catalog.Removed:
@@ -92,7 +94,7 @@ func (s *survey) whyNotSkip(g *groupSurvey, fault *fsm.Fault, gone []string) (wh
 
 // lostNodeAdvice returns advice on how to proceed if a node cannot be brought back.
 func (g *groupSurvey) lostNodeAdvice(node string) string {
-	if g.id == serve.CatalogGroup { // a removal is a command of the catalog
+	if g.id == serve.CatalogGroup { // a halted catalog cannot apply a node removal
 		return "add --gone " + node + " to holdfast cluster skip"
 	}
 	return "use holdfast cluster remove " + node + " --force"
@@ -114,7 +116,7 @@ func (s *survey) halts() (list []string) {
 			}
 		}
 
-		advice := cmp.Or(s.whyNotSkip(g, fault, nil), fmt.Sprintf("to go on without it, run holdfast cluster skip %d %d", g.id, fault.Index))
+		advice := cmp.Or(s.skipBlocker(g, fault, nil), fmt.Sprintf("to go on without it, run holdfast cluster skip %d %d", g.id, fault.Index))
 		list = append(list, fmt.Sprintf("%s has halted at entry %d on %s, because %s failed (%s): %s",
 			groupName(g.id), fault.Index, joinNames(names), fault.Command, fault.Reason, advice))
 	}

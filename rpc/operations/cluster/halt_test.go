@@ -9,10 +9,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-func TestOnlyASilentNodeCanBeDeclaredGoneForASkip(t *testing.T) {
+func TestSkipAcceptsGoneOnlyForUnresponsiveNode(t *testing.T) {
 	fault := &fsm.Fault{}
 	fault.Index = 7
-	s := &survey{t: &catalog.Topology{Nodes: []catalog.Node{{ID: "1", Name: "n1"}, {ID: "2", Name: "n2"}}}}
+	s := &survey{topology: &catalog.Topology{Nodes: []catalog.Node{{ID: "1", Name: "n1"}, {ID: "2", Name: "n2"}}}}
 	halted := replicaSurvey{node: "1", role: "voter", responded: true, ReplicaStatus: ReplicaStatus{Halted: fault}}
 	silent := replicaSurvey{node: "2", role: "voter"}
 	ahead := replicaSurvey{node: "2", role: "voter", responded: true}
@@ -27,7 +27,7 @@ func TestOnlyASilentNodeCanBeDeclaredGoneForASkip(t *testing.T) {
 		{ahead, "n2", "n2 has applied it"},
 	} {
 		g := &groupSurvey{id: serve.CatalogGroup, leader: "1", replicas: []replicaSurvey{halted, c.other}}
-		if got := s.whyNotSkip(g, fault, []string{c.gone}); !strings.Contains(got, c.want) || (got == "") != (c.want == "") {
+		if got := s.skipBlocker(g, fault, []string{c.gone}); !strings.Contains(got, c.want) || (got == "") != (c.want == "") {
 			t.Errorf("with %s gone: got %q, want %q", c.gone, got, c.want)
 		}
 	}

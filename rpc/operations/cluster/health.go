@@ -25,45 +25,45 @@ const (
 // health returns the cluster's health according to the survey and the warnings of services.
 func (s *survey) health(warnings []serve.HealthIssue) *pb.ClusterHealth {
 	h := &pb.ClusterHealth{State: stateHealthy, ZoneMayFail: s.zoneMayFail()}
-	spare := s.spareForClients()
+	tolerableFailures := s.spareForClients()
 	for i := range s.groups {
 		g := &s.groups[i]
-		spare = min(spare, g.spare())
+		tolerableFailures = min(tolerableFailures, g.spareVoters())
 
 		switch {
 		case g.leader == "" || g.halted || g.rewinding || g.serving < majority(g.voters) || s.restore.Phase != fsm.Idle:
 			h.State = stateUnavailable
-			spare = 0
+			tolerableFailures = 0
 		case !g.healthy() && h.State == stateHealthy:
 			h.State = stateUnderReplicated
 		}
 	}
 
-	h.MayFail = uint32(max(spare, 0))
+	h.MayFail = uint32(max(tolerableFailures, 0))
 	add := func(kind string, warning bool, advice []string) {
 		for _, text := range advice {
 			h.Findings, h.Advice = append(h.Findings, &pb.HealthFinding{Kind: kind, Warning: warning, Advice: text}), append(h.Advice, text)
 		}
 	}
 
-	// These issues explain why groups are unhealthy. If all groups are healthy, the issues only concern nodes that the cluster
-	// does not depend on.
-	unneeded := h.State == stateHealthy
-	add("halted", unneeded, s.halts())
-	add("no_majority", unneeded, s.lostMajorities())
-	add("no_leader", unneeded, s.elections())
-	add("restore_unfinished", unneeded, s.unfinishedRestore())
-	add("time_rewinding", unneeded, s.rewinds())
-	add("node_down", unneeded, s.downNodes())
-	add("gossip_unreachable", unneeded, s.unseenNodes())
-	add("too_few_nodes", unneeded, s.tooFewNodes())
+	// These issues explain why groups are unhealthy. If all groups are healthy, they only concern nodes that the cluster
+	// does not depend on, so they are reported as warnings.
+	groupsHealthy := h.State == stateHealthy
+	add("halted", groupsHealthy, s.halts())
+	add("no_majority", groupsHealthy, s.lostMajorities())
+	add("no_leader", groupsHealthy, s.elections())
+	add("restore_unfinished", groupsHealthy, s.unfinishedRestore())
+	add("time_rewinding", groupsHealthy, s.rewinds())
+	add("node_down", groupsHealthy, s.downNodes())
+	add("gossip_unreachable", groupsHealthy, s.gossipUnreachableNodes())
+	add("too_few_nodes", groupsHealthy, s.tooFewNodes())
 	add("peer_unreachable", false, s.cutOffNodes())
-	add("disk_full", unneeded, s.fullDisks())
-	add("disk_hangs", unneeded, s.hangingDisks())
-	add("replica_behind", unneeded, s.laggingNodes())
+	add("disk_full", groupsHealthy, s.fullDisks())
+	add("disk_hangs", groupsHealthy, s.hangingDisks())
+	add("replica_behind", groupsHealthy, s.laggingNodes())
 
-	if len(h.Findings) == 0 && !unneeded {
-		add("replicas_missing", false, s.incomplete())
+	if len(h.Findings) == 0 && !groupsHealthy {
+		add("replicas_missing", false, s.missingReplicas())
 	}
 
 	add("clock_wrong", false, s.wrongClocks())
@@ -71,7 +71,7 @@ func (s *survey) health(warnings []serve.HealthIssue) *pb.ClusterHealth {
 	add("certificate_expired", false, s.expiredCertificates())
 	add("settings_differ", false, s.differentSettings())
 
-	if unneeded { // otherwise the issues above already explain the risk
+	if groupsHealthy { // otherwise the issues above already explain the risk
 		add("zone_at_risk", !s.outlook.ZonesSuffice, s.zoneAtRisk())
 	}
 
@@ -82,7 +82,7 @@ func (s *survey) health(warnings []serve.HealthIssue) *pb.ClusterHealth {
 		add(w.Kind, true, []string{w.Advice})
 	}
 
-	add("split_unfinished", true, unfinishedSplits(s.t))
+	add("split_unfinished", true, unfinishedSplits(s.topology))
 	add("certificate_expires", true, s.expiringCertificates())
 	add("upgrade_unfinished", true, s.olderNodes())
 	add("upgrade_held", true, s.heldUpgrade())
@@ -95,14 +95,14 @@ func (s *survey) health(warnings []serve.HealthIssue) *pb.ClusterHealth {
 	return h
 }
 
-// lostMajorities returns advice about groups that cannot elect a leader, with the nodes that they need.
+// lostMajorities returns advice about groups that have lost their quorum, naming the nodes that must be restarted.
 func (s *survey) lostMajorities() []string {
 	var groups []uint32
 	var missing []string
 	for i := range s.groups {
-		if silent := s.unreachableVoters(&s.groups[i]); s.groups[i].losesQuorum(len(silent)) {
+		if unreachable := s.unreachableVoters(&s.groups[i]); s.groups[i].losesQuorum(len(unreachable)) {
 			groups = append(groups, s.groups[i].id)
-			missing = append(missing, silent...)
+			missing = append(missing, unreachable...)
 		}
 	}
 
@@ -125,8 +125,8 @@ func (s *survey) unreachableVoters(g *groupSurvey) (names []string) {
 }
 
 // losesQuorum reports whether the group loses its quorum if the given number of voters are unreachable.
-func (g *groupSurvey) losesQuorum(silent int) bool {
-	return g.voters > 0 && g.voters-silent < majority(g.voters)
+func (g *groupSurvey) losesQuorum(unreachable int) bool {
+	return g.voters > 0 && g.voters-unreachable < majority(g.voters)
 }
 
 // elections returns advice about groups that have a majority but no leader yet.
@@ -147,20 +147,20 @@ func (s *survey) elections() []string {
 // downNodes returns advice about each node that does not respond.
 func (s *survey) downNodes() []string {
 	var list []string
-	for i := range s.t.Nodes {
-		n := &s.t.Nodes[i]
+	for i := range s.topology.Nodes {
+		n := &s.topology.Nodes[i]
 		if n.State == catalog.Removed || s.up(n.ID) || s.isCutOff(n.ID) {
 			continue
 		}
 
-		away := s.outlook.Away[n.ID]
+		downtime := s.outlook.Away[n.ID]
 		since := "does not respond"
-		if away >= time.Second {
-			since = "has been down for " + rounded(away)
+		if downtime >= time.Second {
+			since = "has been down for " + formatSeconds(downtime)
 		}
 
-		advice := fmt.Sprintf("%s %s: %s", n.Name, since, s.downNodeAdvice(n, away))
-		if !s.unseen[n.ID] {
+		advice := fmt.Sprintf("%s %s: %s", n.Name, since, s.downNodeAdvice(n, downtime))
+		if !s.deadInGossip[n.ID] {
 			advice += fmt.Sprintf(". If it is running, check that its --peer %s can be reached", n.Peer)
 		}
 		list = append(list, advice)
@@ -170,14 +170,14 @@ func (s *survey) downNodes() []string {
 }
 
 // downNodeAdvice describes what will happen to the replicas of a node that is down, and what the operator should do.
-func (s *survey) downNodeAdvice(n *catalog.Node, away time.Duration) string {
+func (s *survey) downNodeAdvice(n *catalog.Node, downtime time.Duration) string {
 	remove := "holdfast cluster remove " + n.Name
 	switch {
 	case !s.hasReplicas(n.ID):
 		return "the cluster does not need its data; start it again or remove it with " + remove
 	case s.neededForMajority(n.Name):
 		return "start it again with its data; a node with an empty data directory cannot restore a majority"
-	case s.eligibleNodes() < s.t.Cluster.Replicas:
+	case s.eligibleNodes() < s.topology.Cluster.Replicas:
 		return "no other node can take its replicas; start it again. If its data is gone, start it with --join, its name and an empty data directory"
 	case n.State == catalog.Draining:
 		return "its replicas are being replaced"
@@ -185,8 +185,8 @@ func (s *survey) downNodeAdvice(n *catalog.Node, away time.Duration) string {
 		return fmt.Sprintf("it is not replaced automatically; start it again or, if it is gone for good, use %s --force", remove)
 	case s.outlook.Partitioned:
 		return fmt.Sprintf("too many nodes are down to replace one automatically; start it again or, if it is gone for good, use %s --force", remove)
-	case s.outlook.RepairAfter-away >= time.Second:
-		return fmt.Sprintf("it is replaced in %s unless it comes back", rounded(s.outlook.RepairAfter-away))
+	case s.outlook.RepairAfter-downtime >= time.Second:
+		return fmt.Sprintf("it is replaced in %s unless it comes back", formatSeconds(s.outlook.RepairAfter-downtime))
 	}
 
 	return "its replicas are being replaced"
@@ -195,18 +195,18 @@ func (s *survey) downNodeAdvice(n *catalog.Node, away time.Duration) string {
 // neededForMajority reports whether the named node is an unreachable voter of a group that has lost its quorum.
 func (s *survey) neededForMajority(name string) bool {
 	for i := range s.groups {
-		if silent := s.unreachableVoters(&s.groups[i]); s.groups[i].losesQuorum(len(silent)) && slices.Contains(silent, name) {
+		if unreachable := s.unreachableVoters(&s.groups[i]); s.groups[i].losesQuorum(len(unreachable)) && slices.Contains(unreachable, name) {
 			return true
 		}
 	}
 	return false
 }
 
-// unseenNodes returns advice about nodes that respond although gossip considers them dead.
-func (s *survey) unseenNodes() []string {
+// gossipUnreachableNodes returns advice about nodes that respond although gossip considers them dead.
+func (s *survey) gossipUnreachableNodes() []string {
 	var list []string
-	for i := range s.t.Nodes {
-		if n := &s.t.Nodes[i]; s.up(n.ID) && s.unseen[n.ID] {
+	for i := range s.topology.Nodes {
+		if n := &s.topology.Nodes[i]; s.up(n.ID) && s.deadInGossip[n.ID] {
 			list = append(list, n.Name+" responds, but gossip has not found it yet: wait a moment. If this does not change, check that UDP and TCP packets reach its --gossip address")
 		}
 	}
@@ -225,8 +225,8 @@ func (s *survey) hasReplicas(node string) bool {
 // eligibleNodes returns the number of reachable nodes that have replicas or are eligible for them.
 func (s *survey) eligibleNodes() int {
 	count := 0
-	for i := range s.t.Nodes {
-		if n := &s.t.Nodes[i]; n.State == catalog.Active && s.up(n.ID) && (!s.statuses[n.ID].DiskFull || s.hasReplicas(n.ID)) {
+	for i := range s.topology.Nodes {
+		if n := &s.topology.Nodes[i]; n.State == catalog.Active && s.up(n.ID) && (!s.statuses[n.ID].DiskFull || s.hasReplicas(n.ID)) {
 			count++
 		}
 	}
@@ -235,10 +235,10 @@ func (s *survey) eligibleNodes() int {
 
 func (s *survey) tooFewNodes() []string {
 	active := 0
-	want := s.t.Cluster.Replicas
+	want := s.topology.Cluster.Replicas
 
-	for i := range s.t.Nodes {
-		if s.t.Nodes[i].State == catalog.Active {
+	for i := range s.topology.Nodes {
+		if s.topology.Nodes[i].State == catalog.Active {
 			active++
 		}
 	}
@@ -253,8 +253,8 @@ func (s *survey) tooFewNodes() []string {
 
 func (s *survey) fullDisks() []string {
 	var list []string
-	for i := range s.t.Nodes {
-		if n := &s.t.Nodes[i]; s.statuses[n.ID].DiskFull {
+	for i := range s.topology.Nodes {
+		if n := &s.topology.Nodes[i]; s.statuses[n.ID].DiskFull {
 			list = append(list, fmt.Sprintf("the disk of %s is nearly full, so new data may be rejected: delete data or add disk space", n.Name))
 		} else if s.statuses[n.ID].DiskLow {
 			list = append(list, fmt.Sprintf("the disk of %s is low on space, so tasks, links and other bulk data may be rejected: delete data or add disk space", n.Name))
@@ -303,8 +303,8 @@ func (s *survey) expiringCertificates() []string {
 // certificateAdvice returns advice for each node where the time until its earliest certificate expiry satisfies the predicate.
 func (s *survey) certificateAdvice(verb string, matches func(left time.Duration) bool) []string {
 	var list []string
-	for i := range s.t.Nodes {
-		n := &s.t.Nodes[i]
+	for i := range s.topology.Nodes {
+		n := &s.topology.Nodes[i]
 		if expiry := s.statuses[n.ID].CertificateExpiry; !expiry.IsZero() && matches(time.Until(expiry)) {
 			list = append(list, fmt.Sprintf("a certificate of %s %s at %s: replace the file that its log names", n.Name, verb, expiry.UTC().Format(time.RFC3339)))
 		}
@@ -324,7 +324,7 @@ func (s *survey) laggingNodes() []string {
 	}
 
 	var list []string
-	for _, n := range s.t.Nodes {
+	for _, n := range s.topology.Nodes {
 		if lag := lags[n.ID]; len(lag) > 0 {
 			list = append(list, fmt.Sprintf("%s is up to %d entries behind in %s: it is catching up", n.Name, slices.Max(lag), plural(len(lag), "shard", "shards")))
 		}
@@ -332,8 +332,8 @@ func (s *survey) laggingNodes() []string {
 	return list
 }
 
-// incomplete returns advice about groups that are still receiving replicas.
-func (s *survey) incomplete() []string {
+// missingReplicas returns advice about groups that are still receiving replicas.
+func (s *survey) missingReplicas() []string {
 	var groups []uint32
 	for i := range s.groups {
 		if !s.groups[i].healthy() {
@@ -366,9 +366,9 @@ func groupNames(ids []uint32) string {
 
 // joinNames joins names for use in a sentence. If there are more than four, it returns three and the number of the others.
 func joinNames(names []string) string {
-	const most = 4
-	if len(names) > most {
-		names = append(slices.Clone(names[:most-1]), fmt.Sprintf("%d more", len(names)-most+1))
+	const maxNames = 4
+	if len(names) > maxNames {
+		names = append(slices.Clone(names[:maxNames-1]), fmt.Sprintf("%d more", len(names)-maxNames+1))
 	}
 	if len(names) == 1 {
 		return names[0]
@@ -383,5 +383,5 @@ func plural(n int, one, many string) string {
 	return fmt.Sprintf("%d %s", n, many)
 }
 
-// rounded formats a duration in whole seconds, such as 4m20s.
-func rounded(d time.Duration) string { return d.Round(time.Second).String() }
+// formatSeconds formats a duration in whole seconds, such as 4m20s.
+func formatSeconds(d time.Duration) string { return d.Round(time.Second).String() }

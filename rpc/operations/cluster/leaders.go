@@ -27,7 +27,7 @@ func (s *service) TransferLeader(ctx context.Context, req *pb.TransferLeaderRequ
 		return &pb.TransferLeaderResponse{}, s.pin(ctx, req.Shard, "")
 	}
 
-	n, err := member(t, req.Node)
+	n, err := findMember(t, req.Node)
 	if err != nil {
 		return nil, err
 	}
@@ -39,7 +39,10 @@ func (s *service) TransferLeader(ctx context.Context, req *pb.TransferLeaderRequ
 	if err != nil && serve.KindOf(err) == serve.Internal { // the leader rejected the transfer and gave a reason
 		err = fsm.Errorf(fsm.Conflict, "%v", err)
 	}
-	if err == nil && t.Level() >= fsm.HealthLevel { // a new leader waits some seconds before it hands over, so the pin takes effect first
+
+	// Pin the leadership so that balancing does not move it away again. A new leader waits a few seconds before it transfers
+	// leadership, so the pin takes effect in time.
+	if err == nil && t.Level() >= fsm.HealthLevel {
 		err = s.pin(ctx, req.Shard, n.ID)
 	}
 	if err != nil {
@@ -49,13 +52,14 @@ func (s *service) TransferLeader(ctx context.Context, req *pb.TransferLeaderRequ
 	return &pb.TransferLeaderResponse{Leader: n.ID}, nil
 }
 
+// pin records in the catalog that the node should lead the group. An empty nodeID removes the pin.
 func (s *service) pin(ctx context.Context, group uint32, nodeID string) error {
 	call := catalog.Call(catalog.OpPinLeader, catalog.PinLeader{Shard: group, Node: nodeID, Reason: "asked by " + serve.Actor(ctx)})
 	return s.placeLeaders(ctx, call, func(t *catalog.Topology) bool { return t.PinnedLeader(group) == nodeID })
 }
 
-// placeLeaders executes a catalog command and waits until made returns true for this node's copy of the topology.
-func (s *service) placeLeaders(ctx context.Context, call fsm.Call, made func(*catalog.Topology) bool) error {
+// placeLeaders executes a catalog command and waits until isApplied returns true for this node's copy of the topology.
+func (s *service) placeLeaders(ctx context.Context, call fsm.Call, isApplied func(*catalog.Topology) bool) error {
 	if !serve.AllHaveLevel(s.node, fsm.HealthLevel) {
 		return fmt.Errorf("%w: the placement of leaders", fsm.ErrTooNew)
 	}
@@ -65,19 +69,19 @@ func (s *service) placeLeaders(ctx context.Context, call fsm.Call, made func(*ca
 		_, err = serve.Only(out)
 	}
 	if err == nil {
-		s.waitForChange(ctx, made)
+		s.waitForChange(ctx, isApplied)
 	}
 	return err
 }
 
-// drainLeaders keeps a node from leading. No replica moves, so the plan has no steps for it.
+// drainLeaders makes a node ineligible for leadership. No replica moves, so the returned plan is empty.
 func (s *service) drainLeaders(ctx context.Context, req *pb.DrainRequest) (*pb.PlacementPlan, error) {
 	t := s.node.Topology()
 	if t == nil {
 		return nil, serve.ErrNoTopology
 	}
 
-	n, err := member(t, req.Node)
+	n, err := findMember(t, req.Node)
 	if err != nil {
 		return nil, err
 	}
@@ -88,8 +92,8 @@ func (s *service) drainLeaders(ctx context.Context, req *pb.DrainRequest) (*pb.P
 	}
 
 	for i := range t.Shards {
-		if x := &t.Shards[i]; hasReplicaOn(x, n.ID) && !slices.ContainsFunc(x.Replicas, mayLead) {
-			return nil, fsm.Errorf(fsm.Conflict, "no other node may lead shard %d: undrain one, or add replicas first", x.ID)
+		if shard := &t.Shards[i]; hasReplicaOn(shard, n.ID) && !slices.ContainsFunc(shard.Replicas, mayLead) {
+			return nil, fsm.Errorf(fsm.Conflict, "no other node may lead shard %d: undrain one, or add replicas first", shard.ID)
 		}
 	}
 
@@ -138,7 +142,7 @@ func (s *service) setLeaderZone(ctx context.Context, req *pb.ConfigureRequest) (
 // unableToLeadIn returns the groups that have no voter in the zone that is eligible to lead.
 func (s *survey) unableToLeadIn(zone string) (groups []uint32) {
 	mayLead := func(r replicaSurvey) bool {
-		n, _ := s.t.Node(r.node)
+		n, _ := s.topology.Node(r.node)
 		return r.role == "voter" && n.Zone == zone && n.State == catalog.Active && !n.NoLeaders
 	}
 

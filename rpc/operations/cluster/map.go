@@ -28,26 +28,26 @@ func (s *service) ClusterMap(context.Context, *pb.ClusterMapRequest) (*pb.Cluste
 	return resp, nil
 }
 
-func nodeInfo(n Node, c *catalog.Node) *pb.NodeInfo {
+func nodeInfo(n Node, record *catalog.Node) *pb.NodeInfo {
 	state := "up"
 	switch {
-	case c.State != catalog.Active:
-		state = string(c.State)
-	case !n.Alive(c.ID):
+	case record.State != catalog.Active:
+		state = string(record.State)
+	case !n.Alive(record.ID):
 		state = "down"
 	}
-	return &pb.NodeInfo{NodeId: c.ID, Name: c.Name, GrpcAddr: c.GRPC, HttpAddr: c.HTTP, Zone: c.Zone, State: state, Level: uint32(c.Level), NoLeaders: c.NoLeaders}
+	return &pb.NodeInfo{NodeId: record.ID, Name: record.Name, GrpcAddr: record.GRPC, HttpAddr: record.HTTP, Zone: record.Zone, State: state, Level: uint32(record.Level), NoLeaders: record.NoLeaders}
 }
 
-func shardInfo(n Node, c *catalog.Shard) *pb.ShardInfo {
-	r := &pb.ShardInfo{Shard: c.ID, FirstSlot: uint32(c.First), LastSlot: uint32(c.Last)}
-	if id, term, ok := n.Leader(c.ID); ok {
-		r.Leader = id
-		r.Term = term
+func shardInfo(n Node, shard *catalog.Shard) *pb.ShardInfo {
+	info := &pb.ShardInfo{Shard: shard.ID, FirstSlot: uint32(shard.First), LastSlot: uint32(shard.Last)}
+	if id, term, ok := n.Leader(shard.ID); ok {
+		info.Leader = id
+		info.Term = term
 	}
 
-	for _, x := range c.Replicas {
-		r.Replicas = append(r.Replicas, &pb.ReplicaInfo{NodeId: x.Node, ReplicaId: x.ID(), Role: string(x.Role)})
+	for _, replica := range shard.Replicas {
+		info.Replicas = append(info.Replicas, &pb.ReplicaInfo{NodeId: replica.Node, ReplicaId: replica.ID(), Role: string(replica.Role)})
 	}
-	return r
+	return info
 }

@@ -12,12 +12,12 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// collector collects metrics of the cluster and the machine that the node knows without asking other nodes.
+// collector exports the cluster and machine metrics that a node can compute locally, without calling other nodes.
 type collector struct {
-	node                                         Node
-	missing, members, alive, free, offset, build *prometheus.Desc
-	shards, splitting, shardTime                 *prometheus.Desc
-	version, commit                              string
+	node                                                        Node
+	missingVoters, members, alive, diskFree, clockOffset, build *prometheus.Desc
+	shards, splitting, shardTime                                *prometheus.Desc
+	version, commit                                             string
 }
 
 // NewCollector returns the metrics of the cluster and the machine.
@@ -27,13 +27,13 @@ func NewCollector(n Node) prometheus.Collector {
 	}
 
 	c := &collector{
-		node:    n,
-		missing: desc("shard_missing_voters", "Voters of the shard that are missing or do not respond. Only on the node that leads the shard.", "shard"),
-		members: desc("cluster_members", "Number of nodes in the cluster."),
-		alive:   desc("cluster_members_alive", "Number of nodes in the cluster that this node sees alive, including itself."),
-		free:    desc("disk_free_bytes", "Free disk space for the data directory."),
-		offset:  desc("clock_offset_seconds", "How far this node's clock is ahead of the median of the other nodes' clocks."),
-		build:   desc("build_info", "Always 1. The labels describe the build.", "version", "commit", "level"),
+		node:          n,
+		missingVoters: desc("shard_missing_voters", "Voters of the shard that are missing or do not respond. Only on the node that leads the shard.", "shard"),
+		members:       desc("cluster_members", "Number of nodes in the cluster."),
+		alive:         desc("cluster_members_alive", "Number of nodes in the cluster that this node sees alive, including itself."),
+		diskFree:      desc("disk_free_bytes", "Free disk space for the data directory."),
+		clockOffset:   desc("clock_offset_seconds", "How far this node's clock is ahead of the median of the other nodes' clocks."),
+		build:         desc("build_info", "Always 1. The labels describe the build.", "version", "commit", "level"),
 
 		shards:    desc("cluster_shards", "Number of shards, without the catalog. It grows with each split."),
 		shardTime: desc("shard_time_offset_seconds", "Shard time minus this node's clock. Only on the node that leads the shard.", "shard"),
@@ -53,7 +53,7 @@ func NewCollector(n Node) prometheus.Collector {
 
 // Describe implements prometheus.Collector.
 func (c *collector) Describe(ch chan<- *prometheus.Desc) {
-	for _, d := range []*prometheus.Desc{c.missing, c.members, c.alive, c.free, c.offset, c.build, c.shards, c.splitting, c.shardTime} {
+	for _, d := range []*prometheus.Desc{c.missingVoters, c.members, c.alive, c.diskFree, c.clockOffset, c.build, c.shards, c.splitting, c.shardTime} {
 		ch <- d
 	}
 }
@@ -66,11 +66,11 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 
 	gauge(c.build, 1, c.version, c.commit, strconv.Itoa(fsm.Level))
 	if free, ok := c.node.DiskFree(); ok {
-		gauge(c.free, float64(free))
+		gauge(c.diskFree, float64(free))
 	}
 
 	if ahead, ok := c.node.ClockOffset(); ok {
-		gauge(c.offset, ahead.Seconds())
+		gauge(c.clockOffset, ahead.Seconds())
 	}
 
 	t := c.node.Topology()
@@ -107,7 +107,7 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 			want = catalogVoters
 		}
 
-		gauge(c.missing, float64(max(want-c.aliveVoters(r.Members, silent), 0)), strconv.Itoa(int(r.Group)))
+		gauge(c.missingVoters, float64(max(want-c.aliveVoters(r.Members, silent), 0)), strconv.Itoa(int(r.Group)))
 		gauge(c.shardTime, r.Ahead.Seconds(), strconv.Itoa(int(r.Group)))
 	}
 }

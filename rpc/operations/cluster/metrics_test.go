@@ -11,14 +11,14 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 )
 
-func (c *scene) LocalReplicas() []ReplicaStatus { return c.statuses["id-n1"].Replicas }
+func (c *fakeCluster) LocalReplicas() []ReplicaStatus { return c.statuses["id-n1"].Replicas }
 
-func (c *scene) DiskFree() (uint64, bool) { return 5000, true }
+func (c *fakeCluster) DiskFree() (uint64, bool) { return 5000, true }
 
-func (c *scene) ClockOffset() (time.Duration, bool) { return -250 * time.Millisecond, true }
+func (c *fakeCluster) ClockOffset() (time.Duration, bool) { return -250 * time.Millisecond, true }
 
 func TestMetricsReportMissingVoters(t *testing.T) {
-	c := newScene(3, 3)
+	c := newFakeCluster(3, 3)
 	c.down("n3", time.Minute)
 	c.replica("n1", 2).State = "follower" // another node leads shard 2 and reports its missing voters
 	registry := prometheus.NewRegistry()

@@ -39,8 +39,8 @@ type Placement interface {
 	MayRemove(nodeID string, force bool) error
 	// Configure changes settings of the cluster.
 	Configure(ctx context.Context, settings catalog.SetCluster) error
-	// SplitSlots halves a shard, unless it no longer has the given slots. If it returns a child and an error, the split
-	// finishes later.
+	// SplitSlots splits a shard's slot range in half, provided that the shard still owns the given slots. If it returns both a child
+	// and an error, the split has begun and will finish in the background.
 	SplitSlots(ctx context.Context, shard uint32, slots fsm.Slots, reason string) (child uint32, err error)
 	// Forecast returns the steps that would follow from a change of the topology. It calls change with a copy of the
 	// topology. If change is nil, it returns the remaining steps.
@@ -64,7 +64,7 @@ type Step struct {
 	Shard  uint32
 	Node   string // id
 	Remove bool
-	// Instead names the dead node whose replica this one replaces, if there is one.
+	// Instead is the id of the dead node whose replica is being replaced, if any.
 	Instead string
 	Reason  string
 }
@@ -87,8 +87,8 @@ type Outlook struct {
 // NodeStatus is the status that a node reports about itself.
 type NodeStatus struct {
 	DiskFull  bool // the disk is nearly full
-	DiskLow   bool // it has no space for bulk data
-	DiskTight bool // it has no space for the writes of public clients
+	DiskLow   bool // too little space to accept bulk data
+	DiskTight bool // too little space to accept writes from public clients
 	Replicas  []ReplicaStatus
 	// DiskSpare is how many bytes can be added until the disk is nearly full, or nil if that is unknown.
 	DiskSpare *uint64
@@ -107,7 +107,7 @@ type NodeStatus struct {
 	// if the clock differs from others and no majority agrees on the time.
 	ClockAhead    time.Duration
 	ClockDisputed bool
-	// Silent is the result of Node.Silent.
+	// Silent maps the id of each unresponsive peer to how long it has failed to respond to this node.
 	Silent   map[string]time.Duration
 	Settings []Setting
 }
@@ -134,12 +134,12 @@ type ReplicaStatus struct {
 	SizeBytes             uint64
 	Queued                int
 	Entries, Commands     uint64
-	// Checksum is the log entry at which the state was last hashed, and Diverged how often a replica's state differed from
-	// the others.
+	// Checksum is the log index at which the state was last hashed. Diverged counts how often a replica's state differed from the
+	// others.
 	Checksum, Diverged uint64
 	// Halted is nil unless the replica cannot apply an entry.
 	Halted *fsm.Fault
-	// Ahead is how far a leader's time is ahead of its node's clock. Rewinding is true while that time is being set back.
+	// Ahead is shard time minus the node's clock, on a leader. Rewinding is true while shard time is being set back.
 	Ahead     time.Duration
 	Rewinding bool
 	// Caches and Busy are only known for the replicas of this node.

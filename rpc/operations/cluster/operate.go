@@ -16,8 +16,8 @@ import (
 // This file implements the operations that change the cluster. A call returns once the change is stored in the catalog. Its
 // response lists the steps that will follow.
 
-// member finds a node by its id or name. Removed nodes are only found by id.
-func member(t *catalog.Topology, nameOrID string) (catalog.Node, error) {
+// findMember finds a node by its id or name. Removed nodes are only found by id.
+func findMember(t *catalog.Topology, nameOrID string) (catalog.Node, error) {
 	var named []catalog.Node
 	removed := false
 	for _, n := range t.Nodes {
@@ -51,31 +51,31 @@ func (s *service) Drain(ctx context.Context, req *pb.DrainRequest) (*pb.Placemen
 
 	if s.node.Topology() != nil { // a script may drain a node right after it was started, while it is still joining
 		s.waitForChange(ctx, func(t *catalog.Topology) bool {
-			n, err := member(t, req.Node)
+			n, err := findMember(t, req.Node)
 			return err != nil || n.State != catalog.Joining
 		})
 	}
 
 	return s.setNode(ctx, req.Node, catalog.Draining, req.DryRun, func(t *catalog.Topology, n catalog.Node, steps []Step) error {
-		if n.State == catalog.Joining { // the catalog's leader is about to make it active, which would undo this
+		if n.State == catalog.Joining { // the catalog's leader is about to activate the node, which would undo the drain
 			return fsm.Errorf(fsm.Conflict, "%s is still joining: try again in a few seconds", n.Name)
 		}
 
-		left := 0
+		unmovable := 0
 		for i := range t.Shards {
-			if hasReplicaOn(&t.Shards[i], n.ID) && !slices.ContainsFunc(steps, func(x Step) bool {
-				return x.Shard == t.Shards[i].ID && ((x.Remove && x.Node == n.ID) || x.Instead == n.ID)
+			if hasReplicaOn(&t.Shards[i], n.ID) && !slices.ContainsFunc(steps, func(step Step) bool {
+				return step.Shard == t.Shards[i].ID && ((step.Remove && step.Node == n.ID) || step.Instead == n.ID)
 			}) {
-				left++
+				unmovable++
 			}
 		}
 
-		if left == 0 {
+		if unmovable == 0 {
 			return nil
 		}
 
 		return fsm.Errorf(fsm.Conflict, "%s cannot be drained: no other node can take %d of its replicas. Add a node first, or ask for fewer replicas with holdfast cluster replicas. A node that is only restarted needs no drain, and --leaders moves only its leadership",
-			n.Name, left)
+			n.Name, unmovable)
 	})
 }
 
@@ -86,7 +86,7 @@ func hasReplicaOn(s *catalog.Shard, node string) bool {
 // Undrain implements the service.
 func (s *service) Undrain(ctx context.Context, req *pb.UndrainRequest) (*pb.PlacementPlan, error) {
 	if t := s.node.Topology(); t != nil && !req.DryRun {
-		if n, err := member(t, req.Node); err == nil && n.NoLeaders {
+		if n, err := findMember(t, req.Node); err == nil && n.NoLeaders {
 			if err := s.setNoLeaders(ctx, n.ID, false); err != nil {
 				return nil, err
 			}
@@ -104,7 +104,7 @@ func (s *service) Undrain(ctx context.Context, req *pb.UndrainRequest) (*pb.Plac
 // RemoveNode implements the service.
 func (s *service) RemoveNode(ctx context.Context, req *pb.RemoveNodeRequest) (*pb.PlacementPlan, error) {
 	return s.change(ctx, req.DryRun, func(t *catalog.Topology) (operation, error) {
-		n, err := member(t, req.Node)
+		n, err := findMember(t, req.Node)
 		if err == nil {
 			err = s.node.MayRemove(n.ID, req.Force)
 		}
@@ -116,21 +116,21 @@ func (s *service) RemoveNode(ctx context.Context, req *pb.RemoveNodeRequest) (*p
 func (s *service) setNode(ctx context.Context, node string, to catalog.NodeState, dryRun bool, check func(*catalog.Topology, catalog.Node, []Step) error) (*pb.PlacementPlan, error) {
 	var n catalog.Node
 	return s.change(ctx, dryRun, func(t *catalog.Topology) (_ operation, err error) {
-		if n, err = member(t, node); err == nil && n.State == catalog.Removed {
+		if n, err = findMember(t, node); err == nil && n.State == catalog.Removed {
 			err = fsm.Errorf(fsm.NotFound, "no node %q: it was removed", node)
 		}
-		c := s.nodeChange(n.ID, to, false)
-		c.undo = func(ctx context.Context) error { return s.node.SetNode(ctx, n.ID, n.State, false, reasonConflict) }
-		return c, err
+		op := s.nodeChange(n.ID, to, false)
+		op.undo = func(ctx context.Context) error { return s.node.SetNode(ctx, n.ID, n.State, false, reasonConflict) }
+		return op, err
 	}, func(t *catalog.Topology, steps []Step) error { return check(t, n, steps) })
 }
 
-// operation is a change of the cluster.
+// operation is a change to the cluster's configuration that can be simulated, executed and rolled back.
 type operation struct {
-	simulate func(*catalog.Topology)      // makes the change in a copy of the topology
-	made     func(*catalog.Topology) bool // reports whether a topology has the change
-	do       func(context.Context) error
-	undo     func(context.Context) error
+	simulate  func(*catalog.Topology)      // applies the change to a copy of the topology
+	isApplied func(*catalog.Topology) bool // reports whether a topology reflects the change
+	do        func(context.Context) error
+	undo      func(context.Context) error
 }
 
 const reasonConflict = "it conflicts with a change that another operator made at the same time"
@@ -144,7 +144,7 @@ func (s *service) nodeChange(id string, to catalog.NodeState, force bool) operat
 				}
 			}
 		},
-		made: func(t *catalog.Topology) bool {
+		isApplied: func(t *catalog.Topology) bool {
 			n, ok := t.Node(id)
 			return ok && n.State == to
 		},
@@ -154,21 +154,22 @@ func (s *service) nodeChange(id string, to catalog.NodeState, force bool) operat
 	}
 }
 
-// change makes a change, unless dryRun is true, and returns the steps that follow. check can reject the steps. It is called again
-// after the change, because another operator may have made a conflicting change at the same time. Then at least one of the two is
-// undone.
+// change executes the operation that prepare returns, unless dryRun is true, and returns the resulting placement plan.
+//
+// check, if not nil, validates the plan. It runs again after the change, because another operator may have made a conflicting change
+// concurrently. If the second check fails, the operation is rolled back, so at least one of the two changes is undone.
 func (s *service) change(ctx context.Context, dryRun bool, prepare func(*catalog.Topology) (operation, error), check func(*catalog.Topology, []Step) error) (*pb.PlacementPlan, error) {
 	t := s.node.Topology()
 	if t == nil {
 		return nil, serve.ErrNoTopology
 	}
 
-	c, err := prepare(t)
+	op, err := prepare(t)
 	if err != nil {
 		return nil, err
 	}
 
-	steps := s.node.Forecast(c.simulate)
+	steps := s.node.Forecast(op.simulate)
 	if check != nil {
 		if err := check(t, steps); err != nil {
 			return nil, err
@@ -176,14 +177,14 @@ func (s *service) change(ctx context.Context, dryRun bool, prepare func(*catalog
 	}
 
 	if !dryRun {
-		if err := c.do(ctx); err != nil {
+		if err := op.do(ctx); err != nil {
 			return nil, err
 		}
 
-		s.waitForChange(ctx, c.made)
+		s.waitForChange(ctx, op.isApplied)
 		if check != nil {
-			if rejected := check(s.node.Topology(), s.node.Forecast(nil)); rejected != nil {
-				return nil, cmp.Or(c.undo(ctx), rejected)
+			if checkErr := check(s.node.Topology(), s.node.Forecast(nil)); checkErr != nil {
+				return nil, cmp.Or(op.undo(ctx), checkErr)
 			}
 		}
 	}
@@ -191,37 +192,37 @@ func (s *service) change(ctx context.Context, dryRun bool, prepare func(*catalog
 	return placementPlan(t, steps), nil
 }
 
-// waitForChange checks the topology every changeInterval, for at most changeTimeout, because another operator may have
-// undone the change.
+// waitForChange polls the topology every changeInterval. It gives up after changeTimeout, because another operator may have
+// undone the change, in which case it never appears.
 const (
 	changeInterval = 10 * time.Millisecond
 	changeTimeout  = 5 * time.Second
 )
 
 // waitForChange waits until this node has seen a catalog change, so that its later responses reflect the change.
-func (s *service) waitForChange(ctx context.Context, made func(*catalog.Topology) bool) {
+func (s *service) waitForChange(ctx context.Context, isApplied func(*catalog.Topology) bool) {
 	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
 	defer cancel()
 
-	ticks := time.NewTicker(changeInterval)
-	defer ticks.Stop()
+	ticker := time.NewTicker(changeInterval)
+	defer ticker.Stop()
 
-	for !made(s.node.Topology()) {
+	for !isApplied(s.node.Topology()) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-ticks.C:
+		case <-ticker.C:
 		}
 	}
 }
 
-// placementPlan returns the steps for the API.
+// placementPlan converts steps to their API form and counts the replica moves that are already in progress.
 func placementPlan(t *catalog.Topology, steps []Step) *pb.PlacementPlan {
-	r := &pb.PlacementPlan{}
+	plan := &pb.PlacementPlan{}
 	for i := range t.Shards {
 		for _, x := range t.Shards[i].Replicas {
 			if x.Role != catalog.Voter {
-				r.UnderWay++
+				plan.UnderWay++
 			}
 		}
 	}
@@ -231,9 +232,9 @@ func placementPlan(t *catalog.Topology, steps []Step) *pb.PlacementPlan {
 		if x.Remove {
 			action = "remove"
 		}
-		r.Steps = append(r.Steps, &pb.PlacementStep{Shard: x.Shard, Node: nodeName(t, x.Node), NodeId: x.Node, Action: action, Reason: x.Reason})
+		plan.Steps = append(plan.Steps, &pb.PlacementStep{Shard: x.Shard, Node: nodeName(t, x.Node), NodeId: x.Node, Action: action, Reason: x.Reason})
 	}
-	return r
+	return plan
 }
 
 // Plan implements the service.
@@ -258,7 +259,7 @@ func (s *service) Configure(ctx context.Context, req *pb.ConfigureRequest) (*pb.
 		settings, err := settingsOf(t, req)
 		before := catalog.SetCluster{Replicas: t.Cluster.Replicas, RepairAfter: t.Cluster.RepairAfter, AutoSplit: t.Cluster.AutoSplit, Reason: reasonConflict}
 
-		on := func(t *catalog.Topology) {
+		applySettings := func(t *catalog.Topology) {
 			if settings.Replicas != 0 {
 				t.Cluster.Replicas = settings.Replicas
 			}
@@ -270,10 +271,10 @@ func (s *service) Configure(ctx context.Context, req *pb.ConfigureRequest) (*pb.
 		}
 
 		return operation{
-			simulate: on,
-			made: func(t *catalog.Topology) bool {
+			simulate: applySettings,
+			isApplied: func(t *catalog.Topology) bool {
 				next := *t
-				on(&next)
+				applySettings(&next)
 				return next.Cluster == t.Cluster
 			},
 			do: func(ctx context.Context) error {
@@ -319,7 +320,7 @@ func settingsOf(t *catalog.Topology, req *pb.ConfigureRequest) (catalog.SetClust
 	if req.RepairAfter != nil {
 		seconds := *req.RepairAfter
 		switch {
-		case !(seconds == 0 || (seconds >= 1 && seconds <= maxRepairAfter)): // NaN is neither
+		case !(seconds == 0 || (seconds >= 1 && seconds <= maxRepairAfter)): // negated so that NaN is rejected too
 			return c, serve.Invalidf("repair_after is %v: use 0 for never, or 1 to %d seconds", seconds, maxRepairAfter)
 		case seconds == 0:
 			c.RepairAfter = -1
@@ -327,7 +328,7 @@ func settingsOf(t *catalog.Topology, req *pb.ConfigureRequest) (catalog.SetClust
 			c.RepairAfter = fsm.Millis(seconds * 1000)
 		}
 
-		reason := "repairs after " + rounded(time.Duration(seconds*float64(time.Second)))
+		reason := "repairs after " + formatSeconds(time.Duration(seconds*float64(time.Second)))
 		if seconds == 0 {
 			reason = "repairs off"
 		}

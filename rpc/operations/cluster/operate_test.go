@@ -18,25 +18,25 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-func (c *scene) view() placement.View {
+func (c *fakeCluster) view() placement.View {
 	return placement.View{Away: c.outlook.Away, Catalog: map[string]bool{"id-n1": true, "id-n2": true, "id-n3": true}}
 }
 
-func (c *scene) Forecast(change func(*catalog.Topology)) (steps []Step) {
+func (c *fakeCluster) Forecast(change func(*catalog.Topology)) (steps []Step) {
 	for _, s := range placement.Forecast(&c.t, c.view(), change) {
 		steps = append(steps, Step{Shard: s.Shard, Node: s.Node, Remove: s.Leaves, Instead: s.Instead, Reason: s.Reason})
 	}
 	return steps
 }
 
-func (c *scene) MayRemove(id string, force bool) error {
+func (c *fakeCluster) MayRemove(id string, force bool) error {
 	if err := placement.MayRemove(&c.t, c.view(), id, force); err != nil {
 		return fsm.Errorf(fsm.Conflict, "%v", err)
 	}
 	return nil
 }
 
-func (c *scene) SetNode(_ context.Context, id string, state catalog.NodeState, force bool, _ string) error {
+func (c *fakeCluster) SetNode(_ context.Context, id string, state catalog.NodeState, force bool, _ string) error {
 	c.interfere()
 	c.changes = append(c.changes, fmt.Sprintf("%s %s %t", id, state, force))
 
@@ -48,7 +48,7 @@ func (c *scene) SetNode(_ context.Context, id string, state catalog.NodeState, f
 	return nil
 }
 
-func (c *scene) Configure(_ context.Context, s catalog.SetCluster) error {
+func (c *fakeCluster) Configure(_ context.Context, s catalog.SetCluster) error {
 	c.interfere()
 	c.changes = append(c.changes, fmt.Sprintf("replicas %d, repair after %d", s.Replicas, s.RepairAfter))
 	if s.Replicas != 0 {
@@ -60,11 +60,11 @@ func (c *scene) Configure(_ context.Context, s catalog.SetCluster) error {
 	return nil
 }
 
-// interfere makes the change of the other operator, once.
-func (c *scene) interfere() {
-	if c.meanwhile != nil {
-		c.meanwhile()
-		c.meanwhile = nil
+// interfere applies the simulated concurrent change, at most once.
+func (c *fakeCluster) interfere() {
+	if c.concurrentChange != nil {
+		c.concurrentChange()
+		c.concurrentChange = nil
 	}
 }
 
@@ -81,13 +81,13 @@ func TestOperatorChanges(t *testing.T) {
 		}
 	}
 
-	configure := func(q *pb.ConfigureRequest) func(context.Context, *service) (*pb.PlacementPlan, error) {
-		return func(ctx context.Context, s *service) (*pb.PlacementPlan, error) { return s.Configure(ctx, q) }
+	configure := func(req *pb.ConfigureRequest) func(context.Context, *service) (*pb.PlacementPlan, error) {
+		return func(ctx context.Context, s *service) (*pb.PlacementPlan, error) { return s.Configure(ctx, req) }
 	}
 
 	for name, tt := range map[string]struct {
 		nodes   int
-		prepare func(*scene)
+		prepare func(*fakeCluster)
 		do      func(context.Context, *service) (*pb.PlacementPlan, error)
 		steps   int
 		change  string // "" for no change
@@ -97,16 +97,16 @@ func TestOperatorChanges(t *testing.T) {
 		"drain by id":                          {4, nil, drain("id-n3", false), 4, "id-n3 draining false", ""},
 		"dry run of a drain":                   {4, nil, drain("n3", true), 4, "", ""},
 		"drain without room":                   {3, nil, drain("n3", false), 0, "", "no other node can take 2 of its replicas"},
-		"drain with only a dead node left":     {4, func(c *scene) { c.down("n4", time.Minute) }, drain("n3", false), 0, "", "no other node can take"},
+		"drain with only a dead node left":     {4, func(c *fakeCluster) { c.down("n4", time.Minute) }, drain("n3", false), 0, "", "no other node can take"},
 		"an unknown node":                      {3, nil, drain("n9", false), 0, "", `no node "n9"`},
-		"a removed node":                       {3, func(c *scene) { c.t.Nodes[2].State = catalog.Removed }, drain("n3", false), 0, "", "it was removed"},
-		"a removed node by id":                 {3, func(c *scene) { c.t.Nodes[2].State = catalog.Removed }, drain("id-n3", false), 0, "", "it was removed"},
-		"a name of two nodes":                  {4, func(c *scene) { c.t.Nodes[2].Name = "n4" }, drain("n4", false), 0, "", `2 nodes are called "n4": use the id of one, such as id-n3`},
-		"name of an active and a removed node": {4, func(c *scene) { c.t.Nodes[3].State, c.t.Nodes[3].Name = catalog.Removed, "n3" }, drain("n3", true), 0, "", "no other node can take"},
+		"a removed node":                       {3, func(c *fakeCluster) { c.t.Nodes[2].State = catalog.Removed }, drain("n3", false), 0, "", "it was removed"},
+		"a removed node by id":                 {3, func(c *fakeCluster) { c.t.Nodes[2].State = catalog.Removed }, drain("id-n3", false), 0, "", "it was removed"},
+		"a name of two nodes":                  {4, func(c *fakeCluster) { c.t.Nodes[2].Name = "n4" }, drain("n4", false), 0, "", `2 nodes are called "n4": use the id of one, such as id-n3`},
+		"name of an active and a removed node": {4, func(c *fakeCluster) { c.t.Nodes[3].State, c.t.Nodes[3].Name = catalog.Removed, "n3" }, drain("n3", true), 0, "", "no other node can take"},
 		"remove a node in use":                 {4, nil, remove("n3", false), 0, "", "drain it first"},
 		"remove an empty node":                 {4, nil, remove("n4", false), 0, "id-n4 removed false", ""},
-		"remove a dead node":                   {4, func(c *scene) { c.down("n3", time.Minute) }, remove("n3", true), 2, "id-n3 removed true", ""},
-		"remove the majority":                  {3, func(c *scene) { c.down("n2", time.Minute); c.down("n3", time.Minute) }, remove("n3", true), 0, "", "has no majority without n3"},
+		"remove a dead node":                   {4, func(c *fakeCluster) { c.down("n3", time.Minute) }, remove("n3", true), 2, "id-n3 removed true", ""},
+		"remove the majority":                  {3, func(c *fakeCluster) { c.down("n2", time.Minute); c.down("n3", time.Minute) }, remove("n3", true), 0, "", "has no majority without n3"},
 		"more replicas":                        {5, nil, configure(&pb.ConfigureRequest{Replicas: new(uint32(5))}), 4, "replicas 5, repair after 0", ""},
 		"more replicas than nodes":             {3, nil, configure(&pb.ConfigureRequest{Replicas: new(uint32(5))}), 0, "", "add nodes first"},
 		"no replicas":                          {3, nil, configure(&pb.ConfigureRequest{Replicas: new(uint32(0))}), 0, "", "use 1 to 9"},
@@ -115,7 +115,7 @@ func TestOperatorChanges(t *testing.T) {
 		"repairs after half a second":          {3, nil, configure(&pb.ConfigureRequest{RepairAfter: new(0.5)}), 0, "", "1 to"},
 		"no change":                            {3, nil, configure(&pb.ConfigureRequest{}), 0, "", "nothing to change"},
 	} {
-		c := newScene(tt.nodes, 3)
+		c := newFakeCluster(tt.nodes, 3)
 		if tt.prepare != nil {
 			tt.prepare(c)
 		}
@@ -135,11 +135,11 @@ func TestOperatorChanges(t *testing.T) {
 }
 
 // Another operator may undo the change before this one sees it, and the client may have no deadline.
-func TestWaitForChangeIsLimited(t *testing.T) {
+func TestWaitForChangeTimesOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 		defer cancel()
-		(&service{node: newScene(3, 3)}).waitForChange(ctx, func(*catalog.Topology) bool { return false })
+		(&service{node: newFakeCluster(3, 3)}).waitForChange(ctx, func(*catalog.Topology) bool { return false })
 		if ctx.Err() != nil {
 			t.Error("it waited until the client's context ended")
 		}
@@ -147,7 +147,7 @@ func TestWaitForChangeIsLimited(t *testing.T) {
 }
 
 // Two operators may make conflicting changes, each before the other's is known.
-func TestConflictingChangesAreNotBothMade(t *testing.T) {
+func TestConflictingConcurrentChangeIsRolledBack(t *testing.T) {
 	drain := func(ctx context.Context, s *service) error {
 		_, err := s.Drain(ctx, &pb.DrainRequest{Node: "n3"})
 		return err
@@ -158,18 +158,18 @@ func TestConflictingChangesAreNotBothMade(t *testing.T) {
 		return err
 	}
 
-	drained := func(c *scene) { c.t.Nodes[3].State = catalog.Draining }
+	drained := func(c *fakeCluster) { c.t.Nodes[3].State = catalog.Draining }
 	for name, tt := range map[string]struct {
 		do    func(context.Context, *service) error
-		other func(*scene)
+		other func(*fakeCluster)
 		want  string
 	}{
 		"two nodes are drained":     {drain, drained, "id-n3 draining false; id-n3 active false"},
-		"drain and more replicas":   {drain, func(c *scene) { c.t.Cluster.Replicas = 4 }, "id-n3 draining false; id-n3 active false"},
+		"drain and more replicas":   {drain, func(c *fakeCluster) { c.t.Cluster.Replicas = 4 }, "id-n3 draining false; id-n3 active false"},
 		"more replicas and a drain": {more, drained, "replicas 4, repair after 0; replicas 3, repair after 0"},
 	} {
-		c := newScene(4, 3)
-		c.meanwhile = func() { tt.other(c) }
+		c := newFakeCluster(4, 3)
+		c.concurrentChange = func() { tt.other(c) }
 		err := tt.do(t.Context(), &service{node: c})
 		if got := strings.Join(c.changes, "; "); serve.CodeOf(err) != fsm.Conflict || got != tt.want {
 			t.Errorf("%s: got error %v and changes %q, want a conflict and %q", name, err, got, tt.want)
@@ -179,7 +179,7 @@ func TestConflictingChangesAreNotBothMade(t *testing.T) {
 
 // joining is a cluster whose fourth node is joining until the given time.
 type joining struct {
-	*scene
+	*fakeCluster
 	until time.Time
 }
 
@@ -193,8 +193,8 @@ func (c *joining) Topology() *catalog.Topology {
 	return &c.t
 }
 
-// Otherwise, the node would become active when it has joined, and the drain would be lost. Scripts may drain a node
-// right after it was started.
+// Scripts may drain a node right after starting it. If Drain did not wait, the node would become active once it had joined,
+// and the drain would be lost.
 func TestDrainWaitsUntilNodeHasJoined(t *testing.T) {
 	for name, tt := range map[string]struct {
 		joins time.Duration
@@ -204,7 +204,7 @@ func TestDrainWaitsUntilNodeHasJoined(t *testing.T) {
 		"it never joins": {time.Hour, "still joining"},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			c := &joining{newScene(4, 3), time.Now().Add(tt.joins)}
+			c := &joining{newFakeCluster(4, 3), time.Now().Add(tt.joins)}
 			_, err := (&service{node: c}).Drain(t.Context(), &pb.DrainRequest{Node: "n4"})
 			if (tt.err == "" && (err != nil || len(c.changes) != 1)) || (tt.err != "" && (err == nil || !strings.Contains(err.Error(), tt.err) || len(c.changes) != 0)) {
 				t.Errorf("%s: got error %v and changes %q, want error %q", name, err, c.changes, tt.err)
@@ -214,7 +214,7 @@ func TestDrainWaitsUntilNodeHasJoined(t *testing.T) {
 }
 
 func TestAZoneThatCannotLeadGetsAWarning(t *testing.T) {
-	c := newScene(4, 3)
+	c := newFakeCluster(4, 3)
 	c.inZones("abcd")
 
 	for zone, want := range map[string]int{"a": 0, "d": 1} {

@@ -26,7 +26,7 @@ func (s *service) SplitShard(ctx context.Context, req *pb.SplitShardRequest) (*p
 
 	state := takeSurvey(ctx, s.node)
 	shard, err := state.splittable(req)
-	if err != nil && s.catchUp(ctx, state.t.Cluster.Epoch) { // the error may come from a stale copy of the catalog
+	if err != nil && s.catchUp(ctx, state.topology.Cluster.Epoch) { // the error may come from a stale copy of the catalog
 		shard, err = takeSurvey(ctx, s.node).splittable(req)
 	}
 	if err != nil {
@@ -49,8 +49,8 @@ func (s *service) SplitShard(ctx context.Context, req *pb.SplitShardRequest) (*p
 	return resp, nil
 }
 
-// catchUp waits until this node's topology is up to date, and reports whether it is newer than the known epoch.
-func (s *service) catchUp(ctx context.Context, known uint64) bool {
+// catchUp waits until this node's topology is up to date, and reports whether it is newer than knownEpoch.
+func (s *service) catchUp(ctx context.Context, knownEpoch uint64) bool {
 	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
 	defer cancel()
 
@@ -60,30 +60,31 @@ func (s *service) catchUp(ctx context.Context, known uint64) bool {
 	}
 
 	s.waitForChange(ctx, func(t *catalog.Topology) bool { return t.Cluster.Epoch >= latest.Cluster.Epoch })
-	return latest.Cluster.Epoch > known
+	return latest.Cluster.Epoch > knownEpoch
 }
 
 // splittable returns the requested shard, or the reason why it cannot split now.
 func (s *survey) splittable(req *pb.SplitShardRequest) (*catalog.Shard, error) {
-	i := slices.IndexFunc(s.t.Shards, func(x catalog.Shard) bool { return x.ID == req.Shard })
+	i := slices.IndexFunc(s.topology.Shards, func(x catalog.Shard) bool { return x.ID == req.Shard })
 	switch {
 	case req.Shard == serve.CatalogGroup:
 		return nil, serve.Invalidf("shard 0 is the catalog, which cannot split")
 	case i < 0:
 		return nil, fsm.Errorf(fsm.NotFound, "no shard %d: see holdfast cluster shards", req.Shard)
-	case req.LastSlot != nil && *req.LastSlot != uint32(s.t.Shards[i].Last):
-		return nil, fsm.Errorf(fsm.Conflict, "the last slot of shard %d is %d, not %d: it may have been split already", req.Shard, s.t.Shards[i].Last, *req.LastSlot)
-	case len(s.t.Shards) >= catalog.MaxShards:
+	case req.LastSlot != nil && *req.LastSlot != uint32(s.topology.Shards[i].Last):
+		return nil, fsm.Errorf(fsm.Conflict, "the last slot of shard %d is %d, not %d: it may have been split already", req.Shard, s.topology.Shards[i].Last, *req.LastSlot)
+	case len(s.topology.Shards) >= catalog.MaxShards:
 		return nil, fsm.Errorf(fsm.Conflict, "a cluster has at most %d shards", catalog.MaxShards)
 	case s.restore.Phase != fsm.Idle:
 		return nil, fsm.Errorf(fsm.Conflict, "a restore is unfinished: wait for it, run it again, or undo it with holdfast backup abort")
 	}
 
+	// s.groups begins with the catalog, so shard i is at index i+1.
 	if g := &s.groups[i+1]; g.losesQuorum(len(s.unreachableVoters(g))) {
 		return nil, fsm.Errorf(fsm.Conflict, "shard %d has no majority: see holdfast cluster health", req.Shard)
 	}
 
-	shard := &s.t.Shards[i]
+	shard := &s.topology.Shards[i]
 	for _, r := range shard.Replicas {
 		if s.statuses[r.Node].DiskFull {
 			return nil, fsm.Errorf(fsm.Conflict, "the disk of %s is nearly full, and a split rewrites half of the shard: add disk space first", s.name(r.Node))
@@ -102,8 +103,8 @@ func (s *survey) splittable(req *pb.SplitShardRequest) (*catalog.Shard, error) {
 // unfinishedSplits returns advice about each split that has begun.
 func unfinishedSplits(t *catalog.Topology) (list []string) {
 	for i := range t.Shards {
-		if x := &t.Shards[i]; x.Split != nil && x.Split.Child != x.ID {
-			list = append(list, fmt.Sprintf("shard %d is being split into shards %d and %d: its replicas cannot move until that has finished", x.ID, x.ID, x.Split.Child))
+		if shard := &t.Shards[i]; shard.Split != nil && shard.Split.Child != shard.ID {
+			list = append(list, fmt.Sprintf("shard %d is being split into shards %d and %d: its replicas cannot move until that has finished", shard.ID, shard.ID, shard.Split.Child))
 		}
 	}
 	return list
@@ -136,7 +137,7 @@ func addSplitSettings(c *catalog.SetCluster, req *pb.ConfigureRequest) error {
 		c.Reason += ", splits by load off"
 	case seconds >= minSplitAfter && seconds <= maxSplitAfter:
 		c.AutoSplit.After = fsm.Millis(seconds * 1000)
-		c.Reason += ", splits when busy for " + rounded(time.Duration(seconds)*time.Second)
+		c.Reason += ", splits when busy for " + formatSeconds(time.Duration(seconds)*time.Second)
 	default:
 		return serve.Invalidf("split_after is %v: use 0 for never, or %d to %d seconds", seconds, minSplitAfter, maxSplitAfter)
 	}

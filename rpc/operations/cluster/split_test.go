@@ -16,27 +16,27 @@ import (
 )
 
 // SplitSlots begins a split that does not finish.
-func (c *scene) SplitSlots(_ context.Context, shard uint32, _ fsm.Slots, _ string) (uint32, error) {
+func (c *fakeCluster) SplitSlots(_ context.Context, shard uint32, _ fsm.Slots, _ string) (uint32, error) {
 	c.changes = append(c.changes, "split")
 	c.t.Shards[shard-1].Split = &catalog.Split{Child: 3}
 	return 3, context.DeadlineExceeded
 }
 
 func TestRejectedSplitsSayWhy(t *testing.T) {
-	for want, change := range map[string]func(*scene){
-		"may have been split already": func(c *scene) { c.t.Shards[0].Last = 499 },
-		"is being split already":      func(c *scene) { c.t.Shards[0].Split = new(catalog.Split) },
-		"only one slot":               func(c *scene) { c.t.Shards[0].First = 999 },
-		"are changing":                func(c *scene) { c.t.Shards[0].Replicas[2].Role = catalog.Leaving },
-		"a restore is unfinished":     func(c *scene) { c.restore.Phase = fsm.Loading },
-		"disk of n2 is nearly full":   func(c *scene) { c.statuses["id-n2"] = NodeStatus{DiskFull: true} },
-		"has no majority":             func(c *scene) { c.down("n2", 0); c.down("n3", 0) },
-		"disk of n3 has too little free space": func(c *scene) {
+	for want, change := range map[string]func(*fakeCluster){
+		"may have been split already": func(c *fakeCluster) { c.t.Shards[0].Last = 499 },
+		"is being split already":      func(c *fakeCluster) { c.t.Shards[0].Split = new(catalog.Split) },
+		"only one slot":               func(c *fakeCluster) { c.t.Shards[0].First = 999 },
+		"are changing":                func(c *fakeCluster) { c.t.Shards[0].Replicas[2].Role = catalog.Leaving },
+		"a restore is unfinished":     func(c *fakeCluster) { c.restore.Phase = fsm.Loading },
+		"disk of n2 is nearly full":   func(c *fakeCluster) { c.statuses["id-n2"] = NodeStatus{DiskFull: true} },
+		"has no majority":             func(c *fakeCluster) { c.down("n2", 0); c.down("n3", 0) },
+		"disk of n3 has too little free space": func(c *fakeCluster) {
 			c.statuses["id-n2"] = NodeStatus{DiskSpare: new(uint64(77)), Replicas: c.statuses["id-n2"].Replicas} // just enough
 			c.statuses["id-n3"] = NodeStatus{DiskSpare: new(uint64(76)), Replicas: c.statuses["id-n3"].Replicas}
 		},
 	} {
-		c := newScene(3, 3)
+		c := newFakeCluster(3, 3)
 		change(c)
 		_, err := (&service{c}).SplitShard(t.Context(), &pb.SplitShardRequest{Shard: 1, LastSlot: new(uint32(999))})
 		if !strings.Contains(fmt.Sprint(err), want) || len(c.changes) > 0 {
@@ -47,7 +47,7 @@ func TestRejectedSplitsSayWhy(t *testing.T) {
 
 func TestASplitWithAnIdempotencyKeyNeedsTheLastSlot(t *testing.T) {
 	ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs(serve.HeaderIdempotency, "k"))
-	c := newScene(3, 3)
+	c := newFakeCluster(3, 3)
 
 	s := &service{c}
 	if _, err := s.SplitShard(ctx, &pb.SplitShardRequest{Shard: 1}); !strings.Contains(fmt.Sprint(err), "send last_slot") || len(c.changes) > 0 {
@@ -65,7 +65,7 @@ func TestASplitWithAnIdempotencyKeyNeedsTheLastSlot(t *testing.T) {
 }
 
 func TestAnUnfinishedSplitIsShown(t *testing.T) {
-	s := &service{newScene(3, 3)}
+	s := &service{newFakeCluster(3, 3)}
 	r, err := s.SplitShard(t.Context(), &pb.SplitShardRequest{Shard: 2})
 	if err != nil || r.Finished || r.NewShard != 3 || r.SplitSlot != 1500 {
 		t.Fatalf("got %v, %v, want an unfinished split at slot 1500", r, err)
@@ -78,7 +78,7 @@ func TestAnUnfinishedSplitIsShown(t *testing.T) {
 }
 
 func TestBadSplitSettingsAreRejected(t *testing.T) {
-	c := newScene(1, 1)
+	c := newFakeCluster(1, 1)
 	for _, bad := range []float64{-1, 4, math.NaN(), math.Inf(1)} {
 		for _, q := range []*pb.ConfigureRequest{{SplitBytes: &bad}, {SplitAfter: &bad}} {
 			if _, err := settingsOf(&c.t, q); !strings.Contains(fmt.Sprint(err), "use 0 for never") {
@@ -88,9 +88,9 @@ func TestBadSplitSettingsAreRejected(t *testing.T) {
 	}
 }
 
-func TestASplitIsNotRejectedFromAnOldCopyOfTheCatalog(t *testing.T) {
-	c := newScene(3, 3)
-	c.latest = &newScene(3, 3).t
+func TestSplitRefreshesStaleTopologyBeforeRejecting(t *testing.T) {
+	c := newFakeCluster(3, 3)
+	c.latest = &newFakeCluster(3, 3).t
 	c.latest.Cluster.Epoch++
 
 	c.t.Shards[0].Split = new(catalog.Split) // it has finished, but this node does not know yet

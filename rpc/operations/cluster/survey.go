@@ -12,35 +12,35 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// maxLag is the maximum number of entries that a live voter may be behind. The leader sends that many in a few
-// messages, so the voter can soon replace another one that is restarted.
+// maxLag is how many log entries a voter may lag behind the leader and still count as live. The leader can send that many in a few
+// messages, so the voter catches up quickly if another voter restarts.
 const maxLag = 1000
 
 // survey is a point-in-time view of the cluster, assembled from the status that each node reports.
 type survey struct {
-	t        *catalog.Topology
-	outlook  Outlook
-	restore  fsm.Restore           // according to this node's catalog
-	statuses map[string]NodeStatus // by node id
-	unseen   map[string]bool       // nodes that gossip considers dead, by node id
-	groups   []groupSurvey         // the catalog, then the shards
+	topology     *catalog.Topology
+	outlook      Outlook
+	restore      fsm.Restore           // according to this node's catalog
+	statuses     map[string]NodeStatus // by node id
+	deadInGossip map[string]bool       // nodes that gossip considers dead, by node id
+	groups       []groupSurvey         // the catalog, then the shards
 	// cutOff maps the id of a node that gossip considers alive to the names of the nodes that cannot reach it.
 	cutOff map[string][]string
 }
 
 // groupSurvey is the state of a Raft group. Its members are those that the leader reports.
 type groupSurvey struct {
-	id        uint32
-	want      int    // intended number of voters
-	leader    string // node id, or "" without a leader
-	term      uint64
-	replicas  []replicaSurvey
-	halted    bool          // the leader has halted, so the group serves no requests
-	voters    int           // in the Raft configuration
-	live      int           // voters that are up to date and can write, so that another one can fail
-	serving   int           // like live, but it is enough that the leader reaches them
-	ahead     time.Duration // shard time minus the clock of the leader's node
-	rewinding bool
+	id         uint32
+	wantVoters int    // intended number of voters
+	leader     string // node id, or "" without a leader
+	term       uint64
+	replicas   []replicaSurvey
+	halted     bool          // the leader has halted, so the group serves no requests
+	voters     int           // in the Raft configuration
+	live       int           // serving voters that every other node can reach; only these add fault tolerance
+	serving    int           // voters that are up to date, can write, and are reachable from the leader
+	ahead      time.Duration // shard time minus the clock of the leader's node
+	rewinding  bool
 }
 
 // replicaSurvey is the state of a replica. If its node did not respond, the embedded status is empty.
@@ -49,30 +49,30 @@ type replicaSurvey struct {
 	id, node  string
 	role      string
 	responded bool
-	live      bool   // see groupSurvey.live
+	live      bool   // counted in groupSurvey.live
 	lag       uint64 // entries behind the leader's commit index; 0 without a leader
 }
 
 // takeSurvey collects the status of all nodes. The node must know the topology.
 func takeSurvey(ctx context.Context, n Node) *survey {
-	s := &survey{t: n.Topology(), outlook: n.Outlook(), statuses: n.Statuses(ctx), unseen: make(map[string]bool)}
+	s := &survey{topology: n.Topology(), outlook: n.Outlook(), statuses: n.Statuses(ctx), deadInGossip: make(map[string]bool)}
 	view := n.CatalogView()
 	s.restore, _ = fsm.ReadRestore(view) // the rest of the survey is useful without it
 	_ = view.Close()
 
 	reports := make(map[uint32][]ReplicaStatus) // by group
-	for i := range s.t.Nodes {
-		for _, r := range s.statuses[s.t.Nodes[i].ID].Replicas {
+	for i := range s.topology.Nodes {
+		for _, r := range s.statuses[s.topology.Nodes[i].ID].Replicas {
 			reports[r.Group] = append(reports[r.Group], r)
 		}
-		s.unseen[s.t.Nodes[i].ID] = !n.Alive(s.t.Nodes[i].ID)
+		s.deadInGossip[s.topology.Nodes[i].ID] = !n.Alive(s.topology.Nodes[i].ID)
 	}
 
 	s.findCutOff()
 	s.groups = append(s.groups, s.group(serve.CatalogGroup, s.outlook.CatalogVoters, nil, reports[serve.CatalogGroup]))
-	for i := range s.t.Shards {
-		c := &s.t.Shards[i]
-		s.groups = append(s.groups, s.group(c.ID, s.t.Cluster.Replicas, c.Replicas, reports[c.ID]))
+	for i := range s.topology.Shards {
+		c := &s.topology.Shards[i]
+		s.groups = append(s.groups, s.group(c.ID, s.topology.Cluster.Replicas, c.Replicas, reports[c.ID]))
 	}
 	return s
 }
@@ -81,40 +81,41 @@ func takeSurvey(ctx context.Context, n Node) *survey {
 // load.
 const cutOffAfter = 2 * time.Second
 
+// findCutOff fills in s.cutOff from the unresponsive peers that each node reports.
 func (s *survey) findCutOff() {
 	s.cutOff = make(map[string][]string)
-	for i := range s.t.Nodes {
-		for id, silent := range s.statuses[s.t.Nodes[i].ID].Silent {
-			if n, _ := s.t.Node(id); silent >= cutOffAfter && n.State == catalog.Active && !s.unseen[id] {
-				s.cutOff[id] = append(s.cutOff[id], s.t.Nodes[i].Name)
+	for i := range s.topology.Nodes {
+		for id, silent := range s.statuses[s.topology.Nodes[i].ID].Silent {
+			if n, _ := s.topology.Node(id); silent >= cutOffAfter && n.State == catalog.Active && !s.deadInGossip[id] {
+				s.cutOff[id] = append(s.cutOff[id], s.topology.Nodes[i].Name)
 			}
 		}
 	}
 }
 
 // group combines the status of a group's replicas with their placement in the catalog.
-func (s *survey) group(id uint32, want int, placed []catalog.Replica, reports []ReplicaStatus) groupSurvey {
-	g := groupSurvey{id: id, want: want}
+func (s *survey) group(id uint32, wantVoters int, placed []catalog.Replica, reports []ReplicaStatus) groupSurvey {
+	g := groupSurvey{id: id, wantVoters: wantVoters}
 	reported := make(map[string]ReplicaStatus) // by replica id
-	var lead, newest ReplicaStatus
+	var leaderStatus, mostCommitted ReplicaStatus
 	for _, r := range reports {
 		reported[r.ReplicaID] = r
-		if r.State == "leader" && r.Term >= lead.Term { // an earlier leader may not know yet that it was replaced
-			lead = r
+		if r.State == "leader" && r.Term >= leaderStatus.Term { // an earlier leader may not know yet that it was replaced
+			leaderStatus = r
 		}
-		if r.Commit >= newest.Commit {
-			newest = r
+		if r.Commit >= mostCommitted.Commit {
+			mostCommitted = r
 		}
 	}
 
-	members := newest.Members
-	if lead.ReplicaID != "" {
-		g.leader = nodeOf(lead.ReplicaID)
-		g.term = lead.Term
-		members = lead.Members
-		g.halted = lead.Halted != nil
-		g.ahead = lead.Ahead
-		g.rewinding = lead.Rewinding
+	members := mostCommitted.Members
+	if leaderStatus.ReplicaID != "" {
+		g.leader = nodeOf(leaderStatus.ReplicaID)
+		g.term = leaderStatus.Term
+		members = leaderStatus.Members
+		g.halted = leaderStatus.Halted != nil
+		g.ahead = leaderStatus.Ahead
+		g.rewinding = leaderStatus.Rewinding
 	}
 
 	roles := make(map[string]string)
@@ -124,41 +125,42 @@ func (s *survey) group(id uint32, want int, placed []catalog.Replica, reports []
 			roles[m.ReplicaID] = "voter"
 		}
 
-		r := g.add(m.ReplicaID, roles[m.ReplicaID], reported, lead)
+		r := g.add(m.ReplicaID, roles[m.ReplicaID], reported, leaderStatus)
 		if !m.Voter {
 			continue
 		}
 
 		g.voters++
 
-		// A node that shuts down does not hand leadership over to a node that gossip considers dead.
-		follows := g.leader != "" && r.Term == g.term && (r.State == "follower" || r.State == "leader")
+		inCurrentTerm := g.leader != "" && r.Term == g.term && (r.State == "follower" || r.State == "leader")
 		status := s.statuses[r.node]
-		cutFrom := s.cutOff[r.node]
-		writes := !status.DiskFull && !status.DiskLow && !status.DiskHangs && r.Halted == nil
+		unreachableFrom := s.cutOff[r.node]
+		canWrite := !status.DiskFull && !status.DiskLow && !status.DiskHangs && r.Halted == nil
 
-		serves := r.responded && follows && writes && r.lag <= maxLag && !s.unseen[r.node] && !slices.Contains(cutFrom, s.name(g.leader))
+		// A voter that gossip considers dead does not count, because a leader that shuts down will not transfer leadership to it.
+		serves := r.responded && inCurrentTerm && canWrite && r.lag <= maxLag && !s.deadInGossip[r.node] && !slices.Contains(unreachableFrom, s.name(g.leader))
 		if serves {
 			g.serving++
 		}
 
-		if r.live = serves && len(cutFrom) == 0; r.live {
+		if r.live = serves && len(unreachableFrom) == 0; r.live {
 			g.live++
 		}
 	}
 
+	// Add the replicas that the catalog lists but the Raft configuration does not.
 	for _, r := range placed {
 		switch {
 		case roles[r.ID()] != "":
 		case len(members) == 0: // no replica responded, so the catalog is the only source
-			g.add(r.ID(), string(r.Role), reported, lead)
+			g.add(r.ID(), string(r.Role), reported, leaderStatus)
 			if r.Role == catalog.Voter {
 				g.voters++
 			}
 		case r.Role == catalog.Leaving:
-			g.add(r.ID(), "leaving", reported, lead)
+			g.add(r.ID(), "leaving", reported, leaderStatus)
 		default:
-			g.add(r.ID(), "joining", reported, lead)
+			g.add(r.ID(), "joining", reported, leaderStatus)
 		}
 	}
 
@@ -167,23 +169,23 @@ func (s *survey) group(id uint32, want int, placed []catalog.Replica, reports []
 }
 
 // add adds a replica, with its status if its node responded.
-func (g *groupSurvey) add(replicaID, role string, reported map[string]ReplicaStatus, lead ReplicaStatus) *replicaSurvey {
+func (g *groupSurvey) add(replicaID, role string, reported map[string]ReplicaStatus, leaderStatus ReplicaStatus) *replicaSurvey {
 	r := replicaSurvey{id: replicaID, node: nodeOf(replicaID), role: role}
-	if r.ReplicaStatus, r.responded = reported[replicaID]; r.responded && lead.Commit > r.Applied {
-		r.lag = lead.Commit - r.Applied
+	if r.ReplicaStatus, r.responded = reported[replicaID]; r.responded && leaderStatus.Commit > r.Applied {
+		r.lag = leaderStatus.Commit - r.Applied
 	}
 	g.replicas = append(g.replicas, r)
 	return &g.replicas[len(g.replicas)-1]
 }
 
-// spare returns how many more voters can fail without losing the majority. It is negative if there is no majority now.
-func (g *groupSurvey) spare() int { return g.live - majority(g.voters) }
+// spareVoters returns how many more voters can fail without losing the majority. It is negative if there is no majority now.
+func (g *groupSurvey) spareVoters() int { return g.live - majority(g.voters) }
 
 // healthy reports whether the group has a leader and the intended number of live voters, and tolerates as many failures
 // as intended. The last condition matters while a replica is being replaced: a group of four voters with one dead
 // cannot lose another.
 func (g *groupSurvey) healthy() bool {
-	return g.leader != "" && g.live >= g.want && g.spare() >= g.want-majority(g.want)
+	return g.leader != "" && g.live >= g.wantVoters && g.spareVoters() >= g.wantVoters-majority(g.wantVoters)
 }
 
 func majority(voters int) int { return voters/2 + 1 }
@@ -195,7 +197,7 @@ func (s *survey) up(node string) bool {
 }
 
 // name returns the name of a node.
-func (s *survey) name(node string) string { return nodeName(s.t, node) }
+func (s *survey) name(node string) string { return nodeName(s.topology, node) }
 
 func nodeName(t *catalog.Topology, id string) string {
 	if n, ok := t.Node(id); ok && n.Name != "" {

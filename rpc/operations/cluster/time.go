@@ -15,12 +15,12 @@ import (
 const (
 	// maxTimeOffset is how far shard time may be from the clock of its leader's node in a healthy cluster.
 	maxTimeOffset = 5 * time.Second
-	// minReset is the smallest such difference that ResetTime corrects.
-	minReset = time.Second
+	// minResetOffset is the smallest offset of shard time that ResetTime corrects.
+	minResetOffset = time.Second
 )
 
 func aheadOrBehind(d time.Duration) string {
-	text := rounded(d.Abs())
+	text := formatSeconds(d.Abs())
 	if d.Abs() < time.Minute {
 		text = d.Abs().Round(100 * time.Millisecond).String()
 	}
@@ -32,8 +32,8 @@ func aheadOrBehind(d time.Duration) string {
 
 func (s *survey) wrongClocks() (list []string) {
 	var disputed []string
-	for i := range s.t.Nodes {
-		n := &s.t.Nodes[i]
+	for i := range s.topology.Nodes {
+		n := &s.topology.Nodes[i]
 		if ahead := s.statuses[n.ID].ClockAhead; ahead != 0 {
 			list = append(list, fmt.Sprintf("the clock of %s is %s the others, so it does not lead: correct it; the node needs no restart", n.Name, aheadOrBehind(ahead)))
 		} else if s.statuses[n.ID].ClockDisputed {
@@ -47,7 +47,7 @@ func (s *survey) wrongClocks() (list []string) {
 	return list
 }
 
-// timeOffset returns shard time minus the true time. The true time is that of the majority of the nodes' clocks.
+// timeOffset returns the group's shard time minus the time on which a majority of the nodes' clocks agree.
 func (s *survey) timeOffset(g *groupSurvey) time.Duration {
 	return g.ahead + s.statuses[g.leader].ClockAhead
 }
@@ -89,11 +89,11 @@ func (s *survey) rewinds() []string {
 
 // mayResetTime returns the reason why shard time cannot be reset now, or nil.
 func (s *survey) mayResetTime() error {
-	if s.t.Level() < fsm.HealthLevel {
+	if s.topology.Level() < fsm.HealthLevel {
 		return fmt.Errorf("%w: resetting shard time", fsm.ErrTooNew)
 	}
 
-	for _, reasons := range [][]string{s.wrongClocks(), s.lostMajorities(), s.elections(), s.unfinishedRestore(), unfinishedSplits(s.t)} {
+	for _, reasons := range [][]string{s.wrongClocks(), s.lostMajorities(), s.elections(), s.unfinishedRestore(), unfinishedSplits(s.topology)} {
 		if len(reasons) > 0 {
 			return fsm.Errorf(fsm.Conflict, "shard time cannot be reset now: %s", reasons[0])
 		}
@@ -116,7 +116,7 @@ func (s *service) ResetTime(ctx context.Context, req *pb.ResetTimeRequest) (*pb.
 	var resets errgroup.Group
 	for i := range state.groups {
 		g := &state.groups[i]
-		if g.ahead.Abs() < minReset || g.rewinding {
+		if g.ahead.Abs() < minResetOffset || g.rewinding {
 			continue
 		}
 

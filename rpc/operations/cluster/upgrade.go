@@ -11,7 +11,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// FinalizeUpgrade implements the service. It publishes the level that nodes with --hold-upgrade have withheld.
+// FinalizeUpgrade implements the service. Nodes started with --hold-upgrade keep their old feature level in the catalog, so that
+// they can be rolled back. FinalizeUpgrade raises the recorded level of every member to that of this binary.
 func (s *service) FinalizeUpgrade(ctx context.Context, _ *pb.FinalizeUpgradeRequest) (*pb.FinalizeUpgradeResponse, error) {
 	statuses := s.node.Statuses(ctx)
 	t, err := serve.QueryCatalog[catalog.Topology](ctx, s.node, catalog.Call(catalog.OpTopology, catalog.Nothing{}))
@@ -19,7 +20,7 @@ func (s *service) FinalizeUpgrade(ctx context.Context, _ *pb.FinalizeUpgradeRequ
 		return nil, err
 	}
 
-	// All members are checked before the first record changes.
+	// Check all members first, so that a rejected request changes nothing.
 	held := slices.DeleteFunc(members(&t), func(n catalog.Node) bool { return n.Level >= fsm.Level })
 	for _, n := range held {
 		status, responded := statuses[n.ID]
@@ -49,7 +50,7 @@ func members(t *catalog.Topology) []catalog.Node {
 func (s *survey) buildLevel(n catalog.Node) int { return max(n.Level, s.statuses[n.ID].Level) }
 
 func (s *survey) newestLevel() (level int) {
-	for _, n := range members(s.t) {
+	for _, n := range members(s.topology) {
 		level = max(level, s.buildLevel(n))
 	}
 	return level
@@ -59,7 +60,7 @@ func (s *survey) newestLevel() (level int) {
 func (s *survey) olderNodes() []string {
 	var names []string
 	newest := s.newestLevel()
-	for _, n := range members(s.t) {
+	for _, n := range members(s.topology) {
 		if s.buildLevel(n) < newest {
 			names = append(names, n.Name)
 		}
@@ -73,9 +74,9 @@ func (s *survey) olderNodes() []string {
 
 // heldUpgrade returns advice if all nodes run the new version, but the cluster still has the old feature level.
 func (s *survey) heldUpgrade() []string {
-	if s.olderNodes() != nil || s.t.Level() >= s.newestLevel() {
+	if s.olderNodes() != nil || s.topology.Level() >= s.newestLevel() {
 		return nil
 	}
 	return []string{fmt.Sprintf("the upgrade is held at feature level %d, so new features are off and the nodes can still go back: "+
-		"to make it final, run holdfast cluster finalize", s.t.Level())}
+		"to make it final, run holdfast cluster finalize", s.topology.Level())}
 }

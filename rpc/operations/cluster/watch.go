@@ -20,8 +20,8 @@ import (
 
 const (
 	topicWarnings = "cluster/warnings"
-	// warningsWait is longer than the time that a node waits for its peers to respond.
-	warningsWait = 3 * time.Second
+	// warningsTimeout is longer than the time that a node waits for its peers to respond.
+	warningsTimeout = 3 * time.Second
 )
 
 // shareWarnings lets other nodes ask for the warnings of this node's services.
@@ -40,21 +40,22 @@ func shareWarnings(n Node, services []*serve.Service) {
 // checkHealth collects the status and warnings of all nodes and computes the cluster's health. The node must know the topology.
 func (s *service) checkHealth(ctx context.Context) (*survey, *pb.ClusterHealth) {
 	gathered := make(chan map[string][]byte, 1)
-	go func() { gathered <- s.node.Gather(ctx, topicWarnings, nil) }() // ends when this node's services have responded
-	late := time.NewTimer(warningsWait)
-	defer late.Stop()
+	go func() { gathered <- s.node.Gather(ctx, topicWarnings, nil) }() // blocks until the local services have responded
+	timeout := time.NewTimer(warningsTimeout)
+	defer timeout.Stop()
 
 	state := takeSurvey(ctx, s.node)
 	var responses map[string][]byte
 	select {
 	case responses = <-gathered:
-	case <-late.C: // a service may wait for a disk that hangs
+	case <-timeout.C: // a local service may be blocked on a stalled disk
 	}
 
-	nodes := make(map[serve.HealthIssue][]string) // names
+	// Merge identical issues from different nodes into one warning that names all of them.
+	nodes := make(map[serve.HealthIssue][]string) // node names
 	for id, resp := range responses {
 		var list []serve.HealthIssue
-		_ = json.Unmarshal(resp, &list) // the rest is useful without it
+		_ = json.Unmarshal(resp, &list) // ignore a malformed response
 		for _, w := range list {
 			nodes[w] = append(nodes[w], state.name(id))
 		}
@@ -70,8 +71,9 @@ func (s *service) checkHealth(ctx context.Context) (*survey, *pb.ClusterHealth) 
 	return state, state.health(warnings)
 }
 
-// watchEvery is how often the leader of the catalog examines the cluster for metrics. A scrape must not wait for other nodes.
-const watchEvery = 15 * time.Second
+// watchInterval is how often the catalog's leader computes the cluster's health for metrics. It does so in the background, so that a
+// scrape never waits for other nodes.
+const watchInterval = 15 * time.Second
 
 // watcher is a prometheus.Collector for the cluster's health.
 type watcher struct {
@@ -94,7 +96,7 @@ func (s *service) watch() *watcher {
 	}
 
 	work.Go(func() {
-		for sleep.For(ctx, watchEvery) == nil {
+		for sleep.For(ctx, watchInterval) == nil {
 			var health *pb.ClusterHealth
 			if s.reportsHealth() {
 				_, health = s.checkHealth(ctx)
@@ -106,11 +108,11 @@ func (s *service) watch() *watcher {
 	return w
 }
 
-// reportsHealth reports whether this node leads the catalog, or knows no node that does.
+// reportsHealth reports whether this node should export the health metrics: it leads the catalog, or no leader is known.
 func (s *service) reportsHealth() bool {
 	r, ok := s.node.Replica(serve.CatalogGroup)
-	_, _, led := s.node.Leader(serve.CatalogGroup)
-	return ok && s.node.Topology() != nil && (r.IsLeader() || !led)
+	_, _, hasLeader := s.node.Leader(serve.CatalogGroup)
+	return ok && s.node.Topology() != nil && (r.IsLeader() || !hasLeader)
 }
 
 // Describe implements prometheus.Collector.

@@ -35,19 +35,19 @@ func (s *service) Inspect(ctx context.Context, _ *pb.InspectRequest) (_ *pb.Insp
 
 func (s *service) handleInspect([]byte) ([]byte, error) {
 	return proto.Marshal(&pb.NodeReport{
-		Version: s.from.Version, Level: fsm.Level, GoVersion: runtime.Version(), Platform: runtime.GOOS + "/" + runtime.GOARCH,
+		Version: s.sources.Version, Level: fsm.Level, GoVersion: runtime.Version(), Platform: runtime.GOOS + "/" + runtime.GOARCH,
 		Cores: uint32(runtime.GOMAXPROCS(0)), Started: float64(s.started.Unix()), FlightRecorder: s.options.Recorder != nil,
-		Settings: s.options.Settings, SlowCalls: s.from.Slow.list(),
+		Settings: s.options.Settings, SlowCalls: s.sources.Slow.list(),
 	})
 }
 
 const (
-	slowCall     = 100 * time.Millisecond
-	maxSlowCalls = 200
+	slowCallThreshold = 100 * time.Millisecond
+	maxSlowCalls      = 200
 )
 
-// SlowCalls remembers the last slow calls of a node, without any user data. Calls of the same operation and shard within a minute
-// share an entry, so that one stall does not displace all earlier ones. The zero value is ready to use.
+// SlowCalls is a node's log of recent slow calls. It holds no user data. Calls with the same operation and shard within a minute
+// share an entry, so that one stall does not evict all earlier entries. The zero value is ready to use.
 type SlowCalls struct {
 	mu    sync.Mutex
 	calls []*pb.SlowCall // the oldest first
@@ -55,7 +55,7 @@ type SlowCalls struct {
 
 // Observe records a call that has just ended, if it was slow.
 func (s *SlowCalls) Observe(area access.Area, operation string, shard uint32, took time.Duration) {
-	if took < slowCall {
+	if took < slowCallThreshold {
 		return
 	}
 

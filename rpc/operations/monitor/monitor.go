@@ -32,11 +32,11 @@ const (
 
 // Options configures the service.
 type Options struct {
-	// History makes the node sample its metrics. Without it, the service has no goroutine.
+	// History enables periodic sampling of the node's metrics in a background goroutine.
 	History bool
 	// Settings are the settings of the process. They must not contain secrets.
 	Settings []*pb.NodeSetting
-	// Recorder is optional. The caller starts and stops it.
+	// Recorder supplies the "flight" profile, an execution trace of the recent past. It may be nil. The caller starts and stops it.
 	Recorder *trace.FlightRecorder
 }
 
@@ -61,7 +61,7 @@ type service struct {
 	node      serve.Node
 	types     serve.Types
 	options   Options
-	from      Sources
+	sources   Sources
 	started   time.Time
 	draining  <-chan struct{}
 	history   history.History
@@ -69,7 +69,7 @@ type service struct {
 }
 
 func open(env serve.Env, o Options, from Sources) *serve.Service {
-	s := &service{node: env.Node, types: env.Types, options: o, from: from, started: time.Now(), draining: env.Draining}
+	s := &service{node: env.Node, types: env.Types, options: o, sources: from, started: time.Now(), draining: env.Draining}
 	s.node.HandleGather(topicMetrics, s.handleMetrics)
 	s.node.HandleGather(topicInspect, s.handleInspect)
 	s.node.HandleGather(topicProfile, s.handleProfile)
@@ -91,7 +91,7 @@ func open(env serve.Env, o Options, from Sources) *serve.Service {
 			serve.Handled("Inspect", 0, serve.Admin, serve.DataRead, s.Inspect),
 			serve.Handled("Profile", 0, serve.Admin, serve.DataRead, s.Profile),
 		},
-		Leave: func(context.Context) { stop() }, // before the services that it samples are closed
+		Leave: func(context.Context) { stop() }, // stop sampling before the sampled services are closed
 		Close: stop,
 	}
 }
@@ -107,13 +107,13 @@ func (s *service) sample(ctx context.Context) {
 		}
 
 		at := time.Now()
-		families, _ := s.from.Metrics.Gather() // after an error, it still returns what it could collect
+		families, _ := s.sources.Metrics.Gather() // after an error, it still returns what it could collect
 		s.history.Add(at, families)
 	}
 }
 
-// gather calls all members and passes each response to take. It returns the names of the members that sent no usable response.
-func (s *service) gather(ctx context.Context, topic string, request []byte, take func(node string, resp []byte) error) (silent []string, err error) {
+// gather calls all members and passes each response to handle. It returns the names of the members that sent no usable response.
+func (s *service) gather(ctx context.Context, topic string, request []byte, handle func(node string, resp []byte) error) (unresponsive []string, err error) {
 	t := s.node.Topology()
 	if t == nil {
 		return nil, serve.ErrNoTopology
@@ -125,12 +125,12 @@ func (s *service) gather(ctx context.Context, topic string, request []byte, take
 	responses := s.node.Gather(ctx, topic, request)
 	for i := range t.Nodes {
 		if n := &t.Nodes[i]; n.State != catalog.Removed {
-			if resp, ok := responses[n.ID]; !ok || take(n.Name, resp) != nil {
-				silent = append(silent, n.Name)
+			if resp, ok := responses[n.ID]; !ok || handle(n.Name, resp) != nil {
+				unresponsive = append(unresponsive, n.Name)
 			}
 		}
 	}
 
-	slices.Sort(silent)
-	return silent, nil
+	slices.Sort(unresponsive)
+	return unresponsive, nil
 }

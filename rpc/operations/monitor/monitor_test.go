@@ -57,13 +57,13 @@ func (n *node) Ask(ctx context.Context, id, topic string, request []byte) ([]byt
 }
 
 func (n *node) Gather(ctx context.Context, topic string, request []byte) map[string][]byte {
-	answers := make(map[string][]byte)
+	responses := make(map[string][]byte)
 	for _, other := range n.of.nodes {
-		if answer, err := n.Ask(ctx, other.name, topic, request); err == nil {
-			answers[other.name] = answer
+		if resp, err := n.Ask(ctx, other.name, topic, request); err == nil {
+			responses[other.name] = resp
 		}
 	}
-	return answers
+	return responses
 }
 
 func (n *node) counter(name string, labels ...string) *prometheus.CounterVec {
@@ -156,7 +156,7 @@ func TestRatesAreCombinedOverNodes(t *testing.T) {
 	})
 }
 
-func TestANewLeaderDoesNotCountTheShardsPast(t *testing.T) {
+func TestFirstValueOfPersistentCounterIsOnlyABaseline(t *testing.T) {
 	run(t, func(_ *testing.T, c *cluster, n1, _ *node) {
 		const m = "holdfast_sessions_created_total"
 		created := n1.counter(m, "shard")
@@ -200,16 +200,16 @@ func TestTheHistoryCoversADay(t *testing.T) {
 	}
 
 	now = now.Add(2 * time.Second)
-	asker := now.Add(-time.Hour) // its clock is wrong
+	coordinatorNow := now.Add(-time.Hour) // the coordinating node's clock is wrong
 	for span, want := range map[time.Duration][]float64{history.LongSpan: {1, 1, 2, 2}, history.ShortSpan: {2, 2, 2, 2}} {
-		q := &history.Query{Metric: "holdfast_tasks", Window: history.NewWindow(asker, span, 4)}
+		q := &history.Query{Metric: "holdfast_tasks", Window: history.NewWindow(coordinatorNow, span, 4)}
 		if lines, _ := h.Read(now, q, func(func(string) string) bool { return true }); len(lines) != 1 || !slices.Equal(lines[0].Values, want) {
 			t.Errorf("last %v: got %v, want %v", span, lines, want)
 		}
 	}
 }
 
-func TestSeriesAreLimitedAndIdleOnesMakeRoom(t *testing.T) {
+func TestCardinalityIsLimitedAndIdleSeriesAreEvicted(t *testing.T) {
 	run(t, func(_ *testing.T, c *cluster, n1, _ *node) {
 		var all []*prometheus.GaugeVec
 		for _, name := range []string{"a", "b", "c", "d", "e"} {
@@ -234,7 +234,7 @@ func TestSeriesAreLimitedAndIdleOnesMakeRoom(t *testing.T) {
 	})
 }
 
-func TestTenantsSeeOnlyTheirNames(t *testing.T) {
+func TestTenantsSeeOnlyTheirOwnSeries(t *testing.T) {
 	run(t, func(t *testing.T, c *cluster, n1, _ *node) {
 		const tasks, polls, decisions, disk = "holdfast_queue_tasks", "holdfast_queue_long_polls", "holdfast_limit_decisions_total", "holdfast_disk_free_bytes"
 		queues := n1.gauge(tasks, "queue")
@@ -306,7 +306,7 @@ func TestEqualSlowCallsShareAnEntry(t *testing.T) {
 	})
 }
 
-func TestProfilesAreFilesOfTheRuntime(t *testing.T) {
+func TestProfilesUseGoRuntimeFormats(t *testing.T) {
 	flight := &pb.ProfileRequest{Node: "n1", Kind: "flight"}
 	if _, err := start(t, Options{}).Profile(t.Context(), flight); err == nil || !strings.Contains(err.Error(), "--flight-recorder") {
 		t.Errorf("without a recorder: got %v, want the name of the flag", err)
@@ -342,7 +342,7 @@ func TestSlowSamplesLeaveNoGaps(t *testing.T) {
 	})
 }
 
-func TestALongPauseIsAGap(t *testing.T) {
+func TestLongSamplingPauseLeavesGap(t *testing.T) {
 	var h history.History
 	begin := time.Unix(1_800_000_000, 0)
 	for _, second := range []time.Duration{0, 5, 60} {
@@ -357,7 +357,7 @@ func TestALongPauseIsAGap(t *testing.T) {
 	}
 }
 
-func TestTasksOfQueuesWithoutASeriesStayInTheSum(t *testing.T) {
+func TestTaskTotalIncludesQueuesOverCardinalityLimit(t *testing.T) {
 	run(t, func(_ *testing.T, c *cluster, n1, _ *node) {
 		const m = "holdfast_queue_tasks"
 		tasks := n1.gauge(m, "queue", "state")

@@ -35,7 +35,7 @@ type profile struct {
 	Refusal string // the error message, or empty on success
 }
 
-// Write implements io.Writer. It keeps its error, because the runtime's recorders ignore it.
+// Write implements io.Writer. It also stores its error in p.Refusal, because the runtime's profilers ignore write errors.
 func (p *profile) Write(b []byte) (int, error) {
 	if len(p.Data)+len(b) > maxProfileBytes {
 		p.Refusal = fmt.Sprintf("it is larger than %d MiB: record fewer seconds", maxProfileBytes>>20)

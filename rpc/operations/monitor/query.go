@@ -32,7 +32,7 @@ const (
 // nodeLabel is the label that the coordinating node adds to all series.
 const nodeLabel = "node"
 
-// query is the request that is sent to each node. Like part, it is gob-encoded, so its field names must not change.
+// query is the request that is sent to each node. It is gob-encoded, so its field names must not change.
 type query struct {
 	history.Query
 	Where map[string][]string
@@ -41,7 +41,7 @@ type query struct {
 	Patterns []string
 }
 
-// part is one node's response to a query.
+// part is one node's gob-encoded response to a query.
 type part struct {
 	Lines      []history.Line
 	Incomplete bool
@@ -57,16 +57,16 @@ func (s *service) QueryMetrics(ctx context.Context, req *pb.QueryMetricsRequest)
 	resp := &pb.QueryMetricsResponse{}
 	queries := make([]query, len(req.Queries))
 	for i, m := range req.Queries {
-		x := &queries[i]
-		if err := x.parse(now, m); err != nil {
+		q := &queries[i]
+		if err := q.parse(now, m); err != nil {
 			return nil, err
 		}
 
-		hidden := !x.restrict(s.types, access.From(ctx))
+		hidden := !q.restrict(s.types, access.From(ctx))
 		if hidden {
-			x.Metric = ""
+			q.Metric = ""
 		}
-		resp.Results = append(resp.Results, &pb.MetricResult{End: float64(now.Add(-x.Age).Unix()), Step: uint32(x.Step.Seconds()), Hidden: hidden})
+		resp.Results = append(resp.Results, &pb.MetricResult{End: float64(now.Add(-q.Age).Unix()), Step: uint32(q.Step.Seconds()), Hidden: hidden})
 	}
 
 	request, err := encode(queries)
@@ -152,11 +152,11 @@ func (q *query) parse(now time.Time, m *pb.MetricQuery) error {
 	return nil
 }
 
-// restrict limits the query to the series that p may see. It returns false if there can be none.
+// restrict limits the query to the series that p may see. It returns false if p may not see any.
 func (q *query) restrict(types serve.Types, p *access.Principal) bool {
 	family, area := types.MetricFamily(q.Metric)
 	names := tenant.Of(p, access.Read, area)
-	if names.All() || p.MayAll(access.Read, access.Cluster, "") { // the latter may read /metrics
+	if names.All() || p.MayAll(access.Read, access.Cluster, "") { // a cluster reader can see all series at /metrics anyway
 		return true
 	}
 
@@ -164,6 +164,8 @@ func (q *query) restrict(types serve.Types, p *access.Principal) bool {
 	return family.Label != "" && p.MaySome(access.Read, area)
 }
 
+// matches reports whether a series satisfies the query's conditions and is visible to the client. label returns the series' value
+// for a label name.
 func (q *query) matches(family serve.MetricFamily, label func(string) string) bool {
 	for name, values := range q.Where {
 		if name != nodeLabel && !slices.Contains(values, label(name)) {

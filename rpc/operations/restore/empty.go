@@ -8,9 +8,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// owner is implemented by the engine of a data type in which the nodes store internal rows, all in one shard.
-type owner interface {
-	// HasOnlyOwn reports whether the engine has the type, and finds no client data in that shard.
+// internalRowOwner is implemented by the engine of a data type in which the nodes themselves store rows, all in one shard. A new
+// cluster may already have such internal rows, and they must not block a restore.
+type internalRowOwner interface {
+	// HasOnlyOwn reports whether the engine implements the given type and that shard holds only internal rows.
 	HasOnlyOwn(ctx context.Context, typeID uint8) (bool, error)
 	EraseOwn(context.Context) error
 }
@@ -26,9 +27,9 @@ func occupiedIn(states []fsm.Restore) (types []uint8) {
 // ensureEmpty returns an error if any of the types to restore has data. If the only data is the nodes' internal rows, it deletes
 // them instead.
 func (s *service) ensureEmpty(ctx context.Context, next fsm.Restore, inCatalog, inShards []uint8) error {
-	var owners []owner
+	var owners []internalRowOwner
 	for _, other := range s.Table.Services() {
-		o, ok := other.Engine.(owner)
+		o, ok := other.Engine.(internalRowOwner)
 		if !ok {
 			continue
 		}
@@ -69,5 +70,5 @@ func (s *service) rejectOccupied(occupied []uint8) error {
 	if len(occupied) == 0 {
 		return nil
 	}
-	return serve.Errorf(serve.Conflict, "the cluster already has data of %s: restore into a new cluster, or choose other types with --type", s.list(occupied))
+	return serve.Errorf(serve.Conflict, "the cluster already has data of %s: restore into a new cluster, or choose other types with --type", s.joinNames(occupied))
 }

@@ -23,14 +23,14 @@ func (s *service) delivers(t *serve.Type) bool {
 // heldWork lists the pending work of the data types that a restore has paused.
 func (s *service) heldWork(ctx context.Context, state *fsm.Restore) (held []*pb.HeldType) {
 	for _, t := range s.Types.Data() {
-		list := s.Table.ServiceOf(t.Area).HeldWork
+		listWork := s.Table.ServiceOf(t.Area).HeldWork
 		entry, restored := state.Of(t.ID())
-		mayWait := entry.Held || (restored && t.PausedByLoad)
-		if list == nil || !mayWait || state.Fences(t.ID()) {
+		mayBePaused := entry.Held || (restored && t.PausedByLoad)
+		if listWork == nil || !mayBePaused || state.Fences(t.ID()) {
 			continue
 		}
 
-		work, err := list(ctx)
+		work, err := listWork(ctx)
 		if len(work) > 0 || err != nil || s.delivers(&t) {
 			held = append(held, summarize(string(t.Area), work, err))
 		}
@@ -39,11 +39,11 @@ func (s *service) heldWork(ctx context.Context, state *fsm.Restore) (held []*pb.
 	return held
 }
 
-// summarize returns the totals and the first entries of a type's held work. incomplete is the error of listing it, if any.
-func summarize(name string, work []serve.HeldWork, incomplete error) *pb.HeldType {
+// summarize returns the totals and the first entries of a type's held work. listErr is the error from listing it, if any.
+func summarize(name string, work []serve.HeldWork, listErr error) *pb.HeldType {
 	held := &pb.HeldType{Type: name, Total: uint32(len(work))}
-	if incomplete != nil {
-		held.Error = incomplete.Error()
+	if listErr != nil {
+		held.Error = listErr.Error()
 	}
 
 	slices.SortStableFunc(work, func(a, b serve.HeldWork) int { return cmp.Compare(a.Due, b.Due) })
@@ -58,6 +58,7 @@ func summarize(name string, work []serve.HeldWork, incomplete error) *pb.HeldTyp
 	return held
 }
 
+// resume implements ResumeDeliveries.
 func (s *service) resume(ctx context.Context, req *pb.ResumeDeliveriesRequest) (*pb.RestoreStatus, error) {
 	chosen, err := s.Types.Parts().IDs(req.Types)
 	if err != nil {

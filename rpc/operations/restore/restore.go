@@ -1,5 +1,8 @@
-// Package restore serves holdfast.restore.v1.Restore. The catalog begins an attempt first and commits it first, so its
-// state says whether an interrupted restore must start again or only finish. Package load is the client.
+// Package restore serves holdfast.restore.v1.Restore. Package load is the client.
+//
+// A restore attempt has four steps: BeginRestore fences the chosen data types in every group, ClearGroup deletes the rows of earlier
+// attempts, LoadRows writes the backup's rows, and FinishRestore commits. The catalog begins and commits before the shards do, so
+// its state determines whether an interrupted restore must start over or only needs to finish.
 package restore
 
 import (
@@ -24,9 +27,9 @@ import (
 
 const (
 	// maxSkew is how long a restore waits for the cluster's time to reach the time of the backup.
-	maxSkew     = 3 * time.Second
-	catchUpTime = 4 * time.Second
-	parallel    = 32
+	maxSkew        = 3 * time.Second
+	catchUpTimeout = 4 * time.Second
+	maxConcurrency = 32
 )
 
 // Type declares the service.
@@ -54,9 +57,10 @@ type service struct {
 	buckets *blobs.Buckets
 }
 
-// step runs an operation of the machine. A command in the catalog returns when all live nodes have applied it.
-func (s *service) step(ctx context.Context, group uint32, op uint8, q fsm.Restore) (r fsm.Restore, err error) {
-	call := fsm.Call{Op: op, Body: q.Append(nil)}
+// step runs a restore operation on a group's state machine and returns the group's restore state. For the catalog, a command returns
+// only after all live nodes have applied it.
+func (s *service) step(ctx context.Context, group uint32, op uint8, args fsm.Restore) (state fsm.Restore, err error) {
+	call := fsm.Call{Op: op, Body: args.Append(nil)}
 	out := fsm.FrameOutcome{Results: make([]fsm.Result, 1)}
 
 	switch {
@@ -69,18 +73,18 @@ func (s *service) step(ctx context.Context, group uint32, op uint8, q fsm.Restor
 	}
 
 	if err != nil {
-		return r, err
+		return state, err
 	}
 
 	body, err := serve.Only(out)
 	if err == nil {
-		err = r.Decode(body)
+		err = state.Decode(body)
 	}
-	return r, err
+	return state, err
 }
 
 // inShards runs an operation in all shards. No shard can split once the catalog has begun the restore.
-func (s *service) inShards(ctx context.Context, op uint8, q fsm.Restore) ([]fsm.Restore, error) {
+func (s *service) inShards(ctx context.Context, op uint8, args fsm.Restore) ([]fsm.Restore, error) {
 	if err := s.awaitTopology(ctx, lacksShards); err != nil {
 		return nil, err
 	}
@@ -88,11 +92,11 @@ func (s *service) inShards(ctx context.Context, op uint8, q fsm.Restore) ([]fsm.
 	shards := s.Node.Topology().Shards
 	states := make([]fsm.Restore, len(shards))
 	var g errgroup.Group
-	g.SetLimit(parallel)
+	g.SetLimit(maxConcurrency)
 
 	for i := range shards {
 		g.Go(func() (err error) {
-			states[i], err = s.step(ctx, shards[i].ID, op, q)
+			states[i], err = s.step(ctx, shards[i].ID, op, args)
 			return err
 		})
 	}
@@ -136,8 +140,9 @@ func (s *service) checkBackup(ctx context.Context, req *pb.BeginRestoreRequest) 
 
 func (s *service) names(types []uint8) []string { return s.Types.Parts().With(types).Names() }
 
-func (s *service) list(types []uint8) string { return strings.Join(s.names(types), ", ") }
+func (s *service) joinNames(types []uint8) string { return strings.Join(s.names(types), ", ") }
 
+// begin implements BeginRestore. A request without types starts an attempt that aborts an unfinished restore.
 func (s *service) begin(ctx context.Context, req *pb.BeginRestoreRequest) (*pb.RestoreAttempt, error) {
 	types, err := s.Types.Parts().IDs(req.Types)
 	if err != nil {
@@ -154,6 +159,7 @@ func (s *service) begin(ctx context.Context, req *pb.BeginRestoreRequest) (*pb.R
 		return nil, err
 	}
 
+	// The previous attempt was interrupted after the catalog's commit, so it must be rolled forward first.
 	if last.Phase == fsm.Committed {
 		// The per-type state need not be sent again: the catalog stored it when it committed.
 		if _, err := s.finish(ctx, &pb.FinishRestoreRequest{Attempt: last.Attempt}); err != nil {
@@ -170,19 +176,20 @@ func (s *service) begin(ctx context.Context, req *pb.BeginRestoreRequest) (*pb.R
 		return nil, err
 	}
 
-	// A recovery can take a shard back into a restore that the catalog has finished.
-	unfinished := func(r fsm.Restore) bool { return r.Phase != fsm.Idle }
+	// Check the shards too: disaster recovery can roll a shard back into a restore that the catalog has already finished.
+	unfinished := func(resp fsm.Restore) bool { return resp.Phase != fsm.Idle }
 	switch {
 	case len(types) == 0 && !unfinished(last) && !slices.ContainsFunc(states, unfinished):
 		return nil, serve.Errorf(serve.NotFound, "there is nothing to undo: the last restore, if any, has finished")
 	case len(types) > 0 && unfinished(last) && !slices.Equal(last.Types, types):
-		return nil, serve.Errorf(serve.Conflict, "a restore of %s is unfinished: run it again, or undo it with holdfast backup abort", s.list(last.Types))
+		return nil, serve.Errorf(serve.Conflict, "a restore of %s is unfinished: run it again, or undo it with holdfast backup abort", s.joinNames(last.Types))
 	}
 
 	if err := s.ensureEmpty(ctx, next, last.Occupied, occupiedIn(states)); err != nil {
 		return nil, err
 	}
 
+	// The attempt number is a fencing token, so it must exceed every number that any group has seen.
 	for _, state := range append(states, last) {
 		next.Attempt = max(next.Attempt, state.Attempt+1)
 	}
@@ -196,19 +203,20 @@ func (s *service) begin(ctx context.Context, req *pb.BeginRestoreRequest) (*pb.R
 		return nil, err
 	}
 
-	r := &pb.RestoreAttempt{Attempt: next.Attempt}
+	resp := &pb.RestoreAttempt{Attempt: next.Attempt}
 	if inCatalog.PerType {
-		r.Level = uint32(max(s.Node.Topology().Level(), fsm.IsolationLevel))
+		resp.Level = uint32(max(s.Node.Topology().Level(), fsm.IsolationLevel))
 	}
 
 	for _, shard := range s.Node.Topology().Shards {
-		r.Shards = append(r.Shards, &pb.RestoreShard{Id: shard.ID, FirstSlot: uint32(shard.First), LastSlot: uint32(shard.Last)})
+		resp.Shards = append(resp.Shards, &pb.RestoreShard{Id: shard.ID, FirstSlot: uint32(shard.First), LastSlot: uint32(shard.Last)})
 	}
 
-	slices.SortFunc(r.Shards, func(a, b *pb.RestoreShard) int { return int(a.FirstSlot) - int(b.FirstSlot) })
-	return r, nil
+	slices.SortFunc(resp.Shards, func(a, b *pb.RestoreShard) int { return int(a.FirstSlot) - int(b.FirstSlot) })
+	return resp, nil
 }
 
+// checkGroup returns an error if the group does not exist. It refreshes a stale topology before it rejects a shard.
 func (s *service) checkGroup(ctx context.Context, group uint32) error {
 	if group == serve.CatalogGroup || serve.HasShard(s.Node.Topology(), group) {
 		return nil
@@ -238,12 +246,12 @@ func (s *service) load(ctx context.Context, req *pb.LoadRowsRequest) (*pb.LoadRo
 		return nil, serve.Invalidf("rows may have %d bytes, and the last slot is %d", fsm.MaxLoad, math.MaxUint16)
 	}
 
-	heir, err := serve.ShardAt(s.Node, uint16(req.SourceSlot))
+	heirShard, err := serve.ShardAt(s.Node, uint16(req.SourceSlot))
 	if err != nil {
 		return nil, err
 	}
 
-	l := fsm.Load{Attempt: req.Attempt, Number: req.Number, More: req.More, Rows: req.Rows, From: fsm.Origin{First: uint16(req.SourceSlot), Heir: heir == req.Group}}
+	l := fsm.Load{Attempt: req.Attempt, Number: req.Number, More: req.More, Rows: req.Rows, From: fsm.Origin{First: uint16(req.SourceSlot), Heir: heirShard == req.Group}}
 	out, err := s.Node.Do(ctx, req.Group, []fsm.Call{l.Call()})
 	if err == nil {
 		_, err = serve.Only(out)
@@ -258,13 +266,15 @@ func (s *service) finish(ctx context.Context, req *pb.FinishRestoreRequest) (*pb
 		return nil, err
 	}
 
-	for i := range states { // after the catalog's commit, there is no way back
+	// The catalog's commit is irreversible, so first verify that every shard is ready.
+	for i := range states {
 		if err := states[i].Expect(req.Attempt, fsm.Loading, fsm.Idle); err != nil {
 			return nil, err
 		}
 	}
 
-	// Until this node has the restored catalog.Cluster, it rejects old session tokens. That does not justify failing the restore.
+	// Until this node sees the restored catalog.Cluster record, it rejects the old cluster's session tokens. The wait is best
+	// effort: a timeout does not fail the restore.
 	_ = s.awaitTopology(ctx, func(own, latest *catalog.Topology) bool { return own.Cluster.Epoch < latest.Cluster.Epoch })
 	commit, err := s.commitOf(req)
 	if err != nil {
@@ -310,7 +320,8 @@ func (s *service) commitOf(req *pb.FinishRestoreRequest) (fsm.Restore, error) {
 	return commit, nil
 }
 
-// perType returns a command for the catalog that also converts the state of an older restore, once the feature level allows it.
+// perType sets command.PerType if the cluster supports per-type restore state. If the stored state still has the older, cluster-wide
+// form, perType also adds its per-type entries to the command, which migrates it.
 func (s *service) perType(command fsm.Restore, state *fsm.Restore) fsm.Restore {
 	command.PerType = state.PerType || serve.AllHaveLevel(s.Node, fsm.IsolationLevel)
 	if state.PerType || !command.PerType {
@@ -329,12 +340,12 @@ func lacksShards(own, latest *catalog.Topology) bool { return len(own.Shards) < 
 
 // awaitTopology waits while this node's topology is behind the catalog's.
 func (s *service) awaitTopology(ctx context.Context, behind func(own, latest *catalog.Topology) bool) error {
-	ctx, cancel := context.WithTimeout(ctx, catchUpTime)
+	ctx, cancel := context.WithTimeout(ctx, catchUpTimeout)
 	defer cancel()
 
 	latest, err := serve.QueryCatalog[catalog.Topology](ctx, s.Node, catalog.Call(catalog.OpTopology, catalog.Nothing{}))
 	for err == nil && behind(s.Node.Topology(), &latest) {
-		err = sleep.For(ctx, catchUpTime/100)
+		err = sleep.For(ctx, catchUpTimeout/100)
 	}
 
 	if err != nil {
@@ -352,16 +363,16 @@ func (s *service) get(ctx context.Context, req *pb.GetRestoreRequest) (*pb.Resto
 	return status, err
 }
 
-func (s *service) statusOf(r fsm.Restore, err error) (*pb.RestoreStatus, error) {
+func (s *service) statusOf(state fsm.Restore, err error) (*pb.RestoreStatus, error) {
 	if err != nil {
 		return nil, err
 	}
 
 	status := &pb.RestoreStatus{
-		BackupId: r.Backup, Unfinished: r.Phase != fsm.Idle, FencedTypes: s.names(r.Types), Level: uint32(s.Node.Topology().Level()),
+		BackupId: state.Backup, Unfinished: state.Phase != fsm.Idle, FencedTypes: s.names(state.Types), Level: uint32(s.Node.Topology().Level()),
 	}
 	for _, t := range s.Types.Data() {
-		if entry, _ := r.Of(t.ID()); entry.Held && s.delivers(&t) {
+		if entry, _ := state.Of(t.ID()); entry.Held && s.delivers(&t) {
 			status.HeldTypes = append(status.HeldTypes, string(t.Area))
 		}
 	}

@@ -1,4 +1,7 @@
 // Package history keeps the recent values of a node's metrics in a bounded amount of memory.
+//
+// Each series has two ring buffers: one with a slot per sample, and one downsampled to a slot per minute. Gauges are stored as
+// values, and counters and histogram buckets as per-second rates. Series that differ only in the shard label are summed.
 package history
 
 import (
@@ -19,8 +22,8 @@ const (
 	LongSpan  = 24 * time.Hour
 )
 
-// maxPause is the longest interval that one sample may cover. A busy node samples late and skips some samples.
-const maxPause = 30 * time.Second
+// maxSampleGap is the longest interval that one sample may cover. A busy node samples late and skips some samples.
+const maxSampleGap = 30 * time.Second
 
 // A ring has spare slots, because a query ends before the slot that is being filled.
 const (
@@ -36,7 +39,8 @@ const (
 	reservedSeries  = 64
 )
 
-// ring is a range of the slots of each series. Tick n covers the step that ends n steps after the Unix epoch.
+// ring describes a ring buffer that occupies the indexes [first, first+slots) of each series' array. Time is divided into ticks of
+// length step: tick n ends n steps after the Unix epoch.
 type ring struct {
 	step         time.Duration
 	first, slots int64
@@ -52,22 +56,22 @@ type History struct {
 	mu      sync.RWMutex
 	metrics map[string]*metric
 	size    int                // number of series
-	totals  map[string]float64 // the counters in the previous sample
-	last    time.Time          // of the previous sample
+	totals  map[string]float64 // counter values at the previous sample
+	last    time.Time          // time of the previous sample
 	slots   [shortSlots + longSlots]struct{ tick, samples int64 }
 }
 
 type metric struct {
-	series  map[string]*series
-	dropped time.Time // when a value was last dropped because of a limit
+	series    map[string]*series
+	droppedAt time.Time // when a value was last dropped because of a limit
 }
 
 type series struct {
-	labels []*dto.LabelPair
-	bucket Bucket
-	latest float64
-	used   time.Time
-	sums   [shortSlots + longSlots]float32
+	labels    []*dto.LabelPair
+	bucket    Bucket
+	latest    float64
+	updatedAt time.Time                       // when the series last received a value
+	sums      [shortSlots + longSlots]float32 // sum of the samples in each slot; History.slots has their count
 }
 
 // Bucket is the range of a histogram's bucket. Both bounds of the last bucket are the largest finite one. Bucket is zero
@@ -97,20 +101,22 @@ func (h *History) Add(at time.Time, families []*dto.MetricFamily) {
 		s.seconds = at.Sub(h.last).Seconds()
 	}
 
+	// A late sample also fills the intervals that were skipped, unless the gap is too long.
 	first := h.last.Round(Interval).Add(Interval)
 	last := at.Round(Interval)
-	if at.Sub(h.last) > maxPause || first.After(last) {
+	if at.Sub(h.last) > maxSampleGap || first.After(last) {
 		first = last
 	}
 
 	h.totals = make(map[string]float64, len(h.totals))
 	h.last = at
 
+	// Evict idle series, and do so earlier if the metric has just hit a cardinality limit.
 	for _, m := range h.metrics {
 		for key, x := range m.series {
 			x.latest = 0
-			idle := at.Sub(x.used)
-			if idle > LongSpan || (idle > ShortSpan && at.Sub(m.dropped) < time.Minute) {
+			idle := at.Sub(x.updatedAt)
+			if idle > LongSpan || (idle > ShortSpan && at.Sub(m.droppedAt) < time.Minute) {
 				delete(m.series, key)
 				h.size--
 			}
@@ -183,19 +189,21 @@ func (s *sample) add(name string, m *dto.Metric) {
 
 // count records the rate of a counter.
 func (s *sample) count(name string, labels []*dto.LabelPair, b Bucket, total float64) {
-	// The counters of shards and queues are persistent, so they appear with their full value when a node becomes the leader.
-	stored := valueOf(labels, "shard") != "" || valueOf(labels, "queue") != ""
-	if total == 0 && !stored {
+	// Shard and queue counters are persistent, so they appear with their full value when a node becomes the leader. Their first
+	// value is only a baseline, not an increase.
+	persistent := valueOf(labels, "shard") != "" || valueOf(labels, "queue") != ""
+	if total == 0 && !persistent {
 		return
 	}
 
 	key := name + keyOf(labels, b)
 	s.totals[key] = total
-	if before, known := s.previous[key]; s.seconds > 0 && total > before && (known || !stored) {
+	if before, known := s.previous[key]; s.seconds > 0 && total > before && (known || !persistent) {
 		s.put(name, labels, b, (total-before)/s.seconds)
 	}
 }
 
+// put adds value to a series, and creates the series if the cardinality limits allow it.
 func (s *sample) put(name string, labels []*dto.LabelPair, b Bucket, value float64) {
 	m := s.metrics[name]
 	if m == nil {
@@ -206,7 +214,7 @@ func (s *sample) put(name string, labels []*dto.LabelPair, b Bucket, value float
 	labels = slices.DeleteFunc(slices.Clone(labels), func(l *dto.LabelPair) bool { return l.GetName() == "shard" })
 	key := keyOf(labels, b)
 	if n := len(m.series); m.series[key] == nil && (n >= maxMetricSeries || (n >= reservedSeries && s.size >= maxSeries)) {
-		if m.dropped = s.at; name != "holdfast_queue_tasks" {
+		if m.droppedAt = s.at; name != "holdfast_queue_tasks" {
 			return
 		}
 
@@ -224,11 +232,11 @@ func (s *sample) put(name string, labels []*dto.LabelPair, b Bucket, value float
 	}
 
 	x.latest += value
-	x.used = s.at
+	x.updatedAt = s.at
 }
 
 func keyOf(labels []*dto.LabelPair, b Bucket) string {
-	const separator = 0xff // not in UTF-8
+	const separator = 0xff // never occurs in valid UTF-8
 	key := make([]byte, 0, 128)
 	for _, l := range labels {
 		key = append(append(key, separator), l.GetValue()...)

@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-// Window is a number of equal steps.
+// Window is the time range of a query, divided into Points steps of equal length.
 type Window struct {
 	// Age is how long ago the last step ended. It is a duration rather than a timestamp, because the clocks of nodes may differ.
 	Age, Step time.Duration
@@ -19,9 +19,9 @@ type Window struct {
 func NewWindow(now time.Time, span time.Duration, points int) Window {
 	unit := ringFor(span).step
 	slots := max(int(span/unit), 1)
-	each := (slots + points - 1) / points
+	slotsPerPoint := (slots + points - 1) / points
 	end := now.Add(-time.Second).Truncate(unit) // nodes need a moment to take a sample
-	return Window{Age: now.Sub(end), Step: time.Duration(each) * unit, Points: slots / each}
+	return Window{Age: now.Sub(end), Step: time.Duration(slotsPerPoint) * unit, Points: slots / slotsPerPoint}
 }
 
 func ringFor(span time.Duration) ring {
@@ -35,9 +35,9 @@ func ringFor(span time.Duration) ring {
 type Query struct {
 	Window
 	Metric string
-	// By is the label that names the lines.
+	// By is the label to group by. Each of its values becomes one Line.
 	By string
-	// Quantile is 0 to add up the buckets of a histogram.
+	// Quantile is the quantile to compute from a histogram. If it is 0, the buckets are summed instead.
 	Quantile float64
 	// Max combines series by their maximum instead of their sum.
 	Max bool
@@ -51,7 +51,7 @@ type Line struct {
 	Latest float64
 }
 
-// maxLines limits the lines of a node for one query.
+// maxLines is the maximum number of lines that one node returns for a query.
 const maxLines = 500
 
 // Read returns this node's lines, for Merge. match selects series by their labels.
@@ -61,17 +61,17 @@ func (h *History) Read(now time.Time, q *Query, match func(label func(name strin
 
 	span := q.Step * time.Duration(q.Points)
 	r := ringFor(span)
-	each := int64(q.Step / r.step)
+	slotsPerPoint := int64(q.Step / r.step)
 	last := r.tick(now.Add(-q.Age).Round(r.step))
 	newest := r.tick(h.last.Round(Interval))
 
-	sampling := now.Sub(h.last) <= maxPause && h.slots[r.slot(newest)].tick == newest
+	sampling := now.Sub(h.last) <= maxSampleGap && h.slots[r.slot(newest)].tick == newest
 	values := make([]float64, q.Points)
 	fill := func(x *series) {
 		for p := range values {
 			var sum, samples float64
-			end := last - int64(q.Points-1-p)*each
-			for tick := end - each + 1; tick <= end; tick++ {
+			end := last - int64(q.Points-1-p)*slotsPerPoint
+			for tick := end - slotsPerPoint + 1; tick <= end; tick++ {
 				if i := r.slot(tick); h.slots[i].tick == tick {
 					sum += float64(x.sums[i])
 					samples += float64(h.slots[i].samples)
@@ -91,7 +91,7 @@ func (h *History) Read(now time.Time, q *Query, match func(label func(name strin
 
 	groups := make(groups)
 	for _, x := range m.series {
-		if (now.Sub(x.used) <= span+q.Age || (sampling && x.used.Equal(h.last))) && match(func(name string) string { return valueOf(x.labels, name) }) {
+		if (now.Sub(x.updatedAt) <= span+q.Age || (sampling && x.updatedAt.Equal(h.last))) && match(func(name string) string { return valueOf(x.labels, name) }) {
 			fill(x)
 			groups.add(q, Line{valueOf(x.labels, q.By), x.bucket, values, x.latest})
 		}
@@ -103,10 +103,10 @@ func (h *History) Read(now time.Time, q *Query, match func(label func(name strin
 		}
 		lines = append(lines, groups[name]...)
 	}
-	return lines, now.Sub(m.dropped) < span
+	return lines, now.Sub(m.droppedAt) < span
 }
 
-// Merge combines the lines of several nodes into one for each name, the largest first.
+// Merge combines the lines of several nodes into one line per name, sorted by descending magnitude.
 func Merge(q *Query, lines []Line) (merged []Line) {
 	groups := make(groups)
 	for _, l := range lines {
@@ -132,7 +132,7 @@ func Merge(q *Query, lines []Line) (merged []Line) {
 	return merged
 }
 
-// groups has a line for each name and bucket.
+// groups maps a line name to its lines, one per histogram bucket.
 type groups map[string][]Line
 
 func (g groups) add(q *Query, l Line) {
@@ -167,6 +167,7 @@ func (q *Query) combine(a, b float64) float64 {
 	return a + b
 }
 
+// largestFirst returns the line names, sorted by the sum of their absolute values in descending order.
 func largestFirst(g groups) []string {
 	sums := make(map[string]float64, len(g))
 	for name, lines := range g {

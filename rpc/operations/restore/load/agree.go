@@ -16,8 +16,8 @@ import (
 // ErrDisagree is wrapped by the error for a backup whose rows are inconsistent with each other. Such rows would halt a shard.
 var ErrDisagree = errors.New("the rows of the backup do not agree")
 
-// checkRows checks that the rows of each data type agree with each other, such as a queue and its tasks. It checks the
-// types with the given numbers, or all if there are none. The checksums must have been verified before.
+// checkRows checks that the rows of each data type are consistent with each other, such as a queue and its tasks. It checks the
+// types with the given IDs, or all types if none are given. The caller must have verified the checksums.
 func checkRows(ctx context.Context, b *backup.Backup, types ...uint8) error {
 	inShards, inCatalog := serve.States(all.Types)
 	states := slices.Concat(inShards, inCatalog, []fsm.Type{catalog.Type(all.Types.SettingOwners()...)})

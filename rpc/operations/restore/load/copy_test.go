@@ -60,7 +60,7 @@ func (c cluster) accepts(link string) bool {
 	return raw(c.t, c.Server.Routes, "GET", parsed.RequestURI(), "").Code == http.StatusOK
 }
 
-func TestTheOriginalRejectsWhatACopyHasSigned(t *testing.T) {
+func TestSourceClusterRejectsTicketsSignedByRestoredCopy(t *testing.T) {
 	for name, kind := range credentials() {
 		t.Run(name, func(t *testing.T) {
 			inWorld(t, func(t *testing.T, w *world) {
@@ -114,7 +114,7 @@ func TestEarlierSigningKeysAreValidUntilTheyAreRevoked(t *testing.T) {
 	}
 }
 
-func TestOnlyAnAdminOfEverythingRotatesSigningKeys(t *testing.T) {
+func TestRotatingSigningKeysRequiresGlobalAdmin(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
 		c := w.start("", nil)
 		if code, _ := c.As(servetest.Principal(t, "keys", "admin:keys")).REST("POST", "/api/v1/signing-keys/rotate", "{}"); code != http.StatusForbidden {
@@ -136,7 +136,7 @@ func (c cluster) withNotifications() cluster {
 	return c
 }
 
-func TestARestoreHoldsOnlyItsOwnTypes(t *testing.T) {
+func TestRestorePausesDeliveriesOnlyOfRestoredTypes(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
 		old := w.start("", nil)
 		old.rest(`PUT spaces/docs {"webhook_url":`+hookURL+`}`, ok)
@@ -156,7 +156,7 @@ func TestARestoreHoldsOnlyItsOwnTypes(t *testing.T) {
 	})
 }
 
-func TestResumeCanDropWhatTheOriginalHasSent(t *testing.T) {
+func TestResumeCanDropNotificationsSentBySourceCluster(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
 		old := w.start("", nil).withNotifications()
 		single := old.field(send("early", time.Minute, `"ann"`), "job_id")
@@ -208,7 +208,7 @@ func TestResumeCanDropWebhookCallsAndLogouts(t *testing.T) {
 	})
 }
 
-func TestPausingTheEffectsOfAKeyStopsAllThatItLists(t *testing.T) {
+func TestPausingAPIKeyEffectsStopsEveryListedEffect(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
 		c := w.start("", nil)
 		c.rest(newTemplate, ok)
@@ -232,7 +232,7 @@ func TestPausingTheEffectsOfAKeyStopsAllThatItLists(t *testing.T) {
 		}
 		c.rest("GET metric-receivers/pager", `"paused":true`)
 
-		// The provider gets the messages of others no more either.
+		// The paused provider no longer receives messages sent with other keys either.
 		c.upload("hello")
 		c.rest(send("of another key", time.Second, `"eve"`), ok)
 		time.Sleep(2 * time.Hour)
@@ -244,7 +244,7 @@ func TestPausingTheEffectsOfAKeyStopsAllThatItLists(t *testing.T) {
 	})
 }
 
-func TestResumeKeepsInboxMessagesAndWhatIsSentLater(t *testing.T) {
+func TestResumeWithCutoffKeepsInboxMessagesAndNewSends(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
 		old := w.start("", nil).withNotifications()
 		old.rest(`PUT templates/note {"channels":["in_app","webhook"],"content":[{"title":"note","body":"{{.text}}"}]}`, ok)
@@ -287,7 +287,7 @@ func TestAnExportFromBeforeTheUpgradeIsValidUntilItsKeyIsRevoked(t *testing.T) {
 	})
 }
 
-func TestATaskCountsAsDueIfItWasRunningButNotIfItWaitedForARetry(t *testing.T) {
+func TestDueBeforeMatchesRunningTaskButNotPendingRetry(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
 		old := w.start("", nil)
 		lease := func() (id, token string) {

@@ -47,7 +47,7 @@ func (s *source) loadDryRun(ctx context.Context, level int) error {
 		return err
 	}
 
-	s.start("check")
+	s.startPass("check")
 	attempt := &pb.RestoreAttempt{Attempt: 1, Level: uint32(level), Shards: []*pb.RestoreShard{{Id: 1, LastSlot: math.MaxUint16}}}
 	if err := sendAll(ctx, run, attempt, s); err != nil {
 		return err
@@ -112,13 +112,14 @@ func (r *dryRun) apply(group uint32, call fsm.Call) error {
 	return nil
 }
 
-// scratch is the store of a dry run. It discards the rows that have a slot and the expiry index, which are nearly all data:
-// Load reads only shard-wide rows, such as totals, to decide whether it accepts a row.
+// scratch is the in-memory store of a dry run. To save memory, it discards the expiry index and all rows that belong to a slot,
+// which together are nearly all of the data. This is safe because Load reads only shard-wide rows, such as totals, to decide whether
+// it accepts a row.
 //
 // A dry run has no concurrent readers and never rolls back, so the store is its own batch and view.
 type scratch struct {
 	rows  btree.Map[string, []byte]
-	slots [256]func(key, value []byte) (uint16, bool) // fsm.Type.Slot
+	slots [256]func(key, value []byte) (uint16, bool) // fsm.Type.Slot, indexed by type ID
 }
 
 func newScratch(types []fsm.Type) *scratch {

@@ -1,4 +1,6 @@
-// Package load restores a backup into a running cluster. It sends each row to the shard that has its slot there.
+// Package load is the client that restores a backup into a running cluster. It first verifies the backup without changing the
+// cluster: it scans the rows, loads them in a local dry run, and checks that the objects they refer to exist. It then sends each row
+// to the shard that owns the row's slot in the target cluster, which may have a different number of shards.
 package load
 
 import (
@@ -28,19 +30,20 @@ import (
 
 const (
 	// retryTimeout is how long a step is retried while the cluster is unavailable.
-	retryTimeout = time.Minute
-	retryPause   = 250 * time.Millisecond
-	callTimeout  = 15 * time.Second
-	// parallel is the maximum number of requests in flight.
-	parallel = 8
+	retryTimeout  = time.Minute
+	retryInterval = 250 * time.Millisecond
+	callTimeout   = 15 * time.Second
+	// maxInFlight is the maximum number of requests in flight.
+	maxInFlight = 8
 )
 
-// UnfinishedError wraps errors after which data types may still be fenced.
+// UnfinishedError wraps an error that interrupted a restore. The data types being restored may still be fenced, that is, unavailable
+// to clients.
 type UnfinishedError struct{ error }
 
 func (e *UnfinishedError) Error() string {
 	text := status.Convert(e.error).Message()
-	if strings.Contains(text, "has taken over") { // a new attempt or an abort would in turn end the other restore
+	if strings.Contains(text, "has taken over") { // retrying or aborting would cancel the restore that took over
 		return text + ": see holdfast backup status, and wait for it"
 	}
 	return text + "; the restore is unfinished: run it again, or undo it with holdfast backup abort"
@@ -53,17 +56,17 @@ const StepObjects = "check objects"
 
 // Options configures Run.
 type Options struct {
-	// Types are the names of the data types to restore. The default is all that the cluster of the backup had.
+	// Types are the names of the data types to restore. The default is every type that the source cluster had.
 	Types []string
-	// Bucket is a value like that of --bucket. Objects that the cluster's own bucket lacks are looked for there, and then in the
-	// bucket that the backup names.
+	// Bucket is an additional bucket, in the format of --bucket. Objects that are missing from the target cluster's bucket are
+	// looked up there, and then in the bucket that the backup names.
 	Bucket string
 	// AcceptDamaged restores rows even if they are inconsistent; see ErrDisagree.
 	AcceptDamaged bool
-	// AcceptMissing skips the checks of objects in the bucket, and of the keys of objects and secrets.
+	// AcceptMissing skips checking that objects exist in the bucket and that the keys to decrypt objects and secrets are available.
 	AcceptMissing bool
-	// Progress is called after each row with the bytes of the backup that a step has read, or with the number of objects
-	// that StepObjects has checked. It may be nil.
+	// Progress, if not nil, reports the progress of a step. done and total count bytes of the backup, except in StepObjects, where
+	// they count objects.
 	Progress func(step string, done, total int64)
 }
 
@@ -95,7 +98,7 @@ func Run(ctx context.Context, conn grpc.ClientConnInterface, b *backup.Backup, o
 	}
 
 	attempt, err := withRetry(ctx, api.BeginRestore, &src.begin)
-	if temporary(err) || status.Code(err) == codes.Canceled { // some groups may have begun
+	if isTransient(err) || status.Code(err) == codes.Canceled { // some groups may have begun
 		return Result{}, &UnfinishedError{err}
 	}
 	if err != nil {
@@ -106,11 +109,11 @@ func Run(ctx context.Context, conn grpc.ClientConnInterface, b *backup.Backup, o
 		return Result{}, &UnfinishedError{err}
 	}
 
-	r := Result{Backup: b.ID, DeliveriesHeld: state.DeliveriesHeld, Objects: src.objects.needed(), OlderCluster: state.Level < fsm.IsolationLevel}
+	result := Result{Backup: b.ID, DeliveriesHeld: state.DeliveriesHeld, Objects: src.objects.needed(), OlderCluster: state.Level < fsm.IsolationLevel}
 	for _, t := range all.Types.Parts().With(src.types) {
-		r.Types = append(r.Types, Size{t.Name, src.sizes[t.ID].Rows, src.sizes[t.ID].Bytes})
+		result.Types = append(result.Types, Size{t.Name, src.sizes[t.ID].Rows, src.sizes[t.ID].Bytes})
 	}
-	return r, nil
+	return result, nil
 }
 
 // prepare runs all checks that change nothing in the cluster.
@@ -125,6 +128,7 @@ func (s *source) prepare(ctx context.Context, api pb.RestoreClient) error {
 
 	level := min(max(int(cluster.Level), s.Level, fsm.MinLevel), fsm.Level)
 	if err := s.check(ctx, level); err != nil {
+		// Distinguish a damaged backup from a cluster that is too old for it.
 		if level < fsm.Level && s.check(ctx, fsm.Level) == nil {
 			return fmt.Errorf("the backup is intact, but has rows that a cluster of feature level %d rejects: "+
 				"upgrade all nodes, and run holdfast cluster finalize if the upgrade is held", level)
@@ -213,22 +217,23 @@ func complete(ctx context.Context, api pb.RestoreClient, attempt *pb.RestoreAtte
 		return nil, err
 	}
 
-	src.start("restore")
+	src.startPass("restore")
 	if err := sendAll(ctx, api, attempt, src); err != nil {
 		return nil, err
 	}
 	return withRetry(ctx, api.FinishRestore, src.finishRequest(attempt))
 }
 
+// clearAll deletes the rows of earlier attempts from every group. Each call deletes one batch, so it repeats until done.
 func clearAll(ctx context.Context, api pb.RestoreClient, attempt *pb.RestoreAttempt) error {
 	g, ctx := errgroup.WithContext(ctx)
-	g.SetLimit(parallel)
+	g.SetLimit(maxInFlight)
 
 	for _, group := range append([]*pb.RestoreShard{{Id: serve.CatalogGroup}}, attempt.Shards...) {
 		g.Go(func() error {
 			for {
-				r, err := withRetry(ctx, api.ClearGroup, &pb.ClearGroupRequest{Attempt: attempt.Attempt, Group: group.Id})
-				if err != nil || r.Done {
+				resp, err := withRetry(ctx, api.ClearGroup, &pb.ClearGroupRequest{Attempt: attempt.Attempt, Group: group.Id})
+				if err != nil || resp.Done {
 					return err
 				}
 			}
@@ -240,21 +245,23 @@ func clearAll(ctx context.Context, api pb.RestoreClient, attempt *pb.RestoreAtte
 // withRetry retries a call while it fails with a transient error.
 func withRetry[Q, R any](ctx context.Context, call func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (R, error) {
 	for start := time.Now(); ; {
-		once, cancel := context.WithTimeout(ctx, callTimeout)
-		r, err := call(once, req)
+		callCtx, cancel := context.WithTimeout(ctx, callTimeout)
+		resp, err := call(callCtx, req)
 		cancel()
-		if !temporary(err) || time.Since(start) > retryTimeout || sleep.For(ctx, retryPause) != nil {
-			return r, err
+		if !isTransient(err) || time.Since(start) > retryTimeout || sleep.For(ctx, retryInterval) != nil {
+			return resp, err
 		}
 	}
 }
 
-func temporary(err error) bool {
+// isTransient reports whether a gRPC error is transient and worth retrying.
+func isTransient(err error) bool {
 	code := status.Code(err)
 	return code == codes.Unavailable || code == codes.DeadlineExceeded || code == codes.ResourceExhausted
 }
 
-// ownerOf is like fsm.OwnerOf, but attributes the records of the catalog to their data types.
+// ownerOf returns the data type that a stored key is restored with. Unlike fsm.OwnerOf, it attributes a catalog record to the data
+// type that the record belongs to.
 func (s *source) ownerOf(stored []byte) (typeID uint8, key []byte, expiry bool) {
 	if typeID, key, expiry = fsm.OwnerOf(stored); typeID == catalog.TypeID {
 		typeID = s.owners.RestoredWith(key)

@@ -53,7 +53,7 @@ func (n catalogLeader) Replica(group uint32) (serve.Replica, bool) {
 
 func start(t *testing.T, keys fieldcrypt.AEAD) cluster { return startWith(t, keys, "", nil) }
 
-// startWith is like start, with a bucket that may be empty and the way to other services.
+// startWith starts a cluster with the given bucket, which may be empty, and a dialer for external services.
 func startWith(t *testing.T, keys fieldcrypt.AEAD, bucket string, dial blobs.Dial) cluster {
 	types := slices.Clone(all.Types)
 	for i, typ := range all.Types {
@@ -96,8 +96,8 @@ func (c cluster) rest(request, want string) string {
 	c.t.Helper()
 	synctest.Wait()
 	parts := append(strings.SplitN(request, " ", 3), "")
-	code, answer := c.REST(parts[0], "/api/v1/"+parts[1], parts[2])
-	body, _ := json.Marshal(answer)
+	code, resp := c.REST(parts[0], "/api/v1/"+parts[1], parts[2])
+	body, _ := json.Marshal(resp)
 
 	got := fmt.Sprintf("status %d %s", code, body)
 	if !strings.Contains(got, want) {
@@ -126,13 +126,13 @@ func (c cluster) fill() cluster {
 
 	admin := access.Unrestricted("key:ann")
 	admin.Person = "ann"
-	if code, answer := c.As(admin).REST("POST", "/api/v1/protections", `{"kind":"flag","pattern":"bank/*"}`); code >= 300 {
-		c.t.Fatal(answer)
+	if code, resp := c.As(admin).REST("POST", "/api/v1/protections", `{"kind":"flag","pattern":"bank/*"}`); code >= 300 {
+		c.t.Fatal(resp)
 	}
 	return c
 }
 
-// backup writes the cluster's rows, after edit has seen them unless it is nil.
+// backup writes a backup of the cluster. If edit is not nil, it returns the value to write for each row.
 func (c cluster) backup(edit func(key, value []byte) []byte) *backup.Backup {
 	t, dir := c.t, c.t.TempDir()
 	synctest.Wait()
@@ -185,16 +185,16 @@ func (c cluster) equals(old cluster) {
 // beginCall is the number of the call that begins a restore. The one before it only reads the status.
 const beginCall = 2
 
-// faulty replaces the response to one call.
-type faulty struct {
+// faultyConn is a connection that executes every call, but returns err instead of the response to call number at.
+type faultyConn struct {
 	grpc.ClientConnInterface
 	at    int32
 	err   error
 	calls atomic.Int32
 }
 
-func (f *faulty) Invoke(ctx context.Context, method string, q, r any, _ ...grpc.CallOption) error {
-	if err := f.ClientConnInterface.Invoke(ctx, method, q, r); f.calls.Add(1) != f.at {
+func (f *faultyConn) Invoke(ctx context.Context, method string, req, resp any, _ ...grpc.CallOption) error {
+	if err := f.ClientConnInterface.Invoke(ctx, method, req, resp); f.calls.Add(1) != f.at {
 		return err
 	}
 	return f.err
@@ -204,14 +204,14 @@ func TestARestoreSurvivesAFaultAtEveryStep(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		old := start(t, nil).fill()
 		b := old.backup(nil)
-		counter := &faulty{ClientConnInterface: start(t, nil).Conn}
+		counter := &faultyConn{ClientConnInterface: start(t, nil).Conn}
 		_, err := Run(t.Context(), counter, b, Options{})
 		must(t, err)
 
 		for step := int32(beginCall); step <= counter.calls.Load(); step++ {
 			c := start(t, nil)
 			if step < counter.calls.Load() {
-				_, err = Run(t.Context(), &faulty{ClientConnInterface: c.Conn, at: step, err: errors.New("killed")}, b, Options{})
+				_, err = Run(t.Context(), &faultyConn{ClientConnInterface: c.Conn, at: step, err: errors.New("killed")}, b, Options{})
 				wantError(t, err, "killed")
 				for _, request := range []string{newSession, newFlag, newPolicy("early"), "GET links", "GET flags/shop/sale"} {
 					c.rest(request, "status 503")
@@ -219,7 +219,7 @@ func TestARestoreSurvivesAFaultAtEveryStep(t *testing.T) {
 				wantError(t, c.restore(b, "links"), "is unfinished")
 			}
 
-			_, err = Run(t.Context(), &faulty{ClientConnInterface: c.Conn, at: step, err: status.Error(codes.Unavailable, "lost")}, b, Options{})
+			_, err = Run(t.Context(), &faultyConn{ClientConnInterface: c.Conn, at: step, err: status.Error(codes.Unavailable, "lost")}, b, Options{})
 			must(t, err)
 			c.equals(old)
 			c.rest(newPolicy("next"), `"p2"`)
@@ -227,7 +227,7 @@ func TestARestoreSurvivesAFaultAtEveryStep(t *testing.T) {
 	})
 }
 
-func TestARestoreThatTheCatalogHasCommittedOnlyFinishes(t *testing.T) {
+func TestRestoreRollsForwardAfterCatalogCommit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		old := start(t, nil).fill()
 		c := start(t, nil)
@@ -251,7 +251,7 @@ func TestAnInterruptedRestoreSaysWhatToDo(t *testing.T) {
 		old := start(t, nil).fill()
 		c := start(t, nil)
 		b := old.backup(nil)
-		_, err := Run(t.Context(), &faulty{ClientConnInterface: c.Conn, at: beginCall, err: status.Error(codes.Canceled, "interrupted")}, b, Options{})
+		_, err := Run(t.Context(), &faultyConn{ClientConnInterface: c.Conn, at: beginCall, err: status.Error(codes.Canceled, "interrupted")}, b, Options{})
 		wantError(t, err, "the restore is unfinished")
 
 		overtaken := false
@@ -267,7 +267,7 @@ func TestAnInterruptedRestoreSaysWhatToDo(t *testing.T) {
 	})
 }
 
-func TestTypesAreRestoredOneByOneAndKeepWhatTheClusterHas(t *testing.T) {
+func TestPerTypeRestoreKeepsExistingData(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := start(t, nil).fill().backup(nil)
 		c := start(t, nil)
@@ -329,7 +329,7 @@ func TestAMalformedRowFailsVerifyAndRestoreAlike(t *testing.T) {
 	})
 }
 
-func TestAbortFreesAShardThatHasLostTheEndOfARestore(t *testing.T) {
+func TestAbortUnfencesShardThatLostRestoreCommit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := start(t, nil)
 		c.rest(newPolicy("kept"), ok)
@@ -370,7 +370,7 @@ func TestARowMayBeLargerThanAFrame(t *testing.T) {
 	})
 }
 
-func TestNewSessionsFollowRestoredOnesOverSeveralRestores(t *testing.T) {
+func TestSessionsStayConsistentAcrossRepeatedRestores(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := start(t, nil)
 		for _, logins := range []int{9, 1, 1} {
@@ -391,7 +391,7 @@ func TestNewSessionsFollowRestoredOnesOverSeveralRestores(t *testing.T) {
 	})
 }
 
-func TestABackupThatTheClusterCannotUseChangesNothing(t *testing.T) {
+func TestIncompatibleBackupIsRejectedWithoutChanges(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ring, err := keyring.New()
 		must(t, err)
@@ -434,7 +434,7 @@ func TestDeliveriesWaitForResume(t *testing.T) {
 	})
 }
 
-func TestNoKeyInABackupStopsAReplica(t *testing.T) {
+func TestArbitraryRowKeysInBackupDoNotHaltReplica(t *testing.T) {
 	inShards, inCatalog := serve.States(all.Types)
 	for _, typ := range slices.Concat(inShards, inCatalog) {
 		registry, err := fsm.New(typ)
@@ -472,7 +472,7 @@ func (c cluster) logIn() cluster {
 	return c
 }
 
-func TestLoginsOfTheConsoleDoNotPreventARestore(t *testing.T) {
+func TestConsoleLoginsDoNotBlockRestore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		old := start(t, nil).fill().logIn()
 		c := start(t, nil).logIn()
@@ -508,11 +508,11 @@ func TestARejectedRestoreKeepsTheLogins(t *testing.T) {
 	})
 }
 
-func TestLimitsAreNotOpenDuringARestore(t *testing.T) {
+func TestRateLimitsDoNotFailOpenDuringRestore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := start(t, nil).fill().backup(nil)
 		c := start(t, nil)
-		_, err := Run(t.Context(), &faulty{ClientConnInterface: c.Conn, at: beginCall, err: status.Error(codes.Canceled, "interrupted")}, b, Options{})
+		_, err := Run(t.Context(), &faultyConn{ClientConnInterface: c.Conn, at: beginCall, err: status.Error(codes.Canceled, "interrupted")}, b, Options{})
 		wantError(t, err, "the restore is unfinished")
 		_, err = limitspb.NewLimitsClient(c.Conn).Check(t.Context(), &limitspb.CheckRequest{ClientId: "ann"})
 		if status.Code(err) != codes.Unavailable {

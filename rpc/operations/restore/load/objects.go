@@ -30,14 +30,14 @@ type folder struct {
 	// dir.Bucket is set by locate. alternatives are the other buckets that may have the objects, best candidate first.
 	dir          blobs.Dir
 	alternatives []string
-	// needed counts the objects that the backup depends on, of which samples has the first ones.
+	// needed counts the objects that the backup depends on. samples holds the first samplesPerFolder of them.
 	needed  int64
 	samples []*pb.StoredObject
 }
 
-// inventory has the folders to which the rows of a backup refer.
+// inventory lists the folders that the rows of a backup refer to.
 type inventory struct {
-	typeNames map[uint8]string // of the types with blobs
+	typeNames map[uint8]string // by type ID; only types that store blobs
 	folders   []*folder
 }
 
@@ -100,7 +100,8 @@ func objectOf(ref machine.Reference) *pb.StoredObject {
 	return &pb.StoredObject{Id: slices.Clone(ref.ID), Size: r.Size, LastChecksum: r.Checksums[len(r.Checksums)-1], SealedKey: r.SealedKey}
 }
 
-// inherited returns what the cluster of the backup had recorded about a folder. found is false if it wrote the folder itself.
+// inherited returns the source cluster's record of a folder that it had itself inherited through a restore. found is false if the
+// source cluster wrote the folder.
 func (s *source) inherited(f *folder) (_ fsm.ObjectSource, found bool) {
 	restored, _ := s.restored.Of(f.typeID)
 	i := slices.IndexFunc(restored.Sources, func(source fsm.ObjectSource) bool { return source.Folder == f.dir.Folder })
@@ -117,11 +118,11 @@ func (s *source) namedBuckets(f *folder) []string {
 	return slices.Compact(slices.DeleteFunc(named, func(bucket string) bool { return bucket == "" }))
 }
 
-// locate chooses the bucket of each folder: the default bucket of check, which may be a replica of the original one, or else a
-// named one. The default wins if it has all samples, and otherwise the one that has the most.
+// locate chooses the bucket to read each folder from, by probing the folder's samples. The default bucket (""), which may be a
+// replica of the original, is chosen if it has all samples. Otherwise the candidate with the most samples is chosen.
 func (s *source) locate(ctx context.Context, check checkFunc) {
 	for _, f := range s.objects.folders {
-		// A folder without samples has only deleted objects, which are where the backup says.
+		// A folder without samples has only deleted objects. There is nothing to probe, so use the first candidate.
 		buckets := append(s.namedBuckets(f), "")
 		if len(f.samples) == 0 {
 			f.dir.Bucket = buckets[0]
@@ -131,11 +132,11 @@ func (s *source) locate(ctx context.Context, check checkFunc) {
 		found := make(map[string]int)
 		count := func(bucket string) {
 			missing, err := check(ctx, blobs.Dir{Bucket: bucket, Folder: f.dir.Folder, Type: f.dir.Type}, f.samples)
-			if err == nil { // otherwise checkObjects reports it, if this bucket is chosen nevertheless
+			if err == nil { // checkObjects reports the error if this bucket ends up being chosen
 				found[bucket] = len(f.samples) - len(missing)
 			}
 		}
-		if count(""); found[""] == len(f.samples) { // the other buckets may be in a region that is down
+		if count(""); found[""] == len(f.samples) { // skip the other buckets, whose region may be down
 			f.dir.Bucket, f.alternatives = "", s.namedBuckets(f)
 			continue
 		}
@@ -220,7 +221,8 @@ func (s *source) checkFolders(ctx context.Context, check checkFunc) (incomplete 
 	return nil, nil
 }
 
-// eachObject reads the rows again instead of keeping the objects from scan, because there can be many millions.
+// eachObject calls visit for each object that the backup depends on. It rereads the rows, because there can be too many objects for
+// scan to keep in memory.
 func (s *source) eachObject(ctx context.Context, visit func(*folder, *pb.StoredObject) error) error {
 	for _, shard := range s.Shards {
 		for _, t := range shard.Types {

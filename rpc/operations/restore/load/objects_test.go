@@ -16,7 +16,7 @@ import (
 
 const newSpace = "PUT spaces/docs {}"
 
-func TestACopyReadsTheObjectsOfTheOriginalAndLeavesThemAlone(t *testing.T) {
+func TestRestoredCopyReadsButNeverDeletesSourceObjects(t *testing.T) {
 	for name, prefix := range map[string]string{"the same prefix": "prod", "another prefix": "staging", "no bucket": ""} {
 		t.Run(name, func(t *testing.T) {
 			inWorld(t, func(t *testing.T, w *world) {
@@ -61,7 +61,7 @@ func TestAfterATakeoverOnlyTheNewOwnerDeletesObjects(t *testing.T) {
 		c.rest(`POST restore/take-over {"dry_run":true}`, `"s3://bytes/prod/files/"`)
 		old.expectContent(first, "first")
 
-		// What the copy deleted before the takeover goes now.
+		// Objects of files that the copy deleted before the takeover are now removed.
 		c.rest("POST restore/take-over {}", `"s3://bytes/prod/files/"`)
 		time.Sleep(time.Second)
 		if got := w.objects("prod/files/"); len(got) != 1 {
@@ -77,7 +77,7 @@ func TestAfterATakeoverOnlyTheNewOwnerDeletesObjects(t *testing.T) {
 	})
 }
 
-func TestACopyOfACopyFindsTheObjectsOfBoth(t *testing.T) {
+func TestChainedRestoreFindsObjectsOfBothAncestors(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
 		first := w.start("a", nil)
 		first.rest(newSpace, ok)
@@ -93,7 +93,7 @@ func TestACopyOfACopyFindsTheObjectsOfBoth(t *testing.T) {
 	})
 }
 
-func TestRestoringOneTypeLeavesAClusterTheOwnerOfItsOtherObjects(t *testing.T) {
+func TestPartialRestoreKeepsObjectOwnershipOfOtherTypes(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
 		c := w.start("prod", nil)
 		c.rest(newSpace, ok)
@@ -107,7 +107,7 @@ func TestRestoringOneTypeLeavesAClusterTheOwnerOfItsOtherObjects(t *testing.T) {
 	})
 }
 
-func TestACopyThatAnOlderVersionRestoredDeletesNoInheritedObject(t *testing.T) {
+func TestCopyRestoredAtOlderLevelKeepsInheritedObjects(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
 		production := w.start("prod", nil)
 		c := w.start("prod", nil)
@@ -129,7 +129,7 @@ func TestACopyThatAnOlderVersionRestoredDeletesNoInheritedObject(t *testing.T) {
 	})
 }
 
-func TestARestoreUsesAReplicaOfTheBucketIfThatHasTheObjects(t *testing.T) {
+func TestRestoreUsesCompleteBucketReplica(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
 		old := w.start("east", nil)
 		old.rest(newSpace, ok)
@@ -287,7 +287,7 @@ func TestNewObjectsAreEncryptedAndPlainOnesStayReadable(t *testing.T) {
 	})
 }
 
-func TestATakeoverTakesOnlyWhatTheClusterOfTheBackupOwned(t *testing.T) {
+func TestTakeoverCoversOnlyObjectsOwnedBySourceCluster(t *testing.T) {
 	const production = `"s3://bytes/prod/files/"`
 	inWorld(t, func(t *testing.T, w *world) {
 		original := w.start("prod", nil)
@@ -301,7 +301,7 @@ func TestATakeoverTakesOnlyWhatTheClusterOfTheBackupOwned(t *testing.T) {
 		original.expectContent(file, "hello")
 		c.rest(`POST restore/take-over {"all":true,"dry_run":true}`, `"folders":[`+production+`]`)
 
-		// After a second disaster, the cluster of the backup has owned what it had inherited.
+		// After a second disaster, the source cluster also owned the objects that it had inherited.
 		staging.rest("POST restore/take-over {}", `"folders":[`+production+`]`)
 		c.rest("POST restore/take-over {}", `"folders":[`+production+`]`)
 	})
@@ -314,7 +314,7 @@ func (w *world) copyObjects(keys []string, from, to string) {
 	}
 }
 
-func TestARestoreFindsTheObjectsThatAReplicaLacks(t *testing.T) {
+func TestRestoreFallsBackIfBucketReplicaLacksObjects(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
 		old := w.start("east", nil)
 		old.rest(newSpace, ok)
@@ -356,7 +356,7 @@ func TestInheritedObjectsCanBeMovedToTheClustersOwnBucket(t *testing.T) {
 	})
 }
 
-func TestAnOptionNamesTheBucketOfAnOlderBackup(t *testing.T) {
+func TestBucketOptionLocatesObjectsOfOlderBackup(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
 		old := w.start("prod", nil)
 		old.rest(newSpace, ok)

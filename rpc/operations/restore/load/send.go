@@ -23,7 +23,7 @@ import (
 type batcher struct {
 	group  uint32
 	rows   []byte
-	number uint64        // of the last request
+	number uint64        // sequence number of the last request
 	sent   chan struct{} // closed when the last request has succeeded; nil before the first
 }
 
@@ -44,7 +44,7 @@ type sender struct {
 func sendAll(ctx context.Context, api loader, attempt *pb.RestoreAttempt, src *source) (err error) {
 	s := &sender{api: api, attempt: attempt, slots: make(map[uint8]func(key, value []byte) (uint16, bool))}
 	s.requests, ctx = errgroup.WithContext(ctx)
-	s.requests.SetLimit(parallel)
+	s.requests.SetLimit(maxInFlight)
 
 	states, _ := serve.States(all.Types)
 	for _, t := range states {
@@ -63,7 +63,7 @@ func sendAll(ctx context.Context, api loader, attempt *pb.RestoreAttempt, src *s
 }
 
 func (s *sender) sendShard(ctx context.Context, src *source, from *backup.Shard) error {
-	err := src.each(ctx, from, func(stored, value []byte) error {
+	err := src.eachRow(ctx, from, func(stored, value []byte) error {
 		typeID, key, expiry := src.ownerOf(stored)
 		chosen := slices.Contains(src.types, typeID) || string(stored) == catalog.ClusterKey
 		if !chosen || (expiry && typeID == audit.TypeID) { // the audit log schedules its own sweeps
@@ -83,12 +83,12 @@ func (s *sender) sendShard(ctx context.Context, src *source, from *backup.Shard)
 
 		batchers, err := s.batchersFor(from, typeID, key, value)
 		for i := range batchers {
-			l := &batchers[i]
-			const lengths = 10
-			if len(l.rows)+len(stored)+len(value)+lengths > fsm.MaxLoad {
-				s.flush(ctx, l, from)
+			b := &batchers[i]
+			const lengthPrefixBytes = 10
+			if len(b.rows)+len(stored)+len(value)+lengthPrefixBytes > fsm.MaxLoad {
+				s.flush(ctx, b, from)
 			}
-			l.rows = fsm.AppendRow(l.rows, stored, value)
+			b.rows = fsm.AppendRow(b.rows, stored, value)
 		}
 		return cmp.Or(err, ctx.Err())
 	})
@@ -109,6 +109,7 @@ func (s *sender) batchersFor(from *backup.Shard, typeID uint8, key, value []byte
 		return nil, fmt.Errorf("shard %d has rows of data type %d, which cannot be restored into shards", from.ID, typeID)
 	}
 
+	// A row with a slot goes to one shard. A shard-wide row goes to every shard that overlaps the source shard's slots.
 	first := from.First
 	last := from.Last
 	if slot, ok := s.slots[typeID](key, value); ok {
@@ -116,24 +117,25 @@ func (s *sender) batchersFor(from *backup.Shard, typeID uint8, key, value []byte
 		last = slot
 	}
 
-	at := func(slot uint16) int {
+	shardIndex := func(slot uint16) int {
 		return sort.Search(len(shards)-1, func(i int) bool { return shards[i].LastSlot >= uint32(slot) })
 	}
-	return s.batchers[at(first) : at(max(first, last))+1], nil
+	return s.batchers[shardIndex(first) : shardIndex(max(first, last))+1], nil
 }
 
 // flush starts sending the rows of a batcher. A failure cancels ctx.
-func (s *sender) flush(ctx context.Context, l *batcher, from *backup.Shard) {
-	rest := len(l.rows)
-	for piece := range slices.Chunk(l.rows, fsm.MaxLoad) {
-		rest -= len(piece)
-		l.number++
-		req := &pb.LoadRowsRequest{Attempt: s.attempt.Attempt, Group: l.group, Number: l.number, Rows: piece, More: rest > 0, SourceSlot: uint32(from.First)}
-		previous := l.sent
+func (s *sender) flush(ctx context.Context, b *batcher, from *backup.Shard) {
+	remaining := len(b.rows)
+	for piece := range slices.Chunk(b.rows, fsm.MaxLoad) {
+		remaining -= len(piece)
+		b.number++
+		req := &pb.LoadRowsRequest{Attempt: s.attempt.Attempt, Group: b.group, Number: b.number, Rows: piece, More: remaining > 0, SourceSlot: uint32(from.First)}
 
+		previous := b.sent
 		sent := make(chan struct{})
-		l.sent = sent
+		b.sent = sent
 		s.requests.Go(func() error {
+			// A group must receive its requests in order.
 			if previous != nil {
 				select {
 				case <-previous:
@@ -150,5 +152,5 @@ func (s *sender) flush(ctx context.Context, l *batcher, from *backup.Shard) {
 		})
 	}
 
-	l.rows = nil
+	b.rows = nil
 }

@@ -21,10 +21,10 @@ import (
 	"github.com/holdfastdb/holdfast/storage/backup"
 )
 
-// maxKeys keeps the required keys and their samples within one request.
+// maxKeys limits the number of required keys and of ciphertext samples, so that they fit into one request.
 const maxKeys = 256
 
-// source is a backup, with what scan has learned about it.
+// source is a backup being restored or verified, together with the metadata that scan collects from it.
 type source struct {
 	*backup.Backup
 	Options
@@ -39,6 +39,7 @@ type source struct {
 	restored fsm.Restore
 	objects  inventory
 
+	// Progress of the current pass over the backup.
 	step        string
 	done, total int64
 }
@@ -48,11 +49,10 @@ func (s *source) needs(t *backup.Type) bool {
 	return t.ID == 0 || t.ID == catalog.TypeID || slices.Contains(s.types, t.ID)
 }
 
-// start begins a pass over the backup.
-func (s *source) start(step string) {
+// startPass begins a pass over the backup.
+func (s *source) startPass(step string) {
 	s.step = step
 	s.done = 0
-
 	s.total = 0
 	for _, shard := range s.Shards {
 		for _, t := range shard.Types {
@@ -63,8 +63,8 @@ func (s *source) start(step string) {
 	}
 }
 
-// each calls f for the needed rows of a shard. The expiry index comes last, so that sweeps postpone fewer entries.
-func (s *source) each(ctx context.Context, shard *backup.Shard, f func(key, value []byte) error) error {
+// eachRow calls f for the needed rows of a shard. The expiry index comes last, so that sweeps postpone fewer entries.
+func (s *source) eachRow(ctx context.Context, shard *backup.Shard, f func(key, value []byte) error) error {
 	for _, t := range slices.Backward(shard.Types) {
 		if !s.needs(&t) {
 			continue
@@ -84,7 +84,7 @@ func (s *source) each(ctx context.Context, shard *backup.Shard, f func(key, valu
 	return nil
 }
 
-// scan reads everything that will be restored, and notes what it depends on.
+// scan reads every row that will be restored, records the keys and objects that the rows depend on, and fills in s.begin.
 func (s *source) scan(ctx context.Context) (err error) {
 	if s.Level > fsm.Level {
 		return fmt.Errorf("the backup has feature level %d and this binary has %d: use holdfast %s or later", s.Level, fsm.Level, s.Version)
@@ -102,12 +102,12 @@ func (s *source) scan(ctx context.Context) (err error) {
 	s.begin.ClientLevel = fsm.Level
 	s.objects = newInventory()
 
-	s.start("verify")
+	s.startPass("verify")
 	for _, shard := range s.Shards {
-		var earlier fsm.Restore
-		err := s.each(ctx, &shard, func(key, value []byte) error {
+		var priorRestore fsm.Restore
+		err := s.eachRow(ctx, &shard, func(key, value []byte) error {
 			if string(key) == fsm.KeyRestore {
-				return earlier.Decode(value)
+				return priorRestore.Decode(value)
 			}
 			return s.examine(key, value)
 		})
@@ -115,19 +115,20 @@ func (s *source) scan(ctx context.Context) (err error) {
 			return err
 		}
 		if shard.ID == serve.CatalogGroup {
-			s.restored = earlier
+			s.restored = priorRestore
 		}
 
-		if slices.ContainsFunc(s.types, earlier.Fences) {
+		if slices.ContainsFunc(s.types, priorRestore.Fences) {
 			return fmt.Errorf("backup %s was made during a restore and is incomplete: choose another one with --id", s.ID)
 		}
 
-		s.begin.Index = max(s.begin.Index, earlier.Base+shard.Index)
+		s.begin.Index = max(s.begin.Index, priorRestore.Base+shard.Index)
 		s.begin.TimeMs = max(s.begin.TimeMs, shard.Time)
 	}
 	return nil
 }
 
+// examine adds a row to its type's size and records the keys and objects that it depends on.
 func (s *source) examine(stored, value []byte) error {
 	typeID, key, _ := s.ownerOf(stored)
 	chosen := slices.Contains(s.types, typeID)
@@ -186,18 +187,19 @@ func (s *source) requireKey(sealed []byte, usedBy string) {
 
 // sampleSession keeps one ciphertext for each key. The node must decrypt these even with Options.AcceptMissing, because sessions
 // are of no use without their key.
-func (s *source) sampleSession(sealed, place []byte) {
+func (s *source) sampleSession(sealed, associatedData []byte) {
 	id, encrypted := fieldcrypt.KeyOf(sealed)
 	isKnown := func(sample *pb.SealedSample) bool {
 		other, _ := fieldcrypt.KeyOf(sample.Sealed)
 		return other == id
 	}
 	if encrypted && len(s.begin.Samples) < maxKeys && !slices.ContainsFunc(s.begin.Samples, isKnown) {
-		s.begin.Samples = append(s.begin.Samples, &pb.SealedSample{Sealed: sealed, Place: place})
+		s.begin.Samples = append(s.begin.Samples, &pb.SealedSample{Sealed: sealed, Place: associatedData})
 	}
 }
 
-// renewed returns the value of a row as the restored cluster gets it; see serve.SettingKind.Renew.
+// renewed returns the value to store for a row in the restored cluster. Settings that hold signing keys get new ones (see
+// serve.SettingKind.Renew), and all other rows are unchanged.
 func renewed(stored, value []byte) ([]byte, error) {
 	name, isSetting := catalog.SettingKind(stored[1:])
 	if stored[0] != catalog.TypeID || !isSetting {

@@ -15,23 +15,23 @@ import (
 
 // VerifyOptions configures Verify. All fields are optional.
 type VerifyOptions struct {
-	// Bucket is a value like that of --bucket. Objects are looked for there, and then in the bucket that the backup names.
+	// Bucket is searched for objects before the bucket that the backup names. It has the format of --bucket.
 	Bucket string
 	// SkipObjects skips the checks of objects in the bucket.
 	SkipObjects bool
 	// SessionKeys are the keys with which the backup would be restored.
 	SessionKeys fieldcrypt.AEAD
-	// Progress is described in Options.
+	// Progress reports the progress of each step; see Options.Progress.
 	Progress func(step string, done, total int64)
-	// Dial is nil except in tests.
+	// Dial overrides how buckets are opened. Only tests set it.
 	Dial blobs.Dial
 }
 
 // Unchecked lists the dependencies of a backup that Verify was unable to check.
 type Unchecked struct {
-	// Objects is the number of its objects in a bucket.
+	// Objects is the number of bucket objects that were not checked.
 	Objects int64 `json:"objects,omitempty"`
-	// SessionKeys are the ids of the keys that it needs.
+	// SessionKeys are the ids of the keys that the backup needs but that were not supplied.
 	SessionKeys []uint32 `json:"sessionKeys,omitempty"`
 }
 
@@ -60,8 +60,8 @@ func Verify(ctx context.Context, b *backup.Backup, o VerifyOptions) (unchecked U
 	}
 
 	// Backups of older versions do not name their bucket.
-	isLost := func(f *folder) bool { return f.needed > 0 && len(src.namedBuckets(f)) == 0 }
-	if o.SkipObjects || slices.ContainsFunc(src.objects.folders, isLost) {
+	hasNoKnownBucket := func(f *folder) bool { return f.needed > 0 && len(src.namedBuckets(f)) == 0 }
+	if o.SkipObjects || slices.ContainsFunc(src.objects.folders, hasNoKnownBucket) {
 		unchecked.Objects = src.objects.needed()
 		return unchecked, nil
 	}
@@ -75,7 +75,7 @@ func Verify(ctx context.Context, b *backup.Backup, o VerifyOptions) (unchecked U
 	return unchecked, src.checkObjects(ctx, check)
 }
 
-// check returns an error unless a cluster of a feature level can load the rows and work with them. Call scan first.
+// check verifies that a cluster at the given feature level can load the rows, and that the rows are consistent. Call scan first.
 func (s *source) check(ctx context.Context, level int) error {
 	if err := s.loadDryRun(ctx, level); err != nil {
 		return err
