@@ -19,12 +19,12 @@ type Assign struct {
 	To       fsm.Time `json:",omitempty"`
 	Actor    string
 
-	// See Assignment.
+	// Burst, Blocked and Unlimited are copied to the Assignment fields of the same names.
 	Burst     uint32 `json:",omitempty"`
 	Blocked   bool   `json:",omitempty"`
 	Unlimited bool   `json:",omitempty"`
 
-	// ExpectedRank, if not nil, makes the command fail unless the policy has this rank.
+	// ExpectedRank, if not nil, makes the command fail with a conflict unless the policy still has this Rank.
 	ExpectedRank *Rank `json:",omitempty"`
 }
 
@@ -39,17 +39,19 @@ func (a *Assign) Of(policy uint32, client string) Assignment {
 // MaxAssign is the maximum number of clients in a command.
 const MaxAssign = 1000
 
+// assignmentKey returns the key of an Assignment. Keys sort by client, so that a client's assignments are adjacent.
 func assignmentKey(client string, policy uint32) []byte {
 	key := append([]byte(prefixAssignment), client...)
 	return binary.BigEndian.AppendUint32(append(key, 0), policy)
 }
 
+// clientKey returns a key in the reverse index, which lists the clients of each policy.
 func clientKey(policy uint32, client string) []byte {
-	return append(numbered(prefixClients, policy), client...)
+	return append(numberedKey(prefixClients, policy), client...)
 }
 
 func assign(tx *fsm.Tx, req *Body[Assign]) (Body[uint32], error) {
-	e, err := begin(tx)
+	e, err := beginEdit(tx)
 	if err != nil {
 		return Body[uint32]{}, err
 	}
@@ -64,22 +66,22 @@ func assign(tx *fsm.Tx, req *Body[Assign]) (Body[uint32], error) {
 	}
 
 	clients := distinct(req.V.Clients)
-	known, err := assignedAmong(tx, p.Number, clients)
+	alreadyAssigned, err := assignedAmong(tx, p.Number, clients)
 	if err != nil {
 		return Body[uint32]{}, err
 	}
 
-	if err := addToTotal(tx, List{ClientsOf: p.Number}, len(clients)-len(known)); err != nil {
+	if err := addToTotal(tx, List{ClientsOf: p.Number}, len(clients)-len(alreadyAssigned)); err != nil {
 		return Body[uint32]{}, err
 	}
 
 	for _, client := range clients {
 		set(tx, assignmentKey(client, p.Number), req.V.Of(p.Number, client))
 		set(tx, clientKey(p.Number, client), Nothing{})
-		e.changed(Change{Client: client})
+		e.recordChange(Change{Client: client})
 	}
 
-	return Body[uint32]{uint32(len(clients))}, e.end(p.Number, Audit{
+	return Body[uint32]{uint32(len(clients))}, e.finish(p.Number, Audit{
 		Actor: req.V.Actor, Action: "assign", Revision: p.Revision, Detail: summary(clients),
 	})
 }
@@ -87,11 +89,11 @@ func assign(tx *fsm.Tx, req *Body[Assign]) (Body[uint32], error) {
 func (e *edit) removeAssignment(policy uint32, client string) {
 	e.tx.Delete(assignmentKey(client, policy))
 	e.tx.Delete(clientKey(policy, client))
-	e.changed(Change{Client: client})
+	e.recordChange(Change{Client: client})
 }
 
 func unassign(tx *fsm.Tx, req *Body[Assign]) (Body[uint32], error) {
-	e, err := begin(tx)
+	e, err := beginEdit(tx)
 	if err != nil {
 		return Body[uint32]{}, err
 	}
@@ -101,21 +103,21 @@ func unassign(tx *fsm.Tx, req *Body[Assign]) (Body[uint32], error) {
 		return Body[uint32]{}, err
 	}
 
-	gone, err := assignedAmong(tx, p.Number, distinct(req.V.Clients))
+	removed, err := assignedAmong(tx, p.Number, distinct(req.V.Clients))
 	if err != nil {
 		return Body[uint32]{}, err
 	}
 
-	if err := addToTotal(tx, List{ClientsOf: p.Number}, -len(gone)); err != nil {
+	if err := addToTotal(tx, List{ClientsOf: p.Number}, -len(removed)); err != nil {
 		return Body[uint32]{}, err
 	}
 
-	for _, client := range gone {
+	for _, client := range removed {
 		e.removeAssignment(p.Number, client)
 	}
 
-	return Body[uint32]{uint32(len(gone))}, e.end(p.Number, Audit{
-		Actor: req.V.Actor, Action: "unassign", Revision: p.Revision, Detail: summary(gone),
+	return Body[uint32]{uint32(len(removed))}, e.finish(p.Number, Audit{
+		Actor: req.V.Actor, Action: "unassign", Revision: p.Revision, Detail: summary(removed),
 	})
 }
 
@@ -162,7 +164,7 @@ func summary(clients []string) string {
 func AssignmentsOf(r kv.Reader, client string) ([]Assignment, error) {
 	prefix := append(append([]byte(prefixAssignment), client...), 0)
 	var list []Assignment
-	err := each(r, prefix, after(prefix), func(_ []byte, a Assignment) bool {
+	err := each(r, prefix, prefixEnd(prefix), func(_ []byte, a Assignment) bool {
 		if a.Client == client { // the prefix also matches clients whose name continues after a NUL
 			list = append(list, a)
 		}
@@ -174,33 +176,33 @@ func AssignmentsOf(r kv.Reader, client string) ([]Assignment, error) {
 // AnyAssigned reports whether any policy is assigned to an individual client, as opposed to Everyone.
 func AnyAssigned(r kv.Reader) (bool, error) {
 	everyone := []byte(prefixAssignment + Everyone + "\x00")
-	any := false
+	found := false
 	for _, span := range [...][2][]byte{
 		{[]byte(prefixAssignment), everyone},
-		{after(everyone), after([]byte(prefixAssignment))},
+		{prefixEnd(everyone), prefixEnd([]byte(prefixAssignment))},
 	} {
 		err := each(r, span[0], span[1], func([]byte, Assignment) bool {
-			any = true
+			found = true
 			return false
 		})
-		if any || err != nil {
-			return any, err
+		if found || err != nil {
+			return found, err
 		}
 	}
 
 	return false, nil
 }
 
-// ClientsOf returns up to limit clients of a policy, in order, beginning after from. more reports whether there are others
-// after them. r is a view of the catalog's keys.
+// ClientsOf returns up to limit clients of a policy whose ids sort after from, in order. more reports whether further
+// clients follow. r is a view of the catalog's keys.
 func ClientsOf(r kv.Reader, policy uint32, from string, limit int) (clients []string, more bool, err error) {
-	prefix := numbered(prefixClients, policy)
+	prefix := numberedKey(prefixClients, policy)
 	lower := prefix
 	if from != "" {
 		lower = append(bytes.Clone(prefix), from+"\x00"...)
 	}
 
-	err = each(r, lower, numbered(prefixClients, policy+1), func(key []byte, _ Nothing) bool {
+	err = each(r, lower, numberedKey(prefixClients, policy+1), func(key []byte, _ Nothing) bool {
 		if len(clients) == limit {
 			more = true
 			return false

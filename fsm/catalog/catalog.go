@@ -1,5 +1,6 @@
 // Package catalog is the state machine of group 0, of which every node has a replica. It stores the members of the
-// cluster, the nodes of each shard, and the rate-limit policies with their assignments.
+// cluster, the replicas of each shard, and the configuration that every node needs: rate-limit policies with their
+// assignments, session policies, and the settings of other data types.
 //
 // Records are stored as the JSON encoding of the structs in this package. They are few and change rarely, and JSON lets
 // newer versions add fields without a new format. A replica stops when it reads an unknown field, because ignoring the
@@ -57,7 +58,8 @@ const (
 	OpEvents       = 69
 )
 
-// Type returns the data type. All replicas must pass the same kinds of settings.
+// Type returns the catalog's data type. kinds names the owner of each kind of Setting, and must be the same on all
+// replicas.
 func Type(kinds ...SettingOwner) fsm.Type {
 	owners := Owners(kinds)
 	return fsm.Type{
@@ -68,17 +70,17 @@ func Type(kinds ...SettingOwner) fsm.Type {
 			fsm.Command(OpPutNode, "put_node", putNode),
 			fsm.Command(OpAddReplica, "add_replica", addReplica),
 			fsm.Command(OpSetReplica, "set_replica", setReplica),
-			fsm.Command(OpCreatePolicy, "create_policy", of(limitsID, createPolicy)),
-			fsm.Command(OpUpdatePolicy, "update_policy", of(limitsID, updatePolicy)),
-			fsm.Command(OpDeletePolicy, "delete_policy", of(limitsID, deletePolicy)),
-			fsm.Command(OpAssign, "assign", of(limitsID, assign)),
-			fsm.Command(OpUnassign, "unassign", of(limitsID, unassign)),
-			fsm.Command(OpPutDomain, "put_domain", of(limitsID, putDomain)),
-			fsm.Command(OpPutSessionPolicy, "put_session_policy", of(sessionsID, putSessionPolicy)),
+			fsm.Command(OpCreatePolicy, "create_policy", fencedBy(limitsID, createPolicy)),
+			fsm.Command(OpUpdatePolicy, "update_policy", fencedBy(limitsID, updatePolicy)),
+			fsm.Command(OpDeletePolicy, "delete_policy", fencedBy(limitsID, deletePolicy)),
+			fsm.Command(OpAssign, "assign", fencedBy(limitsID, assign)),
+			fsm.Command(OpUnassign, "unassign", fencedBy(limitsID, unassign)),
+			fsm.Command(OpPutDomain, "put_domain", fencedBy(limitsID, putDomain)),
+			fsm.Command(OpPutSessionPolicy, "put_session_policy", fencedBy(sessionsID, putSessionPolicy)),
 			fsm.Command(OpSetNode, "set_node", setNode),
 			fsm.Command(OpSetCluster, "set_cluster", setCluster),
 			fsm.Command(OpEditSetting, "edit_setting", owners.editSetting),
-			fsm.Command(OpStoreTotal, "store_total", of(limitsID, storeTotal)),
+			fsm.Command(OpStoreTotal, "store_total", fencedBy(limitsID, storeTotal)),
 			fsm.Command(OpBeginSplit, "begin_split", beginSplit),
 			fsm.Command(OpFinishSplit, "finish_split", finishSplit),
 			fsm.Command(OpSetLeaderZone, "set_leader_zone", setLeaderZone).Since(fsm.HealthLevel),
@@ -101,12 +103,12 @@ func Type(kinds ...SettingOwner) fsm.Type {
 // Body encodes a request or response as JSON.
 type Body[T any] struct{ V T }
 
-// Call returns a call of an operation.
+// Call returns a call of the catalog operation op with the request v.
 func Call[T any](op uint8, v T) fsm.Call {
 	return fsm.Call{Type: TypeID, Op: op, Body: Body[T]{v}.Append(nil)}
 }
 
-// Append appends the encoding.
+// Append appends the JSON encoding of b.V to dst.
 func (b Body[T]) Append(dst []byte) []byte {
 	text, err := json.Marshal(b.V)
 	if err != nil {
@@ -145,13 +147,13 @@ const (
 	prefixName       = "m" // name of a policy; the value is its number
 	prefixAssignment = "a" // client, 0, policy number
 	prefixClients    = "b" // policy number, client; no value
-	prefixChange     = "f" // position in the ring of changes
+	prefixChange     = "f" // index in the ring buffer of changes
 	prefixHistory    = "h" // policy number, entry number
 	prefixDomain     = "e" // domain of Envoy's rate limit service
 
 	prefixSessionPolicy = "t" // session type
 
-	prefixEvent = "v" // position in the ring of events
+	prefixEvent = "v" // index in the ring buffer of events
 
 	prefixSetting     = "g" // kind, 0, name
 	prefixSettingKind = "k" // kind
@@ -159,12 +161,13 @@ const (
 	prefixTotal = "l" // common prefix of the keys of a List
 )
 
-func numbered(prefix string, n uint32) []byte {
+// numberedKey returns prefix followed by n in big-endian order, so that keys sort numerically.
+func numberedKey(prefix string, n uint32) []byte {
 	return binary.BigEndian.AppendUint32([]byte(prefix), n)
 }
 
-// after returns the first key after all keys that begin with prefix.
-func after(prefix []byte) []byte {
+// prefixEnd returns the exclusive upper bound of the keys that begin with prefix.
+func prefixEnd(prefix []byte) []byte {
 	end := bytes.Clone(prefix)
 	end[len(end)-1]++ // no prefix ends in 0xff: numbers are small, and names are text
 	return end

@@ -59,7 +59,7 @@ func TestChangesReportAGapInTheRing(t *testing.T) {
 		c.create(fmt.Sprint(i))
 	}
 
-	withRecord(c, numbered(prefixChange, 3), Change{Revision: 3 + ChangesKept})
+	withRecord(c, numberedKey(prefixChange, 3), Change{Revision: 3 + ChangesKept})
 	if _, _, err := c.changes(2); !IsBehind(err) {
 		t.Errorf("across the gap: got error %v, want errBehind", err)
 	}
@@ -98,7 +98,7 @@ func TestCheckFindsInconsistentIndexes(t *testing.T) {
 			withRecord(c, clientKey(1, "z"), Nothing{})
 		},
 		"name of another policy": func(c *cat) {
-			withRecord(c, numbered(prefixPolicy, 2), Policy{Number: 2, Name: "b"})
+			withRecord(c, numberedKey(prefixPolicy, 2), Policy{Number: 2, Name: "b"})
 			withRecord(c, []byte(prefixName+"b"), uint32(1))
 		},
 		"assignment to no policy": func(c *cat) {

@@ -20,14 +20,14 @@ type format struct {
 	text   []byte // encoding of the sample
 	sample any
 	parse  func([]byte) (any, error)
-	again  func(any) []byte
+	encode func(any) []byte
 }
 
 func formatOf[T any](v T) format {
 	return format{
 		text: Body[T]{v}.Append(nil), sample: v,
-		parse: func(b []byte) (any, error) { return Decode[T](b) },
-		again: func(v any) []byte { return Body[T]{v.(T)}.Append(nil) },
+		parse:  func(b []byte) (any, error) { return Decode[T](b) },
+		encode: func(v any) []byte { return Body[T]{v.(T)}.Append(nil) },
 	}
 }
 
@@ -243,13 +243,13 @@ func FuzzDecode(f *testing.F) {
 				continue
 			}
 
-			first := format.again(v)
+			first := format.encode(v)
 			back, err := format.parse(first)
 			if err != nil {
 				t.Fatalf("%s: %s cannot be decoded again: %v", name, first, err)
 			}
 
-			if second := format.again(back); string(second) != string(first) {
+			if second := format.encode(back); string(second) != string(first) {
 				t.Errorf("%s: %s becomes %s", name, first, second)
 			}
 		}

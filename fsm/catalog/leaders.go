@@ -2,7 +2,7 @@ package catalog
 
 import "github.com/holdfastdb/holdfast/fsm"
 
-// The commands in this file record where operators want leaders. They are preferences: any voter can be elected.
+// The commands in this file record the operators' leader preferences. They are not constraints: any voter can be elected.
 
 // SetLeaderZone changes Cluster.LeaderZone.
 type SetLeaderZone struct{ Zone, Reason string }
@@ -65,7 +65,7 @@ func pinLeader(tx *fsm.Tx, req *Body[PinLeader]) (none Body[Nothing], _ error) {
 		return none, err
 	}
 
-	s, found, err := get[Shard](tx, numbered(prefixShard, req.V.Shard))
+	s, found, err := get[Shard](tx, numberedKey(prefixShard, req.V.Shard))
 	switch {
 	case err != nil:
 		return none, err
@@ -75,7 +75,7 @@ func pinLeader(tx *fsm.Tx, req *Body[PinLeader]) (none Body[Nothing], _ error) {
 		return none, fsm.Errorf(fsm.NotFound, "no shard %d", req.V.Shard)
 	default:
 		s.Leader = req.V.Node // the shard's epoch does not change, because planned replica changes are still valid
-		set(tx, numbered(prefixShard, s.ID), s)
+		set(tx, numberedKey(prefixShard, s.ID), s)
 	}
 
 	what := "leader pinned"
@@ -89,7 +89,7 @@ func pinLeader(tx *fsm.Tx, req *Body[PinLeader]) (none Body[Nothing], _ error) {
 
 // putCluster increments the cluster's epoch, records the event and stores the cluster record.
 func putCluster(tx *fsm.Tx, c Cluster, e Event) {
-	event(tx, &c, e)
+	recordEvent(tx, &c, e)
 	c.Epoch++
 	set(tx, []byte(keyCluster), c)
 }

@@ -33,7 +33,7 @@ func newModel() *model {
 	}
 }
 
-func (m *model) there() bool { return m.topology.Cluster.ID != "" }
+func (m *model) bootstrapped() bool { return m.topology.Cluster.ID != "" }
 
 func (m *model) changed(c Change) {
 	m.topology.Cluster.Revision++
@@ -43,22 +43,22 @@ func (m *model) changed(c Change) {
 
 func (m *model) audit(number uint32, a Audit) { m.history[number] = append(m.history[number], a) }
 
-func (m *model) bootstrap(q Bootstrap, now fsm.Time) fsm.Code {
-	if m.there() {
-		if m.topology.Cluster.ID == q.ClusterID {
+func (m *model) bootstrap(req Bootstrap, now fsm.Time) fsm.Code {
+	if m.bootstrapped() {
+		if m.topology.Cluster.ID == req.ClusterID {
 			return fsm.OK
 		}
 		return fsm.Conflict
 	}
 
-	m.topology.Cluster = Cluster{ID: q.ClusterID, Shards: q.Shards, Replicas: q.Replicas, Created: now, Epoch: 1}
-	n := q.Node
+	m.topology.Cluster = Cluster{ID: req.ClusterID, Shards: req.Shards, Replicas: req.Replicas, Created: now, Epoch: 1}
+	n := req.Node
 	n.State = Active
 	n.Joined = now
 	m.topology.Nodes = []Node{n}
 
-	for i := range q.Shards {
-		first, last := SplitSlots(i, q.Shards)
+	for i := range req.Shards {
+		first, last := SplitSlots(i, req.Shards)
 		m.topology.Shards = append(m.topology.Shards, Shard{
 			ID: i + 1, First: first, Last: last, Epoch: 1, Gens: 1, Replicas: []Replica{{Node: n.ID, Gen: 1, Role: Voter}},
 		})
@@ -74,29 +74,29 @@ func (m *model) node(id string) (*Node, int) {
 	return &m.topology.Nodes[i], i
 }
 
-func (m *model) happened(e Event, now fsm.Time) {
+func (m *model) recordEvent(e Event, now fsm.Time) {
 	m.topology.Cluster.Events++
 	e.Number = m.topology.Cluster.Events
 	e.At = now
 	m.events = append(m.events, e)
 }
 
-func (m *model) putNode(q Node, now fsm.Time) fsm.Code {
-	if !m.there() {
+func (m *model) putNode(req Node, now fsm.Time) fsm.Code {
+	if !m.bootstrapped() {
 		return fsm.NotFound
 	}
-	if q.Level < fsm.Level {
+	if req.Level < fsm.Level {
 		return fsm.Conflict
 	}
 
-	old, i := m.node(q.ID)
-	if old != nil && (old.State == Removed || old.Key != q.Key) {
+	old, i := m.node(req.ID)
+	if old != nil && (old.State == Removed || old.Key != req.Key) {
 		return fsm.Conflict
 	}
 
-	if old == nil || old.Name != q.Name {
+	if old == nil || old.Name != req.Name {
 		for _, n := range m.topology.Nodes {
-			if n.ID != q.ID && n.Name == q.Name && n.State != Removed {
+			if n.ID != req.ID && n.Name == req.Name && n.State != Removed {
 				return fsm.Conflict
 			}
 		}
@@ -104,66 +104,66 @@ func (m *model) putNode(q Node, now fsm.Time) fsm.Code {
 
 	switch {
 	case old == nil:
-		q.State = Joining
-		q.Joined = now
-		m.happened(Event{Node: q.ID, What: "node joins", Reason: "it asked to"}, now)
-		m.topology.Nodes = slices.Insert(m.topology.Nodes, i, q)
+		req.State = Joining
+		req.Joined = now
+		m.recordEvent(Event{Node: req.ID, What: "node joins", Reason: "it asked to"}, now)
+		m.topology.Nodes = slices.Insert(m.topology.Nodes, i, req)
 	default:
-		q.State = old.State
-		q.Joined = old.Joined
-		if q == *old {
+		req.State = old.State
+		req.Joined = old.Joined
+		if req == *old {
 			return fsm.OK
 		}
-		*old = q
+		*old = req
 	}
 
 	m.topology.Cluster.Epoch++
 	return fsm.OK
 }
 
-func (m *model) setNode(q SetNode, now fsm.Time) fsm.Code {
-	if !m.there() {
+func (m *model) setNode(req SetNode, now fsm.Time) fsm.Code {
+	if !m.bootstrapped() {
 		return fsm.NotFound
 	}
 
-	n, _ := m.node(q.Node)
+	n, _ := m.node(req.Node)
 	switch {
 	case n == nil:
 		return fsm.NotFound
-	case n.State == q.State:
+	case n.State == req.State:
 		return fsm.OK
 	case n.State == Removed:
 		return fsm.Conflict
-	case q.State == Joining:
+	case req.State == Joining:
 		return fsm.Invalid
 	case n.State == Active && !slices.ContainsFunc(m.topology.Nodes, func(o Node) bool { return o.ID != n.ID && o.State == Active }):
 		return fsm.Conflict
 	}
 
-	n.State = q.State
-	m.happened(Event{Node: n.ID, What: "node " + string(q.State), Reason: q.Reason}, now)
+	n.State = req.State
+	m.recordEvent(Event{Node: n.ID, What: "node " + string(req.State), Reason: req.Reason}, now)
 	m.topology.Cluster.Epoch++
 	return fsm.OK
 }
 
-func (m *model) setCluster(q SetCluster, now fsm.Time) fsm.Code {
+func (m *model) setCluster(req SetCluster, now fsm.Time) fsm.Code {
 	c := &m.topology.Cluster
 	switch {
-	case !m.there():
+	case !m.bootstrapped():
 		return fsm.NotFound
-	case q.Replicas < 0 || q.Replicas > 9:
+	case req.Replicas < 0 || req.Replicas > 9:
 		return fsm.Invalid
 	}
 
-	replicas := cmp.Or(q.Replicas, c.Replicas)
-	after := cmp.Or(q.RepairAfter, c.RepairAfter)
+	replicas := cmp.Or(req.Replicas, c.Replicas)
+	after := cmp.Or(req.RepairAfter, c.RepairAfter)
 	if replicas == c.Replicas && after == c.RepairAfter {
 		return fsm.OK
 	}
 
 	c.Replicas = replicas
 	c.RepairAfter = after
-	m.happened(Event{What: "settings changed", Reason: q.Reason}, now)
+	m.recordEvent(Event{What: "settings changed", Reason: req.Reason}, now)
 	c.Epoch++
 	return fsm.OK
 }
@@ -178,59 +178,59 @@ func (m *model) shard(id uint32, epoch uint64) (*Shard, fsm.Code) {
 	return nil, fsm.Conflict
 }
 
-func (m *model) addReplica(q AddReplica, now fsm.Time) fsm.Code {
-	s, code := m.shard(q.Shard, q.Epoch)
+func (m *model) addReplica(req AddReplica, now fsm.Time) fsm.Code {
+	s, code := m.shard(req.Shard, req.Epoch)
 	if code != fsm.OK {
 		return code
 	}
 
-	if n, _ := m.node(q.Node); n == nil || n.State != Active {
+	if n, _ := m.node(req.Node); n == nil || n.State != Active {
 		return fsm.Conflict
 	}
 
 	for _, r := range s.Replicas {
-		if r.Node == q.Node {
+		if r.Node == req.Node {
 			return fsm.Conflict
 		}
 	}
 
 	s.Gens++
-	s.Replicas = append(s.Replicas, Replica{Node: q.Node, Gen: s.Gens, Role: Learner, Instead: q.Instead})
-	m.moved(s, Event{Node: q.Node, What: "replica added", Reason: q.Reason}, now)
+	s.Replicas = append(s.Replicas, Replica{Node: req.Node, Gen: s.Gens, Role: Learner, Instead: req.Instead})
+	m.shardChanged(s, Event{Node: req.Node, What: "replica added", Reason: req.Reason}, now)
 	return fsm.OK
 }
 
-func (m *model) moved(s *Shard, e Event, now fsm.Time) {
+func (m *model) shardChanged(s *Shard, e Event, now fsm.Time) {
 	s.Epoch++
 	m.topology.Cluster.Epoch++
 	if e.Reason != "" {
 		e.Shard = s.ID
-		m.happened(e, now)
+		m.recordEvent(e, now)
 	}
 }
 
-func (m *model) setReplica(q SetReplica, now fsm.Time) fsm.Code {
-	s, code := m.shard(q.Shard, q.Epoch)
+func (m *model) setReplica(req SetReplica, now fsm.Time) fsm.Code {
+	s, code := m.shard(req.Shard, req.Epoch)
 	if code != fsm.OK {
 		return code
 	}
 
 	for i := range s.Replicas {
-		if s.Replicas[i].Node != q.Node {
+		if s.Replicas[i].Node != req.Node {
 			continue
 		}
 
-		if q.Role == Gone {
+		if req.Role == Gone {
 			if len(s.Replicas) == 1 {
 				return fsm.Conflict
 			}
 			s.Replicas = slices.Delete(slices.Clone(s.Replicas), i, i+1)
 		} else {
-			s.Replicas[i].Role = q.Role
+			s.Replicas[i].Role = req.Role
 			s.Replicas[i].Instead = ""
 		}
 
-		m.moved(s, Event{Node: q.Node, What: "replica " + string(q.Role), Reason: q.Reason}, now)
+		m.shardChanged(s, Event{Node: req.Node, What: "replica " + string(req.Role), Reason: req.Reason}, now)
 		return fsm.OK
 	}
 
@@ -253,34 +253,34 @@ func (m *model) find(idOrName string) uint32 {
 	return 0
 }
 
-func (m *model) create(q PolicyEdit, now fsm.Time) fsm.Code {
-	if !m.there() {
+func (m *model) create(req PolicyEdit, now fsm.Time) fsm.Code {
+	if !m.bootstrapped() {
 		return fsm.NotFound
 	}
-	if m.find(q.Policy.Name) != 0 {
+	if m.find(req.Policy.Name) != 0 {
 		return fsm.Conflict
 	}
 
 	m.topology.Cluster.Policies++
-	p := q.Policy
+	p := req.Policy
 	p.Number = m.topology.Cluster.Policies
 	p.Revision = 1
 	p.Created = now
 	p.Updated = now
 	m.policies[p.Number] = p
 	m.changed(Change{Policy: p.Number})
-	m.audit(p.Number, Audit{At: now, Actor: q.Actor, Action: "create", Revision: 1, Policy: &p})
+	m.audit(p.Number, Audit{At: now, Actor: req.Actor, Action: "create", Revision: 1, Policy: &p})
 	return fsm.OK
 }
 
-func (m *model) update(q PolicyEdit, now fsm.Time) fsm.Code {
-	p := q.Policy
+func (m *model) update(req PolicyEdit, now fsm.Time) fsm.Code {
+	p := req.Policy
 	old, found := m.policies[p.Number]
 	if !found {
 		return fsm.NotFound
 	}
 
-	if other := m.find(p.Name); (q.Expected != 0 && q.Expected != old.Revision) || (other != 0 && other != p.Number) {
+	if other := m.find(p.Name); (req.Expected != 0 && req.Expected != old.Revision) || (other != 0 && other != p.Number) {
 		return fsm.Conflict
 	}
 
@@ -289,12 +289,12 @@ func (m *model) update(q PolicyEdit, now fsm.Time) fsm.Code {
 	p.Updated = now
 	m.policies[p.Number] = p
 	m.changed(Change{Policy: p.Number})
-	m.audit(p.Number, Audit{At: now, Actor: q.Actor, Action: "update", Revision: p.Revision, Policy: &p})
+	m.audit(p.Number, Audit{At: now, Actor: req.Actor, Action: "update", Revision: p.Revision, Policy: &p})
 	return fsm.OK
 }
 
-func (m *model) delete(q PolicyRef, now fsm.Time) fsm.Code {
-	n := m.find(q.Policy)
+func (m *model) delete(req PolicyRef, now fsm.Time) fsm.Code {
+	n := m.find(req.Policy)
 	if n == 0 {
 		return fsm.NotFound
 	}
@@ -307,7 +307,7 @@ func (m *model) delete(q PolicyRef, now fsm.Time) fsm.Code {
 	p := m.policies[n]
 	delete(m.policies, n)
 	m.changed(Change{Policy: n})
-	m.audit(n, Audit{At: now, Actor: q.Actor, Action: "delete", Revision: p.Revision + 1, Policy: &p})
+	m.audit(n, Audit{At: now, Actor: req.Actor, Action: "delete", Revision: p.Revision + 1, Policy: &p})
 	return fsm.OK
 }
 
@@ -323,79 +323,79 @@ func (m *model) clients(number uint32) (list []string) {
 	return list
 }
 
-func (m *model) assign(q Assign, now fsm.Time, un bool) (fsm.Code, uint32) {
-	n := m.find(q.Policy)
+func (m *model) assign(req Assign, now fsm.Time, isUnassign bool) (fsm.Code, uint32) {
+	n := m.find(req.Policy)
 	if n == 0 {
 		return fsm.NotFound, 0
 	}
 
 	var touched []string
-	for i, client := range q.Clients {
-		_, there := m.assignments[pair{n, client}]
-		if slices.Contains(q.Clients[:i], client) || (un && !there) {
+	for i, client := range req.Clients {
+		_, assigned := m.assignments[pair{n, client}]
+		if slices.Contains(req.Clients[:i], client) || (isUnassign && !assigned) {
 			continue
 		}
 		touched = append(touched, client)
 	}
 
 	for _, client := range touched {
-		if un {
+		if isUnassign {
 			delete(m.assignments, pair{n, client})
 		} else {
-			m.assignments[pair{n, client}] = Assignment{n, client, q.Rate, q.Priority, q.From, q.To, q.Burst, q.Blocked, q.Unlimited}
+			m.assignments[pair{n, client}] = Assignment{n, client, req.Rate, req.Priority, req.From, req.To, req.Burst, req.Blocked, req.Unlimited}
 		}
 		m.changed(Change{Client: client})
 	}
 
-	action := map[bool]string{false: "assign", true: "unassign"}[un]
-	m.audit(n, Audit{At: now, Actor: q.Actor, Action: action, Revision: m.policies[n].Revision, Detail: summary(touched)})
+	action := map[bool]string{false: "assign", true: "unassign"}[isUnassign]
+	m.audit(n, Audit{At: now, Actor: req.Actor, Action: action, Revision: m.policies[n].Revision, Detail: summary(touched)})
 	return fsm.OK, uint32(len(touched))
 }
 
-func (m *model) putDomain(q Domain, now fsm.Time) fsm.Code {
-	if !m.there() {
+func (m *model) putDomain(req Domain, now fsm.Time) fsm.Code {
+	if !m.bootstrapped() {
 		return fsm.NotFound
 	}
 
-	m.domains[q.Name] = q.YAML
+	m.domains[req.Name] = req.YAML
 	action := "import"
-	if q.YAML == "" {
+	if req.YAML == "" {
 		action = "delete"
-		delete(m.domains, q.Name)
+		delete(m.domains, req.Name)
 	}
 
-	m.changed(Change{Domain: q.Name})
-	m.audit(domainNumber, Audit{At: now, Actor: q.Actor, Action: action, Detail: q.Name})
+	m.changed(Change{Domain: req.Name})
+	m.audit(domainNumber, Audit{At: now, Actor: req.Actor, Action: action, Detail: req.Name})
 	return fsm.OK
 }
 
-func (m *model) putSessionPolicy(q SessionPolicy, now fsm.Time) fsm.Code {
-	old := m.sessions[q.Type]
-	if q.Revision != 0 && q.Revision != old.Revision {
+func (m *model) putSessionPolicy(req SessionPolicy, now fsm.Time) fsm.Code {
+	old := m.sessions[req.Type]
+	if req.Revision != 0 && req.Revision != old.Revision {
 		return fsm.Conflict
 	}
-	if !m.there() {
+	if !m.bootstrapped() {
 		return fsm.NotFound
 	}
 
-	q.Updated = now
-	q.Revision = old.Revision + 1
-	m.sessions[q.Type] = q
-	m.changed(Change{Sessions: q.Type})
-	m.audit(sessionPolicyNumber, Audit{At: now, Actor: q.Actor, Action: "update", Detail: q.Type})
+	req.Updated = now
+	req.Revision = old.Revision + 1
+	m.sessions[req.Type] = req
+	m.changed(Change{Sessions: req.Type})
+	m.audit(sessionPolicyNumber, Audit{At: now, Actor: req.Actor, Action: "update", Detail: req.Type})
 	return fsm.OK
 }
 
-// picture is what readers of policies see, in a form that is easy to compare.
-type picture struct {
+// policySnapshot is what readers of policies see, in a form that is easy to compare.
+type policySnapshot struct {
 	policies    map[uint32]Policy
 	assignments map[string][]Assignment // by client, then ordered by policy
 	domains     map[string]string
 	sessions    map[string]SessionPolicy
 }
 
-func (m *model) picture() picture {
-	p := picture{maps.Clone(m.policies), make(map[string][]Assignment), maps.Clone(m.domains), maps.Clone(m.sessions)}
+func (m *model) snapshot() policySnapshot {
+	p := policySnapshot{maps.Clone(m.policies), make(map[string][]Assignment), maps.Clone(m.domains), maps.Clone(m.sessions)}
 	for _, n := range slices.Sorted(maps.Keys(m.history)) { // all policy numbers that were ever used
 		for _, client := range m.clients(n) {
 			p.assignments[client] = append(p.assignments[client], m.assignments[pair{n, client}])

@@ -35,11 +35,11 @@ func setNode(tx *fsm.Tx, req *Body[SetNode]) (Body[Node], error) {
 	}
 
 	if n.State == Active {
-		others, err := hasOtherActiveNode(tx, n.ID)
+		hasOther, err := hasOtherActiveNode(tx, n.ID)
 		if err != nil {
 			return Body[Node]{}, err
 		}
-		if !others {
+		if !hasOther {
 			return Body[Node]{}, fsm.Errorf(fsm.Conflict, "node %s is the last one that takes replicas", n.ID)
 		}
 	}
@@ -52,14 +52,14 @@ func setNode(tx *fsm.Tx, req *Body[SetNode]) (Body[Node], error) {
 
 // hasOtherActiveNode reports whether there is an active node other than id.
 func hasOtherActiveNode(tx *fsm.Tx, id string) (found bool, err error) {
-	err = each(tx, []byte(prefixNode), after([]byte(prefixNode)), func(_ []byte, n Node) bool {
+	err = each(tx, []byte(prefixNode), prefixEnd([]byte(prefixNode)), func(_ []byte, n Node) bool {
 		found = n.ID != id && n.State == Active
 		return !found
 	})
 	return found, err
 }
 
-// SetCluster changes settings of the cluster. Fields with the value 0 do not change.
+// SetCluster changes settings of the cluster. A zero field leaves its setting unchanged.
 type SetCluster struct {
 	Replicas int `json:",omitempty"`
 	// RepairAfter is the new Cluster.RepairAfter.
@@ -93,7 +93,7 @@ func setCluster(tx *fsm.Tx, req *Body[SetCluster]) (Body[Cluster], error) {
 		return Body[Cluster]{c}, nil
 	}
 
-	event(tx, &c, Event{What: "settings changed", Reason: req.V.Reason})
+	recordEvent(tx, &c, Event{What: "settings changed", Reason: req.V.Reason})
 	c.Epoch++
 	set(tx, []byte(keyCluster), c)
 	return Body[Cluster]{c}, nil
@@ -112,17 +112,17 @@ type Event struct {
 // EventsKept is the number of events that the catalog keeps.
 const EventsKept = 1000
 
-// event stores an event and increments c.Events. The caller must store c.
-func event(tx *fsm.Tx, c *Cluster, e Event) {
+// recordEvent stores an event in the ring buffer of events and increments c.Events. The caller must store c.
+func recordEvent(tx *fsm.Tx, c *Cluster, e Event) {
 	c.Events++
 	e.Number, e.At = c.Events, tx.Now()
-	set(tx, numbered(prefixEvent, uint32(e.Number%EventsKept)), e)
+	set(tx, numberedKey(prefixEvent, uint32(e.Number%EventsKept)), e)
 }
 
 // events returns the latest events, newest first.
 func events(v *fsm.View, req *Body[Page]) (Body[[]Event], error) {
 	list := []Event{}
-	err := each(v, []byte(prefixEvent), after([]byte(prefixEvent)), func(_ []byte, e Event) bool {
+	err := each(v, []byte(prefixEvent), prefixEnd([]byte(prefixEvent)), func(_ []byte, e Event) bool {
 		list = append(list, e)
 		return true
 	})

@@ -70,8 +70,8 @@ type Assignment struct {
 	Unlimited bool   `json:",omitempty"` // the policy does not limit the client
 }
 
-// Change identifies a record that has changed. Changes are numbered from 1 and kept in a ring, so that readers can
-// update their copies.
+// Change identifies a record that has changed. Changes are numbered from 1 and kept in a ring buffer, which serves as a
+// change feed: readers follow it to update their cached records incrementally.
 type Change struct {
 	Revision uint64
 	Policy   uint32 `json:",omitempty"` // number of the policy
@@ -80,14 +80,14 @@ type Change struct {
 	Sessions string `json:",omitempty"` // session type whose policy changed
 }
 
-// ChangesKept is the size of the ring. A reader that is further behind must read all records again.
+// ChangesKept is the size of the ring buffer of changes. A reader that is further behind must reload all records.
 const ChangesKept = 16_384
 
 // HistoryKept is the number of audit entries that are kept for each policy.
 const HistoryKept = 1000
 
-// DomainHistory is used in place of a policy's id to ask for the common history of all domains. No policy can have this
-// name.
+// DomainHistory is passed instead of a policy id to query the audit history that all Envoy domains share. No policy can
+// have this name.
 const DomainHistory = "@domains"
 
 // domainNumber is the number under which the history of domains is stored. Policy numbers start at 1.
@@ -103,43 +103,46 @@ type Audit struct {
 	Detail   string  `json:",omitempty"`
 }
 
-// edit collects the changes that a command makes to policies. They share one audit entry.
+// edit tracks one command that changes policies, assignments, domains or session policies. The command calls beginEdit,
+// then recordChange for each modified record, and finally finish, which writes a single audit entry.
 type edit struct {
-	tx *fsm.Tx
-	c  Cluster
+	tx      *fsm.Tx
+	cluster Cluster
 }
 
-func begin(tx *fsm.Tx) (*edit, error) {
+func beginEdit(tx *fsm.Tx) (*edit, error) {
 	c, err := cluster(tx)
-	return &edit{tx: tx, c: c}, err
+	return &edit{tx: tx, cluster: c}, err
 }
 
-func (e *edit) changed(ch Change) {
-	e.c.Revision++
-	ch.Revision = e.c.Revision
-	set(e.tx, numbered(prefixChange, uint32(e.c.Revision%ChangesKept)), ch)
+// recordChange appends ch to the change feed under the next revision.
+func (e *edit) recordChange(ch Change) {
+	e.cluster.Revision++
+	ch.Revision = e.cluster.Revision
+	set(e.tx, numberedKey(prefixChange, uint32(e.cluster.Revision%ChangesKept)), ch)
 }
 
-// end stores the cluster record and the audit entry. n is the number under which the history is stored.
-func (e *edit) end(n uint32, a Audit) error {
-	set(e.tx, []byte(keyCluster), e.c)
+// finish stores the cluster record and appends the audit entry a to the history of policy n. It drops the oldest entry if
+// the history would exceed HistoryKept.
+func (e *edit) finish(n uint32, a Audit) error {
+	set(e.tx, []byte(keyCluster), e.cluster)
 	a.At = e.tx.Now()
 	first, last, err := HistoryRange(e.tx, n)
 	if err != nil {
 		return err
 	}
 
-	set(e.tx, binary.BigEndian.AppendUint32(numbered(prefixHistory, n), last+1), a)
+	set(e.tx, binary.BigEndian.AppendUint32(numberedKey(prefixHistory, n), last+1), a)
 	if first > 0 && last+1-first >= HistoryKept {
-		e.tx.Delete(binary.BigEndian.AppendUint32(numbered(prefixHistory, n), first))
+		e.tx.Delete(binary.BigEndian.AppendUint32(numberedKey(prefixHistory, n), first))
 	}
 	return nil
 }
 
 // HistoryRange returns the numbers of the first and last entry in the history of policy n.
 func HistoryRange(r kv.Reader, n uint32) (first, last uint32, _ error) {
-	prefix := numbered(prefixHistory, n)
-	it, err := r.Iter(prefix, numbered(prefixHistory, n+1))
+	prefix := numberedKey(prefixHistory, n)
+	it, err := r.Iter(prefix, numberedKey(prefixHistory, n+1))
 	if err != nil {
 		return 0, 0, fmt.Errorf("read history: %w", err)
 	}
@@ -173,8 +176,8 @@ func errConcurrent(p *Policy) error {
 }
 
 func (e *edit) putPolicy(p Policy) {
-	set(e.tx, numbered(prefixPolicy, p.Number), p)
-	e.changed(Change{Policy: p.Number})
+	set(e.tx, numberedKey(prefixPolicy, p.Number), p)
+	e.recordChange(Change{Policy: p.Number})
 }
 
 // PolicyEdit creates or changes a policy. The state machine sets Number, Created, Updated and Revision.
@@ -190,7 +193,7 @@ type PolicyEdit struct {
 // FindPolicy returns the policy with the given id or name. r is a view of the catalog's keys.
 func FindPolicy(r kv.Reader, idOrName string) (Policy, error) {
 	if n, ok := ParsePolicyID(idOrName); ok {
-		p, found, err := get[Policy](r, numbered(prefixPolicy, n))
+		p, found, err := get[Policy](r, numberedKey(prefixPolicy, n))
 		if err != nil || found {
 			return p, err
 		}
@@ -202,13 +205,14 @@ func FindPolicy(r kv.Reader, idOrName string) (Policy, error) {
 	}
 
 	if found {
-		if p, found, err := get[Policy](r, numbered(prefixPolicy, n)); err != nil || found {
+		if p, found, err := get[Policy](r, numberedKey(prefixPolicy, n)); err != nil || found {
 			return p, err
 		}
 	}
 	return Policy{}, fsm.Errorf(fsm.NotFound, "no policy %+q", idOrName)
 }
 
+// checkName returns a conflict if name belongs to a policy other than the one with the given number.
 func (e *edit) checkName(name string, number uint32) error {
 	owner, taken, err := get[uint32](e.tx, []byte(prefixName+name))
 	if err != nil {
@@ -221,7 +225,7 @@ func (e *edit) checkName(name string, number uint32) error {
 }
 
 func createPolicy(tx *fsm.Tx, req *Body[PolicyEdit]) (Body[Policy], error) {
-	e, err := begin(tx)
+	e, err := beginEdit(tx)
 	if err != nil {
 		return Body[Policy]{}, err
 	}
@@ -235,21 +239,21 @@ func createPolicy(tx *fsm.Tx, req *Body[PolicyEdit]) (Body[Policy], error) {
 		return Body[Policy]{}, err
 	}
 
-	e.c.Policies++
-	p.Number, p.Revision, p.Created, p.Updated = e.c.Policies, 1, tx.Now(), tx.Now()
+	e.cluster.Policies++
+	p.Number, p.Revision, p.Created, p.Updated = e.cluster.Policies, 1, tx.Now(), tx.Now()
 	set(tx, []byte(prefixName+p.Name), p.Number)
 	e.putPolicy(p)
-	return Body[Policy]{p}, e.end(p.Number, Audit{Actor: req.V.Actor, Action: "create", Revision: 1, Policy: &p})
+	return Body[Policy]{p}, e.finish(p.Number, Audit{Actor: req.V.Actor, Action: "create", Revision: 1, Policy: &p})
 }
 
 func updatePolicy(tx *fsm.Tx, req *Body[PolicyEdit]) (Body[Policy], error) {
-	e, err := begin(tx)
+	e, err := beginEdit(tx)
 	if err != nil {
 		return Body[Policy]{}, err
 	}
 
 	p := req.V.Policy
-	old, found, err := get[Policy](tx, numbered(prefixPolicy, p.Number))
+	old, found, err := get[Policy](tx, numberedKey(prefixPolicy, p.Number))
 	if err != nil {
 		return Body[Policy]{}, err
 	}
@@ -279,7 +283,7 @@ func updatePolicy(tx *fsm.Tx, req *Body[PolicyEdit]) (Body[Policy], error) {
 	}
 
 	e.putPolicy(p)
-	return Body[Policy]{p}, e.end(p.Number, Audit{Actor: req.V.Actor, Action: "update", Revision: p.Revision, Policy: &p})
+	return Body[Policy]{p}, e.finish(p.Number, Audit{Actor: req.V.Actor, Action: "update", Revision: p.Revision, Policy: &p})
 }
 
 // PolicyRef identifies a policy by id or name.
@@ -292,7 +296,7 @@ type PolicyRef struct {
 const maxAssignmentsOnDelete = 10_000
 
 func deletePolicy(tx *fsm.Tx, req *Body[PolicyRef]) (Body[Nothing], error) {
-	e, err := begin(tx)
+	e, err := beginEdit(tx)
 	if err != nil {
 		return Body[Nothing]{}, err
 	}
@@ -320,14 +324,14 @@ func deletePolicy(tx *fsm.Tx, req *Body[PolicyRef]) (Body[Nothing], error) {
 		e.removeAssignment(p.Number, client)
 	}
 
-	tx.Delete(numbered(prefixPolicy, p.Number))
+	tx.Delete(numberedKey(prefixPolicy, p.Number))
 	tx.Delete([]byte(prefixName + p.Name))
-	e.changed(Change{Policy: p.Number})
-	return Body[Nothing]{}, e.end(p.Number, Audit{Actor: req.V.Actor, Action: "delete", Revision: p.Revision + 1, Policy: &p})
+	e.recordChange(Change{Policy: p.Number})
+	return Body[Nothing]{}, e.finish(p.Number, Audit{Actor: req.V.Actor, Action: "delete", Revision: p.Revision + 1, Policy: &p})
 }
 
-// Domain is the configuration of a domain of Envoy's rate limit service, in that service's YAML format. Putting one
-// with empty YAML deletes it.
+// Domain is the configuration of a domain of Envoy's rate limit service, in that service's YAML format. OpPutDomain with
+// an empty YAML field deletes the domain.
 type Domain struct {
 	Name    string
 	YAML    string
@@ -336,7 +340,7 @@ type Domain struct {
 }
 
 func putDomain(tx *fsm.Tx, req *Body[Domain]) (Body[Nothing], error) {
-	e, err := begin(tx)
+	e, err := beginEdit(tx)
 	if err != nil {
 		return Body[Nothing]{}, err
 	}
@@ -349,7 +353,6 @@ func putDomain(tx *fsm.Tx, req *Body[Domain]) (Body[Nothing], error) {
 	case !found && req.V.YAML != "":
 		err = addToTotal(tx, List{Domains: true}, 1)
 	}
-
 	if err != nil {
 		return Body[Nothing]{}, err
 	}
@@ -363,48 +366,49 @@ func putDomain(tx *fsm.Tx, req *Body[Domain]) (Body[Nothing], error) {
 		set(tx, []byte(prefixDomain+req.V.Name), req.V)
 	}
 
-	e.changed(Change{Domain: req.V.Name})
-	return Body[Nothing]{}, e.end(domainNumber, Audit{Actor: req.V.Actor, Action: action, Detail: req.V.Name})
+	e.recordChange(Change{Domain: req.V.Name})
+	return Body[Nothing]{}, e.finish(domainNumber, Audit{Actor: req.V.Actor, Action: action, Detail: req.V.Name})
 }
 
-// check verifies that both indexes of assignments and names agree; see fsm.Type.
+// check implements fsm.Type.Check. It verifies that the client index matches the assignments, and that the name index
+// matches the policies.
 func check(r kv.Reader, now fsm.Time) error {
 	v := fsm.ViewOf(r, TypeID, now)
-	var broken error
-	pairs := 0 // expected number of keys in the second index
-	err := each(v, []byte(prefixAssignment), after([]byte(prefixAssignment)), func(key []byte, a Assignment) bool {
-		pairs++
-		_, back, err := get[Nothing](v, clientKey(a.Policy, a.Client))
-
-		_, policy, err2 := get[Policy](v, numbered(prefixPolicy, a.Policy))
-		if broken = errors.Join(err, err2); broken == nil && (!back || !policy || !bytes.Equal(key, assignmentKey(a.Client, a.Policy))) {
-			broken = fmt.Errorf("catalog: assignment of %+q to %s: key %+q, client listed: %t, policy exists: %t", a.Client, PolicyID(a.Policy), key, back, policy)
+	var violation error
+	indexKeys := 0 // expected number of keys in the client and name indexes
+	err := each(v, []byte(prefixAssignment), prefixEnd([]byte(prefixAssignment)), func(key []byte, a Assignment) bool {
+		indexKeys++
+		_, indexed, err := get[Nothing](v, clientKey(a.Policy, a.Client))
+		_, policyExists, err2 := get[Policy](v, numberedKey(prefixPolicy, a.Policy))
+		if violation = errors.Join(err, err2); violation == nil && (!indexed || !policyExists || !bytes.Equal(key, assignmentKey(a.Client, a.Policy))) {
+			violation = fmt.Errorf("catalog: assignment of %+q to %s: key %+q, client listed: %t, policy exists: %t", a.Client, PolicyID(a.Policy), key, indexed, policyExists)
 		}
-		return broken == nil
+		return violation == nil
 	})
-	if err = errors.Join(err, broken); err != nil {
+	if err = errors.Join(err, violation); err != nil {
 		return err
 	}
 
-	if err := each(v, []byte(prefixPolicy), after([]byte(prefixPolicy)), func(_ []byte, p Policy) bool {
-		pairs++
+	if err := each(v, []byte(prefixPolicy), prefixEnd([]byte(prefixPolicy)), func(_ []byte, p Policy) bool {
+		indexKeys++
 		owner, found, err := get[uint32](v, []byte(prefixName+p.Name))
-		if broken = err; err == nil && (!found || owner != p.Number) {
-			broken = fmt.Errorf("catalog: the name %+q of policy %s is stored for %s", p.Name, p.ID(), PolicyID(owner))
+		if violation = err; err == nil && (!found || owner != p.Number) {
+			violation = fmt.Errorf("catalog: the name %+q of policy %s is stored for %s", p.Name, p.ID(), PolicyID(owner))
 		}
-		return broken == nil
-	}); err != nil || broken != nil {
-		return errors.Join(err, broken)
+		return violation == nil
+	}); err != nil || violation != nil {
+		return errors.Join(err, violation)
 	}
 
+	// Every record has its index key, so any further index key is an orphan.
 	for _, prefix := range []string{prefixClients, prefixName} {
-		it, err := v.Iter([]byte(prefix), after([]byte(prefix)))
+		it, err := v.Iter([]byte(prefix), prefixEnd([]byte(prefix)))
 		if err != nil {
 			return err
 		}
 
 		for it.Next() {
-			pairs--
+			indexKeys--
 		}
 
 		if err := errors.Join(it.Err(), it.Close()); err != nil {
@@ -412,8 +416,8 @@ func check(r kv.Reader, now fsm.Time) error {
 		}
 	}
 
-	if pairs != 0 {
-		return fmt.Errorf("catalog: %d assignments and policies are missing in the index of clients and names", pairs)
+	if indexKeys != 0 {
+		return fmt.Errorf("catalog: %d assignments and policies are missing in the index of clients and names", indexKeys)
 	}
 	return nil
 }

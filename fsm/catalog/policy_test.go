@@ -34,7 +34,7 @@ func TestCreateAndUpdatePolicies(t *testing.T) {
 	want.Created = c.Now
 	want.Updated = c.Now
 	equal(t, "created", made, want)
-	rejected(c, OpCreatePolicy, PolicyEdit{Policy: samplePolicy("a")}, fsm.Conflict)
+	mustReject(c, OpCreatePolicy, PolicyEdit{Policy: samplePolicy("a")}, fsm.Conflict)
 	b := c.create("b")
 	equal(t, "number of the second", b.Number, 2)
 
@@ -44,20 +44,20 @@ func TestCreateAndUpdatePolicies(t *testing.T) {
 	want.Rate = 7
 	want.Revision = 2
 	want.Updated = c.Now
-	equal(t, "updated", done[Policy](c, OpUpdatePolicy, PolicyEdit{Policy: edit}), want)
+	equal(t, "updated", mustApply[Policy](c, OpUpdatePolicy, PolicyEdit{Policy: edit}), want)
 	for _, name := range []string{"a", "p1"} {
-		equal(t, "by "+name, asked[Policy](c, OpGetPolicy, PolicyRef{Policy: name}), want)
+		equal(t, "by "+name, query[Policy](c, OpGetPolicy, PolicyRef{Policy: name}), want)
 	}
-	rejected(c, OpUpdatePolicy, PolicyEdit{Policy: edit, Expected: 1}, fsm.Conflict)
-	rejected(c, OpUpdatePolicy, PolicyEdit{Policy: edit, Expected: 3}, fsm.Conflict)
-	equal(t, "revision", done[Policy](c, OpUpdatePolicy, PolicyEdit{Policy: edit, Expected: 2}).Revision, 3)
-	rejected(c, OpUpdatePolicy, PolicyEdit{Policy: Policy{Number: 3, Name: "c"}}, fsm.NotFound)
-	rejected(c, OpUpdatePolicy, PolicyEdit{Policy: Policy{Name: "c"}}, fsm.NotFound)
+	mustReject(c, OpUpdatePolicy, PolicyEdit{Policy: edit, Expected: 1}, fsm.Conflict)
+	mustReject(c, OpUpdatePolicy, PolicyEdit{Policy: edit, Expected: 3}, fsm.Conflict)
+	equal(t, "revision", mustApply[Policy](c, OpUpdatePolicy, PolicyEdit{Policy: edit, Expected: 2}).Revision, 3)
+	mustReject(c, OpUpdatePolicy, PolicyEdit{Policy: Policy{Number: 3, Name: "c"}}, fsm.NotFound)
+	mustReject(c, OpUpdatePolicy, PolicyEdit{Policy: Policy{Name: "c"}}, fsm.NotFound)
 
 	edit.Name = "b"
-	rejected(c, OpUpdatePolicy, PolicyEdit{Policy: edit}, fsm.Conflict)
+	mustReject(c, OpUpdatePolicy, PolicyEdit{Policy: edit}, fsm.Conflict)
 	edit.Name = "c"
-	done[Policy](c, OpUpdatePolicy, PolicyEdit{Policy: edit})
+	mustApply[Policy](c, OpUpdatePolicy, PolicyEdit{Policy: edit})
 	if r := c.Query(Call(OpGetPolicy, PolicyRef{Policy: "a"})); r.Code != fsm.NotFound {
 		t.Errorf("by its old name: %v %s", r.Code, r.Body)
 	}
@@ -71,10 +71,10 @@ func TestDeletePolicyRemovesItsAssignments(t *testing.T) {
 	second := c.create("b")
 	c.assignMany("a", []string{"x", "y", Everyone})
 	c.assignMany("b", []string{"x"})
-	rejected(c, OpDeletePolicy, PolicyRef{Policy: "p9"}, fsm.NotFound)
-	rejected(c, OpDeletePolicy, PolicyRef{Policy: "nobody"}, fsm.NotFound)
+	mustReject(c, OpDeletePolicy, PolicyRef{Policy: "p9"}, fsm.NotFound)
+	mustReject(c, OpDeletePolicy, PolicyRef{Policy: "nobody"}, fsm.NotFound)
 	_, before, _ := c.changes(0)
-	done[Nothing](c, OpDeletePolicy, PolicyRef{Policy: "a", Actor: "me"})
+	mustApply[Nothing](c, OpDeletePolicy, PolicyRef{Policy: "a", Actor: "me"})
 	equal(t, "remaining assignments of x", c.assignments("x"), []Assignment{{Policy: second.Number, Client: "x"}})
 	equal(t, "remaining assignments of y", c.assignments("y"), []Assignment(nil))
 	list, _, err := c.changes(before)
@@ -85,15 +85,15 @@ func TestDeletePolicyRemovesItsAssignments(t *testing.T) {
 		{Revision: before + 1, Client: Everyone}, {Revision: before + 2, Client: "x"},
 		{Revision: before + 3, Client: "y"}, {Revision: before + 4, Policy: 1},
 	})
-	rejected(c, OpDeletePolicy, PolicyRef{Policy: "a"}, fsm.NotFound)
-	rejected(c, OpAssign, Assign{Policy: "p1", Clients: []string{"x"}}, fsm.NotFound)
+	mustReject(c, OpDeletePolicy, PolicyRef{Policy: "a"}, fsm.NotFound)
+	mustReject(c, OpAssign, Assign{Policy: "p1", Clients: []string{"x"}}, fsm.NotFound)
 
 	// The history of a deleted policy is kept, and its number is not reused.
-	audit := asked[[]Audit](c, OpHistory, PolicyRef{Policy: first.ID()})
+	audit := query[[]Audit](c, OpHistory, PolicyRef{Policy: first.ID()})
 	equal(t, "latest entry", audit[0].Action+" by "+audit[0].Actor, "delete by me")
 	equal(t, "revision of the deletion", audit[0].Revision, 2)
 	equal(t, "lines", len(audit), 3)
-	done[Nothing](c, OpDeletePolicy, PolicyRef{Policy: "p2"})
+	mustApply[Nothing](c, OpDeletePolicy, PolicyRef{Policy: "p2"})
 	equal(t, "number of the next", c.create("a").Number, 3)
 	if r := c.Query(Call(OpHistory, PolicyRef{Policy: "b"})); r.Code != fsm.NotFound {
 		t.Errorf("history by the name of a deleted policy: got %v, want NotFound", r.Code)
@@ -108,9 +108,9 @@ func TestPolicyWithTooManyClientsCannotBeDeleted(t *testing.T) {
 
 	clients := manyClients(maxAssignmentsOnDelete + 1)
 	c.assignMany("a", clients)
-	rejected(c, OpDeletePolicy, PolicyRef{Policy: "a"}, fsm.Conflict)
-	done[uint32](c, OpUnassign, Assign{Policy: "a", Clients: clients[:1]})
-	done[Nothing](c, OpDeletePolicy, PolicyRef{Policy: "a"})
+	mustReject(c, OpDeletePolicy, PolicyRef{Policy: "a"}, fsm.Conflict)
+	mustApply[uint32](c, OpUnassign, Assign{Policy: "a", Clients: clients[:1]})
+	mustApply[Nothing](c, OpDeletePolicy, PolicyRef{Policy: "a"})
 	equal(t, "the last one's", c.assignments(clients[maxAssignmentsOnDelete]), []Assignment(nil))
 	c.Check()
 }
@@ -123,13 +123,13 @@ func TestPolicyHistoryKeepsTheLatestEntries(t *testing.T) {
 
 	for i := range HistoryKept + 50 {
 		p.Rate = uint32(i + 1)
-		done[Policy](c, OpUpdatePolicy, PolicyEdit{Policy: p, Actor: "tester"})
+		mustApply[Policy](c, OpUpdatePolicy, PolicyEdit{Policy: p, Actor: "tester"})
 		if i == HistoryKept-2 { // plus the creation
-			equal(t, "the oldest when full", lines(c, "a")[HistoryKept-1].Action, "create")
+			equal(t, "the oldest when full", auditHistory(c, "a")[HistoryKept-1].Action, "create")
 		}
 	}
 
-	audit := lines(c, "a")
+	audit := auditHistory(c, "a")
 	equal(t, "lines", len(audit), HistoryKept)
 
 	for i := range audit {
@@ -138,12 +138,12 @@ func TestPolicyHistoryKeepsTheLatestEntries(t *testing.T) {
 		}
 	}
 
-	equal(t, "lines of the other", len(lines(c, other.ID())), 1)
+	equal(t, "lines of the other", len(auditHistory(c, other.ID())), 1)
 }
 
-func lines(c *cat, policy string) []Audit {
+func auditHistory(c *cat, policy string) []Audit {
 	c.T.Helper()
-	return asked[[]Audit](c, OpHistory, PolicyRef{Policy: policy})
+	return query[[]Audit](c, OpHistory, PolicyRef{Policy: policy})
 }
 
 // oddClients are ids that are prefixes of others or contain bytes with a meaning in keys.
@@ -156,12 +156,12 @@ func TestAssignAndUnassign(t *testing.T) {
 	c.create("a")
 	c.create("b")
 	for i, client := range oddClients {
-		q := Assign{
+		req := Assign{
 			Policy: "a", Clients: []string{client}, Rate: uint32(i + 1), Priority: ptr(int32(-i)), From: fsm.Time(i), To: fsm.Time(i + 100),
 		}
-		equal(t, "assigned", done[uint32](c, OpAssign, q), 1)
+		equal(t, "assigned", mustApply[uint32](c, OpAssign, req), 1)
 	}
-	done[uint32](c, OpAssign, Assign{Policy: "p2", Clients: []string{"a"}})
+	mustApply[uint32](c, OpAssign, Assign{Policy: "p2", Clients: []string{"a"}})
 	for i, client := range oddClients[:len(oddClients)-1] {
 		list := c.assignments(client)
 		if client == "a" {
@@ -175,16 +175,16 @@ func TestAssignAndUnassign(t *testing.T) {
 		}
 	}
 	c.Check()
-	got := clientIDs(asked[Clients](c, OpListClients, Page{Policy: "a", Size: 100}).List)
+	got := clientIDs(query[Clients](c, OpListClients, Page{Policy: "a", Size: 100}).List)
 	equal(t, "clients of a", got, slices.Sorted(slices.Values(oddClients)))
 
 	// Assigning a client again replaces its assignment. Unassigning clients that are not assigned is not an error.
-	done[uint32](c, OpAssign, Assign{Policy: "a", Clients: []string{"a"}, Rate: 3})
+	mustApply[uint32](c, OpAssign, Assign{Policy: "a", Clients: []string{"a"}, Rate: 3})
 	equal(t, "assigned again", c.assignments("a")[0], Assignment{Policy: 1, Client: "a", Rate: 3})
-	equal(t, "unassigned", done[uint32](c, OpUnassign, Assign{Policy: "a", Clients: []string{"a", "nobody", "ab"}}), 2)
+	equal(t, "unassigned", mustApply[uint32](c, OpUnassign, Assign{Policy: "a", Clients: []string{"a", "nobody", "ab"}}), 2)
 	equal(t, "remaining assignments of a", c.assignments("a"), []Assignment{{Policy: 2, Client: "a"}})
 	equal(t, "neighbour of a", len(c.assignments("a\x01")), 1)
-	equal(t, "audit entry", lines(c, "a")[0].Detail, "a and 1 more")
+	equal(t, "audit entry", auditHistory(c, "a")[0].Detail, "a and 1 more")
 	c.Check()
 }
 
@@ -194,15 +194,15 @@ func TestDuplicateClientsInACommandCountOnce(t *testing.T) {
 	c.create("a")
 	_, before, _ := c.changes(0)
 	twice := Assign{Policy: "a", Clients: []string{"x", "y", "x"}}
-	equal(t, "assigned", done[uint32](c, OpAssign, twice), 2)
-	equal(t, "unassigned", done[uint32](c, OpUnassign, twice), 2)
-	equal(t, "unassigned again", done[uint32](c, OpUnassign, twice), 0)
+	equal(t, "assigned", mustApply[uint32](c, OpAssign, twice), 2)
+	equal(t, "unassigned", mustApply[uint32](c, OpUnassign, twice), 2)
+	equal(t, "unassigned again", mustApply[uint32](c, OpUnassign, twice), 0)
 
 	_, after, _ := c.changes(0)
 	equal(t, "changes", after-before, 4)
 
 	var details []string
-	for _, a := range lines(c, "a") {
+	for _, a := range auditHistory(c, "a") {
 		details = append(details, a.Action+" "+a.Detail)
 	}
 
@@ -216,7 +216,7 @@ func clientIDs(list []Assignment) (ids []string) {
 	return ids
 }
 
-func TestAssignmentPriorityOverridesThePolicys(t *testing.T) {
+func TestAssignmentPriorityOverridesPolicyPriority(t *testing.T) {
 	p := Policy{Priority: 5}
 	equal(t, "own", (&Assignment{Priority: ptr(int32(0))}).EffectivePriority(&p), 0)
 	equal(t, "the policy's", (&Assignment{}).EffectivePriority(&p), 5)
@@ -224,19 +224,19 @@ func TestAssignmentPriorityOverridesThePolicys(t *testing.T) {
 
 func TestDomainsAndTheirHistory(t *testing.T) {
 	c := setUp(t, 1)
-	equal(t, "entries in an empty history", len(asked[[]Audit](c, OpHistory, PolicyRef{Policy: DomainHistory})), 0)
-	done[Nothing](c, OpPutDomain, Domain{Name: "b", YAML: "1"})
-	done[Nothing](c, OpPutDomain, Domain{Name: "a", YAML: "2"})
-	done[Nothing](c, OpPutDomain, Domain{Name: "b", YAML: "3", Actor: "alice", Updated: 7})
+	equal(t, "entries in an empty history", len(query[[]Audit](c, OpHistory, PolicyRef{Policy: DomainHistory})), 0)
+	mustApply[Nothing](c, OpPutDomain, Domain{Name: "b", YAML: "1"})
+	mustApply[Nothing](c, OpPutDomain, Domain{Name: "a", YAML: "2"})
+	mustApply[Nothing](c, OpPutDomain, Domain{Name: "b", YAML: "3", Actor: "alice", Updated: 7})
 
 	a := Domain{Name: "a", YAML: "2", Updated: c.Now}
 	equal(t, "domains", read(c, allDomains), []Domain{a, {Name: "b", YAML: "3", Actor: "alice", Updated: c.Now}})
-	done[Nothing](c, OpPutDomain, Domain{Name: "b", Actor: "bob"})
-	done[Nothing](c, OpPutDomain, Domain{Name: "never"})
+	mustApply[Nothing](c, OpPutDomain, Domain{Name: "b", Actor: "bob"})
+	mustApply[Nothing](c, OpPutDomain, Domain{Name: "never"})
 	equal(t, "domains", read(c, allDomains), []Domain{a})
 
 	var lines []string
-	for _, a := range asked[[]Audit](c, OpHistory, PolicyRef{Policy: DomainHistory}) {
+	for _, a := range query[[]Audit](c, OpHistory, PolicyRef{Policy: DomainHistory}) {
 		lines = append(lines, fmt.Sprintf("%s %s by %q", a.Action, a.Detail, a.Actor))
 	}
 
@@ -263,7 +263,7 @@ func TestPagesReturnEachRecordOnce(t *testing.T) {
 	for _, size := range []int{-1, 0, 1, 2, 7, 34, 35, 36, 299, 300, 301, MaxPage + 1} {
 		var gotNames, gotClients []string
 		for after, more := "", true; more; {
-			page := asked[Policies](c, OpListPolicies, Page{After: after, Size: size})
+			page := query[Policies](c, OpListPolicies, Page{After: after, Size: size})
 			for _, p := range page.List {
 				gotNames, after = append(gotNames, p.Name), p.ID()
 			}
@@ -276,7 +276,7 @@ func TestPagesReturnEachRecordOnce(t *testing.T) {
 
 		equal(t, fmt.Sprintf("policies in pages of %d", size), gotNames, names)
 		for after, more := "", true; more; {
-			page := asked[Clients](c, OpListClients, Page{Policy: "p7", After: after, Size: size})
+			page := query[Clients](c, OpListClients, Page{Policy: "p7", After: after, Size: size})
 			for _, a := range page.List {
 				gotClients = append(gotClients, a.Client)
 				after = a.Client
@@ -290,7 +290,7 @@ func TestPagesReturnEachRecordOnce(t *testing.T) {
 		t.Errorf("clients of an unknown policy: got %v, want NotFound", r.Code)
 	}
 
-	after := asked[Policies](c, OpListPolicies, Page{After: PolicyID(math.MaxUint32), Size: 10})
+	after := query[Policies](c, OpListPolicies, Page{After: PolicyID(math.MaxUint32), Size: 10})
 	equal(t, "policies after the last possible", len(after.List), 0)
 }
 
@@ -300,7 +300,7 @@ func TestPagesHaveAtMostMaxPageRecords(t *testing.T) {
 	c.create("a")
 	c.assignMany("a", manyClients(MaxPage+1))
 
-	page := asked[Clients](c, OpListClients, Page{Policy: "a", Size: MaxPage + 1})
+	page := query[Clients](c, OpListClients, Page{Policy: "a", Size: MaxPage + 1})
 	if len(page.List) != MaxPage || !page.More {
 		t.Errorf("got %d clients, more: %t; want %d and more", len(page.List), page.More, MaxPage)
 	}

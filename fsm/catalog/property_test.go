@@ -14,11 +14,11 @@ import (
 // follower keeps a copy of the policies up to date by reading the changes, as nodes do.
 type follower struct {
 	revision uint64
-	seen     picture
+	seen     policySnapshot
 }
 
 func newFollower() *follower {
-	return &follower{seen: picture{
+	return &follower{seen: policySnapshot{
 		make(map[uint32]Policy), make(map[string][]Assignment), make(map[string]string), make(map[string]SessionPolicy),
 	}}
 }
@@ -32,7 +32,7 @@ func (f *follower) follow(r kv.Reader) error {
 
 	for _, c := range list {
 		if c.Policy != 0 {
-			p, found, err := get[Policy](r, numbered(prefixPolicy, c.Policy))
+			p, found, err := get[Policy](r, numberedKey(prefixPolicy, c.Policy))
 			if err != nil {
 				return err
 			}
@@ -94,8 +94,8 @@ type steps struct {
 
 func draw[T any](s *steps, name string, from ...T) T { return rapid.SampledFrom(from).Draw(s.t, name) }
 
-// same compares the result of a command with the model's. It returns the response if the command was accepted.
-func same[A any](s *steps, r fsm.Result, want fsm.Code) (a A, ok bool) {
+// checkResult compares the result of a command with the model's. It returns the response if the command was accepted.
+func checkResult[A any](s *steps, r fsm.Result, want fsm.Code) (a A, ok bool) {
 	a, code := decodeResult[A](s.c, r)
 	if code != want {
 		s.t.Fatalf("got %v %s, want %v", r.Code, r.Body, want)
@@ -110,9 +110,9 @@ func (s *steps) equal(what string, got, want any) {
 }
 
 func (s *steps) bootstrap(*rapid.T) {
-	q := Bootstrap{ClusterID: draw(s, "cluster", "c1", "c2"), Shards: draw[uint32](s, "shards", 1, 3), Replicas: 3, Node: firstNode}
-	r := s.c.Do(Call(OpBootstrap, q))
-	if got, ok := same[Cluster](s, r, s.m.bootstrap(q, s.c.Now)); ok {
+	req := Bootstrap{ClusterID: draw(s, "cluster", "c1", "c2"), Shards: draw[uint32](s, "shards", 1, 3), Replicas: 3, Node: firstNode}
+	r := s.c.Do(Call(OpBootstrap, req))
+	if got, ok := checkResult[Cluster](s, r, s.m.bootstrap(req, s.c.Now)); ok {
 		s.equal("cluster", got, s.m.topology.Cluster)
 	}
 }
@@ -120,33 +120,33 @@ func (s *steps) bootstrap(*rapid.T) {
 func (s *steps) node() string { return draw(s, "node", "n1", "n2", "n3", "n") }
 
 func (s *steps) putNode(*rapid.T) {
-	q := Node{
+	req := Node{
 		ID: s.node(), Name: draw(s, "name", "x", "y", "z"), Peer: draw(s, "peer", "a", "b"), Key: draw(s, "key", "", "k", "k"), Level: draw(s, "level", fsm.Level-1, fsm.Level, fsm.Level, fsm.Level+1),
 	}
-	r := s.c.Do(Call(OpPutNode, q))
-	if got, ok := same[Cluster](s, r, s.m.putNode(q, s.c.Now)); ok {
+	r := s.c.Do(Call(OpPutNode, req))
+	if got, ok := checkResult[Cluster](s, r, s.m.putNode(req, s.c.Now)); ok {
 		s.equal("cluster", got, s.m.topology.Cluster)
 	}
 }
 
 func (s *steps) setNode(*rapid.T) {
-	q := SetNode{Node: s.node(), State: draw(s, "state", Active, Active, Draining, Removed, Joining), Reason: "why"}
-	r := s.c.Do(Call(OpSetNode, q))
-	if got, ok := same[Node](s, r, s.m.setNode(q, s.c.Now)); ok {
-		n, _ := s.m.node(q.Node)
+	req := SetNode{Node: s.node(), State: draw(s, "state", Active, Active, Draining, Removed, Joining), Reason: "why"}
+	r := s.c.Do(Call(OpSetNode, req))
+	if got, ok := checkResult[Node](s, r, s.m.setNode(req, s.c.Now)); ok {
+		n, _ := s.m.node(req.Node)
 		s.equal("node", got, *n)
 	}
 }
 
 func (s *steps) setCluster(*rapid.T) {
-	q := SetCluster{Replicas: draw(s, "replicas", -1, 0, 3, 5, 10), RepairAfter: draw[fsm.Millis](s, "repair after", -1, 0, 1000), Reason: "why"}
-	r := s.c.Do(Call(OpSetCluster, q))
-	if got, ok := same[Cluster](s, r, s.m.setCluster(q, s.c.Now)); ok {
+	req := SetCluster{Replicas: draw(s, "replicas", -1, 0, 3, 5, 10), RepairAfter: draw[fsm.Millis](s, "repair after", -1, 0, 1000), Reason: "why"}
+	r := s.c.Do(Call(OpSetCluster, req))
+	if got, ok := checkResult[Cluster](s, r, s.m.setCluster(req, s.c.Now)); ok {
 		s.equal("cluster", got, s.m.topology.Cluster)
 	}
 }
 
-func (s *steps) place() (shard uint32, epoch uint64) {
+func (s *steps) drawShardAndEpoch() (shard uint32, epoch uint64) {
 	shard = draw[uint32](s, "shard", 0, 1, 2, 3, 4)
 	epoch = uint64(rapid.IntRange(0, 3).Draw(s.t, "epoch"))
 	if shard > 0 && int(shard) <= len(s.m.topology.Shards) && rapid.Bool().Draw(s.t, "fresh") {
@@ -156,19 +156,19 @@ func (s *steps) place() (shard uint32, epoch uint64) {
 }
 
 func (s *steps) addReplica(*rapid.T) {
-	shard, epoch := s.place()
-	q := AddReplica{Shard: shard, Epoch: epoch, Node: s.node(), Instead: draw(s, "instead", "", "n1"), Reason: draw(s, "reason", "", "why")}
-	r := s.c.Do(Call(OpAddReplica, q))
-	if got, ok := same[Shard](s, r, s.m.addReplica(q, s.c.Now)); ok {
+	shard, epoch := s.drawShardAndEpoch()
+	req := AddReplica{Shard: shard, Epoch: epoch, Node: s.node(), Instead: draw(s, "instead", "", "n1"), Reason: draw(s, "reason", "", "why")}
+	r := s.c.Do(Call(OpAddReplica, req))
+	if got, ok := checkResult[Shard](s, r, s.m.addReplica(req, s.c.Now)); ok {
 		s.equal("shard", got, s.m.topology.Shards[shard-1])
 	}
 }
 
 func (s *steps) setReplica(*rapid.T) {
-	shard, epoch := s.place()
-	q := SetReplica{Shard: shard, Epoch: epoch, Node: s.node(), Role: draw(s, "role", Voter, Learner, Leaving, Gone), Reason: draw(s, "reason", "", "why")}
-	r := s.c.Do(Call(OpSetReplica, q))
-	if got, ok := same[Shard](s, r, s.m.setReplica(q, s.c.Now)); ok {
+	shard, epoch := s.drawShardAndEpoch()
+	req := SetReplica{Shard: shard, Epoch: epoch, Node: s.node(), Role: draw(s, "role", Voter, Learner, Leaving, Gone), Reason: draw(s, "reason", "", "why")}
+	r := s.c.Do(Call(OpSetReplica, req))
+	if got, ok := checkResult[Shard](s, r, s.m.setReplica(req, s.c.Now)); ok {
 		s.equal("shard", got, s.m.topology.Shards[shard-1])
 	}
 }
@@ -180,18 +180,18 @@ func (s *steps) edit() PolicyEdit {
 }
 
 func (s *steps) create(*rapid.T) {
-	q := s.edit()
-	r := s.c.Do(Call(OpCreatePolicy, q))
-	if got, ok := same[Policy](s, r, s.m.create(q, s.c.Now)); ok {
+	req := s.edit()
+	r := s.c.Do(Call(OpCreatePolicy, req))
+	if got, ok := checkResult[Policy](s, r, s.m.create(req, s.c.Now)); ok {
 		s.equal("policy", got, s.m.policies[got.Number])
 	}
 }
 
 func (s *steps) update(*rapid.T) {
-	q := s.edit()
-	q.Policy.Number, q.Expected = rapid.Uint32Range(0, 6).Draw(s.t, "number"), rapid.Uint32Range(0, 3).Draw(s.t, "expected")
-	r := s.c.Do(Call(OpUpdatePolicy, q))
-	if got, ok := same[Policy](s, r, s.m.update(q, s.c.Now)); ok {
+	req := s.edit()
+	req.Policy.Number, req.Expected = rapid.Uint32Range(0, 6).Draw(s.t, "number"), rapid.Uint32Range(0, 3).Draw(s.t, "expected")
+	r := s.c.Do(Call(OpUpdatePolicy, req))
+	if got, ok := checkResult[Policy](s, r, s.m.update(req, s.c.Now)); ok {
 		s.equal("policy", got, s.m.policies[got.Number])
 	}
 }
@@ -199,48 +199,48 @@ func (s *steps) update(*rapid.T) {
 func (s *steps) policy() string { return draw(s, "policy", "a", "b", "ab", "p1", "p2", "p3", "p4") }
 
 func (s *steps) delete(*rapid.T) {
-	q := PolicyRef{Policy: s.policy(), Actor: "me"}
-	r := s.c.Do(Call(OpDeletePolicy, q))
-	same[Nothing](s, r, s.m.delete(q, s.c.Now))
+	req := PolicyRef{Policy: s.policy(), Actor: "me"}
+	r := s.c.Do(Call(OpDeletePolicy, req))
+	checkResult[Nothing](s, r, s.m.delete(req, s.c.Now))
 }
 
 var fewClients = []string{"a", "a\x01", "ab", Everyone, "a\x00", "\xc3\xa9"}
 
 func (s *steps) assign(*rapid.T) {
-	q := Assign{
+	req := Assign{
 		Policy: s.policy(), Clients: rapid.SliceOfN(rapid.SampledFrom(fewClients), 0, 4).Draw(s.t, "clients"),
 		Rate: rapid.Uint32Range(0, 2).Draw(s.t, "rate"), Priority: draw(s, "priority", nil, ptr[int32](0), ptr[int32](-7)),
 		Burst: rapid.Uint32Range(0, 2).Draw(s.t, "burst"), Blocked: rapid.Bool().Draw(s.t, "blocked"), Unlimited: rapid.Bool().Draw(s.t, "unlimited"),
 		From: draw[fsm.Time](s, "from", 0, s.c.Now), To: draw[fsm.Time](s, "to", 0, s.c.Now+1),
 	}
 
-	un := rapid.Bool().Draw(s.t, "un")
-	r := s.c.Do(Call(map[bool]uint8{false: OpAssign, true: OpUnassign}[un], q))
-	code, n := s.m.assign(q, s.c.Now, un)
-	if got, ok := same[uint32](s, r, code); ok {
+	isUnassign := rapid.Bool().Draw(s.t, "un")
+	r := s.c.Do(Call(map[bool]uint8{false: OpAssign, true: OpUnassign}[isUnassign], req))
+	code, n := s.m.assign(req, s.c.Now, isUnassign)
+	if got, ok := checkResult[uint32](s, r, code); ok {
 		s.equal("number of clients", got, n)
 	}
 }
 
 func (s *steps) putDomain(*rapid.T) {
-	q := Domain{Name: draw(s, "domain", "d", "e", "dd"), YAML: draw(s, "yaml", "", "1", "2")}
-	r := s.c.Do(Call(OpPutDomain, q))
-	same[Nothing](s, r, s.m.putDomain(q, s.c.Now))
+	req := Domain{Name: draw(s, "domain", "d", "e", "dd"), YAML: draw(s, "yaml", "", "1", "2")}
+	r := s.c.Do(Call(OpPutDomain, req))
+	checkResult[Nothing](s, r, s.m.putDomain(req, s.c.Now))
 }
 
 func (s *steps) putSessionPolicy(*rapid.T) {
-	q := SessionPolicy{
+	req := SessionPolicy{
 		Type: draw(s, "type", "web", "mobile", "api"), Sessions: rapid.Uint32Range(0, 2).Draw(s.t, "sessions"),
 		Actor: draw(s, "actor", "", "me"), Revision: rapid.Uint32Range(0, 3).Draw(s.t, "revision"),
 	}
 
-	r := s.c.Do(Call(OpPutSessionPolicy, q))
-	if got, ok := same[SessionPolicy](s, r, s.m.putSessionPolicy(q, s.c.Now)); ok {
-		s.equal("session policy", got, s.m.sessions[q.Type])
+	r := s.c.Do(Call(OpPutSessionPolicy, req))
+	if got, ok := checkResult[SessionPolicy](s, r, s.m.putSessionPolicy(req, s.c.Now)); ok {
+		s.equal("session policy", got, s.m.sessions[req.Type])
 	}
 }
 
-func (s *steps) pass(*rapid.T) { s.c.Now += fsm.Time(rapid.IntRange(1, 5).Draw(s.t, "pass")) }
+func (s *steps) advanceTime(*rapid.T) { s.c.Now += fsm.Time(rapid.IntRange(1, 5).Draw(s.t, "pass")) }
 
 // follow updates one of the followers, which are at different revisions.
 func (s *steps) follow(*rapid.T) {
@@ -256,7 +256,7 @@ func (s *steps) follow(*rapid.T) {
 		s.t.Fatalf("follow: %v", err)
 	}
 
-	s.equal("what a follower sees", s.followers[i].seen, s.m.picture())
+	s.equal("what a follower sees", s.followers[i].seen, s.m.snapshot())
 }
 
 // check compares everything that can be queried. It runs after each step.
@@ -279,11 +279,11 @@ func (s *steps) check(*rapid.T) {
 		s.t.Fatalf("changes up to %d: got %+v %v, want %+v", revision, list, err, s.m.changes)
 	}
 
-	happened := asked[[]Event](s.c, OpEvents, Page{Size: MaxPage})
-	slices.Reverse(happened)
-	s.equal("events", happened, append([]Event{}, s.m.events...))
+	gotEvents := query[[]Event](s.c, OpEvents, Page{Size: MaxPage})
+	slices.Reverse(gotEvents)
+	s.equal("events", gotEvents, append([]Event{}, s.m.events...))
 
-	want := s.m.picture()
+	want := s.m.snapshot()
 	got := newFollower().seen
 	for _, p := range read(s.c, AllPolicies) {
 		got.policies[p.Number] = p
@@ -304,7 +304,7 @@ func (s *steps) check(*rapid.T) {
 	}
 
 	s.equal("policies, assignments, domains and session policies", got, want)
-	for n, lines := range s.m.history {
+	for n, wantAudit := range s.m.history {
 		name := PolicyID(n)
 		switch n {
 		case domainNumber:
@@ -313,12 +313,12 @@ func (s *steps) check(*rapid.T) {
 			name = SessionPolicyHistory
 		}
 
-		audit := asked[[]Audit](s.c, OpHistory, PolicyRef{Policy: name})
+		audit := query[[]Audit](s.c, OpHistory, PolicyRef{Policy: name})
 		slices.Reverse(audit)
-		s.equal("history", audit, lines)
+		s.equal("history", audit, wantAudit)
 
 		r := s.c.Query(Call(OpListClients, Page{Policy: PolicyID(n), Size: MaxPage}))
-		if _, there := s.m.policies[n]; there {
+		if _, exists := s.m.policies[n]; exists {
 			s.equal("clients", clientIDs(must[Clients](s.c, r).List), s.m.clients(n))
 		} else if r.Code != fsm.NotFound {
 			s.t.Fatalf("clients of a deleted policy: %v", r.Code)
@@ -348,7 +348,7 @@ func TestCatalogMatchesModel(t *testing.T) {
 		t.Repeat(map[string]func(*rapid.T){
 			"": s.check, "bootstrap": s.bootstrap, "put node": s.putNode, "set node": s.setNode, "set cluster": s.setCluster, "add replica": s.addReplica, "set replica": s.setReplica,
 			"create": s.create, "update": s.update, "delete": s.delete, "assign": s.assign, "assign more": s.assign,
-			"put domain": s.putDomain, "put session policy": s.putSessionPolicy, "follow": s.follow, "pass": s.pass,
+			"put domain": s.putDomain, "put session policy": s.putSessionPolicy, "follow": s.follow, "pass": s.advanceTime,
 		})
 	})
 }

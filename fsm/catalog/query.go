@@ -10,14 +10,14 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// errBehind is returned when the requested changes are no longer in the ring.
+// errBehind is returned when the requested changes are no longer in the ring buffer.
 var errBehind = errors.New("catalog: the requested changes are no longer kept")
 
 // IsBehind reports whether err means that a reader of changes must read all records again.
 func IsBehind(err error) bool { return errors.Is(err, errBehind) }
 
 // Changes returns the changes after revision since, in order, and the latest revision. r is a view of the catalog's keys.
-// If the ring no longer holds all of those changes, the error satisfies IsBehind.
+// If the ring buffer no longer holds all of those changes, the error satisfies IsBehind.
 func Changes(r kv.Reader, since uint64) (changes []Change, revision uint64, err error) {
 	c, found, err := get[Cluster](r, []byte(keyCluster))
 	if err != nil || !found {
@@ -28,7 +28,7 @@ func Changes(r kv.Reader, since uint64) (changes []Change, revision uint64, err 
 	}
 
 	for rev := since + 1; rev <= c.Revision; rev++ {
-		ch, found, err := get[Change](r, numbered(prefixChange, uint32(rev%ChangesKept)))
+		ch, found, err := get[Change](r, numberedKey(prefixChange, uint32(rev%ChangesKept)))
 		if err != nil {
 			return nil, since, err
 		}
@@ -47,14 +47,14 @@ func Changes(r kv.Reader, since uint64) (changes []Change, revision uint64, err 
 // AllPolicies returns all policies, ordered by number. r is a view of the catalog's keys.
 func AllPolicies(r kv.Reader) ([]Policy, error) {
 	var list []Policy
-	err := each(r, []byte(prefixPolicy), after([]byte(prefixPolicy)), func(_ []byte, p Policy) bool {
+	err := each(r, []byte(prefixPolicy), prefixEnd([]byte(prefixPolicy)), func(_ []byte, p Policy) bool {
 		list = append(list, p)
 		return true
 	})
 	return list, err
 }
 
-// FindDomain returns the domain with a name.
+// FindDomain returns the Envoy domain with the given name.
 func FindDomain(r kv.Reader, name string) (d Domain, found bool, err error) {
 	return get[Domain](r, []byte(prefixDomain+name))
 }
@@ -65,7 +65,7 @@ func DomainsAfter(r kv.Reader, name string, f func(Domain) bool) error {
 	if name != "" {
 		begin = append(begin, name+"\x00"...) // names cannot contain NUL
 	}
-	return each(r, begin, after([]byte(prefixDomain)), func(_ []byte, d Domain) bool { return f(d) })
+	return each(r, begin, prefixEnd([]byte(prefixDomain)), func(_ []byte, d Domain) bool { return f(d) })
 }
 
 func getPolicy(v *fsm.View, req *Body[PolicyRef]) (Body[Policy], error) {
@@ -73,7 +73,7 @@ func getPolicy(v *fsm.View, req *Body[PolicyRef]) (Body[Policy], error) {
 	return Body[Policy]{p}, err
 }
 
-// Page asks for a page of a list.
+// Page is the request of a paginated query.
 type Page struct {
 	Policy string `json:",omitempty"` // policy whose clients are listed
 	After  string `json:",omitempty"` // last item of the previous page
@@ -98,7 +98,7 @@ func listPolicies(v *fsm.View, req *Body[Page]) (Body[Policies], error) {
 		return Body[Policies]{page}, nil
 	}
 
-	err := each(v, numbered(prefixPolicy, n+1), after([]byte(prefixPolicy)), func(_ []byte, p Policy) bool {
+	err := each(v, numberedKey(prefixPolicy, n+1), prefixEnd([]byte(prefixPolicy)), func(_ []byte, p Policy) bool {
 		if page.More = len(page.List) == req.V.size(); page.More {
 			return false
 		}
@@ -139,8 +139,8 @@ func listClients(v *fsm.View, req *Body[Page]) (Body[Clients], error) {
 	return Body[Clients]{page}, nil
 }
 
-// historyNumber returns the number under which a history is stored. The history of a deleted policy can only be found
-// by the policy's id.
+// historyNumber returns the number under which the audit history of policy is stored. policy is an id, a name,
+// DomainHistory or SessionPolicyHistory. The history of a deleted policy can only be found by id.
 func historyNumber(v *fsm.View, policy string) (uint32, error) {
 	switch policy {
 	case DomainHistory:
@@ -155,7 +155,7 @@ func historyNumber(v *fsm.View, policy string) (uint32, error) {
 	switch {
 	case err == nil:
 		return p.Number, nil
-	case !isID || n >= sessionPolicyNumber || !errors.As(err, &rejection): // higher numbers would overflow
+	case !isID || n >= sessionPolicyNumber || !errors.As(err, &rejection): // these numbers are reserved or would overflow
 		return 0, err
 	}
 
@@ -170,7 +170,7 @@ func history(v *fsm.View, req *Body[PolicyRef]) (Body[[]Audit], error) {
 	}
 
 	var list []Audit
-	if err := each(v, numbered(prefixHistory, n), numbered(prefixHistory, n+1), func(_ []byte, a Audit) bool {
+	if err := each(v, numberedKey(prefixHistory, n), numberedKey(prefixHistory, n+1), func(_ []byte, a Audit) bool {
 		list = append(list, a)
 		return true
 	}); err != nil {
@@ -185,5 +185,6 @@ func history(v *fsm.View, req *Body[PolicyRef]) (Body[[]Audit], error) {
 	return Body[[]Audit]{list}, nil
 }
 
-// View returns the catalog's keys in r, a view of group 0. Other functions of this package read from it.
+// View restricts r, a view of group 0, to the catalog's keys. The readers in this package, such as ReadTopology, take the
+// result as their kv.Reader.
 func View(r kv.Reader) kv.Reader { return fsm.ViewOf(r, TypeID, 0) }

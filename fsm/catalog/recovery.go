@@ -6,21 +6,22 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// OpRecover is the command of OfflineType. It never enters a log.
+// OpRecover is the command that OfflineType adds. It is applied directly to the state and never enters a Raft log.
 const OpRecover = 63
 
-// OfflineType returns the data type with OpRecover, for the data directory of a stopped node.
+// OfflineType returns Type extended with OpRecover. Disaster recovery uses it on the data directory of a stopped node.
 func OfflineType(kinds ...SettingOwner) fsm.Type {
 	t := Type(kinds...)
 	t.Ops = append(t.Ops, fsm.Command(OpRecover, "recover", recoverCluster))
 	return t
 }
 
-// Recover renames the cluster, removes all nodes but the survivors, and leaves each shard with one replica.
+// Recover is the request of OpRecover. It gives the cluster a new id, removes all nodes but the survivors, and leaves each
+// shard with one replica.
 type Recover struct {
 	ClusterID string
 	Survivors []string // node ids
-	Shards    []Shard  // replace the recorded ones
+	Shards    []Shard  // replace all shards in the catalog
 }
 
 // A recovery skips the epochs and policy numbers that lost entries may have used. SDKs prefer the shard map with the
@@ -39,7 +40,7 @@ func recoverCluster(tx *fsm.Tx, req *Body[Recover]) (none Body[Nothing], _ error
 			n.State, n.Level = Active, tx.Level() // the recovery writes with the formats of this level
 		} else if n.State != Removed {
 			n.State = Removed
-			event(tx, &c, Event{Node: n.ID, What: "node removed", Reason: "the cluster was recovered without it"})
+			recordEvent(tx, &c, Event{Node: n.ID, What: "node removed", Reason: "the cluster was recovered without it"})
 		}
 		set(tx, []byte(prefixNode+n.ID), n)
 	}
@@ -47,17 +48,17 @@ func recoverCluster(tx *fsm.Tx, req *Body[Recover]) (none Body[Nothing], _ error
 	old := make(map[uint32]Shard)
 	for _, s := range t.Shards {
 		old[s.ID] = s
-		tx.Delete(numbered(prefixShard, s.ID))
+		tx.Delete(numberedKey(prefixShard, s.ID))
 	}
 
 	for _, s := range req.V.Shards {
 		s.Epoch = old[s.ID].Epoch + 1
 		s.Gens = max(s.Gens, old[s.ID].Gens)
-		set(tx, numbered(prefixShard, s.ID), s)
+		set(tx, numberedKey(prefixShard, s.ID), s)
 	}
 
 	c.Shards = uint32(len(req.V.Shards))
-	event(tx, &c, Event{What: "cluster recovered", Reason: "cluster " + c.ID + " lost a majority"})
+	recordEvent(tx, &c, Event{What: "cluster recovered", Reason: "cluster " + c.ID + " lost a majority"})
 	c.ID = req.V.ClusterID
 	c.Epoch += skippedEpochs
 	c.Policies += skippedPolicies

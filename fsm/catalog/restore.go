@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// The numbers of the data types that have records in the catalog. API keys are restored under TypeID.
+// The ids of the data types whose restore affects the catalog. API keys belong to the catalog itself, under TypeID.
 const (
 	limitsID   = 1
 	sessionsID = 3
@@ -25,7 +25,8 @@ type SettingOwner struct {
 // Owners lists all kinds of settings. A backup that contains an unlisted kind cannot be restored.
 type Owners []SettingOwner
 
-func (owners Owners) of(kind string) uint8 {
+// typeOf returns the id of the data type that owns a kind of setting, or 0 if the kind is unknown.
+func (owners Owners) typeOf(kind string) uint8 {
 	for _, o := range owners {
 		if o.Kind == kind {
 			return o.TypeID
@@ -35,11 +36,12 @@ func (owners Owners) of(kind string) uint8 {
 }
 
 func span(prefix string) fsm.Span {
-	return fsm.Span{Lower: prefix, Upper: string(after([]byte(prefix)))}
+	return fsm.Span{Lower: prefix, Upper: string(prefixEnd([]byte(prefix)))}
 }
 
+// shared tells fsm which key ranges of the catalog belong to each data type, for restores.
 func (owners Owners) shared() *fsm.Shared {
-	sessionHistory := string(numbered(prefixHistory, sessionPolicyNumber))
+	sessionHistory := string(numberedKey(prefixHistory, sessionPolicyNumber))
 	spans := map[uint8][]fsm.Span{
 		limitsID: {
 			span(prefixAssignment), span(prefixClients), span(prefixDomain), {Lower: prefixHistory, Upper: sessionHistory},
@@ -49,15 +51,15 @@ func (owners Owners) shared() *fsm.Shared {
 	}
 
 	for _, o := range owners {
-		if o.TypeID != TypeID { // the cluster keeps its own keys
+		if o.TypeID != TypeID { // a restore keeps the API keys that this cluster already has
 			spans[o.TypeID] = append(spans[o.TypeID], span(string(settingKey(o.Kind, ""))))
 		}
 	}
-	return &fsm.Shared{Spans: spans, Begin: checkNoSplit, Commit: owners.announce}
+	return &fsm.Shared{Spans: spans, Begin: checkNoSplit, Commit: owners.bumpRevisions}
 }
 
-// of wraps a command so that it is rejected while its data type is being restored.
-func of[Q, R any](typeID uint8, apply func(*fsm.Tx, *Q) (R, error)) func(*fsm.Tx, *Q) (R, error) {
+// fencedBy wraps a command so that it is rejected while the data type typeID is being restored.
+func fencedBy[Q, R any](typeID uint8, apply func(*fsm.Tx, *Q) (R, error)) func(*fsm.Tx, *Q) (R, error) {
 	return func(tx *fsm.Tx, req *Q) (none R, _ error) {
 		if err := tx.Fence(typeID); err != nil {
 			return none, err
@@ -66,7 +68,7 @@ func of[Q, R any](typeID uint8, apply func(*fsm.Tx, *Q) (R, error)) func(*fsm.Tx
 	}
 }
 
-// SettingKind returns the kind of the setting with a key. ok is false for other keys.
+// SettingKind extracts the kind from the key of a setting. ok is false if key does not belong to a setting.
 func SettingKind(key []byte) (kind string, ok bool) {
 	rest, ok := strings.CutPrefix(string(key), prefixSetting)
 	kind, _, _ = strings.Cut(rest, "\x00")
@@ -78,11 +80,11 @@ func (owners Owners) RestoredWith(key []byte) uint8 {
 	switch string(key[:min(len(key), 1)]) {
 	case prefixSetting:
 		kind, _ := SettingKind(key)
-		return owners.of(kind)
+		return owners.typeOf(kind)
 	case prefixSessionPolicy:
 		return sessionsID
 	case prefixHistory:
-		if bytes.HasPrefix(key, numbered(prefixHistory, sessionPolicyNumber)) {
+		if bytes.HasPrefix(key, numberedKey(prefixHistory, sessionPolicyNumber)) {
 			return sessionsID
 		}
 		return limitsID
@@ -93,8 +95,8 @@ func (owners Owners) RestoredWith(key []byte) uint8 {
 	return 0
 }
 
-// is reports whether value decodes as a T and passes all checks.
-func is[T any](value []byte, checks ...func(T) bool) bool {
+// decodesAs reports whether value decodes as a T and passes all checks.
+func decodesAs[T any](value []byte, checks ...func(T) bool) bool {
 	v, err := Decode[T](value)
 	for _, check := range checks {
 		if !check(v) {
@@ -104,11 +106,14 @@ func is[T any](value []byte, checks ...func(T) bool) bool {
 	return err == nil
 }
 
+// load implements fsm.Type.Load. It validates and stores one record from a backup.
 func (owners Owners) load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	if string(key) == keyCluster {
 		return loadCluster(tx, value)
 	}
 
+	// Fence returns an error for exactly the data types that are being restored. Records of other types must not be
+	// loaded.
 	owner := owners.RestoredWith(key)
 	if owner == 0 || tx.Fence(owner) == nil {
 		return fsm.ErrCorrupt
@@ -117,21 +122,21 @@ func (owners Owners) load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	var valid bool
 	switch string(key[:1]) {
 	case prefixAssignment:
-		valid = is(value, func(a Assignment) bool { return bytes.Equal(key, assignmentKey(a.Client, a.Policy)) })
+		valid = decodesAs(value, func(a Assignment) bool { return bytes.Equal(key, assignmentKey(a.Client, a.Policy)) })
 	case prefixClients:
-		valid = len(key) >= 5 && is[Nothing](value)
+		valid = len(key) >= 5 && decodesAs[Nothing](value)
 	case prefixDomain:
-		valid = is[Domain](value)
+		valid = decodesAs[Domain](value)
 	case prefixHistory:
-		valid = len(key) == 9 && is[Audit](value)
+		valid = len(key) == 9 && decodesAs[Audit](value)
 	case prefixTotal, prefixName:
-		valid = is[uint32](value)
+		valid = decodesAs[uint32](value)
 	case prefixPolicy:
-		valid = is(value, func(p Policy) bool { return bytes.Equal(key, numbered(prefixPolicy, p.Number)) })
+		valid = decodesAs(value, func(p Policy) bool { return bytes.Equal(key, numberedKey(prefixPolicy, p.Number)) })
 	case prefixSessionPolicy:
-		valid = is[SessionPolicy](value)
+		valid = decodesAs[SessionPolicy](value)
 	case prefixSetting:
-		valid = is(value, func(s Setting) bool {
+		valid = decodesAs(value, func(s Setting) bool {
 			return bytes.Equal(key, settingKey(s.Kind, s.Name)) && s.Revision < math.MaxInt64
 		})
 	}
@@ -140,6 +145,7 @@ func (owners Owners) load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 		return fsm.ErrCorrupt
 	}
 
+	// An existing API key takes precedence over its copy in the backup.
 	if owner == TypeID {
 		if _, found, err := get[Setting](tx, key); found || err != nil {
 			return err
@@ -150,7 +156,7 @@ func (owners Owners) load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	return nil
 }
 
-// ClusterKey is the machine's key for the Cluster. Every restore loads it.
+// ClusterKey is the full key of the Cluster record, including the data type's prefix. Every restore loads it.
 const ClusterKey = string(rune(TypeID)) + keyCluster
 
 // loadCluster copies the fields that the restored data types need from the cluster record of the backup.
@@ -179,13 +185,14 @@ func loadCluster(tx *fsm.Tx, value []byte) error {
 	return nil
 }
 
-// announce increments revisions, so that nodes reload the restored records.
-func (owners Owners) announce(tx *fsm.Tx) error {
+// bumpRevisions increments the revisions at the end of a restore, so that nodes reload the restored records.
+func (owners Owners) bumpRevisions(tx *fsm.Tx) error {
 	c, err := cluster(tx)
 	if err != nil {
 		return err
 	}
 
+	// Jump past the whole ring buffer of changes, which forces every reader to do a full reload.
 	c.Revision += ChangesKept + 1
 	set(tx, []byte(keyCluster), c)
 

@@ -23,15 +23,15 @@ func rewindAssignment(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 		return err
 	}
 
-	e, err := begin(tx)
+	e, err := beginEdit(tx)
 	if err != nil {
 		return err
 	}
 
-	a.From, a.To = min(a.From, r.To-1), r.Date(a.To) // it must still begin before it ends
+	a.From, a.To = min(a.From, r.To-1), r.Date(a.To) // the assignment must still begin before it ends
 	set(tx, key, a)
-	e.changed(Change{Client: a.Client})
-	set(tx, []byte(keyCluster), e.c)
+	e.recordChange(Change{Client: a.Client})
+	set(tx, []byte(keyCluster), e.cluster)
 	return nil
 }
 
@@ -47,7 +47,7 @@ func rewindSetting(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 		return err
 	}
 
-	kind.Revision++ // so that nodes read it again
+	kind.Revision++ // makes nodes reload the setting
 	s.Revision, s.Updated = kind.Revision, r.Past(s.Updated)
 	s.Rewound = fsm.Rewind{From: max(s.Rewound.From, r.From), To: min(cmp.Or(s.Rewound.To, r.To), r.To)}
 	set(tx, key, s)

@@ -30,10 +30,10 @@ type SessionPolicy struct {
 	Revision      uint32
 }
 
-// SessionPolicyHistory is used in place of a policy's id to ask for the common history of all session policies.
+// SessionPolicyHistory is passed instead of a policy id to query the audit history that all session policies share.
 const SessionPolicyHistory = "@session-policies"
 
-// sessionPolicyNumber is the number under which that history is stored. Policy numbers never get that high.
+// sessionPolicyNumber is the number under which SessionPolicyHistory is stored. No real policy reaches it.
 const sessionPolicyNumber = math.MaxUint32 - 1
 
 // putSessionPolicy replaces the policy of a session type. A non-zero revision in the request must match the stored one.
@@ -47,7 +47,7 @@ func putSessionPolicy(tx *fsm.Tx, req *Body[SessionPolicy]) (Body[SessionPolicy]
 		return Body[SessionPolicy]{}, fsm.Errorf(fsm.Conflict, "the policy of %s sessions has revision %d, not %d", req.V.Type, old.Revision, req.V.Revision)
 	}
 
-	e, err := begin(tx)
+	e, err := beginEdit(tx)
 	if err != nil {
 		return Body[SessionPolicy]{}, err
 	}
@@ -55,14 +55,14 @@ func putSessionPolicy(tx *fsm.Tx, req *Body[SessionPolicy]) (Body[SessionPolicy]
 	req.V.Updated = tx.Now()
 	req.V.Revision = old.Revision + 1
 	set(tx, key, req.V)
-	e.changed(Change{Sessions: req.V.Type})
-	return Body[SessionPolicy]{req.V}, e.end(sessionPolicyNumber, Audit{Actor: req.V.Actor, Action: "update", Detail: req.V.Type})
+	e.recordChange(Change{Sessions: req.V.Type})
+	return Body[SessionPolicy]{req.V}, e.finish(sessionPolicyNumber, Audit{Actor: req.V.Actor, Action: "update", Detail: req.V.Type})
 }
 
 // SessionPolicies returns all stored session policies, ordered by type. r is a view of the catalog's keys.
 func SessionPolicies(r kv.Reader) ([]SessionPolicy, error) {
 	var list []SessionPolicy
-	err := each(r, []byte(prefixSessionPolicy), after([]byte(prefixSessionPolicy)), func(_ []byte, p SessionPolicy) bool {
+	err := each(r, []byte(prefixSessionPolicy), prefixEnd([]byte(prefixSessionPolicy)), func(_ []byte, p SessionPolicy) bool {
 		list = append(list, p)
 		return true
 	})

@@ -41,20 +41,20 @@ func TestSessionPolicyChangesOnlyFromTheGivenRevision(t *testing.T) {
 	var history []Audit // newest first
 	for i, step := range steps {
 		c.Now += 5
-		q := sampleSessions(step.policy)
-		q.Sessions, q.Actor, q.Revision = uint32(i+1), fmt.Sprint("actor ", i), step.expected
+		req := sampleSessions(step.policy)
+		req.Sessions, req.Actor, req.Revision = uint32(i+1), fmt.Sprint("actor ", i), step.expected
 
-		q.Updated = 7 // ignored: the state machine sets it
+		req.Updated = 7 // ignored: the state machine sets it
 		if step.code != fsm.OK {
-			rejected(c, OpPutSessionPolicy, q, step.code)
+			mustReject(c, OpPutSessionPolicy, req, step.code)
 		} else {
-			got := done[SessionPolicy](c, OpPutSessionPolicy, q)
-			q.Updated = c.Now
-			q.Revision = step.revision
-			equal(t, step.name, got, q)
-			stored[step.policy] = q
+			got := mustApply[SessionPolicy](c, OpPutSessionPolicy, req)
+			req.Updated = c.Now
+			req.Revision = step.revision
+			equal(t, step.name, got, req)
+			stored[step.policy] = req
 			feed = append(feed, Change{Revision: uint64(len(feed) + 1), Sessions: step.policy})
-			history = append([]Audit{{At: c.Now, Actor: q.Actor, Action: "update", Detail: step.policy}}, history...)
+			history = append([]Audit{{At: c.Now, Actor: req.Actor, Action: "update", Detail: step.policy}}, history...)
 		}
 
 		list, revision, err := c.changes(0)
@@ -64,7 +64,7 @@ func TestSessionPolicyChangesOnlyFromTheGivenRevision(t *testing.T) {
 
 		equal(t, step.name+": changes", list, feed)
 		equal(t, step.name+": revision", revision, len(feed))
-		equal(t, step.name+": history", lines(c, SessionPolicyHistory), history)
+		equal(t, step.name+": history", auditHistory(c, SessionPolicyHistory), history)
 	}
 
 	equal(t, "all of them, by type", read(c, SessionPolicies), []SessionPolicy{stored["api"], stored["web"], stored["webhook"]})
@@ -74,14 +74,14 @@ func TestSessionPolicyChangesOnlyFromTheGivenRevision(t *testing.T) {
 // Session policies have their own history, separate from those of policies and domains.
 func TestSessionPoliciesHaveTheirOwnHistory(t *testing.T) {
 	c := setUp(t, 1)
-	equal(t, "entries in an empty history", len(lines(c, SessionPolicyHistory)), 0)
+	equal(t, "entries in an empty history", len(auditHistory(c, SessionPolicyHistory)), 0)
 	p := c.create("web") // a rate-limit policy of the same name
-	done[Nothing](c, OpPutDomain, Domain{Name: "web", YAML: "1"})
-	equal(t, "entries of others", len(lines(c, SessionPolicyHistory)), 0)
-	done[SessionPolicy](c, OpPutSessionPolicy, sampleSessions("web"))
+	mustApply[Nothing](c, OpPutDomain, Domain{Name: "web", YAML: "1"})
+	equal(t, "entries of others", len(auditHistory(c, SessionPolicyHistory)), 0)
+	mustApply[SessionPolicy](c, OpPutSessionPolicy, sampleSessions("web"))
 
 	for of, want := range map[string]int{SessionPolicyHistory: 1, DomainHistory: 1, p.ID(): 1} {
-		equal(t, "entries of "+of, len(lines(c, of)), want)
+		equal(t, "entries of "+of, len(auditHistory(c, of)), want)
 	}
 
 	if r := c.Query(Call(OpHistory, PolicyRef{Policy: PolicyID(sessionPolicyNumber)})); r.Code != fsm.NotFound {
@@ -90,5 +90,5 @@ func TestSessionPoliciesHaveTheirOwnHistory(t *testing.T) {
 }
 
 func TestSessionPoliciesNeedACluster(t *testing.T) {
-	rejected(newCat(t), OpPutSessionPolicy, sampleSessions("web"), fsm.NotFound)
+	mustReject(newCat(t), OpPutSessionPolicy, sampleSessions("web"), fsm.NotFound)
 }

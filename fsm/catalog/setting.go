@@ -5,7 +5,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// Setting is a record of a data type that every node needs. The catalog does not interpret its value.
+// Setting is a named value that a data type stores in the catalog because every node needs it. The value is opaque to the
+// catalog. Kind groups the settings that serve the same purpose.
 type Setting struct {
 	Kind     string
 	Name     string
@@ -44,7 +45,7 @@ func settingKey(kind, name string) []byte { return []byte(prefixSetting + kind +
 
 func (owners Owners) editSetting(tx *fsm.Tx, body *Body[SettingEdit]) (none Body[Setting], err error) {
 	req := &body.V
-	if owner := owners.of(req.Kind); owner != TypeID { // keys can be revoked at any time
+	if owner := owners.typeOf(req.Kind); owner != TypeID { // API keys must stay revocable during a restore
 		if err := tx.Fence(owner); err != nil {
 			return none, err
 		}
@@ -90,8 +91,8 @@ func (owners Owners) editSetting(tx *fsm.Tx, body *Body[SettingEdit]) (none Body
 	return Body[Setting]{s}, nil
 }
 
-// SettingsRevision returns a number that grows with each change of a setting of a kind. r is a view of the catalog's
-// keys.
+// SettingsRevision returns a counter that increases whenever a setting of the given kind changes. r is a view of the
+// catalog's keys.
 func SettingsRevision(r kv.Reader, kind string) (uint64, error) {
 	k, _, err := get[settingKind](r, []byte(prefixSettingKind+kind))
 	return k.Revision, err
@@ -101,7 +102,7 @@ func SettingsRevision(r kv.Reader, kind string) (uint64, error) {
 func Settings(r kv.Reader, kind string) ([]Setting, error) {
 	var list []Setting
 	first := settingKey(kind, "")
-	err := each(r, first, after(first), func(_ []byte, s Setting) bool {
+	err := each(r, first, prefixEnd(first), func(_ []byte, s Setting) bool {
 		list = append(list, s)
 		return true
 	})

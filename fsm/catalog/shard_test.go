@@ -19,28 +19,28 @@ var firstNode = Node{ID: "n1", Name: "one", GRPC: "h1:1", HTTP: "h1:2", Peer: "h
 // setUp creates a cluster with the given number of shards on node n1.
 func setUp(t catalogtest.Failer, shards uint32) *cat {
 	c := newCat(t)
-	done[Cluster](c, OpBootstrap, Bootstrap{ClusterID: "c1", Shards: shards, Replicas: 3, Node: firstNode})
+	mustApply[Cluster](c, OpBootstrap, Bootstrap{ClusterID: "c1", Shards: shards, Replicas: 3, Node: firstNode})
 	return c
 }
 
-// done applies a command that must succeed.
-func done[A, Q any](c *cat, op uint8, q Q) A {
+// mustApply applies a command that must succeed.
+func mustApply[A, Q any](c *cat, op uint8, req Q) A {
 	c.T.Helper()
-	return must[A](c, c.Do(Call(op, q)))
+	return must[A](c, c.Do(Call(op, req)))
 }
 
-// rejected applies a command that must fail with the given code.
-func rejected[Q any](c *cat, op uint8, q Q, want fsm.Code) {
+// mustReject applies a command that must fail with the given code.
+func mustReject[Q any](c *cat, op uint8, req Q, want fsm.Code) {
 	c.T.Helper()
-	if r := c.Do(Call(op, q)); r.Code != want {
-		c.T.Fatalf("command %d %+v: %v %s, want %v", op, q, r.Code, r.Body, want)
+	if r := c.Do(Call(op, req)); r.Code != want {
+		c.T.Fatalf("command %d %+v: %v %s, want %v", op, req, r.Code, r.Body, want)
 	}
 }
 
-// asked runs a query that must succeed.
-func asked[A, Q any](c *cat, op uint8, q Q) A {
+// query runs a query that must succeed.
+func query[A, Q any](c *cat, op uint8, req Q) A {
 	c.T.Helper()
-	return must[A](c, c.Query(Call(op, q)))
+	return must[A](c, c.Query(Call(op, req)))
 }
 
 func must[A any](c *cat, r fsm.Result) A {
@@ -78,7 +78,7 @@ func read[A any](c *cat, f func(kv.Reader) (A, error)) A {
 	return a
 }
 
-func (c *cat) topology() Topology { c.T.Helper(); return asked[Topology](c, OpTopology, Nothing{}) }
+func (c *cat) topology() Topology { c.T.Helper(); return query[Topology](c, OpTopology, Nothing{}) }
 
 func (c *cat) assignments(client string) []Assignment {
 	c.T.Helper()
@@ -101,7 +101,7 @@ func samplePolicy(name string) Policy {
 
 func (c *cat) create(name string) Policy {
 	c.T.Helper()
-	return done[Policy](c, OpCreatePolicy, PolicyEdit{Policy: samplePolicy(name), Actor: "tester"})
+	return mustApply[Policy](c, OpCreatePolicy, PolicyEdit{Policy: samplePolicy(name), Actor: "tester"})
 }
 
 // manyClients returns n client ids in the order in which the catalog stores them.
@@ -118,7 +118,7 @@ func (c *cat) assignMany(policy string, clients []string) {
 	c.T.Helper()
 	for len(clients) > 0 {
 		n := min(len(clients), MaxAssign)
-		done[uint32](c, OpAssign, Assign{Policy: policy, Clients: clients[:n]})
+		mustApply[uint32](c, OpAssign, Assign{Policy: policy, Clients: clients[:n]})
 		clients = clients[n:]
 	}
 }

@@ -27,7 +27,7 @@ func (s *Shard) Halves(split Split) (parent, child Shard) {
 	parent.Last = split.At - 1
 	parent.Split = nil
 	child.ID, child.Parent, child.First, child.Split = split.Child, s.ID, split.At, nil
-	child.Leader = "" // a split is meant to spread the load
+	child.Leader = "" // a split is meant to spread the load, so the child does not inherit the pinned leader
 	return parent, child
 }
 
@@ -54,7 +54,7 @@ type BeginSplit struct {
 }
 
 func beginSplit(tx *fsm.Tx, req *Body[BeginSplit]) (none Body[Shard], _ error) {
-	s, err := shardAt(tx, req.V.Shard, req.V.Epoch)
+	s, err := shardForUpdate(tx, req.V.Shard, req.V.Epoch)
 	if err != nil {
 		return none, err
 	}
@@ -66,8 +66,9 @@ func beginSplit(tx *fsm.Tx, req *Body[BeginSplit]) (none Body[Shard], _ error) {
 		return none, fsm.Errorf(fsm.Conflict, "shards cannot split during a restore")
 	}
 
+	// The child gets the next unused shard number. Splits in progress have already reserved theirs.
 	var highest uint32
-	err = each(tx, []byte(prefixShard), after([]byte(prefixShard)), func(_ []byte, other Shard) bool {
+	err = each(tx, []byte(prefixShard), prefixEnd([]byte(prefixShard)), func(_ []byte, other Shard) bool {
 		if highest = max(highest, other.ID); other.Split != nil {
 			highest = max(highest, other.Split.Child)
 		}
@@ -88,12 +89,12 @@ func beginSplit(tx *fsm.Tx, req *Body[BeginSplit]) (none Body[Shard], _ error) {
 type FinishSplit struct{ Shard, Child uint32 }
 
 func finishSplit(tx *fsm.Tx, req *Body[FinishSplit]) (none Body[Shard], _ error) {
-	child, found, err := get[Shard](tx, numbered(prefixShard, req.V.Child))
+	child, found, err := get[Shard](tx, numberedKey(prefixShard, req.V.Child))
 	if err != nil || (found && child.Parent == req.V.Shard) {
 		return Body[Shard]{child}, err
 	}
 
-	s, _, err := get[Shard](tx, numbered(prefixShard, req.V.Shard))
+	s, _, err := get[Shard](tx, numberedKey(prefixShard, req.V.Shard))
 	if err != nil {
 		return none, err
 	}
@@ -110,16 +111,16 @@ func finishSplit(tx *fsm.Tx, req *Body[FinishSplit]) (none Body[Shard], _ error)
 	c.Epoch++
 	s.Epoch++
 	s, child = s.Halves(*s.Split)
-	event(tx, &c, Event{Shard: s.ID, What: "shard split", Reason: fmt.Sprintf("shard %d serves slots %d to %d", child.ID, child.First, child.Last)})
+	recordEvent(tx, &c, Event{Shard: s.ID, What: "shard split", Reason: fmt.Sprintf("shard %d serves slots %d to %d", child.ID, child.First, child.Last)})
 	set(tx, []byte(keyCluster), c)
-	set(tx, numbered(prefixShard, s.ID), s)
-	set(tx, numbered(prefixShard, child.ID), child)
+	set(tx, numberedKey(prefixShard, s.ID), s)
+	set(tx, numberedKey(prefixShard, child.ID), child)
 	return Body[Shard]{child}, nil
 }
 
 // checkNoSplit rejects a restore during a split, because a restore routes all rows with a single shard map.
 func checkNoSplit(tx *fsm.Tx) (rejection error) {
-	err := each(tx, []byte(prefixShard), after([]byte(prefixShard)), func(_ []byte, s Shard) bool {
+	err := each(tx, []byte(prefixShard), prefixEnd([]byte(prefixShard)), func(_ []byte, s Shard) bool {
 		if s.Split != nil {
 			rejection = fsm.Errorf(fsm.Conflict, "shard %d is being split: try again when that has finished", s.ID)
 		}
@@ -135,17 +136,17 @@ type AutoSplit struct {
 }
 
 const (
-	defaultSplitBytes = 4 << 30
-	defaultSplitAfter = 10 * 60 * 1000
+	defaultSplitBytes       = 4 << 30
+	defaultSplitAfterMillis = 10 * 60 * 1000
 )
 
 // Size returns the size threshold for a split in bytes, or 0 if splitting by size is disabled.
 func (a AutoSplit) Size() uint64 { return uint64(max(cmp.Or(a.Bytes, defaultSplitBytes), 0)) }
 
 // Busy returns how long a shard must be busy before it splits, or 0 if splitting by load is disabled.
-func (a AutoSplit) Busy() fsm.Millis { return max(cmp.Or(a.After, defaultSplitAfter), 0) }
+func (a AutoSplit) Busy() fsm.Millis { return max(cmp.Or(a.After, defaultSplitAfterMillis), 0) }
 
-// With returns a with the fields that are set in change.
+// With returns a copy of a in which the non-zero fields of change replace the existing values.
 func (a AutoSplit) With(change AutoSplit) AutoSplit {
 	return AutoSplit{cmp.Or(change.Bytes, a.Bytes), cmp.Or(change.After, a.After)}
 }

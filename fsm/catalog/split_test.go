@@ -8,13 +8,13 @@ import (
 
 func TestSplitsFinishInAnyOrder(t *testing.T) {
 	c := setUp(t, 2)
-	rejected(c, OpFinishSplit, FinishSplit{1, 3}, fsm.Conflict)
-	done[Shard](c, OpBeginSplit, BeginSplit{Shard: 1, Epoch: 1, Reason: "large"})
-	done[Shard](c, OpBeginSplit, BeginSplit{Shard: 2, Epoch: 1, Reason: "busy"})
-	rejected(c, OpFinishSplit, FinishSplit{1, 4}, fsm.Conflict)
+	mustReject(c, OpFinishSplit, FinishSplit{1, 3}, fsm.Conflict)
+	mustApply[Shard](c, OpBeginSplit, BeginSplit{Shard: 1, Epoch: 1, Reason: "large"})
+	mustApply[Shard](c, OpBeginSplit, BeginSplit{Shard: 2, Epoch: 1, Reason: "busy"})
+	mustReject(c, OpFinishSplit, FinishSplit{1, 4}, fsm.Conflict)
 
-	for _, q := range []FinishSplit{{2, 4}, {1, 3}, {2, 4}} {
-		done[Shard](c, OpFinishSplit, q)
+	for _, req := range []FinishSplit{{2, 4}, {1, 3}, {2, 4}} {
+		mustApply[Shard](c, OpFinishSplit, req)
 	}
 
 	var got [][]any
@@ -30,32 +30,32 @@ func TestSplitsFinishInAnyOrder(t *testing.T) {
 func TestSplitsAndChangesOfReplicasExcludeEachOther(t *testing.T) {
 	c := setUp(t, 2)
 	addActive(c, "n2")
-	done[Shard](c, OpAddReplica, AddReplica{Shard: 1, Epoch: 1, Node: "n2"})
-	rejected(c, OpBeginSplit, BeginSplit{Shard: 1, Epoch: 2}, fsm.Conflict)
-	done[Shard](c, OpBeginSplit, BeginSplit{Shard: 2, Epoch: 1})
-	rejected(c, OpBeginSplit, BeginSplit{Shard: 2, Epoch: 2}, fsm.Conflict)
-	rejected(c, OpAddReplica, AddReplica{Shard: 2, Epoch: 2, Node: "n2"}, fsm.Conflict)
-	rejected(c, OpSetReplica, SetReplica{Shard: 2, Epoch: 2, Node: "n1", Role: Leaving}, fsm.Conflict)
+	mustApply[Shard](c, OpAddReplica, AddReplica{Shard: 1, Epoch: 1, Node: "n2"})
+	mustReject(c, OpBeginSplit, BeginSplit{Shard: 1, Epoch: 2}, fsm.Conflict)
+	mustApply[Shard](c, OpBeginSplit, BeginSplit{Shard: 2, Epoch: 1})
+	mustReject(c, OpBeginSplit, BeginSplit{Shard: 2, Epoch: 2}, fsm.Conflict)
+	mustReject(c, OpAddReplica, AddReplica{Shard: 2, Epoch: 2, Node: "n2"}, fsm.Conflict)
+	mustReject(c, OpSetReplica, SetReplica{Shard: 2, Epoch: 2, Node: "n1", Role: Leaving}, fsm.Conflict)
 }
 
 func TestSplitsAreLimited(t *testing.T) {
-	rejected(setUp(t, MaxShards), OpBeginSplit, BeginSplit{Shard: 1, Epoch: 1}, fsm.Exhausted)
+	mustReject(setUp(t, MaxShards), OpBeginSplit, BeginSplit{Shard: 1, Epoch: 1}, fsm.Exhausted)
 	c := setUp(t, 1)
 	s := c.topology().Shards[0]
 	for range 16 {
-		s = done[Shard](c, OpBeginSplit, BeginSplit{Shard: s.ID, Epoch: s.Epoch})
-		s = done[Shard](c, OpFinishSplit, FinishSplit{s.ID, s.Split.Child})
+		s = mustApply[Shard](c, OpBeginSplit, BeginSplit{Shard: s.ID, Epoch: s.Epoch})
+		s = mustApply[Shard](c, OpFinishSplit, FinishSplit{s.ID, s.Split.Child})
 	}
 
-	rejected(c, OpBeginSplit, BeginSplit{Shard: s.ID, Epoch: s.Epoch}, fsm.Invalid)
+	mustReject(c, OpBeginSplit, BeginSplit{Shard: s.ID, Epoch: s.Epoch}, fsm.Invalid)
 }
 
 func TestSplitsAndRestoresExcludeEachOther(t *testing.T) {
 	c := setUp(t, 2)
 	restore := fsm.Call{Op: fsm.OpBeginRestore, Body: fsm.Restore{Attempt: 1, Types: []uint8{limitsID}}.Append(nil)}
-	done[Shard](c, OpBeginSplit, BeginSplit{Shard: 1, Epoch: 1})
+	mustApply[Shard](c, OpBeginSplit, BeginSplit{Shard: 1, Epoch: 1})
 	equal(t, "a restore during a split", c.Do(restore).Code, fsm.Conflict)
-	done[Shard](c, OpFinishSplit, FinishSplit{1, 3})
+	mustApply[Shard](c, OpFinishSplit, FinishSplit{1, 3})
 	equal(t, "a restore after a split", c.Do(restore).Code, fsm.OK)
-	rejected(c, OpBeginSplit, BeginSplit{Shard: 2, Epoch: 1}, fsm.Conflict)
+	mustReject(c, OpBeginSplit, BeginSplit{Shard: 2, Epoch: 1}, fsm.Conflict)
 }

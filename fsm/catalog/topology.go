@@ -28,13 +28,13 @@ type Cluster struct {
 	Events uint64 `json:",omitempty"`
 	// RestoredSessions is true if the cluster has sessions whose tokens name another cluster.
 	RestoredSessions bool `json:",omitempty"`
-	// AuditOrigin is the id of the cluster that began a restored audit log.
+	// AuditOrigin is the id of the cluster in which the audit log was started, if the log was restored from a backup.
 	AuditOrigin string `json:",omitempty"`
 	// AutoSplit configures when shards split automatically.
 	AutoSplit AutoSplit `json:",omitzero"`
 	// LeaderZone is the zone in which leaders should be, or "" for any.
 	LeaderZone string `json:",omitempty"`
-	// CatalogLeader is like Shard.Leader, for the catalog.
+	// CatalogLeader is the id of the node that an operator has chosen to lead the catalog, or "".
 	CatalogLeader string `json:",omitempty"`
 }
 
@@ -53,7 +53,7 @@ type Node struct {
 	NoLeaders bool `json:",omitempty"`
 }
 
-// CheckLevel returns an error if the node is too old for a cluster that works at the given feature level.
+// CheckLevel returns an error if the node's build is too old for a cluster at the given feature level.
 func (n *Node) CheckLevel(level int) error {
 	if n.Level >= level {
 		return nil
@@ -80,7 +80,7 @@ const (
 	Voter   Role = "voter"
 	Learner Role = "learner"
 	Leaving Role = "leaving" // being removed from its Raft group
-	// Gone deletes the record of a replica that has left its Raft group. It is never stored.
+	// Gone is only used in SetReplica, where it deletes the record of a replica that has left its Raft group.
 	Gone Role = "gone"
 )
 
@@ -122,7 +122,7 @@ const Slots = 1 << 16
 // MaxShards is the maximum number of shards in a cluster.
 const MaxShards = 1024
 
-// SplitSlots returns the slots of the i-th of n shards. i starts at 0.
+// SplitSlots divides all slots evenly among n shards and returns the range of shard i, counted from 0.
 func SplitSlots(i, n uint32) (first, last uint16) {
 	return uint16(uint64(i) * Slots / uint64(n)), uint16(uint64(i+1)*Slots/uint64(n) - 1)
 }
@@ -161,7 +161,7 @@ func bootstrap(tx *fsm.Tx, req *Body[Bootstrap]) (Body[Cluster], error) {
 	for i := range c.Shards {
 		s := Shard{ID: i + 1, Epoch: 1, Gens: 1, Replicas: []Replica{{Node: node.ID, Gen: 1, Role: Voter}}}
 		s.First, s.Last = SplitSlots(i, c.Shards)
-		set(tx, numbered(prefixShard, s.ID), s)
+		set(tx, numberedKey(prefixShard, s.ID), s)
 	}
 	return Body[Cluster]{c}, nil
 }
@@ -209,7 +209,7 @@ func putNode(tx *fsm.Tx, req *Body[Node]) (Body[Cluster], error) {
 	}
 
 	if n.Name != old.Name {
-		if err := nameFree(tx, n); err != nil {
+		if err := checkNodeName(tx, n); err != nil {
 			return Body[Cluster]{}, err
 		}
 	}
@@ -218,7 +218,7 @@ func putNode(tx *fsm.Tx, req *Body[Node]) (Body[Cluster], error) {
 		return Body[Cluster]{c}, nil
 	}
 	if !found {
-		event(tx, &c, Event{Node: n.ID, What: "node joins", Reason: "it asked to"})
+		recordEvent(tx, &c, Event{Node: n.ID, What: "node joins", Reason: "it asked to"})
 	}
 
 	c.Epoch++
@@ -227,17 +227,17 @@ func putNode(tx *fsm.Tx, req *Body[Node]) (Body[Cluster], error) {
 	return Body[Cluster]{c}, nil
 }
 
-// nameFree returns an error if another member has the node's name.
-func nameFree(tx *fsm.Tx, n Node) error {
-	taken := ""
-	err := each(tx, []byte(prefixNode), after([]byte(prefixNode)), func(_ []byte, other Node) bool {
+// checkNodeName returns a conflict if another member has the node's name.
+func checkNodeName(tx *fsm.Tx, n Node) error {
+	ownerID := ""
+	err := each(tx, []byte(prefixNode), prefixEnd([]byte(prefixNode)), func(_ []byte, other Node) bool {
 		if other.ID != n.ID && other.Name == n.Name && other.State != Removed {
-			taken = other.ID
+			ownerID = other.ID
 		}
-		return taken == ""
+		return ownerID == ""
 	})
-	if err == nil && taken != "" {
-		err = fsm.Errorf(fsm.Conflict, "the name %s belongs to member %s: choose another --name, or remove that node first", n.Name, taken)
+	if err == nil && ownerID != "" {
+		err = fsm.Errorf(fsm.Conflict, "the name %s belongs to member %s: choose another --name, or remove that node first", n.Name, ownerID)
 	}
 	return err
 }
@@ -254,7 +254,7 @@ type AddReplica struct {
 }
 
 func addReplica(tx *fsm.Tx, req *Body[AddReplica]) (Body[Shard], error) {
-	s, err := shardAt(tx, req.V.Shard, req.V.Epoch)
+	s, err := shardForUpdate(tx, req.V.Shard, req.V.Epoch)
 	if err != nil {
 		return Body[Shard]{}, err
 	}
@@ -286,7 +286,7 @@ type SetReplica struct {
 }
 
 func setReplica(tx *fsm.Tx, req *Body[SetReplica]) (Body[Shard], error) {
-	s, err := shardAt(tx, req.V.Shard, req.V.Epoch)
+	s, err := shardForUpdate(tx, req.V.Shard, req.V.Epoch)
 	if err != nil {
 		return Body[Shard]{}, err
 	}
@@ -315,8 +315,10 @@ func setReplica(tx *fsm.Tx, req *Body[SetReplica]) (Body[Shard], error) {
 	return putShard(tx, s, Event{Node: req.V.Node, What: "replica " + string(req.V.Role), Reason: req.V.Reason})
 }
 
-func shardAt(tx *fsm.Tx, id uint32, epoch uint64) (Shard, error) {
-	s, found, err := get[Shard](tx, numbered(prefixShard, id))
+// shardForUpdate returns a shard that is about to be changed. It returns a conflict if the shard is being split or is no
+// longer at the given epoch.
+func shardForUpdate(tx *fsm.Tx, id uint32, epoch uint64) (Shard, error) {
+	s, found, err := get[Shard](tx, numberedKey(prefixShard, id))
 	switch {
 	case err != nil:
 		return s, err
@@ -330,7 +332,8 @@ func shardAt(tx *fsm.Tx, id uint32, epoch uint64) (Shard, error) {
 	return s, nil
 }
 
-// putShard stores a changed shard, and the event if it has a reason.
+// putShard stores a changed shard and increments the epochs of the shard and the cluster. It records e only if e.Reason is
+// set.
 func putShard(tx *fsm.Tx, s Shard, e Event) (Body[Shard], error) {
 	c, err := cluster(tx)
 	if err != nil {
@@ -339,13 +342,13 @@ func putShard(tx *fsm.Tx, s Shard, e Event) (Body[Shard], error) {
 
 	if e.Reason != "" {
 		e.Shard = s.ID
-		event(tx, &c, e)
+		recordEvent(tx, &c, e)
 	}
 
 	c.Epoch++
 	s.Epoch++
 	set(tx, []byte(keyCluster), c)
-	set(tx, numbered(prefixShard, s.ID), s)
+	set(tx, numberedKey(prefixShard, s.ID), s)
 	return Body[Shard]{s}, nil
 }
 
@@ -356,7 +359,7 @@ type Topology struct {
 	Nodes   []Node
 	Shards  []Shard
 
-	// The stored forms of Nodes and Shards, if they come from ReadTopology.
+	// nodeRows and shardRows hold the encoded records of Nodes and Shards, so that ReadTopology can detect unchanged ones.
 	nodeRows, shardRows [][]byte
 }
 
@@ -399,18 +402,18 @@ func ReadTopology(r kv.Reader, known *Topology) (t Topology, found bool, err err
 		return t, true, nil
 	}
 
-	if t.Nodes, t.nodeRows, err = reread(r, prefixNode, known.Nodes, known.nodeRows); err != nil {
+	if t.Nodes, t.nodeRows, err = readRecords(r, prefixNode, known.Nodes, known.nodeRows); err != nil {
 		return t, false, err
 	}
 
-	t.Shards, t.shardRows, err = reread(r, prefixShard, known.Shards, known.shardRows)
+	t.Shards, t.shardRows, err = readRecords(r, prefixShard, known.Shards, known.shardRows)
 	return t, err == nil, err
 }
 
-// reread returns the records under a prefix and their stored forms. It decodes only the rows that differ from the row
-// at the same position of an earlier result.
-func reread[T any](r kv.Reader, prefix string, old []T, oldRows [][]byte) (records []T, rows [][]byte, err error) {
-	it, err := r.Iter([]byte(prefix), after([]byte(prefix)))
+// readRecords returns the records under a prefix, both decoded and encoded. old and oldRows are an earlier result: a row
+// that equals oldRows at the same position is not decoded again.
+func readRecords[T any](r kv.Reader, prefix string, old []T, oldRows [][]byte) (records []T, rows [][]byte, err error) {
+	it, err := r.Iter([]byte(prefix), prefixEnd([]byte(prefix)))
 	if err != nil {
 		return nil, nil, fmt.Errorf("read catalog: %w", err)
 	}

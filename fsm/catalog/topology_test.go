@@ -21,14 +21,14 @@ func TestBootstrapCreatesAClusterOnce(t *testing.T) {
 		"no node":         func(b *Bootstrap) { b.Node.ID = "" },
 	} {
 		t.Run(name, func(t *testing.T) {
-			q := valid
-			spoil(&q)
-			rejected(c, OpBootstrap, q, fsm.Invalid)
+			req := valid
+			spoil(&req)
+			mustReject(c, OpBootstrap, req, fsm.Invalid)
 		})
 	}
-	q := valid
-	q.Node.State, q.Node.Joined = Removed, 7 // ignored: the state machine sets them
-	made := done[Cluster](c, OpBootstrap, q)
+	req := valid
+	req.Node.State, req.Node.Joined = Removed, 7 // ignored: the state machine sets them
+	made := mustApply[Cluster](c, OpBootstrap, req)
 	equal(t, "cluster", made, Cluster{ID: "c1", Shards: 3, Replicas: 3, Created: c.Now, Epoch: 1})
 	node := firstNode
 	node.State = Active
@@ -42,27 +42,27 @@ func TestBootstrapCreatesAClusterOnce(t *testing.T) {
 	equal(t, "topology", c.topology(), want)
 
 	c.Now += 1000
-	q.Shards = 8
-	q.Node.ID = "n9"
-	equal(t, "the second bootstrap", done[Cluster](c, OpBootstrap, q), made)
-	q.ClusterID = "c2"
-	rejected(c, OpBootstrap, q, fsm.Conflict)
+	req.Shards = 8
+	req.Node.ID = "n9"
+	equal(t, "the second bootstrap", mustApply[Cluster](c, OpBootstrap, req), made)
+	req.ClusterID = "c2"
+	mustReject(c, OpBootstrap, req, fsm.Conflict)
 	equal(t, "topology", c.topology(), want)
 }
 
 // Before the bootstrap, all other commands are rejected.
 func TestCommandsNeedACluster(t *testing.T) {
 	c := newCat(t)
-	rejected(c, OpPutNode, firstNode, fsm.NotFound)
-	rejected(c, OpAddReplica, AddReplica{Shard: 1, Epoch: 1, Node: "n1"}, fsm.NotFound)
-	rejected(c, OpSetReplica, SetReplica{Shard: 1, Epoch: 1, Node: "n1", Role: Voter}, fsm.NotFound)
-	rejected(c, OpCreatePolicy, PolicyEdit{Policy: samplePolicy("a")}, fsm.NotFound)
-	rejected(c, OpUpdatePolicy, PolicyEdit{Policy: Policy{Number: 1}}, fsm.NotFound)
-	rejected(c, OpDeletePolicy, PolicyRef{Policy: "p1"}, fsm.NotFound)
-	rejected(c, OpAssign, Assign{Policy: "p1", Clients: []string{"a"}}, fsm.NotFound)
-	rejected(c, OpUnassign, Assign{Policy: "p1", Clients: []string{"a"}}, fsm.NotFound)
+	mustReject(c, OpPutNode, firstNode, fsm.NotFound)
+	mustReject(c, OpAddReplica, AddReplica{Shard: 1, Epoch: 1, Node: "n1"}, fsm.NotFound)
+	mustReject(c, OpSetReplica, SetReplica{Shard: 1, Epoch: 1, Node: "n1", Role: Voter}, fsm.NotFound)
+	mustReject(c, OpCreatePolicy, PolicyEdit{Policy: samplePolicy("a")}, fsm.NotFound)
+	mustReject(c, OpUpdatePolicy, PolicyEdit{Policy: Policy{Number: 1}}, fsm.NotFound)
+	mustReject(c, OpDeletePolicy, PolicyRef{Policy: "p1"}, fsm.NotFound)
+	mustReject(c, OpAssign, Assign{Policy: "p1", Clients: []string{"a"}}, fsm.NotFound)
+	mustReject(c, OpUnassign, Assign{Policy: "p1", Clients: []string{"a"}}, fsm.NotFound)
 
-	rejected(c, OpPutDomain, Domain{Name: "d", YAML: "y"}, fsm.NotFound)
+	mustReject(c, OpPutDomain, Domain{Name: "d", YAML: "y"}, fsm.NotFound)
 	if list, revision, err := c.changes(5); list != nil || revision != 5 || err != nil {
 		t.Errorf("changes before the bootstrap: %v %d %v", list, revision, err)
 	}
@@ -88,24 +88,24 @@ func TestSplitSlotsCoversAllSlotsEvenly(t *testing.T) {
 
 func TestPutNodeAddsOrUpdatesANode(t *testing.T) {
 	c := setUp(t, 1)
-	rejected(c, OpPutNode, Node{Peer: "h:1"}, fsm.Invalid)
-	rejected(c, OpPutNode, Node{ID: "n2"}, fsm.Invalid)
+	mustReject(c, OpPutNode, Node{Peer: "h:1"}, fsm.Invalid)
+	mustReject(c, OpPutNode, Node{ID: "n2"}, fsm.Invalid)
 
 	c.Now += 10
 	joined := c.Now
 	second := Node{ID: "n2", Peer: "h2:3", State: Draining, Joined: 1, Level: fsm.Level}
-	equal(t, "epoch after a new node", done[Cluster](c, OpPutNode, second).Epoch, 2)
+	equal(t, "epoch after a new node", mustApply[Cluster](c, OpPutNode, second).Epoch, 2)
 	second.State = Joining
 	second.Joined = joined
 	if got, ok := ptr(c.topology()).Node("n2"); !ok || got != second {
 		t.Errorf("new node: %+v", got)
 	}
 	c.Now += 10
-	equal(t, "epoch after the same again", done[Cluster](c, OpPutNode, second).Epoch, 2)
+	equal(t, "epoch after the same again", mustApply[Cluster](c, OpPutNode, second).Epoch, 2)
 	moved := second
 	moved.Peer = "h3:3"
 	moved.Zone = "z2"
-	equal(t, "epoch after a move", done[Cluster](c, OpPutNode, moved).Epoch, 3)
+	equal(t, "epoch after a move", mustApply[Cluster](c, OpPutNode, moved).Epoch, 3)
 	if got, _ := ptr(c.topology()).Node("n2"); got != moved {
 		t.Errorf("moved node: %+v, want %+v", got, moved)
 	}
@@ -116,7 +116,7 @@ func TestPutNodeAddsOrUpdatesANode(t *testing.T) {
 
 	gone := Node{ID: "gone", Peer: "h", State: Removed}
 	withRecord(c, []byte(prefixNode+"gone"), gone)
-	rejected(c, OpPutNode, Node{ID: "gone", Peer: "h2", Level: fsm.Level}, fsm.Conflict)
+	mustReject(c, OpPutNode, Node{ID: "gone", Peer: "h2", Level: fsm.Level}, fsm.Conflict)
 }
 
 func ptr[T any](v T) *T { return &v }
@@ -135,30 +135,30 @@ func TestReplicasChangeOnlyFromTheCurrentEpoch(t *testing.T) {
 	withRecord(c, []byte(prefixNode+"drain"), Node{ID: "drain", Peer: "h", State: Draining})
 	epoch := c.topology().Cluster.Epoch
 
-	for name, q := range map[string]AddReplica{
+	for name, req := range map[string]AddReplica{
 		"old epoch":     {Shard: 1, Epoch: 0, Node: "n2"},
 		"future epoch":  {Shard: 1, Epoch: 2, Node: "n2"},
 		"has a replica": {Shard: 1, Epoch: 1, Node: "n1"},
 		"unknown node":  {Shard: 1, Epoch: 1, Node: "n9"},
 		"draining node": {Shard: 1, Epoch: 1, Node: "drain"},
 	} {
-		t.Run(name, func(t *testing.T) { rejected(c, OpAddReplica, q, fsm.Conflict) })
+		t.Run(name, func(t *testing.T) { mustReject(c, OpAddReplica, req, fsm.Conflict) })
 	}
-	rejected(c, OpAddReplica, AddReplica{Shard: 3, Epoch: 1, Node: "n2"}, fsm.NotFound)
-	rejected(c, OpAddReplica, AddReplica{Shard: 0, Epoch: 1, Node: "n2"}, fsm.NotFound)
+	mustReject(c, OpAddReplica, AddReplica{Shard: 3, Epoch: 1, Node: "n2"}, fsm.NotFound)
+	mustReject(c, OpAddReplica, AddReplica{Shard: 0, Epoch: 1, Node: "n2"}, fsm.NotFound)
 
-	s := done[Shard](c, OpAddReplica, AddReplica{Shard: 1, Epoch: 1, Node: "n2"})
+	s := mustApply[Shard](c, OpAddReplica, AddReplica{Shard: 1, Epoch: 1, Node: "n2"})
 	equal(t, "after an addition", s, Shard{
 		ID: 1, First: 0, Last: 32767, Epoch: 2, Gens: 2, Replicas: []Replica{{Node: "n1", Gen: 1, Role: Voter}, {Node: "n2", Gen: 2, Role: Learner}},
 	})
 	equal(t, "id", s.Replicas[1].ID(), "n2/2")
-	rejected(c, OpAddReplica, AddReplica{Shard: 1, Epoch: 1, Node: "n3"}, fsm.Conflict)
+	mustReject(c, OpAddReplica, AddReplica{Shard: 1, Epoch: 1, Node: "n3"}, fsm.Conflict)
 
-	rejected(c, OpSetReplica, SetReplica{Shard: 1, Epoch: 1, Node: "n2", Role: Voter}, fsm.Conflict)
-	rejected(c, OpSetReplica, SetReplica{Shard: 1, Epoch: 2, Node: "n3", Role: Voter}, fsm.NotFound)
-	rejected(c, OpSetReplica, SetReplica{Shard: 1, Epoch: 2, Node: "n2", Role: "king"}, fsm.Invalid)
-	rejected(c, OpSetReplica, SetReplica{Shard: 9, Epoch: 2, Node: "n2", Role: Voter}, fsm.NotFound)
-	s = done[Shard](c, OpSetReplica, SetReplica{Shard: 1, Epoch: 2, Node: "n2", Role: Voter})
+	mustReject(c, OpSetReplica, SetReplica{Shard: 1, Epoch: 1, Node: "n2", Role: Voter}, fsm.Conflict)
+	mustReject(c, OpSetReplica, SetReplica{Shard: 1, Epoch: 2, Node: "n3", Role: Voter}, fsm.NotFound)
+	mustReject(c, OpSetReplica, SetReplica{Shard: 1, Epoch: 2, Node: "n2", Role: "king"}, fsm.Invalid)
+	mustReject(c, OpSetReplica, SetReplica{Shard: 9, Epoch: 2, Node: "n2", Role: Voter}, fsm.NotFound)
+	s = mustApply[Shard](c, OpSetReplica, SetReplica{Shard: 1, Epoch: 2, Node: "n2", Role: Voter})
 	equal(t, "after a promotion", s.Replicas, []Replica{{Node: "n1", Gen: 1, Role: Voter}, {Node: "n2", Gen: 2, Role: Voter}})
 	equal(t, "epoch of the shard", s.Epoch, 3)
 
@@ -198,7 +198,7 @@ func TestTopologyOfAKnownEpochIsReused(t *testing.T) {
 	equal(t, "nodes, if another cluster is known", len(read(&other).Nodes), len(first.Nodes)+1)
 	addActive(c, "y")
 	equal(t, "nodes of the next epoch", len(read(&again).Nodes), len(first.Nodes)+2)
-	done[Shard](c, OpAddReplica, AddReplica{Shard: 2, Epoch: first.Shards[1].Epoch, Node: "y"})
+	mustApply[Shard](c, OpAddReplica, AddReplica{Shard: 2, Epoch: first.Shards[1].Epoch, Node: "y"})
 
 	next := read(&again)
 	equal(t, "replicas of the changed shard", len(next.Shards[1].Replicas), len(first.Shards[1].Replicas)+1)

@@ -17,11 +17,11 @@ type List struct {
 func (l List) keys() (lower, upper, total []byte) {
 	switch {
 	case l.ClientsOf != 0:
-		lower, upper = numbered(prefixClients, l.ClientsOf), numbered(prefixClients, l.ClientsOf+1)
+		lower, upper = numberedKey(prefixClients, l.ClientsOf), numberedKey(prefixClients, l.ClientsOf+1)
 	case l.Domains:
-		lower, upper = []byte(prefixDomain), after([]byte(prefixDomain))
+		lower, upper = []byte(prefixDomain), prefixEnd([]byte(prefixDomain))
 	default:
-		lower, upper = []byte(prefixPolicy), after([]byte(prefixPolicy))
+		lower, upper = []byte(prefixPolicy), prefixEnd([]byte(prefixPolicy))
 	}
 	return lower, upper, append([]byte(prefixTotal), lower...)
 }
@@ -49,7 +49,7 @@ func Total(r kv.Reader, l List) (n int, err error) {
 // addToTotal changes the total of a list. Call it before adding or deleting the records.
 func addToTotal(tx *fsm.Tx, l List, delta int) error {
 	_, _, key := l.keys()
-	if tx.Level() == 0 { // such an entry only updates a total that exists; see fsm.Entry.Level
+	if tx.Level() == 0 { // entries without a feature level never create a total; see fsm.Entry.Level
 		if _, stored, err := get[int](tx, key); !stored {
 			return err
 		}

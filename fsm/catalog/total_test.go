@@ -6,8 +6,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// Entries with and without a level follow each other after each possible step.
-func TestTotalsAreRightWithEntriesWithoutALevel(t *testing.T) {
+// The log switches between entries with and without a feature level, in both directions and after every possible step.
+func TestTotalsStayCorrectAcrossFeatureLevels(t *testing.T) {
 	steps := []struct {
 		op   uint8
 		body any
@@ -34,7 +34,7 @@ func TestTotalsAreRightWithEntriesWithoutALevel(t *testing.T) {
 					c.Level = levels[1]
 				}
 
-				done[any](c, step.op, step.body)
+				mustApply[any](c, step.op, step.body)
 				for j, l := range []List{{}, {ClientsOf: 1}, {Domains: true}} {
 					n, err := Total(View(c.View()), l)
 					_, _, key := l.keys()

@@ -7,8 +7,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// maxListed is the size in bytes at which a shard stops adding rows to a Listed.
-const maxListed = 1 << 20
+// maxListedBytes is the response size at which a shard stops adding rows to a Listed.
+const maxListedBytes = 1 << 20
 
 // Range is the request of a Listing. It selects the first Limit rows with keys in [Lower, Upper).
 type Range struct {
@@ -76,20 +76,20 @@ func decodeText(d *wire.Decoder) string { return string(d.Bytes(d.Count(1))) }
 
 // Listing declares the query with which serve.List reads a table in all shards. It skips expired rows.
 func Listing[T any, P Of[T]](number uint8, name string, t Table[T, P]) fsm.Op {
-	return fsm.QueryOp(number, name, func(v *fsm.View, q *Range) (Listed, error) {
-		var l Listed
+	return fsm.QueryOp(number, name, func(v *fsm.View, req *Range) (Listed, error) {
+		var resp Listed
 		size := 0
-		err := t.each(v, t.key(q.Lower), t.key(q.Upper), func(k string, m P) bool {
-			if len(l.Rows) == q.Limit || size >= maxListed {
-				l.More = true
+		err := t.each(v, t.key(req.Lower), t.key(req.Upper), func(k string, m P) bool {
+			if len(resp.Rows) == req.Limit || size >= maxListedBytes {
+				resp.More = true
 				return false
 			}
 
 			value := body[T, P]{m}.Append(nil)
-			l.Rows = append(l.Rows, ListedRow{k, string(value)})
+			resp.Rows = append(resp.Rows, ListedRow{k, string(value)})
 			size += len(k) + len(value)
 			return true
 		})
-		return l, err
+		return resp, err
 	}).WholeShard()
 }

@@ -60,25 +60,25 @@ func (t Table[T, P]) until(m P) fsm.Time {
 // Put stores a copy of m and schedules its expiry.
 func (t Table[T, P]) Put(tx *fsm.Tx, k string, m P) {
 	key := t.key(k)
-	at := t.until(m)
-	known := false
+	expiry := t.until(m)
+	scheduled := false
 
-	if at != 0 { // each ExpireAt stores an index entry until that time, so avoid needless ones
+	if expiry != 0 { // each ExpireAt stores an index entry until that time, so avoid needless ones
 		old, err := tx.Row(key, decode[T, P])
 		if err == nil && old != nil {
-			before := t.until(old.(body[T, P]).m)
-			known = before != 0 && before <= at // a sweep is already scheduled by then, and will reschedule itself for the later time
+			oldExpiry := t.until(old.(body[T, P]).m)
+			scheduled = oldExpiry != 0 && oldExpiry <= expiry // a sweep is already scheduled by then, and will reschedule itself for the later time
 		}
 	}
 
 	tx.PutRow(key, body[T, P]{proto.Clone(m).(P)})
-	if at != 0 && !known {
-		tx.ExpireAt(key, at)
+	if expiry != 0 && !scheduled {
+		tx.ExpireAt(key, expiry)
 	}
 }
 
-// Borrow is like Get, but returns the stored row itself, even if it has expired. An operation that changes the row must
-// also pass it to Keep, and a query must not change it.
+// Borrow returns the row with key k without copying it, or nil if there is none. Unlike Get, it also returns an expired
+// row. A command that modifies the row must pass it to Keep, and a query must not modify it.
 func (t Table[T, P]) Borrow(r Reader, k string) (P, error) {
 	row, err := ReadRow(r, t.key(k), decode[T, P])
 	if err != nil || row == nil {
@@ -99,8 +99,8 @@ func (t Table[T, P]) Preload(r Reader, keys []string) error {
 	return r.Preload(full, decode[T, P])
 }
 
-// Keep is like Put, but stores m without copying it and schedules no expiry. The operation may keep modifying m until it
-// returns or iterates over rows.
+// Keep stores m under key k. Unlike Put, it neither copies m nor schedules an expiry. The command may keep modifying m
+// until it returns or iterates over rows.
 func (t Table[T, P]) Keep(tx *fsm.Tx, k string, m P) { tx.PutRow(t.key(k), body[T, P]{m}) }
 
 // Delete deletes a row.
@@ -183,7 +183,8 @@ func (t Table[T, P]) Slot(key, _ []byte) (slot uint16, ok bool) {
 	return routing.Slot(string(key[1:])), true
 }
 
-// Restore is like Load, but also checks the prefix. A data type with a single table can use it as its fsm.Type.Load.
+// Restore checks that key belongs to this table and then calls Load. A data type with a single table can use it as its
+// fsm.Type.Load.
 func (t Table[T, P]) Restore(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	if len(key) == 0 || key[0] != t.Prefix {
 		return ErrKey
@@ -191,12 +192,12 @@ func (t Table[T, P]) Restore(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error 
 	return t.Load(tx, key, value)
 }
 
-// Load validates and stores a row of another shard; see fsm.Type.Load. The key includes the prefix.
+// Load validates and stores a row that was copied from another shard; see fsm.Type.Load. The key includes the prefix.
 func (t Table[T, P]) Load(tx *fsm.Tx, key, value []byte) error {
 	return LoadRow(tx, key, value, decode[T, P])
 }
 
-// LoadRow is Table.Load for rows with an encoding of their own.
+// LoadRow validates value with decode and stores the row. It replaces Table.Load for rows that are not protobuf messages.
 func LoadRow(tx *fsm.Tx, key, value []byte, decode func([]byte) (fsm.Row, error)) error {
 	row, err := decode(value)
 	if err == nil {

@@ -14,13 +14,15 @@ func Timestamp(t fsm.Time) *timestamppb.Timestamp {
 	return &timestamppb.Timestamp{Seconds: int64(t / 1000), Nanos: int32(t%1000) * 1_000_000}
 }
 
-// Millis converts a positive number of seconds, which the node has checked, to the nearest millisecond but at least one.
+// Millis rounds a duration in seconds to the nearest millisecond, with a minimum of 1. The caller must have validated that
+// seconds is positive.
 func Millis(seconds float64) fsm.Millis {
-	// The conversion rounds the product. Without it, some processors would fuse the two operations and round differently.
+	// The explicit float64 conversion prevents a fused multiply-add, which would round differently on some processors.
 	return max(1, fsm.Millis(float64(seconds*1000)+0.5))
 }
 
-// Moved applies method, a method of fsm.Rewind, to a stored Timestamp and returns the result. t may be nil.
+// Moved adjusts a stored Timestamp after a rewind of shard time. method is a method of fsm.Rewind, such as Deadline. t may
+// be nil.
 func Moved(method func(fsm.Time) fsm.Time, t *timestamppb.Timestamp) *timestamppb.Timestamp {
 	old := fsm.Time(t.GetSeconds()*1000 + int64(t.GetNanos())/1e6)
 	if moved := method(old); moved != old {

@@ -1,8 +1,8 @@
 // Package ordered stores ordered sets as B+trees whose pages are rows of a state machine.
 //
-// The store is ordered too, but its iterators are a poor fit for a queue: opening one writes all changed rows, and finding
-// the head means skipping the tombstones of everything that was taken before. Pages are found by key and stay in the row
-// cache, so the cost of an operation hardly depends on the size of the set.
+// The key-value store is ordered too, but its iterators are a poor fit for a queue: opening an iterator flushes all dirty
+// rows, and finding the head means skipping the tombstones of everything that was dequeued before. Pages are found by key
+// and stay in the row cache, so the cost of an operation hardly depends on the size of the set.
 package ordered
 
 import (
@@ -27,7 +27,8 @@ func (k Key) Compare(other Key) int {
 	return cmp.Compare(k.ID, other.ID)
 }
 
-// Set names a set. The key of each of its rows is the name and a page number of 8 bytes. An empty set has no rows.
+// Set is the name of an ordered set. Each page is a row whose key is the name followed by an 8-byte page number. An empty
+// set has no rows.
 type Set string
 
 // SetOf returns the set to which the row with this key belongs.
@@ -94,6 +95,7 @@ func decodePage(b []byte) (fsm.Row, error) {
 		p.keys[i] = k
 	}
 
+	// Only inner pages have children after their keys. A page without keys is an inner page with a single child.
 	if len(d.Rest()) > 0 || len(p.keys) == 0 {
 		p.children = make([]uint64, len(p.keys)+1)
 		for i := range p.children {
@@ -107,7 +109,8 @@ func (s Set) key(number uint64) []byte {
 	return binary.BigEndian.AppendUint64(append(make([]byte, 0, 64), s...), number)
 }
 
-// load returns a page. Only the root can be nil.
+// load returns the page with the given number. It returns nil for the root of an empty set; any other missing page is an
+// error.
 func (s Set) load(r message.Reader, number uint64) (*page, error) {
 	row, err := message.ReadRow(r, s.key(number), decodePage)
 	if err == nil && row == nil && number != rootPage {
@@ -124,7 +127,8 @@ type step struct {
 	at     int // position of the child or key
 }
 
-// descend appends the path to k, which is empty if the set is.
+// descend appends the pages from the root to the leaf for k to path. found reports whether the set contains k. The path is
+// empty if the set is empty.
 func (s Set) descend(r message.Reader, k Key, path []step) (_ []step, found bool, err error) {
 	for number := uint64(rootPage); ; {
 		p, err := s.load(r, number)
@@ -141,7 +145,7 @@ func (s Set) descend(r message.Reader, k Key, path []step) (_ []step, found bool
 	}
 }
 
-// Insert adds k, unless the set has it.
+// Insert adds k to the set. It does nothing if k is already present.
 func (s Set) Insert(tx *fsm.Tx, k Key) error {
 	path, found, err := s.descend(tx, k, make([]step, 0, 4))
 	if found || err != nil {
@@ -154,7 +158,9 @@ func (s Set) Insert(tx *fsm.Tx, k Key) error {
 	}
 
 	root := path[0].page
-	greatest := !slices.ContainsFunc(path, func(p step) bool { return p.at < len(p.keys) })
+	atEnd := !slices.ContainsFunc(path, func(p step) bool { return p.at < len(p.keys) })
+
+	// Insert into the leaf. While a page overflows, split it and insert the new page and its lower bound into the parent.
 	var child uint64
 	for _, p := range slices.Backward(path) {
 		p.keys = slices.Insert(p.keys, p.at, k)
@@ -168,10 +174,11 @@ func (s Set) Insert(tx *fsm.Tx, k Key) error {
 		}
 
 		var right *page
-		k, right = p.split(greatest)
+		k, right = p.split(atEnd)
 		child = s.addPage(tx, root, right)
 	}
 
+	// The root has split too. It must remain page 0, so its left half moves to a new page.
 	left := s.addPage(tx, root, &page{keys: root.keys, children: root.children})
 	root.keys = []Key{k}
 	root.children = []uint64{left, child}
@@ -202,7 +209,7 @@ func (s Set) addPage(tx *fsm.Tx, root, p *page) uint64 {
 	return root.lastPage
 }
 
-// Delete removes k, if the set has it.
+// Delete removes k from the set. It does nothing if k is absent.
 func (s Set) Delete(tx *fsm.Tx, k Key) error {
 	path, found, err := s.descend(tx, k, make([]step, 0, 4))
 	if !found || err != nil {
@@ -224,7 +231,7 @@ func (s Set) Delete(tx *fsm.Tx, k Key) error {
 
 		tx.PutRow(s.key(p.number), p.page)
 		if p.number == rootPage {
-			return s.shorten(tx, p.page)
+			return s.collapseRoot(tx, p.page)
 		}
 		break
 	}
@@ -232,8 +239,8 @@ func (s Set) Delete(tx *fsm.Tx, k Key) error {
 	return nil
 }
 
-// shorten replaces the root by its child as long as it has only one.
-func (s Set) shorten(tx *fsm.Tx, root *page) error {
+// collapseRoot reduces the height of the tree: while the root has a single child, that child becomes the root.
+func (s Set) collapseRoot(tx *fsm.Tx, root *page) error {
 	for len(root.children) == 1 {
 		child, err := s.load(tx, root.children[0])
 		if err != nil {
@@ -307,5 +314,5 @@ func (s Set) collectBefore(r message.Reader, number uint64, end Key, limit int, 
 	return keys, err
 }
 
-// Load stores a page of another shard.
+// Load validates and stores a page that was copied from another shard; see fsm.Type.Load.
 func Load(tx *fsm.Tx, key, value []byte) error { return message.LoadRow(tx, key, value, decodePage) }

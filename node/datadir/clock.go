@@ -35,9 +35,9 @@ func (d *Dir) KeptClock() (ahead time.Duration, err error) {
 		return 0, fmt.Errorf("read %s: %w", path, err)
 	}
 
-	var kept clockOffset
-	if err := json.Unmarshal(b, &kept); err != nil {
+	var stored clockOffset
+	if err := json.Unmarshal(b, &stored); err != nil {
 		return 0, fmt.Errorf("%s is damaged: %w", path, err)
 	}
-	return time.Duration(kept.AheadMillis) * time.Millisecond, nil
+	return time.Duration(stored.AheadMillis) * time.Millisecond, nil
 }

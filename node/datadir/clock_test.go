@@ -7,7 +7,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-func TestAVerdictSurvivesAPowerCut(t *testing.T) {
+func TestClockOffsetSurvivesPowerLoss(t *testing.T) {
 	disk := vfs.NewCrashableMem()
 	if err := makeDir(disk, "data"); err != nil {
 		t.Fatal(err)

@@ -1,10 +1,10 @@
-// Package datadir is the data directory of a node: the node's identity and keys, and the places of its databases.
+// Package datadir manages the data directory of a node: its identity, its keys and the locations of its databases.
 //
 //	node.json       the ids of node and cluster, the format of the logs, the feature level
 //	node-key.pem    the private key with which the node proves its identity
 //	join-secret     the secret that other machines need to join the cluster
-//	clock.json      whether the node's clock was wrong
-//	lineage.json    how far this directory and the other nodes' have come
+//	clock.json      the last known offset of the node's clock
+//	lineage.json    progress marks of this node and its peers, to detect a rolled-back directory
 //	recovery.json   the node's report from before its last recovery
 //	state/          the state of all groups, in Pebble
 //	raft/           the Raft logs of the shards
@@ -51,8 +51,8 @@ type Dir struct {
 	reloadFailed atomic.Bool
 
 	// identity caches the identity file. It is updated only after the file has been replaced.
-	identity atomic.Pointer[identity]
-	saving   sync.Mutex // serializes changes to the identity
+	identity   atomic.Pointer[identity]
+	identityMu sync.Mutex // serializes changes to the identity
 }
 
 func newDir(o Options) *Dir {
@@ -83,7 +83,7 @@ func Open(ctx context.Context, o Options) (*Dir, error) {
 		return nil, err
 	}
 
-	provenRecent, err := d.checkNotTooOld(ctx, id)
+	verified, err := d.checkNotTooOld(ctx, id)
 	if err != nil {
 		return nil, err
 	}
@@ -103,7 +103,7 @@ func Open(ctx context.Context, o Options) (*Dir, error) {
 		format = logBolt
 	}
 
-	newFormat, err := id.useLog(format)
+	formatChanged, err := id.useLog(format)
 	if err != nil {
 		return nil, err
 	}
@@ -118,22 +118,22 @@ func Open(ctx context.Context, o Options) (*Dir, error) {
 		return nil, fmt.Errorf("data directory %s belongs to no cluster yet: start with --bootstrap to create a cluster, or with --join to join one", o.Path)
 	}
 
-	key, newKey, err := id.openKey(d.keys.FS(d.disk), o.Path)
+	key, keyChanged, err := id.openKey(d.keys.FS(d.disk), o.Path)
 	if err != nil {
 		return nil, err
 	}
 
-	newLevel := id.ClusterID == "" && id.Level == 0
-	if newLevel {
+	levelChanged := id.ClusterID == "" && id.Level == 0
+	if levelChanged {
 		id.Level = fsm.MinLevel
 	}
 
-	newMinLevel := provenRecent && id.MinLevel < fsm.MinLevel
-	if newMinLevel {
+	minLevelChanged := verified && id.MinLevel < fsm.MinLevel
+	if minLevelChanged {
 		id.MinLevel = fsm.MinLevel
 	}
 
-	if newFormat || newKey || newLevel || newMinLevel {
+	if formatChanged || keyChanged || levelChanged || minLevelChanged {
 		if err := id.save(d.disk, o.Path); err != nil {
 			return nil, err
 		}
@@ -152,13 +152,13 @@ func (d *Dir) ClusterID() string { return d.identity.Load().ClusterID }
 
 // SetClusterID records that the node belongs to a cluster. All databases must exist by then.
 func (d *Dir) SetClusterID(clusterID string) error {
-	return d.change(func(id *identity) { id.ClusterID = clusterID })
+	return d.updateIdentity(func(id *identity) { id.ClusterID = clusterID })
 }
 
-// change applies edit to the identity and persists the result.
-func (d *Dir) change(edit func(*identity)) error {
-	d.saving.Lock()
-	defer d.saving.Unlock()
+// updateIdentity applies edit to a copy of the identity, persists the copy and then publishes it.
+func (d *Dir) updateIdentity(edit func(*identity)) error {
+	d.identityMu.Lock()
+	defer d.identityMu.Unlock()
 
 	id := *d.identity.Load()
 	edit(&id)

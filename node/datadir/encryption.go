@@ -15,7 +15,7 @@ import (
 
 // Encryption configures the encryption of the data directory. The zero value turns it off.
 type Encryption struct {
-	// Ring loads the key ring.
+	// Ring loads the key ring, whose keys encrypt the directory's data keys.
 	Ring func(context.Context) (crypt.Ring, error)
 	// Reload is the interval at which the key ring is reloaded; 0 disables reloading.
 	Reload time.Duration
@@ -39,7 +39,7 @@ func (d *Dir) openKeys(ctx context.Context) (err error) {
 		return err
 	}
 
-	// A running node holds the lock of the state database.
+	// Take the lock of the state database, which a running node holds, so that a directory in use is never rewritten.
 	if err := disk.MkdirAll(disk.PathJoin(dir, stateDir), 0o700); err != nil {
 		return fmt.Errorf("create the data directory: %w", err)
 	}
@@ -84,9 +84,9 @@ func (d *Dir) FollowRing(ctx context.Context) {
 		return
 	}
 
-	logged := ""
+	lastLoggedErr := ""
 	for sleep.Jittered(ctx, d.options.Encryption.Reload) == nil {
-		before := d.keys.RingKey()
+		previousKey := d.keys.RingKey()
 		ring, err := d.options.Encryption.Ring(ctx)
 		if err == nil {
 			err = d.keys.Rotate(ring)
@@ -95,12 +95,12 @@ func (d *Dir) FollowRing(ctx context.Context) {
 		switch {
 		case ctx.Err() != nil:
 			return
-		case err != nil && err.Error() != logged:
-			logged = err.Error()
+		case err != nil && err.Error() != lastLoggedErr:
+			lastLoggedErr = err.Error()
 			d.options.Logger.Error("could not reload the encryption keys: the node keeps running, but may not start again", "error", err)
-		case err == nil && (logged != "" || d.keys.RingKey() != before):
-			logged = ""
-			d.options.Logger.Info("reloaded the encryption keys", "key", d.keys.RingKey(), "previous_key", before)
+		case err == nil && (lastLoggedErr != "" || d.keys.RingKey() != previousKey):
+			lastLoggedErr = ""
+			d.options.Logger.Info("reloaded the encryption keys", "key", d.keys.RingKey(), "previous_key", previousKey)
 		}
 		d.reloadFailed.Store(err != nil)
 	}
@@ -109,7 +109,8 @@ func (d *Dir) FollowRing(ctx context.Context) {
 // Keys returns the keys with which the databases are encrypted, or nil if they are not.
 func (d *Dir) Keys() *crypt.Keys { return d.keys }
 
-// EncryptionKey returns the only key of the ring that the data directory needs. ok is false if it is not encrypted.
+// EncryptionKey returns the id of the ring key that encrypts the data keys. The directory needs no other key of the ring.
+// ok is false if the directory is not encrypted.
 func (d *Dir) EncryptionKey() (id uint32, ok bool) {
 	if d.keys == nil {
 		return 0, false

@@ -27,20 +27,20 @@ func replaceFile(filesystem vfs.FS, dir, name string, b []byte) error {
 
 // makeDir durably creates a directory. Each new directory is an entry in its parent, so the parents are synced too.
 func makeDir(filesystem vfs.FS, dir string) error {
-	above := []string{filesystem.PathDir(dir)}
+	parents := []string{filesystem.PathDir(dir)}
 	for {
-		last := above[len(above)-1]
+		last := parents[len(parents)-1]
 		if _, err := filesystem.Stat(last); !errors.Is(err, fs.ErrNotExist) || filesystem.PathDir(last) == last {
 			break
 		}
-		above = append(above, filesystem.PathDir(last))
+		parents = append(parents, filesystem.PathDir(last))
 	}
 
 	if err := filesystem.MkdirAll(dir, 0o700); err != nil {
 		return err
 	}
 
-	for _, parent := range above {
+	for _, parent := range parents {
 		if err := durable.SyncDir(filesystem.OpenDir, parent); err != nil {
 			return err
 		}

@@ -15,8 +15,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// identity identifies the owner of a data directory. A node with a new directory has a new id. Ids are never reused,
-// because a node that has lost its votes could vote twice.
+// identity is the content of node.json, which says which node owns the directory. A node with a new directory gets a new
+// id. Ids are never reused, because a node that has lost its Raft state could vote twice in a term.
 type identity struct {
 	NodeID string `json:"node_id"`
 	// ClusterID is empty until the node belongs to a cluster.
@@ -119,7 +119,7 @@ func checksumOf(b []byte) (string, error) {
 	return fmt.Sprintf("%08x", crc32.Checksum(canonical, crc32.MakeTable(crc32.Castagnoli))), nil
 }
 
-// errNoChecksum marks an identity file from before fsm.MinLevel.
+// errNoChecksum means that the identity file has no checksum, because a binary older than fsm.MinLevel wrote it.
 var errNoChecksum = errors.New("no checksum")
 
 func parseIdentity(b []byte) (identity, error) {
@@ -140,14 +140,14 @@ func parseIdentity(b []byte) (identity, error) {
 		return identity{}, fmt.Errorf("node_id has %d digits, want 32", len(file.NodeID))
 	}
 
-	file.RaftLog = strings.TrimSuffix(file.RaftLog, newerMark)
+	file.RaftLog = strings.TrimSuffix(file.RaftLog, upgradedSuffix)
 	return file.identity, nil
 }
 
 // save stores the identity. After a crash, the file has either the old or the new content.
 func (id identity) save(filesystem vfs.FS, dir string) error {
 	if id.Level >= fsm.MinLevel {
-		id.RaftLog += newerMark
+		id.RaftLog += upgradedSuffix
 	}
 
 	b, err := json.Marshal(id)

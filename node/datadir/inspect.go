@@ -26,7 +26,7 @@ type StoredLog struct {
 	// First and Last are the bounds of the log, 0 if it is empty.
 	First, Last uint64
 	log         raftlog.Log
-	close       []func() error
+	closers     []func() error
 }
 
 // OpenStoredLog opens the log of a group for reading, without changing anything on disk. ring may be nil if the
@@ -48,8 +48,8 @@ func OpenStoredLog(dir string, group uint32, ring crypt.Ring) (_ *StoredLog, err
 		return nil, err
 	}
 
-	given := func(context.Context) (crypt.Ring, error) { return ring, nil }
-	d := newDir(Options{Path: dir, Encryption: Encryption{Ring: given}})
+	loadRing := func(context.Context) (crypt.Ring, error) { return ring, nil }
+	d := newDir(Options{Path: dir, Encryption: Encryption{Ring: loadRing}})
 	if _, err := d.checkNotTooOld(context.Background(), id); err != nil {
 		return nil, err
 	}
@@ -68,12 +68,11 @@ func OpenStoredLog(dir string, group uint32, ring crypt.Ring) (_ *StoredLog, err
 	if err != nil {
 		return nil, err
 	}
+	s.closers = append(s.closers, state.Close)
 
-	s.close = append(s.close, state.Close)
 	view := state.Shard(group).View()
 	s.Applied, err = fsm.ReadApplied(view)
 	_ = view.Close()
-
 	if err != nil {
 		return nil, err
 	}
@@ -82,13 +81,13 @@ func OpenStoredLog(dir string, group uint32, ring crypt.Ring) (_ *StoredLog, err
 	if err != nil {
 		return nil, err
 	}
+	s.closers = append(s.closers, provider.Close)
 
-	s.close = append(s.close, provider.Close)
 	if s.log, err = provider.Open(group); err != nil {
 		return nil, err
 	}
+	s.closers = append(s.closers, s.log.Close)
 
-	s.close = append(s.close, s.log.Close)
 	var firstErr, lastErr error
 	s.First, firstErr = s.log.FirstIndex()
 	s.Last, lastErr = s.log.LastIndex()
@@ -135,10 +134,10 @@ func (s *StoredLog) Entries(f func(*raft.Log) error) error {
 // Close closes the files.
 func (s *StoredLog) Close() error {
 	var errs []error
-	for i := len(s.close) - 1; i >= 0; i-- {
-		errs = append(errs, s.close[i]())
+	for i := len(s.closers) - 1; i >= 0; i-- {
+		errs = append(errs, s.closers[i]())
 	}
-	s.close = nil
+	s.closers = nil
 	return errors.Join(errs...)
 }
 

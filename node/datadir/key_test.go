@@ -30,7 +30,7 @@ func TestTheKeyNeverChanges(t *testing.T) {
 	}
 }
 
-func TestAKeyThatIsNotTheNodesIsRejected(t *testing.T) {
+func TestForeignMissingOrCorruptKeyIsRejected(t *testing.T) {
 	disk := vfs.NewMem()
 	owner := identity{NodeID: NewID()}
 	if _, _, err := owner.openKey(disk, ""); err != nil {

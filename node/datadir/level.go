@@ -17,9 +17,9 @@ import (
 	"github.com/holdfastdb/holdfast/storage/raftlog/bolt"
 )
 
-// newerMark is appended to the Raft log format in the identity file. It locks out binaries below fsm.MinLevel, which
+// upgradedSuffix is appended to the Raft log format in the identity file. It locks out binaries below fsm.MinLevel, which
 // reject an unknown format and print it. The text is stored, so it must never change.
-const newerMark = " (upgraded: needs a newer version of Holdfast)"
+const upgradedSuffix = " (upgraded: needs a newer version of Holdfast)"
 
 // KeepLevel records that the cluster has reached a feature level, so that older binaries reject the data directory. Until
 // then, the directory contains nothing that the oldest member cannot read, and the node can be downgraded to that version.
@@ -27,7 +27,7 @@ func (d *Dir) KeepLevel(level int) error {
 	if level <= d.identity.Load().Level {
 		return nil
 	}
-	if err := d.change(func(id *identity) { id.Level = level }); err != nil {
+	if err := d.updateIdentity(func(id *identity) { id.Level = level }); err != nil {
 		return err
 	}
 
@@ -40,14 +40,14 @@ func errTooOld(dir string) error {
 }
 
 // checkNotTooOld returns an error if the directory contains data from before fsm.MinLevel, which this binary cannot use.
-// It modifies no file. proven reports whether later starts can skip the check.
-func (d *Dir) checkNotTooOld(ctx context.Context, id identity) (proven bool, _ error) {
+// It modifies no file. verified reports whether later starts can skip the check.
+func (d *Dir) checkNotTooOld(ctx context.Context, id identity) (verified bool, _ error) {
 	if id.MinLevel >= fsm.MinLevel || id.ClusterID == "" {
 		return true, nil
 	}
 
-	// The level in the identity is not reliable. The build from commit b01553cd stores it only when it first reads the
-	// topology, and also stores it in older directories that it upgrades.
+	// Read the level from the catalog, because id.Level is not reliable: the build from commit b01553cd stores it only
+	// when it first reads the topology, and also stores it in older directories that it upgrades.
 	t, found, err := d.storedTopology(ctx)
 	switch {
 	case err != nil && id.Level < fsm.MinLevel:
@@ -65,7 +65,7 @@ func (d *Dir) checkNotTooOld(ctx context.Context, id identity) (proven bool, _ e
 	if hasOld {
 		return false, errTooOld(d.options.Path)
 	}
-	return err == nil, nil // as above, the start reports logs that cannot be read
+	return err == nil, nil // an unreadable log is reported later during startup
 }
 
 // hasOldEntries reports whether a Raft log has entries from before fsm.MinLevel.
@@ -85,23 +85,24 @@ func (d *Dir) hasOldEntries(ctx context.Context, id identity, t *catalog.Topolog
 		shards = append(shards, shard.ID)
 	}
 
-	// The identity has the real format. Whether the flags agree with it is checked later.
+	// Use the log format from the identity. Open checks later that the flags agree with it.
 	return d.anyBeginsTooOld(Part{Path: d.path(raftDir), Bolt: id.RaftLog == logBolt}, keys, shards)
 }
 
+// anyBeginsTooOld opens the log database at where read-only, and reports whether beginsTooOld is true for any of the
+// groups.
 func (d *Dir) anyBeginsTooOld(where Part, keys *crypt.Keys, groups []uint32) (found bool, err error) {
 	var logs raftlog.Provider
 	if where.Bolt {
 		logs, err = bolt.Open(bolt.Options{Dir: where.Path, Keys: keys, ReadOnly: true})
 	} else {
-		logs, err = raftlog.Open(raftlog.Options{FS: unlocked{d.disk}, Dir: where.Path, Keys: keys, ReadOnly: true, OnFatal: ExitUnreadable})
+		logs, err = raftlog.Open(raftlog.Options{FS: noLockFS{d.disk}, Dir: where.Path, Keys: keys, ReadOnly: true, OnFatal: ExitUnreadable})
 	}
-
 	if err != nil {
 		return false, err
 	}
-
 	defer func() { err = errors.Join(err, logs.Close()) }()
+
 	for _, group := range groups {
 		if _, err := d.disk.Stat(d.disk.PathJoin(where.Path, boltFile(group))); where.Bolt && err != nil {
 			continue // this node has no replica of the shard
@@ -175,7 +176,7 @@ func (d *Dir) storedTopology(ctx context.Context) (t catalog.Topology, found boo
 	}
 
 	state, err := storage.Open(storage.Options{
-		FS: unlocked{d.disk}, Dir: d.path(stateDir), Keys: keys, Divide: registry.Divide, ReadOnly: true, OnFatal: ExitUnreadable,
+		FS: noLockFS{d.disk}, Dir: d.path(stateDir), Keys: keys, Divide: registry.Divide, ReadOnly: true, OnFatal: ExitUnreadable,
 	})
 	if err != nil {
 		return t, false, err
@@ -197,8 +198,8 @@ func (d *Dir) storedKeys(ctx context.Context) (keys *crypt.Keys, err error) {
 	return readKeys(d.disk, d.options.Path, ring)
 }
 
-// unlocked is a file system whose Lock is a no-op. A real lock would create or truncate the lock file.
-type unlocked struct{ vfs.FS }
+// noLockFS is a file system whose Lock is a no-op. A real lock would create or truncate the lock file.
+type noLockFS struct{ vfs.FS }
 
 // Lock implements vfs.FS.
-func (unlocked) Lock(string) (io.Closer, error) { return io.NopCloser(nil), nil }
+func (noLockFS) Lock(string) (io.Closer, error) { return io.NopCloser(nil), nil }

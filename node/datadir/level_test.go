@@ -20,7 +20,7 @@ func TestOlderBinariesRejectADirectoryOnceTheLevelHasRisen(t *testing.T) {
 
 	for _, step := range []struct {
 		level int
-		this  bool // whether this program accepts the directory
+		this  bool // whether this binary accepts the directory
 	}{{fsm.Level, true}, {fsm.Level - 1, true}, {fsm.Level + 1, false}} {
 		if err := d.KeepLevel(step.level); err != nil {
 			t.Fatal(err)
@@ -28,7 +28,7 @@ func TestOlderBinariesRejectADirectoryOnceTheLevelHasRisen(t *testing.T) {
 
 		var raw identity
 		b, _ := readFile(disk, d.path(identityFile))
-		if err := json.Unmarshal(b, &raw); err != nil || raw.RaftLog != logPebble+newerMark {
+		if err := json.Unmarshal(b, &raw); err != nil || raw.RaftLog != logPebble+upgradedSuffix {
 			t.Errorf("%+v: a program below fsm.MinLevel reads the format %q (%v)", step, raw.RaftLog, err)
 		}
 
@@ -42,7 +42,7 @@ func TestOlderBinariesRejectADirectoryOnceTheLevelHasRisen(t *testing.T) {
 	}
 }
 
-// b01553cd leaves such a directory if it stops before it has read the topology.
+// The build from commit b01553cd leaves such a directory if it stops before it has read the topology.
 func TestAMemberWithoutALevelAndATopologyIsAccepted(t *testing.T) {
 	o := Options{Path: "data", FS: vfs.NewMem(), MayBeNew: true}
 	d, err := Open(t.Context(), o)

@@ -52,19 +52,18 @@ const AdviceLost = "restore it; if it is lost, " + AdviceReplace
 const AdviceReplace = "move the whole data directory away and start with --join, so that the node joins the cluster as a new one. " +
 	"Keep the old directory until the cluster is healthy: it may have the only copy of some writes"
 
-// checkParts returns an error if a part of the data directory is missing. found says whether the directory has an
-// identity.
-func (d *Dir) checkParts(id identity, found bool) error {
+// checkParts returns an error if a database or the identity file is missing from a directory that should have it.
+func (d *Dir) checkParts(id identity, hasIdentity bool) error {
 	dir := d.options.Path
 	for _, p := range []Part{d.State(), d.ShardLogs(), d.CatalogLog()} {
-		there, err := p.exists(d.disk)
+		exists, err := p.exists(d.disk)
 		switch {
 		case err != nil:
 			return fmt.Errorf("data directory %s: %w", dir, err)
-		case there && !found: // the identity is written before anything else
+		case exists && !hasIdentity: // the identity is written before anything else
 			return fmt.Errorf("data directory %s has data in %s, but no identity: %s is missing: %s",
 				dir, d.disk.PathBase(p.Path), identityFile, AdviceLost)
-		case !there && id.ClusterID != "": // the cluster id is written after all parts exist
+		case !exists && id.ClusterID != "": // the cluster id is written after all parts exist
 			return fmt.Errorf("%s is missing or empty, but according to %s this node is a member of cluster %s and may have voted: %s",
 				p.Path, identityFile, id.ClusterID, AdviceLost)
 		}
@@ -99,21 +98,21 @@ func (p Part) exists(filesystem vfs.FS) (bool, error) {
 
 // Explain adds advice to an error that reports damaged data in the directory dir. It returns other errors unchanged.
 func Explain(dir string, err error) error {
-	if !damaged(err) {
+	if !isCorruption(err) {
 		return err
 	}
 	return fmt.Errorf("%w: the data directory %s is damaged: %s", err, dir, AdviceReplace)
 }
 
-// damaged reports whether err indicates on-disk corruption.
-func damaged(err error) bool {
+// isCorruption reports whether err indicates on-disk corruption.
+func isCorruption(err error) bool {
 	if errors.Is(err, pebble.ErrCorruption) || errors.Is(err, raftlog.ErrCorrupt) || errors.Is(err, storage.ErrCorrupt) || errors.Is(err, manifest.ErrCorrupt) ||
 		errors.Is(err, crypt.ErrCorrupt) {
 		return true
 	}
-	return err != nil && slices.ContainsFunc(damageWords, func(words string) bool { return strings.Contains(err.Error(), words) })
+	return err != nil && slices.ContainsFunc(corruptionMessages, func(words string) bool { return strings.Contains(err.Error(), words) })
 }
 
-// damageWords identify corruption for which Pebble has no sentinel error. Pebble logs the first string when it detects
-// corruption while running, and returns the others when it opens a database.
-var damageWords = []string{"on-disk corruption", "malformed manifest", "object size mismatch", "unknown to the objstorage provider"}
+// corruptionMessages identify corruption for which Pebble has no sentinel error. Pebble logs the first string when it
+// detects corruption while running, and returns the others when it opens a database.
+var corruptionMessages = []string{"on-disk corruption", "malformed manifest", "object size mismatch", "unknown to the objstorage provider"}

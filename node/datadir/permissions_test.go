@@ -26,7 +26,7 @@ func protect(t *testing.T, dir string) (mode os.FileMode, logged string) {
 	return info.Mode().Perm(), lines.String()
 }
 
-func openDir(t *testing.T) string {
+func worldReadableDir(t *testing.T) string {
 	dir := t.TempDir()
 	if err := os.Chmod(dir, 0o755); err != nil {
 		t.Fatal(err)
@@ -35,7 +35,7 @@ func openDir(t *testing.T) string {
 }
 
 func TestADirectoryWithOtherFilesKeepsItsMode(t *testing.T) {
-	dir := openDir(t)
+	dir := worldReadableDir(t)
 	if err := os.WriteFile(filepath.Join(dir, "letter.txt"), nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -46,7 +46,7 @@ func TestADirectoryWithOtherFilesKeepsItsMode(t *testing.T) {
 }
 
 func TestADataDirectoryOfAnotherUserCausesAWarning(t *testing.T) {
-	dir := openDir(t)
+	dir := worldReadableDir(t)
 	if err := os.Chown(dir, 12345, -1); err != nil {
 		t.Skip("only root can give a directory away:", err)
 	}

@@ -45,7 +45,7 @@ func OpenStopped(ctx context.Context, o Options) (_ *Dir, err error) {
 	if err != nil {
 		return nil, fmt.Errorf("cannot lock data directory %s: stop the node first: %w", o.Path, err)
 	}
-	defer func() { err = errors.Join(err, lock.Close()) }() // the state database takes it again
+	defer func() { err = errors.Join(err, lock.Close()) }() // release the lock, so that the state database can be opened
 
 	if d.keys, err = d.storedKeys(ctx); err != nil {
 		return nil, err
@@ -55,7 +55,8 @@ func OpenStopped(ctx context.Context, o Options) (_ *Dir, err error) {
 	return d, nil
 }
 
-// LacksLog reports whether a shard certainly has no Raft log here. Opening the log would create it.
+// LacksLog reports whether the directory is known to have no Raft log for a shard. Callers check this first, because
+// opening a missing log would create it.
 func (d *Dir) LacksLog(shard uint32) bool {
 	if !d.options.BoltLog {
 		return false // all shards share one database
@@ -80,7 +81,7 @@ func (d *Dir) BeginRecovery(code string, report any) error {
 		return fmt.Errorf("store the report: %w", err)
 	}
 
-	return d.change(func(id *identity) {
+	return d.updateIdentity(func(id *identity) {
 		id.Recovering = code
 		id.Level = fsm.Level // the recovery writes with the formats of this binary
 	})
@@ -97,7 +98,7 @@ func (d *Dir) ReadReport(report any) error {
 
 // EndRecovery makes the node a member of the recovered cluster.
 func (d *Dir) EndRecovery(clusterID string) error {
-	return d.change(func(id *identity) {
+	return d.updateIdentity(func(id *identity) {
 		id.ClusterID = clusterID
 		id.Recovering = ""
 	})

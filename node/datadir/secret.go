@@ -13,7 +13,7 @@ import (
 // secretFile has the cluster's join secret, as hexadecimal digits. Any machine that knows it may join the cluster.
 const secretFile = "join-secret"
 
-// secretDigits is the number of hexadecimal digits of 32 bytes.
+// secretDigits is the length of a join secret: 32 bytes in hexadecimal.
 const secretDigits = 64
 
 func checkSecret(text string) error {
@@ -38,19 +38,19 @@ func (d *Dir) OpenSecret(given string, createsCluster bool) (string, error) {
 
 	isMember := d.ClusterID() != ""
 	if !isMember && !createsCluster {
-		return given, nil // stored when the cluster has accepted it
+		return given, nil // the secret is stored only after the cluster has accepted it
 	}
 
 	path := d.path(secretFile)
-	kept, err := readSecret(d.keys.FS(d.disk), path, d.keys != nil)
+	stored, err := readSecret(d.keys.FS(d.disk), path, d.keys != nil)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return "", err
 	}
 
 	switch {
-	case kept != "" && (given == "" || given == kept):
-		return kept, nil
-	case kept != "" && isMember:
+	case stored != "" && (given == "" || given == stored):
+		return stored, nil
+	case stored != "" && isMember:
 		return "", fmt.Errorf("--join-secret-file does not have the cluster's join secret: omit the flag; to change the secret, stop all nodes, remove %s on each and start them with the new one", path)
 	case given == "" && isMember:
 		return "", fmt.Errorf("%s is missing: start with --join-secret-file; holdfast debug join-secret prints the secret on another member", path)

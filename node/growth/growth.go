@@ -14,37 +14,38 @@ import (
 )
 
 const (
-	// busyShare is the state machine utilization at which a shard counts as busy. A state machine runs on one core.
-	busyShare = 0.5
+	// busyUtilization is the state machine utilization at which a shard counts as busy. A state machine runs on one core.
+	busyUtilization = 0.5
 	// coresPerReplica is what a busy replica needs: a core for its state machine, and one for its log and its clients.
 	coresPerReplica = 2
-	// smallerHalf is the minimum fraction of the calls, or of the size limit, that each half must have.
-	smallerHalf = 0.25
+	// minHalfFraction is the minimum fraction of the calls, or of the size limit, that each half must have.
+	minHalfFraction = 0.25
 	// minCalls is the minimum sample size for estimating how the load is distributed.
 	minCalls = 16
-	// firstMeasurement delays the first size measurement to leave time for compactions after a split. measureEvery limits
-	// the cost of measuring a shard that cannot split.
-	firstMeasurement = 10 * time.Minute
-	measureEvery     = 6 * time.Hour
-	// regrowth is the factor by which a shard must grow on disk to be measured again ahead of schedule.
-	regrowth = 1.25
+	// firstMeasurementDelay leaves time for compactions after a split before the shard's size is measured. measureInterval
+	// limits the cost of measuring a shard that cannot split.
+	firstMeasurementDelay = 10 * time.Minute
+	measureInterval       = 6 * time.Hour
+	// remeasureFactor is the factor by which a shard must grow on disk to be measured again ahead of schedule.
+	remeasureFactor = 1.25
 )
 
-// Allowed reports whether the state of the cluster allows an automatic split of s. fit reports whether a node is alive and
-// has free disk space.
-func Allowed(t *catalog.Topology, s *catalog.Shard, fit func(node string) bool) bool {
+// Allowed reports whether the state of the cluster allows an automatic split of s: no other split and no rolling upgrade
+// is in progress, and the replicas of s are stable and on healthy nodes. healthy reports whether a node is alive and has
+// free disk space.
+func Allowed(t *catalog.Topology, s *catalog.Shard, healthy func(node string) bool) bool {
 	return len(t.Shards) < catalog.MaxShards &&
 		s.MaySplit() == nil && len(s.Replicas) <= t.Cluster.Replicas &&
 		!slices.ContainsFunc(t.Nodes, func(n catalog.Node) bool { return n.State != catalog.Removed && n.Level != t.Level() }) &&
 		!slices.ContainsFunc(t.Shards, func(x catalog.Shard) bool { return x.Split != nil }) &&
-		!slices.ContainsFunc(s.Replicas, func(r catalog.Replica) bool { return !fit(r.Node) })
+		!slices.ContainsFunc(s.Replicas, func(r catalog.Replica) bool { return !healthy(r.Node) })
 }
 
-// History is what a leader remembers about a shard. The zero value is ready for use.
+// History holds the recent load and size measurements of a shard, on its leader. The zero value is ready for use.
 type History struct {
 	slots     fsm.Slots
-	busy      time.Duration // how long the shard has been continuously busy, with load in both halves
-	measureIn time.Duration
+	busyFor   time.Duration // how long the shard has been continuously busy, with load in both halves
+	measureIn time.Duration // time left until the next size measurement
 	// limit and onDisk are the size limit and the shard's size on disk at the last measurement, or 0.
 	limit, onDisk uint64
 }
@@ -53,18 +54,20 @@ type History struct {
 // holds the slots of a sample of its calls.
 func (h *History) Observe(s *catalog.Shard, period, busy time.Duration, calls []fsm.Slots) {
 	if h.slots != s.Slots() { // the period began before a split, or under another leader
-		*h = History{slots: s.Slots(), measureIn: firstMeasurement}
+		*h = History{slots: s.Slots(), measureIn: firstMeasurementDelay}
 		return
 	}
 
 	h.measureIn -= period
-	h.busy += period
-	if float64(busy) < busyShare*float64(period) || !spread(calls, s.Middle()) {
-		h.busy = 0
+	h.busyFor += period
+	if float64(busy) < busyUtilization*float64(period) || !spansBothHalves(calls, s.Middle()) {
+		h.busyFor = 0
 	}
 }
 
-func spread(calls []fsm.Slots, middle uint16) bool {
+// spansBothHalves reports whether the sample is large enough, and each half of the shard gets at least minHalfFraction of
+// it.
+func spansBothHalves(calls []fsm.Slots, middle uint16) bool {
 	lower := 0
 	upper := 0
 	for _, c := range calls {
@@ -75,10 +78,11 @@ func spread(calls []fsm.Slots, middle uint16) bool {
 			upper++
 		}
 	}
-	return len(calls) >= minCalls && float64(min(lower, upper)) >= smallerHalf*float64(len(calls))
+	return len(calls) >= minCalls && float64(min(lower, upper)) >= minHalfFraction*float64(len(calls))
 }
 
-// Overloaded reports whether the shard should split because of its load, if every node has the given number of cores.
+// Overloaded reports whether the shard should split because of its load: it has been busy for long enough, and the cluster
+// has spare cores for another shard. cores is the number of cores per node.
 func (h *History) Overloaded(t *catalog.Topology, cores int) bool {
 	nodes := 0
 	for i := range t.Nodes {
@@ -88,21 +92,21 @@ func (h *History) Overloaded(t *catalog.Topology, cores int) bool {
 	}
 
 	replicas := (len(t.Shards) + 1) * min(t.Cluster.Replicas, nodes)
-	after := time.Duration(t.Cluster.AutoSplit.Busy()) * time.Millisecond
-	return after > 0 && h.busy >= after && replicas*coresPerReplica <= nodes*cores
+	minBusy := time.Duration(t.Cluster.AutoSplit.Busy()) * time.Millisecond
+	return minBusy > 0 && h.busyFor >= minBusy && replicas*coresPerReplica <= nodes*cores
 }
 
 // ShouldWeigh reports whether it is time to measure the live rows of a shard with the given size on disk. The size on disk
 // is not enough to decide on a split, because it includes deleted rows and, after a split, the rows of the other half.
 func (h *History) ShouldWeigh(t *catalog.Topology, onDisk uint64) bool {
 	limit := t.Cluster.AutoSplit.Size()
-	outdated := h.limit > 0 && (limit != h.limit || float64(onDisk) >= regrowth*float64(h.onDisk))
+	outdated := h.limit > 0 && (limit != h.limit || float64(onDisk) >= remeasureFactor*float64(h.onDisk))
 	return limit > 0 && onDisk >= limit && (h.measureIn <= 0 || outdated)
 }
 
 // Postpone records that the shard was measured and will not be split yet.
 func (h *History) Postpone(t *catalog.Topology, onDisk uint64) {
-	h.measureIn, h.limit, h.onDisk = measureEvery, t.Cluster.AutoSplit.Size(), onDisk
+	h.measureIn, h.limit, h.onDisk = measureInterval, t.Cluster.AutoSplit.Size(), onDisk
 }
 
 // Weight is the size in bytes of the rows that a split would leave only in the lower half, and only in the upper half.
@@ -112,5 +116,5 @@ type Weight struct{ Lower, Upper uint64 }
 // rows are counted.
 func (w Weight) Oversized(t *catalog.Topology) bool {
 	limit := t.Cluster.AutoSplit.Size()
-	return limit > 0 && w.Lower+w.Upper >= limit && float64(min(w.Lower, w.Upper)) >= smallerHalf*float64(limit)
+	return limit > 0 && w.Lower+w.Upper >= limit && float64(min(w.Lower, w.Upper)) >= minHalfFraction*float64(limit)
 }

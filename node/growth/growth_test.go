@@ -27,7 +27,8 @@ func calls(lower, upper int) []fsm.Slots {
 	return append(slices.Repeat([]fsm.Slots{fsm.OneSlot(49)}, lower), slices.Repeat([]fsm.Slots{fsm.OneSlot(50)}, upper)...)
 }
 
-// observed returns the history after some minutes: x is a busy one, and a dot one that is not quite busy.
+// observed returns the History after one observation for each character of minutes: 'x' is a busy minute, and '.' is a
+// minute just below the busy threshold.
 func observed(t *catalog.Topology, minutes string, sample []fsm.Slots) *History {
 	h := new(History)
 	for _, m := range "x" + minutes {
@@ -36,7 +37,7 @@ func observed(t *catalog.Topology, minutes string, sample []fsm.Slots) *History 
 	return h
 }
 
-const long = "xxxxxxxxxx"
+const tenBusyMinutes = "xxxxxxxxxx"
 
 func TestLoadSplitsAShardOnlyIfThatAddsCapacity(t *testing.T) {
 	even := calls(50, 50)
@@ -46,19 +47,19 @@ func TestLoadSplitsAShardOnlyIfThatAddsCapacity(t *testing.T) {
 		calls                []fsm.Slots
 		want                 bool
 	}{
-		"sustained":             {3, 8, 2, long, even, true},
-		"short":                 {3, 8, 2, long[1:], even, false},
-		"interrupted":           {3, 8, 2, long + "." + long[1:], even, false},
-		"uneven":                {3, 8, 2, long, calls(25, 75), true},
-		"hot lower key":         {3, 8, 2, long, calls(76, 24), false},
-		"hot upper key":         {3, 8, 2, long, calls(24, 76), false},
-		"few calls":             {3, 8, 2, long, calls(2, 2), false},
-		"calls for both halves": {3, 8, 2, long, slices.Repeat([]fsm.Slots{{Last: 99}}, 20), true},
-		"two cores":             {3, 2, 1, long, even, false},
-		"the last free cores":   {3, 8, 3, long, even, true},
-		"no free cores":         {3, 8, 4, long, even, false},
-		"many small nodes":      {9, 2, 2, long, even, true},
-		"one large node":        {1, 8, 2, long, even, true},
+		"sustained":             {3, 8, 2, tenBusyMinutes, even, true},
+		"short":                 {3, 8, 2, tenBusyMinutes[1:], even, false},
+		"interrupted":           {3, 8, 2, tenBusyMinutes + "." + tenBusyMinutes[1:], even, false},
+		"uneven":                {3, 8, 2, tenBusyMinutes, calls(25, 75), true},
+		"hot lower key":         {3, 8, 2, tenBusyMinutes, calls(76, 24), false},
+		"hot upper key":         {3, 8, 2, tenBusyMinutes, calls(24, 76), false},
+		"few calls":             {3, 8, 2, tenBusyMinutes, calls(2, 2), false},
+		"calls for both halves": {3, 8, 2, tenBusyMinutes, slices.Repeat([]fsm.Slots{{Last: 99}}, 20), true},
+		"two cores":             {3, 2, 1, tenBusyMinutes, even, false},
+		"the last free cores":   {3, 8, 3, tenBusyMinutes, even, true},
+		"no free cores":         {3, 8, 4, tenBusyMinutes, even, false},
+		"many small nodes":      {9, 2, 2, tenBusyMinutes, even, true},
+		"one large node":        {1, 8, 2, tenBusyMinutes, even, true},
 	} {
 		c := cluster(tt.nodes, tt.shards)
 		if got := observed(c, tt.minutes, tt.calls).Overloaded(c, tt.cores); got != tt.want {
@@ -78,14 +79,14 @@ func TestALargeShardSplitsOnlyIfBothHalvesHaveRows(t *testing.T) {
 	}
 }
 
-func TestOnlyLargeShardsAreWeighedAndRarely(t *testing.T) {
+func TestSizeMeasurementIsRateLimitedAndSkipsSmallShards(t *testing.T) {
 	c := cluster(3, 2)
-	h := observed(c, long, nil)
+	h := observed(c, tenBusyMinutes, nil)
 	got := []bool{h.ShouldWeigh(c, 4<<30-1), h.ShouldWeigh(c, 4<<30)}
 	h.Postpone(c, 4<<30)
 
 	for range 2 {
-		h.Observe(&c.Shards[0], measureEvery/2, 0, nil)
+		h.Observe(&c.Shards[0], measureInterval/2, 0, nil)
 		got = append(got, h.ShouldWeigh(c, 4<<30))
 	}
 
@@ -94,7 +95,7 @@ func TestOnlyLargeShardsAreWeighedAndRarely(t *testing.T) {
 	}
 }
 
-func TestAShardIsWeighedAgainWhenItGrowsOrTheLimitChanges(t *testing.T) {
+func TestSizeIsRemeasuredAfterGrowthOrLimitChange(t *testing.T) {
 	for name, tt := range map[string]struct {
 		limit  int64
 		onDisk uint64
@@ -107,7 +108,7 @@ func TestAShardIsWeighedAgainWhenItGrowsOrTheLimitChanges(t *testing.T) {
 		"no limit":         {-1, 5 << 30, false},
 	} {
 		c := cluster(3, 2)
-		h := observed(c, long, nil)
+		h := observed(c, tenBusyMinutes, nil)
 		h.Postpone(c, 4<<30)
 		c.Cluster.AutoSplit.Bytes = tt.limit
 		if got := h.ShouldWeigh(c, tt.onDisk); got != tt.want {
@@ -118,7 +119,7 @@ func TestAShardIsWeighedAgainWhenItGrowsOrTheLimitChanges(t *testing.T) {
 
 func TestASplitStartsANewHistory(t *testing.T) {
 	c := cluster(3, 2)
-	h := observed(c, long, calls(50, 50))
+	h := observed(c, tenBusyMinutes, calls(50, 50))
 	c.Shards[0].Last = 49
 
 	h.Observe(&c.Shards[0], time.Hour, time.Hour, slices.Repeat([]fsm.Slots{{Last: 49}}, 20))
@@ -130,13 +131,13 @@ func TestASplitStartsANewHistory(t *testing.T) {
 func TestSplitsCanBeTurnedOff(t *testing.T) {
 	c := cluster(3, 2)
 	c.Cluster.AutoSplit = catalog.AutoSplit{Bytes: -1, After: -1}
-	h := observed(c, long, calls(50, 50))
+	h := observed(c, tenBusyMinutes, calls(50, 50))
 	if got := []bool{h.Overloaded(c, 64), h.ShouldWeigh(c, 1<<40), Weight{1 << 40, 1 << 40}.Oversized(c)}; slices.Contains(got, true) {
 		t.Errorf("got %v, want no split", got)
 	}
 }
 
-func TestSplitsWaitForACalmCluster(t *testing.T) {
+func TestSplitsRequireStableCluster(t *testing.T) {
 	for name, change := range map[string]func(*catalog.Topology){
 		"calm":           func(*catalog.Topology) {},
 		"older node":     func(c *catalog.Topology) { c.Nodes[3].Level-- },

@@ -10,18 +10,18 @@ import (
 const (
 	// periods is the size of a Meter's window, in seconds. Seconds without a sync do not count.
 	periods = 9
-	// slow is the sync latency at which clients notice a disk. factor is how many times faster another disk must be to
-	// count as better.
-	slow   = 50 * time.Millisecond
-	factor = 4
+	// slowThreshold is the sync latency at which clients notice a slow disk. slowFactor is how many times faster another
+	// disk must be to count as better.
+	slowThreshold = 50 * time.Millisecond
+	slowFactor    = 4
 )
 
 // Meter measures the typical sync latency of a disk. It is safe for concurrent use, and its zero value is ready to use.
 type Meter struct {
-	mu      sync.Mutex
-	fastest [periods]time.Duration // the fastest sync of each period
-	current int
-	begun   time.Time // start of the current period
+	mu          sync.Mutex
+	fastest     [periods]time.Duration // the fastest sync of each period
+	current     int
+	periodStart time.Time // start of the current period
 }
 
 // Observe records the duration of a sync that has just completed.
@@ -29,15 +29,15 @@ func (m *Meter) Observe(took time.Duration) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
-	if time.Since(m.begun) >= time.Second {
-		m.current, m.begun = (m.current+1)%periods, time.Now()
+	if time.Since(m.periodStart) >= time.Second {
+		m.current, m.periodStart = (m.current+1)%periods, time.Now()
 		m.fastest[m.current] = took
 	}
 
 	m.fastest[m.current] = min(m.fastest[m.current], took)
 }
 
-// Usual returns the typical sync latency: in most periods of the window, even the fastest sync took at least this long.
+// Usual returns the typical sync latency: the median of the fastest syncs of all periods in the window.
 func (m *Meter) Usual() time.Duration {
 	m.mu.Lock()
 	sorted := m.fastest
@@ -47,4 +47,4 @@ func (m *Meter) Usual() time.Duration {
 }
 
 // Slower reports whether a node with the typical sync latency a is a clearly worse leader than a node with latency b.
-func Slower(a, b time.Duration) bool { return a >= slow && a >= factor*b }
+func Slower(a, b time.Duration) bool { return a >= slowThreshold && a >= slowFactor*b }

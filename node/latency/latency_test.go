@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-func TestOnlyADiskThatStaysSlowIsSlow(t *testing.T) {
+func TestMeterIgnoresBriefLatencySpikes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var m Meter
 		const fast, long = time.Millisecond, 200 * time.Millisecond

@@ -25,16 +25,16 @@ const Every = 5 * time.Second
 
 // Book maintains a node's Record. It is safe for concurrent use. A nil Book accepts every node.
 type Book struct {
-	start   string
+	startID string // Mark.Start of this process
 	cluster func() string
 	store   func(Record) error
 	written atomic.Bool   // the directory has changed since the last mark
-	urgent  chan struct{} // another node has started
+	saveNow chan struct{} // asks Run to save now, after a peer's restart or a Retract
 
 	mu        sync.Mutex
 	record    Record // Own is always durable, so that no peer sees a mark that a power failure could undo
 	unsaved   bool   // the record has changed
-	retracted bool
+	retracted bool   // Retract was called
 }
 
 // Open adds a mark for this process start to a stored record. cluster returns the id of the node's cluster, and store
@@ -46,7 +46,7 @@ func Open(r Record, cluster func() string, store func(Record) error) *Book {
 	}
 
 	const startLength = 8
-	b := &Book{start: rand.Text()[:startLength], cluster: cluster, store: store, record: r, urgent: make(chan struct{}, 1)}
+	b := &Book{startID: rand.Text()[:startLength], cluster: cluster, store: store, record: r, saveNow: make(chan struct{}, 1)}
 	b.save(true)
 	return b
 }
@@ -89,7 +89,7 @@ func (b *Book) Accept(nodeID string, h History) bool {
 		return false
 	case last.Start != seen.Start:
 		select {
-		case b.urgent <- struct{}{}:
+		case b.saveNow <- struct{}{}:
 		default:
 		}
 	}
@@ -98,8 +98,8 @@ func (b *Book) Accept(nodeID string, h History) bool {
 	return true
 }
 
-// Retract removes this start from the history after a peer has rejected it. Otherwise a restart loop would fill the
-// history with new starts, until the missing mark looked old enough to be accepted.
+// Retract removes this process's mark from the stored history after a peer has rejected the node. Otherwise a restart loop
+// would fill the history with new marks, until the mark that the peer expects looked old enough for Includes to accept.
 func (b *Book) Retract() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -108,12 +108,12 @@ func (b *Book) Retract() {
 	b.unsaved = true
 
 	select {
-	case b.urgent <- struct{}{}:
+	case b.saveNow <- struct{}{}:
 	default:
 	}
 }
 
-// Written notes that the directory has changed. It does not block.
+// Written records that the directory has changed, so that Run adds a new mark at its next tick. It does not block.
 func (b *Book) Written() { b.written.Store(true) }
 
 // Run persists the record in the background until ctx is done, so that other methods need not wait for the disk. It calls
@@ -127,7 +127,7 @@ func (b *Book) Run(ctx context.Context, announce func()) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-b.urgent:
+		case <-b.saveNow:
 			b.save(false)
 		case <-ticks.C:
 			advance := b.written.Swap(false)
@@ -149,9 +149,9 @@ func (b *Book) save(advance bool) {
 
 	switch {
 	case retracted:
-		r.Own = slices.DeleteFunc(slices.Clone(r.Own), func(m Mark) bool { return m.Start == b.start })
+		r.Own = slices.DeleteFunc(slices.Clone(r.Own), func(m Mark) bool { return m.Start == b.startID })
 	case advance:
-		r.Own = r.Own.Advance(b.start)
+		r.Own = r.Own.Advance(b.startID)
 	case !unsaved:
 		return
 	}

@@ -12,7 +12,7 @@ import (
 	"strings"
 )
 
-// Mark is a point in the life of a data directory.
+// Mark is a logical timestamp that identifies how far a data directory has progressed.
 type Mark struct {
 	// Start is a random id of the process that used the directory. It has no comma.
 	Start string `json:"start"`
@@ -20,7 +20,7 @@ type Mark struct {
 	Count uint64 `json:"count"`
 }
 
-// History has the last mark of each of a directory's recent starts, oldest first.
+// History holds the last mark of each recent process that used a directory, oldest first.
 type History []Mark
 
 // maxStarts limits the length of a History, which is sent with every request.
@@ -55,7 +55,7 @@ func (h History) Includes(m Mark) bool {
 	return m == Mark{} || (len(h) == maxStarts && m.Count < h[0].Count)
 }
 
-// String returns the text that Parse reads.
+// String encodes the history as comma-separated count:start pairs, the format that Parse reads.
 func (h History) String() string {
 	marks := make([]string, len(h))
 	for i, m := range h {

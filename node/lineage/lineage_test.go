@@ -10,21 +10,21 @@ import (
 
 // dir is a stored record.
 type dir struct {
-	record  Record
-	cluster string
-	broken  error
+	record   Record
+	cluster  string
+	storeErr error
 }
 
 func (d *dir) open() *Book {
 	return Open(d.record, func() string { return d.cluster }, func(r Record) error {
-		if d.broken == nil {
+		if d.storeErr == nil {
 			d.record = r
 		}
-		return d.broken
+		return d.storeErr
 	})
 }
 
-func TestAnOlderCopyIsRejectedHoweverOftenItStarts(t *testing.T) {
+func TestStaleCopyIsRejectedAcrossRestarts(t *testing.T) {
 	var original dir
 	peer := new(dir).open()
 	original.open()
@@ -77,7 +77,7 @@ func TestACopyOfARunningNodeIsRejectedOnceTheOriginalHasWritten(t *testing.T) {
 func TestAMarkThatCannotBeStoredIsNotAnnounced(t *testing.T) {
 	var d dir
 	before := d.open().Own()
-	d.broken = errors.New("no space left")
+	d.storeErr = errors.New("no space left")
 	if got := d.open().Own(); !slices.Equal(got, before) {
 		t.Errorf("got the history %v, want %v", got, before)
 	}

@@ -28,14 +28,14 @@ func Forecast(t *catalog.Topology, v View, change func(*catalog.Topology)) []Ste
 	}
 
 	var all []Step
-	for len(all) < maxForecast {
+	for len(all) < maxForecastSteps {
 		steps := Plan(&next, v)
 		if len(steps) == 0 {
 			break
 		}
 
 		for _, step := range steps {
-			apply(&next, step)
+			applyStep(&next, step)
 		}
 		all = append(all, steps...)
 	}
@@ -43,10 +43,11 @@ func Forecast(t *catalog.Topology, v View, change func(*catalog.Topology)) []Ste
 	return all
 }
 
-// maxForecast bounds the length of a forecast. It is more than the largest cluster needs.
-const maxForecast = 3 * catalog.MaxShards * catalog.MaxReplicas
+// maxForecastSteps bounds the length of a forecast. It is more than the largest cluster needs.
+const maxForecastSteps = 3 * catalog.MaxShards * catalog.MaxReplicas
 
-func apply(t *catalog.Topology, step Step) {
+// applyStep changes t as if the step had completed.
+func applyStep(t *catalog.Topology, step Step) {
 	for i := range t.Shards {
 		s := &t.Shards[i]
 		if s.ID != step.Shard {
@@ -70,7 +71,7 @@ func apply(t *catalog.Topology, step Step) {
 func MayRemove(t *catalog.Topology, v View, node string, force bool) error {
 	n, ok := t.Node(node)
 	if !ok || n.State == catalog.Removed {
-		return nil // there is nothing to lose; the catalog responds to the request
+		return nil // no data is at risk; the catalog handles unknown and removed nodes
 	}
 
 	replicas := Replicas(t, node)
@@ -78,20 +79,20 @@ func MayRemove(t *catalog.Topology, v View, node string, force bool) error {
 	case !hasReplicas(t, v, node):
 		return nil
 	case v.alive(node):
-		return fmt.Errorf("%s is alive, holds %d replicas and may vote in the catalog: drain it first. If it has just stopped, repeat this in a few seconds", name(t, node), replicas)
+		return fmt.Errorf("%s is alive, holds %d replicas and may vote in the catalog: drain it first. If it has just stopped, repeat this in a few seconds", nodeName(t, node), replicas)
 	case !force:
-		return fmt.Errorf("%s is down and still holds %d replicas: if the machine is gone for good, use --force", name(t, node), replicas)
+		return fmt.Errorf("%s is down and still holds %d replicas: if the machine is gone for good, use --force", nodeName(t, node), replicas)
 	}
 
 	// Each group needs a majority to remove the dead replica.
 	for i := range t.Shards {
-		if _, has := find(&t.Shards[i], node); has && !shardHasQuorum(&t.Shards[i], v) {
-			return fmt.Errorf("shard %d has no majority without %s: start that node, or others that hold the shard; if that is impossible, see holdfast cluster recover --help", t.Shards[i].ID, name(t, node))
+		if _, has := findReplica(&t.Shards[i], node); has && !shardHasQuorum(&t.Shards[i], v) {
+			return fmt.Errorf("shard %d has no majority without %s: start that node, or others that hold the shard; if that is impossible, see holdfast cluster recover --help", t.Shards[i].ID, nodeName(t, node))
 		}
 	}
 
 	if !catalogHasQuorum(v) {
-		return fmt.Errorf("the catalog has no majority without %s: start that node, or others that are down; if that is impossible, see holdfast cluster recover --help", name(t, node))
+		return fmt.Errorf("the catalog has no majority without %s: start that node, or others that are down; if that is impossible, see holdfast cluster recover --help", nodeName(t, node))
 	}
 	return nil
 }

@@ -17,7 +17,7 @@ const (
 	Demote     Action = "demote a voter"
 	Remove     Action = "remove a replica"
 	HandOver   Action = "hand leadership over" // before the leader itself can leave
-	Record     Action = "record a replica"     // in the catalog, to match the Raft group
+	Record     Action = "record a replica"     // update the catalog to match the Raft group
 )
 
 // Change is the next change of a Raft group.
@@ -41,35 +41,36 @@ type Group struct {
 // false if there is nothing to do.
 func Next(s *catalog.Shard, g Group) (Change, bool) {
 	for _, r := range s.Replicas {
-		if c, ok := g.toward(s, r); ok {
+		if c, ok := g.reconcileReplica(s, r); ok {
 			return c, true
 		}
 	}
-	return g.stray(s)
+	return g.removeStray(s)
 }
 
-// toward returns the next change for one replica.
-func (g Group) toward(s *catalog.Shard, r catalog.Replica) (Change, bool) {
-	votes, member := g.Members[r.ID()]
+// reconcileReplica returns the next change that moves one replica toward its role in the catalog.
+func (g Group) reconcileReplica(s *catalog.Shard, r catalog.Replica) (Change, bool) {
+	isVoter, isMember := g.Members[r.ID()]
 	switch {
-	case r.Role == catalog.Leaving, !member && replaced(s, r.Node):
+	case r.Role == catalog.Leaving, !isMember && hasReplacement(s, r.Node):
 		return g.nextRemovalStep(r)
-	case !member:
+	case !isMember:
 		return Change{Action: AddLearner, Replica: r.ID(), Node: r.Node}, true
-	case votes && r.Role == catalog.Learner:
+	case isVoter && r.Role == catalog.Learner:
 		return Change{Action: Record, Replica: r.ID(), Node: r.Node, Role: catalog.Voter}, true
-	case votes || !g.CaughtUp(r.ID()):
+	case isVoter || !g.CaughtUp(r.ID()):
 		return Change{}, false
 	}
 
-	if dead, ok := find(s, r.Instead); ok && !g.Alive(dead.Node) {
+	// The learner has caught up. If it replaces a dead replica, remove that replica first; see catalog.Replica.Instead.
+	if dead, ok := findReplica(s, r.Instead); ok && !g.Alive(dead.Node) {
 		return g.nextRemovalStep(dead)
 	}
 	return Change{Action: Promote, Replica: r.ID(), Node: r.Node}, true
 }
 
-// replaced reports whether there is a learner that replaces the replica of a node.
-func replaced(s *catalog.Shard, node string) bool {
+// hasReplacement reports whether the shard has a learner that replaces the replica on the given node.
+func hasReplacement(s *catalog.Shard, node string) bool {
 	return slices.ContainsFunc(s.Replicas, func(r catalog.Replica) bool { return r.Instead == node })
 }
 
@@ -77,16 +78,16 @@ func replaced(s *catalog.Shard, node string) bool {
 // log and can learn of the demotion, and is then removed from the group.
 func (g Group) nextRemovalStep(r catalog.Replica) (Change, bool) {
 	c := Change{Replica: r.ID(), Node: r.Node}
-	votes, member := g.Members[r.ID()]
+	isVoter, isMember := g.Members[r.ID()]
 	switch {
-	case !member:
+	case !isMember:
 		c.Action = Record
 		c.Role = catalog.Gone
-	case votes && !g.keepsMajority(r.ID()):
+	case isVoter && !g.keepsMajority(r.ID()):
 		return Change{}, false
 	case r.ID() == g.Self:
 		c.Action = HandOver
-	case votes && g.Alive(r.Node):
+	case isVoter && g.Alive(r.Node):
 		c.Action = Demote
 	default:
 		c.Action = Remove
@@ -110,9 +111,10 @@ func (g Group) keepsMajority(without string) bool {
 	return alive*2 > voters
 }
 
-// stray finds a group member that is no longer in the catalog. A leader with a stale catalog may have re-added it. A
-// replica whose generation is newer than this node's copy of the catalog is not a stray.
-func (g Group) stray(s *catalog.Shard) (Change, bool) {
+// removeStray returns the next change to remove a stray: a group member that is no longer in the catalog. A leader with a
+// stale catalog may have re-added it. A replica whose generation is newer than this node's copy of the catalog is not a
+// stray.
+func (g Group) removeStray(s *catalog.Shard) (Change, bool) {
 	for id := range g.Members {
 		known := id == g.Self
 		for _, r := range s.Replicas {

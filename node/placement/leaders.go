@@ -12,22 +12,22 @@ import (
 type Rank int
 
 const (
-	pinned    Rank = iota // an operator has chosen the node
-	usual                 // the node is in the leader zone, or no leader zone is set
-	otherZone             // it is in another zone
-	unwanted              // it is drained, or not active
+	rankPinned    Rank = iota // an operator has chosen the node
+	rankNormal                // the node is in the leader zone, or no leader zone is set
+	rankOtherZone             // it is in another zone
+	rankUnwanted              // it is drained, or not active
 )
 
 func rankOf(c *catalog.Cluster, n *catalog.Node, pin string) Rank {
 	switch {
 	case n == nil || n.State != catalog.Active || n.NoLeaders:
-		return unwanted
+		return rankUnwanted
 	case n.ID == pin:
-		return pinned
+		return rankPinned
 	case c.LeaderZone != "" && n.Zone != c.LeaderZone:
-		return otherZone
+		return rankOtherZone
 	}
-	return usual
+	return rankNormal
 }
 
 // RankOf returns the rank of a node as the leader of a group. Group 0 is the catalog.
@@ -41,7 +41,7 @@ func candidates(t *catalog.Topology) [][]string {
 	nodes := nodesByID(t)
 	all := make([][]string, len(t.Shards))
 	for i := range t.Shards {
-		best := otherZone
+		best := rankOtherZone
 		for _, r := range t.Shards[i].Replicas {
 			switch rank := rankOf(&t.Cluster, nodes[r.Node], t.Shards[i].Leader); {
 			case r.Role != catalog.Voter || rank > best:
@@ -81,10 +81,10 @@ func Leaders(t *catalog.Topology) map[uint32]string {
 	return chosen
 }
 
-// assignment gives each shard a leader. Shards are indexes of Topology.Shards.
+// assignment maps shards to their preferred leaders. It identifies a shard by its index in Topology.Shards.
 type assignment struct {
-	candidates [][]string       // by shard
-	led        map[string][]int // by node
+	candidates [][]string       // the nodes that may lead each shard
+	led        map[string][]int // the shards assigned to each node
 }
 
 // balance makes the assignment as even as the candidates allow.
@@ -102,28 +102,28 @@ func (a *assignment) balance(nodes []catalog.Node) {
 			}
 		}
 
-		if !a.relieve(busiest, most-2) {
+		if !a.offload(busiest, most-2) {
 			most--
 		}
 	}
 }
 
-// relieve searches breadth-first for a chain of leadership transfers from a node in queue to a node that leads no more
-// than few shards. If it finds a chain, it applies the transfers to the assignment and returns true.
-func (a *assignment) relieve(queue []string, few int) bool {
-	type handOver struct {
+// offload searches breadth-first for an augmenting path: a chain of leadership transfers from a node in queue to a node
+// that leads at most maxLed shards. If it finds one, it applies the transfers to the assignment and returns true.
+func (a *assignment) offload(queue []string, maxLed int) bool {
+	type transfer struct {
 		from  string
 		shard int
 	}
 
-	reached := make(map[string]handOver)
+	reached := make(map[string]transfer)
 	for _, node := range queue {
-		reached[node] = handOver{}
+		reached[node] = transfer{}
 	}
 
 	for ; len(queue) > 0; queue = queue[1:] {
 		node := queue[0]
-		if len(a.led[node]) <= few {
+		if len(a.led[node]) <= maxLed {
 			for h := reached[node]; h.from != ""; node, h = h.from, reached[h.from] {
 				a.led[h.from] = slices.DeleteFunc(a.led[h.from], func(shard int) bool { return shard == h.shard })
 				a.led[node] = append(a.led[node], h.shard)
@@ -134,7 +134,7 @@ func (a *assignment) relieve(queue []string, few int) bool {
 		for _, shard := range a.led[node] {
 			for _, next := range a.candidates[shard] {
 				if _, seen := reached[next]; !seen {
-					reached[next], queue = handOver{node, shard}, append(queue, next)
+					reached[next], queue = transfer{node, shard}, append(queue, next)
 				}
 			}
 		}
@@ -146,21 +146,21 @@ func (a *assignment) relieve(queue []string, few int) bool {
 // Leadership decides which shards a node transfers to their preferred leaders. Moving one replica can change the preferred
 // leaders of most shards, so a node transfers leadership only if that improves the balance.
 type Leadership struct {
-	t         *catalog.Topology
-	nodes     map[string]*catalog.Node
-	self      string
-	preferred map[uint32]string
-	share     int            // shards that prefer this node
-	leads     map[string]int // by node
+	t           *catalog.Topology
+	nodes       map[string]*catalog.Node
+	self        string
+	preferred   map[uint32]string
+	fairShare   int            // number of shards whose preferred leader is this node
+	leaderCount map[string]int // number of shards that each node currently leads
 }
 
 // NewLeadership returns the Leadership for the node self. leader returns the current leader of a shard, or "".
 func NewLeadership(t *catalog.Topology, self string, leader func(shard uint32) string) *Leadership {
-	l := &Leadership{t: t, nodes: nodesByID(t), self: self, preferred: Leaders(t), leads: make(map[string]int, len(t.Nodes))}
+	l := &Leadership{t: t, nodes: nodesByID(t), self: self, preferred: Leaders(t), leaderCount: make(map[string]int, len(t.Nodes))}
 	for shard, node := range l.preferred {
-		l.leads[leader(shard)]++
+		l.leaderCount[leader(shard)]++
 		if node == self {
-			l.share++
+			l.fairShare++
 		}
 	}
 	return l
@@ -173,7 +173,7 @@ func (l *Leadership) Successors(group uint32, voters []string, unhealthy bool) [
 	rank := func(node string) Rank { return rankOf(&l.t.Cluster, l.nodes[node], pin) }
 	own := rank(l.self)
 	if unhealthy {
-		own = unwanted
+		own = rankUnwanted
 	}
 
 	var better []string
@@ -184,7 +184,7 @@ func (l *Leadership) Successors(group uint32, voters []string, unhealthy bool) [
 	}
 
 	slices.SortFunc(better, func(a, b string) int {
-		return cmp.Or(cmp.Compare(rank(a), rank(b)), cmp.Compare(l.leads[a], l.leads[b]), cmp.Compare(a, b))
+		return cmp.Or(cmp.Compare(rank(a), rank(b)), cmp.Compare(l.leaderCount[a], l.leaderCount[b]), cmp.Compare(a, b))
 	})
 
 	if to := l.preferred[group]; to != "" && to != l.self && (rank(to) < own || l.improvesBalance(to)) {
@@ -193,15 +193,15 @@ func (l *Leadership) Successors(group uint32, voters []string, unhealthy bool) [
 	return better
 }
 
-// improvesBalance reports whether this node leads at least two shards more than another one, or exceeds its share by
-// more than a fifth.
+// improvesBalance reports whether a transfer to the given node is worthwhile: this node leads at least two shards more
+// than that node, or exceeds its fair share by more than 20%.
 func (l *Leadership) improvesBalance(to string) bool {
-	mine := l.leads[l.self]
-	return mine >= l.leads[to]+2 || mine > l.share+l.share/5
+	mine := l.leaderCount[l.self]
+	return mine >= l.leaderCount[to]+2 || mine > l.fairShare+l.fairShare/5
 }
 
 // HandedOver records that this node has transferred the leadership of a shard to another node.
 func (l *Leadership) HandedOver(to string) {
-	l.leads[l.self]--
-	l.leads[to]++
+	l.leaderCount[l.self]--
+	l.leaderCount[to]++
 }

@@ -43,7 +43,7 @@ func TestEveryNodeLeadsOneShardIfThatIsPossible(t *testing.T) {
 	})
 }
 
-func TestTheCatalogSurvivesAZoneInWhateverOrderNodesJoin(t *testing.T) {
+func TestCatalogToleratesZoneLossForAnyJoinOrder(t *testing.T) {
 	rapid.Check(t, func(r *rapid.T) {
 		zones := rapid.StringMatching("[abc]{3,9}").Draw(r, "zones")
 		members := map[string]bool{"n0/1": true}
@@ -79,7 +79,7 @@ func TestTheCatalogSurvivesAZoneInWhateverOrderNodesJoin(t *testing.T) {
 	})
 }
 
-func TestTheBalancerLeavesAReplicaThatAnOperatorHasChosenAsLeader(t *testing.T) {
+func TestBalancerDoesNotMovePinnedLeader(t *testing.T) {
 	top := zoned("abca")
 	for id := range uint32(4) {
 		s := catalog.Shard{ID: id + 1, Leader: "n0"}

@@ -22,14 +22,14 @@ type Step struct {
 
 // planner holds the state of one planning round.
 type planner struct {
-	t            *catalog.Topology
-	v            View
-	fates        map[string]fate
+	topology     *catalog.Topology
+	view         View
+	dispositions map[string]disposition
 	load         map[string]int // replicas by node, without those that are leaving
 	nodes        map[string]*catalog.Node
 	incoming     map[string]int      // learners by node
-	takers       map[string][]string // nodes that can get replicas, by zone
-	sorted       bool                // takers are ordered by load, then by id
+	eligible     map[string][]string // nodes that can receive replicas, by zone
+	sorted       bool                // eligible is ordered by load, then by id
 	steps        []Step
 	changeBudget int  // how many more shards may begin to change
 	moving       int  // shards that are changing
@@ -39,21 +39,21 @@ type planner struct {
 // Plan returns the next steps, at most one for each shard. A shard's next step waits until the previous one is
 // complete.
 func Plan(t *catalog.Topology, v View) []Step {
-	p := planner{t: t, v: v, fates: fates(t, v), load: make(map[string]int), allAlive: true}
+	p := planner{topology: t, view: v, dispositions: dispositions(t, v), load: make(map[string]int), allAlive: true}
 	p.nodes = nodesByID(t)
 	p.incoming = make(map[string]int)
 
-	p.takers = make(map[string][]string)
-	takers := 0
+	p.eligible = make(map[string][]string)
+	eligibleCount := 0
 	for i := range t.Nodes {
 		if n := &t.Nodes[i]; n.State == catalog.Active && v.alive(n.ID) && !v.Full[n.ID] {
-			p.takers[n.Zone] = append(p.takers[n.Zone], n.ID)
-			takers++
+			p.eligible[n.Zone] = append(p.eligible[n.Zone], n.ID)
+			eligibleCount++
 		}
 	}
 
 	for i := range t.Shards {
-		busy := false
+		changing := false
 		for _, r := range t.Shards[i].Replicas {
 			if r.Role != catalog.Leaving {
 				p.load[r.Node]++
@@ -62,22 +62,23 @@ func Plan(t *catalog.Topology, v View) []Step {
 				p.incoming[r.Node]++
 			}
 
-			busy = busy || r.Role != catalog.Voter
+			changing = changing || r.Role != catalog.Voter
 			p.allAlive = p.allAlive && v.alive(r.Node)
 		}
 
-		if busy {
+		if changing {
 			p.moving++
 		}
 	}
 
-	p.changeBudget = min(max(nodeChanges, takers), maxChanges) - p.moving
+	p.changeBudget = min(max(maxIncomingPerNode, eligibleCount), maxChanges) - p.moving
 	for i := range t.Shards {
-		p.shard(&t.Shards[i])
+		p.planShard(&t.Shards[i])
 	}
 
+	// Repairs take priority: rebalance only if there is nothing else to do.
 	if p.allAlive && len(p.steps) == 0 {
-		p.balance(takers)
+		p.balance(eligibleCount)
 	}
 	return p.steps
 }
@@ -104,26 +105,28 @@ func (p *planner) addLoad(node string, replicas int) {
 
 // mayAdd reports whether a node may begin to receive another replica.
 func (p *planner) mayAdd(node string) bool {
-	return p.changeBudget > 0 && p.incoming[node] < nodeChanges
+	return p.changeBudget > 0 && p.incoming[node] < maxIncomingPerNode
 }
 
-func (p *planner) leave(s *catalog.Shard, node, format string, args ...any) {
-	if !survives(s, p.v, node) {
+// planRemoval plans the removal of a node's replica, unless the remaining voters would lack a quorum.
+func (p *planner) planRemoval(s *catalog.Shard, node, format string, args ...any) {
+	if !hasQuorumWithout(s, p.view, node) {
 		return
 	}
 	p.addLoad(node, -1)
 	p.steps = append(p.steps, Step{Shard: s.ID, Epoch: s.Epoch, Node: node, Leaves: true, Reason: fmt.Sprintf(format, args...)})
 }
 
-func (p *planner) add(s *catalog.Shard, node, instead, format string, args ...any) {
+// planAddition plans a new replica on a node. instead is the dead node whose replica it replaces, or "".
+func (p *planner) planAddition(s *catalog.Shard, node, instead, format string, args ...any) {
 	p.changeBudget--
 	p.incoming[node]++
 	p.addLoad(node, 1)
 	p.steps = append(p.steps, Step{Shard: s.ID, Epoch: s.Epoch, Node: node, Instead: instead, Reason: fmt.Sprintf(format, args...)})
 }
 
-// survives reports whether a majority of the voters is alive if one node is not counted.
-func survives(s *catalog.Shard, v View, without string) bool {
+// hasQuorumWithout reports whether a majority of the shard's voters is alive, not counting the replica on the given node.
+func hasQuorumWithout(s *catalog.Shard, v View, without string) bool {
 	voters := 0
 	alive := 0
 	for _, r := range s.Replicas {
@@ -138,53 +141,53 @@ func survives(s *catalog.Shard, v View, without string) bool {
 	return alive*2 > voters
 }
 
-func (p *planner) name(node string) string { return name(p.t, node) }
+func (p *planner) name(node string) string { return nodeName(p.topology, node) }
 
-func name(t *catalog.Topology, node string) string {
+func nodeName(t *catalog.Topology, node string) string {
 	if n, ok := t.Node(node); ok && n.Name != "" {
 		return n.Name
 	}
 	return node
 }
 
-// shard plans the next step for a shard. It removes an unreachable learner, replaces a lost replica, adds a missing
+// planShard plans the next step for a shard. It removes an unreachable learner, replaces a lost replica, adds a missing
 // replica or removes a surplus one.
-func (p *planner) shard(s *catalog.Shard) {
+func (p *planner) planShard(s *catalog.Shard) {
 	if s.Split != nil {
 		return
 	}
 
-	worst := -1
-	busy := false
+	worst := -1 // index of the replica that most urgently needs a replacement
+	hasLearner := false
 	for i, r := range s.Replicas {
 		switch {
 		case r.Role == catalog.Leaving:
 			return
 		case r.Role == catalog.Learner:
-			busy = true
-			switch n, _ := p.t.Node(r.Node); {
+			hasLearner = true
+			switch n, _ := p.topology.Node(r.Node); {
 			case n.State != catalog.Active:
-				p.leave(s, r.Node, "%s %s", p.name(r.Node), p.why(n))
+				p.planRemoval(s, r.Node, "%s %s", p.name(r.Node), p.reasonFor(n))
 				return
-			case p.v.Away[r.Node] >= learnerAway:
-				p.leave(s, r.Node, "%s went away before it had caught up", p.name(r.Node))
+			case p.view.Away[r.Node] >= learnerTimeout:
+				p.planRemoval(s, r.Node, "%s went away before it had caught up", p.name(r.Node))
 				return
 			}
-		case p.fates[r.Node] != stays && (worst < 0 || p.fates[r.Node] > p.fates[s.Replicas[worst].Node]):
+		case p.dispositions[r.Node] != nodeStays && (worst < 0 || p.dispositions[r.Node] > p.dispositions[s.Replicas[worst].Node]):
 			worst = i
 		}
 	}
 
-	want := p.t.Cluster.Replicas
+	want := p.topology.Cluster.Replicas
 	switch {
-	case busy:
+	case hasLearner:
 	case len(s.Replicas) > want:
 		p.trim(s)
 	case worst >= 0:
 		p.replace(s, s.Replicas[worst].Node)
 	case len(s.Replicas) < want:
 		if node, ok := p.target(s, ""); ok && p.mayAdd(node) {
-			p.add(s, node, "", "shard %d has %d of %d replicas", s.ID, len(s.Replicas), want)
+			p.planAddition(s, node, "", "shard %d has %d of %d replicas", s.ID, len(s.Replicas), want)
 		}
 	}
 }
@@ -192,21 +195,22 @@ func (p *planner) shard(s *catalog.Shard) {
 // trim removes the replica that the shard needs least. It waits while a node is briefly unreachable, because the node may
 // be restarting.
 func (p *planner) trim(s *catalog.Shard) {
-	victim := slices.MaxFunc(s.Replicas, p.spare(s))
-	if p.fates[victim.Node] == stays {
+	victim := slices.MaxFunc(s.Replicas, p.removalOrder(s))
+	if p.dispositions[victim.Node] == nodeStays {
 		for _, r := range s.Replicas {
-			if away := p.v.Away[r.Node]; away > 0 && away < learnerAway {
+			if away := p.view.Away[r.Node]; away > 0 && away < learnerTimeout {
 				return
 			}
 		}
 	}
 
-	p.leave(s, victim.Node, "shard %d has %d replicas and needs %d", s.ID, len(s.Replicas), p.t.Cluster.Replicas)
+	p.planRemoval(s, victim.Node, "shard %d has %d replicas and needs %d", s.ID, len(s.Replicas), p.topology.Cluster.Replicas)
 }
 
-// spare returns a comparison that orders a shard's replicas from most to least needed. The last one is removed first.
-func (p *planner) spare(s *catalog.Shard) func(a, b catalog.Replica) int {
-	zoneOf := func(node string) int { return p.inZone(s, p.zone(node), "") }
+// removalOrder returns a comparison that orders a shard's replicas from most to least needed. The last one is removed
+// first.
+func (p *planner) removalOrder(s *catalog.Shard) func(a, b catalog.Replica) int {
+	replicasInZone := func(node string) int { return p.inZone(s, p.zone(node), "") }
 	unpinned := func(node string) int {
 		if node == s.Leader {
 			return 0
@@ -216,8 +220,8 @@ func (p *planner) spare(s *catalog.Shard) func(a, b catalog.Replica) int {
 
 	return func(a, b catalog.Replica) int {
 		return cmp.Or(
-			cmp.Compare(p.fates[a.Node], p.fates[b.Node]), cmp.Compare(p.v.Away[a.Node], p.v.Away[b.Node]),
-			cmp.Compare(zoneOf(a.Node), zoneOf(b.Node)), cmp.Compare(unpinned(a.Node), unpinned(b.Node)),
+			cmp.Compare(p.dispositions[a.Node], p.dispositions[b.Node]), cmp.Compare(p.view.Away[a.Node], p.view.Away[b.Node]),
+			cmp.Compare(replicasInZone(a.Node), replicasInZone(b.Node)), cmp.Compare(unpinned(a.Node), unpinned(b.Node)),
 			cmp.Compare(p.load[a.Node], p.load[b.Node]), cmp.Compare(a.Gen, b.Gen),
 		)
 	}
@@ -226,28 +230,29 @@ func (p *planner) spare(s *catalog.Shard) func(a, b catalog.Replica) int {
 // replace adds a replacement for a replica whose node is lost or draining. If no other node is available, it drops the
 // replica without a replacement, but only if its node was removed.
 func (p *planner) replace(s *catalog.Shard, node string) {
-	n, _ := p.t.Node(node)
+	n, _ := p.topology.Node(node)
 	target, ok := p.target(s, node)
 	switch {
 	case ok && p.mayAdd(target):
 		instead := ""
-		if !p.v.alive(node) {
+		if !p.view.alive(node) {
 			instead = node
 		}
-		p.add(s, target, instead, "%s %s", p.name(node), p.why(n))
+		p.planAddition(s, target, instead, "%s %s", p.name(node), p.reasonFor(n))
 	case !ok && n.State == catalog.Removed:
-		p.leave(s, node, "%s was removed, and no other node is free", p.name(node))
+		p.planRemoval(s, node, "%s was removed, and no other node is free", p.name(node))
 	}
 }
 
-func (p *planner) why(n catalog.Node) string {
+// reasonFor describes why a node's replicas must move, as the end of a sentence that begins with the node's name.
+func (p *planner) reasonFor(n catalog.Node) string {
 	switch n.State {
 	case catalog.Removed:
 		return "was removed"
 	case catalog.Draining:
 		return "is draining"
 	}
-	return fmt.Sprintf("is away for more than %v", RepairAfter(&p.t.Cluster))
+	return fmt.Sprintf("is away for more than %v", RepairAfter(&p.topology.Cluster))
 }
 
 // inZone returns the number of a shard's replicas in a zone, not counting the replica on the node without.
@@ -266,13 +271,13 @@ func (p *planner) target(s *catalog.Shard, without string) (string, bool) {
 	byLoad := func(a, b string) int { return cmp.Or(cmp.Compare(p.load[a], p.load[b]), cmp.Compare(a, b)) }
 	best := ""
 	fewest := 0
-	for zone, nodes := range p.takers {
+	for zone, nodes := range p.eligible {
 		if !p.sorted {
 			slices.SortFunc(nodes, byLoad)
 		}
 
 		i := slices.IndexFunc(nodes, func(node string) bool {
-			_, has := find(s, node)
+			_, has := findReplica(s, node)
 			return !has
 		})
 		if i < 0 {
@@ -289,28 +294,28 @@ func (p *planner) target(s *catalog.Shard, without string) (string, bool) {
 	return best, best != ""
 }
 
-// balance moves replicas to nodes with at least two fewer, or to zones without a replica of the shard. It adds the new
-// replica first; trim removes another one later.
-func (p *planner) balance(takers int) {
-	want := p.t.Cluster.Replicas
+// balance moves replicas to nodes that have at least two replicas fewer, or to zones without a replica of the shard. A
+// move adds the new replica first; trim removes the surplus one in a later round.
+func (p *planner) balance(eligibleCount int) {
+	want := p.topology.Cluster.Replicas
 	var idle []*catalog.Shard
-	for i := range p.t.Shards {
-		s := &p.t.Shards[i]
+	for i := range p.topology.Shards {
+		s := &p.topology.Shards[i]
 		switch {
 		case s.Split != nil, hasRole(s, catalog.Leaving):
 		case len(s.Replicas) > want: // a move is under way: count its source as it will be afterwards
-			p.addLoad(slices.MaxFunc(s.Replicas, p.spare(s)).Node, -1)
+			p.addLoad(slices.MaxFunc(s.Replicas, p.removalOrder(s)).Node, -1)
 		case len(s.Replicas) == want && !hasRole(s, catalog.Learner):
 			idle = append(idle, s)
 		}
 	}
 
 	// Take replicas from nodes above the mean first. Any other node would have to get a replica back later.
-	limit := min(max(nodeMoves, takers/2), maxChanges)
-	for _, keep := range []int{len(p.t.Shards) * want / max(takers, 1), 0} {
+	limit := min(max(maxMovesPerNode, eligibleCount/2), maxChanges)
+	for _, minLoad := range []int{len(p.topology.Shards) * want / max(eligibleCount, 1), 0} {
 		for _, s := range idle {
 			if p.moving < limit {
-				p.move(s, keep)
+				p.move(s, minLoad)
 			}
 		}
 
@@ -324,18 +329,18 @@ func hasRole(s *catalog.Shard, role catalog.Role) bool {
 	return slices.ContainsFunc(s.Replicas, func(r catalog.Replica) bool { return r.Role == role })
 }
 
-// move starts to move a replica of a shard if that improves the balance. A node with no more than keep replicas gives one
-// up only to improve the spread over zones.
-func (p *planner) move(s *catalog.Shard, keep int) {
-	first := slices.MaxFunc(s.Replicas, p.spare(s)).Node
-	if to, ok := p.target(s, first); !ok || p.moveIfBetter(s, first, to, keep) {
+// move starts to move a replica of a shard if that improves the balance. A node with at most minLoad replicas loses one
+// only to improve the spread over zones.
+func (p *planner) move(s *catalog.Shard, minLoad int) {
+	first := slices.MaxFunc(s.Replicas, p.removalOrder(s)).Node
+	if to, ok := p.target(s, first); !ok || p.moveIfBetter(s, first, to, minLoad) {
 		return
 	}
 
-	// The busiest node may be alone in its zone. Other zones are still balanced within themselves.
+	// The first candidate may be alone in its zone and unable to move. Try to balance the other zones internally.
 	for _, r := range s.Replicas {
 		if zone := p.zone(r.Node); zone != p.zone(first) {
-			if to, _ := p.target(s, r.Node); p.zone(to) == zone && p.moveIfBetter(s, r.Node, to, keep) {
+			if to, _ := p.target(s, r.Node); p.zone(to) == zone && p.moveIfBetter(s, r.Node, to, minLoad) {
 				return
 			}
 		}
@@ -343,16 +348,16 @@ func (p *planner) move(s *catalog.Shard, keep int) {
 }
 
 // moveIfBetter plans a move between two nodes if it is an improvement, and reports whether it did.
-func (p *planner) moveIfBetter(s *catalog.Shard, from, to string, keep int) bool {
-	if p.incoming[to] >= nodeMoves {
+func (p *planner) moveIfBetter(s *catalog.Shard, from, to string, minLoad int) bool {
+	if p.incoming[to] >= maxMovesPerNode {
 		return false
 	}
 
 	switch old, next := p.inZone(s, p.zone(from), from), p.inZone(s, p.zone(to), from); {
 	case next < old:
-		p.add(s, to, "", "zone %q has no replica of shard %d", p.zone(to), s.ID)
-	case next == old && from != s.Leader && p.load[from] > keep && p.load[from] >= p.load[to]+2:
-		p.add(s, to, "", "%s has %d replicas, %s has %d", p.name(from), p.load[from], p.name(to), p.load[to])
+		p.planAddition(s, to, "", "zone %q has no replica of shard %d", p.zone(to), s.ID)
+	case next == old && from != s.Leader && p.load[from] > minLoad && p.load[from] >= p.load[to]+2:
+		p.planAddition(s, to, "", "%s has %d replicas, %s has %d", p.name(from), p.load[from], p.name(to), p.load[to])
 	default:
 		return false
 	}

@@ -67,8 +67,8 @@ func away(times ...any) placement.View {
 
 func full(node string) placement.View { return placement.View{Full: map[string]bool{node: true}} }
 
-// told formats a plan as "1+b 2-c 3+d(instead of a)".
-func told(steps []placement.Step) string {
+// formatSteps formats a plan as "1+b 2-c 3+d(instead of a)".
+func formatSteps(steps []placement.Step) string {
 	var list []string
 	for _, s := range steps {
 		sign := "+"
@@ -141,14 +141,14 @@ func TestPlan(t *testing.T) {
 				}
 			}
 
-			if got := told(steps); got != tt.want {
+			if got := formatSteps(steps); got != tt.want {
 				t.Errorf("planned %q, want %q", got, tt.want)
 			}
 		})
 	}
 }
 
-func TestALearnerLeavesForTheTrueReason(t *testing.T) {
+func TestLearnerRemovalReasonNamesNodeState(t *testing.T) {
 	for name, want := range map[string]string{"b-": "b is draining", "b!": "b was removed"} {
 		steps := placement.Plan(&catalog.Topology{Cluster: catalog.Cluster{Replicas: 3}, Nodes: nodes("a", name, "c"), Shards: shards("a b?")}, placement.View{})
 		if len(steps) != 1 || steps[0].Reason != want {
@@ -169,7 +169,7 @@ func TestTheNumberOfShardsThatChangeAtOnceIsLimited(t *testing.T) {
 	}
 }
 
-func TestRemovalIsRejectedWhereItWouldCostAMajority(t *testing.T) {
+func TestRemovalIsRejectedIfQuorumWouldBeLost(t *testing.T) {
 	topology := &catalog.Topology{Cluster: catalog.Cluster{Replicas: 3}, Nodes: nodes("a", "b", "c", "d"), Shards: shards("a b c")}
 	votes := map[string]bool{"a": true, "b": true, "c": true, "d": false}
 	for name, tt := range map[string]struct {
@@ -216,7 +216,7 @@ func TestLeadersAreSpreadOverActiveNodes(t *testing.T) {
 func TestForecast(t *testing.T) {
 	topology := &catalog.Topology{Cluster: catalog.Cluster{Replicas: 3}, Nodes: nodes("a", "b", "c", "d"), Shards: shards("a b c", "b c d")}
 	drain := func(t *catalog.Topology) { t.Nodes[2].State = catalog.Draining }
-	if got, want := told(placement.Forecast(topology, away(), drain)), "1+d 2+a 1-c 2-c"; got != want {
+	if got, want := formatSteps(placement.Forecast(topology, away(), drain)), "1+d 2+a 1-c 2-c"; got != want {
 		t.Errorf("forecast %q, want %q", got, want)
 	}
 	if topology.Nodes[2].State != catalog.Active || len(topology.Shards[0].Replicas) != 3 {

@@ -14,12 +14,12 @@ import (
 const (
 	// DefaultRepairAfter is how long a node may be unreachable before its replicas are replaced.
 	DefaultRepairAfter = 5 * time.Minute
-	// learnerAway is how long a non-voting node may be unreachable before it is abandoned.
-	learnerAway = 30 * time.Second
-	// nodeChanges is how many replicas a node may receive concurrently, and nodeMoves is how many of those may be for
-	// rebalancing. In small clusters, these are also the cluster-wide limits.
-	nodeChanges = 8
-	nodeMoves   = 2
+	// learnerTimeout is how long a non-voting node may be unreachable before it is abandoned.
+	learnerTimeout = 30 * time.Second
+	// maxIncomingPerNode is how many replicas a node may receive concurrently, and maxMovesPerNode is how many of those
+	// may be for rebalancing. In small clusters, these are also the cluster-wide limits.
+	maxIncomingPerNode = 8
+	maxMovesPerNode    = 2
 	// maxChanges is how many shards may change concurrently in a cluster of any size. One node may lead all of them, and
 	// its snapshot transfers, which share one rate limit, must not stall.
 	maxChanges = 64
@@ -36,7 +36,7 @@ type View struct {
 }
 
 // Abandoned reports whether a node that is still joining has been unreachable for too long.
-func Abandoned(v View, node string) bool { return v.Away[node] >= learnerAway }
+func Abandoned(v View, node string) bool { return v.Away[node] >= learnerTimeout }
 
 func (v View) alive(node string) bool { return v.Away[node] == 0 }
 
@@ -79,14 +79,14 @@ func hasReplicas(t *catalog.Topology, v View, node string) bool {
 func Replicas(t *catalog.Topology, node string) int {
 	count := 0
 	for i := range t.Shards {
-		if _, ok := find(&t.Shards[i], node); ok {
+		if _, ok := findReplica(&t.Shards[i], node); ok {
 			count++
 		}
 	}
 	return count
 }
 
-func find(s *catalog.Shard, node string) (catalog.Replica, bool) {
+func findReplica(s *catalog.Shard, node string) (catalog.Replica, bool) {
 	i := slices.IndexFunc(s.Replicas, func(r catalog.Replica) bool { return r.Node == node })
 	if i < 0 {
 		return catalog.Replica{}, false
@@ -94,32 +94,32 @@ func find(s *catalog.Shard, node string) (catalog.Replica, bool) {
 	return s.Replicas[i], true
 }
 
-// fate is what happens to a node's replicas.
-type fate int
+// disposition says whether a node's replicas stay, must be moved, or must be replaced. Higher values are more urgent.
+type disposition int
 
 const (
-	stays fate = iota
-	moves      // the node is draining
-	lost       // the node was removed or has been unreachable for too long
+	nodeStays    disposition = iota
+	nodeDraining             // the node is draining
+	nodeLost                 // the node was removed or has been unreachable for too long
 )
 
-// fates returns the fate of each node whose replicas must be moved or replaced.
-func fates(t *catalog.Topology, v View) map[string]fate {
-	after := RepairAfter(&t.Cluster)
-	if after > 0 && Partitioned(t, v) {
-		after = 0
+// dispositions returns the disposition of each node whose replicas must be moved or replaced. Other nodes have no entry.
+func dispositions(t *catalog.Topology, v View) map[string]disposition {
+	repairAfter := RepairAfter(&t.Cluster)
+	if repairAfter > 0 && Partitioned(t, v) {
+		repairAfter = 0
 	}
 
-	judged := make(map[string]fate, len(t.Nodes))
+	byNode := make(map[string]disposition, len(t.Nodes))
 	for i := range t.Nodes {
 		n := &t.Nodes[i]
 		switch {
-		case n.State == catalog.Removed, after > 0 && v.Away[n.ID] >= after:
-			judged[n.ID] = lost
+		case n.State == catalog.Removed, repairAfter > 0 && v.Away[n.ID] >= repairAfter:
+			byNode[n.ID] = nodeLost
 		case n.State == catalog.Draining:
-			judged[n.ID] = moves
+			byNode[n.ID] = nodeDraining
 		}
 	}
 
-	return judged
+	return byNode
 }

@@ -19,11 +19,10 @@ func CatalogVoters(nodes, replicas int) int {
 }
 
 // VotersNeeded returns how many voters the catalog's group should have now. Up to three active nodes count even while
-// they are away, because they may come back.
+// they are unreachable, because they may come back.
 func VotersNeeded(t *catalog.Topology, v View) int {
-	judged := fates(t, v)
+	dispositionOf := dispositions(t, v)
 	usable := 0
-
 	active := 0
 	zones := make(map[string]int)
 	for _, n := range t.Nodes {
@@ -32,38 +31,38 @@ func VotersNeeded(t *catalog.Topology, v View) int {
 		}
 
 		active++
-		if judged[n.ID] == stays {
+		if dispositionOf[n.ID] == nodeStays {
 			usable++
 			zones[n.Zone]++
 		}
 	}
 
-	most := CatalogVoters(max(usable, min(active, 3)), t.Cluster.Replicas)
+	maxVoters := CatalogVoters(max(usable, min(active, 3)), t.Cluster.Replicas)
 	if t.Level() < fsm.HealthLevel {
-		return most
+		return maxVoters
 	}
 
 	// Prefer fewer voters if that is the only way to survive the loss of a zone, as long as they tolerate as many failures
 	// as a shard does.
-	for voters := most; tolerated(voters) >= max(tolerated(t.Cluster.Replicas), 1); voters -= 2 {
-		if surviveAZone(voters, zones) {
+	for voters := maxVoters; faultTolerance(voters) >= max(faultTolerance(t.Cluster.Replicas), 1); voters -= 2 {
+		if canSurviveZoneLoss(voters, zones) {
 			return voters
 		}
 	}
-	return most
+	return maxVoters
 }
 
-// tolerated returns how many voters of a group may fail.
-func tolerated(voters int) int { return (voters - 1) / 2 }
+// faultTolerance returns how many voters of a group may fail without a loss of quorum.
+func faultTolerance(voters int) int { return (voters - 1) / 2 }
 
-// surviveAZone reports whether voters can be placed so that the loss of any zone leaves a majority. zones has the number
-// of nodes in each zone.
-func surviveAZone(voters int, zones map[string]int) bool {
-	places := 0
+// canSurviveZoneLoss reports whether voters can be placed so that the loss of any zone leaves a majority. zones has the
+// number of nodes in each zone.
+func canSurviveZoneLoss(voters int, zones map[string]int) bool {
+	capacity := 0
 	for _, nodes := range zones {
-		places += min(nodes, tolerated(voters))
+		capacity += min(nodes, faultTolerance(voters))
 	}
-	return places >= voters
+	return capacity >= voters
 }
 
 // ZonesSuffice reports whether the cluster will place all groups so that any one zone may fail.
@@ -74,26 +73,26 @@ func ZonesSuffice(t *catalog.Topology, v View) bool {
 			zones[n.Zone]++
 		}
 	}
-	return t.Level() >= fsm.HealthLevel && surviveAZone(t.Cluster.Replicas, zones) && surviveAZone(VotersNeeded(t, v), zones)
+	return t.Level() >= fsm.HealthLevel && canSurviveZoneLoss(t.Cluster.Replicas, zones) && canSurviveZoneLoss(VotersNeeded(t, v), zones)
 }
 
 // Catalog returns the next change of the catalog's own group, in which every node is a member. It returns false if
 // there is none. Members are keyed by replica id, as in Group.
 func Catalog(t *catalog.Topology, v View, g Group) (Change, bool) {
-	judged := fates(t, v)
+	dispositionOf := dispositions(t, v)
 	replica := func(node string) string { return catalog.ReplicaID(node, 1) }
 	var voters, learners []string // nodes
 	for _, n := range t.Nodes {
-		votes, member := g.Members[replica(n.ID)]
+		isVoter, isMember := g.Members[replica(n.ID)]
 		switch {
-		case n.State == catalog.Removed && member:
+		case n.State == catalog.Removed && isMember:
 			if c, ok := g.nextRemovalStep(catalog.Replica{Node: n.ID, Gen: 1}); ok {
 				return c, true
 			}
 		case n.State == catalog.Removed:
-		case !member:
+		case !isMember:
 			return Change{Action: AddLearner, Replica: replica(n.ID), Node: n.ID}, true
-		case votes:
+		case isVoter:
 			voters = append(voters, n.ID)
 		case n.State == catalog.Active && v.alive(n.ID):
 			learners = append(learners, n.ID)
@@ -107,37 +106,38 @@ func Catalog(t *catalog.Topology, v View, g Group) (Change, bool) {
 		inZone[nodes[node].Zone]++
 	}
 
-	crowd := func(node string) int { return inZone[nodes[node].Zone] }
+	zoneVoters := func(node string) int { return inZone[nodes[node].Zone] }
 
 	// Sort the voters for demotion: lost nodes first, then draining nodes, then those in crowded zones, and the leader
 	// last.
 	slices.SortFunc(voters, func(a, b string) int {
-		return cmp.Or(cmp.Compare(judged[b], judged[a]), cmp.Compare(v.Away[b], v.Away[a]), cmp.Compare(crowd(b), crowd(a)),
-			cmp.Compare(leads(g, a), leads(g, b)), cmp.Compare(b, a))
+		return cmp.Or(cmp.Compare(dispositionOf[b], dispositionOf[a]), cmp.Compare(v.Away[b], v.Away[a]), cmp.Compare(zoneVoters(b), zoneVoters(a)),
+			cmp.Compare(leaderLast(g, a), leaderLast(g, b)), cmp.Compare(b, a))
 	})
 
-	spare := ""
+	toDemote := ""
 	if len(voters) > 0 {
-		spare = voters[0]
+		toDemote = voters[0]
 	}
-	if judged[spare] != stays { // its successor may be in its zone
-		inZone[nodes[spare].Zone]--
+	if dispositionOf[toDemote] != nodeStays { // do not count this voter against a replacement in the same zone
+		inZone[nodes[toDemote].Zone]--
 	}
 
-	slices.SortStableFunc(learners, func(a, b string) int { return cmp.Compare(crowd(a), crowd(b)) })
+	slices.SortStableFunc(learners, func(a, b string) int { return cmp.Compare(zoneVoters(a), zoneVoters(b)) })
 	next := slices.IndexFunc(learners, func(node string) bool { return g.CaughtUp(replica(node)) })
-	betterZone := next >= 0 && spare != "" && v.alive(spare) && crowd(spare) > crowd(learners[next])+1
+	betterZone := next >= 0 && toDemote != "" && v.alive(toDemote) && zoneVoters(toDemote) > zoneVoters(learners[next])+1
 	switch {
-	case len(voters) > want, spare != "" && judged[spare] == lost && next >= 0: // demote a dead voter before promoting its replacement
-		return g.demote(replica(spare))
-	case next >= 0 && (len(voters) < want || judged[spare] == moves || betterZone):
+	case len(voters) > want, toDemote != "" && dispositionOf[toDemote] == nodeLost && next >= 0: // demote a dead voter before promoting its replacement
+		return g.demote(replica(toDemote))
+	case next >= 0 && (len(voters) < want || dispositionOf[toDemote] == nodeDraining || betterZone):
 		return Change{Action: Promote, Replica: replica(learners[next]), Node: learners[next]}, true
 	}
 
 	return Change{}, false
 }
 
-func leads(g Group, node string) int {
+// leaderLast is a sort key: 1 for the group's leader, and 0 for all other nodes.
+func leaderLast(g Group, node string) int {
 	if nodeOf(g.Self) == node {
 		return 1
 	}

@@ -16,17 +16,17 @@ import (
 // world is a cluster from the placement's point of view: a catalog, the configurations of Raft groups, and which nodes
 // are alive.
 type world struct {
-	t      *rapid.T
-	top    catalog.Topology
-	old    catalog.Topology           // an earlier copy, which a leader may still have
-	groups map[uint32]map[string]bool // members by replica id; 0 is the catalog
-	full   map[string]bool            // replicas that have caught up, with their shard
-	away   map[string]time.Duration
-	logs   []string
+	t        *rapid.T
+	top      catalog.Topology
+	old      catalog.Topology           // an earlier copy, which a leader may still have
+	groups   map[uint32]map[string]bool // members by replica id; 0 is the catalog
+	caughtUp map[string]bool            // replicas that have caught up, with their shard
+	away     map[string]time.Duration
+	logs     []string
 }
 
 func newWorld(t *rapid.T, nodes, shards, replicas int) *world {
-	w := &world{t: t, groups: map[uint32]map[string]bool{0: {"a/1": true}}, full: make(map[string]bool), away: make(map[string]time.Duration)}
+	w := &world{t: t, groups: map[uint32]map[string]bool{0: {"a/1": true}}, caughtUp: make(map[string]bool), away: make(map[string]time.Duration)}
 	w.top.Cluster.Replicas = replicas
 	w.join()
 	w.top.Nodes[0].State = catalog.Active
@@ -129,7 +129,7 @@ func (w *world) set(s *catalog.Shard, node string, role catalog.Role) {
 			w.t.Fatalf("the catalog forgets %s of group %d, which has a vote", id, s.ID)
 		}
 
-		delete(w.full, fmt.Sprint(s.ID, id)) // its node deletes the data
+		delete(w.caughtUp, fmt.Sprint(s.ID, id)) // its node deletes the data
 		s.Replicas = slices.Delete(s.Replicas, i, i+1)
 		return
 	}
@@ -148,7 +148,7 @@ func (w *world) plan() (steps int) {
 	v := w.view()
 	if c, ok := placement.Catalog(&w.top, v, w.group(0, leader)); ok {
 		steps++
-		w.carryOut(0, nil, c)
+		w.applyChange(0, nil, c)
 	}
 
 	for i := range w.top.Nodes {
@@ -179,7 +179,7 @@ func (w *world) plan() (steps int) {
 func (w *world) group(id uint32, leader string) placement.Group {
 	return placement.Group{
 		Self: leader, Members: w.groups[id], Alive: w.alive,
-		CaughtUp: func(replica string) bool { return w.alive(replica[:1]) && w.full[fmt.Sprint(id, replica)] },
+		CaughtUp: func(replica string) bool { return w.alive(replica[:1]) && w.caughtUp[fmt.Sprint(id, replica)] },
 	}
 }
 
@@ -195,11 +195,11 @@ func (w *world) lead(s *catalog.Shard) (steps int) {
 		return 0
 	}
 
-	w.carryOut(s.ID, s, c)
+	w.applyChange(s.ID, s, c)
 	return 1
 }
 
-func (w *world) carryOut(group uint32, s *catalog.Shard, c placement.Change) {
+func (w *world) applyChange(group uint32, s *catalog.Shard, c placement.Change) {
 	w.logs = append(w.logs, fmt.Sprintf("group %d: %+v", group, c))
 	members := w.groups[group]
 
@@ -207,7 +207,7 @@ func (w *world) carryOut(group uint32, s *catalog.Shard, c placement.Change) {
 	case placement.AddLearner:
 		members[c.Replica] = false
 	case placement.Promote:
-		if !w.full[fmt.Sprint(group, c.Replica)] {
+		if !w.caughtUp[fmt.Sprint(group, c.Replica)] {
 			w.t.Fatalf("%s of group %d gets a vote without the log", c.Replica, group)
 		}
 		members[c.Replica] = true
@@ -241,7 +241,7 @@ func (w *world) round(stale bool) (steps int) {
 	for group := range w.groups {
 		for id := range w.groups[group] {
 			if w.alive(id[:1]) && w.majority(group) && w.has(group, id) {
-				w.full[fmt.Sprint(group, id)] = true
+				w.caughtUp[fmt.Sprint(group, id)] = true
 			}
 		}
 	}
@@ -252,8 +252,8 @@ func (w *world) round(stale bool) (steps int) {
 	return steps
 }
 
-// trouble changes at random which nodes are alive and what operators want.
-func (w *world) trouble() {
+// randomEvent changes at random which nodes are alive and what operators want.
+func (w *world) randomEvent() {
 	n := &w.top.Nodes[rapid.IntRange(0, len(w.top.Nodes)-1).Draw(w.t, "node")]
 	switch rapid.SampledFrom([]string{"dies", "dies", "returns", "returns", "joins", "drains", "stays", "removed", "time"}).Draw(w.t, "trouble") {
 	case "dies":
@@ -296,14 +296,14 @@ func (w *world) active() (count int) {
 	return count
 }
 
-// No failure and no request of an operator may lead to a change that costs a group its majority. When all nodes are
-// back, every shard must get its replicas on the right nodes, evenly spread, and then nothing may move any more.
-func TestPlansNeverCostAMajorityAndComeToAnEnd(t *testing.T) {
+// No failure and no operator request may lead to a change that makes a group lose its quorum. Once all nodes are back, the
+// placement must converge: every shard has its replicas on active nodes, evenly spread, and nothing moves any more.
+func TestPlansPreserveQuorumAndConverge(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		w := newWorld(t, rapid.IntRange(1, 6).Draw(t, "nodes"), rapid.IntRange(1, 6).Draw(t, "shards"), rapid.SampledFrom([]int{1, 3, 3, 3, 5}).Draw(t, "replicas"))
 		for range rapid.IntRange(0, 60).Draw(t, "rounds") {
 			if rapid.IntRange(0, 2).Draw(t, "calm") == 0 {
-				w.trouble()
+				w.randomEvent()
 			}
 			w.old = w.copy()
 			w.round(true)
@@ -328,11 +328,11 @@ func TestPlansNeverCostAMajorityAndComeToAnEnd(t *testing.T) {
 			}
 		}
 
-		w.checkEnd()
+		w.checkConverged()
 	})
 }
 
-func (w *world) checkEnd() {
+func (w *world) checkConverged() {
 	load := make(map[string]int)
 	for _, s := range w.top.Shards {
 		if !w.majority(s.ID) {

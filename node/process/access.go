@@ -23,8 +23,8 @@ func (c *Config) needsCredentials(l net.Listener) bool {
 }
 
 func isLoopback(l net.Listener) bool {
-	at, err := netip.ParseAddrPort(l.Addr().String())
-	return err == nil && at.Addr().IsLoopback()
+	addr, err := netip.ParseAddrPort(l.Addr().String())
+	return err == nil && addr.Addr().IsLoopback()
 }
 
 // auth determines which listeners require credentials.
@@ -44,43 +44,45 @@ func (c *Config) auth(grpc, http net.Listener, ports []*port) (rpc.Auth, error) 
 // NeedsCredentials reports whether clients of the gRPC or HTTP listener need credentials.
 func (p *Process) NeedsCredentials() bool { return p.auth.GRPC || p.auth.HTTP }
 
-// portPrincipal returns a function that looks up the principal that all clients of a foreign-protocol port act as.
-func (p *Process) portPrincipal(cfg *Config, at *port) func(context.Context) (*access.Principal, error) {
-	if at.Foreign.KeyFile != "" {
-		return (&keyFile{path: at.Foreign.KeyFile, server: p.server, log: p.log.With("flag", "--"+at.Name+"-key-file")}).principal
+// portPrincipal returns a function that looks up the principal of a foreign-protocol port, such as beanstalk's. The
+// clients of such a port cannot send credentials, so they all act as this principal.
+func (p *Process) portPrincipal(cfg *Config, foreignPort *port) func(context.Context) (*access.Principal, error) {
+	if foreignPort.Foreign.KeyFile != "" {
+		return (&keyFile{path: foreignPort.Foreign.KeyFile, server: p.server, log: p.log.With("flag", "--"+foreignPort.Name+"-key-file")}).principal
 	}
 
-	required := cfg.needsCredentials(at.socket)
+	required := cfg.needsCredentials(foreignPort.socket)
 	return func(ctx context.Context) (*access.Principal, error) {
 		return p.server.Identify(ctx, access.Credential{}, required)
 	}
 }
 
-// keyFileInterval is how long the contents of a key file are cached.
-const keyFileInterval = time.Second
+// keyFileTTL is how long the contents of a key file are cached.
+const keyFileTTL = time.Second
 
 // keyFile is a file that contains an API key. It may be missing at startup, because keys are created in a running cluster.
 type keyFile struct {
 	path    string
 	server  *rpc.Server
 	log     *slog.Logger
-	last    atomic.Pointer[keyReading]
+	last    atomic.Pointer[cachedKey]
 	failing atomic.Bool
 }
 
-type keyReading struct {
+// cachedKey is the result of reading a key file at a given time.
+type cachedKey struct {
 	key string
 	err error
 	at  time.Time
 }
 
-func (f *keyFile) read() *keyReading {
-	if r := f.last.Load(); r != nil && time.Since(r.at) < keyFileInterval {
+func (f *keyFile) read() *cachedKey {
+	if r := f.last.Load(); r != nil && time.Since(r.at) < keyFileTTL {
 		return r
 	}
 
 	text, err := os.ReadFile(f.path)
-	r := &keyReading{key: strings.TrimSpace(string(text)), at: time.Now()}
+	r := &cachedKey{key: strings.TrimSpace(string(text)), at: time.Now()}
 
 	if err != nil {
 		r.err = serve.Errorf(serve.Unauthenticated, "%v", err)

@@ -46,7 +46,8 @@ func (a adapter) Propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.F
 	return serve.Router{Groups: a.Node}.Propose(ctx, group, f)
 }
 
-// checkSpace applies serve.CheckPublicWrite to all commands that add data to a shard, whatever their data type.
+// checkSpace rejects the writes of public clients while disk space is low; see serve.CheckPublicWrite. Catalog commands
+// and essential commands are exempt.
 func (a adapter) checkSpace(ctx context.Context, group uint32, calls []fsm.Call) error {
 	err := serve.CheckPublicWrite(ctx, a)
 	if err == nil || group == serve.CatalogGroup || a.Essential(calls) {

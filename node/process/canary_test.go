@@ -29,8 +29,8 @@ import (
 // Every injected secret and personal value contains one of these.
 const canary, canaryIP, canaryNumber = "canary", "203.0.113.77", "770077007700"
 
-// canaryRequests are requests: method, path, body, and the beginning of the status if it is an error. $NAME is the last value of
-// that field in a response.
+// canaryRequests has one request per line: method, path, body and, if an error is expected, a prefix of the status code.
+// $NAME is replaced by the most recent value of that field in a response.
 const canaryRequests = `POST /api/v1/flags/shop/none/guard {"message":"canary"} 404
 PUT /api/v1/flag-webhooks/shop/chat {"url":"http://127.0.0.1:1/canary?token=canary","secret":"whsec_canarycanarycanarycanarycanaryAA"}
 PUT /api/v1/logout-receivers/chat {"url":"http://127.0.0.1:1/canary?token=canary"}
@@ -102,13 +102,14 @@ POST /api/v1/suggest/shop/phrases:delete {"texts":["canary"]}
 PUT /api/v1/suggest/shop/rules/rude {"action":"ban","words":["canary"]}
 GET /api/v1/audit?subject=canary`
 
-// publicFields are the names and settings that records and metrics may show.
+// publicFields are the request fields that audit records and metrics may show, because they hold only names and settings.
 var publicFields = strings.Fields(`action algorithm alias area audience backup_id calendar clear control cron domain env envs grants id ip_binding issuer
 	job_id key key_id kind leader_zone metrics name node on_burst on_device_change on_limit on_network_change on_two_networks on_unavailable operation
 	outcome owner pattern policy_id project protocol queue rate_policy reason reasons scope service short_code split state task_id task_ids
 	time_zone to_env type types variant who zone`)
 
-// publicOfNotifications are further ones, which may be personal in other services.
+// publicOfNotifications and the lists below are public in one service only. Elsewhere, these fields may hold personal
+// data.
 var publicOfNotifications = strings.Fields(`category channel channels filter_type from hosts local_time platform provider route template_id version`)
 
 var publicOfFiles = strings.Fields(`clear format space steps storage_class`)
@@ -119,7 +120,7 @@ var publicOfMetrics = strings.Fields(`database groups match metric priority unit
 
 var publicOfSuggest = strings.Fields(`index language prefix text`)
 
-// publicScopes are names that grants refer to, as they do to queue.
+// publicScopes are fields that hold the resource names to which grants refer, like the field queue.
 var publicScopes = strings.Fields(`dead_letter_queue namespace`)
 
 func isPublic(f protoreflect.FieldDescriptor) bool {
@@ -146,8 +147,8 @@ func isPublic(f protoreflect.FieldDescriptor) bool {
 	return slices.Contains(publicFields, name) || f.FullName() == "holdfast.notifications.v1.Content.language"
 }
 
-// plant sets all texts of a message.
-func plant(m protoreflect.Message, depth int) {
+// fillWithCanaries sets every non-public string field and every bytes field of m to the canary, down to the given depth.
+func fillWithCanaries(m protoreflect.Message, depth int) {
 	for i := range m.Descriptor().Fields().Len() {
 		f := m.Descriptor().Fields().Get(i)
 		v := protoreflect.ValueOfString(canary)
@@ -159,7 +160,7 @@ func plant(m protoreflect.Message, depth int) {
 			if v = m.NewField(f); f.IsList() {
 				v = v.List().NewElement()
 			}
-			plant(v.Message(), depth-1)
+			fillWithCanaries(v.Message(), depth-1)
 		case f.Kind() == protoreflect.BytesKind:
 			v = protoreflect.ValueOfBytes([]byte(canary))
 		case f.Kind() != protoreflect.StringKind:
@@ -176,19 +177,19 @@ func plant(m protoreflect.Message, depth int) {
 	}
 }
 
-func (g *guarded) withCanaries(method, path, body, key string) (status int, respBody string) {
-	q, err := http.NewRequestWithContext(g.t.Context(), method, "http://"+g.HTTPAddr()+path, strings.NewReader(body))
+func (g *authNode) withCanaries(method, path, body, key string) (status int, respBody string) {
+	req, err := http.NewRequestWithContext(g.t.Context(), method, "http://"+g.HTTPAddr()+path, strings.NewReader(body))
 	if err != nil {
 		g.t.Fatal(err)
 	}
 
-	q.Header = http.Header{
+	req.Header = http.Header{
 		"X-Api-Key": {key}, "Cookie": {canary}, "User-Agent": {canary}, "Referer": {canary}, "X-Forwarded-For": {canaryIP},
 		"Idempotency-Key": {canary + rand.Text()}, "Flagd-Selector": {"flagSetId=shop"},
 		"Traceparent": {newTraceparent()}, "Tracestate": {"user=" + canary}, "Baggage": {"user=" + canary},
 	}
 
-	r, err := http.DefaultClient.Do(q)
+	r, err := http.DefaultClient.Do(req)
 	if err != nil {
 		g.t.Fatal(err)
 	}
@@ -198,14 +199,14 @@ func (g *guarded) withCanaries(method, path, body, key string) (status int, resp
 }
 
 // sendCanariesOverHTTP sends the canary requests, also malformed and without the grant. It returns the secrets in the responses.
-func (g *guarded) sendCanariesOverHTTP(admin, tenant string) (secrets []string) {
+func (g *authNode) sendCanariesOverHTTP(admin, tenant string) (secrets []string) {
 	form := regexp.MustCompile(`^(\S+) (\S+) ?(.*?)(?: (4\d*))?$`)
 	fields := regexp.MustCompile(`"(token|refresh_token|lease_token|secret|session_id|task_id|file_id)": ?"([^"]+)"`)
 	values := []string(nil)
 	for line := range strings.SplitSeq(canaryRequests, "\n") {
-		q := form.FindStringSubmatch(strings.NewReplacer(values...).Replace(line))
-		status, respBody := g.withCanaries(q[1], q[2], q[3], admin)
-		if want := cmp.Or(q[4], "2"); !strings.HasPrefix(fmt.Sprint(status), want) {
+		match := form.FindStringSubmatch(strings.NewReplacer(values...).Replace(line))
+		status, respBody := g.withCanaries(match[1], match[2], match[3], admin)
+		if want := cmp.Or(match[4], "2"); !strings.HasPrefix(fmt.Sprint(status), want) {
 			g.t.Errorf("%s: got %d %.300s, want a status that begins with %s", line, status, respBody, want)
 		}
 
@@ -215,24 +216,25 @@ func (g *guarded) sendCanariesOverHTTP(admin, tenant string) (secrets []string) 
 			}
 		}
 
-		g.withCanaries(q[1], q[2], q[3], tenant)
-		g.withCanaries(q[1], q[2], canary+q[3], admin)
+		g.withCanaries(match[1], match[2], match[3], tenant)
+		g.withCanaries(match[1], match[2], canary+match[3], admin)
 	}
 
 	return secrets
 }
 
-// plantOverGRPC calls every unary method, also in a frame if it can be in one. Most of the requests are invalid.
-func (g *guarded) plantOverGRPC(key string) {
+// sendCanariesOverGRPC calls every unary method, both directly and, where possible, in a frame. Most of the requests are
+// invalid.
+func (g *authNode) sendCanariesOverGRPC(key string) {
 	for _, op := range g.local.Operations() {
-		q, _, err := g.local.Request(op.Method)
+		req, _, err := g.local.Request(op.Method)
 		if err != nil {
 			continue
 		}
 
-		plant(q.ProtoReflect(), 2)
-		g.overGRPC(op.Method, key, q, new(emptypb.Empty))
-		if request, _ := proto.Marshal(q); op.Number != 0 {
+		fillWithCanaries(req.ProtoReflect(), 2)
+		g.overGRPC(op.Method, key, req, new(emptypb.Empty))
+		if request, _ := proto.Marshal(req); op.Number != 0 {
 			g.overGRPC(pb.Data_Frames_FullMethodName, key, &pb.FrameRequest{
 				Client: []byte(rand.Text()[:16]), Shard: 1, Seq: 1, Query: op.Number >= serve.FirstQuery,
 				Ops: []*pb.Op{{Type: uint32(op.Type), Method: uint32(op.Number), Request: request, Traceparent: canary}},
@@ -241,7 +243,7 @@ func (g *guarded) plantOverGRPC(key string) {
 	}
 }
 
-func (g *guarded) auditExport(key string) string {
+func (g *authNode) auditExport(key string) string {
 	cl, err := client.Dial(g.t.Context(), client.Config{Addrs: []string{g.GRPCAddr()}, APIKey: key})
 	if err != nil {
 		g.t.Fatal(err)
@@ -259,9 +261,9 @@ func (g *guarded) auditExport(key string) string {
 }
 
 func TestSecretsAndPersonalValuesReachNoLogMetricSpanOrAuditRecord(t *testing.T) {
-	var log journal
+	var log logBuffer
 	spans := newCollector(t)
-	g := startGuarded(t, func(c *process.Config) {
+	g := startAuthNode(t, func(c *process.Config) {
 		c.Auth, c.Listeners = false, beanstalkAt("127.0.0.1:0", "")
 		c.Node.Tracer = spans.Tracer("n1", "")
 		c.Node.Logger = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelDebug}))
@@ -277,8 +279,8 @@ func TestSecretsAndPersonalValuesReachNoLogMetricSpanOrAuditRecord(t *testing.T)
 		firstLine(t, g.Addr("beanstalk"), command+"\r\n")
 	}
 
-	g.plantOverGRPC(admin)
-	g.plantOverGRPC(tenant)
+	g.sendCanariesOverGRPC(admin)
+	g.sendCanariesOverGRPC(tenant)
 	g.want("401", "GET /metrics", wrong)
 	g.want("401", "GET /metrics", "hfk_"+canary)
 
@@ -311,7 +313,7 @@ func TestSecretsAndPersonalValuesReachNoLogMetricSpanOrAuditRecord(t *testing.T)
 
 func TestInstalledKeysAndDenialsOfOFREPAreRecorded(t *testing.T) {
 	admin := keys.Generate()
-	g := startGuarded(t, func(c *process.Config) { c.Credentials.AdminKey = admin })
+	g := startAuthNode(t, func(c *process.Config) { c.Credentials.AdminKey = admin })
 	if _, err := keys.FirstAdminKey(t.Context(), g.local); err != nil { // waits until the key is stored
 		t.Fatal(err)
 	}

@@ -16,7 +16,7 @@ import (
 )
 
 func TestRevokingAKeyListsAndPausesWhatItHasSetUp(t *testing.T) {
-	g := startGuarded(t, nil)
+	g := startAuthNode(t, nil)
 	admin := keyspb.NewKeysClient(g.local)
 	as := func(key string) context.Context {
 		return metadata.AppendToOutgoingContext(t.Context(), "x-api-key", key)
@@ -73,8 +73,8 @@ func TestRevokingAKeyListsAndPausesWhatItHasSetUp(t *testing.T) {
 	}
 }
 
-func TestTheTenantsOfAToolHaveSharesOfTheirOwn(t *testing.T) {
-	g := startGuarded(t, nil)
+func TestKeyCreatedByUnscopedAdminHasNoFounder(t *testing.T) {
+	g := startAuthNode(t, nil)
 	ctx := metadata.AppendToOutgoingContext(t.Context(), "x-api-key", g.key("admin:queues", "admin:keys"))
 	key, err := keyspb.NewKeysClient(g.conn).CreateKey(ctx, &keyspb.CreateKeyRequest{Name: "shop", Grants: []string{"write:queues:shop/*"}})
 	if err != nil || key.Founder != "" {

@@ -99,21 +99,21 @@ func (n *encryptedNode) run(ring storagetest.Ring, f func(*process.Process)) err
 	return nil
 }
 
-// reload changes the ring, and waits until the metrics have a line and more values were written.
+// reload replaces the key ring, and waits until /metrics contains the given line and more values have been written.
 func (n *encryptedNode) reload(p *process.Process, ring storagetest.Ring, line string) {
 	n.t.Helper()
 	n.ring.Store(&ring)
 
 	enough := n.saved.Load() + 20
 	for end := time.Now().Add(time.Minute); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
-		q, _ := http.NewRequestWithContext(n.t.Context(), http.MethodGet, "http://"+p.HTTPAddr()+"/metrics", nil)
-		a, err := http.DefaultClient.Do(q)
+		req, _ := http.NewRequestWithContext(n.t.Context(), http.MethodGet, "http://"+p.HTTPAddr()+"/metrics", nil)
+		resp, err := http.DefaultClient.Do(req)
 		if err != nil {
 			n.t.Fatal(err)
 		}
 
-		text, _ := io.ReadAll(a.Body)
-		_ = a.Body.Close()
+		text, _ := io.ReadAll(resp.Body)
+		_ = resp.Body.Close()
 		if strings.Contains(string(text), "\n"+line+"\n") && n.saved.Load() >= enough {
 			return
 		}
@@ -140,7 +140,7 @@ func TestADataDirectoryIsEncryptedAndRotatedUnderLoad(t *testing.T) {
 			}
 
 			for part, text := range canaries {
-				if holders(t, filepath.Join(n.dir, part), []byte(text)) == nil {
+				if filesContaining(t, filepath.Join(n.dir, part), []byte(text)) == nil {
 					t.Errorf("without encryption, the search finds nothing in %s", part)
 				}
 			}
@@ -156,7 +156,7 @@ func TestADataDirectoryIsEncryptedAndRotatedUnderLoad(t *testing.T) {
 			}
 
 			for _, text := range canaries {
-				if files := holders(t, n.dir, []byte(text)); files != nil {
+				if files := filesContaining(t, n.dir, []byte(text)); files != nil {
 					t.Errorf("%q is in %v", text, files)
 				}
 			}

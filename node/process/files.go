@@ -5,19 +5,19 @@ import (
 	"log/slog"
 )
 
-// A node does not start with fewer than minFiles file descriptors, and warns with fewer than fewFiles.
-const minFiles, fewFiles = 256, 4096
+// A node does not start with fewer than minFiles file descriptors, and warns with fewer than recommendedFiles.
+const minFiles, recommendedFiles = 256, 4096
 
-const raiseFiles = "raise it with 'ulimit -n 65536', LimitNOFILE=65536 in systemd, or --ulimit nofile=65536 in Docker"
+const adviceRaiseLimit = "raise it with 'ulimit -n 65536', LimitNOFILE=65536 in systemd, or --ulimit nofile=65536 in Docker"
 
 // checkFiles checks the file descriptor limit of a process that runs the given number of nodes. The Go runtime has already
 // raised the soft limit to the hard limit.
 func checkFiles(limit, nodes int, log *slog.Logger) error {
 	if limit < minFiles*nodes {
-		return fmt.Errorf("the limit of open files is %d, but at least %d are needed: %s", limit, minFiles*nodes, raiseFiles)
+		return fmt.Errorf("the limit of open files is %d, but at least %d are needed: %s", limit, minFiles*nodes, adviceRaiseLimit)
 	}
-	if limit < fewFiles {
-		log.Warn("the limit of open files allows only a few connections: "+raiseFiles, "limit", limit, "connections", divide(limit/nodes).grpc)
+	if limit < recommendedFiles {
+		log.Warn("the limit of open files allows only a few connections: "+adviceRaiseLimit, "limit", limit, "connections", newFileBudget(limit/nodes).grpc)
 	}
 	return nil
 }
@@ -33,8 +33,8 @@ type fileBudget struct {
 // minTables is the minimum that Pebble needs, and maxTables is enough for databases of any size.
 const minTables, maxTables = 64, 1000
 
-// divide returns the budget for the given number of file descriptors.
-func divide(files int) fileBudget {
+// newFileBudget returns the budget for the given number of file descriptors.
+func newFileBudget(files int) fileBudget {
 	tables := min(max(files/8, minTables), maxTables)
 	rest := max(files-2*tables, 0)
 	return fileBudget{tables: tables, grpc: max(rest/5, 1), http: max(rest/5, 1), peer: max(rest/10, 1), foreign: max(rest/6, 1)}

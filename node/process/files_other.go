@@ -2,6 +2,6 @@
 
 package process
 
-// fileLimit returns the number of files that the process should open at most. The operating system has no such limit,
-// but the number of connections must have one.
+// fileLimit returns a fixed budget of file descriptors. The operating system imposes no limit, but the connection limits
+// are derived from this number.
 func fileLimit() int { return 16 << 10 }

@@ -12,7 +12,7 @@ const rest = 50
 func TestSharesOfFileDescriptorsFitIntoLimit(t *testing.T) {
 	const reserves = 3 * 4 // connections for health checks
 	for _, limit := range []int{256, 1024, 4096, 65536, 1 << 20} {
-		s := divide(limit)
+		s := newFileBudget(limit)
 		if sum := 2*s.tables + s.grpc + s.http + s.peer + reserves + rest; sum > limit || min(s.tables, s.grpc, s.http, s.peer) < 10 {
 			t.Errorf("limit %d: got %+v, which is too much with %d other files, or a share below 10", limit, s, reserves+rest)
 		}

@@ -14,10 +14,10 @@ import (
 	"github.com/holdfastdb/holdfast/node/process"
 )
 
-// deaf is a listener that closes all connections.
-type deaf struct{ net.Listener }
+// closingListener is a listener that closes all connections.
+type closingListener struct{ net.Listener }
 
-func (l deaf) Accept() (net.Conn, error) {
+func (l closingListener) Accept() (net.Conn, error) {
 	for {
 		c, err := l.Listener.Accept()
 		if err != nil {
@@ -39,7 +39,7 @@ func TestNodeWithoutCatalogServesOFREP(t *testing.T) {
 		Listen: func(ctx context.Context, addr string) (net.Listener, error) {
 			l, err := new(net.ListenConfig).Listen(ctx, "tcp", "127.0.0.1:0")
 			if addr == "deaf" {
-				l = deaf{l}
+				l = closingListener{l}
 			}
 			return l, err
 		},

@@ -37,18 +37,18 @@ func entry(key, value string) *ratelimit.RateLimitDescriptor {
 	return &ratelimit.RateLimitDescriptor{Entries: []*ratelimit.RateLimitDescriptor_Entry{{Key: key, Value: value}}}
 }
 
-func with(d *ratelimit.RateLimitDescriptor, hits uint64) *ratelimit.RateLimitDescriptor {
+func withHits(d *ratelimit.RateLimitDescriptor, hits uint64) *ratelimit.RateLimitDescriptor {
 	d.HitsAddend = wrapperspb.UInt64(hits)
 	return d
 }
 
-func (e envoy) ask(ds ...*ratelimit.RateLimitDescriptor) *rls.RateLimitResponse {
+func (e envoy) shouldRateLimit(ds ...*ratelimit.RateLimitDescriptor) *rls.RateLimitResponse {
 	e.Helper()
-	r, err := rls.NewRateLimitServiceClient(e.conn).ShouldRateLimit(e.Context(), &rls.RateLimitRequest{Domain: "api", Descriptors: ds})
+	resp, err := rls.NewRateLimitServiceClient(e.conn).ShouldRateLimit(e.Context(), &rls.RateLimitRequest{Domain: "api", Descriptors: ds})
 	if err != nil {
 		e.Fatal(err)
 	}
-	return r
+	return resp
 }
 
 const users = `
@@ -63,30 +63,30 @@ descriptors:
 func TestEnvoyCanReportCostAfterRequest(t *testing.T) {
 	e := startEnvoy(t, users)
 	for i, want := range []rls.RateLimitResponse_Code{envoyOK, envoyOK, envoyOver, envoyOver} {
-		if r := e.ask(with(entry("tokens", "a"), 0)); r.OverallCode != want {
-			t.Errorf("request %d: got %v, want %v", i, r, want)
+		if resp := e.shouldRateLimit(withHits(entry("tokens", "a"), 0)); resp.OverallCode != want {
+			t.Errorf("request %d: got %v, want %v", i, resp, want)
 		}
-		e.ask(with(entry("tokens", "a"), 700), with(entry("user", "a"), 1))
+		e.shouldRateLimit(withHits(entry("tokens", "a"), 700), withHits(entry("user", "a"), 1))
 	}
 
-	if r := e.ask(with(entry("user", "a"), 0)); r.Statuses[0].LimitRemaining != 9 {
-		t.Errorf("got %v, want 9 left because denied requests take nothing", r)
+	if resp := e.shouldRateLimit(withHits(entry("user", "a"), 0)); resp.Statuses[0].LimitRemaining != 9 {
+		t.Errorf("got %v, want 9 left because denied requests take nothing", resp)
 	}
 }
 
 func TestEnvoyCanReturnHits(t *testing.T) {
 	e := startEnvoy(t, users)
-	e.ask(with(entry("user", "a"), 5))
-	back := with(entry("user", "a"), 5)
+	e.shouldRateLimit(withHits(entry("user", "a"), 5))
+	back := withHits(entry("user", "a"), 5)
 
 	back.IsNegativeHits = true
-	if r := e.ask(back); r.OverallCode != envoyOK || r.Statuses[0].LimitRemaining != 10 {
-		t.Errorf("after returning all hits: got %v, want 10 left", r)
+	if resp := e.shouldRateLimit(back); resp.OverallCode != envoyOK || resp.Statuses[0].LimitRemaining != 10 {
+		t.Errorf("after returning all hits: got %v, want 10 left", resp)
 	}
 
-	e.ask(with(entry("user", "a"), 100))
-	if r := e.ask(back); r.OverallCode != envoyOK || r.Statuses[0].LimitRemaining != 0 {
-		t.Errorf("after returning hits beyond the limit: got %v, want 0 left", r)
+	e.shouldRateLimit(withHits(entry("user", "a"), 100))
+	if resp := e.shouldRateLimit(back); resp.OverallCode != envoyOK || resp.Statuses[0].LimitRemaining != 0 {
+		t.Errorf("after returning hits beyond the limit: got %v, want 0 left", resp)
 	}
 }
 
@@ -117,14 +117,14 @@ func TestUnusualEnvoyRequestsAreLimited(t *testing.T) {
 		"forty descriptors with limits": counted,
 	} {
 		for i, want := range []rls.RateLimitResponse_Code{envoyOK, envoyOver} {
-			if r := e.ask(ds...); r.OverallCode != want || len(r.Statuses) != len(ds) {
-				t.Errorf("%s, request %d: got %v, want %v", name, i, r, want)
+			if resp := e.shouldRateLimit(ds...); resp.OverallCode != want || len(resp.Statuses) != len(ds) {
+				t.Errorf("%s, request %d: got %v, want %v", name, i, resp, want)
 			}
 		}
 	}
 
-	if r := e.ask(make([]*ratelimit.RateLimitDescriptor, 1000)...); r.OverallCode != envoyOver {
-		t.Errorf("1000 descriptors: got %v, want OVER_LIMIT", r)
+	if resp := e.shouldRateLimit(make([]*ratelimit.RateLimitDescriptor, 1000)...); resp.OverallCode != envoyOver {
+		t.Errorf("1000 descriptors: got %v, want OVER_LIMIT", resp)
 	}
 }
 
@@ -139,18 +139,18 @@ func TestEnvoyRequestsWithoutUTF8AreLimited(t *testing.T) {
 	at := len(valid) - 1
 	for i, last := range []byte{0xff, 0xff, 0xfe} {
 		valid[at] = last
-		var answer []byte
-		if err := e.conn.Invoke(t.Context(), "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit", valid, &answer, grpc.ForceCodec(rawBytes{})); err != nil {
+		var encoded []byte
+		if err := e.conn.Invoke(t.Context(), "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit", valid, &encoded, grpc.ForceCodec(rawBytes{})); err != nil {
 			t.Fatal(err)
 		}
 
-		var r rls.RateLimitResponse
-		if err := proto.Unmarshal(answer, &r); err != nil {
+		var resp rls.RateLimitResponse
+		if err := proto.Unmarshal(encoded, &resp); err != nil {
 			t.Fatal(err)
 		}
 
-		if want := []rls.RateLimitResponse_Code{envoyOK, envoyOver, envoyOK}[i]; r.OverallCode != want {
-			t.Errorf("request %d: got %v, want %v", i, &r, want)
+		if want := []rls.RateLimitResponse_Code{envoyOK, envoyOver, envoyOK}[i]; resp.OverallCode != want {
+			t.Errorf("request %d: got %v, want %v", i, &resp, want)
 		}
 	}
 }

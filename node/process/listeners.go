@@ -26,7 +26,7 @@ type TLS struct {
 	Plaintext []string
 }
 
-// Secures reports whether a listener for clients uses TLS.
+// Secures reports whether the client listener with the given name uses TLS.
 func (c *Config) Secures(listener string) bool {
 	hasOwn := slices.ContainsFunc(c.Listeners, func(l serve.Listener) bool { return l.Name == listener && l.Public.HasCertificates() })
 	return !slices.Contains(c.TLS.Plaintext, listener) && (c.TLS.Node.Cert != "" || hasOwn)
@@ -35,10 +35,12 @@ func (c *Config) Secures(listener string) bool {
 // The maximum number of unauthenticated connections on the public listener, and on each other listener.
 const maxPublicPreauthConns, maxPreauthConns = 4096, 1024
 
-const useHTTPS = "HTTP/1.0 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: 42\r\n\r\nThis port uses TLS: connect with https://\n"
+// useHTTPSResponse is sent to a client that speaks plain HTTP to a TLS port.
+const useHTTPSResponse = "HTTP/1.0 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: 42\r\n\r\nThis port uses TLS: connect with https://\n"
 
-// useTLS is an empty GOAWAY frame of HTTP/2 with the error INADEQUATE_SECURITY. The SDK recognizes it.
-const useTLS = "\x00\x00\x08\x07\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x0c"
+// useTLSFrame is sent to a gRPC client that connects to a TLS port without TLS. It is an empty HTTP/2 GOAWAY frame with
+// the error INADEQUATE_SECURITY, which the SDK recognizes.
+const useTLSFrame = "\x00\x00\x08\x07\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x0c"
 
 // guard wraps listeners with connection limits and TLS.
 type guard struct {
@@ -76,8 +78,8 @@ func newGuard(cfg *Config) (*guard, error) {
 	}, []string{"listener", "reason"})}, nil
 }
 
-// watch reloads the certificates until Close.
-func (p *Process) watch(g *guard, metrics *rpc.Metrics) {
+// watchCertificates registers the guard's metrics and reloads the certificates in the background until Close.
+func (p *Process) watchCertificates(g *guard, metrics *rpc.Metrics) {
 	for _, c := range append(g.certs.Metrics(), g.rejections) {
 		metrics.Register(c)
 	}
@@ -89,64 +91,67 @@ func (p *Process) watch(g *guard, metrics *rpc.Metrics) {
 
 	ctx, stop := context.WithCancel(context.Background())
 	p.stopReload = stop
-	p.work.Go(func() { g.certs.Run(ctx) })
+	p.wg.Go(func() { g.certs.Run(ctx) })
 }
 
 // protect wraps the listener of a gRPC or HTTP server that may use the given number of file descriptors.
 func (g *guard) protect(name string, l net.Listener, files int) net.Listener {
-	port := servertls.Port{Optional: g.cfg.TLS.Optional, PlaintextResponse: useHTTPS}
-	maxConns := min(max(files/4, 1), maxPreauthConns)
+	port := servertls.Port{Optional: g.cfg.TLS.Optional, PlaintextResponse: useHTTPSResponse}
+	maxPreauth := min(max(files/4, 1), maxPreauthConns)
 	bound := rpc.Bound
 	isSigned := slices.ContainsFunc(g.cfg.Listeners, func(l serve.Listener) bool { return l.Name == name && l.Signed != nil })
 	switch {
 	case isSigned:
 		port.Config = g.certs.Private(tls.NoClientCert, "http/1.1")
 	case name == "peer": // package raftnet has its own TLS and its own limits for unauthenticated clients
-		maxConns = 0
+		maxPreauth = 0
 	case name == "grpc":
 		port.Config = g.certs.Private(tls.VerifyClientCertIfGiven, "h2")
-		port.PlaintextResponse = useTLS
+		port.PlaintextResponse = useTLSFrame
 	case name == "http":
 		port.Config = g.certs.Private(tls.VerifyClientCertIfGiven, "http/1.1")
 	default: // a serve.PublicPort
 		bound = rpc.BoundPublic
 		port.Config = g.publicConfig(name)
 		port.Optional = false
-		maxConns = min(files, maxPublicPreauthConns)
+		maxPreauth = min(files, maxPublicPreauthConns)
 
 		isForRoutes := func(l serve.Listener) bool { return l.Name == name && l.Public.Routes }
 		if slices.ContainsFunc(g.cfg.Listeners, isForRoutes) { // clients with a ticket or a write key need connections too
-			maxConns = min(max(files/2, 1), maxPublicPreauthConns)
+			maxPreauth = min(max(files/2, 1), maxPublicPreauthConns)
 		}
 	}
+
 	if name != "grpc" && name != "peer" { // the others serve HTTP/1.1, which has no flow control of its own
 		l = limitUnsent(l)
 	}
 
 	// A local proxy can expose even a loopback listener to remote clients.
 	if g.cfg.needsCredentials(l) || len(g.cfg.TrustedProxies) > 0 {
-		l = g.limit(name, l, maxConns)
-		files = max(files-maxConns, 1)
+		l = g.limitPreauth(name, l, maxPreauth)
+		files = max(files-maxPreauth, 1)
 	}
 	l = bound(l, files)
 	if port.Config == nil || !g.cfg.Secures(name) {
 		return l
 	}
-	return g.secure(name, l, port)
+	return g.wrapTLS(name, l, port)
 }
 
-// publicConfig returns the TLS configuration of the serve.PublicPort with a name.
+// publicConfig returns the TLS configuration of the serve.PublicPort with the given name.
 func (g *guard) publicConfig(name string) *tls.Config {
 	i := slices.IndexFunc(g.cfg.Listeners, func(l serve.Listener) bool { return l.Name == name })
 	public := g.cfg.Listeners[i].Public
 	return g.certs.Public(public.Certificates, public.UsesACME())
 }
 
-func (g *guard) limit(name string, l net.Listener, maxConns int) net.Listener {
+// limitPreauth limits the number of unauthenticated connections on l to maxConns.
+func (g *guard) limitPreauth(name string, l net.Listener, maxConns int) net.Listener {
 	return preauth.Listen(l, maxConns, g.cfg.Limits, func(reason string) { g.rejections.WithLabelValues(name, reason).Inc() })
 }
 
-func (g *guard) secure(name string, l net.Listener, port servertls.Port) net.Listener {
+// wrapTLS adds TLS to l and counts failed handshakes.
+func (g *guard) wrapTLS(name string, l net.Listener, port servertls.Port) net.Listener {
 	port.Failed = g.rejections.WithLabelValues(name, "handshake").Inc
 	return g.certs.Listen(l, port)
 }
@@ -155,7 +160,7 @@ func (g *guard) secure(name string, l net.Listener, port servertls.Port) net.Lis
 // returns. A connection counts as unauthenticated only during the handshake.
 func (g *guard) protectForeign(p *port, files int, server *rpc.Server, portPrincipal func(context.Context) (*access.Principal, error)) net.Listener {
 	name := p.Name
-	l := g.limit(name, p.socket, min(max(files/8, 1), maxPreauthConns))
+	l := g.limitPreauth(name, p.socket, min(max(files/8, 1), maxPreauthConns))
 	if !g.cfg.Secures(name) {
 		return trustedListener{l}
 	}
@@ -182,7 +187,7 @@ func (g *guard) protectForeign(p *port, files int, server *rpc.Server, portPrinc
 		return valid, nil
 	}
 
-	return g.secure(name, l, servertls.Port{Config: g.certs.Private(auth), Admit: admit})
+	return g.wrapTLS(name, l, servertls.Port{Config: g.certs.Private(auth), Admit: admit})
 }
 
 // checkNoEscalation returns an error if a client would gain privileges in an area by acting as the port's principal.
@@ -192,12 +197,12 @@ func checkNoEscalation(ctx context.Context, area access.Area, client *access.Pri
 		return err
 	}
 
-	for _, g := range key.Grants {
-		if g.Area != area && g.Area != access.Everything {
+	for _, grant := range key.Grants {
+		if grant.Area != area && grant.Area != access.Everything {
 			continue
 		}
-		if g.Area = area; !client.Covers(g) {
-			return fmt.Errorf("the client certificate lacks the grant %v of the port's key", g)
+		if grant.Area = area; !client.Covers(grant) {
+			return fmt.Errorf("the client certificate lacks the grant %v of the port's key", grant)
 		}
 	}
 	return nil

@@ -14,13 +14,13 @@ import (
 	"github.com/holdfastdb/holdfast/node/process"
 )
 
-// failing is a listener that fails once, as if there were no file descriptors.
-type failing struct {
+// failOnceListener is a listener that fails once, as if there were no file descriptors.
+type failOnceListener struct {
 	net.Listener
 	failed bool
 }
 
-func (l *failing) Accept() (net.Conn, error) {
+func (l *failOnceListener) Accept() (net.Conn, error) {
 	if !l.failed {
 		l.failed = true
 		return nil, syscall.EMFILE
@@ -28,13 +28,13 @@ func (l *failing) Accept() (net.Conn, error) {
 	return l.Listener.Accept()
 }
 
-// lines is a log writer that calls found when a JSON line contains words.
-type lines struct {
+// logMatcher is a log writer that calls found when a JSON line contains words.
+type logMatcher struct {
 	words string
 	found context.CancelFunc
 }
 
-func (l lines) Write(b []byte) (int, error) {
+func (l logMatcher) Write(b []byte) (int, error) {
 	if strings.HasPrefix(string(b), "{") && strings.Contains(string(b), l.words) {
 		l.found()
 	}
@@ -50,13 +50,13 @@ func TestHTTPServerUsesLoggerOfNode(t *testing.T) {
 		Listen: func(ctx context.Context, addr string) (net.Listener, error) {
 			l, err := (&net.ListenConfig{}).Listen(ctx, "tcp", addr)
 			if addr == "localhost:0" {
-				l = &failing{Listener: l}
+				l = &failOnceListener{Listener: l}
 			}
 			return l, err
 		},
 		Node: node.Config{
 			Name: "n2", Dir: t.TempDir(), Gossip: "127.0.0.1:0", Join: []string{"127.0.0.1:1"},
-			Logger: slog.New(slog.NewJSONHandler(lines{"http: Accept error", found}, nil)),
+			Logger: slog.New(slog.NewJSONHandler(logMatcher{"http: Accept error", found}, nil)),
 		},
 	})
 

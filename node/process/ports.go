@@ -8,8 +8,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// foreignGrace is how long foreign-protocol servers may take at shutdown to release what their connections hold.
-const foreignGrace = 4 * time.Second
+// foreignShutdownTimeout is how long foreign-protocol servers may take at shutdown to release their connections'
+// resources.
+const foreignShutdownTimeout = 4 * time.Second
 
 // port is an open listener of a data type.
 type port struct {
@@ -46,27 +47,27 @@ func (p *Process) serveForeign(g *guard, connections int) error {
 	}
 
 	var foreign []*port
-	for _, at := range p.ports {
-		if at.Foreign != nil {
-			foreign = append(foreign, at)
+	for _, pt := range p.ports {
+		if pt.Foreign != nil {
+			foreign = append(foreign, pt)
 		}
 	}
 
-	for _, at := range foreign {
-		share, lent := max(connections/len(foreign), 1), p.portPrincipal(g.cfg, at)
-		at.stop = at.Foreign.Serve(serve.ForeignEnv{
-			Listener: g.protectForeign(at, share, p.server, lent),
-			Node:     adapter{Node: p.Node}, Local: local, Log: p.log, Connections: share, Principal: lent,
+	for _, pt := range foreign {
+		maxConns, principal := max(connections/len(foreign), 1), p.portPrincipal(g.cfg, pt)
+		pt.stop = pt.Foreign.Serve(serve.ForeignEnv{
+			Listener: g.protectForeign(pt, maxConns, p.server, principal),
+			Node:     adapter{Node: p.Node}, Local: local, Log: p.log, Connections: maxConns, Principal: principal,
 		})
 	}
 	return nil
 }
 
-// Addr returns the address of the serve.Listener with a name, or "" if it is not open.
+// Addr returns the address of the serve.Listener with the given name, or "" if it is not open.
 func (p *Process) Addr(name string) string {
-	for _, at := range p.ports {
-		if at.Name == name {
-			return at.socket.Addr().String()
+	for _, pt := range p.ports {
+		if pt.Name == name {
+			return pt.socket.Addr().String()
 		}
 	}
 	return ""
@@ -74,12 +75,12 @@ func (p *Process) Addr(name string) string {
 
 // CloseForeign stops the servers of foreign protocols. It is the first step of Close.
 func (p *Process) CloseForeign(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(ctx, foreignGrace)
+	ctx, cancel := context.WithTimeout(ctx, foreignShutdownTimeout)
 	defer cancel()
 
-	for _, at := range p.ports {
-		if at.stop != nil {
-			at.stop(ctx)
+	for _, pt := range p.ports {
+		if pt.stop != nil {
+			pt.stop(ctx)
 		}
 	}
 }

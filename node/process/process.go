@@ -52,7 +52,7 @@ type Config struct {
 	Limits preauth.Limits
 	// TrustedProxies are the networks whose X-Forwarded-For header is trusted.
 	TrustedProxies []netip.Prefix
-	// GeoIP is a MaxMind database with the countries of addresses. It is optional.
+	// GeoIP is the path of a MaxMind database that maps IP addresses to countries, or "" for none.
 	GeoIP string
 	// Advertise is the host at which clients and peers reach this node. Default: the host of each listen address.
 	Advertise string
@@ -62,7 +62,7 @@ type Config struct {
 	Listen func(ctx context.Context, addr string) (net.Listener, error)
 	// Dial connects to the providers of notifications. Default: TCP.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
-	// Profiles serves net/http/pprof.
+	// Profiles enables the net/http/pprof endpoints.
 	Profiles bool
 	// Keys encrypts session data. If it is nil, session data is stored unencrypted.
 	Keys fieldcrypt.AEAD
@@ -87,8 +87,8 @@ type Config struct {
 // call that is still running when the read timeout expires.
 const readTimeout = 15 * time.Second
 
-// reasonInterval is how often WaitReady logs why the node is not ready yet.
-const reasonInterval = 10 * time.Second
+// notReadyLogInterval is how often WaitReady logs why the node is not ready yet.
+const notReadyLogInterval = 10 * time.Second
 
 // Process is a running node with its services.
 type Process struct {
@@ -97,13 +97,13 @@ type Process struct {
 	server     *rpc.Server
 	auth       rpc.Auth
 	http       []*http.Server
-	grpcAt     net.Addr
-	httpAt     net.Addr
+	grpcAddr   net.Addr
+	httpAddr   net.Addr
 	ports      []*port
 	stopReload context.CancelFunc
-	work       sync.WaitGroup
-	once       sync.Once
-	err        error
+	wg         sync.WaitGroup
+	closeOnce  sync.Once
+	closeErr   error
 }
 
 // Start starts a node and its servers. It returns when the node has joined its cluster. Until then, only health checks and
@@ -140,14 +140,14 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 		return nil, err
 	}
 
-	files := divide(fileLimit() / max(cfg.Nodes, 1))
-	listen := func(name, addr string, working int) (net.Listener, error) {
+	files := newFileBudget(fileLimit() / max(cfg.Nodes, 1))
+	listen := func(name, addr string, maxFiles int) (net.Listener, error) {
 		l, err := cfg.Listen(ctx, addr)
 		if err != nil {
 			return nil, &ListenError{Name: name, Addr: addr, Err: err}
 		}
 
-		bounded := guard.protect(name, l, working)
+		bounded := guard.protect(name, l, maxFiles)
 		open = append(open, bounded)
 		return bounded, nil
 	}
@@ -178,8 +178,7 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 			web.Addresses = append(web.Addresses, addresses(port.socket, cfg)...)
 		}
 	}
-
-	if err != nil {
+	if err != nil { // checked only now, so that the ports that did open are closed again
 		return nil, err
 	}
 
@@ -194,7 +193,7 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 	cfg.Node.OnSync = metrics.ObserveSync
 	cfg.Node.OpenFiles = files.tables
 
-	p := &Process{log: cfg.Node.Logger, grpcAt: grpcLis.Addr(), httpAt: httpLis.Addr(), ports: ports}
+	p := &Process{log: cfg.Node.Logger, grpcAddr: grpcLis.Addr(), httpAddr: httpLis.Addr(), ports: ports}
 	if p.auth, err = cfg.auth(grpcLis, httpLis, ports); err != nil {
 		return nil, err
 	}
@@ -214,7 +213,8 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 		p.server.Starting(fmt.Sprintf("it is waiting to join the cluster: %v", reason))
 	}
 
-	p.watch(guard, metrics)
+	// Start the servers before the node, so that health checks and metrics work while it waits to join the cluster.
+	p.watchCertificates(guard, metrics)
 	p.serveGRPC(grpcLis)
 	p.serveHTTP(httpLis, p.server.HTTP)
 
@@ -268,7 +268,8 @@ func hosts(cfg Config) []string {
 	return names
 }
 
-// addresses returns the address of a listener, and its port with each name of the node.
+// addresses returns all host:port pairs under which a listener is known: its own address, and each of the node's host
+// names with the listener's port.
 func addresses(l net.Listener, cfg Config) []string {
 	list := []string{l.Addr().String()}
 	for _, name := range hosts(cfg) {
@@ -280,7 +281,7 @@ func addresses(l net.Listener, cfg Config) []string {
 
 // serveGRPC starts the gRPC server. Close stops it.
 func (p *Process) serveGRPC(l net.Listener) {
-	p.work.Go(func() {
+	p.wg.Go(func() {
 		if err := p.server.GRPC.Serve(l); err != nil && !errors.Is(err, grpc.ErrServerStopped) {
 			p.log.Error("gRPC server failed", "error", err)
 		}
@@ -297,7 +298,7 @@ func (p *Process) serveHTTP(l net.Listener, h http.Handler) {
 
 	server.RegisterOnShutdown(p.server.EndHTTPStreams)
 	p.http = append(p.http, server)
-	p.work.Go(func() {
+	p.wg.Go(func() {
 		if err := server.Serve(l); err != nil && !errors.Is(err, http.ErrServerClosed) {
 			p.log.Error("HTTP server failed", "error", err)
 		}
@@ -318,17 +319,17 @@ func advertised(l net.Listener, host string) string {
 }
 
 // GRPCAddr returns the address of the gRPC server.
-func (p *Process) GRPCAddr() string { return p.grpcAt.String() }
+func (p *Process) GRPCAddr() string { return p.grpcAddr.String() }
 
 // HTTPAddr returns the address of the HTTP server.
-func (p *Process) HTTPAddr() string { return p.httpAt.String() }
+func (p *Process) HTTPAddr() string { return p.httpAddr.String() }
 
 // WaitReady waits until the node can serve requests.
 func (p *Process) WaitReady(ctx context.Context) error {
-	every := time.NewTicker(10 * time.Millisecond)
-	defer every.Stop()
+	poll := time.NewTicker(10 * time.Millisecond)
+	defer poll.Stop()
 
-	report := time.NewTicker(reasonInterval)
+	report := time.NewTicker(notReadyLogInterval)
 	defer report.Stop()
 
 	for {
@@ -340,15 +341,15 @@ func (p *Process) WaitReady(ctx context.Context) error {
 		select {
 		case <-report.C:
 			p.log.Warn("the node is not ready yet", "reason", err)
-		case <-every.C:
+		case <-poll.C:
 		case <-ctx.Done():
 			return fmt.Errorf("not ready: %w", errors.Join(err, ctx.Err()))
 		}
 	}
 }
 
-// FirstAdminKey creates an admin key and returns it, or returns "" if the cluster ever had one. It waits until the
-// cluster can store keys.
+// FirstAdminKey creates an admin key and returns it, or returns "" if the cluster has ever had an admin key. It waits
+// until the cluster can store keys.
 func (p *Process) FirstAdminKey(ctx context.Context) (string, error) {
 	local, err := p.server.Local()
 	if err != nil {
@@ -360,14 +361,14 @@ func (p *Process) FirstAdminKey(ctx context.Context) (string, error) {
 // Close shuts down gracefully: it stops accepting requests, transfers leadership, waits for in-flight requests until ctx
 // is done, and stops the node.
 func (p *Process) Close(ctx context.Context) error {
-	p.once.Do(func() {
+	p.closeOnce.Do(func() {
 		p.CloseForeign(ctx)
 		grace, cancel := context.WithTimeout(ctx, 2*time.Second)
 		defer cancel()
 
 		for _, server := range p.http {
 			if err := server.Shutdown(grace); err != nil {
-				p.err = errors.Join(p.err, server.Close())
+				p.closeErr = errors.Join(p.closeErr, server.Close())
 			}
 		}
 
@@ -378,11 +379,11 @@ func (p *Process) Close(ctx context.Context) error {
 
 		p.server.Close(grace)
 		p.stopReload()
-		p.work.Wait()
+		p.wg.Wait()
 		if p.Node != nil {
-			p.err = errors.Join(p.err, p.Node.Close())
+			p.closeErr = errors.Join(p.closeErr, p.Node.Close())
 		}
 	})
 
-	return p.err
+	return p.closeErr
 }

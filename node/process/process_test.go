@@ -33,22 +33,22 @@ type rest struct {
 
 func (r rest) do(method, path, body string, headers ...string) (int, http.Header, map[string]any) {
 	r.t.Helper()
-	q, err := http.NewRequestWithContext(r.t.Context(), method, r.url+path, strings.NewReader(body))
+	req, err := http.NewRequestWithContext(r.t.Context(), method, r.url+path, strings.NewReader(body))
 	if err != nil {
 		r.t.Fatal(err)
 	}
 
 	for i := 0; i+1 < len(headers); i += 2 {
-		q.Header.Set(headers[i], headers[i+1])
+		req.Header.Set(headers[i], headers[i+1])
 	}
 
-	a, err := http.DefaultClient.Do(q)
+	resp, err := http.DefaultClient.Do(req)
 	if err != nil {
 		r.t.Fatal(err)
 	}
-	defer a.Body.Close()
+	defer resp.Body.Close()
 
-	text, err := io.ReadAll(a.Body)
+	text, err := io.ReadAll(resp.Body)
 	if err != nil {
 		r.t.Fatal(err)
 	}
@@ -57,9 +57,9 @@ func (r rest) do(method, path, body string, headers ...string) (int, http.Header
 	d := json.NewDecoder(bytes.NewReader(text))
 	d.UseNumber()
 	if err := d.Decode(&fields); err != nil {
-		r.t.Fatalf("%s %s: got %d %q, want JSON: %v", method, path, a.StatusCode, text, err)
+		r.t.Fatalf("%s %s: got %d %q, want JSON: %v", method, path, resp.StatusCode, text, err)
 	}
-	return a.StatusCode, a.Header, fields
+	return resp.StatusCode, resp.Header, fields
 }
 
 func (r rest) ok(method, path, body string, headers ...string) map[string]any {
@@ -149,15 +149,15 @@ func TestREST(t *testing.T) {
 	}
 
 	for _, path := range []string{"/healthz", "/readyz", "/metrics", "/openapi.json"} {
-		a, err := http.Get(c.URL(0) + path)
+		resp, err := http.Get(c.URL(0) + path)
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		text, _ := io.ReadAll(a.Body)
-		_ = a.Body.Close()
-		if a.StatusCode != http.StatusOK || len(text) == 0 {
-			t.Errorf("%s: got %d with %d bytes, want 200", path, a.StatusCode, len(text))
+		text, _ := io.ReadAll(resp.Body)
+		_ = resp.Body.Close()
+		if resp.StatusCode != http.StatusOK || len(text) == 0 {
+			t.Errorf("%s: got %d with %d bytes, want 200", path, resp.StatusCode, len(text))
 		}
 		if path == "/metrics" && (!bytes.Contains(text, []byte(`holdfast_shard_leader{shard="1"} 1`)) || !bytes.Contains(text, []byte("holdfast_raft_log_sync_seconds_count"))) {
 			t.Errorf("metrics of shards or syncs are missing:\n%s", text)
@@ -191,10 +191,10 @@ func TestRetryWithIdempotencyKeyHasNoFurtherEffect(t *testing.T) {
 		others = append(others, struct{ path, body string }{"check", fmt.Sprintf(`{"client_id":"other-%d"}`, i)})
 	}
 
-	for _, q := range others {
-		code, _, p := r.do("POST", "/api/v1/ratelimit/"+q.path, q.body, "Idempotency-Key", "k1")
+	for _, req := range others {
+		code, _, p := r.do("POST", "/api/v1/ratelimit/"+req.path, req.body, "Idempotency-Key", "k1")
 		if code != http.StatusConflict || p["reason"] != "CONFLICT" || !strings.Contains(fmt.Sprint(p["detail"]), `"k1"`) {
-			t.Fatalf("same key for %s %s: got %d %v, want a conflict", q.path, q.body, code, p)
+			t.Fatalf("same key for %s %s: got %d %v, want a conflict", req.path, req.body, code, p)
 		}
 	}
 
@@ -369,14 +369,14 @@ func TestEnvoyRateLimitService(t *testing.T) {
 
 	ask := func(domain string, ds ...*ratelimit.RateLimitDescriptor) *rls.RateLimitResponse {
 		t.Helper()
-		r, err := envoy.ShouldRateLimit(t.Context(), &rls.RateLimitRequest{Domain: domain, Descriptors: ds})
+		resp, err := envoy.ShouldRateLimit(t.Context(), &rls.RateLimitRequest{Domain: domain, Descriptors: ds})
 		if err != nil {
 			t.Fatal(err)
 		}
-		if len(r.Statuses) != len(ds) {
-			t.Fatalf("got %d statuses for %d descriptors", len(r.Statuses), len(ds))
+		if len(resp.Statuses) != len(ds) {
+			t.Fatalf("got %d statuses for %d descriptors", len(resp.Statuses), len(ds))
 		}
-		return r
+		return resp
 	}
 
 	const ok, over = rls.RateLimitResponse_OK, rls.RateLimitResponse_OVER_LIMIT
@@ -384,62 +384,62 @@ func TestEnvoyRateLimitService(t *testing.T) {
 		code rls.RateLimitResponse_Code
 		left uint32
 	}{{ok, 1}, {ok, 0}, {over, 0}} {
-		r := ask("shop", descriptor("user", "alice"))
-		s := r.Statuses[0]
-		if r.OverallCode != want.code || s.LimitRemaining != want.left || s.CurrentLimit.RequestsPerUnit != 2 || s.CurrentLimit.Name != "per-user" ||
+		resp := ask("shop", descriptor("user", "alice"))
+		s := resp.Statuses[0]
+		if resp.OverallCode != want.code || s.LimitRemaining != want.left || s.CurrentLimit.RequestsPerUnit != 2 || s.CurrentLimit.Name != "per-user" ||
 			s.CurrentLimit.Unit != rls.RateLimitResponse_RateLimit_YEAR || s.DurationUntilReset.AsDuration() <= 0 {
-			t.Fatalf("request %d: got %v, want %+v", i, r, want)
+			t.Fatalf("request %d: got %v, want %+v", i, resp, want)
 		}
 	}
 
 	// A denied request takes nothing from its other descriptors.
-	if r := ask("shop", descriptor("user", "alice"), descriptor("path", "/api/a")); r.OverallCode != over || r.Statuses[1].LimitRemaining != 3 {
-		t.Fatalf("one of two descriptors over its limit: got %v, want 3 left for the other", r)
+	if resp := ask("shop", descriptor("user", "alice"), descriptor("path", "/api/a")); resp.OverallCode != over || resp.Statuses[1].LimitRemaining != 3 {
+		t.Fatalf("one of two descriptors over its limit: got %v, want 3 left for the other", resp)
 	}
 
 	for i, path := range []string{"/api/a", "/api/b", "/api/c", "/api/d"} {
-		if r := ask("shop", descriptor("path", path)); (r.OverallCode == over) != (i == 3) {
-			t.Fatalf("shared wildcard, request %d: got %v", i, r)
+		if resp := ask("shop", descriptor("path", path)); (resp.OverallCode == over) != (i == 3) {
+			t.Fatalf("shared wildcard, request %d: got %v", i, resp)
 		}
 	}
 
-	if r := ask("shop", descriptor("user", "vip")); r.OverallCode != ok || r.Statuses[0].LimitRemaining != 1<<32-1 {
-		t.Fatalf("unlimited: got %v", r)
+	if resp := ask("shop", descriptor("user", "vip")); resp.OverallCode != ok || resp.Statuses[0].LimitRemaining != 1<<32-1 {
+		t.Fatalf("unlimited: got %v", resp)
 	}
-	if r := ask("shop", descriptor("banned", "x")); r.OverallCode != over {
-		t.Fatalf("requests_per_unit 0: got %v, want OVER_LIMIT", r)
+	if resp := ask("shop", descriptor("banned", "x")); resp.OverallCode != over {
+		t.Fatalf("requests_per_unit 0: got %v, want OVER_LIMIT", resp)
 	}
 
 	for range 3 {
-		if r := ask("shop", descriptor("watched", "x")); r.OverallCode != ok {
-			t.Fatalf("shadow mode: got %v, want OK", r)
+		if resp := ask("shop", descriptor("watched", "x")); resp.OverallCode != ok {
+			t.Fatalf("shadow mode: got %v, want OK", resp)
 		}
 	}
 
-	if r := ask("shop", descriptor("tenant", "t", "op", "write")); r.OverallCode != ok || r.Statuses[0].CurrentLimit == nil {
-		t.Fatalf("nested descriptor: got %v, want a limit", r)
+	if resp := ask("shop", descriptor("tenant", "t", "op", "write")); resp.OverallCode != ok || resp.Statuses[0].CurrentLimit == nil {
+		t.Fatalf("nested descriptor: got %v, want a limit", resp)
 	}
-	if r := ask("shop", descriptor("tenant", "t")); r.OverallCode != ok || r.Statuses[0].CurrentLimit != nil {
-		t.Fatalf("descriptor above the nested rule: got %v, want no limit", r)
+	if resp := ask("shop", descriptor("tenant", "t")); resp.OverallCode != ok || resp.Statuses[0].CurrentLimit != nil {
+		t.Fatalf("descriptor above the nested rule: got %v, want no limit", resp)
 	}
 
 	// This is the same if the descriptors have different numbers of hits.
-	many := func(n uint64, d *ratelimit.RateLimitDescriptor) *ratelimit.RateLimitDescriptor {
+	withHits := func(n uint64, d *ratelimit.RateLimitDescriptor) *ratelimit.RateLimitDescriptor {
 		d.HitsAddend = wrapperspb.UInt64(n)
 		return d
 	}
-	if r := ask("shop", many(2, descriptor("user", "bob")), many(1, descriptor("path", "/api/z"))); r.OverallCode != over || r.Statuses[0].LimitRemaining != 2 {
-		t.Fatalf("one of two descriptors with own hits over its limit: got %v, want 2 left for the other", r)
+	if resp := ask("shop", withHits(2, descriptor("user", "bob")), withHits(1, descriptor("path", "/api/z"))); resp.OverallCode != over || resp.Statuses[0].LimitRemaining != 2 {
+		t.Fatalf("one of two descriptors with own hits over its limit: got %v, want 2 left for the other", resp)
 	}
 
-	if r := ask("shop", many(2, descriptor("user", "bob")), many(1, descriptor("tenant", "u", "op", "write"))); r.OverallCode != ok || r.Statuses[0].LimitRemaining != 0 {
-		t.Fatalf("descriptors with own hits: got %v, want OK", r)
+	if resp := ask("shop", withHits(2, descriptor("user", "bob")), withHits(1, descriptor("tenant", "u", "op", "write"))); resp.OverallCode != ok || resp.Statuses[0].LimitRemaining != 0 {
+		t.Fatalf("descriptors with own hits: got %v, want OK", resp)
 	}
-	if r := ask("shop", descriptor("user", "carol"), descriptor("watched", "x")); r.OverallCode != ok || r.Statuses[0].LimitRemaining != 1 {
-		t.Fatalf("with an exceeded shadow rule: got %v, want OK", r)
+	if resp := ask("shop", descriptor("user", "carol"), descriptor("watched", "x")); resp.OverallCode != ok || resp.Statuses[0].LimitRemaining != 1 {
+		t.Fatalf("with an exceeded shadow rule: got %v, want OK", resp)
 	}
-	if r := ask("elsewhere", descriptor("user", "alice")); r.OverallCode != ok || r.Statuses[0].CurrentLimit != nil {
-		t.Fatalf("unknown domain: got %v, want OK without a limit", r)
+	if resp := ask("elsewhere", descriptor("user", "alice")); resp.OverallCode != ok || resp.Statuses[0].CurrentLimit != nil {
+		t.Fatalf("unknown domain: got %v, want OK without a limit", resp)
 	}
 	if _, err := envoy.ShouldRateLimit(t.Context(), &rls.RateLimitRequest{Domain: "shop"}); status.Code(err) != codes.InvalidArgument {
 		t.Fatalf("no descriptors: got error %v, want INVALID_ARGUMENT", err)

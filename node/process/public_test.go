@@ -37,27 +37,27 @@ func (d sizedDisk) GetDiskUsage(string) (vfs.DiskUsage, error) {
 }
 
 // expect sends a request to the listener of the API, and returns the body of the response.
-func (g *guarded) expect(status int, route, body string, header ...string) string {
+func (g *authNode) expect(status int, route, body string, header ...string) string {
 	g.t.Helper()
 	method, path, _ := strings.Cut(route, " ")
-	q, err := http.NewRequestWithContext(g.t.Context(), method, "http://"+g.HTTPAddr()+path, strings.NewReader(body))
+	req, err := http.NewRequestWithContext(g.t.Context(), method, "http://"+g.HTTPAddr()+path, strings.NewReader(body))
 	if err != nil {
 		g.t.Fatal(err)
 	}
 	for i := 0; i < len(header); i += 2 {
-		q.Header.Set(header[i], header[i+1])
+		req.Header.Set(header[i], header[i+1])
 	}
 
-	r, err := http.DefaultClient.Do(q)
+	resp, err := http.DefaultClient.Do(req)
 	if err != nil {
 		g.t.Fatal(err)
 	}
-	defer r.Body.Close()
-	text, _ := io.ReadAll(r.Body) // a part of it is enough for the message
-	if r.StatusCode != status {
-		g.t.Fatalf("%s: got %d %s, want %d", route, r.StatusCode, text, status)
+	defer resp.Body.Close()
+	text, _ := io.ReadAll(resp.Body) // a part of it is enough for the message
+	if resp.StatusCode != status {
+		g.t.Fatalf("%s: got %d %s, want %d", route, resp.StatusCode, text, status)
 	}
-	return string(text) + r.Header.Get("Location")
+	return string(text) + resp.Header.Get("Location")
 }
 
 func between(text, before, after string) string {
@@ -66,10 +66,10 @@ func between(text, before, after string) string {
 	return found
 }
 
-func TestPublicWritesStopBeforeThoseWithAKeyAsTheDiskFills(t *testing.T) {
+func TestLowDiskSpaceRejectsPublicWritesFirst(t *testing.T) {
 	var free atomic.Uint64
 	free.Store(50 << 30)
-	g := startGuarded(t, func(c *process.Config) { c.Node.FS = sizedDisk{vfs.Default, &free} })
+	g := startAuthNode(t, func(c *process.Config) { c.Node.FS = sizedDisk{vfs.Default, &free} })
 	setFree := func(bytes uint64, paused bool) {
 		free.Store(bytes)
 		for g.Node.PublicWritesPaused() != paused {
@@ -107,16 +107,16 @@ func TestPublicWritesStopBeforeThoseWithAKeyAsTheDiskFills(t *testing.T) {
 
 func TestTheResultsOfAFrameOfScansAreBounded(t *testing.T) {
 	const sessionsType, saveMethod, scanMethod = 3, 9, 69
-	g := startGuarded(t, nil)
+	g := startAuthNode(t, nil)
 	stream, err := pb.NewDataClient(g.conn).Frames(metadata.AppendToOutgoingContext(t.Context(), "x-api-key", g.key("admin")), grpc.MaxCallRecvMsgSize(1<<30))
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	var seq uint64
-	send := func(isQuery bool, method uint32, q proto.Message, count int) []*pb.OpResult {
+	send := func(isQuery bool, method uint32, req proto.Message, count int) []*pb.OpResult {
 		seq++
-		request, _ := proto.Marshal(q) // cannot fail for these messages
+		request, _ := proto.Marshal(req) // cannot fail for these messages
 		frame := &pb.FrameRequest{Client: []byte("0123456789abcdef"), Shard: 1, Seq: seq, AckUpTo: seq - 1, Query: isQuery}
 		frame.Ops = slices.Repeat([]*pb.Op{{Type: sessionsType, Method: method, Request: request}}, count)
 		sendErr := stream.Send(frame)

@@ -15,7 +15,7 @@ import (
 
 // rejections sends a frame of 500 queries, and then one request over each protocol. It returns how many of the latter were
 // rejected as overloaded.
-func (g *guarded) rejections(key string) (n int) {
+func (g *authNode) rejections(key string) (n int) {
 	frame := &corepb.FrameRequest{Client: []byte(rand.Text()[:16]), Shard: 1, Query: true}
 	for range 500 {
 		frame.Ops = append(frame.Ops, &corepb.Op{Type: counterspb.TypeID, Method: counterspb.OpGet})
@@ -43,7 +43,7 @@ func (g *guarded) rejections(key string) (n int) {
 }
 
 func TestAQuotaAppliesToItsKeyOverAllProtocols(t *testing.T) {
-	g := startGuarded(t, nil)
+	g := startAuthNode(t, nil)
 	shop := g.key("write:*:shop/*")
 	bank := g.key("write:*:bank/*")
 	for _, tt := range []struct {
@@ -51,8 +51,8 @@ func TestAQuotaAppliesToItsKeyOverAllProtocols(t *testing.T) {
 		key       string
 		want      int
 	}{{1, shop, 3}, {1, bank, 0}, {0, shop, 0}} {
-		q := &keyspb.SetKeyQuotaRequest{Name: "k0", RequestsPerSecond: tt.perSecond}
-		if _, err := keyspb.NewKeysClient(g.local).SetKeyQuota(t.Context(), q); err != nil {
+		req := &keyspb.SetKeyQuotaRequest{Name: "k0", RequestsPerSecond: tt.perSecond}
+		if _, err := keyspb.NewKeysClient(g.local).SetKeyQuota(t.Context(), req); err != nil {
 			t.Fatal(err)
 		}
 		if got := g.rejections(tt.key); got != tt.want {

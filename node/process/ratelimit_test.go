@@ -10,8 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
 )
 
-// limited creates a policy for every client. rules has more fields of the request, as JSON.
-func (r rest) limited(name, rules string) {
+// createPolicyForAll creates a policy for every client. rules has more fields of the request, as JSON.
+func (r rest) createPolicyForAll(name, rules string) {
 	r.t.Helper()
 	r.ok("POST", "/api/v1/policies", fmt.Sprintf(`{"name":%q,%s}`, name, rules))
 	r.ok("PUT", "/api/v1/policies/"+name+"/clients", `{"client_ids":["*"]}`)
@@ -24,7 +24,7 @@ func (r rest) check(body string) map[string]any {
 
 func TestAllSpellingsOfAddressShareLimit(t *testing.T) {
 	r := rest{t, holdfasttest.Start(t, 1).URL(0)}
-	r.limited("address", `"algorithm":"fixed_window","rate_limit":1,"calendar":"year","scope":"ip"`)
+	r.createPolicyForAll("address", `"algorithm":"fixed_window","rate_limit":1,"calendar":"year","scope":"ip"`)
 
 	for i, ip := range []string{"2001:db8::1", "2001:DB8::1", "2001:db8:0:0::1", "2001:db8::1%eth0"} {
 		if got := r.check(fmt.Sprintf(`{"ip":%q}`, ip)); got["allowed"] != (i == 0) {
@@ -48,7 +48,7 @@ func TestAllSpellingsOfAddressShareLimit(t *testing.T) {
 
 func TestUnusualValuesDoNotBypassLimits(t *testing.T) {
 	r := rest{t, holdfasttest.Start(t, 1).URL(0)}
-	r.limited("all", `"algorithm":"fixed_window","rate_limit":1,"calendar":"year"`)
+	r.createPolicyForAll("all", `"algorithm":"fixed_window","rate_limit":1,"calendar":"year"`)
 
 	long := strings.Repeat("x", 600)
 	for name, odd := range map[string]string{"long": long, "a NUL": `a\u0000b`, "everyone's name": "*"} {
@@ -80,7 +80,7 @@ func TestUnusualValuesDoNotBypassLimits(t *testing.T) {
 func TestChangingLimitKeepsUsedQuota(t *testing.T) {
 	r := rest{t, holdfasttest.Start(t, 1).URL(0)}
 	for _, algorithm := range []string{"token_bucket", "fixed_window", "sliding_window", "sliding_log"} {
-		r.limited(algorithm, fmt.Sprintf(`"algorithm":%q,"rate_limit":10,"time_window":360000,"resource":%q`, algorithm, algorithm))
+		r.createPolicyForAll(algorithm, fmt.Sprintf(`"algorithm":%q,"rate_limit":10,"time_window":360000,"resource":%q`, algorithm, algorithm))
 		check := fmt.Sprintf(`{"client_id":"a","resource":%q,"weight":10}`, algorithm)
 		if got := r.check(check); got["remaining_quota"] != json.Number("0") {
 			t.Fatalf("%s, first check: got %v, want 0 left", algorithm, got)
@@ -100,7 +100,7 @@ func TestChangingLimitKeepsUsedQuota(t *testing.T) {
 
 func TestRetryAfterIncludesReturnedLeases(t *testing.T) {
 	r := rest{t, holdfasttest.Start(t, 1).URL(0)}
-	r.limited("hourly", `"algorithm":"token_bucket","rate_limit":5,"time_window":3600`)
+	r.createPolicyForAll("hourly", `"algorithm":"token_bucket","rate_limit":5,"time_window":3600`)
 	r.check(`{"client_id":"a","async":true}`) // the node leases some tokens for about a second
 
 	got := r.check(`{"client_id":"a","weight":4}`)
@@ -111,10 +111,10 @@ func TestRetryAfterIncludesReturnedLeases(t *testing.T) {
 
 func TestMostSpecificPolicyApplies(t *testing.T) {
 	r := rest{t, holdfasttest.Start(t, 1).URL(0)}
-	r.limited("all", `"algorithm":"fixed_window","rate_limit":100,"calendar":"year"`)
-	r.limited("login", `"algorithm":"fixed_window","rate_limit":1,"calendar":"year","resource":"/login"`)
-	r.limited("pages", `"algorithm":"fixed_window","rate_limit":7,"calendar":"year","resource":"/*"`)
-	r.limited("files", `"algorithm":"fixed_window","rate_limit":5,"calendar":"year","resource":"/files/*"`)
+	r.createPolicyForAll("all", `"algorithm":"fixed_window","rate_limit":100,"calendar":"year"`)
+	r.createPolicyForAll("login", `"algorithm":"fixed_window","rate_limit":1,"calendar":"year","resource":"/login"`)
+	r.createPolicyForAll("pages", `"algorithm":"fixed_window","rate_limit":7,"calendar":"year","resource":"/*"`)
+	r.createPolicyForAll("files", `"algorithm":"fixed_window","rate_limit":5,"calendar":"year","resource":"/files/*"`)
 
 	for resource, left := range map[string]string{"/login": "0", "/page": "6", "/files/a": "4", "other": "99"} {
 		if got := r.check(fmt.Sprintf(`{"client_id":"a","resource":%q}`, resource)); got["remaining_quota"] != json.Number(left) {
@@ -145,7 +145,7 @@ func TestDefaultBurstFollowsOverriddenRate(t *testing.T) {
 		{"bucket", `"algorithm":"token_bucket","rate_limit":10,"time_window":3600`, "50", "70"},
 		{"burst", `"algorithm":"token_bucket","rate_limit":10,"time_window":3600,"burst_capacity":10`, "10", "10"},
 	} {
-		r.limited(tt.name, tt.rules+fmt.Sprintf(`,"resource":%q`, tt.name))
+		r.createPolicyForAll(tt.name, tt.rules+fmt.Sprintf(`,"resource":%q`, tt.name))
 		own(tt.name, "a", 50)
 		if got := peek(tt.name); got != json.Number(tt.left) {
 			t.Errorf("%s with rate 50: got burst %v, want %s", tt.name, got, tt.left)
@@ -173,7 +173,7 @@ func TestNamedPolicyHasSameRateAsMatchingOne(t *testing.T) {
 
 func TestWindowAndCalendarExcludeEachOther(t *testing.T) {
 	r := rest{t, holdfasttest.Start(t, 1).URL(0)}
-	r.limited("cal", `"algorithm":"fixed_window","rate_limit":5,"calendar":"day"`)
+	r.createPolicyForAll("cal", `"algorithm":"fixed_window","rate_limit":5,"calendar":"day"`)
 	if code, _, p := r.do("PATCH", "/api/v1/policies/cal", `{"time_window":60}`); code != http.StatusBadRequest || !strings.Contains(fmt.Sprint(p["detail"]), "calendar") {
 		t.Errorf("set a window with a calendar: got %d %v, want INVALID", code, p)
 	}
@@ -211,7 +211,7 @@ func TestPolicyHeadersOverREST(t *testing.T) {
 		"minute": {`"algorithm":"sliding_window","rate_limit":5,"time_window":60`, `"minute";q=5;w=60`},
 		"slots":  {`"algorithm":"concurrency","rate_limit":2,"time_window":30`, `"slots";q=2;qu="concurrent-requests"`},
 	} {
-		r.limited(name, tt.rules+fmt.Sprintf(`,"resource":%q`, name))
+		r.createPolicyForAll(name, tt.rules+fmt.Sprintf(`,"resource":%q`, name))
 		_, h, _ := r.do("POST", "/api/v1/ratelimit/check", fmt.Sprintf(`{"client_id":"a","resource":%q}`, name))
 		if got := h.Get("RateLimit-Policy"); got != tt.want {
 			t.Errorf("%s: got %s, want %s", name, got, tt.want)

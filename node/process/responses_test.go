@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions"
 )
 
-func TestTheSDKRepeatsQueriesThatFindNoRoomInTheirFrame(t *testing.T) {
+func TestSDKRetriesQueriesWhenResponseFrameIsFull(t *testing.T) {
 	const logins, lists = 100, 64 // together, the responses have 12 MB
 	all := holdfasttest.Start(t, 1).Client().Sessions()
 	for range logins {

@@ -49,8 +49,8 @@ import (
 
 var update = flag.Bool("update", false, "write the golden files")
 
-// guarded is a node that needs credentials.
-type guarded struct {
+// authNode is a test node that requires credentials by default.
+type authNode struct {
 	*process.Process
 	t     testing.TB
 	conn  *grpc.ClientConn
@@ -58,7 +58,7 @@ type guarded struct {
 	keys  map[string]string // by their grants
 }
 
-func startGuarded(t testing.TB, change func(*process.Config)) *guarded {
+func startAuthNode(t testing.TB, change func(*process.Config)) *authNode {
 	t.Helper()
 	cfg := process.Config{
 		GRPC: "127.0.0.1:0", HTTP: "127.0.0.1:0", Peer: "127.0.0.1:0", Auth: true, Profiles: true, Origins: []string{"*"},
@@ -88,7 +88,7 @@ func startGuarded(t testing.TB, change func(*process.Config)) *guarded {
 	}
 
 	local.Default = access.Unrestricted(access.LocalName)
-	return &guarded{p, t, connectTo(t, p.GRPCAddr(), insecure.NewCredentials()), local, make(map[string]string)}
+	return &authNode{p, t, connectTo(t, p.GRPCAddr(), insecure.NewCredentials()), local, make(map[string]string)}
 }
 
 func onLoopback(addr string) string { return "127.0.0.1" + addr[strings.LastIndex(addr, ":"):] }
@@ -103,20 +103,20 @@ func connectTo(t testing.TB, addr string, creds credentials.TransportCredentials
 }
 
 // key returns an API key with the grants. The first one has the name k0.
-func (g *guarded) key(grants ...string) string {
+func (g *authNode) key(grants ...string) string {
 	id := fmt.Sprint(grants)
 	if g.keys[id] == "" {
-		r, err := keyspb.NewKeysClient(g.local).CreateKey(g.t.Context(), &keyspb.CreateKeyRequest{Name: fmt.Sprint("k", len(g.keys)), Grants: grants})
+		resp, err := keyspb.NewKeysClient(g.local).CreateKey(g.t.Context(), &keyspb.CreateKeyRequest{Name: fmt.Sprint("k", len(g.keys)), Grants: grants})
 		if err != nil {
 			g.t.Fatal(err)
 		}
-		g.keys[id] = r.Secret
+		g.keys[id] = resp.Secret
 	}
 	return g.keys[id]
 }
 
 // firstResponse sends one message to a method of any kind, and receives one.
-func firstResponse(ctx context.Context, conn *grpc.ClientConn, method string, q, r proto.Message, header ...string) error {
+func firstResponse(ctx context.Context, conn *grpc.ClientConn, method string, req, resp proto.Message, header ...string) error {
 	ctx, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(ctx, header...), time.Minute)
 	defer cancel()
 
@@ -125,24 +125,25 @@ func firstResponse(ctx context.Context, conn *grpc.ClientConn, method string, q,
 		return err
 	}
 
-	if q != nil {
-		_ = st.SendMsg(q) // RecvMsg returns the error
+	if req != nil {
+		_ = st.SendMsg(req) // RecvMsg returns the error
 		if method != corepb.Data_Frames_FullMethodName {
 			_ = st.CloseSend()
 		}
 	}
-	return st.RecvMsg(r)
+	return st.RecvMsg(resp)
 }
 
-// admitted is the verdict for all responses but 401 and 403, because the requests are empty.
+// admitted is the verdict for every response except 401 and 403. Other errors are expected, because the requests are
+// empty.
 const admitted = "yes"
 
 func verdictOf(reason string) string {
 	return cmp.Or(map[string]string{"UNAUTHENTICATED": "401", "PERMISSION_DENIED": "403"}[reason], admitted)
 }
 
-func (g *guarded) overGRPC(method, key string, q, r proto.Message) string {
-	err := firstResponse(g.t.Context(), g.conn, method, q, r, "authorization", "Bearer "+key)
+func (g *authNode) overGRPC(method, key string, req, resp proto.Message) string {
+	err := firstResponse(g.t.Context(), g.conn, method, req, resp, "authorization", "Bearer "+key)
 	if err == nil || errors.Is(err, io.EOF) {
 		return admitted
 	}
@@ -155,60 +156,60 @@ func (g *guarded) overGRPC(method, key string, q, r proto.Message) string {
 	return verdictOf(strings.ToUpper(strings.Replace(status.Code(err).String(), "Denied", "_Denied", 1)))
 }
 
-func (g *guarded) inFrame(op serve.Info, key string) string {
-	q := &corepb.FrameRequest{
+func (g *authNode) inFrame(op serve.Info, key string) string {
+	req := &corepb.FrameRequest{
 		Client: []byte(rand.Text()[:16]), Shard: 1, Seq: 1, Query: op.Number >= serve.FirstQuery,
 		Ops: []*corepb.Op{{Type: uint32(op.Type), Method: uint32(op.Number)}},
 	}
 
-	var r corepb.FrameResponse
-	if v := g.overGRPC(corepb.Data_Frames_FullMethodName, key, q, &r); v != admitted {
+	var resp corepb.FrameResponse
+	if v := g.overGRPC(corepb.Data_Frames_FullMethodName, key, req, &resp); v != admitted {
 		return v
 	}
-	if len(r.Results) != 1 {
-		g.t.Fatalf("%s: got %v, want a result", op.Name, &r)
+	if len(resp.Results) != 1 {
+		g.t.Fatalf("%s: got %v, want a result", op.Name, &resp)
 	}
-	return verdictOf(r.Results[0].Reason)
+	return verdictOf(resp.Results[0].Reason)
 }
 
-func (g *guarded) send(route string, header ...string) *http.Response {
+func (g *authNode) send(route string, header ...string) *http.Response {
 	method, path, _ := strings.Cut(route, " ")
-	q, err := http.NewRequestWithContext(g.t.Context(), method, "http://"+onLoopback(g.HTTPAddr())+path, nil)
+	req, err := http.NewRequestWithContext(g.t.Context(), method, "http://"+onLoopback(g.HTTPAddr())+path, nil)
 	if err != nil {
 		g.t.Fatal(err)
 	}
 
 	for pair := range slices.Chunk(header, 2) {
-		q.Header.Add(pair[0], pair[1])
+		req.Header.Add(pair[0], pair[1])
 	}
 
-	r, err := http.DefaultClient.Do(q)
+	resp, err := http.DefaultClient.Do(req)
 	if err != nil {
 		g.t.Fatal(err)
 	}
-	return r
+	return resp
 }
 
-func (g *guarded) overHTTP(route, key string, header ...string) string {
-	r := g.send(route, append(header, "X-API-Key", key)...)
-	defer r.Body.Close()
+func (g *authNode) overHTTP(route, key string, header ...string) string {
+	resp := g.send(route, append(header, "X-API-Key", key)...)
+	defer resp.Body.Close()
 
-	if r.StatusCode < http.StatusBadRequest {
+	if resp.StatusCode < http.StatusBadRequest {
 		return admitted
 	}
 
-	body, _ := io.ReadAll(r.Body)
+	body, _ := io.ReadAll(resp.Body)
 	if strings.Contains(string(body), "no method") || (strings.Contains(route, "/ofrep/") && !strings.Contains(string(body), `"errorCode"`)) {
 		g.t.Errorf("%s: unexpected error %s", route, body)
 	}
-	if r.StatusCode == http.StatusForbidden || (r.StatusCode == http.StatusUnauthorized && !strings.Contains(string(body), serve.TokenRejected.Reason)) {
-		return fmt.Sprint(r.StatusCode)
+	if resp.StatusCode == http.StatusForbidden || (resp.StatusCode == http.StatusUnauthorized && !strings.Contains(string(body), serve.TokenRejected.Reason)) {
+		return fmt.Sprint(resp.StatusCode)
 	}
 	return admitted
 }
 
-// operations returns those of the table, and the routes and services that are not in it.
-func (g *guarded) operations() []serve.Info {
+// operations returns the registered operations, plus the HTTP routes and gRPC methods that are served outside that table.
+func (g *authNode) operations() []serve.Info {
 	ops := g.local.Operations()
 	for area, routes := range map[access.Area][]string{
 		access.Cluster: {"GET /healthz", "GET /readyz", "GET /metrics", "GET /openapi.json", "GET /debug/pprof/", "GET /debug/pprof/trace?seconds=0.001"},
@@ -253,8 +254,9 @@ func routesOf(op serve.Info) (routes []string) {
 	return routes
 }
 
-// verdicts tries each way to an operation with each key. It returns the ways by their responses.
-func (g *guarded) verdicts(op serve.Info, keys ...string) map[string][]string {
+// verdicts calls an operation with each key over each transport (gRPC, HTTP, frame). It maps each distinct row of verdicts
+// to the transports that produced it.
+func (g *authNode) verdicts(op serve.Info, keys ...string) map[string][]string {
 	ways := make(map[string][]string)
 	try := func(way string, call func(key string) string) {
 		row := ""
@@ -284,7 +286,7 @@ none  other read  write admin area     ways in         operation
 `
 
 func TestEveryOperationRespondsToEveryRoleAsListed(t *testing.T) {
-	g := startGuarded(t, nil)
+	g := startAuthNode(t, nil)
 	rows := make(map[access.Area]map[string]string)
 	for _, op := range g.operations() {
 		area, name := string(op.Area), cmp.Or(op.Method, op.Name)
@@ -344,15 +346,15 @@ func compareRoles(t *testing.T, golden string, rows map[string]string) {
 	}
 }
 
-func (g *guarded) want(verdict, route, key string, header ...string) {
+func (g *authNode) want(verdict, route, key string, header ...string) {
 	g.t.Helper()
 	if got := g.overHTTP(route, key, header...); got != verdict {
 		g.t.Errorf("%s %q: got %s, want %s", route, header, got, verdict)
 	}
 }
 
-func TestAKeyCountsWhereNoneIsNeeded(t *testing.T) {
-	g := startGuarded(t, func(c *process.Config) { c.Auth = false })
+func TestKeyIsEnforcedEvenIfAuthIsOptional(t *testing.T) {
+	g := startAuthNode(t, func(c *process.Config) { c.Auth = false })
 	g.want(admitted, "POST /api/v1/policies", "")
 	g.want(admitted, "POST /api/v1/policies", "meant for a proxy")
 	g.want("401", "POST /api/v1/policies", g.key("read"), "X-API-Key", "another")
@@ -361,7 +363,7 @@ func TestAKeyCountsWhereNoneIsNeeded(t *testing.T) {
 }
 
 func TestAnonymousCallersHaveOnlyTheirGrants(t *testing.T) {
-	g := startGuarded(t, func(c *process.Config) {
+	g := startAuthNode(t, func(c *process.Config) {
 		c.Anonymous = []access.Grant{{Role: access.Read, Area: access.Flags, Pattern: "web/*"}}
 	})
 
@@ -372,7 +374,7 @@ func TestAnonymousCallersHaveOnlyTheirGrants(t *testing.T) {
 }
 
 func TestOFREPAndTheGuardCheckTheFlagSet(t *testing.T) {
-	g := startGuarded(t, nil)
+	g := startAuthNode(t, nil)
 	key := g.key("write:flags:shop/test")
 	for env, verdict := range map[string]string{"test": admitted, "prod": "403"} {
 		g.want(verdict, "POST /ofrep/v1/evaluate/flags/f", key, "Flagd-Selector", "flagSetId=shop/"+env)
@@ -389,7 +391,7 @@ func TestOFREPAndTheGuardCheckTheFlagSet(t *testing.T) {
 }
 
 func TestStreamsEndWhenTheirKeyIsRevoked(t *testing.T) {
-	g := startGuarded(t, nil)
+	g := startAuthNode(t, nil)
 	key := g.key("read")
 	events := g.send("GET /ofrep/v1/sse", "X-API-Key", key)
 	defer events.Body.Close()
@@ -399,13 +401,13 @@ func TestStreamsEndWhenTheirKeyIsRevoked(t *testing.T) {
 
 	context.AfterFunc(ctx, func() { _ = events.Body.Close() })
 	streams := make(map[string]grpc.ClientStream)
-	for method, q := range map[string]proto.Message{
+	for method, req := range map[string]proto.Message{
 		corepb.Data_Frames_FullMethodName: &corepb.FrameRequest{}, sessionspb.Sessions_Follow_FullMethodName: &sessionspb.FollowRequest{Shard: 1, Ping: 1},
 		"/flagd.sync.v1.FlagSyncService/SyncFlags": nil, "/flagd.evaluation.v2.Service/EventStream": nil, corepb.Data_WatchNodes_FullMethodName: nil,
 	} {
-		st, err := g.conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: q != nil, ServerStreams: true}, method)
+		st, err := g.conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: req != nil, ServerStreams: true}, method)
 		if err == nil {
-			err = cmp.Or(st.SendMsg(cmp.Or[proto.Message](q, new(emptypb.Empty))), st.RecvMsg(new(emptypb.Empty)))
+			err = cmp.Or(st.SendMsg(cmp.Or[proto.Message](req, new(emptypb.Empty))), st.RecvMsg(new(emptypb.Empty)))
 		}
 		if err != nil {
 			t.Fatal(method, err)
@@ -449,7 +451,7 @@ func beanstalkAt(addr, keyFile string) []serve.Listener {
 
 func TestBeanstalkFollowsItsKeyFile(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "key")
-	g := startGuarded(t, func(c *process.Config) { c.Auth, c.Listeners = false, beanstalkAt("127.0.0.1:0", file) })
+	g := startAuthNode(t, func(c *process.Config) { c.Auth, c.Listeners = false, beanstalkAt("127.0.0.1:0", file) })
 	for _, step := range [][2]string{{g.key("write:queues"), "INSERTED"}, {"", "PERMISSION_DENIED"}} {
 		if err := os.WriteFile(file, []byte(step[0]+"\n"), 0o600); err != nil {
 			t.Fatal(err)
@@ -468,8 +470,8 @@ func TestBeanstalkFollowsItsKeyFile(t *testing.T) {
 	}
 }
 
-func TestARequestThatIsHeldBackDoesNotOutliveItsKey(t *testing.T) {
-	g := startGuarded(t, nil)
+func TestDelayedRequestBodyIsRejectedAfterKeyRevocation(t *testing.T) {
+	g := startAuthNode(t, nil)
 	key := g.key("write")
 
 	type held struct {

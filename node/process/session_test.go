@@ -96,13 +96,13 @@ func TestNumbersAreNeverRounded(t *testing.T) {
 		}
 	}
 
-	for what, q := range map[string][3]string{
+	for what, req := range map[string][3]string{
 		"a change":   {"PATCH", path, `{"set":{"n":9007199254740993}}`},
 		"in a list":  {"PATCH", path, `{"set":{"n":{"x":[1,-9007199254740993]}}}`},
 		"a login":    {"POST", "/api/v1/sessions", `{"user_id":"ann","attributes":{"n":9007199254740993}}`},
 		"the device": {"POST", "/api/v1/sessions", `{"user_id":"ann","device":{"serial":9007199254740993}}`},
 	} {
-		if code, _, p := r.do(q[0], q[1], q[2]); code != http.StatusBadRequest || !regexp.MustCompile(`the number -?9007199254740993 would be rounded`).MatchString(fmt.Sprint(p["detail"])) {
+		if code, _, p := r.do(req[0], req[1], req[2]); code != http.StatusBadRequest || !regexp.MustCompile(`the number -?9007199254740993 would be rounded`).MatchString(fmt.Sprint(p["detail"])) {
 			t.Errorf("%s: got %d %v, want INVALID", what, code, p)
 		}
 	}
@@ -200,15 +200,15 @@ func TestAnyTokenCanLogOut(t *testing.T) {
 		},
 	} {
 		p := r.login("ann", `,"absolute_timeout":1`)
-		q := "{" + token(p) + "}"
-		if got := r.ok("POST", "/api/v1/sessions/logout", q); got["revoked"] != json.Number("1") {
+		req := "{" + token(p) + "}"
+		if got := r.ok("POST", "/api/v1/sessions/logout", req); got["revoked"] != json.Number("1") {
 			t.Errorf("%s: got %v, want 1 ended session", name, got)
 		}
 
 		if got := r.ok("GET", "/api/v1/sessions/"+p.id, ""); got["ended"] != "logged_out" {
 			t.Errorf("%s, after the logout: got %v, want logged_out", name, got)
 		}
-		if got := r.ok("POST", "/api/v1/sessions/logout", q); got["revoked"] != json.Number("0") {
+		if got := r.ok("POST", "/api/v1/sessions/logout", req); got["revoked"] != json.Number("0") {
 			t.Errorf("%s, second logout: got %v, want 0 ended sessions", name, got)
 		}
 	}

@@ -25,20 +25,20 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt/keyring"
 )
 
-// journal collects the log of a node.
-type journal struct {
+// logBuffer collects the log of a node.
+type logBuffer struct {
 	mu   sync.Mutex
 	text bytes.Buffer
 }
 
-func (j *journal) Write(b []byte) (int, error) {
+func (j *logBuffer) Write(b []byte) (int, error) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	return j.text.Write(b)
 }
 
 // withNode starts a node with a data directory, calls f, and stops the node.
-func withNode(t *testing.T, dir string, keys fieldcrypt.AEAD, j *journal, f func(ctx context.Context, cl *client.Client)) {
+func withNode(t *testing.T, dir string, keys fieldcrypt.AEAD, j *logBuffer, f func(ctx context.Context, cl *client.Client)) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
@@ -72,8 +72,8 @@ func withNode(t *testing.T, dir string, keys fieldcrypt.AEAD, j *journal, f func
 	f(ctx, cl)
 }
 
-// holders returns the files in a directory that contain a text.
-func holders(t *testing.T, dir string, text []byte) (list []string) {
+// filesContaining returns the files in a directory that contain a text.
+func filesContaining(t *testing.T, dir string, text []byte) (list []string) {
 	t.Helper()
 	err := filepath.WalkDir(dir, func(path string, d fs.DirEntry, err error) error {
 		if err != nil || d.IsDir() {
@@ -135,7 +135,7 @@ func TestSessionDataIsEncryptedOnDisk(t *testing.T) {
 	}{"with keys": {keys, false}, "without": {nil, true}} {
 		t.Run(name, func(t *testing.T) {
 			dir := t.TempDir()
-			j := &journal{}
+			j := &logBuffer{}
 			secrets := make(map[string][]byte)
 			withNode(t, dir, tt.keys, j, func(ctx context.Context, cl *client.Client) {
 				api := cl.Sessions()
@@ -179,7 +179,7 @@ func TestSessionDataIsEncryptedOnDisk(t *testing.T) {
 			})
 
 			for what, text := range canaries {
-				found := strings.Join(holders(t, dir, []byte(text)), " ")
+				found := strings.Join(filesContaining(t, dir, []byte(text)), " ")
 				inLog := strings.Contains(found, "/raft/")
 
 				inState := strings.Contains(found, "/state/")
@@ -193,7 +193,7 @@ func TestSessionDataIsEncryptedOnDisk(t *testing.T) {
 			}
 
 			for what, secret := range secrets {
-				if found := holders(t, dir, secret); len(found) > 0 || bytes.Contains(j.text.Bytes(), secret) {
+				if found := filesContaining(t, dir, secret); len(found) > 0 || bytes.Contains(j.text.Bytes(), secret) {
 					t.Errorf("the %s is in files %q or in the log output", what, found)
 				}
 			}
@@ -203,7 +203,7 @@ func TestSessionDataIsEncryptedOnDisk(t *testing.T) {
 
 func TestMissingKeysAreReported(t *testing.T) {
 	dir := t.TempDir()
-	j := &journal{}
+	j := &logBuffer{}
 	ring, keys := newKeys(t)
 	rotated, err := ring.Rotate()
 	if err != nil {

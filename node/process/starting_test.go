@@ -46,17 +46,17 @@ func TestWaitingNodeServesHealthChecks(t *testing.T) {
 
 	grpcAddr, httpAddr := <-listening, <-listening
 	get := func(path string) (int, string) {
-		r, err := http.Get("http://" + httpAddr + path)
+		resp, err := http.Get("http://" + httpAddr + path)
 		if err != nil {
 			t.Fatal(err)
 		}
-		defer r.Body.Close()
+		defer resp.Body.Close()
 
-		text, err := io.ReadAll(r.Body)
+		text, err := io.ReadAll(resp.Body)
 		if err != nil {
 			t.Fatal(err)
 		}
-		return r.StatusCode, string(text)
+		return resp.StatusCode, string(text)
 	}
 
 	for _, path := range []string{"/healthz", "/metrics"} {
@@ -66,20 +66,20 @@ func TestWaitingNodeServesHealthChecks(t *testing.T) {
 	}
 
 	for host, code := range map[string]int{"db.example": http.StatusOK, "evil.example": http.StatusMisdirectedRequest} {
-		q, err := http.NewRequest(http.MethodGet, "http://"+httpAddr+"/healthz", nil)
+		req, err := http.NewRequest(http.MethodGet, "http://"+httpAddr+"/healthz", nil)
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		q.Host = host
-		r, err := http.DefaultClient.Do(q)
+		req.Host = host
+		resp, err := http.DefaultClient.Do(req)
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		_ = r.Body.Close()
-		if r.StatusCode != code {
-			t.Errorf("request with host %s: got %d, want %d", host, r.StatusCode, code)
+		_ = resp.Body.Close()
+		if resp.StatusCode != code {
+			t.Errorf("request with host %s: got %d, want %d", host, resp.StatusCode, code)
 		}
 	}
 

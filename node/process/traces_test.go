@@ -81,11 +81,11 @@ func newCollector(t *testing.T, settings ...string) *collector {
 	export.RegisterTraceServiceServer(overGRPC, c)
 
 	server := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		var q export.ExportTraceServiceRequest
+		var req export.ExportTraceServiceRequest
 		if slices.Contains(settings, "EXPORTER_OTLP_PROTOCOL=grpc") {
 			overGRPC.ServeHTTP(w, r)
-		} else if body, err := io.ReadAll(r.Body); err == nil && proto.Unmarshal(body, &q) == nil {
-			_, _ = c.Export(r.Context(), &q)
+		} else if body, err := io.ReadAll(r.Body); err == nil && proto.Unmarshal(body, &req) == nil {
+			_, _ = c.Export(r.Context(), &req)
 		}
 	}))
 
@@ -98,11 +98,11 @@ func newCollector(t *testing.T, settings ...string) *collector {
 	return c
 }
 
-func (c *collector) Export(_ context.Context, q *export.ExportTraceServiceRequest) (*export.ExportTraceServiceResponse, error) {
+func (c *collector) Export(_ context.Context, req *export.ExportTraceServiceRequest) (*export.ExportTraceServiceResponse, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	for _, r := range q.ResourceSpans {
+	for _, r := range req.ResourceSpans {
 		var node string
 		for _, a := range r.Resource.Attributes {
 			if a.Key == "service.instance.id" {
@@ -181,16 +181,16 @@ func newTraceparent() string { return fmt.Sprintf("00-%.16x-%.8x-01", rand.Text(
 func traceID(traceparent string) string { return traceparent[3:35] }
 
 // startPair starts two nodes. The first has the only replica of the only shard.
-func startPair(t *testing.T, first, second *tracing.Tracer) (leader, other *guarded) {
-	leader = startGuarded(t, func(c *process.Config) { c.Auth, c.Node.Tracer = false, first })
-	return leader, startGuarded(t, func(c *process.Config) {
+func startPair(t *testing.T, first, second *tracing.Tracer) (leader, other *authNode) {
+	leader = startAuthNode(t, func(c *process.Config) { c.Auth, c.Node.Tracer = false, first })
+	return leader, startAuthNode(t, func(c *process.Config) {
 		c.Auth = false
 		c.Node.Tracer = second
 		c.Node.Name, c.Node.Bootstrap, c.Node.Join = "n2", false, []string{leader.Node.GossipAddr()}
 	})
 }
 
-func (g *guarded) enqueueTraced(header ...string) (traceparent, id string) {
+func (g *authNode) enqueueTraced(header ...string) (traceparent, id string) {
 	traceparent = newTraceparent()
 	var r queuespb.EnqueueResponse
 
@@ -203,7 +203,7 @@ func (g *guarded) enqueueTraced(header ...string) (traceparent, id string) {
 
 func TestATraceLeadsFromTheSDKToApplyAndToTheWorker(t *testing.T) {
 	c := newCollector(t)
-	g := startGuarded(t, func(cfg *process.Config) { cfg.Auth, cfg.Node.Tracer = false, c.Tracer("n1", "") })
+	g := startAuthNode(t, func(cfg *process.Config) { cfg.Auth, cfg.Node.Tracer = false, c.Tracer("n1", "") })
 	exporter, err := otlptracehttp.New(t.Context())
 	if err != nil {
 		t.Fatal(err)
@@ -258,7 +258,7 @@ func TestATraceLeadsFromTheSDKToApplyAndToTheWorker(t *testing.T) {
 	}
 }
 
-func (g *guarded) wantExemplars(traceparent string, histograms ...string) {
+func (g *authNode) wantExemplars(traceparent string, histograms ...string) {
 	g.t.Helper()
 	r := g.send("GET /metrics", "Accept", "application/openmetrics-text")
 	defer r.Body.Close()
@@ -297,7 +297,7 @@ func TestALeaderWithoutTracingServesTracedRequests(t *testing.T) {
 
 func TestOnlyAuthorizedRequestsWithASampledTraceparentJoinATrace(t *testing.T) {
 	c := newCollector(t)
-	g := startGuarded(t, func(cfg *process.Config) { cfg.Node.Tracer = c.Tracer("n1", "") })
+	g := startAuthNode(t, func(cfg *process.Config) { cfg.Node.Tracer = c.Tracer("n1", "") })
 	p := newTraceparent()
 	for _, test := range []struct{ traceparent, key, want string }{
 		{p, "", "401"}, {p, g.key("read:links"), "403"},

@@ -48,8 +48,8 @@ var publicPages = []string{"login", "login-provider", "login-callback", "console
 
 const publicService = "/grpc.health.v1.Health/"
 
-// disguises returns HTTP requests that try to reach a route without a credential.
-func disguises(route string) (requests []string) {
+// bypassAttempts returns HTTP requests that try to reach a route without a credential.
+func bypassAttempts(route string) (requests []string) {
 	method, path, _ := strings.Cut(route, " ")
 	add := func(method, target, header string) {
 		requests = append(requests, method+" "+target+" HTTP/1.1\r\nHost: localhost\r\n"+header+"\r\n")
@@ -71,8 +71,8 @@ func disguises(route string) (requests []string) {
 	return requests
 }
 
-// wantNothing fails unless a request is rejected, or redirected to its clean path.
-func wantNothing(t *testing.T, h http.Handler, request string) {
+// wantHTTPRejected fails unless a request is rejected, or redirected to its clean path.
+func wantHTTPRejected(t *testing.T, h http.Handler, request string) {
 	r, err := http.ReadRequest(bufio.NewReader(strings.NewReader(request)))
 	if err != nil {
 		return
@@ -112,8 +112,8 @@ func wantNothing(t *testing.T, h http.Handler, request string) {
 	t.Errorf("%q: got %d %.200q, want a rejection", request, w.Code, w.Body)
 }
 
-func TestAnUnauthenticatedClientGetsNothingFromAnyPort(t *testing.T) {
-	g := startGuarded(t, func(c *process.Config) {
+func TestEveryPortRejectsUnauthenticatedClients(t *testing.T) {
+	g := startAuthNode(t, func(c *process.Config) {
 		const all = "0.0.0.0:0"
 		c.GRPC = all
 		c.HTTP = all
@@ -162,16 +162,16 @@ var signedLinks = []string{
 }
 
 // tryEvents sends whole requests, because a write key may be in the body.
-func (g *guarded) tryEvents(t *testing.T) {
+func (g *authNode) tryEvents(t *testing.T) {
 	const body = `{"writeKey":"hfw_guessed","batch":[{"type":"track","event":"Paid","userId":"ann"}]}`
-	for _, head := range disguises("POST /v1/batch") {
+	for _, head := range bypassAttempts("POST /v1/batch") {
 		request := fmt.Sprintf("%sContent-Length: %d\r\n\r\n%s", strings.TrimSuffix(head, "\r\n"), len(body), body)
-		wantNothing(t, g.Server().HTTP, request)
+		wantHTTPRejected(t, g.Server().HTTP, request)
 	}
 }
 
 func TestAWriteKeySendsALargeBatchToThePublicPort(t *testing.T) {
-	g := startGuarded(t, func(c *process.Config) { c.Listeners = (&public.Flags{Addr: "0.0.0.0:0"}).Listeners() })
+	g := startAuthNode(t, func(c *process.Config) { c.Listeners = (&public.Flags{Addr: "0.0.0.0:0"}).Listeners() })
 	project, err := activitypb.NewActivityClient(g.local).PutProject(t.Context(), &activitypb.ActivityProject{Project: "shop"})
 	if err != nil {
 		t.Fatal(err)
@@ -187,7 +187,7 @@ func TestAWriteKeySendsALargeBatchToThePublicPort(t *testing.T) {
 	}
 }
 
-func (g *guarded) tryRoutes(t *testing.T) {
+func (g *authNode) tryRoutes(t *testing.T) {
 	for _, op := range append(g.operations(), serve.Info{Name: "GET /debug/pprof/profile", HTTP: true}) {
 		if op.Name == collect.SendRoute {
 			g.tryEvents(t)
@@ -195,8 +195,8 @@ func (g *guarded) tryRoutes(t *testing.T) {
 		}
 
 		for _, route := range routesOf(op) {
-			for _, request := range disguises(route) {
-				wantNothing(t, g.Server().HTTP, request)
+			for _, request := range bypassAttempts(route) {
+				wantHTTPRejected(t, g.Server().HTTP, request)
 			}
 
 			if slices.Contains(publicPaths, strings.TrimPrefix(route, "GET ")) {
@@ -212,12 +212,12 @@ func (g *guarded) tryRoutes(t *testing.T) {
 			if got := firstLine(t, g.HTTPAddr(), head+"Content-Length: 100\r\n\r\n"); got != want {
 				t.Errorf("%s: got %q, want %q before the body is sent", route, got, want)
 			}
-			wantNothing(t, g.Server().Public, head+"\r\n")
+			wantHTTPRejected(t, g.Server().Public, head+"\r\n")
 		}
 	}
 }
 
-func (g *guarded) tryConsole(t *testing.T) {
+func (g *authNode) tryConsole(t *testing.T) {
 	views := []string{"", "live", "search"}
 	actions := []string{}
 	for _, s := range console.Sections() {
@@ -232,11 +232,11 @@ func (g *guarded) tryConsole(t *testing.T) {
 	for method, paths := range map[string][]string{"GET": views, "POST": actions} {
 		for _, path := range paths {
 			route := method + " " + console.DefaultPath + path
-			for _, request := range append(disguises(route), route+" HTTP/1.0\r\nHoldfast-Live: 1\r\n\r\n") {
-				wantNothing(t, g.Server().HTTP, request)
+			for _, request := range append(bypassAttempts(route), route+" HTTP/1.0\r\nHoldfast-Live: 1\r\n\r\n") {
+				wantHTTPRejected(t, g.Server().HTTP, request)
 			}
 
-			wantNothing(t, g.Server().Public, route+" HTTP/1.0\r\n\r\n")
+			wantHTTPRejected(t, g.Server().Public, route+" HTTP/1.0\r\n\r\n")
 			w := httptest.NewRecorder()
 			g.Server().HTTP.ServeHTTP(w, httptest.NewRequestWithContext(t.Context(), method, "http://localhost/console/"+path, nil))
 			if to := w.Header().Get("Location"); !strings.HasPrefix(to, "login?") && w.Code != http.StatusUnauthorized {
@@ -246,11 +246,11 @@ func (g *guarded) tryConsole(t *testing.T) {
 	}
 
 	for _, path := range append(publicPages, "keys", "login/../keys", "login%2f..%2fkeys") {
-		wantNothing(t, g.Server().HTTP, "GET /console/"+path+" HTTP/1.0\r\nCookie: holdfast=guess; holdfast-flow=e30\r\n\r\n")
+		wantHTTPRejected(t, g.Server().HTTP, "GET /console/"+path+" HTTP/1.0\r\nCookie: holdfast=guess; holdfast-flow=e30\r\n\r\n")
 	}
 }
 
-func (g *guarded) tryMethods(t *testing.T) {
+func (g *authNode) tryMethods(t *testing.T) {
 	for _, op := range g.operations() {
 		m := op.Method
 		if m == "" || strings.HasPrefix(m, publicService) {
@@ -267,16 +267,16 @@ func (g *guarded) tryMethods(t *testing.T) {
 	}
 }
 
-func (g *guarded) wantRejected(t *testing.T, method, authorization string) {
+func (g *authNode) wantRejected(t *testing.T, method, authorization string) {
 	err := firstResponse(t.Context(), g.conn, method, new(emptypb.Empty), new(emptypb.Empty), "authorization", authorization)
 	if !slices.Contains([]codes.Code{codes.Unauthenticated, codes.Unimplemented, codes.ResourceExhausted}, status.Code(err)) {
 		t.Errorf("%q with %q: got %v, want a rejection", method, authorization, err)
 	}
 }
 
-// tryPeer claims to be a member, with an admin key and client certificates. The peer port knows no authorities, so their
-// issuer does not matter.
-func (g *guarded) tryPeer(t *testing.T) {
+// tryPeer impersonates a cluster member, with an admin key and self-signed client certificates. The peer port trusts no
+// certificate authority, so the issuer does not matter.
+func (g *authNode) tryPeer(t *testing.T) {
 	topology := g.Node.Topology()
 	want := map[string]codes.Code{}
 	for _, name := range []string{"Frames", "Install", "Call"} {
@@ -321,8 +321,8 @@ func TestAnUnauthenticatedClientOnTheSameMachineCannotJoin(t *testing.T) {
 	ctx, rejected := context.WithCancel(t.Context())
 	defer rejected()
 
-	g := startGuarded(t, func(c *process.Config) {
-		c.Node.Logger = slog.New(slog.NewJSONHandler(lines{"no proof of the join secret", rejected}, nil))
+	g := startAuthNode(t, func(c *process.Config) {
+		c.Node.Logger = slog.New(slog.NewJSONHandler(logMatcher{"no proof of the join secret", rejected}, nil))
 	})
 
 	p, err := process.Start(ctx, process.Config{
@@ -338,8 +338,8 @@ func TestAnUnauthenticatedClientOnTheSameMachineCannotJoin(t *testing.T) {
 }
 
 func FuzzUnauthenticatedHTTP(f *testing.F) {
-	g := startGuarded(f, nil)
-	for _, request := range disguises("GET /api/v1/policies") {
+	g := startAuthNode(f, nil)
+	for _, request := range bypassAttempts("GET /api/v1/policies") {
 		f.Add(request)
 	}
 
@@ -348,13 +348,13 @@ func FuzzUnauthenticatedHTTP(f *testing.F) {
 	f.Add("GET /metrics HTTP/1.0\r\nAuthorization: bearer e30.e30.\r\nAuthorization: Bearer\r\n\r\n")
 
 	f.Fuzz(func(t *testing.T, request string) {
-		wantNothing(t, g.Server().HTTP, request)
-		wantNothing(t, g.Server().Public, request)
+		wantHTTPRejected(t, g.Server().HTTP, request)
+		wantHTTPRejected(t, g.Server().Public, request)
 	})
 }
 
 func FuzzUnauthenticatedGRPC(f *testing.F) {
-	g := startGuarded(f, nil)
+	g := startAuthNode(f, nil)
 	f.Add("/holdfast.v1.Data/ClusterMap", "Bearer "+keys.Generate())
 	f.Add("/holdfast.v1.Data/Frames", "bearer e30.e30.")
 

@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-func TestTheKernelBuffersLittleForAClientThatDoesNotRead(t *testing.T) {
+func TestKernelSendBufferIsBoundedForStalledClient(t *testing.T) {
 	l, err := new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)

@@ -65,7 +65,8 @@ type Plan struct {
 	Survivors []string `json:"survivors"` // names
 	Removed   []string `json:"removed"`   // names
 	Groups    []Group  `json:"shards"`    // the catalog is first
-	// EndsLevel is the feature level of the cluster if the recovery raises it, which makes an upgrade final. Otherwise it is 0.
+	// EndsLevel is the cluster's previous feature level if the recovery raises that level, which rules out a downgrade.
+	// Otherwise it is 0.
 	EndsLevel int `json:"ends_level,omitempty"`
 	// Skipped describes the commands that Rewrite could not apply.
 	Skipped []string `json:"skipped,omitempty"`
@@ -97,7 +98,8 @@ type Group struct {
 // ReplicaID returns the id of the group's only voter.
 func (g *Group) ReplicaID() string { return catalog.ReplicaID(g.Node, g.gen) }
 
-// skippedTerms puts new terms above any that lost nodes may still announce in gossip.
+// skippedTerms is added to each group's Raft term, so that the new term exceeds any that lost nodes may still announce in
+// gossip.
 const skippedTerms = 1 << 24
 
 // ErrNotNeeded means that the survivors can continue without a recovery.
@@ -160,7 +162,8 @@ func NewPlan(reports []Report) (*Plan, error) {
 	return p, nil
 }
 
-// planGroup chooses the replica that would win an election.
+// planGroup plans the recovery of one group. It keeps the replica that would win a Raft election: the one with the highest
+// last term, and then the longest log.
 func planGroup(id uint32, reports []Report) Group {
 	source := slices.MaxFunc(reports, func(a, b Report) int {
 		x := a.Replicas[id]

@@ -27,7 +27,7 @@ func TestALaterTermBeatsALongerLogInAnyOrder(t *testing.T) {
 	}
 }
 
-func TestAPlanSaysIfItMakesAnUpgradeFinal(t *testing.T) {
+func TestPlanReportsRaisedFeatureLevel(t *testing.T) {
 	for level, want := range map[int]int{fsm.Level: 0, fsm.Level - 1: fsm.Level - 1} {
 		r := report("a", 2, 90)
 		r.ClusterLevel = level
@@ -37,7 +37,7 @@ func TestAPlanSaysIfItMakesAnUpgradeFinal(t *testing.T) {
 	}
 }
 
-func TestReportsThatAllowNoPlan(t *testing.T) {
+func TestNewPlanRejectsUnusableReports(t *testing.T) {
 	a := report("a", 1, 1)
 	b := report("b", 1, 1)
 	foreign := b
@@ -67,7 +67,7 @@ func TestOnlyEntriesThatContinueTheStateAreUsed(t *testing.T) {
 
 	for _, c := range []struct{ index, term, want uint64 }{{0, 0, 0}, {4, 2, 2}, {5, 2, 1}, {5, 3, 0}, {9, 3, 0}} {
 		var got uint64
-		err := tail(t.Context(), log, fsm.Applied{Index: c.index, Term: c.term}, func(*raft.Log) error { got++; return nil })
+		err := forEachUnapplied(t.Context(), log, fsm.Applied{Index: c.index, Term: c.term}, func(*raft.Log) error { got++; return nil })
 		if err != nil || got != c.want {
 			t.Errorf("%+v: got %d entries, %v", c, got, err)
 		}

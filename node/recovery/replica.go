@@ -12,8 +12,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/clusterid"
 )
 
-// tail calls f, in order, with the log entries that follow the applied state.
-func tail(ctx context.Context, log raft.LogStore, state fsm.Applied, f func(*raft.Log) error) error {
+// forEachUnapplied calls f, in order, with the log entries that follow the applied state.
+func forEachUnapplied(ctx context.Context, log raft.LogStore, state fsm.Applied, f func(*raft.Log) error) error {
 	last, found, err := entryAt(log, state.Index)
 	if err != nil {
 		return err
@@ -71,7 +71,7 @@ func Describe(ctx context.Context, state fsm.Store, log raft.LogStore) (Replica,
 	}
 
 	configuration := applied.Configuration
-	err = tail(ctx, log, applied, func(entry *raft.Log) error {
+	err = forEachUnapplied(ctx, log, applied, func(entry *raft.Log) error {
 		replica.Index = entry.Index
 		replica.Term = entry.Term
 
@@ -91,7 +91,8 @@ func Describe(ctx context.Context, state fsm.Store, log raft.LogStore) (Replica,
 	return replica, nil
 }
 
-// addCommand records the time of an entry that has not been applied yet. If the entry is a split, it records that too.
+// addCommand updates r with a log entry that has not been applied yet: it advances Time, and appends to Splits if the
+// entry is a split.
 func (r *Replica) addCommand(data []byte) error {
 	entry, err := fsm.DecodeEntry(data)
 	if err != nil {
@@ -153,7 +154,7 @@ func (p *Plan) Rewrite(ctx context.Context, g *Group, types *fsm.Registry, state
 // applyTail applies the commands in the log that m has not applied yet. It returns the faults that it had to skip.
 func applyTail(ctx context.Context, m *fsm.Machine, log raft.LogStore, maySkip bool) (faults []*fsm.Fault, _ error) {
 	eachCommand := func(f func(fsm.LogEntry) error) error {
-		return tail(ctx, log, m.Applied(), func(entry *raft.Log) error {
+		return forEachUnapplied(ctx, log, m.Applied(), func(entry *raft.Log) error {
 			if entry.Type != raft.LogCommand { // Rewrite replaces the old configurations
 				return nil
 			}
@@ -161,6 +162,7 @@ func applyTail(ctx context.Context, m *fsm.Machine, log raft.LogStore, maySkip b
 		})
 	}
 
+	// First pass: register the Skip entries, which come later in the log than the commands that they skip.
 	err := eachCommand(func(e fsm.LogEntry) error {
 		if place, ok := fsm.SkippedBy(e); ok {
 			m.Skip(place)
@@ -168,6 +170,7 @@ func applyTail(ctx context.Context, m *fsm.Machine, log raft.LogStore, maySkip b
 		return nil
 	})
 
+	// Second pass: apply the commands. After a fault, skip the failing command, reload the state and continue.
 	for err == nil {
 		err = eachCommand(func(e fsm.LogEntry) error {
 			_, err := m.Apply([]fsm.LogEntry{e})
@@ -201,11 +204,11 @@ func (p *Plan) firstEntries(g *Group) []fsm.LogEntry {
 	}
 
 	id := g.ReplicaID()
-	alone := raft.Configuration{Servers: []raft.Server{{Suffrage: raft.Voter, ID: raft.ServerID(id), Address: raft.ServerAddress(id)}}}
+	singleVoter := raft.Configuration{Servers: []raft.Server{{Suffrage: raft.Voter, ID: raft.ServerID(id), Address: raft.ServerAddress(id)}}}
 	index := p.firstIndex(g)
 	return []fsm.LogEntry{
 		{Index: index, Term: g.term, Data: first.Append(nil)},
-		{Index: index + 1, Term: g.term, Configuration: raft.EncodeConfiguration(alone)},
+		{Index: index + 1, Term: g.term, Configuration: raft.EncodeConfiguration(singleVoter)},
 	}
 }
 
@@ -225,16 +228,16 @@ func (p *Plan) firstIndex(g *Group) uint64 {
 
 // catalogCall returns the command that tells the catalog the result of the recovery.
 func (p *Plan) catalogCall() fsm.Call {
-	q := catalog.Recover{ClusterID: p.Cluster}
+	req := catalog.Recover{ClusterID: p.Cluster}
 	for _, r := range p.reports {
-		q.Survivors = append(q.Survivors, r.Node)
+		req.Survivors = append(req.Survivors, r.Node)
 	}
 
 	for _, g := range p.Groups[1:] { // the first group is the catalog itself
-		q.Shards = append(q.Shards, catalog.Shard{
+		req.Shards = append(req.Shards, catalog.Shard{
 			ID: g.ID, Parent: g.parent, First: g.slots.First, Last: g.slots.Last, Gens: g.gen,
 			Replicas: []catalog.Replica{{Node: g.Node, Gen: g.gen, Role: catalog.Voter}},
 		})
 	}
-	return catalog.Call(catalog.OpRecover, q)
+	return catalog.Call(catalog.OpRecover, req)
 }

@@ -13,7 +13,7 @@ import (
 // A split may have reached only some of the survivors. A recovery completes every split that a survivor's catalog records
 // as finished or that a replica has in its log or state. It cancels all other splits.
 
-// Splits returns the finished splits that have led to a topology.
+// Splits reconstructs the finished splits that produced a topology, by merging each child back into its parent.
 func Splits(t *catalog.Topology) (splits []fsm.Division) {
 	slots := make(map[uint32]fsm.Slots)
 	for i := range t.Shards {
@@ -29,13 +29,13 @@ func Splits(t *catalog.Topology) (splits []fsm.Division) {
 	return splits
 }
 
-// planGroups plans the catalog, the cluster's first shards and all their descendants, in the order of their numbers.
+// planGroups plans the catalog, the shards created at bootstrap and all shards split off from them, ordered by number.
 func (p *Plan) planGroups(newest *Report) error {
-	first := uint32(max(len(newest.Shards)-len(newest.Splits), 0))
+	initialShards := uint32(max(len(newest.Shards)-len(newest.Splits), 0))
 	p.Groups = []Group{planGroup(0, p.reports)}
-	for i := range first {
+	for i := range initialShards {
 		g := planGroup(newest.Shards[i], p.reports)
-		g.slots.First, g.slots.Last = catalog.SplitSlots(i, first)
+		g.slots.First, g.slots.Last = catalog.SplitSlots(i, initialShards)
 		p.Groups = append(p.Groups, g)
 	}
 
@@ -56,7 +56,8 @@ func (p *Plan) planGroups(newest *Report) error {
 		parent, child := &p.Groups[i], planGroup(d.Child, p.reports)
 		source, _ := p.Report(parent.Node)
 		if child.Loss == Everything && parent.Loss != Everything && source.Replicas[parent.ID].LastChild < d.Child {
-			// The parent still has the rows.
+			// No replica of the child survived, but the parent has not applied the split yet and still has the child's
+			// rows.
 			child.Node = parent.Node
 			child.LastIndex = parent.LastIndex
 			child.LastTime = parent.LastTime
@@ -80,7 +81,8 @@ type Store interface {
 	fsm.Splitter
 }
 
-// parentStore keeps a child's rows only if the plan has no other source for them.
+// parentStore wraps the store of a shard that applies a split during the recovery. It discards the child's rows unless the
+// plan relies on this split to create the child's only replica.
 type parentStore struct {
 	Store
 	plan *Plan

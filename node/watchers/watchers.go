@@ -16,15 +16,15 @@ type Set struct {
 }
 
 type watcher struct {
-	wake  chan struct{}
-	ended chan struct{}
+	wake    chan struct{}
+	stopped chan struct{}
 }
 
 // Add starts a goroutine in group that calls f on each notification. The watcher runs until ctx is done or stop is called.
 // stop waits for a call in progress.
 func (s *Set) Add(ctx context.Context, group *sync.WaitGroup, f func()) (stop func()) {
 	ctx, cancel := context.WithCancel(ctx)
-	w := &watcher{wake: make(chan struct{}, 1), ended: make(chan struct{})}
+	w := &watcher{wake: make(chan struct{}, 1), stopped: make(chan struct{})}
 	s.beginCall(w)
 
 	group.Go(func() {
@@ -44,7 +44,7 @@ func (s *Set) Add(ctx context.Context, group *sync.WaitGroup, f func()) (stop fu
 
 	return func() {
 		cancel()
-		<-w.ended
+		<-w.stopped
 	}
 }
 
@@ -67,10 +67,11 @@ func (s *Set) remove(w *watcher) {
 	defer s.mu.Unlock()
 	close(s.next[w])
 	delete(s.next, w)
-	close(w.ended)
+	close(w.stopped)
 }
 
-// Notify wakes all watchers. It returns channels that are closed when they have seen the catalog as it is now.
+// Notify wakes all watchers. It returns one channel per watcher, which is closed when the watcher has finished a call that
+// started after this notification, or has stopped.
 func (s *Set) Notify() []chan struct{} {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -84,7 +85,7 @@ func (s *Set) Notify() []chan struct{} {
 	return slices.Collect(maps.Values(s.next))
 }
 
-// NotifyAndWait returns when all watchers have seen the catalog as it is now, or when ctx ends.
+// NotifyAndWait calls Notify and waits until all watchers have processed the notification, or until ctx is done.
 func (s *Set) NotifyAndWait(ctx context.Context) error {
 	for _, called := range s.Notify() {
 		select {

@@ -26,7 +26,7 @@ func TestASlowWatcherOfTheCatalogDelaysNoOther(t *testing.T) {
 	})
 }
 
-func TestAChangeWaitsForACallThatBeginsAfterIt(t *testing.T) {
+func TestNotifyAndWaitWaitsForNextCall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var all Set
 		var group sync.WaitGroup

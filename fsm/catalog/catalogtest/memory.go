@@ -15,9 +15,10 @@ import (
 // and even large states can be checked after each step. There may be one writer and any number of readers.
 type Memory struct {
 	root atomic.Pointer[node]
-	// Writes is the number of writes to keys other than the machine's own, including those that changed nothing.
+	// Writes counts the committed writes, including those that changed nothing. It excludes the bookkeeping keys of
+	// fsm.Machine.
 	Writes int
-	// Child is the store that the last Split made.
+	// Child is the store of the upper half, created by the last Split.
 	Child *Memory
 }
 
@@ -63,8 +64,8 @@ func (s *Memory) Split(split kv.Split) error {
 // Equal reports whether both stores have the same keys with the same values.
 func (s *Memory) Equal(other *Memory) bool { return s.root.Load().equal(other.root.Load()) }
 
-// node is a node of a treap: keys are ordered from left to right and weights from top to bottom. Weights are derived
-// from keys, so that equal content always gives an equal tree.
+// node is a node of a treap: a binary search tree by key, and a max-heap by weight. A weight is the hash of its key, so
+// equal content always produces an identical tree.
 type node struct {
 	key         string
 	value       []byte
@@ -162,12 +163,12 @@ func (n *node) equal(o *node) bool {
 	return n != nil && o != nil && n.key == o.key && bytes.Equal(n.value, o.value) && n.left.equal(o.left) && n.right.equal(o.right)
 }
 
-// view is a view, or a batch if store is set.
+// view implements kv.View and, if store is set, kv.Batch.
 type view struct {
 	store  *Memory
 	root   *node
 	writes int
-	after  *view // the next batch, which must also see later writes to this one
+	next   *view // the next batch, which must also see later writes to this one
 }
 
 func (v *view) Get(key []byte) ([]byte, error) {
@@ -181,18 +182,19 @@ func (v *view) Get(key []byte) ([]byte, error) {
 func (v *view) Set(key, value []byte) {
 	v.count(key)
 	k := string(key)
-	for ; v != nil; v = v.after {
+	for ; v != nil; v = v.next {
 		v.root = v.root.set(&node{key: k, value: bytes.Clone(value), weight: xxh3.HashString(k)})
 	}
 }
 
 func (v *view) Delete(key []byte) {
 	v.count(key)
-	for ; v != nil; v = v.after {
+	for ; v != nil; v = v.next {
 		v.root = v.root.remove(string(key))
 	}
 }
 
+// count counts a write toward Memory.Writes. Keys that begin with 0 belong to fsm.Machine and are not counted.
 func (v *view) count(key []byte) {
 	if key[0] != 0 {
 		v.writes++
@@ -200,14 +202,14 @@ func (v *view) count(key []byte) {
 }
 
 func (v *view) Next() (kv.Batch, error) {
-	v.after = &view{store: v.store, root: v.root}
-	return v.after, nil
+	v.next = &view{store: v.store, root: v.root}
+	return v.next, nil
 }
 
 func (v *view) Commit() {
 	v.store.root.Store(v.root)
 	v.store.Writes += v.writes
-	v.after = nil
+	v.next = nil
 }
 
 func (v *view) Wait() error  { return nil }
@@ -229,9 +231,9 @@ func (v *view) Iter(lower, upper []byte) (kv.Iterator, error) {
 
 // iterator is an in-order traversal. It holds a stack of the unvisited nodes whose left subtrees are done.
 type iterator struct {
-	upper []byte
-	path  []*node
-	at    *node
+	upper   []byte
+	path    []*node
+	current *node
 }
 
 func (it *iterator) Next() bool {
@@ -239,20 +241,20 @@ func (it *iterator) Next() bool {
 		return false
 	}
 
-	it.at = it.path[len(it.path)-1]
+	it.current = it.path[len(it.path)-1]
 	it.path = it.path[:len(it.path)-1]
-	if it.upper != nil && it.at.key >= string(it.upper) {
+	if it.upper != nil && it.current.key >= string(it.upper) {
 		it.path = nil
 		return false
 	}
 
-	for n := it.at.right; n != nil; n = n.left {
+	for n := it.current.right; n != nil; n = n.left {
 		it.path = append(it.path, n)
 	}
 	return true
 }
 
-func (it *iterator) Key() []byte   { return []byte(it.at.key) }
-func (it *iterator) Value() []byte { return it.at.value }
+func (it *iterator) Key() []byte   { return []byte(it.current.key) }
+func (it *iterator) Value() []byte { return it.current.value }
 func (it *iterator) Err() error    { return nil }
 func (it *iterator) Close() error  { return nil }

@@ -24,10 +24,10 @@ type Shard struct {
 	// OpenOnce disables the second state machine, to speed up long tests that do not need the comparison.
 	OpenOnce bool
 
-	reg          *fsm.Registry
-	kept, stored *Memory
-	machine      *fsm.Machine
-	index        uint64
+	reg                      *fsm.Registry
+	liveStore, reopenedStore *Memory // the stores of the machine that stays open, and of the one that is reopened
+	machine                  *fsm.Machine
+	index                    uint64
 }
 
 // Start is the initial shard time.
@@ -41,8 +41,8 @@ func New(t Failer, types ...fsm.Type) *Shard {
 		t.Fatalf("registry: %v", err)
 	}
 
-	s := &Shard{T: t, Now: Start, Level: fsm.Level, reg: reg, kept: new(Memory), stored: new(Memory)}
-	s.machine = s.open(s.kept)
+	s := &Shard{T: t, Now: Start, Level: fsm.Level, reg: reg, liveStore: new(Memory), reopenedStore: new(Memory)}
+	s.machine = s.open(s.liveStore)
 	return s
 }
 
@@ -67,7 +67,7 @@ func (s *Shard) apply(m *fsm.Machine, log []fsm.LogEntry) []fsm.Outcome {
 }
 
 // View returns a view of the whole shard.
-func (s *Shard) View() kv.View { return s.kept.View() }
+func (s *Shard) View() kv.View { return s.liveStore.View() }
 
 // Do applies one command and returns its result.
 func (s *Shard) Do(call fsm.Call) fsm.Result {
@@ -81,13 +81,13 @@ func (s *Shard) Propose(f *fsm.Frame) fsm.FrameOutcome {
 	s.index++
 	e := fsm.Entry{Time: s.Now, Level: s.Level, Frames: []fsm.Frame{*f}}
 	log := []fsm.LogEntry{{Index: s.index, Term: 1, Data: e.Append(nil)}}
-	before := s.kept.Writes
+	before := s.liveStore.Writes
 	outs := s.apply(s.machine, log)
 
 	frame := &outs[0].Frames[0]
 	for i, r := range frame.Results {
-		if call := f.Calls[i]; r.Code != fsm.OK && s.kept.Writes != before && call.Type != 0 { // a restore records its failure
-			s.T.Fatalf("command %d was rejected but wrote %d times: %v %s", call.Op, s.kept.Writes-before, r.Code, r.Body)
+		if call := f.Calls[i]; r.Code != fsm.OK && s.liveStore.Writes != before && call.Type != 0 { // a restore records its failure
+			s.T.Fatalf("command %d was rejected but wrote %d times: %v %s", call.Op, s.liveStore.Writes-before, r.Code, r.Body)
 		}
 	}
 
@@ -95,11 +95,11 @@ func (s *Shard) Propose(f *fsm.Frame) fsm.FrameOutcome {
 		return *frame
 	}
 
-	again := s.apply(s.open(s.stored), log)
-	if !bytes.Equal(fsm.AppendFrameOutcome(nil, frame), fsm.AppendFrameOutcome(nil, &again[0].Frames[0])) {
-		s.T.Fatalf("entry %d: the results differ\n%+v\n%+v", s.index, frame, again[0].Frames[0])
+	reopenedOuts := s.apply(s.open(s.reopenedStore), log)
+	if !bytes.Equal(fsm.AppendFrameOutcome(nil, frame), fsm.AppendFrameOutcome(nil, &reopenedOuts[0].Frames[0])) {
+		s.T.Fatalf("entry %d: the results differ\n%+v\n%+v", s.index, frame, reopenedOuts[0].Frames[0])
 	}
-	if !s.kept.Equal(s.stored) {
+	if !s.liveStore.Equal(s.reopenedStore) {
 		s.T.Fatalf("entry %d: the stores differ", s.index)
 	}
 	return *frame
@@ -114,7 +114,7 @@ func (s *Shard) Sweep() {
 		log := []fsm.LogEntry{{Index: s.index, Term: 1, Data: e.Append(nil)}}
 		s.apply(s.machine, log)
 		if !s.OpenOnce {
-			s.apply(s.open(s.stored), log)
+			s.apply(s.open(s.reopenedStore), log)
 		}
 	}
 }
@@ -122,7 +122,7 @@ func (s *Shard) Sweep() {
 // Query runs a query on the current state.
 func (s *Shard) Query(call fsm.Call) fsm.Result {
 	s.T.Helper()
-	results, _, err := s.reg.Query(s.kept.View(), []fsm.Call{call})
+	results, _, err := s.reg.Query(s.liveStore.View(), []fsm.Call{call})
 	if err != nil {
 		s.T.Fatalf("query: %v", err)
 	}
@@ -133,7 +133,7 @@ func (s *Shard) Query(call fsm.Call) fsm.Result {
 func (s *Shard) Check() {
 	s.T.Helper()
 	for _, t := range s.reg.Types() {
-		if err := t.Check(s.kept.View(), s.Now); err != nil {
+		if err := t.Check(s.liveStore.View(), s.Now); err != nil {
 			s.T.Fatalf("check: %v", err)
 		}
 	}
@@ -142,7 +142,7 @@ func (s *Shard) Check() {
 // Put writes a key to both stores without a command.
 func (s *Shard) Put(key, value []byte) {
 	s.T.Helper()
-	for _, store := range []*Memory{s.kept, s.stored} {
+	for _, store := range []*Memory{s.liveStore, s.reopenedStore} {
 		b := store.NewBatch()
 		b.Set(key, value)
 		if _, err := b.Next(); err != nil {
@@ -151,5 +151,5 @@ func (s *Shard) Put(key, value []byte) {
 		b.Commit()
 	}
 
-	s.machine = s.open(s.kept)
+	s.machine = s.open(s.liveStore)
 }

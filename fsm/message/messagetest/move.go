@@ -26,11 +26,13 @@ func NewCluster(t testing.TB, typ fsm.Type, n int) (c Cluster) {
 // At returns the shard of a slot.
 func (c Cluster) At(slot uint16) *Shard { return c[c.index(int(slot))] }
 
+// index returns the position in c of the shard that owns a slot.
 func (c Cluster) index(slot int) int { return slot * len(c) >> 16 }
 
-func (c Cluster) first(i int) int { return (i<<16 + len(c) - 1) / len(c) }
+// firstSlot returns the first slot of the shard at position i.
+func (c Cluster) firstSlot(i int) int { return (i<<16 + len(c) - 1) / len(c) }
 
-// Pass advances the time, sweeps, and returns the number of rows that are left.
+// Pass advances shard time by ms milliseconds, sweeps expired rows, and returns the number of rows that are left.
 func (c Cluster) Pass(ms fsm.Time) (rows int) {
 	for _, s := range c {
 		s.Now += ms
@@ -40,31 +42,31 @@ func (c Cluster) Pass(ms fsm.Time) (rows int) {
 	return rows
 }
 
-// Keys of the machine.
+// The layout of the bookkeeping keys of fsm.Machine.
 const (
-	appliedKey   = "\x00a"
-	expiryPrefix = "\x00x"
-	expiryHeader = len(expiryPrefix) + 6 + 1
+	appliedKey      = "\x00a"
+	expiryPrefix    = "\x00x"
+	expiryHeaderLen = len(expiryPrefix) + 6 + 1
 )
 
 // slot returns the slot for a key of the store.
 func (s *Shard) slot(key string) (uint16, bool) {
 	switch {
 	case strings.HasPrefix(key, expiryPrefix):
-		return s.typ.Slot([]byte(key[expiryHeader:]), nil)
+		return s.typ.Slot([]byte(key[expiryHeaderLen:]), nil)
 	case key[0] == s.typ.ID:
-		return s.typ.Slot([]byte(key[1:]), s.kept.Keys[key])
+		return s.typ.Slot([]byte(key[1:]), s.liveStore.Keys[key])
 	}
 	return 0, false
 }
 
-// over returns a shard with the given store, at the time and the log index of s.
-func (s *Shard) over(store *fsmtest.Memory) *Shard {
-	if applied, ok := s.kept.Keys[appliedKey]; ok {
+// withStore returns a new shard on the given store, with the same time and log index as s.
+func (s *Shard) withStore(store *fsmtest.Memory) *Shard {
+	if applied, ok := s.liveStore.Keys[appliedKey]; ok {
 		store.Keys[appliedKey] = applied
 	}
 	next := New(s.t, s.typ)
-	next.Now, next.kept, next.stored, next.machine = s.Now, store, store.Clone(), next.open(store)
+	next.Now, next.liveStore, next.reopenedStore, next.machine = s.Now, store, store.Clone(), next.open(store)
 	return next
 }
 
@@ -72,11 +74,11 @@ func (s *Shard) over(store *fsmtest.Memory) *Shard {
 func (c Cluster) Split() Cluster {
 	halves := make(Cluster, 2*len(c))
 	for i, s := range c {
-		whole := fsm.Slots{First: uint16(c.first(i)), Last: uint16(c.first(i+1) - 1)}
-		s.apply(fsm.Entry{Kind: fsm.Split, Division: fsm.Division{Child: 1, Whole: whole, At: uint16(halves.first(2*i + 1))}})
-		s.machine = s.open(s.kept)
+		whole := fsm.Slots{First: uint16(c.firstSlot(i)), Last: uint16(c.firstSlot(i+1) - 1)}
+		s.apply(fsm.Entry{Kind: fsm.Split, Division: fsm.Division{Child: 1, Whole: whole, At: uint16(halves.firstSlot(2*i + 1))}})
+		s.machine = s.open(s.liveStore)
 		child := New(s.t, s.typ)
-		child.Now, child.kept, child.stored, child.machine = s.Now, s.kept.Child, s.stored.Child, child.open(s.kept.Child)
+		child.Now, child.liveStore, child.reopenedStore, child.machine = s.Now, s.liveStore.Child, s.reopenedStore.Child, child.open(s.liveStore.Child)
 		halves[2*i], halves[2*i+1] = s, child
 	}
 	return halves
@@ -90,9 +92,9 @@ func (c Cluster) Restore(n int) Cluster {
 		expiries := make(map[string][]byte)
 		store := latest.run(func(tx *fsm.Tx) {
 			for i, s := range c {
-				heir := targets.index(c.first(i))
-				last := targets.index(c.first(i+1) - 1)
-				for _, key := range slices.Sorted(maps.Keys(s.kept.Keys)) {
+				heir := targets.index(c.firstSlot(i))
+				last := targets.index(c.firstSlot(i+1) - 1)
+				for _, key := range slices.Sorted(maps.Keys(s.liveStore.Keys)) {
 					switch slot, ok := s.slot(key); {
 					case ok && c.At(slot) != s:
 						s.t.Fatalf("shard %d of %d has the key %q of slot %d", i, len(c), key, slot)
@@ -100,7 +102,7 @@ func (c Cluster) Restore(n int) Cluster {
 					case strings.HasPrefix(key, expiryPrefix):
 						expiries[key] = []byte{}
 					case key[0] == s.typ.ID:
-						if err := s.typ.Load(tx, fsm.Origin{First: uint16(c.first(i)), Heir: to == heir}, []byte(key[1:]), s.kept.Keys[key]); err != nil {
+						if err := s.typ.Load(tx, fsm.Origin{First: uint16(c.firstSlot(i)), Heir: to == heir}, []byte(key[1:]), s.liveStore.Keys[key]); err != nil {
 							s.t.Fatalf("load %q: %v", key, err)
 						}
 					}
@@ -109,17 +111,18 @@ func (c Cluster) Restore(n int) Cluster {
 		})
 
 		maps.Copy(store.Keys, expiries)
-		targets[to] = latest.over(store)
+		targets[to] = latest.withStore(store)
 	}
 
 	return targets
 }
 
-// Moves tests that a data type keeps working when its rows move between shards. It runs two series of rounds and moves the
-// rows between rounds. One series starts with inherited rows and restores them into clusters of different sizes; the other
-// also splits shards. begin is called at the start of each series and returns the function to run in each round.
+// Moves tests that a data type keeps working when its rows move between shards. It runs two scenarios, each a series of
+// rounds with a move between them. The first scenario starts with Shard.Inherited set and restores the rows into clusters
+// of different sizes; the second also splits shards. begin is called at the start of each scenario and returns the
+// function that exercises the data type in each round.
 func Moves(t *testing.T, typ fsm.Type, begin func(t *testing.T) (round func(Cluster))) {
-	const split = 0
+	const split = 0 // in sizes: split all shards instead of restoring
 	for name, series := range map[string]struct {
 		inherited bool
 		sizes     []int
@@ -154,8 +157,8 @@ func Moves(t *testing.T, typ fsm.Type, begin func(t *testing.T) (round func(Clus
 // in a copy that was not rewound.
 func (s *Shard) checkRewind() {
 	const year = 365 * 24 * 3600 * 1000
-	rewound := s.over(s.Store())
-	steady := s.over(s.Store())
+	rewound := s.withStore(s.Store())
+	steady := s.withStore(s.Store())
 	rewound.Rewind(10 * year)
 
 	got := Cluster{rewound}.Pass(3 * year)
@@ -186,8 +189,8 @@ func (s *Shard) loadDamaged() {
 			}
 		}
 
-		for _, key := range slices.Sorted(maps.Keys(s.kept.Keys)) {
-			value := s.kept.Keys[key]
+		for _, key := range slices.Sorted(maps.Keys(s.liveStore.Keys)) {
+			value := s.liveStore.Keys[key]
 			for i := range len(key) {
 				load(key[1:1+i], value)
 			}
@@ -216,13 +219,13 @@ func (*nothing) Append(dst []byte) []byte { return dst }
 // run calls f as a command in an empty shard of the same type, and returns its store.
 func (s *Shard) run(f func(*fsm.Tx)) *fsmtest.Memory {
 	typ := s.typ
-	typ.Ops = []fsm.Op{fsm.Command(1, "run", func(tx *fsm.Tx, q *nothing) (*nothing, error) {
+	typ.Ops = []fsm.Op{fsm.Command(1, "run", func(tx *fsm.Tx, req *nothing) (*nothing, error) {
 		f(tx)
-		return q, nil
+		return req, nil
 	}).WholeShard()}
 
 	empty := New(s.t, typ)
 	empty.Now = s.Now
 	empty.Call(1, nil)
-	return empty.kept
+	return empty.liveStore
 }

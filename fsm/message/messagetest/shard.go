@@ -27,7 +27,8 @@ type Shard struct {
 	Now fsm.Time
 	// Level is the feature level of the next entries, by default fsm.Level.
 	Level int
-	// Inherited is set in a round of Moves that should store rows without their slot, if the type can read such rows.
+	// Inherited is set by Moves to ask the test to write rows in the older format that lacks the slot, if the data type
+	// can read that format.
 	Inherited bool
 	// Dated is set if some rows are tied to a calendar date. They are kept until that date even if shard time is rewound,
 	// so Moves only checks that they expire then.
@@ -37,11 +38,11 @@ type Shard struct {
 	// Events collects the events of all entries.
 	Events []fsm.Event
 
-	t            testing.TB
-	typ          fsm.Type
-	registry     *fsm.Registry
-	machine      *fsm.Machine
-	kept, stored *fsmtest.Memory
+	t                        testing.TB
+	typ                      fsm.Type
+	registry                 *fsm.Registry
+	machine                  *fsm.Machine
+	liveStore, reopenedStore *fsmtest.Memory // the stores of the machine that stays open, and of the one that is reopened
 }
 
 // New returns an empty shard.
@@ -52,8 +53,8 @@ func New(t testing.TB, typ fsm.Type) *Shard {
 		t.Fatal(err)
 	}
 
-	s := &Shard{Now: 1_700_000_000_000, Level: fsm.Level, t: t, typ: typ, registry: registry, kept: fsmtest.NewMemory(), stored: fsmtest.NewMemory()}
-	s.machine = s.open(s.kept)
+	s := &Shard{Now: 1_700_000_000_000, Level: fsm.Level, t: t, typ: typ, registry: registry, liveStore: fsmtest.NewMemory(), reopenedStore: fsmtest.NewMemory()}
+	s.machine = s.open(s.liveStore)
 	return s
 }
 
@@ -79,23 +80,23 @@ func (s *Shard) apply(e fsm.Entry) fsm.Outcome {
 		s.t.Fatal(err)
 	}
 
-	forgetful := s.open(s.stored)
-	if _, err := forgetful.Apply(entry); err != nil {
+	reopened := s.open(s.reopenedStore)
+	if _, err := reopened.Apply(entry); err != nil {
 		s.t.Fatal(err)
 	}
 
-	for _, m := range []*fsm.Machine{s.machine, forgetful} {
+	for _, m := range []*fsm.Machine{s.machine, reopened} {
 		if err := m.Flush(); err != nil {
 			s.t.Fatal(err)
 		}
 	}
 
-	if !s.kept.Equal(s.stored) {
+	if !s.liveStore.Equal(s.reopenedStore) {
 		s.t.Fatalf("the state of %s depends on something that it does not store", s.typ.Name)
 	}
 
 	if s.typ.Check != nil && !s.machine.Applied().Rewinding() {
-		if err := s.typ.Check(s.kept.View(), s.Now); err != nil {
+		if err := s.typ.Check(s.liveStore.View(), s.Now); err != nil {
 			s.t.Fatal(err)
 		}
 	}
@@ -120,7 +121,7 @@ func (s *Shard) Outage(ms fsm.Time) {
 	s.apply(fsm.Entry{Kind: fsm.TermStart, Level: s.Level})
 }
 
-// Rewind sets the time back by some milliseconds.
+// Rewind sets shard time back by ms milliseconds, and sweeps until the rewind is complete.
 func (s *Shard) Rewind(ms fsm.Time) {
 	s.t.Helper()
 	s.apply(fsm.Entry{Kind: fsm.NoopEntry})
@@ -132,7 +133,7 @@ func (s *Shard) Rewind(ms fsm.Time) {
 
 // Rows returns the number of keys that the data type has stored.
 func (s *Shard) Rows() (n int) {
-	for key := range s.kept.Keys {
+	for key := range s.liveStore.Keys {
 		if key[0] == s.typ.ID {
 			n++
 		}
@@ -141,21 +142,21 @@ func (s *Shard) Rows() (n int) {
 }
 
 // Store returns a copy of the shard's store.
-func (s *Shard) Store() *fsmtest.Memory { return s.kept.Clone() }
+func (s *Shard) Store() *fsmtest.Memory { return s.liveStore.Clone() }
 
 // Put stores a row directly, for rows that no command would write.
 func (s *Shard) Put(key string, value []byte) {
-	stored := string([]byte{s.typ.ID}) + key
-	s.kept.Keys[stored], s.stored.Keys[stored] = value, value
-	s.machine = s.open(s.kept)
+	fullKey := string([]byte{s.typ.ID}) + key
+	s.liveStore.Keys[fullKey], s.reopenedStore.Keys[fullKey] = value, value
+	s.machine = s.open(s.liveStore)
 }
 
 // Dump returns the keys and values of the data type, sorted, one on each line.
 func (s *Shard) Dump() string {
 	var b strings.Builder
-	for _, key := range slices.Sorted(maps.Keys(s.kept.Keys)) {
+	for _, key := range slices.Sorted(maps.Keys(s.liveStore.Keys)) {
 		if key[0] == s.typ.ID {
-			fmt.Fprintf(&b, "%+q %x\n", key[1:], s.kept.Keys[key])
+			fmt.Fprintf(&b, "%+q %x\n", key[1:], s.liveStore.Keys[key])
 		}
 	}
 	return b.String()
@@ -163,7 +164,7 @@ func (s *Shard) Dump() string {
 
 // Expiries returns the number of entries in the shard's expiry index.
 func (s *Shard) Expiries() (n int) {
-	for key := range s.kept.Keys {
+	for key := range s.liveStore.Keys {
 		if strings.HasPrefix(key, "\x00x") {
 			n++
 		}
@@ -188,9 +189,9 @@ func (s *Shard) Call(number uint8, body []byte) fsm.Result {
 }
 
 // Do executes a command or query and returns its response.
-func Do[R any, PR message.Of[R], Q any, PQ message.Of[Q]](s *Shard, number uint8, q PQ) (PR, error) {
+func Do[R any, PR message.Of[R], Q any, PQ message.Of[Q]](s *Shard, number uint8, req PQ) (PR, error) {
 	s.t.Helper()
-	body, err := proto.Marshal(q)
+	body, err := proto.Marshal(req)
 	if err != nil {
 		s.t.Fatal(err)
 	}
@@ -200,11 +201,11 @@ func Do[R any, PR message.Of[R], Q any, PQ message.Of[Q]](s *Shard, number uint8
 		return nil, err
 	}
 
-	r := PR(new(R))
-	if err := proto.Unmarshal(result.Body, r); err != nil {
+	resp := PR(new(R))
+	if err := proto.Unmarshal(result.Body, resp); err != nil {
 		s.t.Fatal(err)
 	}
-	return r, nil
+	return resp, nil
 }
 
 // Golden compares the encoding of m with testdata/NAME.hex, which "go test -update" writes. Old logs and databases must
@@ -217,9 +218,9 @@ func Golden[T any, P message.Of[T]](t *testing.T, name string, m P) {
 	}
 
 	fsmtest.GoldenFile(t, name+".hex", hex.EncodeToString(b)+"\n")
-	again := P(new(T))
-	if err := again.UnmarshalVT(b); err != nil || !proto.Equal(m, again) {
-		t.Errorf("%s is decoded as %v with error %v", name, again, err)
+	decoded := P(new(T))
+	if err := decoded.UnmarshalVT(b); err != nil || !proto.Equal(m, decoded) {
+		t.Errorf("%s is decoded as %v with error %v", name, decoded, err)
 	}
 }
 
