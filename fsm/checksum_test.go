@@ -19,16 +19,16 @@ func hashOf(t *testing.T, r kv.Reader) uint64 {
 	return h
 }
 
-// seen is what one call of the OnChecksum function received.
-type seen struct {
+// checksumCall records the arguments of one call of the OnChecksum callback.
+type checksumCall struct {
 	Index, Hash uint64
 	agreed      Sum
 }
 
-func (r *rig) watchSums() *[]seen {
-	list := new([]seen)
+func (r *harness) recordChecksums() *[]checksumCall {
+	list := new([]checksumCall)
 	r.m.OnChecksum(func(index uint64, e *Entry, view kv.View) {
-		*list = append(*list, seen{index, hashOf(r.t.(*testing.T), view), e.Agreed})
+		*list = append(*list, checksumCall{index, hashOf(r.t.(*testing.T), view), e.Agreed})
 		if err := view.Close(); err != nil {
 			r.t.Error(err)
 		}
@@ -39,13 +39,13 @@ func (r *rig) watchSums() *[]seen {
 // A replica that flushes after every entry and one that keeps all changes in memory have the same checksum at the same
 // entry.
 func TestChecksumsDependOnlyOnTheLog(t *testing.T) {
-	lazy := newRig(t)
-	eager := newRig(t)
-	sums := lazy.watchSums()
-	eagerSums := eager.watchSums()
+	lazy := newHarness(t)
+	eager := newHarness(t)
+	sums := lazy.recordChecksums()
+	eagerSums := eager.recordChecksums()
 
 	entries := []Entry{
-		{Frames: []Frame{{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 1000, Calls: []Call{call(opAppendRow, "a", 1), expiring("b", 2, 50)}}}},
+		{Frames: []Frame{{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 1000, Calls: []Call{call(opAppendRow, "a", 1), expiringAppend("b", 2, 50)}}}},
 		{Frames: []Frame{{Client: [16]byte{2}, Seq: 1, Deadline: epoch + 1000, Calls: []Call{call(opAppendRow, "a", 3)}}}},
 		{Kind: Checksum, Agreed: Sum{Index: 7, Hash: 8}},
 		{Kind: Checksum},
@@ -83,8 +83,8 @@ func TestChecksumsDependOnlyOnTheLog(t *testing.T) {
 
 // A replica that applies a Checksum entry again after a restart computes the same checksum.
 func TestChecksumIsRepeatedAfterRestart(t *testing.T) {
-	r := newRig(t)
-	sums := r.watchSums()
+	r := newHarness(t)
+	sums := r.recordChecksums()
 	r.frame(Frame{Calls: []Call{call(opAppend, "a", 1)}})
 	r.apply(Entry{Kind: Checksum})
 
@@ -96,7 +96,7 @@ func TestChecksumIsRepeatedAfterRestart(t *testing.T) {
 	}
 
 	r.m = m
-	sums = r.watchSums()
+	sums = r.recordChecksums()
 	if _, err := m.Apply(r.log); err != nil {
 		t.Fatal(err)
 	}
@@ -137,15 +137,15 @@ func TestHashStateStopsWhenPauseFails(t *testing.T) {
 	m := fsmtest.NewMemory()
 	m.Keys["a"], m.Keys["b"] = []byte("1"), []byte("2")
 
-	end := errors.New("end")
+	errStop := errors.New("end")
 	rows := 0
 	_, err := HashState(m.View(), func(bytes int) error {
 		if rows++; bytes != 4 {
 			t.Errorf("pause(%d), want pause(4)", bytes)
 		}
-		return end
+		return errStop
 	})
-	if !errors.Is(err, end) || rows != 1 {
-		t.Errorf("HashState returned %v after %d rows, want %v after 1", err, rows, end)
+	if !errors.Is(err, errStop) || rows != 1 {
+		t.Errorf("HashState returned %v after %d rows, want %v after 1", err, rows, errStop)
 	}
 }

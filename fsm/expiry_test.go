@@ -6,9 +6,9 @@ import (
 )
 
 func TestSweepDeletesOnlyExpiredRows(t *testing.T) {
-	r := newRig(t)
-	for i, life := range []uint64{10, 20, 30} {
-		r.frame(Frame{Calls: []Call{expiring(fmt.Sprint(i), 1, life)}})
+	r := newHarness(t)
+	for i, ttl := range []uint64{10, 20, 30} {
+		r.frame(Frame{Calls: []Call{expiringAppend(fmt.Sprint(i), 1, ttl)}})
 	}
 
 	for _, step := range []struct {
@@ -35,10 +35,10 @@ func TestSweepDeletesOnlyExpiredRows(t *testing.T) {
 }
 
 func TestSweepHandlesAtMostMaxSweepRows(t *testing.T) {
-	r := newRig(t)
+	r := newHarness(t)
 	const n = 2*MaxSweep + 5
 	for i := range n {
-		r.frame(Frame{Calls: []Call{expiring(fmt.Sprint(i), 1, 1)}})
+		r.frame(Frame{Calls: []Call{expiringAppend(fmt.Sprint(i), 1, 1)}})
 	}
 
 	r.now += 10
@@ -62,12 +62,12 @@ func TestSweepHandlesAtMostMaxSweepRows(t *testing.T) {
 	}
 }
 
-// I6 must also hold after a restart.
+// Invariant I6 must also hold after a restart.
 func TestNextExpiryIsKnownAfterRestart(t *testing.T) {
-	r := newRig(t)
+	r := newHarness(t)
 	r.now = epoch + 100
 	r.apply(Entry{Kind: NoopEntry})
-	r.frame(Frame{Calls: []Call{expiring("a", 1, 50)}})
+	r.frame(Frame{Calls: []Call{expiringAppend("a", 1, 50)}})
 	r.flush()
 
 	r.reopen()

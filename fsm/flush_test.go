@@ -17,13 +17,13 @@ import (
 // index, and commands and queries must see the newest state.
 func TestStoreIsConsistentWhileRowsAreWrittenInSteps(t *testing.T) {
 	runs := 0
-	partly := 0
+	partialFlushes := 0
 	rapid.Check(t, func(rt *rapid.T) {
-		r := newTold(t, rapid.SampledFrom([]int{defaultMemory, memoryFor(8), memoryFor(2), 1}).Draw(rt, "memory"))
+		r := newEventHarness(t, rapid.SampledFrom([]int{defaultMemory, memoryFor(8), memoryFor(2), 1}).Draw(rt, "memory"))
 		keys := []string{"a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l", "m", "n", "o", "p", "q", "r", "s", "t"}
-		state := map[string][]uint64{} // of the told type
+		state := map[string][]uint64{} // of the eventLists type
 		rows := map[string]bool{}      // keys of the list type, which opCount counts
-		moments := []map[string][]uint64{{}}
+		stateAtIndex := []map[string][]uint64{{}}
 
 		show := func(numbers []uint64) string {
 			if numbers == nil {
@@ -37,10 +37,10 @@ func TestStoreIsConsistentWhileRowsAreWrittenInSteps(t *testing.T) {
 			key := rapid.SampledFrom(keys).Draw(rt, "key")
 			switch rapid.SampledFrom([]string{"tell", "tell", "tell", "forget", "append", "count", "ask", "flush", "restart"}).Draw(rt, "step") {
 			case "tell":
-				r.frame(Frame{Calls: []Call{tell(opTell, key, uint64(i))}})
+				r.frame(Frame{Calls: []Call{eventCall(opAppendEvent, key, uint64(i))}})
 				state[key] = append(slices.Clone(state[key]), uint64(i))
 			case "forget":
-				r.frame(Frame{Calls: []Call{tell(opForget, key, 0)}})
+				r.frame(Frame{Calls: []Call{eventCall(opDeleteList, key, 0)}})
 				delete(state, key)
 			case "append":
 				r.frame(Frame{Calls: []Call{call(opAppendRow, key, uint64(i))}})
@@ -50,7 +50,7 @@ func TestStoreIsConsistentWhileRowsAreWrittenInSteps(t *testing.T) {
 					rt.Fatalf("opCount returned %v, want %d rows", got, len(rows))
 				}
 			case "ask":
-				if got := r.inMemory(key); got != show(state[key]) {
+				if got := r.queryMachine(key); got != show(state[key]) {
 					rt.Fatalf("%s is %s, want %s", key, got, show(state[key]))
 				}
 				continue
@@ -62,9 +62,9 @@ func TestStoreIsConsistentWhileRowsAreWrittenInSteps(t *testing.T) {
 				continue
 			}
 
-			moments = append(moments, maps.Clone(state))
+			stateAtIndex = append(stateAtIndex, maps.Clone(state))
 			bytes := 0
-			young := &r.m.rows.byID[toldType].young
+			young := &r.m.rows.byID[eventListType].young
 			for _, row := range young.byKey {
 				bytes += rowOverhead + row.size
 			}
@@ -73,31 +73,31 @@ func TestStoreIsConsistentWhileRowsAreWrittenInSteps(t *testing.T) {
 				rt.Fatalf("the young rows have %d bytes, and the cache counts %d", bytes, young.bytes)
 			}
 			if r.m.frozenBatch != nil && frozenRows(r.m) > 0 {
-				partly++
+				partialFlushes++
 			}
 
-			stored := &rig{t: t, reg: r.reg, store: &fsmtest.Memory{Keys: r.store.Keys}}
+			stored := &harness{t: t, reg: r.reg, store: &fsmtest.Memory{Keys: r.store.Keys}}
 			applied, err := ReadApplied(stored.store.View())
 			if err != nil {
 				rt.Fatal(err)
 			}
 
 			for _, key := range keys {
-				if got, want := stored.inStore(key), show(moments[applied.Index][key]); got != want {
-					rt.Fatalf("the store is at entry %d of %d and has %[3]s = %[4]s, want %[5]s", applied.Index, len(moments)-1, key, got, want)
+				if got, want := stored.queryStore(key), show(stateAtIndex[applied.Index][key]); got != want {
+					rt.Fatalf("the store is at entry %d of %d and has %[3]s = %[4]s, want %[5]s", applied.Index, len(stateAtIndex)-1, key, got, want)
 				}
 			}
 		}
 	})
 
-	if runs >= 20 && partly < runs { // fewer runs happen while rapid replays a failure
-		t.Errorf("in %d runs, frozen rows were left after only %d entries: the test checks too little", runs, partly)
+	if runs >= 20 && partialFlushes < runs { // fewer runs happen while rapid replays a failure
+		t.Errorf("in %d runs, frozen rows were left after only %d entries: the test checks too little", runs, partialFlushes)
 	}
 }
 
 // No entry has to wait until all earlier changes are encoded.
 func TestApplyEncodesFewRowsAtATime(t *testing.T) {
-	r := newRig(t)
+	r := newHarness(t)
 	for i := range 2 * minEncoded {
 		r.frame(Frame{Calls: []Call{call(opAppendRow, fmt.Sprint(i), 1)}})
 	}
@@ -134,7 +134,7 @@ func TestApplyEncodesFewRowsAtATime(t *testing.T) {
 
 // An entry that changes many rows encodes at least as many rows of the previous batch.
 func TestEncodingKeepsUpWithChanges(t *testing.T) {
-	r := newRig(t)
+	r := newHarness(t)
 	change := func(from, n int) {
 		t.Helper()
 		e := Entry{}
@@ -169,17 +169,17 @@ func TestEncodingKeepsUpWithChanges(t *testing.T) {
 
 // Rows that queries read must not displace changed rows that are not written yet.
 func TestQueriesDoNotDisplaceUnwrittenRows(t *testing.T) {
-	r := newTold(t, memoryFor(8))
+	r := newEventHarness(t, memoryFor(8))
 	name := func(i int) string { return fmt.Sprint("key", i) }
 	const stored, fresh = 40, 8
 	for i := range stored {
-		r.frame(Frame{Calls: []Call{tell(opTell, name(i), 1)}})
+		r.frame(Frame{Calls: []Call{eventCall(opAppendEvent, name(i), 1)}})
 	}
 
 	r.flush()
 	var calls []Call
 	for i := range fresh {
-		calls = append(calls, tell(opTell, name(stored+i), 1))
+		calls = append(calls, eventCall(opAppendEvent, name(stored+i), 1))
 	}
 
 	r.frame(Frame{Calls: calls})
@@ -188,7 +188,7 @@ func TestQueriesDoNotDisplaceUnwrittenRows(t *testing.T) {
 	}
 
 	for i := range stored + fresh {
-		if got := r.inMemory(name(i)); got != "[1]" {
+		if got := r.queryMachine(name(i)); got != "[1]" {
 			t.Errorf("%s is %s, want [1]", name(i), got)
 		}
 	}
@@ -196,8 +196,8 @@ func TestQueriesDoNotDisplaceUnwrittenRows(t *testing.T) {
 
 // When a snapshot replaces the state, frozen rows belong to the old state and must not be written.
 func TestReloadDiscardsFrozenRows(t *testing.T) {
-	r := newTold(t, defaultMemory)
-	r.frame(Frame{Calls: []Call{tell(opTell, "a", 1)}})
+	r := newEventHarness(t, defaultMemory)
+	r.frame(Frame{Calls: []Call{eventCall(opAppendEvent, "a", 1)}})
 	if err := r.m.beginFlush(); err != nil {
 		t.Fatal(err)
 	}
@@ -210,29 +210,29 @@ func TestReloadDiscardsFrozenRows(t *testing.T) {
 	}
 
 	r.flush()
-	if len(r.store.Keys) != 0 || r.m.Applied().Index != 0 || r.inMemory("a") != "-" {
+	if len(r.store.Keys) != 0 || r.m.Applied().Index != 0 || r.queryMachine("a") != "-" {
 		t.Errorf("after Reload the store has %v, and the applied index is %d", r.store.Keys, r.m.Applied().Index)
 	}
 }
 
-// broken is a store whose reads fail.
-type broken struct{ *fsmtest.Memory }
+// unreadableStore is a store whose reads fail.
+type unreadableStore struct{ *fsmtest.Memory }
 
-func (s broken) View() kv.View { return brokenView{s.Memory.View()} }
+func (s unreadableStore) View() kv.View { return unreadableView{s.Memory.View()} }
 
-type brokenView struct{ kv.View }
+type unreadableView struct{ kv.View }
 
-func (brokenView) Get([]byte) ([]byte, error) { return nil, errors.New("unreadable") }
+func (unreadableView) Get([]byte) ([]byte, error) { return nil, errors.New("unreadable") }
 
 // If the new state cannot be read, no part of the old state may be written over it.
 func TestNothingIsWrittenAfterFailedReload(t *testing.T) {
-	r := newTold(t, defaultMemory)
-	r.frame(Frame{Calls: []Call{tell(opTell, "a", 1)}})
+	r := newEventHarness(t, defaultMemory)
+	r.frame(Frame{Calls: []Call{eventCall(opAppendEvent, "a", 1)}})
 	if err := r.m.beginFlush(); err != nil {
 		t.Fatal(err)
 	}
 
-	r.m.store = broken{r.store}
+	r.m.store = unreadableStore{r.store}
 	if err := r.m.Reload(); err == nil {
 		t.Fatal("Reload succeeded on an unreadable store")
 	}

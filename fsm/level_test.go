@@ -8,18 +8,19 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/fsmtest"
 )
 
-// levelBody is an empty request, and a response with a feature level.
+// levelBody serves as both the request, which is empty, and the response, which carries a feature level.
 type levelBody struct{ level byte }
 
 func (*levelBody) Decode([]byte) error { return nil }
 
 func (b *levelBody) Append(dst []byte) []byte { return append(dst, b.level) }
 
-// levelRegistry has a type whose command 1 returns the level of its entry. Command 2 is of the next release.
+// levelRegistry returns a registry with one data type whose commands return the feature level of their entry. Command 2
+// requires the next feature level.
 func levelRegistry(t *testing.T, inShard bool) *Registry {
 	t.Helper()
-	tell := func(tx *Tx, _ *levelBody) (*levelBody, error) { return &levelBody{byte(tx.Level())}, nil }
-	typ := Type{ID: 1, Name: "level", Ops: []Op{Command(1, "now", tell).WholeShard(), Command(2, "next", tell).WholeShard().Since(Level + 1)}}
+	reportLevel := func(tx *Tx, _ *levelBody) (*levelBody, error) { return &levelBody{byte(tx.Level())}, nil }
+	typ := Type{ID: 1, Name: "level", Ops: []Op{Command(1, "now", reportLevel).WholeShard(), Command(2, "next", reportLevel).WholeShard().Since(Level + 1)}}
 	if inShard {
 		typ.Slot = func(_, _ []byte) (uint16, bool) { return 0, false }
 	}
@@ -31,7 +32,7 @@ func levelRegistry(t *testing.T, inShard bool) *Registry {
 	return reg
 }
 
-func TestANewCommandWaitsForItsLevel(t *testing.T) {
+func TestNewCommandIsRejectedBelowItsFeatureLevel(t *testing.T) {
 	reg := levelRegistry(t, true)
 	f := &Frame{Calls: []Call{Noop(), {Type: 1, Op: 1}, {Type: 1, Op: 2}}}
 	for level, want := range map[int]bool{Level: false, Level + 1: true} {

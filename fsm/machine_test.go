@@ -31,17 +31,17 @@ const (
 type appendRequest struct {
 	key    string
 	number uint64
-	life   uint64
+	ttl    uint64
 }
 
-func (q *appendRequest) Append(dst []byte) []byte {
-	dst = wire.AppendText(dst, q.key)
-	return binary.AppendUvarint(binary.AppendUvarint(dst, q.number), q.life)
+func (req *appendRequest) Append(dst []byte) []byte {
+	dst = wire.AppendText(dst, req.key)
+	return binary.AppendUvarint(binary.AppendUvarint(dst, req.number), req.ttl)
 }
 
-func (q *appendRequest) Decode(b []byte) error {
+func (req *appendRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	q.key, q.number, q.life = d.Text(), d.Uvarint(), d.Uvarint()
+	req.key, req.number, req.ttl = d.Text(), d.Uvarint(), d.Uvarint()
 	return d.End("append")
 }
 
@@ -65,21 +65,21 @@ func decodeNumbers(b []byte) (Row, error) {
 }
 
 func lists() Type {
-	grow := func(tx *Tx, q *appendRequest) (*numbers, error) {
-		old, err := tx.Get([]byte(q.key))
+	grow := func(tx *Tx, req *appendRequest) (*numbers, error) {
+		old, err := tx.Get([]byte(req.key))
 		if err != nil && !errors.Is(err, kv.ErrNotFound) {
 			return nil, err
 		}
-		if len(old) == 0 && q.life > 0 {
-			tx.ExpireAt([]byte(q.key), tx.Now()+Time(q.life))
+		if len(old) == 0 && req.ttl > 0 {
+			tx.ExpireAt([]byte(req.key), tx.Now()+Time(req.ttl))
 		}
 
-		tx.Set([]byte(q.key), binary.AppendUvarint(bytes.Clone(old), q.number))
+		tx.Set([]byte(req.key), binary.AppendUvarint(bytes.Clone(old), req.number))
 		return &numbers{uint64(len(old)) + 1}, nil
 	}
 
-	growRow := func(tx *Tx, q *appendRequest) (*numbers, error) {
-		row, err := tx.Row([]byte("r"+q.key), decodeNumbers)
+	growRow := func(tx *Tx, req *appendRequest) (*numbers, error) {
+		row, err := tx.Row([]byte("r"+req.key), decodeNumbers)
 		if err != nil {
 			return nil, err
 		}
@@ -89,8 +89,8 @@ func lists() Type {
 			n = &numbers{}
 		}
 
-		*n = append(*n, q.number)
-		tx.PutRow([]byte("r"+q.key), n)
+		*n = append(*n, req.number)
+		tx.PutRow([]byte("r"+req.key), n)
 		return &numbers{uint64(len(*n))}, nil
 	}
 
@@ -120,10 +120,10 @@ func lists() Type {
 			}),
 			Command(opAppendRow, "append_row", growRow),
 			Command(opCount, "count", count),
-			QueryOp(opRead, "read", func(v *View, q *appendRequest) (*numbers, error) {
-				value, err := v.Get([]byte(q.key))
+			QueryOp(opRead, "read", func(v *View, req *appendRequest) (*numbers, error) {
+				value, err := v.Get([]byte(req.key))
 				if errors.Is(err, kv.ErrNotFound) {
-					return nil, Errorf(NotFound, "no list %q", q.key)
+					return nil, Errorf(NotFound, "no list %q", req.key)
 				}
 				if err != nil {
 					return nil, err
@@ -142,17 +142,17 @@ func lists() Type {
 }
 
 func call(op uint8, key string, number uint64) Call {
-	q := appendRequest{key: key, number: number}
-	return Call{Type: listType, Op: op, Body: q.Append(nil)}
+	req := appendRequest{key: key, number: number}
+	return Call{Type: listType, Op: op, Body: req.Append(nil)}
 }
 
-func expiring(key string, number, life uint64) Call {
-	q := appendRequest{key: key, number: number, life: life}
-	return Call{Type: listType, Op: opAppend, Body: q.Append(nil)}
+func expiringAppend(key string, number, ttl uint64) Call {
+	req := appendRequest{key: key, number: number, ttl: ttl}
+	return Call{Type: listType, Op: opAppend, Body: req.Append(nil)}
 }
 
-// rig is a machine and its log.
-type rig struct {
+// harness drives a Machine without Raft: it holds the machine, its store, its log and a manual clock.
+type harness struct {
 	t     testing.TB
 	reg   *Registry
 	store *fsmtest.Memory
@@ -163,20 +163,20 @@ type rig struct {
 
 const epoch Time = 1_700_000_000_000
 
-func newRig(t testing.TB) *rig {
+func newHarness(t testing.TB) *harness {
 	t.Helper()
 	reg, err := New(lists())
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	r := &rig{t: t, reg: reg, store: fsmtest.NewMemory(), now: epoch}
+	r := &harness{t: t, reg: reg, store: fsmtest.NewMemory(), now: epoch}
 	r.reopen()
 	return r
 }
 
 // reopen opens a machine on the store, as after a crash, and applies the log again.
-func (r *rig) reopen() {
+func (r *harness) reopen() {
 	r.t.Helper()
 	m, err := Open(r.reg, r.store)
 	if err != nil {
@@ -189,7 +189,7 @@ func (r *rig) reopen() {
 	}
 }
 
-func (r *rig) append(e Entry) {
+func (r *harness) append(e Entry) {
 	e.Time = r.now
 	if e.Kind == Commands || e.Kind == Sweep {
 		e.Level = cmp.Or(e.Level, Level)
@@ -197,7 +197,7 @@ func (r *rig) append(e Entry) {
 	r.log = append(r.log, LogEntry{Index: uint64(len(r.log) + 1), Term: 1, Data: e.Append(nil)})
 }
 
-func (r *rig) apply(e Entry) Outcome {
+func (r *harness) apply(e Entry) Outcome {
 	r.t.Helper()
 	r.append(e)
 	outs, err := r.m.Apply(r.log[len(r.log)-1:])
@@ -207,12 +207,12 @@ func (r *rig) apply(e Entry) Outcome {
 	return outs[0]
 }
 
-func (r *rig) frame(f Frame) FrameOutcome {
+func (r *harness) frame(f Frame) FrameOutcome {
 	r.t.Helper()
 	return r.apply(Entry{Frames: []Frame{f}}).Frames[0]
 }
 
-func (r *rig) flush() {
+func (r *harness) flush() {
 	r.t.Helper()
 	if err := r.m.Flush(); err != nil {
 		r.t.Fatal(err)
@@ -220,11 +220,11 @@ func (r *rig) flush() {
 }
 
 // list returns the stored list of a key, or "-" if there is none.
-func (r *rig) list(key string) string {
+func (r *harness) list(key string) string {
 	r.t.Helper()
 	r.flush()
-	q := appendRequest{key: key}
-	results, _, err := r.reg.Query(r.store.View(), []Call{{Type: listType, Op: opRead, Body: q.Append(nil)}})
+	req := appendRequest{key: key}
+	results, _, err := r.reg.Query(r.store.View(), []Call{{Type: listType, Op: opRead, Body: req.Append(nil)}})
 	if err != nil {
 		r.t.Fatal(err)
 	}
@@ -240,7 +240,7 @@ func (r *rig) list(key string) string {
 }
 
 func TestRejectedCommandDoesNotAffectOthersInItsFrame(t *testing.T) {
-	r := newRig(t)
+	r := newHarness(t)
 	out := r.frame(Frame{Calls: []Call{call(opAppend, "a", 1), call(opReject, "a", 2), Noop(), call(opAppend, "a", 3)}})
 	var codes []Code
 	for _, result := range out.Results {
@@ -282,7 +282,7 @@ func TestMachineStopsAtEntryItCannotApply(t *testing.T) {
 		{"a command that fails", entry(call(opBreak, "a", 1)), false},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			r := newRig(t)
+			r := newHarness(t)
 			_, err := r.m.Apply([]LogEntry{{Index: 1, Term: 1, Data: test.data}})
 			if err == nil {
 				t.Fatal("no error")
@@ -292,7 +292,7 @@ func TestMachineStopsAtEntryItCannotApply(t *testing.T) {
 				t.Errorf("errors.Is(err, ErrCorrupt) = %v, want %v: %v", got, test.corrupt, err)
 			}
 
-			// If it applied later entries, this one would be missing for good.
+			// The machine must stay stopped: applying later entries would skip the failed entry permanently.
 			if _, again := r.m.Apply([]LogEntry{{Index: 2, Term: 1, Data: valid}}); again == nil {
 				t.Error("the next entry was applied")
 			}
@@ -305,7 +305,7 @@ func TestMachineStopsAtEntryItCannotApply(t *testing.T) {
 
 // This test covers invariant I2.
 func TestShardTimeNeverGoesBack(t *testing.T) {
-	r := newRig(t)
+	r := newHarness(t)
 	for _, stamp := range []Time{epoch, epoch + 10, epoch + 3, epoch + 10, epoch + 11} {
 		r.now = stamp
 		before := r.m.Applied().Time
@@ -318,7 +318,7 @@ func TestShardTimeNeverGoesBack(t *testing.T) {
 
 // This test covers invariant I3.
 func TestAppliedEntriesAreSkipped(t *testing.T) {
-	r := newRig(t)
+	r := newHarness(t)
 	for i := range 5 {
 		r.apply(Entry{Frames: []Frame{{Calls: []Call{call(opAppend, "a", uint64(i)), call(opAppendRow, "a", uint64(i))}}}})
 	}
@@ -346,7 +346,7 @@ func TestAppliedEntriesAreSkipped(t *testing.T) {
 // Changes that were not flushed are applied again from the log. Flushed changes are not applied twice.
 func TestCrashLosesNoCommittedEntry(t *testing.T) {
 	for flushAt := range 6 {
-		r := newRig(t)
+		r := newHarness(t)
 		for i := range 5 {
 			if i == flushAt {
 				r.flush()
@@ -383,7 +383,7 @@ func TestApplyWritesToTheStoreWhenALimitIsReached(t *testing.T) {
 		{"rows", limits.changes + 1, func(i int) Call { return call(opAppendRow, fmt.Sprint(i), 1) }},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			r := newRig(t)
+			r := newHarness(t)
 			for i := range test.entries {
 				r.append(Entry{Frames: []Frame{{Calls: []Call{test.call(i)}}}})
 				if _, err := r.m.Apply(r.log[len(r.log)-1:]); err != nil {
@@ -405,7 +405,7 @@ func TestApplyWritesToTheStoreWhenALimitIsReached(t *testing.T) {
 }
 
 func TestIterSeesUnwrittenRows(t *testing.T) {
-	r := newRig(t)
+	r := newHarness(t)
 	r.frame(Frame{Calls: []Call{call(opAppend, "a", 1), call(opAppendRow, "b", 1)}})
 	out := r.frame(Frame{Calls: []Call{call(opAppendRow, "c", 1), call(opCount, "", 0)}})
 	if got := out.Results[1].Body; len(got) != 1 || got[0] != 3 {
@@ -414,7 +414,7 @@ func TestIterSeesUnwrittenRows(t *testing.T) {
 }
 
 func TestConfigurationSurvivesRestart(t *testing.T) {
-	r := newRig(t)
+	r := newHarness(t)
 	r.apply(Entry{Kind: TermStart})
 
 	r.log = append(r.log, LogEntry{Index: 2, Term: 3, Configuration: []byte("who votes")})

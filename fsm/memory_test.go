@@ -12,7 +12,7 @@ import (
 // The window cache is limited by the size of the results, not only by the number of clients. Windows that were dropped
 // are read again from the store.
 func TestWindowCacheIsBoundedBySize(t *testing.T) {
-	m := newRig(t).m
+	m := newHarness(t).m
 	results := AppendResults(nil, []Result{{Body: make([]byte, 256<<10)}})
 	id := func(i int) [16]byte { return [16]byte{1, byte(i)} }
 	for i := range 40 {
@@ -88,7 +88,7 @@ func TestRowCacheCountsSizedRowsBeforeTheyAreWritten(t *testing.T) {
 	}
 }
 
-func TestADataTypeBorrowsMemoryButEvictsNothingWithinOtherShares(t *testing.T) {
+func TestRowCacheLendsUnusedMemoryButProtectsEachTypesShare(t *testing.T) {
 	const share = 100 // rows in one generation
 	const bytes = 2 * share * rowOverhead
 
@@ -119,14 +119,14 @@ func TestADataTypeBorrowsMemoryButEvictsNothingWithinOtherShares(t *testing.T) {
 	}
 }
 
-func TestBudgetsChangeNoOutcome(t *testing.T) {
-	large := newTold(t, defaultMemory)
-	small := newTold(t, 0)
-	small.reg = small.reg.WithBudget(Budget{Memory: memoryFor(16), Weights: map[string]int{told().Name: 3}, MaxUnflushed: 300})
+func TestMemoryBudgetDoesNotAffectResults(t *testing.T) {
+	large := newEventHarness(t, defaultMemory)
+	small := newEventHarness(t, 0)
+	small.reg = small.reg.WithBudget(Budget{Memory: memoryFor(16), Weights: map[string]int{eventLists().Name: 3}, MaxUnflushed: 300})
 	small.reopen()
 
 	for i := range 2000 {
-		call := tell(opTell, fmt.Sprint(i*i%97), 1)
+		call := eventCall(opAppendEvent, fmt.Sprint(i*i%97), 1)
 		if i/50%2 == 0 {
 			call.Type = listType
 			call.Op = opAppendRow

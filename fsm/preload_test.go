@@ -7,7 +7,7 @@ import (
 )
 
 func TestPreloadCachesTheNamedRowsAndKeepsChangedOnes(t *testing.T) {
-	tx := &Tx{m: newRig(t).m, typeID: listType}
+	tx := &Tx{m: newHarness(t).m, typeID: listType}
 	for _, key := range "abcdfgh" {
 		tx.Set([]byte{byte(key)}, []byte("stored"))
 	}

@@ -8,19 +8,20 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/fsmtest"
 )
 
-// The second data type of the tests stores its lists as rows, emits an event for each change, and has a point query.
+// The second test data type, eventLists, stores its lists as cached rows, emits an event for each append, and has a point
+// query.
 const (
-	toldType   = 9
-	opTell     = 1
-	opForget   = 2
-	opRejected = 3
-	opBroken   = 4
-	opAsk      = 64
+	eventListType = 9
+	opAppendEvent = 1
+	opDeleteList  = 2
+	opRejected    = 3
+	opBroken      = 4
+	opPointRead   = 64
 )
 
-func told() Type {
-	tell := func(tx *Tx, q *appendRequest) (*numbers, error) {
-		row, err := tx.Row([]byte(q.key), decodeNumbers)
+func eventLists() Type {
+	eventCall := func(tx *Tx, req *appendRequest) (*numbers, error) {
+		row, err := tx.Row([]byte(req.key), decodeNumbers)
 		if err != nil {
 			return nil, err
 		}
@@ -30,18 +31,18 @@ func told() Type {
 			n = &numbers{}
 		}
 
-		*n = append(*n, q.number)
-		tx.PutRow([]byte(q.key), n)
-		tx.Emit(fmt.Append(nil, q.key, q.number))
+		*n = append(*n, req.number)
+		tx.PutRow([]byte(req.key), n)
+		tx.Emit(fmt.Append(nil, req.key, req.number))
 		return &numbers{}, nil
 	}
 
 	return Type{
-		ID: toldType, Name: "told",
+		ID: eventListType, Name: "told",
 		Ops: []Op{
-			Command(opTell, "tell", tell),
-			Command(opForget, "forget", func(tx *Tx, q *appendRequest) (*numbers, error) {
-				tx.DeleteRow([]byte(q.key))
+			Command(opAppendEvent, "tell", eventCall),
+			Command(opDeleteList, "forget", func(tx *Tx, req *appendRequest) (*numbers, error) {
+				tx.DeleteRow([]byte(req.key))
 				return &numbers{}, nil
 			}),
 			Command(opRejected, "rejected", func(*Tx, *appendRequest) (*numbers, error) {
@@ -51,13 +52,13 @@ func told() Type {
 				tx.Emit([]byte("half"))
 				return nil, errors.New("broken")
 			}),
-			PointOp(opAsk, "ask", func(v *View, q *appendRequest) (*numbers, error) {
-				row, err := v.Row([]byte(q.key), decodeNumbers)
+			PointOp(opPointRead, "ask", func(v *View, req *appendRequest) (*numbers, error) {
+				row, err := v.Row([]byte(req.key), decodeNumbers)
 				if err != nil {
 					return nil, err
 				}
 				if row == nil {
-					return nil, Errorf(NotFound, "no list %q", q.key)
+					return nil, Errorf(NotFound, "no list %q", req.key)
 				}
 				return row.(*numbers), nil
 			}),
@@ -65,29 +66,29 @@ func told() Type {
 	}
 }
 
-func tell(op uint8, key string, number uint64) Call {
-	q := appendRequest{key: key, number: number}
-	return Call{Type: toldType, Op: op, Body: q.Append(nil)}
+func eventCall(op uint8, key string, number uint64) Call {
+	req := appendRequest{key: key, number: number}
+	return Call{Type: eventListType, Op: op, Body: req.Append(nil)}
 }
 
 // memoryFor returns a memory limit that fits two generations of the given number of small rows.
 func memoryFor(rows int) int { return (2*rows*rowOverhead*4 + 2) / 3 }
 
-// newTold returns a rig with both data types whose machine uses about as much memory as given.
-func newTold(t *testing.T, memory int) *rig {
+// newEventHarness returns a harness with both test data types and a memory limit of about memory bytes.
+func newEventHarness(t *testing.T, memory int) *harness {
 	t.Helper()
-	reg, err := New(lists(), told())
+	reg, err := New(lists(), eventLists())
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	r := &rig{t: t, reg: reg.WithMemory(memory), store: fsmtest.NewMemory(), now: epoch}
+	r := &harness{t: t, reg: reg.WithMemory(memory), store: fsmtest.NewMemory(), now: epoch}
 	r.reopen()
 	return r
 }
 
 // formatResult formats the result of a query, or "-" if the key was not found.
-func (r *rig) formatResult(results []Result, err error) string {
+func (r *harness) formatResult(results []Result, err error) string {
 	r.t.Helper()
 	if err != nil {
 		r.t.Fatal(err)
@@ -103,60 +104,60 @@ func (r *rig) formatResult(results []Result, err error) string {
 	return fmt.Sprint(*row.(*numbers))
 }
 
-func (r *rig) inMemory(key string) string {
+func (r *harness) queryMachine(key string) string {
 	r.t.Helper()
-	results, applied, err := r.m.Query([]Call{tell(opAsk, key, 0)})
+	results, applied, err := r.m.Query([]Call{eventCall(opPointRead, key, 0)})
 	if applied.Index != r.m.Applied().Index {
 		r.t.Errorf("the query ran at index %d, want %d", applied.Index, r.m.Applied().Index)
 	}
 	return r.formatResult(results, err)
 }
 
-func (r *rig) inStore(key string) string {
+func (r *harness) queryStore(key string) string {
 	r.t.Helper()
-	results, _, err := r.reg.Query(r.store.View(), []Call{tell(opAsk, key, 0)})
+	results, _, err := r.reg.Query(r.store.View(), []Call{eventCall(opPointRead, key, 0)})
 	return r.formatResult(results, err)
 }
 
 func TestPointQueriesSeeUnflushedChanges(t *testing.T) {
-	r := newTold(t, defaultMemory)
+	r := newEventHarness(t, defaultMemory)
 	expect := func(memory, store string) {
 		t.Helper()
-		if m, s := r.inMemory("a"), r.inStore("a"); m != memory || s != store {
+		if m, s := r.queryMachine("a"), r.queryStore("a"); m != memory || s != store {
 			t.Errorf("the machine returns %s, want %s; the store has %s, want %s", m, memory, s, store)
 		}
 	}
 
 	expect("-", "-")
-	r.frame(Frame{Calls: []Call{tell(opTell, "a", 1)}})
+	r.frame(Frame{Calls: []Call{eventCall(opAppendEvent, "a", 1)}})
 	expect("[1]", "-")
 	r.flush()
 	expect("[1]", "[1]")
-	r.frame(Frame{Calls: []Call{tell(opTell, "a", 2)}})
+	r.frame(Frame{Calls: []Call{eventCall(opAppendEvent, "a", 2)}})
 	expect("[1 2]", "[1]")
 	r.reopen() // applies the log again
 	expect("[1 2]", "[1]")
-	r.frame(Frame{Calls: []Call{tell(opForget, "a", 0)}})
+	r.frame(Frame{Calls: []Call{eventCall(opDeleteList, "a", 0)}})
 	expect("-", "[1]")
 	r.flush()
 	expect("-", "-")
-	r.frame(Frame{Calls: []Call{tell(opTell, "a", 3)}})
+	r.frame(Frame{Calls: []Call{eventCall(opAppendEvent, "a", 3)}})
 	expect("[3]", "-")
 }
 
 func TestPointIsTrueOnlyForPointQueries(t *testing.T) {
-	reg := newTold(t, defaultMemory).reg
+	reg := newEventHarness(t, defaultMemory).reg
 	for name, test := range map[string]struct {
 		calls []Call
 		want  bool
 	}{
-		"a point query":         {[]Call{tell(opAsk, "a", 0)}, true},
+		"a point query":         {[]Call{eventCall(opPointRead, "a", 0)}, true},
 		"a query that iterates": {[]Call{call(opRead, "a", 0)}, false},
-		"both":                  {[]Call{tell(opAsk, "a", 0), call(opRead, "a", 0)}, false},
-		"a command":             {[]Call{tell(opTell, "a", 0)}, false},
-		"an unknown query":      {[]Call{{Type: toldType, Op: 99}}, false},
-		"an unknown type":       {[]Call{{Type: 99, Op: opAsk}}, false},
-		"two point queries":     {[]Call{tell(opAsk, "a", 0), tell(opAsk, "b", 0)}, true},
+		"both":                  {[]Call{eventCall(opPointRead, "a", 0), call(opRead, "a", 0)}, false},
+		"a command":             {[]Call{eventCall(opAppendEvent, "a", 0)}, false},
+		"an unknown query":      {[]Call{{Type: eventListType, Op: 99}}, false},
+		"an unknown type":       {[]Call{{Type: 99, Op: opPointRead}}, false},
+		"two point queries":     {[]Call{eventCall(opPointRead, "a", 0), eventCall(opPointRead, "b", 0)}, true},
 	} {
 		if got := reg.Point(test.calls); got != test.want {
 			t.Errorf("%s: Point returns %v, want %v", name, got, test.want)
@@ -167,33 +168,33 @@ func TestPointIsTrueOnlyForPointQueries(t *testing.T) {
 // Queries add rows to the cache, but never beyond its limits, not even while many changed rows wait to be written.
 // Those rows must not be dropped.
 func TestPointQueriesStayWithinTheMemoryLimit(t *testing.T) {
-	r := newTold(t, memoryFor(32))
+	r := newEventHarness(t, memoryFor(32))
 	const keys = 500
 	name := func(i int) string { return fmt.Sprint("key", i) }
 	for i := range keys {
-		r.frame(Frame{Calls: []Call{tell(opTell, name(i), uint64(i))}})
+		r.frame(Frame{Calls: []Call{eventCall(opAppendEvent, name(i), uint64(i))}})
 	}
 
 	r.flush()
 	for round := range 3 {
 		for i := range keys {
 			if i%100 == 0 {
-				r.frame(Frame{Calls: []Call{tell(opTell, name(i), uint64(round))}})
+				r.frame(Frame{Calls: []Call{eventCall(opAppendEvent, name(i), uint64(round))}})
 			}
 
 			want := fmt.Sprintf("[%d", i)
-			if got := r.inMemory(name(i)); got[:len(want)] != want {
+			if got := r.queryMachine(name(i)); got[:len(want)] != want {
 				t.Fatalf("%s is %s, want %s…", name(i), got, want)
 			}
 
-			if n, most := len(r.m.rows.byID[toldType].young.byKey)+len(r.m.rows.byID[toldType].old.byKey), 2*32+1; n > most {
-				t.Fatalf("%d rows are kept, at most %d are allowed", n, most)
+			if n, maxRows := len(r.m.rows.byID[eventListType].young.byKey)+len(r.m.rows.byID[eventListType].old.byKey), 2*32+1; n > maxRows {
+				t.Fatalf("%d rows are kept, at most %d are allowed", n, maxRows)
 			}
 		}
 	}
 
 	r.flush()
-	if got, want := r.inStore(name(100)), "[100 0 1 2]"; got != want {
+	if got, want := r.queryStore(name(100)), "[100 0 1 2]"; got != want {
 		t.Errorf("the store has %s, want %s", got, want)
 	}
 }
@@ -208,10 +209,10 @@ func events(out Outcome) string {
 }
 
 func TestEventsAreEmittedOnceInLogOrder(t *testing.T) {
-	r := newTold(t, defaultMemory)
-	frame := Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 1000, Calls: []Call{tell(opTell, "a", 1), tell(opRejected, "", 0)}}
+	r := newEventHarness(t, defaultMemory)
+	frame := Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 1000, Calls: []Call{eventCall(opAppendEvent, "a", 1), eventCall(opRejected, "", 0)}}
 
-	out := r.apply(Entry{Frames: []Frame{{Calls: []Call{tell(opTell, "b", 2)}}, frame}})
+	out := r.apply(Entry{Frames: []Frame{{Calls: []Call{eventCall(opAppendEvent, "b", 2)}}, frame}})
 	if got, want := events(out), "9:b2 9:a1 "; got != want {
 		t.Errorf("got events %q, want %q", got, want)
 	}
@@ -220,9 +221,9 @@ func TestEventsAreEmittedOnceInLogOrder(t *testing.T) {
 		t.Errorf("a retried frame was executed or emitted events: %+v", out)
 	}
 
-	r.append(Entry{Frames: []Frame{{Calls: []Call{tell(opTell, "c", 3)}}}})
+	r.append(Entry{Frames: []Frame{{Calls: []Call{eventCall(opAppendEvent, "c", 3)}}}})
 	r.append(Entry{Frames: []Frame{{Calls: []Call{call(opAppend, "d", 4)}}}})
-	r.append(Entry{Frames: []Frame{{Calls: []Call{tell(opTell, "e", 5)}}}})
+	r.append(Entry{Frames: []Frame{{Calls: []Call{eventCall(opAppendEvent, "e", 5)}}}})
 
 	outs, err := r.m.Apply(r.log) // includes the first two again
 	if err != nil {
@@ -241,19 +242,19 @@ func TestEventsAreEmittedOnceInLogOrder(t *testing.T) {
 
 // Events of an entry that failed must not appear in the next outcome.
 func TestReloadDiscardsEvents(t *testing.T) {
-	r := newTold(t, defaultMemory)
-	broken := Entry{Time: epoch, Frames: []Frame{{Calls: []Call{tell(opTell, "a", 1), tell(opBroken, "", 0)}}}}
-	if _, err := r.m.Apply([]LogEntry{{Index: 1, Term: 1, Data: broken.Append(nil)}}); err == nil {
+	r := newEventHarness(t, defaultMemory)
+	failingEntry := Entry{Time: epoch, Frames: []Frame{{Calls: []Call{eventCall(opAppendEvent, "a", 1), eventCall(opBroken, "", 0)}}}}
+	if _, err := r.m.Apply([]LogEntry{{Index: 1, Term: 1, Data: failingEntry.Append(nil)}}); err == nil {
 		t.Fatal("Apply did not return the command's error")
 	}
 
-	if _, _, err := r.m.Query([]Call{tell(opAsk, "a", 0)}); err == nil {
+	if _, _, err := r.m.Query([]Call{eventCall(opPointRead, "a", 0)}); err == nil {
 		t.Error("a machine that has stopped still serves queries")
 	}
 	if err := r.m.Reload(); err != nil {
 		t.Fatal(err)
 	}
-	if got, want := events(r.apply(Entry{Frames: []Frame{{Calls: []Call{tell(opTell, "b", 2)}}}})), "9:b2 "; got != want {
+	if got, want := events(r.apply(Entry{Frames: []Frame{{Calls: []Call{eventCall(opAppendEvent, "b", 2)}}}})), "9:b2 "; got != want {
 		t.Errorf("got events %q, want %q", got, want)
 	}
 }

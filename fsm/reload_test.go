@@ -7,18 +7,18 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// counting is a store that counts its open batches.
-type counting struct {
+// batchCountingStore is a store that counts its open batches.
+type batchCountingStore struct {
 	*fsmtest.Memory
 	open int
 }
 
 type countedBatch struct {
 	kv.Batch
-	of *counting
+	of *batchCountingStore
 }
 
-func (s *counting) NewBatch() kv.Batch {
+func (s *batchCountingStore) NewBatch() kv.Batch {
 	s.open++
 	return &countedBatch{s.Memory.NewBatch(), s}
 }
@@ -30,7 +30,7 @@ func (b *countedBatch) Close() error {
 
 // An open batch may keep files of the store open, so that the store could not be closed.
 func TestReloadClosesThePreviousBatch(t *testing.T) {
-	store := &counting{Memory: fsmtest.NewMemory()}
+	store := &batchCountingStore{Memory: fsmtest.NewMemory()}
 	reg, err := New()
 	if err != nil {
 		t.Fatal(err)

@@ -8,7 +8,7 @@ import (
 )
 
 // expect executes a call and checks the code of its result.
-func (r *rig) expect(want Code, c Call) []byte {
+func (r *harness) expect(want Code, c Call) []byte {
 	r.t.Helper()
 	got := r.apply(Entry{Level: Level, Frames: []Frame{{Calls: []Call{c}}}}).Frames[0].Results[0]
 	if got.Code != want {
@@ -21,7 +21,7 @@ func restoreCall(op uint8, attempt uint64) Call {
 	return Call{Op: op, Body: Restore{Attempt: attempt, Types: []uint8{listType}, Base: 1000}.Append(nil)}
 }
 
-func (r *rig) beginRestore(attempt uint64) {
+func (r *harness) beginRestore(attempt uint64) {
 	r.t.Helper()
 	r.expect(OK, restoreCall(OpBeginRestore, attempt))
 	for r.m.restore.Phase != Loading {
@@ -42,7 +42,7 @@ func loadCall(attempt, number uint64, rows []byte) Call {
 }
 
 func TestATypeIsFencedUntilItsRestoreIsCommitted(t *testing.T) {
-	r := newRig(t)
+	r := newHarness(t)
 	r.beginRestore(1)
 	r.expect(OK, loadCall(1, 1, append(listRow("a", 1), expiryRow("a")...)))
 	r.flush()
@@ -74,15 +74,15 @@ func TestATypeIsFencedUntilItsRestoreIsCommitted(t *testing.T) {
 }
 
 func TestARestoreDoesNotOverwriteData(t *testing.T) {
-	r := newRig(t)
+	r := newHarness(t)
 	r.expect(OK, call(opAppendRow, "only in the cache", 1))
 	r.expect(Conflict, restoreCall(OpBeginRestore, 1))
 	r.expect(Conflict, restoreCall(OpClear, 0))
 	r.expect(Conflict, loadCall(0, 1, listRow("a", 1)))
 }
 
-func TestANewAttemptReplacesAllOfTheLastOne(t *testing.T) {
-	r := newRig(t)
+func TestNewRestoreAttemptDiscardsPreviousAttempt(t *testing.T) {
+	r := newHarness(t)
 	r.beginRestore(1)
 
 	rows := expiryRow("a")
@@ -106,7 +106,7 @@ func TestANewAttemptReplacesAllOfTheLastOne(t *testing.T) {
 }
 
 func TestPiecesOfARowAreLoadedOnceAndInOrder(t *testing.T) {
-	r := newRig(t)
+	r := newHarness(t)
 	r.beginRestore(1)
 	row := listRow("a", 1, 2, 3)
 	first := (&Load{Attempt: 1, Number: 1, More: true, Rows: row[:5]}).Call()
@@ -128,7 +128,7 @@ func TestMalformedRowsFailTheRestoreButNotTheReplica(t *testing.T) {
 		{200}, listRow("a", 1)[:4], listRow(""), expiryRow(""), AppendRow(nil, nil, nil), AppendRow(nil, []byte(keyApplied), nil),
 		AppendRow(nil, []byte("unknown type"), nil), AppendRow(nil, appendExpiryKey(nil, epoch, 0, []byte("client")), nil),
 	} {
-		r := newRig(t)
+		r := newHarness(t)
 		r.beginRestore(1)
 		r.expect(Invalid, loadCall(1, 1, rows))
 		r.expect(Conflict, loadCall(1, 1, rows))
@@ -136,8 +136,8 @@ func TestMalformedRowsFailTheRestoreButNotTheReplica(t *testing.T) {
 	}
 }
 
-func TestABackupHasOnlyRowsThatAnotherGroupCanUse(t *testing.T) {
-	r := newRig(t)
+func TestBackupOmitsGroupLocalRows(t *testing.T) {
+	r := newHarness(t)
 	r.beginRestore(1)
 	r.expect(OK, restoreCall(OpCommitRestore, 1))
 	r.frame(Frame{Client: [16]byte{15: 1}, Seq: 1, Deadline: epoch, Retain: MaxRetain, Calls: []Call{call(opAppend, "a", 3)}})

@@ -8,26 +8,26 @@ import (
 const year = 365 * 24 * 3600 * 1000
 
 // beginRewind moves shard time a year ahead, calls meanwhile, and begins to set the time back.
-func (r *rig) beginRewind(meanwhile func()) {
+func (r *harness) beginRewind(meanwhile func()) {
 	r.now += year
 	meanwhile()
 	r.now -= year
 	r.apply(Entry{Kind: SetBack})
 }
 
-func (r *rig) finishRewind() {
+func (r *harness) finishRewind() {
 	for r.m.Applied().Rewinding() {
 		r.apply(Entry{Kind: Sweep})
 	}
 }
 
 func TestRowsKeepTheirRemainingTimeInARewind(t *testing.T) {
-	r := newRig(t)
-	r.frame(Frame{Calls: []Call{expiring("expired", 1, 1000)}})
+	r := newHarness(t)
+	r.frame(Frame{Calls: []Call{expiringAppend("expired", 1, 1000)}})
 
 	r.beginRewind(func() {
 		for i := range 2 * maxRewound {
-			r.frame(Frame{Calls: []Call{expiring(fmt.Sprint(i), 1, 500)}})
+			r.frame(Frame{Calls: []Call{expiringAppend(fmt.Sprint(i), 1, 500)}})
 		}
 	})
 
@@ -48,7 +48,7 @@ func TestRowsKeepTheirRemainingTimeInARewind(t *testing.T) {
 }
 
 func TestARetryFromBeforeARewindGetsItsFirstResult(t *testing.T) {
-	r := newRig(t)
+	r := newHarness(t)
 	first := Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + year + 10_000, Calls: []Call{call(opAppend, "k", 1)}}
 	second := Frame{Client: [16]byte{1}, Seq: 2, Deadline: epoch + 10_000, Calls: []Call{call(opAppend, "k", 2)}}
 
@@ -70,7 +70,7 @@ func TestARetryFromBeforeARewindGetsItsFirstResult(t *testing.T) {
 }
 
 func TestOnlyASetBackEntryMovesTimeBack(t *testing.T) {
-	r := newRig(t)
+	r := newHarness(t)
 	r.apply(Entry{Kind: NoopEntry})
 	r.now -= year
 	if r.apply(Entry{Kind: Sweep}); r.m.Applied().Time != epoch {

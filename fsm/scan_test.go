@@ -7,31 +7,32 @@ import (
 	"pgregory.net/rapid"
 )
 
-// A result from the store, without a flush, must equal the one from memory whenever Machine.NeedsFlush allows it. The memory is so small
-// that rows are evicted, so this also shows that the cache never reports a stored row as absent.
+// Whenever Machine.NeedsFlush returns false, a scan of the store must return the same result as a query of the machine.
+// With the small memory limit rows are evicted, so the test also shows that the cache never reports a stored row as
+// absent.
 func TestAScanNeedsAFlushOnlyAfterChangesOfItsOwnType(t *testing.T) {
 	// This case shows that the property below does not hold merely because every scan asks for a flush.
-	r := newTold(t, memoryFor(1000))
-	r.frame(Frame{Calls: []Call{tell(opTell, "a", 1)}})
+	r := newEventHarness(t, memoryFor(1000))
+	r.frame(Frame{Calls: []Call{eventCall(opAppendEvent, "a", 1)}})
 	r.flush()
 	r.frame(Frame{Calls: []Call{call(opAppendRow, "other", 1)}})
-	if r.m.unflushedBytes == 0 || r.m.NeedsFlush([]Call{tell(opAsk, "a", 0)}) {
+	if r.m.unflushedBytes == 0 || r.m.NeedsFlush([]Call{eventCall(opPointRead, "a", 0)}) {
 		t.Error("a scan needs a flush after a change of another type")
 	}
 
 	rapid.Check(t, func(rt *rapid.T) {
-		r := newTold(t, memoryFor(rapid.SampledFrom([]int{4, 1000}).Draw(rt, "rows")))
+		r := newEventHarness(t, memoryFor(rapid.SampledFrom([]int{4, 1000}).Draw(rt, "rows")))
 		model := make(map[string][]uint64)
 		key := rapid.StringMatching(`[a-l]`)
 		rt.Repeat(map[string]func(*rapid.T){
 			"tell": func(rt *rapid.T) {
 				k := key.Draw(rt, "key")
-				r.frame(Frame{Calls: []Call{tell(opTell, k, 1)}})
+				r.frame(Frame{Calls: []Call{eventCall(opAppendEvent, k, 1)}})
 				model[k] = append(model[k], 1)
 			},
 			"forget": func(rt *rapid.T) {
 				k := key.Draw(rt, "key")
-				r.frame(Frame{Calls: []Call{tell(opForget, k, 0)}})
+				r.frame(Frame{Calls: []Call{eventCall(opDeleteList, k, 0)}})
 				delete(model, k)
 			},
 			"change another type": func(*rapid.T) { r.frame(Frame{Calls: []Call{call(opAppendRow, "other", 1)}}) },
@@ -44,11 +45,11 @@ func TestAScanNeedsAFlushOnlyAfterChangesOfItsOwnType(t *testing.T) {
 					want = fmt.Sprint(model[k])
 				}
 
-				if got := r.inMemory(k); got != want {
+				if got := r.queryMachine(k); got != want {
 					rt.Fatalf("%s is %s in memory, want %s", k, got, want)
 				}
 
-				calls := []Call{tell(opAsk, k, 0)}
+				calls := []Call{eventCall(opPointRead, k, 0)}
 				if r.m.NeedsFlush(calls) {
 					return
 				}
@@ -62,10 +63,10 @@ func TestAScanNeedsAFlushOnlyAfterChangesOfItsOwnType(t *testing.T) {
 	})
 }
 
-func TestARowThatEndsBeforeAFlushIsNeverWritten(t *testing.T) {
-	c := newRowCache([]rowShare{{toldType, 1 << 20}})
+func TestRowCreatedAndDeletedBetweenFlushesIsNotWritten(t *testing.T) {
+	c := newRowCache([]rowShare{{eventListType, 1 << 20}})
 	c.types[0].complete = true
-	key := []byte{toldType, 'a'}
+	key := []byte{eventListType, 'a'}
 
 	row := &numbers{1}
 	var written writeCount

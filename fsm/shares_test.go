@@ -14,9 +14,10 @@ func withKey(owner uint64, key byte, c Call) Frame {
 	return Frame{Client: OneShot([16]byte{14: byte(owner), 15: key << 1}), Owner: owner, Seq: 1, Deadline: epoch + 100, Retain: MaxRetain, Calls: []Call{c}}
 }
 
-// crowded returns a shard with capacity for 12 more idempotency records that have an owner. Owner 1 has taken its share of them.
-func crowded(t *testing.T) *rig {
-	r := newRig(t)
+// newNearlyFullHarness returns a harness whose shard had capacity for only 12 more owned idempotency records, of which owner 1 has
+// already used its fair share of 6.
+func newNearlyFullHarness(t *testing.T) *harness {
+	r := newHarness(t)
 	r.m.applied.OneShots = MaxOneShots - MaxOneShots/16 - 12
 	if got := r.fill(1, 0); got != 6 {
 		t.Fatalf("the first owner got %d of 12 records, want 6", got)
@@ -24,8 +25,8 @@ func crowded(t *testing.T) *rig {
 	return r
 }
 
-// fill sends requests with new keys until one is rejected, and returns how many were not.
-func (r *rig) fill(owner uint64, firstKey byte) (n byte) {
+// fill sends requests with new idempotency keys until one is rejected, and returns the number accepted.
+func (r *harness) fill(owner uint64, firstKey byte) (n byte) {
 	for r.frame(withKey(owner, firstKey+n, call(opAppend, "a", 1))).Code == OK {
 		n++
 	}
@@ -33,7 +34,7 @@ func (r *rig) fill(owner uint64, firstKey byte) (n byte) {
 }
 
 func TestAnOwnerIsLimitedToItsFairShareOfRecords(t *testing.T) {
-	r := crowded(t)
+	r := newNearlyFullHarness(t)
 	r.flush()
 	r.reopen()
 	if got := r.fill(1, 50); got != 0 {
@@ -49,7 +50,7 @@ func TestAnOwnerIsLimitedToItsFairShareOfRecords(t *testing.T) {
 }
 
 func TestEssentialCommandsBypassTheRecordLimits(t *testing.T) {
-	r := crowded(t)
+	r := newNearlyFullHarness(t)
 	before := r.m.Applied().OneShots
 
 	for key := range byte(50) {
@@ -74,7 +75,7 @@ func TestEssentialCommandsBypassTheRecordLimits(t *testing.T) {
 }
 
 func TestFreedRecordsReleaseTheirCapacityOnce(t *testing.T) {
-	r := crowded(t)
+	r := newNearlyFullHarness(t)
 	others := r.m.Applied().OneShots - 6
 
 	var freed Number
@@ -100,7 +101,7 @@ func TestFreedRecordsReleaseTheirCapacityOnce(t *testing.T) {
 	}
 }
 
-func TestOwnersAndSkipsKeepTheirEncoding(t *testing.T) {
+func TestOwnerAndSkipEncodingsDoNotChange(t *testing.T) {
 	for want, e := range map[string]Entry{
 		"03109bf70400000601050700000000000000010000000000000000000000000000000100000101020103": {Level: SharesLevel, Frames: []Frame{{Client: [16]byte{1}, Owner: 7, Seq: 1, Calls: []Call{{Type: 1, Op: 2, Body: []byte{3}}}}}},
 		"01ae2c2c25070000ac02020304": {Kind: Skip, Skipping: Skipping{Place{Index: 300, Frame: 2, Call: 3}, 4}},
@@ -115,7 +116,7 @@ func TestOwnersAndSkipsKeepTheirEncoding(t *testing.T) {
 	}
 }
 
-func TestBulkDataIsRejectedAlone(t *testing.T) {
+func TestWithoutBulkRejectsOnlyBulkCalls(t *testing.T) {
 	nothing := func(*Tx, *Number) (Number, error) { return 0, nil }
 	reg, err := New(Type{ID: 1, Name: "t", Ops: []Op{
 		Command(1, "check", nothing), Command(2, "store", nothing).Bulk(), Command(3, "delete", nothing).Essential(),

@@ -11,11 +11,11 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-var halving = Entry{Kind: Split, Division: Division{Child: 2, Whole: Slots{0, 255}, At: 'm'}}
+var splitEntry = Entry{Kind: Split, Division: Division{Child: 2, Whole: Slots{0, 255}, At: 'm'}}
 
-// newSplitRig returns a rig in which the slot of a key is its last letter. Keys that begin with * have none.
-func newSplitRig(t *testing.T) *rig {
-	r := newRig(t)
+// newSplitHarness returns a harness in which a key's slot is its last byte. Keys that begin with * have no slot.
+func newSplitHarness(t *testing.T) *harness {
+	r := newHarness(t)
 	typ := r.reg.byID[listType]
 	typ.Slot = func(key, _ []byte) (uint16, bool) { return uint16(key[len(key)-1]), key[0] != '*' }
 	typ.Inherit = func(key, value []byte) ([]byte, bool) { return value, string(key) != "*total" }
@@ -27,18 +27,18 @@ func newSplitRig(t *testing.T) *rig {
 	return r
 }
 
-func (r *rig) split() *rig {
+func (r *harness) split() *harness {
 	r.t.Helper()
-	if !r.apply(halving).Split {
+	if !r.apply(splitEntry).Split {
 		r.t.Fatal("the shard did not split")
 	}
 
-	child := &rig{t: r.t, reg: r.reg, store: r.store.Child, log: append([]LogEntry(nil), r.log...), now: r.now}
+	child := &harness{t: r.t, reg: r.reg, store: r.store.Child, log: append([]LogEntry(nil), r.log...), now: r.now}
 	child.reopen()
 	return child
 }
 
-func (r *rig) wantKeys(want string) {
+func (r *harness) wantKeys(want string) {
 	r.t.Helper()
 	r.flush()
 
@@ -54,9 +54,9 @@ func (r *rig) wantKeys(want string) {
 }
 
 func TestASplitDividesRowsAndExpiries(t *testing.T) {
-	parent := newSplitRig(t)
+	parent := newSplitHarness(t)
 	parent.frame(Frame{Calls: []Call{
-		expiring("a", 1, 10), expiring("m", 1, 10), call(opAppendRow, "z", 1), expiring("*both", 1, 10), call(opAppend, "*total", 1),
+		expiringAppend("a", 1, 10), expiringAppend("m", 1, 10), call(opAppendRow, "z", 1), expiringAppend("*both", 1, 10), call(opAppend, "*total", 1),
 	}})
 
 	child := parent.split()
@@ -71,7 +71,7 @@ func TestASplitDividesRowsAndExpiries(t *testing.T) {
 	parent.wantKeys("*both *total a")
 	child.wantKeys("*both m rz")
 
-	for r, left := range map[*rig]string{parent: "*total", child: "rz"} {
+	for r, left := range map[*harness]string{parent: "*total", child: "rz"} {
 		r.now += 10_000
 		r.apply(Entry{Kind: Sweep})
 		r.wantKeys(left)
@@ -79,18 +79,18 @@ func TestASplitDividesRowsAndExpiries(t *testing.T) {
 }
 
 func TestBothHalvesDeduplicateARetry(t *testing.T) {
-	parent := newSplitRig(t)
+	parent := newSplitHarness(t)
 	f := Frame{Client: OneShot([16]byte{}), Seq: 1, Deadline: epoch, Calls: []Call{call(opAppend, "a", 1), call(opAppend, "z", 1)}}
 	first := parent.frame(f)
-	for key, r := range map[string]*rig{"a": parent, "z": parent.split()} {
+	for key, r := range map[string]*harness{"a": parent, "z": parent.split()} {
 		if again := r.frame(f); !again.Replayed || !reflect.DeepEqual(again.Results, first.Results) || r.list(key) != "[1]" {
 			t.Errorf("%s: got %+v and list %s, want the first results and [1]", key, again, r.list(key))
 		}
 	}
 }
 
-func TestFramesForAChildAreNumberedFromOne(t *testing.T) {
-	parent := newSplitRig(t)
+func TestChildShardDoesNotInheritClientWindows(t *testing.T) {
+	parent := newSplitHarness(t)
 	f := Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch, Calls: []Call{call(opAppend, "z", 1)}}
 	parent.frame(f)
 
@@ -105,7 +105,7 @@ func TestFramesForAChildAreNumberedFromOne(t *testing.T) {
 }
 
 func TestOnlyOneShotClientsReuseTheNumberOfAMovedCall(t *testing.T) {
-	r := newSplitRig(t)
+	r := newSplitHarness(t)
 	r.split()
 
 	for client, want := range map[[16]byte]Code{{1}: Moved, OneShot([16]byte{}): OK} {
@@ -122,13 +122,13 @@ func TestOnlyOneShotClientsReuseTheNumberOfAMovedCall(t *testing.T) {
 }
 
 func TestASplitHappensOnceAndNotDuringARestore(t *testing.T) {
-	split := newSplitRig(t)
-	restoring := newSplitRig(t)
+	split := newSplitHarness(t)
+	restoring := newSplitHarness(t)
 	restoring.beginRestore(1)
 
-	for i, r := range []*rig{split, split.split(), restoring} {
+	for i, r := range []*harness{split, split.split(), restoring} {
 		r.store.Child = nil
-		if r.reopen(); r.apply(halving).Split || r.store.Child != nil {
+		if r.reopen(); r.apply(splitEntry).Split || r.store.Child != nil {
 			t.Errorf("shard %d has split", i)
 		}
 	}
@@ -139,8 +139,8 @@ type failingSplit struct{ *fsmtest.Memory }
 func (failingSplit) Split(kv.Split) error { return errors.New("power cut") }
 
 func TestAnInterruptedSplitIsAppliedAgain(t *testing.T) {
-	want := newSplitRig(t)
-	r := newSplitRig(t)
+	want := newSplitHarness(t)
+	r := newSplitHarness(t)
 	want.expect(OK, call(opAppendRow, "z", 1))
 	want.split()
 	r.m.store = failingSplit{r.store}
@@ -156,8 +156,8 @@ func TestAnInterruptedSplitIsAppliedAgain(t *testing.T) {
 }
 
 func TestFlushStepsAndBudgetsDoNotChangeTheState(t *testing.T) {
-	want := newRig(t)
-	r := newRig(t)
+	want := newHarness(t)
+	r := newHarness(t)
 	for i := range 3000 {
 		c := call(opAppendRow, fmt.Sprint(i%1000), 1)
 		want.expect(OK, c)
@@ -181,14 +181,14 @@ func TestFlushStepsAndBudgetsDoNotChangeTheState(t *testing.T) {
 }
 
 func TestTheFormatsOfSplitsDoNotChange(t *testing.T) {
-	half := Half{Division: halving.Division, Index: 300, Upper: true}
-	entry := halving.Append(nil)
+	half := Half{Division: splitEntry.Division, Index: 300, Upper: true}
+	entry := splitEntry.Append(nil)
 	row := half.Append(nil)
 	if got := fmt.Sprintf("%x %x", entry, row); got != "01e4877253050000020000006d00ff 020000006d00ffac0201" {
 		t.Errorf("got %s", got)
 	}
 
-	if got, err := DecodeEntry(entry); err != nil || !reflect.DeepEqual(got, halving) || !IsSplit(entry) {
+	if got, err := DecodeEntry(entry); err != nil || !reflect.DeepEqual(got, splitEntry) || !IsSplit(entry) {
 		t.Errorf("got %+v, %v", got, err)
 	}
 	if got, err := DecodeHalf(row); err != nil || got != half {

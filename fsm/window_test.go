@@ -35,7 +35,7 @@ func TestFramesAreExecutedReplayedOrRejected(t *testing.T) {
 		{name: "beyond the window, with an acknowledgement", before: []Frame{frame(1, 0, 100)}, frame: frame(MaxWindow+1, 1, 100), want: OK},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			r := newRig(t)
+			r := newHarness(t)
 			for _, f := range test.before {
 				if out := r.frame(f); out.Code != OK {
 					t.Fatalf("frame %d: %+v", f.Seq, out)
@@ -58,7 +58,7 @@ func TestFramesAreExecutedReplayedOrRejected(t *testing.T) {
 }
 
 func TestFrameNumberReusedForAnotherRequestIsRejected(t *testing.T) {
-	r := newRig(t)
+	r := newHarness(t)
 	f := Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 100, Retain: 1000, Fingerprint: 5, Calls: []Call{call(opAppend, "a", 1)}}
 	r.frame(f)
 
@@ -80,7 +80,7 @@ func TestFrameNumberReusedForAnotherRequestIsRejected(t *testing.T) {
 // A fingerprint of 0 is not compared.
 func TestRetryMatchesWithoutFingerprint(t *testing.T) {
 	for _, fingerprints := range [][2]uint64{{0, 5}, {5, 0}} {
-		r := newRig(t)
+		r := newHarness(t)
 		f := Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 100, Fingerprint: fingerprints[0], Calls: []Call{call(opAppend, "a", 1)}}
 		r.frame(f)
 		f.Fingerprint = fingerprints[1]
@@ -91,7 +91,7 @@ func TestRetryMatchesWithoutFingerprint(t *testing.T) {
 }
 
 func TestAnonymousFramesAreNotRecorded(t *testing.T) {
-	r := newRig(t)
+	r := newHarness(t)
 	for range 2 {
 		r.frame(Frame{Deadline: epoch + 1, Calls: []Call{call(opAppend, "a", 1)}})
 	}
@@ -111,7 +111,7 @@ func TestAnonymousFramesAreNotRecorded(t *testing.T) {
 
 // This test covers invariant I5.
 func TestClientIsDeletedOnceDuplicatesAreRejectedByDeadline(t *testing.T) {
-	r := newRig(t)
+	r := newHarness(t)
 	f := Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 1000, Calls: []Call{call(opAppend, "a", 1)}}
 	r.frame(f)
 
@@ -120,8 +120,8 @@ func TestClientIsDeletedOnceDuplicatesAreRejectedByDeadline(t *testing.T) {
 	second.Deadline = epoch + 5000
 	r.frame(second)
 
-	forgotten := second.Deadline + 2*MaxDeadline
-	for _, at := range []Time{f.Deadline + 2*MaxDeadline, forgotten - 1} {
+	deleteAt := second.Deadline + 2*MaxDeadline
+	for _, at := range []Time{f.Deadline + 2*MaxDeadline, deleteAt - 1} {
 		r.now = at
 		r.apply(Entry{Kind: Sweep})
 		if n := r.m.Applied().Clients; n != 1 {
@@ -133,7 +133,7 @@ func TestClientIsDeletedOnceDuplicatesAreRejectedByDeadline(t *testing.T) {
 		}
 	}
 
-	r.now = forgotten
+	r.now = deleteAt
 	r.apply(Entry{Kind: Sweep})
 	if n := r.m.Applied().Clients; n != 0 {
 		t.Errorf("%d clients are left after their expiry", n)
@@ -159,26 +159,26 @@ func TestClientIsDeletedOnceDuplicatesAreRejectedByDeadline(t *testing.T) {
 // deleted window must not be written afterwards.
 func TestDeletingAClientDoesNotAffectOthers(t *testing.T) {
 	for _, written := range []bool{false, true} {
-		r := newRig(t)
-		gone := Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 1000, Calls: []Call{call(opAppend, "a", 1)}}
-		r.frame(gone)
+		r := newHarness(t)
+		expiredFrame := Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 1000, Calls: []Call{call(opAppend, "a", 1)}}
+		r.frame(expiredFrame)
 		if written {
 			r.flush()
 		}
 
-		r.now = gone.Deadline + 2*MaxDeadline
-		stays := Frame{Client: [16]byte{2}, Seq: 1, Deadline: r.now + 1000, Calls: []Call{call(opAppend, "a", 2)}}
-		r.frame(stays)
+		r.now = expiredFrame.Deadline + 2*MaxDeadline
+		liveFrame := Frame{Client: [16]byte{2}, Seq: 1, Deadline: r.now + 1000, Calls: []Call{call(opAppend, "a", 2)}}
+		r.frame(liveFrame)
 		r.apply(Entry{Kind: Sweep})
 
 		for range 2 {
 			if n := r.m.Applied().Clients; n != 1 {
 				t.Fatalf("written %v: %d clients are left, want 1", written, n)
 			}
-			if out := r.frame(gone); out.Code != Expired {
+			if out := r.frame(expiredFrame); out.Code != Expired {
 				t.Errorf("written %v: duplicate of the deleted client: got %+v, want Expired", written, out)
 			}
-			if out := r.frame(stays); !out.Replayed {
+			if out := r.frame(liveFrame); !out.Replayed {
 				t.Errorf("written %v: duplicate of the other client: got %+v, want the first results", written, out)
 			}
 
@@ -194,7 +194,7 @@ func TestDeletingAClientDoesNotAffectOthers(t *testing.T) {
 }
 
 func TestNewClientsAreRejectedAtTheLimit(t *testing.T) {
-	r := newRig(t)
+	r := newHarness(t)
 	r.m.applied.Clients = MaxClients - 1
 
 	known := Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 100, Calls: []Call{call(opAppend, "a", 1)}}
@@ -214,12 +214,12 @@ func TestNewClientsAreRejectedAtTheLimit(t *testing.T) {
 
 // There can be very many one-shot clients. They must not use up the limit of the other clients.
 func TestOneShotClientsHaveTheirOwnLimit(t *testing.T) {
-	r := newRig(t)
+	r := newHarness(t)
 	once := func(n byte) Frame {
 		return Frame{Client: OneShot([16]byte{0xff, 15: n << 1}), Seq: 1, Deadline: epoch + 100, Calls: []Call{call(opAppend, "a", 1)}}
 	}
 
-	stays := Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 100, Calls: []Call{call(opAppend, "a", 1)}}
+	liveFrame := Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 100, Calls: []Call{call(opAppend, "a", 1)}}
 	r.m.applied.OneShots = MaxOneShots - 1
 	if out := r.frame(once(1)); out.Code != OK {
 		t.Fatalf("last one-shot client below the limit: %+v", out)
@@ -228,7 +228,7 @@ func TestOneShotClientsHaveTheirOwnLimit(t *testing.T) {
 	if out := r.frame(once(2)); out.Code != Exhausted {
 		t.Errorf("one-shot client above the limit: got %+v, want Exhausted", out)
 	}
-	if out := r.frame(stays); out.Code != OK {
+	if out := r.frame(liveFrame); out.Code != OK {
 		t.Errorf("other client: %+v", out)
 	}
 	if out := r.frame(once(1)); !out.Replayed {
@@ -241,7 +241,7 @@ func TestOneShotClientsHaveTheirOwnLimit(t *testing.T) {
 		t.Errorf("after a restart: %d clients and %d one-shots", a.Clients, a.OneShots)
 	}
 
-	r.now = stays.Deadline + 2*MaxDeadline
+	r.now = liveFrame.Deadline + 2*MaxDeadline
 	r.apply(Entry{Kind: Sweep})
 	if a := r.m.Applied(); a.Clients != 0 || a.OneShots != MaxOneShots-1 {
 		t.Errorf("after their expiry: %d clients and %d one-shots", a.Clients, a.OneShots)
@@ -260,8 +260,8 @@ func TestOneShotIDsAreUniqueAndNotZero(t *testing.T) {
 	}
 }
 
-// sender is a client in the test of exactly-once execution. It remembers its frames and their results.
-type sender struct {
+// modelClient models a client in the exactly-once property test. It remembers the frames it sent and their results.
+type modelClient struct {
 	id      [16]byte
 	frames  []Frame
 	results map[uint64][]byte
@@ -273,13 +273,13 @@ type sender struct {
 // of Apply do not matter.
 func TestFramesAreExecutedExactlyOnce(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
-		r := newRig(t)
+		r := newHarness(t)
 		r.reg = r.reg.WithMemory(rapid.SampledFrom([]int{defaultMemory, 1}).Draw(rt, "memory"))
 		r.reopen()
 
-		var clients []*sender
+		var clients []*modelClient
 		for i := range rapid.IntRange(1, 3).Draw(rt, "clients") {
-			clients = append(clients, &sender{id: [16]byte{byte(i + 1)}, results: make(map[uint64][]byte)})
+			clients = append(clients, &modelClient{id: [16]byte{byte(i + 1)}, results: make(map[uint64][]byte)})
 		}
 
 		var effects numbers // expected list
@@ -304,11 +304,11 @@ func TestFramesAreExecutedExactlyOnce(t *testing.T) {
 			case "retry":
 				if len(s.frames) > 0 {
 					f := rapid.SampledFrom(s.frames).Draw(rt, "frame")
-					q := appendRequest{}
-					if err := q.Decode(f.Calls[0].Body); err != nil {
+					req := appendRequest{}
+					if err := req.Decode(f.Calls[0].Body); err != nil {
 						rt.Fatal(err)
 					}
-					effects = s.send(rt, r, f, q.number, effects)
+					effects = s.send(rt, r, f, req.number, effects)
 				}
 			case "restart":
 				r.reopen()
@@ -339,7 +339,7 @@ func TestFramesAreExecutedExactlyOnce(t *testing.T) {
 }
 
 // send applies a frame, checks its outcome and returns the new list of effects.
-func (s *sender) send(rt *rapid.T, r *rig, f Frame, number uint64, effects numbers) numbers {
+func (s *modelClient) send(rt *rapid.T, r *harness, f Frame, number uint64, effects numbers) numbers {
 	out := r.frame(f)
 	encoded := AppendResults(nil, out.Results)
 
@@ -366,9 +366,9 @@ func (s *sender) send(rt *rapid.T, r *rig, f Frame, number uint64, effects numbe
 }
 
 // checkBatchingIndependence applies the log again in calls of random length and compares the resulting state (I1).
-func checkBatchingIndependence(rt *rapid.T, r *rig) {
+func checkBatchingIndependence(rt *rapid.T, r *harness) {
 	r.flush()
-	other := newRig(r.t)
+	other := newHarness(r.t)
 	other.reg = other.reg.WithMemory(rapid.SampledFrom([]int{defaultMemory, 1}).Draw(rt, "other memory"))
 	other.reopen()
 

@@ -15,14 +15,14 @@ func hashAfterRejection(t *testing.T, err *Error) uint64 {
 		t.Fatal(regErr)
 	}
 
-	r := &rig{t: t, reg: reg, store: fsmtest.NewMemory(), now: epoch}
+	r := &harness{t: t, reg: reg, store: fsmtest.NewMemory(), now: epoch}
 	r.reopen()
 	r.frame(Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 1000, Calls: []Call{{Type: 1, Op: 1, Body: []byte("{}")}}})
 	r.flush()
 	return hashOf(t, r.store.View())
 }
 
-func TestTheCodeOfAnErrorIsHashedButNotItsWording(t *testing.T) {
+func TestStateHashCoversErrorCodeButNotMessage(t *testing.T) {
 	first := hashAfterRejection(t, Errorf(Conflict, "taken"))
 	if got := hashAfterRejection(t, Errorf(Conflict, "the name is taken: choose another one")); got != first {
 		t.Errorf("with another wording: got the hash %x, want %x", got, first)
@@ -34,7 +34,7 @@ func TestTheCodeOfAnErrorIsHashedButNotItsWording(t *testing.T) {
 }
 
 func TestAChecksumOfTheOldKindIsNotCompared(t *testing.T) {
-	r := newRig(t)
+	r := newHarness(t)
 	r.m.OnChecksum(func(uint64, *Entry, kv.View) { t.Error("the state was hashed") })
 	r.apply(Entry{Kind: OldChecksum, Agreed: Sum{Index: 7, Hash: 8}})
 }

@@ -13,8 +13,8 @@ import (
 	"github.com/holdfastdb/holdfast/node/growth"
 )
 
-func TestALargeShardSplitsByItselfOnce(t *testing.T) {
-	inVirtualCluster(t, longLog, func(t *testing.T, c *virtual) {
+func TestLargeShardIsAutoSplitOnce(t *testing.T) {
+	inVirtualCluster(t, longLog, func(t *testing.T, c *virtualCluster) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 		t.Cleanup(cancel)
 		c.ctx = ctx
@@ -46,7 +46,7 @@ func TestALargeShardSplitsByItselfOnce(t *testing.T) {
 }
 
 func TestALeaderSamplesTheSlotsOfCalls(t *testing.T) {
-	inVirtualCluster(t, longLog, func(t *testing.T, c *virtual) {
+	inVirtualCluster(t, longLog, func(t *testing.T, c *virtualCluster) {
 		eventually(t, "a sample of the hot key", func() bool {
 			leader, _ := c.roles()
 			g, _ := leader.Group(1)
@@ -57,8 +57,8 @@ func TestALeaderSamplesTheSlotsOfCalls(t *testing.T) {
 	})
 }
 
-func TestAnAutomaticSplitNeedsRoomOnEveryNode(t *testing.T) {
-	inVirtualCluster(t, longLog, func(t *testing.T, c *virtual) {
+func TestAutoSplitRequiresDiskSpaceOnEveryNode(t *testing.T) {
+	inVirtualCluster(t, longLog, func(t *testing.T, c *virtualCluster) {
 		const size = 4 << 30
 		for _, m := range c.running() {
 			for _, spare := range []uint64{size - 1, size} {
@@ -74,7 +74,7 @@ func TestAnAutomaticSplitNeedsRoomOnEveryNode(t *testing.T) {
 }
 
 func TestAFewLargeEntriesGiveEnoughSamples(t *testing.T) {
-	inVirtualCluster(t, longLog, func(t *testing.T, c *virtual) {
+	inVirtualCluster(t, longLog, func(t *testing.T, c *virtualCluster) {
 		const entries, commands = 4, 128
 		eventually(t, "several samples of each entry", func() bool {
 			leader, _ := c.roles()

@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-func TestAClockIsWrongIfMostAgreeOnAnother(t *testing.T) {
+func TestClockErrorIsMeasuredAgainstMajority(t *testing.T) {
 	const s, h = time.Second, time.Hour
 	for name, tt := range map[string]struct {
 		others []time.Duration
@@ -60,9 +60,9 @@ func TestTheMedianClockIsNeverFoundWrong(t *testing.T) {
 	}
 }
 
-// While no majority can tell, a clock that was found wrong stays wrong. Otherwise the node would lead by it again when
-// only one other node is alive. Correcting the clock takes effect at once.
-func TestAWrongClockStaysWrongUntilItIsSetOrCompared(t *testing.T) {
+// A clock that was found to be wrong stays marked as wrong until a majority comparison says otherwise. Without this, the
+// node would lead with the wrong clock when only one other node is alive. Correcting the clock takes effect immediately.
+func TestClockCorrectionLastsUntilClockIsFixedOrCompared(t *testing.T) {
 	var skew atomic.Int64
 	clock := newLocalClock(func() time.Time { return time.Now().Add(time.Duration(skew.Load())) })
 	skew.Store(int64(-time.Hour))
@@ -84,9 +84,9 @@ func TestAWrongClockStaysWrongUntilItIsSetOrCompared(t *testing.T) {
 	}
 }
 
-// After its clock was set, a node must not trust it until clocks are compared again. Otherwise it could lead by a wrong
-// clock.
-func TestAClockThatIsSetMayBeWrong(t *testing.T) {
+// After its wall clock jumps, a node must not trust the clock until the next comparison with its peers. Otherwise it could
+// lead with a wrong clock.
+func TestClockIsDistrustedAfterJump(t *testing.T) {
 	var skew atomic.Int64
 	n := startTestNode(t, "n1", t.TempDir(), "", func(c *Config) {
 		c.Clock = func() time.Time { return time.Now().Add(time.Duration(skew.Load())) }
@@ -107,9 +107,9 @@ func TestAClockThatIsSetMayBeWrong(t *testing.T) {
 	}
 }
 
-// The clock correction is stored. If it were lost, a node with a wrong clock could lead after a restart when there
-// is only one other node to compare with. As soon as the node agrees with another one, the stored verdict is dropped.
-func TestAWrongClockIsWrongAfterARestart(t *testing.T) {
+// The clock correction is persisted. If it were lost, a node with a wrong clock could lead after a restart when there is
+// only one other node to compare with. The stored correction is cleared as soon as the node agrees with a peer.
+func TestClockCorrectionSurvivesRestart(t *testing.T) {
 	onLAN(t, func(t *testing.T, l *lan) {
 		var skew atomic.Int64
 		dirs := []string{t.TempDir(), t.TempDir(), t.TempDir()}
@@ -133,14 +133,14 @@ func TestAWrongClockIsWrongAfterARestart(t *testing.T) {
 		join = nodes[0].gossip.Addr()
 		nodes = append(nodes, start(1), start(2))
 		eventually(t, "three voters everywhere", func() bool { return allVoters(nodes...) })
-		kept := func() time.Duration {
+		storedCorrection := func() time.Duration {
 			ahead, err := nodes[2].dir.KeptClock()
 			if err != nil {
 				t.Fatal(err)
 			}
 			return ahead
 		}
-		eventually(t, "the correction is stored", func() bool { return (kept() + time.Hour).Abs() < time.Second })
+		eventually(t, "the correction is stored", func() bool { return (storedCorrection() + time.Hour).Abs() < time.Second })
 		stop(nodes...)
 
 		wrong := start(2) // alone
@@ -151,12 +151,12 @@ func TestAWrongClockIsWrongAfterARestart(t *testing.T) {
 		other := start(0)
 		skew.Store(0)
 		eventually(t, "the clock is found right after it was corrected", func() bool { return !wrong.clock.wrong() })
-		eventually(t, "and that is stored", func() bool { return kept() == 0 })
+		eventually(t, "and that is stored", func() bool { return storedCorrection() == 0 })
 		stop(wrong, other)
 	})
 }
 
-func TestAVerdictThatCannotBeReadIsReplaced(t *testing.T) {
+func TestCorruptClockFileIsReplaced(t *testing.T) {
 	dir := t.TempDir()
 	if err := os.WriteFile(filepath.Join(dir, "clock.json"), []byte("{"), 0o600); err != nil {
 		t.Fatal(err)
@@ -179,7 +179,7 @@ func TestAVerdictThatCannotBeReadIsReplaced(t *testing.T) {
 	})
 }
 
-func TestAllClocksAreReadOnlyIfTheSampleLeavesDoubt(t *testing.T) {
+func TestSampleClocksQueriesAllNodesOnlyIfInconclusive(t *testing.T) {
 	now := time.Unix(1e9, 0)
 	for name, tt := range map[string]struct{ wrong, silent, asked int }{
 		"all agree":       {asked: clockSample},

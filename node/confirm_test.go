@@ -14,8 +14,8 @@ import (
 	"github.com/holdfastdb/holdfast/node/shard"
 )
 
-// peers responds to term queries with the term of each replica in terms, and with an error for other replicas.
-type peers struct {
+// fakeTermPeers responds to term queries with the term of each replica in terms, and with an error for other replicas.
+type fakeTermPeers struct {
 	delay time.Duration
 	terms map[string]uint64
 
@@ -25,7 +25,7 @@ type peers struct {
 
 var errUnreachable = errors.New("unreachable")
 
-func (p *peers) ask(ctx context.Context, nodeID string, queries []raftnet.TermQuery) ([]uint64, error) {
+func (p *fakeTermPeers) ask(ctx context.Context, nodeID string, queries []raftnet.TermQuery) ([]uint64, error) {
 	p.mu.Lock()
 	if p.calls == nil {
 		p.calls = make(map[string][]int)
@@ -57,9 +57,9 @@ func check(voters ...string) shard.TermCheck {
 
 func TestATermIsConfirmedByAMajority(t *testing.T) {
 	for name, tt := range map[string]struct {
-		check shard.TermCheck
-		terms map[string]uint64
-		says  string // part of the error, "" for no error
+		check   shard.TermCheck
+		terms   map[string]uint64
+		wantErr string // part of the error, "" for no error
 	}{
 		"alone":                       {check("a/1"), nil, ""},
 		"one of two others":           {check("a/1", "b/1", "c/1"), map[string]uint64{"b/1": 5}, ""},
@@ -75,11 +75,11 @@ func TestATermIsConfirmedByAMajority(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				p := &peers{terms: tt.terms, delay: time.Millisecond}
+				p := &fakeTermPeers{terms: tt.terms, delay: time.Millisecond}
 				c := newConfirmer("a", p.ask)
 				err := c.confirm(t.Context(), tt.check)
-				if (err == nil) != (tt.says == "") || (err != nil && !strings.Contains(err.Error(), tt.says)) {
-					t.Errorf("got %v, want %q", err, tt.says)
+				if (err == nil) != (tt.wantErr == "") || (err != nil && !strings.Contains(err.Error(), tt.wantErr)) {
+					t.Errorf("got %v, want %q", err, tt.wantErr)
 				}
 			})
 		})
@@ -88,9 +88,9 @@ func TestATermIsConfirmedByAMajority(t *testing.T) {
 
 // A read that begins during a request must not use its response, because another leader may have been elected in between.
 // All reads that begin during a request share the next one.
-func TestReadsShareTheRequestAfterTheRunningOne(t *testing.T) {
+func TestConcurrentReadsShareNextTermRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := &peers{terms: map[string]uint64{"b/1": 5, "c/1": 5}, delay: 10 * time.Millisecond}
+		p := &fakeTermPeers{terms: map[string]uint64{"b/1": 5, "c/1": 5}, delay: 10 * time.Millisecond}
 		c := newConfirmer("a", p.ask)
 		var running sync.WaitGroup
 		confirm := func() {
@@ -129,7 +129,7 @@ func TestReadsShareTheRequestAfterTheRunningOne(t *testing.T) {
 // The other node learns of a new term between the two reads.
 func TestAReadIsNotConfirmedByAnEarlierResponse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := &peers{terms: map[string]uint64{"b/1": 5}, delay: 10 * time.Millisecond}
+		p := &fakeTermPeers{terms: map[string]uint64{"b/1": 5}, delay: 10 * time.Millisecond}
 		c := newConfirmer("a", func(ctx context.Context, node string, q []raftnet.TermQuery) ([]uint64, error) {
 			terms, err := p.ask(ctx, node, q)
 			p.terms = map[string]uint64{"b/1": 6} // a new leader is elected right after the first response
@@ -149,9 +149,9 @@ func TestAReadIsNotConfirmedByAnEarlierResponse(t *testing.T) {
 	})
 }
 
-func TestAReadDoesNotWaitLongForASilentNode(t *testing.T) {
+func TestConfirmTimesOutOnUnresponsiveNode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := &peers{terms: map[string]uint64{"b/1": 5}, delay: time.Hour}
+		p := &fakeTermPeers{terms: map[string]uint64{"b/1": 5}, delay: time.Hour}
 		c := newConfirmer("a", p.ask)
 		ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 		defer cancel()
@@ -178,7 +178,7 @@ func TestAReadDoesNotWaitLongForASilentNode(t *testing.T) {
 
 func TestTermQueriesOfAllGroupsShareARequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := &peers{terms: map[string]uint64{"b/1": 5}, delay: 10 * time.Millisecond}
+		p := &fakeTermPeers{terms: map[string]uint64{"b/1": 5}, delay: 10 * time.Millisecond}
 		c := newConfirmer("a", p.ask)
 		var running sync.WaitGroup
 		for i := range 30 {
@@ -203,7 +203,7 @@ func TestTermQueriesOfAllGroupsShareARequest(t *testing.T) {
 // synctest.Test fails if a goroutine is left.
 func TestClosingAConfirmerEndsItsGoroutines(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := &peers{terms: map[string]uint64{"b/1": 5}, delay: time.Hour}
+		p := &fakeTermPeers{terms: map[string]uint64{"b/1": 5}, delay: time.Hour}
 		c := newConfirmer("a", p.ask)
 		waiting := make(chan error, 1)
 		go func() { waiting <- c.confirm(t.Context(), check("a/1", "b/1")) }()

@@ -44,7 +44,7 @@ func TestADataDirectoryWithAMissingPartIsRejected(t *testing.T) {
 	for _, tt := range []struct {
 		missing string
 		bolt    bool
-		says    string
+		wantErr string
 	}{
 		{"raft", false, "raft is missing"}, {"raft", true, "raft is missing"}, {"state", false, "state is missing"},
 		{"catalog", false, "catalog is missing"}, {"catalog/group-0.db", false, "catalog is missing"},
@@ -67,23 +67,23 @@ func TestADataDirectoryWithAMissingPartIsRejected(t *testing.T) {
 				t.Fatalf("%s is %v, %v", tt.missing, gone, err)
 			}
 
-			aside := filepath.Join(t.TempDir(), "aside")
-			if err := os.Rename(gone[0], aside); err != nil {
+			movedPath := filepath.Join(t.TempDir(), "aside")
+			if err := os.Rename(gone[0], movedPath); err != nil {
 				t.Fatal(err)
 			}
 
-			if why := mustNotStart(t, dir, kind); !strings.Contains(why, tt.says) || !strings.Contains(why, "--join") {
-				t.Errorf("rejected with %q, want %q and advice", why, tt.says)
+			if errText := mustNotStart(t, dir, kind); !strings.Contains(errText, tt.wantErr) || !strings.Contains(errText, "--join") {
+				t.Errorf("rejected with %q, want %q and advice", errText, tt.wantErr)
 			}
 
 			again := func(cfg *Config) { cfg.BoltLog, cfg.Bootstrap = tt.bolt, false } // like a restart
-			if why := mustNotStart(t, dir, again); !strings.Contains(why, tt.says) || !strings.Contains(why, "--join") {
-				t.Errorf("without --bootstrap rejected with %q, want %q and advice", why, tt.says)
+			if errText := mustNotStart(t, dir, again); !strings.Contains(errText, tt.wantErr) || !strings.Contains(errText, "--join") {
+				t.Errorf("without --bootstrap rejected with %q, want %q and advice", errText, tt.wantErr)
 			}
-			if tt.says == "log of group 2 is empty" {
+			if tt.wantErr == "log of group 2 is empty" {
 				return // the rejected start has created the file again, as for a new shard
 			}
-			if err := os.Rename(aside, gone[0]); err != nil {
+			if err := os.Rename(movedPath, gone[0]); err != nil {
 				t.Fatal(err)
 			}
 			if err := startTestNode(t, "n1", dir, "", kind).Close(); err != nil {
@@ -136,9 +136,9 @@ func TestADamagedDataDirectoryIsRejectedWithAdvice(t *testing.T) {
 				}
 			}
 
-			why := mustNotStart(t, dir, func(*Config) {})
-			if !strings.Contains(why, dir+" is damaged") || !strings.Contains(why, "--join") || strings.Contains(why, "\n") {
-				t.Errorf("rejected with %q, want the damage and advice on one line", why)
+			errText := mustNotStart(t, dir, func(*Config) {})
+			if !strings.Contains(errText, dir+" is damaged") || !strings.Contains(errText, "--join") || strings.Contains(errText, "\n") {
+				t.Errorf("rejected with %q, want the damage and advice on one line", errText)
 			}
 		})
 	}
@@ -175,7 +175,7 @@ func TestAnotherLogFormatIsRejected(t *testing.T) {
 	}
 }
 
-func TestTheLevelOfAClusterIsStoredAndDoesNotFall(t *testing.T) {
+func TestFeatureLevelIsPersistedAndNeverDecreases(t *testing.T) {
 	dir := t.TempDir()
 	n := startTestNode(t, "n1", dir, "")
 	defer n.Close()
@@ -193,7 +193,7 @@ func TestTheLevelOfAClusterIsStoredAndDoesNotFall(t *testing.T) {
 	}
 }
 
-func TestAnExistingDataDirectoryIsClosedToOthers(t *testing.T) {
+func TestExistingDataDirectoryIsRestrictedToOwner(t *testing.T) {
 	dir := t.TempDir()
 	if err := os.Chmod(dir, 0o755); err != nil {
 		t.Fatal(err)

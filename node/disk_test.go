@@ -19,13 +19,13 @@ import (
 	"github.com/holdfastdb/holdfast/storage/raftlog"
 )
 
-// A write hangs from the tenth second on. A short hang has no effect, a longer one costs the leadership, and an endless
-// one makes the process exit.
-func TestAHangingDiskCostsLeadershipAndThenTheProcess(t *testing.T) {
+// A disk write starts to hang 10 seconds into the test. A short hang has no effect, a longer one makes the node transfer
+// leadership, and a permanent one makes the process exit.
+func TestDiskStallTransfersLeadershipThenExits(t *testing.T) {
 	for name, tt := range map[string]struct {
-		lasts    time.Duration
-		handOver int
-		fatal    bool
+		hangDuration time.Duration
+		handOver     int
+		fatal        bool
 	}{
 		"a second":   {time.Second, 0, false},
 		"5 seconds":  {5 * time.Second, 1, false},
@@ -43,7 +43,7 @@ func TestAHangingDiskCostsLeadershipAndThenTheProcess(t *testing.T) {
 
 				diskWatch{
 					pending: func() time.Duration {
-						if d := time.Since(begin) - 10*time.Second; d > 0 && d < tt.lasts {
+						if d := time.Since(begin) - 10*time.Second; d > 0 && d < tt.hangDuration {
 							return d
 						}
 						return 0
@@ -65,7 +65,7 @@ func TestAHangingDiskCostsLeadershipAndThenTheProcess(t *testing.T) {
 	}
 }
 
-func TestAProcessThatWasPausedDuringAWriteGoesOn(t *testing.T) {
+func TestProcessPauseDuringWriteIsNotFatal(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		begin := time.Now()
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -85,16 +85,16 @@ func TestAProcessThatWasPausedDuringAWriteGoesOn(t *testing.T) {
 	})
 }
 
-// When a disk fills up, the node first hands over leadership and rejects commands, long before it would fail. Small
-// changes of the free space do not switch this on and off.
-func TestANearlyFullDiskCostsLeadership(t *testing.T) {
+// When a disk fills up, the node transfers leadership and rejects commands long before writes would fail. The threshold
+// has hysteresis, so small changes in free space do not make the state flap.
+func TestNearlyFullDiskTransfersLeadership(t *testing.T) {
 	const reserve = diskReserve
 	for name, total := range map[string]uint64{"large": 1 << 40, "small": 3 * reserve} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				reserve := min(reserve, total/4)
 				handedOver := 0
-				told := 0
+				announcements := 0
 				var full atomic.Bool
 				var free atomic.Uint64
 				free.Store(total) // the watch looks at once
@@ -106,7 +106,7 @@ func TestANearlyFullDiskCostsLeadership(t *testing.T) {
 					usage:    func() (vfs.DiskUsage, error) { return vfs.DiskUsage{AvailBytes: free.Load(), TotalBytes: total}, nil },
 					full:     &full,
 					handOver: func() { handedOver++ },
-					announce: func() { told++ },
+					announce: func() { announcements++ },
 					log:      slog.New(slog.DiscardHandler),
 				}.run(ctx)
 
@@ -122,8 +122,8 @@ func TestANearlyFullDiskCostsLeadership(t *testing.T) {
 					}
 				}
 
-				if handedOver != 1 || told != 2 {
-					t.Errorf("handed over %d times, want 1; announced %d changes, want 2", handedOver, told)
+				if handedOver != 1 || announcements != 2 {
+					t.Errorf("handed over %d times, want 1; announced %d changes, want 2", handedOver, announcements)
 				}
 			})
 		})
@@ -144,7 +144,7 @@ func (d fullDisk) GetDiskUsage(string) (vfs.DiskUsage, error) {
 	return u, nil
 }
 
-// A replica could fill the disk and end the node, so other nodes get it.
+// A new replica could exhaust the disk and crash the node, so replicas are placed on other nodes.
 func TestANodeWithAFullDiskGetsNoReplicas(t *testing.T) {
 	onLAN(t, func(t *testing.T, l *lan) {
 		nodes := []*Node{l.start("n1", t.TempDir(), "")}
@@ -182,36 +182,36 @@ func TestANodeWithAFullDiskGetsNoReplicas(t *testing.T) {
 
 // If any part of a node's data cannot be written, the node stops with the reason. The test does not close it, because a
 // real process would be gone.
-func TestADiskThatFailsEndsTheNode(t *testing.T) {
+func TestDiskWriteErrorIsFatal(t *testing.T) {
 	for part, write := range map[string]func(n *Node) error{
 		"state":   func(n *Node) error { return n.stores.state.Sync() },
 		"raft":    func(n *Node) error { return storeEntry(n.stores.shardLogs) },
 		"catalog": func(n *Node) error { return storeEntry(n.stores.catalogLog) },
 	} {
 		t.Run(part, func(t *testing.T) {
-			breaks := &errorfs.Toggle{Injector: errorfs.InjectorFunc(func(op errorfs.Op) error {
+			syncFailure := &errorfs.Toggle{Injector: errorfs.InjectorFunc(func(op errorfs.Op) error {
 				if op.Kind == errorfs.OpFileSyncData && strings.HasPrefix(op.Path, "data/"+part) {
 					return syscall.EIO
 				}
 				return nil
 			})}
 
-			why := make(chan error, 10)
+			fatalErrs := make(chan error, 10)
 			n := startTestNode(t, "n1", "data", "", func(cfg *Config) {
-				cfg.FS = errorfs.Wrap(vfs.NewMem(), breaks)
+				cfg.FS = errorfs.Wrap(vfs.NewMem(), syncFailure)
 				cfg.OnFatal = func(err error) {
-					why <- err
+					fatalErrs <- err
 					select {}
 				}
 			})
 
 			eventually(t, "ready", func() bool { return n.Ready() == nil })
-			breaks.On()
+			syncFailure.On()
 			acknowledged := make(chan error, 1)
 			go func() { acknowledged <- write(n) }() // ends with the test's process
 
 			select {
-			case err := <-why:
+			case err := <-fatalErrs:
 				if !errors.Is(err, syscall.EIO) {
 					t.Errorf("the node stopped with %v, want an I/O error", err)
 				}
@@ -220,7 +220,7 @@ func TestADiskThatFailsEndsTheNode(t *testing.T) {
 			}
 
 			select {
-			case again := <-why:
+			case again := <-fatalErrs:
 				t.Errorf("the node reported another reason: %v", again)
 			case <-time.After(100 * time.Millisecond):
 			}

@@ -11,7 +11,7 @@ import (
 
 func TestAClusterFormsWithTheLongestHeartbeat(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := &virtual{t: t, ctx: t.Context(), net: network.New(1), timing: shard.Timing{Heartbeat: 30 * time.Second}}
+		c := &virtualCluster{t: t, ctx: t.Context(), net: network.New(1), timing: shard.Timing{Heartbeat: 30 * time.Second}}
 		defer func() {
 			c.crash(c.running()...)
 			c.closing.Wait()

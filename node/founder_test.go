@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/node/raftnet"
 )
 
-func gossiper(t *testing.T, clusterID string) *gossip.Gossip {
+func startGossip(t *testing.T, clusterID string) *gossip.Gossip {
 	t.Helper()
 	public, private, err := ed25519.GenerateKey(nil)
 	if err != nil {
@@ -27,10 +27,10 @@ func gossiper(t *testing.T, clusterID string) *gossip.Gossip {
 	return g
 }
 
-func TestAFounderNeedsAllNodesToBeNew(t *testing.T) {
+func TestBootstrapRequiresAllSeedNodesToBeNew(t *testing.T) {
 	t.Parallel()
-	n := &joiner{cfg: &Config{}, gossip: gossiper(t, "")}
-	second := gossiper(t, "").Addr()
+	n := &joiner{cfg: &Config{}, gossip: startGossip(t, "")}
+	second := startGossip(t, "").Addr()
 	with := func(third string) bool {
 		n.cfg.Join = []string{n.gossip.Addr(), second, third}
 		return n.allNew()
@@ -39,12 +39,12 @@ func TestAFounderNeedsAllNodesToBeNew(t *testing.T) {
 		t.Error("it would create a cluster although two addresses lead to one node")
 	}
 
-	third := gossiper(t, "").Addr()
+	third := startGossip(t, "").Addr()
 	eventually(t, "three new nodes are enough", func() bool { return with(third) })
 	if with("127.0.0.1:1") {
 		t.Error("it would create a cluster although a node is silent")
 	}
-	if with(gossiper(t, "old").Addr()) {
+	if with(startGossip(t, "old").Addr()) {
 		t.Error("it would create a cluster although a node belongs to one")
 	}
 }

@@ -41,7 +41,7 @@ func (s *echoServer) send(ctx context.Context, _ uint32, f *fsm.Frame) (fsm.Fram
 
 func groupTime(uint32) fsm.Time { return fsm.Time(time.Now().UnixMilli()) }
 
-func TestGatewayPacksWaitingCallersAndGivesEachItsOwnResults(t *testing.T) {
+func TestGatewayBatchesCallsAndReturnsEachCallersResults(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &echoServer{gate: make(chan struct{})}
 		g := newGateway([16]byte{1}, nil, groupTime, s.send)
@@ -77,7 +77,7 @@ func TestGatewayPacksWaitingCallersAndGivesEachItsOwnResults(t *testing.T) {
 	})
 }
 
-func TestGatewayNeverHasMoreFramesUnderWayThanTheWindow(t *testing.T) {
+func TestGatewayLimitsInFlightFramesToWindow(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		slow := make(chan struct{})
 		var mu sync.Mutex

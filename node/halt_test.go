@@ -7,7 +7,7 @@ import (
 )
 
 // damage makes one replica of the shard unable to apply the next increment of counter 0.
-func (c *virtual) damage(m *machine) {
+func (c *virtualCluster) damage(m *machine) {
 	c.t.Helper()
 	g, _ := m.Group(1)
 	view, err := g.View() // stores what is only in memory
@@ -23,7 +23,7 @@ func (c *virtual) damage(m *machine) {
 }
 
 func TestAReplicaWithADamagedRowIsRebuiltOverTheNetwork(t *testing.T) {
-	inVirtualCluster(t, 0, func(t *testing.T, c *virtual) {
+	inVirtualCluster(t, 0, func(t *testing.T, c *virtualCluster) {
 		leader, others := c.roles()
 		c.damage(leader)
 		c.damage(others[0])

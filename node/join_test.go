@@ -68,8 +68,9 @@ func (b *logBuffer) String() string {
 	return b.text.String()
 }
 
-// asking starts a node that may be rejected. The returned functions report whether it has joined and what it has logged.
-func (l *lan) asking(name, join string, change ...func(*Config)) (joined func() bool, said func() string) {
+// startJoining starts a node in the background, because its join request may be rejected. The returned functions report whether
+// the node has joined and what it has logged.
+func (l *lan) startJoining(name, join string, change ...func(*Config)) (joined func() bool, logText func() string) {
 	t := l.t
 	t.Helper()
 
@@ -122,9 +123,9 @@ func (l *lan) impostor(id string, to *Node) (*raftnet.Net, string) {
 	return s, raftnet.KeyText(public)
 }
 
-func askAs(t *testing.T, s *raftnet.Net, q joinRequest, to *Node) error {
+func requestJoinAs(t *testing.T, s *raftnet.Net, req joinRequest, to *Node) error {
 	t.Helper()
-	request, err := json.Marshal(q)
+	request, err := json.Marshal(req)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -149,7 +150,7 @@ func TestForgedRequestsToJoinChangeNothing(t *testing.T) {
 		s, key := l.impostor(victim.ID(), n)
 		for name, key := range map[string]string{"with its key": before.Key, "with another key": key, "without a key": ""} {
 			forged.Key = key
-			if err := askAs(t, s, joinRequest{Node: forged}, n); err == nil {
+			if err := requestJoinAs(t, s, joinRequest{Node: forged}, n); err == nil {
 				t.Errorf("accepted %s", name)
 			}
 		}
@@ -158,7 +159,7 @@ func TestForgedRequestsToJoinChangeNothing(t *testing.T) {
 		for i := range 60 {
 			id := datadir.NewID()
 			s, key := l.impostor(id, n)
-			if err := askAs(t, s, joinRequest{Node: catalog.Node{ID: id, Name: id, Peer: "evil:3", Key: key, Level: fsm.Level}}, n); err == nil {
+			if err := requestJoinAs(t, s, joinRequest{Node: catalog.Node{ID: id, Name: id, Peer: "evil:3", Key: key, Level: fsm.Level}}, n); err == nil {
 				t.Fatalf("request %d was accepted", i)
 			}
 			s.Close()
@@ -187,15 +188,15 @@ func TestTheNumberOfJoiningNodesIsLimited(t *testing.T) {
 			}
 		}
 
-		joined, said := l.asking("late", nodes[0].gossip.Addr())
-		eventually(t, "a rejection", func() bool { return strings.Contains(said(), "16 nodes are joining") })
+		joined, logText := l.startJoining("late", nodes[0].gossip.Addr())
+		eventually(t, "a rejection", func() bool { return strings.Contains(logText(), "16 nodes are joining") })
 		if joined() {
 			t.Error("the node joined")
 		}
 	})
 }
 
-func TestOtherMachinesNeedTheJoinSecret(t *testing.T) {
+func TestNonLoopbackJoinRequiresSecret(t *testing.T) {
 	dir, err := datadir.Open(t.Context(), datadir.Options{Path: "data", FS: vfs.NewMem(), MayBeNew: true})
 	if err != nil {
 		t.Fatal(err)
@@ -259,13 +260,13 @@ func TestTheJoinSecretIsCheckedAndStored(t *testing.T) {
 			}
 		}
 
-		joined, said := l.asking("wrong", nodes[0].gossip.Addr(), func(cfg *Config) { cfg.JoinSecret = datadir.NewSecret() })
-		eventually(t, "a rejection", func() bool { return strings.Contains(said(), "rejected") })
-		if joined() || strings.Contains(said(), "another join secret") {
-			t.Errorf("with a wrong secret: %s", said())
+		joined, logText := l.startJoining("wrong", nodes[0].gossip.Addr(), func(cfg *Config) { cfg.JoinSecret = datadir.NewSecret() })
+		eventually(t, "a rejection", func() bool { return strings.Contains(logText(), "rejected") })
+		if joined() || strings.Contains(logText(), "another join secret") {
+			t.Errorf("with a wrong secret: %s", logText())
 		}
 
-		if err := askAs(t, first(l.impostor(datadir.NewID(), nodes[0])), joinRequest{Proof: []byte("wrong")}, nodes[0]); !errors.Is(err, raftnet.ErrRejected) {
+		if err := requestJoinAs(t, first(l.impostor(datadir.NewID(), nodes[0])), joinRequest{Proof: []byte("wrong")}, nodes[0]); !errors.Is(err, raftnet.ErrRejected) {
 			t.Errorf("a wrong proof: %v", err)
 		}
 	})
@@ -275,11 +276,11 @@ func first[A, B any](a A, _ B) A { return a }
 
 // A node that lost its data joins again under its old name and replaces the old member. The name of a live member
 // cannot be taken.
-func TestANewNodeReplacesItsDeadNamesake(t *testing.T) {
+func TestNewNodeReplacesDeadMemberWithSameName(t *testing.T) {
 	onLAN(t, func(t *testing.T, l *lan) {
 		nodes, _ := l.startCluster(3)
-		joined, said := l.asking("n3", nodes[0].gossip.Addr())
-		eventually(t, "the reason is reported", func() bool { return strings.Contains(said(), "the name n3 belongs to node "+nodes[2].ID()) })
+		joined, logText := l.startJoining("n3", nodes[0].gossip.Addr())
+		eventually(t, "the reason is reported", func() bool { return strings.Contains(logText(), "the name n3 belongs to node "+nodes[2].ID()) })
 		if joined() {
 			t.Fatal("two live nodes have one name")
 		}
@@ -299,17 +300,17 @@ func TestANewNodeReplacesItsDeadNamesake(t *testing.T) {
 	})
 }
 
-// A default name may belong to another node by chance. The new node must not replace that one while its machine
-// restarts.
-func TestANodeWithADefaultNameReplacesNobody(t *testing.T) {
+// Two nodes may have the same default name by accident. The new node must not replace the existing member, which may only
+// be restarting.
+func TestNodeWithDefaultNameDoesNotReplaceMember(t *testing.T) {
 	onLAN(t, func(t *testing.T, l *lan) {
 		nodes, _ := l.startCluster(3)
-		joined, said := l.asking("n3", nodes[0].gossip.Addr(), func(cfg *Config) { cfg.Unnamed = true })
+		joined, logText := l.startJoining("n3", nodes[0].gossip.Addr(), func(cfg *Config) { cfg.Unnamed = true })
 		if err := nodes[2].Close(); err != nil {
 			t.Fatal(err)
 		}
 
-		eventually(t, "a rejection that says how to replace it", func() bool { return joined() || strings.Contains(said(), "--name n3 to replace") })
+		eventually(t, "a rejection that says how to replace it", func() bool { return joined() || strings.Contains(logText(), "--name n3 to replace") })
 		if member, _ := nodes[0].Topology().Node(nodes[2].ID()); joined() || member.State != catalog.Active {
 			t.Errorf("joined: %v; the member that is down is %s", joined(), member.State)
 		}
@@ -342,7 +343,7 @@ func TestAMemberDoesNotStartInAnotherCluster(t *testing.T) {
 }
 
 // With a copied data directory, two processes have the same identity.
-func TestACopyOfANodeStopsWhileTheOriginalLives(t *testing.T) {
+func TestClonedNodeStopsWhileOriginalIsRunning(t *testing.T) {
 	onLAN(t, func(t *testing.T, l *lan) {
 		nodes, dirs := l.startCluster(3)
 		if err := nodes[2].Close(); err != nil {
@@ -358,12 +359,12 @@ func TestACopyOfANodeStopsWhileTheOriginalLives(t *testing.T) {
 		eventually(t, "the original is back", func() bool { return allVoters(nodes[0], nodes[1], original) })
 		reasons := make(chan error, 100)
 
-		twin := l.start("n3", copied, nodes[0].gossip.Addr(), func(cfg *Config) { cfg.OnFatal = func(err error) { reasons <- err } })
+		duplicate := l.start("n3", copied, nodes[0].gossip.Addr(), func(cfg *Config) { cfg.OnFatal = func(err error) { reasons <- err } })
 		if reason := <-reasons; !strings.Contains(reason.Error(), original.cfg.PeerAddr) || !strings.Contains(reason.Error(), "copy") {
 			t.Errorf("the original is at %s, the copy stops with: %v", original.cfg.PeerAddr, reason)
 		}
 
-		if err := errors.Join(twin.Close(), original.Close()); err != nil {
+		if err := errors.Join(duplicate.Close(), original.Close()); err != nil {
 			t.Fatal(err)
 		}
 

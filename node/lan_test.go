@@ -51,7 +51,7 @@ func (l *lan) attach(cfg *Config) {
 	cfg.Memory = 64 << 20
 }
 
-// start is like startTestNode.
+// start starts a node on a new host of the simulated network. The arguments are those of startTestNode.
 func (l *lan) start(name, dir, join string, change ...func(*Config)) *Node {
 	l.t.Helper()
 	return startTestNode(l.t, name, dir, join, append(change, l.attach)...)

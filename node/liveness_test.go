@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-func TestARequestWithoutAMajoritySaysWhichNodesAreMissing(t *testing.T) {
+func TestQuorumLossErrorNamesMissingNodes(t *testing.T) {
 	onLAN(t, func(t *testing.T, l *lan) {
 		a := l.start("a", t.TempDir(), "")
 		defer a.Close()
@@ -32,7 +32,7 @@ func TestARequestWithoutAMajoritySaysWhichNodesAreMissing(t *testing.T) {
 			return err != nil && strings.Contains(err.Error(), advice)
 		})
 
-		// Ready may speak of the catalog, while the node still leads the shard.
+		// The error from Ready may refer to the catalog while the node still leads the shard, so wait for it to step down.
 		eventually(t, "the shard has no leader", func() bool {
 			g, _ := a.Group(1)
 			leader, _ := g.Leader()

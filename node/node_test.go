@@ -23,7 +23,8 @@ func testLogger(name string) *slog.Logger {
 	return slog.New(slog.NewTextHandler(os.Stderr, nil)).With("test", name)
 }
 
-// startTestNode starts a node on loopback in dir; join is the gossip address of another, empty for the first.
+// startTestNode starts a node on the loopback interface with its data in dir. join is the gossip address of an existing
+// member, or empty to bootstrap a new cluster.
 func startTestNode(t testing.TB, name, dir, join string, change ...func(*Config)) *Node {
 	t.Helper()
 	cfg := Config{
@@ -59,7 +60,7 @@ func startTestNode(t testing.TB, name, dir, join string, change ...func(*Config)
 	return n
 }
 
-// eventually polls, because there is no single event to wait for.
+// eventually polls ok until it returns true, and fails the test after two minutes.
 func eventually(t testing.TB, what string, ok func() bool) {
 	t.Helper()
 	for end := time.Now().Add(2 * time.Minute); !ok(); {
@@ -71,13 +72,14 @@ func eventually(t testing.TB, what string, ok func() bool) {
 }
 
 func takeCall(key byte, weight uint32) fsm.Call {
-	q := limits.TakeRequest{Weight: weight, Limits: []limits.Limit{{
+	req := limits.TakeRequest{Weight: weight, Limits: []limits.Limit{{
 		Key: limits.Key{key}, Policy: 1,
 		Params: limits.Params{Algorithm: limits.FixedWindow, Rate: 1_000_000, Window: limits.MaxWindow},
 	}}}
-	return fsm.Call{Type: limits.TypeID, Op: limits.OpTake, Body: q.Append(nil)}
+	return fsm.Call{Type: limits.TypeID, Op: limits.OpTake, Body: req.Append(nil)}
 }
 
+// used returns the number of tokens that have been taken for key in the given group.
 func used(t testing.TB, n *Node, group uint32, key byte) uint32 {
 	t.Helper()
 	call := takeCall(key, 0)
@@ -97,6 +99,7 @@ func used(t testing.TB, n *Node, group uint32, key byte) uint32 {
 	return r.Limits[0].Used
 }
 
+// allVoters reports whether every node is ready and sees all the nodes as voters of every shard.
 func allVoters(nodes ...*Node) bool {
 	for _, n := range nodes {
 		t := n.Topology()
@@ -122,11 +125,11 @@ func allVoters(nodes ...*Node) bool {
 
 func TestOneNodeKeepsItsDataOverARestart(t *testing.T) {
 	dir := t.TempDir()
-	for life := range uint32(3) {
+	for run := range uint32(3) {
 		n := startTestNode(t, "n1", dir, "")
 		eventually(t, "ready", func() bool { return n.Ready() == nil })
-		if got := used(t, n, 1, 'k'); got != life*10 {
-			t.Fatalf("%d tokens used in life %d, want %d", got, life, life*10)
+		if got := used(t, n, 1, 'k'); got != run*10 {
+			t.Fatalf("%d tokens used in life %d, want %d", got, run, run*10)
 		}
 
 		if _, err := n.Do(t.Context(), 1, []fsm.Call{takeCall('k', 10)}); err != nil {

@@ -41,7 +41,7 @@ func TestADrainedNodeIsEmptyAndCanBeRemoved(t *testing.T) {
 			nodes = append(nodes, n)
 		}
 
-		whole := func(without string) bool {
+		fullyReplicated := func(without string) bool {
 			t := first.Topology()
 			for _, s := range t.Shards {
 				voters := 0
@@ -58,23 +58,23 @@ func TestADrainedNodeIsEmptyAndCanBeRemoved(t *testing.T) {
 			return true
 		}
 
-		eventually(t, "all replicas", func() bool { return whole("") })
-		leaver := nodes[3]
-		eventually(t, "a share for the new node", func() bool { return placement.Replicas(first.Topology(), leaver.ID()) > 0 })
-		if err := first.SetNode(t.Context(), leaver.ID(), catalog.Removed, true, "test"); err == nil {
+		eventually(t, "all replicas", func() bool { return fullyReplicated("") })
+		drained := nodes[3]
+		eventually(t, "a share for the new node", func() bool { return placement.Replicas(first.Topology(), drained.ID()) > 0 })
+		if err := first.SetNode(t.Context(), drained.ID(), catalog.Removed, true, "test"); err == nil {
 			t.Error("a live node was removed with its replicas")
 		}
 
-		if err := first.SetNode(t.Context(), leaver.ID(), catalog.Draining, false, "test"); err != nil {
+		if err := first.SetNode(t.Context(), drained.ID(), catalog.Draining, false, "test"); err != nil {
 			t.Fatal(err)
 		}
 
-		eventually(t, "the replicas elsewhere", func() bool { return whole(leaver.ID()) })
-		eventually(t, "no replica on the drained node", func() bool { return len(leaver.replicas.all()) == 1 })
+		eventually(t, "the replicas elsewhere", func() bool { return fullyReplicated(drained.ID()) })
+		eventually(t, "no replica on the drained node", func() bool { return len(drained.replicas.all()) == 1 })
 
 		eventually(t, "no data on the drained node", func() bool {
 			for _, s := range first.Topology().Shards {
-				view := leaver.stores.state.Shard(s.ID).View()
+				view := drained.stores.state.Shard(s.ID).View()
 				applied, err := fsm.ReadApplied(view)
 				_ = view.Close()
 				if err != nil || applied.Index != 0 {
@@ -84,14 +84,15 @@ func TestADrainedNodeIsEmptyAndCanBeRemoved(t *testing.T) {
 			return true
 		})
 
-		eventually(t, "the removal", func() bool { return first.SetNode(t.Context(), leaver.ID(), catalog.Removed, false, "test") == nil })
+		eventually(t, "the removal", func() bool { return first.SetNode(t.Context(), drained.ID(), catalog.Removed, false, "test") == nil })
 		if err := <-stopped; !errors.Is(err, ErrRemoved) {
 			t.Errorf("the removed node stopped with %v, want ErrRemoved", err)
 		}
 	})
 }
 
-// A node that was away is not asked to confirm the changes that it has missed.
+// A node that was offline is not asked to confirm the changes it missed, so applying the log must be enough to notify
+// watchers.
 func TestWatchersLearnOfSettingsFromTheLogAlone(t *testing.T) {
 	n := startTestNode(t, "n1", t.TempDir(), "")
 	defer n.Close()

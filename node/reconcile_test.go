@@ -16,22 +16,23 @@ func TestOnlyTheFirstReplicaCreatesAGroup(t *testing.T) {
 	first := catalog.Replica{Node: "a", Gen: 1, Role: catalog.Voter}
 	second := catalog.Replica{Node: "b", Gen: 2, Role: catalog.Learner}
 	for name, tt := range map[string]struct {
-		s     catalog.Shard
-		makes bool
+		s             catalog.Shard
+		wantBootstrap bool
 	}{
 		"new":                {catalog.Shard{ID: 1, Epoch: 1, Replicas: []catalog.Replica{first}}, true},
 		"a second was added": {catalog.Shard{ID: 1, Epoch: 2, Replicas: []catalog.Replica{first, second}}, false},
 		"the second is gone": {catalog.Shard{ID: 1, Epoch: 3, Replicas: []catalog.Replica{first}}, false},
 	} {
 		t.Run(name, func(t *testing.T) {
-			if got := mayBootstrap(&tt.s); got != tt.makes {
-				t.Errorf("mayBootstrap returned %t, want %t", got, tt.makes)
+			if got := mayBootstrap(&tt.s); got != tt.wantBootstrap {
+				t.Errorf("mayBootstrap returned %t, want %t", got, tt.wantBootstrap)
 			}
 		})
 	}
 }
 
-// A success wakes the loop for the next step. If this failure looked like one, the loop would never rest.
+// A successful change wakes the reconcile loop for the next step. If this failure were reported as success, the loop would
+// spin.
 func TestHandingOverWithoutASuccessorIsAnError(t *testing.T) {
 	n := startTestNode(t, "n1", t.TempDir(), "")
 	defer n.Close()
@@ -41,8 +42,9 @@ func TestHandingOverWithoutASuccessorIsAnError(t *testing.T) {
 	}
 }
 
-// Gossip may see a node that responds to no requests. Hundreds of groups must not wait for it one after the other.
-func TestASlowNodeIsAskedOnceInARound(t *testing.T) {
+// Gossip may report a node as alive although it responds to no requests. Hundreds of groups must not each wait for that
+// node in turn.
+func TestSlowPeerIsProbedOncePerRound(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		slow := make(slowPeers)
 		asked := make(map[string]int)

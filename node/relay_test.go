@@ -11,8 +11,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// cutOffRouter returns the router of node a, whose calls to the leader b get no response. Node c reaches b.
-func cutOffRouter(rejection error) *router {
+// partitionedRouter returns the router of node a, whose calls to the leader b get no response. Node c reaches b.
+func partitionedRouter(rejection error) *router {
 	c := &router{call: func(_ context.Context, to, method string, _ []byte) ([]byte, error) {
 		if to != "b" || method != callPropose {
 			return nil, errMalformed
@@ -36,9 +36,9 @@ func cutOffRouter(rejection error) *router {
 	}
 }
 
-func TestALeaderThatIsCutOffFromOneNodeIsReachedThroughAnother(t *testing.T) {
+func TestPartitionedLeaderIsReachedThroughRelay(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := cutOffRouter(nil)
+		r := partitionedRouter(nil)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 
@@ -52,8 +52,8 @@ func TestALeaderThatIsCutOffFromOneNodeIsReachedThroughAnother(t *testing.T) {
 	})
 }
 
-// Gossip tells node a only of the old leader b, which is silent. Node c has a replica, and wins the election.
-func TestANodeThatMissedTheGossipLeavesASilentLeaderForTheNextOne(t *testing.T) {
+// Node a knows from gossip only the old leader b, which does not respond. Node c has a replica and wins the election.
+func TestRouterFailsOverToNewLeaderDespiteStaleGossip(t *testing.T) {
 	for name, election := range map[string]time.Duration{"before the relay": 0, "during the relay": 3 * relayAfter} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -89,7 +89,7 @@ func TestANodeThatMissedTheGossipLeavesASilentLeaderForTheNextOne(t *testing.T) 
 	}
 }
 
-func TestARelayNeverHidesOrDoublesAnExecution(t *testing.T) {
+func TestRelayReturnsOutcomeUnknownIfDirectCallMayHaveApplied(t *testing.T) {
 	for name, tt := range map[string]struct {
 		frame     fsm.Frame
 		rejection error
@@ -100,14 +100,14 @@ func TestARelayNeverHidesOrDoublesAnExecution(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 			defer cancel()
-			if _, err := cutOffRouter(tt.rejection).propose(ctx, 1, &tt.frame); !errors.Is(err, fsm.ErrOutcomeUnknown) {
+			if _, err := partitionedRouter(tt.rejection).propose(ctx, 1, &tt.frame); !errors.Is(err, fsm.ErrOutcomeUnknown) {
 				t.Errorf("%s: got error %v, want an unknown outcome", name, err)
 			}
 		})
 	}
 }
 
-// respondDirectly lets the leader of a cutOffRouter respond to direct calls after a delay. It counts the relayed calls.
+// respondDirectly lets the leader of a partitionedRouter respond to direct calls after a delay. It counts the relayed calls.
 func respondDirectly(r *router, delay time.Duration, rejection error) *atomic.Int32 {
 	relay := r.call
 	relayed := new(atomic.Int32)
@@ -136,7 +136,7 @@ func TestAnOverloadedLeaderGetsAtMostTwoCopies(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				r := cutOffRouter(fsm.ErrOverloaded)
+				r := partitionedRouter(fsm.ErrOverloaded)
 				relayed := respondDirectly(r, 2*relayAfter, tt.direct)
 				ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 				defer cancel()
@@ -152,7 +152,7 @@ func TestAnOverloadedLeaderGetsAtMostTwoCopies(t *testing.T) {
 
 func TestADirectResponseEndsRelaying(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := cutOffRouter(nil)
+		r := partitionedRouter(nil)
 		propose := func(seq uint64) {
 			if _, err := r.propose(t.Context(), 1, &fsm.Frame{Client: [16]byte{1}, Seq: seq}); err != nil {
 				t.Fatal(err)

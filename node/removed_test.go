@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 )
 
-func TestANodeThatWasRemovedWhileItWasAwayEnds(t *testing.T) {
+func TestNodeRemovedOfflineStopsAfterLosingCatalogVote(t *testing.T) {
 	onLAN(t, func(t *testing.T, l *lan) {
 		nodes := make([]*Node, 3)
 		dirs := make([]string, 3)
@@ -52,7 +52,7 @@ func TestANodeThatWasRemovedWhileItWasAwayEnds(t *testing.T) {
 }
 
 // The node's own copy of the catalog does not say that it was removed, so it must find out from the others.
-func TestANodeThatWasRemovedWhileItWasAwayStops(t *testing.T) {
+func TestNodeRemovedOfflineLearnsOfRemovalFromPeers(t *testing.T) {
 	onLAN(t, func(t *testing.T, l *lan) {
 		dirs := []string{t.TempDir(), t.TempDir(), t.TempDir()}
 		nodes := []*Node{l.start("n1", dirs[0], "")}

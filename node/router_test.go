@@ -95,7 +95,7 @@ func echoOutcome(f *fsm.Frame) (fsm.FrameOutcome, error) {
 	return fsm.FrameOutcome{Index: 9, Results: []fsm.Result{{Body: f.Calls[0].Body}}}, nil
 }
 
-func TestRouterAsksTheLeaderAndRetriesWhatIsSafe(t *testing.T) {
+func TestRouterForwardsToLeaderAndRetriesOnlyWhenSafe(t *testing.T) {
 	calls := []fsm.Call{{Type: 1, Op: 1, Body: []byte("x")}}
 	named := fsm.Frame{Client: [16]byte{1}, Seq: 1, Calls: calls}
 	anonymous := fsm.Frame{Calls: calls}
@@ -185,14 +185,14 @@ func TestRouterStopsWithItsContextAndReportsOverloadAtOnce(t *testing.T) {
 
 // A leader with a full disk hands over to a node with free space, which takes a moment. If there is no such node, the
 // caller gets the error.
-func TestRouterWaitsForALeaderWithRoom(t *testing.T) {
-	for name, room := range map[string]time.Duration{"soon": time.Second, "never": time.Hour} {
+func TestRouterRetriesBrieflyWhileLeaderDiskIsFull(t *testing.T) {
+	for name, fullDuration := range map[string]time.Duration{"soon": time.Second, "never": time.Hour} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				begin := time.Now()
 				nodes := &fakeNodes{routers: map[string]*router{}}
 				nodes.add("b", &fakeReplica{leading: true, propose: func(f *fsm.Frame) (fsm.FrameOutcome, error) {
-					if time.Since(begin) < room {
+					if time.Since(begin) < fullDuration {
 						return fsm.FrameOutcome{}, fsm.ErrDiskFull
 					}
 					return echoOutcome(f)
@@ -200,7 +200,7 @@ func TestRouterWaitsForALeaderWithRoom(t *testing.T) {
 
 				a := nodes.add("a", &fakeReplica{leader: "b/1"}, "")
 				_, err := a.propose(t.Context(), 1, &fsm.Frame{Calls: []fsm.Call{{Type: 1, Op: 1}}})
-				if served := err == nil; served != (room < time.Minute) || (!served && !errors.Is(err, fsm.ErrDiskFull)) {
+				if served := err == nil; served != (fullDuration < time.Minute) || (!served && !errors.Is(err, fsm.ErrDiskFull)) {
 					t.Errorf("after %v: %v", time.Since(begin), err)
 				}
 
@@ -214,7 +214,7 @@ func TestRouterWaitsForALeaderWithRoom(t *testing.T) {
 
 // A frozen leader keeps its connections but does not respond. When the others have elected a new leader, requests must
 // go there instead of waiting until their own deadline.
-func TestRouterLeavesAFrozenLeaderForTheNextOne(t *testing.T) {
+func TestRouterFailsOverFromUnresponsiveLeader(t *testing.T) {
 	const elected = 2 * time.Second
 	for name, next := range map[string]string{"another node": "c", "this node": "a"} {
 		t.Run(name, func(t *testing.T) {
@@ -222,11 +222,11 @@ func TestRouterLeavesAFrozenLeaderForTheNextOne(t *testing.T) {
 				nodes := &fakeNodes{routers: map[string]*router{}, frozen: "b"}
 				nodes.add("c", &fakeReplica{leading: true, propose: echoOutcome}, "")
 				a := nodes.add("a", nil, "b")
-				var mine atomic.Pointer[fakeReplica]
-				mine.Store(&fakeReplica{leader: "b/1"})
-				a.local = func(uint32) (replica, bool) { return mine.Load(), true }
+				var localReplica atomic.Pointer[fakeReplica]
+				localReplica.Store(&fakeReplica{leader: "b/1"})
+				a.local = func(uint32) (replica, bool) { return localReplica.Load(), true }
 				time.AfterFunc(elected, func() {
-					mine.Store(&fakeReplica{leader: next + "/1", leading: next == "a", propose: echoOutcome})
+					localReplica.Store(&fakeReplica{leader: next + "/1", leading: next == "a", propose: echoOutcome})
 				})
 
 				ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
@@ -251,7 +251,7 @@ func TestRouterLeavesAFrozenLeaderForTheNextOne(t *testing.T) {
 
 // After a failed request, the next one goes to another node. That node may be frozen by then, while the leader is the
 // same as before.
-func TestRouterReturnsToTheLeaderFromAFrozenDetour(t *testing.T) {
+func TestRouterRetriesLeaderIfFallbackNodeIsUnresponsive(t *testing.T) {
 	calls := []fsm.Call{{Type: 1, Op: 1}}
 	for name, send := range map[string]func(context.Context, *router) error{
 		"command": func(ctx context.Context, r *router) error {
@@ -316,7 +316,7 @@ func TestRouterHidesTheStatusOfAFailedConnection(t *testing.T) {
 
 // If the outcome of one attempt is unknown, the frame may have been executed. Errors of later attempts do not change
 // that. Otherwise the caller could assume that the frame had no effect and send it again under another number.
-func TestAnUnknownOutcomeStaysUnknown(t *testing.T) {
+func TestLaterRejectionDoesNotMaskUnknownOutcome(t *testing.T) {
 	for name, later := range map[string]error{
 		"overloaded": fsm.ErrOverloaded, "no leader": errNoLeader, "closed": fsm.ErrClosed,
 	} {
@@ -354,7 +354,7 @@ func TestAnUnknownOutcomeStaysUnknown(t *testing.T) {
 }
 
 // Nodes of different versions must understand each other's responses.
-func TestResponsesBetweenNodesArePinned(t *testing.T) {
+func TestPeerResponseEncodingsDoNotChange(t *testing.T) {
 	out := fsm.FrameOutcome{Index: 300, Time: 5, Results: []fsm.Result{{Code: fsm.OK, Body: []byte("x")}}}
 	text := ""
 	for _, b := range [][]byte{
@@ -386,12 +386,12 @@ func TestTheLeaderIsFoundBeforeGossipReportsIt(t *testing.T) {
 		nodes.add("b", &fakeReplica{leading: true, propose: echoOutcome}, "")
 		nodes.add("c", &fakeReplica{}, "")
 
-		asker := nodes.add("d", nil, "a")
+		origin := nodes.add("d", nil, "a")
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
 
 		begin := time.Now()
-		if _, err := asker.propose(ctx, 1, &fsm.Frame{Client: [16]byte{1}, Seq: 1, Calls: []fsm.Call{{Type: 1, Op: 1}}}); err != nil {
+		if _, err := origin.propose(ctx, 1, &fsm.Frame{Client: [16]byte{1}, Seq: 1, Calls: []fsm.Call{{Type: 1, Op: 1}}}); err != nil {
 			t.Fatal(err)
 		}
 

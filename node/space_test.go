@@ -6,7 +6,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 )
 
-func TestAShardLacksSpaceIfItsMajorityNeedsAFullDisk(t *testing.T) {
+func TestShardLacksSpaceIfQuorumDependsOnFullDisk(t *testing.T) {
 	// Each letter is a voter that has space, is full, or is down.
 	for voters, want := range map[string]bool{"s": false, "f": true, "ssf": false, "sff": true, "sfd": true, "sdd": false, "sssff": false, "ssff": true} {
 		replicas := []catalog.Replica{{Node: "s", Role: catalog.Learner}}

@@ -18,7 +18,7 @@ import (
 const shortLog, longLog = 4, 4096
 
 // split splits shards and writes to all after each split.
-func (c *virtual) split(shards ...uint32) {
+func (c *virtualCluster) split(shards ...uint32) {
 	c.t.Helper()
 	for _, id := range shards {
 		_, err := c.running()[0].Split(c.ctx, id, "test")
@@ -28,20 +28,20 @@ func (c *virtual) split(shards ...uint32) {
 }
 
 // beginSplit starts a split of shard 1 and does not wait for it.
-func (c *virtual) beginSplit(via *machine) {
+func (c *virtualCluster) beginSplit(via *machine) {
 	n := via.Node
 	c.closing.Go(func() { _, _ = n.Split(c.ctx, 1, "test") }) // the node may crash
 }
 
-func (c *virtual) awaitShards(want int) {
+func (c *virtualCluster) awaitShards(want int) {
 	c.t.Helper()
 	for _, m := range c.running() {
 		eventually(c.t, fmt.Sprint(want, " shards"), func() bool { return len(m.topology.recorded().Shards) == want })
 	}
 }
 
-// truncateLogs makes short logs forget all entries so far.
-func (c *virtual) truncateLogs() {
+// truncateLogs writes and waits until replicas configured with shortLog have truncated all earlier entries.
+func (c *virtualCluster) truncateLogs() {
 	for range 4 {
 		c.incrementAll()
 		time.Sleep(time.Second) // an append that waits for a crashed follower must not have all entries
@@ -49,7 +49,7 @@ func (c *virtual) truncateLogs() {
 	time.Sleep(45 * time.Second)
 }
 
-func (c *virtual) replace(lostID string) {
+func (c *virtualCluster) replace(lostID string) {
 	c.t.Helper()
 	c.add()
 	eventually(c.t, "the removal", func() bool { return c.running()[0].SetNode(c.ctx, lostID, catalog.Removed, true, "test") == nil })
@@ -59,21 +59,22 @@ type step func(group uint32, l *raft.Log) bool
 
 func atSplitEntry(group uint32, l *raft.Log) bool { return group == 1 && fsm.IsSplit(l.Data) }
 
-var splitSteps = map[string]step{
+var splitStepMatchers = map[string]step{
 	"begin":  func(group uint32, l *raft.Log) bool { return group == 0 && bytes.Contains(l.Data, []byte(`"test"`)) },
 	"entry":  atSplitEntry,
 	"child":  func(group uint32, _ *raft.Log) bool { return group == 2 },
 	"finish": func(group uint32, l *raft.Log) bool { return group == 0 && bytes.Contains(l.Data, []byte(`"Child"`)) },
 }
 
-// holdAt stops a machine before it applies an entry, until release is called.
-func (c *virtual) holdAt(who *machine, at step) (reached <-chan struct{}, release func()) {
+// holdAt blocks the machine who before it applies an entry that matches at, until release is called. reached is closed
+// once the machine is blocked.
+func (c *virtualCluster) holdAt(who *machine, at step) (reached <-chan struct{}, release func()) {
 	hit := make(chan struct{})
 	released := make(chan struct{})
-	tell := sync.OnceFunc(func() { close(hit) })
+	signalReached := sync.OnceFunc(func() { close(hit) })
 	c.onCommit.Store(new(func(m *machine, group uint32, l *raft.Log) {
 		if m == who && at(group, l) {
-			tell()
+			signalReached()
 			<-released
 		}
 	}))
@@ -81,7 +82,7 @@ func (c *virtual) holdAt(who *machine, at step) (reached <-chan struct{}, releas
 }
 
 // crashAt begins a split, and crashes the victims when the leader reaches a step.
-func (c *virtual) crashAt(leader *machine, at step, victims ...*machine) {
+func (c *virtualCluster) crashAt(leader *machine, at step, victims ...*machine) {
 	reached, release := c.holdAt(leader, at)
 	defer release()
 
@@ -95,8 +96,8 @@ func (c *virtual) crashAt(leader *machine, at step, victims ...*machine) {
 	c.crash(victims...)
 }
 
-func TestWritesGoOnDuringASplit(t *testing.T) {
-	inVirtualCluster(t, longLog, func(t *testing.T, c *virtual) {
+func TestWritesContinueDuringSplit(t *testing.T) {
+	inVirtualCluster(t, longLog, func(t *testing.T, c *virtualCluster) {
 		leader, others := c.roles()
 		g, _ := leader.Group(1)
 		share := g.Status().Caches[0].Share
@@ -127,9 +128,9 @@ func TestWritesGoOnDuringASplit(t *testing.T) {
 }
 
 func TestASplitSurvivesCrashesAtEachStep(t *testing.T) {
-	for name, at := range splitSteps {
+	for name, at := range splitStepMatchers {
 		t.Run(name+"/all restart", func(t *testing.T) {
-			inVirtualCluster(t, longLog, func(_ *testing.T, c *virtual) {
+			inVirtualCluster(t, longLog, func(_ *testing.T, c *virtualCluster) {
 				leader, _ := c.roles()
 				c.crashAt(leader, at, c.machines...)
 				c.start(c.machines...)
@@ -138,7 +139,7 @@ func TestASplitSurvivesCrashesAtEachStep(t *testing.T) {
 		})
 
 		t.Run(name+"/the leader is lost while a follower needs a snapshot", func(t *testing.T) {
-			inVirtualCluster(t, shortLog, func(_ *testing.T, c *virtual) {
+			inVirtualCluster(t, shortLog, func(_ *testing.T, c *virtualCluster) {
 				leader, others := c.roles()
 				lost := leader.ID()
 				c.crash(others[0])
@@ -152,8 +153,8 @@ func TestASplitSurvivesCrashesAtEachStep(t *testing.T) {
 	}
 }
 
-func TestTheOnlyCopyOfAChildIsSentBeforeItsParent(t *testing.T) {
-	inVirtualCluster(t, shortLog, func(t *testing.T, c *virtual) {
+func TestParentSnapshotWaitsUntilChildIsReplicated(t *testing.T) {
+	inVirtualCluster(t, shortLog, func(t *testing.T, c *virtualCluster) {
 		leader, others := c.roles()
 		late, lost := others[0], others[1].ID()
 		c.crash(late)
@@ -177,7 +178,7 @@ func TestTheOnlyCopyOfAChildIsSentBeforeItsParent(t *testing.T) {
 
 func TestAFollowerMissesSeveralSplits(t *testing.T) {
 	for _, trailing := range []uint64{shortLog, longLog} {
-		inVirtualCluster(t, trailing, func(_ *testing.T, c *virtual) {
+		inVirtualCluster(t, trailing, func(_ *testing.T, c *virtualCluster) {
 			_, others := c.roles()
 			c.crash(others[0])
 			c.truncateLogs()
@@ -190,7 +191,7 @@ func TestAFollowerMissesSeveralSplits(t *testing.T) {
 }
 
 func TestALateSplitDoesNotOverwriteTheChild(t *testing.T) {
-	inVirtualCluster(t, longLog, func(t *testing.T, c *virtual) {
+	inVirtualCluster(t, longLog, func(t *testing.T, c *virtualCluster) {
 		_, others := c.roles()
 		_, release := c.holdAt(others[1], atSplitEntry)
 		defer release()
@@ -200,11 +201,11 @@ func TestALateSplitDoesNotOverwriteTheChild(t *testing.T) {
 }
 
 func TestANodeWithAStaleCatalogServesChildren(t *testing.T) {
-	inVirtualCluster(t, longLog, func(t *testing.T, c *virtual) {
+	inVirtualCluster(t, longLog, func(t *testing.T, c *virtualCluster) {
 		leader, others := c.roles()
 		c.must(leader.Transfer(c.ctx, catalogGroup, leader.ID()))
 		stale := others[1]
-		_, release := c.holdAt(stale, splitSteps["begin"])
+		_, release := c.holdAt(stale, splitStepMatchers["begin"])
 		defer release()
 
 		c.split(1)
@@ -217,7 +218,7 @@ func TestANodeWithAStaleCatalogServesChildren(t *testing.T) {
 }
 
 func TestNewReplicasReplayOldSplits(t *testing.T) {
-	inVirtualCluster(t, longLog, func(t *testing.T, c *virtual) {
+	inVirtualCluster(t, longLog, func(t *testing.T, c *virtualCluster) {
 		c.split(1, 1, 2)
 		c.add()
 		c.add()
@@ -228,7 +229,7 @@ func TestNewReplicasReplayOldSplits(t *testing.T) {
 }
 
 func TestASplitWaitsForABackupAndFillsEmptyChildren(t *testing.T) {
-	inVirtualCluster(t, longLog, func(t *testing.T, c *virtual) {
+	inVirtualCluster(t, longLog, func(t *testing.T, c *virtualCluster) {
 		leader, _ := c.roles()
 		g, _ := leader.Group(1)
 		for i := range 20 {
@@ -250,9 +251,9 @@ func TestASplitWaitsForABackupAndFillsEmptyChildren(t *testing.T) {
 }
 
 func TestRecoveryAtEachStepOfASplit(t *testing.T) {
-	for name, at := range splitSteps {
+	for name, at := range splitStepMatchers {
 		t.Run(name, func(t *testing.T) {
-			inVirtualCluster(t, longLog, func(_ *testing.T, c *virtual) {
+			inVirtualCluster(t, longLog, func(_ *testing.T, c *virtualCluster) {
 				leader, _ := c.roles()
 				c.crashAt(leader, at, c.machines...)
 
@@ -268,7 +269,7 @@ func TestRecoveryAtEachStepOfASplit(t *testing.T) {
 	}
 }
 
-func (c *virtual) recoverWith(survivor *machine) {
+func (c *virtualCluster) recoverWith(survivor *machine) {
 	c.crash(c.running()...)
 	cfg := Config{Dir: "data", FS: survivor.disk, Types: counters()}
 	report, err := Report(c.ctx, cfg)
@@ -281,7 +282,7 @@ func (c *virtual) recoverWith(survivor *machine) {
 }
 
 func TestRecoveryCompletesSplitsThatOnlyTheCatalogKnows(t *testing.T) {
-	inVirtualCluster(t, longLog, func(_ *testing.T, c *virtual) {
+	inVirtualCluster(t, longLog, func(_ *testing.T, c *virtualCluster) {
 		leader, others := c.roles()
 		late := others[0]
 		g, _ := late.Group(1)

@@ -19,32 +19,32 @@ import (
 func TestAnInterruptedFirstStartCanBeRepeated(t *testing.T) {
 	disk := vfs.NewCrashableMem()
 	var mu sync.Mutex
-	var cuts []*vfs.MemFS
-	cut := func() {
+	var crashImages []*vfs.MemFS
+	captureCrashImage := func() {
 		mu.Lock()
 		defer mu.Unlock()
-		if len(cuts) < 16 {
-			cuts = append(cuts, disk.CrashClone(vfs.CrashCloneCfg{}))
-			cuts = append(cuts, disk.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: 100, RNG: rand.New(rand.NewPCG(1, 1))}))
+		if len(crashImages) < 16 {
+			crashImages = append(crashImages, disk.CrashClone(vfs.CrashCloneCfg{}))
+			crashImages = append(crashImages, disk.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: 100, RNG: rand.New(rand.NewPCG(1, 1))}))
 		}
 	}
 
 	n := startTestNode(t, "n1", "data", "", func(cfg *Config) {
 		cfg.FS = disk
-		cfg.OnSync = func(time.Duration) { cut() }
-		cfg.WrapLog = func(p raftlog.Provider) raftlog.Provider { cut(); return p }
+		cfg.OnSync = func(time.Duration) { captureCrashImage() }
+		cfg.WrapLog = func(p raftlog.Provider) raftlog.Provider { captureCrashImage(); return p }
 	})
 	if err := n.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if len(cuts) < 8 {
-		t.Fatalf("the first start was interrupted in only %d places", len(cuts))
+	if len(crashImages) < 8 {
+		t.Fatalf("the first start was interrupted in only %d places", len(crashImages))
 	}
 
-	for i, left := range cuts {
+	for i, image := range crashImages {
 		t.Run(fmt.Sprint(i), func(t *testing.T) {
 			t.Parallel()
-			n := startTestNode(t, "n1", "data", "", func(cfg *Config) { cfg.FS = left })
+			n := startTestNode(t, "n1", "data", "", func(cfg *Config) { cfg.FS = image })
 			eventually(t, "ready", func() bool { return n.Ready() == nil })
 			if err := n.Close(); err != nil {
 				t.Fatal(err)

@@ -26,13 +26,13 @@ func TestARecoveryCanBeRepeatedAfterAPowerCutAtAnySync(t *testing.T) {
 		}
 		on := func(disk vfs.FS) func(*Config) { return func(c *Config) { c.FS, c.Shards = disk, 1 } }
 		config := func(disk vfs.FS) Config { return Config{Dir: "data", FS: disk, Types: []fsm.Type{limits.Type()}} }
-		later := vfs.NewCrashableMem()
-		a := l.start("a", "data", "", on(later))
+		newerDisk := vfs.NewCrashableMem()
+		a := l.start("a", "data", "", on(newerDisk))
 		b := l.start("b", "data", a.GossipAddr(), on(vfs.NewMem()))
 		eventually(t, "two voters", func() bool { return allVoters(a, b) })
 		_, err := a.Do(t.Context(), 1, []fsm.Call{takeCall('k', 7)})
 		must(err)
-		disk := later.CrashClone(vfs.CrashCloneCfg{})
+		disk := newerDisk.CrashClone(vfs.CrashCloneCfg{})
 		_, err = a.Do(t.Context(), 1, []fsm.Call{takeCall('k', 1)})
 		must(errors.Join(err, b.Close(), a.Close()))
 
@@ -40,17 +40,17 @@ func TestARecoveryCanBeRepeatedAfterAPowerCutAtAnySync(t *testing.T) {
 		must(err)
 		plan, err := recovery.NewPlan([]recovery.Report{before})
 		must(err)
-		if err := Recover(t.Context(), config(later), plan); err == nil || !strings.Contains(err.Error(), "no current report") {
+		if err := Recover(t.Context(), config(newerDisk), plan); err == nil || !strings.Contains(err.Error(), "no current report") {
 			t.Errorf("a directory that changed after its report: got %v, want a rejection", err)
 		}
 
 		var mu sync.Mutex
-		var cuts []vfs.FS
+		var crashImages []vfs.FS
 		must(Recover(t.Context(), config(errorfs.Wrap(disk, errorfs.InjectorFunc(func(op errorfs.Op) error {
 			if op.Kind == errorfs.OpFileSync || op.Kind == errorfs.OpFileSyncData || (op.Kind == errorfs.OpFileWrite && strings.HasSuffix(op.Path, ".log")) {
 				mu.Lock()
 				defer mu.Unlock()
-				cuts = append(cuts, disk.CrashClone(vfs.CrashCloneCfg{}))
+				crashImages = append(crashImages, disk.CrashClone(vfs.CrashCloneCfg{}))
 			}
 			return nil
 		}))), plan))
@@ -68,30 +68,30 @@ func TestARecoveryCanBeRepeatedAfterAPowerCutAtAnySync(t *testing.T) {
 			return r, hashes
 		}
 		want, wantHashes := content(disk)
-		var midway []vfs.FS
-		for i, cut := range append(cuts, disk.CrashClone(vfs.CrashCloneCfg{})) {
-			if r, _ := content(cut); r.Cluster != plan.Cluster && !reflect.DeepEqual(r, before) {
+		var midRecovery []vfs.FS
+		for i, image := range append(crashImages, disk.CrashClone(vfs.CrashCloneCfg{})) {
+			if r, _ := content(image); r.Cluster != plan.Cluster && !reflect.DeepEqual(r, before) {
 				t.Fatalf("cut %d: got report %+v, want %+v", i, r, before)
 			}
 
-			dir, err := datadir.OpenStopped(t.Context(), datadir.Options{Path: "data", FS: cut})
+			dir, err := datadir.OpenStopped(t.Context(), datadir.Options{Path: "data", FS: image})
 			must(err)
 			if dir.Recovering() != "" {
-				midway = append(midway, cut)
-				if _, err := Open(t.Context(), Config{Dir: "data", FS: cut, PeerAddr: "a"}); err == nil || !strings.Contains(err.Error(), plan.Code) {
+				midRecovery = append(midRecovery, image)
+				if _, err := Open(t.Context(), Config{Dir: "data", FS: image, PeerAddr: "a"}); err == nil || !strings.Contains(err.Error(), plan.Code) {
 					t.Fatalf("cut %d: the start returned %v, want advice to repeat the recovery", i, err)
 				}
 			}
 
-			must(Recover(t.Context(), config(cut), plan))
-			if got, hashes := content(cut); hashes != wantHashes || !reflect.DeepEqual(got, want) {
+			must(Recover(t.Context(), config(image), plan))
+			if got, hashes := content(image); hashes != wantHashes || !reflect.DeepEqual(got, want) {
 				t.Fatalf("cut %d: got %+v with hashes %v, want %+v with %v", i, got, hashes, want, wantHashes)
 			}
 		}
-		if len(midway) < 4 {
-			t.Fatalf("%d cuts were in the middle of the recovery, want at least 4", len(midway))
+		if len(midRecovery) < 4 {
+			t.Fatalf("%d cuts were in the middle of the recovery, want at least 4", len(midRecovery))
 		}
-		a = l.start("a", "data", "", on(midway[len(midway)/2]))
+		a = l.start("a", "data", "", on(midRecovery[len(midRecovery)/2]))
 		defer a.Close()
 		eventually(t, "ready", func() bool { return a.Ready() == nil })
 		if got := used(t, a, 1, 'k'); got != 7 {

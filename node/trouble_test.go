@@ -37,36 +37,36 @@ type item struct {
 
 func bulk() fsm.Type {
 	type request = catalog.Body[item]
-	rowOf := func(q *request) []byte { return fmt.Append(nil, q.V.Key) }
+	rowOf := func(req *request) []byte { return fmt.Append(nil, req.V.Key) }
 	return fsm.Type{
 		ID: bulkType, Name: "bulk",
 		Ops: []fsm.Op{
-			fsm.Command(opStore, "store", func(tx *fsm.Tx, q *request) (*request, error) {
-				tx.Set(rowOf(q), q.V.Value)
+			fsm.Command(opStore, "store", func(tx *fsm.Tx, req *request) (*request, error) {
+				tx.Set(rowOf(req), req.V.Value)
 				return &request{}, nil
 			}).Bulk(),
-			fsm.Command(opDelete, "delete", func(tx *fsm.Tx, q *request) (*request, error) {
-				tx.Delete(rowOf(q))
-				return q, nil
+			fsm.Command(opDelete, "delete", func(tx *fsm.Tx, req *request) (*request, error) {
+				tx.Delete(rowOf(req))
+				return req, nil
 			}).Essential(),
-			fsm.Command(opBroken, "broken", func(_ *fsm.Tx, q *request) (*request, error) {
-				if q.V.Key == 0 {
+			fsm.Command(opBroken, "broken", func(_ *fsm.Tx, req *request) (*request, error) {
+				if req.V.Key == 0 {
 					return nil, fsm.ErrCorrupt
 				}
-				return q, nil
+				return req, nil
 			}),
 		},
 		Slot:    func(_, _ []byte) (uint16, bool) { return 0, true },
-		Touches: func(_ uint8, q any) (fsm.Slots, bool) { return fsm.OneSlot(q.(*request).V.Key), true },
+		Touches: func(_ uint8, req any) (fsm.Slots, bool) { return fsm.OneSlot(req.(*request).V.Key), true },
 	}
 }
 
-// inTrouble runs a test on nodes with one shard and the type bulk, in virtual time.
-func inTrouble(t *testing.T, nodes int, configure func(*Config), test func(t *testing.T, c *virtual)) {
+// withBulkCluster runs a test on nodes with one shard and the type bulk, in virtual time.
+func withBulkCluster(t *testing.T, nodes int, configure func(*Config), test func(t *testing.T, c *virtualCluster)) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 		defer cancel()
-		c := &virtual{t: t, ctx: ctx, net: network.New(1), configure: func(cfg *Config) {
+		c := &virtualCluster{t: t, ctx: ctx, net: network.New(1), configure: func(cfg *Config) {
 			cfg.Replicas = nodes
 			cfg.Types = append(cfg.Types, bulk())
 			configure(cfg)
@@ -103,7 +103,7 @@ func (m *machine) do(op uint8, key int) error {
 	return out.Results[0].Err()
 }
 
-// smallDisk has the free space that its files leave.
+// smallDisk is a file system with a fixed capacity. It reports size minus the size of its files as free space.
 type smallDisk struct {
 	vfs.FS
 	size uint64
@@ -133,7 +133,7 @@ func (d smallDisk) usedBy(path string) (bytes uint64) {
 func TestDeletingDataOnALowDiskLetsWritesResume(t *testing.T) {
 	testenv.Slow(t)
 	const diskSize = 64 << 20
-	inTrouble(t, 1, func(cfg *Config) { cfg.FS = smallDisk{cfg.FS, diskSize} }, func(t *testing.T, c *virtual) {
+	withBulkCluster(t, 1, func(cfg *Config) { cfg.FS = smallDisk{cfg.FS, diskSize} }, func(t *testing.T, c *virtualCluster) {
 		m := c.machines[0]
 		stored := 0
 		for rejected := 0; rejected < 100; time.Sleep(100 * time.Millisecond) {
@@ -151,7 +151,7 @@ func TestDeletingDataOnALowDiskLetsWritesResume(t *testing.T) {
 			t.Fatalf("after %d values: got low %v and full %v, want only low", stored, status.DiskLow, status.DiskFull)
 		}
 
-		// Every other one, so that no file becomes empty.
+		// Delete every other key, so that no file becomes entirely obsolete.
 		for key := 0; key < stored; key += 2 {
 			c.must(m.do(opDelete, key))
 		}
@@ -162,7 +162,8 @@ func TestDeletingDataOnALowDiskLetsWritesResume(t *testing.T) {
 	})
 }
 
-// tightDisk is a file system that has space for all writes except those of public clients while tight is set.
+// tightDisk is a file system that, while tight is set, reports too little free space for writes by public clients but
+// enough for all other writes.
 type tightDisk struct {
 	vfs.FS
 	tight *atomic.Bool
@@ -176,14 +177,14 @@ func (d tightDisk) GetDiskUsage(string) (vfs.DiskUsage, error) {
 	return vfs.DiskUsage{TotalBytes: total, AvailBytes: total}, nil
 }
 
-func TestEveryNodePausesPublicWritesWhileTheQuorumNeedsATightDisk(t *testing.T) {
+func TestPublicWritesPauseWhileQuorumIsLowOnDiskSpace(t *testing.T) {
 	var disks []*atomic.Bool
 	withTightDisk := func(cfg *Config) {
 		disks = append(disks, new(atomic.Bool))
 		cfg.FS = tightDisk{cfg.FS, disks[len(disks)-1]}
 	}
 
-	inTrouble(t, 3, withTightDisk, func(t *testing.T, c *virtual) {
+	withBulkCluster(t, 3, withTightDisk, func(t *testing.T, c *virtualCluster) {
 		for _, tightDisks := range []int{1, 2, 3, 0} {
 			for i, tight := range disks {
 				tight.Store(i < tightDisks)
@@ -200,11 +201,11 @@ func TestEveryNodePausesPublicWritesWhileTheQuorumNeedsATightDisk(t *testing.T) 
 }
 
 func TestOneSkipEndsAHaltWhileClientsRepeatTheCommand(t *testing.T) {
-	inTrouble(t, 3, func(*Config) {}, func(t *testing.T, c *virtual) {
+	withBulkCluster(t, 3, func(*Config) {}, func(t *testing.T, c *virtualCluster) {
 		leader, _ := c.roles()
 		group, _ := leader.Group(1)
 
-		// All of them get into the log before the first one is applied.
+		// All five commands are appended to the log before the first one is applied.
 		var clients sync.WaitGroup
 		for range 5 {
 			clients.Go(func() { _ = leader.do(opBroken, 0) })
@@ -212,10 +213,10 @@ func TestOneSkipEndsAHaltWhileClientsRepeatTheCommand(t *testing.T) {
 		clients.Wait()
 		time.Sleep(10 * time.Second)
 
-		asking, cancel := context.WithTimeout(c.ctx, time.Second)
+		askCtx, cancel := context.WithTimeout(c.ctx, time.Second)
 		defer cancel()
 		leader.HandleLeader("test", func(context.Context, uint32, []byte) ([]byte, error) { return nil, fsm.ErrNotLeader })
-		if _, err := leader.AskLeader(asking, 1, "test", nil, false); !errors.Is(err, fsm.ErrHalted) {
+		if _, err := leader.AskLeader(askCtx, 1, "test", nil, false); !errors.Is(err, fsm.ErrHalted) {
 			t.Errorf("a request to the leader: got %v, want it to name the halt", err)
 		}
 
@@ -238,7 +239,7 @@ func TestOneSkipEndsAHaltWhileClientsRepeatTheCommand(t *testing.T) {
 
 func TestANodeIsNotReadyWhileItsCertificateHasExpired(t *testing.T) {
 	var expired atomic.Bool
-	inTrouble(t, 1, func(cfg *Config) { cfg.CertificateExpired = expired.Load }, func(t *testing.T, c *virtual) {
+	withBulkCluster(t, 1, func(cfg *Config) { cfg.CertificateExpired = expired.Load }, func(t *testing.T, c *virtualCluster) {
 		m := c.machines[0]
 		for _, want := range []bool{false, true, false} {
 			expired.Store(want)

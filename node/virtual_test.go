@@ -37,8 +37,8 @@ func slotOfKey(key byte) uint16 { return uint16(key) << 12 }
 
 func counters() []fsm.Type {
 	type request = catalog.Body[byte]
-	read := func(r kv.Reader, q *request) (n catalog.Body[int], _ error) {
-		value, err := r.Get([]byte{q.V})
+	read := func(r kv.Reader, req *request) (n catalog.Body[int], _ error) {
+		value, err := r.Get([]byte{req.V})
 		if errors.Is(err, kv.ErrNotFound) {
 			return n, nil
 		}
@@ -49,16 +49,16 @@ func counters() []fsm.Type {
 	return []fsm.Type{{
 		ID: counterType, Name: "counter",
 		Ops: []fsm.Op{
-			fsm.Command(opIncrement, "increment", func(tx *fsm.Tx, q *request) (catalog.Body[int], error) {
-				n, err := read(tx, q)
+			fsm.Command(opIncrement, "increment", func(tx *fsm.Tx, req *request) (catalog.Body[int], error) {
+				n, err := read(tx, req)
 				n.V++
-				tx.Set([]byte{q.V}, n.Append(nil))
+				tx.Set([]byte{req.V}, n.Append(nil))
 				return n, err
 			}),
-			fsm.QueryOp(opCount, "count", func(v *fsm.View, q *request) (catalog.Body[int], error) { return read(v, q) }),
+			fsm.QueryOp(opCount, "count", func(v *fsm.View, req *request) (catalog.Body[int], error) { return read(v, req) }),
 		},
 		Slot:    func(key, _ []byte) (uint16, bool) { return slotOfKey(key[0]), true },
-		Touches: func(_ uint8, q any) (fsm.Slots, bool) { return fsm.OneSlot(slotOfKey(q.(*request).V)), true },
+		Touches: func(_ uint8, req any) (fsm.Slots, bool) { return fsm.OneSlot(slotOfKey(req.(*request).V)), true },
 	}}
 }
 
@@ -66,8 +66,8 @@ func counterCall(op, key byte) []fsm.Call {
 	return []fsm.Call{{Type: counterType, Op: op, Body: fmt.Append(nil, key)}}
 }
 
-// virtual is a cluster in virtual time.
-type virtual struct {
+// virtualCluster is a cluster in virtual time.
+type virtualCluster struct {
 	t        *testing.T
 	ctx      context.Context
 	net      *network.Network
@@ -91,12 +91,12 @@ type machine struct {
 
 // inVirtualCluster runs a test on three nodes with one shard, in which every counter is 1. At the end, all replicas must
 // have the expected counts.
-func inVirtualCluster(t *testing.T, trailing uint64, test func(t *testing.T, c *virtual)) {
+func inVirtualCluster(t *testing.T, trailing uint64, test func(t *testing.T, c *virtualCluster)) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
 		defer cancel()
 
-		c := &virtual{t: t, ctx: ctx, net: network.New(1), trailing: trailing}
+		c := &virtualCluster{t: t, ctx: ctx, net: network.New(1), trailing: trailing}
 		defer func() {
 			c.crash(c.running()...)
 			c.closing.Wait()
@@ -116,21 +116,21 @@ func inVirtualCluster(t *testing.T, trailing uint64, test func(t *testing.T, c *
 	})
 }
 
-func (c *virtual) must(err error) {
+func (c *virtualCluster) must(err error) {
 	c.t.Helper()
 	if err != nil {
 		c.t.Fatal(err)
 	}
 }
 
-func (c *virtual) add() *machine {
+func (c *virtualCluster) add() *machine {
 	m := &machine{ip: fmt.Sprint("10.0.0.", len(c.machines)+1), disk: vfs.NewCrashableMem()}
 	c.machines = append(c.machines, m)
 	c.start(m)
 	return m
 }
 
-func (c *virtual) start(machines ...*machine) {
+func (c *virtualCluster) start(machines ...*machine) {
 	for _, m := range machines {
 		m.host = c.net.Host(m.ip)
 		peer, err := m.host.Listen(1)
@@ -170,8 +170,8 @@ func (c *virtual) start(machines ...*machine) {
 	}
 }
 
-// crash cuts the power.
-func (c *virtual) crash(machines ...*machine) {
+// crash simulates a power failure: the machines go offline and lose their unsynced data.
+func (c *virtualCluster) crash(machines ...*machine) {
 	for _, m := range machines {
 		m.host.Down(false)
 		m.disk = m.disk.CrashClone(vfs.CrashCloneCfg{RNG: rand.New(rand.NewPCG(1, 1))})
@@ -181,12 +181,12 @@ func (c *virtual) crash(machines ...*machine) {
 	}
 }
 
-func (c *virtual) running() []*machine {
+func (c *virtualCluster) running() []*machine {
 	return slices.DeleteFunc(slices.Clone(c.machines), func(m *machine) bool { return m.Node == nil })
 }
 
 // roles returns the leader of shard 1 and the other machines.
-func (c *virtual) roles() (leader *machine, others []*machine) {
+func (c *virtualCluster) roles() (leader *machine, others []*machine) {
 	all := c.running()
 	i := 0
 	eventually(c.t, "a leader", func() bool {
@@ -198,14 +198,14 @@ func (c *virtual) roles() (leader *machine, others []*machine) {
 	return leader, slices.Delete(all, i, i+1)
 }
 
-func (c *virtual) incrementAll() {
+func (c *virtualCluster) incrementAll() {
 	c.t.Helper()
 	for key := range byte(counterKeys) {
 		c.increment(c.running()[0], key)
 	}
 }
 
-func (c *virtual) increment(via *machine, key byte) {
+func (c *virtualCluster) increment(via *machine, key byte) {
 	c.t.Helper()
 	for {
 		shards := via.Topology().Shards
@@ -226,7 +226,7 @@ func (c *virtual) increment(via *machine, key byte) {
 }
 
 // settle waits until each shard has three live voters with the expected counts, and no other node has any of its state.
-func (c *virtual) settle() {
+func (c *virtualCluster) settle() {
 	c.t.Helper()
 	for err := c.unsettled(); err != nil; err = c.unsettled() {
 		if sleep.Jittered(c.ctx, time.Second) != nil {
@@ -235,7 +235,7 @@ func (c *virtual) settle() {
 	}
 }
 
-func (c *virtual) unsettled() error {
+func (c *virtualCluster) unsettled() error {
 	for _, m := range c.running() {
 		if err := m.Ready(); err != nil {
 			return fmt.Errorf("%s: %w", m.ip, err)
@@ -250,7 +250,7 @@ func (c *virtual) unsettled() error {
 	return nil
 }
 
-func (c *virtual) checkShard(m *machine, s *catalog.Shard) error {
+func (c *virtualCluster) checkShard(m *machine, s *catalog.Shard) error {
 	down := func(r catalog.Replica) bool {
 		return !slices.ContainsFunc(c.running(), func(m *machine) bool { return m.ID() == r.Node })
 	}

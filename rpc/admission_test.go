@@ -42,7 +42,7 @@ func TestUnauthenticatedClientsCannotEvictAuthenticatedConnections(t *testing.T)
 			},
 		})
 
-		p := make(pipes)
+		p := make(pipeListener)
 		server := &http.Server{Handler: s.HTTP, ConnContext: WithConnection}
 		go func() { _ = server.Serve(withPreauth(p)) }()
 		defer server.Close()
@@ -50,12 +50,12 @@ func TestUnauthenticatedClientsCannotEvictAuthenticatedConnections(t *testing.T)
 		get := func(header string) net.Conn {
 			c := p.connect(t)
 			_, _ = io.WriteString(c, "GET /work HTTP/1.1\r\nHost: localhost\r\n"+header+"\r\n")
-			r, err := http.ReadResponse(bufio.NewReader(c), nil)
-			if err != nil || r.StatusCode != http.StatusOK {
-				t.Fatalf("got %v, %v, want 200", r, err)
+			resp, err := http.ReadResponse(bufio.NewReader(c), nil)
+			if err != nil || resp.StatusCode != http.StatusOK {
+				t.Fatalf("got %v, %v, want 200", resp, err)
 			}
 
-			_ = r.Body.Close()
+			_ = resp.Body.Close()
 			time.Sleep(time.Second)
 			return c
 		}
@@ -122,7 +122,7 @@ func TestUnauthenticatedHealthStreamsAreLimited(t *testing.T) {
 func TestConnectionClosesOnceItsCredentialIsInvalid(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := new(Server)
-		p := make(pipes, 1)
+		p := make(pipeListener, 1)
 		l := withPreauth(p)
 		defer l.Close()
 
@@ -176,7 +176,7 @@ func TestMetricsCountAnonymousClients(t *testing.T) {
 	want("holdfast_anonymous_requests_total 1")
 }
 
-func TestTheRateOfAnAddressAppliesBehindATrustedProxy(t *testing.T) {
+func TestPerAddressRateLimitAppliesBehindTrustedProxy(t *testing.T) {
 	const burst = 40
 
 	loopback := []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}
@@ -199,7 +199,7 @@ func TestTheRateOfAnAddressAppliesBehindATrustedProxy(t *testing.T) {
 			},
 		})
 
-		p := make(pipes)
+		p := make(pipeListener)
 		server := &http.Server{Handler: s.HTTP, ConnContext: WithConnection}
 		go func() { _ = server.Serve(throughProxy(p)) }()
 		defer server.Close()

@@ -17,10 +17,10 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 )
 
-// pipes is a listener for connections made with connect.
-type pipes chan net.Conn
+// pipeListener is an in-memory listener that accepts the connections made with connect.
+type pipeListener chan net.Conn
 
-func (p pipes) Accept() (net.Conn, error) {
+func (p pipeListener) Accept() (net.Conn, error) {
 	c, ok := <-p
 	if !ok {
 		return nil, net.ErrClosed
@@ -28,16 +28,16 @@ func (p pipes) Accept() (net.Conn, error) {
 	return c, nil
 }
 
-func (p pipes) Close() error { close(p); return nil }
+func (p pipeListener) Close() error { close(p); return nil }
 
-func (p pipes) Addr() net.Addr { return &net.TCPAddr{} }
+func (p pipeListener) Addr() net.Addr { return &net.TCPAddr{} }
 
 // connect opens a connection and returns the client's end.
-func (p pipes) connect(t *testing.T) net.Conn {
-	here, there := net.Pipe()
-	t.Cleanup(func() { _ = here.Close() })
-	p <- there
-	return here
+func (p pipeListener) connect(t *testing.T) net.Conn {
+	clientEnd, serverEnd := net.Pipe()
+	t.Cleanup(func() { _ = clientEnd.Close() })
+	p <- serverEnd
+	return clientEnd
 }
 
 // closed reports whether the other end is closed.
@@ -47,9 +47,10 @@ func closed(c net.Conn) bool {
 	return errors.Is(err, io.EOF)
 }
 
-// bound starts a listener that accepts all connections.
-func bound(t *testing.T, working int) (*Connections, pipes, chan net.Conn) {
-	p := make(pipes)
+// bound starts a listener with the given connection limit. It returns the listener, the means to connect to it, and a
+// channel of the accepted connections.
+func bound(t *testing.T, working int) (*Connections, pipeListener, chan net.Conn) {
+	p := make(pipeListener)
 	accepted := make(chan net.Conn, 100)
 	l := Bound(p, working)
 	go func() {
@@ -137,7 +138,7 @@ func TestNewConnectionsStayOpenForMinIdle(t *testing.T) {
 
 func TestCloseClosesConnectionsWithoutRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := make(pipes)
+		p := make(pipeListener)
 		l := Bound(p, 1)
 		go func() { _, _ = l.Accept() }()
 		c := p.connect(t)
@@ -167,14 +168,14 @@ func TestHealthChecksWorkWhileAllConnectionsAreBusy(t *testing.T) {
 
 	get := func(path string) (int, string) {
 		client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true}}
-		r, err := client.Get("http://" + raw.Addr().String() + path)
+		resp, err := client.Get("http://" + raw.Addr().String() + path)
 		if err != nil {
 			t.Error(err)
 			return 0, ""
 		}
-		defer r.Body.Close()
-		text, _ := io.ReadAll(r.Body)
-		return r.StatusCode, string(text)
+		defer resp.Body.Close()
+		text, _ := io.ReadAll(resp.Body)
+		return resp.StatusCode, string(text)
 	}
 
 	first := make(chan int)
@@ -200,9 +201,9 @@ func TestHealthChecksWorkWhileAllConnectionsAreBusy(t *testing.T) {
 func TestUnfinishedRequestsDoNotBlockOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := New(Options{Metrics: NewMetrics(), Log: slog.New(slog.DiscardHandler)})
-		s.open.Store(&services{rest: http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { _, _ = io.Copy(io.Discard, r.Body) })})
+		s.open.Store(&services{rest: http.HandlerFunc(func(_ http.ResponseWriter, resp *http.Request) { _, _ = io.Copy(io.Discard, resp.Body) })})
 		const working = 2
-		p := make(pipes)
+		p := make(pipeListener)
 		server := &http.Server{Handler: s.HTTP, ConnContext: WithConnection}
 		go func() { _ = server.Serve(Bound(p, working)) }()
 		defer server.Close()
@@ -218,14 +219,14 @@ func TestUnfinishedRequestsDoNotBlockOthers(t *testing.T) {
 			post("{")
 		}
 
-		r, err := http.ReadResponse(bufio.NewReader(post("{}")), nil)
+		resp, err := http.ReadResponse(bufio.NewReader(post("{}")), nil)
 		if err != nil {
 			t.Fatal(err)
 		}
-		defer r.Body.Close()
+		defer resp.Body.Close()
 
-		if r.StatusCode != http.StatusOK {
-			t.Errorf("got %s while other clients have sent only a part of their requests, want 200", r.Status)
+		if resp.StatusCode != http.StatusOK {
+			t.Errorf("got %s while other clients have sent only a part of their requests, want 200", resp.Status)
 		}
 	})
 }

@@ -15,14 +15,14 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// probed is a node that is ready, and counts its queries.
-type probed struct {
-	ready
+// probedNode is a node that is ready, and counts its queries.
+type probedNode struct {
+	readyNode
 	isCutOff atomic.Bool
 	queries  atomic.Int32
 }
 
-func (p *probed) Query(ctx context.Context, _ uint32, _ []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
+func (p *probedNode) Query(ctx context.Context, _ uint32, _ []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	p.queries.Add(1)
 	if p.isCutOff.Load() {
 		<-ctx.Done()
@@ -31,29 +31,29 @@ func (p *probed) Query(ctx context.Context, _ uint32, _ []fsm.Call) ([]fsm.Resul
 	return nil, fsm.Applied{}, ctx.Err()
 }
 
-// passes reports whether the service passes a check with the given headers.
-func passes(ctx context.Context, h healthService, headers ...string) bool {
-	r, _ := h.Check(metadata.NewIncomingContext(ctx, metadata.Pairs(headers...)), &grpc_health_v1.HealthCheckRequest{})
-	return r.GetStatus() == grpc_health_v1.HealthCheckResponse_SERVING
+// isServing reports whether the service passes a check with the given headers.
+func isServing(ctx context.Context, h healthService, headers ...string) bool {
+	resp, _ := h.Check(metadata.NewIncomingContext(ctx, metadata.Pairs(headers...)), &grpc_health_v1.HealthCheckRequest{})
+	return resp.GetStatus() == grpc_health_v1.HealthCheckResponse_SERVING
 }
 
-func healthOf(node *probed) healthService {
+func healthOf(node *probedNode) healthService {
 	s := &Server{}
 	s.open.Store(&services{node: node})
 	return healthService{server: s, leader: new(leaderProbe)}
 }
 
-func TestOnlyAThoroughCheckFailsAsSoonAsTheNodeIsCutOff(t *testing.T) {
+func TestOnlyThoroughHealthCheckDetectsPartition(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		node := &probed{}
+		node := &probedNode{}
 		h := healthOf(node)
 		for _, isCutOff := range []bool{false, true, false} {
 			node.isCutOff.Store(isCutOff)
 			time.Sleep(probeInterval)
-			if got := passes(t.Context(), h, pb.HeaderThorough, "yes"); got == isCutOff {
+			if got := isServing(t.Context(), h, pb.HeaderThorough, "yes"); got == isCutOff {
 				t.Errorf("cut off is %t, and the thorough check passes: %t", isCutOff, got)
 			}
-			if !passes(t.Context(), h) {
+			if !isServing(t.Context(), h) {
 				t.Errorf("cut off is %t, and the plain check fails", isCutOff)
 			}
 		}
@@ -64,7 +64,7 @@ func TestManyThoroughChecksCauseOneQueryEachSecond(t *testing.T) {
 	const seconds = 5
 	for _, isCutOff := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
-			node := &probed{}
+			node := &probedNode{}
 			node.isCutOff.Store(isCutOff)
 			h := healthOf(node)
 
@@ -73,7 +73,7 @@ func TestManyThoroughChecksCauseOneQueryEachSecond(t *testing.T) {
 			for range 50 {
 				callers.Go(func() {
 					for time.Now().Before(end) {
-						passes(t.Context(), h, pb.HeaderThorough, "yes")
+						isServing(t.Context(), h, pb.HeaderThorough, "yes")
 						time.Sleep(10 * time.Millisecond)
 					}
 				})
@@ -89,13 +89,13 @@ func TestManyThoroughChecksCauseOneQueryEachSecond(t *testing.T) {
 
 func TestAThoroughCheckReturnsWhenCanceled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		node := &probed{}
+		node := &probedNode{}
 		node.isCutOff.Store(true)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
 		defer cancel()
 
 		begun := time.Now()
-		passes(ctx, healthOf(node), pb.HeaderThorough, "yes")
+		isServing(ctx, healthOf(node), pb.HeaderThorough, "yes")
 		if took := time.Since(begun); took > time.Millisecond {
 			t.Errorf("the check took %v, want the millisecond of its caller", took)
 		}

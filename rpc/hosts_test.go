@@ -11,41 +11,41 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// ready is a node that is ready.
-type ready struct{ cluster.Node }
+// readyNode is a node that is ready.
+type readyNode struct{ cluster.Node }
 
-func (ready) Serving() error { return nil }
+func (readyNode) Serving() error { return nil }
 
-// guarded returns the HTTP handler of a node with the host name db.example. Requests that pass the checks get status
+// hostCheckedHandler returns the HTTP handler of a node with the host name db.example. Requests that pass the checks get status
 // 204.
-func guarded() http.Handler {
+func hostCheckedHandler() http.Handler {
 	s := New(Options{Metrics: NewMetrics(), Log: slog.New(slog.DiscardHandler), Hosts: []string{"DB.example"}})
-	s.open.Store(&services{node: ready{}, rest: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusNoContent) })})
+	s.open.Store(&services{node: readyNode{}, rest: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusNoContent) })})
 	return s.HTTP
 }
 
 func TestRequestsForUnknownHostsAreRejected(t *testing.T) {
-	h := guarded()
+	h := hostCheckedHandler()
 	for _, path := range []string{"/healthz", "/readyz", "/metrics", "/debug/pprof/", "/openapi.json", "/api/v1/cluster", "/json"} {
-		for host, ours := range map[string]bool{
+		for host, wantAccepted := range map[string]bool{
 			"evil.example": false, "evil.example:7480": false, "127.0.0.1.evil.example": false, "localhost.evil.example": false, "db.example.evil": false,
 			"localhost:" + strings.Repeat("1", maxHost): false,
 			"127.0.0.1": true, "127.0.0.1:7480": true, "10.1.2.3:80": true, "[::1]:7480": true, "[::1]": true, "localhost": true, "LOCALHOST:7480": true,
 			"db.example": true, "db.example.:7480": true, "": true,
 		} {
-			q := httptest.NewRequest(http.MethodGet, path, nil)
-			q.Host = host
+			req := httptest.NewRequest(http.MethodGet, path, nil)
+			req.Host = host
 			w := httptest.NewRecorder()
-			h.ServeHTTP(w, q)
-			if rejected := w.Code == http.StatusMisdirectedRequest; rejected == ours || (rejected && (w.Header().Get("Content-Type") != "application/problem+json" || !strings.Contains(w.Body.String(), `"INVALID"`))) {
-				t.Errorf("%s with host %q: got %d %s, want accepted %v", path, host, w.Code, w.Body, ours)
+			h.ServeHTTP(w, req)
+			if rejected := w.Code == http.StatusMisdirectedRequest; rejected == wantAccepted || (rejected && (w.Header().Get("Content-Type") != "application/problem+json" || !strings.Contains(w.Body.String(), `"INVALID"`))) {
+				t.Errorf("%s with host %q: got %d %s, want accepted %v", path, host, w.Code, w.Body, wantAccepted)
 			}
 		}
 	}
 }
 
-func TestPagesOfOtherOriginsCannotChangeAnything(t *testing.T) {
-	h := guarded()
+func TestCrossOriginWritesAreRejected(t *testing.T) {
+	h := hostCheckedHandler()
 	for name, test := range map[string]struct {
 		method  string
 		headers []string
@@ -61,20 +61,20 @@ func TestPagesOfOtherOriginsCannotChangeAnything(t *testing.T) {
 		"curl -d":                       {"POST", []string{"Content-Type", "application/x-www-form-urlencoded"}, true},
 		"a program":                     {"POST", nil, true},
 	} {
-		q := httptest.NewRequest(test.method, "http://127.0.0.1:7480/api/v1/sessions", strings.NewReader(`{"user_id":"ann"}`))
+		req := httptest.NewRequest(test.method, "http://127.0.0.1:7480/api/v1/sessions", strings.NewReader(`{"user_id":"ann"}`))
 		for i := 0; i < len(test.headers); i += 2 {
-			q.Header.Set(test.headers[i], test.headers[i+1])
+			req.Header.Set(test.headers[i], test.headers[i+1])
 		}
 
 		w := httptest.NewRecorder()
-		h.ServeHTTP(w, q)
+		h.ServeHTTP(w, req)
 		if allowed := w.Code == http.StatusNoContent; allowed != test.allowed || (!allowed && (w.Code != http.StatusForbidden || !strings.Contains(w.Body.String(), `"INVALID"`))) {
 			t.Errorf("%s: got %d %s, want allowed %v", name, w.Code, w.Body, test.allowed)
 		}
 	}
 }
 
-func TestPagesOfOtherOriginsCannotStartProfiles(t *testing.T) {
+func TestCrossOriginProfilingRequestsAreRejected(t *testing.T) {
 	rest, err := New(Options{Metrics: NewMetrics(), Profiles: true}).newREST(&serve.Table{})
 	if err != nil {
 		t.Fatal(err)
@@ -86,11 +86,11 @@ func TestPagesOfOtherOriginsCannotStartProfiles(t *testing.T) {
 				continue // an accepted one takes 30 seconds
 			}
 
-			q := httptest.NewRequest(http.MethodGet, path, nil)
-			q.Header.Set("Sec-Fetch-Site", site)
+			req := httptest.NewRequest(http.MethodGet, path, nil)
+			req.Header.Set("Sec-Fetch-Site", site)
 			w := httptest.NewRecorder()
 
-			New(Options{Metrics: NewMetrics()}).requirePrincipal(rest).ServeHTTP(w, q)
+			New(Options{Metrics: NewMetrics()}).requirePrincipal(rest).ServeHTTP(w, req)
 			if w.Code != code {
 				t.Errorf("%s with Sec-Fetch-Site %q: got %d, want %d", path, site, w.Code, code)
 			}

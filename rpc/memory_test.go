@@ -88,13 +88,13 @@ func withEcho(t *testing.T, test func(*testing.T, *budget.Budget, *grpc.ClientCo
 		b := newBudget(0)
 		echo := func(_ any, ctx context.Context, decode func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
 			claim := b.Begin(access.Account{Name: "key:shop"})
-			q := new(wrapperspb.BytesValue)
+			req := new(wrapperspb.BytesValue)
 			claim.Add(1)
-			if err := receive(budget.With(ctx, claim), decode, codec.Target{Message: q}); err != nil {
+			if err := receive(budget.With(ctx, claim), decode, codec.Target{Message: req}); err != nil {
 				claim.End()
 				return nil, err
 			}
-			return endAfterSending(ctx, claim, q), nil
+			return endAfterSending(ctx, claim, req), nil
 		}
 
 		server := grpc.NewServer(grpc.ForceServerCodecV2(codec.GRPC{}))
@@ -160,13 +160,13 @@ func TestASlowRequestIsChargedAsLargeAndRejectedIfTheBudgetIsFull(t *testing.T) 
 	})
 }
 
-func TestSmallAndEmptyResponsesEndTheirClaimsAtOnce(t *testing.T) {
+func TestSmallResponsesReleaseMemoryImmediately(t *testing.T) {
 	withEcho(t, func(t *testing.T, b *budget.Budget, conn *grpc.ClientConn) {
 		b.Begin(access.Account{Name: "key:other"}).Add(1)
 		for _, size := range []int{0, 1, 1021, 1022, 5000} {
-			q := wrapperspb.Bytes(make([]byte, size))
+			req := wrapperspb.Bytes(make([]byte, size))
 			resp := new(wrapperspb.BytesValue)
-			if err := conn.Invoke(t.Context(), "/test/Echo", q, resp); err != nil || len(resp.Value) != size {
+			if err := conn.Invoke(t.Context(), "/test/Echo", req, resp); err != nil || len(resp.Value) != size {
 				t.Fatalf("%d bytes came back as %d, %v", size, len(resp.Value), err)
 			}
 			synctest.Wait()
@@ -178,7 +178,7 @@ func TestSmallAndEmptyResponsesEndTheirClaimsAtOnce(t *testing.T) {
 	})
 }
 
-func TestASilentlyDroppedResponseEndsItsClaim(t *testing.T) {
+func TestDroppedResponseReleasesItsMemory(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := newBudget(0)
 		call := func() context.Context {

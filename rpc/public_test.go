@@ -26,16 +26,16 @@ func ticketFor(user any) *access.Principal {
 	return &access.Principal{Name: fmt.Sprint("ticket:", user), Public: true}
 }
 
-// streams opens connections that each have an idle stream.
-type streams struct {
-	t        *testing.T
-	pipes    pipes
-	accepted chan net.Conn
+// streamOpener opens connections that each have an idle stream.
+type streamOpener struct {
+	t            *testing.T
+	pipeListener pipeListener
+	accepted     chan net.Conn
 }
 
-func (s streams) open(p *access.Principal) (client net.Conn, _ error) {
+func (s streamOpener) open(p *access.Principal) (client net.Conn, _ error) {
 	time.Sleep(minIdle)
-	client = s.pipes.connect(s.t)
+	client = s.pipeListener.connect(s.t)
 	c, _ := (<-s.accepted).(*connection)
 	c.handlers.Add(1)
 
@@ -46,9 +46,9 @@ func (s streams) open(p *access.Principal) (client net.Conn, _ error) {
 	return client, err
 }
 
-func newStreams(t *testing.T, working int) streams {
+func newStreams(t *testing.T, working int) streamOpener {
 	_, p, accepted := bound(t, working)
-	return streams{t, p, accepted}
+	return streamOpener{t, p, accepted}
 }
 
 func TestOneTicketCannotCloseTheStreamsOfOthers(t *testing.T) {
@@ -70,7 +70,7 @@ func TestOneTicketCannotCloseTheStreamsOfOthers(t *testing.T) {
 	})
 }
 
-func TestManyTicketsDisplaceTheLargestAccountButNoKey(t *testing.T) {
+func TestTicketConnectionsEvictLargestAccountButNotAPIKeyClients(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newStreams(t, 40)
 		key, _ := s.open(access.Unrestricted("key:shop"))
@@ -94,7 +94,7 @@ func TestManyTicketsDisplaceTheLargestAccountButNoKey(t *testing.T) {
 	})
 }
 
-func TestAClientIsKnownByTheAddressThatATrustedProxyNames(t *testing.T) {
+func TestClientAddressIsTakenFromTrustedProxyHeader(t *testing.T) {
 	web := serve.Web{TrustedProxies: []netip.Prefix{netip.MustParsePrefix("10.0.0.0/8")}}
 	s := New(Options{Metrics: NewMetrics(), Log: slog.New(slog.DiscardHandler), Web: web})
 	defer s.Close(t.Context())
@@ -137,9 +137,9 @@ func TestUnfinishedBodiesWithWrongSignaturesDoNotBlockAValidRequest(t *testing.T
 			}}, nil
 		}}
 
-		p := make(pipes)
-		server := &http.Server{ConnContext: WithConnection, Handler: withProblemErrors(func(w http.ResponseWriter, r *http.Request) error {
-			_, err := s.identifySigned(port, true, w, r)
+		p := make(pipeListener)
+		server := &http.Server{ConnContext: WithConnection, Handler: withProblemErrors(func(w http.ResponseWriter, resp *http.Request) error {
+			_, err := s.identifySigned(port, true, w, resp)
 			return err
 		})}
 		go func() { _ = server.Serve(Bound(p, 1000)) }()
@@ -161,13 +161,13 @@ func TestUnfinishedBodiesWithWrongSignaturesDoNotBlockAValidRequest(t *testing.T
 			t.Errorf("got %+v, want the share of one address in the public pool to be used up", u)
 		}
 
-		r, err := http.ReadResponse(bufio.NewReader(send(100_000, 100_000)), nil)
+		resp, err := http.ReadResponse(bufio.NewReader(send(100_000, 100_000)), nil)
 		if err != nil {
 			t.Fatal(err)
 		}
-		defer r.Body.Close()
-		if text, _ := io.ReadAll(r.Body); r.StatusCode != http.StatusOK {
-			t.Errorf("got %d %s, want 200", r.StatusCode, text)
+		defer resp.Body.Close()
+		if text, _ := io.ReadAll(resp.Body); resp.StatusCode != http.StatusOK {
+			t.Errorf("got %d %s, want 200", resp.StatusCode, text)
 		}
 		_ = server.Close()
 		time.Sleep(time.Minute) // for the requests that wait for memory

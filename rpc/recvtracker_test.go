@@ -8,7 +8,8 @@ import (
 	"pgregory.net/rapid"
 )
 
-// However frames and reads cut the messages, the count is the part of each that has arrived.
+// Regardless of how HTTP/2 frames and reads split the messages, the scanner must count exactly the received bytes of each
+// incomplete message.
 func TestIncompleteMessagesAreCountedExactly(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		const messageBytes = 100

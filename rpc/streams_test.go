@@ -67,7 +67,7 @@ func readAll(t *testing.T, b *budget.Budget, st grpc.ClientStream) {
 	}
 }
 
-func TestALargeMessageOfAStreamCountsUntilItIsRead(t *testing.T) {
+func TestLargeStreamMessageIsChargedUntilRead(t *testing.T) {
 	const size = 1 << 20
 	for name, c := range map[string]struct {
 		method  string
@@ -89,7 +89,7 @@ func TestALargeMessageOfAStreamCountsUntilItIsRead(t *testing.T) {
 	}
 }
 
-func TestAStreamThatWasReadToItsEndCountsNothing(t *testing.T) {
+func TestFullyReadStreamReleasesAllMemory(t *testing.T) {
 	for _, messages := range []int{0, 1, 1000} {
 		synctest.Test(t, func(t *testing.T) {
 			b, st := openCounted(t, "/test/Watch", messages, 100)

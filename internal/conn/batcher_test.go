@@ -20,8 +20,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
 
-// subject returns a request for a client on the given shard of a fake cluster.
-func subject(shard uint32) limits.Request {
+// requestForShard returns a rate-limit request whose key is routed to the given shard of a fake cluster.
+func requestForShard(shard uint32) limits.Request {
 	for i := 0; ; i++ {
 		name := fmt.Sprintf("c%d", i)
 		if uint32(xxh3.HashString("client:"+name)>>63)+1 == shard {
@@ -30,7 +30,8 @@ func subject(shard uint32) limits.Request {
 	}
 }
 
-// waiting is a context that closes its channel on when a call has queued its operation and starts to wait for the response.
+// waiting is a context that closes the channel on at the first call of Done. A call does that once it has queued its
+// operation and starts to wait for the response.
 type waiting struct {
 	context.Context
 	once sync.Once
@@ -45,15 +46,15 @@ func (w *waiting) Done() <-chan struct{} {
 	return w.Context.Done()
 }
 
-// started is a call that runs on its own goroutine.
-type started struct {
+// asyncCall is a call that runs on its own goroutine.
+type asyncCall struct {
 	d    limits.Decision
 	err  error
 	done chan struct{}
 }
 
-func start(do func() (limits.Decision, error)) *started {
-	s := &started{done: make(chan struct{})}
+func start(do func() (limits.Decision, error)) *asyncCall {
+	s := &asyncCall{done: make(chan struct{})}
 	go func() {
 		defer close(s.done)
 		s.d, s.err = do()
@@ -62,7 +63,7 @@ func start(do func() (limits.Decision, error)) *started {
 }
 
 // startCheck starts a check and returns when its operation is queued.
-func startCheck(ctx context.Context, c *client.Client, req limits.Request) *started {
+func startCheck(ctx context.Context, c *client.Client, req limits.Request) *asyncCall {
 	w := newWaiting(ctx)
 	s := start(func() (limits.Decision, error) { return c.Limits().Check(w, req) })
 	<-w.on
@@ -70,7 +71,7 @@ func startCheck(ctx context.Context, c *client.Client, req limits.Request) *star
 }
 
 // wait returns the result of a call. It fails the test if the call does not return.
-func (s *started) wait(t *testing.T) (limits.Decision, error) {
+func (s *asyncCall) wait(t *testing.T) (limits.Decision, error) {
 	t.Helper()
 	select {
 	case <-s.done:
@@ -111,7 +112,7 @@ func TestFrameNumbersAreConsecutiveAndUnique(t *testing.T) {
 	for range callers {
 		running.Go(func() {
 			for range each {
-				d, err := c.Limits().Check(t.Context(), subject(1))
+				d, err := c.Limits().Check(t.Context(), requestForShard(1))
 				if err != nil || !d.Allowed {
 					t.Errorf("%+v, %v", d, err)
 				}
@@ -149,10 +150,10 @@ func TestFramesAreNumberedPerShardExceptQueries(t *testing.T) {
 	c := connect(f, 0)
 	for range 3 {
 		for shard := uint32(1); shard <= 2; shard++ {
-			if _, err := c.Limits().Check(t.Context(), subject(shard)); err != nil {
+			if _, err := c.Limits().Check(t.Context(), requestForShard(shard)); err != nil {
 				t.Fatal(err)
 			}
-			if _, err := c.Limits().Peek(t.Context(), subject(shard)); err != nil {
+			if _, err := c.Limits().Peek(t.Context(), requestForShard(shard)); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -179,7 +180,7 @@ func TestFramesAreNumberedPerShardExceptQueries(t *testing.T) {
 func TestClientsHaveDifferentIDs(t *testing.T) {
 	f := fake.New(t, "n1")
 	for range 2 {
-		if _, err := connect(f, 0).Limits().Check(t.Context(), subject(1)); err != nil {
+		if _, err := connect(f, 0).Limits().Check(t.Context(), requestForShard(1)); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -189,8 +190,8 @@ func TestClientsHaveDifferentIDs(t *testing.T) {
 	}
 }
 
-// held makes node n1 wait before it executes frames, until the returned function is called.
-func held(f *fake.Cluster) (release func()) {
+// holdFrames makes node n1 wait before it executes frames, until the returned function is called.
+func holdFrames(f *fake.Cluster) (release func()) {
 	gate := make(chan struct{})
 	f.On("n1", func(req *pb.FrameRequest) fake.Reaction {
 		<-gate
@@ -202,14 +203,14 @@ func held(f *fake.Cluster) (release func()) {
 func TestCallsDuringAFrameShareTheNextFrame(t *testing.T) {
 	f := fake.New(t, "n1")
 	c := connect(f, 0)
-	release := held(f)
+	release := holdFrames(f)
 	defer release()
 
-	calls := []*started{startCheck(t.Context(), c, subject(1))}
+	calls := []*asyncCall{startCheck(t.Context(), c, requestForShard(1))}
 	f.Await("the first frame", func() bool { return len(f.Log()) == 1 })
 
 	for range largeFrame - 1 {
-		calls = append(calls, startCheck(t.Context(), c, subject(1)))
+		calls = append(calls, startCheck(t.Context(), c, requestForShard(1)))
 	}
 
 	release()
@@ -224,15 +225,15 @@ func TestCallsDuringAFrameShareTheNextFrame(t *testing.T) {
 	}
 }
 
-// largeFrame is the number of operations with which a frame does not wait for the previous one.
+// largeFrame is the number of operations at which a frame is sent without waiting for the previous frame's response.
 const largeFrame = 32
 
 // startLarge starts largeFrame calls.
-func startLarge(t *testing.T, c *client.Client) []*started {
+func startLarge(t *testing.T, c *client.Client) []*asyncCall {
 	t.Helper()
-	calls := make([]*started, largeFrame)
+	calls := make([]*asyncCall, largeFrame)
 	for i := range calls {
-		calls[i] = startCheck(t.Context(), c, subject(1))
+		calls[i] = startCheck(t.Context(), c, requestForShard(1))
 	}
 	return calls
 }
@@ -242,12 +243,12 @@ func TestLargeFramesDoNotWaitForThePreviousFrame(t *testing.T) {
 	c := connect(f, 0)
 	f.On("n1", fake.Always(fake.NoResponse))
 
-	first := startCheck(t.Context(), c, subject(1))
+	first := startCheck(t.Context(), c, requestForShard(1))
 	f.Await("the first frame", func() bool { return len(f.Log()) == 1 })
 
-	sent := []*started{first}
-	const mostFrames = 6
-	for n := 2; n <= mostFrames; n++ {
+	sent := []*asyncCall{first}
+	const maxFramesInFlight = 6
+	for n := 2; n <= maxFramesInFlight; n++ {
 		sent = append(sent, startLarge(t, c)...)
 		f.Await("another frame", func() bool { return len(f.Log()) == n })
 		if log := f.Log(); len(log[n-1].Ops) != largeFrame {
@@ -289,7 +290,7 @@ func TestLargeFramesUseOnlyHalfOfTheWindow(t *testing.T) {
 		var running sync.WaitGroup
 
 		check := func() error {
-			_, err := c.Limits().Check(ctx, subject(1))
+			_, err := c.Limits().Check(ctx, requestForShard(1))
 			return err
 		}
 
@@ -322,12 +323,12 @@ func TestLargeFramesUseOnlyHalfOfTheWindow(t *testing.T) {
 func TestAFrameHasAtMost512Operations(t *testing.T) {
 	f := fake.New(t, "n1")
 	c := connect(f, 0)
-	release := held(f)
+	release := holdFrames(f)
 	defer release()
 
-	var calls []*started
+	var calls []*asyncCall
 	for range 1200 {
-		calls = append(calls, startCheck(t.Context(), c, subject(1)))
+		calls = append(calls, startCheck(t.Context(), c, requestForShard(1)))
 	}
 
 	release()
@@ -348,13 +349,13 @@ func TestAFrameHasAtMost512Operations(t *testing.T) {
 func TestLargeRequestsAreSplitIntoSeveralFrames(t *testing.T) {
 	f := fake.New(t, "n1")
 	c := connect(f, 0)
-	release := held(f)
+	release := holdFrames(f)
 	defer release()
 
-	req := subject(1)
+	req := requestForShard(1)
 	req.Resource = string(bytes.Repeat([]byte("r"), 10<<10))
 
-	var calls []*started
+	var calls []*asyncCall
 	for range 100 {
 		calls = append(calls, startCheck(t.Context(), c, req))
 	}
@@ -382,7 +383,7 @@ func TestErrorCodesBecomeErrorsOfTheSDK(t *testing.T) {
 		t.Run(code.String(), func(t *testing.T) {
 			f := fake.New(t, "n1")
 			f.On("n1", fake.Always(fake.Reaction{Responses: []*pb.FrameResponse{{Results: []*pb.OpResult{{Code: uint32(code), Message: "the reason"}}}}}))
-			_, err := connect(f, 0).Limits().Check(t.Context(), subject(1))
+			_, err := connect(f, 0).Limits().Check(t.Context(), requestForShard(1))
 			if err == nil || (want != nil && !errors.Is(err, want)) || !bytes.Contains([]byte(err.Error()), []byte("the reason")) {
 				t.Errorf("got %v, want %v", err, want)
 			}
@@ -405,11 +406,11 @@ func TestInvalidResponsesFailTheCall(t *testing.T) {
 			f.On("n1", f.First(fake.Always(fake.Reaction{Responses: []*pb.FrameResponse{response}})))
 
 			c := connect(f, 0)
-			if d, err := c.Limits().Check(t.Context(), subject(1)); err == nil {
+			if d, err := c.Limits().Check(t.Context(), requestForShard(1)); err == nil {
 				t.Errorf("got %+v", d)
 			}
 
-			if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
+			if _, err := c.Limits().Check(t.Context(), requestForShard(1)); err != nil {
 				t.Errorf("the next call failed, too: %v", err)
 			}
 		})
@@ -438,7 +439,7 @@ func TestResponsesMayArriveInAnyOrder(t *testing.T) {
 		},
 	))
 
-	first := startCheck(t.Context(), c, subject(1))
+	first := startCheck(t.Context(), c, requestForShard(1))
 	f.Await("the first frame", func() bool { return len(f.Log()) == 1 })
 	rest := startLarge(t, c)
 	if d, err := first.wait(t); err != nil || d.Remaining != 11 {
@@ -451,16 +452,17 @@ func TestResponsesMayArriveInAnyOrder(t *testing.T) {
 		}
 	}
 
-	if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
+	if _, err := c.Limits().Check(t.Context(), requestForShard(1)); err != nil {
 		t.Errorf("the next call failed: %v", err)
 	}
 }
 
-// Otherwise, under overload, every operation would be sent just before its caller gives up, and the work would be wasted.
+// Without this load shedding, an overloaded client would send every operation just before its caller gives up, wasting the
+// work.
 func TestOperationsThatWouldMissTheirDeadlineAreNotSent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
-		const took, patience = 100 * time.Millisecond, 300 * time.Millisecond
+		const took, callTimeout = 100 * time.Millisecond, 300 * time.Millisecond
 		f.On("n1", func(req *pb.FrameRequest) fake.Reaction {
 			time.Sleep(took)
 			return f.Execute(req)
@@ -468,31 +470,31 @@ func TestOperationsThatWouldMissTheirDeadlineAreNotSent(t *testing.T) {
 
 		c := connect(f, 0)
 		for range 30 { // so that the batcher knows how long a frame takes
-			if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
+			if _, err := c.Limits().Check(t.Context(), requestForShard(1)); err != nil {
 				t.Fatal(err)
 			}
 		}
 
-		release := held(f)
-		first := startCheck(t.Context(), c, subject(1))
+		release := holdFrames(f)
+		first := startCheck(t.Context(), c, requestForShard(1))
 		f.Await("a frame under way", func() bool { return len(f.Log()) == 31 })
 
-		short, cancel := context.WithTimeout(t.Context(), patience)
+		short, cancel := context.WithTimeout(t.Context(), callTimeout)
 		defer cancel()
 
 		long, cancelLong := context.WithTimeout(t.Context(), 20*time.Second)
 		defer cancelLong()
 
-		impatient := startCheck(short, c, subject(1))
-		patient := startCheck(long, c, subject(1))
-		time.Sleep(patience - took) // now impatient has less time left than two frames take
+		impatient := startCheck(short, c, requestForShard(1))
+		patient := startCheck(long, c, requestForShard(1))
+		time.Sleep(callTimeout - took) // now impatient has less time left than two frames take
 
 		release()
 		if _, err := impatient.wait(t); !errors.Is(err, client.ErrUnavailable) || errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("call without enough time: got %v, want ErrUnavailable", err)
 		}
 
-		for _, s := range []*started{first, patient} {
+		for _, s := range []*asyncCall{first, patient} {
 			if _, err := s.wait(t); err != nil {
 				t.Errorf("call with enough time: %v", err)
 			}

@@ -37,7 +37,7 @@ func TestResponsesMayExceed4MiB(t *testing.T) {
 		return fake.Reaction{Responses: []*corepb.FrameResponse{{Results: []*corepb.OpResult{{Response: b}}}}}
 	})
 
-	if _, err := connect(f, 5*time.Second).Limits().Check(t.Context(), subject(1)); err != nil {
+	if _, err := connect(f, 5*time.Second).Limits().Check(t.Context(), requestForShard(1)); err != nil {
 		t.Error(err)
 	}
 }
@@ -51,7 +51,7 @@ func TestDialTriesAllAddressesAndDiscoversOtherNodes(t *testing.T) {
 	}
 	defer c.Close()
 
-	if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
+	if _, err := c.Limits().Check(t.Context(), requestForShard(1)); err != nil {
 		t.Fatal(err)
 	}
 	if log := f.Log(); len(log) != 1 || log[0].Node != "n1" {
@@ -90,7 +90,7 @@ func TestDialWaitsForANodeThatIsStarting(t *testing.T) {
 
 func TestDialEndsWithItsContextAndLeaksNoGoroutines(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		settled := goroutines(t)
+		assertNoLeak := goroutineLeakCheck(t)
 		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 		defer cancel()
 
@@ -101,13 +101,13 @@ func TestDialEndsWithItsContextAndLeaksNoGoroutines(t *testing.T) {
 			t.Errorf("got %v, want an ErrUnavailable with the address", err)
 		}
 
-		settled()
+		assertNoLeak()
 	})
 }
 
 // The error must help users who have not started a cluster.
 func TestDialErrorListsAddressesAndReasons(t *testing.T) {
-	deaf := func(ctx context.Context, _ string) (net.Conn, error) {
+	hangingDial := func(ctx context.Context, _ string) (net.Conn, error) {
 		<-ctx.Done()
 		return nil, ctx.Err()
 	}
@@ -128,7 +128,7 @@ func TestDialErrorListsAddressesAndReasons(t *testing.T) {
 		want  time.Duration
 	}{
 		"default":                          {refused, 0, (*testing.T).Context, 10 * time.Second},
-		"no response":                      {deaf, 0, (*testing.T).Context, 10 * time.Second},
+		"no response":                      {hangingDial, 0, (*testing.T).Context, 10 * time.Second},
 		"DialTimeout":                      {refused, 3 * time.Second, (*testing.T).Context, 3 * time.Second},
 		"DialTimeout, context ends before": {refused, 3 * time.Second, within(time.Second), time.Second},
 		"context":                          {refused, 0, within(time.Minute), time.Minute},
@@ -160,9 +160,9 @@ func TestDialErrorListsAddressesAndReasons(t *testing.T) {
 	}
 }
 
-// goroutines counts the goroutines of the SDK and its connections. The returned function waits until there are no more
-// than now.
-func goroutines(t *testing.T) (settled func()) {
+// goroutineLeakCheck counts the goroutines of the SDK and its connections. The returned function waits until the count is back at
+// or below that baseline, and fails the test after a minute.
+func goroutineLeakCheck(t *testing.T) (assertNoLeak func()) {
 	t.Helper()
 	count := func() (n int, all string) {
 		buf := make([]byte, 1<<20)
@@ -203,14 +203,14 @@ func TestCloseEndsAllGoroutinesAndFailsPendingCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1", "n2")
 		f.Lead(2, "n2")
-		settled := goroutines(t)
+		assertNoLeak := goroutineLeakCheck(t)
 
 		c := connect(f, 0)
 		for shard := uint32(1); shard <= 2; shard++ {
-			if _, err := c.Limits().Check(t.Context(), subject(shard)); err != nil {
+			if _, err := c.Limits().Check(t.Context(), requestForShard(shard)); err != nil {
 				t.Fatal(err)
 			}
-			if _, err := c.Limits().Peek(t.Context(), subject(shard)); err != nil {
+			if _, err := c.Limits().Peek(t.Context(), requestForShard(shard)); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -218,19 +218,19 @@ func TestCloseEndsAllGoroutinesAndFailsPendingCalls(t *testing.T) {
 		f.On("n1", fake.Always(fake.NoResponse))
 		f.On("n2", fake.Always(fake.CloseStream)) // most of the time, its frame is between two attempts
 		base := len(f.Log())
-		first := startCheck(t.Context(), c, subject(1))
+		first := startCheck(t.Context(), c, requestForShard(1))
 		f.Await("the first frame", func() bool { return len(f.Log()) == base+1 })
 
-		retried := startCheck(t.Context(), c, subject(2))
+		retried := startCheck(t.Context(), c, requestForShard(2))
 		f.Await("a retry", func() bool { return len(f.Log()) >= base+3 })
-		waits := startCheck(t.Context(), c, subject(1)) // not sent, because the first frame is in flight
+		waits := startCheck(t.Context(), c, requestForShard(1)) // not sent, because the first frame is in flight
 
 		began := time.Now()
 		if err := c.Close(); err != nil {
 			t.Errorf("close: %v", err)
 		}
 
-		for i, s := range []*started{first, retried} {
+		for i, s := range []*asyncCall{first, retried} {
 			if _, err := s.wait(t); !errors.Is(err, client.ErrOutcomeUnknown) {
 				t.Errorf("call %d was sent: got %v, want ErrOutcomeUnknown", i, err)
 			}
@@ -243,16 +243,16 @@ func TestCloseEndsAllGoroutinesAndFailsPendingCalls(t *testing.T) {
 			t.Errorf("Close took %v", took)
 		}
 
-		settled()
+		assertNoLeak()
 	})
 }
 
 func TestCloseEndsTheSearchForALeader(t *testing.T) {
 	f := fake.New(t, "n1")
 	f.Lead(1, "")
-	settled := goroutines(t)
+	assertNoLeak := goroutineLeakCheck(t)
 	c := connect(f, 0)
-	s := startCheck(t.Context(), c, subject(1))
+	s := startCheck(t.Context(), c, requestForShard(1))
 
 	f.Await("the client looks for a leader", func() bool { return f.MapRequests() >= 2 })
 	if err := c.Close(); err != nil {
@@ -263,7 +263,7 @@ func TestCloseEndsTheSearchForALeader(t *testing.T) {
 		t.Errorf("got %v", err)
 	}
 
-	settled()
+	assertNoLeak()
 }
 
 func TestCallsAfterCloseFail(t *testing.T) {
@@ -275,7 +275,7 @@ func TestCallsAfterCloseFail(t *testing.T) {
 
 	f.On("n1", fake.Always(fake.Reaction{Responses: []*corepb.FrameResponse{{Results: []*corepb.OpResult{{Response: reserved}}}}}))
 	c := connect(f, 0)
-	r, err := c.Limits().Reserve(t.Context(), subject(1), 0)
+	r, err := c.Limits().Reserve(t.Context(), requestForShard(1), 0)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -288,7 +288,7 @@ func TestCallsAfterCloseFail(t *testing.T) {
 
 	base := len(f.Log())
 	l := c.Limits()
-	req := subject(1)
+	req := requestForShard(1)
 	for name, do := range map[string]func() error{
 		"check":   func() error { _, err := l.Check(t.Context(), req); return err },
 		"peek":    func() error { _, err := l.Peek(t.Context(), req); return err },

@@ -16,11 +16,12 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
 
-// twoClusters has a client of the cluster own. One of its addresses leads to the cluster foreign, while hasAppeared is set.
+// twoClusters holds two clusters and a client of the cluster own. While foreignReachable is set, one of the client's addresses
+// leads to the cluster foreign.
 type twoClusters struct {
-	own, foreign *fake.Cluster
-	hasAppeared  atomic.Bool
-	sdk          *client.Client
+	own, foreign     *fake.Cluster
+	foreignReachable atomic.Bool
+	sdk              *client.Client
 }
 
 func startTwoClusters(t *testing.T, members ...string) *twoClusters {
@@ -28,7 +29,7 @@ func startTwoClusters(t *testing.T, members ...string) *twoClusters {
 	c.foreign.Nodes["foreign"].Stale = func(m *corepb.ClusterMapResponse) { m.ClusterId, m.Epoch = "other", 100 }
 
 	dial := func(ctx context.Context, addr string) (net.Conn, error) {
-		if addr == "foreign" && c.hasAppeared.Load() {
+		if addr == "foreign" && c.foreignReachable.Load() {
 			return c.foreign.Dial(ctx, addr)
 		}
 		return c.own.Dial(ctx, addr)
@@ -45,7 +46,7 @@ func startTwoClusters(t *testing.T, members ...string) *twoClusters {
 // expectWrite makes a write, and compares the numbers of writes that the clusters have executed.
 func (c *twoClusters) expectWrite(t *testing.T, own, foreign int) {
 	t.Helper()
-	_, err := c.sdk.Limits().Check(t.Context(), subject(1))
+	_, err := c.sdk.Limits().Check(t.Context(), requestForShard(1))
 	if c.own.Effects() != own || c.foreign.Effects() != foreign {
 		t.Errorf("the own cluster has %d writes and the foreign one %d, want %d and %d; error: %v", c.own.Effects(), c.foreign.Effects(), own, foreign, err)
 	}
@@ -59,14 +60,14 @@ func slowDown(f *fake.Cluster, delay time.Duration, names ...string) {
 	}
 }
 
-func TestAClientNeverMovesToAClusterThatRanAtTheSameTimeAsItsOwn(t *testing.T) {
+func TestClientNeverSwitchesToCoexistingCluster(t *testing.T) {
 	for _, delays := range [][2]time.Duration{{0, 0}, {time.Second, 0}, {0, time.Second}} {
 		t.Run(fmt.Sprint("responds after ", delays), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := startTwoClusters(t, "n1")
 				slowDown(c.own, delays[0], "n1")
 				slowDown(c.foreign, delays[1], "foreign")
-				c.hasAppeared.Store(true)
+				c.foreignReachable.Store(true)
 				time.Sleep(time.Minute)
 				c.expectWrite(t, 1, 0)
 				c.own.Nodes["n1"].Stop()
@@ -91,7 +92,7 @@ func TestAClientStaysWithItsClusterWhileAnyMemberResponds(t *testing.T) {
 				c.own.Nodes[name].Stop()
 			}
 
-			c.hasAppeared.Store(true)
+			c.foreignReachable.Store(true)
 			time.Sleep(5 * time.Minute)
 			c.expectWrite(t, 1, 0)
 		})
@@ -102,7 +103,7 @@ func TestAClientMovesToAClusterThatHasReplacedItsOwn(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := startTwoClusters(t, "n1")
 		c.own.Nodes["n1"].Stop()
-		c.hasAppeared.Store(true)
+		c.foreignReachable.Store(true)
 		c.expectWrite(t, 0, 1)
 	})
 }
@@ -114,7 +115,7 @@ func TestAClientReturnsToItsFirstClusterIfTheReplacementIsUndone(t *testing.T) {
 		time.Sleep(25 * time.Second)
 		c.own.Nodes["n1"].Stop()
 		c.own.Nodes["n2"].Stop()
-		c.hasAppeared.Store(true)
+		c.foreignReachable.Store(true)
 		c.expectWrite(t, 0, 1)
 		time.Sleep(time.Minute)
 		c.foreign.Nodes["foreign"].Stop()
@@ -123,7 +124,7 @@ func TestAClientReturnsToItsFirstClusterIfTheReplacementIsUndone(t *testing.T) {
 	})
 }
 
-func TestAClientThatHasTriedAllNodesForAStreamFetchesTheMap(t *testing.T) {
+func TestExhaustingNodesRefreshesClusterMap(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
 		c := connect(f, 0).Conn().(*conn.Conn)

@@ -17,10 +17,12 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
 
-// The ways in which the first node that gets a call can behave. It never responds to the call.
+// Health conditions of the first node that receives a call. They affect only its health checks: the node never responds to
+// the call itself.
 const healthy, cutOff, silent = "healthy", "cut off", "silent"
 
-// askTwoNodes makes a call that only the second node to get it responds to. It returns how many nodes have got it.
+// askTwoNodes runs call against two nodes. The first request to arrive hangs, and later ones succeed. It returns the
+// number of nodes that received a request.
 func askTwoNodes(t *testing.T, condition string, call func(context.Context, *activity.Activity) error) (asked int, _ error) {
 	f := fake.New(t, "n1", "n2")
 	var mu sync.Mutex
@@ -42,14 +44,14 @@ func askTwoNodes(t *testing.T, condition string, call func(context.Context, *act
 
 		check := func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
 			mu.Lock()
-			isIll := info.FullMethod == grpc_health_v1.Health_Check_FullMethodName && slices.Index(called, name) == 0
+			isFirstNodeProbe := info.FullMethod == grpc_health_v1.Health_Check_FullMethodName && slices.Index(called, name) == 0
 			mu.Unlock()
 
 			switch {
-			case isIll && condition == silent:
+			case isFirstNodeProbe && condition == silent:
 				<-ctx.Done()
 				return nil, ctx.Err()
-			case isIll && condition == cutOff:
+			case isFirstNodeProbe && condition == cutOff:
 				return &grpc_health_v1.HealthCheckResponse{Status: grpc_health_v1.HealthCheckResponse_NOT_SERVING}, nil
 			}
 			return handle(ctx, req)
@@ -68,7 +70,7 @@ func askTwoNodes(t *testing.T, condition string, call func(context.Context, *act
 	return len(slices.Compact(called)), err
 }
 
-func TestAnExpensiveCallGoesToASecondNodeOnlyIfTheFirstIsUnhealthy(t *testing.T) {
+func TestExpensiveCallIsHedgedOnlyIfNodeIsUnhealthy(t *testing.T) {
 	calls := map[string]func(context.Context, *activity.Activity) error{
 		"a read": func(ctx context.Context, a *activity.Activity) error {
 			_, err := a.Query(ctx, nil)
@@ -98,7 +100,7 @@ func TestAnExpensiveCallGoesToASecondNodeOnlyIfTheFirstIsUnhealthy(t *testing.T)
 	}
 }
 
-func TestCallsWithShortDeadlinesLeaveANodeOnlyIfItIsUnhealthy(t *testing.T) {
+func TestShortDeadlineCausesFailoverOnlyIfNodeIsUnhealthy(t *testing.T) {
 	twoCalls := func(ctx context.Context, a *activity.Activity) error {
 		short, cancel := context.WithTimeout(ctx, 100*time.Millisecond)
 		defer cancel()

@@ -15,10 +15,10 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
 
-// isolated returns a cluster with three nodes. Node n1, the previous leader, is cut off from the other nodes but not
-// from clients, so it does not know that n2 leads now. believes is the leader according to n1. If noticed is set, the
-// other nodes report n1 as down.
-func isolated(t *testing.T, believes string, noticed bool) *fake.Cluster {
+// isolated returns a cluster with three nodes. Node n1, the previous leader, is partitioned from the other nodes but not
+// from clients, so it does not know that n2 leads now. believedLeader is the leader according to n1. If noticed is set,
+// the other nodes report n1 as down.
+func isolated(t *testing.T, believedLeader string, noticed bool) *fake.Cluster {
 	f := fake.New(t, "n1", "n2", "n3")
 	f.Mu.Lock()
 	defer f.Mu.Unlock()
@@ -37,7 +37,7 @@ func isolated(t *testing.T, believes string, noticed bool) *fake.Cluster {
 			}
 
 			for _, s := range m.Shards {
-				s.Leader = believes
+				s.Leader = believedLeader
 				s.Term = 1
 			}
 
@@ -52,10 +52,10 @@ func isolated(t *testing.T, believes string, noticed bool) *fake.Cluster {
 }
 
 func TestTheMapOfAnIsolatedNodeIsIgnored(t *testing.T) {
-	for name, believes := range map[string]string{"it believes to lead": "n1", "it knows no leader": ""} {
+	for name, believedLeader := range map[string]string{"it believes to lead": "n1", "it knows no leader": ""} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				f := isolated(t, believes, false)
+				f := isolated(t, believedLeader, false)
 				f.On("n1", fake.Reject(corepb.FrameError_REASON_NOT_LEADER, ""))
 
 				f.Mu.Lock()
@@ -66,7 +66,7 @@ func TestTheMapOfAnIsolatedNodeIsIgnored(t *testing.T) {
 				ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 				defer cancel()
 
-				if _, err := c.Limits().Check(ctx, subject(1)); err != nil {
+				if _, err := c.Limits().Check(ctx, requestForShard(1)); err != nil {
 					t.Error(err)
 				}
 			})
@@ -122,7 +122,7 @@ func TestClientsDiscoverNewNodes(t *testing.T) {
 		check := func() error {
 			ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 			defer cancel()
-			_, err := c.Limits().Check(ctx, subject(1))
+			_, err := c.Limits().Check(ctx, requestForShard(1))
 			return err
 		}
 		if err := check(); err != nil {
@@ -142,17 +142,17 @@ func TestClientsDiscoverNewNodes(t *testing.T) {
 }
 
 func TestTheNewLeaderIsFoundAlthoughAnIsolatedNodeRespondsMuchSooner(t *testing.T) {
-	for _, believes := range []string{"n1", ""} {
+	for _, believedLeader := range []string{"n1", ""} {
 		for _, delay := range []time.Duration{60 * time.Millisecond, 300 * time.Millisecond, 1500 * time.Millisecond} {
 			synctest.Test(t, func(t *testing.T) {
-				f := isolated(t, believes, true)
+				f := isolated(t, believedLeader, true)
 				f.On("n1", fake.Always(fake.NoResponse))
 				slowDown(f, delay, "n2", "n3")
 
 				c := connect(f, 0)
 				for range 3 {
-					if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
-						t.Errorf("n1 believes in %q, and the others respond after %v: %v", believes, delay, err)
+					if _, err := c.Limits().Check(t.Context(), requestForShard(1)); err != nil {
+						t.Errorf("n1 believes in %q, and the others respond after %v: %v", believedLeader, delay, err)
 					}
 					time.Sleep(time.Minute)
 				}

@@ -19,7 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 )
 
-// keysOfAttempts makes a call whose first response is lost, and returns the idempotency keys that its attempts have had.
+// keysOfAttempts makes a call whose first response is lost, and returns the idempotency key of each attempt.
 func keysOfAttempts(t *testing.T, call func(*client.Client) error) (keys []string) {
 	attempt := func(ctx context.Context) error {
 		keys = append(keys, metadata.ValueFromIncomingContext(ctx, "idempotency-key")...)
@@ -52,8 +52,9 @@ func keysOfAttempts(t *testing.T, call func(*client.Client) error) (keys []strin
 	return keys
 }
 
-// The first attempt may still be at its node. Without a key, it would undo what the caller does after the repetition.
-func TestWritesThatCanUndoOthersAreRepeatedWithOneKey(t *testing.T) {
+// The first attempt may still be pending on its node. Without an idempotency key, it could execute late and undo what the
+// caller does after the retry.
+func TestOrderSensitiveWritesAreRetriedWithSameIdempotencyKey(t *testing.T) {
 	ctx := context.Background()
 	errorOf := func(_ any, err error) error { return err }
 	for name, call := range map[string]func(*client.Client) error{

@@ -26,7 +26,7 @@ func TestCallsToASilentNodeEndAfterTheTimeout(t *testing.T) {
 			"command": {c.Limits().Check, client.ErrOutcomeUnknown},
 			"query":   {c.Limits().Peek, client.ErrUnavailable},
 		} {
-			_, err := start(func() (limits.Decision, error) { return tt.do(context.Background(), subject(1)) }).wait(t)
+			_, err := start(func() (limits.Decision, error) { return tt.do(context.Background(), requestForShard(1)) }).wait(t)
 			if !errors.Is(err, tt.want) {
 				t.Errorf("%s: %v, want %v", name, err, tt.want)
 			}
@@ -34,7 +34,7 @@ func TestCallsToASilentNodeEndAfterTheTimeout(t *testing.T) {
 
 		// The batcher continues, and acknowledges the first frame, because no caller waits for it any more.
 		f.On("n1", f.Execute)
-		if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
+		if _, err := c.Limits().Check(t.Context(), requestForShard(1)); err != nil {
 			t.Fatal(err)
 		}
 
@@ -50,12 +50,12 @@ func TestALateResponseDoesNotBlockLaterCalls(t *testing.T) {
 		f := fake.New(t, "n1")
 		f.On("n1", f.First(fake.Always(fake.NoResponse)))
 		c := connect(f, 0)
-		late := startCheck(t.Context(), c, subject(1))
+		late := startCheck(t.Context(), c, requestForShard(1))
 		f.Await("the first frame", func() bool { return len(f.Log()) == 1 })
 
 		began := time.Now()
 		for range 3 {
-			if _, err := startCheck(t.Context(), c, subject(1)).wait(t); err != nil {
+			if _, err := startCheck(t.Context(), c, requestForShard(1)).wait(t); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -76,13 +76,13 @@ func TestRetriesRespectRetryAfter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
 		f.On("n1", f.First(func(*pb.FrameRequest) fake.Reaction {
-			r := fake.Rejection(pb.FrameError_REASON_OVERLOADED, "")
-			r.Responses[0].Error.RetryAfterMs = 400
-			return r
+			resp := fake.Rejection(pb.FrameError_REASON_OVERLOADED, "")
+			resp.Responses[0].Error.RetryAfterMs = 400
+			return resp
 		}))
 
 		began := time.Now()
-		if _, err := connect(f, 0).Limits().Check(t.Context(), subject(1)); err != nil {
+		if _, err := connect(f, 0).Limits().Check(t.Context(), requestForShard(1)); err != nil {
 			t.Fatal(err)
 		}
 
@@ -93,24 +93,24 @@ func TestRetriesRespectRetryAfter(t *testing.T) {
 }
 
 // After the last caller's deadline, the shard need not execute a frame, and the client does not retry it.
-func TestFramesHaveTheLastDeadlineOfTheirCallers(t *testing.T) {
+func TestFrameUsesLatestCallerDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
 		const timeout = 10 * time.Second
 		c := connect(f, timeout)
 		for _, tt := range []struct {
-			name     string
-			patience time.Duration
-			want     time.Duration // of the frame
+			name        string
+			callTimeout time.Duration
+			want        time.Duration // of the frame
 		}{{"no deadline", 0, timeout}, {"a deadline of a second", time.Second, time.Second}, {"a deadline after the timeout", time.Minute, timeout}} {
 			ctx := t.Context()
-			if tt.patience > 0 {
+			if tt.callTimeout > 0 {
 				var cancel context.CancelFunc
-				ctx, cancel = context.WithTimeout(ctx, tt.patience)
+				ctx, cancel = context.WithTimeout(ctx, tt.callTimeout)
 				defer cancel()
 			}
 
-			if _, err := c.Limits().Check(ctx, subject(1)); err != nil {
+			if _, err := c.Limits().Check(ctx, requestForShard(1)); err != nil {
 				t.Fatal(err)
 			}
 
@@ -124,7 +124,7 @@ func TestFramesHaveTheLastDeadlineOfTheirCallers(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 		defer cancel()
 
-		if _, err := c.Limits().Check(ctx, subject(1)); !errors.Is(err, context.DeadlineExceeded) {
+		if _, err := c.Limits().Check(ctx, requestForShard(1)); !errors.Is(err, context.DeadlineExceeded) {
 			t.Error(err)
 		}
 
@@ -149,9 +149,9 @@ func TestFramesGoToTheNewLeaderIfTheOldOneIsSilent(t *testing.T) {
 
 			call := start(func() (limits.Decision, error) {
 				if query {
-					return c.Limits().Peek(t.Context(), subject(1))
+					return c.Limits().Peek(t.Context(), requestForShard(1))
 				}
-				return c.Limits().Check(t.Context(), subject(1))
+				return c.Limits().Check(t.Context(), requestForShard(1))
 			})
 
 			f.Await("a frame at the old leader", func() bool { return len(f.Log()) == 1 })
@@ -189,7 +189,7 @@ func TestCallersWithShortDeadlinesReachTheNewLeader(t *testing.T) {
 		try := func() error {
 			ctx, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond)
 			defer cancel()
-			_, err := c.Limits().Check(ctx, subject(1))
+			_, err := c.Limits().Check(ctx, requestForShard(1))
 			return err
 		}
 		if err := try(); !errors.Is(err, client.ErrOutcomeUnknown) {
@@ -222,7 +222,7 @@ func TestAnElectionDoesNotCauseLaterCallsToBeDropped(t *testing.T) {
 			return f.Execute(req)
 		})
 
-		if _, err := startCheck(t.Context(), c, subject(1)).wait(t); err != nil {
+		if _, err := startCheck(t.Context(), c, requestForShard(1)).wait(t); err != nil {
 			t.Fatal(err)
 		}
 
@@ -232,13 +232,13 @@ func TestAnElectionDoesNotCauseLaterCallsToBeDropped(t *testing.T) {
 		}))
 
 		before := len(f.Log())
-		one := startCheck(t.Context(), c, subject(1))
+		one := startCheck(t.Context(), c, requestForShard(1))
 		f.Await("the slow frame", func() bool { return len(f.Log()) > before })
 
 		ctx, cancel := context.WithTimeout(t.Context(), 700*time.Millisecond)
 		defer cancel()
 
-		if _, err := startCheck(ctx, c, subject(1)).wait(t); err != nil { // sent after 250 ms, because the previous response is late
+		if _, err := startCheck(ctx, c, requestForShard(1)).wait(t); err != nil { // sent after 250 ms, because the previous response is late
 			t.Errorf("call with 0.45 s left: %v", err)
 		}
 		if _, err := one.wait(t); err != nil {
@@ -263,7 +263,7 @@ func TestALateResponseOfTheOldLeaderIsIgnored(t *testing.T) {
 		})
 
 		c := connect(f, 0)
-		call := startCheck(t.Context(), c, subject(1))
+		call := startCheck(t.Context(), c, requestForShard(1))
 		f.Await("a frame at the old leader", func() bool { return len(f.Log()) == 1 })
 		f.Lead(1, "n2")
 
@@ -279,7 +279,7 @@ func TestCallsEndAfterTheTimeoutWithoutANewLeader(t *testing.T) {
 		f := fake.New(t, "n1")
 		f.On("n1", fake.Always(fake.NoResponse))
 		begin := time.Now()
-		_, err := connect(f, time.Second).Limits().Check(t.Context(), subject(1))
+		_, err := connect(f, time.Second).Limits().Check(t.Context(), requestForShard(1))
 		if !errors.Is(err, client.ErrOutcomeUnknown) || time.Since(begin) > 4*time.Second {
 			t.Errorf("%v after %v", err, time.Since(begin))
 		}

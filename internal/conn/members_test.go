@@ -22,7 +22,7 @@ func onWatch(f *fake.Cluster, watch func(corepb.Data_WatchNodesServer) error) {
 	f.Nodes["n1"].Watch = watch
 }
 
-func TestOnlyAnAnnouncementOfOtherAddressesCausesAFetchOfTheMap(t *testing.T) {
+func TestWatchNodesRefreshesMapOnlyIfAddressesChange(t *testing.T) {
 	for _, test := range []struct {
 		addrs   []string
 		fetches int

@@ -33,11 +33,11 @@ func TestDoSendsTheRequestToTheShardOfItsRoutingKey(t *testing.T) {
 	f := fake.New(t, "n1")
 	c := dial(t, f)
 	for shard := uint32(1); shard <= 2; shard++ {
-		req := routed{&limitspb.CheckRequest{ClientId: subject(shard).Client}}
+		req := routed{&limitspb.CheckRequest{ClientId: requestForShard(shard).Client}}
 		for _, op := range []conn.Op{{Type: 9, Number: 1}, {Type: 9, Number: 63}, {Type: 9, Number: 64}} {
-			r, err := conn.Do[limitspb.CheckResponse](t.Context(), c, op, req)
-			if err != nil || !r.Allowed {
-				t.Fatalf("%+v: %v, %v", op, r, err)
+			resp, err := conn.Do[limitspb.CheckResponse](t.Context(), c, op, req)
+			if err != nil || !resp.Allowed {
+				t.Fatalf("%+v: %v, %v", op, resp, err)
 			}
 
 			log := f.Log()
@@ -64,18 +64,18 @@ func TestDoExecutesACommandOnceIfTheResponseIsLost(t *testing.T) {
 		return fake.CloseStream
 	}))
 
-	req := routed{&limitspb.CheckRequest{ClientId: subject(1).Client}}
-	r, err := conn.Do[limitspb.CheckResponse](t.Context(), dial(t, f), conn.Op{Type: 9, Number: 1}, req)
-	if err != nil || r.RemainingQuota != 1 || f.Effects() != 1 {
-		t.Errorf("got %v, %v after %d executions, want the result of a single one", r, err, f.Effects())
+	req := routed{&limitspb.CheckRequest{ClientId: requestForShard(1).Client}}
+	resp, err := conn.Do[limitspb.CheckResponse](t.Context(), dial(t, f), conn.Op{Type: 9, Number: 1}, req)
+	if err != nil || resp.RemainingQuota != 1 || f.Effects() != 1 {
+		t.Errorf("got %v, %v after %d executions, want the result of a single one", resp, err, f.Effects())
 	}
 }
 
 func TestDoReturnsTheErrorOfTheOperation(t *testing.T) {
 	f := fake.New(t, "n1")
 	f.On("n1", fake.Always(fake.Reaction{Responses: []*corepb.FrameResponse{{Results: []*corepb.OpResult{{Code: uint32(codes.Aborted), Message: "taken"}}}}}))
-	r, err := conn.Do[limitspb.CheckResponse](t.Context(), dial(t, f), conn.Op{Type: 9, Number: 1}, routed{&limitspb.CheckRequest{}})
-	if r != nil || !errors.Is(err, conn.ErrConflict) {
-		t.Errorf("got %v, %v, want an ErrConflict", r, err)
+	resp, err := conn.Do[limitspb.CheckResponse](t.Context(), dial(t, f), conn.Op{Type: 9, Number: 1}, routed{&limitspb.CheckRequest{}})
+	if resp != nil || !errors.Is(err, conn.ErrConflict) {
+		t.Errorf("got %v, %v, want an ErrConflict", resp, err)
 	}
 }

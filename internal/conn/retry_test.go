@@ -22,7 +22,7 @@ func TestAFrameIsExecutedOnceIfItsResponseIsLost(t *testing.T) {
 
 	f.On("n1", f.First(executeAndCut, executeAndCut))
 	c := connect(f, 0)
-	d, err := c.Limits().Check(t.Context(), subject(1))
+	d, err := c.Limits().Check(t.Context(), requestForShard(1))
 	if err != nil || !d.Allowed || d.Remaining != 1 {
 		t.Fatalf("got %+v, %v, want the result of the first attempt", d, err)
 	}
@@ -42,7 +42,7 @@ func TestAFrameIsExecutedOnceIfItsResponseIsLost(t *testing.T) {
 	}
 
 	// The next frame has a new number.
-	if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
+	if _, err := c.Limits().Check(t.Context(), requestForShard(1)); err != nil {
 		t.Fatal(err)
 	}
 	if req := f.Log()[3]; req.Seq != 2 || req.AckUpTo != 1 {
@@ -53,12 +53,12 @@ func TestAFrameIsExecutedOnceIfItsResponseIsLost(t *testing.T) {
 func TestEveryCallerOfARetriedFrameGetsItsOwnResult(t *testing.T) {
 	f := fake.New(t, "n1")
 	c := connect(f, 0)
-	release := held(f)
+	release := holdFrames(f)
 	defer release()
 
-	var calls []*started
+	var calls []*asyncCall
 	for range 50 {
-		calls = append(calls, startCheck(t.Context(), c, subject(1)))
+		calls = append(calls, startCheck(t.Context(), c, requestForShard(1)))
 	}
 
 	f.Await("a frame", func() bool { return len(f.Log()) > 0 })
@@ -87,12 +87,12 @@ func TestEveryCallerOfARetriedFrameGetsItsOwnResult(t *testing.T) {
 func TestRetriesKeepTheDeadlineFromTheFirstNode(t *testing.T) {
 	f := fake.New(t, "n1")
 	f.On("n1", f.First(func(*pb.FrameRequest) fake.Reaction {
-		r := fake.Rejection(pb.FrameError_REASON_UNKNOWN_OUTCOME, "")
-		r.Responses[0].DeadlineMs = 123_456
-		return r
+		resp := fake.Rejection(pb.FrameError_REASON_UNKNOWN_OUTCOME, "")
+		resp.Responses[0].DeadlineMs = 123_456
+		return resp
 	}, fake.Always(fake.CloseStream)))
 
-	if _, err := connect(f, 4*time.Second).Limits().Check(t.Context(), subject(1)); err != nil {
+	if _, err := connect(f, 4*time.Second).Limits().Check(t.Context(), requestForShard(1)); err != nil {
 		t.Fatal(err)
 	}
 
@@ -113,7 +113,7 @@ func TestTemporaryErrorsAreRetriedWithTheSameNumber(t *testing.T) {
 		t.Run(reason.String(), func(t *testing.T) {
 			f := fake.New(t, "n1")
 			f.On("n1", f.First(fake.Reject(reason, ""), fake.Reject(reason, "")))
-			d, err := connect(f, 0).Limits().Check(t.Context(), subject(1))
+			d, err := connect(f, 0).Limits().Check(t.Context(), requestForShard(1))
 			if err != nil || d.Remaining != 1 {
 				t.Fatalf("%+v, %v", d, err)
 			}
@@ -141,7 +141,7 @@ func TestPermanentErrorsAreNotRetried(t *testing.T) {
 		t.Run(reason.String(), func(t *testing.T) {
 			f := fake.New(t, "n1")
 			f.On("n1", fake.Reject(reason, ""))
-			_, err := connect(f, 0).Limits().Check(t.Context(), subject(1))
+			_, err := connect(f, 0).Limits().Check(t.Context(), requestForShard(1))
 			if !errors.Is(err, want) {
 				t.Errorf("got %v, want %v", err, want)
 			}
@@ -158,7 +158,7 @@ func TestOverloadEndsInErrUnavailableAfterTheTimeout(t *testing.T) {
 		f := fake.New(t, "n1")
 		f.On("n1", fake.Reject(pb.FrameError_REASON_OVERLOADED, ""))
 		began := time.Now()
-		_, err := connect(f, 300*time.Millisecond).Limits().Check(t.Context(), subject(1))
+		_, err := connect(f, 300*time.Millisecond).Limits().Check(t.Context(), requestForShard(1))
 		if !errors.Is(err, client.ErrUnavailable) || errors.Is(err, client.ErrOutcomeUnknown) {
 			t.Errorf("got %v", err)
 		}
@@ -178,7 +178,7 @@ func TestLeaderHintsAreUsedForLaterFrames(t *testing.T) {
 
 	c := connect(f, 0)
 	for range 3 {
-		if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
+		if _, err := c.Limits().Check(t.Context(), requestForShard(1)); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -193,7 +193,7 @@ func TestLeaderHintsAreUsedForLaterFrames(t *testing.T) {
 	}
 
 	// The hint is only for shard 1.
-	if _, err := c.Limits().Check(t.Context(), subject(2)); err != nil {
+	if _, err := c.Limits().Check(t.Context(), requestForShard(2)); err != nil {
 		t.Fatal(err)
 	}
 	if req := f.Log()[4]; req.Node != "n1" || req.Shard != 2 {
@@ -207,7 +207,7 @@ func TestLeaderHintsMayNameNodesOutsideTheMap(t *testing.T) {
 	f.Add("n2")
 
 	f.On("n1", fake.Reject(pb.FrameError_REASON_NOT_LEADER, "n2"))
-	if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
+	if _, err := c.Limits().Check(t.Context(), requestForShard(1)); err != nil {
 		t.Fatal(err)
 	}
 
@@ -219,7 +219,7 @@ func TestLeaderHintsMayNameNodesOutsideTheMap(t *testing.T) {
 func TestNotLeaderWithoutAHintRefreshesTheMap(t *testing.T) {
 	f := fake.New(t, "n1")
 	c := connect(f, 0)
-	if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
+	if _, err := c.Limits().Check(t.Context(), requestForShard(1)); err != nil {
 		t.Fatal(err)
 	}
 
@@ -228,7 +228,7 @@ func TestNotLeaderWithoutAHintRefreshesTheMap(t *testing.T) {
 	f.On("n1", fake.Reject(pb.FrameError_REASON_NOT_LEADER, ""))
 
 	for range 2 {
-		if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
+		if _, err := c.Limits().Check(t.Context(), requestForShard(1)); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -247,7 +247,7 @@ func TestCallsWaitForALeader(t *testing.T) {
 	f := fake.New(t, "n1")
 	f.Lead(1, "")
 	c := connect(f, 0)
-	s := startCheck(t.Context(), c, subject(1))
+	s := startCheck(t.Context(), c, requestForShard(1))
 
 	f.Await("the client looks for a leader", func() bool { return f.MapRequests() >= 3 })
 	if n := len(f.Log()); n != 0 {
@@ -270,7 +270,7 @@ func TestAFrameIsExecutedOnceIfTheLeaderDies(t *testing.T) {
 		return fake.Crash
 	})
 
-	d, err := c.Limits().Check(t.Context(), subject(1))
+	d, err := c.Limits().Check(t.Context(), requestForShard(1))
 	if err != nil || d.Remaining != 1 || f.Effects() != 1 {
 		t.Fatalf("%+v, %v, %d effects", d, err, f.Effects())
 	}
@@ -290,7 +290,7 @@ func TestACommandSentToADyingNodeHasAnUnknownOutcome(t *testing.T) {
 		f := fake.New(t, "n1")
 		f.On("n1", fake.Always(fake.Crash))
 		c := connect(f, 500*time.Millisecond)
-		_, err := start(func() (limits.Decision, error) { return c.Limits().Check(t.Context(), subject(1)) }).wait(t)
+		_, err := start(func() (limits.Decision, error) { return c.Limits().Check(t.Context(), requestForShard(1)) }).wait(t)
 		if !errors.Is(err, client.ErrOutcomeUnknown) || errors.Is(err, client.ErrUnavailable) {
 			t.Errorf("got %v", err)
 		}
@@ -308,7 +308,7 @@ func TestACommandThatWasNeverSentIsUnavailable(t *testing.T) {
 		f.Nodes["n1"].Stop()
 		synctest.Wait() // the client must have noticed: a frame written to a closing connection might arrive
 
-		_, err := c.Limits().Check(t.Context(), subject(1))
+		_, err := c.Limits().Check(t.Context(), requestForShard(1))
 		if !errors.Is(err, client.ErrUnavailable) || errors.Is(err, client.ErrOutcomeUnknown) {
 			t.Errorf("got %v", err)
 		}
@@ -325,25 +325,25 @@ func TestQueriesNeverHaveAnUnknownOutcome(t *testing.T) {
 		f := fake.New(t, "n1")
 		f.On("n1", fake.Always(fake.Crash))
 		c := connect(f, 500*time.Millisecond)
-		_, err := start(func() (limits.Decision, error) { return c.Limits().Peek(t.Context(), subject(1)) }).wait(t)
+		_, err := start(func() (limits.Decision, error) { return c.Limits().Peek(t.Context(), requestForShard(1)) }).wait(t)
 		if !errors.Is(err, client.ErrUnavailable) || errors.Is(err, client.ErrOutcomeUnknown) {
 			t.Errorf("got %v", err)
 		}
 	})
 }
 
-// ending is a context that ends when the test closes done. Its error is then err.
-type ending struct {
+// manualContext is a context that ends when the test closes done. Its error is then err.
+type manualContext struct {
 	context.Context
 	done chan struct{}
 	err  error
 }
 
 // Done implements context.Context.
-func (e *ending) Done() <-chan struct{} { return e.done }
+func (e *manualContext) Done() <-chan struct{} { return e.done }
 
 // Err implements context.Context.
-func (e *ending) Err() error {
+func (e *manualContext) Err() error {
 	select {
 	case <-e.done:
 		return e.err
@@ -362,24 +362,24 @@ func TestCallsEndWithTheirContext(t *testing.T) {
 
 				// The first command is sent and may be executed. The second one waits in the queue. The query has no effect
 				// anyway.
-				ctx := &ending{Context: t.Context(), done: make(chan struct{}), err: ended}
-				first := startCheck(ctx, c, subject(1))
+				ctx := &manualContext{Context: t.Context(), done: make(chan struct{}), err: ended}
+				first := startCheck(ctx, c, requestForShard(1))
 				f.Await("the first frame", func() bool { return len(f.Log()) == 1 })
 
-				second := startCheck(ctx, c, subject(1))
-				query := start(func() (limits.Decision, error) { return c.Limits().Peek(ctx, subject(1)) })
+				second := startCheck(ctx, c, requestForShard(1))
+				query := start(func() (limits.Decision, error) { return c.Limits().Peek(ctx, requestForShard(1)) })
 				f.Await("the query", func() bool { return len(f.Log()) == 2 })
 				close(ctx.done)
 
 				began := time.Now()
-				for i, s := range []*started{first, second, query} {
+				for i, s := range []*asyncCall{first, second, query} {
 					_, err := s.wait(t)
 					want := client.ErrOutcomeUnknown
-					not := client.ErrUnavailable
+					notWant := client.ErrUnavailable
 					if i >= 1 {
-						want, not = not, want
+						want, notWant = notWant, want
 					}
-					if !errors.Is(err, ended) || !errors.Is(err, want) || errors.Is(err, not) {
+					if !errors.Is(err, ended) || !errors.Is(err, want) || errors.Is(err, notWant) {
 						t.Errorf("call %d: got %v, want %v", i, err, want)
 					}
 				}
@@ -395,17 +395,17 @@ func TestCallsEndWithTheirContext(t *testing.T) {
 func TestCanceledCallsInTheQueueAreNotSent(t *testing.T) {
 	f := fake.New(t, "n1")
 	c := connect(f, 0)
-	release := held(f)
+	release := holdFrames(f)
 	defer release()
 
-	calls := []*started{startCheck(t.Context(), c, subject(1))}
+	calls := []*asyncCall{startCheck(t.Context(), c, requestForShard(1))}
 	f.Await("the first frame", func() bool { return len(f.Log()) == 1 })
-	ctx, leave := context.WithCancel(t.Context())
-	left := startCheck(ctx, c, limits.Request{Client: subject(1).Client, Resource: "left"})
-	calls = append(calls, startCheck(t.Context(), c, subject(1)))
+	ctx, cancel := context.WithCancel(t.Context())
+	canceled := startCheck(ctx, c, limits.Request{Client: requestForShard(1).Client, Resource: "left"})
+	calls = append(calls, startCheck(t.Context(), c, requestForShard(1)))
 
-	leave()
-	if _, err := left.wait(t); !errors.Is(err, client.ErrUnavailable) {
+	cancel()
+	if _, err := canceled.wait(t); !errors.Is(err, client.ErrUnavailable) {
 		t.Errorf("canceled call: got %v, want ErrUnavailable", err)
 	}
 

@@ -18,14 +18,14 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
 
-// keyed is a cluster whose node accepts one key.
-type keyed struct {
+// apiKeyCluster is a cluster whose node accepts a single API key.
+type apiKeyCluster struct {
 	*fake.Cluster
 	accepted, presented atomic.Value
 }
 
-func newKeyed(t *testing.T) *keyed {
-	k := &keyed{Cluster: fake.New(t, "a")}
+func newAPIKeyCluster(t *testing.T) *apiKeyCluster {
+	k := &apiKeyCluster{Cluster: fake.New(t, "a")}
 	k.accepted.Store("old")
 	k.presented.Store("old")
 	k.Nodes["a"].Stop()
@@ -47,7 +47,7 @@ func newKeyed(t *testing.T) *keyed {
 	return k
 }
 
-func (k *keyed) check(ctx context.Context) error {
+func (k *apiKeyCluster) check(ctx context.Context) error {
 	if strings.Join(metadata.ValueFromIncomingContext(ctx, "authorization"), "") != "Bearer "+k.accepted.Load().(string) {
 		return fake.CallError(k.T, codes.Unauthenticated, "UNAUTHENTICATED")
 	}
@@ -66,7 +66,7 @@ func TestFramesWhenTheKeyStopsBeingValid(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				k := newKeyed(t)
+				k := newAPIKeyCluster(t)
 				c, err := client.Dial(t.Context(), client.Config{
 					Addrs: []string{"a"}, Dial: k.Dial, AllowPlaintextKey: true,
 					Token: func(context.Context) (string, error) { return k.presented.Load().(string), nil },
@@ -101,7 +101,7 @@ func TestFramesWhenTheKeyStopsBeingValid(t *testing.T) {
 
 func TestDialChecksTheKey(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		k := newKeyed(t)
+		k := newAPIKeyCluster(t)
 		for _, test := range []struct {
 			cfg  client.Config
 			want error
@@ -120,7 +120,7 @@ func TestDialChecksTheKey(t *testing.T) {
 	})
 }
 
-func TestTheKeyDoesNotFollowTheClusterMapInPlainText(t *testing.T) {
+func TestAPIKeyIsNotSentInPlaintextToDiscoveredNodes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "10.0.0.1:7400", "127.0.0.1:7400")
 		c, err := client.Dial(t.Context(), client.Config{Addrs: []string{"127.0.0.1:7400"}, Dial: f.Dial, APIKey: "key"})

@@ -24,7 +24,7 @@ func TestTraceOfAnUnknownOutcomeIdentifiesTheFrame(t *testing.T) {
 		defer cancel()
 
 		trace := conn.Trace{Index: 7}
-		_, err := c.Limits().Check(conn.WithTrace(ctx, &trace), subject(1))
+		_, err := c.Limits().Check(conn.WithTrace(ctx, &trace), requestForShard(1))
 		if !errors.Is(err, client.ErrOutcomeUnknown) {
 			t.Fatal(err)
 		}
@@ -43,14 +43,14 @@ func TestTraceOfAnUnsentOperationIsZero(t *testing.T) {
 		f.On("a", func(*pb.FrameRequest) fake.Reaction { return fake.NoResponse })
 
 		blocked, stop := context.WithCancel(t.Context())
-		first := startCheck(blocked, c, subject(1)) // the next call waits for its response
+		first := startCheck(blocked, c, requestForShard(1)) // the next call waits for its response
 		f.Await("a frame", func() bool { return len(f.Log()) == 1 })
 
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
 		defer cancel()
 
 		trace := conn.Trace{Index: 7}
-		if _, err := c.Limits().Check(conn.WithTrace(ctx, &trace), subject(1)); !errors.Is(err, client.ErrUnavailable) {
+		if _, err := c.Limits().Check(conn.WithTrace(ctx, &trace), requestForShard(1)); !errors.Is(err, client.ErrUnavailable) {
 			t.Fatal(err)
 		}
 		if trace != (conn.Trace{}) {

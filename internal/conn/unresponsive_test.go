@@ -23,17 +23,17 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// putter is a node's service for flags. Put returns the error of the function.
-type putter struct {
+// fakeFlagsServer is a fake Flags service whose Put method returns the error from put.
+type fakeFlagsServer struct {
 	flagspb.UnimplementedFlagsServer
 	put func(context.Context) error
 }
 
-func (p putter) Put(ctx context.Context, _ *flagspb.PutRequest) (*flagspb.Item, error) {
+func (p fakeFlagsServer) Put(ctx context.Context, _ *flagspb.PutRequest) (*flagspb.Item, error) {
 	return &flagspb.Item{}, p.put(ctx)
 }
 
-func staySilent(ctx context.Context) error {
+func neverRespond(ctx context.Context) error {
 	<-ctx.Done()
 	return ctx.Err()
 }
@@ -42,7 +42,7 @@ func staySilent(ctx context.Context) error {
 func twoNodes(t *testing.T, n1, n2 func(context.Context) error) func(conn.Effect) error {
 	f := fake.New(t, "n1", "n2")
 	f.Mu.Lock()
-	f.Nodes["n1"].Flags, f.Nodes["n2"].Flags = putter{put: n1}, putter{put: n2}
+	f.Nodes["n1"].Flags, f.Nodes["n2"].Flags = fakeFlagsServer{put: n1}, fakeFlagsServer{put: n2}
 	f.Mu.Unlock()
 
 	c := connect(f, 0).Conn().(*conn.Conn)
@@ -52,7 +52,7 @@ func twoNodes(t *testing.T, n1, n2 func(context.Context) error) func(conn.Effect
 	}
 }
 
-func TestALateCallIsNotSentToASilentNodeTwice(t *testing.T) {
+func TestHedgedCallIsNotSentToUnresponsiveNodeTwice(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var calls atomic.Int32
 		failsOnce := func(context.Context) error {
@@ -63,16 +63,16 @@ func TestALateCallIsNotSentToASilentNodeTwice(t *testing.T) {
 			return fake.CallError(t, codes.Unavailable, "UNAVAILABLE")
 		}
 
-		call := twoNodes(t, failsOnce, staySilent)
+		call := twoNodes(t, failsOnce, neverRespond)
 		if err := call(conn.Keyed); err != nil {
 			t.Errorf("got %v, want the second response of n1", err)
 		}
 	})
 }
 
-func TestTheNextCallAvoidsANodeThatWasSilentUntilTheDeadline(t *testing.T) {
+func TestNextCallAvoidsNodeThatTimedOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		call := twoNodes(t, staySilent, func(context.Context) error { return nil })
+		call := twoNodes(t, neverRespond, func(context.Context) error { return nil })
 		if err := call(conn.NotIdempotent); err == nil {
 			t.Fatal("a call to a silent node succeeded")
 		}
@@ -83,34 +83,35 @@ func TestTheNextCallAvoidsANodeThatWasSilentUntilTheDeadline(t *testing.T) {
 	})
 }
 
-func TestALateCallGetsPastSeveralSilentNodes(t *testing.T) {
+func TestHedgedCallSkipsSeveralUnresponsiveNodes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1", "n2", "n3", "n4")
 		f.Mu.Lock()
 		for _, node := range f.Nodes {
-			node.Flags = putter{put: staySilent}
+			node.Flags = fakeFlagsServer{put: neverRespond}
 		}
 
-		f.Nodes["n4"].Flags = putter{put: func(context.Context) error { return nil }}
+		f.Nodes["n4"].Flags = fakeFlagsServer{put: func(context.Context) error { return nil }}
 		f.Mu.Unlock()
 
 		c := connect(f, 0).Conn().(*conn.Conn)
-		for _, most := range []time.Duration{8 * time.Second, time.Second} { // the second call remembers all three
+		for _, maxDuration := range []time.Duration{8 * time.Second, time.Second} { // the second call remembers all three
 			begin := time.Now()
 			_, err := conn.Call(t.Context(), c, conn.Keyed, flagspb.NewFlagsClient(c).Put, &flagspb.PutRequest{})
-			if took := time.Since(begin); err != nil || took > most {
-				t.Errorf("got %v after %v, want the response of n4 within %v", err, took, most)
+			if took := time.Since(begin); err != nil || took > maxDuration {
+				t.Errorf("got %v after %v, want the response of n4 within %v", err, took, maxDuration)
 			}
 		}
 	})
 }
 
-// behindDeadAddresses returns a client that tries some nodes only after many configured addresses at which nothing runs, because
-// these nodes were late once. They must be the first ones of the cluster. death is what a connection to such an address does.
-func behindDeadAddresses(t *testing.T, f *fake.Cluster, death func(context.Context) error, late ...string) *client.Client {
+// behindDeadAddresses returns a client that is configured with many dead addresses. It makes one call to each node in late
+// time out, so that the client tries those nodes only after the dead addresses. late must name the first nodes of the
+// cluster. failDial simulates dialing a dead address.
+func behindDeadAddresses(t *testing.T, f *fake.Cluster, failDial func(context.Context) error, late ...string) *client.Client {
 	f.Mu.Lock()
 	for _, name := range late {
-		f.Nodes[name].Flags = putter{put: staySilent}
+		f.Nodes[name].Flags = fakeFlagsServer{put: neverRespond}
 	}
 	f.Mu.Unlock()
 
@@ -121,7 +122,7 @@ func behindDeadAddresses(t *testing.T, f *fake.Cluster, death func(context.Conte
 
 	cfg.Dial = func(ctx context.Context, addr string) (net.Conn, error) {
 		if strings.HasPrefix(addr, "dead") {
-			return nil, death(ctx)
+			return nil, failDial(ctx)
 		}
 		return f.Dial(ctx, addr)
 	}
@@ -143,8 +144,8 @@ func behindDeadAddresses(t *testing.T, f *fake.Cluster, death func(context.Conte
 	return c
 }
 
-// believing returns a function that makes a map name one leader for all shards.
-func believing(leader string, term uint64) func(*corepb.ClusterMapResponse) {
+// mapWithLeader returns a function that makes a map name one leader for all shards.
+func mapWithLeader(leader string, term uint64) func(*corepb.ClusterMapResponse) {
 	return func(m *corepb.ClusterMapResponse) {
 		for _, s := range m.Shards {
 			s.Leader = leader
@@ -154,21 +155,21 @@ func believing(leader string, term uint64) func(*corepb.ClusterMapResponse) {
 }
 
 func TestTheNewLeaderIsFoundBehindManyDeadAddresses(t *testing.T) {
-	deaths := map[string]func(context.Context) error{
+	dialFailures := map[string]func(context.Context) error{
 		"refusing": func(context.Context) error { return syscall.ECONNREFUSED },
-		"silent":   staySilent,
+		"silent":   neverRespond,
 	}
 
-	for name, death := range deaths {
+	for name, failDial := range dialFailures {
 		t.Run(name+", and no other node responds", func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				f := fake.New(t, "n1", "n2", "n3")
-				c := behindDeadAddresses(t, f, death, "n1", "n2", "n3")
+				c := behindDeadAddresses(t, f, failDial, "n1", "n2", "n3")
 				for _, change := range [][2]string{{"n1", "n2"}, {"n2", "n3"}} {
 					f.Lead(1, change[1])
 					f.Lead(2, change[1])
 					f.Nodes[change[0]].Stop()
-					if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
+					if _, err := c.Limits().Check(t.Context(), requestForShard(1)); err != nil {
 						t.Errorf("got %v, want the response of %s", err, change[1])
 					}
 				}
@@ -178,16 +179,16 @@ func TestTheNewLeaderIsFoundBehindManyDeadAddresses(t *testing.T) {
 		t.Run(name+", and another node responds with an old map", func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				f := fake.New(t, "n1", "n2", "n3")
-				c := behindDeadAddresses(t, f, death, "n1", "n2")
+				c := behindDeadAddresses(t, f, failDial, "n1", "n2")
 
 				f.Mu.Lock()
-				f.Nodes["n2"].Stale, f.Nodes["n3"].Stale = believing("n2", 2), believing("n1", 1)
+				f.Nodes["n2"].Stale, f.Nodes["n3"].Stale = mapWithLeader("n2", 2), mapWithLeader("n1", 1)
 				f.Mu.Unlock()
 
 				f.Lead(1, "n2")
 				f.Lead(2, "n2")
 				f.Nodes["n1"].Stop()
-				if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
+				if _, err := c.Limits().Check(t.Context(), requestForShard(1)); err != nil {
 					t.Errorf("got %v, want the response of n2", err)
 				}
 			})
@@ -195,7 +196,7 @@ func TestTheNewLeaderIsFoundBehindManyDeadAddresses(t *testing.T) {
 	}
 }
 
-func TestARejectedCredentialAtASecondNodeDoesNotDecideAWrite(t *testing.T) {
+func TestAuthErrorOnHedgedWriteDoesNotOverrideFirstAttempt(t *testing.T) {
 	rejects := func(context.Context) error { return fake.CallError(t, codes.Unauthenticated, "UNAUTHENTICATED") }
 	isSlow := func(context.Context) error {
 		time.Sleep(3 * time.Second)
@@ -205,7 +206,7 @@ func TestARejectedCredentialAtASecondNodeDoesNotDecideAWrite(t *testing.T) {
 	cases := map[string]struct {
 		first func(context.Context) error
 		want  error
-	}{"slow": {isSlow, nil}, "silent": {staySilent, client.ErrOutcomeUnknown}, "rejecting": {rejects, client.ErrUnauthenticated}}
+	}{"slow": {isSlow, nil}, "silent": {neverRespond, client.ErrOutcomeUnknown}, "rejecting": {rejects, client.ErrUnauthenticated}}
 
 	for name, c := range cases {
 		synctest.Test(t, func(t *testing.T) {
@@ -220,7 +221,7 @@ func TestAnExpensiveCallThatSkipsADeadNodeRunsOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1", "n2")
 		var runs atomic.Int32
-		f.Nodes["n2"].Flags = putter{put: func(ctx context.Context) error {
+		f.Nodes["n2"].Flags = fakeFlagsServer{put: func(ctx context.Context) error {
 			runs.Add(1)
 			return sleep.For(ctx, 6*time.Second)
 		}}

@@ -20,11 +20,11 @@ import (
 
 func inCluster(id string) Config { return Config{ClusterID: func() string { return id }} }
 
-func echoTo(_ context.Context, _ string, q []byte) ([]byte, error)     { return q, nil }
-func echoOpen(_ context.Context, _ PeerInfo, q []byte) ([]byte, error) { return q, nil }
+func echoHandler(_ context.Context, _ string, req []byte) ([]byte, error) { return req, nil }
+func echoOpen(_ context.Context, _ PeerInfo, req []byte) ([]byte, error)  { return req, nil }
 
-// oneOfEach sends a request of each kind and returns their errors.
-func oneOfEach(t *testing.T, from *node, to string) map[string]error {
+// sendEachRequestKind sends a request of each kind and returns their errors.
+func sendEachRequestKind(t *testing.T, from *node, to string) map[string]error {
 	t.Helper()
 	id := from.cfg.NodeID
 	_, vote := appendRequest(nil, &raft.RequestVoteRequest{RPCHeader: header, Term: 2})
@@ -75,7 +75,7 @@ func TestNonMembersAreRejectedWithoutReason(t *testing.T) {
 	early := joining.Group(group, "joining/1", nil)
 	g.Attach(fixedState{term: 1})
 	early.Attach(fixedState{term: 1})
-	c.Handle("echo", echoTo)
+	c.Handle("echo", echoHandler)
 	c.HandleOpen("join", echoOpen)
 	member := startNode(t, b, "member", inCluster("one"))
 	defer member.close()
@@ -103,7 +103,7 @@ func TestNonMembersAreRejectedWithoutReason(t *testing.T) {
 			other.keys["c"], _ = b.keyOf("c")
 			other.mu.Unlock()
 
-			for what, err := range oneOfEach(t, from, "c") {
+			for what, err := range sendEachRequestKind(t, from, "c") {
 				if status.Code(err) != codes.PermissionDenied || status.Convert(err).Message() != status.Convert(statusRejected).Message() {
 					t.Errorf("%s: got error %v, want %v", what, err, statusRejected)
 				}
@@ -116,7 +116,7 @@ func TestNonMembersAreRejectedWithoutReason(t *testing.T) {
 			}
 		})
 	}
-	for what, err := range oneOfEach(t, c, "joining") {
+	for what, err := range sendEachRequestKind(t, c, "joining") {
 		if status.Code(err) != codes.PermissionDenied {
 			t.Errorf("%s to a node that has not joined yet: got error %v, want a rejection", what, err)
 		}
@@ -177,7 +177,7 @@ func TestRemovedNodeIsInformed(t *testing.T) {
 	defer c.close()
 	defer gone.close()
 
-	c.Handle("echo", echoTo)
+	c.Handle("echo", echoHandler)
 	if _, err := gone.Call(t.Context(), "c", "echo", nil); err != nil {
 		t.Fatal(err)
 	}
@@ -186,7 +186,7 @@ func TestRemovedNodeIsInformed(t *testing.T) {
 	b.removed["gone"] = true
 	b.mu.Unlock()
 
-	for what, err := range oneOfEach(t, gone, "c") {
+	for what, err := range sendEachRequestKind(t, gone, "c") {
 		if status.Code(err) != codes.FailedPrecondition {
 			t.Errorf("%s: got error %v, want FAILED_PRECONDITION", what, err)
 		}
@@ -213,7 +213,7 @@ func TestUnauthenticatedClientsCanSendOnlySmallRequests(t *testing.T) {
 	defer member.close()
 	defer joining.close()
 
-	c.Handle("echo", echoTo)
+	c.Handle("echo", echoHandler)
 	c.HandleOpen("join", echoOpen)
 
 	large := make([]byte, 20*maxUnauthBytes)
@@ -241,7 +241,7 @@ func TestUnauthenticatedConnectionsAreLimited(t *testing.T) {
 	defer c.close()
 	defer member.close()
 
-	c.Handle("echo", echoTo)
+	c.Handle("echo", echoHandler)
 	addr, _ := b.find("c")
 	fake, err := selfSignedCert(b.newKey(t, "fake"))
 	if err != nil {

@@ -114,22 +114,22 @@ func TestPipelineEndsIfRequestIsFull(t *testing.T) {
 		full.Entries = append(full.Entries, &raft.Log{Index: uint64(i + 1), Term: 1})
 	}
 
-	asked := 0
-	g.ProposeNoop = func() { asked++ }
+	noopRequests := 0
+	g.ProposeNoop = func() { noopRequests++ }
 
 	for _, tc := range []struct {
 		last uint64
 		want error
 	}{{maxAppendEntries, ErrNoAddress}, {maxAppendEntries + 1, errBehind}} {
-		g.Attach(leadState{fixedState{term: 1, last: tc.last}, raft.Leader})
+		g.Attach(fixedRoleState{fixedState{term: 1, last: tc.last}, raft.Leader})
 		p, err := g.AppendEntriesPipeline("c/1", "c/1")
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		asked = 0
-		if _, err := p.AppendEntries(full, &raft.AppendEntriesResponse{}); !errors.Is(err, tc.want) || asked != 1 {
-			t.Errorf("log with %d entries: got error %v and %d requests for a new entry, want %v and 1", tc.last, err, asked, tc.want)
+		noopRequests = 0
+		if _, err := p.AppendEntries(full, &raft.AppendEntriesResponse{}); !errors.Is(err, tc.want) || noopRequests != 1 {
+			t.Errorf("log with %d entries: got error %v and %d requests for a new entry, want %v and 1", tc.last, err, noopRequests, tc.want)
 		}
 	}
 }
@@ -146,7 +146,7 @@ func TestRaft612RejectedAppendEndsPipeline(t *testing.T) {
 
 		from := a.Group(group, "a/1", nil)
 		to := c.Group(group, "c/1", nil)
-		from.Attach(leadState{state: raft.Leader})
+		from.Attach(fixedRoleState{state: raft.Leader})
 
 		go func() {
 			for {
@@ -185,7 +185,7 @@ func TestAppendWaitsForConnection(t *testing.T) {
 		defer a.close()
 
 		from := a.Group(group, "a/1", nil)
-		from.Attach(leadState{state: raft.Leader})
+		from.Attach(fixedRoleState{state: raft.Leader})
 		c.close()
 
 		sent := make(chan error, 1)

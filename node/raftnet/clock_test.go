@@ -9,11 +9,11 @@ import (
 // The time since the reading is measured with the monotonic clock, so changes of the local wall clock do not matter.
 func TestClockIsExtrapolated(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		said := time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC)
-		n := &Net{clocks: map[string]clockReading{"n2": {wall: said, at: time.Now()}}}
+		reported := time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC)
+		n := &Net{clocks: map[string]clockReading{"n2": {wall: reported, at: time.Now()}}}
 		time.Sleep(time.Hour)
-		if at, ok := n.Clock("n2"); !ok || !at.Equal(said.Add(time.Hour)) {
-			t.Errorf("an hour later: got %v, want %v", at, said.Add(time.Hour))
+		if at, ok := n.Clock("n2"); !ok || !at.Equal(reported.Add(time.Hour)) {
+			t.Errorf("an hour later: got %v, want %v", at, reported.Add(time.Hour))
 		}
 
 		if _, ok := n.Clock("n3"); ok {

@@ -67,7 +67,7 @@ func TestNodesCatchUpWithLargeEntriesAndSnapshots(t *testing.T) {
 	})
 }
 
-// Raft then sends the append outside of the pipeline, where it is split.
+// After the pipeline rejects a large append, Raft resends it outside the pipeline, where the transport splits it.
 func TestPipelineRejectsLargeAppends(t *testing.T) {
 	b := &addressBook{addrs: map[string]string{}}
 	a := startNode(t, b, "a", Config{})

@@ -55,8 +55,8 @@ var responses = []any{
 // The encodings must stay stable, because nodes of two versions communicate during a rolling upgrade.
 func TestEncodingsDoNotChange(t *testing.T) {
 	var lines []string
-	for _, q := range requests {
-		k, b := appendRequest(nil, q)
+	for _, req := range requests {
+		k, b := appendRequest(nil, req)
 		f := frame{kind: k, id: 300, group: 9, to: "n2/1", from: "n1/1", body: b}
 		message := f.append([]byte{formatVersion})
 		lines = append(lines, hex.EncodeToString(message))
@@ -66,21 +66,21 @@ func TestEncodingsDoNotChange(t *testing.T) {
 		}
 
 		got, err := decodeRequest(frames[0].kind, frames[0].body)
-		if err != nil || !reflect.DeepEqual(got, q) {
-			t.Errorf("got %+v, error %v; want %+v", got, err, q)
+		if err != nil || !reflect.DeepEqual(got, req) {
+			t.Errorf("got %+v, error %v; want %+v", got, err, req)
 		}
 	}
 
-	for _, a := range responses {
-		b, err := appendResponse(nil, a)
+	for _, resp := range responses {
+		b, err := appendResponse(nil, resp)
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		lines = append(lines, hex.EncodeToString(b))
-		got := reflect.New(reflect.TypeOf(a).Elem()).Interface()
-		if err := decodeResponse(b, got); err != nil || !reflect.DeepEqual(got, a) {
-			t.Errorf("got %+v, error %v; want %+v", got, err, a)
+		got := reflect.New(reflect.TypeOf(resp).Elem()).Interface()
+		if err := decodeResponse(b, got); err != nil || !reflect.DeepEqual(got, resp) {
+			t.Errorf("got %+v, error %v; want %+v", got, err, resp)
 		}
 	}
 
@@ -108,13 +108,13 @@ func TestEncodingsDoNotChange(t *testing.T) {
 }
 
 func FuzzDecode(f *testing.F) {
-	for _, q := range requests {
-		k, b := appendRequest(nil, q)
+	for _, req := range requests {
+		k, b := appendRequest(nil, req)
 		f.Add((&frame{kind: k, id: 1, group: 2, to: "a/1", from: "b/1", body: b}).append([]byte{formatVersion}))
 	}
 
-	for _, a := range responses {
-		b, _ := appendResponse(nil, a)
+	for _, resp := range responses {
+		b, _ := appendResponse(nil, resp)
 		f.Add(b)
 	}
 
@@ -123,21 +123,21 @@ func FuzzDecode(f *testing.F) {
 		frames, err := decodeFrames(b)
 		if err == nil {
 			for i := range frames {
-				q, err := decodeRequest(frames[i].kind, frames[i].body)
+				req, err := decodeRequest(frames[i].kind, frames[i].body)
 				if err != nil {
 					continue
 				}
 
-				k, again := appendRequest(nil, q)
-				q2, err := decodeRequest(k, again)
-				if err != nil || !reflect.DeepEqual(q, q2) {
-					t.Fatalf("%x is decoded as %+v, but as %+v after encoding it again: %v", b, q, q2, err)
+				k, again := appendRequest(nil, req)
+				req2, err := decodeRequest(k, again)
+				if err != nil || !reflect.DeepEqual(req, req2) {
+					t.Fatalf("%x is decoded as %+v, but as %+v after encoding it again: %v", b, req, req2, err)
 				}
 			}
 		}
 
-		for _, a := range responses {
-			got := reflect.New(reflect.TypeOf(a).Elem()).Interface()
+		for _, resp := range responses {
+			got := reflect.New(reflect.TypeOf(resp).Elem()).Interface()
 			_ = decodeResponse(b, got)
 		}
 

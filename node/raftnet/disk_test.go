@@ -91,8 +91,8 @@ func TestRaft503LeaderWithHangingDiskIsReplaced(t *testing.T) {
 			time.Sleep(100 * time.Millisecond)
 		}
 
-		goOn := old.disk.hang()
-		defer goOn()
+		resumeDisk := old.disk.hang()
+		defer resumeDisk()
 
 		_ = old.raft.Apply([]byte("lost or not"), time.Second)
 		var others []*node

@@ -32,7 +32,7 @@ func (d *manualDisk) When(index uint64, done func(error)) {
 	d.waiting[index] = done
 }
 
-func (d *manualDisk) asked(index uint64) func(error) {
+func (d *manualDisk) callbackFor(index uint64) func(error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.waiting[index]
@@ -55,15 +55,15 @@ func accept(t *testing.T, g *GroupTransport, success bool) {
 	}()
 }
 
-// append1 sends an entry. The channel gets nil if the follower accepts it, or an error.
-func append1(g *GroupTransport, index uint64) <-chan error {
+// appendOneEntry sends an entry. The channel gets nil if the follower accepts it, or an error.
+func appendOneEntry(g *GroupTransport, index uint64) <-chan error {
 	result := make(chan error, 1)
 	go func() {
-		var a raft.AppendEntriesResponse
+		var resp raft.AppendEntriesResponse
 		err := g.AppendEntries("c/1", "c/1", &raft.AppendEntriesRequest{
 			RPCHeader: header, Term: 1, PrevLogEntry: index - 1, PrevLogTerm: 1, Entries: []*raft.Log{{Index: index, Term: 1, Data: []byte("x")}},
-		}, &a)
-		if err == nil && !a.Success {
+		}, &resp)
+		if err == nil && !resp.Success {
 			err = errors.New("rejected")
 		}
 
@@ -85,9 +85,9 @@ func TestFollowerConfirmsEntriesAfterSync(t *testing.T) {
 
 	from := a.Group(group, "a/1", nil)
 	accept(t, to, true)
-	first := append1(from, 1)
-	second := append1(from, 2)
-	eventually(t, "both are written before either is on disk", func() bool { return d.asked(1) != nil && d.asked(2) != nil })
+	first := appendOneEntry(from, 1)
+	second := appendOneEntry(from, 2)
+	eventually(t, "both are written before either is on disk", func() bool { return d.callbackFor(1) != nil && d.callbackFor(2) != nil })
 
 	select {
 	case err := <-first:
@@ -97,12 +97,12 @@ func TestFollowerConfirmsEntriesAfterSync(t *testing.T) {
 	case <-time.After(50 * time.Millisecond):
 	}
 
-	d.asked(1)(nil)
+	d.callbackFor(1)(nil)
 	if err := <-first; err != nil {
 		t.Errorf("first entry is on disk: got error %v", err)
 	}
 
-	d.asked(2)(errors.New("the disk is gone"))
+	d.callbackFor(2)(errors.New("the disk is gone"))
 	if err := <-second; err == nil {
 		t.Error("second entry could not be stored: got no error")
 	}
@@ -120,10 +120,10 @@ func TestRejectionDoesNotWaitForDisk(t *testing.T) {
 	to.Attach(fixedState{term: 1})
 
 	accept(t, to, false)
-	if err := <-append1(a.Group(group, "a/1", nil), 1); err == nil || err.Error() != "rejected" {
+	if err := <-appendOneEntry(a.Group(group, "a/1", nil), 1); err == nil || err.Error() != "rejected" {
 		t.Errorf("got error %v, want rejected", err)
 	}
-	if d.asked(1) != nil {
+	if d.callbackFor(1) != nil {
 		t.Error("the follower waited for the disk")
 	}
 }
@@ -153,30 +153,30 @@ func TestLeaderAdvertisesNoCommitBeyondItsDisk(t *testing.T) {
 		d.durable = test.durable
 		d.mu.Unlock()
 
-		q := &raft.AppendEntriesRequest{RPCHeader: header, Term: 1, PrevLogEntry: 9, PrevLogTerm: 1, LeaderCommitIndex: test.commit}
-		told := func() uint64 {
+		req := &raft.AppendEntriesRequest{RPCHeader: header, Term: 1, PrevLogEntry: 9, PrevLogTerm: 1, LeaderCommitIndex: test.commit}
+		receivedCommitIndex := func() uint64 {
 			rpc := <-to.Consumer()
 			rpc.Respond(&raft.AppendEntriesResponse{Term: 1, Success: true}, nil)
 			return rpc.Command.(*raft.AppendEntriesRequest).LeaderCommitIndex
 		}
 
-		if _, err := p.AppendEntries(q, new(raft.AppendEntriesResponse)); err != nil {
+		if _, err := p.AppendEntries(req, new(raft.AppendEntriesResponse)); err != nil {
 			t.Fatal(err)
 		}
-		if got := told(); got != test.want {
+		if got := receivedCommitIndex(); got != test.want {
 			t.Errorf("%+v, in a pipeline: got commit index %d", test, got)
 		}
 
 		done := make(chan error, 1)
-		go func() { done <- from.AppendEntries("c/1", "c/1", q, new(raft.AppendEntriesResponse)) }()
-		if got := told(); got != test.want {
+		go func() { done <- from.AppendEntries("c/1", "c/1", req, new(raft.AppendEntriesResponse)) }()
+		if got := receivedCommitIndex(); got != test.want {
 			t.Errorf("%+v: got commit index %d", test, got)
 		}
 
 		if err := <-done; err != nil {
 			t.Fatal(err)
 		}
-		if q.LeaderCommitIndex != test.commit {
+		if req.LeaderCommitIndex != test.commit {
 			t.Errorf("%+v: the request of the Raft library was changed", test)
 		}
 	}

@@ -15,12 +15,12 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-func stateOf(size int) *raft.InstallSnapshotRequest {
+func snapshotRequest(size int) *raft.InstallSnapshotRequest {
 	return &raft.InstallSnapshotRequest{RPCHeader: header, SnapshotVersion: 1, Term: 9, Configuration: configuration, Size: int64(size)}
 }
 
-// drain acts as a Raft instance that reads a snapshot. The channel gets the result. It closes began when it has the
-// request.
+// drain acts as a Raft instance that receives one snapshot. It closes began when the request arrives, and sends the result
+// of reading the snapshot on the returned channel.
 func drain(t *testing.T, g *GroupTransport, began chan<- struct{}) <-chan error {
 	done := make(chan error, 1)
 	go func() {
@@ -42,9 +42,9 @@ func drain(t *testing.T, g *GroupTransport, began chan<- struct{}) <-chan error 
 	return done
 }
 
-type blocked struct{ until <-chan struct{} }
+type blockingReader struct{ until <-chan struct{} }
 
-func (b blocked) Read([]byte) (int, error) {
+func (b blockingReader) Read([]byte) (int, error) {
 	<-b.until
 	return 0, io.EOF
 }
@@ -62,16 +62,16 @@ func TestInstall(t *testing.T) {
 	to := c.Group(group, "c/1", nil)
 	to.Attach(fixedState{term: 9})
 
-	install := func(q *raft.InstallSnapshotRequest, data io.Reader) (error, error) {
+	install := func(req *raft.InstallSnapshotRequest, data io.Reader) (error, error) {
 		began := make(chan struct{})
 		got := drain(t, to, began)
-		if r, ok := data.(*readFails); ok {
+		if r, ok := data.(*delayedErrorReader); ok {
 			r.after = began
 		}
 
 		from.unreachable.remove("c/1") // as if it had responded to a heartbeat
 		var resp raft.InstallSnapshotResponse
-		err := from.InstallSnapshot("c/1", "c/1", q, &resp, data)
+		err := from.InstallSnapshot("c/1", "c/1", req, &resp, data)
 		if err == nil && !resp.Success {
 			t.Error("got neither success nor an error")
 		}
@@ -79,19 +79,19 @@ func TestInstall(t *testing.T) {
 	}
 
 	const size = 3*chunkBytes + 7
-	if err, got := install(stateOf(size), bytes.NewReader(make([]byte, size))); err != nil || got != nil {
+	if err, got := install(snapshotRequest(size), bytes.NewReader(make([]byte, size))); err != nil || got != nil {
 		t.Fatalf("got errors %v (sender) and %v (receiver), want none", err, got)
 	}
 
-	if err, got := install(stateOf(size), bytes.NewReader(make([]byte, size-1))); err == nil || !errors.Is(got, io.ErrUnexpectedEOF) {
+	if err, got := install(snapshotRequest(size), bytes.NewReader(make([]byte, size-1))); err == nil || !errors.Is(got, io.ErrUnexpectedEOF) {
 		t.Errorf("too short: got errors %v (sender) and %v (receiver)", err, got)
 	}
-	if err, got := install(stateOf(size), bytes.NewReader(make([]byte, size+1))); err == nil || !errors.Is(got, wire.ErrCorrupt) {
+	if err, got := install(snapshotRequest(size), bytes.NewReader(make([]byte, size+1))); err == nil || !errors.Is(got, wire.ErrCorrupt) {
 		t.Errorf("too long: got errors %v (sender) and %v (receiver)", err, got)
 	}
 
 	unreadable := errors.New("unreadable")
-	if err, got := install(stateOf(size), &readFails{err: unreadable}); !errors.Is(err, unreadable) || got == nil {
+	if err, got := install(snapshotRequest(size), &delayedErrorReader{err: unreadable}); !errors.Is(err, unreadable) || got == nil {
 		t.Errorf("read error: got errors %v (sender) and %v (receiver)", err, got)
 	}
 
@@ -100,7 +100,7 @@ func TestInstall(t *testing.T) {
 	got := drain(t, to, make(chan struct{}))
 	sent := make(chan error, 1)
 	go func() {
-		sent <- from.InstallSnapshot("c/1", "c/1", stateOf(size), &raft.InstallSnapshotResponse{}, blocked{release})
+		sent <- from.InstallSnapshot("c/1", "c/1", snapshotRequest(size), &raft.InstallSnapshotResponse{}, blockingReader{release})
 	}()
 
 	if err := <-got; err == nil {
@@ -113,25 +113,25 @@ func TestInstall(t *testing.T) {
 	}
 }
 
-// readFails returns an error after the receiver has started. An earlier error would cancel the request, which might
+// delayedErrorReader returns an error after the receiver has started. An earlier error would cancel the request, which might
 // then never arrive.
-type readFails struct {
+type delayedErrorReader struct {
 	err   error
 	after <-chan struct{}
 }
 
-func (r *readFails) Read([]byte) (int, error) {
+func (r *delayedErrorReader) Read([]byte) (int, error) {
 	<-r.after
 	return 0, r.err
 }
 
-// leadState is a Raft instance with a given state.
-type leadState struct {
+// fixedRoleState is a fake Raft instance with a fixed role (leader, follower and so on).
+type fixedRoleState struct {
 	fixedState
 	state raft.RaftState
 }
 
-func (s leadState) State() raft.RaftState { return s.state }
+func (s fixedRoleState) State() raft.RaftState { return s.state }
 
 // Raft waits for its transfers when it shuts down. So they must end even if the other side does not respond.
 func TestSnapshotTransferEndsWithLeadership(t *testing.T) {
@@ -146,16 +146,16 @@ func TestSnapshotTransferEndsWithLeadership(t *testing.T) {
 
 		from := a.Group(group, "a/1", nil)
 		to := c.Group(group, "c/1", nil)
-		from.Attach(leadState{state: raft.Leader})
+		from.Attach(fixedRoleState{state: raft.Leader})
 		to.Attach(fixedState{term: 9})
 
 		done := make(chan error, 1)
 		go func() {
-			done <- from.InstallSnapshot("c/1", "c/1", stateOf(1), &raft.InstallSnapshotResponse{}, strings.NewReader("x"))
+			done <- from.InstallSnapshot("c/1", "c/1", snapshotRequest(1), &raft.InstallSnapshotResponse{}, strings.NewReader("x"))
 		}()
 
 		<-to.Consumer() // the whole snapshot has arrived but gets no response
-		from.Attach(leadState{state: raft.Shutdown})
+		from.Attach(fixedRoleState{state: raft.Shutdown})
 
 		select {
 		case err := <-done:

@@ -42,7 +42,7 @@ func TestSnapshotsShareRate(t *testing.T) {
 
 					got := drain(t, to, make(chan struct{}))
 					sending.Go(func() {
-						err := from.InstallSnapshot("c/1", "c/1", stateOf(tc.size), &raft.InstallSnapshotResponse{}, io.LimitReader(zeros{}, int64(tc.size)))
+						err := from.InstallSnapshot("c/1", "c/1", snapshotRequest(tc.size), &raft.InstallSnapshotResponse{}, io.LimitReader(zeros{}, int64(tc.size)))
 						if took := time.Since(begin); err != nil || <-got != nil || took.Round(time.Second) != tc.want {
 							t.Errorf("sent in %v, error %v; want %v", took, err, tc.want)
 						}
@@ -94,13 +94,13 @@ func TestLearnersGetEntriesAtSnapshotRate(t *testing.T) {
 			}()
 
 			defer close(done)
-			q := &raft.AppendEntriesRequest{Term: 9}
+			req := &raft.AppendEntriesRequest{Term: 9}
 			for i := range uint64(16) {
-				q.Entries = append(q.Entries, &raft.Log{Index: i + 1, Term: 9, Data: make([]byte, rate/4)})
+				req.Entries = append(req.Entries, &raft.Log{Index: i + 1, Term: 9, Data: make([]byte, rate/4)})
 			}
 
 			begin := time.Now()
-			err := from.AppendEntries(raft.ServerID(to+"/1"), "", q, &raft.AppendEntriesResponse{})
+			err := from.AppendEntries(raft.ServerID(to+"/1"), "", req, &raft.AppendEntriesResponse{})
 			if took := time.Since(begin).Round(time.Second); err != nil || took != want {
 				t.Errorf("to %s: sent in %v, error %v; want %v", to, took, err, want)
 			}

@@ -77,7 +77,7 @@ func acceptingPipeline(t *testing.T, log Durability) raft.AppendPipeline {
 
 	from := a.Group(group, "a/1", log)
 	to := c.Group(group, "c/1", nil)
-	from.Attach(leadState{state: raft.Leader})
+	from.Attach(fixedRoleState{state: raft.Leader})
 	to.Attach(fixedState{term: 9, last: 40})
 	go acceptAppends(t, to)
 	p, err := from.AppendEntriesPipeline("c/1", "c/1")
@@ -93,8 +93,8 @@ func roundTrip(t *testing.T, p raft.AppendPipeline, appends ...*raft.AppendEntri
 	t.Helper()
 	begin := time.Now()
 
-	for _, q := range appends {
-		if _, err := p.AppendEntries(q, &raft.AppendEntriesResponse{}); err != nil {
+	for _, req := range appends {
+		if _, err := p.AppendEntries(req, &raft.AppendEntriesResponse{}); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -31,19 +31,19 @@ type addressBook struct {
 	addrs   map[string]string
 	keys    map[string]string
 	removed map[string]bool
-	// inside has the listeners of nodes that are connected inside the process, for tests with synctest. It is nil for
+	// memListeners has the listeners of nodes that are connected inside the process, for tests with synctest. It is nil for
 	// TCP.
-	inside map[string]*memnet.Listener
+	memListeners map[string]*memnet.Listener
 }
 
 // inProcess returns an addressBook for nodes that are connected inside the process, for tests with synctest.
 func inProcess() *addressBook {
-	return &addressBook{addrs: make(map[string]string), inside: make(map[string]*memnet.Listener)}
+	return &addressBook{addrs: make(map[string]string), memListeners: make(map[string]*memnet.Listener)}
 }
 
 func (b *addressBook) listen(t *testing.T, id string) net.Listener {
 	t.Helper()
-	if b.inside == nil {
+	if b.memListeners == nil {
 		lis, err := net.Listen("tcp", "127.0.0.1:0")
 		if err != nil {
 			t.Fatal(err)
@@ -55,13 +55,13 @@ func (b *addressBook) listen(t *testing.T, id string) net.Listener {
 	b.set(id, id)
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.inside[id] = memnet.Listen(1 << 20)
-	return b.inside[id]
+	b.memListeners[id] = memnet.Listen(1 << 20)
+	return b.memListeners[id]
 }
 
 func (b *addressBook) dial(ctx context.Context, addr string) (net.Conn, error) {
 	b.mu.Lock()
-	lis := b.inside[addr]
+	lis := b.memListeners[addr]
 	b.mu.Unlock()
 
 	select {
@@ -144,7 +144,7 @@ func startNode(t *testing.T, b *addressBook, id string, cfg Config) *node {
 	if cfg.ClusterID == nil {
 		cfg.ClusterID = func() string { return "one" }
 	}
-	if b.inside != nil {
+	if b.memListeners != nil {
 		cfg.Dial = b.dial
 	}
 
@@ -362,11 +362,11 @@ func TestCalls(t *testing.T) {
 	defer c.close()
 	defer d.close()
 
-	echo := func(_ context.Context, from string, q []byte) ([]byte, error) {
-		if len(q) == 0 {
+	echo := func(_ context.Context, from string, req []byte) ([]byte, error) {
+		if len(req) == 0 {
 			return nil, errors.New("nothing to say")
 		}
-		return append([]byte(from+":"), q...), nil
+		return append([]byte(from+":"), req...), nil
 	}
 
 	hang := func(ctx context.Context, _ string, _ []byte) ([]byte, error) {
@@ -481,19 +481,19 @@ func TestHeartbeatIsAcknowledgedOnlyIfMainLoopGetsIt(t *testing.T) {
 
 	g.Attach(fixedState{term: 5, last: 40})
 	for i := range consumerQueueLength {
-		if a := g.respondToHeartbeat(beat); a == nil || !a.Success || a.Term != 5 || a.LastLog != 40 {
-			t.Fatalf("heartbeat %d: got %+v, want success", i, a)
+		if resp := g.respondToHeartbeat(beat); resp == nil || !resp.Success || resp.Term != 5 || resp.LastLog != 40 {
+			t.Fatalf("heartbeat %d: got %+v, want success", i, resp)
 		}
 	}
 
-	if a := g.respondToHeartbeat(beat); a != nil {
-		t.Fatalf("with a full queue of the main loop: got %+v, want no response", a)
+	if resp := g.respondToHeartbeat(beat); resp != nil {
+		t.Fatalf("with a full queue of the main loop: got %+v, want no response", resp)
 	}
-	if a := g.respondToHeartbeat(&raft.AppendEntriesRequest{Term: 4}); a == nil || a.Success || a.Term != 5 {
-		t.Fatalf("older term: got %+v, want a rejection with term 5", a)
+	if resp := g.respondToHeartbeat(&raft.AppendEntriesRequest{Term: 4}); resp == nil || resp.Success || resp.Term != 5 {
+		t.Fatalf("older term: got %+v, want a rejection with term 5", resp)
 	}
-	if a := g.respondToHeartbeat(&raft.AppendEntriesRequest{Term: 6}); a != nil {
-		t.Fatalf("newer term: got %+v, want no response", a)
+	if resp := g.respondToHeartbeat(&raft.AppendEntriesRequest{Term: 6}); resp != nil {
+		t.Fatalf("newer term: got %+v, want no response", resp)
 	}
 
 	for range consumerQueueLength {
@@ -512,13 +512,13 @@ func TestRaft503NodeWithStalledDiskSendsNoAppends(t *testing.T) {
 	a := startNode(t, b, "a", Config{DiskStalled: func() bool { return true }})
 	defer a.close()
 
-	for name, q := range map[string]*raft.AppendEntriesRequest{
+	for name, req := range map[string]*raft.AppendEntriesRequest{
 		"a heartbeat":      {Term: 1},
 		"the commit index": {Term: 1, PrevLogEntry: 4, PrevLogTerm: 1, LeaderCommitIndex: 4},
 		"entries":          appendOf(1, 10),
 	} {
 		g := a.Group(group, "a/1", nil)
-		if err := g.AppendEntries("b/1", "b/1", q, &raft.AppendEntriesResponse{}); !errors.Is(err, errDiskStalled) {
+		if err := g.AppendEntries("b/1", "b/1", req, &raft.AppendEntriesResponse{}); !errors.Is(err, errDiskStalled) {
 			t.Errorf("%s: got error %v, want errDiskStalled", name, err)
 		}
 
@@ -527,7 +527,7 @@ func TestRaft503NodeWithStalledDiskSendsNoAppends(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		if _, err := p.AppendEntries(q, &raft.AppendEntriesResponse{}); !errors.Is(err, errDiskStalled) {
+		if _, err := p.AppendEntries(req, &raft.AppendEntriesResponse{}); !errors.Is(err, errDiskStalled) {
 			t.Errorf("%s in a pipeline: got error %v, want errDiskStalled", name, err)
 		}
 		if err := p.Close(); err != nil {
@@ -550,16 +550,16 @@ func TestPipelineEndsWithConnection(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	q := &raft.AppendEntriesRequest{RPCHeader: header, Term: 1, PrevLogEntry: 1}
+	req := &raft.AppendEntriesRequest{RPCHeader: header, Term: 1, PrevLogEntry: 1}
 	for range pipelineDepth {
-		if _, err := p.AppendEntries(q, &raft.AppendEntriesResponse{}); err != nil {
+		if _, err := p.AppendEntries(req, &raft.AppendEntriesResponse{}); err != nil {
 			t.Fatal(err)
 		}
 	}
 
 	blocked := make(chan error, 1)
 	go func() {
-		_, err := p.AppendEntries(q, &raft.AppendEntriesResponse{})
+		_, err := p.AppendEntries(req, &raft.AppendEntriesResponse{})
 		blocked <- err
 	}()
 

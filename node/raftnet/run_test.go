@@ -5,17 +5,17 @@ import (
 	"testing"
 )
 
-// The second process is rejected while the first one runs, by a node that got requests of the first one and by a node
-// that only knows its address. When the first one has stopped, the second is accepted.
+// While the first process runs, a second one with the same identity is rejected, both by a node that has received requests
+// from the first and by a node that only knows its address. Once the first process has stopped, the second is accepted.
 func TestSecondProcessWithSameIdentityIsRejected(t *testing.T) {
 	b := &addressBook{addrs: map[string]string{}}
-	heard := startNode(t, b, "heard", Config{})
-	never := startNode(t, b, "never", Config{})
-	defer heard.close()
-	defer never.close()
+	contacted := startNode(t, b, "heard", Config{})
+	uncontacted := startNode(t, b, "never", Config{})
+	defer contacted.close()
+	defer uncontacted.close()
 
-	heard.Handle("echo", echoTo)
-	never.Handle("echo", echoTo)
+	contacted.Handle("echo", echoHandler)
+	uncontacted.Handle("echo", echoHandler)
 	key := b.newKey(t, "twice")
 	first := startNode(t, b, "twice", Config{Key: key})
 
@@ -24,7 +24,7 @@ func TestSecondProcessWithSameIdentityIsRejected(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	copied := func() (*node, chan error) {
+	startDuplicate := func() (*node, chan error) {
 		reasons := make(chan error, 10)
 		n := startNode(t, b, "twice", Config{Key: key, OnExpelled: func(reason error) { reasons <- reason }})
 		b.set("twice", at) // the others still have the address of the first process
@@ -32,13 +32,13 @@ func TestSecondProcessWithSameIdentityIsRejected(t *testing.T) {
 	}
 
 	for _, by := range []string{"heard", "never"} {
-		second, reasons := copied()
+		second, reasons := startDuplicate()
 		if _, err := second.Call(t.Context(), by, "echo", nil); err == nil {
 			t.Errorf("%s: the second process is accepted", by)
 		}
 
-		var twin *DuplicateNodeError
-		if reason := <-reasons; !errors.As(reason, &twin) || twin.Addr != at {
+		var duplicateErr *DuplicateNodeError
+		if reason := <-reasons; !errors.As(reason, &duplicateErr) || duplicateErr.Addr != at {
 			t.Errorf("%s: the second process got reason %v, want a TwinError with %s", by, reason, at)
 		}
 
@@ -49,7 +49,7 @@ func TestSecondProcessWithSameIdentityIsRejected(t *testing.T) {
 	}
 
 	first.close()
-	moved, _ := copied()
+	moved, _ := startDuplicate()
 	defer moved.close()
 
 	for _, by := range []string{"heard", "never"} {
@@ -58,8 +58,8 @@ func TestSecondProcessWithSameIdentityIsRejected(t *testing.T) {
 		}
 	}
 
-	moved.Handle("echo", echoTo)
-	for _, n := range []*node{heard, never} { // Resolve still returns the old address
+	moved.Handle("echo", echoHandler)
+	for _, n := range []*node{contacted, uncontacted} { // Resolve still returns the old address
 		if _, err := n.Call(t.Context(), "twice", "echo", nil); err != nil {
 			t.Errorf("%s does not find the node at its new address: %v", n.cfg.NodeID, err)
 		}

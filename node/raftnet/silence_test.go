@@ -14,9 +14,9 @@ import (
 
 // The first append fails, so the replica is unreachable and the second append waits.
 func TestAppendToUnreachableReplicaWaits(t *testing.T) {
-	follows := RaftState(leadState{state: raft.Follower})
-	leadsAgain := RaftState(leadState{fixedState: fixedState{term: 2}, state: raft.Leader})
-	append1 := &raft.AppendEntriesRequest{RPCHeader: header, Term: 1, PrevLogEntry: 1}
+	followerState := RaftState(fixedRoleState{state: raft.Follower})
+	newerTermLeader := RaftState(fixedRoleState{fixedState: fixedState{term: 2}, state: raft.Leader})
+	appendReq := &raft.AppendEntriesRequest{RPCHeader: header, Term: 1, PrevLogEntry: 1}
 	for name, tc := range map[string]struct {
 		end  func(n *Net, g *GroupTransport) // after 700 ms
 		want error
@@ -28,10 +28,10 @@ func TestAppendToUnreachableReplicaWaits(t *testing.T) {
 		"until its transport is closed": {end: func(_ *Net, g *GroupTransport) { _ = g.Close() }, want: ErrClosed, took: 700 * time.Millisecond},
 		"until the network is closed":   {end: func(n *Net, _ *GroupTransport) { n.Close() }, want: ErrClosed, took: 700 * time.Millisecond},
 		"until this replica leads in a newer term": {
-			end: func(_ *Net, g *GroupTransport) { g.attached.Store(&leadsAgain) }, want: errNotLeader, took: 750 * time.Millisecond,
+			end: func(_ *Net, g *GroupTransport) { g.attached.Store(&newerTermLeader) }, want: errNotLeader, took: 750 * time.Millisecond,
 		},
 		"until this replica is no longer the leader": {
-			end: func(_ *Net, g *GroupTransport) { g.attached.Store(&follows) }, want: errNotLeader, took: 750 * time.Millisecond,
+			end: func(_ *Net, g *GroupTransport) { g.attached.Store(&followerState) }, want: errNotLeader, took: 750 * time.Millisecond,
 		},
 		"until unreachableTimeout":          {end: func(*Net, *GroupTransport) {}, want: errTimeout, took: unreachableTimeout},
 		"although another replica responds": {end: func(_ *Net, g *GroupTransport) { g.unreachable.remove("b/1") }, want: errTimeout, took: unreachableTimeout},
@@ -42,15 +42,15 @@ func TestAppendToUnreachableReplicaWaits(t *testing.T) {
 				defer n.Close()
 
 				g := n.Group(group, "a/1", nil)
-				g.Attach(leadState{state: raft.Leader})
+				g.Attach(fixedRoleState{state: raft.Leader})
 
 				begin := time.Now()
-				if err := g.AppendEntries("c/1", "c/1", append1, &raft.AppendEntriesResponse{}); !errors.Is(err, ErrNoAddress) || time.Since(begin) != 0 {
+				if err := g.AppendEntries("c/1", "c/1", appendReq, &raft.AppendEntriesResponse{}); !errors.Is(err, ErrNoAddress) || time.Since(begin) != 0 {
 					t.Fatalf("first append: got error %v after %v, want ErrNoAddress immediately", err, time.Since(begin))
 				}
 
 				time.AfterFunc(700*time.Millisecond, func() { tc.end(n, g) })
-				err := g.AppendEntries("c/1", "c/1", append1, &raft.AppendEntriesResponse{})
+				err := g.AppendEntries("c/1", "c/1", appendReq, &raft.AppendEntriesResponse{})
 				if took := time.Since(begin); !errors.Is(err, tc.want) || took != tc.took {
 					t.Errorf("got error %v after %v, want %v after %v", err, took, tc.want, tc.took)
 				}
@@ -72,9 +72,9 @@ func TestSnapshotForUnreachableReplicaIsClosed(t *testing.T) {
 		defer n.Close()
 
 		g := n.Group(group, "a/1", nil)
-		g.Attach(leadState{state: raft.Leader})
+		g.Attach(fixedRoleState{state: raft.Leader})
 		send := func(data io.Reader) error {
-			return g.InstallSnapshot("c/1", "c/1", stateOf(1), &raft.InstallSnapshotResponse{}, data)
+			return g.InstallSnapshot("c/1", "c/1", snapshotRequest(1), &raft.InstallSnapshotResponse{}, data)
 		}
 		if err := send(&closeRecorder{}); !errors.Is(err, ErrNoAddress) {
 			t.Fatalf("first snapshot: got error %v, want ErrNoAddress", err)
@@ -118,12 +118,12 @@ func TestHeartbeatResponseMarksReplicaReachable(t *testing.T) {
 
 	from := a.Group(group, "a/1", nil)
 	to := c.Group(group, "c/1", nil)
-	from.Attach(leadState{state: raft.Leader})
+	from.Attach(fixedRoleState{state: raft.Leader})
 	to.Attach(fixedState{term: 9, last: 40})
 
 	addr, _ := b.find("c")
 	b.set("c", unusedAddress(t))
-	if err := from.InstallSnapshot("c/1", "c/1", stateOf(1), &raft.InstallSnapshotResponse{}, failingReader{}); err == nil {
+	if err := from.InstallSnapshot("c/1", "c/1", snapshotRequest(1), &raft.InstallSnapshotResponse{}, failingReader{}); err == nil {
 		t.Fatal("got no error for a snapshot to an unused address")
 	}
 
@@ -133,13 +133,13 @@ func TestHeartbeatResponseMarksReplicaReachable(t *testing.T) {
 		sent <- from.AppendEntries("c/1", "c/1", &raft.AppendEntriesRequest{RPCHeader: header, Term: 9, PrevLogEntry: 1}, &raft.AppendEntriesResponse{})
 	}()
 
-	if q, ok := (<-to.Consumer()).Command.(*raft.AppendEntriesRequest); !ok || !isHeartbeat(q) || string(q.Addr) != string(header.Addr) {
-		t.Errorf("the first request to the unreachable replica is %+v, want a heartbeat", q)
+	if req, ok := (<-to.Consumer()).Command.(*raft.AppendEntriesRequest); !ok || !isHeartbeat(req) || string(req.Addr) != string(header.Addr) {
+		t.Errorf("the first request to the unreachable replica is %+v, want a heartbeat", req)
 	}
 
 	for { // skip more heartbeats
 		rpc := <-to.Consumer()
-		if q, ok := rpc.Command.(*raft.AppendEntriesRequest); ok && q.PrevLogEntry == 1 {
+		if req, ok := rpc.Command.(*raft.AppendEntriesRequest); ok && req.PrevLogEntry == 1 {
 			rpc.Respond(&raft.AppendEntriesResponse{Term: 9, Success: true}, nil)
 			break
 		}
@@ -164,7 +164,7 @@ func TestHeartbeatToUnreachableReplicaIsSentImmediately(t *testing.T) {
 
 		from := a.Group(group, "a/1", nil)
 		to := c.Group(group, "c/1", nil)
-		from.Attach(leadState{state: raft.Leader})
+		from.Attach(fixedRoleState{state: raft.Leader})
 		to.Attach(fixedState{term: 9, last: 40})
 
 		beat := func() time.Duration {
@@ -206,14 +206,14 @@ func TestDeposedLeaderSendsNoAppends(t *testing.T) {
 		to.Attach(fixedState{term: 9, last: 40})
 
 		for name, state := range map[string]RaftState{
-			"a follower": leadState{fixedState{term: 9}, raft.Follower}, "a candidate": leadState{fixedState{term: 9}, raft.Candidate},
-			"a leader in a newer term": leadState{fixedState{term: 10}, raft.Leader},
+			"a follower": fixedRoleState{fixedState{term: 9}, raft.Follower}, "a candidate": fixedRoleState{fixedState{term: 9}, raft.Candidate},
+			"a leader in a newer term": fixedRoleState{fixedState{term: 10}, raft.Leader},
 		} {
 			from.Attach(state)
-			for what, q := range map[string]*raft.AppendEntriesRequest{
+			for what, req := range map[string]*raft.AppendEntriesRequest{
 				"a heartbeat": {RPCHeader: header, Term: 9}, "entries": {RPCHeader: header, Term: 9, PrevLogEntry: 1},
 			} {
-				if err := from.AppendEntries("c/1", "c/1", q, &raft.AppendEntriesResponse{}); !errors.Is(err, errNotLeader) {
+				if err := from.AppendEntries("c/1", "c/1", req, &raft.AppendEntriesResponse{}); !errors.Is(err, errNotLeader) {
 					t.Errorf("%s of %s: got error %v, want errNotLeader", what, name, err)
 				}
 			}

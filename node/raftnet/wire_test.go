@@ -20,22 +20,22 @@ import (
 )
 
 func appendOf(prev uint64, sizes ...int) *raft.AppendEntriesRequest {
-	q := &raft.AppendEntriesRequest{RPCHeader: header, Term: 9, PrevLogEntry: prev, PrevLogTerm: 1, LeaderCommitIndex: prev + 2}
+	req := &raft.AppendEntriesRequest{RPCHeader: header, Term: 9, PrevLogEntry: prev, PrevLogTerm: 1, LeaderCommitIndex: prev + 2}
 	for i, size := range sizes {
-		q.Entries = append(q.Entries, &raft.Log{Index: prev + uint64(i) + 1, Term: 2 + uint64(i), Data: make([]byte, size)})
+		req.Entries = append(req.Entries, &raft.Log{Index: prev + uint64(i) + 1, Term: 2 + uint64(i), Data: make([]byte, size)})
 	}
-	return q
+	return req
 }
 
 func TestSplitAppendYieldsValidAppends(t *testing.T) {
-	q := appendOf(10, 100, 100, 5000, 1, 1, 900)
+	req := appendOf(10, 100, 100, 5000, 1, 1, 900)
 	var entries []*raft.Log
-	prev := q.PrevLogEntry
+	prev := req.PrevLogEntry
 
-	prevTerm := q.PrevLogTerm
-	list := splitAppend(q, 1000)
+	prevTerm := req.PrevLogTerm
+	list := splitAppend(req, 1000)
 	for i, p := range list {
-		if p.PrevLogEntry != prev || p.PrevLogTerm != prevTerm || p.Term != q.Term || len(p.Entries) == 0 {
+		if p.PrevLogEntry != prev || p.PrevLogTerm != prevTerm || p.Term != req.Term || len(p.Entries) == 0 {
 			t.Fatalf("part %d: got %+v, want it to follow entry %d of term %d", i, p, prev, prevTerm)
 		}
 		if len(p.Entries) > 1 && appendBytes(p) > 1000 {
@@ -52,8 +52,8 @@ func TestSplitAppendYieldsValidAppends(t *testing.T) {
 		entries = append(entries, p.Entries...)
 	}
 
-	if len(list) < 3 || !reflect.DeepEqual(entries, q.Entries) || list[len(list)-1].LeaderCommitIndex != q.LeaderCommitIndex {
-		t.Fatalf("got %d parts with %d entries, want at least 3 with all of %d", len(list), len(entries), len(q.Entries))
+	if len(list) < 3 || !reflect.DeepEqual(entries, req.Entries) || list[len(list)-1].LeaderCommitIndex != req.LeaderCommitIndex {
+		t.Fatalf("got %d parts with %d entries, want at least 3 with all of %d", len(list), len(entries), len(req.Entries))
 	}
 	if whole := splitAppend(appendOf(3), 1000); len(whole) != 1 || len(whole[0].Entries) != 0 {
 		t.Fatalf("empty append: got %d parts, want 1", len(whole))
@@ -74,22 +74,22 @@ func TestRequestsThatWouldMakeRaftPanicAreRejected(t *testing.T) {
 		"a state's bad size": &raft.InstallSnapshotRequest{SnapshotVersion: 1, Configuration: configuration, Size: -1},
 	}
 
-	for name, q := range bad {
-		k, b := appendRequest(nil, q)
+	for name, req := range bad {
+		k, b := appendRequest(nil, req)
 		if got, err := decodeRequest(k, b); !errors.Is(err, wire.ErrCorrupt) {
 			t.Errorf("%s: got %+v, error %v; want ErrCorrupt", name, got, err)
 		}
 	}
 
-	for name, a := range map[string]any{ // Raft also adopts the terms in responses
+	for name, resp := range map[string]any{ // Raft also adopts the terms in responses
 		"entries": &raft.AppendEntriesResponse{Term: maxTerm + 1}, "vote": &raft.RequestVoteResponse{Term: maxTerm + 1},
 		"pre-vote": &raft.RequestPreVoteResponse{Term: maxTerm + 1}, "state": &raft.InstallSnapshotResponse{Term: maxTerm + 1},
 	} {
-		b, err := appendResponse(nil, a)
+		b, err := appendResponse(nil, resp)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := decodeResponse(b, a); !errors.Is(err, wire.ErrCorrupt) {
+		if err := decodeResponse(b, resp); !errors.Is(err, wire.ErrCorrupt) {
 			t.Errorf("term in a response to %s: got error %v, want ErrCorrupt", name, err)
 		}
 	}
@@ -259,7 +259,7 @@ func TestUnresponsiveNodeDoesNotDelayOthers(t *testing.T) {
 	})
 }
 
-func TestNodeAtAddressOfAnotherIsNotAccepted(t *testing.T) {
+func TestCallFailsIfAddressBelongsToAnotherNode(t *testing.T) {
 	b := &addressBook{addrs: map[string]string{}}
 	a := startNode(t, b, "a", Config{})
 	c := startNode(t, b, "c", Config{})

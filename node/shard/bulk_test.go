@@ -60,7 +60,7 @@ func TestSmallFramesOvertakeThrottledBulkFrames(t *testing.T) {
 	})
 }
 
-func TestAFullQueueOfBulkRejectsNoSmallFrame(t *testing.T) {
+func TestFullBulkQueueStillAcceptsSmallFrames(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		q := newFrameQueue()
 		var err error

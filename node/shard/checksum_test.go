@@ -11,10 +11,10 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-var comparing = Timing{Checksum: 10 * time.Second}
+var checksumTiming = Timing{Checksum: 10 * time.Second}
 
-// spoil changes a replica's state without the state machine, as a faulty disk, faulty memory or a bug would.
-func (r *replica) spoil() {
+// corruptState changes a replica's state without the state machine, as a faulty disk, faulty memory or a bug would.
+func (r *replica) corruptState() {
 	r.t.Helper()
 	b := r.engine.Shard(1).NewBatch()
 	b.Set([]byte{sumType, 'x'}, []byte("spoiled"))
@@ -41,27 +41,27 @@ func (c *cluster) write(seq uint64) {
 	})
 }
 
-// fatals collects the fatal errors of replicas.
-type fatals struct {
+// fatalRecorder collects the fatal errors of replicas.
+type fatalRecorder struct {
 	mu  sync.Mutex
 	all map[string][]error
 }
 
-func (f *fatals) add(r *replica, err error) {
+func (f *fatalRecorder) add(r *replica, err error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.all[string(r.id)] = append(f.all[string(r.id)], err)
 }
 
-func (f *fatals) of(r *replica) []error {
+func (f *fatalRecorder) of(r *replica) []error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.all[string(r.id)]
 }
 
-func TestReplicasThatAppliedTheSameHaveTheSameSum(t *testing.T) {
+func TestReplicasAtSameIndexHaveSameChecksum(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newCluster(t, comparing, comparing, comparing)
+		c := newCluster(t, checksumTiming, checksumTiming, checksumTiming)
 		defer c.stop()
 
 		var before fsm.Sum
@@ -98,10 +98,10 @@ func TestAReplicaThatDivergedStops(t *testing.T) {
 		name := map[bool]string{false: "a follower", true: "the leader"}[leads]
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				c := newCluster(t, comparing, comparing, comparing)
+				c := newCluster(t, checksumTiming, checksumTiming, checksumTiming)
 				defer c.stop()
 
-				f := &fatals{all: make(map[string][]error)}
+				f := &fatalRecorder{all: make(map[string][]error)}
 				c.fatal = f.add
 				c.write(1)
 
@@ -111,7 +111,7 @@ func TestAReplicaThatDivergedStops(t *testing.T) {
 					bad = c.others(leader)[0]
 				}
 
-				bad.spoil()
+				bad.corruptState()
 				c.write(2)
 				c.eventually("the replica stops", func() bool { return len(f.of(bad)) > 0 })
 
@@ -136,19 +136,19 @@ func TestAReplicaThatDivergedStops(t *testing.T) {
 
 // While one of three replicas is offline, the other two cannot tell which of them is wrong. When it is back, the wrong one
 // stops.
-func TestWithoutAMajorityNoReplicaStops(t *testing.T) {
+func TestChecksumMismatchWithoutMajorityStopsNoReplica(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newCluster(t, comparing, comparing, comparing)
+		c := newCluster(t, checksumTiming, checksumTiming, checksumTiming)
 		defer c.stop()
 
-		f := &fatals{all: make(map[string][]error)}
+		f := &fatalRecorder{all: make(map[string][]error)}
 		c.fatal = f.add
 		c.write(1)
 
 		leader := c.leader(c.replicas...)
 		bad, away := c.others(leader)[0], c.others(leader)[1]
 		away.link.setCut(true)
-		bad.spoil()
+		bad.corruptState()
 
 		for seq := uint64(2); seq < 8; seq++ {
 			c.write(seq)
@@ -193,13 +193,13 @@ func TestHashingIsThrottled(t *testing.T) {
 	})
 }
 
-// closable is a view that must not be read.
-type closable struct {
+// closeTrackingView is a view that records whether it was closed. Reading it panics.
+type closeTrackingView struct {
 	kv.View
 	closed bool
 }
 
-func (c *closable) Close() error {
+func (c *closeTrackingView) Close() error {
 	c.closed = true
 	return nil
 }
@@ -210,7 +210,7 @@ func TestNoHashingBeginsWhenTheGroupCloses(t *testing.T) {
 	a := &checksummer{g: g}
 	a.close()
 
-	view := &closable{}
+	view := &closeTrackingView{}
 	a.onChecksumEntry(7, &fsm.Entry{}, view)
 	g.wg.Wait()
 	if own, _ := a.last(); !view.closed || own != (fsm.Sum{}) {

@@ -15,7 +15,7 @@ func realTime() fsm.Time { return fsm.Time(time.Now().UnixMilli()) }
 // Shard time begins with the leader's clock at its election, so a replica with a wrong clock must not begin a term.
 func TestAReplicaWithAWrongClockDoesNotBeginATerm(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newCluster(t, three()...)
+		c := newCluster(t, threeReplicas()...)
 		defer c.stop()
 
 		seq := uint64(0)
@@ -56,10 +56,10 @@ func TestAReplicaWithAWrongClockDoesNotBeginATerm(t *testing.T) {
 	})
 }
 
-// The leader's time continues with the monotonic clock meanwhile.
-func TestALeaderWhoseClockIsSetWrongHandsOver(t *testing.T) {
+// Until the transfer completes, the leader's shard time keeps advancing with the monotonic clock.
+func TestLeaderTransfersLeadershipAfterClockJump(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newCluster(t, three()...)
+		c := newCluster(t, threeReplicas()...)
 		defer c.stop()
 
 		old := c.leader(c.replicas...)
@@ -80,7 +80,7 @@ func TestTheOnlyReplicaLeadsDespiteAWrongClock(t *testing.T) {
 		r := c.replicas[0]
 		r.skew.Store(int64(time.Hour))
 
-		// A new term, as after a restart.
+		// Force a new term, as after a process restart.
 		r.restart("for the test", func() {})
 		if r.Group.raft().State() == raft.Leader && r.IsLeader() {
 			t.Fatal("the replica leads without waiting for an election")
@@ -91,7 +91,7 @@ func TestTheOnlyReplicaLeadsDespiteAWrongClock(t *testing.T) {
 }
 
 // The state on disk is older than the log. A new leader's time must not be before that of the newest entry in its log.
-func TestALeaderIsNotBehindTheTimeOfItsLog(t *testing.T) {
+func TestNewLeaderTimeIsNotBeforeLastLogEntry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, Timing{})
 		defer func() { c.stop() }()

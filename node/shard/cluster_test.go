@@ -57,13 +57,13 @@ func sums() fsm.Type {
 	}
 
 	return fsm.Type{ID: sumType, Name: "sum", Ops: []fsm.Op{
-		fsm.Command(opAdd, "add", func(tx *fsm.Tx, q *number) (*number, error) {
+		fsm.Command(opAdd, "add", func(tx *fsm.Tx, req *number) (*number, error) {
 			n, err := decode(tx.Get(sumKey()))
 			if err != nil {
 				return nil, err
 			}
 
-			*n += *q
+			*n += *req
 			tx.Set(sumKey(), n.Append(nil))
 			return n, nil
 		}),
@@ -121,7 +121,7 @@ func (l *link) AppendEntriesPipeline(raft.ServerID, raft.ServerAddress) (raft.Ap
 	return nil, raft.ErrPipelineReplicationNotSupported
 }
 
-func (l *link) AppendEntries(id raft.ServerID, a raft.ServerAddress, q *raft.AppendEntriesRequest, r *raft.AppendEntriesResponse) error {
+func (l *link) AppendEntries(id raft.ServerID, a raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
 	if l.closed(id) {
 		return errCut
 	}
@@ -130,10 +130,10 @@ func (l *link) AppendEntries(id raft.ServerID, a raft.ServerAddress, q *raft.App
 	late := l.late[id]
 	l.mu.Unlock()
 
-	if late != nil && len(q.Entries) > 0 {
+	if late != nil && len(req.Entries) > 0 {
 		<-late
 	}
-	if err := l.InmemTransport.AppendEntries(id, a, q, r); err != nil {
+	if err := l.InmemTransport.AppendEntries(id, a, req, resp); err != nil {
 		return err
 	}
 
@@ -150,36 +150,36 @@ func (l *link) AppendEntries(id raft.ServerID, a raft.ServerAddress, q *raft.App
 	return nil
 }
 
-func (l *link) RequestVote(id raft.ServerID, a raft.ServerAddress, q *raft.RequestVoteRequest, r *raft.RequestVoteResponse) error {
+func (l *link) RequestVote(id raft.ServerID, a raft.ServerAddress, req *raft.RequestVoteRequest, resp *raft.RequestVoteResponse) error {
 	if l.closed(id) {
 		return errCut
 	}
-	return l.InmemTransport.RequestVote(id, a, q, r)
+	return l.InmemTransport.RequestVote(id, a, req, resp)
 }
 
-func (l *link) RequestPreVote(id raft.ServerID, a raft.ServerAddress, q *raft.RequestPreVoteRequest, r *raft.RequestPreVoteResponse) error {
+func (l *link) RequestPreVote(id raft.ServerID, a raft.ServerAddress, req *raft.RequestPreVoteRequest, resp *raft.RequestPreVoteResponse) error {
 	if l.closed(id) {
 		return errCut
 	}
-	return l.InmemTransport.RequestPreVote(id, a, q, r)
+	return l.InmemTransport.RequestPreVote(id, a, req, resp)
 }
 
-func (l *link) InstallSnapshot(id raft.ServerID, a raft.ServerAddress, q *raft.InstallSnapshotRequest, r *raft.InstallSnapshotResponse, data io.Reader) error {
+func (l *link) InstallSnapshot(id raft.ServerID, a raft.ServerAddress, req *raft.InstallSnapshotRequest, resp *raft.InstallSnapshotResponse, data io.Reader) error {
 	if l.closed(id) {
 		return errCut
 	}
-	return l.InmemTransport.InstallSnapshot(id, a, q, r, data)
+	return l.InmemTransport.InstallSnapshot(id, a, req, resp, data)
 }
 
-func (l *link) TimeoutNow(id raft.ServerID, a raft.ServerAddress, q *raft.TimeoutNowRequest, r *raft.TimeoutNowResponse) error {
+func (l *link) TimeoutNow(id raft.ServerID, a raft.ServerAddress, req *raft.TimeoutNowRequest, resp *raft.TimeoutNowResponse) error {
 	if l.closed(id) {
 		return errCut
 	}
-	return l.InmemTransport.TimeoutNow(id, a, q, r)
+	return l.InmemTransport.TimeoutNow(id, a, req, resp)
 }
 
-// SetHeartbeatHandler is called by each new Raft instance. The previous one has closed the transport, which a real one
-// survives too.
+// SetHeartbeatHandler is called by each new Raft instance. The previous instance closed the transport, so this reconnects
+// it: the real transport also remains usable after Close.
 func (l *link) SetHeartbeatHandler(handle func(raft.RPC)) {
 	l.InmemTransport.SetHeartbeatHandler(handle)
 	l.net.mu.Lock()
@@ -311,7 +311,7 @@ func (r *replica) start() {
 			status, responded := r.c.ask([]string{id})[id]
 			return status.Halted == nil && (responded || r.Halted() == nil) // other tests try transfers to silent replicas
 		},
-		FetchState: func(_ context.Context, id string, q StateRequest, w io.Writer) error {
+		FetchState: func(_ context.Context, id string, req StateRequest, w io.Writer) error {
 			i := slices.IndexFunc(r.c.replicas, func(other *replica) bool { return string(other.id) == id })
 			source := r.c.replicas[i]
 
@@ -321,7 +321,7 @@ func (r *replica) start() {
 			if source.stopped {
 				return errCut
 			}
-			return source.SendState(q, w)
+			return source.SendState(req, w)
 		},
 		ConfirmTerm: func(ctx context.Context, check TermCheck) error {
 			if r.c.confirm != nil {
@@ -336,7 +336,8 @@ func (r *replica) start() {
 	r.reachable.Store(r.Group)
 }
 
-// setStopped waits for requests for the state, as a node does before it closes its storage.
+// setStopped sets the stopped flag after in-flight FetchState requests have finished, as a node does before it closes its
+// storage.
 func (r *replica) setStopped(stopped bool) {
 	r.serving.Lock()
 	defer r.serving.Unlock()

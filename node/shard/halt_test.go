@@ -21,15 +21,16 @@ const (
 	opTraps  = 64
 )
 
-// traps is a data type whose commands write a row. On a buggy replica, they fail after that.
+// traps returns a data type for fault injection. Its commands write a row and then, on a replica with buggy set, fail or
+// panic.
 func (r *replica) traps() fsm.Type {
 	trap := func(fail func() error) func(*fsm.Tx, *number) (*number, error) {
-		return func(tx *fsm.Tx, q *number) (*number, error) {
+		return func(tx *fsm.Tx, req *number) (*number, error) {
 			tx.Set([]byte("half"), nil)
 			if r.buggy.Load() {
 				return nil, fail()
 			}
-			return q, nil
+			return req, nil
 		}
 	}
 
@@ -45,7 +46,7 @@ func (r *replica) traps() fsm.Type {
 	}}
 }
 
-// trapFrame adds 10 and 100, with the traps in between.
+// trapFrame returns a frame that adds 10, runs the given trap commands, and then adds 100.
 func trapFrame(ops ...uint8) *fsm.Frame {
 	f := frame(2, 1, 10)
 	f.Retain = fsm.MaxRetain // the results outlast the halt
@@ -58,8 +59,8 @@ func trapFrame(ops ...uint8) *fsm.Frame {
 	return f
 }
 
-// trapped starts three replicas, adds 1, and sends the traps to them. buggy has the positions of the buggy replicas, of
-// which the first leads.
+// trapped starts three replicas, adds 1, and then proposes trapFrame(ops...). buggy lists the indexes of the replicas on
+// which the trap commands fail. Replica 0 is the leader.
 func trapped(t *testing.T, buggy []int, ops ...uint8) *cluster {
 	t.Helper()
 	c := newCluster(t, Timing{}, Timing{}, Timing{})
@@ -90,7 +91,7 @@ func (r *replica) local() (sum number, trapped bool) {
 	return sum, results[1].Body[0] == 1
 }
 
-// await waits until all replicas have a state, and have halted or not.
+// await waits until every replica has the given halt status, sum and trap row.
 func (c *cluster) await(halted bool, sum number, trapped bool) {
 	c.t.Helper()
 	for _, r := range c.replicas {
@@ -101,7 +102,7 @@ func (c *cluster) await(halted bool, sum number, trapped bool) {
 	}
 }
 
-// skip skips the place at which Raft's leader has halted.
+// skip asks the halted Raft leader to skip the command at which it halted. The replicas in gone count as removed.
 func (c *cluster) skip(gone ...string) (err error) {
 	c.t.Helper()
 	time.Sleep(10 * time.Second) // for elections
@@ -214,7 +215,7 @@ func TestAReplicaThatAppliesASkippedCommandIsRebuilt(t *testing.T) {
 	})
 }
 
-func TestReplicasThatHaltAtDifferentEntriesMeetAtTheLastOne(t *testing.T) {
+func TestReplicasHaltedAtDifferentEntriesConvergeOnLatest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, Timing{}, Timing{}, Timing{})
 		defer c.stop()

@@ -13,12 +13,12 @@ import (
 // were rejected and had an unknown outcome. Each frame must get exactly one result.
 func (r *replica) keepBusy(t *testing.T) (stop func() (done, rejected, unknown int)) {
 	responses := make(chan error, 10_000)
-	ended := make(chan struct{})
+	stopped := make(chan struct{})
 
-	end := make(chan struct{})
+	stopRequested := make(chan struct{})
 	sent := 0
 	go func() {
-		defer close(ended)
+		defer close(stopped)
 		for sent < cap(responses) {
 			f := frame(byte(sent), 1, 1)
 			f.Client[1], f.Client[2] = byte(sent>>8), 1
@@ -27,7 +27,7 @@ func (r *replica) keepBusy(t *testing.T) (stop func() (done, rejected, unknown i
 			}
 
 			select {
-			case <-end:
+			case <-stopRequested:
 				return
 			case <-time.After(time.Millisecond):
 			}
@@ -35,8 +35,8 @@ func (r *replica) keepBusy(t *testing.T) (stop func() (done, rejected, unknown i
 	}()
 
 	return func() (done, rejected, unknown int) {
-		close(end)
-		<-ended
+		close(stopRequested)
+		<-stopped
 
 		for range sent {
 			select {
@@ -81,7 +81,7 @@ func TestClosingCompletesAllFramesInFlight(t *testing.T) {
 	})
 }
 
-func TestARestartOfTheInstanceKeepsProposalsGoing(t *testing.T) {
+func TestProposalsContinueAcrossRaftRestart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, make([]Timing, 1)...)
 		defer c.stop()

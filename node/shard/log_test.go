@@ -13,11 +13,11 @@ import (
 	"github.com/holdfastdb/holdfast/storage/raftlog"
 )
 
-// A replica that was cut off has uncommitted entries and then receives a state that ends after them. The entries must
-// be deleted: there would be a gap after them, and the replica could send them to others when it leads.
-func TestALogThatEndsBeforeAReceivedStateIsDeleted(t *testing.T) {
+// A partitioned replica has uncommitted entries and then receives a snapshot with a later index. The entries must be
+// deleted: the log would have a gap after them, and the replica could send them to others when it leads.
+func TestLogOlderThanInstalledSnapshotIsDeleted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newCluster(t, three()...)
+		c := newCluster(t, threeReplicas()...)
 		defer c.stop()
 
 		old := c.leader(c.replicas...)
@@ -32,9 +32,9 @@ func TestALogThatEndsBeforeAReceivedStateIsDeleted(t *testing.T) {
 		}
 
 		successor := c.leader(c.others(old)...)
-		phantom, err := old.log.LastIndex()
-		if err != nil || phantom < 40 {
-			t.Fatalf("the log of the old leader ends at %d, %v", phantom, err)
+		lastUncommitted, err := old.log.LastIndex()
+		if err != nil || lastUncommitted < 40 {
+			t.Fatalf("the log of the old leader ends at %d, %v", lastUncommitted, err)
 		}
 
 		var last raft.ApplyFuture
@@ -54,8 +54,8 @@ func TestALogThatEndsBeforeAReceivedStateIsDeleted(t *testing.T) {
 		c.eventually("the old leader has the state", func() bool { return old.Applied().Index >= successor.Applied().Index })
 
 		var entry raft.Log
-		if err := old.log.GetLog(phantom, &entry); !errors.Is(err, raft.ErrLogNotFound) {
-			t.Errorf("the old leader still has an entry at %d, of term %d, %v", phantom, entry.Term, err)
+		if err := old.log.GetLog(lastUncommitted, &entry); !errors.Is(err, raft.ErrLogNotFound) {
+			t.Errorf("the old leader still has an entry at %d, of term %d, %v", lastUncommitted, entry.Term, err)
 		}
 		if old.attached.Load() != 1 {
 			t.Error("the Raft instance was replaced without need")
@@ -166,7 +166,7 @@ func TestAStartRejectsALogThatMissesEntriesAfterTheState(t *testing.T) {
 
 func TestAReplicaStopsInsteadOfDeletingEntriesThatItHasApplied(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newCluster(t, three()[0])
+		c := newCluster(t, threeReplicas()[0])
 		defer c.stop()
 
 		var reason error

@@ -12,39 +12,39 @@ import (
 	"github.com/holdfastdb/holdfast/storage"
 )
 
-// lateDisk is a log whose entries are on disk only when the test says so.
-type lateDisk struct{ on chan error }
+// manualDisk is a log whose entries become durable only when the test sends on its channel.
+type manualDisk struct{ on chan error }
 
-func (d lateDisk) Durable() uint64 { return 0 }
+func (d manualDisk) Durable() uint64 { return 0 }
 
-func (d lateDisk) When(_ uint64, done func(error)) { go func() { done(<-d.on) }() }
+func (d manualDisk) When(_ uint64, done func(error)) { go func() { done(<-d.on) }() }
 
 // Raft counts this replica for the quorum before the entry is on its disk.
-func TestNothingIsAppliedBeforeItIsOnDiskHere(t *testing.T) {
+func TestEntryIsNotAppliedUntilLocallyDurable(t *testing.T) {
 	for _, test := range []struct {
-		name          string
-		disk          error
-		applied, ends bool
+		name               string
+		disk               error
+		applied, wantFatal bool
 	}{
 		{"the disk writes it", nil, true, false},
 		{"the disk fails", errors.New("the disk is gone"), false, true},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				c := newCluster(t, three()[:1]...)
+				c := newCluster(t, threeReplicas()[:1]...)
 				defer c.stop()
 
 				c.leader(c.replicas...)
 				time.Sleep(time.Minute) // until no entry is in flight
-				var ended error
+				var fatalErr error
 				m := c.replicas[0].machine
 				log := m.durability
 				onFatal := m.onFatal
 				defer func() { m.durability, m.onFatal = log, onFatal }()
 
-				disk := lateDisk{make(chan error)}
+				disk := manualDisk{make(chan error)}
 				m.durability = disk
-				m.onFatal = func(err error) { ended = err }
+				m.onFatal = func(err error) { fatalErr = err }
 				before := m.Applied().Index
 				responses := make(chan []any, 1)
 				go func() {
@@ -61,8 +61,8 @@ func TestNothingIsAppliedBeforeItIsOnDiskHere(t *testing.T) {
 				if got := m.Applied().Index > before; got != test.applied {
 					t.Errorf("applied is %t, want %t", got, test.applied)
 				}
-				if (ended != nil) != test.ends {
-					t.Errorf("the replica ended with: %v", ended)
+				if (fatalErr != nil) != test.wantFatal {
+					t.Errorf("the replica ended with: %v", fatalErr)
 				}
 			})
 		})

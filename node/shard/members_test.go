@@ -13,7 +13,7 @@ import (
 // The leader is lost when only it and one new voter know of the promotion. Only the new voter has the newest log and
 // can be elected, but the other replica still takes it for a learner. That replica is either an old voter, or a new one
 // that does not know of its own promotion.
-func TestAVoterThatAnotherDoesNotKnowYetIsElected(t *testing.T) {
+func TestNewVoterIsElectedByPeerUnawareOfItsPromotion(t *testing.T) {
 	for name, old := range map[string]bool{"by an old voter": true, "by a voter that does not know of its promotion": false} {
 		synctest.Test(t, func(t *testing.T) {
 			c := newCluster(t, make([]Timing, 1)...)
@@ -76,7 +76,7 @@ func (c *cluster) promote(r *replica) {
 
 // A leader uses a new configuration before it is committed, and the next leader may never learn of it. A node may
 // delete a replica's data only when this is impossible.
-func TestAChangeIsSettledWhenItIsCommitted(t *testing.T) {
+func TestConfigCommittedIsFalseUntilChangeCommits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, make([]Timing, 3)...)
 		defer c.stop()

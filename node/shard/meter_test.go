@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-func TestWaitingForTheCPUIsNoWork(t *testing.T) {
+func TestMeterExcludesTimeSpentWaitingForCPU(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var cpu time.Duration
 		m := meter{cpuTime: func() time.Duration { return cpu }}

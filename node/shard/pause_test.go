@@ -9,8 +9,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// paused runs a test with a leader whose sum is 1, and which has just paused.
-func paused(t *testing.T, replicas int, test func(*testing.T, *replica, *Pause)) {
+// withPausedLeader runs a test with a leader that has applied a sum of 1 and has just been paused.
+func withPausedLeader(t *testing.T, replicas int, test func(*testing.T, *replica, *Pause)) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, make([]Timing, replicas)...)
 		defer c.stop()
@@ -29,8 +29,8 @@ func paused(t *testing.T, replicas int, test func(*testing.T, *replica, *Pause))
 	})
 }
 
-func TestAPinnedViewLacksTheFramesThatWaitedAndOutlivesTheReplica(t *testing.T) {
-	paused(t, 1, func(t *testing.T, r *replica, p *Pause) {
+func TestPinnedViewExcludesQueuedFramesAndOutlivesReplica(t *testing.T) {
+	withPausedLeader(t, 1, func(t *testing.T, r *replica, p *Pause) {
 		done := make(chan error, 1)
 		if err := r.ProposeAsync(t.Context(), frame(1, 2, 10), func(_ fsm.FrameOutcome, err error) { done <- err }); err != nil {
 			t.Fatal(err)
@@ -55,8 +55,8 @@ func TestAPinnedViewLacksTheFramesThatWaitedAndOutlivesTheReplica(t *testing.T) 
 	})
 }
 
-func TestAForgottenPauseEndsAndPinsNothing(t *testing.T) {
-	paused(t, 1, func(t *testing.T, r *replica, p *Pause) {
+func TestPinFailsAfterPauseTimesOut(t *testing.T) {
+	withPausedLeader(t, 1, func(t *testing.T, r *replica, p *Pause) {
 		if sum, _, err := r.add(frame(1, 2, 10)); err != nil || sum != 11 {
 			t.Errorf("got %d, %v; want 11", sum, err)
 		}
@@ -66,8 +66,8 @@ func TestAForgottenPauseEndsAndPinsNothing(t *testing.T) {
 	})
 }
 
-func TestAPausePinsNothingIfAnotherReplicaLedMeanwhile(t *testing.T) {
-	paused(t, 3, func(t *testing.T, r *replica, p *Pause) {
+func TestPinFailsIfLeadershipChangedDuringPause(t *testing.T) {
+	withPausedLeader(t, 3, func(t *testing.T, r *replica, p *Pause) {
 		for _, next := range []*replica{r.c.others(r)[0], r} {
 			r.c.eventually("transfer", func() bool {
 				leader := r.c.leader(r.c.replicas...)

@@ -24,7 +24,7 @@ func TestAQueueThatWasEmptyRecentlyAcceptsABurst(t *testing.T) {
 		frame := &fsm.Frame{Calls: make([]fsm.Call, fsm.MaxOps)}
 
 		submit := func() error { return offer(q, frame) }
-		const each = targetQueueDelay / 4 // time per entry
+		const entryDuration = targetQueueDelay / 4 // time per entry
 		for round := range 3 {
 			for range 12 {
 				if err := submit(); err != nil {
@@ -33,14 +33,14 @@ func TestAQueueThatWasEmptyRecentlyAcceptsABurst(t *testing.T) {
 			}
 
 			for taken, _ := q.next(); len(taken) > 0; taken, _ = q.next() {
-				time.Sleep(each)
+				time.Sleep(entryDuration)
 			}
 		}
 
-		for range 2 * standingQueueAfter / each { // more frames arrive than are taken
+		for range 2 * standingQueueAfter / entryDuration { // more frames arrive than are taken
 			_ = submit()
 			_ = submit()
-			time.Sleep(each)
+			time.Sleep(entryDuration)
 			q.next()
 		}
 
@@ -54,7 +54,7 @@ func TestAQueueThatWasEmptyRecentlyAcceptsABurst(t *testing.T) {
 // Under constant overload the queue never drains. It must hold only targetQueueDelay worth of work, or all frames would wait
 // until their clients have timed out.
 func TestAQueueThatIsNeverEmptyIsKeptShort(t *testing.T) {
-	for _, each := range []time.Duration{5 * time.Millisecond, 100 * time.Millisecond} { // time per entry
+	for _, entryDuration := range []time.Duration{5 * time.Millisecond, 100 * time.Millisecond} { // time per entry
 		synctest.Test(t, func(t *testing.T) {
 			q := newFrameQueue()
 			frame := &fsm.Frame{Calls: make([]fsm.Call, fsm.MaxOps)}
@@ -64,12 +64,12 @@ func TestAQueueThatIsNeverEmptyIsKeptShort(t *testing.T) {
 					_ = offer(q, frame) // some are rejected
 				}
 
-				time.Sleep(each)
+				time.Sleep(entryDuration)
 				q.next()
 
-				wait := time.Duration(q.queuedOps()/fsm.MaxOps) * each
-				if time.Since(begin) > 8*time.Second && (wait > targetQueueDelay+each || wait < targetQueueDelay-2*each) {
-					t.Fatalf("with %v per entry the last frame waits for %v, want about targetQueueDelay", each, wait)
+				wait := time.Duration(q.queuedOps()/fsm.MaxOps) * entryDuration
+				if time.Since(begin) > 8*time.Second && (wait > targetQueueDelay+entryDuration || wait < targetQueueDelay-2*entryDuration) {
+					t.Fatalf("with %v per entry the last frame waits for %v, want about targetQueueDelay", entryDuration, wait)
 				}
 			}
 		})

@@ -12,7 +12,7 @@ import (
 
 // On an idle shard, a read needs an entry that moves shard time and was proposed after the read began. All reads that
 // arrive while such an entry is in flight share the next one.
-func TestReadsOnAnIdleShardShareTheEntryThatMovesTime(t *testing.T) {
+func TestReadsOnIdleShardShareNoopEntry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, make([]Timing, 1)...)
 		defer c.stop()
@@ -42,7 +42,7 @@ func TestReadsOnAnIdleShardShareTheEntryThatMovesTime(t *testing.T) {
 	})
 }
 
-// A frame can be much larger than a rate-limit check, so the number of frames is not enough.
+// Frames vary widely in size, so limiting only their number would not bound the queue's memory.
 func TestTheQueueIsBoundedByBytes(t *testing.T) {
 	p := newFrameQueue()
 	body := make([]byte, fsm.MaxFrameBytes/2)
@@ -66,7 +66,7 @@ func TestTheQueueIsBoundedByBytes(t *testing.T) {
 
 // A leader with a nearly full disk rejects frames with an error that means that they had no effect. It still serves
 // queries.
-func TestALeaderWithAFullDiskTakesNoFrames(t *testing.T) {
+func TestLeaderWithFullDiskRejectsFrames(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, Timing{})
 		defer c.stop()

@@ -12,15 +12,15 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// A state that takes long to send is useless without the entries that followed in the meantime.
-func TestTheLogIsKeptWhileAStateIsSent(t *testing.T) {
+// A snapshot that takes long to send is useless without the entries appended in the meantime.
+func TestLogIsRetainedDuringSnapshotTransfer(t *testing.T) {
 	for name, tc := range map[string]struct {
-		read int64 // how much of the state is read before it is closed
-		kept time.Duration
+		read      int64 // how much of the state is read before it is closed
+		retention time.Duration
 	}{"sent": {1 << 40, retainLogFor}, "given up": {1, 0}} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				c := newClusterWithLogs(t, 128, three()...)
+				c := newClusterWithLogs(t, 128, threeReplicas()...)
 				defer c.stop()
 
 				l := c.leader(c.replicas...)
@@ -36,7 +36,7 @@ func TestTheLogIsKeptWhileAStateIsSent(t *testing.T) {
 					}
 				}
 
-				cut := func(next uint64) bool {
+				truncatedPast := func(next uint64) bool {
 					_ = l.Group.raft().Snapshot().Error()
 					first, err := l.log.FirstIndex()
 					if err != nil {
@@ -52,7 +52,7 @@ func TestTheLogIsKeptWhileAStateIsSent(t *testing.T) {
 				}
 
 				write()
-				if cut(meta.Index + 1) {
+				if truncatedPast(meta.Index + 1) {
 					t.Error("the log was truncated while the state was being sent")
 				}
 
@@ -66,16 +66,16 @@ func TestTheLogIsKeptWhileAStateIsSent(t *testing.T) {
 					}
 				}
 
-				if tc.kept > 0 {
-					time.Sleep(tc.kept - time.Second)
-					if cut(meta.Index + 1) {
-						t.Errorf("the log was truncated %v after the state was sent", tc.kept-time.Second)
+				if tc.retention > 0 {
+					time.Sleep(tc.retention - time.Second)
+					if truncatedPast(meta.Index + 1) {
+						t.Errorf("the log was truncated %v after the state was sent", tc.retention-time.Second)
 					}
 					time.Sleep(time.Second)
 				}
 
-				if !cut(meta.Index + 1) {
-					t.Errorf("the log is still kept after %v", tc.kept)
+				if !truncatedPast(meta.Index + 1) {
+					t.Errorf("the log is still kept after %v", tc.retention)
 				}
 			})
 		})

@@ -16,11 +16,11 @@ import (
 
 func random(seed uint64) *rand.Rand { return rand.New(rand.NewPCG(seed, 1)) }
 
-func three() []Timing { return make([]Timing, 3) }
+func threeReplicas() []Timing { return make([]Timing, 3) }
 
-func TestAFrameThatTwoLeadersGetIsExecutedOnce(t *testing.T) {
+func TestFrameRetriedOnNewLeaderIsExecutedOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newCluster(t, three()...)
+		c := newCluster(t, threeReplicas()...)
 		defer c.stop()
 
 		old := c.leader(c.replicas...)
@@ -62,9 +62,9 @@ func TestAFrameThatTwoLeadersGetIsExecutedOnce(t *testing.T) {
 	})
 }
 
-func TestAPowerCutOfAllLosesNothingAcknowledged(t *testing.T) {
+func TestAcknowledgedWritesSurviveClusterPowerLoss(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newCluster(t, three()...)
+		c := newCluster(t, threeReplicas()...)
 		defer func() { c.stop() }()
 
 		var sum number
@@ -146,9 +146,9 @@ func staleAcknowledgement(t *testing.T, c *cluster) (old *replica, release func(
 	return old, sync.OnceFunc(func() { close(held) })
 }
 
-// quick returns timings with which the other replicas elect a leader before the first one notices that it has lost
-// them. Otherwise this happens only to a process that was paused.
-func quick() []Timing {
+// fastFollowerTimings returns timings with which the followers elect a new leader before the first replica notices that it has lost its
+// quorum. With equal timings, this happens only to a process that was paused.
+func fastFollowerTimings() []Timing {
 	return []Timing{
 		{Heartbeat: 200 * time.Millisecond, Commit: 20 * time.Millisecond},
 		{Heartbeat: 50 * time.Millisecond, Commit: 20 * time.Millisecond},
@@ -159,10 +159,10 @@ func quick() []Timing {
 // VerifyLeader of hashicorp/raft accepts an acknowledgement of a request that was sent before it was called. The first
 // half of the test proves this with a reader that uses VerifyLeader and returns a stale value. The second half tests
 // our own reader.
-func TestAStaleAcknowledgementConfirmsNoRead(t *testing.T) {
+func TestStaleAcknowledgementDoesNotConfirmRead(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for range 20 { // the timing of elections is random: not each attempt gets there before the old leader steps down
-			c := newCluster(t, quick()...)
+			c := newCluster(t, fastFollowerTimings()...)
 			old, release := staleAcknowledgement(t, c)
 			c.confirm = func(r *replica, _ context.Context, _ TermCheck) error {
 				verified := r.Group.raft().VerifyLeader()
@@ -193,7 +193,7 @@ func TestAStaleAcknowledgementConfirmsNoRead(t *testing.T) {
 
 	synctest.Test(t, func(t *testing.T) {
 		for range 20 {
-			c := newCluster(t, quick()...)
+			c := newCluster(t, fastFollowerTimings()...)
 			old, release := staleAcknowledgement(t, c)
 			release()
 
@@ -212,7 +212,7 @@ func TestAStaleAcknowledgementConfirmsNoRead(t *testing.T) {
 // old log and sends the same state again forever (issue 697).
 func TestRaft697AReceivedStateReplacesAConflictingLog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newCluster(t, three()...)
+		c := newCluster(t, threeReplicas()...)
 		defer c.stop()
 
 		old := c.leader(c.replicas...)
@@ -281,7 +281,7 @@ func TestRaft697AReceivedStateReplacesAConflictingLog(t *testing.T) {
 
 func TestAFollowerRejectsAndNamesTheLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newCluster(t, three()...)
+		c := newCluster(t, threeReplicas()...)
 		defer c.stop()
 
 		l := c.leader(c.replicas...)
@@ -304,7 +304,7 @@ func TestAFollowerRejectsAndNamesTheLeader(t *testing.T) {
 
 func TestOverloadIsRejectedAtOnceAndHasNoEffect(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newCluster(t, three()...)
+		c := newCluster(t, threeReplicas()...)
 		defer c.stop()
 
 		l := c.leader(c.replicas...)
@@ -363,11 +363,11 @@ func TestOverloadIsRejectedAtOnceAndHasNoEffect(t *testing.T) {
 	})
 }
 
-// After a second offer to the same replica, hashicorp/raft #696 would leave goroutines behind, on which this test would
-// fail at its end, and a leader that rejects all entries.
-func TestLeadershipIsOfferedOnceInATerm(t *testing.T) {
+// A second leadership transfer to the same replica would trigger hashicorp/raft #696, which leaks goroutines (failing this
+// test when it ends) and leaves a leader that rejects all entries.
+func TestRepeatedLeadershipTransferDoesNotWedgeLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newCluster(t, three()...)
+		c := newCluster(t, threeReplicas()...)
 		defer c.stop()
 
 		leader := c.leader(c.replicas...)

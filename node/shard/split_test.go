@@ -34,15 +34,15 @@ func TestRaftAcceptsTheFirstAppendOfAChildTwice(t *testing.T) {
 		}
 		defer func() { _ = r.Shutdown().Error() }()
 
-		q := raft.AppendEntriesRequest{
+		req := raft.AppendEntriesRequest{
 			RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}, Term: 3, PrevLogEntry: split.Index, PrevLogTerm: split.Term,
 			Entries: []*raft.Log{{Index: 10, Term: 3, Type: raft.LogNoop}},
 		}
 
 		for i := range 2 {
-			var a raft.AppendEntriesResponse
-			if err := leader.AppendEntries("follower", "follower", &q, &a); err != nil || !a.Success {
-				t.Errorf("append %d: got %+v, %v", i+1, a, err)
+			var resp raft.AppendEntriesResponse
+			if err := leader.AppendEntries("follower", "follower", &req, &resp); err != nil || !resp.Success {
+				t.Errorf("append %d: got %+v, %v", i+1, resp, err)
 			}
 		}
 	})

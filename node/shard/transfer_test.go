@@ -80,24 +80,24 @@ func rejectingLeader(t *testing.T) (rejected bool) {
 	return rejected
 }
 
-func TestLeadershipIsOfferedToAReplicaOnceInATerm(t *testing.T) {
+func TestLeadershipTransferIsTriedOncePerReplicaAndTerm(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newCluster(t, three()...)
+		c := newCluster(t, threeReplicas()...)
 		defer c.stop()
 
 		l := c.leader(c.replicas...)
-		deaf := c.others(l)[0]
-		deaf.link.setCut(true)
-		if err := l.TransferLeadership(t.Context(), string(deaf.id)); err == nil || errors.Is(err, ErrTried) {
+		partitioned := c.others(l)[0]
+		partitioned.link.setCut(true)
+		if err := l.TransferLeadership(t.Context(), string(partitioned.id)); err == nil || errors.Is(err, ErrTried) {
 			t.Fatalf("a replica that is cut off took leadership: %v", err)
 		}
 
-		deaf.link.setCut(false)
-		if !l.TransferAttempted(string(deaf.id)) {
+		partitioned.link.setCut(false)
+		if !l.TransferAttempted(string(partitioned.id)) {
 			t.Error("the attempt was forgotten")
 		}
 
-		if err := l.TransferLeadership(t.Context(), string(deaf.id)); !errors.Is(err, ErrTried) {
+		if err := l.TransferLeadership(t.Context(), string(partitioned.id)); !errors.Is(err, ErrTried) {
 			t.Errorf("the second attempt: %v", err)
 		}
 
@@ -110,18 +110,18 @@ func TestLeadershipIsOfferedToAReplicaOnceInATerm(t *testing.T) {
 }
 
 // A leader that must give up leadership finds a successor even if a transfer to each voter has already failed.
-func TestANewTermGivesEachVoterANewAttempt(t *testing.T) {
+func TestNewTermResetsLeadershipTransferAttempts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newCluster(t, three()...)
+		c := newCluster(t, threeReplicas()...)
 		defer c.stop()
 
 		l := c.leader(c.replicas...)
-		for _, deaf := range c.others(l) {
-			deaf.link.setCut(true)
-			if err := l.TransferLeadership(t.Context(), string(deaf.id)); err == nil {
+		for _, partitioned := range c.others(l) {
+			partitioned.link.setCut(true)
+			if err := l.TransferLeadership(t.Context(), string(partitioned.id)); err == nil {
 				t.Fatal("a replica that is cut off took leadership")
 			}
-			deaf.link.setCut(false)
+			partitioned.link.setCut(false)
 			c.eventually("the leader accepts entries again", func() bool { _, _, err := l.add(frame(1, 1, 1)); return err == nil })
 		}
 

@@ -5,7 +5,7 @@ import (
 	"testing/synctest"
 )
 
-func TestATruncationKeepsItsEntryAlthoughOthersArriveMeanwhile(t *testing.T) {
+func TestTruncateLogKeepsRequestedEntryDuringConcurrentAppends(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, Timing{})
 		defer c.stop()

@@ -27,7 +27,7 @@ func queryFrame(ops int) *pb.PackedFrame {
 }
 
 // flood sends the same frame again and again until ctx is done.
-func flood(ctx context.Context, s *sdk, req *pb.PackedFrame) {
+func flood(ctx context.Context, s *fakeStream, req *pb.PackedFrame) {
 	for {
 		select {
 		case s.frames <- req:
@@ -40,10 +40,10 @@ func flood(ctx context.Context, s *sdk, req *pb.PackedFrame) {
 func TestReadingStopsWhenAStreamUsesTooMuchMemory(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
-		s := newSDK(ctx, 0)
+		s := newFakeStream(ctx, 0)
 		service := newServer(t, &leader{})
-		x := newStream(local(ctx), service)
-		go x.read(s) // no writer
+		st := newStream(local(ctx), service)
+		go st.read(s) // no writer
 		req := queryFrame(200)
 		req.Query, req.Seq = false, 1 // commands, which never get a response
 		go flood(ctx, s, req)
@@ -52,8 +52,8 @@ func TestReadingStopsWhenAStreamUsesTooMuchMemory(t *testing.T) {
 		if n := int64(s.got) * requestMemory(req); n < maxStreamMemory || n > maxStreamMemory+requestMemory(req) || s.got >= maxFrames {
 			t.Errorf("%d frames with %d bytes were read, want about %d bytes", s.got, n, maxStreamMemory)
 		}
-		if service.budget.Usage().Used != x.memory.Load() {
-			t.Errorf("the stream uses %d bytes, but the node counts %d", x.memory.Load(), service.budget.Usage().Used)
+		if service.budget.Usage().Used != st.memory.Load() {
+			t.Errorf("the stream uses %d bytes, but the node counts %d", st.memory.Load(), service.budget.Usage().Used)
 		}
 
 		cancel()
@@ -81,7 +81,7 @@ func TestUnknownFieldsCountAsMemory(t *testing.T) {
 func TestFramesAreRejectedWhenTheirPrincipalUsesItsShareOfMemory(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
-		s := newSDK(ctx, 1)
+		s := newFakeStream(ctx, 1)
 		node := &leader{}
 		service := newServer(t, node)
 		others := service.budget.Begin(access.Account{Name: access.LocalName})
@@ -92,8 +92,8 @@ func TestFramesAreRejectedWhenTheirPrincipalUsesItsShareOfMemory(t *testing.T) {
 		req.Seq = 1
 
 		s.frames <- req
-		if r := <-s.responses; r.Error.GetReason() != pb.FrameError_REASON_OVERLOADED || r.Error.RetryAfterMs == 0 || len(node.frames) != 0 {
-			t.Errorf("got response %v and %d proposed frames, want OVERLOADED and none", r, len(node.frames))
+		if resp := <-s.responses; resp.Error.GetReason() != pb.FrameError_REASON_OVERLOADED || resp.Error.RetryAfterMs == 0 || len(node.frames) != 0 {
+			t.Errorf("got response %v and %d proposed frames, want OVERLOADED and none", resp, len(node.frames))
 		}
 		synctest.Wait()
 
@@ -113,11 +113,11 @@ func TestFramesAreRejectedWhenTheirPrincipalUsesItsShareOfMemory(t *testing.T) {
 	})
 }
 
-// Otherwise, a few clients that do not read their responses could use up the node's memory forever.
+// If stalled streams stayed open, a few clients that do not read their responses could hold the node's memory forever.
 func TestStreamEndsWhenTheClientDoesNotReadResponses(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
-		s := newSDK(ctx, 0)
+		s := newFakeStream(ctx, 0)
 		service := newServer(t, &leader{})
 		go flood(ctx, s, queryFrame(200))
 		begin := time.Now()

@@ -26,8 +26,8 @@ func TestFramesAreCountedByDataType(t *testing.T) {
 	s.metrics.onResponse = func(_ access.Area, ops int, _ time.Duration, _ *tracing.Request) { runs = append(runs, ops) }
 	var shards []uint32
 	s.metrics.Observer = func(_ access.Area, _ string, shard uint32, _ time.Duration) { shards = append(shards, shard) }
-	x := newStream(local(t.Context()), s)
-	x.handleFrame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(
+	st := newStream(local(t.Context()), s)
+	st.handleFrame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(
 		&pb.Op{Type: toyType, Method: toyWait}, &pb.Op{Type: toyType, Method: toyWait}, &pb.Op{Type: toyType, Method: 9}, &pb.Op{Type: 77, Method: toyWait},
 	)})
 

@@ -19,8 +19,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// sdk is the client's end of a stream.
-type sdk struct {
+// fakeStream is a fake server-side gRPC stream. The test acts as the client by sending on frames and receiving from responses.
+type fakeStream struct {
 	grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameResponse]
 	ctx       context.Context
 	frames    chan *pb.PackedFrame
@@ -30,15 +30,15 @@ type sdk struct {
 
 var clientID = []byte("0123456789abcdef")
 
-func newSDK(ctx context.Context, buffer int) *sdk {
-	return &sdk{ctx: local(ctx), frames: make(chan *pb.PackedFrame), responses: make(chan *pb.FrameResponse, buffer)}
+func newFakeStream(ctx context.Context, buffer int) *fakeStream {
+	return &fakeStream{ctx: local(ctx), frames: make(chan *pb.PackedFrame), responses: make(chan *pb.FrameResponse, buffer)}
 }
 
-func (s *sdk) Context() context.Context { return s.ctx }
+func (s *fakeStream) Context() context.Context { return s.ctx }
 
-func (*sdk) SendHeader(metadata.MD) error { return nil }
+func (*fakeStream) SendHeader(metadata.MD) error { return nil }
 
-func (s *sdk) RecvMsg(m any) error {
+func (s *fakeStream) RecvMsg(m any) error {
 	select {
 	case req := <-s.frames:
 		s.got++
@@ -61,9 +61,9 @@ func packed(ops ...*pb.Op) (list [][]byte) {
 	return list
 }
 
-func (s *sdk) Send(r *pb.FrameResponse) error {
+func (s *fakeStream) Send(resp *pb.FrameResponse) error {
 	select {
-	case s.responses <- proto.Clone(r).(*pb.FrameResponse):
+	case s.responses <- proto.Clone(resp).(*pb.FrameResponse):
 		return nil
 	case <-s.ctx.Done():
 		return s.ctx.Err()
@@ -74,7 +74,7 @@ func (s *sdk) Send(r *pb.FrameResponse) error {
 func TestReadingStopsWhenResponsesAreNotRead(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
-		s := newSDK(ctx, 0)
+		s := newFakeStream(ctx, 0)
 		service := newServer(t, &leader{})
 		done := make(chan error)
 		go func() { done <- service.Frames(s) }()
@@ -112,7 +112,7 @@ func TestReadingStopsWhenResponsesAreNotRead(t *testing.T) {
 func TestStreamEndsOnShutdownAfterTheLastResponse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
-		s := newSDK(ctx, 0)
+		s := newFakeStream(ctx, 0)
 		service := newServer(t, &leader{})
 		closing := make(chan struct{})
 		service.closing = closing
@@ -130,8 +130,8 @@ func TestStreamEndsOnShutdownAfterTheLastResponse(t *testing.T) {
 		default:
 		}
 
-		if r := <-s.responses; r.Id != 7 {
-			t.Errorf("got response %v, want id 7", r)
+		if resp := <-s.responses; resp.Id != 7 {
+			t.Errorf("got response %v, want id 7", resp)
 		}
 
 		<-done
@@ -149,31 +149,31 @@ type leader struct {
 	done   func(fsm.FrameOutcome, error) // call it to complete the last frame
 }
 
-func (l *leader) Replica(uint32) (serve.Replica, bool) { return leading{l}, true }
+func (l *leader) Replica(uint32) (serve.Replica, bool) { return leaderReplica{l}, true }
 
 func (l *leader) Topology() *catalog.Topology { return &catalog.Topology{} }
 
-// leading is a replica on a leader.
-type leading struct{ *leader }
+// leaderReplica is the replica that the fake leader returns for every shard.
+type leaderReplica struct{ *leader }
 
-func (l leading) IsLeader() bool { return true }
-func (l leading) Now() fsm.Time  { return l.now }
-func (l leading) Watch(func(uint64, fsm.Time, []fsm.Event)) func() {
+func (l leaderReplica) IsLeader() bool { return true }
+func (l leaderReplica) Now() fsm.Time  { return l.now }
+func (l leaderReplica) Watch(func(uint64, fsm.Time, []fsm.Event)) func() {
 	return func() {}
 }
-func (leading) Applied() fsm.Applied { return fsm.Applied{} }
+func (leaderReplica) Applied() fsm.Applied { return fsm.Applied{} }
 
-func (l leading) Query(context.Context, []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
+func (l leaderReplica) Query(context.Context, []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	return nil, fsm.Applied{}, fsm.ErrNotLeader
 }
-func (l leading) ReadLocal([]fsm.Call) ([]fsm.Result, fsm.Applied, error) {
+func (l leaderReplica) ReadLocal([]fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	return nil, fsm.Applied{}, fsm.ErrClosed
 }
-func (l leading) Overloaded() bool { return l.busy }
+func (l leaderReplica) Overloaded() bool { return l.busy }
 
-func (leading) LowOnSpace() bool { return false }
+func (leaderReplica) LowOnSpace() bool { return false }
 
-func (l leading) ProposeAsync(_ context.Context, f *fsm.Frame, done func(fsm.FrameOutcome, error)) error {
+func (l leaderReplica) ProposeAsync(_ context.Context, f *fsm.Frame, done func(fsm.FrameOutcome, error)) error {
 	l.frames = append(l.frames, f)
 	l.done = done
 	return nil
@@ -187,10 +187,10 @@ func TestDeadlineMayComeFromAClockThatIsAhead(t *testing.T) {
 		now - 1: true, now + fsm.MaxDeadline: true, now + fsm.MaxDeadline + 2000: true, now + 2*fsm.MaxDeadline: false,
 	} {
 		node := &leader{now: now}
-		x := newStream(local(t.Context()), newServer(t, node))
-		x.handleFrame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, DeadlineMs: deadline, Ops: packed(&pb.Op{})})
-		if len(node.frames) != 1 || len(x.queue) != 0 {
-			t.Fatalf("deadline in %d ms: %d frames were proposed, responses %v", deadline-now, len(node.frames), x.queue)
+		st := newStream(local(t.Context()), newServer(t, node))
+		st.handleFrame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, DeadlineMs: deadline, Ops: packed(&pb.Op{})})
+		if len(node.frames) != 1 || len(st.queue) != 0 {
+			t.Fatalf("deadline in %d ms: %d frames were proposed, responses %v", deadline-now, len(node.frames), st.queue)
 		}
 
 		// The shard serves an expired frame from the client's window, but does not execute it.
@@ -202,30 +202,30 @@ func TestDeadlineMayComeFromAClockThatIsAhead(t *testing.T) {
 
 // Streams last for days, so they must not keep the memory of frames.
 func TestStreamDoesNotKeepTheMemoryOfFrames(t *testing.T) {
-	x := newStream(local(t.Context()), newServer(t, &leader{now: 1}))
-	x.handleFrame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(&pb.Op{Type: toyType, Method: toyWait, Request: []byte("text")})})
-	if len(x.queue) != 0 || x.scratchOp.Request != nil {
-		t.Errorf("responses %v; the stream still refers to %v", x.queue, &x.scratchOp)
+	st := newStream(local(t.Context()), newServer(t, &leader{now: 1}))
+	st.handleFrame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(&pb.Op{Type: toyType, Method: toyWait, Request: []byte("text")})})
+	if len(st.queue) != 0 || st.scratchOp.Request != nil {
+		t.Errorf("responses %v; the stream still refers to %v", st.queue, &st.scratchOp)
 	}
 }
 
 // An operation that cannot be decoded must not affect the others in its frame.
 func TestMalformedOperationDoesNotAffectOthers(t *testing.T) {
 	node := &leader{now: 1}
-	x := newStream(local(t.Context()), newServer(t, node))
+	st := newStream(local(t.Context()), newServer(t, node))
 	ops := append(packed(&pb.Op{Type: 77}), []byte{0xff})
 	req := &pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: ops}
 
-	x.handleFrame(req)
+	st.handleFrame(req)
 	if len(node.frames) != 1 || len(node.frames[0].Calls) != 2 {
-		t.Fatalf("got proposed frames %v and responses %v, want one frame with 2 calls", node.frames, x.queue)
+		t.Fatalf("got proposed frames %v and responses %v, want one frame with 2 calls", node.frames, st.queue)
 	}
 
 	skipped := fsm.Result{Code: fsm.Skipped}
 	node.done(fsm.FrameOutcome{Results: []fsm.Result{skipped, skipped}}, nil)
 
 	for i, want := range []string{"no data type 77", "malformed operation"} {
-		if got := x.queue[0].Results[i]; !strings.Contains(got.Message, want) {
+		if got := st.queue[0].Results[i]; !strings.Contains(got.Message, want) {
 			t.Errorf("operation %d: got %v, want %q", i, got, want)
 		}
 	}
@@ -234,14 +234,14 @@ func TestMalformedOperationDoesNotAffectOthers(t *testing.T) {
 // The fingerprint lets a shard notice that a frame number is reused for other operations.
 func TestFingerprintDependsOnTheOperations(t *testing.T) {
 	node := &leader{now: 1}
-	x := newStream(local(t.Context()), newServer(t, node))
+	st := newStream(local(t.Context()), newServer(t, node))
 	wait := &pb.Op{Type: toyType, Method: toyWait}
 
 	other := &pb.Op{Type: toyType, Method: toyWait, Request: []byte("\x0a\x01a")}
 	seen := make(map[uint64]bool)
 	for _, ops := range [][]*pb.Op{{wait}, {other}, {wait, other}, {other, wait}, {wait, wait}} {
 		for i := range 2 {
-			x.handleFrame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(ops...), Id: uint64(i), DeadlineMs: int64(i)})
+			st.handleFrame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(ops...), Id: uint64(i), DeadlineMs: int64(i)})
 		}
 
 		first := node.frames[len(node.frames)-2].Fingerprint
@@ -256,11 +256,11 @@ func TestFingerprintDependsOnTheOperations(t *testing.T) {
 func TestStoredResultsOfAnotherFrameAreNotReturned(t *testing.T) {
 	for _, results := range []int{0, 1, 3} {
 		node := &leader{now: 1}
-		x := newStream(local(t.Context()), newServer(t, node))
-		x.handleFrame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(&pb.Op{}, &pb.Op{})})
+		st := newStream(local(t.Context()), newServer(t, node))
+		st.handleFrame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(&pb.Op{}, &pb.Op{})})
 		node.done(fsm.FrameOutcome{Replayed: true, Results: make([]fsm.Result, results)}, nil)
-		if len(x.queue) != 1 || x.queue[0].Error.GetReason() != pb.FrameError_REASON_INVALID {
-			t.Errorf("%d results for 2 operations: responses %v", results, x.queue)
+		if len(st.queue) != 1 || st.queue[0].Error.GetReason() != pb.FrameError_REASON_INVALID {
+			t.Errorf("%d results for 2 operations: responses %v", results, st.queue)
 		}
 	}
 }
@@ -268,10 +268,10 @@ func TestStoredResultsOfAnotherFrameAreNotReturned(t *testing.T) {
 func TestTooLargeFrameIsRejected(t *testing.T) {
 	for size, accepted := range map[int]bool{fsm.MaxFrameBytes - 100: true, fsm.MaxFrameBytes: false} {
 		node := &leader{now: 1}
-		x := newStream(local(t.Context()), newServer(t, node))
-		x.handleFrame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(&pb.Op{Request: make([]byte, size/2)}, &pb.Op{Request: make([]byte, size/2)})})
+		st := newStream(local(t.Context()), newServer(t, node))
+		st.handleFrame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(&pb.Op{Request: make([]byte, size/2)}, &pb.Op{Request: make([]byte, size/2)})})
 		if (len(node.frames) == 1) != accepted {
-			t.Errorf("%d bytes: %d frames were proposed, responses %v", size, len(node.frames), x.queue)
+			t.Errorf("%d bytes: %d frames were proposed, responses %v", size, len(node.frames), st.queue)
 		}
 	}
 }
@@ -280,10 +280,10 @@ func TestTooLargeFrameIsRejected(t *testing.T) {
 func TestCommandsWithoutAClientIDAreRejected(t *testing.T) {
 	for id, accepted := range map[string]bool{string(clientID): true, string(make([]byte, 16)): false, "short": false} {
 		node := &leader{now: 1}
-		x := newStream(local(t.Context()), newServer(t, node))
-		x.handleFrame(&pb.PackedFrame{Client: []byte(id), Shard: 1, Seq: 1, Ops: packed(&pb.Op{})})
+		st := newStream(local(t.Context()), newServer(t, node))
+		st.handleFrame(&pb.PackedFrame{Client: []byte(id), Shard: 1, Seq: 1, Ops: packed(&pb.Op{})})
 		if (len(node.frames) == 1) != accepted {
-			t.Errorf("client %q: %d frames were proposed, responses %v", id, len(node.frames), x.queue)
+			t.Errorf("client %q: %d frames were proposed, responses %v", id, len(node.frames), st.queue)
 		}
 	}
 }
@@ -291,30 +291,30 @@ func TestCommandsWithoutAClientIDAreRejected(t *testing.T) {
 // Frames that a busy shard would reject are rejected before any work is done for them. They can be retried.
 func TestFramesForABusyShardAreRejectedEarly(t *testing.T) {
 	node := &leader{now: 1, busy: true}
-	x := newStream(local(t.Context()), newServer(t, node))
-	x.handleFrame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(&pb.Op{})})
-	if len(node.frames) != 0 || len(x.queue) != 1 || x.queue[0].Error.GetReason() != pb.FrameError_REASON_OVERLOADED || x.queue[0].Error.RetryAfterMs == 0 {
-		t.Errorf("%d frames were proposed, responses %v; want OVERLOADED", len(node.frames), x.queue)
+	st := newStream(local(t.Context()), newServer(t, node))
+	st.handleFrame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(&pb.Op{})})
+	if len(node.frames) != 0 || len(st.queue) != 1 || st.queue[0].Error.GetReason() != pb.FrameError_REASON_OVERLOADED || st.queue[0].Error.RetryAfterMs == 0 {
+		t.Errorf("%d frames were proposed, responses %v; want OVERLOADED", len(node.frames), st.queue)
 	}
 }
 
 func TestQueriesEndAfterTheirTimeout(t *testing.T) {
 	for ms, want := range map[uint32]time.Duration{0: serve.RequestTimeout, 300: 300 * time.Millisecond, 60_000: serve.RequestTimeout} {
 		synctest.Test(t, func(t *testing.T) {
-			x := newStream(local(t.Context()), newServer(t, &leader{}))
+			st := newStream(local(t.Context()), newServer(t, &leader{}))
 			begin := time.Now()
 
-			x.handleFrame(&pb.PackedFrame{
+			st.handleFrame(&pb.PackedFrame{
 				Client: make([]byte, 16), Shard: 1, Query: true, TimeoutMs: ms,
 				Ops: packed(&pb.Op{Type: toyType, Method: toyAsk}, &pb.Op{Type: toyType, Method: toyAsk}),
 			})
-			x.queries.Wait()
+			st.queries.Wait()
 
 			if took := time.Since(begin); took != want {
 				t.Errorf("timeout of %d ms: the query took %v, want %v", ms, took, want)
 			}
 
-			for _, r := range x.queue[0].Results {
+			for _, r := range st.queue[0].Results {
 				if codes.Code(r.Code) != codes.Unavailable {
 					t.Errorf("got %v, want Unavailable", r)
 				}
