@@ -12,17 +12,17 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/limits"
 )
 
-// benchKeys is how many clients holdfast bench simulates, and benched is the resource that it uses.
+// benchKeys is the number of rate-limit keys that holdfast bench uses, and benchResource is their resource.
 const (
-	benchKeys = 20
-	benched   = "benched"
+	benchKeys     = 20
+	benchResource = "benched"
 )
 
-// prepareBench creates the rate-limit policy for benched. The policy never denies, so its counters include every check.
+// prepareBench creates the rate-limit policy for benchResource. The policy never denies, so its counters include every check.
 func prepareBench(cl *client.Client) error {
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
-	_, err := limits.MakePolicy(ctx, cl, &limitspb.CreatePolicyRequest{Name: benched, Algorithm: "fixed_window", RateLimit: 10_000_000, TimeWindow: 360 * 24 * 3600})
+	_, err := limits.MakePolicy(ctx, cl, &limitspb.CreatePolicyRequest{Name: benchResource, Algorithm: "fixed_window", RateLimit: 10_000_000, TimeWindow: 360 * 24 * 3600})
 	return err
 }
 
@@ -31,15 +31,15 @@ func prepareBench(cl *client.Client) error {
 func (r *run) bench() {
 	const length = 10 * time.Second
 	cmd := r.c.command("bench", "limit-check", "--clients", "8", "--keys", fmt.Sprint(benchKeys), "--duration", length.String(),
-		"--warmup", "0s", "--resource", benched, "-o", "json")
+		"--warmup", "0s", "--resource", benchResource, "-o", "json")
 	printed, err := cmd.Output()
 	if err != nil {
 		r.violate("holdfast bench: %v\n%s", err, printed)
 		return
 	}
 
-	var said struct{ Ops, Errors, Unknown uint64 }
-	if err := json.Unmarshal(printed, &said); err != nil {
+	var reported struct{ Ops, Errors, Unknown uint64 }
+	if err := json.Unmarshal(printed, &reported); err != nil {
 		r.violate("holdfast bench printed %q: %v", printed, err)
 		return
 	}
@@ -49,7 +49,7 @@ func (r *run) bench() {
 
 	var counted uint64
 	for i := range benchKeys {
-		d, err := r.w.clients[0].Limits().Peek(ctx, sdklimits.Request{Client: fmt.Sprint("client-", i), Resource: benched})
+		d, err := r.w.clients[0].Limits().Peek(ctx, sdklimits.Request{Client: fmt.Sprint("client-", i), Resource: benchResource})
 		if err != nil || len(d.Limits) != 1 {
 			r.violate("count of client %d: %d limits, %v", i, len(d.Limits), err)
 			return
@@ -57,11 +57,11 @@ func (r *run) bench() {
 		counted += uint64(d.Limits[0].Used)
 	}
 
-	r.t.Logf("holdfast bench: %d operations, %d of unknown outcome, %d failed; %d counted", said.Ops, said.Unknown, said.Errors, counted)
-	if said.Ops == 0 {
+	r.t.Logf("holdfast bench: %d operations, %d of unknown outcome, %d failed; %d counted", reported.Ops, reported.Unknown, reported.Errors, counted)
+	if reported.Ops == 0 {
 		r.recordShortfall("holdfast bench reports no operation")
 	}
-	if said.Errors > 0 || counted < said.Ops || counted > said.Ops+said.Unknown {
-		r.violate("holdfast bench reports %d operations, %d of unknown outcome and %d failed, but the counters have %d", said.Ops, said.Unknown, said.Errors, counted)
+	if reported.Errors > 0 || counted < reported.Ops || counted > reported.Ops+reported.Unknown {
+		r.violate("holdfast bench reports %d operations, %d of unknown outcome and %d failed, but the counters have %d", reported.Ops, reported.Unknown, reported.Errors, counted)
 	}
 }

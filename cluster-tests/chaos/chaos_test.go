@@ -107,7 +107,7 @@ func (s *settings) plan(kind string, nodes int) *Plan {
 		p.ShortLogs = true
 	case lan:
 		p.Kinds = []string{"kill-leader", "transfer"}
-		p.Heartbeat = lanTiming
+		p.Heartbeat = lanHeartbeat
 	}
 
 	return p
@@ -150,7 +150,7 @@ func TestChaos(t *testing.T) {
 		runUntilConclusive(t, "short", func(t *testing.T, tail int) *Result {
 			return Run(t, Plan{
 				Name: "short", Kinds: []string{"kill-leader", "partition-leader", "kill-all"}, Each: true, Bench: true,
-				Nodes: cmp.Or(s.nodes, 3), Seed: s.seed, Heartbeat: lanTiming, Dir: artefacts(t, s.dir, "short"), Tail: tail,
+				Nodes: cmp.Or(s.nodes, 3), Seed: s.seed, Heartbeat: lanHeartbeat, Dir: artefacts(t, s.dir, "short"), Tail: tail,
 			})
 		})
 		return

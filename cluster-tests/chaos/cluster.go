@@ -1,4 +1,9 @@
 // Package chaos runs clusters of real processes and subjects them to faults of machines, disks and networks.
+//
+// One test run is called a history. Run starts a cluster, runs the workloads of package models against it, and injects the
+// faults of a Plan one at a time. It then stops the nodes, reads their Raft logs, and verifies the recorded operations with
+// package check. Where the machine allows it, each node has its own network namespace; otherwise the nodes run on loopback
+// behind proxies.
 package chaos
 
 import (
@@ -67,7 +72,7 @@ type Options struct {
 	Direct bool
 	// Shards is the number of shards (default 4). Replicas is the replication factor (default: the number of nodes).
 	Shards, Replicas int
-	// Checksum is the interval at which replicas compare state checksums (default checksumEvery).
+	// Checksum is the interval at which replicas compare state checksums (default checksumInterval).
 	Checksum time.Duration
 	// The following are settings of the nodes. Zero values mean the nodes' defaults.
 	Heartbeat         time.Duration
@@ -80,20 +85,20 @@ type Options struct {
 }
 
 const (
-	// checksumEvery is short so that every history includes checksum comparisons.
-	checksumEvery = 5 * time.Second
+	// checksumInterval is short so that every history includes checksum comparisons.
+	checksumInterval = 5 * time.Second
 	// defaultChecksumInterval is the server's default interval. Measurements finish before the first comparison.
 	defaultChecksumInterval = 5 * time.Minute
 )
 
 // Cluster is a set of processes with a network of their own.
 type Cluster struct {
-	t      testing.TB
-	opts   Options
-	binary string
-	net    network
-	Nodes  []*Node
-	later  []*Node // nodes that have not joined yet
+	t         testing.TB
+	opts      Options
+	binary    string
+	net       network
+	Nodes     []*Node
+	notJoined []*Node // nodes that have not joined yet
 }
 
 // Node is a cluster member: its current process and the state that survives restarts.
@@ -114,7 +119,7 @@ type Node struct {
 	cmd             *exec.Cmd
 	finished        chan struct{} // closed when the process has exited
 	exitExpected    bool          // the process is expected to exit
-	unexpectedExits []string      // unexpected exits
+	unexpectedExits []string      // one description per exit
 	exit            error         // exit error of the last process, nil for a clean exit
 }
 
@@ -151,12 +156,12 @@ func Start(t testing.TB, opts Options) (*Cluster, error) {
 	}
 
 	var all []*Node
-	for i := range opts.Nodes { // before the network, which looks up their processes
+	for i := range opts.Nodes { // created before the network, which looks up their PIDs
 		all = append(all, &Node{Name: "n" + strconv.Itoa(i+1)})
 	}
 
 	begin := cmp.Or(opts.Begin, opts.Nodes)
-	c := &Cluster{t: t, opts: opts, binary: path, Nodes: all[:begin:begin], later: all[begin:]}
+	c := &Cluster{t: t, opts: opts, binary: path, Nodes: all[:begin:begin], notJoined: all[begin:]}
 	if c.net, err = newNetwork(opts, func(i int) int { return all[i].pid() }, t.Logf); err != nil {
 		return nil, err
 	}
@@ -166,11 +171,11 @@ func Start(t testing.TB, opts Options) (*Cluster, error) {
 		n.c = c
 		n.release = opts.Release
 		n.env = c.net.environment(i)
-		n.GRPC, n.log, n.data = n.env.grpcAt, filepath.Join(opts.Dir, n.Name+".log"), filepath.Join(opts.Dir, n.Name)
+		n.GRPC, n.log, n.data = n.env.grpcAdvertised, filepath.Join(opts.Dir, n.Name+".log"), filepath.Join(opts.Dir, n.Name)
 		n.join = []string{"--bootstrap", "--shards", strconv.Itoa(opts.Shards), "--replicas", strconv.Itoa(cmp.Or(opts.Replicas, opts.Nodes))}
 
 		if i > 0 {
-			n.join = []string{"--join", c.net.environment(0).gossipAt}
+			n.join = []string{"--join", c.net.environment(0).gossipAdvertised}
 		}
 
 		if opts.Disks {
@@ -196,7 +201,7 @@ func Start(t testing.TB, opts Options) (*Cluster, error) {
 }
 
 func (c *Cluster) stop() {
-	for _, n := range slices.Concat(c.Nodes, c.later) {
+	for _, n := range slices.Concat(c.Nodes, c.notJoined) {
 		if n.disk != nil {
 			_ = n.disk.thaw() // a process that waits for its disk cannot be killed
 		}
@@ -283,7 +288,7 @@ func (c *Cluster) WaitHealthy(within time.Duration) error {
 		case len(s.Nodes) != len(c.Nodes):
 			return fmt.Errorf("%d nodes", len(s.Nodes))
 		case len(c.Nodes) < int(s.Settings.Replicas):
-			return allVote(s)
+			return checkAllVoters(s)
 		case !s.Healthy:
 			return fmt.Errorf("not healthy: %q", s.Health.GetAdvice())
 		}
@@ -291,9 +296,9 @@ func (c *Cluster) WaitHealthy(within time.Duration) error {
 	})
 }
 
-// allVote returns an error unless every node is up and has a voting replica of every shard. A growing cluster can do no better:
+// checkAllVoters returns an error unless every node is up and has a voting replica of every shard. A growing cluster can do no better:
 // it does not report itself healthy until it has as many nodes as the replication factor.
-func allVote(s *pb.ClusterStatusResponse) error {
+func checkAllVoters(s *pb.ClusterStatusResponse) error {
 	for _, n := range s.Nodes {
 		if n.State != "up" {
 			return fmt.Errorf("%s is %s", n.Name, n.State)
@@ -320,8 +325,8 @@ func allVote(s *pb.ClusterStatusResponse) error {
 	return nil
 }
 
-// at returns the node with a gRPC address, or nil.
-func (c *Cluster) at(grpc string) *Node {
+// nodeAt returns the node with a gRPC address, or nil.
+func (c *Cluster) nodeAt(grpc string) *Node {
 	for _, n := range c.Nodes {
 		if n.GRPC == grpc {
 			return n
@@ -339,7 +344,7 @@ func (c *Cluster) Leaders(ctx context.Context) (map[*Node][]uint32, error) {
 
 	nodes := make(map[string]*Node)
 	for _, info := range s.Nodes {
-		nodes[info.NodeId] = c.at(info.GrpcAddr)
+		nodes[info.NodeId] = c.nodeAt(info.GrpcAddr)
 	}
 
 	leads := make(map[*Node][]uint32)
@@ -402,8 +407,8 @@ func (n *Node) start(cmd *exec.Cmd) error {
 		n.mu.Lock()
 		n.exit = err
 		if !n.exitExpected {
-			said, _ := os.ReadFile(n.log)
-			n.unexpectedExits = append(n.unexpectedExits, fmt.Sprintf("%s ended by itself: %v: %.500s", n.Name, err, tail(string(said), 1)))
+			output, _ := os.ReadFile(n.log)
+			n.unexpectedExits = append(n.unexpectedExits, fmt.Sprintf("%s ended by itself: %v: %.500s", n.Name, err, tail(string(output), 1)))
 		}
 
 		n.mu.Unlock()
@@ -417,7 +422,7 @@ func (n *Node) start(cmd *exec.Cmd) error {
 func (n *Node) command() *exec.Cmd {
 	p := n.env
 	args := slices.Concat(p.wrap, []string{
-		cmp.Or(n.release.Path, n.c.binary), "start", "--name", n.Name, "--data", n.data, "--log-format", "json", "--checksum-interval", cmp.Or(n.c.opts.Checksum, checksumEvery).String(),
+		cmp.Or(n.release.Path, n.c.binary), "start", "--name", n.Name, "--data", n.data, "--log-format", "json", "--checksum-interval", cmp.Or(n.c.opts.Checksum, checksumInterval).String(),
 		"--grpc", p.grpc, "--http", p.http, "--peer", p.peer, "--gossip", p.gossip,
 	}, p.flags, n.join, strings.Fields(n.release.Flags))
 	if slices.Contains(args, "--insecure") {
@@ -547,19 +552,19 @@ func (n *Node) WaitReady(within time.Duration) error {
 		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 		defer cancel()
 
-		q, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+n.env.http+"/readyz", nil)
+		req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+n.env.http+"/readyz", nil)
 		if err != nil {
 			return err
 		}
 
-		r, err := http.DefaultClient.Do(q)
+		resp, err := http.DefaultClient.Do(req)
 		if err != nil {
 			return err
 		}
-		defer r.Body.Close()
+		defer resp.Body.Close()
 
-		if r.StatusCode != http.StatusOK {
-			return errors.New(r.Status)
+		if resp.StatusCode != http.StatusOK {
+			return errors.New(resp.Status)
 		}
 		return nil
 	})

@@ -65,6 +65,7 @@ func newDisk(dir string) (*disk, error) {
 	return d, shell("mount", "-o", "loop", d.image, d.dir)
 }
 
+// ballast returns the path of the file that fill creates.
 func (d *disk) ballast() string { return filepath.Join(d.dir, "ballast") }
 
 // fill uses up all free space.

@@ -41,8 +41,8 @@ var logTypes = map[string]raft.LogType{
 	"command": raft.LogCommand, "configuration": raft.LogConfiguration, "noop": raft.LogNoop, "barrier": raft.LogBarrier,
 }
 
-// stopTime is how long a node may take to stop.
-const stopTime = 20 * time.Second
+// stopTimeout is how long a node may take to stop.
+const stopTimeout = 20 * time.Second
 
 // dumpLogs stops the nodes and reads their logs.
 func (r *run) dumpLogs() (logs []*replicaLog) {
@@ -55,15 +55,15 @@ func (r *run) dumpLogs() (logs []*replicaLog) {
 	}
 
 	var stopping sync.WaitGroup
-	late := make([]error, len(r.c.Nodes))
+	stopErrs := make([]error, len(r.c.Nodes))
 	for i, n := range r.c.Nodes {
-		stopping.Go(func() { late[i] = n.Stop(stopTime) })
+		stopping.Go(func() { stopErrs[i] = n.Stop(stopTimeout) })
 	}
 	stopping.Wait()
 
 	for i, n := range r.c.Nodes {
-		if late[i] != nil {
-			r.violate("%v", late[i])
+		if stopErrs[i] != nil {
+			r.violate("%v", stopErrs[i])
 			n.Kill()
 		}
 
@@ -83,11 +83,11 @@ func (r *run) dumpLogs() (logs []*replicaLog) {
 // dump reads one log through the CLI, as an operator would.
 func (r *run) dump(n *Node, shard uint32) (*replicaLog, error) {
 	cmd := r.c.command("debug", "log", "--data", n.data, "--shard", fmt.Sprint(shard), "-o", "json")
-	var complaints bytes.Buffer
-	cmd.Stderr = &complaints
+	var stderr bytes.Buffer
+	cmd.Stderr = &stderr
 	out, err := cmd.Output()
 	if err != nil {
-		return nil, fmt.Errorf("%w: %s", err, complaints.String())
+		return nil, fmt.Errorf("%w: %s", err, stderr.String())
 	}
 
 	lines := json.NewDecoder(bytes.NewReader(out))
@@ -120,7 +120,8 @@ func (r *run) dump(n *Node, shard uint32) (*replicaLog, error) {
 	return l, nil
 }
 
-// checkHistory compares the logs with each other and with the history, and has porcupine check the history.
+// checkHistory compares the replicas' logs with each other, replays them against the history, and checks linearizability
+// with porcupine. settled is the index that every replica of each shard had applied before shutdown.
 func (r *run) checkHistory(res *Result, ops []history.Op, logs []*replicaLog, settled map[uint32]uint64) {
 	violate := func(list []check.Violation) {
 		for _, v := range list {
@@ -176,18 +177,18 @@ func (r *run) checkHistory(res *Result, ops []history.Op, logs []*replicaLog, se
 			r.recordShortfall("too little was compared with the logs: %d answers and %d decisions from leases", res.Replayed, res.Lent)
 		}
 
-		for _, name := range r.w.parts.Unchecked(res.ByType) {
+		for _, name := range r.w.loads.Unchecked(res.ByType) {
 			r.recordShortfall("no answer about %s was compared with the model", name)
 		}
 
-		unclear := r.w.parts.Unclear(ops, replayed.UnclearOps)
-		if float64(unclear) > maxUnclear*float64(res.Replayed) {
+		unclear := r.w.loads.Unclear(ops, replayed.UnclearOps)
+		if float64(unclear) > maxUnclearFraction*float64(res.Replayed) {
 			r.violate("the models could not answer %d queries, while %d answers were checked; they should have answered %d of them", res.Unclear, res.Replayed, unclear)
 		}
 	}
 
-	r.judged.Add(r.w.parts.Judge(ops, r.shardTimes))
-	for _, sequences := range r.w.parts.Sequences() {
+	r.judged.Add(r.w.loads.Judge(ops, r.shardTimes))
+	for _, sequences := range r.w.loads.Sequences() {
 		sampled := check.Porcupine(ops, check.Sampling{Sequences: sequences, Dir: r.c.opts.Dir})
 		violate(sampled.Violations)
 		if err := sampled.Enough(); err != nil {
@@ -205,17 +206,17 @@ func (r *run) checkHistory(res *Result, ops []history.Op, logs []*replicaLog, se
 	res.Looked = r.judged.Looked
 }
 
-// maxUnclear is the largest tolerated fraction of checked results that the models should be able to predict but cannot.
-const maxUnclear = 0.01
+// maxUnclearFraction is the largest tolerated fraction of checked results that the models should be able to predict but cannot.
+const maxUnclearFraction = 0.01
 
-// stampDelay is the tolerated difference between shard time and the clients' time. They can differ although they share a clock,
+// shardTimeTolerance is the tolerated difference between shard time and the clients' time. They can differ although they share a clock,
 // because a leader reads the clock when it is elected and counts milliseconds from there.
-const stampDelay = 100 * time.Millisecond
+const shardTimeTolerance = 100 * time.Millisecond
 
 // shardTimes implements models.ShardTimes.
 func (r *run) shardTimes(d time.Duration) (earliest, latest fsm.Time) {
 	at := r.w.begin.Add(d)
-	return fsm.Time(at.Add(-stampDelay).UnixMilli()), fsm.Time(at.Add(stampDelay).UnixMilli())
+	return fsm.Time(at.Add(-shardTimeTolerance).UnixMilli()), fsm.Time(at.Add(shardTimeTolerance).UnixMilli())
 }
 
 // leaderChange is a log line in which a node reports that it leads a shard.

@@ -8,43 +8,43 @@ import (
 	"time"
 )
 
-// joins returns the flags with which a node without data joins the cluster, through a random other node.
-func (r *run) joins(n *Node) []string {
+// joinFlags returns the flags with which a node without data joins the cluster, through a random other node.
+func (r *run) joinFlags(n *Node) []string {
 	others := slices.DeleteFunc(slices.Clone(r.c.Nodes), func(o *Node) bool { return o == n })
-	return []string{"--join", others[r.rng.IntN(len(others))].env.gossipAt}
+	return []string{"--join", others[r.rng.IntN(len(others))].env.gossipAdvertised}
 }
 
 // removeTimeout is the timeout for moving all replicas off a node.
 const removeTimeout = time.Minute
 
-// exchange replaces a live node by a new one, as operators do when they replace a machine: the new node joins, and the
+// replaceLiveNode replaces a live node by a new one, as operators do when they replace a machine: the new node joins, and the
 // old one is removed. In half of the cases, a third node is killed meanwhile.
-func (r *run) exchange() (func() error, error) {
-	fresh, i := r.c.later[0], r.rng.IntN(len(r.c.Nodes))
+func (r *run) replaceLiveNode() (func() error, error) {
+	replacement, i := r.c.notJoined[0], r.rng.IntN(len(r.c.Nodes))
 	old := r.c.Nodes[i]
 	third := r.c.Nodes[(i+1)%len(r.c.Nodes)]
-	r.describe(fresh.Name+" takes the place of "+old.Name, old)
-	fresh.join = r.joins(fresh)
+	r.describe(replacement.Name+" takes the place of "+old.Name, old)
+	replacement.join = r.joinFlags(replacement)
 
-	if err := errors.Join(fresh.Start(), fresh.WaitReady(30*time.Second)); err != nil {
+	if err := errors.Join(replacement.Start(), replacement.WaitReady(30*time.Second)); err != nil {
 		return nil, err
 	}
 
 	killed := make(chan error, 1)
 	if r.rng.IntN(2) == 0 {
 		r.note(third.Name + " is killed meanwhile")
-		pause, absence := time.Duration(r.rng.Int64N(int64(time.Second))), randomDuration(r.rng, time.Second)
+		pause, downtime := time.Duration(r.rng.Int64N(int64(time.Second))), randomDuration(r.rng, time.Second)
 		go func() { // its result is awaited below
 			time.Sleep(pause)
 			third.Kill()
-			time.Sleep(absence)
+			time.Sleep(downtime)
 			killed <- third.Start()
 		}()
 	} else {
 		killed <- nil
 	}
 
-	ended := old.expectExit() // a removed node exits by itself
+	exited := old.expectExit() // a removed node exits by itself
 	err := r.c.wait(removeTimeout, "removal of "+old.Name, func() error {
 		out, err := r.c.command("cluster", "remove", old.Name).CombinedOutput()
 		if err != nil {
@@ -57,11 +57,11 @@ func (r *run) exchange() (func() error, error) {
 	}
 
 	select {
-	case <-ended:
+	case <-exited:
 	case <-time.After(10 * time.Second):
 		return nil, fmt.Errorf("%s was removed but is still running", old.Name)
 	}
 
-	r.c.Nodes[i], r.c.later[0] = fresh, old
+	r.c.Nodes[i], r.c.notJoined[0] = replacement, old
 	return func() error { return nil }, os.RemoveAll(old.data)
 }

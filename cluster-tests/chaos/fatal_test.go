@@ -28,12 +28,12 @@ func TestHistoryThatFailsToStartHasAResult(t *testing.T) {
 // An aborted history is checked up to the point where it stopped.
 func TestAbortedHistoryIsChecked(t *testing.T) {
 	testenv.Slow(t)
-	r := &run{t: t, plan: Plan{Name: "broken off", Nodes: 3, Heartbeat: lanTiming, Length: time.Second}, rng: rand.New(rand.NewPCG(1, 0)), types: all.Types()}
+	r := &run{t: t, plan: Plan{Name: "broken off", Nodes: 3, Heartbeat: lanHeartbeat, Length: time.Second}, rng: rand.New(rand.NewPCG(1, 0)), types: all.Types()}
 	if err := r.begin(); err != nil {
 		t.Fatal(err)
 	}
 
-	r.list = []nemesis{{name: "no end", hold: 300 * time.Millisecond, serving: true, strike: func(r *run) (func() error, error) {
+	r.nemeses = []nemesis{{name: "no end", minDuration: 300 * time.Millisecond, keepsQuorum: true, inject: func(r *run) (func() error, error) {
 		r.w.await(20)
 		r.describe("n2 goes for good", r.c.Nodes[1])
 		r.c.Nodes[1].Kill()

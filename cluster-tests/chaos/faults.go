@@ -15,59 +15,59 @@ import (
 // nemesis is one kind of fault.
 type nemesis struct {
 	name string
-	// hold is the minimum duration of the fault. The maximum is twice that.
-	hold time.Duration
-	// serving is set if a majority of every shard stays up and connected, so that no operation may fail.
-	serving bool
+	// minDuration is the minimum duration of the fault. The maximum is twice that.
+	minDuration time.Duration
+	// keepsQuorum is set if every shard keeps a quorum during the fault, so that no operation may fail.
+	keepsQuorum bool
 	// disks is set if nodes need file systems of their own.
 	disks bool
 	// needs returns an error if this machine cannot inject the fault. A nil function means that any machine can.
 	needs func() error
-	// behind is set if the logs must be truncated, grows if the history starts with a single node, and spare if it needs a spare
-	// machine. Mixed histories exclude these faults.
+	// behind is set if the fault needs truncated logs, grows if the cluster must start with a single node, and spare if the
+	// fault needs a spare machine. Mixed histories exclude these faults.
 	behind, grows, spare bool
-	// splits is set if a shard splits. These faults happen only in the histories of splits.
+	// splits is set if the fault splits a shard. Such faults are used only in the split histories.
 	splits bool
-	// strike injects the fault and returns a function that undoes it.
-	strike func(r *run) (end func() error, err error)
+	// inject injects the fault and returns a function that undoes it.
+	inject func(r *run) (undo func() error, err error)
 }
 
-// errNothingDone means that a fault was not injected. Such a fault is not counted.
-var errNothingDone = errors.New("nothing was done")
+// errNotInjected means that a fault was not injected. Such a fault is not counted.
+var errNotInjected = errors.New("nothing was done")
 
-// nemeses are all kinds of faults, by name.
+// nemeses lists every kind of fault.
 var nemeses = []nemesis{
-	{name: "kill-leader", hold: 2500 * time.Millisecond, serving: true, strike: onLeader((*run).killOne)},
-	{name: "kill-follower", hold: time.Second, serving: true, strike: onFollower((*run).killOne)},
-	{name: "kill-all", hold: time.Millisecond, strike: func(r *run) (func() error, error) { return r.kill(r.c.Nodes...) }},
-	{name: "pause-leader", hold: 3 * time.Second, serving: true, strike: onLeader((*run).pause)},
-	{name: "pause-follower", hold: 3 * time.Second, serving: true, strike: onFollower((*run).pause)},
-	{name: "partition-leader", hold: 4 * time.Second, serving: true, strike: onLeader((*run).isolate)},
-	{name: "vanish-leader", hold: 4 * time.Second, serving: true, strike: onLeader((*run).vanish)},
-	{name: "partition-minority", hold: 4 * time.Second, serving: true, strike: (*run).splitMinority},
-	{name: "partition-one-way", hold: 4 * time.Second, serving: true, strike: onLeader((*run).cutOneWay)},
-	{name: "partition-partial", hold: 4 * time.Second, serving: true, strike: onLeader((*run).cutPartially)},
-	{name: "bad-network", hold: 4 * time.Second, strike: (*run).impairAll},
-	{name: "transfer", hold: 10 * time.Millisecond, serving: true, strike: (*run).transfer},
-	{name: "rolling-restart", hold: time.Millisecond, serving: true, strike: (*run).rollingRestart},
-	{name: "disk-full", hold: 2 * time.Second, serving: true, disks: true, needs: missingForDisks, strike: onLeader((*run).fillDisk)},
-	{name: "disk-hang", hold: 5 * time.Second, serving: true, disks: true, needs: missingForDisks, strike: onLeader((*run).hangDisk)},
-	{name: "slow-follower", hold: 4 * time.Second, serving: true, strike: onFollower((*run).slow)},
-	{name: "hot-shard", hold: 3 * time.Second, serving: true, strike: (*run).heatShard},
-	{name: "fd-limit", hold: 4 * time.Second, serving: true, strike: onLeader((*run).limitFiles)},
-	{name: "out-of-memory", hold: 2500 * time.Millisecond, serving: true, needs: missingForMemory, strike: onLeader((*run).starveMemory)},
-	{name: "wipe", hold: time.Second, serving: true, strike: (*run).wipe},
-	{name: "bit-rot", hold: time.Millisecond, serving: true, strike: (*run).corruptState},
-	{name: "fall-behind", hold: time.Millisecond, serving: true, behind: true, strike: onFollower((*run).leaveBehind)},
-	{name: "replace", hold: time.Millisecond, serving: true, spare: true, strike: (*run).exchange},
-	{name: "join", hold: time.Millisecond, grows: true, strike: (*run).join},
-	{name: "split", hold: time.Millisecond, serving: true, splits: true, strike: (*run).splitAlone},
-	{name: "split-kill-leader", hold: 2500 * time.Millisecond, serving: true, splits: true, strike: duringSplit((*run).killOne)},
-	{name: "split-kill-all", hold: time.Millisecond, splits: true, strike: duringSplit(func(r *run, _ *Node) (func() error, error) { return r.kill(r.c.Nodes...) })},
-	{name: "split-partition", hold: 4 * time.Second, serving: true, splits: true, strike: duringSplit((*run).isolate)},
-	{name: "split-wipe", hold: time.Second, serving: true, splits: true, strike: duringSplit((*run).wipeOne)},
-	{name: "split-absent", hold: time.Second, serving: true, splits: true, strike: splitDuring(onFollower((*run).killOne))},
-	{name: "split-fall-behind", hold: time.Millisecond, serving: true, splits: true, behind: true, strike: splitDuring(onFollower((*run).leaveBehind))},
+	{name: "kill-leader", minDuration: 2500 * time.Millisecond, keepsQuorum: true, inject: onLeader((*run).killOne)},
+	{name: "kill-follower", minDuration: time.Second, keepsQuorum: true, inject: onFollower((*run).killOne)},
+	{name: "kill-all", minDuration: time.Millisecond, inject: func(r *run) (func() error, error) { return r.kill(r.c.Nodes...) }},
+	{name: "pause-leader", minDuration: 3 * time.Second, keepsQuorum: true, inject: onLeader((*run).pause)},
+	{name: "pause-follower", minDuration: 3 * time.Second, keepsQuorum: true, inject: onFollower((*run).pause)},
+	{name: "partition-leader", minDuration: 4 * time.Second, keepsQuorum: true, inject: onLeader((*run).isolate)},
+	{name: "vanish-leader", minDuration: 4 * time.Second, keepsQuorum: true, inject: onLeader((*run).vanish)},
+	{name: "partition-minority", minDuration: 4 * time.Second, keepsQuorum: true, inject: (*run).partitionMinority},
+	{name: "partition-one-way", minDuration: 4 * time.Second, keepsQuorum: true, inject: onLeader((*run).cutOneWay)},
+	{name: "partition-partial", minDuration: 4 * time.Second, keepsQuorum: true, inject: onLeader((*run).cutPartially)},
+	{name: "bad-network", minDuration: 4 * time.Second, inject: (*run).impairAll},
+	{name: "transfer", minDuration: 10 * time.Millisecond, keepsQuorum: true, inject: (*run).transfer},
+	{name: "rolling-restart", minDuration: time.Millisecond, keepsQuorum: true, inject: (*run).rollingRestart},
+	{name: "disk-full", minDuration: 2 * time.Second, keepsQuorum: true, disks: true, needs: missingForDisks, inject: onLeader((*run).fillDisk)},
+	{name: "disk-hang", minDuration: 5 * time.Second, keepsQuorum: true, disks: true, needs: missingForDisks, inject: onLeader((*run).hangDisk)},
+	{name: "slow-follower", minDuration: 4 * time.Second, keepsQuorum: true, inject: onFollower((*run).slow)},
+	{name: "hot-shard", minDuration: 3 * time.Second, keepsQuorum: true, inject: (*run).heatShard},
+	{name: "fd-limit", minDuration: 4 * time.Second, keepsQuorum: true, inject: onLeader((*run).limitFiles)},
+	{name: "out-of-memory", minDuration: 2500 * time.Millisecond, keepsQuorum: true, needs: missingForMemory, inject: onLeader((*run).starveMemory)},
+	{name: "wipe", minDuration: time.Second, keepsQuorum: true, inject: (*run).wipe},
+	{name: "bit-rot", minDuration: time.Millisecond, keepsQuorum: true, inject: (*run).corruptState},
+	{name: "fall-behind", minDuration: time.Millisecond, keepsQuorum: true, behind: true, inject: onFollower((*run).leaveBehind)},
+	{name: "replace", minDuration: time.Millisecond, keepsQuorum: true, spare: true, inject: (*run).replaceLiveNode},
+	{name: "join", minDuration: time.Millisecond, grows: true, inject: (*run).join},
+	{name: "split", minDuration: time.Millisecond, keepsQuorum: true, splits: true, inject: (*run).splitAlone},
+	{name: "split-kill-leader", minDuration: 2500 * time.Millisecond, keepsQuorum: true, splits: true, inject: duringSplit((*run).killOne)},
+	{name: "split-kill-all", minDuration: time.Millisecond, splits: true, inject: duringSplit(func(r *run, _ *Node) (func() error, error) { return r.kill(r.c.Nodes...) })},
+	{name: "split-partition", minDuration: 4 * time.Second, keepsQuorum: true, splits: true, inject: duringSplit((*run).isolate)},
+	{name: "split-wipe", minDuration: time.Second, keepsQuorum: true, splits: true, inject: duringSplit((*run).wipeOne)},
+	{name: "split-absent", minDuration: time.Second, keepsQuorum: true, splits: true, inject: splitDuring(onFollower((*run).killOne))},
+	{name: "split-fall-behind", minDuration: time.Millisecond, keepsQuorum: true, splits: true, behind: true, inject: splitDuring(onFollower((*run).leaveBehind))},
 }
 
 // nemesesOf returns the faults with the given names.
@@ -130,7 +130,7 @@ func (r *run) separate(a, b []int) error {
 	return errors.Join(errs...)
 }
 
-// others returns the numbers of all nodes except one.
+// others returns the indexes of all nodes except n.
 func (r *run) others(n int) (list []int) {
 	for i := range r.c.Nodes {
 		if i != n {
@@ -142,31 +142,32 @@ func (r *run) others(n int) (list []int) {
 
 func (r *run) isolate(n *Node) (func() error, error) {
 	r.describe(n.Name+" is cut off from all others", n)
-	return r.c.net.heal, r.separate([]int{r.number(n)}, r.others(r.number(n)))
+	return r.c.net.heal, r.separate([]int{r.indexOf(n)}, r.others(r.indexOf(n)))
 }
 
 // vanish makes a node look like a machine that has lost power. Unlike the connections of a killed process, its
 // connections are not closed.
 func (r *run) vanish(n *Node) (func() error, error) {
 	r.describe(n.Name+" is cut off from nodes and clients", n)
-	return r.c.net.heal, r.separate([]int{r.number(n)}, append(r.others(r.number(n)), clients))
+	return r.c.net.heal, r.separate([]int{r.indexOf(n)}, append(r.others(r.indexOf(n)), clients))
 }
 
-func (r *run) splitMinority() (func() error, error) {
+// partitionMinority partitions a random minority of the nodes from the rest.
+func (r *run) partitionMinority() (func() error, error) {
 	order := r.rng.Perm(len(r.c.Nodes))
-	few := order[:(len(order)-1)/2]
+	minority := order[:(len(order)-1)/2]
 	var cut []*Node
-	for _, i := range few {
+	for _, i := range minority {
 		cut = append(cut, r.c.Nodes[i])
 	}
 
 	r.describe("a majority is cut off from "+names(cut), cut...)
-	return r.c.net.heal, r.separate(few, order[len(few):])
+	return r.c.net.heal, r.separate(minority, order[len(minority):])
 }
 
 // cutOneWay creates an asymmetric partition in which a leader can only send or only receive.
 func (r *run) cutOneWay(n *Node) (func() error, error) {
-	me := r.number(n)
+	me := r.indexOf(n)
 	mute := r.rng.IntN(2) == 0
 	text := " can only send"
 	if mute {
@@ -188,10 +189,10 @@ func (r *run) cutOneWay(n *Node) (func() error, error) {
 
 // cutPartially cuts the link between a leader and one follower. Both still reach all others.
 func (r *run) cutPartially(n *Node) (func() error, error) {
-	others := r.others(r.number(n))
+	others := r.others(r.indexOf(n))
 	other := others[r.rng.IntN(len(others))]
 	r.describe(n.Name+" and "+r.c.Nodes[other].Name+" cannot reach each other", n)
-	return r.c.net.heal, r.separate([]int{r.number(n)}, []int{other})
+	return r.c.net.heal, r.separate([]int{r.indexOf(n)}, []int{other})
 }
 
 func (r *run) impairAll() (func() error, error) {
@@ -228,10 +229,10 @@ func (r *run) transfer() (func() error, error) {
 	begun := r.w.now()
 	_, err = pb.NewClusterClient(r.w.clients[0].Conn()).TransferLeader(ctx, &pb.TransferLeaderRequest{Shard: shard, Node: target.Name})
 	if err != nil { // for example because the target is behind
-		return nil, fmt.Errorf("%w: a transfer was refused: %w", errNothingDone, err)
+		return nil, fmt.Errorf("%w: a transfer was refused: %w", errNotInjected, err)
 	}
 
-	r.planned(begun, shard)
+	r.recordHandover(begun, shard)
 	return func() error { return nil }, nil
 }
 
@@ -250,7 +251,7 @@ func (r *run) rollingRestart() (func() error, error) {
 			return nil, err
 		}
 
-		r.planned(begun, leads[n]...)
+		r.recordHandover(begun, leads[n]...)
 		if err := n.Start(); err != nil {
 			return nil, err
 		}
@@ -350,7 +351,7 @@ func onFollower(strike func(*run, *Node) (func() error, error)) func(*run) (func
 
 // leads waits until every shard has a leader and returns the shards that each node leads.
 func (r *run) leads() (leads map[*Node][]uint32, err error) {
-	err = r.c.wait(recovery, "leader of every shard", func() error {
+	err = r.c.wait(recoveryTimeout, "leader of every shard", func() error {
 		if leads, err = r.c.Leaders(context.Background()); err != nil {
 			return err
 		}
@@ -369,7 +370,7 @@ func (r *run) leads() (leads map[*Node][]uint32, err error) {
 	return leads, err
 }
 
-func (r *run) number(n *Node) int { return slices.Index(r.c.Nodes, n) }
+func (r *run) indexOf(n *Node) int { return slices.Index(r.c.Nodes, n) }
 
 // randomDuration returns a random duration between d and 2d.
 func randomDuration(rng *rand.Rand, d time.Duration) time.Duration {

@@ -22,7 +22,7 @@ import (
 func TestAClickLimitIsExactWhenTheLeaderIsKilled(t *testing.T) {
 	testenv.Slow(t)
 	const limit, visitors, early = 100, 200, 90
-	c, err := Start(t, Options{Nodes: 3, Shards: 1, Heartbeat: lanTiming})
+	c, err := Start(t, Options{Nodes: 3, Shards: 1, Heartbeat: lanHeartbeat})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -107,7 +107,7 @@ func TestAClickLimitIsExactWhenTheLeaderIsKilled(t *testing.T) {
 func TestCodesStayUniqueWhileASmallSpaceFillsUpAndNodesAreKilled(t *testing.T) {
 	testenv.Slow(t)
 	const wanted, callers, killEvery = 3100, 32, 1000 // there are 3,249 codes of two characters
-	c, err := Start(t, Options{Nodes: 3, Shards: 2, Heartbeat: lanTiming})
+	c, err := Start(t, Options{Nodes: 3, Shards: 2, Heartbeat: lanHeartbeat})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -148,7 +148,7 @@ func TestCodesStayUniqueWhileASmallSpaceFillsUpAndNodesAreKilled(t *testing.T) {
 				if n%killEvery == 0 {
 					victim := c.Nodes[n/killEvery%3]
 					victim.Kill()
-					if err := cmp.Or(victim.Start(), victim.WaitReady(recovery)); err != nil {
+					if err := cmp.Or(victim.Start(), victim.WaitReady(recoveryTimeout)); err != nil {
 						t.Error(err)
 					}
 				}

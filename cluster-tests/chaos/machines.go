@@ -21,7 +21,7 @@ import (
 
 // This file contains the faults that simulate slow, resource-starved or damaged machines.
 
-// A slow node runs for slowWork, stops for slowPause, and so on.
+// A slow node alternates between running for slowWork and being stopped for slowPause.
 const (
 	slowPause = 180 * time.Millisecond
 	slowWork  = 20 * time.Millisecond
@@ -54,9 +54,9 @@ func (r *run) heatShard() (func() error, error) {
 	begun := r.w.now()
 
 	var calling sync.WaitGroup
-	pressers := r.w.parts.Overloaders()
+	overloaders := r.w.loads.Overloaders()
 	for i := range hotCallers {
-		part := pressers[i%len(pressers)]
+		part := overloaders[i%len(overloaders)]
 		calling.Go(func() {
 			for ctx.Err() == nil {
 				part.Press(ctx, r.w.clients[0], hot) // any of these calls may be rejected
@@ -77,7 +77,7 @@ func (r *run) heatShard() (func() error, error) {
 		}
 
 		for shard := uint32(1); shard <= uint32(r.c.opts.Shards); shard++ {
-			if float64(served[shard]) < minPerSecond/4*seconds {
+			if float64(served[shard]) < minOpsPerSecond/4*seconds {
 				r.violate("while shard %d was hot, shard %d served %d operations in %.1f s", hot, shard, served[shard], seconds)
 			}
 		}
@@ -125,8 +125,8 @@ func (r *run) limitFiles(n *Node) (func() error, error) {
 	}, nil
 }
 
-// rotEvery is the distance between corrupted bytes in a file.
-const rotEvery = 4096
+// corruptionStride is the distance between corrupted bytes in a file.
+const corruptionStride = 4096
 
 // corruptState simulates bit rot in the stored state of a stopped node. The node must detect and report the corruption and exit, at the
 // latest when replicas compare checksums. Its data is then deleted, and it rejoins as a new node.
@@ -135,7 +135,7 @@ func (r *run) corruptState() (func() error, error) {
 	r.describe("bits rot on "+n.Name, n)
 
 	// Starting the node flushes the state's write-ahead log to SSTables.
-	if err := errors.Join(n.Stop(stopTime), n.Start(), n.WaitReady(recovery), n.Stop(stopTime)); err != nil {
+	if err := errors.Join(n.Stop(stopTimeout), n.Start(), n.WaitReady(recoveryTimeout), n.Stop(stopTimeout)); err != nil {
 		return nil, err
 	}
 
@@ -150,7 +150,7 @@ func (r *run) corruptState() (func() error, error) {
 			return nil, err
 		}
 
-		for i := rotEvery / 8; i < len(text); i += rotEvery {
+		for i := corruptionStride / 8; i < len(text); i += corruptionStride {
 			text[i] ^= 0x10
 		}
 
@@ -159,7 +159,7 @@ func (r *run) corruptState() (func() error, error) {
 		}
 	}
 
-	said, err := os.ReadFile(n.log)
+	logBefore, err := os.ReadFile(n.log)
 	if err != nil {
 		return nil, err
 	}
@@ -171,22 +171,22 @@ func (r *run) corruptState() (func() error, error) {
 
 		select {
 		case <-n.expectExit():
-		case <-time.After(4 * checksumEvery):
+		case <-time.After(4 * checksumInterval):
 			return fmt.Errorf("%s still runs with %d damaged tables", n.Name, len(files))
 		}
 
-		all, err := os.ReadFile(n.log)
+		logAfter, err := os.ReadFile(n.log)
 		if err != nil {
 			return err
 		}
 
-		last := tail(string(all[len(said):]), 1)
+		last := tail(string(logAfter[len(logBefore):]), 1)
 		if !strings.Contains(strings.ToLower(last), "corrupt") {
 			return fmt.Errorf("%s ended, but did not say that its data is corrupt: %s", n.Name, last)
 		}
 
 		r.note(fmt.Sprintf("%s refuses its data: %.300s", n.Name, last))
-		return r.replace(n)
+		return r.rejoinEmpty(n)
 	}, nil
 }
 
@@ -196,13 +196,13 @@ func (r *run) wipe() (func() error, error) { return r.wipeOne(r.c.Nodes[r.rng.In
 func (r *run) wipeOne(n *Node) (func() error, error) {
 	r.describe("kill -9 "+n.Name+" and remove its data", n)
 	n.Kill()
-	return func() error { return r.replace(n) }, nil
+	return func() error { return r.rejoinEmpty(n) }, nil
 }
 
-// replace starts a node without its data. It joins through another node: even the first node must not create a new
-// cluster. It must get a new id and take the place of the old node, and clients that know only this node must be
-// served.
-func (r *run) replace(n *Node) error {
+// rejoinEmpty restarts a node with an empty data directory. The node joins through another node, even if it originally
+// bootstrapped the cluster. replace checks that it gets a new ID, that it takes the old node's place, and that a client
+// which knows only its address is served.
+func (r *run) rejoinEmpty(n *Node) error {
 	r.replaced++
 	identity := filepath.Join(n.data, "node.json")
 	before, err := os.ReadFile(identity)
@@ -214,7 +214,7 @@ func (r *run) replace(n *Node) error {
 		return err
 	}
 
-	n.join = r.joins(n)
+	n.join = r.joinFlags(n)
 	if err := n.Start(); err != nil {
 		return err
 	}
@@ -248,7 +248,7 @@ func (r *run) replace(n *Node) error {
 	}
 	r.t.Cleanup(func() { _ = cl.Close() }) // not earlier: at the end, every SDK must have the latest flags
 
-	for _, part := range r.w.parts {
+	for _, part := range r.w.loads {
 		by := r.w.process(fmt.Sprint("through replacement ", r.replaced), cl, rand.New(rand.NewPCG(r.plan.Seed, uint64(r.replaced))))
 		caller := part.Callers()[0]
 		err = errors.Join(err, awaitResponse(func() error { return caller.Step(by) }))
@@ -260,11 +260,11 @@ func (r *run) replace(n *Node) error {
 // rejection counts as a response, because a step may use an item that has expired or changed. The history's checks decide whether
 // the rejection was correct.
 func awaitResponse(step func() error) error {
-	const mostSteps = 10
+	const maxSteps = 10
 	err := step()
 
 	// "Exhausted" proves nothing: a shard returns it for a user with too many sessions, but so does a node that sheds load.
-	for steps := 1; steps < mostSteps && errors.Is(err, client.ErrExhausted); steps++ {
+	for steps := 1; steps < maxSteps && errors.Is(err, client.ErrExhausted); steps++ {
 		err = step()
 	}
 
@@ -280,32 +280,32 @@ const maxJoinKillDelay = 3 * time.Second
 
 // join adds a node, kills it while it joins and starts it again.
 func (r *run) join() (func() error, error) {
-	n := r.c.later[0]
+	n := r.c.notJoined[0]
 	r.describe(n.Name + " joins, and is killed meanwhile")
 	if err := n.Start(); err != nil {
 		return nil, err
 	}
 
 	r.c.Nodes = append(r.c.Nodes, n)
-	r.c.later = r.c.later[1:]
+	r.c.notJoined = r.c.notJoined[1:]
 	time.Sleep(time.Duration(r.rng.Int64N(int64(maxJoinKillDelay))))
 	n.Kill()
 	return n.Start, nil
 }
 
-// shortLog is how many entries the logs keep in histories in which nodes fall behind.
-const shortLog = 64
+// shortLogEntries is how many entries the logs keep in histories in which nodes fall behind.
+const shortLogEntries = 64
 
 // leaveBehind stops a node until the entries it needs next are truncated from all logs, so it must catch up from snapshots.
 func (r *run) leaveBehind(n *Node) (func() error, error) {
-	before := r.countTruncations(r.others(r.number(n)))
-	received := r.countInLogs("raft: Installed remote snapshot", r.number(n))
+	before := r.countTruncations(r.others(r.indexOf(n)))
+	received := r.countInLogs("raft: Installed remote snapshot", r.indexOf(n))
 	r.describe("kill -9 "+n.Name+" until the logs are cut", n)
 	n.Kill()
 
 	return func() error {
 		if err := r.c.wait(90*time.Second, "cut of all logs", func() error {
-			for log, count := range r.countTruncations(r.others(r.number(n))) {
+			for log, count := range r.countTruncations(r.others(r.indexOf(n))) {
 				if count == before[log] {
 					return fmt.Errorf("%s has not cut its log of shard %d", r.c.Nodes[log.node].Name, log.shard)
 				}
@@ -319,8 +319,8 @@ func (r *run) leaveBehind(n *Node) (func() error, error) {
 			return err
 		}
 
-		return r.c.wait(recovery, "complete transfer of states", func() error {
-			got := r.countInLogs("raft: Installed remote snapshot", r.number(n)) - received
+		return r.c.wait(recoveryTimeout, "complete transfer of states", func() error {
+			got := r.countInLogs("raft: Installed remote snapshot", r.indexOf(n)) - received
 			if got < r.c.opts.Shards {
 				return fmt.Errorf("%s has received %d states of %d shards", n.Name, got, r.c.opts.Shards)
 			}

@@ -14,16 +14,16 @@ import (
 const (
 	// memoryCgroups is where the kernel limits the memory of groups of processes (cgroup v1, controller "memory").
 	memoryCgroups = "/sys/fs/cgroup/memory"
-	// memoryLeft is how much more memory a node may allocate. The cgroup does not count memory that was allocated earlier.
-	memoryLeft = 8 << 20
-	// starveTime is how long to wait for the kernel to kill the node.
-	starveTime = 10 * time.Second
+	// memoryHeadroomBytes is how much more memory a node may allocate. The cgroup does not count memory that was allocated earlier.
+	memoryHeadroomBytes = 8 << 20
+	// oomKillTimeout is how long to wait for the kernel to kill the node.
+	oomKillTimeout = 10 * time.Second
 )
 
-// cgroup is the directory of a group of processes.
+// cgroup is the path of a memory cgroup's directory.
 type cgroup string
 
-// newCgroup creates a group below the group of this process.
+// newCgroup creates a child of this process's cgroup, with a memory limit in bytes.
 func newCgroup(limit int) (cgroup, error) {
 	own, err := os.ReadFile("/proc/self/cgroup")
 	if err != nil {
@@ -55,11 +55,11 @@ func (g cgroup) set(file string, value int) error {
 	return os.WriteFile(filepath.Join(string(g), file), []byte(strconv.Itoa(value)), 0)
 }
 
-// take moves a process into the group.
-func (g cgroup) take(pid int) error { return g.set("cgroup.procs", pid) }
+// addProcess moves a process into the group.
+func (g cgroup) addProcess(pid int) error { return g.set("cgroup.procs", pid) }
 
-// killed returns how many processes of the group the kernel has killed.
-func (g cgroup) killed() (n int, err error) {
+// oomKills returns the number of processes in the cgroup that the OOM killer has killed.
+func (g cgroup) oomKills() (n int, err error) {
 	text, err := os.ReadFile(filepath.Join(string(g), "memory.oom_control"))
 	if err != nil {
 		return 0, err
@@ -79,7 +79,7 @@ func (g cgroup) close() error {
 
 	for pid := range strings.FieldsSeq(string(pids)) {
 		if n, err := strconv.Atoi(pid); err == nil {
-			_ = cgroup(filepath.Dir(string(g))).take(n) // the process may have exited
+			_ = cgroup(filepath.Dir(string(g))).addProcess(n) // the process may have exited
 		}
 	}
 	return os.Remove(string(g))
@@ -87,7 +87,7 @@ func (g cgroup) close() error {
 
 // missingForMemory returns why the memory of nodes cannot be limited on this machine, or nil if it can.
 func missingForMemory() error {
-	g, err := newCgroup(memoryLeft)
+	g, err := newCgroup(memoryHeadroomBytes)
 	if err != nil {
 		return fmt.Errorf("limiting memory needs root and cgroup v1: %w", err)
 	}
@@ -97,28 +97,28 @@ func missingForMemory() error {
 // starveMemory limits a node to barely more memory than it already uses and waits for the OOM killer, which may stop the node at any
 // point.
 func (r *run) starveMemory(n *Node) (func() error, error) {
-	g, err := newCgroup(memoryLeft)
+	g, err := newCgroup(memoryHeadroomBytes)
 	if err != nil {
 		return nil, err
 	}
 
-	r.describe(fmt.Sprintf("%s gets %d MiB more memory than it has", n.Name, memoryLeft>>20), n)
+	r.describe(fmt.Sprintf("%s gets %d MiB more memory than it has", n.Name, memoryHeadroomBytes>>20), n)
 	ended := n.expectExit()
-	if err := g.take(n.pid()); err != nil {
+	if err := g.addProcess(n.pid()); err != nil {
 		return nil, errors.Join(err, g.close())
 	}
 
 	select {
 	case <-ended:
 		r.faults[len(r.faults)-1].From = r.w.now() // the pause in writes begins here
-	case <-time.After(starveTime):
+	case <-time.After(oomKillTimeout):
 		if err := errors.Join(g.close(), n.revive()); err != nil {
 			return nil, err
 		}
-		return nil, fmt.Errorf("%w: %s did not need more memory", errNothingDone, n.Name)
+		return nil, fmt.Errorf("%w: %s did not need more memory", errNotInjected, n.Name)
 	}
 
-	killed, err := g.killed()
+	killed, err := g.oomKills()
 	if err == nil && killed == 0 {
 		err = fmt.Errorf("%s ended, but the kernel did not kill it", n.Name)
 	}

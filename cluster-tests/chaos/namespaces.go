@@ -115,12 +115,12 @@ func (n *namespaces) environment(node int) environment {
 	at := func(port int) string { return fmt.Sprintf("%s:%d", n.addr(node), port) }
 	return environment{
 		wrap: []string{"ip", "netns", "exec", n.name(node)}, flags: []string{"--insecure", "--join-secret-file", n.secret},
-		grpc: at(7400), http: at(7480), peer: at(7401), gossip: at(7402), grpcAt: at(7400), gossipAt: at(7402),
+		grpc: at(7400), http: at(7480), peer: at(7401), gossip: at(7402), grpcAdvertised: at(7400), gossipAdvertised: at(7402),
 	}
 }
 
-// rule drops packets where they arrive. This process has no namespace of its own, so packets to it are dropped where
-// they leave.
+// rule adds an iptables rule that drops matching packets at the receiver. The test process has no namespace of its own, so
+// packets addressed to it are dropped at the sender.
 func (n *namespaces) rule(from, to int, match ...string) error {
 	at := n.name(to)
 	args := []string{"-A", "PREROUTING", "-s", n.addr(from)}

@@ -31,14 +31,14 @@ type network interface {
 
 // environment is where and how a node runs.
 type environment struct {
-	wrap                     []string // goes in front of the node's command line
-	flags                    []string // additional flags of the node
-	grpc, http, peer, gossip string   // addresses on which the node listens
-	grpcAt, gossipAt         string   // advertised addresses; HTTP has no separate one
+	wrap                             []string // prefix of the node's command line
+	flags                            []string // additional flags of the node
+	grpc, http, peer, gossip         string   // addresses on which the node listens
+	grpcAdvertised, gossipAdvertised string   // advertised addresses; HTTP has no separate one
 }
 
-// newNetwork returns the best network that this machine allows: a namespace for each node, or else loopback with
-// proxies. pid returns the process of a node, so that the proxies can find out who connects.
+// newNetwork returns the most realistic network that this machine allows: a namespace for each node, or else loopback with
+// proxies. pid returns a node's process ID, which the proxies use to identify the source of a connection.
 func newNetwork(opts Options, pid func(node int) int, logf func(string, ...any)) (network, error) {
 	missing := missingForNamespaces()
 	switch {
@@ -67,7 +67,7 @@ func missingForNamespaces() error {
 		}
 	}
 
-	// The kernel may lack some of this.
+	// Probe the kernel, which may lack namespaces, the raw table or the statistic match.
 	name := fmt.Sprintf("hfp%d", os.Getpid())
 	if err := shell("ip", "netns", "add", name); err != nil {
 		return err

@@ -90,12 +90,12 @@ func runOverload(t *testing.T, s *settings) overload {
 	if err := prepareBench(cl); err != nil {
 		t.Fatal(err)
 	}
-	w, err := newWire(t.Context(), cl, benched)
+	w, err := newWire(t.Context(), cl, benchResource)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer w.close()
-	offer := func(perSecond float64, length time.Duration) *served {
+	offer := func(perSecond float64, length time.Duration) *loadStats {
 		o, err := w.runOpenLoop(perSecond, length)
 		if err != nil {
 			t.Fatal(err)

@@ -62,7 +62,7 @@ func TestPublishReplacesTheRowOfOneKind(t *testing.T) {
 
 // A 99th percentile needs a hundred samples. With fewer, the longest is compared with the goal.
 func TestTheLongestPauseCountsIfThereAreFewSamples(t *testing.T) {
-	few := &tally{Heartbeat: lanTiming, Gaps: map[string][]time.Duration{"kill-leader": {time.Second, 1600 * time.Millisecond}}}
+	few := &tally{Heartbeat: lanHeartbeat, Gaps: map[string][]time.Duration{"kill-leader": {time.Second, 1600 * time.Millisecond}}}
 	many := &tally{Gaps: map[string][]time.Duration{"transfer": slices.Repeat([]time.Duration{90 * time.Millisecond}, 199)}}
 	many.Gaps["transfer"] = append(many.Gaps["transfer"], time.Second)
 

@@ -34,8 +34,8 @@ type proxies struct {
 	mu      sync.Mutex
 	open    []net.Listener
 	conns   map[net.Conn]bool
-	ways    map[direction]condition
-	changed chan struct{} // closed, and replaced, when ways change
+	links   map[direction]condition
+	changed chan struct{} // closed and replaced whenever a link's condition changes
 }
 
 type direction struct{ from, to int }
@@ -46,7 +46,7 @@ type condition struct {
 }
 
 func newProxies(nodes int, pid func(node int) int) (_ *proxies, err error) {
-	p := &proxies{pid: pid, conns: make(map[net.Conn]bool), ways: make(map[direction]condition), changed: make(chan struct{})}
+	p := &proxies{pid: pid, conns: make(map[net.Conn]bool), links: make(map[direction]condition), changed: make(chan struct{})}
 	p.ctx, p.stop = context.WithCancel(context.Background())
 	defer func() {
 		if err != nil {
@@ -56,7 +56,7 @@ func newProxies(nodes int, pid func(node int) int) (_ *proxies, err error) {
 
 	for i := range nodes {
 		var at environment
-		if at.grpc, at.grpcAt, err = p.serve(i, false); err != nil {
+		if at.grpc, at.grpcAdvertised, err = p.serve(i, false); err != nil {
 			return nil, err
 		}
 
@@ -70,7 +70,7 @@ func newProxies(nodes int, pid func(node int) int) (_ *proxies, err error) {
 			return nil, err
 		}
 
-		at.gossipAt = at.gossip
+		at.gossipAdvertised = at.gossip
 		at.flags = []string{"--advertise", proxyHost}
 		p.environments = append(p.environments, at)
 	}
@@ -89,15 +89,15 @@ func newLoopback(nodes int) (*proxies, error) {
 			}
 		}
 
-		at.grpcAt = at.grpc
-		at.gossipAt = at.gossip
+		at.grpcAdvertised = at.grpc
+		at.gossipAdvertised = at.gossip
 		p.environments = append(p.environments, at)
 	}
 	return p, err
 }
 
-// reserve returns a free address on host, which stays free while its node is down. The port is below the range that Linux
-// hands out by itself, and a listener on a third address keeps other clusters from choosing it.
+// reserve returns a free address on host that stays free while its node is down. The port is below Linux's ephemeral range,
+// and a listener on the same port of 127.0.0.3 keeps other test clusters from choosing it.
 func (p *proxies) reserve(host string) (addr string, err error) {
 	for range 100 {
 		port := strconv.Itoa(20_000 + rand.IntN(12_000))
@@ -119,13 +119,13 @@ func (p *proxies) reserve(host string) (addr string, err error) {
 }
 
 // serve starts a proxy for a node. It returns the address on which the node must listen and the address of the proxy.
-func (p *proxies) serve(node int, peers bool) (behind, front string, err error) {
-	if behind, err = p.reserve("127.0.0.1"); err != nil {
+func (p *proxies) serve(node int, peers bool) (nodeAddr, proxyAddr string, err error) {
+	if nodeAddr, err = p.reserve("127.0.0.1"); err != nil {
 		return "", "", err
 	}
 
-	front = strings.Replace(behind, "127.0.0.1", proxyHost, 1)
-	l, err := net.Listen("tcp", front)
+	proxyAddr = strings.Replace(nodeAddr, "127.0.0.1", proxyHost, 1)
+	l, err := net.Listen("tcp", proxyAddr)
 	if err != nil {
 		return "", "", err
 	}
@@ -140,11 +140,11 @@ func (p *proxies) serve(node int, peers bool) (behind, front string, err error) 
 			if err != nil {
 				return // closed
 			}
-			p.work.Go(func() { p.forward(c, node, behind, peers) })
+			p.work.Go(func() { p.forward(c, node, nodeAddr, peers) })
 		}
 	})
 
-	return behind, front, nil
+	return nodeAddr, proxyAddr, nil
 }
 
 // forward forwards a connection to a node until either side closes it.
@@ -153,17 +153,17 @@ func (p *proxies) forward(caller net.Conn, to int, addr string, peers bool) {
 	if peers {
 		from = p.owner(caller.RemoteAddr().(*net.TCPAddr).Port)
 	}
-	if !p.keep(caller) {
+	if !p.track(caller) {
 		return
 	}
 
 	defer p.drop(caller)
-	if p.pass(direction{from, to}, 0) != nil {
+	if p.waitForLink(direction{from, to}, 0) != nil {
 		return
 	}
 
 	node, err := net.DialTimeout("tcp", addr, time.Second)
-	if err != nil || !p.keep(node) {
+	if err != nil || !p.track(node) {
 		return
 	}
 	defer p.drop(node)
@@ -181,7 +181,7 @@ type chunk struct {
 }
 
 // copy copies data in one direction. It keeps reading while earlier data is delayed.
-func (p *proxies) copy(dst, src net.Conn, w direction) {
+func (p *proxies) copy(dst, src net.Conn, dir direction) {
 	chunks := make(chan chunk, 64)
 	p.work.Go(func() {
 		defer close(chunks)
@@ -203,7 +203,7 @@ func (p *proxies) copy(dst, src net.Conn, w direction) {
 	})
 
 	for c := range chunks {
-		if p.pass(w, time.Since(c.at)) != nil {
+		if p.waitForLink(dir, time.Since(c.at)) != nil {
 			break
 		}
 		if _, err := dst.Write(c.data); err != nil {
@@ -218,11 +218,11 @@ func (p *proxies) copy(dst, src net.Conn, w direction) {
 	}
 }
 
-// pass waits until the link is open, and until data of the given age has been delayed long enough.
-func (p *proxies) pass(w direction, age time.Duration) error {
+// waitForLink waits until the link is open, and until data of the given age has been delayed long enough.
+func (p *proxies) waitForLink(dir direction, age time.Duration) error {
 	for {
 		p.mu.Lock()
-		c := p.ways[w]
+		c := p.links[dir]
 		changed := p.changed
 		p.mu.Unlock()
 
@@ -245,7 +245,7 @@ func (p *proxies) pass(w direction, age time.Duration) error {
 	}
 }
 
-// owner returns the node whose process has the connection with a local port.
+// owner returns the node whose process owns the TCP connection with the given local port, or clients if no node does.
 func (p *proxies) owner(port int) int {
 	inode := socketOf(port)
 	if inode == "" {
@@ -287,7 +287,8 @@ func socketOf(port int) string {
 	return ""
 }
 
-func (p *proxies) keep(c net.Conn) bool {
+// track registers a connection so that close can close it. If the proxies have stopped, it closes c and returns false.
+func (p *proxies) track(c net.Conn) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
@@ -323,14 +324,14 @@ func (p *proxies) set(change func()) error {
 }
 
 func (p *proxies) cut(from, to int) error {
-	return p.set(func() { p.ways[direction{from, to}] = condition{cut: true} })
+	return p.set(func() { p.links[direction{from, to}] = condition{cut: true} })
 }
 
 func (p *proxies) impair(from, to int) error {
-	return p.set(func() { p.ways[direction{from, to}] = condition{delay: impairDelay} })
+	return p.set(func() { p.links[direction{from, to}] = condition{delay: impairDelay} })
 }
 
-func (p *proxies) heal() error { return p.set(func() { clear(p.ways) }) }
+func (p *proxies) heal() error { return p.set(func() { clear(p.links) }) }
 
 func (p *proxies) close() error {
 	p.stop()

@@ -24,7 +24,7 @@ func TestBenchQueueLosesNoTaskInARollingRestart(t *testing.T) {
 		length = s.length
 	}
 
-	c, err := Start(t, Options{Nodes: 3, Shards: 2, Heartbeat: lanTiming, Checksum: defaultChecksumInterval})
+	c, err := Start(t, Options{Nodes: 3, Shards: 2, Heartbeat: lanHeartbeat, Checksum: defaultChecksumInterval})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -45,7 +45,7 @@ func TestBenchQueueLosesNoTaskInARollingRestart(t *testing.T) {
 	for ; len(ended) == 0 && !t.Failed(); restarts++ {
 		time.Sleep(length / 16)
 		n := c.Nodes[restarts%len(c.Nodes)]
-		if err := cmp.Or(n.Stop(recovery), n.Start(), n.WaitReady(recovery), c.WaitHealthy(recovery)); err != nil {
+		if err := cmp.Or(n.Stop(recoveryTimeout), n.Start(), n.WaitReady(recoveryTimeout), c.WaitHealthy(recoveryTimeout)); err != nil {
 			t.Error(err)
 		}
 	}

@@ -17,8 +17,8 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/results"
 )
 
-// lanTiming is the heartbeat for clusters in one data centre.
-const lanTiming = 300 * time.Millisecond
+// lanHeartbeat is the --heartbeat setting for clusters within one data centre.
+const lanHeartbeat = 300 * time.Millisecond
 
 // figures holds the totals of the latest run for each kind of history.
 type figures map[string]*tally
@@ -148,7 +148,7 @@ func (y *tally) line(b *strings.Builder, name, from string) {
 		y.Healing.Round(10*time.Millisecond), y.Violations, from)
 }
 
-// page returns the section for the page.
+// page renders the Markdown section of the results page.
 func (f figures) page() string {
 	var b strings.Builder
 	head := []any{
@@ -212,20 +212,21 @@ func allKinds() []string {
 
 // goals are the longest acceptable pauses in writes, by fault and heartbeat. They apply to the 99th percentile.
 var goals = map[string]map[time.Duration]time.Duration{
-	"kill-leader": {0: 500 * time.Millisecond, lanTiming: 500 * time.Millisecond},
-	"transfer":    {0: 250 * time.Millisecond, lanTiming: 250 * time.Millisecond},
+	"kill-leader": {0: 500 * time.Millisecond, lanHeartbeat: 500 * time.Millisecond},
+	"transfer":    {0: 250 * time.Millisecond, lanHeartbeat: 250 * time.Millisecond},
 }
 
 // minP99Samples is how many samples a 99th percentile needs. With fewer, the longest pause is compared with the goal.
 const minP99Samples = 100
 
+// gaps writes the table of write pauses by fault and heartbeat.
 func (f figures) gaps(b *strings.Builder) {
 	b.WriteString("\n")
 	line(b, "pause in writes after", "`--heartbeat`", "times", "p50", "p99", "longest", "goal")
 	line(b, "---", "---", "---", "---", "---", "---", "---")
 
 	for _, n := range nemeses {
-		for _, heartbeat := range []time.Duration{0, lanTiming} {
+		for _, heartbeat := range []time.Duration{0, lanHeartbeat} {
 			var gaps []time.Duration
 			for _, name := range slices.Sorted(maps.Keys(f)) {
 				if f[name].Heartbeat == heartbeat {
@@ -255,8 +256,8 @@ func (f figures) gaps(b *strings.Builder) {
 	}
 }
 
-// publish replaces the figures of one kind of history. The figures of all kinds are in a JSON file beside the page,
-// from which the section of the page is made.
+// publish replaces the totals of one kind of history. The totals of all kinds are kept in a JSON file next to the page, and
+// the page's section is regenerated from that file.
 func publish(page, kind string, y *tally) error {
 	data := strings.TrimSuffix(page, ".md") + ".json"
 	all := make(figures)

@@ -32,8 +32,9 @@ type Result struct {
 	Failed   int `json:"failed"`
 	// Shares counts the operations by data type.
 	Shares models.Shares `json:"shares"`
-	// Dropped counts the operations of patient (not hasty) clients that failed or have an unknown outcome. Excused counts those
-	// of them that overlapped a loss of quorum.
+	// Dropped counts the operations that failed or have an unknown outcome, except those of clients with a deliberately
+	// short timeout and those that the workload allows to fail. Excused counts the dropped operations that overlapped a loss
+	// of quorum.
 	Dropped int `json:"dropped"`
 	Excused int `json:"excused"`
 	// Errors counts the errors of failed and unknown operations, by text.
@@ -41,7 +42,7 @@ type Result struct {
 
 	Faults []Fault  `json:"faults"`
 	Notes  []string `json:"notes,omitempty"`
-	// Gaps has the pauses in writes by kind of fault, for shards whose leader was hit or moved.
+	// Gaps holds the pauses in writes by kind of fault, for shards whose leader was affected or transferred.
 	Gaps      map[string][]time.Duration `json:"gaps"`
 	Elections int                        `json:"elections"`
 	// Entries counts the log entries compared between replicas, and Sums the checksum comparisons among all replicas of a shard.
@@ -69,13 +70,13 @@ type Result struct {
 	Looked map[string]int `json:"looked"`
 }
 
-// minPerSecond is how many operations per second must succeed, or the history proves too little.
-const minPerSecond = 30
+// minOpsPerSecond is the minimum rate of successful operations, in ops/s. A history below it is inconclusive.
+const minOpsPerSecond = 30
 
-// minDefinite replaces minPerSecond if Plan.Tail is set.
+// minDefinite is the minimum number of successful operations. It applies instead of minOpsPerSecond if Plan.Tail is set.
 const minDefinite = 1000
 
-// newResult returns a result without figures.
+// newResult returns a result with the plan's parameters and no counts.
 func (r *run) newResult() *Result {
 	return &Result{
 		Name: r.plan.Name, Nodes: r.plan.Nodes, Seed: r.plan.Seed, Heartbeat: r.plan.Heartbeat,
@@ -119,7 +120,7 @@ func (r *run) finish(within time.Duration) *Result {
 
 		if o.Error != "" {
 			res.Errors[o.Error]++
-			if strings.HasPrefix(o.Process, hasty) || r.w.parts.MayFail(&o) {
+			if strings.HasPrefix(o.Process, hastyPrefix) || r.w.loads.MayFail(&o) {
 				continue
 			}
 
@@ -135,7 +136,7 @@ func (r *run) finish(within time.Duration) *Result {
 		r.violate("no fault was applied")
 	}
 
-	least := int(minPerSecond * res.Length.Seconds())
+	least := int(minOpsPerSecond * res.Length.Seconds())
 	if r.plan.Tail > 0 { // the length depends on the machine
 		least = minDefinite
 	}
@@ -170,7 +171,7 @@ func (r *run) finish(within time.Duration) *Result {
 	r.t.Logf("operations by data type: %v", res.Shares)
 
 	for kind, gaps := range res.Gaps {
-		r.t.Logf("pauses in writes after %s, %s", kind, spread(gaps))
+		r.t.Logf("pauses in writes after %s, %s", kind, formatQuantiles(gaps))
 	}
 	return res
 }
@@ -206,7 +207,7 @@ func (r *run) checkFinalState(within time.Duration) (settled map[uint32]uint64) 
 		return nil
 	}
 
-	r.judged.Add(r.w.parts.Finish(context.Background(), r.w.process("last", r.w.clients[0], r.rng)))
+	r.judged.Add(r.w.loads.Finish(context.Background(), r.w.process("last", r.w.clients[0], r.rng)))
 	settled, err := r.settle()
 	if err != nil {
 		r.violate("at the end: %v", err)
@@ -232,15 +233,15 @@ func (r *run) checkRestore() {
 	r.t.Logf("%d rows were backed up, restored and compared", len(rows))
 }
 
-// strikesWithin is the maximum delay between the start of a fault and the write pause that it causes. movesWithin is the same for
+// faultPauseWindow is the maximum delay between the start of a fault and the write pause that it causes. transferPauseWindow is the same for
 // planned leader transfers.
 const (
-	strikesWithin = 1500 * time.Millisecond
-	movesWithin   = 500 * time.Millisecond
+	faultPauseWindow    = 1500 * time.Millisecond
+	transferPauseWindow = 500 * time.Millisecond
 )
 
-// gaps returns the pauses in writes that faults caused, by kind of fault. For each shard whose leader was hit or moved,
-// that is the longest pause that began with the fault.
+// gaps returns the pauses in writes that faults caused, by kind of fault. For each shard whose leader was affected or
+// transferred, it takes the longest interval between acknowledged writes that began around the start of the fault.
 func (r *run) gaps(ops []history.Op) map[string][]time.Duration {
 	writes := make(map[uint32][]time.Duration) // when they were acknowledged, by shard
 	for _, o := range ops {
@@ -269,12 +270,12 @@ func (r *run) gaps(ops []history.Op) map[string][]time.Duration {
 
 	for _, f := range r.faults {
 		for _, shard := range f.Led {
-			measure(f.Kind, shard, f.From, strikesWithin)
+			measure(f.Kind, shard, f.From, faultPauseWindow)
 		}
 	}
 
 	for _, h := range r.handovers {
-		measure(h.kind, h.shard, h.at, movesWithin)
+		measure(h.kind, h.shard, h.at, transferPauseWindow)
 	}
 	return gaps
 }
@@ -288,8 +289,8 @@ func quantile(all []time.Duration, q float64) time.Duration {
 	return sorted[min(len(sorted)-1, int(q*float64(len(sorted))))]
 }
 
-// spread summarizes durations for the log.
-func spread(all []time.Duration) string {
+// formatQuantiles summarizes durations for the log.
+func formatQuantiles(all []time.Duration) string {
 	return fmt.Sprintf("%d times: p50 %v, p99 %v, max %v", len(all), quantile(all, 0.5).Round(time.Millisecond),
 		quantile(all, 0.99).Round(time.Millisecond), slices.Max(all).Round(time.Millisecond))
 }

@@ -20,8 +20,8 @@ import (
 type Plan struct {
 	// Name is the kind of the history, usually that of its only fault.
 	Name  string
-	Kinds []string // of the faults, see nemeses
-	// Each makes each fault happen once, in order. If it is false, random faults follow each other for Length.
+	Kinds []string // names of the faults; see nemeses
+	// Each injects every fault once, in order. Otherwise, random faults are injected one after another for Length.
 	Each      bool
 	Nodes     int
 	Length    time.Duration
@@ -29,13 +29,13 @@ type Plan struct {
 	Heartbeat time.Duration // 0 means the default
 	Think     time.Duration // mean think time between a client's steps; 0 means the default
 	Even      bool          // varies Think, so that all Types get about the same number of operations
-	Pause     time.Duration // between two faults, at least; 0 means the default
+	Pause     time.Duration // minimum interval between two faults; 0 means the default
 	Dir       string        // for the artefacts; if empty, they are kept only if the test fails
 	Bench     bool          // holdfast bench runs beside the other clients
 	RaftLog   string        // type of the nodes' Raft logs; empty means the default
 	Bug       inject.Bug    // injected into the nodes for the checks to detect
 	ShortLogs bool          // truncate logs, so lagging replicas need snapshots; such logs cannot be replayed
-	Types     []models.Type // that clients use; nil lets the seed choose
+	Types     []models.Type // data types that clients use; nil lets the seed choose
 	Release   Release       // the binary that the nodes run initially
 	// Tail is the mean number of steps that each client takes after the last fault. They take longer on a slow machine.
 	Tail int
@@ -54,10 +54,9 @@ type Fault struct {
 	To   time.Duration `json:"to"`
 	// Recovered is when the cluster was healthy again.
 	Recovered time.Duration `json:"recovered"`
-	// Led are the shards that the victims led.
+	// Led lists the shards that the affected nodes were leading.
 	Led []uint32 `json:"led,omitempty"`
-	// Serving is set if a majority of every shard was available all the time, so that no operation of a patient client
-	// may fail.
+	// Serving is set if every shard kept a quorum throughout, so that no operation with the default timeout may fail.
 	Serving bool `json:"serving"`
 }
 
@@ -74,22 +73,22 @@ type handover struct {
 
 // run is a history in progress.
 type run struct {
-	t     testing.TB
-	plan  Plan
-	c     *Cluster
-	w     *workload
-	rng   *rand.Rand
-	list  []nemesis // of the plan
-	types []models.Type
+	t       testing.TB
+	plan    Plan
+	c       *Cluster
+	w       *workload
+	rng     *rand.Rand
+	nemeses []nemesis // the faults named in the plan
+	types   []models.Type
 
-	faults    []Fault
-	handovers []handover
-	notes     []string
-	replaced  int           // nodes that came back without their data
-	judged    models.Judged // results of the data types' own checks
-	received  int           // snapshots that replicas received
-	splitTime time.Duration // of the last split without a fault
-	described func(*Fault)  // if set, it is called right before the next fault takes effect
+	faults       []Fault
+	handovers    []handover
+	notes        []string
+	replaced     int           // nodes that came back without their data
+	judged       models.Judged // results of the data types' own checks
+	received     int           // snapshots that replicas received
+	splitTime    time.Duration // duration of the last split without a concurrent fault
+	beforeInject func(*Fault)  // if set, it is called right before the next fault takes effect
 
 	mu         sync.Mutex
 	violations []string
@@ -129,7 +128,7 @@ func Run(t testing.TB, plan Plan) *Result {
 
 // history runs and checks a history whose cluster has started.
 func (r *run) history() *Result {
-	within := recovery
+	within := recoveryTimeout
 	if err := r.work(); err != nil {
 		r.violate("%v", err)
 		within = 5 * time.Second // it already had time to recover
@@ -137,36 +136,36 @@ func (r *run) history() *Result {
 	return r.finish(within)
 }
 
-// recovery is how long the cluster may take to become healthy again by itself.
-const recovery = time.Minute
+// recoveryTimeout is how long the cluster may take to become healthy again by itself.
+const recoveryTimeout = time.Minute
 
 // begin starts the cluster and its clients.
 func (r *run) begin() (err error) {
-	if r.list, err = nemesesOf(r.plan.Kinds); err != nil {
+	if r.nemeses, err = nemesesOf(r.plan.Kinds); err != nil {
 		return err
 	}
 
 	opts := Options{
 		Nodes: r.plan.Nodes, Dir: r.plan.Dir, Shards: r.plan.shards(), Heartbeat: r.plan.Heartbeat,
-		Disks:           slices.ContainsFunc(r.list, func(n nemesis) bool { return n.disks }),
+		Disks:           slices.ContainsFunc(r.nemeses, func(n nemesis) bool { return n.disks }),
 		TrailingEntries: 1 << 40, // keep complete logs for the checks
 		RaftLog:         r.plan.RaftLog,
 		Bug:             r.plan.Bug,
 		Release:         r.plan.Release,
 	}
 
-	if slices.ContainsFunc(r.list, func(n nemesis) bool { return n.grows }) {
+	if slices.ContainsFunc(r.nemeses, func(n nemesis) bool { return n.grows }) {
 		opts.Begin = 1
 	}
 
-	if slices.ContainsFunc(r.list, func(n nemesis) bool { return n.spare }) {
+	if slices.ContainsFunc(r.nemeses, func(n nemesis) bool { return n.spare }) {
 		opts.Begin = opts.Nodes
 		opts.Nodes++
 		opts.Replicas = opts.Begin
 	}
 
 	if r.plan.ShortLogs {
-		opts.TrailingEntries, opts.LogLevel = shortLog, "debug" // Raft logs received snapshots at debug level
+		opts.TrailingEntries, opts.LogLevel = shortLogEntries, "debug" // Raft logs received snapshots at debug level
 	}
 
 	r.c, err = Start(r.t, opts)
@@ -194,16 +193,16 @@ func (r *run) work() error {
 	}
 
 	if r.plan.Each {
-		for _, n := range r.list {
-			if err := r.strike(n); err != nil {
+		for _, n := range r.nemeses {
+			if err := r.runFault(n); err != nil {
 				return err
 			}
 		}
 	} else {
 		end := r.w.now() + r.plan.Length
 		for r.w.now() < end {
-			n := r.list[r.rng.IntN(len(r.list))]
-			if err := r.strike(n); err != nil {
+			n := r.nemeses[r.rng.IntN(len(r.nemeses))]
+			if err := r.runFault(n); err != nil {
 				return err
 			}
 		}
@@ -214,13 +213,13 @@ func (r *run) work() error {
 	return nil
 }
 
-// strike injects a fault, undoes it and waits for the cluster to recover.
-func (r *run) strike(n nemesis) error {
+// runFault injects a fault, undoes it and waits for the cluster to recover.
+func (r *run) runFault(n nemesis) error {
 	time.Sleep(randomDuration(r.rng, cmp.Or(r.plan.Pause, 700*time.Millisecond)))
-	r.faults = append(r.faults, Fault{Kind: n.name, From: r.w.now(), Serving: n.serving})
+	r.faults = append(r.faults, Fault{Kind: n.name, From: r.w.now(), Serving: n.keepsQuorum})
 	f := &r.faults[len(r.faults)-1]
-	end, err := n.strike(r)
-	if errors.Is(err, errNothingDone) {
+	undo, err := n.inject(r)
+	if errors.Is(err, errNotInjected) {
 		r.note(err.Error())
 		r.faults = r.faults[:len(r.faults)-1]
 		return nil
@@ -230,18 +229,18 @@ func (r *run) strike(n nemesis) error {
 		return fmt.Errorf("%s: %w", n.name, err)
 	}
 
-	hold := n.hold
+	hold := n.minDuration
 	if r.plan.Each { // a short history
 		hold /= 2
 	}
 
 	time.Sleep(randomDuration(r.rng, hold))
-	if err := end(); err != nil {
+	if err := undo(); err != nil {
 		return fmt.Errorf("end of %s: %w", n.name, err)
 	}
 
 	f.To = r.w.now()
-	err = r.recover(recovery)
+	err = r.recover(recoveryTimeout)
 	f.Recovered = r.w.now()
 	if err != nil {
 		return fmt.Errorf("after %s (%s): %w", n.name, f.What, err)
@@ -311,15 +310,15 @@ func (r *run) describe(what string, victims ...*Node) {
 		f.Led = append(f.Led, leads[n]...)
 	}
 
-	if r.described != nil {
-		r.described(f)
+	if r.beforeInject != nil {
+		r.beforeInject(f)
 	}
 
 	f.From = r.w.now()
 }
 
-// planned records the start of a planned leader transfer for the given shards.
-func (r *run) planned(begun time.Duration, shards ...uint32) {
+// recordHandover records the start of a planned leader transfer for the given shards.
+func (r *run) recordHandover(begun time.Duration, shards ...uint32) {
 	for _, s := range shards {
 		r.handovers = append(r.handovers, handover{r.faults[len(r.faults)-1].Kind, s, begun})
 	}

@@ -48,7 +48,7 @@ func TestSoakIdleNodesStaySmall(t *testing.T) {
 	first := c.Nodes[0]
 	must(t, "stop a node", first.Stop(20*time.Second))
 	began := time.Now()
-	must(t, "start it again", errors.Join(first.Start(), first.WaitReady(recovery)))
+	must(t, "start it again", errors.Join(first.Start(), first.WaitReady(recoveryTimeout)))
 	ready := time.Since(began)
 
 	time.Sleep(settling)
@@ -77,7 +77,7 @@ func TestSoakNothingIsLostAndNothingGrows(t *testing.T) {
 	// Near its limit, the garbage collector would work harder, and so hide a leak.
 	t.Setenv("GOMEMLIMIT", "off")
 	c := startUsual(t)
-	cl, err := c.Dial(recovery)
+	cl, err := c.Dial(recoveryTimeout)
 	must(t, "connect", err)
 	must(t, "create the settings", prepareProbes(t.Context(), cl))
 
@@ -102,7 +102,7 @@ func TestSoakNothingIsLostAndNothingGrows(t *testing.T) {
 		if name, cause := c.eventAt(t, step); cause != nil {
 			t.Logf("%d %%: %s", 100*step/steps, name)
 			must(t, name, cause())
-			must(t, "recover from the "+name, c.WaitHealthy(recovery))
+			must(t, "recover from the "+name, c.WaitHealthy(recoveryTimeout))
 			events = append(events, event{step, name})
 		}
 	}
@@ -160,7 +160,7 @@ func (c *Cluster) eventAt(t *testing.T, step int) (name string, cause func() err
 		return "kill", func() error {
 			victim.Kill()
 			time.Sleep(5 * time.Second)
-			return errors.Join(victim.Start(), victim.WaitReady(recovery))
+			return errors.Join(victim.Start(), victim.WaitReady(recoveryTimeout))
 		}
 	}
 
@@ -169,7 +169,7 @@ func (c *Cluster) eventAt(t *testing.T, step int) (name string, cause func() err
 
 func (c *Cluster) restartAll() error {
 	for _, n := range c.Nodes {
-		if err := errors.Join(n.Stop(20*time.Second), n.Start(), n.WaitReady(recovery), c.WaitHealthy(recovery)); err != nil {
+		if err := errors.Join(n.Stop(20*time.Second), n.Start(), n.WaitReady(recoveryTimeout), c.WaitHealthy(recoveryTimeout)); err != nil {
 			return err
 		}
 	}

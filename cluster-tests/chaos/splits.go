@@ -29,7 +29,7 @@ func (r *run) widest() (uint32, error) {
 // split requests a split until one succeeds, and returns the new shard. If a response is lost, the shard splits twice.
 func (r *run) split(shard uint32) (child int, took time.Duration, err error) {
 	begun := r.w.now()
-	err = r.c.wait(recovery, fmt.Sprint("split of shard ", shard), func() error {
+	err = r.c.wait(recoveryTimeout, fmt.Sprint("split of shard ", shard), func() error {
 		ctx, cancel := context.WithTimeout(context.Background(), sdkTimeout)
 		defer cancel()
 		resp, err := pb.NewClusterClient(r.w.clients[0].Conn()).SplitShard(ctx, &pb.SplitShardRequest{Shard: shard})
@@ -40,7 +40,7 @@ func (r *run) split(shard uint32) (child int, took time.Duration, err error) {
 		return 0, 0, err
 	}
 
-	err = r.c.wait(recovery, fmt.Sprint("shard ", child), func() error {
+	err = r.c.wait(recoveryTimeout, fmt.Sprint("shard ", child), func() error {
 		s, err := r.c.Status(context.Background())
 		if err == nil && len(s.Shards) <= child { // the catalog is one of them
 			err = fmt.Errorf("there are %d shards", len(s.Shards)-1)
@@ -79,7 +79,7 @@ func duringSplit(strike func(*run, *Node) (func() error, error)) func(*run) (fun
 
 		var child int
 		done := make(chan error, 1)
-		r.described = func(f *Fault) {
+		r.beforeInject = func(f *Fault) {
 			go func() { // undoing the fault waits for this goroutine
 				var err error
 				child, _, err = r.split(shard)
@@ -91,11 +91,11 @@ func duringSplit(strike func(*run, *Node) (func() error, error)) func(*run) (fun
 			time.Sleep(delay)
 		}
 
-		end, err := strike(r, r.c.Nodes[slices.IndexFunc(r.c.Nodes, func(n *Node) bool { return slices.Contains(leads[n], shard) })])
-		r.described = nil
+		undo, err := strike(r, r.c.Nodes[slices.IndexFunc(r.c.Nodes, func(n *Node) bool { return slices.Contains(leads[n], shard) })])
+		r.beforeInject = nil
 
 		return func() error {
-			err := errors.Join(end(), <-done)
+			err := errors.Join(undo(), <-done)
 			r.c.opts.Shards = max(r.c.opts.Shards, child)
 			return err
 		}, err
@@ -110,7 +110,7 @@ func splitDuring(strike func(*run) (func() error, error)) func(*run) (func() err
 			return nil, err
 		}
 
-		end, err := strike(r)
+		undo, err := strike(r)
 		if err != nil {
 			return nil, err
 		}
@@ -118,6 +118,6 @@ func splitDuring(strike func(*run) (func() error, error)) func(*run) (func() err
 		r.faults[len(r.faults)-1].What += fmt.Sprintf(", and shard %d splits", shard)
 		child, _, err := r.split(shard)
 		r.c.opts.Shards = max(r.c.opts.Shards, child)
-		return end, err
+		return undo, err
 	}
 }

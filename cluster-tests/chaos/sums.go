@@ -21,18 +21,18 @@ func (n *Node) metrics() (map[string]map[uint32]float64, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
 	defer cancel()
 
-	q, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+n.env.http+"/metrics", nil)
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+n.env.http+"/metrics", nil)
 	if err != nil {
 		return nil, err
 	}
 
-	r, err := http.DefaultClient.Do(q)
+	resp, err := http.DefaultClient.Do(req)
 	if err != nil {
 		return nil, err
 	}
-	defer r.Body.Close()
+	defer resp.Body.Close()
 
-	text, err := io.ReadAll(r.Body)
+	text, err := io.ReadAll(resp.Body)
 	if err != nil {
 		return nil, err
 	}
@@ -56,8 +56,9 @@ func (n *Node) metrics() (map[string]map[uint32]float64, error) {
 	return all, nil
 }
 
-// compareStates waits until the replicas of every shard have compared their final states, and reports differences. A
-// comparison takes two entries: the second has the result of the first. There are no more until the state changes.
+// compareStates waits until the replicas of every shard have compared checksums of their final states, and reports
+// differences. A comparison takes two log entries: the first triggers the checksum and the second carries its result. No
+// further checksum entries follow until the state changes.
 func (r *run) compareStates() {
 	last := make(map[uint32]uint64) // the last entry of the history, by shard
 	for _, o := range r.w.history.Ops() {
@@ -68,11 +69,11 @@ func (r *run) compareStates() {
 
 	last[0] = 0 // any comparison of the catalog will do
 
-	// Sweeps and deliveries also add entries, so its index does not show whether an entry is the first or the second.
-	// It was the second if no other follows.
+	// Sweeps and deliveries also add entries, so the index alone does not show whether a checksum entry is the first or the
+	// second of its pair. It is taken to be the second if no other follows within three checksum intervals.
 	first := make(map[uint32]uint64)
 	seen := make(map[uint32]time.Time)
-	err := r.c.wait(9*checksumEvery, "comparison of the last states", func() (pending error) {
+	err := r.c.wait(9*checksumInterval, "comparison of the last states", func() (pending error) {
 		for _, n := range r.c.Nodes {
 			m, err := n.metrics()
 			if err != nil {
@@ -85,7 +86,7 @@ func (r *run) compareStates() {
 				if have > index && first[shard] == 0 {
 					first[shard], seen[shard] = have, time.Now()
 				}
-				if have < max(index+2, first[shard]) || (have == first[shard] && time.Since(seen[shard]) < 3*checksumEvery) {
+				if have < max(index+2, first[shard]) || (have == first[shard] && time.Since(seen[shard]) < 3*checksumInterval) {
 					pending = fmt.Errorf("shard %d: %s has last compared its state at entry %d, but an operation was executed at %d", shard, n.Name, have, index)
 				}
 			}

@@ -113,8 +113,8 @@ func writeTimeline(path string, res *Result, ops []history.Op, changes []leaderC
 		t.MostTook = max(t.MostTook, quantile(buckets[i].took, 1))
 	}
 
-	for d := time.Millisecond; share(d) < 1; d *= 10 {
-		t.Decades = append(t.Decades, mark{chartHeight - chartHeight*share(d), d.String()})
+	for d := time.Millisecond; logScale(d) < 1; d *= 10 {
+		t.Decades = append(t.Decades, mark{chartHeight - chartHeight*logScale(d), d.String()})
 	}
 
 	t.chart(buckets, x)
@@ -151,7 +151,7 @@ func (t *timeline) chart(buckets []bucket, x func(time.Duration) float64) {
 		t.Bars = append(t.Bars, bar{left, chartHeight - h, width, h})
 
 		for n, q := range []float64{0.5, 0.99, 1} {
-			fmt.Fprintf(&lines[n], "%.1f,%.1f ", left+width/2, chartHeight-chartHeight*share(quantile(b.took, q)))
+			fmt.Fprintf(&lines[n], "%.1f,%.1f ", left+width/2, chartHeight-chartHeight*logScale(quantile(b.took, q)))
 		}
 	}
 
@@ -161,7 +161,8 @@ func (t *timeline) chart(buckets []bucket, x func(time.Duration) float64) {
 // decades is how many powers of ten the scale of durations covers.
 const decades = 5.3
 
-func share(d time.Duration) float64 {
+// logScale maps a latency to its position on the chart's logarithmic axis, from 0 to 1.
+func logScale(d time.Duration) float64 {
 	return min(1, max(0, math.Log10(float64(d)/float64(100*time.Microsecond))/decades))
 }
 

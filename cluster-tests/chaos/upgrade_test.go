@@ -56,16 +56,16 @@ func typesOf(level int) []models.Type {
 
 // install restarts the node with another binary, as described in docs/operations/upgrade.md.
 func (n *Node) install(release Release) error {
-	if err := n.Stop(stopTime); err != nil {
+	if err := n.Stop(stopTimeout); err != nil {
 		return err
 	}
 	n.release = release
-	return cmp.Or(n.Start(), n.WaitReady(recovery), n.c.WaitHealthy(recovery))
+	return cmp.Or(n.Start(), n.WaitReady(recoveryTimeout), n.c.WaitHealthy(recoveryTimeout))
 }
 
 // waitUpgraded waits until all nodes report a version and the feature level of this build.
 func (c *Cluster) waitUpgraded() error {
-	return c.wait(recovery, "upgraded cluster", func() error {
+	return c.wait(recoveryTimeout, "upgraded cluster", func() error {
 		s, err := c.Status(c.t.Context())
 		if slices.ContainsFunc(s.GetNodes(), func(n *pb.NodeInfo) bool { return n.Level != fsm.Level || n.Version == "" }) {
 			return fmt.Errorf("the nodes are %v", s.Nodes)
@@ -76,7 +76,7 @@ func (c *Cluster) waitUpgraded() error {
 
 // switching replaces the binary on one of the nodes that run release from: the node that leads the most shards, or the fewest.
 func switching(name string, from, to Release, leader bool) nemesis {
-	return nemesis{name: name, hold: mixedFor, serving: true, strike: func(r *run) (func() error, error) {
+	return nemesis{name: name, minDuration: mixedFor, keepsQuorum: true, inject: func(r *run) (func() error, error) {
 		leads, err := r.leads()
 		if err != nil {
 			return nil, err
@@ -112,7 +112,7 @@ func TestUpgradeKeepsAllPromises(t *testing.T) {
 
 			up := switching("upgrade", old, Release{}, i == 0)
 			back := switching("rollback", Release{}, old, i == 0)
-			r.list = []nemesis{up, r.list[i], up, r.list[1-i], back, back, up, up, up, r.list[0]}
+			r.nemeses = []nemesis{up, r.nemeses[i], up, r.nemeses[1-i], back, back, up, up, up, r.nemeses[0]}
 			return r.history()
 		})
 	}
@@ -193,7 +193,7 @@ func TestUpgradeShutsOutOnlyLowerLevels(t *testing.T) {
 	}
 	must(err)
 	says := func(n *Node, words string) error {
-		return c.wait(recovery, "line in the log of "+n.Name, func() error {
+		return c.wait(recoveryTimeout, "line in the log of "+n.Name, func() error {
 			log, err := os.ReadFile(n.log)
 			if err == nil && !bytes.Contains(log, []byte(words)) {
 				return fmt.Errorf("want %q", words)
@@ -202,20 +202,20 @@ func TestUpgradeShutsOutOnlyLowerLevels(t *testing.T) {
 		})
 	}
 	member := c.Nodes[0]
-	joiner := c.later[0]
+	joiner := c.notJoined[0]
 	must(cmp.Or(member.install(Release{}), c.waitUpgraded()))
 
 	if levelOf(t, old) == fsm.Level {
 		must(member.install(old))
 		must(member.install(Release{}))
-		must(cmp.Or(joiner.Start(), joiner.WaitReady(recovery)))
+		must(cmp.Or(joiner.Start(), joiner.WaitReady(recoveryTimeout)))
 		return
 	}
 
 	must(cmp.Or(joiner.Start(), says(joiner, "install the version that the other nodes run")))
 	joiner.Kill()
 
-	must(member.Stop(stopTime))
+	must(member.Stop(stopTimeout))
 	member.release = old
 	must(cmp.Or(member.Start(), says(member, "newer version")))
 	<-member.expectExit()
@@ -229,9 +229,9 @@ func TestUpgradeByAddingANode(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	joiner := c.later[0]
+	joiner := c.notJoined[0]
 	joiner.release = Release{}
-	if err := cmp.Or(joiner.Start(), joiner.WaitReady(recovery)); err != nil {
+	if err := cmp.Or(joiner.Start(), joiner.WaitReady(recoveryTimeout)); err != nil {
 		t.Error(err)
 	}
 }

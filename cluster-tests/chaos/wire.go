@@ -26,13 +26,13 @@ type wire struct {
 	shards []*wireShard
 	work   sync.WaitGroup
 
-	mu      sync.Mutex
-	streams map[wireEnd]*wireStream
-	broken  error // why a stream ended
+	mu        sync.Mutex
+	streams   map[streamKey]*wireStream
+	streamErr error // why a stream ended
 }
 
-// wireEnd identifies a stream: the node, and the simulated service that calls it.
-type wireEnd struct {
+// streamKey identifies a stream: the node, and the simulated service that calls it.
+type streamKey struct {
 	addr    string
 	service int
 }
@@ -53,17 +53,17 @@ type sender struct {
 }
 
 const (
-	frameOps        = 512         // checks in a frame, the maximum
+	frameOps        = 512         // per shard
 	wireSenders     = 1024        // in each shard
 	overloadTimeout = time.Second // how long each client waits for its response
-	services        = 32          // simulated processes that call; each has a stream to each node
+	services        = 32          // simulated client processes; each has a stream to each node
 	checkType       = 1           // see data.proto
 	checkMethod     = 1
 )
 
 // newWire prepares load on a resource. It uses cl to find out in which shards the counters are.
 func newWire(ctx context.Context, cl *client.Client, resource string) (*wire, error) {
-	w := &wire{streams: make(map[wireEnd]*wireStream)}
+	w := &wire{streams: make(map[streamKey]*wireStream)}
 	w.ctx, w.stop = context.WithCancel(ctx)
 	m, err := corepb.NewDataClient(cl.Conn()).ClusterMap(ctx, &corepb.ClusterMapRequest{})
 	if err != nil {
@@ -108,11 +108,11 @@ func newWire(ctx context.Context, cl *client.Client, resource string) (*wire, er
 		for i := range wireSenders {
 			var id [16]byte
 			_, _ = rand.Read(id[:]) // never fails
-			q := &corepb.PackedFrame{Client: id[:], Shard: s.Shard, TimeoutMs: uint32(overloadTimeout.Milliseconds())}
+			frame := &corepb.PackedFrame{Client: id[:], Shard: s.Shard, TimeoutMs: uint32(overloadTimeout.Milliseconds())}
 			for j := range frameOps {
-				q.Ops = append(q.Ops, ops[s.Shard][(i*frameOps+j)%len(ops[s.Shard])])
+				frame.Ops = append(frame.Ops, ops[s.Shard][(i*frameOps+j)%len(ops[s.Shard])])
 			}
-			l.free <- &sender{i % services, q}
+			l.free <- &sender{i % services, frame}
 		}
 		w.shards = append(w.shards, l)
 	}
@@ -121,7 +121,7 @@ func newWire(ctx context.Context, cl *client.Client, resource string) (*wire, er
 }
 
 // begin sends a frame and reports whether a sender was free. It calls done with the response, or with nil if none arrives.
-func (l *wireShard) begin(done func(r *corepb.FrameResponse, took time.Duration)) bool {
+func (l *wireShard) begin(done func(resp *corepb.FrameResponse, took time.Duration)) bool {
 	var s *sender
 	select {
 	case s = <-l.free:
@@ -137,15 +137,15 @@ func (l *wireShard) begin(done func(r *corepb.FrameResponse, took time.Duration)
 
 	// A frame must not change while it is being sent, so the next one is a new message.
 	s.frame = &corepb.PackedFrame{Client: old.Client, Shard: old.Shard, TimeoutMs: old.TimeoutMs, Ops: old.Ops, Seq: old.Seq + 1, AckUpTo: old.Seq}
-	l.w.to(wireEnd{addr, s.service}).send(s.frame, func(r *corepb.FrameResponse) {
-		if r.GetError().GetReason() == corepb.FrameError_REASON_NOT_LEADER && r.Error.LeaderHint != "" {
+	l.w.streamTo(streamKey{addr, s.service}).send(s.frame, func(resp *corepb.FrameResponse) {
+		if resp.GetError().GetReason() == corepb.FrameError_REASON_NOT_LEADER && resp.Error.LeaderHint != "" {
 			l.mu.Lock()
-			l.addr = r.Error.LeaderHint
+			l.addr = resp.Error.LeaderHint
 			l.mu.Unlock()
 		}
 
 		l.free <- s
-		done(r, time.Since(begin))
+		done(resp, time.Since(begin))
 	})
 
 	return true
@@ -157,8 +157,8 @@ func (w *wire) close() {
 	w.work.Wait()
 }
 
-// to returns a service's stream to a node.
-func (w *wire) to(end wireEnd) *wireStream {
+// streamTo returns a service's stream to a node.
+func (w *wire) streamTo(end streamKey) *wireStream {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 
@@ -171,8 +171,8 @@ func (w *wire) to(end wireEnd) *wireStream {
 			err := s.run(w.ctx, end.addr)
 			w.mu.Lock()
 			defer w.mu.Unlock()
-			if w.ctx.Err() == nil { // what is due for this node can no longer be sent
-				w.broken = fmt.Errorf("a stream to %s has ended: %w", end.addr, err)
+			if w.ctx.Err() == nil { // frames for this node can no longer be sent
+				w.streamErr = fmt.Errorf("a stream to %s has ended: %w", end.addr, err)
 			}
 		})
 	}
@@ -189,13 +189,13 @@ type wireStream struct {
 	waiting map[uint64]func(*corepb.FrameResponse) // nil when the stream has ended
 }
 
-func (s *wireStream) send(q *corepb.PackedFrame, done func(*corepb.FrameResponse)) {
+func (s *wireStream) send(frame *corepb.PackedFrame, done func(*corepb.FrameResponse)) {
 	s.mu.Lock()
 	ended := s.waiting == nil
 	if !ended {
 		s.last++
-		q.Id = s.last
-		s.waiting[q.Id] = done
+		frame.Id = s.last
+		s.waiting[frame.Id] = done
 	}
 
 	s.mu.Unlock()
@@ -205,7 +205,7 @@ func (s *wireStream) send(q *corepb.PackedFrame, done func(*corepb.FrameResponse
 		return
 	}
 
-	s.queue <- q // never blocks: the queue can hold one frame per sender
+	s.queue <- frame // never blocks: the queue can hold one frame per sender
 }
 
 func (s *wireStream) run(ctx context.Context, addr string) error {
@@ -239,8 +239,8 @@ func (s *wireStream) run(ctx context.Context, addr string) error {
 	writing.Go(func() {
 		for {
 			select {
-			case q := <-s.queue:
-				if st.SendMsg(q) != nil {
+			case frame := <-s.queue:
+				if st.SendMsg(frame) != nil {
 					return // the reader reports the error
 				}
 			case <-ctx.Done():
@@ -250,43 +250,43 @@ func (s *wireStream) run(ctx context.Context, addr string) error {
 	})
 
 	for {
-		r, err := st.Recv()
+		resp, err := st.Recv()
 		if err != nil {
 			return err
 		}
 
 		s.mu.Lock()
-		done := s.waiting[r.Id]
-		delete(s.waiting, r.Id)
+		done := s.waiting[resp.Id]
+		delete(s.waiting, resp.Id)
 		s.mu.Unlock()
 
 		if done != nil {
-			done(r)
+			done(resp)
 		}
 	}
 }
 
-// served accumulates the results of frames. All counts are numbers of checks.
-type served struct {
+// loadStats accumulates the results of frames. All counts are numbers of checks.
+type loadStats struct {
 	mu                              sync.Mutex
-	due, unsent                     int
+	due, unsent                     int // checks scheduled, and those not sent because no sender was free
 	good, rejected, late, responded int
 	took                            []time.Duration // latency of the good ones
 	length                          time.Duration   // until the last response
 }
 
-func (o *served) note(r *corepb.FrameResponse, took time.Duration) {
+func (o *loadStats) note(resp *corepb.FrameResponse, took time.Duration) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 
 	o.responded += frameOps
 	switch {
-	case r.GetError().GetReason() == corepb.FrameError_REASON_OVERLOADED:
+	case resp.GetError().GetReason() == corepb.FrameError_REASON_OVERLOADED:
 		o.rejected += frameOps
-	case r == nil || r.Error != nil || len(r.Results) != frameOps || took > overloadTimeout:
+	case resp == nil || resp.Error != nil || len(resp.Results) != frameOps || took > overloadTimeout:
 		o.late += frameOps
 	default:
-		for _, one := range r.Results {
+		for _, one := range resp.Results {
 			if one.Code == 0 {
 				o.good++
 			} else {
@@ -298,20 +298,20 @@ func (o *served) note(r *corepb.FrameResponse, took time.Duration) {
 }
 
 // begun returns how many checks were sent.
-func (o *served) begun() int { return o.due - o.unsent }
+func (o *loadStats) begun() int { return o.due - o.unsent }
 
 // runClosedLoop runs a closed loop with a fixed number of frames in flight per shard, and returns the checks served per second.
 func (w *wire) runClosedLoop(depth int, length time.Duration) float64 {
-	var o served
+	var o loadStats
 	var running sync.WaitGroup
 	begin := time.Now()
 	for _, l := range w.shards {
 		for range depth {
 			running.Go(func() {
-				for answered := make(chan struct{}, 1); time.Since(begin) < length && w.ctx.Err() == nil; <-answered {
-					if !l.begin(func(r *corepb.FrameResponse, took time.Duration) {
-						o.note(r, took)
-						answered <- struct{}{}
+				for responded := make(chan struct{}, 1); time.Since(begin) < length && w.ctx.Err() == nil; <-responded {
+					if !l.begin(func(resp *corepb.FrameResponse, took time.Duration) {
+						o.note(resp, took)
+						responded <- struct{}{}
 					}) {
 						return // depth is less than wireSenders
 					}
@@ -324,8 +324,8 @@ func (w *wire) runClosedLoop(depth int, length time.Duration) float64 {
 }
 
 // runOpenLoop runs an open loop: it sends checks at a fixed rate, regardless of responses, and returns when all have completed.
-func (w *wire) runOpenLoop(perSecond float64, length time.Duration) (*served, error) {
-	o := &served{}
+func (w *wire) runOpenLoop(perSecond float64, length time.Duration) (*loadStats, error) {
+	o := &loadStats{}
 	begin := time.Now()
 	tick := time.NewTicker(time.Millisecond)
 	defer tick.Stop()
@@ -347,7 +347,7 @@ func (w *wire) runOpenLoop(perSecond float64, length time.Duration) (*served, er
 			o.length = time.Since(begin)
 			w.mu.Lock()
 			defer w.mu.Unlock()
-			return o, w.broken
+			return o, w.streamErr
 		}
 	}
 

@@ -25,23 +25,23 @@ type workload struct {
 	begin    time.Time
 	history  *history.History
 	clients  []*client.Client
-	parts    models.Loads
+	loads    models.Loads
 
-	callers, steps atomic.Int64 // started and finished so far
+	callers, steps atomic.Int64 // clients started and steps finished so far
 }
 
-// hasty is the prefix of processes whose clients give up before a new leader can be elected. This gives operations of
-// unknown outcome, which are not counted as violations.
+// hastyPrefix is the name prefix of the clients that use hastyTimeout, which expires before a new leader can be elected. Their
+// operations produce unknown outcomes, which are not counted as violations.
 const (
-	hasty        = "hasty-"
+	hastyPrefix  = "hasty-"
 	hastyTimeout = 700 * time.Millisecond
 )
 
 // newWorkload connects the clients and prepares the cluster.
 func newWorkload(c *Cluster, types []models.Type, oldRules bool) (*workload, error) {
 	w := &workload{history: history.New(), oldRules: oldRules}
-	for _, patience := range []time.Duration{0, 0, hastyTimeout} {
-		cl, err := c.Dial(patience)
+	for _, timeout := range []time.Duration{0, 0, hastyTimeout} {
+		cl, err := c.Dial(timeout)
 		if err != nil {
 			return nil, err
 		}
@@ -58,7 +58,7 @@ func newWorkload(c *Cluster, types []models.Type, oldRules bool) (*workload, err
 	first.Serve = servers.Serve
 
 	for _, t := range types {
-		if err := w.parts.Start(ctx, first, t, t.Chaos); err != nil {
+		if err := w.loads.Start(ctx, first, t, t.Chaos); err != nil {
 			return nil, err
 		}
 	}
@@ -75,27 +75,27 @@ func (w *workload) process(name string, cl *client.Client, rng *rand.Rand) *mode
 	return &models.Process{Name: name, Client: cl, Rand: rng, History: w.history, OldRules: w.oldRules}
 }
 
-// await waits until the callers have done n more steps on average, but no longer than recovery.
+// await waits until the clients have taken n more steps each on average, but no longer than recoveryTimeout.
 func (w *workload) await(n int) {
 	before := w.steps.Load()
-	end := w.now() + recovery
+	end := w.now() + recoveryTimeout
 	for w.steps.Load()-before < int64(n)*w.callers.Load() && w.now() < end {
 		time.Sleep(defaultThinkTime)
 	}
 }
 
-// run lets all clients work until ctx ends, and then waits for their last steps.
+// run runs all clients until ctx is done, and then waits for their last steps.
 func (w *workload) run(ctx context.Context, plan *Plan) {
 	var working sync.WaitGroup
 	n := uint64(0)
-	for number, part := range w.parts {
+	for number, part := range w.loads {
 		for _, caller := range part.Callers() {
 			n++
 			w.callers.Add(1)
 
 			cl, name := w.clients[n%uint64(len(w.clients))], fmt.Sprint("p", n)
 			if cl == w.clients[2] {
-				name = hasty + name
+				name = hastyPrefix + name
 			}
 
 			by := w.process(name, cl, rand.New(rand.NewPCG(plan.Seed, n)))
@@ -105,7 +105,7 @@ func (w *workload) run(ctx context.Context, plan *Plan) {
 					w.steps.Add(1)
 					think := cmp.Or(plan.Think, defaultThinkTime)
 					if plan.Even {
-						think = w.parts.Pace(number, w.history.Counts(), think)
+						think = w.loads.Pace(number, w.history.Counts(), think)
 					}
 					_ = sleep.For(ctx, time.Duration(by.Rand.ExpFloat64()*float64(think))) // the loop ends with ctx
 				}

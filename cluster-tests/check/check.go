@@ -38,7 +38,7 @@ const (
 	KindOrder     = "order"     // the order of the log contradicts real time
 	KindTime      = "time"      // a response's timestamp differs from the log's, or shard time deviates from the true time
 	KindLog       = "log"       // a log cannot be executed
-	KindInvariant = "invariant" // the model itself admitted more than the limits promise, or a frame was executed twice
+	KindInvariant = "invariant" // the model violated one of its invariants, or a frame was executed twice
 	KindPromise   = models.BrokenPromise
 	KindLease     = models.BrokenLease
 	KindAgreement = "agreement" // replicas have different logs or states
@@ -91,12 +91,12 @@ func (r *Report) add(kind string, op *history.Op, format string, args ...any) {
 // replay holds the state of the shards while their logs are replayed, and the log position of each operation.
 type replay struct {
 	Report
-	types     []models.Type
-	shards    map[uint32]*models.Shard
-	positions []position
-	oneShots  map[[16]byte][]models.Execution // of all shards
-	alone     *models.Shard                   // an empty shard, for checks of a response that need no state
-	told      bool                            // entries have the time at which they were committed
+	types          []models.Type
+	shards         map[uint32]*models.Shard
+	positions      []position
+	oneShots       map[[16]byte][]models.Execution // commands executed by one-shot clients, across all shards
+	emptyShard     *models.Shard                   // an empty shard, for checks of a response that need no state
+	hasCommitTimes bool                            // the entries carry commit times (Entry.Told)
 }
 
 // position is the position of an operation in a shard's log.
@@ -107,6 +107,7 @@ type position struct {
 	at    int // position in the entry; queries come after all commands
 }
 
+// afterEntry is the position.at of a query, which observes every command of its entry.
 const afterEntry = math.MaxInt
 
 // Replay checks all operations of a history against the logs of the shards, which must be complete from the first entry
@@ -114,24 +115,26 @@ const afterEntry = math.MaxInt
 //
 // It ignores the catalog, shard 0; see Merge and Watches. Operations of types without a model are skipped.
 func Replay(types []models.Type, logs map[uint32][]Entry, ops []history.Op) *Report {
-	r := &replay{types: types, shards: make(map[uint32]*models.Shard), alone: models.NewShard(types, 0)}
+	r := &replay{types: types, shards: make(map[uint32]*models.Shard), emptyShard: models.NewShard(types, 0)}
 	r.Rows = make(map[uint32]map[uint8]int)
 	r.ByType = make(map[string]int)
 	r.oneShots = make(map[[16]byte][]models.Execution)
 
-	type spot struct {
+	// Index the acknowledged operations by the log position that their responses report.
+	type logPos struct {
 		shard uint32
 		index uint64
 	}
 
-	spots := make(map[spot][]*history.Op)
+	opsAt := make(map[logPos][]*history.Op)
 	for i := range ops {
-		if t := &ops[i].Trace; t.Index != 0 && ops[i].Outcome == history.Definite && r.alone.Of(&ops[i]) != nil {
-			at := spot{ops[i].Shard(), t.Index}
-			spots[at] = append(spots[at], &ops[i])
+		if t := &ops[i].Trace; t.Index != 0 && ops[i].Outcome == history.Definite && r.emptyShard.Of(&ops[i]) != nil {
+			at := logPos{ops[i].Shard(), t.Index}
+			opsAt[at] = append(opsAt[at], &ops[i])
 		}
 	}
 
+	// Replay in order of shard ID, so that a parent creates its children before their logs are replayed.
 	for _, id := range sortedKeys(logs) {
 		if id == 0 {
 			continue
@@ -141,7 +144,7 @@ func Replay(types []models.Type, logs map[uint32][]Entry, ops []history.Op) *Rep
 		}
 
 		s := r.shards[id]
-		r.observeAndQuery(s, spots[spot{id, s.Born}])
+		r.observeAndQuery(s, opsAt[logPos{id, s.Born}])
 
 		for _, e := range logs[id] {
 			data := e.Data
@@ -152,15 +155,15 @@ func Replay(types []models.Type, logs map[uint32][]Entry, ops []history.Op) *Rep
 				continue
 			}
 
-			s.Told, r.told = e.Told, r.told || e.Told != 0
+			s.Told, r.hasCommitTimes = e.Told, r.hasCommitTimes || e.Told != 0
 			if err := s.Apply(e.Index, data); err != nil {
 				r.add(KindLog, nil, "shard %d: %v", id, err)
 				break
 			}
-			r.observeAndQuery(s, spots[spot{id, e.Index}])
+			r.observeAndQuery(s, opsAt[logPos{id, e.Index}])
 		}
 
-		r.adopt(s, logs)
+		r.addChildren(s, logs)
 		for client, done := range s.OneShots {
 			r.oneShots[client] = append(r.oneShots[client], done...)
 		}
@@ -172,10 +175,10 @@ func Replay(types []models.Type, logs map[uint32][]Entry, ops []history.Op) *Rep
 	}
 
 	for i := range ops {
-		r.judge(&ops[i])
+		r.checkOp(&ops[i])
 	}
 
-	r.judgeLocal(ops)
+	r.checkLocal(ops)
 	r.checkRealTime()
 	return &r.Report
 }
@@ -230,14 +233,14 @@ func (r *replay) observeAndQuery(s *models.Shard, ops []*history.Op) {
 			continue
 		}
 
-		r.checked(op)
+		r.countChecked(op)
 		if err := m.Compare(op, []models.Execution{{Shard: s.ID, Index: s.Index, Time: s.Now, Result: result}}); err != nil {
 			r.add(KindResult, op, "query at entry %d: %v", s.Index, err)
 		}
 	}
 }
 
-func (r *replay) checked(op *history.Op) {
+func (r *replay) countChecked(op *history.Op) {
 	r.Checked++
 	r.ByType[op.Input.DataType()]++
 }
@@ -248,8 +251,8 @@ func (r *replay) checkTime(op *history.Op, now fsm.Time) {
 	}
 }
 
-// judge compares the outcome of an operation with the logs.
-func (r *replay) judge(op *history.Op) {
+// checkOp compares the outcome of an operation with the logs.
+func (r *replay) checkOp(op *history.Op) {
 	switch op.Outcome {
 	case history.Definite:
 		r.Definite++
@@ -259,7 +262,7 @@ func (r *replay) judge(op *history.Op) {
 		r.Unknown++
 	}
 
-	m := r.alone.Of(op)
+	m := r.emptyShard.Of(op)
 	if m == nil {
 		if !slices.ContainsFunc(r.types, func(t models.Type) bool { return t.Name == op.Input.DataType() }) {
 			r.add(KindLog, op, "there is no data type %q", op.Input.DataType())
@@ -275,6 +278,7 @@ func (r *replay) judge(op *history.Op) {
 		r.add(KindResult, op, "%v", err)
 	}
 
+	// No shard received the operation, so it either did not succeed or was served by the SDK itself.
 	if op.Trace.Shard == 0 {
 		r.Local++
 		local, ok := m.(models.LocalJudge)
@@ -315,6 +319,7 @@ func (r *replay) judge(op *history.Op) {
 		return
 	}
 
+	// Find the execution that took effect: the one in the operation's own frame, or a forwarded copy after a split.
 	own, steps := frame[op.Trace.Op], r.oneShots[oneShotOf(op)]
 	if own.Result.Code == fsm.Moved {
 		r.Moved++
@@ -328,7 +333,7 @@ func (r *replay) judge(op *history.Op) {
 	}
 
 	r.checkOnce(op, own, steps)
-	done := r.carriedOut(op, own, steps)
+	done := r.executionsOf(op, own, steps)
 	ordered := done
 	if marker, ok := m.(models.Marker); ok && marker.EndsWithOptionalMark(done) {
 		ordered = done[:len(done)-1]
@@ -351,7 +356,7 @@ func (r *replay) judge(op *history.Op) {
 		}
 
 		r.checkTime(op, own.Time)
-		r.checked(op)
+		r.countChecked(op)
 		if _, rejected := op.Output.(models.Rejection); !rejected && len(done) == 1 && done[0].Result.Code != fsm.OK {
 			r.add(KindResult, op, "it succeeded, but the model refuses it: %s", done[0].Result.Code)
 			return
@@ -363,9 +368,9 @@ func (r *replay) judge(op *history.Op) {
 	}
 }
 
-// judgeLocal checks the results that the SDK served locally, from leases, caches and events.
-func (r *replay) judgeLocal(ops []history.Op) {
-	if !r.told {
+// checkLocal checks the results that the SDK served locally, from leases, caches and events.
+func (r *replay) checkLocal(ops []history.Op) {
+	if !r.hasCommitTimes {
 		return
 	}
 
@@ -403,11 +408,11 @@ func (r *replay) judgeLocal(ops []history.Op) {
 	}
 }
 
-// carriedOut returns the commands that were executed for an operation. Normally this is the operation's own command in its
+// executionsOf returns the commands that were executed for an operation. Normally this is the operation's own command in its
 // frame. If that command is a placeholder or was rejected as moved, the result is the steps that a node executed for the
 // operation in other frames. A models.Stepper chooses from both.
-func (r *replay) carriedOut(op *history.Op, own models.Execution, steps []models.Execution) []models.Execution {
-	stepper, stepped := r.alone.Of(op).(models.Stepper)
+func (r *replay) executionsOf(op *history.Op, own models.Execution, steps []models.Execution) []models.Execution {
+	stepper, stepped := r.emptyShard.Of(op).(models.Stepper)
 	var done []models.Execution
 
 	if own.Executed() {

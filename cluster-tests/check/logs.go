@@ -20,23 +20,23 @@ func Agreement(shard uint32, replicas map[string][]Entry) []Violation {
 // Merge combines the logs of a shard's replicas into one and reports where they differ. A replica's log may be missing a
 // prefix or a suffix.
 func Merge(shard uint32, replicas map[string][]Entry) (log []Entry, violations []Violation) {
-	type held struct {
+	type replicaEntry struct {
 		Entry
 		by string
 	}
 
-	first := make(map[uint64]held)
+	first := make(map[uint64]replicaEntry)
 	for _, name := range sortedNames(replicas) {
-		before := uint64(0)
+		prevIndex := uint64(0)
 		for _, e := range replicas[name] {
-			if before != 0 && e.Index != before+1 {
-				violations = append(violations, Violation{Kind: KindLog, Detail: fmt.Sprintf("shard %d: entry %d comes after entry %d on %s", shard, e.Index, before, name)})
+			if prevIndex != 0 && e.Index != prevIndex+1 {
+				violations = append(violations, Violation{Kind: KindLog, Detail: fmt.Sprintf("shard %d: entry %d comes after entry %d on %s", shard, e.Index, prevIndex, name)})
 			}
 
-			before = e.Index
+			prevIndex = e.Index
 			h, seen := first[e.Index]
 			if !seen {
-				first[e.Index] = held{e, name}
+				first[e.Index] = replicaEntry{e, name}
 				log = append(log, e)
 				continue
 			}

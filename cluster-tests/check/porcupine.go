@@ -16,7 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
 
-// Sampling says which operations porcupine checks, and how.
+// Sampling configures which operations Porcupine checks, and how.
 type Sampling struct {
 	models.Sequences
 	// Keys limits how many keys are checked; 0 means all.
@@ -31,18 +31,18 @@ type Sampling struct {
 // Limits for one key. The time that porcupine needs grows exponentially with the number of concurrent operations, and
 // those of unknown outcome are concurrent with all that follow.
 const (
-	maxClients  = 10
-	maxKeyOps   = 1000
-	maxUnknowns = 5
-	atOnce      = 2
+	maxClients          = 10
+	maxKeyOps           = 1000
+	maxUnknowns         = 5
+	maxConcurrentChecks = 2
 )
 
 // Sampled is the result of Porcupine.
 type Sampled struct {
 	Violations []Violation
-	// Keys and Operations are how many were checked. Skipped is how many keys were too large or not supported by their
-	// model. Left is how many operations were not checked: those of skipped keys, those cut off, and those after an
-	// operation that makes later ones impossible to check.
+	// Keys and Operations count what was checked. Skipped counts the keys that were too large or that their model does not
+	// support. Left counts the unchecked operations: those of skipped keys, those beyond the per-key limit, and those
+	// excluded by Sequences.Until.
 	Keys, Operations, Skipped, Left int
 }
 
@@ -70,13 +70,13 @@ func Porcupine(ops []history.Op, s Sampling) Sampled {
 
 	var mu sync.Mutex
 	var running sync.WaitGroup
-	slots := make(chan struct{}, atOnce)
+	sem := make(chan struct{}, maxConcurrentChecks)
 	for _, key := range sortedNames(byKey) {
 		if s.Keys > 0 && r.Keys == s.Keys {
 			break
 		}
 
-		part, last := cut(before(byKey[key], s.Until))
+		part, last := truncateOps(prefixBefore(byKey[key], s.Until))
 		r.Left += len(byKey[key]) - len(part)
 		if len(part) == 0 {
 			r.Skipped++
@@ -92,10 +92,10 @@ func Porcupine(ops []history.Op, s Sampling) Sampled {
 
 		r.Keys++
 		r.Operations += len(part)
-		slots <- struct{}{}
+		sem <- struct{}{}
 
 		running.Go(func() {
-			defer func() { <-slots }()
+			defer func() { <-sem }()
 			if v := s.check(key, model, part, last); v != nil {
 				mu.Lock()
 				r.Violations = append(r.Violations, *v)
@@ -107,10 +107,10 @@ func Porcupine(ops []history.Op, s Sampling) Sampled {
 	return r
 }
 
-// before returns a prefix of a key's operations, in call order, that excludes the first operation for which until is true.
+// prefixBefore returns a prefix of a key's operations, in call order, that excludes the first operation for which until is true.
 // The prefix ends at the last earlier moment when no operation was in flight, so none of its operations can depend on
 // later ones.
-func before(ops []*history.Op, until func(op *history.Op) bool) []*history.Op {
+func prefixBefore(ops []*history.Op, until func(op *history.Op) bool) []*history.Op {
 	sorted := slices.SortedStableFunc(slices.Values(ops), func(a, b *history.Op) int { return cmp.Compare(a.Call, b.Call) })
 	if until == nil {
 		return sorted
@@ -131,10 +131,10 @@ func before(ops []*history.Op, until func(op *history.Op) bool) []*history.Op {
 	return sorted
 }
 
-// cut returns the first maxKeyOps operations of a key, in call order, and the latest return time. Operations that overlap
+// truncateOps returns the first maxKeyOps operations of a key, in call order, and the latest return time. Operations that overlap
 // the removed ones may have observed their effects, so their outcome is changed to unknown.
-func cut(ops []*history.Op) ([]*history.Op, time.Duration) {
-	part := before(ops, nil)
+func truncateOps(ops []*history.Op) ([]*history.Op, time.Duration) {
+	part := prefixBefore(ops, nil)
 	var last time.Duration
 	for _, op := range part {
 		last = max(last, op.Return)
@@ -158,6 +158,7 @@ func cut(ops []*history.Op) ([]*history.Op, time.Duration) {
 	return part, last
 }
 
+// tooLarge reports whether a key has too many clients or unknown outcomes for porcupine to finish in time.
 func tooLarge(ops []*history.Op) bool {
 	clients := make(map[string]bool)
 	unknown := 0
@@ -167,9 +168,10 @@ func tooLarge(ops []*history.Op) bool {
 			unknown++
 		}
 	}
-	return len(clients) > maxClients || unknown > maxUnknowns+maxClients // cut adds at most one for each client
+	return len(clients) > maxClients || unknown > maxUnknowns+maxClients // truncateOps adds at most one for each client
 }
 
+// check runs porcupine on the operations of one key. Those with an unknown outcome are given the return time last.
 func (s *Sampling) check(key string, model porcupine.Model, ops []*history.Op, last time.Duration) *Violation {
 	clients := make(map[string]int)
 	list := make([]porcupine.Operation, 0, len(ops))

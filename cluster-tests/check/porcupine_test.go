@@ -127,12 +127,12 @@ func TestOperationsThatAreLeftOutAreCounted(t *testing.T) {
 	}
 
 	at := slices.Index(keys, &ops[9])
-	if part := before(keys, s.Until); len(part) != at {
+	if part := prefixBefore(keys, s.Until); len(part) != at {
 		t.Errorf("%d operations come before number %d", len(part), at)
 	}
 
 	keys[at-1].Return = ops[9].Call // still running when ops[9] begins
-	if part := before(keys, s.Until); len(part) != at-1 {
+	if part := prefixBefore(keys, s.Until); len(part) != at-1 {
 		t.Errorf("%d operations surely come before number %d", len(part), at)
 	}
 }
@@ -199,7 +199,7 @@ func TestALongHistoryIsCutSafely(t *testing.T) {
 		all = append(all, &ops[len(ops)-1-i])
 	}
 
-	part, last := cut(all)
+	part, last := truncateOps(all)
 	if len(part) != maxKeyOps || part[0].Output != 0 || last != ops[len(ops)-1].Return {
 		t.Fatalf("%d operations from %v to %s", len(part), part[0].Output, last)
 	}

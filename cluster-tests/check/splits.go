@@ -11,8 +11,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// adopt records the children of a shard, whose logs are replayed later.
-func (r *replay) adopt(parent *models.Shard, logs map[uint32][]Entry) {
+// addChildren registers the shards that were split off parent, so that their logs are replayed on the inherited state.
+func (r *replay) addChildren(parent *models.Shard, logs map[uint32][]Entry) {
 	senders := make(map[[16]byte][16]byte)
 	maps.Copy(senders, parent.Senders)
 
@@ -48,30 +48,32 @@ func (r *replay) frameOf(op *history.Op) []models.Execution {
 // unmodeled reports whether a command is of a type without a model, so that its slots and result are unknown.
 func unmodeled(x models.Execution) bool { return x.Result.Code == fsm.Skipped && x.Call.Type != 0 }
 
-// forwarded returns the executions of a moved command in other shards. There are none if the node failed or divided the
-// operation into other commands. Moved commands that share a frame and the same slots are forwarded together as one frame,
-// whose ID is derived from the first command.
+// forwarded returns the executions, in other shards, of a command that was rejected as moved. There are none if the
+// forwarding node failed or broke the operation up into other commands. Moved commands with the same frame and slots are
+// forwarded together in one frame, whose ID is derived from the first of them.
 func (r *replay) forwarded(op *history.Op, frame []models.Execution) (found []models.Execution) {
 	own := frame[op.Trace.Op]
 	if own.Result.Code != fsm.Moved {
 		return nil
 	}
 
-	var names []models.FrameID
+	// Collect the IDs that the forwarded frame may have, and the command's position in it. The slots of an unmodeled command
+	// are unknown, so any earlier one may have been the first in that frame.
+	var candidateIDs []models.FrameID
 	rank := -1
 	for i, x := range frame[:op.Trace.Op+1] {
-		alike := x.Result.Code == fsm.Moved && x.Slots == own.Slots
-		if rank < 0 && (alike || unmodeled(x)) {
-			names = append(names, models.FrameID{Client: serve.ForwardClient(op.Trace.Client, op.Trace.Shard, op.Trace.Seq, i), Seq: 1})
+		sameGroup := x.Result.Code == fsm.Moved && x.Slots == own.Slots
+		if rank < 0 && (sameGroup || unmodeled(x)) {
+			candidateIDs = append(candidateIDs, models.FrameID{Client: serve.ForwardClient(op.Trace.Client, op.Trace.Shard, op.Trace.Seq, i), Seq: 1})
 		}
-		if alike {
+		if sameGroup {
 			rank++
 		}
 	}
 
 	for _, s := range r.shards {
-		for _, name := range names {
-			part := slices.DeleteFunc(slices.Clone(s.Done(name)), unmodeled)
+		for _, id := range candidateIDs {
+			part := slices.DeleteFunc(slices.Clone(s.Done(id)), unmodeled)
 			if rank < len(part) && sameSlots(part[rank], own) && part[rank].Executed() {
 				found = append(found, part[rank])
 			}
@@ -90,7 +92,7 @@ func sameCall(a, b fsm.Call) bool {
 // checkOnce checks that no other shard executed the command of an operation again. Only the steps of a models.Stepper
 // may repeat.
 func (r *replay) checkOnce(op *history.Op, own models.Execution, steps []models.Execution) {
-	if _, stepped := r.alone.Of(op).(models.Stepper); stepped || len(steps) == 0 {
+	if _, stepped := r.emptyShard.Of(op).(models.Stepper); stepped || len(steps) == 0 {
 		return
 	}
 

@@ -1,4 +1,6 @@
-// Package history records the operations of a cluster's clients and the responses that they received.
+// Package history records the operations of a cluster's clients and the responses that they received. As in Jepsen, each
+// operation has a call time, a return time and one of three outcomes: definite, failed or unknown. Package check verifies a
+// recorded history.
 package history
 
 import (

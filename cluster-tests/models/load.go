@@ -86,7 +86,7 @@ type Sequences struct {
 	Key func(op *history.Op) (key string, ok bool)
 	// Model returns a model whose inputs are the operations of the key. It returns false if they cannot be checked.
 	Model func(key string, ops []*history.Op) (m porcupine.Model, ok bool)
-	// Until reports whether an operation makes it impossible to check those after it. Nil if none does.
+	// Until reports whether an operation makes all later ones on its key impossible to check. It may be nil.
 	Until func(op *history.Op) bool
 }
 
@@ -101,7 +101,8 @@ type Process struct {
 	// OldRules means that the cluster begins below fsm.RulesLevel. Checks without the log must then allow the rules of both levels.
 	OldRules bool
 
-	// Serve starts an HTTP server that the nodes can reach, until the history is closed. It is only for Preparer.
+	// Serve starts an HTTP server that the nodes can reach and that runs until the history ends. It is set only during
+	// Prepare.
 	Serve func(http.Handler) (url string, _ error)
 
 	helpers []*Process // see Together
@@ -113,9 +114,9 @@ func (p *Process) Do(in history.Input, call func(ctx context.Context) (any, erro
 	ctx := client.WithTrace(context.Background(), &trace)
 
 	if p.Patience != nil {
-		patient, cancel := context.WithTimeout(ctx, p.Patience(p.Rand))
+		timeoutCtx, cancel := context.WithTimeout(ctx, p.Patience(p.Rand))
 		defer cancel()
-		ctx = patient
+		ctx = timeoutCtx
 	}
 
 	pending := p.History.Begin(p.Name, in)

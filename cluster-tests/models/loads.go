@@ -8,12 +8,12 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 )
 
-// Loads are the loads of one history. Each method calls the loads that implement the corresponding interface.
+// Loads are the workloads of one history. Each method calls the workloads that implement the corresponding interface.
 type Loads []typedLoad
 
 type typedLoad struct {
 	Load
-	of Type
+	dataType Type
 }
 
 // Start adds the load that newLoad returns and prepares the cluster for it. It does nothing if newLoad is nil.
@@ -80,7 +80,7 @@ func (l Loads) Unclear(ops []history.Op, unclear []*history.Op) (n int) {
 		}
 
 		for _, op := range unclear {
-			if op.Input.DataType() == one.of.Name {
+			if op.Input.DataType() == one.dataType.Name {
 				n++
 			}
 		}
@@ -102,8 +102,8 @@ func (l Loads) Sequences() (all []Sequences) {
 // compared responses by type.
 func (l Loads) Unchecked(checked map[string]int) (names []string) {
 	for _, one := range l {
-		if one.of.Model != nil && checked[one.of.Name] == 0 {
-			names = append(names, one.of.Name)
+		if one.dataType.Model != nil && checked[one.dataType.Name] == 0 {
+			names = append(names, one.dataType.Name)
 		}
 	}
 	return names

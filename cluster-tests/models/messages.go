@@ -13,9 +13,9 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// Messages is a Model for types whose commands, queries and results are protobuf messages and whose clients get the
-// result unchanged. It maps the number of each operation to a function made by On. Embed it beside a Table, which has
-// the other methods of Model.
+// Messages implements Apply, Query and Compare of Model for types whose commands, queries and results are protobuf messages
+// and whose clients receive the result unchanged. It maps each operation number to a handler made by On. Embed it together
+// with a Table, which provides the rest of Model.
 type Messages map[uint8]func(m *Moment, request []byte) (fsm.Result, error)
 
 // Message is a pointer to a generated message.
@@ -26,19 +26,19 @@ type Message[T any] interface {
 
 // On adapts a function that executes a command or query into an entry of Messages. To reject a request, the function
 // returns an error made by fsm.Errorf, as the state machine does.
-func On[Q any, PQ Message[Q], R proto.Message](execute func(m *Moment, q PQ) (R, error)) func(*Moment, []byte) (fsm.Result, error) {
+func On[Q any, PQ Message[Q], R proto.Message](execute func(m *Moment, req PQ) (R, error)) func(*Moment, []byte) (fsm.Result, error) {
 	return func(m *Moment, request []byte) (fsm.Result, error) {
-		q := PQ(new(Q))
-		if err := proto.Unmarshal(request, q); err != nil {
+		req := PQ(new(Q))
+		if err := proto.Unmarshal(request, req); err != nil {
 			return fsm.Result{}, err
 		}
 
-		r, err := execute(m, q)
+		resp, err := execute(m, req)
 		var rejection *fsm.Error
 		if errors.As(err, &rejection) {
 			return fsm.Result{Code: rejection.Code}, nil
 		}
-		return fsm.Result{Body: encode(r)}, err
+		return fsm.Result{Body: encode(resp)}, err
 	}
 }
 
@@ -62,8 +62,8 @@ func (all Messages) Apply(m *Moment, call fsm.Call) (fsm.Result, error) {
 // Query implements Model.
 func (all Messages) Query(now fsm.Time, op *history.Op) (fsm.Result, bool) {
 	in := op.Input.(Request)
-	r, err := all.Apply(&Moment{Now: now}, fsm.Call{Op: in.Op, Body: encode(in.Message)})
-	return r, err == nil
+	resp, err := all.Apply(&Moment{Now: now}, fsm.Call{Op: in.Op, Body: encode(in.Message)})
+	return resp, err == nil
 }
 
 // Compare implements Model. The response must equal the model's result byte for byte, or be the same rejection.
@@ -123,14 +123,14 @@ var rejections = map[error]fsm.Code{client.ErrNotFound: fsm.NotFound, client.Err
 
 // Send calls an SDK method and records the operation in the history. A rejection is recorded as a result rather than an
 // error, so the model must reject the request too.
-func Send[Q, R proto.Message](by *Process, typ string, op uint8, q Q, call func(context.Context, Q) (R, error)) error {
-	return by.Do(Request{typ, op, q}, func(ctx context.Context) (any, error) {
-		r, err := call(ctx, q)
+func Send[Q, R proto.Message](by *Process, typ string, op uint8, req Q, call func(context.Context, Q) (R, error)) error {
+	return by.Do(Request{typ, op, req}, func(ctx context.Context) (any, error) {
+		resp, err := call(ctx, req)
 		for cause, code := range rejections {
 			if errors.Is(err, cause) {
 				return Rejection{code}, nil
 			}
 		}
-		return r, err
+		return resp, err
 	})
 }

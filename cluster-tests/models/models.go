@@ -31,14 +31,14 @@ type Type struct {
 	Sim, Chaos func() Load
 }
 
-// Round is how many consecutive seeds Pick needs to use every load. The first seed of a round is a multiple of it.
+// Round is the number of consecutive seeds over which Pick uses every workload. A round starts at a multiple of Round.
 const Round = 3
 
 // Pick returns the types for a seed's run. Running every workload would leave too few operations for each, so only some
 // types keep theirs: the first type, whose leases and policies every run checks, and a third of the others. Each of the
 // others runs once per Round, in a different random combination each time.
 func Pick(types []Type, seed uint64) []Type {
-	others := loaded(types)[1:]
+	others := namesWithLoad(types)[1:]
 	rng := rand.New(rand.NewPCG(seed/Round, 0))
 	rng.Shuffle(len(others), func(i, j int) { others[i], others[j] = others[j], others[i] })
 
@@ -62,8 +62,8 @@ func Only(types []Type, names []string) []Type {
 	return kept
 }
 
-// loaded returns the names of the types that have a load.
-func loaded(types []Type) (names []string) {
+// namesWithLoad returns the names of the types that have a load.
+func namesWithLoad(types []Type) (names []string) {
 	for _, t := range types {
 		hasLoad := t.Sim != nil || t.Chaos != nil
 		if hasLoad && !slices.Contains(names, t.Name) {
@@ -87,39 +87,40 @@ type Model interface {
 	Rows() int
 }
 
-// Sweeper is for types whose rows expire.
+// Sweeper is implemented by models whose rows expire.
 type Sweeper interface {
 	// Sweep is called for a key at or after a time that was passed to Moment.Expire.
 	Sweep(m *Moment, key string)
 }
 
-// Observer is for types whose commands contain more than the client's request, such as the limits that apply to it.
+// Observer is implemented by models whose commands contain more than the client's request, such as the limits that apply to
+// it.
 type Observer interface {
 	// Observe gets the commands that an operation caused, in the order of the log.
 	Observe(op *history.Op, done []Execution)
 }
 
-// Stepper is for types whose operations take several commands, some of which are only preparation or lookups.
+// Stepper is implemented by models whose operations take several commands, some of which are only preparation or lookups.
 type Stepper interface {
 	// Decisive returns the commands that decide the outcome of an operation. Model.Compare gets only these.
 	Decisive(op *history.Op, steps []Execution) []Execution
 }
 
-// Marker is for types with marks, which are commands that only consume a step number. An abandoned attempt may send a mark
-// after a retry has already returned.
+// Marker is implemented by models with marks, which are commands that only consume a step number. An abandoned attempt may
+// send a mark after a retry has already returned.
 type Marker interface {
 	// EndsWithOptionalMark reports whether the last command of an operation is a mark that changed no row and that the
 	// response does not wait for. Its order is not checked.
 	EndsWithOptionalMark(done []Execution) bool
 }
 
-// ResponseChecker is for types with responses that can be recognized as wrong in any state.
+// ResponseChecker is implemented by models that can recognize some responses as wrong regardless of state.
 type ResponseChecker interface {
 	// CheckResponse checks a response in isolation. It is called on an empty model.
 	CheckResponse(op *history.Op) error
 }
 
-// LocalJudge is for types whose SDK serves some results locally, from leases, caches or events.
+// LocalJudge is implemented by models whose SDK serves some results locally, from leases, caches or events.
 type LocalJudge interface {
 	// IsLocal reports whether the SDK may have served this result without contacting a shard. All other results must be in a log.
 	IsLocal(op *history.Op) bool
@@ -128,7 +129,8 @@ type LocalJudge interface {
 	JudgeLocal(shard uint32, ops []*history.Op, holder func(op *history.Op) (client [16]byte, ok bool)) (judged int, broken []Violation)
 }
 
-// InvariantChecker is for types with guarantees beyond correct responses, such as never admitting more than a limit allows.
+// InvariantChecker is implemented by models with guarantees beyond correct responses, such as never admitting more than a
+// limit allows.
 type InvariantChecker interface {
 	// BrokenInvariants describes every invariant violation in the log.
 	BrokenInvariants() []string
@@ -141,7 +143,7 @@ type Moment struct {
 	Now    fsm.Time
 	Client [16]byte      // the sender
 	Told   time.Duration // when the entry was committed, on the clock of the history
-	// OldRules means that the entry is from below fsm.RulesLevel.
+	// OldRules is set if the entry was written at a feature level below fsm.RulesLevel.
 	OldRules bool
 	expire   func(key string, at fsm.Time)
 }
@@ -155,7 +157,7 @@ func (m *Moment) Expire(key string, at fsm.Time) { m.expire(key, at) }
 // Execution is a command that was executed, with the result that the model computed.
 type Execution struct {
 	Shard  uint32
-	Slots  fsm.Slots // that the command touches; only known in shards that took part in a split
+	Slots  fsm.Slots // the slots that the command touches; known only in shards that took part in a split
 	Index  uint64
 	Place  int // position among all commands of the entry, repeated frames included
 	Time   fsm.Time

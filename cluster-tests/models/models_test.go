@@ -22,7 +22,7 @@ func TestEachRoundHasEveryLoadOnceAndTheFirstInEveryRun(t *testing.T) {
 		seen := make(map[string]int)
 		for seed := round * Round; seed < (round+1)*Round; seed++ {
 			got := Pick(types, seed)
-			names := loaded(got)
+			names := namesWithLoad(got)
 			if len(got) != len(types) || len(names) < 4 || len(names) > 5 {
 				t.Fatalf("seed %d: got %d types and the loads %q, want %d types and 4 or 5 loads", seed, len(got), names, len(types))
 			}

@@ -13,36 +13,37 @@ import (
 // Shard is the reference model of one shard. It models exactly-once execution, expiry and shard time, and delegates
 // commands to the models of the data types. It never discards anything, so any operation in a history can be looked up.
 type Shard struct {
-	ID        uint32
-	Models    map[uint8]Model
-	named     map[string]Model // by the name of the data type
-	unmodeled [256]*fsm.Type   // by the number of the data type: its commands are skipped
+	ID           uint32
+	Models       map[uint8]Model
+	modelsByName map[string]Model // by the name of the data type
+	unmodeled    [256]*fsm.Type   // by type ID: state machines of types without a model, whose commands are skipped
 
 	Index uint64
 	Now   fsm.Time
-	// OldRules means that the last entry is from below fsm.RulesLevel.
+	// OldRules is set if the last entry was written at a feature level below fsm.RulesLevel.
 	OldRules bool
 	// Told is when the next entry was committed, on the clock of the history.
 	Told time.Duration
 
-	// Parent is the shard from which this one split, at the entry Born; nil for the first shards.
+	// Parent is the shard that this one was split from, at log index Born. It is nil for the initial shards.
 	Parent   *Shard
 	Born     uint64
 	Children []*Shard
-	// OneShots has the executed commands of each one-shot client, without placeholders and moved ones.
+	// OneShots holds the executed commands of each one-shot client (see fsm.OneShot), excluding placeholders and moved
+	// commands.
 	OneShots map[[16]byte][]Execution
 	// Moved has the positions of the commands in each frame that were rejected as moved.
 	Moved map[FrameID][]int
-	// Senders has the original senders of forwarded frames, by the client id under which they travel.
+	// Senders maps the client ID of a forwarded frame to the client that originally sent it.
 	Senders map[[16]byte][16]byte
 
-	types   []Type
-	slots   fsm.Slots
-	clients map[[16]byte]*window
-	due     dueRows
-	listed  map[dueRow]bool
-	done    map[FrameID][]Execution
-	broken  []string
+	types     []Type
+	slots     fsm.Slots
+	clients   map[[16]byte]*window
+	due       dueRows
+	scheduled map[dueRow]bool // the set of rows in due
+	done      map[FrameID][]Execution
+	broken    []string
 }
 
 // FrameID identifies a frame.
@@ -51,13 +52,13 @@ type FrameID struct {
 	Seq    uint64
 }
 
-// window is what the shard remembers of a client: the last frame in each of its slots.
+// window models a client's idempotency record: its most recent frames, indexed by sequence number modulo fsm.MaxWindow.
 type window [fsm.MaxWindow]fsm.Frame
 
 // NewShard returns an empty shard.
 func NewShard(types []Type, id uint32) *Shard {
 	s := &Shard{
-		ID: id, Models: make(map[uint8]Model), named: make(map[string]Model), clients: make(map[[16]byte]*window), listed: make(map[dueRow]bool),
+		ID: id, Models: make(map[uint8]Model), modelsByName: make(map[string]Model), clients: make(map[[16]byte]*window), scheduled: make(map[dueRow]bool),
 		done: make(map[FrameID][]Execution), OneShots: make(map[[16]byte][]Execution), Moved: make(map[FrameID][]int),
 		types: types, slots: AllSlots(),
 	}
@@ -65,7 +66,7 @@ func NewShard(types []Type, id uint32) *Shard {
 	for _, t := range types {
 		if t.Model != nil {
 			m := t.Model()
-			s.Models[t.ID], s.named[t.Name] = m, m
+			s.Models[t.ID], s.modelsByName[t.Name] = m, m
 		} else if t.ID != 0 {
 			s.unmodeled[t.ID] = new(t.Machine())
 		}
@@ -74,7 +75,7 @@ func NewShard(types []Type, id uint32) *Shard {
 }
 
 // Of returns the model of the operation's data type, or nil if there is none.
-func (s *Shard) Of(op *history.Op) Model { return s.named[op.Input.DataType()] }
+func (s *Shard) Of(op *history.Op) Model { return s.modelsByName[op.Input.DataType()] }
 
 // Done returns the executed commands of a frame, or nil if the frame was not executed.
 func (s *Shard) Done(id FrameID) []Execution { return s.done[id] }
@@ -107,7 +108,7 @@ func (s *Shard) Broken() []string {
 	return all
 }
 
-// Apply executes the next entry. data is empty for entries that Raft made itself.
+// Apply executes the next entry. data is empty for Raft's internal entries.
 func (s *Shard) Apply(index uint64, data []byte) error {
 	if index != s.Index+1 {
 		return fmt.Errorf("entry %d comes after entry %d: the log has a gap", index, s.Index)
@@ -166,10 +167,12 @@ func (s *Shard) admit(f *fsm.Frame) bool {
 		acked = max(acked, w[i].AckUpTo)
 	}
 
-	before := w[f.Seq%fsm.MaxWindow].Seq // the frame that f replaces in the window
-	return f.Seq > acked && before < f.Seq && s.Now <= f.Deadline && before <= max(acked, f.AckUpTo)
+	evictedSeq := w[f.Seq%fsm.MaxWindow].Seq // the frame that f replaces in the window
+	return f.Seq > acked && evictedSeq < f.Seq && s.Now <= f.Deadline && evictedSeq <= max(acked, f.AckUpTo)
 }
 
+// execute runs the commands of an admitted frame. first is the number of commands that the entry has executed so far, and
+// place is the frame's offset among all commands of the entry, including those of frames that were not admitted.
 func (s *Shard) execute(f *fsm.Frame, first, place int) error {
 	id := FrameID{f.Client, f.Seq}
 	if f.Client != [16]byte{} && f.Retain == 0 && s.executed(id) {
@@ -230,13 +233,13 @@ func (s *Shard) execute(f *fsm.Frame, first, place int) error {
 
 	w[f.Seq%fsm.MaxWindow] = fsm.Frame{Seq: f.Seq, AckUpTo: f.AckUpTo, Deadline: f.Deadline, Retain: f.Retain}
 	if !known {
-		s.expire(0, string(f.Client[:]), w.end())
+		s.expire(0, string(f.Client[:]), w.expiresAt())
 	}
 	return nil
 }
 
-// end returns when the client's record may be deleted.
-func (w *window) end() (at fsm.Time) {
+// expiresAt returns when the client's record may be deleted.
+func (w *window) expiresAt() (at fsm.Time) {
 	for i := range w {
 		switch f := &w[i]; {
 		case f.Seq == 0:
@@ -265,18 +268,18 @@ type dueRow struct {
 
 func (s *Shard) expire(typeID uint8, key string, at fsm.Time) {
 	row := dueRow{max(at, s.Now), typeID, key}
-	if !s.listed[row] {
-		s.listed[row] = true
+	if !s.scheduled[row] {
+		s.scheduled[row] = true
 		heap.Push(&s.due, row)
 	}
 }
 
-// sweep handles the keys that are due, earliest first, up to the limit of one entry.
+// sweep expires the keys that are due, earliest first, up to fsm.MaxSweep per entry.
 func (s *Shard) sweep() {
 	var rows []dueRow
 	for len(rows) < fsm.MaxSweep && len(s.due) > 0 && s.due[0].at <= s.Now {
 		row := heap.Pop(&s.due).(dueRow)
-		delete(s.listed, row)
+		delete(s.scheduled, row)
 		rows = append(rows, row)
 	}
 
@@ -286,10 +289,11 @@ func (s *Shard) sweep() {
 			continue
 		}
 
+		// Type 0 is a client's idempotency record. Later frames may have extended its lifetime.
 		id := [16]byte([]byte(row.key))
 		if w := s.clients[id]; w == nil {
 			continue
-		} else if at := w.end(); at > s.Now {
+		} else if at := w.expiresAt(); at > s.Now {
 			s.expire(0, row.key, at)
 		} else {
 			delete(s.clients, id)

@@ -30,14 +30,14 @@ func (s Shares) Total() (sum int) {
 	return sum
 }
 
-// of returns a type's fraction of the operations, from 0 to 1.
-func (s Shares) of(name string) float64 {
+// fraction returns a type's fraction of the operations, from 0 to 1.
+func (s Shares) fraction(name string) float64 {
 	return float64(s[name]) / float64(max(s.Total(), 1))
 }
 
-// Lacking returns the names of the types that have a load, but less than a twentieth of the operations.
+// Lacking returns the names of the types that have a workload but less than 5% of the operations.
 func (s Shares) Lacking(types []Type) []string {
-	return slices.DeleteFunc(loaded(types), func(name string) bool { return s.of(name) >= minShare })
+	return slices.DeleteFunc(namesWithLoad(types), func(name string) bool { return s.fraction(name) >= minShare })
 }
 
 // Table returns the shares as a table in Markdown.
@@ -45,7 +45,7 @@ func (s Shares) Table() string {
 	var b strings.Builder
 	b.WriteString("| data type | operations | share |\n| --- | ---: | ---: |\n")
 	for _, name := range slices.Sorted(maps.Keys(s)) {
-		fmt.Fprintf(&b, "| %s | %d | %.1f %% |\n", name, s[name], 100*s.of(name))
+		fmt.Fprintf(&b, "| %s | %d | %.1f %% |\n", name, s[name], 100*s.fraction(name))
 	}
 	return b.String()
 }
@@ -60,11 +60,11 @@ func (l Loads) Pace(load int, sofar Shares, think time.Duration) time.Duration {
 	const headStart = 20
 	sum := 0
 	for _, one := range l {
-		sum += sofar[one.of.Name] + headStart
+		sum += sofar[one.dataType.Name] + headStart
 	}
 
 	average := float64(sum) / float64(len(l))
-	lead := float64(sofar[l[load].of.Name]+headStart) / average
+	lead := float64(sofar[l[load].dataType.Name]+headStart) / average
 	factor := min(max(math.Pow(lead, 8), 1.0/maxSpeedup), maxSlowdown)
 	return time.Duration(factor * float64(think))
 }

@@ -25,13 +25,13 @@ func TestTypesWithLessThanATwentiethAreLacking(t *testing.T) {
 // Without Pace, one load would have 100 times the operations of another.
 func TestPaceGivesUnequalLoadsSimilarNumbersOfOperations(t *testing.T) {
 	perStep := []int{1, 10, 100}
-	loads := Loads{{of: Type{Name: "a"}}, {of: Type{Name: "b"}}, {of: Type{Name: "c"}}}
+	loads := Loads{{dataType: Type{Name: "a"}}, {dataType: Type{Name: "b"}}, {dataType: Type{Name: "c"}}}
 
 	shares := make(Shares)
 	next := make([]time.Duration, len(loads))
 	for now := slices.Min(next); now < time.Hour; now = slices.Min(next) {
 		i := slices.Index(next, now)
-		shares[loads[i].of.Name] += perStep[i]
+		shares[loads[i].dataType.Name] += perStep[i]
 		next[i] += loads.Pace(i, shares, time.Second)
 	}
 

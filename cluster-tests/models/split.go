@@ -11,10 +11,11 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// Divider is for models whose shards split. It must not use the state machine's Slot, Touches or Inherit.
+// Divider is implemented by models that support shard splits. To remain an independent reference, it must not use the state
+// machine's Slot, Touches or Inherit.
 type Divider interface {
-	// Divide moves everything in the slots from at on to a new model. moved reports whether a key that was passed to
-	// Moment.Expire went with it.
+	// Divide moves the state of all slots >= at to a new model. moved reports whether a key that was passed to
+	// Moment.Expire now belongs to the child.
 	Divide(at uint16) (child Model, moved func(key string) bool)
 	// CommandSlots returns the slots that a shard must have to execute a command.
 	CommandSlots(call fsm.Call) []uint16
@@ -68,21 +69,21 @@ func (s *Shard) split(d fsm.Division) error {
 		}
 
 		child.Models[t.ID], moved[t.ID] = m.Divide(d.At)
-		child.named[t.Name] = child.Models[t.ID]
+		child.modelsByName[t.Name] = child.Models[t.ID]
 	}
 
 	for _, row := range s.due {
 		switch {
 		case row.typeID == 0 && isOneShot([16]byte([]byte(row.key))):
-			child.listed[row] = true
+			child.scheduled[row] = true
 		case row.typeID != 0 && moved[row.typeID](row.key):
-			child.listed[row] = true
-			delete(s.listed, row)
+			child.scheduled[row] = true
+			delete(s.scheduled, row)
 		}
 	}
 
 	for _, half := range []*Shard{s, child} {
-		half.due = slices.Collect(maps.Keys(half.listed))
+		half.due = slices.Collect(maps.Keys(half.scheduled))
 		heap.Init(&half.due)
 	}
 
@@ -92,7 +93,7 @@ func (s *Shard) split(d fsm.Division) error {
 
 // CanServe reports whether the shard owns the slots that a query needs.
 func (s *Shard) CanServe(op *history.Op) bool {
-	return s.slots == AllSlots() || s.has(s.Of(op).(Divider).QuerySlots(op))
+	return s.slots == AllSlots() || s.ownsSlots(s.Of(op).(Divider).QuerySlots(op))
 }
 
 // mayExecute sets the slots of a command, and reports whether the shard has them.
@@ -105,10 +106,10 @@ func (s *Shard) mayExecute(x *Execution) bool {
 	if len(slots) > 0 {
 		x.Slots = fsm.Slots{First: slices.Min(slots), Last: slices.Max(slots)}
 	}
-	return s.has(slots)
+	return s.ownsSlots(slots)
 }
 
-// hasMoved reports whether the shard lacks slots of a command that no model knows.
+// hasMoved reports whether a command of a type without a model touches slots that the shard no longer owns.
 func (s *Shard) hasMoved(machine *fsm.Type, call fsm.Call) bool {
 	if s.slots == AllSlots() {
 		return false
@@ -117,7 +118,8 @@ func (s *Shard) hasMoved(machine *fsm.Type, call fsm.Call) bool {
 	return ok && !s.slots.Covers(slots)
 }
 
-func (s *Shard) has(slots []uint16) bool {
+// ownsSlots reports whether the shard owns all the given slots.
+func (s *Shard) ownsSlots(slots []uint16) bool {
 	return !slices.ContainsFunc(slots, func(slot uint16) bool { return !s.slots.Has(slot) })
 }
 

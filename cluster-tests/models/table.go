@@ -2,8 +2,8 @@ package models
 
 import "github.com/holdfastdb/holdfast/fsm"
 
-// Table is the rows of a model, some of which may expire. It is the reference for the tables of state machines. A model
-// that embeds it has the methods Rows and Sweep.
+// Table holds the rows of a model, some of which may expire. It is the reference for the state machines' tables. Embedding
+// it gives a model the methods Rows and Sweep.
 type Table[R any] struct {
 	// Until returns when a row expires, or 0 for never. If Until is nil, no row expires.
 	Until func(R) fsm.Time

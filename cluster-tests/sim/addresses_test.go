@@ -28,6 +28,6 @@ func TestNodesAtNewAddressesMeetInAnyOrder(t *testing.T) {
 
 		time.Sleep(20 * time.Second) // their first calls have failed
 		first.start()
-		within(t, 30*time.Second, "all nodes serve at their new addresses", func() bool { return c.unhealthy() == nil })
+		within(t, 30*time.Second, "all nodes serve at their new addresses", func() bool { return c.checkHealth() == nil })
 	})
 }

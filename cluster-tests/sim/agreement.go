@@ -16,28 +16,29 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-type state struct {
+// replicaState summarizes one replica's state at an applied index.
+type replicaState struct {
 	server string
 	index  uint64
 	hash   uint64
-	rows   map[uint8]int // by data type
+	rows   map[uint8]int // row counts by data type
 }
 
 // checkAgreement waits until all replicas of each group have applied the same entries, and compares their states. It
 // returns the common state of each group.
-func (c *Cluster) checkAgreement(ctx context.Context) (map[uint32]*state, error) {
-	agreed := make(map[uint32]*state)
+func (c *Cluster) checkAgreement(ctx context.Context) (map[uint32]*replicaState, error) {
+	agreed := make(map[uint32]*replicaState)
 	var errs []error
 	for group := range c.shards() + 1 {
 		for {
-			one, again, err := c.compare(group)
+			common, retry, err := c.compare(group)
 			if err == nil {
-				agreed[group] = one
+				agreed[group] = common
 				break
 			}
 
-			if stop := sleep.For(ctx, time.Second); !again || stop != nil {
-				errs = append(errs, fmt.Errorf("replicas of group %d: %w", group, errors.Join(err, stop)))
+			if ctxErr := sleep.For(ctx, time.Second); !retry || ctxErr != nil {
+				errs = append(errs, fmt.Errorf("replicas of group %d: %w", group, errors.Join(err, ctxErr)))
 				break
 			}
 		}
@@ -46,8 +47,9 @@ func (c *Cluster) checkAgreement(ctx context.Context) (map[uint32]*state, error)
 	return agreed, errors.Join(errs...)
 }
 
-// compare compares the replicas of a group. again is set if they may still converge, for example because one is lagging.
-func (c *Cluster) compare(group uint32) (first *state, again bool, err error) {
+// compare compares the replicas of a group and returns their common state. retry is set with an error if they may still
+// converge, for example because one is lagging.
+func (c *Cluster) compare(group uint32) (first *replicaState, retry bool, err error) {
 	count := 0
 	for _, s := range c.list() {
 		p := s.running()
@@ -60,7 +62,7 @@ func (c *Cluster) compare(group uint32) (first *state, again bool, err error) {
 			continue
 		}
 
-		one, err := readState(s.name, g)
+		st, err := readState(s.name, g)
 		if err != nil {
 			return nil, true, err
 		}
@@ -68,11 +70,11 @@ func (c *Cluster) compare(group uint32) (first *state, again bool, err error) {
 		count++
 		switch {
 		case first == nil:
-			first = one
-		case one.index != first.index:
-			return nil, true, fmt.Errorf("%s is at entry %d, %s at %d", first.server, first.index, one.server, one.index)
-		case one.hash != first.hash:
-			return nil, false, fmt.Errorf("the states of %s and %s differ at entry %d", first.server, one.server, one.index)
+			first = st
+		case st.index != first.index:
+			return nil, true, fmt.Errorf("%s is at entry %d, %s at %d", first.server, first.index, st.server, st.index)
+		case st.hash != first.hash:
+			return nil, false, fmt.Errorf("the states of %s and %s differ at entry %d", first.server, st.server, st.index)
 		}
 	}
 
@@ -82,7 +84,7 @@ func (c *Cluster) compare(group uint32) (first *state, again bool, err error) {
 	return first, false, nil
 }
 
-func readState(server string, g *shard.Group) (_ *state, err error) {
+func readState(server string, g *shard.Group) (_ *replicaState, err error) {
 	view, err := g.View()
 	if err != nil {
 		return nil, err
@@ -100,12 +102,12 @@ func readState(server string, g *shard.Group) (_ *state, err error) {
 	}
 	defer func() { err = errors.Join(err, it.Close()) }()
 
-	one := &state{server: server, index: at.Index, rows: make(map[uint8]int)}
+	st := &replicaState{server: server, index: at.Index, rows: make(map[uint8]int)}
 	for it.Next() {
-		one.rows[it.Key()[0]]++
-		one.hash = xxh3.HashSeed(it.Value(), xxh3.HashSeed(it.Key(), one.hash))
+		st.rows[it.Key()[0]]++
+		st.hash = xxh3.HashSeed(it.Value(), xxh3.HashSeed(it.Key(), st.hash))
 	}
-	return one, it.Err()
+	return st, it.Err()
 }
 
 // checkInvariants lets each data type check its rows in one replica of each shard, for example that no blob lacks an owner.
@@ -154,7 +156,7 @@ func (c *Cluster) checkRestore(l *load, r *Report) error {
 	ctx, cancel := context.WithTimeout(context.Background(), startTimeout)
 	defer cancel()
 
-	// Sweeps and leaders go on changing rows, so the backup is compared with the states just before and after it.
+	// Sweeps and leader jobs keep changing rows, so the backup is compared with the states just before and after it.
 	before, err := c.rows()
 	if err != nil {
 		return err

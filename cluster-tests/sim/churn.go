@@ -23,10 +23,10 @@ type churn struct {
 }
 
 // The cluster grows and shrinks between these sizes.
-const leastServers, mostServers = 3, 6
+const minServers, maxServers = 3, 6
 
-// changeTime is the time limit for one change, which takes seconds if nothing fails.
-const changeTime = 5 * time.Minute
+// changeTimeout is the time limit for one membership change, which takes seconds if nothing fails.
+const changeTimeout = 5 * time.Minute
 
 func (c *Cluster) churn(ctx context.Context, n *nemesis) {
 	h := &churn{c: c, n: n, rng: rand.New(rand.NewPCG(c.opts.Seed, 4)), down: make(chan struct{}, 1)}
@@ -37,8 +37,8 @@ func (c *Cluster) churn(ctx context.Context, n *nemesis) {
 		change := h.join
 
 		switch servers := len(c.list()); {
-		case servers <= leastServers:
-		case servers >= mostServers || h.rng.IntN(2) == 0:
+		case servers <= minServers:
+		case servers >= maxServers || h.rng.IntN(2) == 0:
 			what = "a node is drained and removed"
 			change = h.drain
 			if h.rng.IntN(2) == 0 {
@@ -47,7 +47,7 @@ func (c *Cluster) churn(ctx context.Context, n *nemesis) {
 			}
 		}
 
-		bounded, cancel := context.WithTimeout(context.WithoutCancel(ctx), changeTime) // a change is finished even if the time is up
+		bounded, cancel := context.WithTimeout(context.WithoutCancel(ctx), changeTimeout) // a change that has begun runs to completion
 		err := h.waitReplicated(bounded)
 		begin := time.Now()
 
@@ -69,50 +69,50 @@ func (c *Cluster) churn(ctx context.Context, n *nemesis) {
 	}
 }
 
-// any returns a ready process on any server except but.
-func (h *churn) any(but *server) *process.Process {
+// anyReady returns a ready process on a random server other than except, or nil if there is none.
+func (h *churn) anyReady(except *server) *process.Process {
 	list := h.c.list()
 	for _, i := range h.rng.Perm(len(list)) {
-		if p := list[i].running(); p != nil && list[i] != but && p.Node.Ready() == nil {
+		if p := list[i].running(); p != nil && list[i] != except && p.Node.Ready() == nil {
 			return p
 		}
 	}
 	return nil
 }
 
-// until calls f with random nodes until it succeeds.
-func (h *churn) until(ctx context.Context, but *server, f func(ctx context.Context, p *process.Process) error) error {
+// retry calls f on random ready nodes, skipping except, until f succeeds or ctx is done.
+func (h *churn) retry(ctx context.Context, except *server, f func(ctx context.Context, p *process.Process) error) error {
 	err := errors.New("no node is ready")
 	for {
-		if p := h.any(but); p != nil {
-			try, cancel := context.WithTimeout(ctx, 10*time.Second)
-			err = f(try, p)
+		if p := h.anyReady(except); p != nil {
+			attemptCtx, cancel := context.WithTimeout(ctx, 10*time.Second)
+			err = f(attemptCtx, p)
 			cancel()
 			if err == nil {
 				return nil
 			}
 		}
 
-		if stop := sleep.For(ctx, 500*time.Millisecond); stop != nil {
-			return errors.Join(err, stop)
+		if ctxErr := sleep.For(ctx, 500*time.Millisecond); ctxErr != nil {
+			return errors.Join(err, ctxErr)
 		}
 	}
 }
 
 // waitReplicated waits until every shard has all its replicas. Losing machines faster than they are replaced would lose data.
 func (h *churn) waitReplicated(ctx context.Context) error {
-	return h.until(ctx, nil, func(_ context.Context, p *process.Process) error { return spread(p, len(h.c.list())) })
+	return h.retry(ctx, nil, func(_ context.Context, p *process.Process) error { return checkReplicated(p, len(h.c.list())) })
 }
 
-// disturb sometimes kills another server during a change, and starts it again.
-func (h *churn) disturb(but *server) {
+// maybeKillOther sometimes kills another server during a change, and starts it again.
+func (h *churn) maybeKillOther(except *server) {
 	list := h.c.list()
 	s := list[h.rng.IntN(len(list))]
-	if s == but || h.rng.IntN(3) > 0 {
+	if s == except || h.rng.IntN(3) > 0 {
 		return
 	}
 
-	wait, absence := time.Duration(h.rng.Int64N(int64(3*time.Second))), time.Duration(h.rng.Int64N(int64(10*time.Second)))
+	wait, downtime := time.Duration(h.rng.Int64N(int64(3*time.Second))), time.Duration(h.rng.Int64N(int64(10*time.Second)))
 	h.n.work.Go(func() {
 		time.Sleep(wait)
 		h.down <- struct{}{}
@@ -123,7 +123,7 @@ func (h *churn) disturb(but *server) {
 			h.n.count("kill during a change of nodes")
 		}
 
-		time.Sleep(absence)
+		time.Sleep(downtime)
 		s.start()
 
 		for p := s.running(); s.up() && (p == nil || p.Node.Ready() != nil); p = s.running() {
@@ -134,16 +134,16 @@ func (h *churn) disturb(but *server) {
 	})
 }
 
-// active waits until a server is an active member.
-func (h *churn) active(ctx context.Context, s *server) error {
-	return h.until(ctx, nil, func(_ context.Context, p *process.Process) error {
-		of := s.running()
-		known := p.Node.Topology()
-		if of == nil || known == nil {
+// waitActive waits until a server is an active member.
+func (h *churn) waitActive(ctx context.Context, s *server) error {
+	return h.retry(ctx, nil, func(_ context.Context, p *process.Process) error {
+		proc := s.running()
+		topology := p.Node.Topology()
+		if proc == nil || topology == nil {
 			return fmt.Errorf("%s has not joined", s.name)
 		}
 
-		if n, _ := known.Node(of.Node.ID()); n.State != catalog.Active {
+		if n, _ := topology.Node(proc.Node.ID()); n.State != catalog.Active {
 			return fmt.Errorf("%s is %q", s.name, n.State)
 		}
 		return nil
@@ -153,8 +153,8 @@ func (h *churn) active(ctx context.Context, s *server) error {
 func (h *churn) join(ctx context.Context) error {
 	s := h.c.addServer()
 	s.start()
-	h.disturb(s)
-	return h.active(ctx, s)
+	h.maybeKillOther(s)
+	return h.waitActive(ctx, s)
 }
 
 // drain moves all replicas off a node and removes it. The node's process then exits by itself.
@@ -162,18 +162,18 @@ func (h *churn) drain(ctx context.Context) error {
 	list := h.c.list()
 	s := list[h.rng.IntN(len(list))]
 
-	of := s.running()
-	if of == nil {
+	proc := s.running()
+	if proc == nil {
 		return nil // another fault has stopped it
 	}
 
-	id := of.Node.ID()
-	if err := h.set(ctx, s, id, catalog.Draining, false); err != nil {
+	id := proc.Node.ID()
+	if err := h.setNodeState(ctx, s, id, catalog.Draining, false); err != nil {
 		return err
 	}
 
-	h.disturb(s)
-	if err := h.set(ctx, s, id, catalog.Removed, false); err != nil {
+	h.maybeKillOther(s)
+	if err := h.setNodeState(ctx, s, id, catalog.Removed, false); err != nil {
 		return err
 	}
 
@@ -193,15 +193,15 @@ func (h *churn) replace(ctx context.Context) error {
 	list := h.c.list()
 	s := list[h.rng.IntN(len(list))]
 
-	of := s.running()
-	if of == nil {
+	proc := s.running()
+	if proc == nil {
 		return nil
 	}
 
 	h.down <- struct{}{}
 	defer func() { <-h.down }()
 
-	id := of.Node.ID()
+	id := proc.Node.ID()
 	h.c.retire(s)
 	s.kill()
 
@@ -211,19 +211,20 @@ func (h *churn) replace(ctx context.Context) error {
 		next.start()
 	} else {
 		next.start()
-		if err := h.set(ctx, s, id, catalog.Removed, true); err != nil {
+		if err := h.setNodeState(ctx, s, id, catalog.Removed, true); err != nil {
 			return err
 		}
 	}
 
-	if err := h.active(ctx, next); err != nil {
+	if err := h.waitActive(ctx, next); err != nil {
 		return err
 	}
 	return h.waitReplicated(ctx)
 }
 
-func (h *churn) set(ctx context.Context, s *server, id string, state catalog.NodeState, force bool) error {
-	err := h.until(ctx, s, func(ctx context.Context, p *process.Process) error {
+// setNodeState changes the state of s's node in the catalog, through any other node.
+func (h *churn) setNodeState(ctx context.Context, s *server, id string, state catalog.NodeState, force bool) error {
+	err := h.retry(ctx, s, func(ctx context.Context, p *process.Process) error {
 		return p.Node.SetNode(ctx, id, state, force, "churn")
 	})
 	if err != nil {
@@ -251,5 +252,5 @@ func (c *Cluster) retire(s *server) {
 	c.servers = rest
 }
 
-// removed reports whether a node ended because it was removed from its cluster.
-func removed(err error) bool { return errors.Is(err, node.ErrRemoved) }
+// isRemoved reports whether err says that a node stopped because it was removed from its cluster.
+func isRemoved(err error) bool { return errors.Is(err, node.ErrRemoved) }

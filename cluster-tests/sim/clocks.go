@@ -24,6 +24,7 @@ type wrongClocks struct {
 	leads []wrongLead
 }
 
+// wrongLead is one such log message.
 type wrongLead struct {
 	at            time.Time
 	ahead, behind time.Duration // the largest error of all nodes' clocks
@@ -48,9 +49,9 @@ func (h *clockHandler) Handle(ctx context.Context, r slog.Record) error {
 			lead.behind = max(lead.behind, -skew)
 		}
 
-		h.c.wrong.mu.Lock()
-		h.c.wrong.leads = append(h.c.wrong.leads, lead)
-		h.c.wrong.mu.Unlock()
+		h.c.wrongClocks.mu.Lock()
+		h.c.wrongClocks.leads = append(h.c.wrongClocks.leads, lead)
+		h.c.wrongClocks.mu.Unlock()
 	}
 
 	if !h.Handler.Enabled(ctx, r.Level) {
@@ -67,10 +68,10 @@ func (h *clockHandler) WithGroup(name string) slog.Handler {
 	return &clockHandler{h.Handler.WithGroup(name), h.c}
 }
 
-// judgeClocks compares the shard time in each response with the true time. A command is timestamped between its call and
+// checkShardTimes compares the shard time in each response with the true time. A command is timestamped between its call and
 // its response; a query returns the time of the preceding command. judged counts the responses checked, and excused those
 // whose wrong time is explained by a leader that had logged that its clock is wrong.
-func judgeClocks(ops []history.Op, begin time.Time, leads []wrongLead) (judged, excused int, violations []check.Violation) {
+func checkShardTimes(ops []history.Op, begin time.Time, leads []wrongLead) (judged, excused int, violations []check.Violation) {
 	for i := range ops {
 		op := &ops[i]
 		if op.Outcome != history.Definite || op.Trace.Index == 0 {
@@ -78,11 +79,11 @@ func judgeClocks(ops []history.Op, begin time.Time, leads []wrongLead) (judged, 
 		}
 
 		judged++
-		told := op.Trace.Time
-		late := begin.Add(op.Return + clockTolerance)
-		early := begin.Add(op.Call - clockTolerance)
-		ahead := told.Sub(late)
-		behind := early.Sub(told)
+		shardTime := op.Trace.Time
+		latest := begin.Add(op.Return + clockTolerance)
+		earliest := begin.Add(op.Call - clockTolerance)
+		ahead := shardTime.Sub(latest)
+		behind := earliest.Sub(shardTime)
 
 		if op.Trace.Query {
 			behind = 0
@@ -91,19 +92,20 @@ func judgeClocks(ops []history.Op, begin time.Time, leads []wrongLead) (judged, 
 			continue
 		}
 
-		why := false
+		explained := false
 		for _, lead := range leads {
-			// Shard time that is ahead stands still until the true time has caught up. It is never further behind than
-			// the clock.
-			wrong := ahead <= lead.ahead && behind <= lead.behind
-			why = why || (!lead.at.After(late) && wrong)
+			// A leader's clock explains the deviation if it was already leading and its skew is at least as large. Shard
+			// time that is ahead stands still until the true time catches up, and it never lags more than the leader's
+			// clock.
+			withinSkew := ahead <= lead.ahead && behind <= lead.behind
+			explained = explained || (!lead.at.After(latest) && withinSkew)
 		}
 
-		if why {
+		if explained {
 			excused++
 			continue
 		}
-		violations = append(violations, check.Violation{Kind: check.KindTime, Op: op, Detail: "shard time is " + told.Sub(begin).String() + " after the history began, which no correct clock can have shown"})
+		violations = append(violations, check.Violation{Kind: check.KindTime, Op: op, Detail: "shard time is " + shardTime.Sub(begin).String() + " after the history began, which no correct clock can have shown"})
 	}
 
 	return judged, excused, violations
@@ -111,10 +113,10 @@ func judgeClocks(ops []history.Op, begin time.Time, leads []wrongLead) (judged, 
 
 // shardTimes returns a function that bounds the shard time at any moment of the history, or nil if a node led with a wrong clock.
 func (c *Cluster) shardTimes(begin time.Time) models.ShardTimes {
-	c.wrong.mu.Lock()
-	defer c.wrong.mu.Unlock()
+	c.wrongClocks.mu.Lock()
+	defer c.wrongClocks.mu.Unlock()
 
-	if len(c.wrong.leads) > 0 {
+	if len(c.wrongClocks.leads) > 0 {
 		return nil
 	}
 

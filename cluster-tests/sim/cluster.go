@@ -29,8 +29,7 @@ import (
 // Options describe a simulation.
 type Options struct {
 	Seed uint64
-	// Nodes is how many nodes there are at the end, and Begin how many at the beginning, by default all. The others join
-	// in between.
+	// Nodes is the final number of nodes. Begin is the initial number (default: Nodes); the others join during the run.
 	Nodes, Begin int
 	Shards       uint32
 	// SplitTo adds faults that split shards, until there are this many.
@@ -39,21 +38,21 @@ type Options struct {
 	Duration time.Duration
 	// Think is the mean think time of a client between two steps.
 	Think time.Duration
-	// Even varies that wait, so that all Types get about the same number of operations.
+	// Even adjusts the think time per data type, so that all Types get about the same number of operations.
 	Even bool
 	// TrailingEntries is how many entries the nodes keep in their logs after a snapshot.
 	TrailingEntries uint64
 	// Checksum is how often replicas compare their states, 5 s by default. A comparison writes the state to disk, so
 	// with frequent ones a crash loses less.
 	Checksum time.Duration
-	// Faults are the names of the faults; nil means all. Pause is the longest time between two, 25 s by default.
+	// Faults names the faults to inject; nil means all. Pause is the longest interval between two faults, 25 s by default.
 	Faults []string
 	Pause  time.Duration
 	// Types are the data types that clients use; nil means all.WithoutFlags.
 	Types []models.Type
-	// Encrypted encrypts the data directories, and rotates their keys all the time.
+	// Encrypted encrypts the data directories and rotates their keys continuously.
 	Encrypted bool
-	// Churn makes nodes join and leave all the time, instead of other faults.
+	// Churn replaces the usual faults with continuous membership changes.
 	Churn bool
 	// Unwatched turns off the polling of catalogs and hashes, whose cost would distort a measurement.
 	Unwatched bool
@@ -64,14 +63,14 @@ type Options struct {
 	Logger *slog.Logger
 }
 
-// runTime is how long a seed runs.
-const runTime = 10 * time.Minute
+// runDuration is the virtual duration of faults and load in a run configured by FromSeed.
+const runDuration = 10 * time.Minute
 
-// FromSeed returns the options of a seed. Every fourth seed has five nodes; every fourth begins with one or two nodes,
-// which others join; in every eighth, nodes join and leave all the time; and in every second, states are rarely
-// compared, and so rarely written. Every third is encrypted.
+// FromSeed derives a simulation's options from a seed. The default is three nodes. One seed in four has five nodes, one in
+// four starts with one or two nodes and grows, and one in eight has membership churn. Independently, half of the seeds
+// compare (and therefore flush) replica states only rarely, and a third use encryption.
 func FromSeed(seed uint64) Options {
-	o := Options{Seed: seed, Nodes: 3, Shards: 2, Duration: runTime, Think: time.Second, TrailingEntries: 64, Types: models.Pick(all.Types(), seed)}
+	o := Options{Seed: seed, Nodes: 3, Shards: 2, Duration: runDuration, Think: time.Second, TrailingEntries: 64, Types: models.Pick(all.Types(), seed)}
 	o.Even = true
 	o.Encrypted = seed%3 == 2
 	if seed%4 >= 2 {
@@ -96,29 +95,29 @@ func FromSeed(seed uint64) Options {
 
 // Cluster is a simulated cluster.
 type Cluster struct {
-	opts    Options
-	net     *network.Network
-	servers []*server
-	work    sync.WaitGroup
-	record  *record
-	frames  atomic.Pointer[Frames]
-	frame   frameStats
-	wake    atomic.Pointer[chan struct{}] // see wakeClients
+	opts       Options
+	net        *network.Network
+	servers    []*server
+	work       sync.WaitGroup
+	record     *record
+	frames     atomic.Pointer[Frames]
+	frameStats frameStats
+	wake       atomic.Pointer[chan struct{}] // see wakeClients
 
-	watch watched
-	wrong wrongClocks
+	watch       watched
+	wrongClocks wrongClocks
 
-	mu     sync.Mutex
-	made   int // how many servers there have been
-	rng    *rand.Rand
-	errs   []error
-	broken []check.Violation
+	mu           sync.Mutex
+	serversAdded int // servers ever added, including retired ones
+	rng          *rand.Rand
+	errs         []error
+	violations   []check.Violation
 }
 
 // New returns a cluster without running nodes.
 func New(opts Options) *Cluster {
 	if opts.Checksum == 0 {
-		opts.Checksum = checksumEvery
+		opts.Checksum = checksumInterval
 	}
 	if opts.Types == nil {
 		opts.Types = all.WithoutFlags()
@@ -141,8 +140,8 @@ func (c *Cluster) addServer() *server {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	c.made++
-	number := c.made
+	c.serversAdded++
+	number := c.serversAdded
 	name := fmt.Sprintf("n%d", number)
 	s := &server{c: c, name: name, node: name, ip: fmt.Sprintf("10.0.0.%d", number), log: slog.New(&clockHandler{c.opts.Logger.Handler(), c}).With("server", name), disk: disk.New()}
 
@@ -161,7 +160,7 @@ func (c *Cluster) list() []*server {
 	return c.servers
 }
 
-// leader returns the server that leads a group, or nil if none or more than one says that it does.
+// leader returns the server that leads a group, or nil unless exactly one server claims leadership.
 func (c *Cluster) leader(group uint32) (found *server) {
 	for _, s := range c.list() {
 		if p := s.running(); p != nil {
@@ -176,13 +175,14 @@ func (c *Cluster) leader(group uint32) (found *server) {
 	return found
 }
 
-// shards returns the highest id of a shard so far.
+// shards returns the highest shard ID so far.
 func (c *Cluster) shards() uint32 {
 	c.record.mu.Lock()
 	defer c.record.mu.Unlock()
-	return max(c.opts.Shards, c.record.highest)
+	return max(c.opts.Shards, c.record.maxGroup)
 }
 
+// fail records an error for Stop to return.
 func (c *Cluster) fail(err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -193,7 +193,7 @@ func (c *Cluster) fail(err error) {
 func (c *Cluster) violate(kind, format string, args ...any) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.broken = append(c.broken, check.Violation{Kind: kind, Detail: fmt.Sprintf(format, args...)})
+	c.violations = append(c.violations, check.Violation{Kind: kind, Detail: fmt.Sprintf(format, args...)})
 }
 
 // random returns a new source of random numbers.
@@ -214,7 +214,7 @@ func (c *Cluster) Start(ctx context.Context) error {
 // WaitHealthy waits until all servers are ready and every shard has its voters.
 func (c *Cluster) WaitHealthy(ctx context.Context) error {
 	for {
-		err := c.unhealthy()
+		err := c.checkHealth()
 		if err == nil {
 			return nil
 		}
@@ -224,7 +224,7 @@ func (c *Cluster) WaitHealthy(ctx context.Context) error {
 	}
 }
 
-func (c *Cluster) unhealthy() error {
+func (c *Cluster) checkHealth() error {
 	for _, s := range c.list() {
 		p := s.running()
 		if p == nil {
@@ -234,15 +234,16 @@ func (c *Cluster) unhealthy() error {
 		if err := p.Node.Ready(); err != nil {
 			return fmt.Errorf("%s: %w", s.name, err)
 		}
-		if err := spread(p, len(c.list())); err != nil {
+		if err := checkReplicated(p, len(c.list())); err != nil {
 			return fmt.Errorf("%s: %w", s.name, err)
 		}
 	}
 	return nil
 }
 
-// spread returns an error unless, in p's view, the given number of nodes is active and every shard has all its voters.
-func spread(p *process.Process, nodes int) error {
+// checkReplicated returns an error unless, in p's view of the topology, the given number of nodes is active, no shard is splitting, and
+// every shard is fully replicated.
+func checkReplicated(p *process.Process, nodes int) error {
 	t := p.Node.Topology()
 	members := 0
 	for _, n := range t.Nodes {
@@ -275,7 +276,7 @@ func spread(p *process.Process, nodes int) error {
 	return nil
 }
 
-// grow starts the remaining nodes at the given times, and returns when the shards are on all nodes.
+// grow starts the remaining nodes at the given offsets from now, and returns once the shards are fully replicated.
 func (c *Cluster) grow(ctx context.Context, n *nemesis, at []time.Duration) {
 	if len(at) == 0 {
 		return
@@ -290,12 +291,12 @@ func (c *Cluster) grow(ctx context.Context, n *nemesis, at []time.Duration) {
 
 	for sleep.For(ctx, time.Second) == nil {
 		p := c.list()[0].running()
-		if p != nil && spread(p, c.opts.Nodes) == nil {
+		if p != nil && checkReplicated(p, c.opts.Nodes) == nil {
 			break
 		}
 	}
 
-	n.recordSpan("the cluster grows", begin, true) // another fault in this time may stop the cluster: with two voters, both are needed
+	n.recordSpan("the cluster grows", begin, true) // an overlapping fault may cost the quorum: a group of two voters needs both
 }
 
 // Dial connects an SDK that runs on a machine of its own.
@@ -324,7 +325,7 @@ func (c *Cluster) Stop() error {
 	stopping.Wait()
 	c.work.Wait()
 
-	time.Sleep(time.Minute) // goroutines of Raft's leadership transfers end with a time-out
+	time.Sleep(time.Minute) // let the goroutines of Raft's leadership transfers time out
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return errors.Join(append(errs, c.errs...)...)

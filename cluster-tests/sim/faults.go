@@ -44,15 +44,17 @@ var faults = []fault{
 	{"clock wrong by hours", 2, true, clockSkew(2 * time.Hour)},
 }
 
-func crash(s *server, end func(*server) bool, absence time.Duration) func(context.Context) bool {
+// crash returns a fault that stops s by calling stop, and restarts it after downtime.
+func crash(s *server, stop func(*server) bool, downtime time.Duration) func(context.Context) bool {
 	return func(ctx context.Context) bool {
-		done := end(s)
-		hold(ctx, absence)
+		done := stop(s)
+		hold(ctx, downtime)
 		s.start()
 		return done
 	}
 }
 
+// longAbsence kills a server for long enough that it is likely to need snapshots to catch up.
 func longAbsence(n *nemesis) func(context.Context) bool {
 	longest := 2 * time.Minute
 	// A cluster of one or two nodes can neither serve nor grow without one of them, so a short run would check almost nothing.
@@ -62,27 +64,28 @@ func longAbsence(n *nemesis) func(context.Context) bool {
 	return crash(n.server(), (*server).kill, n.between(longest/2, longest))
 }
 
-func powerCut(survives int) func(*nemesis) func(context.Context) bool {
+func powerCut(keepPercent int) func(*nemesis) func(context.Context) bool {
 	return func(n *nemesis) func(context.Context) bool {
-		return crash(n.server(), func(s *server) bool { return s.powerCut(survives) }, n.between(time.Second, 20*time.Second))
+		return crash(n.server(), func(s *server) bool { return s.powerCut(keepPercent) }, n.between(time.Second, 20*time.Second))
 	}
 }
 
-func crashAll(end func(*server) bool) func(*nemesis) func(context.Context) bool {
+// crashAll stops all servers at once and restarts them one by one.
+func crashAll(stop func(*server) bool) func(*nemesis) func(context.Context) bool {
 	return func(n *nemesis) func(context.Context) bool {
 		order := n.shuffled()
-		absence := n.between(time.Second, 5*time.Second)
+		downtime := n.between(time.Second, 5*time.Second)
 		return func(ctx context.Context) bool {
-			all := true
+			allStopped := true
 			for _, s := range order {
-				all = end(s) && all
+				allStopped = stop(s) && allStopped
 			}
 
 			for _, s := range order {
-				hold(ctx, absence)
+				hold(ctx, downtime)
 				s.start()
 			}
-			return all
+			return allStopped
 		}
 	}
 }
@@ -107,7 +110,7 @@ func rollingRestart(n *nemesis) func(context.Context) bool {
 // cut returns a fault that cuts links for d. The fault reports whether it blocked any traffic.
 func cut(n *nemesis, links []network.Link, d time.Duration) func(context.Context) bool {
 	return func(ctx context.Context) bool {
-		before := n.stopped(links)
+		before := n.blockedAttempts(links)
 		for _, l := range links {
 			n.c.net.Cut(l)
 		}
@@ -116,11 +119,12 @@ func cut(n *nemesis, links []network.Link, d time.Duration) func(context.Context
 		for _, l := range links {
 			n.c.net.Heal(l)
 		}
-		return n.stopped(links) > before
+		return n.blockedAttempts(links) > before
 	}
 }
 
-func (n *nemesis) stopped(links []network.Link) (sum int) {
+// blockedAttempts returns the total number of attempts that cuts have blocked on links.
+func (n *nemesis) blockedAttempts(links []network.Link) (sum int) {
 	for _, l := range links {
 		sum += n.c.net.Stopped(l)
 	}
@@ -162,7 +166,7 @@ func partitionOfTwo(n *nemesis) func(context.Context) bool {
 }
 
 // setAllLinks sets the quality of all links between servers. The returned function restores it.
-func setAllLinks(c *Cluster, q network.Quality) (back func()) {
+func setAllLinks(c *Cluster, q network.Quality) (restore func()) {
 	var links []network.Link
 	for _, a := range c.list() {
 		for _, b := range c.list() {
@@ -186,9 +190,9 @@ func slowNetwork(n *nemesis) func(context.Context) bool {
 	q := network.Quality{Latency: n.between(5*time.Millisecond, 150*time.Millisecond), Jitter: n.between(time.Millisecond, 300*time.Millisecond)}
 	d := n.between(5*time.Second, 30*time.Second)
 	return func(ctx context.Context) bool {
-		back := setAllLinks(n.c, q)
+		restore := setAllLinks(n.c, q)
 		held := hold(ctx, d)
-		back()
+		restore()
 		return held
 	}
 }
@@ -201,13 +205,13 @@ func lossyNetwork(n *nemesis) func(context.Context) bool {
 	longest := n.between(10*time.Millisecond, 500*time.Millisecond)
 	d := n.between(5*time.Second, 30*time.Second)
 	return func(ctx context.Context) bool {
-		back := setAllLinks(n.c, network.Quality{Latency: time.Millisecond, Jitter: 20 * time.Millisecond, Loss: loss, Repeat: repeat})
-		before := n.c.frame.lost.Load() + n.c.frame.repeated.Load() + n.c.frame.late.Load()
+		restore := setAllLinks(n.c, network.Quality{Latency: time.Millisecond, Jitter: 20 * time.Millisecond, Loss: loss, Repeat: repeat})
+		before := n.c.frameStats.lost.Load() + n.c.frameStats.repeated.Load() + n.c.frameStats.late.Load()
 		n.c.frames.Store(&Frames{Loss: loss, Repeat: repeat, Late: late, MaxDelay: longest})
 		hold(ctx, d)
 		n.c.frames.Store(nil)
-		back()
-		return n.c.frame.lost.Load()+n.c.frame.repeated.Load()+n.c.frame.late.Load() > before
+		restore()
+		return n.c.frameStats.lost.Load()+n.c.frameStats.repeated.Load()+n.c.frameStats.late.Load() > before
 	}
 }
 
@@ -240,7 +244,7 @@ func responsesLost(n *nemesis) func(context.Context) bool {
 
 // dropResponses blocks all traffic from servers to clients and wakes all clients. The returned function resets those
 // connections, so the responses never arrive.
-func (c *Cluster) dropResponses() (end func()) {
+func (c *Cluster) dropResponses() (restore func()) {
 	var links []network.Link
 	for _, s := range c.list() {
 		for _, ip := range clientIPs {
@@ -261,21 +265,21 @@ func (c *Cluster) dropResponses() (end func()) {
 	}
 }
 
-// together applies two faults at the same time. The first one slows things down, so that more is in progress when the
-// second one comes.
+// together overlaps two faults, injecting second 1 s after first. The first slows the cluster down, so that
+// more work is in flight when the second strikes.
 func together(first, second func(*nemesis) func(context.Context) bool) func(*nemesis) func(context.Context) bool {
 	return func(n *nemesis) func(context.Context) bool {
-		long := first(n)
-		short := second(n)
+		injectFirst := first(n)
+		injectSecond := second(n)
 		return func(ctx context.Context) bool {
-			var both sync.WaitGroup
-			var done bool
-			both.Go(func() { done = long(ctx) })
+			var wg sync.WaitGroup
+			var firstApplied bool
+			wg.Go(func() { firstApplied = injectFirst(ctx) })
 			hold(ctx, time.Second)
 
-			done2 := short(ctx)
-			both.Wait()
-			return done && done2
+			secondApplied := injectSecond(ctx)
+			wg.Wait()
+			return firstApplied && secondApplied
 		}
 	}
 }
@@ -291,12 +295,12 @@ func slowDisk(n *nemesis) func(context.Context) bool {
 	latency := n.between(5*time.Millisecond, 400*time.Millisecond)
 	d := n.between(5*time.Second, 30*time.Second)
 	return func(ctx context.Context) bool {
-		k := s.currentDisk()
-		before := k.Delayed()
-		k.Slow(latency)
+		dsk := s.currentDisk()
+		before := dsk.Delayed()
+		dsk.Slow(latency)
 		hold(ctx, d)
-		k.Slow(0)
-		return k.Delayed() > before
+		dsk.Slow(0)
+		return dsk.Delayed() > before
 	}
 }
 
@@ -304,12 +308,12 @@ func stalledDisk(n *nemesis) func(context.Context) bool {
 	s := n.server()
 	d := n.between(500*time.Millisecond, 12*time.Second)
 	return func(ctx context.Context) bool {
-		k := s.currentDisk()
-		before := k.Delayed()
-		end := k.Stall()
+		dsk := s.currentDisk()
+		before := dsk.Delayed()
+		resume := dsk.Stall()
 		hold(ctx, d)
-		end()
-		return k.Delayed() > before
+		resume()
+		return dsk.Delayed() > before
 	}
 }
 
@@ -318,19 +322,19 @@ func failingDisk(err error) func(*nemesis) func(context.Context) bool {
 	return func(n *nemesis) func(context.Context) bool {
 		s := n.server()
 		d := n.between(time.Second, 15*time.Second)
-		absence := n.between(time.Second, 10*time.Second)
+		downtime := n.between(time.Second, 10*time.Second)
 		return func(ctx context.Context) bool {
-			k := s.currentDisk()
-			k.Fail(err)
+			dsk := s.currentDisk()
+			dsk.Fail(err)
 			hold(ctx, d)
-			k.Fail(nil)
+			dsk.Fail(nil)
 
-			if k.Failures() > 0 {
-				hold(ctx, absence)
+			if dsk.Failures() > 0 {
+				hold(ctx, downtime)
 			}
 
 			s.start()
-			return k.Failures() > 0
+			return dsk.Failures() > 0
 		}
 	}
 }
@@ -365,11 +369,11 @@ func transfers(n *nemesis) func(context.Context) bool {
 	}
 }
 
-// clockSkew makes a server's clock wrong for a while, by up to most in either direction.
-func clockSkew(most time.Duration) func(*nemesis) func(context.Context) bool {
+// clockSkew offsets a server's clock for a while, by up to maxSkew in either direction.
+func clockSkew(maxSkew time.Duration) func(*nemesis) func(context.Context) bool {
 	return func(n *nemesis) func(context.Context) bool {
 		s := n.server()
-		skew := n.between(-most, most)
+		skew := n.between(-maxSkew, maxSkew)
 		d := n.between(5*time.Second, 60*time.Second)
 		return func(ctx context.Context) bool {
 			if len(n.c.list()) < 3 {
@@ -385,25 +389,25 @@ func clockSkew(most time.Duration) func(*nemesis) func(context.Context) bool {
 	}
 }
 
-// powerCutAt cuts the power at the moment at which a server's Raft log reports that it has stored something. It causes
-// elections meanwhile, so that there are votes to store.
-func powerCutAt(what disk.Write, most int) func(*nemesis) func(context.Context) bool {
+// powerCutAt cuts a server's power right after its Raft log reports the nth write of the given kind as durable, for a random
+// n up to maxWrites. It also triggers elections, so that there are votes to store.
+func powerCutAt(what disk.Write, maxWrites int) func(*nemesis) func(context.Context) bool {
 	return func(n *nemesis) func(context.Context) bool {
 		s, other := n.two()
-		at, survives, absence := 1+n.rng.IntN(most), 50*n.rng.IntN(2), n.between(time.Second, 5*time.Second)
+		nth, keepPercent, downtime := 1+n.rng.IntN(maxWrites), 50*n.rng.IntN(2), n.between(time.Second, 5*time.Second)
 		return func(ctx context.Context) bool {
 			done := make(chan struct{})
-			k := s.currentDisk()
-			k.CutAt(what, at, func() {
-				s.powerCut(survives)
+			dsk := s.currentDisk()
+			dsk.CutAt(what, nth, func() {
+				s.powerCut(keepPercent)
 				close(done)
 			})
-			defer k.CutAt(what, 0, nil)
+			defer dsk.CutAt(what, 0, nil)
 
 			for group := range n.c.shards() + 1 {
 				if p := other.running(); p != nil {
-					try, cancel := context.WithTimeout(ctx, 2*time.Second)
-					_ = p.Node.Transfer(try, group, p.Node.ID()) // there may be no leader
+					attemptCtx, cancel := context.WithTimeout(ctx, 2*time.Second)
+					_ = p.Node.Transfer(attemptCtx, group, p.Node.ID()) // there may be no leader
 					cancel()
 				}
 			}
@@ -419,7 +423,7 @@ func powerCutAt(what disk.Write, most int) func(*nemesis) func(context.Context) 
 				return false
 			}
 
-			hold(ctx, absence)
+			hold(ctx, downtime)
 			s.start()
 			return true
 		}
@@ -430,7 +434,7 @@ func powerCutAt(what disk.Write, most int) func(*nemesis) func(context.Context) 
 // leader is then active while the old one still believes that it is the leader.
 func staleLeader(n *nemesis) func(context.Context) bool {
 	s := n.server()
-	late := n.between(400*time.Millisecond, 800*time.Millisecond)
+	latency := n.between(400*time.Millisecond, 800*time.Millisecond)
 	return func(ctx context.Context) bool {
 		p := s.running()
 		if p == nil || len(n.c.list()) == 1 {
@@ -441,7 +445,7 @@ func staleLeader(n *nemesis) func(context.Context) bool {
 		for _, o := range n.c.list() {
 			if o != s {
 				next = o
-				n.c.net.SetQuality(network.Link{From: o.ip, To: s.ip}, network.Quality{Latency: late})
+				n.c.net.SetQuality(network.Link{From: o.ip, To: s.ip}, network.Quality{Latency: latency})
 			}
 		}
 
@@ -449,8 +453,8 @@ func staleLeader(n *nemesis) func(context.Context) bool {
 		done := false
 		for group := range n.c.shards() + 1 {
 			if g, ok := p.Node.Group(group); ok && g.IsLeader() && next.running() != nil {
-				try, cancel := context.WithTimeout(ctx, 5*time.Second)
-				err := p.Node.Transfer(try, group, next.running().Node.ID())
+				attemptCtx, cancel := context.WithTimeout(ctx, 5*time.Second)
+				err := p.Node.Transfer(attemptCtx, group, next.running().Node.ID())
 				cancel()
 
 				// The old leader hears of the new one late, so it often reports an error although the transfer worked.

@@ -15,7 +15,7 @@ type Frames struct {
 
 type frameStats struct{ lost, repeated, late atomic.Uint64 }
 
-// tamper implements Tamper of raftnet's Config.
+// tamper drops, duplicates or delays one Raft message according to c.frames. It is the Tamper hook of raftnet's Config.
 func (c *Cluster) tamper(_ string, send func()) {
 	f := c.frames.Load()
 	if f == nil {
@@ -24,17 +24,17 @@ func (c *Cluster) tamper(_ string, send func()) {
 	}
 
 	if c.net.Chance(f.Loss) {
-		c.frame.lost.Add(1)
+		c.frameStats.lost.Add(1)
 		return
 	}
 
 	if c.net.Chance(f.Repeat) {
-		c.frame.repeated.Add(1)
+		c.frameStats.repeated.Add(1)
 		time.AfterFunc(c.net.Within(f.MaxDelay), send)
 	}
 
 	if c.net.Chance(f.Late) {
-		c.frame.late.Add(1)
+		c.frameStats.late.Add(1)
 		time.AfterFunc(c.net.Within(f.MaxDelay), send)
 		return
 	}

@@ -47,7 +47,7 @@ func TestWrongShardTimesAreFound(t *testing.T) {
 		{"before the wrong clock led", op(time.Hour, false), []wrongLead{{at: begin.Add(time.Hour), ahead: time.Hour}}, true},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			judged, excused, found := judgeClocks([]history.Op{test.op}, begin, test.leads)
+			judged, excused, found := checkShardTimes([]history.Op{test.op}, begin, test.leads)
 			if judged != 1 || (len(found) > 0) != test.found || (excused > 0) != (test.leads != nil && !test.found) {
 				t.Errorf("judged %d, excused %d, found %v", judged, excused, found)
 			}
@@ -83,7 +83,7 @@ func TestLongWaitsWithAMajorityAreFound(t *testing.T) {
 		{"another one later", waits(10, 40), []span{faultSpan(50, 60, false)}, 30},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			longest, found := judgeService([]history.Op{test.op}, begin, test.spans, nothing)
+			longest, found := checkAvailability([]history.Op{test.op}, begin, test.spans, nothing)
 			if longest != test.calm*time.Second || (len(found) > 0) != (longest > maxWait) {
 				t.Errorf("it waited for %v, want %v; found %v", longest, test.calm*time.Second, found)
 			}
@@ -118,7 +118,7 @@ func TestFailuresWithAMajorityAreFound(t *testing.T) {
 		{"all servers, later", fails(history.Failed, time.Second), storm(2*time.Minute, 3*time.Minute), false, true},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			_, found := judgeService([]history.Op{test.op}, begin, test.spans, func(*history.Op) bool { return test.mayFail })
+			_, found := checkAvailability([]history.Op{test.op}, begin, test.spans, func(*history.Op) bool { return test.mayFail })
 			if (len(found) > 0) != test.found {
 				t.Errorf("found %v", found)
 			}
@@ -129,7 +129,7 @@ func TestFailuresWithAMajorityAreFound(t *testing.T) {
 // Errors that stop a node are excused only if its disk has rejected writes.
 func TestOnlyErrorsOfTheDiskAreExcused(t *testing.T) {
 	l := &processRun{disk: disk.New().Reopen(nil)}
-	if l.excuses(disk.EIO) {
+	if l.isInjectedFailure(disk.EIO) {
 		t.Error("the disk has rejected nothing, but its error is excused")
 	}
 
@@ -137,7 +137,7 @@ func TestOnlyErrorsOfTheDiskAreExcused(t *testing.T) {
 	if _, err := l.disk.Create("x", vfs.WriteCategoryUnspecified); !errors.Is(err, disk.EIO) {
 		t.Fatal(err)
 	}
-	if !l.excuses(fmt.Errorf("apply: %w", disk.EIO)) || !l.excuses(fmt.Errorf("%w for 21s", node.ErrDiskHangs)) || l.excuses(errors.New("the states differ")) {
+	if !l.isInjectedFailure(fmt.Errorf("apply: %w", disk.EIO)) || !l.isInjectedFailure(fmt.Errorf("%w for 21s", node.ErrDiskHangs)) || l.isInjectedFailure(errors.New("the states differ")) {
 		t.Error("an error of the disk is not excused, or another error is")
 	}
 }
@@ -148,9 +148,9 @@ func TestDifferencesBetweenNodesAreFound(t *testing.T) {
 		c := New(Options{Nodes: 3, Shards: 1, Logger: slog.New(slog.DiscardHandler)})
 		does(c)
 		r := &Report{}
-		c.judgeWatches(r)
+		c.checkWatches(r)
 
-		for _, v := range append(r.Violations, c.broken...) {
+		for _, v := range append(r.Violations, c.violations...) {
 			kinds = append(kinds, v.Kind)
 		}
 		return kinds
@@ -198,12 +198,12 @@ func TestOnlyARunWhoseOneFlawIsAnIdleCheckIsRepeated(t *testing.T) {
 		}
 	}
 	if !idle().OnlyIdle() {
-		t.Errorf("the run is not repeated: %v", idle().enough())
+		t.Errorf("the run is not repeated: %v", idle().checkCoverage())
 	}
 
 	for name, change := range map[string]func(r *Report){
 		"no check is idle":         func(r *Report) { r.Looked["sums"] = 1 },
-		"a violation":              func(r *Report) { r.found(check.KindNode, errors.New("one")) },
+		"a violation":              func(r *Report) { r.addViolations(check.KindNode, errors.New("one")) },
 		"no fault":                 func(r *Report) { r.Faults = nil },
 		"few operations succeeded": func(r *Report) { r.Ops[history.Unknown] = 200 },
 		"unanswered queries":       func(r *Report) { r.Unclear = 2 },
@@ -224,7 +224,7 @@ func TestARunThatChecksTooLittleFails(t *testing.T) {
 			Checked: 900, Lent: 1, Looked: map[string]int{"sums": 1}, Timed: 1, Watched: 1, Sums: 1, Queries: 100, Unclear: 1,
 		}
 	}
-	if err := good().enough(); err != nil {
+	if err := good().checkCoverage(); err != nil {
 		t.Error(err)
 	}
 
@@ -234,13 +234,13 @@ func TestARunThatChecksTooLittleFails(t *testing.T) {
 		"no sums": func(r *Report) { r.Sums = 0 },
 	} {
 		r := good()
-		if spoil(r); r.enough() == nil {
+		if spoil(r); r.checkCoverage() == nil {
 			t.Errorf("%s: the run passed, want an error", name)
 		}
 	}
 
 	r := &Report{}
-	r.found(check.KindNode, errors.New("one"), nil)
+	r.addViolations(check.KindNode, errors.New("one"), nil)
 	if r.err() == nil || len(r.Violations) != 1 {
 		t.Errorf("%v", r.Violations)
 	}

@@ -17,16 +17,16 @@ import (
 // writes learns of a new leader too quickly to expose stale reads.
 var clientIPs = []string{"10.0.1.1", "10.0.1.2", "10.0.1.3", "10.0.1.4"}
 
-// sinkIP is the machine that receives notifications.
+// sinkIP is the address of the HTTP servers that workloads start to receive requests from the nodes.
 const sinkIP = "10.0.1.20"
 
-// load has the callers of all data types and their history.
+// load runs the workloads of all data types and records their history.
 type load struct {
-	c       *Cluster
-	history *history.History
-	clients []*client.Client
-	parts   models.Loads
-	servers models.Servers
+	c         *Cluster
+	history   *history.History
+	clients   []*client.Client
+	workloads models.Loads
+	servers   models.Servers
 }
 
 // startLoad connects the SDKs and prepares the cluster. The caller must close the load even after an error.
@@ -45,7 +45,7 @@ func startLoad(ctx context.Context, c *Cluster) (*load, error) {
 	first.Serve = l.servers.Serve
 
 	for _, t := range c.opts.Types {
-		if err := l.parts.Start(ctx, first, t, t.Sim); err != nil {
+		if err := l.workloads.Start(ctx, first, t, t.Sim); err != nil {
 			return l, err
 		}
 	}
@@ -53,25 +53,25 @@ func startLoad(ctx context.Context, c *Cluster) (*load, error) {
 }
 
 func (l *load) process(name string, cl *client.Client, rng *rand.Rand) *models.Process {
-	return &models.Process{Name: name, Client: cl, Rand: rng, History: l.history, Patience: patience}
+	return &models.Process{Name: name, Client: cl, Rand: rng, History: l.history, Patience: randomTimeout}
 }
 
-// maxShortTimeout is the longest timeout of an impatient call.
+// maxShortTimeout is the upper bound of the short timeouts that some calls get in order to produce unknown outcomes.
 const maxShortTimeout = 500 * time.Millisecond
 
-// patience returns a random timeout for a call. One call in twenty gets a short one.
-func patience(rng *rand.Rand) time.Duration {
+// randomTimeout returns a random timeout for a call. One call in twenty gets a short one.
+func randomTimeout(rng *rand.Rand) time.Duration {
 	if rng.IntN(20) == 0 {
 		return time.Duration(rng.Int64N(int64(maxShortTimeout)))
 	}
 	return 30 * time.Second
 }
 
-// run lets all callers work until ctx ends, and waits for their last calls.
+// run runs all clients until ctx is done, and waits for their last calls to return.
 func (l *load) run(ctx context.Context) {
 	var working sync.WaitGroup
 	i := 0
-	for number, part := range l.parts {
+	for number, part := range l.workloads {
 		for _, caller := range part.Callers() {
 			cl := l.clients[i%(len(l.clients)-1)]
 			if caller.Reads {
@@ -83,11 +83,11 @@ func (l *load) run(ctx context.Context) {
 
 			working.Go(func() {
 				for hurried := 0; ctx.Err() == nil; hurried-- {
-					alarm := l.c.alarm()
+					wake := l.c.wakeChan()
 					_ = caller.Step(w) // the history records errors
 					think := l.c.opts.Think
 					if l.c.opts.Even {
-						think = l.parts.Pace(number, l.history.Counts(), think)
+						think = l.workloads.Pace(number, l.history.Counts(), think)
 					}
 					if hurried > 0 {
 						think = time.Millisecond
@@ -95,7 +95,7 @@ func (l *load) run(ctx context.Context) {
 
 					select {
 					case <-time.After(time.Duration(w.Rand.ExpFloat64() * float64(think))):
-					case <-alarm:
+					case <-wake:
 						hurried = hurriedSteps
 					case <-ctx.Done():
 					}
@@ -112,8 +112,8 @@ const hurriedSteps = 4
 // wakeClients wakes all clients. Without it, few operations would overlap an event that lasts only milliseconds.
 func (c *Cluster) wakeClients() { close(*c.wake.Swap(new(make(chan struct{})))) }
 
-// alarm returns a channel that the next call of wakeClients closes.
-func (c *Cluster) alarm() <-chan struct{} { return *c.wake.Load() }
+// wakeChan returns a channel that the next call of wakeClients closes.
+func (c *Cluster) wakeChan() <-chan struct{} { return *c.wake.Load() }
 
 func (l *load) close() error {
 	first := l.servers.Close()

@@ -13,7 +13,7 @@ import (
 // nemesis injects faults one after another, sometimes two at a time, on a schedule determined by the seed.
 type nemesis struct {
 	c   *Cluster
-	rng *rand.Rand // only used by the goroutine that plans
+	rng *rand.Rand // used only by the goroutine that plans faults
 
 	mu      sync.Mutex
 	applied map[string]int
@@ -21,19 +21,19 @@ type nemesis struct {
 	work    sync.WaitGroup
 }
 
-// span is the time of a fault.
+// span is the period during which a fault was active.
 type span struct {
-	kind       string
-	begin, end time.Time
-	few        bool
+	kind         string
+	begin, end   time.Time
+	singleServer bool
 }
 
 // fault is one kind of fault.
 type fault struct {
 	name   string
 	weight int
-	// few is set if the fault stops at most one server at a time, so the cluster must remain available.
-	few bool
+	// singleServer is set if the fault stops at most one server at a time, so the cluster must remain available.
+	singleServer bool
 	// plan makes all of the fault's random choices up front. The returned function injects the fault, waits, reverts it, and
 	// reports whether it had an effect.
 	plan func(n *nemesis) func(ctx context.Context) bool
@@ -92,7 +92,7 @@ func (n *nemesis) run(ctx context.Context) {
 				n.count(f.name)
 			}
 
-			n.recordSpan(f.name, begin, f.few)
+			n.recordSpan(f.name, begin, f.singleServer)
 			n.c.opts.Logger.Info("fault is over", "kind", f.name)
 		})
 
@@ -115,9 +115,9 @@ func (n *nemesis) count(kind string) {
 	n.applied[kind]++
 }
 
-// between returns a random time.
-func (n *nemesis) between(least, most time.Duration) time.Duration {
-	return least + time.Duration(n.rng.Int64N(int64(most-least)+1))
+// between returns a random duration in [lo, hi].
+func (n *nemesis) between(lo, hi time.Duration) time.Duration {
+	return lo + time.Duration(n.rng.Int64N(int64(hi-lo)+1))
 }
 
 // server returns a random server.

@@ -14,7 +14,7 @@ import (
 // replaceDisk gives a stopped server another disk, and starts it. It returns the reason why its node then stops.
 func (o *operator) replaceDisk(s *server, d *disk.Disk) error {
 	stopped := make(chan error, 1)
-	s.doomed.Store(&stopped)
+	s.expectedFatal.Store(&stopped)
 
 	s.mu.Lock()
 	s.disk = d

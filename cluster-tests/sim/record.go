@@ -12,20 +12,20 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/check"
 )
 
-// record collects the entries that replicas apply. At each position, all must apply the same entry as the first
-// replica. Differences are reported at once.
+// record collects the entries that replicas apply and checks Raft's state machine safety: at each index, every replica must
+// apply the same entry as the first one did. Mismatches are collected in conflicts.
 type record struct {
-	mu        sync.Mutex
-	groups    map[uint32]map[uint64]*raft.Log
-	first     map[*raft.Log]time.Time // when the first replica applied it
-	last      map[replica]uint64      // the newest entry that a replica has applied
-	highest   uint32                  // of the groups
-	observers []observer
-	installs  int
-	conflicts []error
+	mu           sync.Mutex
+	groups       map[uint32]map[uint64]*raft.Log
+	firstApplied map[*raft.Log]time.Time // when the first replica applied it
+	lastApplied  map[replica]uint64      // the newest entry that a replica has applied
+	maxGroup     uint32                  // highest group ID seen
+	observers    []observer
+	installs     int // snapshot installs, inferred from skipped entries
+	conflicts    []error
 }
 
-// observer is called for each entry when the first replica applies it, until it is done.
+// observer is called for each entry when the first replica applies it. It is unregistered once it returns true.
 type observer func(group uint32, e *raft.Log) (done bool)
 
 func (r *record) observe(o observer) {
@@ -40,47 +40,48 @@ type replica struct {
 }
 
 func newRecord() *record {
-	return &record{groups: make(map[uint32]map[uint64]*raft.Log), first: make(map[*raft.Log]time.Time), last: make(map[replica]uint64)}
+	return &record{groups: make(map[uint32]map[uint64]*raft.Log), firstApplied: make(map[*raft.Log]time.Time), lastApplied: make(map[replica]uint64)}
 }
 
-// gap is the smallest number of skipped entries that indicates a snapshot install. A replica may skip fewer entries
+// minSnapshotGap is the smallest number of skipped entries that indicates a snapshot install. A replica may skip fewer entries
 // without one: those that Raft itself writes at the start of a term.
-const gap = 8
+const minSnapshotGap = 8
 
-func (r *record) committed(l *processRun, group uint32, entries []*raft.Log) {
+// committed records the entries that a process is about to apply to its replica of group.
+func (r *record) committed(proc *processRun, group uint32, entries []*raft.Log) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
 	known := r.groups[group]
 	if known == nil {
 		known = make(map[uint64]*raft.Log)
-		r.groups[group], r.highest = known, max(r.highest, group)
+		r.groups[group], r.maxGroup = known, max(r.maxGroup, group)
 	}
 
 	for _, e := range entries {
-		who := replica{l.s.name, group}
-		if last := r.last[who]; last > 0 && e.Index > last+gap {
+		key := replica{proc.s.name, group}
+		if last := r.lastApplied[key]; last > 0 && e.Index > last+minSnapshotGap {
 			r.installs++
 		}
 
-		r.last[who] = max(r.last[who], e.Index)
+		r.lastApplied[key] = max(r.lastApplied[key], e.Index)
 		first := known[e.Index]
 		switch {
 		case first == nil:
 			kept := *e
 			kept.Data = bytes.Clone(e.Data)
 			known[e.Index] = &kept
-			r.first[&kept] = time.Now()
+			r.firstApplied[&kept] = time.Now()
 			r.observers = slices.DeleteFunc(r.observers, func(o observer) bool { return o(group, e) })
 		case first.Term != e.Term || first.Type != e.Type || !bytes.Equal(first.Data, e.Data):
 			r.conflicts = append(r.conflicts, fmt.Errorf("group %d: %s applies an entry at %d of term %d, but another replica applied a different one, of term %d",
-				group, l.s.name, e.Index, e.Term, first.Term))
+				group, proc.s.name, e.Index, e.Term, first.Term))
 		}
 	}
 }
 
-// entries returns the entries of a group in order, without gaps. Missing ones are entries of Raft itself, which
-// replicas do not apply, or entries of the parent.
+// entries returns the entries of a group in order. Indexes that no replica applied are filled with no-op entries: they
+// belong to Raft's internal entries, or to the parent shard's log before a split.
 func (r *record) entries(group uint32) []*raft.Log {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -102,7 +103,7 @@ func (r *record) entries(group uint32) []*raft.Log {
 	return list
 }
 
-// log returns the log of a group for the checks. Times are on the clock of the history that began at begin.
+// log returns the log of a group in the form that package check uses. Commit times are relative to begin.
 func (r *record) log(group uint32, begin time.Time) (log []check.Entry) {
 	entries := r.entries(group)
 	r.mu.Lock()
@@ -110,7 +111,7 @@ func (r *record) log(group uint32, begin time.Time) (log []check.Entry) {
 
 	for _, e := range entries {
 		one := check.Entry{Index: e.Index, Term: e.Term, Type: e.Type, Data: e.Data}
-		if first, ok := r.first[e]; ok {
+		if first, ok := r.firstApplied[e]; ok {
 			one.Told = first.Sub(begin)
 		}
 		log = append(log, one)
@@ -118,7 +119,7 @@ func (r *record) log(group uint32, begin time.Time) (log []check.Entry) {
 	return log
 }
 
-// terms returns in how many terms something was committed, over all groups.
+// terms returns the number of terms with a committed entry, summed over all groups.
 func (r *record) terms() (count int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

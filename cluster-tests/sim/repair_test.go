@@ -64,7 +64,7 @@ func TestWipedNodesAreReplacedUnderTheirNames(t *testing.T) {
 			next := c.addServer()
 			next.node = name
 			next.start()
-			within(t, 20*time.Second, "all replicas on three nodes", func() bool { return c.unhealthy() == nil })
+			within(t, 20*time.Second, "all replicas on three nodes", func() bool { return c.checkHealth() == nil })
 		}
 	})
 }
@@ -86,7 +86,7 @@ func TestNoCallFailsWhileNodesComeAndGo(t *testing.T) {
 			t.Errorf("only %d changes", changes)
 		}
 
-		for _, v := range c.damage() {
+		for _, v := range c.recordedViolations() {
 			t.Error(v)
 		}
 	})
@@ -161,6 +161,6 @@ func TestANodeLostWhileItJoinsIsForgotten(t *testing.T) {
 		lost.kill()
 		c.addServer().start()
 		c.addServer().start()
-		within(t, 2*time.Minute, "three replicas of each shard", func() bool { return c.unhealthy() == nil })
+		within(t, 2*time.Minute, "three replicas of each shard", func() bool { return c.checkHealth() == nil })
 	})
 }

@@ -38,7 +38,7 @@ func TestRollingRestartsInterruptWritesOnlyBriefly(t *testing.T) {
 					time.Sleep(8 * time.Second)
 					s.start()
 
-					for c.unhealthy() != nil {
+					for c.checkHealth() != nil {
 						time.Sleep(10 * time.Millisecond)
 					}
 				}

@@ -56,7 +56,7 @@ func withShop(ctx context.Context, t *testing.T, nodes int, shards uint32, scene
 		Logger: slog.New(slog.DiscardHandler),
 	})
 	defer func() {
-		if err, damage := c.Stop(), c.damage(); err != nil || len(damage) > 0 {
+		if err, damage := c.Stop(), c.recordedViolations(); err != nil || len(damage) > 0 {
 			t.Error(err, damage)
 		}
 	}()

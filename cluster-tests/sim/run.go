@@ -35,24 +35,24 @@ type Report struct {
 	ByType         map[string]int // of Checked and Lent, by data type
 	Looked         map[string]int // what the data types' own checks examined
 	Timed          int            // responses whose shard time was compared with the true time
-	// Excused are responses whose time was wrong because a leader had said that its clock is wrong.
+	// Excused counts the responses whose wrong shard time is explained by a leader that had logged that its clock is wrong.
 	Excused int
 	Queries int // responses from a shard without a log entry
 	Unclear int // queries that the models should have been able to evaluate but could not
-	Watched int // changes of the catalog that nodes saw
-	Sums    int // hashes of states that were compared with another replica's
+	Watched int // catalog changes that nodes observed
+	Sums    int // state checksums that were compared with another replica's
 	// Restored is the number of rows that were compared after the final backup and restore.
 	Restored int
-	// Messages that the network lost, repeated or delayed.
-	Messages uint64
-	history  []history.Op // for Sample
-	parts    models.Loads // for Sample
+	// Messages counts the messages that the network dropped, duplicated or delayed.
+	Messages  uint64
+	history   []history.Op // for Sample
+	workloads models.Loads // for Sample
 	// Violations lists the violated guarantees. Each names the check that found it.
 	Violations []check.Violation
 }
 
-// found records errors as violations.
-func (r *Report) found(kind string, errs ...error) {
+// addViolations records errors as violations.
+func (r *Report) addViolations(kind string, errs ...error) {
 	for _, err := range errs {
 		if err != nil {
 			r.Violations = append(r.Violations, check.Violation{Kind: kind, Detail: err.Error()})
@@ -119,16 +119,16 @@ const (
 	startTimeout = 5 * time.Minute
 	// maxRecoveryTime is how long the cluster may take to recover after the last fault.
 	maxRecoveryTime = time.Minute
-	// settle is longer than any reservation or lease lasts.
-	settle = 2 * time.Minute
+	// settleDelay is how long to wait before the final checks. It is longer than any reservation or lease lasts.
+	settleDelay = 2 * time.Minute
 )
 
 // Run simulates a cluster inside a synctest bubble and returns an error if something is wrong with it.
 func Run(opts Options) (*Report, error) {
 	c := New(opts)
 	r := &Report{Seed: opts.Seed}
-	r.found(check.KindHealth, c.simulate(r))
-	r.found(check.KindNode, c.Stop())
+	r.addViolations(check.KindHealth, c.simulate(r))
+	r.addViolations(check.KindNode, c.Stop())
 	r.Terms = c.record.terms()
 	r.Installs = c.record.installs
 
@@ -137,33 +137,33 @@ func Run(opts Options) (*Report, error) {
 	}
 
 	net := c.net.Stats()
-	r.Messages = net.Lost + net.Repeated + c.frame.lost.Load() + c.frame.repeated.Load() + c.frame.late.Load()
-	c.judgeWatches(r)
-	r.Violations = append(r.Violations, c.damage()...)
-	return r, errors.Join(r.err(), r.enough())
+	r.Messages = net.Lost + net.Repeated + c.frameStats.lost.Load() + c.frameStats.repeated.Load() + c.frameStats.late.Load()
+	c.checkWatches(r)
+	r.Violations = append(r.Violations, c.recordedViolations()...)
+	return r, errors.Join(r.err(), r.checkCoverage())
 }
 
-// damage returns the violations that the servers and their disks recorded. Call it after all servers have stopped.
-func (c *Cluster) damage() []check.Violation {
+// recordedViolations returns the violations that the servers and their disks recorded. Call it after all servers have stopped.
+func (c *Cluster) recordedViolations() []check.Violation {
 	var r Report
-	r.found(check.KindAgreement, c.record.conflicts...)
+	r.addViolations(check.KindAgreement, c.record.conflicts...)
 	for _, s := range c.list() {
-		r.found(check.KindDurable, s.currentDisk().Lost()...)
+		r.addViolations(check.KindDurable, s.currentDisk().Lost()...)
 	}
-	return append(r.Violations, c.broken...)
+	return append(r.Violations, c.violations...)
 }
 
-// errIdle says that a check of a data type had nothing to examine.
+// errIdle means that a data type's check was vacuous: it had nothing to examine.
 var errIdle = errors.New("nothing was checked")
 
-// OnlyIdle reports whether the run has found no violation, but a check of a data type had nothing to examine. The callers
-// act at random, so that can happen by chance.
+// OnlyIdle reports whether the run found no violation but failed because a data type's check had nothing to examine. Clients
+// act at random, so this can happen by chance.
 func (r *Report) OnlyIdle() bool {
-	return len(r.Violations) == 0 && errors.Is(r.enough(), errIdle)
+	return len(r.Violations) == 0 && errors.Is(r.checkCoverage(), errIdle)
 }
 
-// enough returns an error if the run checked too little.
-func (r *Report) enough() error {
+// checkCoverage returns an error if the run checked too little.
+func (r *Report) checkCoverage() error {
 	done := r.Ops[history.Definite]
 	all := 0
 	for _, n := range r.Ops {
@@ -171,7 +171,7 @@ func (r *Report) enough() error {
 	}
 
 	idle := (&models.Judged{Looked: r.Looked}).Idle()
-	unchecked := r.parts.Unchecked(r.ByType)
+	unchecked := r.workloads.Unchecked(r.ByType)
 	switch {
 	case r.FaultCount() == 0:
 		return errors.New("no fault was applied")
@@ -190,6 +190,7 @@ func (r *Report) enough() error {
 	return nil
 }
 
+// simulate starts the cluster, runs the workloads under faults, and checks the results.
 func (c *Cluster) simulate(r *Report) error {
 	ctx, cancel := context.WithTimeout(context.Background(), startTimeout)
 	defer cancel()
@@ -227,10 +228,11 @@ func (c *Cluster) simulate(r *Report) error {
 
 	running.Go(func() { l.run(faultCtx) })
 	running.Wait()
+
 	r.Faulted = c.opts.Duration
 	var found []check.Violation
 	ops := l.history.Ops()
-	r.Calm, found = judgeService(ops, l.history.Start(), n.spans, l.parts.MayFail)
+	r.Calm, found = checkAvailability(ops, l.history.Start(), n.spans, l.workloads.MayFail)
 	r.Violations = append(r.Violations, found...)
 	r.Shares = l.history.Counts()
 	r.Faults = n.applied
@@ -243,11 +245,11 @@ func (c *Cluster) simulate(r *Report) error {
 			r.FailureReasons[shorten(op.Error)]++
 		}
 	}
-	return errors.Join(c.judge(l, r), l.close())
+	return errors.Join(c.checkFinalState(l, r), l.close())
 }
 
-// judge undoes all faults, waits until the cluster has recovered and checks its final state.
-func (c *Cluster) judge(l *load, r *Report) error {
+// checkFinalState undoes all faults, waits until the cluster has recovered and checks its final state.
+func (c *Cluster) checkFinalState(l *load, r *Report) error {
 	c.net.HealAll()
 	for _, s := range c.list() {
 		s.start()
@@ -265,15 +267,15 @@ func (c *Cluster) judge(l *load, r *Report) error {
 		c.violate(check.KindHealth, "recovery after the last fault took %v", r.Healed)
 	}
 
-	time.Sleep(settle)
-	judged := l.parts.Finish(ctx, l.process("end", l.clients[0], c.random())) // before the states are compared, because watches make logs grow
+	time.Sleep(settleDelay)
+	judged := l.workloads.Finish(ctx, l.process("end", l.clients[0], c.random())) // before the states are compared, because watches make logs grow
 	agreed, err := c.checkAgreement(ctx)
-	r.found(check.KindAgreement, err)
-	r.found(check.KindRows, c.checkInvariants())
+	r.addViolations(check.KindAgreement, err)
+	r.addViolations(check.KindRows, c.checkInvariants())
 	c.replay(l, agreed, r, &judged)
 	r.Violations = append(r.Violations, judged.Violations...)
 	r.Looked = judged.Looked
-	r.found(check.KindRestore, c.checkRestore(l, r))
+	r.addViolations(check.KindRestore, c.checkRestore(l, r))
 	return nil
 }
 
@@ -282,11 +284,11 @@ const maxReportedViolations = 10
 
 // replay checks every operation, both against the shards' logs and from the history alone, and compares each shard's row
 // counts with the models'.
-func (c *Cluster) replay(l *load, agreed map[uint32]*state, r *Report, own *models.Judged) {
+func (c *Cluster) replay(l *load, agreed map[uint32]*replicaState, r *Report, own *models.Judged) {
 	begin := l.history.Start()
 	ops := l.history.Ops()
 	r.history = ops
-	r.parts = l.parts
+	r.workloads = l.workloads
 
 	logs := make(map[uint32][]check.Entry)
 	for shard := uint32(1); shard <= c.shards(); shard++ {
@@ -304,21 +306,22 @@ func (c *Cluster) replay(l *load, agreed map[uint32]*state, r *Report, own *mode
 	r.ByType = judged.ByType
 	r.Splits = judged.Splits
 	r.Moved = judged.Moved
-	r.Unclear = l.parts.Unclear(ops, judged.UnclearOps)
-	own.Add(l.parts.Judge(ops, c.shardTimes(begin)))
+	r.Unclear = l.workloads.Unclear(ops, judged.UnclearOps)
+	own.Add(l.workloads.Judge(ops, c.shardTimes(begin)))
 	r.Violations = append(r.Violations, judged.Violations...)
 	var found []check.Violation
-	r.Timed, r.Excused, found = judgeClocks(ops, begin, c.wrong.leads)
+	r.Timed, r.Excused, found = checkShardTimes(ops, begin, c.wrongClocks.leads)
 	r.Violations = append(r.Violations, found...)
 
-	if judged.Overdue > settle/2 { // models sweep when the log does, so their rows do not show that sweeps are missing
-		r.found(check.KindRows, fmt.Errorf("a row expired %v ago and was not swept", judged.Overdue))
+	// The models sweep only when the log has a sweep entry, so comparing row counts cannot reveal missing sweeps.
+	if judged.Overdue > settleDelay/2 {
+		r.addViolations(check.KindRows, fmt.Errorf("a row expired %v ago and was not swept", judged.Overdue))
 	}
 
 	for shard, at := range agreed {
 		for typeID, n := range judged.Rows[shard] {
 			if at.rows[typeID] != n {
-				r.found(check.KindRows, fmt.Errorf("shard %d has %d rows of data type %d, the model has %d", shard, at.rows[typeID], typeID, n))
+				r.addViolations(check.KindRows, fmt.Errorf("shard %d has %d rows of data type %d, the model has %d", shard, at.rows[typeID], typeID, n))
 			}
 		}
 	}

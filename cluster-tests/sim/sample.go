@@ -8,7 +8,7 @@ import (
 // Sample checks a run's operations with porcupine. Call it after the run, outside virtual time. If dir is set,
 // visualizations of non-linearizable histories are written there, or of all histories if draw is set.
 func (r *Report) Sample(dir string, draw bool) (all check.Sampled) {
-	for _, sequences := range r.parts.Sequences() {
+	for _, sequences := range r.workloads.Sequences() {
 		s := check.Porcupine(r.history, check.Sampling{Sequences: sequences, Dir: dir, Draw: draw})
 		all.Keys += s.Keys
 		all.Operations += s.Operations

@@ -137,7 +137,7 @@ func (m meter) unbalanced() error {
 		}
 	}
 
-	if err := spread(up[0].running(), len(m.list())); err != nil {
+	if err := checkReplicated(up[0].running(), len(m.list())); err != nil {
 		return err
 	}
 	if loads := slices.Sorted(maps.Values(m.loads())); len(loads) != len(up) || loads[len(loads)-1] > loads[0]+1 {

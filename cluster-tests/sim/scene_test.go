@@ -48,7 +48,7 @@ func preparedUnderLoad(t *testing.T, prepare func(c *Cluster), scene func(ctx co
 			t.Error(err)
 		}
 
-		for _, v := range c.damage() {
+		for _, v := range c.recordedViolations() {
 			t.Error(v)
 		}
 	})

@@ -55,9 +55,9 @@ type server struct {
 	zone string
 	join []string // gossip addresses to join; nil for the addresses of all other servers
 	log  *slog.Logger
-	skew atomic.Int64 // by how much its clock is ahead, in nanoseconds
-	// doomed receives the reason why the node stops, if a test expects that.
-	doomed atomic.Pointer[chan error]
+	skew atomic.Int64 // clock offset in nanoseconds; positive is ahead
+	// expectedFatal is set by tests that expect the node to hit a fatal error. The channel receives that error.
+	expectedFatal atomic.Pointer[chan error]
 
 	mu      sync.Mutex
 	disk    *disk.Disk
@@ -65,12 +65,12 @@ type server struct {
 	retired bool        // it will never run again
 }
 
-// processRun is one process of a server.
+// processRun is one incarnation of a server's process, from start to exit.
 type processRun struct {
 	s       *server
 	host    *network.Host
 	disk    *disk.Disk
-	end     context.CancelFunc
+	cancel  context.CancelFunc
 	started chan struct{} // closed when Start has returned
 	process *process.Process
 	killed  atomic.Bool
@@ -86,10 +86,10 @@ func (s *server) start() {
 	}
 
 	p := &processRun{s: s, host: s.c.net.Host(s.ip), started: make(chan struct{})}
-	s.disk = s.disk.Reopen(p.broken)
+	s.disk = s.disk.Reopen(p.onDiskError)
 	p.disk = s.disk
 	ctx, end := context.WithCancel(context.Background())
-	p.end = end
+	p.cancel = end
 	s.current = p
 	s.c.work.Go(func() { p.run(ctx) })
 }
@@ -123,7 +123,7 @@ func (p *processRun) run(ctx context.Context) {
 			Shards: s.c.opts.Shards, Replicas: replicas, Timing: shard.Timing{Heartbeat: time.Second, Checksum: s.c.opts.Checksum},
 			Logger: s.log, Bootstrap: s.name == "n1", JoinSecret: joinSecret,
 			Clock:   func() time.Time { return time.Now().Add(time.Duration(s.skew.Load())) },
-			OnFatal: p.fatal, WrapLog: p.disk.Logs, BeforeSync: p.disk.Wait, Tamper: s.c.tamper, TrailingEntries: s.c.opts.TrailingEntries, LogBytes: logBytes,
+			OnFatal: p.onFatal, WrapLog: p.disk.Logs, BeforeSync: p.disk.Wait, Tamper: s.c.tamper, TrailingEntries: s.c.opts.TrailingEntries, LogBytes: logBytes,
 			LargeValueBytes: largeValueBytes,
 			OnCommit: func(group uint32, entries []*raft.Log) {
 				p.disk.Applied(group, entries[len(entries)-1].Index)
@@ -153,7 +153,7 @@ func (p *processRun) run(ctx context.Context) {
 	if err != nil {
 		switch {
 		case ctx.Err() != nil: // killed
-		case p.excuses(err):
+		case p.isInjectedFailure(err):
 			s.c.work.Go(func() { p.die() })
 		default:
 			s.c.fail(fmt.Errorf("start %s: %w", s.name, err))
@@ -167,33 +167,33 @@ func (p *processRun) run(ctx context.Context) {
 	}
 }
 
-// broken is called by the disk on a write error that is fatal to the process.
-func (p *processRun) broken(err error) {
+// onDiskError is called by the disk on a write error that is fatal to the process.
+func (p *processRun) onDiskError(err error) {
 	p.s.log.Info("the process ends because of its disk", "error", err)
 	p.s.c.work.Go(p.die)
 }
 
-// fatal is called instead of exiting when a node hits a fatal error. It records a violation unless the error is expected.
-func (p *processRun) fatal(err error) {
+// onFatal is called instead of exiting when a node hits a fatal error. It records a violation unless the error is expected.
+func (p *processRun) onFatal(err error) {
 	if !p.alive() {
 		return // the goroutines of a killed process still notice that their network is gone
 	}
 
-	if expected := p.s.doomed.Load(); expected != nil {
+	if expected := p.s.expectedFatal.Load(); expected != nil {
 		select {
 		case *expected <- err:
 		default:
 		}
-	} else if !p.excuses(err) && !removed(err) {
+	} else if !p.isInjectedFailure(err) && !isRemoved(err) {
 		p.s.c.fail(fmt.Errorf("%s cannot go on: %w", p.s.name, err))
 	}
 
 	p.s.c.work.Go(p.die)
 }
 
-// excuses reports whether an error is a consequence of injected write failures. This includes a stalled log, because
+// isInjectedFailure reports whether an error is a consequence of injected write failures. This includes a stalled log, because
 // storage that cannot write its tables blocks all writes.
-func (p *processRun) excuses(err error) bool {
+func (p *processRun) isInjectedFailure(err error) bool {
 	return p.disk.Failures() > 0 && (errors.Is(err, disk.EIO) || errors.Is(err, disk.ENOSPC) || errors.Is(err, node.ErrDiskHangs))
 }
 
@@ -203,7 +203,7 @@ func (p *processRun) alive() bool {
 	return p.s.current == p
 }
 
-// die kills the process unless it has ended already.
+// die kills the process unless it has already exited.
 func (p *processRun) die() {
 	if p.alive() {
 		p.s.kill()
@@ -228,7 +228,7 @@ func (s *server) running() *process.Process {
 	}
 }
 
-// topology returns what the process knows of the cluster. It is nil if none runs, or if it has no copy of the catalog yet.
+// topology returns the process's view of the cluster, or nil if no process is running or it has no copy of the catalog yet.
 func (s *server) topology() *catalog.Topology {
 	if p := s.running(); p != nil {
 		return p.Node.Topology()
@@ -236,20 +236,21 @@ func (s *server) topology() *catalog.Topology {
 	return nil
 }
 
+// up reports whether a process exists, even one that is still starting.
 func (s *server) up() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.current != nil
 }
 
-// kill ends the process as kill -9 does: everything that it has written is there after a restart.
+// kill simulates kill -9: all written data survives, synced or not. It reports whether a process was running.
 func (s *server) kill() bool { return s.crash(100, false) }
 
-// powerCut ends the process as a power failure does: of the data that was not synced, only the given percentage
-// survives.
-func (s *server) powerCut(survives int) bool { return s.crash(survives, true) }
+// powerCut simulates a power failure: only keepPercent of the unsynced data survives, and peers get no connection resets. It
+// reports whether a process was running.
+func (s *server) powerCut(keepPercent int) bool { return s.crash(keepPercent, true) }
 
-func (s *server) crash(survives int, silent bool) bool {
+func (s *server) crash(keepPercent int, silent bool) bool {
 	s.mu.Lock()
 	p := s.current
 	if p == nil {
@@ -260,7 +261,7 @@ func (s *server) crash(survives int, silent bool) bool {
 	s.current = nil
 	p.killed.Store(true)
 	p.host.Down(silent)
-	s.disk = p.disk.Crash(survives, s.c.random())
+	s.disk = p.disk.Crash(keepPercent, s.c.random())
 	s.mu.Unlock()
 	s.c.work.Go(p.cleanUp)
 	return true
@@ -268,7 +269,7 @@ func (s *server) crash(survives int, silent bool) bool {
 
 // cleanUp stops the goroutines of a killed process. They cannot reach any other node, and their writes are never read.
 func (p *processRun) cleanUp() {
-	p.end()
+	p.cancel()
 	p.disk.Release()
 	<-p.started
 	if p.process == nil {
@@ -295,7 +296,7 @@ func (s *server) stop() error {
 	}
 
 	<-p.started
-	p.end()
+	p.cancel()
 	if p.process == nil {
 		return nil
 	}
@@ -318,6 +319,6 @@ func (s *server) stop() error {
 
 // rotatingRing returns a key ring whose primary key alternates between two keys every 20 seconds.
 func rotatingRing(context.Context) (crypt.Ring, error) {
-	turn := uint32(time.Now().Unix() / 20 % 2)
-	return storagetest.Ring{1 + turn, 2 - turn}, nil
+	phase := uint32(time.Now().Unix() / 20 % 2)
+	return storagetest.Ring{1 + phase, 2 - phase}, nil
 }

@@ -12,25 +12,25 @@ import (
 // earlier faults, for an election or two, and for clients to discover the new leader.
 const maxWait = 20 * time.Second
 
-// judgeService checks availability. While at most one server has a fault, no operation may wait longer than maxWait, and
+// checkAvailability checks availability. While at most one server has a fault, no operation may wait longer than maxWait, and
 // none may fail unless there was a worse fault in the preceding maxWait. It also returns the longest such wait.
-func judgeService(ops []history.Op, begin time.Time, spans []span, mayFail func(*history.Op) bool) (longest time.Duration, violations []check.Violation) {
-	var storms [][2]time.Duration // times in which more than one server may have a fault
+func checkAvailability(ops []history.Op, begin time.Time, spans []span, mayFail func(*history.Op) bool) (longest time.Duration, violations []check.Violation) {
+	var outages [][2]time.Duration // periods in which more than one server may have had a fault
 	for i, a := range spans {
-		if !a.few {
-			storms = append(storms, [2]time.Duration{a.begin.Sub(begin), a.end.Sub(begin)})
+		if !a.singleServer {
+			outages = append(outages, [2]time.Duration{a.begin.Sub(begin), a.end.Sub(begin)})
 		}
 
 		for _, b := range spans[:i] {
 			from := later(a.begin, b.begin)
 			to := earlier(a.end, b.end)
 			if from.Before(to) {
-				storms = append(storms, [2]time.Duration{from.Sub(begin), to.Sub(begin)})
+				outages = append(outages, [2]time.Duration{from.Sub(begin), to.Sub(begin)})
 			}
 		}
 	}
 
-	slices.SortFunc(storms, func(a, b [2]time.Duration) int { return int(a[0] - b[0]) })
+	slices.SortFunc(outages, func(a, b [2]time.Duration) int { return int(a[0] - b[0]) })
 	for i := range ops {
 		op := &ops[i]
 		end := op.Ended
@@ -38,29 +38,30 @@ func judgeService(ops []history.Op, begin time.Time, spans []span, mayFail func(
 			end = op.Return
 		}
 
-		calm := time.Duration(0)
+		// Find the longest part of the operation that overlaps no outage.
+		waited := time.Duration(0)
 		at := op.Call
-		peace := true
-		for _, s := range storms {
+		mustSucceed := true
+		for _, s := range outages {
 			if s[0] < end {
-				calm = max(calm, s[0]-at)
+				waited = max(waited, s[0]-at)
 				at = max(at, s[1])
-				peace = peace && s[1]+maxWait < op.Call
+				mustSucceed = mustSucceed && s[1]+maxWait < op.Call
 			}
 		}
 
-		if peace && op.Outcome != history.Definite && end-op.Call > maxShortTimeout && !mayFail(op) {
+		if mustSucceed && op.Outcome != history.Definite && end-op.Call > maxShortTimeout && !mayFail(op) {
 			violations = append(violations, check.Violation{
 				Kind: check.KindService, Op: op, Detail: "it did not succeed although at most one server had a fault: " + op.Error,
 			})
 		}
 
-		calm = max(calm, end-at)
-		longest = max(longest, calm)
+		waited = max(waited, end-at)
+		longest = max(longest, waited)
 
-		if calm > maxWait {
+		if waited > maxWait {
 			violations = append(violations, check.Violation{
-				Kind: check.KindService, Op: op, Detail: "it waited for " + calm.String() + " although at most one server had a fault",
+				Kind: check.KindService, Op: op, Detail: "it waited for " + waited.String() + " although at most one server had a fault",
 			})
 		}
 	}

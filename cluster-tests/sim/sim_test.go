@@ -35,7 +35,7 @@ func keeper(seed uint64) (dir string, chosen bool, err error) {
 func simulate(t *testing.T, opts Options, again string, sum *totals) {
 	r := simulateOnce(t, opts, again, sum, (*Report).OnlyIdle)
 	if r.OnlyIdle() {
-		t.Logf("a longer run follows: %v", r.enough())
+		t.Logf("a longer run follows: %v", r.checkCoverage())
 		opts.Duration *= 2
 		simulateOnce(t, opts, again, sum, func(*Report) bool { return false })
 	}
@@ -163,7 +163,7 @@ func TestSimulation(t *testing.T) {
 	hours, long := number(t, "SIM_HOURS")
 	switch {
 	case long:
-		rounds := max(1, int(math.Ceil(hours*float64(time.Hour)/float64(models.Round*runTime))))
+		rounds := max(1, int(math.Ceil(hours*float64(time.Hour)/float64(models.Round*runDuration))))
 		first = uint64(time.Now().Unix()) / models.Round * models.Round
 		seeds = rounds * models.Round
 		if chosen {

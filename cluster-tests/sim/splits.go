@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 )
 
-// splitSteps name the steps of a split. Each is reached when the first replica applies an entry; see beginSplit.
+// splitSteps names the steps of a split. A step is reached when the first replica applies its entry; see beginSplit.
 var splitSteps = [...]string{"its beginning", "its entry", "the child's first entry", "its end"}
 
 // splitFaults returns the faults that split a shard, and short versions of all others.
@@ -25,17 +25,17 @@ func splitFaults() []fault {
 		{"split during leadership transfers", 10, true, together(brief(transfers), split)},
 		{"split with a stalled disk", 10, true, together(stalledDisk, split)},
 		{"split while answers are lost", 20, false, splitWithLostResponses},
-		{"splits during a short absence", 15, true, splitWithout(0)},
-		{"splits during a long absence", 15, true, splitWithout(30 * time.Second)},
+		{"splits during a short absence", 15, true, splitWhileDown(0)},
+		{"splits during a long absence", 15, true, splitWhileDown(30 * time.Second)},
 	}
 
 	for step, name := range splitSteps {
 		list = append(list,
-			fault{"split, leader killed at " + name, 10, true, splitAnd(step, func(_ *nemesis, leader *server) func(context.Context) bool {
+			fault{"split, leader killed at " + name, 10, true, faultAtSplitStep(step, func(_ *nemesis, leader *server) func(context.Context) bool {
 				return crash(leader, (*server).kill, 4*time.Second)
 			})},
-			fault{"split, leader cut off at " + name, 7, true, splitAnd(step, isolate)},
-			fault{"split, power cut of all at " + name, 7, false, splitAnd(step, func(n *nemesis, _ *server) func(context.Context) bool {
+			fault{"split, leader cut off at " + name, 7, true, faultAtSplitStep(step, isolate)},
+			fault{"split, power cut of all at " + name, 7, false, faultAtSplitStep(step, func(n *nemesis, _ *server) func(context.Context) bool {
 				survives := 50 * n.rng.IntN(2)
 				return crashAll(func(s *server) bool { return s.powerCut(survives) })(n)
 			})},
@@ -43,7 +43,7 @@ func splitFaults() []fault {
 	}
 
 	for _, f := range faults {
-		list = append(list, fault{f.name, f.weight, f.few, brief(f.plan)})
+		list = append(list, fault{f.name, f.weight, f.singleServer, brief(f.plan)})
 	}
 	return list
 }
@@ -60,11 +60,11 @@ func brief(plan func(*nemesis) func(context.Context) bool) func(*nemesis) func(c
 	}
 }
 
-// splitTime is how long a split request is retried.
-const splitTime = 20 * time.Second
+// splitTimeout is how long a split request is retried.
+const splitTimeout = 20 * time.Second
 
-// splitting is a split under way.
-type splitting struct {
+// splitProgress tracks a split in progress.
+type splitProgress struct {
 	shard   uint32
 	reached [len(splitSteps)]chan struct{}
 	done    chan struct{} // closed when the request has ended
@@ -72,7 +72,7 @@ type splitting struct {
 
 // beginSplit requests the split of one of the widest shards, so that every shard is split eventually. It returns nil if no
 // server is running or there are already enough shards.
-func (n *nemesis) beginSplit(ctx context.Context, rng *rand.Rand) *splitting {
+func (n *nemesis) beginSplit(ctx context.Context, rng *rand.Rand) *splitProgress {
 	var shards []catalog.Shard
 	for _, s := range n.c.list() {
 		if t := s.topology(); t != nil && len(t.Shards) > len(shards) {
@@ -87,14 +87,14 @@ func (n *nemesis) beginSplit(ctx context.Context, rng *rand.Rand) *splitting {
 	rng.Shuffle(len(shards), func(i, j int) { shards[i], shards[j] = shards[j], shards[i] })
 	widest := slices.MaxFunc(shards, func(a, b catalog.Shard) int { return int(a.Last-a.First) - int(b.Last-b.First) })
 
-	sp := &splitting{shard: widest.ID, done: make(chan struct{})}
+	sp := &splitProgress{shard: widest.ID, done: make(chan struct{})}
 	for i := range sp.reached {
 		sp.reached[i] = make(chan struct{})
 	}
 
-	step, group := 0, uint32(0) // the next step is an entry of this group
-	n.c.record.observe(func(of uint32, e *raft.Log) (done bool) {
-		if of != group {
+	step, group := 0, uint32(0) // the next step, and the group whose log will have its entry
+	n.c.record.observe(func(entryGroup uint32, e *raft.Log) (done bool) {
+		if entryGroup != group {
 			return false
 		}
 
@@ -120,10 +120,10 @@ func (n *nemesis) beginSplit(ctx context.Context, rng *rand.Rand) *splitting {
 		return step == len(splitSteps)
 	})
 
-	first := rng.IntN(mostServers)
+	first := rng.IntN(maxServers)
 	n.work.Go(func() {
 		defer close(sp.done)
-		ctx, cancel := context.WithTimeout(ctx, splitTime)
+		ctx, cancel := context.WithTimeout(ctx, splitTimeout)
 		defer cancel()
 
 		for i := first; ctx.Err() == nil && !sp.has(1); i++ {
@@ -140,7 +140,7 @@ func (n *nemesis) beginSplit(ctx context.Context, rng *rand.Rand) *splitting {
 	return sp
 }
 
-func (sp *splitting) has(step int) bool {
+func (sp *splitProgress) has(step int) bool {
 	select {
 	case <-sp.reached[step]:
 		return true
@@ -150,7 +150,7 @@ func (sp *splitting) has(step int) bool {
 }
 
 // await waits for a step, and reports whether it was reached before the request ended. sp may be nil.
-func (sp *splitting) await(step int) bool {
+func (sp *splitProgress) await(step int) bool {
 	if sp == nil {
 		return false
 	}
@@ -162,7 +162,8 @@ func (sp *splitting) await(step int) bool {
 	return sp.has(step)
 }
 
-// fork returns a source of random numbers for a fault that draws some while it runs.
+// fork returns an independent random source for a fault that needs random numbers while it runs, since n.rng is not safe for
+// concurrent use.
 func (n *nemesis) fork() *rand.Rand { return rand.New(rand.NewPCG(n.rng.Uint64(), 0)) }
 
 func split(n *nemesis) func(context.Context) bool {
@@ -170,9 +171,9 @@ func split(n *nemesis) func(context.Context) bool {
 	return func(ctx context.Context) bool { return n.beginSplit(ctx, rng).await(len(splitSteps) - 1) }
 }
 
-// splitAnd applies a fault at a step of a split, or up to a few round trips later. The leader is mostly the shard's, and
-// sometimes the catalog's.
-func splitAnd(step int, plan func(n *nemesis, leader *server) func(context.Context) bool) func(*nemesis) func(context.Context) bool {
+// faultAtSplitStep injects a fault at a step of a split, or up to a few round trips later. The fault targets the shard's leader, or
+// the catalog's leader one time in four.
+func faultAtSplitStep(step int, plan func(n *nemesis, leader *server) func(context.Context) bool) func(*nemesis) func(context.Context) bool {
 	return func(n *nemesis) func(context.Context) bool {
 		rng := n.fork()
 		delay := max(0, n.between(-2*time.Millisecond, 4*time.Millisecond))
@@ -204,19 +205,19 @@ func isolate(n *nemesis, s *server) func(context.Context) bool {
 	return cut(n, links, n.between(time.Second, 8*time.Second))
 }
 
-// splitWithout splits two shards while a server is down. The longer the absence, the more likely it is that the split
+// splitWhileDown splits two shards while a server is down. The longer the absence, the more likely it is that the split
 // entries have been compacted out of the logs and the server needs snapshots.
-func splitWithout(absence time.Duration) func(*nemesis) func(context.Context) bool {
+func splitWhileDown(absence time.Duration) func(*nemesis) func(context.Context) bool {
 	return func(n *nemesis) func(context.Context) bool {
 		s := n.server()
-		one := split(n)
+		splitOnce := split(n)
 		return func(ctx context.Context) bool {
 			defer s.start()
-			if !s.kill() || !one(ctx) {
+			if !s.kill() || !splitOnce(ctx) {
 				return false
 			}
 
-			one(ctx)
+			splitOnce(ctx)
 			hold(ctx, absence)
 			return true
 		}
@@ -225,12 +226,12 @@ func splitWithout(absence time.Duration) func(*nemesis) func(context.Context) bo
 
 // splitWithLostResponses makes clients retry, after a split, frames that were executed before it.
 func splitWithLostResponses(n *nemesis) func(context.Context) bool {
-	one := split(n)
+	splitOnce := split(n)
 	before := n.between(300*time.Millisecond, 1500*time.Millisecond)
 	return func(ctx context.Context) bool {
 		defer n.c.dropResponses()()
 		hold(ctx, before)
-		return one(ctx)
+		return splitOnce(ctx)
 	}
 }
 

@@ -13,33 +13,34 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// checksumEvery is how often replicas compare their states by default. watchEvery is how often each node is observed.
+// checksumInterval is how often replicas compare their states by default. watchInterval is how often each node is observed.
 const (
-	checksumEvery = 5 * time.Second
-	watchEvery    = 4 * time.Second
+	checksumInterval = 5 * time.Second
+	watchInterval    = 4 * time.Second
 )
 
-// watched is what was observed of the nodes while they ran.
+// watched holds the catalog changes and state checksums observed on the nodes while they ran.
 type watched struct {
 	mu   sync.Mutex
 	runs []*watchedRun
-	sums map[sumAt]sumOf
+	sums map[checksumKey]observedChecksum
 	// compared counts the hashes that were compared with another replica's at the same entry.
 	compared int
 }
 
+// watchedRun holds the catalog changes that one process saw.
 type watchedRun struct {
 	name     string
 	server   *server
 	follower check.Follower // used by one goroutine until the cluster has stopped
 }
 
-type sumAt struct {
+type checksumKey struct {
 	group uint32
 	index uint64
 }
 
-type sumOf struct {
+type observedChecksum struct {
 	hash uint64
 	by   string
 }
@@ -48,16 +49,16 @@ type sumOf struct {
 func (p *processRun) follow(ctx context.Context) {
 	c := p.s.c
 	c.watch.mu.Lock()
-	one := &watchedRun{name: fmt.Sprintf("%s, run %d", p.s.name, len(c.watch.runs)+1), server: p.s}
-	c.watch.runs = append(c.watch.runs, one)
+	run := &watchedRun{name: fmt.Sprintf("%s, run %d", p.s.name, len(c.watch.runs)+1), server: p.s}
+	c.watch.runs = append(c.watch.runs, run)
 	c.watch.mu.Unlock()
 
 	compared := make(map[uint32]uint64) // last observed entry, by group
-	for sleep.For(ctx, watchEvery) == nil {
+	for sleep.For(ctx, watchInterval) == nil {
 		view := p.process.Node.CatalogView()
-		err := errors.Join(one.follower.Read(view), view.Close())
+		err := errors.Join(run.follower.Read(view), view.Close())
 		if err != nil && p.disk.Failures() == 0 && p.alive() {
-			c.violate(check.KindWatch, "%s: %v", one.name, err)
+			c.violate(check.KindWatch, "%s: %v", run.name, err)
 		}
 
 		for group := range c.shards() + 1 {
@@ -68,30 +69,31 @@ func (p *processRun) follow(ctx context.Context) {
 
 			status := g.Status()
 			if status.Diverged != 0 {
-				c.violate(check.KindAgreement, "%s found %d times that replicas of group %d differ", one.name, status.Diverged, group)
+				c.violate(check.KindAgreement, "%s found %d times that replicas of group %d differ", run.name, status.Diverged, group)
 				return
 			}
 
 			if status.Sum.Index > compared[group] {
 				compared[group] = status.Sum.Index
-				c.compareSum(one.name, group, status.Sum)
+				c.compareSum(run.name, group, status.Sum)
 			}
 		}
 	}
 }
 
+// compareSum compares a replica's checksum with the first one observed for the same group and index.
 func (c *Cluster) compareSum(name string, group uint32, sum fsm.Sum) {
 	c.watch.mu.Lock()
 	defer c.watch.mu.Unlock()
 
 	if c.watch.sums == nil {
-		c.watch.sums = make(map[sumAt]sumOf)
+		c.watch.sums = make(map[checksumKey]observedChecksum)
 	}
 
-	at := sumAt{group, sum.Index}
+	at := checksumKey{group, sum.Index}
 	first, seen := c.watch.sums[at]
 	if !seen {
-		c.watch.sums[at] = sumOf{sum.Hash, name}
+		c.watch.sums[at] = observedChecksum{sum.Hash, name}
 		return
 	}
 
@@ -101,15 +103,15 @@ func (c *Cluster) compareSum(name string, group uint32, sum fsm.Sum) {
 	}
 }
 
-// judgeWatches compares the changes of the catalog that all processes saw. It is called when all have ended. All must
-// have seen the same changes, without gaps, and those that ran until the end must have seen the last one.
-func (c *Cluster) judgeWatches(r *Report) {
+// checkWatches compares the catalog changes that the processes saw. Call it after all have exited. Every process must have
+// seen the same changes without gaps, and those that ran until the end must have seen the last change.
+func (c *Cluster) checkWatches(r *Report) {
 	seen := make(map[string][]check.Change)
 	last := make(map[*server]*watchedRun)
-	for _, one := range c.watch.runs {
-		seen[one.name] = one.follower.Seen()
-		last[one.server] = one
-		r.Watched += len(seen[one.name])
+	for _, run := range c.watch.runs {
+		seen[run.name] = run.follower.Seen()
+		last[run.server] = run
+		r.Watched += len(seen[run.name])
 	}
 
 	r.Violations = append(r.Violations, check.Watches(seen)...)
@@ -121,13 +123,13 @@ func (c *Cluster) judgeWatches(r *Report) {
 		}
 	}
 
-	for _, one := range last {
-		newest = max(newest, one.follower.At())
+	for _, run := range last {
+		newest = max(newest, run.follower.At())
 	}
 
-	for _, one := range last {
-		if at := one.follower.At(); at != newest {
-			c.violate(check.KindWatch, "%s has seen the catalog only up to revision %d at the end, others up to %d", one.name, at, newest)
+	for _, run := range last {
+		if at := run.follower.At(); at != newest {
+			c.violate(check.KindWatch, "%s has seen the catalog only up to revision %d at the end, others up to %d", run.name, at, newest)
 		}
 	}
 

@@ -35,8 +35,9 @@ import (
 // copyShards differs from the tests' initial shard count, so that the restore has to redistribute rows.
 const copyShards = 5
 
-// Check backs up the cluster behind conn, which needs the grant admin, and restores it. It returns the rows of the backup, and an
-// error unless the restored cluster has the same ones. It works in real and in virtual time.
+// Check backs up the cluster behind conn, which needs the admin grant, and restores the backup into an in-memory cluster. It
+// returns the rows of the backup, and an error unless the restored cluster has the same rows. It works in real and in
+// virtual time.
 //
 // afterBackup is called between the two steps, unless it is nil.
 func Check(ctx context.Context, conn grpc.ClientConnInterface, afterBackup func() error) (Rows, error) {
@@ -147,7 +148,8 @@ func startCopy(ctx context.Context, host *network.Host, b *stored.Backup) (*proc
 	})
 }
 
-// inspector reads the rows of a node just before a restore lifts its fence. Afterwards, sweeps and leaders would change them.
+// inspector intercepts FinishRestore to read the node's rows while the restore still blocks writes. Afterwards, sweeps and
+// leader jobs would change them.
 type inspector struct {
 	grpc.ClientConnInterface
 	node *node.Node

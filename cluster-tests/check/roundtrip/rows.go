@@ -23,7 +23,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Row names a row that a restore must copy.
+// Row identifies a row that a restore must copy.
 type Row struct {
 	InCatalog bool
 	// Expiry is true for an entry of the expiry index. Its time is not compared, because sweeps postpone it during a restore.
@@ -71,6 +71,7 @@ func (r Rows) add(group uint32, stored, value []byte) error {
 	return err
 }
 
+// isCopied reports whether a restore copies the row, as opposed to merging or recomputing it.
 func isCopied(row Row, value []byte) bool {
 	switch {
 	case row.Type == 0, row.Type == audit.TypeID:
@@ -90,7 +91,7 @@ func isCopied(row Row, value []byte) bool {
 	return true
 }
 
-// The tables whose rows a restore changes.
+// Key prefixes of the tables whose rows a restore modifies.
 const (
 	pageHeads    = 'H'
 	metricRows   = 'm'
@@ -133,7 +134,7 @@ func WithoutGeneration(typeID, table byte, value []byte) ([]byte, error) {
 	return value, nil
 }
 
-// withoutSigningKeys keeps only the secret of a setting with signing keys.
+// withoutSigningKeys reduces a signing-keys setting to its secret. Other catalog rows are returned unchanged.
 func withoutSigningKeys(row Row, value []byte) ([]byte, error) {
 	name, isSetting := catalog.SettingKind([]byte(row.Key))
 	if !isSetting {
@@ -157,6 +158,7 @@ type message[T any] interface {
 	UnmarshalVT([]byte) error
 }
 
+// edited decodes value, applies edit and encodes the result.
 func edited[T any, P message[T]](value []byte, edit func(P)) ([]byte, error) {
 	m := P(new(T))
 	if err := m.UnmarshalVT(value); err != nil {

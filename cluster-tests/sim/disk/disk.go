@@ -1,4 +1,7 @@
 // Package disk simulates a disk in memory. It can lose unsynced data, return errors, fill up and be slow.
+//
+// It also checks durability. Disk.Logs wraps the Raft logs and records every entry, term and vote that they report as
+// durable (a promise). When a log is reopened after a crash, anything promised but missing is reported by Disk.Lost.
 package disk
 
 import (
@@ -18,20 +21,20 @@ type Disk struct {
 
 	promises *promises
 
-	mu       sync.Mutex
-	fault    error         // returned by writes
-	full     bool          // no space is left
-	end      func(error)   // called on a write error that is fatal to the process
-	released chan struct{} // closed when the process is gone
-	stalled  chan struct{} // if not nil, closed at the end of the stall
-	slow     time.Duration
-	failures int
-	delayed  int
-	syncs    int    // of Raft logs
-	logBytes int    // in the entries of Raft logs
-	cut      func() // cuts the power
-	cutIn    Write
-	cutAt    int // how many more writes until then
+	mu             sync.Mutex
+	fault          error         // returned by writes
+	full           bool          // no space is left
+	onFatal        func(error)   // called on a write error that is fatal to the process
+	released       chan struct{} // closed when the process is gone
+	stalled        chan struct{} // if not nil, closed at the end of the stall
+	syncLatency    time.Duration
+	failures       int
+	delayed        int
+	syncs          int    // number of Raft log syncs
+	logBytes       int    // total size of the Raft entries written
+	cut            func() // cuts the power
+	cutKind        Write  // the kind of write that counts towards the power cut
+	writesUntilCut int    // writes remaining until the power cut
 }
 
 // The errors of a broken disk and of a full one.
@@ -41,23 +44,23 @@ var (
 )
 
 // New returns an empty disk.
-func New() *Disk { return on(vfs.NewCrashableMem(), newPromises(), nil) }
+func New() *Disk { return newDisk(vfs.NewCrashableMem(), newPromises(), nil) }
 
-func on(mem *vfs.MemFS, p *promises, end func(error)) *Disk {
-	return &Disk{FS: mem, mem: mem, promises: p, end: end, released: make(chan struct{})}
+func newDisk(mem *vfs.MemFS, p *promises, onFatal func(error)) *Disk {
+	return &Disk{FS: mem, mem: mem, promises: p, onFatal: onFatal, released: make(chan struct{})}
 }
 
-// Crash returns the disk as the next process will find it. survives is the percentage of unsynced data that is kept: 100
+// Crash returns the disk as the next process will find it. keepPercent is the percentage of unsynced data that is kept: 100
 // after a kill, less after a power cut.
-func (d *Disk) Crash(survives int, rng *rand.Rand) *Disk {
-	var left *vfs.MemFS
-	p := d.promises.copy(func() { left = d.mem.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: survives, RNG: rng}) })
-	return on(left, p, nil)
+func (d *Disk) Crash(keepPercent int, rng *rand.Rand) *Disk {
+	var clone *vfs.MemFS
+	p := d.promises.copy(func() { clone = d.mem.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: keepPercent, RNG: rng}) })
+	return newDisk(clone, p, nil)
 }
 
-// Reopen returns the disk for the next process. end is called on a write error that is fatal to the process. It runs on
+// Reopen returns the disk for the next process. onFatal is called on a write error that is fatal to the process. It runs on
 // the writing goroutine, which then blocks until Release.
-func (d *Disk) Reopen(end func(error)) *Disk { return on(d.mem, d.promises, end) }
+func (d *Disk) Reopen(onFatal func(error)) *Disk { return newDisk(d.mem, d.promises, onFatal) }
 
 // Fail makes writes return err until it is called with nil. A failed write to a write-ahead log or a manifest crashes the
 // process, which can no longer know what is on disk. Such a write is torn: half of it is stored.
@@ -106,7 +109,7 @@ func (d *Disk) Release() {
 	defer d.mu.Unlock()
 
 	d.fault = nil
-	d.end = nil
+	d.onFatal = nil
 
 	select {
 	case <-d.released:
@@ -115,9 +118,9 @@ func (d *Disk) Release() {
 	}
 }
 
-// check returns the error for a write to a file. If dead is set, the process does not survive the write: the caller
-// must call die when it has done its part.
-func (d *Disk) check(name string) (err error, dead bool) {
+// injectedError returns the injected error, if any, for a write to the named file. If fatal is set, the error crashes the process,
+// and the caller must call die after any partial write.
+func (d *Disk) injectedError(name string) (err error, fatal bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
@@ -131,23 +134,24 @@ func (d *Disk) check(name string) (err error, dead bool) {
 	return d.fault, isData || strings.HasPrefix(base, "MANIFEST") || strings.HasPrefix(base, "marker")
 }
 
-// die ends the process that writes, and waits for Release.
+// die reports a fatal write error and blocks the writing goroutine until Release.
 func (d *Disk) die(err error) {
 	d.mu.Lock()
-	end := d.end
+	onFatal := d.onFatal
 	released := d.released
 	d.mu.Unlock()
 
-	if end != nil {
-		end(err)
+	if onFatal != nil {
+		onFatal(err)
 		<-released
 	}
 }
 
-// survive returns the error for a write. If the process does not survive the write, it returns only after Release.
-func (d *Disk) survive(name string) error {
-	err, dead := d.check(name)
-	if dead {
+// beforeWrite returns the injected error, if any, for a write. If the error is fatal, it crashes the process instead and returns
+// nil after Release.
+func (d *Disk) beforeWrite(name string) error {
+	err, fatal := d.injectedError(name)
+	if fatal {
 		d.die(err)
 		return nil
 	}
@@ -156,7 +160,7 @@ func (d *Disk) survive(name string) error {
 
 // Create implements vfs.FS.
 func (d *Disk) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {
-	if err := d.survive(name); err != nil {
+	if err := d.beforeWrite(name); err != nil {
 		return nil, err
 	}
 
@@ -169,7 +173,7 @@ func (d *Disk) Create(name string, category vfs.DiskWriteCategory) (vfs.File, er
 
 // ReuseForWrite implements vfs.FS.
 func (d *Disk) ReuseForWrite(old, name string, category vfs.DiskWriteCategory) (vfs.File, error) {
-	if err := d.survive(name); err != nil {
+	if err := d.beforeWrite(name); err != nil {
 		return nil, err
 	}
 
@@ -189,9 +193,9 @@ type file struct {
 
 // Write implements vfs.File.
 func (f *file) Write(b []byte) (int, error) {
-	err, dead := f.d.check(f.name)
+	err, fatal := f.d.injectedError(f.name)
 	switch {
-	case dead:
+	case fatal:
 		half := len(b) / 2
 		if _, err := f.File.Write(b[:half]); err != nil {
 			return 0, err
@@ -208,7 +212,7 @@ func (f *file) Write(b []byte) (int, error) {
 
 // Sync implements vfs.File.
 func (f *file) Sync() error {
-	if err := f.d.survive(f.name); err != nil {
+	if err := f.d.beforeWrite(f.name); err != nil {
 		return err
 	}
 	return f.File.Sync()
@@ -216,7 +220,7 @@ func (f *file) Sync() error {
 
 // SyncData implements vfs.File.
 func (f *file) SyncData() error {
-	if err := f.d.survive(f.name); err != nil {
+	if err := f.d.beforeWrite(f.name); err != nil {
 		return err
 	}
 	return f.File.SyncData()
@@ -224,7 +228,7 @@ func (f *file) SyncData() error {
 
 // SyncTo implements vfs.File.
 func (f *file) SyncTo(length int64) (bool, error) {
-	if err := f.d.survive(f.name); err != nil {
+	if err := f.d.beforeWrite(f.name); err != nil {
 		return false, err
 	}
 	return f.File.SyncTo(length)

@@ -9,11 +9,11 @@ import (
 	"github.com/holdfastdb/holdfast/storage/raftlog"
 )
 
-// Slow makes every synced write of the Raft logs take at least this long; 0 ends it.
+// Slow makes every sync of the Raft logs take at least latency. Zero restores normal speed.
 func (d *Disk) Slow(latency time.Duration) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.slow = latency
+	d.syncLatency = latency
 }
 
 // Stall delays all synced writes of the Raft logs until the returned function is called.
@@ -34,17 +34,17 @@ func (d *Disk) Stall() (end func()) {
 		select {
 		case <-stalled:
 		default:
-			close(stalled) // writes wait for the stall that they found, even if there is a new one
+			close(stalled) // writes blocked by this stall resume even if a newer stall has begun
 		}
 	}
 }
 
-// Wait takes as long as a sync of a Raft log should take. It is called above Pebble, because Pebble syncs with mutexes
-// held, and in virtual time a goroutine that waits for a mutex stops the clock.
+// Wait blocks for the simulated duration of a Raft log sync. The caller invokes it outside Pebble, because Pebble syncs with
+// mutexes held, and under synctest a goroutine blocked on a mutex keeps virtual time from advancing.
 func (d *Disk) Wait() {
 	d.mu.Lock()
 	d.syncs++
-	slow := d.slow
+	slow := d.syncLatency
 	stalled := d.stalled
 	released := d.released
 
@@ -96,7 +96,7 @@ type raftLog struct {
 	raftlog.Log
 	logs       *logs
 	group      uint32
-	durability raftlog.Durability // nil while StoreLogs waits for the disk
+	durability raftlog.Durability // nil if StoreLogs syncs before it returns
 
 	mu      sync.Mutex
 	pending []*uint64 // the last entry of each write that is not promised yet, in the order of writing
@@ -116,21 +116,21 @@ type durability raftLog
 // Durable implements raftlog.Durability.
 func (d *durability) Durable() uint64 {
 	index := d.durability.Durable()
-	(*raftLog)(d).settle(index)
+	(*raftLog)(d).promiseUpTo(index)
 	return index
 }
 
 // When implements raftlog.Durability.
 func (d *durability) When(index uint64, done func(error)) {
 	d.durability.When(index, func(err error) {
-		(*raftLog)(d).settle(d.durability.Durable())
+		(*raftLog)(d).promiseUpTo(d.durability.Durable())
 		done(err)
 	})
 }
 
-// settle records entries up to an index as promised. When it returns, they are recorded, even if another goroutine did
-// it.
-func (l *raftLog) settle(index uint64) {
+// promiseUpTo records the pending writes up to index as promised. They are recorded by the time it returns, even if a concurrent
+// call took them from the queue.
+func (l *raftLog) promiseUpTo(index uint64) {
 	l.mu.Lock()
 	n := 0
 	last := uint64(0)
@@ -148,7 +148,7 @@ func (l *raftLog) settle(index uint64) {
 	}
 }
 
-// change changes what is recorded for the group.
+// change updates the group's promise.
 func (l *raftLog) change(f func(*promise)) { l.logs.d.promises.change(l.group, f) }
 
 func (l *raftLog) StoreLog(e *raft.Log) error { return l.StoreLogs([]*raft.Log{e}) }
@@ -178,7 +178,7 @@ func (l *raftLog) promise(last uint64) {
 	l.change(func(p *promise) { p.last = max(p.last, last) })
 }
 
-// DeleteRange also deletes the promise. Deleted entries may come back after a crash, which is allowed.
+// DeleteRange withdraws the promise for the deleted entries. They are allowed to reappear after a crash.
 func (l *raftLog) DeleteRange(lowest, highest uint64) error {
 	l.mu.Lock()
 	for _, last := range l.pending {
@@ -186,7 +186,6 @@ func (l *raftLog) DeleteRange(lowest, highest uint64) error {
 			*last = min(*last, max(lowest, 1)-1)
 		}
 	}
-
 	l.mu.Unlock()
 
 	l.change(func(p *promise) {
@@ -203,8 +202,8 @@ func (l *raftLog) Set(key, value []byte) error {
 
 	if isVote {
 		l.change(func(p *promise) {
-			v.term = p.half
-			p.asked = append(p.asked, v)
+			v.term = p.pendingVoteTerm
+			p.pendingVotes = append(p.pendingVotes, v)
 		})
 	}
 
@@ -213,7 +212,7 @@ func (l *raftLog) Set(key, value []byte) error {
 	}
 
 	if isVote {
-		l.change(func(p *promise) { p.vote, p.asked = v, nil })
+		l.change(func(p *promise) { p.vote, p.pendingVotes = v, nil })
 		l.logs.d.stored(Votes)
 	}
 	return nil
@@ -228,7 +227,7 @@ func (l *raftLog) SetUint64(key []byte, value uint64) error {
 	case keyTerm:
 		l.change(func(p *promise) { p.term = value })
 	case raftlog.KeyVoteTerm:
-		l.change(func(p *promise) { p.half = value })
+		l.change(func(p *promise) { p.pendingVoteTerm = value })
 		l.logs.d.stored(Votes)
 	}
 	return nil

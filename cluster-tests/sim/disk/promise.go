@@ -24,17 +24,18 @@ type vote struct {
 	candidate string
 }
 
+// promise is the state that one group's log has reported as durable.
 type promise struct {
-	term, last uint64
-	vote       vote
-	half       uint64 // term of a vote whose candidate is not written yet
-	asked      []vote // votes that are being written
+	term, last      uint64 // current term and last log index
+	vote            vote
+	pendingVoteTerm uint64 // term of a vote whose candidate is not written yet
+	pendingVotes    []vote // votes that are being written
 }
 
 func newPromises() *promises { return &promises{groups: make(map[uint32]promise)} }
 
-// copy returns the promises that hold if the process ends at this moment. It calls freeze while no other promise can be
-// made.
+// copy returns the promises that must hold if the process crashes now. It calls freeze with the lock held, so that the
+// caller can clone the file system before another promise is made.
 func (p *promises) copy(freeze func()) *promises {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -67,26 +68,26 @@ func (p *promises) check(group uint32, l raftlog.Log) error {
 		return err
 	}
 
-	has := vote{votedTerm, string(candidate)}
+	storedVote := vote{votedTerm, string(candidate)}
 	p.change(group, func(one *promise) {
 		if term < one.term {
 			p.lost = append(p.lost, fmt.Errorf("group %d: term %d was stored, but after a restart it is %d", group, one.term, term))
 		}
-		if has != one.vote && !slices.Contains(one.asked, has) {
-			p.lost = append(p.lost, fmt.Errorf("group %d: the vote %v was stored, but after a restart it is %v", group, one.vote, has))
+		if storedVote != one.vote && !slices.Contains(one.pendingVotes, storedVote) {
+			p.lost = append(p.lost, fmt.Errorf("group %d: the vote %v was stored, but after a restart it is %v", group, one.vote, storedVote))
 		}
 		if last < one.last {
 			p.lost = append(p.lost, fmt.Errorf("group %d: entries up to %d were stored, but after a restart the log ends at %d", group, one.last, last))
 		}
 
-		*one = promise{term: term, last: last, vote: has}
+		*one = promise{term: term, last: last, vote: storedVote}
 	})
 
 	return nil
 }
 
-// Applied is called before a replica applies an entry. The entry must be on this disk, because it may have been
-// committed only because this replica has it.
+// Applied checks that an entry is durable on this disk before the replica applies it. The entry's commit may depend on this
+// replica's copy.
 func (d *Disk) Applied(group uint32, index uint64) {
 	d.promises.change(group, func(one *promise) {
 		if one.last < index {
@@ -108,7 +109,7 @@ type Write int
 // Writes at which the power can be cut.
 const (
 	Entries Write = iota
-	Votes         // each half of a vote is a write
+	Votes         // a vote takes two writes, the term and the candidate
 )
 
 // CutAt calls cut once, immediately after the nth write of the given kind from now is reported as stored. cut is expected
@@ -116,21 +117,21 @@ const (
 func (d *Disk) CutAt(what Write, n int, cut func()) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.cutIn = what
-	d.cutAt = n
+	d.cutKind = what
+	d.writesUntilCut = n
 	d.cut = cut
 }
 
-// stored counts down to the power cut.
+// stored counts a completed write and triggers the power cut requested by CutAt when the count reaches zero.
 func (d *Disk) stored(what Write) {
 	d.mu.Lock()
 	cut := d.cut
-	if what != d.cutIn {
+	if what != d.cutKind {
 		cut = nil
 	}
 
 	if cut != nil {
-		if d.cutAt--; d.cutAt > 0 {
+		if d.writesUntilCut--; d.writesUntilCut > 0 {
 			cut = nil
 		} else {
 			d.cut = nil

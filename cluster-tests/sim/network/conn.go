@@ -9,12 +9,12 @@ import (
 	"time"
 )
 
-// window is how many bytes may be in flight in one direction of a connection before the sender has to wait.
-const window = 1 << 20
+// windowBytes is how many bytes may be in flight in one direction of a connection before the sender has to wait.
+const windowBytes = 1 << 20
 
-// segment is the data of one Write, or the end of the connection.
+// segment is the data of one Write, a FIN or a reset.
 type segment struct {
-	at    time.Time // of arrival
+	at    time.Time // arrival time
 	data  []byte
 	fin   bool
 	reset bool
@@ -22,17 +22,17 @@ type segment struct {
 
 // pipe is one direction of a connection. It is guarded by the network's mutex.
 type pipe struct {
-	link     Link
-	segments []segment
-	size     int
-	last     time.Time // arrival of the newest segment
-	err      error     // why the connection is broken, for reads of this end and for its writes
-	gone     bool      // the sender has closed or died
-	wake     chan struct{}
+	link         Link
+	segments     []segment
+	size         int
+	last         time.Time // arrival of the newest segment
+	err          error     // why the connection is broken; returned by the receiver's reads and writes
+	senderClosed bool      // the sender has closed or died
+	wake         chan struct{}
 }
 
-// changed wakes all goroutines that wait for the pipe.
-func (p *pipe) changed() {
+// broadcast wakes all goroutines that wait for the pipe.
+func (p *pipe) broadcast() {
 	close(p.wake)
 	p.wake = make(chan struct{})
 }
@@ -40,13 +40,13 @@ func (p *pipe) changed() {
 func (p *pipe) fail(err error) {
 	if p.err == nil {
 		p.err = err
-		p.changed()
+		p.broadcast()
 	}
 }
 
 // push sends a segment.
 func (p *pipe) push(n *Network, s segment) {
-	if p.gone && !s.reset {
+	if p.senderClosed && !s.reset {
 		return
 	}
 
@@ -54,9 +54,10 @@ func (p *pipe) push(n *Network, s segment) {
 	s.at = time.Now().Add(n.delay(q))
 	if n.chance(q.Loss) {
 		n.stats.Lost++
-		s.at = s.at.Add(retransmit)
+		s.at = s.at.Add(retransmitTimeout)
 	}
 
+	// Segments arrive in order, so a delayed one holds up those behind it.
 	if s.at.Before(p.last) {
 		s.at = p.last
 	}
@@ -64,7 +65,7 @@ func (p *pipe) push(n *Network, s segment) {
 	p.last = s.at
 	p.segments = append(p.segments, s)
 	p.size += len(s.data)
-	p.changed()
+	p.broadcast()
 }
 
 // conn is one end of a connection.
@@ -84,12 +85,12 @@ type conn struct {
 // connect creates both ends of a connection. The network's mutex must be held.
 func (n *Network) connect(from, to *Host, port int) (dialed, accepted *conn) {
 	from.nextPort++
-	there := &pipe{link: Link{from.ip, to.ip}, wake: make(chan struct{})}
-	back := &pipe{link: Link{to.ip, from.ip}, wake: make(chan struct{})}
+	forward := &pipe{link: Link{from.ip, to.ip}, wake: make(chan struct{})}
+	reverse := &pipe{link: Link{to.ip, from.ip}, wake: make(chan struct{})}
 	a := address(from.ip, from.nextPort)
 	b := address(to.ip, port)
-	dialed = &conn{n: n, host: from, in: back, out: there, local: a, remote: b, port: port}
-	accepted = &conn{n: n, host: to, in: there, out: back, local: b, remote: a, port: port}
+	dialed = &conn{n: n, host: from, in: reverse, out: forward, local: a, remote: b, port: port}
+	accepted = &conn{n: n, host: to, in: forward, out: reverse, local: b, remote: a, port: port}
 	dialed.peer, accepted.peer = accepted, dialed
 	n.conns[dialed], n.conns[accepted] = struct{}{}, struct{}{}
 	return dialed, accepted
@@ -97,7 +98,7 @@ func (n *Network) connect(from, to *Host, port int) (dialed, accepted *conn) {
 
 func address(ip string, port int) net.Addr { return &net.TCPAddr{IP: net.ParseIP(ip), Port: port} }
 
-// pause waits until the pipe changes or the first of the times has come. Zero times are ignored.
+// pause blocks until wake is closed or the earliest of times is reached. Zero times are ignored.
 func pause(wake <-chan struct{}, times ...time.Time) {
 	var first time.Time
 	for _, t := range times {
@@ -137,8 +138,8 @@ func (c *conn) Read(b []byte) (int, error) {
 	}
 }
 
-// tryRead reads data that has arrived. If there is none, it returns what to wait for: the channel and, unless it is
-// zero, the time.
+// tryRead reads data that has arrived. If there is none, it returns a non-nil wake channel, which is closed when the pipe
+// changes, and the arrival time of the next segment if that is known.
 func (c *conn) tryRead(b []byte) (count int, err error, wake <-chan struct{}, next time.Time) {
 	c.n.mu.Lock()
 	defer c.n.mu.Unlock()
@@ -156,7 +157,7 @@ func (c *conn) tryRead(b []byte) (count int, err error, wake <-chan struct{}, ne
 	}
 
 	s := &p.segments[0]
-	if l := c.n.link(p.link); s.at.After(l.since) && l.stops() {
+	if l := c.n.link(p.link); s.at.After(l.cutSince) && l.blocks() {
 		return 0, nil, p.wake, next
 	}
 
@@ -175,8 +176,8 @@ func (c *conn) tryRead(b []byte) (count int, err error, wake <-chan struct{}, ne
 	if len(s.data) == 0 {
 		p.segments = p.segments[1:]
 	}
-	if p.size >= window && p.size-count < window {
-		p.changed() // the writer may continue
+	if p.size >= windowBytes && p.size-count < windowBytes {
+		p.broadcast() // the writer may continue
 	}
 
 	p.size -= count
@@ -195,15 +196,15 @@ func (c *conn) Write(b []byte) (int, error) {
 			err = c.in.err
 		case passed(c.writeDeadline):
 			err = os.ErrDeadlineExceeded
-		case c.out.size < window || c.out.gone:
+		case c.out.size < windowBytes || c.out.senderClosed:
 			c.n.count(c.port, len(b))
 			c.out.push(c.n, segment{data: append([]byte(nil), b...)})
 			c.n.mu.Unlock()
 			return len(b), nil
 		}
 
-		room := c.out.wake
-		broken := c.in.wake
+		outChanged := c.out.wake
+		inChanged := c.in.wake
 		deadline := c.writeDeadline
 		c.n.mu.Unlock()
 
@@ -211,15 +212,15 @@ func (c *conn) Write(b []byte) (int, error) {
 			return 0, err
 		}
 
-		var late <-chan time.Time
+		var timeout <-chan time.Time
 		if !deadline.IsZero() {
-			late = time.After(time.Until(deadline))
+			timeout = time.After(time.Until(deadline))
 		}
 
 		select {
-		case <-room:
-		case <-broken:
-		case <-late:
+		case <-outChanged:
+		case <-inChanged:
+		case <-timeout:
 		}
 	}
 }
@@ -237,8 +238,8 @@ func (c *conn) Close() error {
 func (c *conn) closeLocked(last segment) {
 	c.closed = true
 	c.out.push(c.n, last)
-	c.out.gone = true
-	c.in.changed()
+	c.out.senderClosed = true
+	c.in.broadcast()
 
 	if c.peer.closed {
 		delete(c.n.conns, c)
@@ -253,8 +254,8 @@ func (c *conn) setDeadlines(set func()) error {
 	c.n.mu.Lock()
 	defer c.n.mu.Unlock()
 	set()
-	c.in.changed()
-	c.out.changed()
+	c.in.broadcast()
+	c.out.broadcast()
 	return nil
 }
 
@@ -376,22 +377,22 @@ func (h *Host) tryDial(ip string, port int) (*conn, time.Duration, error) {
 	defer n.mu.Unlock()
 
 	target := n.hosts[ip]
-	there := n.link(Link{h.ip, ip})
-	back := n.link(Link{ip, h.ip})
+	forward := n.link(Link{h.ip, ip})
+	reverse := n.link(Link{ip, h.ip})
 	switch {
 	case h.down:
 		return nil, 0, errDown
-	case there.stops() || back.stops() || target == nil || (target.down && target.silent):
-		return nil, retransmit, nil
+	case forward.blocks() || reverse.blocks() || target == nil || (target.down && target.silent):
+		return nil, retransmitTimeout, nil
 	}
 
 	l := target.listeners[port]
-	if target.down || there.refuses || l == nil || len(l.queue) == cap(l.queue) {
+	if target.down || forward.refuses || l == nil || len(l.queue) == cap(l.queue) {
 		n.stats.Refused++
 		return nil, 0, errRefused
 	}
 
 	dialed, accepted := n.connect(h, target, port)
 	l.queue <- accepted
-	return dialed, n.delay(there.quality) + n.delay(back.quality), nil
+	return dialed, n.delay(forward.quality) + n.delay(reverse.quality), nil
 }

@@ -18,10 +18,10 @@ type Network struct {
 	mu    sync.Mutex
 	rng   *rand.Rand
 	hosts map[string]*Host // by IP address, always the newest Host
-	links map[Link]*state
+	links map[Link]*linkState
 	conns map[*conn]struct{}
 	stats Stats
-	sent  map[int]Traffic // by the port that listens
+	sent  map[int]Traffic // by listening port
 }
 
 // Link is one direction between two hosts, given by their IP addresses.
@@ -41,29 +41,30 @@ type Stats struct {
 	Lost, Repeated, Refused, Resets uint64
 }
 
-type state struct {
-	quality Quality
-	cuts    int       // number of faults that cut the link at this moment
-	since   time.Time // when the first of them began
-	refuses bool      // new connections are refused
-	stopped int       // how many attempts the cuts have blocked
+// linkState is the current condition of a link.
+type linkState struct {
+	quality  Quality
+	cuts     int       // number of faults that cut the link at this moment
+	cutSince time.Time // when the first of them began
+	refuses  bool      // new connections are refused
+	blocked  int       // how many attempts the cuts have blocked
 }
 
 // Default is the quality of a local network.
 var Default = Quality{Latency: 200 * time.Microsecond, Jitter: 300 * time.Microsecond}
 
-// retransmit is how long the sender of a connection takes to notice that a packet was lost.
-const retransmit = 200 * time.Millisecond
+// retransmitTimeout is the simulated TCP retransmission timeout.
+const retransmitTimeout = 200 * time.Millisecond
 
 // New returns a network without hosts.
 func New(seed uint64) *Network {
 	return &Network{
-		rng: rand.New(rand.NewPCG(seed, 1)), hosts: make(map[string]*Host), links: make(map[Link]*state), conns: make(map[*conn]struct{}),
+		rng: rand.New(rand.NewPCG(seed, 1)), hosts: make(map[string]*Host), links: make(map[Link]*linkState), conns: make(map[*conn]struct{}),
 		sent: make(map[int]Traffic),
 	}
 }
 
-// Host is a machine from when it is switched on until it is switched off.
+// Host is one incarnation of a machine, from power-on to power-off.
 type Host struct {
 	n         *Network
 	ip        string
@@ -116,7 +117,7 @@ func (h *Host) Down(silent bool) {
 		switch {
 		case c.host == h:
 			c.in.fail(errDown)
-			c.out.gone = true
+			c.out.senderClosed = true
 		case c.peer.host == h && !silent:
 			c.in.push(n, segment{reset: true})
 		}
@@ -129,10 +130,10 @@ func (h *Host) IP() string { return h.ip }
 // Addr returns the host's address with a port.
 func (h *Host) Addr(port int) string { return net.JoinHostPort(h.ip, strconv.Itoa(port)) }
 
-func (n *Network) link(l Link) *state {
+func (n *Network) link(l Link) *linkState {
 	s := n.links[l]
 	if s == nil {
-		s = &state{quality: Default}
+		s = &linkState{quality: Default}
 		n.links[l] = s
 	}
 	return s
@@ -158,7 +159,7 @@ func (n *Network) Cut(l Link) {
 	defer n.mu.Unlock()
 	s := n.link(l)
 	if s.cuts++; s.cuts == 1 {
-		s.since = time.Now()
+		s.cutSince = time.Now()
 	}
 }
 
@@ -183,11 +184,11 @@ func (n *Network) Heal(l Link) {
 
 		at := time.Now().Add(n.delay(s.quality))
 		for i := range c.in.segments {
-			if seg := &c.in.segments[i]; seg.at.After(s.since) && seg.at.Before(at) {
+			if seg := &c.in.segments[i]; seg.at.After(s.cutSince) && seg.at.Before(at) {
 				seg.at = at
 			}
 		}
-		c.in.changed()
+		c.in.broadcast()
 	}
 }
 
@@ -195,13 +196,13 @@ func (n *Network) Heal(l Link) {
 func (n *Network) Stopped(l Link) int {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return n.link(l).stopped
+	return n.link(l).blocked
 }
 
-// stops reports whether a link is cut, and counts the attempt. The network's mutex must be held.
-func (s *state) stops() bool {
+// blocks reports whether a link is cut, and counts the attempt. The network's mutex must be held.
+func (s *linkState) blocks() bool {
 	if s.cuts > 0 {
-		s.stopped++
+		s.blocked++
 	}
 	return s.cuts > 0
 }
@@ -239,7 +240,7 @@ func (n *Network) Reset(a, b string) (count int) {
 	return count
 }
 
-// Stats returns the numbers so far.
+// Stats returns the fault counts so far.
 func (n *Network) Stats() Stats {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -288,7 +289,7 @@ func (n *Network) Chance(percent int) bool {
 	return n.chance(percent)
 }
 
-// Within returns a random time up to longest.
+// Within returns a random duration in [0, longest].
 func (n *Network) Within(longest time.Duration) time.Duration {
 	n.mu.Lock()
 	defer n.mu.Unlock()

@@ -177,7 +177,7 @@ func TestAKilledProcessResetsItsConnectionsAndPowerCutsAreSilent(t *testing.T) {
 
 func TestWritersWaitForReaders(t *testing.T) {
 	inBubble(t, func(t *testing.T, n *Network, a, b *Host, dialed, accepted net.Conn) {
-		send(t, dialed, string(make([]byte, window)))
+		send(t, dialed, string(make([]byte, windowBytes)))
 		if err := dialed.SetWriteDeadline(time.Now().Add(time.Second)); err != nil {
 			t.Fatal(err)
 		}
@@ -187,7 +187,7 @@ func TestWritersWaitForReaders(t *testing.T) {
 			t.Errorf("with a full window: %v", err)
 		}
 
-		if _, err := io.ReadFull(accepted, make([]byte, window)); err != nil {
+		if _, err := io.ReadFull(accepted, make([]byte, windowBytes)); err != nil {
 			t.Fatal(err)
 		}
 		if err := dialed.SetWriteDeadline(time.Time{}); err != nil {

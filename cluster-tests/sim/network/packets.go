@@ -10,7 +10,8 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// Packets is a port for packets, with a port of the same number for connections. It implements memberlist.Transport.
+// Packets is a gossip endpoint: a UDP-like port and a stream listener with the same port number. It implements
+// memberlist.Transport.
 type Packets struct {
 	h        *Host
 	port     int
@@ -24,7 +25,7 @@ type Packets struct {
 
 var _ memberlist.Transport = (*Packets)(nil)
 
-// Packets opens a port for packets.
+// Packets opens a gossip endpoint on port.
 func (h *Host) Packets(port int) (*Packets, error) {
 	l, err := h.Listen(port)
 	if err != nil {
@@ -77,7 +78,7 @@ func (p *Packets) WriteTo(b []byte, addr string) (time.Time, error) {
 	defer n.mu.Unlock()
 
 	s := n.link(Link{p.h.ip, to.IP.String()})
-	if p.h.down || s.stops() {
+	if p.h.down || s.blocks() {
 		return now, nil
 	}
 
@@ -105,7 +106,7 @@ func (n *Network) deliver(from string, port int, to *net.UDPAddr, b []byte) {
 	defer n.mu.Unlock()
 
 	h := n.hosts[to.IP.String()]
-	if h == nil || h.down || h.packets[to.Port] == nil || n.link(Link{from, h.ip}).stops() {
+	if h == nil || h.down || h.packets[to.Port] == nil || n.link(Link{from, h.ip}).blocks() {
 		return
 	}
 
