@@ -5,7 +5,8 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
 )
 
-// tick stores a rule evaluation. If two leaders evaluate the same tick, only one succeeds and sends notifications.
+// tick stores the result of evaluating a rule group. It is a compare-and-set on the previous evaluation time: if two leaders evaluate
+// the same tick, only one succeeds and sends notifications.
 func tick(tx *fsm.Tx, req *state.Tick) (*state.Empty, error) {
 	old, err := groups.Get(tx, string(req.Partition))
 	if err != nil {
@@ -23,7 +24,7 @@ func tick(tx *fsm.Tx, req *state.Tick) (*state.Empty, error) {
 	return &state.Empty{}, nil
 }
 
-// readGroup returns an empty row for a group that has none.
+// readGroup returns the state of a rule group, or an empty row if none is stored.
 func readGroup(v *fsm.View, req *state.Ref) (*state.Group, error) {
 	g, err := groups.Get(v, string(req.Partition))
 	if g == nil {

@@ -10,21 +10,21 @@ const (
 	Lookback = 5 * Minute
 	// MaxLate and MaxAhead bound the difference between a sample's timestamp and the clock of the receiving node.
 	MaxLate, MaxAhead = Day, 10 * Minute
-	// ClosedAfter is the age from which samples are downsampled. The extra hour allows for clock skew.
+	// ClosedAfter is the age at which a time range is closed to writes and can be downsampled. The extra hour allows for clock skew.
 	ClosedAfter = MaxLate + Hour
 )
 
-// Levels is the number of resolutions. Level 0 has the raw samples, and each further level is made from the one before it.
+// Levels is the number of resolutions. Level 0 holds the raw samples, and each higher level is downsampled from the one below it.
 const Levels = 5
 
-// Step returns the length of an interval of a level's rollups in milliseconds, or 0 for raw samples.
+// Step returns the downsampling interval of a level in milliseconds, or 0 for raw samples.
 func Step(level int) int64 { return [Levels]int64{0, Minute, 5 * Minute, Hour, Day}[level] }
 
 // Block returns the time span, in milliseconds, that is downsampled at once for a level. Each is a multiple of the previous one.
 func Block(level int) int64 { return [Levels]int64{1, 2 * Hour, 12 * Hour, 5 * Day, 120 * Day}[level] }
 
-// Floor rounds a time down to a multiple of a length.
+// Floor rounds t down to a multiple of length.
 func Floor(t, length int64) int64 { return t - (t%length+length)%length }
 
-// HourOf returns the hour of a time. Times beyond its range have the first or the last hour.
+// HourOf converts a Unix time in milliseconds to hours since the Unix epoch, clamped to [0, math.MaxInt32].
 func HourOf(t int64) int32 { return int32(min(max(t/Hour, 0), 1<<31-1)) }

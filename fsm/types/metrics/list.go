@@ -8,9 +8,10 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
 )
 
-// maxScanned limits the bytes that a query scans, including rows that do not match.
-const maxScanned = 1 << 20
+// maxScannedBytes limits the bytes that a query scans, including rows that do not match.
+const maxScannedBytes = 1 << 20
 
+// readMetric returns a metric's row, its index entry and the end of its page log. The result is empty if the metric does not exist.
 func readMetric(v *fsm.View, req *state.Ref) (*state.Listed, error) {
 	m, err := metrics.Borrow(v, string(req.Partition))
 	if err != nil || m == nil {
@@ -22,71 +23,75 @@ func readMetric(v *fsm.View, req *state.Ref) (*state.Listed, error) {
 	return &state.Listed{Metric: m, Entry: e, End: head.GetNext(), Era: head.GetEra()}, cmp.Or(entryErr, headErr)
 }
 
+// listSegments returns one page of the segments at req.Level that overlap the requested time range. With req.WithSources, it also
+// returns the finer segments needed to compute the part of the range that has not been downsampled yet.
 func listSegments(v *fsm.View, req *state.List) (*state.Listed, error) {
-	found, err := readMetric(v, &state.Ref{Partition: req.Partition})
-	if err != nil || found.Metric == nil || req.Level >= Levels {
-		return found, err
+	resp, err := readMetric(v, &state.Ref{Partition: req.Partition})
+	if err != nil || resp.Metric == nil || req.Level >= Levels {
+		return resp, err
 	}
 
-	m := found.Metric
-	top := int(req.Level)
+	m := resp.Metric
+	targetLevel := int(req.Level)
 	scanned := 0
-	scope := scopeOf(req.Partition, m.Generation)
-	level := top
-
+	scope := generationPrefix(req.Partition, m.Generation)
+	level := targetLevel
 	if req.WithSources {
 		level = 0
 	}
 
-	for ; level <= top && found.Next == nil && err == nil; level++ {
-		from, longest := req.From, max(Block(level), m.Longest)
-		if level < top { // gaps at the beginning of a rollup depend on the samples before it
+	for ; level <= targetLevel && resp.Next == nil && err == nil; level++ {
+		from, maxSpan := req.From, max(Block(level), m.Longest)
+		if level < targetLevel { // look back, because gaps at the start of a rollup depend on earlier samples
 			from = max(from, m.Rolled[level+1]) - Lookback
 		}
 
+		// Keys are ordered by MaxTime, so the scan can stop once even a segment of the maximum span would start after req.To.
 		first := segmentKey(scope, &state.Segment{Level: uint32(level), MaxTime: max(from, 0)})
 		err = eachIn(v, segments, first[:len(scope)+levelSize], max(first, string(req.After)), func(key string, s *state.Segment) bool {
 			if s.MinTime <= req.To {
-				found.Segments = append(found.Segments, s)
+				resp.Segments = append(resp.Segments, s)
 			}
-			if scanned += s.SizeVT(); scanned >= maxScanned {
-				found.Next = []byte(key)
+			if scanned += s.SizeVT(); scanned >= maxScannedBytes {
+				resp.Next = []byte(key)
 			}
-			return found.Next == nil && s.MaxTime-longest <= req.To
+			return resp.Next == nil && s.MaxTime-maxSpan <= req.To
 		})
 	}
 
-	return found, err
+	return resp, err
 }
 
+// listSeries returns one page of the series that may have samples between req.From and req.To, which are in hours.
 func listSeries(v *fsm.View, req *state.List) (*state.Listed, error) {
-	found, err := readMetric(v, &state.Ref{Partition: req.Partition})
-	if err != nil || found.Metric == nil {
-		return found, err
+	resp, err := readMetric(v, &state.Ref{Partition: req.Partition})
+	if err != nil || resp.Metric == nil {
+		return resp, err
 	}
 
 	scanned := 0
-	err = eachIn(v, series, scopeOf(req.Partition, found.Metric.Generation), string(req.After), func(key string, s *state.Series) bool {
+	err = eachIn(v, series, generationPrefix(req.Partition, resp.Metric.Generation), string(req.After), func(key string, s *state.Series) bool {
 		if int64(s.LastHour) >= req.From && int64(s.FirstHour) <= req.To {
-			found.Series = append(found.Series, s)
+			resp.Series = append(resp.Series, s)
 		}
-		if scanned += s.SizeVT(); scanned >= maxScanned {
-			found.Next = []byte(key)
+		if scanned += s.SizeVT(); scanned >= maxScannedBytes {
+			resp.Next = []byte(key)
 		}
-		return found.Next == nil
+		return resp.Next == nil
 	})
 
-	return found, err
+	return resp, err
 }
 
+// listNames returns one page of the metrics in req.Database, or in all databases if req.Database is empty.
 func listNames(v *fsm.View, req *state.ListNames) (*state.Names, error) {
-	found := &state.Names{}
+	resp := &state.Names{}
 	scanned := 0
-	var problem error
+	var rowErr error
 	err := eachIn(v, entries, string(req.Database), string(req.After), func(key string, e *state.Entry) bool {
 		var m *state.Metric
-		if m, problem = metrics.Borrow(v, key[DatabaseSize:]); m == nil {
-			return problem == nil
+		if m, rowErr = metrics.Borrow(v, key[DatabaseSize:]); m == nil {
+			return rowErr == nil
 		}
 
 		named := &state.Named{
@@ -95,19 +100,19 @@ func listNames(v *fsm.View, req *state.ListNames) (*state.Names, error) {
 		}
 
 		if req.WithBytes {
-			var more int
-			if named.Bytes, more, problem = usedBytes(v, named.Partition, m); problem != nil {
+			var extraScanned int
+			if named.Bytes, extraScanned, rowErr = usedBytes(v, named.Partition, m); rowErr != nil {
 				return false
 			}
-			scanned += more
+			scanned += extraScanned
 		}
 
-		found.Metrics = append(found.Metrics, named)
-		if scanned += named.SizeVT(); scanned >= maxScanned/4 {
-			found.Next = []byte(key)
+		resp.Metrics = append(resp.Metrics, named)
+		if scanned += named.SizeVT(); scanned >= maxScannedBytes/4 {
+			resp.Next = []byte(key)
 		}
-		return found.Next == nil
+		return resp.Next == nil
 	})
 
-	return found, cmp.Or(err, problem)
+	return resp, cmp.Or(err, rowErr)
 }

@@ -1,8 +1,12 @@
 // Package metrics is the state machine of time series.
 //
-// A metric consists of series, open pages of new samples, and segments, which the leader writes by compacting and downsampling the
-// pages. Labels and samples are opaque to the state machine. All rows and blobs of a metric are in one slot. See
-// docs/design/metrics.md for the design.
+// A metric consists of series, pages and segments. New samples are appended to the metric's page log, where a page is open until the
+// leader job compacts it into immutable segments. The leader job also downsamples segments into coarser ones. Labels and samples are
+// opaque to the state machine.
+//
+// A metric is identified by its partition, a hash of its database ID and name, and all its rows and blobs are in one slot. Deleting a
+// metric starts a new generation, and the old generation's rows are removed in the background. See docs/design/metrics.md for the
+// design.
 package metrics
 
 import (
@@ -16,7 +20,8 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
 )
 
-// The numbers of the operations in the log. Packages blobs and pages have more. The messages are in package metricstate.
+// Operation codes, as stored in the Raft log. Packages blobs and pages define further ones. The request and response messages are in
+// package metricstate.
 const (
 	OpDeclare = 1 // Declare → Declared
 	OpAppend  = 2 // Append → Empty
@@ -35,10 +40,10 @@ const (
 // Level is the feature level in which metrics were added.
 const Level = 11
 
-// A metric is compacted when its open pages weigh CompactWeight bytes, and rejects new pages at MaxWeight.
+// A metric is compacted when the total Weight of its open pages reaches CompactWeight, and rejects new pages at MaxWeight.
 const CompactWeight, MaxWeight = 16 << 20, 128 << 20
 
-// Weight returns what compacting a page costs, in bytes. Even a tiny page is a row that must be read.
+// Weight returns the cost of compacting a page, in bytes: its size plus a fixed overhead for reading its row.
 func Weight(page []byte) int64 { return int64(len(page)) + 64 }
 
 // DatabaseSize is the size of the ID of a database in bytes.
@@ -47,7 +52,7 @@ const DatabaseSize = 16
 // EventPrefix, followed by a metric's partition, forms the event that wakes the leader job for that metric.
 const EventPrefix = "m"
 
-// Each key begins with the partition, except in entries. See seriesKey and segmentKey.
+// The tables. Keys begin with the partition, except in entries, which indexes metrics by database. See seriesKey and segmentKey.
 var (
 	metrics  = message.Table[state.Metric, *state.Metric]{Prefix: 'm'}
 	entries  = message.Table[state.Entry, *state.Entry]{Prefix: 'e'} // database, partition
@@ -56,11 +61,11 @@ var (
 	groups   = message.Table[state.Group, *state.Group]{Prefix: 'r', Until: func(g *state.Group) fsm.Time { return fsm.Time(g.Until) }}
 )
 
-// The sizes of the parts of keys.
+// Sizes of the key components, in bytes.
 const generationSize, idSize, levelSize, timeSize = 4, 8, 1, 8
 
-// scopeOf returns the beginning of the keys of a generation's series and segments.
-func scopeOf(partition []byte, generation uint32) string {
+// generationPrefix returns the key prefix shared by the series and segments of one generation of a metric.
+func generationPrefix(partition []byte, generation uint32) string {
 	return string(partition) + string(binary.BigEndian.AppendUint32(nil, generation))
 }
 
@@ -68,7 +73,7 @@ func seriesKey(scope string, id uint64) string {
 	return scope + string(binary.BigEndian.AppendUint64(nil, id))
 }
 
-// segmentKey orders the segments of a level by their last time.
+// segmentKey returns the key of a segment. Segments sort by level, then by MaxTime.
 func segmentKey(scope string, s *state.Segment) string {
 	return scope + string(binary.BigEndian.AppendUint64([]byte{byte(s.Level)}, uint64(s.MaxTime))) + string(s.Blob)
 }

@@ -213,7 +213,7 @@ func TestAMetricSurvivesSplitsAndRestores(t *testing.T) {
 func TestALargeMetricIsDeletedInStepsAndALateCompactionBringsNothingBack(t *testing.T) {
 	w := newWorld(t)
 	var many []uint64
-	for id := range uint64(2*deleteStep + 1) {
+	for id := range uint64(2*deleteBatchSize + 1) {
 		many = append(many, id)
 	}
 

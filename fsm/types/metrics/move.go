@@ -13,6 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
+// touches returns the slots that a request accesses.
 func touches(_ uint8, request any) (fsm.Slots, bool) {
 	if req, ok := request.(interface{ GetPartition() []byte }); ok {
 		return fsm.OneSlot(pages.SlotOf(req.GetPartition())), true
@@ -20,6 +21,7 @@ func touches(_ uint8, request any) (fsm.Slots, bool) {
 	return blobs.Touches(request)
 }
 
+// rowSlot returns the slot that a row belongs to.
 func rowSlot(key, _ []byte) (slot uint16, ok bool) {
 	switch {
 	case len(key) <= pages.IDSize:
@@ -32,6 +34,7 @@ func rowSlot(key, _ []byte) (slot uint16, ok bool) {
 	return pages.SlotOf(key[1:]), true
 }
 
+// load validates the key of an imported row and stores the row.
 func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	switch rest := len(key) - 1 - pages.IDSize; {
 	case rest < 0:
@@ -64,7 +67,7 @@ func loadMetric(tx *fsm.Tx, key, value []byte) error {
 		return message.ErrKey
 	}
 
-	m.Epoch = newEpoch(tx, m) // nodes may know series that were declared after the backup
+	m.Epoch = newEpoch(tx, m) // invalidate caches: nodes may remember series that were declared after the backup
 	metrics.Keep(tx, string(key[1:]), m)
 	return nil
 }
@@ -72,39 +75,39 @@ func loadMetric(tx *fsm.Tx, key, value []byte) error {
 // check implements fsm.Type.Check.
 func check(r kv.Reader, _ fsm.Time) error {
 	v := fsm.NewView(r, pb.TypeID)
-	owned := make(map[string]int64)
-	var problem error
+	blobSizes := make(map[string]int64)
+	var violation error
 	err := segments.Each(v, "", func(key string, s *state.Segment) bool {
-		owned[string(s.Blob)] = int64(s.Bytes)
+		blobSizes[string(s.Blob)] = int64(s.Bytes)
 		if s.Level >= Levels || key != segmentKey(key[:pages.IDSize+generationSize], s) {
-			problem = errors.New("a segment does not match its key")
+			violation = errors.New("a segment does not match its key")
 		}
-		return problem == nil
+		return violation == nil
 	})
-	return errors.Join(err, problem, blobs.Check(v, owned), checkMetrics(v), checkStoredBytes(v))
+	return errors.Join(err, violation, blobs.Check(v, blobSizes), checkMetrics(v), checkStoredBytes(v))
 }
 
 // checkMetrics verifies that each metric has an index entry, that no open page was trimmed, and that open pages are due for
 // compaction.
-func checkMetrics(v *fsm.View) (problem error) {
+func checkMetrics(v *fsm.View) (violation error) {
 	err := metrics.Each(v, "", func(partition string, m *state.Metric) bool {
 		head, headErr := pages.Head(v, []byte(partition))
 		e, entryErr := entries.Borrow(v, entryKey(m, []byte(partition)))
 		switch {
 		case headErr != nil || entryErr != nil:
-			problem = errors.Join(headErr, entryErr)
+			violation = errors.Join(headErr, entryErr)
 		case e == nil:
-			problem = errors.New("a metric has no entry in its database")
+			violation = errors.New("a metric has no entry in its database")
 		case m.Folded < head.GetFirst() || m.Folded > head.GetNext():
-			problem = fmt.Errorf("a metric is compacted up to page %d, but has the pages from %d to %d", m.Folded, head.GetFirst(), head.GetNext())
+			violation = fmt.Errorf("a metric is compacted up to page %d, but has the pages from %d to %d", m.Folded, head.GetFirst(), head.GetNext())
 		case (m.Folded < head.GetNext()) != (m.OpenedAt != 0):
-			problem = errors.New("a metric does not know whether it has open pages")
+			violation = errors.New("a metric does not know whether it has open pages")
 		case m.Rolled[1] > m.Closed:
-			problem = errors.New("a metric takes samples for times that are rolled up")
+			violation = errors.New("a metric takes samples for times that are rolled up")
 		}
 
-		return problem == nil
+		return violation == nil
 	})
 
-	return errors.Join(err, problem)
+	return errors.Join(err, violation)
 }

@@ -8,6 +8,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
+// appendPage appends a page of samples to a metric. It wakes the leader job for the first open page, which starts the compaction
+// timer, and again when the open pages reach CompactWeight.
 func appendPage(tx *fsm.Tx, req *state.Append) (*state.Empty, error) {
 	m, err := metrics.Borrow(tx, string(req.Partition))
 	switch {
@@ -25,15 +27,15 @@ func appendPage(tx *fsm.Tx, req *state.Append) (*state.Empty, error) {
 		return nil, err
 	}
 
-	before := m.OpenWeight
+	oldWeight := m.OpenWeight
 	m.OpenWeight += Weight(req.Page)
 	isFirst := m.OpenedAt == 0
-	fillsUp := before < CompactWeight && m.OpenWeight >= CompactWeight
+	crossesThreshold := oldWeight < CompactWeight && m.OpenWeight >= CompactWeight
 
 	if isFirst {
 		m.OpenedAt = int64(tx.Now())
 	}
-	if isFirst || fillsUp {
+	if isFirst || crossesThreshold {
 		wakeLeader(tx, req.Partition)
 	}
 
@@ -70,7 +72,6 @@ func change(tx *fsm.Tx, req *state.Change) (*state.Changed, error) {
 
 	m.Version++
 	m.Closed = max(m.Closed, req.Closed)
-
 	for level := range min(len(req.Rolled), Levels) {
 		m.Rolled[level] = max(m.Rolled[level], req.Rolled[level])
 	}
@@ -83,6 +84,7 @@ func change(tx *fsm.Tx, req *state.Change) (*state.Changed, error) {
 	return &state.Changed{Metric: m}, nil
 }
 
+// discard deletes the staged blobs of a change that was not accepted.
 func discard(tx *fsm.Tx, list []*state.Segment) error {
 	for _, s := range list {
 		if err := blobs.Discard(tx, s.Blob); err != nil {
@@ -92,8 +94,9 @@ func discard(tx *fsm.Tx, list []*state.Segment) error {
 	return nil
 }
 
+// replaceSegments adds the segments in req.Add, deletes those in req.Drop, and updates the metric's stored bytes.
 func replaceSegments(tx *fsm.Tx, m *state.Metric, req *state.Change) error {
-	scope := scopeOf(req.Partition, m.Generation)
+	scope := generationPrefix(req.Partition, m.Generation)
 	for _, s := range req.Add {
 		if _, err := blobs.Keep(tx, s.Blob, int64(s.Bytes)); err != nil {
 			return err
@@ -118,15 +121,16 @@ func replaceSegments(tx *fsm.Tx, m *state.Metric, req *state.Change) error {
 			return err
 		}
 		if req.Expires {
-			expire(m, s)
+			recordExpiry(m, s)
 		}
 	}
 
 	return nil
 }
 
-// expire records that a level has lost the time range of s. If the range was not downsampled yet, the coarser levels lose it too.
-func expire(m *state.Metric, s *state.Segment) {
+// recordExpiry records that the level of s no longer covers the time range of s. If that range has not been downsampled yet, it is
+// missing from the coarser levels too.
+func recordExpiry(m *state.Metric, s *state.Segment) {
 	end := int(s.Level) + 1
 	if end < Levels && s.MaxTime >= m.Rolled[end] {
 		end = Levels
@@ -137,7 +141,7 @@ func expire(m *state.Metric, s *state.Segment) {
 	}
 }
 
-// markCompacted advances the number of the first open page.
+// markCompacted advances m.Folded, the number of the first open page, and schedules the compacted pages for deletion.
 func markCompacted(tx *fsm.Tx, m *state.Metric, req *state.Change) error {
 	head, err := pages.Head(tx, req.Partition)
 	if err != nil || req.Folded <= m.Folded {
@@ -159,7 +163,7 @@ func markCompacted(tx *fsm.Tx, m *state.Metric, req *state.Change) error {
 	return nil
 }
 
-// deleteMetric begins a new generation. Sweeps then delete the rows of the earlier one.
+// deleteMetric deletes a metric's data by starting a new generation. sweepDeleted removes the old generation's rows later.
 func deleteMetric(tx *fsm.Tx, req *state.Ref) (*state.Empty, error) {
 	m, err := metrics.Borrow(tx, string(req.Partition))
 	if err != nil {
@@ -182,7 +186,7 @@ func deleteMetric(tx *fsm.Tx, req *state.Ref) (*state.Empty, error) {
 	entries.Keep(tx, entryKey(m, req.Partition), &state.Entry{Name: e.GetName()})
 	m = &state.Metric{
 		Database: m.Database, Epoch: newEpoch(tx, m), Generation: m.Generation + 1, Swept: m.Swept, Folded: head.GetNext(), TidiedAt: int64(tx.Now()),
-		Active: make([]uint32, activeHours), Rolled: make([]int64, Levels), Expired: make([]int64, Levels), StoredBytes: newCount(tx),
+		Active: make([]uint32, activeHours), Rolled: make([]int64, Levels), Expired: make([]int64, Levels), StoredBytes: initialStoredBytes(tx),
 	}
 
 	metrics.Keep(tx, string(req.Partition), m)

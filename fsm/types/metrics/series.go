@@ -9,18 +9,20 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
 )
 
-// activeHours is the number of hours, including the current one, in which a series must have been declared to be active.
+// activeHours is the window, including the current hour, in which a series must have been declared to count as active.
 const activeHours = 3
 
-// newEpoch returns a number that no earlier incarnation of a metric has had.
+// newEpoch returns an epoch greater than that of any earlier incarnation of the metric. Nodes cache the series that they have
+// declared, and a new epoch invalidates those caches. m may be nil.
 func newEpoch(tx *fsm.Tx, m *state.Metric) uint64 { return max(m.GetEpoch()+1, uint64(tx.Now())) }
 
-// epochOf returns the epoch that appends must carry. It also changes with a recovery, which may have lost series.
+// epochOf returns the epoch that appends must carry. It includes the recovery count, because a recovery may have lost series.
 func epochOf(tx *fsm.Tx, m *state.Metric) uint64 { return m.Epoch + tx.Recoveries()<<48 }
 
+// create returns the row for a new metric and adds the metric to its database's index. The caller stores the row.
 func create(tx *fsm.Tx, req *state.Declare) *state.Metric {
 	m := &state.Metric{
-		Database: req.Database, Epoch: newEpoch(tx, nil), TidiedAt: int64(tx.Now()), StoredBytes: newCount(tx),
+		Database: req.Database, Epoch: newEpoch(tx, nil), TidiedAt: int64(tx.Now()), StoredBytes: initialStoredBytes(tx),
 		Active: make([]uint32, activeHours), Rolled: make([]int64, Levels), Expired: make([]int64, Levels),
 	}
 
@@ -29,6 +31,8 @@ func create(tx *fsm.Tx, req *state.Declare) *state.Metric {
 	return m
 }
 
+// declare registers series and metadata ahead of their samples, creating the metric if necessary. It rejects a series whose ID
+// collides with different labels (Taken), or that would exceed the cardinality limit (Refused).
 func declare(tx *fsm.Tx, req *state.Declare) (*state.Declared, error) {
 	m, err := metrics.Borrow(tx, string(req.Partition))
 	if err != nil {
@@ -44,12 +48,12 @@ func declare(tx *fsm.Tx, req *state.Declare) (*state.Declared, error) {
 		return nil, fsm.Errorf(fsm.Invalid, "another metric has the same hash: choose another name")
 	}
 
-	if err := describe(tx, entryKey(m, req.Partition), req.Entry); err != nil {
+	if err := updateMetadata(tx, entryKey(m, req.Partition), req.Entry); err != nil {
 		return nil, err
 	}
 
 	rotateActive(m, HourOf(int64(tx.Now())))
-	resp, scope := &state.Declared{Epoch: epochOf(tx, m)}, scopeOf(req.Partition, m.Generation)
+	resp, scope := &state.Declared{Epoch: epochOf(tx, m)}, generationPrefix(req.Partition, m.Generation)
 	for _, wanted := range req.Series {
 		old, err := series.Borrow(tx, seriesKey(scope, wanted.Id))
 		switch {
@@ -68,8 +72,9 @@ func declare(tx *fsm.Tx, req *state.Declare) (*state.Declared, error) {
 	return resp, nil
 }
 
-// describe stores metadata. Senders cannot replace an override, and an empty override removes the previous one.
-func describe(tx *fsm.Tx, key string, wanted *state.Entry) error {
+// updateMetadata stores a metric's metadata. An override takes precedence over the metadata that clients send with samples, which is
+// kept in Entry.Sent meanwhile. An empty override removes the previous override.
+func updateMetadata(tx *fsm.Tx, key string, wanted *state.Entry) error {
 	if wanted.GetMetadata() == nil {
 		return nil
 	}
@@ -84,7 +89,7 @@ func describe(tx *fsm.Tx, key string, wanted *state.Entry) error {
 
 	if given := wanted.Metadata; wanted.Overridden {
 		e.Metadata, e.Overridden = given, given.SizeVT() > 0
-	} else { // a sender may have only some fields
+	} else { // a client may send only some fields
 		e.Sent = &state.Metadata{
 			Type: cmp.Or(given.Type, e.Sent.GetType(), "unknown"), Help: cmp.Or(given.Help, e.Sent.GetHelp()), Unit: cmp.Or(given.Unit, e.Sent.GetUnit()),
 		}
@@ -108,7 +113,7 @@ func rotateActive(m *state.Metric, hour int32) {
 	m.ActiveHour = max(m.ActiveHour, hour)
 }
 
-// ActiveSeries returns the number of series that count against the limit of a metric in an hour.
+// ActiveSeries returns the weighted number of series that count against the metric's cardinality limit in the given hour.
 func ActiveSeries(m *state.Metric, hour int32) (n uint32) {
 	for i, count := range m.Active {
 		if hour-m.ActiveHour+int32(i) < activeHours {
@@ -125,10 +130,12 @@ func isActive(m *state.Metric, s *state.Series) bool {
 	return s != nil && m.ActiveHour-s.DeclaredHour < activeHours
 }
 
-// renew counts a series as declared now, and returns its row. old may be nil.
+// renew marks a series as active in the current hour, extends its time range, and returns the updated row. old is nil for a new
+// series.
 func renew(m *state.Metric, old, wanted *state.Series) *state.Series {
 	if isActive(m, old) {
-		// After shard time was set back, a series may be from a later hour, and may not be counted there.
+		// Remove the series from the hour in which it was last counted. If shard time was set back, that hour may be in the future
+		// and its count may be missing, so clamp both the index and the subtraction.
 		i := max(m.ActiveHour-old.DeclaredHour, 0)
 		m.Active[i] -= min(m.Active[i], weightOf(old))
 	}
@@ -155,9 +162,11 @@ func renew(m *state.Metric, old, wanted *state.Series) *state.Series {
 	return s
 }
 
-// pruneStep limits the series that one command scans, so that it does not stall the shard.
-const pruneStep = 1024
+// pruneBatchSize limits the series that one command scans, so that the command does not stall the shard.
+const pruneBatchSize = 1024
 
+// prune deletes one batch of the series whose last sample is before req.BeforeHour. After the last batch, it removes the metric
+// itself if the metric is idle and empty.
 func prune(tx *fsm.Tx, req *state.Prune) (*state.Pruned, error) {
 	resp := &state.Pruned{}
 	m, err := metrics.Borrow(tx, string(req.Partition))
@@ -165,16 +174,16 @@ func prune(tx *fsm.Tx, req *state.Prune) (*state.Pruned, error) {
 		return resp, err
 	}
 
-	var old []string
+	var expiredKeys []string
 	var freed int64
 	seen := 0
-	err = eachIn(tx, series, scopeOf(req.Partition, m.Generation), string(req.After), func(key string, s *state.Series) bool {
+	err = eachIn(tx, series, generationPrefix(req.Partition, m.Generation), string(req.After), func(key string, s *state.Series) bool {
 		if s.LastHour < req.BeforeHour {
-			old = append(old, key)
+			expiredKeys = append(expiredKeys, key)
 			freed += seriesBytes(s)
 		}
 
-		if seen++; seen == pruneStep {
+		if seen++; seen == pruneBatchSize {
 			resp.Next = []byte(key)
 		}
 		return resp.Next == nil
@@ -183,12 +192,12 @@ func prune(tx *fsm.Tx, req *state.Prune) (*state.Pruned, error) {
 		return nil, err
 	}
 
-	for _, key := range old {
+	for _, key := range expiredKeys {
 		series.Delete(tx, key)
 	}
 
 	countBytes(m, -freed)
-	m.SeriesVersion += uint64(len(old))
+	m.SeriesVersion += uint64(len(expiredKeys))
 	if resp.Next == nil {
 		m.FirstHour = min(max(m.FirstHour, req.BeforeHour), m.LastHour)
 	}

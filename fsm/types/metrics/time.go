@@ -17,12 +17,14 @@ const compactedPageTTL = 5 * Minute
 // trimPrefix starts keys that exist only in the expiry index. The partition and the first page number to keep follow it.
 const trimPrefix = 'x'
 
+// trimLater schedules the deletion of the metric's compacted pages after compactedPageTTL.
 func trimLater(tx *fsm.Tx, partition []byte, m *state.Metric) {
 	tx.ExpireAt(binary.BigEndian.AppendUint64(append([]byte{trimPrefix}, partition...), m.Folded), tx.Now()+compactedPageTTL)
 }
 
 func metricKey(partition []byte) []byte { return append([]byte{metrics.Prefix}, partition...) }
 
+// sweeps reports whether key is a valid key in this data type's expiry index.
 func sweeps(key []byte) bool {
 	switch len(key) - 1 - pages.IDSize {
 	case 0:
@@ -33,6 +35,7 @@ func sweeps(key []byte) bool {
 	return blobs.Sweeps(key)
 }
 
+// sweep handles a key of the expiry index whose deadline has passed.
 func sweep(tx *fsm.Tx, key []byte) error {
 	switch {
 	case !sweeps(key):
@@ -47,6 +50,7 @@ func sweep(tx *fsm.Tx, key []byte) error {
 	return blobs.Sweep(tx, key)
 }
 
+// trim deletes the compacted pages below the page number in key, and reschedules itself if some remain.
 func trim(tx *fsm.Tx, key []byte) error {
 	partition, below := key[1:1+pages.IDSize], binary.BigEndian.Uint64(key[1+pages.IDSize:])
 	m, err := metrics.Borrow(tx, string(partition))
@@ -64,28 +68,28 @@ func trim(tx *fsm.Tx, key []byte) error {
 	return removeIfEmpty(tx, partition, m)
 }
 
-// deleteStep limits the rows per table that one sweep deletes, so that it does not stall the shard.
-const deleteStep = 256
+// deleteBatchSize limits the rows per table that one sweep deletes, so that the sweep does not stall the shard.
+const deleteBatchSize = 256
 
-// sweepDeleted deletes some rows of the earliest generation that is left.
+// sweepDeleted deletes one batch of rows from the oldest deleted generation of a metric, and reschedules itself.
 func sweepDeleted(tx *fsm.Tx, partition []byte) error {
 	m, err := metrics.Borrow(tx, string(partition))
 	if err != nil || m.GetSwept() >= m.GetGeneration() {
 		return err
 	}
 
-	scope := scopeOf(partition, m.Swept)
+	scope := generationPrefix(partition, m.Swept)
 	var oldSeries []string
 	var oldSegments []*state.Segment
 
 	seriesErr := eachIn(tx, series, scope, "", func(key string, _ *state.Series) bool {
 		oldSeries = append(oldSeries, key)
-		return len(oldSeries) < deleteStep
+		return len(oldSeries) < deleteBatchSize
 	})
 
 	segmentsErr := eachIn(tx, segments, scope, "", func(_ string, s *state.Segment) bool {
 		oldSegments = append(oldSegments, s)
-		return len(oldSegments) < deleteStep
+		return len(oldSegments) < deleteBatchSize
 	})
 	if err := cmp.Or(seriesErr, segmentsErr); err != nil {
 		return err
@@ -102,7 +106,7 @@ func sweepDeleted(tx *fsm.Tx, partition []byte) error {
 		}
 	}
 
-	if max(len(oldSeries), len(oldSegments)) < deleteStep {
+	if max(len(oldSeries), len(oldSegments)) < deleteBatchSize {
 		m.Swept++
 		metrics.Keep(tx, string(partition), m)
 	}

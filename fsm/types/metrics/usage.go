@@ -11,14 +11,14 @@ import (
 
 // Sizes in bytes.
 const (
-	// SeriesOverhead is what the row of a series needs in addition to its labels.
+	// SeriesOverhead is the size of a series row, excluding its labels.
 	SeriesOverhead = 48
-	// usualSeries is the estimate for a series that was not counted.
-	usualSeries = 256
+	// estimatedSeriesBytes is the assumed size of a series in a metric that has no StoredBytes counter.
+	estimatedSeriesBytes = 256
 )
 
-// newCount returns Metric.StoredBytes for a new generation.
-func newCount(tx *fsm.Tx) *int64 {
+// initialStoredBytes returns Metric.StoredBytes for a new generation: zero, or nil if the feature level predates that counter.
+func initialStoredBytes(tx *fsm.Tx) *int64 {
 	if tx.Level() < fsm.IsolationLevel {
 		return nil
 	}
@@ -34,15 +34,15 @@ func countBytes(m *state.Metric, bytes int64) {
 
 func seriesBytes(s *state.Series) int64 { return int64(len(s.Labels)) + SeriesOverhead }
 
-// usedBytes returns what a metric adds to the usage of its database, and the size of the rows that it had to scan for that.
+// usedBytes returns the bytes that a metric counts against its database's quota, and the bytes scanned to compute that.
 func usedBytes(v *fsm.View, partition []byte, m *state.Metric) (used int64, scanned int, _ error) {
 	if m.StoredBytes != nil {
 		return m.OpenWeight + *m.StoredBytes, 0, nil
 	}
 
-	// The series of a metric from before feature level 14 are too many to scan.
-	used = m.OpenWeight + usualSeries*int64(ActiveSeries(m, m.ActiveHour))
-	err := eachIn(v, segments, scopeOf(partition, m.Generation), "", func(_ string, s *state.Segment) bool {
+	// A metric created before feature level 14 has no counter. Scanning its series would be too expensive, so estimate their size.
+	used = m.OpenWeight + estimatedSeriesBytes*int64(ActiveSeries(m, m.ActiveHour))
+	err := eachIn(v, segments, generationPrefix(partition, m.Generation), "", func(_ string, s *state.Segment) bool {
 		used += int64(s.Bytes)
 		scanned += s.SizeVT()
 		return true
@@ -50,7 +50,7 @@ func usedBytes(v *fsm.View, partition []byte, m *state.Metric) (used int64, scan
 	return used, scanned, err
 }
 
-// checkStoredBytes makes sure that the count of each metric is the sum over its series and segments.
+// checkStoredBytes verifies that each metric's StoredBytes equals the total size of its series and segments.
 func checkStoredBytes(v *fsm.View) error {
 	const scopeSize = pages.IDSize + generationSize
 	sums := make(map[string]int64)
@@ -63,13 +63,13 @@ func checkStoredBytes(v *fsm.View) error {
 		return true
 	})
 
-	var problem error
+	var violation error
 	err := metrics.Each(v, "", func(partition string, m *state.Metric) bool {
-		sum := sums[scopeOf([]byte(partition), m.Generation)]
+		sum := sums[generationPrefix([]byte(partition), m.Generation)]
 		if m.StoredBytes != nil && *m.StoredBytes != sum {
-			problem = fmt.Errorf("a metric counts %d stored bytes, but has %d", *m.StoredBytes, sum)
+			violation = fmt.Errorf("a metric counts %d stored bytes, but has %d", *m.StoredBytes, sum)
 		}
-		return problem == nil
+		return violation == nil
 	})
-	return errors.Join(seriesErr, segmentsErr, err, problem)
+	return errors.Join(seriesErr, segmentsErr, err, violation)
 }

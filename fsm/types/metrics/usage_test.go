@@ -20,7 +20,7 @@ func TestAMetricFromBeforeTheCountIsMeasuredByItsSegments(t *testing.T) {
 	}
 
 	names := do[state.Names](w, OpNames, &state.ListNames{Database: hashOf("database"), WithBytes: true})
-	if got, want := names.Metrics[0].Bytes, usualSeries+int64(listed.Segments[0].Bytes); got != want {
+	if got, want := names.Metrics[0].Bytes, estimatedSeriesBytes+int64(listed.Segments[0].Bytes); got != want {
 		t.Errorf("got %d bytes, want %d", got, want)
 	}
 }

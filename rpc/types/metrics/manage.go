@@ -85,7 +85,7 @@ func (s *service) deleteDatabase(ctx context.Context, req *pb.MetricDatabaseRequ
 		return nil, err
 	}
 
-	// After an error, the leaders delete the remaining metrics within hours.
+	// Delete the data on a best-effort basis. If this fails, the leader job deletes the remaining metrics within hours.
 	const concurrency = 32
 	all, _ := s.Store.Names(ctx, d, store.Unmetered)
 	var deletions errgroup.Group
@@ -153,6 +153,7 @@ func (s *service) putRules(ctx context.Context, req *pb.MetricRuleFile) (*pb.Met
 	return file, err
 }
 
+// hourOf converts hours since the Unix epoch to a timestamp. It returns nil for 0, which means unset.
 func hourOf(hour int32) *timestamppb.Timestamp {
 	if hour == 0 {
 		return nil

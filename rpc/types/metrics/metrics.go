@@ -25,7 +25,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
 )
 
-// Area is the area of the grants for metrics. Grants apply to databases.
+// Area is the access control area for metrics. Grants in this area apply to databases.
 const Area = database.Area
 
 var ingestRoutes = []string{receive.WriteRoute, receive.OTLPRoute, receive.TextRoute}
@@ -53,7 +53,7 @@ type service struct {
 	receiver *receive.Receiver
 	leader   *leader.Leader
 	runner   *rules.Runner
-	// closers are in the order of opening.
+	// closers run in reverse order on close.
 	closers []func()
 }
 
@@ -171,7 +171,7 @@ func (s *service) httpOps() []serve.Op {
 	return ops
 }
 
-// request is a request with the field database.
+// request is a request message that has a database field.
 type request[Q any] interface {
 	*Q
 	proto.Message
@@ -188,7 +188,7 @@ func inDatabase[Q, R any, PQ request[Q], PR response[R]](method string, role ser
 	return forDatabase(method, role, class, withDatabase(f))
 }
 
-// forDatabase is like inDatabase, for a function that chooses the database itself.
+// forDatabase declares an operation on one database like inDatabase, but leaves it to f to resolve and authorize the database.
 func forDatabase[Q, R any, PQ request[Q], PR response[R]](method string, role serve.Access, class serve.AuditClass, f func(context.Context, PQ) (PR, error)) serve.Op {
 	named := func(req *Q) []string { return tenant.Given(PQ(req).GetDatabase()) }
 	return serve.OnAll(serve.Handled(method, 0, role, class, f), named).Filtered()
@@ -204,7 +204,7 @@ func withoutDefault[Q, R any, PQ request[Q]](f func(context.Context, PQ) (R, err
 	}
 }
 
-// withDatabase fills in the field database before it calls f.
+// withDatabase wraps f so that the request's database is resolved, authorized and written to its database field first.
 func withDatabase[Q, R any, PQ request[Q]](f func(context.Context, PQ) (R, error)) func(context.Context, PQ) (R, error) {
 	return func(ctx context.Context, req PQ) (none R, _ error) {
 		name, err := database.Choose(ctx, req.GetDatabase())

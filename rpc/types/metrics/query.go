@@ -22,15 +22,15 @@ import (
 // maxResponseBytes stays below the default message size limit of gRPC clients.
 const maxResponseBytes = 3 << 20
 
-// maxToken is the size limit of a page token in bytes. It exceeds the quoted labels of any stored series.
-const maxToken = 128 << 10
+// maxTokenBytes limits the size of a page token. A token holds the quoted labels of a series, and any stored series fits.
+const maxTokenBytes = 128 << 10
 
 func parseQuery(req *pb.MetricQuery) (query.Request, error) {
-	const longest = 100 * 365 * 24 * 3600 // seconds
+	const maxSeconds = 100 * 365 * 24 * 3600 // seconds
 	var c check.Fields
 	r := query.Request{Expr: req.Query, End: time.Now(), OnlyRaw: req.OnlyRaw}
-	r.Step = time.Duration(c.Millis("step_seconds", req.StepSeconds, 0, longest)) * time.Millisecond
-	r.Resolution = time.Duration(c.Millis("max_source_resolution_seconds", req.MaxSourceResolutionSeconds, 0, longest)) * time.Millisecond
+	r.Step = time.Duration(c.Millis("step_seconds", req.StepSeconds, 0, maxSeconds)) * time.Millisecond
+	r.Resolution = time.Duration(c.Millis("max_source_resolution_seconds", req.MaxSourceResolutionSeconds, 0, maxSeconds)) * time.Millisecond
 
 	if req.End != nil {
 		r.End = time.UnixMilli(c.Time("end", req.End))
@@ -51,7 +51,7 @@ func parseQuery(req *pb.MetricQuery) (query.Request, error) {
 		c.Failf("page_token needs page_size")
 	}
 
-	c.AtMost("page_token", len(req.PageToken), maxToken, "bytes")
+	c.AtMost("page_token", len(req.PageToken), maxTokenBytes, "bytes")
 	return r, c.Err
 }
 
@@ -94,7 +94,7 @@ func seriesOf(s promql.Sample) promql.Series {
 	return promql.Series{Metric: s.Metric, Floats: []promql.FPoint{{T: s.T, F: s.F}}}
 }
 
-// seriesAfter returns the series whose labels come after a page token, in that order.
+// seriesAfter returns the series whose label string sorts after the page token, sorted by that string.
 func seriesAfter(matrix promql.Matrix, token string) (rest promql.Matrix) {
 	byText := make(map[string]promql.Series)
 	for _, s := range matrix {
@@ -109,7 +109,7 @@ func seriesAfter(matrix promql.Matrix, token string) (rest promql.Matrix) {
 	return rest
 }
 
-// validText replaces the bytes that are not UTF-8, which an expression can put into a label.
+// validText replaces invalid UTF-8, which a PromQL expression can put into a label but protobuf strings cannot carry.
 func validText(text string) string { return strings.ToValidUTF8(text, "\uFFFD") }
 
 func buildResponse(req *pb.MetricQuery, matrix promql.Matrix, notes []string) (*pb.MetricAnswer, error) {

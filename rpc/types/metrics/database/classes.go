@@ -18,19 +18,19 @@ import (
 const (
 	defaultSeries, maxSeries = 100_000, 1_000_000
 	maxDays                  = 36_500
-	// maxClasses is for each database, and maxMatches for each class.
+	// maxClasses limits the classes per database, and maxMatches the patterns per class.
 	maxClasses, maxMatches = 100, 64
 )
 
-// Classes are the classes, by Key.
+// Classes is the catalog setting kind for metric classes. Settings are named by Key.
 var Classes = serve.SettingKind[pb.MetricClass, *pb.MetricClass]{
 	Name:  "metric class",
 	Valid: func(c *pb.MetricClass) bool { return checkClass(c) == nil },
 }
 
-// Class is what applies to a metric.
+// Class is the policy for a set of metrics: their priority, cardinality limit and retention.
 type Class struct {
-	// Name is empty for the default.
+	// Name is empty for the default class.
 	Name      string
 	IsLow     bool
 	MaxSeries uint32
@@ -38,15 +38,15 @@ type Class struct {
 	Keep [machine.Levels]int64
 }
 
-// KeptFrom returns the longest retention of a level and the coarser ones.
+// KeptFrom returns the longest retention, in milliseconds, among the given level and all coarser levels.
 func (c *Class) KeptFrom(level int) int64 { return slices.Max(c.Keep[level:]) }
 
-// daysOf returns the fields of a retention by level.
+// daysOf returns pointers to the fields of r, indexed by level.
 func daysOf(r *pb.MetricRetention) [machine.Levels]**uint32 {
 	return [...]**uint32{&r.Raw, &r.M1, &r.M5, &r.H1, &r.D1}
 }
 
-// withDefaults returns a copy in which no field is absent.
+// withDefaults returns a copy of req with defaults filled in for unset fields.
 func withDefaults(req *pb.MetricClass) *pb.MetricClass {
 	c := &pb.MetricClass{
 		Priority: pb.Normal, MaxSeries: defaultSeries,
@@ -95,19 +95,20 @@ func checkClass(req *pb.MetricClass) error {
 
 // classIndex is a lookup table built from one snapshot of the class settings.
 type classIndex struct {
-	of       []serve.Setting[*pb.MetricClass]
+	snapshot []serve.Setting[*pb.MetricClass]
 	fallback *Class
-	// byDatabase holds the classes by the entries of their match.
+	// byDatabase maps a database name and a match pattern to the class.
 	byDatabase map[string]map[string]*Class
 }
 
+// currentClasses returns the class index, rebuilding it if the settings have changed.
 func (s *Set) currentClasses() *classIndex {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
 	all := s.classes.All()
 	old := s.index
-	isSame := len(all) == len(old.of) && (len(all) == 0 || &all[0] == &old.of[0]) // each change makes a new list
+	isSame := len(all) == len(old.snapshot) && (len(all) == 0 || &all[0] == &old.snapshot[0]) // every change allocates a new slice
 	if isSame && old.fallback != nil {
 		return old
 	}
@@ -128,7 +129,8 @@ func (s *Set) currentClasses() *classIndex {
 	return s.index
 }
 
-// ClassOf returns the class of a metric, which the caller must not change.
+// ClassOf returns the class of a metric. An exact match wins, then the longest matching prefix, then the default class. The caller
+// must not modify the result.
 func (s *Set) ClassOf(database, metric string) *Class {
 	index := s.currentClasses()
 	byMatch := index.byDatabase[database]
@@ -162,12 +164,13 @@ func (s *Set) PutClass(ctx context.Context, req *pb.MetricClass) (*pb.MetricClas
 		return nil, err
 	}
 
-	s.warnOfLoss(ctx, d, req)
+	s.warnIfRetentionShrinks(ctx, d, req)
 	req = withDefaults(req)
 	_, err = s.classes.Put(ctx, Key(req.Database, req.Name), req, serve.AnyRevision)
 	return req, err
 }
 
+// checkOthers rejects a class that repeats a pattern of another class, or that would exceed a limit on the number of classes.
 func (s *Set) checkOthers(ctx context.Context, req *pb.MetricClass) error {
 	others := Of(s.classes.All(), req.Database)
 	for _, other := range others {
@@ -186,18 +189,19 @@ func (s *Set) checkOthers(ctx context.Context, req *pb.MetricClass) error {
 	return s.classes.CheckShare(OwnedBy[*pb.MetricClass](ctx))
 }
 
-// warnOfLoss warns if a class will keep some resolution for less time than its metrics have now.
-func (s *Set) warnOfLoss(ctx context.Context, d Database, req *pb.MetricClass) {
+// warnIfRetentionShrinks warns the client if the class shortens the current retention of its metrics at any resolution.
+func (s *Set) warnIfRetentionShrinks(ctx context.Context, d Database, req *pb.MetricClass) {
 	next := newClass(req)
 	for _, pattern := range req.Match {
-		if lost := lostLevels(s.ClassOf(d.Name, strings.TrimSuffix(pattern, "*")), next); lost != "" {
+		if lost := shortenedLevels(s.ClassOf(d.Name, strings.TrimSuffix(pattern, "*")), next); lost != "" {
 			serve.Warnf(ctx, "the retention of %q becomes shorter: older samples are hidden now, and deleted within hours (%s)", pattern, lost)
 			return
 		}
 	}
 }
 
-func lostLevels(old, next *Class) string {
+// shortenedLevels describes the levels at which next has a shorter retention than old. It returns "" if there are none.
+func shortenedLevels(old, next *Class) string {
 	var lost []string
 	for level, name := range [machine.Levels]string{"raw", "m1", "m5", "h1", "d1"} {
 		if next.Keep[level] < old.Keep[level] {
@@ -233,7 +237,7 @@ func (s *Set) DeleteClass(ctx context.Context, req *pb.MetricSettingRequest) (*p
 	if err := s.classes.Delete(ctx, Key(req.Database, req.Name)); err != nil {
 		return nil, err
 	}
-	if lost := lostLevels(newClass(old), s.ClassOf(req.Database, strings.TrimSuffix(old.Match[0], "*"))); lost != "" {
+	if lost := shortenedLevels(newClass(old), s.ClassOf(req.Database, strings.TrimSuffix(old.Match[0], "*"))); lost != "" {
 		serve.Warnf(ctx, "the retention of its metrics becomes shorter: older samples are deleted within hours (%s)", lost)
 	}
 	return &pb.DeletedMetricItem{}, nil

@@ -1,4 +1,6 @@
-// Package database keeps the databases of metrics and their classes, which are settings in the catalog.
+// Package database manages metric databases and their classes, both of which are stored as settings in the catalog. A database is a
+// namespace for metrics, and the unit of access control and quota. A class sets the retention, priority and cardinality limit of the
+// metrics whose names match its patterns.
 package database
 
 import (
@@ -27,13 +29,13 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 )
 
-// Area is the area of the grants for metrics. Grants apply to databases.
+// Area is the access control area for metrics. Grants in this area apply to databases.
 const Area = "metrics"
 
-// The longest names in bytes.
+// Maximum name lengths, in bytes.
 const maxName, MaxMetricName = 128, 256
 
-// Settings are the databases, by name.
+// Settings is the catalog setting kind for databases, keyed by database name.
 var Settings = serve.SettingKind[pb.StoredMetricDatabase, *pb.StoredMetricDatabase]{
 	Name:  "metric database",
 	Valid: func(s *pb.StoredMetricDatabase) bool { return len(s.Id) == machine.DatabaseSize },
@@ -45,10 +47,10 @@ type Database struct {
 	ID   []byte
 }
 
-// Partition returns where the rows of a metric are.
+// Partition returns the partition key of a metric, which prefixes its rows and determines its slot.
 func (d Database) Partition(metric string) []byte { return d.partition('m', metric) }
 
-// GroupPartition returns where the row of a group of rules is.
+// GroupPartition returns the partition key of a rule group.
 func (d Database) GroupPartition(fileID []byte, group string) []byte {
 	return d.partition('g', string(fileID)+group)
 }
@@ -58,15 +60,16 @@ func (d Database) partition(kind byte, name string) []byte {
 	return pages.Partition(sum[:pages.OwnerSize], 0, 1)
 }
 
-// SeriesID returns the ID for the stored form of labels.
+// SeriesID hashes encoded labels to a series ID. The hash is seeded with the database ID.
 func (d Database) SeriesID(labels []byte) uint64 {
 	return xxh3.HashSeed(labels, binary.LittleEndian.Uint64(d.ID))
 }
 
-// Key returns the name in the catalog for a setting of a database. Names of databases have no spaces.
+// Key returns the catalog name of a setting that belongs to a database. The separator is a space, which database names cannot
+// contain.
 func Key(database, name string) string { return database + " " + name }
 
-// Of returns the settings of a database, given all settings of a kind whose names are from Key.
+// Of returns the settings that belong to a database. all must be sorted by name, and the names must come from Key.
 func Of[P any](all []serve.Setting[P], database string) []serve.Setting[P] {
 	search := func(name string) int {
 		i, _ := slices.BinarySearchFunc(all, name, func(s serve.Setting[P], name string) int { return strings.Compare(s.Name, name) })
@@ -75,7 +78,8 @@ func Of[P any](all []serve.Setting[P], database string) []serve.Setting[P] {
 	return all[search(database+" "):search(database+"!")]
 }
 
-// OwnedBy returns the argument for serve.Settings.CheckShare, for settings whose names are databases or from Key.
+// OwnedBy returns a predicate for serve.Settings.CheckShare that reports whether a setting belongs to one of the client's databases.
+// Setting names must be database names or come from Key. OwnedBy returns nil if the client can write to all databases.
 func OwnedBy[P any](ctx context.Context) func(serve.Setting[P]) bool {
 	own := tenant.From(ctx, serve.Write, Area)
 	if own.All() {
@@ -88,7 +92,7 @@ func OwnedBy[P any](ctx context.Context) func(serve.Setting[P]) bool {
 	}
 }
 
-// CheckName returns an error unless a database can have a name.
+// CheckName validates a database name.
 func CheckName(name string) error {
 	if strings.ContainsFunc(name, func(r rune) bool { return r == '*' || r == '|' || r <= ' ' || r > '~' }) {
 		return serve.Invalidf("the name of a database must be printable ASCII without *, | or a space")
@@ -96,7 +100,7 @@ func CheckName(name string) error {
 	return check.Name("database", name, maxName)
 }
 
-// CheckSettingName returns an error unless a class, a rule file or a receiver can have a name.
+// CheckSettingName validates the name of a class, rule file or receiver.
 func CheckSettingName(name string) error { return check.Name("name", name, maxName) }
 
 // Choose resolves the database of a request and checks that the client has the operation's role for it. given holds the names that
@@ -110,7 +114,8 @@ func Choose(ctx context.Context, given ...string) (string, error) {
 
 	name := pb.DefaultDatabase
 
-	// All operations of a client have the same default, whatever role they need.
+	// A client with access to exactly one database uses it by default. The Read role decides this, so that all of the client's
+	// operations get the same default.
 	switch usable := slices.Compact(tenant.From(ctx, serve.Read, Area).Patterns()); {
 	case len(names) == 1:
 		name = names[0]
@@ -173,7 +178,7 @@ func (s *Set) Find(ctx context.Context, name string) (Database, error) {
 	return d, err
 }
 
-// Create returns a database, which it creates if that does not exist.
+// Create returns the named database, creating it if it does not exist.
 func (s *Set) Create(ctx context.Context, name string) (Database, error) {
 	d, err := s.Find(ctx, name)
 	if err != nil || d.ID != nil {
@@ -197,7 +202,7 @@ func (s *Set) Create(ctx context.Context, name string) (Database, error) {
 	return d, err
 }
 
-// newDatabase returns the settings of a new database, if the client may have another one.
+// newDatabase returns the setting for a new database, or an error if the client has used up its fair share of databases.
 func (s *Set) newDatabase(ctx context.Context) (*pb.StoredMetricDatabase, error) {
 	if err := s.databases.CheckShare(OwnedBy[*pb.StoredMetricDatabase](ctx)); err != nil {
 		return nil, err
@@ -262,7 +267,7 @@ func (s *Set) Confirm(ctx context.Context, d Database) (isConfirmed bool, _ erro
 	return isConfirmed, nil
 }
 
-// ByID returns a database by the latest settings. If it was deleted, its ID is nil.
+// ByID catches up with the catalog and looks up a database by ID. The result's ID is nil if the database was deleted.
 func (s *Set) ByID(ctx context.Context, id []byte) (Database, error) {
 	if err := cmp.Or(s.databases.CatchUp(ctx), s.classes.CatchUp(ctx)); err != nil {
 		return Database{}, err
@@ -276,7 +281,7 @@ func (s *Set) ByID(ctx context.Context, id []byte) (Database, error) {
 	return Database{}, nil
 }
 
-// Delete deletes the settings of a database. No request finds its metrics afterwards.
+// Delete deletes a database and its classes from the catalog. Its metrics become unreachable, but their data is not deleted here.
 func (s *Set) Delete(ctx context.Context, name string) error {
 	if err := s.classes.CatchUp(ctx); err != nil {
 		return err
@@ -286,7 +291,7 @@ func (s *Set) Delete(ctx context.Context, name string) error {
 
 	// Delete the database before its classes. Otherwise its metrics would briefly get the default retention.
 	err := s.databases.Delete(ctx, name)
-	if isRepeated := serve.CodeOf(err) == fsm.NotFound && len(classes) > 0; err != nil && !isRepeated {
+	if isRetry := serve.CodeOf(err) == fsm.NotFound && len(classes) > 0; err != nil && !isRetry {
 		return err
 	}
 

@@ -22,11 +22,11 @@ import (
 )
 
 const (
-	// MaxLabels is for one series, and maxLabelBytes for all its names and values.
+	// MaxLabels limits the labels of one series, and maxLabelBytes the total size of their names and values.
 	MaxLabels, maxLabelBytes = 128, 16 << 10
-	// MaxBuckets is for one native histogram. With it, any sample fits into a page.
+	// MaxBuckets limits the buckets of one native histogram, which ensures that any sample fits into a page.
 	MaxBuckets = 2048
-	// MaxSamples is for one batch, and also limits its series.
+	// MaxSamples limits both the samples and the series in one batch.
 	MaxSamples = 500_000
 	// MaxHelp and MaxUnit are in bytes.
 	MaxHelp, MaxUnit = 1024, 64
@@ -35,10 +35,10 @@ const (
 // ErrTooLarge means that a request must be split.
 var ErrTooLarge = errors.New("the request has more than 500,000 samples, or too many bytes: send smaller ones")
 
-// Label is a label of a series. A Batch does not keep its bytes.
+// Label is a label of a series. A Batch copies the bytes, so the caller may reuse them.
 type Label struct{ Name, Value []byte }
 
-// Counts are numbers of values and of native histograms.
+// Counts holds the number of float samples (Values) and of native histogram samples.
 type Counts struct{ Values, Histograms int }
 
 func (c *Counts) add(s sample.Sample) {
@@ -49,12 +49,12 @@ func (c *Counts) add(s sample.Sample) {
 	}
 }
 
-// Sum returns the number of all samples.
+// Sum returns the total number of samples.
 func (c Counts) Sum() int { return c.Values + c.Histograms }
 
 // Batch collects and checks the samples of one request. It is not safe for concurrent use.
 type Batch struct {
-	// Now is when the request has arrived, in milliseconds since 1970.
+	// Now is the arrival time of the request, in Unix milliseconds.
 	Now int64
 	// Stored is set by Writer.Write.
 	Stored Counts
@@ -63,17 +63,17 @@ type Batch struct {
 
 	reasons []string
 	metrics map[string]*metric
-	// count and seriesCount include what was rejected.
+	// count and seriesCount are the samples and series seen so far, including rejected ones.
 	count, seriesCount int
 	// accepted is the number of samples in metrics.
 	accepted int
-	labels   []byte // of all series
+	labels   []byte // the encoded labels of all series
 
 	meter     store.Meter
-	unmetered int
+	unmetered int // bytes not yet charged to meter
 	err       error
 
-	// The current series. problem is the reason for rejecting it, if any, and name is its metric name.
+	// State of the series being added: its metric, the reason for rejecting it (if any), and its metric name.
 	current *metric
 	problem string
 	name    []byte
@@ -178,7 +178,7 @@ func (b *Batch) Series(all []Label) {
 	b.grow(seriesCost + len(b.labels) - begin)
 }
 
-// SeriesOf is like Series.
+// SeriesOf starts a new series like Series, but takes Prometheus labels.
 func (b *Batch) SeriesOf(all labels.Labels) {
 	list := make([]Label, 0, all.Len())
 	all.Range(func(l labels.Label) { list = append(list, Label{[]byte(l.Name), []byte(l.Value)}) })
@@ -248,7 +248,7 @@ func (b *Batch) Add(s sample.Sample) {
 	b.grow(s.Size())
 }
 
-// normalize returns why a histogram cannot be stored, or "".
+// normalize validates a histogram sample and compacts it in place. It returns the reason why the histogram is invalid, or "".
 func normalize(s sample.Sample) (problem string) {
 	h := s.H
 	if len(h.PositiveBuckets)+len(h.NegativeBuckets) > MaxBuckets || max(len(h.CustomValues), len(h.PositiveSpans)+len(h.NegativeSpans)) > MaxBuckets {
@@ -267,7 +267,7 @@ func normalize(s sample.Sample) (problem string) {
 	return ""
 }
 
-// Describe sets the metadata of a family of metrics. It cuts texts that are too long, and ignores names that no metric can have.
+// Describe sets the metadata of a metric family. It truncates help and unit to their limits, and ignores invalid family names.
 func (b *Batch) Describe(family []byte, kind model.MetricType, help, unit []byte) {
 	isEmpty := (kind == "" || kind == model.MetricTypeUnknown) && len(help)+len(unit) == 0
 	if isEmpty || CheckName(family) != "" || b.err != nil {
@@ -288,8 +288,8 @@ func (b *Batch) Describe(family []byte, kind model.MetricType, help, unit []byte
 	setText(&m.metadata.Unit, unit, MaxUnit)
 }
 
-func setText(field *string, text []byte, most int) {
-	if text = text[:min(len(text), most)]; len(text) > 0 && *field != string(text) {
+func setText(field *string, text []byte, maxLen int) {
+	if text = text[:min(len(text), maxLen)]; len(text) > 0 && *field != string(text) {
 		*field = strings.ToValidUTF8(string(text), "")
 	}
 }

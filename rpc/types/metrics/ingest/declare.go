@@ -19,16 +19,17 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
 )
 
-// A command is full at fullCommand bytes, and a frame at fullFrame bytes or commandsPerFrame commands.
-const fullCommand, fullFrame, commandsPerFrame = 48 << 10, 64 << 10, 128
+// A command is closed once it reaches targetCommandBytes, and a frame once it reaches targetFrameBytes or commandsPerFrame commands.
+const targetCommandBytes, targetFrameBytes, commandsPerFrame = 48 << 10, 64 << 10, 128
 
-// declaration is a command for a part.
+// declaration is a Declare command together with the part of the attempt that needs it.
 type declaration struct {
 	*part
 	command *state.Declare
 }
 
-// declare declares the series and the metadata that this node has not declared in this hour.
+// declare registers the series and metadata of the batch with their shards, skipping what this node has already declared in the
+// current hour.
 func (a *attempt) declare(ctx context.Context) error {
 	var all []declaration
 	for _, p := range a.parts {
@@ -51,7 +52,7 @@ func (a *attempt) declare(ctx context.Context) error {
 			req := &state.Declare{
 				Partition: p.partition, Database: a.database.ID, Entry: &state.Entry{Name: p.name, Metadata: metadata}, MaxSeries: p.class.MaxSeries,
 			}
-			for size := 0; len(wanted) > 0 && size < fullCommand; wanted = wanted[1:] {
+			for size := 0; len(wanted) > 0 && size < targetCommandBytes; wanted = wanted[1:] {
 				req.Series, size = append(req.Series, wanted[0]), size+wanted[0].SizeVT()
 			}
 
@@ -64,7 +65,8 @@ func (a *attempt) declare(ctx context.Context) error {
 		return nil
 	}
 
-	// Without this check, a lagging node could write to a deleted database. All metrics of such a database are gone or empty.
+	// Without this check, a node with a stale catalog could write to a deleted database. If the catalog is unreachable, OnlyIfUsed
+	// restricts the write to metrics that already have series, because deleting a database empties its metrics.
 	isConfirmed, err := a.databases.Confirm(ctx, a.database)
 	if err != nil {
 		return err
@@ -80,7 +82,7 @@ func (a *attempt) declare(ctx context.Context) error {
 func (a *attempt) send(ctx context.Context, shard uint32, list []declaration) error {
 	for len(list) > 0 {
 		var frame []fsm.Call
-		for size := 0; len(frame) < min(len(list), commandsPerFrame) && size < fullFrame; {
+		for size := 0; len(frame) < min(len(list), commandsPerFrame) && size < targetFrameBytes; {
 			call := store.Call(machine.OpDeclare, list[len(frame)].command)
 			frame = append(frame, call)
 			size += len(call.Body)
@@ -102,6 +104,8 @@ func (a *attempt) send(ctx context.Context, shard uint32, list []declaration) er
 	return nil
 }
 
+// applyResult records the result of a declaration in its part and in the cache. It returns an error only if the whole attempt
+// must fail.
 func (a *attempt) applyResult(d declaration, result fsm.Result) error {
 	resp, err := calls.Decode[state.Declared](result.Body, result.Err())
 	if result.Code == fsm.Invalid {
@@ -119,9 +123,9 @@ func (a *attempt) applyResult(d declaration, result fsm.Result) error {
 		d.rejected = make(map[uint64]string)
 	}
 
-	full := fmt.Sprintf("the metric has %d active series already: drop a label, or raise max_series of its class", d.class.MaxSeries)
+	limitReason := fmt.Sprintf("the metric has %d active series already: drop a label, or raise max_series of its class", d.class.MaxSeries)
 	for _, id := range resp.Refused {
-		d.rejected[id] = full
+		d.rejected[id] = limitReason
 	}
 
 	for _, id := range resp.Taken {
@@ -134,7 +138,7 @@ func (a *attempt) applyResult(d declaration, result fsm.Result) error {
 	return nil
 }
 
-// Override stores metadata that senders cannot change. Empty metadata removes the override.
+// Override sets metadata that takes precedence over the metadata sent with samples. Empty metadata removes the override.
 func (w *Writer) Override(ctx context.Context, d database.Database, name string, metadata *state.Metadata) error {
 	admitted, err := w.names.admit(ctx, d, name, false)
 	if err != nil || !admitted {
@@ -146,9 +150,9 @@ func (w *Writer) Override(ctx context.Context, d database.Database, name string,
 	return err
 }
 
-// declared caches the series that this node has declared in the current hour. It is safe for concurrent use.
-type declared struct {
-	memory int
+// declarationCache caches the series that this node has declared in the current hour. It is safe for concurrent use.
+type declarationCache struct {
+	maxBytes int
 
 	mu      sync.Mutex
 	hour    int32
@@ -156,16 +160,16 @@ type declared struct {
 	metrics map[string]*knownMetric // by partition
 }
 
-func newDeclared(memory int) *declared { return &declared{memory: memory} }
+func newDeclarationCache(memory int) *declarationCache { return &declarationCache{maxBytes: memory} }
 
 // metric returns the cache entry of a metric. The whole cache is cleared every hour, and when it exceeds its memory limit.
-func (d *declared) metric(partition []byte, hour int32) *knownMetric {
+func (d *declarationCache) metric(partition []byte, hour int32) *knownMetric {
 	const metricCost = 300
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
 	isNewHour := hour != d.hour && hour != d.hour-1 // a request may be from the hour that has just ended
-	if isNewHour || d.size > d.memory {
+	if isNewHour || d.size > d.maxBytes {
 		d.hour = hour
 		d.size = 0
 		d.metrics = make(map[string]*knownMetric)
@@ -179,13 +183,13 @@ func (d *declared) metric(partition []byte, hour int32) *knownMetric {
 	return m
 }
 
-func (d *declared) grow(bytes int) {
+func (d *declarationCache) grow(bytes int) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.size += bytes
 }
 
-func (d *declared) forget(parts []*part) {
+func (d *declarationCache) forget(parts []*part) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for _, p := range parts {
@@ -198,19 +202,19 @@ type knownMetric struct {
 	mu     sync.Mutex
 	epoch  uint64 // 0 before the first response
 	series map[uint64]knownSeries
-	// metadata is the last metadata that this node declared, and described counts its declarations in the current minute.
-	metadata  *state.Metadata
-	described int
-	minute    int64
+	// metadata is the last metadata that this node declared, and metadataUpdates counts such declarations in the current minute.
+	metadata        *state.Metadata
+	metadataUpdates int
+	minute          int64
 }
 
 type knownSeries struct {
 	firstHour, lastHour int32
-	// kept is the timestamp of the last sample that was kept during load shedding.
-	kept int64
+	// lastKeptAt is the timestamp of the last sample that was kept during load shedding.
+	lastKeptAt int64
 }
 
-// missing returns what a part must declare, and sets the epoch of the part.
+// missing returns the series and metadata of p that still have to be declared, and sets p.epoch to the cached epoch.
 func (m *knownMetric) missing(p *part, minute int64) (wanted []*state.Series, _ *state.Metadata) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -229,9 +233,9 @@ func (m *knownMetric) missing(p *part, minute int64) (wanted []*state.Series, _ 
 			continue
 		}
 
-		if again := byID[id]; again != nil {
-			again.FirstHour = min(again.FirstHour, first)
-			again.LastHour = max(again.LastHour, last)
+		if duplicate := byID[id]; duplicate != nil {
+			duplicate.FirstHour = min(duplicate.FirstHour, first)
+			duplicate.LastHour = max(duplicate.LastHour, last)
 			continue
 		}
 
@@ -244,17 +248,17 @@ func (m *knownMetric) missing(p *part, minute int64) (wanted []*state.Series, _ 
 	const maxPerMinute = 4
 	if m.minute != minute {
 		m.metadata = nil
-		m.described = 0
+		m.metadataUpdates = 0
 		m.minute = minute
 	}
 
-	if m.described >= maxPerMinute || proto.Equal(m.metadata, p.metadata) {
+	if m.metadataUpdates >= maxPerMinute || proto.Equal(m.metadata, p.metadata) {
 		return wanted, nil
 	}
 	return wanted, p.metadata
 }
 
-// add records a command that was executed in epoch, and returns the added memory in bytes.
+// add caches the series and metadata of a successful declaration, except rejected series. It returns the cache's growth in bytes.
 func (m *knownMetric) add(req *state.Declare, epoch uint64, rejected map[uint64]string) (size int) {
 	const seriesCost = 56
 	m.mu.Lock()
@@ -269,7 +273,7 @@ func (m *knownMetric) add(req *state.Declare, epoch uint64, rejected map[uint64]
 	if metadata := req.Entry.Metadata; metadata != nil {
 		size = metadata.SizeVT() - m.metadata.SizeVT()
 		m.metadata = metadata
-		m.described++
+		m.metadataUpdates++
 	}
 
 	for _, s := range req.Series {
@@ -298,11 +302,11 @@ func (m *knownMetric) isFirstInMinute(id uint64, t int64) bool {
 	defer m.mu.Unlock()
 
 	known, ok := m.series[id]
-	if !ok || known.kept/machine.Minute == t/machine.Minute {
-		return !ok || known.kept == t
+	if !ok || known.lastKeptAt/machine.Minute == t/machine.Minute {
+		return !ok || known.lastKeptAt == t
 	}
 
-	known.kept = t
+	known.lastKeptAt = t
 	m.series[id] = known
 	return true
 }

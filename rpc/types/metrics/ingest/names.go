@@ -29,9 +29,9 @@ type names struct {
 
 type nameSet struct {
 	// lock guards hashes. It is a channel so that waiting can be canceled.
-	lock   chan struct{}
-	since  time.Time
-	hashes map[uint64]bool // nil until they are read
+	lock      chan struct{}
+	createdAt time.Time
+	hashes    map[uint64]bool // nil until they are read
 }
 
 func newNames(s *store.Store) *names { return &names{store: s, byID: make(map[string]*nameSet)} }
@@ -40,17 +40,17 @@ func (n *names) setOf(d database.Database) *nameSet {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 
-	if set := n.byID[string(d.ID)]; set != nil && time.Since(set.since) < namesTTL {
+	if set := n.byID[string(d.ID)]; set != nil && time.Since(set.createdAt) < namesTTL {
 		return set
 	}
 
 	for id, set := range n.byID {
-		if time.Since(set.since) >= namesTTL {
+		if time.Since(set.createdAt) >= namesTTL {
 			delete(n.byID, id)
 		}
 	}
 
-	set := &nameSet{lock: make(chan struct{}, 1), since: time.Now()}
+	set := &nameSet{lock: make(chan struct{}, 1), createdAt: time.Now()}
 	n.byID[string(d.ID)] = set
 	return set
 }
@@ -78,11 +78,11 @@ func (n *names) admit(ctx context.Context, d database.Database, name string, isO
 	}
 
 	hash := xxh3.Hash(d.Partition(name))
-	room := maxMetrics
+	limit := maxMetrics
 	if isOnlyMetadata {
-		room /= 2
+		limit /= 2
 	}
-	if len(set.hashes) < room {
+	if len(set.hashes) < limit {
 		set.hashes[hash] = true
 	}
 	return set.hashes[hash], nil

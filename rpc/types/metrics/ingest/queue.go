@@ -15,10 +15,10 @@ const maxQueued = 800_000
 
 var errFull = fmt.Errorf("%w: too many samples of this client wait for their shards", fsm.ErrOverloaded)
 
-// queue counts the samples that wait. It is safe for concurrent use.
+// queue provides admission control by counting the samples in flight per client. It is safe for concurrent use.
 type queue struct {
 	mu      sync.Mutex
-	all     int
+	total   int
 	byShare map[string]int
 }
 
@@ -27,7 +27,7 @@ func newQueue() *queue { return &queue{byShare: make(map[string]int)} }
 func (q *queue) used() int64 {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	return int64(q.all)
+	return int64(q.total)
 }
 
 // enter counts samples as in flight until leave is called. isBurst reports whether the client already used more than half of its
@@ -38,7 +38,7 @@ func (q *queue) enter(ctx context.Context, samples int) (isBurst bool, leave fun
 	defer q.mu.Unlock()
 
 	own := q.byShare[share]
-	allowed := (maxQueued - (q.all - own)) / 2
+	allowed := (maxQueued - (q.total - own)) / 2
 	if own >= allowed {
 		return false, nil, errFull
 	}
@@ -52,7 +52,7 @@ func (q *queue) enter(ctx context.Context, samples int) (isBurst bool, leave fun
 }
 
 func (q *queue) add(share string, samples int) {
-	q.all += samples
+	q.total += samples
 	if q.byShare[share] += samples; q.byShare[share] == 0 {
 		delete(q.byShare, share)
 	}

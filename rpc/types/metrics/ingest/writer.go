@@ -1,4 +1,6 @@
-// Package ingest checks samples, declares their series and appends them as pages.
+// Package ingest implements the write path for samples. A Batch validates the samples of one request. The Writer then declares any
+// new series, which registers their labels under a series ID, and appends the samples to their metrics as pages that refer to series
+// by ID.
 package ingest
 
 import (
@@ -21,12 +23,12 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
 )
 
-// Writer is safe for concurrent use.
+// Writer writes batches of samples to their shards. It is safe for concurrent use.
 type Writer struct {
 	node      serve.Node
 	databases *database.Set
 	collector *pages.Collector[*run]
-	declared  *declared
+	declared  *declarationCache
 	names     *names
 	queue     *queue
 	store     *store.Store
@@ -41,14 +43,14 @@ type run struct {
 	epoch uint64
 }
 
-// The values of the label outcome.
+// Values of the "outcome" label.
 const outcomeStored, outcomeRejected, outcomeShed = "stored", "refused", "thinned"
 
 // New returns a Writer. The caller must call Close.
 func New(env serve.Env, databases *database.Set, s *store.Store) *Writer {
 	w := &Writer{
 		node: env.Node, databases: databases, store: s, collector: pages.New(env.Node, encode),
-		declared: newDeclared(store.MemoryOf(env) / 8), names: newNames(s), queue: newQueue(),
+		declared: newDeclarationCache(store.MemoryOf(env) / 8), names: newNames(s), queue: newQueue(),
 	}
 
 	w.samples = prometheus.NewCounterVec(prometheus.CounterOpts{
@@ -60,13 +62,13 @@ func New(env serve.Env, databases *database.Set, s *store.Store) *Writer {
 	return w
 }
 
-// Close fails the writes that still wait.
+// Close fails all pending writes.
 func (w *Writer) Close() { w.collector.Close() }
 
 // Metrics returns the writer's metrics.
 func (w *Writer) Metrics() prometheus.Collector { return w.samples }
 
-// Cap returns the cap on the samples that wait for their shards.
+// Cap returns the cap on samples in flight.
 func (w *Writer) Cap() serve.Cap {
 	return serve.Cap{Name: "metric_samples_waiting", Max: maxQueued, Used: w.queue.used}
 }
@@ -102,7 +104,7 @@ func (w *Writer) Write(ctx context.Context, d database.Database, b *Batch) error
 		if serve.CodeOf(err) != fsm.Stale || attempts == 1 {
 			return err
 		}
-		w.declared.forget(a.parts) // one of them was deleted or restored
+		w.declared.forget(a.parts) // one of the metrics was deleted or restored
 	}
 }
 
@@ -136,7 +138,7 @@ type attempt struct {
 	shed   int
 }
 
-// part is the part of an attempt for one metric.
+// part is the state of an attempt for one metric.
 type part struct {
 	*metric
 	class     *database.Class
@@ -177,9 +179,11 @@ func (a *attempt) write(ctx context.Context, b *Batch) error {
 	return a.collector.Append(ctx, items)
 }
 
-// fullRun is the size at which a run is full. It leaves space for one more sample within pages.MaxItem.
-const fullRun = pages.MaxItem / 3
+// targetRunBytes is the size at which a run is closed. It leaves space for one more sample within pages.MaxItem.
+const targetRunBytes = pages.MaxItem / 3
 
+// appendRuns encodes the accepted samples of p as runs and appends them to items. During a burst, it sheds the samples of a
+// low-priority metric down to one per series per minute.
 func (a *attempt) appendRuns(items []pages.Item[*run], p *part) []pages.Item[*run] {
 	const commandSize = 48 // without its page
 	first := len(items)
@@ -195,9 +199,9 @@ func (a *attempt) appendRuns(items []pages.Item[*run], p *part) []pages.Item[*ru
 				continue
 			}
 
-			if len(items) == first || items[len(items)-1].Size >= fullRun {
+			if len(items) == first || items[len(items)-1].Size >= targetRunBytes {
 				r := &run{epoch: p.epoch}
-				r.Grow(min(len(p.samples)-one.from-at, fullRun/16))
+				r.Grow(min(len(p.samples)-one.from-at, targetRunBytes/16))
 				items = append(items, pages.Item[*run]{Partition: string(p.partition), Value: r})
 			}
 
@@ -211,7 +215,7 @@ func (a *attempt) appendRuns(items []pages.Item[*run], p *part) []pages.Item[*ru
 	return items
 }
 
-// report notes the outcome of a successful attempt.
+// report records the outcome of a successful attempt in b and in the writer's counters.
 func (a *attempt) report(b *Batch) {
 	for _, p := range a.parts {
 		for i, s := range p.series {
@@ -227,6 +231,7 @@ func (a *attempt) report(b *Batch) {
 	a.samples.WithLabelValues(outcomeShed).Add(float64(a.shed))
 }
 
+// encode merges the runs of one metric into a page, and returns the command that appends the page.
 func encode(partition string, runs []*run) fsm.Call {
 	req := &state.Append{Partition: []byte(partition), Epoch: runs[0].epoch, MinTime: runs[0].MinTime}
 	list := make([]*sample.Run, len(runs))

@@ -23,14 +23,14 @@ import (
 
 var errConcurrentChange = errors.New("another node has changed the segments of the metric")
 
-// job is a series of changes to one metric, each of which builds on the version of the previous one.
+// job is a sequence of changes to one metric. Each change is a compare-and-set on the version that the previous change returned.
 type job struct {
 	*Leader
 	partition []byte
-	// metric is the row after the last change.
+	// metric is the metric's row as of the job's last read or change.
 	metric *state.Metric
-	now    int64
-	// staged holds the segments that the next change adds.
+	now    int64 // shard time at the start of the job, in milliseconds
+	// staged holds the segments that have been uploaded but not yet committed. The next change commits them.
 	staged []*state.Segment
 }
 
@@ -66,6 +66,7 @@ func (l *Leader) Compact(ctx context.Context, d database.Database, name string) 
 	}
 }
 
+// sizes returns the total stored bytes of the metric's raw segments and of its rollup segments.
 func (j *job) sizes(ctx context.Context) (*pb.FoldedMetric, error) {
 	resp := &pb.FoldedMetric{}
 	for level := range uint32(machine.Levels) {
@@ -78,7 +79,6 @@ func (j *job) sizes(ctx context.Context) (*pb.FoldedMetric, error) {
 		if level == 0 {
 			sum = &resp.RawBytes
 		}
-
 		for _, s := range listed.Segments {
 			*sum += uint64(s.Bytes)
 		}
@@ -87,7 +87,8 @@ func (j *job) sizes(ctx context.Context) (*pb.FoldedMetric, error) {
 	return resp, nil
 }
 
-// checkVersion passes listed through, or returns errConcurrentChange if another node has changed the metric during the job.
+// checkVersion wraps a read of the metric. It returns errConcurrentChange if another job has changed the metric since this job last
+// saw it. Otherwise it refreshes j.metric and returns listed.
 func (j *job) checkVersion(listed *state.Listed, err error) (*state.Listed, error) {
 	if err != nil {
 		return nil, err
@@ -100,7 +101,8 @@ func (j *job) checkVersion(listed *state.Listed, err error) (*state.Listed, erro
 	return listed, nil
 }
 
-// withMemory calls f once memory for its input is available. Small jobs reserve a minimum, which limits concurrency.
+// withMemory reserves bytes from the node's memory budget, blocking if necessary, and calls f. Every call reserves at least a quarter
+// of the budget, so at most four run concurrently.
 func (j *job) withMemory(ctx context.Context, bytes int64, f func() error) error {
 	const concurrency = 4
 	bytes = min(max(bytes, machine.CompactWeight/concurrency), machine.CompactWeight)
@@ -111,7 +113,7 @@ func (j *job) withMemory(ctx context.Context, bytes int64, f func() error) error
 	return f()
 }
 
-// compactAll compacts the pages that are open now.
+// compactAll compacts every page that is open (not yet compacted) when it is called. Pages appended later may stay open.
 func (j *job) compactAll(ctx context.Context) error {
 	listed, err := j.checkVersion(j.store.Metric(ctx, j.partition))
 	for err == nil && j.metric.Folded < listed.End {
@@ -120,7 +122,7 @@ func (j *job) compactAll(ctx context.Context) error {
 	return err
 }
 
-// compactOnce compacts the first open pages, if there are any.
+// compactOnce compacts the oldest open pages, about machine.CompactWeight bytes at most, into raw segments.
 func (j *job) compactOnce(ctx context.Context) error {
 	return j.withMemory(ctx, j.metric.OpenWeight, func() error {
 		listed, err := j.checkVersion(j.store.Metric(ctx, j.partition))
@@ -129,12 +131,12 @@ func (j *job) compactOnce(ctx context.Context) error {
 		}
 
 		req := &state.Change{}
-		lists := make(map[uint64]*[]sample.Sample)
+		samplesByID := make(map[uint64]*[]sample.Sample)
 		listOf := func(id uint64) *[]sample.Sample {
-			list := lists[id]
+			list := samplesByID[id]
 			if list == nil {
 				list = new([]sample.Sample)
-				lists[id] = list
+				samplesByID[id] = list
 			}
 			return list
 		}
@@ -147,14 +149,15 @@ func (j *job) compactOnce(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		return j.change(ctx, req, j.stageRaw(ctx, lists))
+		return j.change(ctx, req, j.stageRaw(ctx, samplesByID))
 	})
 }
 
-func (j *job) stageRaw(ctx context.Context, lists map[uint64]*[]sample.Sample) error {
+// stageRaw sorts and deduplicates the samples of each series, encodes them as raw (level 0) segments, and stages the segments.
+func (j *job) stageRaw(ctx context.Context, samplesByID map[uint64]*[]sample.Sample) error {
 	var b sample.Builder
-	for _, id := range slices.Sorted(maps.Keys(lists)) {
-		if err := b.Add(id, sample.Last, sample.Merge(*lists[id])); err != nil {
+	for _, id := range slices.Sorted(maps.Keys(samplesByID)) {
+		if err := b.Add(id, sample.Last, sample.Merge(*samplesByID[id])); err != nil {
 			return err
 		}
 		if err := j.stage(ctx, &b, 0); err != nil {
@@ -166,7 +169,7 @@ func (j *job) stageRaw(ctx context.Context, lists map[uint64]*[]sample.Sample) e
 	return j.stage(ctx, &b, 0)
 }
 
-// stage stores the full segments of a builder for the next change.
+// stage uploads the builder's finished segments and queues them for the next change.
 func (j *job) stage(ctx context.Context, b *sample.Builder, level int) error {
 	for _, segment := range b.Full {
 		row, err := j.store.Stage(ctx, j.partition, segment)
@@ -188,27 +191,28 @@ func (j *job) stage(ctx context.Context, b *sample.Builder, level int) error {
 	return nil
 }
 
-// change commits req with the staged segments. If failure is not nil, it discards the segments and returns failure.
-func (j *job) change(ctx context.Context, req *state.Change, failure error) error {
+// change commits req together with the staged segments. If stageErr is not nil, change discards the staged segments instead and
+// returns stageErr.
+func (j *job) change(ctx context.Context, req *state.Change, stageErr error) error {
 	req.Partition = j.partition
 	req.Version = j.metric.Version
 	req.Epoch = j.metric.Epoch
-	req.Abandons = failure != nil
+	req.Abandons = stageErr != nil
 	req.Add = j.staged
 	j.staged = nil
 
-	if failure != nil && len(req.Add) == 0 {
-		return failure
+	if stageErr != nil && len(req.Add) == 0 {
+		return stageErr
 	}
 
-	done, err := store.Do[state.Changed](ctx, j.store, machine.OpChange, req)
-	if err := cmp.Or(failure, err); err != nil {
+	resp, err := store.Do[state.Changed](ctx, j.store, machine.OpChange, req)
+	if err := cmp.Or(stageErr, err); err != nil {
 		return err
 	}
-	if done.Metric == nil {
+	if resp.Metric == nil {
 		return errConcurrentChange
 	}
 
-	j.metric = done.Metric
+	j.metric = resp.Metric
 	return nil
 }

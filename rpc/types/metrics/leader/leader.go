@@ -1,6 +1,9 @@
-// Package leader runs the leader job for metrics: it compacts open pages into segments, downsamples them, applies retention and
-// moves old segments to the bucket. Each change is a compare-and-set on the metric's version, so a deposed leader can do no harm,
-// and any node may do the same work on request.
+// Package leader runs the leader job for metrics: it compacts open (not yet compacted) pages into segments, downsamples them, applies
+// retention and moves old segments to the bucket. A level is a resolution: level 0 holds the raw samples, and higher levels hold
+// increasingly coarse rollups.
+//
+// Each change is a compare-and-set on the metric's version. This fences off a deposed leader, and lets any node do the same work on
+// request.
 package leader
 
 import (
@@ -27,17 +30,17 @@ import (
 )
 
 const (
-	// leadershipCheck is how often the node checks which shards it leads.
-	leadershipCheck = time.Second
-	// compactAfter is how long a page may stay open.
+	// leadershipCheckInterval is how often the node checks which shards it leads.
+	leadershipCheckInterval = time.Second
+	// compactAfter is how long a page may stay open before it is compacted.
 	compactAfter = 30 * time.Minute
-	// maintenanceInterval equals the block length of the finest rollups.
+	// maintenanceInterval is how often job.maintain runs for each metric. It equals the block length of the finest rollups.
 	maintenanceInterval = 2 * time.Hour
-	// Retries use exponential backoff from minRetry to maxRetry.
-	minRetry, maxRetry = 500 * time.Millisecond, time.Minute
+	// Retries use exponential backoff from minBackoff to maxBackoff.
+	minBackoff, maxBackoff = 500 * time.Millisecond, time.Minute
 )
 
-// Leader works for the shards that its node leads. It has no goroutine until a database exists.
+// Leader maintains the metrics of the shards that this node leads. It starts no goroutine until a database exists.
 type Leader struct {
 	node      serve.Node
 	log       *slog.Logger
@@ -49,8 +52,8 @@ type Leader struct {
 	written *prometheus.CounterVec
 	failed  prometheus.Counter
 
-	stopWatch, stop func()
-	work            sync.WaitGroup
+	stopWatch, cancel func()
+	wg                sync.WaitGroup
 }
 
 // Start returns a Leader. The caller must call Close.
@@ -63,49 +66,50 @@ func Start(env serve.Env, databases *database.Set, s *store.Store) *Leader {
 		Name: "holdfast_metrics_segment_failures_total", Help: "Attempts to compact, downsample, expire or move the samples of a metric that have failed.",
 	})
 	ctx, stop := context.WithCancel(context.Background())
-	l.stop = stop
+	l.cancel = stop
 
 	l.stopWatch = leaderjob.WhenUsed(env.Node, database.Settings.Name, func() {
-		l.work.Go(func() {
-			leaderjob.WhileLeading(ctx, l.node, leaderjob.Options{Interval: leadershipCheck}, l.lead, s.Blobs.EmptyTrash, s.Blobs.PurgeWhenLow)
+		l.wg.Go(func() {
+			leaderjob.WhileLeading(ctx, l.node, leaderjob.Options{Interval: leadershipCheckInterval}, l.lead, s.Blobs.EmptyTrash, s.Blobs.PurgeWhenLow)
 		})
 	})
 	return l
 }
 
-// Metrics returns the leader's metrics.
+// Metrics returns the leader job's Prometheus collectors.
 func (l *Leader) Metrics() []prometheus.Collector { return []prometheus.Collector{l.written, l.failed} }
 
 // Close stops all background work and waits for it.
 func (l *Leader) Close() {
 	l.stopWatch()
-	l.stop()
-	l.work.Wait()
+	l.cancel()
+	l.wg.Wait()
 }
 
-// term is the work for one shard while this node leads it.
+// term holds the work queue of one shard for as long as this node leads the shard.
 type term struct {
 	*Leader
-	replica serve.Replica
-	queue   *leaderjob.Queue // of partitions
-	retries sync.Map         // by partition: the current backoff
+	replica  serve.Replica
+	queue    *leaderjob.Queue // keyed by partition, which identifies a metric
+	backoffs sync.Map         // partition → current backoff (time.Duration)
 }
 
-// findAll is a special key in term.queue that triggers a scan for all metrics.
-const findAll = ""
+// scanAllKey is a special key in term.queue that triggers a scan for all metrics.
+const scanAllKey = ""
 
+// lead maintains the metrics of one shard until ctx is canceled.
 func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 	t := &term{Leader: l, replica: r}
 	t.queue = leaderjob.NewQueue(ctx, func(reqCtx context.Context, partition string) (time.Duration, error) {
-		if partition == findAll {
+		if partition == scanAllKey {
 			return leaderjob.Done, t.scan(reqCtx)
 		}
-		return t.visit(ctx, partition), nil // a rollup takes longer than a request
+		return t.visit(ctx, partition), nil // not reqCtx: downsampling can exceed the request timeout
 	})
 
 	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
-		if len(events) == 0 { // some were missed
-			t.queue.Add(findAll)
+		if len(events) == 0 { // an empty batch means that events were missed
+			t.queue.Add(scanAllKey)
 		}
 
 		for _, e := range events {
@@ -114,12 +118,13 @@ func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 			}
 		}
 	})
-
 	defer stop()
-	t.queue.Add(findAll)
+
+	t.queue.Add(scanAllKey)
 	t.queue.Wait()
 }
 
+// scan adds every metric of the shard to the queue.
 func (t *term) scan(ctx context.Context) error {
 	for req := new(state.ListNames); ; {
 		page, err := calls.Ask[state.Names](ctx, t.replica, store.Call(machine.OpNames, req))
@@ -140,26 +145,27 @@ func (t *term) scan(ctx context.Context) error {
 // visit runs the work that is due for a metric, and returns the delay until the next visit.
 func (t *term) visit(ctx context.Context, partition string) time.Duration {
 	wait, err := t.runDueWork(ctx, []byte(partition))
-	stored, _ := t.retries.LoadAndDelete(partition)
+	stored, _ := t.backoffs.LoadAndDelete(partition)
+	backoff, _ := stored.(time.Duration)
 
-	retry, _ := stored.(time.Duration)
 	switch {
 	case ctx.Err() != nil, serve.CodeOf(err) == fsm.Moved:
 		return leaderjob.Done
 	case err == nil:
 		return wait
 	case errors.Is(err, errConcurrentChange):
-		return minRetry
-	case retry == minRetry: // a single failure is normal when leaders change
+		return minBackoff
+	case backoff == minBackoff: // log only the second failure: one is normal when leaders change
 		t.log.Warn("cannot compact or downsample a metric; will retry", "error", err)
 	}
 
-	retry = min(max(2*retry, minRetry), maxRetry)
-	t.retries.Store(partition, retry)
+	backoff = min(max(2*backoff, minBackoff), maxBackoff)
+	t.backoffs.Store(partition, backoff)
 	t.failed.Inc()
-	return retry
+	return backoff
 }
 
+// runDueWork compacts or maintains a metric if either is due. It returns the delay until the metric should be checked again.
 func (t *term) runDueWork(ctx context.Context, partition []byte) (time.Duration, error) {
 	reqCtx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
@@ -197,7 +203,8 @@ func (t *term) runDueWork(ctx context.Context, partition []byte) (time.Duration,
 	return 0, j.maintain(ctx, t.databases.ClassOf(d.Name, listed.Entry.GetName()))
 }
 
-// until returns the time remaining until d after the shard time since. It is capped at d, in case the clock jumps back.
+// until returns the time remaining until d has elapsed after the shard time since. The result is capped at d, in case shard time
+// jumps back.
 func (t *term) until(since int64, d time.Duration) time.Duration {
 	return d - time.Duration(max(int64(t.replica.Now())-since, 0))*time.Millisecond
 }

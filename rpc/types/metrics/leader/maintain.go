@@ -17,15 +17,15 @@ import (
 )
 
 const (
-	// segmentsPerChange keeps a command small and short.
+	// segmentsPerChange bounds the size and apply time of a Raft command.
 	segmentsPerChange = 256
-	// inClusterFor is the age in milliseconds at which segments move to the bucket and metrics without samples are deleted.
-	inClusterFor = 2 * machine.Day
+	// coldAgeMillis is the age at which segments move to the bucket and metrics without samples are deleted.
+	coldAgeMillis = 2 * machine.Day
 )
 
 // maintain compacts all open pages, downsamples, applies retention and moves old segments to the bucket.
 func (j *job) maintain(ctx context.Context, class *database.Class) error {
-	// Close the time range first, so that no page can arrive for it after it is downsampled.
+	// First close the old time range to writes, so that no sample can arrive for a range that has already been downsampled.
 	closed := machine.Floor(j.now-machine.ClosedAfter, machine.Block(1))
 	if closed > max(j.metric.Closed, int64(j.metric.FirstHour)*machine.Hour) {
 		if err := j.change(ctx, &state.Change{Closed: closed}, nil); err != nil {
@@ -34,70 +34,75 @@ func (j *job) maintain(ctx context.Context, class *database.Class) error {
 	}
 
 	// Retention must free space even if a full disk, a corrupt segment or a failing bucket stops the other steps.
-	failure := j.compactAll(ctx)
-	for level := 1; level < machine.Levels && failure == nil; level++ {
-		failure = j.rollUp(ctx, level)
+	firstErr := j.compactAll(ctx)
+	for level := 1; level < machine.Levels && firstErr == nil; level++ {
+		firstErr = j.rollUp(ctx, level)
 	}
 
 	for level := range machine.Levels {
-		failure = cmp.Or(failure, j.expireAndMove(ctx, class, level))
+		firstErr = cmp.Or(firstErr, j.expireAndMove(ctx, class, level))
 	}
 
-	if err := j.change(ctx, &state.Change{Tidied: true}, failure); err != nil {
+	if err := j.change(ctx, &state.Change{Tidied: true}, firstErr); err != nil {
 		return err
 	}
 	return j.prune(ctx, class)
 }
 
+// segments lists the metric's segments at a level that overlap the time range [from, to].
 func (j *job) segments(ctx context.Context, level int, from, to int64) ([]*state.Segment, error) {
 	listed, err := j.checkVersion(j.store.Segments(ctx, &state.List{Partition: j.partition, Level: uint32(level), From: from, To: to}))
 	return listed.GetSegments(), err
 }
 
-func (j *job) drop(ctx context.Context, list []*state.Segment, expires bool) error {
-	for some := range slices.Chunk(list, segmentsPerChange) {
-		if err := j.change(ctx, &state.Change{Drop: some, Expires: expires}, nil); err != nil {
+// drop deletes segments in batches. expired is true if retention is the reason, in which case the shard also records that the level
+// no longer covers their time range.
+func (j *job) drop(ctx context.Context, list []*state.Segment, expired bool) error {
+	for batch := range slices.Chunk(list, segmentsPerChange) {
+		if err := j.change(ctx, &state.Change{Drop: batch, Expires: expired}, nil); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func rolledUntil(level int, until int64) *state.Change {
+// advanceWatermark returns a change that marks a level as downsampled up to, but excluding, the time until.
+func advanceWatermark(level int, until int64) *state.Change {
 	req := &state.Change{Rolled: make([]int64, machine.Levels)}
 	req.Rolled[level] = until
 	return req
 }
 
-// rollUp makes the blocks of a level whose samples can no longer change.
+// rollUp downsamples every closed block at this level. A block is closed once its source data can no longer change.
 func (j *job) rollUp(ctx context.Context, level int) error {
 	block := machine.Block(level)
-	final := j.metric.Closed
+	immutableUntil := j.metric.Closed
 	if level > 1 {
-		final = j.metric.Rolled[level-1]
+		immutableUntil = j.metric.Rolled[level-1]
 	}
 
-	if final = machine.Floor(final, block); j.metric.Rolled[level] >= final {
+	if immutableUntil = machine.Floor(immutableUntil, block); j.metric.Rolled[level] >= immutableUntil {
 		return nil
 	}
 
+	// Segments past the watermark are left over from an interrupted rollup. Drop them before redoing that block.
 	unfinished, err := j.segments(ctx, level, j.metric.Rolled[level], math.MaxInt64)
 	if err == nil {
 		err = j.drop(ctx, unfinished, false)
 	}
 
-	for err == nil && j.metric.Rolled[level] < final {
-		err = j.rollUpNext(ctx, level, final)
+	for err == nil && j.metric.Rolled[level] < immutableUntil {
+		err = j.rollUpNext(ctx, level, immutableUntil)
 	}
 	return err
 }
 
-// rollUpNext downsamples the next non-empty block before final.
-func (j *job) rollUpNext(ctx context.Context, level int, final int64) error {
+// rollUpNext downsamples the next non-empty block before immutableUntil, and advances the level's watermark past that block.
+func (j *job) rollUpNext(ctx context.Context, level int, immutableUntil int64) error {
 	rolled, block := j.metric.Rolled[level], machine.Block(level)
-	sources, err := j.segments(ctx, level-1, rolled-machine.Lookback, final-1)
+	sources, err := j.segments(ctx, level-1, rolled-machine.Lookback, immutableUntil-1)
 	if err != nil || len(sources) == 0 {
-		return j.change(ctx, rolledUntil(level, final), err)
+		return j.change(ctx, advanceWatermark(level, immutableUntil), err)
 	}
 
 	first := slices.MinFunc(sources, func(a, b *state.Segment) int { return cmp.Compare(a.MinTime, b.MinTime) })
@@ -113,7 +118,8 @@ func (j *job) rollUpNext(ctx context.Context, level int, final int64) error {
 		size += int64(s.RawBytes)
 	}
 
-	// Each pass takes the series of a range of IDs, so that it needs only a part of the segments.
+	// To bound memory, split the series ID space into equal ranges and process one range per pass. Segments are sorted by series ID,
+	// so each pass reads only some of them.
 	passes := uint64(size/machine.CompactWeight + 1)
 	for pass, width := uint64(0), math.MaxUint64/passes; pass < passes && err == nil; pass++ {
 		maxID := (pass+1)*width - 1
@@ -122,9 +128,10 @@ func (j *job) rollUpNext(ctx context.Context, level int, final int64) error {
 		}
 		err = j.withMemory(ctx, size, func() error { return j.stageRollups(ctx, req, listed, pass*width, maxID) })
 	}
-	return j.change(ctx, rolledUntil(level, from+block), err)
+	return j.change(ctx, advanceWatermark(level, from+block), err)
 }
 
+// stageRollups downsamples the series with an ID in [minID, maxID] for the block in req, and stages the resulting segments.
 func (j *job) stageRollups(ctx context.Context, req *state.List, listed *state.Listed, minID, maxID uint64) error {
 	reading, err := j.store.ReadCompacted(ctx, req, listed, minID, maxID)
 	if err != nil {
@@ -147,7 +154,7 @@ func (j *job) stageRollups(ctx context.Context, req *state.List, listed *state.L
 			continue
 		}
 
-		// Queries ignore these segments until the block is finished.
+		// Commit a full batch early. Queries ignore these segments until the watermark moves past the block.
 		if err := j.change(ctx, &state.Change{}, nil); err != nil {
 			return err
 		}
@@ -157,11 +164,11 @@ func (j *job) stageRollups(ctx context.Context, req *state.List, listed *state.L
 	return j.stage(ctx, &b, int(req.Level))
 }
 
-// expireAndMove drops the segments of a level that are no longer needed, and moves other old ones into the bucket.
+// expireAndMove drops the segments of a level whose retention has ended, and moves the remaining cold ones to the bucket.
 func (j *job) expireAndMove(ctx context.Context, class *database.Class, level int) error {
 	until := j.now - class.Keep[level]
 	if j.store.Blobs.HasBucket() {
-		until = max(until, j.now-inClusterFor)
+		until = max(until, j.now-coldAgeMillis)
 	}
 
 	old, err := j.segments(ctx, level, 0, until)
@@ -169,13 +176,15 @@ func (j *job) expireAndMove(ctx context.Context, class *database.Class, level in
 		return err
 	}
 
+	// A segment outlives its own level's retention until it has been downsampled, unless the coarser levels would have expired it
+	// too.
 	var expired, toMove []*state.Segment
 	for _, s := range old {
 		isRolledUp := level+1 < machine.Levels && s.MaxTime+machine.Lookback < j.metric.Rolled[level+1]
 		switch age := j.now - s.MaxTime; {
 		case age > class.KeptFrom(level), age > class.Keep[level] && isRolledUp:
 			expired = append(expired, s)
-		case age > inClusterFor && !s.InBucket && j.store.Blobs.HasBucket():
+		case age > coldAgeMillis && !s.InBucket && j.store.Blobs.HasBucket():
 			toMove = append(toMove, s)
 		}
 	}
@@ -184,23 +193,24 @@ func (j *job) expireAndMove(ctx context.Context, class *database.Class, level in
 		return err
 	}
 
-	for some := range slices.Chunk(toMove, segmentsPerChange/4) {
-		if err := j.change(ctx, &state.Change{Drop: some}, j.stageInBucket(ctx, some)); err != nil {
+	for batch := range slices.Chunk(toMove, segmentsPerChange/4) {
+		if err := j.change(ctx, &state.Change{Drop: batch}, j.stageInBucket(ctx, batch)); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
+// stageInBucket copies segments to the bucket, and stages rows that point to the copies.
 func (j *job) stageInBucket(ctx context.Context, list []*state.Segment) error {
 	for _, s := range list {
-		stored, err := j.store.Stored(ctx, s)
+		compressed, err := j.store.Stored(ctx, s)
 		if err != nil {
 			return err
 		}
 
 		moved := proto.CloneOf(s)
-		if moved.Blob, err = j.store.Blobs.Put(ctx, pages.SlotOf(j.partition), stored, ""); err != nil {
+		if moved.Blob, err = j.store.Blobs.Put(ctx, pages.SlotOf(j.partition), compressed, ""); err != nil {
 			return err
 		}
 
@@ -212,18 +222,18 @@ func (j *job) stageInBucket(ctx context.Context, list []*state.Segment) error {
 
 // prune deletes the series whose samples have all expired, at most once a day.
 func (j *job) prune(ctx context.Context, class *database.Class) error {
-	kept := max(class.KeptFrom(0), inClusterFor)
+	retention := max(class.KeptFrom(0), coldAgeMillis)
 	if j.metric.LastHour == 0 {
-		kept = inClusterFor
+		retention = coldAgeMillis
 	}
 
-	req := &state.Prune{Partition: j.partition, BeforeHour: machine.HourOf(machine.Floor(j.now-kept, machine.Day))}
+	req := &state.Prune{Partition: j.partition, BeforeHour: machine.HourOf(machine.Floor(j.now-retention, machine.Day))}
 	for more := j.metric.FirstHour < req.BeforeHour; more; more = len(req.After) > 0 {
-		done, err := store.Do[state.Pruned](ctx, j.store, machine.OpPrune, req)
+		resp, err := store.Do[state.Pruned](ctx, j.store, machine.OpPrune, req)
 		if err != nil {
 			return err
 		}
-		req.After = done.Next
+		req.After = resp.Next
 	}
 	return nil
 }

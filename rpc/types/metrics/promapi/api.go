@@ -1,4 +1,4 @@
-// Package promapi serves the HTTP API of Prometheus for queries, series, metadata, rules and alerts.
+// Package promapi serves the Prometheus HTTP API for queries, series, metadata, rules and alerts.
 package promapi
 
 import (
@@ -27,7 +27,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/rules"
 )
 
-// API is safe for concurrent use.
+// API implements the endpoints. It is safe for concurrent use.
 type API struct {
 	Databases *database.Set
 	Engine    *query.Engine
@@ -41,16 +41,16 @@ func endpoints() map[string]endpoint {
 	all := map[string]endpoint{
 		"GET /api/v1/label/{name}/values": (*API).labelValues, "GET /api/v1/metadata": (*API).metadata,
 		"GET /api/v1/rules": (*API).rules, "GET /api/v1/alerts": (*API).alerts,
-		"GET /api/v1/status/buildinfo": (*API).buildInfo, "GET /api/v1/status/tsdb": (*API).largest,
+		"GET /api/v1/status/buildinfo": (*API).buildInfo, "GET /api/v1/status/tsdb": (*API).tsdbStatus,
 	}
 
-	for path, e := range map[string]endpoint{"query": (*API).instant, "query_range": (*API).ranged, "series": (*API).series, "labels": (*API).labelNames} {
+	for path, e := range map[string]endpoint{"query": (*API).instantQuery, "query_range": (*API).rangeQuery, "series": (*API).series, "labels": (*API).labelNames} {
 		all["GET /api/v1/"+path], all["POST /api/v1/"+path] = e, e
 	}
 	return all
 }
 
-// Patterns returns the patterns of all routes.
+// Patterns returns the http.ServeMux patterns of all routes, sorted.
 func Patterns() []string { return slices.Sorted(maps.Keys(endpoints())) }
 
 // Handler returns the handler for a pattern.
@@ -85,6 +85,7 @@ type call struct {
 	warnings, infos []string
 }
 
+// begin authorizes a request, parses its parameters and resolves its database.
 func (a *API) begin(r *http.Request) (*call, error) {
 	name, err := database.Choose(r.Context(), r.Header.Values(pb.HeaderDatabase)...)
 	if err != nil {
@@ -104,13 +105,14 @@ func (a *API) begin(r *http.Request) (*call, error) {
 	return c, err
 }
 
+// parameters returns the form parameters of a POST body, followed by those of the URL.
 func parameters(r *http.Request) (url.Values, error) {
 	const maxForm, copies = 256 << 10, 16
 	text := r.URL.RawQuery
 
 	if r.Method == http.MethodPost {
 		body, err := budget.ReadAll(r.Context(), r.Body, maxForm, copies)
-		kind, _, _ := mime.ParseMediaType(r.Header.Get("Content-Type")) // after an error, it is no form
+		kind, _, _ := mime.ParseMediaType(r.Header.Get("Content-Type")) // an invalid Content-Type is rejected below
 		switch {
 		case errors.Is(err, budget.ErrTooLarge):
 			return nil, serve.Invalidf("the form has more than 256 KiB")
@@ -129,6 +131,7 @@ func parameters(r *http.Request) (url.Values, error) {
 	return all, nil
 }
 
+// all returns all values of a parameter and marks the parameter as read.
 func (c *call) all(name string) []string {
 	values := c.unread[name]
 	delete(c.unread, name)
@@ -138,11 +141,11 @@ func (c *call) all(name string) []string {
 // text returns the first value of a parameter, or "".
 func (c *call) text(name string) string { return append(c.all(name), "")[0] }
 
-// time reads seconds since 1970, or RFC 3339.
-func (c *call) time(name string, absent time.Time) time.Time {
+// time parses a parameter as Unix seconds or RFC 3339. It returns defaultValue if the parameter is absent.
+func (c *call) time(name string, defaultValue time.Time) time.Time {
 	text := c.text(name)
 	if text == "" {
-		return absent
+		return defaultValue
 	}
 
 	seconds, err := strconv.ParseFloat(text, 64)
@@ -157,27 +160,28 @@ func (c *call) time(name string, absent time.Time) time.Time {
 	return t
 }
 
-// bound is like time, but returns milliseconds. It also accepts the extreme values that Prometheus clients use for "unbounded".
-func (c *call) bound(name string, absent int64) int64 {
-	const farthest = "292"
+// bound parses one end of a time range and returns it in Unix milliseconds. It also accepts the extreme times
+// that Prometheus clients send to mean "unbounded".
+func (c *call) bound(name string, defaultValue int64) int64 {
+	const extremeYearPrefix = "292"
 	given := append(c.unread[name], "")[0]
-	seconds, _ := strconv.ParseFloat(given, 64) // other texts are checked below
-	switch isFar := len(given) > 24; {
-	case isFar && strings.HasPrefix(given, "-"+farthest), seconds <= -serve.MaxTimestampMillis/1000:
+	seconds, _ := strconv.ParseFloat(given, 64) // non-numeric values are checked below
+	switch hasLongYear := len(given) > 24; {
+	case hasLongYear && strings.HasPrefix(given, "-"+extremeYearPrefix), seconds <= -serve.MaxTimestampMillis/1000:
 		c.all(name)
 		return -1
-	case isFar && strings.HasPrefix(given, farthest), seconds >= serve.MaxTimestampMillis/1000:
+	case hasLongYear && strings.HasPrefix(given, extremeYearPrefix), seconds >= serve.MaxTimestampMillis/1000:
 		c.all(name)
 		return serve.MaxTimestampMillis
 	}
-	return c.time(name, time.UnixMilli(absent)).UnixMilli()
+	return c.time(name, time.UnixMilli(defaultValue)).UnixMilli()
 }
 
-// duration reads seconds, or a duration such as 5m. It returns 0 if the parameter is absent.
+// duration parses a parameter as seconds, or as a duration such as 5m. It returns 0 if the parameter is absent.
 func (c *call) duration(name string) time.Duration {
-	const longest = 200 * 365 * 24 * 3600 // seconds
+	const maxSeconds = 200 * 365 * 24 * 3600 // seconds
 	text := c.text(name)
-	if seconds, err := strconv.ParseFloat(text, 64); err == nil && seconds >= 0 && seconds < longest {
+	if seconds, err := strconv.ParseFloat(text, 64); err == nil && seconds >= 0 && seconds < maxSeconds {
 		return time.Duration(math.Round(seconds*1000)) * time.Millisecond
 	}
 
@@ -188,7 +192,7 @@ func (c *call) duration(name string) time.Duration {
 	return time.Duration(d)
 }
 
-// limit reads a number of results. Without one, and for 0, it returns the largest int.
+// limit parses a parameter as a result limit. It returns math.MaxInt if the parameter is absent, 0 or -1.
 func (c *call) limit(name string) int {
 	text := c.text(name)
 	n, err := strconv.Atoi(text)
@@ -201,8 +205,8 @@ func (c *call) limit(name string) int {
 	return n
 }
 
-// cut truncates a list to the limit parameter. It never returns nil, which would be null in JSON.
-func cut[S ~[]E, E any](c *call, list S, limit int) S {
+// truncate cuts list to limit entries, and adds a warning if any were dropped. It never returns nil, which would be null in JSON.
+func truncate[S ~[]E, E any](c *call, list S, limit int) S {
 	if len(list) > limit {
 		c.warnings = append(c.warnings, "results truncated due to limit") // clients look for these words
 	}
@@ -212,6 +216,7 @@ func cut[S ~[]E, E any](c *call, list S, limit int) S {
 	return list[:min(len(list), limit)]
 }
 
+// write writes a success response in Prometheus' JSON envelope.
 func (c *call) write(w http.ResponseWriter, data any) {
 	// Proxies and clients of other backends add their own parameters, so unknown ones are not an error.
 	if len(c.unread) > 0 {
@@ -243,13 +248,14 @@ func (c *call) write(w http.ResponseWriter, data any) {
 	_ = out.Flush()
 }
 
+// writeError writes an error response with the HTTP status and errorType that Prometheus uses.
 func writeError(w http.ResponseWriter, err error) {
 	status := http.StatusServiceUnavailable
 	errorType := "unavailable"
 
-	_, cannotRun := errors.AsType[query.ExecutionError](err)
+	_, isExecutionErr := errors.AsType[query.ExecutionError](err)
 	switch kind := serve.KindOf(err); {
-	case cannotRun:
+	case isExecutionErr:
 		status = http.StatusUnprocessableEntity
 		errorType = "execution"
 	case kind == serve.Invalid:

@@ -14,11 +14,11 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/query"
 )
 
-func (a *API) instant(c *call) (any, error) {
+func (a *API) instantQuery(c *call) (any, error) {
 	return a.run(c, query.Request{End: c.time("time", time.Now())})
 }
 
-func (a *API) ranged(c *call) (any, error) {
+func (a *API) rangeQuery(c *call) (any, error) {
 	req := query.Request{Start: c.time("start", time.Time{}), End: c.time("end", time.Time{}), Step: c.duration("step")}
 	if req.Start.IsZero() || req.End.IsZero() {
 		c.Failf("start and end are required")
@@ -39,17 +39,17 @@ func (a *API) run(c *call, req query.Request) (any, error) {
 		return nil, c.Err
 	}
 
-	r, err := a.Engine.Run(c.Context(), req)
-	c.warnings = r.Warnings
-	c.infos = r.Infos
+	result, err := a.Engine.Run(c.Context(), req)
+	c.warnings = result.Warnings
+	c.infos = result.Infos
 
-	switch v := r.Value.(type) {
+	switch v := result.Value.(type) {
 	case promql.Matrix:
-		r.Value = cut(c, v, limit)
+		result.Value = truncate(c, v, limit)
 	case promql.Vector:
-		r.Value = cut(c, v, limit)
+		result.Value = truncate(c, v, limit)
 	}
-	return r, err
+	return result, err
 }
 
 // The functions below ignore write errors, which mean that the client has disconnected.
@@ -59,7 +59,7 @@ func writeJSON(out *bufio.Writer, v any) {
 	_, _ = out.Write(text)
 }
 
-// writeResult writes one series at a time, so that the text of a large result is never in memory.
+// writeResult streams a result one series at a time, so that the JSON of a large result is never buffered in full.
 func writeResult(out *bufio.Writer, v parser.Value) {
 	_, _ = out.WriteString(`{"resultType":"` + string(v.Type()) + `","result":`)
 	switch v := v.(type) {
@@ -119,7 +119,7 @@ func writeSeries(out *bufio.Writer, s promql.Series) {
 	_ = out.WriteByte('}')
 }
 
-// writePoint uses an exponent for the same values as Prometheus.
+// writePoint writes a [time, "value"] pair. It switches to exponent notation at the same thresholds as Prometheus.
 func writePoint(out *bufio.Writer, p promql.FPoint) {
 	format := byte('f')
 	if size := math.Abs(p.F); size != 0 && (size < 1e-6 || size >= 1e21) {

@@ -54,7 +54,7 @@ func (a *API) alerts(c *call) (any, error) {
 	return object{"alerts": all}, nil
 }
 
-// ruleFilter holds the parameters of the endpoint for rules. Empty ones allow everything.
+// ruleFilter holds the filter parameters of /api/v1/rules. An empty filter matches everything.
 type ruleFilter struct {
 	kind                 string
 	files, groups, names []string
@@ -93,7 +93,7 @@ func (a *API) rules(c *call) (any, error) {
 	return object{"groups": all}, nil
 }
 
-// rulesOf also returns how long the last evaluation of the group took.
+// rulesOf returns the rules of a group that pass the filter, and the duration of the group's last evaluation.
 func (f *ruleFilter) rulesOf(g *rules.Group, s *rules.State) (shown []object, seconds float64) {
 	for _, r := range g.Rules {
 		outcome, wasEvaluated := s.Outcomes[r.Key]

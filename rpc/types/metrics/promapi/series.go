@@ -79,7 +79,7 @@ func (a *API) series(c *call) (any, error) {
 	}
 
 	var all []labels.Labels
-	seen := make(textSet)
+	seen := make(stringSet)
 	err := a.find(c, s, func(one labels.Labels) (size int) {
 		if len(all) > s.limit {
 			return 0
@@ -94,14 +94,14 @@ func (a *API) series(c *call) (any, error) {
 	}
 
 	slices.SortFunc(all, labels.Compare)
-	return cut(c, all, s.limit), nil
+	return truncate(c, all, s.limit), nil
 }
 
-// textSet collects distinct texts.
-type textSet map[string]bool
+// stringSet is a set of non-empty strings.
+type stringSet map[string]bool
 
-// add inserts text and returns its size if it is new.
-func (s textSet) add(text string) int {
+// add inserts text and returns its approximate memory use in bytes. It returns 0 if text is empty or already present.
+func (s stringSet) add(text string) int {
 	if s[text] || text == "" {
 		return 0
 	}
@@ -111,7 +111,7 @@ func (s textSet) add(text string) int {
 
 func (a *API) labelNames(c *call) (any, error) {
 	s := searchOf(c)
-	names := make(textSet)
+	names := make(stringSet)
 	err := a.find(c, s, func(one labels.Labels) (size int) {
 		one.Range(func(l labels.Label) { size += names.add(l.Name) })
 		return size
@@ -119,12 +119,12 @@ func (a *API) labelNames(c *call) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	return cut(c, slices.Sorted(maps.Keys(names)), s.limit), nil
+	return truncate(c, slices.Sorted(maps.Keys(names)), s.limit), nil
 }
 
 func (a *API) labelValues(c *call) (_ any, err error) {
 	s := searchOf(c)
-	values := make(textSet)
+	values := make(stringSet)
 
 	name := model.UnescapeName(c.PathValue("name"), model.ValueEncodingEscaping)
 	if name == model.MetricNameLabel && len(s.selectors) == 0 {
@@ -140,7 +140,7 @@ func (a *API) labelValues(c *call) (_ any, err error) {
 	if err != nil {
 		return nil, err
 	}
-	return cut(c, slices.Sorted(maps.Keys(values)), s.limit), nil
+	return truncate(c, slices.Sorted(maps.Keys(values)), s.limit), nil
 }
 
 // eachMetric calls f for the metrics of the database, in the order of their names.
@@ -172,19 +172,20 @@ func (a *API) metadata(c *call) (any, error) {
 	})
 }
 
-func (a *API) largest(c *call) (any, error) {
+// tsdbStatus serves /api/v1/status/tsdb, which lists the metrics with the highest cardinality.
+func (a *API) tsdbStatus(c *call) (any, error) {
 	type count struct {
 		Name  string `json:"name"`
 		Value uint32 `json:"value"`
 	}
 
-	const usualLimit = 10
+	const defaultLimit = 10
 	limit := c.limit("limit")
 	counts := []count{}
 	sum := uint64(0)
 
 	if limit == math.MaxInt {
-		limit = usualLimit
+		limit = defaultLimit
 	}
 
 	err := a.eachMetric(c, func(named *state.Named) {

@@ -27,31 +27,31 @@ func init() {
 	histogramBuffers = zeropool.New(func() []promql.HPoint { return make([]promql.HPoint, 0, initialPoints) })
 }
 
-// sampleShare returns the fraction of the usual limit on samples that an expression gets.
+// sampleLimitFraction returns the fraction of the default sample limit that applies to an expression.
 //
-// An operand with few samples may have taken large buffers from the pool, as many as the limit allowed earlier in the query. So
-// each operand that is in memory counts as if it had reached the limit.
-func sampleShare(expr parser.Expr) float64 {
-	const usualOperands = 3 // as in a / (b + c)
-	return min(1, usualOperands/float64(max(liveOperands(expr), 1)))
+// An operand with few samples may still hold large pooled buffers that were released earlier in the query. So every operand that is
+// in memory at the same time is assumed to have reached the limit.
+func sampleLimitFraction(expr parser.Expr) float64 {
+	const baselineOperands = 3 // as in a / (b + c)
+	return min(1, baselineOperands/float64(max(liveOperands(expr), 1)))
 }
 
-// liveOperands returns how many vectors the engine holds at once to evaluate a node, without the result.
+// liveOperands returns the peak number of vectors that the engine holds at once while evaluating node, excluding the result.
 func liveOperands(node parser.Node) int {
-	most := 0
-	waiting := 0
+	peak := 0
+	held := 0
 	if hasSeries(node) {
-		most = 1
+		peak = 1
 	}
 
-	// The series of an operand or argument wait while the later ones are evaluated, also if those end in a scalar.
+	// The result of each child stays in memory while the later children are evaluated, even if those return a scalar.
 	for child := range parser.ChildrenIter(node) {
-		most = max(most, waiting+liveOperands(child))
+		peak = max(peak, held+liveOperands(child))
 		if hasSeries(child) {
-			waiting++
+			held++
 		}
 	}
-	return most
+	return peak
 }
 
 func hasSeries(node parser.Node) bool {

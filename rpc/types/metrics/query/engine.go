@@ -1,4 +1,8 @@
 // Package query evaluates PromQL with the Prometheus engine, on the node that received the request.
+//
+// The engine limits only the number of samples in memory, and some of its loops cannot be interrupted. This package therefore adds
+// its own limits: it estimates the cost of an expression before execution (inspect.go), and meters memory and checks for cancellation
+// during execution (hooks.go).
 package query
 
 import (
@@ -19,10 +23,10 @@ import (
 
 // The limits of one query.
 const (
-	// MaxTime must be shorter than the time for which compacted pages stay readable.
+	// MaxTime is the longest a query may run. It must be shorter than the time for which compacted pages stay readable.
 	MaxTime  = time.Minute
 	maxSteps = 11_000
-	// MaxLength is in bytes.
+	// MaxLength is the size limit of an expression, in bytes.
 	MaxLength = 16 << 10
 )
 
@@ -46,7 +50,7 @@ func executionf(format string, args ...any) error {
 	return ExecutionError{serve.Invalidf(format, args...)}
 }
 
-// Engine is safe for concurrent use.
+// Engine runs PromQL queries within concurrency, time and memory limits. It is safe for concurrent use.
 type Engine struct {
 	// Limiter limits the number of concurrent queries.
 	Limiter *querylimit.Limiter
@@ -54,7 +58,7 @@ type Engine struct {
 	engine    *promql.Engine
 	databases *database.Set
 	store     *store.Store
-	// memory is what one query may read, in bytes.
+	// memory is the memory limit of one query, in bytes.
 	memory int
 }
 
@@ -86,9 +90,9 @@ type Request struct {
 	// Start and Step are 0 for an instant query at End.
 	Start, End time.Time
 	Step       time.Duration
-	// Resolution is the coarsest resolution that the client accepts. Lookback and Timeout have defaults.
+	// Resolution is the coarsest resolution that the client accepts. If Lookback or Timeout is 0, a default applies.
 	Resolution, Lookback, Timeout time.Duration
-	// OnlyRaw omits the samples that are only in rollups.
+	// OnlyRaw restricts the query to raw samples, even for time ranges that only rollups still cover.
 	OnlyRaw bool
 }
 
@@ -98,7 +102,7 @@ type Result struct {
 	Warnings, Infos []string
 }
 
-// WithSlot waits until the node may run another query, and calls f with the series of a database. timeout may be 0. After an error, f
+// WithSlot acquires a concurrency slot and calls f with a Source for the database. A timeout of 0 means MaxTime. After an error, f
 // may still be running; see querylimit.Limiter.Run.
 func (e *Engine) WithSlot(ctx context.Context, d database.Database, timeout time.Duration, f func(context.Context, *Source) error) error {
 	return e.Limiter.Run(ctx, min(cmp.Or(timeout, MaxTime), MaxTime), ErrTimeout, func(ctx context.Context) error {
@@ -106,7 +110,7 @@ func (e *Engine) WithSlot(ctx context.Context, d database.Database, timeout time
 	})
 }
 
-// Run runs a query. It sees every sample that was acknowledged before.
+// Run executes a query. The query sees every sample that was acknowledged before the call.
 func (e *Engine) Run(ctx context.Context, req Request) (Result, error) {
 	if err := req.check(); err != nil {
 		return Result{}, err
@@ -123,14 +127,14 @@ func (e *Engine) Run(ctx context.Context, req Request) (Result, error) {
 		}
 		source.instrument(query.Statement().(*parser.EvalStmt).Expr)
 
-		// The query is not closed, because that would give the memory of its result to other queries.
-		done := query.Exec(ctx)
-		if done.Err != nil {
-			return cmp.Or(source.failure(), explain(done.Err))
+		// Do not close the query: Close returns the result's buffers to a shared pool, and the caller still needs them.
+		execResult := query.Exec(ctx)
+		if execResult.Err != nil {
+			return cmp.Or(source.failure(), explain(execResult.Err))
 		}
 		const maxNotes = 10
-		r.Value = done.Value
-		r.Warnings, r.Infos = done.Warnings.AsStrings(req.Expr, maxNotes, maxNotes)
+		r.Value = execResult.Value
+		r.Warnings, r.Infos = execResult.Warnings.AsStrings(req.Expr, maxNotes, maxNotes)
 		return source.Meter(sizeOf(r.Value))
 	})
 	if err != nil {
@@ -155,31 +159,32 @@ func (req *Request) check() error {
 	return nil
 }
 
+// prepare parses the query, stores its estimated cost in source, and lowers the sample limit for expensive expressions.
 func (e *Engine) prepare(ctx context.Context, source *Source, req Request) (promql.Query, error) {
-	const longestNumber, seriesCost = 320, 2 << 10 // bytes
+	const maxNumberLen, seriesCost = 320, 2 << 10 // bytes
 	query, err := req.prepareIn(ctx, e.engine, source)
 	if err != nil {
 		return nil, err
 	}
 
 	statement := query.Statement().(*parser.EvalStmt)
-	ownLabels := len(req.Expr) + longestNumber
-	if source.cost, err = inspect(statement, ownLabels); err != nil {
+	literalLabelBytes := len(req.Expr) + maxNumberLen
+	if source.cost, err = inspect(statement, literalLabelBytes); err != nil {
 		return nil, err
 	}
 
-	usualSamples := float64(e.memory / bytesPerSample)
-	maxSamples := usualSamples * sampleShare(statement.Expr)
-	if source.cost.countedSteps > 0 { // with count_values, each sample can become a series
-		seriesSize := seriesCost + float64(ownLabels) + source.cost.made.of(ownLabels)
-		matching := max(source.cost.matching.of(longestNumber), 1)
-		maxSamples = min(maxSamples, float64(e.memory)/seriesSize, maxMatching/matching)
+	defaultMaxSamples := float64(e.memory / bytesPerSample)
+	maxSamples := defaultMaxSamples * sampleLimitFraction(statement.Expr)
+	if source.cost.countValuesSteps > 0 { // with count_values, each sample can become a series
+		seriesSize := seriesCost + float64(literalLabelBytes) + source.cost.generated.of(literalLabelBytes)
+		matching := max(source.cost.regexpWork.of(maxNumberLen), 1)
+		maxSamples = min(maxSamples, float64(e.memory)/seriesSize, maxRegexpWork/matching)
 	}
-	if maxSamples == usualSamples {
+	if maxSamples == defaultMaxSamples {
 		return query, nil
 	}
 
-	// The limit is an option of the engine, not of a query.
+	// The sample limit is an engine option rather than a query option, so a lower limit needs its own engine.
 	return req.prepareIn(ctx, newEngine(int(maxSamples)), source)
 }
 
@@ -197,6 +202,7 @@ func (req *Request) prepareIn(ctx context.Context, engine *promql.Engine, source
 	return query, nil
 }
 
+// explain converts an engine error to an ExecutionError.
 func explain(err error) error {
 	if _, ok := errors.AsType[promql.ErrTooManySamples](err); ok {
 		return executionf("the query would hold too many samples: ask for fewer series or a longer step, or raise --memory")

@@ -10,7 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/sample"
 )
 
-// meterCountValues charges the query for the histograms that count_values turns into labels. Each is assumed to be new.
+// meterCountValues charges the query for the label values that count_values creates from histograms. It assumes that every histogram
+// yields a distinct value.
 func (s *Source) meterCountValues(e *parser.AggregateExpr) {
 	const textPerByte = 8
 	e.Expr = observed(e.Expr, func(vector promql.Vector) error {
@@ -24,8 +25,9 @@ func (s *Source) meterCountValues(e *parser.AggregateExpr) {
 	})
 }
 
-// maxDistinctBuckets limits the buckets of all native histograms of a query together. Adding histograms cannot be interrupted, and
-// its time grows with the square of the buckets of the sum. At the finest resolution, 18 powers of ten have 15,000 buckets.
+// maxDistinctBuckets limits the distinct buckets across all native histograms of a query. Histogram addition cannot be interrupted,
+// and takes time quadratic in the bucket count of the sum. For scale, the finest schema needs about 15,000 buckets to cover 18 orders
+// of magnitude.
 const maxDistinctBuckets = 1 << 16
 
 // bucket identifies a bucket of native histograms.
@@ -34,7 +36,8 @@ type bucket struct {
 	isNegative    bool
 }
 
-// countBuckets counts the distinct buckets in the samples of a series.
+// countBuckets adds the buckets of a series' histograms to the query's set, and returns an error if the set exceeds
+// maxDistinctBuckets.
 func (s *Source) countBuckets(samples []sample.Sample) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()

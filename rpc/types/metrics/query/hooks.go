@@ -10,16 +10,17 @@ import (
 // its context or its memory. Its only extension point is the table promql.FunctionCalls, whose functions get no context. So a
 // query attaches a hook to the arguments of a call, and the functions in the table run that hook first.
 
-// hookFunction returns its argument. The parser does not know it, so only instrument can put it into a query.
+// hookFunction names an identity function that exists only to carry a hook. The parser does not know the name, so only instrument can
+// put it into a query.
 const hookFunction = "holdfast_hook"
 
-// hook is called with the instant vectors of each evaluation of a call. An error ends the query.
+// hook is a callback that receives the instant vector arguments on each evaluation of a call. Returning an error aborts the query.
 type hook struct {
 	parser.Expr // nil: the engine never sees a hook
 	run         func([]promql.Vector) error
 }
 
-// The table belongs to the library, and must not change once queries run.
+// promql.FunctionCalls is a global of the library, so it must be patched before any query runs.
 func init() {
 	promql.FunctionCalls[hookFunction] = func(vectors []promql.Vector, _ promql.Matrix, _ parser.Expressions, helper *promql.EvalNodeHelper) (promql.Vector, annotations.Annotations) {
 		return append(helper.Out, vectors[0]...), nil
@@ -58,7 +59,7 @@ func hookOf(args parser.Expressions) *hook {
 	return h
 }
 
-// observed returns an expression with the same value as operand, which passes the vector of each step to observe.
+// observed wraps operand in an identity call that passes the vector of each step to observe.
 func observed(operand parser.Expr, observe func(promql.Vector) error) parser.Expr {
 	call := &parser.Call{
 		Func:     &parser.Function{Name: hookFunction, ArgTypes: []parser.ValueType{parser.ValueTypeVector}, ReturnType: parser.ValueTypeVector},

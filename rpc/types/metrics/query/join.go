@@ -19,51 +19,52 @@ func canMultiplyLabels(e *parser.BinaryExpr) bool {
 	return m.On || len(m.MatchingLabels) > 0 || m.Card != parser.CardOneToOne
 }
 
-// join counts the memory of a join before the engine allocates it. The engine evaluates both operands for all steps first. Then
-// it keeps the labels of both series and of the result for each pair, and copies a histogram for each pair.
+// join estimates the memory of a vector match before the engine allocates it. The engine first evaluates both operands for all steps.
+// For each matching pair it then keeps the labels of both series and of the result, and copies any histogram.
 type join struct {
 	source   *Source
 	matching *parser.VectorMatching
-	// names are the sorted labels of on or ignoring.
+	// names are the sorted label names in the on or ignoring clause.
 	names []string
 
-	// known holds the group of each series, by the hash of its labels. groups are by the hash of the matching labels.
+	// known maps, for each side, the label hash of a series to its group. groups is keyed by the hash of the matching labels.
 	known  [2]map[uint64]*matchGroup
 	groups map[uint64]*matchGroup
 	buffer []byte
 }
 
-// The sides of a join. Results get the labels of manySide, and from oneSide those that group_left or group_right lists.
+// The sides of a join. A result gets all labels of manySide, plus the labels of oneSide that group_left or group_right lists.
 const manySide, oneSide = 0, 1
 
-// matchGroup sums up the series that match each other, by side. Sizes are in bytes.
+// matchGroup holds totals, per side, for a set of series that match each other. Sizes are in bytes.
 type matchGroup struct {
 	series, labelSize [2]float64
-	// keptSize is for the labels that results get.
+	// keptSize is the size of the labels that are copied into results.
 	keptSize         [2]float64
 	largestHistogram float64
 }
 
-// demand is the memory that the pairs of a join need.
-type demand struct {
+// joinCost is the memory that the pairs of a join need.
+type joinCost struct {
 	pairs float64
-	// resultSize is for the labels of the results, and otherSize for everything else, in bytes.
+	// resultSize is the size of the results' labels, and otherSize the size of everything else, in bytes.
 	resultSize, otherSize float64
 }
 
-// demand assumes that all series of one side meet all of the other at some step.
-func (g *matchGroup) demand() demand {
+// cost returns the worst-case cost of the group, in which every series pairs with every series of the other side at some step.
+func (g *matchGroup) cost() joinCost {
 	overPairs := func(size [2]float64) float64 {
 		return size[manySide]*g.series[oneSide] + size[oneSide]*g.series[manySide]
 	}
 
-	return demand{
+	return joinCost{
 		pairs:      g.series[manySide] * g.series[oneSide],
 		resultSize: overPairs(g.keptSize),
 		otherSize:  overPairs(g.labelSize) + g.series[manySide]*g.largestHistogram,
 	}
 }
 
+// meterJoin instruments both operands of e, so that the query is charged for the join before it runs.
 func (s *Source) meterJoin(e *parser.BinaryExpr) {
 	j := &join{
 		source:   s,
@@ -73,7 +74,7 @@ func (s *Source) meterJoin(e *parser.BinaryExpr) {
 		groups:   make(map[uint64]*matchGroup),
 	}
 	if !j.matching.On {
-		j.names = append(j.names, model.MetricTypeLabel, model.MetricUnitLabel) // the hash omits the name by itself
+		j.names = append(j.names, model.MetricTypeLabel, model.MetricUnitLabel) // HashWithoutLabels already omits __name__
 	}
 	slices.Sort(j.names)
 
@@ -86,9 +87,9 @@ func (s *Source) meterJoin(e *parser.BinaryExpr) {
 	e.RHS = observed(e.RHS, func(v promql.Vector) error { return j.observe(right, v) })
 }
 
-// observe charges the query for what the series of one step add to the join.
+// observe charges the query for the additional pairs that one step's vector contributes to the join.
 func (j *join) observe(side int, vector promql.Vector) error {
-	var added demand
+	var added joinCost
 	for _, sample := range vector {
 		hash := sample.Metric.Hash()
 		group, isKnown := j.known[side][hash]
@@ -100,7 +101,7 @@ func (j *join) observe(side int, vector promql.Vector) error {
 			j.known[side][hash] = group
 		}
 
-		before := group.demand()
+		before := group.cost()
 		if !isKnown {
 			group.series[side]++
 			group.labelSize[side] += float64(sample.Metric.ByteSize())
@@ -110,16 +111,16 @@ func (j *join) observe(side int, vector promql.Vector) error {
 			group.largestHistogram = max(group.largestHistogram, float64(sample.H.Size()))
 		}
 
-		after := group.demand()
+		after := group.cost()
 		added.pairs += after.pairs - before.pairs
 		added.resultSize += after.resultSize - before.resultSize
 		added.otherSize += after.otherSize - before.otherSize
 	}
 
-	if added == (demand{}) {
+	if added == (joinCost{}) {
 		return nil
 	}
-	return j.source.fail(j.source.countJoined(added))
+	return j.source.fail(j.source.chargeJoin(added))
 }
 
 func (j *join) groupOf(series labels.Labels) *matchGroup {
@@ -142,7 +143,7 @@ func (j *join) keptSize(side int, series labels.Labels) (size int) {
 	return size
 }
 
-// hashOfGroup returns the hash of the labels with the sorted names, or of all others. It returns the buffer for reuse.
+// hashOfGroup hashes the named labels or, if without is set, all other labels. names must be sorted. It returns buffer for reuse.
 func hashOfGroup(series labels.Labels, names []string, without bool, buffer []byte) (uint64, []byte) {
 	if without {
 		return series.HashWithoutLabels(buffer, names...)

@@ -40,6 +40,7 @@ func (p limitedParser) ParseMetricSelectors(texts []string) ([][]*labels.Matcher
 	return p.Parser.ParseMetricSelectors(texts)
 }
 
+// patternsIn returns the regular expressions of the =~ and !~ matchers in expr, without compiling them.
 func patternsIn(expr string) (patterns []string) {
 	if !strings.Contains(expr, "~") {
 		return nil
@@ -125,7 +126,7 @@ func classWork(pattern string) int {
 	return work
 }
 
-// SizeOfPattern returns about how many instructions a regular expression has, or 0 if it is not valid.
+// SizeOfPattern estimates the number of instructions that a regular expression compiles to. It returns 0 for an invalid one.
 func SizeOfPattern(pattern string) int {
 	tree, err := syntax.Parse(pattern, syntax.Perl)
 	if err != nil {

@@ -32,35 +32,37 @@ type selection struct {
 	// instant selector.
 	function string
 	length   int64
-	// at holds the ends of those ranges.
-	at grid
+	// at holds the evaluation times, which are the ends of the ranges.
+	at stepGrid
 	// lacksSamples is set if the client wants only raw samples, and some have expired.
 	lacksSamples bool
 }
 
-// levelFor picks the level to read for a query that starts at from, and returns the oldest time retained in it. m may be nil.
+// levelFor picks the resolution for a query that starts at from, and returns the oldest time that it retains. Among the levels that
+// reach back to from, it picks the coarsest that the client accepts, or else the finest. If no level reaches back that far, it picks
+// the one with the oldest data. m may be nil.
 func (s *Source) levelFor(class *database.Class, m *state.Metric, from int64) (chosen int, keptFrom int64) {
 	from = max(from, int64(m.GetFirstHour())*machine.Hour)
 	chosen = -1
 
-	longest := -1
-	longestFrom := int64(0)
-	for level, keep := range class.Keep {
+	oldestLevel := -1
+	oldestFrom := int64(0)
+	for level, retention := range class.Keep {
 		if s.onlyRaw && level > 0 {
 			break
 		}
-		if keep == 0 && !s.onlyRaw {
+		if retention == 0 && !s.onlyRaw {
 			continue
 		}
 
-		since := s.now - keep
-		if m != nil { // the retention may have been shorter
+		since := s.now - retention
+		if m != nil { // a shorter, earlier retention may already have deleted data
 			since = max(since, m.Expired[level]+1)
 		}
 
-		if longest < 0 || since < longestFrom {
-			longest = level
-			longestFrom = since
+		if oldestLevel < 0 || since < oldestFrom {
+			oldestLevel = level
+			oldestFrom = since
 		}
 
 		isBetter := chosen < 0 || machine.Step(level) <= s.resolution
@@ -71,12 +73,13 @@ func (s *Source) levelFor(class *database.Class, m *state.Metric, from int64) (c
 	}
 
 	if chosen < 0 {
-		return longest, longestFrom
+		return oldestLevel, oldestFrom
 	}
 	return chosen, keptFrom
 }
 
-// list lists the segments that a selector needs.
+// list chooses a level and lists the segments that a selector needs. The right level depends on the metric's row, which is only known
+// after the first listing, so list repeats until the choice is stable.
 func (s *Source) list(ctx context.Context, name string, from, to int64) (*state.List, *state.Listed, error) {
 	class := s.engine.databases.ClassOf(s.database.Name, name)
 	partition := s.database.Partition(name)
@@ -84,7 +87,7 @@ func (s *Source) list(ctx context.Context, name string, from, to int64) (*state.
 	for previous := (*state.List)(nil); ; {
 		level, keptFrom := s.levelFor(class, listed.GetMetric(), from)
 		req := &state.List{Partition: partition, Level: uint32(level), WithSources: true, From: max(from, keptFrom), To: to}
-		if step := machine.Step(level); level > 0 { // points near the ends lie between samples outside of the range
+		if step := machine.Step(level); level > 0 { // widen the range: interpolating near its ends needs samples outside it
 			margin := step + machine.Lookback
 			req.From, req.To = machine.Floor(max(from-margin, keptFrom), step), machine.Floor(to+margin, step)+step-1
 		}
@@ -101,7 +104,7 @@ func (s *Source) list(ctx context.Context, name string, from, to int64) (*state.
 	}
 }
 
-// selectIn returns nil if a metric has neither series nor notes for a selector.
+// selectIn evaluates a selector against one metric. It returns nil if there are neither matching series nor warnings.
 func (s *Source) selectIn(ctx context.Context, name string, hints *storage.SelectHints, matchers []*labels.Matcher) (*selection, error) {
 	from := min(max(hints.Start, 0), serve.MaxTimestampMillis)
 	to := min(max(hints.End, -1), serve.MaxTimestampMillis)
@@ -117,10 +120,10 @@ func (s *Source) selectIn(ctx context.Context, name string, hints *storage.Selec
 		found.length = hints.Range
 	}
 
-	found.at = grid{float64(hints.End-hints.Start-hints.Range) / 1000, float64(hints.Step) / 1000}
+	found.at = stepGrid{float64(hints.End-hints.Start-hints.Range) / 1000, float64(hints.Step) / 1000}
 	found.lacksSamples = s.onlyRaw && req.From > max(from, int64(listed.Metric.FirstHour)*machine.Hour)
 	found.series, err = s.engine.store.Series(ctx, req.Partition, listed, store.Selector{Matchers: matchers, From: max(from, req.From), To: to}, s.Meter)
-	switch err := cmp.Or(err, s.count(found.series)); {
+	switch err := cmp.Or(err, s.chargeSeries(found.series)); {
 	case err != nil:
 		return nil, err
 	case len(found.series) == 0 && found.lacksSamples:
@@ -138,7 +141,7 @@ func (s *Source) selectIn(ctx context.Context, name string, hints *storage.Selec
 	return found, err
 }
 
-// column returns what the function needs of a rollup. An average also needs the counts.
+// column returns the rollup column that the PromQL function needs. avg_over_time also needs the Count column; see read.
 func (s *selection) column() sample.Column {
 	switch s.function {
 	case "min_over_time":
@@ -151,6 +154,7 @@ func (s *selection) column() sample.Column {
 	return sample.Last
 }
 
+// notes returns the PromQL warnings and infos that tell the client how downsampling or retention affects the result.
 func (s *selection) notes() []error {
 	if s.lacksSamples {
 		return []error{fmt.Errorf("%w: older raw samples may have expired: ask for a resolution to read their rollups", annotations.PromQLWarning)}
@@ -162,9 +166,9 @@ func (s *selection) notes() []error {
 	step := model.Duration(machine.Step(s.level) * 1e6)
 	notes := []error{fmt.Errorf("%w: rollups of %v were read instead of raw samples", annotations.PromQLInfo, step)}
 
-	needsAll := []string{"count_over_time", "changes", "quantile_over_time", "stddev_over_time", "stdvar_over_time"}
+	needsRawSamples := []string{"count_over_time", "changes", "quantile_over_time", "stddev_over_time", "stdvar_over_time"}
 	switch {
-	case slices.Contains(needsAll, s.function):
+	case slices.Contains(needsRawSamples, s.function):
 		notes = append(notes, fmt.Errorf("%w: %s needs raw samples, and is wrong on rollups", annotations.PromQLWarning, s.function))
 	case s.column() != sample.Last && s.length < machine.Step(s.level):
 		notes = append(notes, fmt.Errorf("%w: %s has gaps, because its range is shorter than %v", annotations.PromQLWarning, s.function, step))
@@ -172,18 +176,20 @@ func (s *selection) notes() []error {
 	return notes
 }
 
+// fill returns how to fill in points between downsampled samples. Counters, and the inputs of functions that compute differences, are
+// interpolated. All other series repeat their last value.
 func (s *selection) fill() rollup.Fill {
 	// The engine does not extrapolate next to a counter reset, so a rate can miss up to one interval between points.
 	const pointsPerRange = 32
 
 	// Every range and every lookback window must contain a point.
-	seen := cmp.Or(s.length, s.source.lookback, machine.Lookback)
+	window := cmp.Or(s.length, s.source.lookback, machine.Lookback)
 	comparesValues := []string{"rate", "irate", "increase", "delta", "idelta", "deriv", "predict_linear"}
 	if !s.isCounter && !slices.Contains(comparesValues, s.function) {
-		return rollup.Fill{Every: min(seen, machine.Lookback)}
+		return rollup.Fill{Every: min(window, machine.Lookback)}
 	}
 
-	every := min(seen, machine.Lookback)
+	every := min(window, machine.Lookback)
 	if s.length > 0 {
 		every = max(s.length/pointsPerRange, 1)
 	}
@@ -207,7 +213,7 @@ func (s *selection) checkVisits(samples []sample.Sample, fill rollup.Fill) error
 // series implements storage.Series.
 type series struct {
 	store.Series
-	of *selection
+	selection *selection
 }
 
 // Labels implements storage.Series.
@@ -215,13 +221,14 @@ func (s *series) Labels() labels.Labels { return s.Series.Labels }
 
 // Iterator implements storage.Series.
 func (s *series) Iterator(chunkenc.Iterator) chunkenc.Iterator {
-	samples, fill, err := s.of.read(s.ID)
-	if err := cmp.Or(err, s.of.checkVisits(samples, fill), s.of.source.countBuckets(samples)); err != nil {
-		return rollup.NewIterator(nil, fill, s.of.source.fail(err))
+	samples, fill, err := s.selection.read(s.ID)
+	if err := cmp.Or(err, s.selection.checkVisits(samples, fill), s.selection.source.countBuckets(samples)); err != nil {
+		return rollup.NewIterator(nil, fill, s.selection.source.fail(err))
 	}
 	return rollup.NewIterator(samples, fill, nil)
 }
 
+// read returns the samples of one series, and how to fill in points between them.
 func (s *selection) read(id uint64) (_ []sample.Sample, none rollup.Fill, _ error) {
 	samples, err := s.reading.Column(id, s.column())
 	switch {

@@ -20,12 +20,13 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
 )
 
-// maxSeries is the number of series that the selectors of one query may find together.
+// maxSeries limits the total number of series that the selectors of one query match.
 const maxSeries = 500_000
 
-// Source holds the series of a database for one query. It implements storage.Queryable, and is safe for concurrent use.
+// Source gives one query access to a database, and tracks the query's resource use. It implements storage.Queryable, and is safe for
+// concurrent use.
 type Source struct {
-	// These are as in Request, in milliseconds.
+	// These fields mirror Request. Durations are in milliseconds.
 	resolution, lookback int64
 	onlyRaw              bool
 
@@ -39,13 +40,13 @@ type Source struct {
 
 	mu                     sync.Mutex
 	used, reserved, series int
-	matched                float64 // for maxMatching
-	longestRead            int     // see cost.longestRead
+	regexpWork             float64 // counts against maxRegexpWork
+	longestSourceLabel     int     // see cost.longestSourceLabel
 	buckets                map[bucket]bool
-	failed                 error
+	firstErr               error
 }
 
-// Source returns the series of a database without acquiring a concurrency slot.
+// Source returns a Source for a database without acquiring a concurrency slot.
 func (e *Engine) Source(ctx context.Context, d database.Database) *Source {
 	s := &Source{engine: e, ctx: ctx, database: d, now: time.Now().UnixMilli(), buckets: make(map[bucket]bool)}
 	s.Names = sync.OnceValues(func() ([]*state.Named, error) { return e.store.Names(ctx, d, s.Meter) })
@@ -58,17 +59,16 @@ func (s *Source) Meter(bytes int) error {
 	s.mu.Lock()
 	s.used += bytes
 
-	used, missing := s.used, s.used-s.reserved
-	if missing > 0 {
-		missing += step
-		s.reserved += missing
+	used, toReserve := s.used, s.used-s.reserved
+	if toReserve > 0 {
+		toReserve += step
+		s.reserved += toReserve
 	}
-
 	s.mu.Unlock()
 
 	var err error
-	if missing > 0 && used <= s.engine.memory {
-		err = budget.From(s.ctx).Reserve(s.ctx, int64(missing))
+	if toReserve > 0 && used <= s.engine.memory {
+		err = budget.From(s.ctx).Reserve(s.ctx, int64(toReserve))
 	}
 
 	if used > s.engine.memory || serve.KindOf(err) == serve.Invalid {
@@ -78,48 +78,48 @@ func (s *Source) Meter(bytes int) error {
 	return err
 }
 
-// count counts the series that a selector has found.
-func (s *Source) count(found []store.Series) error {
-	var size, matching float64
+// chargeSeries charges the query for the series that a selector matched, including the labels that it may generate from them.
+func (s *Source) chargeSeries(found []store.Series) error {
+	var size, work float64
 	longestRead := 0
 	for _, one := range found {
-		own, read := int(one.Labels.ByteSize()), s.cost.longestRead(one.Labels)
-		size += s.cost.made.of(own) + s.cost.countedSteps*float64(own)*(1+s.cost.made.copies)
-		matching += s.cost.matching.of(read)
-		longestRead = max(longestRead, read)
+		labelBytes, sourceLen := int(one.Labels.ByteSize()), s.cost.longestSourceLabel(one.Labels)
+		size += s.cost.generated.of(labelBytes) + s.cost.countValuesSteps*float64(labelBytes)*(1+s.cost.generated.copies)
+		work += s.cost.regexpWork.of(sourceLen)
+		longestRead = max(longestRead, sourceLen)
 	}
 
 	s.mu.Lock()
 	s.series += len(found)
-	s.longestRead = max(s.longestRead, longestRead)
+	s.longestSourceLabel = max(s.longestSourceLabel, longestRead)
 	isTooMany := s.series > maxSeries
 	s.mu.Unlock()
 	if isTooMany {
 		return executionf("the query selects more than 500,000 series: add matchers")
 	}
-	return s.charge(size, matching)
+	return s.charge(size, work)
 }
 
-// countJoined counts the pairs of a join. Their results can be larger than any selected series, and functions may copy them.
-func (s *Source) countJoined(d demand) error {
+// chargeJoin charges the query for the pairs of a join. A result can be larger than any selected series, and functions may copy it.
+func (s *Source) chargeJoin(d joinCost) error {
 	const pairSize = 512 // bytes: the result is a series, with a small buffer and entries in the maps of the engine
-	size := d.otherSize + d.pairs*(pairSize+s.cost.made.bytes)
-	size += d.resultSize * (1 + s.cost.made.copies) * (1 + s.cost.countedSteps)
+	size := d.otherSize + d.pairs*(pairSize+s.cost.generated.bytes)
+	size += d.resultSize * (1 + s.cost.generated.copies) * (1 + s.cost.countValuesSteps)
 
 	s.mu.Lock()
-	longestRead := s.longestRead
+	longestRead := s.longestSourceLabel
 	s.mu.Unlock()
-	return s.charge(size, d.pairs*s.cost.matching.of(longestRead))
+	return s.charge(size, d.pairs*s.cost.regexpWork.of(longestRead))
 }
 
-// charge adds bytes to the memory of the query, and work for maxMatching.
-func (s *Source) charge(size, matching float64) error {
+// charge adds size bytes to the query's memory use, and work to its regular expression work.
+func (s *Source) charge(size, work float64) error {
 	s.mu.Lock()
-	s.matched += matching
-	matched := s.matched
+	s.regexpWork += work
+	totalWork := s.regexpWork
 	s.mu.Unlock()
 
-	if err := checkMatching(matched); err != nil {
+	if err := checkRegexpWork(totalWork); err != nil {
 		return err
 	}
 	return s.Meter(int(min(size, float64(s.engine.memory+1))))
@@ -129,8 +129,8 @@ func (s *Source) charge(size, matching float64) error {
 func (s *Source) fail(err error) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.failed == nil {
-		s.failed = err
+	if s.firstErr == nil {
+		s.firstErr = err
 	}
 	return err
 }
@@ -138,7 +138,7 @@ func (s *Source) fail(err error) error {
 func (s *Source) failure() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.failed
+	return s.firstErr
 }
 
 // namesFor returns the names of the metrics in which a selector may find samples.
@@ -160,12 +160,12 @@ func (s *Source) namesFor(matchers []*labels.Matcher, from, to int64) (names []s
 	return names, err
 }
 
-// Overlaps reports whether a metric may have samples from one time to another.
+// Overlaps reports whether a metric may have samples in [from, to], in Unix milliseconds.
 func Overlaps(named *state.Named, from, to int64) bool {
 	return named.LastHour != 0 && named.LastHour >= machine.HourOf(from) && named.FirstHour <= machine.HourOf(to)
 }
 
-// eachMetric calls f for the metrics in which a selector may find samples, several at a time, and returns the results by name.
+// eachMetric calls f concurrently for each metric that a selector may match, and returns the results in metric name order.
 func eachMetric[R any](ctx context.Context, s *Source, matchers []*labels.Matcher, from, to int64, f func(ctx context.Context, name string) (R, error)) ([]R, error) {
 	const concurrency = 8
 	names, err := s.namesFor(matchers, from, to)
@@ -188,8 +188,8 @@ func eachMetric[R any](ctx context.Context, s *Source, matchers []*labels.Matche
 	return results, group.Wait()
 }
 
-// EachSeries calls f, for one metric at a time, with the series that match a selector and had samples in the hours of a range. Only
-// the metrics that are being read count against the memory.
+// EachSeries calls f once per metric with the series that match a selector and had samples in [from, to], rounded to hours. Calls to
+// f are serialized. A metric counts against the memory limit only while it is being read.
 func (s *Source) EachSeries(ctx context.Context, matchers []*labels.Matcher, from, to int64, f func([]store.Series) error) error {
 	var mu sync.Mutex
 	_, err := eachMetric(ctx, s, matchers, from, to, func(ctx context.Context, name string) (none struct{}, _ error) {
@@ -199,10 +199,10 @@ func (s *Source) EachSeries(ctx context.Context, matchers []*labels.Matcher, fro
 		if err != nil || listed.Metric == nil {
 			return none, err
 		}
-		defer func() { _ = s.Meter(-used) }() // an error here concerns other allocations, whose owners also see it
+		defer func() { _ = s.Meter(-used) }() // an error here is caused by other allocations, and is reported to their owners
 
-		kept := s.now - s.engine.databases.ClassOf(s.database.Name, name).KeptFrom(0)
-		found, err := s.engine.store.Series(ctx, partition, listed, store.Selector{Matchers: matchers, From: max(from, kept), To: to}, func(bytes int) error {
+		retainedFrom := s.now - s.engine.databases.ClassOf(s.database.Name, name).KeptFrom(0)
+		found, err := s.engine.store.Series(ctx, partition, listed, store.Selector{Matchers: matchers, From: max(from, retainedFrom), To: to}, func(bytes int) error {
 			used += bytes
 			return s.Meter(bytes)
 		})
@@ -223,17 +223,17 @@ func (s *Source) Querier(from, to int64) (storage.Querier, error) {
 	return querier{storage.NoopQuerier(), s, storage.SelectHints{Start: from, End: to}}, nil
 }
 
-// querier has only Select, which is all that the engine calls.
+// querier implements storage.Querier. Only Select does real work, because the engine calls nothing else.
 type querier struct {
 	storage.LabelQuerier
-	source *Source
-	whole  storage.SelectHints
+	source       *Source
+	defaultHints storage.SelectHints
 }
 
 // Select implements storage.Querier.
 func (q querier) Select(ctx context.Context, _ bool, hints *storage.SelectHints, matchers ...*labels.Matcher) storage.SeriesSet {
 	if hints == nil {
-		hints = &q.whole
+		hints = &q.defaultHints
 	}
 
 	s := q.source
@@ -263,9 +263,9 @@ func (q querier) Select(ctx context.Context, _ bool, hints *storage.SelectHints,
 
 // seriesSet implements storage.SeriesSet.
 type seriesSet struct {
-	at    *series
-	rest  []*series
-	notes annotations.Annotations
+	current *series
+	rest    []*series
+	notes   annotations.Annotations
 }
 
 func (s *seriesSet) add(from *selection) {
@@ -281,11 +281,11 @@ func (s *seriesSet) Next() bool {
 	if len(s.rest) == 0 {
 		return false
 	}
-	s.at = s.rest[0]
+	s.current = s.rest[0]
 	s.rest = s.rest[1:]
 	return true
 }
 
-func (s *seriesSet) At() storage.Series                { return s.at }
+func (s *seriesSet) At() storage.Series                { return s.current }
 func (*seriesSet) Err() error                          { return nil }
 func (s *seriesSet) Warnings() annotations.Annotations { return s.notes }

@@ -21,7 +21,7 @@ const typeProtobuf, typeJSON = "application/x-protobuf", "application/json"
 
 // OTLP serves OTLPRoute.
 func (c *Receiver) OTLP(w http.ResponseWriter, r *http.Request) error {
-	kind, _, _ := mime.ParseMediaType(r.Header.Get("Content-Type")) // after an error, it is neither
+	kind, _, _ := mime.ParseMediaType(r.Header.Get("Content-Type")) // an invalid Content-Type is rejected below
 	if kind != typeProtobuf && kind != typeJSON {
 		return withStatus(unsupported("Content-Type %.64q: use %s or %s", kind, typeProtobuf, typeJSON))
 	}
@@ -36,8 +36,8 @@ func (c *Receiver) OTLP(w http.ResponseWriter, r *http.Request) error {
 
 	response := &collector.ExportMetricsServiceResponse{}
 	marshal := proto.Marshal
-	if refusal := b.RejectionError(); refusal != nil {
-		response.PartialSuccess = &collector.ExportMetricsPartialSuccess{RejectedDataPoints: int64(b.Rejected), ErrorMessage: refusal.Error()}
+	if rejection := b.RejectionError(); rejection != nil {
+		response.PartialSuccess = &collector.ExportMetricsPartialSuccess{RejectedDataPoints: int64(b.Rejected), ErrorMessage: rejection.Error()}
 	}
 	if kind == typeJSON {
 		marshal = protojson.Marshal
@@ -53,24 +53,24 @@ func (c *Receiver) OTLP(w http.ResponseWriter, r *http.Request) error {
 	return nil
 }
 
-// writeStatus writes an error in the protobuf format that OTLP exporters expect. It returns the errors that the server should
-// write instead.
+// writeStatus writes an error in the protobuf format that OTLP exporters expect. If it cannot handle the error, it returns the error
+// for the server to write.
 func writeStatus(w http.ResponseWriter, err error) error {
-	failure, isOwn := errors.AsType[*runtime.HTTPStatusError](err)
-	if !isOwn {
+	statusErr, ok := errors.AsType[*runtime.HTTPStatusError](err)
+	if !ok {
 		return err
 	}
 
-	body, err := proto.Marshal(status.Convert(failure.Err).Proto())
+	body, err := proto.Marshal(status.Convert(statusErr.Err).Proto())
 	if err != nil {
-		return failure
+		return statusErr
 	}
-	if failure.HTTPStatus == http.StatusServiceUnavailable {
+	if statusErr.HTTPStatus == http.StatusServiceUnavailable {
 		w.Header().Set("Retry-After", "1")
 	}
 
 	w.Header().Set("Content-Type", typeProtobuf)
-	w.WriteHeader(failure.HTTPStatus)
+	w.WriteHeader(statusErr.HTTPStatus)
 	_, _ = w.Write(body) // an error means that the client has disconnected
 	return nil
 }
@@ -92,7 +92,7 @@ func decodeOTLP(ctx context.Context, kind string, body []byte) (*collector.Expor
 	var size int
 
 	if kind == typeJSON {
-		// OTLP writes the IDs of exemplars in hexadecimal. Those are valid base64 too, and not used.
+		// OTLP encodes exemplar IDs as hex, while protojson expects base64. Hex also parses as base64, and the IDs are unused.
 		unmarshal = protojson.UnmarshalOptions{DiscardUnknown: true, RecursionLimit: maxDepth}.Unmarshal
 		size = len(body) + objectCost*bytes.Count(body, []byte("{")) + valueCost*bytes.Count(body, []byte(","))
 	} else {

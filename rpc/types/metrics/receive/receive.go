@@ -1,7 +1,7 @@
 // Package receive accepts samples over HTTP: Prometheus remote write, the Prometheus text format and OTLP.
 //
-// Senders drop their samples after a 4xx and retry forever after a 5xx. So invalid input must always get a 4xx, and nothing else
-// may.
+// Clients drop their samples after a 4xx response and retry forever after a 5xx. So invalid input must always get a 4xx, and every
+// other failure must get a 5xx.
 package receive
 
 import (
@@ -31,10 +31,10 @@ const (
 	TextRoute  = "POST /api/v1/import/prometheus"
 )
 
-// maxBody limits the size of a body in bytes, before and after decompression.
-const maxBody = 32 << 20
+// maxBodyBytes limits the size of a request body, both before and after decompression.
+const maxBodyBytes = 32 << 20
 
-// Receiver is safe for concurrent use.
+// Receiver decodes write requests and passes their samples to an ingest.Writer. It is safe for concurrent use.
 type Receiver struct {
 	databases *database.Set
 	writer    *ingest.Writer
@@ -86,7 +86,7 @@ func withStatus(err error) error {
 	return &runtime.HTTPStatusError{HTTPStatus: status, Err: serve.StatusOf(serve.Errorf(kind, "%v", err))}
 }
 
-// reserve counts memory against a request.
+// reserve charges size bytes to the request's memory budget.
 func reserve(ctx context.Context, size int) error {
 	err := budget.From(ctx).Reserve(ctx, int64(size))
 	if serve.KindOf(err) == serve.Invalid { // the request can never fit
@@ -110,7 +110,7 @@ func (c *Receiver) receive(r *http.Request, encoding string, decode decoder) (*i
 		return nil, err
 	}
 
-	body, err := budget.ReadAll(ctx, r.Body, maxBody, 1)
+	body, err := budget.ReadAll(ctx, r.Body, maxBodyBytes, 1)
 	if err == nil {
 		body, err = decompress(ctx, body, encoding)
 	}
@@ -146,9 +146,9 @@ func decompress(ctx context.Context, body []byte, encoding string) ([]byte, erro
 }
 
 func gunzip(ctx context.Context, body []byte) ([]byte, error) {
-	unpacker, err := gzip.NewReader(bytes.NewReader(body))
+	gzipReader, err := gzip.NewReader(bytes.NewReader(body))
 	if err == nil {
-		body, err = budget.ReadAll(ctx, unpacker, maxBody, 1)
+		body, err = budget.ReadAll(ctx, gzipReader, maxBodyBytes, 1)
 	}
 	if err != nil && !errors.Is(err, budget.ErrTooLarge) && serve.KindOf(err) == serve.Internal {
 		return nil, malformed("the body is not in gzip: %v", err)
@@ -162,7 +162,7 @@ func decodeSnappy(ctx context.Context, body []byte) ([]byte, error) {
 	switch {
 	case err != nil:
 		return nil, errFormat
-	case size > maxBody:
+	case size > maxBodyBytes:
 		return nil, ingest.ErrTooLarge
 	}
 

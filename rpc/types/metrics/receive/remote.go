@@ -20,7 +20,7 @@ import (
 
 // Requests are decoded field by field. With a full unmarshal, two bytes of a body could expand to hundreds in memory.
 
-// The values of the parameter proto in Content-Type.
+// Values of the "proto" parameter in Content-Type, which select the remote write version.
 const version1, version2 = "prometheus.WriteRequest", "io.prometheus.write.v2.Request"
 
 // Write serves WriteRoute.
@@ -58,7 +58,7 @@ func remoteDecoder(r *http.Request) (decoder, error) {
 	return nil, unsupported("Content-Type %.100q: use application/x-protobuf, with ;proto=%s for version 2.0", given, version2)
 }
 
-// field is a field of a message. bytes is set if it has a length, and value otherwise.
+// field is a decoded protobuf field. bytes is set for a length-delimited field, and value for a varint or fixed64.
 type field struct {
 	number protowire.Number
 	kind   protowire.Type
@@ -66,18 +66,19 @@ type field struct {
 	value  uint64
 }
 
-// reader reads the messages of one request into a batch.
+// reader decodes one remote write request into a batch.
 type reader struct {
-	batch     *ingest.Batch
-	isDamaged bool
-	labels    []ingest.Label
+	batch       *ingest.Batch
+	isMalformed bool
+	labels      []ingest.Label
 }
 
+// fields iterates over the fields of an encoded message. It stops once the request is found malformed or the batch has failed.
 func (r *reader) fields(message []byte) iter.Seq[field] {
 	return func(yield func(field) bool) {
-		for len(message) > 0 && !r.isDamaged && r.batch.Err() == nil {
+		for len(message) > 0 && !r.isMalformed && r.batch.Err() == nil {
 			f, n := consumeField(message)
-			if r.isDamaged = n < 0; r.isDamaged || !yield(f) {
+			if r.isMalformed = n < 0; r.isMalformed || !yield(f) {
 				return
 			}
 			message = message[n:]
@@ -85,7 +86,7 @@ func (r *reader) fields(message []byte) iter.Seq[field] {
 	}
 }
 
-// consumeField returns a negative length if the field is damaged.
+// consumeField decodes the first field of b and returns its encoded length, which is negative if the field is malformed.
 func consumeField(b []byte) (f field, length int) {
 	number, kind, tag := protowire.ConsumeTag(b)
 	if tag < 0 {
@@ -110,20 +111,22 @@ func consumeField(b []byte) (f field, length int) {
 }
 
 func (r *reader) err() error {
-	if r.isDamaged {
+	if r.isMalformed {
 		return malformed("the body is not a request of this version of remote write")
 	}
 	return nil
 }
 
-// addLabel keeps one more label than a series may have, so that the batch rejects it.
+// addLabel appends a label to the current series. It keeps at most one label beyond the limit, which is enough for the batch to
+// reject the series.
 func (r *reader) addLabel(l ingest.Label) {
 	if len(r.labels) <= ingest.MaxLabels {
 		r.labels = append(r.labels, l)
 	}
 }
 
-// addSamples adds a series with r.labels. Both versions have the same samples and histograms, in different fields.
+// addSamples starts a series with r.labels and adds its samples. Both protocol versions encode samples and histograms alike, but use
+// different field numbers for histograms.
 func (r *reader) addSamples(series []byte, histograms protowire.Number) {
 	const samples, value, timestamp = 2, 1, 2
 	r.batch.Series(r.labels)
@@ -136,10 +139,10 @@ func (r *reader) addSamples(series []byte, histograms protowire.Number) {
 				switch f.number {
 				case value:
 					s.F = math.Float64frombits(f.value)
-					r.isDamaged = f.kind != protowire.Fixed64Type
+					r.isMalformed = f.kind != protowire.Fixed64Type
 				case timestamp:
 					s.T = int64(f.value)
-					r.isDamaged = f.kind != protowire.VarintType
+					r.isMalformed = f.kind != protowire.VarintType
 				}
 			}
 			r.batch.Add(s)
@@ -160,7 +163,7 @@ func (r *reader) addHistogram(message []byte) {
 	r.batch.Add(sample.Sample{T: h.Timestamp, H: h.ToFloatHistogram()})
 }
 
-// name returns the name in r.labels.
+// name returns the value of the __name__ label in r.labels, or nil.
 func (r *reader) name() []byte {
 	for _, l := range r.labels {
 		if string(l.Name) == model.MetricNameLabel {
@@ -182,7 +185,7 @@ func typeOf(number uint64) model.MetricType {
 	return types[number]
 }
 
-// firstFields returns the fields of a message that have the numbers up to 5, by number.
+// firstFields returns the fields of a message with numbers up to 5, indexed by field number.
 func (r *reader) firstFields(message []byte) (first [6]field) {
 	for f := range r.fields(message) {
 		if int(f.number) < len(first) {
@@ -193,7 +196,7 @@ func (r *reader) firstFields(message []byte) (first [6]field) {
 }
 
 func decodeVersion1(body []byte, b *ingest.Batch) error {
-	const timeseries, metadata, ofVersion2 = 1, 3, 5
+	const timeseries, metadata, v2Timeseries = 1, 3, 5
 	r := &reader{batch: b}
 	for f := range r.fields(body) {
 		switch f.number {
@@ -203,8 +206,8 @@ func decodeVersion1(body []byte, b *ingest.Batch) error {
 			const kind, family, help, unit = 1, 2, 4, 5
 			m := r.firstFields(f.bytes)
 			b.Describe(m[family].bytes, typeOf(m[kind].value), m[help].bytes, m[unit].bytes)
-		case ofVersion2: // or all its samples would be ignored
-			r.isDamaged = true
+		case v2Timeseries: // reject a 2.0 body rather than silently ignore its samples
+			r.isMalformed = true
 		}
 	}
 
@@ -235,14 +238,14 @@ func (r *reader) addSeries1(series []byte) {
 }
 
 func decodeVersion2(ctx context.Context, body []byte, b *ingest.Batch) error {
-	const ofVersion1, symbol, timeseries, symbolCost = 1, 4, 5, 24
+	const v1Timeseries, symbol, timeseries, symbolCost = 1, 4, 5, 24
 	r := &reader{batch: b}
 	count := 0
 	for f := range r.fields(body) {
 		if f.number == symbol {
 			count++
 		}
-		r.isDamaged = f.number == ofVersion1 // or all its samples would be ignored
+		r.isMalformed = f.number == v1Timeseries // reject a 1.0 body rather than silently ignore its samples
 	}
 
 	if err := reserve(ctx, symbolCost*count); err != nil {
@@ -289,7 +292,7 @@ func (r *reader) addSeries2(series []byte, symbols [][]byte) {
 		r.addLabel(ingest.Label{Name: symbols[refs[0]], Value: symbols[refs[1]]})
 	}
 
-	if len(refs) > 0 { // the batch rejects a label without a name
+	if len(refs) > 0 { // invalid refs: add an unnamed label so that the batch rejects the series
 		r.addLabel(ingest.Label{})
 	}
 
@@ -297,16 +300,16 @@ func (r *reader) addSeries2(series []byte, symbols [][]byte) {
 	r.addSamples(series, histograms)
 }
 
-// appendRefs appends the numbers of a field, which may be packed. It stops when there are too many for a series.
+// appendRefs appends the symbol references in a repeated field, which may be packed. It stops once they exceed the label limit.
 func (r *reader) appendRefs(refs []uint64, f field) []uint64 {
-	const enough = 2 * (ingest.MaxLabels + 1)
-	if f.bytes == nil && len(refs) < enough {
+	const maxRefs = 2 * (ingest.MaxLabels + 1)
+	if f.bytes == nil && len(refs) < maxRefs {
 		return append(refs, f.value)
 	}
 
-	for packed := f.bytes; len(packed) > 0 && len(refs) < enough; {
+	for packed := f.bytes; len(packed) > 0 && len(refs) < maxRefs; {
 		ref, n := protowire.ConsumeVarint(packed)
-		if r.isDamaged = n < 0; r.isDamaged {
+		if r.isMalformed = n < 0; r.isMalformed {
 			break
 		}
 		refs = append(refs, ref)
@@ -315,14 +318,14 @@ func (r *reader) appendRefs(refs []uint64, f field) []uint64 {
 	return refs
 }
 
-// familyOf returns the name under which Prometheus shows the metadata of a series.
+// familyOf returns the metric family of a series name. For histograms and summaries, it strips the _bucket, _sum or _count suffix.
 func familyOf(name []byte, kind model.MetricType) []byte {
 	if kind != model.MetricTypeHistogram && kind != model.MetricTypeSummary {
 		return name
 	}
 
-	for _, ending := range []string{"_bucket", "_sum", "_count"} {
-		if family, found := bytes.CutSuffix(name, []byte(ending)); found {
+	for _, suffix := range []string{"_bucket", "_sum", "_count"} {
+		if family, found := bytes.CutSuffix(name, []byte(suffix)); found {
 			return family
 		}
 	}

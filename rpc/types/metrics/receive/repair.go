@@ -8,14 +8,14 @@ import (
 
 // repairTexts replaces invalid UTF-8 bytes in the strings of an encoded message with '?', and reports whether it found any. The
 // OpenTelemetry Collector forwards such strings, and one of them would make the whole request undecodable.
-func repairTexts(message []byte, of protoreflect.MessageDescriptor, depth int) (isChanged bool) {
+func repairTexts(message []byte, desc protoreflect.MessageDescriptor, depth int) (isChanged bool) {
 	for len(message) > 0 && depth > 0 {
 		f, length := consumeField(message)
 		if length < 0 {
 			break
 		}
 
-		switch known := of.Fields().ByNumber(f.number); {
+		switch known := desc.Fields().ByNumber(f.number); {
 		case known == nil:
 		case known.Kind() == protoreflect.MessageKind:
 			isChanged = repairTexts(f.bytes, known.Message(), depth-1) || isChanged

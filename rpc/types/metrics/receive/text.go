@@ -53,8 +53,8 @@ func (c *Receiver) Push(ctx context.Context, req *pb.PushMetricsRequest) (*pb.Pu
 	return nil, err
 }
 
-// maxLine is more than a series with the longest labels needs, in bytes.
-const maxLine = 64 << 10
+// maxLineBytes limits the length of a line. It is enough for a series with the largest allowed labels.
+const maxLineBytes = 64 << 10
 
 var errUnreadable = errors.New("it has more than 64 KiB, or is not text in UTF-8")
 
@@ -74,7 +74,7 @@ func decodeText(body []byte, b *ingest.Batch, now int64) error {
 		}
 
 		err := errUnreadable
-		if len(line) <= maxLine && bytes.IndexByte(line, 0) < 0 { // the parser takes NUL for the end
+		if len(line) <= maxLineBytes && bytes.IndexByte(line, 0) < 0 { // the parser treats NUL as the end of input
 			// The parser appends to its input, which would overwrite the next line.
 			err = decodeLine(textparse.NewPromParser(line[:len(line):len(line)], symbols, false), b, now)
 		}

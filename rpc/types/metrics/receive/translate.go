@@ -20,12 +20,12 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/sample"
 )
 
-// translator adds the metrics of one resource of OTLP to a batch.
+// translator converts the metrics of one OTLP resource and adds them to a batch.
 type translator struct {
 	batch *ingest.Batch
-	// identity has job and instance.
+	// identity holds the job and instance labels derived from the resource attributes.
 	identity []ingest.Label
-	// first and last are the times of the points that were not rejected. last is 0 if there is none.
+	// first and last are the earliest and latest timestamps of the accepted points. last is 0 if none was accepted.
 	first, last int64
 }
 
@@ -64,7 +64,8 @@ func translate(resource *otlp.ResourceMetrics, b *ingest.Batch) {
 	}
 }
 
-// addTargetInfo adds enough samples that a join finds one for each point.
+// addTargetInfo writes the resource attributes as a target_info series. Its samples are half a lookback window apart, so that a
+// PromQL join finds one for every accepted point.
 func (t *translator) addTargetInfo(attributes []*common.KeyValue) {
 	t.batch.Describe([]byte(otlptranslator.TargetInfoMetricName), model.MetricTypeGauge, []byte("The attributes of a resource."), nil)
 	rejected := t.batch.Rejected
@@ -82,7 +83,7 @@ func label(name, value string) ingest.Label {
 	return ingest.Label{Name: []byte(name), Value: []byte(value)}
 }
 
-// labelsOf returns the labels for attributes. It joins the values of attributes that get the same name.
+// labelsOf converts attributes to labels. If several attributes map to the same label name, their values are joined with ";".
 func (t *translator) labelsOf(attributes []*common.KeyValue) []ingest.Label {
 	attributes = attributes[:min(len(attributes), 2*ingest.MaxLabels)] // the batch rejects such a series anyway
 	slices.SortStableFunc(attributes, func(a, b *common.KeyValue) int { return cmp.Compare(a.Key, b.Key) })
@@ -108,7 +109,7 @@ func (t *translator) labelsOf(attributes []*common.KeyValue) []ingest.Label {
 	return all
 }
 
-// textOf returns the value of a label: a text as it is, and anything else in JSON.
+// textOf converts an attribute value to a label value. Strings are used as is, and other types are encoded as JSON.
 func textOf(v *common.AnyValue) string {
 	switch plain := plainOf(v).(type) {
 	case nil:
@@ -121,6 +122,7 @@ func textOf(v *common.AnyValue) string {
 	}
 }
 
+// plainOf converts an attribute value to a Go value that encoding/json can marshal.
 func plainOf(v *common.AnyValue) any {
 	switch v := v.GetValue().(type) {
 	case *common.AnyValue_StringValue:
@@ -155,17 +157,18 @@ func plainOf(v *common.AnyValue) any {
 
 func numberText(f float64) string { return strconv.FormatFloat(f, 'f', -1, 64) }
 
-// family is a metric of OTLP.
+// family is an OTLP metric with its translated Prometheus name.
 type family struct {
 	*translator
 	name string
-	// problem says why all its points are rejected.
+	// problem is the reason for rejecting all of the metric's points, or "".
 	problem string
 }
 
 const cumulative = otlp.AggregationTemporality_AGGREGATION_TEMPORALITY_CUMULATIVE
 
-func (t *translator) familyOf(m *otlp.Metric, kind otlptranslator.MetricType, shown model.MetricType, temporality otlp.AggregationTemporality) family {
+// familyOf translates the name of an OTLP metric, validates the metric, and records its metadata in the batch.
+func (t *translator) familyOf(m *otlp.Metric, kind otlptranslator.MetricType, promType model.MetricType, temporality otlp.AggregationTemporality) family {
 	namer := otlptranslator.NewMetricNamer("", otlptranslator.UnderscoreEscapingWithSuffixes)
 	name, err := namer.Build(otlptranslator.Metric{Name: m.Name, Unit: m.Unit, Type: kind})
 	switch {
@@ -175,7 +178,7 @@ func (t *translator) familyOf(m *otlp.Metric, kind otlptranslator.MetricType, sh
 		return family{t, m.Name, "deltas are not stored: let the exporter send cumulative values"}
 	}
 
-	t.batch.Describe([]byte(name), shown, []byte(m.Description), []byte(new(otlptranslator.UnitNamer).Build(m.Unit)))
+	t.batch.Describe([]byte(name), promType, []byte(m.Description), []byte(new(otlptranslator.UnitNamer).Build(m.Unit)))
 	return family{t, name, ingest.CheckName([]byte(name))}
 }
 
@@ -185,12 +188,12 @@ func (t *translator) addMetric(m *otlp.Metric) {
 		addPoints(t.familyOf(m, otlptranslator.MetricTypeGauge, model.MetricTypeGauge, cumulative), data.Gauge.GetDataPoints(), addNumber)
 	case *otlp.Metric_Sum:
 		kind := otlptranslator.MetricType(otlptranslator.MetricTypeNonMonotonicCounter)
-		shown := model.MetricTypeGauge
+		promType := model.MetricTypeGauge
 		if data.Sum.GetIsMonotonic() {
 			kind = otlptranslator.MetricTypeMonotonicCounter
-			shown = model.MetricTypeCounter
+			promType = model.MetricTypeCounter
 		}
-		addPoints(t.familyOf(m, kind, shown, data.Sum.GetAggregationTemporality()), data.Sum.GetDataPoints(), addNumber)
+		addPoints(t.familyOf(m, kind, promType, data.Sum.GetAggregationTemporality()), data.Sum.GetDataPoints(), addNumber)
 	case *otlp.Metric_Histogram:
 		f := t.familyOf(m, otlptranslator.MetricTypeHistogram, model.MetricTypeHistogram, data.Histogram.GetAggregationTemporality())
 		addPoints(f, data.Histogram.GetDataPoints(), addBuckets)
@@ -202,14 +205,14 @@ func (t *translator) addMetric(m *otlp.Metric) {
 	}
 }
 
-// dataPoint is a point of any kind.
+// dataPoint is the interface common to all OTLP data point types.
 type dataPoint interface {
 	GetAttributes() []*common.KeyValue
 	GetTimeUnixNano() uint64
 	GetFlags() uint32
 }
 
-// point adds the samples of a dataPoint.
+// point holds the labels and timestamp shared by all samples of one data point.
 type point struct {
 	family
 	labels  []ingest.Label
@@ -243,7 +246,7 @@ func addPoints[P dataPoint](f family, points []P, add func(*point, P) string) {
 }
 
 // add adds a sample to the series with the given name suffix and extra labels.
-func (p *point) add(ending string, s sample.Sample, more ...ingest.Label) {
+func (p *point) add(suffix string, s sample.Sample, extra ...ingest.Label) {
 	if p.batch.Err() != nil {
 		return
 	}
@@ -251,7 +254,7 @@ func (p *point) add(ending string, s sample.Sample, more ...ingest.Label) {
 		s = sample.Stale(p.time)
 	}
 
-	p.batch.Series(slices.Concat(p.labels, more, []ingest.Label{label(model.MetricNameLabel, p.name+ending)}))
+	p.batch.Series(slices.Concat(p.labels, extra, []ingest.Label{label(model.MetricNameLabel, p.name+suffix)}))
 	p.batch.Add(s)
 }
 
@@ -281,8 +284,8 @@ func addSummary(p *point, from *otlp.SummaryDataPoint) (problem string) {
 	p.add("_sum", sample.Sample{F: from.Sum})
 	p.add("_count", sample.Sample{F: float64(from.Count)})
 
-	for _, req := range from.QuantileValues {
-		p.add("", sample.Sample{F: req.Value}, label(model.QuantileLabel, numberText(req.Quantile)))
+	for _, quantile := range from.QuantileValues {
+		p.add("", sample.Sample{F: quantile.Value}, label(model.QuantileLabel, numberText(quantile.Quantile)))
 	}
 	return ""
 }
@@ -301,10 +304,10 @@ func addBuckets(p *point, from *otlp.HistogramDataPoint) (problem string) {
 	}
 
 	p.add("_count", sample.Sample{F: float64(from.Count)})
-	below := 0.0
+	cumulativeCount := 0.0
 	for i, bound := range from.ExplicitBounds {
-		below += float64(from.BucketCounts[i])
-		p.add("_bucket", sample.Sample{F: below}, label(model.BucketLabel, numberText(bound)))
+		cumulativeCount += float64(from.BucketCounts[i])
+		p.add("_bucket", sample.Sample{F: cumulativeCount}, label(model.BucketLabel, numberText(bound)))
 	}
 
 	p.add("_bucket", sample.Sample{F: float64(from.Count)}, label(model.BucketLabel, "+Inf"))
@@ -327,16 +330,16 @@ func addExponential(p *point, from *otlp.ExponentialHistogramDataPoint) (problem
 	return ""
 }
 
-// nativeBuckets converts OTLP buckets, halving their resolution the given number of times. OTLP indexes a bucket by its lower
-// bound, and Prometheus by its upper bound.
-func nativeBuckets(from *otlp.ExponentialHistogramDataPoint_Buckets, halvings int32) (_ []histogram.Span, counts []float64) {
+// nativeBuckets converts OTLP exponential buckets to native histogram buckets, reducing their scale by scaleDown. OTLP indexes a
+// bucket by its lower bound and Prometheus by its upper bound, so indexes shift by one.
+func nativeBuckets(from *otlp.ExponentialHistogramDataPoint_Buckets, scaleDown int32) (_ []histogram.Span, counts []float64) {
 	if len(from.GetBucketCounts()) == 0 {
 		return nil, nil
 	}
 
-	first := int64(from.Offset) >> halvings
+	first := int64(from.Offset) >> scaleDown
 	for i, count := range from.BucketCounts {
-		if (int64(from.Offset)+int64(i))>>halvings-first == int64(len(counts)) {
+		if (int64(from.Offset)+int64(i))>>scaleDown-first == int64(len(counts)) {
 			counts = append(counts, 0)
 		}
 		counts[len(counts)-1] += float64(count)

@@ -10,17 +10,19 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/sample"
 )
 
-// Fill says what an Iterator yields between the samples of a column Last. Its zero value adds nothing.
+// Fill configures the synthetic points that an Iterator yields between the downsampled samples of the Last column. The zero value
+// yields only the stored samples.
 type Fill struct {
-	// Every is the distance between points in milliseconds.
+	// Every is the interval between synthetic points, in milliseconds.
 	Every int64
-	// Interpolates replaces the samples between two breaks by evenly spaced points, because rate extrapolates by their mean distance.
-	// Otherwise each sample is repeated until the next one.
+	// Interpolates replaces each continuous run of samples with evenly spaced, linearly interpolated points, because PromQL's rate
+	// extrapolates from the mean sample interval. If it is false, each sample is repeated until the next one.
 	Interpolates bool
-	IsCounter    bool
+	// IsCounter makes a decrease count as a counter reset. Nothing is filled in across a reset.
+	IsCounter bool
 }
 
-// Iterator implements chunkenc.Iterator. It makes points only where a query seeks them.
+// Iterator implements chunkenc.Iterator over a slice of samples. It computes synthetic points lazily, as the query seeks to them.
 type Iterator struct {
 	samples []sample.Sample
 	fill    Fill
@@ -28,19 +30,20 @@ type Iterator struct {
 
 	at   sample.Sample
 	kind chunkenc.ValueType
-	// next is the first sample that is not before the current point, and last the last one before the break after it.
-	next, last int
+	// next is the index of the first sample at or after the current point. runEnd is the index of the last sample in the same
+	// continuous run, and is maintained only when interpolating.
+	next, runEnd int
 }
 
-// NewIterator returns an iterator over sorted samples, or one that fails with an error.
+// NewIterator returns an iterator over samples, which must be sorted by time. The iterator's Err method returns err.
 func NewIterator(samples []sample.Sample, fill Fill, err error) *Iterator {
-	return &Iterator{samples: samples, fill: fill, err: err, at: sample.Sample{T: math.MinInt64}, last: -1}
+	return &Iterator{samples: samples, fill: fill, err: err, at: sample.Sample{T: math.MinInt64}, runEnd: -1}
 }
 
 // Next implements chunkenc.Iterator.
 func (it *Iterator) Next() chunkenc.ValueType { return it.Seek(it.at.T + 1) }
 
-// millis keeps go vet from taking Seek for the method of io.Seeker.
+// millis is an alias that stops go vet from mistaking Seek for io.Seeker's method.
 type millis = int64
 
 // Seek implements chunkenc.Iterator.
@@ -60,8 +63,8 @@ func (it *Iterator) Seek(t millis) chunkenc.ValueType {
 
 	it.at = it.samples[it.next]
 	it.kind = chunkenc.ValFloat
-	if it.fill.Every > 0 && it.next > 0 && !breaks(it.samples[it.next-1], it.at, it.fill.IsCounter) {
-		it.at = it.between(t)
+	if it.fill.Every > 0 && it.next > 0 && !isDiscontinuous(it.samples[it.next-1], it.at, it.fill.IsCounter) {
+		it.at = it.fillPoint(t)
 	}
 	if it.at.H != nil {
 		it.kind = chunkenc.ValFloatHistogram
@@ -69,8 +72,8 @@ func (it *Iterator) Seek(t millis) chunkenc.ValueType {
 	return it.kind
 }
 
-// between returns the first point that is not before t, which is after a sample and not after the next one.
-func (it *Iterator) between(t int64) sample.Sample {
+// fillPoint returns the first point at or after t. t must be in (samples[next-1].T, samples[next].T].
+func (it *Iterator) fillPoint(t int64) sample.Sample {
 	if !it.fill.Interpolates {
 		repeated := it.samples[it.next-1]
 		if repeated.T = machine.Floor(t+it.fill.Every-1, it.fill.Every); repeated.T < it.at.T {
@@ -79,14 +82,14 @@ func (it *Iterator) between(t int64) sample.Sample {
 		return it.at
 	}
 
-	for it.last = max(it.last, it.next); it.last+1 < len(it.samples); it.last++ {
-		if breaks(it.samples[it.last], it.samples[it.last+1], it.fill.IsCounter) {
+	for it.runEnd = max(it.runEnd, it.next); it.runEnd+1 < len(it.samples); it.runEnd++ {
+		if isDiscontinuous(it.samples[it.runEnd], it.samples[it.runEnd+1], it.fill.IsCounter) {
 			break
 		}
 	}
 
-	// The points end with the last sample, so that the latest range has even distances too.
-	end := it.samples[it.last].T
+	// Align the points to the run's last sample, so that the most recent range is evenly spaced too.
+	end := it.samples[it.runEnd].T
 	t = end - machine.Floor(end-t, it.fill.Every)
 	for it.samples[it.next].T < t {
 		it.next++
@@ -101,19 +104,19 @@ func interpolate(a, b sample.Sample, t int64) sample.Sample {
 		return b
 	}
 
-	part := float64(t-a.T) / float64(b.T-a.T)
+	fraction := float64(t-a.T) / float64(b.T-a.T)
 	if a.H == nil {
 		if difference := b.F - a.F; !math.IsNaN(difference) && !math.IsInf(difference, 0) {
-			a.F += difference * part
+			a.F += difference * fraction
 		}
 		return sample.Sample{T: t, F: a.F}
 	}
 
 	h, _, _, err := b.H.Copy().Sub(a.H)
 	if err == nil {
-		h, _, _, err = h.Mul(part).Add(a.H)
+		h, _, _, err = h.Mul(fraction).Add(a.H)
 	}
-	if err != nil { // their buckets differ in kind
+	if err != nil { // the bucket schemas are incompatible
 		return sample.Sample{T: t, H: a.H}
 	}
 
@@ -133,7 +136,7 @@ func (it *Iterator) AtFloatHistogram(into *histogram.FloatHistogram) (int64, *hi
 	return it.at.T, into
 }
 
-// AtHistogram implements chunkenc.Iterator. No sample is of this kind.
+// AtHistogram implements chunkenc.Iterator. It returns nil, because all histograms are stored as float histograms.
 func (it *Iterator) AtHistogram(*histogram.Histogram) (int64, *histogram.Histogram) {
 	return it.at.T, nil
 }

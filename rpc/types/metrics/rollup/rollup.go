@@ -1,7 +1,10 @@
 // Package rollup downsamples a series to a few samples per interval, and interpolates between them for queries.
 //
-// Each column is made from the same column of the next finer level. A sample of a rollup has the time of the last raw sample that
-// it covers. In the column Last, a stale marker stands for each gap, so a series has no gap between any other two samples.
+// A rollup has five columns, one per aggregate: Last, Min, Max, Sum and Count. Each column is computed from the same column at the
+// next finer resolution. A downsampled sample carries the timestamp of the last raw sample that it covers.
+//
+// The Last column records every gap in the series as a stale marker. Queries can therefore treat the series as continuous between any
+// other two samples, however far apart they are.
 package rollup
 
 import (
@@ -13,10 +16,11 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/sample"
 )
 
-// FromRaw returns the column for raw samples, each of which is an interval of its own. It may change raw.
+// FromRaw converts raw samples to one aggregate column, treating each sample as one interval. Only the Last column keeps histograms
+// and stale markers. FromRaw may overwrite raw.
 func FromRaw(column sample.Column, raw []sample.Sample) []sample.Sample {
 	if column == sample.Last {
-		return withGaps(raw)
+		return markGaps(raw)
 	}
 
 	values := raw[:0]
@@ -33,8 +37,8 @@ func FromRaw(column sample.Column, raw []sample.Sample) []sample.Sample {
 	return values
 }
 
-// withGaps adds a marker wherever an instant query would cease to find a sample.
-func withGaps(raw []sample.Sample) []sample.Sample {
+// markGaps inserts a stale marker wherever the lookback window expires before the next sample, and after the last sample.
+func markGaps(raw []sample.Sample) []sample.Sample {
 	marked := make([]sample.Sample, 0, len(raw)+1)
 	for i, s := range raw {
 		marked = append(marked, s)
@@ -46,7 +50,8 @@ func withGaps(raw []sample.Sample) []sample.Sample {
 	return marked
 }
 
-// Reduce appends the column for intervals of a length, given the same column of shorter intervals.
+// Reduce downsamples finer, which holds the same column at a finer resolution, to intervals of step milliseconds. It appends the
+// result to dst.
 func Reduce(dst []sample.Sample, column sample.Column, finer []sample.Sample, step int64, isCounter bool) []sample.Sample {
 	if column == sample.Last {
 		return keepLast(dst, finer, step, isCounter)
@@ -57,13 +62,13 @@ func Reduce(dst []sample.Sample, column sample.Column, finer []sample.Sample, st
 			dst = append(dst, s)
 			continue
 		}
-		sum := &dst[len(dst)-1]
-		sum.T, sum.F = s.T, combine(column, sum.F, s.F)
+		aggregate := &dst[len(dst)-1]
+		aggregate.T, aggregate.F = s.T, combine(column, aggregate.F, s.F)
 	}
 	return dst
 }
 
-// combine ignores NaN in a minimum or a maximum, as PromQL does.
+// combine merges two values of an aggregate column. Min and Max ignore NaN, as PromQL does.
 func combine(column sample.Column, a, b float64) float64 {
 	switch {
 	case column == sample.Sum || column == sample.Count:
@@ -74,11 +79,12 @@ func combine(column sample.Column, a, b float64) float64 {
 	return a
 }
 
-// keepLast appends the last sample of each interval, and the samples on both sides of each break.
+// keepLast appends the last sample of each interval to dst. It also keeps the samples on both sides of each discontinuity, so that
+// gaps and counter resets survive downsampling.
 func keepLast(dst, finer []sample.Sample, step int64, isCounter bool) []sample.Sample {
 	isAfterBreak := true
 	for i, s := range finer {
-		isBeforeBreak := i == len(finer)-1 || breaks(s, finer[i+1], isCounter)
+		isBeforeBreak := i == len(finer)-1 || isDiscontinuous(s, finer[i+1], isCounter)
 		if isAfterBreak || isBeforeBreak || finer[i+1].T/step != s.T/step {
 			dst = append(dst, s)
 		}
@@ -87,8 +93,9 @@ func keepLast(dst, finer []sample.Sample, step int64, isCounter bool) []sample.S
 	return dst
 }
 
-// breaks reports whether a series ends, begins, changes its kind or is reset between two samples.
-func breaks(a, b sample.Sample, isCounter bool) bool {
+// isDiscontinuous reports whether there is a break between consecutive samples a and b: a stale marker, a switch between float and
+// histogram, or a counter reset.
+func isDiscontinuous(a, b sample.Sample, isCounter bool) bool {
 	switch {
 	case a.IsStale() || b.IsStale() || (a.H == nil) != (b.H == nil):
 		return true

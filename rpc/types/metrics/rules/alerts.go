@@ -14,7 +14,7 @@ import (
 type State struct {
 	// Tick is the time of the last evaluation, or 0.
 	Tick int64 `json:"-"`
-	// Outcomes are by Rule.Key.
+	// Outcomes is keyed by Rule.Key.
 	Outcomes map[string]Outcome `json:"outcomes,omitempty"`
 	Alerts   []Alert            `json:"alerts,omitempty"`
 	// Delivered is each receiver's high-water mark: the tick up to which it has received all changes.
@@ -31,14 +31,14 @@ type Outcome struct {
 
 // Alert is an alert that is pending, firing or recently resolved.
 type Alert struct {
-	// Rule is a Rule.Key.
+	// Rule is the Key of the rule that produced the alert.
 	Rule        string            `json:"rule"`
 	Labels      labels.Labels     `json:"labels"`
 	Annotations map[string]string `json:"annotations,omitempty"`
 	Value       string            `json:"value"`
 	ActiveAt    int64             `json:"active_at"`
 	FiredAt     int64             `json:"fired_at,omitempty"`
-	// MissingSince is set while only keep_firing_for keeps it firing.
+	// MissingSince is when the expression stopped returning the alert. It is set while keep_firing_for keeps the alert firing.
 	MissingSince int64 `json:"missing_since,omitempty"`
 	ResolvedAt   int64 `json:"resolved_at,omitempty"`
 }
@@ -73,10 +73,10 @@ func (s *State) Of(r *Rule) string {
 	return pb.Inactive
 }
 
-// explain adds errors that do not come from evaluating a rule, such as a failing receiver, to the rules of a group.
-func (s *State) explain(g *Group, now int64) {
-	const patience = time.Minute
-	isLate := time.Duration(now-max(s.Tick, g.since))*time.Millisecond > g.Interval+patience
+// addGroupErrors reports group-level problems (a paused file, late evaluation or a failing receiver) as errors of the group's rules.
+func (s *State) addGroupErrors(g *Group, now int64) {
+	const gracePeriod = time.Minute
+	isLate := time.Duration(now-max(s.Tick, g.since))*time.Millisecond > g.Interval+gracePeriod
 	if s.Outcomes == nil {
 		s.Outcomes = make(map[string]Outcome)
 	}
@@ -97,30 +97,30 @@ func (s *State) explain(g *Group, now int64) {
 	}
 }
 
-// adopt returns a state in which each rule whose expression was edited inherits the alerts of its previous version.
-func (s *State) adopt(rules []*Rule) *State {
+// migrateAlerts returns a copy of s in which each rule whose expression was edited inherits the alerts of its previous version.
+func (s *State) migrateAlerts(rules []*Rule) *State {
 	isCurrent := make(map[string]bool)
-	heirs := make(map[string]string)
+	successors := make(map[string]string)
 	for _, r := range slices.Backward(rules) {
 		isCurrent[r.Key] = true
 		if _, isOld := s.Outcomes[r.Key]; !isOld {
-			heirs[identityOf(r.Key)] = r.Key
+			successors[identityOf(r.Key)] = r.Key
 		}
 	}
 
-	adopted := *s
-	adopted.Alerts = slices.Clone(s.Alerts)
+	migrated := *s
+	migrated.Alerts = slices.Clone(s.Alerts)
 	for i, a := range s.Alerts {
 		if !isCurrent[a.Rule] {
-			adopted.Alerts[i].Rule = cmp.Or(heirs[identityOf(a.Rule)], a.Rule)
+			migrated.Alerts[i].Rule = cmp.Or(successors[identityOf(a.Rule)], a.Rule)
 		}
 	}
-	return &adopted
+	return &migrated
 }
 
-// withUnseen handles a rule whose results were truncated. Its active alerts are kept, and new ones only fill the remaining
-// capacity.
-func withUnseen(active, found []Alert) []Alert {
+// mergeTruncated merges the truncated results of a rule with its active alerts. An alert that is absent from truncated results may
+// still hold, so all active alerts are kept, and new ones only fill the remaining capacity.
+func mergeTruncated(active, found []Alert) []Alert {
 	all := slices.Clone(active)
 	index := make(map[string]int)
 	for i, a := range all {
@@ -149,7 +149,7 @@ func advance(r *Rule, active, found []Alert, tick int64) (next []Alert) {
 		a.Rule = r.Key
 		a.ActiveAt = tick
 
-		if old, goesOn := before[a.Labels.String()]; goesOn {
+		if old, wasActive := before[a.Labels.String()]; wasActive {
 			a.ActiveAt = old.ActiveAt
 			a.FiredAt = old.FiredAt
 			delete(before, a.Labels.String())
@@ -178,10 +178,10 @@ func advance(r *Rule, active, found []Alert, tick int64) (next []Alert) {
 }
 
 const (
-	// maxAlerts is for a rule.
+	// maxAlerts limits the alerts of one rule.
 	maxAlerts = 2000
-	// Once the texts of a group's alerts have maxAlertBytes, each further rule gets only leastAlertBytes.
-	maxAlertBytes, leastAlertBytes = 4 << 20, 16 << 10
+	// maxAlertBytes limits the total size of a group's alerts. Once it is reached, each further rule still gets minRuleAlertBytes.
+	maxAlertBytes, minRuleAlertBytes = 4 << 20, 16 << 10
 )
 
 func (a *Alert) size() int { return 150 + int(a.Labels.ByteSize()) + sizeOf(a.Annotations) }

@@ -24,21 +24,21 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
 )
 
-// alertsMetric has a series for each alert that is pending or firing, as in Prometheus.
+// alertsMetric names the metric that has one series per pending or firing alert, as in Prometheus.
 const alertsMetric, stateLabel = "ALERTS", "alertstate"
 
-// retryFor is how long a tick is retried while a shard is unavailable. After that, the rule fails so that the other rules of its
+// retryTimeout is how long a tick is retried while a shard is unavailable. After that, the rule fails so that the other rules of its
 // group can continue.
-const retryFor = 30 * time.Second
+const retryTimeout = 30 * time.Second
 
 // evaluation is the evaluation of a group at one tick.
 type evaluation struct {
 	*Runner
-	group    *Group
-	database database.Database
-	tick     int64
-	before   *State
-	pool     *workerPool
+	group     *Group
+	database  database.Database
+	tick      int64
+	prevState *State
+	pool      *workerPool
 	// written holds the series that each rule last wrote, by Rule.Key. A new leader does not know them, so it cannot write their
 	// stale markers.
 	written map[string][]labels.Labels
@@ -49,13 +49,13 @@ type evaluation struct {
 // run returns the next state. An error means that the tick should be repeated.
 func (e *evaluation) run(ctx context.Context) (*State, error) {
 	next := &State{Tick: e.tick, Outcomes: make(map[string]Outcome)}
-	e.before = e.before.adopt(e.group.Rules)
+	e.prevState = e.prevState.migrateAlerts(e.group.Rules)
 
 	for _, r := range e.group.Rules {
 		began := time.Now()
 		alerts, err := e.evaluate(ctx, r)
 
-		shouldRetry := isTemporary(err) && time.Since(time.UnixMilli(e.tick)) < retryFor
+		shouldRetry := isTemporary(err) && time.Since(time.UnixMilli(e.tick)) < retryTimeout
 		if shouldRetry || ctx.Err() != nil {
 			return nil, errors.Join(err, ctx.Err())
 		}
@@ -71,7 +71,8 @@ func (e *evaluation) run(ctx context.Context) (*State, error) {
 		next.Outcomes[r.Key], next.Alerts = outcome, append(next.Alerts, alerts...)
 	}
 
-	for _, a := range e.before.Alerts {
+	// Resolve the firing alerts of removed rules, and carry over resolved alerts, which may not have been delivered yet.
+	for _, a := range e.prevState.Alerts {
 		_, hasRule := next.Outcomes[a.Rule]
 		if !hasRule && a.ResolvedAt == 0 && a.FiredAt != 0 {
 			a.ResolvedAt = e.tick
@@ -81,6 +82,7 @@ func (e *evaluation) run(ctx context.Context) (*State, error) {
 		}
 	}
 
+	// Write stale markers for the series of removed rules.
 	for _, key := range slices.Sorted(maps.Keys(e.written)) {
 		if _, hasRule := next.Outcomes[key]; hasRule {
 			continue
@@ -104,7 +106,7 @@ func isTemporary(err error) bool {
 	return kind != serve.Invalid && kind != serve.DiskFull
 }
 
-// at returns the time of its queries and samples.
+// at returns the timestamp for the evaluation's queries and samples: the tick minus the group's query offset.
 func (e *evaluation) at() time.Time { return time.UnixMilli(e.tick).Add(-e.group.Offset) }
 
 func (e *evaluation) instant(ctx context.Context, expr string) (promql.Vector, error) {
@@ -124,7 +126,7 @@ func (e *evaluation) instant(ctx context.Context, expr string) (promql.Vector, e
 
 // evaluate returns the alerts of a rule. If the query fails, the alerts are unchanged.
 func (e *evaluation) evaluate(ctx context.Context, r *Rule) ([]Alert, error) {
-	active := e.before.Active(r)
+	active := e.prevState.Active(r)
 	results, err := e.instant(ctx, r.Expr)
 	switch {
 	case err != nil:
@@ -135,28 +137,28 @@ func (e *evaluation) evaluate(ctx context.Context, r *Rule) ([]Alert, error) {
 		return nil, e.record(ctx, r, results)
 	}
 
-	found, tooMany := e.alertsFor(ctx, r, results)
+	found, truncatedErr := e.alertsFor(ctx, r, results)
 	if err := checkDistinct(found, func(a Alert) labels.Labels { return a.Labels }); err != nil {
 		return active, err
 	}
-	if tooMany != nil {
-		found = withUnseen(active, found)
+	if truncatedErr != nil {
+		found = mergeTruncated(active, found)
 	}
 
 	alerts := advance(r, active, found, e.tick)
-	var shown promql.Vector
+	var alertSamples promql.Vector
 	for _, a := range alerts {
 		if a.ResolvedAt == 0 {
 			all := labels.NewBuilder(a.Labels).Set(model.MetricNameLabel, alertsMetric).Set(stateLabel, a.State())
-			shown = append(shown, promql.Sample{Metric: all.Labels(), F: 1})
+			alertSamples = append(alertSamples, promql.Sample{Metric: all.Labels(), F: 1})
 		}
 	}
 
 	// Alerts must also fire while no samples can be stored.
-	if err := e.write(ctx, r.Key, shown); err != nil {
+	if err := e.write(ctx, r.Key, alertSamples); err != nil {
 		return alerts, serve.Invalidf("cannot store %s: %v", alertsMetric, err)
 	}
-	return alerts, tooMany
+	return alerts, truncatedErr
 }
 
 func checkDistinct[T any](list []T, labelsOf func(T) labels.Labels) error {
@@ -171,16 +173,16 @@ func checkDistinct[T any](list []T, labelsOf func(T) labels.Labels) error {
 	return nil
 }
 
-// alertsFor returns an alert for each result. With an error, it returns only the first ones.
+// alertsFor builds an alert for each result. If it hits a count, size or time limit, it returns the alerts so far and an error.
 func (e *evaluation) alertsFor(ctx context.Context, r *Rule, results promql.Vector) (found []Alert, _ error) {
 	ctx, cancel := context.WithTimeout(ctx, query.MaxTime)
 	defer cancel()
 
 	slices.SortFunc(results, func(a, b promql.Sample) int { return labels.Compare(a.Metric, b.Metric) })
-	most := max(maxAlertBytes, e.alertBytes+leastAlertBytes)
+	byteLimit := max(maxAlertBytes, e.alertBytes+minRuleAlertBytes)
 	for _, s := range results[:min(len(results), maxAlerts)] {
 		a := e.alertFor(ctx, r, s)
-		if e.alertBytes += a.size(); e.alertBytes > most || ctx.Err() != nil {
+		if e.alertBytes += a.size(); e.alertBytes > byteLimit || ctx.Err() != nil {
 			break
 		}
 		found = append(found, a)
@@ -192,7 +194,7 @@ func (e *evaluation) alertsFor(ctx context.Context, r *Rule, results promql.Vect
 	return found, nil
 }
 
-// alertFor returns an incomplete alert if ctx ends.
+// alertFor builds the alert for one result by expanding the rule's templates. The alert is incomplete if ctx is canceled.
 func (e *evaluation) alertFor(ctx context.Context, r *Rule, s promql.Sample) Alert {
 	select {
 	case e.pool.expanding <- struct{}{}:
@@ -201,7 +203,7 @@ func (e *evaluation) alertFor(ctx context.Context, r *Rule, s promql.Sample) Ale
 		return Alert{}
 	}
 
-	x := &expander{ctx: ctx, data: template.AlertTemplateData(s.Metric.Map(), nil, e.base.String(), s), at: e.at(), base: e.base, run: e.instant}
+	x := &expander{ctx: ctx, data: template.AlertTemplateData(s.Metric.Map(), nil, e.externalURL.String(), s), at: e.at(), externalURL: e.externalURL, run: e.instant}
 	all := labels.NewBuilder(s.Metric).Del(model.MetricNameLabel)
 	for _, name := range slices.Sorted(maps.Keys(r.Labels)) {
 		all.Set(name, x.expand(r.Labels[name]))
@@ -214,6 +216,7 @@ func (e *evaluation) alertFor(ctx context.Context, r *Rule, s promql.Sample) Ale
 	return a
 }
 
+// record applies a recording rule's name and labels to its results, and stores them.
 func (e *evaluation) record(ctx context.Context, r *Rule, results promql.Vector) error {
 	const maxBytes = 64 << 20
 	if len(results)*sizeOf(r.Labels) > maxBytes {

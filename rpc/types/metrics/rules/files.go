@@ -1,4 +1,8 @@
-// Package rules keeps recording and alerting rules, evaluates them at the leaders of shards, and sends their alerts to receivers.
+// Package rules stores recording and alerting rules, evaluates them, and sends their alerts to receivers.
+//
+// Rule files and receivers are settings in the catalog. Each rule group hashes to a slot, and is evaluated by the leader of the shard
+// that owns the slot. A tick is one scheduled evaluation of a group. The state after each tick is committed to the shard before any
+// notification is sent, so a new leader continues where the old one stopped.
 package rules
 
 import (
@@ -33,15 +37,15 @@ const (
 	// maxYAML is the size limit of a file in bytes. Expanding YAML aliases may grow it by a factor of maxGrowth, counting ruleCost
 	// bytes per rule.
 	maxYAML, maxGrowth, ruleCost = 120 << 10, 16, 200
-	// maxFiles is for each database, maxGroups for each file, and maxRules for each group.
+	// maxFiles limits the files per database, maxGroups the groups per file, and maxRules the rules per group.
 	maxFiles, maxGroups, maxRules = 100, 100, 200
 
 	defaultInterval, minInterval, maxInterval = time.Minute, time.Second, 24 * time.Hour
-	// maxOffset leaves the samples of recording rules time to arrive.
+	// maxOffset limits query_offset, so that the backdated samples of recording rules are not rejected as too old.
 	maxOffset = 12 * time.Hour
 )
 
-// FileSettings are the rule files, by database.Key.
+// FileSettings is the catalog setting kind for rule files. Settings are named by database.Key.
 var FileSettings = serve.SettingKind[pb.StoredMetricRuleFile, *pb.StoredMetricRuleFile]{
 	Name: "metric rule file",
 	Valid: func(s *pb.StoredMetricRuleFile) bool {
@@ -58,7 +62,7 @@ type Group struct {
 	Rules            []*Rule
 
 	stored *pb.StoredMetricRuleFile
-	// since is when its file was put, in milliseconds since 1970.
+	// since is when the group's file was last updated, in Unix milliseconds.
 	since int64
 }
 
@@ -74,7 +78,7 @@ func (g *Group) withoutRules(now int64) *Group {
 	return &Group{File: g.File, Name: g.Name, Interval: min(g.Interval, interval), Offset: g.Offset, stored: stored, since: now}
 }
 
-// Rule is a rule, with the labels of its group.
+// Rule is a recording or alerting rule. Its labels include those of its group.
 type Rule struct {
 	rulefmt.Rule
 	// Key is unique within the group. It starts with the rule's identity; see identityOf.
@@ -87,7 +91,7 @@ func identityOf(key string) string {
 	return identity
 }
 
-// Name returns the name of its metric or its alert.
+// Name returns the name of the recorded metric or of the alert.
 func (r *Rule) Name() string { return cmp.Or(r.Record, r.Alert) }
 
 // checkSize rejects a file whose aliases make it large, before its expressions are parsed.
@@ -230,7 +234,7 @@ func (f *Files) Close() { f.settings.Close() }
 // Cap returns the cap on the number of files.
 func (f *Files) Cap() serve.Cap { return f.settings.Cap("metric_rule_files", catalog.MaxSettings) }
 
-// groupsIn returns the groups of some settings.
+// groupsIn returns the groups of the given rule files. Parsed files are cached by revision.
 func (f *Files) groupsIn(settings []serve.Setting[*pb.StoredMetricRuleFile]) (all []*Group) {
 	f.mu.Lock()
 	defer f.mu.Unlock()

@@ -15,10 +15,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
 )
 
-// maxReceivers is for all databases, and maxReceiversEach for one.
-const maxReceivers, maxReceiversEach = 1000, 10
+// maxReceivers limits the receivers in the cluster, and maxReceiversPerDatabase those of one database.
+const maxReceivers, maxReceiversPerDatabase = 1000, 10
 
-// ReceiverSettings are the receivers, by name.
+// ReceiverSettings is the catalog setting kind for receivers, keyed by receiver name.
 var ReceiverSettings = serve.SettingKind[pb.MetricReceiver, *pb.MetricReceiver]{
 	Name:     "metric receiver",
 	Valid:    func(r *pb.MetricReceiver) bool { return checkReceiver(r) == nil },
@@ -96,8 +96,8 @@ func (r *Receivers) Put(ctx context.Context, req *pb.MetricReceiver) (*pb.Metric
 
 	old, exists := r.settings.Get(req.Name)
 	isFull := !exists && len(r.settings.All()) >= maxReceivers
-	if isFull || (old.Value.GetDatabase() != req.Database && len(r.of(req.Database)) >= maxReceiversEach) {
-		return nil, serve.Invalidf("a database has at most %d receivers, and a cluster %d: delete one first", maxReceiversEach, maxReceivers)
+	if isFull || (old.Value.GetDatabase() != req.Database && len(r.of(req.Database)) >= maxReceiversPerDatabase) {
+		return nil, serve.Invalidf("a database has at most %d receivers, and a cluster %d: delete one first", maxReceiversPerDatabase, maxReceivers)
 	}
 
 	isAmbiguous := func(other serve.Setting[*pb.MetricReceiver]) bool {

@@ -33,21 +33,21 @@ type Parts struct {
 	Writer    *ingest.Writer
 }
 
-// Runner evaluates the groups whose slots its node leads. It has no goroutine until a rule file exists.
+// Runner evaluates the groups whose slots its node leads. It starts no goroutine until a rule file exists.
 type Runner struct {
 	Parts
 	node serve.Node
 	log  *slog.Logger
 	// engine has its own concurrency slots, so that dashboards cannot delay alerts.
-	engine *query.Engine
-	client *webhook.Client
-	base   *url.URL
+	engine      *query.Engine
+	client      *webhook.Client
+	externalURL *url.URL
 
 	evaluations, messages *prometheus.CounterVec
 	skipped               prometheus.Counter
 
-	stopWatch, stop func()
-	work            sync.WaitGroup
+	stopWatch, cancel func()
+	wg                sync.WaitGroup
 }
 
 // Start returns a Runner. The caller must call Close.
@@ -56,7 +56,7 @@ func Start(env serve.Env, parts Parts) *Runner {
 	r := &Runner{Parts: parts, node: env.Node, log: env.Log, client: webhook.NewClient(env.Dial)}
 	r.engine = query.New(env, parts.Databases, parts.Store, "the queries of metric rules", concurrency)
 	base, _ := url.Parse(env.Web.PublicURL) // the flag was checked
-	r.base = cmp.Or(base, new(url.URL))
+	r.externalURL = cmp.Or(base, new(url.URL))
 
 	counter := func(name, help string) *prometheus.CounterVec {
 		c := prometheus.NewCounterVec(prometheus.CounterOpts{Name: name, Help: help}, []string{"outcome"})
@@ -71,15 +71,15 @@ func Start(env serve.Env, parts Parts) *Runner {
 		Name: "holdfast_metrics_skipped_ticks_total", Help: "Evaluations of groups that were left out, because they were more than ten minutes late.",
 	})
 	ctx, stop := context.WithCancel(context.Background())
-	r.stop = stop
+	r.cancel = stop
 	r.stopWatch = leaderjob.WhenUsed(env.Node, FileSettings.Name, func() {
-		r.work.Go(func() { leaderjob.WhileLeading(ctx, r.node, leaderjob.Options{Interval: time.Second}, r.lead) })
+		r.wg.Go(func() { leaderjob.WhileLeading(ctx, r.node, leaderjob.Options{Interval: time.Second}, r.lead) })
 	})
 
 	return r
 }
 
-// Metrics returns the runner's metrics.
+// Metrics returns the runner's Prometheus collectors.
 func (r *Runner) Metrics() []prometheus.Collector {
 	return []prometheus.Collector{r.evaluations, r.messages, r.skipped}
 }
@@ -90,11 +90,12 @@ func (r *Runner) HealthIssues() []serve.HealthIssue { return r.engine.Limiter.He
 // Close stops all background work and waits for it.
 func (r *Runner) Close() {
 	r.stopWatch()
-	r.stop()
-	r.work.Wait()
+	r.cancel()
+	r.wg.Wait()
 	r.client.Close()
 }
 
+// read loads the stored state of a group. It returns an empty state if there is none.
 func (r *Runner) read(ctx context.Context, partition []byte) (*State, error) {
 	row, err := store.Do[state.Group](ctx, r.Store, machine.OpGroup, &state.Ref{Partition: partition})
 	if err != nil || row.Tick == 0 {
@@ -124,7 +125,7 @@ func (r *Runner) States(ctx context.Context, d database.Database, meter store.Me
 	for i, g := range groups {
 		reads.Go(func() (err error) {
 			states[i], err = r.read(ctx, d.GroupPartition(g.stored.Id, g.Name))
-			states[i].explain(g, time.Now().UnixMilli())
+			states[i].addGroupErrors(g, time.Now().UnixMilli())
 
 			size := 0
 			for _, a := range states[i].Alerts {

@@ -20,21 +20,21 @@ import (
 )
 
 const (
-	// resendEvery is how often a firing alert is resent to Alertmanager, which resolves it after validFor without an update.
-	resendEvery, validFor = time.Minute, 4 * time.Minute
-	// Retries use exponential backoff from minRetry to resendEvery.
-	minRetry = time.Second
+	// resendInterval is how often a firing alert is resent to Alertmanager, which resolves it after alertTTL without an update.
+	resendInterval, alertTTL = time.Minute, 4 * time.Minute
+	// Retries use exponential backoff from minBackoff to resendInterval.
+	minBackoff = time.Second
 )
 
 // delivery tracks which changes of a group one receiver has received.
 type delivery struct {
 	// delivered is the tick up to which the receiver has all changes.
 	delivered int64
-	// tried is the tick of the last attempt.
-	tried  int64
-	sentAt time.Time
-	// retry is the current backoff, counted from sentAt. It is 0 unless the last attempt failed.
-	retry time.Duration
+	// attemptedTick is the tick of the last delivery attempt.
+	attemptedTick int64
+	sentAt        time.Time
+	// backoff is the current retry delay, counted from sentAt. It is 0 unless the last attempt failed.
+	backoff time.Duration
 }
 
 // delivery returns the delivery state of a receiver. The caller must hold term.mu.
@@ -43,18 +43,18 @@ func (r *activeGroup) delivery(receiver string) *delivery {
 		r.deliveries[receiver] = &delivery{}
 	}
 
-	o := r.deliveries[receiver]
+	d := r.deliveries[receiver]
 	if r.state != nil {
-		o.delivered = min(max(o.delivered, r.state.Delivered[receiver]), r.state.Tick)
+		d.delivered = min(max(d.delivered, r.state.Delivered[receiver]), r.state.Tick)
 	}
-	return o
+	return d
 }
 
 // due returns the alerts to send to a receiver, and how long to wait before sending them.
-func (o *delivery) due(kind string, s *State) (alerts []Alert, wait time.Duration) {
+func (d *delivery) due(kind string, s *State) (alerts []Alert, wait time.Duration) {
 	lastChange := int64(0)
 	for _, a := range s.Alerts {
-		isChanged := max(a.FiredAt, a.ResolvedAt) > o.delivered
+		isChanged := max(a.FiredAt, a.ResolvedAt) > d.delivered
 		if isRepeated := kind == pb.Alertmanager && a.State() == pb.Firing; isChanged || isRepeated {
 			alerts = append(alerts, a)
 			lastChange = max(lastChange, a.FiredAt, a.ResolvedAt)
@@ -65,15 +65,15 @@ func (o *delivery) due(kind string, s *State) (alerts []Alert, wait time.Duratio
 	// it.
 	slices.SortStableFunc(alerts, func(a, b Alert) int { return cmp.Compare(a.FiredAt, b.FiredAt) })
 	switch {
-	case o.retry > 0 && lastChange > o.tried: // a receiver that rejects one alert may take others
-		wait = minRetry
-	case o.retry > 0:
-		wait = o.retry
-	case lastChange <= o.delivered:
-		wait = resendEvery
+	case d.backoff > 0 && lastChange > d.attemptedTick: // retry soon: a receiver that rejected one alert may accept newer ones
+		wait = minBackoff
+	case d.backoff > 0:
+		wait = d.backoff
+	case lastChange <= d.delivered:
+		wait = resendInterval
 	}
 
-	return alerts, wait - min(time.Since(o.sentAt), wait)
+	return alerts, wait - min(time.Since(d.sentAt), wait)
 }
 
 // send delivers a group's due alerts to a receiver, and returns the delay until the next check. key is the partition followed by
@@ -82,22 +82,22 @@ func (t *term) send(ctx context.Context, key string) time.Duration {
 	receiver, exists := t.Receivers.settings.Get(key[pages.IDSize:])
 	t.mu.Lock()
 
-	run := t.groups[key[:pages.IDSize]]
-	if !exists || receiver.Value.Paused || run == nil || run.state == nil || run.group.isPaused() || receiver.Value.Database != run.database.Name {
+	active := t.groups[key[:pages.IDSize]]
+	if !exists || receiver.Value.Paused || active == nil || active.state == nil || active.group.isPaused() || receiver.Value.Database != active.database.Name {
 		t.mu.Unlock()
 		return leaderjob.Done
 	}
 
-	o := run.delivery(receiver.Name)
-	tick := run.state.Tick
-	alerts, wait := o.due(receiver.Value.Kind, run.state)
+	d := active.delivery(receiver.Name)
+	tick := active.state.Tick
+	alerts, wait := d.due(receiver.Value.Kind, active.state)
 	t.mu.Unlock()
 
 	switch {
 	case len(alerts) == 0:
 		return leaderjob.Done
 	case wait == 0:
-		t.deliver(ctx, receiver.Value, withLabels(alerts, receiver.Value.Labels), o, tick)
+		t.deliver(ctx, receiver.Value, withLabels(alerts, receiver.Value.Labels), d, tick)
 	}
 	return wait
 }
@@ -114,7 +114,8 @@ func withLabels(alerts []Alert, added map[string]string) []Alert {
 	return alerts
 }
 
-func (t *term) deliver(ctx context.Context, receiver *pb.MetricReceiver, alerts []Alert, o *delivery, tick int64) {
+// deliver posts alerts to a receiver, and records the outcome in d.
+func (t *term) deliver(ctx context.Context, receiver *pb.MetricReceiver, alerts []Alert, d *delivery, tick int64) {
 	if _, err := serve.AwaitDeliveries(ctx, t.node, pb.TypeID); err != nil {
 		return
 	}
@@ -123,7 +124,7 @@ func (t *term) deliver(ctx context.Context, receiver *pb.MetricReceiver, alerts 
 	target := receiver.Url
 
 	if receiver.Kind == pb.Webhook {
-		body = webhookBody(receiver.Name, t.base.String(), alerts)
+		body = webhookBody(receiver.Name, t.externalURL.String(), alerts)
 	} else {
 		target, body = alertmanagerURL(target), alertmanagerBody(alerts)
 	}
@@ -134,18 +135,18 @@ func (t *term) deliver(ctx context.Context, receiver *pb.MetricReceiver, alerts 
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	if o.sentAt, o.tried = time.Now(), tick; err == nil {
-		o.delivered = tick
-		o.retry = 0
+	if d.sentAt, d.attemptedTick = time.Now(), tick; err == nil {
+		d.delivered = tick
+		d.backoff = 0
 		t.messages.WithLabelValues("ok").Inc()
 		return
 	}
 
-	if o.retry == 0 && ctx.Err() == nil {
+	if d.backoff == 0 && ctx.Err() == nil {
 		t.log.Warn("cannot send alerts; will retry", "receiver", receiver.Name, "error", err)
 	}
 
-	o.retry = min(max(2*o.retry, minRetry), resendEvery)
+	d.backoff = min(max(2*d.backoff, minBackoff), resendInterval)
 	t.messages.WithLabelValues("failed").Inc()
 }
 
@@ -156,7 +157,7 @@ func alertmanagerURL(given string) string {
 	return u.String()
 }
 
-// message is an alert as both kinds of receivers get it.
+// message is the JSON form of an alert, for both Alertmanager and webhook receivers.
 type message struct {
 	Status      string            `json:"status,omitempty"`
 	Labels      map[string]string `json:"labels"`
@@ -181,7 +182,7 @@ func alertmanagerBody(alerts []Alert) (body []message) {
 	for _, a := range alerts {
 		m := messageOf(a)
 		if a.ResolvedAt == 0 {
-			m.EndsAt = time.Now().Add(validFor).UTC()
+			m.EndsAt = time.Now().Add(alertTTL).UTC()
 		}
 		body = append(body, m)
 	}

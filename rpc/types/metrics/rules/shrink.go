@@ -10,14 +10,14 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
 )
 
-// maxStored keeps the row of a group within a command, in bytes.
-const maxStored = 120 << 10
+// maxStateBytes limits the compressed state of a group, so that its row fits in one command.
+const maxStateBytes = 120 << 10
 
 // encode returns the stored form of s. If that is too large, it drops the least important data until it fits.
 func (s *State) encode(codec *store.Store) []byte {
 	for {
 		text, _ := json.Marshal(s) // cannot fail with these types
-		if stored := codec.Compress(text); len(stored) <= maxStored && len(text) <= 2*maxAlertBytes {
+		if stored := codec.Compress(text); len(stored) <= maxStateBytes && len(text) <= 2*maxAlertBytes {
 			return stored
 		}
 		if s.dropOldResolved() || s.dropAnnotations() {
@@ -25,21 +25,21 @@ func (s *State) encode(codec *store.Store) []byte {
 		}
 
 		isUnsent := func(a Alert) bool { return a.FiredAt == 0 || a.FiredAt == s.Tick }
-		if !s.dropNewest(isUnsent) && !s.dropNewest(func(Alert) bool { return true }) { // only errors are left
+		if !s.dropNewest(isUnsent) && !s.dropNewest(func(Alert) bool { return true }) { // no alerts are left to drop
 			clear(s.Outcomes)
 			clear(s.Delivered)
 		}
 	}
 }
 
-// dropOldResolved drops some resolved alerts that are only kept for a receiver that fails. It reports whether there were any.
+// dropOldResolved drops some of the resolved alerts that are retained only for a failing receiver. It reports whether there were any.
 func (s *State) dropOldResolved() bool {
 	before := slices.Max(append(slices.Collect(maps.Values(s.Delivered)), s.Tick-machine.Minute))
 	slices.SortStableFunc(s.Alerts, func(a, b Alert) int { return cmp.Compare(a.ResolvedAt, b.ResolvedAt) })
-	return s.dropSome(func(a Alert) bool { return a.ResolvedAt != 0 && a.ResolvedAt <= before })
+	return s.dropQuarter(func(a Alert) bool { return a.ResolvedAt != 0 && a.ResolvedAt <= before })
 }
 
-// dropAnnotations drops the annotations of the rule that has most. It reports whether there were any.
+// dropAnnotations drops the annotations of the rule whose annotations are largest. It reports whether there were any.
 func (s *State) dropAnnotations() bool {
 	rule := s.largestRule(func(a Alert) int { return sizeOf(a.Annotations) })
 	for i, a := range s.Alerts {
@@ -47,7 +47,7 @@ func (s *State) dropAnnotations() bool {
 			s.Alerts[i].Annotations = nil
 		}
 	}
-	return s.blame(rule, "the annotations of this rule are left out")
+	return s.recordLoss(rule, "the annotations of this rule are left out")
 }
 
 // dropNewest drops the newest matching alerts of the rule whose matching alerts are largest. It reports whether there were any.
@@ -60,12 +60,12 @@ func (s *State) dropNewest(isChosen func(Alert) bool) bool {
 	})
 
 	slices.SortStableFunc(s.Alerts, func(a, b Alert) int { return cmp.Compare(b.ActiveAt, a.ActiveAt) })
-	s.dropSome(func(a Alert) bool { return a.Rule == rule && isChosen(a) })
-	return s.blame(rule, "some of this rule are left out")
+	s.dropQuarter(func(a Alert) bool { return a.Rule == rule && isChosen(a) })
+	return s.recordLoss(rule, "some of this rule are left out")
 }
 
-// dropSome drops the first quarter of the chosen alerts, and at least one if there is any.
-func (s *State) dropSome(isChosen func(Alert) bool) bool {
+// dropQuarter drops the first quarter of the chosen alerts, rounded up. It reports whether any alert was chosen.
+func (s *State) dropQuarter(isChosen func(Alert) bool) bool {
 	chosen := 0
 	for _, a := range s.Alerts {
 		if isChosen(a) {
@@ -95,8 +95,8 @@ func (s *State) largestRule(size func(Alert) int) (largest string) {
 	return largest
 }
 
-// blame records on a rule that some of its data was dropped. It reports whether rule is non-empty.
-func (s *State) blame(rule, loss string) bool {
+// recordLoss sets a rule's error to say that some of its data was dropped. It reports whether rule is non-empty.
+func (s *State) recordLoss(rule, loss string) bool {
 	if _, exists := s.Outcomes[rule]; exists {
 		s.Outcomes[rule] = Outcome{Error: "the alerts of the group need more than 120 KiB, so " + loss + ": aggregate them, or divide the group"}
 	}

@@ -39,7 +39,7 @@ var (
 	errBudgetExceeded = errors.New("the templates of the alert do too much")
 )
 
-// instrument returns a template that calls charge and chargeLoop, and has the variables of Prometheus.
+// instrument rewrites a template to call charge and chargeLoop, and prepends Prometheus' standard variables such as $labels.
 func instrument(text string) (string, error) {
 	if len(text) > maxText {
 		return "", errors.New("it has more than 8 KiB")
@@ -60,7 +60,7 @@ func instrument(text string) (string, error) {
 	return variables + tree.Root.String(), err
 }
 
-// instrumentList accepts nil.
+// instrumentList instruments every action and branch in list, which may be nil.
 func instrumentList(list *syntax.ListNode) error {
 	if list == nil {
 		return nil
@@ -95,6 +95,7 @@ func instrumentList(list *syntax.ListNode) error {
 	return nil
 }
 
+// instrumentPipe inserts a call to charge after each command of a pipeline, including nested pipelines.
 func instrumentPipe(pipe *syntax.PipeNode) {
 	var commands []*syntax.CommandNode
 	for _, c := range pipe.Cmds {
@@ -112,18 +113,18 @@ func instrumentPipe(pipe *syntax.PipeNode) {
 	pipe.Cmds = commands
 }
 
-// command returns a node that is printed as a text.
+// command returns a command node that prints as text verbatim.
 func command(text string) *syntax.CommandNode {
 	return &syntax.CommandNode{NodeType: syntax.NodeCommand, Args: []syntax.Node{syntax.NewIdentifier(text)}}
 }
 
 // expander expands the templates of one alert.
 type expander struct {
-	ctx  context.Context
-	data any
-	at   time.Time
-	base *url.URL
-	run  func(context.Context, string) (promql.Vector, error)
+	ctx         context.Context
+	data        any
+	at          time.Time
+	externalURL *url.URL
+	run         func(context.Context, string) (promql.Vector, error)
 
 	queries, work int
 }
@@ -135,25 +136,26 @@ func (e *expander) expand(text string) string {
 	}
 
 	text, _ = instrument(text) // validated before it was stored
-	t := prometheus.NewTemplateExpander(e.ctx, text, "alert", e.data, model.TimeFromUnixNano(e.at.UnixNano()), e.query, e.base, nil)
+	t := prometheus.NewTemplateExpander(e.ctx, text, "alert", e.data, model.TimeFromUnixNano(e.at.UnixNano()), e.query, e.externalURL, nil)
 	t.Funcs(template.FuncMap{
 		"charge": e.charge, "chargeLoop": e.chargeLoop,
-		// These can do much more than the size of their arguments or results.
+		// Replace the built-in functions whose cost can far exceed the size of their arguments or results.
 		"print": limited(fmt.Sprint), "println": limited(fmt.Sprintln), "printf": printf, "args": limited(numbered),
 		"html": limited(template.HTMLEscaper), "js": limited(template.JSEscaper), "urlquery": limited(template.URLQueryEscaper),
 		"match": e.match, "reReplaceAll": e.replaceAll,
 	})
 
-	made, err := t.Expand()
-	if err == nil && len(made) > maxText {
+	output, err := t.Expand()
+	if err == nil && len(output) > maxText {
 		err = errLongText
 	}
 	if err != nil {
 		return fmt.Sprintf("<cannot expand the template: %.300v>", err)
 	}
-	return strings.ToValidUTF8(made, "\uFFFD")
+	return strings.ToValidUTF8(output, "\uFFFD")
 }
 
+// spend deducts work from the alert's budget. It returns an error if the budget is exhausted or the context is canceled.
 func (e *expander) spend(work int) error {
 	if e.work += callCost + work; e.work > maxWork {
 		return errBudgetExceeded
@@ -161,6 +163,7 @@ func (e *expander) spend(work int) error {
 	return e.ctx.Err()
 }
 
+// charge deducts the printed size of value from the budget, and passes value through.
 func (e *expander) charge(value any) (any, error) {
 	size := len(fmt.Sprint(value))
 	if size > maxValue {
@@ -169,7 +172,7 @@ func (e *expander) charge(value any) (any, error) {
 	return value, e.spend(size)
 }
 
-// chargeLoop charges the text of a loop for each element of a list.
+// chargeLoop deducts the size of a loop body once per element of list, and passes list through.
 func (e *expander) chargeLoop(bodySize int, list any) (any, error) {
 	switch v := reflect.ValueOf(list); v.Kind() {
 	case reflect.Map, reflect.Slice:
@@ -188,7 +191,7 @@ func (e *expander) query(ctx context.Context, expr string, _ time.Time) (promql.
 	return results[:min(len(results), maxResults)], err
 }
 
-// compile charges a regular expression for matching a text.
+// compile compiles a regular expression after charging for the cost of parsing it and of matching it against text.
 func (e *expander) compile(pattern, text string) (*regexp.Regexp, error) {
 	const bytesPerUnit = 16
 	if err := e.spend(query.ParsingCost(pattern)); err != nil {
@@ -209,7 +212,7 @@ func (e *expander) match(pattern, text string) (bool, error) {
 func (e *expander) replaceAll(pattern, replacement, text string) (string, error) {
 	re, err := e.compile(pattern, text)
 	if err == nil {
-		// Each position can begin a search to the end, and can get the replacement.
+		// In the worst case, every position starts a search to the end of the text and inserts the replacement.
 		err = e.spend(len(text) * (len(replacement) + len(text)/callCost))
 	}
 
@@ -219,6 +222,7 @@ func (e *expander) replaceAll(pattern, replacement, text string) (string, error)
 	return re.ReplaceAllString(text, replacement), nil
 }
 
+// limited wraps a template function so that it rejects arguments larger than maxValue in total.
 func limited[R any](f func(...any) R) func(...any) (R, error) {
 	return func(args ...any) (none R, _ error) {
 		if sizeOfAll(args) > maxValue {
@@ -246,11 +250,11 @@ func numbered(args ...any) map[string]any {
 	return byName
 }
 
-// wide matches format verbs that can amplify their input through padding or argument reuse.
-var wide = regexp.MustCompile(`%[^a-zA-Z%]*(\*|\[|\d{3})`)
+// amplifyingVerb matches format verbs that can amplify their input through padding or argument reuse.
+var amplifyingVerb = regexp.MustCompile(`%[^a-zA-Z%]*(\*|\[|\d{3})`)
 
 func printf(format string, args ...any) (string, error) {
-	if wide.MatchString(strings.ReplaceAll(format, "%%", "x")) || len(format)+sizeOfAll(args) > maxValue {
+	if amplifyingVerb.MatchString(strings.ReplaceAll(format, "%%", "x")) || len(format)+sizeOfAll(args) > maxValue {
 		return "", errLongText
 	}
 	return fmt.Sprintf(format, args...), nil

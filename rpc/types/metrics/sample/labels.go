@@ -9,13 +9,13 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// AppendLabel appends a label to the stored form of a series' labels. They must be sorted, and lack the name of the metric.
+// AppendLabel appends a label to the encoded labels of a series. Labels must be appended in sorted order, without __name__.
 func AppendLabel(dst, name, value []byte) []byte {
 	dst = append(binary.AppendUvarint(dst, uint64(len(name))), name...)
 	return append(binary.AppendUvarint(dst, uint64(len(value))), value...)
 }
 
-// DecodeLabels returns the labels of a series, with the name of its metric.
+// DecodeLabels decodes the labels of a series and adds metric as __name__.
 func DecodeLabels(b *labels.ScratchBuilder, metric string, stored []byte) (labels.Labels, error) {
 	b.Reset()
 	b.Add(model.MetricNameLabel, metric)

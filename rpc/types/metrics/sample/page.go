@@ -7,13 +7,14 @@ import (
 	"github.com/prometheus/prometheus/prompb"
 )
 
-// A page is a format byte followed by runs. A run is a sample count followed, for each sample, by the series ID; twice the delta
-// to the previous timestamp, plus 1 for a histogram; and either the bits of the value or a length-prefixed prompb.Histogram.
+// A page is a format byte followed by runs. A run is a sample count followed by one record per sample. A record holds the series ID,
+// a varint and the value. The varint is the timestamp delta shifted left by one, with the low bit set for a histogram. The value is
+// either the bits of a float64 or a length-prefixed prompb.Histogram.
 const pageFormat = 1
 
 // Run holds samples of one request for one metric. Its zero value is empty.
 type Run struct {
-	// MinTime is the earliest time of its samples.
+	// MinTime is the earliest timestamp in the run.
 	MinTime int64
 
 	count    int
@@ -27,19 +28,19 @@ func (r *Run) Add(id uint64, s Sample) {
 		r.MinTime = s.T
 	}
 
-	distance := 2 * (s.T - r.previous)
+	taggedDelta := 2 * (s.T - r.previous)
 	r.count++
 	r.previous = s.T
 	r.records = binary.LittleEndian.AppendUint64(r.records, id)
 
 	if s.H == nil {
-		r.records = binary.LittleEndian.AppendUint64(binary.AppendVarint(r.records, distance), math.Float64bits(s.F))
+		r.records = binary.LittleEndian.AppendUint64(binary.AppendVarint(r.records, taggedDelta), math.Float64bits(s.F))
 		return
 	}
 
 	message := prompb.FromFloatHistogram(0, s.H)
 	encoded, _ := message.Marshal() // cannot fail
-	r.records = append(binary.AppendUvarint(binary.AppendVarint(r.records, distance+1), uint64(len(encoded))), encoded...)
+	r.records = append(binary.AppendUvarint(binary.AppendVarint(r.records, taggedDelta+1), uint64(len(encoded))), encoded...)
 }
 
 // Grow preallocates space for the given number of float samples.
@@ -48,10 +49,10 @@ func (r *Run) Grow(values int) {
 	r.records = append(make([]byte, 0, len(r.records)+values*usualSize+firstTime), r.records...)
 }
 
-// Size returns how many bytes it adds to a page at most.
+// Size returns an upper bound on the bytes that the run adds to a page.
 func (r *Run) Size() int { return len(r.records) + binary.MaxVarintLen32 }
 
-// Page returns the page with some runs.
+// Page encodes runs as a page.
 func Page(runs []*Run) []byte {
 	size := 1
 	for _, r := range runs {
@@ -65,8 +66,8 @@ func Page(runs []*Run) []byte {
 	return page
 }
 
-// ReadPage appends each sample of a page to the list that listOf returns for its series. It skips the sample if that is nil. It
-// returns the memory of the appended samples in bytes.
+// ReadPage decodes a page and appends each sample to the slice that listOf returns for its series ID. If listOf returns nil, the
+// sample is skipped. ReadPage returns the memory used by the appended samples, in bytes.
 func ReadPage(page []byte, listOf func(id uint64) *[]Sample) (size int, _ error) {
 	if len(page) == 0 || page[0] != pageFormat {
 		return 0, ErrDamaged
@@ -109,21 +110,21 @@ type record struct {
 	value       []byte
 }
 
-// read moves on to the next record of a run. It returns the bytes after it, or nil if it is damaged.
+// read decodes the next record of a run from b into r. It returns the remaining bytes, or nil if the record is corrupt.
 func (r *record) read(b []byte) (rest []byte) {
 	const idSize, floatSize = 8, 8
 	if len(b) <= idSize {
 		return nil
 	}
 
-	distance, n := binary.Varint(b[idSize:])
+	taggedDelta, n := binary.Varint(b[idSize:])
 	if n <= 0 {
 		return nil
 	}
 
 	r.id = binary.LittleEndian.Uint64(b)
-	r.time += distance >> 1
-	r.isHistogram = distance&1 == 1
+	r.time += taggedDelta >> 1
+	r.isHistogram = taggedDelta&1 == 1
 	b = b[idSize+n:]
 	size := uint64(floatSize)
 

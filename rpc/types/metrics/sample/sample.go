@@ -1,4 +1,5 @@
-// Package sample has the samples and the labels of series, and their stored forms: pages, and segments of chunks.
+// Package sample defines samples and the storage encodings of samples and labels. A page holds newly written samples in arrival
+// order. A segment holds compacted samples as Prometheus chunks, sorted by series.
 package sample
 
 import (
@@ -16,7 +17,7 @@ import (
 // ErrDamaged means that stored bytes cannot be decoded.
 var ErrDamaged = errors.New("the stored samples are damaged")
 
-// Sample is a value or a native histogram at a time.
+// Sample is a timestamped float value or native histogram.
 type Sample struct {
 	// T is in milliseconds since 1970.
 	T int64
@@ -29,7 +30,7 @@ type Sample struct {
 // FixedSize is the memory of a Sample without its histogram, in bytes.
 const FixedSize = 24
 
-// Size returns its memory in bytes.
+// Size returns the sample's memory use in bytes.
 func (s Sample) Size() int {
 	if s.H == nil {
 		return FixedSize
@@ -37,11 +38,11 @@ func (s Sample) Size() int {
 	return FixedSize + s.H.Size()
 }
 
-// Stale returns the marker that says that a series has ended.
+// Stale returns a Prometheus stale marker, which marks the end of a series at time t.
 func Stale(t int64) Sample { return Sample{T: t, F: math.Float64frombits(value.StaleNaN)} }
 
-// IsZeroThreshold reports whether a value is valid as the zero threshold of a histogram. Prometheus' Validate does not check
-// that, and with NaN its addition of histograms never ends.
+// IsZeroThreshold reports whether threshold is a valid zero threshold for a histogram. Prometheus' Validate does not check this, and
+// its histogram addition loops forever on NaN.
 func IsZeroThreshold(threshold float64) bool { return threshold >= 0 && !math.IsInf(threshold, 1) }
 
 // repairZeroThreshold replaces an invalid zero threshold, which feature level 13 accepted, in a histogram that was just decoded.
@@ -54,7 +55,7 @@ func repairZeroThreshold(h *histogram.FloatHistogram) {
 // IsStale reports whether s is a stale marker.
 func (s Sample) IsStale() bool { return s.H == nil && value.IsStaleNaN(s.F) }
 
-// Merge sorts samples by time, in place. Of several with the same time, it keeps the first.
+// Merge sorts samples by time and deduplicates them in place. If timestamps are equal, the first sample wins.
 func Merge(samples []Sample) []Sample {
 	byTime := func(a, b Sample) int { return cmp.Compare(a.T, b.T) }
 	if inject.On(inject.LaterWriteWins) {
@@ -66,19 +67,20 @@ func Merge(samples []Sample) []Sample {
 	return slices.CompactFunc(samples, func(a, b Sample) bool { return a.T == b.T })
 }
 
-// Search returns the index of the first sorted sample that is not before t.
+// Search returns the index of the first sample at or after t. samples must be sorted.
 func Search(samples []Sample, t int64) int {
 	i, _ := slices.BinarySearchFunc(samples, t, func(s Sample, t int64) int { return cmp.Compare(s.T, t) })
 	return i
 }
 
-// Between returns the sorted samples from one time to another, including both.
+// Between returns the subslice of samples with timestamps in [from, to]. samples must be sorted.
 func Between(samples []Sample, from, to int64) []Sample {
 	samples = samples[Search(samples, from):]
 	return samples[:Search(samples, to+1)]
 }
 
-// HintResets marks the histograms in sorted samples that continue their predecessors, as Prometheus' storage does.
+// HintResets sets the NotCounterReset hint on each counter histogram that follows its predecessor without a reset, as Prometheus'
+// storage does. samples must be sorted.
 func HintResets(samples []Sample) {
 	for i := 1; i < len(samples); i++ {
 		previous := samples[i-1].H

@@ -10,7 +10,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 )
 
-// Column says what the samples of a chunk are. The values are stored.
+// Column identifies the aggregate that a chunk holds. The numeric values are part of the stored format.
 type Column uint8
 
 // The columns. Raw samples have only Last.
@@ -20,11 +20,11 @@ const (
 	Max
 	Sum
 	Count
-	Columns // their number
+	Columns // the number of columns
 )
 
-// A segment is a list of chunks, sorted by series. Each has the ID of its series, its column, its encoding, its length and the bytes
-// of package chunkenc.
+// A segment is a sequence of chunks, sorted by series ID. Each chunk is stored as its series ID, column and encoding (the header),
+// followed by the length-prefixed data in chunkenc format.
 const headerSize = 8 + 1 + 1
 
 const (
@@ -32,7 +32,7 @@ const (
 	segmentSize = 120 << 10
 	// maxChunkSamples exceeds the usual number of samples per series in one compaction.
 	maxChunkSamples = 240
-	// maxChunkBuckets limits the memory of a chunk with histograms. Each of them gets the buckets of all others.
+	// maxChunkBuckets limits the decoded size of a histogram chunk, in which every histogram is widened to the union of all buckets.
 	maxChunkBuckets = 256 << 10
 )
 
@@ -43,9 +43,9 @@ type Segment struct {
 	MinID, MaxID     uint64
 }
 
-// Builder makes segments. Its zero value is ready to use.
+// Builder encodes samples into segments. Its zero value is ready to use.
 type Builder struct {
-	// Full holds the segments that take no more chunks. The caller may remove them.
+	// Full holds the finished segments. The caller may remove them.
 	Full []*Segment
 	open *Segment
 }
@@ -85,7 +85,7 @@ func (b *Builder) Finish() {
 	}
 }
 
-// encodeChunk returns a chunk with the first n samples.
+// encodeChunk encodes as many leading samples as fit into one chunk, and returns their number as n.
 func encodeChunk(samples []Sample) (_ chunkenc.Chunk, n int, _ error) {
 	samples = samples[:min(len(samples), maxChunkSamples)]
 	if samples[0].H != nil {
@@ -118,7 +118,7 @@ func encodeHistograms(samples []Sample) (chunk chunkenc.Chunk, n int, _ error) {
 		var other chunkenc.Chunk
 		var isRecoded bool
 		other, isRecoded, appender, err = appender.AppendFloatHistogram(nil, 0, samples[n].T, h, false)
-		if other != nil && !isRecoded { // it needs a chunk of its own
+		if other != nil && !isRecoded { // this sample starts a new chunk
 			break
 		}
 		if other != nil {
@@ -129,7 +129,7 @@ func encodeHistograms(samples []Sample) (chunk chunkenc.Chunk, n int, _ error) {
 	return chunk, n, err
 }
 
-// Chunk is a part of a segment.
+// Chunk holds consecutive encoded samples of one column of one series.
 type Chunk struct {
 	ID       uint64
 	Column   Column
@@ -137,7 +137,7 @@ type Chunk struct {
 	data     []byte
 }
 
-// Chunks iterates over the chunks of a segment, which they share.
+// Chunks iterates over the chunks of a segment. The chunks alias the segment's memory.
 func Chunks(segment []byte) iter.Seq2[Chunk, error] {
 	return func(yield func(Chunk, error) bool) {
 		for len(segment) > 0 {
@@ -156,7 +156,7 @@ func Chunks(segment []byte) iter.Seq2[Chunk, error] {
 	}
 }
 
-// Size returns the size of its samples in bytes.
+// Size returns the size of the encoded samples in bytes.
 func (c Chunk) Size() int { return len(c.data) }
 
 // Clone returns a chunk that does not share the memory of its segment.
@@ -165,7 +165,7 @@ func (c Chunk) Clone() Chunk {
 	return c
 }
 
-// AppendTo appends the samples of a chunk, and returns their memory in bytes.
+// AppendTo decodes the chunk and appends its samples to samples. It also returns their memory use in bytes.
 func (c Chunk) AppendTo(samples []Sample) (_ []Sample, size int, _ error) {
 	chunk, err := chunkenc.FromData(c.encoding, c.data)
 	if err != nil {

@@ -35,7 +35,7 @@ func (c *cache) get(key string) any {
 	return e.Value.(*cached).value
 }
 
-// put replaces the value of a key. size is its memory in bytes.
+// put adds or replaces a value, evicting the least recently used entries as needed. size is the value's memory use in bytes.
 func (c *cache) put(key string, value any, size int) {
 	const overhead = 200
 	c.mu.Lock()

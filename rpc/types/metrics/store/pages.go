@@ -13,7 +13,8 @@ import (
 
 var errChanged = serve.Errorf(serve.Unavailable, "the metric has changed while it was read: try again")
 
-// EachOpenPage calls f for the open pages of a listed metric, in order, while f returns true.
+// EachOpenPage calls f, in order, for each page that was open (not yet compacted) when listed was read. It stops when f returns false
+// or an error.
 func (s *Store) EachOpenPage(ctx context.Context, partition []byte, listed *state.Listed, f func(*pagestate.Page) (bool, error)) error {
 	const bytesPerQuery = 512 << 10
 	req := &pagestate.Read{Partition: partition, From: listed.Metric.Folded, MaxBytes: bytesPerQuery}
@@ -40,7 +41,8 @@ func (s *Store) EachOpenPage(ctx context.Context, partition []byte, listed *stat
 	return nil
 }
 
-// readPages prefers this node's replica. Pages never change, so any replica that has the last listed one will do.
+// readPages reads from the local replica if possible, and otherwise from the leader. Pages are immutable, so any replica that already
+// has the last listed page returns the same data.
 func (s *Store) readPages(ctx context.Context, req *pagestate.Read, listed *state.Listed) (*pagestate.Pages, error) {
 	shard, err := serve.ShardAt(s.node, pages.SlotOf(req.Partition))
 	if err != nil {

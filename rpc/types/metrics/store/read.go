@@ -16,24 +16,26 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/sample"
 )
 
-// Reading holds the chunks and the open samples of some series of a metric. It decodes one series at a time, and is not safe for
-// concurrent use.
+// Reading holds the encoded chunks and the uncompacted samples of selected series of one metric. It decodes one series at a time, and
+// is not safe for concurrent use.
 type Reading struct {
 	listed *state.Listed
-	list   *state.List
+	req    *state.List
 	meter  Meter
-	series map[uint64]*parts
-	// largest is the memory for the largest series so far, and current for the one being decoded, in bytes.
-	largest, current int
+	series map[uint64]*seriesData
+	// peakBytes is the most memory that decoding one column has needed so far, and currentBytes is the memory used by the column
+	// being decoded. Only increases of the peak are charged to the meter.
+	peakBytes, currentBytes int
 }
 
-type parts struct {
+// seriesData holds the chunks of one series by level, and its samples from open pages.
+type seriesData struct {
 	chunks [machine.Levels][]sample.Chunk
 	open   []sample.Sample
 }
 
 func newReading(req *state.List, listed *state.Listed, meter Meter) *Reading {
-	return &Reading{listed: listed, list: req, meter: meter, series: make(map[uint64]*parts)}
+	return &Reading{listed: listed, req: req, meter: meter, series: make(map[uint64]*seriesData)}
 }
 
 // Read returns a Reading of the given series. listed is the result of Segments for req, which must set WithSources.
@@ -45,7 +47,7 @@ func (s *Store) Read(ctx context.Context, req *state.List, listed *state.Listed,
 
 	r := newReading(req, listed, meter)
 	for _, id := range ids {
-		r.series[id] = &parts{}
+		r.series[id] = &seriesData{}
 	}
 
 	slices.Sort(ids)
@@ -53,7 +55,7 @@ func (s *Store) Read(ctx context.Context, req *state.List, listed *state.Listed,
 		i, _ := slices.BinarySearch(ids, segment.MinId)
 		return i < len(ids) && ids[i] <= segment.MaxId
 	}
-	if err := r.addSegments(ctx, hasAny, s.cachedSegment, func(id uint64) *parts { return r.series[id] }); err != nil {
+	if err := r.addSegments(ctx, hasAny, s.cachedSegment, func(id uint64) *seriesData { return r.series[id] }); err != nil {
 		return nil, err
 	}
 
@@ -74,9 +76,9 @@ func (s *Store) Read(ctx context.Context, req *state.List, listed *state.Listed,
 func (s *Store) ReadCompacted(ctx context.Context, req *state.List, listed *state.Listed, minID, maxID uint64) (*Reading, error) {
 	r := newReading(req, listed, Unmetered)
 	hasAny := func(segment *state.Segment) bool { return segment.MaxId >= minID && segment.MinId <= maxID }
-	return r, r.addSegments(ctx, hasAny, s.segment, func(id uint64) *parts {
+	return r, r.addSegments(ctx, hasAny, s.segment, func(id uint64) *seriesData {
 		if r.series[id] == nil && id >= minID && id <= maxID {
-			r.series[id] = &parts{}
+			r.series[id] = &seriesData{}
 		}
 		return r.series[id]
 	})
@@ -102,20 +104,22 @@ func (s *Store) cachedSegment(ctx context.Context, row *state.Segment) ([]byte, 
 	return data, err
 }
 
-// addSegments fetches the wanted segments, several at a time, and gives their chunks to the series for which partsOf is not nil.
-func (r *Reading) addSegments(ctx context.Context, isWanted func(*state.Segment) bool, fetch func(context.Context, *state.Segment) ([]byte, error), partsOf func(uint64) *parts) error {
+// addSegments fetches the wanted segments concurrently, and distributes their chunks to the series. partsOf returns nil for a series
+// that should be skipped.
+func (r *Reading) addSegments(ctx context.Context, isWanted func(*state.Segment) bool, fetch func(context.Context, *state.Segment) ([]byte, error), partsOf func(uint64) *seriesData) error {
 	rows := slices.DeleteFunc(slices.Clone(r.listed.Segments), func(s *state.Segment) bool { return !isWanted(s) })
+	// Order segments by the pages they came from, so that the first write wins if two samples have the same timestamp.
 	slices.SortFunc(rows, func(a, b *state.Segment) int {
 		return cmp.Or(cmp.Compare(a.FirstPage, b.FirstPage), cmp.Compare(a.MinTime, b.MinTime))
 	})
 
 	const concurrency, chunkCost = 8, 80
-	for some := range slices.Chunk(rows, concurrency) {
-		contents := make([][]byte, len(some))
-		fetches, fetching := errgroup.WithContext(ctx)
-		for i, row := range some {
+	for batch := range slices.Chunk(rows, concurrency) {
+		contents := make([][]byte, len(batch))
+		fetches, fetchCtx := errgroup.WithContext(ctx)
+		for i, row := range batch {
 			fetches.Go(func() (err error) {
-				contents[i], err = fetch(fetching, row)
+				contents[i], err = fetch(fetchCtx, row)
 				return err
 			})
 		}
@@ -124,7 +128,7 @@ func (r *Reading) addSegments(ctx context.Context, isWanted func(*state.Segment)
 			return err
 		}
 
-		for i, row := range some {
+		for i, row := range batch {
 			size, err := addChunks(contents[i], row.Level, partsOf)
 			if err := cmp.Or(err, r.meter(size.bytes+chunkCost*size.chunks)); err != nil {
 				return err
@@ -135,11 +139,11 @@ func (r *Reading) addSegments(ctx context.Context, isWanted func(*state.Segment)
 	return nil
 }
 
-type added struct{ chunks, bytes int }
+type addedSize struct{ chunks, bytes int }
 
 // addChunks adds the wanted chunks to their series. It copies them unless they make up most of the segment, so that a query for a
 // few series does not keep every segment in memory.
-func addChunks(segment []byte, level uint32, partsOf func(uint64) *parts) (size added, _ error) {
+func addChunks(segment []byte, level uint32, partsOf func(uint64) *seriesData) (size addedSize, _ error) {
 	var wanted []sample.Chunk
 	for chunk, err := range sample.Chunks(segment) {
 		if err != nil {
@@ -150,38 +154,39 @@ func addChunks(segment []byte, level uint32, partsOf func(uint64) *parts) (size 
 		}
 	}
 
-	shares := size.bytes > len(segment)/2
+	aliasSegment := size.bytes > len(segment)/2
 	for _, chunk := range wanted {
-		if !shares {
+		if !aliasSegment {
 			chunk = chunk.Clone()
 		}
 		p := partsOf(chunk.ID)
 		p.chunks[level] = append(p.chunks[level], chunk)
 	}
 
-	if size.chunks = len(wanted); shares {
+	if size.chunks = len(wanted); aliasSegment {
 		size.bytes = len(segment)
 	}
 	return size, nil
 }
 
-// IDs returns the IDs of its series in order.
+// IDs returns the IDs of the series in ascending order.
 func (r *Reading) IDs() []uint64 { return slices.Sorted(maps.Keys(r.series)) }
 
-// Column returns a column of a series in the listed level and range. Rollups that are not stored yet are made from finer levels.
+// Column returns one column of a series at the requested level and time range. Rollups that are not stored yet are computed on the
+// fly from finer levels.
 func (r *Reading) Column(id uint64, column sample.Column) ([]sample.Sample, error) {
-	r.current = 0
-	samples, err := r.column(r.series[id], int(r.list.Level), column)
-	if r.list.Level == 0 {
+	r.currentBytes = 0
+	samples, err := r.column(r.series[id], int(r.req.Level), column)
+	if r.req.Level == 0 {
 		sample.HintResets(samples)
 	}
-	return sample.Between(samples, r.list.From, r.list.To), err
+	return sample.Between(samples, r.req.From, r.req.To), err
 }
 
-func (r *Reading) column(p *parts, level int, column sample.Column) ([]sample.Sample, error) {
+func (r *Reading) column(p *seriesData, level int, column sample.Column) ([]sample.Sample, error) {
 	if level == 0 {
-		folded, err := r.decode(p.chunks[0], sample.Last, len(p.open))
-		return sample.Merge(append(folded, p.open...)), err
+		compacted, err := r.decode(p.chunks[0], sample.Last, len(p.open))
+		return sample.Merge(append(compacted, p.open...)), err
 	}
 
 	stored, err := r.decode(p.chunks[level], column, 0)
@@ -189,10 +194,10 @@ func (r *Reading) column(p *parts, level int, column sample.Column) ([]sample.Sa
 		return nil, err
 	}
 
-	// Segments beyond this time are from a rollup that was not finished.
+	// Ignore samples past the level's watermark: they belong to an unfinished rollup.
 	rolled := r.listed.Metric.Rolled[level]
 	stored = sample.Between(sample.Merge(stored), math.MinInt64, rolled-1)
-	if rolled > r.list.To {
+	if rolled > r.req.To {
 		return stored, nil
 	}
 
@@ -201,14 +206,14 @@ func (r *Reading) column(p *parts, level int, column sample.Column) ([]sample.Sa
 		finer = rollup.FromRaw(column, finer)
 	}
 
-	finer = sample.Between(finer, max(rolled, r.list.From), r.list.To)
+	finer = sample.Between(finer, max(rolled, r.req.From), r.req.To)
 	return rollup.Reduce(stored, column, finer, machine.Step(level), IsCounter(r.listed.Entry)), err
 }
 
-// decode returns the samples of a column's chunks, with spare capacity for more.
-func (r *Reading) decode(chunks []sample.Chunk, column sample.Column, room int) ([]sample.Sample, error) {
-	const usualSamples, copies = 120, 3
-	samples := make([]sample.Sample, 0, room+usualSamples*min(len(chunks), 8))
+// decode decodes the chunks that belong to column. It preallocates capacity for extraCap additional samples.
+func (r *Reading) decode(chunks []sample.Chunk, column sample.Column, extraCap int) ([]sample.Sample, error) {
+	const typicalChunkSamples, copies = 120, 3
+	samples := make([]sample.Sample, 0, extraCap+typicalChunkSamples*min(len(chunks), 8))
 	for _, chunk := range chunks {
 		if chunk.Column != column {
 			continue
@@ -220,11 +225,11 @@ func (r *Reading) decode(chunks []sample.Chunk, column sample.Column, room int) 
 			return nil, err
 		}
 
-		if r.current += copies * size; r.current > r.largest {
-			if err := r.meter(r.current - r.largest); err != nil {
+		if r.currentBytes += copies * size; r.currentBytes > r.peakBytes {
+			if err := r.meter(r.currentBytes - r.peakBytes); err != nil {
 				return nil, err
 			}
-			r.largest = r.current
+			r.peakBytes = r.currentBytes
 		}
 	}
 

@@ -18,7 +18,7 @@ type Series struct {
 	Labels labels.Labels
 }
 
-// seriesList holds the series of a version of a metric.
+// seriesList is a cache entry: the series of a metric as of one epoch and series version.
 type seriesList struct {
 	epoch, version uint64
 	series         []Series
@@ -29,13 +29,13 @@ func (s Series) size() int {
 	return overhead + int(s.Labels.ByteSize())
 }
 
-// Selector chooses the series that match, and that may have samples from one time to another.
+// Selector selects the series that satisfy all Matchers and may have samples in [From, To], in Unix milliseconds.
 type Selector struct {
 	Matchers []*labels.Matcher
 	From, To int64
 }
 
-// appendMatching appends the series that match.
+// appendMatching appends to found the series in all that satisfy every matcher.
 func (s Selector) appendMatching(ctx context.Context, found, all []Series) ([]Series, error) {
 	for _, one := range all {
 		if !slices.ContainsFunc(s.Matchers, func(m *labels.Matcher) bool { return !m.Matches(one.Labels.Get(m.Name)) }) {
@@ -57,7 +57,7 @@ func sizeOf(list []Series) (size int) {
 
 func byLabels(a, b Series) int { return labels.Compare(a.Labels, b.Labels) }
 
-// Series returns some series of a listed metric, ordered by their labels.
+// Series returns the series of a metric that match the selector, sorted by labels.
 func (s *Store) Series(ctx context.Context, partition []byte, listed *state.Listed, wanted Selector, meter Meter) (found []Series, _ error) {
 	m := listed.Metric
 
@@ -72,11 +72,12 @@ func (s *Store) Series(ctx context.Context, partition []byte, listed *state.List
 		return wanted.appendMatching(ctx, nil, known.series)
 	}
 
-	// All series are kept for the cache, unless they are too large for it.
+	// Collect the non-matching series too, so that the whole list can be cached unless it is too large. Their memory is charged to
+	// the meter only until this call returns.
 	all := &seriesList{epoch: m.Epoch, version: m.SeriesVersion}
 	size := 0
-	borrowed := 0
-	defer func() { _ = meter(-borrowed) }() // an error here concerns other allocations, whose owners also see it
+	tempBytes := 0
+	defer func() { _ = meter(-tempBytes) }() // an error here is caused by other allocations, and is reported to their owners
 
 	for more := true; more; more = len(req.After) > 0 {
 		page, err := s.nextSeries(ctx, req, listed)
@@ -89,19 +90,19 @@ func (s *Store) Series(ctx context.Context, partition []byte, listed *state.List
 			return nil, err
 		}
 
-		matched := sizeOf(found[before:])
-		others := 0
-		if size += sizeOf(page); size <= s.maxList {
-			all.series, others = append(all.series, page...), sizeOf(page)-matched
+		matchedBytes := sizeOf(found[before:])
+		unmatchedBytes := 0
+		if size += sizeOf(page); size <= s.maxCachedListBytes {
+			all.series, unmatchedBytes = append(all.series, page...), sizeOf(page)-matchedBytes
 		}
 
-		borrowed += others
-		if err := meter(matched + others); err != nil {
+		tempBytes += unmatchedBytes
+		if err := meter(matchedBytes + unmatchedBytes); err != nil {
 			return nil, err
 		}
 	}
 
-	if size <= s.maxList {
+	if size <= s.maxCachedListBytes {
 		slices.SortFunc(all.series, byLabels)
 		s.cache.put(key, all, size)
 	}
@@ -110,7 +111,7 @@ func (s *Store) Series(ctx context.Context, partition []byte, listed *state.List
 	return found, nil
 }
 
-// nextSeries returns the next page of a list, and moves the request on. It returns nil after an error, and if the metric was deleted.
+// nextSeries returns the next page of series and advances the cursor in req. It returns nil on error or if the metric was deleted.
 func (s *Store) nextSeries(ctx context.Context, req *state.List, listed *state.Listed) ([]Series, error) {
 	page, err := Do[state.Listed](ctx, s, machine.OpSeries, req)
 	if err != nil || page.Metric.GetEpoch() != listed.Metric.Epoch {

@@ -24,7 +24,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/sample"
 )
 
-// Store is safe for concurrent use.
+// Store gives access to the stored metrics of all shards, and caches segments and series lists. It is safe for concurrent use.
 type Store struct {
 	// Blobs holds the bytes of the segments.
 	Blobs *blobs.Store
@@ -33,8 +33,8 @@ type Store struct {
 	encoder *zstd.Encoder
 	decoder *zstd.Decoder
 	cache   *cache
-	// maxList is the size in bytes up to which the series of a metric are cached.
-	maxList int
+	// maxCachedListBytes is the size of the largest series list that is cached.
+	maxCachedListBytes int
 }
 
 // MemoryOf returns the value of --memory in bytes.
@@ -45,8 +45,8 @@ func MemoryOf(env serve.Env) int {
 
 // Open returns a store. The caller must call Close.
 func Open(env serve.Env) (_ *Store, err error) {
-	const concurrency, window = 2, 256 << 10 // each has its own tables
-	s := &Store{node: env.Node, cache: newCache(MemoryOf(env) / 16), maxList: MemoryOf(env) / 32}
+	const concurrency, window = 2, 256 << 10 // each concurrent encoder or decoder allocates its own tables
+	s := &Store{node: env.Node, cache: newCache(MemoryOf(env) / 16), maxCachedListBytes: MemoryOf(env) / 32}
 	s.encoder, err = zstd.NewWriter(nil, zstd.WithEncoderConcurrency(concurrency), zstd.WithWindowSize(window), zstd.WithEncoderCRC(false))
 	if err != nil {
 		return nil, err
@@ -63,7 +63,7 @@ func Open(env serve.Env) (_ *Store, err error) {
 // Close closes the connections to the bucket.
 func (s *Store) Close() { s.Blobs.Close() }
 
-// Compress returns the stored form of some bytes.
+// Compress compresses a segment with zstd.
 func (s *Store) Compress(raw []byte) []byte { return s.encoder.EncodeAll(raw, nil) }
 
 // Decompress is the inverse of Compress.
@@ -75,16 +75,16 @@ func (s *Store) Decompress(stored []byte) ([]byte, error) {
 	return raw, nil
 }
 
-// Call returns an operation of the state machine with its request.
+// Call encodes a request to the metrics state machine.
 func Call(op uint8, req proto.Message) fsm.Call { return calls.New(pb.TypeID, op, req) }
 
-// request is for one partition.
+// request is a state machine request that addresses a single partition.
 type request interface {
 	proto.Message
 	GetPartition() []byte
 }
 
-// Do executes a query, or a command that is safe to repeat, within serve.RequestTimeout.
+// Do executes a query or an idempotent command on the shard that owns the request's partition, within serve.RequestTimeout.
 func Do[R any, P message.Of[R]](ctx context.Context, s *Store, op uint8, req request) (P, error) {
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
@@ -94,7 +94,7 @@ func Do[R any, P message.Of[R]](ctx context.Context, s *Store, op uint8, req req
 // Meter charges bytes of memory to an operation, and returns an error if it exceeds its limit. It is safe for concurrent use.
 type Meter func(bytes int) error
 
-// Unmetered is for work whose size is limited otherwise.
+// Unmetered is a Meter without a limit, for work whose memory use is bounded by other means.
 func Unmetered(int) error { return nil }
 
 // Names returns the metrics of a database, ordered by name.
@@ -123,7 +123,7 @@ func (s *Store) Names(ctx context.Context, d database.Database, meter Meter) (al
 	return all, err
 }
 
-// UsedBytes returns what counts against the quota of a database. All nodes must have fsm.IsolationLevel.
+// UsedBytes returns the bytes that count against a database's quota. It requires feature level fsm.IsolationLevel.
 func (s *Store) UsedBytes(ctx context.Context, d database.Database) (int64, error) {
 	query := func(after []byte) fsm.Call {
 		return Call(machine.OpNames, &state.ListNames{Database: d.ID, After: after, WithBytes: true})
@@ -140,7 +140,7 @@ func (s *Store) UsedBytes(ctx context.Context, d database.Database) (int64, erro
 	return used, err
 }
 
-// Metric returns the row of a metric. Its field Metric is nil if there is none.
+// Metric reads the row of a metric. The result's Metric field is nil if the metric does not exist.
 func (s *Store) Metric(ctx context.Context, partition []byte) (*state.Listed, error) {
 	return Do[state.Listed](ctx, s, machine.OpMetric, &state.Ref{Partition: partition})
 }
@@ -157,7 +157,7 @@ func (s *Store) Segments(ctx context.Context, req *state.List) (*state.Listed, e
 			return nil, err
 		case all == nil:
 			all = page
-		case page.Metric.GetVersion() != all.Metric.Version || page.Metric.GetEpoch() != all.Metric.Epoch:
+		case page.Metric.GetVersion() != all.Metric.Version || page.Metric.GetEpoch() != all.Metric.Epoch: // changed between pages: start over
 			all = nil
 			req.After = nil
 			continue
@@ -171,7 +171,7 @@ func (s *Store) Segments(ctx context.Context, req *state.List) (*state.Listed, e
 	}
 }
 
-// Stage stores a segment in the cluster. It expires unless a change adds the returned row.
+// Stage compresses a segment and stores it as a blob in the cluster. The blob expires unless an OpChange commits the returned row.
 func (s *Store) Stage(ctx context.Context, partition []byte, segment *sample.Segment) (*state.Segment, error) {
 	stored := s.Compress(segment.Data)
 	blob, err := s.Blobs.PutInCluster(ctx, pages.SlotOf(partition), stored)
@@ -192,7 +192,7 @@ func (s *Store) Stored(ctx context.Context, segment *state.Segment) ([]byte, err
 	return stored, err
 }
 
-// IsCounter reports whether the values of a metric only decrease at a reset.
+// IsCounter reports whether a metric is a counter, judging by its metadata or else by the conventional name suffixes.
 func IsCounter(e *state.Entry) bool {
 	switch e.GetMetadata().GetType() {
 	case "counter":
@@ -200,5 +200,5 @@ func IsCounter(e *state.Entry) bool {
 	case "gauge":
 		return false
 	}
-	return slices.ContainsFunc([]string{"_total", "_count", "_sum", "_bucket"}, func(ending string) bool { return strings.HasSuffix(e.GetName(), ending) })
+	return slices.ContainsFunc([]string{"_total", "_count", "_sum", "_bucket"}, func(suffix string) bool { return strings.HasSuffix(e.GetName(), suffix) })
 }
