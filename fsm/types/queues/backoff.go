@@ -25,8 +25,11 @@ func fullBackoff(b *state.Backoff) *state.Backoff {
 	})
 }
 
-// backoffDelay returns the milliseconds to wait after an attempt has failed. It only multiplies floats: math.Pow and
-// fused multiply-add give different results on different processors.
+// backoffDelay returns the exponential backoff, in milliseconds, after the given attempt (counted from 1) has failed. random
+// selects the jitter. If capJitter is set, the delay stays within MaxMs even with the jitter added.
+//
+// It computes the power by repeated squaring, because math.Pow and fused multiply-add give different results on different
+// processors, and all replicas must compute the same delay.
 func backoffDelay(b *state.Backoff, attempt, random uint32, capJitter bool) int64 {
 	b = fullBackoff(b)
 	delay := float64(*b.InitialMs)
@@ -38,19 +41,19 @@ func backoffDelay(b *state.Backoff, attempt, random uint32, capJitter bool) int6
 		factor *= factor
 	}
 
-	most := float64(*b.MaxMs)
+	maxDelay := float64(*b.MaxMs)
 	if capJitter { // leave room for the jitter
-		most /= 1 + b.GetJitter()
+		maxDelay /= 1 + b.GetJitter()
 	}
 
-	delay = min(delay, most)
+	delay = min(delay, maxDelay)
 	return int64(delay) + int64(delay*b.GetJitter()*float64(random)*0x1p-32)
 }
 
 // delayAfterExpiry returns the retry delay of a task whose lease has expired. The leases of a crashed worker expire together, so
 // each task gets a different jitter. A poison task that caused the crash is then not retried together with the others.
 func (q *queue) delayAfterExpiry(t *state.Task) int64 {
-	if !q.newRules() || t.TtrMs != 0 { // beanstalk jobs are ready at once
+	if !q.atRulesLevel() || t.TtrMs != 0 { // beanstalk jobs are ready at once
 		return 0
 	}
 	const goldenRatio = 0x9e3779b97f4a7c15 // its multiples are spread evenly

@@ -27,7 +27,7 @@ const (
 	OpBeanstalkList = 91 // BeanstalkList → BeanstalkTubes
 )
 
-// byBeanstalk is the actor in timelines, for commands that need no lease.
+// byBeanstalk is the actor that a task's timeline shows for beanstalk commands that need no lease.
 const byBeanstalk = "beanstalk"
 
 func beanstalkOps() []fsm.Op {
@@ -47,38 +47,39 @@ func beanstalkOps() []fsm.Op {
 	}
 }
 
-func beanstalkPut(tx *fsm.Tx, c *state.BeanstalkPut) (*state.BeanstalkResult, error) {
-	task := &state.NewTask{Payload: c.Body, Priority: c.Priority, DelayMs: c.Delay, TtrMs: c.Ttr}
-	r, err := enqueue(tx, &state.Enqueue{Queue: c.Tube, Tasks: []*state.NewTask{task}, By: byBeanstalk})
+func beanstalkPut(tx *fsm.Tx, req *state.BeanstalkPut) (*state.BeanstalkResult, error) {
+	task := &state.NewTask{Payload: req.Body, Priority: req.Priority, DelayMs: req.Delay, TtrMs: req.Ttr}
+	r, err := enqueue(tx, &state.Enqueue{Queue: req.Tube, Tasks: []*state.NewTask{task}, By: byBeanstalk})
 	return &state.BeanstalkResult{Id: r.GetId()}, err
 }
 
-// beanstalkCommand returns the command that applies f to one task.
+// beanstalkCommand returns a command that applies f to the task named in the request. The result describes the task's lease, if it
+// has a valid one afterwards.
 func beanstalkCommand(f func(*queue, *state.Task, *state.BeanstalkChange) error) func(*fsm.Tx, *state.BeanstalkChange) (*state.BeanstalkResult, error) {
-	return func(tx *fsm.Tx, c *state.BeanstalkChange) (*state.BeanstalkResult, error) {
-		q, t, err := openTask(tx, c.Id, c.Tube)
+	return func(tx *fsm.Tx, req *state.BeanstalkChange) (*state.BeanstalkResult, error) {
+		q, t, err := openTask(tx, req.Id, req.Tube)
 		if err != nil {
 			return nil, err
 		}
 
-		if err := f(q, t, c); err != nil {
+		if err := f(q, t, req); err != nil {
 			return nil, err
 		}
-		if !q.held(t) {
+		if !q.hasValidLease(t) {
 			return &state.BeanstalkResult{}, nil
 		}
 		return &state.BeanstalkResult{Id: t.Id, Fence: t.Fence, Expires: t.Lease.ExpiresAt}, nil
 	}
 }
 
-// wrongState is the error of every single-task command that is rejected. The protocol cannot carry a reason.
+// wrongState returns the error for any rejected single-task command, because the beanstalk protocol cannot carry a reason.
 func wrongState() error { return fsm.Errorf(fsm.NotFound, "the command does not apply to the job") }
 
-// wasPut reports whether a task was created by a beanstalk put. Such a task has no group, unique key, labels or dependencies.
-func wasPut(t *state.Task) bool { return t.TtrMs > 0 }
+// isBeanstalkJob reports whether a task was created by a beanstalk put. Such a task has no group, unique key, labels or dependencies.
+func isBeanstalkJob(t *state.Task) bool { return t.TtrMs > 0 }
 
-func (q *queue) reservedBy(t *state.Task, c *state.BeanstalkChange) bool {
-	return t.State == state.State_RUNNING && t.Fence == c.Fence && q.held(t)
+func (q *queue) reservedBy(t *state.Task, req *state.BeanstalkChange) bool {
+	return t.State == state.State_RUNNING && t.Fence == req.Fence && q.hasValidLease(t)
 }
 
 func tokenFor(t *state.Task) *state.Token {
@@ -90,9 +91,9 @@ func kickable(t *state.Task) bool {
 	return s == state.BeanstalkJob_BURIED || s == state.BeanstalkJob_DELAYED
 }
 
-func beanstalkReserve(q *queue, t *state.Task, c *state.BeanstalkChange) error {
+func beanstalkReserve(q *queue, t *state.Task, req *state.BeanstalkChange) error {
 	ready := t.State == state.State_READY && len(t.Requires) == 0 && (t.ExpiresAt == 0 || q.now < t.ExpiresAt)
-	eligible := ready || (wasPut(t) && kickable(t))
+	eligible := ready || (isBeanstalkJob(t) && kickable(t))
 	if typ := q.findType(t.Type); !eligible || remainingLeases(q.Settings.GetMaxRunning(), q.Leases) == 0 || remainingLeases(typ.MaxRunning, typ.Leases) == 0 {
 		return wrongState()
 	}
@@ -101,42 +102,42 @@ func beanstalkReserve(q *queue, t *state.Task, c *state.BeanstalkChange) error {
 		return cmp.Or(err, wrongState())
 	}
 
-	_, err := q.grant(t, &state.LeaseTasks{Worker: c.Worker, Secret: c.Secret})
+	_, err := q.grant(t, &state.LeaseTasks{Worker: req.Worker, Secret: req.Secret})
 	return err
 }
 
 // beanstalkDelete completes a reserved task, so that tasks that depend on it can run.
-func beanstalkDelete(q *queue, t *state.Task, c *state.BeanstalkChange) error {
+func beanstalkDelete(q *queue, t *state.Task, req *state.BeanstalkChange) error {
 	switch {
-	case q.reservedBy(t, c):
-		if _, err := complete(q.tx, &state.Complete{Token: tokenFor(t)}); err != nil || !wasPut(t) {
+	case q.reservedBy(t, req):
+		if _, err := complete(q.tx, &state.Complete{Token: tokenFor(t)}); err != nil || !isBeanstalkJob(t) {
 			return err
 		}
-	case q.held(t), beanstalkState(t) == state.BeanstalkJob_NONE:
+	case q.hasValidLease(t), beanstalkState(t) == state.BeanstalkJob_NONE:
 		return wrongState()
-	case c.Fence != 0 && !wasPut(t): // a late completion must not discard the task
+	case req.Fence != 0 && !isBeanstalkJob(t): // a late completion must not discard the task
 		return wrongState()
 	}
 	return q.delete(t, byBeanstalk)
 }
 
-func beanstalkRelease(q *queue, t *state.Task, c *state.BeanstalkChange) error {
-	if !q.reservedBy(t, c) {
+func beanstalkRelease(q *queue, t *state.Task, req *state.BeanstalkChange) error {
+	if !q.reservedBy(t, req) {
 		return wrongState()
 	}
-	_, err := release(q.tx, &state.Release{Token: tokenFor(t), DelayMs: c.Delay, Priority: &c.Priority})
+	_, err := release(q.tx, &state.Release{Token: tokenFor(t), DelayMs: req.Delay, Priority: &req.Priority})
 	return err
 }
 
-func beanstalkBury(q *queue, t *state.Task, c *state.BeanstalkChange) error {
-	if !q.reservedBy(t, c) {
+func beanstalkBury(q *queue, t *state.Task, req *state.BeanstalkChange) error {
+	if !q.reservedBy(t, req) {
 		return wrongState()
 	}
-	return q.useAttempt(t, true, 0, change{event: state.Transition_BURIED, by: t.Lease.Worker, edit: func() { t.Priority = c.Priority }})
+	return q.failAttempt(t, true, 0, change{event: state.Transition_BURIED, by: t.Lease.Worker, edit: func() { t.Priority = req.Priority }})
 }
 
-func beanstalkTouch(q *queue, t *state.Task, c *state.BeanstalkChange) error {
-	if !q.reservedBy(t, c) {
+func beanstalkTouch(q *queue, t *state.Task, req *state.BeanstalkChange) error {
+	if !q.reservedBy(t, req) {
 		return wrongState()
 	}
 	_, err := extend(q.tx, &state.Extend{Token: tokenFor(t)})
@@ -144,16 +145,16 @@ func beanstalkTouch(q *queue, t *state.Task, c *state.BeanstalkChange) error {
 }
 
 // beanstalkAbandon ends the lease of a closed connection. It is not counted as a release.
-func beanstalkAbandon(q *queue, t *state.Task, c *state.BeanstalkChange) error {
+func beanstalkAbandon(q *queue, t *state.Task, req *state.BeanstalkChange) error {
 	switch {
-	case t.Fence != c.Fence || !q.held(t):
+	case t.Fence != req.Fence || !q.hasValidLease(t):
 		return wrongState()
 	case t.State == state.State_CANCELLED:
 		return q.endCancelled(t)
-	case c.Disconnected: // the job may be what crashes its workers
+	case req.Disconnected: // the job may be what crashes its workers
 		t.Disconnects++
 		last := t.MaxAttempts == 0 && t.Disconnects >= cmp.Or(q.Settings.GetMaxAttempts(), DefaultMaxAttempts)
-		return q.useAttempt(t, last, 0, change{event: state.Transition_RELEASED, by: t.Lease.Worker, err: storedDisconnect})
+		return q.failAttempt(t, last, 0, change{event: state.Transition_RELEASED, by: t.Lease.Worker, err: storedDisconnect})
 	}
 	return q.place(t, change{event: state.Transition_RELEASED, by: t.Lease.Worker, edit: func() { t.RunAt = q.now }})
 }
@@ -171,8 +172,8 @@ func beanstalkKickJob(q *queue, t *state.Task, _ *state.BeanstalkChange) error {
 }
 
 // beanstalkKick examines up to maxSteps tasks. It skips a task if its unique key is taken or its deadline has passed.
-func beanstalkKick(tx *fsm.Tx, c *state.BeanstalkKick) (*state.BeanstalkKicked, error) {
-	q, err := openQueue(tx, c.Tube)
+func beanstalkKick(tx *fsm.Tx, req *state.BeanstalkKick) (*state.BeanstalkKicked, error) {
+	q, err := openQueue(tx, req.Tube)
 	if err != nil {
 		return nil, err
 	}
@@ -181,12 +182,12 @@ func beanstalkKick(tx *fsm.Tx, c *state.BeanstalkKick) (*state.BeanstalkKicked, 
 		return nil, err
 	}
 
-	r := &state.BeanstalkKicked{State: state.BeanstalkJob_DELAYED, Left: q.delayedJobs()}
+	resp := &state.BeanstalkKicked{State: state.BeanstalkJob_DELAYED, Left: q.delayedJobs()}
 	set := setDelayed
 
-	if dead := q.Depth[state.State_DEAD]; c.State == state.BeanstalkJob_BURIED || (c.State == state.BeanstalkJob_NONE && dead > 0) {
-		r.State = state.BeanstalkJob_BURIED
-		r.Left = dead
+	if dead := q.Depth[state.State_DEAD]; req.State == state.BeanstalkJob_BURIED || (req.State == state.BeanstalkJob_NONE && dead > 0) {
+		resp.State = state.BeanstalkJob_BURIED
+		resp.Left = dead
 		set = setDead
 	}
 
@@ -195,9 +196,9 @@ func beanstalkKick(tx *fsm.Tx, c *state.BeanstalkKick) (*state.BeanstalkKicked, 
 		return nil, err
 	}
 
-	for i := 0; i < len(keys) && r.Kicked < c.Bound; i++ {
+	for i := 0; i < len(keys) && resp.Kicked < req.Bound; i++ {
 		t, err := q.task(keys[i].ID)
-		if err == nil && q.newRules() && t.ExpiresAt != 0 && t.ExpiresAt <= q.now {
+		if err == nil && q.atRulesLevel() && t.ExpiresAt != 0 && t.ExpiresAt <= q.now {
 			continue
 		}
 		if err == nil {
@@ -205,23 +206,24 @@ func beanstalkKick(tx *fsm.Tx, c *state.BeanstalkKick) (*state.BeanstalkKicked, 
 		}
 
 		if err == nil {
-			r.Kicked++
-			r.Left--
+			resp.Kicked++
+			resp.Left--
 		} else if !errors.As(err, new(*fsm.Error)) {
 			return nil, err
 		}
 	}
 
-	return r, nil
+	return resp, nil
 }
 
-// beanstalkPause counts a pause of length 0 too, which resumes the queue.
-func beanstalkPause(tx *fsm.Tx, c *state.BeanstalkPause) (*state.Empty, error) {
-	r, err := pause(tx, &state.Pause{Queue: c.Tube, Paused: true, LengthMs: c.Delay})
-	if err != nil || c.Delay > 0 {
+// beanstalkPause pauses a tube for the requested delay. A delay of 0 resumes the tube, but is still counted as a pause in its
+// statistics.
+func beanstalkPause(tx *fsm.Tx, req *state.BeanstalkPause) (*state.Empty, error) {
+	r, err := pause(tx, &state.Pause{Queue: req.Tube, Paused: true, LengthMs: req.Delay})
+	if err != nil || req.Delay > 0 {
 		return r, err
 	}
-	return pause(tx, &state.Pause{Queue: c.Tube})
+	return pause(tx, &state.Pause{Queue: req.Tube})
 }
 
 func beanstalkState(t *state.Task) state.BeanstalkJob_State {
@@ -256,7 +258,8 @@ func (q *queue) tube() *state.BeanstalkTube {
 	return tube
 }
 
-// firstIn returns the first task in a state, or nil. It ignores pauses, and all limits except the one for each fairness key.
+// firstIn returns the first task in the given beanstalk state, or nil. It ignores pauses and all concurrency limits except
+// max_running_per_key.
 func (q *queue) firstIn(s state.BeanstalkJob_State) (*state.Task, error) {
 	var first ordered.Key
 	var err error
@@ -290,14 +293,14 @@ func (q *queue) firstIn(s state.BeanstalkJob_State) (*state.Task, error) {
 	return q.task(first.ID)
 }
 
-func beanstalkPeek(v *fsm.View, c *state.BeanstalkPeek) (_ *state.BeanstalkView, err error) {
+func beanstalkPeek(v *fsm.View, req *state.BeanstalkPeek) (_ *state.BeanstalkView, err error) {
 	var q *queue
 	var t *state.Task
 
-	if c.Tube == "" {
-		q, t, err = openTask(v, c.Id, "")
-	} else if q, err = openQueue(v, c.Tube); err == nil {
-		t, err = q.firstIn(c.State)
+	if req.Tube == "" {
+		q, t, err = openTask(v, req.Id, "")
+	} else if q, err = openQueue(v, req.Tube); err == nil {
+		t, err = q.firstIn(req.State)
 	}
 
 	if err != nil {
@@ -305,40 +308,40 @@ func beanstalkPeek(v *fsm.View, c *state.BeanstalkPeek) (_ *state.BeanstalkView,
 	}
 
 	due, err := q.nextDue()
-	r := &state.BeanstalkView{Tube: q.tube(), Overdue: due != 0 && due <= q.now}
+	resp := &state.BeanstalkView{Tube: q.tube(), Overdue: due != 0 && due <= q.now}
 	if err != nil || beanstalkState(t) == state.BeanstalkJob_NONE {
-		return r, err
+		return resp, err
 	}
 
-	r.Job = &state.BeanstalkJob{
+	resp.Job = &state.BeanstalkJob{
 		Id: t.Id, State: beanstalkState(t), Priority: t.Priority, Created: t.CreatedAt, Age: q.now - t.CreatedAt,
 		Delay: t.DelayMs, Ttr: cmp.Or(t.TtrMs, DefaultLeaseMs),
 		Reserves: t.Fence % fenceStride, Timeouts: t.Timeouts, Releases: t.Releases, Buries: t.Buries, Kicks: t.Kicks,
 	}
 
 	if t.State != state.State_DEAD {
-		r.Job.TimeLeft = max(cmp.Or(t.Lease.GetExpiresAt(), t.RunAt)-q.now, 0)
+		resp.Job.TimeLeft = max(cmp.Or(t.Lease.GetExpiresAt(), t.RunAt)-q.now, 0)
 	}
-	if !c.WithBody {
-		return r, nil
+	if !req.WithBody {
+		return resp, nil
 	}
 
 	body, err := bodyOf(v, t)
-	r.Job.Body = body.GetPayload()
-	return r, err
+	resp.Job.Body = body.GetPayload()
+	return resp, err
 }
 
 // tubesPerPage is the length of a page of beanstalkList.
 const tubesPerPage = 256
 
-func beanstalkList(v *fsm.View, c *state.BeanstalkList) (*state.BeanstalkTubes, error) {
-	r := &state.BeanstalkTubes{}
-	err := queueRows.Each(v, string(c.After), func(key string, row *state.Queue) bool {
+func beanstalkList(v *fsm.View, req *state.BeanstalkList) (*state.BeanstalkTubes, error) {
+	resp := &state.BeanstalkTubes{}
+	err := queueRows.Each(v, string(req.After), func(key string, row *state.Queue) bool {
 		q := queue{Queue: row, now: int64(v.Now())}
-		if r.Tubes = append(r.Tubes, q.tube()); len(r.Tubes) == tubesPerPage {
-			r.Next = []byte(key)
+		if resp.Tubes = append(resp.Tubes, q.tube()); len(resp.Tubes) == tubesPerPage {
+			resp.Next = []byte(key)
 		}
-		return r.Next == nil
+		return resp.Next == nil
 	})
-	return r, err
+	return resp, err
 }

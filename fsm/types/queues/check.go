@@ -17,13 +17,13 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// checker computes the counts and ordered sets of a shard from its tasks, to compare them with the stored ones.
+// checker recomputes the counts and ordered sets of a shard from its tasks, and compares them with the stored ones.
 type checker struct {
 	v       *fsm.View
 	stored  []*queue
 	counted map[string]*queue
 	sets    map[ordered.Set][]ordered.Key
-	shares  map[string]*state.Share // without turns, and never held
+	shares  map[string]*state.Share // expected rows of fairness keys; Turns and Held are not computed
 	rows    map[byte]int            // expected rows by table; unique keys count only for unfinished tasks
 }
 
@@ -52,14 +52,14 @@ func check(r kv.Reader, now fsm.Time) error {
 	return cmp.Or(c.checkSets(), c.checkOrphans())
 }
 
-func checkEach[T any, P message.Of[T]](v *fsm.View, table message.Table[T, P], f func(P) error) (broken error) {
+func checkEach[T any, P message.Of[T]](v *fsm.View, table message.Table[T, P], f func(P) error) (checkErr error) {
 	err := table.Each(v, "", func(_ string, row P) bool {
 		if err := f(row); err != nil {
-			broken = fmt.Errorf("row {%v}: %w", row, err)
+			checkErr = fmt.Errorf("row {%v}: %w", row, err)
 		}
-		return broken == nil
+		return checkErr == nil
 	})
-	return cmp.Or(broken, err)
+	return cmp.Or(checkErr, err)
 }
 
 // addQueue records a queue, along with a copy whose counts are all zero.
@@ -106,7 +106,7 @@ func (c *checker) addTask(t *state.Task) error {
 		return errors.New("wrong lane")
 	}
 
-	q.count(typ, t, +1)
+	q.updateCounts(typ, t, +1)
 	q.Bytes += uint64(t.CountedBytes)
 	c.addToShare(q, t)
 
@@ -143,7 +143,7 @@ func (c *checker) addTask(t *state.Task) error {
 	return q.checkTask(t)
 }
 
-// addToShare counts a task for its fairness key. Tasks come in the order of their ids.
+// addToShare counts a task in the expected row of its fairness key. It must be called in ascending order of task id.
 func (c *checker) addToShare(q *queue, t *state.Task) {
 	if t.FairnessKey == "" || (!leased(t) && t.State != state.State_READY) {
 		return
@@ -170,21 +170,21 @@ func (c *checker) addToShare(q *queue, t *state.Task) {
 
 // checkShares verifies the rows of fairness keys against their tasks, and adds the lane counts and round-robin entries that they
 // imply.
-func (c *checker) checkShares() (broken error) {
+func (c *checker) checkShares() (checkErr error) {
 	rows := 0
 	err := shares.Each(c.v, "", func(key string, s *state.Share) bool {
 		rows++
 		name := strings.TrimSuffix(key[keyHeader-1:], "\x00"+s.Key)
-		if broken = c.checkShare(c.counted[name], s, c.shares[key]); broken != nil {
-			broken = fmt.Errorf("queue %+q, share {%v}: %w", name, s, broken)
+		if checkErr = c.checkShare(c.counted[name], s, c.shares[key]); checkErr != nil {
+			checkErr = fmt.Errorf("queue %+q, share {%v}: %w", name, s, checkErr)
 		}
-		return broken == nil
+		return checkErr == nil
 	})
 
-	if broken == nil && rows != len(c.shares) {
-		broken = fmt.Errorf("%d fairness keys have a row, but %d need one", rows, len(c.shares))
+	if checkErr == nil && rows != len(c.shares) {
+		checkErr = fmt.Errorf("%d fairness keys have a row, but %d need one", rows, len(c.shares))
 	}
-	return cmp.Or(err, broken)
+	return cmp.Or(err, checkErr)
 }
 
 func (c *checker) checkShare(q *queue, s, want *state.Share) error {
@@ -217,6 +217,7 @@ func (c *checker) checkShare(q *queue, s, want *state.Share) error {
 	return nil
 }
 
+// expect records that set must contain t with the given rank.
 func (c *checker) expect(set ordered.Set, rank uint64, t *state.Task) {
 	c.sets[set] = append(c.sets[set], ordered.Key{Rank: rank, ID: t.Id})
 }
@@ -263,7 +264,7 @@ func (c *checker) checkQueue(q *queue) error {
 	}
 
 	at, err := q.nextSweep()
-	if at != 0 && (q.SweepAt == 0 || q.SweepAt >= max(at, q.now)+sweepEveryMs) {
+	if at != 0 && (q.SweepAt == 0 || q.SweepAt >= max(at, q.now)+sweepIntervalMs) {
 		return fmt.Errorf("it has work at %d, but its sweep is at %d", at, q.SweepAt)
 	}
 	return err
@@ -297,6 +298,7 @@ func (c *checker) checkSets() error {
 	return it.Err()
 }
 
+// checkOrphans returns an error if there are bodies, results or unique keys that belong to no task.
 func (c *checker) checkOrphans() error {
 	found := func(table byte) error {
 		if c.rows[table]--; c.rows[table] < 0 {

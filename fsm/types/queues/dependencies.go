@@ -13,11 +13,12 @@ import (
 )
 
 const (
-	// inlineBytes bounds the parent outputs that are returned with a task, and those that an enqueue command copies directly.
+	// inlineBytes bounds the total size of the parent outputs that are returned with a task, or that an enqueue command copies without
+	// going through the outbox.
 	inlineBytes = 256 << 10
-	// Later commands of an entry copy less, down to minInlineBytes, so that the whole entry stays small.
+	// Later commands in the same log entry may copy less, down to minInlineBytes, which bounds the work of the whole entry.
 	minInlineBytes = 8 << 10
-	// parentBytes is the size of a parent in a response, at most, without its name and output.
+	// parentBytes is an upper bound on the encoded size of a parent in a response, excluding its name and output.
 	parentBytes = 48
 )
 
@@ -28,27 +29,28 @@ var (
 
 func hasDependencies(t *state.Task) bool { return t.GetDependencyBytes() > 0 }
 
-// link stores the dependencies of a new task and subscribes it to its parents. For parents that are referenced by name, the
+// linkParents stores the dependencies of a new task and subscribes it to its parents. For parents that are referenced by name, the
 // workflow creates the subscription.
-func (q *queue) link(t *state.Task, d *state.Dependencies) error {
+func (q *queue) linkParents(t *state.Task, d *state.Dependencies) error {
 	for i, p := range d.Parents {
 		if uint16(p.Id) == q.slot && p.Id >= t.Id { // a guessed id could create a cycle; nodes check ids in other slots
 			p.Unknown = true
 		}
 
 		if p.Name == "" && !p.Unknown {
-			if err := q.follow(&state.Subscribe{Parent: p.Id, Revivals: p.Revivals, Subscriber: &state.Subscriber{Task: t.Id, Index: uint32(i)}}); err != nil {
+			if err := q.subscribeToParent(&state.Subscribe{Parent: p.Id, Revivals: p.Revivals, Subscriber: &state.Subscriber{Task: t.Id, Index: uint32(i)}}); err != nil {
 				return err
 			}
 		}
 	}
 
-	q.keepDependencies(t, d)
+	q.storeDependencies(t, d)
 	return nil
 }
 
-// follow subscribes to a parent, immediately if the parent is in the same slot.
-func (q *queue) follow(s *state.Subscribe) error {
+// subscribeToParent subscribes a task to one of its parents. It does so immediately if the parent is in the same slot and its
+// output fits into the command's copy budget, and otherwise through the outbox.
+func (q *queue) subscribeToParent(s *state.Subscribe) error {
 	if uint16(s.Parent) == q.slot {
 		parent, err := tasks.Borrow(q.r, idKey(s.Parent))
 		if err != nil {
@@ -74,24 +76,24 @@ func outputSize(t *state.Task) int { return int(t.GetResultBytes()) + len(t.GetE
 
 func unknownParent(id uint64) *state.Parent { return &state.Parent{Id: id, Unknown: true} }
 
-// keepDependencies stores d, and updates the fields of t that are derived from it.
-func (q *queue) keepDependencies(t *state.Task, d *state.Dependencies) {
+// storeDependencies stores d, and updates the fields of t that are derived from it.
+func (q *queue) storeDependencies(t *state.Task, d *state.Dependencies) {
 	dependencies.Keep(q.tx, idKey(t.Id), d)
-	list := 1
+	listBytes := 1
 
-	output := 0
+	outputTotal := 0
 	t.Blocked = d.Held
 	for _, p := range d.Parents {
-		list = list + parentBytes + len(p.Name)
-		output += int(p.OutputBytes)
-		t.Blocked = t.Blocked || verdict(d, p) != state.State_READY
+		listBytes = listBytes + parentBytes + len(p.Name)
+		outputTotal += int(p.OutputBytes)
+		t.Blocked = t.Blocked || impliedState(d, p) != state.State_READY
 	}
 
-	t.DependencyBytes = uint32(list + min(output, inlineBytes))
+	t.DependencyBytes = uint32(listBytes + min(outputTotal, inlineBytes))
 }
 
-// verdict returns the state that one parent implies for its child: waiting, ready, failed or skipped.
-func verdict(d *state.Dependencies, p *state.Parent) state.State {
+// impliedState returns the state that one parent implies for its child: waiting, ready, failed or skipped.
+func impliedState(d *state.Dependencies, p *state.Parent) state.State {
 	policy := d.OnFailure
 	switch {
 	case p.Unknown:
@@ -111,9 +113,10 @@ func verdict(d *state.Dependencies, p *state.Parent) state.State {
 	return state.State_FAILED
 }
 
-// obstacle returns the state and the reason if a parent keeps a task from ever running, and otherwise NONE.
-func obstacle(d *state.Dependencies) (end state.State, reason string) {
-	i := slices.IndexFunc(d.Parents, func(p *state.Parent) bool { return finished(verdict(d, p)) })
+// dependencyFailure returns the final state (FAILED or SKIPPED) and the error text of a task that cannot run because of one of its
+// parents. It returns NONE if there is no such parent.
+func dependencyFailure(d *state.Dependencies) (end state.State, reason string) {
+	i := slices.IndexFunc(d.Parents, func(p *state.Parent) bool { return finished(impliedState(d, p)) })
 	if i < 0 {
 		return state.State_NONE, ""
 	}
@@ -128,32 +131,32 @@ func obstacle(d *state.Dependencies) (end state.State, reason string) {
 		what = "does not exist"
 	}
 
-	return verdict(d, p), fmt.Sprintf("dependency %s %s", name, what)
+	return impliedState(d, p), fmt.Sprintf("dependency %s %s", name, what)
 }
 
-// settle stores changed dependencies, and moves the task to the state that they imply.
-func (q *queue) settle(t *state.Task, d *state.Dependencies) error {
+// applyDependencies stores changed dependencies, and moves the task to the state that they imply.
+func (q *queue) applyDependencies(t *state.Task, d *state.Dependencies) error {
 	wasBlocked := t.Blocked
-	q.keepDependencies(t, d)
+	q.storeDependencies(t, d)
 	tasks.Keep(q.tx, idKey(t.Id), t)
 
-	end, reason := obstacle(d)
+	end, reason := dependencyFailure(d)
 	switch waiting := t.State == state.State_WAITING; {
 	case d.Held:
 		d.FailedWhileHeld = d.FailedWhileHeld || end != state.State_NONE
 	case waiting && end != state.State_NONE:
 		return q.move(t, end, change{event: state.Transition_DEPENDENCY_FAILED, err: reason, edit: func() {
-			t.Repairable = end == state.State_SKIPPED && q.newRules() && repairable(d)
+			t.Repairable = end == state.State_SKIPPED && q.atRulesLevel() && repairable(d)
 		}})
 	case waiting && wasBlocked && !t.Blocked:
 		return q.place(t, change{event: state.Transition_UNBLOCKED})
 	case t.Repairable && !repairable(d):
-		return q.giveUp(t)
+		return q.markUnrepairable(t)
 	case (t.State == state.State_FAILED || t.State == state.State_SKIPPED) && end == state.State_NONE && !t.Withdrawn:
 		if err := q.checkUnique(t.UniqueKey); err != nil {
 			return ignoreRejection(err)
 		}
-		return q.place(t, change{event: state.Transition_DEPENDENCY_RETRIED, edit: func() { q.inheritAgain(t) }})
+		return q.place(t, change{event: state.Transition_DEPENDENCY_RETRIED, edit: func() { q.refreshInherited(t) }})
 	}
 
 	return nil
@@ -161,17 +164,19 @@ func (q *queue) settle(t *state.Task, d *state.Dependencies) error {
 
 // repairable reports whether all parents that keep a task from running can still be retried.
 func repairable(d *state.Dependencies) bool {
-	return !slices.ContainsFunc(d.Parents, func(p *state.Parent) bool { return finished(verdict(d, p)) && (p.Gone || p.Unknown) })
+	return !slices.ContainsFunc(d.Parents, func(p *state.Parent) bool { return finished(impliedState(d, p)) && (p.Gone || p.Unknown) })
 }
 
-// giveUp stores a finished task that will not be revived. For a skipped task, the normal retention applies from now on.
-func (q *queue) giveUp(t *state.Task) error {
+// markUnrepairable records that no retry of a parent can revive a finished task any more. For a skipped task, the normal retention
+// applies from now on.
+func (q *queue) markUnrepairable(t *state.Task) error {
 	before := entriesOf(t)
 	t.Repairable = false
 	return q.store(t, before)
 }
 
-// openDependent returns a task with its dependencies. They are nil if it does not exist or has none.
+// openDependent returns a task with its queue and its dependencies. The dependencies are nil if the task does not exist or has
+// none.
 func openDependent(tx *fsm.Tx, id uint64) (*queue, *state.Task, *state.Dependencies, error) {
 	q, t, err := openTask(tx, id, "")
 	if err != nil {
@@ -181,8 +186,8 @@ func openDependent(tx *fsm.Tx, id uint64) (*queue, *state.Task, *state.Dependenc
 	return q, t, d, err
 }
 
-// notice applies a notification that a task's parent has changed state.
-func notice(tx *fsm.Tx, n *state.Notice) error {
+// applyNotice applies a notification that a task's parent has changed state.
+func applyNotice(tx *fsm.Tx, n *state.Notice) error {
 	q, t, d, err := openDependent(tx, n.To.Task)
 	if err != nil || d == nil || t.State == state.State_COMPLETED {
 		return err
@@ -192,11 +197,11 @@ func notice(tx *fsm.Tx, n *state.Notice) error {
 	}
 
 	p, key, output := d.Parents[n.To.Index], itemKey(t.Id, n.To.Index), n.Parent.Output
-	if p.Gone = n.Parent.Gone; onlyGone(n.Parent) {
-		return q.settle(t, d)
+	if p.Gone = n.Parent.Gone; isDeletionNotice(n.Parent) {
+		return q.applyDependencies(t, d)
 	}
-	if n.Parent.State == state.State_NONE && verdict(d, p) == state.State_READY {
-		return nil // a task that continues does not wait again: the retried parent may now be behind it in its group
+	if n.Parent.State == state.State_NONE && impliedState(d, p) == state.State_READY {
+		return nil // with the policy CONTINUE, waiting again could deadlock: the retried parent may be behind t in its group
 	}
 	if err := dropOutput(tx, t.Id, int(n.To.Index), p); err != nil {
 		return err
@@ -212,14 +217,14 @@ func notice(tx *fsm.Tx, n *state.Notice) error {
 
 	p.Id, p.State, p.Unknown, p.OutputBytes = n.Parent.Id, n.Parent.State, n.Parent.Unknown, uint32(output.SizeVT())
 	if p.Name != "" && p.State == state.State_CANCELLED && output.GetError() == workflowCancelled {
-		if err := q.cancelMember(t); err != nil { // its own cancellation may still be under way
+		if err := q.cancelMember(t); err != nil { // the message that cancels t may still be in flight
 			return err
 		}
 	}
-	return q.settle(t, d)
+	return q.applyDependencies(t, d)
 }
 
-// checkParents returns an error if a retried task would wait forever.
+// checkParents returns an error if t cannot be retried, because a failed or missing parent would block it forever.
 func (q *queue) checkParents(t *state.Task) error {
 	if !t.Blocked {
 		return nil
@@ -230,8 +235,8 @@ func (q *queue) checkParents(t *state.Task) error {
 		return err
 	}
 
-	for _, p := range d.Parents { // the notice that a parent was retried may still be under way
-		if !q.newRules() || uint16(p.Id) != q.slot || p.Unknown || !finished(verdict(d, p)) {
+	for _, p := range d.Parents { // the notice that a parent was retried may still be in flight
+		if !q.atRulesLevel() || uint16(p.Id) != q.slot || p.Unknown || !finished(impliedState(d, p)) {
 			continue
 		}
 
@@ -244,7 +249,7 @@ func (q *queue) checkParents(t *state.Task) error {
 		}
 	}
 
-	if _, reason := obstacle(d); reason != "" {
+	if _, reason := dependencyFailure(d); reason != "" {
 		return fsm.Errorf(fsm.Conflict, "cannot retry task %d: %s; retry the dependency, or enqueue a new task", t.Id, reason)
 	}
 	return nil
@@ -261,7 +266,7 @@ func (q *queue) updateLinks(t *state.Task, from, published state.State) error {
 		return err
 	}
 	if unfinished(t.State) && finished(from) && from != state.State_DEAD {
-		t.Error = "" // it was the reason for the end
+		t.Error = "" // the error explained why the task had finished
 	}
 	if t.State != state.State_NONE {
 		return nil
@@ -278,7 +283,7 @@ func (q *queue) updateLinks(t *state.Task, from, published state.State) error {
 	return err
 }
 
-// outputOf returns the output of p, which is parent i of a child.
+// outputOf returns the output of p, which is the child's parent at index i.
 func outputOf(r message.Reader, child uint64, i int, p *state.Parent) (*state.Output, error) {
 	if dedup.Shared(p) {
 		return dedup.Borrow(r, uint16(child), p)
@@ -286,7 +291,7 @@ func outputOf(r message.Reader, child uint64, i int, p *state.Parent) (*state.Ou
 	return outputs.Borrow(r, itemKey(child, uint32(i)))
 }
 
-// dropOutput removes a child's copy of the output of p, which is its parent i.
+// dropOutput removes a child's copy of, or reference to, the output of p, which is its parent at index i.
 func dropOutput(tx *fsm.Tx, child uint64, i int, p *state.Parent) error {
 	if dedup.Shared(p) {
 		return dedup.Release(tx, uint16(child), p)
@@ -297,7 +302,7 @@ func dropOutput(tx *fsm.Tx, child uint64, i int, p *state.Parent) error {
 	return nil
 }
 
-// parentsOf returns the parents of a task, with as many outputs as fit.
+// parentsOf returns the parents of a task, with as many of their outputs as fit into inlineBytes.
 func parentsOf(r message.Reader, t *state.Task) ([]*state.Parent, error) {
 	if !hasDependencies(t) {
 		return nil, nil
@@ -317,28 +322,28 @@ func parentsOf(r message.Reader, t *state.Task) ([]*state.Parent, error) {
 	return d.GetParents(), err
 }
 
-func getParent(v *fsm.View, c *state.ParentRef) (*state.Parent, error) {
-	if _, _, err := openTask(v, c.Task, c.Queue, c.Within...); err != nil {
+func getParent(v *fsm.View, req *state.ParentRef) (*state.Parent, error) {
+	if _, _, err := openTask(v, req.Task, req.Queue, req.Within...); err != nil {
 		return nil, err
 	}
 
-	d, err := dependencies.Get(v, idKey(c.Task))
+	d, err := dependencies.Get(v, idKey(req.Task))
 	if err != nil {
 		return nil, err
 	}
 
 	for i, p := range d.GetParents() {
-		if p.Id == c.Parent {
-			p.Output, err = outputOf(v, c.Task, i, p)
+		if p.Id == req.Parent {
+			p.Output, err = outputOf(v, req.Task, i, p)
 			return p, err
 		}
 	}
-	return nil, fsm.Errorf(fsm.NotFound, "task %d does not depend on task %d", c.Task, c.Parent)
+	return nil, fsm.Errorf(fsm.NotFound, "task %d does not depend on task %d", req.Task, req.Parent)
 }
 
-func getStates(v *fsm.View, c *state.TaskIDs) (*state.TaskStates, error) {
-	r := &state.TaskStates{}
-	for _, id := range c.Ids {
+func getStates(v *fsm.View, req *state.TaskIDs) (*state.TaskStates, error) {
+	resp := &state.TaskStates{}
+	for _, id := range req.Ids {
 		last, err := counters.Borrow(v, slotKey(uint16(id)))
 		if err != nil {
 			return nil, err
@@ -353,11 +358,11 @@ func getStates(v *fsm.View, c *state.TaskIDs) (*state.TaskStates, error) {
 			return nil, err
 		}
 
-		r.Entries = append(r.Entries, &state.TaskStates_Entry{
+		resp.Entries = append(resp.Entries, &state.TaskStates_Entry{
 			State: t.GetState(), Issued: id <= taskID(last.GetTask(), uint16(id)), Held: d.GetHeld(), Revivals: t.GetRevivals(),
 			Queue: t.GetQueue(), Withdrawn: t.GetWithdrawn(),
 		})
 	}
 
-	return r, nil
+	return resp, nil
 }

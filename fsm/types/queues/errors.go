@@ -13,7 +13,7 @@ const (
 	duplicatePrefix = "duplicate task: its unique key is held by task "
 )
 
-// ExpiresBeforeStart is the message for a task that could never run.
+// ExpiresBeforeStart is the error message for a task that would expire before it is due.
 const ExpiresBeforeStart = "the task would expire before it is due: expires_in counts from now, like delay"
 
 // These texts are stored in the error field of tasks. Unlike the messages of rejected commands, they can only change with a new

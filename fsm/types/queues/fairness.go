@@ -23,18 +23,19 @@ var shares = message.Table[state.Share, *state.Share]{Prefix: 'k'} // by scope a
 const (
 	// A rank in setTurns has the turn in its low turnBits bits, and the priority above them.
 	turnBits = 48
-	// maxEffort bounds the work of one lease or one round of timers, in accesses to ordered sets. A key with tasks in n lanes
-	// needs n accesses for each task.
+	// maxEffort bounds the apply time of one lease command or one round of timers. Effort is counted in accesses to ordered sets: a
+	// fairness key with tasks in n lanes needs n accesses for each task.
 	maxEffort = 20_000
 )
 
+// turnRank returns the rank of an entry in setTurns, which sorts by priority and then by turn.
 func turnRank(priority, turn uint64) uint64 { return min(priority, math.MaxUint16)<<turnBits | turn }
 
 func turnKey(l *state.ShareLane) ordered.Key {
 	return ordered.Key{Rank: turnRank(uint64(l.Priority), turnAt(l.Turns, l.Priority)), ID: l.Head}
 }
 
-// turnAt returns the turn at a priority.
+// turnAt returns the turn for a priority. turns has one element per priority, or is empty if none was assigned yet.
 func turnAt(turns []uint64, priority uint32) uint64 {
 	if len(turns) == 0 {
 		return 0
@@ -59,10 +60,10 @@ func (q *queue) newTurn() uint64 {
 	return q.LastTurn
 }
 
-// arrive returns the initial turns of a key whose first task in a lane has become ready.
-func (q *queue) arrive() []uint64 { return slices.Repeat([]uint64{q.newTurn()}, numPriorities) }
+// initialTurns returns the turns of a key that joins the rotation of a lane. The key starts at the back for every priority.
+func (q *queue) initialTurns() []uint64 { return slices.Repeat([]uint64{q.newTurn()}, numPriorities) }
 
-// openShare returns the row of a key. If there is none, it is empty.
+// openShare returns the row of a fairness key, or an empty row if none is stored.
 func (q *queue) openShare(key string) (*state.Share, error) {
 	s, err := shares.Borrow(q.r, q.scope+key)
 	return cmp.Or(s, &state.Share{Key: key}), err
@@ -72,8 +73,8 @@ func (q *queue) atLimit(s *state.Share) bool {
 	return remainingLeases(q.Settings.GetMaxRunningPerKey(), s.Leases) == 0
 }
 
-// difference returns the change of a count when a task gains or loses the counted property.
-func difference(had, has bool) (n uint32) {
+// countDelta returns +1 if a task has gained a property, -1 (in unsigned arithmetic) if it has lost it, and otherwise 0.
+func countDelta(had, has bool) (n uint32) {
 	if has {
 		n++
 	}
@@ -89,7 +90,7 @@ func (q *queue) updateShare(t *state.Task, wasReady, wasLeased bool) error {
 	if t.FairnessKey == "" {
 		if isReady && !wasReady && q.LastTurn > 0 {
 			if lane := laneOf(q.typeOf(t), t); lane.Ready-lane.Keyed == 1 {
-				lane.Turns = q.arrive()
+				lane.Turns = q.initialTurns()
 			}
 		}
 		return nil
@@ -104,9 +105,9 @@ func (q *queue) updateShare(t *state.Task, wasReady, wasLeased bool) error {
 		return err
 	}
 
-	s.Leases += difference(wasLeased, leased(t))
+	s.Leases += countDelta(wasLeased, leased(t))
 	if wasReady || isReady {
-		if err := q.updateShareLane(s, t, difference(wasReady, isReady)); err != nil {
+		if err := q.updateShareLane(s, t, countDelta(wasReady, isReady)); err != nil {
 			return err
 		}
 	}
@@ -117,17 +118,17 @@ func compareLanes(l *state.ShareLane, typ string, number uint32) int {
 	return cmp.Or(cmp.Compare(l.Type, typ), cmp.Compare(l.Number, number))
 }
 
-// updateShareLane adjusts a key's count of ready tasks in the lane of t, and finds the first of those tasks.
-func (q *queue) updateShareLane(s *state.Share, t *state.Task, more uint32) error {
+// updateShareLane adds delta to a key's count of ready tasks in the lane of t, and updates the key's entry in the lane's rotation.
+func (q *queue) updateShareLane(s *state.Share, t *state.Task, delta uint32) error {
 	i, found := slices.BinarySearchFunc(s.Lanes, t, func(l *state.ShareLane, t *state.Task) int { return compareLanes(l, t.Type, t.Lane) })
 	if !found {
-		s.Lanes = slices.Insert(s.Lanes, i, &state.ShareLane{Type: t.Type, Number: t.Lane, Turns: q.arrive()})
-	} else if err := q.leaveTurns(s, s.Lanes[i]); err != nil {
+		s.Lanes = slices.Insert(s.Lanes, i, &state.ShareLane{Type: t.Type, Number: t.Lane, Turns: q.initialTurns()})
+	} else if err := q.leaveRotation(s, s.Lanes[i]); err != nil {
 		return err
 	}
 
 	l := s.Lanes[i]
-	if l.Ready += more; l.Ready == 0 {
+	if l.Ready += delta; l.Ready == 0 {
 		s.Lanes = slices.Delete(s.Lanes, i, i+1)
 		return nil
 	}
@@ -139,19 +140,19 @@ func (q *queue) updateShareLane(s *state.Share, t *state.Task, more uint32) erro
 
 	l.Priority = uint32(first.Rank)
 	l.Head = first.ID
-	return q.joinTurns(s, l)
+	return q.joinRotation(s, l)
 }
 
 func (q *queue) keyedSet(t *state.Task) ordered.Set {
-	return q.subset(setKeyed, entry{kind: setKeyed}.subsetName(t))
+	return q.subset(setKeyed, setEntry{kind: setKeyed}.subsetName(t))
 }
 
 func (q *queue) turnSet(typ string, lane uint32) ordered.Set {
 	return q.subset(setTurns, laneName(typ, lane))
 }
 
-// joinTurns adds a key to the rotation of a lane. If the key is held, it counts the key's tasks as held instead.
-func (q *queue) joinTurns(s *state.Share, l *state.ShareLane) error {
+// joinRotation adds a key to the rotation of a lane. If the key is held, it counts the key's tasks as held instead.
+func (q *queue) joinRotation(s *state.Share, l *state.ShareLane) error {
 	q.effort++
 	if s.Held {
 		laneNumbered(q.findType(l.Type), l.Number).Held += l.Ready
@@ -160,8 +161,8 @@ func (q *queue) joinTurns(s *state.Share, l *state.ShareLane) error {
 	return q.turnSet(l.Type, l.Number).Insert(q.tx, turnKey(l))
 }
 
-// leaveTurns undoes joinTurns.
-func (q *queue) leaveTurns(s *state.Share, l *state.ShareLane) error {
+// leaveRotation undoes joinRotation.
+func (q *queue) leaveRotation(s *state.Share, l *state.ShareLane) error {
 	q.effort++
 	if s.Held {
 		laneNumbered(q.findType(l.Type), l.Number).Held -= l.Ready
@@ -170,17 +171,17 @@ func (q *queue) leaveTurns(s *state.Share, l *state.ShareLane) error {
 	return q.turnSet(l.Type, l.Number).Delete(q.tx, turnKey(l))
 }
 
-// rejoinTurns removes a key from the rotation of the given lanes, calls edit, and adds the key again.
-func (q *queue) rejoinTurns(s *state.Share, lanes []*state.ShareLane, edit func()) error {
+// rejoinRotation removes a key from the rotation of the given lanes, calls edit, and adds the key again.
+func (q *queue) rejoinRotation(s *state.Share, lanes []*state.ShareLane, edit func()) error {
 	for _, l := range lanes {
-		if err := q.leaveTurns(s, l); err != nil {
+		if err := q.leaveRotation(s, l); err != nil {
 			return err
 		}
 	}
 
 	edit()
 	for _, l := range lanes {
-		if err := q.joinTurns(s, l); err != nil {
+		if err := q.joinRotation(s, l); err != nil {
 			return err
 		}
 	}
@@ -191,7 +192,7 @@ func (q *queue) rejoinTurns(s *state.Share, lanes []*state.ShareLane, edit func(
 func (q *queue) storeShare(s *state.Share) error {
 	q.save()
 	if held := q.atLimit(s); held != s.Held {
-		if err := q.rejoinTurns(s, s.Lanes, func() { s.Held = held }); err != nil {
+		if err := q.rejoinRotation(s, s.Lanes, func() { s.Held = held }); err != nil {
 			return err
 		}
 		if !held && len(s.Lanes) > 0 {
@@ -208,8 +209,8 @@ func (q *queue) storeShare(s *state.Share) error {
 }
 
 // takeTurn returns the first task of the next key in the rotation, and moves that key to the back. It returns nil if there is no
-// task, or if the tasks without a key are next. plain is the lane with the first task that has no key.
-func (q *queue) takeTurn(heads []head, plain *head) (*state.Task, error) {
+// task, or if it is the turn of the tasks without a key. unkeyed is the lane with the first task that has no key, or nil.
+func (q *queue) takeTurn(heads []laneHead, unkeyed *laneHead) (*state.Task, error) {
 	if q.LastTurn == 0 {
 		return nil, nil
 	}
@@ -219,7 +220,7 @@ func (q *queue) takeTurn(heads []head, plain *head) (*state.Task, error) {
 		if err != nil {
 			return nil, err
 		}
-		if !found || (plain != nil && rankWithoutKey(heads, plain) < first.Rank) {
+		if !found || (unkeyed != nil && rankWithoutKey(heads, unkeyed) < first.Rank) {
 			break
 		}
 
@@ -242,12 +243,12 @@ func (q *queue) takeTurn(heads []head, plain *head) (*state.Task, error) {
 		}
 	}
 
-	if plain != nil {
+	if unkeyed != nil {
 		turn := q.newTurn()
 		q.save()
 		for i := range heads {
-			if h := &heads[i]; h.offersWithoutKey() {
-				h.lane.Turns = withTurn(h.lane.Turns, uint32(plain.key.Rank), turn)
+			if h := &heads[i]; h.hasUnkeyedTask() {
+				h.lane.Turns = withTurn(h.lane.Turns, uint32(unkeyed.key.Rank), turn)
 			}
 		}
 	}
@@ -256,7 +257,7 @@ func (q *queue) takeTurn(heads []head, plain *head) (*state.Task, error) {
 }
 
 // firstTurn returns the first entry in the rotations of the given lanes.
-func (q *queue) firstTurn(heads []head) (first ordered.Key, found bool, _ error) {
+func (q *queue) firstTurn(heads []laneHead) (first ordered.Key, found bool, _ error) {
 	for i := range heads {
 		h := &heads[i]
 		if h.lane.Keyed == h.lane.Held || !h.belowLimit() {
@@ -278,23 +279,23 @@ func (q *queue) firstTurn(heads []head) (first ordered.Key, found bool, _ error)
 	return first, found, nil
 }
 
-// rankWithoutKey returns the rank that the tasks without a key would have in the turns.
-func rankWithoutKey(heads []head, plain *head) uint64 {
-	priority := uint32(plain.key.Rank)
-	turn := turnAt(plain.lane.Turns, priority)
+// rankWithoutKey returns the rank that the tasks without a key would have in setTurns.
+func rankWithoutKey(heads []laneHead, unkeyed *laneHead) uint64 {
+	priority := uint32(unkeyed.key.Rank)
+	turn := turnAt(unkeyed.lane.Turns, priority)
 	for i := range heads {
-		if h := &heads[i]; h.offersWithoutKey() && h.key.Rank == plain.key.Rank {
+		if h := &heads[i]; h.hasUnkeyedTask() && h.key.Rank == unkeyed.key.Rank {
 			turn = min(turn, turnAt(h.lane.Turns, priority))
 		}
 	}
-	return turnRank(plain.key.Rank, turn)
+	return turnRank(unkeyed.key.Rank, turn)
 }
 
 // serveKey returns the first task of a key in the given lanes. The key moves to the back only in these lanes, because otherwise
 // workers for one type could starve its tasks of another type.
-func (q *queue) serveKey(s *state.Share, heads []head) (*state.Task, error) {
+func (q *queue) serveKey(s *state.Share, heads []laneHead) (*state.Task, error) {
 	lanes := slices.DeleteFunc(slices.Clone(s.Lanes), func(l *state.ShareLane) bool {
-		i, found := slices.BinarySearchFunc(heads, l, func(h head, l *state.ShareLane) int { return -compareLanes(l, h.typ.Name, h.lane.Number) })
+		i, found := slices.BinarySearchFunc(heads, l, func(h laneHead, l *state.ShareLane) int { return -compareLanes(l, h.typ.Name, h.lane.Number) })
 		return !found || !heads[i].belowLimit()
 	})
 
@@ -303,7 +304,7 @@ func (q *queue) serveKey(s *state.Share, heads []head) (*state.Task, error) {
 	})
 
 	turn := q.newTurn()
-	err := q.rejoinTurns(s, lanes, func() {
+	err := q.rejoinRotation(s, lanes, func() {
 		for _, l := range lanes {
 			l.Turns = withTurn(l.Turns, first.Priority, turn)
 		}
@@ -325,7 +326,7 @@ func (q *queue) firstKeyed(typ *state.TaskType, lane *state.Lane) (ordered.Key, 
 	return ordered.Key{Rank: uint64(t.GetPriority()), ID: k.ID}, true, err
 }
 
-// keyBelowLimit reports whether the limit for each fairness key allows a lease of a task.
+// keyBelowLimit reports whether max_running_per_key allows t to be leased.
 func (q *queue) keyBelowLimit(t *state.Task) (bool, error) {
 	if t.FairnessKey == "" {
 		return true, nil
@@ -334,7 +335,8 @@ func (q *queue) keyBelowLimit(t *state.Task) (bool, error) {
 	return !q.atLimit(s), err
 }
 
-// recheckKeys applies a changed max_running_per_key to the keys of the next batch of leased tasks.
+// recheckKeys applies a changed max_running_per_key incrementally. It visits up to steps leased tasks, starting at the cursor
+// RecheckFrom, and marks their keys as held or not.
 func (q *queue) recheckKeys(steps int) error {
 	from := q.RecheckFrom
 	if from == nil {

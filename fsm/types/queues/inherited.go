@@ -6,7 +6,7 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 )
 
-// The bits of Task.Inherited. They are stored.
+// The bits of Task.Inherited, which records the settings that a task took from its queue. The values are stored.
 const (
 	inheritsAttempts = 1 << iota
 	inheritsTimeout
@@ -27,8 +27,9 @@ func inheritedBy(n *state.NewTask) (bits uint32) {
 	return bits
 }
 
-// inheritAgain gives a revived task the queue's current settings, because the old settings may be why it failed.
-func (q *queue) inheritAgain(t *state.Task) {
+// refreshInherited replaces the inherited settings of a retried task with the queue's current ones, because the old settings may
+// be why the task failed.
+func (q *queue) refreshInherited(t *state.Task) {
 	if t.Inherited&inheritsAttempts != 0 {
 		t.MaxAttempts = cmp.Or(q.Settings.GetMaxAttempts(), DefaultMaxAttempts)
 	}
@@ -41,13 +42,13 @@ func (q *queue) inheritAgain(t *state.Task) {
 
 	old := cmp.Or(t.Backoff, &state.Backoff{})
 	t.Backoff = mergeBackoff(&state.Backoff{
-		InitialMs: own(t, inheritsInitial, old.InitialMs), Multiplier: own(t, inheritsMultiplier, old.Multiplier),
-		MaxMs: own(t, inheritsMax, old.MaxMs), Jitter: own(t, inheritsJitter, old.Jitter),
+		InitialMs: unlessInherited(t, inheritsInitial, old.InitialMs), Multiplier: unlessInherited(t, inheritsMultiplier, old.Multiplier),
+		MaxMs: unlessInherited(t, inheritsMax, old.MaxMs), Jitter: unlessInherited(t, inheritsJitter, old.Jitter),
 	}, q.Settings.Backoff)
 }
 
-// own returns the value of a setting, or nil if the task has inherited it.
-func own[T any](t *state.Task, bit uint32, value *T) *T {
+// unlessInherited returns the value of a setting, or nil if the task has inherited it.
+func unlessInherited[T any](t *state.Task, bit uint32, value *T) *T {
 	if t.Inherited&bit != 0 {
 		return nil
 	}

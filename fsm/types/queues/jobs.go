@@ -79,7 +79,7 @@ func (q *queue) startJob(request *state.StartJob) (*state.Job, error) {
 	job := &state.Job{
 		Id:      issued.Job,
 		Request: stored,
-		// The job ends at the newest task, so that it also ends in a queue that keeps growing.
+		// The job stops at the task that is newest now, so that it terminates even if the queue keeps growing.
 		Last:      taskID(issued.Task, q.slot),
 		Total:     total(q.Depth, filter.State),
 		StartedAt: q.now,
@@ -111,7 +111,7 @@ func (q *queue) continueJob(steps int) error {
 
 // stepJob applies a job to its next tasks, at most steps of them.
 func (q *queue) stepJob(job *state.Job, steps int) error {
-	// One id more than the step takes shows whether another step is needed.
+	// Read one extra id to find out whether another step is needed.
 	ids, err := q.idsAfter(job.Request.Filter.State, job.After, steps+1)
 	if err != nil {
 		return err
@@ -179,7 +179,7 @@ func (q *queue) examine(job *state.Job, id uint64) error {
 		return nil
 	}
 
-	if request.Action == state.Job_RETRY && q.newRules() && q.overridesCaller(task, request.Filter) {
+	if request.Action == state.Job_RETRY && q.atRulesLevel() && q.retryOverridesClient(task, request.Filter) {
 		job.Refused++
 		return nil
 	}
@@ -203,9 +203,9 @@ func (q *queue) examine(job *state.Job, id uint64) error {
 	return nil
 }
 
-// overridesCaller reports whether a retry would undo a cancellation, a deadline or a start time that a client has set. A job
+// retryOverridesClient reports whether a retry would undo a cancellation, a deadline or a start time that a client has set. A job
 // retries such a task only if its filter selects that state.
-func (q *queue) overridesCaller(t *state.Task, f *state.Filter) bool {
+func (q *queue) retryOverridesClient(t *state.Task, f *state.Filter) bool {
 	late := t.ExpiresAt != 0 && t.ExpiresAt <= q.now
 	postponed := t.State == state.State_RETRYING && t.RunAt == t.ChosenRunAt
 	early := (t.State == state.State_SCHEDULED || t.State == state.State_WAITING || postponed) && t.RunAt > q.now
@@ -252,7 +252,7 @@ func stopJob(tx *fsm.Tx, ref *state.JobRef) (*state.Job, error) {
 
 	q.Jobs = slices.DeleteFunc(q.Jobs, func(id uint64) bool { return id == job.Id })
 	if q.Deleting && len(q.Jobs) == 0 {
-		q.keepQueue()
+		q.abortDeletion()
 	}
 
 	q.save()

@@ -11,12 +11,14 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// noLane is the lane number of a task that belongs to no lane. (A lane is the partition of a queue for one combination of task
-// type and required labels.) It applies to a new task, and to a task that is dead because the queue had reached MaxLanes. Such a
-// task is not included in the counts of its type. The value is stored.
+// A lane is the partition of a queue that holds the tasks with one combination of task type and required labels. Each lane has its
+// own ordered set of ready tasks, so a lease never scans tasks that the worker cannot take.
+//
+// noLane is the lane number of a task that belongs to no lane: a task that is being created, or one that is dead because the queue
+// had reached MaxLanes. Such a task is not included in the counts of its type. The value is stored.
 const noLane = math.MaxUint32
 
-// typeOf returns the type that counts a task, or nil.
+// typeOf returns the task type whose counts include t, or nil if t has no lane.
 func (q *queue) typeOf(t *state.Task) *state.TaskType {
 	if t.Lane == noLane {
 		return nil
@@ -28,7 +30,7 @@ func (q *queue) searchType(name string) (int, bool) {
 	return slices.BinarySearchFunc(q.Types, name, func(t *state.TaskType, name string) int { return cmp.Compare(t.Name, name) })
 }
 
-// findType returns a type, or nil.
+// findType returns the task type with the given name, or nil.
 func (q *queue) findType(name string) *state.TaskType {
 	if i, ok := q.searchType(name); ok {
 		return q.Types[i]
@@ -36,7 +38,7 @@ func (q *queue) findType(name string) *state.TaskType {
 	return nil
 }
 
-// ensureType returns a type, and adds it if it is new.
+// ensureType returns the task type with the given name, and adds it if it is new.
 func (q *queue) ensureType(name string) *state.TaskType {
 	i, ok := q.searchType(name)
 	if !ok {
@@ -146,7 +148,7 @@ func qualifies(s *state.Selector, lane *state.Lane) bool {
 	return true
 }
 
-// available returns what a worker could lease, from the counts alone.
+// available returns how many tasks a worker could lease now. It uses the counts and reads no task.
 func (q *queue) available(s *state.Selector) (*state.Available, error) {
 	var count uint32
 	for _, typ := range q.typesFor(s) {
@@ -179,7 +181,7 @@ func (q *queue) backlog() uint32 {
 
 // nextReady returns the next task for a worker, or nil, and moves the task's fairness key to the back of the rotation. It compares
 // only the heads of the lanes that the worker qualifies for, so tasks in other lanes cost nothing.
-func (q *queue) nextReady(heads []head) (*state.Task, error) {
+func (q *queue) nextReady(heads []laneHead) (*state.Task, error) {
 	if remainingLeases(q.Settings.GetMaxRunning(), q.Leases) == 0 {
 		return nil, nil
 	}
@@ -198,10 +200,10 @@ func (q *queue) nextReady(heads []head) (*state.Task, error) {
 }
 
 // firstWithoutKey returns the lane with the first task that has no fairness key, or nil.
-func (q *queue) firstWithoutKey(heads []head) (best *head, err error) {
+func (q *queue) firstWithoutKey(heads []laneHead) (best *laneHead, err error) {
 	for i := range heads {
 		h := &heads[i]
-		if !h.offersWithoutKey() {
+		if !h.hasUnkeyedTask() {
 			continue
 		}
 
@@ -219,8 +221,9 @@ func (q *queue) firstWithoutKey(heads []head) (best *head, err error) {
 	return best, nil
 }
 
-// head caches the first task without a fairness key in a lane. It stays valid as long as only tasks returned by nextReady change.
-type head struct {
+// laneHead caches the first task without a fairness key in a lane. The cache stays valid as long as the only tasks that change are
+// those returned by nextReady.
+type laneHead struct {
 	typ   *state.TaskType
 	lane  *state.Lane
 	set   ordered.Set
@@ -229,19 +232,20 @@ type head struct {
 }
 
 // belowLimit reports whether the limit of the lane's type allows another lease.
-func (h *head) belowLimit() bool { return remainingLeases(h.typ.MaxRunning, h.typ.Leases) > 0 }
+func (h *laneHead) belowLimit() bool { return remainingLeases(h.typ.MaxRunning, h.typ.Leases) > 0 }
 
-func (h *head) offersWithoutKey() bool { return h.lane.Ready > h.lane.Keyed && h.belowLimit() }
+// hasUnkeyedTask reports whether the lane has a ready task without a fairness key that can be leased now.
+func (h *laneHead) hasUnkeyedTask() bool { return h.lane.Ready > h.lane.Keyed && h.belowLimit() }
 
 // heads returns the lanes from which a worker can lease, sorted by type and number.
-func (q *queue) heads(s *state.Selector) (heads []head) {
+func (q *queue) heads(s *state.Selector) (heads []laneHead) {
 	for _, typ := range q.typesFor(s) {
 		for _, lane := range typ.Lanes {
 			if inject.On(inject.SkipLabeledTasks) && len(lane.Requires) > 0 && len(heads) > 0 {
 				continue
 			}
 			if lane.Ready > 0 && qualifies(s, lane) {
-				heads = append(heads, head{typ: typ, lane: lane, set: q.laneSet(typ, lane)})
+				heads = append(heads, laneHead{typ: typ, lane: lane, set: q.laneSet(typ, lane)})
 			}
 		}
 	}

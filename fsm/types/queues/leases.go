@@ -10,8 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-func lease(tx *fsm.Tx, c *state.LeaseTasks) (*state.Leased, error) {
-	q, err := openQueue(tx, c.Selector.GetQueue())
+func lease(tx *fsm.Tx, req *state.LeaseTasks) (*state.Leased, error) {
+	q, err := openQueue(tx, req.Selector.GetQueue())
 	if err != nil {
 		return nil, err
 	}
@@ -20,21 +20,22 @@ func lease(tx *fsm.Tx, c *state.LeaseTasks) (*state.Leased, error) {
 		return nil, err
 	}
 
-	r := &state.Leased{Secret: c.Secret}
-	if policy := q.Settings.GetRatePolicy(); policy == "" || policy == c.RatePolicy {
-		if r.Grants, err = q.lease(c); err != nil {
+	resp := &state.Leased{Secret: req.Secret}
+	if policy := q.Settings.GetRatePolicy(); policy == "" || policy == req.RatePolicy {
+		if resp.Grants, err = q.lease(req); err != nil {
 			return nil, err
 		}
 	}
 
-	r.Available, err = q.available(c.Selector)
-	return r, err
+	resp.Available, err = q.available(req.Selector)
+	return resp, err
 }
 
-func (q *queue) lease(c *state.LeaseTasks) (grants []*state.Grant, err error) {
-	heads := q.heads(c.Selector)
-	maxBytes := int(min(cmp.Or(c.MaxBytes, MaxBytes), MaxBytes))
-	for size := 0; len(grants) < int(min(c.Max, MaxTasks)) && size < maxBytes; {
+// lease leases ready tasks until it reaches the request's limit of tasks or bytes, or maxEffort.
+func (q *queue) lease(req *state.LeaseTasks) (grants []*state.Grant, err error) {
+	heads := q.heads(req.Selector)
+	maxBytes := int(min(cmp.Or(req.MaxBytes, MaxBytes), MaxBytes))
+	for size := 0; len(grants) < int(min(req.Max, MaxTasks)) && size < maxBytes; {
 		if len(grants) > 0 && q.effort >= maxEffort {
 			break
 		}
@@ -46,7 +47,7 @@ func (q *queue) lease(c *state.LeaseTasks) (grants []*state.Grant, err error) {
 			return grants, err
 		}
 
-		g, err := q.grant(t, c)
+		g, err := q.grant(t, req)
 		if err != nil {
 			return nil, err
 		}
@@ -59,11 +60,11 @@ func (q *queue) lease(c *state.LeaseTasks) (grants []*state.Grant, err error) {
 }
 
 // grant leases a task to a worker; see LeaseTasks.
-func (q *queue) grant(t *state.Task, c *state.LeaseTasks) (*state.Grant, error) {
-	err := q.move(t, state.State_RUNNING, change{event: state.Transition_LEASED, by: c.Worker, edit: func() {
+func (q *queue) grant(t *state.Task, req *state.LeaseTasks) (*state.Grant, error) {
+	err := q.move(t, state.State_RUNNING, change{event: state.Transition_LEASED, by: req.Worker, edit: func() {
 		t.Fence = max(t.Fence, uint32(q.tx.Recoveries())*fenceStride) + 1
-		t.Lease = &state.Lease{Secret: c.Secret, Worker: c.Worker, StartedAt: q.now, LengthMs: cmp.Or(c.LeaseMs, t.TtrMs, DefaultLeaseMs), Sqs: c.Sqs}
-		if c.Sqs {
+		t.Lease = &state.Lease{Secret: req.Secret, Worker: req.Worker, StartedAt: q.now, LengthMs: cmp.Or(req.LeaseMs, t.TtrMs, DefaultLeaseMs), Sqs: req.Sqs}
+		if req.Sqs {
 			t.FirstReceivedAt = cmp.Or(t.FirstReceivedAt, q.now)
 		}
 
@@ -73,6 +74,7 @@ func (q *queue) grant(t *state.Task, c *state.LeaseTasks) (*state.Grant, error) 
 	return &state.Grant{Id: t.Id, Fence: t.Fence, ExpiresAt: t.Lease.ExpiresAt, Attempt: Attempt(t)}, err
 }
 
+// renew sets the lease to expire leaseMs from now, but no later than the attempt's timeout.
 func (q *queue) renew(t *state.Task, leaseMs int64) {
 	t.Lease.ExpiresAt = q.now + leaseMs
 	if t.TimeoutMs > 0 {
@@ -89,8 +91,9 @@ func attemptEnd(t *state.Task) int64 {
 	return t.Lease.StartedAt + t.TimeoutMs
 }
 
-// held reports whether t has a valid lease. That depends on the time alone, not on whether a timer has fired.
-func (q *queue) held(t *state.Task) bool { return !q.forced && q.now < q.leaseEnd(t) }
+// hasValidLease reports whether t has an unexpired lease. It compares times, so the result does not depend on whether the lease's
+// timer has fired. It is always false in a forced command.
+func (q *queue) hasValidLease(t *state.Task) bool { return !q.forced && q.now < q.leaseEnd(t) }
 
 // leaseEnd returns when the lease of t ends, or 0. An outage extends the lease, because the worker could neither report nor renew
 // it.
@@ -101,9 +104,9 @@ func (q *queue) leaseEnd(t *state.Task) int64 {
 	return int64(q.tx.LastOutage().ExtendLease(fsm.Time(t.Lease.StartedAt), fsm.Time(t.Lease.ExpiresAt)))
 }
 
-// leaseDue handles the timer of a lease.
-func (q *queue) leaseDue(t *state.Task) error {
-	if !q.held(t) {
+// onLeaseTimer expires the lease of t, or reschedules its timer if an outage has extended the lease.
+func (q *queue) onLeaseTimer(t *state.Task) error {
+	if !q.hasValidLease(t) {
 		return q.expireLease(t)
 	}
 	before := entriesOf(t)
@@ -133,7 +136,7 @@ func openToken(tx *fsm.Tx, token *state.Token) (*queue, *state.Task, error) {
 // openLease returns the task whose valid lease has this token. The task is running or cancelled.
 func openLease(tx *fsm.Tx, token *state.Token) (*queue, *state.Task, error) {
 	q, t, err := openToken(tx, token)
-	if err == nil && !q.held(t) {
+	if err == nil && !q.hasValidLease(t) {
 		return nil, nil, LeaseLost(t.Id)
 	}
 	return q, t, err
@@ -144,59 +147,59 @@ func Cancelled(id uint64) error {
 	return fsm.Errorf(fsm.Conflict, "%s: task %d was cancelled", leaseLostPrefix, id)
 }
 
-func complete(tx *fsm.Tx, c *state.Complete) (*state.Outcome, error) {
-	q, t, err := openToken(tx, c.Token)
+func complete(tx *fsm.Tx, req *state.Complete) (*state.Outcome, error) {
+	q, t, err := openToken(tx, req.Token)
 	switch {
 	case err != nil:
 		return nil, err
 	case t.State == state.State_COMPLETED:
 		return &state.Outcome{Id: t.Id, State: t.State, Repeated: !inject.On(inject.CompleteTwice)}, nil
-	case t.State == state.State_CANCELLED && q.held(t) && q.newRules(): // the worker has stopped, so its group can go on
+	case t.State == state.State_CANCELLED && q.hasValidLease(t) && q.atRulesLevel(): // the worker has stopped, so its group can go on
 		return &state.Outcome{Id: t.Id, State: t.State, Late: true}, q.endCancelled(t)
 	case t.State == state.State_CANCELLED:
 		return nil, Cancelled(t.Id)
-	case !q.held(t):
+	case !q.hasValidLease(t):
 		return nil, LeaseLost(t.Id)
 	}
 
-	if err := q.checkFollowUps(c); err != nil {
+	if err := q.checkFollowUps(req); err != nil {
 		return nil, err
 	}
-	if t.ResultBytes = uint32(len(c.Result)); t.ResultBytes > 0 {
-		results.Keep(tx, idKey(t.Id), &state.Result{Result: c.Result})
+	if t.ResultBytes = uint32(len(req.Result)); t.ResultBytes > 0 {
+		results.Keep(tx, idKey(t.Id), &state.Result{Result: req.Result})
 	}
 	if err := q.move(t, state.State_COMPLETED, change{event: state.Transition_COMPLETED, by: t.Lease.Worker}); err != nil {
 		return nil, err
 	}
 
-	return outcome(t, q.followUp(c.FollowUps))
+	return outcome(t, q.followUp(req.FollowUps))
 }
 
-func fail(tx *fsm.Tx, c *state.Fail) (*state.Outcome, error) {
-	q, t, err := openToken(tx, c.Token)
+func fail(tx *fsm.Tx, req *state.Fail) (*state.Outcome, error) {
+	q, t, err := openToken(tx, req.Token)
 	switch {
 	case err != nil:
 		return nil, err
-	case !q.held(t):
-		return q.failLate(t, c.Error)
+	case !q.hasValidLease(t):
+		return q.failLate(t, req.Error)
 	case t.State == state.State_CANCELLED:
 		return outcome(t, q.endCancelled(t))
 	}
 
-	delay := backoffDelay(t.Backoff, Attempt(t), c.Random, q.newRules())
-	if c.RetryAfterMs != nil {
-		delay = *c.RetryAfterMs
+	delay := backoffDelay(t.Backoff, Attempt(t), req.Random, q.atRulesLevel())
+	if req.RetryAfterMs != nil {
+		delay = *req.RetryAfterMs
 	}
 
-	t.Error = c.Error // also if it is empty
-	return outcome(t, q.useAttempt(t, c.Permanent, delay, change{event: state.Transition_FAILED, by: t.Lease.Worker, err: c.Error}))
+	t.Error = req.Error // set here, because move ignores an empty error
+	return outcome(t, q.failAttempt(t, req.Permanent, delay, change{event: state.Transition_FAILED, by: t.Lease.Worker, err: req.Error}))
 }
 
 // failLate stores the error from a worker whose lease has expired, because that error is more informative than the expiry.
 func (q *queue) failLate(t *state.Task, reason string) (*state.Outcome, error) {
 	overdue := t.State == state.State_RUNNING
 	expired := t.State != state.State_COMPLETED && (t.Error == storedExpiry || t.Error == storedTimeout)
-	if !q.newRules() || reason == "" || !(overdue || expired) {
+	if !q.atRulesLevel() || reason == "" || !(overdue || expired) {
 		return nil, LeaseLost(t.Id)
 	}
 
@@ -211,8 +214,9 @@ func (q *queue) failLate(t *state.Task, reason string) (*state.Outcome, error) {
 	return &state.Outcome{Id: t.Id, Late: true}, q.store(t, entriesOf(t))
 }
 
-// useAttempt ends the attempt of a running task. The task is due again after delayMs, or dead.
-func (q *queue) useAttempt(t *state.Task, last bool, delayMs int64, c change) error {
+// failAttempt counts the current attempt of a running task as failed. The task becomes dead if last is set or it has no attempts
+// left. Otherwise it is due again after delayMs.
+func (q *queue) failAttempt(t *state.Task, last bool, delayMs int64, c change) error {
 	t.Attempts++
 	if last || (t.MaxAttempts > 0 && t.Attempts >= t.MaxAttempts) {
 		return q.move(t, state.State_DEAD, c)
@@ -221,7 +225,7 @@ func (q *queue) useAttempt(t *state.Task, last bool, delayMs int64, c change) er
 	return q.place(t, c)
 }
 
-// byRestore is the actor in timelines for the end of a lease that was inherited from a backup.
+// byRestore is the actor that a task's timeline shows when a lease restored from a backup expires.
 const byRestore = "(restore)"
 
 // expireLease ends an overdue lease.
@@ -243,7 +247,7 @@ func (q *queue) expireLease(t *state.Task) error {
 	if t.Lease.Sqs {
 		return q.endReceive(t, c)
 	}
-	return q.useAttempt(t, false, q.delayAfterExpiry(t), c)
+	return q.failAttempt(t, false, q.delayAfterExpiry(t), c)
 }
 
 // endCancelled ends the lease of a cancelled task that its worker has released.
@@ -251,13 +255,13 @@ func (q *queue) endCancelled(t *state.Task) error {
 	return q.move(t, t.State, change{event: state.Transition_RELEASED, by: t.Lease.Worker})
 }
 
-func extend(tx *fsm.Tx, c *state.Extend) (*state.Extended, error) {
-	q, t, err := openLease(tx, c.Token)
+func extend(tx *fsm.Tx, req *state.Extend) (*state.Extended, error) {
+	q, t, err := openLease(tx, req.Token)
 	if err != nil {
 		return nil, err
 	}
 	if t.State == state.State_RUNNING {
-		err = q.extend(t, cmp.Or(c.LeaseMs, t.Lease.LengthMs))
+		err = q.extend(t, cmp.Or(req.LeaseMs, t.Lease.LengthMs))
 	}
 	return &state.Extended{ExpiresAt: t.Lease.ExpiresAt, Cancelled: t.State == state.State_CANCELLED, Now: q.now}, err
 }
@@ -271,17 +275,17 @@ func (q *queue) extend(t *state.Task, leaseMs int64) error {
 	return q.recheckKey(t) // a shorter lease may now lie before RecheckFrom
 }
 
-func reportProgress(tx *fsm.Tx, c *state.ReportProgress) (*state.Outcome, error) {
-	q, t, err := openLease(tx, c.Token)
+func reportProgress(tx *fsm.Tx, req *state.ReportProgress) (*state.Outcome, error) {
+	q, t, err := openLease(tx, req.Token)
 	if err != nil {
 		return nil, err
 	}
-	t.Progress = &state.Progress{Percent: *cmp.Or(c.Percent, new(t.Progress.GetPercent())), Note: c.Note, At: q.now}
+	t.Progress = &state.Progress{Percent: *cmp.Or(req.Percent, new(t.Progress.GetPercent())), Note: req.Note, At: q.now}
 	return outcome(t, q.store(t, entriesOf(t)))
 }
 
-func release(tx *fsm.Tx, c *state.Release) (*state.Outcome, error) {
-	q, t, err := openLease(tx, c.Token)
+func release(tx *fsm.Tx, req *state.Release) (*state.Outcome, error) {
+	q, t, err := openLease(tx, req.Token)
 	if err != nil {
 		return nil, err
 	}
@@ -290,9 +294,9 @@ func release(tx *fsm.Tx, c *state.Release) (*state.Outcome, error) {
 	}
 
 	return outcome(t, q.place(t, change{event: state.Transition_RELEASED, by: t.Lease.Worker, edit: func() {
-		t.RunAt = q.now + c.DelayMs
-		t.DelayMs = c.DelayMs
-		t.Priority = *cmp.Or(c.Priority, &t.Priority)
+		t.RunAt = q.now + req.DelayMs
+		t.DelayMs = req.DelayMs
+		t.Priority = *cmp.Or(req.Priority, &t.Priority)
 		t.Releases++
 	}}))
 }

@@ -13,13 +13,13 @@ import (
 )
 
 const (
-	// inLine is a pseudo-state for move that resolves to waiting, scheduled, retrying or ready, whichever applies to the task.
-	inLine state.State = -1
+	// autoState is a pseudo-state for move that resolves to waiting, scheduled, retrying or ready, whichever applies to the task.
+	autoState state.State = -1
 
 	maxTimeline      = 32
-	maxTimelineError = 256 // bytes
-	urgentBelow      = 1024
-	deadPositionBits = 16 // see Task.DeadPosition
+	maxTimelineError = 256  // bytes
+	urgentBelow      = 1024 // beanstalkd counts jobs with a lower priority value as urgent
+	deadPositionBits = 16   // see Task.DeadPosition
 )
 
 func finished(s state.State) bool { return s >= state.State_COMPLETED }
@@ -37,7 +37,7 @@ func stateName(s state.State) string {
 	return string(name)
 }
 
-// leased reports whether t has a lease that was not ended yet. It may be overdue.
+// leased reports whether t has a lease that no command has ended yet. Unlike hasValidLease, it is also true for an expired lease.
 func leased(t *state.Task) bool { return t.Lease.GetExpiresAt() != 0 }
 
 // change describes the cause of a transition.
@@ -50,7 +50,7 @@ type change struct {
 }
 
 // place moves a task to the state that its dependencies, its group and its RunAt imply.
-func (q *queue) place(t *state.Task, c change) error { return q.move(t, inLine, c) }
+func (q *queue) place(t *state.Task, c change) error { return q.move(t, autoState, c) }
 
 // move changes the state of a task. A move from NONE stores a new task, and a move to NONE deletes it. move never rejects a
 // transition: before a task becomes unfinished, the caller must check that its unique key is free. If the queue cannot add the
@@ -59,11 +59,11 @@ func (q *queue) move(t *state.Task, to state.State, c change) error {
 	from, published, before := t.State, publishedState(q.tx, t), entriesOf(t)
 	wasLeased := leased(t)
 	typ := q.typeOf(t)
-	if t.ReplacedBy != 0 && (to == inLine || to == state.State_DEAD) { // another attempt could undo the work of the new task
+	if t.ReplacedBy != 0 && (to == autoState || to == state.State_DEAD) { // another attempt could undo the work of the new task
 		to, c.err = state.State_CANCELLED, storedReplaced+strconv.FormatUint(t.ReplacedBy, 10)
 	}
 
-	q.count(typ, t, -1)
+	q.updateCounts(typ, t, -1)
 	if t.Lane == noLane && to != state.State_NONE {
 		if q.checkLane(t.Type, t.Requires) != nil {
 			to = state.State_DEAD
@@ -83,16 +83,16 @@ func (q *queue) move(t *state.Task, to state.State, c change) error {
 		if err != nil {
 			return err
 		}
-		if to == inLine {
-			to = q.stateInLine(t, first, c.event)
+		if to == autoState {
+			to = q.resolveAutoState(t, first, c.event)
 		}
 	}
 
-	q.enter(typ, t, to, c.event)
-	q.count(typ, t, +1)
+	q.setState(typ, t, to, c.event)
+	q.updateCounts(typ, t, +1)
 	q.addToTimeline(t, c)
 	q.countBytes(t)
-	q.record(t, c.event)
+	q.recordStats(t, c.event)
 
 	if err := q.store(t, before); err != nil {
 		return err
@@ -116,7 +116,8 @@ func (q *queue) move(t *state.Task, to state.State, c change) error {
 	return q.leaveGroup(t)
 }
 
-func (q *queue) stateInLine(t *state.Task, firstOfGroup bool, event state.Transition_Event) state.State {
+// resolveAutoState returns the state that autoState stands for in a transition of t.
+func (q *queue) resolveAutoState(t *state.Task, firstOfGroup bool, event state.Transition_Event) state.State {
 	switch {
 	case t.Blocked && !inject.On(inject.SkipParents), !firstOfGroup && !inject.On(inject.SkipGroup):
 		return state.State_WAITING
@@ -130,8 +131,8 @@ func (q *queue) stateInLine(t *state.Task, firstOfGroup bool, event state.Transi
 	return state.State_SCHEDULED
 }
 
-// enter sets the state of a task and the fields that follow from it.
-func (q *queue) enter(typ *state.TaskType, t *state.Task, to state.State, event state.Transition_Event) {
+// setState sets the state of a task and the fields that follow from it.
+func (q *queue) setState(typ *state.TaskType, t *state.Task, to state.State, event state.Transition_Event) {
 	// The worker of a cancelled task may still be running, so the task keeps its lease and continues to block its group.
 	keepsLease := to == state.State_RUNNING || (t.State == state.State_RUNNING && event == state.Transition_CANCELLED)
 	if leased(t) && !keepsLease {
@@ -162,14 +163,14 @@ func (q *queue) enter(typ *state.TaskType, t *state.Task, to state.State, event 
 		q.LastDeadPosition = max(q.LastDeadPosition+1, uint64(q.now)<<deadPositionBits)
 		t.DeadPosition = q.LastDeadPosition
 		t.Buries++
-		if t.FromSqs { // the end of its retention must not keep it from being redriven
+		if t.FromSqs { // the SQS retention period must not prevent a redrive
 			t.ExpiresAt = 0
 		}
 	}
 }
 
-// count adds a task to the counts of the queue, or subtracts it if sign is -1.
-func (q *queue) count(typ *state.TaskType, t *state.Task, sign int) {
+// updateCounts adds a task to the counts of the queue, or subtracts it if sign is -1.
+func (q *queue) updateCounts(typ *state.TaskType, t *state.Task, sign int) {
 	if t.State == state.State_NONE {
 		return
 	}
@@ -201,10 +202,10 @@ func (q *queue) count(typ *state.TaskType, t *state.Task, sign int) {
 	}
 }
 
-// priorityIndex numbers the priorities of the API from 0. The priorities of beanstalk jobs count as the nearest of these.
+// priorityIndex maps the API's priorities 1 to 10 to the indexes 0 to 9. Beanstalk priorities outside this range are clamped.
 func priorityIndex(priority uint32) uint32 { return min(max(priority, 1), numPriorities) - 1 }
 
-// addToTimeline adds a transition to the timeline.
+// addToTimeline appends a transition to the task's timeline. A full timeline keeps its first entry and drops the second.
 func (q *queue) addToTimeline(t *state.Task, c change) {
 	t.Error = cmp.Or(c.err, t.Error)
 	if len(c.err) > maxTimelineError {
@@ -230,43 +231,44 @@ func Attempt(t *state.Task) uint32 {
 	return t.Attempts
 }
 
-// entry is the position of a task in an ordered set. The zero value means none.
-type entry struct {
+// setEntry is the position of a task in an ordered set. The zero value means none.
+type setEntry struct {
 	kind setKind
 	rank uint64
 }
 
-// entries are the positions of a task in the sets ordered by state, time, priority and expiry.
-type entries [4]entry
+// setEntries holds the positions of a task in up to four ordered sets, in this order: by state, by time, by priority and by
+// expiry.
+type setEntries [4]setEntry
 
-func entriesOf(t *state.Task) (e entries) {
+func entriesOf(t *state.Task) (e setEntries) {
 	e[0].kind = setKind(t.State)
 	switch {
 	case leased(t):
-		e[1] = entry{setLeased, uint64(t.Lease.ExpiresAt)}
+		e[1] = setEntry{setLeased, uint64(t.Lease.ExpiresAt)}
 	case t.State == state.State_READY:
-		e[1], e[2] = entry{setReady, uint64(t.RunAt)}, entry{setLane, uint64(t.Priority)}
+		e[1], e[2] = setEntry{setReady, uint64(t.RunAt)}, setEntry{setLane, uint64(t.Priority)}
 		if t.FairnessKey != "" {
 			e[2].kind = setKeyed
 		}
 	case t.State == state.State_SCHEDULED, t.State == state.State_RETRYING:
-		e[1] = entry{setDelayed, uint64(t.RunAt)}
+		e[1] = setEntry{setDelayed, uint64(t.RunAt)}
 	case t.State == state.State_DEAD:
-		e[1] = entry{setDead, t.DeadPosition}
+		e[1] = setEntry{setDead, t.DeadPosition}
 	case t.State == state.State_FAILED, t.Repairable:
-		e[1] = entry{setFailed, uint64(t.FinishedAt)}
+		e[1] = setEntry{setFailed, uint64(t.FinishedAt)}
 	case finished(t.State):
-		e[1] = entry{setFinished, uint64(t.FinishedAt)}
+		e[1] = setEntry{setFinished, uint64(t.FinishedAt)}
 	}
 
 	if t.ExpiresAt != 0 && unfinished(t.State) && !leased(t) {
-		e[3] = entry{setExpiring, uint64(t.ExpiresAt)}
+		e[3] = setEntry{setExpiring, uint64(t.ExpiresAt)}
 	}
 	return e
 }
 
 // subsetName returns the name of the subset to which an entry of t belongs.
-func (e entry) subsetName(t *state.Task) string {
+func (e setEntry) subsetName(t *state.Task) string {
 	switch e.kind {
 	case setLane:
 		return laneName(t.Type, t.Lane)
@@ -277,7 +279,7 @@ func (e entry) subsetName(t *state.Task) string {
 }
 
 // store writes or deletes the rows of a changed task, and updates its positions in the ordered sets.
-func (q *queue) store(t *state.Task, before entries) error {
+func (q *queue) store(t *state.Task, before setEntries) error {
 	q.save()
 	if key := idKey(t.Id); t.State != state.State_NONE {
 		tasks.Keep(q.tx, key, t)
@@ -298,7 +300,7 @@ func (q *queue) store(t *state.Task, before entries) error {
 		}
 
 		if e.kind != 0 {
-			if err := q.announce(e); err != nil {
+			if err := q.registerTimer(e); err != nil {
 				return err
 			}
 			if err := q.subset(e.kind, e.subsetName(t)).Insert(q.tx, ordered.Key{Rank: e.rank, ID: t.Id}); err != nil {

@@ -7,16 +7,18 @@ import (
 )
 
 const (
-	// maxAhead is the number of tasks that are prefetched when the head of a long queue is not cached.
-	maxAhead = 128
-	// Rows are read together if their counters are at most this far apart. Bodies can be too large to skip any.
+	// maxPrefetch is the number of tasks that are prefetched when the head of a long queue is not cached.
+	maxPrefetch = 128
+	// Rows are read in one range scan if the counters in their ids differ by at most this much. Bodies can be large, so a scan never
+	// passes over one that is not needed.
 	taskGap, bodyGap = 16, 1
 )
 
-// firstTask returns the first task of a set. If it is not in memory, the first n tasks are read together.
+// firstTask returns the task with the given id, which is the first in set. On a cache miss, it prefetches the first n tasks of
+// set.
 func (q *queue) firstTask(set ordered.Set, id uint64, n int) (*state.Task, error) {
 	if q.tx != nil && !tasks.Cached(q.tx, idKey(id)) {
-		keys, err := set.From(q.r, ordered.Key{}, min(n, maxAhead))
+		keys, err := set.From(q.r, ordered.Key{}, min(n, maxPrefetch))
 		if err != nil {
 			return nil, err
 		}
@@ -34,7 +36,8 @@ func (q *queue) firstTask(set ordered.Set, id uint64, n int) (*state.Task, error
 	return q.task(id)
 }
 
-// preload reads the rows of each run of ascending ids together.
+// preload prefetches the rows for ids, with one range scan for each run of ascending ids that are in one slot and at most gap
+// apart.
 func preload[T any, P message.Of[T]](r message.Reader, table message.Table[T, P], ids []uint64, gap uint64) error {
 	run := make([]string, 0, len(ids))
 	for i, id := range ids {

@@ -18,7 +18,7 @@ import (
 // TypeID is the number of the data type.
 const TypeID = 4
 
-// FairLevel is the feature level from which there are fairness keys, attributes, changes of waiting tasks, and the SQS protocol.
+// FairLevel is the feature level that adds fairness keys, attributes, updates of waiting tasks, and the SQS protocol.
 const FairLevel = 12
 
 // The numbers of the operations, with their messages in package queuestate. They are stored and must not change.
@@ -69,9 +69,9 @@ const (
 
 	// MaxLanes limits the combinations of type and required labels in a queue.
 	MaxLanes = 1000
-	// MaxJobs limits the jobs of a queue that are not done.
+	// MaxJobs limits the number of unfinished jobs in a queue.
 	MaxJobs = 16
-	// MaxTasks limits the tasks of a lease and of a page.
+	// MaxTasks limits the number of tasks in one lease result or one page of a list.
 	MaxTasks = 1000
 	// MaxBytes is the total size of tasks at which a lease or a page is cut off.
 	MaxBytes = 2 << 20

@@ -218,7 +218,7 @@ func TestStatisticsCoverTheLastMinutes(t *testing.T) {
 
 func TestHistogramIsOffByAtMostAnEighth(t *testing.T) {
 	for ms := int64(0); ms < 1000*day; ms += 1 + ms/50 {
-		if got := middleOf(bucketOf(ms)); max(got-ms, ms-got) > ms/8 {
+		if got := bucketMidpoint(bucketOf(ms)); max(got-ms, ms-got) > ms/8 {
 			t.Fatalf("%d ms are reported as %d", ms, got)
 		}
 	}

@@ -10,7 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// defaults has one row in each shard, with the quota of the queues that have none. Its key is too short for a slot.
+// defaults has one row in each shard, which holds the quota for queues without their own. The row belongs to no slot, so its key
+// is shorter than keyHeader.
 var defaults = message.Table[state.Settings, *state.Settings]{Prefix: 'd'}
 
 // taskOverhead is roughly what a task needs on disk without its payload, in bytes.
@@ -40,30 +41,30 @@ func setDefaultQuota(tx *fsm.Tx, s *state.Settings) (*state.Settings, error) {
 
 func getDefaultQuota(v *fsm.View, _ *state.Empty) (*state.Settings, error) {
 	stored, err := defaults.Get(v, "")
-	usual := withDefaults(stored, nil)
+	quota := withDefaults(stored, nil)
 	if !hasMaxBytes(stored) {
-		usual.MaxBytes = nil
+		quota.MaxBytes = nil
 	}
-	return usual, err
+	return quota, err
 }
 
 // hasMaxBytes reports whether settings, which may be nil, set a limit of bytes or explicitly lift it.
 func hasMaxBytes(s *state.Settings) bool { return s != nil && s.MaxBytes != nil }
 
-// withDefaults returns the quota in own, with unset limits taken from usual. Both may be nil.
-func withDefaults(own, usual *state.Settings) *state.Settings {
+// withDefaults returns the quota in own, with unset limits taken from fallback. Both may be nil.
+func withDefaults(own, fallback *state.Settings) *state.Settings {
 	own = cmp.Or(own, &state.Settings{})
 	return &state.Settings{
-		MaxTasks: new(*cmp.Or(own.MaxTasks, new(usual.GetMaxTasks()))),
-		MaxBytes: new(*cmp.Or(own.MaxBytes, new(usual.GetMaxBytes()))),
+		MaxTasks: new(*cmp.Or(own.MaxTasks, new(fallback.GetMaxTasks()))),
+		MaxBytes: new(*cmp.Or(own.MaxBytes, new(fallback.GetMaxBytes()))),
 	}
 }
 
 // quota returns the limits that apply to the queue. 0 means none.
 func (q *queue) quota() (tasks, bytes uint64, _ error) {
-	usual, err := defaults.Borrow(q.r, "")
-	tasks, bytes = usual.GetMaxTasks(), usual.GetMaxBytes()
-	if q.HasBuiltinQuota && !hasMaxBytes(usual) {
+	fallback, err := defaults.Borrow(q.r, "")
+	tasks, bytes = fallback.GetMaxTasks(), fallback.GetMaxBytes()
+	if q.HasBuiltinQuota && !hasMaxBytes(fallback) {
 		bytes = BuiltinMaxBytes
 	}
 	if q.Settings.MaxTasks != nil {
@@ -75,21 +76,21 @@ func (q *queue) quota() (tasks, bytes uint64, _ error) {
 	return tasks, bytes, err
 }
 
-// checkQuota returns an error if the queue has reached a multiple of its quota.
+// checkQuota returns an error if the queue's usage has reached factor times its quota.
 func (q *queue) checkQuota(factor uint64) error {
 	tasks, bytes, err := q.quota()
 	if err != nil {
 		return err
 	}
-	return checkUse(q.Queue, tasks, bytes, factor)
+	return checkUsage(q.Queue, tasks, bytes, factor)
 }
 
-// CheckQuota returns an error if the queue in the result of OpGetQueue has reached a multiple of its quota.
+// CheckQuota returns an error if the usage in info, a result of OpGetQueue, has reached factor times the queue's quota.
 func CheckQuota(info *state.QueueInfo, factor uint64) error {
-	return checkUse(info.Queue, info.Queue.Settings.GetMaxTasks(), info.Queue.Settings.GetMaxBytes(), factor)
+	return checkUsage(info.Queue, info.Queue.Settings.GetMaxTasks(), info.Queue.Settings.GetMaxBytes(), factor)
 }
 
-func checkUse(q *state.Queue, maxTasks, maxBytes, factor uint64) error {
+func checkUsage(q *state.Queue, maxTasks, maxBytes, factor uint64) error {
 	var tasks uint64
 	for s, n := range q.Depth {
 		if unfinished(state.State(s)) {
@@ -123,13 +124,13 @@ func (q *queue) countBytes(t *state.Task) {
 
 // checkFollowUps returns an error if a task's follow-ups would exceed a limit. Once they are accepted, their target queues cannot
 // reject them.
-func (q *queue) checkFollowUps(c *state.Complete) error {
-	if c.FullQueue != "" && c.FullQueue != q.Name {
-		return fsm.Errorf(fsm.Exhausted, "queue %s of a follow-up is far beyond its quota: complete the task later", c.FullQueue)
+func (q *queue) checkFollowUps(req *state.Complete) error {
+	if req.FullQueue != "" && req.FullQueue != q.Name {
+		return fsm.Errorf(fsm.Exhausted, "queue %s of a follow-up is far beyond its quota: complete the task later", req.FullQueue)
 	}
 
 	own := 0
-	for _, n := range c.FollowUps {
+	for _, n := range req.FollowUps {
 		if n.Queue == "" || n.Queue == q.Name {
 			own++
 		} else if err := outbox.CheckRoom(q.tx, q.slot, routing.Slot(n.Queue)); err != nil {
@@ -145,13 +146,13 @@ func (q *queue) checkFollowUps(c *state.Complete) error {
 	if err != nil {
 		return err
 	}
-	if own == 1 { // it takes the place of the completed task
+	if own == 1 { // a single follow-up replaces the completed task, so the count does not grow
 		tasks = 0
 	}
-	return checkUse(q.Queue, tasks, bytes, FollowUpFactor)
+	return checkUsage(q.Queue, tasks, bytes, FollowUpFactor)
 }
 
-// addQuota adds the limits that apply, and the length of the outbox, to a result.
+// addQuota adds the effective quota and the outbox backlog to info.
 func (q *queue) addQuota(info *state.QueueInfo) error {
 	tasks, bytes, err := q.quota()
 	if err != nil {

@@ -39,8 +39,8 @@ func bodyOf(r message.Reader, t *state.Task) (*state.Body, error) {
 	return bodies.Borrow(r, idKey(t.Id))
 }
 
-func getTask(v *fsm.View, c *state.TaskRef) (*state.TaskInfo, error) {
-	q, t, err := openTask(v, c.Id, c.Queue, c.Within...)
+func getTask(v *fsm.View, req *state.TaskRef) (*state.TaskInfo, error) {
+	q, t, err := openTask(v, req.Id, req.Queue, req.Within...)
 	if err != nil {
 		return nil, err
 	}
@@ -61,13 +61,13 @@ func getTask(v *fsm.View, c *state.TaskRef) (*state.TaskInfo, error) {
 	return info, err
 }
 
-func getLeased(v *fsm.View, c *state.TaskIDs) (*state.TaskList, error) {
-	if err := preload(v, bodies, c.Ids, bodyGap); err != nil {
+func getLeased(v *fsm.View, req *state.TaskIDs) (*state.TaskList, error) {
+	if err := preload(v, bodies, req.Ids, bodyGap); err != nil {
 		return nil, err
 	}
 
-	r := &state.TaskList{Now: int64(v.Now())}
-	for _, id := range c.Ids {
+	resp := &state.TaskList{Now: int64(v.Now())}
+	for _, id := range req.Ids {
 		t, err := tasks.Borrow(v, idKey(id))
 		if err != nil {
 			return nil, err
@@ -85,10 +85,10 @@ func getLeased(v *fsm.View, c *state.TaskIDs) (*state.TaskList, error) {
 		if err != nil {
 			return nil, err
 		}
-		r.Tasks = append(r.Tasks, &state.TaskInfo{Task: t, Body: body, Parents: parents})
+		resp.Tasks = append(resp.Tasks, &state.TaskInfo{Task: t, Body: body, Parents: parents})
 	}
 
-	return r, nil
+	return resp, nil
 }
 
 func getAvailable(v *fsm.View, s *state.Selector) (*state.Available, error) {
@@ -99,8 +99,8 @@ func getAvailable(v *fsm.View, s *state.Selector) (*state.Available, error) {
 	return q.available(s)
 }
 
-func getQueue(v *fsm.View, c *state.QueueRef) (*state.QueueInfo, error) {
-	q, err := openQueue(v, c.Queue)
+func getQueue(v *fsm.View, req *state.QueueRef) (*state.QueueInfo, error) {
+	q, err := openQueue(v, req.Queue)
 	if err != nil {
 		return nil, err
 	}
@@ -110,17 +110,17 @@ func getQueue(v *fsm.View, c *state.QueueRef) (*state.QueueInfo, error) {
 func pageSize(limit uint32) int { return int(min(cmp.Or(limit, MaxTasks), MaxTasks)) }
 
 // listQueues reads the names of all queues in the shard, because their rows are sorted by slot.
-func listQueues(v *fsm.View, c *state.ListQueues) (*state.QueueList, error) {
+func listQueues(v *fsm.View, req *state.ListQueues) (*state.QueueList, error) {
 	it, err := v.Iter([]byte{queueRows.Prefix}, []byte{queueRows.Prefix + 1})
 	if err != nil {
 		return nil, err
 	}
 	defer it.Close()
 
-	r, limit := &state.QueueList{}, pageSize(c.Limit)
+	r, limit := &state.QueueList{}, pageSize(req.Limit)
 	var names []string
 	for it.Next() {
-		if name := string(it.Key()[keyHeader:]); name > c.After && strings.HasPrefix(name, c.Prefix) && pattern.Allows(c.Within, name) {
+		if name := string(it.Key()[keyHeader:]); name > req.After && strings.HasPrefix(name, req.Prefix) && pattern.Allows(req.Within, name) {
 			i, _ := slices.BinarySearch(names, name)
 			if names = slices.Insert(names, i, name); len(names) > limit {
 				names = names[:limit]
@@ -171,13 +171,14 @@ func wasDueBefore(t *state.Task, at int64) bool {
 	return slices.ContainsFunc(t.Timeline, func(step *state.Transition) bool { return step.By == byRestore && step.At >= t.Lease.GetStartedAt() })
 }
 
-// idsAfter returns the next ids of the tasks in a state, or in any state for NONE.
+// idsAfter returns up to limit ids above after, in ascending order, of the tasks in a state (any state for NONE).
 func (q *queue) idsAfter(in state.State, after uint64, limit int) ([]uint64, error) {
 	ids, err := q.sortedIDs(in, func(s ordered.Set) ([]ordered.Key, error) { return s.From(q.r, ordered.Key{ID: after + 1}, limit) })
 	return ids[:min(len(ids), limit)], err
 }
 
-// idsBefore is like idsAfter, in descending order. With 0, it begins at the newest task.
+// idsBefore returns up to limit ids below before, in descending order, of the tasks in a state (any state for NONE). If before is
+// 0, it starts at the newest task.
 func (q *queue) idsBefore(in state.State, before uint64, limit int) ([]uint64, error) {
 	end := ordered.Key{ID: cmp.Or(before, math.MaxUint64)}
 	ids, err := q.sortedIDs(in, func(s ordered.Set) ([]ordered.Key, error) { return s.Before(q.r, end, limit) })
@@ -206,32 +207,32 @@ func (q *queue) sortedIDs(in state.State, read func(ordered.Set) ([]ordered.Key,
 	return ids, nil
 }
 
-func listTasks(v *fsm.View, c *state.ListTasks) (*state.TaskList, error) {
-	f, err := checkFilter(c.Filter)
+func listTasks(v *fsm.View, req *state.ListTasks) (*state.TaskList, error) {
+	f, err := checkFilter(req.Filter)
 	if err != nil {
 		return nil, err
 	}
 
-	q, err := openQueue(v, c.Queue)
+	q, err := openQueue(v, req.Queue)
 	if err != nil {
 		return nil, err
 	}
 
 	next := q.idsAfter
-	if c.NewestFirst {
+	if req.NewestFirst {
 		next = q.idsBefore
 	}
 
-	ids, err := next(f.State, c.After, maxExamined+1)
+	ids, err := next(f.State, req.After, maxExamined+1)
 	if err != nil {
 		return nil, err
 	}
 
-	r := &state.TaskList{Now: q.now, Total: q.countMatches(f)}
+	resp := &state.TaskList{Now: q.now, Total: q.countMatches(f)}
 	size := 0
 	for i, id := range ids {
-		if i == maxExamined || len(r.Tasks) == pageSize(c.Limit) || size >= MaxBytes {
-			r.Next = ids[i-1]
+		if i == maxExamined || len(resp.Tasks) == pageSize(req.Limit) || size >= MaxBytes {
+			resp.Next = ids[i-1]
 			break
 		}
 
@@ -244,7 +245,7 @@ func listTasks(v *fsm.View, c *state.ListTasks) (*state.TaskList, error) {
 		}
 
 		info := &state.TaskInfo{Task: t}
-		if c.OmitBodies {
+		if req.OmitBodies {
 			info.Parents, err = parentsOf(v, t)
 		} else {
 			info, err = taskInfo(v, t)
@@ -254,15 +255,15 @@ func listTasks(v *fsm.View, c *state.ListTasks) (*state.TaskList, error) {
 			return nil, err
 		}
 
-		r.Tasks = append(r.Tasks, info)
+		resp.Tasks = append(resp.Tasks, info)
 		size += info.SizeVT()
 	}
 
-	r.NextDueAt, err = q.nextDue()
-	return r, err
+	resp.NextDueAt, err = q.nextDue()
+	return resp, err
 }
 
-// countMatches returns the number of matching tasks, or nil if it would have to read them.
+// countMatches returns the number of tasks that match f, or nil if the stored counts are not enough to compute it.
 func (q *queue) countMatches(f *state.Filter) *uint32 {
 	switch {
 	case f.Group != "" || f.ErrorContains != "" || f.CreatedAfter != 0 || f.CreatedBefore != 0:

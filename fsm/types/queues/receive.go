@@ -18,7 +18,7 @@ import (
 // workflowCancelled is the error of the tasks of a cancelled workflow. Their children recognize it, so it must not change.
 const workflowCancelled = "the workflow was cancelled"
 
-// receive applies a message of the outbox.
+// receive applies an outbox message in its target slot.
 func receive(tx *fsm.Tx, slot uint16, m *state.Message) error {
 	switch m := m.Kind.(type) {
 	case *state.Message_Enqueue:
@@ -33,7 +33,7 @@ func receive(tx *fsm.Tx, slot uint16, m *state.Message) error {
 		if m.Notice.To.Workflow != "" {
 			return workflows.Notice(tx, slot, m.Notice)
 		}
-		return notice(tx, m.Notice)
+		return applyNotice(tx, m.Notice)
 	case *state.Message_FanOut:
 		return fanOut(tx, m.FanOut)
 	case *state.Message_Create:
@@ -106,7 +106,7 @@ func (q *queue) accept(n *state.NewTask) error {
 		return err
 	}
 
-	_, taken, err := q.holderOf(n.UniqueKey, max(q.now, q.anchor(n))) // the time of a schedule's shard may be a little ahead
+	_, taken, err := q.holderOf(n.UniqueKey, max(q.now, q.baseTime(n))) // the time of a schedule's shard may be a little ahead
 	switch {
 	case err != nil || inject.On(inject.DropFollowUp):
 		return err
@@ -118,9 +118,9 @@ func (q *queue) accept(n *state.NewTask) error {
 	return err
 }
 
-// drop counts a dropped task, and notifies the schedule that enqueued it.
+// drop counts a task that accept has discarded, and notifies the schedule that enqueued it, if any.
 func (q *queue) drop(n *state.NewTask) error {
-	if !q.newRules() {
+	if !q.atRulesLevel() {
 		return nil
 	}
 
@@ -151,16 +151,17 @@ func (q *queue) followUp(list []*state.NewTask) (err error) {
 	return nil
 }
 
-// createMember adds a held task of a workflow. If its unique key is taken, it is cancelled from the start.
-func createMember(tx *fsm.Tx, c *state.CreateMember) error {
-	q, err := openQueue(tx, c.Task.Queue)
+// createMember creates a task of a workflow, held back until the workflow starts. If its unique key is taken, the task is created
+// as cancelled.
+func createMember(tx *fsm.Tx, req *state.CreateMember) error {
+	q, err := openQueue(tx, req.Task.Queue)
 	if err != nil {
 		return err
 	}
 
-	to := inLine
+	to := autoState
 	first := change{event: state.Transition_ENQUEUED}
-	holder, taken, err := q.holderOf(c.Task.UniqueKey, q.now)
+	holder, taken, err := q.holderOf(req.Task.UniqueKey, q.now)
 	if err != nil {
 		return err
 	}
@@ -168,7 +169,7 @@ func createMember(tx *fsm.Tx, c *state.CreateMember) error {
 		to, first.err = state.State_CANCELLED, storedDuplicate+strconv.FormatUint(holder, 10)
 	}
 
-	t, err := q.newTask(c.Task)
+	t, err := q.newTask(req.Task)
 	if err != nil {
 		return err
 	}
@@ -177,45 +178,48 @@ func createMember(tx *fsm.Tx, c *state.CreateMember) error {
 		return err
 	}
 
-	created := &state.MemberCreated{Workflow: t.Origin.WorkflowId, Index: c.Index, Id: t.Id}
+	created := &state.MemberCreated{Workflow: t.Origin.WorkflowId, Index: req.Index, Id: t.Id}
 	return outbox.Send(tx, q.slot, routing.Slot(created.Workflow), &state.Message{Kind: &state.Message_Created{Created: created}})
 }
 
-func startMember(tx *fsm.Tx, c *state.StartMember) error {
-	for _, s := range c.Subscribers {
-		if err := subscribe(tx, c.Id, s, deletedParent(tx, c.Id)); err != nil {
+// startMember registers the subscribers of a workflow's task, fills in the ids of its parents, and stops holding the task back.
+func startMember(tx *fsm.Tx, req *state.StartMember) error {
+	for _, s := range req.Subscribers {
+		if err := subscribe(tx, req.Id, s, deletedParent(tx, req.Id)); err != nil {
 			return err
 		}
 	}
 
-	q, t, d, err := openDependent(tx, c.Id)
-	if err != nil || d == nil || len(c.Parents) > len(d.Parents) { // after a recovery, it can belong to a lost workflow
+	q, t, d, err := openDependent(tx, req.Id)
+	if err != nil || d == nil || len(req.Parents) > len(d.Parents) { // after a recovery, it can belong to a lost workflow
 		return err
 	}
 
-	for i, id := range c.Parents {
+	for i, id := range req.Parents {
 		d.Parents[i].Id = id
 	}
 
 	d.Held = false
 
-	// A retried parent has gone to the end of its group. Its descendants get behind it by failing and being revived.
-	if end, _ := obstacle(d); end == state.State_NONE && d.FailedWhileHeld && unfinished(t.State) {
+	// A parent that failed and was retried in the meantime has moved to the back of its group. Failing and reviving its descendants
+	// moves them behind it again.
+	if end, _ := dependencyFailure(d); end == state.State_NONE && d.FailedWhileHeld && unfinished(t.State) {
 		if err := q.move(t, state.State_FAILED, change{event: state.Transition_DEPENDENCY_FAILED}); err != nil {
 			return err
 		}
 	}
-	return q.settle(t, d)
+	return q.applyDependencies(t, d)
 }
 
+// cancelMember cancels a task because its workflow was cancelled, and marks it as withdrawn so that no retry revives it.
 func (q *queue) cancelMember(t *state.Task) error {
-	if t.State == state.State_COMPLETED || (finished(t.State) && !q.newRules()) {
+	if t.State == state.State_COMPLETED || (finished(t.State) && !q.atRulesLevel()) {
 		return nil
 	}
 
-	t.Withdrawn = q.newRules()
+	t.Withdrawn = q.atRulesLevel()
 	if finished(t.State) {
-		return q.giveUp(t)
+		return q.markUnrepairable(t)
 	}
 
 	t.Error = workflowCancelled

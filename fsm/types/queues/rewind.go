@@ -10,7 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/queues/workflows"
 )
 
-// rewind implements fsm.Type.Rewind. A queue comes before its tasks, each of which can then advance its sweep.
+// rewind implements fsm.Type.Rewind. In key order, a queue's row comes before its tasks, so rewindQueue resets the sweep time
+// first, and each task can then move it earlier.
 func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	switch key[0] {
 	case queueRows.Prefix:

@@ -35,10 +35,11 @@ var (
 // setPrefix is the table byte of the ordered sets of queues.
 const setPrefix = "o"
 
-// setKind names one of a queue's ordered sets. The ID of their keys is a task. The values are stored.
+// setKind names one of a queue's ordered sets. Each key in a set consists of a rank and a task id. The values are stored.
 type setKind byte
 
-// The ordered sets, with the rank of their keys. Besides these, setKind(s) has the tasks in the state s with rank 0.
+// The ordered sets. Each comment gives the members and, after the colon, their rank. In addition, setKind(s) holds all tasks in
+// state s, with rank 0.
 const (
 	setLane     setKind = 'l' // ready tasks of one lane that have no fairness key: priority
 	setKeyed    setKind = 'k' // ready tasks of one lane and fairness key: priority
@@ -55,7 +56,7 @@ const (
 
 func slotKey(slot uint16) string { return string([]byte{byte(slot >> 8), byte(slot)}) }
 
-// idKey returns the slot of a task, followed by its counter.
+// idKey returns the row key for a task id: the slot, followed by the counter. The tasks of a slot therefore sort by age.
 func idKey(id uint64) string {
 	var b [8]byte
 	binary.BigEndian.PutUint64(b[:], bits.RotateLeft64(id, -16))
@@ -64,7 +65,8 @@ func idKey(id uint64) string {
 
 func taskID(counter uint64, slot uint16) uint64 { return counter<<16 | uint64(slot) }
 
-// After each recovery, counters and fences continue at the next multiple of these, above the values of lost entries.
+// After each recovery, id counters and fencing tokens continue at the next multiple of these strides, so that values issued by
+// lost log entries are not reused.
 const counterStride, fenceStride = 1 << 36, 1 << 20
 
 // editCounters returns the counters of a slot, for the caller to change.
@@ -98,8 +100,8 @@ const (
 	numPriorities = 10
 )
 
-// queue is a queue during one operation. Its rows are those in the machine's cache, not copies: a command must check
-// everything before it changes them, and a query must not change them.
+// queue is the working state of a queue during one command or query. Its rows point into the state machine's cache and are not
+// copies, so a command must finish all validation before it changes them, and a query must not change them.
 type queue struct {
 	*state.Queue
 	r      message.Reader
@@ -108,13 +110,13 @@ type queue struct {
 	slot   uint16
 	scope  string // slot, name and a zero byte: the start of the keys of sets, unique keys and jobs
 	exists bool
-	woken  bool
-	forced bool // the command ends leases that are still valid
-	copied int  // bytes of the outputs of parents
+	woken  bool // wake has emitted its event
+	forced bool // the command may end leases that are still valid
+	copied int  // bytes of parent outputs copied so far; see inlineBytes
 	effort int  // see maxEffort
 }
 
-// openQueue returns a queue. If it does not exist, it is empty, and save creates it.
+// openQueue returns the named queue. If the queue does not exist, it returns an empty one, which save creates.
 func openQueue(r message.Reader, name string) (*queue, error) {
 	q := &queue{r: r, now: int64(r.Now()), slot: routing.Slot(name)}
 	q.scope = slotKey(q.slot) + name + "\x00"
@@ -138,13 +140,13 @@ func emptyQueue(name string) *state.Queue {
 	}
 }
 
-// newRules reports whether the command is executed by the rules of fsm.RulesLevel.
-func (q *queue) newRules() bool { return q.tx != nil && q.tx.Level() >= fsm.RulesLevel }
+// atRulesLevel reports whether this is a command that runs at feature level fsm.RulesLevel or later. It is false in queries.
+func (q *queue) atRulesLevel() bool { return q.tx != nil && q.tx.Level() >= fsm.RulesLevel }
 
-// advice returns the suffix of an error message if the new rules apply. Nodes at feature level 4 hash the wording of stored
-// errors, so after a rollback to that level, different wording would make a replica look corrupt.
+// advice returns text, a suffix for an error message, at fsm.RulesLevel or later, and otherwise "". Nodes at feature level 4 hash
+// the wording of stored errors, so after a rollback to that level, different wording would make a replica look corrupt.
 func (q *queue) advice(text string) string {
-	if !q.newRules() {
+	if !q.atRulesLevel() {
 		return ""
 	}
 	return text
@@ -161,7 +163,7 @@ func (q *queue) save() {
 	queueRows.Keep(q.tx, q.key(), q.Queue)
 }
 
-// wake emits the queue's name, so that waiting workers look at the queue again.
+// wake emits an event with the queue's name, at most once, so that long-polling workers check the queue again.
 func (q *queue) wake() {
 	if !q.woken {
 		q.woken = true
@@ -181,7 +183,7 @@ func (q *queue) laneSet(typ *state.TaskType, lane *state.Lane) ordered.Set {
 
 func laneName(typ string, number uint32) string { return strconv.Itoa(int(number)) + " " + typ }
 
-// task returns a task that one of the queue's sets names.
+// task returns a task whose id was found in one of the queue's ordered sets. A missing row means corruption.
 func (q *queue) task(id uint64) (*state.Task, error) {
 	t, err := tasks.Borrow(q.r, idKey(id))
 	if t == nil && err == nil {
@@ -190,7 +192,8 @@ func (q *queue) task(id uint64) (*state.Task, error) {
 	return t, err
 }
 
-// openTask returns a task and its queue. If name is not empty, tasks of other queues are not found.
+// openTask returns a task and its queue. It returns NotFound if name is set and is not the task's queue, or if the patterns in
+// within do not allow that queue.
 func openTask(r message.Reader, id uint64, name string, within ...string) (*queue, *state.Task, error) {
 	t, err := tasks.Borrow(r, idKey(id))
 	if err != nil {

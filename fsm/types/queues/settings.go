@@ -35,14 +35,14 @@ func (q *queue) fullSettings() *state.Settings {
 	return full
 }
 
-func configure(tx *fsm.Tx, c *state.Configure) (*state.Empty, error) {
-	q, err := openQueue(tx, c.Queue)
+func configure(tx *fsm.Tx, req *state.Configure) (*state.Empty, error) {
+	q, err := openQueue(tx, req.Queue)
 	if err != nil {
 		return nil, err
 	}
 
 	added := 0
-	for _, limit := range c.TypeLimits {
+	for _, limit := range req.TypeLimits {
 		if limit.MaxRunning > 0 && q.findType(limit.Type) == nil {
 			added++
 		}
@@ -52,13 +52,13 @@ func configure(tx *fsm.Tx, c *state.Configure) (*state.Empty, error) {
 		return nil, err
 	}
 
-	for _, limit := range c.TypeLimits {
+	for _, limit := range req.TypeLimits {
 		typ := q.ensureType(limit.Type)
 		typ.MaxRunning = limit.MaxRunning
 		q.prune(typ)
 	}
 
-	if s, old := c.Settings, q.Settings; s != nil {
+	if s, old := req.Settings, q.Settings; s != nil {
 		q.Settings = &state.Settings{
 			MaxAttempts:     cmp.Or(s.MaxAttempts, old.MaxAttempts),
 			Backoff:         mergeBackoff(s.Backoff, old.Backoff),
@@ -71,14 +71,14 @@ func configure(tx *fsm.Tx, c *state.Configure) (*state.Empty, error) {
 			MaxBytes:        cmp.Or(s.MaxBytes, old.MaxBytes),
 
 			MaxRunningPerKey: cmp.Or(s.MaxRunningPerKey, old.MaxRunningPerKey),
-			Sqs:              q.changedSQSSettings(s.Sqs, c.KeepSqs),
+			Sqs:              q.changedSQSSettings(s.Sqs, req.KeepSqs),
 		}
 		if q.Settings.GetMaxRunningPerKey() != old.GetMaxRunningPerKey() {
 			q.RecheckFrom = &state.LeasePosition{}
 		}
 	}
 
-	if c.DefaultQuota {
+	if req.DefaultQuota {
 		q.Settings.MaxTasks = nil
 		q.Settings.MaxBytes = nil
 	}
@@ -92,35 +92,35 @@ func configure(tx *fsm.Tx, c *state.Configure) (*state.Empty, error) {
 	return &state.Empty{}, q.planSweep()
 }
 
-func pause(tx *fsm.Tx, c *state.Pause) (*state.Empty, error) {
-	q, err := openQueue(tx, c.Queue)
-	if err != nil || (!q.exists && !c.Paused) {
+func pause(tx *fsm.Tx, req *state.Pause) (*state.Empty, error) {
+	q, err := openQueue(tx, req.Queue)
+	if err != nil || (!q.exists && !req.Paused) {
 		return &state.Empty{}, err
 	}
 
-	if c.Type == "" {
-		q.Paused = c.Paused
+	if req.Type == "" {
+		q.Paused = req.Paused
 		q.PausedUntil = 0
 		q.PauseMs = 0
 		q.Restored = false
 
-		if c.Paused && c.LengthMs > 0 {
-			q.PausedUntil = q.now + c.LengthMs
-			q.PauseMs = c.LengthMs
+		if req.Paused && req.LengthMs > 0 {
+			q.PausedUntil = q.now + req.LengthMs
+			q.PauseMs = req.LengthMs
 		}
 	} else {
-		if c.Paused && q.findType(c.Type) == nil {
+		if req.Paused && q.findType(req.Type) == nil {
 			if err := q.checkLaneLimit(1); err != nil {
 				return nil, err
 			}
 		}
 
-		typ := q.ensureType(c.Type)
-		typ.Paused = c.Paused
+		typ := q.ensureType(req.Type)
+		typ.Paused = req.Paused
 		q.prune(typ)
 	}
 
-	if c.Paused {
+	if req.Paused {
 		q.Totals.Paused++
 	}
 
@@ -128,8 +128,8 @@ func pause(tx *fsm.Tx, c *state.Pause) (*state.Empty, error) {
 	return &state.Empty{}, q.planSweep()
 }
 
-func deleteQueue(tx *fsm.Tx, c *state.QueueRef) (*state.Empty, error) {
-	q, err := openQueue(tx, c.Queue)
+func deleteQueue(tx *fsm.Tx, req *state.QueueRef) (*state.Empty, error) {
+	q, err := openQueue(tx, req.Queue)
 	if err != nil {
 		return nil, err
 	}
@@ -151,7 +151,7 @@ func deleteQueue(tx *fsm.Tx, c *state.QueueRef) (*state.Empty, error) {
 	return &state.Empty{}, nil
 }
 
-// checkNoQuota keeps a tenant from lifting its quota by deleting the queue.
+// checkNoQuota returns an error if the queue has its own quota. Otherwise a tenant could lift the quota by deleting the queue.
 func (q *queue) checkNoQuota() error {
 	if q.Settings.MaxTasks != nil || q.Settings.MaxBytes != nil {
 		return fsm.Errorf(fsm.Conflict, "cannot delete the queue: it has a quota of its own; an admin of all queues must set default_quota first")
@@ -160,8 +160,8 @@ func (q *queue) checkNoQuota() error {
 }
 
 // dropQueue deletes all tasks of a queue in a job, and then the queue.
-func dropQueue(tx *fsm.Tx, c *state.StartJob) (*state.Job, error) {
-	q, err := openQueue(tx, c.Queue)
+func dropQueue(tx *fsm.Tx, req *state.StartJob) (*state.Job, error) {
+	q, err := openQueue(tx, req.Queue)
 	if err != nil || !q.exists {
 		return &state.Job{}, err
 	}
@@ -170,7 +170,7 @@ func dropQueue(tx *fsm.Tx, c *state.StartJob) (*state.Job, error) {
 		return nil, err
 	}
 
-	job, err := q.startJob(&state.StartJob{Queue: c.Queue, Action: state.Job_DELETE, By: c.By, Force: true})
+	job, err := q.startJob(&state.StartJob{Queue: req.Queue, Action: state.Job_DELETE, By: req.By, Force: true})
 	if err != nil {
 		return nil, err
 	}
@@ -188,7 +188,7 @@ func (q *queue) finishDeleting() bool {
 	}
 
 	if total(q.Depth, state.State_NONE) > 0 {
-		q.keepQueue()
+		q.abortDeletion()
 		return false
 	}
 
@@ -196,8 +196,8 @@ func (q *queue) finishDeleting() bool {
 	return true
 }
 
-// keepQueue aborts the deletion of the queue, so workers get its tasks again.
-func (q *queue) keepQueue() {
+// abortDeletion aborts the deletion of the queue, so workers get its tasks again.
+func (q *queue) abortDeletion() {
 	q.Deleting = false
 	q.wake()
 }

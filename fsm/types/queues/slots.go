@@ -8,9 +8,9 @@ import (
 
 // touches implements fsm.Type.Touches. Every row has a slot, so the type needs no Inherit.
 func touches(_ uint8, request any) (fsm.Slots, bool) {
-	if q, ok := request.(*state.TaskIDs); ok && len(q.Ids) > 0 {
-		slots := fsm.OneSlot(uint16(q.Ids[0]))
-		for _, id := range q.Ids[1:] {
+	if req, ok := request.(*state.TaskIDs); ok && len(req.Ids) > 0 {
+		slots := fsm.OneSlot(uint16(req.Ids[0]))
+		for _, id := range req.Ids[1:] {
 			slots = slots.With(uint16(id))
 		}
 		return slots, true
@@ -23,38 +23,38 @@ func touches(_ uint8, request any) (fsm.Slots, bool) {
 // requestSlot returns the only slot of a request. If it names both a task and a queue, the task decides: the queue is
 // only compared with the task's row.
 func requestSlot(request any) (slot uint16, ok bool) {
-	switch q := request.(type) {
+	switch req := request.(type) {
 	case *state.TaskRef:
-		return uint16(q.Id), true
+		return uint16(req.Id), true
 	case *state.UpdateTask:
-		return uint16(q.Task.GetId()), true
+		return uint16(req.Task.GetId()), true
 	case *state.ParentRef:
-		return uint16(q.Task), true
+		return uint16(req.Task), true
 	case *state.BeanstalkChange:
-		return uint16(q.Id), true
+		return uint16(req.Id), true
 	case *state.BeanstalkPeek:
-		if q.Tube == "" {
-			return uint16(q.Id), true
+		if req.Tube == "" {
+			return uint16(req.Id), true
 		}
-		return routing.Slot(q.Tube), true
+		return routing.Slot(req.Tube), true
 	case *state.LeaseTasks:
-		return routing.Slot(q.Selector.GetQueue()), true
+		return routing.Slot(req.Selector.GetQueue()), true
 	case *state.Delivery:
-		return uint16(q.After.GetTarget()), true
+		return uint16(req.After.GetTarget()), true
 	case *state.Cursor:
-		return uint16(q.Source), true
+		return uint16(req.Source), true
 	case *state.Workflow:
-		return uint16(q.Ref.GetSlot()), true
+		return uint16(req.Ref.GetSlot()), true
 	case *state.MoveSchedule:
-		return uint16(q.Schedule.GetSlot()), true
+		return uint16(req.Schedule.GetSlot()), true
 	case interface{ GetToken() *state.Token }:
-		return uint16(q.GetToken().GetId()), true
+		return uint16(req.GetToken().GetId()), true
 	case interface{ GetQueue() string }:
-		return routing.Slot(q.GetQueue()), true
+		return routing.Slot(req.GetQueue()), true
 	case interface{ GetTube() string }:
-		return routing.Slot(q.GetTube()), true
+		return routing.Slot(req.GetTube()), true
 	case interface{ GetSlot() uint32 }:
-		return uint16(q.GetSlot()), true
+		return uint16(req.GetSlot()), true
 	}
 
 	return 0, false

@@ -15,22 +15,22 @@ import (
 // SourceAttribute is the attribute that names the source queue of a dead-letter copy.
 const SourceAttribute = "AWS.SourceQueue"
 
-// dedupMs is how long a deduplication id is remembered.
-const dedupMs = 5 * 60 * 1000
+// dedupWindowMs is how long a deduplication id is remembered.
+const dedupWindowMs = 5 * 60 * 1000
 
-// mergeSQSSettings returns s with the fields that it lacks taken from usual. Both may be nil, and neither is changed.
-func mergeSQSSettings(s, usual *state.SQSSettings) *state.SQSSettings {
-	s, usual = cmp.Or(s, &state.SQSSettings{}), cmp.Or(usual, &state.SQSSettings{})
+// mergeSQSSettings returns s with its unset fields taken from fallback. Both may be nil, and neither is changed.
+func mergeSQSSettings(s, fallback *state.SQSSettings) *state.SQSSettings {
+	s, fallback = cmp.Or(s, &state.SQSSettings{}), cmp.Or(fallback, &state.SQSSettings{})
 	return &state.SQSSettings{
-		VisibilityTimeout:    cmp.Or(s.VisibilityTimeout, usual.VisibilityTimeout),
-		Delay:                cmp.Or(s.Delay, usual.Delay),
-		Retention:            cmp.Or(s.Retention, usual.Retention),
-		MaxMessageBytes:      cmp.Or(s.MaxMessageBytes, usual.MaxMessageBytes),
-		Wait:                 cmp.Or(s.Wait, usual.Wait),
-		DeduplicateByContent: cmp.Or(s.DeduplicateByContent, usual.DeduplicateByContent),
-		DeduplicateInGroup:   cmp.Or(s.DeduplicateInGroup, usual.DeduplicateInGroup),
-		MaxReceives:          cmp.Or(s.MaxReceives, usual.MaxReceives),
-		DeadLetterQueue:      cmp.Or(s.DeadLetterQueue, usual.DeadLetterQueue),
+		VisibilityTimeout:    cmp.Or(s.VisibilityTimeout, fallback.VisibilityTimeout),
+		Delay:                cmp.Or(s.Delay, fallback.Delay),
+		Retention:            cmp.Or(s.Retention, fallback.Retention),
+		MaxMessageBytes:      cmp.Or(s.MaxMessageBytes, fallback.MaxMessageBytes),
+		Wait:                 cmp.Or(s.Wait, fallback.Wait),
+		DeduplicateByContent: cmp.Or(s.DeduplicateByContent, fallback.DeduplicateByContent),
+		DeduplicateInGroup:   cmp.Or(s.DeduplicateInGroup, fallback.DeduplicateInGroup),
+		MaxReceives:          cmp.Or(s.MaxReceives, fallback.MaxReceives),
+		DeadLetterQueue:      cmp.Or(s.DeadLetterQueue, fallback.DeadLetterQueue),
 		CreatedAt:            s.CreatedAt,
 		ChangedAt:            s.ChangedAt,
 	}
@@ -45,8 +45,8 @@ func fullSQSSettings(s *state.SQSSettings) *state.SQSSettings {
 	})
 }
 
-// changedSQSSettings returns the queue's settings with some changes, which may be nil. With keep, only a queue without such
-// settings gets them.
+// changedSQSSettings returns the queue's SQS settings with changes applied. changes may be nil. If keep is set and the queue
+// already has SQS settings, they are returned unchanged.
 func (q *queue) changedSQSSettings(changes *state.SQSSettings, keep bool) *state.SQSSettings {
 	old := q.Settings.Sqs
 	if changes == nil || (keep && old != nil) {
@@ -59,16 +59,17 @@ func (q *queue) changedSQSSettings(changes *state.SQSSettings, keep bool) *state
 	return s
 }
 
-func getSQSQueue(v *fsm.View, c *state.QueueRef) (*state.SQSQueue, error) {
-	q, err := openQueue(v, c.Queue)
+func getSQSQueue(v *fsm.View, req *state.QueueRef) (*state.SQSQueue, error) {
+	q, err := openQueue(v, req.Queue)
 	if err != nil {
 		return nil, err
 	}
 	return &state.SQSQueue{Exists: q.exists, Deleting: q.Deleting, Settings: fullSQSSettings(q.Settings.Sqs)}, nil
 }
 
-// dedupKey is the key of a deduplication id among the unique keys, none of which has a zero byte. Unlike a unique key, the id is
-// taken for a fixed time, whatever happens to its task.
+// dedupKey returns the key under which a deduplication id is stored in the table of unique keys. The leading zero byte avoids
+// collisions, because no unique key contains one. Unlike a unique key, the id stays taken for a fixed time, whatever happens to
+// its task.
 func dedupKey(n *state.NewTask) string { return "\x00" + n.DedupId }
 
 // sentBefore returns the task that was recently sent with the deduplication id of n.
@@ -80,20 +81,20 @@ func (q *queue) sentBefore(n *state.NewTask) (id uint64, sent bool, _ error) {
 	u, err := uniques.Get(q.r, q.scope+dedupKey(n))
 
 	// An id from before the queue was deleted must not swallow a message for the new queue.
-	if u == nil || u.HeldUntil-dedupMs < q.Settings.Sqs.GetCreatedAt() {
+	if u == nil || u.HeldUntil-dedupWindowMs < q.Settings.Sqs.GetCreatedAt() {
 		return 0, false, err
 	}
 	return u.Holder, true, nil
 }
 
-func (q *queue) noteSent(n *state.NewTask, id uint64) {
+func (q *queue) recordDedupID(n *state.NewTask, id uint64) {
 	if n.DedupId != "" {
-		uniques.Put(q.tx, q.scope+dedupKey(n), &state.Unique{Holder: id, HeldUntil: q.now + dedupMs})
+		uniques.Put(q.tx, q.scope+dedupKey(n), &state.Unique{Holder: id, HeldUntil: q.now + dedupWindowMs})
 	}
 }
 
-// endReceive makes a received task visible again at once. It is dead only by the redrive policy, or by a max_attempts that its
-// producer has chosen.
+// endReceive ends an SQS lease and makes the task visible again immediately. The task becomes dead instead if it has reached the
+// redrive policy's maxReceiveCount, or a max_attempts that its producer set explicitly.
 func (q *queue) endReceive(t *state.Task, c change) error {
 	t.Attempts++
 	policy := q.Settings.Sqs
@@ -111,11 +112,11 @@ func (q *queue) endReceive(t *state.Task, c change) error {
 	if t.State != state.State_DEAD || policy.GetDeadLetterQueue() == "" { // a replaced task is cancelled instead
 		return nil
 	}
-	return q.copyTo(policy.GetDeadLetterQueue(), t)
+	return q.copyToDeadLetterQueue(policy.GetDeadLetterQueue(), t)
 }
 
-// copyTo sends a copy of a dead task to a dead-letter queue.
-func (q *queue) copyTo(target string, t *state.Task) error {
+// copyToDeadLetterQueue sends a copy of a dead task to a dead-letter queue.
+func (q *queue) copyToDeadLetterQueue(target string, t *state.Task) error {
 	const bytesPerEffort = 256
 	body, err := bodyOf(q.r, t)
 	if err != nil {
@@ -132,37 +133,38 @@ func (q *queue) copyTo(target string, t *state.Task) error {
 	return outbox.Send(q.tx, q.slot, routing.Slot(target), &state.Message{Kind: &state.Message_Enqueue{Enqueue: n}})
 }
 
-// rejectsCopy reports whether the queue is too full for a dead-letter copy. The original stays in its own queue either way.
+// rejectsCopy reports whether the queue cannot take a dead-letter copy, because it is deleted or far beyond its quota. The
+// original stays in its own queue either way.
 func (q *queue) rejectsCopy() (bool, error) {
 	err := q.checkQuota(FollowUpFactor)
 	return q.isGone() || err != nil, ignoreRejection(err)
 }
 
-func changeMessages(tx *fsm.Tx, c *state.SQSChanges) (*state.SQSOutcomes, error) {
-	q, err := openQueue(tx, c.Queue)
+func changeMessages(tx *fsm.Tx, req *state.SQSChanges) (*state.SQSOutcomes, error) {
+	q, err := openQueue(tx, req.Queue)
 	if err != nil {
 		return nil, err
 	}
 
-	r := &state.SQSOutcomes{Outcomes: slices.Repeat([]state.SQSOutcomes_Outcome{state.SQSOutcomes_NO_QUEUE}, len(c.Changes))}
+	resp := &state.SQSOutcomes{Outcomes: slices.Repeat([]state.SQSOutcomes_Outcome{state.SQSOutcomes_NO_QUEUE}, len(req.Changes))}
 	if q.isGone() {
-		return r, nil
+		return resp, nil
 	}
 
-	for i, one := range c.Changes {
-		if r.Outcomes[i], err = changeMessage(tx, c.Queue, one); err != nil {
+	for i, one := range req.Changes {
+		if resp.Outcomes[i], err = changeMessage(tx, req.Queue, one); err != nil {
 			return nil, err
 		}
 	}
-	return r, nil
+	return resp, nil
 }
 
-func changeMessage(tx *fsm.Tx, name string, c *state.SQSChanges_Change) (state.SQSOutcomes_Outcome, error) {
-	if uint16(c.Token.GetId()) != routing.Slot(name) || c.Token == nil { // another slot may be in another shard
+func changeMessage(tx *fsm.Tx, name string, req *state.SQSChanges_Change) (state.SQSOutcomes_Outcome, error) {
+	if uint16(req.Token.GetId()) != routing.Slot(name) || req.Token == nil { // another slot may be in another shard
 		return state.SQSOutcomes_OUTDATED, nil
 	}
 
-	t, err := tasks.Borrow(tx, idKey(c.Token.Id))
+	t, err := tasks.Borrow(tx, idKey(req.Token.Id))
 	if err != nil {
 		return 0, err
 	}
@@ -170,20 +172,20 @@ func changeMessage(tx *fsm.Tx, name string, c *state.SQSChanges_Change) (state.S
 	// A task of another queue is treated as deleted, so that clients learn nothing about it.
 	gone := t.GetQueue() != name || t.State == state.State_COMPLETED
 	switch {
-	case gone && c.VisibilityMs == nil:
+	case gone && req.VisibilityMs == nil:
 		return state.SQSOutcomes_DONE, nil
 	case gone:
 		return state.SQSOutcomes_NOT_IN_FLIGHT, nil
 	}
 
-	q, t, err := openToken(tx, c.Token)
+	q, t, err := openToken(tx, req.Token)
 	if err != nil {
 		return state.SQSOutcomes_OUTDATED, ignoreRejection(err)
 	}
-	if c.VisibilityMs == nil {
+	if req.VisibilityMs == nil {
 		return q.deleteMessage(t)
 	}
-	return q.changeVisibility(t, *c.VisibilityMs)
+	return q.changeVisibility(t, *req.VisibilityMs)
 }
 
 // deleteMessage completes a task. Its lease may have expired, as long as the task has not been leased again.
@@ -195,7 +197,7 @@ func (q *queue) deleteMessage(t *state.Task) (state.SQSOutcomes_Outcome, error) 
 		return state.SQSOutcomes_DONE, nil
 	case finished(t.State):
 		return state.SQSOutcomes_ENDED, nil
-	case !q.held(t) && !t.Lease.Sqs, t.State == state.State_WAITING:
+	case !q.hasValidLease(t) && !t.Lease.Sqs, t.State == state.State_WAITING:
 		return state.SQSOutcomes_OUTDATED, nil
 	}
 
@@ -207,7 +209,7 @@ func (q *queue) deleteMessage(t *state.Task) (state.SQSOutcomes_Outcome, error) 
 
 func (q *queue) changeVisibility(t *state.Task, ms int64) (state.SQSOutcomes_Outcome, error) {
 	switch {
-	case !q.held(t):
+	case !q.hasValidLease(t):
 		return state.SQSOutcomes_NOT_IN_FLIGHT, nil
 	case t.State == state.State_CANCELLED && ms == 0:
 		return state.SQSOutcomes_DONE, q.endCancelled(t)

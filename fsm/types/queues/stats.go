@@ -13,8 +13,8 @@ const (
 	latencyWindowMs = 180_000
 )
 
-// record adds a transition to the statistics.
-func (q *queue) record(t *state.Task, event state.Transition_Event) {
+// recordStats adds a transition to the statistics.
+func (q *queue) recordStats(t *state.Task, event state.Transition_Event) {
 	p := q.period()
 	for _, e := range [...]*state.Events{q.Totals, p.Events} {
 		switch event {
@@ -45,7 +45,8 @@ func (q *queue) record(t *state.Task, event state.Transition_Event) {
 	}
 }
 
-// period returns the current period. When it starts one, it drops those that are too old.
+// period returns the statistics for the current interval of periodMs. When it starts a new period, it drops those older than
+// latencyWindowMs.
 func (q *queue) period() *state.Period {
 	start := q.now - q.now%periodMs
 	if n := len(q.Periods); n == 0 || q.Periods[n-1].StartedAt != start {
@@ -55,15 +56,15 @@ func (q *queue) period() *state.Period {
 	return q.Periods[len(q.Periods)-1]
 }
 
-// bucketOf returns the histogram bucket of a duration. There are four for each power of two, so the middle of a bucket is
-// off by at most an eighth.
+// bucketOf returns the histogram bucket of a duration. There are four buckets for each power of two, so a bucket's midpoint is off
+// by at most 12.5%.
 func bucketOf(ms int64) int {
 	ms = max(ms, 0)
 	shift := max(bits.Len64(uint64(ms))-3, 0)
 	return 4*shift + int(ms>>shift)
 }
 
-func middleOf(bucket int) int64 {
+func bucketMidpoint(bucket int) int64 {
 	shift := max(bucket/4-1, 0)
 	return int64(2*(bucket-4*shift)+1) << shift / 2
 }
@@ -82,7 +83,7 @@ func percentiles(histogram []uint32) *state.Percentiles {
 		var seen uint64
 		for bucket, n := range histogram {
 			if seen += uint64(n); seen*100 >= all*percent {
-				return middleOf(bucket)
+				return bucketMidpoint(bucket)
 			}
 		}
 		return 0

@@ -10,7 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// fanOutNotices is the number of notices in a step of a fan-out. It is fixed, so fan-outs never overtake each other.
+// fanOutNotices is the number of notifications that one step of a fan-out sends. It is fixed, so a later fan-out for a task never
+// overtakes an earlier one.
 const fanOutNotices = 32
 
 var subscribers = message.Table[state.Subscriber, *state.Subscriber]{Prefix: 0xE7} // by task and number
@@ -37,7 +38,7 @@ func childrenOf(r message.Reader, t *state.Task) (ids []uint64, err error) {
 }
 
 // subscribe notifies s now if the task is finished, and again whenever the task finishes or is retried. If the task does not
-// exist, s is sent the notification missing.
+// exist, s is notified with the placeholder in missing.
 func subscribe(tx *fsm.Tx, id uint64, s *state.Subscriber, missing *state.Parent) error {
 	t, err := tasks.Borrow(tx, idKey(id))
 	if err != nil {
@@ -64,8 +65,9 @@ func subscribe(tx *fsm.Tx, id uint64, s *state.Subscriber, missing *state.Parent
 	return notify(tx, s, p)
 }
 
-// subscribeLate applies a subscription from the outbox. If the task has ended and was retried meanwhile, the subscriber
-// gets both notices. The task is now last in its group, and without them its descendants would stay ahead of it for ever.
+// subscribeLate applies a subscription that arrived through the outbox. If the task has finished and was retried while the message
+// was in flight, the subscriber gets both notifications. The retry moved the task to the back of its group, and without the
+// notifications its descendants would stay ahead of it and deadlock.
 func subscribeLate(tx *fsm.Tx, s *state.Subscribe) error {
 	t, err := tasks.Borrow(tx, idKey(s.Parent))
 	if err != nil {
@@ -100,11 +102,12 @@ func deletedParent(tx *fsm.Tx, id uint64) *state.Parent {
 	return &state.Parent{Id: id, State: state.State_CANCELLED, Output: &state.Output{Error: "the task was deleted"}, Gone: tx.Level() >= fsm.RulesLevel}
 }
 
-// notify uses the outbox even within a slot, so that a cascade of any length takes many small commands.
+// notify sends the state of p to a subscriber. It uses the outbox even within a slot, so that a long cascade is split into many
+// small commands.
 func notify(tx *fsm.Tx, s *state.Subscriber, p *state.Parent) error {
 	target := uint16(s.Task)
 	if s.Workflow != "" {
-		if onlyGone(p) {
+		if isDeletionNotice(p) {
 			return nil
 		}
 		target = routing.Slot(s.Workflow)
@@ -113,8 +116,8 @@ func notify(tx *fsm.Tx, s *state.Subscriber, p *state.Parent) error {
 	return outbox.Send(tx, uint16(p.Id), target, &state.Message{Kind: &state.Message_Notice{Notice: &state.Notice{To: s, Parent: p}}})
 }
 
-// onlyGone reports whether a notice says no more than that a finished parent was deleted.
-func onlyGone(p *state.Parent) bool { return p.Gone && p.State == state.State_NONE }
+// isDeletionNotice reports whether a notification says only that an already finished parent was deleted.
+func isDeletionNotice(p *state.Parent) bool { return p.Gone && p.State == state.State_NONE }
 
 // publishedState returns the state of a task as its subscribers see it. A cancelled task does not count as finished while its
 // worker may still be running.
@@ -125,7 +128,8 @@ func publishedState(tx *fsm.Tx, t *state.Task) state.State {
 	return t.State
 }
 
-// publish informs the subscribers of a task that has left the publishedState from.
+// publish notifies the subscribers of a task that has finished, was retried or was deleted. from is the task's previous
+// publishedState.
 func publish(tx *fsm.Tx, t *state.Task, from state.State) (err error) {
 	deleted := t.State == state.State_NONE
 	if t.Subscribers == 0 || (!deleted && finished(from) == finished(publishedState(tx, t))) {

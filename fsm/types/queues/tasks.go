@@ -8,35 +8,35 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 )
 
-func enqueue(tx *fsm.Tx, c *state.Enqueue) (*state.Enqueued, error) {
-	if len(c.Tasks) != 1 {
-		return nil, fsm.Errorf(fsm.Invalid, "enqueue takes one task, not %d", len(c.Tasks))
+func enqueue(tx *fsm.Tx, req *state.Enqueue) (*state.Enqueued, error) {
+	if len(req.Tasks) != 1 {
+		return nil, fsm.Errorf(fsm.Invalid, "enqueue takes one task, not %d", len(req.Tasks))
 	}
 
-	q, err := openQueue(tx, c.Queue)
+	q, err := openQueue(tx, req.Queue)
 	if err != nil {
 		return nil, err
 	}
-	return q.enqueue(c.Tasks[0], c.By)
+	return q.enqueue(req.Tasks[0], req.By)
 }
 
-func enqueueBatch(tx *fsm.Tx, c *state.Enqueue) (*state.EnqueueResults, error) {
-	q, err := openQueue(tx, c.Queue)
+func enqueueBatch(tx *fsm.Tx, req *state.Enqueue) (*state.EnqueueResults, error) {
+	q, err := openQueue(tx, req.Queue)
 	if err != nil {
 		return nil, err
 	}
 
-	r := &state.EnqueueResults{Results: make([]*state.Enqueued, len(c.Tasks))}
-	for i, n := range c.Tasks {
-		r.Results[i], err = q.enqueue(n, c.By)
-		if errorReply, ok := errors.AsType[*fsm.Error](err); ok {
-			r.Results[i] = &state.Enqueued{Code: uint32(errorReply.Code), Error: errorReply.ForResult()}
+	resp := &state.EnqueueResults{Results: make([]*state.Enqueued, len(req.Tasks))}
+	for i, n := range req.Tasks {
+		resp.Results[i], err = q.enqueue(n, req.By)
+		if rejection, ok := errors.AsType[*fsm.Error](err); ok {
+			resp.Results[i] = &state.Enqueued{Code: uint32(rejection.Code), Error: rejection.ForResult()}
 		} else if err != nil {
 			return nil, err
 		}
 	}
 
-	return r, nil
+	return resp, nil
 }
 
 func (q *queue) enqueue(n *state.NewTask, by string) (*state.Enqueued, error) {
@@ -46,7 +46,7 @@ func (q *queue) enqueue(n *state.NewTask, by string) (*state.Enqueued, error) {
 	if first, sent, err := q.sentBefore(n); sent || err != nil {
 		return &state.Enqueued{Id: first}, err
 	}
-	if start, end := q.timesOf(n); q.newRules() && start > q.now && end != 0 && end <= start {
+	if start, end := q.timesOf(n); q.atRulesLevel() && start > q.now && end != 0 && end <= start {
 		return nil, fsm.Errorf(fsm.Invalid, "%s", ExpiresBeforeStart)
 	}
 
@@ -68,7 +68,7 @@ func (q *queue) enqueue(n *state.NewTask, by string) (*state.Enqueued, error) {
 
 	t, err := q.add(n, by)
 	if err == nil {
-		q.noteSent(n, t.Id)
+		q.recordDedupID(n, t.Id)
 	}
 	return &state.Enqueued{Id: t.GetId(), State: t.GetState()}, err
 }
@@ -84,9 +84,10 @@ func (q *queue) admit(n *state.NewTask) error {
 	return q.checkQuota(1)
 }
 
-// anchor returns the base time for the relative times of a new task.
-func (q *queue) anchor(n *state.NewTask) int64 {
-	if at := n.Origin.GetOccurrenceAt(); at != 0 && q.newRules() {
+// baseTime returns the time from which the relative durations of a new task count: the occurrence for a scheduled run, and
+// otherwise now.
+func (q *queue) baseTime(n *state.NewTask) int64 {
+	if at := n.Origin.GetOccurrenceAt(); at != 0 && q.atRulesLevel() {
 		return at
 	}
 	return q.now
@@ -94,10 +95,10 @@ func (q *queue) anchor(n *state.NewTask) int64 {
 
 // timesOf returns when a new task is due, and when it expires, or 0 if it does not.
 func (q *queue) timesOf(n *state.NewTask) (start, end int64) {
-	start = max(n.RunAt, q.anchor(n)+n.DelayMs, q.now)
+	start = max(n.RunAt, q.baseTime(n)+n.DelayMs, q.now)
 	end = n.ExpiresAt
 	if n.ExpiresInMs > 0 {
-		end = q.anchor(n) + n.ExpiresInMs
+		end = q.baseTime(n) + n.ExpiresInMs
 	}
 	if end != 0 {
 		end = max(end, 1) // ranks are unsigned
@@ -115,11 +116,11 @@ func (q *queue) add(n *state.NewTask, by string) (*state.Task, error) {
 	if err := q.place(t, change{event: state.Transition_ENQUEUED, by: by}); err != nil || n.Dependencies == nil {
 		return t, err
 	}
-	return t, q.settle(t, n.Dependencies)
+	return t, q.applyDependencies(t, n.Dependencies)
 }
 
-// newTask gives a task its id and stores its other rows. The caller must then move it. The task shares the slices and messages
-// in n, so they must not change.
+// newTask allocates an id and stores the task's body and dependencies. The caller must then call move, which stores the task
+// itself. The task shares the slices and messages in n, so they must not change.
 func (q *queue) newTask(n *state.NewTask) (*state.Task, error) {
 	id, err := nextID(q.tx, q.slot)
 	if err != nil {
@@ -134,17 +135,17 @@ func (q *queue) newTask(n *state.NewTask) (*state.Task, error) {
 
 	q.fill(t, n)
 	if n.Dependencies != nil {
-		err = q.link(t, n.Dependencies)
+		err = q.linkParents(t, n.Dependencies)
 	}
 	return t, err
 }
 
-// fill gives a task the times, the settings and the body in n.
+// fill sets the times and settings of t from n, and stores the body.
 func (q *queue) fill(t *state.Task, n *state.NewTask) {
 	t.Backoff = mergeBackoff(n.Backoff, q.Settings.Backoff)
 	t.RunAt, t.ExpiresAt = q.timesOf(n)
 	t.DelayMs = t.RunAt - q.now
-	if q.newRules() {
+	if q.atRulesLevel() {
 		t.Inherited = inheritedBy(n)
 	}
 
@@ -154,7 +155,7 @@ func (q *queue) fill(t *state.Task, n *state.NewTask) {
 	}
 
 	if n.UniqueWindowMs > 0 {
-		t.UniqueUntil = q.anchor(n) + n.UniqueWindowMs
+		t.UniqueUntil = q.baseTime(n) + n.UniqueWindowMs
 	}
 
 	body := newBody(n)
@@ -172,21 +173,21 @@ type action func(q *queue, t *state.Task, by string) error
 
 // onTask returns the command that applies an action to one task.
 func onTask(act action) func(*fsm.Tx, *state.TaskRef) (*state.Outcome, error) {
-	return func(tx *fsm.Tx, c *state.TaskRef) (*state.Outcome, error) {
-		q, t, err := openTask(tx, c.Id, c.Queue, c.Within...)
+	return func(tx *fsm.Tx, req *state.TaskRef) (*state.Outcome, error) {
+		q, t, err := openTask(tx, req.Id, req.Queue, req.Within...)
 		if err != nil {
 			return nil, err
 		}
-		q.forced = c.Force
-		return outcome(t, act(q, t, c.By))
+		q.forced = req.Force
+		return outcome(t, act(q, t, req.By))
 	}
 }
 
-func deleteTask(tx *fsm.Tx, c *state.TaskRef) (*state.Outcome, error) {
-	if found, err := deleteWindow(tx, c); found || err != nil {
-		return &state.Outcome{Id: c.Id}, err
+func deleteTask(tx *fsm.Tx, req *state.TaskRef) (*state.Outcome, error) {
+	if found, err := deleteWindow(tx, req); found || err != nil {
+		return &state.Outcome{Id: req.Id}, err
 	}
-	return onTask((*queue).delete)(tx, c)
+	return onTask((*queue).delete)(tx, req)
 }
 
 func outcome(t *state.Task, err error) (*state.Outcome, error) {
@@ -198,13 +199,13 @@ func outcome(t *state.Task, err error) (*state.Outcome, error) {
 }
 
 func (q *queue) cancel(t *state.Task, by string) error {
-	revivable := q.newRules() && (t.State == state.State_FAILED || t.State == state.State_SKIPPED) // by a retry of its parent
+	revivable := q.atRulesLevel() && (t.State == state.State_FAILED || t.State == state.State_SKIPPED) // by a retry of its parent
 	if finished(t.State) && t.State != state.State_CANCELLED && !revivable {
 		return fsm.Errorf(fsm.Conflict, "cannot cancel task %d: it is already %s%s", t.Id, stateName(t.State), q.advice("; delete it if no retry must revive it"))
 	}
 
 	if t.State != state.State_CANCELLED {
-		t.CancelRequested = q.held(t)
+		t.CancelRequested = q.hasValidLease(t)
 		if err := q.move(t, state.State_CANCELLED, change{event: state.Transition_CANCELLED, by: by}); err != nil {
 			return err
 		}
@@ -216,7 +217,7 @@ func (q *queue) cancel(t *state.Task, by string) error {
 	return nil
 }
 
-// revoke ends a lease on behalf of an operator. It uses no attempt.
+// revoke ends a lease on behalf of an operator. This does not count as an attempt.
 func (q *queue) revoke(t *state.Task, by string) error {
 	c := change{event: state.Transition_LEASE_REVOKED, by: by}
 	t.Lease.Sqs = false // so its receipt handle no longer deletes the task
@@ -228,7 +229,7 @@ func (q *queue) revoke(t *state.Task, by string) error {
 
 func (q *queue) retry(t *state.Task, by string) error {
 	switch {
-	case q.held(t):
+	case q.hasValidLease(t):
 		return fsm.Errorf(fsm.Conflict, "cannot retry task %d: a worker is still running it%s", t.Id, q.advice("; if that worker is dead, use force"))
 	case t.State == state.State_COMPLETED:
 		return fsm.Errorf(fsm.Conflict, "cannot retry task %d: it is completed; enqueue a new one", t.Id)
@@ -250,8 +251,8 @@ func (q *queue) retry(t *state.Task, by string) error {
 		}
 	}
 
-	keepsStart := q.newRules() && finished(t.State) && q.startsLater(t) // it ended before its time came
-	keepsDeadline := q.newRules() && t.State == state.State_RUNNING
+	keepsStart := q.atRulesLevel() && finished(t.State) && q.startsLater(t) // it finished before its start time
+	keepsDeadline := q.atRulesLevel() && t.State == state.State_RUNNING
 	var err error
 
 	switch {
@@ -276,7 +277,7 @@ func (q *queue) retry(t *state.Task, by string) error {
 			t.Disconnects = 0
 			t.CancelRequested = false
 			t.Progress = nil
-			q.inheritAgain(t)
+			q.refreshInherited(t)
 		}
 
 		if t.ExpiresAt <= q.now && !keepsDeadline {
@@ -286,7 +287,7 @@ func (q *queue) retry(t *state.Task, by string) error {
 }
 
 func (q *queue) delete(t *state.Task, by string) error {
-	if q.held(t) {
+	if q.hasValidLease(t) {
 		return fsm.Errorf(fsm.Conflict, "cannot delete task %d: a worker is still running it; cancel it and wait for its lease to end%s", t.Id, q.advice(", or use force"))
 	}
 	return q.move(t, state.State_NONE, change{event: state.Transition_DELETED, by: by})

@@ -9,23 +9,23 @@ import (
 )
 
 const (
-	// maxSteps bounds the timers that one command fires, and the tasks that a job examines in one.
+	// maxSteps bounds the apply time of a command: it fires at most this many timers, or examines this many tasks for a job.
 	maxSteps = 1000
-	// One Sweep entry can name fsm.MaxSweep queues. Only the first fullSweeps get maxSteps, and the others shortSteps.
+	// One Sweep entry can name up to fsm.MaxSweep queues. The first fullSweeps of them get maxSteps, and the others shortSteps.
 	fullSweeps = 4
 	shortSteps = 32
-	// sweepEveryMs is the granularity of sweep times. Leases and reads do not wait for sweeps.
-	sweepEveryMs = 1000
+	// sweepIntervalMs is the granularity of sweep times. Leases and reads do not wait for sweeps.
+	sweepIntervalMs = 1000
 )
 
-// The sets whose first task needs attention at some time; see dueAt.
+// The ordered sets that act as timer queues: the first task of each is the next one due; see dueAt.
 var (
 	timerSets     = [3]setKind{setLeased, setExpiring, setDelayed}
 	retentionSets = [3]setKind{setFinished, setDead, setFailed}
 )
 
 // dueAt returns when an entry's timer fires or its retention ends, or 0.
-func (q *queue) dueAt(e entry) int64 {
+func (q *queue) dueAt(e setEntry) int64 {
 	switch keepDead := q.Settings.GetDeadRetentionMs(); {
 	case slices.Contains(timerSets[:], e.kind):
 		return int64(e.rank)
@@ -48,13 +48,14 @@ type timer struct {
 	id   uint64
 }
 
+// firstTimer returns the earliest timer in the given sets.
 func (q *queue) firstTimer(kinds ...setKind) (first timer, err error) {
 	for _, kind := range kinds {
 		k, ok, err := q.set(kind).First(q.r)
 		if err != nil {
 			return timer{}, err
 		}
-		if at := q.dueAt(entry{kind, k.Rank}); ok && earlier(at, first.at) != first.at {
+		if at := q.dueAt(setEntry{kind, k.Rank}); ok && earlier(at, first.at) != first.at {
 			first = timer{at, kind, k.ID}
 		}
 	}
@@ -67,8 +68,9 @@ func (q *queue) nextDue() (int64, error) {
 	return earlier(first.at, q.PausedUntil), err
 }
 
-// announce is called before an entry is inserted. It schedules a sweep, and wakes workers who would sleep past its timer.
-func (q *queue) announce(e entry) error {
+// registerTimer is called before e is inserted into its set. It schedules a sweep for the entry's due time, and wakes the workers
+// if they would otherwise sleep past that time.
+func (q *queue) registerTimer(e setEntry) error {
 	at := q.dueAt(e)
 	q.sweepBy(at)
 	if q.woken || !slices.Contains(timerSets[:], e.kind) {
@@ -82,10 +84,11 @@ func (q *queue) announce(e entry) error {
 	return err
 }
 
-// sweepBy makes sure that the queue is swept soon after at, unless that is 0. The caller saves the queue.
+// sweepBy schedules a sweep of the queue soon after the time at, unless at is 0 or an earlier sweep is scheduled. The caller must
+// save the queue.
 func (q *queue) sweepBy(at int64) {
 	if at > q.now {
-		at = (at + sweepEveryMs - 1) / sweepEveryMs * sweepEveryMs
+		at = (at + sweepIntervalMs - 1) / sweepIntervalMs * sweepIntervalMs
 	} else if at != 0 {
 		at = q.now
 	}
@@ -96,8 +99,8 @@ func (q *queue) sweepBy(at int64) {
 	}
 }
 
-func advance(tx *fsm.Tx, c *state.QueueRef) (*state.Available, error) {
-	q, err := openQueue(tx, c.Queue)
+func advance(tx *fsm.Tx, req *state.QueueRef) (*state.Available, error) {
+	q, err := openQueue(tx, req.Queue)
 	if err != nil {
 		return nil, err
 	}
@@ -124,6 +127,7 @@ func (q *queue) endPause() {
 	}
 }
 
+// fire fires up to steps due timers from the given sets, earliest first.
 func (q *queue) fire(kinds []setKind, steps int) error {
 	for range steps {
 		first, err := q.firstTimer(kinds...)
@@ -140,7 +144,7 @@ func (q *queue) fire(kinds []setKind, steps int) error {
 		case setDelayed:
 			err = q.move(t, state.State_READY, change{event: state.Transition_DUE})
 		case setLeased:
-			err = q.leaseDue(t)
+			err = q.onLeaseTimer(t)
 		case setExpiring:
 			err = q.move(t, state.State_EXPIRED, change{event: state.Transition_EXPIRED, err: "the task expired"})
 		default:

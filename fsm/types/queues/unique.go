@@ -8,6 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
+// windows has a row for each purged task whose unique key is still taken, so that deleting the task by its id can free the key.
 var windows = message.Table[state.Window, *state.Window]{Prefix: 'h', Until: func(w *state.Window) fsm.Time { // by idKey
 	return fsm.Time(w.HeldUntil)
 }}
@@ -21,7 +22,7 @@ func (q *queue) checkUnique(key string) error {
 	return err
 }
 
-// holderOf returns the task that has taken a unique key at a time. The empty key is never taken.
+// holderOf returns the task that holds a unique key at the given time. The empty key is never taken.
 func (q *queue) holderOf(key string, at int64) (holder uint64, taken bool, _ error) {
 	if key == "" || inject.On(inject.ShareKey) {
 		return 0, false, nil
@@ -34,14 +35,15 @@ func (q *queue) holderOf(key string, at int64) (holder uint64, taken bool, _ err
 	return 0, false, err
 }
 
-// updateUnique takes or frees the unique key of a task that has moved. A window outlasts the retention of its task.
+// updateUnique takes or frees the unique key of a task after a transition. A completed task keeps its key until its unique_window
+// ends, even if the task is purged before that.
 func (q *queue) updateUnique(t *state.Task, from state.State, event state.Transition_Event) error {
 	if t.UniqueKey == "" {
 		return nil
 	}
 
 	if event == state.Transition_PURGED {
-		if q.newRules() && from == state.State_COMPLETED && q.now < t.UniqueUntil {
+		if q.atRulesLevel() && from == state.State_COMPLETED && q.now < t.UniqueUntil {
 			windows.Put(q.tx, idKey(t.Id), &state.Window{Queue: q.Name, UniqueKey: t.UniqueKey, HeldUntil: t.UniqueUntil})
 		}
 		return nil
@@ -67,9 +69,9 @@ func (q *queue) updateUnique(t *state.Task, from state.State, event state.Transi
 }
 
 // deleteWindow frees the unique key of a purged task. It reports whether the task still held one.
-func deleteWindow(tx *fsm.Tx, c *state.TaskRef) (bool, error) {
-	w, err := windows.Get(tx, idKey(c.Id))
-	if w == nil || (c.Queue != "" && c.Queue != w.Queue) || !pattern.Allows(c.Within, w.Queue) {
+func deleteWindow(tx *fsm.Tx, req *state.TaskRef) (bool, error) {
+	w, err := windows.Get(tx, idKey(req.Id))
+	if w == nil || (req.Queue != "" && req.Queue != w.Queue) || !pattern.Allows(req.Within, w.Queue) {
 		return false, err
 	}
 
@@ -79,10 +81,10 @@ func deleteWindow(tx *fsm.Tx, c *state.TaskRef) (bool, error) {
 	}
 
 	u, err := uniques.Borrow(tx, q.scope+w.UniqueKey)
-	if u.GetHolder() == c.Id {
+	if u.GetHolder() == req.Id {
 		uniques.Delete(tx, q.scope+w.UniqueKey)
 	}
 
-	windows.Delete(tx, idKey(c.Id))
+	windows.Delete(tx, idKey(req.Id))
 	return true, err
 }

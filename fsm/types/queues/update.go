@@ -8,8 +8,8 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 )
 
-func updateTask(tx *fsm.Tx, c *state.UpdateTask) (*state.Outcome, error) {
-	ref := cmp.Or(c.Task, &state.TaskRef{})
+func updateTask(tx *fsm.Tx, req *state.UpdateTask) (*state.Outcome, error) {
+	ref := cmp.Or(req.Task, &state.TaskRef{})
 	q, t, err := openTask(tx, ref.Id, ref.Queue, ref.Within...)
 	if err != nil {
 		return nil, err
@@ -19,25 +19,25 @@ func updateTask(tx *fsm.Tx, c *state.UpdateTask) (*state.Outcome, error) {
 	}
 
 	start := t.RunAt
-	if c.RunAt != nil || c.DelayMs != nil {
-		start = max(c.GetRunAt(), q.now+c.GetDelayMs())
+	if req.RunAt != nil || req.DelayMs != nil {
+		start = max(req.GetRunAt(), q.now+req.GetDelayMs())
 	}
 	if start > q.now && t.ExpiresAt != 0 && t.ExpiresAt <= start {
 		return nil, fsm.Errorf(fsm.Conflict, "cannot change task %d: it would expire before that time", t.Id)
 	}
 
 	return outcome(t, q.place(t, change{event: state.Transition_UPDATED, by: ref.By, edit: func() {
-		t.Priority = *cmp.Or(c.Priority, &t.Priority)
+		t.Priority = *cmp.Or(req.Priority, &t.Priority)
 		if start > q.now || t.State != state.State_READY { // a ready task keeps the time since which it has waited
 			t.RunAt = start
 		}
-		if c.RunAt != nil || c.DelayMs != nil {
+		if req.RunAt != nil || req.DelayMs != nil {
 			t.ChosenRunAt = start
 		}
 	}}))
 }
 
-// replacedBy returns the unfinished task whose unique key a new one may take, or nil.
+// replacedBy returns the unfinished task that n would replace, which is the holder of its unique key, or nil.
 func (q *queue) replacedBy(n *state.NewTask) (*state.Task, error) {
 	if !n.Replace {
 		return nil, nil
@@ -65,7 +65,7 @@ func (q *queue) checkGrowth(t *state.Task, n *state.NewTask) error {
 	if err != nil || newBody(n).SizeVT() <= int(t.BodyBytes) {
 		return err
 	}
-	return checkUse(q.Queue, 0, maxBytes, 1)
+	return checkUsage(q.Queue, 0, maxBytes, 1)
 }
 
 // checkReplace returns an error unless a new task can take the place of t.
@@ -81,7 +81,7 @@ func checkReplace(t *state.Task, n *state.NewTask) error {
 }
 
 // replace gives a task that is not running the contents of a new one. The task keeps its id, so tasks that depend on it and
-// callers that wait for it get the result of the new contents.
+// clients that wait for it get the result of the new contents.
 func (q *queue) replace(t *state.Task, n *state.NewTask, by string) error {
 	return q.place(t, change{event: state.Transition_REPLACED, by: by, edit: func() {
 		if t.BodyBytes > 0 {

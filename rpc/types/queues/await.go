@@ -18,7 +18,7 @@ import (
 const topicFinished = "queues/finished"
 
 const (
-	defaultAwait = 20.0 // seconds
+	defaultAwaitSeconds = 20.0 // seconds
 	// The leader polls the task at an interval of a tenth of the time waited so far, clamped to these bounds. Emitting an event
 	// for each finished task would slow down all workers, even when no client is waiting.
 	minPollInterval, maxPollInterval = 2 * time.Millisecond, 250 * time.Millisecond
@@ -26,7 +26,7 @@ const (
 
 func (e *Engine) awaitTask(ctx context.Context, req *pb.AwaitTaskRequest) (*pb.Task, error) {
 	var c checker
-	wait := time.Duration(c.Millis("wait_seconds", *cmp.Or(req.WaitSeconds, new(defaultAwait)), 0, maxWait)) * time.Millisecond
+	wait := time.Duration(c.Millis("wait_seconds", *cmp.Or(req.WaitSeconds, new(defaultAwaitSeconds)), 0, maxWait)) * time.Millisecond
 	if c.Err != nil {
 		return nil, c.Err
 	}
@@ -37,21 +37,21 @@ func (e *Engine) awaitTask(ctx context.Context, req *pb.AwaitTaskRequest) (*pb.T
 	}
 	defer done()
 
-	waiting, cancel := context.WithTimeout(ctx, wait)
+	waitCtx, cancel := context.WithTimeout(ctx, wait)
 	defer cancel()
 
-	waiting, stop := serve.UntilClosed(waiting, e.draining)
+	waitCtx, stop := serve.UntilClosed(waitCtx, e.draining)
 	defer stop()
 
 	for {
 		t, err := e.getTask(ctx, &pb.TaskRequest{TaskId: req.TaskId, Queue: req.Queue})
-		if err != nil || t.FinishedAt != nil || waiting.Err() != nil {
+		if err != nil || t.FinishedAt != nil || waitCtx.Err() != nil {
 			return t, err
 		}
 
 		id, _ := pb.ParseID(t.TaskId)
-		if err := e.askUntilFinished(waiting, id); err != nil { // the next read finds out whether that matters
-			_ = sleep.For(waiting, shortShardWait)
+		if err := e.pollUntilFinished(waitCtx, id); err != nil { // if the error persists, the next getTask reports it
+			_ = sleep.For(waitCtx, shortShardWait)
 		}
 	}
 }
@@ -67,7 +67,8 @@ func (e *Engine) getTask(ctx context.Context, req *pb.TaskRequest) (*pb.Task, er
 	return t, err
 }
 
-func (e *Engine) askUntilFinished(ctx context.Context, id pb.ID) error {
+// pollUntilFinished long-polls the leader of the task's shard until the task is finished or deleted.
+func (e *Engine) pollUntilFinished(ctx context.Context, id pb.ID) error {
 	shard, err := serve.ShardAt(e.node, id.Slot())
 	if err != nil {
 		return err
@@ -90,8 +91,8 @@ func (e *Engine) serveFinished(ctx context.Context, shard uint32, request []byte
 	}
 
 	for began := time.Now(); ; {
-		r, here := e.node.Replica(shard)
-		if _, leads := e.rooms.Load(shard); !leads || !here {
+		r, ok := e.node.Replica(shard)
+		if _, leads := e.rooms.Load(shard); !leads || !ok {
 			return nil, fsm.ErrNotLeader
 		}
 

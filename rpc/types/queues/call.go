@@ -27,25 +27,25 @@ func step(slot uint16, op uint8, req proto.Message) (serve.Step, error) {
 	return serve.Step{Slot: slot, Call: fsm.Call{Type: queues.TypeID, Op: op, Body: body}}, err
 }
 
-// stepTo is like step, with a function that converts the result to the response.
-func stepTo[R any, P message.Of[R]](slot uint16, op uint8, req proto.Message, resp func(P, serve.Done) proto.Message) (serve.Step, error) {
+// stepTo builds the step for a command or query, and sets its Finish to decode the result and convert it with toResponse.
+func stepTo[R any, P message.Of[R]](slot uint16, op uint8, req proto.Message, toResponse func(P, serve.Done) proto.Message) (serve.Step, error) {
 	s, err := step(slot, op, req)
 	s.Finish = func(d serve.Done) (proto.Message, error) {
 		r := P(new(R))
 		if err := decode(d, r); err != nil {
 			return nil, err
 		}
-		return resp(r, d), nil
+		return toResponse(r, d), nil
 	}
 	return s, err
 }
 
-// decode decodes a result into r, which then shares its memory.
-func decode(d serve.Done, r proto.Message) error {
+// decode decodes a result into resp, which then aliases the result's buffer.
+func decode(d serve.Done, resp proto.Message) error {
 	if err := d.Err(); err != nil {
 		return classify(err)
 	}
-	return codec.Unmarshal(d.Body, r)
+	return codec.Unmarshal(d.Body, resp)
 }
 
 // classify maps lost-lease and duplicate errors to their specific error reasons.
@@ -62,28 +62,30 @@ func classify(err error) error {
 	return err
 }
 
-// Do executes a command or query of the state machine in the shard of a slot, and decodes the result into r.
-func (e *Engine) Do(ctx context.Context, slot uint16, op uint8, q, r proto.Message) error {
-	return e.call(ctx, serve.Anonymous(e.node), 1, slot, op, q, r)
+// Do executes a command or query of the state machine in the shard of a slot, and decodes the result into resp.
+func (e *Engine) Do(ctx context.Context, slot uint16, op uint8, req, resp proto.Message) error {
+	return e.call(ctx, serve.Anonymous(e.node), 1, slot, op, req, resp)
 }
 
-// call is like Do, for the command with the given number among those of a request.
-func (e *Engine) call(ctx context.Context, c serve.Caller, number uint64, slot uint16, op uint8, q, r proto.Message) error {
-	_, err := e.execute(ctx, c, serve.CallID{Number: number}, slot, op, q, r)
+// call executes an operation on behalf of c. number is the command's position within the client's request, which identifies the
+// command when the request is retried.
+func (e *Engine) call(ctx context.Context, c serve.Caller, number uint64, slot uint16, op uint8, req, resp proto.Message) error {
+	_, err := e.execute(ctx, c, serve.CallID{Number: number}, slot, op, req, resp)
 	return err
 }
 
-// change is like Do, for the only command of a request.
-func (e *Engine) change(ctx context.Context, request proto.Message, queue string, op uint8, q, r proto.Message) error {
+// doForClient executes the only command of a client's request, in the slot of queue. If the client sent an idempotency key, a
+// retry returns the original result.
+func (e *Engine) doForClient(ctx context.Context, request proto.Message, queue string, op uint8, req, resp proto.Message) error {
 	c, err := serve.CallerOf(ctx, e.node, request)
 	if err != nil {
 		return err
 	}
-	return e.call(ctx, c, 1, routing.Slot(queue), op, q, r)
+	return e.call(ctx, c, 1, routing.Slot(queue), op, req, resp)
 }
 
-func (e *Engine) execute(ctx context.Context, c serve.Caller, id serve.CallID, slot uint16, op uint8, q, r proto.Message) (out fsm.FrameOutcome, err error) {
-	s, err := step(slot, op, q)
+func (e *Engine) execute(ctx context.Context, c serve.Caller, id serve.CallID, slot uint16, op uint8, req, resp proto.Message) (out fsm.FrameOutcome, err error) {
+	s, err := step(slot, op, req)
 	if err != nil {
 		return out, err
 	}
@@ -106,13 +108,13 @@ func (e *Engine) execute(ctx context.Context, c serve.Caller, id serve.CallID, s
 		return out, classify(err)
 	}
 
-	proto.Reset(r)
-	return out, codec.Unmarshal(body, r)
+	proto.Reset(resp)
+	return out, codec.Unmarshal(body, resp)
 }
 
 // readLocal runs a query on a local replica without contacting other nodes.
-func readLocal(replica serve.Replica, op uint8, q, r proto.Message) error {
-	s, err := step(0, op, q)
+func readLocal(replica serve.Replica, op uint8, req, resp proto.Message) error {
+	s, err := step(0, op, req)
 	if err != nil {
 		return err
 	}
@@ -121,7 +123,7 @@ func readLocal(replica serve.Replica, op uint8, q, r proto.Message) error {
 	if err != nil {
 		return err
 	}
-	return decode(serve.Done{Result: results[0]}, r)
+	return decode(serve.Done{Result: results[0]}, resp)
 }
 
 // EachPage reads all pages of a query from all shards. request builds the query for the rows after a key. add is called with one
@@ -144,16 +146,16 @@ func EachPage[R any, P message.Of[R]](ctx context.Context, n serve.Node, op uint
 	})
 }
 
-// timed is the result of a query that reports the next timer.
-type timed interface {
+// timerResult is the result of a query that reports the next timer.
+type timerResult interface {
 	proto.Message
 	GetNextDueAt() int64
 }
 
 // overdue reports whether the result is stale because a timer of the queue is due but has not fired.
-func (e *Engine) overdue(queue string, r timed) bool {
+func (e *Engine) overdue(queue string, resp timerResult) bool {
 	shard, _ := e.node.ShardOf(queue)
-	return r.GetNextDueAt() != 0 && r.GetNextDueAt() <= int64(e.node.Now(shard))
+	return resp.GetNextDueAt() != 0 && resp.GetNextDueAt() <= int64(e.node.Now(shard))
 }
 
 // advance fires some of the due timers of a queue.
@@ -164,11 +166,12 @@ func (e *Engine) advance(ctx context.Context, queue string) error {
 // maxAdvances limits the advance commands for one read, because a busy queue always has timers that are due.
 const maxAdvances = 4
 
-// read fires a queue's due timers and then runs a query on it. The query runs even if the shard rejects commands.
-func (e *Engine) read(ctx context.Context, queue string, op uint8, req proto.Message, r timed) error {
+// read runs a query on a queue. If the result shows overdue timers, it fires them and repeats the query, up to maxAdvances times.
+// If the shard rejects commands, it returns the stale result.
+func (e *Engine) read(ctx context.Context, queue string, op uint8, req proto.Message, resp timerResult) error {
 	for i := 0; ; i++ {
-		err := e.Do(ctx, routing.Slot(queue), op, req, r)
-		if err != nil || i == maxAdvances || !e.overdue(queue, r) || e.advance(ctx, queue) != nil {
+		err := e.Do(ctx, routing.Slot(queue), op, req, resp)
+		if err != nil || i == maxAdvances || !e.overdue(queue, resp) || e.advance(ctx, queue) != nil {
 			return err
 		}
 	}

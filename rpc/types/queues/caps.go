@@ -33,9 +33,9 @@ const (
 // scheduleCache caches the names of all schedules, to enforce maxSchedules. It has the last listing, plus the names that this node has
 // admitted since.
 type scheduleCache struct {
-	mu    sync.Mutex
-	taken time.Time
-	names map[string]bool
+	mu          sync.Mutex
+	refreshedAt time.Time
+	names       map[string]bool
 }
 
 // admitSchedule returns an error if a new schedule would exceed the client's fair share of maxSchedules.
@@ -66,9 +66,9 @@ func (e *Engine) refreshScheduleCache(ctx context.Context) {
 	c := &e.scheduleCache
 	c.mu.Lock()
 
-	due := time.Since(c.taken) >= scheduleCacheTTL
+	due := time.Since(c.refreshedAt) >= scheduleCacheTTL
 	if due {
-		c.taken = time.Now()
+		c.refreshedAt = time.Now()
 	}
 	c.mu.Unlock()
 
@@ -94,15 +94,15 @@ func (e *Engine) refreshScheduleCache(ctx context.Context) {
 
 func (e *Engine) caps() []serve.Cap {
 	return []serve.Cap{
-		{Name: "schedules", Max: maxSchedules, Used: e.ledSchedules},
-		{Name: "outbox_channel", Max: outbox.MaxWaiting, Used: func() int64 { return int64(e.ledOutbox().Sent) }},
+		{Name: "schedules", Max: maxSchedules, Used: e.estimateSchedules},
+		{Name: "outbox_channel", Max: outbox.MaxWaiting, Used: func() int64 { return int64(e.outboxBacklog().Sent) }},
 		{Name: "long_polls", Max: maxPolls, Used: e.polls.Used},
 	}
 }
 
-// ledSchedules estimates the number of schedules in the cluster by extrapolating from the shards that this node leads. Schedules
+// estimateSchedules estimates the number of schedules in the cluster by extrapolating from the shards that this node leads. Schedules
 // are distributed by the hash of their name.
-func (e *Engine) ledSchedules() int64 {
+func (e *Engine) estimateSchedules() int64 {
 	var found, slots int64
 	for shard, r := range leaderjob.LedShards(e.node) {
 		own, _ := serve.SlotsOf(e.node, shard)
@@ -121,8 +121,8 @@ func (e *Engine) ledSchedules() int64 {
 	return found * (math.MaxUint16 + 1) / max(slots, 1)
 }
 
-// ledOutbox combines the results of outbox.OpBacklog in the shards that this node leads.
-func (e *Engine) ledOutbox() *state.Channel {
+// outboxBacklog combines the results of outbox.OpBacklog in the shards that this node leads.
+func (e *Engine) outboxBacklog() *state.Channel {
 	sum := &state.Channel{}
 	for _, r := range leaderjob.LedShards(e.node) {
 		var one state.Channel

@@ -34,7 +34,8 @@ const defaultPriority = 5
 // CheckName returns an error if name cannot be the name of a queue, schedule or workflow.
 func CheckName(what, name string) error { return check.Name(what, name, maxName) }
 
-// checker adds the fields of task queues to check.Fields.
+// checker validates and converts request fields. It extends check.Fields with the field types of task queues, and keeps the first
+// error in Err.
 type checker struct{ check.Fields }
 
 func (c *checker) queue(name string) string {
@@ -57,16 +58,17 @@ func (c *checker) optionalMillis(what string, seconds *float64) *int64 {
 	return new(c.Millis(what, *seconds, 0, century))
 }
 
-// positiveMillis converts a duration that is at least least seconds if it is set, and otherwise 0.
-func (c *checker) positiveMillis(what string, seconds *float64, least, most float64) int64 {
+// positiveMillis converts an optional duration from seconds to milliseconds, and checks that it is between minSeconds and
+// maxSeconds. It returns 0 if the duration is unset.
+func (c *checker) positiveMillis(what string, seconds *float64, minSeconds, maxSeconds float64) int64 {
 	if seconds == nil {
 		return 0
 	}
-	c.Between(what, *seconds, least, most)
-	return c.Millis(what, *seconds, least, most)
+	c.Between(what, *seconds, minSeconds, maxSeconds)
+	return c.Millis(what, *seconds, minSeconds, maxSeconds)
 }
 
-// positive converts a number that is at least 1 if it is set, and otherwise 0.
+// positive returns the value of an optional number, which must be at least 1, or 0 if it is unset.
 func (c *checker) positive(what string, n *uint32) uint32 {
 	if n == nil {
 		return 0
@@ -77,7 +79,7 @@ func (c *checker) positive(what string, n *uint32) uint32 {
 	return *n
 }
 
-func (c *checker) pairs(what string, m map[string]string, most int) []*state.Pair {
+func (c *checker) pairs(what string, m map[string]string, maxBytes int) []*state.Pair {
 	const maxPairs = 64
 	if c.AtMost(what, len(m), maxPairs, "entries"); len(m) == 0 || c.Err != nil {
 		return nil
@@ -87,12 +89,12 @@ func (c *checker) pairs(what string, m map[string]string, most int) []*state.Pai
 	size := 0
 	for _, key := range slices.Sorted(maps.Keys(m)) {
 		c.Add(CheckName("a key of "+what, key))
-		c.Add(serve.CheckLongText("a value of "+what, m[key], most))
+		c.Add(serve.CheckLongText("a value of "+what, m[key], maxBytes))
 		list = append(list, &state.Pair{Key: key, Value: m[key]})
 		size = size + len(key) + len(m[key])
 	}
 
-	c.AtMost(what, size, most, "bytes")
+	c.AtMost(what, size, maxBytes, "bytes")
 	return list
 }
 
@@ -177,7 +179,7 @@ func (c *checker) priority(p uint32) uint32 {
 	return p
 }
 
-// checkLevel returns an error if a task has a field that some node does not know yet.
+// checkLevel returns an error if a task uses a field that needs a feature level that not all nodes have reached.
 func (e *Engine) checkLevel(tasks ...*state.NewTask) error {
 	isNew := func(t *state.NewTask) bool { return t.FairnessKey != "" || len(t.Attributes) > 0 || t.Replace }
 	if slices.ContainsFunc(tasks, isNew) {

@@ -76,7 +76,7 @@ func (e *Engine) listQueues(ctx context.Context, req *pb.ListQueuesRequest) (*pb
 	all := &state.QueueList{}
 
 	// Decoding into the same message merges the responses: it appends to the list, and keeps More once it is set.
-	if err := serve.EachShard(ctx, e.node, s.Call, func(_ uint32, answer []byte) error { return all.UnmarshalVT(answer) }); err != nil {
+	if err := serve.EachShard(ctx, e.node, s.Call, func(_ uint32, body []byte) error { return all.UnmarshalVT(body) }); err != nil {
 		return nil, err
 	}
 
@@ -165,7 +165,7 @@ func (e *Engine) setPaused(paused bool) func(context.Context, *pb.PauseRequest) 
 
 // changeQueue executes a command and returns the queue.
 func (e *Engine) changeQueue(ctx context.Context, queue string, op uint8, command proto.Message) (*pb.Queue, error) {
-	if err := e.change(ctx, command, queue, op, command, &state.Empty{}); err != nil {
+	if err := e.doForClient(ctx, command, queue, op, command, &state.Empty{}); err != nil {
 		return nil, err
 	}
 
@@ -187,14 +187,14 @@ func (e *Engine) deleteQueue(ctx context.Context, req *pb.DeleteQueueRequest) (*
 		serve.Warnf(ctx, "there is no queue %q: check the name", req.Queue)
 	}
 	if !req.Force {
-		return &pb.Deleted{}, e.change(ctx, req, req.Queue, queues.OpDeleteQueue, &state.QueueRef{Queue: req.Queue}, &state.Empty{})
+		return &pb.Deleted{}, e.doForClient(ctx, req, req.Queue, queues.OpDeleteQueue, &state.QueueRef{Queue: req.Queue}, &state.Empty{})
 	}
 	if err := e.needFairLevel("force"); err != nil {
 		return nil, err
 	}
 
 	job := &state.Job{}
-	if err := e.change(ctx, req, req.Queue, queues.OpDropQueue, &state.StartJob{Queue: req.Queue, By: actor(ctx)}, job); err != nil {
+	if err := e.doForClient(ctx, req, req.Queue, queues.OpDropQueue, &state.StartJob{Queue: req.Queue, By: actor(ctx)}, job); err != nil {
 		return nil, err
 	}
 	if job.Id != 0 && job.FinishedAt == 0 {
@@ -221,16 +221,16 @@ func (c *checker) implied(what, given, implied string) string {
 	return cmp.Or(implied, given)
 }
 
-func (c *checker) filter(q filtered, impliedState string) *state.Filter {
-	name := c.implied("state", q.GetState(), impliedState)
+func (c *checker) filter(req filtered, impliedState string) *state.Filter {
+	name := c.implied("state", req.GetState(), impliedState)
 	s := state.State(slices.Index(stateNames[1:], name) + 1)
 	if name != "" && s == state.State_NONE {
 		c.Failf("state %.40q: use one of %s", name, strings.Join(stateNames[1:], ", "))
 	}
 
 	return &state.Filter{
-		State: s, Type: c.name("type", q.GetType()), Group: c.Text("group", q.GetGroup()), ErrorContains: c.Text("error_contains", q.GetErrorContains()),
-		CreatedAfter: c.Time("created_after", q.GetCreatedAfter()), CreatedBefore: c.TimeUp("created_before", q.GetCreatedBefore()),
+		State: s, Type: c.name("type", req.GetType()), Group: c.Text("group", req.GetGroup()), ErrorContains: c.Text("error_contains", req.GetErrorContains()),
+		CreatedAfter: c.Time("created_after", req.GetCreatedAfter()), CreatedBefore: c.TimeUp("created_before", req.GetCreatedBefore()),
 	}
 }
 
@@ -254,7 +254,7 @@ func (e *Engine) listTasks(impliedState string) func(context.Context, *pb.ListTa
 
 		resp := &pb.ListTasksResponse{Total: list.Total}
 		for _, info := range list.Tasks {
-			resp.Tasks = append(resp.Tasks, inspected(info, list.Now, req.OmitPayload))
+			resp.Tasks = append(resp.Tasks, taskForRead(info, list.Now, req.OmitPayload))
 		}
 
 		if list.Next != 0 {
@@ -294,9 +294,9 @@ func (e *Engine) startJob(impliedAction, impliedState string) func(context.Conte
 			return nil, c.Err
 		}
 
-		request, job := proto.Clone(command), &state.Job{} // a retry may come from another address
+		request, job := proto.Clone(command), &state.Job{} // cloned before By is set: a retry may come from another address
 		command.By = actor(ctx)
-		if err := e.change(ctx, request, req.Queue, queues.OpStartJob, command, job); err != nil {
+		if err := e.doForClient(ctx, request, req.Queue, queues.OpStartJob, command, job); err != nil {
 			return nil, err
 		}
 		if job.Total == 0 {

@@ -87,8 +87,8 @@ func (c *checker) followUps(req *pb.CompleteRequest) (list []*state.NewTask) {
 	return list
 }
 
-// parentsToCheck returns the parents that are not in the slots of their children, or all if the caller is a tenant. Tasks
-// without a queue are in slot home.
+// parentsToCheck returns the parents that markUnknown must look up: those in a different slot than their child, or all of them if
+// the client may not read every queue. Tasks that name no queue are in the slot home.
 func parentsToCheck(caller *access.Principal, home uint16, tasks []*state.NewTask) (parents []*state.Parent) {
 	for _, t := range tasks {
 		for _, p := range t.Dependencies.GetParents() {
@@ -177,13 +177,13 @@ func (e *Engine) statesOf(ctx context.Context, ids []uint64) (taskStates, error)
 	ids = slices.Compact(slices.Sorted(slices.Values(ids)))
 	return states, serve.BySlot(ctx, e.node, ids, slot, func(ctx context.Context, _ uint32, part []uint64) error {
 		for ids := range slices.Chunk(part, queues.MaxTasks) {
-			r := &state.TaskStates{}
-			if err := e.Do(ctx, slot(ids[0]), queues.OpGetStates, &state.TaskIDs{Ids: ids}, r); err != nil {
+			resp := &state.TaskStates{}
+			if err := e.Do(ctx, slot(ids[0]), queues.OpGetStates, &state.TaskIDs{Ids: ids}, resp); err != nil {
 				return err
 			}
 
 			mu.Lock()
-			for i, entry := range r.Entries {
+			for i, entry := range resp.Entries {
 				states[ids[i]] = entry
 			}
 			mu.Unlock()

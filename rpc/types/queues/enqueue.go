@@ -24,7 +24,8 @@ const (
 	chunkBytes = 128 << 10
 )
 
-// taskFor is like newTask, for a command that names the queue.
+// taskFor validates and converts a task for the given queue. It clears the task's own queue field, because the command carries the
+// name.
 func taskFor(queue string, req *pb.NewTask) (*state.NewTask, error) {
 	t, err := newTask(req)
 	if err != nil {
@@ -57,7 +58,7 @@ func enqueuedOf(r *state.Enqueued) *pb.EnqueueResponse {
 	return &pb.EnqueueResponse{TaskId: pb.ID(r.Id).String(), State: stateName(r.State), Replaced: r.Replaced}
 }
 
-// batch is a call of EnqueueBatch in progress.
+// batch is the state of an EnqueueBatch call in progress.
 type batch struct {
 	response *pb.EnqueueBatchResponse
 	// The valid tasks that have no result yet, and their entries in the response.
@@ -65,10 +66,10 @@ type batch struct {
 	results []*pb.EnqueueResult
 }
 
-func (e *Engine) newBatch(req *pb.EnqueueBatchRequest, most int) (*batch, error) {
+func (e *Engine) newBatch(req *pb.EnqueueBatchRequest, maxTasks int) (*batch, error) {
 	var c checker
 	c.queue(req.Queue)
-	if c.AtMost("the batch", len(req.Tasks), most, "tasks"); c.Err != nil {
+	if c.AtMost("the batch", len(req.Tasks), maxTasks, "tasks"); c.Err != nil {
 		return nil, c.Err
 	}
 
@@ -93,7 +94,7 @@ func (b *batch) reject(err error, results ...*pb.EnqueueResult) {
 	}
 }
 
-// record takes the results of the next tasks.
+// record fills in the results of the first pending tasks, and removes those tasks from the pending list.
 func (b *batch) record(results []*state.Enqueued) {
 	n := min(len(results), len(b.tasks))
 	for i, r := range results[:n] {
@@ -110,6 +111,7 @@ func (b *batch) record(results []*state.Enqueued) {
 	b.results = b.results[n:]
 }
 
+// chunk returns the pending tasks that go into the next command.
 func (b *batch) chunk() []*state.NewTask {
 	size := 0
 	for i, t := range b.tasks {
@@ -126,7 +128,7 @@ func (e *Engine) planBatch(req *pb.EnqueueBatchRequest, w serve.Who) (serve.Step
 		return serve.Step{}, err
 	}
 
-	command := &state.Enqueue{Queue: req.Queue, Tasks: b.tasks, By: unnamed}
+	command := &state.Enqueue{Queue: req.Queue, Tasks: b.tasks, By: anonymousActor}
 	s, err := stepTo(routing.Slot(req.Queue), queues.OpEnqueueBatch, command, func(r *state.EnqueueResults, _ serve.Done) proto.Message {
 		b.record(r.Results)
 		return b.response
@@ -155,8 +157,8 @@ func (e *Engine) enqueueBatch(ctx context.Context, req *pb.EnqueueBatchRequest) 
 func (e *Engine) sendBatch(ctx context.Context, c serve.Caller, queue string, b *batch) (*pb.EnqueueBatchResponse, error) {
 	for i := 0; len(b.tasks) > 0; i++ {
 		command := &state.Enqueue{Queue: queue, Tasks: b.chunk(), By: actor(ctx)}
-		r := &state.EnqueueResults{}
-		if err := e.call(ctx, c.Part(e.node, i), 1, routing.Slot(queue), queues.OpEnqueueBatch, command, r); err != nil {
+		resp := &state.EnqueueResults{}
+		if err := e.call(ctx, c.Part(e.node, i), 1, routing.Slot(queue), queues.OpEnqueueBatch, command, resp); err != nil {
 			if i == 0 {
 				return nil, err
 			}
@@ -173,7 +175,7 @@ func (e *Engine) sendBatch(ctx context.Context, c serve.Caller, queue string, b 
 			b.reject(serve.Errorf(rest, "not sent, because the shard failed at an earlier task"), b.results[len(command.Tasks):]...)
 			break
 		}
-		b.record(r.Results)
+		b.record(resp.Results)
 	}
 
 	return b.response, nil

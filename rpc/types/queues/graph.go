@@ -34,7 +34,7 @@ type vertex struct {
 	index     int     // in graph.sorted, or -1
 }
 
-// newWorkflow checks a request and converts it.
+// newWorkflow validates a request and converts it to a workflow whose members are in topological order.
 func newWorkflow(req *pb.SubmitRequest) (*state.Workflow, error) {
 	if n := len(req.Tasks); n == 0 || n > maxMembers {
 		return nil, serve.Invalidf("the workflow has %d tasks: it needs 1 to %d", n, maxMembers)
@@ -106,14 +106,14 @@ func (g *graph) visit(v *vertex) error {
 
 	g.path = append(g.path, v.Name)
 	if v.ahead != nil {
-		if err := g.follow(v, v.ahead); err != nil {
+		if err := g.orderAfter(v, v.ahead); err != nil {
 			return err
 		}
 	}
 
 	for _, name := range distinct(v.dependsOn) {
 		if parent := g.vertices[name]; parent != nil {
-			if err := g.follow(v, parent); err != nil {
+			if err := g.orderAfter(v, parent); err != nil {
 				return err
 			}
 			v.Parents = append(v.Parents, &state.MemberParent{Member: uint32(parent.index)})
@@ -129,8 +129,9 @@ func (g *graph) visit(v *vertex) error {
 	return nil
 }
 
-// follow places v after first. Within a slot, the order of the outbox is enough.
-func (g *graph) follow(v, first *vertex) error {
+// orderAfter visits first, and puts v in the same or a later stage. A later stage is only needed across slots, because the outbox
+// delivers the messages for one slot in order.
+func (g *graph) orderAfter(v, first *vertex) error {
 	err := g.visit(first)
 	v.Stage = max(v.Stage, first.Stage)
 	if g.staged && v.Slot != first.Slot {

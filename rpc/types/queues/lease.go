@@ -43,40 +43,40 @@ func parseLeaseRequest(req *pb.LeaseRequest) (*leaseParams, error) {
 		return nil, c.Err
 	}
 
-	d := &leaseParams{
+	params := &leaseParams{
 		filter: &state.Selector{Types: slices.Compact(slices.Sorted(slices.Values(req.Types))), Labels: c.pairs("labels", req.Labels, maxLabels)},
 		worker: c.name("worker_id", req.WorkerId), max: cmp.Or(c.positive("max", req.Max), 1), strict: req.StrictOrder,
 		leaseMs: c.positiveMillis("lease_seconds", req.LeaseSeconds, 1, day),
 		wait:    time.Duration(c.Millis("wait_seconds", req.WaitSeconds, 0, maxWait)) * time.Millisecond,
 	}
 
-	c.Between("max", float64(d.max), 1, queues.MaxTasks)
-	c.AtMost("types", d.filter.SizeVT(), maxFilterBytes, "bytes")
+	c.Between("max", float64(params.max), 1, queues.MaxTasks)
+	c.AtMost("types", params.filter.SizeVT(), maxFilterBytes, "bytes")
 
 	for _, name := range req.Types {
 		c.name("type", name)
 	}
 
 	if req.Queue != "" || len(req.Queues) == 0 {
-		d.queues = []string{c.queue(req.Queue)}
+		params.queues = []string{c.queue(req.Queue)}
 	}
 
 	for _, name := range req.Queues {
-		if !slices.Contains(d.queues, c.queue(name)) {
-			d.queues = append(d.queues, name)
+		if !slices.Contains(params.queues, c.queue(name)) {
+			params.queues = append(params.queues, name)
 		}
 	}
 
-	if req.Queue != "" && len(d.queues) > 1 {
+	if req.Queue != "" && len(params.queues) > 1 {
 		c.Failf("set either queue or queues, not both")
 	}
-	return d, c.Err
+	return params, c.Err
 }
 
-func (d *leaseParams) command(queue string) *state.LeaseTasks {
+func (params *leaseParams) command(queue string) *state.LeaseTasks {
 	return &state.LeaseTasks{
-		Selector: &state.Selector{Queue: queue, Types: d.filter.Types, Labels: d.filter.Labels},
-		Worker:   d.worker, Max: d.max, LeaseMs: d.leaseMs, Secret: Secret(), Sqs: d.sqs,
+		Selector: &state.Selector{Queue: queue, Types: params.filter.Types, Labels: params.filter.Labels},
+		Worker:   params.worker, Max: params.max, LeaseMs: params.leaseMs, Secret: Secret(), Sqs: params.sqs,
 	}
 }
 
@@ -92,37 +92,37 @@ type leaseCall struct {
 
 // Lease leases tasks from several queues, and long-polls if there are none. If ctx is done first, it releases the leased tasks.
 func (e *Engine) Lease(ctx context.Context, req *pb.LeaseRequest) (*pb.LeaseResponse, error) {
-	d, err := parseLeaseRequest(req)
+	params, err := parseLeaseRequest(req)
 	if err != nil {
 		return nil, err
 	}
-	return e.lease(ctx, req, d)
+	return e.lease(ctx, req, params)
 }
 
-func (e *Engine) lease(ctx context.Context, req *pb.LeaseRequest, d *leaseParams) (*pb.LeaseResponse, error) {
+func (e *Engine) lease(ctx context.Context, req *pb.LeaseRequest, params *leaseParams) (*pb.LeaseResponse, error) {
 	caller, err := serve.CallerOf(ctx, e.node, req)
 	if err != nil {
 		return nil, err
 	}
-	return e.leaseAs(ctx, caller, d)
+	return e.leaseAs(ctx, caller, params)
 }
 
-func (e *Engine) leaseAs(ctx context.Context, caller serve.Caller, d *leaseParams) (*pb.LeaseResponse, error) {
-	l := &leaseCall{Engine: e, leaseParams: d, sources: make(map[string]*source, len(d.queues))}
-	for i, queue := range d.queues {
-		l.sources[queue] = &source{Engine: e, command: d.command(queue), caller: caller.Part(e.node, i), keep: caller.Idempotent}
+func (e *Engine) leaseAs(ctx context.Context, caller serve.Caller, params *leaseParams) (*pb.LeaseResponse, error) {
+	l := &leaseCall{Engine: e, leaseParams: params, sources: make(map[string]*source, len(params.queues))}
+	for i, queue := range params.queues {
+		l.sources[queue] = &source{Engine: e, command: params.command(queue), caller: caller.Part(e.node, i), keepOnDisconnect: caller.Idempotent}
 	}
 
 	if caller.Repeated {
-		switch found, err := l.recall(ctx); {
-		case found && d.sqs && len(l.tasks) == 0: // an SQS client may reuse an attempt id once its messages are no longer in flight
-			return e.leaseAs(ctx, serve.Anonymous(e.node), d)
+		switch found, err := l.replay(ctx); {
+		case found && params.sqs && len(l.tasks) == 0: // an SQS client may reuse an attempt id once its messages are no longer in flight
+			return e.leaseAs(ctx, serve.Anonymous(e.node), params)
 		case found || err != nil:
 			return &pb.LeaseResponse{Tasks: l.tasks}, err
 		}
 	}
 
-	ctx, done, err := e.beginPoll(ctx, d.wait)
+	ctx, done, err := e.beginPoll(ctx, params.wait)
 	if err != nil {
 		return nil, err
 	}
@@ -137,11 +137,11 @@ func (e *Engine) leaseAs(ctx context.Context, caller serve.Caller, d *leaseParam
 	return &pb.LeaseResponse{Tasks: l.tasks}, nil
 }
 
-// recall fetches the tasks of an earlier attempt with the same idempotency key. It reports whether that attempt leased any.
-func (l *leaseCall) recall(ctx context.Context) (found bool, err error) {
+// replay fetches the tasks of an earlier attempt with the same idempotency key. It reports whether that attempt leased any.
+func (l *leaseCall) replay(ctx context.Context) (found bool, err error) {
 	for _, queue := range l.queues {
 		s := l.sources[queue]
-		if err := s.recall(ctx); err != nil {
+		if err := s.replay(ctx); err != nil {
 			return false, err
 		}
 
@@ -156,28 +156,28 @@ func (l *leaseCall) recall(ctx context.Context) (found bool, err error) {
 
 func (l *leaseCall) run(ctx context.Context) (err error) {
 	const pause = 5 * time.Millisecond // delay after losing a race to other workers
-	end := time.Now().Add(l.wait)
+	deadline := time.Now().Add(l.wait)
 
 	ready := slices.Clone(l.queues)
 	if len(ready) > 1 || l.wait > 0 {
-		ready, err = l.ready(ctx, l.leaseParams, end)
+		ready, err = l.ready(ctx, l.leaseParams, deadline)
 	}
 
 	for err == nil && len(ready) > 0 && serve.CheckValid(ctx) == nil {
-		if l.round(ctx, ready); len(l.tasks) > 0 {
+		if l.leaseFromReady(ctx, ready); len(l.tasks) > 0 {
 			return nil
 		}
-		if len(l.queues) == 0 || time.Until(end) <= pause || sleep.For(ctx, pause) != nil {
+		if len(l.queues) == 0 || time.Until(deadline) <= pause || sleep.For(ctx, pause) != nil {
 			break
 		}
-		ready, err = l.ready(ctx, l.leaseParams, end)
+		ready, err = l.ready(ctx, l.leaseParams, deadline)
 	}
 
 	return cmp.Or(serve.CheckValid(ctx), l.failure, err) // the API key may have become invalid during the wait
 }
 
-// round leases from one ready queue after another until the response is full.
-func (l *leaseCall) round(ctx context.Context, ready []string) {
+// leaseFromReady leases from one ready queue after another until the response is full.
+func (l *leaseCall) leaseFromReady(ctx context.Context, ready []string) {
 	if !l.strict {
 		rand.Shuffle(len(ready), func(i, j int) { ready[i], ready[j] = ready[j], ready[i] })
 	}
@@ -188,14 +188,14 @@ func (l *leaseCall) round(ctx context.Context, ready []string) {
 		}
 
 		s := l.sources[queue]
-		if s.spent() {
+		if s.windowExhausted() {
 			l.drop(queue)
 			continue
 		}
 
 		s.command.Max = l.max - uint32(len(l.tasks))
 		s.command.MaxBytes = uint32(queues.MaxBytes - l.bytes)
-		tasks, err := s.takeWithin(ctx, !s.keep && (len(l.tasks) > 0 || i < len(ready)-1))
+		tasks, err := s.takeWithBudget(ctx, !s.keepOnDisconnect && (len(l.tasks) > 0 || i < len(ready)-1))
 		if err != nil {
 			l.failure = cmp.Or(l.failure, err)
 			l.drop(queue)
@@ -217,26 +217,28 @@ func (l *leaseCall) drop(queue string) {
 	l.queues = slices.DeleteFunc(l.queues, func(name string) bool { return name == queue })
 }
 
-// takeWithin is like takeOrLeave, but first reserves memory for the tasks. Once they are leased, they must be delivered.
-func (s *source) takeWithin(ctx context.Context, hurry bool) ([]*pb.Task, error) {
+// takeWithBudget reserves memory for the largest possible result, and then calls takeInterruptibly. Reserving first means that
+// leased tasks can always be delivered.
+func (s *source) takeWithBudget(ctx context.Context, skipIfSlow bool) ([]*pb.Task, error) {
 	claim := budget.From(ctx)
-	most := min(int64(s.command.Max)*maxPayload, int64(s.command.MaxBytes))
-	if err := claim.Reserve(ctx, most); err != nil {
+	maxBytes := min(int64(s.command.Max)*maxPayload, int64(s.command.MaxBytes))
+	if err := claim.Reserve(ctx, maxBytes); err != nil {
 		return nil, err
 	}
-	defer claim.Add(-most)
-	return s.takeOrLeave(ctx, hurry)
+	defer claim.Add(-maxBytes)
+	return s.takeInterruptibly(ctx, skipIfSlow)
 }
 
-// takeOrLeave is like take, but returns early when ctx is done, or if hurry is set and the shard is slow. The lease command then
-// continues in the background, so that its tasks can be released. After an error, s must not be used.
-func (s *source) takeOrLeave(ctx context.Context, hurry bool) ([]*pb.Task, error) {
+// takeInterruptibly leases tasks from the queue, but returns early when ctx is done, or if skipIfSlow is set and the shard does
+// not respond within longShardWait. The lease command then continues in the background, so that its tasks can be released. After
+// an error, s must not be used.
+func (s *source) takeInterruptibly(ctx context.Context, skipIfSlow bool) ([]*pb.Task, error) {
 	type result struct {
 		tasks []*pb.Task
 		err   error
 	}
 
-	if hurry {
+	if skipIfSlow {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, longShardWait)
 		defer cancel()
@@ -244,10 +246,10 @@ func (s *source) takeOrLeave(ctx context.Context, hurry bool) ([]*pb.Task, error
 
 	taken := make(chan result)
 	s.work.Go(func() {
-		own, cancel := context.WithTimeout(s.ctx, serve.RequestTimeout+time.Second)
+		leaseCtx, cancel := context.WithTimeout(s.ctx, serve.RequestTimeout+time.Second)
 		defer cancel()
 
-		tasks, err := s.take(own)
+		tasks, err := s.take(leaseCtx)
 		select {
 		case taken <- result{tasks, err}:
 		case <-ctx.Done():

@@ -27,8 +27,8 @@ func (e *Engine) SQSQueue(ctx context.Context, queue string) (*state.SQSQueue, e
 	if err := e.CheckSQSLevel(); err != nil {
 		return nil, err
 	}
-	r := &state.SQSQueue{}
-	return r, e.Do(ctx, routing.Slot(queue), queues.OpGetSQSQueue, &state.QueueRef{Queue: queue}, r)
+	resp := &state.SQSQueue{}
+	return resp, e.Do(ctx, routing.Slot(queue), queues.OpGetSQSQueue, &state.QueueRef{Queue: queue}, resp)
 }
 
 // Envelope holds the fields that only SQS messages have.
@@ -48,7 +48,7 @@ func (v Envelope) addTo(t *state.NewTask) {
 	slices.SortFunc(t.Attributes, func(a, b *state.Attribute) int { return strings.Compare(a.Name, b.Name) })
 }
 
-// Send is like EnqueueBatch for a queue that exists. It takes an envelope for each task.
+// Send enqueues a batch of SQS messages in an existing queue. envelopes has one element for each task in req.
 func (e *Engine) Send(ctx context.Context, req *pb.EnqueueBatchRequest, envelopes []Envelope) (*pb.EnqueueBatchResponse, error) {
 	b, err := e.newBatch(req, maxBatch)
 	if err != nil {
@@ -65,14 +65,15 @@ func (e *Engine) Send(ctx context.Context, req *pb.EnqueueBatchRequest, envelope
 	return e.sendBatch(ctx, serve.Anonymous(e.node), req.Queue, b)
 }
 
-// Receive is like Lease, but the leases expire by the rules of SQS.
+// Receive leases tasks for an SQS consumer. Unlike with Lease, a task whose lease expires is visible again immediately, and is
+// subject to the queue's redrive policy.
 func (e *Engine) Receive(ctx context.Context, req *pb.LeaseRequest) (*pb.LeaseResponse, error) {
-	d, err := parseLeaseRequest(req)
+	params, err := parseLeaseRequest(req)
 	if err != nil {
 		return nil, err
 	}
-	d.sqs = true
-	return e.lease(ctx, req, d)
+	params.sqs = true
+	return e.lease(ctx, req, params)
 }
 
 // sqsSettings validates and converts the settings of a queue for SQS, which may be nil.
@@ -81,9 +82,9 @@ func (c *checker) sqsSettings(queue string, s *pb.SQSSettings) *state.SQSSetting
 		return nil
 	}
 
-	between := func(what string, value *uint32, least, most float64) *uint32 {
+	between := func(what string, value *uint32, lo, hi float64) *uint32 {
 		if value != nil {
-			c.Between("sqs."+what, float64(*value), least, most)
+			c.Between("sqs."+what, float64(*value), lo, hi)
 		}
 		return value
 	}
@@ -127,7 +128,7 @@ func (e *Engine) checkDeadLetterQueue(ctx context.Context, queue string) error {
 	return err
 }
 
-// SQSSettingsOf returns stored settings in the form of the API. They may be nil.
+// SQSSettingsOf converts stored SQS settings to their API form. It returns nil for nil.
 func SQSSettingsOf(s *state.SQSSettings) *pb.SQSSettings {
 	if s == nil {
 		return nil

@@ -13,12 +13,12 @@ import (
 )
 
 const (
-	// namedQueues bounds label cardinality: this many queues get their own label value, and the smaller queues are aggregated
+	// maxLabeledQueues bounds label cardinality: this many queues get their own label value, and the smaller queues are aggregated
 	// under otherQueues.
-	namedQueues = 100
-	otherQueues = "other"
-	// scrapedQueues limits the queues of a shard that a scrape reads.
-	scrapedQueues = 10_000
+	maxLabeledQueues = 100
+	otherQueues      = "other"
+	// maxScrapedQueues limits the queues of a shard that a scrape reads.
+	maxScrapedQueues = 10_000
 )
 
 func newRunTimes() *prometheus.HistogramVec {
@@ -51,15 +51,15 @@ type collector struct {
 	tasks, oldest, paused, events, nodeEvents, polls *prometheus.Desc
 	outbox, outboxAge                                *prometheus.Desc
 
-	turn chan struct{}          // held during a scrape, so that the totals of a queue are seen in order
-	seen map[string]eventCounts // by queue, in the previous scrape
-	sum  eventCounts            // of the increases between scrapes
+	scrapeLock chan struct{}          // held during a scrape, so that the totals of a queue are seen in order
+	seen       map[string]eventCounts // by queue, in the previous scrape
+	sum        eventCounts            // of the increases between scrapes
 }
 
 func newCollector(e *Engine) *collector {
 	return &collector{
 		engine:     e,
-		turn:       make(chan struct{}, 1),
+		scrapeLock: make(chan struct{}, 1),
 		nodeEvents: prometheus.NewDesc("holdfast_queue_node_events_total", "Events of tasks in all queues while this node led their shards.", []string{"event"}, nil),
 		tasks:      prometheus.NewDesc("holdfast_queue_tasks", "Tasks in the shards that this node leads.", []string{"queue", "state"}, nil),
 		oldest:     prometheus.NewDesc("holdfast_queue_oldest_seconds", "How long the oldest ready task has waited.", []string{"queue"}, nil),
@@ -104,7 +104,7 @@ type sample struct {
 // Collect implements prometheus.Collector.
 func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	ch <- prometheus.MustNewConstMetric(c.polls, prometheus.GaugeValue, float64(c.engine.polls.Used()))
-	waiting := c.engine.ledOutbox()
+	waiting := c.engine.outboxBacklog()
 	age := 0.0
 	if waiting.Since != 0 {
 		age = max(seconds(int64(c.engine.node.Now(serve.CatalogGroup))-waiting.Since), 0)
@@ -112,8 +112,8 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 
 	ch <- prometheus.MustNewConstMetric(c.outbox, prometheus.GaugeValue, float64(waiting.Waiting))
 	ch <- prometheus.MustNewConstMetric(c.outboxAge, prometheus.GaugeValue, age)
-	c.turn <- struct{}{}
-	defer func() { <-c.turn }()
+	c.scrapeLock <- struct{}{}
+	defer func() { <-c.scrapeLock }()
 
 	var all []sample
 	for _, r := range leaderjob.LedShards(c.engine.node) {
@@ -126,7 +126,7 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	var rest sample
 	for i := range all {
 		s := &all[i]
-		if i < namedQueues && s.queue != otherQueues {
+		if i < maxLabeledQueues && s.queue != otherQueues {
 			c.report(ch, s)
 			c.reportNamed(ch, s)
 			continue
@@ -187,7 +187,7 @@ func (c *collector) reportNamed(ch chan<- prometheus.Metric, s *sample) {
 }
 
 func samplesOf(r serve.Replica) (all []sample) {
-	for query, more := (&state.ListQueues{Limit: 1000}), true; more && len(all) < scrapedQueues; {
+	for query, more := (&state.ListQueues{Limit: 1000}), true; more && len(all) < maxScrapedQueues; {
 		var page state.QueueList
 		if err := readLocal(r, queues.OpListQueues, query, &page); err != nil {
 			return nil // the replica is closing

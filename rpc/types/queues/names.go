@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// within returns the patterns of the queues for which p has a role.
+// within returns the name patterns of the queues for which p has a role, for the Within field of a command.
 func within(p *access.Principal, role access.Role) []string {
 	return tenant.Of(p, role, access.Queues).Patterns()
 }
@@ -22,25 +22,26 @@ type queueRequest[Q any] interface {
 	GetQueue() string
 }
 
-// onQueue returns an operation that needs its role for the queue of the request.
+// onQueue wraps an operation so that it requires its role on the queue named in the request.
 func onQueue[Q any, P queueRequest[Q]](o serve.Op) serve.Op {
 	return serve.OnAll(o, func(req *Q) []string { return tenant.Given(P(req).GetQueue()) })
 }
 
-// onTask is like onQueue, for a request with a task id and an optional queue. The operation must set Within.
+// onTask wraps an operation whose request has a task id and an optional queue. The task's queue is only known in the shard, so the
+// operation must set Within for the shard to check access.
 func onTask[Q any, P queueRequest[Q]](o serve.Op) serve.Op { return onQueue[Q, P](o).Filtered() }
 
-func leaseNames(q *pb.LeaseRequest) []string { return append(tenant.Given(q.Queue), q.Queues...) }
+func leaseNames(req *pb.LeaseRequest) []string { return append(tenant.Given(req.Queue), req.Queues...) }
 
-func completeNames(q *pb.CompleteRequest) []string { return withQueues(q.Queue, q.FollowUps) }
+func completeNames(req *pb.CompleteRequest) []string { return withQueues(req.Queue, req.FollowUps) }
 
-func submitNames(q *pb.SubmitRequest) []string { return withQueues(q.WorkflowId, q.Tasks) }
+func submitNames(req *pb.SubmitRequest) []string { return withQueues(req.WorkflowId, req.Tasks) }
 
 func scheduleNames(req *pb.PutScheduleRequest) []string {
 	return []string{req.Name, cmp.Or(req.Task.GetQueue(), req.Queue, defaultQueue)}
 }
 
-// withQueues returns a name and the queues that tasks name.
+// withQueues returns name and the queues of the tasks, without duplicates or empty names.
 func withQueues(name string, tasks []*pb.NewTask) []string {
 	names := []string{name}
 	for _, t := range tasks {

@@ -47,12 +47,12 @@ var Type = serve.Type{
 	PausedByLoad: true,
 }
 
-// leadershipCheck is how often the node checks which shards it leads. A long poll can trigger an immediate check.
-const leadershipCheck = 250 * time.Millisecond
+// leadershipCheckInterval is how often the node checks which shards it leads. A long poll can trigger an immediate check.
+const leadershipCheckInterval = 250 * time.Millisecond
 
-// Engine is the service of task queues on a node.
+// Engine implements the task queue API on a node.
 type Engine struct {
-	// Table has the operations of the node.
+	// Table holds all API operations of the node. Protocol adapters use it to authorize and audit their commands.
 	Table *serve.Table
 
 	node     serve.Node
@@ -98,7 +98,7 @@ func open(env serve.Env) (*serve.Service, error) {
 	}}
 
 	e.work.Go(func() {
-		leaderjob.WhileLeading(ctx, e.node, leaderjob.Options{Interval: leadershipCheck, Wake: e.elected}, e.wakeWaiters, deliveries.Run)
+		leaderjob.WhileLeading(ctx, e.node, leaderjob.Options{Interval: leadershipCheckInterval, Wake: e.elected}, e.wakeWaiters, deliveries.Run)
 	})
 
 	return &serve.Service{

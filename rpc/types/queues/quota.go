@@ -46,9 +46,9 @@ type usageCache struct {
 }
 
 type queueUsage struct {
-	asked time.Time
-	// atQuota and farBeyond are the errors for new tasks and for follow-ups, or nil.
-	atQuota, farBeyond error
+	requestedAt time.Time
+	// enqueueErr and followUpErr are the errors for new tasks and for follow-ups, or nil.
+	enqueueErr, followUpErr error
 }
 
 func newUsageCache(ctx context.Context, e *Engine) *usageCache {
@@ -59,8 +59,8 @@ func newUsageCache(ctx context.Context, e *Engine) *usageCache {
 
 // of returns the cached usage of a queue. A stale entry is refreshed for later calls.
 func (u *usageCache) of(queue string) queueUsage {
-	known, due := u.lookUp(queue)
-	if due {
+	known, stale := u.lookUp(queue)
+	if stale {
 		u.reads.Add(queue)
 	}
 	return known
@@ -72,33 +72,34 @@ func (u *usageCache) full(ctx context.Context, names ...string) error {
 	defer cancel()
 
 	for _, queue := range names {
-		if _, due := u.lookUp(queue); due && !u.refresh(ctx, queue) {
+		if _, stale := u.lookUp(queue); stale && !u.refresh(ctx, queue) {
 			u.reads.Add(queue)
 		}
-		if err := u.of(queue).atQuota; err != nil {
+		if err := u.of(queue).enqueueErr; err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// lookUp returns the cached usage of a queue. If due is true, the caller must refresh it.
-func (u *usageCache) lookUp(queue string) (known queueUsage, due bool) {
+// lookUp returns the cached usage of a queue. If stale is true, the caller must refresh it. Only one caller per usageTTL is told
+// so.
+func (u *usageCache) lookUp(queue string) (known queueUsage, stale bool) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 
 	known = u.byQueue[queue]
-	if time.Since(known.asked) < usageTTL {
+	if time.Since(known.requestedAt) < usageTTL {
 		return known, false
 	}
 	if len(u.byQueue) >= maxCachedUsages {
-		maps.DeleteFunc(u.byQueue, func(_ string, old queueUsage) bool { return time.Since(old.asked) > serve.RequestTimeout })
+		maps.DeleteFunc(u.byQueue, func(_ string, old queueUsage) bool { return time.Since(old.requestedAt) > serve.RequestTimeout })
 	}
-	if len(u.byQueue) >= maxCachedUsages && known.asked.IsZero() {
+	if len(u.byQueue) >= maxCachedUsages && known.requestedAt.IsZero() {
 		return known, false
 	}
 
-	known.asked = time.Now()
+	known.requestedAt = time.Now()
 	u.byQueue[queue] = known
 	return known, true
 }
@@ -117,7 +118,7 @@ func (u *usageCache) refresh(ctx context.Context, queue string) bool {
 
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	u.byQueue[queue] = queueUsage{u.byQueue[queue].asked, queues.CheckQuota(info, 1), queues.CheckQuota(info, queues.FollowUpFactor)}
+	u.byQueue[queue] = queueUsage{u.byQueue[queue].requestedAt, queues.CheckQuota(info, 1), queues.CheckQuota(info, queues.FollowUpFactor)}
 	return true
 }
 
@@ -127,7 +128,7 @@ func (u *usageCache) fullQueues(followUps []*state.NewTask) string {
 	var first string
 	for _, t := range followUps {
 		switch {
-		case t.Queue == "" || t.Queue == first || u.of(t.Queue).farBeyond == nil:
+		case t.Queue == "" || t.Queue == first || u.of(t.Queue).followUpErr == nil:
 		case first == "":
 			first = t.Queue
 		default:
@@ -210,7 +211,8 @@ func (e *Engine) getDefaultQuota(ctx context.Context, _ *pb.GetDefaultQuotaReque
 	return &pb.Quota{MaxTasks: new(uint32(s.GetMaxTasks())), MaxBytes: new(float64(s.GetMaxBytes()))}, nil
 }
 
-// checkQuotas returns an error if a queue of a new workflow is full. A workflow that exists may be submitted again.
+// checkQuotas returns an error if a new workflow has a task for a queue that is full. Resubmitting an existing workflow is always
+// allowed.
 func (e *Engine) checkQuotas(ctx context.Context, w *state.Workflow) error {
 	names := make([]string, len(w.Members))
 	for i, m := range w.Members {

@@ -123,7 +123,7 @@ func TestTheOutboxHasACapAndIsShown(t *testing.T) {
 		same(t, "status at the cap", n.completeWith(target, 1), 429)
 		same(t, "time spent waiting for the silent shard", time.Since(begin), 0)
 		same(t, "outbox", n.send(200, "GET queues/q", ``)["outbox"], any(float64(outbox.MaxWaiting)))
-		same(t, "metric", EngineOf(n.Conn).ledOutbox().Waiting, outbox.MaxWaiting)
+		same(t, "metric", EngineOf(n.Conn).outboxBacklog().Waiting, outbox.MaxWaiting)
 
 		n.Of(target).Silent.Store(false)
 		time.Sleep(time.Minute)
@@ -135,7 +135,7 @@ func TestTheOutboxHasACapAndIsShown(t *testing.T) {
 func TestATenantGetsAShareOfTheSchedules(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		c := &EngineOf(n.Conn).scheduleCache
-		c.taken = time.Now()
+		c.refreshedAt = time.Now()
 
 		for i := range maxSchedules / 2 {
 			c.names[fmt.Sprint("shop.", i)] = true

@@ -24,12 +24,13 @@ var errPolicy = serve.Errorf(serve.Conflict, "the rate policy of the queue canno
 // peekLag is how far the time of a query can lag. A token that Peek expects within this time may already be available.
 const peekLag = 250 * time.Millisecond
 
-// longestRateWait limits how long a worker waits for tokens before it asks again, because no event reports that a
+// maxRateWait limits how long a worker waits for tokens before it asks again, because no event reports that a
 // policy has changed.
-const longestRateWait = 5 * time.Second
+const maxRateWait = 5 * time.Second
 
-// tokens returns the number of tasks that the policy allows now. If that is 0, it also returns when to ask again.
-func (e *Engine) tokens(ctx context.Context, queue, policy string) (allowed uint32, again time.Duration, err error) {
+// peekTokens returns the number of tasks that the rate policy allows now, without consuming tokens. If that is 0, it also returns
+// how long to wait before asking again.
+func (e *Engine) peekTokens(ctx context.Context, queue, policy string) (allowed uint32, retryAfter time.Duration, err error) {
 	decision, err := e.limits.Peek(ctx, rateCheck(queue, policy, 1))
 	if kind := serve.KindOf(err); kind == serve.NotFound || kind == serve.Invalid {
 		return 0, 0, fmt.Errorf("%w: %s; create a policy with the scope client or resource, or change the rate_policy of %q", errPolicy, err.Error(), queue)
@@ -54,19 +55,19 @@ func (e *Engine) tokens(ctx context.Context, queue, policy string) (allowed uint
 	if decision.Allowed {
 		return allowed, 0, nil
 	}
-	if decision.RetryAfter <= 0 || decision.RetryAfter > longestRateWait.Seconds() {
-		return 0, longestRateWait, nil
+	if decision.RetryAfter <= 0 || decision.RetryAfter > maxRateWait.Seconds() {
+		return 0, maxRateWait, nil
 	}
 	return 0, time.Duration(decision.RetryAfter * float64(time.Second)), nil
 }
 
-// checkPolicy returns an error unless the caller may use the policy, and the policy can limit a queue.
+// checkPolicy returns an error unless the client may use the policy, and the policy can limit a queue.
 func (e *Engine) checkPolicy(ctx context.Context, queue, policy string) error {
 	if err := allowPolicy(ctx, policy); err != nil {
 		return err
 	}
 
-	_, _, err := e.tokens(ctx, queue, policy)
+	_, _, err := e.peekTokens(ctx, queue, policy)
 	if errors.Is(err, errPolicy) { // here the request is wrong, not the state of the queue
 		return serve.Invalidf("%v", err)
 	}
@@ -114,11 +115,11 @@ type reservation struct {
 // reserve reserves as many tokens as the policy allows, at most want. The reservation is empty if it allows none.
 func (e *Engine) reserve(ctx context.Context, queue, policy string, want uint32) (reservation, error) {
 	for {
-		allowed, again, err := e.tokens(ctx, queue, policy)
+		allowed, retryAfter, err := e.peekTokens(ctx, queue, policy)
 		if err != nil {
 			return reservation{}, err
 		}
-		if again > 0 && again <= peekLag { // the token may be there already, which only a command can find out
+		if retryAfter > 0 && retryAfter <= peekLag { // the token may be there already, which only a command can find out
 			allowed = 1
 		}
 

@@ -29,17 +29,17 @@ func (e *Engine) wakeWaiters(ctx context.Context, shard uint32, r serve.Replica)
 			ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 			defer cancel()
 
-			n, again, err := e.look(ctx, r, queue, filter, true)
+			n, retryAfter, err := e.countAvailable(ctx, r, queue, filter, true)
 			if err != nil {
 				return 0, shortShardWait
 			}
-			return n, again
+			return n, retryAfter
 		})
 
-		complete, missed := context.WithCancel(ctx)
+		watchCtx, cancelWatch := context.WithCancel(ctx)
 		stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
 			if len(events) == 0 {
-				missed()
+				cancelWatch()
 			}
 
 			for _, event := range events {
@@ -50,16 +50,17 @@ func (e *Engine) wakeWaiters(ctx context.Context, shard uint32, r serve.Replica)
 		})
 
 		e.rooms.Store(shard, room)
-		<-complete.Done()
+		<-watchCtx.Done()
 		e.rooms.CompareAndDelete(shard, room)
 		stop()
 		room.Close() // the waiters poll again
 	}
 }
 
-// look implements waiters.Look. It reads the local replica, because a linearizable read of an idle shard writes to the log. If
-// waitForToken is set, it waits for a rate limit token that is due soon.
-func (e *Engine) look(ctx context.Context, r serve.Replica, queue, filter string, waitForToken bool) (tasks int, again time.Duration, err error) {
+// countAvailable implements waiters.Look: it returns how many tasks a worker could lease from a queue, or how long to wait before
+// checking again. It reads the local replica, because a linearizable read of an idle shard writes to the log. If waitForToken is
+// set, it waits for a rate limit token that is due soon.
+func (e *Engine) countAvailable(ctx context.Context, r serve.Replica, queue, filter string, waitForToken bool) (tasks int, retryAfter time.Duration, err error) {
 	selector := &state.Selector{Queue: queue}
 	if err := selector.UnmarshalVT([]byte(filter)); err != nil {
 		return 0, 0, err
@@ -74,14 +75,14 @@ func (e *Engine) look(ctx context.Context, r serve.Replica, queue, filter string
 		left := a.NextDueAt - int64(r.Now())
 		switch {
 		case a.Count > 0 && a.RatePolicy != "":
-			n, again, err := e.tokens(ctx, queue, a.RatePolicy)
+			n, retryAfter, err := e.peekTokens(ctx, queue, a.RatePolicy)
 			if errors.Is(err, errPolicy) { // Lease reports it to the worker
 				return 1, 0, nil
 			}
-			if waitForToken && again > 0 && again <= peekLag {
-				return 1, 0, sleep.For(ctx, again)
+			if waitForToken && retryAfter > 0 && retryAfter <= peekLag {
+				return 1, 0, sleep.For(ctx, retryAfter)
 			}
-			return int(min(n, a.Count)), again, err
+			return int(min(n, a.Count)), retryAfter, err
 		case a.Count > 0 || a.NextDueAt == 0:
 			return int(a.Count), 0, nil
 		case left > 0 || i == maxAdvances:
@@ -108,7 +109,7 @@ func (e *Engine) serveReady(ctx context.Context, shard uint32, request []byte) (
 
 	find := e.readyNow
 	if req.Block {
-		find = e.readyLater
+		find = e.waitUntilReady
 	}
 
 	ready, err := find(ctx, shard, req, string(filter))
@@ -139,9 +140,10 @@ func hasQueues(slots fsm.Slots, req *state.Poll) bool {
 	return !slices.ContainsFunc(req.Queues, func(name string) bool { return !slots.Has(routing.Slot(name)) })
 }
 
+// readyNow returns the queues in req that have a matching task, without waiting.
 func (e *Engine) readyNow(ctx context.Context, shard uint32, req *state.Poll, filter string) (ready []string, failure error) {
-	r, here := e.node.Replica(shard)
-	if !here {
+	r, ok := e.node.Replica(shard)
+	if !ok {
 		return nil, fsm.ErrNotLeader
 	}
 
@@ -152,11 +154,11 @@ func (e *Engine) readyNow(ctx context.Context, shard uint32, req *state.Poll, fi
 	}
 
 	for _, queue := range req.Queues {
-		brief, cancel := context.WithTimeout(ctx, shortShardWait/2)
-		n, _, err := e.look(brief, r, queue, filter, false)
+		queueCtx, cancel := context.WithTimeout(ctx, shortShardWait/2)
+		n, _, err := e.countAvailable(queueCtx, r, queue, filter, false)
 		// The shard of a rate policy may be down. Report the queue as ready and leave the error to Lease, so that the other queues
 		// are still checked.
-		if n > 0 || (err != nil && brief.Err() != nil) {
+		if n > 0 || (err != nil && queueCtx.Err() != nil) {
 			ready = append(ready, queue)
 		}
 
@@ -173,7 +175,8 @@ func (e *Engine) readyNow(ctx context.Context, shard uint32, req *state.Poll, fi
 	return nil, failure
 }
 
-func (e *Engine) readyLater(ctx context.Context, shard uint32, req *state.Poll, filter string) ([]string, error) {
+// waitUntilReady blocks in the shard's waiters.Room until one of the queues in req has a matching task.
+func (e *Engine) waitUntilReady(ctx context.Context, shard uint32, req *state.Poll, filter string) ([]string, error) {
 	room, ok := e.rooms.Load(shard)
 	r, here := e.node.Replica(shard)
 	if !ok || !here {

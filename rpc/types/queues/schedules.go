@@ -40,15 +40,16 @@ func (e *Engine) scheduleOps() []serve.Op {
 	}
 }
 
-// doNamed executes an operation in the slot of a schedule's or workflow's name. A command is the only one of the request.
-func (e *Engine) doNamed(ctx context.Context, request proto.Message, field, name string, op uint8, q, r proto.Message) error {
+// doNamed validates the name of a schedule or workflow, and executes an operation in that name's slot. If the operation is a
+// command, it must be the only command of the client's request.
+func (e *Engine) doNamed(ctx context.Context, request proto.Message, field, name string, op uint8, req, resp proto.Message) error {
 	if err := CheckName(field, name); err != nil {
 		return err
 	}
 	if op >= serve.FirstQuery {
-		return e.Do(ctx, routing.Slot(name), op, q, r)
+		return e.Do(ctx, routing.Slot(name), op, req, resp)
 	}
-	return e.change(ctx, request, name, op, q, r)
+	return e.doForClient(ctx, request, name, op, req, resp)
 }
 
 // onSchedule executes an operation that returns a schedule.
@@ -87,8 +88,8 @@ func parseCron(expr, zone string) (*cron.Schedule, error) {
 	return c, nil
 }
 
-// firstTime returns the first time of a schedule from now on.
-func (e *Engine) firstTime(name, expr, zone string) (int64, error) {
+// nextOccurrence returns the first occurrence of a cron expression after the current shard time.
+func (e *Engine) nextOccurrence(name, expr, zone string) (int64, error) {
 	c, err := parseCron(expr, zone)
 	if err != nil {
 		return 0, err
@@ -101,7 +102,8 @@ func (e *Engine) firstTime(name, expr, zone string) (int64, error) {
 	return c.Next(time.UnixMilli(int64(e.node.Now(shard)))).UnixMilli(), nil
 }
 
-// scheduledTask returns the task of a request with its short fields and defaults.
+// scheduledTask returns the task template of a request, with the top-level shorthands (queue, type and payload) and the defaults
+// filled in.
 func scheduledTask(req *pb.PutScheduleRequest) (*pb.NewTask, error) {
 	t := proto.CloneOf(cmp.Or(req.Task, &pb.NewTask{}))
 	switch {
@@ -131,7 +133,7 @@ func (e *Engine) putSchedule(ctx context.Context, req *pb.PutScheduleRequest) (*
 		return nil, serve.Invalidf("catch_up is %d, the maximum is %d", s.CatchUp, maxCatchUp)
 	}
 
-	if s.Next, err = e.firstTime(s.Name, s.Cron, s.Zone); err != nil {
+	if s.Next, err = e.nextOccurrence(s.Name, s.Cron, s.Zone); err != nil {
 		return nil, err
 	}
 	if s.Task, err = newTask(t); err != nil {
@@ -176,7 +178,7 @@ func (e *Engine) resumeSchedule(ctx context.Context, req *pb.ScheduleRequest) (*
 	}
 
 	move := &state.MoveSchedule{Schedule: scheduleRef(req.Name), Cron: s.Cron, Zone: s.Zone}
-	if move.Next, err = e.firstTime(s.Name, s.Cron, s.Zone); err != nil {
+	if move.Next, err = e.nextOccurrence(s.Name, s.Cron, s.Zone); err != nil {
 		return nil, err
 	}
 	return e.onSchedule(ctx, req, req.Name, schedules.OpResume, move)
@@ -195,11 +197,11 @@ func (e *Engine) runSchedule(ctx context.Context, req *pb.ScheduleRequest) (*pb.
 	}
 
 	s.Task.Origin = &state.Origin{Schedule: s.Name}
-	r := &state.Enqueued{}
-	if err := e.change(ctx, req, queue, queues.OpEnqueue, &state.Enqueue{Queue: queue, Tasks: []*state.NewTask{s.Task}, By: actor(ctx)}, r); err != nil {
+	resp := &state.Enqueued{}
+	if err := e.doForClient(ctx, req, queue, queues.OpEnqueue, &state.Enqueue{Queue: queue, Tasks: []*state.NewTask{s.Task}, By: actor(ctx)}, resp); err != nil {
 		return nil, err
 	}
-	return enqueuedOf(r), nil
+	return enqueuedOf(resp), nil
 }
 
 func (e *Engine) listSchedules(ctx context.Context, req *pb.ListSchedulesRequest) (*pb.ListSchedulesResponse, error) {

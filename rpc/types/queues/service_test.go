@@ -324,7 +324,7 @@ func TestQueuesAreListedByNameAcrossShards(t *testing.T) {
 
 func TestMetricsNameOnlyTheLargestQueues(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
-		for i := range namedQueues + 4 {
+		for i := range maxLabeledQueues + 4 {
 			n.put(fmt.Sprint("a", i), "")
 		}
 
@@ -334,8 +334,8 @@ func TestMetricsNameOnlyTheLargestQueues(t *testing.T) {
 		n.report(200, "complete", task)
 
 		got := n.get("/metrics")
-		same(t, "queues", strings.Count(got, "holdfast_queue_oldest_seconds{"), namedQueues+1)
-		same(t, "queues with counters", strings.Count(got, `holdfast_queue_events_total{event="dead"`), namedQueues)
+		same(t, "queues", strings.Count(got, "holdfast_queue_oldest_seconds{"), maxLabeledQueues+1)
+		same(t, "queues with counters", strings.Count(got, `holdfast_queue_events_total{event="dead"`), maxLabeledQueues)
 
 		for _, want := range []string{
 			`events_total{event="enqueued",queue="q"} 2`, `events_total{event="completed",queue="q"} 1`, `paused{queue="q"} 0`,

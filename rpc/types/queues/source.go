@@ -21,8 +21,8 @@ type source struct {
 	command *state.LeaseTasks
 	caller  serve.Caller
 	number  uint64 // of the latest command
-	// keep means that the client can fetch its tasks again with an idempotency key, so they stay leased if it disconnects.
-	keep bool
+	// keepOnDisconnect means that the client can fetch its tasks again with an idempotency key, so they stay leased if it disconnects.
+	keepOnDisconnect bool
 
 	// The result of the latest command.
 	leased   *state.Leased
@@ -54,12 +54,12 @@ func (e *Engine) planLease(req *pb.LeaseRequest, who serve.Who) (serve.Step, err
 		s.replayed = d.Replayed
 
 		if d.Replayed && s.needsTokens() {
-			if err := s.recall(ctx); err != nil {
+			if err := s.replay(ctx); err != nil {
 				return nil, err
 			}
 		}
 
-		tasks, err := s.finishWithin(ctx)
+		tasks, err := s.finishWithBudget(ctx)
 		return &pb.LeaseResponse{Tasks: tasks}, err
 	}
 
@@ -68,8 +68,9 @@ func (e *Engine) planLease(req *pb.LeaseRequest, who serve.Who) (serve.Step, err
 
 func (s *source) slot() uint16 { return routing.Slot(s.command.Selector.Queue) }
 
-// spent reports whether the request has used all the commands whose results the shard can remember.
-func (s *source) spent() bool { return s.caller.Idempotent && s.number == fsm.MaxWindow }
+// windowExhausted reports whether an idempotent request has issued fsm.MaxWindow commands, the most for which the shard keeps
+// idempotency records.
+func (s *source) windowExhausted() bool { return s.caller.Idempotent && s.number == fsm.MaxWindow }
 
 // needsTokens reports whether only the rate policy kept the latest command from leasing.
 func (s *source) needsTokens() bool {
@@ -77,20 +78,23 @@ func (s *source) needsTokens() bool {
 	return len(s.leased.GetGrants()) == 0 && a.GetCount() > 0 && a.RatePolicy != ""
 }
 
+// propose issues the request's next lease command. If recall is set, it only fetches the stored result of that command from an
+// earlier attempt.
 func (s *source) propose(ctx context.Context, recall bool) error {
-	r := &state.Leased{}
-	out, err := s.execute(ctx, s.caller, serve.CallID{Number: s.number + 1, Recall: recall}, s.slot(), queues.OpLease, s.command, r)
+	resp := &state.Leased{}
+	out, err := s.execute(ctx, s.caller, serve.CallID{Number: s.number + 1, Recall: recall}, s.slot(), queues.OpLease, s.command, resp)
 	if err == nil {
 		s.number++
-		s.leased = r
+		s.leased = resp
 		s.replayed = out.Replayed
 	}
 	return err
 }
 
-// recall continues where an earlier attempt of the request ended. It leases nothing.
-func (s *source) recall(ctx context.Context) error {
-	for len(s.leased.GetGrants()) == 0 && !s.spent() {
+// replay reads the stored results of an earlier attempt of the request, until it finds one that leased tasks or there are no more.
+// It leases nothing.
+func (s *source) replay(ctx context.Context) error {
+	for len(s.leased.GetGrants()) == 0 && !s.windowExhausted() {
 		if err := s.propose(ctx, true); serve.CodeOf(err) == fsm.Expired {
 			break
 		} else if err != nil {
@@ -100,6 +104,7 @@ func (s *source) recall(ctx context.Context) error {
 	return nil
 }
 
+// take issues a lease command and returns the leased tasks.
 func (s *source) take(ctx context.Context) ([]*pb.Task, error) {
 	s.command.RatePolicy = ""
 	if err := s.propose(ctx, false); err != nil {
@@ -108,27 +113,28 @@ func (s *source) take(ctx context.Context) ([]*pb.Task, error) {
 	return s.finish(ctx)
 }
 
-// finishWithin is like finish, but first reserves memory for the tasks. If the reservation fails, it releases them.
-func (s *source) finishWithin(ctx context.Context) ([]*pb.Task, error) {
+// finishWithBudget reserves memory for the tasks, and then calls finish. If the reservation fails, it releases the tasks.
+func (s *source) finishWithBudget(ctx context.Context) ([]*pb.Task, error) {
 	claim := budget.From(ctx)
-	most := min(int64(s.command.Max)*maxPayload, int64(s.command.MaxBytes)+maxPayload, queues.MaxBytes)
-	if err := claim.Reserve(ctx, most); err != nil {
+	reserved := min(int64(s.command.Max)*maxPayload, int64(s.command.MaxBytes)+maxPayload, queues.MaxBytes)
+	if err := claim.Reserve(ctx, reserved); err != nil {
 		s.release()
 		return nil, serve.Errorf(serve.Overloaded, "no memory for the tasks: %v", err)
 	}
 
 	tasks, err := s.finish(ctx)
 	for _, t := range tasks {
-		most -= int64(t.SizeVT())
+		reserved -= int64(t.SizeVT())
 	}
 
-	claim.Add(-most)
+	claim.Add(-reserved)
 	return tasks, err
 }
 
-// finish returns the tasks of the latest command. If that needed tokens, finish repeats it with them.
+// finish returns the tasks that the latest command leased. If the queue's rate policy blocked that command, finish acquires tokens
+// and repeats it.
 func (s *source) finish(ctx context.Context) ([]*pb.Task, error) {
-	if a := s.leased.Available; s.needsTokens() && !s.spent() {
+	if a := s.leased.Available; s.needsTokens() && !s.windowExhausted() {
 		err := s.Metered(ctx, s.command.Selector.Queue, a.RatePolicy, min(a.Count, s.command.Max), func(paid uint32) (uint32, error) {
 			s.command.RatePolicy = a.RatePolicy
 			s.command.Max = paid
@@ -206,9 +212,9 @@ func (s *source) readGranted(ctx context.Context) (*state.TaskList, error) {
 	return list, s.Do(ctx, s.slot(), queues.OpGetLeased, ids, list)
 }
 
-// abandon is called if the tasks cannot be delivered to the client.
+// abandon releases tasks that cannot be delivered, unless the client can fetch them by retrying with its idempotency key.
 func (s *source) abandon() {
-	if !s.keep {
+	if !s.keepOnDisconnect {
 		s.release()
 	}
 }

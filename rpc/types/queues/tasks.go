@@ -22,7 +22,7 @@ import (
 
 func (e *Engine) taskOps() []serve.Op {
 	return []serve.Op{
-		onQueue[pb.NewTask](attributed[pb.EnqueueResponse](e, "Enqueue", pb.FrameEnqueue, serve.Traffic, e.planEnqueue)),
+		onQueue[pb.NewTask](opWithActor[pb.EnqueueResponse](e, "Enqueue", pb.FrameEnqueue, serve.Traffic, e.planEnqueue)),
 		onQueue[pb.EnqueueBatchRequest](serve.InFrames(serve.Handled("EnqueueBatch", 0, serve.Write, serve.Traffic, e.enqueueBatch), pb.FrameEnqueueBatch, e.planBatch)),
 		serve.OnAll(serve.InFrames(serve.Handled("Lease", 0, serve.Write, serve.Traffic, e.Lease), pb.FrameLease, e.planLease), leaseNames),
 		serve.OnAll(serve.Handled("Wait", 0, serve.Read, serve.Traffic, e.Wait), leaseNames),
@@ -30,21 +30,21 @@ func (e *Engine) taskOps() []serve.Op {
 		onTask[pb.FailRequest](serve.Planned("Fail", pb.FrameFail, serve.Write, serve.Traffic, e.planFail)),
 		onTask[pb.ExtendRequest](serve.Planned("Extend", pb.FrameExtend, serve.Write, serve.Traffic, planExtend)),
 		onTask[pb.ReleaseRequest](serve.Planned("Release", pb.FrameRelease, serve.Write, serve.Traffic, e.planRelease)),
-		onTask[pb.TaskRequest](attributed[pb.Outcome](e, "Cancel", pb.FrameCancel, serve.DataChange, e.planAction(queues.OpCancel))),
-		onTask[pb.TaskRequest](attributed[pb.Outcome](e, "Retry", pb.FrameRetry, serve.DataChange, e.planAction(queues.OpRetry))),
-		onTask[pb.TaskRequest](attributed[pb.Outcome](e, "DeleteTask", pb.FrameDeleteTask, serve.DataChange, e.planAction(queues.OpDeleteTask))),
-		onTask[pb.UpdateTaskRequest](attributed[pb.Outcome](e, "UpdateTask", pb.FrameUpdateTask, serve.DataChange, e.planUpdate)).Since(queues.FairLevel),
+		onTask[pb.TaskRequest](opWithActor[pb.Outcome](e, "Cancel", pb.FrameCancel, serve.DataChange, e.planAction(queues.OpCancel))),
+		onTask[pb.TaskRequest](opWithActor[pb.Outcome](e, "Retry", pb.FrameRetry, serve.DataChange, e.planAction(queues.OpRetry))),
+		onTask[pb.TaskRequest](opWithActor[pb.Outcome](e, "DeleteTask", pb.FrameDeleteTask, serve.DataChange, e.planAction(queues.OpDeleteTask))),
+		onTask[pb.UpdateTaskRequest](opWithActor[pb.Outcome](e, "UpdateTask", pb.FrameUpdateTask, serve.DataChange, e.planUpdate)).Since(queues.FairLevel),
 		onTask[pb.ProgressRequest](serve.Planned("ReportProgress", pb.FrameProgress, serve.Write, serve.Traffic, e.planProgress)).Since(queues.FairLevel),
 		onTask[pb.AwaitTaskRequest](serve.Handled("AwaitTask", 0, serve.Read, serve.DataRead, e.awaitTask)).Since(queues.FairLevel),
 		onTask[pb.TaskRequest](serve.Planned("GetTask", 0, serve.Read, serve.DataRead, e.planGetTask)), // the response to a frame of these could be huge
 	}
 }
 
-// unnamed is the actor in timelines for clients without a name or an address, such as those that send frames.
-const unnamed = "client"
+// anonymousActor is the actor in timelines for clients without a name or an address, such as those that send frames.
+const anonymousActor = "client"
 
 func actor(ctx context.Context) string {
-	return cmp.Or(strings.ToValidUTF8(serve.Actor(ctx), ""), unnamed)
+	return cmp.Or(strings.ToValidUTF8(serve.Actor(ctx), ""), anonymousActor)
 }
 
 // messageOf is a pointer to the protobuf message T.
@@ -53,21 +53,22 @@ type messageOf[T any] interface {
 	proto.Message
 }
 
-// attributed is like serve.Planned, for a command that records its caller in the timeline.
-func attributed[R, Q any, PR messageOf[R], PQ messageOf[Q]](
-	e *Engine, method string, number uint8, class serve.AuditClass, plan func(q PQ, w serve.Who, by string) (serve.Step, error),
+// opWithActor returns the operation for a command that records its client in the task's timeline. plan receives the client's name,
+// or anonymousActor if the request arrives in a frame.
+func opWithActor[R, Q any, PR messageOf[R], PQ messageOf[Q]](
+	e *Engine, method string, number uint8, class serve.AuditClass, plan func(req PQ, w serve.Who, by string) (serve.Step, error),
 ) serve.Op {
-	plain := serve.Handled(method, 0, serve.Write, class, func(ctx context.Context, q PQ) (PR, error) {
-		s, err := plan(q, serve.WhoOf(ctx), actor(ctx))
+	plain := serve.Handled(method, 0, serve.Write, class, func(ctx context.Context, req PQ) (PR, error) {
+		s, err := plan(req, serve.WhoOf(ctx), actor(ctx))
 		if err != nil {
 			return nil, err
 		}
 
-		m, err := serve.Run(ctx, e.node, q, s, queues.TypeID)
+		m, err := serve.Run(ctx, e.node, req, s, queues.TypeID)
 		r, _ := m.(PR)
 		return r, err
 	})
-	return serve.InFrames(plain, number, func(q PQ, w serve.Who) (serve.Step, error) { return plan(q, w, unnamed) })
+	return serve.InFrames(plain, number, func(req PQ, w serve.Who) (serve.Step, error) { return plan(req, w, anonymousActor) })
 }
 
 func (e *Engine) planComplete(req *pb.CompleteRequest, w serve.Who) (serve.Step, error) {
@@ -186,6 +187,8 @@ func (e *Engine) planAction(op uint8) func(*pb.TaskRequest, serve.Who, string) (
 	}
 }
 
+// outcomeStep returns the step for a command on one task whose result is a state.Outcome. A late report is converted to a
+// lost-lease error here, because the command itself succeeds in order to store its effect.
 func (e *Engine) outcomeStep(id uint64, op uint8, command proto.Message) (serve.Step, error) {
 	s, err := step(pb.ID(id).Slot(), op, command)
 	s.Finish = func(d serve.Done) (proto.Message, error) {
@@ -216,7 +219,7 @@ func (e *Engine) planGetTask(req *pb.TaskRequest, w serve.Who) (serve.Step, erro
 		return serve.Step{}, err
 	}
 
-	s, err := stepTo(pb.ID(ref.Id).Slot(), queues.OpGetTask, ref, func(r *state.TaskInfo, _ serve.Done) proto.Message { return inspected(r, r.Now, req.OmitPayload) })
+	s, err := stepTo(pb.ID(ref.Id).Slot(), queues.OpGetTask, ref, func(r *state.TaskInfo, _ serve.Done) proto.Message { return taskForRead(r, r.Now, req.OmitPayload) })
 	info := &state.TaskInfo{}
 	s.Unfinished = func(d serve.Done) bool {
 		return decode(d, info) == nil && (e.overdue(info.Task.Queue, info) || (len(ref.Within) > 0 && len(info.Children) > 0))
@@ -234,7 +237,7 @@ func (e *Engine) planGetTask(req *pb.TaskRequest, w serve.Who) (serve.Step, erro
 			own := tenant.Of(w.Principal, access.Read, access.Queues)
 			info.Children = slices.DeleteFunc(info.Children, func(id uint64) bool { return !own.Has(states[id].GetQueue()) })
 		}
-		return inspected(info, info.Now, req.OmitPayload), nil
+		return taskForRead(info, info.Now, req.OmitPayload), nil
 	}
 
 	return s, err

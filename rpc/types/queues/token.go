@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// A lease token is the task's id, the fence and the secret of the lease, in base64.
+// A lease token is the task's id, the fencing token and the lease's secret, in base64.
 const (
 	secretBytes = 16
 	tokenBytes  = 8 + 4 + secretBytes

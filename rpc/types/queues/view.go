@@ -84,8 +84,9 @@ func taskOf(info *state.TaskInfo, now int64) *pb.Task {
 	return r
 }
 
-// inspected is like taskOf, but can omit the payload and other user data.
-func inspected(info *state.TaskInfo, now int64, omitPayload bool) *pb.Task {
+// taskForRead converts a task to its API form for GetTask and ListTasks. If omitPayload is set, it leaves out the payload and
+// other user data.
+func taskForRead(info *state.TaskInfo, now int64, omitPayload bool) *pb.Task {
 	t := taskOf(info, now)
 	if omitPayload {
 		t.Payload = nil

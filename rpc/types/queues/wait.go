@@ -28,21 +28,22 @@ const (
 
 // Wait returns the queues in which Lease would find a task, as soon as there is one.
 func (e *Engine) Wait(ctx context.Context, req *pb.LeaseRequest) (*pb.WaitResponse, error) {
-	d, err := parseLeaseRequest(req)
+	params, err := parseLeaseRequest(req)
 	if err != nil {
 		return nil, err
 	}
 
-	ctx, done, err := e.beginPoll(ctx, d.wait)
+	ctx, done, err := e.beginPoll(ctx, params.wait)
 	if err != nil {
 		return nil, err
 	}
 	defer done()
-	ready, err := e.ready(ctx, d, time.Now().Add(d.wait))
+	ready, err := e.ready(ctx, params, time.Now().Add(params.wait))
 	return &pb.WaitResponse{Queues: ready}, err
 }
 
-// beginPoll returns the context for a call that may wait.
+// beginPoll takes one of the node's long-poll slots for a call that may wait, and returns a context whose deadline allows for the
+// wait. The caller must call done.
 func (e *Engine) beginPoll(ctx context.Context, wait time.Duration) (_ context.Context, done func(), _ error) {
 	if wait == 0 {
 		return ctx, func() {}, nil
@@ -66,11 +67,12 @@ func (e *Engine) beginPoll(ctx context.Context, wait time.Duration) (_ context.C
 	}, nil
 }
 
-// ready returns the queues in d that have a matching task, in the order of d. If there are none, it waits until end.
-func (e *Engine) ready(ctx context.Context, d *leaseParams, end time.Time) ([]string, error) {
-	ready, err := e.askLeaders(ctx, d.poll(false), serve.RequestTimeout)
-	if left := time.Until(end); err == nil && len(ready) == 0 && left > 0 {
-		if ready, err = e.askLeaders(ctx, d.poll(true), left); !time.Now().Before(end) {
+// ready returns the queues in params that have a matching task, in the order in which they were requested. If there are none, it
+// waits until deadline.
+func (e *Engine) ready(ctx context.Context, params *leaseParams, deadline time.Time) ([]string, error) {
+	ready, err := e.askLeaders(ctx, params.poll(false), serve.RequestTimeout)
+	if left := time.Until(deadline); err == nil && len(ready) == 0 && left > 0 {
+		if ready, err = e.askLeaders(ctx, params.poll(true), left); !time.Now().Before(deadline) {
 			err = nil
 		}
 	}
@@ -78,11 +80,11 @@ func (e *Engine) ready(ctx context.Context, d *leaseParams, end time.Time) ([]st
 	if err = cmp.Or(ctx.Err(), err); err != nil {
 		return nil, err
 	}
-	return slices.DeleteFunc(slices.Clone(d.queues), func(name string) bool { return !slices.Contains(ready, name) }), nil
+	return slices.DeleteFunc(slices.Clone(params.queues), func(name string) bool { return !slices.Contains(ready, name) }), nil
 }
 
-func (d *leaseParams) poll(block bool) *state.Poll {
-	return &state.Poll{Queues: d.queues, Filter: d.filter, Max: d.max, Block: block, Linearizable: d.wait == 0}
+func (params *leaseParams) poll(block bool) *state.Poll {
+	return &state.Poll{Queues: params.queues, Filter: params.filter, Max: params.max, Block: block, Linearizable: params.wait == 0}
 }
 
 // askLeaders polls the leaders of all queues concurrently. It fails only if all of them fail.
@@ -152,7 +154,7 @@ func (e *Engine) askLeader(ctx context.Context, shard uint32, req *state.Poll) (
 		return nil, err
 	}
 
-	answer, err := e.node.AskLeader(ctx, shard, topicReady, request, req.Block)
+	body, err := e.node.AskLeader(ctx, shard, topicReady, request, req.Block)
 	if errors.Is(err, fsm.ErrOutcomeUnknown) { // a poll has no effect
 		err = serve.Errorf(serve.Unavailable, "shard %d cannot look for tasks", shard)
 	}
@@ -161,6 +163,6 @@ func (e *Engine) askLeader(ctx context.Context, shard uint32, req *state.Poll) (
 	}
 
 	var resp pb.WaitResponse
-	err = proto.Unmarshal(answer, &resp)
+	err = proto.Unmarshal(body, &resp)
 	return resp.Queues, err
 }

@@ -67,7 +67,7 @@ func (e *Engine) submit(ctx context.Context, req *pb.SubmitRequest) (*pb.Workflo
 		return nil, err
 	}
 
-	r, err := e.awaitWorkflow(ctx, req.WorkflowId, func(m *state.Member, now *state.TaskStates_Entry) bool { return m.Id != 0 && !now.GetHeld() })
+	r, err := e.awaitWorkflow(ctx, req.WorkflowId, func(m *state.Member, current *state.TaskStates_Entry) bool { return m.Id != 0 && !current.GetHeld() })
 	if err != nil {
 		return nil, err
 	}
@@ -77,15 +77,15 @@ func (e *Engine) submit(ctx context.Context, req *pb.SubmitRequest) (*pb.Workflo
 }
 
 func (e *Engine) cancelWorkflow(ctx context.Context, req *pb.WorkflowRequest) (*pb.Workflow, error) {
-	lasting := serve.AllHaveLevel(e.node, fsm.RulesLevel)
+	canWithdraw := serve.AllHaveLevel(e.node, fsm.RulesLevel)
 	if err := e.doNamed(ctx, req, "workflow_id", req.WorkflowId, workflows.OpCancel, workflowRef(req.WorkflowId), &state.Empty{}); err != nil {
 		return nil, err
 	}
 
-	return e.awaitWorkflow(ctx, req.WorkflowId, func(m *state.Member, now *state.TaskStates_Entry) bool {
+	return e.awaitWorkflow(ctx, req.WorkflowId, func(m *state.Member, current *state.TaskStates_Entry) bool {
 		// A task that had already finished can still be retried until it has received the cancellation.
-		s := memberState(m, now)
-		informed := s == state.State_COMPLETED || now.GetWithdrawn() || now.GetState() == state.State_NONE || !lasting
+		s := memberState(m, current)
+		informed := s == state.State_COMPLETED || current.GetWithdrawn() || current.GetState() == state.State_NONE || !canWithdraw
 		return s >= state.State_COMPLETED && informed
 	})
 }
@@ -97,20 +97,20 @@ func (e *Engine) awaitWorkflow(ctx context.Context, id string, reached func(*sta
 	defer cancel()
 
 	for delay := 2 * time.Millisecond; sleep.For(ctx, delay) == nil; delay = min(delay*3/2, 250*time.Millisecond) {
-		w, now, err := e.readWorkflow(ctx, id)
-		if err == nil && !slices.ContainsFunc(w.Members, func(m *state.Member) bool { return !reached(m, now[m.Id]) }) {
-			return workflowOf(w, now), nil
+		w, current, err := e.readWorkflow(ctx, id)
+		if err == nil && !slices.ContainsFunc(w.Members, func(m *state.Member) bool { return !reached(m, current[m.Id]) }) {
+			return workflowOf(w, current), nil
 		}
 	}
 	return nil, fmt.Errorf("%w: the request is stored, but has not reached all queues yet: repeat it", fsm.ErrOutcomeUnknown)
 }
 
 func (e *Engine) getWorkflow(ctx context.Context, req *pb.WorkflowRequest) (*pb.Workflow, error) {
-	w, now, err := e.readWorkflow(ctx, req.WorkflowId)
+	w, current, err := e.readWorkflow(ctx, req.WorkflowId)
 	if err != nil {
 		return nil, err
 	}
-	return workflowOf(w, now), nil
+	return workflowOf(w, current), nil
 }
 
 // readWorkflow returns a workflow, and the current states of its tasks that can still change.
@@ -127,23 +127,23 @@ func (e *Engine) readWorkflow(ctx context.Context, id string) (*state.Workflow, 
 		}
 	}
 
-	now, err := e.statesOf(ctx, ids)
-	return w, now, err
+	current, err := e.statesOf(ctx, ids)
+	return w, current, err
 }
 
-// memberState prefers the task's own state to the last one that the workflow has heard of.
-func memberState(m *state.Member, now *state.TaskStates_Entry) state.State {
-	return cmp.Or(now.GetState(), m.State, state.State_WAITING)
+// memberState returns the task's current state if it is known, and otherwise the last state that was reported to the workflow.
+func memberState(m *state.Member, current *state.TaskStates_Entry) state.State {
+	return cmp.Or(current.GetState(), m.State, state.State_WAITING)
 }
 
-func workflowOf(w *state.Workflow, now taskStates) *pb.Workflow {
-	r := &pb.Workflow{
+func workflowOf(w *state.Workflow, current taskStates) *pb.Workflow {
+	resp := &pb.Workflow{
 		WorkflowId: w.Ref.Id, CreatedAt: serve.Timestamp(fsm.Time(w.CreatedAt)), Tasks: make([]*pb.WorkflowTask, len(w.Members)),
-		State: workflows.StateOf(w, func(m *state.Member) state.State { return memberState(m, now[m.Id]) }),
+		State: workflows.StateOf(w, func(m *state.Member) state.State { return memberState(m, current[m.Id]) }),
 	}
 
 	for _, m := range w.Members {
-		t := &pb.WorkflowTask{Name: m.Name, Queue: m.Queue, State: stateName(memberState(m, now[m.Id]))}
+		t := &pb.WorkflowTask{Name: m.Name, Queue: m.Queue, State: stateName(memberState(m, current[m.Id]))}
 		if m.Id != 0 {
 			t.TaskId = pb.ID(m.Id).String()
 		}
@@ -155,10 +155,10 @@ func workflowOf(w *state.Workflow, now taskStates) *pb.Workflow {
 			}
 			t.DependsOn = append(t.DependsOn, name)
 		}
-		r.Tasks[m.Position] = t
+		resp.Tasks[m.Position] = t
 	}
 
-	return r
+	return resp
 }
 
 func (e *Engine) listWorkflows(ctx context.Context, req *pb.ListWorkflowsRequest) (*pb.ListWorkflowsResponse, error) {
@@ -197,7 +197,8 @@ func (e *Engine) listWorkflows(ctx context.Context, req *pb.ListWorkflowsRequest
 	return resp, nil
 }
 
-// workflowPage merges the responses of all shards. The page ends where the first shard has stopped.
+// workflowPage merges one page from each shard. The merged page ends at the lowest cursor that any shard returned, so no workflow
+// is skipped.
 func (e *Engine) workflowPage(ctx context.Context, query *state.ListWorkflows) (*state.WorkflowList, error) {
 	page := &state.WorkflowList{}
 	request := func([]byte) proto.Message { return query }

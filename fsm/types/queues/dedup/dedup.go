@@ -1,5 +1,5 @@
-// Package dedup stores the large result of a task once in each slot, however many messages and dependent tasks there
-// need it. A result never changes, so the id of its task identifies it.
+// Package dedup stores large task results with reference counting. Each slot keeps one copy of a result, however many outbox
+// messages and dependent tasks in the slot refer to it. A result never changes, so the id of its task identifies it.
 package dedup
 
 import (
@@ -12,10 +12,10 @@ import (
 	pb "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 )
 
-// maxCopied is the size up to which each holder has its own copy. Stored rows depend on it.
+// maxCopied is the largest output, in bytes, that is copied rather than shared. It is part of the stored format.
 const maxCopied = 1024
 
-// Both tables are by slot and task.
+// The shared outputs and their reference counts. Both tables are keyed by slot and task id.
 var (
 	outputs = message.Table[pb.Output, *pb.Output]{Prefix: 0xE9}
 	holders = message.Table[pb.Holders, *pb.Holders]{Prefix: 0xEA}
@@ -25,12 +25,12 @@ func key(slot uint16, p *pb.Parent) string {
 	return string(binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint16(nil, slot), p.Id))
 }
 
-// Shared reports whether the output of p is shared. p may be nil.
+// Shared reports whether the output of p is stored by this package rather than copied. p may be nil.
 func Shared(p *pb.Parent) bool {
 	return p.GetState() == pb.State_COMPLETED && p.OutputBytes > maxCopied
 }
 
-// Hold keeps the output of p until a matching call of Release. The output must not change.
+// Hold adds a reference to the output of p, and stores the output if this is the first reference. The output must not change.
 func Hold(tx *fsm.Tx, slot uint16, p *pb.Parent) error {
 	k := key(slot, p)
 	h, err := holders.Borrow(tx, k)
@@ -45,7 +45,7 @@ func Hold(tx *fsm.Tx, slot uint16, p *pb.Parent) error {
 	return nil
 }
 
-// Release undoes one call of Hold.
+// Release drops a reference added by Hold, and deletes the output with the last reference.
 func Release(tx *fsm.Tx, slot uint16, p *pb.Parent) error {
 	k := key(slot, p)
 	switch h, err := holders.Borrow(tx, k); {
@@ -60,12 +60,12 @@ func Release(tx *fsm.Tx, slot uint16, p *pb.Parent) error {
 	return nil
 }
 
-// Borrow returns the held output of p. The caller must not change it.
+// Borrow returns the stored output of p without copying it. The caller must not change it.
 func Borrow(r message.Reader, slot uint16, p *pb.Parent) (*pb.Output, error) {
 	return outputs.Borrow(r, key(slot, p))
 }
 
-// Load stores a row of another shard. It returns message.ErrKey for rows of other packages.
+// Load stores a row restored from a backup. It returns message.ErrKey for rows of other packages.
 func Load(tx *fsm.Tx, key, value []byte) error {
 	switch key[0] {
 	case outputs.Prefix:

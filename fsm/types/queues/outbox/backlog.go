@@ -9,8 +9,9 @@ import (
 	pb "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 )
 
-// The limits at which a channel stops accepting new tasks. Each pair of slots has its own channel, so a queue whose target is
-// unavailable does not delay other queues. Changing the limits requires a new feature level.
+// A channel is the stream of messages from one source slot to one target slot. Once its backlog reaches one of these limits,
+// CheckRoom rejects new tasks for it. Because each pair of slots has its own channel, an unavailable target does not delay other
+// queues. Changing the limits requires a new feature level.
 const (
 	MaxWaiting      = 25_000
 	MaxWaitingBytes = 64 << 20
@@ -33,6 +34,7 @@ func Waiting(r message.Reader, source uint16) (uint64, error) {
 	return all.GetWaiting(), err
 }
 
+// countSent adds m to the backlog counts of its channel and of its source slot.
 func countSent(tx *fsm.Tx, source uint16, c *pb.Channel, m *pb.Message) error {
 	if tx.Level() < fsm.SharesLevel {
 		return nil
@@ -48,9 +50,9 @@ func countSent(tx *fsm.Tx, source uint16, c *pb.Channel, m *pb.Message) error {
 	return err
 }
 
-// countDelivered is called after c.Acknowledged has reached m.
+// countDelivered subtracts m from the backlog counts. It is called after c.Acknowledged has advanced to m.
 func countDelivered(tx *fsm.Tx, source uint16, c *pb.Channel, m *pb.Message) error {
-	if c.Waiting <= c.Sent-c.Acknowledged && c.Sent/stride == c.Acknowledged/stride { // m is older than the counts
+	if c.Waiting <= c.Sent-c.Acknowledged && c.Sent/stride == c.Acknowledged/stride { // m was sent before counting began
 		return nil
 	}
 	if c.Waiting == 0 {
@@ -74,18 +76,19 @@ func countDelivered(tx *fsm.Tx, source uint16, c *pb.Channel, m *pb.Message) err
 	return err
 }
 
-// backlog adds up the channels of a shard. Since is the earliest one, and Sent the most messages in one channel.
+// backlog sums the backlogs of a shard's channels. In the result, Since is the minimum over all channels, and Sent is reused for
+// the largest backlog of a single channel.
 func backlog(v *fsm.View, _ *pb.Empty) (*pb.Channel, error) {
 	sum := &pb.Channel{}
-	var failed error
+	var readErr error
 	err := pending.Each(v, "", func(k string, _ *pb.Cursor) bool {
 		var c *pb.Channel
-		if c, failed = channels.Get(v, k); c.GetWaiting() > 0 {
+		if c, readErr = channels.Get(v, k); c.GetWaiting() > 0 {
 			sum.Waiting += c.Waiting
 			sum.Sent = max(sum.Sent, c.Waiting)
 			sum.Since = min(cmp.Or(sum.Since, c.Since), c.Since)
 		}
-		return failed == nil
+		return readErr == nil
 	})
-	return sum, cmp.Or(failed, err)
+	return sum, cmp.Or(readErr, err)
 }

@@ -24,14 +24,14 @@ const (
 	OpBacklog     = 101
 )
 
-// Event begins the event about a new message. The key of its channel follows.
+// Event is the prefix of the event that announces a new message. The key of the message's channel follows it.
 const Event = "\x00o"
 
 const (
-	maxMessages = 128       // of a delivery
-	maxBytes    = 224 << 10 // of a delivery with several messages
+	maxMessages = 128       // per delivery
+	maxBytes    = 224 << 10 // per delivery, unless it has only one message
 	pageSize    = 10_000
-	// maxCopied is the cost at which a delivery ends early. Replicas must agree on it.
+	// maxCopied is the total Receiver.Cost, in bytes, at which a delivery stops early. Replicas must agree on it.
 	maxCopied = 1 << 20
 	// After each recovery, sequence numbers continue at the next multiple of stride. The target may have received messages that
 	// the source has lost, and would discard new messages with the same numbers as duplicates.
@@ -43,7 +43,7 @@ var (
 	messages = message.Table[pb.Message, *pb.Message]{Prefix: 0xE1} // by source, target and number
 	pending  = message.Table[pb.Cursor, *pb.Cursor]{Prefix: 0xE2}   // an empty row for each channel with messages
 	inboxes  = message.Table[pb.Cursor, *pb.Cursor]{Prefix: 0xE3}   // by target and source
-	sources  = message.Table[pb.Channel, *pb.Channel]{Prefix: 0xEB} // by source: what waits in all its channels
+	sources  = message.Table[pb.Channel, *pb.Channel]{Prefix: 0xEB} // by source: the backlog of all its channels
 )
 
 func key(own, other uint32) string { return string(binary.BigEndian.AppendUint32(nil, own<<16|other)) }
@@ -76,8 +76,8 @@ func Ops(r Receiver) []fsm.Op {
 	}
 }
 
-// sharedParent returns the parent that m describes if its output is shared, and otherwise nil. Such a message is stored
-// without the output. In a delivery, only the first message about the parent has it.
+// sharedParent returns the parent that m describes if package dedup stores its output, and otherwise nil. Such a message is stored
+// without the output. In a delivery, only the first message about the parent carries the output.
 func sharedParent(m *pb.Message) *pb.Parent {
 	if p := cmp.Or(m.GetNotice().GetParent(), m.GetFanOut().GetParent()); dedup.Shared(p) {
 		return p
@@ -119,19 +119,19 @@ func Send(tx *fsm.Tx, source, target uint16, m *pb.Message) error {
 }
 
 // read returns the oldest messages of a channel.
-func read(v *fsm.View, q *pb.Cursor) (*pb.Delivery, error) {
-	k := key(q.Source, q.Target)
+func read(v *fsm.View, req *pb.Cursor) (*pb.Delivery, error) {
+	k := key(req.Source, req.Target)
 	c, err := channels.Get(v, k)
 	if err != nil {
 		return nil, err
 	}
 
-	q.Received = c.GetAcknowledged()
-	d := &pb.Delivery{After: q}
+	req.Received = c.GetAcknowledged()
+	d := &pb.Delivery{After: req}
 
 	size := 0
 	carried := make(map[uint64]bool)
-	for n := q.Received + 1; n <= c.GetSent() && len(d.Messages) < maxMessages; n++ {
+	for n := req.Received + 1; n <= c.GetSent() && len(d.Messages) < maxMessages; n++ {
 		m, err := messages.Get(v, messageKey(k, n))
 		if err != nil {
 			return nil, err
@@ -142,7 +142,7 @@ func read(v *fsm.View, q *pb.Cursor) (*pb.Delivery, error) {
 
 		if p := sharedParent(m); p != nil && !carried[p.Id] {
 			carried[p.Id] = true
-			if p.Output, err = dedup.Borrow(v, uint16(q.Source), p); err != nil {
+			if p.Output, err = dedup.Borrow(v, uint16(req.Source), p); err != nil {
 				return nil, err
 			}
 		}
@@ -202,21 +202,21 @@ func (r Receiver) deliver(tx *fsm.Tx, d *pb.Delivery) (*pb.Cursor, error) {
 }
 
 // acknowledge deletes the messages that the target has received.
-func acknowledge(tx *fsm.Tx, q *pb.Cursor) (*pb.Channel, error) {
-	k := key(q.Source, q.Target)
+func acknowledge(tx *fsm.Tx, req *pb.Cursor) (*pb.Channel, error) {
+	k := key(req.Source, req.Target)
 	c, err := channels.Borrow(tx, k)
 	if err != nil || c == nil {
 		return nil, err
 	}
 
-	for c.Acknowledged < min(q.Received, c.Sent) {
+	for c.Acknowledged < min(req.Received, c.Sent) {
 		c.Acknowledged++
 		m, err := messages.Borrow(tx, messageKey(k, c.Acknowledged))
 		if p := sharedParent(m); p != nil {
-			err = dedup.Release(tx, uint16(q.Source), p)
+			err = dedup.Release(tx, uint16(req.Source), p)
 		}
 		if err == nil {
-			err = countDelivered(tx, uint16(q.Source), c, m)
+			err = countDelivered(tx, uint16(req.Source), c, m)
 		}
 		if err != nil {
 			return nil, err
@@ -236,7 +236,7 @@ func acknowledge(tx *fsm.Tx, q *pb.Cursor) (*pb.Channel, error) {
 	return c, nil
 }
 
-// skipGap acknowledges the unused numbers after the last message from before a recovery.
+// skipGap advances c.Acknowledged over the sequence numbers that a recovery left unused; see stride.
 func skipGap(tx *fsm.Tx, k string, c *pb.Channel) error {
 	for c.Acknowledged/stride < c.Sent/stride {
 		if next, err := messages.Borrow(tx, messageKey(k, c.Acknowledged+1)); err != nil || next != nil {
@@ -248,9 +248,9 @@ func skipGap(tx *fsm.Tx, k string, c *pb.Channel) error {
 }
 
 // listPending returns the keys of channels with messages.
-func listPending(v *fsm.View, q *pb.KeyPage) (*pb.KeyPage, error) {
+func listPending(v *fsm.View, req *pb.KeyPage) (*pb.KeyPage, error) {
 	page := &pb.KeyPage{}
-	err := pending.Each(v, string(q.After), func(k string, _ *pb.Cursor) bool {
+	err := pending.Each(v, string(req.After), func(k string, _ *pb.Cursor) bool {
 		if page.Keys = append(page.Keys, []byte(k)); len(page.Keys) == pageSize {
 			page.After = []byte(k)
 		}
@@ -259,7 +259,7 @@ func listPending(v *fsm.View, q *pb.KeyPage) (*pb.KeyPage, error) {
 	return page, err
 }
 
-// Load stores a row of another shard. It returns message.ErrKey for rows of other packages.
+// Load stores a row restored from a backup. It returns message.ErrKey for rows of other packages.
 func Load(tx *fsm.Tx, key, value []byte) error {
 	switch key[0] {
 	case channels.Prefix:

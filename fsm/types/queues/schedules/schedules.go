@@ -24,7 +24,7 @@ const (
 	OpKeys   = 87
 )
 
-// Event begins the event about a schedule whose next time was set. Its key follows.
+// Event is the prefix of the event that announces a changed or deleted schedule. The schedule's key follows it.
 const Event = "\x00s"
 
 const pageSize = 5000
@@ -53,10 +53,10 @@ func Ops() []fsm.Op {
 	}
 }
 
-func get(r message.Reader, q *pb.ScheduleRef) (*pb.Schedule, error) {
-	s, err := table.Get(r, key(q.Slot, q.Name))
+func get(r message.Reader, req *pb.ScheduleRef) (*pb.Schedule, error) {
+	s, err := table.Get(r, key(req.Slot, req.Name))
 	if err == nil && s == nil {
-		err = fsm.Errorf(fsm.NotFound, "no schedule %s", q.Name)
+		err = fsm.Errorf(fsm.NotFound, "no schedule %s", req.Name)
 	}
 	return s, err
 }
@@ -88,19 +88,19 @@ func put(tx *fsm.Tx, s *pb.Schedule) (*pb.Schedule, error) {
 	return store(tx, s), nil
 }
 
-func remove(tx *fsm.Tx, q *pb.ScheduleRef) (*pb.ScheduleRef, error) {
-	if _, err := get(tx, q); err != nil {
+func remove(tx *fsm.Tx, req *pb.ScheduleRef) (*pb.ScheduleRef, error) {
+	if _, err := get(tx, req); err != nil {
 		return nil, err
 	}
 
-	k := key(q.Slot, q.Name)
+	k := key(req.Slot, req.Name)
 	table.Delete(tx, k)
 	tx.Emit([]byte(Event + k))
-	return q, nil
+	return req, nil
 }
 
-func pause(tx *fsm.Tx, q *pb.ScheduleRef) (*pb.Schedule, error) {
-	s, err := get(tx, q)
+func pause(tx *fsm.Tx, req *pb.ScheduleRef) (*pb.Schedule, error) {
+	s, err := get(tx, req)
 	if err != nil || (s.Paused && !s.Restored) {
 		return s, err
 	}
@@ -108,47 +108,49 @@ func pause(tx *fsm.Tx, q *pb.ScheduleRef) (*pb.Schedule, error) {
 	return store(tx, s), nil
 }
 
-func resume(tx *fsm.Tx, q *pb.MoveSchedule) (*pb.Schedule, error) {
-	s, err := get(tx, q.Schedule)
+func resume(tx *fsm.Tx, req *pb.MoveSchedule) (*pb.Schedule, error) {
+	s, err := get(tx, req.Schedule)
 	if err != nil || !s.Paused {
 		return s, err
 	}
 
-	if err := compare(s, q); err != nil {
+	if err := checkUnchanged(s, req); err != nil {
 		return nil, err
 	}
 
-	s.Paused, s.Restored, s.Rewound, s.Next, s.Updated = false, false, false, q.Next, int64(tx.Now())
+	s.Paused, s.Restored, s.Rewound, s.Next, s.Updated = false, false, false, req.Next, int64(tx.Now())
 	return store(tx, s), nil
 }
 
-func compare(s *pb.Schedule, q *pb.MoveSchedule) error {
-	if s.Cron != q.Cron || s.Zone != q.Zone || s.Next != q.From {
+// checkUnchanged is the comparison of the compare-and-set. It returns Conflict if the schedule has changed since req was computed.
+func checkUnchanged(s *pb.Schedule, req *pb.MoveSchedule) error {
+	if s.Cron != req.Cron || s.Zone != req.Zone || s.Next != req.From {
 		return fsm.Errorf(fsm.Conflict, "schedule %s was changed meanwhile: try again", s.Name)
 	}
 	return nil
 }
 
-func fire(tx *fsm.Tx, q *pb.MoveSchedule) (*pb.ScheduleRef, error) {
-	s, err := get(tx, q.Schedule)
+// fire enqueues a task for each due occurrence in req, and advances the schedule's next run time.
+func fire(tx *fsm.Tx, req *pb.MoveSchedule) (*pb.ScheduleRef, error) {
+	s, err := get(tx, req.Schedule)
 	if err != nil {
 		return nil, err
 	}
 
-	if err := compare(s, q); err != nil {
+	if err := checkUnchanged(s, req); err != nil {
 		return nil, err
 	}
-	if n := len(q.Times); n > 0 && q.Times[n-1] > int64(tx.Now()) {
+	if n := len(req.Times); n > 0 && req.Times[n-1] > int64(tx.Now()) {
 		return nil, fsm.Errorf(fsm.Conflict, "schedule %s is not due yet", s.Name)
 	}
 	if err := outbox.CheckRoom(tx, uint16(s.Slot), uint16(s.QueueSlot)); err != nil {
 		return nil, err
 	}
 	if tx.Level() >= fsm.HealthLevel && !s.Rewound {
-		noteGap(s, q)
+		recordGap(s, req)
 	}
 
-	for _, at := range q.Times {
+	for _, at := range req.Times {
 		switch {
 		case at > s.Last:
 			if s.Last == 0 && tx.Level() >= fsm.HealthLevel {
@@ -157,7 +159,7 @@ func fire(tx *fsm.Tx, q *pb.MoveSchedule) (*pb.ScheduleRef, error) {
 			s.Last = at
 		case at >= s.GapFrom && at < s.GapUntil:
 			s.GapFrom = at + 1
-		default: // it may have had a task: a node with a slow clock has set the next time, or shard time was set back
+		default: // may have fired already: a node with a slow clock has set the next time, or shard time was set back
 			continue
 		}
 
@@ -168,12 +170,12 @@ func fire(tx *fsm.Tx, q *pb.MoveSchedule) (*pb.ScheduleRef, error) {
 		}
 	}
 
-	s.Next = q.Next
+	s.Next = req.Next
 	s.Rewound = false
-	s.Skipped += uint64(q.Missed)
-	s.LastSkipped = max(s.LastSkipped, q.LastMissed)
+	s.Skipped += uint64(req.Missed)
+	s.LastSkipped = max(s.LastSkipped, req.LastMissed)
 	store(tx, s)
-	return q.Schedule, nil
+	return req.Schedule, nil
 }
 
 // Skipped records that the queue of a schedule has dropped a run.
@@ -188,17 +190,17 @@ func Skipped(tx *fsm.Tx, slot uint16, run *pb.Origin) error {
 	return err
 }
 
-// noteGap records the occurrences that a command skips. A gap may be caused by a jump in shard time, so it is kept until real time
+// recordGap records the occurrences that a command skips. A gap may be caused by a jump in shard time, so it is kept until real time
 // has certainly passed it.
-func noteGap(s *pb.Schedule, q *pb.MoveSchedule) {
-	until := q.Next
-	if len(q.Times) > 0 {
-		until = q.Times[0]
+func recordGap(s *pb.Schedule, req *pb.MoveSchedule) {
+	until := req.Next
+	if len(req.Times) > 0 {
+		until = req.Times[0]
 	}
 
 	switch {
-	case q.From <= s.Last || until <= q.From:
-	case q.From == s.GapUntil:
+	case req.From <= s.Last || until <= req.From:
+	case req.From == s.GapUntil:
 		s.GapUntil = until
 	case until-s.GapUntil >= s.GapUntil-s.GapFrom:
 		s.GapFrom = s.Last + 1
@@ -206,8 +208,8 @@ func noteGap(s *pb.Schedule, q *pb.MoveSchedule) {
 	}
 }
 
-// Rewind lets a schedule that has run ahead continue from the new time; see fsm.Type.Rewind. It ignores the rows of other
-// packages.
+// Rewind makes a schedule that ran ahead while shard time was wrong continue from the corrected time; see fsm.Type.Rewind. It
+// ignores the rows of other packages.
 func Rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	return table.Rewind(tx, key, func(s *pb.Schedule) {
 		if now := int64(r.To); s.Next > now && max(s.Last, s.Updated, s.GapUntil) > now {
@@ -224,9 +226,9 @@ func Rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	})
 }
 
-func keys(v *fsm.View, q *pb.KeyPage) (*pb.KeyPage, error) {
+func keys(v *fsm.View, req *pb.KeyPage) (*pb.KeyPage, error) {
 	page := &pb.KeyPage{}
-	err := table.Each(v, string(q.After), func(k string, _ *pb.Schedule) bool {
+	err := table.Each(v, string(req.After), func(k string, _ *pb.Schedule) bool {
 		if page.Keys = append(page.Keys, []byte(k)); len(page.Keys) == pageSize {
 			page.After = []byte(k)
 		}
@@ -235,7 +237,7 @@ func keys(v *fsm.View, q *pb.KeyPage) (*pb.KeyPage, error) {
 	return page, err
 }
 
-// Load stores a schedule of another shard, paused. It returns message.ErrKey for rows of other packages.
+// Load stores a schedule restored from a backup, and pauses it. It returns message.ErrKey for rows of other packages.
 func Load(tx *fsm.Tx, key, value []byte) error {
 	if key[0] != table.Prefix {
 		return message.ErrKey

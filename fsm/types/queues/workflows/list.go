@@ -8,7 +8,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 )
 
-// A page ends with the slot in which this many rows or bytes have been examined.
+// Once this many rows or bytes have been examined, a page ends at the next slot boundary.
 const maxExamined, maxExaminedBytes = 5000, 8 << 20
 
 // StateOf returns the state of a workflow whose tasks have the given states. NONE stands for any unfinished state.
@@ -27,35 +27,35 @@ func StateOf(w *pb.Workflow, stateOf func(*pb.Member) pb.State) string {
 	return result
 }
 
-func list(v *fsm.View, q *pb.ListWorkflows) (*pb.WorkflowList, error) {
+func list(v *fsm.View, req *pb.ListWorkflows) (*pb.WorkflowList, error) {
 	const slotBytes = 2
-	r := &pb.WorkflowList{}
+	resp := &pb.WorkflowList{}
 	examined := 0
 
 	bytes := 0
 	lastSlot := ""
-	err := table.Each(v, string(q.After), func(key string, w *pb.Workflow) bool {
-		// A slot without an id names no workflow, and comes before all rows of the slot.
+	err := table.Each(v, string(req.After), func(key string, w *pb.Workflow) bool {
+		// The cursor is the bare slot, which sorts before all rows of that slot and reveals no workflow id.
 		if slot := key[:slotBytes]; slot != lastSlot && (examined >= maxExamined || bytes >= maxExaminedBytes) {
-			r.Next = []byte(slot)
+			resp.Next = []byte(slot)
 			return false
 		}
 
 		examined, bytes, lastSlot = examined+1, bytes+w.SizeVT(), key[:slotBytes]
-		if id := w.Ref.GetId(); !strings.HasPrefix(id, q.Prefix) || !pattern.Allows(q.Within, id) {
+		if id := w.Ref.GetId(); !strings.HasPrefix(id, req.Prefix) || !pattern.Allows(req.Within, id) {
 			return true
 		}
 
-		if s := summaryOf(key, w); q.State == "" || q.State == s.State {
-			r.Workflows = append(r.Workflows, s)
+		if s := summaryOf(key, w); req.State == "" || req.State == s.State {
+			resp.Workflows = append(resp.Workflows, s)
 		}
-		if len(r.Workflows) >= int(max(q.Limit, 1)) {
-			r.Next = []byte(key)
+		if len(resp.Workflows) >= int(max(req.Limit, 1)) {
+			resp.Next = []byte(key)
 		}
-		return r.Next == nil
+		return resp.Next == nil
 	})
 
-	return r, err
+	return resp, err
 }
 
 func summaryOf(key string, w *pb.Workflow) *pb.WorkflowSummary {

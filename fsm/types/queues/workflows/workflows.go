@@ -30,8 +30,8 @@ const ListLevel = 12
 // Prefix is the first byte of the keys that Sweep expects.
 const Prefix = 0xE8
 
-// retention is how long a workflow is kept after its last task has finished, in milliseconds.
-const retention = 7 * 24 * 3600 * 1000
+// retentionMs is how long a workflow is kept after its last task has finished, in milliseconds.
+const retentionMs = 7 * 24 * 3600 * 1000
 
 var table = message.Table[pb.Workflow, *pb.Workflow]{Prefix: Prefix, Until: func(w *pb.Workflow) fsm.Time { return fsm.Time(w.ExpiresAt) }}
 
@@ -60,10 +60,10 @@ func Rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	})
 }
 
-func get(r message.Reader, q *pb.WorkflowRef) (*pb.Workflow, error) {
-	w, err := table.Get(r, keyOf(q))
+func get(r message.Reader, req *pb.WorkflowRef) (*pb.Workflow, error) {
+	w, err := table.Get(r, keyOf(req))
 	if err == nil && w == nil {
-		err = fsm.Errorf(fsm.NotFound, "no workflow %s", q.Id)
+		err = fsm.Errorf(fsm.NotFound, "no workflow %s", req.Id)
 	}
 	return w, err
 }
@@ -150,6 +150,7 @@ func Created(tx *fsm.Tx, slot uint16, c *pb.MemberCreated) error {
 	return start(tx, w)
 }
 
+// start sends each task of a workflow the ids of its parents and the list of its subscribers, which allows the task to run.
 func start(tx *fsm.Tx, w *pb.Workflow) error {
 	w.Started = true
 	starts := make([]*pb.StartMember, len(w.Members))
@@ -173,7 +174,7 @@ func start(tx *fsm.Tx, w *pb.Workflow) error {
 	return nil
 }
 
-// Notice records the state of a task.
+// Notice records the new state of one of a workflow's tasks. Once all tasks have finished, the workflow's retention period begins.
 func Notice(tx *fsm.Tx, slot uint16, n *pb.Notice) error {
 	k := key(slot, n.To.Workflow)
 	w, err := table.Borrow(tx, k)
@@ -184,7 +185,7 @@ func Notice(tx *fsm.Tx, slot uint16, n *pb.Notice) error {
 	w.Members[n.To.Index].State = n.Parent.State
 	w.ExpiresAt = 0
 	if !slices.ContainsFunc(w.Members, func(m *pb.Member) bool { return m.State == pb.State_NONE }) {
-		w.ExpiresAt = int64(tx.Now()) + retention
+		w.ExpiresAt = int64(tx.Now()) + retentionMs
 		tx.ExpireAt(append([]byte{Prefix}, k...), fsm.Time(w.ExpiresAt))
 	}
 
@@ -192,15 +193,15 @@ func Notice(tx *fsm.Tx, slot uint16, n *pb.Notice) error {
 	return nil
 }
 
-func cancel(tx *fsm.Tx, q *pb.WorkflowRef) (*pb.Empty, error) {
-	w, err := get(tx, q)
+func cancel(tx *fsm.Tx, req *pb.WorkflowRef) (*pb.Empty, error) {
+	w, err := get(tx, req)
 	if err != nil {
 		return nil, err
 	}
 
 	if !w.Started || tx.Level() >= fsm.RulesLevel {
 		w.Cancelled = true
-		table.Keep(tx, keyOf(q), w)
+		table.Keep(tx, keyOf(req), w)
 	}
 
 	if !w.Started {
@@ -222,5 +223,5 @@ func cancelMembers(tx *fsm.Tx, w *pb.Workflow) error {
 	return nil
 }
 
-// Load stores a workflow of another shard.
+// Load stores a workflow restored from a backup.
 func Load(tx *fsm.Tx, key, value []byte) error { return table.Load(tx, key, value) }

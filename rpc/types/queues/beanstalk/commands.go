@@ -84,14 +84,14 @@ func (c *conn) put(ctx context.Context, req request) error {
 	defer free()
 
 	put := &state.BeanstalkPut{Tube: c.used, Priority: req.priority, Delay: int64(req.delay) * second, Ttr: int64(max(req.ttr, 1)) * second, Body: body}
-	var r state.BeanstalkResult
-	if err := c.tubes.write(ctx, machine.OpBeanstalkPut, put, &r); err != nil {
+	var resp state.BeanstalkResult
+	if err := c.tubes.write(ctx, machine.OpBeanstalkPut, put, &resp); err != nil {
 		return err
 	}
-	return c.reply("INSERTED %d", r.Id)
+	return c.reply("INSERTED %d", resp.Id)
 }
 
-// changeAny executes a command that needs no reservation.
+// changeAny executes a command that works on a job whether or not this connection has reserved it.
 func (c *conn) changeAny(ctx context.Context, op uint8, req request, reply string) error {
 	if _, ok := c.reserved[req.id]; ok {
 		return c.changeReserved(ctx, op, req, reply)
@@ -117,8 +117,8 @@ func (c *conn) changeReserved(ctx context.Context, op uint8, req request, reply 
 	}
 
 	change := &state.BeanstalkChange{Tube: held.tube, Id: req.id, Fence: held.fence, Priority: req.priority, Delay: int64(req.delay) * second}
-	var r state.BeanstalkResult
-	if err := c.tubes.write(ctx, op, change, &r); err != nil {
+	var resp state.BeanstalkResult
+	if err := c.tubes.write(ctx, op, change, &resp); err != nil {
 		if serve.KindOf(err) == serve.NotFound && op != machine.OpBeanstalkKickJob {
 			// If the task was cancelled, its lease still blocks its group. After a failure, the lease expires.
 			_ = c.abandon(ctx, req.id, false)
@@ -128,27 +128,28 @@ func (c *conn) changeReserved(ctx context.Context, op uint8, req request, reply 
 	}
 
 	delete(c.reserved, req.id)
-	if r.Fence != 0 {
-		c.hold(held.tube, &r)
+	if resp.Fence != 0 {
+		c.recordReservation(held.tube, &resp)
 	}
 	return c.reply("%s", reply)
 }
 
-// kick uses several commands if there are many jobs. Jobs that are buried in the meantime do not prolong it.
+// kick kicks up to bound jobs, with several Raft commands if there are many. The bound shrinks to the number of jobs left, so jobs
+// that are buried in the meantime cannot keep the loop running.
 func (c *conn) kick(ctx context.Context, bound uint32) error {
 	var total uint32
-	for q := (&state.BeanstalkKick{Tube: c.used, Bound: bound}); q.Bound > 0 && c.server.serving.Err() == nil; {
-		var r state.BeanstalkKicked
-		if err := c.tubes.write(ctx, machine.OpBeanstalkKick, q, &r); err != nil && (total == 0 || !serve.KindOf(err).Retryable) {
+	for req := (&state.BeanstalkKick{Tube: c.used, Bound: bound}); req.Bound > 0 && c.server.servingCtx.Err() == nil; {
+		var resp state.BeanstalkKicked
+		if err := c.tubes.write(ctx, machine.OpBeanstalkKick, req, &resp); err != nil && (total == 0 || !serve.KindOf(err).Retryable) {
 			return err
 		}
-		if r.Kicked == 0 {
+		if resp.Kicked == 0 {
 			break
 		}
 
-		total += r.Kicked
-		q.State = r.State
-		q.Bound = min(q.Bound-r.Kicked, r.Left)
+		total += resp.Kicked
+		req.State = resp.State
+		req.Bound = min(req.Bound-resp.Kicked, resp.Left)
 	}
 
 	return c.reply("KICKED %d", total)
@@ -170,7 +171,7 @@ func (c *conn) peek(ctx context.Context, req *state.BeanstalkPeek) error {
 	req.WithBody = true
 	v, err := c.find(ctx, req)
 	if err == nil {
-		err = c.tubes.inspected(ctx, v)
+		err = c.tubes.auditPeek(ctx, v)
 	}
 	if err != nil {
 		return err
@@ -187,19 +188,20 @@ func (c *conn) find(ctx context.Context, req *state.BeanstalkPeek) (*state.Beans
 	return v, err
 }
 
-// findTube returns a tube, or errNotFound if it is vacant and no connection of this node refers to it.
+// findTube returns a tube, or errNotFound if it is idle and no connection of this node refers to it.
 func (c *conn) findTube(ctx context.Context, name string) (*state.BeanstalkTube, error) {
 	v, err := c.tubes.read(ctx, &state.BeanstalkPeek{Tube: name})
 	if err != nil {
 		return nil, err
 	}
-	if vacant(v.Tube) && name != defaultTube && c.server.usage.of(name) == (users{}) {
+	if isIdleTube(v.Tube) && name != defaultTube && c.server.usage.of(name) == (users{}) {
 		return nil, errNotFound
 	}
 	return v.Tube, nil
 }
 
-func vacant(t *state.BeanstalkTube) bool {
+// isIdleTube reports whether a tube has no jobs and is not paused.
+func isIdleTube(t *state.BeanstalkTube) bool {
 	return t.Ready+t.Reserved+t.Delayed+t.Buried == 0 && t.PauseLeft == 0
 }
 

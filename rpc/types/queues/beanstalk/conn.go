@@ -18,7 +18,7 @@ const defaultTube = "default"
 // errHangUp ends a connection without a reply.
 var errHangUp = errors.New("the connection has ended")
 
-// conn is a connection. One goroutine executes its commands, in order.
+// conn is a client connection. One goroutine executes its commands, in order.
 type conn struct {
 	server *Server
 	socket net.Conn
@@ -45,10 +45,10 @@ func (s *Server) open(socket net.Conn) *conn {
 
 func (c *conn) serve(ctx context.Context) {
 	defer c.close(ctx)
-	defer context.AfterFunc(c.server.serving, c.interrupt)()
+	defer context.AfterFunc(c.server.servingCtx, c.interrupt)()
 
-	for c.server.serving.Err() == nil {
-		err := c.next(ctx)
+	for c.server.servingCtx.Err() == nil {
+		err := c.handleCommand(ctx)
 		if err != nil && !errors.Is(err, errHangUp) {
 			err = c.reply("%s", c.errorReplyFor(err))
 		}
@@ -58,7 +58,8 @@ func (c *conn) serve(ctx context.Context) {
 	}
 }
 
-// close closes the socket last, so that a client that sees EOF knows that its jobs have been released.
+// close releases the connection's jobs and then closes the socket, so that a client that sees EOF knows that its jobs have been
+// released.
 func (c *conn) close(ctx context.Context) {
 	c.abandonAll(ctx)
 	u := &c.server.usage
@@ -76,8 +77,8 @@ func (c *conn) close(ctx context.Context) {
 	_ = c.socket.Close()
 }
 
-// next reads and executes a command. It has replied unless it returns an error.
-func (c *conn) next(ctx context.Context) error {
+// handleCommand reads and executes one command. If it returns an error, no reply has been sent yet.
+func (c *conn) handleCommand(ctx context.Context) error {
 	c.setDeadline(time.Time{})
 	line, err := readLine(c.in)
 	if errors.Is(err, errBadFormat) {
@@ -87,14 +88,14 @@ func (c *conn) next(ctx context.Context) error {
 		return errHangUp
 	}
 
-	q, err := parse(line, c.server.options.MaxJobSize)
-	if q.command != "" {
-		c.server.usage.count(q.command)
+	req, err := parse(line, c.server.options.MaxJobSize)
+	if req.command != "" {
+		c.server.usage.count(req.command)
 	}
 	if err != nil {
 		return err
 	}
-	return c.execute(ctx, q)
+	return c.execute(ctx, req)
 }
 
 // errorReplyFor returns the reply for an error. OUT_OF_MEMORY is the protocol's only way to say "no effect, try again later".
@@ -127,7 +128,7 @@ func (c *conn) interrupt() {
 // setDeadline sets the deadline of the socket without undoing interrupt.
 func (c *conn) setDeadline(t time.Time) {
 	_ = c.socket.SetDeadline(t)
-	if c.server.serving.Err() != nil {
+	if c.server.servingCtx.Err() != nil {
 		c.interrupt()
 	}
 }
@@ -144,7 +145,7 @@ func (c *conn) readBody(size uint32) (body []byte, free func(), err error) {
 		c.server.usage.producers.Add(1)
 	}
 
-	free, ok := c.server.claim(int(size))
+	free, ok := c.server.reserveMemory(int(size))
 	if !ok {
 		return nil, nil, c.skipBody(size, errOutOfMemory)
 	}
@@ -179,7 +180,7 @@ func (c *conn) reply(format string, args ...any) error {
 }
 
 func (c *conn) replyWithBody(head string, body []byte) error {
-	free, ok := c.server.claim(len(body))
+	free, ok := c.server.reserveMemory(len(body))
 	if !ok {
 		return errOutOfMemory
 	}
@@ -190,7 +191,7 @@ func (c *conn) replyWithBody(head string, body []byte) error {
 // untilHangUp returns a context that ends when the client closes its side or the server stops. The connection must not
 // be read until stop is called.
 func (c *conn) untilHangUp() (ctx context.Context, stop func()) {
-	ctx, cancel := context.WithCancel(c.server.serving)
+	ctx, cancel := context.WithCancel(c.server.servingCtx)
 	done := make(chan struct{})
 	go func() {
 		defer close(done)

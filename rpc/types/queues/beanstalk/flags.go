@@ -10,12 +10,12 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/queues"
 )
 
-// Type declares the port. It needs queues.Type.
+// Type registers the beanstalk listener. It requires queues.Type.
 var Type = serve.Type{Options: func() serve.Options { return &Flags{JobSize: DefaultJobSize} }}
 
 // Flags are a node's settings for the port.
 type Flags struct {
-	// Addr is empty if the port stays closed.
+	// Addr is the listen address. If it is empty, the listener is disabled.
 	Addr string
 	// JobSize is Options.MaxJobSize.
 	JobSize int

@@ -87,35 +87,35 @@ func parse(line string, maxJobSize int) (request, error) {
 }
 
 func parseArguments(command string, s *scanner, maxJobSize int) (request, error) {
-	q := request{command: command}
+	req := request{command: command}
 	switch command {
 	case "put":
-		q.priority, q.delay, q.ttr, q.size = s.uint32(), s.uint32(), s.uint32(), s.uint32()
-		if int64(q.size) > int64(maxJobSize) { // the body is skipped, whatever follows in the line
+		req.priority, req.delay, req.ttr, req.size = s.uint32(), s.uint32(), s.uint32(), s.uint32()
+		if int64(req.size) > int64(maxJobSize) { // the body is skipped, whatever follows in the line
 			s.rest = ""
 		}
 		if !s.bad && s.rest != "" {
-			return q, errBadFormat
+			return req, errBadFormat
 		}
 	case "delete", "reserve-job", "touch", "kick-job", "peek", "stats-job":
-		q.id = s.number(64)
+		req.id = s.number(64)
 	case "release":
-		q.id, q.priority, q.delay = s.number(64), s.uint32(), s.uint32()
+		req.id, req.priority, req.delay = s.number(64), s.uint32(), s.uint32()
 	case "bury":
-		q.id, q.priority = s.number(64), s.uint32()
+		req.id, req.priority = s.number(64), s.uint32()
 	case "use", "watch", "ignore", "stats-tube":
-		q.tube = s.name()
+		req.tube = s.name()
 	case "pause-tube":
 		s.take(" ")
-		q.tube, q.delay = s.name(), s.uint32()
+		req.tube, req.delay = s.name(), s.uint32()
 	case "reserve":
-		q.timeout = -1
+		req.timeout = -1
 	case "reserve-with-timeout":
-		n, err := s.lenient()
-		q.timeout, s.bad = min(n, math.MaxUint32), errors.Is(err, strconv.ErrRange)
+		n, err := s.signedNumber()
+		req.timeout, s.bad = min(n, math.MaxUint32), errors.Is(err, strconv.ErrRange)
 	case "kick":
-		n, err := s.lenient()
-		q.bound = uint32(min(uint64(n), math.MaxUint32))
+		n, err := s.signedNumber()
+		req.bound = uint32(min(uint64(n), math.MaxUint32))
 		s.bad = err != nil
 	case "quit":
 		s.rest = ""
@@ -124,7 +124,7 @@ func parseArguments(command string, s *scanner, maxJobSize int) (request, error)
 	if s.bad || s.rest != "" {
 		return request{}, errBadFormat
 	}
-	return q, nil
+	return req, nil
 }
 
 // scanner reads arguments and remembers whether one was malformed.
@@ -148,8 +148,8 @@ func (s *scanner) number(bits int) uint64 {
 
 func (s *scanner) uint32() uint32 { return uint32(s.number(32)) }
 
-// lenient reads a number with an optional sign, and drops the rest of the line.
-func (s *scanner) lenient() (int64, error) {
+// signedNumber reads a number with an optional sign, and drops the rest of the line.
+func (s *scanner) signedNumber() (int64, error) {
 	s.take(" \t\n\v\f")
 	text := s.take("+-") + s.take(digits)
 	s.rest = ""

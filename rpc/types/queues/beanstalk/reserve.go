@@ -53,7 +53,7 @@ func (c *conn) reserve(ctx context.Context, timeout int64) error {
 	}
 
 	until, reason := c.waitLimit(timeout)
-	task, err := c.tubes.lease(ctx, c.rank(ctx, watched), 0)
+	task, err := c.tubes.lease(ctx, c.tubesByUrgency(ctx, watched), 0)
 	if task == nil && transient(err) && time.Now().Before(until) {
 		task, err = c.await(until)
 	}
@@ -92,8 +92,8 @@ func (c *conn) waitLimit(timeout int64) (time.Time, errorReply) {
 	return until, reason
 }
 
-// rank returns the watched tubes that may have a ready job, the one with the most urgent job first.
-func (c *conn) rank(ctx context.Context, watched []string) []string {
+// tubesByUrgency returns the watched tubes that may have a ready job, the one with the most urgent job first.
+func (c *conn) tubesByUrgency(ctx context.Context, watched []string) []string {
 	if len(watched) == 1 {
 		return watched
 	}
@@ -149,7 +149,7 @@ func (c *conn) await(until time.Time) (*pb.Task, error) {
 		switch {
 		case task != nil:
 			return task, nil
-		case c.server.serving.Err() != nil:
+		case c.server.servingCtx.Err() != nil:
 			return nil, errHangUp
 		case ctx.Err() != nil:
 			return nil, errTimedOut
@@ -182,8 +182,9 @@ func (c *conn) reserveJob(ctx context.Context, id uint64) error {
 	return c.deliver(ctx, req.Tube, &lease, v.Job.Body)
 }
 
+// deliver sends a reserved job to the client. If there is no memory for the reply, it releases the job.
 func (c *conn) deliver(ctx context.Context, tube string, lease *state.BeanstalkResult, body []byte) error {
-	c.hold(tube, lease)
+	c.recordReservation(tube, lease)
 	err := c.replyWithBody(fmt.Sprint("RESERVED ", lease.Id), body)
 	if errors.Is(err, errOutOfMemory) && c.abandon(ctx, lease.Id, false) == nil {
 		delete(c.reserved, lease.Id)
@@ -191,8 +192,9 @@ func (c *conn) deliver(ctx context.Context, tube string, lease *state.BeanstalkR
 	return err
 }
 
-func (c *conn) hold(tube string, lease *state.BeanstalkResult) {
-	shard, _ := c.server.node.ShardOf(tube) // known, because it has responded
+// recordReservation remembers a lease for the connection, and converts its expiry from shard time to the local clock.
+func (c *conn) recordReservation(tube string, lease *state.BeanstalkResult) {
+	shard, _ := c.server.node.ShardOf(tube) // cannot fail: the shard has just responded
 	left := time.Duration(lease.Expires-int64(c.server.node.Now(shard))) * time.Millisecond
 	c.reserved[lease.Id] = reservation{tube, lease.Fence, time.Now().Add(left)}
 }
@@ -212,8 +214,8 @@ func (c *conn) becomeWorker() {
 	}
 }
 
-// abandon makes a reserved job ready again. This uses an attempt only if the worker has disconnected. It is idempotent, because
-// the command identifies the lease.
+// abandon makes a reserved job ready again. This counts as an attempt only if the worker has disconnected. It is idempotent,
+// because the command carries the lease's fencing token.
 func (c *conn) abandon(ctx context.Context, id uint64, disconnected bool) error {
 	held := c.reserved[id]
 	req := &state.BeanstalkChange{Tube: held.tube, Id: id, Fence: held.fence, Disconnected: disconnected}
@@ -228,7 +230,7 @@ func (c *conn) abandonAll(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 
-	disconnected := c.server.serving.Err() == nil && serve.AllHaveLevel(c.server.node, fsm.RulesLevel) // a node shutdown is not a disconnect
+	disconnected := c.server.servingCtx.Err() == nil && serve.AllHaveLevel(c.server.node, fsm.RulesLevel) // a node shutdown is not a disconnect
 	var releases errgroup.Group
 	releases.SetLimit(parallelReleases)
 

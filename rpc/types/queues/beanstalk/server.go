@@ -29,8 +29,8 @@ const (
 
 const (
 	maxConnections = 10_000
-	// maxSurveys is how many connections may list all tubes at a time.
-	maxSurveys = 4
+	// maxTubeScans is how many connections may list all tubes at a time.
+	maxTubeScans = 4
 	// Limits of one connection.
 	maxWatched, maxReserved = 100, 1000
 	// bufferSize is the size of a connection's input buffer. Larger bodies share transferMemory.
@@ -55,21 +55,21 @@ type Options struct {
 
 // Server serves the connections of one listener.
 type Server struct {
-	options  Options
-	listener net.Listener
-	node     serve.Node
-	engine   *queues.Engine
-	log      *slog.Logger
-	id       string
-	started  time.Time
-	memory   *semaphore.Weighted
-	surveys  *semaphore.Weighted
-	usage    usage
+	options   Options
+	listener  net.Listener
+	node      serve.Node
+	engine    *queues.Engine
+	log       *slog.Logger
+	id        string
+	started   time.Time
+	memory    *semaphore.Weighted
+	tubeScans *semaphore.Weighted
+	usage     usage
 
-	serving context.Context    // ends when connections must stop waiting for commands and jobs
-	stop    context.CancelFunc // ends serving
-	abort   context.CancelFunc // also ends commands in progress
-	work    sync.WaitGroup
+	servingCtx context.Context    // is done when connections must stop waiting for commands and jobs
+	stop       context.CancelFunc // cancels servingCtx
+	abort      context.CancelFunc // also cancels commands in progress
+	work       sync.WaitGroup
 }
 
 // Start serves the connections of l until Close is called. local has the services of the node.
@@ -80,13 +80,13 @@ func Start(l net.Listener, n serve.Node, local serve.Local, log *slog.Logger, o 
 	s := &Server{
 		options: o, listener: l, node: n, engine: queues.EngineOf(local), log: log,
 		id: fmt.Sprintf("%016x", rand.Uint64()), started: time.Now(), memory: semaphore.NewWeighted(transferMemory),
-		surveys: semaphore.NewWeighted(maxSurveys),
-		usage:   usage{commands: make(map[string]uint64), tubes: make(map[string]users)},
+		tubeScans: semaphore.NewWeighted(maxTubeScans),
+		usage:     usage{commands: make(map[string]uint64), tubes: make(map[string]users)},
 	}
 
 	ctx, abort := context.WithCancel(context.Background())
 	s.abort = abort
-	s.serving, s.stop = context.WithCancel(ctx)
+	s.servingCtx, s.stop = context.WithCancel(ctx)
 	s.work.Go(func() { s.accept(ctx) })
 	return s
 }
@@ -103,14 +103,14 @@ func (s *Server) accept(ctx context.Context) {
 		}
 	}
 
-	for s.serving.Err() == nil {
+	for s.servingCtx.Err() == nil {
 		socket, err := s.listener.Accept()
 		switch {
 		case errors.Is(err, net.ErrClosed):
 			return
 		case err != nil:
 			warn(err)
-			_ = sleep.For(s.serving, retryInterval)
+			_ = sleep.For(s.servingCtx, retryInterval)
 		case s.usage.connections.Load() >= int64(s.options.Connections):
 			// Unlike on the other ports, an idle connection is not evicted: it may belong to a busy worker.
 			warn("too many connections")
@@ -132,8 +132,8 @@ func (s *Server) Close(ctx context.Context) {
 	s.work.Wait()
 }
 
-// claim reserves memory for a body from the budget that all connections share.
-func (s *Server) claim(size int) (free func(), ok bool) {
+// reserveMemory reserves memory for a body from the budget that all connections share.
+func (s *Server) reserveMemory(size int) (free func(), ok bool) {
 	if size <= bufferSize {
 		return func() {}, true
 	}

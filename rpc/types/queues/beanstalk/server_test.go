@@ -159,7 +159,7 @@ func TestConnectionsWatchesAndReservationsAreLimited(t *testing.T) {
 
 func TestLargeBodiesShareMemoryForALimitedTime(t *testing.T) {
 	run(t, func(_ *testing.T, w *world) {
-		free, _ := w.server.claim(transferMemory - 6000)
+		free, _ := w.server.reserveMemory(transferMemory - 6000)
 		defer free()
 
 		c := w.dial()

@@ -73,20 +73,20 @@ func (c *conn) statsTube(ctx context.Context, name string) error {
 	})
 }
 
-// survey returns the names of the existing tubes, and their summed statistics.
-func (c *conn) survey(ctx context.Context) (names map[string]bool, sum *state.BeanstalkTube, err error) {
-	waiting, cancel := context.WithTimeout(c.server.serving, callTimeout)
+// scanTubes returns the names of the existing tubes, and their summed statistics.
+func (c *conn) scanTubes(ctx context.Context) (names map[string]bool, sum *state.BeanstalkTube, err error) {
+	waitCtx, cancel := context.WithTimeout(c.server.servingCtx, callTimeout)
 	defer cancel()
 
-	if err := c.server.surveys.Acquire(waiting, 1); err != nil {
+	if err := c.server.tubeScans.Acquire(waitCtx, 1); err != nil {
 		return nil, nil, err
 	}
 
-	defer c.server.surveys.Release(1)
+	defer c.server.tubeScans.Release(1)
 	names = c.server.usage.names(maxListed)
 	sum = new(state.BeanstalkTube)
 	err = c.tubes.each(ctx, func(t *state.BeanstalkTube) {
-		if !vacant(t) && len(names) < maxListed {
+		if !isIdleTube(t) && len(names) < maxListed {
 			names[t.Name] = true
 		}
 
@@ -103,7 +103,7 @@ func (c *conn) survey(ctx context.Context) (names map[string]bool, sum *state.Be
 }
 
 func (c *conn) listTubes(ctx context.Context) error {
-	names, _, err := c.survey(ctx)
+	names, _, err := c.scanTubes(ctx)
 	if err != nil {
 		return err
 	}
@@ -116,7 +116,7 @@ func (c *conn) listTubes(ctx context.Context) error {
 }
 
 func (c *conn) stats(ctx context.Context) error {
-	names, sum, err := c.survey(ctx)
+	names, sum, err := c.scanTubes(ctx)
 	if err != nil {
 		return err
 	}

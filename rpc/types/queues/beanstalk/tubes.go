@@ -25,8 +25,7 @@ const (
 	maxAdvances = 3
 )
 
-// tubes is a connection's only access to stored data. write and lease change tubes; read and each read them. They
-// check the grants.
+// tubes is a connection's only access to stored data. Its methods check the principal's grants before they read or change a tube.
 type tubes struct {
 	node   serve.Node
 	engine *queues.Engine
@@ -39,8 +38,8 @@ type tubes struct {
 // errDenied is not a reply of beanstalkd, which has no access control.
 const errDenied errorReply = "PERMISSION_DENIED"
 
-// as returns a context in which serve.Allow checks a role. It fails if the principal has that role for no tube.
-func (t tubes) as(ctx context.Context, role access.Role) (context.Context, error) {
+// withRole returns a context in which serve.Allow checks a role. It fails if the principal has that role for no tube.
+func (t tubes) withRole(ctx context.Context, role access.Role) (context.Context, error) {
 	p, err := t.principal(ctx)
 	if err != nil {
 		return nil, err
@@ -51,7 +50,7 @@ func (t tubes) as(ctx context.Context, role access.Role) (context.Context, error
 
 // allowed returns the tubes for which the principal has a role. It fails if there is none.
 func (t tubes) allowed(ctx context.Context, role access.Role, names ...string) (context.Context, []string, error) {
-	ctx, err := t.as(ctx, role)
+	ctx, err := t.withRole(ctx, role)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -63,7 +62,7 @@ func (t tubes) allowed(ctx context.Context, role access.Role, names ...string) (
 	return ctx, names, nil
 }
 
-// audited runs a command as its counterpart in the API: with the same role, and with the same record in the audit log.
+// audited authorizes and audits run as if it were a call of the given API method, and executes it if it is allowed.
 func (t tubes) audited(ctx context.Context, method, tube string, req proto.Message, run func() error) error {
 	p, err := t.principal(ctx)
 	if err != nil {
@@ -78,12 +77,12 @@ type command interface {
 	GetTube() string
 }
 
-func (t tubes) write(ctx context.Context, op uint8, q command, r proto.Message) error {
-	tube := q.GetTube()
+func (t tubes) write(ctx context.Context, op uint8, req command, resp proto.Message) error {
+	tube := req.GetTube()
 	run := func() error {
 		ctx, cancel := context.WithTimeout(ctx, callTimeout)
 		defer cancel()
-		return t.engine.Do(ctx, routing.Slot(tube), op, q, r)
+		return t.engine.Do(ctx, routing.Slot(tube), op, req, resp)
 	}
 
 	switch op {
@@ -95,7 +94,7 @@ func (t tubes) write(ctx context.Context, op uint8, q command, r proto.Message) 
 		return t.audited(ctx, pb.Queues_Redrive_FullMethodName, tube, &pb.JobRequest{Queue: tube}, run)
 	}
 
-	if c, ok := q.(*state.BeanstalkChange); ok && c.Fence == 0 { // the job is not reserved by this connection
+	if c, ok := req.(*state.BeanstalkChange); ok && c.Fence == 0 { // the job is not reserved by this connection
 		task := &pb.TaskRequest{Queue: tube, TaskId: pb.ID(c.Id).String()}
 		switch op {
 		case machine.OpBeanstalkKickJob:
@@ -111,8 +110,8 @@ func (t tubes) write(ctx context.Context, op uint8, q command, r proto.Message) 
 	return run()
 }
 
-// inspected records that a client has peeked at a job.
-func (t tubes) inspected(ctx context.Context, v *state.BeanstalkView) error {
+// auditPeek writes the audit record for a client's peek at a job.
+func (t tubes) auditPeek(ctx context.Context, v *state.BeanstalkView) error {
 	task := &pb.TaskRequest{Queue: v.Tube.Name, TaskId: pb.ID(v.Job.Id).String()}
 	return t.audited(ctx, pb.Tasks_GetTask_FullMethodName, task.Queue, task, func() error { return nil })
 }
@@ -138,9 +137,10 @@ func (t tubes) lease(ctx context.Context, names []string, wait time.Duration) (*
 	return r.Tasks[0], nil
 }
 
-// read returns a tube and maybe one of its jobs. If the request has only an id, the result names the tube.
+// read returns a tube, and the requested job if there is one. If the request has only a job id, it returns the tube of that job.
+// It fires overdue timers, so that the result is current.
 func (t tubes) read(ctx context.Context, req *state.BeanstalkPeek) (*state.BeanstalkView, error) {
-	ctx, err := t.as(ctx, access.Read)
+	ctx, err := t.withRole(ctx, access.Read)
 	if err == nil && req.Tube != "" {
 		err = serve.Allow(ctx, req.Tube)
 	}
@@ -175,7 +175,7 @@ func (t tubes) read(ctx context.Context, req *state.BeanstalkPeek) (*state.Beans
 
 // each calls f for each queue that the principal may read and whose name is valid for a tube.
 func (t tubes) each(ctx context.Context, f func(*state.BeanstalkTube)) error {
-	ctx, err := t.as(ctx, access.Read)
+	ctx, err := t.withRole(ctx, access.Read)
 	if err != nil {
 		return err
 	}

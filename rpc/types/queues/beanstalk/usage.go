@@ -5,7 +5,7 @@ import (
 	"sync/atomic"
 )
 
-// usage counts what the connections of one server do. It is not replicated.
+// usage holds the connection and command statistics of one server. It is not replicated.
 type usage struct {
 	accepted, connections, producers, workers, waiting atomic.Int64
 

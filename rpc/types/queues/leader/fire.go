@@ -13,9 +13,9 @@ import (
 )
 
 const (
-	// grace is how late an occurrence may be without counting as missed, in milliseconds.
-	grace = 60_000
-	// One command skips at most maxSteps occurrences, and enqueues at most maxTimes tasks or maxBytes.
+	// graceMs is how late an occurrence may be without counting as missed, in milliseconds.
+	graceMs = 60_000
+	// One command examines at most maxSteps occurrences, and enqueues at most maxTimes tasks with a total size of maxBytes.
 	maxSteps, maxTimes, maxBytes = 100_000, 100, 1 << 20
 )
 
@@ -35,7 +35,7 @@ func (t *term) fire(ctx context.Context, key string) (time.Duration, error) {
 	if now < s.Next {
 		return sleepFor(s.Next - now), nil
 	}
-	if t.Full(ctx, s.Task.GetQueue()) { // as if the cluster were down meanwhile
+	if t.Full(ctx, s.Task.GetQueue()) { // delayed occurrences are later treated like those missed in an outage
 		return time.Second, nil
 	}
 
@@ -56,7 +56,7 @@ func (t *term) fire(ctx context.Context, key string) (time.Duration, error) {
 		move.Missed = 0
 		move.LastMissed = 0
 	}
-	return leaderjob.Done, t.Do(ctx, uint16(ref.Slot), schedules.OpFire, move, &state.ScheduleRef{}) // its event adds the key again
+	return leaderjob.Done, t.Do(ctx, uint16(ref.Slot), schedules.OpFire, move, &state.ScheduleRef{}) // its event schedules the next run
 }
 
 // sleepFor returns how long to sleep for an occurrence that is ms away. Timers do not follow clock corrections, so a long sleep
@@ -72,25 +72,25 @@ func sleepFor(ms int64) time.Duration {
 // planDue fills in move with the due occurrences that the next command enqueues, those that it skips, and the occurrence at which
 // to continue.
 func planDue(move *state.MoveSchedule, c *cron.Schedule, s *state.Schedule, now int64) {
-	most := min(maxTimes, maxBytes/s.SizeVT())
+	limit := min(maxTimes, maxBytes/s.SizeVT())
 	var times []int64
 	next := s.Next
 	for steps := 0; next <= now; steps++ {
 		if steps == maxSteps { // later times may still displace the ones found so far
-			most = 0
+			limit = 0
 			break
 		}
 
 		times, next = append(times, next), c.Next(time.UnixMilli(next)).UnixMilli()
-		if len(times) > int(s.CatchUp) && now-times[0] >= grace {
+		if len(times) > int(s.CatchUp) && now-times[0] >= graceMs {
 			move.Missed++
 			move.LastMissed = times[0]
 			times = times[1:]
 		}
 	}
 
-	if len(times) > most {
-		times, next = times[:most], times[most]
+	if len(times) > limit {
+		times, next = times[:limit], times[limit]
 	}
 
 	move.Times = times

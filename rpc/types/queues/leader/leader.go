@@ -55,11 +55,11 @@ func (c Config) Run(ctx context.Context, shard uint32, r serve.Replica) {
 	}
 }
 
-// runTerm works until ctx ends or events are missed. A split counts as missed events, so the next term has none of the
-// channels and timers that went to the new shard.
+// runTerm runs the leader jobs until ctx is done or the watch misses events. A split counts as missed events, so the next term
+// starts without the channels and timers that moved to the new shard.
 func (c Config) runTerm(ctx context.Context, shard uint32, r serve.Replica) {
-	ctx, missed := context.WithCancel(ctx)
-	defer missed()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
 
 	t := &term{Config: c, ctx: ctx, shard: shard, replica: r, channels: make(map[uint32]*leaderjob.Queue)}
 	t.schedules = leaderjob.NewQueue(ctx, t.fire)
@@ -67,7 +67,7 @@ func (c Config) runTerm(ctx context.Context, shard uint32, r serve.Replica) {
 
 	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
 		if len(events) == 0 {
-			missed()
+			cancel()
 		}
 
 		for _, e := range events {
@@ -98,7 +98,7 @@ func (c Config) runTerm(ctx context.Context, shard uint32, r serve.Replica) {
 	}
 }
 
-// scan finds the work for which this node has seen no event.
+// scan finds the pending channels and the schedules that existed before the term began, for which no event will arrive.
 func (t *term) scan(ctx context.Context, _ string) (time.Duration, error) {
 	return leaderjob.Done, errors.Join(
 		t.eachKey(ctx, outbox.OpPending, t.addChannel),
@@ -134,7 +134,7 @@ func (t *term) eachKey(ctx context.Context, op uint8, f func(key string)) error 
 }
 
 func (t *term) addChannel(key string) {
-	target, _ := serve.ShardAt(t.Node, uint16(outbox.ChannelOf(key).Target)) // any queue can deliver to any shard
+	target, _ := serve.ShardAt(t.Node, uint16(outbox.ChannelOf(key).Target)) // a wrong shard is harmless: it only selects the work queue
 	t.mu.Lock()
 	defer t.mu.Unlock()
 

@@ -48,7 +48,7 @@ func portable(text []byte) bool {
 	return true
 }
 
-// escapeAt returns the length of the escape sequence at the start of text, and whether it is half of a surrogate pair.
+// escapeAt returns the length of the escape sequence at the start of text, and whether it is an unpaired surrogate.
 func escapeAt(text []byte) (size int, lone bool) {
 	const unitSize = len(`\u0000`)
 	unit := func(at int) rune {

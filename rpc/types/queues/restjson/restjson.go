@@ -1,6 +1,6 @@
-// Package restjson is the JSON form of the messages of task queues. It differs from protobuf's in the fields of type bytes:
-// payloads and results are JSON values, copied byte by byte so that numbers keep all their digits. Bytes that are not JSON
-// are in a field with the suffix _base64.
+// Package restjson implements the JSON encoding of the task queue messages in the REST API. It differs from protojson only in
+// fields of type bytes: payloads and results appear as JSON values, copied verbatim so that numbers keep all their digits. Bytes
+// that are not valid JSON appear in a field with the suffix _base64.
 package restjson
 
 import (
@@ -42,8 +42,8 @@ func (Form) Decoder(request proto.Message) func([]byte) error {
 }
 
 // Rewrite implements serve.JSON.
-func (Form) Rewrite(response proto.Message, usual []byte) ([]byte, error) {
-	return convert(usual, response.ProtoReflect().Descriptor(), fromBase64)
+func (Form) Rewrite(response proto.Message, standard []byte) ([]byte, error) {
+	return convert(standard, response.ProtoReflect().Descriptor(), fromBase64)
 }
 
 // Unmarshal decodes a message.
@@ -58,20 +58,21 @@ func Unmarshal(text []byte, m proto.Message) error {
 		return fmt.Errorf("invalid JSON: %w", json.Unmarshal(text, new(json.RawMessage))) // the wording of the other routes
 	}
 
-	usual, err := convert(text, m.ProtoReflect().Descriptor(), toBase64)
+	standard, err := convert(text, m.ProtoReflect().Descriptor(), toBase64)
 	if err != nil {
 		return err
 	}
-	return jsonerror.Explain(protojson.Unmarshal(usual, m), usual, m)
+	return jsonerror.Explain(protojson.Unmarshal(standard, m), standard, m)
 }
 
-// lenient accepts what encoding/json accepts, which is several times slower for large payloads.
+// lenient returns options that accept the same input as encoding/json. That package is not used here, because it is several times
+// slower for large payloads.
 func lenient() jsontext.Options {
 	return jsonv2.JoinOptions(jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true))
 }
 
-// enter returns a decoder for the members of an object or the items of a list. Its values alias text.
-func enter(text []byte) (*jsontext.Decoder, error) {
+// openContainer returns a decoder for the members of an object or the items of a list. Its values alias text.
+func openContainer(text []byte) (*jsontext.Decoder, error) {
 	in := jsontext.NewDecoder(bytes.NewBuffer(text), lenient())
 	_, err := in.ReadToken()
 	return in, err
@@ -113,13 +114,14 @@ func fromBase64(name string, value []byte) (string, []byte, error) {
 	return name + suffix, value, nil
 }
 
-// convert applies change to the valid JSON of a message. Values of the wrong type stay, for protojson to report.
+// convert rewrites every bytes field in the JSON of a message with change. text must be valid JSON. Values of the wrong type are
+// left as they are, for protojson to report.
 func convert(text []byte, d protoreflect.MessageDescriptor, change converter) ([]byte, error) {
 	if !hasBytes(d) || text[0] != '{' {
 		return text, nil
 	}
 
-	in, err := enter(text)
+	in, err := openContainer(text)
 	if err != nil {
 		return nil, err
 	}
@@ -160,20 +162,20 @@ func convert(text []byte, d protoreflect.MessageDescriptor, change converter) ([
 }
 
 func convertList(text []byte, d protoreflect.MessageDescriptor, change converter) ([]byte, error) {
-	const most = 10_000 // the longest list of the API; a decoded message is far larger than its shortest JSON
+	const maxItems = 10_000 // the longest list of the API; a decoded message is far larger than its shortest JSON
 	if !hasBytes(d) || text[0] != '[' {
 		return text, nil
 	}
 
-	in, err := enter(text)
+	in, err := openContainer(text)
 	if err != nil {
 		return nil, err
 	}
 
 	out := append(make([]byte, 0, len(text)), '[')
 	for n := 0; in.PeekKind() != ']'; n++ {
-		if n == most {
-			return nil, fmt.Errorf("a list has more than %d items", most)
+		if n == maxItems {
+			return nil, fmt.Errorf("a list has more than %d items", maxItems)
 		}
 
 		item, err := in.ReadValue()

@@ -56,7 +56,7 @@ func batchResultOf[E interface{ id() string }, R any](entries []E, errs []error,
 			continue
 		}
 		c := codeOf(err)
-		r.Failed = append(r.Failed, failedEntry{entry{entries[i].id()}, c.legacy, err.Error(), c.isSenders()})
+		r.Failed = append(r.Failed, failedEntry{entry{entries[i].id()}, c.legacy, err.Error(), c.isSenderFault()})
 	}
 	return r
 }

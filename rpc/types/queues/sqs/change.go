@@ -11,7 +11,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/queues"
 )
 
-// change deletes a received message, or with VisibilityTimeout changes when it is visible again.
+// change is an update to a received message. If VisibilityTimeout is nil, it deletes the message. Otherwise it sets the visibility
+// timeout.
 type change struct {
 	ReceiptHandle     string
 	VisibilityTimeout *int
@@ -47,12 +48,12 @@ func (c *call) apply(ctx context.Context, queue string, changes []change) ([]err
 		return errs, nil
 	}
 
-	r := &state.SQSOutcomes{}
-	if err := c.engine.Do(ctx, routing.Slot(queue), machine.OpSQSChange, command, r); err != nil {
+	resp := &state.SQSOutcomes{}
+	if err := c.engine.Do(ctx, routing.Slot(queue), machine.OpSQSChange, command, resp); err != nil {
 		return nil, err
 	}
 
-	for n, outcome := range r.Outcomes {
+	for n, outcome := range resp.Outcomes {
 		errs[valid[n]] = errorOf(outcome, queue)
 	}
 	return errs, nil
@@ -74,8 +75,8 @@ func errorOf(outcome state.SQSOutcomes_Outcome, queue string) error {
 	return nil
 }
 
-// applyAs is like apply, but acts on behalf of the client. The command itself checks whether the queue exists.
-func (c *call) applyAs(ctx context.Context, to *onQueue, changes ...change) (errs []error, err error) {
+// authorizeAndApply authorizes and audits the request, and then calls apply. The command itself checks whether the queue exists.
+func (c *call) authorizeAndApply(ctx context.Context, to *onQueue, changes ...change) (errs []error, err error) {
 	queue, err := to.name()
 	if err != nil {
 		return nil, err
@@ -96,7 +97,7 @@ func (c *call) applyAs(ctx context.Context, to *onQueue, changes ...change) (err
 }
 
 func (c *call) applyOne(ctx context.Context, to *onQueue, one change) (empty, error) {
-	errs, err := c.applyAs(ctx, to, one)
+	errs, err := c.authorizeAndApply(ctx, to, one)
 	if err != nil {
 		return empty{}, err
 	}
@@ -166,6 +167,6 @@ func changeBatch[E changeEntry](ctx context.Context, c *call, req *changeBatchRe
 		changes[i] = e.change()
 	}
 
-	errs, err := c.applyAs(ctx, &req.onQueue, changes...)
+	errs, err := c.authorizeAndApply(ctx, &req.onQueue, changes...)
 	return batchResultOf(req.Entries, errs, func(i int) entry { return entry{req.Entries[i].id()} }), err
 }

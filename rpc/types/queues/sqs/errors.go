@@ -46,7 +46,7 @@ var (
 	internalFailure      = code{"InternalFailure", "InternalFailure", http.StatusInternalServerError}
 )
 
-func (c code) isSenders() bool { return c.status < http.StatusInternalServerError }
+func (c code) isSenderFault() bool { return c.status < http.StatusInternalServerError }
 
 // failure is an error with an SQS error code. It wraps an error with a serve.Kind, for the node's metrics and limits.
 type failure struct {
@@ -104,7 +104,7 @@ func reject(w http.ResponseWriter, err error) {
 
 	c := codeOf(err)
 	fault := "Sender"
-	if !c.isSenders() {
+	if !c.isSenderFault() {
 		fault = "Receiver"
 	}
 

@@ -16,8 +16,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/queues"
 )
 
-// newName is the SQS rule for queue names, extended with the slash and the colon that tenant prefixes often contain.
-var newName = regexp.MustCompile(`^[\w/:-]{1,80}$|^[\w/:-]{1,75}\.fifo$`)
+// validQueueName is the SQS rule for queue names, extended with the slash and the colon that tenant prefixes often contain.
+var validQueueName = regexp.MustCompile(`^[\w/:-]{1,80}$|^[\w/:-]{1,75}\.fifo$`)
 
 const (
 	maxListed = 1000
@@ -39,7 +39,7 @@ func (c *call) createQueue(ctx context.Context, req *createQueueRequest) (*onQue
 	switch {
 	case err != nil:
 		return nil, fail(invalidAttribute, "the attribute FifoQueue must be true or false")
-	case !newName.MatchString(name):
+	case !validQueueName.MatchString(name):
 		return nil, fail(invalidParameter, "QueueName must have 1 to 80 letters, digits and characters of _-/:, which .fifo may follow")
 	case isFIFO != queues.IsFIFO(name):
 		return nil, fail(invalidParameter, "a name ends with .fifo if and only if the attribute FifoQueue is true")
@@ -63,7 +63,7 @@ func (c *call) createQueue(ctx context.Context, req *createQueueRequest) (*onQue
 		return nil, err
 	case found.Deleting:
 		return nil, fail(queueDeletedRecently, "the queue %q is still being deleted: try again in a moment", name)
-	// A queue that only other clients have used has no attributes yet that could differ.
+	// A queue that was never configured through SQS has no attributes that could conflict, so it is configured below.
 	case found.Exists && (found.Settings.CreatedAt != 0 || len(req.Attributes) == 0):
 		return &onQueue{c.urlOf(name)}, c.checkSame(name, found.Settings, wanted)
 	}
@@ -92,7 +92,7 @@ func (c *call) checkSame(queue string, has *state.SQSSettings, wanted *pb.SQSSet
 }
 
 func (c *call) configure(ctx context.Context, req *pb.ConfigureRequest) error {
-	_, err := api[*pb.Queue](ctx, c, pb.Queues_Configure_FullMethodName, req)
+	_, err := callAPI[*pb.Queue](ctx, c, pb.Queues_Configure_FullMethodName, req)
 	if err != nil && serve.KindOf(err) == serve.Invalid {
 		return fail(invalidAttribute, "%v", err)
 	}
@@ -116,25 +116,26 @@ func (c *call) listQueues(ctx context.Context, req *listQueuesRequest) (*listQue
 	}
 
 	request := &pb.ListQueuesRequest{Prefix: req.QueueNamePrefix, PageToken: req.NextToken, PageSize: uint32(size)}
-	page, err := api[*pb.ListQueuesResponse](ctx, c, pb.Queues_ListQueues_FullMethodName, request)
-	r := &listQueuesResult{NextToken: page.GetNextPageToken()}
+	page, err := callAPI[*pb.ListQueuesResponse](ctx, c, pb.Queues_ListQueues_FullMethodName, request)
+	resp := &listQueuesResult{NextToken: page.GetNextPageToken()}
 	for _, queue := range page.GetQueues() {
-		r.QueueURLs = append(r.QueueURLs, c.urlOf(queue.Queue))
+		resp.QueueURLs = append(resp.QueueURLs, c.urlOf(queue.Queue))
 	}
-	return r, err
+	return resp, err
 }
 
-// inRange returns a parameter, or usual if it is absent.
-func inRange(name string, value *int, least, most, usual int) (int, error) {
-	if value != nil && (*value < least || *value > most) {
-		return 0, fail(invalidParameter, "%s is %d, but must be %d to %d", name, *value, least, most)
+// inRange returns the value of an optional parameter, or fallback if it is absent. It returns an error if the value is not between
+// lo and hi.
+func inRange(name string, value *int, lo, hi, fallback int) (int, error) {
+	if value != nil && (*value < lo || *value > hi) {
+		return 0, fail(invalidParameter, "%s is %d, but must be %d to %d", name, *value, lo, hi)
 	}
-	return *cmp.Or(value, &usual), nil
+	return *cmp.Or(value, &fallback), nil
 }
 
 type getQueueURLRequest struct {
 	QueueName string
-	// Owner does not matter, like the account in URLs.
+	// Owner is ignored, like the account id in queue URLs.
 	Owner string `json:"QueueOwnerAWSAccountId"`
 }
 
@@ -146,9 +147,9 @@ func (c *call) getQueueURL(ctx context.Context, req *getQueueURLRequest) (*onQue
 	return &onQueue{c.urlOf(req.QueueName)}, err
 }
 
-// existing returns the name and the settings of the queue of a request.
-func (c *call) existing(ctx context.Context, q *onQueue) (string, *state.SQSSettings, error) {
-	name, err := q.name()
+// resolveQueue returns the name and the settings of the queue in a request, or an error if the queue does not exist.
+func (c *call) resolveQueue(ctx context.Context, req *onQueue) (string, *state.SQSSettings, error) {
+	name, err := req.name()
 	if err != nil {
 		return "", nil, err
 	}
@@ -166,22 +167,22 @@ type getAttributesResult struct {
 }
 
 func (c *call) getQueueAttributes(ctx context.Context, req *getAttributesRequest) (*getAttributesResult, error) {
-	name, settings, err := c.existing(ctx, &req.onQueue)
+	name, settings, err := c.resolveQueue(ctx, &req.onQueue)
 	if err != nil {
 		return nil, err
 	}
 
-	info, err := api[*pb.Queue](ctx, c, pb.Queues_GetQueue_FullMethodName, &pb.QueueRequest{Queue: name})
+	info, err := callAPI[*pb.Queue](ctx, c, pb.Queues_GetQueue_FullMethodName, &pb.QueueRequest{Queue: name})
 	if err != nil {
 		return nil, err
 	}
 
-	chosen, err := choose(c.allAttributes(info, settings), req.AttributeNames)
+	chosen, err := selectAttributes(c.allAttributes(info, settings), req.AttributeNames)
 	return &getAttributesResult{chosen}, err
 }
 
-// choose returns the named attributes, or all of them for the name All. It omits empty attributes.
-func choose(all map[string]string, names []string) (map[string]string, error) {
+// selectAttributes returns the named attributes, or all of them for the name All. It omits empty attributes.
+func selectAttributes(all map[string]string, names []string) (map[string]string, error) {
 	for _, name := range names {
 		if _, known := all[name]; !known && name != "All" {
 			return nil, fail(invalidAttributeName, "Holdfast does not support the attribute %.100s", name)
@@ -199,7 +200,7 @@ type setAttributesRequest struct {
 }
 
 func (c *call) setQueueAttributes(ctx context.Context, req *setAttributesRequest) (empty, error) {
-	name, _, err := c.existing(ctx, &req.onQueue)
+	name, _, err := c.resolveQueue(ctx, &req.onQueue)
 	if err != nil {
 		return empty{}, err
 	}
@@ -214,13 +215,13 @@ func (c *call) setQueueAttributes(ctx context.Context, req *setAttributesRequest
 	return empty{}, c.configure(ctx, &pb.ConfigureRequest{Queue: name, Sqs: changes})
 }
 
-func (c *call) purgeQueue(ctx context.Context, q *onQueue) (empty, error) {
-	name, _, err := c.existing(ctx, q)
+func (c *call) purgeQueue(ctx context.Context, req *onQueue) (empty, error) {
+	name, _, err := c.resolveQueue(ctx, req)
 	if err != nil {
 		return empty{}, err
 	}
 
-	job, err := api[*pb.Job](ctx, c, pb.Queues_StartJob_FullMethodName, &pb.JobRequest{Queue: name, Action: "delete", All: true, Force: true})
+	job, err := callAPI[*pb.Job](ctx, c, pb.Queues_StartJob_FullMethodName, &pb.JobRequest{Queue: name, Action: "delete", All: true, Force: true})
 	if err != nil {
 		return empty{}, err
 	}
@@ -229,15 +230,15 @@ func (c *call) purgeQueue(ctx context.Context, q *onQueue) (empty, error) {
 	defer cancel()
 
 	for job != nil && !job.Done && sleep.For(ctx, 50*time.Millisecond) == nil {
-		job, _ = api[*pb.Job](ctx, c, pb.Queues_GetJob_FullMethodName, &pb.GetJobRequest{Queue: name, JobId: job.JobId})
+		job, _ = callAPI[*pb.Job](ctx, c, pb.Queues_GetJob_FullMethodName, &pb.GetJobRequest{Queue: name, JobId: job.JobId})
 	}
 	return empty{}, nil
 }
 
-func (c *call) deleteQueue(ctx context.Context, q *onQueue) (empty, error) {
-	name, _, err := c.existing(ctx, q)
+func (c *call) deleteQueue(ctx context.Context, req *onQueue) (empty, error) {
+	name, _, err := c.resolveQueue(ctx, req)
 	if err == nil {
-		_, err = api[*pb.Deleted](ctx, c, pb.Queues_DeleteQueue_FullMethodName, &pb.DeleteQueueRequest{Queue: name, Force: true})
+		_, err = callAPI[*pb.Deleted](ctx, c, pb.Queues_DeleteQueue_FullMethodName, &pb.DeleteQueueRequest{Queue: name, Force: true})
 	}
 	return empty{}, err
 }

@@ -25,7 +25,7 @@ const (
 	maxNames      = 100
 )
 
-// worker is the name of all consumers in the timelines of tasks.
+// worker is the worker id that task timelines show for all SQS consumers.
 const worker = "sqs"
 
 type receiveRequest struct {
@@ -58,7 +58,7 @@ func (c *call) receiveMessage(ctx context.Context, req *receiveRequest) (*receiv
 	queue, err := req.name()
 
 	// Validate the names before leasing. A later error would hide the messages for their visibility timeout.
-	_, namesErr := choose(c.systemAttributes(&pb.Task{}), req.systemNames())
+	_, namesErr := selectAttributes(c.systemAttributes(&pb.Task{}), req.systemNames())
 	switch err = cmp.Or(err, namesErr); {
 	case err != nil:
 		return nil, err
@@ -68,33 +68,32 @@ func (c *call) receiveMessage(ctx context.Context, req *receiveRequest) (*receiv
 		return nil, fail(invalidParameter, "ReceiveRequestAttemptId is only for FIFO queues, and has up to 128 characters of ASCII")
 	}
 
-	r := &receiveResult{}
-	err = c.as(ctx, pb.Tasks_Lease_FullMethodName, queue, &pb.LeaseRequest{Queue: queue}, func(s *state.SQSSettings) error {
+	resp := &receiveResult{}
+	err = c.withQueue(ctx, pb.Tasks_Lease_FullMethodName, queue, &pb.LeaseRequest{Queue: queue}, func(s *state.SQSSettings) error {
 		tasks, err := c.lease(ctx, queue, req, s)
 		for _, t := range tasks {
-			r.Messages = append(r.Messages, c.messageOf(t, req))
+			resp.Messages = append(resp.Messages, c.messageOf(t, req))
 		}
 		return err
 	})
-	return r, err
+	return resp, err
 }
 
 func (c *call) lease(ctx context.Context, queue string, req *receiveRequest, s *state.SQSSettings) ([]*pb.Task, error) {
-	most, mostErr := inRange("MaxNumberOfMessages", req.MaxNumberOfMessages, 1, maxEntries, 1)
+	maxMessages, maxErr := inRange("MaxNumberOfMessages", req.MaxNumberOfMessages, 1, maxEntries, 1)
 	visibility, visibilityErr := inRange("VisibilityTimeout", req.VisibilityTimeout, 0, maxVisibility, int(s.GetVisibilityTimeout()))
-
 	wait, waitErr := inRange("WaitTimeSeconds", req.WaitTimeSeconds, 0, maxWait, int(s.GetWait()))
-	if err := cmp.Or(mostErr, visibilityErr, waitErr); err != nil {
+	if err := cmp.Or(maxErr, visibilityErr, waitErr); err != nil {
 		return nil, err
 	}
 
 	if req.AttemptID != "" { // an attempt with other parameters is a new one
-		key := hashOf(fmt.Appendln(nil, queue, s.CreatedAt, req.AttemptID, most, visibility, wait))
+		key := hashOf(fmt.Appendln(nil, queue, s.CreatedAt, req.AttemptID, maxMessages, visibility, wait))
 		ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(serve.HeaderIdempotency, key))
 	}
 
 	leased, err := c.engine.Receive(ctx, &pb.LeaseRequest{
-		Queue: queue, WorkerId: worker, Max: new(uint32(most)), LeaseSeconds: new(float64(max(visibility, 1))), WaitSeconds: float64(wait),
+		Queue: queue, WorkerId: worker, Max: new(uint32(maxMessages)), LeaseSeconds: new(float64(max(visibility, 1))), WaitSeconds: float64(wait),
 	})
 	if err != nil || visibility > 0 {
 		return leased.GetTasks(), err
@@ -131,7 +130,7 @@ func (c *call) messageOf(t *pb.Task, req *receiveRequest) message {
 
 	m.MD5OfBody, m.MD5OfMessageAttributes = digestOf([]byte(m.Body)), digestOfAttributes(m.MessageAttributes)
 	if names := req.systemNames(); len(names) > 0 {
-		m.Attributes, _ = choose(c.systemAttributes(t), names) // the names were checked
+		m.Attributes, _ = selectAttributes(c.systemAttributes(t), names) // the names were checked
 	}
 	return m
 }

@@ -154,7 +154,7 @@ func (c *call) send(ctx context.Context, to *onQueue, messages []*newMessage) (r
 	results = make([]sent, len(messages))
 	errs = make([]error, len(messages))
 	request := &pb.EnqueueBatchRequest{Queue: queue}
-	err = c.as(ctx, pb.Tasks_EnqueueBatch_FullMethodName, queue, request, func(s *state.SQSSettings) error {
+	err = c.withQueue(ctx, pb.Tasks_EnqueueBatch_FullMethodName, queue, request, func(s *state.SQSSettings) error {
 		var envelopes []queues.Envelope
 		var valid []int
 		for i, m := range messages {

@@ -1,6 +1,6 @@
 // Package sqs serves task queues over the JSON protocol of Amazon SQS. A message is a task, and a receipt handle is a lease token.
 //
-// Each action is checked and audited as its counterpart in the API of task queues.
+// Each action is authorized and audited like the corresponding method of the task queue API.
 package sqs
 
 import (
@@ -24,12 +24,12 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/queues"
 )
 
-// Type declares the port. It needs queues.Type.
+// Type registers the SQS listener. It requires queues.Type.
 var Type = serve.Type{Options: func() serve.Options { return &Flags{} }}
 
 // Flags are a node's settings for the port.
 type Flags struct {
-	// Addr is empty if the port stays closed.
+	// Addr is the listen address. If it is empty, the listener is disabled.
 	Addr string
 }
 
@@ -100,18 +100,18 @@ func (c *call) action(name string) action {
 // decoding returns an action that decodes the request for f and rejects unknown fields.
 func decoding[Q, R any](f func(context.Context, *Q) (R, error)) action {
 	return func(ctx context.Context, body []byte) (any, error) {
-		q := new(Q)
-		err := jsonv2.Unmarshal(body, q, jsonv2.RejectUnknownMembers(true))
-		wrong, isSemantic := errors.AsType[*jsonv2.SemanticError](err)
+		req := new(Q)
+		err := jsonv2.Unmarshal(body, req, jsonv2.RejectUnknownMembers(true))
+		semanticErr, isSemantic := errors.AsType[*jsonv2.SemanticError](err)
 		switch {
 		case isSemantic && errors.Is(err, jsonv2.ErrUnknownName):
-			return nil, fail(unsupportedOperation, "Holdfast does not support the parameter %.100s", wrong.JSONPointer.LastToken())
+			return nil, fail(unsupportedOperation, "Holdfast does not support the parameter %.100s", semanticErr.JSONPointer.LastToken())
 		case isSemantic:
-			return nil, fail(invalidParameter, "the value of %.100q has the wrong type", wrong.JSONPointer)
+			return nil, fail(invalidParameter, "the value of %.100q has the wrong type", semanticErr.JSONPointer)
 		case err != nil:
 			return nil, fail(invalidParameter, "the body is not valid JSON in UTF-8")
 		}
-		return f(ctx, q)
+		return f(ctx, req)
 	}
 }
 
@@ -188,16 +188,16 @@ func (q *onQueue) name() (string, error) {
 	return name, nil
 }
 
-// api calls a method of the public API on behalf of the client.
-func api[R proto.Message](ctx context.Context, c *call, method string, req proto.Message) (R, error) {
+// callAPI calls a method of the public API on behalf of the client.
+func callAPI[R proto.Message](ctx context.Context, c *call, method string, req proto.Message) (R, error) {
 	resp, err := c.local.Call(ctx, method, req)
 	r, _ := resp.(R)
 	return r, err
 }
 
-// as runs f with the settings of an existing queue. The client needs the role that the given API method requires for the queue,
+// withQueue runs f with the settings of an existing queue. The client needs the role that the given API method requires for the queue,
 // and the request is recorded in the audit log.
-func (c *call) as(ctx context.Context, method, queue string, req proto.Message, f func(*state.SQSSettings) error) error {
+func (c *call) withQueue(ctx context.Context, method, queue string, req proto.Message, f func(*state.SQSSettings) error) error {
 	return c.local.Observe(ctx, method, queue, req, func() error {
 		found, err := c.engine.SQSQueue(ctx, queue)
 		switch {
@@ -212,7 +212,7 @@ func (c *call) as(ctx context.Context, method, queue string, req proto.Message, 
 
 // settingsOf returns the settings of a queue that exists.
 func (c *call) settingsOf(ctx context.Context, queue string) (settings *state.SQSSettings, err error) {
-	err = c.as(ctx, pb.Queues_GetQueue_FullMethodName, queue, &pb.QueueRequest{Queue: queue}, func(s *state.SQSSettings) error {
+	err = c.withQueue(ctx, pb.Queues_GetQueue_FullMethodName, queue, &pb.QueueRequest{Queue: queue}, func(s *state.SQSSettings) error {
 		settings = s
 		return nil
 	})
