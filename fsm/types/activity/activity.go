@@ -35,8 +35,8 @@ const (
 // Level is the feature level in which activity events were added.
 const Level = 10
 
-// Thresholds for the weight of a partition's open pages, in bytes. The leader flushes at the first, and the partition rejects new
-// pages at the second.
+// Thresholds for the weight of a partition's open pages, which is their uncompressed size in bytes plus a fixed overhead per page.
+// The leader flushes at FlushWeight, and the partition rejects new pages at MaxWeight.
 const FlushWeight, MaxWeight = 32 << 20, 512 << 20
 
 // MaxRejections is the number of rejections that a partition keeps.
@@ -81,8 +81,8 @@ func Type() fsm.Type {
 	}
 }
 
-// open returns the row of a partition, or a new row if there is none. A command that modifies the row must store it.
-func open(r message.Reader, partition []byte) (*state.Partition, error) {
+// readOrNewPartition returns the row of a partition, or a new row if there is none. A command that modifies the row must store it.
+func readOrNewPartition(r message.Reader, partition []byte) (*state.Partition, error) {
 	p, err := partitions.Borrow(r, string(partition))
 	switch {
 	case err != nil:

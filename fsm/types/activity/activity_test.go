@@ -192,7 +192,7 @@ func TestAPartitionSurvivesSplitsAndRestores(t *testing.T) {
 func TestALargePartitionIsDroppedInStepsAndRejectsLateCommands(t *testing.T) {
 	w := newWorld(t)
 	var many []*state.Link
-	for i := range 2*deleteStep + 1 {
+	for i := range 2*deleteBatchSize + 1 {
 		many = append(many, linkOf(fmt.Sprint(i), "ann", 1))
 	}
 

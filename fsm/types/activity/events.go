@@ -10,8 +10,9 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
+// appendPage stores a page of events and its links. It wakes the leader when a flush or a rewrite needs to be scheduled.
 func appendPage(tx *fsm.Tx, req *state.Append) (*state.Empty, error) {
-	p, err := openToChange(tx, req.Partition)
+	p, err := partitionForUpdate(tx, req.Partition)
 	if err != nil {
 		return nil, err
 	}
@@ -26,7 +27,7 @@ func appendPage(tx *fsm.Tx, req *state.Append) (*state.Empty, error) {
 	marked := p.Marked
 
 	for _, l := range req.Links {
-		if err := link(tx, string(req.Partition), p, l); err != nil {
+		if err := applyLink(tx, string(req.Partition), p, l); err != nil {
 			return nil, err
 		}
 	}
@@ -47,8 +48,9 @@ func appendPage(tx *fsm.Tx, req *state.Append) (*state.Empty, error) {
 	return &state.Empty{}, nil
 }
 
+// reject records rejected events in a ring buffer of MaxRejections rows.
 func reject(tx *fsm.Tx, req *state.Reject) (*state.Empty, error) {
-	p, err := openToChange(tx, req.Partition)
+	p, err := partitionForUpdate(tx, req.Partition)
 	if err != nil {
 		return nil, err
 	}
@@ -56,8 +58,8 @@ func reject(tx *fsm.Tx, req *state.Reject) (*state.Empty, error) {
 	for _, r := range req.Rejections {
 		r.Number = p.Rejected
 		p.Rejected++
-		place := binary.BigEndian.AppendUint16(nil, uint16(r.Number%MaxRejections))
-		rejections.Keep(tx, string(req.Partition)+string(place), r)
+		ringKey := binary.BigEndian.AppendUint16(nil, uint16(r.Number%MaxRejections))
+		rejections.Keep(tx, string(req.Partition)+string(ringKey), r)
 	}
 
 	partitions.Keep(tx, string(req.Partition), p)
@@ -66,7 +68,7 @@ func reject(tx *fsm.Tx, req *state.Reject) (*state.Empty, error) {
 
 // flush asks the leader to bring the files up to date.
 func flush(tx *fsm.Tx, req *state.Ref) (*state.Partition, error) {
-	p, err := openToChange(tx, req.Partition)
+	p, err := partitionForUpdate(tx, req.Partition)
 	if err != nil {
 		return nil, err
 	}

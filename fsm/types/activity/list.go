@@ -9,14 +9,14 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
 )
 
-// maxListed is the size in bytes at which a response stops taking more rows.
-const maxListed = 1 << 20
+// maxListBytes is the size in bytes at which a response stops taking more rows.
+const maxListBytes = 1 << 20
 
 // PartitionsPerPage is the number of ids that OpPartitions returns at a time.
 const PartitionsPerPage = 1000
 
 func readPartition(v *fsm.View, req *state.Ref) (*state.Listed, error) {
-	p, err := open(v, req.Partition)
+	p, err := readOrNewPartition(v, req.Partition)
 	if err != nil {
 		return nil, err
 	}
@@ -25,13 +25,13 @@ func readPartition(v *fsm.View, req *state.Ref) (*state.Listed, error) {
 }
 
 // list returns the partition, and the rows of a table that a request selects.
-func list[T any, P message.Of[T]](v *fsm.View, t message.Table[T, P], req *state.List, into func(*state.Listed) *[]P) (*state.Listed, error) {
+func list[T any, P message.Of[T]](v *fsm.View, t message.Table[T, P], req *state.List, rowsField func(*state.Listed) *[]P) (*state.Listed, error) {
 	found, err := readPartition(v, &state.Ref{Partition: req.Partition})
 	if err != nil {
 		return nil, err
 	}
 
-	rows := into(found)
+	rows := rowsField(found)
 	for _, key := range req.Only {
 		row, err := t.Borrow(v, string(req.Partition)+string(key))
 		if err != nil {
@@ -49,7 +49,7 @@ func list[T any, P message.Of[T]](v *fsm.View, t message.Table[T, P], req *state
 	size := 0
 	err = eachIn(v, t, string(req.Partition), string(req.After), func(rest string, row P) bool {
 		*rows = append(*rows, row)
-		if size += row.SizeVT(); size >= maxListed {
+		if size += row.SizeVT(); size >= maxListBytes {
 			found.Next = []byte(rest)
 		}
 		return found.Next == nil
@@ -75,9 +75,9 @@ const devicesPerPage = 1000
 // listLinks lists links. If req.Only is set, it lists the links of the user whose hash is the first entry. An optional second entry
 // is the hash of an anonymous id, whose link is included too.
 func listLinks(v *fsm.View, req *state.List) (*state.Listed, error) {
-	into := func(l *state.Listed) *[]*state.Link { return &l.Links }
+	rowsField := func(l *state.Listed) *[]*state.Link { return &l.Links }
 	if len(req.Only) == 0 {
-		return list(v, links, req, into)
+		return list(v, links, req, rowsField)
 	}
 
 	owned := &state.List{Partition: req.Partition}
@@ -96,7 +96,7 @@ func listLinks(v *fsm.View, req *state.List) (*state.Listed, error) {
 		return readPartition(v, &state.Ref{Partition: req.Partition})
 	}
 
-	found, err := list(v, links, owned, into)
+	found, err := list(v, links, owned, rowsField)
 	if err == nil && len(owned.Only) == devicesPerPage {
 		found.Next = owned.Only[devicesPerPage-1]
 	}

@@ -14,8 +14,8 @@ import (
 )
 
 func touches(_ uint8, request any) (fsm.Slots, bool) {
-	if q, ok := request.(interface{ GetPartition() []byte }); ok {
-		return fsm.OneSlot(pages.SlotOf(q.GetPartition())), true
+	if req, ok := request.(interface{ GetPartition() []byte }); ok {
+		return fsm.OneSlot(pages.SlotOf(req.GetPartition())), true
 	}
 	return blobs.Touches(request)
 }
@@ -89,21 +89,21 @@ func checkPartitions(v *fsm.View) (problem error) {
 // checkLinks verifies that an erasure would find exactly the links of its user.
 func checkLinks(v *fsm.View) error {
 	unmatched := 0
-	isSound := true
+	isConsistent := true
 	var problem error
 	err := links.Each(v, "", func(key string, l *state.Link) bool {
 		var row *state.Empty
 		row, problem = devices.Borrow(v, key[:pages.IDSize]+string(l.UserHash)+key[pages.IDSize:])
 		unmatched++
-		isSound = row != nil && key[pages.IDSize:] == string(l.AnonymousHash)
-		return isSound
+		isConsistent = row != nil && key[pages.IDSize:] == string(l.AnonymousHash)
+		return isConsistent
 	})
 
 	err = errors.Join(err, problem, devices.Each(v, "", func(string, *state.Empty) bool {
 		unmatched--
 		return true
 	}))
-	if err == nil && (!isSound || unmatched != 0) {
+	if err == nil && (!isConsistent || unmatched != 0) {
 		return errors.New("the links and the devices of users do not match")
 	}
 	return err

@@ -14,7 +14,7 @@ const ClockSlack = 30 * 24 * 3600 * 1000
 // Fate is the effect of a tombstone on an event.
 type Fate int
 
-// The fates.
+// An event is kept unchanged, anonymized, or erased.
 const (
 	Kept Fate = iota
 	Anonymized
@@ -39,8 +39,8 @@ func FateOf(m *state.Marker, time, deviceTime, received int64) Fate {
 	return Anonymized
 }
 
-// link assigns an anonymous id to the user with the earliest login, regardless of the order in which logins arrive.
-func link(tx *fsm.Tx, partition string, p *state.Partition, l *state.Link) error {
+// applyLink assigns an anonymous id to the user with the earliest login, regardless of the order in which logins arrive.
+func applyLink(tx *fsm.Tx, partition string, p *state.Partition, l *state.Link) error {
 	old, err := links.Borrow(tx, partition+string(l.AnonymousHash))
 	if err != nil {
 		return err
@@ -59,7 +59,7 @@ func link(tx *fsm.Tx, partition string, p *state.Partition, l *state.Link) error
 			return nil
 		}
 
-		changed, err := extend(tx, partition, l.AnonymousHash, user)
+		changed, err := extendTombstone(tx, partition, l.AnonymousHash, user)
 		if changed {
 			p.Marked++
 		}
@@ -76,16 +76,16 @@ func link(tx *fsm.Tx, partition string, p *state.Partition, l *state.Link) error
 	return nil
 }
 
-// extend widens the tombstone of hash so that it covers at least what the tombstone by covers.
-func extend(tx *fsm.Tx, partition string, hash []byte, by *state.Marker) (changed bool, _ error) {
+// extendTombstone widens the tombstone of hash so that it covers everything that source covers.
+func extendTombstone(tx *fsm.Tx, partition string, hash []byte, source *state.Marker) (changed bool, _ error) {
 	old, err := markers.Borrow(tx, partition+string(hash))
-	if err != nil || (old.GetEraseUntil() >= by.EraseUntil && old.GetAnonymizeUntil() >= by.AnonymizeUntil) {
+	if err != nil || (old.GetEraseUntil() >= source.EraseUntil && old.GetAnonymizeUntil() >= source.AnonymizeUntil) {
 		return false, err
 	}
 
 	markers.Keep(tx, partition+string(hash), &state.Marker{
-		Hash: hash, Alias: cmp.Or(by.Alias, old.GetAlias()),
-		EraseUntil: max(old.GetEraseUntil(), by.EraseUntil), AnonymizeUntil: max(old.GetAnonymizeUntil(), by.AnonymizeUntil),
+		Hash: hash, Alias: cmp.Or(source.Alias, old.GetAlias()),
+		EraseUntil: max(old.GetEraseUntil(), source.EraseUntil), AnonymizeUntil: max(old.GetAnonymizeUntil(), source.AnonymizeUntil),
 	})
 	return true, nil
 }
@@ -96,14 +96,14 @@ const devicesPerForget = 256
 // forget writes a tombstone for an id and replaces the links of its devices with tombstones. A device's events are all in the same
 // partition as its link.
 func forget(tx *fsm.Tx, req *state.Forget) (*state.Forgotten, error) {
-	p, err := openToChange(tx, req.Partition)
+	p, err := partitionForUpdate(tx, req.Partition)
 	if err != nil {
 		return nil, err
 	}
 
 	partition := string(req.Partition)
 	if !req.Continues {
-		if err := mark(tx, p, req); err != nil {
+		if err := writeTombstones(tx, p, req); err != nil {
 			return nil, err
 		}
 	}
@@ -125,7 +125,7 @@ func forget(tx *fsm.Tx, req *state.Forget) (*state.Forgotten, error) {
 		if inject.On(inject.KeepDevices) {
 			continue
 		}
-		if _, err := extend(tx, partition, []byte(device), user); err != nil {
+		if _, err := extendTombstone(tx, partition, []byte(device), user); err != nil {
 			return nil, err
 		}
 	}
@@ -136,7 +136,8 @@ func forget(tx *fsm.Tx, req *state.Forget) (*state.Forgotten, error) {
 	return &state.Forgotten{Alias: user.Alias, More: len(owned) == devicesPerForget, Partition: p}, nil
 }
 
-func mark(tx *fsm.Tx, p *state.Partition, req *state.Forget) error {
+// writeTombstones writes the tombstone for req.Hash. If req.AnonymousHash is set, it also replaces that id's link with a tombstone.
+func writeTombstones(tx *fsm.Tx, p *state.Partition, req *state.Forget) error {
 	partition := string(req.Partition)
 	old, err := markers.Borrow(tx, partition+string(req.Hash))
 	if err != nil {
@@ -150,13 +151,13 @@ func mark(tx *fsm.Tx, p *state.Partition, req *state.Forget) error {
 		wanted = &state.Marker{AnonymizeUntil: until, Alias: cmp.Or(old.GetAlias(), req.Alias)}
 	}
 
-	if _, err := extend(tx, partition, req.Hash, wanted); err != nil || len(req.AnonymousHash) == 0 {
+	if _, err := extendTombstone(tx, partition, req.Hash, wanted); err != nil || len(req.AnonymousHash) == 0 {
 		return err
 	}
 	if err := deleteLink(tx, partition, p, string(req.AnonymousHash)); err != nil {
 		return err
 	}
 
-	_, err = extend(tx, partition, req.AnonymousHash, wanted)
+	_, err = extendTombstone(tx, partition, req.AnonymousHash, wanted)
 	return err
 }

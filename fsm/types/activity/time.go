@@ -15,8 +15,8 @@ import (
 const (
 	// FlushedPagesFor is how long pages are kept after a flush, for the stream and for queries in progress.
 	FlushedPagesFor = 10 * 60 * 1000
-	// droppedFor is how long a dropped partition rejects commands. It is much longer than a command can be in flight.
-	droppedFor = 3600 * 1000
+	// droppedTTL is how long a dropped partition rejects commands. It is much longer than a command can be in flight.
+	droppedTTL = 3600 * 1000
 )
 
 // trimPrefix starts keys that exist only in the expiry index. It is followed by the partition id and the number of the first page
@@ -33,7 +33,7 @@ func partitionKey(partition []byte) []byte { return append([]byte{partitions.Pre
 func drop(tx *fsm.Tx, req *state.Ref) (*state.Empty, error) {
 	p, err := partitions.Borrow(tx, string(req.Partition))
 	if err == nil && p.GetDroppedUntil() == 0 {
-		partitions.Keep(tx, string(req.Partition), &state.Partition{DroppedUntil: int64(tx.Now()) + droppedFor})
+		partitions.Keep(tx, string(req.Partition), &state.Partition{DroppedUntil: int64(tx.Now()) + droppedTTL})
 		tx.ExpireAt(partitionKey(req.Partition), tx.Now())
 	}
 	return &state.Empty{}, err
@@ -71,7 +71,7 @@ func sweepDropped(tx *fsm.Tx, partition []byte) error {
 		return err
 	}
 
-	isEmpty, err := deleteSome(tx, string(partition))
+	isEmpty, err := deleteBatch(tx, string(partition))
 	switch {
 	case !isEmpty:
 		tx.ExpireAt(partitionKey(partition), tx.Now())
@@ -84,15 +84,16 @@ func sweepDropped(tx *fsm.Tx, partition []byte) error {
 	return err
 }
 
-// deleteStep is the number of rows per table that one sweep deletes. It is small so as not to delay the shard's other commands.
-const deleteStep = 256
+// deleteBatchSize is the number of rows per table that one sweep deletes. It is small so as not to delay the shard's other commands.
+const deleteBatchSize = 256
 
-func deleteSome(tx *fsm.Tx, partition string) (isEmpty bool, _ error) {
-	blobIDs, filesErr := firstKeys(tx, files, partition, deleteStep)
-	owned, devicesErr := firstKeys(tx, devices, partition, deleteStep)
-	marked, markersErr := firstKeys(tx, markers, partition, deleteStep)
+// deleteBatch deletes a batch of a dropped partition's rows from each table, and reports whether none remain.
+func deleteBatch(tx *fsm.Tx, partition string) (isEmpty bool, _ error) {
+	blobIDs, filesErr := firstKeys(tx, files, partition, deleteBatchSize)
+	owned, devicesErr := firstKeys(tx, devices, partition, deleteBatchSize)
+	marked, markersErr := firstKeys(tx, markers, partition, deleteBatchSize)
 
-	rejected, rejectionsErr := firstKeys(tx, rejections, partition, deleteStep)
+	rejected, rejectionsErr := firstKeys(tx, rejections, partition, deleteBatchSize)
 	if err := cmp.Or(filesErr, devicesErr, markersErr, rejectionsErr); err != nil {
 		return false, err
 	}
@@ -112,12 +113,12 @@ func deleteSome(tx *fsm.Tx, partition string) (isEmpty bool, _ error) {
 		markers.Delete(tx, partition+hash)
 	}
 
-	for _, place := range rejected {
-		rejections.Delete(tx, partition+place)
+	for _, ringKey := range rejected {
+		rejections.Delete(tx, partition+ringKey)
 	}
 
 	hasNoPages, err := pages.Remove(tx, []byte(partition))
-	return hasNoPages && max(len(blobIDs), len(owned), len(marked), len(rejected)) < deleteStep, err
+	return hasNoPages && max(len(blobIDs), len(owned), len(marked), len(rejected)) < deleteBatchSize, err
 }
 
 // rewind does not adjust the times of events, links and tombstones, because pages and files contain the same times.

@@ -12,14 +12,15 @@ import (
 // linkOverhead is the size in bytes of the keys of a link and of its row in devices.
 const linkOverhead = 80
 
-// openToChange is the variant of open for commands. A partition that it creates tracks its stored bytes.
-func openToChange(tx *fsm.Tx, partition []byte) (*state.Partition, error) {
+// partitionForUpdate returns the row of a partition for a command to modify. If the partition is new and the feature level allows, it
+// enables tracking of stored bytes.
+func partitionForUpdate(tx *fsm.Tx, partition []byte) (*state.Partition, error) {
 	old, err := partitions.Borrow(tx, string(partition))
 	if err != nil {
 		return nil, err
 	}
 
-	p, err := open(tx, partition)
+	p, err := readOrNewPartition(tx, partition)
 	if err == nil && old == nil && tx.Level() >= fsm.IsolationLevel {
 		p.StoredBytes = new(int64(0))
 	}

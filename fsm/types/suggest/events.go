@@ -9,8 +9,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// Retention periods in milliseconds. Learned phrases and users are kept for idleFor after their last event.
-const voteFor, idleFor, idempotencyFor = 30 * Day, 180 * Day, hour
+// Retention periods in milliseconds. Learned phrases and users are kept for idleTTL after their last event.
+const voteTTL, idleTTL, idempotencyTTL = 30 * Day, 180 * Day, hour
 
 const (
 	// MaxRecent is the length of a user's search history, MaxTop the length of the list of most searched phrases, and MaxDays the
@@ -18,42 +18,43 @@ const (
 	MaxRecent, MaxTop, MaxDays = 50, 20, 90
 	// maxLearning is the maximum number of candidate phrases in a partition.
 	maxLearning = 1_000_000 / Partitions
-	// Users with tickets are not trusted. They are hashed into Groups groups, each of which may add only maxBegun candidate phrases
+	// Users with tickets are not trusted. They are hashed into Groups groups, each of which may add only maxNewCandidates candidate phrases
 	// per partition and day.
-	Groups, maxBegun = 1024, 64
+	Groups, maxNewCandidates = 1024, 64
 )
 
 func count(tx *fsm.Tx, req *state.Count) (*state.Empty, error) {
-	c, err := begin(tx, req.Partition)
+	c, err := beginUpdate(tx, req.Partition)
 	if err != nil {
 		return nil, err
 	}
 
 	for _, r := range req.Reports {
-		if err := c.report(r); err != nil {
+		if err := c.applyReport(r); err != nil {
 			return nil, err
 		}
 	}
-	return &state.Empty{}, c.end()
+	return &state.Empty{}, c.finish()
 }
 
-func (c *change) report(r *state.Report) error {
+// applyReport applies the aggregated events of one report, unless an idempotency record shows that it is a retry.
+func (c *partitionUpdate) applyReport(r *state.Report) error {
 	if len(r.Id) > 0 && !inject.On(inject.SkipReportDedup) {
 		if seen, err := idempotencyRecords.Get(c.tx, c.id+string(r.Id)); seen != nil || err != nil {
 			return err
 		}
-		idempotencyRecords.Put(c.tx, c.id+string(r.Id), &state.Receipt{Until: int64(c.tx.Now()) + idempotencyFor})
+		idempotencyRecords.Put(c.tx, c.id+string(r.Id), &state.Receipt{Until: int64(c.tx.Now()) + idempotencyTTL})
 	}
 
 	for _, t := range r.Tallies {
-		AddCounts(c.today(), t.Counts)
-		if err := c.tally(r, t); err != nil {
+		AddCounts(c.todayCounts(), t.Counts)
+		if err := c.applyTally(r, t); err != nil {
 			return err
 		}
 	}
 
 	for _, v := range r.Visits {
-		if err := c.visit(r.Experiment, v); err != nil {
+		if err := c.applyVisit(r.Experiment, v); err != nil {
 			return err
 		}
 	}
@@ -75,7 +76,8 @@ func AddCounts(sum, more *state.Counts) {
 	}
 }
 
-func (c *change) today() *state.Counts {
+// todayCounts returns the counters of the current day. On a new day, it drops expired days and resets the groups' candidate limits.
+func (c *partitionUpdate) todayCounts() *state.Counts {
 	s, today := c.stats, int64(c.tx.Now())/Day
 	if len(s.Days) == 0 || s.Days[len(s.Days)-1].Number < today {
 		s.Days = slices.DeleteFunc(s.Days, func(d *state.Day) bool { return d.Number <= today-MaxDays })
@@ -85,7 +87,7 @@ func (c *change) today() *state.Counts {
 	return s.Days[len(s.Days)-1].Counts
 }
 
-func (c *change) add(e *state.Entry, counts *state.Counts) {
+func (c *partitionUpdate) addCounts(e *state.Entry, counts *state.Counts) {
 	e.Counts = cmp.Or(e.Counts, &state.Counts{})
 	if AddCounts(e.Counts, counts); counts.Searched > 0 {
 		e.Slow = plus(e.Slow, Weigh(counts.Searched*One, c.tx.Now(), Slow))
@@ -93,7 +95,9 @@ func (c *change) add(e *state.Entry, counts *state.Counts) {
 	}
 }
 
-func (c *change) tally(r *state.Report, t *state.Tally) error {
+// applyTally adds the events for one phrase. A published phrase is republished only after its counts have grown noticeably, which
+// limits the number of changes that nodes must follow.
+func (c *partitionUpdate) applyTally(r *state.Report, t *state.Tally) error {
 	e, err := published.Borrow(c.tx, c.id+t.Normal)
 	if err != nil {
 		return err
@@ -102,44 +106,44 @@ func (c *change) tally(r *state.Report, t *state.Tally) error {
 		return c.learn(r, t)
 	}
 
-	c.add(e, t.Counts)
+	c.addCounts(e, t.Counts)
 	published.Keep(c.tx, c.id+t.Normal, e)
 	if t.Counts.Searched == 0 {
 		return nil
 	}
 	if e.Until != 0 {
-		e.Until = int64(c.tx.Now()) + idleFor
+		e.Until = int64(c.tx.Now()) + idleTTL
 	}
 	if hasGrown(plus(e.Imported, e.Slow), e.Published.Slow) || hasGrown(trendOf(e.Fast), e.Published.Fast) {
 		c.publish(e, e.Published)
 	}
 
-	c.rank(e)
+	c.updateTop(e)
 	return nil
 }
 
-// learn counts the events for a phrase that is not published, and publishes it once enough users have searched for it.
-func (c *change) learn(r *state.Report, t *state.Tally) error {
+// learn counts the events for a candidate (unpublished) phrase, and publishes it once enough distinct users have searched for it.
+func (c *partitionUpdate) learn(r *state.Report, t *state.Tally) error {
 	key, now := c.id+string(t.Hash), int64(c.tx.Now())
 	e, err := learning.Borrow(c.tx, key)
 	switch {
 	case err != nil:
 		return err
-	case e == nil && (len(t.Voters) == 0 || c.totals.Learning >= maxLearning || !c.mayBegin(r.Group)):
+	case e == nil && (len(t.Voters) == 0 || c.totals.Learning >= maxLearning || !c.admitCandidate(r.Group)):
 		return nil
 	case e == nil:
 		e = &state.Entry{}
 		c.totals.Learning++
-		c.tx.ExpireAt(append([]byte{learning.Prefix}, key...), fsm.Time(now+voteFor))
+		c.tx.ExpireAt(append([]byte{learning.Prefix}, key...), fsm.Time(now+voteTTL))
 	}
 
-	c.add(e, t.Counts)
+	c.addCounts(e, t.Counts)
 	learning.Keep(c.tx, key, e)
 	if len(t.Voters) == 0 {
 		return nil
 	}
 
-	e.Until = now + voteFor
+	e.Until = now + voteTTL
 	e.Voters = slices.DeleteFunc(e.Voters, func(v *state.Voter) bool { return v.Until <= now || slices.Contains(t.Voters, v.Hash) })
 	for _, hash := range t.Voters {
 		e.Voters = append(e.Voters, &state.Voter{Hash: hash, Until: e.Until})
@@ -155,17 +159,17 @@ func (c *change) learn(r *state.Report, t *state.Tally) error {
 	}
 
 	e.Cost = t.Cost
-	e.Until = now + idleFor
+	e.Until = now + idleTTL
 	c.totals.Phrases++
 	c.totals.Cost += int64(t.Cost)
 	c.tx.ExpireAt(append([]byte{published.Prefix}, c.id+t.Normal...), fsm.Time(e.Until))
 	c.publish(e, &state.Phrase{Normal: t.Normal, Text: t.Text})
-	c.rank(e)
+	c.updateTop(e)
 	return nil
 }
 
-// mayBegin counts a new candidate phrase against a group's daily limit. It returns false if the limit has been reached.
-func (c *change) mayBegin(group uint32) bool {
+// admitCandidate counts a new candidate phrase against a group's daily limit. It returns false if the limit has been reached.
+func (c *partitionUpdate) admitCandidate(group uint32) bool {
 	if group == 0 {
 		return true
 	}
@@ -174,7 +178,7 @@ func (c *change) mayBegin(group uint32) bool {
 	}
 
 	count := &c.stats.Begun[group%Groups]
-	if *count >= maxBegun {
+	if *count >= maxNewCandidates {
 		return false
 	}
 
@@ -182,38 +186,38 @@ func (c *change) mayBegin(group uint32) bool {
 	return true
 }
 
-// rank updates the list of most searched phrases for a published phrase.
-func (c *change) rank(e *state.Entry) {
+// updateTop updates the list of most searched phrases for a published phrase.
+func (c *partitionUpdate) updateTop(e *state.Entry) {
 	top, searched := c.stats.Top, e.Counts.GetSearched()
 	if searched == 0 || (len(top) == MaxTop && searched < top[MaxTop-1].Searched) {
 		return
 	}
 
 	top = slices.DeleteFunc(top, func(t *state.Top) bool { return t.Normal == e.Published.Normal })
-	place := 0
-	for place < len(top) && top[place].Searched >= searched {
-		place++
+	pos := 0
+	for pos < len(top) && top[pos].Searched >= searched {
+		pos++
 	}
 
-	top = slices.Insert(top, place, &state.Top{Normal: e.Published.Normal, Text: e.Published.Text, Searched: searched})
+	top = slices.Insert(top, pos, &state.Top{Normal: e.Published.Normal, Text: e.Published.Text, Searched: searched})
 	c.stats.Top = top[:min(len(top), MaxTop)]
 }
 
-// changeUser applies f to a user's row, and extends the row's TTL to idleFor.
-func (c *change) changeUser(hash []byte, f func(*state.User)) error {
+// changeUser applies f to a user's row, and extends the row's TTL to idleTTL.
+func (c *partitionUpdate) changeUser(hash []byte, f func(*state.User)) error {
 	key, now := c.id+string(hash), int64(c.tx.Now())
 	u, err := users.Borrow(c.tx, key)
 	if err != nil {
 		return err
 	}
 	if u == nil {
-		c.tx.ExpireAt(append([]byte{users.Prefix}, key...), fsm.Time(now+idleFor))
+		c.tx.ExpireAt(append([]byte{users.Prefix}, key...), fsm.Time(now+idleTTL))
 	}
 	c.totals.UserBytes -= int64(u.GetCountedBytes())
 	if u.GetUntil() <= now {
 		u = &state.User{}
 	}
-	u.Until = now + idleFor
+	u.Until = now + idleTTL
 	f(u)
 
 	if c.tx.Level() >= fsm.IsolationLevel {
@@ -224,21 +228,22 @@ func (c *change) changeUser(hash []byte, f func(*state.User)) error {
 	return nil
 }
 
-func (c *change) visit(experiment uint32, v *state.Visit) error {
+// applyVisit adds a user's searches to their history, and counts the user in the current experiment.
+func (c *partitionUpdate) applyVisit(experiment uint32, v *state.Visit) error {
 	return c.changeUser(v.Hash, func(u *state.User) {
 		for _, s := range v.Searches {
 			others := slices.DeleteFunc(u.Recent, func(old *state.Search) bool { return old.Id == s.Id })
 			u.Recent = slices.Insert(others[:min(len(others), MaxRecent-1)], 0, s)
 		}
 
-		if experiment >= c.stats.Experiment { // a node may not know of the latest one yet
-			c.mark(u, experiment, v)
+		if experiment >= c.stats.Experiment { // the reporting node may not know the latest experiment yet
+			c.countInExperiment(u, experiment, v)
 		}
 	})
 }
 
-// mark counts a user at most once in each counter of an experiment.
-func (c *change) mark(u *state.User, experiment uint32, v *state.Visit) {
+// countInExperiment counts a user at most once in each counter of an experiment.
+func (c *partitionUpdate) countInExperiment(u *state.User, experiment uint32, v *state.Visit) {
 	s := c.stats
 	if experiment > s.Experiment {
 		s.Experiment = experiment
@@ -269,7 +274,7 @@ func (c *change) mark(u *state.User, experiment uint32, v *state.Visit) {
 }
 
 func putUser(tx *fsm.Tx, req *state.PutUser) (*state.Empty, error) {
-	c, err := begin(tx, req.Partition)
+	c, err := beginUpdate(tx, req.Partition)
 	if err != nil {
 		return nil, err
 	}
@@ -277,7 +282,7 @@ func putUser(tx *fsm.Tx, req *state.PutUser) (*state.Empty, error) {
 	if err := c.changeUser(req.Hash, func(u *state.User) { u.Categories = req.Categories }); err != nil {
 		return nil, err
 	}
-	return &state.Empty{}, c.end()
+	return &state.Empty{}, c.finish()
 }
 
 func deleteUser(tx *fsm.Tx, req *state.Ref) (*state.Empty, error) {

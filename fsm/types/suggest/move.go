@@ -14,11 +14,11 @@ import (
 )
 
 func touches(_ uint8, request any) (fsm.Slots, bool) {
-	q, ok := request.(interface{ GetPartition() []byte })
+	req, ok := request.(interface{ GetPartition() []byte })
 	if !ok {
 		return fsm.Slots{}, false
 	}
-	return fsm.OneSlot(pages.SlotOf(q.GetPartition())), true
+	return fsm.OneSlot(pages.SlotOf(req.GetPartition())), true
 }
 
 func rowSlot(key, _ []byte) (slot uint16, ok bool) {

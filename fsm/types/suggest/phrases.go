@@ -10,8 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// change holds the state of one command while it modifies a partition.
-type change struct {
+// partitionUpdate holds the state of one command while it modifies a partition.
+type partitionUpdate struct {
 	tx     *fsm.Tx
 	id     string
 	totals *state.Partition
@@ -19,7 +19,8 @@ type change struct {
 	page   state.Changes
 }
 
-func begin(tx *fsm.Tx, partition []byte) (*change, error) {
+// beginUpdate loads a partition's totals and statistics for modification. It fails if the index was deleted.
+func beginUpdate(tx *fsm.Tx, partition []byte) (*partitionUpdate, error) {
 	totals, totalsErr := partitions.Borrow(tx, string(partition))
 	s, statsErr := stats.Borrow(tx, string(partition))
 	if err := cmp.Or(totalsErr, statsErr); err != nil {
@@ -28,14 +29,14 @@ func begin(tx *fsm.Tx, partition []byte) (*change, error) {
 	if totals.GetDroppedUntil() != 0 {
 		return nil, fsm.Errorf(fsm.NotFound, "the index was deleted")
 	}
-	return &change{tx: tx, id: string(partition), totals: cmp.Or(totals, &state.Partition{}), stats: cmp.Or(s, &state.Stats{})}, nil
+	return &partitionUpdate{tx: tx, id: string(partition), totals: cmp.Or(totals, &state.Partition{}), stats: cmp.Or(s, &state.Stats{})}, nil
 }
 
-// fullPage is the size in bytes at which a page stops taking phrases.
-const fullPage = 100 << 10
+// targetPageBytes is the size in bytes at which a page stops taking phrases.
+const targetPageBytes = 100 << 10
 
-// end stores the partition's totals, and appends pages if any phrases changed.
-func (c *change) end() error {
+// finish stores the partition's totals, and appends pages if any phrases changed.
+func (c *partitionUpdate) finish() error {
 	partitions.Keep(c.tx, c.id, c.totals)
 	stats.Keep(c.tx, c.id, c.stats)
 	if len(c.page.Phrases) == 0 {
@@ -44,7 +45,7 @@ func (c *change) end() error {
 
 	for rest := c.page.Phrases; len(rest) > 0; {
 		count := 0
-		for size := 0; count < len(rest) && size < fullPage; count++ {
+		for size := 0; count < len(rest) && size < targetPageBytes; count++ {
 			size += rest[count].SizeVT()
 		}
 
@@ -61,18 +62,18 @@ func (c *change) end() error {
 	if c.totals.TrimAt != 0 {
 		return nil
 	}
-	return trimLater(c.tx, c.id, c.totals)
+	return scheduleTrim(c.tx, c.id, c.totals)
 }
 
 // publish stores a phrase with its current sums, and adds it to the changes that nodes follow.
-func (c *change) publish(e *state.Entry, p *state.Phrase) {
+func (c *partitionUpdate) publish(e *state.Entry, p *state.Phrase) {
 	e.Published = &state.Phrase{Normal: p.Normal, Text: p.Text, Category: p.Category, Aliases: p.Aliases, Slow: plus(e.Imported, e.Slow), Fast: trendOf(e.Fast)}
 	published.Keep(c.tx, c.id+p.Normal, e)
 	c.page.Phrases = append(c.page.Phrases, e.Published)
 }
 
-// stopLearning deletes and returns the row of a phrase that is being learned. It returns nil if there is none.
-func (c *change) stopLearning(hash []byte) (*state.Entry, error) {
+// stopLearning deletes the row of a candidate phrase and returns its counts, or nil if there is no such row.
+func (c *partitionUpdate) stopLearning(hash []byte) (*state.Entry, error) {
 	e, err := learning.Borrow(c.tx, c.id+string(hash))
 	if e == nil {
 		return nil, err
@@ -83,19 +84,20 @@ func (c *change) stopLearning(hash []byte) (*state.Entry, error) {
 	return &state.Entry{Slow: e.Slow, Fast: e.Fast, Counts: e.Counts}, nil
 }
 
+// put imports phrases. It stores none of them if they would raise the partition's memory cost above req.MaxCost.
 func put(tx *fsm.Tx, req *state.Put) (*state.Stored, error) {
-	c, err := begin(tx, req.Partition)
+	c, err := beginUpdate(tx, req.Partition)
 	if err != nil {
 		return nil, err
 	}
 
 	entries := make([]*state.Entry, len(req.Imports))
 	cost := c.totals.Cost
-	for i, one := range req.Imports {
-		if entries[i], err = published.Borrow(tx, c.id+one.Phrase.Normal); err != nil {
+	for i, imp := range req.Imports {
+		if entries[i], err = published.Borrow(tx, c.id+imp.Phrase.Normal); err != nil {
 			return nil, err
 		}
-		cost += int64(one.Cost) - int64(entries[i].GetCost())
+		cost += int64(imp.Cost) - int64(entries[i].GetCost())
 	}
 
 	if cost > max(req.MaxCost, c.totals.Cost) {
@@ -103,41 +105,41 @@ func put(tx *fsm.Tx, req *state.Put) (*state.Stored, error) {
 	}
 
 	c.totals.Cost = cost
-	for i, one := range req.Imports {
-		if err := c.replace(entries[i], one); err != nil {
+	for i, imp := range req.Imports {
+		if err := c.replace(entries[i], imp); err != nil {
 			return nil, err
 		}
 	}
-	return &state.Stored{}, c.end()
+	return &state.Stored{}, c.finish()
 }
 
 // replace imports a phrase. e is its existing row, or nil.
-func (c *change) replace(e *state.Entry, one *state.Import) (err error) {
+func (c *partitionUpdate) replace(e *state.Entry, imp *state.Import) (err error) {
 	if e == nil {
-		if e, err = c.stopLearning(one.Hash); err != nil {
+		if e, err = c.stopLearning(imp.Hash); err != nil {
 			return err
 		}
 		e = cmp.Or(e, &state.Entry{})
 		c.totals.Phrases++
 	}
 
-	old, p, imported := e.Published, one.Phrase, Weigh(one.Weight, c.tx.Now(), Slow)
+	old, p, imported := e.Published, imp.Phrase, Weigh(imp.Weight, c.tx.Now(), Slow)
 	hasSameTexts := old.GetText() == p.Text && old.GetCategory() == p.Category && slices.Equal(old.GetAliases(), p.Aliases)
-	if hasSameTexts && e.Weight == one.Weight && e.Cost == one.Cost && !hasGrown(imported, e.Imported) {
+	if hasSameTexts && e.Weight == imp.Weight && e.Cost == imp.Cost && !hasGrown(imported, e.Imported) {
 		return nil
 	}
 
-	e.Cost = one.Cost
-	e.Weight = one.Weight
+	e.Cost = imp.Cost
+	e.Weight = imp.Weight
 	e.Imported = imported
 	e.Until = 0
 	c.publish(e, p)
-	c.rank(e)
+	c.updateTop(e)
 	return nil
 }
 
 func deletePhrases(tx *fsm.Tx, req *state.Delete) (*state.Empty, error) {
-	c, err := begin(tx, req.Partition)
+	c, err := beginUpdate(tx, req.Partition)
 	if err != nil {
 		return nil, err
 	}
@@ -153,11 +155,11 @@ func deletePhrases(tx *fsm.Tx, req *state.Delete) (*state.Empty, error) {
 		}
 	}
 
-	return &state.Empty{}, c.end()
+	return &state.Empty{}, c.finish()
 }
 
 // remove deletes a published phrase.
-func (c *change) remove(e *state.Entry) {
+func (c *partitionUpdate) remove(e *state.Entry) {
 	normal := e.Published.Normal
 	published.Delete(c.tx, c.id+normal)
 	c.totals.Phrases--

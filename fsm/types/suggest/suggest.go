@@ -48,7 +48,7 @@ const (
 	Day    = 24 * hour
 )
 
-// Each key begins with the partition. The comments say what follows.
+// Each key begins with the partition id. The trailing comments describe the rest of the key.
 var (
 	partitions = message.Table[state.Partition, *state.Partition]{Prefix: 'i'}
 	stats      = message.Table[state.Stats, *state.Stats]{Prefix: 's'}

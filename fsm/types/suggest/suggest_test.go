@@ -132,7 +132,7 @@ func TestThePagesAndTheListHaveThePublishedPhrases(t *testing.T) {
 				if votes[text] == nil {
 					votes[text] = make(map[uint64]fsm.Time)
 				}
-				votes[text][user] = w.shard().Now + voteFor
+				votes[text][user] = w.shard().Now + voteTTL
 				want[text] = want[text] || votersAt(votes[text], w.shard().Now) >= 3
 			}
 
@@ -191,11 +191,11 @@ func TestAFullPartitionTakesOnlyPhrasesThatItHas(t *testing.T) {
 func TestPagesStayForTenMinutesAndThenGo(t *testing.T) {
 	w := newWorld(t)
 	w.put(9, "a")
-	w.Pass(pagesFor - 1)
+	w.Pass(pageTTL - 1)
 	w.put(9, "b")
 
 	for i, want := range []int{1, 1, 0} {
-		w.Pass([]fsm.Time{1, pagesFor - 1, 1}[i])
+		w.Pass([]fsm.Time{1, pageTTL - 1, 1}[i])
 		if got := len(w.pages(0).Pages); got != want {
 			t.Errorf("step %d: got %d pages, want %d", i, got, want)
 		}
@@ -229,7 +229,7 @@ func TestAPartitionSurvivesSplitsAndRestores(t *testing.T) {
 func TestALargePartitionIsDroppedInStepsAndRejectsLateCommands(t *testing.T) {
 	w := newWorld(t)
 	var many []string
-	for i := range 2*deleteStep + 1 {
+	for i := range 2*deleteBatchSize + 1 {
 		many = append(many, fmt.Sprint(i))
 	}
 

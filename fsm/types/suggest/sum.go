@@ -8,10 +8,11 @@ import (
 // Search counts use forward decay: a search at time t weighs 2^(t/H), where H is the half-life. All phrases therefore age at the
 // same rate, and stored counts never need to be recomputed.
 
-// The half-lives in milliseconds.
+// Slow and Fast are the half-lives, in milliseconds, of the decayed counts that measure popularity and trends.
 const Slow, Fast = 30 * Day, 6 * hour
 
-// One is the number of units for a search at the beginning of an era.
+// One is the fixed-point weight of one search at the start of an era. Eras are consecutive periods of one half-life. A state.Sum
+// stores an era number and a count in that era's units, which keeps the exponentially growing weights from overflowing.
 const One = 4096
 
 // MaxWeight is the largest weight of an import, in searches.
@@ -43,10 +44,10 @@ func hasGrown(s, earlier *state.Sum) bool {
 	return unitsIn(s, era) > before+before/sixteenth
 }
 
-// trendOf returns a fast sum, or nil if that is far too small for a trend.
+// trendOf returns the fast-decaying count, or nil if it is too small for the phrase to be trending.
 func trendOf(fast *state.Sum) *state.Sum {
-	const least = 16 * One
-	if fast.GetUnits() < least {
+	const minUnits = 16 * One
+	if fast.GetUnits() < minUnits {
 		return nil
 	}
 	return fast

@@ -11,17 +11,17 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/suggest/suggeststate"
 )
 
-// pagesFor is the minimum time for which a page is kept, and droppedFor is how long a deleted partition rejects commands. Both are
+// pageTTL is the minimum time for which a page is kept, and droppedTTL is how long a deleted partition rejects commands. Both are
 // in milliseconds.
-const pagesFor, droppedFor = 10 * minute, Day
+const pageTTL, droppedTTL = 10 * minute, Day
 
 func partitionKey(id string) []byte { return append([]byte{partitions.Prefix}, id...) }
 
-// trimLater schedules the deletion of the pages that exist now.
-func trimLater(tx *fsm.Tx, id string, p *state.Partition) error {
+// scheduleTrim schedules the deletion of the pages that exist now.
+func scheduleTrim(tx *fsm.Tx, id string, p *state.Partition) error {
 	head, err := pages.Head(tx, []byte(id))
 	if p.TrimAt = 0; head.GetFirst() < head.GetNext() {
-		p.TrimBelow, p.TrimAt = head.Next, int64(tx.Now())+pagesFor
+		p.TrimBelow, p.TrimAt = head.Next, int64(tx.Now())+pageTTL
 		tx.ExpireAt(partitionKey(id), fsm.Time(p.TrimAt))
 	}
 
@@ -29,14 +29,14 @@ func trimLater(tx *fsm.Tx, id string, p *state.Partition) error {
 	return err
 }
 
-// drop closes a partition. Sweeps then delete its rows.
+// drop marks a partition as deleted, so that it rejects updates. Sweeps then delete its rows in batches.
 func drop(tx *fsm.Tx, req *state.Ref) (*state.Empty, error) {
 	p, err := partitions.Borrow(tx, string(req.Partition))
 	if err != nil || p.GetDroppedUntil() != 0 {
 		return &state.Empty{}, err
 	}
 
-	partitions.Keep(tx, string(req.Partition), &state.Partition{DroppedUntil: int64(tx.Now()) + droppedFor})
+	partitions.Keep(tx, string(req.Partition), &state.Partition{DroppedUntil: int64(tx.Now()) + droppedTTL})
 	stats.Delete(tx, string(req.Partition))
 	tx.ExpireAt(partitionKey(string(req.Partition)), tx.Now())
 	return &state.Empty{}, nil
@@ -92,7 +92,7 @@ func sweepPhrase(tx *fsm.Tx, key []byte) error {
 		return nil
 	}
 
-	c, err := begin(tx, partition)
+	c, err := beginUpdate(tx, partition)
 	if err != nil {
 		return err
 	}
@@ -102,7 +102,7 @@ func sweepPhrase(tx *fsm.Tx, key []byte) error {
 	} else if _, err := c.stopLearning(key[1+pages.IDSize:]); err != nil {
 		return err
 	}
-	return c.end()
+	return c.finish()
 }
 
 func sweepPartition(tx *fsm.Tx, id string) error {
@@ -124,38 +124,38 @@ func sweepPartition(tx *fsm.Tx, id string) error {
 		tx.ExpireAt(partitionKey(id), tx.Now())
 		return err
 	}
-	return trimLater(tx, id, p)
+	return scheduleTrim(tx, id, p)
 }
 
-// deleteStep is the number of rows per table that one sweep deletes. It is small so as not to delay the shard's other commands.
-const deleteStep = 512
+// deleteBatchSize is the number of rows per table that one sweep deletes. It is small so as not to delay the shard's other commands.
+const deleteBatchSize = 512
 
-// deleteSome deletes a batch of a partition's rows from a table, and reports whether none remain.
-func deleteSome[T any, P message.Of[T]](tx *fsm.Tx, t message.Table[T, P], id string) (done bool, _ error) {
+// deleteBatch deletes a batch of a partition's rows from a table, and reports whether none remain.
+func deleteBatch[T any, P message.Of[T]](tx *fsm.Tx, t message.Table[T, P], id string) (done bool, _ error) {
 	var keys []string
-	t.Until = nil // expired rows go too
+	t.Until = nil // also delete expired rows
 
 	err := t.Each(tx, id, func(key string, _ P) bool {
 		if !strings.HasPrefix(key, id) {
 			return false
 		}
 		keys = append(keys, key)
-		return len(keys) < deleteStep
+		return len(keys) < deleteBatchSize
 	})
 
 	for _, key := range keys {
 		t.Delete(tx, key)
 	}
-	return len(keys) < deleteStep, err
+	return len(keys) < deleteBatchSize, err
 }
 
 func sweepDropped(tx *fsm.Tx, id string, p *state.Partition) error {
 	var done [5]bool
 	var errs [5]error
-	done[0], errs[0] = deleteSome(tx, published, id)
-	done[1], errs[1] = deleteSome(tx, learning, id)
-	done[2], errs[2] = deleteSome(tx, users, id)
-	done[3], errs[3] = deleteSome(tx, idempotencyRecords, id)
+	done[0], errs[0] = deleteBatch(tx, published, id)
+	done[1], errs[1] = deleteBatch(tx, learning, id)
+	done[2], errs[2] = deleteBatch(tx, users, id)
+	done[3], errs[3] = deleteBatch(tx, idempotencyRecords, id)
 	done[4], errs[4] = pages.Remove(tx, []byte(id))
 
 	switch {
@@ -176,15 +176,15 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 		for _, v := range e.Voters {
 			fsm.Move(r.Deadline, &v.Until)
 		}
-		moveSums(int64(r.To)/Slow, e.Imported, e.Slow, e.Published.GetSlow())
-		moveSums(int64(r.To)/Fast, e.Fast, e.Published.GetFast())
+		clampEras(int64(r.To)/Slow, e.Imported, e.Slow, e.Published.GetSlow())
+		clampEras(int64(r.To)/Fast, e.Fast, e.Published.GetFast())
 	}
 
 	return cmp.Or(
 		published.Rewind(tx, key, moveEntry),
 		learning.Rewind(tx, key, moveEntry),
 		users.Rewind(tx, key, func(u *state.User) { fsm.Move(r.Deadline, &u.Until) }),
-		idempotencyRecords.Rewind(tx, key, func(one *state.Receipt) { fsm.Move(r.Deadline, &one.Until) }),
+		idempotencyRecords.Rewind(tx, key, func(record *state.Receipt) { fsm.Move(r.Deadline, &record.Until) }),
 		partitions.Rewind(tx, key, func(p *state.Partition) {
 			fsm.Move(r.Deadline, &p.TrimAt, &p.DroppedUntil)
 			p.Epoch++
@@ -197,7 +197,8 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	)
 }
 
-func moveSums(era int64, sums ...*state.Sum) {
+// clampEras lowers the era of each non-nil sum to at most era.
+func clampEras(era int64, sums ...*state.Sum) {
 	for _, s := range sums {
 		if s != nil {
 			s.Era = min(s.Era, era)

@@ -51,7 +51,7 @@ type service struct {
 	tickets   *ticket.Keeper
 	downloads *blobs.Downloads
 	collector *collect.Collector
-	asker     *query.Engine
+	queries   *query.Engine
 	waiting   tenant.Semaphore
 }
 
@@ -72,17 +72,17 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 		return nil, err
 	}
 
-	s.collector, s.asker = collect.New(env, s.projects, s.store), query.New(env, s.store)
+	s.collector, s.queries = collect.New(env, s.projects, s.store), query.New(env, s.store)
 	s.downloads = blobs.NewDownloads(s.store.Blobs, env.Memory)
 
-	duties := leader.Start(env, s.projects, s.store)
+	leaderJob := leader.Start(env, s.projects, s.store)
 	return &serve.Service{
-		Ops: s.ops(), Metrics: append(slices.Concat(s.collector.Metrics(), duties.Metrics()), s.store.Blobs.Metrics()),
-		Caps:             []serve.Cap{s.projects.Cap(), s.asker.Cap(), {Name: "activity_waiting", Max: maxWaiting, Used: s.waiting.Used}},
-		HealthIssues:     func() []serve.HealthIssue { return append(s.store.Blobs.HealthIssues(), s.asker.HealthIssues()...) },
+		Ops: s.ops(), Metrics: append(slices.Concat(s.collector.Metrics(), leaderJob.Metrics()), s.store.Blobs.Metrics()),
+		Caps:             []serve.Cap{s.projects.Cap(), s.queries.Cap(), {Name: "activity_waiting", Max: maxWaiting, Used: s.waiting.Used}},
+		HealthIssues:     func() []serve.HealthIssue { return append(s.store.Blobs.HealthIssues(), s.queries.HealthIssues()...) },
 		RotateSigningKey: s.rotateSigningKey,
 		Close: func() {
-			duties.Close()
+			leaderJob.Close()
 			s.tickets.Close()
 			s.projects.Close()
 			s.store.Close()
@@ -96,18 +96,18 @@ func (s *service) ops() []serve.Op {
 	return []serve.Op{
 		serve.On(serve.Handled("PutProject", 0, serve.Admin, serve.ConfigChange, s.projects.Put), (*pb.ActivityProject).GetProject).ComparedBy(getProject),
 		serve.On(serve.Handled("GetProject", 0, serve.Read, serve.Traffic, s.projects.Get), named),
-		serve.On(serve.Handled("GetUsage", 0, serve.Read, serve.Traffic, in(s, s.usage)), named).Since(fsm.IsolationLevel),
+		serve.On(serve.Handled("GetUsage", 0, serve.Read, serve.Traffic, withProject(s, s.usage)), named).Since(fsm.IsolationLevel),
 		serve.On(serve.Handled("DeleteProject", 0, serve.Admin, serve.ConfigChange, s.deleteProject), named).ComparedBy(getProject),
 		serve.Handled("ListProjects", 0, serve.Read, serve.Traffic, s.projects.List).Filtered(),
 		serve.On(serve.Handled("Import", 0, serve.Write, serve.Traffic, s.collector.Import), (*pb.ActivityImportRequest).GetProject),
-		serve.On(serve.Handled("Query", 0, serve.Read, serve.DataRead, in(s, s.asker.Query)), (*pb.ActivityQuestion).GetProject),
-		serve.On(serve.Handled("GetPerson", 0, serve.Read, serve.DataRead, in(s, s.asker.Person)), (*pb.ActivityPersonRequest).GetProject),
-		serve.On(serve.Handled("ErasePerson", 0, serve.Write, serve.DataChange, in(s, s.erase)), (*pb.EraseActivityPersonRequest).GetProject),
-		serve.On(serve.Handled("GetDeletions", 0, serve.Read, serve.Traffic, in(s, s.deletions)), named),
-		serve.On(serve.Handled("Stream", 0, serve.Read, serve.Traffic, in(s, s.stream)), (*pb.ActivityStreamRequest).GetProject),
-		serve.On(serve.Handled("ListRejected", 0, serve.Read, serve.Traffic, in(s, s.rejected)), named),
-		serve.On(serve.Handled("Export", 0, serve.Write, serve.DataChange, in(s, s.export)), (*pb.ActivityExportRequest).GetProject),
-		serve.On(serve.Handled("DropFile", 0, serve.Admin, serve.DataChange, in(s, s.dropFile)), (*pb.ActivityFileRequest).GetProject),
+		serve.On(serve.Handled("Query", 0, serve.Read, serve.DataRead, withProject(s, s.queries.Query)), (*pb.ActivityQuestion).GetProject),
+		serve.On(serve.Handled("GetPerson", 0, serve.Read, serve.DataRead, withProject(s, s.queries.Person)), (*pb.ActivityPersonRequest).GetProject),
+		serve.On(serve.Handled("ErasePerson", 0, serve.Write, serve.DataChange, withProject(s, s.erase)), (*pb.EraseActivityPersonRequest).GetProject),
+		serve.On(serve.Handled("GetDeletions", 0, serve.Read, serve.Traffic, withProject(s, s.deletions)), named),
+		serve.On(serve.Handled("Stream", 0, serve.Read, serve.Traffic, withProject(s, s.stream)), (*pb.ActivityStreamRequest).GetProject),
+		serve.On(serve.Handled("ListRejected", 0, serve.Read, serve.Traffic, withProject(s, s.rejected)), named),
+		serve.On(serve.Handled("Export", 0, serve.Write, serve.DataChange, withProject(s, s.export)), (*pb.ActivityExportRequest).GetProject),
+		serve.On(serve.Handled("DropFile", 0, serve.Admin, serve.DataChange, withProject(s, s.dropFile)), (*pb.ActivityFileRequest).GetProject),
 
 		serve.HTTP(collect.SendRoute, serve.Write, serve.Traffic, s.collector.Send).Public(),
 		serve.HTTP(collect.SettingsRoute, serve.Read, serve.Traffic, s.collector.Settings).Public(),
@@ -115,8 +115,8 @@ func (s *service) ops() []serve.Op {
 	}
 }
 
-// in adapts f into a handler that first looks up the project named in the request.
-func in[Q interface{ GetProject() string }, R any](s *service, f func(context.Context, *project.Project, Q) (*R, error)) func(context.Context, Q) (*R, error) {
+// withProject adapts f into a handler that first looks up the project named in the request.
+func withProject[Q interface{ GetProject() string }, R any](s *service, f func(context.Context, *project.Project, Q) (*R, error)) func(context.Context, Q) (*R, error) {
 	return func(ctx context.Context, req Q) (*R, error) {
 		p, err := s.projects.Find(ctx, req.GetProject())
 		if err != nil {

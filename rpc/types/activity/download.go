@@ -42,7 +42,7 @@ var keySettings = func() ticket.Kind {
 	return kind
 }()
 
-// ensureKey must be called before urlOf.
+// ensureKey creates the cluster's signing key if the feature level allows one. It must be called before urlOf.
 func (s *service) ensureKey(ctx context.Context) error {
 	if !serve.AllHaveLevel(s.env.Node, fsm.IsolationLevel) {
 		return nil
@@ -80,7 +80,7 @@ func (s *service) verify(p *project.Project, text string) (ticket.Ticket, error)
 }
 
 // urlOf returns the signed URL of a file. Without --public-url, the URL uses the host that the REST request was sent to.
-func (s *service) urlOf(ctx context.Context, p *project.Project, f exported) string {
+func (s *service) urlOf(ctx context.Context, p *project.Project, f exportFile) string {
 	base := s.env.Web.PublicURL
 	if hosts := metadata.ValueFromIncomingContext(ctx, "x-forwarded-host"); len(hosts) > 0 && !s.env.Web.PublicURLGiven {
 		base = "http://" + hosts[0]
@@ -110,7 +110,7 @@ func (s *service) download(w http.ResponseWriter, r *http.Request) error {
 		return errURL
 	}
 
-	// urlOf has written the details.
+	// The ticket is signed, so its details are as urlOf formatted them and parsing cannot fail.
 	partition, _ := strconv.Atoi(t.Details[0])
 	size, _ := strconv.ParseInt(t.Details[1], 10, 64)
 	applied, _ := strconv.ParseUint(t.Details[2], 10, 64)

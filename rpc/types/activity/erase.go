@@ -21,6 +21,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/activity/store"
 )
 
+// erase implements ErasePerson. It writes tombstones, which queries honor at once. The leader rewrites the files later.
 func (s *service) erase(ctx context.Context, p *project.Project, req *pb.EraseActivityPersonRequest) (*pb.ActivityDeletions, error) {
 	if err := query.CheckID(req.Id); err != nil {
 		return nil, err
@@ -40,17 +41,17 @@ func (s *service) erase(ctx context.Context, p *project.Project, req *pb.EraseAc
 		return nil, err
 	}
 
-	d := &deletion{service: s, caller: caller, project: p, pending: make([]uint32, len(p.Partitions))}
-	inEffect, err := d.everywhere(ctx, req.Id, alias)
-	if err == nil && alias == "" && inEffect != "" { // the person was anonymized before
+	d := &erasure{service: s, caller: caller, project: p, pending: make([]uint32, len(p.Partitions))}
+	storedAlias, err := d.eraseInAllPartitions(ctx, req.Id, alias)
+	if err == nil && alias == "" && storedAlias != "" { // the person was anonymized before
 		d.rounds++
-		_, err = d.everywhere(ctx, inEffect, "")
+		_, err = d.eraseInAllPartitions(ctx, storedAlias, "")
 	}
 	return &pb.ActivityDeletions{Pending: slices.Max(d.pending)}, err
 }
 
-// deletion is one call of ErasePerson.
-type deletion struct {
+// erasure is one call of ErasePerson.
+type erasure struct {
 	*service
 	caller  serve.Caller
 	project *project.Project
@@ -59,15 +60,15 @@ type deletion struct {
 	rounds int
 }
 
-// everywhere writes a tombstone for id in all partitions, and returns the alias in that tombstone.
-func (d *deletion) everywhere(ctx context.Context, id, alias string) (inEffect string, _ error) {
+// eraseInAllPartitions writes a tombstone for id in all partitions, and returns the alias in that tombstone.
+func (d *erasure) eraseInAllPartitions(ctx context.Context, id, alias string) (storedAlias string, _ error) {
 	// The first partition chooses the alias, so that the person keeps a single alias even if the erasure is retried.
-	inEffect, err := d.forget(ctx, 0, id, alias)
+	storedAlias, err := d.forget(ctx, 0, id, alias)
 	if err != nil {
 		return "", err
 	}
 	if alias != "" {
-		alias = inEffect
+		alias = storedAlias
 	}
 
 	err = store.EachPartition(ctx, d.project, func(ctx context.Context, i int, _ []byte) (err error) {
@@ -80,11 +81,11 @@ func (d *deletion) everywhere(ctx context.Context, id, alias string) (inEffect s
 		return "", fmt.Errorf("%w: only some partitions have the deletion, so repeat it: %s", fsm.ErrOutcomeUnknown, err.Error())
 	}
 
-	return inEffect, nil
+	return storedAlias, nil
 }
 
 // forget writes tombstones for id and all its devices in partition i.
-func (d *deletion) forget(ctx context.Context, i int, id, alias string) (inEffect string, _ error) {
+func (d *erasure) forget(ctx context.Context, i int, id, alias string) (storedAlias string, _ error) {
 	asUser := d.project.Hash(project.ForUser, id)
 	asDevice := d.project.Hash(project.ForDevice, id)
 	req := &state.Forget{Partition: d.project.Partitions[i], Hash: asUser[:], Alias: alias}
@@ -99,15 +100,15 @@ func (d *deletion) forget(ctx context.Context, i int, id, alias string) (inEffec
 			return "", err
 		}
 
-		own := d.caller.Part(d.env.Node, step*maxRounds+d.rounds)
-		out, err := own.Propose(ctx, shard, serve.CallID{Number: 1}, store.Call(machine.OpForget, req))
+		partCaller := d.caller.Part(d.env.Node, step*maxRounds+d.rounds)
+		out, err := partCaller.Propose(ctx, shard, serve.CallID{Number: 1}, store.Call(machine.OpForget, req))
 		if err != nil {
 			return "", err
 		}
 
-		done, err := calls.Decode[state.Forgotten](serve.Only(out))
-		if d.pending[i] = pendingIn(done.GetPartition()); err != nil || !done.More {
-			return done.GetAlias(), err
+		result, err := calls.Decode[state.Forgotten](serve.Only(out))
+		if d.pending[i] = pendingIn(result.GetPartition()); err != nil || !result.More {
+			return result.GetAlias(), err
 		}
 		req.Continues = true
 	}
@@ -133,9 +134,9 @@ func (s *service) rejected(ctx context.Context, p *project.Project, _ *pb.Activi
 	}
 
 	slices.SortFunc(listed.Rejections, func(a, b *state.Rejection) int { return cmp.Compare(b.Number, a.Number) })
-	r := &pb.ActivityRejections{}
+	resp := &pb.ActivityRejections{}
 	for _, one := range listed.Rejections {
-		r.Events = append(r.Events, &pb.ActivityRejection{Received: event.Timestamp(one.Received), MessageId: one.MessageId, Reason: one.Reason})
+		resp.Events = append(resp.Events, &pb.ActivityRejection{Received: event.Timestamp(one.Received), MessageId: one.MessageId, Reason: one.Reason})
 	}
-	return r, nil
+	return resp, nil
 }

@@ -25,24 +25,25 @@ import (
 )
 
 const (
-	exportWait = time.Minute
+	exportTimeout = time.Minute
 	// maxExported keeps the response within the message size that gRPC clients accept.
 	maxExported = 5000
 	// identityBytes is the total size of ids at which a new identities file is started.
 	identityBytes = 16 << 20
 )
 
-var errExportWaits = serve.Errorf(serve.Unavailable, "the files are not up to date yet: ask for the export again; "+
+var errExportTimeout = serve.Errorf(serve.Unavailable, "the files are not up to date yet: ask for the export again; "+
 	"if that does not help, the logs of the nodes say why they cannot flush or rewrite")
 
-// exported is a file with the state of its partition when it was listed.
-type exported struct {
+// exportFile is a file with the state of its partition when it was listed.
+type exportFile struct {
 	*state.File
 	name      string
 	partition int
 	applied   uint64
 }
 
+// export implements Export. It brings the files up to date, and returns signed URLs for those that overlap the time range.
 func (s *service) export(ctx context.Context, p *project.Project, req *pb.ActivityExportRequest) (*pb.ActivityExport, error) {
 	var c check.Fields
 	wanted := query.RangeOf(&c, req.From, req.To)
@@ -50,14 +51,14 @@ func (s *service) export(ctx context.Context, p *project.Project, req *pb.Activi
 		return nil, c.Err
 	}
 
-	ctx, end, err := s.wait(ctx, exportWait)
+	ctx, release, err := s.beginLongPoll(ctx, exportTimeout)
 	if err != nil {
 		return nil, err
 	}
-	defer end()
+	defer release()
 
 	lists := make([]*state.Listed, len(p.Partitions))
-	deadline := time.Now().Add(exportWait)
+	deadline := time.Now().Add(exportTimeout)
 	err = store.EachPartition(ctx, p, func(ctx context.Context, i int, partition []byte) (err error) {
 		lists[i], err = s.flush(ctx, p, partition, deadline)
 		return err
@@ -80,15 +81,15 @@ func (s *service) export(ctx context.Context, p *project.Project, req *pb.Activi
 		return nil, err
 	}
 
-	r := &pb.ActivityExport{}
+	resp := &pb.ActivityExport{}
 	for _, f := range slices.Concat(identities, files) {
 		object, err := s.store.Blobs.ObjectURL(ctx, f.Blob)
 		if err != nil {
 			return nil, err
 		}
-		r.Files = append(r.Files, &pb.ActivityFile{Name: f.name, Url: s.urlOf(ctx, p, f), BucketUrl: object, Events: f.Events, Bytes: f.Bytes})
+		resp.Files = append(resp.Files, &pb.ActivityFile{Name: f.name, Url: s.urlOf(ctx, p, f), BucketUrl: object, Events: f.Events, Bytes: f.Bytes})
 	}
-	return r, nil
+	return resp, nil
 }
 
 // flush waits until a partition's files reflect all earlier events and erasures and contain nothing expired, and then lists them.
@@ -119,13 +120,13 @@ func (s *service) awaitFlush(ctx context.Context, partition []byte, deadline tim
 		return err
 	}
 
-	for pause := 5 * time.Millisecond; time.Now().Before(deadline) && sleep.For(ctx, pause) == nil; pause = min(2*pause, pollEvery) {
+	for pause := 5 * time.Millisecond; time.Now().Before(deadline) && sleep.For(ctx, pause) == nil; pause = min(2*pause, pollInterval) {
 		status, err := s.store.Status(ctx, partition)
 		if err != nil || status.Partition.FlushesDone >= asked.FlushesWanted {
 			return err
 		}
 	}
-	return errExportWaits
+	return errExportTimeout
 }
 
 // nameOf returns a file's name in an export. A given name always refers to the same content.
@@ -134,21 +135,21 @@ func nameOf(f *state.File) string {
 }
 
 // eventFiles returns the files with events in a range.
-func eventFiles(lists []*state.Listed, wanted query.Range) (files []exported) {
+func eventFiles(lists []*state.Listed, wanted query.Range) (files []exportFile) {
 	for i, listed := range lists {
 		for _, f := range listed.Files {
 			if wanted.Overlaps(f.MinTime, f.MaxTime) {
-				files = append(files, exported{f, nameOf(f), i, listed.Partition.Applied})
+				files = append(files, exportFile{f, nameOf(f), i, listed.Partition.Applied})
 			}
 		}
 	}
 
-	slices.SortFunc(files, func(a, b exported) int { return cmp.Compare(a.name, b.name) })
+	slices.SortFunc(files, func(a, b exportFile) int { return cmp.Compare(a.name, b.name) })
 	return files
 }
 
 // identities writes the links of all partitions to temporary blobs. No command references these blobs, so they expire after a day.
-func (s *service) identities(ctx context.Context, p *project.Project, applied uint64) (files []exported, _ error) {
+func (s *service) identities(ctx context.Context, p *project.Project, applied uint64) (files []exportFile, _ error) {
 	var rows []columnar.Identity
 	size := 0
 	reserved := 0
@@ -159,7 +160,7 @@ func (s *service) identities(ctx context.Context, p *project.Project, applied ui
 			return err
 		}
 
-		f := exported{File: &state.File{Bytes: uint32(len(data))}, name: "identities.parquet", applied: applied}
+		f := exportFile{File: &state.File{Bytes: uint32(len(data))}, name: "identities.parquet", applied: applied}
 		if len(files) > 0 {
 			f.name = fmt.Sprintf("identities-%d.parquet", len(files)+1)
 		}
@@ -204,6 +205,7 @@ func (s *service) identities(ctx context.Context, p *project.Project, applied ui
 	return files, nil
 }
 
+// dropFile implements DropFile. It retries if the partition's version changes between the read and the command.
 func (s *service) dropFile(ctx context.Context, p *project.Project, req *pb.ActivityFileRequest) (*pb.ActivityFile, error) {
 	blob, err := hex.DecodeString(strings.TrimSuffix(req.File[strings.LastIndexByte(req.File, '-')+1:], ".parquet"))
 	if err != nil || len(blob) != blobs.IDSize {

@@ -17,7 +17,7 @@ type restForm struct{}
 
 // Decoder tells an empty drop_properties from an absent one, which protobuf cannot.
 func (restForm) Decoder(request proto.Message) func([]byte) error {
-	q, isProject := request.(*pb.ActivityProject)
+	req, isProject := request.(*pb.ActivityProject)
 	if !isProject {
 		return nil
 	}
@@ -26,17 +26,17 @@ func (restForm) Decoder(request proto.Message) func([]byte) error {
 		if len(bytes.TrimSpace(body)) == 0 {
 			return nil
 		}
-		if err := protojson.Unmarshal(body, q); err != nil {
-			return jsonerror.Explain(err, body, q)
+		if err := protojson.Unmarshal(body, req); err != nil {
+			return jsonerror.Explain(err, body, req)
 		}
 
 		isGiven := gjson.GetBytes(body, "drop_properties").Exists() || gjson.GetBytes(body, "dropProperties").Exists()
-		q.DropNoProperties = q.DropNoProperties || (isGiven && len(q.DropProperties) == 0)
+		req.DropNoProperties = req.DropNoProperties || (isGiven && len(req.DropProperties) == 0)
 		return nil
 	}
 }
 
 // Rewrite implements serve.JSON.
-func (restForm) Rewrite(response proto.Message, usual []byte) ([]byte, error) {
-	return protocol.RewriteJSON(response, usual)
+func (restForm) Rewrite(response proto.Message, encoded []byte) ([]byte, error) {
+	return protocol.RewriteJSON(response, encoded)
 }

@@ -26,24 +26,24 @@ import (
 
 const (
 	maxStreamWait = 60 // seconds
-	// pollEvery is the interval at which a long poll checks each partition.
-	pollEvery = 100 * time.Millisecond
+	// pollInterval is the interval at which a long poll checks each partition.
+	pollInterval = 100 * time.Millisecond
 	// recentPages is how far pb.CursorRecent goes back, in all partitions together.
 	recentPages = 48
-	// streamWeight is the total page weight at which a response is full. streamRead is the number of compressed bytes to read.
-	streamWeight, streamRead = 1 << 20, 512 << 10
+	// streamWeight is the total page weight at which a response is full. streamReadBytes is the number of compressed bytes to read.
+	streamWeight, streamReadBytes = 1 << 20, 512 << 10
 )
 
 var (
 	errCursor     = serve.Invalidf("cursor is not one that the stream has returned")
 	errCursorGone = serve.Errorf(serve.Gone, "the cursor is too old, or from before a restore or from another project: "+
 		"get the missed events from an export, and start again without a cursor")
-	errWaiting = serve.Errorf(serve.Overloaded, "too many calls wait for events or exports on this node")
+	errTooManyWaiters = serve.Errorf(serve.Overloaded, "too many calls wait for events or exports on this node")
 )
 
 // position is a cursor's position in one partition.
 type position struct {
-	// era is 0 while the partition has never had a page.
+	// era identifies the partition's page history, and is 0 until the first page. next is the number of the next page to read.
 	era, next uint64
 }
 
@@ -78,8 +78,8 @@ func decodeCursor(p *project.Project, cursor string) ([]position, error) {
 	return at, nil
 }
 
-// begin returns the positions for a cursor.
-func (s *service) begin(ctx context.Context, p *project.Project, cursor string) ([]position, error) {
+// startPositions returns the positions for a cursor.
+func (s *service) startPositions(ctx context.Context, p *project.Project, cursor string) ([]position, error) {
 	if cursor != "" && cursor != pb.CursorNow && cursor != pb.CursorRecent {
 		return decodeCursor(p, cursor)
 	}
@@ -101,11 +101,12 @@ func (s *service) begin(ctx context.Context, p *project.Project, cursor string) 
 	})
 }
 
-// wait sets up a long-running call. The returned context is canceled when the node shuts down.
-func (s *service) wait(ctx context.Context, d time.Duration) (_ context.Context, end func(), _ error) {
+// beginLongPoll takes a concurrency slot for a long poll. The returned context is canceled when the node shuts down.
+// The caller must call release.
+func (s *service) beginLongPoll(ctx context.Context, d time.Duration) (_ context.Context, release func(), _ error) {
 	leave, ok := s.waiting.Take(access.From(ctx))
 	if !ok {
-		return nil, nil, errWaiting
+		return nil, nil, errTooManyWaiters
 	}
 
 	ctx, endPoll := serve.LongPoll(ctx, d)
@@ -117,6 +118,7 @@ func (s *service) wait(ctx context.Context, d time.Duration) (_ context.Context,
 	}, nil
 }
 
+// stream implements Stream. If there are no events after the cursor, it long-polls for up to wait_seconds.
 func (s *service) stream(ctx context.Context, p *project.Project, req *pb.ActivityStreamRequest) (*pb.ActivityStreamResponse, error) {
 	var c check.Fields
 	wait := time.Duration(c.Millis("wait_seconds", req.WaitSeconds, 0, maxStreamWait)) * time.Millisecond
@@ -124,30 +126,30 @@ func (s *service) stream(ctx context.Context, p *project.Project, req *pb.Activi
 		return nil, c.Err
 	}
 
-	at, err := s.begin(ctx, p, req.Cursor)
+	at, err := s.startPositions(ctx, p, req.Cursor)
 	if err != nil {
 		return nil, err
 	}
 
 	deadline := time.Now().Add(wait)
-	r, err := s.next(ctx, p, at)
-	if err != nil || len(r.Events) > 0 || wait == 0 {
-		return r, err
+	resp, err := s.readEvents(ctx, p, at)
+	if err != nil || len(resp.Events) > 0 || wait == 0 {
+		return resp, err
 	}
 
-	ctx, end, err := s.wait(ctx, wait)
+	ctx, release, err := s.beginLongPoll(ctx, wait)
 	if err != nil {
 		return nil, err
 	}
-	defer end()
+	defer release()
 
-	pause := max(pollEvery, time.Duration(len(at))*5*time.Millisecond)
-	for len(r.Events) == 0 && time.Until(deadline) > 0 && sleep.For(ctx, min(pause, time.Until(deadline))) == nil {
-		if r, err = s.next(ctx, p, at); err != nil {
+	pause := max(pollInterval, time.Duration(len(at))*5*time.Millisecond)
+	for len(resp.Events) == 0 && time.Until(deadline) > 0 && sleep.For(ctx, min(pause, time.Until(deadline))) == nil {
+		if resp, err = s.readEvents(ctx, p, at); err != nil {
 			return nil, err
 		}
 	}
-	return r, nil
+	return resp, nil
 }
 
 // source has pages that were read from a partition.
@@ -161,11 +163,11 @@ type source struct {
 	taken []event.Event
 }
 
-// next returns the events after the positions in at, and advances those positions.
-func (s *service) next(ctx context.Context, p *project.Project, at []position) (*pb.ActivityStreamResponse, error) {
+// readEvents returns the events after the positions in at, and advances those positions.
+func (s *service) readEvents(ctx context.Context, p *project.Project, at []position) (*pb.ActivityStreamResponse, error) {
 	sources := make([]source, len(at))
 	err := store.EachPartition(ctx, p, func(ctx context.Context, i int, partition []byte) error {
-		found, err := s.store.ReadPages(ctx, partition, at[i].next, streamRead/len(at))
+		found, err := s.store.ReadPages(ctx, partition, at[i].next, streamReadBytes/len(at))
 		if err != nil {
 			return err
 		}
@@ -201,16 +203,16 @@ func (s *service) next(ctx context.Context, p *project.Project, at []position) (
 		return cmp.Or(cmp.Compare(a.Received, b.Received), cmp.Compare(a.Time, b.Time))
 	})
 
-	r := &pb.ActivityStreamResponse{Cursor: encodeCursor(p, at)}
+	resp := &pb.ActivityStreamResponse{Cursor: encodeCursor(p, at)}
 	for i := range events {
-		r.Events = append(r.Events, events[i].Message())
+		resp.Events = append(resp.Events, events[i].Message())
 	}
-	return r, nil
+	return resp, nil
 }
 
-// merge takes pages in the order of their arrival.
+// merge moves pages from the sources into the response in arrival order, until the response is full, and advances the positions.
 func (s *service) merge(ctx context.Context, sources []source, at []position) error {
-	const copies = 8 // as events, as messages and as JSON
+	const memoryFactor = 8 // as events, as messages and as JSON
 	for sum := 0; sum < streamWeight; {
 		i, err := s.oldest(sources, at)
 		if err != nil || i < 0 {
@@ -223,7 +225,7 @@ func (s *service) merge(ctx context.Context, sources []source, at []position) er
 			return err
 		}
 
-		if err := budget.From(ctx).Reserve(ctx, copies*int64(weight)); err != nil {
+		if err := budget.From(ctx).Reserve(ctx, memoryFactor*int64(weight)); err != nil {
 			return err
 		}
 
@@ -264,6 +266,7 @@ func (s *service) oldest(sources []source, at []position) (index int, _ error) {
 	return index, nil
 }
 
+// applyDeletions removes erased and expired events from from.taken, and anonymizes events where a tombstone requires it.
 func (s *service) applyDeletions(ctx context.Context, p *project.Project, partition []byte, from *source) error {
 	if len(from.taken) == 0 {
 		return nil

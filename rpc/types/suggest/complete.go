@@ -19,10 +19,10 @@ import (
 )
 
 func queryOf(req *pb.SuggestQuery) (*rank.Query, error) {
-	const usualLimit, maxAlternatives = 10, 8
+	const defaultLimit, maxAlternatives = 10, 8
 	var c check.Fields
-	r := &rank.Query{Limit: int(cmp.Or(req.Limit, usualLimit)), BySound: req.Input == pb.Voice, Explains: req.Explain, EndsWord: strings.TrimRightFunc(req.Q, unicode.IsSpace) != req.Q}
-	c.Between("limit", float64(r.Limit), 1, rank.MaxLimit)
+	query := &rank.Query{Limit: int(cmp.Or(req.Limit, defaultLimit)), BySound: req.Input == pb.Voice, Explains: req.Explain, EndsWord: strings.TrimRightFunc(req.Q, unicode.IsSpace) != req.Q}
+	c.Between("limit", float64(query.Limit), 1, rank.MaxLimit)
 	c.AtMost("alt", len(req.Alt), maxAlternatives, "entries")
 
 	if req.Input != "" && req.Input != pb.Text && req.Input != pb.Voice {
@@ -38,17 +38,17 @@ func queryOf(req *pb.SuggestQuery) (*rank.Query, error) {
 		}
 
 		form, err := index.FormOf(what, text)
-		if c.Add(err); form != "" && !slices.Contains(r.Forms, form) {
-			r.Forms = append(r.Forms, form)
+		if c.Add(err); form != "" && !slices.Contains(query.Forms, form) {
+			query.Forms = append(query.Forms, form)
 		}
 	}
 
-	return r, c.Err
+	return query, c.Err
 }
 
-// readable returns an index if the client may read it, or if it is public and mayBePublic is set. Other clients do not learn
+// findReadable returns an index if the client may read it, or if it is public and mayBePublic is set. Other clients do not learn
 // whether the index exists.
-func (s *service) readable(ctx context.Context, name string, mayBePublic bool) (index.Index, error) {
+func (s *service) findReadable(ctx context.Context, name string, mayBePublic bool) (index.Index, error) {
 	own := tenant.From(ctx, serve.Read, Area)
 	if own.Has(name) {
 		return s.indexes.Find(ctx, name)
@@ -63,24 +63,24 @@ func (s *service) readable(ctx context.Context, name string, mayBePublic bool) (
 
 func (s *service) complete(ctx context.Context, req *pb.SuggestQuery) (*pb.Suggestions, error) {
 	isForAnyone := req.User == "" && !req.Explain
-	x, err := s.readable(ctx, req.Index, isForAnyone)
+	x, err := s.findReadable(ctx, req.Index, isForAnyone)
 	if err != nil {
 		return nil, err
 	}
 
 	user, userErr := userFor(ctx, req.User)
-	r, err := queryOf(req)
+	query, err := queryOf(req)
 	if err := cmp.Or(userErr, err); err != nil {
 		return nil, err
 	}
-	if holderOf(ctx) != "" && (req.Explain || !tenant.From(ctx, serve.Read, Area).Has(req.Index)) {
+	if ticketUser(ctx) != "" && (req.Explain || !tenant.From(ctx, serve.Read, Area).Has(req.Index)) {
 		return nil, serve.Errorf(serve.PermissionDenied, "a ticket is for one index, and cannot ask for explanations")
 	}
 
 	c, err := s.copies.Get(ctx, x)
 
 	// Check access again, because the node may have received newer settings while it waited for the copy.
-	current, settingsErr := s.readable(ctx, req.Index, isForAnyone)
+	current, settingsErr := s.findReadable(ctx, req.Index, isForAnyone)
 	if settingsErr != nil {
 		return nil, settingsErr
 	}
@@ -92,20 +92,20 @@ func (s *service) complete(ctx context.Context, req *pb.SuggestQuery) (*pb.Sugge
 		s.byOutcome[outcomeUnavailable].Inc()
 		return nil, err
 	}
-	return s.suggestions(ctx, current, c, r, user), nil
+	return s.suggestions(ctx, current, c, query, user), nil
 }
 
-func (s *service) suggestions(ctx context.Context, x index.Index, c *copies.Copy, r *rank.Query, user string) *pb.Suggestions {
+func (s *service) suggestions(ctx context.Context, x index.Index, c *copies.Copy, query *rank.Query, user string) *pb.Suggestions {
 	profile := x.Index.Profiles[x.ProfileOf(user)]
-	r.View, r.Trends, r.Rules, r.Trending, r.Personal = c.View, c.Trends, c.Rules, profile.GetTrending(), profile.GetPersonal()
-	if user != "" && r.Personal > 0 {
-		r.User = s.userOf(ctx, x, user)
+	query.View, query.Trends, query.Rules, query.Trending, query.Personal = c.View, c.Trends, c.Rules, profile.GetTrending(), profile.GetPersonal()
+	if user != "" && query.Personal > 0 {
+		query.User = s.userOf(ctx, x, user)
 	}
 
 	resp := &pb.Suggestions{Profile: profile.Name, AgeMs: uint32(time.Since(c.ConfirmedAt).Milliseconds())}
 	outcome := outcomeFound
 
-	switch resp.Suggestions, resp.Partial = rank.Suggest(r); {
+	switch resp.Suggestions, resp.Partial = rank.Suggest(query); {
 	case resp.Partial:
 		outcome = outcomePartial
 	case len(resp.Suggestions) == 0:

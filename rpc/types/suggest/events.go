@@ -33,20 +33,23 @@ type summary struct {
 	visits  [machine.Partitions][]*state.Visit
 	byForm  map[string]*state.Tally
 	byUser  map[string]*state.Visit
-	// holder is the user of the client's ticket, or "".
-	holder string
+	// ticketUser is the user of the client's ticket, or "".
+	ticketUser string
 }
 
+// report implements Report. It aggregates the events and sends them to the partitions of their phrases and users.
 func (s *service) report(ctx context.Context, x index.Index, req *pb.SuggestEvents) (*pb.SuggestDone, error) {
-	most := pb.MaxBatch
-	holder := holderOf(ctx)
+	limit := pb.MaxBatch
+	holder := ticketUser(ctx)
 	if holder != "" {
-		most = maxTicketEvents
+		limit = maxTicketEvents
 	}
-	if err := cmp.Or(serve.CheckSentKey(ctx), admit(ctx, req, "events", len(req.Events), most)); err != nil {
+	if err := cmp.Or(serve.CheckSentKey(ctx), admit(ctx, req, "events", len(req.Events), limit)); err != nil {
 		return nil, err
 	}
-	sum := &summary{Index: x, holder: holder, byForm: make(map[string]*state.Tally), byUser: make(map[string]*state.Visit)}
+
+	// Validate all events before storing any.
+	sum := &summary{Index: x, ticketUser: holder, byForm: make(map[string]*state.Tally), byUser: make(map[string]*state.Visit)}
 	for i, e := range req.Events {
 		user, err := userFor(ctx, e.User)
 		if err != nil {
@@ -67,8 +70,10 @@ func (s *service) report(ctx context.Context, x index.Index, req *pb.SuggestEven
 	items := sum.items(id, s.maxCost())
 	err = s.collector.Append(ctx, items)
 	for user := range sum.byUser {
-		s.users.forget(x.Hash(index.ForUser, user))
+		s.users.invalidate(x.Hash(index.ForUser, user))
 	}
+
+	// Without an idempotency key, a retry after a partial failure could count events twice, so report an unknown outcome.
 	// A disk-full error keeps its reason, because clients must stop sending.
 	if kind := serve.KindOf(err); err != nil && id == "" && len(items) > 1 && kind.Retryable && kind != serve.DiskFull {
 		return nil, fmt.Errorf("%w: some events may be counted: %s", fsm.ErrOutcomeUnknown, err.Error())
@@ -76,6 +81,7 @@ func (s *service) report(ctx context.Context, x index.Index, req *pb.SuggestEven
 	if err != nil {
 		return nil, err
 	}
+
 	for _, e := range req.Events {
 		s.events.WithLabelValues(e.Type).Inc()
 	}
@@ -88,7 +94,7 @@ func requestID(ctx context.Context, req *pb.SuggestEvents) string {
 	if key == "" {
 		return ""
 	}
-	encoded, _ := proto.MarshalOptions{Deterministic: true}.Marshal(req) // its texts are checked
+	encoded, _ := proto.MarshalOptions{Deterministic: true}.Marshal(req) // cannot fail: the strings were validated
 	return fmt.Sprintf("%x %s", sha256.Sum256(encoded), key)
 }
 
@@ -163,7 +169,8 @@ func (sum *summary) visitOf(user string) *state.Visit {
 	return sum.byUser[user]
 }
 
-// vote counts a user towards learning a phrase. The hash differs for each phrase, so the rows do not show what one user has searched for.
+// vote counts a user towards the min_users threshold for publishing a phrase. The voter hash differs for each phrase, so the rows
+// do not reveal a user's search history.
 func (sum *summary) vote(t *state.Tally, text, user string) {
 	if t.Text == "" {
 		if normal.LooksPrivate(t.Normal) {
@@ -196,10 +203,10 @@ func (sum *summary) maxGrowth() int64 {
 // group returns the value of Report.Group. Users are reassigned to groups every day, so that an attacker cannot exhaust the limit
 // of the same users for long.
 func (sum *summary) group() uint32 {
-	if sum.holder == "" {
+	if sum.ticketUser == "" {
 		return 0
 	}
-	hash := sum.Hash(index.ForVoter, fmt.Sprint(time.Now().UnixMilli()/machine.Day, " ", sum.holder))
+	hash := sum.Hash(index.ForVoter, fmt.Sprint(time.Now().UnixMilli()/machine.Day, " ", sum.ticketUser))
 	return 1 + uint32(hash.Short()%machine.Groups)
 }
 
@@ -207,8 +214,8 @@ func (sum *summary) group() uint32 {
 func (sum *summary) items(id string, maxCost int64) (items []pages.Item[*state.Report]) {
 	const commandSize = 24 // without its report
 	for i := range machine.Partitions {
-		tallies := inCommands(sum.tallies[i])
-		visits := inCommands(sum.visits[i])
+		tallies := splitIntoCommands(sum.tallies[i])
+		visits := splitIntoCommands(sum.visits[i])
 
 		var reports []*state.Report
 		for _, part := range tallies {

@@ -42,7 +42,7 @@ func (s *service) completeRequest(r *http.Request) (*pb.SuggestQuery, *pb.Sugges
 	}
 
 	if c.Err != nil {
-		_, denial := s.readable(r.Context(), r.PathValue("index"), true)
+		_, denial := s.findReadable(r.Context(), r.PathValue("index"), true)
 		return nil, nil, cmp.Or(denial, c.Err)
 	}
 
@@ -86,7 +86,7 @@ func (s *service) serveComplete(w http.ResponseWriter, r *http.Request) error {
 }
 
 func (s *service) serveOpenSearch(w http.ResponseWriter, r *http.Request) error {
-	q, resp, err := s.completeRequest(r)
+	req, resp, err := s.completeRequest(r)
 	if err != nil {
 		return err
 	}
@@ -96,7 +96,7 @@ func (s *service) serveOpenSearch(w http.ResponseWriter, r *http.Request) error 
 		texts[i] = one.Text
 	}
 
-	writeJSON(w, typeOpenSearch, []any{q.Q, texts})
+	writeJSON(w, typeOpenSearch, []any{req.Q, texts})
 	return nil
 }
 
@@ -114,7 +114,7 @@ type template struct {
 
 func (s *service) serveDescription(w http.ResponseWriter, r *http.Request) error {
 	const maxShortName = 16 // characters
-	x, err := s.readable(r.Context(), r.PathValue("index"), true)
+	x, err := s.findReadable(r.Context(), r.PathValue("index"), true)
 	if err := cmp.Or(err, serve.CheckQuery(r)); err != nil {
 		return err
 	}

@@ -15,9 +15,9 @@ import (
 
 // eachPartition calls f for the numbers of all partitions, several at a time.
 func eachPartition(f func(i int) error) error {
-	const atOnce = 4
+	const concurrency = 4
 	var all errgroup.Group
-	all.SetLimit(atOnce)
+	all.SetLimit(concurrency)
 
 	for i := range machine.Partitions {
 		all.Go(func() error { return f(i) })
@@ -32,8 +32,9 @@ func (s *service) putIndex(ctx context.Context, req *pb.SuggestIndex) (*pb.Sugge
 		return stored, err
 	}
 
-	isClosed := old.Index.Public && !stored.Public
-	if isClosed || stored.MaxStale < old.Index.MaxStale {
+	// Stricter settings must take effect on all nodes at once.
+	becamePrivate := old.Index.Public && !stored.Public
+	if becamePrivate || stored.MaxStale < old.Index.MaxStale {
 		s.copies.Announce(ctx, old)
 	}
 	return stored, nil

@@ -23,21 +23,21 @@ import (
 )
 
 const (
-	// A command is full once it has itemsPerCommand items or fullCommand bytes.
-	itemsPerCommand, fullCommand = 500, 48 << 10
-	// maxPhraseBytes is for all texts of a phrase with their normal forms, and maxCategory is in bytes too.
-	maxPhraseBytes, maxCategory, maxAliases = 8 << 10, 64, 8
+	// A command is full once it has itemsPerCommand items or targetCommandBytes bytes.
+	itemsPerCommand, targetCommandBytes = 500, 48 << 10
+	// Limits for one phrase. maxPhraseBytes covers its text, category and normal forms together.
+	maxPhraseBytes, maxCategoryBytes, maxAliases = 8 << 10, 64, 8
 	// maxIndexCost keeps the offsets of an index's texts within 32 bits.
 	maxIndexCost = 4 << 30
-	// usualGrowth is the typical factor by which normal forms and hashes increase the size of a request.
-	usualGrowth = 4
+	// expansionFactor is the typical factor by which normal forms and hashes increase the size of a request.
+	expansionFactor = 4
 )
 
-// inCommands splits items into batches that each fit into one command.
-func inCommands[T proto.Message](items []T) (parts [][]T) {
+// splitIntoCommands splits items into batches that each fit into one command.
+func splitIntoCommands[T proto.Message](items []T) (parts [][]T) {
 	for len(items) > 0 {
 		count := 0
-		for size := 0; count < min(len(items), itemsPerCommand) && size < fullCommand; count++ {
+		for size := 0; count < min(len(items), itemsPerCommand) && size < targetCommandBytes; count++ {
 			size += proto.Size(items[count])
 		}
 		parts = append(parts, items[:count])
@@ -47,11 +47,11 @@ func inCommands[T proto.Message](items []T) (parts [][]T) {
 }
 
 // admit checks the number of items in a request, and reserves the memory for their normal forms.
-func admit(ctx context.Context, req proto.Message, what string, count, most int) error {
-	if count == 0 || count > most {
-		return serve.Invalidf("%s must have 1 to %d entries", what, most)
+func admit(ctx context.Context, req proto.Message, what string, count, limit int) error {
+	if count == 0 || count > limit {
+		return serve.Invalidf("%s must have 1 to %d entries", what, limit)
 	}
-	return budget.From(ctx).Reserve(ctx, int64(usualGrowth*proto.Size(req)))
+	return budget.From(ctx).Reserve(ctx, int64(expansionFactor*proto.Size(req)))
 }
 
 // reserve counts the bytes that a request may add against the quota of an index; see quota.Tracker.Reserve.
@@ -70,7 +70,7 @@ func (s *service) reserve(ctx context.Context, x index.Index, bytes int64) (done
 	return s.quotas.Reserve(ctx, container, bytes)
 }
 
-// maxCost returns the memory that the phrases of a partition may need, in bytes.
+// maxCost returns the memory limit for the phrases of one partition, in bytes.
 func (s *service) maxCost() int64 { return min(s.copies.Memory, maxIndexCost) / machine.Partitions }
 
 func costOf(p *state.Phrase) uint32 { return uint32(new(rank.PhraseOf(p)).Cost()) }
@@ -79,7 +79,7 @@ func checkCategory(category string) error {
 	if category == "" {
 		return nil
 	}
-	return check.Name("a category", category, maxCategory)
+	return check.Name("a category", category, maxCategoryBytes)
 }
 
 // CheckPhrase returns why a phrase cannot be imported, or nil.
@@ -113,26 +113,28 @@ func (s *service) putPhrases(ctx context.Context, x index.Index, req *pb.Suggest
 	if err := admit(ctx, req, "phrases", len(req.Phrases), pb.MaxBatch); err != nil {
 		return nil, err
 	}
-	r := &pb.StoredSuggestPhrases{}
+
+	resp := &pb.StoredSuggestPhrases{}
 	var lists [machine.Partitions][]*state.Import
 	var cost int64
 	for i, from := range req.Phrases {
-		one, err := importOf(from)
+		imp, err := importOf(from)
 		if err != nil {
-			r.Rejected = append(r.Rejected, &pb.RejectedSuggestPhrase{Number: uint32(i + 1), Reason: err.Error()})
+			resp.Rejected = append(resp.Rejected, &pb.RejectedSuggestPhrase{Number: uint32(i + 1), Reason: err.Error()})
 			continue
 		}
 
-		hash := x.Hash(index.ForPhrase, one.Phrase.Normal)
-		one.Hash, lists[hash.Partition()] = hash[:], append(lists[hash.Partition()], one)
-		cost += int64(one.Cost)
-		r.Stored++
+		hash := x.Hash(index.ForPhrase, imp.Phrase.Normal)
+		imp.Hash, lists[hash.Partition()] = hash[:], append(lists[hash.Partition()], imp)
+		cost += int64(imp.Cost)
+		resp.Stored++
 	}
-	if r.Stored == 0 {
-		return nil, serve.Invalidf("no phrase is valid; the first one: %s", r.Rejected[0].Reason)
+
+	if resp.Stored == 0 {
+		return nil, serve.Invalidf("no phrase is valid; the first one: %s", resp.Rejected[0].Reason)
 	}
-	if len(r.Rejected) > 0 {
-		serve.Warnf(ctx, "%d phrases were rejected, such as number %d: %s", len(r.Rejected), r.Rejected[0].Number, r.Rejected[0].Reason)
+	if len(resp.Rejected) > 0 {
+		serve.Warnf(ctx, "%d phrases were rejected, such as number %d: %s", len(resp.Rejected), resp.Rejected[0].Number, resp.Rejected[0].Reason)
 	}
 
 	done, err := s.reserve(ctx, x, cost)
@@ -145,16 +147,16 @@ func (s *service) putPhrases(ctx context.Context, x index.Index, req *pb.Suggest
 	if err != nil {
 		return nil, err
 	}
-	return r, eachPartition(func(i int) error { return s.store(ctx, caller.Part(s.env.Node, i), x.Partition(i), lists[i]) })
+	return resp, eachPartition(func(i int) error { return s.store(ctx, caller.Part(s.env.Node, i), x.Partition(i), lists[i]) })
 }
 
-// store imports phrases into a partition.
+// store imports phrases into a partition. Among phrases with the same normal form, the one with the highest weight wins.
 func (s *service) store(ctx context.Context, caller serve.Caller, partition []byte, list []*state.Import) error {
 	slices.SortStableFunc(list, func(a, b *state.Import) int {
 		return cmp.Or(strings.Compare(a.Phrase.Normal, b.Phrase.Normal), cmp.Compare(b.Weight, a.Weight))
 	})
 
-	for n, part := range inCommands(slices.CompactFunc(list, func(a, b *state.Import) bool { return a.Phrase.Normal == b.Phrase.Normal })) {
+	for n, part := range splitIntoCommands(slices.CompactFunc(list, func(a, b *state.Import) bool { return a.Phrase.Normal == b.Phrase.Normal })) {
 		command := &state.Put{Partition: partition, Imports: part, MaxCost: s.maxCost()}
 		done, err := index.Once[state.Stored](ctx, s.env.Node, caller, n, machine.OpPut, command)
 		if err != nil {
@@ -196,10 +198,10 @@ func (s *service) deletePhrases(ctx context.Context, x index.Index, req *pb.Dele
 	}
 
 	err = eachPartition(func(i int) error {
-		own := caller.Part(s.env.Node, i)
-		for n, part := range inCommands(lists[i]) {
+		partCaller := caller.Part(s.env.Node, i)
+		for n, part := range splitIntoCommands(lists[i]) {
 			command := &state.Delete{Partition: x.Partition(i), Phrases: part}
-			if _, err := index.Once[state.Empty](ctx, s.env.Node, own, n, machine.OpDelete, command); err != nil {
+			if _, err := index.Once[state.Empty](ctx, s.env.Node, partCaller, n, machine.OpDelete, command); err != nil {
 				return err
 			}
 		}

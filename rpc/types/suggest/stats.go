@@ -17,12 +17,12 @@ import (
 )
 
 func (s *service) stats(ctx context.Context, x index.Index, req *pb.SuggestStatsRequest) (*pb.SuggestStats, error) {
-	const usualDays = 30
+	const defaultDays = 30
 	switch {
 	case req.Days > machine.MaxDays || (req.Days > 0 && req.Text != ""):
 		return nil, serve.Invalidf("days can be at most %d, and is not for a text, which has only totals", machine.MaxDays)
 	case req.Text == "":
-		return s.statsOfIndex(ctx, x, int64(cmp.Or(req.Days, usualDays)))
+		return s.statsOfIndex(ctx, x, int64(cmp.Or(req.Days, defaultDays)))
 	}
 
 	ref, partition, err := refOf(x, req.Text)
@@ -44,17 +44,17 @@ func ratio(part, whole uint64) float64 {
 
 // statsOf converts stored counts, which may be nil, to their API form.
 func statsOf(c *state.Counts) *pb.SuggestStats {
-	r := &pb.SuggestStats{
+	resp := &pb.SuggestStats{
 		Searched: float64(c.GetSearched()), Shown: float64(c.GetShown()), Clicked: float64(c.GetClicked()), Converted: float64(c.GetConverted()),
 		ClickRate: ratio(c.GetClicked(), c.GetShown()), ConversionRate: ratio(c.GetConverted(), c.GetClicked()),
 	}
 
 	for _, clicks := range c.GetPositions() {
-		r.Positions = append(r.Positions, float64(clicks))
+		resp.Positions = append(resp.Positions, float64(clicks))
 	}
 
-	r.Positions = append(r.Positions, make([]float64, max(countedPositions-len(r.Positions), 0))...)
-	return r
+	resp.Positions = append(resp.Positions, make([]float64, max(countedPositions-len(resp.Positions), 0))...)
+	return resp
 }
 
 func (s *service) statsOfIndex(ctx context.Context, x index.Index, days int64) (*pb.SuggestStats, error) {
@@ -82,13 +82,13 @@ func (s *service) statsOfIndex(ctx context.Context, x index.Index, days int64) (
 		top = append(top, row.Top...)
 	}
 
-	r := statsOf(sum)
+	resp := statsOf(sum)
 	rules := s.rulesOf(x)
-	r.Phrases, r.MemoryBytes, r.Profiles = float64(sizes.Phrases()), float64(sizes.Cost()), profilesOf(x, rows[:])
-	r.UsedBytes = float64(sizes.UsedBytes())
+	resp.Phrases, resp.MemoryBytes, resp.Profiles = float64(sizes.Phrases()), float64(sizes.Cost()), profilesOf(x, rows[:])
+	resp.UsedBytes = float64(sizes.UsedBytes())
 
 	for _, p := range sizes {
-		r.Learning += float64(p.Partition.GetLearning())
+		resp.Learning += float64(p.Partition.GetLearning())
 	}
 
 	slices.SortFunc(top, func(a, b *state.Top) int {
@@ -96,11 +96,11 @@ func (s *service) statsOfIndex(ctx context.Context, x index.Index, days int64) (
 	})
 
 	for _, t := range top {
-		if len(r.Top) < machine.MaxTop && !rules.Bans(t.Text, t.Normal) {
-			r.Top = append(r.Top, &pb.SuggestTop{Text: t.Text, Searched: float64(t.Searched)})
+		if len(resp.Top) < machine.MaxTop && !rules.Bans(t.Text, t.Normal) {
+			resp.Top = append(resp.Top, &pb.SuggestTop{Text: t.Text, Searched: float64(t.Searched)})
 		}
 	}
-	return r, nil
+	return resp, nil
 }
 
 func profilesOf(x index.Index, rows []*state.Stats) (all []*pb.SuggestProfileStats) {

@@ -54,7 +54,7 @@ var Type = serve.Type{
 
 // Options are a node's settings for autocomplete.
 type Options struct {
-	// Memory is 0 for the default.
+	// Memory limits the in-memory copies of all indexes. 0 means a quarter of the node's memory.
 	Memory bytesize.Size
 }
 
@@ -141,30 +141,30 @@ func (s *service) declareMetrics() {
 func (s *service) ops() []serve.Op {
 	const getIndex, getRule = pb.Suggest_GetIndex_FullMethodName, pb.Suggest_GetRule_FullMethodName
 	return []serve.Op{
-		named("Complete", serve.Read, serve.Traffic, s.complete),
+		indexOp("Complete", serve.Read, serve.Traffic, s.complete),
 		serve.HTTP(completeRoute, serve.Read, serve.Traffic, s.serveComplete).Public(),
 		serve.HTTP(openSearchRoute, serve.Read, serve.Traffic, s.serveOpenSearch).Public(),
 		serve.HTTP(descriptionRoute, serve.Read, serve.Traffic, s.serveDescription).Public(),
 
-		named("PutIndex", serve.Admin, serve.ConfigChange, s.putIndex).ComparedBy(getIndex),
-		named("GetIndex", serve.Read, serve.Traffic, s.indexes.Get),
-		named("DeleteIndex", serve.Admin, serve.ConfigChange, s.deleteIndex).ComparedBy(getIndex),
+		indexOp("PutIndex", serve.Admin, serve.ConfigChange, s.putIndex).ComparedBy(getIndex),
+		indexOp("GetIndex", serve.Read, serve.Traffic, s.indexes.Get),
+		indexOp("DeleteIndex", serve.Admin, serve.ConfigChange, s.deleteIndex).ComparedBy(getIndex),
 		serve.Handled("ListIndexes", 0, serve.Read, serve.Traffic, s.indexes.List).Filtered(),
 
-		named("PutPhrases", serve.Write, serve.Traffic, in(s, s.putPhrases)),
-		named("DeletePhrases", serve.Write, serve.DataChange, in(s, s.deletePhrases)),
-		named("Report", serve.Write, serve.Traffic, in(s, s.report)),
-		named("GetStats", serve.Read, serve.Traffic, in(s, s.stats)),
+		indexOp("PutPhrases", serve.Write, serve.Traffic, withIndex(s, s.putPhrases)),
+		indexOp("DeletePhrases", serve.Write, serve.DataChange, withIndex(s, s.deletePhrases)),
+		indexOp("Report", serve.Write, serve.Traffic, withIndex(s, s.report)),
+		indexOp("GetStats", serve.Read, serve.Traffic, withIndex(s, s.stats)),
 
-		named("PutRule", serve.Admin, serve.ConfigChange, in(s, s.putRule)).ComparedBy(getRule),
-		named("GetRule", serve.Read, serve.Traffic, s.indexes.GetRule),
-		named("DeleteRule", serve.Admin, serve.ConfigChange, in(s, s.deleteRule)).ComparedBy(getRule),
-		named("ListRules", serve.Read, serve.Traffic, s.indexes.ListRules),
+		indexOp("PutRule", serve.Admin, serve.ConfigChange, withIndex(s, s.putRule)).ComparedBy(getRule),
+		indexOp("GetRule", serve.Read, serve.Traffic, s.indexes.GetRule),
+		indexOp("DeleteRule", serve.Admin, serve.ConfigChange, withIndex(s, s.deleteRule)).ComparedBy(getRule),
+		indexOp("ListRules", serve.Read, serve.Traffic, s.indexes.ListRules),
 
-		named("PutUser", serve.Write, serve.Traffic, in(s, s.putUser)),
-		named("GetUser", serve.Read, serve.DataRead, in(s, s.getUser)),
-		named("DeleteUser", serve.Write, serve.DataChange, in(s, s.deleteUser)),
-		named("CreateTicket", serve.Write, serve.Traffic, in(s, s.createTicket)),
+		indexOp("PutUser", serve.Write, serve.Traffic, withIndex(s, s.putUser)),
+		indexOp("GetUser", serve.Read, serve.DataRead, withIndex(s, s.getUser)),
+		indexOp("DeleteUser", serve.Write, serve.DataChange, withIndex(s, s.deleteUser)),
+		indexOp("CreateTicket", serve.Write, serve.Traffic, withIndex(s, s.createTicket)),
 	}
 }
 
@@ -179,13 +179,13 @@ type message[T any] interface {
 	protoreflect.ProtoMessage
 }
 
-// named declares an operation that requires role on the index named in its request.
-func named[Q, R any, PQ request[Q], PR message[R]](method string, role serve.Access, class serve.AuditClass, f func(context.Context, PQ) (PR, error)) serve.Op {
+// indexOp declares an operation that requires role on the index named in its request.
+func indexOp[Q, R any, PQ request[Q], PR message[R]](method string, role serve.Access, class serve.AuditClass, f func(context.Context, PQ) (PR, error)) serve.Op {
 	return serve.On(serve.Handled(method, 0, role, class, f), func(q *Q) string { return PQ(q).GetIndex() })
 }
 
-// in adapts f into a handler that first looks up the index named in the request.
-func in[Q interface{ GetIndex() string }, R any](s *service, f func(context.Context, index.Index, Q) (*R, error)) func(context.Context, Q) (*R, error) {
+// withIndex adapts f into a handler that first looks up the index named in the request.
+func withIndex[Q interface{ GetIndex() string }, R any](s *service, f func(context.Context, index.Index, Q) (*R, error)) func(context.Context, Q) (*R, error) {
 	return func(ctx context.Context, req Q) (*R, error) {
 		x, err := s.indexes.Find(ctx, req.GetIndex())
 		if err != nil {

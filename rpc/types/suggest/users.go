@@ -22,12 +22,12 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/rank"
 )
 
-// maxUser is in bytes.
-const maxUser = 256
+// maxUserBytes is the maximum length of a user id.
+const maxUserBytes = 256
 
 func userRef(x index.Index, user string) (*state.Ref, error) {
 	hash := x.Hash(index.ForUser, user)
-	return &state.Ref{Partition: x.Partition(hash.Partition()), Hash: hash[:]}, check.Name("user", user, maxUser)
+	return &state.Ref{Partition: x.Partition(hash.Partition()), Hash: hash[:]}, check.Name("user", user, maxUserBytes)
 }
 
 func (s *service) putUser(ctx context.Context, x index.Index, req *pb.SuggestUser) (*pb.SuggestUser, error) {
@@ -36,7 +36,7 @@ func (s *service) putUser(ctx context.Context, x index.Index, req *pb.SuggestUse
 	c := check.Fields{Err: err}
 	c.AtMost("categories", len(req.Categories), maxCategories, "entries")
 	for _, category := range req.Categories {
-		c.Add(check.Name("a category", category, maxCategory))
+		c.Add(check.Name("a category", category, maxCategoryBytes))
 	}
 	if len(req.Recent) > 0 {
 		c.Failf("recent cannot be set: report events, or delete the user")
@@ -45,13 +45,13 @@ func (s *service) putUser(ctx context.Context, x index.Index, req *pb.SuggestUse
 		return nil, c.Err
 	}
 
-	done, err := s.reserve(ctx, x, int64(usualGrowth*proto.Size(req)))
+	done, err := s.reserve(ctx, x, int64(expansionFactor*proto.Size(req)))
 	if err != nil {
 		return nil, err
 	}
 	defer done()
 
-	defer s.users.forget(index.Hash(ref.Hash))
+	defer s.users.invalidate(index.Hash(ref.Hash))
 	_, err = index.Do[state.Empty](ctx, s.env.Node, machine.OpPutUser, &state.PutUser{Partition: ref.Partition, Hash: ref.Hash, Categories: req.Categories})
 	return req, err
 }
@@ -63,13 +63,13 @@ func (s *service) getUser(ctx context.Context, x index.Index, req *pb.SuggestUse
 	}
 
 	row, err := index.Do[state.User](ctx, s.env.Node, machine.OpUser, ref)
-	r, rules := &pb.SuggestUser{Index: req.Index, User: req.User, Categories: row.GetCategories()}, s.rulesOf(x)
+	resp, rules := &pb.SuggestUser{Index: req.Index, User: req.User, Categories: row.GetCategories()}, s.rulesOf(x)
 	for _, search := range row.GetRecent() {
 		if !rules.Bans(search.Text, normal.Form(search.Text)) {
-			r.Recent = append(r.Recent, search.Text)
+			resp.Recent = append(resp.Recent, search.Text)
 		}
 	}
-	return r, err
+	return resp, err
 }
 
 func (s *service) deleteUser(ctx context.Context, x index.Index, req *pb.SuggestUserRequest) (*pb.SuggestDone, error) {
@@ -77,7 +77,7 @@ func (s *service) deleteUser(ctx context.Context, x index.Index, req *pb.Suggest
 	if err != nil {
 		return nil, err
 	}
-	defer s.users.forget(index.Hash(ref.Hash))
+	defer s.users.invalidate(index.Hash(ref.Hash))
 	_, err = index.Do[state.Empty](ctx, s.env.Node, machine.OpDeleteUser, ref)
 	return &pb.SuggestDone{}, err
 }
@@ -118,7 +118,7 @@ func (c *userCache) grow(bytes int) {
 	c.size += bytes
 }
 
-func (c *userCache) forget(hash index.Hash) {
+func (c *userCache) invalidate(hash index.Hash) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	delete(c.byHash, hash)
@@ -126,12 +126,12 @@ func (c *userCache) forget(hash index.Hash) {
 
 // userOf returns a user's personalization data. It falls back to an unknown user if the shard is slow.
 func (s *service) userOf(ctx context.Context, x index.Index, user string) rank.User {
-	const patience, copies = 100 * time.Millisecond, 12
-	ref, _ := userRef(x, user) // the caller has checked it
+	const readTimeout, memoryFactor = 100 * time.Millisecond, 12
+	ref, _ := userRef(x, user) // the caller has validated user
 	cached := s.users.entryFor(index.Hash(ref.Hash))
 	cached.once.Do(func() {
 		// Other requests share the result, so canceling this request must not cancel the read.
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), patience)
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), readTimeout)
 		defer cancel()
 
 		row, _ := index.Do[state.User](ctx, s.env.Node, machine.OpUser, ref)
@@ -141,7 +141,7 @@ func (s *service) userOf(ctx context.Context, x index.Index, user string) rank.U
 		}
 
 		cached.User = rank.NewUser(row.GetCategories(), recent)
-		s.users.grow(copies * row.SizeVT())
+		s.users.grow(memoryFactor * row.SizeVT())
 	})
 
 	return cached.User
@@ -152,9 +152,9 @@ var keySettings = ticket.Settings("suggest ticket key")
 const ticketAction = "user"
 
 func (s *service) createTicket(ctx context.Context, x index.Index, req *pb.SuggestTicketRequest) (*pb.SuggestTicket, error) {
-	const longest = 24 * 3600 // seconds
-	c := check.Fields{Err: check.Name("user", req.User, maxUser)}
-	ttl := cmp.Or(time.Duration(c.Millis("ttl", req.Ttl, 1, longest))*time.Millisecond, time.Hour)
+	const maxTTL = 24 * 3600 // seconds
+	c := check.Fields{Err: check.Name("user", req.User, maxUserBytes)}
+	ttl := cmp.Or(time.Duration(c.Millis("ttl", req.Ttl, 1, maxTTL))*time.Millisecond, time.Hour)
 	if c.Err != nil {
 		return nil, c.Err
 	}
@@ -192,8 +192,8 @@ func (s *service) redeem(ctx context.Context, text string) (*access.Principal, e
 	return &access.Principal{Name: "ticket:" + hex.EncodeToString(hash[:8]), Grants: []access.Grant{grant}, Details: t.Details, Public: true}, nil
 }
 
-// holderOf returns the user of the client's ticket, or "".
-func holderOf(ctx context.Context) string {
+// ticketUser returns the user of the client's ticket, or "".
+func ticketUser(ctx context.Context) string {
 	if p := access.From(ctx); p != nil && len(p.Details) > 0 {
 		return p.Details[0]
 	}
@@ -202,12 +202,12 @@ func holderOf(ctx context.Context) string {
 
 // userFor returns the user that a request acts for. given is the user named in the request. Both may be empty.
 func userFor(ctx context.Context, given string) (string, error) {
-	holder := holderOf(ctx)
+	holder := ticketUser(ctx)
 	switch {
 	case given == "":
 		return holder, nil
 	case holder != "" && given != holder:
 		return "", serve.Errorf(serve.PermissionDenied, "the ticket is for another user")
 	}
-	return given, check.Name("user", given, maxUser)
+	return given, check.Name("user", given, maxUserBytes)
 }

@@ -18,10 +18,10 @@ import (
 const (
 	// maxBody limits the size of a body in bytes, both before and after decompression.
 	maxBody = 8 << 20
-	// maxKeyless limits the decompressed size of a request that has no write key in its headers.
-	maxKeyless = 1 << 20
-	// copies is the maximum number of copies of a body in memory: as bytes, as a string, and as encoded events.
-	copies = 4
+	// maxKeylessBody limits the decompressed size of a request that has no write key in its headers.
+	maxKeylessBody = 1 << 20
+	// memoryFactor is the maximum number of copies of a body in memory: as bytes, as a string, and as encoded events.
+	memoryFactor = 4
 )
 
 var errTooLarge = errors.New("the request has more than 8 MiB or 100,000 events: send smaller batches")
@@ -29,12 +29,12 @@ var errTooLarge = errors.New("the request has more than 8 MiB or 100,000 events:
 // readBody returns the decompressed body. It ignores the content headers, because clients often set them incorrectly.
 func readBody(r *http.Request, maxUnpacked int) ([]byte, error) {
 	if r.ContentLength > maxBody {
-		discard(r.Body)
+		drainBody(r.Body)
 		return nil, errTooLarge
 	}
 	body, err := readAll(r.Context(), r.Body, maxBody)
 	if err != nil {
-		discard(r.Body)
+		drainBody(r.Body)
 		return nil, err
 	}
 
@@ -45,19 +45,19 @@ func readBody(r *http.Request, maxUnpacked int) ([]byte, error) {
 	}
 
 	// Only the unpacked body is copied, so the copies are counted once its size is known.
-	if err := reserve(r.Context(), (copies-1)*len(body)); err != nil {
+	if err := reserve(r.Context(), (memoryFactor-1)*len(body)); err != nil {
 		return nil, err
 	}
 	return body, nil
 }
 
 // gunzip decompresses a body and releases the memory reserved for the compressed bytes.
-func gunzip(ctx context.Context, packed []byte, most int) (body []byte, _ error) {
+func gunzip(ctx context.Context, packed []byte, limit int) (body []byte, _ error) {
 	defer budget.From(ctx).Add(-int64(len(packed)))
 
 	unpacker, err := gzip.NewReader(bytes.NewReader(packed))
 	if err == nil {
-		body, err = readAll(ctx, unpacker, most)
+		body, err = readAll(ctx, unpacker, limit)
 	}
 	if isDamaged := err != nil && !errors.Is(err, errTooLarge) && serve.KindOf(err) == serve.Internal; isDamaged {
 		return nil, segment.ErrUnreadable
@@ -65,8 +65,8 @@ func gunzip(ctx context.Context, packed []byte, most int) (body []byte, _ error)
 	return body, err
 }
 
-// discard drains part of a rejected body, because many clients do not read the response until they have sent the whole request.
-func discard(body io.Reader) {
+// drainBody drains part of a rejected body, because many clients do not read the response until they have sent the whole request.
+func drainBody(body io.Reader) {
 	began := time.Now()
 	buffer := make([]byte, 16<<10)
 	for left := 4 * maxBody; left > 0 && time.Since(began) < 5*time.Second; {
@@ -83,8 +83,8 @@ func reserve(ctx context.Context, size int) error {
 	return budget.From(ctx).Reserve(ctx, int64(size))
 }
 
-func readAll(ctx context.Context, from io.Reader, most int) ([]byte, error) {
-	body, err := budget.ReadAll(ctx, from, most, 1)
+func readAll(ctx context.Context, from io.Reader, limit int) ([]byte, error) {
+	body, err := budget.ReadAll(ctx, from, limit, 1)
 	if errors.Is(err, budget.ErrTooLarge) {
 		return nil, errTooLarge
 	}

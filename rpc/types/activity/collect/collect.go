@@ -121,7 +121,7 @@ func (c *Collector) receive(r *http.Request, kind string) (*store.Batch, error) 
 		batch.Add(e, reason)
 
 		// Events that share a context can be much larger than their body.
-		if batch.Size > copies*maxBody {
+		if batch.Size > memoryFactor*maxBody {
 			return nil, errTooLarge
 		}
 
@@ -144,14 +144,14 @@ const chargedBytes = 1024
 // read reads and parses a request, checks the rate limit of its write key, and charges the request's size against that limit.
 func (c *Collector) read(r *http.Request, a *segment.Arrival) (p *project.Project, _ *segment.Request, err error) {
 	ctx := r.Context()
-	unpacked := maxKeyless
+	maxUnpacked := maxKeylessBody
 
 	key, _, _ := r.BasicAuth()
 	if strings.HasPrefix(key, access.WriteKeyPrefix) { // other credentials are meant for a proxy
 		if p, err = c.admit(ctx, key); err != nil {
 			return nil, nil, err
 		}
-		unpacked = maxBody
+		maxUnpacked = maxBody
 	}
 
 	// All visitors of a site share one write key, so senders are identified by their address.
@@ -161,7 +161,7 @@ func (c *Collector) read(r *http.Request, a *segment.Arrival) (p *project.Projec
 		}
 	}
 
-	body, err := readBody(r, unpacked)
+	body, err := readBody(r, maxUnpacked)
 	if p != nil && errors.Is(err, errTooLarge) {
 		p.Charge(maxBody / chargedBytes)
 	}
@@ -188,6 +188,7 @@ func (c *Collector) read(r *http.Request, a *segment.Arrival) (p *project.Projec
 	return p, request, nil
 }
 
+// charge returns a rateError if the write key is over its rate limit. Otherwise it charges the body's size against the limit.
 func charge(p *project.Project, body []byte) error {
 	if wait := p.Wait(); wait > 0 {
 		return rateError{wait}

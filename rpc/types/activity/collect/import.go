@@ -60,7 +60,7 @@ func (c *Collector) Import(ctx context.Context, req *pb.ActivityImportRequest) (
 	}
 
 	batch := store.NewBatch(p, a.Received)
-	r := &pb.ActivityImportResponse{}
+	resp := &pb.ActivityImportResponse{}
 	for i, line := range req.Lines {
 		if line = strings.TrimSpace(line); line == "" {
 			continue
@@ -69,11 +69,11 @@ func (c *Collector) Import(ctx context.Context, req *pb.ActivityImportRequest) (
 		// Including the line number keeps identical lines distinct, while a second import of the same file gets the same ids.
 		a.MessageID = fmt.Sprint(shortHash(p, line), "-", req.LinesBefore+uint64(i)+1)
 		if reason := batch.Add(read(p, a, line)); reason != "" {
-			r.Rejected = append(r.Rejected, &pb.ActivityRejectedLine{Index: uint32(i), Reason: reason})
+			resp.Rejected = append(resp.Rejected, &pb.ActivityRejectedLine{Index: uint32(i), Reason: reason})
 		}
 	}
 
-	r.Stored = uint32(batch.Stored)
+	resp.Stored = uint32(batch.Stored)
 	err = c.commit(ctx, batch)
 	if errors.As(err, new(quota.ExceededError)) {
 		return nil, err
@@ -82,7 +82,7 @@ func (c *Collector) Import(ctx context.Context, req *pb.ActivityImportRequest) (
 	if kind := serve.KindOf(err); kind.Retryable && kind != serve.DiskFull { // other partitions may have stored their events
 		return nil, fmt.Errorf("%w: repeat the import, which counts no event twice: %s", fsm.ErrOutcomeUnknown, err.Error())
 	}
-	return r, err
+	return resp, err
 }
 
 func shortHash(p *project.Project, text string) string {

@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
 )
 
-var errForeign = errors.New("the file was not written by this version")
+var errUnknownLayout = errors.New("the file was not written by this version")
 
 // File is an open file of events.
 type File struct {
@@ -30,7 +30,7 @@ func Open(r io.ReaderAt, size int64) (*File, error) {
 
 	groups := f.RowGroups()
 	if len(groups) != 1 || len(groups[0].ColumnChunks()) != len(event.ColumnNames()) {
-		return nil, errForeign
+		return nil, errUnknownLayout
 	}
 	return &File{int(f.NumRows()), groups[0].ColumnChunks()}, nil
 }

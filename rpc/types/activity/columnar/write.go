@@ -52,8 +52,8 @@ func rowOf(e *event.Event) row {
 // tests that run in virtual time.
 type codec struct {
 	gzip.Codec
-	// plain does not search for repeated sequences. For random ids, that is both faster and smaller.
-	plain gzip.Codec
+	// huffmanOnly does not search for repeated sequences. For random ids, that is both faster and smaller.
+	huffmanOnly gzip.Codec
 }
 
 // Encode implements compress.Codec.
@@ -65,9 +65,9 @@ func (c *codec) Encode(dst, src []byte) ([]byte, error) {
 
 	sample := src[len(src)-sampleSize:] // a page begins with the lengths of its values
 	usual, usualErr := c.Codec.Encode(nil, sample)
-	plain, plainErr := c.plain.Encode(nil, sample)
+	plain, plainErr := c.huffmanOnly.Encode(nil, sample)
 	if usualErr == nil && plainErr == nil && len(plain) <= len(usual) {
-		return c.plain.Encode(dst, src)
+		return c.huffmanOnly.Encode(dst, src)
 	}
 	return c.Codec.Encode(dst, src)
 }
@@ -80,9 +80,9 @@ func NewWriter() *Writer {
 	return &Writer{&codec{gzip.Codec{Level: 3}, gzip.Codec{Level: gzip.HuffmanOnly}}}
 }
 
-// Events encodes the events, in order, as a file with one row group. It calls rest between steps, so that the caller can throttle
+// Events encodes the events, in order, as a file with one row group. It calls pause between steps, so that the caller can throttle
 // the work.
-func (w *Writer) Events(events []*event.Event, rest func()) ([]byte, error) {
+func (w *Writer) Events(events []*event.Event, pause func()) ([]byte, error) {
 	var file bytes.Buffer
 	out := parquet.NewGenericWriter[row](&file, parquet.Compression(w.codec), parquet.SkipPageBounds("properties"),
 		parquet.BloomFilters(parquet.SplitBlockFilter(bloomBits, "user_id"), parquet.SplitBlockFilter(bloomBits, "anonymous_id")))
@@ -98,7 +98,7 @@ func (w *Writer) Events(events []*event.Event, rest func()) ([]byte, error) {
 		if _, err := out.Write(rows); err != nil {
 			return nil, fmt.Errorf("write a Parquet file: %w", err)
 		}
-		rest()
+		pause()
 	}
 
 	err := out.Close()

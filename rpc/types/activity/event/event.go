@@ -77,7 +77,7 @@ func (e *Event) Size() int {
 	return size
 }
 
-// Append appends the encoding.
+// Append appends the event's binary encoding to dst.
 func (e *Event) Append(dst []byte) []byte {
 	dst = binary.AppendVarint(dst, e.Received)
 	dst = binary.AppendVarint(dst, e.Received-e.Time)
@@ -101,11 +101,11 @@ var errDamaged = errors.New("a page of events is damaged")
 func decode(events []Event, raw []byte) ([]Event, error) {
 	all := string(raw)
 	at := 0
-	isSound := true
+	isValid := true
 	number := func() int64 {
 		value, n := binary.Varint(raw[at:])
 		at += max(n, 0)
-		isSound = isSound && n > 0
+		isValid = isValid && n > 0
 		return value
 	}
 
@@ -117,7 +117,7 @@ func decode(events []Event, raw []byte) ([]Event, error) {
 
 		for _, text := range e.texts() {
 			size := number()
-			if !isSound || size < 0 || size > int64(len(raw)-at) {
+			if !isValid || size < 0 || size > int64(len(raw)-at) {
 				return nil, errDamaged
 			}
 			*text, at = all[at:at+int(size)], at+int(size)
@@ -142,13 +142,13 @@ type Codec struct {
 
 // NewCodec returns a Codec.
 func NewCodec() (*Codec, error) {
-	const atOnce = 2 // each has its own tables
-	encoder, err := zstd.NewWriter(nil, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithEncoderConcurrency(atOnce), zstd.WithWindowSize(maxPage/8))
+	const concurrency = 2 // each has its own tables
+	encoder, err := zstd.NewWriter(nil, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithEncoderConcurrency(concurrency), zstd.WithWindowSize(maxPage/8))
 	if err != nil {
 		return nil, err
 	}
 
-	decoder, err := zstd.NewReader(nil, zstd.WithDecoderConcurrency(atOnce), zstd.WithDecoderMaxMemory(maxPage))
+	decoder, err := zstd.NewReader(nil, zstd.WithDecoderConcurrency(concurrency), zstd.WithDecoderMaxMemory(maxPage))
 	return &Codec{encoder, decoder}, err
 }
 

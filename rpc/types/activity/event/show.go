@@ -11,7 +11,7 @@ import (
 // Timestamp converts one of an event's times.
 func Timestamp(ms int64) *timestamppb.Timestamp { return timestamppb.New(time.UnixMilli(ms)) }
 
-// Message returns the event as the API shows it.
+// Message converts the event to its API form.
 func (e *Event) Message() *pb.ActivityEvent {
 	return &pb.ActivityEvent{
 		MessageId: e.MessageID, Time: Timestamp(e.Time), DeviceTime: Timestamp(e.DeviceTime), Received: Timestamp(e.Received),

@@ -23,7 +23,7 @@ import (
 
 const day = 24 * store.Hour
 
-var errOvertaken = errors.New("another leader has changed the files of the partition")
+var errVersionConflict = errors.New("another leader has changed the files of the partition")
 
 // job is a series of changes to one partition, each of which builds on the version of the previous one.
 type job struct {
@@ -38,16 +38,16 @@ type job struct {
 
 // throttle returns a function to call between the steps of a long task. Unless the partition's work is urgent, the function sleeps
 // twice as long as the steps took. A flush then uses a third of a core instead of delaying requests with a burst.
-func (j *job) throttle(ctx context.Context) (rest func()) {
+func (j *job) throttle(ctx context.Context) (pause func()) {
 	if j.row.OpenWeight > machine.FlushWeight*3/2 || j.row.FlushesDone < j.row.FlushesWanted {
 		return func() {}
 	}
 
-	const leastWork, mostRest = 3 * time.Millisecond, 100 * time.Millisecond
+	const minWork, maxSleep = 3 * time.Millisecond, 100 * time.Millisecond
 	began := time.Now()
 	return func() {
-		if worked := time.Since(began); worked >= leastWork {
-			_ = sleep.For(ctx, min(2*worked, mostRest)) // the next call to the store ends the job
+		if worked := time.Since(began); worked >= minWork {
+			_ = sleep.For(ctx, min(2*worked, maxSleep)) // on cancellation, the next store call fails
 			began = time.Now()
 		}
 	}
@@ -60,15 +60,15 @@ func (j *job) list(ctx context.Context) (*state.Listed, error) {
 		return nil, err
 	}
 	if j.row != nil && j.row.Version != listed.Partition.Version {
-		return nil, errOvertaken
+		return nil, errVersionConflict
 	}
 
 	j.row = listed.Partition
 	return listed, nil
 }
 
-// exclusively calls f while holding the node's fileSem, so that the node needs memory for only one file at a time.
-func (j *job) exclusively(ctx context.Context, f func() error) error {
+// withFileSem calls f while holding the node's fileSem, so that the node needs memory for only one file at a time.
+func (j *job) withFileSem(ctx context.Context, f func() error) error {
 	select {
 	case j.fileSem <- struct{}{}:
 		defer func() { <-j.fileSem }()
@@ -78,6 +78,7 @@ func (j *job) exclusively(ctx context.Context, f func() error) error {
 	}
 }
 
+// cutoff returns the time before which events have expired. With stale settings, nothing expires.
 func (j *job) cutoff() int64 {
 	if j.staleSettings { // the retention may have become longer
 		return math.MinInt64
@@ -87,7 +88,7 @@ func (j *job) cutoff() int64 {
 
 // flushOnce flushes the oldest open pages, if there are any.
 func (j *job) flushOnce(ctx context.Context) error {
-	return j.exclusively(ctx, func() error {
+	return j.withFileSem(ctx, func() error {
 		listed, err := j.list(ctx)
 		if err != nil || listed.Partition.Sealed >= listed.End {
 			return err
@@ -152,16 +153,17 @@ func monthOf(ms int64) int64 {
 	return int64(year)*12 + int64(month-1)
 }
 
-// replace stores one or more files for each list of events, and executes a change that adds them.
+// replace writes one or more files for each list of events, and commits them with req. If a write fails, the command discards the
+// files already staged. kind is the metric label.
 func (j *job) replace(ctx context.Context, kind string, lists [][]*event.Event, req *state.Replace) error {
-	const atOnce = 4
-	made := make([][]*state.File, len(lists))
-	writers, writing := errgroup.WithContext(ctx)
-	writers.SetLimit(atOnce)
+	const concurrency = 4
+	staged := make([][]*state.File, len(lists))
+	writers, writeCtx := errgroup.WithContext(ctx)
+	writers.SetLimit(concurrency)
 
 	for i, events := range lists {
 		writers.Go(func() (err error) {
-			made[i], err = j.write(writing, events)
+			staged[i], err = j.write(writeCtx, events)
 			return err
 		})
 	}
@@ -171,7 +173,7 @@ func (j *job) replace(ctx context.Context, kind string, lists [][]*event.Event, 
 	req.Version = j.row.Version
 	req.Abandons = failure != nil
 
-	req.Add = slices.Concat(made...)
+	req.Add = slices.Concat(staged...)
 	if failure != nil && len(req.Add) == 0 {
 		return failure
 	}
@@ -181,7 +183,7 @@ func (j *job) replace(ctx context.Context, kind string, lists [][]*event.Event, 
 		return err
 	}
 	if !done.Accepted {
-		return errOvertaken
+		return errVersionConflict
 	}
 
 	j.row = done.Partition
@@ -198,9 +200,9 @@ func (j *job) write(ctx context.Context, events []*event.Event) ([]*state.File, 
 		return nil, err
 	}
 
-	rest := j.throttle(ctx)
-	sortByDevice(events, rest)
-	data, err := j.store.Writer.Events(events, rest)
+	pause := j.throttle(ctx)
+	sortByDevice(events, pause)
+	data, err := j.store.Writer.Events(events, pause)
 	if err != nil {
 		return nil, err
 	}
@@ -224,7 +226,7 @@ func (j *job) write(ctx context.Context, events []*event.Event) ([]*state.File, 
 	return []*state.File{f}, nil
 }
 
-// describe returns the row of a file with some events, without its blob.
+// describe returns the metadata row for a file that holds events. The caller sets Blob and Bytes.
 func describe(events []*event.Event) *state.File {
 	f := &state.File{Events: uint32(len(events)), MinTime: math.MaxInt64, MinDeviceTime: math.MaxInt64}
 	for _, e := range events {
@@ -238,11 +240,11 @@ func describe(events []*event.Event) *state.File {
 }
 
 // sortByDevice sorts events by device and time. It sorts the distinct ids first, which avoids most string comparisons.
-func sortByDevice(events []*event.Event, rest func()) {
+func sortByDevice(events []*event.Event, pause func()) {
 	byDevice := make(map[string][]*event.Event)
 	for i, e := range events {
 		if byDevice[e.DeviceID()] = append(byDevice[e.DeviceID()], e); i%1024 == 0 {
-			rest()
+			pause()
 		}
 	}
 

@@ -24,16 +24,16 @@ import (
 )
 
 const (
-	// leadershipCheck is how often the node checks which shards it leads.
-	leadershipCheck = time.Second
+	// leadershipCheckInterval is how often the node checks which shards it leads.
+	leadershipCheckInterval = time.Second
 	// flushAfter is how long a page may stay open.
 	flushAfter = time.Hour
-	// mergeEvery is the interval between merges of small files. It is also the longest that an erasure waits for a rewrite.
-	mergeEvery = 24 * time.Hour
+	// mergeInterval is the interval between merges of small files. It is also the longest that an erasure waits for a rewrite.
+	mergeInterval = 24 * time.Hour
 	// After a deletion, a rewrite waits for minPause, and for pauseFactor times as long as the previous one took.
 	minPause, pauseFactor = 2 * time.Second, 50
-	// After failures, retries back off exponentially from minRetry to maxRetry.
-	minRetry, maxRetry = 500 * time.Millisecond, 30 * time.Second
+	// After failures, retries back off exponentially from minBackoff to maxBackoff.
+	minBackoff, maxBackoff = 500 * time.Millisecond, 30 * time.Second
 )
 
 // Leader works for the shards that its node leads. It has no goroutine until a project exists.
@@ -66,7 +66,7 @@ func Start(env serve.Env, projects *project.Set, s *store.Store) *Leader {
 
 	l.stopWatch = leaderjob.WhenUsed(env.Node, project.Settings.Name, func() {
 		l.work.Go(func() {
-			leaderjob.WhileLeading(ctx, l.node, leaderjob.Options{Interval: leadershipCheck}, l.lead, s.Blobs.EmptyTrash, s.Blobs.PurgeWhenLow)
+			leaderjob.WhileLeading(ctx, l.node, leaderjob.Options{Interval: leadershipCheckInterval}, l.lead, s.Blobs.EmptyTrash, s.Blobs.PurgeWhenLow)
 		})
 	})
 	return l
@@ -85,18 +85,18 @@ func (l *Leader) Close() {
 // term is the work for one shard while this node leads it.
 type term struct {
 	*Leader
-	replica serve.Replica
-	queue   *leaderjob.Queue // of the ids of partitions
-	paces   sync.Map         // of *pace, by partition
+	replica   serve.Replica
+	queue     *leaderjob.Queue // of the ids of partitions
+	schedules sync.Map         // partition id → *partitionSchedule
 }
 
-// pace throttles the rewrites that erasures trigger in one partition, so that they use little of the node's time.
-type pace struct {
+// partitionSchedule throttles the rewrites that erasures trigger in one partition, so that they use little of the node's time.
+type partitionSchedule struct {
 	// due is when the next rewrite may start, or zero if no erasure is pending.
-	due  time.Time
-	took time.Duration
-	// retry is the current backoff, or 0 if the last attempt succeeded.
-	retry time.Duration
+	due          time.Time
+	lastDuration time.Duration
+	// backoff is the current backoff, or 0 if the last attempt succeeded.
+	backoff time.Duration
 }
 
 // findAll is a special key in term.queue that requests a listing of all partitions.
@@ -104,15 +104,15 @@ const findAll = ""
 
 func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 	t := &term{Leader: l, replica: r}
-	t.queue = leaderjob.NewQueue(ctx, func(brief context.Context, id string) (time.Duration, error) {
+	t.queue = leaderjob.NewQueue(ctx, func(reqCtx context.Context, id string) (time.Duration, error) {
 		if id == findAll {
-			return leaderjob.Done, t.scan(brief)
+			return leaderjob.Done, t.scan(reqCtx)
 		}
 		return t.visit(ctx, id), nil // a rewrite takes longer than a request
 	})
 
 	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
-		if len(events) == 0 { // some were missed
+		if len(events) == 0 { // the watch missed events, so rescan
 			t.queue.Add(findAll)
 		}
 
@@ -128,6 +128,7 @@ func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 	t.queue.Wait()
 }
 
+// scan queues all partitions of the shard for a visit.
 func (t *term) scan(ctx context.Context) error {
 	for after := new(state.Ids); ; {
 		page, err := calls.Ask[state.Ids](ctx, t.replica, store.Call(machine.OpPartitions, after))
@@ -148,44 +149,44 @@ func (t *term) scan(ctx context.Context) error {
 
 // visit does a partition's pending work, and returns the delay until the next visit.
 func (t *term) visit(ctx context.Context, id string) time.Duration {
-	stored, _ := t.paces.LoadOrStore(id, &pace{})
-	p := stored.(*pace)
+	stored, _ := t.schedules.LoadOrStore(id, &partitionSchedule{})
+	p := stored.(*partitionSchedule)
 	wait, err := t.maintain(ctx, []byte(id), p)
 	switch code := serve.CodeOf(err); {
 	case ctx.Err() != nil, code == fsm.Moved, code == fsm.NotFound && wait == leaderjob.Done:
-		t.paces.Delete(id)
+		t.schedules.Delete(id)
 		return leaderjob.Done
 	case err == nil:
-		p.retry = 0
+		p.backoff = 0
 		return wait
-	case p.retry == minRetry: // a single failure is normal when leaders change
+	case p.backoff == minBackoff: // a single failure is normal when leaders change
 		t.log.Warn("cannot flush or rewrite activity events; will retry", "error", err)
 	}
 
-	p.retry = min(max(2*p.retry, minRetry), maxRetry)
+	p.backoff = min(max(2*p.backoff, minBackoff), maxBackoff)
 	t.failed.Inc()
-	return p.retry
+	return p.backoff
 }
 
 // maintain flushes or rewrites a partition if that is due. If the partition cannot be read, it returns leaderjob.Done and the
 // error.
-func (t *term) maintain(ctx context.Context, id []byte, p *pace) (time.Duration, error) {
-	brief, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
+func (t *term) maintain(ctx context.Context, id []byte, p *partitionSchedule) (time.Duration, error) {
+	reqCtx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
 
-	status, err := calls.Ask[state.Listed](brief, t.replica, store.Call(machine.OpPartition, &state.Ref{Partition: id}))
+	status, err := calls.Ask[state.Listed](reqCtx, t.replica, store.Call(machine.OpPartition, &state.Ref{Partition: id}))
 	if err != nil {
 		return leaderjob.Done, err
 	}
 
 	row := status.Partition
-	untilSeal := t.untilFlush(row)
-	untilMerge := t.until(row.MergedAt, mergeEvery)
+	untilFlush := t.untilFlush(row)
+	untilMerge := t.until(row.MergedAt, mergeInterval)
 	untilRewrite := untilMerge
 
 	if row.Applied < row.Marked {
 		if p.due.IsZero() {
-			p.due = time.Now().Add(max(minPause, pauseFactor*p.took))
+			p.due = time.Now().Add(max(minPause, pauseFactor*p.lastDuration))
 		}
 		untilRewrite = min(untilRewrite, time.Until(p.due))
 	}
@@ -193,7 +194,7 @@ func (t *term) maintain(ctx context.Context, id []byte, p *pace) (time.Duration,
 	if row.FlushesDone < row.FlushesWanted {
 		untilRewrite = 0
 	}
-	if wait := min(untilSeal, untilRewrite); wait > 0 {
+	if wait := min(untilFlush, untilRewrite); wait > 0 {
 		return wait, nil
 	}
 
@@ -213,9 +214,9 @@ func (t *term) maintain(ctx context.Context, id []byte, p *pace) (time.Duration,
 		return 0, err
 	}
 
-	p.due, p.took = time.Time{}, time.Since(began)
+	p.due, p.lastDuration = time.Time{}, time.Since(began)
 	if j.staleSettings && untilMerge <= 0 {
-		return maxRetry, nil
+		return maxBackoff, nil
 	}
 	return 0, nil
 }

@@ -47,8 +47,8 @@ func (j *job) rewrite(ctx context.Context, merges bool) error {
 
 	r := &rewriter{j, markers, cutoff, start.Partition.Applied < start.Partition.Marked}
 	var damage error
-	for _, files := range groups(slices.DeleteFunc(start.Files, func(f *state.File) bool { return f.MaxTime < cutoff }), merges) {
-		switch err := j.exclusively(ctx, func() error { return r.rewriteFiles(ctx, files) }); {
+	for _, files := range mergeGroups(slices.DeleteFunc(start.Files, func(f *state.File) bool { return f.MaxTime < cutoff }), merges) {
+		switch err := j.withFileSem(ctx, func() error { return r.rewriteFiles(ctx, files) }); {
 		case errors.Is(err, blobs.ErrDamaged): // erased users must still be removed from the other files
 			damage = err
 		case err != nil:
@@ -86,9 +86,9 @@ func blobsOf(files []*state.File) (ids [][]byte) {
 	return ids
 }
 
-// groups splits files into groups that can each be merged into one file: small files of the same day, or of the same month for
+// mergeGroups splits files into groups that can each be merged into one file: small files of the same day, or of the same month for
 // monthly files.
-func groups(files []*state.File, merges bool) (lists [][]*state.File) {
+func mergeGroups(files []*state.File, merges bool) (lists [][]*state.File) {
 	if !merges {
 		return slices.Collect(slices.Chunk(files, 1))
 	}

@@ -64,13 +64,13 @@ func (s *Set) Put(ctx context.Context, req *pb.ActivityProject) (*pb.ActivityPro
 
 	// Clients that create the same project concurrently must all get the same write key.
 	stored, err := s.settings.Update(ctx, req.Project, func(old *pb.StoredActivityProject) (*pb.StoredActivityProject, error) {
-		return s.changed(ctx, req, old)
+		return s.applyRequest(ctx, req, old)
 	})
 	return stored.GetProject(), err
 }
 
-// changed returns the project that results from applying a request to old, which is nil for a new project.
-func (s *Set) changed(ctx context.Context, req *pb.ActivityProject, old *pb.StoredActivityProject) (*pb.StoredActivityProject, error) {
+// applyRequest returns the project that results from applying a request to old, which is nil for a new project.
+func (s *Set) applyRequest(ctx context.Context, req *pb.ActivityProject, old *pb.StoredActivityProject) (*pb.StoredActivityProject, error) {
 	stored := proto.CloneOf(old)
 	exists := old != nil
 	if !exists {
@@ -94,7 +94,7 @@ func (s *Set) changed(ctx context.Context, req *pb.ActivityProject, old *pb.Stor
 	}
 
 	if exists {
-		warn(ctx, req, p)
+		warnAboutChanges(ctx, req, p)
 	}
 
 	p.RetentionDays, p.EventsPerSecond = cmp.Or(req.RetentionDays, p.RetentionDays), cmp.Or(req.EventsPerSecond, p.EventsPerSecond)
@@ -116,11 +116,11 @@ func (s *Set) checkShare(ctx context.Context) error {
 	return s.settings.CheckShare(func(other serve.Setting[*pb.StoredActivityProject]) bool { return own.Owns(other.Name) })
 }
 
-func warn(ctx context.Context, q, old *pb.ActivityProject) {
-	if days := q.GetRetentionDays(); days != 0 && days < cmp.Or(old.GetRetentionDays(), maxRetention+1) {
+func warnAboutChanges(ctx context.Context, req, old *pb.ActivityProject) {
+	if days := req.GetRetentionDays(); days != 0 && days < cmp.Or(old.GetRetentionDays(), maxRetention+1) {
 		serve.Warnf(ctx, "events that are older than %d days are hidden now, and deleted within a day", days)
 	}
-	if slices.ContainsFunc(q.DropProperties, func(name string) bool { return !slices.Contains(old.DropProperties, name) }) {
+	if slices.ContainsFunc(req.DropProperties, func(name string) bool { return !slices.Contains(old.DropProperties, name) }) {
 		serve.Warnf(ctx, "drop_properties applies to new events: stored ones keep their properties")
 	}
 }
@@ -141,7 +141,7 @@ func (s *Set) List(ctx context.Context, req *pb.ListActivityProjectsRequest) (*p
 		return nil, err
 	}
 
-	r := &pb.ListActivityProjectsResponse{}
+	resp := &pb.ListActivityProjectsResponse{}
 	bytes := 0
 	readable := tenant.From(ctx, serve.Read, Area)
 	for _, stored := range s.settings.All() {
@@ -149,16 +149,16 @@ func (s *Set) List(ctx context.Context, req *pb.ListActivityProjectsRequest) (*p
 			continue
 		}
 
-		if len(r.Projects) == size || bytes >= serve.MaxPageBytes {
-			r.NextPageToken = r.Projects[len(r.Projects)-1].Project
+		if len(resp.Projects) == size || bytes >= serve.MaxPageBytes {
+			resp.NextPageToken = resp.Projects[len(resp.Projects)-1].Project
 			break
 		}
 
-		r.Projects = append(r.Projects, proto.CloneOf(stored.Value.Project))
+		resp.Projects = append(resp.Projects, proto.CloneOf(stored.Value.Project))
 		bytes += proto.Size(stored.Value)
 	}
 
-	return r, nil
+	return resp, nil
 }
 
 // Delete marks a project as being deleted, calls drop to delete its data, and deletes its settings last. This order never leaves

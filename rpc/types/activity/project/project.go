@@ -59,7 +59,7 @@ func newProject(stored *pb.StoredActivityProject) *Project {
 // ID returns the project's unique id. A later project with the same name gets a different id.
 func (p *Project) ID() []byte { return p.stored.Id }
 
-// Secret returns the key for its signatures.
+// Secret returns the project's secret key, which is used for keyed hashes and as the fallback for signing export URLs.
 func (p *Project) Secret() []byte { return p.stored.Secret }
 
 // PartitionOf returns the index of the partition for a device.
@@ -73,7 +73,7 @@ type Hash [machine.HashSize]byte
 // Purpose provides domain separation for hashes. Its values are part of the stored format.
 type Purpose byte
 
-// The purposes.
+// Each kind of hashed value has its own Purpose.
 const (
 	ForUser   Purpose = 'u'
 	ForDevice Purpose = 'd'
@@ -131,7 +131,7 @@ type Set struct {
 
 // index provides lookups in one snapshot of the settings. It omits projects that are being deleted.
 type index struct {
-	of                  []serve.Setting[*pb.StoredActivityProject]
+	source              []serve.Setting[*pb.StoredActivityProject]
 	byName, byKey, byID map[string]*Project
 }
 
@@ -156,7 +156,7 @@ func (s *Set) current() *index {
 
 	all := s.settings.All()
 	old := s.index
-	if len(all) == len(old.of) && (len(all) == 0 || &all[0] == &old.of[0]) { // each change makes a new list
+	if len(all) == len(old.source) && (len(all) == 0 || &all[0] == &old.source[0]) { // each change makes a new list
 		return old
 	}
 

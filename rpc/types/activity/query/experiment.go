@@ -17,8 +17,9 @@ import (
 // exposureEvent is the name that Segment's specification gives to the view of a variant.
 const exposureEvent = "Experiment Viewed"
 
+// experiment evaluates an A/B test. A person belongs to the first variant they saw, and converts by reaching the goal afterwards.
 type experiment struct {
-	question       *pb.ActivityQuestion
+	req            *pb.ActivityQuestion
 	people         *people
 	exposure, goal condition
 	variants       grouping
@@ -27,9 +28,9 @@ type experiment struct {
 
 // subject is what a person has done in an experiment.
 type subject struct {
-	firstView, lastGoal int64
-	variant             int32
-	hasViewed, hasOther bool
+	firstView, lastGoal    int64
+	variant                int32
+	hasViewed, isCrossover bool
 }
 
 func planExperiment(p *planner, req *pb.ActivityQuestion) analysis {
@@ -52,7 +53,7 @@ func planExperiment(p *planner, req *pb.ActivityQuestion) analysis {
 	isOwn := &pb.ActivityFilter{Field: propertyPrefix + "experiment_id", Value: structpb.NewStringValue(req.ExperimentId)}
 	hasVariant := &pb.ActivityFilter{Field: propertyPrefix + "variation_name", Op: "ne", Value: structpb.NewNullValue()}
 	return &experiment{
-		question: req, people: p.people, variants: p.grouping(propertyPrefix + "variation_name"),
+		req: req, people: p.people, variants: p.grouping(propertyPrefix + "variation_name"),
 		exposure: p.condition(exposureEvent, []*pb.ActivityFilter{isOwn, hasVariant}), goal: p.condition(req.Goal.GetEvent(), req.Goal.GetFilters()),
 	}
 }
@@ -77,7 +78,7 @@ func (x *experiment) add(e *event.Event, matches bool) {
 	}
 
 	variant := x.variants.groupOf(e)
-	s.hasOther = s.hasOther || (s.hasViewed && variant != s.variant)
+	s.isCrossover = s.isCrossover || (s.hasViewed && variant != s.variant)
 
 	order := cmp.Or(cmp.Compare(e.Time, s.firstView), cmp.Compare(x.variants.texts[variant], x.variants.texts[s.variant]))
 	if !s.hasViewed || order < 0 {
@@ -111,15 +112,15 @@ func (x *experiment) result(ctx context.Context, into *pb.ActivityAnswer) error 
 			sample.Converted++
 		}
 
-		if samples[name] = sample; s.hasOther {
+		if samples[name] = sample; s.isCrossover {
 			into.Crossovers++
 		}
 	}
 
-	confidence := cmp.Or(x.question.Confidence, 0.95)
+	confidence := cmp.Or(x.req.Confidence, 0.95)
 	isMismatch := x.checkRatio(ctx, samples)
 
-	control, hasControl := samples[x.question.Control]
+	control, hasControl := samples[x.req.Control]
 	if !hasControl && len(samples) > 0 {
 		serve.Warnf(ctx, "no person belongs to the control, so no variant has a verdict")
 	}
@@ -129,7 +130,7 @@ func (x *experiment) result(ctx context.Context, into *pb.ActivityAnswer) error 
 
 	for _, name := range slices.Sorted(maps.Keys(samples)) {
 		sample := samples[name]
-		if weights := x.question.Weights; len(weights) > 0 && weights[name] == 0 {
+		if weights := x.req.Weights; len(weights) > 0 && weights[name] == 0 {
 			serve.Warnf(ctx, "the variant %.64q has no weight, so its size is not checked", name)
 		}
 
@@ -138,7 +139,7 @@ func (x *experiment) result(ctx context.Context, into *pb.ActivityAnswer) error 
 			Name: name, People: uint32(sample.Units), Converted: uint32(sample.Converted), Rate: rate.Value, RateLow: rate.Low, RateHigh: rate.High,
 		}
 
-		if hasControl && name != x.question.Control {
+		if hasControl && name != x.req.Control {
 			_, p, _ := abtest.ZTest(sample, control)
 			if v.PValue, v.Verdict = &p, abtest.Verdict(sample, control, confidence); isMismatch {
 				v.Verdict = abtest.Mismatch
@@ -153,7 +154,7 @@ func (x *experiment) result(ctx context.Context, into *pb.ActivityAnswer) error 
 // checkRatio reports whether there is a sample ratio mismatch with the query's weights. Without weights, an uneven split may be
 // intentional.
 func (x *experiment) checkRatio(ctx context.Context, samples map[string]abtest.Sample) (isMismatch bool) {
-	intended := x.question.Weights
+	intended := x.req.Weights
 	names := slices.Sorted(maps.Keys(intended))
 	if len(intended) == 0 {
 		names = slices.Sorted(maps.Keys(samples))

@@ -95,8 +95,8 @@ func (f *field) propertyOf(e *event.Event) (text string, isNumber bool) {
 	return found.Raw, found.Type == gjson.Number
 }
 
-// numberIn parses text as a finite number.
-func numberIn(text string) (_ float64, ok bool) {
+// parseNumber parses text as a finite number.
+func parseNumber(text string) (_ float64, ok bool) {
 	if text == "" || strings.ContainsAny(text, "xX_") { // reject Go-specific number syntax
 		return 0, false
 	}
@@ -140,7 +140,7 @@ func (p *planner) filter(req *pb.ActivityFilter) filter {
 		f.text = strconv.FormatInt(t.UnixMilli(), 10)
 	}
 
-	if number, ok := numberIn(f.text); ok {
+	if number, ok := parseNumber(f.text); ok {
 		f.number = &number
 	}
 	return f
@@ -167,7 +167,7 @@ func (f *filter) equals(text string, isNumber bool) bool {
 	if !isNumber || f.number == nil || math.Abs(*f.number) >= exactUpTo {
 		return text == f.text
 	}
-	number, ok := numberIn(text)
+	number, ok := parseNumber(text)
 	return ok && number == *f.number
 }
 
@@ -176,7 +176,7 @@ func (f *filter) compare(text string) int {
 	if f.number == nil && text != "" {
 		return strings.Compare(text, f.text)
 	}
-	if number, ok := numberIn(text); ok {
+	if number, ok := parseNumber(text); ok {
 		return cmp.Compare(number, *f.number)
 	}
 	return 0
@@ -217,7 +217,7 @@ func (c *condition) matches(e *event.Event) bool {
 
 // grouping assigns a number to each distinct value of a field.
 type grouping struct {
-	numbering
+	interner
 	by *field // nil for one group, whose name is empty
 }
 

@@ -14,14 +14,15 @@ import (
 
 const maxSteps = 16
 
-// funnel keeps a moment for each event that matches a step. The moment holds the person, a bit for each matching step, and the
-// event's group if it matches the first step (otherwise none).
+// funnel counts the people who complete a sequence of steps within a time window. It keeps a record for each event that matches a
+// step: owner is the person, first has a bit for each matching step, and second is the group if the event matches the first step
+// (otherwise none).
 type funnel struct {
 	people  *people
 	steps   []condition
 	window  int64
 	groups  grouping
-	moments moments
+	records recordList
 }
 
 func planFunnel(p *planner, req *pb.ActivityQuestion) analysis {
@@ -39,7 +40,7 @@ func planFunnel(p *planner, req *pb.ActivityQuestion) analysis {
 }
 
 func (f *funnel) add(e *event.Event, matches bool) {
-	m := moment{time: e.Time, second: none}
+	m := eventRecord{time: e.Time, second: none}
 	for i := 0; matches && i < len(f.steps); i++ {
 		if f.steps[i].matches(e) {
 			m.first |= 1 << i
@@ -54,7 +55,7 @@ func (f *funnel) add(e *event.Event, matches bool) {
 	}
 
 	m.owner = f.people.of(e)
-	f.moments.add(m)
+	f.records.add(m)
 }
 
 func (*funnel) endPartition() {}
@@ -63,7 +64,7 @@ func (f *funnel) size() (int, error) {
 	if len(f.groups.texts) > maxRows || f.groups.bytes > serve.MaxPageBytes {
 		return 0, errTooLong
 	}
-	return f.moments.size(), nil
+	return f.records.size(), nil
 }
 
 func (f *funnel) result(ctx context.Context, into *pb.ActivityAnswer) error {
@@ -76,11 +77,11 @@ func (f *funnel) result(ctx context.Context, into *pb.ActivityAnswer) error {
 		rows[i] = &pb.ActivityFunnelRow{Group: name, People: make([]uint32, len(f.steps))}
 	}
 
-	for own := range f.moments.byOwner(len(f.people.all.texts)) {
+	for ownerRecords := range f.records.byOwner(len(f.people.all.texts)) {
 		if err := ctx.Err(); err != nil {
 			return err
 		}
-		reached, group := f.furthest(own)
+		reached, group := f.furthest(ownerRecords)
 		for step := range reached {
 			rows[group].People[step]++
 		}
@@ -99,11 +100,11 @@ type start struct {
 
 // furthest returns the number of steps that a person completed from their best start, and the group of that start. The best start
 // is the latest one from which they first got that far.
-func (f *funnel) furthest(own []moment) (reached int, group int32) {
+func (f *funnel) furthest(ownerRecords []eventRecord) (reached int, group int32) {
 	// latest[n] is the latest start from which n steps were reached. A later start leaves more of the window.
 	var latest [maxSteps + 1]start
-	advance := func(instant []moment, n int, from start) {
-		for next, last := n+1, n+f.served(instant, n, from.group); next <= last; next++ {
+	advance := func(instant []eventRecord, n int, from start) {
+		for next, last := n+1, n+f.matchableSteps(instant, n, from.group); next <= last; next++ {
 			if next > reached {
 				latest[next], reached, group = from, next, from.group
 			} else if from.time > latest[next].time {
@@ -112,10 +113,10 @@ func (f *funnel) furthest(own []moment) (reached int, group int32) {
 		}
 	}
 
-	for instant := range runs(own, 0) {
+	for instant := range splitAtGaps(ownerRecords, 0) {
 		now := instant[0].time
 		before := latest
-		instant = f.thinned(instant)
+		instant = f.pruneInstant(instant)
 
 		// Later starts come first, and each attempt begins where it stood before this instant.
 		steps := reached
@@ -139,14 +140,14 @@ func (f *funnel) furthest(own []moment) (reached int, group int32) {
 	return reached, group
 }
 
-// thinned sorts the events of one instant by group name, so that the result does not depend on the read order. Among events that
+// pruneInstant sorts the events of one instant by group name, so that the result does not depend on the read order. Among events that
 // match the same steps, it keeps only as many as there are steps.
-func (f *funnel) thinned(instant []moment) []moment {
+func (f *funnel) pruneInstant(instant []eventRecord) []eventRecord {
 	if len(instant) == 1 {
 		return instant
 	}
 
-	nameOf := func(m moment) string {
+	nameOf := func(m eventRecord) string {
 		if m.second == none {
 			return ""
 		}
@@ -154,36 +155,36 @@ func (f *funnel) thinned(instant []moment) []moment {
 	}
 
 	counts := make(map[int32]int)
-	sorted := slices.SortedFunc(slices.Values(instant), func(a, b moment) int { return strings.Compare(nameOf(a), nameOf(b)) })
-	return slices.DeleteFunc(sorted, func(m moment) bool {
+	sorted := slices.SortedFunc(slices.Values(instant), func(a, b eventRecord) int { return strings.Compare(nameOf(a), nameOf(b)) })
+	return slices.DeleteFunc(sorted, func(m eventRecord) bool {
 		counts[m.first]++
 		return counts[m.first] > len(f.steps)
 	})
 }
 
-// served returns how many consecutive steps, starting at from, can each be matched to a distinct event of one instant.
-func (f *funnel) served(instant []moment, from int, group int32) int {
-	serves := func(m moment, step int) bool { return m.first>>step&1 == 1 && (step > 0 || m.second == group) }
+// matchableSteps returns how many consecutive steps, starting at from, can each be matched to a distinct event of one instant.
+func (f *funnel) matchableSteps(instant []eventRecord, from int, group int32) int {
+	matchesStep := func(m eventRecord, step int) bool { return m.first>>step&1 == 1 && (step > 0 || m.second == group) }
 	if len(instant) == 1 {
-		if serves(instant[0], from) {
+		if matchesStep(instant[0], from) {
 			return 1
 		}
 		return 0
 	}
 
-	// This is Kuhn's algorithm for a bipartite matching. holder has the index of each step's event.
-	var holder [maxSteps]int
+	// This is Kuhn's algorithm for a bipartite matching. eventOfStep has the index of each step's event.
+	var eventOfStep [maxSteps]int
 	var visited []int
 	var assign func(step, end int) bool
 	assign = func(step, end int) bool {
 		for i, m := range instant {
-			if !serves(m, step) || slices.Contains(visited, i) {
+			if !matchesStep(m, step) || slices.Contains(visited, i) {
 				continue
 			}
 
 			visited = append(visited, i)
-			if other := slices.Index(holder[from:end], i); other < 0 || assign(from+other, end) {
-				holder[step] = i
+			if other := slices.Index(eventOfStep[from:end], i); other < 0 || assign(from+other, end) {
+				eventOfStep[step] = i
 				return true
 			}
 		}

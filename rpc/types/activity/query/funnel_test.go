@@ -6,7 +6,7 @@ import (
 )
 
 // tryAll is the definition of a funnel: it tries every unused event for every step.
-func tryAll(own []moment, used []bool, step, steps int, start, previous, window int64) (reached int) {
+func tryAll(own []eventRecord, used []bool, step, steps int, start, previous, window int64) (reached int) {
 	reached = step
 	for i, m := range own {
 		if step == 0 {
@@ -32,11 +32,11 @@ func TestAFunnelFindsTheBestWayThroughRandomEvents(t *testing.T) {
 		f := &funnel{steps: make([]condition, 1+rng.IntN(5)), window: int64(rng.IntN(6))}
 		groups := []int32{f.groups.of("b"), f.groups.of("a")}
 
-		own := make([]moment, 1+rng.IntN(8))
+		own := make([]eventRecord, 1+rng.IntN(8))
 		now := int64(0)
 		for i := range own {
 			now += int64(rng.IntN(5) / 2)
-			own[i] = moment{time: now, first: rng.Int32N(1<<len(f.steps)) & rng.Int32N(1<<len(f.steps)), second: none}
+			own[i] = eventRecord{time: now, first: rng.Int32N(1<<len(f.steps)) & rng.Int32N(1<<len(f.steps)), second: none}
 			if own[i].first&1 == 1 {
 				own[i].second = groups[rng.IntN(2)]
 			}

@@ -6,31 +6,31 @@ import (
 	"slices"
 )
 
-// sessionPause is the longest pause within a session, in milliseconds.
-const sessionPause = 30 * 60 * 1000
+// sessionGapMillis is the longest pause within a session, in milliseconds.
+const sessionGapMillis = 30 * 60 * 1000
 
-// moment is the compact form in which an analysis keeps an event. Each analysis defines what the numbers mean.
-type moment struct {
+// eventRecord is the compact form in which an analysis keeps an event. Each analysis defines the meaning of first and second.
+type eventRecord struct {
 	time int64
 	// owner is the number of a device or of a person.
 	owner         int32
 	first, second int32
 }
 
-// none marks a field of a moment that does not apply.
+// none marks a field of an eventRecord that does not apply.
 const none = -1
 
-// moments is a list that grows without copying, which would double its memory for a while.
-type moments struct {
-	blocks [][]moment
+// recordList is a list of fixed-size blocks. Growing a single slice would temporarily double the memory use.
+type recordList struct {
+	blocks [][]eventRecord
 	count  int
 }
 
-const momentsPerBlock = 4096
+const recordsPerBlock = 4096
 
-func (m *moments) add(one moment) {
-	if m.count%momentsPerBlock == 0 {
-		m.blocks = append(m.blocks, make([]moment, 0, momentsPerBlock))
+func (m *recordList) add(one eventRecord) {
+	if m.count%recordsPerBlock == 0 {
+		m.blocks = append(m.blocks, make([]eventRecord, 0, recordsPerBlock))
 	}
 	last := &m.blocks[len(m.blocks)-1]
 	*last = append(*last, one)
@@ -38,13 +38,13 @@ func (m *moments) add(one moment) {
 }
 
 // size includes the sorted copy that byOwner makes.
-func (m *moments) size() int {
+func (m *recordList) size() int {
 	const bytesPerMoment = 24
 	return 2 * bytesPerMoment * m.count
 }
 
-// byOwner drains the list and yields each owner's moments in time order. All owners must be less than n.
-func (m *moments) byOwner(n int) iter.Seq[[]moment] {
+// byOwner drains the list and yields each owner's records in time order. All owners must be less than n.
+func (m *recordList) byOwner(n int) iter.Seq[[]eventRecord] {
 	// Use a counting sort, because a comparison sort over millions of events would dominate the query's run time.
 	next := make([]int32, n+1)
 	for _, block := range m.blocks {
@@ -57,7 +57,7 @@ func (m *moments) byOwner(n int) iter.Seq[[]moment] {
 		next[owner+1] += next[owner]
 	}
 
-	sorted := make([]moment, m.count)
+	sorted := make([]eventRecord, m.count)
 	for _, block := range m.blocks {
 		for _, one := range block {
 			sorted[next[one.owner]] = one
@@ -65,23 +65,23 @@ func (m *moments) byOwner(n int) iter.Seq[[]moment] {
 		}
 	}
 
-	*m = moments{}
-	return func(yield func([]moment) bool) {
+	*m = recordList{}
+	return func(yield func([]eventRecord) bool) {
 		start := int32(0)
 		for _, end := range next[:n] {
-			own := sorted[start:end]
+			ownerRecords := sorted[start:end]
 			start = end
-			slices.SortFunc(own, func(a, b moment) int { return cmp.Compare(a.time, b.time) })
-			if len(own) > 0 && !yield(own) {
+			slices.SortFunc(ownerRecords, func(a, b eventRecord) int { return cmp.Compare(a.time, b.time) })
+			if len(ownerRecords) > 0 && !yield(ownerRecords) {
 				return
 			}
 		}
 	}
 }
 
-// runs splits sorted moments at every gap longer than pause. With a pause of 0, it yields the moments of each instant.
-func runs(sorted []moment, pause int64) iter.Seq[[]moment] {
-	return func(yield func([]moment) bool) {
+// splitAtGaps splits sorted records at every gap longer than pause. With a pause of 0, it yields the records of each instant.
+func splitAtGaps(sorted []eventRecord, pause int64) iter.Seq[[]eventRecord] {
+	return func(yield func([]eventRecord) bool) {
 		start := 0
 		for end := 1; end <= len(sorted); end++ {
 			if end < len(sorted) && sorted[end].time-sorted[end-1].time <= pause {

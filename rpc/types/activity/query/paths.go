@@ -13,17 +13,17 @@ import (
 
 const defaultDepth, maxDepth, maxPaths = 3, 10, 100
 
-// paths keeps a moment for each event of a partition. The moment holds the device, the event's label (or none), and the person if
-// the event can start a path (otherwise none).
+// paths finds the most common event sequences within sessions. It keeps a record for each event of a partition: owner is the device,
+// first is the event's label (or none), and second is the person if the event can start a path (otherwise none).
 type paths struct {
 	people *people
 	start  condition
 	depth  int
 
-	labels  numbering
-	moments moments
+	labels  interner
+	records recordList
 	// found assigns numbers to paths. A path is encoded as its label numbers, four bytes each.
-	found numbering
+	found interner
 	taken pairs
 }
 
@@ -34,7 +34,7 @@ func planPaths(p *planner, req *pb.ActivityQuestion) analysis {
 }
 
 func (p *paths) add(e *event.Event, matches bool) {
-	m := moment{time: e.Time, owner: p.people.deviceOf(e), first: none, second: none}
+	m := eventRecord{time: e.Time, owner: p.people.deviceOf(e), first: none, second: none}
 	isStep := e.Type == event.Track || e.Type == event.Page || e.Type == event.Screen
 	isStart := p.start.matches(e) && (isStep || p.start.name != "")
 	if matches && (isStep || isStart) {
@@ -49,29 +49,29 @@ func (p *paths) add(e *event.Event, matches bool) {
 		}
 	}
 
-	p.moments.add(m)
+	p.records.add(m)
 }
 
 func (p *paths) endPartition() {
-	var steps []moment
-	for own := range p.moments.byOwner(len(p.people.devices.texts)) {
-		for session := range runs(own, sessionPause) {
-			steps = slices.DeleteFunc(append(steps[:0], session...), func(m moment) bool { return m.first == none })
+	var steps []eventRecord
+	for ownerRecords := range p.records.byOwner(len(p.people.devices.texts)) {
+		for session := range splitAtGaps(ownerRecords, sessionGapMillis) {
+			steps = slices.DeleteFunc(append(steps[:0], session...), func(m eventRecord) bool { return m.first == none })
 			p.follow(steps)
 		}
 	}
 }
 
 // follow counts the path from the first start in a session.
-func (p *paths) follow(steps []moment) {
+func (p *paths) follow(steps []eventRecord) {
 	// Within an instant, sort starts first and then by label, so that the result does not depend on the read order.
-	for instant := range runs(steps, 0) {
-		slices.SortFunc(instant, func(a, b moment) int {
+	for instant := range splitAtGaps(steps, 0) {
+		slices.SortFunc(instant, func(a, b eventRecord) int {
 			return cmp.Or(cmp.Compare(min(b.second, 0), min(a.second, 0)), strings.Compare(p.labels.texts[a.first], p.labels.texts[b.first]))
 		})
 	}
 
-	start := slices.IndexFunc(steps, func(m moment) bool { return m.second != none })
+	start := slices.IndexFunc(steps, func(m eventRecord) bool { return m.second != none })
 	if start < 0 {
 		return
 	}
@@ -85,7 +85,7 @@ func (p *paths) follow(steps []moment) {
 }
 
 func (p *paths) size() (int, error) {
-	return p.moments.size() + p.labels.bytes + p.found.bytes + p.taken.size(), nil
+	return p.records.size() + p.labels.bytes + p.found.bytes + p.taken.size(), nil
 }
 
 func (p *paths) result(_ context.Context, into *pb.ActivityAnswer) error {

@@ -10,15 +10,15 @@ import (
 // entryCost is the approximate overhead in bytes of a map entry, excluding its string key.
 const entryCost = 80
 
-// numbering interns strings, numbering them from 0 in order of first appearance. Its zero value is ready to use.
-type numbering struct {
+// interner interns strings, numbering them from 0 in order of first appearance. Its zero value is ready to use.
+type interner struct {
 	numbers map[string]int32
 	texts   []string
 	bytes   int
 	last    int32
 }
 
-func (n *numbering) of(text string) int32 {
+func (n *interner) of(text string) int32 {
 	if len(n.texts) > 0 && n.texts[n.last] == text { // files are sorted by device, so the same text often comes again
 		return n.last
 	}
@@ -40,7 +40,7 @@ func (n *numbering) of(text string) int32 {
 
 // people numbers the people of a project, and the devices of the current partition.
 type people struct {
-	all, devices numbering
+	all, devices interner
 	// recent caches, for each device, the person that was last resolved for it.
 	recent []recentUser
 	// owners maps the current partition's anonymous ids to their users.

@@ -23,16 +23,16 @@ import (
 
 // Per-query limits.
 const (
-	maxEvents = 50_000_000
-	maxTime   = time.Minute
-	maxRows   = 20_000
+	maxEvents    = 50_000_000
+	queryTimeout = time.Minute
+	maxRows      = 20_000
 )
 
-const useExport = "narrow it with from and to, or run it with DuckDB on the files of holdfast activity export"
+const exportHint = "narrow it with from and to, or run it with DuckDB on the files of holdfast activity export"
 
 var (
-	errTooSlow = serve.Invalidf("the query takes more than a minute: %s", useExport)
-	errTooLong = serve.Invalidf("the result would have more than %d rows or 2 MiB: use filters, fewer groups or a longer interval, or %s", maxRows, useExport)
+	errTooSlow = serve.Invalidf("the query takes more than a minute: %s", exportHint)
+	errTooLong = serve.Invalidf("the result would have more than %d rows or 2 MiB: use filters, fewer groups or a longer interval, or %s", maxRows, exportHint)
 )
 
 // Engine runs queries. It is safe for concurrent use.
@@ -45,17 +45,17 @@ type Engine struct {
 
 // New returns an Engine.
 func New(env serve.Env, s *store.Store) *Engine {
-	const least, inTests = 128 << 20, 1 << 30
-	const atOnce, maxWaiting = 2, 128
-	slots := querylimit.New(querylimit.Config{Work: "activity queries", Slots: atOnce, MaxPending: maxWaiting, Draining: env.Draining})
-	return &Engine{store: s, memory: max(cmp.Or(env.Memory, inTests)/4, least), limiter: slots}
+	const minMemory, defaultMemory = 128 << 20, 1 << 30
+	const concurrency, maxWaiting = 2, 128
+	slots := querylimit.New(querylimit.Config{Work: "activity queries", Slots: concurrency, MaxPending: maxWaiting, Draining: env.Draining})
+	return &Engine{store: s, memory: max(cmp.Or(env.Memory, defaultMemory)/4, minMemory), limiter: slots}
 }
 
 // Cap returns the cap on running and queued queries.
-func (a *Engine) Cap() serve.Cap { return a.limiter.Cap("activity_questions") }
+func (e *Engine) Cap() serve.Cap { return e.limiter.Cap("activity_questions") }
 
 // HealthIssues implements serve.Service.HealthIssues.
-func (a *Engine) HealthIssues() []serve.HealthIssue { return a.limiter.HealthIssues() }
+func (e *Engine) HealthIssues() []serve.HealthIssue { return e.limiter.HealthIssues() }
 
 // consumer gets the events of a scan.
 type consumer interface {
@@ -123,7 +123,7 @@ func RangeOf(c *check.Fields, from, to *timestamppb.Timestamp) Range {
 func (r Range) Overlaps(first, last int64) bool { return last >= r.From && first < r.To }
 
 // Query implements the method of the service.
-func (a *Engine) Query(ctx context.Context, p *project.Project, req *pb.ActivityQuestion) (*pb.ActivityAnswer, error) {
+func (e *Engine) Query(ctx context.Context, p *project.Project, req *pb.ActivityQuestion) (*pb.ActivityAnswer, error) {
 	k, known := kinds()[req.Kind]
 	if !known {
 		return nil, serve.Invalidf("kind %.64q: use trend, funnel, paths, experiment or schema", req.Kind)
@@ -131,7 +131,7 @@ func (a *Engine) Query(ctx context.Context, p *project.Project, req *pb.Activity
 
 	plan := &planner{columns: event.IDs | event.Time | event.Bot, people: newPeople()}
 	plan.rejectOtherFields(req, k)
-	s := &scan{Engine: a, project: p, people: plan.people, includesBots: req.IncludeBots}
+	s := &scan{Engine: e, project: p, people: plan.people, includesBots: req.IncludeBots}
 	s.Range, s.filter = RangeOf(&plan.Fields, req.From, req.To), plan.condition("", req.Filters)
 	chosen := k.plan(plan, req)
 
@@ -146,7 +146,7 @@ func (a *Engine) Query(ctx context.Context, p *project.Project, req *pb.Activity
 	s.consumer = chosen
 
 	resp := &pb.ActivityAnswer{Kind: req.Kind}
-	err := a.limiter.Run(ctx, maxTime, errTooSlow, func(ctx context.Context) error {
+	err := e.limiter.Run(ctx, queryTimeout, errTooSlow, func(ctx context.Context) error {
 		if err := s.run(ctx); err != nil {
 			return err
 		}

@@ -29,8 +29,8 @@ type scan struct {
 	// person, if set, restricts the scan to one person. Other people's links and files are then skipped.
 	person string
 
-	// held is the memory used by the current partition's tombstones, in bytes.
-	held int
+	// tombstoneBytes is the memory used by the current partition's tombstones, in bytes.
+	tombstoneBytes int
 }
 
 // Memory estimates for a partition: bytes per byte of open weight, and bytes per tombstone.
@@ -55,7 +55,7 @@ func (s *scan) run(ctx context.Context) error {
 	}
 
 	if events > maxEvents && s.person == "" {
-		return serve.Invalidf("the files for this range have %d events, and a query reads at most %d: %s", events, maxEvents, useExport)
+		return serve.Invalidf("the files for this range have %d events, and a query reads at most %d: %s", events, maxEvents, exportHint)
 	}
 
 	for i, listed := range lists {
@@ -78,8 +78,8 @@ func (s *scan) check(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if size+s.people.size()+s.held > s.memory {
-		return serve.Invalidf("the query needs more than the %d MiB that --memory leaves for one: %s", s.memory>>20, useExport)
+	if size+s.people.size()+s.tombstoneBytes > s.memory {
+		return serve.Invalidf("the query needs more than the %d MiB that --memory leaves for one: %s", s.memory>>20, exportHint)
 	}
 	return ctx.Err()
 }
@@ -101,7 +101,7 @@ func (s *scan) partition(ctx context.Context, partition []byte, listed *state.Li
 		return err
 	}
 
-	if s.held = markers.Len() * markerCost; weightCost*int(listed.Partition.OpenWeight) > s.memory {
+	if s.tombstoneBytes = markers.Len() * markerCost; weightCost*int(listed.Partition.OpenWeight) > s.memory {
 		return serve.Errorf(serve.Unavailable, "too many events wait to be written to files: try again in a moment")
 	}
 

@@ -15,11 +15,11 @@ import (
 
 // schema finds the properties at the top level of each event.
 type schema struct {
-	selected condition
-	rows     map[property]*usage
-	bytes    int
-	seen     int // events so far
-	isCut    bool
+	selected    condition
+	rows        map[property]*usage
+	bytes       int
+	seen        int // events so far
+	isTruncated bool
 }
 
 type property struct{ event, name string }
@@ -46,7 +46,7 @@ func (s *schema) add(e *event.Event, matches bool) {
 	for name, value := range gjson.Parse(e.Properties).ForEach {
 		u := s.rows[property{e.Name, name.Str}]
 		if u == nil && (len(s.rows) == maxRows || s.bytes > serve.MaxPageBytes) {
-			s.isCut = true
+			s.isTruncated = true
 			continue
 		}
 
@@ -92,7 +92,7 @@ func (*schema) endPartition() {}
 func (s *schema) size() (int, error) { return s.bytes, nil }
 
 func (s *schema) result(ctx context.Context, into *pb.ActivityAnswer) error {
-	if s.isCut {
+	if s.isTruncated {
 		serve.Warnf(ctx, "there are too many properties, so some are left out: ask for one event")
 	}
 

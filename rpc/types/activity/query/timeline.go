@@ -33,7 +33,7 @@ type timeline struct {
 }
 
 // Person implements GetPerson.
-func (a *Engine) Person(ctx context.Context, p *project.Project, req *pb.ActivityPersonRequest) (*pb.ActivityPerson, error) {
+func (e *Engine) Person(ctx context.Context, p *project.Project, req *pb.ActivityPersonRequest) (*pb.ActivityPerson, error) {
 	var c check.Fields
 	c.Add(CheckID(req.Id))
 	size, err := serve.PageSize(cmp.Or(req.PageSize, maxListed))
@@ -46,26 +46,26 @@ func (a *Engine) Person(ctx context.Context, p *project.Project, req *pb.Activit
 		return nil, c.Err
 	}
 
-	id, err := a.personOf(ctx, p, req.Id)
+	id, err := e.personOf(ctx, p, req.Id)
 	if err != nil {
 		return nil, err
 	}
 
 	t := &timeline{id: id, people: newPeople()}
-	s := &scan{Engine: a, Range: wanted, project: p, columns: event.All, includesBots: true, people: t.people, consumer: t, person: id}
-	if err := a.limiter.Run(ctx, maxTime, errTooSlow, s.run); err != nil {
+	s := &scan{Engine: e, Range: wanted, project: p, columns: event.All, includesBots: true, people: t.people, consumer: t, person: id}
+	if err := e.limiter.Run(ctx, queryTimeout, errTooSlow, s.run); err != nil {
 		return nil, err
 	}
 	return t.page(after, size), nil
 }
 
 // personOf returns the user who owns an anonymous id, or id itself if there is none.
-func (a *Engine) personOf(ctx context.Context, p *project.Project, id string) (string, error) {
+func (e *Engine) personOf(ctx context.Context, p *project.Project, id string) (string, error) {
 	asUser := p.Hash(project.ForUser, id)
 	asDevice := p.Hash(project.ForDevice, id)
 	req := &state.List{Partition: p.Partitions[p.PartitionOf(id)], Only: [][]byte{asUser[:], asDevice[:]}}
 
-	listed, err := store.Do[state.Listed](ctx, a.store, machine.OpLinks, req)
+	listed, err := store.Do[state.Listed](ctx, e.store, machine.OpLinks, req)
 	if links := listed.GetLinks(); len(links) > 0 && links[0].AnonymousId == id {
 		return links[0].UserId, nil
 	}
@@ -78,7 +78,7 @@ type sortKey struct {
 	ids  string
 }
 
-func placeOf(e *pb.ActivityEvent) sortKey {
+func sortKeyOf(e *pb.ActivityEvent) sortKey {
 	return sortKey{e.Time.AsTime().UnixMilli(), e.MessageId + " " + e.AnonymousId}
 }
 
@@ -126,33 +126,33 @@ func (t *timeline) size() (int, error) { return t.bytes, nil }
 
 func (t *timeline) page(after sortKey, size int) *pb.ActivityPerson {
 	slices.Sort(t.anonymousIDs)
-	slices.SortFunc(t.events, func(a, b *pb.ActivityEvent) int { return placeOf(a).compare(placeOf(b)) })
+	slices.SortFunc(t.events, func(a, b *pb.ActivityEvent) int { return sortKeyOf(a).compare(sortKeyOf(b)) })
 	t.numberSessions()
 
-	r := &pb.ActivityPerson{Id: t.id, AnonymousIds: t.anonymousIDs[:min(len(t.anonymousIDs), maxListed)]}
+	resp := &pb.ActivityPerson{Id: t.id, AnonymousIds: t.anonymousIDs[:min(len(t.anonymousIDs), maxListed)]}
 	bytes := 0
 	for _, e := range t.events {
-		if placeOf(e).compare(after) <= 0 {
+		if sortKeyOf(e).compare(after) <= 0 {
 			continue
 		}
 
-		if len(r.Events) == size || bytes >= serve.MaxPageBytes {
-			r.NextPageToken = placeOf(r.Events[len(r.Events)-1]).token()
+		if len(resp.Events) == size || bytes >= serve.MaxPageBytes {
+			resp.NextPageToken = sortKeyOf(resp.Events[len(resp.Events)-1]).token()
 			break
 		}
 
-		r.Events = append(r.Events, e)
+		resp.Events = append(resp.Events, e)
 		bytes += proto.Size(e)
 	}
 
-	return r
+	return resp
 }
 
 func (t *timeline) numberSessions() {
 	previous, sessions := make(map[string]*pb.ActivityEvent), uint32(0) // by device
 	for _, e := range t.events {
 		device := cmp.Or(e.AnonymousId, e.UserId)
-		if before := previous[device]; before != nil && e.Time.AsTime().Sub(before.Time.AsTime()).Milliseconds() <= sessionPause {
+		if before := previous[device]; before != nil && e.Time.AsTime().Sub(before.Time.AsTime()).Milliseconds() <= sessionGapMillis {
 			e.Session = before.Session
 		} else {
 			sessions++

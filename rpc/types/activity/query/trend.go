@@ -16,7 +16,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
 )
 
-// trend keeps a moment for each event of a partition: its device, its row or none, and its person.
+// trend counts events, people and sessions by interval and group. It keeps a record for each event of a partition: owner is the
+// device, first is the result row (or none), and second is the person.
 type trend struct {
 	people    *people
 	selected  condition
@@ -25,7 +26,7 @@ type trend struct {
 	sum       *field
 	from      *timestamppb.Timestamp
 
-	moments  moments
+	records  recordList
 	numbers  map[cell]int32
 	rows     []trendRow
 	rowBytes int
@@ -63,7 +64,7 @@ func planTrend(p *planner, req *pb.ActivityQuestion) analysis {
 }
 
 func (t *trend) add(e *event.Event, matches bool) {
-	m := moment{time: e.Time, owner: t.people.deviceOf(e), first: none}
+	m := eventRecord{time: e.Time, owner: t.people.deviceOf(e), first: none}
 	if matches && t.selected.matches(e) {
 		m.first = t.rowOf(cell{t.intervals.startOf(e.Time), t.groups.groupOf(e)})
 		m.second = t.people.of(e)
@@ -72,13 +73,13 @@ func (t *trend) add(e *event.Event, matches bool) {
 
 		if t.sum != nil {
 			text, _ := t.sum.value(e)
-			if number, ok := numberIn(text); ok {
+			if number, ok := parseNumber(text); ok {
 				row.sum = min(max(row.sum+number, -math.MaxFloat64), math.MaxFloat64) // JSON has no infinity
 			}
 		}
 	}
 
-	t.moments.add(m)
+	t.records.add(m)
 }
 
 func (t *trend) rowOf(c cell) int32 {
@@ -92,8 +93,8 @@ func (t *trend) rowOf(c cell) int32 {
 }
 
 func (t *trend) endPartition() {
-	for own := range t.moments.byOwner(len(t.people.devices.texts)) {
-		for session := range runs(own, sessionPause) {
+	for ownerRecords := range t.records.byOwner(len(t.people.devices.texts)) {
+		for session := range splitAtGaps(ownerRecords, sessionGapMillis) {
 			t.sessions++
 			for _, m := range session {
 				if m.first != none {
@@ -122,7 +123,7 @@ func (t *trend) size() (int, error) {
 	if len(t.rows) > maxRows || t.rowBytes > serve.MaxPageBytes {
 		return 0, errTooLong
 	}
-	return t.moments.size() + t.present.size(), nil
+	return t.records.size() + t.present.size(), nil
 }
 
 func (t *trend) result(_ context.Context, into *pb.ActivityAnswer) error {

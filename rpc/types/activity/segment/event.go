@@ -41,17 +41,17 @@ const (
 type Arrival struct {
 	// Received is in milliseconds since 1970.
 	Received int64
-	// Timestamp is for events that have none, in milliseconds since 1970. 0 means Received.
+	// Timestamp is the default event time, in milliseconds since 1970. 0 means Received.
 	Timestamp int64
-	// KeepsTimes ignores sentAt, as an import must.
+	// KeepsTimes disables the clock skew correction from sentAt. Imports set it.
 	KeepsTimes bool
-	// Type is for events that have none.
+	// Type is the default event type.
 	Type string
 	// Address and Agent belong to the connection. They describe the visitor if IsBrowser is true, or if the event says so.
 	Address   netip.Addr
 	Agent     string
 	IsBrowser bool
-	// MessageID is for an event that has none. If it is empty, each gets a random one.
+	// MessageID is the default message id. If it is empty, events without an id get a random one.
 	MessageID string
 
 	Visitors       *visitor.Reader
@@ -71,7 +71,7 @@ type message struct {
 func (r *Request) Events(a *Arrival) iter.Seq2[*event.Event, string] {
 	return func(yield func(*event.Event, string) bool) {
 		shared := readContext(r.context)
-		behind := clockError(r.sentAt, a.Received)
+		skew := clockSkew(r.sentAt, a.Received)
 
 		var e event.Event
 		var m message
@@ -79,12 +79,12 @@ func (r *Request) Events(a *Arrival) iter.Seq2[*event.Event, string] {
 			m.read(raw)
 			e = event.Event{MessageID: m.messageID, Received: a.Received}
 			if !r.sentAt.Exists() {
-				behind = clockError(m.sentAt, a.Received)
+				skew = clockSkew(m.sentAt, a.Received)
 			}
 
 			reason := checkShape(raw)
 			if reason == "" {
-				reason = cmp.Or(m.setNames(&e, a), m.setTimes(&e, a, behind), m.setContent(&e, a, shared))
+				reason = cmp.Or(m.setNames(&e, a), m.setTimes(&e, a, skew), m.setContent(&e, a, shared))
 			}
 			if reason == "" && e.MessageID == "" {
 				e.MessageID = cmp.Or(a.MessageID, rand.Text())
@@ -199,34 +199,35 @@ func (m *message) setNames(e *event.Event, a *Arrival) (reason string) {
 	return ""
 }
 
-func (m *message) setTimes(e *event.Event, a *Arrival, behind int64) (reason string) {
+// setTimes sets the device time and the corrected time, which adds skew milliseconds and is capped at the arrival time.
+func (m *message) setTimes(e *event.Event, a *Arrival, skew int64) (reason string) {
 	e.DeviceTime = cmp.Or(a.Timestamp, a.Received)
 	e.Time = min(e.DeviceTime, a.Received)
 
-	own := m.timestamp
-	if isAbsent(own) {
-		own = m.original
+	timestamp := m.timestamp
+	if isAbsent(timestamp) {
+		timestamp = m.original
 	}
-	if isAbsent(own) && a.KeepsTimes {
-		own = m.receivedAt
+	if isAbsent(timestamp) && a.KeepsTimes {
+		timestamp = m.receivedAt
 	}
-	if isAbsent(own) {
+	if isAbsent(timestamp) {
 		return ""
 	}
 
 	var ok bool
-	if e.DeviceTime, ok = parseTime(own); !ok {
+	if e.DeviceTime, ok = parseTime(timestamp); !ok {
 		return reasonTimestamp
 	}
 	if a.KeepsTimes {
-		behind = 0
+		skew = 0
 	}
 
-	e.Time = max(min(e.DeviceTime+behind, a.Received), 0)
+	e.Time = max(min(e.DeviceTime+skew, a.Received), 0)
 	return ""
 }
 
-func (m *message) setContent(e *event.Event, a *Arrival, shared visit) (reason string) {
+func (m *message) setContent(e *event.Event, a *Arrival, shared eventContext) (reason string) {
 	if e.Properties, reason = CleanProperties(m.allProperties(e.Type), a.DropProperties); reason != "" {
 		return reason
 	}
@@ -236,7 +237,7 @@ func (m *message) setContent(e *event.Event, a *Arrival, shared visit) (reason s
 	case event.Page:
 		v.path = cmp.Or(PathOf(cmp.Or(gjson.Get(e.Properties, "path").Str, gjson.Get(e.Properties, "url").Str)), v.path)
 	case event.Screen:
-		v.path = shortened(gjson.Get(e.Properties, "name").Str, maxPath)
+		v.path = truncate(gjson.Get(e.Properties, "name").Str, maxPath)
 	}
 
 	if !slices.Contains(a.DropProperties, "path") {
@@ -255,7 +256,7 @@ func (m *message) allProperties(kind string) string {
 	case event.Group:
 		return withMember(m.traits.Raw, "groupId", m.groupID)
 	case event.Identify:
-		if isAbsent(m.traits) || m.traits.Raw == event.NoProperties { // RudderStack's clients move them there
+		if isAbsent(m.traits) || m.traits.Raw == event.NoProperties { // RudderStack's clients put traits in the context
 			return m.context.Get("traits").Raw
 		}
 		return m.traits.Raw
@@ -263,20 +264,20 @@ func (m *message) allProperties(kind string) string {
 	return m.properties.Raw
 }
 
-// visit is what the context of an event says about its visitor.
-type visit struct {
+// eventContext is what the context of an event says about its visitor.
+type eventContext struct {
 	address, agent, path string
 	isApp, isDirect      bool
 }
 
 // readContext truncates the values that it keeps, because all events of a batch may share one context.
-func readContext(context gjson.Result) (v visit) {
+func readContext(context gjson.Result) (v eventContext) {
 	for name, value := range context.ForEach {
 		switch name.Str {
 		case "ip":
-			v.address = shortened(value.Str, maxAddress)
+			v.address = truncate(value.Str, maxAddress)
 		case "userAgent":
-			v.agent = shortened(value.Str, maxAgent)
+			v.agent = truncate(value.Str, maxAgent)
 		case "page":
 			v.path = PathOf(value.Get("path").Str)
 		case "direct":
@@ -290,7 +291,7 @@ func readContext(context gjson.Result) (v visit) {
 	return v
 }
 
-func (v visit) describe(e *event.Event, a *Arrival, shared visit) {
+func (v eventContext) describe(e *event.Event, a *Arrival, shared eventContext) {
 	agent := cmp.Or(v.agent, shared.agent)
 	var address netip.Addr
 	if a.IsBrowser || v.isDirect || shared.isDirect {
@@ -333,12 +334,12 @@ func PathOf(url string) string {
 		_, path, _ := strings.Cut(rest, "/")
 		url = "/" + path
 	}
-	return shortened(url, maxPath)
+	return truncate(url, maxPath)
 }
 
-func shortened(text string, most int) string {
-	if len(text) > most {
-		return strings.ToValidUTF8(text[:most], "")
+func truncate(text string, maxBytes int) string {
+	if len(text) > maxBytes {
+		return strings.ToValidUTF8(text[:maxBytes], "")
 	}
 	return text
 }

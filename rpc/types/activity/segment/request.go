@@ -121,8 +121,8 @@ func isAbsent(value gjson.Result) bool {
 // The range of delays between sentAt and arrival that is attributed to delivery rather than to clock skew, in milliseconds.
 const minDelivery, maxDelivery = -1000, 5 * 60 * 1000
 
-// clockError returns by how many milliseconds the clock of a device is behind.
-func clockError(sentAt gjson.Result, received int64) int64 {
+// clockSkew returns by how many milliseconds the clock of a device is behind.
+func clockSkew(sentAt gjson.Result, received int64) int64 {
 	sent, ok := parseTime(sentAt)
 	if delay := received - sent; ok && !isAbsent(sentAt) && (delay < minDelivery || delay > maxDelivery) {
 		return delay

@@ -21,11 +21,11 @@ type chunk struct {
 	size   int // of raw and links
 }
 
-// fullChunk is the size at which a chunk stops taking events. One more event always fits into pages.MaxItem.
-const fullChunk = pages.MaxItem / 2
+// targetChunkBytes is the size at which a chunk stops taking events. One more event always fits into pages.MaxItem.
+const targetChunkBytes = pages.MaxItem / 2
 
-// maxAhead limits how far, in milliseconds, one device's clock can push the time of everyone's tombstones into the future.
-const maxAhead = 5 * 60 * 1000
+// maxClockAheadMillis limits how far, in milliseconds, one device's clock can push the time of everyone's tombstones into the future.
+const maxClockAheadMillis = 5 * 60 * 1000
 
 // Batch collects the events of one request. It is not safe for concurrent use.
 type Batch struct {
@@ -59,7 +59,7 @@ func (b *Batch) Add(e *event.Event, reason string) string {
 
 	b.Stored++
 	list := &b.chunks[b.project.PartitionOf(e.DeviceID())]
-	if len(*list) == 0 || (*list)[len(*list)-1].size >= fullChunk {
+	if len(*list) == 0 || (*list)[len(*list)-1].size >= targetChunkBytes {
 		const usualBatch = 32 << 10 // bytes
 		*list = append(*list, &chunk{raw: make([]byte, 0, usualBatch/len(b.chunks))})
 	}
@@ -70,7 +70,7 @@ func (b *Batch) Add(e *event.Event, reason string) string {
 	c.raw = e.Append(c.raw)
 	c.latest = max(c.latest, e.Received)
 
-	if e.DeviceTime <= e.Received+maxAhead { // the original is capped at its arrival time, but a later duplicate is not
+	if e.DeviceTime <= e.Received+maxClockAheadMillis { // the original is capped at its arrival time, but a later duplicate is not
 		c.latest = max(c.latest, e.DeviceTime)
 	}
 
@@ -113,9 +113,12 @@ func (s *Store) Commit(ctx context.Context, b *Batch) error {
 			items = append(items, pages.Item[*chunk]{Partition: string(b.project.Partitions[i]), Size: c.size, Value: c})
 		}
 	}
+
 	if err := s.collector.Append(ctx, items); err != nil {
 		return err
 	}
+
+	// All rejections of a project are stored in its first partition.
 	const perCommand = machine.MaxRejections / 2
 	for part := range slices.Chunk(b.rejections, perCommand) {
 		if _, err := Do[state.Empty](ctx, s, machine.OpReject, &state.Reject{Partition: b.project.Partitions[0], Rejections: part}); err != nil {
@@ -125,6 +128,7 @@ func (s *Store) Commit(ctx context.Context, b *Batch) error {
 	return nil
 }
 
+// encode combines the chunks for one partition into a single page, and returns the command that appends it.
 func (s *Store) encode(partition string, chunks []*chunk) fsm.Call {
 	req := &state.Append{Partition: []byte(partition)}
 	size := 0

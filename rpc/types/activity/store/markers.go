@@ -109,12 +109,12 @@ func (m *Markers) Apply(e *event.Event) machine.Fate {
 	}
 
 	// Equal ids map to equal pseudonyms, so that devices keep their sessions and duplicates are still detected.
-	e.UserID, e.AnonymousID, e.MessageID = m.last.Alias, m.disguise(e.AnonymousID), m.disguise(e.MessageID)
+	e.UserID, e.AnonymousID, e.MessageID = m.last.Alias, m.pseudonym(e.AnonymousID), m.pseudonym(e.MessageID)
 	e.Properties = event.NoProperties
 	return fate
 }
 
-func (m *Markers) disguise(id string) string {
+func (m *Markers) pseudonym(id string) string {
 	if id == "" {
 		return ""
 	}

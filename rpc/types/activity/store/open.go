@@ -39,9 +39,9 @@ type Unflushed struct {
 	Weight int64
 }
 
-// Unflushed reads the open pages of a listed partition. It stops after the page that reaches maxWeight, and calls rest between
+// Unflushed reads the open pages of a listed partition. It stops after the page that reaches maxWeight, and calls pause between
 // steps so that the caller can throttle the work.
-func (s *Store) Unflushed(ctx context.Context, partition []byte, listed *state.Listed, markers *Markers, maxWeight int64, rest func()) (*Unflushed, error) {
+func (s *Store) Unflushed(ctx context.Context, partition []byte, listed *state.Listed, markers *Markers, maxWeight int64, pause func()) (*Unflushed, error) {
 	const bytesPerQuery, usualSize = 512 << 10, 140
 	u := &Unflushed{End: listed.Partition.Sealed}
 	events := make([]event.Event, 0, min(listed.Partition.OpenWeight, maxWeight)/usualSize)
@@ -66,12 +66,12 @@ func (s *Store) Unflushed(ctx context.Context, partition []byte, listed *state.L
 
 			u.End = page.Number + 1
 			u.Weight += int64(weight)
-			rest()
+			pause()
 		}
 	}
 
 	var err error
-	u.Events, err = s.deduplicate(ctx, events, listed.Files, markers, rest)
+	u.Events, err = s.deduplicate(ctx, events, listed.Files, markers, pause)
 	return u, err
 }
 
@@ -84,30 +84,30 @@ func dedupKey(e *event.Event) xxh3.Uint128 {
 }
 
 // deduplicate keeps the first occurrence of each event, unless the event is erased or already in a file.
-func (s *Store) deduplicate(ctx context.Context, events []event.Event, files []*state.File, markers *Markers, rest func()) ([]*event.Event, error) {
+func (s *Store) deduplicate(ctx context.Context, events []event.Event, files []*state.File, markers *Markers, pause func()) ([]*event.Event, error) {
 	kept := make([]*event.Event, 0, len(events))
 	times := make([]int64, 0, len(events))
 
 	const erased = -1
-	places := make(map[xxh3.Uint128]int32, len(events)) // in kept
+	indexByKey := make(map[xxh3.Uint128]int32, len(events)) // index into kept
 	for i := range events {
 		if i%1024 == 0 {
-			rest()
+			pause()
 		}
 
 		e := &events[i]
 		key := dedupKey(e)
-		if _, isCopy := places[key]; isCopy {
+		if _, isDuplicate := indexByKey[key]; isDuplicate {
 			continue
 		}
 
-		places[key] = int32(len(kept))
+		indexByKey[key] = int32(len(kept))
 		switch markers.Apply(e) {
 		case machine.Erased:
-			places[key] = erased
+			indexByKey[key] = erased
 			continue
 		case machine.Anonymized: // a file has it under either id, depending on whether it was rewritten yet
-			places[dedupKey(e)] = places[key]
+			indexByKey[dedupKey(e)] = indexByKey[key]
 		case machine.Kept:
 		}
 		kept, times = append(kept, e), append(times, e.DeviceTime)
@@ -119,10 +119,10 @@ func (s *Store) deduplicate(ctx context.Context, events []event.Event, files []*
 			return nil, err
 		}
 
-		rest()
+		pause()
 		for e := range table.All() {
-			if place, isCopy := places[dedupKey(e)]; isCopy && place != erased && !inject.On(inject.KeepCopies) {
-				kept[place] = nil
+			if index, isDuplicate := indexByKey[dedupKey(e)]; isDuplicate && index != erased && !inject.On(inject.KeepCopies) {
+				kept[index] = nil
 			}
 		}
 	}

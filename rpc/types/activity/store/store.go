@@ -23,7 +23,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/activity/project"
 )
 
-// Store is safe for concurrent use.
+// Store accesses partitions through the state machine, and their files through the blob store. It is safe for concurrent use.
 type Store struct {
 	// Blobs has the bytes of the files.
 	Blobs *blobs.Store
@@ -60,7 +60,7 @@ func (s *Store) Close() {
 // Call returns an operation of the state machine with its request.
 func Call(op uint8, req proto.Message) fsm.Call { return calls.New(pb.TypeID, op, req) }
 
-// request is for one partition.
+// request is a state machine request that addresses one partition.
 type request interface {
 	proto.Message
 	GetPartition() []byte

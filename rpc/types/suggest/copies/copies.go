@@ -23,22 +23,22 @@ import (
 // topic is the invalidation broadcast: it tells nodes to refresh a copy before using it again. The payload is the index name.
 const topic = "suggest/confirm"
 
-// leastCost is the minimum number of bytes charged for a copy, to account for the work of following it.
-const leastCost = 256 << 10
+// minCopyBytes is the minimum number of bytes charged for a copy, to account for the work of following it.
+const minCopyBytes = 256 << 10
 
 // Set holds a node's copies. It runs no goroutines while it is empty, and is safe for concurrent use.
 type Set struct {
 	// Memory is the limit for all copies together, in bytes.
 	Memory int64
 
-	node    serve.Node
-	log     *slog.Logger
-	indexes *index.Set
-	life    context.Context
-	stop    context.CancelFunc
-	work    sync.WaitGroup
-	// building is a semaphore that is held while large trees are built, which takes several times their final memory.
-	building chan struct{}
+	node      serve.Node
+	log       *slog.Logger
+	indexes   *index.Set
+	closeCtx  context.Context
+	cancel    context.CancelFunc
+	followers sync.WaitGroup
+	// buildSem is a semaphore that is held while large trees are built, which takes several times their final memory.
+	buildSem chan struct{}
 	loads    prometheus.Counter
 
 	mu     sync.RWMutex
@@ -48,8 +48,8 @@ type Set struct {
 
 // New returns an empty Set. The caller must call Close.
 func New(env serve.Env, indexes *index.Set, memory int64) *Set {
-	s := &Set{Memory: memory, node: env.Node, log: env.Log, indexes: indexes, building: make(chan struct{}, 1), byName: make(map[string]*entry)}
-	s.life, s.stop = context.WithCancel(context.Background())
+	s := &Set{Memory: memory, node: env.Node, log: env.Log, indexes: indexes, buildSem: make(chan struct{}, 1), byName: make(map[string]*entry)}
+	s.closeCtx, s.cancel = context.WithCancel(context.Background())
 	s.loads = prometheus.NewCounter(prometheus.CounterOpts{Name: "holdfast_suggest_loads_total", Help: "Indexes that this node has loaded as a whole."})
 
 	env.Node.HandleGather(topic, func(name []byte) ([]byte, error) {
@@ -64,15 +64,15 @@ func New(env serve.Env, indexes *index.Set, memory int64) *Set {
 // Close drops all copies.
 func (s *Set) Close() {
 	s.mu.Lock()
-	s.stop()
+	s.cancel()
 	s.mu.Unlock()
-	s.work.Wait()
+	s.followers.Wait()
 }
 
 // Metrics returns the metrics of the copies.
 func (s *Set) Metrics() prometheus.Collector { return s.loads }
 
-// Cap returns the cap on their memory.
+// Cap returns the cap on the memory of all copies.
 func (s *Set) Cap() serve.Cap {
 	return serve.Cap{Name: "suggest_memory_bytes", Max: s.Memory, Used: s.used.Load}
 }
@@ -120,18 +120,18 @@ func (s *Set) start(x index.Index) *entry {
 	if e != nil && e.isFor(x) {
 		return e
 	}
-	if s.life.Err() != nil {
+	if s.closeCtx.Err() != nil {
 		return nil
 	}
 	if e != nil {
 		s.remove(e)
 	}
 
-	ctx, stop := context.WithCancel(s.life)
+	ctx, stop := context.WithCancel(s.closeCtx)
 	e = newEntry(x, stop)
 	s.byName[x.Name()] = e
 
-	s.work.Go(func() {
+	s.followers.Go(func() {
 		(&follower{set: s, entry: e}).run(ctx)
 		s.mu.Lock()
 		defer s.mu.Unlock()
@@ -158,7 +158,7 @@ func (s *Set) reserve(e *entry, cost int64) error {
 		return errClosed
 	}
 
-	cost = max(cost, min(leastCost, s.Memory))
+	cost = max(cost, min(minCopyBytes, s.Memory))
 	s.used.Add(cost - e.cost)
 
 	for e.cost = cost; s.used.Load() > s.Memory; {
@@ -166,7 +166,7 @@ func (s *Set) reserve(e *entry, cost int64) error {
 		if victim == e || cost > s.Memory {
 			s.used.Add(-cost)
 			e.cost = 0
-			return tooLarge{serve.Errorf(serve.Unavailable, "this node has too little memory for the %v of the index: raise --suggest-memory, which is %v", Size(cost), Size(s.Memory))}
+			return tooLargeError{serve.Errorf(serve.Unavailable, "this node has too little memory for the %v of the index: raise --suggest-memory, which is %v", Size(cost), Size(s.Memory))}
 		}
 		s.remove(victim)
 	}
@@ -202,18 +202,18 @@ func (s *Set) HealthIssues() []serve.HealthIssue {
 	defer s.mu.RUnlock()
 
 	for _, e := range s.byName {
-		if errors.As(e.latest.Load().failure, new(tooLarge)) && e.idleFor(time.Now()) < idleAfter {
+		if errors.As(e.latest.Load().failure, new(tooLargeError)) && e.idleFor(time.Now()) < idleAfter {
 			return []serve.HealthIssue{{Kind: "suggest_memory_full", Advice: serve.ThisNode + " cannot hold all indexes of autocomplete: raise --suggest-memory"}}
 		}
 	}
 	return nil
 }
 
-// tooLarge means that a copy must not stay in memory.
-type tooLarge struct{ error }
+// tooLargeError reports that a copy does not fit within the memory limit and must be released.
+type tooLargeError struct{ error }
 
-// Unwrap is for package errors.
-func (e tooLarge) Unwrap() error { return e.error }
+// Unwrap returns the underlying error.
+func (e tooLargeError) Unwrap() error { return e.error }
 
 // Size formats a number of bytes for display, rounding up.
 func Size(bytes int64) string {

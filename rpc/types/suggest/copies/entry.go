@@ -19,7 +19,7 @@ var (
 )
 
 // How long a query waits for a copy to be loaded, and to be confirmed.
-const loadWait, confirmWait = 8 * time.Second, 2 * time.Second
+const loadTimeout, confirmTimeout = 8 * time.Second, 2 * time.Second
 
 // Copy is an immutable snapshot of an index.
 type Copy struct {
@@ -30,9 +30,9 @@ type Copy struct {
 	// The copy includes all phrase changes from before ConfirmedAt, and all settings changes from before catalogAt.
 	ConfirmedAt, catalogAt time.Time
 
-	// confirmed is the entry's announcement count at the start of the last successful refresh. tried is the same for the last
-	// attempt, successful or not.
-	confirmed, tried uint64
+	// confirmedGen is the value of entry.invalidations at the start of the last successful refresh. attemptedGen is its value at
+	// the start of the last attempt, successful or not.
+	confirmedGen, attemptedGen uint64
 	// failure is the error of the last refresh, if it failed.
 	failure error
 	// isIdle means that the copy is unused and therefore refreshed only rarely.
@@ -48,29 +48,30 @@ type entry struct {
 	// cost is guarded by the mutex of the Set.
 	cost int64
 
-	latest    atomic.Pointer[Copy]
-	announced atomic.Uint64
-	// usedAt is in nanoseconds after began.
-	usedAt atomic.Int64
-	began  time.Time
-	wake   chan struct{}
+	latest        atomic.Pointer[Copy]
+	invalidations atomic.Uint64
+	// usedAt is the time of the last query, in nanoseconds since createdAt.
+	usedAt    atomic.Int64
+	createdAt time.Time
+	wake      chan struct{}
 }
 
 func newEntry(x index.Index, stop context.CancelFunc) *entry {
-	e := &entry{index: x, stop: stop, began: time.Now(), wake: make(chan struct{}, 1)}
+	e := &entry{index: x, stop: stop, createdAt: time.Now(), wake: make(chan struct{}, 1)}
 	e.latest.Store(&Copy{replaced: make(chan struct{})})
 	return e
 }
 
+// isFor reports whether the entry can serve x. It cannot if the index was recreated or phonetic matching was turned on or off.
 func (e *entry) isFor(x index.Index) bool {
 	return bytes.Equal(e.index.Id, x.Id) && e.index.HasSounds() == x.HasSounds()
 }
 
 func (e *entry) idleFor(now time.Time) time.Duration {
-	return now.Sub(e.began) - time.Duration(e.usedAt.Load())
+	return now.Sub(e.createdAt) - time.Duration(e.usedAt.Load())
 }
 
-func (e *entry) hurry() {
+func (e *entry) wakeFollower() {
 	select {
 	case e.wake <- struct{}{}:
 	default:
@@ -79,8 +80,8 @@ func (e *entry) hurry() {
 
 // invalidate makes queries wait for a refresh that begins after the call.
 func (e *entry) invalidate() {
-	e.announced.Add(1)
-	e.hurry()
+	e.invalidations.Add(1)
+	e.wakeFollower()
 }
 
 func (e *entry) publish(next Copy) {
@@ -88,39 +89,39 @@ func (e *entry) publish(next Copy) {
 	close(e.latest.Swap(&next).replaced)
 }
 
-// await returns a copy that has all announced changes, and is not older than maxStale.
+// await returns a copy that was refreshed after all earlier invalidations and is no older than maxStale.
 func (e *entry) await(ctx context.Context, maxStale time.Duration) (*Copy, error) {
-	announced := e.announced.Load()
+	announced := e.invalidations.Load()
 	began := time.Now()
-	e.usedAt.Store(int64(began.Sub(e.began)))
+	e.usedAt.Store(int64(began.Sub(e.createdAt)))
 
 	for now := began; ; now = time.Now() {
 		c := e.latest.Load()
-		isUsable := c.View != nil && c.confirmed >= announced && max(now.Sub(c.ConfirmedAt), now.Sub(c.catalogAt)) <= maxStale
-		patience := confirmWait
-		timeout := errStale
+		isUsable := c.View != nil && c.confirmedGen >= announced && max(now.Sub(c.ConfirmedAt), now.Sub(c.catalogAt)) <= maxStale
+		timeout := confirmTimeout
+		timeoutErr := errStale
 
 		if c.View == nil {
-			patience = loadWait
-			timeout = errLoading
+			timeout = loadTimeout
+			timeoutErr = errLoading
 		}
 
-		left := patience - now.Sub(began)
+		remaining := timeout - now.Sub(began)
 		switch {
-		case isUsable && (!c.isIdle || left <= 0):
+		case isUsable && (!c.isIdle || remaining <= 0):
 			return c, nil
-		case c.failure == errClosed, c.failure != nil && c.tried >= announced && !c.isIdle: //nolint:errorlint // it is not wrapped
+		case c.failure == errClosed, c.failure != nil && c.attemptedGen >= announced && !c.isIdle: //nolint:errorlint // it is not wrapped
 			return nil, c.failure
-		case left <= 0:
-			return nil, timeout
+		case remaining <= 0:
+			return nil, timeoutErr
 		}
 
-		e.hurry()
+		e.wakeFollower()
 		select {
 		case <-c.replaced:
-		case <-time.After(left):
+		case <-time.After(remaining):
 		case <-ctx.Done():
-			return nil, timeout
+			return nil, timeoutErr
 		}
 	}
 }

@@ -16,12 +16,12 @@ import (
 )
 
 const (
-	// pollEvery is the pause between two refreshes, and catalogEvery between two confirmations of the settings.
-	pollEvery, catalogEvery = 250 * time.Millisecond, 500 * time.Millisecond
-	// A copy that is unused for idleAfter is refreshed only at that interval. It is evicted after dropAfter.
-	idleAfter, dropAfter = time.Minute, 24 * time.Hour
-	// largeCost is the index cost in bytes at which the node builds trees for only one index at a time.
-	largeCost = 16 << 20
+	// pollInterval is the pause between two refreshes, and catalogInterval between two confirmations of the settings.
+	pollInterval, catalogInterval = 250 * time.Millisecond, 500 * time.Millisecond
+	// A copy that is unused for idleAfter is refreshed only at that interval. It is evicted after evictAfter.
+	idleAfter, evictAfter = time.Minute, 24 * time.Hour
+	// largeIndexBytes is the index cost in bytes at which the node builds trees for only one index at a time.
+	largeIndexBytes = 16 << 20
 )
 
 // follower keeps the copy of one index current. It has one goroutine, and another one during a merge.
@@ -34,7 +34,7 @@ type follower struct {
 	corpus  *corpus.Corpus
 	cursors Positions
 	rising  rank.Rising
-	// compiled is made from rules.
+	// rules is the snapshot of the settings from which compiled was built.
 	rules     []serve.Setting[*pb.SuggestRule]
 	compiled  *rank.Rules
 	rulesCost int64
@@ -52,12 +52,12 @@ func (f *follower) run(ctx context.Context) {
 
 	for {
 		x, exists := f.set.indexes.Known(f.index.Name())
-		if ctx.Err() != nil || !exists || !f.isFor(x) || f.idleFor(time.Now()) > dropAfter {
+		if ctx.Err() != nil || !exists || !f.isFor(x) || f.idleFor(time.Now()) > evictAfter {
 			return
 		}
 
 		f.refresh(ctx)
-		pause := pollEvery
+		pause := pollInterval
 		if f.next.isIdle = f.idleFor(time.Now()) > idleAfter; f.next.isIdle {
 			pause = idleAfter
 		}
@@ -68,7 +68,7 @@ func (f *follower) run(ctx context.Context) {
 		select {
 		case m := <-f.merged:
 			f.corpus.EndMerge(m)
-			f.isChanged = true // or the rules would keep the old segments in memory
+			f.isChanged = true // otherwise the rules would keep the old segments in memory
 		case <-f.wake:
 		case <-time.After(pause):
 		case <-ctx.Done():
@@ -78,9 +78,9 @@ func (f *follower) run(ctx context.Context) {
 
 // refresh brings f.next up to date, or records the error.
 func (f *follower) refresh(ctx context.Context) {
-	f.next.tried = f.announced.Load()
+	f.next.attemptedGen = f.invalidations.Load()
 	err := f.refreshPhrases(ctx)
-	if _, isTooLarge := errors.AsType[tooLarge](err); isTooLarge {
+	if _, isTooLarge := errors.AsType[tooLargeError](err); isTooLarge {
 		f.corpus = nil
 		f.merged = nil
 		f.rising = rank.Rising{}
@@ -90,7 +90,7 @@ func (f *follower) refresh(ctx context.Context) {
 		f.next.Rules = nil
 	}
 
-	if isAnnounced := f.next.tried > f.next.confirmed; err == nil && (isAnnounced || time.Since(f.next.catalogAt) >= catalogEvery) {
+	if isAnnounced := f.next.attemptedGen > f.next.confirmedGen; err == nil && (isAnnounced || time.Since(f.next.catalogAt) >= catalogInterval) {
 		err = f.confirmCatalog(ctx)
 	}
 
@@ -110,14 +110,14 @@ func (f *follower) refresh(ctx context.Context) {
 
 	switch f.next.failure = err; {
 	case err == nil:
-		f.next.confirmed = f.next.tried
-	case !errors.As(err, new(tooLarge)):
+		f.next.confirmedGen = f.next.attemptedGen
+	case !errors.As(err, new(tooLargeError)):
 		f.next.failure = errStale
 	}
 }
 
 func (f *follower) confirmCatalog(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, confirmWait)
+	ctx, cancel := context.WithTimeout(ctx, confirmTimeout)
 	defer cancel()
 
 	began := time.Now()
@@ -196,7 +196,7 @@ func (f *follower) catchUp(ctx context.Context) error {
 
 // locate returns the positions of all partitions, and reserves the memory for their phrases and the rules.
 func (f *follower) locate(ctx context.Context) (Positions, error) {
-	ctx, cancel := context.WithTimeout(ctx, confirmWait)
+	ctx, cancel := context.WithTimeout(ctx, confirmTimeout)
 	defer cancel()
 
 	ends, err := Locate(ctx, f.set.node, f.index)
@@ -248,13 +248,13 @@ func (f *follower) beginMerge(ctx context.Context) {
 
 // limitBuild calls build, which builds the trees for an index of the given cost. Large builds run one at a time.
 func (s *Set) limitBuild(ctx context.Context, cost int64, build func() error) error {
-	if cost < largeCost {
+	if cost < largeIndexBytes {
 		return build()
 	}
 
 	select {
-	case s.building <- struct{}{}:
-		defer func() { <-s.building }()
+	case s.buildSem <- struct{}{}:
+		defer func() { <-s.buildSem }()
 		return build()
 	case <-ctx.Done():
 		return ctx.Err()

@@ -23,8 +23,8 @@ import (
 
 var errGap = errors.New("some pages are missing")
 
-// readersAtOnce is how many partitions are read at a time.
-const readersAtOnce = 4
+// readConcurrency is how many partitions are read at a time.
+const readConcurrency = 4
 
 // AskEach sends a query with a state.Ref to all partitions of an index, in one request to each shard.
 func AskEach[R any, P message.Of[R]](ctx context.Context, n serve.Node, x index.Index, op uint8) (responses [machine.Partitions]P, _ error) {
@@ -86,7 +86,7 @@ func (all Positions) Phrases() (sum int64) {
 func readChanges(ctx context.Context, n serve.Node, x index.Index, from, to Positions) ([]*state.Phrase, error) {
 	var lists [machine.Partitions][]*state.Phrase
 	var reads errgroup.Group
-	reads.SetLimit(readersAtOnce)
+	reads.SetLimit(readConcurrency)
 
 	for i := range lists {
 		isRestored := from[i].Era != 0 && from[i].Era != to[i].Era
@@ -109,8 +109,8 @@ func readChanges(ctx context.Context, n serve.Node, x index.Index, from, to Posi
 func readPages(ctx context.Context, n serve.Node, partition []byte, from, end uint64) ([]*state.Phrase, error) {
 	const bytesPerQuery = 128 << 10
 	var changes state.Changes
-	for q := (&pagestate.Read{Partition: partition, From: from, MaxBytes: bytesPerQuery}); q.From < end; {
-		found, err := index.Do[pagestate.Pages](ctx, n, pages.OpRead, q)
+	for req := (&pagestate.Read{Partition: partition, From: from, MaxBytes: bytesPerQuery}); req.From < end; {
+		found, err := index.Do[pagestate.Pages](ctx, n, pages.OpRead, req)
 		if err != nil {
 			return nil, err
 		}
@@ -118,29 +118,29 @@ func readPages(ctx context.Context, n serve.Node, partition []byte, from, end ui
 			return nil, errGap
 		}
 
-		for _, page := range found.Pages[:min(uint64(len(found.Pages)), end-q.From)] {
+		for _, page := range found.Pages[:min(uint64(len(found.Pages)), end-req.From)] {
 			// Numbers jump where pages were trimmed, and after a recovery. Decoding appends to the list.
-			if page.Number != q.From || changes.UnmarshalVT(page.Data) != nil {
+			if page.Number != req.From || changes.UnmarshalVT(page.Data) != nil {
 				return nil, errGap
 			}
-			q.From++
+			req.From++
 		}
 	}
 
 	return changes.Phrases, nil
 }
 
-// readAll returns all phrases of an index, and notes them in rising.
+// readAll returns all phrases of an index, and records the trending ones in rising.
 func readAll(ctx context.Context, n serve.Node, x index.Index, sizes Positions, rising *rank.Rising) ([]corpus.Phrase, error) {
 	var mu sync.Mutex
 	phrases := make([]corpus.Phrase, 0, sizes.Phrases())
 	reads, ctx := errgroup.WithContext(ctx)
-	reads.SetLimit(readersAtOnce)
+	reads.SetLimit(readConcurrency)
 
 	for i := range machine.Partitions {
 		reads.Go(func() error {
-			for q := (&state.List{Partition: x.Partition(i)}); ; {
-				listed, err := index.Do[state.Listed](ctx, n, machine.OpList, q)
+			for req := (&state.List{Partition: x.Partition(i)}); ; {
+				listed, err := index.Do[state.Listed](ctx, n, machine.OpList, req)
 				if err != nil {
 					return err
 				}
@@ -148,10 +148,9 @@ func readAll(ctx context.Context, n serve.Node, x index.Index, sizes Positions, 
 				mu.Lock()
 				for _, p := range listed.Phrases {
 					phrases = append(phrases, rank.PhraseOf(p))
-					q.After = p.Normal
+					req.After = p.Normal
 					rising.Note(p)
 				}
-
 				mu.Unlock()
 
 				if !listed.More {

@@ -31,6 +31,7 @@ func newLayer(phrases []Phrase, hasSounds bool) layer {
 
 func (l *layer) isHidden(id int) bool { return l.hidden != nil && l.hidden[id/64]>>(id%64)&1 == 1 }
 
+// hide marks the phrases with the given normal forms as superseded. It copies the bitmap before writing, because views share it.
 func (l *layer) hide(forms []string) {
 	isShared := true
 	for _, form := range forms {
@@ -51,14 +52,14 @@ func (l *layer) hide(forms []string) {
 	}
 }
 
-// Corpus is not safe for concurrent use, but its views are.
+// Corpus is a mutable set of phrases. It is not safe for concurrent use, but its views are.
 type Corpus struct {
 	// Bans lets merges move phrases into segments that searches leave out.
 	Bans Bans
 
 	hasSounds bool
-	// isCluttered is set by a search that has passed over many hidden or banned phrases.
-	isCluttered atomic.Bool
+	// needsMerge is set by a search that has passed over many hidden or banned phrases.
+	needsMerge atomic.Bool
 	// layers is ordered oldest first. The first c.frozen layers belong to the Merge in progress.
 	layers []layer
 	frozen int
@@ -70,7 +71,7 @@ func New(phrases []Phrase, hasSounds bool) *Corpus {
 }
 
 // View returns a snapshot of the corpus.
-func (c *Corpus) View() *View { return &View{slices.Clone(c.layers), c.Bans.Version, &c.isCluttered} }
+func (c *Corpus) View() *View { return &View{slices.Clone(c.layers), c.Bans.Version, &c.needsMerge} }
 
 // Bytes returns the memory usage of the corpus.
 func (c *Corpus) Bytes() (size int) {
@@ -80,8 +81,8 @@ func (c *Corpus) Bytes() (size int) {
 	return size
 }
 
-// quickMerge is the number of phrases that can be merged inline without a noticeable delay.
-const quickMerge = 4096
+// maxInlineMerge is the number of phrases that can be merged inline without a noticeable delay.
+const maxInlineMerge = 4096
 
 // Apply adds, replaces and deletes phrases, in order.
 func (c *Corpus) Apply(changes []Phrase) {
@@ -98,18 +99,18 @@ func (c *Corpus) Apply(changes []Phrase) {
 	if added := slices.DeleteFunc(slices.Collect(maps.Values(latest)), func(p Phrase) bool { return p.Text == "" }); len(added) > 0 {
 		c.layers = append(c.layers, newLayer(added, c.hasSounds))
 	}
-	if from := c.mergeable(quickMerge); from < len(c.layers) {
-		c.layers = slices.Replace(c.layers, from, len(c.layers), merged(c.layers[from:], c.hasSounds, c.Bans)...)
+	if from := c.mergeStart(maxInlineMerge); from < len(c.layers) {
+		c.layers = slices.Replace(c.layers, from, len(c.layers), mergeLayers(c.layers[from:], c.hasSounds, c.Bans)...)
 	}
 }
 
-// mergeable returns the index of the first layer to merge, within a limit of most phrases. If no merge is due, the index is past
-// the last layer.
-func (c *Corpus) mergeable(most int) int {
+// mergeStart returns the index of the first layer to merge, such that the merge covers at most maxPhrases phrases. It returns
+// len(c.layers) if no merge is due.
+func (c *Corpus) mergeStart(maxPhrases int) int {
 	const ratio = 4
 	from := len(c.layers)
 	live := 0
-	for i := len(c.layers) - 1; i >= c.frozen && live+c.layers[i].live <= most; i-- {
+	for i := len(c.layers) - 1; i >= c.frozen && live+c.layers[i].live <= maxPhrases; i-- {
 		l := &c.layers[i]
 		isSmall := i < len(c.layers)-1 && l.live <= ratio*live
 		if l.bannedBy != 0 && from != i+1 { // the merge would only split it off again
@@ -125,8 +126,8 @@ func (c *Corpus) mergeable(most int) int {
 	return from
 }
 
-// merged merges layers into a layer of banned phrases, if there are any, and a layer of the others.
-func merged(layers []layer, hasSounds bool, bans Bans) (result []layer) {
+// mergeLayers merges layers into a layer of banned phrases, if there are any, and a layer of the others.
+func mergeLayers(layers []layer, hasSounds bool, bans Bans) (result []layer) {
 	var banned, others []Phrase
 	for _, l := range layers {
 		others = slices.Grow(others, l.live)
@@ -159,8 +160,8 @@ type Merge struct {
 
 // BeginMerge returns nil unless a merge is due and none is under way. The caller must then call Run and EndMerge.
 func (c *Corpus) BeginMerge() *Merge {
-	from := c.mergeable(1 << 31)
-	if c.isCluttered.Load() {
+	from := c.mergeStart(1 << 31)
+	if c.needsMerge.Load() {
 		from = 0
 	}
 	if c.frozen > 0 || from == len(c.layers) {
@@ -172,16 +173,16 @@ func (c *Corpus) BeginMerge() *Merge {
 }
 
 // Run performs the merge. It may run concurrently with changes to the corpus.
-func (m *Merge) Run() { m.result = merged(m.sources, m.hasSounds, m.bans) }
+func (m *Merge) Run() { m.result = mergeLayers(m.sources, m.hasSounds, m.bans) }
 
 // EndMerge replaces the merged segments.
 func (c *Corpus) EndMerge(m *Merge) {
 	var changed []string
 	for i, before := range m.sources {
-		now := &c.layers[m.from+i]
-		for id := 0; now.live < before.live && id < len(now.records); id++ {
-			if now.isHidden(id) && !before.isHidden(id) {
-				changed = append(changed, now.phrase(id).Normal)
+		current := &c.layers[m.from+i]
+		for id := 0; current.live < before.live && id < len(current.records); id++ {
+			if current.isHidden(id) && !before.isHidden(id) {
+				changed = append(changed, current.phrase(id).Normal)
 			}
 		}
 	}
@@ -192,5 +193,5 @@ func (c *Corpus) EndMerge(m *Merge) {
 
 	c.layers = slices.Replace(c.layers, m.from, c.frozen, m.result...)
 	c.frozen = 0
-	c.isCluttered.Store(false)
+	c.needsMerge.Store(false)
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/tree"
 )
 
-// Doubling is the difference in score between a phrase and one with half its searches.
+// Doubling is the score that a phrase gains when its search count doubles. Scores are logarithmic.
 const Doubling = 256
 
 // Score penalties. An edit counts like 64 times fewer searches, and a match on a later word like 8 times fewer.
@@ -28,7 +28,7 @@ type Phrase struct {
 	Score   int32
 }
 
-// forms yields the normal forms of the phrase and of its aliases, with their offsets in the two together.
+// forms yields the normal forms of the phrase and its aliases, each with its byte offset in Normal + Aliases.
 func (p *Phrase) forms() iter.Seq2[int, string] {
 	return func(yield func(int, string) bool) {
 		at := len(p.Normal)
@@ -48,7 +48,7 @@ type Key struct {
 	Cost int32
 }
 
-// Keys returns the keys of a phrase that is matched outside of a tree.
+// Keys returns one key for each position at which a query may start to match the phrase. It is for matching without a tree.
 func (p *Phrase) Keys() (keys []Key) {
 	for _, form := range p.forms() {
 		for start := range normal.Starts(form) {
@@ -58,7 +58,7 @@ func (p *Phrase) Keys() (keys []Key) {
 	return keys
 }
 
-// Sounds is like Keys, for its English sounds.
+// Sounds returns the English phonetic keys of the phrase and its aliases.
 func (p *Phrase) Sounds() (keys []string) {
 	for _, form := range p.forms() {
 		if sound := normal.AppendSound(nil, form); len(sound) > 0 {
@@ -70,7 +70,7 @@ func (p *Phrase) Sounds() (keys []string) {
 
 // Cost returns about how much memory a phrase needs in a corpus, in bytes.
 func (p *Phrase) Cost() int {
-	const keyCost = 38 // a leaf, and its part of the other nodes
+	const keyCost = 38 // a leaf and its share of the inner nodes
 	forms := 1 + strings.Count(p.Aliases, "\x00")
 	return int(unsafe.Sizeof(record{})) + len(p.Text) + len(p.Category) + 2*(len(p.Normal)+len(p.Aliases)) + keyCost*(len(p.Keys())+forms)
 }
@@ -86,7 +86,7 @@ func Rank(score int32, form string) int64 {
 
 // record locates the strings of a phrase, which are stored in the order of these fields.
 type record struct {
-	at                              uint32
+	offset                          uint32
 	score                           int32
 	normal, aliases, text, category uint16 // sizes; text is 0 if it equals the normal form
 }
@@ -98,7 +98,7 @@ type segment struct {
 	words, sounds *tree.Tree
 }
 
-// newSegment sorts some phrases with different normal forms, and copies their texts.
+// newSegment builds a segment from phrases with distinct normal forms. It sorts the slice and copies the strings.
 func newSegment(phrases []Phrase, hasSounds bool) *segment {
 	slices.SortFunc(phrases, func(a, b Phrase) int { return strings.Compare(a.Normal, b.Normal) })
 	s := &segment{records: make([]record, len(phrases))}
@@ -146,7 +146,7 @@ func (s *segment) bytes() int {
 
 func (s *segment) phrase(id int) Phrase {
 	r := s.records[id]
-	rest := s.texts[r.at:]
+	rest := s.texts[r.offset:]
 	take := func(size uint16) (text string) {
 		text = rest[:size]
 		rest = rest[size:]
@@ -163,6 +163,6 @@ func (s *segment) phrase(id int) Phrase {
 func (s *segment) find(form string) (id int, found bool) {
 	return sort.Find(len(s.records), func(i int) int {
 		r := s.records[i]
-		return strings.Compare(form, s.texts[r.at:r.at+uint32(r.normal)])
+		return strings.Compare(form, s.texts[r.offset:r.offset+uint32(r.normal)])
 	})
 }

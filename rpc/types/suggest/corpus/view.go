@@ -9,9 +9,9 @@ import (
 
 // View is a snapshot of a corpus. It is safe for concurrent use.
 type View struct {
-	layers      []layer
-	bans        uint64
-	isCluttered *atomic.Bool
+	layers     []layer
+	bans       uint64
+	needsMerge *atomic.Bool
 }
 
 // Find returns the phrase with a normal form.
@@ -62,7 +62,7 @@ func (s *Search) Reject(m Match) {
 // waste records visits to hidden or banned phrases. It requests a merge long before such phrases can use up the budget.
 func (s *Search) waste(visits int) {
 	if s.wasted += visits; s.wasted > maxVisits/8 {
-		s.view.isCluttered.Store(true)
+		s.view.needsMerge.Store(true)
 	}
 }
 

@@ -26,7 +26,7 @@ import (
 // Area is the grant area for autocomplete. Grants in it refer to indexes by name.
 const Area = "suggest"
 
-// maxName is in bytes.
+// The maximum length of a name and the size of an index's hash key, in bytes.
 const maxName, secretSize = 128, 32
 
 // Settings are the indexes, by name.
@@ -41,26 +41,26 @@ var Settings = serve.SettingKind[pb.StoredSuggestIndex, *pb.StoredSuggestIndex]{
 // Index is a snapshot of an index's settings. It must not be modified.
 type Index struct{ *pb.StoredSuggestIndex }
 
-// Name returns its name.
+// Name returns the name of the index.
 func (x Index) Name() string { return x.Index.Index }
 
-// HasSounds reports whether its phrases are also found by their sound.
+// HasSounds reports whether the index supports phonetic matching, which exists only for English.
 func (x Index) HasSounds() bool {
 	return x.Index.Language == "en" || strings.HasPrefix(x.Index.Language, "en-")
 }
 
-// MaxStale returns how long a copy may be used without a confirmation.
+// MaxStale returns how long a node may serve its in-memory copy after last confirming that the copy is current.
 func (x Index) MaxStale() time.Duration {
 	return time.Duration(x.Index.MaxStale * float64(time.Second))
 }
 
-// Partition returns the id of one of its machine.Partitions.
+// Partition returns the id of the index's partition i.
 func (x Index) Partition(i int) []byte { return pages.Partition(x.Id, i, machine.Partitions) }
 
 // Hash is a keyed hash that replaces a text where the text must not be stored. Only the cluster can compute it.
 type Hash [machine.HashSize]byte
 
-// Partition returns the number of the partition for what was hashed.
+// Partition returns the number of the partition that stores the hashed value.
 func (h Hash) Partition() int { return int(h[0]) % machine.Partitions }
 
 // Short returns 64 bits of the hash that are independent of the partition number.
@@ -69,7 +69,7 @@ func (h Hash) Short() uint64 { return binary.BigEndian.Uint64(h[8:]) }
 // Purpose provides domain separation for hashes. Its values are part of the stored format.
 type Purpose byte
 
-// The purposes.
+// Each kind of hashed value has its own Purpose.
 const (
 	ForPhrase  Purpose = 'p'
 	ForUser    Purpose = 'u'
@@ -98,9 +98,9 @@ func (x Index) ProfileOf(user string) int {
 	}
 
 	hash := x.Hash(ForProfile, string(binary.BigEndian.AppendUint32(nil, x.Experiment))+user)
-	place := float64(hash.Short()>>11) / (1 << 53) * sum
+	point := float64(hash.Short()>>11) / (1 << 53) * sum
 	for i, p := range profiles {
-		if place -= p.GetShare(); place < 0 {
+		if point -= p.GetShare(); point < 0 {
 			return i
 		}
 	}
@@ -110,7 +110,7 @@ func (x Index) ProfileOf(user string) int {
 // Call returns an operation of the state machine with its request.
 func Call(op uint8, req proto.Message) fsm.Call { return calls.New(pb.TypeID, op, req) }
 
-// Request is for one partition.
+// Request is a state machine request that addresses one partition.
 type Request interface {
 	proto.Message
 	GetPartition() []byte
@@ -123,7 +123,8 @@ func Do[R any, P message.Of[R]](ctx context.Context, n serve.Node, op uint8, req
 	return calls.At[R, P](ctx, n, pages.SlotOf(req.GetPartition()), Call(op, req))
 }
 
-// Once is like Do, for a command that a retry must not execute again. number is the command's position within the request, from 0.
+// Once executes a command under the caller's idempotency key, so that a retry does not apply it again. number is the command's
+// position within the request, from 0.
 func Once[R any, P message.Of[R]](ctx context.Context, n serve.Node, c serve.Caller, number int, op uint8, req Request) (P, error) {
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()

@@ -19,7 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 )
 
-// withDefaults returns a copy in which no field is absent.
+// withDefaults returns a copy of req with defaults filled in.
 func withDefaults(req *pb.SuggestIndex) *pb.SuggestIndex {
 	x := &pb.SuggestIndex{Language: "en", MinUsers: 20, MaxStale: 10}
 	if proto.Merge(x, req); len(x.Profiles) == 0 {
@@ -90,12 +90,12 @@ func (s *Set) Put(ctx context.Context, req *pb.SuggestIndex) (*pb.SuggestIndex, 
 	if err := cmp.Or(checkSettings(withDefaults(req)), quota.Check(s.node, req.QuotaBytes)); err != nil {
 		return nil, err
 	}
-	stored, err := s.indexes.Update(ctx, req.Index, func(old *pb.StoredSuggestIndex) (*pb.StoredSuggestIndex, error) { return s.changed(ctx, req, old) })
+	stored, err := s.indexes.Update(ctx, req.Index, func(old *pb.StoredSuggestIndex) (*pb.StoredSuggestIndex, error) { return s.applyRequest(ctx, req, old) })
 	return stored.GetIndex(), err
 }
 
-// changed returns the index that results from applying a request to old, which is nil for a new index.
-func (s *Set) changed(ctx context.Context, req *pb.SuggestIndex, old *pb.StoredSuggestIndex) (*pb.StoredSuggestIndex, error) {
+// applyRequest returns the index that results from applying a request to old, which is nil for a new index.
+func (s *Set) applyRequest(ctx context.Context, req *pb.SuggestIndex, old *pb.StoredSuggestIndex) (*pb.StoredSuggestIndex, error) {
 	x := withDefaults(req)
 	stored := proto.CloneOf(old)
 	switch {
@@ -139,20 +139,20 @@ func (s *Set) List(ctx context.Context, req *pb.ListSuggestIndexesRequest) (*pb.
 		return nil, err
 	}
 
-	r, readable := &pb.SuggestIndexes{}, tenant.From(ctx, serve.Read, Area)
+	resp, readable := &pb.SuggestIndexes{}, tenant.From(ctx, serve.Read, Area)
 	for _, stored := range s.indexes.All() {
 		if stored.Name <= req.PageToken || !readable.Has(stored.Name) {
 			continue
 		}
 
-		if len(r.Indexes) == size {
-			r.NextPageToken = r.Indexes[size-1].Index
+		if len(resp.Indexes) == size {
+			resp.NextPageToken = resp.Indexes[size-1].Index
 			break
 		}
-		r.Indexes = append(r.Indexes, proto.CloneOf(stored.Value.Index))
+		resp.Indexes = append(resp.Indexes, proto.CloneOf(stored.Value.Index))
 	}
 
-	return r, nil
+	return resp, nil
 }
 
 // Delete marks an index as being deleted, calls drop to delete its data, and deletes its settings last. This order never leaves

@@ -24,7 +24,7 @@ var RuleSettings = serve.SettingKind[pb.SuggestRule, *pb.SuggestRule]{
 	Valid: func(r *pb.SuggestRule) bool { return checkRule(r) == nil },
 }
 
-// maxRules and maxRulesCost are for an index, and maxWords is for a rule.
+// An index may have maxRules rules that use maxRulesCost bytes of memory in total. A rule may have maxWords words.
 const maxRules, maxRulesCost, maxWords = 1000, 3 << 20, 5000
 
 // CostOf returns about how much memory a node needs for a rule, in bytes. It is more than the size of the rule.
@@ -51,7 +51,8 @@ func FormOf(what, text string) (string, error) {
 	return form, nil
 }
 
-// PhraseFormOf is like FormOf, for a text that can be shown as a suggestion.
+// PhraseFormOf returns the normal form of a text that may be shown as a suggestion. In addition to the checks of FormOf, it
+// rejects empty texts and control characters.
 func PhraseFormOf(what, text string) (string, error) {
 	form, err := FormOf(what, text)
 	isControl := func(r rune) bool { return unicode.IsControl(r) || r == '\u202d' || r == '\u202e' } // these two override the text direction
@@ -99,7 +100,7 @@ func checkRule(r *pb.SuggestRule) error {
 	return c.Err
 }
 
-// RulesOf returns the rules of an index by name, which the caller must not change.
+// RulesOf returns the rules of the named index, sorted by rule name. The caller must not modify them.
 func (s *Set) RulesOf(name string) []serve.Setting[*pb.SuggestRule] {
 	all := s.rules.All()
 	if len(all) == 0 {
@@ -185,9 +186,9 @@ func (s *Set) DeleteRule(ctx context.Context, c serve.Caller, req *pb.SuggestRul
 // ListRules implements the method of the service.
 func (s *Set) ListRules(ctx context.Context, req *pb.SuggestIndexRequest) (*pb.SuggestRules, error) {
 	_, err := s.Find(ctx, req.Index)
-	r := &pb.SuggestRules{}
+	resp := &pb.SuggestRules{}
 	for _, stored := range s.RulesOf(req.Index) {
-		r.Rules = append(r.Rules, proto.CloneOf(stored.Value))
+		resp.Rules = append(resp.Rules, proto.CloneOf(stored.Value))
 	}
-	return r, err
+	return resp, err
 }

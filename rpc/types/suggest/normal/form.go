@@ -50,7 +50,7 @@ func Form(text string) string {
 		}
 
 		hasGap = false
-		if plain := plainOf(r); plain != "" {
+		if plain := replacementFor(r); plain != "" {
 			b.WriteString(plain)
 		} else {
 			b.WriteRune(r)
@@ -76,8 +76,8 @@ func isDropped(base, r rune) bool {
 	return base < utf8.RuneSelf || unicode.In(base, unicode.Latin, unicode.Greek, unicode.Cyrillic, unicode.Arabic, unicode.Hebrew)
 }
 
-// plainOf returns what replaces a character that has no decomposition, or "".
-func plainOf(r rune) string {
+// replacementFor returns what replaces a character that has no decomposition, or "".
+func replacementFor(r rune) string {
 	switch r {
 	case 'ł':
 		return "l"
@@ -110,8 +110,8 @@ func plainOf(r rune) string {
 	return keystrokesOf(r)
 }
 
-// keystrokesOf returns the keys that a final consonant or a compound vowel of Hangul is typed with, or "". While a word is typed, the first
-// consonant of its next syllable appears as the last of the previous one.
+// keystrokesOf returns the keystrokes for a Hangul final consonant or compound vowel, or "". Comparing keystrokes lets partial
+// input match: during typing, the first consonant of the next syllable appears as the last consonant of the previous one.
 func keystrokesOf(r rune) string {
 	const firstVowel, lastVowel, firstFinal, lastFinal = '\u116a', '\u1174', '\u11a8', '\u11c2'
 	var keys string

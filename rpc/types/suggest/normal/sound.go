@@ -2,8 +2,8 @@ package normal
 
 import "strings"
 
-// AppendSound appends the key for the English sound of a normal form: for each word, its code and a space. The rules are the ones
-// of Lawrence Philips, "Hanging on the Metaphone" (1990). Digits stay as they are, and other characters are left out.
+// AppendSound appends the phonetic key of a normal form: the Metaphone code of each word, followed by a space. See Lawrence
+// Philips, "Hanging on the Metaphone" (1990). Digits are kept, and characters other than ASCII letters are dropped.
 func AppendSound(dst []byte, form string) []byte {
 	for text := range strings.FieldsFuncSeq(form, func(r rune) bool { return r == ' ' || r == '-' }) {
 		w := word(withoutSilentStart(text))
@@ -45,8 +45,8 @@ func (w word) at(i int) byte {
 // is reports whether the letter at position i is one of letters.
 func (w word) is(i int, letters string) bool { return strings.IndexByte(letters, w.at(i)) >= 0 }
 
-// goesOn reports whether one of texts follows position i.
-func (w word) goesOn(i int, texts ...string) bool {
+// isFollowedBy reports whether one of texts follows position i.
+func (w word) isFollowedBy(i int, texts ...string) bool {
 	for _, text := range texts {
 		if strings.HasPrefix(string(w[i+1:]), text) {
 			return true
@@ -75,7 +75,7 @@ func (w word) codeAt(i int) string {
 	case 'c':
 		return w.codeOfC(i)
 	case 'd':
-		return either(w.goesOn(i, "ge", "gi", "gy"), "j", "t")
+		return either(w.isFollowedBy(i, "ge", "gi", "gy"), "j", "t")
 	case 'g':
 		return w.codeOfG(i)
 	case 'h':
@@ -83,11 +83,11 @@ func (w word) codeAt(i int) string {
 	case 'k':
 		return either(w.at(i-1) == 'c', "", own)
 	case 'p':
-		return either(w.goesOn(i, "h"), "f", own)
+		return either(w.isFollowedBy(i, "h"), "f", own)
 	case 'q':
 		return "k"
 	case 's':
-		return either(w.goesOn(i, "h", "ia", "io"), "x", own)
+		return either(w.isFollowedBy(i, "h", "ia", "io"), "x", own)
 	case 't':
 		return w.codeOfT(i)
 	case 'v':
@@ -105,17 +105,17 @@ func (w word) codeAt(i int) string {
 
 func (w word) codeOfC(i int) string {
 	switch isAfterS := w.at(i-1) == 's'; {
-	case w.goesOn(i, "h"):
+	case w.isFollowedBy(i, "h"):
 		return either(isAfterS, "k", "x")
 	case w.is(i+1, softVowels):
-		return either(isAfterS, "", either(w.goesOn(i, "ia"), "x", "s"))
+		return either(isAfterS, "", either(w.isFollowedBy(i, "ia"), "x", "s"))
 	}
 	return "k"
 }
 
 func (w word) codeOfG(i int) string {
 	switch rest := w[i+1:]; {
-	case w.goesOn(i, "h") && !w.is(i+2, vowels), rest == "n", rest == "ned":
+	case w.isFollowedBy(i, "h") && !w.is(i+2, vowels), rest == "n", rest == "ned":
 		return ""
 	case w.is(i+1, softVowels):
 		return either(w.at(i-1) == 'd', "", "j")
@@ -125,11 +125,11 @@ func (w word) codeOfG(i int) string {
 
 func (w word) codeOfT(i int) string {
 	switch {
-	case w.goesOn(i, "ia", "io"):
+	case w.isFollowedBy(i, "ia", "io"):
 		return "x"
-	case w.goesOn(i, "h"):
+	case w.isFollowedBy(i, "h"):
 		return "#"
-	case w.goesOn(i, "ch"):
+	case w.isFollowedBy(i, "ch"):
 		return ""
 	}
 	return "t"

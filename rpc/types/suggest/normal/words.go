@@ -82,14 +82,14 @@ func (s *WordSet) Add(form string) {
 		s.parts = make(map[string]bool)
 	}
 
-	key := spaced(form)
+	key := punctuationToSpaces(form)
 	for _, end := range appendBounds(nil, key) {
 		s.parts[key[:end]] = s.parts[key[:end]] || end == len(key)
 	}
 }
 
-// spaced replaces punctuation with spaces, so that punctuation cannot hide a word.
-func spaced(form string) string {
+// punctuationToSpaces replaces punctuation with spaces, so that punctuation cannot hide a word.
+func punctuationToSpaces(form string) string {
 	if !strings.ContainsFunc(form, unicode.IsPunct) {
 		return form
 	}
@@ -114,8 +114,8 @@ func (s *WordSet) IsIn(text, form string) bool {
 	// A reader may not notice a character that the normal form treats as a space, and may see a gap where the normal form has none.
 	const thinSpace, hairSpace = '\u2009', '\u200a'
 	joined := strings.Map(replacing(-1, func(r rune) bool { return r == nonJoiner || r == thinSpace || r == hairSpace }), text)
-	parted := strings.Map(replacing(' ', func(r rune) bool { return isInvisible(r) || r == '™' || r == '℠' }), text)
-	return (joined != text && s.isInForm(Form(joined))) || (parted != text && s.isInForm(Form(parted)))
+	split := strings.Map(replacing(' ', func(r rune) bool { return isInvisible(r) || r == '™' || r == '℠' }), text)
+	return (joined != text && s.isInForm(Form(joined))) || (split != text && s.isInForm(Form(split)))
 }
 
 func replacing(by rune, isChosen func(rune) bool) func(rune) rune {
@@ -128,7 +128,7 @@ func replacing(by rune, isChosen func(rune) bool) func(rune) rune {
 }
 
 func (s *WordSet) isInForm(form string) bool {
-	other := spaced(form)
+	other := punctuationToSpaces(form)
 	return s.hasPartOf(form) || (other != form && s.hasPartOf(other))
 }
 
@@ -149,6 +149,7 @@ func appendBounds(bounds []int, form string) []int {
 	return append(bounds, len(form))
 }
 
+// hasPartOf reports whether any substring of form between two word boundaries is an entry of the set.
 func (s *WordSet) hasPartOf(form string) bool {
 	bounds := appendBounds(make([]int, 0, 16), form)
 	for i, from := range bounds {
@@ -165,8 +166,8 @@ func (s *WordSet) hasPartOf(form string) bool {
 	return false
 }
 
-// private matches an e-mail address, or seven digits separated only by spaces or punctuation.
-var private = regexp.MustCompile(`[^ ] ?@ ?[^ ]+\.|[^ ]@[^ ]|\p{Nd}(?:[^\pL\pN]{0,3}\p{Nd}){6}`)
+// personalData matches an e-mail address, or seven digits separated only by spaces or punctuation.
+var personalData = regexp.MustCompile(`[^ ] ?@ ?[^ ]+\.|[^ ]@[^ ]|\p{Nd}(?:[^\pL\pN]{0,3}\p{Nd}){6}`)
 
 // LooksPrivate reports whether a normal form may contain an e-mail address, a card or a phone number.
-func LooksPrivate(form string) bool { return private.MatchString(form) }
+func LooksPrivate(form string) bool { return personalData.MatchString(form) }

@@ -24,7 +24,7 @@ const categoryLift = 2 * corpus.Doubling
 // User holds a user's personalization data. The zero value is an unknown user. It is safe for concurrent use.
 type User struct {
 	categories []string
-	recent     []keyed
+	recent     []keyedPhrase
 }
 
 // NewUser returns a User. recent must be ordered newest first.
@@ -57,10 +57,10 @@ type Query struct {
 type candidate struct {
 	corpus.Match
 	kind string
-	// These add to its score.
+	// trend, boost and category are added to the score.
 	trend, boost, category int32
 	rank                   int64
-	// rule is the name of its pin.
+	// rule names the rule that pinned the phrase, if any.
 	rule string
 }
 
@@ -69,16 +69,16 @@ type ranking struct {
 	*Query
 	search        *corpus.Search
 	words, sounds []*tree.Pattern
-	// first has the suggestions that come before all others, in order.
-	first, others []candidate
+	// leading holds the pins and recent searches, which precede the ranked suggestions in others.
+	leading, others []candidate
 }
 
 // Suggest returns the suggestions for a query. isPartial is true if the search exhausted its work budget.
-func Suggest(q *Query) (_ []*pb.Suggestion, isPartial bool) {
-	r := &ranking{Query: q, search: q.View.Search()}
-	for _, form := range q.Forms {
+func Suggest(query *Query) (_ []*pb.Suggestion, isPartial bool) {
+	r := &ranking{Query: query, search: query.View.Search()}
+	for _, form := range query.Forms {
 		r.words = append(r.words, tree.NewPattern(form))
-		if !q.BySound {
+		if !query.BySound {
 			continue
 		}
 		if sound := normal.AppendSound(nil, form); len(sound) > 0 {
@@ -91,16 +91,16 @@ func Suggest(q *Query) (_ []*pb.Suggestion, isPartial bool) {
 
 	if len(r.words) == 0 {
 		r.addTrends()
-	} else if !q.EndsWord || !r.addNextWords() {
+	} else if !query.EndsWord || !r.addNextWords() {
 		r.addMatches()
 	}
 
-	all := slices.Concat(r.first, r.others)
-	suggestions := make([]*pb.Suggestion, min(len(all), q.Limit))
+	all := slices.Concat(r.leading, r.others)
+	suggestions := make([]*pb.Suggestion, min(len(all), query.Limit))
 	for i := range suggestions {
 		c := &all[i]
 		suggestions[i] = &pb.Suggestion{Text: c.Text, Kind: c.kind, Edits: uint32(c.Edits), Category: c.Category}
-		if q.Explains {
+		if query.Explains {
 			suggestions[i].Why = c.why()
 		}
 	}
@@ -117,19 +117,20 @@ func indexOf(list []candidate, form string) int {
 	return -1
 }
 
-// addFirst adds a phrase that need not be in the index.
+// addFirst appends a pinned or recent phrase to r.leading, unless it is a duplicate or banned. The phrase need not be in the
+// index.
 func (r *ranking) addFirst(p corpus.Phrase, kind, rule string) {
-	if indexOf(r.first, p.Normal) >= 0 || r.Rules.Bans(p.Text, p.Normal) {
+	if indexOf(r.leading, p.Normal) >= 0 || r.Rules.Bans(p.Text, p.Normal) {
 		return
 	}
 	known, _ := r.View.Find(p.Normal)
 	p.Category = known.Category
-	r.first = append(r.first, candidate{Match: corpus.Match{Phrase: p}, kind: kind, rule: rule})
+	r.leading = append(r.leading, candidate{Match: corpus.Match{Phrase: p}, kind: kind, rule: rule})
 }
 
-// isTyped reports whether a phrase matches the query exactly. The patterns must not allow edits yet. Every phrase matches an empty
-// query.
-func (r *ranking) isTyped(k *keyed) bool {
+// matchesExactly reports whether a phrase matches the query exactly. The patterns must not allow edits yet. Every phrase matches
+// an empty query.
+func (r *ranking) matchesExactly(k *keyedPhrase) bool {
 	_, matches := k.match(r.words, nil)
 	return matches || len(r.words) == 0
 }
@@ -142,7 +143,7 @@ func (r *ranking) addPins() {
 
 	for i := range r.Rules.pins {
 		p := &r.Rules.pins[i]
-		if len(r.first) < r.Limit && strings.HasPrefix(form, p.prefix) && (form == p.prefix || r.isTyped(&p.keyed)) {
+		if len(r.leading) < r.Limit && strings.HasPrefix(form, p.prefix) && (form == p.prefix || r.matchesExactly(&p.keyedPhrase)) {
 			r.addFirst(p.Phrase, pb.Pinned, p.rule)
 		}
 	}
@@ -150,13 +151,13 @@ func (r *ranking) addPins() {
 
 // addRecent adds the user's recent searches. It leaves half of the results for other suggestions, if there can be any.
 func (r *ranking) addRecent() {
-	room := len(r.first) + (r.Limit+1)/2
+	limit := len(r.leading) + (r.Limit+1)/2
 	if len(r.words) == 0 {
-		room = max(room, r.Limit-len(r.trends()))
+		limit = max(limit, r.Limit-len(r.trends()))
 	}
 
 	for i := range r.User.recent {
-		if k := &r.User.recent[i]; r.Personal > 0 && len(r.first) < room && r.isTyped(k) {
+		if k := &r.User.recent[i]; r.Personal > 0 && len(r.leading) < limit && r.matchesExactly(k) {
 			r.addFirst(k.Phrase, pb.Recent, "")
 		}
 	}
@@ -180,7 +181,7 @@ func (r *ranking) addTrends() {
 
 // add adds a match unless the phrase is banned or already has a better match. It reports whether the phrase is new and not demoted.
 func (r *ranking) add(m corpus.Match, kind string) bool {
-	if indexOf(r.first, m.Normal) >= 0 {
+	if indexOf(r.leading, m.Normal) >= 0 {
 		return false
 	}
 
@@ -217,8 +218,8 @@ func (r *ranking) sort() {
 	slices.SortFunc(r.others, func(a, b candidate) int { return cmp.Compare(b.rank, a.rank) })
 }
 
-// allow sets the edits that the patterns allow, and reports whether any pattern is long enough for that many.
-func (r *ranking) allow(edits int, anyStart bool) (isPossible bool) {
+// allowEdits sets the edits that the patterns allow, and reports whether any pattern is long enough for that many.
+func (r *ranking) allowEdits(edits int, anyStart bool) (isPossible bool) {
 	for _, p := range r.words {
 		p.Edits = min(edits, p.MaxEdits())
 		p.AnyStart = anyStart
@@ -227,16 +228,17 @@ func (r *ranking) allow(edits int, anyStart bool) (isPossible bool) {
 	return isPossible
 }
 
-// addMatches tries a second edit only if one gives few suggestions, and a wrong first letter only if nothing else is found.
+// addMatches searches with increasing typo tolerance. It allows one edit, then two if there are few results, and finally a wrong
+// first letter if there are none.
 func (r *ranking) addMatches() {
 	const few = 3
-	r.allow(1, false)
+	r.allowEdits(1, false)
 	r.collect()
-	if len(r.first)+len(r.others) < min(few, r.Limit) && r.allow(2, false) {
+	if len(r.leading)+len(r.others) < min(few, r.Limit) && r.allowEdits(2, false) {
 		r.collect()
 	}
 
-	for edits := 1; len(r.first)+len(r.others) == 0 && r.allow(edits, true); edits++ {
+	for edits := 1; len(r.leading)+len(r.others) == 0 && r.allowEdits(edits, true); edits++ {
 		r.collect()
 	}
 
@@ -276,29 +278,29 @@ func (r *ranking) collect() {
 		}
 	}
 
-	r.collectBeside()
+	r.collectAdjusted()
 	r.sort()
 }
 
-// collectBeside adds the matches whose ranks are not stored in the trees, such as trending and boosted phrases.
-func (r *ranking) collectBeside() {
-	room := MaxLimit
+// collectAdjusted adds the matches whose ranks are not stored in the trees, such as trending and boosted phrases.
+func (r *ranking) collectAdjusted() {
+	limit := MaxLimit
 	for _, t := range r.trends() {
-		if m, matches := t.match(r.words, r.sounds); matches && room > 0 {
+		if m, matches := t.match(r.words, r.sounds); matches && limit > 0 {
 			r.add(m, pb.Popular)
-			room--
+			limit--
 		}
 	}
 
-	for i := range r.Rules.lifted {
-		if m, matches := r.Rules.lifted[i].match(r.words, r.sounds); matches {
+	for i := range r.Rules.promoted {
+		if m, matches := r.Rules.promoted[i].match(r.words, r.sounds); matches {
 			r.add(m, pb.Popular)
 		}
 	}
 
 	for i := range r.User.recent {
 		if m, matches := r.User.recent[i].match(r.words, r.sounds); matches && r.Personal > 0 {
-			m.Score = oneSearch(time.Now(), machine.Slow)
+			m.Score = singleSearchScore(time.Now(), machine.Slow)
 			r.add(m, pb.Recent)
 		}
 	}
@@ -306,23 +308,23 @@ func (r *ranking) collectBeside() {
 
 // keepExact gives the last positions to exact matches if popular corrections would otherwise leave fewer than three of them.
 func (r *ranking) keepExact() {
-	room := max(r.Limit-len(r.first), 0)
-	r.others = r.others[:min(len(r.others), room)]
+	limit := max(r.Limit-len(r.leading), 0)
+	r.others = r.others[:min(len(r.others), limit)]
 	lacksExact := func() bool {
 		exact := 0
 		for i := range r.others {
 			exact += 1 - min(r.others[i].Edits, 1)
 		}
-		return len(r.others) == room && exact < min(3, room/3)
+		return len(r.others) == limit && exact < min(3, limit/3)
 	}
 	if !lacksExact() {
 		return
 	}
 
-	r.allow(0, false)
+	r.allowEdits(0, false)
 	for m := range r.search.Matches(r.words, nil) {
 		if r.Rules.boosts[m.Normal] >= 0 && r.add(m, pb.Popular) {
-			last := room - 1
+			last := limit - 1
 			for r.others[last].Edits == 0 {
 				last--
 			}
@@ -335,12 +337,13 @@ func (r *ranking) keepExact() {
 	}
 }
 
-// about formats a number with two significant digits.
-func about(number float64) string {
+// formatRounded formats a number with two significant digits.
+func formatRounded(number float64) string {
 	rounded, _ := strconv.ParseFloat(strconv.FormatFloat(number, 'e', 1, 64), 64) // it is valid
 	return strconv.FormatFloat(rounded, 'f', -1, 64)
 }
 
+// why explains the candidate's rank, for queries that set explain.
 func (c *candidate) why() string {
 	switch {
 	case c.kind == pb.Pinned:
@@ -349,7 +352,7 @@ func (c *candidate) why() string {
 		return "a recent search of the user"
 	}
 
-	parts := []string{about(factorOf(c.Score-oneSearch(time.Now(), machine.Slow))) + " searches, by their age"}
+	parts := []string{formatRounded(factorOf(c.Score-singleSearchScore(time.Now(), machine.Slow))) + " searches, by their age"}
 	editCost := int32(c.Edits) * corpus.EditCost
 	for _, part := range []struct {
 		score  int32
@@ -357,9 +360,9 @@ func (c *candidate) why() string {
 	}{{-editCost, "typos"}, {editCost - c.Cost, "later word"}, {c.trend, "trend"}, {c.boost, "boost"}, {c.category, "category"}} {
 		switch {
 		case part.score > 0:
-			parts = append(parts, part.reason+" ×"+about(factorOf(part.score)))
+			parts = append(parts, part.reason+" ×"+formatRounded(factorOf(part.score)))
 		case part.score < 0:
-			parts = append(parts, part.reason+" ÷"+about(factorOf(-part.score)))
+			parts = append(parts, part.reason+" ÷"+formatRounded(factorOf(-part.score)))
 		}
 	}
 

@@ -20,17 +20,17 @@ type Rules struct {
 	// banHash is 0 without bans.
 	banHash uint64
 	pins    []pin
-	// boosts has what the rules add to scores, by normal form. lifted has the phrases for which some rule adds more than 0.
-	boosts map[string]int32
-	lifted []keyed
+	// boosts maps normal forms to score adjustments. promoted holds the phrases that have a rule with a factor above 1.
+	boosts   map[string]int32
+	promoted []keyedPhrase
 }
 
 type pin struct {
-	keyed
+	keyedPhrase
 	prefix, rule string
 }
 
-func phraseFor(text string) keyed {
+func phraseFor(text string) keyedPhrase {
 	return withKeys(corpus.Phrase{Normal: normal.Form(text), Text: text})
 }
 
@@ -60,7 +60,7 @@ func Compile(all []*pb.SuggestRule, now time.Time) *Rules {
 		case pb.Boost:
 			r.boosts[p.Normal] = min(max(r.boosts[p.Normal]+scoreOfFactor(rule.Factor), -maxBoost), maxBoost)
 			if rule.Factor > 1 {
-				r.lifted = append(r.lifted, p)
+				r.promoted = append(r.promoted, p)
 			}
 		}
 	}
@@ -82,25 +82,25 @@ func (r *Rules) HoldAt(t time.Time) bool {
 // Bans reports whether text, whose normal form is form, is banned.
 func (r *Rules) Bans(text, form string) bool { return r.banned.IsIn(text, form) }
 
-// AllBans returns its bans.
+// AllBans returns the ban rules in the form that package corpus uses.
 func (r *Rules) AllBans() corpus.Bans { return corpus.Bans{Version: r.banHash, Has: r.Bans} }
 
 // In returns the rules prepared for queries on v, with their phrases resolved against the index.
 func (r *Rules) In(v *corpus.View) *Rules {
 	bound := *r
 	bound.pins = slices.Clone(r.pins)
-	bound.lifted = nil
+	bound.promoted = nil
 
 	for i, p := range r.pins {
 		if known, exists := v.Find(p.Normal); exists {
 			known.Text = p.Text
-			bound.pins[i].keyed = withKeys(known)
+			bound.pins[i].keyedPhrase = withKeys(known)
 		}
 	}
 
-	for _, p := range r.lifted {
+	for _, p := range r.promoted {
 		if known, exists := v.Find(p.Normal); exists {
-			bound.lifted = append(bound.lifted, withKeys(known))
+			bound.promoted = append(bound.promoted, withKeys(known))
 		}
 	}
 	return &bound

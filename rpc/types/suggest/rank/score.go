@@ -26,12 +26,12 @@ func scoreOf(s *state.Sum) int32 {
 	return int32(s.GetEra())*corpus.Doubling + scoreOfFactor(float64(max(s.GetUnits(), 1))/machine.One)
 }
 
-// oneSearch returns the score of a single search at a time.
-func oneSearch(now time.Time, halfLife int64) int32 {
+// singleSearchScore returns the score of a single search at a time.
+func singleSearchScore(now time.Time, halfLife int64) int32 {
 	return scoreOf(machine.Weigh(machine.One, fsm.Time(now.UnixMilli()), halfLife))
 }
 
-// PhraseOf converts a phrase of a page or a list.
+// PhraseOf converts a stored phrase to its in-memory form.
 func PhraseOf(p *state.Phrase) corpus.Phrase {
 	converted := corpus.Phrase{Normal: p.Normal, Text: p.Text, Category: p.Category, Score: scoreOf(p.Slow)}
 	if len(p.Aliases) > 0 {
@@ -40,17 +40,17 @@ func PhraseOf(p *state.Phrase) corpus.Phrase {
 	return converted
 }
 
-// keyed is a phrase that is matched directly instead of through the trees.
-type keyed struct {
+// keyedPhrase is a phrase that is matched directly instead of through the trees.
+type keyedPhrase struct {
 	corpus.Phrase
 	keys   []corpus.Key
 	sounds []string
 }
 
-func withKeys(p corpus.Phrase) keyed { return keyed{p, p.Keys(), p.Sounds()} }
+func withKeys(p corpus.Phrase) keyedPhrase { return keyedPhrase{p, p.Keys(), p.Sounds()} }
 
-// match returns the cheapest match with one of some patterns, as corpus.Search.Matches does.
-func (k *keyed) match(words, sounds []*tree.Pattern) (best corpus.Match, matches bool) {
+// match returns the lowest-cost match for any of the patterns, with the same costs as corpus.Search.Matches.
+func (k *keyedPhrase) match(words, sounds []*tree.Pattern) (best corpus.Match, matches bool) {
 	for _, p := range sounds {
 		for _, key := range k.sounds {
 			if _, ok := p.Match(key); ok {
@@ -73,20 +73,20 @@ func (k *keyed) match(words, sounds []*tree.Pattern) (best corpus.Match, matches
 	return best, matches
 }
 
-// trend is a phrase with its fast score.
+// trend is a phrase with the score of its fast-decaying search count.
 type trend struct {
-	keyed
+	keyedPhrase
 	fast int32
 }
 
 // lift returns the ratio of the phrase's recent search rate to its usual rate, as a score. It is 0 unless the phrase is trending.
-// oneSlow and oneFast are the results of oneSearch.
+// oneSlow and oneFast are the results of singleSearchScore.
 func (t *trend) lift(oneSlow, oneFast int32) int32 {
 	// The threshold is just under 20, because searches have decayed slightly by the time they are published.
-	const leastSearches, leastRatio = 19.5, 4
+	const minSearches, minRatio = 19.5, 4
 	recent := t.fast - oneFast
 	ratio := recent + scoreOfFactor(machine.Slow/machine.Fast) - (t.Score - oneSlow)
-	if recent < scoreOfFactor(leastSearches) || ratio < scoreOfFactor(leastRatio) {
+	if recent < scoreOfFactor(minSearches) || ratio < scoreOfFactor(minRatio) {
 		return 0
 	}
 	return ratio
@@ -100,7 +100,7 @@ type Rising struct {
 	isChanged bool
 }
 
-// Note takes a change of a phrase into account.
+// Note records a change to a phrase. Only phrases with a fast-decaying count are tracked.
 func (r *Rising) Note(p *state.Phrase) {
 	if r.byForm[p.Normal] == nil && p.Fast == nil {
 		return
@@ -115,13 +115,13 @@ func (r *Rising) Note(p *state.Phrase) {
 		r.byForm = make(map[string]*trend)
 	}
 
-	r.byForm[p.Normal] = &trend{keyed{Phrase: PhraseOf(p)}, scoreOf(p.Fast)}
+	r.byForm[p.Normal] = &trend{keyedPhrase{Phrase: PhraseOf(p)}, scoreOf(p.Fast)}
 }
 
 // Trends is a snapshot of the top trending phrases. It is safe for concurrent use.
 type Trends struct {
 	at time.Time
-	// best are best first, and lifts has their lifts by normal form.
+	// best is sorted by descending recent search count. lifts holds the result of trend.lift by normal form.
 	best  []*trend
 	lifts map[string]int32
 }
@@ -134,8 +134,8 @@ func (r *Rising) Trends(bans corpus.Bans) *Trends {
 		return r.latest
 	}
 
-	oneSlow := oneSearch(now, machine.Slow)
-	oneFast := oneSearch(now, machine.Fast)
+	oneSlow := singleSearchScore(now, machine.Slow)
+	oneFast := singleSearchScore(now, machine.Fast)
 
 	// A lift can only fall until the phrase next changes, so phrases without one can be forgotten.
 	maps.DeleteFunc(r.byForm, func(_ string, t *trend) bool { return t.lift(oneSlow, oneFast) == 0 })
@@ -149,7 +149,7 @@ func (r *Rising) Trends(bans corpus.Bans) *Trends {
 
 	for _, t := range r.latest.best {
 		if r.latest.lifts[t.Normal] = t.lift(oneSlow, oneFast); t.keys == nil {
-			t.keyed = withKeys(t.Phrase)
+			t.keyedPhrase = withKeys(t.Phrase)
 		}
 	}
 	return r.latest

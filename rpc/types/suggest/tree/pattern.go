@@ -76,7 +76,7 @@ func (p *Pattern) add(r rune) {
 	p.others[r] |= p.end
 }
 
-// MaxEdits returns how many edits a query of its length may have.
+// MaxEdits returns the number of edits that the pattern's length permits.
 func (p *Pattern) MaxEdits() int { return p.maxEdits }
 
 // automaton follows all alignments of a pattern with a key at once, as in Wu and Manber, "Fast text searching allowing errors" (1992).
@@ -128,7 +128,7 @@ func (p *Pattern) step(from, to *automaton, r rune) (isAlive bool) {
 	return alive != 0
 }
 
-// accept reports whether the key so far matches with fewer edits than before. Their number is then a.levels.
+// accept reports whether the key read so far matches with fewer edits than before. If so, it sets a.levels to that edit count.
 func (p *Pattern) accept(a *automaton) bool {
 	for k := range a.levels {
 		if a.reached[k]&p.end != 0 {
@@ -139,7 +139,7 @@ func (p *Pattern) accept(a *automaton) bool {
 	return false
 }
 
-// read reads a part of a key, and reports whether a longer key can have a better match.
+// read feeds part of a key to the automaton, and reports whether further characters could still improve the match.
 func (p *Pattern) read(a *automaton, text string) (isAlive bool) {
 	for _, r := range text {
 		if !p.step(a, a, r) || (p.accept(a) && a.levels == 0) {
@@ -153,7 +153,7 @@ func (p *Pattern) mayStart(r rune, script normal.Script) bool {
 	return r == p.head || (p.AnyStart && script != normal.Unspaced && script == normal.ScriptOf(p.head))
 }
 
-// Match returns the fewest edits with which it matches a key.
+// Match reports whether the pattern matches a prefix of key, and returns the minimum number of edits.
 func (p *Pattern) Match(key string) (edits int, matches bool) {
 	if strings.HasPrefix(key, p.text) {
 		return 0, true

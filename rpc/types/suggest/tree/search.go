@@ -18,12 +18,12 @@ type Match struct {
 // Search finds the matches in several trees, best first. It first walks to all nodes at which a pattern is complete, and then
 // follows only the best paths below them. It is not safe for concurrent use.
 type Search struct {
-	// EditCost is in ranks.
+	// EditCost is subtracted from a key's rank for each edit.
 	EditCost int64
 	// Budget is the number of nodes that the search may still visit. If it is negative, matches may have been missed.
 	Budget int
 
-	open branches
+	frontier branches
 }
 
 // branch is a node whose keys all match.
@@ -47,21 +47,21 @@ func (*branches) Pop() any { return nil }
 
 func (s *Search) push(b branch) {
 	b.Rank = b.tree.nodes[b.ID].rank - int64(b.Edits)*s.EditCost
-	s.open = append(s.open, b)
-	heap.Fix(&s.open, len(s.open)-1)
+	s.frontier = append(s.frontier, b)
+	heap.Fix(&s.frontier, len(s.frontier)-1)
 }
 
 // Reset removes all trees from the search. It does not restore the budget.
-func (s *Search) Reset() { s.open = s.open[:0] }
+func (s *Search) Reset() { s.frontier = s.frontier[:0] }
 
 // Add adds the matches of p in t. Each match counts as having at least leastEdits edits.
-func (s *Search) Add(t *Tree, tag int, p *Pattern, leastEdits int) {
+func (s *Search) Add(t *Tree, tag int, p *Pattern, minEdits int) {
 	if len(t.nodes) == 0 {
 		return
 	}
 
-	w := walk{s, p, branch{Match: Match{Tag: tag, Edits: leastEdits}, tree: t}}
-	w.follow() // exact matches first, so that the work budget cannot hide them
+	w := walk{s, p, branch{Match: Match{Tag: tag, Edits: minEdits}, tree: t}}
+	w.addExact() // exact matches first, so that the work budget cannot hide them
 	if p.Edits > 0 {
 		start := p.start()
 		w.visitChildren(&t.nodes[0], &start)
@@ -82,8 +82,8 @@ func (w *walk) add(index uint32, edits int) {
 	w.push(b)
 }
 
-// follow adds the node whose keys begin with the pattern.
-func (w *walk) follow() {
+// addExact descends along the pattern, and adds the subtree whose keys start with it exactly, if there is one.
+func (w *walk) addExact() {
 	t := w.found.tree
 	text := w.pattern.text
 	for n := &t.nodes[0]; n.kind&(leaf|equalKeys) == 0; {
@@ -94,18 +94,19 @@ func (w *walk) follow() {
 		}
 
 		n = &t.nodes[i]
-		own := t.texts[n.at : n.at+uint32(n.size)]
-		if strings.HasPrefix(own, text) {
+		prefix := t.texts[n.offset : n.offset+uint32(n.size)]
+		if strings.HasPrefix(prefix, text) {
 			w.add(i, 0)
 			return
 		}
 
-		if n.head != r || !strings.HasPrefix(text, own) {
+		if n.head != r || !strings.HasPrefix(text, prefix) {
 			return
 		}
 	}
 }
 
+// visitChildren runs the automaton over each child of parent, and adds the subtrees that match with edits.
 func (w *walk) visitChildren(parent *node, before *automaton) {
 	t := w.found.tree
 	p := w.pattern
@@ -113,19 +114,19 @@ func (w *walk) visitChildren(parent *node, before *automaton) {
 	for i, isLast := parent.first, false; !isLast && w.Budget >= 0; i++ {
 		n := &t.nodes[i]
 		isLast = n.kind&lastChild != 0
-		if n.head == ended || (parent.size == 0 && !p.mayStart(n.head, n.script)) || !p.step(before, &a, n.head) {
+		if n.head == endOfKey || (parent.size == 0 && !p.mayStart(n.head, n.script)) || !p.step(before, &a, n.head) {
 			continue
 		}
 
 		w.Budget--
 		p.accept(&a)
-		rest := t.texts[n.at+uint32(parent.size)+uint32(utf8.RuneLen(n.head)) : n.at+uint32(n.size)]
+		rest := t.texts[n.offset+uint32(parent.size)+uint32(utf8.RuneLen(n.head)) : n.offset+uint32(n.size)]
 		isAlive := a.levels > 0 && p.read(&a, rest)
 
 		if a.levels < before.levels && a.levels > 0 {
 			w.add(i, a.levels)
 		}
-		if isAlive && a.levels > 1 && n.kind&(leaf|equalKeys) == 0 { // follow has found the matches without edits
+		if isAlive && a.levels > 1 && n.kind&(leaf|equalKeys) == 0 { // addExact has found the matches without edits
 			w.visitChildren(n, &a)
 		}
 	}
@@ -133,14 +134,14 @@ func (w *walk) visitChildren(parent *node, before *automaton) {
 
 // Next returns the best remaining match. A key may be returned again with more edits.
 func (s *Search) Next() (_ Match, ok bool) {
-	if len(s.open) == 0 || s.Budget < -reserve {
+	if len(s.frontier) == 0 || s.Budget < -graceVisits {
 		return Match{}, false
 	}
 
-	b := s.open[0]
-	last := len(s.open) - 1
-	if s.open[0], s.open = s.open[last], s.open[:last]; last > 0 {
-		heap.Fix(&s.open, 0)
+	b := s.frontier[0]
+	last := len(s.frontier) - 1
+	if s.frontier[0], s.frontier = s.frontier[last], s.frontier[:last]; last > 0 {
+		heap.Fix(&s.frontier, 0)
 	}
 
 	for {
@@ -158,5 +159,5 @@ func (s *Search) Next() (_ Match, ok bool) {
 	}
 }
 
-// reserve is the number of extra nodes that a search may visit after exhausting its budget, to return what it has already found.
-const reserve = 1000
+// graceVisits is the number of extra nodes that a search may visit after exhausting its budget, to return what it has already found.
+const graceVisits = 1000

@@ -26,28 +26,28 @@ type node struct {
 	// rank is the highest rank in the subtree.
 	rank int64
 	// The shared prefix is the size bytes at this offset.
-	at uint32
+	offset uint32
 	// first is the index of the first child, or the id of a leaf.
 	first uint32
-	// head is the first character after the parent's prefix, or ended for keys that end there.
+	// head is the first character after the parent's prefix, or endOfKey for keys that end there.
 	head   rune
 	size   uint16
 	script normal.Script
 	kind   kind
 }
 
-const ended = -1
+const endOfKey = -1
 
 type kind uint8
 
 const (
 	leaf kind = 1 << iota
 	lastChild
-	// equalKeys is for a node whose children all end with it.
+	// equalKeys marks a node whose keys are all identical. Its children are leaves.
 	equalKeys
 )
 
-// Tree is safe for concurrent use.
+// Tree is an immutable radix tree of ranked keys. It is safe for concurrent use.
 type Tree struct {
 	texts string
 	// nodes begins with the root, unless the tree is empty.
@@ -77,7 +77,7 @@ func Build(texts string, keys []Key) *Tree {
 // headOf returns the character of k at byte offset depth.
 func (t *Tree) headOf(k Key, depth uint16) rune {
 	if k.Size == depth {
-		return ended
+		return endOfKey
 	}
 	r, _ := utf8.DecodeRuneInString(t.textOf(k)[depth:])
 	return r
@@ -113,9 +113,10 @@ func (t *Tree) addChildren(keys []Key, depth uint16) uint32 {
 	return uint32(first)
 }
 
+// nodeFor builds the subtree for sorted keys that share their first depth bytes, and returns its root.
 func (t *Tree) nodeFor(keys []Key, depth uint16) node {
 	k := keys[0]
-	n := node{rank: k.Rank, at: k.At, first: k.ID, head: t.headOf(k, depth), size: k.Size, kind: leaf}
+	n := node{rank: k.Rank, offset: k.At, first: k.ID, head: t.headOf(k, depth), size: k.Size, kind: leaf}
 	if depth == 0 {
 		n.script = normal.ScriptOf(n.head)
 	}
