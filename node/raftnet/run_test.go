@@ -39,7 +39,7 @@ func TestSecondProcessWithSameIdentityIsRejected(t *testing.T) {
 
 		var duplicateErr *DuplicateNodeError
 		if reason := <-reasons; !errors.As(reason, &duplicateErr) || duplicateErr.Addr != at {
-			t.Errorf("%s: the second process got reason %v, want a TwinError with %s", by, reason, at)
+			t.Errorf("%s: the second process got reason %v, want a DuplicateNodeError with %s", by, reason, at)
 		}
 
 		second.close()

@@ -45,6 +45,9 @@ type run struct {
 func withoutNetwork(types []serve.Type) []serve.Type {
 	offline := slices.Clone(types)
 	for i, typ := range types {
+		if typ.Open == nil {
+			continue
+		}
 		offline[i].Open = func(env serve.Env) (*serve.Service, error) {
 			env.Dial = func(context.Context, string, string) (net.Conn, error) {
 				return nil, errors.New("the conformance suite has no network")
