@@ -249,7 +249,7 @@ func TestConcurrentLeasesShareTheTokensAndARetryGetsTheSameTasks(t *testing.T) {
 		for i := range responses {
 			for _, r := range n.frame(1, pb.FrameLease, &pb.LeaseRequest{Queue: "q", Max: new(uint32(2))}, 8) {
 				same(t, "error", r.Message, "")
-				same(t, "error", proto.Unmarshal(r.Response, &responses[i]), nil)
+				same(t, "error", proto.UnmarshalOptions{Merge: true}.Unmarshal(r.Response, &responses[i]), nil)
 			}
 		}
 

@@ -82,7 +82,7 @@ func TestARepeatedFrameLeasesOnceAcrossASplit(t *testing.T) {
 			for i := range responses {
 				r := n.frameTo(n.Of(neighbor).ID, 1, pb.FrameLease, &pb.LeaseRequest{Queue: "q", Max: new(uint32(2))}, 1)[0]
 				same(t, "error", r.Message, "")
-				same(t, "error", proto.Unmarshal(r.Response, &responses[i]), nil)
+				same(t, "error", proto.UnmarshalOptions{Merge: true}.Unmarshal(r.Response, &responses[i]), nil)
 			}
 
 			same(t, "tasks", len(responses[0].Tasks), 2)
