@@ -47,12 +47,12 @@ func newSite(t *testing.T) *site {
 	return s
 }
 
-// stranger returns a tab that shares no cookies or other state with other tabs.
-func (s *site) stranger(t *testing.T) *tab {
+// incognitoTab returns a tab that shares no cookies or other state with other tabs.
+func (s *site) incognitoTab(t *testing.T) *tab {
 	return newTab(s.chromium, t, s.console(), chromedp.WithNewBrowserContext())
 }
 
-func (s *site) admin(t *testing.T, url string) *tab { return s.stranger(t).logIn(s.key, url) }
+func (s *site) admin(t *testing.T, url string) *tab { return s.incognitoTab(t).logIn(s.key, url) }
 
 // size returns large if -full is set.
 func size(small, large int) int {

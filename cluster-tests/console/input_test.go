@@ -58,7 +58,7 @@ func (b *tab) find(name string) {
 }
 
 func (s *site) keyboardAlone(t *testing.T) {
-	b := s.stranger(t)
+	b := s.incognitoTab(t)
 	b.open("")
 	b.run(`sessionStorage.paused = 'yes'`) // a busy-node notice would move the focused element
 	b.await(`document.activeElement.name === 'key'`)
@@ -97,7 +97,7 @@ func (s *site) keyboardAlone(t *testing.T) {
 }
 
 func (s *site) withoutJavaScript(t *testing.T) {
-	b := s.stranger(t)
+	b := s.incognitoTab(t)
 	b.do(command(emulation.SetScriptExecutionDisabled, emulation.SetScriptExecutionDisabledParams{Value: true}))
 	b.logIn(s.key, "links")
 	if !eval[bool](b, `$('[data-opens=shortcuts]').hidden`) {

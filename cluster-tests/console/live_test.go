@@ -88,7 +88,7 @@ func (s *site) endOfLogin(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			first := s.stranger(t)
+			first := s.incognitoTab(t)
 			first.base = "http://" + s.n3.HTTP + "/console/" // REST calls go to another node
 			key := s.newKey(t, name, name, "read")
 			first.logIn(key, "search")
@@ -124,7 +124,7 @@ func (s *site) behindProxy(t *testing.T) {
 			proxy.Start()
 			t.Cleanup(proxy.Close)
 
-			b := s.stranger(t)
+			b := s.incognitoTab(t)
 			queue := fmt.Sprint("proxy-", name)
 			b.base = proxy.URL + proxyPath
 			b.logIn(s.key, "")

@@ -130,7 +130,7 @@ func (b *tab) post(action string, values url.Values) (status int, d *document) {
 
 // Each form is sent by a different user, so that the audit log shows which form was denied.
 func (s *site) readerSendsForms(t *testing.T) {
-	b := s.stranger(t)
+	b := s.incognitoTab(t)
 	b.open("login")
 
 	var denied []string

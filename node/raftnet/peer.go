@@ -291,7 +291,8 @@ func (s *stream) removeCall(id uint64) *call {
 	return c
 }
 
-// call is a request in flight. Whoever removes it from stream.calls may set body or err and then close done.
+// call is an in-flight request. The goroutine that removes it from stream.calls owns it: only that goroutine may set body or
+// err, and close done.
 type call struct {
 	stream *stream
 	id     uint64

@@ -58,7 +58,7 @@ type machine struct {
 
 	// mu guards the fields below.
 	mu       sync.Mutex
-	advanced chan struct{}    // closed when the applied index advances; nil if nobody is waiting
+	advanced chan struct{}    // closed when the applied index advances; nil if there are no waiters
 	received *storage.Install // a fully received snapshot that Restore will install
 }
 

@@ -78,7 +78,7 @@ func (s *service) planValidate(req *pb.PresentedToken, w serve.Who) (serve.Step,
 }
 
 // decoyToken returns a token to look up in place of an unparsable one. It is deterministic and matches no session, because its
-// user key is a hash for which nobody can find a matching user id.
+// user key is a hash with no known preimage among user IDs.
 func decoyToken(text string) (t sessiontoken.Token) {
 	sum := sha256.Sum256([]byte(text[:min(len(text), sessiontoken.MaxText)]))
 	copy(t.Session[:], sum[:])
