@@ -8,9 +8,11 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// perEntry is the number of takes in a log entry of the benchmark. Under load, a shard fills its entries.
-const perEntry = 256
+// takesPerEntry is the number of takes in each log entry of the benchmark. Under load, a shard batches many commands per
+// entry.
+const takesPerEntry = 256
 
+// benchKey returns the nth key. Multiplying by the 64-bit golden ratio spreads the keys like hashes.
 func benchKey(n int) Key {
 	var k Key
 	binary.BigEndian.PutUint64(k[:], uint64(n)*0x9e3779b97f4a7c15)
@@ -32,12 +34,12 @@ func benchmarkTake(b *testing.B, a Algorithm, keys int) {
 	s.withoutReopen = true
 	p := params(a, 1000, 1000)
 	var entry fsm.Entry
-	calls := make([]fsm.Call, perEntry)
+	calls := make([]fsm.Call, takesPerEntry)
 	var data []byte
 	b.ReportAllocs()
 	b.ResetTimer()
 
-	for done := 0; done < b.N; done += perEntry {
+	for done := 0; done < b.N; done += takesPerEntry {
 		b.StopTimer()
 		for i := range calls {
 			l := Limit{Key: benchKey((done + i) % keys), Params: p}
@@ -46,7 +48,7 @@ func benchmarkTake(b *testing.B, a Algorithm, keys int) {
 
 		s.now += 100
 		s.index++
-		entry = fsm.Entry{Time: s.now, Level: fsm.Level, Frames: []fsm.Frame{{Calls: calls[:min(perEntry, b.N-done)]}}}
+		entry = fsm.Entry{Time: s.now, Level: fsm.Level, Frames: []fsm.Frame{{Calls: calls[:min(takesPerEntry, b.N-done)]}}}
 		data = entry.Append(data[:0])
 
 		b.StartTimer()

@@ -2,15 +2,16 @@ package limits
 
 import "github.com/holdfastdb/holdfast/fsm"
 
-// bucketState is implemented by tokenBucket and leakyBucket. Both count in units that depend on the rules of the last
-// advance.
+// bucketState is implemented by tokenBucket and leakyBucket. Both count in bucket units: one token is as many units as the
+// window has milliseconds. The window is the one that the last advance used.
 type bucketState interface {
-	// capacity returns the size, which row.Append stores after the state.
-	capacity() *size
+	// capacity returns the bucketSize, which row.Append stores after the state.
+	capacity() *bucketSize
 }
 
-// size is the capacity of a bucket. burst is 0 in a new bucket, and in an inherited row (docs/operations/upgrade.md).
-type size struct {
+// bucketSize is the capacity of a bucket. burst is 0 in a new bucket, and in a row written by an older version that did not store
+// it (see docs/operations/upgrade.md).
+type bucketSize struct {
 	burst int64 // burst in the last advance
 	// forgiven is the usage, in bucket units, that was dropped because it exceeded a lowered burst. It drains at the
 	// limit's rate, and is restored if the burst grows again. Without it, clients with different rates that share a
@@ -18,11 +19,11 @@ type size struct {
 	forgiven int64
 }
 
-func (s *size) capacity() *size { return s }
+func (s *bucketSize) capacity() *bucketSize { return s }
 
 // lastBurst returns the burst of the last advance. If the row did not store one, it falls back to the burst of p, capped so
 // that it cannot overflow in the units of the old window.
-func (s *size) lastBurst(p *Params, window fsm.Millis) int64 {
+func (s *bucketSize) lastBurst(p *Params, window fsm.Millis) int64 {
 	if s.burst != 0 {
 		return s.burst
 	}
@@ -31,7 +32,7 @@ func (s *size) lastBurst(p *Params, window fsm.Millis) int64 {
 
 // resize changes the burst and returns the usage after the change. Usage beyond a smaller burst is forgiven, but debt
 // is not.
-func (s *size) resize(used int64, p *Params) int64 {
+func (s *bucketSize) resize(used int64, p *Params) int64 {
 	used = min(used, maxTokenTime)
 	oldCapacity := tokenTime(s.burst, p.Window)
 	newCapacity := tokenTime(int64(p.Burst), p.Window)

@@ -57,33 +57,34 @@ const (
 func (c Calendar) window(now fsm.Time, length fsm.Millis) (start, end fsm.Time) {
 	switch c {
 	case Minute, Hour, Day:
-		return aligned(now, c.Window(), 0)
+		return alignedWindow(now, c.Window(), 0)
 	case Week:
-		return aligned(now, week, mondayOffset)
+		return alignedWindow(now, week, mondayOffset)
 	case Month:
-		year, month := civil(floorDiv(int64(now), day))
+		year, month := yearAndMonth(floorDiv(int64(now), day))
 		return monthStart(year, month), monthStart(year, month+1)
 	case Year:
-		year, _ := civil(floorDiv(int64(now), day))
+		year, _ := yearAndMonth(floorDiv(int64(now), day))
 		return monthStart(year, 1), monthStart(year+1, 1)
 	default:
-		return aligned(now, length, 0)
+		return alignedWindow(now, length, 0)
 	}
 }
 
-// zoned returns the start and end of the window that contains now. now can be just outside of the window in the rules,
-// because the clock of the node that made the rules differs from the shard time. The end of a later window is an
+// zonedWindow returns the start and end of the Zoned window that contains now. now can be just outside the window that p
+// describes, because the clock of the node that computed p differs from the shard time. The end of a later window is an
 // estimate.
-func (p *Params) zoned(now fsm.Time) (start, end fsm.Time) {
+func (p *Params) zonedWindow(now fsm.Time) (start, end fsm.Time) {
 	if now < p.Begin {
-		return aligned(now, p.Before, -fsm.Millis(p.Begin))
+		return alignedWindow(now, p.Before, -fsm.Millis(p.Begin))
 	}
-	return aligned(now, p.Window, -fsm.Millis(p.Begin))
+	return alignedWindow(now, p.Window, -fsm.Millis(p.Begin))
 }
 
-// number returns the number of the window that contains t. length is ignored for months and years.
-func (c Calendar) number(t fsm.Time, length fsm.Millis) int64 {
-	year, month := civil(floorDiv(int64(t), day))
+// windowNumber returns the sequence number of the window that contains t, so that the difference of two numbers is a count of
+// windows. length is ignored for months and years.
+func (c Calendar) windowNumber(t fsm.Time, length fsm.Millis) int64 {
+	year, month := yearAndMonth(floorDiv(int64(t), day))
 	switch c {
 	case Month:
 		return year*12 + month - 1
@@ -95,9 +96,9 @@ func (c Calendar) number(t fsm.Time, length fsm.Millis) int64 {
 	return floorDiv(int64(t), length)
 }
 
-// after returns the start of the nth window after the one that begins at start, at most maxExpiry.
-func (c Calendar) after(start fsm.Time, n int64, length fsm.Millis) fsm.Time {
-	to := c.number(start, length) + min(n, int64(maxExpiry)/day)
+// startAfter returns the start of the nth window after the one that begins at start, at most maxExpiry.
+func (c Calendar) startAfter(start fsm.Time, n int64, length fsm.Millis) fsm.Time {
+	to := c.windowNumber(start, length) + min(n, int64(maxExpiry)/day)
 	switch c {
 	case Month:
 		return min(monthStart(to/12, to%12+1), maxExpiry)
@@ -107,7 +108,9 @@ func (c Calendar) after(start fsm.Time, n int64, length fsm.Millis) fsm.Time {
 	return windowsAfter(start, n, length)
 }
 
-func aligned(now fsm.Time, length, offset fsm.Millis) (start, end fsm.Time) {
+// alignedWindow returns the start and end of the window that contains now, where windows of the given length are laid end to end
+// from offset milliseconds before the epoch.
+func alignedWindow(now fsm.Time, length, offset fsm.Millis) (start, end fsm.Time) {
 	start = fsm.Time(floorDiv(int64(now)+offset, length)*length - offset)
 	return start, start + fsm.Time(length)
 }
@@ -128,8 +131,8 @@ const (
 	epochOffset = 719_468 // days from 0000-03-01 to 1970-01-01
 )
 
-// civil returns the year and the month (1 to 12) of a day. Days are counted from the epoch.
-func civil(days int64) (year, month int64) {
+// yearAndMonth returns the year and the month (1 to 12) of a day. Days are counted from the epoch.
+func yearAndMonth(days int64) (year, month int64) {
 	days += epochOffset
 	era := floorDiv(days, daysPerEra)
 	dayOfEra := days - era*daysPerEra

@@ -7,7 +7,7 @@ var everyCalendar = []Calendar{None, Minute, Hour, Day, Week, Month, Year}
 func TestCalendarNames(t *testing.T) {
 	for _, c := range everyCalendar {
 		if got, ok := ParseCalendar(c.String()); !ok || got != c {
-			t.Errorf("%q is parsed as %v, %v", c, got, ok)
+			t.Errorf("ParseCalendar(%q) = %v, %v, want the same calendar", c, got, ok)
 		}
 	}
 
@@ -19,7 +19,7 @@ func TestCalendarNames(t *testing.T) {
 	}
 }
 
-func TestFixedWindowStartsWithTheCalendarWindow(t *testing.T) {
+func TestFixedWindowResetsAtCalendarBoundary(t *testing.T) {
 	for _, c := range everyCalendar[1:] {
 		s := newShard(t)
 		l := limit(1, Params{Algorithm: FixedWindow, Rate: 2, Window: 1, Calendar: c})
@@ -27,7 +27,7 @@ func TestFixedWindowStartsWithTheCalendarWindow(t *testing.T) {
 
 		s.now = end - 1
 		if !s.take(2, l).Allowed {
-			t.Fatalf("%s: denied", c)
+			t.Fatalf("%s: take(2) within the limit was denied", c)
 		}
 
 		if r := s.take(1, l); r.Allowed || r.Limits[0].RetryIn != 1 || r.Limits[0].ResetIn != 1 {

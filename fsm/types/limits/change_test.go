@@ -8,12 +8,12 @@ import (
 
 // Clients with different rates can share a counter, for example the counter of an address. Its rules then change with
 // each request.
-func TestAlternatingRulesAllowNoMoreThanTheHigherLimit(t *testing.T) {
+func TestAlternatingRulesStayWithinHigherLimit(t *testing.T) {
 	eachAlgorithm(t, leasable, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
-		small := limit(1, params(a, 10, long))
+		small := limit(1, params(a, 10, longWindow))
 
-		large := limit(1, params(a, 1000, long))
+		large := limit(1, params(a, 1000, longWindow))
 		admitted := 0
 		for range 100 {
 			s.take(1, small)
@@ -29,43 +29,43 @@ func TestAlternatingRulesAllowNoMoreThanTheHigherLimit(t *testing.T) {
 			t.Fatalf("%d tokens were allowed, want at most 1000", admitted)
 		}
 
-		s.now += 3 * fsm.Time(long)
+		s.now += 3 * fsm.Time(longWindow)
 		s.wantRemaining(large, 1000)
 		s.check()
 		s.drain()
 	})
 }
 
-func TestLeaseBeyondALoweredLimitCausesNoDebt(t *testing.T) {
+func TestLeaseAboveLoweredLimitCausesNoDebt(t *testing.T) {
 	eachAlgorithm(t, leasable, func(t *testing.T, a Algorithm) {
-		for _, b := range leasable {
+		for _, nextAlgorithm := range leasable {
 			s := newShard(t)
-			s.lease(1000, 1000, nil, limit(1, params(a, 1000, long)))
-			lowered := limit(1, params(b, 10, long))
+			s.lease(1000, 1000, nil, limit(1, params(a, 1000, longWindow)))
+			lowered := limit(1, params(nextAlgorithm, 10, longWindow))
 			s.take(1, lowered)
 
-			s.now += 3 * fsm.Time(long)
+			s.now += 3 * fsm.Time(longWindow)
 			if r := s.take(10, lowered); !r.Allowed {
-				t.Fatalf("%s: denied three windows after the limit was lowered: %+v", b, r.Limits)
+				t.Fatalf("%s: denied three windows after the limit was lowered: %+v", nextAlgorithm, r.Limits)
 			}
 			s.drain()
 		}
 	})
 }
 
-func TestReservationsSurviveAChangeOfAlgorithm(t *testing.T) {
+func TestReservationsSurviveAlgorithmChange(t *testing.T) {
 	eachAlgorithm(t, leasable, func(t *testing.T, a Algorithm) {
-		for _, b := range leasable {
+		for _, nextAlgorithm := range leasable {
 			s := newShard(t)
-			before := limit(1, params(a, 10, long))
-			after := limit(1, params(b, 10, long))
+			before := limit(1, params(a, 10, longWindow))
+			after := limit(1, params(nextAlgorithm, 10, longWindow))
 			s.take(1, before)
 			s.reserve(7, 1000, 5, before)
 			s.wantRemaining(after, 4)
 
 			s.take(0, after)
 			if s.reserve(7, 1000, 5, after); s.take(0, after).Limits[0].Remaining != 4 {
-				t.Fatalf("%s: a repeated reservation took tokens again", b)
+				t.Fatalf("%s: a repeated reservation took tokens again", nextAlgorithm)
 			}
 
 			s.settle(SettleRequest{ID: 7, Mode: Charge, Actual: 8, Keys: []Key{after.Key}})
@@ -76,24 +76,24 @@ func TestReservationsSurviveAChangeOfAlgorithm(t *testing.T) {
 	})
 }
 
-// Inherited rows may have no burst, and their window may be too long for the new burst.
-func TestRulesOfARowWithoutBurstCanChangeFreely(t *testing.T) {
+// A row written by an older version may store no burst, and its window times the new burst may overflow.
+func TestRuleChangeDoesNotOverflowRowWithoutStoredBurst(t *testing.T) {
 	for _, a := range []Algorithm{TokenBucket, LeakyBucket} {
 		s := newShard(t)
 		l := limit(1, params(a, 100, MaxWindow))
 		s.take(1, l)
 
 		key := "\x01" + string(l.Key[:])
-		stored, err := decodeRow(s.kept.Keys[key])
+		stored, err := decodeRow(s.liveStore.Keys[key])
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		*stored.(*row).st.(bucketState).capacity() = size{}
-		s.kept.Keys[key], s.stored.Keys[key] = stored.Append(nil), stored.Append(nil)
-		s.machine = s.open(s.kept)
+		*stored.(*row).state.(bucketState).capacity() = bucketSize{}
+		s.liveStore.Keys[key], s.reopenedStore.Keys[key] = stored.Append(nil), stored.Append(nil)
+		s.machine = s.open(s.liveStore)
 		if r := s.take(1, limit(1, params(a, MaxRate, 1000))); !r.Allowed {
-			t.Errorf("%s: denied: %+v", a, r.Limits)
+			t.Errorf("%s: take(1) under the new rules = %+v, want allowed", a, r.Limits)
 		}
 	}
 }

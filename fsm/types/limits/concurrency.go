@@ -26,7 +26,7 @@ func (c *concurrency) credit(fsm.Time, int64) {}
 
 func (c *concurrency) used(*Params) int64 { return c.inUse }
 
-// carried returns 0, because slots are not tokens.
+// carried returns 0, because slots in use do not carry over to an algorithm that counts tokens.
 func (c *concurrency) carried(fsm.Time, fsm.Time) int64 { return 0 }
 
 // ready returns when enough holds will have expired. They may be released earlier.

@@ -35,8 +35,8 @@ func (d *debt) pay(n int64) int64 {
 	return paid
 }
 
-// skip pays off the quota of the given number of whole windows.
-func (d *debt) skip(p *Params, windows int64) { d.pay(mulDiv(max(windows, 0), int64(p.Rate), 1)) }
+// payWindows accounts for whole windows that passed without a request: each pays off p.Rate tokens of debt.
+func (d *debt) payWindows(p *Params, windows int64) { d.pay(mulDiv(max(windows, 0), int64(p.Rate), 1)) }
 
 // windowsUntil returns how many windows it takes to reduce the debt to at most left tokens.
 func (d *debt) windowsUntil(p *Params, left int64) int64 {
@@ -48,12 +48,12 @@ func windowsAfter(t fsm.Time, n int64, window fsm.Millis) fsm.Time {
 	return min(addSaturating(t, mulDiv(n, window, 1)), maxExpiry)
 }
 
-// charge takes n tokens now, even beyond the limit.
+// charge takes n tokens now, even if that exceeds the limit.
 func (r *row) charge(p *Params, now fsm.Time, n int64) {
-	if st, ok := r.st.(debtState); ok && !p.oldRules {
+	if st, ok := r.state.(debtState); ok && !p.oldRules {
 		st.charge(p, now, n)
 	} else {
-		r.st.take(now, n)
+		r.state.take(now, n)
 	}
 }
 
@@ -67,7 +67,7 @@ func (r *row) dropPaidDebt(now fsm.Time) {
 
 // debt returns the debt of a window algorithm, or nil if there is none.
 func (r *row) debt() *debt {
-	if st, ok := r.st.(debtState); ok && st.debts().owed > 0 {
+	if st, ok := r.state.(debtState); ok && st.debts().owed > 0 {
 		return st.debts()
 	}
 	return nil

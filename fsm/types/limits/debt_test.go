@@ -6,10 +6,11 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-var counting = []Algorithm{TokenBucket, LeakyBucket, FixedWindow, SlidingWindow, SlidingLog}
+// tokenAlgorithms are the algorithms that count tokens, which is all except Concurrency.
+var tokenAlgorithms = []Algorithm{TokenBucket, LeakyBucket, FixedWindow, SlidingWindow, SlidingLog}
 
-// tenASecond returns a limit of 10 tokens a second.
-func tenASecond(a Algorithm) Limit {
+// tenPerSecond returns a limit of 10 tokens per second.
+func tenPerSecond(a Algorithm) Limit {
 	p := params(a, 10, 1000)
 	if a.Bursts() {
 		p.Burst = 10
@@ -17,17 +18,18 @@ func tenASecond(a Algorithm) Limit {
 	return limit(1, p)
 }
 
-// wantDeniedFor checks that a limit denies for about a time, and that it says when it allows again.
-func (s *shard) wantDeniedFor(l Limit, least, most fsm.Millis) {
+// wantDeniedFor checks that l denies a request with a RetryIn between minWait and maxWait, and that it first allows a
+// request exactly when RetryIn has passed.
+func (s *shard) wantDeniedFor(l Limit, minWait, maxWait fsm.Millis) {
 	s.t.Helper()
 	r := s.peek(1, l)
 	wait := r.Limits[0].RetryIn
-	if r.Allowed || wait < least || wait > most {
-		s.t.Fatalf("%s: got %+v, want a denial for %d to %d ms", l.Algorithm, r, least, most)
+	if r.Allowed || wait < minWait || wait > maxWait {
+		s.t.Fatalf("%s: got %+v, want a denial for %d to %d ms", l.Algorithm, r, minWait, maxWait)
 	}
 
 	s.now += fsm.Time(wait / 2)
-	s.take(0, l) // the result must not depend on the steps
+	s.take(0, l) // advancing the counter halfway must not change the outcome
 	s.now += fsm.Time(wait - wait/2 - 1)
 
 	s.sweep()
@@ -40,33 +42,33 @@ func (s *shard) wantDeniedFor(l Limit, least, most fsm.Millis) {
 	}
 }
 
-func TestEveryAlgorithmPaysOffADebtAtItsRate(t *testing.T) {
-	for _, a := range counting {
-		for _, parts := range []int64{1, 100} {
+func TestDebtIsPaidOffAtLimitRate(t *testing.T) {
+	for _, a := range tokenAlgorithms {
+		for _, numRecords := range []int64{1, 100} {
 			s := newShard(t)
-			l := tenASecond(a)
-			for range parts {
-				s.do(OpRecord, &RecordRequest{10_000 / parts, []Limit{l}})
+			l := tenPerSecond(a)
+			for range numRecords {
+				s.do(OpRecord, &RecordRequest{10_000 / numRecords, []Limit{l}})
 			}
 			s.wantDeniedFor(l, 999_000, 1_001_000)
 		}
 	}
 }
 
-func TestTheExcessOfLateWorkCountsFromNow(t *testing.T) {
-	for _, a := range counting {
-		for _, late := range []fsm.Time{2000, 600_000} { // within the reservation, and after it
+func TestExcessChargeCountsFromSettleTime(t *testing.T) {
+	for _, a := range tokenAlgorithms {
+		for _, delay := range []fsm.Time{2000, 600_000} { // within the reservation, and after it
 			s := newShard(t)
-			l := tenASecond(a)
+			l := tenPerSecond(a)
 			s.reserve(1, 60_000, 1, l)
-			s.now += late
+			s.now += delay
 			s.settle(SettleRequest{ID: 1, Mode: Charge, Actual: 50, Keys: []Key{l.Key}})
 			s.wantDeniedFor(l, 3000, 6000)
 		}
 	}
 }
 
-func TestADebtGoesIntoTheFollowingMonths(t *testing.T) {
+func TestDebtCarriesOverToLaterMonths(t *testing.T) {
 	s := newShard(t)
 	l := limit(1, Params{Algorithm: FixedWindow, Rate: 10, Window: Month.Window(), Calendar: Month})
 	s.do(OpRecord, &RecordRequest{45, []Limit{l}})
@@ -74,39 +76,39 @@ func TestADebtGoesIntoTheFollowingMonths(t *testing.T) {
 	_, march := Month.window(epoch+90*day, 0) // epoch is in November
 	s.wantDeniedFor(l, fsm.Millis(march-epoch), fsm.Millis(march-epoch))
 	if left := s.peek(0, l).Limits[0].Remaining; left != 4 {
-		t.Errorf("got %d tokens, want 4", left)
+		t.Errorf("Remaining = %d, want 4", left)
 	}
 }
 
-func TestDeniedTokensAndALowerRateCreateNoDebt(t *testing.T) {
+func TestCountDeniedWithLoweredRateCreatesNoDebt(t *testing.T) {
 	s := newShard(t)
-	l := tenASecond(FixedWindow)
+	l := tenPerSecond(FixedWindow)
 	l.CountDenied = true
 	s.take(1000, l)
 	l.Rate = 1
 
 	s.take(0, l)
 	if s.now += 1000; !s.take(1, l).Allowed {
-		t.Error("the next window denies")
+		t.Error("take(1) in the next window was denied, want allowed")
 	}
 }
 
-func TestSlidingWindowAllowsAnEvenPaceBelowTheRate(t *testing.T) {
+func TestSlidingWindowAllowsSteadyTrafficBelowRate(t *testing.T) {
 	for rate, pace := range map[uint32]fsm.Time{1: 1050, 2: 501, 7: 143} {
 		s := newShard(t)
 		l := limit(1, params(SlidingWindow, rate, 1000))
 		for i := range 50 {
 			if s.now += pace; !s.take(1, l).Allowed {
-				t.Fatalf("%d a second: request %d of one each %d ms is denied", rate, i, pace)
+				t.Fatalf("rate %d/s: request %d was denied at a pace of one per %d ms", rate, i, pace)
 			}
 		}
 	}
 }
 
-func TestAPaidDebtDoesNotComeBackWithALowerRate(t *testing.T) {
-	for _, a := range counting {
+func TestLoweringRateDoesNotRevivePaidDebt(t *testing.T) {
+	for _, a := range tokenAlgorithms {
 		s := newShard(t)
-		l := tenASecond(a)
+		l := tenPerSecond(a)
 		s.do(OpRecord, &RecordRequest{100, []Limit{l}})
 		s.now += 20_000
 		if l.Rate = 1; !s.peek(1, l).Allowed || !s.take(1, l).Allowed {
@@ -115,12 +117,12 @@ func TestAPaidDebtDoesNotComeBackWithALowerRate(t *testing.T) {
 	}
 }
 
-func TestTheAlgorithmCanChangeAfterADebtWasPaid(t *testing.T) {
-	for _, before := range counting {
+func TestAlgorithmChangeDoesNotRevivePaidDebt(t *testing.T) {
+	for _, before := range tokenAlgorithms {
 		for _, after := range everyAlgorithm {
 			s := newShard(t)
-			l := tenASecond(after)
-			s.do(OpRecord, &RecordRequest{100, []Limit{tenASecond(before)}})
+			l := tenPerSecond(after)
+			s.do(OpRecord, &RecordRequest{100, []Limit{tenPerSecond(before)}})
 			s.now += 20_000
 			if !s.peek(1, l).Allowed || !s.take(1, l).Allowed {
 				t.Errorf("%s, then %s: denied after the debt was paid", before, after)
@@ -129,9 +131,9 @@ func TestTheAlgorithmCanChangeAfterADebtWasPaid(t *testing.T) {
 	}
 }
 
-func TestARejectedReservationLeavesAPaidDebtAsItIsStored(t *testing.T) {
+func TestRejectedReserveDoesNotModifyCachedRowWithPaidDebt(t *testing.T) {
 	s := newShard(t)
-	paid := tenASecond(SlidingWindow)
+	paid := tenPerSecond(SlidingWindow)
 	full := limit(2, params(FixedWindow, MaxRate, 1000))
 	s.do(OpRecord, &RecordRequest{100, []Limit{paid}})
 	s.reserve(1, 60_000, 1, full)
@@ -147,11 +149,11 @@ func TestARejectedReservationLeavesAPaidDebtAsItIsStored(t *testing.T) {
 
 	s.now += 20_000
 	if r := s.do(OpReserve, &ReserveRequest{TTL: 1, TakeRequest: TakeRequest{1, []Limit{paid, full}}}); r.Code != fsm.Exhausted {
-		t.Fatalf("got %v, want a rejection", r.Code)
+		t.Fatalf("reserve on a counter with too many holds = %v, want Exhausted", r.Code)
 	}
 
-	// This stores both counters, and the shard compares them with a machine that has just been opened.
+	// The settle stores both counters. s.do fails if the cached rows then differ from those of a reopened machine.
 	if r := s.do(OpSettle, &SettleRequest{ID: 1, Mode: Confirm, Keys: []Key{paid.Key, full.Key}}); r.Code != fsm.OK {
-		t.Fatalf("got %v %s, want a settlement", r.Code, r.Body)
+		t.Fatalf("settle = %v %s, want OK", r.Code, r.Body)
 	}
 }

@@ -25,7 +25,7 @@
 // The only query, peek, advances private copies of the counters and stores nothing. Package node/shard makes it
 // linearizable.
 //
-// A Key is a hash that says nothing about routing, so each counter also stores its hash slot, its Home. A split uses the
+// A Key is a hash that does not determine the shard, so each counter also stores its hash slot as a Home. A split uses the
 // Home to assign the counter to one half. Commands report the slots that they touch (split.go), so that package fsm does
 // not execute a command whose counters have moved.
 //

@@ -19,9 +19,9 @@ func requestCodec[Q any, P interface {
 	Decode([]byte) error
 }](samples map[string]encoder) codec {
 	return codec{Decode: func(b []byte) (encoder, error) {
-		q := P(new(Q))
-		err := q.Decode(b)
-		return q, err
+		req := P(new(Q))
+		err := req.Decode(b)
+		return req, err
 	}, Samples: samples}
 }
 
@@ -117,17 +117,17 @@ func sampleRows() map[string]encoder {
 	}
 
 	for a, st := range states {
-		rows[a.String()] = &row{alg: a, st: st, expires: epoch + 60_000, stored: true}
+		rows[a.String()] = &row{alg: a, state: st, expires: epoch + 60_000, stored: true}
 	}
 
-	rows["token_bucket_with_holds"] = &row{alg: TokenBucket, st: states[TokenBucket], expires: epoch + 60_000, stored: true, holds: holds}
-	rows["concurrency_with_slot"] = &row{alg: Concurrency, st: states[Concurrency], expires: epoch + 60_000, stored: true, holds: []hold{{slot, 9, 3, epoch, epoch + 60_000}}}
-	rows["token_bucket_with_burst"] = &row{alg: TokenBucket, st: &tokenBucket{window: 60_000, rate: 100, size: size{250, 9}, level: 42, at: epoch}, expires: epoch + 60_000, stored: true}
-	rows["leaky_bucket_with_burst"] = &row{alg: LeakyBucket, st: &leakyBucket{window: 60_000, rate: 100, size: size{5, 0}, ahead: 7, at: epoch}, expires: epoch + 60_000, stored: true}
-	rows["with_overdue"] = &row{alg: Concurrency, st: &concurrency{}, expires: epoch + lateCharge, stored: true, holds: []hold{{overdue, 9, 0, epoch, epoch + lateCharge}}}
+	rows["token_bucket_with_holds"] = &row{alg: TokenBucket, state: states[TokenBucket], expires: epoch + 60_000, stored: true, holds: holds}
+	rows["concurrency_with_slot"] = &row{alg: Concurrency, state: states[Concurrency], expires: epoch + 60_000, stored: true, holds: []hold{{slot, 9, 3, epoch, epoch + 60_000}}}
+	rows["token_bucket_with_burst"] = &row{alg: TokenBucket, state: &tokenBucket{window: 60_000, rate: 100, bucketSize: bucketSize{250, 9}, level: 42, at: epoch}, expires: epoch + 60_000, stored: true}
+	rows["leaky_bucket_with_burst"] = &row{alg: LeakyBucket, state: &leakyBucket{window: 60_000, rate: 100, bucketSize: bucketSize{5, 0}, ahead: 7, at: epoch}, expires: epoch + 60_000, stored: true}
+	rows["with_overdue"] = &row{alg: Concurrency, state: &concurrency{}, expires: epoch + lateChargeMillis, stored: true, holds: []hold{{overdue, 9, 0, epoch, epoch + lateChargeMillis}}}
 
 	rows["with_debt_and_rules"] = &row{
-		alg: SlidingLog, st: &slidingLog{window: 1000, entries: []logEntry{{epoch, 3}}, sum: 3, debt: debt{300, epoch + 1000}},
+		alg: SlidingLog, state: &slidingLog{window: 1000, entries: []logEntry{{epoch, 3}}, sum: 3, debt: debt{300, epoch + 1000}},
 		expires: epoch + 60_000, stored: true, holds: holds, rules: &Params{Algorithm: SlidingLog, Rate: 3, Window: 1000},
 	}
 	return rows
@@ -137,14 +137,14 @@ func TestGolden(t *testing.T) { fsmtest.Golden(t, codecs()) }
 
 func TestTruncatedAndTrailing(t *testing.T) { fsmtest.Truncated(t, codecs()) }
 
-func TestInvalidRequestsAreNotDecoded(t *testing.T) {
+func TestDecodeRejectsInvalidRequests(t *testing.T) {
 	many := make([]Limit, MaxLimits+1)
 	for i := range many {
 		many[i] = limit(byte(i), params(TokenBucket, 1, 1))
 	}
 
 	invalid := limit(1, Params{Algorithm: TokenBucket, Rate: 1, Window: 1})
-	tests := map[string]struct{ q, into encoder }{
+	tests := map[string]struct{ req, into encoder }{
 		"no limits":        {&TakeRequest{Weight: 1}, &TakeRequest{}},
 		"too many limits":  {&TakeRequest{1, many}, &TakeRequest{}},
 		"invalid rules":    {&TakeRequest{1, []Limit{invalid}}, &TakeRequest{}},
@@ -162,7 +162,7 @@ func TestInvalidRequestsAreNotDecoded(t *testing.T) {
 	}
 
 	for name, test := range tests {
-		err := test.into.(interface{ Decode([]byte) error }).Decode(test.q.Append(nil))
+		err := test.into.(interface{ Decode([]byte) error }).Decode(test.req.Append(nil))
 		if !errors.Is(err, wire.ErrCorrupt) {
 			t.Errorf("%s: got error %v, want ErrCorrupt", name, err)
 		}
@@ -178,7 +178,7 @@ func TestValidateAcceptsOnlyValidRules(t *testing.T) {
 
 	for _, p := range good {
 		if err := p.Validate(); err != nil {
-			t.Errorf("%+v: %v", p, err)
+			t.Errorf("Validate(%+v) = %v, want nil", p, err)
 		}
 	}
 
@@ -192,7 +192,7 @@ func TestValidateAcceptsOnlyValidRules(t *testing.T) {
 
 	for _, p := range bad {
 		if p.Validate() == nil {
-			t.Errorf("%+v was accepted", p)
+			t.Errorf("Validate(%+v) = nil, want an error", p)
 		}
 	}
 }
@@ -205,18 +205,18 @@ func TestAlgorithmNamesCanBeParsed(t *testing.T) {
 
 	for _, a := range everyAlgorithm {
 		if got, ok := ParseAlgorithm(a.String()); !ok || got != a {
-			t.Errorf("%s is parsed as %v, %v", a, got, ok)
+			t.Errorf("ParseAlgorithm(%s) = %v, %v, want the same algorithm", a, got, ok)
 		}
 	}
 
 	for _, name := range []string{"", "fixed", "algorithm(9)"} {
 		if a, ok := ParseAlgorithm(name); ok {
-			t.Errorf("%q is parsed as %v", name, a)
+			t.Errorf("ParseAlgorithm(%q) = %v, want failure", name, a)
 		}
 	}
 
 	if got := Algorithm(9).String(); got != "algorithm(9)" {
-		t.Errorf("unknown algorithm: %q", got)
+		t.Errorf("Algorithm(9).String() = %q, want algorithm(9)", got)
 	}
 }
 
@@ -228,7 +228,7 @@ func fuzz(f *testing.F, kind string) {
 	})
 }
 
-// exercise runs a request of each algorithm on a stored row. No row that can be decoded may cause a panic.
+// exercise runs a take of each algorithm on a copy of r. No row that can be decoded may cause a panic.
 func exercise(r *row) {
 	for _, a := range everyAlgorithm {
 		again, err := decodeRow(r.Append(nil))
@@ -255,17 +255,17 @@ func FuzzRow(f *testing.F)            { fuzz(f, "row") }
 
 var _ fsm.Row = (*row)(nil)
 
-// Memory that is reused must not show its old content.
-func TestDecodeTakeResultIntoOverwritesRoom(t *testing.T) {
+// A reused buffer must not leak its old content into the result.
+func TestDecodeTakeResultIntoOverwritesBuffer(t *testing.T) {
 	want := TakeResult{Allowed: true, Limits: []LimitResult{{Policy: 1, Remaining: 4, Used: 1, ResetIn: 9}}}
 	dirty := LimitResult{Policy: 7, Denied: true, Shadow: true, Remaining: 7, Used: 7, ResetIn: 7, RetryIn: 7}
-	for name, room := range map[string][]LimitResult{"no room": nil, "enough": {dirty}, "more": {dirty, dirty}} {
-		got, err := DecodeTakeResultInto(want.Append(nil), room)
+	for name, buf := range map[string][]LimitResult{"no room": nil, "enough": {dirty}, "more": {dirty, dirty}} {
+		got, err := DecodeTakeResultInto(want.Append(nil), buf)
 		if err != nil || !reflect.DeepEqual(got, want) {
 			t.Errorf("%s: %+v, %v; want %+v", name, got, err, want)
 		}
-		if len(room) > 0 && &got.Limits[0] != &room[0] {
-			t.Errorf("%s: room is not used", name)
+		if len(buf) > 0 && &got.Limits[0] != &buf[0] {
+			t.Errorf("%s: the results were not decoded into the buffer", name)
 		}
 	}
 }

@@ -34,7 +34,7 @@ func (w *fixedWindow) advanceUTC(p *Params, now fsm.Time) {
 	if w.start < start {
 		w.count = 0
 		if length := fsm.Millis(end - start); w.owed > 0 {
-			w.skip(p, p.Calendar.number(start, length)-p.Calendar.number(w.start, length)-1)
+			w.payWindows(p, p.Calendar.windowNumber(start, length)-p.Calendar.windowNumber(w.start, length)-1)
 		}
 	}
 
@@ -49,11 +49,11 @@ const maxZoneSkew = 3 * hour
 // advanceZoned advances a window that follows the calendar of a time zone. Windows that start within maxZoneSkew of each
 // other are treated as the same window.
 func (w *fixedWindow) advanceZoned(p *Params, now fsm.Time) {
-	start, end := p.zoned(now)
+	start, end := p.zonedWindow(now)
 	switch {
 	case start > w.start+maxZoneSkew: // a new window
 		w.count = 0
-		w.skip(p, int64(start-w.start-(end-start)/2)/int64(end-start)) // rounded, because lengths vary
+		w.payWindows(p, int64(start-w.start-(end-start)/2)/int64(end-start)) // rounded, because lengths vary
 	case w.start > end-maxZoneSkew: // another node has already started the next window: stay in it
 		end = w.start + end - start
 		start = w.start
@@ -70,7 +70,7 @@ func (w *fixedWindow) charge(p *Params, _ fsm.Time, n int64) {
 	w.count += w.pay(int64(p.Rate) - w.count)
 }
 
-// take ignores tokens of an earlier window.
+// take ignores tokens whose time is in an earlier window, because they no longer count.
 func (w *fixedWindow) take(at fsm.Time, n int64) {
 	if at >= w.start {
 		w.count += n
@@ -87,7 +87,7 @@ func (w *fixedWindow) credit(_ fsm.Time, n int64) { w.count = max(w.count-(n-w.p
 
 func (w *fixedWindow) used(*Params) int64 { return w.count + w.owed }
 
-// carried uses end, the expiry of the counter, because the end of the window is not stored.
+// carried treats end, the expiry of the counter, as the end of the window, which is not stored.
 func (w *fixedWindow) carried(now, end fsm.Time) int64 {
 	if now >= end {
 		return 0
@@ -104,7 +104,7 @@ func (w *fixedWindow) ready(p *Params, now fsm.Time, n int64, _ []hold) fsm.Time
 	case w.owed == 0:
 		return w.end
 	}
-	return p.Calendar.after(w.end, w.windowsUntil(p, int64(p.Rate)-n), fsm.Millis(w.end-w.start))
+	return p.Calendar.startAfter(w.end, w.windowsUntil(p, int64(p.Rate)-n), fsm.Millis(w.end-w.start))
 }
 
 func (w *fixedWindow) unusedAt(p *Params, now fsm.Time) fsm.Time {
@@ -114,7 +114,7 @@ func (w *fixedWindow) unusedAt(p *Params, now fsm.Time) fsm.Time {
 // charged does not change the expiry, because row.unusedAt already includes the end of the window.
 func (w *fixedWindow) charged(expires fsm.Time, _ int64) fsm.Time { return expires }
 
-// lease ends with the window, because the tokens belong to it.
+// lease caps a lease at the end of the current window, because its tokens are counted in that window.
 func (w *fixedWindow) lease(_ *Params, now, until fsm.Time) (fsm.Time, fsm.Time, bool) {
 	return min(until, w.end), now, true
 }

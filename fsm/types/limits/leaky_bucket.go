@@ -12,7 +12,7 @@ import (
 // early. ahead is how far the schedule is in the future, that is, the theoretical arrival time minus now. Its units are
 // chosen so that rate units pass in each millisecond, and an interval is exactly window units.
 type leakyBucket struct {
-	size
+	bucketSize
 	window fsm.Millis
 	rate   int64 // rate in the last advance
 	ahead  int64
@@ -22,7 +22,7 @@ type leakyBucket struct {
 func (b *leakyBucket) advance(p *Params, now fsm.Time, outstanding int64) {
 	rulesDiffer := b.window != p.Window || b.rate != int64(p.Rate) || b.burst != int64(p.Burst)
 	if b.window != 0 && rulesDiffer {
-		b.change(p, now, outstanding)
+		b.convertRules(p, now, outstanding)
 	}
 	b.adoptRules(p, now)
 
@@ -30,8 +30,8 @@ func (b *leakyBucket) advance(p *Params, now fsm.Time, outstanding int64) {
 	b.elapse(now, min(outstanding, b.burst))
 }
 
-// change converts the schedule to new rules. Used tokens stay used.
-func (b *leakyBucket) change(p *Params, now fsm.Time, outstanding int64) {
+// convertRules converts the schedule to new rules. Used tokens stay used.
+func (b *leakyBucket) convertRules(p *Params, now fsm.Time, outstanding int64) {
 	b.burst = b.lastBurst(p, b.window)
 	b.elapse(now, min(outstanding, b.burst))
 	if b.window != p.Window {
@@ -43,7 +43,7 @@ func (b *leakyBucket) change(p *Params, now fsm.Time, outstanding int64) {
 	b.ahead = min(b.resize(b.ahead, p), maxTokenTime)
 }
 
-// adoptRules adopts the rules p. A new bucket starts empty, with its full burst available.
+// adoptRules stores the window, rate and burst of p. A new bucket starts empty, with its full burst available.
 func (b *leakyBucket) adoptRules(p *Params, now fsm.Time) {
 	switch b.window {
 	case p.Window:

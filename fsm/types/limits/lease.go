@@ -26,11 +26,11 @@ type LeaseReturn struct {
 	Unused uint32
 }
 
-// Limits for leases.
+// MaxLease is the longest TTL of a lease. MaxReturns is the maximum length of LeaseRequest.Returns.
 const (
 	MaxLease      = 60_000 // milliseconds
 	MaxReturns    = 64
-	minReturnSize = 9
+	minReturnSize = 9 // smallest encoded LeaseReturn, in bytes
 )
 
 // Append appends the encoding.
@@ -80,25 +80,25 @@ type LeaseResult struct {
 }
 
 // Append appends the encoding.
-func (g *LeaseResult) Append(dst []byte) []byte {
+func (result *LeaseResult) Append(dst []byte) []byte {
 	leasable := byte(0)
-	if g.Leasable {
+	if result.Leasable {
 		leasable = 1
 	}
 
 	dst = append(dst, leasable)
-	dst = binary.AppendUvarint(dst, g.ID)
-	dst = binary.AppendUvarint(dst, uint64(g.Granted))
-	dst = binary.AppendUvarint(dst, uint64(g.TTL))
-	return g.State.Append(dst)
+	dst = binary.AppendUvarint(dst, result.ID)
+	dst = binary.AppendUvarint(dst, uint64(result.Granted))
+	dst = binary.AppendUvarint(dst, uint64(result.TTL))
+	return result.State.Append(dst)
 }
 
 // DecodeLeaseResult decodes a LeaseResult.
 func DecodeLeaseResult(b []byte) (LeaseResult, error) {
 	d := wire.NewDecoder(b)
-	g := LeaseResult{Leasable: d.Byte() == 1, ID: d.Uvarint(), Granted: d.Uint32(), TTL: fsm.Millis(d.Uvarint())}
-	g.State = decodeTake(&d, nil)
-	return g, d.End("lease result")
+	result := LeaseResult{Leasable: d.Byte() == 1, ID: d.Uvarint(), Granted: d.Uint32(), TTL: fsm.Millis(d.Uvarint())}
+	result.State = decodeTake(&d, nil)
+	return result, d.End("lease result")
 }
 
 // grantLease ends the returned leases and grants a new one. It grants at most half of the free tokens, rounded up, so that
@@ -116,22 +116,22 @@ func grantLease(tx *fsm.Tx, req *LeaseRequest) (*LeaseResult, error) {
 	d.evaluate(0)
 	d.returnLeases(req.Returns)
 
-	g := &LeaseResult{}
+	result := &LeaseResult{}
 	end, leasable := d.leaseEnd(d.now + fsm.Time(req.TTL))
-	g.Leasable = leasable
+	result.Leasable = leasable
 	if leasable && end > d.now {
-		g.Granted = d.grantable(req.Want)
+		result.Granted = d.grantable(req.Want)
 	}
 
-	if g.Granted > 0 {
-		g.ID = holdID(tx)
-		g.TTL = int64(end - d.now)
-		d.lease(g, end)
+	if result.Granted > 0 {
+		result.ID = holdID(tx)
+		result.TTL = int64(end - d.now)
+		d.lease(result, end)
 	}
 
-	g.State = TakeResult{Allowed: g.Granted > 0, Limits: d.results(1, nil)}
-	d.store(tx, g.Granted > 0)
-	return g, nil
+	result.State = TakeResult{Allowed: result.Granted > 0, Limits: d.results(1, nil)}
+	d.store(tx, result.Granted > 0)
+	return result, nil
 }
 
 // returnLeases ends the returned leases and refunds their unused tokens. Unknown and expired leases are ignored.
@@ -142,18 +142,18 @@ func (d *decision) returnLeases(returns []LeaseReturn) {
 			if at := r.find(returned.ID, true); at >= 0 {
 				h := r.holds[at]
 				r.drop(at)
-				r.st.give(h.at, int64(min(returned.Unused, h.n)))
+				r.state.give(h.at, int64(min(returned.Unused, h.n)))
 			}
 		}
-		r.st.advance(&d.limits[i].Params, d.now, r.outstanding())
+		r.state.advance(&d.limits[i].Params, d.now, r.outstanding())
 	}
 }
 
-// leaseEnd returns the latest end of a lease that all algorithms allow, at most end. ok is false if one of them cannot
-// be leased.
+// leaseEnd returns the latest time, at most end, until which every limit can be leased. It returns false if the algorithm of
+// any limit does not support leases.
 func (d *decision) leaseEnd(end fsm.Time) (fsm.Time, bool) {
 	for i := range d.limits {
-		e, _, ok := d.rows[i].st.lease(&d.limits[i].Params, d.now, end)
+		e, _, ok := d.rows[i].state.lease(&d.limits[i].Params, d.now, end)
 		if !ok {
 			return 0, false
 		}
@@ -162,35 +162,35 @@ func (d *decision) leaseEnd(end fsm.Time) (fsm.Time, bool) {
 	return end, true
 }
 
-// grantable returns how many tokens can be granted, and marks the limits that have none.
+// grantable returns how many of the wanted tokens can be granted, and marks limits without a free token as short.
 func (d *decision) grantable(want uint32) uint32 {
 	granted := int64(want)
 	for i := range d.limits {
 		l := &d.limits[i]
 		r := d.rows[i]
-		free := r.st.free(&l.Params)
+		free := r.state.free(&l.Params)
 		d.short[i] = free < 1
 		if !l.Shadow {
 			granted = min(granted, (free+1)/2)
 		}
 	}
-	return clamp(granted)
+	return clampUint32(granted)
 }
 
 // lease deducts the granted tokens and adds a hold for them to each counter.
-func (d *decision) lease(g *LeaseResult, end fsm.Time) {
+func (d *decision) lease(result *LeaseResult, end fsm.Time) {
 	for i := range d.limits {
 		l := &d.limits[i]
 		r := d.rows[i]
-		if r.st.free(&l.Params) < int64(g.Granted) {
+		if r.state.free(&l.Params) < int64(result.Granted) {
 			d.short[i] = true // only shadow limits, which never deny
 			continue
 		}
 
-		_, at, _ := r.st.lease(&l.Params, d.now, end)
+		_, at, _ := r.state.lease(&l.Params, d.now, end)
 		if !inject.On(inject.FreeLease) {
-			r.st.take(at, int64(g.Granted))
+			r.state.take(at, int64(result.Granted))
 		}
-		r.add(hold{kind: leased, id: g.ID, n: g.Granted, at: at, until: end})
+		r.add(hold{kind: leased, id: result.ID, n: result.Granted, at: at, until: end})
 	}
 }

@@ -9,14 +9,14 @@ import (
 func TestLeaseGrantsAtMostHalfOfFreeTokens(t *testing.T) {
 	eachAlgorithm(t, leasable, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
-		l := limit(1, params(a, 10, long))
+		l := limit(1, params(a, 10, longWindow))
 		for i, want := range []uint32{5, 3, 1, 1, 0} { // half, rounded up
-			g := s.lease(100, 30_000, nil, l)
-			if g.Granted != want || !g.Leasable || (g.ID != 0) != (want > 0) || g.State.Allowed != (want > 0) {
-				t.Fatalf("lease %d: %+v, want %d", i, g, want)
+			grant := s.lease(100, 30_000, nil, l)
+			if grant.Granted != want || !grant.Leasable || (grant.ID != 0) != (want > 0) || grant.State.Allowed != (want > 0) {
+				t.Fatalf("lease %d: %+v, want %d", i, grant, want)
 			}
-			if want > 0 && g.TTL != 30_000 {
-				t.Fatalf("lease %d lasts %d ms, want 30000", i, g.TTL)
+			if want > 0 && grant.TTL != 30_000 {
+				t.Fatalf("lease %d lasts %d ms, want 30000", i, grant.TTL)
 			}
 		}
 
@@ -29,39 +29,39 @@ func TestLeaseGrantsAtMostHalfOfFreeTokens(t *testing.T) {
 	})
 }
 
-func TestLeaseGrantsAtMostWhatIsWanted(t *testing.T) {
+func TestLeaseGrantsAtMostRequestedTokens(t *testing.T) {
 	eachAlgorithm(t, leasable, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
-		l := limit(1, params(a, 10, long))
-		if g := s.lease(2, 1, nil, l); g.Granted != 2 || g.State.Limits[0].Remaining != 8 {
-			t.Fatalf("2 wanted: %+v", g)
+		l := limit(1, params(a, 10, longWindow))
+		if grant := s.lease(2, 1, nil, l); grant.Granted != 2 || grant.State.Limits[0].Remaining != 8 {
+			t.Fatalf("lease(2) = %+v, want 2 granted and 8 remaining", grant)
 		}
 
-		if g := s.lease(0, 1, nil, l); g.Granted != 0 || g.ID != 0 {
-			t.Fatalf("0 wanted: %+v", g)
+		if grant := s.lease(0, 1, nil, l); grant.Granted != 0 || grant.ID != 0 {
+			t.Fatalf("lease(0) = %+v, want no lease", grant)
 		}
 	})
 }
 
 // The limit with the fewest free tokens decides. If it has none, nothing is taken from the others.
-func TestLeaseOfSeveralLimitsFollowsTheLowest(t *testing.T) {
+func TestLeaseIsCappedByLimitWithFewestTokens(t *testing.T) {
 	eachAlgorithm(t, leasable, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
-		wide := limit(1, params(a, 100, long))
-		narrow := limit(2, params(a, 2, long))
-		if g := s.lease(50, 1000, nil, wide, narrow); g.Granted != 1 {
-			t.Fatalf("%+v", g)
+		wide := limit(1, params(a, 100, longWindow))
+		narrow := limit(2, params(a, 2, longWindow))
+		if grant := s.lease(50, 1000, nil, wide, narrow); grant.Granted != 1 {
+			t.Fatalf("lease(50) = %+v, want 1 token granted", grant)
 		}
 
 		s.take(1, narrow)
-		if g := s.lease(50, 1000, nil, wide, narrow); g.Granted != 0 || g.State.Limits[0].Denied || !g.State.Limits[1].Denied {
-			t.Fatalf("%+v", g)
+		if grant := s.lease(50, 1000, nil, wide, narrow); grant.Granted != 0 || grant.State.Limits[0].Denied || !grant.State.Limits[1].Denied {
+			t.Fatalf("lease(50) = %+v, want nothing granted, denied only by the narrow limit", grant)
 		}
 
 		s.wantRemaining(wide, 99)
 		narrow.Shadow = true
-		if g := s.lease(50, 1000, nil, wide, narrow); g.Granted != 50 || !g.State.Limits[1].Denied {
-			t.Fatalf("a shadow limit must not reduce the lease: %+v", g)
+		if grant := s.lease(50, 1000, nil, wide, narrow); grant.Granted != 50 || !grant.State.Limits[1].Denied {
+			t.Fatalf("a shadow limit must not reduce the lease: %+v", grant)
 		}
 
 		s.check()
@@ -69,53 +69,53 @@ func TestLeaseOfSeveralLimitsFollowsTheLowest(t *testing.T) {
 	})
 }
 
-// Tokens of a window can only be used in this window.
-func TestLeaseEndsWithTheWindow(t *testing.T) {
+// Tokens leased from a window can only be used in that window.
+func TestLeaseEndsAtWindowBoundary(t *testing.T) {
 	eachAlgorithm(t, []Algorithm{FixedWindow, SlidingWindow}, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
 		l := limit(1, params(a, 10, 1000))
 		s.now = 1_700_000_000_900
-		if g := s.lease(4, 30_000, nil, l); g.TTL != 100 || g.Granted != 4 {
-			t.Fatalf("got %+v, want 4 tokens for 100 ms", g)
+		if grant := s.lease(4, 30_000, nil, l); grant.TTL != 100 || grant.Granted != 4 {
+			t.Fatalf("got %+v, want 4 tokens for 100 ms", grant)
 		}
 
 		s.now += 99
-		if g := s.lease(1, 30_000, nil, l, limit(2, params(TokenBucket, 10, 1000))); g.TTL != 1 {
-			t.Fatalf("the lease must end with the first window that ends: %+v", g)
+		if grant := s.lease(1, 30_000, nil, l, limit(2, params(TokenBucket, 10, 1000))); grant.TTL != 1 {
+			t.Fatalf("the lease must end with the first window that ends: %+v", grant)
 		}
 
 		s.drain()
 	})
 
 	s := newShard(t)
-	if g := s.lease(4, 30_000, nil, limit(1, params(SlidingLog, 10, 1000))); g.TTL != 30_000 {
-		t.Fatalf("a sliding log has no window that ends: %+v", g)
+	if grant := s.lease(4, 30_000, nil, limit(1, params(SlidingLog, 10, 1000))); grant.TTL != 30_000 {
+		t.Fatalf("lease on a sliding log = %+v, want the full TTL", grant)
 	}
 }
 
 func TestConcurrencyCannotBeLeased(t *testing.T) {
 	s := newShard(t)
-	tokens := limit(1, params(TokenBucket, 10, long))
-	slots := limit(2, params(Concurrency, 10, long))
-	if g := s.lease(4, 1000, nil, tokens, slots); g.Leasable || g.Granted != 0 || g.ID != 0 {
-		t.Fatalf("got %+v, want nothing leased", g)
+	tokens := limit(1, params(TokenBucket, 10, longWindow))
+	slots := limit(2, params(Concurrency, 10, longWindow))
+	if grant := s.lease(4, 1000, nil, tokens, slots); grant.Leasable || grant.Granted != 0 || grant.ID != 0 {
+		t.Fatalf("got %+v, want nothing leased", grant)
 	}
 	if s.rows() != 0 {
-		t.Fatalf("rows were stored: %x", s.kept.Keys)
+		t.Fatalf("rows were stored: %x", s.liveStore.Keys)
 	}
 }
 
 func TestUnusedLeasedTokensAreReturnedOnce(t *testing.T) {
 	eachAlgorithm(t, leasable, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
-		l := limit(1, params(a, 20, long))
+		l := limit(1, params(a, 20, longWindow))
 		first := s.lease(8, MaxLease, nil, l)
 		second := s.lease(4, MaxLease, nil, l)
 		s.wantRemaining(l, 8)
 
-		g := s.lease(0, 1, []LeaseReturn{{first.ID, 5}}, l)
-		if g.State.Limits[0].Remaining != 13 {
-			t.Fatalf("after 5 of 8 were returned: %+v", g)
+		grant := s.lease(0, 1, []LeaseReturn{{first.ID, 5}}, l)
+		if grant.State.Limits[0].Remaining != 13 {
+			t.Fatalf("after returning 5 of 8 leased tokens: got %+v, want 13 remaining", grant)
 		}
 
 		if s.lease(0, 1, []LeaseReturn{{first.ID, 5}}, l); s.remaining(l) != 13 {
@@ -127,8 +127,8 @@ func TestUnusedLeasedTokensAreReturnedOnce(t *testing.T) {
 
 		// Returned tokens can be leased again in the same request.
 		third := s.lease(17, MaxLease, nil, l)
-		if g := s.lease(20, MaxLease, []LeaseReturn{{third.ID, third.Granted}}, l); g.Granted != 9 {
-			t.Fatalf("got %+v, want 9 tokens", g)
+		if grant := s.lease(20, MaxLease, []LeaseReturn{{third.ID, third.Granted}}, l); grant.Granted != 9 {
+			t.Fatalf("got %+v, want 9 tokens", grant)
 		}
 
 		s.check()
@@ -140,12 +140,12 @@ func TestUnusedLeasedTokensAreReturnedOnce(t *testing.T) {
 func TestExpiredLeaseCountsAsUsed(t *testing.T) {
 	eachAlgorithm(t, leasable, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
-		l := limit(1, params(a, 10, 24*long))
-		g := s.lease(5, MaxLease, nil, l)
+		l := limit(1, params(a, 10, 24*longWindow))
+		grant := s.lease(5, MaxLease, nil, l)
 		s.now += MaxLease
 
 		s.wantRemaining(l, 5)
-		if s.lease(0, 1, []LeaseReturn{{g.ID, 5}}, l); s.remaining(l) != 5 {
+		if s.lease(0, 1, []LeaseReturn{{grant.ID, 5}}, l); s.remaining(l) != 5 {
 			t.Fatal("an expired lease was returned")
 		}
 
@@ -154,7 +154,7 @@ func TestExpiredLeaseCountsAsUsed(t *testing.T) {
 }
 
 // A bucket does not refill the tokens of a lease until the lease ends.
-func TestBucketRefillsLeasedTokensOnlyAfterTheLease(t *testing.T) {
+func TestBucketRefillsLeasedTokensOnlyAfterLeaseEnds(t *testing.T) {
 	eachAlgorithm(t, []Algorithm{TokenBucket, LeakyBucket}, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
 		l := limit(1, params(a, 10, 10_000))
@@ -175,21 +175,21 @@ func TestBucketRefillsLeasedTokensOnlyAfterTheLease(t *testing.T) {
 func TestResetKeepsLeases(t *testing.T) {
 	eachAlgorithm(t, leasable, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
-		l := limit(1, params(a, 10, long))
+		l := limit(1, params(a, 10, longWindow))
 		s.take(4, l)
 
-		g := s.lease(3, 30_000, nil, l)
+		grant := s.lease(3, 30_000, nil, l)
 		s.reset(l.Key)
 		s.check()
 		s.wantRemaining(l, 7)
-		s.lease(0, 1, []LeaseReturn{{g.ID, 2}}, l)
+		s.lease(0, 1, []LeaseReturn{{grant.ID, 2}}, l)
 		s.wantRemaining(l, 9)
 		s.drain()
 	})
 }
 
 // After a change of the algorithm, used and leased tokens still count.
-func TestLeasesSurviveAChangeOfAlgorithm(t *testing.T) {
+func TestLeasesSurviveAlgorithmChange(t *testing.T) {
 	for _, before := range leasable {
 		eachAlgorithm(t, leasable, func(t *testing.T, after Algorithm) {
 			if before == after {
@@ -197,15 +197,15 @@ func TestLeasesSurviveAChangeOfAlgorithm(t *testing.T) {
 			}
 
 			s := newShard(t)
-			l := limit(1, params(before, 10, long))
+			l := limit(1, params(before, 10, longWindow))
 			s.take(4, l)
 
-			g := s.lease(3, 30_000, nil, l)
-			l.Params = params(after, 10, long)
+			grant := s.lease(3, 30_000, nil, l)
+			l.Params = params(after, 10, longWindow)
 			s.wantRemaining(l, 3)
 			s.take(0, l)
 			s.check()
-			s.lease(0, 1, []LeaseReturn{{g.ID, 2}}, l)
+			s.lease(0, 1, []LeaseReturn{{grant.ID, 2}}, l)
 			s.wantRemaining(l, 5)
 			s.drain()
 		})

@@ -131,7 +131,7 @@ type Limit struct {
 	Key Key
 	// Home is the counter's hash slot. It must be set for all limits of a command or for none.
 	Home Home
-	// Owner is set for a counter that OpResetOwner must find. It needs a Home and fsm.RulesLevel.
+	// Owner is set if OpResetOwner must be able to find the counter. Setting it requires a Home and fsm.RulesLevel.
 	Owner Owner
 	// Policy is the number of the policy that the rules come from. It is echoed in the result.
 	Policy uint32

@@ -8,12 +8,12 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// Home is the hash slot of a counter, which cannot be derived from its Key. An inherited counter
-// (docs/operations/upgrade.md) gets its Home when it is next used. Until then, a split copies it to both halves, and the
-// unused copy expires.
+// Home is the hash slot of a counter, which cannot be derived from its Key. A counter written by an older version (see
+// docs/operations/upgrade.md) has no Home until it is next used. Until then, a split copies the counter to both halves, and
+// the unused copy expires.
 type Home struct {
 	Slot  uint16
-	Known bool
+	Known bool // whether Slot is set
 }
 
 const homeBytes = 2
@@ -29,10 +29,11 @@ func decodeHome(d *wire.Decoder) Home {
 	return Home{Slot: uint16(d.Byte())<<8 | uint16(d.Byte()), Known: true}
 }
 
-// rowSlot implements fsm.Type.Slot.
+// rowSlot implements fsm.Type.Slot. The slot is part of the key of an owner index entry or an expiry index entry, and part
+// of the value of a counter.
 func rowSlot(key, value []byte) (uint16, bool) {
 	switch {
-	case isListing(key):
+	case isOwnerIndexKey(key):
 		return binary.BigEndian.Uint16(key[1:]), true
 	case len(key) == KeyBytes+homeBytes, len(key) == KeyBytes+homeBytes+ownerBytes:
 		return binary.BigEndian.Uint16(key[KeyBytes:]), true
@@ -42,10 +43,10 @@ func rowSlot(key, value []byte) (uint16, bool) {
 	return 0, false
 }
 
-// loadRow implements fsm.Type.Load. A counter without a home may be an unused copy from an earlier restore, so it
-// replaces no other.
+// loadRow implements fsm.Type.Load. A counter without a Home may be an unused copy from an earlier restore, so it never
+// overwrites an existing counter.
 func loadRow(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
-	if isListing(key) {
+	if isOwnerIndexKey(key) {
 		tx.Set(key, value)
 		return nil
 	}

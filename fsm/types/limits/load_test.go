@@ -8,9 +8,9 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/message/messagetest"
 )
 
-func TestMovedCountersDecideLikeCountersThatStay(t *testing.T) {
+func TestMovingCountersDoesNotChangeDecisions(t *testing.T) {
 	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
-		still := messagetest.NewCluster(t, Type(), 1)
+		reference := messagetest.NewCluster(t, Type(), 1)
 		random := rand.New(rand.NewPCG(1, 1))
 		algorithms := []Algorithm{TokenBucket, SlidingWindow, SlidingLog, FixedWindow, LeakyBucket, Concurrency}
 		return func(c messagetest.Cluster) {
@@ -24,8 +24,8 @@ func TestMovedCountersDecideLikeCountersThatStay(t *testing.T) {
 					l.Owner = Owner(n % 3)
 				}
 
-				q := (&ReserveRequest{ID: random.Uint64(), TTL: 500_000, TakeRequest: TakeRequest{Weight: 1, Limits: []Limit{l}}}).Append(nil)
-				if got, want := c.At(home).Call(OpReserve, q), still[0].Call(OpReserve, q); got.Err() != nil || !bytes.Equal(got.Body, want.Body) {
+				req := (&ReserveRequest{ID: random.Uint64(), TTL: 500_000, TakeRequest: TakeRequest{Weight: 1, Limits: []Limit{l}}}).Append(nil)
+				if got, want := c.At(home).Call(OpReserve, req), reference[0].Call(OpReserve, req); got.Err() != nil || !bytes.Equal(got.Body, want.Body) {
 					t.Fatalf("counter %d: got %v, want %v", n, got, want)
 				}
 			}
@@ -35,22 +35,22 @@ func TestMovedCountersDecideLikeCountersThatStay(t *testing.T) {
 			}
 
 			c.Pass(200_000)
-			still.Pass(200_000)
+			reference.Pass(200_000)
 		}
 	})
 }
 
-func TestAUsedQuotaStaysUsedWhenTimeIsSetBackAcrossMidnight(t *testing.T) {
+func TestRewindAcrossMidnightKeepsUsedQuota(t *testing.T) {
 	for _, p := range []Params{{Algorithm: FixedWindow, Rate: 1, Window: day, Calendar: Day}, {Algorithm: SlidingWindow, Rate: 1, Window: day}} {
 		s := messagetest.New(t, Type())
-		q := (&TakeRequest{1, []Limit{limit(1, p)}}).Append(nil)
+		req := (&TakeRequest{1, []Limit{limit(1, p)}}).Append(nil)
 		s.Now = 20_000*day + 10*hour
-		s.Call(OpTake, q)
+		s.Call(OpTake, req)
 		s.Rewind(day + 5*hour)
 		s.Now += hour
 
 		s.Sweep()
-		if r, err := DecodeTakeResult(s.Call(OpTake, q).Body); err != nil || r.Allowed || r.Limits[0].Used != 1 {
+		if r, err := DecodeTakeResult(s.Call(OpTake, req).Body); err != nil || r.Allowed || r.Limits[0].Used != 1 {
 			t.Errorf("%s: got %+v, %v, want a used quota", p.Algorithm, r, err)
 		}
 	}

@@ -14,16 +14,16 @@ type failer interface {
 	Fatalf(format string, args ...any)
 }
 
-// shard applies the same log to two machines. One stays open and keeps its rows in memory; the other is opened again
-// for each entry. If the data type remembers anything that it does not store, their states differ.
+// shard is a test harness that applies the same log to two state machines. One stays open and caches its rows; the other is
+// reopened for each entry. If the data type caches anything that it does not store, their stores or results differ.
 type shard struct {
-	t             failer
-	reg           *fsm.Registry
-	kept, stored  *fsmtest.Memory
-	machine       *fsm.Machine
-	index         uint64
-	now           fsm.Time
-	withoutReopen bool // for tests with many steps and a different subject
+	t                        failer
+	reg                      *fsm.Registry
+	liveStore, reopenedStore *fsmtest.Memory // stores of the machine that stays open and of the one that is reopened
+	machine                  *fsm.Machine
+	index                    uint64
+	now                      fsm.Time
+	withoutReopen            bool // skip the second machine, which is slow in tests with many steps
 }
 
 // epoch is not at the start or end of any window in the tests.
@@ -36,8 +36,8 @@ func newShard(t failer) *shard {
 		t.Fatalf("registry: %v", err)
 	}
 
-	s := &shard{t: t, reg: reg, kept: fsmtest.NewMemory(), stored: fsmtest.NewMemory(), now: epoch}
-	s.machine = s.open(s.kept)
+	s := &shard{t: t, reg: reg, liveStore: fsmtest.NewMemory(), reopenedStore: fsmtest.NewMemory(), now: epoch}
+	s.machine = s.open(s.liveStore)
 	return s
 }
 
@@ -61,6 +61,7 @@ func (s *shard) apply(m *fsm.Machine, log []fsm.LogEntry) []fsm.Outcome {
 	return outs
 }
 
+// entry applies e at s.now to both machines, and fails the test if their stores or results differ.
 func (s *shard) entry(e fsm.Entry) fsm.Outcome {
 	s.t.Helper()
 	s.index++
@@ -75,14 +76,14 @@ func (s *shard) entry(e fsm.Entry) fsm.Outcome {
 		return outs[0]
 	}
 
-	again := s.apply(s.open(s.stored), log)
-	if !s.kept.Equal(s.stored) {
-		s.t.Fatalf("entry %d at %d: the stores differ\n%x\n%x", s.index, s.now, s.kept.Keys, s.stored.Keys)
+	reopenedOuts := s.apply(s.open(s.reopenedStore), log)
+	if !s.liveStore.Equal(s.reopenedStore) {
+		s.t.Fatalf("entry %d at %d: the stores differ\n%x\n%x", s.index, s.now, s.liveStore.Keys, s.reopenedStore.Keys)
 	}
 
 	for i := range outs[0].Frames {
 		a := &outs[0].Frames[i]
-		b := &again[0].Frames[i]
+		b := &reopenedOuts[0].Frames[i]
 		if !bytes.Equal(fsm.AppendFrameOutcome(nil, a), fsm.AppendFrameOutcome(nil, b)) {
 			s.t.Fatalf("entry %d at %d: the results differ\n%+v\n%+v", s.index, s.now, a, b)
 		}
@@ -92,11 +93,12 @@ func (s *shard) entry(e fsm.Entry) fsm.Outcome {
 
 type encoder interface{ Append(dst []byte) []byte }
 
-func call(op uint8, q encoder) fsm.Call { return fsm.Call{Type: TypeID, Op: op, Body: q.Append(nil)} }
+func call(op uint8, e encoder) fsm.Call { return fsm.Call{Type: TypeID, Op: op, Body: e.Append(nil)} }
 
-func (s *shard) do(op uint8, q encoder) fsm.Result {
+// do executes one command in its own log entry.
+func (s *shard) do(op uint8, req encoder) fsm.Result {
 	s.t.Helper()
-	out := s.entry(fsm.Entry{Frames: []fsm.Frame{{Calls: []fsm.Call{call(op, q)}}}})
+	out := s.entry(fsm.Entry{Frames: []fsm.Frame{{Calls: []fsm.Call{call(op, req)}}}})
 	return out.Frames[0].Results[0]
 }
 
@@ -121,13 +123,13 @@ func (s *shard) take(weight uint32, limits ...Limit) TakeResult {
 
 func (s *shard) reserve(id uint64, ttl fsm.Millis, weight uint32, limits ...Limit) TakeResult {
 	s.t.Helper()
-	q := &ReserveRequest{ID: id, TTL: ttl, TakeRequest: TakeRequest{weight, limits}}
-	return decoded(s, s.do(OpReserve, q), DecodeTakeResult)
+	req := &ReserveRequest{ID: id, TTL: ttl, TakeRequest: TakeRequest{weight, limits}}
+	return decoded(s, s.do(OpReserve, req), DecodeTakeResult)
 }
 
-func (s *shard) settle(q SettleRequest) SettleResult {
+func (s *shard) settle(req SettleRequest) SettleResult {
 	s.t.Helper()
-	return decoded(s, s.do(OpSettle, &q), DecodeSettleResult)
+	return decoded(s, s.do(OpSettle, &req), DecodeSettleResult)
 }
 
 func (s *shard) lease(want uint32, ttl fsm.Millis, returns []LeaseReturn, limits ...Limit) LeaseResult {
@@ -144,7 +146,7 @@ func (s *shard) reset(keys ...Key) uint32 {
 func (s *shard) peek(weight uint32, limits ...Limit) TakeResult {
 	s.t.Helper()
 	s.entry(fsm.Entry{Kind: fsm.NoopEntry})
-	results, _, err := s.reg.Query(s.kept.View(), []fsm.Call{call(OpPeek, &TakeRequest{weight, limits})})
+	results, _, err := s.reg.Query(s.liveStore.View(), []fsm.Call{call(OpPeek, &TakeRequest{weight, limits})})
 	if err != nil {
 		s.t.Fatalf("peek: %v", err)
 	}
@@ -153,9 +155,10 @@ func (s *shard) peek(weight uint32, limits ...Limit) TakeResult {
 
 func (s *shard) sweep() { s.t.Helper(); s.entry(fsm.Entry{Kind: fsm.Sweep}) }
 
+// check verifies the invariants of all stored counters.
 func (s *shard) check() {
 	s.t.Helper()
-	if err := Type().Check(s.kept.View(), s.now); err != nil {
+	if err := Type().Check(s.liveStore.View(), s.now); err != nil {
 		s.t.Fatalf("check: %v", err)
 	}
 }
@@ -163,7 +166,7 @@ func (s *shard) check() {
 // rows returns the number of keys except the applied index: counters and entries of the expiry index.
 func (s *shard) rows() int {
 	n := 0
-	for k := range s.kept.Keys {
+	for k := range s.liveStore.Keys {
 		if k != "\x00a" {
 			n++
 		}
@@ -183,18 +186,20 @@ func (s *shard) drain() {
 	}
 
 	if s.rows() != 0 {
-		s.t.Fatalf("keys are left after the last sweep: %x", s.kept.Keys)
+		s.t.Fatalf("keys are left after the last sweep: %x", s.liveStore.Keys)
 	}
 }
 
 func key(n byte) Key { return Key{n} }
 
+// limit returns a limit whose key and policy number are both n.
 func limit(n byte, p Params) Limit { return Limit{Key: key(n), Policy: uint32(n), Params: p} }
 
 func bucket(rate, burst uint32, window fsm.Millis) Params {
 	return Params{Algorithm: TokenBucket, Rate: rate, Burst: burst, Window: window}
 }
 
+// params returns rules whose burst, if the algorithm has one, equals the rate.
 func params(a Algorithm, rate uint32, window fsm.Millis) Params {
 	p := Params{Algorithm: a, Rate: rate, Window: window}
 	if a == TokenBucket || a == LeakyBucket {

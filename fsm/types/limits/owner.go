@@ -8,34 +8,36 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// Owner is a hash of the client that a counter belongs to, or 0. It supports resetting all counters of a client, who can
-// have any number of them, such as one per resource. Keys do not reveal the client, so each such counter has a listing in
-// a secondary index: an empty row under its home, owner and key. The counter's entry in the expiry index also includes the
-// owner, so that the sweep deletes the listing with the counter.
+// Owner is a hash of the client that a counter belongs to, or 0. It makes it possible to reset all counters of a client,
+// which can have any number of them, such as one per resource. Keys do not reveal the client, so each counter with an Owner
+// has an entry in a secondary index, the owner index, keyed by home, owner and key. The counter's entry in the expiry index
+// also includes the owner, so that the sweep deletes the owner index entry together with the counter.
 type Owner uint64
 
 const (
 	ownerBytes       = 8
 	ownerPrefixBytes = 1 + homeBytes + ownerBytes
-	// maxOwned is the number of counters that one command resets.
-	maxOwned = 1000
+	// maxResetBatch is the maximum number of counters that one command resets. It bounds the time to apply the command.
+	maxResetBatch = 1000
 )
 
-// prefix returns the beginning of the keys of the owner's listings.
+// prefix returns the key prefix of the owner's entries in the owner index.
 func (o Owner) prefix(home uint16) []byte {
 	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint16([]byte{'o'}, home), uint64(o))
 }
 
-func isListing(key []byte) bool { return len(key) == ownerPrefixBytes+KeyBytes }
+// isOwnerIndexKey reports whether key belongs to the owner index. No other key has that length.
+func isOwnerIndexKey(key []byte) bool { return len(key) == ownerPrefixBytes+KeyBytes }
 
-// list adds a new counter to the listings of its owner, and to the expiry index.
-func (r *row) list(tx *fsm.Tx, l *Limit) {
+// indexByOwner adds a new counter to the owner index and to the expiry index.
+func (r *row) indexByOwner(tx *fsm.Tx, l *Limit) {
 	r.stored = true
 	r.schedule(tx, l.Key[:], l.Owner)
 	tx.Set(append(l.Owner.prefix(r.home.Slot), l.Key[:]...), []byte{0})
 }
 
-// ResetOwnerRequest resets some of the counters of an owner, as ResetRequest does.
+// ResetOwnerRequest resets the next batch of an owner's counters, starting at From. The effect on each counter is that of a
+// ResetRequest.
 type ResetOwnerRequest struct {
 	Home  uint16
 	Owner Owner
@@ -43,22 +45,22 @@ type ResetOwnerRequest struct {
 }
 
 // Append appends the encoding.
-func (q *ResetOwnerRequest) Append(dst []byte) []byte {
-	dst = binary.BigEndian.AppendUint16(dst, q.Home)
-	return append(binary.LittleEndian.AppendUint64(dst, uint64(q.Owner)), q.From[:]...)
+func (req *ResetOwnerRequest) Append(dst []byte) []byte {
+	dst = binary.BigEndian.AppendUint16(dst, req.Home)
+	return append(binary.LittleEndian.AppendUint64(dst, uint64(req.Owner)), req.From[:]...)
 }
 
 // Decode decodes what Append encoded.
-func (q *ResetOwnerRequest) Decode(b []byte) error {
+func (req *ResetOwnerRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	q.Home, q.Owner = decodeHome(&d).Slot, Owner(d.Uint64())
-	copy(q.From[:], d.Bytes(KeyBytes))
+	req.Home, req.Owner = decodeHome(&d).Slot, Owner(d.Uint64())
+	copy(req.From[:], d.Bytes(KeyBytes))
 	return d.End("reset the counters of an owner")
 }
 
-func (q *ResetOwnerRequest) slots() (fsm.Slots, bool) { return fsm.OneSlot(q.Home), true }
+func (req *ResetOwnerRequest) slots() (fsm.Slots, bool) { return fsm.OneSlot(req.Home), true }
 
-// ResetOwnerResult has the number of counters that were reset. Next is zero if there are no others.
+// ResetOwnerResult reports how many counters were reset. Next is the key at which to continue, or zero after the last batch.
 type ResetOwnerResult struct {
 	Reset uint32
 	Next  Key
@@ -77,32 +79,33 @@ func (r *ResetOwnerResult) Decode(b []byte) error {
 	return d.End("reset counters of an owner")
 }
 
-func resetOwner(tx *fsm.Tx, q *ResetOwnerRequest) (*ResetOwnerResult, error) {
-	keys, err := ownedKeys(tx, q)
+func resetOwner(tx *fsm.Tx, req *ResetOwnerRequest) (*ResetOwnerResult, error) {
+	keys, err := ownedKeys(tx, req)
 	if err != nil {
 		return nil, err
 	}
 
-	r := &ResetOwnerResult{}
-	if len(keys) > maxOwned {
-		keys, r.Next = keys[:maxOwned], keys[maxOwned]
+	result := &ResetOwnerResult{}
+	if len(keys) > maxResetBatch {
+		keys, result.Next = keys[:maxResetBatch], keys[maxResetBatch]
 	}
 
-	r.Reset, err = resetKeys(tx, &ResetRequest{Keys: keys})
-	return r, err
+	result.Reset, err = resetKeys(tx, &ResetRequest{Keys: keys})
+	return result, err
 }
 
-// ownedKeys returns the batch of keys for one command, and the key at which the next command continues.
-func ownedKeys(tx *fsm.Tx, q *ResetOwnerRequest) (keys []Key, _ error) {
-	end := append(q.Owner.prefix(q.Home), bytes.Repeat([]byte{0xff}, KeyBytes+1)...)
-	it, err := tx.Iter(append(q.Owner.prefix(q.Home), q.From[:]...), end)
+// ownedKeys returns the keys of the owner's counters, starting at req.From. It returns up to maxResetBatch+1 keys: the extra key
+// is where the next command continues.
+func ownedKeys(tx *fsm.Tx, req *ResetOwnerRequest) (keys []Key, _ error) {
+	end := append(req.Owner.prefix(req.Home), bytes.Repeat([]byte{0xff}, KeyBytes+1)...)
+	it, err := tx.Iter(append(req.Owner.prefix(req.Home), req.From[:]...), end)
 	if err != nil {
 		return nil, err
 	}
 	defer it.Close()
 
-	for len(keys) <= maxOwned && it.Next() {
-		if isListing(it.Key()) {
+	for len(keys) <= maxResetBatch && it.Next() {
+		if isOwnerIndexKey(it.Key()) {
 			keys = append(keys, Key(it.Key()[ownerPrefixBytes:]))
 		}
 	}

@@ -26,7 +26,8 @@ func drawParams(t *rapid.T, a Algorithm, calendars bool) Params {
 	return p
 }
 
-// drawStep prefers steps after which something changes: the times of a token and of a window, and those next to them.
+// drawStep draws a time step. It prefers boundary values: the refill time of one token, the window length, and their
+// neighbors.
 func drawStep(t *rapid.T, p Params) fsm.Time {
 	token := max(p.Window/int64(p.Rate), 1)
 	choices := []fsm.Millis{0, 0, 0, 1, token, token - 1, token + 1, p.Window - 1, p.Window, p.Window / 2, 3 * p.Window}
@@ -62,8 +63,9 @@ type use struct {
 	n        int64
 }
 
-// admits returns the maximum number of tokens in an interval of length t, multiplied by the window.
-func admits(p Params, t fsm.Time) int64 {
+// maxAdmitted returns the maximum number of tokens that p allows in an interval of length t. The result is multiplied by the
+// window, to stay in integers.
+func maxAdmitted(p Params, t fsm.Time) int64 {
 	rate := int64(p.Rate)
 	span := int64(t)
 
@@ -79,8 +81,8 @@ func admits(p Params, t fsm.Time) int64 {
 	}
 }
 
-// checkBound checks all intervals that matter. Tokens whose time of use is unknown count in every interval in which
-// they might have been used, which is the worst case.
+// checkBound checks that no interval between two uses contains more tokens than maxAdmitted. Tokens whose time of use is
+// unknown count in every interval in which they might have been used, which is the worst case.
 func checkBound(t failer, p Params, uses []use) {
 	t.Helper()
 	for _, a := range uses {
@@ -97,7 +99,7 @@ func checkBound(t failer, p Params, uses []use) {
 				}
 			}
 
-			if most := admits(p, to-from); n*p.Window > most {
+			if most := maxAdmitted(p, to-from); n*p.Window > most {
 				t.Fatalf("%d tokens in [%d, %d], want at most %d/%d of %+v\n%+v", n, from, to, most, p.Window, p, uses)
 			}
 		}
@@ -111,14 +113,14 @@ func TestTokensStayWithinBoundsInEveryInterval(t *testing.T) {
 			s := newShard(t)
 			l := limit(1, drawParams(t, a, false))
 
-			b := &bounded{shard: s, t: t, l: l, reserved: make(map[uint64]*use), leased: make(map[uint64]*use), until: make(map[uint64]fsm.Time)}
+			b := &boundsModel{shard: s, t: t, l: l, reserved: make(map[uint64]*use), leased: make(map[uint64]*use), until: make(map[uint64]fsm.Time)}
 			actions := []func(){b.take, b.take, b.reserve, b.settle, b.lease, b.giveBack, s.sweep}
 			for range rapid.IntRange(1, 60).Draw(t, "steps") {
 				s.now += drawStep(t, l.Params)
 				if rapid.IntRange(0, 9).Draw(t, "long") == 0 {
 					s.now += MaxLease
 				}
-				b.end()
+				b.expireHolds()
 				actions[rapid.IntRange(0, len(actions)-1).Draw(t, "action")]()
 				s.check()
 			}
@@ -136,7 +138,8 @@ func TestTokensStayWithinBoundsInEveryInterval(t *testing.T) {
 	})
 }
 
-type bounded struct {
+// boundsModel runs random operations on one limit and records when tokens may have been used, for checkBound.
+type boundsModel struct {
 	*shard
 	t                *rapid.T
 	l                Limit
@@ -145,22 +148,24 @@ type bounded struct {
 	until            map[uint64]fsm.Time // when reservations expire
 }
 
-func (b *bounded) weight() uint32 {
+func (b *boundsModel) weight() uint32 {
 	return uint32(rapid.IntRange(0, int(max(b.l.Rate, b.l.Burst))).Draw(b.t, "weight"))
 }
 
-func (b *bounded) ttl() fsm.Millis {
+func (b *boundsModel) ttl() fsm.Millis {
 	return rapid.SampledFrom([]fsm.Millis{1, 2, min(b.l.Window, MaxLease), 500, MaxLease}).Draw(b.t, "ttl")
 }
 
-func (b *bounded) add(to fsm.Time, n uint32) *use {
+// add records that n tokens are used at some time between now and to.
+func (b *boundsModel) add(to fsm.Time, n uint32) *use {
 	u := &use{b.now, to, int64(n)}
 	b.uses = append(b.uses, u)
 	return u
 }
 
-// end removes expired reservations, which used nothing, and expired leases, which may have been used until their end.
-func (b *bounded) end() {
+// expireHolds removes expired reservations, which used nothing, and expired leases, which may have been used until their
+// end.
+func (b *boundsModel) expireHolds() {
 	for id, u := range b.reserved {
 		if b.until[id] <= b.now {
 			u.n = 0
@@ -175,13 +180,13 @@ func (b *bounded) end() {
 	}
 }
 
-func (b *bounded) take() {
+func (b *boundsModel) take() {
 	if w := b.weight(); b.shard.take(w, b.l).Allowed {
 		b.add(b.now, w)
 	}
 }
 
-func (b *bounded) reserve() {
+func (b *boundsModel) reserve() {
 	w := b.weight()
 	ttl := b.ttl()
 	if r := b.shard.reserve(0, ttl, w, b.l); r.Allowed {
@@ -189,35 +194,35 @@ func (b *bounded) reserve() {
 	}
 }
 
-func (b *bounded) settle() {
+func (b *boundsModel) settle() {
 	id := anyKey(b.t, b.reserved)
 	if id == 0 {
 		return
 	}
 
 	u := b.reserved[id]
-	q := SettleRequest{ID: id, Mode: Confirm, Keys: []Key{b.l.Key}}
+	req := SettleRequest{ID: id, Mode: Confirm, Keys: []Key{b.l.Key}}
 	if rapid.Bool().Draw(b.t, "charge") {
-		q.Mode, q.Actual = Charge, uint32(rapid.Int64Range(0, u.n).Draw(b.t, "actual"))
-		u.n = int64(q.Actual)
+		req.Mode, req.Actual = Charge, uint32(rapid.Int64Range(0, u.n).Draw(b.t, "actual"))
+		u.n = int64(req.Actual)
 	}
 
-	b.shard.settle(q)
+	b.shard.settle(req)
 	delete(b.reserved, id)
 }
 
-func (b *bounded) lease() {
+func (b *boundsModel) lease() {
 	want := b.weight()
-	g := b.shard.lease(want, b.ttl(), nil, b.l)
-	if g.Granted > want || !g.Leasable {
-		b.t.Fatalf("got %+v for %d tokens", g, want)
+	grant := b.shard.lease(want, b.ttl(), nil, b.l)
+	if grant.Granted > want || !grant.Leasable {
+		b.t.Fatalf("got %+v for %d tokens", grant, want)
 	}
-	if g.Granted > 0 {
-		b.leased[g.ID] = b.add(b.now+fsm.Time(g.TTL)-1, g.Granted)
+	if grant.Granted > 0 {
+		b.leased[grant.ID] = b.add(b.now+fsm.Time(grant.TTL)-1, grant.Granted)
 	}
 }
 
-func (b *bounded) giveBack() {
+func (b *boundsModel) giveBack() {
 	id := anyKey(b.t, b.leased)
 	if id == 0 {
 		return

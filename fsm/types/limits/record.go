@@ -17,24 +17,24 @@ type RecordRequest struct {
 }
 
 // Append appends the encoding.
-func (q *RecordRequest) Append(dst []byte) []byte {
-	return appendLimits(binary.AppendVarint(dst, q.Tokens), q.Limits)
+func (req *RecordRequest) Append(dst []byte) []byte {
+	return appendLimits(binary.AppendVarint(dst, req.Tokens), req.Limits)
 }
 
 // Decode decodes what Append encoded.
-func (q *RecordRequest) Decode(b []byte) error {
+func (req *RecordRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	q.Tokens, q.Limits = d.Varint(), decodeLimits(&d, nil)
-	if q.Tokens > MaxRate || q.Tokens < -MaxRate {
+	req.Tokens, req.Limits = d.Varint(), decodeLimits(&d, nil)
+	if req.Tokens > MaxRate || req.Tokens < -MaxRate {
 		d.Fail()
 	}
 	return d.End("record")
 }
 
 // record charges or credits the limits. It ignores concurrency limits, whose slots are taken and released instead.
-func record(tx *fsm.Tx, q *RecordRequest) (*TakeResult, error) {
+func record(tx *fsm.Tx, req *RecordRequest) (*TakeResult, error) {
 	var d decision
-	if err := d.load(tx, q.Limits); err != nil {
+	if err := d.load(tx, req.Limits); err != nil {
 		return nil, err
 	}
 
@@ -45,17 +45,17 @@ func record(tx *fsm.Tx, q *RecordRequest) (*TakeResult, error) {
 
 		switch {
 		case p.Algorithm == Concurrency:
-		case q.Tokens > 0:
-			r.charge(p, d.now, q.Tokens)
+		case req.Tokens > 0:
+			r.charge(p, d.now, req.Tokens)
 		default:
-			r.st.credit(d.now, -q.Tokens)
-			r.st.advance(p, d.now, r.outstanding()) // a bucket cannot be more than full
+			r.state.credit(d.now, -req.Tokens)
+			r.state.advance(p, d.now, r.outstanding()) // a bucket cannot be more than full
 		}
 	}
 
-	t := &TakeResult{Allowed: d.reevaluate(0)}
-	t.Limits = d.results(0, nil)
+	result := &TakeResult{Allowed: d.reevaluate(0)}
+	result.Limits = d.results(0, nil)
 	clear(d.short[:])
-	d.store(tx, q.Tokens > 0)
-	return t, nil
+	d.store(tx, req.Tokens > 0)
+	return result, nil
 }

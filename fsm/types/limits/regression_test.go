@@ -8,7 +8,7 @@ import (
 
 // Each test in this file reproduces a bug in which a counter became wrong.
 
-// An entry without tokens in a sliding log cannot be decoded, so the replica would stop.
+// A sliding log entry with zero tokens cannot be decoded, so storing one would halt the replica.
 func TestZeroWeightAddsNoEntryToSlidingLog(t *testing.T) {
 	s := newShard(t)
 	l := limit(1, params(SlidingLog, 5, 1000))
@@ -20,7 +20,7 @@ func TestZeroWeightAddsNoEntryToSlidingLog(t *testing.T) {
 }
 
 // A bucket must not refill reserved tokens, because they may be refunded as well.
-func TestRefundAllowsNoMoreThanTheBurst(t *testing.T) {
+func TestRefundDoesNotExceedBurst(t *testing.T) {
 	eachAlgorithm(t, []Algorithm{TokenBucket, LeakyBucket}, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
 		l := limit(1, params(a, 10, 1000))
@@ -52,8 +52,8 @@ func TestSweepAtEndOfLeaseKeepsCounter(t *testing.T) {
 	eachAlgorithm(t, []Algorithm{TokenBucket, LeakyBucket}, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
 		l := limit(1, params(a, 100, 1000))
-		if g := s.lease(50, MaxLease, nil, l); g.Granted != 50 {
-			t.Fatalf("granted %d", g.Granted)
+		if grant := s.lease(50, MaxLease, nil, l); grant.Granted != 50 {
+			t.Fatalf("Granted = %d, want 50", grant.Granted)
 		}
 
 		s.now += MaxLease
@@ -90,7 +90,7 @@ func TestSweepKeepsDebt(t *testing.T) {
 }
 
 // A charge for a past window must not depend on whether there was another request in between.
-func TestChargeBelongsToTheWindowOfTheReservation(t *testing.T) {
+func TestLateChargeIsIndependentOfInterveningRequests(t *testing.T) {
 	eachAlgorithm(t, []Algorithm{FixedWindow, SlidingWindow}, func(t *testing.T, a Algorithm) {
 		var remaining [2]uint32
 		for between := range remaining {
@@ -118,7 +118,7 @@ func TestResetKeepsLeasedTokensDeducted(t *testing.T) {
 	eachAlgorithm(t, []Algorithm{TokenBucket, LeakyBucket, FixedWindow, SlidingLog, SlidingWindow}, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
 		l := limit(1, params(a, 10, 3600_000))
-		g := s.lease(5, MaxLease, nil, l)
+		grant := s.lease(5, MaxLease, nil, l)
 
 		s.reset(l.Key)
 		if got := s.take(0, l).Limits[0].Remaining; got != 5 {
@@ -128,7 +128,7 @@ func TestResetKeepsLeasedTokensDeducted(t *testing.T) {
 			t.Fatal("want exactly 5 free tokens after the reset")
 		}
 
-		s.lease(0, 1, []LeaseReturn{{ID: g.ID, Unused: 5}}, l)
+		s.lease(0, 1, []LeaseReturn{{ID: grant.ID, Unused: 5}}, l)
 		if !s.take(5, l).Allowed || s.take(1, l).Allowed {
 			t.Fatal("want exactly 5 free tokens after the lease was returned")
 		}
@@ -139,15 +139,15 @@ func TestResetKeepsLeasedTokensDeducted(t *testing.T) {
 func TestChangeToConcurrencyDropsLeases(t *testing.T) {
 	s := newShard(t)
 	l := limit(1, params(TokenBucket, 10, 1000))
-	g := s.lease(5, MaxLease, nil, l)
+	grant := s.lease(5, MaxLease, nil, l)
 
 	l.Params = params(Concurrency, 3, 60_000)
 	if !s.take(3, l).Allowed {
-		t.Fatal("denied")
+		t.Fatal("take(3) with 3 free slots was denied")
 	}
 
 	s.check()
-	s.lease(1, 1000, []LeaseReturn{{ID: g.ID, Unused: 5}}, l)
+	s.lease(1, 1000, []LeaseReturn{{ID: grant.ID, Unused: 5}}, l)
 	s.check()
 	if s.take(1, l).Allowed {
 		t.Fatal("returning a lease freed a slot")
@@ -184,11 +184,11 @@ func TestHighestRateInLongestWindow(t *testing.T) {
 
 		r := s.take(MaxRate-1, l)
 		if !r.Allowed || r.Limits[0].Remaining != 1 {
-			t.Fatalf("all tokens but one: %+v", r)
+			t.Fatalf("take(MaxRate-1) = %+v, want allowed with 1 remaining", r)
 		}
 
 		if r := s.take(2, l); r.Allowed || r.Limits[0].RetryIn <= 0 || r.Limits[0].RetryIn > 2*MaxWindow {
-			t.Fatalf("one token too many: %+v", r)
+			t.Fatalf("take(2) with 1 remaining = %+v, want denied with RetryIn within two windows", r)
 		}
 
 		s.now += fsm.Time(r.Limits[0].ResetIn)
@@ -205,8 +205,8 @@ func TestHighestRateInLongestWindow(t *testing.T) {
 	})
 }
 
-// Tokens of a short window become very many token·milliseconds when the rules change to a long window.
-func TestHoldsSurviveALongerWindow(t *testing.T) {
+// Converting the tokens of a short window to the bucket units of a long window must not overflow.
+func TestHoldsSurviveChangeToLongerWindow(t *testing.T) {
 	eachAlgorithm(t, []Algorithm{TokenBucket, LeakyBucket}, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
 		l := limit(1, params(a, MaxRate, 1000))
@@ -228,11 +228,11 @@ func TestHoldsSurviveALongerWindow(t *testing.T) {
 }
 
 // The expiry index stores 48 bits of time. A later time would wrap around.
-func TestExpiryIsLimitedToTheRangeOfTheIndex(t *testing.T) {
+func TestExpiryIsClampedToIndexRange(t *testing.T) {
 	s := newShard(t)
 	l := limit(1, bucket(1, 100_000_000, MaxWindow))
 	s.take(100_000_000, l)
-	if at := s.open(s.kept).NextExpiry(); at != maxExpiry {
+	if at := s.open(s.liveStore).NextExpiry(); at != maxExpiry {
 		t.Fatalf("next expiry is %d, want the maximum; now is %d", at, s.now)
 	}
 }
@@ -251,7 +251,7 @@ func TestReservationIDCanBeReusedAfterExpiry(t *testing.T) {
 	s.settle(SettleRequest{ID: 7, Mode: Confirm, Keys: []Key{l.Key}})
 }
 
-// If the algorithm has changed since, the old hold is dropped with the old state.
+// A retried reservation can still be settled if the algorithm changed between the attempts.
 func TestReservationCanBeRepeatedUnderAnotherAlgorithm(t *testing.T) {
 	s := newShard(t)
 	l := limit(1, params(FixedWindow, 10, 3600_000))
@@ -265,11 +265,11 @@ func TestReservationCanBeRepeatedUnderAnotherAlgorithm(t *testing.T) {
 // errors would let it pass.
 func TestFullConcurrencyLimitDeniesInsteadOfFailing(t *testing.T) {
 	s := newShard(t)
-	l := limit(1, params(Concurrency, MaxListed, long))
+	l := limit(1, params(Concurrency, MaxListed, longWindow))
 	s.take(MaxListed, l)
 
 	stored := "\x01" + string(l.Key[:])
-	decoded, err := decodeRow(s.kept.Keys[stored])
+	decoded, err := decodeRow(s.liveStore.Keys[stored])
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -281,20 +281,20 @@ func TestFullConcurrencyLimitDeniesInsteadOfFailing(t *testing.T) {
 		r.holds = append(r.holds, hold{kind: slot, id: 1<<40 + id, n: 1, at: whole.at, until: whole.until})
 	}
 
-	s.kept.Keys[stored], s.stored.Keys[stored] = r.Append(nil), r.Append(nil)
-	s.machine = s.open(s.kept)
+	s.liveStore.Keys[stored], s.reopenedStore.Keys[stored] = r.Append(nil), r.Append(nil)
+	s.machine = s.open(s.liveStore)
 	if got := s.reserve(0, 1000, 1, l); got.Allowed {
 		t.Errorf("allowed without a free slot: %+v", got)
 	}
 }
 
-func TestExpiredHoldsDoNotCountTowardsTheMaximum(t *testing.T) {
+func TestExpiredHoldsDoNotCountTowardsHoldLimit(t *testing.T) {
 	s := newShard(t)
 	l := limit(1, params(FixedWindow, 10, MaxWindow))
 	s.reserve(0, 1000, 0, l)
 	// Write the other holds directly into the stores, because ten thousand commands would take seconds.
 	stored := "\x01" + string(l.Key[:])
-	decoded, err := decodeRow(s.kept.Keys[stored])
+	decoded, err := decodeRow(s.liveStore.Keys[stored])
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -302,19 +302,19 @@ func TestExpiredHoldsDoNotCountTowardsTheMaximum(t *testing.T) {
 	for id := range uint64(MaxListed - 1) {
 		r.holds = append(r.holds, hold{kind: reserved, id: 1<<40 + id, at: s.now, until: s.now + 1000})
 	}
-	s.kept.Keys[stored] = r.Append(nil)
-	s.stored.Keys[stored] = r.Append(nil)
-	s.machine = s.open(s.kept)
+	s.liveStore.Keys[stored] = r.Append(nil)
+	s.reopenedStore.Keys[stored] = r.Append(nil)
+	s.machine = s.open(s.liveStore)
 
-	q := &ReserveRequest{TTL: 1000, TakeRequest: TakeRequest{Weight: 0, Limits: []Limit{l}}}
-	if r := s.do(OpReserve, q); r.Code != fsm.Exhausted {
+	req := &ReserveRequest{TTL: 1000, TakeRequest: TakeRequest{Weight: 0, Limits: []Limit{l}}}
+	if r := s.do(OpReserve, req); r.Code != fsm.Exhausted {
 		t.Fatalf("reserve with a full list: got %v %s, want Exhausted", r.Code, r.Body)
 	}
 	if r := s.do(OpLease, &LeaseRequest{Want: 1, TTL: 1, Limits: []Limit{l}}); r.Code != fsm.Exhausted {
 		t.Fatalf("lease with a full list: got %v %s, want Exhausted", r.Code, r.Body)
 	}
 	s.now += 1000
-	if r := s.do(OpReserve, q); r.Code != fsm.OK {
+	if r := s.do(OpReserve, req); r.Code != fsm.OK {
 		t.Fatalf("reserve after the holds expired: %v %s", r.Code, r.Body)
 	}
 }

@@ -7,7 +7,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// ResetRequest resets the usage of the counters Keys to zero. Leased tokens stay deducted.
+// ResetRequest resets the usage of the counters in Keys to zero. Leased tokens stay deducted.
 type ResetRequest struct {
 	Keys []Key
 	// Homes has the hash slot of each key.
@@ -15,19 +15,19 @@ type ResetRequest struct {
 }
 
 // Append appends the encoding.
-func (q *ResetRequest) Append(dst []byte) []byte {
-	return appendHomes(appendKeys(dst, q.Keys), q.Homes)
+func (req *ResetRequest) Append(dst []byte) []byte {
+	return appendHomes(appendKeys(dst, req.Keys), req.Homes)
 }
 
 // Decode decodes what Append encoded.
-func (q *ResetRequest) Decode(b []byte) error {
+func (req *ResetRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	q.Keys = decodeKeys(&d)
-	q.Homes = decodeHomes(&d, len(q.Keys))
+	req.Keys = decodeKeys(&d)
+	req.Homes = decodeHomes(&d, len(req.Keys))
 	return d.End("reset")
 }
 
-// ResetResult contains the number of counters that had been used.
+// ResetResult reports how many of the counters existed and were reset.
 type ResetResult struct {
 	Reset uint32
 }
@@ -44,17 +44,18 @@ func DecodeResetResult(b []byte) (ResetResult, error) {
 
 // reset clears the counters but does not delete their rows. The sweep does that, which preserves the invariant that each
 // row has exactly one entry in the expiry index.
-func reset(tx *fsm.Tx, q *ResetRequest) (*ResetResult, error) {
-	if err := requireHomes(tx.Slots(), q.Homes != nil); err != nil {
+func reset(tx *fsm.Tx, req *ResetRequest) (*ResetResult, error) {
+	if err := requireHomes(tx.Slots(), req.Homes != nil); err != nil {
 		return nil, err
 	}
-	n, err := resetKeys(tx, q)
+	n, err := resetKeys(tx, req)
 	return &ResetResult{n}, err
 }
 
-func resetKeys(tx *fsm.Tx, q *ResetRequest) (n uint32, _ error) {
-	for i := range q.Keys {
-		r, err := load(tx, &q.Keys[i])
+// resetKeys resets the counters in req that exist, and returns how many there were.
+func resetKeys(tx *fsm.Tx, req *ResetRequest) (n uint32, _ error) {
+	for i := range req.Keys {
+		r, err := load(tx, &req.Keys[i])
 		if err != nil {
 			return 0, err
 		}
@@ -66,11 +67,11 @@ func resetKeys(tx *fsm.Tx, q *ResetRequest) (n uint32, _ error) {
 		if len(r.holds) == 0 { // otherwise the leases keep the row until its old expiry
 			r.expires = tx.Now()
 		}
-		if q.Homes != nil {
-			r.home = Home{Slot: q.Homes[i], Known: true}
+		if req.Homes != nil {
+			r.home = Home{Slot: req.Homes[i], Known: true}
 		}
 
-		r.put(tx, &q.Keys[i])
+		r.put(tx, &req.Keys[i])
 		n++
 	}
 

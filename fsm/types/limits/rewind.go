@@ -2,9 +2,10 @@ package limits
 
 import "github.com/holdfastdb/holdfast/fsm"
 
-// rewind implements fsm.Type.Rewind. A counter moves as a whole, so it keeps its tokens and refills from now on.
+// rewind implements fsm.Type.Rewind, which is called when the shard time is set back. All times in the counter shift back by
+// the same amount, so the counter keeps its tokens and refills from the new time on.
 func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
-	if isListing(key) {
+	if isOwnerIndexKey(key) {
 		return nil
 	}
 
@@ -13,47 +14,47 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 		return err
 	}
 
-	c := stored.(*row)
-	back := r.From - r.To
-	for i := range c.holds {
-		c.holds[i].at -= back
-		c.holds[i].until -= back
+	counter := stored.(*row)
+	shift := r.From - r.To
+	for i := range counter.holds {
+		counter.holds[i].at -= shift
+		counter.holds[i].until -= shift
 	}
 
-	// Windows are aligned to the calendar. One that has begun by the new time stays, with its count and its end. The count of
-	// a later one goes to the window of the new time, which begins at begin.
+	// Windows are aligned to the clock, so they cannot simply shift. A window that started by the new time keeps its count
+	// and its end. The count of a later window moves to the window that contains the new time, which starts at begin.
 	moveWindow := func(start *fsm.Time, begin fsm.Time) {
 		switch {
 		case *start <= r.To:
-			c.expires += back
-		case c.expires <= r.To: // it has ended
-			*start -= back
+			counter.expires += shift
+		case counter.expires <= r.To: // the window had already ended
+			*start -= shift
 		default:
-			c.expires = max(c.expires, c.expires+back-(*start-begin))
+			counter.expires = max(counter.expires, counter.expires+shift-(*start-begin))
 			*start = begin
 		}
 	}
 
-	c.expires -= back
-	switch st := c.st.(type) {
+	counter.expires -= shift
+	switch st := counter.state.(type) {
 	case *tokenBucket:
-		st.at -= back
+		st.at -= shift
 	case *leakyBucket:
-		st.at -= back
+		st.at -= shift
 	case *slidingLog:
 		for i := range st.entries {
-			st.entries[i].at -= back
+			st.entries[i].at -= shift
 		}
 		if st.owed > 0 {
-			st.due -= back
+			st.due -= shift
 		}
 	case *fixedWindow:
-		moveWindow(&st.start, r.To) // the next advance finds the true beginning
+		moveWindow(&st.start, r.To) // the next advance computes the real start of the window
 	case *slidingWindow:
-		begin, _ := aligned(r.To, st.window, 0)
+		begin, _ := alignedWindow(r.To, st.window, 0)
 		moveWindow(&st.start, begin)
 	}
 
-	tx.PutRow(key, c)
+	tx.PutRow(key, counter)
 	return nil
 }

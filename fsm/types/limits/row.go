@@ -10,10 +10,10 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// row is a stored counter. It is stored under its Key.
+// row is the stored state of a counter, keyed by the counter's Key.
 type row struct {
 	alg     Algorithm // 0 after a reset; the next command then starts with a new state
-	st      state     // nil when alg is 0
+	state   state     // nil when alg is 0
 	holds   []hold    // ascending by until
 	expires fsm.Time  // when the row can be deleted, because it is equivalent to an unused counter
 	stored  bool      // the row is in the store and in the expiry index
@@ -34,8 +34,8 @@ const (
 )
 
 const (
-	// lateCharge is how long after its expiry a reservation can be charged, in milliseconds.
-	lateCharge = 3600 * 1000
+	// lateChargeMillis is how long after its expiry a reservation can be charged, in milliseconds.
+	lateChargeMillis = 3600 * 1000
 	// maxOverdue is the maximum number of expired reservations that a counter keeps.
 	maxOverdue = 100
 )
@@ -101,18 +101,18 @@ func (r *row) advance(p *Params, now fsm.Time) {
 	// outstanding tokens, so how much it has refilled depends on when each hold ended.
 	outstanding := r.outstanding()
 	ended := 0
-	var late []hold
+	var expiredReservations []hold
 	for ended < len(r.holds) && r.holds[ended].until <= now {
 		h := &r.holds[ended]
-		r.st.advance(p, h.until, outstanding)
+		r.state.advance(p, h.until, outstanding)
 		if h.kind != slot {
 			outstanding -= int64(h.n)
 		}
 		if h.kind != leased {
-			r.st.give(h.at, int64(h.n))
+			r.state.give(h.at, int64(h.n))
 		}
 		if h.kind == reserved {
-			late = append(late, *h)
+			expiredReservations = append(expiredReservations, *h)
 		}
 		ended++
 	}
@@ -121,10 +121,10 @@ func (r *row) advance(p *Params, now fsm.Time) {
 		r.holds = append(r.holds[:0], r.holds[ended:]...)
 	}
 
-	r.keepOverdue(late, now)
-	r.st.advance(p, now, outstanding)
+	r.keepOverdue(expiredReservations, now)
+	r.state.advance(p, now, outstanding)
 	if carried > 0 { // capped at the free tokens, so that changing the algorithm causes no debt
-		r.st.take(now, min(carried, max(r.st.free(p), 0)))
+		r.state.take(now, min(carried, max(r.state.free(p), 0)))
 	}
 }
 
@@ -137,7 +137,7 @@ func (r *row) carried(now fsm.Time) int64 {
 	case r.debt() != nil:
 		return MaxRate
 	}
-	return max(r.st.carried(now, r.expires)-r.outstanding(), 0)
+	return max(r.state.carried(now, r.expires)-r.outstanding(), 0)
 }
 
 // keepOverdue keeps expired reservations as overdue holds, so that their actual cost can still be charged. ended is sorted
@@ -150,7 +150,7 @@ func (r *row) keepOverdue(ended []hold, now fsm.Time) {
 	for _, h := range ended[max(len(ended)-maxOverdue, 0):] {
 		h.kind = overdue
 		h.n = 0
-		h.until += lateCharge
+		h.until += lateChargeMillis
 		if h.until > now {
 			r.add(h)
 			r.expires = max(r.expires, h.until)
@@ -186,7 +186,7 @@ func (r *row) findSettleable(id uint64, mode SettleMode, now fsm.Time) int {
 	h := &r.holds[at]
 	end := h.until
 	if h.kind == reserved && mode == Charge {
-		end += lateCharge
+		end += lateChargeMillis
 	}
 	if end <= now || (h.kind == overdue && mode != Charge) {
 		return -1
@@ -194,10 +194,10 @@ func (r *row) findSettleable(id uint64, mode SettleMode, now fsm.Time) int {
 	return at
 }
 
-// ready returns when a request for n tokens may succeed, or Never. It assumes that leased and reserved tokens are given
-// back when their hold ends.
+// ready returns the earliest time at which a request for n tokens may succeed, or Never. It assumes that leased and reserved
+// tokens are given back when their hold ends.
 func (r *row) ready(p *Params, now fsm.Time, n int64) fsm.Time {
-	at := r.st.ready(p, now, n, r.holds)
+	at := r.state.ready(p, now, n, r.holds)
 	if at == Never {
 		return at
 	}
@@ -210,7 +210,7 @@ func (r *row) ready(p *Params, now fsm.Time, n int64) fsm.Time {
 				left -= int64(h.n)
 			}
 		}
-		return r.st.ready(p, now, left, r.holds)
+		return r.state.ready(p, now, left, r.holds)
 	}
 
 	// Waiting for more holds to end means that fewer other tokens are needed, but also that the last of those holds ends
@@ -236,7 +236,7 @@ func (r *row) restart(a Algorithm) {
 	}
 
 	r.alg = a
-	r.st = newState(a)
+	r.state = newState(a)
 	r.holds = kept
 	r.rules = nil
 }
@@ -254,24 +254,24 @@ func (r *row) migrateHolds(p *Params, now fsm.Time) {
 	}
 
 	now = min(now, r.holds[0].until)
-	r.st.advance(p, now, 0)
+	r.state.advance(p, now, 0)
 
 	for i := range r.holds {
 		h := &r.holds[i]
-		_, at, ok := r.st.lease(p, now, h.until)
+		_, at, ok := r.state.lease(p, now, h.until)
 		if !ok {
 			r.holds = nil
 			return
 		}
 
-		n := min(int64(h.n), max(r.st.free(p), 0)) // a change of the algorithm causes no debt
+		n := min(int64(h.n), max(r.state.free(p), 0)) // a change of the algorithm causes no debt
 		switch h.kind {
 		case leased:
 			h.at = at
 		case reserved:
 			h.at = now
 		}
-		r.st.take(h.at, n)
+		r.state.take(h.at, n)
 	}
 }
 
@@ -279,8 +279,8 @@ func (r *row) migrateHolds(p *Params, now fsm.Time) {
 // may be used in the last moment of the lease and refill only after that, and a reservation can be charged as long as
 // it exists.
 func (r *row) unusedAt(p *Params, now fsm.Time) fsm.Time {
-	end := max(r.st.unusedAt(p, now), r.lastHold())
-	if w, ok := r.st.(*fixedWindow); ok && len(r.holds) > 0 {
+	end := max(r.state.unusedAt(p, now), r.lastHold())
+	if w, ok := r.state.(*fixedWindow); ok && len(r.holds) > 0 {
 		return max(end, w.end)
 	}
 
@@ -294,7 +294,7 @@ func (r *row) unusedAt(p *Params, now fsm.Time) fsm.Time {
 	}
 
 	if leasedTokens > 0 {
-		end = max(end, r.st.charged(last, leasedTokens))
+		end = max(end, r.state.charged(last, leasedTokens))
 	}
 	return end
 }
@@ -302,7 +302,7 @@ func (r *row) unusedAt(p *Params, now fsm.Time) fsm.Time {
 // expireHolds gives back the tokens of reservations and slots that expired before now. It does not need the rules of the
 // limit. Leases are left for the next advance.
 func (r *row) expireHolds(now fsm.Time) {
-	var late []hold
+	var expiredReservations []hold
 	kept := r.holds[:0]
 	for _, h := range r.holds {
 		if h.kind == leased || h.until > now {
@@ -310,14 +310,14 @@ func (r *row) expireHolds(now fsm.Time) {
 			continue
 		}
 
-		r.st.give(h.at, int64(h.n))
+		r.state.give(h.at, int64(h.n))
 		if h.kind == reserved {
-			late = append(late, h)
+			expiredReservations = append(expiredReservations, h)
 		}
 	}
 
 	r.holds = kept
-	r.keepOverdue(late, now)
+	r.keepOverdue(expiredReservations, now)
 }
 
 // lastHold returns when the last hold expires, or 0 if there is none.
@@ -351,9 +351,9 @@ func (r *row) Append(dst []byte) []byte {
 		head |= rowHasHolds
 	}
 
-	bucket, ok := r.st.(bucketState)
-	sized := ok && bucket.capacity().burst != 0
-	if sized {
+	bucket, ok := r.state.(bucketState)
+	hasSize := ok && bucket.capacity().burst != 0
+	if hasSize {
 		head |= rowHasSize
 	}
 	if r.home.Known {
@@ -385,8 +385,8 @@ func (r *row) Append(dst []byte) []byte {
 		return dst
 	}
 
-	dst = r.st.append(dst, r.expires)
-	if sized {
+	dst = r.state.append(dst, r.expires)
+	if hasSize {
 		dst = binary.AppendUvarint(dst, uint64(bucket.capacity().burst))
 		dst = binary.AppendUvarint(dst, uint64(bucket.capacity().forgiven))
 	}
@@ -400,8 +400,10 @@ func (r *row) Append(dst []byte) []byte {
 	return dst
 }
 
+// holdMinBytes is the smallest encoded size of a hold.
 const holdMinBytes = 12
 
+// decodeRow decodes what row.Append encoded.
 func decodeRow(b []byte) (fsm.Row, error) {
 	d := wire.NewDecoder(b)
 	head := d.Byte()
@@ -425,16 +427,16 @@ func decodeRow(b []byte) (fsm.Row, error) {
 	}
 
 	if r.alg != 0 {
-		if r.st = newState(r.alg); r.st == nil {
+		if r.state = newState(r.alg); r.state == nil {
 			d.Fail()
 		} else {
-			r.st.decode(&d, r.expires)
+			r.state.decode(&d, r.expires)
 		}
 	}
 
 	if head&rowHasSize != 0 {
-		if bucket, ok := r.st.(bucketState); ok {
-			*bucket.capacity() = size{burst: decodeRate(&d), forgiven: decodeTokenTime(&d)}
+		if bucket, ok := r.state.(bucketState); ok {
+			*bucket.capacity() = bucketSize{burst: decodeRate(&d), forgiven: decodeTokenTime(&d)}
 		} else {
 			d.Fail()
 		}
@@ -443,7 +445,7 @@ func decodeRow(b []byte) (fsm.Row, error) {
 	if head&rowHasDebt != 0 {
 		owed := d.Uvarint()
 		due := fsm.Time(d.Varint())
-		if st, ok := r.st.(debtState); ok && owed > 0 && owed <= maxDebt {
+		if st, ok := r.state.(debtState); ok && owed > 0 && owed <= maxDebt {
 			*st.debts() = debt{int64(owed), due}
 		} else {
 			d.Fail()
@@ -475,16 +477,16 @@ func load(tx *fsm.Tx, key *Key) (*row, error) {
 	return r, nil
 }
 
-// minLife is the minimum time in milliseconds before a counter is swept. It prevents churn: counters with short windows
+// minSweepDelayMillis is the minimum time in milliseconds before a counter is swept. It prevents churn: counters with short windows
 // would otherwise be deleted and recreated constantly.
-const minLife = 300_000
+const minSweepDelayMillis = 300_000
 
 // maxExpiry is the latest time that the expiry index can store.
 const maxExpiry fsm.Time = 1<<48 - 1
 
 // expiry returns when the counter should be swept next.
 func (r *row) expiry(tx *fsm.Tx) fsm.Time {
-	return min(max(r.expires, tx.Now()+minLife), maxExpiry)
+	return min(max(r.expires, tx.Now()+minSweepDelayMillis), maxExpiry)
 }
 
 // put stores the counter and adds it to the expiry index if it is new.
@@ -496,7 +498,8 @@ func (r *row) put(tx *fsm.Tx, key *Key) {
 	tx.PutRow(key[:], r)
 }
 
-// schedule adds the counter to the expiry index, under its key, its home and its owner, if it has one.
+// schedule adds the counter to the expiry index. The entry consists of the key, followed by the home and the owner if they
+// are set.
 func (r *row) schedule(tx *fsm.Tx, key []byte, owner Owner) {
 	entry := r.home.append(append(make([]byte, 0, KeyBytes+homeBytes+ownerBytes), key...))
 	if owner != 0 {
@@ -541,7 +544,7 @@ func check(r kv.Reader, _ fsm.Time) error {
 	defer it.Close()
 
 	for it.Next() {
-		if isListing(it.Key()[1:]) {
+		if isOwnerIndexKey(it.Key()[1:]) {
 			if _, err := r.Get(append([]byte{TypeID}, it.Key()[1+ownerPrefixBytes:]...)); err != nil {
 				return fmt.Errorf("the counter of the listing %x: %w", it.Key(), err)
 			}
@@ -562,7 +565,7 @@ func check(r kv.Reader, _ fsm.Time) error {
 			return fmt.Errorf("counter %x expires at %d, before its last hold at %d", it.Key(), r.expires, r.lastHold())
 		}
 
-		if c, ok := r.st.(*concurrency); ok {
+		if c, ok := r.state.(*concurrency); ok {
 			var held int64
 			for _, h := range r.holds {
 				held += int64(h.n)

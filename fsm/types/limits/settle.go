@@ -47,7 +47,7 @@ func (req *ReserveRequest) Decode(b []byte) error {
 	return req.TakeRequest.Decode(d.Rest())
 }
 
-// reserve takes tokens like take, and adds a hold for them to each counter.
+// reserve decides on a request and, if it is allowed, takes the tokens and adds a hold for them to each counter.
 func reserve(tx *fsm.Tx, req *ReserveRequest) (*TakeResult, error) {
 	var d decision
 	if err := d.load(tx, req.Limits); err != nil {
@@ -83,9 +83,9 @@ func reserve(tx *fsm.Tx, req *ReserveRequest) (*TakeResult, error) {
 		return nil, err
 	}
 
-	t := &TakeResult{Allowed: d.evaluate(weight)}
-	if t.Allowed {
-		t.Hold = id
+	result := &TakeResult{Allowed: d.evaluate(weight)}
+	if result.Allowed {
+		result.Hold = id
 		for i := range d.limits {
 			if d.short[i] {
 				continue
@@ -93,7 +93,7 @@ func reserve(tx *fsm.Tx, req *ReserveRequest) (*TakeResult, error) {
 
 			l := &d.limits[i]
 			r := d.rows[i]
-			r.st.take(d.now, weight)
+			r.state.take(d.now, weight)
 
 			h := hold{kind: reserved, id: id, n: req.Weight, at: d.now, until: d.now + fsm.Time(req.TTL)}
 			if l.Algorithm == Concurrency {
@@ -109,9 +109,9 @@ func reserve(tx *fsm.Tx, req *ReserveRequest) (*TakeResult, error) {
 	}
 
 	d.chargeDenied(weight)
-	t.Limits = d.results(weight, nil)
-	d.store(tx, t.Allowed)
-	return t, nil
+	result.Limits = d.results(weight, nil)
+	d.store(tx, result.Allowed)
+	return result, nil
 }
 
 // SettleMode determines how a reservation ends.
@@ -127,14 +127,14 @@ const (
 	Charge SettleMode = 2
 )
 
-// SettleRequest settles the reservation or releases the slots with this ID on the counters Keys.
+// SettleRequest settles the reservation, or releases the concurrency slots, with the given ID on the counters in Keys.
 type SettleRequest struct {
 	ID     uint64
 	Mode   SettleMode
 	Actual uint32
 	Keys   []Key
-	// Homes has the hash slot of each key. The slots come from a client's token and are untrusted, so they must not be
-	// stored in the counters.
+	// Homes has the hash slot of each key. The values come from the client's reservation_id or release_token and are
+	// untrusted, so they must not be stored in the counters.
 	Homes []uint16
 }
 
@@ -183,7 +183,7 @@ func decodeKeys(d *wire.Decoder) []Key {
 	return keys
 }
 
-// SettleResult reports how many tokens were refunded or charged. If the limits differ, it has the highest numbers.
+// SettleResult reports how many tokens were refunded or charged. Each number is the maximum over all counters.
 type SettleResult struct {
 	Refunded, Charged uint32
 }
@@ -257,9 +257,9 @@ func (r *row) settle(at int, req *SettleRequest, now fsm.Time, s *SettleResult) 
 	}
 
 	if actual < h.n {
-		r.st.give(h.at, int64(h.n-actual))
+		r.state.give(h.at, int64(h.n-actual))
 		if inject.On(inject.RefundTwice) {
-			r.st.give(h.at, int64(h.n-actual))
+			r.state.give(h.at, int64(h.n-actual))
 		}
 		s.Refunded = max(s.Refunded, h.n-actual)
 	} else if actual > h.n {
@@ -268,12 +268,13 @@ func (r *row) settle(at int, req *SettleRequest, now fsm.Time, s *SettleResult) 
 	}
 }
 
-// chargeExcess takes the n tokens by which the actual cost exceeds the reservation. They count from now, because the
-// window in which the reservation was made may have ended.
+// chargeExcess takes the n tokens by which the actual cost exceeds the reservation. They count from now, because the window
+// in which the reservation was made may have ended. If the row has no saved rules, they count at the time of the reservation
+// instead.
 func (r *row) chargeExcess(h *hold, n int64, now fsm.Time) {
 	if r.rules == nil {
-		r.st.take(h.at, n)
-		r.expires = r.st.charged(r.expires, n)
+		r.state.take(h.at, n)
+		r.expires = r.state.charged(r.expires, n)
 		return
 	}
 
@@ -281,8 +282,8 @@ func (r *row) chargeExcess(h *hold, n int64, now fsm.Time) {
 	r.expires = max(r.expires, r.unusedAt(r.rules, now))
 }
 
-// view returns a private copy of a counter, which a query may modify.
-func view(v *fsm.View, key *Key) (*row, error) {
+// viewRow returns a private copy of a counter, which a query may modify.
+func viewRow(v *fsm.View, key *Key) (*row, error) {
 	value, err := v.Get(key[:])
 	if errors.Is(err, kv.ErrNotFound) {
 		return &row{}, nil

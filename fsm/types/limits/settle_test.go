@@ -6,9 +6,11 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
+// leasable lists the algorithms that support leases.
 var leasable = []Algorithm{TokenBucket, SlidingWindow, SlidingLog, FixedWindow, LeakyBucket}
 
-const long fsm.Millis = 3600_000
+// longWindow is long enough that no token refills while a test advances the time by a minute.
+const longWindow fsm.Millis = 3600_000
 
 // remaining returns the number of free tokens of a limit.
 func (s *shard) remaining(l Limit) uint32 {
@@ -44,20 +46,20 @@ func TestSettleConfirmsOrCharges(t *testing.T) {
 		t.Run(test.name, func(t *testing.T) {
 			eachAlgorithm(t, leasable, func(t *testing.T, a Algorithm) {
 				s := newShard(t)
-				l := limit(1, params(a, 10, long))
+				l := limit(1, params(a, 10, longWindow))
 
 				r := s.reserve(0, 60_000, 4, l)
 				if !r.Allowed || r.Hold == 0 || r.Limits[0].Remaining != 6 {
-					t.Fatalf("reserve: %+v", r)
+					t.Fatalf("reserve(4) = %+v, want allowed with a hold and 6 remaining", r)
 				}
 
-				q := SettleRequest{ID: r.Hold, Mode: test.mode, Actual: test.actual, Keys: []Key{l.Key}}
-				if got := s.settle(q); got != test.want {
+				req := SettleRequest{ID: r.Hold, Mode: test.mode, Actual: test.actual, Keys: []Key{l.Key}}
+				if got := s.settle(req); got != test.want {
 					t.Fatalf("settle: %+v, want %+v", got, test.want)
 				}
 
 				s.wantRemaining(l, test.remaining)
-				if r := s.do(OpSettle, &q); r.Code != fsm.NotFound {
+				if r := s.do(OpSettle, &req); r.Code != fsm.NotFound {
 					t.Fatalf("settled twice: %v", r.Code)
 				}
 
@@ -78,7 +80,7 @@ func TestNothingIsFreeUntilDebtIsRefilled(t *testing.T) {
 
 	s.settle(SettleRequest{ID: hold, Mode: Charge, Actual: 15, Keys: []Key{l.Key}})
 	if r := s.take(1, l).Limits[0]; !r.Denied || r.RetryIn != 6000 || r.ResetIn != 15_000 || r.Used != 15 {
-		t.Fatalf("%+v", r)
+		t.Fatalf("take(1) in debt = %+v, want denied with RetryIn 6000, ResetIn 15000 and 15 used", r)
 	}
 
 	s.now += 6000
@@ -90,7 +92,7 @@ func TestNothingIsFreeUntilDebtIsRefilled(t *testing.T) {
 func TestExpiredReservationIsRefunded(t *testing.T) {
 	eachAlgorithm(t, leasable, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
-		l := limit(1, params(a, 10, long))
+		l := limit(1, params(a, 10, longWindow))
 		s.reserve(0, 5000, 4, l)
 		s.now += 4999
 		s.wantRemaining(l, 6)
@@ -105,27 +107,27 @@ func TestExpiredReservationIsRefunded(t *testing.T) {
 func TestExpiredReservationCanStillBeCharged(t *testing.T) {
 	eachAlgorithm(t, leasable, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
-		l := limit(1, params(a, 10, long))
+		l := limit(1, params(a, 10, longWindow))
 		hold := s.reserve(0, 5000, 4, l).Hold
-		q := &SettleRequest{ID: hold, Mode: Charge, Actual: 2, Keys: []Key{l.Key}}
+		req := &SettleRequest{ID: hold, Mode: Charge, Actual: 2, Keys: []Key{l.Key}}
 		s.now += 5000
-		if r := s.do(OpSettle, &SettleRequest{ID: hold, Mode: Confirm, Keys: q.Keys}); r.Code != fsm.NotFound {
+		if r := s.do(OpSettle, &SettleRequest{ID: hold, Mode: Confirm, Keys: req.Keys}); r.Code != fsm.NotFound {
 			t.Fatalf("confirmed after its tokens were given back: %v", r.Code)
 		}
-		if got := s.settle(*q); got != (SettleResult{Charged: 2}) {
-			t.Fatalf("%+v", got)
+		if got := s.settle(*req); got != (SettleResult{Charged: 2}) {
+			t.Fatalf("late settle = %+v, want 2 charged", got)
 		}
 		s.wantRemaining(l, 8)
-		if r := s.do(OpSettle, q); r.Code != fsm.NotFound {
+		if r := s.do(OpSettle, req); r.Code != fsm.NotFound {
 			t.Fatalf("charged twice: %v", r.Code)
 		}
 		s.check()
 		s.drain()
 
 		s = newShard(t)
-		q.ID = s.reserve(0, 5000, 4, l).Hold
-		s.now += 5000 + lateCharge
-		if r := s.do(OpSettle, q); r.Code != fsm.NotFound {
+		req.ID = s.reserve(0, 5000, 4, l).Hold
+		s.now += 5000 + lateChargeMillis
+		if r := s.do(OpSettle, req); r.Code != fsm.NotFound {
 			t.Fatalf("charged more than an hour after the reservation expired: %v", r.Code)
 		}
 	})
@@ -135,7 +137,7 @@ func TestExpiredReservationCanStillBeCharged(t *testing.T) {
 func TestSettleRefundsExpiredReservations(t *testing.T) {
 	eachAlgorithm(t, leasable, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
-		l := limit(1, params(a, 10, long))
+		l := limit(1, params(a, 10, longWindow))
 		s.reserve(1, 1000, 3, l)
 		s.reserve(2, 2000, 3, l)
 		s.now += 1500
@@ -149,20 +151,20 @@ func TestSettleRefundsExpiredReservations(t *testing.T) {
 func TestRepeatedReserveTakesTokensOnce(t *testing.T) {
 	eachAlgorithm(t, everyAlgorithm, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
-		one := limit(1, params(a, 10, long))
-		two := limit(2, params(a, 10, long))
+		one := limit(1, params(a, 10, longWindow))
+		two := limit(2, params(a, 10, longWindow))
 		for range 3 {
 			r := s.reserve(77, 60_000, 4, one, two)
 			if !r.Allowed || r.Hold != 77 || r.Limits[0].Used != 4 || r.Limits[1].Used != 4 {
-				t.Fatalf("%+v", r)
+				t.Fatalf("reserve(77) = %+v, want hold 77 with 4 used in both limits", r)
 			}
 		}
 
 		if r := s.reserve(78, 60_000, 4, one, two); r.Hold != 78 || r.Limits[0].Used != 8 {
-			t.Fatalf("another reservation: %+v", r)
+			t.Fatalf("reserve(78) = %+v, want hold 78 with 8 used", r)
 		}
 		if r := s.reserve(77, 60_000, 4, one, two); !r.Allowed || r.Limits[0].Used != 8 {
-			t.Fatalf("the first reservation again: %+v", r)
+			t.Fatalf("repeated reserve(77) = %+v, want allowed with 8 used", r)
 		}
 
 		s.check()
@@ -173,20 +175,20 @@ func TestRepeatedReserveTakesTokensOnce(t *testing.T) {
 func TestReserveTakesFromAllLimitsOrNone(t *testing.T) {
 	eachAlgorithm(t, everyAlgorithm, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
-		wide := limit(1, params(a, 10, long))
-		narrow := limit(2, params(a, 3, long))
+		wide := limit(1, params(a, 10, longWindow))
+		narrow := limit(2, params(a, 3, longWindow))
 
 		r := s.reserve(7, 60_000, 4, wide, narrow)
 		if r.Allowed || r.Hold != 0 || !r.Limits[1].Denied || r.Limits[1].RetryIn != -1 {
-			t.Fatalf("%+v", r)
+			t.Fatalf("reserve(4) = %+v, want denied forever by the narrow limit", r)
 		}
 		if s.rows() != 0 {
-			t.Fatalf("rows were stored: %x", s.kept.Keys)
+			t.Fatalf("rows were stored: %x", s.liveStore.Keys)
 		}
 
 		narrow.Shadow = true
 		if r := s.reserve(7, 60_000, 4, wide, narrow); !r.Allowed || r.Limits[0].Used != 4 || r.Limits[1].Used != 0 {
-			t.Fatalf("shadow: %+v", r)
+			t.Fatalf("reserve(4) with a shadow limit = %+v, want allowed and only the enforced limit charged", r)
 		}
 
 		s.settle(SettleRequest{ID: 7, Mode: Charge, Keys: []Key{wide.Key, narrow.Key}})
@@ -199,34 +201,34 @@ func TestReserveTakesFromAllLimitsOrNone(t *testing.T) {
 
 func TestHoldsOfOneEntryHaveDifferentIDs(t *testing.T) {
 	s := newShard(t)
-	l := limit(1, params(TokenBucket, 10, long))
-	q := &ReserveRequest{TTL: 1000, TakeRequest: TakeRequest{1, []Limit{l}}}
-	out := s.entry(fsm.Entry{Frames: []fsm.Frame{{Calls: []fsm.Call{call(OpReserve, q), call(OpReserve, q)}}}})
+	l := limit(1, params(TokenBucket, 10, longWindow))
+	req := &ReserveRequest{TTL: 1000, TakeRequest: TakeRequest{1, []Limit{l}}}
+	out := s.entry(fsm.Entry{Frames: []fsm.Frame{{Calls: []fsm.Call{call(OpReserve, req), call(OpReserve, req)}}}})
 
 	first := decoded(s, out.Frames[0].Results[0], DecodeTakeResult)
 	second := decoded(s, out.Frames[0].Results[1], DecodeTakeResult)
 	if first.Hold == second.Hold || second.Limits[0].Used != 2 {
-		t.Fatalf("%+v %+v", first, second)
+		t.Fatalf("reservations = %+v and %+v, want different holds and 2 used", first, second)
 	}
 }
 
 func TestSettleOfUnknownReservationFails(t *testing.T) {
 	s := newShard(t)
-	l := limit(1, params(TokenBucket, 10, long))
+	l := limit(1, params(TokenBucket, 10, longWindow))
 
-	q := &SettleRequest{ID: 5, Mode: Charge, Keys: []Key{l.Key}}
-	if r := s.do(OpSettle, q); r.Code != fsm.NotFound {
+	req := &SettleRequest{ID: 5, Mode: Charge, Keys: []Key{l.Key}}
+	if r := s.do(OpSettle, req); r.Code != fsm.NotFound {
 		t.Fatalf("unknown counter: got %v, want NotFound", r.Code)
 	}
 
 	s.reserve(4, 1000, 1, l)
-	if r := s.do(OpSettle, q); r.Code != fsm.NotFound {
+	if r := s.do(OpSettle, req); r.Code != fsm.NotFound {
 		t.Fatalf("unknown reservation: got %v, want NotFound", r.Code)
 	}
 
-	g := s.lease(2, 1000, nil, l)
-	q.ID = g.ID
-	if r := s.do(OpSettle, q); r.Code != fsm.NotFound {
+	grant := s.lease(2, 1000, nil, l)
+	req.ID = grant.ID
+	if r := s.do(OpSettle, req); r.Code != fsm.NotFound {
 		t.Fatalf("id of a lease: got %v, want NotFound", r.Code)
 	}
 
@@ -239,13 +241,13 @@ func TestSlotsAreFreedByReleaseOrExpiry(t *testing.T) {
 
 	first := s.take(2, l)
 	if !first.Allowed || first.Hold == 0 || first.Limits[0].ResetIn != 10_000 {
-		t.Fatalf("%+v", first)
+		t.Fatalf("take(2) = %+v, want allowed with a hold and ResetIn 10000", first)
 	}
 
 	s.now += 4000
 	second := s.take(1, l)
 	if r := s.take(2, l).Limits[0]; !r.Denied || r.RetryIn != 6000 || r.ResetIn != 10_000 {
-		t.Fatalf("full: %+v", r)
+		t.Fatalf("take(2) with no free slot = %+v, want denied with RetryIn 6000 and ResetIn 10000", r)
 	}
 
 	// Confirming does not release the slot.
@@ -254,7 +256,7 @@ func TestSlotsAreFreedByReleaseOrExpiry(t *testing.T) {
 
 	// The actual cost does not matter for slots.
 	if r := s.settle(SettleRequest{ID: second.Hold, Mode: Charge, Actual: 9, Keys: []Key{l.Key}}); r != (SettleResult{Refunded: 1}) {
-		t.Fatalf("release: %+v", r)
+		t.Fatalf("release = %+v, want 1 refunded", r)
 	}
 
 	s.wantRemaining(l, 1)
@@ -274,10 +276,10 @@ func TestSlotsAreFreedByReleaseOrExpiry(t *testing.T) {
 }
 
 // A reserved slot is held for as long as the limit allows, not for the TTL of the reservation.
-func TestReservedSlotsLastForTheWindowOfTheLimit(t *testing.T) {
+func TestReservedSlotsLastForLimitWindow(t *testing.T) {
 	s := newShard(t)
 	slots := limit(1, params(Concurrency, 3, 10_000))
-	tokens := limit(2, params(TokenBucket, 100, long))
+	tokens := limit(2, params(TokenBucket, 100, longWindow))
 	r := s.reserve(0, 1000, 2, slots, tokens)
 	s.settle(SettleRequest{ID: r.Hold, Mode: Confirm, Keys: []Key{slots.Key, tokens.Key}})
 	s.now += 9999

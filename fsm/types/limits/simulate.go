@@ -3,10 +3,10 @@ package limits
 import "github.com/holdfastdb/holdfast/fsm"
 
 // Simulator makes the same decisions as the take command, but on its own counters and at times that the caller passes.
-// It shows what certain rules would have done. It must not be used concurrently.
+// It shows what given rules would have decided. It must not be used concurrently.
 type Simulator struct {
-	rows map[Key]*row
-	next uint64
+	rows       map[Key]*row
+	lastHoldID uint64 // id for the holds of the latest request
 }
 
 // NewSimulator returns a simulator with unused counters.
@@ -24,8 +24,8 @@ func (s *Simulator) Take(now fsm.Time, limits []Limit, weight uint32) TakeResult
 		d.rows[i] = r
 	}
 
-	s.next++
+	s.lastHoldID++
 	var t TakeResult
-	d.take(&t, int64(weight), s.next, nil)
+	d.take(&t, int64(weight), s.lastHoldID, nil)
 	return t
 }

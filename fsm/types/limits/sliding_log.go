@@ -13,7 +13,7 @@ import (
 type slidingLog struct {
 	window  fsm.Millis
 	entries []logEntry // sorted by time; entries of leases can be in the future
-	sum     int64
+	sum     int64      // total tokens in entries
 	debt
 }
 
@@ -25,12 +25,12 @@ type logEntry struct {
 func (l *slidingLog) advance(p *Params, now fsm.Time, _ int64) {
 	l.window = p.Window
 
-	// Debt is paid off in installments of rate tokens, one per window. Only the latest instalment is still in the log.
+	// Debt is paid off in installments of rate tokens, one per window. Only the latest installment is still in the log.
 	if l.owed > 0 && l.due <= now {
 		wholeWindows := int64(now-l.due) / l.window
 		at := l.due + fsm.Time(wholeWindows*l.window)
 		l.due = at + fsm.Time(l.window)
-		l.skip(p, wholeWindows)
+		l.payWindows(p, wholeWindows)
 		l.take(at, l.pay(int64(p.Rate)))
 	}
 
@@ -120,16 +120,16 @@ func (l *slidingLog) ready(p *Params, now fsm.Time, n int64, _ []hold) fsm.Time 
 	// Tokens become free as the oldest entries leave the window and as debt is paid off. Try each number of expired
 	// entries, and return the earliest time at which enough tokens are free.
 	missing := n - l.free(p)
-	first := Never
+	earliest := Never
 	for i := 0; ; i++ {
 		if missing <= 0 {
-			return min(first, now)
+			return min(earliest, now)
 		}
 		if missing <= l.owed {
-			first = min(first, max(now, windowsAfter(l.due, divUp(missing, int64(p.Rate)), l.window)))
+			earliest = min(earliest, max(now, windowsAfter(l.due, divUp(missing, int64(p.Rate)), l.window)))
 		}
 		if i == len(l.entries) {
-			return first
+			return earliest
 		}
 
 		missing -= l.entries[i].n

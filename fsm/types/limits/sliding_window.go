@@ -20,7 +20,7 @@ type slidingWindow struct {
 }
 
 func (w *slidingWindow) advance(p *Params, now fsm.Time, _ int64) {
-	start, _ := aligned(now, p.Window, 0)
+	start, _ := alignedWindow(now, p.Window, 0)
 	switch {
 	case w.window != p.Window: // new state, or the window changed: recent usage counts for the current window
 		w.cur += w.prev
@@ -30,7 +30,7 @@ func (w *slidingWindow) advance(p *Params, now fsm.Time, _ int64) {
 		w.prev = w.cur
 		w.cur = 0
 	case start > w.start: // whole windows have passed, in which only debt was paid off
-		w.skip(p, int64(start-w.start)/w.window-2)
+		w.payWindows(p, int64(start-w.start)/w.window-2)
 		w.prev = w.pay(int64(p.Rate))
 		w.cur = 0
 	}
@@ -108,12 +108,12 @@ func (w *slidingWindow) ready(p *Params, now fsm.Time, n int64, _ []hold) fsm.Ti
 
 	headroom := rate - n - w.cur - w.owed
 	if headroom < 0 {
-		full := w.windowsUntil(p, rate-n)
-		start = windowsAfter(w.start, full+1, w.window)
+		debtWindows := w.windowsUntil(p, rate-n)
+		start = windowsAfter(w.start, debtWindows+1, w.window)
 		prev = w.cur
-		headroom = rate - n - max(w.owed-full*rate, 0)
-		if full > 0 {
-			prev = min(w.owed-(full-1)*rate, rate)
+		headroom = rate - n - max(w.owed-debtWindows*rate, 0)
+		if debtWindows > 0 {
+			prev = min(w.owed-(debtWindows-1)*rate, rate)
 		}
 	}
 
@@ -147,7 +147,7 @@ func (w *slidingWindow) charged(expires fsm.Time, _ int64) fsm.Time {
 	return expires
 }
 
-// lease ends with the current window, because the tokens are counted in it.
+// lease caps a lease at the end of the current window, because its tokens are counted in that window.
 func (w *slidingWindow) lease(_ *Params, now, until fsm.Time) (fsm.Time, fsm.Time, bool) {
 	return min(until, w.start+fsm.Time(w.window)), now, true
 }

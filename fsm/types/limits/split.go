@@ -18,6 +18,7 @@ func (req *RecordRequest) slots() (fsm.Slots, bool) { return slotsOfLimits(req.L
 func (req *SettleRequest) slots() (fsm.Slots, bool) { return slotsOfHomes(req.Homes) }
 func (req *ResetRequest) slots() (fsm.Slots, bool)  { return slotsOfHomes(req.Homes) }
 
+// slotsOfLimits returns the range of hash slots that the limits touch, or false if they have no Home.
 func slotsOfLimits(limits []Limit) (fsm.Slots, bool) {
 	s := fsm.OneSlot(limits[0].Home.Slot)
 	for i := range limits {

@@ -7,7 +7,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/fsmtest"
 )
 
-// lowerHalf returns a function that executes calls in a shard that has given away the slots from 100.
+// lowerHalf returns a function that executes calls in a shard that has split and kept only slots 0 to 99.
 func lowerHalf(t *testing.T) func(op fsm.Op, body []byte) fsm.Result {
 	t.Helper()
 	must := func(err error) {
@@ -42,7 +42,8 @@ func lowerHalf(t *testing.T) func(op fsm.Op, body []byte) fsm.Result {
 	}
 }
 
-// requestsAt returns a request of each operation, for two counters.
+// requestsAt returns an encoded request for each operation, on two counters in the given hash slots. Without arguments, the
+// counters have no Home.
 func requestsAt(homes ...uint16) map[uint8][]byte {
 	all := []Limit{limit(1, params(TokenBucket, 10, 1000)), limit(2, params(TokenBucket, 10, 1000))}
 	for i, home := range homes {

@@ -82,7 +82,7 @@ func mulDiv(a, b, c int64) int64 {
 	return int64(min(q, 1<<63-1))
 }
 
-// mulDivUp is like mulDiv but rounds up.
+// mulDivUp returns a·b/c rounded up, saturating at the largest int64. No argument may be negative.
 func mulDivUp(a, b, c int64) int64 {
 	hi, lo := bits.Mul64(uint64(a), uint64(b))
 	if hi >= uint64(c) {
@@ -103,7 +103,7 @@ func divUp(a, b int64) int64 { return (a + b - 1) / b }
 // that bound, but a charge or a change of the rules can exceed it.
 func tokenTime(n int64, window fsm.Millis) int64 { return min(mulDiv(n, window, 1), maxTokenTime) }
 
-// rescale converts a value from the units of the old window to those of the new one.
+// rescale converts v from the bucket units of the old window to those of the new window, rounding down.
 func rescale(v, window, old int64) int64 {
 	if v < 0 {
 		return -min(mulDivUp(-v, window, old), maxTokenTime)

@@ -124,8 +124,8 @@ func decodeTake(d *wire.Decoder, buf []LimitResult) TakeResult {
 // DecodeTakeResult decodes the result of take, reserve and peek.
 func DecodeTakeResult(b []byte) (TakeResult, error) { return DecodeTakeResultInto(b, nil) }
 
-// DecodeTakeResultInto is like DecodeTakeResult, but avoids an allocation by decoding the per-limit results into buf if
-// they fit.
+// DecodeTakeResultInto decodes the result of take, reserve and peek. To avoid an allocation, it stores the per-limit results
+// in buf if they fit.
 func DecodeTakeResultInto(b []byte, buf []LimitResult) (TakeResult, error) {
 	d := wire.NewDecoder(b)
 	t := decodeTake(&d, buf)
@@ -151,15 +151,15 @@ func (d *decision) evaluate(weight int64) (ok bool) {
 	return d.reevaluate(weight)
 }
 
-// reevaluate is like evaluate, but keeps debts that look paid off. Use it after a charge, when the expiry of a counter does
-// not yet reflect its new debt.
+// reevaluate does the work of evaluate without first dropping debts that look paid off. Use it after a charge, when the
+// expiry of a counter does not yet reflect its new debt.
 func (d *decision) reevaluate(weight int64) (ok bool) {
 	ok = true
 	for i := range d.limits {
 		l := &d.limits[i]
 		r := d.rows[i]
 		r.advance(&l.Params, d.now)
-		d.short[i] = r.st.free(&l.Params) < weight && !inject.On(inject.AllowShort)
+		d.short[i] = r.state.free(&l.Params) < weight && !inject.On(inject.AllowShort)
 		if d.short[i] && !l.Shadow {
 			ok = false
 		}
@@ -180,8 +180,8 @@ func (d *decision) results(weight int64, buf []LimitResult) []LimitResult {
 		r := d.rows[i]
 		results[i] = LimitResult{
 			Policy: l.Policy, Shadow: l.Shadow, Denied: d.short[i],
-			Remaining: clamp(r.st.free(&l.Params)), Used: clamp(r.st.used(&l.Params)),
-			ResetIn: int64(max(r.st.unusedAt(&l.Params, d.now), r.slotEnd()) - d.now),
+			Remaining: clampUint32(r.state.free(&l.Params)), Used: clampUint32(r.state.used(&l.Params)),
+			ResetIn: int64(max(r.state.unusedAt(&l.Params, d.now), r.slotEnd()) - d.now),
 		}
 
 		if d.short[i] {
@@ -204,8 +204,8 @@ func (r *row) slotEnd() fsm.Time {
 	return 0
 }
 
-// clamp converts n to the nearest uint32.
-func clamp(n int64) uint32 { return uint32(min(max(n, 0), 1<<32-1)) }
+// clampUint32 converts n to the nearest uint32.
+func clampUint32(n int64) uint32 { return uint32(min(max(n, 0), 1<<32-1)) }
 
 // load reads the counters of the limits.
 func (d *decision) load(tx *fsm.Tx, limits []Limit) error {
@@ -243,7 +243,7 @@ func (d *decision) store(tx *fsm.Tx, taken bool) {
 		r.saveRules(&l.Params)
 
 		if !r.stored && l.Owner != 0 {
-			r.list(tx, l)
+			r.indexByOwner(tx, l)
 		}
 		r.put(tx, &l.Key)
 	}
@@ -266,7 +266,7 @@ func (d *decision) countsDenied(i int) bool { return d.short[i] && d.limits[i].C
 func (d *decision) chargeDenied(weight int64) {
 	for i := range d.limits {
 		if d.countsDenied(i) && d.limits[i].Algorithm != Concurrency {
-			d.rows[i].st.take(d.now, weight)
+			d.rows[i].state.take(d.now, weight)
 		}
 	}
 }
@@ -332,7 +332,7 @@ func (d *decision) take(t *TakeResult, weight int64, id uint64, buf []LimitResul
 
 			l := &d.limits[i]
 			r := d.rows[i]
-			r.st.take(d.now, weight)
+			r.state.take(d.now, weight)
 			if l.Algorithm == Concurrency && weight > 0 {
 				r.add(hold{kind: slot, id: id, n: uint32(weight), at: d.now, until: d.now + fsm.Time(l.Window)})
 				t.Hold = id
@@ -352,7 +352,7 @@ func peek(v *fsm.View, req *TakeRequest) (*TakeResult, error) {
 
 	d := decision{now: v.Now(), limits: req.Limits}
 	for i := range req.Limits {
-		r, err := view(v, &req.Limits[i].Key)
+		r, err := viewRow(v, &req.Limits[i].Key)
 		if err != nil {
 			return nil, err
 		}

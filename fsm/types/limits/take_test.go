@@ -14,12 +14,12 @@ func TestTakeFromAllLimitsOrNone(t *testing.T) {
 		wide := limit(1, params(a, 5, 3600_000))
 		narrow := limit(2, params(a, 2, 3600_000))
 		if r := s.take(2, wide, narrow); !r.Allowed || r.Limits[0].Remaining != 3 || r.Limits[1].Remaining != 0 {
-			t.Fatalf("%+v", r)
+			t.Fatalf("take(2) = %+v, want allowed with 3 and 0 remaining", r)
 		}
 
 		r := s.take(1, wide, narrow)
 		if r.Allowed || r.Limits[0].Denied || !r.Limits[1].Denied {
-			t.Fatalf("%+v", r)
+			t.Fatalf("take(1) = %+v, want denied only by the narrow limit", r)
 		}
 		if r.Limits[0].RetryIn != 0 || r.Limits[1].RetryIn <= 0 {
 			t.Fatalf("only the limit that denies may set RetryIn: %+v", r.Limits)
@@ -37,10 +37,10 @@ func TestDeniedRequestOnNewCountersStoresNothing(t *testing.T) {
 	eachAlgorithm(t, everyAlgorithm, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
 		if s.take(3, limit(1, params(a, 5, 1000)), limit(2, params(a, 2, 1000))).Allowed {
-			t.Fatal("allowed")
+			t.Fatal("take(3) with a limit of 2 was allowed")
 		}
 		if s.rows() != 0 {
-			t.Fatalf("rows were stored: %x", s.kept.Keys)
+			t.Fatalf("rows were stored: %x", s.liveStore.Keys)
 		}
 	})
 }
@@ -49,18 +49,18 @@ func TestShadowLimitCountsButNeverDenies(t *testing.T) {
 	eachAlgorithm(t, everyAlgorithm, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
 		shadow := limit(1, params(a, 2, 3600_000))
-		real := limit(2, params(a, 5, 3600_000))
+		enforced := limit(2, params(a, 5, 3600_000))
 		shadow.Shadow = true
-		s.take(2, shadow, real)
+		s.take(2, shadow, enforced)
 
-		r := s.take(2, shadow, real)
+		r := s.take(2, shadow, enforced)
 		if !r.Allowed || !r.Limits[0].Denied || !r.Limits[0].Shadow || r.Limits[1].Denied {
-			t.Fatalf("%+v", r)
+			t.Fatalf("take(2) = %+v, want allowed with only the shadow limit reporting a denial", r)
 		}
 		if r.Limits[0].Used != 2 || r.Limits[1].Used != 4 {
 			t.Fatalf("a shadow limit must count only what it would have allowed: %+v", r.Limits)
 		}
-		if r := s.take(2, shadow, real); r.Allowed {
+		if r := s.take(2, shadow, enforced); r.Allowed {
 			t.Fatalf("allowed beyond the other limit: %+v", r)
 		}
 
@@ -76,20 +76,20 @@ func TestRequestsOfAnyWeight(t *testing.T) {
 
 		r := s.take(0, l)
 		if !r.Allowed || r.Hold != 0 || r.Limits[0].Remaining != 4 || r.Limits[0].Used != 0 || r.Limits[0].ResetIn != 0 {
-			t.Fatalf("weight 0: %+v", r)
+			t.Fatalf("take(0) = %+v, want allowed with nothing used", r)
 		}
 
 		if r := s.take(5, l); r.Allowed || r.Limits[0].RetryIn != -1 {
-			t.Fatalf("more than the limit: %+v", r)
+			t.Fatalf("take(5) with a limit of 4 = %+v, want denied with RetryIn -1", r)
 		}
 		if r := s.take(4, l); !r.Allowed || r.Limits[0].Remaining != 0 {
-			t.Fatalf("all tokens: %+v", r)
+			t.Fatalf("take(4) = %+v, want allowed with 0 remaining", r)
 		}
 		if r := s.take(0, l); !r.Allowed {
-			t.Fatalf("weight 0 with no free tokens: %+v", r)
+			t.Fatalf("take(0) with no free tokens = %+v, want allowed", r)
 		}
 		if r := s.take(1<<32-1, l); r.Allowed || r.Limits[0].RetryIn != -1 {
-			t.Fatalf("the largest weight: %+v", r)
+			t.Fatalf("take(MaxUint32) = %+v, want denied with RetryIn -1", r)
 		}
 	})
 }
@@ -100,14 +100,14 @@ func TestPeekTakesNothing(t *testing.T) {
 		l := limit(1, params(a, 4, 3600_000))
 		for range 3 {
 			if r := s.peek(4, l); !r.Allowed || r.Limits[0].Remaining != 4 {
-				t.Fatalf("unused: %+v", r)
+				t.Fatalf("peek(4) on an unused counter = %+v, want allowed with 4 remaining", r)
 			}
 		}
 
 		s.take(3, l)
 		for range 3 {
 			if r := s.peek(2, l); r.Allowed || r.Limits[0].Remaining != 1 || r.Limits[0].RetryIn <= 0 {
-				t.Fatalf("used: %+v", r)
+				t.Fatalf("peek(2) after take(3) = %+v, want denied with 1 remaining", r)
 			}
 		}
 	})
@@ -122,12 +122,12 @@ func TestClockGoingBackFreesNothing(t *testing.T) {
 
 		s.now -= 500_000
 		if s.take(1, l).Allowed {
-			t.Fatal("allowed")
+			t.Fatal("take(1) on an exhausted limit was allowed after the clock went back")
 		}
 	})
 }
 
-func TestUsageSurvivesAChangeOfRules(t *testing.T) {
+func TestUsageSurvivesRuleChange(t *testing.T) {
 	hour := fsm.Millis(3600_000)
 	tests := map[string]struct {
 		before, after   Params
@@ -188,10 +188,10 @@ func TestSweepDeletesOnlyUnusedCounters(t *testing.T) {
 		long := limit(2, params(a, 2, 3600_000))
 		s.take(2, brief)
 		s.take(2, long)
-		s.now += minLife
+		s.now += minSweepDelayMillis
 
 		s.sweep()
-		if _, ok := s.kept.Keys["\x01"+string(brief.Key[:])]; ok {
+		if _, ok := s.liveStore.Keys["\x01"+string(brief.Key[:])]; ok {
 			t.Error("the sweep did not delete the unused counter")
 		}
 		if s.take(2, long).Allowed {
@@ -202,23 +202,23 @@ func TestSweepDeletesOnlyUnusedCounters(t *testing.T) {
 	})
 }
 
-// Sweeps must not look at a busy counter with a short window each time.
+// A busy counter with a short window must not be visited by every sweep.
 func TestBusyCounterIsSweptRarely(t *testing.T) {
-	const life = 300_000
+	const sweepIntervalMillis = 300_000
 	s := newShard(t)
 	l := limit(1, params(FixedWindow, 2, 10))
 	s.take(1, l)
 
 	first := s.machine.NextExpiry()
-	if first != s.now+life {
-		t.Fatalf("first sweep after %d ms, want %d", first-s.now, life)
+	if first != s.now+sweepIntervalMillis {
+		t.Fatalf("first sweep after %d ms, want %d", first-s.now, sweepIntervalMillis)
 	}
 
 	s.now = first
 	s.take(1, l)
 	s.sweep()
-	if next := s.machine.NextExpiry(); next != first+life {
-		t.Fatalf("next sweep after %d ms, want %d", next-first, life)
+	if next := s.machine.NextExpiry(); next != first+sweepIntervalMillis {
+		t.Fatalf("next sweep after %d ms, want %d", next-first, sweepIntervalMillis)
 	}
 }
 
@@ -238,7 +238,7 @@ func TestResetClearsUsageAndReservations(t *testing.T) {
 		}
 
 		if r := s.take(3, l); !r.Allowed || r.Limits[0].Remaining != 0 {
-			t.Fatalf("%+v", r)
+			t.Fatalf("take(3) after the reset = %+v, want allowed with 0 remaining", r)
 		}
 
 		s.reset(l.Key)
@@ -247,14 +247,14 @@ func TestResetClearsUsageAndReservations(t *testing.T) {
 
 		s.sweep()
 		if s.rows() != 0 {
-			t.Fatalf("a counter that was reset is not deleted at %d: %x", due, s.kept.Keys)
+			t.Fatalf("a counter that was reset is not deleted at %d: %x", due, s.liveStore.Keys)
 		}
 	})
 }
 
-// Whatever the commands, their order and the rules, the shard's two machines must store and return the same: one that
-// stays open and one that is opened again for each entry.
-func TestReopenedMachineStoresAndReturnsTheSame(t *testing.T) {
+// For any sequence of commands and rules, a machine that stays open and one that is reopened for each entry must store and
+// return the same. shard.entry makes the comparison.
+func TestReopenedMachineMatchesLongRunningMachine(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		s := newShard(t)
 		var holds, leases []uint64
@@ -290,11 +290,11 @@ func TestReopenedMachineStoresAndReturnsTheSame(t *testing.T) {
 					holds = append(holds, r.Hold)
 				}
 			case 3:
-				q := &ReserveRequest{TTL: ttl, TakeRequest: TakeRequest{weight, limits}}
+				req := &ReserveRequest{TTL: ttl, TakeRequest: TakeRequest{weight, limits}}
 				if rapid.Bool().Draw(t, "named") {
-					q.ID = drawID(nil)
+					req.ID = drawID(nil)
 				}
-				if r, err := DecodeTakeResult(s.do(OpReserve, q).Body); err == nil && r.Hold != 0 {
+				if r, err := DecodeTakeResult(s.do(OpReserve, req).Body); err == nil && r.Hold != 0 {
 					holds = append(holds, r.Hold)
 				}
 			case 4, 5:

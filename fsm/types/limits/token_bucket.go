@@ -14,7 +14,7 @@ import (
 // The bucket therefore refills only up to burst minus the outstanding tokens, so that the bucket and the holders together
 // never have more than burst.
 type tokenBucket struct {
-	size
+	bucketSize
 	window fsm.Millis // window that the units depend on; 0 in a new bucket
 	rate   int64      // rate of the last advance
 	level  int64      // in units; negative after a charge beyond the limit
@@ -24,7 +24,7 @@ type tokenBucket struct {
 func (b *tokenBucket) advance(p *Params, now fsm.Time, outstanding int64) {
 	rulesDiffer := b.window != p.Window || b.rate != int64(p.Rate) || b.burst != int64(p.Burst)
 	if b.window != 0 && rulesDiffer {
-		b.change(p, now, outstanding)
+		b.convertRules(p, now, outstanding)
 	}
 	b.adoptRules(p, now)
 
@@ -32,8 +32,8 @@ func (b *tokenBucket) advance(p *Params, now fsm.Time, outstanding int64) {
 	b.elapse(now, min(outstanding, b.burst))
 }
 
-// change converts the bucket to new rules. Used tokens stay used.
-func (b *tokenBucket) change(p *Params, now fsm.Time, outstanding int64) {
+// convertRules converts the bucket to new rules. Used tokens stay used.
+func (b *tokenBucket) convertRules(p *Params, now fsm.Time, outstanding int64) {
 	b.burst = b.lastBurst(p, b.window)
 	b.elapse(now, min(outstanding, b.burst))
 	if b.window != p.Window {
@@ -46,7 +46,7 @@ func (b *tokenBucket) change(p *Params, now fsm.Time, outstanding int64) {
 	b.level = max(tokenTime(b.burst, b.window)-used, -maxTokenTime)
 }
 
-// adoptRules adopts the rules p. A new bucket starts full.
+// adoptRules stores the window, rate and burst of p. A new bucket starts full.
 func (b *tokenBucket) adoptRules(p *Params, now fsm.Time) {
 	switch b.window {
 	case p.Window:

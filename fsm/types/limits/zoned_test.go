@@ -22,7 +22,8 @@ func daily(t *testing.T, zone string, now fsm.Time) Limit {
 	})
 }
 
-func moment(t *testing.T, text string) fsm.Time {
+// parseTime converts an RFC 3339 timestamp to a shard time.
+func parseTime(t *testing.T, text string) fsm.Time {
 	t.Helper()
 	at, err := time.Parse(time.RFC3339, text)
 	if err != nil {
@@ -32,27 +33,27 @@ func moment(t *testing.T, text string) fsm.Time {
 }
 
 // In Zurich, 2026-03-29 has 23 hours and 2026-10-25 has 25.
-func TestADayEndsAtMidnightOfItsTimeZone(t *testing.T) {
+func TestZonedDayEndsAtLocalMidnight(t *testing.T) {
 	for _, midnight := range []string{
 		"2026-03-29T00:00:00+01:00", "2026-03-30T00:00:00+02:00", "2026-07-01T00:00:00+02:00", "2026-10-25T00:00:00+02:00", "2026-10-26T00:00:00+01:00",
 	} {
-		end := moment(t, midnight)
+		end := parseTime(t, midnight)
 		for _, planned := range []fsm.Time{end - 20*hour, end - 1, end, end + 1} { // when a node built the limit for the requests around midnight
 			s := newShard(t)
 			s.now = end - 20*hour
 			if !s.take(5, daily(t, "Europe/Zurich", s.now)).Allowed {
-				t.Fatalf("%s: denied", midnight)
+				t.Fatalf("%s: the first take(5) of the day was denied", midnight)
 			}
 
 			l := daily(t, "Europe/Zurich", planned)
 			s.now = end - 1
 			if r := s.take(1, l); r.Allowed || r.Limits[0].RetryIn != 1 {
-				t.Errorf("%s, planned at %d: before midnight: %+v", midnight, planned-end, r)
+				t.Errorf("%s, planned at %d: take(1) before midnight = %+v, want denied with RetryIn 1", midnight, planned-end, r)
 			}
 
 			s.now = end
 			if r := s.take(5, l); !r.Allowed {
-				t.Errorf("%s, planned at %d: at midnight: %+v", midnight, planned-end, r)
+				t.Errorf("%s, planned at %d: take(5) at midnight = %+v, want allowed", midnight, planned-end, r)
 			}
 
 			if r := s.take(1, daily(t, "Europe/Zurich", s.now)); r.Allowed {
@@ -64,9 +65,9 @@ func TestADayEndsAtMidnightOfItsTimeZone(t *testing.T) {
 }
 
 // The time zone data of nodes may differ. A client must still get only one quota a day.
-func TestNodesWithDifferentTimeZoneDataShareAWindow(t *testing.T) {
+func TestNodesWithDifferentTimeZoneDataShareWindow(t *testing.T) {
 	s := newShard(t)
-	s.now = moment(t, "2026-07-01T12:00:00Z")
+	s.now = parseTime(t, "2026-07-01T12:00:00Z")
 	allowed := 0
 	for i := range 4 * 24 * 3 { // three days
 		zone := []string{"Europe/Zurich", "Europe/London"}[i%2]

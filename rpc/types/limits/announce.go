@@ -17,7 +17,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// commit announces a command that changes policies or domains, and executes it.
+// commit reports a command that changes policies or domains to the audit log and the approval check (see announce), and then
+// applies it to the catalog.
 func commit[R any](ctx context.Context, s *policies, call fsm.Call) (none R, _ error) {
 	steps := []step{{call: call}}
 	if err := s.announce(ctx, steps); err != nil {
@@ -26,14 +27,18 @@ func commit[R any](ctx context.Context, s *policies, call fsm.Call) (none R, _ e
 	return serve.ChangeCatalog[R](ctx, s.node, steps[0].call)
 }
 
-// announce describes catalog commands for the audit log and for approvals. If policies are protected, it makes the
-// commands conditional: an update and an assignment that are each harmless could together displace one.
+// announce describes the catalog commands in steps for the audit log and for approvals. It returns an error if the change
+// may not proceed.
+//
+// If any policy is protected by an approval rule, announce also adds preconditions to the commands, so that they fail if the
+// catalog changes after the check. Otherwise a concurrent update and assignment, each harmless alone, could together
+// override a protected policy.
 func (s *policies) announce(ctx context.Context, steps []step) error {
 	view := s.node.CatalogView()
 	defer view.Close()
 
 	return change.Announce(ctx, func() (*change.Plan, error) {
-		d := &description{view: catalog.View(view), rivals: make(map[string]*rival)}
+		d := &planBuilder{view: catalog.View(view), changed: make(map[string]*changedPolicy)}
 		pin := func() {
 			for i := range steps {
 				steps[i].call = d.pinned[i]
@@ -70,64 +75,68 @@ func (s *policies) announce(ctx context.Context, steps []step) error {
 	})
 }
 
-// description turns catalog commands into a plan.
-type description struct {
+// planBuilder builds the change.Plan for a list of catalog commands.
+type planBuilder struct {
 	change.Plan
 	view    kv.Reader
 	find    func(idOrName string) (catalog.Policy, error)
-	names   []string
-	rivals  map[string]*rival // by name
-	created string            // the name of the last new policy, whose assignments may follow
+	names   []string                  // affected policies and domains
+	changed map[string]*changedPolicy // the changed policies, by name
+	created string                    // the name of the last new policy, whose assignments may follow
 
-	pinned    []fsm.Call // the commands, with the conditions under which the plan is true
+	pinned    []fsm.Call // the commands, with preconditions that make them fail if the plan is outdated
 	histories []uint32   // the ExpectedHistory of updates
 }
 
-func (d *description) add(call fsm.Call) error {
+// add adds the edits of one catalog command to the plan.
+func (d *planBuilder) add(call fsm.Call) error {
 	switch call.Op {
 	case catalog.OpPutDomain:
-		return decoded(call, d.domain)
+		return withDecoded(call, d.domain)
 	case catalog.OpAssign, catalog.OpUnassign:
-		return decoded(call, func(q catalog.Assign) error { return d.assignments(&q, call.Op == catalog.OpAssign) })
+		return withDecoded(call, func(req catalog.Assign) error { return d.assignments(&req, call.Op == catalog.OpAssign) })
 	case catalog.OpDeletePolicy:
-		return decoded(call, func(q catalog.PolicyRef) error { return d.replace(q.Policy, "") })
+		return withDecoded(call, func(req catalog.PolicyRef) error { return d.replace(req.Policy, "") })
 	}
 
-	return decoded(call, func(q catalog.PolicyEdit) error {
-		d.names = append(d.names, q.Policy.Name)
-		d.rivals[q.Policy.Name] = &rival{Policy: q.Policy, allClients: true}
-		after := change.JSON(policyMessage(&q.Policy))
+	return withDecoded(call, func(req catalog.PolicyEdit) error {
+		d.names = append(d.names, req.Policy.Name)
+		d.changed[req.Policy.Name] = &changedPolicy{Policy: req.Policy, allClients: true}
+		after := change.JSON(policyMessage(&req.Policy))
 		if call.Op == catalog.OpUpdatePolicy {
-			return cmp.Or(d.replace(q.Policy.ID(), after), d.pinUpdate(q))
+			return cmp.Or(d.replace(req.Policy.ID(), after), d.pinUpdate(req))
 		}
 
-		d.created, d.Edits = q.Policy.Name, append(d.Edits, change.Edit{Noun: change.Policy, Name: q.Policy.Name, After: after, Message: new(pb.Policy)})
+		d.created, d.Edits = req.Policy.Name, append(d.Edits, change.Edit{Noun: change.Policy, Name: req.Policy.Name, After: after, Message: new(pb.Policy)})
 		return nil
 	})
 }
 
-// pinUpdate makes an update that changes a policy's rank conditional on the assignments in the view.
-func (d *description) pinUpdate(q catalog.PolicyEdit) error {
-	old, err := catalog.FindPolicy(d.view, q.Policy.ID())
-	if err == nil && old.Revision == q.Expected && old.Rank() == q.Policy.Rank() {
+// pinUpdate adds a precondition to an update that may change a policy's rank: the policy's history, which includes its
+// assignments, must not have grown since the view was taken.
+func (d *planBuilder) pinUpdate(req catalog.PolicyEdit) error {
+	old, err := catalog.FindPolicy(d.view, req.Policy.ID())
+	if err == nil && old.Revision == req.Expected && old.Rank() == req.Policy.Rank() {
 		return nil
 	}
 
-	_, last, err := catalog.HistoryRange(d.view, q.Policy.Number)
-	q.ExpectedHistory, d.histories = &last, append(d.histories, last)
-	d.pinned[len(d.pinned)-1] = catalog.Call(catalog.OpUpdatePolicy, q)
+	_, last, err := catalog.HistoryRange(d.view, req.Policy.Number)
+	req.ExpectedHistory, d.histories = &last, append(d.histories, last)
+	d.pinned[len(d.pinned)-1] = catalog.Call(catalog.OpUpdatePolicy, req)
 	return err
 }
 
-func decoded[Q any](call fsm.Call, f func(Q) error) error {
-	q, err := catalog.Decode[Q](call.Body)
+// withDecoded decodes the body of call and passes it to f.
+func withDecoded[Q any](call fsm.Call, f func(Q) error) error {
+	req, err := catalog.Decode[Q](call.Body)
 	if err != nil {
 		return err
 	}
-	return f(q)
+	return f(req)
 }
 
-func (d *description) replace(ref, after string) error {
+// replace adds an edit that replaces the policy ref with the JSON in after. An empty after deletes the policy.
+func (d *planBuilder) replace(ref, after string) error {
 	old, err := d.find(ref)
 	if err != nil {
 		return err
@@ -138,44 +147,46 @@ func (d *description) replace(ref, after string) error {
 	return nil
 }
 
-func (d *description) assignments(q *catalog.Assign, assign bool) (err error) {
-	p := catalog.Policy{Name: q.Policy}
-	if q.Policy != d.created {
-		if p, err = d.find(q.Policy); err != nil {
+// assignments adds an edit for each client that req assigns or, if assign is false, unassigns.
+func (d *planBuilder) assignments(req *catalog.Assign, assign bool) (err error) {
+	p := catalog.Policy{Name: req.Policy}
+	if req.Policy != d.created {
+		if p, err = d.find(req.Policy); err != nil {
 			return err
 		}
 	}
 
 	d.names = append(d.names, p.Name)
-	r := cmp.Or(d.rivals[p.Name], &rival{Policy: p})
-	d.rivals[p.Name], r.allClients = r, r.allClients || slices.Contains(q.Clients, catalog.Everyone)
+	changed := cmp.Or(d.changed[p.Name], &changedPolicy{Policy: p})
+	d.changed[p.Name], changed.allClients = changed, changed.allClients || slices.Contains(req.Clients, catalog.Everyone)
 	if assign {
-		q.ExpectedRank = new(r.Rank())
-		d.pinned[len(d.pinned)-1] = catalog.Call(catalog.OpAssign, q)
+		req.ExpectedRank = new(changed.Rank())
+		d.pinned[len(d.pinned)-1] = catalog.Call(catalog.OpAssign, req)
 	}
 
-	for _, client := range q.Clients {
+	for _, client := range req.Clients {
 		list, err := catalog.AssignmentsOf(d.view, client)
 		if err != nil {
 			return err
 		}
 
-		e := change.Edit{Noun: change.Policy, Name: p.Name, Client: client, Revision: uint64(p.Number)<<32 | uint64(p.Revision), Message: new(pb.Assignment)}
+		edit := change.Edit{Noun: change.Policy, Name: p.Name, Client: client, Revision: uint64(p.Number)<<32 | uint64(p.Revision), Message: new(pb.Assignment)}
 		if i := slices.IndexFunc(list, func(a catalog.Assignment) bool { return a.Policy == p.Number }); i >= 0 {
-			e.Before = change.JSON(assignmentMessage(list[i]))
+			edit.Before = change.JSON(assignmentMessage(list[i]))
 		}
 
 		if assign {
-			r.added = append(r.added, q.Of(p.Number, client))
-			e.After = change.JSON(assignmentMessage(q.Of(p.Number, client)))
+			changed.added = append(changed.added, req.Of(p.Number, client))
+			edit.After = change.JSON(assignmentMessage(req.Of(p.Number, client)))
 		}
-		d.Edits = append(d.Edits, e)
+		d.Edits = append(d.Edits, edit)
 	}
 
 	return nil
 }
 
-func (d *description) domain(q catalog.Domain) error {
+// domain adds the edit that imports or deletes an Envoy domain.
+func (d *planBuilder) domain(req catalog.Domain) error {
 	lines := func(yaml string) string {
 		if yaml == "" {
 			return ""
@@ -183,15 +194,16 @@ func (d *description) domain(q catalog.Domain) error {
 		return change.JSON(map[string][]string{"lines": strings.Split(yaml, "\n")})
 	}
 
-	e := change.Edit{Noun: change.Envoy, Name: q.Name, After: lines(q.YAML), Schema: envoyLines{}}
-	old, _, err := catalog.FindDomain(d.view, q.Name)
+	e := change.Edit{Noun: change.Envoy, Name: req.Name, After: lines(req.YAML), Schema: envoyLines{}}
+	old, _, err := catalog.FindDomain(d.view, req.Name)
 	e.Before = lines(old.YAML)
 	e.Revision = uint64(old.Updated)
-	d.Kind, d.names, d.Edits = change.Envoy, append(d.names, q.Name), append(d.Edits, e)
+	d.Kind, d.names, d.Edits = change.Envoy, append(d.names, req.Name), append(d.Edits, e)
 	return err
 }
 
-// envoySetting matches the lines of Envoy's configuration that cannot name a client.
+// envoySetting matches the lines of an Envoy configuration that cannot contain a client's name, and are therefore safe to
+// show in the audit log.
 var envoySetting = regexp.MustCompile(`^[ -]*(domain|key|descriptors|rate_limit|unit|requests_per_unit|unlimited|shadow_mode): *[\w-]*$`)
 
 // envoyLines is the change.Schema of the lines of Envoy's configuration.

@@ -27,43 +27,43 @@ import (
 // until all live nodes have it, so a large file can take longer than the request timeout.
 const applyTimeBudget = serve.RequestTimeout / 2
 
-// step is a change of the catalog that ApplyPolicies makes.
+// step is one catalog command, with its description for the response of ApplyPolicies.
 type step struct {
 	change *pb.AppliedChange
 	call   fsm.Call
 }
 
 // ApplyPolicies implements the service. It checks the whole request before it changes anything.
-func (s *policies) ApplyPolicies(ctx context.Context, q *pb.ApplyPoliciesRequest) (*pb.ApplyPoliciesResponse, error) {
-	steps, err := s.planApply(ctx, namesOf(ctx, access.Admin), q, serve.Actor(ctx))
+func (s *policies) ApplyPolicies(ctx context.Context, req *pb.ApplyPoliciesRequest) (*pb.ApplyPoliciesResponse, error) {
+	steps, err := s.planApply(ctx, namesOf(ctx, access.Admin), req, serve.Actor(ctx))
 	if err != nil {
 		return nil, err
 	}
 
-	if !q.DryRun {
+	if !req.DryRun {
 		if err := s.announce(ctx, steps); err != nil {
 			return nil, err
 		}
 	}
 
-	r := &pb.ApplyPoliciesResponse{}
+	resp := &pb.ApplyPoliciesResponse{}
 	begin := time.Now()
 	for _, step := range steps {
-		if !q.DryRun {
-			if r.Incomplete = time.Since(begin) > applyTimeBudget; r.Incomplete {
+		if !req.DryRun {
+			if resp.Incomplete = time.Since(begin) > applyTimeBudget; resp.Incomplete {
 				break
 			}
 			if _, err := s.node.Catalog(ctx, step.call); err != nil {
-				return nil, fmt.Errorf("%s %s, after %d other changes: %w", step.change.Action, step.change.Policy, len(r.Changes), err)
+				return nil, fmt.Errorf("%s %s, after %d other changes: %w", step.change.Action, step.change.Policy, len(resp.Changes), err)
 			}
 		}
-		r.Changes = append(r.Changes, step.change)
+		resp.Changes = append(resp.Changes, step.change)
 	}
 
-	return r, nil
+	return resp, nil
 }
 
-// applier plans the changes of a request.
+// applier computes the steps of an ApplyPolicies request.
 type applier struct {
 	*policies
 	view  kv.Reader // this node's copy of the catalog
@@ -74,7 +74,7 @@ type applier struct {
 }
 
 // planApply compares a request with the catalog, and returns the changes to make.
-func (s *policies) planApply(ctx context.Context, own tenant.Names, q *pb.ApplyPoliciesRequest, actor string) ([]step, error) {
+func (s *policies) planApply(ctx context.Context, granted tenant.Names, req *pb.ApplyPoliciesRequest, actor string) ([]step, error) {
 	view := s.node.CatalogView()
 	defer view.Close()
 
@@ -84,32 +84,32 @@ func (s *policies) planApply(ctx context.Context, own tenant.Names, q *pb.ApplyP
 		return nil, err
 	}
 
-	all = slices.DeleteFunc(all, func(p catalog.Policy) bool { return !own.Has(p.Name) })
+	all = slices.DeleteFunc(all, func(p catalog.Policy) bool { return !granted.Has(p.Name) })
 	known := make(map[string]*catalog.Policy, len(all))
 	for i := range all {
 		known[all[i].Name] = &all[i]
 	}
 
-	listed := make(map[string]bool, len(q.Policies))
-	for i, spec := range q.Policies {
+	listed := make(map[string]bool, len(req.Policies))
+	for i, spec := range req.Policies {
 		if listed[spec.Name] {
 			return nil, serve.Invalidf("policy %q is listed twice", spec.Name)
 		}
 		listed[spec.Name] = true
-		if err := a.policy(ctx, spec, known[spec.Name], q.Prune); err != nil {
+		if err := a.policy(ctx, spec, known[spec.Name], req.Prune); err != nil {
 			return nil, fmt.Errorf("policy %q, number %d in the list: %w", spec.Name, i+1, err)
 		}
 	}
 
 	for i := range all {
-		if p := &all[i]; q.Prune && !listed[p.Name] {
+		if p := &all[i]; req.Prune && !listed[p.Name] {
 			a.add("delete", p.Name, "", catalog.Call(catalog.OpDeletePolicy, catalog.PolicyRef{Policy: p.ID(), Actor: actor}))
 		}
 	}
 
 	for _, step := range a.steps {
 		if p := known[step.change.Policy]; p != nil {
-			if err := s.allowExclusive(own, p); err != nil {
+			if err := s.allowExclusive(granted, p); err != nil {
 				return nil, err
 			}
 		}
@@ -121,7 +121,8 @@ func (a *applier) add(action, name, detail string, call fsm.Call) {
 	a.steps = append(a.steps, step{&pb.AppliedChange{Action: action, Policy: name, Detail: detail}, call})
 }
 
-// policy adds the changes of one policy. old is nil if it does not exist.
+// policy adds the steps that make one policy and its assignments match spec. old is the stored policy, or nil if there is
+// none.
 func (a *applier) policy(ctx context.Context, spec *pb.PolicySpec, old *catalog.Policy, prune bool) error {
 	want, err := newPolicy(&pb.CreatePolicyRequest{
 		Name: spec.Name, Algorithm: spec.Algorithm, RateLimit: spec.RateLimit, TimeWindow: spec.TimeWindow,
@@ -145,7 +146,8 @@ func (a *applier) policy(ctx context.Context, spec *pb.PolicySpec, old *catalog.
 		edit.Expected = old.Revision
 		changed := differences(policyMessage(old), policyMessage(&want))
 
-		// The burst can be the same now, but differ for clients that have a rate of their own.
+		// An explicit burst that equals the default is still a change, because only the default follows a client's rate
+		// override.
 		if changed == "" && policy.DefaultBurst(old) != policy.DefaultBurst(&want) {
 			changed = fmt.Sprintf("burst_capacity: follows the rate: %t → %t", policy.DefaultBurst(old), policy.DefaultBurst(&want))
 		}
@@ -158,37 +160,38 @@ func (a *applier) policy(ctx context.Context, spec *pb.PolicySpec, old *catalog.
 }
 
 // differences lists the fields that differ, with their old and new values.
-func differences(old, now proto.Message) string {
+func differences(old, updated proto.Message) string {
 	var list []string
 	fields := old.ProtoReflect().Descriptor().Fields()
 	for i := range fields.Len() {
 		f := fields.Get(i)
-		if before, after := old.ProtoReflect().Get(f), now.ProtoReflect().Get(f); f.Kind() != protoreflect.MessageKind && !before.Equal(after) {
-			list = append(list, fmt.Sprintf("%s: %s → %s", f.Name(), text(before), text(after)))
+		if before, after := old.ProtoReflect().Get(f), updated.ProtoReflect().Get(f); f.Kind() != protoreflect.MessageKind && !before.Equal(after) {
+			list = append(list, fmt.Sprintf("%s: %s → %s", f.Name(), formatValue(before), formatValue(after)))
 		}
 	}
 	return strings.Join(list, ", ")
 }
 
-// text formats a value. It quotes strings, so that an empty one is visible.
-func text(v protoreflect.Value) string {
+// formatValue formats a field value. It quotes strings, so that an empty one is visible.
+func formatValue(v protoreflect.Value) string {
 	if s, ok := v.Interface().(string); ok {
 		return strconv.Quote(s)
 	}
 	return v.String()
 }
 
-// clients adds the changes of a policy's assignments. Neighbors in the list with the same settings share a step.
+// clients adds the steps that make the assignments of p match list. Consecutive clients with the same settings share a step.
+// If prune is set and list is not empty, all other clients are unassigned.
 func (a *applier) clients(ctx context.Context, p catalog.Policy, list []*pb.Assignment, prune bool) error {
 	var commands []catalog.Assign
 	listed := make(map[string]bool, len(list))
 	for _, c := range list {
 		c.ClientId = policy.Spelling(&p, c.ClientId)
-		q := &pb.AssignClientsRequest{
+		req := &pb.AssignClientsRequest{
 			PolicyId: p.Name, ClientIds: []string{c.ClientId}, OverrideRateLimit: c.OverrideRateLimit, OverrideBurstCapacity: c.OverrideBurstCapacity,
 			Priority: c.Priority, EffectiveFrom: c.EffectiveFrom, EffectiveTo: c.EffectiveTo, Blocked: c.Blocked, Unlimited: c.Unlimited,
 		}
-		if err := checkClients(q.PolicyId, q.ClientIds); err != nil {
+		if err := checkClients(req.PolicyId, req.ClientIds); err != nil {
 			return err
 		}
 		if listed[c.ClientId] {
@@ -196,7 +199,7 @@ func (a *applier) clients(ctx context.Context, p catalog.Policy, list []*pb.Assi
 		}
 
 		listed[c.ClientId] = true
-		want, err := a.newAssign(p, q)
+		want, err := a.newAssign(p, req)
 		if err != nil {
 			return fmt.Errorf("client %q: %w", c.ClientId, err)
 		}
@@ -219,8 +222,8 @@ func (a *applier) clients(ctx context.Context, p catalog.Policy, list []*pb.Assi
 	}
 
 	for i := range commands {
-		warnOfNames(ctx, &p, &commands[i])
-		a.add("assign", p.Name, some(commands[i].Clients), catalog.Call(catalog.OpAssign, commands[i]))
+		warnIfIneffective(ctx, &p, &commands[i])
+		a.add("assign", p.Name, summarizeClients(commands[i].Clients), catalog.Call(catalog.OpAssign, commands[i]))
 	}
 
 	if !prune || len(list) == 0 || p.Number == 0 {
@@ -237,7 +240,7 @@ func (a *applier) clients(ctx context.Context, p catalog.Policy, list []*pb.Assi
 			from = clients[len(clients)-1]
 		}
 		if gone := slices.DeleteFunc(clients, func(c string) bool { return listed[c] }); len(gone) > 0 {
-			a.add("unassign", p.Name, some(gone), catalog.Call(catalog.OpUnassign, catalog.Assign{Policy: p.Name, Clients: gone, Actor: a.actor}))
+			a.add("unassign", p.Name, summarizeClients(gone), catalog.Call(catalog.OpUnassign, catalog.Assign{Policy: p.Name, Clients: gone, Actor: a.actor}))
 		}
 	}
 
@@ -262,11 +265,11 @@ func (a *applier) assignment(client string, number uint32) (found catalog.Assign
 	return found, ok, nil
 }
 
-// some lists the first few clients, followed by the number of the rest.
-func some(clients []string) string {
-	const most = 5
-	if len(clients) <= most {
+// summarizeClients lists the first few clients, followed by the number of the rest.
+func summarizeClients(clients []string) string {
+	const maxShown = 5
+	if len(clients) <= maxShown {
 		return strings.Join(clients, ", ")
 	}
-	return fmt.Sprintf("%s and %d more", strings.Join(clients[:most], ", "), len(clients)-most)
+	return fmt.Sprintf("%s and %d more", strings.Join(clients[:maxShown], ", "), len(clients)-maxShown)
 }

@@ -23,8 +23,8 @@ type checkBatch struct {
 	limits  *service
 	ops     []check
 	plans   []plan
-	bodies  []byte // backing storage for the bodies of the calls
-	request pb.CheckRequest
+	bodies  []byte          // backing storage for the bodies of the calls
+	request pb.CheckRequest // reused to decode each check
 	respBuf responseBuf
 }
 
@@ -38,7 +38,8 @@ type check struct {
 }
 
 const (
-	// callBytes is the expected size of a check in the log. Larger ones only cost an allocation.
+	// callBytes is the expected encoded size of a check's command, used to preallocate bodies. A larger command only costs
+	// an allocation.
 	callBytes = 48
 	// maxPooledBytes is the size in bytes of the largest buffer that is reused. Without it, small frames would pin the memory of
 	// large ones, which their memory budget does not account for.
@@ -63,7 +64,7 @@ func (l *service) batch(n int, next serve.Batch) serve.Batch {
 	return b
 }
 
-// plan returns an empty plan.
+// plan returns an empty plan from the batch's reusable storage.
 func (b *checkBatch) plan() *plan {
 	if b.plans == nil {
 		b.plans = make([]plan, 0, len(b.ops)) // with this capacity, plans are never moved

@@ -14,8 +14,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/limits/policy"
 )
 
-// This file coordinates checks whose limits span several groups, so that a check takes from all limits or from none. The
-// protocol resembles two-phase commit, with expiring reservations instead of locks:
+// This file coordinates checks whose limits span several Raft groups (shards), so that a check takes from all limits or from
+// none. The protocol resembles two-phase commit, with expiring reservations instead of locks:
 //
 //  1. Reserve tokens in every group.
 //  2. If every group reserved, keep the reservations. Otherwise refund them all.
@@ -33,7 +33,7 @@ import (
 //
 //	first step               second step                          response
 //	all groups reserved      keep: all groups recorded it         allowed
-//	                         keep: one group has refunded before  that of the next round
+//	                         keep: one group has refunded before  the next round's response
 //	                         keep: one group does not respond     OUTCOME_UNKNOWN
 //	one group denied         refund                               denied
 //	the only group failed    none                                 its error; a retry finds the reservation
@@ -54,13 +54,13 @@ const (
 	// reserveTTL is how long reservations wait for the second step. It is longer than the longest deadline of a frame,
 	// so that no reservation expires before its confirmation arrives.
 	reserveTTL = fsm.MaxDeadline*time.Millisecond + 15*time.Second
-	// maxRounds bounds the rounds of one request. Each round has two steps, and all steps must fit into the window of
-	// results that a shard stores for a client.
+	// maxRounds bounds the rounds of one request. Each round has two steps, and the results of all steps must fit into the
+	// deduplication window that a shard keeps for a client.
 	maxRounds = fsm.MaxWindow / 2
 )
 
-// crossHold is the bit that marks the ids of reservations made by a coordinator. Ids that shards generate never have it.
-const crossHold = 1 << 63
+// crossShardHoldBit is the bit that marks the ids of reservations made by a coordinator. Ids that shards generate never have it.
+const crossShardHoldBit = 1 << 63
 
 // The alternatives for the second step, used as serve.CallID.Choice.
 const (
@@ -74,7 +74,7 @@ type decision struct {
 	results []limits.LimitResult
 	holds   []hold
 	now     fsm.Time
-	// reserved is set if the result is only that of a first step, which must still be confirmed.
+	// reserved is set if the result comes from the first step of the protocol, so the reservation must still be confirmed.
 	reserved bool
 }
 
@@ -84,7 +84,7 @@ var errRefunded = errors.New("the reservations were refunded")
 // coordinate executes a check or a reservation with several parts. ttl is the duration of the reservation, or 0 for a
 // check.
 func coordinate(ctx context.Context, p *plan, ttl time.Duration, c serve.Caller) (decision, error) {
-	c.ID |= crossHold
+	c.ID |= crossShardHoldBit
 	for n := range uint64(maxRounds) {
 		r := round{plan: p, Caller: c, ttl: ttl, number: 2*n + 1}
 		d, err := r.run(ctx)
@@ -99,9 +99,9 @@ func coordinate(ctx context.Context, p *plan, ttl time.Duration, c serve.Caller)
 type round struct {
 	*plan
 	serve.Caller
-	ttl      time.Duration
-	number   uint64      // call number of the first step; the second step has the next
-	replayed atomic.Bool // a first step was already executed in an earlier attempt
+	ttl      time.Duration // TTL of the client's reservation, or 0 for a check
+	number   uint64        // call number of the first step; the second step has the next
+	replayed atomic.Bool   // a first step was already executed in an earlier attempt
 }
 
 // run executes both steps. It returns errRefunded if the caller must start a new round.
@@ -284,7 +284,7 @@ func (r *round) proposeSecondStep(ctx context.Context, pt *part, choice uint64, 
 	return err
 }
 
-// nothingTaken is the error message if the first step failed and had no effect.
+// nothingTaken is the error message for a first step that failed without any lasting effect.
 const nothingTaken = "not all shards could reserve in time; nothing was taken"
 
 // abort refunds the reservations after the first step has failed, and returns the error for the client.
@@ -314,8 +314,9 @@ func (r *round) abort(ctx context.Context, err error) error {
 	return err
 }
 
-// mayHaveTaken reports whether an earlier attempt may have taken the tokens in one step, before a split separated the
-// parts. Any part that had responded would have returned that result.
+// mayHaveTaken reports whether an earlier attempt may have taken the tokens with a single take command, before a split
+// separated the parts. That is ruled out once any part has responded, because the part would have returned the stored
+// result.
 func (r *round) mayHaveTaken() bool {
 	return r.ttl == 0 && r.matches[0].Limit.Home.Known && !slices.ContainsFunc(r.parts, func(p part) bool { return p.time != 0 })
 }
@@ -350,7 +351,7 @@ func (r *round) refund(ctx context.Context, contested bool) (decided bool) {
 	return recorded.Load()
 }
 
-// applyRefund updates the results of a part whose reservation was refunded.
+// applyRefund corrects the remaining and used tokens in results after the reservation of part i was refunded.
 func (p *plan) applyRefund(results []limits.LimitResult, i int) {
 	for _, at := range p.parts[i].matchIndexes {
 		if r := &results[at]; !r.Denied {

@@ -16,18 +16,19 @@ import (
 // decisions counts the decisions of each policy, for the node's metrics.
 type decisions struct {
 	total *prometheus.CounterVec
-	known atomic.Pointer[map[string]*outcomes] // by policy; the map is replaced, so that reading it needs no lock
-	mu    sync.Mutex                           // for replacing it
+	known atomic.Pointer[map[string]*outcomes] // by policy name; copy-on-write, so that readers need no lock
+	mu    sync.Mutex                           // serializes writers of known
 }
 
+// outcomes holds one Prometheus counter for each possible decision.
 type outcomes struct{ allowed, denied, shadowDenied prometheus.Counter }
 
 const (
 	// maxCounted caps the cardinality of the policy label, because every label value costs memory here and in Prometheus.
 	// Further policies are counted together.
 	maxCounted = 1000
-	// others is the label for policies beyond maxCounted. It is not a valid policy name.
-	others = "(others)"
+	// overflowLabel is the label for policies beyond maxCounted. It is not a valid policy name.
+	overflowLabel = "(others)"
 )
 
 func newDecisions() *decisions {
@@ -43,7 +44,7 @@ func (d *decisions) count(policy string, denied, shadow bool) {
 	known := *d.known.Load()
 	c := known[policy]
 	if c == nil {
-		c = known[others] // exists when the maximum is reached
+		c = known[overflowLabel] // only exists once the cardinality limit is reached
 	}
 	if c == nil {
 		c = d.add(policy)
@@ -69,14 +70,14 @@ func (c *outcomes) count(denied, shadow bool) {
 	}
 }
 
-// add returns the counters of a new policy.
+// add creates and returns the counters of a policy. Beyond the cardinality limit, it returns the shared overflow counters.
 func (d *decisions) add(policy string) *outcomes {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
 	known := *d.known.Load()
 	if len(known) >= maxCounted {
-		policy = others
+		policy = overflowLabel
 	}
 
 	if c := known[policy]; c != nil {
@@ -91,15 +92,15 @@ func (d *decisions) add(policy string) *outcomes {
 }
 
 // countResponse counts the decision of each policy that applied to a check.
-func (l *service) countResponse(p *plan, r *pb.CheckResponse) {
-	for _, s := range r.Limits {
+func (l *service) countResponse(p *plan, resp *pb.CheckResponse) {
+	for _, s := range resp.Limits {
 		if s.PolicyName != "" { // otherwise, the policy was deleted in the meantime
 			l.count(p, s.PolicyName, s.Scope, s.Denied, s.Shadow)
 		}
 	}
 }
 
-// count counts the decision of a policy for the metrics, and a denial also for Top.
+// count records the decision of a policy in the metrics. It also records a denial in the statistics that Top reports.
 func (l *service) count(p *plan, policy, scope string, denied, shadow bool) {
 	l.decisions.count(policy, denied, shadow)
 	if denied {

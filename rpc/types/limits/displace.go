@@ -13,16 +13,18 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// rival is a policy as it will be after a request. Its stored assignments count even if the request replaces them, because
-// a request can fail partway.
-type rival struct {
+// changedPolicy is a policy that a request changes, in its state after the request. It may displace a protected policy, that is,
+// stop that policy from applying to some client. Its stored assignments count even if the request replaces them,
+// because a request can fail partway.
+type changedPolicy struct {
 	catalog.Policy
-	added      []catalog.Assignment
-	allClients bool // the change also affects clients that the request does not name
+	added      []catalog.Assignment // assignments that the request makes
+	allClients bool                 // the change also affects clients that the request does not name
 }
 
-// displaced returns the protected policies that a changed policy outranks for some client, or may crowd out.
-func (d *description) displaced(ctx context.Context, protected func(string) bool) (names []string, _ error) {
+// displaced returns the names of the protected policies that the change may stop from applying: either a changed policy
+// outranks them for some client, or it pushes them beyond the maximum number of limits per check.
+func (d *planBuilder) displaced(ctx context.Context, protected func(string) bool) (names []string, _ error) {
 	all, err := catalog.AllPolicies(d.view)
 	s := assignmentSearch{view: d.view, err: err}
 	for i := range all {
@@ -31,12 +33,12 @@ func (d *description) displaced(ctx context.Context, protected func(string) bool
 			continue
 		}
 
-		if d.crowds(&s, all, p) {
+		if d.crowdsOut(&s, all, p) {
 			names = append(names, p.Name)
 			continue
 		}
 
-		for _, r := range d.rivals {
+		for _, r := range d.changed {
 			if r.Number != p.Number && r.Active && policy.Compete(&r.Policy, p) && s.outranks(ctx, r, p) {
 				names = append(names, p.Name)
 				break
@@ -47,9 +49,9 @@ func (d *description) displaced(ctx context.Context, protected func(string) bool
 	return names, s.err
 }
 
-// crowds reports whether, with the changed policy, so many policies apply to every client that p could be dropped from a
-// check; see selectEnforced.
-func (d *description) crowds(s *assignmentSearch, stored []catalog.Policy, p *catalog.Policy) bool {
+// crowdsOut reports whether, after the change, so many policies apply to every client that p could be dropped from a check; see
+// selectEnforced.
+func (d *planBuilder) crowdsOut(s *assignmentSearch, stored []catalog.Policy, p *catalog.Policy) bool {
 	everyone, err := catalog.AssignmentsOf(d.view, catalog.Everyone)
 	s.err = cmp.Or(s.err, err)
 
@@ -58,57 +60,59 @@ func (d *description) crowds(s *assignmentSearch, stored []catalog.Policy, p *ca
 		forAll[a.Policy] = true
 	}
 
-	beside := func(q *catalog.Policy) bool {
-		return q.Number != p.Number && q.Active && !q.Shadow && policy.Overlap(q, p)
+	appliesAlongside := func(other *catalog.Policy) bool {
+		return other.Number != p.Number && other.Active && !other.Shadow && policy.Overlap(other, p)
 	}
 
 	changed := 0
 	unchanged := 0
 
-	for _, r := range d.rivals {
+	for _, r := range d.changed {
 		added := slices.ContainsFunc(r.added, func(a catalog.Assignment) bool { return a.Client == catalog.Everyone })
-		if r.allClients && (added || forAll[r.Number]) && beside(&r.Policy) {
+		if r.allClients && (added || forAll[r.Number]) && appliesAlongside(&r.Policy) {
 			changed++
 		}
 	}
 
 	for i := range stored {
-		q := &stored[i]
-		if r := d.rivals[q.Name]; (r == nil || !r.allClients) && forAll[q.Number] && beside(q) {
+		other := &stored[i]
+		if r := d.changed[other.Name]; (r == nil || !r.allClients) && forAll[other.Number] && appliesAlongside(other) {
 			unchanged++
 		}
 	}
 	return changed > 0 && changed+unchanged >= limits.MaxLimits
 }
 
-// assignmentSearch finds assignments, and keeps the first error.
+// assignmentSearch looks up assignments in a view of the catalog. Its methods record the first error in err instead of
+// returning it.
 type assignmentSearch struct {
 	view kv.Reader
 	err  error
 }
 
-func (s *assignmentSearch) outranks(ctx context.Context, r *rival, p *catalog.Policy) bool {
+// outranks reports whether r outranks p for any client that the change affects.
+func (s *assignmentSearch) outranks(ctx context.Context, r *changedPolicy, p *catalog.Policy) bool {
 	everyone := s.of(p, catalog.Everyone)
-	tried := make(map[int32]bool) // priorities that lose against all assignments of p
-	wins := func(a catalog.Assignment) bool {
-		loses := func(b catalog.Assignment) bool { return policy.Outranks(&r.Policy, &a, p, &b) }
+	tried := make(map[int32]bool) // priorities that were already compared with all assignments of p
+	outranksAny := func(a catalog.Assignment) bool {
+		isOutranked := func(b catalog.Assignment) bool { return policy.Outranks(&r.Policy, &a, p, &b) }
 		if a.Client == catalog.Everyone {
-			return s.contains(ctx, p, loses)
+			return s.contains(ctx, p, isOutranked)
 		}
 
 		if priority := a.EffectivePriority(&r.Policy); policy.NamesOverlap(p) && !tried[priority] {
 			tried[priority] = true
-			return s.contains(ctx, p, loses)
+			return s.contains(ctx, p, isOutranked)
 		}
-		return slices.ContainsFunc(append(s.of(p, a.Client), everyone...), loses)
+		return slices.ContainsFunc(append(s.of(p, a.Client), everyone...), isOutranked)
 	}
 
 	if r.allClients {
-		return slices.ContainsFunc(r.added, wins) || s.contains(ctx, &r.Policy, wins)
+		return slices.ContainsFunc(r.added, outranksAny) || s.contains(ctx, &r.Policy, outranksAny)
 	}
 
 	// A client whose assignment ends falls back to the assignment to every client.
-	return slices.ContainsFunc(append(s.of(&r.Policy, catalog.Everyone), r.added...), wins)
+	return slices.ContainsFunc(append(s.of(&r.Policy, catalog.Everyone), r.added...), outranksAny)
 }
 
 // of returns the assignment of a client to a policy, if there is one.
@@ -118,7 +122,7 @@ func (s *assignmentSearch) of(p *catalog.Policy, client string) []catalog.Assign
 	return slices.DeleteFunc(list, func(a catalog.Assignment) bool { return a.Policy != p.Number })
 }
 
-// contains reports whether f is true for an assignment of a policy.
+// contains reports whether f is true for any assignment of p.
 func (s *assignmentSearch) contains(ctx context.Context, p *catalog.Policy, f func(catalog.Assignment) bool) bool {
 	for after := ""; ; {
 		clients, more, err := catalog.ClientsOf(s.view, p.Number, after, catalog.MaxPage)
@@ -134,7 +138,8 @@ func (s *assignmentSearch) contains(ctx context.Context, p *catalog.Policy, f fu
 	}
 }
 
-// checkCrowdingOfUpdate is like checkCrowding, for an update that activates or re-ranks a policy assigned to every client.
+// checkCrowdingOfUpdate rejects an update after which more than limits.MaxLimits limits would apply to a check. It only
+// considers updates that activate or re-rank a policy that is assigned to every client.
 func (s *policies) checkCrowdingOfUpdate(old, p *catalog.Policy) error {
 	if old.Active && old.Rank() == p.Rank() {
 		return nil
@@ -163,9 +168,9 @@ func (s *policies) checkCrowding(p *catalog.Policy, a *catalog.Assign) error {
 	priority := *cmp.Or(a.Priority, &p.Priority)
 	now := func() fsm.Time { return s.node.Now(serve.CatalogGroup) }
 	for _, client := range a.Clients {
-		// A check with all fields is the one to which most limits apply.
-		q := policy.Request{Client: client, APIKey: "key", IP: "192.0.2.1", Region: "region", Resource: cmp.Or(p.Resource, "resource")}
-		matches, err := s.resolver.Resolve(nil, &q, now)
+		// A check that sets every field matches the most limits.
+		probe := policy.Request{Client: client, APIKey: "key", IP: "192.0.2.1", Region: "region", Resource: cmp.Or(p.Resource, "resource")}
+		matches, err := s.resolver.Resolve(nil, &probe, now)
 		if err != nil {
 			return err
 		}

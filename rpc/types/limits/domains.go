@@ -15,12 +15,12 @@ import (
 )
 
 // ImportEnvoy implements the service.
-func (s *policies) ImportEnvoy(ctx context.Context, q *pb.ImportEnvoyRequest) (*pb.ImportEnvoyResponse, error) {
-	if err := budget.From(ctx).Reserve(ctx, envoyrls.ParseMemory(q.Yaml)); err != nil {
+func (s *policies) ImportEnvoy(ctx context.Context, req *pb.ImportEnvoyRequest) (*pb.ImportEnvoyResponse, error) {
+	if err := budget.From(ctx).Reserve(ctx, envoyrls.ParseMemory(req.Yaml)); err != nil {
 		return nil, err
 	}
 
-	d, err := envoyrls.Parse(q.Yaml)
+	d, err := envoyrls.Parse(req.Yaml)
 	if err != nil {
 		return nil, serve.Invalidf("yaml: %v", err)
 	}
@@ -41,16 +41,16 @@ func (s *policies) ImportEnvoy(ctx context.Context, q *pb.ImportEnvoyRequest) (*
 		return nil, err
 	}
 
-	if !q.DryRun {
-		if err := s.putDomain(ctx, catalog.Domain{Name: d.Name, YAML: q.Yaml, Actor: serve.Actor(ctx)}); err != nil {
+	if !req.DryRun {
+		if err := s.putDomain(ctx, catalog.Domain{Name: d.Name, YAML: req.Yaml, Actor: serve.Actor(ctx)}); err != nil {
 			return nil, err
 		}
 	}
 	return &pb.ImportEnvoyResponse{Domain: d.Name, Rules: uint32(d.Rules)}, nil
 }
 
-// Limits on all domains together, because every node keeps them in memory. Concurrent imports through different nodes can
-// exceed the limits slightly.
+// Limits on the number and the total memory, in bytes, of Envoy domains, because every node keeps all of them in memory.
+// Concurrent imports through different nodes can exceed the limits slightly.
 const maxDomains, maxDomainMemory = 1000, 64 << 20
 
 // checkCapacity returns an error if importing a domain would exceed the limits on all domains.
@@ -76,60 +76,60 @@ func (s *policies) putDomain(ctx context.Context, d catalog.Domain) error {
 	return err
 }
 
-// envoyPage is the size of YAML in bytes after which a page ends. With the last domain it is at most 3 MiB, and gRPC
-// clients accept 4 MiB.
-const envoyPage = 2 << 20
+// envoyPageBytes is the amount of YAML after which a page of ListEnvoy ends. Including its last domain, a page is at most 3
+// MiB, below the 4 MiB that gRPC clients accept by default.
+const envoyPageBytes = 2 << 20
 
 // ListEnvoy implements the service.
-func (s *policies) ListEnvoy(ctx context.Context, q *pb.ListEnvoyRequest) (*pb.ListEnvoyResponse, error) {
+func (s *policies) ListEnvoy(ctx context.Context, req *pb.ListEnvoyRequest) (*pb.ListEnvoyResponse, error) {
 	view := s.node.CatalogView()
 	defer view.Close()
 
-	r := &pb.ListEnvoyResponse{}
+	resp := &pb.ListEnvoyResponse{}
 	size := 0
 
-	own := namesOf(ctx, access.Read)
+	granted := namesOf(ctx, access.Read)
 	seen := uint32(0)
-	err := catalog.DomainsAfter(catalog.View(view), q.PageToken, func(d catalog.Domain) bool {
-		if !own.Has(d.Name) {
+	err := catalog.DomainsAfter(catalog.View(view), req.PageToken, func(d catalog.Domain) bool {
+		if !granted.Has(d.Name) {
 			return true
 		}
 
-		if seen++; size >= envoyPage {
-			r.NextPageToken = r.Domains[len(r.Domains)-1].Domain
-			return !own.All() // the catalog has no total for a tenant
+		if seen++; size >= envoyPageBytes {
+			resp.NextPageToken = resp.Domains[len(resp.Domains)-1].Domain
+			return !granted.All() // for a tenant, keep scanning to count its domains
 		}
 
-		r.Domains = append(r.Domains, &pb.EnvoyDomain{Domain: d.Name, Yaml: d.YAML, Actor: d.Actor, UpdatedAt: serve.Timestamp(d.Updated)})
+		resp.Domains = append(resp.Domains, &pb.EnvoyDomain{Domain: d.Name, Yaml: d.YAML, Actor: d.Actor, UpdatedAt: serve.Timestamp(d.Updated)})
 		size += len(d.YAML)
 		return true
 	})
-	if err == nil && q.PageToken == "" {
-		if r.Total = &seen; own.All() {
-			r.Total, err = s.total(catalog.List{Domains: true})
+	if err == nil && req.PageToken == "" {
+		if resp.Total = &seen; granted.All() {
+			resp.Total, err = s.total(catalog.List{Domains: true})
 		}
 	}
 
-	return r, err
+	return resp, err
 }
 
 // DeleteEnvoy implements the service.
-func (s *policies) DeleteEnvoy(ctx context.Context, q *pb.DeleteEnvoyRequest) (*pb.DeleteEnvoyResponse, error) {
+func (s *policies) DeleteEnvoy(ctx context.Context, req *pb.DeleteEnvoyRequest) (*pb.DeleteEnvoyResponse, error) {
 	view := s.node.CatalogView()
-	_, found, err := catalog.FindDomain(catalog.View(view), q.Domain)
+	_, found, err := catalog.FindDomain(catalog.View(view), req.Domain)
 	if err := cmp.Or(err, view.Close()); err != nil {
 		return nil, err
 	}
 	if !found {
-		return nil, fsm.Errorf(fsm.NotFound, "no domain %q", q.Domain)
+		return nil, fsm.Errorf(fsm.NotFound, "no domain %q", req.Domain)
 	}
-	if err := s.putDomain(ctx, catalog.Domain{Name: q.Domain, Actor: serve.Actor(ctx)}); err != nil { // a domain without YAML is deleted
+	if err := s.putDomain(ctx, catalog.Domain{Name: req.Domain, Actor: serve.Actor(ctx)}); err != nil { // a domain without YAML is deleted
 		return nil, err
 	}
 	return &pb.DeleteEnvoyResponse{}, nil
 }
 
-// caps returns the caps of domains, for metrics.
+// caps returns the limits on Envoy domains and their current usage, for metrics.
 func (s *policies) caps() []serve.Cap {
 	sum := func(of func(*envoyrls.Domain) int64) func() int64 {
 		return func() (n int64) {

@@ -87,7 +87,7 @@ func (ls *leaser) requestLease(ctx context.Context, key leaseKey, req lease.Requ
 	if err != nil {
 		return lease.Grant{}, err
 	}
-	if call.Type == 0 {
+	if call.Type == 0 { // the limits cannot be leased
 		return lease.Grant{}, nil
 	}
 
@@ -104,13 +104,13 @@ func (ls *leaser) requestLease(ctx context.Context, key leaseKey, req lease.Requ
 		return lease.Grant{}, err
 	}
 
-	g, err := limits.DecodeLeaseResult(body)
+	result, err := limits.DecodeLeaseResult(body)
 	if err != nil {
 		return lease.Grant{}, err
 	}
 
-	grant := lease.Grant{ID: g.ID, Granted: g.Granted, Valid: time.Duration(g.TTL) * time.Millisecond, Leasable: g.Leasable}
-	for _, l := range g.State.Limits {
+	grant := lease.Grant{ID: result.ID, Granted: result.Granted, Valid: time.Duration(result.TTL) * time.Millisecond, Leasable: result.Leasable}
+	for _, l := range result.State.Limits {
 		if l.Denied && !l.Shadow {
 			grant.Retry = max(grant.Retry, time.Duration(l.RetryIn)*time.Millisecond)
 		}
@@ -118,7 +118,7 @@ func (ls *leaser) requestLease(ctx context.Context, key leaseKey, req lease.Requ
 	return grant, nil
 }
 
-// lease plans a lease for an SDK.
+// lease returns the step that executes an SDK's lease request.
 func (l *service) lease(req *pb.LeaseRequest, w serve.Who) (serve.Step, error) {
 	p, call, err := l.planLease(w.Principal, req)
 	if err != nil {
@@ -187,14 +187,14 @@ func (l *service) noLease(p *plan) *pb.LeaseResponse {
 
 // leaseResponse returns the response to a lease request.
 func (l *service) leaseResponse(p *plan, body []byte, now fsm.Time) (*pb.LeaseResponse, error) {
-	g, err := limits.DecodeLeaseResult(body)
+	result, err := limits.DecodeLeaseResult(body)
 	if err != nil {
 		return nil, err
 	}
 
 	resp := &pb.LeaseResponse{
-		Granted: g.Granted, ValidMs: uint32(g.TTL), Leasable: g.Leasable, LeaseId: g.ID,
-		State: l.response(p, g.State.Allowed, g.State.Limits, now), OnUnavailable: strictestFallback(p),
+		Granted: result.Granted, ValidMs: uint32(result.TTL), Leasable: result.Leasable, LeaseId: result.ID,
+		State: l.response(p, result.State.Allowed, result.State.Limits, now), OnUnavailable: strictestFallback(p),
 	}
 	return resp, nil
 }

@@ -53,7 +53,7 @@ type service struct {
 	node      serve.Node
 	resolver  *policy.Resolver
 	leases    *leaser
-	batches   sync.Pool // of *checks
+	batches   sync.Pool // of *checkBatch
 	decisions *decisions
 	rules     *ruleDecisions
 	denials   top.Recorder
@@ -194,7 +194,7 @@ func decodeDecision(p *plan, group uint32, body []byte, now fsm.Time) (decision,
 
 // decisionFromTake converts the result of a take to a decision, including the concurrency slots that it holds.
 func decisionFromTake(p *plan, group uint32, t *limits.TakeResult, now fsm.Time) decision {
-	d := decision{allowed: t.Allowed, results: t.Limits, now: now, reserved: t.Hold >= crossHold}
+	d := decision{allowed: t.Allowed, results: t.Limits, now: now, reserved: t.Hold >= crossShardHoldBit}
 	inResult := func(l limits.Limit) bool { return indexOfPolicy(t.Limits, l.Policy) >= 0 }
 	for i := range p.parts {
 		// Since the take, a split may have moved some of its limits to other groups.
@@ -206,7 +206,7 @@ func decisionFromTake(p *plan, group uint32, t *limits.TakeResult, now fsm.Time)
 	return d
 }
 
-// envoyCounters executes checks whose limits were found by the Envoy service.
+// envoyCounters implements envoyrls.Counters. It executes checks on the limits that the Envoy service has matched.
 type envoyCounters struct{ *service }
 
 // Take implements envoyrls.Counters.
@@ -297,7 +297,7 @@ func (l *service) queryParts(ctx context.Context, p *plan) (decision, error) {
 	return p.merge(), err
 }
 
-// checkOf returns a check of weight 0 for the given values. policyID is optional.
+// checkOf returns a check of weight 0 for the given values. If policyID is not empty, the check applies only that policy.
 func checkOf(client, apiKey, resource, ip, region, policyID string) *pb.CheckRequest {
 	none := uint32(0)
 	req := &pb.CheckRequest{ClientId: client, ApiKey: apiKey, Resource: resource, Ip: ip, Region: region, Weight: &none}
@@ -309,17 +309,17 @@ func checkOf(client, apiKey, resource, ip, region, policyID string) *pb.CheckReq
 
 // The default and maximum TTL of a reservation, in seconds.
 const (
-	defaultReserve = 60
-	maxReserve     = limits.MaxReserve / 1000
+	defaultReserveSeconds = 60
+	maxReserveSeconds     = limits.MaxReserve / 1000
 )
 
 // reservationTTL validates the TTL of a reservation, and applies the default if it is 0.
 func reservationTTL(ttlSeconds uint32) (time.Duration, error) {
 	if ttlSeconds == 0 {
-		ttlSeconds = defaultReserve
+		ttlSeconds = defaultReserveSeconds
 	}
-	if ttlSeconds > maxReserve {
-		return 0, serve.Invalidf("ttl_seconds must be 1 to %d", maxReserve)
+	if ttlSeconds > maxReserveSeconds {
+		return 0, serve.Invalidf("ttl_seconds must be 1 to %d", maxReserveSeconds)
 	}
 	return time.Duration(ttlSeconds) * time.Second, nil
 }
@@ -360,16 +360,16 @@ func (l *service) Reserve(ctx context.Context, req *pb.ReserveRequest) (*pb.Rese
 // earliestExpiry returns the time in milliseconds until the first hold of a reservation expires. Concurrency slots expire after
 // the window of their policy instead of after ttl.
 func (p *plan) earliestExpiry(ttl time.Duration) fsm.Millis {
-	first := fsm.Millis(limits.MaxWindow)
+	earliest := fsm.Millis(limits.MaxWindow)
 	for i := range p.matches {
 		l := &p.matches[i].Limit
-		lasts := ttl.Milliseconds()
+		holdMillis := ttl.Milliseconds()
 		if l.Algorithm == limits.Concurrency {
-			lasts = l.Window
+			holdMillis = l.Window
 		}
-		first = min(first, lasts)
+		earliest = min(earliest, holdMillis)
 	}
-	return first
+	return earliest
 }
 
 // Commit implements the service.

@@ -15,64 +15,69 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/limits/top"
 )
 
-// For access control, a counter is named after its client, or after its policy if its scope has no client.
+// This file enforces tenant namespaces on counters. For access control, a counter has the name of its client, or the name of
+// its policy if the policy does not count by client.
 
+// namesOf returns the names on which the authenticated client has the given role.
 func namesOf(ctx context.Context, role access.Role) tenant.Names {
 	return tenant.From(ctx, role, access.Limits)
 }
 
-func resetNames(q *pb.LimitResetRequest) []string { return tenant.Given(q.ClientId) }
+// resetNames returns the names that a Reset request must be authorized for.
+func resetNames(req *pb.LimitResetRequest) []string { return tenant.Given(req.ClientId) }
 
-// planFor is like planWithin, for a new plan.
-func (l *service) planFor(own tenant.Names, q *pb.CheckRequest, fill func(*plan, *pb.CheckRequest) error) (*plan, error) {
+// planFor allocates a plan, and fills and authorizes it with planWithin.
+func (l *service) planFor(granted tenant.Names, req *pb.CheckRequest, fill func(*plan, *pb.CheckRequest) error) (*plan, error) {
 	p := &plan{}
-	return p, l.planWithin(own, p, q, fill)
+	return p, l.planWithin(granted, p, req, fill)
 }
 
-// planWithin plans a request with fill. It denies the request unless own covers its client, its policies and all its
-// counters. Skipping the counters that own does not cover would silently disable limits.
-func (l *service) planWithin(own tenant.Names, p *plan, q *pb.CheckRequest, fill func(*plan, *pb.CheckRequest) error) error {
-	if own.All() {
-		return fill(p, q)
+// planWithin calls fill to plan a request into p. It returns a permission error unless granted covers the request's client,
+// its policies and all its counters. Skipping the counters that are not covered would silently disable limits.
+func (l *service) planWithin(granted tenant.Names, p *plan, req *pb.CheckRequest, fill func(*plan, *pb.CheckRequest) error) error {
+	if granted.All() {
+		return fill(p, req)
 	}
-	if client := q.GetClientId(); client != "" && !own.Has(client) {
-		return own.Allow(client)
+	if client := req.GetClientId(); client != "" && !granted.Has(client) {
+		return granted.Allow(client)
 	}
 
-	for _, name := range q.GetPolicies() {
-		if number, isID := catalog.ParsePolicyID(name); isID && !l.hasPolicy(own, number) {
+	for _, name := range req.GetPolicies() {
+		if number, isID := catalog.ParsePolicyID(name); isID && !l.hasPolicy(granted, number) {
 			return errNoPolicy(name)
-		} else if !isID && !own.Has(name) {
-			return own.Allow(name)
+		} else if !isID && !granted.Has(name) {
+			return granted.Allow(name)
 		}
 	}
 
-	if err := fill(p, q); err != nil {
+	if err := fill(p, req); err != nil {
 		return err
 	}
 
 	for i := range p.matches {
 		counted := len(p.parts) > 0 || !blocks(&p.matches[i])
-		if of := p.matches[i].Policy; counted && !policy.CountsClients(of) && !own.Has(of.Name) {
-			return own.Allow(of.Name)
+		if matched := p.matches[i].Policy; counted && !policy.CountsClients(matched) && !granted.Has(matched.Name) {
+			return granted.Allow(matched.Name)
 		}
 	}
 
-	p.ofTenant = true
+	p.forTenant = true
 	return nil
 }
 
-func (l *service) hasPolicy(own tenant.Names, number uint32) bool {
+// hasPolicy reports whether the policy with the given number exists and granted covers its name.
+func (l *service) hasPolicy(granted tenant.Names, number uint32) bool {
 	p := l.resolver.Policy(number)
-	return p != nil && own.Has(p.Name)
+	return p != nil && granted.Has(p.Name)
 }
 
-// token returns the token for the holds of a plan. Anyone can compute keys and guess ids, so a tenant's token also lists
-// the names of its counters, each after a dot. The names prove whom the keys belong to.
+// token returns the reservation_id or release_token for the holds of a plan. Anyone can compute keys and guess ids, so a
+// tenant's token also lists the names of its counters, each after a dot. A key is the hash of its counter's name, so the
+// names prove which client the keys belong to.
 func (p *plan) token(kind tokenKind, holds []hold) string {
 	p.addHomes(holds)
 	token := encodeToken(kind, holds)
-	if token == "" || !p.ofTenant {
+	if token == "" || !p.forTenant {
 		return token
 	}
 
@@ -86,11 +91,11 @@ func (p *plan) token(kind tokenKind, holds []hold) string {
 	return string(b)
 }
 
-// holdsOf decodes a token. It denies the request unless the client's grants cover all the token's counters.
-func (l *service) holdsOf(own tenant.Names, kind tokenKind, token string) ([]hold, error) {
+// holdsOf decodes a token into its holds. It returns a permission error unless granted covers all the token's counters.
+func (l *service) holdsOf(granted tenant.Names, kind tokenKind, token string) ([]hold, error) {
 	parts := strings.SplitN(token, ".", 1+limits.MaxLimits)
 	holds, err := decodeToken(kind, parts[0])
-	if err != nil || own.All() {
+	if err != nil || granted.All() {
 		return holds, err
 	}
 
@@ -101,26 +106,26 @@ func (l *service) holdsOf(own tenant.Names, kind tokenKind, token string) ([]hol
 			return nil, errToken
 		}
 		key, number, client := policy.ParseCounter(name)
-		proven[key] = own.Has(client) || (client == "" && l.hasPolicy(own, number))
+		proven[key] = granted.Has(client) || (client == "" && l.hasPolicy(granted, number))
 	}
 
 	for _, h := range holds {
 		if slices.ContainsFunc(h.keys, func(k limits.Key) bool { return !proven[k] }) {
-			return nil, own.Allow("*")
+			return nil, granted.Allow("*")
 		}
 	}
 	return holds, nil
 }
 
 // ownDenials filters a report down to the counters that the client may see.
-func (l *service) ownDenials(own tenant.Names, all top.Report) top.Report {
-	if own.All() {
+func (l *service) ownDenials(granted tenant.Names, all top.Report) top.Report {
+	if granted.All() {
 		return all
 	}
 
 	r := top.Report{Error: all.Error}
 	for _, row := range all.Rows {
-		if l.hasRow(own, row.Key) {
+		if l.hasRow(granted, row.Key) {
 			r.Rows = append(r.Rows, row)
 			r.Total.Denied += row.Denied
 			r.Total.Shadow += row.Shadow
@@ -129,19 +134,21 @@ func (l *service) ownDenials(own tenant.Names, all top.Report) top.Report {
 	return r
 }
 
-func (l *service) hasRow(own tenant.Names, k top.Key) bool {
+// hasRow reports whether granted covers the counter that a row of the top denials describes.
+func (l *service) hasRow(granted tenant.Names, k top.Key) bool {
 	switch p := l.resolver.Named(k.Policy); {
 	case k.Domain != "":
-		return own.Has(k.Domain)
+		return granted.Has(k.Domain)
 	case p == nil:
 		return false
 	case !policy.CountsClients(p):
-		return own.Has(p.Name)
+		return granted.Has(p.Name)
 	case strings.Count(k.Client, " ") == strings.Count(p.Scope, "+"): // no value has a space
 		client, _, _ := strings.Cut(k.Client, " ")
-		return own.Has(client)
+		return granted.Has(client)
 	}
 
-	start, _, _ := strings.Cut(k.Client, " ")
-	return own.Covers(start)
+	// A value contains a space, so only the beginning of the client's name is known.
+	clientPrefix, _, _ := strings.Cut(k.Client, " ")
+	return granted.Covers(clientPrefix)
 }

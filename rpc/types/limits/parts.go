@@ -38,8 +38,8 @@ func (p *part) accepts(group, weight uint32) bool {
 
 var errMoved = fsm.Errorf(fsm.Moved, "the counters are no longer all in this shard")
 
-// shardAt is like serve.ShardAt, but for a given topology. All parts of a request must be computed from the same topology,
-// or they could overlap.
+// shardAt returns the shard that owns slot in topology t. All parts of a request must be computed from the same topology, or
+// they could overlap.
 func shardAt(t *catalog.Topology, slot uint16) (uint32, error) {
 	for i := range t.Shards {
 		if s := &t.Shards[i]; s.First <= slot && slot <= s.Last {
@@ -118,7 +118,7 @@ func (p *part) divide(t *catalog.Topology) ([]part, error) {
 	return parts, nil
 }
 
-// divisible reports whether a split can separate the limits.
+// divisible reports whether a split could separate the part's limits, because they are in different slots.
 func (p *part) divisible() bool {
 	return slices.ContainsFunc(p.limits, func(l limits.Limit) bool { return l.Home.Known && l.Home != p.limits[0].Home })
 }
@@ -152,16 +152,16 @@ func (p *part) narrow() {
 		return
 	}
 
-	own := make([]limits.LimitResult, len(p.limits))
+	narrowed := make([]limits.LimitResult, len(p.limits))
 	for i := range p.limits {
 		at := indexOfPolicy(p.result.Limits, p.limits[i].Policy)
 		if at < 0 { // the policies have changed
 			return
 		}
-		own[i] = p.result.Limits[at]
+		narrowed[i] = p.result.Limits[at]
 	}
 
-	p.result.Limits = own
+	p.result.Limits = narrowed
 }
 
 func indexOfPolicy(results []limits.LimitResult, policy uint32) int {
@@ -204,12 +204,12 @@ func (p *part) hold(id uint64) *hold {
 	return h
 }
 
-// bySlot returns a part for each slot. No split can divide these parts.
+// bySlot regroups the plan's limits into one part per hash slot. No split can divide these parts.
 func (p *plan) bySlot() []part {
 	var parts []part
 	for _, pt := range p.parts {
 		for i, l := range pt.limits {
-			at := slices.IndexFunc(parts, func(y part) bool { return y.limits[0].Home == l.Home })
+			at := slices.IndexFunc(parts, func(other part) bool { return other.limits[0].Home == l.Home })
 			if at < 0 {
 				at = len(parts)
 				parts = append(parts, part{group: pt.group, weight: pt.weight})

@@ -27,8 +27,8 @@ type plan struct {
 	// parts are the commands to send, usually one per group. The first is for the group of the request's subject (see
 	// subjectSlot), if that group has any of the limits. A plan with one part is decided in one step.
 	parts []part
-	// ofTenant is set if the client's grants cover only some names.
-	ofTenant bool
+	// forTenant is set if the client is a tenant, whose grants cover only some names.
+	forTenant bool
 
 	// inline is storage that avoids allocations for a check with one limit, the common case.
 	inline struct {
@@ -49,7 +49,7 @@ func (l *service) planCheck(p *plan, req *pb.CheckRequest) error {
 	return l.planDecision(p, req)
 }
 
-// planDecision is like resolveLimits, but also enforces blocks.
+// planDecision fills p with the limits of a request, and with any policies that block its client.
 func (l *service) planDecision(p *plan, req *pb.CheckRequest) (err error) {
 	if err := l.resolveLimits(p, req); err != nil {
 		return err
@@ -96,7 +96,7 @@ func (l *service) resolveLimits(p *plan, req *pb.CheckRequest) error {
 		p.weight = req.GetWeight()
 	}
 
-	ip, err := address(req.Ip)
+	ip, err := canonicalIP(req.Ip)
 	if err != nil {
 		return err
 	}
@@ -130,8 +130,8 @@ func (l *service) resolveLimits(p *plan, req *pb.CheckRequest) error {
 // selectEnforced selects the limits.MaxLimits limits to enforce when more than that apply. Failing the check instead would
 // disable all of them.
 //
-// Blocks come first, then limits for every client, then the client's own, and shadow limits last. Ties go to the oldest
-// policy. Neither a tenant's own policies nor newer ones can therefore displace an operator's.
+// Blocks come first, then limits assigned to every client, then limits assigned to this client, and shadow limits last. Ties
+// go to the oldest policy. Neither a tenant's policies nor newer ones can therefore displace an operator's.
 func selectEnforced(matches []policy.Match) []policy.Match {
 	rank := func(m *policy.Match) int {
 		switch {
@@ -151,8 +151,8 @@ func selectEnforced(matches []policy.Match) []policy.Match {
 	return matches[:limits.MaxLimits]
 }
 
-// address returns the canonical form of an IP address, so that all spellings share a counter.
-func address(given string) (string, error) {
+// canonicalIP returns the canonical form of an IP address, so that all ways to write it share a counter.
+func canonicalIP(given string) (string, error) {
 	if given == "" {
 		return "", nil
 	}
@@ -172,13 +172,13 @@ func (l *service) groupByShard(p *plan) error {
 		return fsm.ErrNotLeader
 	}
 
-	first, err := shardAt(t, p.subjectSlot())
+	subjectShard, err := shardAt(t, p.subjectSlot())
 	if err != nil {
 		return err
 	}
 
 	p.node = l.node
-	p.parts = append(p.inline.parts[:0], part{group: first, weight: p.weight, limits: p.inline.limits[:0], matchIndexes: p.inline.at[:0]})
+	p.parts = append(p.inline.parts[:0], part{group: subjectShard, weight: p.weight, limits: p.inline.limits[:0], matchIndexes: p.inline.at[:0]})
 	for i := range p.matches {
 		m := &p.matches[i]
 		if err := m.Limit.Validate(); err != nil {
@@ -230,7 +230,8 @@ func (p *plan) take() fsm.Call {
 	return call
 }
 
-// appendTake is like take, but appends the body of the call to buf.
+// appendTake returns the take call for a check with one part. It appends the call's body to buf, and also returns the
+// extended buffer.
 func (p *plan) appendTake(buf []byte) (fsm.Call, []byte) {
 	req := limits.TakeRequest{Weight: p.parts[0].weight, Limits: p.parts[0].limits}
 	begin := len(buf)
@@ -254,8 +255,7 @@ func (l *service) response(p *plan, allowed bool, results []limits.LimitResult, 
 	return l.responseInto(new(responseBuf), p, allowed, results, now)
 }
 
-// responseInto is like response, but builds the response in buf. The caller can reuse buf once the response is no longer
-// needed.
+// responseInto builds the response to a check in buf. The caller can reuse buf once the response is no longer needed.
 func (l *service) responseInto(buf *responseBuf, p *plan, allowed bool, results []limits.LimitResult, now fsm.Time) *pb.CheckResponse {
 	buf.response.Reset()
 	buf.states[0].Reset()
@@ -282,7 +282,7 @@ func (l *service) responseInto(buf *responseBuf, p *plan, allowed bool, results 
 	var strictest *pb.LimitState
 	for i := range results {
 		s := &states[i]
-		l.fill(s, &resets[i], p, &results[i], now)
+		l.fillLimitState(s, &resets[i], p, &results[i], now)
 		resp.Limits[i] = s
 		if s.Shadow {
 			continue
@@ -313,16 +313,16 @@ func stricter(a, b *pb.LimitState) bool {
 		return a.Denied
 	}
 	if a.Denied {
-		return longer(a.RetryAfter, b.RetryAfter)
+		return longerWait(a.RetryAfter, b.RetryAfter)
 	}
 	return a.RemainingQuota < b.RemainingQuota
 }
 
-// longer reports whether a is a longer wait than b. A negative wait never ends.
-func longer(a, b float64) bool { return b >= 0 && (a < 0 || a > b) }
+// longerWait reports whether a is a longer wait than b. A negative wait means forever.
+func longerWait(a, b float64) bool { return b >= 0 && (a < 0 || a > b) }
 
-// fill sets the fields of s from the result of one limit. reset is the storage for s.ResetTime.
-func (l *service) fill(s *pb.LimitState, reset *timestamppb.Timestamp, p *plan, r *limits.LimitResult, now fsm.Time) {
+// fillLimitState sets the fields of s from the result of one limit. reset is the storage for s.ResetTime.
+func (l *service) fillLimitState(s *pb.LimitState, reset *timestamppb.Timestamp, p *plan, r *limits.LimitResult, now fsm.Time) {
 	at := min(int64(now+fsm.Time(r.ResetIn)), serve.MaxTimestampMillis)
 	*reset = timestamppb.Timestamp{Seconds: at / 1000, Nanos: int32(at%1000) * 1e6}
 	s.PolicyId = catalog.PolicyID(r.Policy)

@@ -29,14 +29,14 @@ type policies struct {
 }
 
 const (
-	maxName        = 128
+	maxNameBytes   = 128
 	maxDescription = 1024
 )
 
 // checkPolicy sets defaults and returns an error if the policy is invalid.
 func checkPolicy(p *catalog.Policy) error {
-	if p.Name == "" || len(p.Name) > maxName {
-		return serve.Invalidf("name must have 1 to %d characters", maxName)
+	if p.Name == "" || len(p.Name) > maxNameBytes {
+		return serve.Invalidf("name must have 1 to %d characters", maxNameBytes)
 	}
 
 	for _, c := range p.Name {
@@ -80,7 +80,8 @@ func checkPolicy(p *catalog.Policy) error {
 	return checkRules(p)
 }
 
-// checkRules validates the algorithm, rate, window and burst, and sets the window of a calendar.
+// checkRules validates the algorithm, rate, window, burst and time zone. For a calendar policy, it sets the window to the
+// calendar's length.
 func checkRules(p *catalog.Policy) error {
 	algorithm, _ := limits.ParseAlgorithm(p.Algorithm)
 	if p.Burst != 0 && algorithm != 0 && !algorithm.Bursts() {
@@ -120,31 +121,31 @@ func milliseconds(window float64) (fsm.Millis, error) {
 }
 
 // newPolicy returns the policy that a request describes, completed with defaults.
-func newPolicy(q *pb.CreatePolicyRequest) (p catalog.Policy, err error) {
+func newPolicy(req *pb.CreatePolicyRequest) (p catalog.Policy, err error) {
 	p = catalog.Policy{
-		Name: q.Name, Algorithm: q.Algorithm, Rate: q.RateLimit, Burst: q.BurstCapacity, BurstGiven: q.BurstCapacity != 0, Active: true, Shadow: q.Shadow,
-		Rollout: 100, Priority: q.Priority, Scope: q.Scope, Resource: q.Resource, Calendar: q.Calendar,
-		TimeZone: q.TimeZone, OnUnavailable: q.OnUnavailable, Description: q.Description,
+		Name: req.Name, Algorithm: req.Algorithm, Rate: req.RateLimit, Burst: req.BurstCapacity, BurstGiven: req.BurstCapacity != 0, Active: true, Shadow: req.Shadow,
+		Rollout: 100, Priority: req.Priority, Scope: req.Scope, Resource: req.Resource, Calendar: req.Calendar,
+		TimeZone: req.TimeZone, OnUnavailable: req.OnUnavailable, Description: req.Description,
 	}
 	if p.Algorithm == "" {
 		p.Algorithm = limits.TokenBucket.String()
 	}
-	if q.Active != nil {
-		p.Active = *q.Active
+	if req.Active != nil {
+		p.Active = *req.Active
 	}
 
-	if q.RolloutPercent != nil {
-		p.Rollout = *q.RolloutPercent
+	if req.RolloutPercent != nil {
+		p.Rollout = *req.RolloutPercent
 	}
-	if p.WindowMS, err = milliseconds(q.TimeWindow); err != nil {
+	if p.WindowMS, err = milliseconds(req.TimeWindow); err != nil {
 		return p, err
 	}
 	return p, checkPolicy(&p)
 }
 
 // CreatePolicy implements the service.
-func (s *policies) CreatePolicy(ctx context.Context, q *pb.CreatePolicyRequest) (*pb.Policy, error) {
-	p, err := newPolicy(q)
+func (s *policies) CreatePolicy(ctx context.Context, req *pb.CreatePolicyRequest) (*pb.Policy, error) {
+	p, err := newPolicy(req)
 	if err != nil {
 		return nil, err
 	}
@@ -184,8 +185,8 @@ func (s *policies) get(ctx context.Context, idOrName string) (catalog.Policy, er
 }
 
 // GetPolicy implements the service.
-func (s *policies) GetPolicy(ctx context.Context, q *pb.GetPolicyRequest) (*pb.Policy, error) {
-	p, err := s.get(ctx, q.PolicyId)
+func (s *policies) GetPolicy(ctx context.Context, req *pb.GetPolicyRequest) (*pb.Policy, error) {
+	p, err := s.get(ctx, req.PolicyId)
 	if err != nil {
 		return nil, err
 	}
@@ -193,56 +194,56 @@ func (s *policies) GetPolicy(ctx context.Context, q *pb.GetPolicyRequest) (*pb.P
 }
 
 // ListPolicies implements the service.
-func (s *policies) ListPolicies(ctx context.Context, q *pb.ListPoliciesRequest) (*pb.ListPoliciesResponse, error) {
-	if _, ok := catalog.ParsePolicyID(q.PageToken); q.PageToken != "" && !ok {
+func (s *policies) ListPolicies(ctx context.Context, req *pb.ListPoliciesRequest) (*pb.ListPoliciesResponse, error) {
+	if _, ok := catalog.ParsePolicyID(req.PageToken); req.PageToken != "" && !ok {
 		return nil, serve.ErrPageToken
 	}
 
-	size, err := serve.PageSize(q.PageSize)
+	size, err := serve.PageSize(req.PageSize)
 	if err != nil {
 		return nil, err
 	}
 
-	scope, err := policy.ParseScope(q.Scope)
-	if q.Scope != "" && err != nil {
+	scope, err := policy.ParseScope(req.Scope)
+	if req.Scope != "" && err != nil {
 		return nil, serve.Invalidf("%v", err)
 	}
 
-	if _, ok := limits.ParseAlgorithm(q.Algorithm); q.Algorithm != "" && !ok {
-		return nil, serve.Invalidf("algorithm %.64q: use one of %s", q.Algorithm, strings.Join(limits.Algorithms(), ", "))
+	if _, ok := limits.ParseAlgorithm(req.Algorithm); req.Algorithm != "" && !ok {
+		return nil, serve.Invalidf("algorithm %.64q: use one of %s", req.Algorithm, strings.Join(limits.Algorithms(), ", "))
 	}
 
-	page, total, err := s.page(ctx, catalog.Page{After: q.PageToken, Size: size})
+	page, total, err := s.page(ctx, catalog.Page{After: req.PageToken, Size: size})
 	if err != nil {
 		return nil, err
 	}
 
-	r := &pb.ListPoliciesResponse{Total: total}
-	contains := strings.ToLower(q.Contains)
+	resp := &pb.ListPoliciesResponse{Total: total}
+	contains := strings.ToLower(req.Contains)
 	for i := range page.List {
 		p := policyMessage(&page.List[i])
-		if strings.Contains(strings.ToLower(p.Name), contains) && (q.Scope == "" || p.Scope == scope) && (q.Algorithm == "" || p.Algorithm == q.Algorithm) {
-			r.Policies = append(r.Policies, p)
+		if strings.Contains(strings.ToLower(p.Name), contains) && (req.Scope == "" || p.Scope == scope) && (req.Algorithm == "" || p.Algorithm == req.Algorithm) {
+			resp.Policies = append(resp.Policies, p)
 		}
 	}
 
 	if page.More {
-		r.NextPageToken = page.List[len(page.List)-1].ID()
+		resp.NextPageToken = page.List[len(page.List)-1].ID()
 	}
-	return r, nil
+	return resp, nil
 }
 
 // UpdatePolicy implements the service, with optimistic concurrency control. The state machine rejects the change if the
 // policy's revision has changed since it was read. UpdatePolicy then retries on the new revision, so that concurrent
 // changes to different fields are all kept. If the client set expected_revision, it gets the error instead.
-func (s *policies) UpdatePolicy(ctx context.Context, q *pb.UpdatePolicyRequest) (*pb.Policy, error) {
-	p, err := s.get(ctx, q.PolicyId)
+func (s *policies) UpdatePolicy(ctx context.Context, req *pb.UpdatePolicyRequest) (*pb.Policy, error) {
+	p, err := s.get(ctx, req.PolicyId)
 	for err == nil {
 		var updated catalog.Policy
-		if updated, err = s.update(ctx, p, q); err == nil {
+		if updated, err = s.update(ctx, p, req); err == nil {
 			return policyMessage(&updated), nil
 		}
-		if serve.CodeOf(err) != fsm.Conflict || q.ExpectedRevision != 0 {
+		if serve.CodeOf(err) != fsm.Conflict || req.ExpectedRevision != 0 {
 			break
 		}
 
@@ -258,24 +259,25 @@ func (s *policies) UpdatePolicy(ctx context.Context, q *pb.UpdatePolicyRequest) 
 	return nil, err
 }
 
-func (s *policies) update(ctx context.Context, p catalog.Policy, q *pb.UpdatePolicyRequest) (catalog.Policy, error) {
+// update makes one attempt to apply req to p, the policy as it was last read.
+func (s *policies) update(ctx context.Context, p catalog.Policy, req *pb.UpdatePolicyRequest) (catalog.Policy, error) {
 	if err := s.allowExclusive(namesOf(ctx, access.Admin), &p); err != nil {
 		return p, err
 	}
 
 	old := p
-	from := p.Revision
-	if q.ExpectedRevision != 0 {
-		from = q.ExpectedRevision
+	expectedRevision := p.Revision
+	if req.ExpectedRevision != 0 {
+		expectedRevision = req.ExpectedRevision
 	}
 
-	if err := merge(&p, q); err != nil {
+	if err := merge(&p, req); err != nil {
 		return p, err
 	}
 	if err := checkPolicy(&p); err != nil {
 		return p, err
 	}
-	if p == old && from == old.Revision {
+	if p == old && expectedRevision == old.Revision {
 		return p, nil // nothing changes
 	}
 	if err := s.checkCrowdingOfUpdate(&old, &p); err != nil {
@@ -288,38 +290,38 @@ func (s *policies) update(ctx context.Context, p catalog.Policy, q *pb.UpdatePol
 	if inject.On(inject.ForgetPolicy) {
 		return p, nil
 	}
-	return commit[catalog.Policy](ctx, s, catalog.Call(catalog.OpUpdatePolicy, catalog.PolicyEdit{Policy: p, Expected: from, Actor: serve.Actor(ctx)}))
+	return commit[catalog.Policy](ctx, s, catalog.Call(catalog.OpUpdatePolicy, catalog.PolicyEdit{Policy: p, Expected: expectedRevision, Actor: serve.Actor(ctx)}))
 }
 
 // merge sets the fields of a policy that are set in the request.
-func merge(p *catalog.Policy, q *pb.UpdatePolicyRequest) (err error) {
+func merge(p *catalog.Policy, req *pb.UpdatePolicyRequest) (err error) {
 	old := *p
-	set(&p.Name, q.Name)
-	set(&p.Algorithm, q.Algorithm)
-	set(&p.Rate, q.RateLimit)
-	set(&p.Active, q.Active)
-	set(&p.Shadow, q.Shadow)
-	set(&p.Rollout, q.RolloutPercent)
-	set(&p.Priority, q.Priority)
-	set(&p.Scope, q.Scope)
-	set(&p.Resource, q.Resource)
-	set(&p.Calendar, q.Calendar)
+	setIfPresent(&p.Name, req.Name)
+	setIfPresent(&p.Algorithm, req.Algorithm)
+	setIfPresent(&p.Rate, req.RateLimit)
+	setIfPresent(&p.Active, req.Active)
+	setIfPresent(&p.Shadow, req.Shadow)
+	setIfPresent(&p.Rollout, req.RolloutPercent)
+	setIfPresent(&p.Priority, req.Priority)
+	setIfPresent(&p.Scope, req.Scope)
+	setIfPresent(&p.Resource, req.Resource)
+	setIfPresent(&p.Calendar, req.Calendar)
 
 	if p.Calendar == "" {
-		p.TimeZone = "" // it belongs to the calendar
+		p.TimeZone = "" // a time zone needs a calendar
 	}
 
-	set(&p.TimeZone, q.TimeZone)
-	set(&p.OnUnavailable, q.OnUnavailable)
-	set(&p.Description, q.Description)
+	setIfPresent(&p.TimeZone, req.TimeZone)
+	setIfPresent(&p.OnUnavailable, req.OnUnavailable)
+	setIfPresent(&p.Description, req.Description)
 
 	switch {
-	case q.BurstCapacity != nil:
-		p.Burst, p.BurstGiven = *q.BurstCapacity, *q.BurstCapacity != 0
+	case req.BurstCapacity != nil:
+		p.Burst, p.BurstGiven = *req.BurstCapacity, *req.BurstCapacity != 0
 	case policy.DefaultBurst(&old) || p.Algorithm != old.Algorithm:
 		p.Burst = 0
 		p.BurstGiven = false
-	default: // an inherited policy may have a burst that its algorithm does not use
+	default: // a policy from an older version may have a burst that its algorithm does not use
 		if a, _ := limits.ParseAlgorithm(p.Algorithm); !a.Bursts() {
 			p.Burst = 0
 			p.BurstGiven = false
@@ -327,29 +329,30 @@ func merge(p *catalog.Policy, q *pb.UpdatePolicyRequest) (err error) {
 	}
 
 	switch {
-	case q.TimeWindow != nil:
-		p.WindowMS, err = milliseconds(*q.TimeWindow)
+	case req.TimeWindow != nil:
+		p.WindowMS, err = milliseconds(*req.TimeWindow)
 	case p.Calendar != old.Calendar && p.Calendar != "":
-		p.WindowMS = 0 // checkRules sets that of the calendar
+		p.WindowMS = 0 // checkRules sets it from the calendar
 	case p.Calendar != old.Calendar:
 		err = serve.Invalidf("time_window is missing: a policy without a calendar needs one")
 	}
 	return err
 }
 
-func set[T any](to *T, from *T) {
+// setIfPresent copies *from to *to unless from is nil.
+func setIfPresent[T any](to *T, from *T) {
 	if from != nil {
 		*to = *from
 	}
 }
 
 // DeletePolicy implements the service.
-func (s *policies) DeletePolicy(ctx context.Context, q *pb.DeletePolicyRequest) (*pb.DeletePolicyResponse, error) {
-	if q.PolicyId == "" {
+func (s *policies) DeletePolicy(ctx context.Context, req *pb.DeletePolicyRequest) (*pb.DeletePolicyResponse, error) {
+	if req.PolicyId == "" {
 		return nil, serve.Invalidf("policy_id is missing")
 	}
 
-	ref, err := s.exclusive(ctx, access.Admin, q.PolicyId)
+	ref, err := s.authorizePolicy(ctx, access.Admin, req.PolicyId)
 	if err != nil {
 		return nil, err
 	}
@@ -392,29 +395,29 @@ func fromTimestamp(name string, t *timestamppb.Timestamp) (fsm.Time, error) {
 }
 
 // AssignClients implements the service.
-func (s *policies) AssignClients(ctx context.Context, q *pb.AssignClientsRequest) (*pb.AssignClientsResponse, error) {
-	if err := checkClients(q.PolicyId, q.ClientIds); err != nil {
+func (s *policies) AssignClients(ctx context.Context, req *pb.AssignClientsRequest) (*pb.AssignClientsResponse, error) {
+	if err := checkClients(req.PolicyId, req.ClientIds); err != nil {
 		return nil, err
 	}
 
-	p, err := s.get(ctx, q.PolicyId)
+	p, err := s.get(ctx, req.PolicyId)
 	if err != nil {
 		return nil, err
 	}
 
-	a, err := s.newAssign(p, q)
+	a, err := s.newAssign(p, req)
 	if err != nil {
 		return nil, err
 	}
 
-	if a.Policy, err = s.exclusive(ctx, access.Admin, q.PolicyId); err != nil {
+	if a.Policy, err = s.authorizePolicy(ctx, access.Admin, req.PolicyId); err != nil {
 		return nil, err
 	}
 	if err := s.checkCrowding(&p, &a); err != nil {
 		return nil, err
 	}
 
-	warnOfNames(ctx, &p, &a)
+	warnIfIneffective(ctx, &p, &a)
 	a.Actor = serve.Actor(ctx)
 	n, err := commit[uint32](ctx, s, catalog.Call(catalog.OpAssign, a))
 	if err != nil {
@@ -423,19 +426,21 @@ func (s *policies) AssignClients(ctx context.Context, q *pb.AssignClientsRequest
 	return &pb.AssignClientsResponse{Assigned: n}, nil
 }
 
-func spellings(p *catalog.Policy, names []string) (stored []string) {
+// canonicalNames returns the names in the form in which assignments to p store them.
+func canonicalNames(p *catalog.Policy, names []string) (stored []string) {
 	for _, name := range names {
 		stored = append(stored, policy.Spelling(p, name))
 	}
 	return stored
 }
 
-// likeAddresses matches the ways in which people write IPv4 addresses and ranges.
-var likeAddresses = regexp.MustCompile(`^\d+\.[\d.*/ -]+$`)
+// ipv4Like matches text that looks like an IPv4 address or range, even if it is not a valid one.
+var ipv4Like = regexp.MustCompile(`^\d+\.[\d.*/ -]+$`)
 
-// warnOfNames warns about an assignment that will not apply to the requests that its author probably means.
-func warnOfNames(ctx context.Context, p *catalog.Policy, a *catalog.Assign) {
-	const clientBits6 = 64 // by which package httplimit identifies IPv6 clients
+// warnIfIneffective adds a warning to the response if an assignment will probably not apply to the requests that the user
+// intends.
+func warnIfIneffective(ctx context.Context, p *catalog.Policy, a *catalog.Assign) {
+	const ipv6ClientBits = 64 // prefix length by which package httplimit identifies IPv6 clients
 	if (a.Blocked || a.Unlimited) && (!p.Active || p.Shadow || p.Rollout < 100) {
 		serve.Warnf(ctx, "policy %s is inactive, in shadow mode or not rolled out to 100 %%, so this may have no effect", p.Name)
 	}
@@ -451,9 +456,9 @@ func warnOfNames(ctx context.Context, p *catalog.Policy, a *catalog.Assign) {
 		switch {
 		case isNetwork && !policy.CountsAddresses(p):
 			serve.Warnf(ctx, "policy %s does not count by ip, so %q only matches a client_id: use a policy with the scope ip", p.Name, name)
-		case isNetwork && network.Bits() > clientBits6:
+		case isNetwork && network.Bits() > ipv6ClientBits:
 			serve.Warnf(ctx, "the Go middleware sends only the first 64 bits of an IPv6 address, so it will not match %q: name the /64", name)
-		case !isNetwork && (isAddress || likeAddresses.MatchString(name)) && policy.CountsAddresses(p):
+		case !isNetwork && (isAddress || ipv4Like.MatchString(name)) && policy.CountsAddresses(p):
 			serve.Warnf(ctx, "%q is not a valid network such as 192.0.2.0/24, so it only matches a client_id", name)
 		case name != catalog.Everyone && strings.Contains(name, "*"):
 			serve.Warnf(ctx, "%q only matches exactly this text: assignments have no patterns, but the resource of a policy has", name)
@@ -461,26 +466,26 @@ func warnOfNames(ctx context.Context, p *catalog.Policy, a *catalog.Assign) {
 	}
 }
 
-// newAssign returns the command for a request. It returns an error if the overrides are not valid for the policy.
-func (s *policies) newAssign(p catalog.Policy, q *pb.AssignClientsRequest) (a catalog.Assign, err error) {
-	a = catalog.Assign{Policy: q.PolicyId, Clients: spellings(&p, q.ClientIds), Priority: q.Priority, Blocked: q.Blocked, Unlimited: q.Unlimited}
-	override := q.OverrideRateLimit != nil || q.OverrideBurstCapacity != nil
+// newAssign converts a request to a catalog command. It returns an error if the overrides are not valid for the policy.
+func (s *policies) newAssign(p catalog.Policy, req *pb.AssignClientsRequest) (a catalog.Assign, err error) {
+	a = catalog.Assign{Policy: req.PolicyId, Clients: canonicalNames(&p, req.ClientIds), Priority: req.Priority, Blocked: req.Blocked, Unlimited: req.Unlimited}
+	override := req.OverrideRateLimit != nil || req.OverrideBurstCapacity != nil
 	if (a.Blocked && a.Unlimited) || (override && (a.Blocked || a.Unlimited)) {
 		return a, serve.Invalidf("use only one of blocked, unlimited, and an override of rate or burst")
 	}
 
-	if q.OverrideRateLimit != nil {
+	if req.OverrideRateLimit != nil {
 		if policy.DefaultBurst(&p) {
 			p.Burst = 0
 		}
-		a.Rate, p.Rate = *q.OverrideRateLimit, *q.OverrideRateLimit
+		a.Rate, p.Rate = *req.OverrideRateLimit, *req.OverrideRateLimit
 		if err := checkRules(&p); err != nil {
 			return a, serve.Invalidf("override_rate_limit: %v", err)
 		}
 	}
 
-	if q.OverrideBurstCapacity != nil {
-		a.Burst, p.Burst = *q.OverrideBurstCapacity, *q.OverrideBurstCapacity
+	if req.OverrideBurstCapacity != nil {
+		a.Burst, p.Burst = *req.OverrideBurstCapacity, *req.OverrideBurstCapacity
 		if a.Burst == 0 {
 			return a, serve.Invalidf("override_burst_capacity must be at least 1")
 		}
@@ -489,13 +494,13 @@ func (s *policies) newAssign(p catalog.Policy, q *pb.AssignClientsRequest) (a ca
 		}
 	}
 
-	if a.From, err = fromTimestamp("effective_from", q.EffectiveFrom); err != nil {
+	if a.From, err = fromTimestamp("effective_from", req.EffectiveFrom); err != nil {
 		return a, err
 	}
-	if a.To, err = fromTimestamp("effective_to", q.EffectiveTo); err != nil {
+	if a.To, err = fromTimestamp("effective_to", req.EffectiveTo); err != nil {
 		return a, err
 	}
-	if q.EffectiveTo != nil && a.To <= a.From {
+	if req.EffectiveTo != nil && a.To <= a.From {
 		return a, serve.Invalidf("effective_to must be after effective_from")
 	}
 
@@ -503,22 +508,22 @@ func (s *policies) newAssign(p catalog.Policy, q *pb.AssignClientsRequest) (a ca
 }
 
 // UnassignClients implements the service.
-func (s *policies) UnassignClients(ctx context.Context, q *pb.UnassignClientsRequest) (*pb.UnassignClientsResponse, error) {
-	if err := checkClients(q.PolicyId, q.ClientIds); err != nil {
+func (s *policies) UnassignClients(ctx context.Context, req *pb.UnassignClientsRequest) (*pb.UnassignClientsResponse, error) {
+	if err := checkClients(req.PolicyId, req.ClientIds); err != nil {
 		return nil, err
 	}
 
-	ref, err := s.exclusive(ctx, access.Admin, q.PolicyId)
+	ref, err := s.authorizePolicy(ctx, access.Admin, req.PolicyId)
 	if err != nil {
 		return nil, err
 	}
 
-	p, err := s.get(ctx, q.PolicyId)
+	p, err := s.get(ctx, req.PolicyId)
 	if err != nil {
 		return nil, err
 	}
 
-	n, err := commit[uint32](ctx, s, catalog.Call(catalog.OpUnassign, catalog.Assign{Policy: ref, Clients: spellings(&p, q.ClientIds), Actor: serve.Actor(ctx)}))
+	n, err := commit[uint32](ctx, s, catalog.Call(catalog.OpUnassign, catalog.Assign{Policy: ref, Clients: canonicalNames(&p, req.ClientIds), Actor: serve.Actor(ctx)}))
 	if err != nil {
 		return nil, err
 	}
@@ -526,45 +531,45 @@ func (s *policies) UnassignClients(ctx context.Context, q *pb.UnassignClientsReq
 }
 
 // ListClients implements the service.
-func (s *policies) ListClients(ctx context.Context, q *pb.ListClientsRequest) (*pb.ListClientsResponse, error) {
-	ref, err := s.exclusive(ctx, access.Read, q.PolicyId)
+func (s *policies) ListClients(ctx context.Context, req *pb.ListClientsRequest) (*pb.ListClientsResponse, error) {
+	ref, err := s.authorizePolicy(ctx, access.Read, req.PolicyId)
 	if err != nil {
 		return nil, err
 	}
 
-	size, err := serve.PageSize(q.PageSize)
+	size, err := serve.PageSize(req.PageSize)
 	if err != nil {
 		return nil, err
 	}
 
-	page, err := serve.QueryCatalog[catalog.Clients](ctx, s.node, catalog.Call(catalog.OpListClients, catalog.Page{Policy: ref, After: q.PageToken, Size: size}))
+	page, err := serve.QueryCatalog[catalog.Clients](ctx, s.node, catalog.Call(catalog.OpListClients, catalog.Page{Policy: ref, After: req.PageToken, Size: size}))
 	if err != nil {
 		return nil, err
 	}
 
-	r := &pb.ListClientsResponse{}
-	if q.PageToken == "" {
-		p, err := s.get(ctx, q.PolicyId)
+	resp := &pb.ListClientsResponse{}
+	if req.PageToken == "" {
+		p, err := s.get(ctx, req.PolicyId)
 		if err != nil {
 			return nil, err
 		}
-		if r.Total, err = s.total(catalog.List{ClientsOf: p.Number}); err != nil {
+		if resp.Total, err = s.total(catalog.List{ClientsOf: p.Number}); err != nil {
 			return nil, err
 		}
 	}
 
-	contains := strings.ToLower(q.Contains)
+	contains := strings.ToLower(req.Contains)
 	for _, a := range page.List {
-		if !strings.Contains(strings.ToLower(a.Client), contains) || (q.Blocked && !a.Blocked) || (q.Unlimited && !a.Unlimited) {
+		if !strings.Contains(strings.ToLower(a.Client), contains) || (req.Blocked && !a.Blocked) || (req.Unlimited && !a.Unlimited) {
 			continue
 		}
-		r.Clients = append(r.Clients, assignmentMessage(a))
+		resp.Clients = append(resp.Clients, assignmentMessage(a))
 	}
 
 	if page.More {
-		r.NextPageToken = page.List[len(page.List)-1].Client
+		resp.NextPageToken = page.List[len(page.List)-1].Client
 	}
-	return r, nil
+	return resp, nil
 }
 
 func assignmentMessage(a catalog.Assignment) *pb.Assignment {
@@ -579,8 +584,8 @@ func assignmentMessage(a catalog.Assignment) *pb.Assignment {
 }
 
 // PolicyHistory implements the service.
-func (s *policies) PolicyHistory(ctx context.Context, q *pb.PolicyHistoryRequest) (*pb.PolicyHistoryResponse, error) {
-	ref, err := s.exclusive(ctx, access.Read, q.PolicyId)
+func (s *policies) PolicyHistory(ctx context.Context, req *pb.PolicyHistoryRequest) (*pb.PolicyHistoryResponse, error) {
+	ref, err := s.authorizePolicy(ctx, access.Read, req.PolicyId)
 	if err != nil {
 		return nil, err
 	}
@@ -590,9 +595,9 @@ func (s *policies) PolicyHistory(ctx context.Context, q *pb.PolicyHistoryRequest
 		return nil, err
 	}
 
-	r := &pb.PolicyHistoryResponse{}
+	resp := &pb.PolicyHistoryResponse{}
 	for _, a := range list {
-		if hidden(namesOf(ctx, access.Read), &a) {
+		if isHistoryHidden(namesOf(ctx, access.Read), &a) {
 			continue
 		}
 
@@ -600,8 +605,8 @@ func (s *policies) PolicyHistory(ctx context.Context, q *pb.PolicyHistoryRequest
 		if a.Policy != nil {
 			c.Policy = policyMessage(a.Policy)
 		}
-		r.Changes = append(r.Changes, c)
+		resp.Changes = append(resp.Changes, c)
 	}
 
-	return r, nil
+	return resp, nil
 }

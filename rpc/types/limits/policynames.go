@@ -22,26 +22,27 @@ type policyRequest[Q any] interface {
 	GetPolicyId() string
 }
 
-// onPolicy returns an operation that requires its role on the policy, the clients and the new name in the request. If the
-// policy is given by id, the operation must authorize it itself, with get or exclusive.
+// onPolicy wraps o so that the client needs o's role on every name in the request: the policy, the assigned clients and the
+// policy's new name. If the policy is given by id, the handler must authorize it itself, with get or authorizePolicy.
 func onPolicy[Q any, P policyRequest[Q]](o serve.Op) serve.Op {
-	return serve.OnAll(o, func(q *Q) (names []string) {
-		if _, isID := catalog.ParsePolicyID(P(q).GetPolicyId()); !isID {
-			names = append(names, P(q).GetPolicyId())
+	return serve.OnAll(o, func(req *Q) (names []string) {
+		if _, isID := catalog.ParsePolicyID(P(req).GetPolicyId()); !isID {
+			names = append(names, P(req).GetPolicyId())
 		}
 
-		switch q := any(q).(type) {
+		switch req := any(req).(type) {
 		case interface{ GetClientIds() []string }:
-			names = append(names, q.GetClientIds()...)
+			names = append(names, req.GetClientIds()...)
 		case *pb.UpdatePolicyRequest:
-			names = append(names, q.GetName())
+			names = append(names, req.GetName())
 		}
 		return tenant.Given(names...)
 	}).Filtered()
 }
 
-func applyNames(q *pb.ApplyPoliciesRequest) (names []string) {
-	for _, p := range q.Policies {
+// applyNames returns the policy and client names that an ApplyPolicies request must be authorized for.
+func applyNames(req *pb.ApplyPoliciesRequest) (names []string) {
+	for _, p := range req.Policies {
 		names = append(names, p.GetName())
 		for _, c := range p.GetClients() {
 			names = append(names, c.GetClientId())
@@ -50,11 +51,12 @@ func applyNames(q *pb.ApplyPoliciesRequest) (names []string) {
 	return names
 }
 
-// exclusive returns an error unless the caller has a role for a policy and all its clients. It returns the policy as a
-// command should refer to it: for a tenant by name, so that the command fails if the policy is renamed meanwhile.
-func (s *policies) exclusive(ctx context.Context, role access.Role, idOrName string) (string, error) {
-	own := namesOf(ctx, role)
-	if own.All() {
+// authorizePolicy returns an error unless the client has role on a policy and on all clients assigned to it. It returns the
+// reference that a command should use for the policy. For a tenant that is the name, so that the command fails if the policy
+// is renamed in the meantime.
+func (s *policies) authorizePolicy(ctx context.Context, role access.Role, idOrName string) (string, error) {
+	granted := namesOf(ctx, role)
+	if granted.All() {
 		return idOrName, nil
 	}
 
@@ -62,42 +64,42 @@ func (s *policies) exclusive(ctx context.Context, role access.Role, idOrName str
 	if err != nil {
 		return "", err
 	}
-	return p.Name, s.allowExclusive(own, &p)
+	return p.Name, s.allowExclusive(granted, &p)
 }
 
-// allowExclusive returns a permission error unless own covers the policy and all its clients.
-func (s *policies) allowExclusive(own tenant.Names, p *catalog.Policy) error {
-	if err := own.Allow(p.Name); err != nil || own.All() {
+// allowExclusive returns a permission error unless granted covers the policy and all clients assigned to it.
+func (s *policies) allowExclusive(granted tenant.Names, p *catalog.Policy) error {
+	if err := granted.Allow(p.Name); err != nil || granted.All() {
 		return err
 	}
 
 	view := s.node.CatalogView()
 	defer view.Close()
 
-	for after := ""; ; { // at most one round for each pattern
+	for after := ""; ; { // each iteration skips all clients that match one granted pattern
 		next, _, err := catalog.ClientsOf(catalog.View(view), p.Number, after, 1)
 		if err != nil || len(next) == 0 {
 			return err
 		}
 
-		if after = next[0]; !own.Has(after) {
-			return fmt.Errorf("policy %q is assigned to clients of others: %w", p.Name, own.Allow("*"))
+		if after = next[0]; !granted.Has(after) {
+			return fmt.Errorf("policy %q is assigned to clients of others: %w", p.Name, granted.Allow("*"))
 		}
 
-		for _, text := range own.Patterns() {
+		for _, text := range granted.Patterns() {
 			if prefix, wild := strings.CutSuffix(text, "*"); wild && strings.HasPrefix(after, prefix) {
-				after = prefix + "\xff" // after all UTF-8
+				after = prefix + "\xff" // sorts after every UTF-8 string with this prefix
 			}
 		}
 	}
 }
 
-// page returns a page of the caller's policies, and on the first page their number.
-func (s *policies) page(ctx context.Context, at catalog.Page) (page catalog.Policies, total *uint32, err error) {
-	own := namesOf(ctx, access.Read)
-	if own.All() {
-		page, err = serve.QueryCatalog[catalog.Policies](ctx, s.node, catalog.Call(catalog.OpListPolicies, at))
-		if err == nil && at.After == "" {
+// page returns a page of the policies that the client may read. total is their number, and is only set for the first page.
+func (s *policies) page(ctx context.Context, query catalog.Page) (page catalog.Policies, total *uint32, err error) {
+	granted := namesOf(ctx, access.Read)
+	if granted.All() {
+		page, err = serve.QueryCatalog[catalog.Policies](ctx, s.node, catalog.Call(catalog.OpListPolicies, query))
+		if err == nil && query.After == "" {
 			total, err = s.total(catalog.List{})
 		}
 		return page, total, err
@@ -107,18 +109,19 @@ func (s *policies) page(ctx context.Context, at catalog.Page) (page catalog.Poli
 	defer view.Close()
 
 	list, err := catalog.AllPolicies(catalog.View(view))
-	after, _ := catalog.ParsePolicyID(at.After)
-	list = slices.DeleteFunc(list, func(p catalog.Policy) bool { return p.Number <= after || !own.Has(p.Name) })
-	if at.After == "" {
+	after, _ := catalog.ParsePolicyID(query.After)
+	list = slices.DeleteFunc(list, func(p catalog.Policy) bool { return p.Number <= after || !granted.Has(p.Name) })
+	if query.After == "" {
 		total = new(uint32(len(list)))
 	}
-	return catalog.Policies{List: list[:min(len(list), at.Size)], More: len(list) > at.Size}, total, err
+	return catalog.Policies{List: list[:min(len(list), query.Size)], More: len(list) > query.Size}, total, err
 }
 
-// hidden reports whether an entry of a policy's history would reveal a former name or a client that own does not cover.
-func hidden(own tenant.Names, a *catalog.Audit) bool {
+// isHistoryHidden reports whether an entry of a policy's history would reveal a former name or a client that granted does
+// not cover.
+func isHistoryHidden(granted tenant.Names, a *catalog.Audit) bool {
 	if a.Policy != nil {
-		return !own.Has(a.Policy.Name)
+		return !granted.Has(a.Policy.Name)
 	}
-	return !own.Has(a.Detail) // it begins with the only client that it names
+	return !granted.Has(a.Detail) // Detail begins with the only client that it names
 }

@@ -11,26 +11,26 @@ import (
 )
 
 // Record implements the service.
-func (l *service) Record(ctx context.Context, q *pb.RecordRequest) (*pb.RecordResponse, error) {
-	if q.Tokens == 0 || q.Tokens > limits.MaxRate || q.Tokens < -limits.MaxRate {
+func (l *service) Record(ctx context.Context, req *pb.RecordRequest) (*pb.RecordResponse, error) {
+	if req.Tokens == 0 || req.Tokens > limits.MaxRate || req.Tokens < -limits.MaxRate {
 		return nil, serve.Invalidf("tokens must be 1 to %d, or negative to return tokens", limits.MaxRate)
 	}
 
-	weight := uint32(q.Tokens)
+	weight := uint32(req.Tokens)
 	sign := int64(1)
-	if q.Tokens < 0 {
-		weight = uint32(-q.Tokens)
+	if req.Tokens < 0 {
+		weight = uint32(-req.Tokens)
 		sign = -1
 	}
 
 	p, err := l.planFor(namesOf(ctx, access.Write), &pb.CheckRequest{
-		ClientId: q.ClientId, ApiKey: q.ApiKey, Resource: q.Resource, Ip: q.Ip, Region: q.Region, Policies: q.Policies, Weight: &weight,
+		ClientId: req.ClientId, ApiKey: req.ApiKey, Resource: req.Resource, Ip: req.Ip, Region: req.Region, Policies: req.Policies, Weight: &weight,
 	}, l.resolveLimits)
 	if err != nil {
 		return nil, err
 	}
 
-	c, err := serve.CallerOf(ctx, l.node, q)
+	c, err := serve.CallerOf(ctx, l.node, req)
 	if err != nil {
 		return nil, err
 	}
@@ -45,15 +45,15 @@ func (l *service) Record(ctx context.Context, q *pb.RecordRequest) (*pb.RecordRe
 // record charges the weights of a plan, or credits them if sign is -1. It is not atomic: after an error, some groups may
 // have applied it.
 func record(ctx context.Context, p *plan, sign int64, c serve.Caller) (decision, error) {
-	err := p.each(func(x *part) error {
-		q := limits.RecordRequest{Tokens: sign * int64(x.weight), Limits: x.limits}
-		body, out, err := p.propose(ctx, c, x, serve.CallID{Number: 1}, fsm.Call{Type: limits.TypeID, Op: limits.OpRecord, Body: q.Append(nil)})
+	err := p.each(func(pt *part) error {
+		req := limits.RecordRequest{Tokens: sign * int64(pt.weight), Limits: pt.limits}
+		body, out, err := p.propose(ctx, c, pt, serve.CallID{Number: 1}, fsm.Call{Type: limits.TypeID, Op: limits.OpRecord, Body: req.Append(nil)})
 		if err != nil {
 			return err
 		}
 
-		x.time = out.Time
-		x.result, err = limits.DecodeTakeResult(body)
+		pt.time = out.Time
+		pt.result, err = limits.DecodeTakeResult(body)
 		return err
 	})
 	return p.merge(), err

@@ -14,19 +14,19 @@ import (
 )
 
 // Reset implements the service.
-func (l *service) Reset(ctx context.Context, q *pb.LimitResetRequest) (*pb.LimitResetResponse, error) {
-	p, err := l.planFor(namesOf(ctx, access.Write), checkOf(q.ClientId, q.ApiKey, q.Resource, q.Ip, q.Region, q.PolicyId), l.resolveLimits)
+func (l *service) Reset(ctx context.Context, req *pb.LimitResetRequest) (*pb.LimitResetResponse, error) {
+	p, err := l.planFor(namesOf(ctx, access.Write), checkOf(req.ClientId, req.ApiKey, req.Resource, req.Ip, req.Region, req.PolicyId), l.resolveLimits)
 	if err != nil {
 		return nil, err
 	}
 
-	c, err := serve.CallerOf(ctx, l.node, q)
+	c, err := serve.CallerOf(ctx, l.node, req)
 	if err != nil {
 		return nil, err
 	}
 
 	reset := resetMatches
-	if q.ApiKey+q.Resource+q.Ip+q.Region+q.PolicyId == "" && serve.AllHaveLevel(l.node, fsm.RulesLevel) {
+	if req.ApiKey+req.Resource+req.Ip+req.Region+req.PolicyId == "" && serve.AllHaveLevel(l.node, fsm.RulesLevel) {
 		reset = l.resetClient
 	}
 
@@ -50,14 +50,14 @@ func resetMatches(ctx context.Context, p *plan, c serve.Caller) (uint32, error) 
 	}
 
 	var count atomic.Uint32
-	err := p.each(func(x *part) error {
-		id, h := serve.CallID{Number: 1}, x.hold(0)
+	err := p.each(func(pt *part) error {
+		id, h := serve.CallID{Number: 1}, pt.hold(0)
 		if perSlot {
-			id.Number += uint64(x.matchIndexes[0])
+			id.Number += uint64(pt.matchIndexes[0])
 		}
 
 		reset := limits.ResetRequest{Keys: h.keys, Homes: h.homes}
-		body, _, err := p.propose(ctx, c, x, id, fsm.Call{Type: limits.TypeID, Op: limits.OpReset, Body: reset.Append(nil)})
+		body, _, err := p.propose(ctx, c, pt, id, fsm.Call{Type: limits.TypeID, Op: limits.OpReset, Body: reset.Append(nil)})
 		if err != nil {
 			return err
 		}
@@ -70,26 +70,28 @@ func resetMatches(ctx context.Context, p *plan, c serve.Caller) (uint32, error) 
 	return count.Load(), err
 }
 
-// resetClient resets all counters of the client of a plan, whatever their policies and resources. They have one slot.
+// resetClient resets all counters of the plan's client, whatever their policies and resources. All of them are in the
+// client's hash slot.
 func (l *service) resetClient(ctx context.Context, p *plan, c serve.Caller) (count uint32, _ error) {
 	home := p.subjectSlot()
 	var id serve.CallID
-	do := func(op uint8, request []byte) (body []byte, err error) {
+	propose := func(op uint8, request []byte) (body []byte, err error) {
 		id.Number++
-		whole, err := l.planHold(&hold{keys: make([]limits.Key, 1), homes: []uint16{home}})
+		slotPlan, err := l.planHold(&hold{keys: make([]limits.Key, 1), homes: []uint16{home}})
 		if err != nil {
 			return nil, err
 		}
 
-		err = whole.each(func(x *part) (err error) {
-			body, _, err = whole.propose(ctx, c, x, id, fsm.Call{Type: limits.TypeID, Op: op, Body: request})
+		err = slotPlan.each(func(pt *part) (err error) {
+			body, _, err = slotPlan.propose(ctx, c, pt, id, fsm.Call{Type: limits.TypeID, Op: op, Body: request})
 			return err
 		})
 		return body, err
 	}
 
+	// The keys of counters that count by client alone can be computed.
 	for keys := range slices.Chunk(l.resolver.ClientKeys(p.request.Client), limits.MaxLimits) {
-		body, err := do(limits.OpReset, (&limits.ResetRequest{Keys: keys, Homes: slices.Repeat([]uint16{home}, len(keys))}).Append(nil))
+		body, err := propose(limits.OpReset, (&limits.ResetRequest{Keys: keys, Homes: slices.Repeat([]uint16{home}, len(keys))}).Append(nil))
 		if err != nil {
 			return 0, err
 		}
@@ -101,8 +103,9 @@ func (l *service) resetClient(ctx context.Context, p *plan, c serve.Caller) (cou
 		count += r.Reset
 	}
 
-	for q := (limits.ResetOwnerRequest{Home: home, Owner: policy.Owner(p.request.Client)}); ; {
-		body, err := do(limits.OpResetOwner, q.Append(nil))
+	// The other counters are found through the owner index, one batch per command.
+	for req := (limits.ResetOwnerRequest{Home: home, Owner: policy.Owner(p.request.Client)}); ; {
+		body, err := propose(limits.OpResetOwner, req.Append(nil))
 		if err != nil {
 			return 0, err
 		}
@@ -112,7 +115,7 @@ func (l *service) resetClient(ctx context.Context, p *plan, c serve.Caller) (cou
 			return 0, err
 		}
 
-		if count, q.From = count+r.Reset, r.Next; r.Next == (limits.Key{}) {
+		if count, req.From = count+r.Reset, r.Next; r.Next == (limits.Key{}) {
 			return count, nil
 		}
 	}

@@ -15,36 +15,36 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// limitHeaders adds the rate limit headers to the response to a check. It sets status 429 for a denied check if the
-// caller wants that.
+// limitHeaders adds the rate limit headers to the HTTP response to a check. It sets status 429 for a denied check if the
+// client asked for that.
 func limitHeaders(ctx context.Context, w http.ResponseWriter, m proto.Message) error {
-	r, ok := m.(*pb.CheckResponse)
+	resp, ok := m.(*pb.CheckResponse)
 	if !ok {
 		return nil
 	}
 
 	var limits []limitheader.Limit
-	for _, l := range r.Limits {
+	for _, l := range resp.Limits {
 		if !l.Shadow {
 			limits = append(limits, limitheader.Limit{
 				Name: l.PolicyName, Quota: l.Limit, Remaining: l.RemainingQuota, Window: duration(l.Window), Calendar: l.Calendar,
-				Concurrency: l.Concurrency, Wait: untilMore(l),
+				Concurrency: l.Concurrency, Wait: timeUntilQuota(l),
 			})
 		}
 	}
 
 	limitheader.Set(w.Header(), limits)
-	if serve.WantsDenialStatus(ctx) && !r.Allowed {
-		if r.RetryAfter >= 0 {
-			w.Header().Set("Retry-After", limitheader.RetryAfter(duration(r.RetryAfter)))
+	if serve.WantsDenialStatus(ctx) && !resp.Allowed {
+		if resp.RetryAfter >= 0 {
+			w.Header().Set("Retry-After", limitheader.RetryAfter(duration(resp.RetryAfter)))
 		}
 		w.WriteHeader(http.StatusTooManyRequests)
 	}
 	return nil
 }
 
-// untilMore returns the time until more quota is available.
-func untilMore(l *pb.LimitState) time.Duration {
+// timeUntilQuota returns the time until more quota is available.
+func timeUntilQuota(l *pb.LimitState) time.Duration {
 	if l.Denied && l.RetryAfter >= 0 {
 		return duration(l.RetryAfter)
 	}
@@ -57,16 +57,16 @@ func duration(seconds float64) time.Duration { return time.Duration(seconds * fl
 // the request is over the limit.
 func envoyJSON(table *serve.Table) serve.Handler {
 	return func(w http.ResponseWriter, r *http.Request) error {
-		var q rls.RateLimitRequest
+		var req rls.RateLimitRequest
 		body, err := io.ReadAll(r.Body)
 		if err == nil {
-			err = protojson.Unmarshal(serve.ReadableJSON(body), &q)
+			err = protojson.Unmarshal(serve.ReadableJSON(body), &req)
 		}
 		if err != nil {
 			return serve.Invalidf("malformed request: %v", err)
 		}
 
-		resp, err := table.Call(r.Context(), rls.RateLimitService_ShouldRateLimit_FullMethodName, &q)
+		resp, err := table.Call(r.Context(), rls.RateLimitService_ShouldRateLimit_FullMethodName, &req)
 		if err != nil {
 			return err
 		}

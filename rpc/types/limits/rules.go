@@ -22,11 +22,13 @@ type ruleDecisions struct {
 
 	mu      sync.Mutex
 	rules   map[ruleKey]*ruleOutcomes
-	details int // of all rules
+	details int // number of detail labels across all rules
 }
 
 type ruleKey struct{ domain, path string }
 
+// ruleOutcomes holds the counters of one rule: plain is labeled with the rule's path, and details with
+// envoyrls.Decision.Detail.
 type ruleOutcomes struct {
 	plain   *outcomes
 	details map[string]*outcomes
@@ -38,7 +40,8 @@ func newRuleDecisions() *ruleDecisions {
 	}, []string{"domain", "rule", "decision"})}
 }
 
-// of returns the counters with the label detail. If detail is empty or there are too many, it returns those for path.
+// of returns the counters labeled with detail. If detail is empty or the cardinality limit is reached, it returns those
+// labeled with path.
 func (d *ruleDecisions) of(domain, path, detail string) *outcomes {
 	key := ruleKey{subject.Fit(domain), subject.Fit(path)}
 	detail = subject.Fit(detail)
@@ -47,13 +50,13 @@ func (d *ruleDecisions) of(domain, path, detail string) *outcomes {
 	defer d.mu.Unlock()
 
 	if len(d.rules) >= maxCounted && d.rules[key] == nil {
-		key = ruleKey{others, others}
+		key = ruleKey{overflowLabel, overflowLabel}
 		detail = ""
 	}
 
 	r := d.rules[key]
 	if r == nil {
-		key.domain = strings.Clone(key.domain) // a part of the request would keep all of it in memory
+		key.domain = strings.Clone(key.domain) // so that the key does not pin the whole request in memory
 		r = &ruleOutcomes{newOutcomes(d.total, key.domain, key.path), make(map[string]*outcomes)}
 		d.rules[key] = r
 	}

@@ -15,22 +15,22 @@ import (
 
 // settle ends the reservation or frees the slots that a token names, in every group. An error in one group does not stop
 // the others, and a retry settles the groups that remain.
-func (l *service) settle(ctx context.Context, req proto.Message, kind tokenKind, token string, actual uint32) (all limits.SettleResult, err error) {
+func (l *service) settle(ctx context.Context, req proto.Message, kind tokenKind, token string, actual uint32) (result limits.SettleResult, err error) {
 	holds, err := l.holdsOf(namesOf(ctx, access.Write), kind, token)
 	if err != nil {
-		return all, err
+		return result, err
 	}
 
 	plans := make([]*plan, len(holds))
 	for i := range holds {
 		if plans[i], err = l.planHold(&holds[i]); err != nil {
-			return all, err
+			return result, err
 		}
 	}
 
 	c, err := serve.CallerOf(ctx, l.node, req)
 	if err != nil {
-		return all, err
+		return result, err
 	}
 
 	var s settlement
@@ -48,9 +48,9 @@ func (l *service) settle(ctx context.Context, req proto.Message, kind tokenKind,
 	case s.found:
 		return s.result, nil
 	case kind == slots:
-		return all, errReleased
+		return result, errReleased
 	}
-	return all, s.missing
+	return result, s.missing
 }
 
 // planHold divides a hold from a token among the shards that currently own its counters.
@@ -78,8 +78,8 @@ func (l *service) planHold(h *hold) (*plan, error) {
 type settlement struct {
 	mu      sync.Mutex // guards the fields below
 	result  limits.SettleResult
-	found   bool
-	missing error // a shard's NotFound error; its message fits only reservations
+	found   bool  // some shard had the hold
+	missing error // a shard's NotFound error, whose message is about reservations, not slots
 }
 
 func (s *settlement) add(body []byte, err error) error {

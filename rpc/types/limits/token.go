@@ -28,13 +28,13 @@ const (
 	reservation   tokenKind = 1
 	slots         tokenKind = 2
 	maxTokenParts           = limits.MaxLimits
-	minTokenPart            = 10
+	minTokenPart            = 10 // smallest encoded hold, in bytes
 )
 
 var (
 	errReleased = fsm.Errorf(fsm.NotFound, "the slots of this release_token are already free: they were released or have expired")
 	errToken    = serve.Invalidf("the token was not returned by a check or a reservation")
-	// errKind has the error for a token of the wrong kind, by its actual kind.
+	// errKind maps the actual kind of a token to the error that is returned if the other kind was expected.
 	errKind = map[tokenKind]error{
 		reservation: serve.Invalidf("this is a reservation_id, not a release_token: use commit or refund"),
 		slots:       serve.Invalidf("this is a release_token, not a reservation_id: use release"),
@@ -113,12 +113,13 @@ func decodeToken(want tokenKind, token string) ([]hold, error) {
 	return holds, nil
 }
 
+// settle returns the command that settles the hold.
 func (h *hold) settle(mode limits.SettleMode, actual uint32) fsm.Call {
-	q := limits.SettleRequest{ID: h.id, Mode: mode, Actual: actual, Keys: h.keys, Homes: h.homes}
-	return fsm.Call{Type: limits.TypeID, Op: limits.OpSettle, Body: q.Append(nil)}
+	req := limits.SettleRequest{ID: h.id, Mode: mode, Actual: actual, Keys: h.keys, Homes: h.homes}
+	return fsm.Call{Type: limits.TypeID, Op: limits.OpSettle, Body: req.Append(nil)}
 }
 
-// addHomes sets the homes of the plan's holds.
+// addHomes fills in the hash slot of each key in holds, from the plan's limits.
 func (p *plan) addHomes(holds []hold) {
 	for i := range holds {
 		h := &holds[i]

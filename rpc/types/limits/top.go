@@ -17,7 +17,7 @@ import (
 )
 
 const (
-	// topicTop asks a node for its denials.
+	// topicTop is the topic of the peer request that collects each node's denials.
 	topicTop          = "limits/top"
 	defaultTopMinutes = 5
 	millisPerMinute   = 60_000
@@ -33,13 +33,13 @@ type topCursor struct {
 func (l *service) minute() int64 { return int64(l.now()) / millisPerMinute }
 
 // Top implements the service.
-func (l *service) Top(ctx context.Context, q *pb.LimitTopRequest) (*pb.LimitTopResponse, error) {
-	query, after, err := l.topQuery(q)
+func (l *service) Top(ctx context.Context, req *pb.LimitTopRequest) (*pb.LimitTopResponse, error) {
+	query, after, err := l.topQuery(req)
 	if err != nil {
 		return nil, err
 	}
 
-	size, err := serve.PageSize(q.PageSize)
+	size, err := serve.PageSize(req.PageSize)
 	if err != nil {
 		return nil, err
 	}
@@ -50,7 +50,7 @@ func (l *service) Top(ctx context.Context, q *pb.LimitTopRequest) (*pb.LimitTopR
 	}
 
 	all = l.ownDenials(namesOf(ctx, access.Read), all)
-	r := &pb.LimitTopResponse{
+	resp := &pb.LimitTopResponse{
 		TotalDenied: float64(all.Total.Denied), TotalShadowDenied: float64(all.Total.Shadow), MaxError: float64(all.Error),
 		Since: serve.Timestamp(fsm.Time(query.First * millisPerMinute)), MissingNodes: missing,
 	}
@@ -66,59 +66,59 @@ func (l *service) Top(ctx context.Context, q *pb.LimitTopRequest) (*pb.LimitTopR
 		if err != nil {
 			return nil, err
 		}
-		r.NextPageToken = base64.RawURLEncoding.EncodeToString(token)
+		resp.NextPageToken = base64.RawURLEncoding.EncodeToString(token)
 	}
 
 	for _, row := range rows {
-		r.Clients = append(r.Clients, &pb.LimitedClient{
+		resp.Clients = append(resp.Clients, &pb.LimitedClient{
 			Client: row.Client, Policy: row.Policy, Denied: float64(row.Denied), ShadowDenied: float64(row.Shadow),
 		})
 	}
-	return r, nil
+	return resp, nil
 }
 
 // topQuery validates a request. after is nil for the first page.
-func (l *service) topQuery(q *pb.LimitTopRequest) (query top.Query, after *top.Row, err error) {
-	if q.Minutes > top.Minutes {
+func (l *service) topQuery(req *pb.LimitTopRequest) (query top.Query, after *top.Row, err error) {
+	if req.Minutes > top.Minutes {
 		return query, nil, serve.Invalidf("minutes must be 1 to %d", top.Minutes)
 	}
 
-	err = errors.Join(serve.CheckText("policy", q.Policy), serve.CheckText("domain", q.Domain), serve.CheckText("client_prefix", q.ClientPrefix))
+	err = errors.Join(serve.CheckText("policy", req.Policy), serve.CheckText("domain", req.Domain), serve.CheckText("client_prefix", req.ClientPrefix))
 	if err != nil {
 		return query, nil, err
 	}
 
 	now := l.minute()
-	at := topCursor{Minute: now}
+	cursor := topCursor{Minute: now}
 
-	if q.PageToken != "" {
-		token, err := base64.RawURLEncoding.DecodeString(q.PageToken)
-		if err != nil || json.Unmarshal(token, &at) != nil || at.After == nil || at.Minute < now-top.Minutes || at.Minute > now+top.Minutes {
+	if req.PageToken != "" {
+		token, err := base64.RawURLEncoding.DecodeString(req.PageToken)
+		if err != nil || json.Unmarshal(token, &cursor) != nil || cursor.After == nil || cursor.Minute < now-top.Minutes || cursor.Minute > now+top.Minutes {
 			return query, nil, serve.Invalidf("page_token is not a next_page_token of a recent response")
 		}
 	}
 
 	query = top.Query{
-		First: max(at.Minute-int64(cmp.Or(q.Minutes, defaultTopMinutes)), now-top.Minutes), Last: at.Minute,
-		Limit: top.Limit{Policy: q.Policy, Domain: q.Domain}, Prefix: q.ClientPrefix,
+		First: max(cursor.Minute-int64(cmp.Or(req.Minutes, defaultTopMinutes)), now-top.Minutes), Last: cursor.Minute,
+		Limit: top.Limit{Policy: req.Policy, Domain: req.Domain}, Prefix: req.ClientPrefix,
 	}
 
-	if number, ok := catalog.ParsePolicyID(q.Policy); ok {
+	if number, ok := catalog.ParsePolicyID(req.Policy); ok {
 		if p := l.resolver.Policy(number); p != nil {
 			query.Policy = p.Name
 		}
 	}
-	return query, at.After, nil
+	return query, cursor.After, nil
 }
 
 // gatherTop returns the sum of the reports of all nodes, and the names of the nodes that did not respond.
-func (l *service) gatherTop(ctx context.Context, q top.Query) (all top.Report, missing []string, err error) {
+func (l *service) gatherTop(ctx context.Context, query top.Query) (all top.Report, missing []string, err error) {
 	t := l.node.Topology()
 	if t == nil {
 		return all, nil, serve.ErrNoTopology
 	}
 
-	request, err := json.Marshal(q)
+	request, err := json.Marshal(query)
 	if err != nil {
 		return all, nil, err
 	}
@@ -141,9 +141,9 @@ func (l *service) gatherTop(ctx context.Context, q top.Query) (all top.Report, m
 
 // localTop handles the request of gatherTop, and returns the denials of this node.
 func (l *service) localTop(request []byte) ([]byte, error) {
-	var q top.Query
-	if err := json.Unmarshal(request, &q); err != nil {
+	var query top.Query
+	if err := json.Unmarshal(request, &query); err != nil {
 		return nil, err
 	}
-	return json.Marshal(l.denials.Report(q))
+	return json.Marshal(l.denials.Report(query))
 }

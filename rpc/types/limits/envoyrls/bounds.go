@@ -12,8 +12,8 @@ import (
 const (
 	maxYAML  = 1 << 20
 	maxDepth = 16
-	// maxMarks limits the number of characters that can start a YAML node, because the parser builds all nodes before they
-	// can be counted.
+	// maxMarks limits the number of marks: punctuation characters that can start a YAML node. The parser builds all nodes
+	// before they can be counted, so the marks are counted first.
 	maxMarks = 1 << 17
 	// maxNodes and maxExpanded limit the nodes and the bytes of their text, with each alias replaced by its target.
 	maxNodes, maxExpanded = 2 * maxMarks, 2 * maxYAML
@@ -22,7 +22,7 @@ const (
 	maxKeys = 128
 	// maxDomainMemory limits Domain.Memory.
 	maxDomainMemory = 16 << 20
-	// descriptorMemory is roughly the memory for a compiled descriptor without its texts.
+	// descriptorMemory is the approximate size in bytes of a compiled descriptor, excluding its strings.
 	descriptorMemory = 512
 )
 
@@ -35,11 +35,12 @@ func countMarks(text string) (n int) {
 
 // ParseMemory estimates how many bytes Parse needs for a text while it runs.
 func ParseMemory(text string) int64 {
-	const markMemory = 400
+	const markMemory = 400 // estimated bytes of parser memory per mark
 	return int64(markMemory*min(countMarks(text), maxMarks) + 4*min(len(text), maxYAML))
 }
 
-// checkSize returns an error if a file would need too much memory or time. It leaves wrong syntax to the decoder.
+// checkSize returns an error if parsing a file would need too much memory or time. It leaves syntax errors for the decoder
+// to report.
 func checkSize(text string) error {
 	if len(text) > maxYAML {
 		return fmt.Errorf("the file has %d bytes, at most %d are allowed", len(text), maxYAML)
@@ -55,7 +56,7 @@ func checkSize(text string) error {
 	return new(expansion).add(&root, 0)
 }
 
-// expansion counts a document as the decoder sees it.
+// expansion counts the nodes and bytes of a YAML document with its aliases expanded.
 type expansion struct{ nodes, bytes int }
 
 func (e *expansion) add(n *yaml.Node, depth int) error {
@@ -64,7 +65,7 @@ func (e *expansion) add(n *yaml.Node, depth int) error {
 	switch {
 	case e.nodes > maxNodes || e.bytes > maxExpanded:
 		return fmt.Errorf("line %d: with its aliases expanded, the file has more than %d values or %d bytes", n.Line, maxNodes, maxExpanded)
-	case depth > 8*maxDepth: // also an alias within its own target
+	case depth > 8*maxDepth: // also catches recursive aliases
 		return fmt.Errorf("line %d: nested more than %d levels deep", n.Line, maxDepth)
 	case len(n.Value) > maxScalar:
 		return fmt.Errorf("line %d: a text has %d bytes, at most %d are allowed", n.Line, len(n.Value), maxScalar)

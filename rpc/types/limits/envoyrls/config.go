@@ -29,17 +29,18 @@ type Domain struct {
 	Memory int64
 }
 
-// level has the descriptors that are nested in a descriptor, or those of the domain.
+// level holds sibling descriptors: the children of one descriptor, or the top-level descriptors of the domain.
 type level struct {
 	exact     map[string]*descriptor // by "key_value", or "key" for any value
 	wildcards []*descriptor          // in the order of the file
 }
 
+// descriptor is a node of the configuration tree. It matches one entry of a request's descriptor.
 type descriptor struct {
 	key, value string
-	rule       *rule
-	below      *level
-	shared     bool // all values that a wildcard matches share one counter
+	rule       *rule  // nil if the descriptor has no rate limit
+	children   *level // nested descriptors, or nil
+	shared     bool   // all values that a wildcard matches share one counter
 }
 
 // rule is a rate limit.
@@ -50,8 +51,8 @@ type rule struct {
 	units     uint32 // length of the window in units; 0 means 1
 	unlimited bool
 	shadow    bool
-	quota     bool
-	replaces  []string
+	quota     bool     // quota_mode: denies only if all quota rules of the request are exceeded
+	replaces  []string // names of rules that are ignored if this one matches
 	label     label
 }
 
@@ -85,8 +86,8 @@ type (
 	}
 )
 
-// windows has the lengths of the units in milliseconds, as in the reference.
-var windows = map[string]fsm.Millis{
+// unitMillis maps each unit to its length in milliseconds. The lengths are those of the reference implementation.
+var unitMillis = map[string]fsm.Millis{
 	"second": 1000, "minute": 60_000, "hour": 3_600_000, "day": 86_400_000, "week": 7 * 86_400_000,
 	"month": 30 * 86_400_000, "year": 365 * 86_400_000,
 }
@@ -102,7 +103,7 @@ func Parse(text string) (*Domain, error) {
 
 	var file yamlDomain
 	if err := d.Decode(&file); err != nil {
-		return nil, fmt.Errorf("invalid configuration: %.1000s", err.Error()) // it lists every mistake
+		return nil, fmt.Errorf("invalid configuration: %.1000s", err.Error()) // truncated, because it lists every error
 	}
 
 	if err := d.Decode(new(yaml.Node)); !errors.Is(err, io.EOF) {
@@ -145,33 +146,33 @@ func (d *Domain) compile(list []yamlDescriptor, path string, parents []*yamlDesc
 			return nil, fmt.Errorf("%s: duplicate descriptor", where)
 		}
 
-		x := &descriptor{key: y.Key, value: y.Value, shared: y.ShareThreshold}
+		desc := &descriptor{key: y.Key, value: y.Value, shared: y.ShareThreshold}
 		wildcard := strings.Contains(y.Value, "*")
 		if y.ShareThreshold && !wildcard {
 			return nil, fmt.Errorf("%s: share_threshold needs a value with a *", where)
 		}
 
 		var err error
-		if x.rule, err = compileRule(y, where); err != nil {
+		if desc.rule, err = compileRule(y, where); err != nil {
 			return nil, err
 		}
 
 		chain := append(slices.Clip(parents), y)
-		if x.rule != nil {
-			x.rule.label = labelOf(chain)
+		if desc.rule != nil {
+			desc.rule.label = labelOf(chain)
 			d.Rules++
 		}
 
 		if len(y.Descriptors) > 0 {
-			if x.below, err = d.compile(y.Descriptors, where, chain); err != nil {
+			if desc.children, err = d.compile(y.Descriptors, where, chain); err != nil {
 				return nil, err
 			}
 		}
 
 		if wildcard {
-			l.wildcards = append(l.wildcards, x)
+			l.wildcards = append(l.wildcards, desc)
 		}
-		l.exact[name] = x
+		l.exact[name] = desc
 	}
 
 	return l, nil
@@ -187,7 +188,7 @@ func compileRule(y *yamlDescriptor, where string) (*rule, error) {
 		unlimited: y.RateLimit.Unlimited, shadow: y.Shadow, quota: y.Quota,
 	}
 
-	_, known := windows[r.unit]
+	_, known := unitMillis[r.unit]
 	switch {
 	case r.unlimited && r.unit != "":
 		return nil, fmt.Errorf("%s: unlimited cannot have a unit", where)
@@ -217,7 +218,7 @@ func (r *rule) params() limits.Params {
 
 func (r *rule) window() fsm.Millis {
 	units := min(max(r.units, 1), limits.MaxWindow/1000) // so that the product below cannot overflow
-	return min(windows[r.unit]*fsm.Millis(units), limits.MaxWindow)
+	return min(unitMillis[r.unit]*fsm.Millis(units), limits.MaxWindow)
 }
 
 // entry is an entry of a request's descriptor.
@@ -234,21 +235,21 @@ func (d *Domain) find(entries []entry) (*rule, []string) {
 			return nil, nil
 		}
 
-		x := l.match(e)
-		if x == nil {
+		desc := l.match(e)
+		if desc == nil {
 			return nil, nil
 		}
 
 		value := e.value
-		if x.shared {
-			value = x.value
+		if desc.shared {
+			value = desc.value
 		}
 
 		name = append(name, e.key, value)
 		if i == len(entries)-1 {
-			return x.rule, name
+			return desc.rule, name
 		}
-		l = x.below
+		l = desc.children
 	}
 
 	return nil, nil
@@ -256,19 +257,19 @@ func (d *Domain) find(entries []entry) (*rule, []string) {
 
 func (l *level) match(e entry) *descriptor {
 	if e.value != "" && !strings.Contains(e.value, "*") {
-		if x := l.exact[e.key+"_"+e.value]; x != nil && x.key == e.key {
-			return x
+		if desc := l.exact[e.key+"_"+e.value]; desc != nil && desc.key == e.key {
+			return desc
 		}
 	}
 
-	for _, x := range l.wildcards {
-		if x.key == e.key && matchWildcard(x.value, e.value) {
-			return x
+	for _, desc := range l.wildcards {
+		if desc.key == e.key && matchWildcard(desc.value, e.value) {
+			return desc
 		}
 	}
 
-	if x := l.exact[e.key]; x != nil && x.value == "" {
-		return x
+	if desc := l.exact[e.key]; desc != nil && desc.value == "" {
+		return desc
 	}
 	return nil
 }

@@ -12,7 +12,7 @@ type Decision struct {
 	Domain string
 	// Name is the name of the rule. It may be empty.
 	Name string
-	// Path is the place of the rule in its file, such as "plan_free.user".
+	// Path is the position of the rule in the descriptor tree, such as "plan_free.user".
 	Path string
 	// Detail is Path with values from the request, such as "plan_free.user_ann". It is empty unless the file asks for
 	// them with detailed_metric or value_to_metric.
@@ -22,18 +22,19 @@ type Decision struct {
 	Denied, Shadow bool
 }
 
-// overridePath is the path of limits that are part of a request.
+// overridePath is the Path of limits that a request supplies itself, overriding the configuration.
 const overridePath = "(override)"
 
-// label describes how a rule appears in metrics. The slices have an element for each level.
+// label describes how a rule appears in metrics. The slices have one element per nesting level.
 type label struct {
 	path    string
-	values  []string // in the file
+	values  []string // descriptor values from the configuration
 	dynamic []bool   // the value of the request replaces the one in the file
 }
 
-// labelOf returns the label for the rule of the last descriptor in a chain of nested ones. As in the reference,
-// detailed_metric applies to all levels but only next to the limit, and value_to_metric applies to its own level.
+// labelOf returns the label for the rule of the last descriptor in a chain of nested descriptors. As in the reference
+// implementation, detailed_metric is only read from that last descriptor and affects all levels, while value_to_metric
+// affects only its own level.
 func labelOf(chain []*yamlDescriptor) label {
 	var l label
 	var pairs []string
@@ -47,7 +48,8 @@ func labelOf(chain []*yamlDescriptor) label {
 	return l
 }
 
-// detail returns Decision.Detail for the name of a counter. With share_threshold, that name already has the pattern.
+// detail returns Decision.Detail for a counter whose name is given as alternating keys and values. With share_threshold, the
+// name already contains the wildcard pattern instead of the request's value.
 func (l *label) detail(name []string) string {
 	if !slices.Contains(l.dynamic, true) {
 		return ""
@@ -77,7 +79,7 @@ func joinPairs(pairs []string, within, between byte) string {
 	return b.String()
 }
 
-func (f *found) decision(domain string, denied, shadow bool) Decision {
+func (f *matchedRule) decision(domain string, denied, shadow bool) Decision {
 	d := Decision{Domain: domain, Name: f.rule.name, Path: f.rule.label.path, Detail: f.rule.label.detail(f.name), Denied: denied, Shadow: shadow}
 	if denied {
 		d.Client = joinPairs(f.name, '=', ' ')

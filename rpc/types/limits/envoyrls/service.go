@@ -27,10 +27,10 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// Counters counts requests. Both methods return a result for each limit, in the same order.
+// Counters gives access to the cluster's counters. Take and Credit return one result per limit, in the same order.
 type Counters interface {
-	// Take takes weights[i] tokens from each limit, or nothing from any of them. A limit that denies counts the tokens
-	// nevertheless.
+	// Take takes weights[i] tokens from limit i. If any limit denies the request, only the limits that deny it count the
+	// tokens.
 	Take(ctx context.Context, weights []uint32, all []policy.Match) ([]limits.LimitResult, error)
 	// Credit returns weights[i] tokens to each limit.
 	Credit(ctx context.Context, weights []uint32, all []policy.Match) ([]limits.LimitResult, error)
@@ -47,9 +47,9 @@ type Service struct {
 	stop     func()
 	log      *slog.Logger
 
-	domains atomic.Pointer[map[string]*Domain]
-	mu      sync.Mutex // one refresh at a time
-	seen    uint64     // revision of the catalog
+	domains  atomic.Pointer[map[string]*Domain]
+	mu       sync.Mutex // serializes refresh and guards seen
+	revision uint64     // catalog revision that domains reflects
 }
 
 // New returns a service. It follows changes of the domains in the catalog until Close is called.
@@ -75,7 +75,7 @@ func (s *Service) refresh() error {
 	defer view.Close()
 
 	reader := catalog.View(view)
-	changes, revision, err := catalog.Changes(reader, s.seen)
+	changes, revision, err := catalog.Changes(reader, s.revision)
 	if err != nil && !catalog.IsBehind(err) {
 		return err
 	}
@@ -87,7 +87,7 @@ func (s *Service) refresh() error {
 	}
 
 	if err == nil {
-		s.seen = revision
+		s.revision = revision
 	}
 	return err
 }
@@ -146,10 +146,10 @@ func (s *Service) load(domains map[string]*Domain, d catalog.Domain) {
 // Domains returns the domains that apply on this node, by name. The caller must not change the map.
 func (s *Service) Domains() map[string]*Domain { return *s.domains.Load() }
 
-// found is the rule for a descriptor. Its fields are empty if none matches.
-type found struct {
+// matchedRule is the rule that matches one descriptor of a request. rule is nil if none matches.
+type matchedRule struct {
 	rule   *rule
-	name   []string // of the counter: key and value of each entry
+	name   []string // name of the counter: the key and value of each entry
 	match  policy.Match
 	weight uint32
 	credit bool // return the weight instead of taking it
@@ -160,45 +160,45 @@ type found struct {
 const maxDescriptors = 256
 
 // ShouldRateLimit implements the service.
-func (s *Service) ShouldRateLimit(ctx context.Context, q *rls.RateLimitRequest) (*rls.RateLimitResponse, error) {
+func (s *Service) ShouldRateLimit(ctx context.Context, req *rls.RateLimitRequest) (*rls.RateLimitResponse, error) {
 	switch {
-	case q.Domain == "":
+	case req.Domain == "":
 		return nil, status.Error(codes.InvalidArgument, "rate limit domain must not be empty")
-	case len(q.Descriptors) == 0:
+	case len(req.Descriptors) == 0:
 		return nil, status.Error(codes.InvalidArgument, "rate limit descriptor list must not be empty")
-	case len(q.Descriptors) > maxDescriptors:
+	case len(req.Descriptors) > maxDescriptors:
 		return &rls.RateLimitResponse{OverallCode: rls.RateLimitResponse_OVER_LIMIT}, nil
 	}
 
-	rules := s.match(q)
+	rules := s.match(req)
 	results, err := s.count(ctx, rules)
 	if err != nil {
 		return nil, err
 	}
 
-	r := s.response(rules, results)
+	resp := s.response(rules, results)
 	for i := range rules {
 		if f := &rules[i]; f.rule != nil && !f.credit {
-			shadow := f.rule.shadow || (f.rule.quota && r.OverallCode == rls.RateLimitResponse_OK)
-			s.counters.Decided(f.decision(q.Domain, f.over(&results[i]), shadow))
+			shadow := f.rule.shadow || (f.rule.quota && resp.OverallCode == rls.RateLimitResponse_OK)
+			s.counters.Decided(f.decision(req.Domain, f.over(&results[i]), shadow))
 		}
 	}
-	return r, nil
+	return resp, nil
 }
 
 // match returns the rules for all descriptors, without those that another rule replaces.
-func (s *Service) match(q *rls.RateLimitRequest) []found {
-	rules := make([]found, len(q.Descriptors))
-	domain := (*s.domains.Load())[q.Domain]
+func (s *Service) match(req *rls.RateLimitRequest) []matchedRule {
+	rules := make([]matchedRule, len(req.Descriptors))
+	domain := (*s.domains.Load())[req.Domain]
 	if domain == nil {
 		return rules
 	}
 
 	var replaced []string
-	for i, d := range q.Descriptors {
+	for i, d := range req.Descriptors {
 		f := &rules[i]
 		f.credit = d.IsNegativeHits
-		f.weight = min(max(q.HitsAddend, 1), limits.MaxRate)
+		f.weight = min(max(req.HitsAddend, 1), limits.MaxRate)
 		if d.HitsAddend != nil {
 			f.weight = uint32(min(d.HitsAddend.Value, limits.MaxRate))
 		}
@@ -220,7 +220,7 @@ func (s *Service) match(q *rls.RateLimitRequest) []found {
 		}
 
 		replaced = append(replaced, f.rule.replaces...)
-		f.name, f.match = name, limitOf(q.Domain, f.rule, name)
+		f.name, f.match = name, limitOf(req.Domain, f.rule, name)
 	}
 
 	for i := range rules {
@@ -236,7 +236,7 @@ func (s *Service) match(q *rls.RateLimitRequest) []found {
 func override(l *ratelimit.RateLimitDescriptor_RateLimitOverride, entries []entry) (*rule, []string) {
 	r := &rule{perUnit: min(l.RequestsPerUnit, limits.MaxRate), unit: strings.ToLower(l.Unit.String()), units: l.UnitMultiplier.GetValue()}
 	r.label.path = overridePath
-	if _, known := windows[r.unit]; !known {
+	if _, known := unitMillis[r.unit]; !known {
 		r.unit = "day"
 	}
 
@@ -271,28 +271,28 @@ func limitOf(domain string, r *rule, name []string) policy.Match {
 }
 
 // counted reports whether a rule needs a counter. Rules that always allow or always deny need none.
-func (f *found) counted() bool { return f.rule != nil && !f.rule.unlimited && f.rule.perUnit > 0 }
+func (f *matchedRule) counted() bool { return f.rule != nil && !f.rule.unlimited && f.rule.perUnit > 0 }
 
 // over reports whether the rule's limit is exceeded. r is the result of its counter.
-func (f *found) over(r *limits.LimitResult) bool {
+func (f *matchedRule) over(r *limits.LimitResult) bool {
 	return (f.counted() && r.Denied) || (!f.rule.unlimited && f.rule.perUnit == 0)
 }
 
-// batch has the limits for one call of Counters.
+// batch collects the limits for one call of Counters.Take or Counters.Credit.
 type batch struct {
-	limits  []policy.Match
-	weights []uint32
-	places  []int // index in limits for each rule, or -1 if the rule is not in the batch
+	limits      []policy.Match
+	weights     []uint32
+	indexByRule []int // index in limits for each rule, or -1 if the rule is not in the batch
 }
 
-// collect returns a batch with the rules for which belongs is true. If several descriptors have the same counter, their
-// weights are added, as in the reference.
-func collect(rules []found, belongs func(*found) bool) *batch {
-	b := &batch{places: make([]int, len(rules))}
+// collect returns a batch of the rules that need a counter and for which include is true. If several descriptors have the
+// same counter, their weights are added, as in the reference implementation.
+func collect(rules []matchedRule, include func(*matchedRule) bool) *batch {
+	b := &batch{indexByRule: make([]int, len(rules))}
 	for i := range rules {
 		f := &rules[i]
-		b.places[i] = -1
-		if !f.counted() || !belongs(f) {
+		b.indexByRule[i] = -1
+		if !f.counted() || !include(f) {
 			continue
 		}
 
@@ -301,14 +301,14 @@ func collect(rules []found, belongs func(*found) bool) *batch {
 			at = len(b.limits)
 			b.limits, b.weights = append(b.limits, f.match), append(b.weights, 0)
 		}
-		b.places[i], b.weights[at] = at, min(b.weights[at]+f.weight, limits.MaxRate)
+		b.indexByRule[i], b.weights[at] = at, min(b.weights[at]+f.weight, limits.MaxRate)
 	}
 
 	return b
 }
 
-// ask executes a batch and stores the result for each rule.
-func (b *batch) ask(ctx context.Context, results []limits.LimitResult,
+// execute passes the batch to do, and stores the result of rule i in results[i].
+func (b *batch) execute(ctx context.Context, results []limits.LimitResult,
 	do func(context.Context, []uint32, []policy.Match) ([]limits.LimitResult, error)) error {
 	if len(b.limits) == 0 {
 		return nil
@@ -319,7 +319,7 @@ func (b *batch) ask(ctx context.Context, results []limits.LimitResult,
 		return err
 	}
 
-	for i, at := range b.places {
+	for i, at := range b.indexByRule {
 		if at >= 0 {
 			results[i] = got[at]
 		}
@@ -327,23 +327,23 @@ func (b *batch) ask(ctx context.Context, results []limits.LimitResult,
 	return nil
 }
 
-// count updates the counters: first for all rules that take tokens, then for those that return some. If a rule without
-// a counter denies the request, it takes nothing.
-func (s *Service) count(ctx context.Context, rules []found) ([]limits.LimitResult, error) {
-	barred := slices.ContainsFunc(rules, func(f found) bool {
+// count updates the counters: first for the rules that take tokens, then for those that credit tokens. If an enforced rule
+// with a limit of 0 denies the request, no tokens are taken.
+func (s *Service) count(ctx context.Context, rules []matchedRule) ([]limits.LimitResult, error) {
+	alwaysDenied := slices.ContainsFunc(rules, func(f matchedRule) bool {
 		return f.rule != nil && !f.rule.unlimited && f.rule.perUnit == 0 && !f.rule.shadow && !f.rule.quota && !f.credit
 	})
 
-	takes := collect(rules, func(f *found) bool { return !f.credit })
-	if barred {
+	takes := collect(rules, func(f *matchedRule) bool { return !f.credit })
+	if alwaysDenied {
 		clear(takes.weights)
 	}
 
 	results := make([]limits.LimitResult, len(rules))
-	if err := takes.ask(ctx, results, s.counters.Take); err != nil {
+	if err := takes.execute(ctx, results, s.counters.Take); err != nil {
 		return nil, err
 	}
-	return results, collect(rules, func(f *found) bool { return f.credit }).ask(ctx, results, s.counters.Credit)
+	return results, collect(rules, func(f *matchedRule) bool { return f.credit }).execute(ctx, results, s.counters.Credit)
 }
 
 var units = map[string]rls.RateLimitResponse_RateLimit_Unit{
@@ -353,16 +353,18 @@ var units = map[string]rls.RateLimitResponse_RateLimit_Unit{
 	"year": rls.RateLimitResponse_RateLimit_YEAR,
 }
 
+// unlimited is the remaining quota that is reported for an unlimited rule.
 const unlimited = 1<<32 - 1
 
-// response returns the response. The request is over the limit if any normal rule is, or if all rules in quota mode are.
-func (s *Service) response(rules []found, results []limits.LimitResult) *rls.RateLimitResponse {
-	r := &rls.RateLimitResponse{OverallCode: rls.RateLimitResponse_OK}
+// response builds the response from the result of each rule. The request is over the limit if any normal rule is, or if all
+// rules in quota mode are.
+func (s *Service) response(rules []matchedRule, results []limits.LimitResult) *rls.RateLimitResponse {
+	resp := &rls.RateLimitResponse{OverallCode: rls.RateLimitResponse_OK}
 	quotas := 0
 	quotasOver := 0
 	for i := range rules {
 		st := s.status(&rules[i], &results[i])
-		r.Statuses = append(r.Statuses, st)
+		resp.Statuses = append(resp.Statuses, st)
 		over := st.Code == rls.RateLimitResponse_OVER_LIMIT
 
 		if rules[i].rule != nil && rules[i].rule.quota {
@@ -371,17 +373,17 @@ func (s *Service) response(rules []found, results []limits.LimitResult) *rls.Rat
 				quotasOver++
 			}
 		} else if over {
-			r.OverallCode = rls.RateLimitResponse_OVER_LIMIT
+			resp.OverallCode = rls.RateLimitResponse_OVER_LIMIT
 		}
 	}
 
 	if quotas > 0 && quotas == quotasOver {
-		r.OverallCode = rls.RateLimitResponse_OVER_LIMIT
+		resp.OverallCode = rls.RateLimitResponse_OVER_LIMIT
 	}
-	return r
+	return resp
 }
 
-func (s *Service) status(f *found, r *limits.LimitResult) *rls.RateLimitResponse_DescriptorStatus {
+func (s *Service) status(f *matchedRule, r *limits.LimitResult) *rls.RateLimitResponse_DescriptorStatus {
 	st := &rls.RateLimitResponse_DescriptorStatus{Code: rls.RateLimitResponse_OK}
 	switch {
 	case f.rule == nil:

@@ -7,7 +7,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 )
 
-// Compete reports whether two policies have the same class and a resource in common.
+// Compete reports whether one of two policies can override the other: they have the same class (scope and shadow mode) and a
+// resource in common.
 func Compete(p, q *catalog.Policy) bool {
 	return p.Scope == q.Scope && p.Shadow == q.Shadow && Overlap(p, q)
 }
@@ -17,6 +18,7 @@ func Overlap(p, q *catalog.Policy) bool {
 	return includes(p.Resource, q.Resource) || includes(q.Resource, p.Resource)
 }
 
+// includes reports whether the resource pattern matches everything that other matches.
 func includes(resource, other string) bool {
 	prefix, wild := strings.CutSuffix(resource, "*")
 	return resource == "" || resource == other || (wild && strings.HasPrefix(other, prefix))

@@ -11,10 +11,11 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
-// appendCounter appends the name of a counter. Its hash is the stored key, so the format must not change.
-func (q *Request) appendCounter(b []byte, policy uint32, scope int) []byte {
+// appendCounter appends the name of a counter: the policy number, followed by the index, length and value of each field in
+// the scope. The hash of the name is the stored key, so the format must not change.
+func (req *Request) appendCounter(b []byte, policy uint32, scope int) []byte {
 	b = binary.BigEndian.AppendUint32(b, policy)
-	for i, v := range q.values() {
+	for i, v := range req.values() {
 		if scope&(1<<i) != 0 {
 			b = append(binary.AppendUvarint(append(b, byte(i)), uint64(len(v))), v...)
 		}
@@ -23,16 +24,17 @@ func (q *Request) appendCounter(b []byte, policy uint32, scope int) []byte {
 }
 
 // Counter returns the name of the counter that a policy has for the request.
-func (q *Request) Counter(p *catalog.Policy) []byte {
+func (req *Request) Counter(p *catalog.Policy) []byte {
 	scope, _ := scopeBits(p.Scope) // the scope of a policy is valid
-	return q.appendCounter(nil, p.Number, scope)
+	return req.appendCounter(nil, p.Number, scope)
 }
 
-// ParseCounter returns the key for the name of a counter, with its policy and client if it has them. It accepts any bytes.
+// ParseCounter returns the key of the counter with the given name, and the policy number and client in that name, if
+// present. It is safe to call on untrusted input.
 func ParseCounter(name []byte) (key limits.Key, policy uint32, client string) {
 	sum := sha256.Sum256(name)
 	copy(key[:], sum[:])
-	if len(name) < 5 {
+	if len(name) < 5 { // four bytes of policy number and one of field index
 		return key, 0, ""
 	}
 
@@ -57,10 +59,10 @@ func Owner(client string) limits.Owner {
 
 // ClientKeys returns the keys of a client's counters in all policies that count by the client alone.
 func (r *Resolver) ClientKeys(client string) (keys []limits.Key) {
-	x, q, w := r.index.Load(), &Request{Client: client}, newWorkspace().(*workspace)
-	for _, number := range slices.Sorted(maps.Keys(x.byNumber)) {
-		if rule := x.byNumber[number]; rule.scope == dimClient {
-			keys = append(keys, rule.key(q, w))
+	idx, req, w := r.index.Load(), &Request{Client: client}, newWorkspace().(*workspace)
+	for _, number := range slices.Sorted(maps.Keys(idx.byNumber)) {
+		if rule := idx.byNumber[number]; rule.scope == dimClient {
+			keys = append(keys, rule.key(req, w))
 		}
 	}
 	return keys

@@ -22,13 +22,14 @@ type rule struct {
 	policy *catalog.Policy
 	params limits.Params
 	zone   *time.Location // of the policy's calendar, or nil for UTC
-	scope  int
-	// class is the same for policies that compete with each other: those with the same scope. Shadow policies only compete
-	// with shadow policies, because they must not switch off others.
+	scope  int            // bit set of the request fields that the policy counts by
+	// class groups the policies that compete: within a class, only those with the highest rank apply. Policies with the same
+	// scope have the same class, except that shadow policies have separate classes, because they must not override enforced
+	// policies.
 	class  int
 	prefix bool // whether the policy's resource is a prefix
-	// specific is greater for more specific resources.
-	specific int
+	// specificity is the specificity of the policy's resource.
+	specificity int
 	// everyone is the assignment to every client, or nil.
 	everyone *catalog.Assignment
 }
@@ -56,17 +57,18 @@ type entry struct {
 type index struct {
 	byNumber map[uint32]*rule
 	byName   map[string]*rule
-	byValue  []*rule // with valueFields
+	byValue  []*rule // rules whose assignments can name a value other than a client; see values.go
 	// Rules that are assigned to every client: by exact resource, by resource prefix, and for all resources. Each list
 	// is sorted by class, and then by priority, highest first.
 	exact    map[string][]entry
 	prefixes map[string][]entry
-	lengths  []int // of the keys of prefixes
+	lengths  []int // distinct lengths of the keys in prefixes
 	all      []entry
 }
 
+// compile builds the index of policies. everyone lists the assignments to every client.
 func compile(policies []catalog.Policy, everyone []catalog.Assignment) *index {
-	x := &index{
+	idx := &index{
 		byNumber: make(map[uint32]*rule, len(policies)), byName: make(map[string]*rule, len(policies)),
 		exact: make(map[string][]entry), prefixes: make(map[string][]entry),
 	}
@@ -81,19 +83,19 @@ func compile(policies []catalog.Policy, everyone []catalog.Assignment) *index {
 			continue // created by a newer version, and unknown to this one
 		}
 
-		r := &rule{policy: p, params: params, zone: zone, scope: scope, prefix: strings.HasSuffix(p.Resource, "*"), specific: specificity(p.Resource)}
+		r := &rule{policy: p, params: params, zone: zone, scope: scope, prefix: strings.HasSuffix(p.Resource, "*"), specificity: specificity(p.Resource)}
 		if r.class = scope; p.Shadow {
 			r.class |= 1 << len(dimNames)
 		}
 
-		x.byNumber[p.Number], x.byName[p.Name] = r, r
+		idx.byNumber[p.Number], idx.byName[p.Name] = r, r
 		if r.valueFields() != 0 {
-			x.byValue = append(x.byValue, r)
+			idx.byValue = append(idx.byValue, r)
 		}
 	}
 
 	for _, a := range everyone {
-		r := x.byNumber[a.Policy]
+		r := idx.byNumber[a.Policy]
 		if r == nil {
 			continue
 		}
@@ -103,31 +105,31 @@ func compile(policies []catalog.Policy, everyone []catalog.Assignment) *index {
 
 		switch {
 		case r.policy.Resource == "":
-			x.all = append(x.all, e)
+			idx.all = append(idx.all, e)
 		case r.prefix:
 			key := strings.TrimSuffix(r.policy.Resource, "*")
-			x.prefixes[key] = append(x.prefixes[key], e)
-			if !slices.Contains(x.lengths, len(key)) {
-				x.lengths = append(x.lengths, len(key))
+			idx.prefixes[key] = append(idx.prefixes[key], e)
+			if !slices.Contains(idx.lengths, len(key)) {
+				idx.lengths = append(idx.lengths, len(key))
 			}
 		default:
-			x.exact[r.policy.Resource] = append(x.exact[r.policy.Resource], e)
+			idx.exact[r.policy.Resource] = append(idx.exact[r.policy.Resource], e)
 		}
 	}
 
-	first := func(a, b entry) int {
+	byClassAndPriority := func(a, b entry) int {
 		return cmp.Or(cmp.Compare(a.class, b.class), cmp.Compare(b.priority, a.priority), cmp.Compare(a.policy.Number, b.policy.Number))
 	}
 
-	slices.SortFunc(x.all, first)
-	for _, list := range x.exact {
-		slices.SortFunc(list, first)
+	slices.SortFunc(idx.all, byClassAndPriority)
+	for _, list := range idx.exact {
+		slices.SortFunc(list, byClassAndPriority)
 	}
 
-	for _, list := range x.prefixes {
-		slices.SortFunc(list, first)
+	for _, list := range idx.prefixes {
+		slices.SortFunc(list, byClassAndPriority)
 	}
-	return x
+	return idx
 }
 
 // Params returns the parameters of a policy's limit. It returns an error if they are invalid.
@@ -149,29 +151,30 @@ func Params(p *catalog.Policy) (limits.Params, error) {
 	return params, params.Validate()
 }
 
-// DefaultBurst reports whether a policy has the default burst, which changes with the rate. An inherited policy
-// (docs/operations/upgrade.md) may store the default explicitly.
+// DefaultBurst reports whether a policy has the default burst, which follows the rate. A policy written by an older version
+// (see docs/operations/upgrade.md) may store the default explicitly.
 func DefaultBurst(p *catalog.Policy) bool {
 	return p.Algorithm == limits.TokenBucket.String() && (p.Burst == 0 || (!p.BurstGiven && p.Burst == p.Rate))
 }
 
-// applies reports whether the rule applies to a request. given has the fields of the request as bits of a scope.
-func (r *rule) applies(q *Request, given int) bool {
+// applies reports whether the rule applies to a request. presentFields is the bit set of the request's non-empty fields.
+func (r *rule) applies(req *Request, presentFields int) bool {
 	p := r.policy
-	if !p.Active || r.scope&^given != 0 {
+	if !p.Active || r.scope&^presentFields != 0 {
 		return false
 	}
 
-	if p.Resource != "" && q.Resource != p.Resource &&
-		(!r.prefix || !strings.HasPrefix(q.Resource, p.Resource[:len(p.Resource)-1])) {
+	if p.Resource != "" && req.Resource != p.Resource &&
+		(!r.prefix || !strings.HasPrefix(req.Resource, p.Resource[:len(p.Resource)-1])) {
 		return false
 	}
-	return p.Rollout >= 100 || (p.Rollout > 0 && rolloutBucket(p.Number, q.first(r.scope)) < p.Rollout)
+	return p.Rollout >= 100 || (p.Rollout > 0 && rolloutBucket(p.Number, req.first(r.scope)) < p.Rollout)
 }
 
-// rolloutBucket returns the bucket of a client, or of another limited value: 0 to 99. It is different for each policy.
-func rolloutBucket(policy uint32, limited string) uint32 {
-	return uint32(xxh3.HashStringSeed(limited, uint64(policy)) % 100)
+// rolloutBucket hashes a client, or another value that a policy counts by, to a bucket from 0 to 99 for gradual rollouts.
+// The hash is seeded by the policy, so that each policy rolls out to different clients first.
+func rolloutBucket(policy uint32, value string) uint32 {
+	return uint32(xxh3.HashStringSeed(value, uint64(policy)) % 100)
 }
 
 // paramsUnder returns the parameters of the policy's limit, with the overrides of an assignment, which may be nil.
@@ -201,32 +204,32 @@ func (r *rule) paramsUnder(a *catalog.Assignment) limits.Params {
 //
 // The first field of the scope determines the shard of the counter. So all counters of a client are in one shard, and a
 // counter is in the same shard whatever other fields a request has.
-func (r *rule) match(q *Request, w *workspace, subject int, a *catalog.Assignment, at *lazyClock) Match {
+func (r *rule) match(req *Request, w *workspace, subject int, a *catalog.Assignment, clock *lazyClock) Match {
 	m := Match{Policy: r.policy, Blocked: a != nil && a.Blocked, Limit: limits.Limit{
-		Policy: r.policy.Number, Shadow: r.policy.Shadow, Params: r.paramsUnder(a), Key: r.key(q, w),
+		Policy: r.policy.Number, Shadow: r.policy.Shadow, Params: r.paramsUnder(a), Key: r.key(req, w),
 	}}
 	m.Own = a != nil && a.Client != catalog.Everyone
 	if r.scope&dimClient != 0 && r.scope != dimClient {
-		m.Limit.Owner = Owner(q.Client)
+		m.Limit.Owner = Owner(req.Client)
 	}
 	if r.zone != nil {
-		m.Limit.Params = inZone(m.Limit.Params, r.zone, at.now())
+		m.Limit.Params = inZone(m.Limit.Params, r.zone, clock.now())
 	}
 
 	first := r.scope & -r.scope // the lowest bit
 	if first == 1<<subject {
-		m.RoutingKey = q.SubjectKey()
+		m.RoutingKey = req.SubjectKey()
 	} else {
-		m.RoutingKey = dimNames[bits.TrailingZeros(uint(first))] + ":" + q.first(first)
+		m.RoutingKey = dimNames[bits.TrailingZeros(uint(first))] + ":" + req.first(first)
 	}
 	return m
 }
 
-// workspace has the memory for resolving a request. It is reused, because hashing would otherwise allocate memory each
-// time.
+// workspace is scratch memory for resolving a request. It is pooled, because hashing would otherwise allocate on every
+// check.
 type workspace struct {
 	hash.Hash
-	room       [128]byte
+	nameBuf    [128]byte
 	sum        [sha256.Size]byte
 	candidates []candidate
 }
@@ -234,8 +237,8 @@ type workspace struct {
 func newWorkspace() any { return &workspace{Hash: sha256.New()} }
 
 // key returns the key of the counter. See limits.Key.
-func (r *rule) key(q *Request, w *workspace) (k limits.Key) {
-	b := q.appendCounter(w.room[:0], r.policy.Number, r.scope)
+func (r *rule) key(req *Request, w *workspace) (k limits.Key) {
+	b := req.appendCounter(w.nameBuf[:0], r.policy.Number, r.scope)
 	w.Reset()
 	w.Write(b)
 	copy(k[:], w.Sum(w.sum[:0]))

@@ -8,7 +8,7 @@ import (
 	"strings"
 )
 
-// Request has the values of a request by which limits count.
+// Request holds the fields of a check that limits can count by.
 type Request struct {
 	Client, APIKey, IP, Region, Resource string
 	// Policies has ids or names of policies to apply instead of those that match.
@@ -17,7 +17,8 @@ type Request struct {
 	subjectKey string // cached result of SubjectKey
 }
 
-// Fields of a request, as bits of a scope.
+// The dimensions: the request fields that a policy can count by. A scope is a bit set of dimensions, in the order of
+// dimNames.
 const (
 	dimClient = 1 << iota
 	dimAPIKey
@@ -44,6 +45,7 @@ func ParseScope(scope string) (string, error) {
 	return strings.Join(names, "+"), nil
 }
 
+// scopeBits parses a scope into a bit set of dimensions.
 func scopeBits(scope string) (int, error) {
 	bits := 0
 	for name := range strings.SplitSeq(scope, "+") {
@@ -56,10 +58,10 @@ func scopeBits(scope string) (int, error) {
 	return bits, nil
 }
 
-// dims returns the fields that the request has, as bits of a scope.
-func (q *Request) dims() int {
+// dims returns the bit set of the request's non-empty fields.
+func (req *Request) dims() int {
 	given := 0
-	for i, v := range q.values() {
+	for i, v := range req.values() {
 		if v != "" {
 			given |= 1 << i
 		}
@@ -67,13 +69,13 @@ func (q *Request) dims() int {
 	return given
 }
 
-func (q *Request) values() [len(dimNames)]string {
-	return [...]string{q.Client, q.APIKey, q.IP, q.Region, q.Resource}
+func (req *Request) values() [len(dimNames)]string {
+	return [...]string{req.Client, req.APIKey, req.IP, req.Region, req.Resource}
 }
 
 // subject returns the index of the first field that is set. Its value determines the shard that decides on the request.
-func (q *Request) subject() int {
-	for i, v := range q.values() {
+func (req *Request) subject() int {
+	for i, v := range req.values() {
 		if v != "" {
 			return i
 		}
@@ -82,8 +84,8 @@ func (q *Request) subject() int {
 }
 
 // first returns the value of the first field of a scope.
-func (q *Request) first(scope int) string {
-	for i, v := range q.values() {
+func (req *Request) first(scope int) string {
+	for i, v := range req.values() {
 		if scope&(1<<i) != 0 {
 			return v
 		}
@@ -92,20 +94,20 @@ func (q *Request) first(scope int) string {
 }
 
 // SubjectKey returns the routing key of the shard that decides on the request.
-func (q *Request) SubjectKey() string {
-	if q.subjectKey == "" {
-		i := q.subject()
-		q.subjectKey = dimNames[i] + ":" + q.values()[i]
+func (req *Request) SubjectKey() string {
+	if req.subjectKey == "" {
+		i := req.subject()
+		req.subjectKey = dimNames[i] + ":" + req.values()[i]
 	}
-	return q.subjectKey
+	return req.subjectKey
 }
 
-// Describe returns the values of a scope for people to read, separated by spaces. An API key is a secret, so it is
-// replaced by the start of its SHA-256 hash.
-func (q *Request) Describe(scope string) string {
+// Describe returns the request's values for the fields of a scope in human-readable form, separated by spaces. An API key is
+// a secret, so it is replaced by the start of its SHA-256 hash.
+func (req *Request) Describe(scope string) string {
 	bits, _ := scopeBits(scope) // the scope of a policy is valid
 	values := make([]string, 0, len(dimNames))
-	for i, v := range q.values() {
+	for i, v := range req.values() {
 		if bits&(1<<i) == 0 {
 			continue
 		}

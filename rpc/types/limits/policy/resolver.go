@@ -155,7 +155,7 @@ func (r *Resolver) refresh() error {
 	if !reloadAll && len(changes) == 0 {
 		return nil
 	}
-	return r.followValues(reader, changes, reloadAll)
+	return r.refreshValues(reader, changes, reloadAll)
 }
 
 // rebuild replaces the index.
@@ -223,7 +223,7 @@ func offer(list []candidate, c candidate) []candidate {
 			continue
 		}
 
-		switch rank := cmp.Or(cmp.Compare(c.priority, other.priority), cmp.Compare(c.rule.specific, other.rule.specific)); {
+		switch rank := cmp.Or(cmp.Compare(c.priority, other.priority), cmp.Compare(c.rule.specificity, other.rule.specificity)); {
 		case rank < 0:
 			return list
 		case rank > 0:
@@ -239,7 +239,7 @@ func offer(list []candidate, c candidate) []candidate {
 // assigned to a policy that is not also assigned to every client, only its own assignments apply in that class. Otherwise
 // all candidates do. The order of the result is the same on every node, because it determines the order in which shards
 // are contacted.
-func choose(list []candidate, at *lazyClock) []candidate {
+func choose(list []candidate, clock *lazyClock) []candidate {
 	if len(list) < 2 {
 		return list
 	}
@@ -255,11 +255,11 @@ func choose(list []candidate, at *lazyClock) []candidate {
 			n = len(rest)
 		}
 
-		same := rest[:n]
+		sameClass := rest[:n]
 		rest = rest[n:]
 
-		replaced := slices.ContainsFunc(same, func(c candidate) bool { return c.own && !c.rule.forEveryone(at) })
-		for _, c := range same {
+		replaced := slices.ContainsFunc(sameClass, func(c candidate) bool { return c.own && !c.rule.forEveryone(clock) })
+		for _, c := range sameClass {
 			if c.own || !replaced {
 				kept = append(kept, c)
 			}
@@ -270,7 +270,7 @@ func choose(list []candidate, at *lazyClock) []candidate {
 }
 
 // forEveryone reports whether the policy is assigned to every client now.
-func (r *rule) forEveryone(at *lazyClock) bool { return r.everyone != nil && effective(r.everyone, at) }
+func (r *rule) forEveryone(c *lazyClock) bool { return r.everyone != nil && effective(r.everyone, c) }
 
 // compareBool orders false before true.
 func compareBool(a, b bool) int {
@@ -291,12 +291,12 @@ type lazyClock struct {
 	time  fsm.Time
 }
 
-func (m *lazyClock) now() fsm.Time {
-	if !m.valid {
-		m.time = m.read()
-		m.valid = true
+func (c *lazyClock) now() fsm.Time {
+	if !c.valid {
+		c.time = c.read()
+		c.valid = true
 	}
-	return m.time
+	return c.time
 }
 
 // Resolve appends the limits that currently apply to req to matches, and returns the extended slice. It calls now at most
@@ -308,18 +308,18 @@ func (r *Resolver) Resolve(matches []Match, req *Request, now func() fsm.Time) (
 	}
 
 	idx := r.index.Load()
-	at := &lazyClock{read: now}
-	own, err := r.own(idx, req, at)
+	clock := &lazyClock{read: now}
+	own, err := r.ownAssignments(idx, req, clock)
 	if err != nil {
 		return nil, err
 	}
 
-	given := req.dims()
+	presentFields := req.dims()
 	w := r.workspaces.Get().(*workspace)
 	defer r.workspaces.Put(w)
 
 	if len(req.Policies) > 0 {
-		return idx.named(matches, req, w, own, given, at)
+		return idx.named(matches, req, w, own, presentFields, clock)
 	}
 	if len(own) == 0 && len(idx.all) == 0 && len(idx.exact) == 0 && len(idx.prefixes) == 0 {
 		return matches, nil
@@ -330,26 +330,26 @@ func (r *Resolver) Resolve(matches []Match, req *Request, now func() fsm.Time) (
 	for i := range own {
 		a := &own[i]
 		rule := idx.byNumber[a.Policy]
-		if rule != nil && rule.applies(req, given) && rule.ownOf(own, at) == a {
+		if rule != nil && rule.applies(req, presentFields) && rule.ownAssignment(own, clock) == a {
 			list = offer(list, candidate{rule, a, a.EffectivePriority(rule.policy), true})
 		}
 	}
 
-	list = offerFirst(list, idx.all, req, own, given, at)
+	list = offerHighestPriority(list, idx.all, req, own, presentFields, clock)
 	if req.Resource != "" {
-		list = offerFirst(list, idx.exact[req.Resource], req, own, given, at)
+		list = offerHighestPriority(list, idx.exact[req.Resource], req, own, presentFields, clock)
 		for _, n := range idx.lengths {
 			if n <= len(req.Resource) {
-				list = offerFirst(list, idx.prefixes[req.Resource[:n]], req, own, given, at)
+				list = offerHighestPriority(list, idx.prefixes[req.Resource[:n]], req, own, presentFields, clock)
 			}
 		}
 	}
 
 	w.candidates = list
 	subject := req.subject()
-	for _, c := range choose(list, at) {
+	for _, c := range choose(list, clock) {
 		if !c.assignment.Unlimited {
-			matches = append(matches, c.rule.match(req, w, subject, c.assignment, at))
+			matches = append(matches, c.rule.match(req, w, subject, c.assignment, clock))
 		}
 	}
 
@@ -357,11 +357,11 @@ func (r *Resolver) Resolve(matches []Match, req *Request, now func() fsm.Time) (
 	for i := range own {
 		a := &own[i]
 		rule := idx.byNumber[a.Policy]
-		if !a.Blocked || rule == nil || !rule.applies(req, given) || rule.ownOf(own, at) != a {
+		if !a.Blocked || rule == nil || !rule.applies(req, presentFields) || rule.ownAssignment(own, clock) != a {
 			continue
 		}
 		if !slices.ContainsFunc(matches, func(m Match) bool { return m.Policy == rule.policy }) {
-			matches = append(matches, rule.match(req, w, subject, a, at))
+			matches = append(matches, rule.match(req, w, subject, a, clock))
 		}
 	}
 
@@ -369,8 +369,9 @@ func (r *Resolver) Resolve(matches []Match, req *Request, now func() fsm.Time) (
 	return matches, nil
 }
 
-// AppendBlocks appends the blocks that are assigned to the request's own values, so that a client cannot evade a block by
-// naming other policies. It does nothing if the request names no policies, because Resolve then includes the blocks.
+// AppendBlocks appends the policies that block the request's client, address or other values, so that a client cannot evade
+// a block by naming other policies. It does nothing if the request names no policies, because Resolve then includes the
+// blocks.
 func (r *Resolver) AppendBlocks(matches []Match, req Request, now func() fsm.Time) ([]Match, error) {
 	if len(req.Policies) == 0 || !r.assigned.Load() {
 		return matches, nil
@@ -387,10 +388,10 @@ func (r *Resolver) AppendBlocks(matches []Match, req Request, now func() fsm.Tim
 	return matches, err
 }
 
-// offerFirst offers the first matching entry of each class, and the following entries with the same priority. It stops
-// after the oldest limits.MaxLimits+1 per class, because no more can take part in a check. It skips policies to which the
-// client has its own assignment, which replaces the assignment to every client.
-func offerFirst(found []candidate, list []entry, req *Request, own []catalog.Assignment, given int, at *lazyClock) []candidate {
+// offerHighestPriority passes to offer the applicable entries of list that have the highest priority in their class. It stops after
+// the oldest limits.MaxLimits+1 per class, because no more can take part in a check. It skips policies to which the client
+// has its own assignment, which replaces the assignment to every client.
+func offerHighestPriority(found []candidate, list []entry, req *Request, own []catalog.Assignment, presentFields int, clock *lazyClock) []candidate {
 	class := -1
 	priority := int32(0)
 	n := 0
@@ -400,7 +401,7 @@ func offerFirst(found []candidate, list []entry, req *Request, own []catalog.Ass
 		if classDone {
 			continue
 		}
-		if !e.applies(req, given) || !effective(&e.assignment, at) || e.ownOf(own, at) != nil {
+		if !e.applies(req, presentFields) || !effective(&e.assignment, clock) || e.ownAssignment(own, clock) != nil {
 			continue
 		}
 
@@ -418,7 +419,7 @@ func offerFirst(found []candidate, list []entry, req *Request, own []catalog.Ass
 }
 
 // named appends the limits of the policies that the request names.
-func (idx *index) named(matches []Match, req *Request, w *workspace, own []catalog.Assignment, given int, at *lazyClock) ([]Match, error) {
+func (idx *index) named(matches []Match, req *Request, w *workspace, own []catalog.Assignment, presentFields int, clock *lazyClock) ([]Match, error) {
 	if len(req.Policies) > limits.MaxLimits {
 		return nil, fsm.Errorf(fsm.Invalid, "the request names more than %d policies", limits.MaxLimits)
 	}
@@ -432,7 +433,7 @@ func (idx *index) named(matches []Match, req *Request, w *workspace, own []catal
 		if rule == nil {
 			return nil, fsm.Errorf(fsm.NotFound, "no policy %q", name)
 		}
-		if rule.scope&^given != 0 {
+		if rule.scope&^presentFields != 0 {
 			return nil, fsm.Errorf(fsm.Invalid, "policy %s counts by %s, which the request does not have", name, rule.policy.Scope)
 		}
 		if seen[rule.policy.Number] || !rule.policy.Active {
@@ -440,18 +441,18 @@ func (idx *index) named(matches []Match, req *Request, w *workspace, own []catal
 		}
 
 		seen[rule.policy.Number] = true
-		if a := rule.assignmentOf(own, at); a == nil || !a.Unlimited {
-			matches = append(matches, rule.match(req, w, req.subject(), a, at))
+		if a := rule.assignmentOf(own, clock); a == nil || !a.Unlimited {
+			matches = append(matches, rule.match(req, w, req.subject(), a, clock))
 		}
 	}
 
 	return matches, nil
 }
 
-// ownOf returns the client's own assignment to the policy, or nil. own has all assignments of the client.
-func (r *rule) ownOf(own []catalog.Assignment, at *lazyClock) *catalog.Assignment {
+// ownAssignment returns the client's own assignment to the policy, or nil. own has all assignments of the client.
+func (r *rule) ownAssignment(own []catalog.Assignment, clock *lazyClock) *catalog.Assignment {
 	for i := range own {
-		if a := &own[i]; a.Policy == r.policy.Number && effective(a, at) {
+		if a := &own[i]; a.Policy == r.policy.Number && effective(a, clock) {
 			return a
 		}
 	}
@@ -460,22 +461,22 @@ func (r *rule) ownOf(own []catalog.Assignment, at *lazyClock) *catalog.Assignmen
 
 // assignmentOf returns the assignment by which the policy applies to a client, or nil. own has all assignments of the
 // client.
-func (r *rule) assignmentOf(own []catalog.Assignment, at *lazyClock) *catalog.Assignment {
-	if a := r.ownOf(own, at); a != nil {
+func (r *rule) assignmentOf(own []catalog.Assignment, clock *lazyClock) *catalog.Assignment {
+	if a := r.ownAssignment(own, clock); a != nil {
 		return a
 	}
-	if r.forEveryone(at) {
+	if r.forEveryone(clock) {
 		return r.everyone
 	}
 	return nil
 }
 
-// effective reports whether an assignment is in its period of validity.
-func effective(a *catalog.Assignment, at *lazyClock) bool {
+// effective reports whether the current time is within the assignment's effective_from and effective_to.
+func effective(a *catalog.Assignment, clock *lazyClock) bool {
 	if a.From == 0 && a.To == 0 {
 		return true
 	}
-	return at.now() >= a.From && (a.To == 0 || at.now() < a.To)
+	return clock.now() >= a.From && (a.To == 0 || clock.now() < a.To)
 }
 
 // Policy returns the policy with the given number, or nil.

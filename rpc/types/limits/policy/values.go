@@ -10,10 +10,11 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// An assignment names a client. If its policy counts by something else, it can also name such a value: an API key, a region
-// or a resource. In a policy that counts by ip, an address or a network stands for the ip of a request, and never for its client.
+// This file handles assignments to values other than clients. An assignment usually names a client, but if its policy does
+// not count by client, it can also name a value that the policy counts by: an API key, a region or a resource. In a policy
+// that counts by ip, a name that is an address or a network matches the request's IP address, never its client ID.
 
-// Network returns the addresses that the name in an assignment stands for, if it is an address or a network.
+// Network parses the name in an assignment as an IP address or a CIDR network. It returns false if the name is neither.
 func Network(name string) (netip.Prefix, bool) {
 	text, _, hasLength := strings.Cut(name, "/")
 	a, err := netip.ParseAddr(text)
@@ -46,25 +47,26 @@ func Spelling(p *catalog.Policy, name string) string {
 	}
 }
 
-// CountsAddresses reports whether the scope of a policy has the ip.
+// CountsAddresses reports whether the scope of a policy includes ip.
 func CountsAddresses(p *catalog.Policy) bool { return strings.Contains("+"+p.Scope+"+", "+ip+") }
 
-// networks has the names of assignments that are addresses or networks. It may have some that no policy uses as such.
+// networks indexes the assignment names that are IP addresses or networks, for longest-prefix matching. It may contain names
+// that are only assigned to policies that do not count by ip.
 type networks struct {
 	mu      sync.RWMutex
-	names   map[netip.Prefix][]string // a network has several spellings
-	lengths []int                     // of the keys of names, ascending
-	scanned map[uint32]bool           // policies whose earlier assignments were read; only for refresh
+	names   map[netip.Prefix][]string // a network can be written in several ways
+	lengths []int                     // distinct prefix lengths in names, ascending
+	scanned map[uint32]bool           // policies whose existing assignments were loaded; only refresh uses it
 }
 
-// set adds or removes a name, if it is a network.
-func (n *networks) set(name string, assigned func() bool) {
+// set adds name to the index if isAssigned returns true, and removes it otherwise. It ignores names that are not networks.
+func (n *networks) set(name string, isAssigned func() bool) {
 	network, ok := Network(name)
 	if !ok {
 		return
 	}
 
-	add := assigned()
+	add := isAssigned()
 	n.mu.Lock()
 	defer n.mu.Unlock()
 
@@ -82,7 +84,7 @@ func (n *networks) set(name string, assigned func() bool) {
 	}
 }
 
-// scan adds the names of a policy, unless it has done so before. Later ones come as changes of the catalog.
+// scan loads the existing assignments of a policy into the index, once. Later assignments arrive as catalog changes.
 func (n *networks) scan(r kv.Reader, policy uint32) error {
 	for after := ""; !n.scanned[policy]; {
 		names, more, err := catalog.ClientsOf(r, policy, after, catalog.MaxPage)
@@ -120,8 +122,8 @@ func (r *rule) valueFields() int {
 	return r.scope
 }
 
-// followValues updates the lookup structures for assignments to values other than clients.
-func (r *Resolver) followValues(reader kv.Reader, changes []catalog.Change, all bool) error {
+// refreshValues updates the lookup structures for assignments to values other than clients.
+func (r *Resolver) refreshValues(reader kv.Reader, changes []catalog.Change, all bool) error {
 	if all {
 		clear(r.networks.scanned)
 	}
@@ -145,6 +147,7 @@ func (r *Resolver) followValues(reader kv.Reader, changes []catalog.Change, all 
 			continue
 		}
 
+		// At most one name is catalog.Everyone, so two are enough to tell whether there is any other.
 		names, _, err := catalog.ClientsOf(reader, rule.policy.Number, "", 2)
 		if err != nil {
 			return err
@@ -158,15 +161,15 @@ func (r *Resolver) followValues(reader kv.Reader, changes []catalog.Change, all 
 	return nil
 }
 
-// own returns the assignments that name a value of the request. For each policy, the first effective one wins: a block, or
-// else the assignment for the request's first field.
-func (r *Resolver) own(x *index, q *Request, at *lazyClock) (own []catalog.Assignment, err error) {
+// ownAssignments returns the assignments that name the request's client or another of its values, in order of precedence: blocks first,
+// then in the order of the request's fields. For each policy, the first effective assignment wins.
+func (r *Resolver) ownAssignments(idx *index, req *Request, clock *lazyClock) (own []catalog.Assignment, err error) {
 	if !r.assigned.Load() {
 		return nil, nil
 	}
 
-	if q.Client != "" {
-		if own, err = r.assignments(q.Client); err != nil {
+	if req.Client != "" {
+		if own, err = r.assignments(req.Client); err != nil {
 			return nil, err
 		}
 	}
@@ -176,8 +179,8 @@ func (r *Resolver) own(x *index, q *Request, at *lazyClock) (own []catalog.Assig
 		return own, nil
 	}
 
-	own = slices.DeleteFunc(slices.Clone(own), func(a catalog.Assignment) bool { return !x.names(&a, dimClient) })
-	for i, value := range q.values() {
+	own = slices.DeleteFunc(slices.Clone(own), func(a catalog.Assignment) bool { return !idx.matchesField(&a, dimClient) })
+	for i, value := range req.values() {
 		if fields&(1<<i) == 0 || value == "" || value == catalog.Everyone {
 			continue
 		}
@@ -187,7 +190,7 @@ func (r *Resolver) own(x *index, q *Request, at *lazyClock) (own []catalog.Assig
 			names = r.networks.containing(value)
 		}
 
-		found, err := r.firstOf(x, names, 1<<i, at)
+		found, err := r.firstOf(idx, names, 1<<i, clock)
 		if err != nil {
 			return nil, err
 		}
@@ -198,8 +201,9 @@ func (r *Resolver) own(x *index, q *Request, at *lazyClock) (own []catalog.Assig
 	return own, nil
 }
 
-// firstOf returns for each policy the first effective assignment of one of the names for a field.
-func (r *Resolver) firstOf(x *index, names []string, field int, at *lazyClock) (found []catalog.Assignment, _ error) {
+// firstOf looks up the assignments of each name in order, as values of the given request field, and returns the first
+// effective assignment for each policy.
+func (r *Resolver) firstOf(idx *index, names []string, field int, clock *lazyClock) (found []catalog.Assignment, _ error) {
 	for _, name := range names {
 		list, err := r.assignments(name)
 		if err != nil {
@@ -207,7 +211,7 @@ func (r *Resolver) firstOf(x *index, names []string, field int, at *lazyClock) (
 		}
 
 		for i := range list {
-			if a := &list[i]; x.names(a, field) && effective(a, at) && x.byNumber[a.Policy].ownOf(found, at) == nil {
+			if a := &list[i]; idx.matchesField(a, field) && effective(a, clock) && idx.byNumber[a.Policy].ownAssignment(found, clock) == nil {
 				found = append(found, *a)
 			}
 		}
@@ -215,9 +219,9 @@ func (r *Resolver) firstOf(x *index, names []string, field int, at *lazyClock) (
 	return found, nil
 }
 
-// names reports whether an assignment can stand for a field of a request.
-func (x *index) names(a *catalog.Assignment, field int) bool {
-	rule := x.byNumber[a.Policy]
+// matchesField reports whether the name in assignment a may be matched against the given request field.
+func (idx *index) matchesField(a *catalog.Assignment, field int) bool {
+	rule := idx.byNumber[a.Policy]
 	if rule == nil {
 		return false
 	}

@@ -31,7 +31,7 @@ func Location(p *catalog.Policy) (*time.Location, error) {
 	return zone, nil
 }
 
-// inZone returns the rules with the times of the calendar window that contains now, in a time zone.
+// inZone converts calendar rules to limits.Zoned rules that describe the window containing now in the given time zone.
 func inZone(p limits.Params, zone *time.Location, now fsm.Time) limits.Params {
 	t := time.UnixMilli(int64(now)).In(zone)
 	year, month, day := t.Date()

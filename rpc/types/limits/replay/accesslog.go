@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/accesslog"
 )
 
-// keyOf returns the part of the request that one of Keys names.
+// keyOf returns the field of a log line with the given name, which must be one of Keys.
 func keyOf(l *accesslog.Line, name string) string {
 	switch name {
 	case "ip":

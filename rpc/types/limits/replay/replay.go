@@ -22,11 +22,12 @@ type Request struct {
 	Client string
 }
 
-// Read returns the requests of a log and the number of unreadable lines. It sorts them by time, because servers write
-// lines after they have responded. progress gets the size of each request's line, and stops Read with an error.
+// Read returns the requests of a log and the number of unreadable lines. key, one of Keys, selects the field that identifies
+// the client. The requests are sorted by time, because servers log a request only after responding. Read calls progress with
+// the size of each parsed line, and stops if progress returns an error.
 func Read(log io.Reader, key string, progress func(bytes int) error) (list []Request, skipped int, err error) {
 	skipped, err = readLog(log, func(l *accesslog.Line, bytes int) error {
-		list = append(list, Request{fsm.Time(l.Time.UnixMilli()), strings.Clone(keyOf(l, key))}) // not the whole line
+		list = append(list, Request{fsm.Time(l.Time.UnixMilli()), strings.Clone(keyOf(l, key))}) // cloned, so as not to pin the whole line
 		return progress(bytes)
 	})
 	if err != nil {
@@ -81,7 +82,8 @@ type Limiter struct {
 	limit [1]limits.Limit
 }
 
-// NewLimiter returns an error if the limit is not valid. Its message puts prefix, such as "--", before the names of fields.
+// NewLimiter returns a Limiter for l, or an error if l is invalid. In the error message, prefix (such as "--") precedes the
+// names of fields.
 func NewLimiter(l Limit, prefix string) (*Limiter, error) {
 	p, err := l.params(prefix)
 	if err != nil {
@@ -91,10 +93,10 @@ func NewLimiter(l Limit, prefix string) (*Limiter, error) {
 }
 
 // Allow decides on a request, which must not be older than the previous one.
-func (l *Limiter) Allow(q Request) bool {
-	sum := sha256.Sum256([]byte(q.Client))
+func (l *Limiter) Allow(req Request) bool {
+	sum := sha256.Sum256([]byte(req.Client))
 	copy(l.limit[0].Key[:], sum[:])
-	return l.sim.Take(q.At, l.limit[:], 1).Allowed
+	return l.sim.Take(req.At, l.limit[:], 1).Allowed
 }
 
 // Denials counts the denied requests of a client.
@@ -118,25 +120,25 @@ type Result struct {
 }
 
 // Count adds a decision.
-func (v *Result) Count(q Request, allowed bool) {
-	if v.clients == nil {
-		v.clients = make(map[string]*Denials)
+func (r *Result) Count(req Request, allowed bool) {
+	if r.clients == nil {
+		r.clients = make(map[string]*Denials)
 	}
 
-	v.Requests++
-	d := v.clients[q.Client]
+	r.Requests++
+	d := r.clients[req.Client]
 	if d == nil {
-		d = &Denials{Client: q.Client}
-		v.clients[q.Client] = d
+		d = &Denials{Client: req.Client}
+		r.clients[req.Client] = d
 	}
 
 	if allowed {
-		v.Allowed++
+		r.Allowed++
 		return
 	}
 
-	v.Denied++
-	at := time.UnixMilli(int64(q.At)).UTC()
+	r.Denied++
+	at := time.UnixMilli(int64(req.At)).UTC()
 	if d.Denied == 0 || at.Before(d.First) {
 		d.First = at
 	}
@@ -148,19 +150,19 @@ func (v *Result) Count(q Request, allowed bool) {
 }
 
 // Finish fills in TopDenied, the clients with the most denied requests. Call it once, after the last Count.
-func (v *Result) Finish(top int) {
-	v.Clients = len(v.clients)
-	v.TopDenied = []Denials{}
-	for _, d := range v.clients {
+func (r *Result) Finish(top int) {
+	r.Clients = len(r.clients)
+	r.TopDenied = []Denials{}
+	for _, d := range r.clients {
 		if d.Denied > 0 {
-			v.TopDenied = append(v.TopDenied, *d)
+			r.TopDenied = append(r.TopDenied, *d)
 		}
 	}
 
-	slices.SortFunc(v.TopDenied, func(a, b Denials) int {
+	slices.SortFunc(r.TopDenied, func(a, b Denials) int {
 		return cmp.Or(cmp.Compare(b.Denied, a.Denied), cmp.Compare(a.Client, b.Client))
 	})
 
-	v.TopDenied = v.TopDenied[:min(len(v.TopDenied), top)]
-	v.clients = nil
+	r.TopDenied = r.TopDenied[:min(len(r.TopDenied), top)]
+	r.clients = nil
 }

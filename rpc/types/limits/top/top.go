@@ -14,9 +14,10 @@ import (
 const (
 	// Minutes is the number of minutes that are kept in addition to the current one.
 	Minutes = 60
-	// capacity is the maximum number of rows in a summary and in the report of a node, and of limits in a summary.
+	// capacity bounds memory. It is the maximum number of rows in a summary or in a node's report, and of limits in a
+	// summary.
 	capacity = 1000
-	// others is the policy of the limits beyond the capacity.
+	// others is the policy name under which limits beyond the capacity are counted.
 	others = "(others)"
 )
 
@@ -57,7 +58,7 @@ func Compare(a, b Row) int {
 type Query struct {
 	First, Last int64 // minutes since 1970, inclusive
 	Limit
-	Prefix string // of the client
+	Prefix string // prefix of the client's name
 }
 
 func (q *Query) selects(l Limit) bool {
@@ -69,7 +70,8 @@ type Report struct {
 	Rows []Row // in the order of Compare
 	// Total has the exact counts of the selected limits, for all clients.
 	Total Counts
-	// Error is the maximum number of denials that are missing for any key, with or without a row.
+	// Error bounds the undercount: the true count of any key, listed in Rows or not, is at most this much higher than
+	// reported.
 	Error uint64
 }
 
@@ -87,6 +89,7 @@ type summary struct {
 	rounds uint64 // calls of evict; each loses at most one denial of any key
 }
 
+// candidate is a key that the summary currently tracks.
 type candidate struct {
 	Counts        // since the row was added
 	weight uint64 // the sum of Counts, minus the rounds since then
@@ -94,9 +97,9 @@ type candidate struct {
 
 // Add counts a denial in a minute since 1970. It copies the strings that it keeps. The caller must limit their length.
 func (r *Recorder) Add(minute int64, l Limit, client string, shadow bool) {
-	one := Counts{Denied: 1}
+	delta := Counts{Denied: 1}
 	if shadow {
-		one = Counts{Shadow: 1}
+		delta = Counts{Shadow: 1}
 	}
 
 	s := &r.ring[uint64(minute)%uint64(len(r.ring))]
@@ -120,13 +123,13 @@ func (r *Recorder) Add(minute int64, l Limit, client string, shadow bool) {
 		s.totals[l.clone()] = total
 	}
 
-	total.add(one)
+	total.add(delta)
 	switch c := s.rows[Key{l, client}]; {
 	case c != nil:
-		c.add(one)
+		c.add(delta)
 		c.weight++
 	case len(s.rows) < capacity:
-		s.rows[Key{l.clone(), strings.Clone(client)}] = &candidate{one, 1}
+		s.rows[Key{l.clone(), strings.Clone(client)}] = &candidate{delta, 1}
 	default:
 		s.evict()
 	}
@@ -134,8 +137,8 @@ func (r *Recorder) Add(minute int64, l Limit, client string, shadow bool) {
 
 func (l Limit) clone() Limit { return Limit{strings.Clone(l.Policy), strings.Clone(l.Domain)} }
 
-// evict lowers all weights by one and deletes the rows that reach 0. Each step undoes one Add, so the amortized cost of
-// Add is constant.
+// evict is the Misra-Gries decrement step: it lowers all weights by one and deletes the rows that reach 0. Each decrement
+// undoes one Add, so the amortized cost of Add is constant.
 func (s *summary) evict() {
 	s.rounds++
 	for k, c := range s.rows {
@@ -145,7 +148,7 @@ func (s *summary) evict() {
 	}
 }
 
-// Report returns the highest rows that match a query.
+// Report returns the rows that match a query and have the most denials.
 func (r *Recorder) Report(q Query) Report {
 	parts := make([]Report, len(r.ring))
 	for i := range r.ring {
@@ -175,18 +178,18 @@ func (s *summary) report(q *Query) (r Report) {
 		}
 	}
 
-	lost := r.Total.sum()
+	untracked := r.Total.sum()
 	for k, c := range s.rows {
 		if !q.selects(k.Limit) {
 			continue
 		}
-		lost -= c.sum()
+		untracked -= c.sum()
 		if strings.HasPrefix(k.Client, q.Prefix) {
 			r.Rows = append(r.Rows, Row{k, c.Counts})
 		}
 	}
 
-	r.Error = min(s.rounds, lost)
+	r.Error = min(s.rounds, untracked)
 	return r
 }
 
