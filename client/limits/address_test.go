@@ -28,12 +28,12 @@ func TestAddressesAreNormalizedBeforeRouting(t *testing.T) {
 	}
 
 	for _, frame := range frames {
-		var q pb.CheckRequest
-		if err := proto.Unmarshal(frame.Ops[0].Request, &q); err != nil {
+		var req pb.CheckRequest
+		if err := proto.Unmarshal(frame.Ops[0].Request, &req); err != nil {
 			t.Fatal(err)
 		}
-		if q.Ip != "2001:db8::1" || frame.Shard != frames[0].Shard {
-			t.Errorf("got address %q on shard %d, want 2001:db8::1 on shard %d", q.Ip, frame.Shard, frames[0].Shard)
+		if req.Ip != "2001:db8::1" || frame.Shard != frames[0].Shard {
+			t.Errorf("got address %q on shard %d, want 2001:db8::1 on shard %d", req.Ip, frame.Shard, frames[0].Shard)
 		}
 	}
 

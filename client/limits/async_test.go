@@ -14,7 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
 
-func TestAsyncDecidesFromALeaseWithoutTheCluster(t *testing.T) {
+func TestAsyncDecidesFromLeaseWithoutRoundTrip(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
 		lease, err := proto.Marshal(&pb.LeaseResponse{LeaseId: 1, Granted: 16, ValidMs: 1000, Leasable: true})
@@ -25,15 +25,15 @@ func TestAsyncDecidesFromALeaseWithoutTheCluster(t *testing.T) {
 		f.On("n1", fake.Always(fake.Reaction{Responses: []*corepb.FrameResponse{{Results: []*corepb.OpResult{{Response: lease}}}}}))
 		l := fakeclient.Dial(f, 0).Limits()
 
-		q := limits.Request{Client: "alice"}
-		if d, err := l.Async(t.Context(), q); err != nil || !d.Allowed || d.Remaining != 15 {
+		req := limits.Request{Client: "alice"}
+		if d, err := l.Async(t.Context(), req); err != nil || !d.Allowed || d.Remaining != 15 {
 			t.Fatalf("got %+v, %v; want 15 remaining", d, err)
 		}
 
 		f.On("n1", fake.Always(fake.NoResponse))
 		begin := time.Now()
 
-		d, err := l.Async(t.Context(), q)
+		d, err := l.Async(t.Context(), req)
 		if took := time.Since(begin); err != nil || !d.Allowed || d.Fallback || d.Remaining != 14 || took != 0 {
 			t.Errorf("got %+v, %v after %v; want 14 remaining at once", d, err, took)
 		}

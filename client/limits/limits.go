@@ -61,7 +61,7 @@ type Decision struct {
 	ResetAt time.Time
 	// RetryAfter is how long to wait after a denial. It is negative if waiting does not help.
 	RetryAfter time.Duration
-	// Policy is the id of the policy that decided. It is empty if none applied.
+	// Policy is the id of the policy that determined the decision. It is empty if no policy applied.
 	Policy string
 	// Limits contains the state of each limit that applied. It is empty if the decision was made from leased tokens.
 	Limits []State
@@ -77,19 +77,22 @@ const Unlimited = 1<<32 - 1
 // State is the state of one limit.
 type State struct {
 	PolicyID, PolicyName, Scope string
-	// Limit is 0 if the policy blocks the client. Then ResetAt is the zero time.
+	// Limit, Remaining and Used are numbers of tokens. If the policy blocks the client, Limit is 0 and ResetAt is the zero
+	// time.
 	Limit, Remaining, Used uint32
 	Window                 time.Duration
 	ResetAt                time.Time
 	RetryAfter             time.Duration
-	Denied, Shadow         bool
+	// Denied is set if this limit had too few tokens. Shadow is set if the policy only reports denials and does not
+	// enforce them.
+	Denied, Shadow bool
 	// Calendar is minute, hour, day, week, month or year if the window follows the calendar.
 	Calendar string
 	// Concurrency is set if the limit is on concurrent requests.
 	Concurrency bool
 }
 
-// The numbers of the data type and its methods in frames; see holdfast.v1.Op.
+// Wire identifiers of the data type and its methods; see holdfast.v1.Op.
 const (
 	typeID        = 1
 	methodCheck   = 1
@@ -104,7 +107,8 @@ const (
 	methodStatus  = 65
 )
 
-// normalize normalizes the values of the request. Call it before key, so that a client always gets the same routing key.
+// normalize converts the request's values to their canonical form. Call it before routingKey, so that all spellings of a
+// value are routed to the same shard.
 func (req *Request) normalize() error {
 	req.Client = subject.Client(req.Client)
 	req.APIKey = subject.Fit(req.APIKey)
@@ -124,7 +128,7 @@ func (req *Request) normalize() error {
 	return nil
 }
 
-func (req *Request) message() *pb.CheckRequest {
+func (req *Request) toProto() *pb.CheckRequest {
 	m := &pb.CheckRequest{ClientId: req.Client, ApiKey: req.APIKey, Resource: req.Resource, Ip: req.IP, Region: req.Region, Policies: req.Policies}
 	if req.Weight > 1 {
 		m.Weight = &req.Weight
@@ -132,8 +136,8 @@ func (req *Request) message() *pb.CheckRequest {
 	return m
 }
 
-// key returns the routing key of the request. All limits of a client are on one shard.
-func (req *Request) key() string {
+// routingKey returns the key that selects the request's shard. All limits of a client are on one shard.
+func (req *Request) routingKey() string {
 	switch {
 	case req.Client != "":
 		return "client:" + req.Client
@@ -168,14 +172,14 @@ func (l *Limits) decide(ctx context.Context, req *Request, method uint32) (Decis
 		return Decision{}, err
 	}
 
-	// The response can go back to the pool: the Decision retains only its strings, whose memory belongs to the frame.
+	// The response can go back to the pool: the Decision keeps only strings, which point into the frame's buffer.
 	resp := pb.CheckResponseFromVTPool()
 	defer resp.ReturnToVTPool()
 
-	if err := l.call(ctx, req.key(), method, req.message(), resp); err != nil {
+	if err := l.call(ctx, req.routingKey(), method, req.toProto(), resp); err != nil {
 		return Decision{}, err
 	}
-	return decision(resp), nil
+	return decisionFromProto(resp), nil
 }
 
 // Async is a faster Check for clients with a high request rate. The SDK leases tokens in advance, decides locally without
@@ -199,7 +203,7 @@ func (l *Limits) Async(ctx context.Context, req Request) (Decision, error) {
 
 		// During an outage, use the fallback from the last lease response, if there was one.
 		hasFallback := false
-		if ctx.Err() == nil && cannotDecide(err) {
+		if ctx.Err() == nil && fallbackApplies(err) {
 			d, hasFallback = l.leases.Unreachable(key, max(req.Weight, 1))
 		}
 		if !hasFallback {
@@ -223,8 +227,8 @@ func leaseError(ctx context.Context, err error) error {
 	return err
 }
 
-// policy returns the only element of Policies, or "" if there is none.
-func (req *Request) policy() (string, error) {
+// singlePolicy returns the only element of Policies, or "" if there is none.
+func (req *Request) singlePolicy() (string, error) {
 	switch len(req.Policies) {
 	case 0:
 		return "", nil
@@ -241,17 +245,17 @@ func (l *Limits) Status(ctx context.Context, req Request) ([]State, error) {
 		return nil, err
 	}
 
-	policy, err := req.policy()
+	policy, err := req.singlePolicy()
 	if err != nil {
 		return nil, err
 	}
 
 	m := &pb.LimitStatusRequest{ClientId: req.Client, ApiKey: req.APIKey, Resource: req.Resource, Ip: req.IP, Region: req.Region, PolicyId: policy}
 	var resp pb.LimitStatusResponse
-	if err := l.call(ctx, req.key(), methodStatus, m, &resp); err != nil {
+	if err := l.call(ctx, req.routingKey(), methodStatus, m, &resp); err != nil {
 		return nil, err
 	}
-	return states(resp.Policies), nil
+	return statesFromProto(resp.Policies), nil
 }
 
 // Reset restores the full quota of the limits that apply to the request, or of the policy that it names. A request with
@@ -261,22 +265,22 @@ func (l *Limits) Reset(ctx context.Context, req Request) (int, error) {
 		return 0, err
 	}
 
-	policy, err := req.policy()
+	policy, err := req.singlePolicy()
 	if err != nil {
 		return 0, err
 	}
 
 	m := &pb.LimitResetRequest{ClientId: req.Client, ApiKey: req.APIKey, Resource: req.Resource, Ip: req.IP, Region: req.Region, PolicyId: policy}
 	var resp pb.LimitResetResponse
-	if err := l.call(ctx, req.key(), methodReset, m, &resp); err != nil {
+	if err := l.call(ctx, req.routingKey(), methodReset, m, &resp); err != nil {
 		return 0, err
 	}
 	return int(resp.Reset_), nil
 }
 
 // Record charges tokens that were used without a check, for work whose cost is known only afterwards. It never denies:
-// tokens beyond the limit are taken too, and later checks pay them off. A negative number returns tokens. req.Weight is
-// ignored. Record returns the state of the limits that apply. Retries never charge twice.
+// tokens beyond the limit become debt, which reduces the quota of later checks. A negative number returns tokens.
+// req.Weight is ignored. Record returns the state of the limits that apply. Retries never charge twice.
 func (l *Limits) Record(ctx context.Context, req Request, tokens int32) ([]State, error) {
 	if err := req.normalize(); err != nil {
 		return nil, err
@@ -287,10 +291,10 @@ func (l *Limits) Record(ctx context.Context, req Request, tokens int32) ([]State
 	}
 
 	var resp pb.RecordResponse
-	if err := l.call(ctx, req.key(), methodRecord, m, &resp); err != nil {
+	if err := l.call(ctx, req.routingKey(), methodRecord, m, &resp); err != nil {
 		return nil, err
 	}
-	return states(resp.Limits), nil
+	return statesFromProto(resp.Limits), nil
 }
 
 // Reservation is a number of tokens that were taken in advance, for work whose cost is not known yet.
@@ -311,12 +315,12 @@ func (l *Limits) Reserve(ctx context.Context, req Request, ttl time.Duration) (*
 		return nil, err
 	}
 
-	m := &pb.ReserveRequest{Check: req.message(), TtlSeconds: uint32((ttl + time.Second - 1) / time.Second)}
+	m := &pb.ReserveRequest{Check: req.toProto(), TtlSeconds: uint32((ttl + time.Second - 1) / time.Second)}
 	var resp pb.ReserveResponse
-	if err := l.call(ctx, req.key(), methodReserve, m, &resp); err != nil {
+	if err := l.call(ctx, req.routingKey(), methodReserve, m, &resp); err != nil {
 		return nil, err
 	}
-	return &Reservation{Decision: decision(resp.Check), ID: resp.ReservationId, ExpiresAt: timeOf(resp.ExpiresAt), l: l, key: req.key()}, nil
+	return &Reservation{Decision: decisionFromProto(resp.Check), ID: resp.ReservationId, ExpiresAt: timeOf(resp.ExpiresAt), l: l, key: req.routingKey()}, nil
 }
 
 // Commit replaces the estimate by the actual cost. It returns unused tokens to the limit. If the cost was higher than the
@@ -348,7 +352,7 @@ func (l *Limits) Release(ctx context.Context, req Request, token string) error {
 		return err
 	}
 	var resp pb.ReleaseResponse
-	return l.call(ctx, req.key(), methodRelease, &pb.ReleaseRequest{ReleaseToken: token}, &resp)
+	return l.call(ctx, req.routingKey(), methodRelease, &pb.ReleaseRequest{ReleaseToken: token}, &resp)
 }
 
 // IsOutage reports whether an error from a check means that the cluster is temporarily unable to decide. Other errors,
@@ -363,10 +367,10 @@ func IsOutage(err error) bool {
 	return err != nil
 }
 
-func decision(r *pb.CheckResponse) Decision {
+func decisionFromProto(resp *pb.CheckResponse) Decision {
 	return Decision{
-		Allowed: r.Allowed, Remaining: r.RemainingQuota, ResetAt: timeOf(r.ResetTime), RetryAfter: duration(r.RetryAfter),
-		Policy: r.PolicyApplied, Limits: states(r.Limits), ReleaseToken: r.ReleaseToken,
+		Allowed: resp.Allowed, Remaining: resp.RemainingQuota, ResetAt: timeOf(resp.ResetTime), RetryAfter: durationOf(resp.RetryAfter),
+		Policy: resp.PolicyApplied, Limits: statesFromProto(resp.Limits), ReleaseToken: resp.ReleaseToken,
 	}
 }
 
@@ -378,26 +382,26 @@ func timeOf(t *timestamppb.Timestamp) time.Time {
 	return t.AsTime()
 }
 
-func duration(seconds float64) time.Duration { return time.Duration(seconds * float64(time.Second)) }
+func durationOf(seconds float64) time.Duration { return time.Duration(seconds * float64(time.Second)) }
 
-func states(rows []*pb.LimitState) []State {
+func statesFromProto(rows []*pb.LimitState) []State {
 	if len(rows) == 0 {
 		return nil
 	}
 
 	list := make([]State, len(rows))
-	for i, r := range rows {
+	for i, row := range rows {
 		list[i] = State{
-			PolicyID: r.PolicyId, PolicyName: r.PolicyName, Scope: r.Scope, Limit: r.Limit, Remaining: r.RemainingQuota,
-			Used: r.CurrentUsage, Window: duration(r.Window), ResetAt: timeOf(r.ResetTime),
-			RetryAfter: duration(r.RetryAfter), Denied: r.Denied, Shadow: r.Shadow,
-			Calendar: r.Calendar, Concurrency: r.Concurrency,
+			PolicyID: row.PolicyId, PolicyName: row.PolicyName, Scope: row.Scope, Limit: row.Limit, Remaining: row.RemainingQuota,
+			Used: row.CurrentUsage, Window: durationOf(row.Window), ResetAt: timeOf(row.ResetTime),
+			RetryAfter: durationOf(row.RetryAfter), Denied: row.Denied, Shadow: row.Shadow,
+			Calendar: row.Calendar, Concurrency: row.Concurrency,
 		}
 	}
 	return list
 }
 
-// leaseKey identifies what a lease is for.
+// leaseKey contains the request fields that select limits. Requests with the same key share leases.
 type leaseKey struct{ client, apiKey, resource, ip, region string }
 
 func (k leaseKey) hash() uint64 {
@@ -410,6 +414,7 @@ func (k leaseKey) hash() uint64 {
 	return h
 }
 
+// fallbackModes maps a policy's on_unavailable setting to the lease table's equivalent.
 var fallbackModes = map[pb.OnUnavailable]lease.Mode{
 	pb.OnUnavailable_ON_UNAVAILABLE_ALLOW: lease.Allow, pb.OnUnavailable_ON_UNAVAILABLE_DENY: lease.Deny,
 	pb.OnUnavailable_ON_UNAVAILABLE_LOCAL: lease.Local,
@@ -418,13 +423,13 @@ var fallbackModes = map[pb.OnUnavailable]lease.Mode{
 // requestLease requests a lease, and returns unused tokens of earlier leases with the same call.
 func (l *Limits) requestLease(ctx context.Context, k leaseKey, req lease.Request) (lease.Grant, error) {
 	check := Request{Client: k.client, APIKey: k.apiKey, Resource: k.resource, IP: k.ip, Region: k.region}
-	m := &pb.LeaseRequest{Check: check.message(), Want: req.Want, TtlMs: uint32(req.TTL.Milliseconds())}
+	m := &pb.LeaseRequest{Check: check.toProto(), Want: req.Want, TtlMs: uint32(req.TTL.Milliseconds())}
 	for _, r := range req.Returns {
 		m.Returns = append(m.Returns, &pb.LeaseReturn{LeaseId: r.ID, Unused: r.Unused})
 	}
 
 	var resp pb.LeaseResponse
-	if err := l.call(ctx, check.key(), methodLease, m, &resp); err != nil {
+	if err := l.call(ctx, check.routingKey(), methodLease, m, &resp); err != nil {
 		return lease.Grant{}, err
 	}
 
@@ -438,13 +443,13 @@ func (l *Limits) requestLease(ctx context.Context, k leaseKey, req lease.Request
 			continue
 		}
 		if s.Denied {
-			g.Retry = max(g.Retry, duration(s.RetryAfter))
+			g.Retry = max(g.Retry, durationOf(s.RetryAfter))
 		}
 
-		// While the cluster is unreachable, only the strictest limit applies.
+		// The local fallback enforces a single rate, so keep the lowest.
 		if g.Fallback.Rate == 0 || float64(s.Limit)/s.Window < float64(g.Fallback.Rate)/g.Fallback.Window.Seconds() {
 			g.Fallback.Rate = s.Limit
-			g.Fallback.Window = duration(s.Window)
+			g.Fallback.Window = durationOf(s.Window)
 			g.Fallback.Burst = s.Limit
 		}
 	}
@@ -452,8 +457,8 @@ func (l *Limits) requestLease(ctx context.Context, k leaseKey, req lease.Request
 	return g, nil
 }
 
-// cannotDecide reports whether err is a failure to which a policy's on_unavailable setting applies.
-func cannotDecide(err error) bool {
+// fallbackApplies reports whether err is a failure to which a policy's on_unavailable setting applies.
+func fallbackApplies(err error) bool {
 	if r, ok := errors.AsType[*conn.RejectedError](err); ok && r.Reason == "DISK_FULL" {
 		return true
 	}

@@ -7,7 +7,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
-// Policies. api/proto/holdfast/v1/policy.proto describes their fields, and has further calls for operators.
+// Policy is a stored rate limit policy, and NewPolicy is the input of CreatePolicy. api/proto/holdfast/v1/policy.proto
+// documents their fields and the other administrative calls.
 type (
 	Policy    = pb.Policy
 	NewPolicy = pb.CreatePolicyRequest
@@ -18,7 +19,7 @@ func (l *Limits) CreatePolicy(ctx context.Context, p *NewPolicy) (*Policy, error
 	return conn.Call(ctx, l.c, conn.NotIdempotent, pb.NewPoliciesClient(l.c).CreatePolicy, p)
 }
 
-// Assign applies a policy to some clients, or to all for "*". It requires the admin role.
+// Assign applies a policy to the given clients; "*" means all clients. It requires the admin role.
 func (l *Limits) Assign(ctx context.Context, policy string, clients ...string) error {
 	_, err := conn.Call(ctx, l.c, conn.Idempotent, pb.NewPoliciesClient(l.c).AssignClients, &pb.AssignClientsRequest{PolicyId: policy, ClientIds: clients})
 	return err

@@ -12,16 +12,17 @@ import (
 type TopQuery struct {
 	// Minutes is the number of whole minutes to include in addition to the current one: 5 by default, at most 60.
 	Minutes uint32
-	// Policy is the name or id of a policy. Domain is a domain of Envoy.
+	// Policy selects one policy by name or id. Domain selects the limits of one Envoy rate limit domain.
 	Policy, Domain string
-	ClientPrefix   string
+	// ClientPrefix selects the clients whose name starts with it.
+	ClientPrefix string
 	// PageSize is 100 by default, and at most 1000.
 	PageSize uint32
 	// PageToken is the NextPageToken of the previous page.
 	PageToken string
 }
 
-// TopPage is a page of the most limited clients.
+// TopPage is one page of the clients that were denied most often.
 type TopPage struct {
 	// Clients is sorted by the sum of Denied and ShadowDenied, highest first.
 	Clients []LimitedClient
@@ -29,7 +30,7 @@ type TopPage struct {
 	NextPageToken string
 	// TotalDenied and TotalShadowDenied count all denials by the selected policies, regardless of ClientPrefix.
 	TotalDenied, TotalShadowDenied uint64
-	// MaxError is the maximum number of denials that are missing for any client, listed or not. 0 means exact.
+	// MaxError bounds how far any client's count, listed or not, may be too low. 0 means that the counts are exact.
 	MaxError uint64
 	// Since is the start of the first minute that is included.
 	Since time.Time
@@ -37,9 +38,9 @@ type TopPage struct {
 	MissingNodes []string
 }
 
-// LimitedClient has the denials of one client by one policy.
+// LimitedClient counts how often one policy denied one client.
 type LimitedClient struct {
-	// Client has the values of the policy's scope, separated by spaces, with a fingerprint in place of an API key.
+	// Client contains the request values that the policy counts by, separated by spaces. An API key is replaced by its hash.
 	Client string
 	// Policy is the name of the policy.
 	Policy string
@@ -50,7 +51,7 @@ type LimitedClient struct {
 // Top lists the clients that were denied most often in the last minutes, in the whole cluster. It does not include
 // decisions that Async made locally.
 func (l *Limits) Top(ctx context.Context, q TopQuery) (TopPage, error) {
-	r, err := conn.Call(ctx, l.c, conn.ReadOnly, pb.NewLimitsClient(l.c).Top, &pb.LimitTopRequest{
+	resp, err := conn.Call(ctx, l.c, conn.ReadOnly, pb.NewLimitsClient(l.c).Top, &pb.LimitTopRequest{
 		Minutes: q.Minutes, Policy: q.Policy, Domain: q.Domain, ClientPrefix: q.ClientPrefix, PageSize: q.PageSize, PageToken: q.PageToken,
 	})
 	if err != nil {
@@ -58,11 +59,11 @@ func (l *Limits) Top(ctx context.Context, q TopQuery) (TopPage, error) {
 	}
 
 	page := TopPage{
-		NextPageToken: r.NextPageToken, TotalDenied: uint64(r.TotalDenied), TotalShadowDenied: uint64(r.TotalShadowDenied),
-		MaxError: uint64(r.MaxError), Since: timeOf(r.Since), MissingNodes: r.MissingNodes,
+		NextPageToken: resp.NextPageToken, TotalDenied: uint64(resp.TotalDenied), TotalShadowDenied: uint64(resp.TotalShadowDenied),
+		MaxError: uint64(resp.MaxError), Since: timeOf(resp.Since), MissingNodes: resp.MissingNodes,
 	}
 
-	for _, c := range r.Clients {
+	for _, c := range resp.Clients {
 		page.Clients = append(page.Clients, LimitedClient{c.Client, c.Policy, uint64(c.Denied), uint64(c.ShadowDenied)})
 	}
 	return page, nil

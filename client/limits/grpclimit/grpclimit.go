@@ -43,11 +43,11 @@ func ByMetadata(name string) Key {
 	}
 }
 
-// Limiter contains the interceptors Unary and Stream. Change its fields before the first call.
+// Limiter contains the interceptors Unary and Stream. Set its fields before the first call.
 type Limiter struct {
 	Limits *limits.Limits
 	Key    Key
-	// Leased uses leased tokens, which saves most round trips; see limits.Limits.Async.
+	// Leased decides locally from leased tokens, which saves most round trips; see limits.Limits.Async.
 	Leased bool
 	// FailClosed rejects calls while the cluster is unavailable. By default they are allowed (fail open). Errors other
 	// than an outage always reject the call; see limits.IsOutage.
@@ -60,13 +60,13 @@ type Limiter struct {
 func New(l *limits.Limits, key Key) *Limiter { return &Limiter{Limits: l, Key: key} }
 
 // Unary is a grpc.UnaryServerInterceptor.
-func (l *Limiter) Unary(ctx context.Context, q any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (r any, _ error) {
+func (l *Limiter) Unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (resp any, _ error) {
 	setTrailer := func(md metadata.MD) { _ = grpc.SetTrailer(ctx, md) } // cannot fail within a call
 	err := l.limit(ctx, info.FullMethod, setTrailer, func() (err error) {
-		r, err = handle(ctx, q)
+		resp, err = handle(ctx, req)
 		return err
 	})
-	return r, err
+	return resp, err
 }
 
 // Stream is a grpc.StreamServerInterceptor. It limits the number of streams, not of messages.
@@ -76,7 +76,7 @@ func (l *Limiter) Stream(srv any, st grpc.ServerStream, info *grpc.StreamServerI
 
 // limit calls handle if the limits allow a call. It frees the slots of concurrency limits when handle returns or panics.
 func (l *Limiter) limit(ctx context.Context, method string, setTrailer func(metadata.MD), handle func() error) error {
-	q, limited := l.Key(ctx, method)
+	req, limited := l.Key(ctx, method)
 	if !limited {
 		return handle()
 	}
@@ -86,9 +86,9 @@ func (l *Limiter) limit(ctx context.Context, method string, setTrailer func(meta
 		decide = l.Limits.Async
 	}
 
-	d, err := decide(ctx, q)
+	d, err := decide(ctx, req)
 	switch {
-	case err != nil && ctx.Err() != nil: // callers must not bypass the limit by canceling early
+	case err != nil && ctx.Err() != nil: // clients must not bypass the limit by canceling early
 		return status.FromContextError(ctx.Err()).Err()
 	case errors.Is(err, client.ErrInvalid): // or by sending invalid values
 		return status.Errorf(codes.InvalidArgument, "the call cannot be rate limited: %v", err)
@@ -106,13 +106,14 @@ func (l *Limiter) limit(ctx context.Context, method string, setTrailer func(meta
 		setTrailer(md)
 	}
 	if !d.Allowed {
-		return denial(&d)
+		return denialError(&d)
 	}
 
-	defer slots.Release(ctx, l.Limits, q, &d, log)
+	defer slots.Release(ctx, l.Limits, req, &d, log)
 	return handle()
 }
 
+// trailers returns the HTTP rate limit headers of a decision as gRPC metadata.
 func trailers(d *limits.Decision) metadata.MD {
 	h := make(http.Header)
 	httplimit.SetHeaders(h, d)
@@ -124,11 +125,12 @@ func trailers(d *limits.Decision) metadata.MD {
 	return md
 }
 
-func denial(d *limits.Decision) error {
+// denialError returns RESOURCE_EXHAUSTED, with a RetryInfo if waiting can help.
+func denialError(d *limits.Decision) error {
 	s := status.New(codes.ResourceExhausted, "rate limit exceeded")
 	if d.RetryAfter >= 0 {
-		if with, err := s.WithDetails(&errdetails.RetryInfo{RetryDelay: durationpb.New(d.RetryAfter)}); err == nil {
-			s = with
+		if detailed, err := s.WithDetails(&errdetails.RetryInfo{RetryDelay: durationpb.New(d.RetryAfter)}); err == nil {
+			s = detailed
 		}
 	}
 	return s.Err()

@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/limits/grpclimit"
 )
 
-func TestByMetadataUsesTheFirstValueAndTheMethod(t *testing.T) {
+func TestByMetadataUsesFirstValueAndMethod(t *testing.T) {
 	key := grpclimit.ByMetadata("X-Api-Key")
 	for name, tt := range map[string]struct {
 		md     metadata.MD
@@ -22,9 +22,9 @@ func TestByMetadataUsesTheFirstValueAndTheMethod(t *testing.T) {
 			ctx = metadata.NewIncomingContext(ctx, tt.md)
 		}
 
-		q, limited := key(ctx, "/shop.Orders/List")
-		if limited != (tt.client != "") || (limited && (q.Client != tt.client || q.Resource != "/shop.Orders/List")) {
-			t.Errorf("%s: %+v, %v", name, q, limited)
+		req, limited := key(ctx, "/shop.Orders/List")
+		if limited != (tt.client != "") || (limited && (req.Client != tt.client || req.Resource != "/shop.Orders/List")) {
+			t.Errorf("%s: unexpected key: request %+v, limited %v", name, req, limited)
 		}
 	}
 }

@@ -35,8 +35,8 @@ func ByNetwork(ip func(*http.Request) string) Key {
 	}
 }
 
-// ByIP is ByNetwork for the address of the connection. Do not use it behind a proxy, because it would limit the address of
-// the proxy, or on a Unix socket.
+// ByIP is a Key that identifies clients by the connection's remote address, grouped as ByNetwork describes. Do not use it
+// on a Unix socket, or behind a proxy, where all clients would share the proxy's address.
 func ByIP(r *http.Request) (limits.Request, bool) { return byConnection(r) }
 
 var byConnection = ByNetwork(clientip.Connection)
@@ -50,11 +50,11 @@ func ByHeader(name string) Key {
 	}
 }
 
-// Limiter is a middleware. Change its fields before the first request.
+// Limiter is rate-limiting middleware for net/http. Set its fields before the first request.
 type Limiter struct {
 	Limits *limits.Limits
 	Key    Key
-	// Leased uses leased tokens, which saves most round trips; see limits.Limits.Async. While the cluster is
+	// Leased decides locally from leased tokens, which saves most round trips; see limits.Limits.Async. While the cluster is
 	// unavailable, the on_unavailable setting of a policy then decides.
 	Leased bool
 	// OnError handles a request that cannot be checked because the cluster is unavailable. If it is nil, such requests are
@@ -74,7 +74,7 @@ func New(l *limits.Limits, key Key) *Limiter {
 // limits when next returns or panics.
 func (l *Limiter) Wrap(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		q, limited := l.Key(r)
+		req, limited := l.Key(r)
 		if !limited {
 			next.ServeHTTP(w, r)
 			return
@@ -85,18 +85,18 @@ func (l *Limiter) Wrap(next http.Handler) http.Handler {
 			decide = l.Limits.Async
 		}
 
-		d, err := decide(r.Context(), q)
+		d, err := decide(r.Context(), req)
 		switch {
 		case err != nil && r.Context().Err() != nil: // clients must not bypass the limit by disconnecting early
 			w.WriteHeader(http.StatusServiceUnavailable)
 			return
 		case errors.Is(err, client.ErrInvalid): // or by sending invalid values
 			l.Logger.Info("request rejected: its values are invalid for a rate limit", "error", err)
-			problem(w, http.StatusBadRequest, map[string]any{"detail": "the request cannot be rate limited: " + err.Error()})
+			writeProblem(w, http.StatusBadRequest, map[string]any{"detail": "the request cannot be rate limited: " + err.Error()})
 			return
 		case err != nil && !limits.IsOutage(err):
 			l.Logger.Error("cannot check the rate limit, request rejected", "error", err)
-			problem(w, http.StatusInternalServerError, map[string]any{"detail": "the rate limits of this service are not set up correctly"})
+			writeProblem(w, http.StatusInternalServerError, map[string]any{"detail": "the rate limits of this service are not set up correctly"})
 			return
 		case err != nil && l.OnError != nil:
 			l.OnError(w, r, err, next)
@@ -109,10 +109,10 @@ func (l *Limiter) Wrap(next http.Handler) http.Handler {
 
 		SetHeaders(w.Header(), &d)
 		if !d.Allowed {
-			deny(w, &d)
+			writeDenial(w, &d)
 			return
 		}
-		defer slots.Release(r.Context(), l.Limits, q, &d, l.Logger)
+		defer slots.Release(r.Context(), l.Limits, req, &d, l.Logger)
 		next.ServeHTTP(w, r)
 	})
 }
@@ -142,8 +142,8 @@ func SetHeaders(h http.Header, d *limits.Decision) {
 	}
 }
 
-// deny responds with status 429 and the problem type that IANA has registered for it.
-func deny(w http.ResponseWriter, d *limits.Decision) {
+// writeDenial responds with status 429 and the problem type that IANA has registered for it.
+func writeDenial(w http.ResponseWriter, d *limits.Decision) {
 	var violated []string
 	for _, s := range d.Limits {
 		if s.Denied && !s.Shadow {
@@ -151,14 +151,14 @@ func deny(w http.ResponseWriter, d *limits.Decision) {
 		}
 	}
 
-	problem(w, http.StatusTooManyRequests, map[string]any{
+	writeProblem(w, http.StatusTooManyRequests, map[string]any{
 		"type":   "https://iana.org/assignments/http-problem-types#quota-exceeded",
 		"detail": "rate limit exceeded", "violated-policies": violated,
 	})
 }
 
-// problem responds with a problem document.
-func problem(w http.ResponseWriter, status int, members map[string]any) {
+// writeProblem responds with an RFC 9457 problem document. It adds status and title to members.
+func writeProblem(w http.ResponseWriter, status int, members map[string]any) {
 	members["status"], members["title"] = status, http.StatusText(status)
 	w.Header().Set("Content-Type", "application/problem+json")
 	w.WriteHeader(status)

@@ -15,9 +15,9 @@ import (
 
 // Both headers are lists of quoted policy names with parameters, as in draft-ietf-httpapi-ratelimit-headers.
 func TestSetHeaders(t *testing.T) {
-	now := limits.State{PolicyName: "per-minute", Limit: 100, Remaining: 42, Window: time.Minute}
+	base := limits.State{PolicyName: "per-minute", Limit: 100, Remaining: 42, Window: time.Minute}
 	change := func(f func(s *limits.State)) limits.State {
-		s := now
+		s := base
 		f(&s)
 		return s
 	}
@@ -28,7 +28,7 @@ func TestSetHeaders(t *testing.T) {
 		policy, limit, retry string
 	}{
 		"allowed": {
-			d: limits.Decision{Allowed: true, Limits: []limits.State{now}}, resetIn: 30 * time.Second,
+			d: limits.Decision{Allowed: true, Limits: []limits.State{base}}, resetIn: 30 * time.Second,
 			policy: `"per-minute";q=100;w=60`, limit: `"per-minute";r=42;t=30`,
 		},
 		"a window with a fraction of a second is omitted, the reset time is rounded up": {
@@ -38,12 +38,12 @@ func TestSetHeaders(t *testing.T) {
 			resetIn: 300 * time.Millisecond, policy: `"per-minute";q=100`, limit: `"per-minute";r=42;t=1`,
 		},
 		"a reset time in the past becomes 0": {
-			d: limits.Decision{Allowed: true, Limits: []limits.State{now}}, resetIn: -time.Hour,
+			d: limits.Decision{Allowed: true, Limits: []limits.State{base}}, resetIn: -time.Hour,
 			policy: `"per-minute";q=100;w=60`, limit: `"per-minute";r=42;t=0`,
 		},
 		"shadow limits are omitted, others keep their order": {
 			d: limits.Decision{Allowed: true, Limits: []limits.State{
-				now,
+				base,
 				change(func(s *limits.State) { s.PolicyName, s.Shadow = "watched", true }),
 				change(func(s *limits.State) {
 					s.PolicyName = "daily"
@@ -57,7 +57,7 @@ func TestSetHeaders(t *testing.T) {
 		},
 		"a limit that denied has its retry time": {
 			d: limits.Decision{RetryAfter: 7200 * time.Millisecond, Limits: []limits.State{
-				change(func(s *limits.State) { s.Denied, s.Remaining, s.RetryAfter = true, 0, 7200*time.Millisecond }), now,
+				change(func(s *limits.State) { s.Denied, s.Remaining, s.RetryAfter = true, 0, 7200*time.Millisecond }), base,
 			}},
 			resetIn: 30 * time.Second,
 			policy:  `"per-minute";q=100;w=60, "per-minute";q=100;w=60`, limit: `"per-minute";r=0;t=8, "per-minute";r=42;t=30`, retry: "8",
@@ -85,10 +85,10 @@ func TestSetHeaders(t *testing.T) {
 				h := make(http.Header)
 				httplimit.SetHeaders(h, &tt.d)
 				if h.Get("RateLimit-Policy") != tt.policy || h.Get("RateLimit") != tt.limit || h.Get("Retry-After") != tt.retry {
-					t.Errorf("got %v", h)
+					t.Errorf("SetHeaders set unexpected headers: %v", h)
 				}
 				if (tt.policy == "" && h.Values("RateLimit-Policy") != nil) || (tt.retry == "" && h.Values("Retry-After") != nil) {
-					t.Errorf("empty headers: %v", h)
+					t.Errorf("got headers with empty values, want them omitted: %v", h)
 				}
 			})
 		})
@@ -131,9 +131,9 @@ func TestKeys(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			r := httptest.NewRequest(http.MethodGet, "/orders?page=2", nil)
 			tt.prepare(r)
-			q, limited := tt.key(r)
-			if limited != tt.limited || (limited && (q.Client != tt.want.Client || q.IP != tt.want.IP || q.Resource != tt.want.Resource)) {
-				t.Errorf("got %+v, %v", q, limited)
+			got, limited := tt.key(r)
+			if limited != tt.limited || (limited && (got.Client != tt.want.Client || got.IP != tt.want.IP || got.Resource != tt.want.Resource)) {
+				t.Errorf("unexpected key: request %+v, limited %v", got, limited)
 			}
 		})
 	}

@@ -16,16 +16,16 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-// applied applies a request and returns the changes as lines.
-func applied(t *testing.T, s *policies, q *pb.ApplyPoliciesRequest) string {
+// applyAndListChanges applies a request and returns the changes as lines.
+func applyAndListChanges(t *testing.T, s *policies, req *pb.ApplyPoliciesRequest) string {
 	t.Helper()
-	r, err := s.ApplyPolicies(servetest.Context(t), q)
+	resp, err := s.ApplyPolicies(servetest.Context(t), req)
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	var lines []string
-	for _, c := range r.Changes {
+	for _, c := range resp.Changes {
 		lines = append(lines, strings.TrimSpace(c.Action+" "+c.Policy+" "+c.Detail))
 	}
 	return strings.Join(lines, "\n")
@@ -35,7 +35,7 @@ func spec(name string, rate uint32, clients ...*pb.Assignment) *pb.PolicySpec {
 	return &pb.PolicySpec{Name: name, RateLimit: rate, TimeWindow: 60, Clients: clients}
 }
 
-func TestApplyMakesExactlyTheChangesThatAreNeeded(t *testing.T) {
+func TestApplyMakesOnlyNecessaryChanges(t *testing.T) {
 	s, n := newPolicies(t)
 	n.shard.OpenOnce = true
 	create(t, s, "other")
@@ -51,7 +51,7 @@ func TestApplyMakesExactlyTheChangesThatAreNeeded(t *testing.T) {
 
 	for _, step := range []struct {
 		name string
-		q    *pb.ApplyPoliciesRequest
+		req  *pb.ApplyPoliciesRequest
 		want string
 	}{
 		{"new policies", &pb.ApplyPoliciesRequest{Policies: []*pb.PolicySpec{spec("api", 10, everyone, alice), rich}}, "create api\nassign api *\nassign api alice\ncreate rich"},
@@ -72,26 +72,26 @@ func TestApplyMakesExactlyTheChangesThatAreNeeded(t *testing.T) {
 			"unassign api alice, bob\ndelete other\ndelete rich",
 		},
 	} {
-		step.q.DryRun = true
+		step.req.DryRun = true
 		for range 2 { // a dry run changes nothing, so the second one reports the same changes
-			if got := applied(t, s, step.q); got != step.want {
+			if got := applyAndListChanges(t, s, step.req); got != step.want {
 				t.Errorf("%s, dry run: changes %q, want %q", step.name, got, step.want)
 			}
 		}
 
-		step.q.DryRun = false
-		if got := applied(t, s, step.q); got != step.want {
+		step.req.DryRun = false
+		if got := applyAndListChanges(t, s, step.req); got != step.want {
 			t.Errorf("%s: changes %q, want %q", step.name, got, step.want)
 		}
 
-		if got := applied(t, s, step.q); got != "" {
-			t.Errorf("%s, again: changes %q", step.name, got)
+		if got := applyAndListChanges(t, s, step.req); got != "" {
+			t.Errorf("%s, repeated: got changes %q, want none", step.name, got)
 		}
 	}
 
 	list, err := s.ListPolicies(servetest.Context(t), &pb.ListPoliciesRequest{})
 	if err != nil || len(list.Policies) != 1 || list.Policies[0].RateLimit != 20 {
-		t.Errorf("policies: %v, %v", list, err)
+		t.Errorf("ListPolicies = %v, %v; want one policy with rate 20", list, err)
 	}
 }
 
@@ -113,23 +113,23 @@ func TestApplyAssignsManyClientsAtOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { // in real time, a slow machine would reach applyTimeBudget
 		s, n := newPolicies(t)
 		commands := 0
-		n.before = func() { commands++ }
+		n.beforeCommand = func() { commands++ }
 
 		var clients []*pb.Assignment
 		for i := range 2500 {
 			clients = append(clients, &pb.Assignment{ClientId: fmt.Sprint("client-", i), Blocked: i >= 1200})
 		}
 
-		applied(t, s, &pb.ApplyPoliciesRequest{Policies: []*pb.PolicySpec{spec("api", 10, clients...)}})
+		applyAndListChanges(t, s, &pb.ApplyPoliciesRequest{Policies: []*pb.PolicySpec{spec("api", 10, clients...)}})
 		if commands != 5 { // the policy, 1000 and 200 clients, 1000 and 300 blocked ones
-			t.Errorf("%d commands", commands)
+			t.Errorf("got %d commands, want 5", commands)
 		}
 	})
 }
 
 func TestApplyChangesNothingIfAnyPolicyIsInvalid(t *testing.T) {
 	s, n := newPolicies(t)
-	n.before = func() { t.Error("a command was executed") }
+	n.beforeCommand = func() { t.Error("a command was executed") }
 
 	good := spec("good", 10)
 	for text, bad := range map[string][]*pb.PolicySpec{
@@ -142,34 +142,34 @@ func TestApplyChangesNothingIfAnyPolicyIsInvalid(t *testing.T) {
 	} {
 		_, err := s.ApplyPolicies(servetest.Context(t), &pb.ApplyPoliciesRequest{Policies: bad})
 		if serve.KindOf(err) != serve.Invalid || !strings.Contains(err.Error(), text) {
-			t.Errorf("%v; want %q", err, text)
+			t.Errorf("ApplyPolicies error = %v, want INVALID with %q", err, text)
 		}
 	}
 }
 
 // A request stops making changes before its deadline. The next request makes the remaining ones.
-func TestALongApplyIsContinuedByTheNextRequest(t *testing.T) {
+func TestIncompleteApplyResumesOnNextRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, n := newPolicies(t)
-		n.before = func() { time.Sleep(2 * time.Second) }
+		n.beforeCommand = func() { time.Sleep(2 * time.Second) }
 
-		q := &pb.ApplyPoliciesRequest{}
+		req := &pb.ApplyPoliciesRequest{}
 		for i := range 7 {
-			q.Policies = append(q.Policies, spec(fmt.Sprint("policy-", i), 10))
+			req.Policies = append(req.Policies, spec(fmt.Sprint("policy-", i), 10))
 		}
 
-		var made []int
+		var changesPerRequest []int
 		for more := true; more; {
-			r, err := s.ApplyPolicies(servetest.Context(t), q)
+			resp, err := s.ApplyPolicies(servetest.Context(t), req)
 			if err != nil {
 				t.Fatal(err)
 			}
-			made = append(made, len(r.Changes))
-			more = r.Incomplete
+			changesPerRequest = append(changesPerRequest, len(resp.Changes))
+			more = resp.Incomplete
 		}
 
-		if !slices.Equal(made, []int{3, 3, 1}) {
-			t.Errorf("changes of each request: %v", made)
+		if !slices.Equal(changesPerRequest, []int{3, 3, 1}) {
+			t.Errorf("changes per request = %v, want [3 3 1]", changesPerRequest)
 		}
 	})
 }

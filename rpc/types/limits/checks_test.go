@@ -13,16 +13,16 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-// usual is the batch for operations other than checks.
-type usual struct{ serve.Batch }
+// stubBatch stands in for the batch that handles operations other than checks.
+type stubBatch struct{ serve.Batch }
 
-func (usual) End() {}
+func (stubBatch) End() {}
 
-// Otherwise, the plan of one check could be applied to another.
-func TestReusedChecksAreEmpty(t *testing.T) {
+// A stale plan in a pooled batch could be applied to another check.
+func TestPooledCheckBatchIsCleared(t *testing.T) {
 	l := &service{}
 	for _, n := range []int{3, 1, 200, 2} {
-		b := l.batch(n, usual{}).(*checkBatch)
+		b := l.batch(n, stubBatch{}).(*checkBatch)
 		if len(b.ops) != n || len(b.plans) != 0 || len(b.bodies) != 0 {
 			t.Errorf("batch for %d operations: got %d operations, %d plans and %d bytes; want %d, 0 and 0", n, len(b.ops), len(b.plans), len(b.bodies), n)
 		}
@@ -35,27 +35,27 @@ func TestReusedChecksAreEmpty(t *testing.T) {
 			b.ops[i].plan.weight = uint32(i + 1)
 		}
 
-		of := b.ops
+		ops := b.ops
 		plans := b.plans
 
-		for i := range of {
-			if of[i].plan.weight != uint32(i+1) { // plans must not move when others are added
-				t.Fatalf("plan %d of %d: got weight %d, want %d", i+1, n, of[i].plan.weight, i+1)
+		for i := range ops {
+			if ops[i].plan.weight != uint32(i+1) { // plans must not move when others are added
+				t.Fatalf("plan %d of %d: got weight %d, want %d", i+1, n, ops[i].plan.weight, i+1)
 			}
 		}
 
 		b.End()
-		for i := range of {
-			if of[i].plan != nil || plans[i].weight != 0 {
+		for i := range ops {
+			if ops[i].plan != nil || plans[i].weight != 0 {
 				t.Errorf("operation %d of %d is not cleared", i, n)
 			}
 		}
 	}
 }
 
-// Otherwise, small frames would keep the memory of large ones, which is not counted for them.
+// A small frame that reused a large buffer would hold memory that is not accounted to it.
 func TestLargeBuffersAreNotReused(t *testing.T) {
-	b := (&service{}).batch(1, usual{}).(*checkBatch)
+	b := (&service{}).batch(1, stubBatch{}).(*checkBatch)
 	b.bodies = make([]byte, maxPooledBytes+1)
 	b.End()
 	if b.bodies != nil {
@@ -80,12 +80,12 @@ func TestExecutedCheckKeepsItsResultAfterPolicyIsDeleted(t *testing.T) {
 
 	shard := c.Of("client:a").ID
 	send := func(seq uint64) *corepb.OpResult {
-		q := &corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: shard, Seq: seq, Ops: servetest.Packed(&corepb.Op{Type: limits.TypeID, Method: methodCheck, Request: check})}
-		r := c.Frames(q)[0]
-		if r.Error != nil {
-			t.Fatal(r.Error)
+		frame := &corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: shard, Seq: seq, Ops: servetest.Packed(&corepb.Op{Type: limits.TypeID, Method: methodCheck, Request: check})}
+		resp := c.Frames(frame)[0]
+		if resp.Error != nil {
+			t.Fatal(resp.Error)
 		}
-		return r.Results[0]
+		return resp.Results[0]
 	}
 
 	first := send(1)
@@ -93,8 +93,8 @@ func TestExecutedCheckKeepsItsResultAfterPolicyIsDeleted(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	if again := send(1); again.Code != 0 {
-		t.Errorf("retry: got %v, want %v", again, first)
+	if retry := send(1); retry.Code != 0 {
+		t.Errorf("retry: got %v, want %v", retry, first)
 	}
 	if other := send(2); codes.Code(other.Code) != codes.NotFound {
 		t.Errorf("new check: got %v, want NOT_FOUND", other)

@@ -18,8 +18,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/limits/policy"
 )
 
-// groups is a Node that leads all shards. The shards are state machines without Raft.
-type groups struct {
+// fakeShards is a Node that leads all shards. The shards are state machines without Raft.
+type fakeShards struct {
 	serve.Node
 	t  *testing.T
 	mu sync.Mutex
@@ -36,16 +36,16 @@ type groups struct {
 type fault int
 
 const (
-	fine         fault = iota
+	noFault      fault = iota
 	rejected           // not executed; the caller gets ErrOverloaded
 	lost               // not executed; the caller gets ErrOutcomeUnknown
 	responseLost       // executed; the caller gets ErrOutcomeUnknown
 )
 
-func newGroups(t *testing.T, ids ...uint32) *groups {
-	g := &groups{
+func newFakeShards(t *testing.T, ids ...uint32) *fakeShards {
+	g := &fakeShards{
 		t: t, now: 1_700_000_000_000, machines: make(map[uint32]*fsm.Machine), stores: make(map[uint32]*fsmtest.Memory),
-		fault: func(int, uint32) fault { return fine },
+		fault: func(int, uint32) fault { return noFault },
 	}
 
 	for _, id := range ids {
@@ -63,7 +63,7 @@ func newGroups(t *testing.T, ids ...uint32) *groups {
 	return g
 }
 
-func (g *groups) Topology() *catalog.Topology {
+func (g *fakeShards) Topology() *catalog.Topology {
 	t := &catalog.Topology{}
 	for id := range g.machines {
 		t.Shards = append(t.Shards, catalog.Shard{ID: id, First: uint16(id), Last: uint16(id)})
@@ -75,20 +75,20 @@ func (g *groups) Topology() *catalog.Topology {
 	return t
 }
 
-func (*groups) CatchUp(context.Context, uint32) error { return nil }
+func (*fakeShards) CatchUp(context.Context, uint32) error { return nil }
 
-func (g *groups) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {
+func (g *fakeShards) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {
 	return g.Propose(ctx, group, &fsm.Frame{Calls: calls})
 }
 
-func (g *groups) Propose(_ context.Context, group uint32, f *fsm.Frame) (fsm.FrameOutcome, error) {
+func (g *fakeShards) Propose(_ context.Context, group uint32, f *fsm.Frame) (fsm.FrameOutcome, error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
-	what := g.fault(g.calls, group)
+	injected := g.fault(g.calls, group)
 	g.calls++
 
-	switch what {
+	switch injected {
 	case rejected:
 		return fsm.FrameOutcome{}, fmt.Errorf("shard %d: %w", group, fsm.ErrOverloaded)
 	case lost:
@@ -103,7 +103,7 @@ func (g *groups) Propose(_ context.Context, group uint32, f *fsm.Frame) (fsm.Fra
 		return fsm.FrameOutcome{}, fsm.ErrClosed
 	}
 
-	if what == responseLost {
+	if injected == responseLost {
 		return fsm.FrameOutcome{}, fmt.Errorf("shard %d: %w", group, fsm.ErrOutcomeUnknown)
 	}
 	return out[0].Frames[0], nil
@@ -116,6 +116,7 @@ func limitIn(group uint32) limits.Limit {
 	}}
 }
 
+// slotsIn returns limitIn(group) as a concurrency limit.
 func slotsIn(group uint32) limits.Limit {
 	l := limitIn(group)
 	l.Algorithm = limits.Concurrency
@@ -123,7 +124,7 @@ func slotsIn(group uint32) limits.Limit {
 }
 
 // used returns the number of tokens of a limit that are in use.
-func (g *groups) used(group uint32, l limits.Limit) uint32 {
+func (g *fakeShards) used(group uint32, l limits.Limit) uint32 {
 	g.t.Helper()
 	if err := g.machines[group].Flush(); err != nil {
 		g.t.Fatal(err)
@@ -134,8 +135,8 @@ func (g *groups) used(group uint32, l limits.Limit) uint32 {
 		g.t.Fatal(err)
 	}
 
-	q := limits.TakeRequest{Limits: []limits.Limit{l}}
-	results, _, err := reg.Query(g.stores[group].View(), []fsm.Call{{Type: limits.TypeID, Op: limits.OpPeek, Body: q.Append(nil)}})
+	req := limits.TakeRequest{Limits: []limits.Limit{l}}
+	results, _, err := reg.Query(g.stores[group].View(), []fsm.Call{{Type: limits.TypeID, Op: limits.OpPeek, Body: req.Append(nil)}})
 	if err != nil {
 		g.t.Fatal(err)
 	}
@@ -157,25 +158,25 @@ func planOf(weight uint32, all ...limits.Limit) *plan {
 	return p
 }
 
-// requestOf returns the Caller for an operation of an SDK's frame.
-func (g *groups) requestOf(seq uint64) serve.Caller {
+// frameCaller returns the Caller for an operation of an SDK's frame.
+func (g *fakeShards) frameCaller(seq uint64) serve.Caller {
 	return serve.Framed(g, serve.Who{Frame: &corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: 1, Seq: seq, DeadlineMs: int64(g.now) + 10_000}})
 }
 
 const (
-	weight = 3
-	most   = 6 // maximum number of calls in a round: two steps and a refund, in two groups
+	weight             = 3 // tokens per request
+	maxCallsPerAttempt = 6 // maximum number of calls in one attempt: two steps and a refund, in two groups
 )
 
-// Each combination of two faults is tested. The request is repeated until it has a response.
+// The test injects every combination of two faults, and retries the request until it succeeds.
 func TestRetriedRequestTakesExactlyOnceDespiteFaults(t *testing.T) {
 	for _, ttl := range []time.Duration{0, time.Minute} {
 		for _, slots := range []bool{false, true} {
-			for first := range most {
-				for second := range most {
-					for _, one := range []fault{rejected, lost, responseLost} {
-						for _, two := range []fault{fine, rejected, lost, responseLost} {
-							repeated(t, ttl, slots, map[int]fault{first: one, second: two})
+			for first := range maxCallsPerAttempt {
+				for second := range maxCallsPerAttempt {
+					for _, firstFault := range []fault{rejected, lost, responseLost} {
+						for _, secondFault := range []fault{noFault, rejected, lost, responseLost} {
+							runWithRetries(t, ttl, slots, map[int]fault{first: firstFault, second: secondFault})
 						}
 					}
 				}
@@ -184,71 +185,73 @@ func TestRetriedRequestTakesExactlyOnceDespiteFaults(t *testing.T) {
 	}
 }
 
-func repeated(t *testing.T, ttl time.Duration, slots bool, faults map[int]fault) {
+// runWithRetries retries a two-shard request under the given faults, indexed by call number, and checks that it takes its
+// tokens exactly once. A ttl above 0 makes the request a reservation.
+func runWithRetries(t *testing.T, ttl time.Duration, slots bool, faults map[int]fault) {
 	t.Helper()
-	g := newGroups(t, 1, 2)
+	g := newFakeShards(t, 1, 2)
 	all := []limits.Limit{limitIn(1), limitIn(2)}
 	if slots {
 		all[1] = slotsIn(2)
 	}
 
 	g.fault = func(n int, _ uint32) fault { return faults[n] }
-	what := fmt.Sprintf("ttl %v, slots %v, faults %v", ttl, slots, faults)
+	desc := fmt.Sprintf("ttl %v, slots %v, faults %v", ttl, slots, faults)
 	inUse := func() [2]uint32 { return [2]uint32{g.used(1, all[0]), g.used(2, all[1])} }
 	for try := 1; ; try++ {
-		d, err := coordinate(t.Context(), planOf(weight, all...), ttl, g.requestOf(1))
+		d, err := coordinate(t.Context(), planOf(weight, all...), ttl, g.frameCaller(1))
 		if err != nil {
 			if try > 3 {
-				t.Fatalf("%s: got error %v after %d tries", what, err, try)
+				t.Fatalf("%s: got error %v after %d tries", desc, err, try)
 			}
 			continue
 		}
 
 		if !d.allowed || inUse() != [2]uint32{weight, weight} {
-			t.Fatalf("%s: got allowed %v after %d tries and %v tokens in use, want %d in each group", what, d.allowed, try, inUse(), weight)
+			t.Fatalf("%s: got allowed %v after %d tries and %v tokens in use, want %d in each group", desc, d.allowed, try, inUse(), weight)
 		}
 		if ttl == 0 {
 			break
 		}
 
 		// The reservation must exist in all groups.
-		g.fault = func(int, uint32) fault { return fine }
+		g.fault = func(int, uint32) fault { return noFault }
 		for i := range d.holds {
-			if _, err := g.settled(&d.holds[i], 0); err != nil {
-				t.Fatalf("%s: settle after %d tries: %v", what, try, err)
+			if _, err := g.settleHold(&d.holds[i], 0); err != nil {
+				t.Fatalf("%s: settle after %d tries: %v", desc, try, err)
 			}
 		}
 
 		if inUse() != [2]uint32{} {
-			t.Fatalf("%s: got %v tokens in use after the refund, want none", what, inUse())
+			t.Fatalf("%s: got %v tokens in use after the refund, want none", desc, inUse())
 		}
 		return
 	}
 
 	// A late retry must not undo anything, even if one of its calls is lost.
-	for n := range most {
+	for n := range maxCallsPerAttempt {
 		begin := g.calls
 		g.fault = func(i int, _ uint32) fault { return map[bool]fault{true: lost}[i == begin+n] }
-		_, _ = coordinate(t.Context(), planOf(weight, all...), ttl, g.requestOf(1))
+		_, _ = coordinate(t.Context(), planOf(weight, all...), ttl, g.frameCaller(1))
 		if inUse() != [2]uint32{weight, weight} {
-			t.Fatalf("%s: got %v tokens in use after a retry whose call %d was lost, want %d in each group", what, inUse(), n, weight)
+			t.Fatalf("%s: got %v tokens in use after a retry whose call %d was lost, want %d in each group", desc, inUse(), n, weight)
 		}
 	}
 }
 
 func TestRetriedDeniedRequestTakesNothingDespiteFaults(t *testing.T) {
-	for first := range most {
-		for second := range most {
-			for _, one := range []fault{rejected, lost, responseLost} {
-				for _, two := range []fault{fine, rejected, lost, responseLost} {
-					g := newGroups(t, 1, 2)
-					faults := map[int]fault{first: one, second: two}
+	for first := range maxCallsPerAttempt {
+		for second := range maxCallsPerAttempt {
+			for _, firstFault := range []fault{rejected, lost, responseLost} {
+				for _, secondFault := range []fault{noFault, rejected, lost, responseLost} {
+					g := newFakeShards(t, 1, 2)
+					faults := map[int]fault{first: firstFault, second: secondFault}
 					g.fault = func(n int, _ uint32) fault { return faults[n] }
 					small := limitIn(2)
 					small.Rate = weight - 1
 
 					for try := 1; ; try++ {
-						d, err := coordinate(t.Context(), planOf(weight, limitIn(1), small), 0, g.requestOf(1))
+						d, err := coordinate(t.Context(), planOf(weight, limitIn(1), small), 0, g.frameCaller(1))
 						if err != nil && try < 4 {
 							continue
 						}
@@ -258,7 +261,7 @@ func TestRetriedDeniedRequestTakesNothingDespiteFaults(t *testing.T) {
 						break
 					}
 
-					g.fault = func(int, uint32) fault { return fine }
+					g.fault = func(int, uint32) fault { return noFault }
 					g.now += fsm.Time(reserveTTL.Milliseconds()) // reservations that could not be refunded expire
 
 					for id, l := range map[uint32]limits.Limit{1: limitIn(1), 2: small} {
@@ -275,7 +278,8 @@ func TestRetriedDeniedRequestTakesNothingDespiteFaults(t *testing.T) {
 	}
 }
 
-func (g *groups) settled(h *hold, actual uint32) ([]byte, error) {
+// settleHold charges actual tokens for a hold and refunds the rest.
+func (g *fakeShards) settleHold(h *hold, actual uint32) ([]byte, error) {
 	out, err := g.Do(context.Background(), h.group, []fsm.Call{h.settle(limits.Charge, actual)})
 	if err != nil {
 		return nil, err
@@ -283,42 +287,42 @@ func (g *groups) settled(h *hold, actual uint32) ([]byte, error) {
 	return serve.Only(out)
 }
 
-// The error says that nothing was taken. That must be true as soon as the remaining reservations have expired.
-func TestRequestWithoutEffectHasRetryableError(t *testing.T) {
-	for _, what := range []fault{rejected, lost, responseLost} {
-		g := newGroups(t, 1, 2)
+// A retryable error tells the client that no tokens were taken. That must be true once leftover reservations have expired.
+func TestFailedRequestWithoutEffectIsRetryable(t *testing.T) {
+	for _, injected := range []fault{rejected, lost, responseLost} {
+		g := newFakeShards(t, 1, 2)
 		g.fault = func(_ int, group uint32) fault {
 			if group == 2 {
-				return what
+				return injected
 			}
-			return fine
+			return noFault
 		}
 
-		_, err := coordinate(t.Context(), planOf(weight, limitIn(1), limitIn(2)), 0, g.requestOf(1))
+		_, err := coordinate(t.Context(), planOf(weight, limitIn(1), limitIn(2)), 0, g.frameCaller(1))
 		if k := serve.KindOf(err); err == nil || !k.Retryable || k == serve.OutcomeUnknown {
-			t.Errorf("fault %d: got error %v of kind %v, want a retryable one", what, err, serve.KindOf(err))
+			t.Errorf("fault %d: got error %v of kind %v, want a retryable one", injected, err, serve.KindOf(err))
 		}
 
 		if used := g.used(1, limitIn(1)); used != 0 {
-			t.Errorf("fault %d: got %d tokens in use in the group that works, want 0", what, used)
+			t.Errorf("fault %d: got %d tokens in use in the group that works, want 0", injected, used)
 		}
 
 		g.now += fsm.Time(2 * reserveTTL.Milliseconds())
-		g.fault = func(int, uint32) fault { return fine }
+		g.fault = func(int, uint32) fault { return noFault }
 		if _, err := g.Do(t.Context(), 2, []fsm.Call{{Type: limits.TypeID, Op: limits.OpTake, Body: (&limits.TakeRequest{Limits: []limits.Limit{limitIn(2)}}).Append(nil)}}); err != nil {
 			t.Fatal(err)
 		}
 
 		if used := g.used(2, limitIn(2)); used != 0 {
-			t.Errorf("fault %d: got %d tokens in use after the reservation has expired, want 0", what, used)
+			t.Errorf("fault %d: got %d tokens in use after the reservation has expired, want 0", injected, used)
 		}
 	}
 }
 
-// The first step may still be executed after the refund has found nothing. The reservation of a check then expires
-// soon, but a reservation of the caller lasts for its ttl, and a slot for its window. So the error must not say that
-// nothing was taken.
-func TestReservationThatMayStillHappenHasUnknownOutcome(t *testing.T) {
+// A delayed reserve command may be applied after the refund has found nothing. The internal reservation of a check then
+// expires soon, but a client's reservation lasts for its ttl, and a concurrency slot for its window. In these two cases
+// the error must not claim that nothing was taken.
+func TestLostReserveCommandReturnsOutcomeUnknown(t *testing.T) {
 	for name, tt := range map[string]struct {
 		ttl     time.Duration
 		limit   limits.Limit
@@ -328,35 +332,35 @@ func TestReservationThatMayStillHappenHasUnknownOutcome(t *testing.T) {
 		"a reservation":    {time.Hour, limitIn(2), true},
 		"a check of slots": {0, slotsIn(2), true},
 	} {
-		g := newGroups(t, 1, 2)
+		g := newFakeShards(t, 1, 2)
 		g.fault = func(n int, group uint32) fault { return map[bool]fault{true: lost}[n < 2 && group == 2] }
 
-		for _, c := range []serve.Caller{serve.Anonymous(g), g.requestOf(1)} {
+		for _, c := range []serve.Caller{serve.Anonymous(g), g.frameCaller(1)} {
 			g.calls = 0
 			_, err := coordinate(t.Context(), planOf(weight, limitIn(1), tt.limit), tt.ttl, c)
 			if k := serve.KindOf(err); (k == serve.OutcomeUnknown) != tt.unknown || (k != serve.OutcomeUnknown && k != serve.Unavailable) {
-				t.Errorf("%s, named %v: got error %v of kind %v, want outcome unknown %v", name, c.Idempotent, err, k, tt.unknown)
+				t.Errorf("%s, idempotent %v: got error %v of kind %v, want outcome unknown %v", name, c.Idempotent, err, k, tt.unknown)
 			}
 		}
 	}
 }
 
 // This happens when an SDK sends a frame again to a new leader while the old one still executes it.
-func TestTwoNodesCanExecuteSameOperation(t *testing.T) {
+func TestConcurrentAttemptsOfOneRequestTakeOnce(t *testing.T) {
 	for range 50 {
-		g := newGroups(t, 1, 2)
-		var both sync.WaitGroup
+		g := newFakeShards(t, 1, 2)
+		var wg sync.WaitGroup
 		allowed := make([]bool, 2)
 		for i := range allowed {
-			both.Go(func() {
-				d, err := coordinate(t.Context(), planOf(weight, limitIn(1), limitIn(2)), 0, g.requestOf(1))
+			wg.Go(func() {
+				d, err := coordinate(t.Context(), planOf(weight, limitIn(1), limitIn(2)), 0, g.frameCaller(1))
 				if err != nil {
 					t.Error(err)
 				}
 				allowed[i] = d.allowed
 			})
 		}
-		both.Wait()
+		wg.Wait()
 
 		if a, b := g.used(1, limitIn(1)), g.used(2, limitIn(2)); a != weight || b != weight || slices.Contains(allowed, false) {
 			t.Fatalf("got allowed %v, and %d and %d tokens in use; want allowed by both nodes and %d in use", allowed, a, b, weight)
@@ -369,31 +373,31 @@ func shadow(l limits.Limit) limits.Limit {
 	return l
 }
 
-func TestNoReservationsRemainWhenCallerLeaves(t *testing.T) {
-	for _, second := range []uint32{10, 1} { // the second limit allows the request, or denies it
-		g := newGroups(t, 1, 2)
+func TestCanceledRequestLeavesNoReservations(t *testing.T) {
+	for _, secondLimit := range []uint32{10, 1} { // the second limit allows the request, or denies it
+		g := newFakeShards(t, 1, 2)
 		all := []limits.Limit{limitIn(1), limitIn(2)}
-		all[1].Rate = second
-		ctx, leave := context.WithCancel(t.Context())
-		c := g.requestOf(1)
+		all[1].Rate = secondLimit
+		ctx, cancel := context.WithCancel(t.Context())
+		c := g.frameCaller(1)
 
 		propose := c.Propose
-		first := atomic.Int32{}
+		numCalls := atomic.Int32{}
 		c.Propose = func(ctx context.Context, group uint32, s serve.CallID, call fsm.Call) (fsm.FrameOutcome, error) {
 			if err := ctx.Err(); err != nil {
 				return fsm.FrameOutcome{}, err
 			}
 
 			out, err := propose(ctx, group, s, call)
-			if first.Add(1) == int32(len(all)) {
-				leave()
+			if numCalls.Add(1) == int32(len(all)) {
+				cancel()
 			}
 			return out, err
 		}
 
 		d, err := coordinate(ctx, planOf(weight, all...), 0, c)
-		if err != nil || d.allowed != (second >= weight) {
-			t.Fatalf("a limit of %d: got allowed %v, error %v", second, d.allowed, err)
+		if err != nil || d.allowed != (secondLimit >= weight) {
+			t.Fatalf("a limit of %d: got allowed %v, error %v", secondLimit, d.allowed, err)
 		}
 
 		want := uint32(0)
@@ -402,7 +406,7 @@ func TestNoReservationsRemainWhenCallerLeaves(t *testing.T) {
 		}
 
 		if got := g.used(1, all[0]); got != want {
-			t.Errorf("a limit of %d: got %d tokens of the first limit in use, want %d", second, got, want)
+			t.Errorf("a limit of %d: got %d tokens of the first limit in use, want %d", secondLimit, got, want)
 		}
 	}
 }
@@ -410,9 +414,9 @@ func TestNoReservationsRemainWhenCallerLeaves(t *testing.T) {
 func TestShadowLimitInOtherGroupNeverDenies(t *testing.T) {
 	for name, ttl := range map[string]time.Duration{"check": 0, "reservation": time.Minute} {
 		t.Run(name, func(t *testing.T) {
-			g := newGroups(t, 1, 2)
+			g := newFakeShards(t, 1, 2)
 			for i := range uint64(3) { // each takes 4 of 10 tokens, so the third one exceeds the limit
-				for _, c := range []serve.Caller{g.requestOf(2*i + 1), serve.Anonymous(g)} {
+				for _, c := range []serve.Caller{g.frameCaller(2*i + 1), serve.Anonymous(g)} {
 					d, err := coordinate(t.Context(), planOf(4, limitIn(1), shadow(limitIn(2))), ttl, c)
 					if err != nil {
 						t.Fatalf("request %d: %v", i, err)
@@ -430,7 +434,7 @@ func TestShadowLimitInOtherGroupNeverDenies(t *testing.T) {
 					}
 
 					for j := range d.holds {
-						if _, err := g.settled(&d.holds[j], 1); err != nil {
+						if _, err := g.settleHold(&d.holds[j], 1); err != nil {
 							t.Errorf("commit of request %d: %v", i, err)
 						}
 					}
@@ -440,21 +444,21 @@ func TestShadowLimitInOtherGroupNeverDenies(t *testing.T) {
 	}
 
 	// If all limits are exceeded shadow limits, the request is allowed and holds nothing.
-	g := newGroups(t, 1, 2)
-	d, err := coordinate(t.Context(), planOf(11, shadow(limitIn(1)), shadow(limitIn(2))), time.Minute, g.requestOf(1))
+	g := newFakeShards(t, 1, 2)
+	d, err := coordinate(t.Context(), planOf(11, shadow(limitIn(1)), shadow(limitIn(2))), time.Minute, g.frameCaller(1))
 	if err != nil || !d.allowed || len(d.holds) != 0 {
 		t.Errorf("only shadow limits: got %+v, error %v; want allowed without holds", d, err)
 	}
 }
 
-func TestUnknownOutcomeIsReportedAsSuch(t *testing.T) {
+func TestPartialConfirmReturnsOutcomeUnknown(t *testing.T) {
 	for _, inner := range []error{fsm.Errorf(fsm.NotFound, "no"), fsm.Errorf(fsm.Expired, "late"), fsm.ErrOverloaded, fsm.ErrNotLeader} {
 		if k := serve.KindOf(fmt.Errorf("%w: confirm: %w", fsm.ErrOutcomeUnknown, inner)); k != serve.OutcomeUnknown {
 			t.Errorf("%v: got kind %v, want outcome unknown", inner, k)
 		}
 	}
 
-	g := newGroups(t, 1, 2)
+	g := newFakeShards(t, 1, 2)
 	g.fault = func(n int, group uint32) fault { return map[bool]fault{true: rejected}[n >= 2 && group == 2] }
 	_, err := coordinate(t.Context(), planOf(weight, limitIn(1), limitIn(2)), 0, serve.Anonymous(g))
 	if serve.KindOf(err) != serve.OutcomeUnknown {
@@ -464,11 +468,11 @@ func TestUnknownOutcomeIsReportedAsSuch(t *testing.T) {
 
 // The limits of an Envoy request can have different weights, even in one group.
 func TestDifferentWeightsAreTakenAtomically(t *testing.T) {
-	g := newGroups(t, 1)
+	g := newFakeShards(t, 1)
 	other := limitIn(1)
 	other.Key = limits.Key{9}
 
-	ask := func(a, b uint32) bool {
+	check := func(a, b uint32) bool {
 		p := &plan{matches: []policy.Match{{Limit: limitIn(1)}, {Limit: other}}}
 		p.parts = []part{
 			{group: 1, weight: a, limits: []limits.Limit{limitIn(1)}, matchIndexes: []int{0}},
@@ -481,7 +485,7 @@ func TestDifferentWeightsAreTakenAtomically(t *testing.T) {
 		}
 		return d.allowed
 	}
-	if !ask(2, 9) || ask(2, 9) || ask(9, 1) {
+	if !check(2, 9) || check(2, 9) || check(9, 1) {
 		t.Error("got another decision, want only the first request to be allowed")
 	}
 
@@ -492,7 +496,7 @@ func TestDifferentWeightsAreTakenAtomically(t *testing.T) {
 
 // A command that state machines cannot decode would stop all replicas.
 func TestInvalidLimitIsNotProposed(t *testing.T) {
-	g := newGroups(t, 1)
+	g := newFakeShards(t, 1)
 	bad := limitIn(1)
 	bad.Rate = limits.MaxRate + 1
 	_, err := envoyCounters{&service{node: g}}.Take(t.Context(), []uint32{1}, []policy.Match{{Limit: bad}})

@@ -18,8 +18,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-// counted returns the decisions in the metrics of a node that are not 0, as "policy decision".
-func counted(c *servetest.Cluster) map[string]string {
+// decisionMetrics returns the nonzero values of holdfast_limit_decisions_total, keyed by "<policy> <decision>".
+func decisionMetrics(c *servetest.Cluster) map[string]string {
 	w := httptest.NewRecorder()
 	c.Metrics.Handler().ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/metrics", nil))
 
@@ -34,29 +34,29 @@ func TestDecisionsOfAllProtocolsAreCountedByPolicy(t *testing.T) {
 	c := servetest.New(t, nil, Type)
 	defer c.Close()
 
-	ids := yearly(t, c, 3, 1)
+	ids := createYearlyPolicies(t, c, 3, 1)
 	shadow := true
 	if _, err := pb.NewPoliciesClient(c.Conn).UpdatePolicy(t.Context(), &pb.UpdatePolicyRequest{PolicyId: ids[1], Shadow: &shadow}); err != nil {
 		t.Fatal(err)
 	}
 
 	api := pb.NewLimitsClient(c.Conn)
-	q := &pb.CheckRequest{ClientId: "a"}
-	if _, err := api.Peek(t.Context(), q); err != nil { // not a decision
+	req := &pb.CheckRequest{ClientId: "a"}
+	if _, err := api.Peek(t.Context(), req); err != nil { // not a decision
 		t.Fatal(err)
 	}
 
-	if _, err := api.Check(t.Context(), q); err != nil {
+	if _, err := api.Check(t.Context(), req); err != nil {
 		t.Fatal(err)
 	}
 	if status, resp := c.REST(http.MethodPost, "/api/v1/ratelimit/check", `{"client_id":"a"}`); status != http.StatusOK {
 		t.Fatal(status, resp)
 	}
-	if _, err := api.Reserve(t.Context(), &pb.ReserveRequest{Check: q}); err != nil {
+	if _, err := api.Reserve(t.Context(), &pb.ReserveRequest{Check: req}); err != nil {
 		t.Fatal(err)
 	}
 
-	body, err := proto.Marshal(q)
+	body, err := proto.Marshal(req)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -70,26 +70,26 @@ func TestDecisionsOfAllProtocolsAreCountedByPolicy(t *testing.T) {
 	}
 
 	want := map[string]string{"limit-0 allowed": "3", "limit-0 denied": "1", "limit-1 allowed": "1", "limit-1 shadow_denied": "3"}
-	if got := counted(c); !maps.Equal(got, want) {
+	if got := decisionMetrics(c); !maps.Equal(got, want) {
 		t.Errorf("got %v, want %v", got, want)
 	}
 }
 
-func TestDecisionsFromLeasesOfTheNodeAreCounted(t *testing.T) {
+func TestDecisionsFromNodeLeasesAreCounted(t *testing.T) {
 	c := servetest.New(t, nil, Type)
 	defer c.Close()
 
-	yearly(t, c, 1_000_000)
+	createYearlyPolicies(t, c, 1_000_000)
 	n := 0
 	for leased := false; !leased; n++ {
-		r, err := pb.NewLimitsClient(c.Conn).Check(t.Context(), &pb.CheckRequest{ClientId: "a", Async: true})
+		resp, err := pb.NewLimitsClient(c.Conn).Check(t.Context(), &pb.CheckRequest{ClientId: "a", Async: true})
 		if err != nil {
 			t.Fatal(err)
 		}
-		leased = len(r.Limits) == 0
+		leased = len(resp.Limits) == 0
 	}
 
-	if got := counted(c); got["limit-0 allowed"] != fmt.Sprint(n) {
+	if got := decisionMetrics(c); got["limit-0 allowed"] != fmt.Sprint(n) {
 		t.Errorf("got %v after %d checks", got, n)
 	}
 }
@@ -109,32 +109,32 @@ descriptors:
 		t.Fatal(err)
 	}
 
-	ask := func(keys ...string) {
+	check := func(keys ...string) {
 		t.Helper()
-		q := &rls.RateLimitRequest{Domain: "edge"}
+		req := &rls.RateLimitRequest{Domain: "edge"}
 		for _, k := range keys {
-			q.Descriptors = append(q.Descriptors, &ratelimit.RateLimitDescriptor{Entries: []*ratelimit.RateLimitDescriptor_Entry{{Key: k, Value: "x"}}})
+			req.Descriptors = append(req.Descriptors, &ratelimit.RateLimitDescriptor{Entries: []*ratelimit.RateLimitDescriptor_Entry{{Key: k, Value: "x"}}})
 		}
 
-		if _, err := rls.NewRateLimitServiceClient(c.Conn).ShouldRateLimit(t.Context(), q); err != nil {
+		if _, err := rls.NewRateLimitServiceClient(c.Conn).ShouldRateLimit(t.Context(), req); err != nil {
 			t.Fatal(err)
 		}
 	}
 
-	ask("user", "watched", "free", "unknown")
-	ask("user")
-	ask("quota")
+	check("user", "watched", "free", "unknown")
+	check("user")
+	check("quota")
 
 	want := map[string]string{
 		"envoy:edge/users allowed": "1", "envoy:edge/users denied": "1", "envoy:edge shadow_denied": "1", "envoy:edge/free allowed": "1",
 		"envoy:edge/quota denied": "1",
 	}
-	if got := counted(c); !maps.Equal(got, want) {
+	if got := decisionMetrics(c); !maps.Equal(got, want) {
 		t.Errorf("got %v, want %v", got, want)
 	}
 }
 
-func TestTheNumberOfCountedPoliciesIsBounded(t *testing.T) {
+func TestPolicyLabelCardinalityIsBounded(t *testing.T) {
 	d := newDecisions()
 	d.count("\xff", false, false) // an invalid name, which Prometheus would reject
 

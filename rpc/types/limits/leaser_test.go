@@ -11,11 +11,11 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/limits/policy"
 )
 
-func (*oneNode) Topology() *catalog.Topology { return &catalog.Topology{} }
+func (*catalogNode) Topology() *catalog.Topology { return &catalog.Topology{} }
 
-func (*oneNode) Now(uint32) fsm.Time { return 0 }
+func (*catalogNode) Now(uint32) fsm.Time { return 0 }
 
-// A node keeps the keys of its leases in memory, and the clients that are limited choose their values.
+// A node keeps the keys of its leases in memory, and untrusted clients choose the values in them.
 func TestLeaseKeysAreShort(t *testing.T) {
 	_, n := newPolicies(t)
 	resolver, err := policy.New(n)

@@ -17,36 +17,36 @@ func TestListsAreFiltered(t *testing.T) {
 		}
 	}
 
-	for q, want := range map[*pb.ListPoliciesRequest]int{{}: 2, {Contains: "p"}: 1, {Algorithm: "fixed_window"}: 1, {Scope: "ip"}: 0} {
-		if r, err := s.ListPolicies(servetest.Context(t), q); err != nil || len(r.Policies) != want {
-			t.Errorf("%v: got %v, %v; want %d policies", q, r, err, want)
+	for req, want := range map[*pb.ListPoliciesRequest]int{{}: 2, {Contains: "p"}: 1, {Algorithm: "fixed_window"}: 1, {Scope: "ip"}: 0} {
+		if resp, err := s.ListPolicies(servetest.Context(t), req); err != nil || len(resp.Policies) != want {
+			t.Errorf("%v: got %v, %v; want %d policies", req, resp, err, want)
 		}
 	}
 
 	n.shard.Do(catalog.Call(catalog.OpAssign, catalog.Assign{Policy: "api", Clients: []string{"ann", "bob"}}))
 	n.shard.Do(catalog.Call(catalog.OpAssign, catalog.Assign{Policy: "api", Clients: []string{"bot"}, Blocked: true}))
 
-	for q, want := range map[*pb.ListClientsRequest]int{{}: 3, {Contains: "bo"}: 2, {Blocked: true}: 1, {Unlimited: true}: 0} {
-		q.PolicyId = "api"
-		if r, err := s.ListClients(servetest.Context(t), q); err != nil || len(r.Clients) != want {
-			t.Errorf("%v: got %v, %v; want %d clients", q, r, err, want)
+	for req, want := range map[*pb.ListClientsRequest]int{{}: 3, {Contains: "bo"}: 2, {Blocked: true}: 1, {Unlimited: true}: 0} {
+		req.PolicyId = "api"
+		if resp, err := s.ListClients(servetest.Context(t), req); err != nil || len(resp.Clients) != want {
+			t.Errorf("%v: got %v, %v; want %d clients", req, resp, err, want)
 		}
 	}
 }
 
-func TestPolicyFiltersAreReadLikePolicies(t *testing.T) {
+func TestListPoliciesNormalizesAndValidatesFilters(t *testing.T) {
 	s, _ := newPolicies(t)
 	if _, err := s.CreatePolicy(servetest.Context(t), &pb.CreatePolicyRequest{Name: "api", Scope: "ip+client", RateLimit: 5, TimeWindow: 60}); err != nil {
 		t.Fatal(err)
 	}
 
-	if r, err := s.ListPolicies(servetest.Context(t), &pb.ListPoliciesRequest{Scope: "ip+client"}); err != nil || len(r.Policies) != 1 {
-		t.Errorf("got %v, %v; want the policy", r, err)
+	if resp, err := s.ListPolicies(servetest.Context(t), &pb.ListPoliciesRequest{Scope: "ip+client"}); err != nil || len(resp.Policies) != 1 {
+		t.Errorf("got %v, %v; want the policy", resp, err)
 	}
 
-	for _, q := range []*pb.ListPoliciesRequest{{Scope: "user"}, {Algorithm: "bucket"}} {
-		if r, err := s.ListPolicies(servetest.Context(t), q); err == nil {
-			t.Errorf("%v: got %v, want an error", q, r)
+	for _, req := range []*pb.ListPoliciesRequest{{Scope: "user"}, {Algorithm: "bucket"}} {
+		if resp, err := s.ListPolicies(servetest.Context(t), req); err == nil {
+			t.Errorf("%v: got %v, want an error", req, resp)
 		}
 	}
 }
@@ -63,14 +63,14 @@ func TestListsHaveTotals(t *testing.T) {
 
 	n.shard.Do(catalog.Call(catalog.OpAssign, catalog.Assign{Policy: "api", Clients: clients}))
 	n.shard.Do(catalog.Call(catalog.OpPutDomain, catalog.Domain{Name: "d", YAML: "domain: d"}))
-	if r, err := s.ListClients(servetest.Context(t), &pb.ListClientsRequest{PolicyId: "api", PageSize: 1}); int(r.GetTotal()) != len(clients) {
-		t.Errorf("got %v, %v; want a total of %d", r, err, len(clients))
+	if resp, err := s.ListClients(servetest.Context(t), &pb.ListClientsRequest{PolicyId: "api", PageSize: 1}); int(resp.GetTotal()) != len(clients) {
+		t.Errorf("got %v, %v; want a total of %d", resp, err, len(clients))
 	}
 
-	if r, err := s.ListPolicies(servetest.Context(t), &pb.ListPoliciesRequest{PageSize: 1}); r.GetTotal() != 2 {
-		t.Errorf("got %v, %v; want a total of 2", r, err)
+	if resp, err := s.ListPolicies(servetest.Context(t), &pb.ListPoliciesRequest{PageSize: 1}); resp.GetTotal() != 2 {
+		t.Errorf("got %v, %v; want a total of 2", resp, err)
 	}
-	if r, err := s.ListEnvoy(servetest.Context(t), &pb.ListEnvoyRequest{}); r.GetTotal() != 1 {
-		t.Errorf("got %v, %v; want a total of 1", r, err)
+	if resp, err := s.ListEnvoy(servetest.Context(t), &pb.ListEnvoyRequest{}); resp.GetTotal() != 1 {
+		t.Errorf("got %v, %v; want a total of 1", resp, err)
 	}
 }

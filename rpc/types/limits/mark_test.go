@@ -15,10 +15,11 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-// An attempt to reserve can stall before its first step, and go on after its retry got its response. It finds the
-// reservation, and sends a mark that the retry did not need. So a request adds a command to the log after its response.
-// The checker of the cluster tests accepts that (models.Marker) because of this test.
-func TestLateMarkChangesNoCounterAndNoAnswer(t *testing.T) {
+// An attempt to reserve can stall before its first step and resume after a retry has responded. It then finds the
+// reservation and sends a mark: a command that confirms hold 0, which never exists. So a request can add a command to the
+// log after its response. This test shows that the mark is harmless, which is why the cluster tests' checker accepts it
+// (models.Marker).
+func TestLateMarkChangesNoCountersOrResponses(t *testing.T) {
 	const ttl = time.Minute
 	limit := limitIn(1)
 	limit.Home.Known = true // otherwise the mark is a Noop
@@ -26,31 +27,32 @@ func TestLateMarkChangesNoCounterAndNoAnswer(t *testing.T) {
 		return coordinate(servetest.Context(t), planOf(weight, limit), ttl, c)
 	}
 
-	events := map[string]func(g *groups, h *hold) string{
-		"retry":         func(g *groups, _ *hold) string { return fmt.Sprint(reserve(g.requestOf(1))) },
-		"other request": func(g *groups, _ *hold) string { return fmt.Sprint(reserve(g.requestOf(2))) },
-		"commit":        func(g *groups, h *hold) string { return fmt.Sprint(g.settled(h, weight+1)) },
-		"refund":        func(g *groups, h *hold) string { return fmt.Sprint(g.settled(h, 0)) },
-		"five seconds":  func(g *groups, _ *hold) string { g.now += 5000; return "" },
-		"expiry":        func(g *groups, _ *hold) string { g.now += fsm.Time(ttl.Milliseconds()); return "" },
+	events := map[string]func(g *fakeShards, h *hold) string{
+		"retry":         func(g *fakeShards, _ *hold) string { return fmt.Sprint(reserve(g.frameCaller(1))) },
+		"other request": func(g *fakeShards, _ *hold) string { return fmt.Sprint(reserve(g.frameCaller(2))) },
+		"commit":        func(g *fakeShards, h *hold) string { return fmt.Sprint(g.settleHold(h, weight+1)) },
+		"refund":        func(g *fakeShards, h *hold) string { return fmt.Sprint(g.settleHold(h, 0)) },
+		"five seconds":  func(g *fakeShards, _ *hold) string { g.now += 5000; return "" },
+		"expiry":        func(g *fakeShards, _ *hold) string { g.now += fsm.Time(ttl.Milliseconds()); return "" },
 	}
 
-	// These can happen while the attempt stalls. After an expiry its deadline has passed, and a retry sends the mark itself.
+	// These events can happen while the attempt stalls. The other two are left out: after an expiry the attempt's deadline
+	// has passed, and a retry sends the mark itself.
 	for _, before := range []string{"other request", "commit", "refund", "five seconds"} {
 		for after := range events {
 			t.Run(before+", mark, "+after, func(t *testing.T) {
-				run := func(goesOn bool) (answers []string) {
-					g := newGroups(t, 1)
+				run := func(resume bool) (responses []string) {
+					g := newFakeShards(t, 1)
 					var log []string
-					stalled := logged(g.requestOf(1), &log)
-					d, err := reserve(logged(g.requestOf(1), &log))
+					stalled := withCallLog(g.frameCaller(1), &log)
+					d, err := reserve(withCallLog(g.frameCaller(1), &log))
 					if err != nil {
 						t.Fatal(err)
 					}
 
 					log = append(log, "answer")
 					events[before](g, &d.holds[0])
-					if goesOn {
+					if resume {
 						counters := g.counters(1)
 						if _, err := reserve(stalled); err != nil {
 							t.Fatal(err)
@@ -76,21 +78,21 @@ func TestLateMarkChangesNoCounterAndNoAnswer(t *testing.T) {
 	}
 }
 
-// logged returns a Caller that describes each of its log entries in log.
-func logged(c serve.Caller, log *[]string) serve.Caller {
+// withCallLog returns a Caller that describes each of its log entries in log.
+func withCallLog(c serve.Caller, log *[]string) serve.Caller {
 	propose := c.Propose
 	c.Propose = func(ctx context.Context, group uint32, id serve.CallID, call fsm.Call) (fsm.FrameOutcome, error) {
 		out, err := propose(ctx, group, id, call)
 		entry := fmt.Sprintf("%+v: %+v", call, out)
 
-		var q limits.SettleRequest
+		var req limits.SettleRequest
 		switch {
 		case out.Replayed:
 			entry = "stored result"
 		case call.Op == limits.OpReserve:
 			entry = "reserve"
-		case call.Op == limits.OpSettle && q.Decode(call.Body) == nil && q.Mode == limits.Confirm:
-			entry = fmt.Sprintf("confirm hold %d: %v", q.ID, out.Results[0].Code)
+		case call.Op == limits.OpSettle && req.Decode(call.Body) == nil && req.Mode == limits.Confirm:
+			entry = fmt.Sprintf("confirm hold %d: %v", req.ID, out.Results[0].Code)
 		}
 
 		*log = append(*log, fmt.Sprintf("step %d: %s", id.Number, entry))
@@ -101,7 +103,7 @@ func logged(c serve.Caller, log *[]string) serve.Caller {
 }
 
 // counters returns the stored rows of all limits in a group.
-func (g *groups) counters(group uint32) map[string][]byte {
+func (g *fakeShards) counters(group uint32) map[string][]byte {
 	g.t.Helper()
 	if err := g.machines[group].Flush(); err != nil {
 		g.t.Fatal(err)

@@ -22,18 +22,18 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// oneNode is a Node that only has a catalog.
-type oneNode struct {
+// catalogNode is a Node that only has a catalog.
+type catalogNode struct {
 	serve.Node
 	shard *catalogtest.Shard
-	// before is called before each command.
-	before func()
+	// beforeCommand is called before each command.
+	beforeCommand func()
 }
 
-func newPolicies(t *testing.T) (*policies, *oneNode) {
-	n := &oneNode{shard: catalogtest.New(t, catalog.Type()), before: func() {}}
-	if r := n.shard.Do(catalog.Call(catalog.OpBootstrap, catalog.Bootstrap{ClusterID: "c", Shards: 1, Replicas: 1, Node: catalog.Node{ID: "n1"}})); r.Err() != nil {
-		t.Fatal(r.Err())
+func newPolicies(t *testing.T) (*policies, *catalogNode) {
+	n := &catalogNode{shard: catalogtest.New(t, catalog.Type()), beforeCommand: func() {}}
+	if resp := n.shard.Do(catalog.Call(catalog.OpBootstrap, catalog.Bootstrap{ClusterID: "c", Shards: 1, Replicas: 1, Node: catalog.Node{ID: "n1"}})); resp.Err() != nil {
+		t.Fatal(resp.Err())
 	}
 
 	resolver, err := policy.New(n)
@@ -43,13 +43,13 @@ func newPolicies(t *testing.T) (*policies, *oneNode) {
 	return &policies{node: n, resolver: resolver}, n
 }
 
-func (n *oneNode) Catalog(_ context.Context, call fsm.Call) ([]byte, error) {
-	n.before()
-	r := n.shard.Do(call)
-	return r.Body, r.Err()
+func (n *catalogNode) Catalog(_ context.Context, call fsm.Call) ([]byte, error) {
+	n.beforeCommand()
+	resp := n.shard.Do(call)
+	return resp.Body, resp.Err()
 }
 
-func (n *oneNode) Query(_ context.Context, _ uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
+func (n *catalogNode) Query(_ context.Context, _ uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	return []fsm.Result{n.shard.Query(calls[0])}, fsm.Applied{}, nil
 }
 
@@ -96,16 +96,16 @@ func TestListEnvoyReturnsSmallPages(t *testing.T) {
 	var names []string
 	pages := 0
 	for token, more := "", true; more; more = token != "" {
-		r, err := s.ListEnvoy(servetest.Context(t), &pb.ListEnvoyRequest{PageToken: token})
-		if err != nil || proto.Size(r) > 4<<20 || len(r.Domains) == 0 {
-			t.Fatalf("got a page of %d domains and %d bytes, error %v; want at most 4 MiB", len(r.GetDomains()), proto.Size(r), err)
+		resp, err := s.ListEnvoy(servetest.Context(t), &pb.ListEnvoyRequest{PageToken: token})
+		if err != nil || proto.Size(resp) > 4<<20 || len(resp.Domains) == 0 {
+			t.Fatalf("got a page of %d domains and %d bytes, error %v; want at most 4 MiB", len(resp.GetDomains()), proto.Size(resp), err)
 		}
 
-		for _, d := range r.Domains {
+		for _, d := range resp.Domains {
 			names = append(names, d.Domain)
 		}
 
-		token = r.NextPageToken
+		token = resp.NextPageToken
 		pages++
 	}
 
@@ -114,9 +114,9 @@ func TestListEnvoyReturnsSmallPages(t *testing.T) {
 	}
 }
 
-func (n *oneNode) CatalogView() kv.View { return n.shard.View() }
+func (n *catalogNode) CatalogView() kv.View { return n.shard.View() }
 
-func (n *oneNode) WatchCatalog(func()) (stop func()) { return func() {} }
+func (n *catalogNode) WatchCatalog(func()) (stop func()) { return func() {} }
 
 func create(t *testing.T, s *policies, name string) *pb.Policy {
 	t.Helper()
@@ -131,23 +131,23 @@ func TestConcurrentUpdatesWithoutRevisionSucceed(t *testing.T) {
 	s, n := newPolicies(t)
 	p := create(t, s, "api")
 
-	others := 0
-	update := func(q *pb.UpdatePolicyRequest) (*pb.Policy, error) {
-		others = 3
-		n.before = func() {
-			if others--; others < 0 {
+	conflictsLeft := 0
+	update := func(req *pb.UpdatePolicyRequest) (*pb.Policy, error) {
+		conflictsLeft = 3
+		n.beforeCommand = func() {
+			if conflictsLeft--; conflictsLeft < 0 {
 				return
 			}
 
-			before := n.before
-			n.before = func() {}
-			if _, err := s.UpdatePolicy(servetest.Context(t), &pb.UpdatePolicyRequest{PolicyId: "api", Description: proto.String(fmt.Sprint(others))}); err != nil {
+			before := n.beforeCommand
+			n.beforeCommand = func() {}
+			if _, err := s.UpdatePolicy(servetest.Context(t), &pb.UpdatePolicyRequest{PolicyId: "api", Description: proto.String(fmt.Sprint(conflictsLeft))}); err != nil {
 				t.Errorf("concurrent update: %v", err)
 			}
 
-			n.before = before
+			n.beforeCommand = before
 		}
-		return s.UpdatePolicy(servetest.Context(t), q)
+		return s.UpdatePolicy(servetest.Context(t), req)
 	}
 
 	got, err := update(&pb.UpdatePolicyRequest{PolicyId: "api", RateLimit: proto.Uint32(9)})
@@ -159,7 +159,7 @@ func TestConcurrentUpdatesWithoutRevisionSucceed(t *testing.T) {
 		t.Errorf("with a revision: got error %v, want a conflict", err)
 	}
 
-	n.before = func() {}
+	n.beforeCommand = func() {}
 	create(t, s, "taken")
 	if _, err := s.UpdatePolicy(servetest.Context(t), &pb.UpdatePolicyRequest{PolicyId: p.PolicyId, Name: proto.String("taken")}); serve.KindOf(err) != serve.Conflict {
 		t.Errorf("name of another policy: got error %v, want a conflict", err)
@@ -170,7 +170,7 @@ func TestUpdateWithoutChangeExecutesNoCommand(t *testing.T) {
 	s, n := newPolicies(t)
 	p := create(t, s, "api")
 	same := &pb.UpdatePolicyRequest{PolicyId: "api", RateLimit: proto.Uint32(5), Algorithm: proto.String("token_bucket"), Scope: proto.String("client")}
-	n.before = func() { t.Error("a command was executed") }
+	n.beforeCommand = func() { t.Error("a command was executed") }
 
 	for _, same.ExpectedRevision = range []uint32{0, p.Revision} {
 		if got, err := s.UpdatePolicy(servetest.Context(t), same); err != nil || !proto.Equal(got, p) {
@@ -178,7 +178,7 @@ func TestUpdateWithoutChangeExecutesNoCommand(t *testing.T) {
 		}
 	}
 
-	n.before = func() {}
+	n.beforeCommand = func() {}
 	same.ExpectedRevision = 7
 	if _, err := s.UpdatePolicy(servetest.Context(t), same); serve.KindOf(err) != serve.Conflict {
 		t.Errorf("with another revision: got error %v, want a conflict", err)
@@ -190,7 +190,7 @@ func TestUpdateWithoutChangeExecutesNoCommand(t *testing.T) {
 	}
 }
 
-// An inherited policy may have a burst that its algorithm does not use. It can still be changed.
+// A policy from an older version may have a burst that its algorithm does not use. It can still be changed.
 func TestUnusedBurstOfOldPolicyIsRemoved(t *testing.T) {
 	s, n := newPolicies(t)
 	n.shard.Do(catalog.Call(catalog.OpCreatePolicy, catalog.PolicyEdit{Policy: catalog.Policy{
@@ -212,7 +212,7 @@ func TestUnusedBurstOfOldPolicyIsRemoved(t *testing.T) {
 	}
 }
 
-func TestDescriptionIsStoredWhole(t *testing.T) {
+func TestDescriptionIsNotTruncated(t *testing.T) {
 	s, _ := newPolicies(t)
 	for text, ok := range map[string]bool{
 		strings.Repeat("x", serve.MaxField-1) + "é": true, strings.Repeat("x", maxDescription): true,
@@ -229,12 +229,12 @@ func TestInvalidTimestampsAreRejected(t *testing.T) {
 	s, _ := newPolicies(t)
 	create(t, s, "api")
 
-	for name, q := range map[string]*pb.AssignClientsRequest{
+	for name, req := range map[string]*pb.AssignClientsRequest{
 		"from": {EffectiveFrom: &timestamppb.Timestamp{Seconds: 1 << 40}}, "to": {EffectiveTo: &timestamppb.Timestamp{Nanos: -1}},
 	} {
-		q.PolicyId = "api"
-		q.ClientIds = []string{"a"}
-		if _, err := s.AssignClients(servetest.Context(t), q); serve.KindOf(err) != serve.Invalid || !strings.Contains(err.Error(), name) {
+		req.PolicyId = "api"
+		req.ClientIds = []string{"a"}
+		if _, err := s.AssignClients(servetest.Context(t), req); serve.KindOf(err) != serve.Invalid || !strings.Contains(err.Error(), name) {
 			t.Errorf("%s: got error %v, want INVALID", name, err)
 		}
 	}
@@ -243,9 +243,9 @@ func TestInvalidTimestampsAreRejected(t *testing.T) {
 // A slow limit with much debt may recover only after thousands of years, which a Timestamp cannot represent.
 func TestResetTimeIsAtMostYear9999(t *testing.T) {
 	p := &plan{matches: []policy.Match{{Policy: &catalog.Policy{}, Limit: limits.Limit{}}}}
-	r := (&service{}).response(p, false, []limits.LimitResult{{ResetIn: 1 << 60}}, 1_700_000_000_000)
-	if err := r.ResetTime.CheckValid(); err != nil || r.ResetTime.AsTime().Year() != 9999 {
-		t.Errorf("got reset time %v, error %v; want the year 9999", r.ResetTime, err)
+	resp := (&service{}).response(p, false, []limits.LimitResult{{ResetIn: 1 << 60}}, 1_700_000_000_000)
+	if err := resp.ResetTime.CheckValid(); err != nil || resp.ResetTime.AsTime().Year() != 9999 {
+		t.Errorf("got reset time %v, error %v; want the year 9999", resp.ResetTime, err)
 	}
 }
 

@@ -17,7 +17,7 @@ func TestRecordedTokensAreChargedBeyondTheLimit(t *testing.T) {
 	c := servetest.New(t, nil, Type)
 	defer c.Close()
 
-	yearly(t, c, 5, 100)
+	createYearlyPolicies(t, c, 5, 100)
 	api := pb.NewLimitsClient(c.Conn)
 	for _, step := range []struct {
 		tokens  int32
@@ -30,14 +30,14 @@ func TestRecordedTokensAreChargedBeyondTheLimit(t *testing.T) {
 		{-1, "limit-0 4/5, limit-1 4/100", true},
 		{-50, "limit-0 0/5, limit-1 0/100", true},
 	} {
-		r, err := api.Record(t.Context(), &pb.RecordRequest{ClientId: "a", Tokens: step.tokens})
+		resp, err := api.Record(t.Context(), &pb.RecordRequest{ClientId: "a", Tokens: step.tokens})
 		if err != nil {
 			t.Fatal(err)
 		}
-		if len(r.Limits) != 2 || fmt.Sprintf("limit-0 %d/5, limit-1 %d/100", r.Limits[0].CurrentUsage, r.Limits[1].CurrentUsage) != step.used {
-			t.Errorf("record %d: got %v, want %s", step.tokens, r, step.used)
+		if len(resp.Limits) != 2 || fmt.Sprintf("limit-0 %d/5, limit-1 %d/100", resp.Limits[0].CurrentUsage, resp.Limits[1].CurrentUsage) != step.used {
+			t.Errorf("record %d: got %v, want %s", step.tokens, resp, step.used)
 		}
-		if got := used(t, c, "a"); got != step.used {
+		if got := usageSummary(t, c, "a"); got != step.used {
 			t.Errorf("after %d: got %s, want %s", step.tokens, got, step.used)
 		}
 		if peek, err := api.Peek(t.Context(), &pb.CheckRequest{ClientId: "a"}); err != nil || peek.Allowed != step.allowed {
@@ -50,14 +50,14 @@ func TestRepeatedRecordsAreChargedOnce(t *testing.T) {
 	c := servetest.New(t, nil, Type)
 	defer c.Close()
 
-	yearly(t, c, 5)
+	createYearlyPolicies(t, c, 5)
 	for range 2 {
 		if status, resp := c.REST(http.MethodPost, "/api/v1/ratelimit/record", `{"client_id":"a","tokens":3}`, "Idempotency-Key", "k"); status != http.StatusOK {
 			t.Fatal(status, resp)
 		}
 	}
 
-	if got := used(t, c, "a"); got != "limit-0 3/5" {
+	if got := usageSummary(t, c, "a"); got != "limit-0 3/5" {
 		t.Errorf("with an idempotency key: got %s, want 3/5", got)
 	}
 
@@ -76,7 +76,7 @@ func TestRepeatedRecordsAreChargedOnce(t *testing.T) {
 		}
 	}
 
-	if got := used(t, c, "a"); got != "limit-0 7/5" {
+	if got := usageSummary(t, c, "a"); got != "limit-0 7/5" {
 		t.Errorf("with a frame: got %s, want 7/5", got)
 	}
 }

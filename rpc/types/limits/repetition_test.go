@@ -20,14 +20,14 @@ import (
 
 // Policies, and with them the groups that decide, can change between a request and its retry. The retry must not take
 // more tokens, and must return the first result.
-func TestRetryUnderOtherPoliciesTakesNothingMore(t *testing.T) {
+func TestRetryAfterPolicyChangeTakesNoMoreTokens(t *testing.T) {
 	tests := map[string]struct {
 		first, again []uint32 // groups of the limits
 		fault        fault    // of group 2 in the first attempt
 		used         [2]uint32
 	}{
-		"additional limit":                    {[]uint32{1}, []uint32{1, 2}, fine, [2]uint32{weight, 0}},
-		"removed limit":                       {[]uint32{1, 2}, []uint32{1}, fine, [2]uint32{weight, weight}},
+		"additional limit":                    {[]uint32{1}, []uint32{1, 2}, noFault, [2]uint32{weight, 0}},
+		"removed limit":                       {[]uint32{1, 2}, []uint32{1}, noFault, [2]uint32{weight, weight}},
 		"removed limit after a refusal":       {[]uint32{1, 2}, []uint32{1}, rejected, [2]uint32{weight, 0}},
 		"removed limit after unknown outcome": {[]uint32{1, 2}, []uint32{1}, lost, [2]uint32{weight, 0}},
 	}
@@ -42,25 +42,25 @@ func TestRetryUnderOtherPoliciesTakesNothingMore(t *testing.T) {
 
 	for name, tt := range tests {
 		t.Run(name, func(t *testing.T) {
-			g := newGroups(t, 1, 2)
+			g := newFakeShards(t, 1, 2)
 			g.fault = func(_ int, group uint32) fault {
 				if group == 2 {
 					return tt.fault
 				}
-				return fine
+				return noFault
 			}
 
-			first, err := decide(servetest.Context(t), planFor(tt.first), g.requestOf(1))
-			if (err == nil) != (tt.fault == fine) {
+			first, err := decide(servetest.Context(t), planFor(tt.first), g.frameCaller(1))
+			if (err == nil) != (tt.fault == noFault) {
 				t.Fatalf("first attempt: got error %v with fault %d", err, tt.fault)
 			}
 
 			for range 3 {
-				d, err := decide(servetest.Context(t), planFor(tt.again), g.requestOf(1))
+				d, err := decide(servetest.Context(t), planFor(tt.again), g.frameCaller(1))
 				if err != nil || !d.allowed || len(d.holds) != 0 {
 					t.Fatalf("retry: got %+v, error %v; want allowed without holds", d, err)
 				}
-				if tt.fault == fine && len(first.results) < len(tt.again) && !slices.Equal(d.results, first.results) {
+				if tt.fault == noFault && len(first.results) < len(tt.again) && !slices.Equal(d.results, first.results) {
 					t.Errorf("retry: got results %+v, want %+v", d.results, first.results)
 				}
 				if used := [2]uint32{g.used(1, limitIn(1)), g.used(2, limitIn(2))}; used != tt.used {
@@ -70,23 +70,23 @@ func TestRetryUnderOtherPoliciesTakesNothingMore(t *testing.T) {
 		})
 
 		t.Run(name+", reservation", func(t *testing.T) {
-			g := newGroups(t, 1, 2)
+			g := newFakeShards(t, 1, 2)
 			g.fault = func(_ int, group uint32) fault {
 				if group == 2 {
 					return tt.fault
 				}
-				return fine
+				return noFault
 			}
 
-			_, _ = coordinate(servetest.Context(t), planFor(tt.first), time.Minute, g.requestOf(1))
-			g.fault = func(int, uint32) fault { return fine }
-			d, err := coordinate(servetest.Context(t), planFor(tt.again), time.Minute, g.requestOf(1))
+			_, _ = coordinate(servetest.Context(t), planFor(tt.first), time.Minute, g.frameCaller(1))
+			g.fault = func(int, uint32) fault { return noFault }
+			d, err := coordinate(servetest.Context(t), planFor(tt.again), time.Minute, g.frameCaller(1))
 			if err != nil || len(d.holds) == 0 {
 				t.Fatalf("retry: got %+v, error %v; want a reservation", d, err)
 			}
 
 			for i := range d.holds {
-				if _, err := g.settled(&d.holds[i], 0); err != nil {
+				if _, err := g.settleHold(&d.holds[i], 0); err != nil {
 					t.Errorf("settle the reservation in group %d: %v", d.holds[i].group, err)
 				}
 			}
@@ -94,10 +94,10 @@ func TestRetryUnderOtherPoliciesTakesNothingMore(t *testing.T) {
 	}
 }
 
-// This is the same for operations in frames. The shard remembers the first execution, whatever the current policies
-// are.
-func TestRetriedFrameUnderOtherPoliciesTakesNothingMore(t *testing.T) {
-	g := newGroups(t, 1, 2)
+// The shard stores the results of a frame's first execution, so a retried frame takes no more tokens even if the policies
+// have changed.
+func TestRetriedFrameAfterPolicyChangeTakesNoMoreTokens(t *testing.T) {
+	g := newFakeShards(t, 1, 2)
 	_, empty := newPolicies(t)
 	resolver, err := policy.New(empty)
 	if err != nil {
@@ -111,7 +111,7 @@ func TestRetriedFrameUnderOtherPoliciesTakesNothingMore(t *testing.T) {
 	send := func(seq uint64, tries ...[]limits.Limit) (rows []int) {
 		for _, all := range tries {
 			w := serve.Who{Principal: access.Unrestricted(access.LocalName), Frame: &corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: 1, Seq: seq, DeadlineMs: int64(g.now) + 10_000}}
-			b := service.batch(1, usual{}).(*checkBatch)
+			b := service.batch(1, stubBatch{}).(*checkBatch)
 			b.ops[0] = check{plan: planOf(weight, all...), who: w}
 			call := fsm.Noop()
 

@@ -10,7 +10,7 @@ import (
 )
 
 // A denial from a lease has no limits in the response.
-func TestDeniedCheckHasStatus429OnRequest(t *testing.T) {
+func TestDeniedCheckHasStatus429IfRequested(t *testing.T) {
 	for name, m := range map[string]*pb.CheckResponse{
 		"by a shard": {RetryAfter: 2.5, Limits: []*pb.LimitState{{PolicyName: "api", Denied: true}}},
 		"by a lease": {RetryAfter: 2.5},

@@ -21,8 +21,8 @@ func importEdge(t *testing.T, c *servetest.Cluster, descriptors string) {
 	}
 }
 
-// askEdge sends one descriptor, given as "key=value key=value".
-func askEdge(t *testing.T, c *servetest.Cluster, entries string) {
+// checkEdge sends one descriptor, given as "key=value key=value".
+func checkEdge(t *testing.T, c *servetest.Cluster, entries string) {
 	t.Helper()
 	d := &ratelimit.RateLimitDescriptor{}
 	for e := range strings.FieldsSeq(entries) {
@@ -30,13 +30,13 @@ func askEdge(t *testing.T, c *servetest.Cluster, entries string) {
 		d.Entries = append(d.Entries, &ratelimit.RateLimitDescriptor_Entry{Key: key, Value: value})
 	}
 
-	q := &rls.RateLimitRequest{Domain: "edge", Descriptors: []*ratelimit.RateLimitDescriptor{d}}
-	if _, err := rls.NewRateLimitServiceClient(c.Conn).ShouldRateLimit(t.Context(), q); err != nil {
+	req := &rls.RateLimitRequest{Domain: "edge", Descriptors: []*ratelimit.RateLimitDescriptor{d}}
+	if _, err := rls.NewRateLimitServiceClient(c.Conn).ShouldRateLimit(t.Context(), req); err != nil {
 		t.Fatal(err)
 	}
 }
 
-func TestTheFileChoosesTheValuesInTheLabelOfARule(t *testing.T) {
+func TestEnvoyConfigSelectsValuesInRuleLabel(t *testing.T) {
 	for _, test := range []struct{ outer, inner, want string }{
 		{"", "", "tenant.user"},
 		{"value: acme,", "", "tenant_acme.user"},
@@ -51,7 +51,7 @@ func TestTheFileChoosesTheValuesInTheLabelOfARule(t *testing.T) {
 		c := servetest.New(t, nil, Type)
 		file := fmt.Sprintf("[{key: tenant, %s descriptors: [{key: user, %s rate_limit: {unit: day, requests_per_unit: 0}}]}]", test.outer, test.inner)
 		importEdge(t, c, file)
-		askEdge(t, c, "tenant=acme user=ann")
+		checkEdge(t, c, "tenant=acme user=ann")
 
 		w := httptest.NewRecorder()
 		c.Metrics.Handler().ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/metrics", nil))
@@ -70,7 +70,7 @@ func TestTheFileChoosesTheValuesInTheLabelOfARule(t *testing.T) {
 	}
 }
 
-func TestLabelsOfRulesAreBounded(t *testing.T) {
+func TestRuleLabelCardinalityIsBounded(t *testing.T) {
 	d := newRuleDecisions()
 	for i := range maxDetailsPerRule {
 		d.of("edge", "user", fmt.Sprint("user_\xff", i)) // Prometheus would reject this label

@@ -14,7 +14,7 @@ import (
 
 // The other groups are settled even if one fails, and a retry settles the rest.
 func TestSettleContinuesAfterFailedGroup(t *testing.T) {
-	g := newGroups(t, 1, 2, 3)
+	g := newFakeShards(t, 1, 2, 3)
 	l := &service{node: g}
 	p := planOf(weight, limitIn(1), limitIn(2), limitIn(3))
 	d, err := coordinate(servetest.Context(t), p, time.Minute, serve.Anonymous(l.node))
@@ -29,7 +29,7 @@ func TestSettleContinuesAfterFailedGroup(t *testing.T) {
 		t.Errorf("with a failed group: got error %v, want OVERLOADED", err)
 	}
 
-	g.fault = func(int, uint32) fault { return fine }
+	g.fault = func(int, uint32) fault { return noFault }
 	if _, err := l.Commit(servetest.Context(t), &pb.CommitRequest{ReservationId: token, Actual: proto.Uint32(1)}); err != nil {
 		t.Errorf("retry: %v", err)
 	}
@@ -45,7 +45,7 @@ func TestSettleContinuesAfterFailedGroup(t *testing.T) {
 	}
 }
 
-func TestReservationExpiresWithItsFirstPart(t *testing.T) {
+func TestReservationExpiresWithEarliestHold(t *testing.T) {
 	slots := slotsIn(2)
 	for name, tt := range map[string]struct {
 		limits []limits.Limit

@@ -15,16 +15,16 @@ import (
 // topOf returns the rows and totals of a REST query as text, and the next page token.
 func topOf(t *testing.T, c *servetest.Cluster, query string) (text, next string) {
 	t.Helper()
-	status, r := c.REST(http.MethodGet, "/api/v1/ratelimit/top?"+query, "")
+	status, resp := c.REST(http.MethodGet, "/api/v1/ratelimit/top?"+query, "")
 	if status != http.StatusOK {
-		t.Fatal(status, r)
+		t.Fatal(status, resp)
 	}
 
-	for _, row := range r["clients"].([]any) {
+	for _, row := range resp["clients"].([]any) {
 		m := row.(map[string]any)
 		text += fmt.Sprintf("%v %v %v/%v, ", m["client"], m["policy"], m["denied"], m["shadow_denied"])
 	}
-	return fmt.Sprintf("%stotal %v/%v", text, r["total_denied"], r["total_shadow_denied"]), r["next_page_token"].(string)
+	return fmt.Sprintf("%stotal %v/%v", text, resp["total_denied"], resp["total_shadow_denied"]), resp["next_page_token"].(string)
 }
 
 func checkEach(t *testing.T, c *servetest.Cluster, clients string) {
@@ -41,13 +41,13 @@ func TestTopFiltersDenials(t *testing.T) {
 		c := servetest.New(t, nil, Type)
 		defer c.Close()
 
-		ids := yearly(t, c, 2, 1)
+		ids := createYearlyPolicies(t, c, 2, 1)
 		if _, err := pb.NewPoliciesClient(c.Conn).UpdatePolicy(t.Context(), &pb.UpdatePolicyRequest{PolicyId: ids[1], Shadow: new(true)}); err != nil {
 			t.Fatal(err)
 		}
 
 		importEdge(t, c, `[{key: user, rate_limit: {unit: day, requests_per_unit: 0}}]`)
-		askEdge(t, c, "user=eve")
+		checkEdge(t, c, "user=eve")
 		time.Sleep(10 * time.Minute)
 		checkEach(t, c, "ann ann ann ann bob bob cy")
 
@@ -66,12 +66,12 @@ func TestTopFiltersDenials(t *testing.T) {
 	})
 }
 
-func TestPagesOfTopCoverTheSameMinutes(t *testing.T) {
+func TestTopPagesCoverSameTimeRange(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := servetest.New(t, nil, Type)
 		defer c.Close()
 
-		yearly(t, c, 1)
+		createYearlyPolicies(t, c, 1)
 		checkEach(t, c, "a a b b c c c")
 
 		got, next := topOf(t, c, "page_size=2")
@@ -89,13 +89,13 @@ func TestPagesOfTopCoverTheSameMinutes(t *testing.T) {
 	})
 }
 
-func TestTopRefusesInvalidQueries(t *testing.T) {
+func TestTopRejectsInvalidQueries(t *testing.T) {
 	c := servetest.New(t, nil, Type)
 	defer c.Close()
 
 	for _, query := range []string{"minutes=61", "page_token=x", "page_token=e30", "client_prefix=%00", "policy=" + strings.Repeat("p", 600)} {
-		if status, r := c.REST(http.MethodGet, "/api/v1/ratelimit/top?"+query, ""); status != http.StatusBadRequest {
-			t.Errorf("?%s: got %d %v, want 400", query, status, r)
+		if status, resp := c.REST(http.MethodGet, "/api/v1/ratelimit/top?"+query, ""); status != http.StatusBadRequest {
+			t.Errorf("?%s: got %d %v, want 400", query, status, resp)
 		}
 	}
 }
@@ -117,7 +117,7 @@ func TestTopHidesAPIKeys(t *testing.T) {
 	}
 }
 
-func TestCountingAnAllowedCheckAllocatesNothing(t *testing.T) {
+func TestCountingAllowedCheckDoesNotAllocate(t *testing.T) {
 	l := &service{decisions: newDecisions()}
 	p := &plan{}
 	if n := testing.AllocsPerRun(100, func() { l.count(p, "api", "client+api_key", false, false) }); n != 0 {

@@ -14,9 +14,9 @@ import (
 // releaseTimeout bounds how long a response waits for a release during an outage.
 const releaseTimeout = 2 * time.Second
 
-// Release frees the slots of concurrency limits that a decision has taken, even if ctx has ended. If that fails, they stay
-// in use until the window of their policy ends.
-func Release(ctx context.Context, l *limits.Limits, q limits.Request, d *limits.Decision, log *slog.Logger) {
+// Release frees the concurrency slots that a decision acquired, even if ctx is canceled. If the release fails, the slots
+// stay in use until the policy's window ends.
+func Release(ctx context.Context, l *limits.Limits, req limits.Request, d *limits.Decision, log *slog.Logger) {
 	if d.ReleaseToken == "" {
 		return
 	}
@@ -24,7 +24,7 @@ func Release(ctx context.Context, l *limits.Limits, q limits.Request, d *limits.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), releaseTimeout)
 	defer cancel()
 
-	if err := l.Release(ctx, q, d.ReleaseToken); err != nil && !errors.Is(err, conn.ErrNotFound) { // they may have expired
+	if err := l.Release(ctx, req, d.ReleaseToken); err != nil && !errors.Is(err, conn.ErrNotFound) { // not found: the slots have expired
 		log.Warn("cannot free the slot of a concurrency limit", "error", err)
 	}
 }

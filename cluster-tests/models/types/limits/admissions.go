@@ -10,48 +10,50 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
-// admissions are all tokens that one counter granted under one set of rules. They are checked only against the promise
-// of these rules, which must hold in every interval, however the responses came about.
+// admissions records all tokens that one counter granted under one set of rules. check verifies the algorithm's rate
+// guarantee over every interval, independently of how the individual decisions were computed.
 type admissions struct {
-	rules limits.Params
-	all   []admission
-	at    map[uint64]int // index in all, by the id of the hold or command
+	rules     limits.Params
+	all       []admission
+	indexByID map[uint64]int // index in all, by the id of the hold or command
 }
 
-// admission is n tokens, each used at some moment in [from, to]. They count in every interval that overlaps [from, to].
+// admission is n tokens, each used at some time in [from, to]. They count in every interval that overlaps [from, to].
 //
-// If the moment of use is not known exactly, from is the latest possible moment and to the earliest. Then the tokens
-// count only in intervals that contain both.
+// If the test could not observe the time of use exactly, the bounds are swapped: from is the latest possible time and to
+// the earliest. The tokens then count only in intervals that contain both, which avoids false positives.
 type admission struct {
 	from, to fsm.Time
 	n        int64
 }
 
 func newAdmissions(rules limits.Params) *admissions {
-	return &admissions{rules: rules, at: make(map[uint64]int)}
+	return &admissions{rules: rules, indexByID: make(map[uint64]int)}
 }
 
-// known returns the admissions whose moment of use is known exactly. The others can hide a violation: from an interval
-// that lies between to and from, check subtracts tokens that it never added.
-func (a *admissions) known() *admissions {
-	some := newAdmissions(a.rules)
+// withExactTimes returns the admissions whose bounds are not swapped. Swapped bounds can hide a violation: for an interval
+// between to and from, check subtracts tokens that it never added.
+func (a *admissions) withExactTimes() *admissions {
+	exact := newAdmissions(a.rules)
 	for _, x := range a.all {
 		if x.from <= x.to {
-			some.all = append(some.all, x)
+			exact.all = append(exact.all, x)
 		}
 	}
-	return some
+	return exact
 }
 
+// add records n tokens under the id of a hold or command.
 func (a *admissions) add(id uint64, n int64, from, to fsm.Time) {
-	a.at[id] = len(a.all)
+	a.indexByID[id] = len(a.all)
 	if a.rules.Algorithm == limits.Concurrency {
-		to = from + fsm.Time(a.rules.Window) - 1 // in use all that time
+		to = from + fsm.Time(a.rules.Window) - 1 // a slot stays in use until it is released or expires
 	}
 	a.all = append(a.all, admission{from, to, n})
 }
 
-// reserve adds tokens that come back if they are not settled. They count as used when they are settled, slots at once.
+// reserve records a reservation. Its tokens count only once they are settled, because they are refunded otherwise.
+// Concurrency slots count immediately.
 func (a *admissions) reserve(id uint64, n int64, now fsm.Time) {
 	if a.rules.Algorithm != limits.Concurrency {
 		n = 0
@@ -59,13 +61,13 @@ func (a *admissions) reserve(id uint64, n int64, now fsm.Time) {
 	a.add(id, n, now, now)
 }
 
-// settle records how many of the reserved tokens were used. Slots are free from now on.
+// settle records how many of the reserved tokens were used. For a concurrency limit, it frees the slots.
 func (a *admissions) settle(id uint64, n int64, now fsm.Time) {
 	if a == nil {
 		return
 	}
 
-	i, ok := a.at[id]
+	i, ok := a.indexByID[id]
 	switch {
 	case !ok: // granted under rules that have changed since
 	case a.rules.Algorithm == limits.Concurrency:
@@ -75,22 +77,22 @@ func (a *admissions) settle(id uint64, n int64, now fsm.Time) {
 	}
 }
 
-// giveBack records that unused tokens of a lease were returned. The others count as used by now.
-func (a *admissions) giveBack(id uint64, unused int64, now fsm.Time) {
-	if i, ok := a.at[id]; ok {
-		one := &a.all[i]
-		one.n = max(one.n-unused, 0)
-		one.to = min(one.to, now)
+// returnUnused records that unused tokens of a lease were returned. The rest were used no later than now.
+func (a *admissions) returnUnused(id uint64, unused int64, now fsm.Time) {
+	if i, ok := a.indexByID[id]; ok {
+		lease := &a.all[i]
+		lease.n = max(lease.n-unused, 0)
+		lease.to = min(lease.to, now)
 	}
 }
 
-// check returns an error for an interval in which more tokens were used than the rules promise.
+// check returns an error for an interval in which more tokens were used than the rules allow.
 func (a *admissions) check() error {
 	switch a.rules.Algorithm {
 	case limits.TokenBucket, limits.LeakyBucket:
 		return a.checkRate(int64(a.rules.Burst))
 	case limits.SlidingWindow:
-		return a.checkRate(int64(a.rules.Rate) + 1) // it rounds down
+		return a.checkRate(int64(a.rules.Rate) + 1) // +1 because the algorithm rounds the previous window's share down
 	case limits.SlidingLog:
 		return a.checkWindows()
 	case limits.FixedWindow:
@@ -101,23 +103,23 @@ func (a *admissions) check() error {
 	return nil
 }
 
-// used sums up the tokens whose time is before a moment. The field time returns the time of an admission.
-type used struct {
+// prefixSum incrementally sums the tokens of admissions in order of time.
+type prefixSum struct {
 	sorted []admission
-	time   func(admission) fsm.Time
-	next   int
+	time   func(admission) fsm.Time // the sort key: admissionStart or admissionEnd
+	next   int                      // index of the first admission that is not yet in sum
 	sum    int64
 }
 
-func (a *admissions) by(time func(admission) fsm.Time) *used {
-	return &used{sorted: slices.SortedFunc(slices.Values(a.all), func(x, y admission) int { return cmp.Compare(time(x), time(y)) }), time: time}
+func (a *admissions) prefixSumBy(time func(admission) fsm.Time) *prefixSum {
+	return &prefixSum{sorted: slices.SortedFunc(slices.Values(a.all), func(x, y admission) int { return cmp.Compare(time(x), time(y)) }), time: time}
 }
 
-func from(x admission) fsm.Time { return x.from }
-func to(x admission) fsm.Time   { return x.to }
+func admissionStart(x admission) fsm.Time { return x.from }
+func admissionEnd(x admission) fsm.Time   { return x.to }
 
 // before returns the sum of the tokens whose time is before t. t must not decrease from call to call.
-func (u *used) before(t fsm.Time) int64 {
+func (u *prefixSum) before(t fsm.Time) int64 {
 	for u.next < len(u.sorted) && u.time(u.sorted[u.next]) < t {
 		u.sum += u.sorted[u.next].n
 		u.next++
@@ -125,7 +127,7 @@ func (u *used) before(t fsm.Time) int64 {
 	return u.sum
 }
 
-// checkRate checks the promise
+// checkRate checks the guarantee
 //
 //	tokens in [x, y] ≤ burst + rate·(y-x)
 //
@@ -139,19 +141,19 @@ func (a *admissions) checkRate(burst int64) error {
 
 	window := a.rules.Window
 	rate := int64(a.rules.Rate)
-	starts := a.by(from)
-	ended := a.by(to)
+	starts := a.prefixSumBy(admissionStart)
+	ended := a.prefixSumBy(admissionEnd)
 	ends := ended.sorted
 	begin := min(starts.sorted[0].from, ends[0].to) // subtracted from all times, so that products do not overflow
 
-	// The x that allows the least so far. x may be the end of an admission, because its tokens still count at that
-	// moment.
-	worst := int64(math.MaxInt64)
-	at := begin
+	// Track the minimum of T(x) - rate·x so far, and the x at which it occurs. x may be the end of an admission, because
+	// its tokens still count at that time. All terms are multiplied by the window to stay in integers.
+	minimum := int64(math.MaxInt64)
+	minimumAt := begin
 	consider := func(x fsm.Time) {
-		if w := ended.before(x)*window - rate*int64(x-begin); w < worst {
-			worst = w
-			at = x
+		if w := ended.before(x)*window - rate*int64(x-begin); w < minimum {
+			minimum = w
+			minimumAt = x
 		}
 	}
 
@@ -163,8 +165,8 @@ func (a *admissions) checkRate(burst int64) error {
 		}
 
 		consider(y) // an interval of one moment
-		if starts.before(y+1)*window-rate*int64(y-begin) > burst*window+worst {
-			return fmt.Errorf("over-admission between %d and %d: more than a burst of %d and %d per %d ms", at, y, burst, rate, window)
+		if starts.before(y+1)*window-rate*int64(y-begin) > burst*window+minimum {
+			return fmt.Errorf("over-admission between %d and %d: more than a burst of %d and %d per %d ms", minimumAt, y, burst, rate, window)
 		}
 	}
 
@@ -173,8 +175,8 @@ func (a *admissions) checkRate(burst int64) error {
 
 // checkWindows checks that no window, wherever it begins, has more than rate tokens.
 func (a *admissions) checkWindows() error {
-	starts := a.by(from)
-	ended := a.by(to)
+	starts := a.prefixSumBy(admissionStart)
+	ended := a.prefixSumBy(admissionEnd)
 	for _, x := range starts.sorted {
 		y := x.from
 		begin := y - fsm.Time(a.rules.Window) + 1
@@ -206,8 +208,8 @@ func (a *admissions) checkFixed() error {
 
 // checkSlots checks that at most rate slots are in use at any time.
 func (a *admissions) checkSlots() error {
-	starts := a.by(from)
-	ended := a.by(to)
+	starts := a.prefixSumBy(admissionStart)
+	ended := a.prefixSumBy(admissionEnd)
 	for _, x := range starts.sorted {
 		if n := starts.before(x.from+1) - ended.before(x.from); n > int64(a.rules.Rate) {
 			return fmt.Errorf("%d slots are in use at %d, at most %d", n, x.from, a.rules.Rate)

@@ -7,8 +7,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
-// For each algorithm, what it promises and the smallest violation.
-func TestAdmissionsBeyondThePromiseAreFound(t *testing.T) {
+// For each algorithm, the cases are the most that it allows and the smallest violation.
+func TestAdmissionsCheckDetectsOverAdmission(t *testing.T) {
 	bucket := limits.Params{Algorithm: limits.TokenBucket, Rate: 2, Window: 1000, Burst: 3}
 	leaky := bucket
 	leaky.Algorithm = limits.LeakyBucket
@@ -19,10 +19,10 @@ func TestAdmissionsBeyondThePromiseAreFound(t *testing.T) {
 	slots := limits.Params{Algorithm: limits.Concurrency, Rate: 2, Window: 1000}
 	point := func(at fsm.Time, n int64) admission { return admission{at, at, n} }
 	for _, test := range []struct {
-		name   string
-		rules  limits.Params
-		all    []admission
-		broken bool
+		name          string
+		rules         limits.Params
+		all           []admission
+		wantViolation bool
 	}{
 		{"a burst", bucket, []admission{point(5, 3)}, false},
 		{"more than a burst", bucket, []admission{point(5, 4)}, true},
@@ -56,8 +56,8 @@ func TestAdmissionsBeyondThePromiseAreFound(t *testing.T) {
 		t.Run(test.name, func(t *testing.T) {
 			a := newAdmissions(test.rules)
 			a.all = test.all
-			if err := a.check(); (err != nil) != test.broken {
-				t.Errorf("broken is %v, want %v: %v", err != nil, test.broken, err)
+			if err := a.check(); (err != nil) != test.wantViolation {
+				t.Errorf("got violation %v, want %v: %v", err != nil, test.wantViolation, err)
 			}
 		})
 	}
@@ -71,7 +71,7 @@ func TestReturnedTokensCanBeUsedAgain(t *testing.T) {
 	a.settle(2, 2, 100)
 	a.add(3, 3, 0, 50_000)
 
-	a.giveBack(3, 2, 10)
+	a.returnUnused(3, 2, 10)
 	if err := a.check(); err != nil {
 		t.Errorf("3 tokens of 3 are in use, got %v", err)
 	}

@@ -30,56 +30,58 @@ func (l *model) CheckResponse(op *history.Op) error {
 		return nil
 	}
 
-	if len(rowsOf(op.Output)) == 0 {
+	if len(limitStatesOf(op.Output)) == 0 {
 		return errors.New("a limit applies to the request, but the answer has none")
 	}
 	return nil
 }
 
-// IsLocal implements models.LocalJudge: clients decide by themselves from leases, by a policy's fallback, and if no
-// limit applies.
+// IsLocal implements models.LocalJudge. The SDK may decide without a shard if it has a lease, if it applies a policy's
+// fallback, or if no limit applies.
 func (l *model) IsLocal(op *history.Op) bool {
 	in := op.Input.(Op)
 	d, _ := op.Output.(sdklimits.Decision)
 	return in.Kind == KindLease || d.Fallback || !in.Limited
 }
 
-// EndsWithOptionalMark implements models.Marker. The attempt that reserves from a single limit responds at once. Any other
-// attempt finds the reservation and confirms hold 0, which never exists, so that no attempt can refund the reservation.
-// If that attempt had stalled, its mark follows the response. TestLateMarkChangesNoCounterAndNoAnswer in rpc/types/limits
-// shows these entries, and that they do no harm.
-func (*model) EndsWithOptionalMark(done []models.Execution) bool {
-	if len(done) != 2 || done[0].Call.Op != limits.OpReserve || done[1].Call.Op != limits.OpSettle {
+// EndsWithOptionalMark implements models.Marker. A mark is a command that confirms hold 0, which never exists. It changes
+// no counter, but prevents other attempts of the request from refunding the reservation.
+//
+// The attempt that reserves from a single limit responds without a mark. Any other attempt finds the reservation and sends
+// one. If that attempt had stalled, the mark is logged after the response. TestLateMarkChangesNoCountersOrResponses in
+// rpc/types/limits shows that this is harmless.
+func (*model) EndsWithOptionalMark(executions []models.Execution) bool {
+	if len(executions) != 2 || executions[0].Call.Op != limits.OpReserve || executions[1].Call.Op != limits.OpSettle {
 		return false
 	}
 
 	var reserve limits.ReserveRequest
 	var mark limits.SettleRequest
-	if reserve.Decode(done[0].Call.Body) != nil || mark.Decode(done[1].Call.Body) != nil {
+	if reserve.Decode(executions[0].Call.Body) != nil || mark.Decode(executions[1].Call.Body) != nil {
 		return false
 	}
-	return len(reserve.Limits) == 1 && mark.ID == 0 && mark.Mode == limits.Confirm && done[1].Result.Code == fsm.NotFound
+	return len(reserve.Limits) == 1 && mark.ID == 0 && mark.Mode == limits.Confirm && executions[1].Result.Code == fsm.NotFound
 }
 
 // Compare implements models.Model.
-func (l *model) Compare(op *history.Op, done []models.Execution) error {
+func (l *model) Compare(op *history.Op, executions []models.Execution) error {
 	in := op.Input.(Op)
-	if len(done) == 0 && (in.Kind == KindCommit || in.Kind == KindRefund || in.Kind == KindRelease || len(rowsOf(op.Output)) > 0) {
+	if len(executions) == 0 && (in.Kind == KindCommit || in.Kind == KindRefund || in.Kind == KindRelease || len(limitStatesOf(op.Output)) > 0) {
 		return fmt.Errorf("acknowledged, but no log has a command for it")
 	}
 
-	switch o := op.Output.(type) {
+	switch got := op.Output.(type) {
 	case sdklimits.Decision:
-		return compareDecision(&o, done)
+		return compareDecision(&got, executions)
 	case []sdklimits.State:
-		t, err := limits.DecodeTakeResult(done[0].Result.Body)
+		t, err := limits.DecodeTakeResult(executions[0].Result.Body)
 		if err != nil {
 			return err
 		}
-		return compareRows(o, t.Limits, done[0].Time)
+		return compareRows(got, t.Limits, executions[0].Time)
 	case int:
 		n := 0
-		for _, x := range done {
+		for _, x := range executions {
 			r, err := limits.DecodeResetResult(x.Result.Body)
 			if err != nil {
 				return err
@@ -87,19 +89,19 @@ func (l *model) Compare(op *history.Op, done []models.Execution) error {
 			n += int(r.Reset)
 		}
 
-		if o != n {
-			return fmt.Errorf("%d counters were reset, the model says %d", o, n)
+		if got != n {
+			return fmt.Errorf("%d counters were reset, the model says %d", got, n)
 		}
 	}
 
 	return nil
 }
 
-func compareDecision(o *sdklimits.Decision, done []models.Execution) error {
+func compareDecision(got *sdklimits.Decision, executions []models.Execution) error {
 	allowed := true
 	decided := 0
 	var last limits.TakeResult
-	for _, x := range done {
+	for _, x := range executions {
 		if x.Call.Op == limits.OpSettle {
 			continue
 		}
@@ -116,13 +118,13 @@ func compareDecision(o *sdklimits.Decision, done []models.Execution) error {
 		allowed = allowed && last.Allowed
 	}
 
-	if o.Allowed != allowed {
-		return fmt.Errorf("allowed is %v, the model says %v", o.Allowed, allowed)
+	if got.Allowed != allowed {
+		return fmt.Errorf("allowed is %v, the model says %v", got.Allowed, allowed)
 	}
-	if decided != 1 { // several shards: their rows are merged
+	if decided != 1 { // a multi-shard response merges several results, so only Allowed is compared
 		return nil
 	}
-	return compareRows(o.Limits, last.Limits, done[0].Time)
+	return compareRows(got.Limits, last.Limits, executions[0].Time)
 }
 
 func compareRows(rows []sdklimits.State, results []limits.LimitResult, now fsm.Time) error {

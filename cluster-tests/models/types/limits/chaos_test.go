@@ -14,7 +14,7 @@ import (
 func counterOp(kind string, call, end int, outcome history.Outcome, count uint32) history.Op {
 	op := history.Op{
 		Call: time.Duration(call) * time.Millisecond, Return: time.Duration(end) * time.Millisecond, Outcome: outcome,
-		Input: Op{Kind: kind, Request: limits.Request{Client: "k", Resource: counted}},
+		Input: Op{Kind: kind, Request: limits.Request{Client: "k", Resource: resourceCounted}},
 	}
 
 	if outcome == history.Definite {
@@ -24,12 +24,12 @@ func counterOp(kind string, call, end int, outcome history.Outcome, count uint32
 }
 
 // Wrong counts are found, and counts that are possible after unknown outcomes are accepted.
-func TestWrongCountsAreFound(t *testing.T) {
+func TestCheckCountersDetectsWrongCounts(t *testing.T) {
 	const write, read, ok, unknown, failed = KindCheck, KindPeek, history.Definite, history.Unknown, history.Failed
 	for _, tt := range []struct {
-		name  string
-		ops   []history.Op
-		wrong string
+		name       string
+		ops        []history.Op
+		wantDetail string
 	}{
 		{"in order", []history.Op{counterOp(write, 0, 1, ok, 1), counterOp(write, 2, 3, ok, 2), counterOp(read, 4, 5, ok, 2)}, ""},
 		{"at the same time", []history.Op{counterOp(write, 0, 9, ok, 2), counterOp(write, 1, 9, ok, 1), counterOp(read, 2, 3, ok, 0), counterOp(read, 4, 5, ok, 1)}, ""},
@@ -40,22 +40,22 @@ func TestWrongCountsAreFound(t *testing.T) {
 		{"stale", []history.Op{counterOp(write, 0, 99, unknown, 0), counterOp(read, 1, 2, ok, 1), counterOp(read, 3, 4, ok, 0)}, "at least 1"},
 		{"the same count twice", []history.Op{counterOp(write, 0, 9, ok, 1), counterOp(write, 1, 9, ok, 1)}, "two writes"},
 	} {
-		var told []string
+		var details []string
 		for _, v := range checkCounters(tt.ops).Violations {
-			told = append(told, v.Detail)
+			details = append(details, v.Detail)
 		}
 
-		violations := strings.Join(told, "; ")
-		if !strings.Contains(violations, tt.wrong) || (tt.wrong == "" && violations != "") {
-			t.Errorf("%s: got %q, want %q", tt.name, violations, tt.wrong)
+		violations := strings.Join(details, "; ")
+		if !strings.Contains(violations, tt.wantDetail) || (tt.wantDetail == "" && violations != "") {
+			t.Errorf("%s: got %q, want %q", tt.name, violations, tt.wantDetail)
 		}
 	}
 }
 
 // A denied check over two shards takes no tokens, and one of unknown outcome may have taken some.
-func TestDeniedChecksOverTwoShardsTakeNothing(t *testing.T) {
+func TestCrossShardBoundsExcludeDeniedChecks(t *testing.T) {
 	check := func(outcome history.Outcome, allowed bool) history.Op {
-		op := history.Op{Outcome: outcome, Input: Op{Kind: KindCheck, Request: limits.Request{Client: "k", IP: "10.1.0.1", Resource: crossed}}}
+		op := history.Op{Outcome: outcome, Input: Op{Kind: KindCheck, Request: limits.Request{Client: "k", IP: "10.1.0.1", Resource: resourceCrossShard}}}
 		if outcome == history.Definite {
 			op.Output = limits.Decision{Allowed: allowed}
 		}
@@ -67,17 +67,17 @@ func TestDeniedChecksOverTwoShardsTakeNothing(t *testing.T) {
 		counterOp(KindCheck, 0, 1, history.Definite, 1),
 	}
 
-	b := crossedChecks(ops)["10.1.0.1"]
+	b := crossShardBounds(ops)["10.1.0.1"]
 	if b != (models.Bounds{Least: 2, Most: 3}) || b.Allow(1) || !b.Allow(2) || !b.Allow(3) || b.Allow(4) {
 		t.Errorf("got %+v, want 2 to 3", b)
 	}
 }
 
 // Reads are early if they come before the first known check in the log, or if there is none.
-func TestReadsBeforeTheFirstCheckAreEarly(t *testing.T) {
+func TestCountEarlyReads(t *testing.T) {
 	at := func(kind, key string, index uint64, outcome history.Outcome) history.Op {
 		op := counterOp(kind, 0, 1, outcome, 1)
-		op.Input = Op{Kind: kind, Request: limits.Request{Client: key, Resource: counted}}
+		op.Input = Op{Kind: kind, Request: limits.Request{Client: key, Resource: resourceCounted}}
 		op.Trace.Index = index
 		return op
 	}
@@ -87,7 +87,7 @@ func TestReadsBeforeTheFirstCheckAreEarly(t *testing.T) {
 		at(read, "a", 4, ok), at(write, "a", 9, ok), at(write, "a", 5, ok), at(read, "a", 5, ok), at(read, "a", 8, ok), // 1 early read
 		at(write, "b", 0, unknown), at(read, "b", 7, ok), at(read, "b", 0, unknown), // 1 early read
 	}
-	if n := early(ops); n != 2 {
+	if n := countEarlyReads(ops); n != 2 {
 		t.Errorf("got %d early reads, want 2", n)
 	}
 }

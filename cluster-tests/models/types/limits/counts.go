@@ -10,13 +10,13 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
 
-// checkCounters checks every response about a counter against what clients did, without trusting any number from the
-// cluster. A count must include all writes that were acknowledged before the request, and none that began after the
-// answer. It never decreases, and no two writes get the same count.
+// checkCounters verifies the counts in all responses against the client history alone. A count must include all writes
+// that were acknowledged before the request, and none that began after the response. It never decreases, and no two writes
+// get the same count.
 func checkCounters(ops []history.Op) (j models.Judged) {
 	byKey := make(map[string][]history.Op)
 	for _, o := range ops {
-		if in, ok := o.Input.(Op); ok && in.Request.Resource == counted && o.Outcome != history.Failed {
+		if in, ok := o.Input.(Op); ok && in.Request.Resource == resourceCounted && o.Outcome != history.Failed {
 			byKey[in.Request.Client] = append(byKey[in.Request.Client], o)
 		}
 	}
@@ -30,20 +30,20 @@ func checkCounters(ops []history.Op) (j models.Judged) {
 	return j
 }
 
-// answer is a count that a caller got.
-type answer struct {
-	asked, told time.Duration
-	count       uint64
+// observedCount is the count in one response, with the times of the call and its return.
+type observedCount struct {
+	calledAt, returnedAt time.Duration
+	count                uint64
 }
 
 func checkCounter(key string, ops []history.Op) (violations []models.Violation) {
-	var begun, acknowledged []time.Duration // of writes
-	var answers []answer
-	counts := make(map[uint64]bool) // of writes
+	var writeStarts, writeAcks []time.Duration
+	var observed []observedCount
+	counts := make(map[uint64]bool) // counts that were returned to writes
 	for _, o := range ops {
-		writes := o.Input.(Op).Kind == KindCheck
-		if writes {
-			begun = append(begun, o.Call)
+		isWrite := o.Input.(Op).Kind == KindCheck
+		if isWrite {
+			writeStarts = append(writeStarts, o.Call)
 		}
 		if o.Outcome != history.Definite {
 			continue
@@ -55,11 +55,11 @@ func checkCounter(key string, ops []history.Op) (violations []models.Violation) 
 			continue
 		}
 
-		a := answer{o.Call, o.Return, uint64(d.Limits[0].Used)}
-		answers = append(answers, a)
+		a := observedCount{o.Call, o.Return, uint64(d.Limits[0].Used)}
+		observed = append(observed, a)
 
-		if writes {
-			acknowledged = append(acknowledged, o.Return)
+		if isWrite {
+			writeAcks = append(writeAcks, o.Return)
 			if counts[a.count] {
 				violations = append(violations, models.Violationf(models.BrokenSum, "%s: two writes got count %d", key, a.count))
 			}
@@ -67,29 +67,29 @@ func checkCounter(key string, ops []history.Op) (violations []models.Violation) 
 		}
 	}
 
-	slices.Sort(begun)
-	slices.Sort(acknowledged)
+	slices.Sort(writeStarts)
+	slices.Sort(writeAcks)
 
-	before := func(times []time.Duration, t time.Duration) uint64 {
+	countBefore := func(times []time.Duration, t time.Duration) uint64 {
 		n, _ := slices.BinarySearch(times, t)
 		return uint64(n)
 	}
 
-	slices.SortFunc(answers, func(a, b answer) int { return cmp.Compare(a.asked, b.asked) })
-	told := slices.Clone(answers)
-	slices.SortFunc(told, func(a, b answer) int { return cmp.Compare(a.told, b.told) })
+	slices.SortFunc(observed, func(a, b observedCount) int { return cmp.Compare(a.calledAt, b.calledAt) })
+	byReturn := slices.Clone(observed)
+	slices.SortFunc(byReturn, func(a, b observedCount) int { return cmp.Compare(a.returnedAt, b.returnedAt) })
 
 	var seen uint64 // largest count in a response before this request
-	for _, a := range answers {
-		for len(told) > 0 && told[0].told < a.asked {
-			seen = max(seen, told[0].count)
-			told = told[1:]
+	for _, a := range observed {
+		for len(byReturn) > 0 && byReturn[0].returnedAt < a.calledAt {
+			seen = max(seen, byReturn[0].count)
+			byReturn = byReturn[1:]
 		}
 
-		least, most := max(before(acknowledged, a.asked), seen), before(begun, a.told)
-		if a.count < least || a.count > most {
+		lower, upper := max(countBefore(writeAcks, a.calledAt), seen), countBefore(writeStarts, a.returnedAt)
+		if a.count < lower || a.count > upper {
 			violations = append(violations, models.Violationf(models.BrokenSum, "%s: asked at %v and answered at %v: got %d, want at least %d and at most %d",
-				key, a.asked, a.told, a.count, least, most))
+				key, a.calledAt, a.returnedAt, a.count, lower, upper))
 		}
 	}
 

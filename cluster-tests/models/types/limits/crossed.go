@@ -11,53 +11,53 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
 
-// All reservations of checks over several shards have expired after reservationsEnd. Until then, the counters are read
-// again every pollEvery.
+// The reservations of multi-shard checks expire within reservationExpiryTimeout. Until then, counters that disagree with
+// the history are read again every pollInterval.
 const (
-	reservationsEnd = 2 * time.Minute
-	pollEvery       = 50 * time.Millisecond
+	reservationExpiryTimeout = 2 * time.Minute
+	pollInterval             = 50 * time.Millisecond
 )
 
 // Finish implements models.Finisher: it reads every counter that was used, and compares the counters by address with
 // the history.
-func (l *chaosLoad) Finish(ctx context.Context, by *models.Process) (j models.Judged) {
+func (l *chaosLoad) Finish(ctx context.Context, proc *models.Process) (j models.Judged) {
 	used := make(map[string]bool)
-	for _, op := range by.History.Ops() {
-		if in, ok := op.Input.(Op); ok && in.Request.Resource == counted {
+	for _, op := range proc.History.Ops() {
+		if in, ok := op.Input.(Op); ok && in.Request.Resource == resourceCounted {
 			used[in.Request.Client] = true
 		}
 	}
 
 	for key := range used {
-		if _, err := decide(by, KindPeek, limits.Request{Client: key, Resource: counted}); err != nil {
+		if _, err := decide(proc, KindPeek, limits.Request{Client: key, Resource: resourceCounted}); err != nil {
 			j.Violations = append(j.Violations, models.Violationf(models.BrokenSum, "the last read of %s: %v", key, err))
 		}
 	}
 
-	j.Add(l.countCrossed(ctx, by))
+	j.Add(l.verifyCrossShardCounts(ctx, proc))
 	return j
 }
 
-// countCrossed compares the counters by address with the responses to clients. Tokens that a dead node had only reserved
-// come back when the reservation expires.
-func (l *chaosLoad) countCrossed(ctx context.Context, by *models.Process) (j models.Judged) {
-	want := crossedChecks(by.History.Ops())
-	ctx, cancel := context.WithTimeout(ctx, reservationsEnd)
+// verifyCrossShardCounts compares the per-address counters with the responses to clients. It polls, because tokens that a
+// crashed node reserved but never confirmed are refunded only when the reservation expires.
+func (l *chaosLoad) verifyCrossShardCounts(ctx context.Context, proc *models.Process) (j models.Judged) {
+	want := crossShardBounds(proc.History.Ops())
+	ctx, cancel := context.WithTimeout(ctx, reservationExpiryTimeout)
 	defer cancel()
 
 	for {
-		err := l.compareCrossed(ctx, by.Client, want)
+		err := l.compareCrossShardCounts(ctx, proc.Client, want)
 		if err == nil {
 			break
 		}
 
 		select {
-		case <-time.After(pollEvery):
+		case <-time.After(pollInterval):
 			continue
 		case <-ctx.Done():
 		}
 
-		j.Violations = append(j.Violations, models.Violationf(models.BrokenSum, "counters of two shards still disagree after %v: %v", reservationsEnd, err))
+		j.Violations = append(j.Violations, models.Violationf(models.BrokenSum, "counters of two shards still disagree after %v: %v", reservationExpiryTimeout, err))
 		break
 	}
 
@@ -70,9 +70,9 @@ func (l *chaosLoad) countCrossed(ctx context.Context, by *models.Process) (j mod
 	return j
 }
 
-func (l *chaosLoad) compareCrossed(ctx context.Context, cl *client.Client, want map[string]models.Bounds) error {
+func (l *chaosLoad) compareCrossShardCounts(ctx context.Context, cl *client.Client, want map[string]models.Bounds) error {
 	for _, address := range l.addresses {
-		d, err := cl.Limits().Peek(ctx, limits.Request{IP: address, Resource: crossed})
+		d, err := cl.Limits().Peek(ctx, limits.Request{IP: address, Resource: resourceCrossShard})
 		if err != nil || len(d.Limits) != 1 {
 			return fmt.Errorf("count of %s: %d limits, %w", address, len(d.Limits), err)
 		}
@@ -83,13 +83,13 @@ func (l *chaosLoad) compareCrossed(ctx context.Context, cl *client.Client, want 
 	return nil
 }
 
-// crossedChecks counts the allowed checks over two shards, by address. If one shard denies a check, it must not take
-// tokens in the other.
-func crossedChecks(ops []history.Op) map[string]models.Bounds {
+// crossShardBounds returns the possible counts of each address. A check that one shard denies must not take tokens
+// in the other shard.
+func crossShardBounds(ops []history.Op) map[string]models.Bounds {
 	all := make(map[string]models.Bounds)
 	for _, op := range ops {
 		in, ok := op.Input.(Op)
-		if !ok || in.Kind != KindCheck || in.Request.Resource != crossed {
+		if !ok || in.Kind != KindCheck || in.Request.Resource != resourceCrossShard {
 			continue
 		}
 		if d, _ := op.Output.(limits.Decision); op.Outcome == history.Unknown || d.Allowed {

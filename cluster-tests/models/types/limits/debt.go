@@ -5,31 +5,31 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
-// pay reduces the debt by up to n tokens, and returns by how many.
-func (m *meter) pay(n int64) int64 {
-	n = min(max(n, 0), m.owed)
-	m.owed -= n
+// payDebt reduces the debt by up to n tokens, and returns the amount paid.
+func (m *meter) payDebt(n int64) int64 {
+	n = min(max(n, 0), m.debt)
+	m.debt -= n
 	return n
 }
 
-// charge counts n tokens as used now, even beyond the limit.
+// charge counts n tokens as used now, even beyond the limit. For window algorithms, the excess becomes debt.
 func (m *meter) charge(now fsm.Time, n int64) {
 	if m.oldRules {
 		m.use(now, n)
 		return
 	}
 
-	room := n
+	withinLimit := n
 	switch m.rules.Algorithm {
 	case limits.FixedWindow, limits.SlidingWindow:
-		room = m.capacity() - m.used
+		withinLimit = m.capacity() - m.used
 	case limits.SlidingLog:
-		if room = m.free(now); m.owed == 0 {
-			m.due = now + fsm.Time(m.rules.Window)
+		if withinLimit = m.free(now); m.debt == 0 {
+			m.nextPaymentAt = now + fsm.Time(m.rules.Window)
 		}
 	}
 
-	room = min(max(room, 0), n)
-	m.use(now, room)
-	m.owed += n - room
+	withinLimit = min(max(withinLimit, 0), n)
+	m.use(now, withinLimit)
+	m.debt += n - withinLimit
 }

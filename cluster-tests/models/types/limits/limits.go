@@ -1,3 +1,12 @@
+// Package limits contains the reference model and the workloads for rate limits in cluster tests.
+//
+// Responses are verified in three independent ways. The model (limits.go, meter.go) replays each shard's log and
+// recomputes every result. The admission checks (admissions.go) verify that no interval exceeds an algorithm's rate
+// guarantee, both from the log and from the client history alone. Porcupine (porcupine.go) checks the linearizability of
+// single counters. sim.go and chaos.go contain the workloads for simulated and real clusters.
+//
+// A meter is the model of one counter. A hold is a reservation, a lease or a concurrency slot: tokens that are deducted
+// but may still be returned.
 package limits
 
 import (
@@ -14,125 +23,128 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
-// Type describes rate limits.
+// Type returns the model and the workloads of rate limits.
 func Type() models.Type {
 	return models.Type{Name: limitsName, ID: limits.TypeID, Model: newModel, Sim: newSimLoad, Chaos: newChaosLoad}
 }
 
-// model is the reference model of rate limits. Each meter keeps what happened recently, and every response is computed
-// from that. Times in responses are found by searching for the first moment at which a condition is true.
+// model is the reference model of rate limits. It computes every response from the recent usage in its meters, and
+// finds reset and retry times by binary search instead of by formula.
 type model struct {
-	meters   map[limits.Key]*meter
-	learned  map[string][]limits.Limit // limits that apply to a request, by subject
-	admits   map[limits.Key]*admissions
-	loans    map[uint64]*loaned
-	homes    map[limits.Key]uint16 // the slot of each counter; shared with the other halves of splits
-	broken   []string
-	oldRules bool // of the last command
+	meters          map[limits.Key]*meter
+	limitsByRequest map[string][]limits.Limit  // limits seen in take commands, by requestKey
+	admissions      map[limits.Key]*admissions // tokens granted under each counter's current rules
+	leases          map[uint64]*grantedLease   // by lease id
+	routingSlots    map[limits.Key]uint16      // by counter; shared with the models that a split creates
+	violations      []string                   // found in admissions that have been closed
+	oldRules        bool                       // the last command was written below fsm.RulesLevel
 }
 
 func newModel() models.Model {
 	return &model{
-		meters: make(map[limits.Key]*meter), learned: make(map[string][]limits.Limit), admits: make(map[limits.Key]*admissions), loans: make(map[uint64]*loaned),
-		homes: make(map[limits.Key]uint16),
+		meters: make(map[limits.Key]*meter), limitsByRequest: make(map[string][]limits.Limit), admissions: make(map[limits.Key]*admissions), leases: make(map[uint64]*grantedLease),
+		routingSlots: make(map[limits.Key]uint16),
 	}
 }
 
-// deal is the limits of one command, with their meters. short marks those that have too few tokens.
-type deal struct {
+// command is the working state of one command. requested, counters and insufficient are parallel slices: a limit, its
+// meter, and whether the meter has too few tokens.
+type command struct {
 	*model
-	m     *models.Moment
-	asked []limits.Limit
-	on    []*meter
-	short []bool
+	moment       *models.Moment
+	requested    []limits.Limit
+	counters     []*meter
+	insufficient []bool
 }
 
-func (l *model) deal(m *models.Moment, asked []limits.Limit) *deal {
-	d := &deal{model: l, m: m, asked: asked, short: make([]bool, len(asked))}
+// newCommand looks up the meters of the requested limits. It creates missing meters but does not store them.
+func (l *model) newCommand(m *models.Moment, requested []limits.Limit) *command {
+	cmd := &command{model: l, moment: m, requested: requested, insufficient: make([]bool, len(requested))}
 	l.oldRules = m.OldRules
-	for i := range asked {
-		one := l.meters[asked[i].Key]
-		if one == nil {
-			one = &meter{}
-			l.homes[asked[i].Key] = asked[i].Home.Slot
+	for i := range requested {
+		mtr := l.meters[requested[i].Key]
+		if mtr == nil {
+			mtr = &meter{}
+			l.routingSlots[requested[i].Key] = requested[i].Home.Slot
 		}
 
-		if one.owed > 0 && d.m.Now >= one.gone && len(one.holds) == 0 { // the debt was paid under the earlier rules
-			one = one.clone()
-			one.restart(one.rules.Algorithm)
+		if mtr.debt > 0 && cmd.moment.Now >= mtr.expiresAt && len(mtr.holds) == 0 { // the debt was paid under the earlier rules
+			mtr = mtr.clone()
+			mtr.restart(mtr.rules.Algorithm)
 		}
 
-		one.oldRules = m.OldRules
-		d.on = append(d.on, one)
+		mtr.oldRules = m.OldRules
+		cmd.counters = append(cmd.counters, mtr)
 	}
 
-	return d
+	return cmd
 }
 
-// enough advances the meters to now. It reports whether all limits have n tokens, except those in shadow mode.
-func (d *deal) enough(n int64) bool {
+// advanceAndCheck advances the meters to now. It reports whether all limits have n tokens, except those in shadow mode.
+func (cmd *command) advanceAndCheck(n int64) bool {
 	ok := true
-	for i, one := range d.on {
-		one.bring(d.asked[i].Params, d.m.Now)
-		d.short[i] = one.free(d.m.Now) < n
-		ok = ok && (!d.short[i] || d.asked[i].Shadow)
+	for i, mtr := range cmd.counters {
+		mtr.advance(cmd.requested[i].Params, cmd.moment.Now)
+		cmd.insufficient[i] = mtr.free(cmd.moment.Now) < n
+		ok = ok && (!cmd.insufficient[i] || cmd.requested[i].Shadow)
 	}
 	return ok
 }
 
-// keep stores the meters that existed before, and new ones from which tokens were taken.
-func (d *deal) keep(taken bool) {
-	for i, one := range d.on {
-		if one.stored || (taken && !d.short[i]) {
-			one.gone = one.whole(d.m.Now)
-			one.hadHolds = len(one.holds) > 0
-			d.put(d.m, d.asked[i].Key, one)
+// store saves the meters that existed before, and new meters from which tokens were taken.
+func (cmd *command) store(taken bool) {
+	for i, mtr := range cmd.counters {
+		if mtr.stored || (taken && !cmd.insufficient[i]) {
+			mtr.expiresAt = mtr.expiryTime(cmd.moment.Now)
+			mtr.hadHolds = len(mtr.holds) > 0
+			cmd.put(cmd.moment, cmd.requested[i].Key, mtr)
 		}
 	}
 }
 
-// Times in milliseconds. A stored meter is checked for expiry after minLife at the earliest. lastTime is the last
-// possible time.
+// Bounds that mirror those of the state machine.
 const (
-	minLife   = 300_000
-	lastTime  = 1<<48 - 1
-	mostHolds = 10_000
+	minLifetimeMillis = 300_000   // minimum time until a stored meter is checked for expiry
+	maxTime           = 1<<48 - 1 // latest expiry time, in Unix milliseconds
+	maxHolds          = 10_000    // per meter
 )
 
-func (l *model) put(m *models.Moment, key limits.Key, one *meter) {
-	l.meters[key] = one
-	if !one.stored {
-		one.stored = true
-		m.Expire(string(key[:]), min(max(one.gone, m.Now+minLife), lastTime))
+// put stores a meter, and schedules its expiry if it is new.
+func (l *model) put(m *models.Moment, key limits.Key, mtr *meter) {
+	l.meters[key] = mtr
+	if !mtr.stored {
+		mtr.stored = true
+		m.Expire(string(key[:]), min(max(mtr.expiresAt, m.Now+minLifetimeMillis), maxTime))
 	}
 }
 
 // Sweep implements models.Sweeper.
 func (l *model) Sweep(m *models.Moment, key string) {
 	k := limits.Key([]byte(key))
-	switch one := l.meters[k]; {
-	case one == nil:
-	case one.gone > m.Now:
-		m.Expire(key, min(max(one.gone, m.Now+minLife), lastTime))
+	switch mtr := l.meters[k]; {
+	case mtr == nil:
+	case mtr.expiresAt > m.Now:
+		m.Expire(key, min(max(mtr.expiresAt, m.Now+minLifetimeMillis), maxTime))
 	default:
 		delete(l.meters, k)
 	}
 }
 
-func (d *deal) results(n int64) []limits.LimitResult {
-	list := make([]limits.LimitResult, len(d.asked))
-	for i, one := range d.on {
+// results returns the state of each limit, with retry times for a request of n tokens.
+func (cmd *command) results(n int64) []limits.LimitResult {
+	list := make([]limits.LimitResult, len(cmd.requested))
+	for i, mtr := range cmd.counters {
 		r := limits.LimitResult{
-			Policy: d.asked[i].Policy, Shadow: d.asked[i].Shadow, Denied: d.short[i],
-			Remaining: tokens(one.free(d.m.Now)), Used: tokens(one.capacity() - one.free(d.m.Now)),
-			ResetIn: int64(one.untouched(d.m.Now) - d.m.Now),
+			Policy: cmd.requested[i].Policy, Shadow: cmd.requested[i].Shadow, Denied: cmd.insufficient[i],
+			Remaining: clampTokens(mtr.free(cmd.moment.Now)), Used: clampTokens(mtr.capacity() - mtr.free(cmd.moment.Now)),
+			ResetIn: int64(mtr.fullQuotaAt(cmd.moment.Now) - cmd.moment.Now),
 		}
 
 		if r.Denied {
 			r.RetryIn = -1
-			if n <= one.capacity() {
-				at := earliest(d.m.Now, func(t fsm.Time) bool { return one.free(t)+one.backBy(t) >= n })
-				r.RetryIn = max(int64(at-d.m.Now), 1)
+			if n <= mtr.capacity() {
+				at := earliest(cmd.moment.Now, func(t fsm.Time) bool { return mtr.free(t)+mtr.returnableBy(t) >= n })
+				r.RetryIn = max(int64(at-cmd.moment.Now), 1)
 			}
 		}
 		list[i] = r
@@ -141,9 +153,10 @@ func (d *deal) results(n int64) []limits.LimitResult {
 	return list
 }
 
-func tokens(n int64) uint32 { return uint32(min(max(n, 0), 1<<32-1)) }
+func clampTokens(n int64) uint32 { return uint32(min(max(n, 0), 1<<32-1)) }
 
-// earliest returns the first moment at which ok becomes true. ok must then stay true for a while.
+// earliest returns the first time from now on at which ok is true. It searches by doubling and then bisecting, so
+// ok must be monotonic over the searched range.
 func earliest(now fsm.Time, ok func(fsm.Time) bool) fsm.Time {
 	if ok(now) {
 		return now
@@ -173,34 +186,34 @@ func (l *model) Apply(m *models.Moment, call fsm.Call) (fsm.Result, error) {
 
 	switch call.Op {
 	case limits.OpTake:
-		var q limits.TakeRequest
-		if err = q.Decode(call.Body); err == nil {
-			body = l.take(m, &q)
+		var req limits.TakeRequest
+		if err = req.Decode(call.Body); err == nil {
+			body = l.take(m, &req)
 		}
 	case limits.OpReserve:
-		var q limits.ReserveRequest
-		if err = q.Decode(call.Body); err == nil {
-			body, code = l.reserve(m, &q)
+		var req limits.ReserveRequest
+		if err = req.Decode(call.Body); err == nil {
+			body, code = l.reserve(m, &req)
 		}
 	case limits.OpSettle:
-		var q limits.SettleRequest
-		if err = q.Decode(call.Body); err == nil {
-			body, code = l.settle(m, &q)
+		var req limits.SettleRequest
+		if err = req.Decode(call.Body); err == nil {
+			body, code = l.settle(m, &req)
 		}
 	case limits.OpLease:
-		var q limits.LeaseRequest
-		if err = q.Decode(call.Body); err == nil {
-			body, code = l.lease(m, &q)
+		var req limits.LeaseRequest
+		if err = req.Decode(call.Body); err == nil {
+			body, code = l.lease(m, &req)
 		}
 	case limits.OpRecord:
-		var q limits.RecordRequest
-		if err = q.Decode(call.Body); err == nil {
-			body = l.record(m, &q)
+		var req limits.RecordRequest
+		if err = req.Decode(call.Body); err == nil {
+			body = l.record(m, &req)
 		}
 	case limits.OpReset:
-		var q limits.ResetRequest
-		if err = q.Decode(call.Body); err == nil {
-			body = l.reset(m, &q)
+		var req limits.ResetRequest
+		if err = req.Decode(call.Body); err == nil {
+			body = l.reset(m, &req)
 		}
 	default:
 		err = fmt.Errorf("limits have no command %d", call.Op)
@@ -215,295 +228,299 @@ func (l *model) Apply(m *models.Moment, call fsm.Call) (fsm.Result, error) {
 	return fsm.Result{Body: body.Append(nil)}, nil
 }
 
-func (l *model) take(m *models.Moment, q *limits.TakeRequest) *limits.TakeResult {
-	d := l.deal(m, q.Limits)
-	n := int64(q.Weight)
-	t := &limits.TakeResult{Allowed: d.enough(n)}
-	for i, one := range d.on {
-		if !t.Allowed || d.short[i] {
+func (l *model) take(m *models.Moment, req *limits.TakeRequest) *limits.TakeResult {
+	cmd := l.newCommand(m, req.Limits)
+	n := int64(req.Weight)
+	t := &limits.TakeResult{Allowed: cmd.advanceAndCheck(n)}
+	for i, mtr := range cmd.counters {
+		if !t.Allowed || cmd.insufficient[i] {
 			continue
 		}
 
-		one.use(m.Now, n)
-		if one.rules.Algorithm == limits.Concurrency && n > 0 {
+		mtr.use(m.Now, n)
+		if mtr.rules.Algorithm == limits.Concurrency && n > 0 {
 			t.Hold = m.ID()
-			one.hold(hold{slot, t.Hold, n, m.Now, m.Now + fsm.Time(one.rules.Window)})
+			mtr.addHold(hold{slotHold, t.Hold, n, m.Now, m.Now + fsm.Time(mtr.rules.Window)})
 		}
-		l.admit(&d.asked[i]).add(m.ID(), n, m.Now, m.Now)
+		l.admissionsFor(&cmd.requested[i]).add(m.ID(), n, m.Now, m.Now)
 	}
 
-	t.Limits = d.results(n)
-	d.keep(t.Allowed)
+	t.Limits = cmd.results(n)
+	cmd.store(t.Allowed)
 	return t
 }
 
-// crowded reports whether a meter has too many holds for one more of n tokens. Slots are denied instead.
-func (d *deal) crowded(n int64) bool {
-	for i, one := range d.on {
-		living := 0
-		for _, h := range one.holds {
-			if h.until > d.m.Now {
-				living++
+// tooManyHolds reports whether a new hold of n tokens would exceed maxHolds in any meter. A request for concurrency slots
+// is exempt, because the limit denies it instead.
+func (cmd *command) tooManyHolds(n int64) bool {
+	for i, mtr := range cmd.counters {
+		active := 0
+		for _, h := range mtr.holds {
+			if h.until > cmd.moment.Now {
+				active++
 			}
 		}
 
-		if living >= mostHolds && (n == 0 || d.asked[i].Algorithm != limits.Concurrency) {
+		if active >= maxHolds && (n == 0 || cmd.requested[i].Algorithm != limits.Concurrency) {
 			return true
 		}
 	}
 	return false
 }
 
-func (l *model) reserve(m *models.Moment, q *limits.ReserveRequest) (*limits.TakeResult, fsm.Code) {
-	d := l.deal(m, q.Limits)
-	n := int64(q.Weight)
+func (l *model) reserve(m *models.Moment, req *limits.ReserveRequest) (*limits.TakeResult, fsm.Code) {
+	cmd := l.newCommand(m, req.Limits)
+	n := int64(req.Weight)
 
-	id := q.ID
+	id := req.ID
 	if id == 0 {
 		id = m.ID()
 	}
 
-	for i, one := range d.on {
-		if at := one.find(id, false); at >= 0 && one.holds[at].kind != overdue && one.holds[at].until > m.Now && one.keepsReservations(q.Limits[i].Algorithm) {
-			d.enough(0)
-			d.keep(false)
-			return &limits.TakeResult{Allowed: true, Hold: id, Limits: d.results(0)}, fsm.OK
+	// Reserving is idempotent: if the reservation exists, take nothing more.
+	for i, mtr := range cmd.counters {
+		if at := mtr.findHold(id, false); at >= 0 && mtr.holds[at].kind != overdueHold && mtr.holds[at].until > m.Now && mtr.keepsReservations(req.Limits[i].Algorithm) {
+			cmd.advanceAndCheck(0)
+			cmd.store(false)
+			return &limits.TakeResult{Allowed: true, Hold: id, Limits: cmd.results(0)}, fsm.OK
 		}
 	}
 
-	if d.crowded(n) {
+	if cmd.tooManyHolds(n) {
 		return nil, fsm.Exhausted
 	}
 
-	t := &limits.TakeResult{Allowed: d.enough(n)}
-	for i, one := range d.on {
-		if !t.Allowed || d.short[i] {
+	t := &limits.TakeResult{Allowed: cmd.advanceAndCheck(n)}
+	for i, mtr := range cmd.counters {
+		if !t.Allowed || cmd.insufficient[i] {
 			continue
 		}
 
-		one.use(m.Now, n)
-		h := hold{reservation, id, n, m.Now, m.Now + fsm.Time(q.TTL)}
-		if one.rules.Algorithm == limits.Concurrency {
-			h.kind = slot
-			h.until = m.Now + fsm.Time(one.rules.Window)
+		mtr.use(m.Now, n)
+		h := hold{reservationHold, id, n, m.Now, m.Now + fsm.Time(req.TTL)}
+		if mtr.rules.Algorithm == limits.Concurrency {
+			h.kind = slotHold
+			h.until = m.Now + fsm.Time(mtr.rules.Window)
 		}
 
-		if at := one.find(id, false); at >= 0 {
-			one.drop(at) // it is overdue
+		if at := mtr.findHold(id, false); at >= 0 {
+			mtr.removeHold(at) // replace the expired reservation with the same id
 		}
 
-		one.hold(h)
-		l.admit(&d.asked[i]).reserve(id, n, m.Now)
+		mtr.addHold(h)
+		l.admissionsFor(&cmd.requested[i]).reserve(id, n, m.Now)
 	}
 
 	if t.Allowed {
 		t.Hold = id
 	}
 
-	t.Limits = d.results(n)
-	d.keep(t.Allowed)
+	t.Limits = cmd.results(n)
+	cmd.store(t.Allowed)
 	return t, fsm.OK
 }
 
-func (l *model) settle(m *models.Moment, q *limits.SettleRequest) (*limits.SettleResult, fsm.Code) {
+func (l *model) settle(m *models.Moment, req *limits.SettleRequest) (*limits.SettleResult, fsm.Code) {
 	held := func(key limits.Key) bool {
-		one := l.meters[key]
-		if one == nil {
+		mtr := l.meters[key]
+		if mtr == nil {
 			return false
 		}
-		at := one.find(q.ID, false)
-		return at >= 0 && one.holds[at].endsBy(q.Mode, m.Now)
+		at := mtr.findHold(req.ID, false)
+		return at >= 0 && mtr.holds[at].canSettle(req.Mode, m.Now)
 	}
-	if !slices.ContainsFunc(q.Keys, held) {
+	if !slices.ContainsFunc(req.Keys, held) {
 		return nil, fsm.NotFound
 	}
 
 	s := &limits.SettleResult{}
-	for _, key := range q.Keys {
-		one := l.meters[key]
-		if one == nil || one.rules.Algorithm == 0 {
+	for _, key := range req.Keys {
+		mtr := l.meters[key]
+		if mtr == nil || mtr.rules.Algorithm == 0 {
 			continue
 		}
 
-		if one.oldRules || !one.hadHolds { // the counter has not kept its rules
-			one.endReservations(m.Now)
+		if mtr.oldRules || !mtr.hadHolds { // the state machine has no stored rules with which to advance the counter
+			mtr.expireReservations(m.Now)
 		} else {
-			one.bring(one.rules, m.Now)
+			mtr.advance(mtr.rules, m.Now)
 		}
 
-		at := one.find(q.ID, false)
-		if at < 0 || !one.holds[at].endsBy(q.Mode, m.Now) {
+		at := mtr.findHold(req.ID, false)
+		if at < 0 || !mtr.holds[at].canSettle(req.Mode, m.Now) {
 			continue
 		}
 
-		h := one.holds[at]
-		if q.Mode == limits.Confirm {
-			if h.kind == reservation {
-				one.drop(at)
-				l.admits[key].settle(q.ID, h.n, m.Now)
+		h := mtr.holds[at]
+		if req.Mode == limits.Confirm {
+			if h.kind == reservationHold {
+				mtr.removeHold(at)
+				l.admissions[key].settle(req.ID, h.n, m.Now)
 			}
 			continue
 		}
 
-		one.drop(at)
-		actual := int64(q.Actual)
-		if h.kind == slot {
+		mtr.removeHold(at)
+		actual := int64(req.Actual)
+		if h.kind == slotHold {
 			actual = 0
 		}
 
-		switch more := actual - h.n; {
-		case more < 0:
-			one.back(h.at, -more)
-			s.Refunded = max(s.Refunded, uint32(-more))
-		case more > 0 && one.oldRules:
-			one.use(h.at, more)
-			one.gone = one.later(one.gone, more)
-			s.Charged = max(s.Charged, uint32(more))
-		case more > 0:
-			one.charge(m.Now, more)
-			one.gone = max(one.gone, one.whole(m.Now))
-			s.Charged = max(s.Charged, uint32(more))
+		switch extra := actual - h.n; {
+		case extra < 0:
+			mtr.refund(h.at, -extra)
+			s.Refunded = max(s.Refunded, uint32(-extra))
+		case extra > 0 && mtr.oldRules:
+			mtr.use(h.at, extra)
+			mtr.expiresAt = mtr.expiryAfterUse(mtr.expiresAt, extra)
+			s.Charged = max(s.Charged, uint32(extra))
+		case extra > 0:
+			mtr.charge(m.Now, extra)
+			mtr.expiresAt = max(mtr.expiresAt, mtr.expiryTime(m.Now))
+			s.Charged = max(s.Charged, uint32(extra))
 		}
 
-		if h.kind != overdue { // a late charge is not an admission
-			l.admits[key].settle(q.ID, min(actual, h.n), m.Now)
+		if h.kind != overdueHold { // a late charge is not an admission
+			l.admissions[key].settle(req.ID, min(actual, h.n), m.Now)
 		}
 	}
 
 	return s, fsm.OK
 }
 
-func (l *model) lease(m *models.Moment, q *limits.LeaseRequest) (*limits.LeaseResult, fsm.Code) {
-	d := l.deal(m, q.Limits)
-	if d.crowded(1) {
+func (l *model) lease(m *models.Moment, req *limits.LeaseRequest) (*limits.LeaseResult, fsm.Code) {
+	cmd := l.newCommand(m, req.Limits)
+	if cmd.tooManyHolds(1) {
 		return nil, fsm.Exhausted
 	}
 
-	d.enough(0)
-	for i, one := range d.on {
-		for _, r := range q.Returns {
-			if at := one.find(r.ID, true); at >= 0 {
-				h := one.holds[at]
-				one.drop(at)
-				one.back(h.at, min(int64(r.Unused), h.n))
-				l.admit(&d.asked[i]).giveBack(r.ID, int64(r.Unused), m.Now)
-				l.loans[r.ID].back(d.asked[i].Key, min(int64(r.Unused), h.n))
+	cmd.advanceAndCheck(0)
+	for i, mtr := range cmd.counters {
+		for _, r := range req.Returns {
+			if at := mtr.findHold(r.ID, true); at >= 0 {
+				h := mtr.holds[at]
+				mtr.removeHold(at)
+				mtr.refund(h.at, min(int64(r.Unused), h.n))
+				l.admissionsFor(&cmd.requested[i]).returnUnused(r.ID, int64(r.Unused), m.Now)
+				l.leases[r.ID].returnUnused(cmd.requested[i].Key, min(int64(r.Unused), h.n))
 			}
 		}
-		one.fill(one.rules, m.Now, one.out())
+		mtr.fill(mtr.rules, m.Now, mtr.outstanding())
 	}
 
-	g := &limits.LeaseResult{Leasable: true}
-	end := m.Now + fsm.Time(q.TTL)
-	for _, one := range d.on {
-		if one.rules.Algorithm == limits.Concurrency {
-			g.Leasable = false
+	result := &limits.LeaseResult{Leasable: true}
+	end := m.Now + fsm.Time(req.TTL)
+	for _, mtr := range cmd.counters {
+		if mtr.rules.Algorithm == limits.Concurrency {
+			result.Leasable = false
 			break
 		}
-		end, _ = one.lend(m.Now, end)
+		end, _ = mtr.leaseBounds(m.Now, end)
 	}
 
-	granted := int64(q.Want)
-	if g.Leasable && end > m.Now {
-		for i, one := range d.on {
-			free := one.free(m.Now)
-			if d.short[i] = free < 1; !d.asked[i].Shadow {
+	// Grant at most half of the free tokens, rounded up, so that other holders can lease some too.
+	granted := int64(req.Want)
+	if result.Leasable && end > m.Now {
+		for i, mtr := range cmd.counters {
+			free := mtr.free(m.Now)
+			if cmd.insufficient[i] = free < 1; !cmd.requested[i].Shadow {
 				granted = min(granted, (free+1)/2)
 			}
 		}
-		g.Granted = tokens(granted)
+		result.Granted = clampTokens(granted)
 	}
 
-	if g.Granted > 0 {
-		g.ID = m.ID()
-		g.TTL = int64(end - m.Now)
-		lent := newLoaned(m, end-m.Now)
-		l.loans[g.ID] = lent
+	if result.Granted > 0 {
+		result.ID = m.ID()
+		result.TTL = int64(end - m.Now)
+		newLease := newGrantedLease(m, end-m.Now)
+		l.leases[result.ID] = newLease
 
-		for i, one := range d.on {
-			if d.short[i] = one.free(m.Now) < granted; d.short[i] {
+		for i, mtr := range cmd.counters {
+			if cmd.insufficient[i] = mtr.free(m.Now) < granted; cmd.insufficient[i] {
 				continue
 			}
 
-			_, at := one.lend(m.Now, end)
-			one.use(at, granted)
-			one.hold(hold{loan, g.ID, granted, at, end})
-			l.admit(&d.asked[i]).add(g.ID, granted, m.Now, end-1)
-			lent.left[d.asked[i].Key] = granted
+			_, at := mtr.leaseBounds(m.Now, end)
+			mtr.use(at, granted)
+			mtr.addHold(hold{leaseHold, result.ID, granted, at, end})
+			l.admissionsFor(&cmd.requested[i]).add(result.ID, granted, m.Now, end-1)
+			newLease.left[cmd.requested[i].Key] = granted
 		}
 	}
 
-	g.State = limits.TakeResult{Allowed: g.Granted > 0, Limits: d.results(1)}
-	d.keep(g.Granted > 0)
-	return g, fsm.OK
+	result.State = limits.TakeResult{Allowed: result.Granted > 0, Limits: cmd.results(1)}
+	cmd.store(result.Granted > 0)
+	return result, fsm.OK
 }
 
-func (l *model) record(m *models.Moment, q *limits.RecordRequest) *limits.TakeResult {
-	d := l.deal(m, q.Limits)
-	d.enough(0)
+func (l *model) record(m *models.Moment, req *limits.RecordRequest) *limits.TakeResult {
+	cmd := l.newCommand(m, req.Limits)
+	cmd.advanceAndCheck(0)
 
-	for i, one := range d.on {
-		if q.Tokens > 0 {
-			one.charge(m.Now, q.Tokens)
+	for i, mtr := range cmd.counters {
+		if req.Tokens > 0 {
+			mtr.charge(m.Now, req.Tokens)
 			continue
 		}
 
-		one.credit(-q.Tokens)
-		if a := l.admits[d.asked[i].Key]; a != nil && q.Tokens < 0 && one.rules.Algorithm != limits.Concurrency { // credited tokens can be admitted again
-			l.close(d.asked[i].Key, a)
+		mtr.credit(-req.Tokens)
+		if a := l.admissions[cmd.requested[i].Key]; a != nil && req.Tokens < 0 && mtr.rules.Algorithm != limits.Concurrency { // credited tokens can be admitted again
+			l.closeAdmissions(cmd.requested[i].Key, a)
 		}
 	}
 
-	t := &limits.TakeResult{Allowed: d.enough(0)}
-	t.Limits = d.results(0)
-	clear(d.short)
-	d.keep(q.Tokens > 0)
+	t := &limits.TakeResult{Allowed: cmd.advanceAndCheck(0)}
+	t.Limits = cmd.results(0)
+	clear(cmd.insufficient)
+	cmd.store(req.Tokens > 0)
 	return t
 }
 
-func (l *model) reset(m *models.Moment, q *limits.ResetRequest) *limits.ResetResult {
+func (l *model) reset(m *models.Moment, req *limits.ResetRequest) *limits.ResetResult {
 	r := &limits.ResetResult{}
-	for _, key := range q.Keys {
-		one := l.meters[key]
-		if one == nil {
+	for _, key := range req.Keys {
+		mtr := l.meters[key]
+		if mtr == nil {
 			continue
 		}
 
 		r.Reset++
-		one.restart(0)
-		if len(one.holds) == 0 {
-			one.gone = m.Now
+		mtr.restart(0)
+		if len(mtr.holds) == 0 {
+			mtr.expiresAt = m.Now
 		}
 
-		if a := l.admits[key]; a != nil {
-			l.close(key, a)
+		if a := l.admissions[key]; a != nil {
+			l.closeAdmissions(key, a)
 		}
 	}
 
 	return r
 }
 
-// Observe implements models.Observer: a command contains the limits that apply to a request.
+// Observe implements models.Observer: it learns from take commands which limits apply to a request, for later queries.
 func (l *model) Observe(op *history.Op, done []models.Execution) {
 	if len(done) != 1 || done[0].Call.Op != limits.OpTake {
 		return
 	}
 
-	var q limits.TakeRequest
-	if q.Decode(done[0].Call.Body) == nil {
-		l.learned[subject(op.Input.(Op).Request)] = q.Limits
+	var req limits.TakeRequest
+	if req.Decode(done[0].Call.Body) == nil {
+		l.limitsByRequest[requestKey(op.Input.(Op).Request)] = req.Limits
 	}
 }
 
-func subject(r sdklimits.Request) string {
+// requestKey joins the fields of a request that select its limits.
+func requestKey(r sdklimits.Request) string {
 	return strings.Join(append([]string{r.Client, r.APIKey, r.Resource, r.IP, r.Region}, r.Policies...), "\x00")
 }
 
 // Query implements models.Model.
 func (l *model) Query(now fsm.Time, op *history.Op) (fsm.Result, bool) {
 	in := op.Input.(Op)
-	asked := l.learned[subject(in.Request)]
-	if len(asked) == 0 || !sameLimits(rowsOf(op.Output), asked) {
+	requested := l.limitsByRequest[requestKey(in.Request)]
+	if len(requested) == 0 || !sameLimits(limitStatesOf(op.Output), requested) {
 		return fsm.Result{}, false
 	}
 
@@ -511,16 +528,16 @@ func (l *model) Query(now fsm.Time, op *history.Op) (fsm.Result, bool) {
 	if in.Kind == KindStatus {
 		n = 0
 	}
-	if l.oldRules && slices.ContainsFunc(asked, func(one limits.Limit) bool { return one.Algorithm == limits.SlidingWindow }) {
+	if l.oldRules && slices.ContainsFunc(requested, func(each limits.Limit) bool { return each.Algorithm == limits.SlidingWindow }) {
 		return fsm.Result{}, false // how a query rounds depends on the version of the node
 	}
 
-	d := l.deal(&models.Moment{Now: now, OldRules: l.oldRules}, asked)
-	for i, one := range d.on {
-		d.on[i] = one.clone()
+	cmd := l.newCommand(&models.Moment{Now: now, OldRules: l.oldRules}, requested)
+	for i, each := range cmd.counters {
+		cmd.counters[i] = each.clone()
 	}
 
-	t := limits.TakeResult{Allowed: d.enough(n), Limits: d.results(n)}
+	t := limits.TakeResult{Allowed: cmd.advanceAndCheck(n), Limits: cmd.results(n)}
 	return fsm.Result{Body: t.Append(nil)}, true
 }
 
@@ -533,8 +550,8 @@ func sameLimits(rows []sdklimits.State, all []limits.Limit) bool {
 
 // Rows implements models.Model.
 func (l *model) Rows() (n int) {
-	for _, one := range l.meters {
-		if one.stored {
+	for _, mtr := range l.meters {
+		if mtr.stored {
 			n++
 		}
 	}
@@ -543,8 +560,8 @@ func (l *model) Rows() (n int) {
 
 // BrokenInvariants implements models.InvariantChecker: no limit admits more than its rules allow.
 func (l *model) BrokenInvariants() []string {
-	all := slices.Clone(l.broken)
-	for key, a := range l.admits {
+	all := slices.Clone(l.violations)
+	for key, a := range l.admissions {
 		if err := a.check(); err != nil {
 			all = append(all, fmt.Sprintf("counter %x: %v", key, err))
 		}
@@ -554,25 +571,25 @@ func (l *model) BrokenInvariants() []string {
 	return all
 }
 
-// admit returns the admissions of a limit. When the rules change, it begins new ones.
-func (l *model) admit(limit *limits.Limit) *admissions {
-	a := l.admits[limit.Key]
+// admissionsFor returns the admissions of a limit. If the rules have changed, it closes the old record and starts a new one.
+func (l *model) admissionsFor(limit *limits.Limit) *admissions {
+	a := l.admissions[limit.Key]
 	if a != nil && a.rules != limit.Params {
-		l.close(limit.Key, a)
+		l.closeAdmissions(limit.Key, a)
 		a = nil
 	}
 
 	if a == nil {
 		a = newAdmissions(limit.Params)
-		l.admits[limit.Key] = a
+		l.admissions[limit.Key] = a
 	}
 	return a
 }
 
-// close checks admissions that later ones do not depend on, and removes them.
-func (l *model) close(key limits.Key, a *admissions) {
+// closeAdmissions checks and discards a counter's admissions, once a reset, credit or rule change has ended their guarantee.
+func (l *model) closeAdmissions(key limits.Key, a *admissions) {
 	if err := a.check(); err != nil {
-		l.broken = append(l.broken, fmt.Sprintf("counter %x: %v", key, err))
+		l.violations = append(l.violations, fmt.Sprintf("counter %x: %v", key, err))
 	}
-	delete(l.admits, key)
+	delete(l.admissions, key)
 }

@@ -13,37 +13,37 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
-// both executes the same log with the state machine and with the model.
-type both struct {
+// harness executes the same log with the state machine and with the model.
+type harness struct {
 	*modelstest.Pair
-	t   *rapid.T // draws random values; nil in tests with fixed logs
-	seq [4]uint64
+	t   *rapid.T  // draws random values; nil in tests with fixed logs
+	seq [4]uint64 // last frame number of each client
 
 	calendar limits.Calendar
-	holds    []uint64
-	sent     []fsm.Frame
+	holds    []uint64    // ids of the holds created so far
+	sent     []fsm.Frame // earlier frames, to be sent again as retries
 }
 
-func drawn(t *rapid.T) *both {
-	b := newBoth(t)
+func newRandomHarness(t *rapid.T) *harness {
+	b := newHarness(t)
 	b.t, b.calendar = t, limits.Calendar(rapid.IntRange(0, 6).Draw(t, "calendar"))
 	return b
 }
 
-func newBoth(t modelstest.Fatal) *both {
-	b := &both{Pair: modelstest.New(t, limits.Type(), Type())}
-	b.Describe = tell
+func newHarness(t modelstest.Fatal) *harness {
+	b := &harness{Pair: modelstest.New(t, limits.Type(), Type())}
+	b.Describe = describeResult
 	return b
 }
 
-// entry executes an entry and compares all results.
-func (b *both) entry(e fsm.Entry) {
+// applyEntry executes an entry and compares all results.
+func (b *harness) applyEntry(e fsm.Entry) {
 	for _, x := range b.Apply(e) {
-		b.remember(x)
+		b.recordHolds(x)
 	}
 }
 
-func tell(op uint8, body []byte) any {
+func describeResult(op uint8, body []byte) any {
 	switch op {
 	case limits.OpTake, limits.OpReserve, limits.OpRecord:
 		r, _ := limits.DecodeTakeResult(body)
@@ -55,7 +55,7 @@ func tell(op uint8, body []byte) any {
 	return body
 }
 
-func (b *both) remember(x models.Execution) {
+func (b *harness) recordHolds(x models.Execution) {
 	if x.Result.Code != fsm.OK {
 		return
 	}
@@ -72,16 +72,16 @@ func (b *both) remember(x models.Execution) {
 	}
 }
 
-// rules returns the rules of a key. If changes is set, they may differ from the last ones.
-func (b *both) rules(key byte, changes bool) limits.Params {
+// drawRules returns the rules of a key. If rulesMayChange is set, they may differ from the last ones.
+func (b *harness) drawRules(key byte, rulesMayChange bool) limits.Params {
 	version := 0
-	if changes {
+	if rulesMayChange {
 		version = rapid.IntRange(0, 2).Draw(b.t, "version")
 	}
 
 	windows := [...]fsm.Millis{1000, 700, 60_000}
 	p := limits.Params{Algorithm: limits.Algorithm(1 + key%6), Rate: uint32(3 + version), Window: windows[(int(key)/6+version)%3], Burst: uint32(5 + 2*version)}
-	if changes && version == 2 && rapid.IntRange(0, 4).Draw(b.t, "other algorithm") == 0 {
+	if rulesMayChange && version == 2 && rapid.IntRange(0, 4).Draw(b.t, "other algorithm") == 0 {
 		p.Algorithm = limits.Algorithm(rapid.IntRange(1, 6).Draw(b.t, "algorithm"))
 	}
 	if p.Algorithm == limits.FixedWindow && key >= 6 {
@@ -90,19 +90,20 @@ func (b *both) rules(key byte, changes bool) limits.Params {
 	return p
 }
 
-func (b *both) limits(changes bool) []limits.Limit {
+func (b *harness) drawLimits(rulesMayChange bool) []limits.Limit {
 	var list []limits.Limit
 	first := rapid.IntRange(0, 11).Draw(b.t, "key")
 	for i := range rapid.SampledFrom([]int{1, 1, 1, 2, 3}).Draw(b.t, "limits") {
 		key := byte((first + 5*i) % 12)
 		list = append(list, limits.Limit{
-			Key: limits.Key{key}, Policy: uint32(key) + 1, Shadow: rapid.IntRange(0, 9).Draw(b.t, "shadow") == 0, Params: b.rules(key, changes),
+			Key: limits.Key{key}, Policy: uint32(key) + 1, Shadow: rapid.IntRange(0, 9).Draw(b.t, "shadow") == 0, Params: b.drawRules(key, rulesMayChange),
 		})
 	}
 	return list
 }
 
-func (b *both) someHold() uint64 {
+// drawHoldID returns the id of a recent hold, or an arbitrary id if there is none.
+func (b *harness) drawHoldID() uint64 {
 	if len(b.holds) == 0 {
 		return 7
 	}
@@ -116,37 +117,37 @@ func keysOf(all []limits.Limit) (keys []limits.Key) {
 	return keys
 }
 
-func (b *both) call(changes bool) fsm.Call {
-	all := b.limits(changes)
+func (b *harness) drawCall(rulesMayChange bool) fsm.Call {
+	all := b.drawLimits(rulesMayChange)
 	weight := uint32(rapid.IntRange(1, 4).Draw(b.t, "weight"))
 	ttl := rapid.SampledFrom([]fsm.Millis{1, 300, 1000, 50_000}).Draw(b.t, "ttl")
-	var q interface{ Append([]byte) []byte }
+	var req interface{ Append([]byte) []byte }
 
 	op := rapid.SampledFrom([]uint8{limits.OpTake, limits.OpTake, limits.OpTake, limits.OpReserve, limits.OpSettle, limits.OpLease, limits.OpRecord, limits.OpReset}).Draw(b.t, "op")
 	switch op {
 	case limits.OpTake:
-		q = &limits.TakeRequest{Weight: weight, Limits: all}
+		req = &limits.TakeRequest{Weight: weight, Limits: all}
 	case limits.OpReserve:
-		q = &limits.ReserveRequest{TTL: ttl, TakeRequest: limits.TakeRequest{Weight: weight, Limits: all}}
+		req = &limits.ReserveRequest{TTL: ttl, TakeRequest: limits.TakeRequest{Weight: weight, Limits: all}}
 	case limits.OpSettle:
-		q = &limits.SettleRequest{ID: b.someHold(), Mode: limits.SettleMode(rapid.IntRange(1, 2).Draw(b.t, "mode")), Actual: uint32(rapid.IntRange(0, 5).Draw(b.t, "actual")), Keys: keysOf(all)}
+		req = &limits.SettleRequest{ID: b.drawHoldID(), Mode: limits.SettleMode(rapid.IntRange(1, 2).Draw(b.t, "mode")), Actual: uint32(rapid.IntRange(0, 5).Draw(b.t, "actual")), Keys: keysOf(all)}
 	case limits.OpLease:
 		l := &limits.LeaseRequest{Want: weight, TTL: ttl, Limits: all}
 		if rapid.Bool().Draw(b.t, "returns") {
-			l.Returns = []limits.LeaseReturn{{ID: b.someHold(), Unused: uint32(rapid.IntRange(0, 3).Draw(b.t, "unused"))}}
+			l.Returns = []limits.LeaseReturn{{ID: b.drawHoldID(), Unused: uint32(rapid.IntRange(0, 3).Draw(b.t, "unused"))}}
 		}
-		q = l
+		req = l
 	case limits.OpRecord:
-		q = &limits.RecordRequest{Tokens: int64(rapid.IntRange(-6, 6).Draw(b.t, "tokens")), Limits: all}
+		req = &limits.RecordRequest{Tokens: int64(rapid.IntRange(-6, 6).Draw(b.t, "tokens")), Limits: all}
 	case limits.OpReset:
-		q = &limits.ResetRequest{Keys: keysOf(all)}
+		req = &limits.ResetRequest{Keys: keysOf(all)}
 	}
 
-	return fsm.Call{Type: limits.TypeID, Op: op, Body: q.Append(nil)}
+	return fsm.Call{Type: limits.TypeID, Op: op, Body: req.Append(nil)}
 }
 
-// frame returns a new frame of one of four clients, or one that was sent before.
-func (b *both) frame(changes bool) fsm.Frame {
+// drawFrame returns a new frame of one of four clients, or one that was sent before.
+func (b *harness) drawFrame(rulesMayChange bool) fsm.Frame {
 	if len(b.sent) > 0 && rapid.IntRange(0, 4).Draw(b.t, "again") == 0 {
 		return b.sent[len(b.sent)-1-rapid.IntRange(0, min(len(b.sent)-1, 20)).Draw(b.t, "which")]
 	}
@@ -157,7 +158,7 @@ func (b *both) frame(changes bool) fsm.Frame {
 	f.AckUpTo = f.Seq - min(f.Seq, uint64(rapid.SampledFrom([]int{1, 1, 2, 20}).Draw(b.t, "open")))
 
 	for range rapid.IntRange(1, 3).Draw(b.t, "calls") {
-		call := b.call(changes)
+		call := b.drawCall(rulesMayChange)
 		if rapid.IntRange(0, 9).Draw(b.t, "noop") == 0 {
 			call = fsm.Noop()
 		}
@@ -168,19 +169,19 @@ func (b *both) frame(changes bool) fsm.Frame {
 	return f
 }
 
-func (b *both) run(changes bool) {
+func (b *harness) run(rulesMayChange bool) {
 	for range rapid.IntRange(1, 60).Draw(b.t, "entries") {
 		b.Now += fsm.Time(rapid.SampledFrom([]int64{0, 0, 1, 100, 333, 334, 1000, 20_000, 70_000, 300_000, 100_000_000, 3_456_000_000, -50}).Draw(b.t, "passes"))
 		if rapid.IntRange(0, 4).Draw(b.t, "sweep") == 0 {
-			b.entry(fsm.Entry{Kind: fsm.Sweep})
+			b.applyEntry(fsm.Entry{Kind: fsm.Sweep})
 			continue
 		}
 
 		e := fsm.Entry{}
 		for range rapid.IntRange(1, 2).Draw(b.t, "frames") {
-			e.Frames = append(e.Frames, b.frame(changes))
+			e.Frames = append(e.Frames, b.drawFrame(rulesMayChange))
 		}
-		b.entry(e)
+		b.applyEntry(e)
 	}
 
 	b.Check()
@@ -188,25 +189,25 @@ func (b *both) run(changes bool) {
 
 // The model and the state machine are written independently and must give the same responses: for every algorithm, with
 // repeated and late frames, reservations, leases, resets, sweeps and changing policies.
-func TestTheModelAnswersAsTheStateMachineDoes(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) { drawn(t).run(true) })
+func TestModelMatchesStateMachineResults(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) { newRandomHarness(t).run(true) })
 }
 
-// Both execute the same frames, whatever the frame numbers, acknowledgements, deadlines and pauses are.
-func TestTheModelExecutesTheFramesThatTheStateMachineDoes(t *testing.T) {
+// The model and the state machine execute the same frames, whatever the frame numbers, acknowledgements, deadlines and pauses are.
+func TestModelMatchesStateMachineFrameDeduplication(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		b := drawn(t)
-		most := rapid.SampledFrom([]uint64{2, 40}).Draw(t, "acknowledged at most")
+		b := newRandomHarness(t)
+		maxAcked := rapid.SampledFrom([]uint64{2, 40}).Draw(t, "acknowledged at most")
 		for range rapid.IntRange(1, 80).Draw(t, "entries") {
 			b.Now += fsm.Time(rapid.SampledFrom([]int64{0, 0, 0, 0, 30_000, 200_000}).Draw(t, "passes"))
 			if rapid.IntRange(0, 5).Draw(t, "sweep") == 0 {
-				b.entry(fsm.Entry{Kind: fsm.Sweep})
+				b.applyEntry(fsm.Entry{Kind: fsm.Sweep})
 				continue
 			}
 
 			seq := rapid.Uint64Range(1, 40).Draw(t, "seq")
-			b.entry(fsm.Entry{Frames: []fsm.Frame{{
-				Client: [16]byte{1}, Seq: seq, AckUpTo: rapid.Uint64Range(0, min(seq-1, most)).Draw(t, "acknowledged"),
+			b.applyEntry(fsm.Entry{Frames: []fsm.Frame{{
+				Client: [16]byte{1}, Seq: seq, AckUpTo: rapid.Uint64Range(0, min(seq-1, maxAcked)).Draw(t, "acknowledged"),
 				Deadline: b.Now + fsm.Time(rapid.SampledFrom([]int{-1, 60_000}).Draw(t, "deadline")), Calls: []fsm.Call{fsm.Noop()},
 			}}})
 		}
@@ -241,13 +242,13 @@ func drawStep(t *rapid.T, p limits.Params) fsm.Time {
 	}).Draw(t, "step"))
 }
 
-func TestTheModelAgreesForEveryAlgorithm(t *testing.T) {
+func TestModelMatchesStateMachineForEveryAlgorithm(t *testing.T) {
 	for _, a := range []limits.Algorithm{
 		limits.TokenBucket, limits.SlidingWindow, limits.SlidingLog, limits.FixedWindow, limits.LeakyBucket, limits.Concurrency,
 	} {
 		t.Run(a.String(), func(t *testing.T) {
 			rapid.Check(t, func(t *rapid.T) {
-				b := newBoth(t)
+				b := newHarness(t)
 				p := drawParams(t, a)
 
 				b.t = t
@@ -260,13 +261,13 @@ func TestTheModelAgreesForEveryAlgorithm(t *testing.T) {
 
 					switch rapid.IntRange(0, 9).Draw(t, "action") {
 					case 0:
-						b.entry(fsm.Entry{Kind: fsm.Sweep})
+						b.applyEntry(fsm.Entry{Kind: fsm.Sweep})
 					case 1, 2:
-						take.Weight = max(weight, 1) // services reject to reserve 0 tokens
+						take.Weight = max(weight, 1) // the service rejects reservations of 0 tokens
 						b.do(limits.OpReserve, &limits.ReserveRequest{TTL: ttl, TakeRequest: take})
 					case 3, 4:
 						mode := limits.SettleMode(rapid.IntRange(1, 2).Draw(t, "mode"))
-						b.do(limits.OpSettle, &limits.SettleRequest{ID: b.someHold(), Mode: mode, Actual: weight, Keys: keysOf(one)})
+						b.do(limits.OpSettle, &limits.SettleRequest{ID: b.drawHoldID(), Mode: mode, Actual: weight, Keys: keysOf(one)})
 					case 5:
 						b.do(limits.OpLease, &limits.LeaseRequest{Want: weight, TTL: min(ttl, limits.MaxLease), Limits: one})
 					case 6:
@@ -287,9 +288,9 @@ func TestTheModelAgreesForEveryAlgorithm(t *testing.T) {
 }
 
 // do executes a command in an entry of its own.
-func (b *both) do(op uint8, q interface{ Append([]byte) []byte }) {
-	call := fsm.Call{Type: limits.TypeID, Op: op, Body: q.Append(nil)}
-	b.remember(models.Execution{Call: call, Result: b.Do(op, call.Body)})
+func (b *harness) do(op uint8, req interface{ Append([]byte) []byte }) {
+	call := fsm.Call{Type: limits.TypeID, Op: op, Body: req.Append(nil)}
+	b.recordHolds(models.Execution{Call: call, Result: b.Do(op, call.Body)})
 }
 
 // 2000 and 2024 are leap years, 2100 is not.
@@ -300,7 +301,7 @@ func TestCalendarWindowsMatchPackageTime(t *testing.T) {
 		all = append(all, limits.Limit{Key: limits.Key{byte(c)}, Policy: uint32(c), Params: p})
 	}
 
-	b := newBoth(t)
+	b := newHarness(t)
 	for _, year := range []int{2000, 2023, 2024, 2100} {
 		for d := time.Date(year, 1, 1, 0, 0, 0, 0, time.UTC); d.Year() == year; d = d.AddDate(0, 0, 1) {
 			for _, at := range []int64{d.UnixMilli() - 1, d.UnixMilli()} {
@@ -316,20 +317,20 @@ func TestCalendarWindowsMatchPackageTime(t *testing.T) {
 	}
 }
 
-// While policies do not change, the state machine never allows more than the limits promise.
-func TestTheStateMachineNeverOverAdmits(t *testing.T) {
+// While policies do not change, the state machine never allows more than the limits permit.
+func TestStateMachineNeverOverAdmits(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		b := drawn(t)
+		b := newRandomHarness(t)
 		b.run(false)
-		if broken := b.Model.Broken(); len(broken) > 0 {
-			t.Fatal(broken)
+		if violations := b.Model.Broken(); len(violations) > 0 {
+			t.Fatal(violations)
 		}
 	})
 }
 
 // Cases in which it is easy to write a model that differs from the state machine.
-func TestTheModelAgreesInSpecialCases(t *testing.T) {
-	frame := func(b *both, seq, acked uint64, calls ...fsm.Call) fsm.Frame {
+func TestModelMatchesStateMachineInEdgeCases(t *testing.T) {
+	frame := func(b *harness, seq, acked uint64, calls ...fsm.Call) fsm.Frame {
 		return fsm.Frame{Client: [16]byte{1}, Seq: seq, AckUpTo: acked, Deadline: b.Now + 60_000, Calls: append(calls, fsm.Noop())}
 	}
 
@@ -346,49 +347,49 @@ func TestTheModelAgreesInSpecialCases(t *testing.T) {
 	}
 
 	bucket := limits.Params{Algorithm: limits.TokenBucket, Rate: 3, Window: 1000, Burst: 5}
-	for name, run := range map[string]func(b *both, entry func(...fsm.Frame)){
-		"a frame after a later one": func(b *both, entry func(...fsm.Frame)) {
+	for name, run := range map[string]func(b *harness, entry func(...fsm.Frame)){
+		"a frame after a later one": func(b *harness, entry func(...fsm.Frame)) {
 			entry(frame(b, 2, 0))
 			entry(frame(b, 1, 0))
 		},
-		"a late frame of a client that was forgotten in between": func(b *both, entry func(...fsm.Frame)) {
+		"a late frame of a client that was forgotten in between": func(b *harness, entry func(...fsm.Frame)) {
 			entry(frame(b, 1, 0))
 			b.Now += 200_000
 			entry(frame(b, 3, 0))
-			b.entry(fsm.Entry{Kind: fsm.Sweep})
+			b.applyEntry(fsm.Entry{Kind: fsm.Sweep})
 			entry(frame(b, 2, 0))
 		},
-		"the next frame in a slot that is in use": func(b *both, entry func(...fsm.Frame)) {
+		"the next frame in a slot that is in use": func(b *harness, entry func(...fsm.Frame)) {
 			entry(frame(b, 7, 0))
 			entry(frame(b, 7+fsm.MaxWindow, 0))
 		},
-		"a frame repeated long after, and again after a sweep": func(b *both, entry func(...fsm.Frame)) {
+		"a frame repeated long after, and again after a sweep": func(b *harness, entry func(...fsm.Frame)) {
 			first := frame(b, 1, 0, take(bucket))
 			entry(first)
 			b.Now += 300_000
 			second := frame(b, 2, 1, take(bucket))
 			entry(second, first)
-			b.entry(fsm.Entry{Kind: fsm.Sweep})
+			b.applyEntry(fsm.Entry{Kind: fsm.Sweep})
 			entry(second)
 		},
-		"a bucket a millisecond later": func(b *both, entry func(...fsm.Frame)) {
+		"a bucket a millisecond later": func(b *harness, entry func(...fsm.Frame)) {
 			entry(frame(b, 1, 0, take(bucket), take(bucket)))
 			b.Now++
 			entry(frame(b, 2, 1, take(bucket)))
 		},
-		"half of what is free is lent": func(b *both, entry func(...fsm.Frame)) {
+		"half of what is free is lent": func(b *harness, entry func(...fsm.Frame)) {
 			entry(frame(b, 1, 0, lease(bucket)))
 			entry(frame(b, 2, 1, lease(limits.Params{Algorithm: limits.SlidingWindow, Rate: 3, Window: 1000})))
 		},
-		"a week": func(b *both, entry func(...fsm.Frame)) {
+		"a week": func(b *harness, entry func(...fsm.Frame)) {
 			entry(frame(b, 1, 0, take(limits.Params{Algorithm: limits.FixedWindow, Rate: 3, Window: limits.Week.Window(), Calendar: limits.Week})))
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			b := newBoth(t)
-			run(b, func(frames ...fsm.Frame) { b.entry(fsm.Entry{Frames: frames}) })
-			if broken := b.Model.Broken(); len(broken) > 0 {
-				t.Error(broken)
+			b := newHarness(t)
+			run(b, func(frames ...fsm.Frame) { b.applyEntry(fsm.Entry{Frames: frames}) })
+			if violations := b.Model.Broken(); len(violations) > 0 {
+				t.Error(violations)
 			}
 		})
 	}

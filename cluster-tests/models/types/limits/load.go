@@ -10,39 +10,39 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
-// neverEnds is the length of a fixed window that outlasts every test, in seconds.
-const neverEnds = 360 * 24 * 3600
+// endlessWindowSeconds is the length of a fixed window that outlasts every test, in seconds.
+const endlessWindowSeconds = 360 * 24 * 3600
 
 // rulesOf returns the rules of policies, by name.
 func rulesOf(policies ...*pb.CreatePolicyRequest) map[string]limits.Params {
 	all := make(map[string]limits.Params)
-	for _, q := range policies {
-		a, _ := limits.ParseAlgorithm(q.Algorithm)
-		all[q.Name] = limits.Params{Algorithm: a, Rate: q.RateLimit, Window: fsm.Millis(q.TimeWindow * 1000), Burst: q.BurstCapacity}
+	for _, req := range policies {
+		a, _ := limits.ParseAlgorithm(req.Algorithm)
+		all[req.Name] = limits.Params{Algorithm: a, Rate: req.RateLimit, Window: fsm.Millis(req.TimeWindow * 1000), Burst: req.BurstCapacity}
 	}
 	return all
 }
 
-// decide asks for a decision to which a limit applies.
-func decide(by *models.Process, kind string, q sdklimits.Request) (d sdklimits.Decision, err error) {
-	err = by.Do(Op{Kind: kind, Request: q, Limited: true}, func(ctx context.Context) (any, error) {
+// decide runs a check, peek or leased check and records it in the history. A limit must apply to the request.
+func decide(proc *models.Process, kind string, req sdklimits.Request) (d sdklimits.Decision, err error) {
+	err = proc.Do(Op{Kind: kind, Request: req, Limited: true}, func(ctx context.Context) (any, error) {
 		var err error
-		switch l := by.Client.Limits(); kind {
+		switch l := proc.Client.Limits(); kind {
 		case KindPeek:
-			d, err = l.Peek(ctx, q)
+			d, err = l.Peek(ctx, req)
 		case KindLease:
-			d, err = l.Async(ctx, q)
+			d, err = l.Async(ctx, req)
 		default:
-			d, err = l.Check(ctx, q)
+			d, err = l.Check(ctx, req)
 		}
 		return d, err
 	})
 	return d, err
 }
 
-// release frees a slot.
-func release(by *models.Process, q sdklimits.Request, token string) error {
-	return by.Do(Op{Kind: KindRelease, Request: q, Limited: true}, func(ctx context.Context) (any, error) {
-		return nil, by.Client.Limits().Release(ctx, q, token)
+// release frees a concurrency slot and records the call in the history.
+func release(proc *models.Process, req sdklimits.Request, token string) error {
+	return proc.Do(Op{Kind: KindRelease, Request: req, Limited: true}, func(ctx context.Context) (any, error) {
+		return nil, proc.Client.Limits().Release(ctx, req, token)
 	})
 }

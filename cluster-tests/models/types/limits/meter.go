@@ -10,34 +10,35 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
-// meter is one counter, written after the definitions of the algorithms.
+// meter models one counter. It follows the definitions of the algorithms, not the state machine's implementation.
 type meter struct {
 	rules limits.Params // of the last command; its Algorithm is 0 after a reset
 
 	// Buckets: tokens left (token bucket) or tokens ahead of the schedule (leaky bucket), multiplied by the window.
-	level  int64
-	filled fsm.Time
+	level      int64
+	refilledAt fsm.Time
 	// forgiven is what was used beyond a burst that has been reduced, multiplied by the window. It counts again if the
 	// burst grows.
 	forgiven int64
 	// Windows: the current one, and the tokens used in it and in the previous one.
-	start, end   fsm.Time
-	before, used int64
-	// owed is what was charged beyond the rate of a window. Each later window takes over what it has room for. The log takes
-	// over the rate once in each window, next at due.
-	owed int64
-	due  fsm.Time
-	// oldRules means that the last command with rules was from below fsm.RulesLevel: there are no debts, and a sliding window
-	// rounds up.
+	start, end     fsm.Time
+	prevUsed, used int64
+	// debt is the number of tokens charged beyond a window's limit. Later windows pay it off from their free quota. A
+	// sliding log pays one window's quota at a time, next at nextPaymentAt.
+	debt          int64
+	nextPaymentAt fsm.Time
+	// oldRules is set if the last command with limit parameters was written below fsm.RulesLevel. At those levels there is
+	// no debt, and a sliding window rounds up.
 	oldRules bool
-	// hadHolds means that the last command with rules has left holds. Only then can a settlement advance the meter.
+	// hadHolds is set if the meter had holds after the last command with limit parameters. Only then can a settlement,
+	// which carries no parameters, advance the meter.
 	hadHolds bool
-	// The sliding log.
+	// uses contains the entries of a sliding log.
 	uses []use
 
-	holds  []hold   // sorted by their ends
-	stored bool     // the shard stores the meter
-	gone   fsm.Time // when the meter is the same as a new one
+	holds     []hold   // sorted by expiry
+	stored    bool     // the shard stores the meter
+	expiresAt fsm.Time // from then on the meter equals a new one and can be deleted
 }
 
 type use struct {
@@ -48,19 +49,20 @@ type use struct {
 type holdKind int
 
 const (
-	reservation holdKind = iota // its tokens come back when it ends
-	loan                        // its tokens are used up when it ends
-	slot                        // in use until it ends
-	overdue                     // a reservation that has ended but can still be charged
+	reservationHold holdKind = iota // its tokens are refunded when it expires
+	leaseHold                       // its tokens count as spent when it expires
+	slotHold                        // a concurrency slot, in use until it is released or expires
+	overdueHold                     // a reservation that has expired but can still be charged
 )
 
-// lateCharge is how long a reservation can be charged after its end, in milliseconds. mostOverdue is how many such
+// lateChargeMillis is how long an expired reservation can still be charged. maxOverdue is how many such
 // reservations a meter remembers.
 const (
-	lateCharge  = 3600_000
-	mostOverdue = 100
+	lateChargeMillis = 3600_000
+	maxOverdue       = 100
 )
 
+// hold is n tokens that are deducted from a meter but may be returned before until.
 type hold struct {
 	kind  holdKind
 	id    uint64
@@ -69,21 +71,22 @@ type hold struct {
 	until fsm.Time
 }
 
-// endsBy reports whether a settlement ends the hold. A reservation can be charged for a while after its end.
-func (h hold) endsBy(mode limits.SettleMode, now fsm.Time) bool {
+// canSettle reports whether the hold can be settled in the given mode. A reservation can be charged for lateChargeMillis
+// after it expires.
+func (h hold) canSettle(mode limits.SettleMode, now fsm.Time) bool {
 	switch {
 	case mode != limits.Charge:
-		return h.kind != overdue && h.until > now
-	case h.kind == reservation:
-		return h.until+lateCharge > now
+		return h.kind != overdueHold && h.until > now
+	case h.kind == reservationHold:
+		return h.until+lateChargeMillis > now
 	}
 	return h.until > now
 }
 
-// backBy returns how many reserved or lent tokens may have come back by a moment.
-func (m *meter) backBy(at fsm.Time) (n int64) {
+// returnableBy returns how many reserved or leased tokens may have been returned by the given time.
+func (m *meter) returnableBy(at fsm.Time) (n int64) {
 	for _, h := range m.holds {
-		if h.kind != slot && h.until <= at {
+		if h.kind != slotHold && h.until <= at {
 			n += h.n
 		}
 	}
@@ -96,84 +99,86 @@ func (m *meter) clone() *meter {
 	return &c
 }
 
-func (m *meter) find(id uint64, lent bool) int {
-	return slices.IndexFunc(m.holds, func(h hold) bool { return h.id == id && (h.kind == loan) == lent })
+// findHold returns the index of the hold with the given id, or -1. isLease selects leases or the other kinds of holds.
+func (m *meter) findHold(id uint64, isLease bool) int {
+	return slices.IndexFunc(m.holds, func(h hold) bool { return h.id == id && (h.kind == leaseHold) == isLease })
 }
 
-func (m *meter) hold(h hold) {
+func (m *meter) addHold(h hold) {
 	m.holds = append(m.holds, h)
 	slices.SortStableFunc(m.holds, func(a, b hold) int { return int(a.until - b.until) })
 }
 
-func (m *meter) drop(i int) { m.holds = slices.Delete(m.holds, i, i+1) }
+func (m *meter) removeHold(i int) { m.holds = slices.Delete(m.holds, i, i+1) }
 
-// out returns how many reserved or lent tokens may still be used or returned.
-func (m *meter) out() (n int64) {
+// outstanding returns how many reserved or leased tokens may still be used or returned.
+func (m *meter) outstanding() (n int64) {
 	for _, h := range m.holds {
-		if h.kind != slot {
+		if h.kind != slotHold {
 			n += h.n
 		}
 	}
 	return n
 }
 
-// bring advances the meter to now, under the given rules. Holds that end before now are ended in order.
-func (m *meter) bring(rules limits.Params, now fsm.Time) {
+// advance moves the meter to now under the given rules, expiring holds in order on the way. If the algorithm has changed,
+// it carries the used tokens over.
+func (m *meter) advance(rules limits.Params, now fsm.Time) {
 	var spent int64
 	if m.rules.Algorithm != rules.Algorithm {
 		if rules.Algorithm != limits.Concurrency {
 			spent = m.spent(now)
 		}
 		m.restart(rules.Algorithm)
-		m.takeHoldsOver(rules, now)
+		m.recountHolds(rules, now)
 	}
 
 	for len(m.holds) > 0 && m.holds[0].until <= now {
 		h := m.holds[0]
-		m.fill(rules, h.until, m.out())
-		m.finish(0)
+		m.fill(rules, h.until, m.outstanding())
+		m.expireHold(0)
 	}
 
-	m.fill(rules, now, m.out())
+	m.fill(rules, now, m.outstanding())
 	if spent > 0 {
 		m.use(now, min(spent, max(m.free(now), 0)))
 	}
 }
 
-// finish ends hold i. A reservation can still be charged later.
-func (m *meter) finish(i int) {
+// expireHold removes hold i and refunds its tokens, unless it is a lease. A reservation becomes an overdue hold.
+func (m *meter) expireHold(i int) {
 	h := m.holds[i]
-	m.drop(i)
-	if h.kind != loan {
-		m.back(h.at, h.n)
+	m.removeHold(i)
+	if h.kind != leaseHold {
+		m.refund(h.at, h.n)
 	}
-	if h.kind != reservation {
+	if h.kind != reservationHold {
 		return
 	}
 
-	m.hold(hold{kind: overdue, id: h.id, at: h.at, until: h.until + lateCharge})
-	m.gone = max(m.gone, h.until+lateCharge)
+	m.addHold(hold{kind: overdueHold, id: h.id, at: h.at, until: h.until + lateChargeMillis})
+	m.expiresAt = max(m.expiresAt, h.until+lateChargeMillis)
 
 	late := 0
 	for _, h := range m.holds {
-		if h.kind == overdue {
+		if h.kind == overdueHold {
 			late++
 		}
 	}
 
-	if late > mostOverdue {
-		m.drop(slices.IndexFunc(m.holds, func(h hold) bool { return h.kind == overdue }))
+	if late > maxOverdue {
+		m.removeHold(slices.IndexFunc(m.holds, func(h hold) bool { return h.kind == overdueHold }))
 	}
 }
 
-// spent returns how many tokens were used under the current rules, for a change to another algorithm.
+// spent returns how many tokens were used under the current rules, to carry them over to another algorithm.
 func (m *meter) spent(now fsm.Time) int64 {
-	if m.rules.Window == 0 || m.rules.Algorithm == limits.Concurrency || (m.rules.Algorithm == limits.FixedWindow && now >= m.gone) {
+	if m.rules.Window == 0 || m.rules.Algorithm == limits.Concurrency || (m.rules.Algorithm == limits.FixedWindow && now >= m.expiresAt) {
 		return 0
 	}
 
-	if m.owed > 0 {
-		if now >= m.gone {
+	if m.debt > 0 {
+		if now >= m.expiresAt {
 			return 0
 		}
 		return limits.MaxRate
@@ -185,26 +190,26 @@ func (m *meter) spent(now fsm.Time) int64 {
 		old.fill(m.rules, now, 0)
 		n = old.capacity() - old.freeRounded(now, true)
 	}
-	return max(n-m.out(), 0)
+	return max(n-m.outstanding(), 0)
 }
 
-// restart forgets everything except leases, and reservations if they outlast the change. A meter without a window in
-// its rules has not counted anything yet.
+// restart clears the meter for algorithm a, or for a reset if a is 0. It keeps leases, and reservations if
+// keepsReservations allows. It leaves rules.Window at 0, which marks a meter that has not counted anything yet.
 func (m *meter) restart(a limits.Algorithm) {
 	keeps := m.keepsReservations(a)
-	held := slices.DeleteFunc(m.holds, func(h hold) bool { return h.kind == slot || (h.kind != loan && !keeps) })
-	*m = meter{rules: limits.Params{Algorithm: a}, stored: m.stored, gone: m.gone, holds: held, oldRules: m.oldRules}
+	held := slices.DeleteFunc(m.holds, func(h hold) bool { return h.kind == slotHold || (h.kind != leaseHold && !keeps) })
+	*m = meter{rules: limits.Params{Algorithm: a}, stored: m.stored, expiresAt: m.expiresAt, holds: held, oldRules: m.oldRules}
 }
 
 // keepsReservations reports whether reservations outlast a change to algorithm a. They do not outlast a reset, nor a
-// change from or to slots.
+// change from or to a concurrency limit.
 func (m *meter) keepsReservations(a limits.Algorithm) bool {
 	slots := m.rules.Algorithm == limits.Concurrency || a == limits.Concurrency
 	return m.rules.Algorithm == a || (a != 0 && !slots)
 }
 
-// takeHoldsOver counts leased and reserved tokens in a meter that was restarted, including holds that have ended since.
-func (m *meter) takeHoldsOver(rules limits.Params, now fsm.Time) {
+// recountHolds counts leased and reserved tokens in a meter that was restarted, including holds that have ended since.
+func (m *meter) recountHolds(rules limits.Params, now fsm.Time) {
 	if rules.Algorithm == limits.Concurrency {
 		m.holds = nil // slots cannot be leased
 	}
@@ -218,75 +223,76 @@ func (m *meter) takeHoldsOver(rules limits.Params, now fsm.Time) {
 	for i := range m.holds {
 		h := &m.holds[i]
 		switch h.kind {
-		case loan:
-			_, h.at = m.lend(now, h.until)
-		case reservation:
+		case leaseHold:
+			_, h.at = m.leaseBounds(now, h.until)
+		case reservationHold:
 			h.at = now
 		}
 		m.use(h.at, min(h.n, max(m.free(now), 0)))
 	}
 }
 
-// endReservations ends reservations that are over, without the rules.
-func (m *meter) endReservations(now fsm.Time) {
+// expireReservations expires the holds other than leases that are due, without refilling the meter.
+func (m *meter) expireReservations(now fsm.Time) {
 	for i := 0; i < len(m.holds); {
 		h := m.holds[i]
-		if h.kind == loan || h.until > now {
+		if h.kind == leaseHold || h.until > now {
 			i++
 			continue
 		}
-		m.finish(i)
+		m.expireHold(i)
 	}
 }
 
-// fill advances the time. Reserved and lent tokens reduce the level up to which a bucket fills.
+// fill refills buckets and rolls windows forward to now. out is the number of outstanding (reserved or leased) tokens,
+// which lower the level to which a bucket refills.
 func (m *meter) fill(rules limits.Params, now fsm.Time, out int64) {
-	if before := m.rules; before.Algorithm.Bursts() && before.Window != 0 && before != rules {
-		m.fill(before, now, out)
-		m.moveBucket(rules)
+	if oldRules := m.rules; oldRules.Algorithm.Bursts() && oldRules.Window != 0 && oldRules != rules {
+		m.fill(oldRules, now, out)
+		m.changeBucketRules(rules)
 	}
 
-	old := m.rules.Window
+	oldWindow := m.rules.Window
 	m.rules = rules
 	window := rules.Window
 	rate := int64(rules.Rate)
-	passed := max(int64(now-m.filled), 0)
+	elapsed := max(int64(now-m.refilledAt), 0)
 
 	if rules.Algorithm.Bursts() {
 		out = min(out, int64(rules.Burst)) // a larger burst may have allowed more
-		m.forgiven = max(m.forgiven-min(passed, m.forgiven/rate+1)*rate, 0)
+		m.forgiven = max(m.forgiven-min(elapsed, m.forgiven/rate+1)*rate, 0)
 	}
 
 	switch rules.Algorithm {
 	case limits.TokenBucket:
 		full := (int64(rules.Burst) - out) * window
-		if old == 0 {
+		if oldWindow == 0 {
 			m.level = full
 		}
 
-		if m.level >= full || passed > (full-m.level)/rate {
+		if m.level >= full || elapsed > (full-m.level)/rate {
 			m.level = full
 		} else {
-			m.level += passed * rate
+			m.level += elapsed * rate
 		}
-		m.filled = now
+		m.refilledAt = now
 	case limits.LeakyBucket:
-		least := out * window
-		if old == 0 {
-			m.level = least
+		minLevel := out * window
+		if oldWindow == 0 {
+			m.level = minLevel
 		}
 
-		if m.level <= least || passed > (m.level-least)/rate {
-			m.level = least
+		if m.level <= minLevel || elapsed > (m.level-minLevel)/rate {
+			m.level = minLevel
 		} else {
-			m.level -= passed * rate
+			m.level -= elapsed * rate
 		}
-		m.filled = now
+		m.refilledAt = now
 	case limits.FixedWindow:
 		start, end := calendarWindow(rules.Calendar, now, window)
-		for m.start < start && m.owed > 0 {
+		for m.start < start && m.debt > 0 {
 			_, m.start = calendarWindow(rules.Calendar, m.start, window)
-			m.used = m.pay(rate)
+			m.used = m.payDebt(rate)
 		}
 
 		if m.start < start {
@@ -295,66 +301,66 @@ func (m *meter) fill(rules limits.Params, now fsm.Time, out int64) {
 
 		m.start = start
 		m.end = end
-		m.used += m.pay(rate - m.used)
+		m.used += m.payDebt(rate - m.used)
 	case limits.SlidingWindow:
 		start, _ := calendarWindow(limits.None, now, window)
-		for old == window && m.start < start && m.owed > 0 {
-			m.start, m.before, m.used = m.start+fsm.Time(window), m.used, m.pay(rate)
+		for oldWindow == window && m.start < start && m.debt > 0 {
+			m.start, m.prevUsed, m.used = m.start+fsm.Time(window), m.used, m.payDebt(rate)
 		}
 
 		switch {
-		case old != window:
-			m.before, m.used = 0, m.before+m.used
+		case oldWindow != window:
+			m.prevUsed, m.used = 0, m.prevUsed+m.used
 		case start == m.start+fsm.Time(window):
-			m.before = m.used
+			m.prevUsed = m.used
 			m.used = 0
 		case start > m.start:
-			m.before = 0
+			m.prevUsed = 0
 			m.used = 0
 		}
 
 		m.start = start
-		m.used += m.pay(rate - m.used)
+		m.used += m.payDebt(rate - m.used)
 	case limits.SlidingLog:
-		for ; m.owed > 0 && m.due <= now; m.due += fsm.Time(window) {
-			m.uses = append(m.uses, use{m.due, m.pay(rate)})
+		for ; m.debt > 0 && m.nextPaymentAt <= now; m.nextPaymentAt += fsm.Time(window) {
+			m.uses = append(m.uses, use{m.nextPaymentAt, m.payDebt(rate)})
 		}
 		m.uses = slices.DeleteFunc(m.uses, func(u use) bool { return u.at+fsm.Time(window) <= now })
 	}
 }
 
-// moveBucket applies other rules to a bucket. Used tokens stay used, but a change never creates a debt: what a smaller
+// changeBucketRules applies other rules to a bucket. Used tokens stay used, but a change never creates a debt: what a smaller
 // burst forgives counts again under a larger one.
-func (m *meter) moveBucket(rules limits.Params) {
+func (m *meter) changeBucketRules(rules limits.Params) {
 	old := m.rules
 	full := int64(rules.Burst) * rules.Window
-	before := int64(old.Burst) * rules.Window
+	oldFull := int64(old.Burst) * rules.Window
 	m.forgiven = scale(m.forgiven, rules.Window, old.Window, false)
 	var used int64
 
 	if old.Algorithm == limits.TokenBucket {
-		used = before - scale(m.level, rules.Window, old.Window, false)
+		used = oldFull - scale(m.level, rules.Window, old.Window, false)
 	} else {
 		used = scale(m.level, rules.Window, old.Window, true)
 	}
 
-	counts := used
-	if full > before {
-		counts += min(m.forgiven, full-before)
+	charged := used
+	if full > oldFull {
+		charged += min(m.forgiven, full-oldFull)
 	} else if used > full {
-		counts = full + max(used-before, 0)
+		charged = full + max(used-oldFull, 0)
 	}
 
-	m.forgiven += used - counts
-	m.level = counts
+	m.forgiven += used - charged
+	m.level = charged
 	if old.Algorithm == limits.TokenBucket {
-		m.level = full - counts
+		m.level = full - charged
 	}
 
 	m.rules = rules
 }
 
-// scale converts a count from the old window to another one.
+// scale returns n·window/old without overflow, rounded up if up is set and down otherwise.
 func scale(n int64, window, old fsm.Millis, up bool) int64 {
 	if n >= 0 && n < 1<<31 && window < 1<<31 { // avoids big.Int nearly always
 		if up {
@@ -367,19 +373,19 @@ func scale(n int64, window, old fsm.Millis, up bool) int64 {
 	if up {
 		x.Add(x, big.NewInt(old-1))
 	}
-	return floor(x, big.NewInt(old))
+	return floorDiv(x, big.NewInt(old))
 }
 
-// flowed returns the number of whole tokens after some time at a rate, starting from level.
-func flowed(level int64, passed fsm.Time, rate int64, window fsm.Millis) int64 {
-	if passed < 1<<31 && level >= 0 && level < 1<<61 { // avoids big.Int nearly always; rates are below 2^30
-		return (level + int64(passed)*rate) / window
+// tokensAfterRefill returns the whole tokens in a bucket that starts at level and refills for elapsed milliseconds.
+func tokensAfterRefill(level int64, elapsed fsm.Time, rate int64, window fsm.Millis) int64 {
+	if elapsed < 1<<31 && level >= 0 && level < 1<<61 { // avoids big.Int nearly always; rates are below 2^30
+		return (level + int64(elapsed)*rate) / window
 	}
-	x := new(big.Int).Mul(big.NewInt(int64(passed)), big.NewInt(rate))
-	return floor(x.Add(x, big.NewInt(level)), big.NewInt(window))
+	x := new(big.Int).Mul(big.NewInt(int64(elapsed)), big.NewInt(rate))
+	return floorDiv(x.Add(x, big.NewInt(level)), big.NewInt(window))
 }
 
-func floor(a, b *big.Int) int64 {
+func floorDiv(a, b *big.Int) int64 {
 	q, r := new(big.Int).QuoRem(a, b, new(big.Int))
 	if r.Sign() < 0 {
 		q.Sub(q, big.NewInt(1))
@@ -402,7 +408,7 @@ func (m *meter) use(at fsm.Time, n int64) {
 		if at >= m.start {
 			m.used += n
 		} else if at >= m.start-fsm.Time(m.rules.Window) {
-			m.before += n
+			m.prevUsed += n
 		}
 	case limits.SlidingLog:
 		if n > 0 {
@@ -411,8 +417,8 @@ func (m *meter) use(at fsm.Time, n int64) {
 	}
 }
 
-// back undoes use.
-func (m *meter) back(at fsm.Time, n int64) {
+// refund undoes use: it returns n tokens that were counted at the given time.
+func (m *meter) refund(at fsm.Time, n int64) {
 	switch m.rules.Algorithm {
 	case limits.TokenBucket:
 		m.level += n * m.rules.Window
@@ -420,13 +426,13 @@ func (m *meter) back(at fsm.Time, n int64) {
 		m.level = max(m.level-n*m.rules.Window, 0)
 	case limits.FixedWindow:
 		if at >= m.start {
-			m.used = max(m.used-(n-m.pay(n)), 0)
+			m.used = max(m.used-(n-m.payDebt(n)), 0)
 		}
 	case limits.SlidingWindow:
 		if at >= m.start {
-			m.used = max(m.used-(n-m.pay(n)), 0)
+			m.used = max(m.used-(n-m.payDebt(n)), 0)
 		} else if at >= m.start-fsm.Time(m.rules.Window) {
-			m.before = max(m.before-n, 0)
+			m.prevUsed = max(m.prevUsed-n, 0)
 		}
 	case limits.SlidingLog:
 		for i := range m.uses {
@@ -441,16 +447,16 @@ func (m *meter) back(at fsm.Time, n int64) {
 
 // credit returns n tokens that count as used, the latest first.
 func (m *meter) credit(n int64) {
-	n -= m.pay(n)
+	n -= m.payDebt(n)
 	switch m.rules.Algorithm {
 	case limits.TokenBucket, limits.LeakyBucket:
-		m.back(0, n)
+		m.refund(0, n)
 	case limits.FixedWindow:
 		m.used = max(m.used-n, 0)
 	case limits.SlidingWindow:
 		part := min(n, m.used)
 		m.used -= part
-		m.before = max(m.before-(n-part), 0)
+		m.prevUsed = max(m.prevUsed-(n-part), 0)
 	case limits.SlidingLog:
 		slices.SortStableFunc(m.uses, func(a, b use) int { return cmp.Compare(a.at, b.at) })
 		for i := range slices.Backward(m.uses) {
@@ -472,25 +478,25 @@ func (m *meter) capacity() int64 {
 // last fill.
 func (m *meter) free(at fsm.Time) int64 { return m.freeRounded(at, m.oldRules) }
 
-// freeRounded is free with a choice of whether a part of a token from the previous sliding window counts.
+// freeRounded implements free. up selects whether the previous sliding window's share is rounded up or down.
 func (m *meter) freeRounded(at fsm.Time, up bool) int64 {
-	if m.owed > 0 {
+	if m.debt > 0 {
 		m = m.clone()
 		m.fill(m.rules, at, 0)
 	}
 
-	window, rate, free := m.rules.Window, int64(m.rules.Rate), m.capacity()-m.owed
+	window, rate, free := m.rules.Window, int64(m.rules.Rate), m.capacity()-m.debt
 	switch m.rules.Algorithm {
 	case limits.TokenBucket:
-		return min(flowed(m.level, at-m.filled, rate, window), free)
+		return min(tokensAfterRefill(m.level, at-m.refilledAt, rate, window), free)
 	case limits.LeakyBucket:
-		return min(flowed(free*window-m.level, at-m.filled, rate, window), free)
+		return min(tokensAfterRefill(free*window-m.level, at-m.refilledAt, rate, window), free)
 	case limits.FixedWindow:
 		if at < m.end {
 			free -= m.used
 		}
 	case limits.SlidingWindow:
-		before := m.before
+		before := m.prevUsed
 		used := m.used
 
 		start := m.start
@@ -520,14 +526,14 @@ func (m *meter) freeRounded(at fsm.Time, up bool) int64 {
 	return free
 }
 
-// untouched returns when all tokens are free again.
-func (m *meter) untouched(now fsm.Time) fsm.Time {
+// fullQuotaAt returns when all tokens are free again.
+func (m *meter) fullQuotaAt(now fsm.Time) fsm.Time {
 	return earliest(now, func(at fsm.Time) bool { return m.freeRounded(at, true) == m.capacity() })
 }
 
-// whole returns when the meter is the same as a new one, whatever happens to its holds.
-func (m *meter) whole(now fsm.Time) fsm.Time {
-	end := m.untouched(now)
+// expiryTime returns when the meter will equal a new one, whatever happens to its holds.
+func (m *meter) expiryTime(now fsm.Time) fsm.Time {
+	end := m.fullQuotaAt(now)
 	if len(m.holds) == 0 {
 		return end
 	}
@@ -537,23 +543,23 @@ func (m *meter) whole(now fsm.Time) fsm.Time {
 		return max(end, m.end)
 	}
 
-	var lent int64
+	var leased int64
 	var last fsm.Time
 	for _, h := range m.holds {
-		if h.kind == loan {
-			lent += h.n
+		if h.kind == leaseHold {
+			leased += h.n
 			last = h.until
 		}
 	}
 
-	if lent > 0 {
-		end = max(end, m.later(last, lent))
+	if leased > 0 {
+		end = max(end, m.expiryAfterUse(last, leased))
 	}
 	return end
 }
 
-// later returns when a meter is whole if n more tokens are used. Without them, it would be whole at the time at.
-func (m *meter) later(at fsm.Time, n int64) fsm.Time {
+// expiryAfterUse returns the meter's expiry time if n more tokens are used. at is the expiry time without them.
+func (m *meter) expiryAfterUse(at fsm.Time, n int64) fsm.Time {
 	window := fsm.Time(m.rules.Window)
 	switch m.rules.Algorithm {
 	case limits.TokenBucket, limits.LeakyBucket:
@@ -562,7 +568,7 @@ func (m *meter) later(at fsm.Time, n int64) fsm.Time {
 		switch {
 		case m.used > 0:
 			return max(at, m.start+2*window)
-		case m.before > 0:
+		case m.prevUsed > 0:
 			return max(at, m.start+window)
 		}
 	case limits.SlidingLog:
@@ -576,8 +582,9 @@ func (m *meter) later(at fsm.Time, n int64) fsm.Time {
 	return at
 }
 
-// lend returns until when tokens may be lent, and the moment at which they count as used.
-func (m *meter) lend(now, until fsm.Time) (end, at fsm.Time) {
+// leaseBounds returns the end of a lease that is requested to last until the given time, and the time at which its tokens
+// count as used. In fixed and sliding windows, a lease ends with the current window at the latest.
+func (m *meter) leaseBounds(now, until fsm.Time) (end, at fsm.Time) {
 	switch m.rules.Algorithm {
 	case limits.FixedWindow:
 		return min(until, m.end), now

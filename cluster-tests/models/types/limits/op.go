@@ -15,7 +15,7 @@ const limitsName = "limits"
 type Op struct {
 	Kind    string         `json:"kind"`
 	Request limits.Request `json:"request"`
-	Actual  uint32         `json:"actual,omitempty"` // of a commit or a record
+	Actual  uint32         `json:"actual,omitempty"` // tokens charged by a commit or a record
 	// Limited is set if a limit applies to the request. Then a response without limits is wrong.
 	Limited bool `json:"limited,omitempty"`
 }
@@ -43,8 +43,8 @@ const (
 	KindLease = "lease"
 )
 
-// rowsOf returns the limits in a response.
-func rowsOf(output any) []limits.State {
+// limitStatesOf returns the limits in a response.
+func limitStatesOf(output any) []limits.State {
 	switch o := output.(type) {
 	case limits.Decision:
 		return o.Limits

@@ -10,14 +10,14 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
 
-// policiesName is the data type of operations on policies. Their log is that of the catalog, which no model replays.
-// Instead, changes are compared with the policy's history in the catalog.
+// policiesName is the data type of policy updates. They are in the catalog's log, which no model replays, so they are
+// compared with the policy's change history instead.
 const policiesName = "policies"
 
-// Policies describes policies. They have no load of their own: the load of rate limits changes them.
+// Policies returns the data type of policy updates. It has no workload of its own; the rate limit workload sends them.
 func Policies() models.Type { return models.Type{Name: policiesName} }
 
-// PolicyOp is the Input of a change of a policy. The Output is a *pb.Policy.
+// PolicyOp is the Input of a policy update. The Output is a *pb.Policy.
 type PolicyOp struct {
 	PolicyID string `json:"policy"`
 	Rate     uint32 `json:"rate"`
@@ -31,34 +31,34 @@ func (p PolicyOp) Describe() string { return "change of policy " + p.PolicyID }
 
 // MakePolicy creates a policy for one resource and assigns it to all clients. The resource is named after the policy
 // unless the request has one.
-func MakePolicy(ctx context.Context, cl *client.Client, q *pb.CreatePolicyRequest) (*pb.Policy, error) {
-	if q.Resource == "" {
-		q.Resource = q.Name
+func MakePolicy(ctx context.Context, cl *client.Client, req *pb.CreatePolicyRequest) (*pb.Policy, error) {
+	if req.Resource == "" {
+		req.Resource = req.Name
 	}
 
 	api := pb.NewPoliciesClient(cl.Conn())
-	p, err := api.CreatePolicy(ctx, q)
+	p, err := api.CreatePolicy(ctx, req)
 	if err != nil {
-		return nil, fmt.Errorf("create policy %s: %w", q.Name, err)
+		return nil, fmt.Errorf("create policy %s: %w", req.Name, err)
 	}
 
 	if _, err := api.AssignClients(ctx, &pb.AssignClientsRequest{PolicyId: p.PolicyId, ClientIds: []string{"*"}}); err != nil {
-		return nil, fmt.Errorf("assign policy %s: %w", q.Name, err)
+		return nil, fmt.Errorf("assign policy %s: %w", req.Name, err)
 	}
 	return p, nil
 }
 
-// rememberedPolicies compares the changes of a policy with its history in the catalog. Every acknowledged change must
+// checkPolicyHistory compares the changes of a policy with its history in the catalog. Every acknowledged change must
 // be there with its revision, and every change must have been requested.
-func rememberedPolicies(ctx context.Context, cl *client.Client, policyID string, ops []history.Op) []models.Violation {
+func checkPolicyHistory(ctx context.Context, cl *client.Client, policyID string, ops []history.Op) []models.Violation {
 	h, err := pb.NewPoliciesClient(cl.Conn()).PolicyHistory(ctx, &pb.PolicyHistoryRequest{PolicyId: policyID})
 	if err != nil {
 		return []models.Violation{models.Violationf(models.BrokenPolicy, "read the history of the policy: %v", err)}
 	}
-	return judgePolicies(ops, h.Changes)
+	return comparePolicyChanges(ops, h.Changes)
 }
 
-func judgePolicies(ops []history.Op, changes []*pb.PolicyChange) (broken []models.Violation) {
+func comparePolicyChanges(ops []history.Op, changes []*pb.PolicyChange) (violations []models.Violation) {
 	rates := make(map[uint32]uint32) // by revision
 	var updates int
 	for _, c := range changes {
@@ -68,7 +68,7 @@ func judgePolicies(ops []history.Op, changes []*pb.PolicyChange) (broken []model
 		}
 	}
 
-	asked := 0
+	requested := 0
 	acknowledged := 0
 	for _, op := range ops {
 		in, ok := op.Input.(PolicyOp)
@@ -76,7 +76,7 @@ func judgePolicies(ops []history.Op, changes []*pb.PolicyChange) (broken []model
 			continue
 		}
 
-		asked++
+		requested++
 		if op.Outcome != history.Definite {
 			continue
 		}
@@ -84,13 +84,13 @@ func judgePolicies(ops []history.Op, changes []*pb.PolicyChange) (broken []model
 		acknowledged++
 		p := op.Output.(*pb.Policy)
 		if rate, found := rates[p.Revision]; !found || rate != in.Rate || p.RateLimit != in.Rate {
-			broken = append(broken, models.Violationf(models.BrokenPolicy, "revision %d was acknowledged at %v with rate %d, but %d was requested and the catalog has %d",
+			violations = append(violations, models.Violationf(models.BrokenPolicy, "revision %d was acknowledged at %v with rate %d, but %d was requested and the catalog has %d",
 				p.Revision, op.Return, p.RateLimit, in.Rate, rate))
 		}
 	}
 
-	if updates < acknowledged || updates > asked {
-		broken = append(broken, models.Violationf(models.BrokenPolicy, "the catalog has %d changes of the policy, but %d were acknowledged and %d requested", updates, acknowledged, asked))
+	if updates < acknowledged || updates > requested {
+		violations = append(violations, models.Violationf(models.BrokenPolicy, "the catalog has %d changes of the policy, but %d were acknowledged and %d requested", updates, acknowledged, requested))
 	}
-	return broken
+	return violations
 }

@@ -13,33 +13,33 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
-// Sequence models one counter under one limit that does not change. It is for checks that use only what clients saw:
-// inputs are *history.Op, and those of unknown outcome may take effect at any time.
+// Sequence returns a Porcupine model of one counter under a limit that does not change. It uses only what clients
+// observed: inputs are *history.Op, and an operation of unknown outcome may take effect at any time.
 //
-// Decisions depend on time, which is part of the responses. If the outcome of an operation is unknown, so is its time.
-// Therefore counters with such operations can only be checked if their window outlasts the test; see CanJudge.
+// Decisions depend on the shard time, which is part of each response and therefore missing if the outcome is unknown. A
+// counter with such operations can be checked only if its window outlasts the test; see CanJudge.
 func Sequence(rules limits.Params) porcupine.Model {
 	return porcupine.Model{
-		Init: func() any { return sequence{m: &meter{}} },
+		Init: func() any { return counterState{m: &meter{}} },
 		Step: func(state, input, _ any) (bool, any) {
-			return state.(sequence).step(rules, input.(*history.Op))
+			return state.(counterState).step(rules, input.(*history.Op))
 		},
 		Equal: func(a, b any) bool { return reflect.DeepEqual(a, b) },
 		Hash: func(state any) uint64 {
-			s := state.(sequence)
-			return uint64(s.now)*31 + uint64(s.m.level)*17 + uint64(s.m.used) + uint64(s.early)*13
+			s := state.(counterState)
+			return uint64(s.now)*31 + uint64(s.m.level)*17 + uint64(s.m.used) + uint64(s.untimedTokens)*13
 		},
 		DescribeOperation: func(input, _ any) string {
 			op := input.(*history.Op)
 			in, _ := op.Input.(Op)
-			answer := op.Outcome.String()
-			if rows := rowsOf(op.Output); op.Outcome == history.Definite && len(rows) == 1 {
-				answer = fmt.Sprintf("denied %v, %d left at %s", rows[0].Denied, rows[0].Remaining, op.Trace.Time.Format("15:04:05.000"))
+			result := op.Outcome.String()
+			if rows := limitStatesOf(op.Output); op.Outcome == history.Definite && len(rows) == 1 {
+				result = fmt.Sprintf("denied %v, %d left at %s", rows[0].Denied, rows[0].Remaining, op.Trace.Time.Format("15:04:05.000"))
 			}
-			return fmt.Sprintf("%s(%d) → %s", in.Kind, max(in.Request.Weight, 1), answer)
+			return fmt.Sprintf("%s(%d) → %s", in.Kind, max(in.Request.Weight, 1), result)
 		},
 		DescribeState: func(state any) string {
-			s := state.(sequence)
+			s := state.(counterState)
 			if s.m.rules.Algorithm == 0 {
 				return "unused"
 			}
@@ -55,7 +55,7 @@ func CanJudge(rules limits.Params, ops []*history.Op) bool {
 		switch {
 		case !ok || rules.Algorithm == limits.Concurrency:
 			return false
-		case op.Outcome == history.Definite && in.Kind != KindReset && len(rowsOf(op.Output)) != 1 && !in.Limited:
+		case op.Outcome == history.Definite && in.Kind != KindReset && len(limitStatesOf(op.Output)) != 1 && !in.Limited:
 			return false
 		case in.Kind != KindCheck && in.Kind != KindPeek && in.Kind != KindStatus && in.Kind != KindReset:
 			return false
@@ -67,15 +67,15 @@ func CanJudge(rules limits.Params, ops []*history.Op) bool {
 	return true
 }
 
-// sequence is the state of a counter after some operations.
-type sequence struct {
+// counterState is the state of a counter after some operations.
+type counterState struct {
 	m   *meter
 	now fsm.Time // 0 before the first response with a time
-	// early is how many tokens were taken before that. They count in the window of the first response.
-	early int64
+	// untimedTokens is the number of tokens taken while now was 0. They count in the window of the first response.
+	untimedTokens int64
 }
 
-func (s sequence) step(rules limits.Params, op *history.Op) (bool, sequence) {
+func (s counterState) step(rules limits.Params, op *history.Op) (bool, counterState) {
 	in := op.Input.(Op)
 	n := int64(max(in.Request.Weight, 1))
 	if op.Outcome == history.Failed {
@@ -85,9 +85,9 @@ func (s sequence) step(rules limits.Params, op *history.Op) (bool, sequence) {
 	if s.now == 0 && op.Outcome == history.Unknown {
 		switch in.Kind {
 		case KindCheck:
-			s.early += n
+			s.untimedTokens += n
 		case KindReset:
-			s.early = 0
+			s.untimedTokens = 0
 		}
 		return true, s
 	}
@@ -100,7 +100,7 @@ func (s sequence) step(rules limits.Params, op *history.Op) (bool, sequence) {
 		switch {
 		case in.Kind == KindReset:
 			now = max(now, s.now) // the time in the response may be earlier
-		case now < s.now || len(rowsOf(op.Output)) != 1:
+		case now < s.now || len(limitStatesOf(op.Output)) != 1:
 			return false, s
 		}
 	}
@@ -108,36 +108,36 @@ func (s sequence) step(rules limits.Params, op *history.Op) (bool, sequence) {
 	switch in.Kind {
 	case KindReset:
 		m.restart(0)
-		return true, sequence{m: m, now: now}
+		return true, counterState{m: m, now: now}
 	case KindStatus:
 		n = 0
 	}
 
-	m.bring(rules, now)
-	unasked := s.m
-	if s.early > 0 {
-		m.use(now, min(s.early, m.free(now)))
-		unasked = m.clone()
+	m.advance(rules, now)
+	unchanged := s.m
+	if s.untimedTokens > 0 {
+		m.use(now, min(s.untimedTokens, m.free(now)))
+		unchanged = m.clone()
 	}
 
-	short := m.free(now) < n
-	if in.Kind == KindCheck && !short {
+	insufficient := m.free(now) < n
+	if in.Kind == KindCheck && !insufficient {
 		m.use(now, n)
 	}
 
-	after := sequence{m: m, now: now}
+	after := counterState{m: m, now: now}
 	if op.Outcome != history.Definite {
 		return true, after
 	}
 
-	row := rowsOf(op.Output)[0]
-	ok := row.Denied == short && row.Remaining == tokens(m.free(now)) && row.Used == tokens(m.capacity()-m.free(now)) &&
+	row := limitStatesOf(op.Output)[0]
+	ok := row.Denied == insufficient && row.Remaining == clampTokens(m.free(now)) && row.Used == clampTokens(m.capacity()-m.free(now)) &&
 		!row.ResetAt.Before(time.UnixMilli(int64(now)))
 	if d, isDecision := op.Output.(sdklimits.Decision); isDecision {
-		ok = ok && d.Allowed == !short
+		ok = ok && d.Allowed == !insufficient
 	}
 	if in.Kind != KindCheck {
-		after.m = unasked // a query changes only the time
+		after.m = unchanged // a query changes only the time
 	}
 
 	return ok, after

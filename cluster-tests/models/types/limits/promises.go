@@ -11,15 +11,15 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
-// judgePromises compares the responses to clients with the rules of the limits, without log and model: no interval may
-// have more admissions than the rules promise. Each resource has one limit, which counts by client and does not change.
+// checkOverAdmission verifies from the client history alone that no interval has more admissions than the rules allow.
+// Each resource must have one limit, which counts by client and does not change.
 //
-// Checks took their tokens at the shard time in their answers, so all of them are counted. Leased tokens count only in
-// intervals in which they were surely spent. at returns the earliest and the latest shard time at a moment of the
-// history. If it is nil, leases are left out.
-func judgePromises(ops []history.Op, rules map[string]limits.Params, at models.ShardTimes) models.Judged {
-	judged := 0
-	var broken []models.Violation
+// A check takes its tokens at the shard time in its response. Leased tokens count only in intervals in which they were
+// certainly spent. shardTimes converts a time of the history to the earliest and latest possible shard time. If it is nil,
+// leases are ignored.
+func checkOverAdmission(ops []history.Op, rules map[string]limits.Params, shardTimes models.ShardTimes) models.Judged {
+	checked := 0
+	var violations []models.Violation
 
 	byCounter := make(map[[2]string][]*history.Op)
 	for i := range ops {
@@ -30,21 +30,21 @@ func judgePromises(ops []history.Op, rules map[string]limits.Params, at models.S
 	}
 
 	for key, ops := range byCounter {
-		for _, since := range betweenResets(ops) {
+		for _, segment := range betweenResets(ops) {
 			a := newAdmissions(rules[key[0]])
-			judged += a.observe(since, at)
+			checked += a.observe(segment, shardTimes)
 			err := a.check()
-			if err == nil { // tokens of unknown moment can hide a violation; see known
-				err = a.known().check()
+			if err == nil { // inexact times can hide a violation; see withExactTimes
+				err = a.withExactTimes().check()
 			}
 			if err != nil {
-				broken = append(broken, models.Violationf(models.BrokenPromise, "%s of %s: by the answers to callers, %v", key[0], key[1], err))
+				violations = append(violations, models.Violationf(models.BrokenPromise, "%s of %s: by the answers to callers, %v", key[0], key[1], err))
 			}
 		}
 	}
 
-	slices.SortFunc(broken, func(a, b models.Violation) int { return cmp.Compare(a.Detail, b.Detail) })
-	return models.Judged{Violations: broken, Looked: map[string]int{"allowed requests compared with the limits, without the log": judged}}
+	slices.SortFunc(violations, func(a, b models.Violation) int { return cmp.Compare(a.Detail, b.Detail) })
+	return models.Judged{Violations: violations, Looked: map[string]int{"allowed requests compared with the limits, without the log": checked}}
 }
 
 // betweenResets splits the operations on a counter at the resets. The operations are in the order of their calls. Those
@@ -60,17 +60,17 @@ func betweenResets(ops []*history.Op) (parts [][]*history.Op) {
 	parts = make([][]*history.Op, len(resets)+1)
 	for _, op := range ops {
 		part := 0
-		clear := op.Input.(Op).Kind != KindReset
+		include := op.Input.(Op).Kind != KindReset
 		for _, r := range resets {
 			switch {
 			case op.Call > r.Return:
 				part++
 			case op.Return >= r.Call:
-				clear = false
+				include = false
 			}
 		}
 
-		if clear {
+		if include {
 			parts[part] = append(parts[part], op)
 		}
 	}
@@ -78,8 +78,8 @@ func betweenResets(ops []*history.Op) (parts [][]*history.Op) {
 	return parts
 }
 
-// observe adds what callers were allowed and returns the number of responses.
-func (a *admissions) observe(ops []*history.Op, at models.ShardTimes) (judged int) {
+// observe records the allowed requests among ops and returns their number.
+func (a *admissions) observe(ops []*history.Op, shardTimes models.ShardTimes) (checked int) {
 	for i, op := range ops {
 		in := op.Input.(Op)
 		d, ok := op.Output.(sdklimits.Decision)
@@ -92,30 +92,30 @@ func (a *admissions) observe(ops []*history.Op, at models.ShardTimes) (judged in
 
 		switch {
 		case in.Kind == KindLease && op.Trace.Shard == 0:
-			if at == nil {
+			if shardTimes == nil {
 				continue
 			}
 
 			// The moment of use is unknown, so from and to are swapped; see admission.
-			begin, _ := at(op.Call)
-			_, end := at(op.Return)
+			begin, _ := shardTimes(op.Call)
+			_, end := shardTimes(op.Return)
 			a.all = append(a.all, admission{from: end, to: begin, n: n})
 		case in.Kind != KindCheck && in.Kind != KindLease:
 			continue
 		case a.rules.Algorithm == limits.Concurrency:
-			a.all = append(a.all, admission{now, a.freed(ops[i+1:], op, now), n})
+			a.all = append(a.all, admission{now, a.slotHeldUntil(ops[i+1:], op, now), n})
 		default:
 			a.all = append(a.all, admission{now, now, n})
 		}
-		judged++
+		checked++
 	}
 
-	return judged
+	return checked
 }
 
-// freed returns until when a slot was surely in use: until its caller released it, or until it expired. A release of
+// slotHeldUntil returns the last time at which a slot was certainly in use, before its release or expiry. A release of
 // unknown outcome may have freed it at once.
-func (a *admissions) freed(later []*history.Op, op *history.Op, now fsm.Time) fsm.Time {
+func (a *admissions) slotHeldUntil(later []*history.Op, op *history.Op, now fsm.Time) fsm.Time {
 	end := now + fsm.Time(a.rules.Window) - 1
 	for _, r := range later {
 		switch {

@@ -11,8 +11,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
-// told returns an operation at a shard time. The clock of the history shows the same time.
-func told(resource, kind string, at fsm.Time, allowed bool) history.Op {
+// opAt returns an operation at a shard time. The clock of the history shows the same time.
+func opAt(resource, kind string, at fsm.Time, allowed bool) history.Op {
 	clock := time.Duration(at) * time.Millisecond
 	return history.Op{
 		Process: "p", Call: clock, Return: clock, Outcome: history.Definite, Output: sdklimits.Decision{Allowed: allowed},
@@ -22,23 +22,23 @@ func told(resource, kind string, at fsm.Time, allowed bool) history.Op {
 }
 
 // The responses to clients are enough to find over-admission; no log is needed.
-func TestOverAdmissionIsFoundInTheAnswers(t *testing.T) {
+func TestCheckOverAdmissionUsesOnlyResponses(t *testing.T) {
 	rules := map[string]limits.Params{
 		"bucket": {Algorithm: limits.TokenBucket, Rate: 1, Window: 1000, Burst: 2},
 		"log":    {Algorithm: limits.SlidingLog, Rate: 2, Window: 1000},
 		"slots":  {Algorithm: limits.Concurrency, Rate: 1, Window: 1000},
 	}
 
-	check := func(resource string, at fsm.Time) history.Op { return told(resource, KindCheck, at, true) }
+	check := func(resource string, at fsm.Time) history.Op { return opAt(resource, KindCheck, at, true) }
 	lease := func(from, to time.Duration) history.Op {
-		op := told("bucket", KindLease, 0, true)
+		op := opAt("bucket", KindLease, 0, true)
 		op.Trace = client.Trace{}
 		op.Call = from * time.Millisecond
 		op.Return = to * time.Millisecond
 		return op
 	}
 
-	release := func(at fsm.Time) history.Op { return told("slots", KindRelease, at, false) }
+	release := func(at fsm.Time) history.Op { return opAt("slots", KindRelease, at, false) }
 	unknown := func(op history.Op) history.Op {
 		op.Outcome = history.Unknown
 		op.Output = nil
@@ -46,16 +46,16 @@ func TestOverAdmissionIsFoundInTheAnswers(t *testing.T) {
 	}
 
 	for _, test := range []struct {
-		name   string
-		ops    []history.Op
-		broken bool
+		name          string
+		ops           []history.Op
+		wantViolation bool
 	}{
 		{"a burst", []history.Op{check("bucket", 100), check("bucket", 100)}, false},
 		{"a burst and one more", []history.Op{check("bucket", 100), check("bucket", 100), check("bucket", 1099)}, true},
-		{"one that was denied", []history.Op{check("bucket", 100), check("bucket", 100), told("bucket", KindCheck, 200, false)}, false},
+		{"one that was denied", []history.Op{check("bucket", 100), check("bucket", 100), opAt("bucket", KindCheck, 200, false)}, false},
 		{"one of unknown outcome", []history.Op{check("bucket", 100), check("bucket", 100), unknown(check("bucket", 1000))}, false},
-		{"after a reset", []history.Op{check("bucket", 100), check("bucket", 100), told("bucket", KindReset, 500, false), check("bucket", 600)}, false},
-		{"too many after a reset", []history.Op{told("bucket", KindReset, 500, false), check("bucket", 600), check("bucket", 600), check("bucket", 600)}, true},
+		{"after a reset", []history.Op{check("bucket", 100), check("bucket", 100), opAt("bucket", KindReset, 500, false), check("bucket", 600)}, false},
+		{"too many after a reset", []history.Op{opAt("bucket", KindReset, 500, false), check("bucket", 600), check("bucket", 600), check("bucket", 600)}, true},
 		{"one of a lease too many", []history.Op{check("bucket", 100), check("bucket", 120), lease(105, 110)}, true},
 		{"one of a lease, maybe spent later", []history.Op{check("bucket", 100), check("bucket", 100), lease(105, 1105)}, false},
 		{"too many checks during a long lease call", []history.Op{lease(5, 2005), check("bucket", 100), check("bucket", 100), check("bucket", 1099)}, true},
@@ -68,12 +68,12 @@ func TestOverAdmissionIsFoundInTheAnswers(t *testing.T) {
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			at := func(d time.Duration) (fsm.Time, fsm.Time) { ms := fsm.Time(d.Milliseconds()); return ms, ms }
-			j := judgePromises(test.ops, rules, at)
+			j := checkOverAdmission(test.ops, rules, at)
 			if idle := j.Idle(); len(idle) > 0 {
-				t.Errorf("got no %s", idle)
+				t.Errorf("the checker examined no %s", idle)
 			}
-			if (len(j.Violations) > 0) != test.broken {
-				t.Errorf("broken should be %v: %v", test.broken, j.Violations)
+			if (len(j.Violations) > 0) != test.wantViolation {
+				t.Errorf("want violation %v, got %v", test.wantViolation, j.Violations)
 			}
 		})
 	}

@@ -21,7 +21,7 @@ import (
 // Each resource has one policy, which counts by client.
 const (
 	resourceSum     = "sum"     // never denies, and its window never ends: the count is the sum of all checks
-	resourceReserve = "reserve" // the same, for reservations and recorded tokens
+	resourceReserve = "reserve" // like resourceSum, but for reservations and recorded tokens
 	resourceLease   = "lease"
 	resourceSlots   = "slots"
 	resourceChanged = "changed" // its policy changes
@@ -29,8 +29,8 @@ const (
 
 var (
 	simPolicies = []*pb.CreatePolicyRequest{
-		{Name: resourceSum, Algorithm: "fixed_window", RateLimit: 1_000_000, TimeWindow: neverEnds},
-		{Name: resourceReserve, Algorithm: "fixed_window", RateLimit: 1_000_000, TimeWindow: neverEnds},
+		{Name: resourceSum, Algorithm: "fixed_window", RateLimit: 1_000_000, TimeWindow: endlessWindowSeconds},
+		{Name: resourceReserve, Algorithm: "fixed_window", RateLimit: 1_000_000, TimeWindow: endlessWindowSeconds},
 		{Name: "token_bucket", Algorithm: "token_bucket", RateLimit: 20, TimeWindow: 60, BurstCapacity: 10},
 		{Name: "sliding_window", Algorithm: "sliding_window", RateLimit: 15, TimeWindow: 60},
 		{Name: "sliding_log", Algorithm: "sliding_log", RateLimit: 10, TimeWindow: 45},
@@ -48,37 +48,37 @@ var (
 	simSubjects = []string{"ann", "bob", "cid", "dot"}
 )
 
-// reserveTTL is how long reservations last if they are not settled.
-const reserveTTL = 20 * time.Second
+// reservationTTL is how long reservations last if they are not settled.
+const reservationTTL = 20 * time.Second
 
-// simLoad is the load for simulations: every operation with every algorithm, and a policy that changes.
+// simLoad is the workload for simulations: every operation with every algorithm, and a policy that changes.
 type simLoad struct {
-	admin   *client.Client
-	changed string        // the id of the policy that changes
-	changes atomic.Uint32 // number of requested changes
+	admin            *client.Client
+	changingPolicyID string        // the id of the policy that changes
+	changes          atomic.Uint32 // number of requested changes
 }
 
 func newSimLoad() models.Load { return &simLoad{} }
 
 // Prepare implements models.Preparer. It creates the policies and uses each limit once, so that the model knows the
 // limits of later queries.
-func (l *simLoad) Prepare(ctx context.Context, by *models.Process) error {
-	l.admin = by.Client
-	for _, q := range simPolicies {
+func (l *simLoad) Prepare(ctx context.Context, proc *models.Process) error {
+	l.admin = proc.Client
+	for _, req := range simPolicies {
 		p, err := MakePolicy(ctx, l.admin, &pb.CreatePolicyRequest{
-			Name: q.Name, Algorithm: q.Algorithm, RateLimit: q.RateLimit, TimeWindow: q.TimeWindow, BurstCapacity: q.BurstCapacity, OnUnavailable: "deny",
+			Name: req.Name, Algorithm: req.Algorithm, RateLimit: req.RateLimit, TimeWindow: req.TimeWindow, BurstCapacity: req.BurstCapacity, OnUnavailable: "deny",
 		})
 		if err != nil {
 			return err
 		}
-		if q.Name == resourceChanged {
-			l.changed = p.PolicyId
+		if req.Name == resourceChanged {
+			l.changingPolicyID = p.PolicyId
 		}
 	}
 
 	for _, resource := range append(slices.Clone(simChecked), resourceSum) {
-		for _, subject := range simSubjects {
-			_, _ = decide(by, KindCheck, sdklimits.Request{Client: subject, Resource: resource, Weight: 1}) // the history records the outcome
+		for _, clientID := range simSubjects {
+			_, _ = decide(proc, KindCheck, sdklimits.Request{Client: clientID, Resource: resource, Weight: 1}) // the history records the outcome
 		}
 	}
 	return nil
@@ -92,76 +92,77 @@ func (l *simLoad) Callers() []models.Caller {
 }
 
 // request returns a request for a random client and resource.
-func (l *simLoad) request(by *models.Process) sdklimits.Request {
+func (l *simLoad) request(proc *models.Process) sdklimits.Request {
 	return sdklimits.Request{
-		Client: simSubjects[by.Rand.IntN(len(simSubjects))], Weight: uint32(1 + by.Rand.IntN(3)), Resource: simChecked[by.Rand.IntN(len(simChecked))],
+		Client: simSubjects[proc.Rand.IntN(len(simSubjects))], Weight: uint32(1 + proc.Rand.IntN(3)), Resource: simChecked[proc.Rand.IntN(len(simChecked))],
 	}
 }
 
-func (l *simLoad) read(by *models.Process) error {
-	if q := l.request(by); by.Rand.IntN(3) > 0 {
-		_, err := decide(by, KindPeek, q)
+func (l *simLoad) read(proc *models.Process) error {
+	if req := l.request(proc); proc.Rand.IntN(3) > 0 {
+		_, err := decide(proc, KindPeek, req)
 		return err
 	} else {
-		return l.status(by, q)
+		return l.status(proc, req)
 	}
 }
 
-func (l *simLoad) status(by *models.Process, q sdklimits.Request) error {
-	return by.Do(Op{Kind: KindStatus, Request: q, Limited: true}, func(ctx context.Context) (any, error) { return by.Client.Limits().Status(ctx, q) })
+func (l *simLoad) status(proc *models.Process, req sdklimits.Request) error {
+	return proc.Do(Op{Kind: KindStatus, Request: req, Limited: true}, func(ctx context.Context) (any, error) { return proc.Client.Limits().Status(ctx, req) })
 }
 
-func (l *simLoad) step(by *models.Process) (err error) {
-	q := l.request(by)
-	switch n := by.Rand.IntN(100); {
+// step runs one random operation. The case bounds are cumulative percentages.
+func (l *simLoad) step(proc *models.Process) (err error) {
+	req := l.request(proc)
+	switch n := proc.Rand.IntN(100); {
 	case n < 30:
-		q.Resource = resourceSum
-		_, err = decide(by, KindCheck, q)
+		req.Resource = resourceSum
+		_, err = decide(proc, KindCheck, req)
 	case n < 60:
-		_, err = decide(by, KindCheck, q)
+		_, err = decide(proc, KindCheck, req)
 	case n < 70:
-		q.Resource, q.Weight = resourceReserve, uint32(1+by.Rand.IntN(9))
-		if by.Rand.IntN(4) == 0 {
-			err = l.record(by, q)
+		req.Resource, req.Weight = resourceReserve, uint32(1+proc.Rand.IntN(9))
+		if proc.Rand.IntN(4) == 0 {
+			err = l.record(proc, req)
 		} else {
-			err = l.reserve(by, q)
+			err = l.reserve(proc, req)
 		}
 	case n < 80:
-		q.Resource = resourceLease
-		for range 1 + by.Rand.IntN(8) { // leases are for clients that ask often
-			q.Weight = uint32(1 + by.Rand.IntN(2))
-			_, err = decide(by, KindLease, q)
-			time.Sleep(time.Duration(by.Rand.IntN(200)) * time.Millisecond)
+		req.Resource = resourceLease
+		for range 1 + proc.Rand.IntN(8) { // several requests in a row, so that one lease serves more than one
+			req.Weight = uint32(1 + proc.Rand.IntN(2))
+			_, err = decide(proc, KindLease, req)
+			time.Sleep(time.Duration(proc.Rand.IntN(200)) * time.Millisecond)
 		}
 	case n < 88:
-		q.Resource = resourceSlots
-		q.Weight = 1
-		err = l.slot(by, q)
+		req.Resource = resourceSlots
+		req.Weight = 1
+		err = l.acquireAndRelease(proc, req)
 	case n < 94:
-		_, err = decide(by, KindPeek, q)
+		_, err = decide(proc, KindPeek, req)
 	case n < 97:
-		q.Resource = resourceSum
-		err = l.status(by, q)
+		req.Resource = resourceSum
+		err = l.status(proc, req)
 	case n < 98:
-		err = by.Do(Op{Kind: KindReset, Request: q, Limited: true}, func(ctx context.Context) (any, error) { return by.Client.Limits().Reset(ctx, q) })
+		err = proc.Do(Op{Kind: KindReset, Request: req, Limited: true}, func(ctx context.Context) (any, error) { return proc.Client.Limits().Reset(ctx, req) })
 	default:
 		n := l.changes.Add(1)
-		rate, text := 5+n%10, fmt.Sprint("change ", n) // a new text, because an update that changes nothing has no revision
-		err = by.Do(PolicyOp{l.changed, rate}, func(ctx context.Context) (any, error) {
+		rate, text := 5+n%10, fmt.Sprint("change ", n) // a unique description, because a no-op update creates no revision
+		err = proc.Do(PolicyOp{l.changingPolicyID, rate}, func(ctx context.Context) (any, error) {
 			ctx, cancel := context.WithTimeout(ctx, plainCallTimeout)
 			defer cancel()
-			return pb.NewPoliciesClient(l.admin.Conn()).UpdatePolicy(ctx, &pb.UpdatePolicyRequest{PolicyId: l.changed, RateLimit: &rate, Description: &text})
+			return pb.NewPoliciesClient(l.admin.Conn()).UpdatePolicy(ctx, &pb.UpdatePolicyRequest{PolicyId: l.changingPolicyID, RateLimit: &rate, Description: &text})
 		})
 	}
 
 	return err
 }
 
-func (l *simLoad) reserve(by *models.Process, q sdklimits.Request) error {
+func (l *simLoad) reserve(proc *models.Process, req sdklimits.Request) error {
 	var r *sdklimits.Reservation
-	err := by.Do(Op{Kind: KindReserve, Request: q, Limited: true}, func(ctx context.Context) (any, error) {
+	err := proc.Do(Op{Kind: KindReserve, Request: req, Limited: true}, func(ctx context.Context) (any, error) {
 		var err error
-		if r, err = by.Client.Limits().Reserve(ctx, q, reserveTTL); err != nil {
+		if r, err = proc.Client.Limits().Reserve(ctx, req, reservationTTL); err != nil {
 			return nil, err
 		}
 		return r.Decision, nil
@@ -171,31 +172,31 @@ func (l *simLoad) reserve(by *models.Process, q sdklimits.Request) error {
 		return err
 	}
 
-	time.Sleep(time.Duration(by.Rand.IntN(2000)) * time.Millisecond)
-	switch by.Rand.IntN(4) {
+	time.Sleep(time.Duration(proc.Rand.IntN(2000)) * time.Millisecond)
+	switch proc.Rand.IntN(4) {
 	case 0:
 		return nil // the reservation expires
 	case 1:
-		return by.Do(Op{Kind: KindRefund, Request: q, Limited: true}, func(ctx context.Context) (any, error) { return nil, r.Refund(ctx) })
+		return proc.Do(Op{Kind: KindRefund, Request: req, Limited: true}, func(ctx context.Context) (any, error) { return nil, r.Refund(ctx) })
 	default:
-		actual := uint32(by.Rand.IntN(12))
-		return by.Do(Op{Kind: KindCommit, Request: q, Actual: actual, Limited: true}, func(ctx context.Context) (any, error) { return nil, r.Commit(ctx, actual) })
+		actual := uint32(proc.Rand.IntN(12))
+		return proc.Do(Op{Kind: KindCommit, Request: req, Actual: actual, Limited: true}, func(ctx context.Context) (any, error) { return nil, r.Commit(ctx, actual) })
 	}
 }
 
-func (l *simLoad) record(by *models.Process, q sdklimits.Request) error {
-	return by.Do(Op{Kind: KindRecord, Request: q, Actual: q.Weight, Limited: true}, func(ctx context.Context) (any, error) {
-		return by.Client.Limits().Record(ctx, q, int32(q.Weight))
+func (l *simLoad) record(proc *models.Process, req sdklimits.Request) error {
+	return proc.Do(Op{Kind: KindRecord, Request: req, Actual: req.Weight, Limited: true}, func(ctx context.Context) (any, error) {
+		return proc.Client.Limits().Record(ctx, req, int32(req.Weight))
 	})
 }
 
-func (l *simLoad) slot(by *models.Process, q sdklimits.Request) error {
-	d, err := decide(by, KindCheck, q)
+func (l *simLoad) acquireAndRelease(proc *models.Process, req sdklimits.Request) error {
+	d, err := decide(proc, KindCheck, req)
 	if d.ReleaseToken == "" {
 		return err
 	}
-	time.Sleep(time.Duration(by.Rand.IntN(3000)) * time.Millisecond)
-	return release(by, q, d.ReleaseToken)
+	time.Sleep(time.Duration(proc.Rand.IntN(3000)) * time.Millisecond)
+	return release(proc, req, d.ReleaseToken)
 }
 
 // Press implements models.Overloader.
@@ -203,8 +204,8 @@ func (l *simLoad) Press(ctx context.Context, cl *client.Client, _ uint32) {
 	_, _ = cl.Limits().Check(ctx, sdklimits.Request{Client: "all", Resource: resourceSum})
 }
 
-// plainCallTimeout is the SDK's default, which calls on its bare connection lack. Without it, a request to a node that cannot
-// receive waits for the end of that fault.
+// plainCallTimeout equals the SDK's default timeout, which does not apply to raw gRPC calls on its connection. Without a
+// timeout, a request to an unreachable node would block until the injected fault ends.
 const plainCallTimeout = 10 * time.Second
 
 // MayFail implements models.FailureAllower. The SDK waits only two seconds for a lease, and has no fallback before the first
@@ -221,25 +222,25 @@ func (l *simLoad) MayFail(op *history.Op) bool {
 
 // Finish implements models.Finisher: it compares the counters whose windows never end, and the policy that changes,
 // with the responses to clients. All reservations must have been settled or have expired.
-func (l *simLoad) Finish(ctx context.Context, by *models.Process) (j models.Judged) {
-	ops := by.History.Ops()
+func (l *simLoad) Finish(ctx context.Context, proc *models.Process) (j models.Judged) {
+	ops := proc.History.Ops()
 	want := simSums(ops)
 	for _, resource := range []string{resourceSum, resourceReserve} {
-		for _, subject := range simSubjects {
-			d, err := by.Client.Limits().Peek(ctx, sdklimits.Request{Client: subject, Resource: resource})
+		for _, clientID := range simSubjects {
+			d, err := proc.Client.Limits().Peek(ctx, sdklimits.Request{Client: clientID, Resource: resource})
 			if err != nil || len(d.Limits) != 1 {
-				j.Violations = append(j.Violations, models.Violationf(models.BrokenSum, "read %s of %s: %d limits, %v", resource, subject, len(d.Limits), err))
+				j.Violations = append(j.Violations, models.Violationf(models.BrokenSum, "read %s of %s: %d limits, %v", resource, clientID, len(d.Limits), err))
 				continue
 			}
 
-			if b, used := want[resource+"/"+subject], uint64(d.Limits[0].Used); !b.Allow(used) {
+			if b, used := want[resource+"/"+clientID], uint64(d.Limits[0].Used); !b.Allow(used) {
 				j.Violations = append(j.Violations, models.Violationf(models.BrokenSum, "%s of %s has count %d, but %d was acknowledged and another %d has an unknown outcome; operations that did not succeed: %s",
-					resource, subject, used, b.Least, b.Most-b.Least, notDone(ops, resource, subject)))
+					resource, clientID, used, b.Least, b.Most-b.Least, describeUnsuccessfulOps(ops, resource, clientID)))
 			}
 		}
 	}
 
-	j.Violations = append(j.Violations, rememberedPolicies(ctx, l.admin, l.changed, ops)...)
+	j.Violations = append(j.Violations, checkPolicyHistory(ctx, l.admin, l.changingPolicyID, ops)...)
 	return j
 }
 
@@ -264,11 +265,11 @@ func simSums(ops []history.Op) map[string]models.Bounds {
 	return all
 }
 
-// notDone lists the operations on a counter that failed or whose outcome is unknown.
-func notDone(ops []history.Op, resource, subject string) string {
+// describeUnsuccessfulOps lists the operations on a counter that failed or whose outcome is unknown.
+func describeUnsuccessfulOps(ops []history.Op, resource, clientID string) string {
 	var b strings.Builder
 	for _, op := range ops {
-		if in, ok := op.Input.(Op); ok && op.Outcome != history.Definite && in.Request.Resource == resource && in.Request.Client == subject {
+		if in, ok := op.Input.(Op); ok && op.Outcome != history.Definite && in.Request.Resource == resource && in.Request.Client == clientID {
 			fmt.Fprintf(&b, "\n%v %v to %v: %s %d, %d: %s (%+v)", op.Outcome, op.Call, op.Return, in.Kind, in.Request.Weight, in.Actual, op.Error, op.Trace)
 		}
 	}
@@ -284,7 +285,7 @@ func simRules() map[string]limits.Params {
 
 // Judge implements models.Judge.
 func (l *simLoad) Judge(ops []history.Op, at models.ShardTimes) models.Judged {
-	return judgePromises(ops, simRules(), at)
+	return checkOverAdmission(ops, simRules(), at)
 }
 
 // Unclear implements models.Excuser: the model cannot know the rules of a policy that changes.
@@ -297,8 +298,8 @@ func (l *simLoad) Unclear(_ []history.Op, unclear []*history.Op) (n int) {
 	return n
 }
 
-// Sequences implements models.Sequencer. The state of a window or bucket depends on when an operation took effect. So
-// what follows an operation of unknown outcome is only checked for the window that never ends.
+// Sequences implements models.Sequencer. The state of a window or bucket depends on when an operation took effect, so
+// operations after an unknown outcome are checked only for resourceSum, whose window never ends.
 func (l *simLoad) Sequences() models.Sequences {
 	rules := simRules()
 	resource := func(op *history.Op) string { return op.Input.(Op).Request.Resource }

@@ -2,8 +2,8 @@
 // SDK uses it, and so do nodes on behalf of REST and gRPC clients.
 //
 // The shard deducts the tokens of a lease when it grants the lease, so all holders together never exceed the limit. A
-// holder measures the lease from when it sent the request, which is before the shard starts measuring, so the holder
-// always stops first.
+// holder starts the lease's TTL when it sends the request, earlier than the shard does, so the lease always expires at the
+// holder first.
 //
 // A Table is striped by key, and each stripe has a mutex that guards its buckets. No code holds two of these mutexes, or
 // holds one during a network call. The table owns one goroutine that returns idle leases, and at most one in-flight lease
@@ -19,14 +19,14 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// Request asks for a lease of Want tokens that lasts TTL, and ends the leases in Returns.
+// Request asks for a lease of Want tokens that lasts TTL, and gives back the leases in Returns.
 type Request struct {
 	Want    uint32
 	TTL     time.Duration
 	Returns []Return
 }
 
-// Return returns a lease of which Unused tokens were not used.
+// Return gives a lease back to the shard, which refunds its Unused tokens.
 type Return struct {
 	ID     uint64
 	Unused uint32
@@ -49,7 +49,7 @@ type Grant struct {
 // Mode says how to decide while the cluster cannot be reached.
 type Mode uint8
 
-// Modes.
+// Fallback modes, which correspond to a policy's on_unavailable setting.
 const (
 	Unknown Mode = iota // return an error
 	Allow
@@ -57,7 +57,7 @@ const (
 	Local // apply the last known rate locally
 )
 
-// Fallback is a Mode and the rate for Local.
+// Fallback describes how to decide during an outage. Rate, Window and Burst configure the token bucket of mode Local.
 type Fallback struct {
 	Mode   Mode
 	Rate   uint32
@@ -65,8 +65,8 @@ type Fallback struct {
 	Burst  uint32
 }
 
-// Asker sends a request for the tokens of a key to the cluster.
-type Asker[K comparable] func(ctx context.Context, key K, q Request) (Grant, error)
+// Asker sends a lease request for a key to the cluster.
+type Asker[K comparable] func(ctx context.Context, key K, req Request) (Grant, error)
 
 // ErrNotLeasable is returned for keys whose limits cannot be leased.
 var ErrNotLeasable = errors.New("lease: these limits cannot be leased")
@@ -83,39 +83,39 @@ type Decision struct {
 }
 
 const (
-	// DefaultTTL is the duration of leases. It is short, so that others can soon use the tokens of an idle holder.
+	// DefaultTTL is the duration of leases. It is short, so that an idle holder does not tie up tokens.
 	DefaultTTL = time.Second
-	// margin is how long before the end of a lease the holder stops using it, to allow for clock drift.
-	margin = 10 * time.Millisecond
+	// clockDriftMargin is how long before the end of a lease the holder stops using it, to allow for clock drift.
+	clockDriftMargin = 10 * time.Millisecond
 	// minWant and maxWant are the minimum and maximum number of tokens to request. The first request is for minWant.
 	minWant = 16
 	maxWant = 1 << 20
-	// maxDenied caps how long a denial is cached. The shard is then asked again, because other holders may have returned
+	// maxDenialTTL caps how long a denial is cached. The shard is then asked again, because other holders may have returned
 	// tokens.
-	maxDenied = 100 * time.Millisecond
-	// notLeasableFor is how long no lease is requested for a key that cannot be leased.
-	notLeasableFor = 30 * time.Second
-	// retryUnreachable is the backoff after a failed request.
-	retryUnreachable = 250 * time.Millisecond
-	requestTimeout   = 2 * time.Second
-	// rememberFor is how long the table remembers an unused key: its fallback, and whether it can be leased. If there
-	// are more than maxKeys, unused keys are forgotten at once.
-	rememberFor = 10 * time.Minute
-	maxKeys     = 1 << 14 // limited because each tick visits all keys
-	numStripes  = 64
+	maxDenialTTL = 100 * time.Millisecond
+	// notLeasableTTL is how long no lease is requested for a key that cannot be leased.
+	notLeasableTTL = 30 * time.Second
+	// failureBackoff is the backoff after a failed request.
+	failureBackoff = 250 * time.Millisecond
+	requestTimeout = 2 * time.Second
+	// idleKeyTTL is how long the table caches an unused key's fallback and whether the key can be leased. Beyond maxKeys,
+	// unused keys are evicted without waiting.
+	idleKeyTTL = 10 * time.Minute
+	maxKeys    = 1 << 14 // limited because each sweep visits all keys
+	numStripes = 64
 )
 
 // Table holds the leases of many keys. Its methods are safe for concurrent use.
 type Table[K comparable] struct {
-	ask  Asker[K]
-	hash func(K) uint64
-	ttl  time.Duration
+	requestLease Asker[K]
+	hash         func(K) uint64
+	ttl          time.Duration
 
-	stripes [numStripes]stripe[K]
-	inUse   chan struct{} // signals that a key was added
-	ctx     context.Context
-	stop    context.CancelFunc
-	work    sync.WaitGroup
+	stripes  [numStripes]stripe[K]
+	keyAdded chan struct{} // signals that a key was added
+	closeCtx context.Context
+	cancel   context.CancelFunc
+	wg       sync.WaitGroup
 }
 
 type stripe[K comparable] struct {
@@ -125,38 +125,40 @@ type stripe[K comparable] struct {
 
 // bucket holds the leases of one key. It is guarded by the mutex of its stripe.
 type bucket struct {
-	grants           []grant   // in ascending order of until
+	grants           []grant   // sorted by expiry
 	deniedUntil      time.Time // until then, requests that the leases cannot cover are denied locally
 	retryAt          time.Time // when tokens may be available again, according to the shard
-	notLeasableUntil time.Time // set if the key cannot be leased
-	failedUntil      time.Time // set if the last request failed
+	notLeasableUntil time.Time // until then, the key is known not to be leasable
+	backoffUntil     time.Time // until then, no request is sent, because the last one failed
 	fallback         Fallback
-	local            localBucket
-	err              error // error of the last failed request
+	// local enforces the fallback rate in mode Local.
+	local localBucket
+	err   error // error of the last failed request
 
-	lastUsed time.Time     // last call of take
-	inFlight chan struct{} // closed when the in-flight request completes; nil if there is none
-	idle     bool          // no call of take since the last tick
-	taken    uint64        // tokens taken since the last request
-	since    time.Time     // time of the last request
-	want     uint32        // size of the last request
+	lastUsed      time.Time     // last call of take
+	inFlight      chan struct{} // closed when the in-flight request completes; nil if there is none
+	idle          bool          // no call of take since the last sweep
+	taken         uint64        // tokens taken since the last request
+	lastRequestAt time.Time     // time of the last request
+	want          uint32        // size of the last request
 }
 
+// grant is a lease that the table holds.
 type grant struct {
-	id    uint64
-	left  uint32
-	until time.Time
+	id        uint64
+	left      uint32
+	expiresAt time.Time
 }
 
 // New returns a table. hash distributes the keys over the lock stripes. Close must be called to stop it.
 func New[K comparable](ask Asker[K], hash func(K) uint64) *Table[K] {
-	t := &Table[K]{ask: ask, hash: hash, ttl: DefaultTTL, inUse: make(chan struct{}, 1)}
+	t := &Table[K]{requestLease: ask, hash: hash, ttl: DefaultTTL, keyAdded: make(chan struct{}, 1)}
 	for i := range t.stripes {
 		t.stripes[i].buckets = make(map[K]*bucket)
 	}
 
-	t.ctx, t.stop = context.WithCancel(context.Background())
-	t.work.Go(t.tick)
+	t.closeCtx, t.cancel = context.WithCancel(context.Background())
+	t.wg.Go(t.sweepLoop)
 	return t
 }
 
@@ -187,13 +189,14 @@ func (t *Table[K]) Take(ctx context.Context, key K, weight uint32) (Decision, er
 		case <-inFlight:
 		case <-ctx.Done():
 			return Decision{}, ctx.Err()
-		case <-t.ctx.Done():
+		case <-t.closeCtx.Done():
 			return Decision{}, context.Canceled
 		}
 	}
 }
 
-// Now is like Take, but never waits. ok is false if it cannot decide immediately.
+// Now decides on a request without blocking. ok is false if that is impossible, for example because the key has no lease
+// yet. Like Take, it requests a lease in the background when needed.
 func (t *Table[K]) Now(key K, weight uint32) (d Decision, ok bool) {
 	s := &t.stripes[t.hash(key)%numStripes]
 	now := time.Now()
@@ -210,8 +213,8 @@ func (t *Table[K]) Now(key K, weight uint32) (d Decision, ok bool) {
 	return d, done && err == nil
 }
 
-// Unreachable decides on a request while the cluster cannot be reached, for keys that cannot be leased. It uses the
-// last known fallback of the key, and returns false if there is none.
+// Unreachable decides on a request by the key's last known fallback, and returns false if there is none. Callers use it
+// for keys that cannot be leased, after their own check has failed to reach the cluster.
 func (t *Table[K]) Unreachable(key K, weight uint32) (Decision, bool) {
 	s := &t.stripes[t.hash(key)%numStripes]
 	s.mu.Lock()
@@ -222,7 +225,7 @@ func (t *Table[K]) Unreachable(key K, weight uint32) (Decision, bool) {
 		return Decision{}, false
 	}
 
-	d, _ := b.unreachable(time.Now(), weight)
+	d, _ := b.decideByFallback(time.Now(), weight)
 	return d, true
 }
 
@@ -230,10 +233,10 @@ func (t *Table[K]) Unreachable(key K, weight uint32) (Decision, bool) {
 func (t *Table[K]) bucket(s *stripe[K], key K, now time.Time) *bucket {
 	b := s.buckets[key]
 	if b == nil {
-		b = &bucket{since: now, want: minWant}
+		b = &bucket{lastRequestAt: now, want: minWant}
 		s.buckets[key] = b
 		select {
-		case t.inUse <- struct{}{}:
+		case t.keyAdded <- struct{}{}:
 		default:
 		}
 	}
@@ -246,7 +249,7 @@ func (b *bucket) take(now time.Time, weight uint32) (d Decision, err error, done
 	b.idle = false
 	b.lastUsed = now
 
-	left := b.left(now)
+	left := b.available(now)
 	if left >= weight {
 		b.taken += uint64(weight)
 		b.use(weight)
@@ -258,23 +261,23 @@ func (b *bucket) take(now time.Time, weight uint32) (d Decision, err error, done
 		return Decision{}, ErrNotLeasable, true
 	case now.Before(b.deniedUntil):
 		return Decision{Left: left, Retry: max(b.retryAt.Sub(now), time.Millisecond)}, nil, true
-	case now.Before(b.failedUntil):
-		d, err := b.unreachable(now, weight)
+	case now.Before(b.backoffUntil):
+		d, err := b.decideByFallback(now, weight)
 		return d, err, true
 	}
 
 	return Decision{}, nil, false
 }
 
-// left removes expired leases and returns the number of tokens in the others.
-func (b *bucket) left(now time.Time) uint32 {
-	gone := 0
-	for gone < len(b.grants) && !inject.On(inject.SpendLate) && !now.Before(b.grants[gone].until) {
-		gone++
+// available removes expired leases and returns the number of tokens in the others.
+func (b *bucket) available(now time.Time) uint32 {
+	expired := 0
+	for expired < len(b.grants) && !inject.On(inject.SpendLate) && !now.Before(b.grants[expired].expiresAt) {
+		expired++
 	}
 
-	if gone > 0 {
-		b.grants = append(b.grants[:0], b.grants[gone:]...)
+	if expired > 0 {
+		b.grants = append(b.grants[:0], b.grants[expired:]...)
 	}
 
 	var left uint32
@@ -305,36 +308,36 @@ func (b *bucket) use(n uint32) {
 // needsRefill reports whether to request another lease: if the current request was not served, or if less than half of a lease
 // is left, so that the next lease arrives before this one runs out.
 func (b *bucket) needsRefill(now time.Time, weight uint32, served bool) bool {
-	if now.Before(b.notLeasableUntil) || now.Before(b.deniedUntil) || now.Before(b.failedUntil) {
+	if now.Before(b.notLeasableUntil) || now.Before(b.deniedUntil) || now.Before(b.backoffUntil) {
 		return false
 	}
-	return !served || b.left(now) < b.want/2
+	return !served || b.available(now) < b.want/2
 }
 
 // refill requests a lease in the background. The caller holds s.mu.
 func (t *Table[K]) refill(s *stripe[K], b *bucket, key K, weight uint32, now time.Time) {
-	if t.ctx.Err() != nil {
+	if t.closeCtx.Err() != nil {
 		return
 	}
 
 	b.inFlight = make(chan struct{})
 
-	// Request 1.5 times as many tokens as were recently used in the duration of a lease.
-	if passed := now.Sub(b.since); passed > 0 {
-		rate := float64(b.taken) * float64(t.ttl) / float64(max(passed, t.ttl/20))
+	// Request 1.5 times the recent usage per TTL, but at least half of the previous request, to smooth out dips.
+	if elapsed := now.Sub(b.lastRequestAt); elapsed > 0 {
+		rate := float64(b.taken) * float64(t.ttl) / float64(max(elapsed, t.ttl/20))
 		b.want = uint32(min(max(rate*1.5, float64(b.want)/2, minWant), maxWant))
 	}
 
 	b.taken = 0
-	b.since = now
+	b.lastRequestAt = now
 
 	want := max(b.want, weight)
-	t.work.Go(func() {
-		ctx, cancel := context.WithTimeout(t.ctx, requestTimeout)
+	t.wg.Go(func() {
+		ctx, cancel := context.WithTimeout(t.closeCtx, requestTimeout)
 		defer cancel()
 
 		sent := time.Now()
-		g, err := t.ask(ctx, key, Request{Want: want, TTL: t.ttl})
+		g, err := t.requestLease(ctx, key, Request{Want: want, TTL: t.ttl})
 
 		s.mu.Lock()
 		defer s.mu.Unlock()
@@ -350,32 +353,33 @@ func (b *bucket) handleResponse(g Grant, err error, sent time.Time, weight uint3
 	now := time.Now()
 	if err != nil {
 		b.err = err
-		b.failedUntil = now.Add(retryUnreachable)
+		b.backoffUntil = now.Add(failureBackoff)
 		return
 	}
 
 	b.fallback = g.Fallback
 	b.local.reset()
 	if !g.Leasable {
-		b.notLeasableUntil = now.Add(notLeasableFor)
+		b.notLeasableUntil = now.Add(notLeasableTTL)
 		return
 	}
 
 	if g.Granted > 0 {
-		b.add(grant{id: g.ID, left: g.Granted, until: sent.Add(g.Valid - margin)})
+		b.add(grant{id: g.ID, left: g.Granted, expiresAt: sent.Add(g.Valid - clockDriftMargin)})
 	}
 
-	// The shard grants at most half of the free tokens, so about as many are still free. If these would be enough, the
-	// next take asks again. Otherwise, deny for a while.
-	if uint64(b.left(now))+uint64(g.Granted) < uint64(weight) {
+	// The shard grants at most half of the free tokens, so about g.Granted are still free. If those would cover the
+	// check, the next take requests another lease. Otherwise, cache the denial.
+	if uint64(b.available(now))+uint64(g.Granted) < uint64(weight) {
 		b.retryAt = now.Add(g.Retry)
-		b.deniedUntil = now.Add(min(max(g.Retry, time.Millisecond), maxDenied))
+		b.deniedUntil = now.Add(min(max(g.Retry, time.Millisecond), maxDenialTTL))
 	}
 }
 
+// add inserts a lease, keeping b.grants sorted by expiry.
 func (b *bucket) add(g grant) {
 	i := len(b.grants)
-	for i > 0 && b.grants[i-1].until.After(g.until) {
+	for i > 0 && b.grants[i-1].expiresAt.After(g.expiresAt) {
 		i--
 	}
 
@@ -384,13 +388,13 @@ func (b *bucket) add(g grant) {
 	b.grants[i] = g
 }
 
-// unreachable decides according to the fallback.
-func (b *bucket) unreachable(now time.Time, weight uint32) (Decision, error) {
+// decideByFallback decides according to the fallback.
+func (b *bucket) decideByFallback(now time.Time, weight uint32) (Decision, error) {
 	switch b.fallback.Mode {
 	case Allow:
 		return Decision{Allowed: true, Fallback: true}, nil
 	case Deny:
-		return Decision{Retry: retryUnreachable, Fallback: true}, nil
+		return Decision{Retry: failureBackoff, Fallback: true}, nil
 	case Local:
 		allowed, retry := b.local.take(now, weight, b.fallback)
 		return Decision{Allowed: allowed, Retry: retry, Fallback: true}, nil
@@ -398,38 +402,39 @@ func (b *bucket) unreachable(now time.Time, weight uint32) (Decision, error) {
 	return Decision{}, b.err
 }
 
-// tick periodically returns the leases of idle keys and evicts unused keys. It sleeps while the table is empty.
-func (t *Table[K]) tick() {
+// sweepLoop calls sweep four times per TTL. It sleeps while the table is empty.
+func (t *Table[K]) sweepLoop() {
 	for {
 		select {
-		case <-t.ctx.Done():
+		case <-t.closeCtx.Done():
 			return
-		case <-t.inUse:
+		case <-t.keyAdded:
 		}
 
-		for every := time.NewTimer(t.ttl / 4); ; every.Reset(t.ttl / 4) {
+		for timer := time.NewTimer(t.ttl / 4); ; timer.Reset(t.ttl / 4) {
 			select {
-			case <-t.ctx.Done():
-				every.Stop()
+			case <-t.closeCtx.Done():
+				timer.Stop()
 				return
-			case <-every.C:
+			case <-timer.C:
 			}
 
-			if t.sweep(t.ctx, false) == 0 {
+			if t.sweep(t.closeCtx, false) == 0 {
 				break
 			}
 		}
 	}
 }
 
-// sweep returns the leases of idle keys, or of all keys. It reports how many keys are left.
+// sweep gives back the leases of keys that were idle since the previous sweep, or of all keys if all is set, and evicts
+// unused keys. It returns the number of keys that remain.
 func (t *Table[K]) sweep(ctx context.Context, all bool) (keys int) {
-	type back struct {
+	type keyReturns struct {
 		key     K
 		returns []Return
 	}
 
-	var list []back
+	var list []keyReturns
 	now := time.Now()
 	for i := range t.stripes {
 		s := &t.stripes[i]
@@ -444,9 +449,9 @@ func (t *Table[K]) sweep(ctx context.Context, all bool) (keys int) {
 				continue
 			}
 
-			if b.left(now) > 0 {
-				list = append(list, back{key, b.returnGrants()})
-			} else if len(b.grants) == 0 && (now.Sub(b.lastUsed) > rememberFor || len(s.buckets) > maxKeys/numStripes) {
+			if b.available(now) > 0 {
+				list = append(list, keyReturns{key, b.returnGrants()})
+			} else if len(b.grants) == 0 && (now.Sub(b.lastUsed) > idleKeyTTL || len(s.buckets) > maxKeys/numStripes) {
 				delete(s.buckets, key)
 			}
 		}
@@ -456,13 +461,14 @@ func (t *Table[K]) sweep(ctx context.Context, all bool) (keys int) {
 	}
 
 	for _, r := range list {
-		if _, err := t.ask(ctx, r.key, Request{TTL: t.ttl, Returns: r.returns}); err != nil && ctx.Err() != nil {
-			return keys // the other leases expire
+		if _, err := t.requestLease(ctx, r.key, Request{TTL: t.ttl, Returns: r.returns}); err != nil && ctx.Err() != nil {
+			return keys // the remaining leases expire at the shard
 		}
 	}
 	return keys
 }
 
+// returnGrants removes all leases from the bucket and lists those with unused tokens.
 func (b *bucket) returnGrants() []Return {
 	var returns []Return
 	for _, g := range b.grants {
@@ -477,36 +483,36 @@ func (b *bucket) returnGrants() []Return {
 
 // Close stops the table and returns all leases. If ctx ends before that, the remaining leases expire.
 func (t *Table[K]) Close(ctx context.Context) {
-	t.stop()
-	t.work.Wait()
+	t.cancel()
+	t.wg.Wait()
 	t.sweep(ctx, true)
 }
 
-// localBucket is the token bucket for Local.
+// localBucket is the token bucket that enforces the fallback rate in mode Local.
 type localBucket struct {
-	level float64
-	at    time.Time
+	tokens     float64
+	refilledAt time.Time
 }
 
 func (l *localBucket) reset() { *l = localBucket{} }
 
 func (l *localBucket) take(now time.Time, weight uint32, f Fallback) (bool, time.Duration) {
 	if f.Window <= 0 {
-		return false, retryUnreachable
+		return false, failureBackoff
 	}
 
 	perSecond := float64(f.Rate) / f.Window.Seconds()
 	burst := float64(max(f.Burst, 1))
-	if l.at.IsZero() {
-		l.at = now // start empty, because the tokens used before are unknown
+	if l.refilledAt.IsZero() {
+		l.refilledAt = now // start empty, because the tokens used before are unknown
 	}
 
-	l.level = min(l.level+now.Sub(l.at).Seconds()*perSecond, burst)
-	l.at = now
-	if l.level < float64(weight) {
-		return false, max(time.Duration((float64(weight)-l.level)/perSecond*float64(time.Second)), time.Millisecond)
+	l.tokens = min(l.tokens+now.Sub(l.refilledAt).Seconds()*perSecond, burst)
+	l.refilledAt = now
+	if l.tokens < float64(weight) {
+		return false, max(time.Duration((float64(weight)-l.tokens)/perSecond*float64(time.Second)), time.Millisecond)
 	}
 
-	l.level -= float64(weight)
+	l.tokens -= float64(weight)
 	return true, 0
 }

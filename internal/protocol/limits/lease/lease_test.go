@@ -12,9 +12,9 @@ import (
 	"github.com/zeebo/xxh3"
 )
 
-// window simulates a shard with one fixed-window limit for each key, and a slow network that loses responses. As in the
+// fakeShard simulates a shard with one fixed-window limit for each key, and a slow network that loses responses. As in the
 // real shard, granted tokens are deducted, and a lease ends with the window at the latest.
-type window struct {
+type fakeShard struct {
 	limit    uint32
 	length   time.Duration
 	up, down func() time.Duration // delays of requests and responses
@@ -22,38 +22,38 @@ type window struct {
 
 	mu       sync.Mutex
 	fail     error // if set, all requests fail with it
-	keys     map[string]*windowKey
+	keys     map[string]*windowState
 	requests []Request
 	next     uint64
 }
 
-type windowKey struct {
-	number int64 // of the window
+type windowState struct {
+	number int64 // index of the current window
 	used   uint32
 	leases map[uint64]uint32 // granted in this window
 }
 
-func newWindow(limit uint32, length time.Duration) *window {
+func newFakeShard(limit uint32, length time.Duration) *fakeShard {
 	none := func() time.Duration { return 0 }
-	return &window{limit: limit, length: length, up: none, down: none, lose: func() bool { return false }, keys: make(map[string]*windowKey)}
+	return &fakeShard{limit: limit, length: length, up: none, down: none, lose: func() bool { return false }, keys: make(map[string]*windowState)}
 }
 
-// set changes the shard concurrently with requests.
-func (w *window) set(change func()) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
+// set calls change with the shard locked, because requests may be in flight.
+func (shard *fakeShard) set(change func()) {
+	shard.mu.Lock()
+	defer shard.mu.Unlock()
 	change()
 }
 
 // used returns the number of tokens of key k that are in use according to the shard.
-func (w *window) used() uint32 {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.keys["k"].used
+func (shard *fakeShard) used() uint32 {
+	shard.mu.Lock()
+	defer shard.mu.Unlock()
+	return shard.keys["k"].used
 }
 
-// remembered returns the number of keys in a table.
-func remembered(table *Table[string]) int {
+// numKeys returns the number of keys in a table.
+func numKeys(table *Table[string]) int {
 	n := 0
 	for i := range table.stripes {
 		s := &table.stripes[i]
@@ -64,68 +64,68 @@ func remembered(table *Table[string]) int {
 	return n
 }
 
-func (w *window) number() int64 { return time.Now().UnixNano() / int64(w.length) }
+func (shard *fakeShard) number() int64 { return time.Now().UnixNano() / int64(shard.length) }
 
-func (w *window) ask(ctx context.Context, key string, q Request) (Grant, error) {
-	w.mu.Lock()
-	fail := w.fail
-	w.mu.Unlock()
+func (shard *fakeShard) ask(ctx context.Context, key string, req Request) (Grant, error) {
+	shard.mu.Lock()
+	fail := shard.fail
+	shard.mu.Unlock()
 
 	if fail != nil {
 		return Grant{}, fail
 	}
 
-	time.Sleep(w.up())
-	g := w.decide(key, q)
-	if w.lose() {
+	time.Sleep(shard.up())
+	g := shard.decide(key, req)
+	if shard.lose() {
 		<-ctx.Done()
 		return Grant{}, ctx.Err()
 	}
 
-	time.Sleep(w.down())
+	time.Sleep(shard.down())
 	return g, nil
 }
 
-func (w *window) decide(key string, q Request) Grant {
-	w.mu.Lock()
-	defer w.mu.Unlock()
+func (shard *fakeShard) decide(key string, req Request) Grant {
+	shard.mu.Lock()
+	defer shard.mu.Unlock()
 
-	w.requests = append(w.requests, q)
-	k := w.keys[key]
+	shard.requests = append(shard.requests, req)
+	k := shard.keys[key]
 	if k == nil {
-		k = &windowKey{}
-		w.keys[key] = k
+		k = &windowState{}
+		shard.keys[key] = k
 	}
 
-	if n := w.number(); n != k.number {
-		*k = windowKey{number: n, leases: make(map[uint64]uint32)}
+	if n := shard.number(); n != k.number {
+		*k = windowState{number: n, leases: make(map[uint64]uint32)}
 	}
 
-	for _, r := range q.Returns {
+	for _, r := range req.Returns {
 		if granted, ok := k.leases[r.ID]; ok && r.Unused <= granted {
 			k.used -= r.Unused
 			delete(k.leases, r.ID)
 		}
 	}
 
-	left := w.length - time.Duration(time.Now().UnixNano()%int64(w.length))
-	g := Grant{Leasable: true, Valid: min(q.TTL, left), Retry: left, Fallback: Fallback{Mode: Deny}}
-	if g.Granted = min(q.Want, w.limit-k.used); g.Granted > 0 {
-		w.next++
-		g.ID = w.next
+	left := shard.length - time.Duration(time.Now().UnixNano()%int64(shard.length))
+	g := Grant{Leasable: true, Valid: min(req.TTL, left), Retry: left, Fallback: Fallback{Mode: Deny}}
+	if g.Granted = min(req.Want, shard.limit-k.used); g.Granted > 0 {
+		shard.next++
+		g.ID = shard.next
 		k.used += g.Granted
 		k.leases[g.ID] = g.Granted
 	}
 	return g
 }
 
-// This must be true for every window, whatever the network does. If there is enough demand, most windows must also
-// allow a good part of the limit.
+// No window may exceed the limit, despite delayed and lost responses. To rule out a table that denies everything, at least
+// half of the windows must also allow more than a tenth of the limit.
 func TestHoldersTogetherNeverExceedLimit(t *testing.T) {
 	for seed := range uint64(20) {
 		synctest.Test(t, func(t *testing.T) {
 			random := rand.New(rand.NewPCG(seed, 7))
-			var mu sync.Mutex // of random
+			var mu sync.Mutex // guards random
 			delay := func() time.Duration {
 				mu.Lock()
 				defer mu.Unlock()
@@ -133,30 +133,30 @@ func TestHoldersTogetherNeverExceedLimit(t *testing.T) {
 			}
 
 			const limit = 500
-			w := newWindow(limit, time.Second)
-			w.up = delay
-			w.down = delay
-			w.lose = func() bool { mu.Lock(); defer mu.Unlock(); return random.IntN(50) == 0 }
-			passed := make(map[int64]int) // by window
-			var count sync.Mutex
+			shard := newFakeShard(limit, time.Second)
+			shard.up = delay
+			shard.down = delay
+			shard.lose = func() bool { mu.Lock(); defer mu.Unlock(); return random.IntN(50) == 0 }
+			allowed := make(map[int64]int) // by window
+			var allowedMu sync.Mutex
 			var running sync.WaitGroup
 			const seconds = 20
 
 			end := time.Now().Add(seconds * time.Second)
 			for holder := range 3 {
-				table := New(w.ask, xxh3.HashString)
+				table := New(shard.ask, xxh3.HashString)
 				for caller := range 4 {
 					running.Go(func() {
-						own := rand.New(rand.NewPCG(seed, uint64(holder*4+caller)))
+						callerRand := rand.New(rand.NewPCG(seed, uint64(holder*4+caller)))
 						for time.Now().Before(end) {
-							weight := uint32(1 + own.IntN(3))
+							weight := uint32(1 + callerRand.IntN(3))
 							d, err := table.Take(t.Context(), "k", weight)
 							if err == nil && d.Allowed { // an error means that a response was lost before the fallback was known
-								count.Lock()
-								passed[w.number()] += int(weight)
-								count.Unlock()
+								allowedMu.Lock()
+								allowed[shard.number()] += int(weight)
+								allowedMu.Unlock()
 							}
-							time.Sleep(time.Duration(own.IntN(int(4 * time.Millisecond))))
+							time.Sleep(time.Duration(callerRand.IntN(int(4 * time.Millisecond))))
 						}
 					})
 				}
@@ -170,7 +170,7 @@ func TestHoldersTogetherNeverExceedLimit(t *testing.T) {
 			running.Wait()
 
 			busy := 0
-			for number, n := range passed {
+			for number, n := range allowed {
 				if n > limit {
 					t.Errorf("seed %d, window %d: got %d tokens allowed, want at most %d", seed, number, n, limit)
 				}
@@ -180,7 +180,7 @@ func TestHoldersTogetherNeverExceedLimit(t *testing.T) {
 			}
 
 			if busy < seconds/2 {
-				t.Errorf("seed %d: only %d of %d windows allowed more than a tenth of the limit: %v", seed, busy, seconds, passed)
+				t.Errorf("seed %d: only %d of %d windows allowed more than a tenth of the limit: %v", seed, busy, seconds, allowed)
 			}
 		})
 	}
@@ -196,12 +196,12 @@ func take(t *testing.T, table *Table[string]) Decision {
 	return d
 }
 
-func TestLeaseEndsBeforeShardEndsIt(t *testing.T) {
+func TestLeaseExpiresAtHolderBeforeShard(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWindow(1000, time.Hour)
-		w.up = func() time.Duration { return 100 * time.Millisecond }
-		w.down = func() time.Duration { return 200 * time.Millisecond }
-		table := New(w.ask, xxh3.HashString)
+		shard := newFakeShard(1000, time.Hour)
+		shard.up = func() time.Duration { return 100 * time.Millisecond }
+		shard.down = func() time.Duration { return 200 * time.Millisecond }
+		table := New(shard.ask, xxh3.HashString)
 		defer table.Close(t.Context())
 
 		sent := time.Now()
@@ -209,17 +209,17 @@ func TestLeaseEndsBeforeShardEndsIt(t *testing.T) {
 
 		shardEnd := sent.Add(100*time.Millisecond + DefaultTTL)
 		b := table.stripes[xxh3.HashString("k")%numStripes].buckets["k"]
-		if until := b.grants[0].until; !until.Before(shardEnd) || until != sent.Add(DefaultTTL-margin) {
-			t.Errorf("the lease ends %v after the request, want %v; it ends in the shard after %v", until.Sub(sent), DefaultTTL-margin, shardEnd.Sub(sent))
+		if until := b.grants[0].expiresAt; !until.Before(shardEnd) || until != sent.Add(DefaultTTL-clockDriftMargin) {
+			t.Errorf("the lease ends %v after the request, want %v; it ends in the shard after %v", until.Sub(sent), DefaultTTL-clockDriftMargin, shardEnd.Sub(sent))
 		}
 	})
 }
 
-func TestNextLeaseArrivesBeforeCurrentOneIsUsedUp(t *testing.T) {
+func TestLeaseIsRenewedBeforeTokensRunOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWindow(1_000_000, time.Hour)
-		w.up = func() time.Duration { return 5 * time.Millisecond }
-		table := New(w.ask, xxh3.HashString)
+		shard := newFakeShard(1_000_000, time.Hour)
+		shard.up = func() time.Duration { return 5 * time.Millisecond }
+		table := New(shard.ask, xxh3.HashString)
 		defer table.Close(t.Context())
 
 		take(t, table) // the first take waits for the shard
@@ -239,20 +239,20 @@ func TestNextLeaseArrivesBeforeCurrentOneIsUsedUp(t *testing.T) {
 			t.Errorf("%d of 5000 takes waited for the shard, want at most 3", slow)
 		}
 
-		w.mu.Lock()
-		defer w.mu.Unlock()
+		shard.mu.Lock()
+		defer shard.mu.Unlock()
 
 		// With 2,000 tokens per second and leases of a second, a few requests per second are enough.
-		if n := len(w.requests); n > 30 {
+		if n := len(shard.requests); n > 30 {
 			t.Errorf("got %d requests in 2.5 seconds, want at most 30", n)
 		}
 	})
 }
 
-func TestDenialIsRepeatedOnlyBriefly(t *testing.T) {
+func TestDenialIsCachedBriefly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWindow(3, time.Hour)
-		table := New(w.ask, xxh3.HashString)
+		shard := newFakeShard(3, time.Hour)
+		table := New(shard.ask, xxh3.HashString)
 		defer table.Close(t.Context())
 
 		for range 3 {
@@ -265,8 +265,8 @@ func TestDenialIsRepeatedOnlyBriefly(t *testing.T) {
 			t.Fatalf("beyond the limit: got %+v, want denied with a retry time", d)
 		}
 
-		var asked, again int
-		w.set(func() { asked = len(w.requests) })
+		var requestsBefore, newRequests int
+		shard.set(func() { requestsBefore = len(shard.requests) })
 
 		for range 99 {
 			time.Sleep(time.Millisecond)
@@ -275,12 +275,12 @@ func TestDenialIsRepeatedOnlyBriefly(t *testing.T) {
 			}
 		}
 
-		if w.set(func() { again = len(w.requests) - asked }); again != 0 {
-			t.Errorf("asked the shard %d times within %v, want 0", again, maxDenied)
+		if shard.set(func() { newRequests = len(shard.requests) - requestsBefore }); newRequests != 0 {
+			t.Errorf("asked the shard %d times within %v, want 0", newRequests, maxDenialTTL)
 		}
 
 		// When another holder returns a token, it is soon available here.
-		w.set(func() { w.limit = 4 })
+		shard.set(func() { shard.limit = 4 })
 		time.Sleep(2 * time.Millisecond)
 		if !take(t, table).Allowed {
 			t.Error("denied although a token is available again")
@@ -290,23 +290,23 @@ func TestDenialIsRepeatedOnlyBriefly(t *testing.T) {
 
 func TestIdleLeasesAreReturned(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWindow(100, time.Hour)
-		table := New(w.ask, xxh3.HashString)
+		shard := newFakeShard(100, time.Hour)
+		table := New(shard.ask, xxh3.HashString)
 		defer table.Close(t.Context())
 
 		take(t, table)
-		if w.used() < 2 {
-			t.Fatalf("got %d leased tokens, want at least 2", w.used())
+		if shard.used() < 2 {
+			t.Fatalf("got %d leased tokens, want at least 2", shard.used())
 		}
 
 		time.Sleep(DefaultTTL / 4 * 3)
-		if used := w.used(); used != 1 {
+		if used := shard.used(); used != 1 {
 			t.Errorf("got %d tokens in use, want 1", used)
 		}
 
 		// The key's fallback is remembered for longer, but not forever.
-		time.Sleep(rememberFor + time.Second)
-		if n := remembered(table); n != 0 {
+		time.Sleep(idleKeyTTL + time.Second)
+		if n := numKeys(table); n != 0 {
 			t.Errorf("got %d remembered keys, want 0", n)
 		}
 	})
@@ -314,14 +314,14 @@ func TestIdleLeasesAreReturned(t *testing.T) {
 
 func TestCloseReturnsAllLeases(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWindow(100, time.Hour)
-		table := New(w.ask, xxh3.HashString)
+		shard := newFakeShard(100, time.Hour)
+		table := New(shard.ask, xxh3.HashString)
 		for range 5 {
 			take(t, table)
 		}
 
 		table.Close(t.Context())
-		if used := w.used(); used != 5 {
+		if used := shard.used(); used != 5 {
 			t.Errorf("got %d tokens in use, want 5", used)
 		}
 
@@ -333,10 +333,10 @@ func TestCloseReturnsAllLeases(t *testing.T) {
 
 func TestCloseDoesNotWaitForUnreachableShard(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWindow(100, time.Hour)
-		table := New(w.ask, xxh3.HashString)
+		shard := newFakeShard(100, time.Hour)
+		table := New(shard.ask, xxh3.HashString)
 		take(t, table)
-		w.lose = func() bool { return true }
+		shard.lose = func() bool { return true }
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 
@@ -348,10 +348,10 @@ func TestCloseDoesNotWaitForUnreachableShard(t *testing.T) {
 	})
 }
 
-func TestKeyThatCannotBeLeasedIsRetriedRarely(t *testing.T) {
+func TestNotLeasableResultIsCached(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		asked := 0
-		table := New(func(context.Context, string, Request) (Grant, error) { asked++; return Grant{}, nil }, xxh3.HashString)
+		requests := 0
+		table := New(func(context.Context, string, Request) (Grant, error) { requests++; return Grant{}, nil }, xxh3.HashString)
 		defer table.Close(t.Context())
 
 		for range 100 {
@@ -360,22 +360,22 @@ func TestKeyThatCannotBeLeasedIsRetriedRarely(t *testing.T) {
 			}
 		}
 
-		if asked != 1 {
-			t.Errorf("asked the shard %d times, want 1", asked)
+		if requests != 1 {
+			t.Errorf("asked the shard %d times, want 1", requests)
 		}
 
-		time.Sleep(notLeasableFor + time.Second) // the policy may have changed
-		if _, err := table.Take(t.Context(), "k", 1); !errors.Is(err, ErrNotLeasable) || asked != 2 {
-			t.Errorf("after %v: got error %v, asked the shard %d times; want ErrNotLeasable and 2", notLeasableFor, err, asked)
+		time.Sleep(notLeasableTTL + time.Second) // the policy may have changed
+		if _, err := table.Take(t.Context(), "k", 1); !errors.Is(err, ErrNotLeasable) || requests != 2 {
+			t.Errorf("after %v: got error %v, asked the shard %d times; want ErrNotLeasable and 2", notLeasableTTL, err, requests)
 		}
 	})
 }
 
 func TestNowNeverWaits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWindow(100, time.Hour)
-		w.up = func() time.Duration { return 10 * time.Millisecond }
-		table := New(w.ask, xxh3.HashString)
+		shard := newFakeShard(100, time.Hour)
+		shard.up = func() time.Duration { return 10 * time.Millisecond }
+		table := New(shard.ask, xxh3.HashString)
 		defer table.Close(t.Context())
 
 		begin := time.Now()
@@ -395,9 +395,9 @@ func TestNowNeverWaits(t *testing.T) {
 
 func TestTakeRespectsContext(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWindow(100, time.Hour)
-		w.lose = func() bool { return true }
-		table := New(w.ask, xxh3.HashString)
+		shard := newFakeShard(100, time.Hour)
+		shard.lose = func() bool { return true }
+		table := New(shard.ask, xxh3.HashString)
 		defer table.Close(t.Context())
 
 		ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
@@ -411,7 +411,7 @@ func TestTakeRespectsContext(t *testing.T) {
 }
 
 func TestFallbackDecidesWhileShardIsUnreachable(t *testing.T) {
-	away := errors.New("away")
+	errUnreachable := errors.New("away")
 	for name, tt := range map[string]struct {
 		fallback Fallback
 		least    int // allowed requests, of 1,000 in a second
@@ -425,23 +425,23 @@ func TestFallbackDecidesWhileShardIsUnreachable(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				w := newWindow(1, time.Hour)
-				table := New(func(ctx context.Context, key string, q Request) (Grant, error) {
-					g, err := w.ask(ctx, key, q)
+				shard := newFakeShard(1, time.Hour)
+				table := New(func(ctx context.Context, key string, req Request) (Grant, error) {
+					g, err := shard.ask(ctx, key, req)
 					g.Fallback = tt.fallback
 					return g, err
 				}, xxh3.HashString)
 
 				defer table.Close(t.Context())
 				take(t, table) // the table learns the fallback
-				w.set(func() { w.fail = away })
+				shard.set(func() { shard.fail = errUnreachable })
 				time.Sleep(2 * time.Second)
 
-				passed := 0
+				allowed := 0
 				for range 1000 {
 					d := take(t, table)
 					if d.Allowed {
-						passed++
+						allowed++
 					} else if d.Retry <= 0 {
 						t.Fatalf("got %+v, want a retry time", d)
 					}
@@ -452,12 +452,12 @@ func TestFallbackDecidesWhileShardIsUnreachable(t *testing.T) {
 					time.Sleep(time.Millisecond)
 				}
 
-				if passed < tt.least || passed > tt.most {
-					t.Errorf("got %d of 1,000 requests allowed, want %d to %d", passed, tt.least, tt.most)
+				if allowed < tt.least || allowed > tt.most {
+					t.Errorf("got %d of 1,000 requests allowed, want %d to %d", allowed, tt.least, tt.most)
 				}
 
-				w.set(func() { w.fail, w.limit = nil, 100 })
-				time.Sleep(retryUnreachable)
+				shard.set(func() { shard.fail, shard.limit = nil, 100 })
+				time.Sleep(failureBackoff)
 				if d := take(t, table); !d.Allowed || d.Fallback {
 					t.Errorf("after the shard is back: got %+v, want allowed without Fallback", d)
 				}
@@ -467,18 +467,18 @@ func TestFallbackDecidesWhileShardIsUnreachable(t *testing.T) {
 
 	t.Run("never seen", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
-			table := New(func(context.Context, string, Request) (Grant, error) { return Grant{}, away }, xxh3.HashString)
+			table := New(func(context.Context, string, Request) (Grant, error) { return Grant{}, errUnreachable }, xxh3.HashString)
 			defer table.Close(t.Context())
-			if _, err := table.Take(t.Context(), "k", 1); !errors.Is(err, away) {
-				t.Errorf("got error %v, want %v", err, away)
+			if _, err := table.Take(t.Context(), "k", 1); !errors.Is(err, errUnreachable) {
+				t.Errorf("got error %v, want %v", err, errUnreachable)
 			}
 		})
 	})
 }
 
 func BenchmarkTake(b *testing.B) {
-	w := newWindow(1<<31, time.Hour)
-	table := New(w.ask, xxh3.HashString)
+	shard := newFakeShard(1<<31, time.Hour)
+	table := New(shard.ask, xxh3.HashString)
 	defer table.Close(b.Context())
 
 	b.RunParallel(func(pb *testing.PB) {

@@ -16,11 +16,11 @@ type Limit struct {
 	Name             string
 	Quota, Remaining uint32
 	Window           time.Duration
-	// Calendar is set if windows follow the calendar. Those of month and year have no fixed length.
+	// Calendar is the unit of calendar-aligned windows, or empty. Months and years have no fixed length.
 	Calendar string
-	// Concurrency is true if Quota is the number of requests at the same time.
+	// Concurrency is true if Quota is a number of concurrent requests.
 	Concurrency bool
-	// Wait is the time until there is more quota.
+	// Wait is the time until more quota is available.
 	Wait time.Duration
 }
 
@@ -35,9 +35,9 @@ func Set(h http.Header, limits []Limit) {
 	for i := range limits {
 		l := &limits[i]
 		name := strconv.Quote(l.Name)
-		policies[i] = fmt.Sprintf("%s;q=%d%s", name, l.Quota, l.unit())
+		policies[i] = fmt.Sprintf("%s;q=%d%s", name, l.Quota, l.windowParam())
 		states[i] = fmt.Sprintf("%s;r=%d", name, l.Remaining)
-		if l.Quota > 0 { // else waiting does not help
+		if l.Quota > 0 { // a quota of 0 never resets
 			states[i] += fmt.Sprintf(";t=%d", Seconds(l.Wait))
 		}
 	}
@@ -46,9 +46,9 @@ func Set(h http.Header, limits []Limit) {
 	h.Set("RateLimit", strings.Join(states, ", "))
 }
 
-// unit returns the parameter for the window. It is empty if the window is not a whole number of seconds, because
-// rounding it would change the rate.
-func (l *Limit) unit() string {
+// windowParam returns the w (window) parameter of RateLimit-Policy, or qu (quota unit) for a concurrency limit. It returns
+// "" if the window is not a fixed, whole number of seconds, because rounding would misstate the rate.
+func (l *Limit) windowParam() string {
 	switch {
 	case l.Concurrency:
 		return `;qu="concurrent-requests"`

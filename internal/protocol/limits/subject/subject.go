@@ -1,6 +1,5 @@
-// Package subject normalizes the values by which rate limits count, such as client names and IP addresses. The clients
-// that are limited choose these values, and must not be able to avoid a limit with an invalid value or another
-// spelling.
+// Package subject normalizes the values that rate limits count by, such as client names and IP addresses. These values are
+// untrusted: a client must not be able to bypass a limit with an invalid value or an alternative spelling.
 package subject
 
 import (
@@ -15,36 +14,38 @@ import (
 const (
 	// MaxBytes is the maximum length of a value that is used unchanged.
 	MaxBytes = 512
-	// keptBytes is the length of the prefix that is kept of a longer value, so that policies for a prefix still match.
+	// keptBytes is the length of the prefix that hashedForm keeps, so that prefix policies still match.
 	keptBytes = 400
-	// everyone means every client in assignments of policies.
-	everyone = "*"
+	// wildcard is the client name that assigns a policy to all clients.
+	wildcard = "*"
 )
 
 // Fit returns the value unchanged if it is valid. If it is too long, is not UTF-8 or has a NUL character, Fit returns
-// its beginning and a hash of the whole value.
+// a prefix and a hash of the whole value.
 func Fit(value string) string {
 	if len(value) <= MaxBytes && utf8.ValidString(value) && strings.IndexByte(value, 0) < 0 {
 		return value
 	}
-	return replace(value)
+	return hashedForm(value)
 }
 
-// Client is like Fit, for the name of a client. It also replaces the name that means every client.
+// Client normalizes a client name as Fit does. It also hashes the name "*", which policy assignments reserve for all
+// clients.
 func Client(name string) string {
-	if name == everyone {
-		return replace(name)
+	if name == wildcard {
+		return hashedForm(name)
 	}
 	return Fit(name)
 }
 
-func replace(value string) string {
+// hashedForm returns a sanitized prefix of value, followed by "~" and a hash of the whole value.
+func hashedForm(value string) string {
 	hash := sha256.Sum256([]byte(value))
 	kept := strings.ToValidUTF8(value[:min(len(value), keptBytes)], "?")
 	return strings.ReplaceAll(kept, "\x00", "?") + "~" + hex.EncodeToString(hash[:16])
 }
 
-// Address returns the standard form of an IP address. An IPv4-mapped IPv6 address becomes the IPv4 address. The zone,
+// Address returns the canonical form of an IP address. An IPv4-mapped IPv6 address becomes the IPv4 address. The zone,
 // which names a network interface, is removed.
 func Address(ip string) (string, error) {
 	a, err := netip.ParseAddr(ip)

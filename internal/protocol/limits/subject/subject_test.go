@@ -48,11 +48,11 @@ func FuzzFit(f *testing.F) {
 	f.Fuzz(func(t *testing.T, v string) {
 		got := subject.Client(v)
 		if len(got) > subject.MaxBytes || !utf8.ValidString(got) || strings.IndexByte(got, 0) >= 0 || got == "*" {
-			t.Errorf("%q became %q", v, got)
+			t.Errorf("Client(%q) = %q, want a valid name", v, got)
 		}
 
 		if again := subject.Client(got); again != got {
-			t.Errorf("%q is not stable: %q", got, again)
+			t.Errorf("Client(%q) = %q, want it unchanged", got, again)
 		}
 	})
 }

@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-// lines returns n lines with their numbers.
+// lines returns n lines, each formatted with its index.
 func lines(format string, n int) string {
 	var b strings.Builder
 	for i := range n {
@@ -15,19 +15,19 @@ func lines(format string, n int) string {
 	return b.String()
 }
 
-func TestFilesThatWouldBecomeLargeAreRejected(t *testing.T) {
+func TestParseRejectsOversizedInput(t *testing.T) {
 	const head = "domain: edge\ndescriptors:\n"
 	long := strings.Repeat("x", maxScalar)
 
-	laughs := "- {key: a, metadata: {l0: &l0 [a, a],\n"
+	billionLaughs := "- {key: a, metadata: {l0: &l0 [a, a],\n"
 	for i := range 30 {
-		laughs += fmt.Sprintf("  l%d: &l%d [*l%d, *l%d],\n", i+1, i+1, i, i)
+		billionLaughs += fmt.Sprintf("  l%d: &l%d [*l%d, *l%d],\n", i+1, i+1, i, i)
 	}
 
 	for name, tt := range map[string]struct{ text, want string }{
 		"a long value":          {head + "- {key: k, value: x" + long + "}", "a text has 4097 bytes"},
 		"many aliases of it":    {head + "- {key: k, value: &v " + long + "}\n" + lines("- {key: k%d, value: *v}", 4000), "aliases expanded"},
-		"aliases of aliases":    {head + laughs + "  }}", "aliases expanded"},
+		"aliases of aliases":    {head + billionLaughs + "  }}", "aliases expanded"},
 		"an alias in itself":    {head + "- &d {key: k, descriptors: [*d]}", "levels deep"},
 		"many keys":             {head + "- key: k\n  metadata:\n" + lines("    k%d: 1", 22000), "22000 keys"},
 		"many tiny values":      {head + "- {key: k, metadata: {a: [" + strings.Repeat("a,", 400_000) + "]}}", "commas"},
@@ -42,7 +42,7 @@ func TestFilesThatWouldBecomeLargeAreRejected(t *testing.T) {
 	}
 }
 
-func TestALargeFileWithOrdinaryAliasesIsAccepted(t *testing.T) {
+func TestParseAcceptsLargeFileWithAliases(t *testing.T) {
 	const n = 10_000
 	d := parse(t, "domain: edge\ndescriptors:\n- {key: k, rate_limit: &usual {unit: hour, requests_per_unit: 5}}\n"+
 		lines("- key: customer\n  value: c%d\n  rate_limit: *usual", n))

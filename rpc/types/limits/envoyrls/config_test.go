@@ -23,7 +23,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// example is similar to the examples in the reference's README: nested keys, wildcards and precedence.
+// example is similar to the examples in the README of Envoy's reference rate limit service: nested keys, wildcards and precedence.
 const example = `
 domain: shop
 descriptors:
@@ -117,7 +117,7 @@ func TestFind(t *testing.T) {
 	}
 }
 
-func TestHitsAreLimited(t *testing.T) {
+func TestHitsAreClamped(t *testing.T) {
 	s := &Service{}
 	domains := map[string]*Domain{"shop": parse(t, example)}
 	s.domains.Store(&domains)
@@ -132,7 +132,7 @@ func TestHitsAreLimited(t *testing.T) {
 	}
 }
 
-func TestLimitInRequestIsReducedToMaximum(t *testing.T) {
+func TestLimitOverrideIsClamped(t *testing.T) {
 	const year = typev3.RateLimitUnit_YEAR
 	for perUnit, want := range map[uint32]uint32{0: 0, 1: 1, 1_000_000_000: limits.MaxRate, 1_000_000_001: limits.MaxRate, 1<<32 - 1: limits.MaxRate} {
 		s := &Service{}
@@ -174,14 +174,14 @@ descriptors:
   - {key: path, rate_limit: {unit: year, requests_per_unit: 5}}
 `
 
-// late is a catalog that gets a domain just before the service begins to watch it.
-type late struct{ *catalogtest.Shard }
+// racingCatalog is a catalog that gets a domain just before the service begins to watch it.
+type racingCatalog struct{ *catalogtest.Shard }
 
-func (l late) CatalogView() kv.View { return l.View() }
+func (l racingCatalog) CatalogView() kv.View { return l.View() }
 
-func (l late) Topology() *catalog.Topology { return nil }
+func (l racingCatalog) Topology() *catalog.Topology { return nil }
 
-func (l late) WatchCatalog(func()) (stop func()) {
+func (l racingCatalog) WatchCatalog(func()) (stop func()) {
 	for _, call := range []fsm.Call{
 		catalog.Call(catalog.OpBootstrap, catalog.Bootstrap{ClusterID: "c", Shards: 1, Replicas: 1, Node: catalog.Node{ID: "n1"}}),
 		catalog.Call(catalog.OpPutDomain, catalog.Domain{Name: "shop", YAML: example}),
@@ -194,7 +194,7 @@ func (l late) WatchCatalog(func()) (stop func()) {
 }
 
 func TestServiceSeesDomainAddedWhileStarting(t *testing.T) {
-	s, err := New(late{catalogtest.New(t, catalog.Type())}, nil, slog.New(slog.DiscardHandler))
+	s, err := New(racingCatalog{catalogtest.New(t, catalog.Type())}, nil, slog.New(slog.DiscardHandler))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -205,23 +205,23 @@ func TestServiceSeesDomainAddedWhileStarting(t *testing.T) {
 	}
 }
 
-// takes implements Counters. Credit must not be called.
-type takes func(context.Context, []uint32, []policy.Match) ([]limits.LimitResult, error)
+// takeFunc implements Counters. Credit must not be called.
+type takeFunc func(context.Context, []uint32, []policy.Match) ([]limits.LimitResult, error)
 
-func (f takes) Take(ctx context.Context, weights []uint32, all []policy.Match) ([]limits.LimitResult, error) {
+func (f takeFunc) Take(ctx context.Context, weights []uint32, all []policy.Match) ([]limits.LimitResult, error) {
 	return f(ctx, weights, all)
 }
 
-func (takes) Credit(context.Context, []uint32, []policy.Match) ([]limits.LimitResult, error) {
+func (takeFunc) Credit(context.Context, []uint32, []policy.Match) ([]limits.LimitResult, error) {
 	return nil, errors.New("unexpected call of Credit")
 }
 
-func (takes) Decided(Decision) {}
+func (takeFunc) Decided(Decision) {}
 
-// counting returns a service that decides like a shard. All weights must be the same.
-func counting(t *testing.T) *Service {
+// newSimulatedService returns a service that decides like a shard. All weights must be the same.
+func newSimulatedService(t *testing.T) *Service {
 	sim := limits.NewSimulator()
-	s := &Service{now: time.Now, counters: takes(func(_ context.Context, weights []uint32, all []policy.Match) ([]limits.LimitResult, error) {
+	s := &Service{now: time.Now, counters: takeFunc(func(_ context.Context, weights []uint32, all []policy.Match) ([]limits.LimitResult, error) {
 		list := make([]limits.Limit, len(all))
 		for i := range all {
 			list[i] = all[i].Limit
@@ -239,24 +239,24 @@ func counting(t *testing.T) *Service {
 
 // A rule in quota mode does not deny a request on its own.
 func TestRequestIsAllowedWhileOneQuotaIsLeft(t *testing.T) {
-	s := counting(t)
+	s := newSimulatedService(t)
 	const ok, over = rls.RateLimitResponse_OK, rls.RateLimitResponse_OVER_LIMIT
 	for i, want := range []struct{ all, bronze, silver rls.RateLimitResponse_Code }{
 		{ok, ok, ok}, {ok, over, ok}, {ok, over, ok}, {over, over, over}, {over, over, over},
 	} {
-		r, err := s.ShouldRateLimit(t.Context(), request("shop", hits("bronze", 1), hits("silver", 1)))
+		resp, err := s.ShouldRateLimit(t.Context(), request("shop", hits("bronze", 1), hits("silver", 1)))
 		if err != nil {
 			t.Fatal(err)
 		}
-		if r.OverallCode != want.all || r.Statuses[0].Code != want.bronze || r.Statuses[1].Code != want.silver {
-			t.Errorf("request %d: got %v, %v and %v; want %v", i, r.OverallCode, r.Statuses[0].Code, r.Statuses[1].Code, want)
+		if resp.OverallCode != want.all || resp.Statuses[0].Code != want.bronze || resp.Statuses[1].Code != want.silver {
+			t.Errorf("request %d: got %v, %v and %v; want %v", i, resp.OverallCode, resp.Statuses[0].Code, resp.Statuses[1].Code, want)
 		}
 	}
 }
 
 func TestLimitsAreTakenInOneCallWithTheirHits(t *testing.T) {
 	var got []uint32
-	s := &Service{now: time.Now, counters: takes(func(_ context.Context, weights []uint32, all []policy.Match) ([]limits.LimitResult, error) {
+	s := &Service{now: time.Now, counters: takeFunc(func(_ context.Context, weights []uint32, all []policy.Match) ([]limits.LimitResult, error) {
 		got = append(got, weights...)
 		return make([]limits.LimitResult, len(all)), nil
 	})}
@@ -272,7 +272,7 @@ func TestLimitsAreTakenInOneCallWithTheirHits(t *testing.T) {
 	}
 }
 
-func TestParseErrorsNameTheMistake(t *testing.T) {
+func TestParseErrorsDescribeCause(t *testing.T) {
 	limit := "rate_limit: {unit: second, requests_per_unit: 1}"
 	deep := "domain: a\ndescriptors:\n"
 	for i := range maxDepth + 1 {
@@ -280,7 +280,7 @@ func TestParseErrorsNameTheMistake(t *testing.T) {
 	}
 
 	deep += strings.Repeat("  ", 2*(maxDepth+1)) + "- key: k\n"
-	for name, tt := range map[string]struct{ text, says string }{
+	for name, tt := range map[string]struct{ text, wantErr string }{
 		"empty":               {"", "EOF"},
 		"no domain":           {"descriptors: []", "domain is missing"},
 		"not YAML":            {"domain: [", "invalid configuration"},
@@ -299,8 +299,8 @@ func TestParseErrorsNameTheMistake(t *testing.T) {
 		"too deep":            {deep, "deep"},
 		"too long":            {"domain: a #" + strings.Repeat("x", maxYAML), "bytes"},
 	} {
-		if d, err := Parse(tt.text); err == nil || !strings.Contains(err.Error(), tt.says) {
-			t.Errorf("%s: got %v, error %v; want an error with %q", name, d, err, tt.says)
+		if d, err := Parse(tt.text); err == nil || !strings.Contains(err.Error(), tt.wantErr) {
+			t.Errorf("%s: got %v, error %v; want an error with %q", name, d, err, tt.wantErr)
 		}
 	}
 }
@@ -344,7 +344,7 @@ func FuzzParse(f *testing.F) {
 	})
 }
 
-func TestAWildcardCanBeAnywhereInAValue(t *testing.T) {
+func TestWildcardMatchesAtAnyPosition(t *testing.T) {
 	for pattern, values := range map[string]map[string]bool{
 		"*.example.com": {"a.example.com": true, "*.example.com": true, "example.com": false, "a.example.com.org": false},
 		"/a/*/b/*":      {"/a/1/b/": true, "/a/1/2/b/3": true, "/a/b/": false, "/x/a/1/b/": false},

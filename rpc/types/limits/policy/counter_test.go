@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/limits/policy"
 )
 
-// Also, all limits whose scope includes the subject must be in its shard.
+// The test also checks that all limits whose scope includes the client are routed to the client's shard.
 func TestEachSubjectHasItsOwnCounter(t *testing.T) {
 	s := newSource(t)
 	for _, scope := range []string{"client", "ip", "client+ip"} {
@@ -21,45 +21,45 @@ func TestEachSubjectHasItsOwnCounter(t *testing.T) {
 	}
 
 	r := resolver(t, s)
-	type place struct {
+	type location struct {
 		routing string
 		key     limits.Key
 	}
 
-	places := make(map[string]place) // by policy and values
-	for _, q := range []policy.Request{{Client: "a", IP: "1"}, {Client: "a", IP: "2"}, {Client: "b", IP: "1"}, {Client: "a1"}, {IP: "1"}, {Client: "a", IP: "1"}} {
-		matches, err := r.Resolve(nil, &q, atStart)
+	locations := make(map[string]location) // by policy and values
+	for _, req := range []policy.Request{{Client: "a", IP: "1"}, {Client: "a", IP: "2"}, {Client: "b", IP: "1"}, {Client: "a1"}, {IP: "1"}, {Client: "a", IP: "1"}} {
+		matches, err := r.Resolve(nil, &req, atStart)
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		for _, m := range matches {
-			what := m.Policy.Name
+			desc := m.Policy.Name
 			if strings.Contains(m.Policy.Scope, "client") {
-				what += " client=" + q.Client
+				desc += " client=" + req.Client
 			}
 			if strings.Contains(m.Policy.Scope, "ip") {
-				what += " ip=" + q.IP
+				desc += " ip=" + req.IP
 			}
 
-			is := place{m.RoutingKey, m.Limit.Key}
-			if was, seen := places[what]; seen && was != is {
-				t.Errorf("%s: got place %v, want %v as before", what, is, was)
+			got := location{m.RoutingKey, m.Limit.Key}
+			if prev, seen := locations[desc]; seen && prev != got {
+				t.Errorf("%s: got place %v, want %v as before", desc, got, prev)
 			}
 
-			places[what] = is
-			if strings.Contains(m.Policy.Scope, "client") && m.RoutingKey != "client:"+q.Client {
-				t.Errorf("%s: got routing key %q, want that of the client", what, m.RoutingKey)
+			locations[desc] = got
+			if strings.Contains(m.Policy.Scope, "client") && m.RoutingKey != "client:"+req.Client {
+				t.Errorf("%s: got routing key %q, want that of the client", desc, m.RoutingKey)
 			}
 		}
 	}
 
 	keys := make(map[limits.Key]string)
-	for what, at := range places {
+	for desc, at := range locations {
 		if other, taken := keys[at.key]; taken {
-			t.Errorf("%s and %s share a counter", what, other)
+			t.Errorf("%s and %s share a counter", desc, other)
 		}
-		keys[at.key] = what
+		keys[at.key] = desc
 	}
 
 	if len(keys) != 8 { // clients a, b, a1; addresses 1, 2; pairs a-1, a-2, b-1
@@ -68,7 +68,7 @@ func TestEachSubjectHasItsOwnCounter(t *testing.T) {
 }
 
 // Otherwise a client could use its quota once with and once without a client id.
-func TestOtherFieldsOfARequestDoNotChangeTheShardOfACounter(t *testing.T) {
+func TestCounterRoutingIgnoresFieldsOutsideScope(t *testing.T) {
 	s := newSource(t)
 	s.put("p", func(p *catalog.Policy) { p.Scope = "ip+resource" })
 	s.assign(catalog.Assign{Policy: "p", Clients: []string{"*"}})

@@ -13,26 +13,26 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// source is an in-memory catalog.
-type source struct {
+// fakeCatalog is an in-memory catalog.
+type fakeCatalog struct {
 	*catalogtest.Shard
 	watch func()
-	// meanwhile is called just before a resolver begins to watch the catalog.
-	meanwhile func()
+	// beforeWatch is called just before a resolver begins to watch the catalog.
+	beforeWatch func()
 }
 
-func (s *source) CatalogView() kv.View { return s.View() }
+func (s *fakeCatalog) CatalogView() kv.View { return s.View() }
 
-func (s *source) WatchCatalog(f func()) (stop func()) {
-	if s.meanwhile != nil {
-		s.meanwhile()
+func (s *fakeCatalog) WatchCatalog(f func()) (stop func()) {
+	if s.beforeWatch != nil {
+		s.beforeWatch()
 	}
 	s.watch = f
 	return func() { s.watch = func() {} }
 }
 
-func newSource(t testing.TB) *source {
-	s := &source{Shard: catalogtest.New(t, catalog.Type()), watch: func() {}}
+func newSource(t testing.TB) *fakeCatalog {
+	s := &fakeCatalog{Shard: catalogtest.New(t, catalog.Type()), watch: func() {}}
 	s.OpenOnce = true
 	s.command(catalog.Call(catalog.OpBootstrap, catalog.Bootstrap{
 		ClusterID: "c", Shards: 1, Replicas: 1, Node: catalog.Node{ID: "n", Name: "n", Peer: "n:1", GRPC: "n:2", HTTP: "n:3"},
@@ -41,7 +41,7 @@ func newSource(t testing.TB) *source {
 }
 
 // command executes a call, which must succeed, and notifies the resolver.
-func (s *source) command(call fsm.Call) []byte {
+func (s *fakeCatalog) command(call fsm.Call) []byte {
 	s.T.Helper()
 	r := s.Do(call)
 	if r.Code != fsm.OK {
@@ -53,27 +53,27 @@ func (s *source) command(call fsm.Call) []byte {
 }
 
 // put creates a policy. By default, it allows 10 tokens per second for each client.
-func (s *source) put(name string, change func(p *catalog.Policy)) uint32 {
+func (s *fakeCatalog) put(name string, change func(p *catalog.Policy)) uint32 {
 	s.T.Helper()
 	p := catalog.Policy{Name: name, Algorithm: "token_bucket", Rate: 10, Burst: 10, WindowMS: 1000, Active: true, Rollout: 100, Scope: "client", OnUnavailable: "deny"}
 	if change != nil {
 		change(&p)
 	}
 
-	made, err := catalog.Decode[catalog.Policy](s.command(catalog.Call(catalog.OpCreatePolicy, catalog.PolicyEdit{Policy: p, Actor: "test"})))
+	created, err := catalog.Decode[catalog.Policy](s.command(catalog.Call(catalog.OpCreatePolicy, catalog.PolicyEdit{Policy: p, Actor: "test"})))
 	if err != nil {
 		s.T.Fatalf("decode the policy: %v", err)
 	}
-	return made.Number
+	return created.Number
 }
 
-func (s *source) assign(a catalog.Assign) {
+func (s *fakeCatalog) assign(a catalog.Assign) {
 	s.T.Helper()
 	a.Actor = "test"
 	s.command(catalog.Call(catalog.OpAssign, a))
 }
 
-func resolver(t testing.TB, s *source) *policy.Resolver {
+func resolver(t testing.TB, s *fakeCatalog) *policy.Resolver {
 	t.Helper()
 	r, err := policy.New(s)
 	if err != nil {
@@ -85,10 +85,10 @@ func resolver(t testing.TB, s *source) *policy.Resolver {
 
 func atStart() fsm.Time { return catalogtest.Start }
 
-// found returns the names and rates of the policies that apply, in order.
-func found(t testing.TB, r *policy.Resolver, q policy.Request) string {
+// resolveSummary returns the names and rates of the policies that apply, in order.
+func resolveSummary(t testing.TB, r *policy.Resolver, req policy.Request) string {
 	t.Helper()
-	matches, err := r.Resolve(nil, &q, atStart)
+	matches, err := r.Resolve(nil, &req, atStart)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -102,12 +102,12 @@ func found(t testing.TB, r *policy.Resolver, q policy.Request) string {
 
 func TestResolverSeesChangeWhileStarting(t *testing.T) {
 	s := newSource(t)
-	s.meanwhile = func() {
+	s.beforeWatch = func() {
 		s.put("p", nil)
 		s.assign(catalog.Assign{Policy: "p", Clients: []string{"*"}})
 	}
 
-	if got := found(t, resolver(t, s), policy.Request{Client: "a"}); got != "p 10" {
+	if got := resolveSummary(t, resolver(t, s), policy.Request{Client: "a"}); got != "p 10" {
 		t.Errorf("got %q, want p 10", got)
 	}
 }
@@ -119,44 +119,44 @@ func TestResolve(t *testing.T) {
 	scope := func(s string) func(*catalog.Policy) { return func(p *catalog.Policy) { p.Scope = s } }
 	resource := func(s string) func(*catalog.Policy) { return func(p *catalog.Policy) { p.Resource = s } }
 	for name, tt := range map[string]struct {
-		make func(s *source)
-		q    policy.Request
-		want string
+		setup func(s *fakeCatalog)
+		req   policy.Request
+		want  string
 	}{
-		"no policy":    {func(*source) {}, policy.Request{Client: "a"}, ""},
-		"not assigned": {func(s *source) { s.put("p", nil) }, policy.Request{Client: "a"}, ""},
-		"assigned to every client": {func(s *source) {
+		"no policy":    {func(*fakeCatalog) {}, policy.Request{Client: "a"}, ""},
+		"not assigned": {func(s *fakeCatalog) { s.put("p", nil) }, policy.Request{Client: "a"}, ""},
+		"assigned to every client": {func(s *fakeCatalog) {
 			s.put("p", nil)
 			s.assign(catalog.Assign{Policy: "p", Clients: []string{"*"}})
 		}, policy.Request{Client: "a"}, "p 10"},
-		"assigned to another client": {func(s *source) {
+		"assigned to another client": {func(s *fakeCatalog) {
 			s.put("p", nil)
 			s.assign(catalog.Assign{Policy: "p", Clients: []string{"b", "aa"}})
 		}, policy.Request{Client: "a"}, ""},
-		"rate of the assignment": {func(s *source) {
+		"rate of the assignment": {func(s *fakeCatalog) {
 			s.put("p", nil)
 			s.assign(catalog.Assign{Policy: "p", Clients: []string{"a"}, Rate: 77})
 			s.assign(catalog.Assign{Policy: "p", Clients: []string{"*"}})
 		}, policy.Request{Client: "a"}, "p 77"},
-		"higher priority": {func(s *source) {
+		"higher priority": {func(s *fakeCatalog) {
 			s.put("low", nil)
 			s.put("high", func(p *catalog.Policy) { p.Priority = 5 })
 			s.assign(catalog.Assign{Policy: "low", Clients: []string{"*"}})
 			s.assign(catalog.Assign{Policy: "high", Clients: []string{"*"}})
 		}, policy.Request{Client: "a"}, "high 10"},
-		"priority of the assignment": {func(s *source) {
+		"priority of the assignment": {func(s *fakeCatalog) {
 			s.put("low", nil)
 			s.put("high", func(p *catalog.Policy) { p.Priority = 5 })
 			s.assign(catalog.Assign{Policy: "low", Clients: []string{"a"}, Priority: &priority})
 			s.assign(catalog.Assign{Policy: "high", Clients: []string{"*"}})
 		}, policy.Request{Client: "a"}, "low 10"},
-		"both of two alike": {func(s *source) {
+		"both of two alike": {func(s *fakeCatalog) {
 			s.put("second", nil)
 			s.put("day", nil)
 			s.assign(catalog.Assign{Policy: "day", Clients: []string{"*"}})
 			s.assign(catalog.Assign{Policy: "second", Clients: []string{"*"}})
 		}, policy.Request{Client: "a"}, "second 10, day 10"},
-		"both of two alike for a prefix": {func(s *source) {
+		"both of two alike for a prefix": {func(s *fakeCatalog) {
 			for _, name := range []string{"second", "day"} {
 				s.put(name, resource("/orders/*"))
 				s.assign(catalog.Assign{Policy: name, Clients: []string{"*"}})
@@ -164,13 +164,13 @@ func TestResolve(t *testing.T) {
 			s.put("all", nil)
 			s.assign(catalog.Assign{Policy: "all", Clients: []string{"*"}})
 		}, policy.Request{Client: "a", Resource: "/orders/7"}, "second 10, day 10"},
-		"two of one priority, without a lower one": {func(s *source) {
+		"two of one priority, without a lower one": {func(s *fakeCatalog) {
 			for i, name := range []string{"low", "second", "day"} {
 				s.put(name, func(p *catalog.Policy) { p.Priority = min(int32(i), 1) })
 				s.assign(catalog.Assign{Policy: name, Clients: []string{"*"}})
 			}
 		}, policy.Request{Client: "a"}, "second 10, day 10"},
-		"a client's own policy instead of everyone's": {func(s *source) {
+		"a client's own policy instead of everyone's": {func(s *fakeCatalog) {
 			for _, name := range []string{"second", "day", "premium"} {
 				s.put(name, nil)
 			}
@@ -178,19 +178,19 @@ func TestResolve(t *testing.T) {
 			s.assign(catalog.Assign{Policy: "day", Clients: []string{"*"}})
 			s.assign(catalog.Assign{Policy: "premium", Clients: []string{"a"}})
 		}, policy.Request{Client: "a"}, "premium 10"},
-		"a client's own rate in one of everyone's policies": {func(s *source) {
+		"a client's own rate in one of everyone's policies": {func(s *fakeCatalog) {
 			for _, name := range []string{"second", "day"} {
 				s.put(name, nil)
 				s.assign(catalog.Assign{Policy: name, Clients: []string{"*"}})
 			}
 			s.assign(catalog.Assign{Policy: "second", Clients: []string{"a"}, Rate: 50})
 		}, policy.Request{Client: "a"}, "second 50, day 10"},
-		"a client's own assignment to a policy with a priority for everyone": {func(s *source) {
+		"a client's own assignment to a policy with a priority for everyone": {func(s *fakeCatalog) {
 			s.put("p", nil)
 			s.assign(catalog.Assign{Policy: "p", Clients: []string{"*"}, Priority: &priority})
 			s.assign(catalog.Assign{Policy: "p", Clients: []string{"a"}, Rate: 77})
 		}, policy.Request{Client: "a"}, "p 77"},
-		"a shadow policy does not replace another one": {func(s *source) {
+		"a shadow policy does not replace another one": {func(s *fakeCatalog) {
 			s.put("p", nil)
 			s.put("trial", func(p *catalog.Policy) { p.Shadow, p.Priority, p.Resource = true, 5, "/orders/*" })
 			s.put("own-trial", func(p *catalog.Policy) { p.Shadow, p.Priority, p.Resource = true, 5, "/orders/*" })
@@ -198,62 +198,62 @@ func TestResolve(t *testing.T) {
 			s.assign(catalog.Assign{Policy: "trial", Clients: []string{"*"}})
 			s.assign(catalog.Assign{Policy: "own-trial", Clients: []string{"a"}})
 		}, policy.Request{Client: "a", Resource: "/orders/7"}, "p 10, own-trial 10"},
-		"two of a client's own policies": {func(s *source) {
+		"two of a client's own policies": {func(s *fakeCatalog) {
 			for _, name := range []string{"second", "day"} {
 				s.put(name, nil)
 				s.assign(catalog.Assign{Policy: name, Clients: []string{"a"}})
 			}
 		}, policy.Request{Client: "a"}, "second 10, day 10"},
-		"one for each scope": {func(s *source) {
+		"one for each scope": {func(s *fakeCatalog) {
 			for _, sc := range []string{"client", "ip", "client+resource"} {
 				s.put("by-"+strings.ReplaceAll(sc, "+", "-"), scope(sc))
 				s.assign(catalog.Assign{Policy: "by-" + strings.ReplaceAll(sc, "+", "-"), Clients: []string{"*"}})
 			}
 		}, policy.Request{Client: "a", IP: "1.2.3.4", Resource: "/r"}, "by-client 10, by-ip 10, by-client-resource 10"},
-		"request without the scope": {func(s *source) {
+		"request without the scope": {func(s *fakeCatalog) {
 			s.put("by-ip", scope("ip"))
 			s.assign(catalog.Assign{Policy: "by-ip", Clients: []string{"*"}})
 		}, policy.Request{Client: "a"}, ""},
-		"same resource": {func(s *source) {
+		"same resource": {func(s *fakeCatalog) {
 			s.put("p", resource("/orders"))
 			s.assign(catalog.Assign{Policy: "p", Clients: []string{"*"}})
 		}, policy.Request{Client: "a", Resource: "/orders"}, "p 10"},
-		"another resource": {func(s *source) {
+		"another resource": {func(s *fakeCatalog) {
 			s.put("p", resource("/orders"))
 			s.assign(catalog.Assign{Policy: "p", Clients: []string{"*"}})
 		}, policy.Request{Client: "a", Resource: "/orders/7"}, ""},
-		"prefix of the resource": {func(s *source) {
+		"prefix of the resource": {func(s *fakeCatalog) {
 			s.put("p", resource("/orders/*"))
 			s.assign(catalog.Assign{Policy: "p", Clients: []string{"*"}})
 		}, policy.Request{Client: "a", Resource: "/orders/7"}, "p 10"},
-		"other prefix, assigned to the client": {func(s *source) {
+		"other prefix, assigned to the client": {func(s *fakeCatalog) {
 			s.put("p", resource("/orders/*"))
 			s.assign(catalog.Assign{Policy: "p", Clients: []string{"a"}})
 		}, policy.Request{Client: "a", Resource: "/users/7"}, ""},
-		"not active": {func(s *source) {
+		"not active": {func(s *fakeCatalog) {
 			s.put("p", func(p *catalog.Policy) { p.Active = false })
 			s.assign(catalog.Assign{Policy: "p", Clients: []string{"*"}})
 		}, policy.Request{Client: "a"}, ""},
-		"rollout of 0 percent": {func(s *source) {
+		"rollout of 0 percent": {func(s *fakeCatalog) {
 			s.put("p", func(p *catalog.Policy) { p.Rollout = 0 })
 			s.assign(catalog.Assign{Policy: "p", Clients: []string{"*"}})
 		}, policy.Request{Client: "a"}, ""},
-		"assignment that has not begun": {func(s *source) {
+		"assignment that has not begun": {func(s *fakeCatalog) {
 			s.put("p", nil)
 			s.assign(catalog.Assign{Policy: "p", Clients: []string{"a"}, From: now + 1})
 		}, policy.Request{Client: "a"}, ""},
-		"assignment that has just begun": {func(s *source) {
+		"assignment that has just begun": {func(s *fakeCatalog) {
 			s.put("p", nil)
 			s.assign(catalog.Assign{Policy: "p", Clients: []string{"a"}, From: now, To: now + 1})
 		}, policy.Request{Client: "a"}, "p 10"},
-		"assignment that has ended": {func(s *source) {
+		"assignment that has ended": {func(s *fakeCatalog) {
 			s.put("p", nil)
 			s.assign(catalog.Assign{Policy: "p", Clients: []string{"a"}, From: now - 5, To: now})
 		}, policy.Request{Client: "a"}, ""},
-		"by name, without an assignment": {func(s *source) { s.put("p", nil) }, policy.Request{Client: "a", Policies: []string{"p"}}, "p 10"},
-		"by id":                          {func(s *source) { s.put("p", nil) }, policy.Request{Client: "a", Policies: []string{"p1"}}, "p 10"},
-		"named several times":            {func(s *source) { s.put("p", nil) }, policy.Request{Client: "a", Policies: []string{"p", "p1", "p"}}, "p 10"},
-		"by name, with the rate of the assignment": {func(s *source) {
+		"by name, without an assignment": {func(s *fakeCatalog) { s.put("p", nil) }, policy.Request{Client: "a", Policies: []string{"p"}}, "p 10"},
+		"by id":                          {func(s *fakeCatalog) { s.put("p", nil) }, policy.Request{Client: "a", Policies: []string{"p1"}}, "p 10"},
+		"named several times":            {func(s *fakeCatalog) { s.put("p", nil) }, policy.Request{Client: "a", Policies: []string{"p", "p1", "p"}}, "p 10"},
+		"by name, with the rate of the assignment": {func(s *fakeCatalog) {
 			s.put("p", nil)
 			s.assign(catalog.Assign{Policy: "p", Clients: []string{"a"}, Rate: 3})
 		}, policy.Request{Client: "a", Policies: []string{"p"}}, "p 3"},
@@ -261,11 +261,11 @@ func TestResolve(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			s := newSource(t)
 			before := resolver(t, s) // follows the changes
-			tt.make(s)
+			tt.setup(s)
 
 			after := resolver(t, s) // reads the result
 			for which, r := range map[string]*policy.Resolver{"before": before, "after": after} {
-				if got := found(t, r, tt.q); got != tt.want {
+				if got := resolveSummary(t, r, tt.req); got != tt.want {
 					t.Errorf("resolver created %s the changes: got %q, want %q", which, got, tt.want)
 				}
 			}
@@ -276,41 +276,41 @@ func TestResolve(t *testing.T) {
 func TestNextRequestSeesChange(t *testing.T) {
 	s := newSource(t)
 	r := resolver(t, s)
-	q := policy.Request{Client: "a"}
+	req := policy.Request{Client: "a"}
 
 	s.put("p", nil)
-	if got := found(t, r, q); got != "" {
+	if got := resolveSummary(t, r, req); got != "" {
 		t.Fatalf("before the assignment: got %q, want none", got)
 	}
 
 	s.assign(catalog.Assign{Policy: "p", Clients: []string{"a"}})
-	if got := found(t, r, q); got != "p 10" {
+	if got := resolveSummary(t, r, req); got != "p 10" {
 		t.Errorf("assigned: got %q, want p 10", got)
 	}
 
 	s.assign(catalog.Assign{Policy: "p", Clients: []string{"a"}, Rate: 4})
-	if got := found(t, r, q); got != "p 4" {
+	if got := resolveSummary(t, r, req); got != "p 4" {
 		t.Errorf("assigned with a rate: got %q, want p 4", got)
 	}
 
 	s.command(catalog.Call(catalog.OpUnassign, catalog.Assign{Policy: "p", Clients: []string{"a"}, Actor: "test"}))
-	if got := found(t, r, q); got != "" {
+	if got := resolveSummary(t, r, req); got != "" {
 		t.Errorf("unassigned: got %q, want none", got)
 	}
 
 	s.assign(catalog.Assign{Policy: "p", Clients: []string{"*"}})
-	if got := found(t, r, q); got != "p 10" {
+	if got := resolveSummary(t, r, req); got != "p 10" {
 		t.Errorf("assigned to every client: got %q, want p 10", got)
 	}
 
 	s.command(catalog.Call(catalog.OpDeletePolicy, catalog.PolicyRef{Policy: "p", Actor: "test"}))
-	if got := found(t, r, q); got != "" {
+	if got := resolveSummary(t, r, req); got != "" {
 		t.Errorf("deleted: got %q, want none", got)
 	}
 }
 
 // If one assignment ends when another begins, exactly one of them must apply at any time.
-func TestRequestIsResolvedAtOneTime(t *testing.T) {
+func TestResolveReadsClockOnce(t *testing.T) {
 	s := newSource(t)
 	for i, name := range []string{"first", "second"} {
 		s.put(name, nil)
@@ -322,10 +322,10 @@ func TestRequestIsResolvedAtOneTime(t *testing.T) {
 	}
 
 	now := catalogtest.Start
-	asked := 0
-	matches, err := resolver(t, s).Resolve(nil, &policy.Request{Client: "a"}, func() fsm.Time { now++; asked++; return now - 1 })
-	if err != nil || len(matches) != 1 || asked != 1 {
-		t.Errorf("got %d limits, error %v, clock read %d times; want 1 limit and 1 read", len(matches), err, asked)
+	clockReads := 0
+	matches, err := resolver(t, s).Resolve(nil, &policy.Request{Client: "a"}, func() fsm.Time { now++; clockReads++; return now - 1 })
+	if err != nil || len(matches) != 1 || clockReads != 1 {
+		t.Errorf("got %d limits, error %v, clock read %d times; want 1 limit and 1 read", len(matches), err, clockReads)
 	}
 }
 
@@ -336,7 +336,7 @@ func TestInvalidPolicyNamesAreRejected(t *testing.T) {
 	r := resolver(t, s)
 	many := make([]string, limits.MaxLimits+1)
 	for name, tt := range map[string]struct {
-		q    policy.Request
+		req  policy.Request
 		code fsm.Code
 	}{
 		"unknown name":              {policy.Request{Client: "a", Policies: []string{"nope"}}, fsm.NotFound},
@@ -344,9 +344,9 @@ func TestInvalidPolicyNamesAreRejected(t *testing.T) {
 		"request without the scope": {policy.Request{Client: "a", Policies: []string{"by-ip"}}, fsm.Invalid},
 		"too many policies":         {policy.Request{Client: "a", Policies: many}, fsm.Invalid},
 	} {
-		_, err := r.Resolve(nil, &tt.q, atStart)
-		refusal, ok := err.(*fsm.Error) //nolint:errorlint // it is not wrapped
-		if !ok || refusal.Code != tt.code {
+		_, err := r.Resolve(nil, &tt.req, atStart)
+		fsmErr, ok := err.(*fsm.Error) //nolint:errorlint // it is not wrapped
+		if !ok || fsmErr.Code != tt.code {
 			t.Errorf("%s: got error %v, want %v", name, err, tt.code)
 		}
 	}
@@ -359,17 +359,17 @@ func TestLargerRolloutIncludesSmallerOne(t *testing.T) {
 
 	r := resolver(t, s)
 	const clients = 5000
-	in := func() map[string]bool {
+	inRollout := func() map[string]bool {
 		set := make(map[string]bool)
 		for i := range clients {
-			if name := fmt.Sprint("client-", i); found(t, r, policy.Request{Client: name}) != "" {
+			if name := fmt.Sprint("client-", i); resolveSummary(t, r, policy.Request{Client: name}) != "" {
 				set[name] = true
 			}
 		}
 		return set
 	}
 
-	thirty := in()
+	thirty := inRollout()
 	if share := float64(len(thirty)) / clients; share < 0.27 || share > 0.33 {
 		t.Errorf("got %.1f %% of the clients, want about 30 %%", 100*share)
 	}
@@ -378,7 +378,7 @@ func TestLargerRolloutIncludesSmallerOne(t *testing.T) {
 	p.Rollout = 60
 	s.command(catalog.Call(catalog.OpUpdatePolicy, catalog.PolicyEdit{Policy: p, Actor: "test"}))
 
-	sixty := in()
+	sixty := inRollout()
 	if share := float64(len(sixty)) / clients; share < 0.57 || share > 0.63 {
 		t.Errorf("got %.1f %% of the clients, want about 60 %%", 100*share)
 	}
@@ -399,13 +399,13 @@ func TestRolloutDependsOnlyOnScope(t *testing.T) {
 	limited := 0
 	for i := range 20 {
 		address := fmt.Sprint("192.0.2.", i)
-		alone := found(t, r, policy.Request{IP: address})
+		alone := resolveSummary(t, r, policy.Request{IP: address})
 		if alone != "" {
 			limited++
 		}
 
 		for _, name := range []string{"a", "b", "c", "d", "e"} {
-			if got := found(t, r, policy.Request{Client: name, APIKey: name, IP: address}); got != alone {
+			if got := resolveSummary(t, r, policy.Request{Client: name, APIKey: name, IP: address}); got != alone {
 				t.Fatalf("address %s with client %s: got %q, want %q", address, name, got, alone)
 			}
 		}
@@ -453,9 +453,9 @@ func BenchmarkResolve(b *testing.B) {
 			b.ResetTimer()
 
 			for i := range b.N {
-				q := policy.Request{Client: fmt.Sprint("client-", i%10_000), Resource: "/r/0"}
+				req := policy.Request{Client: fmt.Sprint("client-", i%10_000), Resource: "/r/0"}
 				var err error
-				if matches, err = r.Resolve(matches[:0], &q, atStart); err != nil || len(matches) != 1 {
+				if matches, err = r.Resolve(matches[:0], &req, atStart); err != nil || len(matches) != 1 {
 					b.Fatal(matches, err)
 				}
 			}

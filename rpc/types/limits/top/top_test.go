@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-func TestCountsAreWithinTheStatedError(t *testing.T) {
+func TestCountsAreWithinErrorBound(t *testing.T) {
 	const denials = 100_000
 	random := rand.New(rand.NewPCG(1, 2))
 	clients := rand.NewZipf(random, 1.05, 1, 1_000_000)
@@ -44,7 +44,7 @@ func TestCountsAreWithinTheStatedError(t *testing.T) {
 	}
 }
 
-func TestAHeavyClientIsFoundAfterAFlood(t *testing.T) {
+func TestHeavyHitterIsFoundAfterTableOverflows(t *testing.T) {
 	var r Recorder
 	for i := range 5 * capacity {
 		r.Add(0, Limit{Policy: fmt.Sprint(i)}, fmt.Sprint(i), false)

@@ -46,18 +46,18 @@ func (s *service) Watch(_ *grpc_health_v1.HealthCheckRequest, st grpc.ServerStre
 	return nil
 }
 
-// caller calls the service through a limiter.
-type caller struct {
-	t    *testing.T
-	stub grpc_health_v1.HealthClient
-	at   *service
+// testClient calls the service through a limiter.
+type testClient struct {
+	t       *testing.T
+	stub    grpc_health_v1.HealthClient
+	service *service
 }
 
-func serve(t *testing.T, l *grpclimit.Limiter) *caller {
+func serve(t *testing.T, l *grpclimit.Limiter) *testClient {
 	t.Helper()
 	s := grpc.NewServer(grpc.ChainUnaryInterceptor(l.Unary), grpc.ChainStreamInterceptor(l.Stream))
-	c := &caller{t: t, at: &service{}}
-	grpc_health_v1.RegisterHealthServer(s, c.at)
+	c := &testClient{t: t, service: &service{}}
+	grpc_health_v1.RegisterHealthServer(s, c.service)
 
 	lis := bufconn.Listen(1 << 16)
 	done := make(chan struct{})
@@ -80,31 +80,31 @@ func serve(t *testing.T, l *grpclimit.Limiter) *caller {
 	return c
 }
 
-// outcome is the result of a call for its caller.
+// outcome is what the client observed of a call.
 type outcome struct {
 	messages int
 	err      error
 	trailer  metadata.MD
 }
 
-// as returns a context with the caller's key. An empty key sends none.
-func (c *caller) as(key string) context.Context {
+// contextWithKey returns a context that sends an API key. An empty key sends none.
+func (c *testClient) contextWithKey(key string) context.Context {
 	if key == "" {
 		return c.t.Context()
 	}
 	return metadata.AppendToOutgoingContext(c.t.Context(), "x-api-key", key)
 }
 
-func (c *caller) unary(key string) (o outcome) {
-	_, o.err = c.stub.Check(c.as(key), &grpc_health_v1.HealthCheckRequest{}, grpc.Trailer(&o.trailer))
+func (c *testClient) unary(key string) (o outcome) {
+	_, o.err = c.stub.Check(c.contextWithKey(key), &grpc_health_v1.HealthCheckRequest{}, grpc.Trailer(&o.trailer))
 	if o.err == nil {
 		o.messages = 1
 	}
 	return o
 }
 
-func (c *caller) stream(key string) (o outcome) {
-	st, err := c.stub.Watch(c.as(key), &grpc_health_v1.HealthCheckRequest{})
+func (c *testClient) stream(key string) (o outcome) {
+	st, err := c.stub.Watch(c.contextWithKey(key), &grpc_health_v1.HealthCheckRequest{})
 	for err == nil {
 		if _, err = st.Recv(); err == nil {
 			o.messages++
@@ -120,13 +120,13 @@ func (c *caller) stream(key string) (o outcome) {
 	return o
 }
 
-// both runs a test with unary calls and with streams.
-func both(t *testing.T, test func(t *testing.T, kind string, call func(c *caller, key string) outcome, messages int)) {
-	t.Run("unary", func(t *testing.T) { test(t, "unary", (*caller).unary, 1) })
-	t.Run("stream", func(t *testing.T) { test(t, "stream", (*caller).stream, 3) })
+// forUnaryAndStream runs a test with unary calls and with streams.
+func forUnaryAndStream(t *testing.T, test func(t *testing.T, kind string, call func(c *testClient, key string) outcome, messages int)) {
+	t.Run("unary", func(t *testing.T) { test(t, "unary", (*testClient).unary, 1) })
+	t.Run("stream", func(t *testing.T) { test(t, "stream", (*testClient).stream, 3) })
 }
 
-// retryInfo returns how long a denied caller must wait, and false if the error does not say so.
+// retryInfo returns the delay in the error's RetryInfo, and false if it has none.
 func retryInfo(err error) (time.Duration, bool) {
 	for _, d := range status.Convert(err).Details() {
 		if r, ok := d.(*errdetails.RetryInfo); ok {
@@ -136,27 +136,27 @@ func retryInfo(err error) (time.Duration, bool) {
 	return 0, false
 }
 
-func TestCallsPassUntilTheLimitAndThenEndWithResourceExhausted(t *testing.T) {
-	both(t, func(t *testing.T, kind string, call func(*caller, string) outcome, messages int) {
+func TestCallsOverLimitFailWithResourceExhausted(t *testing.T) {
+	forUnaryAndStream(t, func(t *testing.T, kind string, call func(*testClient, string) outcome, messages int) {
 		name := "grpc-" + kind
 		defer cluster.Quota(name, "client", "key-of-"+kind, 2)()
 
 		c := serve(t, grpclimit.New(sdk.Limits(), grpclimit.ByMetadata("x-api-key")))
-		field := func(o outcome, key, form string) {
+		checkTrailer := func(o outcome, key, pattern string) {
 			t.Helper()
-			if v := o.trailer.Get(key); len(v) != 1 || !regexp.MustCompile("^"+form+"$").MatchString(v[0]) {
-				t.Errorf("%s is %q, want the form %s", key, v, form)
+			if v := o.trailer.Get(key); len(v) != 1 || !regexp.MustCompile("^"+pattern+"$").MatchString(v[0]) {
+				t.Errorf("%s is %q, want the form %s", key, v, pattern)
 			}
 		}
 
 		for _, left := range []string{"1", "0"} {
 			o := call(c, "key-of-"+kind)
 			if o.err != nil || o.messages != messages {
-				t.Fatalf("with %s left: %+v", left, o)
+				t.Fatalf("call with %s tokens left = %+v, want success", left, o)
 			}
 
-			field(o, "ratelimit-policy", `"`+name+`";q=2`)
-			field(o, "ratelimit", `"`+name+`";r=`+left+`;t=\d+`)
+			checkTrailer(o, "ratelimit-policy", `"`+name+`";q=2`)
+			checkTrailer(o, "ratelimit", `"`+name+`";r=`+left+`;t=\d+`)
 			if len(o.trailer.Get("retry-after")) > 0 {
 				t.Errorf("an allowed call has retry-after: %v", o.trailer)
 			}
@@ -164,33 +164,33 @@ func TestCallsPassUntilTheLimitAndThenEndWithResourceExhausted(t *testing.T) {
 
 		o := call(c, "key-of-"+kind)
 		if status.Code(o.err) != codes.ResourceExhausted || o.messages != 0 {
-			t.Fatalf("beyond the limit: %+v", o)
+			t.Fatalf("call over the limit = %+v, want RESOURCE_EXHAUSTED", o)
 		}
 
 		if d, ok := retryInfo(o.err); !ok || d <= 0 || d > 366*24*time.Hour {
-			t.Errorf("retry delay %v, %v", d, ok)
+			t.Errorf("retryInfo = %v, %v; want a positive delay of at most a year", d, ok)
 		}
 
-		field(o, "ratelimit-policy", `"`+name+`";q=2`)
-		field(o, "ratelimit", `"`+name+`";r=0;t=\d+`)
-		field(o, "retry-after", `[1-9]\d*`)
-		if n := c.at.calls.Load(); n != 2 {
-			t.Errorf("the service was called %d times", n)
+		checkTrailer(o, "ratelimit-policy", `"`+name+`";q=2`)
+		checkTrailer(o, "ratelimit", `"`+name+`";r=0;t=\d+`)
+		checkTrailer(o, "retry-after", `[1-9]\d*`)
+		if n := c.service.calls.Load(); n != 2 {
+			t.Errorf("the service was called %d times, want 2", n)
 		}
 	})
 }
 
-func TestCallsWithoutAKeyPassUnlimited(t *testing.T) {
-	both(t, func(t *testing.T, _ string, call func(*caller, string) outcome, messages int) {
-		c := serve(t, grpclimit.New(broken(t), grpclimit.ByMetadata("x-api-key")))
+func TestCallsWithoutKeyAreNotLimited(t *testing.T) {
+	forUnaryAndStream(t, func(t *testing.T, _ string, call func(*testClient, string) outcome, messages int) {
+		c := serve(t, grpclimit.New(closedLimits(t), grpclimit.ByMetadata("x-api-key")))
 		if o := call(c, ""); o.err != nil || o.messages != messages || len(o.trailer.Get("ratelimit")) > 0 {
-			t.Errorf("%+v", o)
+			t.Errorf("unexpected outcome of the call: %+v", o)
 		}
 	})
 }
 
 // A key function sees the method, so it can exempt some methods.
-func TestTheKeyDecidesByMethodAndWeight(t *testing.T) {
+func TestKeySelectsMethodsAndWeight(t *testing.T) {
 	defer cluster.Quota("grpc-weighed", "client", "weigher", 10)()
 	c := serve(t, grpclimit.New(sdk.Limits(), func(_ context.Context, method string) (limits.Request, bool) {
 		return limits.Request{Client: "weigher", Weight: 6}, method == grpc_health_v1.Health_Check_FullMethodName
@@ -200,43 +200,43 @@ func TestTheKeyDecidesByMethodAndWeight(t *testing.T) {
 	}
 
 	if o := c.unary(""); status.Code(o.err) != codes.ResourceExhausted {
-		t.Errorf("twelve of ten tokens: %v", o.err)
+		t.Errorf("second call of weight 6 with a limit of 10: got %v, want RESOURCE_EXHAUSTED", o.err)
 	}
 	if o := c.stream(""); o.err != nil || o.messages != 3 {
-		t.Errorf("a free method: %+v", o)
+		t.Errorf("call of an exempt method = %+v, want success", o)
 	}
 }
 
-func TestLeasedDecisionsDenyWithRetryInfoAndWithoutLimits(t *testing.T) {
-	both(t, func(t *testing.T, kind string, call func(*caller, string) outcome, _ int) {
-		who := "leaser-of-" + kind
-		defer cluster.Quota("grpc-leased-"+kind, "client", who, 3)()
+func TestLeasedDecisionsHaveRetryInfoButNoRateLimitTrailer(t *testing.T) {
+	forUnaryAndStream(t, func(t *testing.T, kind string, call func(*testClient, string) outcome, _ int) {
+		clientID := "leaser-of-" + kind
+		defer cluster.Quota("grpc-leased-"+kind, "client", clientID, 3)()
 
 		l := grpclimit.New(cluster.ClientFor(t).Limits(), grpclimit.ByMetadata("x-api-key"))
 		l.Leased = true
 
 		c := serve(t, l)
-		if o := call(c, who); o.err != nil || len(o.trailer.Get("ratelimit")) > 0 {
-			t.Errorf("%+v", o)
+		if o := call(c, clientID); o.err != nil || len(o.trailer.Get("ratelimit")) > 0 {
+			t.Errorf("unexpected outcome of the call: %+v", o)
 		}
 
 		// However many tokens the leases have, five calls must not all pass.
 		var last outcome
 		for range 4 {
-			last = call(c, who)
+			last = call(c, clientID)
 		}
 
 		if d, ok := retryInfo(last.err); status.Code(last.err) != codes.ResourceExhausted || !ok || d <= 0 {
-			t.Errorf("%+v", last)
+			t.Errorf("unexpected outcome of the call: %+v", last)
 		}
-		if n := c.at.calls.Load(); n < 1 || n > 3 {
+		if n := c.service.calls.Load(); n < 1 || n > 3 {
 			t.Errorf("%d calls passed a limit of 3", n)
 		}
 	})
 }
 
-// broken returns the limits of a closed client, which cannot decide anything.
-func broken(t *testing.T) *limits.Limits {
+// closedLimits returns the limits of a closed client, which cannot decide anything.
+func closedLimits(t *testing.T) *limits.Limits {
 	t.Helper()
 	c := cluster.ClientFor(t)
 	if err := c.Close(); err != nil {
@@ -245,32 +245,32 @@ func broken(t *testing.T) *limits.Limits {
 	return c.Limits()
 }
 
-func TestACallWithAnInvalidKeyIsRejected(t *testing.T) {
-	both(t, func(t *testing.T, _ string, call func(*caller, string) outcome, _ int) {
+func TestCallWithInvalidKeyIsRejected(t *testing.T) {
+	forUnaryAndStream(t, func(t *testing.T, _ string, call func(*testClient, string) outcome, _ int) {
 		c := serve(t, grpclimit.New(sdk.Limits(), func(context.Context, string) (limits.Request, bool) { return limits.Request{IP: "somewhere"}, true }))
-		if o := call(c, ""); status.Code(o.err) != codes.InvalidArgument || c.at.calls.Load() != 0 {
-			t.Errorf("%+v", o)
+		if o := call(c, ""); status.Code(o.err) != codes.InvalidArgument || c.service.calls.Load() != 0 {
+			t.Errorf("unexpected outcome of the call: %+v", o)
 		}
 	})
 }
 
-func TestWithoutADecisionCallsPassUnlessFailClosedIsSet(t *testing.T) {
-	both(t, func(t *testing.T, _ string, call func(*caller, string) outcome, messages int) {
+func TestOutageFailsOpenUnlessFailClosedIsSet(t *testing.T) {
+	forUnaryAndStream(t, func(t *testing.T, _ string, call func(*testClient, string) outcome, messages int) {
 		for _, leased := range []bool{false, true} {
-			l := grpclimit.New(broken(t), grpclimit.ByMetadata("x-api-key"))
+			l := grpclimit.New(closedLimits(t), grpclimit.ByMetadata("x-api-key"))
 			l.Leased = leased
 			if o := call(serve(t, l), "anyone"); o.err != nil || o.messages != messages {
-				t.Errorf("open, leased %v: %+v", leased, o)
+				t.Errorf("fail open, leased %v: got %+v, want success", leased, o)
 			}
 
-			l = grpclimit.New(broken(t), grpclimit.ByMetadata("x-api-key"))
+			l = grpclimit.New(closedLimits(t), grpclimit.ByMetadata("x-api-key"))
 			l.Leased = leased
 			l.FailClosed = true
 			c := serve(t, l)
 
-			// Not RESOURCE_EXHAUSTED: the caller did nothing wrong and may try another server.
-			if o := call(c, "anyone"); status.Code(o.err) != codes.Unavailable || o.messages != 0 || c.at.calls.Load() != 0 {
-				t.Errorf("closed, leased %v: %+v", leased, o)
+			// Not RESOURCE_EXHAUSTED: the client did nothing wrong and may try another server.
+			if o := call(c, "anyone"); status.Code(o.err) != codes.Unavailable || o.messages != 0 || c.service.calls.Load() != 0 {
+				t.Errorf("fail closed, leased %v: got %+v, want UNAVAILABLE", leased, o)
 			}
 			if o := call(c, ""); o.err != nil {
 				t.Errorf("a call that is not limited needs no decision: %v", o.err)
@@ -279,8 +279,8 @@ func TestWithoutADecisionCallsPassUnlessFailClosedIsSet(t *testing.T) {
 	})
 }
 
-func TestASlotIsFreedWhenTheCallEnds(t *testing.T) {
-	both(t, func(t *testing.T, kind string, call func(*caller, string) outcome, _ int) {
+func TestConcurrencySlotIsReleasedWhenCallEnds(t *testing.T) {
+	forUnaryAndStream(t, func(t *testing.T, kind string, call func(*testClient, string) outcome, _ int) {
 		name := "grpc-slots-" + kind
 		defer cluster.Quota(name, "client", name, 1)()
 
@@ -298,12 +298,12 @@ func TestASlotIsFreedWhenTheCallEnds(t *testing.T) {
 	})
 }
 
-func TestAnErrorThatIsNoOutageRejectsTheCall(t *testing.T) {
-	both(t, func(t *testing.T, _ string, call func(*caller, string) outcome, _ int) {
+func TestPermanentErrorRejectsCall(t *testing.T) {
+	forUnaryAndStream(t, func(t *testing.T, _ string, call func(*testClient, string) outcome, _ int) {
 		c := serve(t, grpclimit.New(sdk.Limits(), func(context.Context, string) (limits.Request, bool) {
 			return limits.Request{Client: "ann", Policies: []string{"typo"}}, true
 		}))
-		if o := call(c, ""); status.Code(o.err) != codes.Internal || c.at.calls.Load() != 0 {
+		if o := call(c, ""); status.Code(o.err) != codes.Internal || c.service.calls.Load() != 0 {
 			t.Errorf("got %v, want INTERNAL without a call of the service", o.err)
 		}
 	})

@@ -22,58 +22,60 @@ import (
 	"github.com/holdfastdb/holdfast/client/limits/httplimit"
 )
 
-// served is a handler that counts its requests.
-type served struct{ n int }
+// countingHandler is a handler that counts its requests.
+type countingHandler struct{ n int }
 
-func (s *served) ServeHTTP(w http.ResponseWriter, _ *http.Request) {
+func (s *countingHandler) ServeHTTP(w http.ResponseWriter, _ *http.Request) {
 	s.n++
 	_, _ = io.WriteString(w, "hello")
 }
 
 // get sends a request with a key to a handler.
 func get(h http.Handler, key string) *httptest.ResponseRecorder {
-	q := httptest.NewRequest(http.MethodGet, "/orders", nil)
+	req := httptest.NewRequest(http.MethodGet, "/orders", nil)
 	if key != "" {
-		q.Header.Set("X-Api-Key", key)
+		req.Header.Set("X-Api-Key", key)
 	}
 
 	w := httptest.NewRecorder()
-	h.ServeHTTP(w, q)
+	h.ServeHTTP(w, req)
 	return w
 }
 
-// fields matches the values of RateLimit and RateLimit-Policy. For a quota of a year, RateLimit-Policy has no window.
-var fields = regexp.MustCompile(`^"(\S+)";[qr]=(\d+)(?:;t=(\d+))?$`)
+// rateLimitPattern matches the values of RateLimit and RateLimit-Policy. For a quota of a year, RateLimit-Policy has no window.
+var rateLimitPattern = regexp.MustCompile(`^"(\S+)";[qr]=(\d+)(?:;t=(\d+))?$`)
 
-func numbers(t *testing.T, value, name string) (a, b int) {
+// parseRateLimit parses a RateLimit or RateLimit-Policy value of the named policy. It returns the r or q parameter, and
+// the t parameter or 0.
+func parseRateLimit(t *testing.T, value, name string) (tokens, resetSeconds int) {
 	t.Helper()
-	m := fields.FindStringSubmatch(value)
+	m := rateLimitPattern.FindStringSubmatch(value)
 	if m == nil || m[1] != name {
 		t.Fatalf("%q is not a field of policy %q", value, name)
 	}
 
-	a, _ = strconv.Atoi(m[2])
-	b, _ = strconv.Atoi(m[3])
-	return a, b
+	tokens, _ = strconv.Atoi(m[2])
+	resetSeconds, _ = strconv.Atoi(m[3])
+	return tokens, resetSeconds
 }
 
-func TestRequestsPassUntilTheLimitAndThenGet429(t *testing.T) {
+func TestRequestsOverLimitGet429(t *testing.T) {
 	defer cluster.Quota("http", "client", "key-of-http", 2)()
-	next := &served{}
+	next := &countingHandler{}
 
 	h := httplimit.New(sdk.Limits(), httplimit.ByHeader("X-Api-Key")).Wrap(next)
 	const year = 366 * 24 * 3600
 	for left := 1; left >= 0; left-- {
 		w := get(h, "key-of-http")
 		if w.Code != http.StatusOK || w.Body.String() != "hello" || w.Header().Values("Retry-After") != nil {
-			t.Fatalf("with %d left: %d %v", left, w.Code, w.Header())
+			t.Fatalf("request with %d tokens left: got status %d and headers %v, want 200 without Retry-After", left, w.Code, w.Header())
 		}
 
-		if q, _ := numbers(t, w.Header().Get("RateLimit-Policy"), "http"); q != 2 {
-			t.Errorf("policy %v", w.Header())
+		if quota, _ := parseRateLimit(t, w.Header().Get("RateLimit-Policy"), "http"); quota != 2 {
+			t.Errorf("got headers %v, want a quota of 2 in RateLimit-Policy", w.Header())
 		}
-		if r, reset := numbers(t, w.Header().Get("RateLimit"), "http"); r != left || reset < 0 || reset > year {
-			t.Errorf("with %d left: %v", left, w.Header())
+		if remaining, reset := parseRateLimit(t, w.Header().Get("RateLimit"), "http"); remaining != left || reset < 0 || reset > year {
+			t.Errorf("want %d remaining in RateLimit, got headers %v", left, w.Header())
 		}
 	}
 
@@ -84,14 +86,14 @@ func TestRequestsPassUntilTheLimitAndThenGet429(t *testing.T) {
 
 	retry, err := strconv.Atoi(w.Header().Get("Retry-After"))
 	if err != nil || retry < 1 || retry > year {
-		t.Errorf("Retry-After %q", w.Header().Get("Retry-After"))
+		t.Errorf("Retry-After = %q, want one second to one year", w.Header().Get("Retry-After"))
 	}
 
-	if q, _ := numbers(t, w.Header().Get("RateLimit-Policy"), "http"); q != 2 {
-		t.Errorf("policy %v", w.Header())
+	if quota, _ := parseRateLimit(t, w.Header().Get("RateLimit-Policy"), "http"); quota != 2 {
+		t.Errorf("got headers %v, want a quota of 2 in RateLimit-Policy", w.Header())
 	}
-	if r, wait := numbers(t, w.Header().Get("RateLimit"), "http"); r != 0 || wait != retry {
-		t.Errorf("denied: %v", w.Header())
+	if remaining, wait := parseRateLimit(t, w.Header().Get("RateLimit"), "http"); remaining != 0 || wait != retry {
+		t.Errorf("got headers %v, want RateLimit with r=0 and t equal to Retry-After", w.Header())
 	}
 
 	var problem struct {
@@ -103,7 +105,7 @@ func TestRequestsPassUntilTheLimitAndThenGet429(t *testing.T) {
 		t.Fatal(err)
 	}
 	if !strings.HasSuffix(problem.Type, "#quota-exceeded") || problem.Status != 429 || problem.Title == "" || !slices.Equal(problem.Violated, []string{"http"}) {
-		t.Errorf("problem %s", w.Body)
+		t.Errorf("got problem document %s, want quota-exceeded for policy http", w.Body)
 	}
 
 	if w := get(h, "key-of-somebody-else"); w.Code != http.StatusOK || w.Header().Values("RateLimit") != nil {
@@ -111,48 +113,48 @@ func TestRequestsPassUntilTheLimitAndThenGet429(t *testing.T) {
 	}
 }
 
-func TestRequestsWithoutAKeyPassUnlimited(t *testing.T) {
-	next := &served{}
+func TestRequestsWithoutKeyAreNotLimited(t *testing.T) {
+	next := &countingHandler{}
 	h := httplimit.New(sdk.Limits(), httplimit.ByHeader("X-Api-Key")).Wrap(next)
 	w := get(h, "")
 	if w.Code != http.StatusOK || next.n != 1 || w.Header().Values("RateLimit") != nil || w.Header().Values("RateLimit-Policy") != nil {
-		t.Errorf("%d %v", w.Code, w.Header())
+		t.Errorf("got status %d and headers %v, want 200 without rate limit headers", w.Code, w.Header())
 	}
 }
 
 func TestEachAddressHasItsOwnQuota(t *testing.T) {
 	defer cluster.Quota("by-ip", "ip", "*", 1)()
-	h := httplimit.New(sdk.Limits(), httplimit.ByIP).Wrap(&served{})
-	ask := func(addr string) int {
-		q := httptest.NewRequest(http.MethodGet, "/", nil)
-		q.RemoteAddr = addr
+	h := httplimit.New(sdk.Limits(), httplimit.ByIP).Wrap(&countingHandler{})
+	statusFor := func(addr string) int {
+		req := httptest.NewRequest(http.MethodGet, "/", nil)
+		req.RemoteAddr = addr
 		w := httptest.NewRecorder()
-		h.ServeHTTP(w, q)
+		h.ServeHTTP(w, req)
 		return w.Code
 	}
 
-	codes := []int{ask("192.0.2.1:10"), ask("192.0.2.1:11"), ask("192.0.2.2:10")}
+	codes := []int{statusFor("192.0.2.1:10"), statusFor("192.0.2.1:11"), statusFor("192.0.2.2:10")}
 	if !slices.Equal(codes, []int{200, 429, 200}) {
-		t.Errorf("two requests from one address and one from another: %v", codes)
+		t.Errorf("two requests from one address and one from another: got %v, want [200 429 200]", codes)
 	}
 }
 
-func TestUnusualRequestsDoNotBypassALimit(t *testing.T) {
+func TestMalformedValuesDoNotBypassLimit(t *testing.T) {
 	defer cluster.Quota("strict", "client", "*", 1)()
 	for name, path := range map[string]string{"long": strings.Repeat("x", 600), "not UTF-8": "%ff", "with a NUL": "%00"} {
-		h := httplimit.New(sdk.Limits(), httplimit.ByHeader("X-Api-Key")).Wrap(&served{})
+		h := httplimit.New(sdk.Limits(), httplimit.ByHeader("X-Api-Key")).Wrap(&countingHandler{})
 		leased := httplimit.New(cluster.ClientFor(t).Limits(), httplimit.ByHeader("X-Api-Key"))
 		leased.Leased = true
 
-		ask := func(h http.Handler, key, path string) int {
-			q := httptest.NewRequest(http.MethodGet, "/"+path, nil)
-			q.Header.Set("X-Api-Key", key)
+		statusFor := func(h http.Handler, key, path string) int {
+			req := httptest.NewRequest(http.MethodGet, "/"+path, nil)
+			req.Header.Set("X-Api-Key", key)
 			w := httptest.NewRecorder()
-			h.ServeHTTP(w, q)
+			h.ServeHTTP(w, req)
 			return w.Code
 		}
-		if codes := []int{ask(h, name, ""), ask(h, name, path), ask(leased.Wrap(&served{}), name, path)}; !slices.Equal(codes, []int{200, 429, 429}) {
-			t.Errorf("a path that is %s: %v", name, codes)
+		if codes := []int{statusFor(h, name, ""), statusFor(h, name, path), statusFor(leased.Wrap(&countingHandler{}), name, path)}; !slices.Equal(codes, []int{200, 429, 429}) {
+			t.Errorf("path that is %s: got %v, want [200 429 429]", name, codes)
 		}
 
 		key, err := url.PathUnescape("key-" + path)
@@ -160,56 +162,56 @@ func TestUnusualRequestsDoNotBypassALimit(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		if codes := []int{ask(h, key, ""), ask(h, key, ""), ask(leased.Wrap(&served{}), key, "")}; !slices.Equal(codes, []int{200, 429, 429}) {
-			t.Errorf("a key that is %s: %v", name, codes)
+		if codes := []int{statusFor(h, key, ""), statusFor(h, key, ""), statusFor(leased.Wrap(&countingHandler{}), key, "")}; !slices.Equal(codes, []int{200, 429, 429}) {
+			t.Errorf("key that is %s: got %v, want [200 429 429]", name, codes)
 		}
 	}
 }
 
-func TestARequestWithAnInvalidKeyIsRejected(t *testing.T) {
-	next := &served{}
+func TestRequestWithInvalidKeyIsRejected(t *testing.T) {
+	next := &countingHandler{}
 	h := httplimit.New(sdk.Limits(), func(*http.Request) (limits.Request, bool) { return limits.Request{IP: "somewhere"}, true }).Wrap(next)
 	if w := get(h, ""); w.Code != http.StatusBadRequest || next.n != 0 || !strings.Contains(w.Body.String(), "is not an IP address") {
-		t.Errorf("%d %s", w.Code, w.Body)
+		t.Errorf("got status %d and body %s, want 400 for an invalid address", w.Code, w.Body)
 	}
 }
 
-func TestACancelledRequestIsNotServed(t *testing.T) {
-	next := &served{}
+func TestCanceledRequestIsNotServed(t *testing.T) {
+	next := &countingHandler{}
 	h := httplimit.New(sdk.Limits(), httplimit.ByHeader("X-Api-Key")).Wrap(next)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 
-	q := httptest.NewRequestWithContext(ctx, http.MethodGet, "/", nil)
-	q.Header.Set("X-Api-Key", "hasty")
-	h.ServeHTTP(httptest.NewRecorder(), q)
+	req := httptest.NewRequestWithContext(ctx, http.MethodGet, "/", nil)
+	req.Header.Set("X-Api-Key", "hasty")
+	h.ServeHTTP(httptest.NewRecorder(), req)
 	if next.n != 0 {
 		t.Error("the handler was called without a decision")
 	}
 }
 
-func TestAKeyMayTakeMoreThanOneToken(t *testing.T) {
+func TestKeySetsRequestWeight(t *testing.T) {
 	defer cluster.Quota("weighed", "client", "weigher", 10)()
 	h := httplimit.New(sdk.Limits(), func(*http.Request) (limits.Request, bool) {
 		return limits.Request{Client: "weigher", Weight: 6}, true
-	}).Wrap(&served{})
+	}).Wrap(&countingHandler{})
 
 	first := get(h, "")
 	second := get(h, "")
-	if left, _ := numbers(t, first.Header().Get("RateLimit"), "weighed"); first.Code != 200 || left != 4 || second.Code != 429 {
-		t.Errorf("%d %v, then %d", first.Code, first.Header(), second.Code)
+	if left, _ := parseRateLimit(t, first.Header().Get("RateLimit"), "weighed"); first.Code != 200 || left != 4 || second.Code != 429 {
+		t.Errorf("got status %d with headers %v, then %d; want 200 with 4 remaining, then 429", first.Code, first.Header(), second.Code)
 	}
 }
 
-func TestLeasedDecisionsHaveNoRateLimitFields(t *testing.T) {
+func TestLeasedDecisionsHaveNoRateLimitHeaders(t *testing.T) {
 	defer cluster.Quota("leased", "client", "leaser", 3)()
-	next := &served{}
+	next := &countingHandler{}
 	l := httplimit.New(cluster.ClientFor(t).Limits(), httplimit.ByHeader("X-Api-Key")) // a new client, without leases or denials of an earlier round
 	l.Leased = true
 
 	h := l.Wrap(next)
 	if w := get(h, "leaser"); w.Code != http.StatusOK || w.Header().Values("RateLimit") != nil {
-		t.Errorf("%d %v", w.Code, w.Header())
+		t.Errorf("got status %d and headers %v, want 200 without rate limit headers", w.Code, w.Header())
 	}
 
 	// However many tokens the leases have, four requests must not all pass. A denial says when to retry.
@@ -219,12 +221,12 @@ func TestLeasedDecisionsHaveNoRateLimitFields(t *testing.T) {
 	}
 
 	if retry, err := strconv.Atoi(last.Header().Get("Retry-After")); last.Code != 429 || err != nil || retry < 1 || next.n > 3 {
-		t.Errorf("%d %v, served %d", last.Code, last.Header(), next.n)
+		t.Errorf("got status %d, headers %v and %d served requests; want 429 with Retry-After and at most 3", last.Code, last.Header(), next.n)
 	}
 }
 
-// broken returns the limits of a closed client, which cannot decide anything.
-func broken(t *testing.T) *limits.Limits {
+// closedLimits returns the limits of a closed client, which cannot decide anything.
+func closedLimits(t *testing.T) *limits.Limits {
 	t.Helper()
 	c := cluster.ClientFor(t)
 	if err := c.Close(); err != nil {
@@ -233,30 +235,30 @@ func broken(t *testing.T) *limits.Limits {
 	return c.Limits()
 }
 
-func TestWithoutADecisionRequestsPassAndTheReasonIsLogged(t *testing.T) {
+func TestOutageFailsOpenAndLogsWarning(t *testing.T) {
 	for _, leased := range []bool{false, true} {
-		next := &served{}
+		next := &countingHandler{}
 		var log bytes.Buffer
-		l := httplimit.New(broken(t), httplimit.ByHeader("X-Api-Key"))
+		l := httplimit.New(closedLimits(t), httplimit.ByHeader("X-Api-Key"))
 		l.Leased = leased
 		l.Logger = slog.New(slog.NewTextHandler(&log, nil))
 
 		w := get(l.Wrap(next), "anyone")
 		if w.Code != http.StatusOK || next.n != 1 || w.Header().Values("RateLimit") != nil {
-			t.Errorf("leased %v: %d %v", leased, w.Code, w.Header())
+			t.Errorf("leased %v: got status %d and headers %v, want 200 without RateLimit", leased, w.Code, w.Header())
 		}
 		if !strings.Contains(log.String(), "level=WARN") || !strings.Contains(log.String(), "client closed") {
-			t.Errorf("leased %v: log %q", leased, log.String())
+			t.Errorf("leased %v: got log %q, want a warning with the cause", leased, log.String())
 		}
 	}
 }
 
-func TestOnErrorDecidesWithoutADecision(t *testing.T) {
-	next := &served{}
-	l := httplimit.New(broken(t), httplimit.ByHeader("X-Api-Key"))
+func TestOnErrorHandlesRequestsDuringOutage(t *testing.T) {
+	next := &countingHandler{}
+	l := httplimit.New(closedLimits(t), httplimit.ByHeader("X-Api-Key"))
 	l.OnError = func(w http.ResponseWriter, r *http.Request, err error, next http.Handler) {
 		if !errors.Is(err, client.ErrClosed) {
-			t.Errorf("the error is %v", err)
+			t.Errorf("OnError got %v, want ErrClosed", err)
 		}
 
 		if r.Header.Get("X-Api-Key") == "trusted" {
@@ -280,7 +282,7 @@ func TestOnErrorDecidesWithoutADecision(t *testing.T) {
 	}
 }
 
-func TestASlotIsFreedWhenTheHandlerReturnsOrPanics(t *testing.T) {
+func TestConcurrencySlotIsReleasedWhenHandlerReturnsOrPanics(t *testing.T) {
 	defer cluster.Quota("http-slots", "client", "key-of-slots", 1)()
 	change := &pb.UpdatePolicyRequest{PolicyId: "http-slots", Algorithm: new("concurrency"), Calendar: new(""), TimeWindow: new(3600.0)}
 	if _, err := pb.NewPoliciesClient(sdk.Conn()).UpdatePolicy(t.Context(), change); err != nil {
@@ -293,7 +295,7 @@ func TestASlotIsFreedWhenTheHandlerReturnsOrPanics(t *testing.T) {
 		l.Leased = leased
 
 		h := l.Wrap(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
-			if w := get(l.Wrap(&served{}), "key-of-slots"); w.Code != http.StatusTooManyRequests {
+			if w := get(l.Wrap(&countingHandler{}), "key-of-slots"); w.Code != http.StatusTooManyRequests {
 				t.Errorf("while the slot is in use: got status %d", w.Code)
 			}
 			if entered++; entered == 2 {
@@ -314,8 +316,8 @@ func TestASlotIsFreedWhenTheHandlerReturnsOrPanics(t *testing.T) {
 	}
 }
 
-func TestAnErrorThatIsNoOutageRejectsTheRequest(t *testing.T) {
-	next := &served{}
+func TestPermanentErrorRejectsRequest(t *testing.T) {
+	next := &countingHandler{}
 	var log bytes.Buffer
 	l := httplimit.New(sdk.Limits(), func(*http.Request) (limits.Request, bool) {
 		return limits.Request{Client: "ann", Policies: []string{"typo"}}, true
@@ -328,7 +330,7 @@ func TestAnErrorThatIsNoOutageRejectsTheRequest(t *testing.T) {
 
 	for err, want := range map[error]bool{client.ErrPermission: false, client.ErrUnauthenticated: false, client.ErrConflict: false, client.ErrUnavailable: true} {
 		if limits.IsOutage(err) != want {
-			t.Errorf("%v: want an outage: %v", err, want)
+			t.Errorf("IsOutage(%v): want %v", err, want)
 		}
 	}
 }

@@ -8,8 +8,8 @@ import (
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
 )
 
-// cluster is one real cluster for all tests and examples of the package, and sdk is connected to it. Each test limits
-// clients of its own.
+// cluster is one real cluster for all tests and examples of the package, and sdk is connected to it. Each test uses
+// its own client ids.
 var (
 	cluster *holdfasttest.Cluster
 	sdk     *client.Client

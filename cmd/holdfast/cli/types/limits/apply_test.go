@@ -75,8 +75,8 @@ func TestPolicyApply(t *testing.T) {
 	}
 }
 
-// With --prune, policies in a part that is not read would be deleted.
-func TestPolicyApplyReadsAllOfALongFile(t *testing.T) {
+// If apply truncated the file, --prune would delete the policies in the unread part.
+func TestPolicyApplyReadsLargeFileCompletely(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "policies.yaml")
 	text := "policies:\n" + strings.Repeat("# "+strings.Repeat("x", 1<<20)+"\n", 6) + "  - {name: at-the-end, rate_limit: 1, time_window: 1}\n"
 	if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
@@ -88,7 +88,7 @@ func TestPolicyApplyReadsAllOfALongFile(t *testing.T) {
 	}
 }
 
-func TestPolicyApplyReportsWhatIsInvalid(t *testing.T) {
+func TestPolicyApplyRejectsInvalidFiles(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "policies.yaml")
 	for text, want := range map[string]string{
 		"policies: [{name: a, rate: 5}]":          `policy a: unknown field "rate"`,
@@ -109,7 +109,7 @@ func TestPolicyApplyReportsWhatIsInvalid(t *testing.T) {
 	}
 }
 
-func TestAnExportInEitherFormatAppliesWithoutChanges(t *testing.T) {
+func TestPolicyExportRoundTripsAsYAMLAndJSON(t *testing.T) {
 	shell.Must(t, "policy", "create", "exported", "--rate", "7", "--window", "1m")
 	t.Cleanup(func() { shell.RunAt(context.Background(), shell.Addrs()[0], "policy", "delete", "exported") })
 

@@ -32,40 +32,41 @@ func New(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-// requestFlags adds the flags that describe a request. The client is an argument.
-func requestFlags(cmd *cobra.Command, q *limits.Request) {
+// addRequestFlags adds the flags that describe a request. The client is an argument.
+func addRequestFlags(cmd *cobra.Command, req *limits.Request) {
 	f := cmd.Flags()
-	f.StringVar(&q.APIKey, "api-key", "", "API key of the request")
-	f.StringVar(&q.Resource, "resource", "", "requested resource, for example a path")
-	f.StringVar(&q.IP, "ip", "", "IP address of the client")
-	f.StringVar(&q.Region, "region", "", "region of the client")
-	f.StringSliceVar(&q.Policies, "policy", nil, "ids or names of policies to apply instead of the matching ones")
+	f.StringVar(&req.APIKey, "api-key", "", "API key of the request")
+	f.StringVar(&req.Resource, "resource", "", "requested resource, for example a path")
+	f.StringVar(&req.IP, "ip", "", "IP address of the client")
+	f.StringVar(&req.Region, "region", "", "region of the client")
+	f.StringSliceVar(&req.Policies, "policy", nil, "ids or names of policies to apply instead of the matching ones")
 }
 
 // policyArg returns the value of --policy for commands that accept at most one.
-func policyArg(q *limits.Request) (string, error) {
-	switch len(q.Policies) {
+func policyArg(req *limits.Request) (string, error) {
+	switch len(req.Policies) {
 	case 0:
 		return "", nil
 	case 1:
-		return q.Policies[0], nil
+		return req.Policies[0], nil
 	}
-	return "", cli.UsageErrorf("--policy %s: name one policy", strings.Join(q.Policies, ","))
+	return "", cli.UsageErrorf("--policy %s: name one policy", strings.Join(req.Policies, ","))
 }
 
-// clientArg sets the client of a request and checks that the request has a subject.
-func clientArg(q *limits.Request, args []string) error {
+// applyClientArg sets req.Client from the optional argument. It returns a usage error if the request then has no field to
+// count by.
+func applyClientArg(req *limits.Request, args []string) error {
 	if len(args) > 0 {
-		q.Client = args[0]
+		req.Client = args[0]
 	}
-	if q.Client == "" && q.APIKey == "" && q.Resource == "" && q.IP == "" && q.Region == "" {
+	if req.Client == "" && req.APIKey == "" && req.Resource == "" && req.IP == "" && req.Region == "" {
 		return cli.UsageErrorf("name a client, or use --api-key, --resource, --ip or --region")
 	}
 	return nil
 }
 
 func newCheck(c *cli.CLI) *cobra.Command {
-	var q limits.Request
+	var req limits.Request
 	var peek, lease bool
 	cmd := &cobra.Command{
 		Use:   "check [CLIENT]",
@@ -75,13 +76,13 @@ func newCheck(c *cli.CLI) *cobra.Command {
   holdfast limit check alice --peek         # check without taking tokens`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := clientArg(&q, args); err != nil {
+			if err := applyClientArg(&req, args); err != nil {
 				return err
 			}
 
-			m := &pb.CheckRequest{
-				ClientId: q.Client, ApiKey: q.APIKey, Resource: q.Resource, Ip: q.IP, Region: q.Region,
-				Weight: &q.Weight, Policies: q.Policies, Async: lease,
+			msg := &pb.CheckRequest{
+				ClientId: req.Client, ApiKey: req.APIKey, Resource: req.Resource, Ip: req.IP, Region: req.Region,
+				Weight: &req.Weight, Policies: req.Policies, Async: lease,
 			}
 
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
@@ -91,25 +92,25 @@ func newCheck(c *cli.CLI) *cobra.Command {
 					decide = limits.Peek
 				}
 
-				r, err := decide(ctx, m)
+				resp, err := decide(ctx, msg)
 				if err != nil {
 					return err
 				}
-				return printDecision(c, r)
+				return printDecision(c, resp)
 			})
 		},
 	}
 
-	requestFlags(cmd, &q)
-	cmd.Flags().Uint32Var(&q.Weight, "weight", 1, "tokens to take")
+	addRequestFlags(cmd, &req)
+	cmd.Flags().Uint32Var(&req.Weight, "weight", 1, "tokens to take")
 	cmd.Flags().BoolVar(&peek, "peek", false, "check without taking tokens")
 	cmd.Flags().BoolVar(&lease, "async", false, "decide from tokens that the node has leased, if it has any")
 	return cmd
 }
 
-func printDecision(c *cli.CLI, r *pb.CheckResponse) error {
+func printDecision(c *cli.CLI, resp *pb.CheckResponse) error {
 	t := &cli.Table{Header: []string{"decision", "policy", "scope", "remaining", "limit", "reset in", "retry after"}}
-	word := func(denied, shadow bool) string {
+	decisionText := func(denied, shadow bool) string {
 		switch {
 		case denied && shadow:
 			return "would deny"
@@ -119,28 +120,28 @@ func printDecision(c *cli.CLI, r *pb.CheckResponse) error {
 		return "allowed"
 	}
 
-	for _, l := range r.Limits {
-		t.Add(word(l.Denied, l.Shadow), l.PolicyName, l.Scope, strconv.Itoa(int(l.RemainingQuota)), limitText(l.Limit, l.Window, l.Calendar, l.Concurrency),
+	for _, l := range resp.Limits {
+		t.Add(decisionText(l.Denied, l.Shadow), l.PolicyName, l.Scope, strconv.Itoa(int(l.RemainingQuota)), limitText(l.Limit, l.Window, l.Calendar, l.Concurrency),
 			cli.UntilText(l.ResetTime), secondsText(l.RetryAfter))
 	}
 
-	if len(r.Limits) == 0 {
+	if len(resp.Limits) == 0 {
 		remaining := "unlimited"
-		if r.RemainingQuota != limits.Unlimited {
-			remaining = strconv.Itoa(int(r.RemainingQuota))
+		if resp.RemainingQuota != limits.Unlimited {
+			remaining = strconv.Itoa(int(resp.RemainingQuota))
 		}
 
-		policy := r.PolicyApplied
+		policy := resp.PolicyApplied
 		if policy == "" {
 			policy = "(none applies)"
 		}
-		t.Add(word(!r.Allowed, false), policy, "", remaining, "", "", secondsText(r.RetryAfter))
+		t.Add(decisionText(!resp.Allowed, false), policy, "", remaining, "", "", secondsText(resp.RetryAfter))
 	}
 
-	if err := c.Print(r, t); err != nil {
+	if err := c.Print(resp, t); err != nil {
 		return err
 	}
-	if !r.Allowed {
+	if !resp.Allowed {
 		return cli.ErrDenied
 	}
 	return nil
@@ -159,6 +160,7 @@ func limitText(quota uint32, window float64, calendar string, concurrency bool) 
 	return fmt.Sprintf("%d per %s", quota, cli.DurationText(time.Duration(window*float64(time.Second))))
 }
 
+// secondsText formats a retry delay in seconds. A negative delay means that waiting does not help.
 func secondsText(s float64) string {
 	switch {
 	case s < 0:
@@ -170,34 +172,34 @@ func secondsText(s float64) string {
 }
 
 func newStatus(c *cli.CLI) *cobra.Command {
-	var q limits.Request
+	var req limits.Request
 	cmd := &cobra.Command{
 		Use:     "status [CLIENT]",
 		Short:   "Show the used and the remaining quota of a client",
 		Example: "  holdfast limit status alice\n  holdfast limit status alice --policy api -o json",
 		Args:    cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := clientArg(&q, args); err != nil {
+			if err := applyClientArg(&req, args); err != nil {
 				return err
 			}
 
-			policy, err := policyArg(&q)
+			policy, err := policyArg(&req)
 			if err != nil {
 				return err
 			}
 
-			m := &pb.LimitStatusRequest{ClientId: q.Client, ApiKey: q.APIKey, Resource: q.Resource, Ip: q.IP, Region: q.Region, PolicyId: policy}
+			msg := &pb.LimitStatusRequest{ClientId: req.Client, ApiKey: req.APIKey, Resource: req.Resource, Ip: req.IP, Region: req.Region, PolicyId: policy}
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				r, err := pb.NewLimitsClient(cl.Conn()).Status(ctx, m)
+				resp, err := pb.NewLimitsClient(cl.Conn()).Status(ctx, msg)
 				if err != nil {
 					return err
 				}
-				return c.Print(r, statesTable(r.Policies))
+				return c.Print(resp, statesTable(resp.Policies))
 			})
 		},
 	}
 
-	requestFlags(cmd, &q)
+	addRequestFlags(cmd, &req)
 	return cmd
 }
 
@@ -211,7 +213,7 @@ func statesTable(list []*pb.LimitState) *cli.Table {
 }
 
 func newRecord(c *cli.CLI) *cobra.Command {
-	var q limits.Request
+	var req limits.Request
 	var tokens int32
 	cmd := &cobra.Command{
 		Use:   "record [CLIENT] --tokens N",
@@ -220,62 +222,62 @@ func newRecord(c *cli.CLI) *cobra.Command {
   holdfast limit record alice --tokens -50     # return tokens`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := clientArg(&q, args); err != nil {
+			if err := applyClientArg(&req, args); err != nil {
 				return err
 			}
 			if tokens == 0 {
 				return cli.UsageErrorf("--tokens: give the number of tokens to charge")
 			}
 
-			m := &pb.RecordRequest{
-				ClientId: q.Client, ApiKey: q.APIKey, Resource: q.Resource, Ip: q.IP, Region: q.Region, Policies: q.Policies, Tokens: tokens,
+			msg := &pb.RecordRequest{
+				ClientId: req.Client, ApiKey: req.APIKey, Resource: req.Resource, Ip: req.IP, Region: req.Region, Policies: req.Policies, Tokens: tokens,
 			}
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				r, err := pb.NewLimitsClient(cl.Conn()).Record(ctx, m)
+				resp, err := pb.NewLimitsClient(cl.Conn()).Record(ctx, msg)
 				if err != nil {
 					return err
 				}
-				return c.Print(r, statesTable(r.Limits))
+				return c.Print(resp, statesTable(resp.Limits))
 			})
 		},
 	}
 
-	requestFlags(cmd, &q)
+	addRequestFlags(cmd, &req)
 	cmd.Flags().Int32Var(&tokens, "tokens", 0, "tokens to charge; a negative number returns tokens")
 	return cmd
 }
 
 func newReset(c *cli.CLI) *cobra.Command {
-	var q limits.Request
+	var req limits.Request
 	cmd := &cobra.Command{
 		Use:     "reset [CLIENT]",
 		Short:   "Restore the full quota of a client: all its counters, unless flags select some",
 		Example: "  holdfast limit reset alice\n  holdfast limit reset alice --policy api",
 		Args:    cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := clientArg(&q, args); err != nil {
+			if err := applyClientArg(&req, args); err != nil {
 				return err
 			}
 
-			policy, err := policyArg(&q)
+			policy, err := policyArg(&req)
 			if err != nil {
 				return err
 			}
 
-			m := &pb.LimitResetRequest{ClientId: q.Client, ApiKey: q.APIKey, Resource: q.Resource, Ip: q.IP, Region: q.Region, PolicyId: policy}
+			msg := &pb.LimitResetRequest{ClientId: req.Client, ApiKey: req.APIKey, Resource: req.Resource, Ip: req.IP, Region: req.Region, PolicyId: policy}
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				r, err := pb.NewLimitsClient(cl.Conn()).Reset(ctx, m)
+				resp, err := pb.NewLimitsClient(cl.Conn()).Reset(ctx, msg)
 				if err != nil {
 					return err
 				}
 
 				t := &cli.Table{Header: []string{"limits reset"}}
-				t.Add(strconv.Itoa(int(r.Reset_)))
-				return c.Print(r, t)
+				t.Add(strconv.Itoa(int(resp.Reset_)))
+				return c.Print(resp, t)
 			})
 		},
 	}
 
-	requestFlags(cmd, &q)
+	addRequestFlags(cmd, &req)
 	return cmd
 }

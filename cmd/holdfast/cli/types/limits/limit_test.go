@@ -15,7 +15,7 @@ func TestCheckDeniesUntilReset(t *testing.T) {
 
 	for left := 1; left >= 0; left-- {
 		if out := shell.Must(t, "limit", "check", "ann"); !strings.Contains(strings.ToLower(out), "allowed") {
-			t.Errorf("with %d left: %s", left, out)
+			t.Errorf("check with %d tokens left = %s, want allowed", left, out)
 		}
 	}
 
@@ -25,14 +25,14 @@ func TestCheckDeniesUntilReset(t *testing.T) {
 	}
 
 	if out := shell.Must(t, "limit", "status", "ann"); !strings.Contains(out, "minute") {
-		t.Errorf("status: %s", out)
+		t.Errorf("limit status = %s, want the policy listed", out)
 	}
 
 	shell.Must(t, "limit", "reset", "ann")
 	shell.Must(t, "limit", "check", "ann")
 }
 
-func TestRecordChargesBeyondTheLimit(t *testing.T) {
+func TestRecordChargesBeyondLimit(t *testing.T) {
 	shell.Must(t, "policy", "create", "--name", "cost", "--algorithm", "fixed_window", "--rate", "10", "--calendar", "year")
 	shell.Must(t, "policy", "assign", "cost", "rec")
 	if out := shell.Must(t, "limit", "record", "rec", "--tokens", "25"); !strings.Contains(out, "25") {
@@ -47,7 +47,7 @@ func TestRecordChargesBeyondTheLimit(t *testing.T) {
 	shell.Must(t, "limit", "check", "rec")
 }
 
-func TestABlockedClientIsDenied(t *testing.T) {
+func TestCheckDeniesBlockedClient(t *testing.T) {
 	shell.Must(t, "policy", "create", "--name", "gate", "--rate", "5", "--window", "60")
 	shell.Must(t, "policy", "assign", "gate", "mallory", "--block")
 	shell.Must(t, "policy", "assign", "gate", "robot", "--unlimited")
@@ -71,7 +71,7 @@ func TestABlockedClientIsDenied(t *testing.T) {
 		"policy assign gate ann --block --unlimited": "only one of", "policy assign gate ann --block --rate 5": "only one of",
 	})
 	if out := shell.Must(t, "limit", "check", "robot", "--weight", "100"); !strings.Contains(out, "unlimited") {
-		t.Errorf("an unlimited client: %s", out)
+		t.Errorf("check of an unlimited client = %s, want unlimited", out)
 	}
 }
 
@@ -128,7 +128,7 @@ func TestPolicyImport(t *testing.T) {
 	for _, tt := range []struct {
 		text, flag string
 		code       int
-		says       string
+		wantOutput string
 	}{
 		{good, "--dry-run", cli.ExitDone, "false"},
 		{good, "--dry-run=false", cli.ExitDone, "true"},
@@ -138,22 +138,22 @@ func TestPolicyImport(t *testing.T) {
 			t.Fatal(err)
 		}
 		out, errs, code := shell.Run(t, "policy", "import", path, tt.flag)
-		if code != tt.code || !strings.Contains(out+errs, tt.says) {
-			t.Errorf("%s: exit code %d, want %d and %q\n%s%s", tt.flag, code, tt.code, tt.says, out, errs)
+		if code != tt.code || !strings.Contains(out+errs, tt.wantOutput) {
+			t.Errorf("%s: exit code %d, want %d and %q\n%s%s", tt.flag, code, tt.code, tt.wantOutput, out, errs)
 		}
 	}
 
 	if out := shell.Must(t, "policy", "domains"); !strings.Contains(out, "edge") {
-		t.Errorf("domains: %s", out)
+		t.Errorf("policy domains = %s, want edge listed", out)
 	}
 
 	shell.Must(t, "policy", "delete-domain", "edge")
 	if out := shell.Must(t, "policy", "domains"); strings.Contains(out, "edge") {
-		t.Errorf("after it was deleted: %s", out)
+		t.Errorf("policy domains after the delete = %s, want edge absent", out)
 	}
 
 	if out := shell.Must(t, "policy", "history", "@domains"); strings.Index(out, "delete") > strings.Index(out, "import") || !strings.Contains(out, "edge") {
-		t.Errorf("history of domains:\n%s", out)
+		t.Errorf("history of domains, want the delete of edge listed before its import:\n%s", out)
 	}
 	if _, errs, code := shell.Run(t, "policy", "delete-domain", "edge"); code != cli.ExitRejected || !strings.Contains(errs, "no domain") {
 		t.Errorf("deleted twice: exit code %d, %s", code, errs)

@@ -79,8 +79,8 @@ func newPolicyCreate(c *cli.CLI) *cobra.Command {
   holdfast policy create quota --algorithm fixed_window --rate 100000 --calendar month`,
 		Args: cli.ArgFor("name"),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
-				r, err := s.CreatePolicy(ctx, &pb.CreatePolicyRequest{
+			return withPolicies(c, cmd, func(ctx context.Context, api pb.PoliciesClient) error {
+				resp, err := api.CreatePolicy(ctx, &pb.CreatePolicyRequest{
 					Name: p.name, Algorithm: p.algorithm, RateLimit: p.rate, TimeWindow: p.window, BurstCapacity: p.burst,
 					Active: &p.active, Shadow: p.shadow, RolloutPercent: &p.rollout, Priority: p.priority, Scope: p.scope,
 					Resource: p.resource, Calendar: p.calendar, TimeZone: p.timeZone, OnUnavailable: p.onUnavailable, Description: p.description,
@@ -88,7 +88,7 @@ func newPolicyCreate(c *cli.CLI) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return c.Print(r, policyTable([]*pb.Policy{r}))
+				return c.Print(resp, policyTable([]*pb.Policy{resp}))
 			})
 		},
 	}
@@ -103,8 +103,8 @@ func policyTable(list []*pb.Policy) *cli.Table {
 	t := &cli.Table{Header: []string{"id", "name", "algorithm", "limit", "burst", "scope", "resource", "state", "revision"}}
 	for _, p := range list {
 		limit := limitText(p.RateLimit, p.TimeWindow, p.Calendar, p.Algorithm == "concurrency")
-		state := "active"
 
+		state := "active"
 		switch {
 		case !p.Active:
 			state = "off"
@@ -128,24 +128,24 @@ func newPolicyGet(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
 		Use: "get POLICY", Short: "Show a policy, by id or name", Example: "  holdfast policy get api -o yaml", Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
-				r, err := s.GetPolicy(ctx, &pb.GetPolicyRequest{PolicyId: args[0]})
+			return withPolicies(c, cmd, func(ctx context.Context, api pb.PoliciesClient) error {
+				resp, err := api.GetPolicy(ctx, &pb.GetPolicyRequest{PolicyId: args[0]})
 				if err != nil {
 					return err
 				}
-				return c.Print(r, policyTable([]*pb.Policy{r}))
+				return c.Print(resp, policyTable([]*pb.Policy{resp}))
 			})
 		},
 	}
 }
 
 func newPolicyList(c *cli.CLI) *cobra.Command {
-	q := &pb.ListPoliciesRequest{}
+	req := &pb.ListPoliciesRequest{}
 	cmd := &cobra.Command{
 		Use: "list", Short: "List all policies", Example: "  holdfast policy list", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
-				list, err := allPolicies(ctx, s, q)
+			return withPolicies(c, cmd, func(ctx context.Context, api pb.PoliciesClient) error {
+				list, err := allPolicies(ctx, api, req)
 				if err != nil {
 					return err
 				}
@@ -154,24 +154,25 @@ func newPolicyList(c *cli.CLI) *cobra.Command {
 		},
 	}
 
-	cmd.Flags().StringVar(&q.Contains, "text", "", "only policies whose name contains this text")
+	cmd.Flags().StringVar(&req.Contains, "text", "", "only policies whose name contains this text")
 	cli.AlsoAs(cmd, map[string]string{"contains": "text"})
-	cmd.Flags().StringVar(&q.Scope, "scope", "", "only policies with this scope")
-	cmd.Flags().StringVar(&q.Algorithm, "algorithm", "", "only policies with this algorithm")
+	cmd.Flags().StringVar(&req.Scope, "scope", "", "only policies with this scope")
+	cmd.Flags().StringVar(&req.Algorithm, "algorithm", "", "only policies with this algorithm")
 	return cmd
 }
 
-func allPolicies(ctx context.Context, s pb.PoliciesClient, q *pb.ListPoliciesRequest) (list []*pb.Policy, err error) {
+// allPolicies reads all pages of a policy list. It overwrites the paging fields of req.
+func allPolicies(ctx context.Context, api pb.PoliciesClient, req *pb.ListPoliciesRequest) (list []*pb.Policy, err error) {
 	for token := ""; ; {
-		q.PageSize = maxPage
-		q.PageToken = token
-		r, err := s.ListPolicies(ctx, q)
+		req.PageSize = maxPageSize
+		req.PageToken = token
+		resp, err := api.ListPolicies(ctx, req)
 		if err != nil {
 			return nil, err
 		}
 
-		list = append(list, r.Policies...)
-		if token = r.NextPageToken; token == "" {
+		list = append(list, resp.Policies...)
+		if token = resp.NextPageToken; token == "" {
 			return list, nil
 		}
 	}
@@ -184,34 +185,34 @@ func newPolicyUpdate(c *cli.CLI) *cobra.Command {
 		Use: "update POLICY", Short: "Change a policy; fields without a flag stay as they are",
 		Example: "  holdfast policy update api --rate 200\n  holdfast policy update api --active=false", Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			q := &pb.UpdatePolicyRequest{PolicyId: args[0], ExpectedRevision: revision}
+			req := &pb.UpdatePolicyRequest{PolicyId: args[0], ExpectedRevision: revision}
 			given := func(name string) bool { return cmd.Flags().Changed(name) }
 			if given("expected-revision") && revision == 0 {
 				return cli.UsageErrorf("--expected-revision must be at least 1, the revision of a new policy")
 			}
 
-			take(given("name"), &q.Name, &p.name)
-			take(given("algorithm"), &q.Algorithm, &p.algorithm)
-			take(given("rate"), &q.RateLimit, &p.rate)
-			take(given("window"), &q.TimeWindow, &p.window)
-			take(given("burst"), &q.BurstCapacity, &p.burst)
-			take(given("scope"), &q.Scope, &p.scope)
-			take(given("resource"), &q.Resource, &p.resource)
-			take(given("calendar"), &q.Calendar, &p.calendar)
-			take(given("time-zone"), &q.TimeZone, &p.timeZone)
-			take(given("on-unavailable"), &q.OnUnavailable, &p.onUnavailable)
-			take(given("description"), &q.Description, &p.description)
-			take(given("rollout"), &q.RolloutPercent, &p.rollout)
-			take(given("priority"), &q.Priority, &p.priority)
-			take(given("active"), &q.Active, &p.active)
-			take(given("shadow"), &q.Shadow, &p.shadow)
+			setIfGiven(given("name"), &req.Name, &p.name)
+			setIfGiven(given("algorithm"), &req.Algorithm, &p.algorithm)
+			setIfGiven(given("rate"), &req.RateLimit, &p.rate)
+			setIfGiven(given("window"), &req.TimeWindow, &p.window)
+			setIfGiven(given("burst"), &req.BurstCapacity, &p.burst)
+			setIfGiven(given("scope"), &req.Scope, &p.scope)
+			setIfGiven(given("resource"), &req.Resource, &p.resource)
+			setIfGiven(given("calendar"), &req.Calendar, &p.calendar)
+			setIfGiven(given("time-zone"), &req.TimeZone, &p.timeZone)
+			setIfGiven(given("on-unavailable"), &req.OnUnavailable, &p.onUnavailable)
+			setIfGiven(given("description"), &req.Description, &p.description)
+			setIfGiven(given("rollout"), &req.RolloutPercent, &p.rollout)
+			setIfGiven(given("priority"), &req.Priority, &p.priority)
+			setIfGiven(given("active"), &req.Active, &p.active)
+			setIfGiven(given("shadow"), &req.Shadow, &p.shadow)
 
-			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
-				r, err := s.UpdatePolicy(ctx, q)
+			return withPolicies(c, cmd, func(ctx context.Context, api pb.PoliciesClient) error {
+				resp, err := api.UpdatePolicy(ctx, req)
 				if err != nil {
 					return err
 				}
-				return c.Print(r, policyTable([]*pb.Policy{r}))
+				return c.Print(resp, policyTable([]*pb.Policy{resp}))
 			})
 		},
 	}
@@ -222,8 +223,8 @@ func newPolicyUpdate(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-// take sets the field of an update if its flag was given.
-func take[T any](given bool, field **T, value *T) {
+// setIfGiven sets an optional request field to value if the field's flag was given.
+func setIfGiven[T any](given bool, field **T, value *T) {
 	if given {
 		*field = value
 	}
@@ -233,12 +234,12 @@ func newPolicyDelete(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
 		Use: "delete POLICY", Short: "Delete a policy and its assignments", Example: "  holdfast policy delete api", Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
-				r, err := s.DeletePolicy(ctx, &pb.DeletePolicyRequest{PolicyId: args[0]})
+			return withPolicies(c, cmd, func(ctx context.Context, api pb.PoliciesClient) error {
+				resp, err := api.DeletePolicy(ctx, &pb.DeletePolicyRequest{PolicyId: args[0]})
 				if err != nil {
 					return err
 				}
-				return c.Print(r, cli.Done())
+				return c.Print(resp, cli.Done())
 			})
 		},
 	}
@@ -247,7 +248,6 @@ func newPolicyDelete(c *cli.CLI) *cobra.Command {
 func newPolicyAssign(c *cli.CLI) *cobra.Command {
 	var rate, burst uint32
 	var priority int32
-
 	var from, to string
 	var block, unlimited bool
 	cmd := &cobra.Command{
@@ -256,29 +256,29 @@ func newPolicyAssign(c *cli.CLI) *cobra.Command {
   holdfast policy assign api alice bob --rate 500 --burst 50
   holdfast policy assign api mallory --block`, Args: cobra.MinimumNArgs(2),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			q := &pb.AssignClientsRequest{PolicyId: args[0], ClientIds: args[1:], Blocked: block, Unlimited: unlimited}
-			take(cmd.Flags().Changed("rate"), &q.OverrideRateLimit, &rate)
-			take(cmd.Flags().Changed("burst"), &q.OverrideBurstCapacity, &burst)
-			take(cmd.Flags().Changed("priority"), &q.Priority, &priority)
+			req := &pb.AssignClientsRequest{PolicyId: args[0], ClientIds: args[1:], Blocked: block, Unlimited: unlimited}
+			setIfGiven(cmd.Flags().Changed("rate"), &req.OverrideRateLimit, &rate)
+			setIfGiven(cmd.Flags().Changed("burst"), &req.OverrideBurstCapacity, &burst)
+			setIfGiven(cmd.Flags().Changed("priority"), &req.Priority, &priority)
 
 			var err error
-			if q.EffectiveFrom, err = timeFlag("from", from); err != nil {
+			if req.EffectiveFrom, err = timeFlag("from", from); err != nil {
 				return err
 			}
 
-			if q.EffectiveTo, err = timeFlag("to", to); err != nil {
+			if req.EffectiveTo, err = timeFlag("to", to); err != nil {
 				return err
 			}
 
-			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
-				r, err := s.AssignClients(ctx, q)
+			return withPolicies(c, cmd, func(ctx context.Context, api pb.PoliciesClient) error {
+				resp, err := api.AssignClients(ctx, req)
 				if err != nil {
 					return err
 				}
 
 				t := &cli.Table{}
-				t.Add("assigned " + strconv.Itoa(int(r.Assigned)) + " to " + args[0])
-				return c.Print(r, t)
+				t.Add("assigned " + strconv.Itoa(int(resp.Assigned)) + " to " + args[0])
+				return c.Print(resp, t)
 			})
 		},
 	}
@@ -293,6 +293,7 @@ func newPolicyAssign(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
+// timeFlag parses the value of a time flag. It returns nil for an empty value.
 func timeFlag(name, value string) (*timestamppb.Timestamp, error) {
 	if value == "" {
 		return nil, nil
@@ -309,22 +310,22 @@ func newPolicyUnassign(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
 		Use: "unassign POLICY CLIENT...", Short: "Remove clients from a policy", Example: "  holdfast policy unassign api alice", Args: cobra.MinimumNArgs(2),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
-				r, err := s.UnassignClients(ctx, &pb.UnassignClientsRequest{PolicyId: args[0], ClientIds: args[1:]})
+			return withPolicies(c, cmd, func(ctx context.Context, api pb.PoliciesClient) error {
+				resp, err := api.UnassignClients(ctx, &pb.UnassignClientsRequest{PolicyId: args[0], ClientIds: args[1:]})
 				if err != nil {
 					return err
 				}
 
 				t := &cli.Table{}
-				t.Add("unassigned " + strconv.Itoa(int(r.Unassigned)) + " from " + args[0])
-				return c.Print(r, t)
+				t.Add("unassigned " + strconv.Itoa(int(resp.Unassigned)) + " from " + args[0])
+				return c.Print(resp, t)
 			})
 		},
 	}
 }
 
-// maxPage is the largest page that a node returns.
-const maxPage = 1000
+// maxPageSize is the largest page size that a node accepts.
+const maxPageSize = 1000
 
 func newPolicyClients(c *cli.CLI) *cobra.Command {
 	var size uint32
@@ -333,12 +334,12 @@ func newPolicyClients(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "clients POLICY", Short: "List the clients assigned to a policy", Example: "  holdfast policy clients api --page-size 1000", Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if size < 1 || size > maxPage {
-				return cli.UsageErrorf("--page-size must be 1 to %d", maxPage)
+			if size < 1 || size > maxPageSize {
+				return cli.UsageErrorf("--page-size must be 1 to %d", maxPageSize)
 			}
 
-			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
-				r, err := s.ListClients(ctx, &pb.ListClientsRequest{
+			return withPolicies(c, cmd, func(ctx context.Context, api pb.PoliciesClient) error {
+				resp, err := api.ListClients(ctx, &pb.ListClientsRequest{
 					PolicyId: args[0], PageSize: size, PageToken: after, Contains: contains, Blocked: blocked, Unlimited: unlimited,
 				})
 				if err != nil {
@@ -346,22 +347,22 @@ func newPolicyClients(c *cli.CLI) *cobra.Command {
 				}
 
 				t := &cli.Table{Header: []string{"client", "rate", "burst", "priority", "from", "to"}}
-				for _, a := range r.Clients {
-					rate := optional(a.OverrideRateLimit)
+				for _, a := range resp.Clients {
+					rate := optionalText(a.OverrideRateLimit)
 					switch {
 					case a.Blocked:
 						rate = "blocked"
 					case a.Unlimited:
 						rate = "unlimited"
 					}
-					t.Add(a.ClientId, rate, optional(a.OverrideBurstCapacity), optional(a.Priority), cli.TimeText(a.EffectiveFrom), cli.TimeText(a.EffectiveTo))
+					t.Add(a.ClientId, rate, optionalText(a.OverrideBurstCapacity), optionalText(a.Priority), cli.TimeText(a.EffectiveFrom), cli.TimeText(a.EffectiveTo))
 				}
 
-				t.AddMore(r.NextPageToken)
-				if r.NextPageToken != "" && r.Total != nil {
-					t.Add(fmt.Sprintf("%d clients in total", *r.Total))
+				t.AddMore(resp.NextPageToken)
+				if resp.NextPageToken != "" && resp.Total != nil {
+					t.Add(fmt.Sprintf("%d clients in total", *resp.Total))
 				}
-				return c.Print(r, t)
+				return c.Print(resp, t)
 			})
 		},
 	}
@@ -375,7 +376,8 @@ func newPolicyClients(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-func optional[T uint32 | int32](v *T) string {
+// optionalText formats an optional number, or returns "" if it is unset.
+func optionalText[T uint32 | int32](v *T) string {
 	if v == nil {
 		return ""
 	}
@@ -386,17 +388,17 @@ func newPolicyHistory(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
 		Use: "history POLICY", Short: "Show who changed a policy, and when", Example: "  holdfast policy history api", Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
-				r, err := s.PolicyHistory(ctx, &pb.PolicyHistoryRequest{PolicyId: args[0]})
+			return withPolicies(c, cmd, func(ctx context.Context, api pb.PoliciesClient) error {
+				resp, err := api.PolicyHistory(ctx, &pb.PolicyHistoryRequest{PolicyId: args[0]})
 				if err != nil {
 					return err
 				}
 
 				t := &cli.Table{Header: []string{"at", "action", "revision", "actor", "detail"}}
-				for _, h := range r.Changes {
+				for _, h := range resp.Changes {
 					t.Add(cli.TimeText(h.At), h.Action, strconv.Itoa(int(h.Revision)), h.Actor, h.Detail)
 				}
-				return c.Print(r, t)
+				return c.Print(resp, t)
 			})
 		},
 	}

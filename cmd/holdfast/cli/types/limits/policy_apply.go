@@ -24,7 +24,7 @@ import (
 
 func newPolicyApply(c *cli.CLI) *cobra.Command {
 	var file string
-	q := &pb.ApplyPoliciesRequest{}
+	req := &pb.ApplyPoliciesRequest{}
 	cmd := &cobra.Command{
 		Use:   "apply FILE",
 		Short: "Create and change policies to match a YAML file",
@@ -43,27 +43,28 @@ unless you use --prune. Policies without clients in the file keep all their clie
 				return err
 			}
 
-			if q.Policies, err = parsePolicies(text); err != nil {
+			if req.Policies, err = parsePolicies(text); err != nil {
 				return cli.UsageErrorf("%s: %w", file, err)
 			}
-			if q.Prune && len(q.Policies) == 0 {
+			if req.Prune && len(req.Policies) == 0 {
 				return cli.UsageErrorf("%s has no policies: with --prune, this would delete all policies of the cluster", file)
 			}
 
-			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
+			return withPolicies(c, cmd, func(ctx context.Context, api pb.PoliciesClient) error {
+				// The server applies as much as its time budget allows. Repeat the request until it is complete.
 				all := &pb.ApplyPoliciesResponse{}
 				for more := true; more; {
-					r, err := s.ApplyPolicies(ctx, q)
+					resp, err := api.ApplyPolicies(ctx, req)
 					if err != nil {
 						return err
 					}
-					all.Changes = append(all.Changes, r.Changes...)
-					more = r.Incomplete
+					all.Changes = append(all.Changes, resp.Changes...)
+					more = resp.Incomplete
 				}
 
 				t := &cli.Table{Header: []string{"change", "policy", "detail"}}
-				for _, one := range all.Changes {
-					t.Add(one.Action, one.Policy, one.Detail)
+				for _, change := range all.Changes {
+					t.Add(change.Action, change.Policy, change.Detail)
 				}
 
 				if len(all.Changes) == 0 {
@@ -76,16 +77,16 @@ unless you use --prune. Policies without clients in the file keep all their clie
 	}
 
 	cmd.Flags().StringVarP(&file, "file", "f", "", "YAML file with policies, or - for standard input")
-	cmd.Flags().BoolVar(&q.DryRun, "dry-run", false, "only print what would change")
-	cmd.Flags().BoolVar(&q.Prune, "prune", false, "also delete policies and unassign clients that are not in the file")
+	cmd.Flags().BoolVar(&req.DryRun, "dry-run", false, "only print what would change")
+	cmd.Flags().BoolVar(&req.Prune, "prune", false, "also delete policies and unassign clients that are not in the file")
 	_ = cmd.MarkFlagRequired("file")
 	return cmd
 }
 
-// jsonPlace matches the beginning of an error of protojson, with the line and column. They are those of the JSON that
-// parsePolicies makes from the YAML, which users do not see. protojson sometimes writes no-break spaces, so that programs
-// do not depend on its messages.
-var jsonPlace = regexp.MustCompile(`^proto:[\s\x{a0}]*(syntax error[\s\x{a0}]*)?(\(line \d+:\d+\):[\s\x{a0}]*)?`)
+// protojsonErrorPrefix matches the line and column at the start of a protojson error. They refer to the JSON that
+// parsePolicies generates from the YAML, so they would mislead users. protojson randomly uses no-break spaces to
+// discourage parsing its messages.
+var protojsonErrorPrefix = regexp.MustCompile(`^proto:[\s\x{a0}]*(syntax error[\s\x{a0}]*)?(\(line \d+:\d+\):[\s\x{a0}]*)?`)
 
 // parsePolicies reads a file of policies. Unknown fields are an error.
 func parsePolicies(text []byte) ([]*pb.PolicySpec, error) {
@@ -96,7 +97,7 @@ func parsePolicies(text []byte) ([]*pb.PolicySpec, error) {
 		return nil, fmt.Errorf("not a list of policies: %w", err)
 	}
 
-	if err := d.Decode(new(yaml.Node)); !errors.Is(err, io.EOF) { // with --prune, policies that are not read would be deleted
+	if err := d.Decode(new(yaml.Node)); !errors.Is(err, io.EOF) { // --prune would delete the policies of the later documents
 		return nil, fmt.Errorf("the file has several YAML documents: put all policies into one list, without lines of ---")
 	}
 
@@ -108,7 +109,7 @@ func parsePolicies(text []byte) ([]*pb.PolicySpec, error) {
 			err = protojson.Unmarshal(b, list[i])
 		}
 		if err != nil {
-			return nil, fmt.Errorf("policy %v: %s", fields["name"], jsonPlace.ReplaceAllString(err.Error(), ""))
+			return nil, fmt.Errorf("policy %v: %s", fields["name"], protojsonErrorPrefix.ReplaceAllString(err.Error(), ""))
 		}
 	}
 
@@ -120,36 +121,36 @@ func newPolicyExport(c *cli.CLI) *cobra.Command {
 		Use: "export [FILE]", Short: "Write all policies and their clients as a file for apply",
 		Example: "  holdfast policy export policies.yaml\n  holdfast policy export -o json", Args: cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
-				policies, err := allPolicies(ctx, s, &pb.ListPoliciesRequest{})
+			return withPolicies(c, cmd, func(ctx context.Context, api pb.PoliciesClient) error {
+				policies, err := allPolicies(ctx, api, &pb.ListPoliciesRequest{})
 				if err != nil {
 					return err
 				}
 
-				q := &pb.ApplyPoliciesRequest{}
+				export := &pb.ApplyPoliciesRequest{}
 				for _, p := range policies {
-					one := specOf(p)
+					spec := specOf(p)
 					for token := ""; ; {
-						r, err := s.ListClients(ctx, &pb.ListClientsRequest{PolicyId: p.PolicyId, PageSize: maxPage, PageToken: token})
+						resp, err := api.ListClients(ctx, &pb.ListClientsRequest{PolicyId: p.PolicyId, PageSize: maxPageSize, PageToken: token})
 						if err != nil {
 							return err
 						}
 
-						one.Clients = append(one.Clients, r.Clients...)
-						if token = r.NextPageToken; token == "" {
+						spec.Clients = append(spec.Clients, resp.Clients...)
+						if token = resp.NextPageToken; token == "" {
 							break
 						}
 					}
-					q.Policies = append(q.Policies, one)
+					export.Policies = append(export.Policies, spec)
 				}
 
-				return writePolicies(c, q, append(args, "-")[0])
+				return writePolicies(c, export, append(args, "-")[0])
 			})
 		},
 	}
 }
 
-// specOf returns the entry of a policy in a file for apply. It omits fields with default values.
+// specOf converts a policy to the format that apply reads, omitting default values.
 func specOf(p *pb.Policy) *pb.PolicySpec {
 	s := &pb.PolicySpec{
 		Name: p.Name, Algorithm: p.Algorithm, RateLimit: p.RateLimit, TimeWindow: p.TimeWindow, BurstCapacity: p.BurstCapacity, Shadow: p.Shadow,

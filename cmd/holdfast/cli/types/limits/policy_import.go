@@ -43,15 +43,15 @@ the command reads standard input. For the files of policy export, use policy app
 				return err
 			}
 
-			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
-				r, err := s.ImportEnvoy(ctx, &pb.ImportEnvoyRequest{Yaml: string(text), DryRun: dryRun})
+			return withPolicies(c, cmd, func(ctx context.Context, api pb.PoliciesClient) error {
+				resp, err := api.ImportEnvoy(ctx, &pb.ImportEnvoyRequest{Yaml: string(text), DryRun: dryRun})
 				if err != nil {
 					return err
 				}
 
 				t := &cli.Table{Header: []string{"domain", "rules", "imported"}}
-				t.Add(r.Domain, strconv.Itoa(int(r.Rules)), strconv.FormatBool(!dryRun))
-				return c.Print(r, t)
+				t.Add(resp.Domain, strconv.Itoa(int(resp.Rules)), strconv.FormatBool(!dryRun))
+				return c.Print(resp, t)
 			})
 		},
 	}
@@ -64,25 +64,25 @@ func newPolicyDomains(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
 		Use: "domains", Short: "List the domains imported for Envoy", Example: "  holdfast policy domains\n  holdfast policy domains -o yaml", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
-				r := &pb.ListEnvoyResponse{}
-				for more := true; more; more = r.NextPageToken != "" {
-					page, err := s.ListEnvoy(ctx, &pb.ListEnvoyRequest{PageToken: r.NextPageToken})
+			return withPolicies(c, cmd, func(ctx context.Context, api pb.PoliciesClient) error {
+				resp := &pb.ListEnvoyResponse{}
+				for more := true; more; more = resp.NextPageToken != "" {
+					page, err := api.ListEnvoy(ctx, &pb.ListEnvoyRequest{PageToken: resp.NextPageToken})
 					if err != nil {
 						return err
 					}
-					r.Domains = append(r.Domains, page.Domains...)
-					r.NextPageToken = page.NextPageToken
+					resp.Domains = append(resp.Domains, page.Domains...)
+					resp.NextPageToken = page.NextPageToken
 				}
 
-				total := uint32(len(r.Domains))
-				r.Total = &total
+				total := uint32(len(resp.Domains))
+				resp.Total = &total
 
 				t := &cli.Table{Header: []string{"domain", "size", "imported", "by"}}
-				for _, d := range r.Domains {
+				for _, d := range resp.Domains {
 					t.Add(d.Domain, cli.BytesText(float64(len(d.Yaml))), cli.TimeText(d.UpdatedAt), d.Actor)
 				}
-				return c.Print(r, t)
+				return c.Print(resp, t)
 			})
 		},
 	}
@@ -92,12 +92,12 @@ func newPolicyDeleteDomain(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
 		Use: "delete-domain DOMAIN", Short: "Delete the limits of a domain imported for Envoy", Example: "  holdfast policy delete-domain edge", Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
-				r, err := s.DeleteEnvoy(ctx, &pb.DeleteEnvoyRequest{Domain: args[0]})
+			return withPolicies(c, cmd, func(ctx context.Context, api pb.PoliciesClient) error {
+				resp, err := api.DeleteEnvoy(ctx, &pb.DeleteEnvoyRequest{Domain: args[0]})
 				if err != nil {
 					return err
 				}
-				return c.Print(r, cli.Done())
+				return c.Print(resp, cli.Done())
 			})
 		},
 	}

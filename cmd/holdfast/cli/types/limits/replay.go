@@ -30,7 +30,7 @@ type replayFlags struct {
 }
 
 func newReplay(c *cli.CLI) *cobra.Command {
-	var r replayFlags
+	var opts replayFlags
 	cmd := &cobra.Command{
 		Use:   "replay FILE",
 		Short: "Show which requests in an access log a limit would have denied",
@@ -45,29 +45,29 @@ responds. It creates a temporary policy for this, unless you choose an existing 
   holdfast limit replay access.log --rate 100 --window 1 --live`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if r.calendar != "" && !cmd.Flags().Changed("window") {
-				r.window = 0 // the default applies without --calendar only
+			if opts.calendar != "" && !cmd.Flags().Changed("window") {
+				opts.window = 0 // --calendar replaces the default window
 			}
-			return runReplay(cmd.Context(), c, &r, args[0])
+			return runReplay(cmd.Context(), c, &opts, args[0])
 		},
 	}
 
 	f := cmd.Flags()
-	f.StringVar(&r.algorithm, "algorithm", "token_bucket", "token_bucket, sliding_window, sliding_log, fixed_window or leaky_bucket")
-	f.Uint32Var(&r.rate, "rate", 0, "requests per window")
-	r.window = 60
-	f.Var((*cli.Seconds)(&r.window), "window", "length of the window")
-	f.Uint32Var(&r.burst, "burst", 0, "requests allowed at once, for token_bucket (default: the rate) and leaky_bucket (default: 1)")
-	f.StringVar(&r.calendar, "calendar", "", "for fixed_window, instead of --window: minute, hour, day, week, month or year in UTC")
-	f.StringVar(&r.key, "key", "ip", "what identifies a client: ip, user, path or user-agent")
-	f.IntVar(&r.top, "top", 10, "number of clients to list, those with the most denied requests first")
-	f.BoolVar(&r.live, "live", false, "send every request as a check to the running cluster")
-	f.StringVar(&r.policy, "policy", "", "with --live: id or name of an existing policy to apply")
-	f.IntVar(&r.callers, "callers", 256, "with --live: number of concurrent checks")
+	f.StringVar(&opts.algorithm, "algorithm", "token_bucket", "token_bucket, sliding_window, sliding_log, fixed_window or leaky_bucket")
+	f.Uint32Var(&opts.rate, "rate", 0, "requests per window")
+	opts.window = 60
+	f.Var((*cli.Seconds)(&opts.window), "window", "length of the window")
+	f.Uint32Var(&opts.burst, "burst", 0, "requests allowed at once, for token_bucket (default: the rate) and leaky_bucket (default: 1)")
+	f.StringVar(&opts.calendar, "calendar", "", "for fixed_window, instead of --window: minute, hour, day, week, month or year in UTC")
+	f.StringVar(&opts.key, "key", "ip", "what identifies a client: ip, user, path or user-agent")
+	f.IntVar(&opts.top, "top", 10, "number of clients to list, those with the most denied requests first")
+	f.BoolVar(&opts.live, "live", false, "send every request as a check to the running cluster")
+	f.StringVar(&opts.policy, "policy", "", "with --live: id or name of an existing policy to apply")
+	f.IntVar(&opts.callers, "callers", 256, "with --live: number of concurrent checks")
 	return cmd
 }
 
-// readRequests reads the log in a file, or standard input if the path is -.
+// readRequests reads the log in a file, or standard input if the path is -. It also returns the number of unparsable lines.
 func readRequests(c *cli.CLI, path, key string) ([]replay.Request, int, error) {
 	var in io.Reader = os.Stdin
 	var size int64
@@ -103,77 +103,76 @@ func readRequests(c *cli.CLI, path, key string) ([]replay.Request, int, error) {
 	return list, skipped, nil
 }
 
-// verdict is the result of limit replay.
-type verdict struct {
+// replayReport is the result of limit replay.
+type replayReport struct {
 	replay.Result
-	// With --live:
+	// The remaining fields are set only with --live.
 	Errors    int     `json:"errors,omitempty"`
 	Seconds   float64 `json:"seconds,omitempty"`
 	PerSecond float64 `json:"per_second,omitempty"`
 }
 
-func runReplay(ctx context.Context, c *cli.CLI, r *replayFlags, path string) error {
-	if !slices.Contains(replay.Keys(), r.key) {
-		return cli.UsageErrorf("--key %q: use ip, user, path or user-agent", r.key)
+func runReplay(ctx context.Context, c *cli.CLI, opts *replayFlags, path string) error {
+	if !slices.Contains(replay.Keys(), opts.key) {
+		return cli.UsageErrorf("--key %q: use ip, user, path or user-agent", opts.key)
 	}
-	if r.policy != "" && !r.live {
+	if opts.policy != "" && !opts.live {
 		return cli.UsageErrorf("--policy needs --live: without a cluster, set the limit with --rate and --window")
 	}
-	if r.top < 0 {
+	if opts.top < 0 {
 		return cli.UsageErrorf("--top must be 0 or more")
 	}
-	if r.callers < 1 {
+	if opts.callers < 1 {
 		return cli.UsageErrorf("--callers must be at least 1")
 	}
 
-	if r.rate == 0 && r.policy == "" {
+	if opts.rate == 0 && opts.policy == "" {
 		return cli.UsageErrorf("no limit given: use --rate N, the number of requests per window")
 	}
-	if r.rate != 0 && r.policy != "" {
+	if opts.rate != 0 && opts.policy != "" {
 		return cli.UsageErrorf("use --rate or --policy, not both: a policy has its own rate")
 	}
 
 	var limiter *replay.Limiter
-	if r.policy == "" {
+	if opts.policy == "" {
 		var err error
-		limiter, err = replay.NewLimiter(replay.Limit{Algorithm: r.algorithm, Calendar: r.calendar, Rate: r.rate, Burst: r.burst, Window: r.window}, "--")
+		limiter, err = replay.NewLimiter(replay.Limit{Algorithm: opts.algorithm, Calendar: opts.calendar, Rate: opts.rate, Burst: opts.burst, Window: opts.window}, "--")
 		if err != nil {
 			return cli.UsageErrorf("%w", err)
 		}
 	}
 
-	requests, skipped, err := readRequests(c, path, r.key)
+	requests, skipped, err := readRequests(c, path, opts.key)
 	if err != nil {
 		return err
 	}
 
-	v := &verdict{Result: replay.Result{Skipped: skipped}}
-	if r.live {
-		err = replayLive(ctx, c, r, requests, v)
+	report := &replayReport{Result: replay.Result{Skipped: skipped}}
+	if opts.live {
+		err = replayLive(ctx, c, opts, requests, report)
 	} else {
-		replayPast(c, limiter, requests, v)
+		replayOffline(c, limiter, requests, report)
 	}
-
 	if err != nil {
 		return err
 	}
 
-	v.Finish(r.top)
-	return c.PrintValue(v, v.table())
+	report.Finish(opts.top)
+	return c.PrintValue(report, report.table())
 }
 
-// replayPast decides with the timestamps of the log.
-func replayPast(c *cli.CLI, limiter *replay.Limiter, requests []replay.Request, v *verdict) {
+// replayOffline decides on each request locally, at the time that the log records for it.
+func replayOffline(c *cli.CLI, limiter *replay.Limiter, requests []replay.Request, report *replayReport) {
 	bar := c.Progress("deciding", int64(len(requests)))
 	defer bar.Done()
-	for _, q := range requests {
-		v.Count(q, limiter.Allow(q))
+	for _, req := range requests {
+		report.Count(req, limiter.Allow(req))
 		bar.Add(1)
 	}
 }
 
 // replayLive sends a check to the cluster for every request.
-func replayLive(ctx context.Context, c *cli.CLI, r *replayFlags, requests []replay.Request, v *verdict) (err error) {
+func replayLive(ctx context.Context, c *cli.CLI, opts *replayFlags, requests []replay.Request, report *replayReport) (err error) {
 	cl, err := c.Dial(ctx)
 	if err != nil {
 		return err
@@ -181,8 +180,8 @@ func replayLive(ctx context.Context, c *cli.CLI, r *replayFlags, requests []repl
 	defer func() { err = cli.WithExitCode(errors.Join(err, cl.Close())) }()
 
 	policies := pb.NewPoliciesClient(cl.Conn())
-	name := r.policy
-	about := func(q replay.Request) limits.Request { return limits.Request{Client: q.Client} }
+	name := opts.policy
+	toCheck := func(req replay.Request) limits.Request { return limits.Request{Client: req.Client} }
 
 	if name != "" {
 		p, err := policies.GetPolicy(ctx, &pb.GetPolicyRequest{PolicyId: name})
@@ -190,16 +189,17 @@ func replayLive(ctx context.Context, c *cli.CLI, r *replayFlags, requests []repl
 			return err
 		}
 
+		// Put the log's key into the request field that the policy counts by.
 		switch {
-		case p.Scope == "ip" && r.key == "ip":
-			about = func(q replay.Request) limits.Request { return limits.Request{IP: q.Client} }
-		case p.Scope == "resource" && r.key == "path":
-			about = func(q replay.Request) limits.Request { return limits.Request{Resource: q.Client} }
+		case p.Scope == "ip" && opts.key == "ip":
+			toCheck = func(req replay.Request) limits.Request { return limits.Request{IP: req.Client} }
+		case p.Scope == "resource" && opts.key == "path":
+			toCheck = func(req replay.Request) limits.Request { return limits.Request{Resource: req.Client} }
 		}
 	} else {
 		p, err := policies.CreatePolicy(ctx, &pb.CreatePolicyRequest{
-			Name: "replay-" + strconv.FormatInt(time.Now().UnixNano(), 36), Algorithm: r.algorithm, RateLimit: r.rate,
-			TimeWindow: r.window, BurstCapacity: r.burst, Calendar: r.calendar, Description: "created by holdfast limit replay --live",
+			Name: "replay-" + strconv.FormatInt(time.Now().UnixNano(), 36), Algorithm: opts.algorithm, RateLimit: opts.rate,
+			TimeWindow: opts.window, BurstCapacity: opts.burst, Calendar: opts.calendar, Description: "created by holdfast limit replay --live",
 		})
 		if err != nil {
 			return err
@@ -214,86 +214,86 @@ func replayLive(ctx context.Context, c *cli.CLI, r *replayFlags, requests []repl
 	bar := c.Progress("checking", int64(len(requests)))
 	defer bar.Done()
 
-	next := make(chan replay.Request)
+	pending := make(chan replay.Request)
 	var mu sync.Mutex
-	var failure error
+	var lastErr error
 	var callers sync.WaitGroup
 	begin := time.Now()
 
-	for range r.callers {
+	for range opts.callers {
 		callers.Go(func() {
-			for q := range next {
-				m := about(q)
-				m.Policies = []string{name}
-				d, err := cl.Limits().Check(ctx, m)
+			for req := range pending {
+				check := toCheck(req)
+				check.Policies = []string{name}
+				d, err := cl.Limits().Check(ctx, check)
 
 				mu.Lock()
 				if err != nil {
-					v.Errors++
-					failure = err
+					report.Errors++
+					lastErr = err
 				} else {
-					v.Count(q, d.Allowed)
+					report.Count(req, d.Allowed)
 				}
-
 				mu.Unlock()
+
 				bar.Add(1)
 			}
 		})
 	}
 
-	for _, q := range requests {
-		if q.Client == "" {
-			q.Client = "-"
+	for _, req := range requests {
+		if req.Client == "" {
+			req.Client = "-"
 		}
 
 		select {
-		case next <- q:
+		case pending <- req:
 			continue
 		case <-ctx.Done():
 		}
 		break
 	}
 
-	close(next)
+	close(pending)
 	callers.Wait()
-	v.Seconds = time.Since(begin).Seconds()
-	v.PerSecond = math.Round(float64(v.Requests) / v.Seconds)
+	report.Seconds = time.Since(begin).Seconds()
+	report.PerSecond = math.Round(float64(report.Requests) / report.Seconds)
 
-	if v.Requests == 0 && failure != nil {
-		return failure
+	if report.Requests == 0 && lastErr != nil {
+		return lastErr
 	}
-	if failure != nil {
-		fmt.Fprintf(c.Stderr, "%d checks failed; last error: %v\n", v.Errors, failure)
+	if lastErr != nil {
+		fmt.Fprintf(c.Stderr, "%d checks failed; last error: %v\n", report.Errors, lastErr)
 	}
 	return ctx.Err()
 }
 
-func (v *verdict) table() *cli.Table {
-	share := func(n int) string {
-		if v.Requests == 0 {
+func (report *replayReport) table() *cli.Table {
+	percent := func(n int) string {
+		if report.Requests == 0 {
 			return ""
 		}
-		return fmt.Sprintf("%.1f %%", 100*float64(n)/float64(v.Requests))
+		return fmt.Sprintf("%.1f %%", 100*float64(n)/float64(report.Requests))
 	}
 
 	t := &cli.Table{}
-	t.Add("requests", strconv.Itoa(v.Requests))
-	t.Add("clients", strconv.Itoa(v.Clients))
-	t.Add("allowed", strconv.Itoa(v.Allowed), share(v.Allowed))
-	t.Add("denied", strconv.Itoa(v.Denied), share(v.Denied))
+	t.Add("requests", strconv.Itoa(report.Requests))
+	t.Add("clients", strconv.Itoa(report.Clients))
+	t.Add("allowed", strconv.Itoa(report.Allowed), percent(report.Allowed))
+	t.Add("denied", strconv.Itoa(report.Denied), percent(report.Denied))
 
-	if v.Skipped > 0 {
-		t.Add("unreadable lines", strconv.Itoa(v.Skipped))
+	if report.Skipped > 0 {
+		t.Add("unreadable lines", strconv.Itoa(report.Skipped))
 	}
-	if v.Seconds > 0 {
-		t.Add("time", fmt.Sprintf("%.2f s", v.Seconds), fmt.Sprintf("%.0f/s", v.PerSecond))
+	if report.Seconds > 0 {
+		t.Add("time", fmt.Sprintf("%.2f s", report.Seconds), fmt.Sprintf("%.0f/s", report.PerSecond))
 	}
 
-	if len(v.TopDenied) > 0 {
+	if len(report.TopDenied) > 0 {
 		t.Add()
 		t.Add("CLIENT", "DENIED", "FIRST", "LAST")
 
-		for _, d := range v.TopDenied {
+		for _, d := range report.TopDenied {
 			name := d.Client
 			if len(name) > 60 {
 				name = name[:57] + "..."

@@ -45,7 +45,7 @@ func accessLog(t *testing.T, n int) (string, []replay.Request) {
 }
 
 // The expected result comes from counting the requests of each client in each minute.
-func TestReplayMatchesAPlainCount(t *testing.T) {
+func TestReplayMatchesReferenceCount(t *testing.T) {
 	path, list := accessLog(t, 3000)
 	const rate, windowMS = 10, 60_000
 
@@ -55,15 +55,15 @@ func TestReplayMatchesAPlainCount(t *testing.T) {
 	}
 
 	used := make(map[window]int)
-	want := verdict{Result: replay.Result{Skipped: 1}}
-	for _, q := range list {
-		w := window{q.Client, int64(q.At) / windowMS}
+	want := replayReport{Result: replay.Result{Skipped: 1}}
+	for _, req := range list {
+		w := window{req.Client, int64(req.At) / windowMS}
 		used[w]++
-		want.Count(q, used[w] <= rate)
+		want.Count(req, used[w] <= rate)
 	}
 
 	want.Finish(5)
-	var got verdict
+	var got replayReport
 
 	out := shell.Must(t, "limit", "replay", path, "--algorithm", "fixed_window", "--rate", "10", "--window", "60", "--key", "ip", "--top", "5", "-o", "json")
 	if err := json.Unmarshal([]byte(out), &got); err != nil {
@@ -83,8 +83,8 @@ func TestReplayMatchesAPlainCount(t *testing.T) {
 func TestReplayLive(t *testing.T) {
 	path, list := accessLog(t, 400)
 	requests := make(map[string]int)
-	for _, q := range list {
-		requests[q.Client]++
+	for _, req := range list {
+		requests[req.Client]++
 	}
 
 	allowed := 0
@@ -92,7 +92,7 @@ func TestReplayLive(t *testing.T) {
 		allowed += min(n, 7)
 	}
 
-	var got verdict
+	var got replayReport
 	out := shell.Must(t, "limit", "replay", path, "--live", "--algorithm", "fixed_window", "--rate", "7", "--calendar", "year", "-o", "json")
 	if err := json.Unmarshal([]byte(out), &got); err != nil {
 		t.Fatal(err)
@@ -101,15 +101,15 @@ func TestReplayLive(t *testing.T) {
 		t.Errorf("got %+v, want %d of %d allowed", got, allowed, len(list))
 	}
 	if out := shell.Must(t, "policy", "list"); strings.Contains(out, "replay-") {
-		t.Errorf("the policy is still there:\n%s", out)
+		t.Errorf("the temporary policy was not deleted:\n%s", out)
 	}
 }
 
-func TestReplayLiveWithAnIPPolicy(t *testing.T) {
+func TestReplayLiveWithIPPolicy(t *testing.T) {
 	path, list := accessLog(t, 60)
 	addresses := make(map[string]int)
-	for _, q := range list {
-		addresses[q.Client]++
+	for _, req := range list {
+		addresses[req.Client]++
 	}
 
 	allowed := 0
@@ -118,7 +118,7 @@ func TestReplayLiveWithAnIPPolicy(t *testing.T) {
 	}
 
 	shell.Must(t, "policy", "create", "--name", "by-address", "--scope", "ip", "--algorithm", "fixed_window", "--rate", "2", "--calendar", "year")
-	var got verdict
+	var got replayReport
 
 	out := shell.Must(t, "limit", "replay", path, "--live", "--policy", "by-address", "-o", "json")
 	if err := json.Unmarshal([]byte(out), &got); err != nil {
